@@ -39,22 +39,22 @@ fn main() -> Result<(), Box<dyn Error>> {
 
 /// Prints one line for each back-end that implements the cipher.
 fn compare(cipher: Cipher, length: usize) -> Result<(), Box<dyn Error>> {
-    let mut measured = Vec::new();
+    let mut samples = Vec::new();
     for backend in Backend::usable() {
         let key = Key::by(backend, cipher, &[7; 32][..cipher.key_length()], [2; 4])?;
         if key.backend() == backend {
-            measured.push((key, Vec::new(), Vec::new()));
+            samples.push((key, Vec::new(), Vec::new()));
         }
     }
     let mut packets = vec![vec![0; length]; PACKETS];
     for _ in 0..ROUNDS {
-        for (key, seal, open) in &mut measured {
-            let [sealing, opening] = round(key, &mut packets)?;
-            seal.push(sealing);
-            open.push(opening);
+        for (key, seal, open) in &mut samples {
+            let [seal_cycles, open_cycles] = measure_round(key, &mut packets)?;
+            seal.push(seal_cycles);
+            open.push(open_cycles);
         }
     }
-    for (key, seal, open) in measured {
+    for (key, seal, open) in samples {
         let (backend, seal, open) = (key.backend(), median(seal), median(open));
         println!("{cipher:<18} {backend:<8} {length:>6} {seal:>6} {open:>6}");
     }
@@ -62,18 +62,18 @@ fn compare(cipher: Cipher, length: usize) -> Result<(), Box<dyn Error>> {
 }
 
 /// TSC cycles per packet to encrypt all packets, and to decrypt them.
-fn round(key: &Key, packets: &mut [Vec<u8>]) -> Result<[u64; 2], AuthError> {
+fn measure_round(key: &Key, packets: &mut [Vec<u8>]) -> Result<[u64; 2], AuthError> {
     let mut icvs = [[0; 16]; PACKETS];
-    let begin = tsc();
+    let start = tsc();
     for (packet, icv) in packets.iter_mut().zip(&mut icvs) {
         *icv = key.seal([3; 8], &AAD, packet);
     }
-    let between = tsc();
+    let midpoint = tsc();
     for (packet, icv) in packets.iter_mut().zip(&icvs) {
         key.open([3; 8], &AAD, packet, icv)?;
     }
     let end = tsc();
-    Ok([between - begin, end - between].map(|cycles| cycles / PACKETS as u64))
+    Ok([midpoint - start, end - midpoint].map(|cycles| cycles / PACKETS as u64))
 }
 
 fn median(mut cycles: Vec<u64>) -> u64 {

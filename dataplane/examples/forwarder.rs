@@ -21,8 +21,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let duration = Duration::from_secs(seconds.parse()?);
     let pins = Pins::open(MOUNT_POINT, "forwarder")?;
     let mut forwarder = Forwarder::open(&pins, [left, right])?;
-    for (name, driven) in [left, right].into_iter().zip(forwarder.driven()) {
-        eprintln!("{name}: {driven}");
+    for (name, modes) in [left, right].into_iter().zip(forwarder.driven()) {
+        eprintln!("{name}: {modes}");
     }
     let started = Instant::now();
     while started.elapsed() < duration {

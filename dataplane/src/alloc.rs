@@ -10,8 +10,8 @@ use std::cell::Cell;
 use std::hint::black_box;
 
 thread_local! {
-    /// Has no lazy initialisation and no destructor, so it is usable throughout a thread's life.
-    static COUNT: Cell<u64> = const { Cell::new(0) };
+    /// The thread's allocations. Without lazy initialisation or a destructor, it is always usable.
+    static ALLOCATIONS: Cell<u64> = const { Cell::new(0) };
 }
 
 /// The system allocator, with a per-thread count of allocations.
@@ -21,18 +21,18 @@ pub struct Counting;
 /// The calling thread's number of allocations and reallocations. Always zero if [`Counting`] is not
 /// the global allocator.
 pub fn allocations() -> u64 {
-    COUNT.get()
+    ALLOCATIONS.get()
 }
 
 /// Whether allocations are counted in this process. Allocates to find out.
 pub fn is_counting() -> bool {
-    let before = allocations();
-    drop(black_box(Box::new(before)));
-    allocations() != before
+    let old_count = allocations();
+    drop(black_box(Box::new(old_count)));
+    allocations() != old_count
 }
 
 fn count() {
-    COUNT.set(COUNT.get().wrapping_add(1));
+    ALLOCATIONS.set(ALLOCATIONS.get().wrapping_add(1));
 }
 
 // SAFETY: every call is the system allocator's own, with the caller's arguments; counting
@@ -69,14 +69,14 @@ mod tests {
     #[test]
     fn allocations_are_counted_on_the_thread_that_makes_them() {
         let layout = Layout::from_size_align(67, 8).unwrap();
-        let before = allocations();
+        let old_count = allocations();
         // SAFETY: the layout is not empty, and the block is freed with the layout it has.
         unsafe {
             let block = Counting.alloc(layout);
             let block = Counting.realloc(block, layout, 257);
             Counting.dealloc(block, Layout::from_size_align(257, 8).unwrap());
         }
-        assert_eq!(allocations() - before, 2);
+        assert_eq!(allocations() - old_count, 2);
         assert_eq!(std::thread::spawn(allocations).join().unwrap(), 0);
         assert!(!is_counting(), "tests run on the system's allocator");
     }

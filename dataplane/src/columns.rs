@@ -16,9 +16,6 @@ pub struct Column {
 pub const GAP: &str = "  ";
 
 /// Writes the headings and one line per row, with `gap` between columns and no trailing spaces.
-///
-/// # Errors
-/// The formatter's error.
 pub fn write(
     f: &mut fmt::Formatter<'_>,
     columns: &[Column],
@@ -29,8 +26,9 @@ pub fn write(
     let escape = |cell: &String| escape_controls(cell, &[]);
     let rows: Vec<Vec<String>> = rows.iter().map(|row| row.iter().map(escape).collect()).collect();
     let lines = || std::iter::once(&headings).chain(&rows);
-    let width = |at: usize| lines().filter_map(|row| Some(row.get(at)?.chars().count())).max();
-    let widths: Vec<usize> = (0..columns.len()).map(|at| width(at).unwrap_or(0)).collect();
+    let width =
+        |index: usize| lines().filter_map(|row| Some(row.get(index)?.chars().count())).max();
+    let widths: Vec<usize> = (0..columns.len()).map(|index| width(index).unwrap_or(0)).collect();
     for row in lines() {
         let cells = row.iter().zip(&widths).zip(columns).map(|((cell, &width), column)| {
             if column.right_aligned { format!("{cell:>width$}") } else { format!("{cell:<width$}") }
@@ -40,13 +38,13 @@ pub fn write(
     Ok(())
 }
 
-/// Replaces characters that a terminal would obey, except those in `kept`, by escapes such as `\u001b`.
-/// JSON keeps its meaning.
-pub fn escape_controls(text: &str, kept: &[char]) -> String {
+/// Replaces characters that a terminal would obey, except those in `allowed`, by escapes such as
+/// `\u001b`. JSON keeps its meaning.
+pub fn escape_controls(text: &str, allowed: &[char]) -> String {
     let is_bidi = |c: char| matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
-        if (c.is_control() || is_bidi(c)) && !kept.contains(&c) {
+        if (c.is_control() || is_bidi(c)) && !allowed.contains(&c) {
             escaped += &format!("\\u{:04x}", u32::from(c));
         } else {
             escaped.push(c);
@@ -59,20 +57,18 @@ pub fn escape_controls(text: &str, kept: &[char]) -> String {
 pub const LAYOUT: &[char] = &['\n', '\t'];
 
 /// Writes a left-aligned table without the columns that are empty in every row.
-///
-/// # Errors
-/// The formatter's error.
 pub fn write_compact<const N: usize>(
     f: &mut fmt::Formatter<'_>,
     headings: [&str; N],
     rows: impl IntoIterator<Item = [String; N]>,
 ) -> fmt::Result {
     let rows: Vec<[String; N]> = rows.into_iter().collect();
-    let used: Vec<usize> =
-        (0..N).filter(|&at| rows.iter().any(|row| !row[at].is_empty())).collect();
-    let column = |&at: &usize| Column { heading: headings[at].to_owned(), right_aligned: false };
-    let columns: Vec<Column> = used.iter().map(column).collect();
-    let cells = |row: &[String; N]| used.iter().map(|&at| row[at].clone()).collect();
+    let used_columns: Vec<usize> =
+        (0..N).filter(|&index| rows.iter().any(|row| !row[index].is_empty())).collect();
+    let column =
+        |&index: &usize| Column { heading: headings[index].to_owned(), right_aligned: false };
+    let columns: Vec<Column> = used_columns.iter().map(column).collect();
+    let cells = |row: &[String; N]| used_columns.iter().map(|&index| row[index].clone()).collect();
     write(f, &columns, GAP, &rows.iter().map(cells).collect::<Vec<_>>())
 }
 

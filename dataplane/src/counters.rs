@@ -55,8 +55,8 @@ pub struct PortCounters {
 
 impl PortCounters {
     /// Adds another set of counters to these. Only the single writer may call this.
-    pub fn absorb(&self, others: &Self) {
-        self.all().zip(others.all()).for_each(|(counter, other)| counter.add(other.read()));
+    pub fn absorb(&self, source: &Self) {
+        self.all().zip(source.all()).for_each(|(counter, other)| counter.add(other.read()));
     }
 
     /// Counts frames that were received but dropped before the pipeline.
@@ -69,8 +69,8 @@ impl PortCounters {
     fn all(&self) -> impl Iterator<Item = &Counter> {
         let Self { rx_packets, rx_bytes, tx_packets, tx_bytes, copies, segments, punted, drops } =
             self;
-        let all = [rx_packets, rx_bytes, tx_packets, tx_bytes, copies, segments, punted];
-        all.into_iter().chain(&drops.0)
+        let totals = [rx_packets, rx_bytes, tx_packets, tx_bytes, copies, segments, punted];
+        totals.into_iter().chain(&drops.0)
     }
 }
 

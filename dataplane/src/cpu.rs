@@ -44,16 +44,17 @@ impl Scheduling {
     /// without the privilege.
     pub fn begin(self) -> Self {
         // SAFETY: all zeroes are a valid `sched_param`.
-        let (mut before, mut next): (sched_param, sched_param) = unsafe { std::mem::zeroed() };
-        next.sched_priority = self.priority;
+        let (mut old_param, mut new_param): (sched_param, sched_param) =
+            unsafe { std::mem::zeroed() };
+        new_param.sched_priority = self.priority;
         // SAFETY: zero is the calling thread; the kernel writes and reads one `sched_param` each, which outlive the calls.
         let policy = unsafe {
             let policy = libc::sched_getscheduler(0);
-            libc::sched_getparam(0, &raw mut before);
-            libc::sched_setscheduler(0, self.policy, &raw const next);
+            libc::sched_getparam(0, &raw mut old_param);
+            libc::sched_setscheduler(0, self.policy, &raw const new_param);
             policy
         };
-        Self { policy, priority: before.sched_priority }
+        Self { policy, priority: old_param.sched_priority }
     }
 }
 
@@ -89,11 +90,11 @@ pub fn tsc_frequency() -> u64 {
 #[cfg(target_arch = "x86_64")]
 fn reported_frequency() -> Option<u64> {
     use core::arch::x86_64::{__cpuid, __get_cpuid_max};
-    const RATIO_AND_CRYSTAL: u32 = 0x15;
-    if __get_cpuid_max(0).0 < RATIO_AND_CRYSTAL {
+    const TSC_LEAF: u32 = 0x15;
+    if __get_cpuid_max(0).0 < TSC_LEAF {
         return None;
     }
-    let leaf = __cpuid(RATIO_AND_CRYSTAL);
+    let leaf = __cpuid(TSC_LEAF);
     let scaled = u64::from(leaf.ecx) * u64::from(leaf.ebx);
     scaled.checked_div(u64::from(leaf.eax)).filter(|&hertz| hertz != 0)
 }
@@ -104,13 +105,14 @@ fn reported_frequency() -> Option<u64> {
 }
 
 fn measured_frequency() -> u64 {
-    const SPAN: Duration = Duration::from_millis(10);
-    let (begin, first) = (Instant::now(), tsc());
-    while begin.elapsed() < SPAN {
+    const SAMPLE_TIME: Duration = Duration::from_millis(10);
+    let (start, start_tsc) = (Instant::now(), tsc());
+    while start.elapsed() < SAMPLE_TIME {
         std::hint::spin_loop();
     }
-    let (elapsed, last) = (begin.elapsed(), tsc());
-    let per_second = u128::from(last.wrapping_sub(first)) * 1_000_000_000 / elapsed.as_nanos();
+    let (elapsed, end_tsc) = (start.elapsed(), tsc());
+    let per_second =
+        u128::from(end_tsc.wrapping_sub(start_tsc)) * 1_000_000_000 / elapsed.as_nanos();
     u64::try_from(per_second).unwrap_or(u64::MAX)
 }
 
@@ -126,11 +128,11 @@ mod tests {
 
     #[test]
     fn tsc_advances_at_its_reported_frequency() {
-        let (begin, first) = (Instant::now(), tsc());
-        while begin.elapsed() < Duration::from_millis(20) {
-            prefetch(&raw const first);
+        let (start, start_tsc) = (Instant::now(), tsc());
+        while start.elapsed() < Duration::from_millis(20) {
+            prefetch(&raw const start_tsc);
         }
-        let (elapsed, ticks) = (begin.elapsed().as_secs_f64(), tsc() - first);
+        let (elapsed, ticks) = (start.elapsed().as_secs_f64(), tsc() - start_tsc);
         #[expect(clippy::cast_precision_loss, reason = "a ratio to within some percent")]
         let ratio = ticks as f64 / (tsc_frequency() as f64 * elapsed);
         assert!((0.8..1.25).contains(&ratio), "counted {ratio} times the expected ticks");

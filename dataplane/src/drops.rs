@@ -25,7 +25,7 @@ impl Reason {
 
     /// The reason with this number; numbers beyond [`Reason::COUNT`] fold into the last.
     pub const fn new(number: u8) -> Self {
-        Self(if number < LAST { number } else { LAST })
+        Self(if number < LAST_REASON { number } else { LAST_REASON })
     }
 
     /// The index of its counter, below [`Reason::COUNT`].
@@ -35,8 +35,8 @@ impl Reason {
     }
 }
 
-const LAST: u8 = 95;
-const _: () = assert!(LAST as usize + 1 == Reason::COUNT);
+const LAST_REASON: u8 = 95;
+const _: () = assert!(LAST_REASON as usize + 1 == Reason::COUNT);
 
 /// Declares drop reasons as constants, numbered upwards from `$first`, and the table `$table` that
 /// explains them.

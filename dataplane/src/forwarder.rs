@@ -14,10 +14,10 @@ use crate::port::af_xdp::{self, AfXdp, Claim, ClaimError, Driven, Umem};
 use crate::time::Nanos;
 
 /// Frames in each queue's fill ring, as in a switch with few ports.
-const FRAMES: u32 = 1024;
+const FILL_FRAMES: u32 = 1024;
 
 /// Room for the fill rings, the transmit rings and a batch.
-const GEOMETRY: Geometry = Geometry { owners: 1, small: 6 * FRAMES as usize, runs: 64 };
+const GEOMETRY: Geometry = Geometry { owners: 1, small: 6 * FILL_FRAMES as usize, runs: 64 };
 
 /// Why a forwarder could not be opened or closed.
 #[derive(Debug, Error)]
@@ -89,9 +89,6 @@ impl Forwarder {
     }
 
     /// Releases the devices. Call it in their namespace.
-    ///
-    /// # Errors
-    /// [`ForwarderError::Claim`] if a program cannot be detached.
     pub fn close(self) -> Result<(), ForwarderError> {
         let Self { left, right, mut pool, .. } = self;
         let mut frames = Vec::new();
@@ -106,21 +103,21 @@ impl Forwarder {
 
 /// Forwards one batch from each queue of `from` to the first queue of `to`.
 fn forward(from: &mut Side, to: &mut Side, pool: &mut Pool, batch: &mut Vec<Packet>) {
-    let Some(out) = to.ports.first_mut() else { return };
+    let Some(egress) = to.ports.first_mut() else { return };
     for port in &mut from.ports {
         port.receive(pool, batch, BATCH, Nanos::default(), &from.counters);
         if batch.is_empty() {
             continue;
         }
         let packets = batch.len() as u64;
-        let refused = out.transmit(pool, batch);
+        let refused = egress.transmit(pool, batch);
         to.counters.tx_packets.add(packets - refused.full - refused.failed);
     }
 }
 
 impl Side {
     fn open(umem: &Umem, pins: &Pins, name: &str, port: PortId) -> Result<Self, ForwarderError> {
-        let (claim, ports) = Claim::take(umem, pins, name, (port, FRAMES))?;
+        let (claim, ports) = Claim::take(umem, pins, name, (port, FILL_FRAMES))?;
         Ok(Self { claim, ports, counters: PortCounters::default() })
     }
 }

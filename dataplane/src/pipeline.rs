@@ -130,12 +130,12 @@ pub trait Pipeline {
     /// Called when all pending packets have been handed to their ports.
     fn flushed(&mut self) {}
 
-    /// When the packets that it has handed off to its own worker are due for another pass.
+    /// When deferred packets (handed off to the same worker) are due for another pass.
     fn held_until(&self) -> Nanos {
         Nanos(0)
     }
 
-    /// Called before that pass.
+    /// Called before deferred packets pass through the pipeline again.
     fn release_held(&mut self) {}
 
     /// Reports a packet that the engine dropped after a verdict or `emit`, for lack of a queue or

@@ -11,7 +11,7 @@
 //! | `current`, `retired` | control, in the mutex | workers, in the mutex, on change only | by control, as the last to refer to it |
 //! | a worker's report | that worker | control | never |
 //!
-//! Lines that must not swap:
+//! Required orderings:
 //!
 //! - In `Subscriber::adopt`, the report comes after the last use of the old snapshot, and it is
 //!   the number that was kept beside the snapshot taken. Were it the newest generation, control
@@ -58,7 +58,7 @@ impl fmt::Display for Generation {
     }
 }
 
-/// The report of a worker that uses no snapshot: newer than any generation.
+/// The generation that a worker reports while it uses no snapshot: above all real ones.
 const OFFLINE: u64 = u64::MAX;
 
 /// Why a worker could not subscribe.
@@ -77,7 +77,7 @@ pub enum SubscribeError {
     Taken(WorkerId),
 }
 
-/// The control thread's side: the current snapshot and the workers' reports.
+/// The publisher's handle: the current snapshot, and the generation that each worker uses.
 pub struct Publication<T> {
     shared: Arc<Shared<T>>,
 }
@@ -115,12 +115,12 @@ impl<T> Publication<T> {
         }
     }
 
-    /// Makes `next` the current snapshot, frees retired ones that no worker uses any more, and
-    /// returns the new generation. Sleeping workers are not woken: ring their
-    /// [`Doorbell`](crate::sleep::Doorbell)s afterwards.
-    pub fn publish(&self, next: Arc<T>) -> Generation {
+    /// Makes `snapshot` the current one, frees retired ones that no worker uses any more, and
+    /// returns the new generation. Sleeping workers are not woken: call
+    /// [`Doorbell::ring`](crate::sleep::Doorbell::ring) for each afterwards.
+    pub fn publish(&self, snapshot: Arc<T>) -> Generation {
         let mut snapshots = self.shared.lock();
-        let previous = std::mem::replace(&mut snapshots.current, next);
+        let previous = std::mem::replace(&mut snapshots.current, snapshot);
         snapshots.retired.push(previous);
         let generation = self.shared.next_generation(&mut snapshots);
         drop(snapshots);
@@ -158,13 +158,13 @@ impl<T> Publication<T> {
     pub fn collect(&self) -> usize {
         let mut snapshots = self.shared.lock();
         // Workers take only the current snapshot, so a count of one can't grow again.
-        let unused: Vec<_> =
+        let unused_snapshots: Vec<_> =
             snapshots.retired.extract_if(.., |old| Arc::strong_count(old) == 1).collect();
-        let left = snapshots.retired.len();
+        let remaining = snapshots.retired.len();
         drop(snapshots);
         // Freed outside the mutex: a worker that takes a snapshot doesn't wait for it.
-        drop(unused);
-        left
+        drop(unused_snapshots);
+        remaining
     }
 
     /// Subscribes `worker`, online and with the current snapshot.
@@ -175,15 +175,16 @@ impl<T> Publication<T> {
     pub fn subscribe(&self, worker: WorkerId) -> Result<Subscriber<T>, SubscribeError> {
         let mut snapshots = self.shared.lock();
         let workers = snapshots.subscribed.len();
-        let unknown = SubscribeError::Unknown { worker, workers };
-        let taken = snapshots.subscribed.get_mut(worker.index()).ok_or(unknown)?;
-        if std::mem::replace(taken, true) {
+        let error = SubscribeError::Unknown { worker, workers };
+        let is_subscribed = snapshots.subscribed.get_mut(worker.index()).ok_or(error)?;
+        if std::mem::replace(is_subscribed, true) {
             return Err(SubscribeError::Taken(worker));
         }
         let current = snapshots.current.clone();
-        let seen = snapshots.generation;
+        let generation = snapshots.generation;
         drop(snapshots);
-        let mut subscriber = Subscriber { shared: self.shared.clone(), worker, seen, current };
+        let mut subscriber =
+            Subscriber { shared: self.shared.clone(), worker, seen: generation, current };
         subscriber.rejoin();
         Ok(subscriber)
     }
@@ -202,7 +203,7 @@ impl<T> Shared<T> {
     }
 }
 
-/// A worker's side: its snapshot, and its report.
+/// A worker's handle: holds its current snapshot, and reports which generation it uses.
 pub struct Subscriber<T> {
     shared: Arc<Shared<T>>,
     worker: WorkerId,
@@ -216,11 +217,11 @@ impl<T> Subscriber<T> {
     /// case is one load and one comparison.
     #[inline(always)]
     pub fn refresh(&mut self) -> bool {
-        let stale = self.is_stale();
-        if stale {
+        let is_stale = self.is_stale();
+        if is_stale {
             self.adopt();
         }
-        stale
+        is_stale
     }
 
     /// The subscribed worker. It has no other subscriber while this one lives.
@@ -283,8 +284,8 @@ impl<T> Subscriber<T> {
 impl<T> Drop for Subscriber<T> {
     fn drop(&mut self) {
         self.report(OFFLINE);
-        if let Some(taken) = self.shared.lock().subscribed.get_mut(self.worker.index()) {
-            *taken = false;
+        if let Some(is_subscribed) = self.shared.lock().subscribed.get_mut(self.worker.index()) {
+            *is_subscribed = false;
         }
     }
 }

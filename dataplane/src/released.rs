@@ -100,9 +100,6 @@ mod flows {
 
     impl Programs {
         /// Has no effect: the underlay's device needs no program.
-        ///
-        /// # Errors
-        /// None.
         #[deprecated]
         pub fn attach_underlay(
             &self,

@@ -116,32 +116,32 @@ mod tests {
     #[test]
     fn collapsing_into_huge_pages_keeps_contents_and_sharing() {
         let lines = SharedLines::create("test", LAYOUT, 100_000).unwrap();
-        let second = SharedLines::map(duplicate(&lines), LAYOUT).unwrap();
+        let mapping = SharedLines::map(duplicate(&lines), LAYOUT).unwrap();
         assert_eq!(lines.as_ptr().addr() % HUGE_PAGE, 4096);
         lines.iter().zip(0..).for_each(|(line, word)| line.0[3].store(word, Ordering::Relaxed));
         lines.collapse(usize::MAX);
         assert!(
-            second.iter().zip(0..).all(|(line, word)| line.0[3].load(Ordering::Relaxed) == word)
+            mapping.iter().zip(0..).all(|(line, word)| line.0[3].load(Ordering::Relaxed) == word)
         );
         lines[67].0[0].store(257, Ordering::Relaxed);
-        assert_eq!(second[67].0[0].load(Ordering::Relaxed), 257);
+        assert_eq!(mapping[67].0[0].load(Ordering::Relaxed), 257);
     }
 
     #[test]
     fn second_mapping_shares_lines_and_header_words() {
-        let first = SharedLines::create("heddle-test", LAYOUT, 257).unwrap();
-        first[256].0[7].store(67, Ordering::Relaxed);
-        first.notes().0[0].store(5, Ordering::Relaxed);
-        let second = SharedLines::map(duplicate(&first), LAYOUT).unwrap();
-        assert_eq!(second.len(), 257);
-        assert_eq!(second[256].0[7].load(Ordering::Relaxed), 67);
-        assert_eq!(second.notes().0[0].load(Ordering::Relaxed), 5);
-        second[0].0[0].store(1, Ordering::Relaxed);
-        assert_eq!(first[0].0[0].load(Ordering::Relaxed), 1);
+        let original = SharedLines::create("heddle-test", LAYOUT, 257).unwrap();
+        original[256].0[7].store(67, Ordering::Relaxed);
+        original.notes().0[0].store(5, Ordering::Relaxed);
+        let mapping = SharedLines::map(duplicate(&original), LAYOUT).unwrap();
+        assert_eq!(mapping.len(), 257);
+        assert_eq!(mapping[256].0[7].load(Ordering::Relaxed), 67);
+        assert_eq!(mapping.notes().0[0].load(Ordering::Relaxed), 5);
+        mapping[0].0[0].store(1, Ordering::Relaxed);
+        assert_eq!(original[0].0[0].load(Ordering::Relaxed), 1);
     }
 
     #[test]
-    fn lines_cost_memory_only_when_touched() {
+    fn shared_memory_pages_are_allocated_only_when_touched() {
         let lines = SharedLines::create("heddle-test", LAYOUT, 1 << 24).unwrap();
         assert_eq!(std::ptr::from_ref(&lines[0]).addr() % 64, 0);
         // `st_blocks` counts 512 bytes; the header may have got a huge page.
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn heap_lines_begin_zeroed_and_have_no_file() {
+    fn heap_backed_table_is_zeroed_and_has_no_file() {
         let lines = SharedLines::heap(67);
         assert!(lines.iter().flat_map(|line| &line.0).all(|w| w.load(Ordering::Relaxed) == 0));
         assert!(lines.len() == 67 && lines.fd().is_none());
@@ -183,12 +183,12 @@ mod tests {
         let name = u64::from_be_bytes(LAYOUT.name);
         let map_error = |file| SharedLines::map(file, LAYOUT).unwrap_err();
 
-        let open = memfd_create("heddle-test", MemfdFlags::ALLOW_SEALING).unwrap();
-        assert!(matches!(map_error(open), SharedError::Unsealed { found: 0 }));
+        let unsealed = memfd_create("heddle-test", MemfdFlags::ALLOW_SEALING).unwrap();
+        assert!(matches!(map_error(unsealed), SharedError::Unsealed { found: 0 }));
         assert!(matches!(map_error(sealed(4095, &[])), SharedError::Short(4095)));
         assert!(matches!(map_error(sealed(4096, &[7])), SharedError::Magic(7)));
-        let old = map_error(sealed(4096, &[magic, 0]));
-        assert!(matches!(old, SharedError::HeaderVersion { found: 0 }));
+        let version_error = map_error(sealed(4096, &[magic, 0]));
+        assert!(matches!(version_error, SharedError::HeaderVersion { found: 0 }));
         for lines in [0, 2, u64::MAX, u64::MAX / 64] {
             let error = map_error(sealed(4096 + 64, &[magic, 1, name, 3, lines]));
             assert!(matches!(error, SharedError::Geometry { lines: l, bytes: 4160 } if l == lines));

@@ -20,12 +20,9 @@ struct SigsysInfo {
 }
 
 /// Installs the handler, which prints a line on standard error and exits with status 1.
-///
-/// # Errors
-/// Those of sigaction(2).
 pub fn install_handler() -> io::Result<()> {
     static ONCE: Once = Once::new();
-    let mut outcome = Ok(());
+    let mut result = Ok(());
     ONCE.call_once(|| {
         // SAFETY: all zeroes are a valid action, without flags or mask.
         let mut action: libc::sigaction = unsafe { mem::zeroed() };
@@ -33,13 +30,13 @@ pub fn install_handler() -> io::Result<()> {
         action.sa_flags = libc::SA_SIGINFO;
         // SAFETY: the action outlives the call, and its handler is async-signal-safe.
         if unsafe { libc::sigaction(libc::SIGSYS, &action, ptr::null_mut()) } != 0 {
-            outcome = Err(io::Error::last_os_error());
+            result = Err(io::Error::last_os_error());
         }
     });
-    outcome
+    result
 }
 
-/// Neither allocates nor locks, since the signal may have interrupted either.
+/// The signal handler. It neither allocates nor locks, since the signal may interrupt either.
 extern "C" fn on_sigsys(_signal: c_int, info: *const siginfo_t, _context: *const c_void) {
     // SAFETY: with SA_SIGINFO, `info` points to a `siginfo_t`, which is larger than the part that
     // is read.

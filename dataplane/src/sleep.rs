@@ -28,7 +28,7 @@ impl Wake for mio::Waker {
     }
 }
 
-/// The doorbell of a thread that sleeps in epoll.
+/// Wakes a thread that sleeps in epoll.
 pub type Bell = Doorbell<mio::Waker>;
 
 /// Wakes one worker, if it sleeps. Shared by the worker and all its producers.
@@ -39,7 +39,7 @@ pub struct Doorbell<W> {
 }
 
 impl<W: Wake> Doorbell<W> {
-    /// The doorbell of a worker that is awake.
+    /// Wraps the waker of a worker that is currently awake.
     pub fn new(waker: W) -> Self {
         Self { asleep: CachePadded::new(AtomicBool::new(false)), waker }
     }
@@ -66,7 +66,7 @@ impl<W: Wake> Doorbell<W> {
     }
 
     /// Wakes the worker if it sleeps and has not been woken yet. Call it after publishing work,
-    /// such as a push to its ring. It costs a fence and a load, so ring once per batch.
+    /// such as a push to its ring. It costs a fence and a load, so call it once per batch.
     ///
     /// # Errors
     /// The waker's error; the worker then sleeps until its own timeout.
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn doorbell_wakes_only_a_sleeping_worker_and_only_once() {
+    fn only_a_sleeping_worker_is_woken_and_only_once() {
         let wakes = WakeCount::default();
         let doorbell = Doorbell::new(&wakes);
         let ring = || {

@@ -9,7 +9,7 @@ use std::{env, process};
 use rustix::io::{FdFlags, fcntl_setfd};
 
 /// The first inherited descriptor (`SD_LISTEN_FDS_START`).
-const START: RawFd = 3;
+const FIRST_FD: RawFd = 3;
 
 /// A duplicate of the inherited socket that listens at this path, if there is one. The original
 /// stays open, and systemd passes it to the next process again.
@@ -19,7 +19,7 @@ pub fn listener(path: &Path) -> Option<OwnedFd> {
         return None;
     }
     let count = RawFd::try_from(number("LISTEN_FDS")?).ok()?;
-    (START..START.checked_add(count)?).find_map(|number| {
+    (FIRST_FD..FIRST_FD.checked_add(count)?).find_map(|number| {
         // SAFETY: systemd passed it open, and this process closes only descriptors that it opened.
         let inherited = unsafe { BorrowedFd::borrow_raw(number) };
         fcntl_setfd(inherited, FdFlags::CLOEXEC).ok()?;

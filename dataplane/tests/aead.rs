@@ -15,7 +15,7 @@ static COUNTING: Counting = Counting;
 static BACKENDS: LazyLock<Vec<Backend>> = LazyLock::new(|| Backend::usable().collect());
 
 /// Every combination of back-end and cipher.
-fn all() -> Vec<(Backend, Cipher)> {
+fn all_cases() -> Vec<(Backend, Cipher)> {
     let with_ciphers = |&backend| Cipher::ALL.map(|cipher| (backend, cipher));
     BACKENDS.iter().flat_map(with_ciphers).collect()
 }
@@ -40,14 +40,16 @@ fn every_back_end_is_usable() {
 #[test]
 fn wycheproof_vectors_pass() {
     for (name, min_count) in [(TestName::AesGcm, 100), (TestName::ChaCha20Poly1305, 200)] {
-        let mut tried = 0;
+        let mut vector_count = 0;
         for group in TestSet::load(name).unwrap().test_groups {
-            let usual = group.nonce_size == 96 && group.tag_size == 128;
-            let Some(cipher) = cipher_of(name, group.key_size).filter(|_| usual) else { continue };
+            let has_esp_sizes = group.nonce_size == 96 && group.tag_size == 128;
+            let Some(cipher) = cipher_of(name, group.key_size).filter(|_| has_esp_sizes) else {
+                continue;
+            };
             group.tests.iter().for_each(|test| check_vector(cipher, test));
-            tried += group.tests.len();
+            vector_count += group.tests.len();
         }
-        assert!(tried >= min_count, "{name:?}: {tried}");
+        assert!(vector_count >= min_count, "{name:?}: {vector_count}");
     }
 }
 
@@ -64,9 +66,9 @@ fn check_vector(cipher: Cipher, test: &Test) {
     for &backend in &*BACKENDS {
         let key = Key::by(backend, cipher, &test.key, *salt).unwrap();
         let mut text = test.ct.to_vec();
-        let opened = key.open(iv, &test.aad, &mut text, icv);
-        assert_eq!(opened.is_err(), test.result.must_fail(), "{key:?}, test {}", test.tc_id);
-        if opened.is_ok() {
+        let result = key.open(iv, &test.aad, &mut text, icv);
+        assert_eq!(result.is_err(), test.result.must_fail(), "{key:?}, test {}", test.tc_id);
+        if result.is_ok() {
             assert_eq!(text, *test.pt);
             assert_eq!(key.seal(iv, &test.aad, &mut text), *icv);
             assert_eq!(text, *test.ct);
@@ -77,16 +79,16 @@ fn check_vector(cipher: Cipher, test: &Test) {
 proptest! {
     #[test]
     fn encrypted_text_decrypts_to_the_original(
-        case in select(all()),
+        case in select(all_cases()),
         iv: [u8; 8],
         aad in vec(any::<u8>(), 0..20),
         text in vec(any::<u8>(), 0..2000),
     ) {
         let key = key(case);
-        let mut sealed = text.clone();
-        let icv = key.seal(iv, &aad, &mut sealed);
-        prop_assert_eq!(key.open(iv, &aad, &mut sealed, &icv), Ok(()));
-        prop_assert_eq!(sealed, text);
+        let mut ciphertext = text.clone();
+        let icv = key.seal(iv, &aad, &mut ciphertext);
+        prop_assert_eq!(key.open(iv, &aad, &mut ciphertext, &icv), Ok(()));
+        prop_assert_eq!(ciphertext, text);
     }
 
     #[test]
@@ -98,13 +100,13 @@ proptest! {
         aad in vec(any::<u8>(), 0..40),
         text in vec(any::<u8>(), 0..9000),
     ) {
-        let expand = |&by| Key::by(by, cipher, &secret[..cipher.key_length()], salt).unwrap();
+        let expand = |&backend| Key::by(backend, cipher, &secret[..cipher.key_length()], salt).unwrap();
         let keys: Vec<Key> = BACKENDS.iter().map(expand).collect();
-        for (sealing, opening) in keys.iter().zip(keys.iter().cycle().skip(1)) {
-            let mut sealed = text.clone();
-            let icv = sealing.seal(iv, &aad, &mut sealed);
-            prop_assert_eq!(opening.open(iv, &aad, &mut sealed, &icv), Ok(()));
-            prop_assert_eq!(&sealed, &text);
+        for (sealer, opener) in keys.iter().zip(keys.iter().cycle().skip(1)) {
+            let mut ciphertext = text.clone();
+            let icv = sealer.seal(iv, &aad, &mut ciphertext);
+            prop_assert_eq!(opener.open(iv, &aad, &mut ciphertext, &icv), Ok(()));
+            prop_assert_eq!(&ciphertext, &text);
         }
     }
 }
@@ -114,14 +116,14 @@ proptest! {
 #[test]
 fn ciphertext_matches_aws_lc_at_every_length_without_overrun() {
     let buffer: Vec<u8> = (0..=250).cycle().take(4300).collect();
-    for case in all() {
+    for case in all_cases() {
         let keys = [key(case), key((Backend::AwsLc, case.1))];
         for length in (0..3100).chain(4050..4130) {
-            let [sealed, expected] = keys.each_ref().map(|key| {
+            let [ciphertext, expected] = keys.each_ref().map(|key| {
                 let mut buffer = buffer.clone();
                 (key.seal([5; 8], &[6; 12], &mut buffer[67..][..length]), buffer)
             });
-            assert!(sealed == expected, "{case:?}, {length} bytes");
+            assert!(ciphertext == expected, "{case:?}, {length} bytes");
         }
     }
 }
@@ -129,27 +131,27 @@ fn ciphertext_matches_aws_lc_at_every_length_without_overrun() {
 /// Flips every bit of the AAD, IV, ciphertext and ICV.
 #[test]
 fn any_flipped_bit_fails_authentication() {
-    const TEXT: usize = 67;
-    for case in all() {
+    const TEXT_LEN: usize = 67;
+    for case in all_cases() {
         let key = key(case);
-        let mut packet = [9; 8 + 8 + TEXT + ICV_LENGTH];
-        let (aad, iv, text, icv) = parts(&mut packet);
+        let mut packet = [9; 8 + 8 + TEXT_LEN + ICV_LENGTH];
+        let (aad, iv, text, icv) = split_packet(&mut packet);
         *icv = key.seal(*iv, aad, text);
         for bit in 0..packet.len() * 8 {
             let mut packet = packet;
             packet[bit / 8] ^= 1 << (bit % 8);
-            let (aad, iv, text, icv) = parts(&mut packet);
+            let (aad, iv, text, icv) = split_packet(&mut packet);
             assert_eq!(key.open(*iv, aad, text, icv), Err(AuthError), "{key:?}, bit {bit}");
-            assert_eq!(text, [0; TEXT], "the text is wiped");
+            assert_eq!(text, [0; TEXT_LEN], "the text is wiped");
         }
-        let (aad, iv, text, icv) = parts(&mut packet);
+        let (aad, iv, text, icv) = split_packet(&mut packet);
         assert_eq!(key.open(*iv, aad, text, icv), Ok(()));
-        assert_eq!(text, [9; TEXT]);
+        assert_eq!(text, [9; TEXT_LEN]);
     }
 }
 
 /// AAD, IV, text and ICV, in the order of RFC 4303.
-fn parts(packet: &mut [u8]) -> (&[u8], &[u8; 8], &mut [u8], &mut [u8; ICV_LENGTH]) {
+fn split_packet(packet: &mut [u8]) -> (&[u8], &[u8; 8], &mut [u8], &mut [u8; ICV_LENGTH]) {
     let (aad, rest) = packet.split_at_mut(8);
     let (iv, rest) = rest.split_first_chunk_mut().unwrap();
     let (text, icv) = rest.split_last_chunk_mut().unwrap();
@@ -158,14 +160,14 @@ fn parts(packet: &mut [u8]) -> (&[u8], &[u8; 8], &mut [u8], &mut [u8; ICV_LENGTH
 
 #[test]
 fn wrong_key_lengths_are_rejected() {
-    for (backend, cipher) in all() {
+    for (backend, cipher) in all_cases() {
         for found in (0..64).filter(|&length| length != cipher.key_length()) {
-            let refused = Key::by(backend, cipher, &vec![0; found], [0; 4]).unwrap_err();
-            assert_eq!(refused, BadKey { cipher, found });
+            let error = Key::by(backend, cipher, &vec![0; found], [0; 4]).unwrap_err();
+            assert_eq!(error, BadKey { cipher, found });
         }
     }
-    let refused = BadKey { cipher: Cipher::Aes128Gcm, found: 20 };
-    assert_eq!(refused.to_string(), "a key of aes-128-gcm has 16 bytes, not 20");
+    let error = BadKey { cipher: Cipher::Aes128Gcm, found: 20 };
+    assert_eq!(error.to_string(), "a key of aes-128-gcm has 16 bytes, not 20");
 }
 
 #[test]
@@ -203,13 +205,13 @@ fn vaes_is_chosen_where_supported_and_used_for_new_keys() {
 fn encryption_and_decryption_do_not_allocate() {
     assert!(is_counting());
     let mut text = [7; 1420];
-    for case in all() {
+    for case in all_cases() {
         let key = key(case);
-        let before = allocations();
-        let sealed = key.seal([0; 8], &[1; 8], &mut text);
-        let opened = key.open([0; 8], &[1; 8], &mut text, &sealed);
-        let damaged = key.open([1; 8], &[1; 8], &mut text, &sealed);
-        assert_eq!(allocations(), before, "{key:?}");
-        assert_eq!((opened, damaged), (Ok(()), Err(AuthError)));
+        let old_count = allocations();
+        let icv = key.seal([0; 8], &[1; 8], &mut text);
+        let result = key.open([0; 8], &[1; 8], &mut text, &icv);
+        let forged = key.open([1; 8], &[1; 8], &mut text, &icv);
+        assert_eq!(allocations(), old_count, "{key:?}");
+        assert_eq!((result, forged), (Ok(()), Err(AuthError)));
     }
 }

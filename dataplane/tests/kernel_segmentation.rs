@@ -23,15 +23,15 @@ use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::TestRunner;
 use zerocopy::IntoBytes;
 
-use packets::{SOURCE, Shape, any_shape};
+use packets::{GsoSpec, SOURCE_MAC, any_spec};
 use wire_end::{in_a_namespace, packet_socket};
 
 const CASES: usize = 257;
 
-const DEADLINE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A TAP without offloads and a packet socket that sends into it.
-struct Wire {
+struct SegmentingTap {
     tap: File,
     socket: OwnedFd,
 }
@@ -39,18 +39,18 @@ struct Wire {
 #[test]
 fn software_gso_matches_the_kernel() {
     in_a_namespace(|| {
-        let mut wire = Wire::new().unwrap();
+        let mut tap = SegmentingTap::new().unwrap();
         let mut runner = TestRunner::deterministic();
         for case in 0..CASES {
-            let shape = shape(&mut runner);
-            let (frame, offload) = shape.build();
+            let spec = kernel_spec(&mut runner);
+            let (frame, offload) = spec.build();
             let header = vnet::Header::from_offload(offload, &frame);
-            wire.send(&header, &frame).unwrap();
-            for (index, ours) in segment_all(&frame, offload).iter().enumerate() {
-                let theirs = wire.receive().unwrap();
-                assert_eq!(&theirs, ours, "segment {index} of case {case}, {shape:?}");
+            tap.send(&header, &frame).unwrap();
+            for (index, segment) in segment_all(&frame, offload).iter().enumerate() {
+                let kernel_segment = tap.receive().unwrap();
+                assert_eq!(&kernel_segment, segment, "segment {index} of case {case}, {spec:?}");
             }
-            assert_eq!(wire.try_receive().unwrap(), None, "an extra segment, case {case}");
+            assert_eq!(tap.try_receive().unwrap(), None, "an extra segment, case {case}");
         }
     });
 }
@@ -58,19 +58,19 @@ fn software_gso_matches_the_kernel() {
 #[test]
 fn kernel_segments_a_coalesced_packet_into_the_originals() {
     in_a_namespace(|| {
-        let mut wire = Wire::new().unwrap();
+        let mut tap = SegmentingTap::new().unwrap();
         let mut runner = TestRunner::deterministic();
         let mut coalesced = 0;
         for case in 0..CASES {
-            let shape = shape(&mut runner);
-            let (frame, offload) = shape.build();
+            let spec = kernel_spec(&mut runner);
+            let (frame, offload) = spec.build();
             let segments = segment_all(&frame, offload);
             let Some((packet, offload, count)) = coalesce(&segments) else { continue };
             coalesced += 1;
-            wire.send(&vnet::Header::from_offload(offload, &packet), &packet).unwrap();
-            for (index, ours) in segments[..count].iter().enumerate() {
-                let theirs = wire.receive().unwrap();
-                assert_eq!(&theirs, ours, "segment {index} of case {case}, {shape:?}");
+            tap.send(&vnet::Header::from_offload(offload, &packet), &packet).unwrap();
+            for (index, segment) in segments[..count].iter().enumerate() {
+                let kernel_segment = tap.receive().unwrap();
+                assert_eq!(&kernel_segment, segment, "segment {index} of case {case}, {spec:?}");
             }
         }
         assert!(coalesced > CASES / 3, "{coalesced} cases had a run");
@@ -82,11 +82,11 @@ const MIN_GSO_SIZE: u16 = 8;
 
 /// A random packet description that the kernel accepts: it drops a GSO packet with only one
 /// segment.
-fn shape(runner: &mut TestRunner) -> Shape {
-    let shape = any_shape().new_tree(runner).unwrap().current();
-    let gso_size = if shape.udp { shape.gso_size } else { shape.gso_size.max(MIN_GSO_SIZE) };
-    let payload = shape.payload.max(usize::from(gso_size) + 1);
-    Shape { payload, gso_size, ..shape }
+fn kernel_spec(runner: &mut TestRunner) -> GsoSpec {
+    let spec = any_spec().new_tree(runner).unwrap().current();
+    let gso_size = if spec.udp { spec.gso_size } else { spec.gso_size.max(MIN_GSO_SIZE) };
+    let payload = spec.payload.max(usize::from(gso_size) + 1);
+    GsoSpec { payload, gso_size, ..spec }
 }
 
 /// All segments of a GSO packet, with complete checksums.
@@ -117,7 +117,7 @@ fn coalesce(segments: &[Vec<u8>]) -> Option<(Vec<u8>, Offload, usize)> {
     offload.is_super().then_some((packet, offload, count))
 }
 
-impl Wire {
+impl SegmentingTap {
     fn new() -> io::Result<Self> {
         let tap = OpenOptions::new()
             .read(true)
@@ -140,15 +140,17 @@ impl Wire {
     }
 
     fn receive(&mut self) -> io::Result<Vec<u8>> {
-        let deadline = Instant::now() + DEADLINE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             if let Some(frame) = self.try_receive()? {
                 return Ok(frame);
             }
-            let left = deadline.checked_duration_since(Instant::now());
-            let timeout = left.ok_or(ErrorKind::TimedOut)?.try_into().map_err(io::Error::other)?;
-            let mut ready = [rustix::event::PollFd::new(&self.tap, rustix::event::PollFlags::IN)];
-            rustix::event::poll(&mut ready, Some(&timeout))?;
+            let remaining = deadline.checked_duration_since(Instant::now());
+            let timeout =
+                remaining.ok_or(ErrorKind::TimedOut)?.try_into().map_err(io::Error::other)?;
+            let mut poll_fds =
+                [rustix::event::PollFd::new(&self.tap, rustix::event::PollFlags::IN)];
+            rustix::event::poll(&mut poll_fds, Some(&timeout))?;
         }
     }
 
@@ -157,7 +159,7 @@ impl Wire {
         let mut frame = vec![0; 1 << 17];
         loop {
             match self.tap.read(&mut frame) {
-                Ok(length) if frame[6..12] == SOURCE => {
+                Ok(length) if frame[6..12] == SOURCE_MAC => {
                     frame.truncate(length);
                     return Ok(Some(frame));
                 }

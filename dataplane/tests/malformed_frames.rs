@@ -9,25 +9,25 @@ use dataplane::wire::layers::Layers;
 use dataplane::wire::{checksum, vnet};
 use proptest::prelude::*;
 
-use packets::{Shape, any_shape};
+use packets::{GsoSpec, any_spec};
 
 proptest! {
     #[test]
-    fn bytes_from_outside_never_cause_a_panic(
-        shape in any_shape(),
+    fn corrupted_gso_packets_never_cause_a_panic(
+        spec in any_spec(),
         changes in prop::collection::vec((0usize..120, any::<u8>()), 0..4),
-        keep in prop_oneof![3 => Just(usize::MAX), 1 => 0usize..200],
+        kept_len in prop_oneof![3 => Just(usize::MAX), 1 => 0usize..200],
         header in any::<[u8; vnet::HEADER_LEN]>(),
-        own_state in any::<bool>(),
+        is_offload_valid in any::<bool>(),
     ) {
-        let (mut frame, mut offload) = Shape { payload: shape.payload.min(4000), ..shape }.build();
-        for (at, value) in changes {
-            if let Some(byte) = frame.get_mut(at) {
+        let (mut frame, mut offload) = GsoSpec { payload: spec.payload.min(4000), ..spec }.build();
+        for (offset, value) in changes {
+            if let Some(byte) = frame.get_mut(offset) {
                 *byte = value;
             }
         }
-        frame.truncate(keep);
-        if !own_state {
+        frame.truncate(kept_len);
+        if !is_offload_valid {
             let header: vnet::Header = zerocopy::transmute!(header);
             offload = header.to_offload(frame.len()).unwrap_or(Offload { gso: Gso::Udp, ..offload });
         }

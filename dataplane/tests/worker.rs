@@ -20,12 +20,12 @@ use dataplane::time::Nanos;
 use dataplane::worker::{Handle, Policy, Worker, WorkerSlot};
 use rtrb::RingBuffer;
 
-const IN: PortId = PortId(0);
-const OUT: PortId = PortId(1);
+const IN_PORT: PortId = PortId(0);
+const OUT_PORT: PortId = PortId(1);
 const ROUNDS: u8 = 67;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Forwards everything to `OUT`, after a handoff to the worker `decider`.
+/// Forwards everything to `OUT_PORT`, after a handoff to the worker `decider`.
 struct Forward {
     decider: WorkerId,
     worker: WorkerId,
@@ -42,7 +42,7 @@ impl Pipeline for Forward {
 
     fn decide<T: Trace>(&mut self, part: &mut [Packet], verdicts: &mut Vec<Verdict>) {
         let verdict = if self.decider == self.worker {
-            Verdict::Forward(Egress { port: OUT, segment: SegmentId(1) })
+            Verdict::Forward(Egress { port: OUT_PORT, segment: SegmentId(1) })
         } else {
             Verdict::Handoff(self.decider)
         };
@@ -51,9 +51,9 @@ impl Pipeline for Forward {
 
     fn emit<T: Trace>(&mut self, _egress: Egress, _packet: &mut Packet) -> Step {
         if T::ON
-            && let Some(seen) = &self.traced
+            && let Some(trace_count) = &self.traced
         {
-            seen.fetch_add(1, Ordering::Relaxed);
+            trace_count.fetch_add(1, Ordering::Relaxed);
         }
         ControlFlow::Continue(())
     }
@@ -71,15 +71,16 @@ impl Pipeline for Forward {
     }
 }
 
-/// Two workers: the first has `IN`, the second `OUT`. Input packets come from a third pool.
-struct Bench {
+/// Two workers: the first has `IN_PORT`, the second `OUT_PORT`. Input packets come from a third
+/// pool.
+struct Fixture {
     workers: Vec<Handle<Forward>>,
     pool: Pool,
     input: FarEnd,
     output: FarEnd,
 }
 
-impl Bench {
+impl Fixture {
     /// The worker `decider` runs the pipeline.
     fn new(decider: WorkerId) -> Self {
         let mut pools = Arena::create(Geometry { owners: 3, small: 257, runs: 1 }).unwrap();
@@ -87,23 +88,23 @@ impl Bench {
         let worker_slots = [0, 1].map(|n| WorkerSlot::new(WorkerId(n)).unwrap());
         let (ring, messages) = RingBuffer::<WorkerMessage>::new(64);
         let sender = RingSender::new(ring, Some(Arc::clone(worker_slots[1].bell())));
-        let first = Rings { to: vec![None, Some(sender)], ..Rings::default() };
-        let second = Rings { from: vec![messages], ..Rings::default() };
+        let sender_rings = Rings { to: vec![None, Some(sender)], ..Rings::default() };
+        let receiver_rings = Rings { from: vec![messages], ..Rings::default() };
         let workers: Vec<_> = worker_slots
             .into_iter()
             .zip(pools)
-            .zip([first, second])
+            .zip([sender_rings, receiver_rings])
             .map(|((worker_slot, pool), rings)| {
                 let pipeline = Forward { decider, worker: pool.owner(), traced: None };
                 let (policy, now) = (Policy::default(), Instant::now());
                 Handle::start(worker_slot, pipeline, pool, rings, policy, now).unwrap()
             })
             .collect();
-        let (into, input) = Memory::pair(IN, 64, Capabilities::VNET);
-        let (out, output) = Memory::pair(OUT, 64, Capabilities::VNET);
-        workers[0].attach(IN, Placement::Here(Box::new(into)), Arc::default()).unwrap();
-        workers[0].attach(OUT, Placement::At(WorkerId(1)), Arc::default()).unwrap();
-        workers[1].attach(OUT, Placement::Here(Box::new(out)), Arc::default()).unwrap();
+        let (in_port, input) = Memory::pair(IN_PORT, 64, Capabilities::VNET);
+        let (out_port, output) = Memory::pair(OUT_PORT, 64, Capabilities::VNET);
+        workers[0].attach(IN_PORT, Placement::Here(Box::new(in_port)), Arc::default()).unwrap();
+        workers[0].attach(OUT_PORT, Placement::At(WorkerId(1)), Arc::default()).unwrap();
+        workers[1].attach(OUT_PORT, Placement::Here(Box::new(out_port)), Arc::default()).unwrap();
         Self { workers, pool, input, output }
     }
 
@@ -114,7 +115,7 @@ impl Bench {
             worker.ask(|_| ()).unwrap();
             until(|| worker.counters().sleeps.read() > sleeps);
         }
-        let mut packet = Packet::new(self.pool.take(Size::Small).unwrap(), IN);
+        let mut packet = Packet::new(self.pool.take(Size::Small).unwrap(), IN_PORT);
         assert!(packet.set_len(60));
         packet.data_mut()[0] = number;
         self.input.tx.push(packet).unwrap();
@@ -137,31 +138,31 @@ fn until(mut condition: impl FnMut() -> bool) {
 
 #[test]
 fn transmit_handoff_wakes_the_sleeping_worker() {
-    let mut bench = Bench::new(WorkerId(0));
+    let mut fixture = Fixture::new(WorkerId(0));
     for number in 0..ROUNDS {
-        assert_eq!(bench.send_one(number), number);
+        assert_eq!(fixture.send_one(number), number);
     }
 }
 
 #[test]
 fn pipeline_handoff_wakes_the_sleeping_worker() {
-    let mut bench = Bench::new(WorkerId(1));
+    let mut fixture = Fixture::new(WorkerId(1));
     for number in 0..ROUNDS {
-        assert_eq!(bench.send_one(number), number);
+        assert_eq!(fixture.send_one(number), number);
     }
 }
 
 #[test]
 fn handed_off_packets_are_traced_at_egress() {
-    let mut bench = Bench::new(WorkerId(0));
-    let seen = Arc::new(AtomicUsize::new(0));
-    let watch = Arc::clone(&seen);
+    let mut fixture = Fixture::new(WorkerId(0));
+    let trace_count = Arc::new(AtomicUsize::new(0));
+    let watch = Arc::clone(&trace_count);
     let watch = move |worker: &mut Worker<Forward>| worker.engine().pipeline().traced = Some(watch);
-    bench.workers[1].ask(watch).unwrap();
+    fixture.workers[1].ask(watch).unwrap();
     for number in 0..ROUNDS {
-        assert_eq!(bench.send_one(number), number);
+        assert_eq!(fixture.send_one(number), number);
     }
-    assert_eq!(seen.load(Ordering::Relaxed), usize::from(ROUNDS));
+    assert_eq!(trace_count.load(Ordering::Relaxed), usize::from(ROUNDS));
 }
 
 const GEOMETRY: Geometry = Geometry { owners: 1, small: 257, runs: 5 };
@@ -210,13 +211,13 @@ impl Port for SlowClosingPort {
 }
 
 /// A worker with one such port, and the channels that observe and release its `close`.
-struct ClosingBench {
+struct CloseFixture {
     worker: Handle<Forward>,
     closing: Receiver<()>,
     close: Sender<()>,
 }
 
-impl ClosingBench {
+impl CloseFixture {
     fn new() -> Self {
         let pool = Arena::create(GEOMETRY).unwrap().remove(0);
         let worker_slot = WorkerSlot::new(pool.owner()).unwrap();
@@ -226,10 +227,10 @@ impl ClosingBench {
             Handle::start(worker_slot, pipeline, pool, Rings::default(), policy, now).unwrap();
         let ((closes, closing), (close, may_close)) = (channel(), channel());
         let port = SlowClosingPort { frames: Vec::new(), closing: closes, may_close };
-        worker.attach(IN, Placement::Here(Box::new(port)), Default::default()).unwrap();
-        let bench = Self { worker, closing, close };
-        bench.until_free(GEOMETRY.small - 67, GEOMETRY.runs - 1);
-        bench
+        worker.attach(IN_PORT, Placement::Here(Box::new(port)), Default::default()).unwrap();
+        let fixture = Self { worker, closing, close };
+        fixture.until_free(GEOMETRY.small - 67, GEOMETRY.runs - 1);
+        fixture
     }
 
     fn until_free(&self, small: usize, runs: usize) {
@@ -243,14 +244,14 @@ impl ClosingBench {
 
 #[test]
 fn worker_keeps_running_while_a_queue_closes() {
-    let bench = ClosingBench::new();
+    let fixture = CloseFixture::new();
     thread::scope(|scope| {
-        let detaching = scope.spawn(|| bench.worker.detach(IN));
-        bench.closing.recv_timeout(TIMEOUT).unwrap();
+        let detach_thread = scope.spawn(|| fixture.worker.detach(IN_PORT));
+        fixture.closing.recv_timeout(TIMEOUT).unwrap();
         // The worker still runs commands, and the frames are not freed yet.
-        assert_eq!(bench.free(), (GEOMETRY.small - 67, GEOMETRY.runs - 1));
-        bench.close.send(()).unwrap();
-        detaching.join().unwrap().unwrap();
+        assert_eq!(fixture.free(), (GEOMETRY.small - 67, GEOMETRY.runs - 1));
+        fixture.close.send(()).unwrap();
+        detach_thread.join().unwrap().unwrap();
     });
-    assert_eq!(bench.free(), (GEOMETRY.small, GEOMETRY.runs));
+    assert_eq!(fixture.free(), (GEOMETRY.small, GEOMETRY.runs));
 }

@@ -94,8 +94,8 @@ impl Object {
             ];
             maps.insert(name.clone(), open(name, shape)?);
         }
-        let opened = definitions.iter().map(|(name, map)| (&**name, maps[name].as_raw_fd(), map));
-        parsed.relocate_maps(opened, &HashSet::new()).map_err(|_| Errno::NOEXEC)?;
+        let map_fds = definitions.iter().map(|(name, map)| (&**name, maps[name].as_raw_fd(), map));
+        parsed.relocate_maps(map_fds, &HashSet::new()).map_err(|_| Errno::NOEXEC)?;
         Ok(Self { parsed, maps })
     }
 
@@ -110,14 +110,14 @@ impl Object {
         const MOVE_CONSTANT: u8 = 0xb7;
         /// The verifier's errors and totals, without a trace of the instructions.
         const BPF_LOG_STATS: u32 = 4;
-        let unknown = || LoadError { source: Errno::NOEXEC, log: String::new() };
-        let program = self.parsed.programs.get(name).ok_or_else(unknown)?;
+        let not_found = || LoadError { source: Errno::NOEXEC, log: String::new() };
+        let program = self.parsed.programs.get(name).ok_or_else(not_found)?;
         let mut code = self.parsed.functions[&program.function_key()].instructions.clone();
         for instruction in code.iter_mut().filter(|instruction| instruction.code == MOVE_CONSTANT) {
             instruction.imm = replacements
                 .iter()
                 .find(|(old, _)| *old == instruction.imm)
-                .map_or(instruction.imm, |to| to.1);
+                .map_or(instruction.imm, |pair| pair.1);
         }
         let (kind, attach_type, flags) = match program.section {
             ProgramSection::SocketFilter => (bpf_prog_type::BPF_PROG_TYPE_SOCKET_FILTER, 0, 0),
@@ -128,7 +128,7 @@ impl Object {
             ProgramSection::Xdp { frags: true, .. } => {
                 (bpf_prog_type::BPF_PROG_TYPE_XDP, BPF_XDP as u32, BPF_F_XDP_HAS_FRAGS)
             }
-            _ => return Err(unknown()),
+            _ => return Err(not_found()),
         };
         let mut attributes = NO_ATTRIBUTES;
         // SAFETY: all zeroes are valid for every member of the union.

@@ -11,7 +11,7 @@ use rustix::ioctl::{Opcode, Setter, ioctl};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 use thiserror::Error;
 
-/// `linux/sockios.h`.
+/// The ethtool ioctl (`linux/sockios.h`).
 const SIOCETHTOOL: Opcode = 0x8946;
 const ETHTOOL_GSTRINGS: u32 = 0x1b;
 const ETHTOOL_GSSET_INFO: u32 = 0x37;
@@ -28,9 +28,9 @@ const STRING_BYTES: usize = 32;
 /// An upper bound on the number of features; Linux had 60 in 2025.
 const MAX_FEATURES: u32 = 4096;
 /// Words of `struct ethtool_get_features_block`: available, requested, active, never changed.
-const GET_WORDS: usize = 4;
+const GET_BLOCK_WORDS: usize = 4;
 /// Words of `struct ethtool_set_features_block`: valid, requested.
-const SET_WORDS: usize = 2;
+const SET_BLOCK_WORDS: usize = 2;
 /// Words in front of the blocks: command and number of blocks.
 const HEAD_WORDS: usize = 2;
 
@@ -117,17 +117,17 @@ pub fn features(device: &str) -> Result<Vec<Feature>, Error> {
     let request = Request::new(device)?;
     let names = request.names()?;
     let blocks = names.len().div_ceil(32);
-    let mut words = vec![0; HEAD_WORDS + blocks * GET_WORDS];
+    let mut words = vec![0; HEAD_WORDS + blocks * GET_BLOCK_WORDS];
     words[0] = ETHTOOL_GFEATURES;
     words[1] = u32::try_from(blocks).unwrap_or(0);
     request.ioctl_command("read the features of", &mut words)?;
     let bit = |feature: usize, word: usize| {
-        words[HEAD_WORDS + feature / 32 * GET_WORDS + word] >> (feature % 32) & 1 == 1
+        words[HEAD_WORDS + feature / 32 * GET_BLOCK_WORDS + word] >> (feature % 32) & 1 == 1
     };
-    let named = names.into_iter().enumerate().filter(|(_, name)| !name.is_empty());
+    let named_bits = names.into_iter().enumerate().filter(|(_, name)| !name.is_empty());
     let feature =
         |(i, name)| Feature { name, active: bit(i, 2), changeable: bit(i, 0) && !bit(i, 3) };
-    Ok(named.map(feature).collect())
+    Ok(named_bits.map(feature).collect())
 }
 
 /// Sets features by name. As with `ethtool -K`, unsupported ones stay unchanged and dependent ones
@@ -135,17 +135,17 @@ pub fn features(device: &str) -> Result<Vec<Feature>, Error> {
 ///
 /// # Errors
 /// As [`features`]; [`Error::UnknownFeature`], and nothing is changed.
-pub fn set_features(device: &str, wanted: &[(&str, bool)]) -> Result<(), Error> {
+pub fn set_features(device: &str, settings: &[(&str, bool)]) -> Result<(), Error> {
     let request = Request::new(device)?;
     let names = request.names()?;
     let blocks = names.len().div_ceil(32);
-    let mut words = vec![0; HEAD_WORDS + blocks * SET_WORDS];
+    let mut words = vec![0; HEAD_WORDS + blocks * SET_BLOCK_WORDS];
     words[0] = ETHTOOL_SFEATURES;
     words[1] = u32::try_from(blocks).unwrap_or(0);
-    for &(name, on) in wanted {
-        let feature = names.iter().position(|known| known == name);
+    for &(name, on) in settings {
+        let feature = names.iter().position(|kernel_name| kernel_name == name);
         let feature = feature.ok_or_else(|| Error::UnknownFeature(name.to_owned()))?;
-        let block = HEAD_WORDS + feature / 32 * SET_WORDS;
+        let block = HEAD_WORDS + feature / 32 * SET_BLOCK_WORDS;
         words[block] |= 1 << (feature % 32);
         words[block + 1] |= u32::from(on) << (feature % 32);
     }
@@ -153,39 +153,27 @@ pub fn set_features(device: &str, wanted: &[(&str, bool)]) -> Result<(), Error> 
 }
 
 /// Enables or disables those [`OFFLOADS`] that are changeable.
-///
-/// # Errors
-/// As [`features`].
 pub fn set_offloads(device: &str, on: bool) -> Result<(), Error> {
     switch(device, &OFFLOADS, on)
 }
 
 /// Enables or disables those of the named features that are changeable.
-///
-/// # Errors
-/// As [`features`].
 pub fn switch(device: &str, names: &[&str], on: bool) -> Result<(), Error> {
-    let known = features(device)?;
-    let switchable = |name: &&str| known.iter().any(|f| f.name == **name && f.changeable);
-    let wanted: Vec<_> = names.iter().filter(|n| switchable(n)).map(|n| (*n, on)).collect();
-    set_features(device, &wanted)
+    let all_features = features(device)?;
+    let is_changeable = |name: &&str| all_features.iter().any(|f| f.name == **name && f.changeable);
+    let settings: Vec<_> = names.iter().filter(|n| is_changeable(n)).map(|n| (*n, on)).collect();
+    set_features(device, &settings)
 }
 
 /// The enabled features among `names`.
-///
-/// # Errors
-/// As [`features`].
 pub fn active<'n>(device: &str, names: &[&'n str]) -> Result<Vec<&'n str>, Error> {
-    let known = features(device)?;
-    let active = |name: &&&str| known.iter().any(|f| f.name == **name && f.active);
+    let all_features = features(device)?;
+    let active = |name: &&&str| all_features.iter().any(|f| f.name == **name && f.active);
     Ok(names.iter().filter(active).copied().collect())
 }
 
 /// The active queues of a device in the calling thread's namespace, or `None` if its driver does
 /// not report them. More may be allocated.
-///
-/// # Errors
-/// As [`features`].
 pub fn queues(device: &str) -> Result<Option<Queues>, Error> {
     match channels(&Request::new(device)?) {
         Ok([.., receive, send, _, combined]) => Ok(Some(Queues {
@@ -257,15 +245,15 @@ impl<'a> Request<'a> {
         words[..3].copy_from_slice(&[ETHTOOL_GSTRINGS, ETH_SS_FEATURES, count]);
         self.ioctl_command("read the feature names of", &mut words)?;
         let bytes: Vec<u8> = words[3..].iter().flat_map(|word| word.to_ne_bytes()).collect();
-        Ok(bytes.chunks_exact(STRING_BYTES).map(text).collect())
+        Ok(bytes.chunks_exact(STRING_BYTES).map(decode_name).collect())
     }
 
     fn feature_count(&self) -> Result<u32, Error> {
         // Command, reserved, mask of string sets (u64, so its halves by byte order), count.
         let mask = (1_u64 << ETH_SS_FEATURES).to_ne_bytes();
         let [a, b, c, d, e, f, g, h] = mask;
-        let (first, second) = (u32::from_ne_bytes([a, b, c, d]), u32::from_ne_bytes([e, f, g, h]));
-        let mut words = [ETHTOOL_GSSET_INFO, 0, first, second, 0];
+        let (word0, word1) = (u32::from_ne_bytes([a, b, c, d]), u32::from_ne_bytes([e, f, g, h]));
+        let mut words = [ETHTOOL_GSSET_INFO, 0, word0, word1, 0];
         self.ioctl_command("count the features of", &mut words)?;
         Ok(words[4].min(MAX_FEATURES))
     }
@@ -278,11 +266,11 @@ impl<'a> Request<'a> {
         // second word (features), is one word (string sets), is a structure of a fixed size
         // (channels), or is `feature_count` names, a number that never changes while a kernel runs
         // and for which `names` made room.
-        let done = unsafe {
+        let result = unsafe {
             let command = Setter::<SIOCETHTOOL, InterfaceRequest>::new(request);
             ioctl(&self.socket, command)
         };
-        done.map_err(|errno| refused(operation, self.device, errno.into()))
+        result.map_err(|errno| refused(operation, self.device, errno.into()))
     }
 }
 
@@ -290,7 +278,7 @@ fn refused(operation: &'static str, device: &str, source: io::Error) -> Error {
     Error::Refused { operation, device: device.to_owned(), source }
 }
 
-fn text(padded: &[u8]) -> String {
+fn decode_name(padded: &[u8]) -> String {
     let end = padded.iter().position(|byte| *byte == 0).unwrap_or(padded.len());
     String::from_utf8_lossy(&padded[..end]).into_owned()
 }
@@ -298,7 +286,6 @@ fn text(padded: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::netlink::Netlink;
     use crate::netns::tests::Guard;
 
     fn active(device: &str, name: &str) -> bool {
@@ -307,57 +294,50 @@ mod tests {
 
     #[test]
     fn offloads_can_be_disabled_and_enabled() {
-        let guard = Guard::new();
-        let work = || {
-            Netlink::open().unwrap().add_veth("a0", "b0", 1, None).unwrap();
-            let chosen = ["tx-tcp-segmentation", "tx-udp-segmentation", "tx-checksum-ip-generic"];
-            assert!(chosen.iter().all(|name| active("a0", name)));
+        Guard::new().with_netlink(|netlink| {
+            netlink.add_veth("a0", "b0", 1, None).unwrap();
+            let sample = ["tx-tcp-segmentation", "tx-udp-segmentation", "tx-checksum-ip-generic"];
+            assert!(sample.iter().all(|name| active("a0", name)));
             set_offloads("a0", false).unwrap();
             assert!(!OFFLOADS.iter().any(|name| active("a0", name)));
             set_offloads("a0", true).unwrap();
-            assert!(chosen.iter().all(|name| active("a0", name)));
+            assert!(sample.iter().all(|name| active("a0", name)));
             set_features("a0", &[("tx-tcp-segmentation", false)]).unwrap();
-            assert!(!active("a0", chosen[0]) && active("a0", chosen[1]));
-        };
-        guard.netns.run(work).unwrap();
+            assert!(!active("a0", sample[0]) && active("a0", sample[1]));
+        });
     }
 
     #[test]
     fn vlan_offloads_can_be_disabled_on_one_veth_end() {
-        let guard = Guard::new();
-        let work = || {
-            Netlink::open().unwrap().add_veth("a0", "b0", 1, None).unwrap();
+        Guard::new().with_netlink(|netlink| {
+            netlink.add_veth("a0", "b0", 1, None).unwrap();
             for names in [TAG_INSERTION, TAG_STRIPPING] {
                 assert!(names.iter().all(|name| active("a0", name)));
                 switch("a0", &names, false).unwrap();
                 assert!(!names.iter().any(|name| active("a0", name)));
             }
             assert!(active("b0", TAG_INSERTION[0]), "the peer is unchanged");
-        };
-        guard.netns.run(work).unwrap();
+        });
     }
 
     #[test]
     fn active_queues_can_be_fewer_than_allocated_ones() {
-        let guard = Guard::new();
-        let work = || {
-            let mut netlink = Netlink::open().unwrap();
+        Guard::new().with_netlink(|netlink| {
             netlink.add_veth("a0", "b0", 3, None).unwrap();
             assert_eq!(queues("a0").unwrap(), Some(Queues { receive: 3, send: 3 }));
-            let fewer = Queues { receive: 2, send: 1 };
-            set_queues("a0", fewer).unwrap();
-            assert_eq!(queues("a0").unwrap(), Some(fewer));
+            let counts = Queues { receive: 2, send: 1 };
+            set_queues("a0", counts).unwrap();
+            assert_eq!(queues("a0").unwrap(), Some(counts));
             assert_eq!(netlink.link("a0").unwrap().unwrap().rx_queues, 3);
             assert!(set_queues("a0", Queues { receive: 4, send: 1 }).is_err());
             assert_eq!(queues("lo").unwrap(), None);
-        };
-        guard.netns.run(work).unwrap();
+        });
     }
 
     #[test]
     fn errors_name_the_missing_device_or_feature() {
-        let missing = features("nosuch0").unwrap_err();
-        assert!(missing.to_string().contains("nosuch0: No such device"), "{missing}");
+        let error = features("nosuch0").unwrap_err();
+        assert!(error.to_string().contains("nosuch0: No such device"), "{error}");
         assert!(matches!(features("sixteen-bytes-no"), Err(Error::BadName(_))));
         let unknown = set_features("lo", &[("tx-telepathy", true)]).unwrap_err();
         assert!(matches!(unknown, Error::UnknownFeature(name) if name == "tx-telepathy"));

@@ -70,7 +70,7 @@ mod tests {
 
     /// The object has a `.rodata` section, which must not be loaded as a map.
     #[test]
-    fn the_kernel_accepts_both_programs() {
+    fn ipvlan_tc_programs_load_and_attach() {
         let guard = Guard::new();
         let mut netlink = guard.netns.run(Netlink::open).unwrap().unwrap();
         netlink.add_veth("a0", "b0", 1, None).unwrap();

@@ -28,7 +28,7 @@ const THREAD_NETNS: &str = "/proc/thread-self/ns/net";
 const NSFS_MAGIC: u64 = 0x6e73_6673;
 
 /// The index of `lo`, which the kernel gives it in every namespace.
-const LOOPBACK: u32 = 1;
+const LOOPBACK_INDEX: u32 = 1;
 
 /// An error of a network namespace operation.
 #[derive(Debug, Error)]
@@ -100,9 +100,6 @@ impl Netns {
     }
 
     /// Opens the namespace of the calling thread.
-    ///
-    /// # Errors
-    /// As [`Netns::open`].
     pub fn current() -> Result<Self, Error> {
         Self::open(THREAD_NETNS)
     }
@@ -119,13 +116,13 @@ impl Netns {
         let path = Path::new(RUN_DIR).join(name);
         share_run_dir().map_err(refused("prepare the directory of", &path))?;
         create_file(&path).map_err(refused("create", &path))?;
-        let created = bind_new_namespace(&path).and_then(|()| Self::open(&path));
-        let created = created.and_then(|namespace| namespace.set_loopback_up().map(|()| namespace));
-        if created.is_err() {
+        let result = bind_new_namespace(&path).and_then(|()| Self::open(&path));
+        let result = result.and_then(|namespace| namespace.set_loopback_up().map(|()| namespace));
+        if result.is_err() {
             // The clean-up is best effort; the first error is reported.
             let _ = Self::remove(name);
         }
-        created
+        result
     }
 
     /// Removes a namespace's name, as `ip netns delete` does. The namespace is destroyed when no
@@ -146,12 +143,9 @@ impl Netns {
     }
 
     /// The namespace's identity, see [`identity_of`].
-    ///
-    /// # Errors
-    /// [`Error::Refused`] if fstat(2) fails.
     pub fn identity(&self) -> Result<Identity, Error> {
-        let found = fstat(&self.fd).map_err(|e| refused("inspect", &self.path)(e.into()))?;
-        Ok(Identity { device: found.st_dev, inode: found.st_ino })
+        let metadata = fstat(&self.fd).map_err(|e| refused("inspect", &self.path)(e.into()))?;
+        Ok(Identity { device: metadata.st_dev, inode: metadata.st_ino })
     }
 
     /// Runs `work` on a new thread inside the namespace, and waits for it. Sockets and devices that
@@ -180,7 +174,7 @@ impl Netns {
     /// # Errors
     /// As [`Netns::run`]; [`Error::Loopback`].
     pub fn set_loopback_up(&self) -> Result<(), Error> {
-        self.run(|| Netlink::open()?.set_up(LOOPBACK))?
+        self.run(|| Netlink::open()?.set_up(LOOPBACK_INDEX))?
             .map_err(|source| Error::Loopback { path: self.path.clone(), source })
     }
 }
@@ -192,14 +186,14 @@ impl Netns {
 /// [`Error::Refused`], with `NotFound` if the name is gone.
 pub fn identity_of(name_or_path: impl AsRef<Path>) -> Result<Identity, Error> {
     let path = path_of(name_or_path);
-    let found = stat(&path).map_err(|e| refused("inspect", &path)(e.into()))?;
-    Ok(Identity { device: found.st_dev, inode: found.st_ino })
+    let metadata = stat(&path).map_err(|e| refused("inspect", &path)(e.into()))?;
+    Ok(Identity { device: metadata.st_dev, inode: metadata.st_ino })
 }
 
 fn path_of(name_or_path: impl AsRef<Path>) -> PathBuf {
-    let given = name_or_path.as_ref();
+    let path = name_or_path.as_ref();
     // Joining an absolute path replaces the directory; a relative one with a slash stays itself.
-    if given.components().count() > 1 { given.to_owned() } else { Path::new(RUN_DIR).join(given) }
+    if path.components().count() > 1 { path.to_owned() } else { Path::new(RUN_DIR).join(path) }
 }
 
 fn refused(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error {
@@ -213,11 +207,11 @@ fn share_run_dir() -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o755).create(RUN_DIR)?;
     let directory = fs::File::open(RUN_DIR)?;
     flock(&directory, FlockOperation::LockExclusive)?;
-    let shared = MountPropagationFlags::SHARED | MountPropagationFlags::REC;
-    if mount_change(RUN_DIR, shared).is_err() {
+    let flags = MountPropagationFlags::SHARED | MountPropagationFlags::REC;
+    if mount_change(RUN_DIR, flags).is_err() {
         // Not a mount point yet.
         mount_bind_recursive(RUN_DIR, RUN_DIR)?;
-        mount_change(RUN_DIR, shared)?;
+        mount_change(RUN_DIR, flags)?;
     }
     Ok(())
 }
@@ -253,7 +247,7 @@ fn on_a_thread<R: Send>(
     thread::scope(|scope| {
         let thread = thread::Builder::new().name("netns".to_owned()).spawn_scoped(scope, work);
         match thread.map_err(refused("start a thread for", path))?.join() {
-            Ok(done) => done,
+            Ok(result) => result,
             Err(panic) => panic::resume_unwind(panic),
         }
     })
@@ -277,6 +271,14 @@ pub(crate) mod tests {
             let netns = Netns::create(&format!("hdltest-{}-{number}", process::id())).unwrap();
             Self { netns }
         }
+
+        /// Runs `work` in the namespace, with a new rtnetlink socket.
+        pub(crate) fn with_netlink<R: Send>(
+            &self,
+            work: impl FnOnce(&mut Netlink) -> R + Send,
+        ) -> R {
+            self.netns.run(|| work(&mut Netlink::open().unwrap())).unwrap()
+        }
     }
 
     impl Drop for Guard {
@@ -288,10 +290,10 @@ pub(crate) mod tests {
     #[test]
     fn namespace_is_created_entered_and_removed() {
         let guard = Guard::new();
-        let inside = guard.netns.run(|| Netns::current().unwrap().identity().unwrap()).unwrap();
-        assert_eq!(inside, guard.netns.identity().unwrap());
-        assert_eq!(inside, identity_of(guard.netns.path()).unwrap());
-        assert_ne!(inside, Netns::current().unwrap().identity().unwrap());
+        let identity = guard.netns.run(|| Netns::current().unwrap().identity().unwrap()).unwrap();
+        assert_eq!(identity, guard.netns.identity().unwrap());
+        assert_eq!(identity, identity_of(guard.netns.path()).unwrap());
+        assert_ne!(identity, Netns::current().unwrap().identity().unwrap());
         let path = guard.netns.path().to_owned();
         drop(guard);
         assert!(Netns::open(&path).unwrap_err().is_not_found());
@@ -303,15 +305,15 @@ pub(crate) mod tests {
 
     #[test]
     fn recreated_namespace_has_a_new_identity() {
-        let first = Guard::new();
-        let name = first.netns.path().file_name().unwrap().to_str().unwrap().to_owned();
+        let guard = Guard::new();
+        let name = guard.netns.path().file_name().unwrap().to_str().unwrap().to_owned();
         Netns::remove(&name).unwrap();
         Netns::create(&name).unwrap();
-        assert_ne!(first.netns.identity().unwrap(), identity_of(&name).unwrap());
+        assert_ne!(guard.netns.identity().unwrap(), identity_of(&name).unwrap());
     }
 
     #[test]
-    fn loopback_is_up_and_sockets_stay_inside() {
+    fn new_namespace_has_loopback_up_and_isolates_sockets() {
         let guard = Guard::new();
         let bind = || std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let listener = guard.netns.run(bind).unwrap();
@@ -328,8 +330,8 @@ pub(crate) mod tests {
         assert!(matches!(Netns::open("/proc/self/status"), Err(Error::NotNamespace(_))));
         let guard = Guard::new();
         let name = guard.netns.path().file_name().unwrap().to_str().unwrap();
-        let again = Netns::create(name).unwrap_err();
-        assert!(matches!(again, Error::Refused { source, .. }
+        let duplicate = Netns::create(name).unwrap_err();
+        assert!(matches!(duplicate, Error::Refused { source, .. }
             if source.kind() == io::ErrorKind::AlreadyExists));
         assert_eq!(guard.netns.identity().unwrap(), identity_of(name).unwrap());
     }
@@ -337,9 +339,9 @@ pub(crate) mod tests {
     #[test]
     fn panic_in_a_namespace_propagates_to_the_caller() {
         let guard = Guard::new();
-        let caught = panic::catch_unwind(panic::AssertUnwindSafe(|| {
+        let result = panic::catch_unwind(panic::AssertUnwindSafe(|| {
             let _ = guard.netns.run(|| panic!("inside"));
         }));
-        assert_eq!(caught.unwrap_err().downcast_ref::<&str>(), Some(&"inside"));
+        assert_eq!(result.unwrap_err().downcast_ref::<&str>(), Some(&"inside"));
     }
 }

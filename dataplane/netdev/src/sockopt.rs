@@ -28,7 +28,7 @@ pub fn attach_filter(socket: impl AsFd, program: &[sock_filter]) -> Result<(), E
 
 /// Attaches an eBPF socket filter, replacing the previous filter.
 pub fn attach_program(socket: impl AsFd, program: impl AsFd) -> Result<(), Errno> {
-    /// `asm-generic/socket.h`.
+    /// The option that attaches an eBPF filter (`asm-generic/socket.h`).
     const SO_ATTACH_BPF: c_int = 50;
     // SAFETY: the value is a descriptor, and holds no address.
     unsafe { set(socket, libc::SOL_SOCKET, SO_ATTACH_BPF, &program.as_fd().as_raw_fd()) }
@@ -61,23 +61,22 @@ pub fn never_fragment(socket: impl AsFd, v4: bool) -> Result<(), Errno> {
 /// ICMP types from 32 on cannot be filtered.
 pub(crate) fn filter_icmp(socket: impl AsFd, v4: bool, allowed_types: &[u8]) -> Result<(), Errno> {
     // One bit per blocked type.
-    let mut blocked = [u32::MAX; 8];
+    let mut blocked_types = [u32::MAX; 8];
     for &kind in allowed_types {
-        blocked[usize::from(kind / 32)] &= !(1 << (kind % 32));
+        blocked_types[usize::from(kind / 32)] &= !(1 << (kind % 32));
     }
     if v4 {
         // SAFETY: a `struct icmp_filter` is the word for the first types.
-        return unsafe { set(socket, SOL_RAW, ICMP_FILTER, &blocked[0]) };
+        return unsafe { set(socket, SOL_RAW, ICMP_FILTER, &blocked_types[0]) };
     }
     // SAFETY: these words are a `struct icmp6_filter`.
-    unsafe { set(socket, libc::IPPROTO_ICMPV6, ICMPV6_FILTER, &blocked) }
+    unsafe { set(socket, libc::IPPROTO_ICMPV6, ICMPV6_FILTER, &blocked_types) }
 }
 
 /// The level of raw sockets' options (`linux/socket.h`).
 const SOL_RAW: c_int = 255;
-/// `linux/icmp.h`.
+/// The options that filter message types (`linux/icmp.h`, `linux/icmpv6.h`).
 const ICMP_FILTER: c_int = 1;
-/// `linux/icmpv6.h`.
 const ICMPV6_FILTER: c_int = 1;
 
 /// Sets an option from the bytes of `value`.

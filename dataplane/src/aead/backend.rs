@@ -65,13 +65,13 @@ impl Backend {
     /// Whether it encrypts as AWS-LC does, and decrypts that again. The lengths cover every
     /// remainder of code for 16 blocks at a time, and packets of several such parts.
     fn matches_aws_lc(self, cipher: Cipher) -> bool {
-        const LONG: usize = 1420;
+        const LONG_LEN: usize = 1420;
         let (key, reference) = (self.test_key(cipher), Self::AwsLc.test_key(cipher));
         if key.backend() == reference.backend() {
             return true;
         }
-        let (iv, aad, plaintext) = ([1; 8], [2; 8], [3; LONG]);
-        (0..=2 * 16 * 16 + 1).chain([992, 993, LONG]).all(|length| {
+        let (iv, aad, plaintext) = ([1; 8], [2; 8], [3; LONG_LEN]);
+        (0..=2 * 16 * 16 + 1).chain([992, 993, LONG_LEN]).all(|length| {
             let (mut text, mut expected) = (plaintext, plaintext);
             let icv = key.seal(iv, &aad, &mut text[..length]);
             icv == reference.seal(iv, &aad, &mut expected[..length])

@@ -86,21 +86,21 @@ impl KnownAnswer {
         let mut text = self.text.to_vec();
         let icv = key.seal(self.iv, self.aad, &mut text);
         let is_encrypted = (&text[..], icv) == (self.ciphertext, self.icv);
-        let opened = key.open(self.iv, self.aad, &mut text, &self.icv);
-        is_encrypted && opened.is_ok() && text == self.text
+        let result = key.open(self.iv, self.aad, &mut text, &self.icv);
+        is_encrypted && result.is_ok() && text == self.text
     }
 }
 
 const fn bytes<const N: usize>(digits: &str) -> [u8; N] {
-    let (digits, mut bytes, mut at) = (digits.as_bytes(), [0; N], 0);
-    while at < N {
-        bytes[at] = value(digits[2 * at]) << 4 | value(digits[2 * at + 1]);
-        at += 1;
+    let (digits, mut bytes, mut index) = (digits.as_bytes(), [0; N], 0);
+    while index < N {
+        bytes[index] = hex_digit(digits[2 * index]) << 4 | hex_digit(digits[2 * index + 1]);
+        index += 1;
     }
     bytes
 }
 
-const fn value(digit: u8) -> u8 {
+const fn hex_digit(digit: u8) -> u8 {
     match digit {
         b'0'..=b'9' => digit - b'0',
         b'a'..=b'f' => digit - b'a' + 10,

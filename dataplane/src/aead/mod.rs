@@ -81,8 +81,8 @@ impl FromStr for Cipher {
     type Err = UnknownCipher;
 
     fn from_str(text: &str) -> Result<Self, UnknownCipher> {
-        let named = |cipher: &Self| cipher.to_string() == text;
-        Self::ALL.into_iter().find(named).ok_or_else(|| UnknownCipher(text.to_owned()))
+        let has_name = |cipher: &Self| cipher.to_string() == text;
+        Self::ALL.into_iter().find(has_name).ok_or_else(|| UnknownCipher(text.to_owned()))
     }
 }
 
@@ -132,12 +132,9 @@ impl Key {
     }
 
     /// Like [`new`](Self::new), with a given back-end. Falls back to AWS-LC if that is unavailable.
-    ///
-    /// # Errors
-    /// As `new`.
     pub fn by(backend: Backend, cipher: Cipher, key: &[u8], salt: [u8; 4]) -> Result<Self, BadKey> {
-        let bad = BadKey { cipher, found: key.len() };
-        let expanded = Expanded::new(backend, cipher, key).ok_or(bad)?;
+        let error = BadKey { cipher, found: key.len() };
+        let expanded = Expanded::new(backend, cipher, key).ok_or(error)?;
         Ok(Self { cipher, salt: salt.into(), expanded })
     }
 

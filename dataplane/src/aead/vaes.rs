@@ -29,9 +29,9 @@ use crate::cpu::prefetch_lines;
 use aes::RoundKeys;
 use ghash::{Powers, Sum};
 
-const BLOCK: usize = 16;
+const BLOCK_LEN: usize = 16;
 /// Two blocks, which one register holds.
-type Pair = [u8; 2 * BLOCK];
+type Pair = [u8; 2 * BLOCK_LEN];
 /// Block pairs between two GHASH reductions.
 const PAIRS: usize = 8;
 type Part = [Pair; PAIRS];
@@ -64,7 +64,7 @@ impl Expanded {
 
 impl Sealer for Expanded {
     fn seal(&self, nonce: Nonce, aad: &[u8], text: &mut [u8]) -> [u8; ICV_LENGTH] {
-        // SAFETY: there is a key, so the processor has these instructions.
+        // SAFETY: a key exists only if the processor has these instructions.
         unsafe { self.0.process::<true>(nonce, aad, text) }
     }
 
@@ -91,38 +91,38 @@ impl Schedule {
     ) -> [u8; ICV_LENGTH] {
         let words: [u32; 3] = transmute!(nonce);
         let [a, b, c] = words.map(u64::from);
-        let first = block(a | b << 32, c | 1 << 32);
-        let mask = self.aes.encrypt(_mm_shuffle_epi8(first, COUNTER));
-        let mut counter = _mm256_add_epi32(_mm256_broadcastsi128_si256(first), TO_ZERO_AND_ONE);
+        let counter0 = block(a | b << 32, c | 1 << 32);
+        let mask = self.aes.encrypt(_mm_shuffle_epi8(counter0, COUNTER));
+        let mut counter = _mm256_add_epi32(_mm256_broadcastsi128_si256(counter0), TO_ZERO_AND_ONE);
         let lengths = block(8 * text.len() as u64, 8 * aad.len() as u64);
         // Read before the text is changed.
-        let end = last_block(text);
+        let last_bytes = last_block(text);
 
         let mut hash = hash_aad(aad, self.powers.first());
         let (pairs, tail) = text.as_chunks_mut();
         let (parts, pairs): (&mut [Part], _) = pairs.as_chunks_mut();
-        let blocks = 2 * pairs.len() + tail.len().div_ceil(BLOCK);
-        let mut at = Powers::FIRST - blocks;
+        let blocks = 2 * pairs.len() + tail.len().div_ceil(BLOCK_LEN);
+        let mut power = Powers::FIRST - blocks;
         // The last multiplication of the AAD's hash is combined with the first of the text's.
-        let mut hash_at = at - 1;
+        let mut hash_power = power - 1;
         if !parts.is_empty() {
-            (hash, hash_at) = (ghash::multiply(hash, self.powers.first()), at);
+            (hash, hash_power) = (ghash::multiply(hash, self.powers.first()), power);
         }
         for index in 0..parts.len() {
             // A packet is too short for the hardware prefetcher.
             prefetch_lines::<4>(parts.as_ptr().wrapping_add(index + 1).cast());
             // Otherwise the compiler copies the round keys and powers to the stack for each packet.
-            let this = black_box(self);
+            let schedule = black_box(self);
             let hashed_part = if SEAL { index.checked_sub(1) } else { Some(index) };
             let stream = match hashed_part {
                 Some(hashed) => {
                     let (mut sum, part) = (Sum::ZERO, &parts[hashed]);
-                    let hash_pair = |step| this.hash_pair(&mut sum, hash, part, step);
-                    let stream = this.encrypt_pairs::<PAIRS>(&mut counter, hash_pair);
+                    let hash_pair = |step| schedule.hash_pair(&mut sum, hash, part, step);
+                    let stream = schedule.encrypt_pairs::<PAIRS>(&mut counter, hash_pair);
                     hash = sum.reduce();
                     stream
                 }
-                None => this.encrypt_pairs(&mut counter, |_| ()),
+                None => schedule.encrypt_pairs(&mut counter, |_| ()),
             };
             for (pair, key) in parts[index].iter_mut().zip(stream) {
                 apply::<SEAL>(pair, key);
@@ -142,15 +142,23 @@ impl Schedule {
 
         let mut sum = Sum::ZERO;
         let ends = _mm256_set_m128i(lengths, hash);
-        sum.add(ends, &self.powers, [hash_at, Powers::FIRST]);
+        sum.add(ends, &self.powers, [hash_power, Powers::FIRST]);
         for (pair, key) in pairs.iter_mut().zip(&stream) {
             let ciphertext = apply::<SEAL>(pair, *key);
-            sum.add(_mm256_shuffle_epi8(ciphertext, REVERSE_PAIR), &self.powers, [at, at + 1]);
-            at += 2;
+            sum.add(
+                _mm256_shuffle_epi8(ciphertext, REVERSE_PAIR),
+                &self.powers,
+                [power, power + 1],
+            );
+            power += 2;
         }
         if !tail.is_empty() {
-            let ciphertext = apply_to_tail::<SEAL>(tail, end, stream[count - 1]);
-            sum.add(_mm256_shuffle_epi8(ciphertext, REVERSE_PAIR), &self.powers, [at, at + 1]);
+            let ciphertext = apply_to_tail::<SEAL>(tail, last_bytes, stream[count - 1]);
+            sum.add(
+                _mm256_shuffle_epi8(ciphertext, REVERSE_PAIR),
+                &self.powers,
+                [power, power + 1],
+            );
         }
         transmute!(_mm_xor_si128(_mm_shuffle_epi8(sum.reduce(), REVERSE), mask))
     }
@@ -164,8 +172,8 @@ impl Schedule {
         if index == 0 {
             blocks = _mm256_xor_si256(blocks, _mm256_set_m128i(ZERO, hash));
         }
-        let at = Powers::FIRST + 1 - 2 * (PAIRS - index);
-        sum.add(blocks, &self.powers, [at, at + 1]);
+        let power = Powers::FIRST + 1 - 2 * (PAIRS - index);
+        sum.add(blocks, &self.powers, [power, power + 1]);
     }
 
     /// Generates at least `count` pairs of key stream. Calls `interleaved` between AES rounds, once
@@ -240,7 +248,7 @@ fn is_gcm_key(cipher: Cipher, key: &[u8]) -> bool {
     matches!(cipher, Cipher::Aes128Gcm | Cipher::Aes256Gcm) && key.len() == cipher.key_length()
 }
 
-/// Compares words of 16 bytes, so the time does not depend on where they differ.
+/// Compares two ICVs in constant time, as 128-bit words.
 fn is_same_icv(a: [u8; ICV_LENGTH], b: [u8; ICV_LENGTH]) -> bool {
     u128::from_ne_bytes(a) == u128::from_ne_bytes(b)
 }
@@ -250,16 +258,16 @@ fn is_same_icv(a: [u8; ICV_LENGTH], b: [u8; ICV_LENGTH]) -> bool {
 #[target_feature(enable = "vaes,vpclmulqdq")]
 fn hash_aad(aad: &[u8], hash_key: __m128i) -> __m128i {
     let mut hash = ZERO;
-    for (index, bytes) in aad.chunks(BLOCK).enumerate() {
+    for (index, bytes) in aad.chunks(BLOCK_LEN).enumerate() {
         if index > 0 {
             hash = ghash::multiply(hash, hash_key);
         }
         // Loads words as they were stored, for store forwarding: see `Key::nonce`.
-        let next = match bytes.split_first_chunk() {
+        let aad_block = match bytes.split_first_chunk() {
             Some((high, low)) => block(start_of_word(low), u64::from_be_bytes(*high)),
             None => block(0, start_of_word(bytes)),
         };
-        hash = _mm_xor_si128(hash, next);
+        hash = _mm_xor_si128(hash, aad_block);
     }
     hash
 }
@@ -277,55 +285,55 @@ fn barrier(pair: &mut __m256i) {
 #[inline]
 #[target_feature(enable = "vaes,vpclmulqdq")]
 fn apply<const SEAL: bool>(pair: &mut Pair, key: __m256i) -> __m256i {
-    let before = transmute!(*pair);
-    let after = _mm256_xor_si256(before, key);
-    *pair = transmute!(after);
-    if SEAL { after } else { before }
+    let input = transmute!(*pair);
+    let output = _mm256_xor_si256(input, key);
+    *pair = transmute!(output);
+    if SEAL { output } else { input }
 }
 
-/// Like [`apply`] for less than a pair; `end` holds the text's last bytes. The result is
+/// Like [`apply`] for less than a pair; `last_bytes` holds the text's last bytes. The result is
 /// zero-padded.
 #[inline]
 #[target_feature(enable = "vaes,vpclmulqdq")]
-fn apply_to_tail<const SEAL: bool>(tail: &mut [u8], end: __m128i, key: __m256i) -> __m256i {
-    let (mut key, rest) = (_mm256_castsi256_si128(key), _mm256_extracti128_si256::<1>(key));
-    let (whole, tail) = tail.split_at_mut(tail.len() & BLOCK);
-    let first = whole.first_chunk_mut().map(|whole: &mut [u8; BLOCK]| {
-        let before = transmute!(*whole);
-        let after = _mm_xor_si128(before, key);
-        *whole = transmute!(after);
-        key = rest;
-        if SEAL { after } else { before }
+fn apply_to_tail<const SEAL: bool>(tail: &mut [u8], last_bytes: __m128i, key: __m256i) -> __m256i {
+    let (mut key, high_key) = (_mm256_castsi256_si128(key), _mm256_extracti128_si256::<1>(key));
+    let (full_block, tail) = tail.split_at_mut(tail.len() & BLOCK_LEN);
+    let low_block = full_block.first_chunk_mut().map(|full_block: &mut [u8; BLOCK_LEN]| {
+        let input = transmute!(*full_block);
+        let output = _mm_xor_si128(input, key);
+        *full_block = transmute!(output);
+        key = high_key;
+        if SEAL { output } else { input }
     });
-    let before = _mm_shuffle_epi8(end, shift(tail.len()));
-    let after = _mm_xor_si128(before, key);
-    write(tail, transmute!(after));
-    let last = if SEAL { _mm_and_si128(after, mask(tail.len())) } else { before };
-    match first {
-        Some(first) => _mm256_set_m128i(last, first),
-        None => _mm256_set_m128i(ZERO, last),
+    let input = _mm_shuffle_epi8(last_bytes, shift(tail.len()));
+    let output = _mm_xor_si128(input, key);
+    write(tail, transmute!(output));
+    let tail_block = if SEAL { _mm_and_si128(output, mask(tail.len())) } else { input };
+    match low_block {
+        Some(low_block) => _mm256_set_m128i(tail_block, low_block),
+        None => _mm256_set_m128i(ZERO, tail_block),
     }
 }
 
 /// A shuffle that moves the last `length` bytes of a block to its start and zeroes the rest.
 #[inline(always)]
 fn shift(length: usize) -> __m128i {
-    const FROM: [[u8; BLOCK]; 2] =
-        [[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15], [0x80; BLOCK]];
-    window(&FROM, length)
+    const INDICES: [[u8; BLOCK_LEN]; 2] =
+        [[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15], [0x80; BLOCK_LEN]];
+    window(&INDICES, length)
 }
 
 /// A mask of the first `length` bytes.
 #[inline(always)]
 fn mask(length: usize) -> __m128i {
-    window(&[[0xff; BLOCK], [0; BLOCK]], length)
+    window(&[[0xff; BLOCK_LEN], [0; BLOCK_LEN]], length)
 }
 
 /// The 16 bytes that start `length` bytes before the second block.
 #[inline(always)]
-fn window(blocks: &[[u8; BLOCK]; 2], length: usize) -> __m128i {
-    let window = blocks.as_flattened()[BLOCK - length..].first_chunk();
-    window.map_or(ZERO, |window: &[u8; BLOCK]| transmute!(*window))
+fn window(blocks: &[[u8; BLOCK_LEN]; 2], length: usize) -> __m128i {
+    let window = blocks.as_flattened()[BLOCK_LEN - length..].first_chunk();
+    window.map_or(ZERO, |window: &[u8; BLOCK_LEN]| transmute!(*window))
 }
 
 /// Writes less than a block, with fixed-size stores.
@@ -345,11 +353,11 @@ fn write(mut target: &mut [u8], mut bytes: u128) {
 fn last_block(text: &[u8]) -> __m128i {
     text.last_chunk().map_or_else(
         || {
-            let mut last = [0; BLOCK];
-            last[BLOCK - text.len()..].copy_from_slice(text);
+            let mut last = [0; BLOCK_LEN];
+            last[BLOCK_LEN - text.len()..].copy_from_slice(text);
             transmute!(last)
         },
-        |last: &[u8; BLOCK]| transmute!(*last),
+        |last: &[u8; BLOCK_LEN]| transmute!(*last),
     )
 }
 

@@ -84,7 +84,7 @@ impl<P: Pipeline> Engine<P> {
         let is_in_use =
             |ring: &mut Consumer<WorkerMessage>| !(ring.is_abandoned() && ring.is_empty());
         self.rings.from.retain_mut(is_in_use);
-        let Some(queue) = self.own_queue(port) else { return };
+        let Some(queue) = self.queue_mut(port) else { return };
         queue.mirror = None;
         if let Some(mirror) = mirror {
             let (ring, copies) = RingBuffer::new(2 * BATCH);

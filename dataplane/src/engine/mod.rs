@@ -36,7 +36,7 @@ use rings::MAX_HELD;
 pub use rings::{Punted, RingSender, Rings, WorkerMessage};
 
 /// Packets per call of [`Pipeline::decide`]: with their table rows they fit a 32 KiB L1 cache.
-const PART: usize = 64;
+const CHUNK_PACKETS: usize = 64;
 
 /// Where a port's packets are transmitted.
 pub enum Placement {
@@ -55,7 +55,7 @@ pub struct Engine<P> {
     pipeline: P,
     pool: Pool,
     slots: Vec<Option<Slot>>,
-    /// Ports whose transmit array is not empty.
+    /// Ports that have packets waiting for transmission.
     dirty: Vec<PortId>,
     rings: Rings,
     /// The underlay port, if there are tunnels.
@@ -98,8 +98,8 @@ impl<P: Pipeline> Engine<P> {
     #[must_use]
     pub fn detach(&mut self, port: PortId) -> Option<Box<dyn Port>> {
         self.flush();
-        let held = self.rings.held.extract_if(.., |packet| packet.in_port == port);
-        held.for_each(|packet| self.pool.give(packet.into_frame()));
+        let packets = self.rings.held.extract_if(.., |packet| packet.in_port == port);
+        packets.for_each(|packet| self.pool.give(packet.into_frame()));
         match self.slots.get_mut(port.index()).and_then(Option::take)?.placement {
             Target::Queue(queue) => Some(queue.port),
             Target::At(_) | Target::Host | Target::Through(_) => None,
@@ -123,7 +123,7 @@ impl<P: Pipeline> Engine<P> {
         }
     }
 
-    fn own_queue(&mut self, port: PortId) -> Option<&mut Queue> {
+    fn queue_mut(&mut self, port: PortId) -> Option<&mut Queue> {
         match self.slots.get_mut(port.index())? {
             Some(Slot { placement: Target::Queue(queue), .. }) => Some(queue),
             _ => None,
@@ -167,23 +167,23 @@ impl<P: Pipeline> Engine<P> {
         self.pipeline.begin(now);
         if let Some(counters) = self.counters(port) {
             counters.rx_packets.add(batch.len() as u64);
-            counters.rx_bytes.add(bytes(batch));
+            counters.rx_bytes.add(total_bytes(batch));
         }
         self.run(batch);
     }
 
-    /// Processes held packets and messages from other workers. Returns whether there were any.
+    /// Processes deferred packets and messages from other workers. Returns whether there were any.
     pub fn run_errands(&mut self, batch: &mut Vec<Packet>, now: Nanos) -> bool {
         let mut busy = self.process_held(batch, now);
         for index in 0..self.rings.from.len() {
             self.pipeline.begin(now);
-            let traced = self.pipeline.tracing();
+            let is_traced = self.pipeline.tracing();
             for _ in 0..BATCH {
                 let Ok(message) = self.rings.from[index].pop() else { break };
                 busy = true;
                 match message {
                     WorkerMessage::Walk(packet) => batch.push(packet),
-                    WorkerMessage::Transmit(egress, packet) if traced => {
+                    WorkerMessage::Transmit(egress, packet) if is_traced => {
                         self.send::<Traced>(egress, packet);
                     }
                     WorkerMessage::Transmit(egress, packet) => {
@@ -196,32 +196,32 @@ impl<P: Pipeline> Engine<P> {
         busy
     }
 
-    /// When [`Engine::run_errands`] will process the held packets, if there are any.
+    /// When [`Engine::run_errands`] will process the deferred packets, if there are any.
     pub fn held_until(&self) -> Option<Nanos> {
         (!self.rings.held.is_empty()).then(|| self.pipeline.held_until())
     }
 
-    /// Processes the held packets again if they are due, and returns whether it did.
+    /// Processes the deferred packets again if they are due, and returns whether it did.
     fn process_held(&mut self, batch: &mut Vec<Packet>, now: Nanos) -> bool {
         if self.held_until().is_none_or(|due| now < due) {
             return false;
         }
         self.pipeline.begin(now);
         self.pipeline.release_held();
-        // A batch comes from one port. Packets that are held again go to the end.
-        let mut left = self.rings.held.len();
-        while left > 0 {
+        // A batch comes from one port. Packets that are deferred again go to the end.
+        let mut remaining = self.rings.held.len();
+        while remaining > 0 {
             let held = &mut self.rings.held;
-            let run =
-                held[..left].iter().take_while(|item| item.in_port == held[0].in_port).count();
-            batch.extend(held.drain(..run));
-            left -= run;
+            let run_len =
+                held[..remaining].iter().take_while(|item| item.in_port == held[0].in_port).count();
+            batch.extend(held.drain(..run_len));
+            remaining -= run_len;
             self.run(batch);
         }
         true
     }
 
-    /// Hands every transmit array to its port, and wakes the host stack if it got packets.
+    /// Transmits the pending packets of every port, and wakes the host stack if it got packets.
     #[inline]
     pub fn flush(&mut self) {
         self.complete();
@@ -246,7 +246,7 @@ impl<P: Pipeline> Engine<P> {
         self.complete();
     }
 
-    /// Completes pending tunnel packets, with the same tables that emitted them.
+    /// Runs [`Pipeline::complete`] on pending tunnel packets, before the tables can change.
     #[inline(always)]
     fn complete(&mut self) {
         if let Some(underlay) = self.underlay
@@ -279,11 +279,11 @@ impl<P: Pipeline> Engine<P> {
     /// and moved once, after the verdict.
     #[inline(always)]
     fn decide<T: Trace>(&mut self, batch: &mut [Packet]) {
-        let entry = batch.first().map(|packet| packet.in_port);
-        for part in batch.chunks_mut(PART) {
+        let in_port = batch.first().map(|packet| packet.in_port);
+        for part in batch.chunks_mut(CHUNK_PACKETS) {
             self.pipeline.decide::<T>(part, &mut self.verdicts);
         }
-        if entry.is_some() && entry == self.underlay {
+        if in_port.is_some() && in_port == self.underlay {
             self.count_tunnel_rx(batch);
         }
     }
@@ -296,7 +296,7 @@ impl<P: Pipeline> Engine<P> {
             let port = run[0].in_port;
             if let Some(counters) = self.counters(port).filter(|_| Some(port) != self.underlay) {
                 counters.rx_packets.add(run.len() as u64);
-                counters.rx_bytes.add(bytes(run));
+                counters.rx_bytes.add(total_bytes(run));
             }
         }
     }
@@ -344,7 +344,7 @@ impl<P: Pipeline> Engine<P> {
         let run = &mut packets.rest()[..count.min(BATCH - queue.transmit.len())];
         let count = run.iter().take_while(|packet| accepted.contains(packet.offload)).count();
         let emitted = self.pipeline.emit_run(egress, &mut run[..count]);
-        queue.bytes += bytes(&run[..emitted.packets]);
+        queue.bytes += total_bytes(&run[..emitted.packets]);
         if emitted.packets > 0 {
             queue.mark_dirty(port, &mut self.dirty);
         }
@@ -439,13 +439,13 @@ impl<P: Pipeline> Engine<P> {
                     queue.complete(&mut self.pipeline);
                     queue.flush(&mut self.pool, &slot.counters);
                 }
-                let inner = packet.len() as u64;
+                let inner_len = packet.len() as u64;
                 let packet = queue.push(packet, underlay, &mut self.dirty);
                 let step = self.pipeline.emit::<T>(egress, packet);
                 queue.bytes += packet.len() as u64;
                 match step {
                     ControlFlow::Break(verdict) => self.retract(underlay, verdict),
-                    ControlFlow::Continue(()) => self.count_tunnel_tx(egress.port, 1, inner),
+                    ControlFlow::Continue(()) => self.count_tunnel_tx(egress.port, 1, inner_len),
                 }
             }
             Target::Queue(_) => self.offload_in_software::<T>(egress, packet),
@@ -482,8 +482,8 @@ impl<P: Pipeline> Engine<P> {
     }
 
     fn hand_off<T: Trace>(&mut self, worker: WorkerId, message: WorkerMessage) {
-        let refused = self.rings.hand_off(worker, message);
-        if let Err(WorkerMessage::Walk(packet) | WorkerMessage::Transmit(_, packet)) = refused {
+        let result = self.rings.hand_off(worker, message);
+        if let Err(WorkerMessage::Walk(packet) | WorkerMessage::Transmit(_, packet)) = result {
             self.drop_and_report::<T>(drops::HANDOFF_FULL, packet);
         }
     }
@@ -515,7 +515,7 @@ impl<P: Pipeline> Engine<P> {
     }
 }
 
-fn bytes(packets: &[Packet]) -> u64 {
+fn total_bytes(packets: &[Packet]) -> u64 {
     packets.iter().map(|packet| packet.len() as u64).sum()
 }
 

@@ -85,7 +85,7 @@ impl Queue {
         }
     }
 
-    /// Completes the packets that were added since the last call.
+    /// Runs [`Pipeline::complete`] on the packets that were queued since the last call.
     #[inline(always)]
     pub(super) fn complete(&mut self, pipeline: &mut impl Pipeline) {
         if self.complete < self.transmit.len() {

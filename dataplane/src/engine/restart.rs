@@ -56,7 +56,7 @@ impl<P: Pipeline> Engine<P> {
                 _ => None,
             });
         let handoffs = queues.map(|(port, queue)| {
-            let copies = queue.descriptors().into_iter().map(|item| item.try_clone_to_owned());
+            let copies = queue.descriptors().into_iter().map(|fd| fd.try_clone_to_owned());
             let (files, parameters) = (copies.collect::<io::Result<_>>()?, queue.parameters());
             Ok(QueueHandoff { port, files, parameters })
         });
@@ -75,12 +75,12 @@ impl<P: Pipeline> Engine<P> {
         else {
             return Ok(Vec::new());
         };
-        queue.port.descriptors().iter().map(|item| item.try_clone_to_owned()).collect()
+        queue.port.descriptors().iter().map(|fd| fd.try_clone_to_owned()).collect()
     }
 
     /// Resumes with the queues and packet memory after another process has used them.
-    pub fn resume(&mut self, ledger: &Ledger, lent: &Lent, left: Reclaim) {
-        self.pool.take_over(ledger, left);
+    pub fn resume(&mut self, ledger: &Ledger, lent: &Lent, reclaim: Reclaim) {
+        self.pool.take_over(ledger, reclaim);
         for slot in self.slots.iter_mut().flatten() {
             if let Target::Queue(queue) = &mut slot.placement {
                 queue.port.resume(&mut self.pool, lent);

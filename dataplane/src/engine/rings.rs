@@ -33,7 +33,7 @@ pub struct RingSender<T> {
     ring: Producer<T>,
     /// `None` if the consumer is polled, as in tests.
     bell: Option<Arc<Bell>>,
-    /// Whether something was pushed since the bell was rung.
+    /// Whether an item was pushed since the consumer was last woken.
     pushed: bool,
 }
 
@@ -78,12 +78,12 @@ pub struct Rings {
     pub from: Vec<Consumer<WorkerMessage>>,
     /// The ring to heddle's host stack.
     pub host: Option<RingSender<Punted>>,
-    /// Packets that this worker handed off to itself, until the pipeline releases them.
+    /// Packets that the pipeline has deferred for another pass on this worker.
     pub held: Vec<Packet>,
 }
 
-/// The maximum numbers of held packets, in total and per port. A datagram has up to 45 fragments of
-/// 1,500 bytes.
+/// The maximum numbers of deferred packets, in total and per port. A datagram has up to 45
+/// fragments of 1,500 bytes.
 pub(super) const MAX_HELD: usize = 128;
 const MAX_HELD_PER_PORT: usize = 64;
 

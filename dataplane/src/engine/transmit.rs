@@ -52,8 +52,8 @@ impl<P: Pipeline> Engine<P> {
                 self.send_all::<T>(egress, &mut group);
             }
             let (in_port, len) = (packet.in_port, plan.segment_len());
-            let allocated = self.with_memory(|pool| Packet::with_room(pool, in_port, len));
-            let mut segment = match allocated {
+            let result = self.with_memory(|pool| Packet::with_room(pool, in_port, len));
+            let mut segment = match result {
                 Ok(segment) => segment,
                 Err(reason) => {
                     self.pipeline.lost::<T>(reason, &packet);
@@ -75,7 +75,7 @@ impl<P: Pipeline> Engine<P> {
         self.pool.give(packet.into_frame());
     }
 
-    /// Sends packets on one port, as a run if possible.
+    /// Sends packets on one port, in one batch if possible.
     fn send_all<T: Trace>(&mut self, egress: Egress, packets: &mut Vec<Packet>) {
         let count = packets.len();
         let mut packets = Drain::new(packets);
@@ -90,8 +90,8 @@ impl<P: Pipeline> Engine<P> {
         let (mut last, mut copies) = (None, 0);
         for index in 0..self.pipeline.copies(flood) {
             let Some(egress) = self.pipeline.copy(flood, index, &packet) else { continue };
-            if let Some(earlier) = last.replace(egress) {
-                self.send_copy::<T>(earlier, &packet);
+            if let Some(previous) = last.replace(egress) {
+                self.send_copy::<T>(previous, &packet);
                 copies += 1;
             }
         }
@@ -117,12 +117,12 @@ impl<P: Pipeline> Engine<P> {
     /// Allocates from the pool. If it is empty, flushes, collects returned frames and tries again.
     fn with_memory<R>(
         &mut self,
-        take: impl Fn(&mut Pool) -> Result<R, Reason>,
+        allocate: impl Fn(&mut Pool) -> Result<R, Reason>,
     ) -> Result<R, Reason> {
-        take(&mut self.pool).or_else(|_| {
+        allocate(&mut self.pool).or_else(|_| {
             self.flush();
             self.pool.collect();
-            take(&mut self.pool)
+            allocate(&mut self.pool)
         })
     }
 

@@ -3,8 +3,8 @@
 use zerocopy::FromBytes;
 
 const MAGIC: u16 = 0xeb9f;
-const STRUCT: u32 = 4;
-const UNION: u32 = 5;
+const KIND_STRUCT: u32 = 4;
+const KIND_UNION: u32 = 5;
 
 /// `struct btf_header`. Each section is an offset from the header's end, and a length.
 #[derive(FromBytes)]
@@ -45,22 +45,22 @@ impl<'b> Btf<'b> {
 
     /// The offset in bits of a structure's member, which may be in an anonymous structure or union.
     pub(super) fn bit_offset(&self, structure: &str, member: &str) -> Option<u32> {
-        let is_wanted = |candidate: &&Type<'_>| {
-            candidate.kind == STRUCT && self.is_named(candidate.name, structure)
+        let is_match = |candidate: &&Type<'_>| {
+            candidate.kind == KIND_STRUCT && self.is_named(candidate.name, structure)
         };
-        self.search(self.types.iter().find(is_wanted)?, member)
+        self.search(self.types.iter().find(is_match)?, member)
     }
 
     fn search(&self, parent: &Type<'_>, member: &str) -> Option<u32> {
-        matches!(parent.kind, STRUCT | UNION).then_some(())?;
+        matches!(parent.kind, KIND_STRUCT | KIND_UNION).then_some(())?;
         parent.data.as_chunks::<12>().0.iter().find_map(|bytes| {
             let [name, id, offset]: [u32; 3] = zerocopy::transmute!(*bytes);
-            let inner = match name {
+            let inner_offset = match name {
                 0 => self.search(self.types.get(id.checked_sub(1)? as usize)?, member)?,
                 _ => self.is_named(name, member).then_some(0)?,
             };
             // The top byte is the width of a bit field.
-            Some((offset & 0xff_ffff) + inner)
+            Some((offset & 0xff_ffff) + inner_offset)
         })
     }
 
@@ -83,7 +83,7 @@ fn take_type<'b>(bytes: &mut &'b [u8]) -> Option<Type<'b>> {
         // ENUM, FUNC_PROTO.
         6 | 13 => 2 * count,
         // With DATASEC and ENUM64.
-        STRUCT | UNION | 15 | 19 => 3 * count,
+        KIND_STRUCT | KIND_UNION | 15 | 19 => 3 * count,
         _ => return None,
     };
     let data;

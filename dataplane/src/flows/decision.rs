@@ -41,12 +41,12 @@ impl DeviceId {
         if index < Self::PARENT { Some(Self(index | Self::ON_HOST | Self::PARENT)) } else { None }
     }
 
-    /// Its index, if it is a parent.
+    /// The device index, if it is a network's parent device.
     pub const fn parent_index(self) -> Option<u32> {
         if self.is_parent() { Some(self.0 % Self::PARENT) } else { None }
     }
 
-    /// Whether it is a parent.
+    /// Whether it is the parent device of a macvlan or ipvlan network.
     pub const fn is_parent(self) -> bool {
         self.0 & Self::PARENT != 0
     }
@@ -78,8 +78,8 @@ pub struct Fields {
 
 const TUNNELLED: u32 = 1 << 31;
 
-/// NICs pad shorter frames.
-const MIN_FRAME: usize = 60;
+/// The shortest Ethernet frame without its FCS. NICs pad shorter ones.
+const MIN_FRAME_LEN: usize = 60;
 
 /// A packet that a decision can match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -99,11 +99,11 @@ pub struct Decision {
     pub matched: Fields,
     /// The egress device and the rewritten headers.
     pub result: Fields,
-    /// Longer IP packets or segments are left to the pipeline.
+    /// The egress MTU. Longer IP packets or segments are left to the pipeline.
     pub mtu: u16,
     /// Whether the packets are routed.
     pub decrements_ttl: bool,
-    /// A SYN that offers a higher MSS is left to the pipeline.
+    /// The maximum TCP MSS. A SYN that offers more is left to the pipeline.
     pub mss: u16,
 }
 
@@ -204,7 +204,7 @@ impl Segment {
         let (ethertype, ip) = rest.split_first_chunk()?;
         let ethertype = u16::from_be_bytes(*ethertype);
         let may_be_padded = device == DeviceId::NONE
-            || device.is_parent() && ethernet::HEADER_LEN + ip.len() <= MIN_FRAME;
+            || device.is_parent() && ethernet::HEADER_LEN + ip.len() <= MIN_FRAME_LEN;
         let payload = |start: usize, end: usize| {
             ip.get(start..end).filter(|_| end == ip.len() || may_be_padded)
         };
@@ -258,7 +258,7 @@ impl Segment {
             buffer[length..length + bytes.len()].copy_from_slice(bytes);
             length += bytes.len();
         };
-        let transport = if protocol == protocol::TCP { 20 } else { 8 };
+        let l4_len = if protocol == protocol::TCP { 20 } else { 8 };
         put(macs.as_flattened());
         if self.fields.tag().is_some() {
             put(&self.fields.tag);
@@ -270,7 +270,7 @@ impl Segment {
                 0x45,
                 dscp << 2,
                 0,
-                20 + transport,
+                20 + l4_len,
                 0,
                 0,
                 0,
@@ -284,14 +284,14 @@ impl Segment {
             put(&header);
         } else {
             put(&ethernet::IPV6.to_be_bytes());
-            put(&[0x60 | dscp >> 2, dscp << 6, 0, 0, 0, transport, protocol, ttl]);
+            put(&[0x60 | dscp >> 2, dscp << 6, 0, 0, 0, l4_len, protocol, ttl]);
             put(addresses.as_flattened());
         }
         put(ports.as_flattened());
         if protocol == protocol::TCP {
             put(&[0, 0, 0, 0, 0, 0, 0, 0, 0x50, self.tcp_flags, 0, 0, 0, 0, 0, 0]);
         } else {
-            put(&[0, transport, 0, 0]);
+            put(&[0, l4_len, 0, 0]);
         }
         &buffer[..length]
     }
@@ -300,7 +300,7 @@ impl Segment {
 /// The start of `struct flow`.
 #[derive(FromBytes, IntoBytes)]
 #[repr(C)]
-struct Encoded {
+struct EncodedDecision {
     matched: Fields,
     result: Fields,
     mtu: u16,
@@ -310,17 +310,18 @@ struct Encoded {
     port_sum: u32,
 }
 
-pub(super) const DECISION_WORDS: usize = size_of::<Encoded>() / 8;
+pub(super) const DECISION_WORDS: usize = size_of::<EncodedDecision>() / 8;
 
+/// The bits of a flow's `flags`, as in `flows.h`.
 const REWRITES: u32 = 1;
 const TRANSLATES: u32 = 2;
 const DECREMENTS_TTL: u32 = 4;
 
 impl Decision {
     /// The decision that turns one packet into another, for any MSS.
-    pub const fn between(arrived: &Segment, left: &Segment, mtu: u16) -> Self {
-        let decrements_ttl = left.ttl != arrived.ttl;
-        Self { matched: arrived.fields, result: left.fields, mtu, decrements_ttl, mss: u16::MAX }
+    pub const fn between(ingress: &Segment, egress: &Segment, mtu: u16) -> Self {
+        let decrements_ttl = egress.ttl != ingress.ttl;
+        Self { matched: ingress.fields, result: egress.fields, mtu, decrements_ttl, mss: u16::MAX }
     }
 
     /// Whether it changes an IP address or a port.
@@ -343,26 +344,29 @@ impl Decision {
             (self.translates(), TRANSLATES),
             (decrements_ttl, DECREMENTS_TTL),
         ];
-        zerocopy::transmute!(Encoded {
+        zerocopy::transmute!(EncodedDecision {
             matched,
             result,
             mtu,
             mss,
             flags: flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)).sum(),
-            address_sum: change(matched.addresses.as_flattened(), result.addresses.as_flattened()),
-            port_sum: change(matched.ports.as_flattened(), result.ports.as_flattened()),
+            address_sum: sum_delta(
+                matched.addresses.as_flattened(),
+                result.addresses.as_flattened()
+            ),
+            port_sum: sum_delta(matched.ports.as_flattened(), result.ports.as_flattened()),
         })
     }
 
     pub(super) fn decode(words: [u64; DECISION_WORDS]) -> Self {
-        let Encoded { matched, result, mtu, mss, flags, .. } = zerocopy::transmute!(words);
+        let EncodedDecision { matched, result, mtu, mss, flags, .. } = zerocopy::transmute!(words);
         Self { matched, result, mtu, mss, decrements_ttl: flags & DECREMENTS_TTL != 0 }
     }
 }
 
 /// The checksum delta for replacing `old` by `new`, in the CPU's byte order. It has at most 21
 /// bits.
-fn change(old: &[u8], new: &[u8]) -> u32 {
+fn sum_delta(old: &[u8], new: &[u8]) -> u32 {
     let word = |bytes: &[u8; 2]| u16::from_ne_bytes(*bytes);
     let words = old.as_chunks().0.iter().zip(new.as_chunks().0);
     words.map(|(old, new)| u32::from(!word(old)) + u32::from(word(new))).sum()

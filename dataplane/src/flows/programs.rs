@@ -24,9 +24,9 @@ use super::table::Table;
 use crate::time::Nanos;
 
 /// The directory of the pins. Another layout of the maps needs another number.
-const DIRECTORY: &str = "flows-1";
-const TABLE: &str = "table";
-const FILTER: &str = "heddle_filter";
+const PIN_DIRECTORY: &str = "flows-1";
+const TABLE_MAP: &str = "table";
+const VETH_FILTER: &str = "heddle_filter";
 const PARENT_FILTER: &str = "heddle_lan";
 
 const KERNEL_BTF: &str = "/sys/kernel/btf/vmlinux";
@@ -45,7 +45,7 @@ pub struct Programs {
     table: Arc<Table>,
     /// The bit offsets of [`SKB_MEMBERS`], if programs can read them.
     skb_layout: Option<[i32; 3]>,
-    /// See [`Pins::share`].
+    /// Keeps the pins from being swept: see [`Pins::share`].
     _lock: Option<File>,
 }
 
@@ -56,7 +56,7 @@ pub enum Hook {
     Veth,
     /// The TAP by which the host's kernel reaches heddle.
     HostLink,
-    /// A parent. Its packet sockets need [`Programs::parent_filter`].
+    /// A network's parent device. Its packet sockets need [`Programs::parent_filter`].
     Parent,
     /// The VXLAN device. It needs [`Table::set_underlay`].
     Tunnel,
@@ -87,12 +87,13 @@ impl Programs {
     /// Loads the programs over the maps of an earlier process, or over new ones. `seed` must be
     /// random. Without `pins`, the maps are new and end with their last user.
     pub fn load(pins: Option<&Pins>, seed: u64) -> Result<Self, Error> {
-        let directory = pins.map(|pins| pins.path().join(DIRECTORY));
-        let lock = pins.map(|pins| pins.share(DIRECTORY)).transpose()?;
-        // A map of commit 713f164.
+        let directory = pins.map(|pins| pins.path().join(PIN_DIRECTORY));
+        let lock = pins.map(|pins| pins.share(PIN_DIRECTORY)).transpose()?;
+        // Removes an obsolete map that commit 713f164 pinned.
         let _ = directory.as_ref().map(|directory| fs::remove_file(directory.join("paths")));
         let object = Object::open(OBJECT, directory.as_deref()).map_err(io::Error::from)?;
-        let array = object.maps.get(TABLE).ok_or_else(|| Error::Object(TABLE.to_owned()))?;
+        let array =
+            object.maps.get(TABLE_MAP).ok_or_else(|| Error::Object(TABLE_MAP.to_owned()))?;
         let mut programs = Self {
             loaded: object.programs().map(|name| (name.clone(), OnceLock::new())).collect(),
             table: Arc::new(Table::map(array.as_fd(), seed)?),
@@ -120,7 +121,7 @@ impl Programs {
 
     /// The directory of the pinned table, which [`Programs::discard`] removes.
     pub fn directory(pins: &Path) -> PathBuf {
-        pins.join(DIRECTORY)
+        pins.join(PIN_DIRECTORY)
     }
 
     /// Disables all flows of a pinned table, and removes its pins. Programs that are still attached
@@ -129,7 +130,7 @@ impl Programs {
         if Self::are_pinned(pins) {
             let array = bpf::open_pinned(&pinned_table(pins)).map_err(io::Error::from)?;
             Table::map(array.as_fd(), 0)?.lease(Nanos(0));
-            fs::remove_dir_all(pins.join(DIRECTORY))?;
+            fs::remove_dir_all(pins.join(PIN_DIRECTORY))?;
         }
         Ok(())
     }
@@ -140,25 +141,16 @@ impl Programs {
     }
 
     /// The filter that keeps offloaded packets from a veth's packet sockets.
-    ///
-    /// # Errors
-    /// [`Error::Object`] if the object lacks it.
     pub fn socket_filter(&self) -> Result<BorrowedFd<'_>, Error> {
-        self.program(FILTER)
+        self.program(VETH_FILTER)
     }
 
     /// The filter for a parent's packet sockets, which also excludes the host's frames.
-    ///
-    /// # Errors
-    /// [`Error::Program`].
     pub fn parent_filter(&self) -> Result<BorrowedFd<'_>, Error> {
         self.program(PARENT_FILTER)
     }
 
     /// Attaches [`Hook::Parent`] before a device's other tc filters, as its packet sockets are.
-    ///
-    /// # Errors
-    /// [`Error::Program`], [`Error::Netlink`].
     pub fn attach_parent(
         &self,
         netlink: &mut Netlink,
@@ -170,9 +162,6 @@ impl Programs {
     }
 
     /// Attaches a program to a device, in place of an earlier process's.
-    ///
-    /// # Errors
-    /// [`Error::Program`], [`Error::Netlink`].
     pub fn attach(&self, netlink: &mut Netlink, index: u32, hook: Hook) -> Result<(), Error> {
         let (program, is_ingress) = (self.program(hook.program())?, hook != Hook::HostLink);
         Ok(netlink.set_last_classifier((index, is_ingress), 1, program, hook.program())?)
@@ -185,8 +174,8 @@ impl Programs {
     /// [`Error::Io`] if the kernel refuses the frame.
     pub fn test_run(&self, hook: Hook, frame: &[u8]) -> Result<Option<Vec<u8>>, Error> {
         const TC_ACT_REDIRECT: u32 = 7;
-        let run = bpf::test_run(self.program(hook.program())?, frame);
-        let (action, frame) = run.map_err(io::Error::from)?;
+        let result = bpf::test_run(self.program(hook.program())?, frame);
+        let (action, frame) = result.map_err(io::Error::from)?;
         Ok((action == TC_ACT_REDIRECT).then_some(frame))
     }
 
@@ -224,5 +213,5 @@ fn skb_layout() -> Option<[i32; 3]> {
 }
 
 fn pinned_table(pins: &Path) -> PathBuf {
-    pins.join(DIRECTORY).join(TABLE)
+    pins.join(PIN_DIRECTORY).join(TABLE_MAP)
 }

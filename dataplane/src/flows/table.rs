@@ -29,18 +29,18 @@ use crate::wire::ipv6::mapped;
 
 /// The maximum number of flows.
 pub const SLOTS: usize = 1 << 16;
-const WAYS: usize = 8;
+const BUCKET_SLOTS: usize = 8;
 const BACKLOG_ROWS: usize = 128;
 const BACKLOG_COLUMNS: usize = 256;
 
 /// A tag's state is in its lowest bits.
-const FREE: u64 = 0;
-const CLAIMED: u64 = 1;
-const LIVE: u64 = 2;
-const RETIRED: u64 = 3;
+const TAG_FREE: u64 = 0;
+const TAG_CLAIMED: u64 = 1;
+const TAG_LIVE: u64 = 2;
+const TAG_RETIRED: u64 = 3;
 const STATE_MASK: u64 = 3;
 
-/// [`Events`] in a slot.
+/// The bits of a slot's `events` word: see [`Events`].
 const NEW_DATA: u64 = 1 << 8;
 const NEW_FIN: u64 = 1 << 9;
 
@@ -90,7 +90,7 @@ struct Slot {
 pub struct Notes {
     /// The packets that the sweeper has counted so far.
     pub packets: AtomicU64,
-    /// Their bytes.
+    /// The bytes that the sweeper has counted so far.
     pub bytes: AtomicU64,
     /// When the sweeper last saw a change, in nanoseconds of `CLOCK_MONOTONIC`.
     pub changed_ns: AtomicU64,
@@ -103,7 +103,7 @@ pub struct Notes {
 pub enum Admission {
     /// When no earlier packet of it waits for a worker.
     AfterBacklog,
-    /// At once.
+    /// Immediately, even if earlier packets wait for a worker.
     AtOnce,
     /// The same as [`Admission::AtOnce`].
     WithSynAck,
@@ -117,9 +117,9 @@ pub enum Admission {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Events {
-    /// Whether there was one without FIN.
+    /// Whether a packet without FIN has passed.
     pub has_data: bool,
-    /// Whether there was one with FIN.
+    /// Whether a packet with FIN has passed.
     pub has_fin: bool,
 }
 
@@ -135,7 +135,7 @@ pub struct FlowHash {
 #[derive(Clone, Copy)]
 pub struct Entry<'t> {
     tag: &'t AtomicU64,
-    seen: u64,
+    tag_value: u64,
     slot: &'t Slot,
 }
 
@@ -194,9 +194,9 @@ impl Table {
     /// Hashes the fields of a packet.
     pub fn hash(&self, fields: &Fields) -> FlowHash {
         let seed = self.shared().seed.load(Relaxed);
-        let of = |fields: Fields| fields.any_ports().words().into_iter().fold(seed, mix);
-        let (pair, unmarked) = (of(*fields), fields.unmarked());
-        let connection = if unmarked == *fields { pair } else { of(unmarked) };
+        let hash_of = |fields: Fields| fields.any_ports().words().into_iter().fold(seed, mix);
+        let (pair, unmarked) = (hash_of(*fields), fields.unmarked());
+        let connection = if unmarked == *fields { pair } else { hash_of(unmarked) };
         let row = fields.device.0 as usize % BACKLOG_ROWS;
         FlowHash { row, pair, exact: mix(connection, fields.port_word()) }
     }
@@ -222,8 +222,8 @@ impl Table {
         let hash = self.bucket_hash(&decision.matched);
         let Shared { tags, slots, .. } = self.shared();
         let claim = |index: &usize| {
-            tags[*index].load(Relaxed) == FREE
-                && tags[*index].compare_exchange(FREE, CLAIMED, Acquire, Relaxed).is_ok()
+            tags[*index].load(Relaxed) == TAG_FREE
+                && tags[*index].compare_exchange(TAG_FREE, TAG_CLAIMED, Acquire, Relaxed).is_ok()
         };
         let Some(index) = bucket(hash).find(claim) else { return false };
         let Slot { packets, bytes, events, notes, .. } = &slots[index];
@@ -233,7 +233,7 @@ impl Table {
         slots[index].admission.store(admission as u64, Relaxed);
         let words = slots[index].decision.iter().zip(decision.encode());
         words.for_each(|(word, value)| word.store(value, Relaxed));
-        tags[index].store(hash << 8 | ((index % WAYS) as u64) << 2 | LIVE, Release);
+        tags[index].store(hash << 8 | ((index % BUCKET_SLOTS) as u64) << 2 | TAG_LIVE, Release);
         true
     }
 
@@ -246,32 +246,34 @@ impl Table {
     }
 
     /// Resets each backlog that is unchanged since the last call: a full socket has dropped those
-    /// packets. `before` keeps the backlogs between calls.
-    pub fn write_off(&self, before: &mut Vec<u64>) {
+    /// packets. `previous` keeps the backlogs between calls.
+    pub fn write_off(&self, previous: &mut Vec<u64>) {
         let backlogs = &self.shared().backlogs;
-        before.resize(backlogs.len(), 0);
-        for (Backlog { missed, forwarded }, before) in backlogs.iter().zip(before) {
-            let done = forwarded.load(Acquire);
-            let backlog = missed.load(Relaxed).wrapping_sub(done);
+        previous.resize(backlogs.len(), 0);
+        for (Backlog { missed, forwarded }, previous) in backlogs.iter().zip(previous) {
+            let forwarded_count = forwarded.load(Acquire);
+            let backlog = missed.load(Relaxed).wrapping_sub(forwarded_count);
             let is_negative = backlog > u64::MAX / 2;
-            if is_negative || backlog != 0 && backlog == *before {
+            if is_negative || backlog != 0 && backlog == *previous {
                 forwarded.fetch_add(backlog, Relaxed);
-                *before = 0;
+                *previous = 0;
             } else {
-                *before = backlog;
+                *previous = backlog;
             }
         }
     }
 
     /// All flows, retired ones included.
     pub fn entries(&self) -> impl Iterator<Item = Entry<'_>> {
-        (0..SLOTS).map(|index| self.entry(index)).filter(|entry| entry.seen & STATE_MASK >= LIVE)
+        (0..SLOTS)
+            .map(|index| self.entry(index))
+            .filter(|entry| entry.tag_value & STATE_MASK >= TAG_LIVE)
     }
 
     /// Frees the slots that a killed process was writing. No worker may be inserting.
     pub fn recover(&self) {
-        for tag in self.shared().tags.iter().filter(|tag| tag.load(Relaxed) == CLAIMED) {
-            tag.store(FREE, Relaxed);
+        for tag in self.shared().tags.iter().filter(|tag| tag.load(Relaxed) == TAG_CLAIMED) {
+            tag.store(TAG_FREE, Relaxed);
         }
     }
 
@@ -285,14 +287,15 @@ impl Table {
     }
 
     fn tagged(&self, hash: u64) -> impl Iterator<Item = Entry<'_>> {
-        let has_tag = move |entry: &Entry<'_>| entry.seen >> 8 == hash << 8 >> 8 && entry.is_live();
+        let has_tag =
+            move |entry: &Entry<'_>| entry.tag_value >> 8 == hash << 8 >> 8 && entry.is_live();
         bucket(hash).map(|index| self.entry(index)).filter(has_tag)
     }
 
     #[inline]
     fn entry(&self, index: usize) -> Entry<'_> {
         let Shared { tags, slots, .. } = self.shared();
-        Entry { tag: &tags[index], seen: tags[index].load(Acquire), slot: &slots[index] }
+        Entry { tag: &tags[index], tag_value: tags[index].load(Acquire), slot: &slots[index] }
     }
 
     #[inline]
@@ -316,9 +319,9 @@ impl<'t> Entry<'t> {
         Decision::decode(self.slot.decision.each_ref().map(|word| word.load(Relaxed)))
     }
 
-    /// Whether the programs could find it when it was looked up.
+    /// Whether the flow was active, rather than retired, when it was looked up.
     pub const fn is_live(&self) -> bool {
-        self.seen & STATE_MASK == LIVE
+        self.tag_value & STATE_MASK == TAG_LIVE
     }
 
     /// Returns the packets and bytes since the last call, and adds them to the notes.
@@ -352,18 +355,23 @@ impl<'t> Entry<'t> {
 
     /// Revokes the flow: further packets go to the workers.
     pub fn retire(&self) {
-        let _ = self.tag.compare_exchange(self.seen, self.seen | RETIRED, Release, Relaxed);
+        let _ = self.tag.compare_exchange(
+            self.tag_value,
+            self.tag_value | TAG_RETIRED,
+            Release,
+            Relaxed,
+        );
     }
 
     /// Frees the slot of a retired flow.
     pub fn free(self) {
-        self.tag.store(FREE, Release);
+        self.tag.store(TAG_FREE, Release);
     }
 }
 
 fn bucket(hash: u64) -> std::ops::Range<usize> {
-    let first = (hash >> 32) as usize & (SLOTS - WAYS);
-    first..first + WAYS
+    let first_slot = (hash >> 32) as usize & (SLOTS - BUCKET_SLOTS);
+    first_slot..first_slot + BUCKET_SLOTS
 }
 
 const fn mix(hash: u64, word: u64) -> u64 {

@@ -31,8 +31,8 @@ pub struct Geometry {
 impl Geometry {
     /// The geometry that fits `budget` bytes: a third of it in small slots, the rest in runs.
     pub fn within(budget: usize, owners: u16) -> Self {
-        let each = budget / usize::from(owners.max(1));
-        Self { owners, small: each / 3 / SMALL_BYTES, runs: each / 3 * 2 / RUN_BYTES }
+        let owner_bytes = budget / usize::from(owners.max(1));
+        Self { owners, small: owner_bytes / 3 / SMALL_BYTES, runs: owner_bytes / 3 * 2 / RUN_BYTES }
     }
 
     /// Bytes of the mapping.
@@ -159,7 +159,7 @@ impl Arena {
     #[inline(always)]
     pub(super) fn slot_at(&self, offset: usize) -> Option<usize> {
         let chunk = offset / SMALL_BYTES;
-        let small = self.small();
+        let small = self.small_slots();
         if chunk < small {
             return Some(chunk);
         }
@@ -170,7 +170,7 @@ impl Arena {
     /// The offset of a slot: the inverse of [`Arena::slot_at`].
     #[inline(always)]
     pub(super) fn start_of(&self, slot: usize) -> usize {
-        let small = self.small();
+        let small = self.small_slots();
         slot.min(small) * SMALL_BYTES + slot.saturating_sub(small) * RUN_BYTES
     }
 
@@ -190,11 +190,11 @@ impl Arena {
     /// The index ranges of an owner's small slots and runs.
     pub(super) fn slots_of(&self, owner: WorkerId) -> [Range<usize>; 2] {
         let Geometry { small, runs, .. } = self.geometry;
-        let of = |first: usize, each: usize| {
-            let start = first + owner.index() * each;
-            start..start + each
+        let range_of = |first: usize, count: usize| {
+            let start = first + owner.index() * count;
+            start..start + count
         };
-        [of(0, small), of(self.small(), runs)]
+        [range_of(0, small), range_of(self.small_slots(), runs)]
     }
 
     /// The token of an owner's slot.
@@ -202,14 +202,14 @@ impl Arena {
     /// # Safety
     /// `slot` is one of [`Arena::slots_of`] that owner, and no token for it exists in this process.
     pub(super) unsafe fn frame_of(&self, slot: usize, owner: WorkerId) -> Frame {
-        let size = if slot < self.small() { Size::Small } else { Size::Run };
+        let size = if slot < self.small_slots() { Size::Small } else { Size::Run };
         // SAFETY: a slot starts inside the mapping, on a chunk boundary; the caller guarantees the
         // rest.
         unsafe { Frame::new(self.base.add(self.start_of(slot)), size, owner) }
     }
 
     #[inline(always)]
-    fn small(&self) -> usize {
+    fn small_slots(&self) -> usize {
         usize::from(self.geometry.owners) * self.geometry.small
     }
 
@@ -220,8 +220,8 @@ impl Arena {
 
     fn map(geometry: Geometry) -> Result<Self, ArenaError> {
         let bytes = geometry.bytes();
-        let huge = MemfdFlags::HUGETLB | MemfdFlags::HUGE_2MB;
-        Self::map_pages(geometry, bytes.next_multiple_of(HUGE_PAGE), huge)
+        let huge_flags = MemfdFlags::HUGETLB | MemfdFlags::HUGE_2MB;
+        Self::map_pages(geometry, bytes.next_multiple_of(HUGE_PAGE), huge_flags)
             .or_else(|_| Self::map_pages(geometry, bytes, MemfdFlags::empty()))
     }
 
@@ -252,17 +252,17 @@ impl Arena {
     fn create_frames(&self, owner: u16) -> (Vec<Frame>, Vec<Frame>) {
         let Geometry { owners, small, runs } = self.geometry;
         #[expect(clippy::cast_possible_truncation, reason = "owners were checked against 256")]
-        let (owner, home) = (usize::from(owner), WorkerId(owner as u8));
+        let (owner, worker) = (usize::from(owner), WorkerId(owner as u8));
         let runs_area = usize::from(owners) * small * SMALL_BYTES;
-        let make = |offset: usize, size| {
+        let new_frame = |offset: usize, size| {
             // SAFETY: every (owner, class, index) names its own range inside the mapping, a memfd
             // is zeroed, and `create_frames` runs once per owner.
-            unsafe { Frame::new(self.base.add(offset), size, home) }
+            unsafe { Frame::new(self.base.add(offset), size, worker) }
         };
         let small_frames =
-            (0..small).map(|i| make((owner * small + i) * SMALL_BYTES, Size::Small)).collect();
+            (0..small).map(|i| new_frame((owner * small + i) * SMALL_BYTES, Size::Small)).collect();
         let run_frames = (0..runs)
-            .map(|i| make(runs_area + (owner * runs + i) * RUN_BYTES, Size::Run))
+            .map(|i| new_frame(runs_area + (owner * runs + i) * RUN_BYTES, Size::Run))
             .collect();
         (small_frames, run_frames)
     }

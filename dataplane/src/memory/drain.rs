@@ -8,9 +8,9 @@ use super::Packet;
 
 /// Empties `batch`, packet by packet in order.
 #[inline(always)]
-pub fn drain_each(batch: &mut Vec<Packet>, each: impl FnMut(Packet)) {
+pub fn drain_each(batch: &mut Vec<Packet>, visit: impl FnMut(Packet)) {
     let count = batch.len();
-    Drain::new(batch).each(count, each);
+    Drain::new(batch).each(count, visit);
 }
 
 /// The owner of a batch's remaining packets. The slots of those that are never taken are lost.
@@ -33,12 +33,12 @@ impl<'b> Drain<'b> {
         self.0
     }
 
-    /// Passes the next `count` packets to `each`.
+    /// Passes the next `count` packets to `visit`.
     #[inline(always)]
-    pub(crate) fn each(&mut self, count: usize, mut each: impl FnMut(Packet)) {
+    pub(crate) fn each(&mut self, count: usize, mut visit: impl FnMut(Packet)) {
         for packet in self.split_off(count) {
             // SAFETY: the packet has left the slice, so this is its only copy.
-            each(unsafe { std::ptr::read(packet) });
+            visit(unsafe { std::ptr::read(packet) });
         }
     }
 
@@ -51,9 +51,9 @@ impl<'b> Drain<'b> {
 
     #[inline(always)]
     fn split_off(&mut self, count: usize) -> &'b [Packet] {
-        let (taken, rest) = std::mem::take(&mut self.0).split_at_mut(count);
+        let (head, rest) = std::mem::take(&mut self.0).split_at_mut(count);
         self.0 = rest;
-        taken
+        head
     }
 }
 

@@ -9,15 +9,16 @@ use crate::ids::WorkerId;
 /// Bytes of a small slot: one chunk, the largest that AF_XDP takes.
 pub const SMALL_BYTES: usize = 4096;
 
-/// Bytes of a run: adjacent chunks that hold a 64 KiB GSO packet with headroom and tailroom.
+/// Bytes of a large slot (a *run*): adjacent chunks that hold a 64 KiB GSO packet with headroom and
+/// tailroom.
 pub const RUN_BYTES: usize = 17 * SMALL_BYTES;
 
 /// The two classes of slots.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Size {
-    /// [`SMALL_BYTES`].
+    /// One chunk of [`SMALL_BYTES`], for ordinary frames.
     Small,
-    /// [`RUN_BYTES`].
+    /// A large slot of [`RUN_BYTES`], for GSO packets.
     Run,
 }
 

@@ -35,7 +35,7 @@ use crate::sync::{AtomicU64, Ordering};
 
 /// The ledger's format: one word per slot. A change of the slot sizes also needs a new version.
 #[cfg(not(loom))]
-const LEDGER: Layout = Layout { name: *b"heddlPKT", version: 1 };
+const LEDGER_LAYOUT: Layout = Layout { name: *b"heddlPKT", version: 1 };
 
 /// The ring on which a frame is lent to the kernel.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -53,7 +53,7 @@ pub enum Return {
     Frame(Frame),
     /// Other descriptors of the slot are still outstanding.
     Part,
-    /// This borrower does not hold the slot for this purpose.
+    /// The slot was not given to the kernel on this socket and ring.
     Foreign,
 }
 
@@ -72,7 +72,7 @@ pub enum Reclaim {
     All,
 }
 
-/// The number of frames that each borrower has on its fill and transmit rings.
+/// The number of frames that each AF_XDP socket has on its fill and transmit rings.
 #[derive(Debug, Default)]
 pub struct Lent(HashMap<u64, [u32; 2]>);
 
@@ -96,13 +96,10 @@ impl Ledger {
     }
 
     /// An empty ledger in shared memory, which another process can take over.
-    ///
-    /// # Errors
-    /// [`SharedError`] when the kernel refuses the memory.
     #[cfg(not(loom))]
     pub fn create(arena: Arc<Arena>) -> Result<Self, SharedError> {
         let lines = arena.slots().div_ceil(ENTRIES_PER_LINE);
-        let lines = SharedLines::create("heddle-packet-ledger", LEDGER, lines)?;
+        let lines = SharedLines::create("heddle-packet-ledger", LEDGER_LAYOUT, lines)?;
         Ok(Self { arena, lines, held: 0 })
     }
 
@@ -112,9 +109,9 @@ impl Ledger {
     /// [`SharedError`] if the file is not a ledger.
     #[cfg(not(loom))]
     pub fn take_over(arena: Arc<Arena>, file: OwnedFd) -> Result<Self, SharedError> {
-        let mut this = Self { arena, lines: SharedLines::map(file, LEDGER)?, held: 0 };
-        this.held = this.next_id() << ID_SHIFT;
-        Ok(this)
+        let mut ledger = Self { arena, lines: SharedLines::map(file, LEDGER_LAYOUT)?, held: 0 };
+        ledger.held = ledger.next_id() << ID_SHIFT;
+        Ok(ledger)
     }
 
     /// The file that another process maps; `None` for a ledger in private memory.
@@ -123,12 +120,12 @@ impl Ledger {
         self.lines.fd()
     }
 
-    /// The arena whose slots are lent.
+    /// The packet memory whose slots it tracks.
     pub fn arena(&self) -> &Arc<Arena> {
         &self.arena
     }
 
-    /// A new borrower. IDs have 40 bits and are never reused.
+    /// Allocates the owner ID for a new AF_XDP socket. IDs have 40 bits and are never reused.
     pub fn borrower(&self) -> Borrower {
         Borrower(self.next_id())
     }
@@ -197,7 +194,7 @@ impl Ledger {
     /// Releases a slot to the process that takes over this memory, and consumes its token.
     pub fn set_free(&self, frame: Frame) {
         if let Some(entry) = self.arena.offset_of(&frame).and_then(|start| self.entry(start)) {
-            entry.store(FREE, Ordering::Relaxed);
+            entry.store(FREE_ENTRY, Ordering::Relaxed);
         }
     }
 
@@ -205,10 +202,10 @@ impl Ledger {
     /// only [`Reclaim::Free`] is safe: it may write to the other slots.
     pub fn take(&self, owner: WorkerId, reclaim: Reclaim, mut give: impl FnMut(Frame)) {
         for slot in self.arena.slots_of(owner).into_iter().flatten() {
-            let Some(entry) = self.at(slot) else { return };
+            let Some(entry) = self.slot_entry(slot) else { return };
             let value = entry.load(Ordering::Relaxed);
             let is_reclaimable = match reclaim {
-                Reclaim::Free => value == FREE,
+                Reclaim::Free => value == FREE_ENTRY,
                 Reclaim::All => value & PARTS_MASK == 0 && value != self.held,
             };
             if is_reclaimable {
@@ -220,19 +217,19 @@ impl Ledger {
         }
     }
 
-    /// Counts the lent frames of every borrower.
+    /// Counts the frames that the kernel holds for each AF_XDP socket.
     pub fn lent_by_all(&self) -> Lent {
         let mut lent = Lent::default();
         for value in self.entries().map(|entry| entry.load(Ordering::Relaxed)) {
             if value & PARTS_MASK != 0 {
                 let purposes = lent.0.entry(value >> ID_SHIFT).or_default();
-                purposes[usize::from(value & TRANSMIT != 0)] += 1;
+                purposes[usize::from(value & TRANSMIT_BIT != 0)] += 1;
             }
         }
         lent
     }
 
-    /// How many frames `from` has for this purpose.
+    /// The number of frames that the kernel holds on this socket's fill or transmit ring.
     pub fn lent(&self, from: &Borrower, purpose: Purpose) -> usize {
         let is_lent = |entry: &&AtomicU64| {
             entry.load(Ordering::Relaxed) & OWNER_MASK == from.owner_bits(purpose)
@@ -242,11 +239,11 @@ impl Ledger {
 
     #[inline(always)]
     fn entry(&self, address: usize) -> Option<&AtomicU64> {
-        self.at(self.arena.slot_at(address)?)
+        self.slot_entry(self.arena.slot_at(address)?)
     }
 
     #[inline(always)]
-    fn at(&self, slot: usize) -> Option<&AtomicU64> {
+    fn slot_entry(&self, slot: usize) -> Option<&AtomicU64> {
         Some(&self.lines.get(slot / ENTRIES_PER_LINE)?.0[slot % ENTRIES_PER_LINE])
     }
 
@@ -266,24 +263,24 @@ impl Ledger {
 }
 
 impl Lent {
-    /// A borrower's numbers of frames on the fill ring and on the transmit ring.
+    /// A socket's numbers of frames on the fill ring and on the transmit ring.
     pub fn of(&self, borrower: &Borrower) -> [u32; 2] {
         self.0.get(&borrower.0).copied().unwrap_or_default()
     }
 }
 
 impl Borrower {
-    /// The ID that identifies the borrower across processes.
+    /// The socket's owner ID, which is valid across processes.
     pub fn number(&self) -> u64 {
         self.0
     }
 
-    /// The borrower and purpose bits of an entry.
+    /// The bits of an entry that identify the socket and the ring.
     #[inline(always)]
     const fn owner_bits(&self, purpose: Purpose) -> u64 {
         let purpose = match purpose {
             Purpose::Fill => 0,
-            Purpose::Transmit => TRANSMIT,
+            Purpose::Transmit => TRANSMIT_BIT,
         };
         self.0 << ID_SHIFT | purpose
     }
@@ -293,13 +290,13 @@ impl Borrower {
 // the borrower's ID. A slot that is not lent has no descriptors, and the ID of the process that
 // holds it.
 const TAG_MASK: u16 = 0x1ff;
-const TRANSMIT: u64 = 1 << 9;
+const TRANSMIT_BIT: u64 = 1 << 9;
 /// The entry of a released slot.
-const FREE: u64 = 1 << 10;
+const FREE_ENTRY: u64 = 1 << 10;
 const PARTS_SHIFT: u32 = 16;
 const PARTS_MASK: u64 = 0xff << PARTS_SHIFT;
 const ID_SHIFT: u32 = 24;
-const OWNER_MASK: u64 = u64::MAX << ID_SHIFT | TRANSMIT;
+const OWNER_MASK: u64 = u64::MAX << ID_SHIFT | TRANSMIT_BIT;
 
 #[cfg(all(test, not(loom)))]
 mod tests {
@@ -323,41 +320,42 @@ mod tests {
     }
 
     #[test]
-    fn lent_frame_is_reclaimed_unchanged_and_only_once() {
+    fn frame_given_to_the_kernel_is_reclaimed_unchanged_and_only_once() {
         let (mut pools, ledger) = ledger();
         let mut socket = ledger.borrower();
         for size in [Size::Small, Size::Run] {
             let mut frame = pools[2].take(size).unwrap();
             frame.bytes_mut().fill(67);
             let (start, tag) = (frame.bytes().as_ptr(), frame.tag());
-            let at = ledger.lend(frame, &mut socket, Purpose::Fill, 1).unwrap();
-            let address = at + size.bytes() - 1;
+            let offset = ledger.lend(frame, &mut socket, Purpose::Fill, 1).unwrap();
+            let address = offset + size.bytes() - 1;
             let Return::Frame(frame) = ledger.reclaim(&mut socket, Purpose::Fill, address) else {
                 panic!("{size:?} did not come back");
             };
             assert_eq!((frame.bytes().as_ptr(), frame.tag(), frame.bytes()[256]), (start, tag, 67));
-            let again = ledger.reclaim(&mut socket, Purpose::Fill, address);
-            assert!(matches!(again, Return::Foreign));
+            let repeat = ledger.reclaim(&mut socket, Purpose::Fill, address);
+            assert!(matches!(repeat, Return::Foreign));
             pools[0].give(frame);
         }
         assert_eq!(free_slots(&mut pools), SLOTS);
     }
 
     #[test]
-    fn address_of_another_borrower_or_ring_yields_no_frame() {
+    fn address_of_another_socket_or_ring_yields_no_frame() {
         let (mut pools, ledger) = ledger();
-        let (mut one, mut other) = (ledger.borrower(), ledger.borrower());
+        let (mut owner, mut socket2) = (ledger.borrower(), ledger.borrower());
         let frame = pools[1].take(Size::Small).unwrap();
-        let at = ledger.lend(frame, &mut one, Purpose::Fill, 1).unwrap();
+        let offset = ledger.lend(frame, &mut owner, Purpose::Fill, 1).unwrap();
         let bytes = GEOMETRY.bytes();
-        for address in [at + SMALL_BYTES, at.wrapping_sub(1), bytes, bytes + 67, usize::MAX] {
-            assert!(matches!(ledger.reclaim(&mut one, Purpose::Fill, address), Return::Foreign));
+        for address in [offset + SMALL_BYTES, offset.wrapping_sub(1), bytes, bytes + 67, usize::MAX]
+        {
+            assert!(matches!(ledger.reclaim(&mut owner, Purpose::Fill, address), Return::Foreign));
         }
-        assert!(matches!(ledger.reclaim(&mut other, Purpose::Fill, at), Return::Foreign));
-        assert!(matches!(ledger.reclaim(&mut one, Purpose::Transmit, at), Return::Foreign));
-        ledger.reclaim_all(&mut other, Purpose::Fill, |frame| panic!("{frame:?}"));
-        assert_eq!(ledger.lent(&one, Purpose::Fill), 1);
-        ledger.reclaim_all(&mut one, Purpose::Fill, |frame| pools[1].give(frame));
+        assert!(matches!(ledger.reclaim(&mut socket2, Purpose::Fill, offset), Return::Foreign));
+        assert!(matches!(ledger.reclaim(&mut owner, Purpose::Transmit, offset), Return::Foreign));
+        ledger.reclaim_all(&mut socket2, Purpose::Fill, |frame| panic!("{frame:?}"));
+        assert_eq!(ledger.lent(&owner, Purpose::Fill), 1);
+        ledger.reclaim_all(&mut owner, Purpose::Fill, |frame| pools[1].give(frame));
         assert_eq!(free_slots(&mut pools), SLOTS);
     }
 
@@ -366,83 +364,91 @@ mod tests {
         let (mut pools, ledger) = ledger();
         let mut socket = ledger.borrower();
         let frame = pools[0].take(Size::Run).unwrap();
-        let at = ledger.lend(frame, &mut socket, Purpose::Transmit, 3).unwrap();
-        for address in [at + 300, at + RUN_BYTES - 1] {
+        let offset = ledger.lend(frame, &mut socket, Purpose::Transmit, 3).unwrap();
+        for address in [offset + 300, offset + RUN_BYTES - 1] {
             let part = ledger.reclaim(&mut socket, Purpose::Transmit, address);
             assert!(matches!(part, Return::Part));
         }
-        let last = ledger.reclaim(&mut socket, Purpose::Transmit, at + 4396);
-        let Return::Frame(frame) = last else { panic!("{last:?}") };
+        let result = ledger.reclaim(&mut socket, Purpose::Transmit, offset + 4396);
+        let Return::Frame(frame) = result else { panic!("{result:?}") };
         pools[0].give(frame);
         assert_eq!(free_slots(&mut pools), SLOTS);
     }
 
     #[test]
-    fn a_frame_of_another_arena_is_not_lent() {
+    fn frame_of_another_arena_is_not_given_to_the_kernel() {
         let (_pools, ledger) = ledger();
-        let mut others = Arena::create(GEOMETRY).unwrap();
+        let mut other_pools = Arena::create(GEOMETRY).unwrap();
         let mut socket = ledger.borrower();
-        let frame = others[0].take(Size::Small).unwrap();
-        let refused = ledger.lend(frame, &mut socket, Purpose::Fill, 1).unwrap_err();
-        others[0].give(refused);
+        let frame = other_pools[0].take(Size::Small).unwrap();
+        let returned = ledger.lend(frame, &mut socket, Purpose::Fill, 1).unwrap_err();
+        other_pools[0].give(returned);
     }
 
     /// Simulates two processes with two mappings of the same files.
     #[test]
-    fn new_process_takes_over_free_lent_and_held_frames() {
-        let mut before = Arena::create(GEOMETRY).unwrap();
-        let ledger = Ledger::create(Arc::clone(before[0].arena())).unwrap();
+    fn new_process_takes_over_free_kernel_owned_and_in_use_frames() {
+        let mut old_pools = Arena::create(GEOMETRY).unwrap();
+        let ledger = Ledger::create(Arc::clone(old_pools[0].arena())).unwrap();
         let mut socket = ledger.borrower();
-        let [first, second] = [0, 2].map(|owner| before[owner].take(Size::Small).unwrap());
-        let at = ledger.lend(first, &mut socket, Purpose::Fill, 1).unwrap();
-        ledger.lend(second, &mut socket, Purpose::Transmit, 1).unwrap();
-        let mut in_use = before[1].take(Size::Run).unwrap();
+        let [fill_frame, tx_frame] =
+            [0, 2].map(|owner| old_pools[owner].take(Size::Small).unwrap());
+        let offset = ledger.lend(fill_frame, &mut socket, Purpose::Fill, 1).unwrap();
+        ledger.lend(tx_frame, &mut socket, Purpose::Transmit, 1).unwrap();
+        let mut in_use = old_pools[1].take(Size::Run).unwrap();
         in_use.bytes_mut()[0] = 67;
 
-        let copy = |file: BorrowedFd<'_>| file.try_clone_to_owned().unwrap();
-        let arena = copy(before[0].arena().memfd());
+        let dup_fd = |file: BorrowedFd<'_>| file.try_clone_to_owned().unwrap();
+        let arena = dup_fd(old_pools[0].arena().memfd());
         assert!(matches!(
-            Arena::take_over(copy(before[0].arena().memfd()), Geometry { small: 5000, ..GEOMETRY }),
+            Arena::take_over(
+                dup_fd(old_pools[0].arena().memfd()),
+                Geometry { small: 5000, ..GEOMETRY }
+            ),
             Err(crate::memory::ArenaError::Short { .. })
         ));
         let mut pools = Arena::take_over(arena, GEOMETRY).unwrap();
-        let next = Arc::clone(pools[0].arena());
-        let next = Ledger::take_over(next, copy(ledger.file().unwrap())).unwrap();
-        pools.iter_mut().for_each(|pool| pool.take_over(&next, Reclaim::Free));
+        let ledger2 = Arc::clone(pools[0].arena());
+        let ledger2 = Ledger::take_over(ledger2, dup_fd(ledger.file().unwrap())).unwrap();
+        pools.iter_mut().for_each(|pool| pool.take_over(&ledger2, Reclaim::Free));
         assert_eq!(free_slots(&mut pools), 0, "nothing is free yet");
-        before.iter_mut().for_each(|pool| pool.leave(&ledger));
-        assert_eq!(free_slots(&mut before), 0);
+        old_pools.iter_mut().for_each(|pool| pool.leave(&ledger));
+        assert_eq!(free_slots(&mut old_pools), 0);
         for _ in 0..2 {
-            pools.iter_mut().for_each(|pool| pool.take_over(&next, Reclaim::Free));
+            pools.iter_mut().for_each(|pool| pool.take_over(&ledger2, Reclaim::Free));
             assert_eq!(free_slots(&mut pools), SLOTS - 3, "all except lent and held frames");
         }
 
-        let mut socket = next.borrower_again(socket.number());
-        assert_eq!(next.lent_by_all().of(&socket), [1, 1]);
-        assert_ne!(next.borrower().number(), socket.number());
-        let Return::Frame(frame) = next.reclaim(&mut socket, Purpose::Fill, at) else { panic!() };
+        let mut socket = ledger2.borrower_again(socket.number());
+        assert_eq!(ledger2.lent_by_all().of(&socket), [1, 1]);
+        assert_ne!(ledger2.borrower().number(), socket.number());
+        let Return::Frame(frame) = ledger2.reclaim(&mut socket, Purpose::Fill, offset) else {
+            panic!()
+        };
         assert_eq!((frame.home(), frame.size()), (WorkerId(0), Size::Small));
         pools[0].give(frame);
         // The first process exits.
         let _ = in_use;
-        pools.iter_mut().for_each(|pool| pool.take_over(&next, Reclaim::All));
+        pools.iter_mut().for_each(|pool| pool.take_over(&ledger2, Reclaim::All));
         assert_eq!(free_slots(&mut pools), SLOTS - 1);
-        let run = std::iter::from_fn(|| pools[1].take(Size::Run)).any(|run| run.bytes()[0] == 67);
-        assert!(run, "the same memory");
+        let has_marker = std::iter::from_fn(|| pools[1].take(Size::Run))
+            .any(|has_marker| has_marker.bytes()[0] == 67);
+        assert!(has_marker, "the same memory");
     }
 
     proptest! {
-        /// For any sequence of loans, returns and forged addresses, no slot is lost or duplicated.
+        /// For any sequence of submitted frames, completions and forged addresses, no slot is lost
+        /// or duplicated.
         #[test]
-        fn no_slot_is_lost_or_duplicated_by_lending(
+        fn umem_frames_are_never_lost_or_duplicated(
             steps in prop::collection::vec(
                 (0usize..3, 0usize..2, any::<bool>(), any::<bool>(), 0..GEOMETRY.bytes()), 1..257)
         ) {
             let (mut pools, ledger) = ledger();
             let mut sockets = [ledger.borrower(), ledger.borrower()];
             let mut lent = 0;
-            for (owner, socket, run, reclaims, address) in steps {
-                let purpose = if run { Purpose::Transmit } else { Purpose::Fill };
+            for (owner, socket, is_run, reclaims, address) in steps {
+                let purpose = if is_run { Purpose::Transmit } else { Purpose::Fill };
                 let socket = &mut sockets[socket];
                 if reclaims {
                     if let Return::Frame(frame) = ledger.reclaim(socket, purpose, address) {
@@ -450,7 +456,7 @@ mod tests {
                         pools[owner].give(frame);
                     }
                 } else if let Some(frame) =
-                    pools[owner].take(if run { Size::Run } else { Size::Small })
+                    pools[owner].take(if is_run { Size::Run } else { Size::Small })
                 {
                     lent += 1;
                     ledger.lend(frame, socket, purpose, 1).unwrap();

@@ -33,7 +33,7 @@ pub enum Kind {
     Malformed,
 }
 
-/// What parsing found, 8 bytes. Offsets count from the frame's first byte, behind
+/// A frame's parsed header offsets, 8 bytes. Offsets count from the frame's first byte, behind
 /// its outer headers if it has any.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[repr(C, align(4))]
@@ -102,7 +102,7 @@ impl Packet {
     pub fn new(frame: Frame, in_port: PortId) -> Self {
         let colour = (frame.start().addr() / SMALL_BYTES) % COLOURS;
         #[expect(clippy::cast_possible_truncation, reason = "below 256 + 16 * 64")]
-        let start = (HEADROOM + colour * LINE) as u16;
+        let start = (HEADROOM + colour * CACHE_LINE) as u16;
         Self { frame, len: 0, start, in_port, offload: Offload::PLAIN, layers: Layers::UNKNOWN }
     }
 
@@ -118,9 +118,9 @@ impl Packet {
         start: usize,
         len: usize,
     ) -> Result<Self, Frame> {
-        let inside = start.checked_add(len).is_some_and(|end| end <= frame.size().bytes());
+        let fits = start.checked_add(len).is_some_and(|end| end <= frame.size().bytes());
         match (u16::try_from(start), u32::try_from(len)) {
-            (Ok(start), Ok(len)) if inside => Ok(Self { len, start, ..Self::new(frame, in_port) }),
+            (Ok(start), Ok(len)) if fits => Ok(Self { len, start, ..Self::new(frame, in_port) }),
             _ => Err(frame),
         }
     }
@@ -139,12 +139,9 @@ impl Packet {
     }
 
     /// An empty packet that can grow to `len` bytes and leave the tailroom free.
-    ///
-    /// # Errors
-    /// As [`Packet::holding`].
     pub fn with_room(pool: &mut Pool, in_port: PortId, len: usize) -> Result<Self, Reason> {
         for size in [Size::Small, Size::Run] {
-            if len > size.bytes() - HEADROOM - COLOURS * LINE - TAILROOM {
+            if len > size.bytes() - HEADROOM - COLOURS * CACHE_LINE - TAILROOM {
                 continue;
             }
             let frame = pool.take(size).ok_or(drops::NO_MEMORY)?;
@@ -186,24 +183,24 @@ impl Packet {
         let bytes = self.data().as_ptr_range();
         prefetch(bytes.start);
         prefetch(bytes.end.wrapping_sub(TAILROOM / 2));
-        if self.len() > 4 * LINE {
-            prefetch_lines::<4>(bytes.start.wrapping_add(LINE));
+        if self.len() > 4 * CACHE_LINE {
+            prefetch_lines::<4>(bytes.start.wrapping_add(CACHE_LINE));
         }
     }
 
     /// Prefetches the cache line that outer headers will be written to.
     #[inline(always)]
     pub fn prefetch_headroom(&self) {
-        prefetch(self.data().as_ptr().wrapping_sub(LINE));
+        prefetch(self.data().as_ptr().wrapping_sub(CACHE_LINE));
     }
 
     /// Prefetches the cache lines that outer headers and a trailer will be written to.
     #[inline(always)]
     pub fn prefetch_surroundings(&self) {
-        let first = self.frame.start().wrapping_add(self.start.into());
-        prefetch(first.wrapping_sub(LINE));
-        prefetch(first.wrapping_sub(2 * LINE));
-        prefetch(first.wrapping_add(self.len as usize));
+        let data_start = self.frame.start().wrapping_add(self.start.into());
+        prefetch(data_start.wrapping_sub(CACHE_LINE));
+        prefetch(data_start.wrapping_sub(2 * CACHE_LINE));
+        prefetch(data_start.wrapping_add(self.len as usize));
     }
 
     /// Bytes free in front of the packet.
@@ -279,11 +276,11 @@ impl Packet {
     }
 }
 
-const LINE: usize = 64;
+const CACHE_LINE: usize = 64;
 const COLOURS: usize = 16;
 
 // `start` stays a u16 while `pull_front` moves it: a run is longer than that, a header is not.
-const _: () = assert!(HEADROOM + COLOURS * LINE + TAILROOM + 2048 < SMALL_BYTES);
+const _: () = assert!(HEADROOM + COLOURS * CACHE_LINE + TAILROOM + 2048 < SMALL_BYTES);
 
 #[cfg(test)]
 mod tests {

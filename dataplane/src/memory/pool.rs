@@ -92,11 +92,11 @@ impl Pool {
     #[inline]
     pub fn collect(&mut self) {
         for index in 0..self.returned.len() {
-            let ready = self.returned[index].slots();
-            if ready == 0 {
+            let count = self.returned[index].slots();
+            if count == 0 {
                 continue;
             }
-            if let Ok(chunk) = self.returned[index].read_chunk(ready) {
+            if let Ok(chunk) = self.returned[index].read_chunk(count) {
                 let (small, runs) = (&mut self.small, &mut self.runs);
                 chunk.into_iter().for_each(|frame| push_free(small, runs, frame));
             }
@@ -110,23 +110,20 @@ impl Pool {
     }
 
     /// Takes over this owner's frames from another process.
-    pub fn take_over(&mut self, ledger: &Ledger, left: Reclaim) {
+    pub fn take_over(&mut self, ledger: &Ledger, reclaim: Reclaim) {
         let (small, runs) = (&mut self.small, &mut self.runs);
-        ledger.take(self.owner, left, |frame| push_free(small, runs, frame));
+        ledger.take(self.owner, reclaim, |frame| push_free(small, runs, frame));
     }
 
     /// A copy of `packet` in a frame of the smallest class that holds it, or the reason why there
     /// is none.
-    ///
-    /// # Errors
-    /// As [`Packet::holding`].
     pub fn duplicate(&mut self, packet: &Packet) -> Result<Packet, Reason> {
         let mut copy = Packet::holding(self, packet.in_port, packet.data())?;
         (copy.offload, copy.layers) = (packet.offload, packet.layers);
         Ok(copy)
     }
 
-    /// Free frames: small ones and runs.
+    /// The numbers of free small and large slots.
     pub fn free(&self) -> (usize, usize) {
         (self.small.len(), self.runs.len())
     }
@@ -188,22 +185,22 @@ mod tests {
             steps in prop::collection::vec((0usize..3, any::<bool>(), any::<bool>()), 1..257)
         ) {
             let mut pools = Arena::create(GEOMETRY).unwrap();
-            let mut held = Vec::new();
+            let mut taken_frames = Vec::new();
             for (owner, take, run) in steps {
                 if take {
-                    held.extend(pools[owner].take(if run { Size::Run } else { Size::Small }));
-                } else if let Some(frame) = held.pop() {
+                    taken_frames.extend(pools[owner].take(if run { Size::Run } else { Size::Small }));
+                } else if let Some(frame) = taken_frames.pop() {
                     pools[owner].give(frame);
                 }
             }
             pools.iter_mut().for_each(Pool::collect);
             let free: usize = pools.iter().map(|p| p.free().0 + p.free().1).sum();
-            prop_assert_eq!(free + held.len(), 3 * (67 + 5));
-            let mut starts: Vec<_> = held.iter().map(|f| f.bytes().as_ptr()).collect();
+            prop_assert_eq!(free + taken_frames.len(), 3 * (67 + 5));
+            let mut starts: Vec<_> = taken_frames.iter().map(|f| f.bytes().as_ptr()).collect();
             starts.sort_unstable();
             starts.dedup();
-            prop_assert_eq!(starts.len(), held.len());
-            held.into_iter().for_each(|frame| pools[1].give(frame));
+            prop_assert_eq!(starts.len(), taken_frames.len());
+            taken_frames.into_iter().for_each(|frame| pools[1].give(frame));
         }
     }
 }

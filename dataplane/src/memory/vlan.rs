@@ -16,14 +16,14 @@ pub fn push(packet: &mut Packet, tag: Tag) -> Option<()> {
     if packet.len() < ethernet::HEADER_LEN {
         return None;
     }
-    let offload = adjust_checksum(packet.offload, |start| start.checked_add(TAG))?;
-    packet.push_front(TAG)?;
+    let offload = adjust_checksum(packet.offload, |start| start.checked_add(TAG_U16))?;
+    packet.push_front(TAG_U16)?;
     packet.offload = offload;
     packet.layers = after_push(packet.layers);
     let frame = packet.data_mut();
-    frame.copy_within(TAG_LEN..TAG_LEN + ADDRESSES, 0);
-    frame[ADDRESSES..][..2].copy_from_slice(&tag.protocol.to_be_bytes());
-    frame[ADDRESSES + 2..][..2].copy_from_slice(&tag.control.to_be_bytes());
+    frame.copy_within(TAG_LEN..TAG_LEN + MACS_LEN, 0);
+    frame[MACS_LEN..][..2].copy_from_slice(&tag.protocol.to_be_bytes());
+    frame[MACS_LEN + 2..][..2].copy_from_slice(&tag.control.to_be_bytes());
     Some(())
 }
 
@@ -33,10 +33,11 @@ pub fn push(packet: &mut Packet, tag: Tag) -> Option<()> {
 #[inline]
 pub fn pull(packet: &mut Packet) -> Option<Tag> {
     let tag = Tag::outermost(packet.data())?;
-    let behind = |start: u16| usize::from(start) >= ethernet::HEADER_LEN + TAG_LEN;
-    let offload = adjust_checksum(packet.offload, |start| behind(start).then(|| start - TAG))?;
-    packet.data_mut().copy_within(..ADDRESSES, TAG_LEN);
-    packet.pull_front(TAG)?;
+    let is_after_tag = |start: u16| usize::from(start) >= ethernet::HEADER_LEN + TAG_LEN;
+    let offload =
+        adjust_checksum(packet.offload, |start| is_after_tag(start).then(|| start - TAG_U16))?;
+    packet.data_mut().copy_within(..MACS_LEN, TAG_LEN);
+    packet.pull_front(TAG_U16)?;
     packet.offload = offload;
     packet.layers = after_pull(packet.layers);
     Some(tag)
@@ -44,9 +45,9 @@ pub fn pull(packet: &mut Packet) -> Option<Tag> {
 
 /// Adjusts the start of a partial checksum; `None` if it is out of range.
 #[inline(always)]
-fn adjust_checksum(offload: Offload, to: impl FnOnce(u16) -> Option<u16>) -> Option<Offload> {
+fn adjust_checksum(offload: Offload, adjust: impl FnOnce(u16) -> Option<u16>) -> Option<Offload> {
     match offload.checksum {
-        Checksum::Partial => Some(Offload { csum_start: to(offload.csum_start)?, ..offload }),
+        Checksum::Partial => Some(Offload { csum_start: adjust(offload.csum_start)?, ..offload }),
         Checksum::Unverified | Checksum::Verified => Some(offload),
     }
 }
@@ -72,13 +73,13 @@ fn after_pull(layers: Layers) -> Layers {
 }
 
 /// The length of the two MAC addresses before a tag.
-const ADDRESSES: usize = 12;
+const MACS_LEN: usize = 12;
 
 /// [`TAG_LEN`] in the integer types of the offsets.
-const TAG: u16 = 4;
+const TAG_U16: u16 = 4;
 
 const TAG_U8: u8 = 4;
-const _: () = assert!(TAG_LEN == TAG as usize && TAG_LEN == TAG_U8 as usize);
+const _: () = assert!(TAG_LEN == TAG_U16 as usize && TAG_LEN == TAG_U8 as usize);
 
 #[cfg(test)]
 mod tests {
@@ -119,10 +120,10 @@ mod tests {
                 let sliced = SlicedPacket::from_ethernet(packet.data()).unwrap();
                 assert_eq!(sliced.ether_payload().unwrap().payload, &udp()[14..]);
                 let [LinkExtSlice::Vlan(tag)] = &sliced.link_exts[..] else { panic!("no tag") };
-                let read = u16::from(tag.priority_code_point().value()) << 13
+                let tci = u16::from(tag.priority_code_point().value()) << 13
                     | u16::from(tag.drop_eligible_indicator()) << 12
                     | tag.vlan_identifier().value();
-                assert_eq!((read, &packet.data()[..12]), (control, &udp()[..12]));
+                assert_eq!((tci, &packet.data()[..12]), (control, &udp()[..12]));
                 assert_eq!(packet.data()[12..14], protocol.to_be_bytes());
                 assert!(matches!(sliced.vlan(), Some(VlanSlice::SingleVlan(_))));
             });
@@ -134,24 +135,24 @@ mod tests {
         let tag = Tag { protocol: 0x8100, control: 67 };
         let mut tagged = udp();
         tagged.splice(12..12, [0x81, 0, 0, 67]);
-        let cut = tagged[..17].to_vec();
-        let fails = |frame: &[u8], offload, change: fn(&mut Packet, Tag) -> bool| {
+        let truncated = tagged[..17].to_vec();
+        let assert_fails = |frame: &[u8], offload, change: fn(&mut Packet, Tag) -> bool| {
             with_packet(frame, |packet| {
                 packet.offload = offload;
                 assert!(!change(packet, tag), "{frame:02x?} with {offload:?}");
                 assert_eq!((packet.data(), packet.offload), (frame, offload));
             });
         };
-        fails(&udp()[..13], Offload::PLAIN, |packet, tag| push(packet, tag).is_some());
-        fails(&udp(), partial(u16::MAX - 3), |packet, tag| push(packet, tag).is_some());
+        assert_fails(&udp()[..13], Offload::PLAIN, |packet, tag| push(packet, tag).is_some());
+        assert_fails(&udp(), partial(u16::MAX - 3), |packet, tag| push(packet, tag).is_some());
         for (frame, offload) in [
             (udp(), Offload::PLAIN),
-            (cut, Offload::PLAIN),
+            (truncated, Offload::PLAIN),
             (tagged.clone(), partial(17)),
             (tagged[..13].to_vec(), Offload::PLAIN),
             (Vec::new(), Offload::PLAIN),
         ] {
-            fails(&frame, offload, |packet, _| pull(packet).is_some());
+            assert_fails(&frame, offload, |packet, _| pull(packet).is_some());
         }
         with_packet(&tagged, |packet| {
             packet.offload = partial(18);

@@ -58,18 +58,18 @@ impl Port for Bundle {
         now: Nanos,
         counters: &PortCounters,
     ) -> ReceiveStatus {
-        let (before, first, count) = (batch.len(), self.next, self.queues.len());
-        self.next = (first + 1) % count;
+        let (old_len, start, count) = (batch.len(), self.next, self.queues.len());
+        self.next = (start + 1) % count;
         let mut status = ReceiveStatus::Gone;
-        for index in (first..count).chain(0..first) {
-            let left = budget.saturating_sub(batch.len() - before);
-            if left == 0 {
+        for index in (start..count).chain(0..start) {
+            let room = budget.saturating_sub(batch.len() - old_len);
+            if room == 0 {
                 // The queues that were not polled may have frames.
                 return ReceiveStatus::More;
             }
-            let received = batch.len();
-            let queue_status = self.queues[index].receive(pool, batch, left, now, counters);
-            if batch.len() > received {
+            let batch_len = batch.len();
+            let queue_status = self.queues[index].receive(pool, batch, room, now, counters);
+            if batch.len() > batch_len {
                 self.last_active = index;
             }
             match queue_status {
@@ -113,10 +113,10 @@ impl Port for Bundle {
         budget: usize,
         counters: &PortCounters,
     ) {
-        let before = batch.len();
+        let old_len = batch.len();
         for queue in &mut self.queues {
-            let left = budget.saturating_sub(batch.len() - before);
-            queue.leftover(pool, batch, left, counters);
+            let room = budget.saturating_sub(batch.len() - old_len);
+            queue.leftover(pool, batch, room, counters);
         }
     }
 

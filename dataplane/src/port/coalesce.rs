@@ -19,11 +19,11 @@ pub(super) const MESSAGES: usize = 32;
 const MAX_RUN: usize = 48;
 
 /// The maximum number of I/O slices per call.
-const SLICES: usize = MESSAGES + MAX_RUN;
+const MAX_SLICES: usize = MESSAGES + MAX_RUN;
 
-const _: () = assert!(SLICES >= MAX_RUN, "one message always fits");
+const _: () = assert!(MAX_SLICES >= MAX_RUN, "one message always fits");
 
-/// A longer packet starts no run: it is already a GSO packet.
+/// The longest packet that starts a coalesced message: a longer one is already a GSO packet.
 const MAX_HEAD_LEN: usize = 16 << 10;
 
 /// Sends all of `packets` in order, and frees their frames.
@@ -59,7 +59,7 @@ pub(super) struct Counts {
 #[derive(Default)]
 struct SendBatch<'a> {
     /// The slices of all messages, concatenated.
-    slices: ArrayVec<IoSlice<'a>, SLICES>,
+    slices: ArrayVec<IoSlice<'a>, MAX_SLICES>,
     /// Each message's end index in `slices`, and its counts.
     messages: ArrayVec<(usize, Counts), MESSAGES>,
 }
@@ -75,18 +75,18 @@ impl<'a> SendBatch<'a> {
     fn add(&mut self, packets: &'a mut [Packet], refused: &mut Refused) -> &'a mut [Packet] {
         let Some((head, mut rest)) = packets.split_first_mut() else { return &mut [] };
         let mut counts = Counts { packets: 1, bytes: head.len() as u64 };
-        let first = self.slices.len();
+        let head_index = self.slices.len();
         self.slices.push(IoSlice::new(&[]));
-        if let Some(run) = first_of_run(head, rest) {
+        if let Some(run) = start_run(head, rest) {
             rest = self.extend(run, head, rest, &mut counts);
         }
         match with_header(head) {
             Ok(bytes) => {
-                self.slices[first] = IoSlice::new(bytes);
+                self.slices[head_index] = IoSlice::new(bytes);
                 self.messages.push((self.slices.len(), counts));
             }
             Err(error) => {
-                self.slices.truncate(first);
+                self.slices.truncate(head_index);
                 count_failure(refused, counts, error);
             }
         }
@@ -151,7 +151,7 @@ pub(super) fn count_failure(refused: &mut Refused, counts: Counts, error: Errno)
 }
 
 /// Starts a run with `head`, if a following packet could join it.
-fn first_of_run(head: &Packet, rest: &[Packet]) -> Option<Run> {
+fn start_run(head: &Packet, rest: &[Packet]) -> Option<Run> {
     if rest.is_empty() || head.len() > MAX_HEAD_LEN {
         return None;
     }
@@ -190,16 +190,16 @@ mod tests {
                 3 => Err(Errno::INTR),
                 5 => Err(Errno::MSGSIZE),
                 _ => {
-                    let taken = &messages[..messages.len().min(3)];
-                    sent.extend(taken.iter().map(|message| message[0][HEADER_LEN]));
-                    Ok(taken.len())
+                    let accepted = &messages[..messages.len().min(3)];
+                    sent.extend(accepted.iter().map(|message| message[0][HEADER_LEN]));
+                    Ok(accepted.len())
                 }
             }
         });
         assert!(refused.full > 1 && refused.failed > 1);
-        let missing = refused.full + refused.failed;
-        assert_eq!(sent.len() as u64 + missing, u64::from(PACKETS));
-        assert_eq!(refused.bytes, 60 * missing);
+        let dropped = refused.full + refused.failed;
+        assert_eq!(sent.len() as u64 + dropped, u64::from(PACKETS));
+        assert_eq!(refused.bytes, 60 * dropped);
         assert!(sent.is_sorted_by(|a, b| a < b));
         assert!(packets.is_empty() && pool.free() == (67, 1));
     }

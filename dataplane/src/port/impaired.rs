@@ -74,17 +74,19 @@ impl<P: Port> Port for Impaired<P> {
         now: Nanos,
         counters: &PortCounters,
     ) -> ReceiveStatus {
-        let before = batch.len();
+        let old_len = batch.len();
         let status = self.port.receive(pool, batch, budget, now, counters);
         let arrival = Nanos(now.0.saturating_add(self.impairment.delay.0));
-        let arrived: Vec<Packet> = batch.drain(before..).collect();
-        let quiet = arrived.is_empty();
-        arrived.into_iter().for_each(|packet| self.pass(pool, packet, arrival));
-        if quiet && self.held.is_empty() {
+        let packets: Vec<Packet> = batch.drain(old_len..).collect();
+        let is_idle = packets.is_empty();
+        packets.into_iter().for_each(|packet| self.pass(pool, packet, arrival));
+        if is_idle && self.held.is_empty() {
             // No later frame is queued that could overtake it.
             self.held.extend(self.overtaken.take().map(|packet| (now, packet)));
         }
-        while self.held.front().is_some_and(|(at, _)| *at <= now) && batch.len() - before < budget {
+        while self.held.front().is_some_and(|(due, _)| *due <= now)
+            && batch.len() - old_len < budget
+        {
             batch.extend(self.held.pop_front().map(|(_, packet)| packet));
         }
         if self.held.is_empty() { status } else { ReceiveStatus::More }

@@ -77,8 +77,8 @@ impl Timer {
     fn set(&self, after: Duration) {
         let tv_sec = i64::try_from(after.as_secs()).unwrap_or(i64::MAX);
         let it_value = Timespec { tv_sec, tv_nsec: after.subsec_nanos().into() };
-        let once = Itimerspec { it_interval: Timespec { tv_sec: 0, tv_nsec: 0 }, it_value };
-        let _ = timerfd_settime(&self.0, TimerfdTimerFlags::empty(), &once);
+        let one_shot = Itimerspec { it_interval: Timespec { tv_sec: 0, tv_nsec: 0 }, it_value };
+        let _ = timerfd_settime(&self.0, TimerfdTimerFlags::empty(), &one_shot);
     }
 }
 
@@ -96,7 +96,7 @@ impl DelayQueue {
         let version = meter.edition();
         if self.1 != version {
             self.1 = version;
-            self.0.iter_mut().for_each(|(at, _)| *at = Nanos(0));
+            self.0.iter_mut().for_each(|(departure, _)| *departure = Nanos(0));
         }
     }
 
@@ -105,12 +105,12 @@ impl DelayQueue {
     }
 
     fn next(&self) -> Option<Nanos> {
-        self.0.front().map(|(at, _)| *at)
+        self.0.front().map(|(departure, _)| *departure)
     }
 
     /// Pops the first packet, if it is due.
     fn take(&mut self, now: Nanos) -> Option<Packet> {
-        self.0.pop_front_if(|(at, _)| *at <= now).map(|(_, packet)| packet)
+        self.0.pop_front_if(|(departure, _)| *departure <= now).map(|(_, packet)| packet)
     }
 }
 
@@ -146,13 +146,14 @@ impl Limited {
     /// Arms the timer for the next due packet. An expired timer is not rearmed: that would clear
     /// the port's readiness, and a busy worker would never see it.
     fn arm_timer(&mut self, now: Nanos) {
-        let Some(next) = self.next().map(|next| next.max(Nanos(now.0 + MIN_TIMER_INTERVAL.0)))
+        let Some(departure) =
+            self.next().map(|departure| departure.max(Nanos(now.0 + MIN_TIMER_INTERVAL.0)))
         else {
             return;
         };
-        if self.deadline.is_none_or(|deadline| next < deadline) {
-            self.deadline = Some(next);
-            self.timer.set(next.since(now).into());
+        if self.deadline.is_none_or(|deadline| departure < deadline) {
+            self.deadline = Some(departure);
+            self.timer.set(departure.since(now).into());
         }
     }
 }
@@ -176,9 +177,9 @@ impl Port for Limited {
             0 => ReceiveStatus::Empty,
             room => self.port.receive(pool, &mut scratch, room, now, counters),
         };
-        let (meter, held) = (&self.limits.received, &mut self.received.0);
-        drain_each(&mut scratch, |packet| match meter.reserve(size(&packet), now) {
-            Some(at) => held.push_back((at, packet)),
+        let (meter, queue) = (&self.limits.received, &mut self.received.0);
+        drain_each(&mut scratch, |packet| match meter.reserve(wire_size(&packet), now) {
+            Some(departure) => queue.push_back((departure, packet)),
             None => {
                 counters.drops.of(drops::OVER_LIMIT).add(1);
                 pool.give(packet.into_frame());
@@ -196,18 +197,18 @@ impl Port for Limited {
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
         let now = Nanos::from(self.origin.elapsed());
         let mut refused = Refused::default();
-        let (meter, held) = (&self.limits.transmitted, &mut self.transmitted);
-        held.apply_rate_change(meter);
+        let (meter, queue) = (&self.limits.transmitted, &mut self.transmitted);
+        queue.apply_rate_change(meter);
         let mut due = std::mem::take(&mut self.scratch);
         drain_each(packets, |packet| {
             // A packet that does not fit the queue consumes no rate; otherwise a flood would use
             // all of it.
-            let at = (held.room() > 0).then(|| meter.reserve(size(&packet), now));
-            match at.flatten() {
-                Some(at) if at <= now && held.0.is_empty() => due.push(packet),
-                Some(at) => {
+            let departure = (queue.room() > 0).then(|| meter.reserve(wire_size(&packet), now));
+            match departure.flatten() {
+                Some(departure) if departure <= now && queue.0.is_empty() => due.push(packet),
+                Some(departure) => {
                     refused.held(&packet);
-                    held.0.push_back((at, packet));
+                    queue.0.push_back((departure, packet));
                 }
                 None => {
                     refused.limited(&packet);
@@ -265,14 +266,14 @@ impl Port for Limited {
 
     fn close(self: Box<Self>, frames: &mut Vec<Frame>) {
         let Self { port, received, transmitted, .. } = *self;
-        let held = received.0.into_iter().chain(transmitted.0);
-        frames.extend(held.map(|(_, packet)| packet.into_frame()));
+        let queue = received.0.into_iter().chain(transmitted.0);
+        frames.extend(queue.map(|(_, packet)| packet.into_frame()));
         port.close(frames);
     }
 }
 
 /// A packet's bytes and packets on the wire: a GSO packet counts as its segments.
-fn size(packet: &Packet) -> (u64, u64) {
+fn wire_size(packet: &Packet) -> (u64, u64) {
     let plan =
         packet.offload.is_super().then(|| Segmentation::plan(packet.data(), packet.offload).ok());
     match plan.flatten() {

@@ -51,16 +51,16 @@ impl Port for Memory {
         _now: Nanos,
         _counters: &PortCounters,
     ) -> ReceiveStatus {
-        let waiting = self.rx.slots();
-        let taken = waiting.min(budget);
-        if let Ok(chunk) = self.rx.read_chunk(taken) {
+        let queued = self.rx.slots();
+        let count = queued.min(budget);
+        if let Ok(chunk) = self.rx.read_chunk(count) {
             let port = self.port;
             batch.extend(chunk.into_iter().map(|mut packet| {
                 packet.in_port = port;
                 packet
             }));
         }
-        if taken > 0 { ReceiveStatus::More } else { ReceiveStatus::Empty }
+        if count > 0 { ReceiveStatus::More } else { ReceiveStatus::Empty }
     }
 
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {

@@ -58,8 +58,8 @@ pub trait Port: Send {
     /// The offloads that the device supports.
     fn capabilities(&self) -> Capabilities;
 
-    /// The descriptors that become readable when frames arrive; empty if the sender rings the
-    /// doorbell instead.
+    /// The descriptors that become readable when frames arrive; empty if the sender wakes the
+    /// worker instead.
     fn readiness(&self) -> Vec<BorrowedFd<'_>>;
 
     /// Appends up to `budget` frames that the port has buffered, without reading more from the

@@ -26,7 +26,7 @@ pub(super) struct ScatterBuffer {
 
 impl ScatterBuffer {
     /// Allocates buffers for one frame, or `None` if the pool is empty. Idle ports, of which there
-    /// may be thousands, hold no slots: unused buffers are [freed](Self::abandon).
+    /// may be thousands, hold no slots: unused buffers are [freed](Self::free).
     #[inline]
     pub(super) fn new(pool: &mut Pool, port: PortId) -> Option<Self> {
         let small = pool.take(Size::Small)?;
@@ -34,10 +34,10 @@ impl ScatterBuffer {
             pool.give(small);
             return None;
         };
-        let mut this = Self { small: Packet::new(small, port), run: Packet::new(run, port) };
-        let fits = this.small.set_len(this.small_len());
+        let mut buffer = Self { small: Packet::new(small, port), run: Packet::new(run, port) };
+        let fits = buffer.small.set_len(buffer.small_len());
         debug_assert!(fits, "less than the capacity");
-        Some(this)
+        Some(buffer)
     }
 
     #[inline]
@@ -54,14 +54,18 @@ impl ScatterBuffer {
         [IoSliceMut::new(head), IoSliceMut::new(&mut self.run.room()[small_len..])]
     }
 
-    /// Makes a packet from a read that returned `read` bytes, which may exceed the vectors, and
+    /// Makes a packet from a read that returned `read_len` bytes, which may exceed the vectors, and
     /// frees the unused slot.
     ///
     /// # Errors
     /// The drop reason; both slots are freed.
     #[inline]
-    pub(super) fn into_packet(mut self, read: usize, pool: &mut Pool) -> Result<Packet, Reason> {
-        let packet = match self.parse_header(read) {
+    pub(super) fn into_packet(
+        mut self,
+        read_len: usize,
+        pool: &mut Pool,
+    ) -> Result<Packet, Reason> {
+        let packet = match self.parse_header(read_len) {
             Ok(len) => self.select_slot(len, pool),
             Err(reason) => {
                 self.free(pool);
@@ -80,22 +84,22 @@ impl ScatterBuffer {
         self.run.capacity()
     }
 
-    /// If `read` bytes were a BIG TCP packet, copies its start into `whole`, which has the rest from
-    /// the [capacity](Self::capacity) on. Returns the frame and its offload state.
+    /// If `read_len` bytes were a BIG TCP packet, copies its start into `big_buffer`, which has the
+    /// rest from the [capacity](Self::capacity) on. Returns the frame and its offload state.
     #[inline]
     pub(super) fn complete_big<'w>(
         &mut self,
-        read: usize,
-        whole: &'w mut [u8],
+        read_len: usize,
+        big_buffer: &'w mut [u8],
     ) -> Option<(&'w [u8], Offload)> {
-        let len = read.checked_sub(HEADER_LEN).filter(|len| *len > u16::MAX.into())?;
+        let len = read_len.checked_sub(HEADER_LEN).filter(|len| *len > u16::MAX.into())?;
         let (header, head) = Header::read_from_prefix(self.small.data_behind(HEADER_LEN)?).ok()?;
         let offload = header.to_offload(len).ok()?;
         big_tcp::is_big(head, len, offload.gso).then_some(())?;
         let (small_len, run) = (head.len(), self.run.room());
-        whole[..small_len].copy_from_slice(head);
-        whole[small_len..run.len()].copy_from_slice(&run[small_len..]);
-        Some((whole.get(..len)?, offload))
+        big_buffer[..small_len].copy_from_slice(head);
+        big_buffer[small_len..run.len()].copy_from_slice(&run[small_len..]);
+        Some((big_buffer.get(..len)?, offload))
     }
 
     /// The number of frame bytes that fit the small slot.
@@ -106,9 +110,9 @@ impl ScatterBuffer {
 
     /// Parses the virtio-net header into the offload state, and returns the frame's length.
     #[inline]
-    fn parse_header(&mut self, read: usize) -> Result<usize, Reason> {
-        let longest = self.run.capacity() - TAILROOM;
-        let len = read.checked_sub(HEADER_LEN).filter(|&len| len <= longest);
+    fn parse_header(&mut self, read_len: usize) -> Result<usize, Reason> {
+        let max_len = self.run.capacity() - TAILROOM;
+        let len = read_len.checked_sub(HEADER_LEN).filter(|&len| len <= max_len);
         let len = len.ok_or(drops::OVERSIZED)?;
         let bytes = self.small.data_behind(HEADER_LEN).unwrap_or_default();
         let header = Header::read_from_prefix(bytes).ok();

@@ -33,10 +33,10 @@ impl<U: Port, G: Port> Port for Shared<U, G> {
         counters: &PortCounters,
     ) -> ReceiveStatus {
         // Multicast gets at most half of the budget, so that neither port starves the other.
-        let before = batch.len();
+        let old_len = batch.len();
         let groups = self.groups.receive(pool, batch, budget / 2, now, counters);
-        let rest = budget.saturating_sub(batch.len() - before);
-        let unicast = self.unicast.receive(pool, batch, rest, now, counters);
+        let room = budget.saturating_sub(batch.len() - old_len);
+        let unicast = self.unicast.receive(pool, batch, room, now, counters);
         match (unicast, groups) {
             (ReceiveStatus::Gone, ReceiveStatus::Gone) => ReceiveStatus::Gone,
             (ReceiveStatus::More, _) | (_, ReceiveStatus::More) => ReceiveStatus::More,

@@ -25,7 +25,7 @@ fn refresh_adopts_a_new_snapshot_once() {
 }
 
 #[test]
-fn a_generation_quiesces_when_the_last_worker_reports_it() {
+fn grace_period_ends_when_the_last_worker_refreshes() {
     let publication = Publication::new(Arc::new(()), 67);
     let mut workers: Vec<_> =
         (0..67).map(|n| publication.subscribe(WorkerId(n)).unwrap()).collect();
@@ -41,11 +41,11 @@ fn a_generation_quiesces_when_the_last_worker_reports_it() {
 fn grace_period_skips_offline_and_dropped_workers() {
     let publication = Publication::new(Arc::new(1), 2);
     let mut sleeper = publication.subscribe(WorkerId(0)).unwrap();
-    let gone = publication.subscribe(WorkerId(1)).unwrap();
-    let first = publication.publish(Arc::new(2));
-    assert!(!publication.quiesced(first));
-    drop(gone);
-    sleeper.offline(|| assert!(publication.quiesced(first)));
+    let dropped_worker = publication.subscribe(WorkerId(1)).unwrap();
+    let generation = publication.publish(Arc::new(2));
+    assert!(!publication.quiesced(generation));
+    drop(dropped_worker);
+    sleeper.offline(|| assert!(publication.quiesced(generation)));
     assert_eq!(**sleeper.current(), 2, "back online, it is up to date");
     assert!(!publication.quiesced(publication.advance()));
 }
@@ -67,10 +67,10 @@ fn control_thread_frees_retired_snapshots() {
 fn duplicate_and_unknown_subscribers_are_rejected() {
     let publication = Publication::new(Arc::new(()), 1);
     let worker = publication.subscribe(WorkerId(0)).unwrap();
-    let refused = |id| publication.subscribe(WorkerId(id)).err();
-    assert_eq!(refused(0), Some(SubscribeError::Taken(WorkerId(0))));
+    let error_of = |id| publication.subscribe(WorkerId(id)).err();
+    assert_eq!(error_of(0), Some(SubscribeError::Taken(WorkerId(0))));
     let unknown = SubscribeError::Unknown { worker: WorkerId(1), workers: 1 };
-    assert_eq!(refused(1), Some(unknown));
+    assert_eq!(error_of(1), Some(unknown));
     drop(worker);
-    assert_eq!(refused(0), None);
+    assert_eq!(error_of(0), None);
 }

@@ -25,7 +25,7 @@ const HEADER_VERSION: u64 = 1;
 const MADV_COLLAPSE: c_int = 25;
 
 /// `BPF_MAP_TYPE_ARRAY` and `BPF_F_MMAPABLE` (`linux/bpf.h`).
-const ARRAY: u32 = 2;
+const ARRAY_MAP: u32 = 2;
 const MMAPABLE: u32 = 1 << 10;
 
 /// The seals that fix a file's size, and the seals themselves.
@@ -119,14 +119,11 @@ impl SharedLines {
     }
 
     /// `count` zeroed lines in a new BPF array. All of them are resident, in small pages.
-    ///
-    /// # Errors
-    /// As [`SharedLines::create`].
     pub fn create_array(layout: Layout, count: usize) -> Result<Self, SharedError> {
         let bytes = file_bytes(count).ok_or(SharedError::TooLarge(count))?;
         let lines =
             u32::try_from(bytes / size_of::<Line>()).map_err(|_| SharedError::TooLarge(count))?;
-        let array = bpf::create_map("heddle_lines", [ARRAY, 4, 64, lines, MMAPABLE])
+        let array = bpf::create_map("heddle_lines", [ARRAY_MAP, 4, 64, lines, MMAPABLE])
             .map_err(|source| system("BPF_MAP_CREATE", bytes, source))?;
         Ok(Self::initialize(Mapping::new(array, bytes)?, layout, count))
     }
@@ -149,9 +146,6 @@ impl SharedLines {
     }
 
     /// The lines that are pinned at a path.
-    ///
-    /// # Errors
-    /// As [`SharedLines::map`].
     pub fn open_pinned(path: &Path, layout: Layout) -> Result<Self, SharedError> {
         Self::map(
             bpf::open_pinned(path).map_err(|source| system("BPF_OBJ_GET", 0, source))?,
@@ -239,7 +233,9 @@ impl Mapping {
 
 /// The size of a BPF array that can be mapped.
 fn array_size(file: BorrowedFd<'_>) -> Option<u64> {
-    let Ok([ARRAY, _, value, entries, MMAPABLE]) = bpf::shape_of(file) else { return None };
+    let Ok([ARRAY_MAP, _, value, entries, MMAPABLE]) = bpf::shape_of(file) else {
+        return None;
+    };
     Some(u64::from(value) * u64::from(entries))
 }
 
@@ -260,11 +256,11 @@ fn aligned_hint(bytes: usize) -> *mut c_void {
         (bytes.saturating_add(HUGE_PAGE), MapFlags::PRIVATE | MapFlags::NORESERVE);
     // SAFETY: the range is new, and is unmapped again before anything refers to it.
     unsafe {
-        let Ok(free) = mmap_anonymous(ptr::null_mut(), length, ProtFlags::empty(), flags) else {
+        let Ok(start) = mmap_anonymous(ptr::null_mut(), length, ProtFlags::empty(), flags) else {
             return ptr::null_mut();
         };
-        let _ = munmap(free, length);
-        free.map_addr(|address| address.next_multiple_of(HUGE_PAGE))
+        let _ = munmap(start, length);
+        start.map_addr(|address| address.next_multiple_of(HUGE_PAGE))
     }
 }
 

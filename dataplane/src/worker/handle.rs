@@ -32,7 +32,7 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         let WorkerSlot { poll, bell } = worker_slot;
         let counters = Arc::new(WorkerCounters::default());
         let (commands, receiver) = channel();
-        let this = Worker {
+        let state = Worker {
             worker,
             engine: Engine::new(pipeline, pool, rings),
             policy,
@@ -50,7 +50,7 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         };
         let thread = std::thread::Builder::new()
             .name(format!("worker-{worker}"))
-            .spawn(move || this.run())
+            .spawn(move || state.run())
             .map_err(failed)?;
         Ok(Self { worker, bell, commands, counters, thread: Some(thread) })
     }
@@ -60,7 +60,7 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         self.worker
     }
 
-    /// The doorbell to ring after pushing to one of the worker's rings.
+    /// The worker's waker, to be called after pushing to one of its rings.
     pub fn bell(&self) -> &Arc<Bell> {
         &self.bell
     }
@@ -71,9 +71,6 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
     }
 
     /// Runs `command` on the worker between two batches, and waits for its result.
-    ///
-    /// # Errors
-    /// [`WorkerError::Ended`] when the worker's thread is gone.
     pub fn ask<R: Send + 'static>(
         &self,
         command: impl FnOnce(&mut Worker<P>) -> R + Send + 'static,
@@ -100,19 +97,16 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         counters: Arc<PortCounters>,
     ) -> Result<(), WorkerError> {
         let close = self.closer();
-        let (attached, _before) = self.ask(move |worker| {
+        let (result, _previous) = self.ask(move |worker| {
             worker.drain_port(port);
-            let before = worker.detach(port).map(close);
-            (worker.attach(port, placement, counters), before)
+            let previous = worker.detach(port).map(close);
+            (worker.attach(port, placement, counters), previous)
         })?;
-        attached
+        result
     }
 
     /// Replaces a port's queue by `extend(queue)` between two batches, so that no queued frame is
     /// lost. Does nothing if the worker has no queue of the port.
-    ///
-    /// # Errors
-    /// As [`attach`](Self::attach).
     pub fn extend(
         &self,
         port: PortId,
@@ -131,22 +125,16 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
     /// Pauses the worker: it stops receiving, but finishes buffered and handed-off packets, and
     /// still runs commands. Returns whether it had work since the last call, in which case other
     /// workers may hand packets back.
-    ///
-    /// # Errors
-    /// [`WorkerError::Ended`] when the worker's thread is gone.
     pub fn rest(&self) -> Result<bool, WorkerError> {
         self.ask(|worker| {
-            let before = worker.pause;
+            let previous = worker.pause;
             worker.finish();
-            let now = std::mem::replace(&mut worker.pause, PauseState::Finishing(false));
-            [before, now].contains(&PauseState::Finishing(true))
+            let current = std::mem::replace(&mut worker.pause, PauseState::Finishing(false));
+            [previous, current].contains(&PauseState::Finishing(true))
         })
     }
 
     /// Releases the worker's free frames to another process. All workers must be paused.
-    ///
-    /// # Errors
-    /// [`WorkerError::Ended`] when the worker's thread is gone.
     pub fn leave(&self, ledger: &Arc<Ledger>) -> Result<(), WorkerError> {
         let ledger = Arc::clone(ledger);
         self.ask(move |worker| {
@@ -157,27 +145,21 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
 
     /// Resumes the worker, with the frames that another process has released and those that the
     /// kernel holds.
-    ///
-    /// # Errors
-    /// [`WorkerError::Ended`] when the worker's thread is gone.
     pub fn resume(
         &self,
         ledger: &Arc<Ledger>,
         lent: &Arc<Lent>,
-        left: Reclaim,
+        reclaim: Reclaim,
     ) -> Result<(), WorkerError> {
         let (ledger, lent) = (Arc::clone(ledger), Arc::clone(lent));
         self.ask(move |worker| {
-            worker.engine.resume(&ledger, &lent, left);
+            worker.engine.resume(&ledger, &lent, reclaim);
             worker.pause = PauseState::Running;
         })
     }
 
     /// Detaches a port, and closes this worker's queue of it without blocking the worker. The
     /// queue's frames are freed before the worker's next command.
-    ///
-    /// # Errors
-    /// [`WorkerError::Ended`] when the worker's thread is gone.
     pub fn detach(&self, port: PortId) -> Result<(), WorkerError> {
         let close = self.closer();
         self.ask(move |worker| worker.detach(port).map(close)).map(drop)
@@ -213,11 +195,11 @@ impl<P: Pipeline> Drop for DetachedQueue<P> {
         if frames.is_empty() {
             return;
         }
-        let give = move |worker: &mut Worker<P>| {
+        let free_frames = move |worker: &mut Worker<P>| {
             frames.into_iter().for_each(|frame| worker.engine.pool().give(frame));
         };
         // If the worker has exited, its pool is gone too.
-        if self.commands.send(Box::new(give)).is_ok() {
+        if self.commands.send(Box::new(free_frames)).is_ok() {
             let _ = self.bell.ring();
         }
     }

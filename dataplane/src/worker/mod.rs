@@ -1,7 +1,7 @@
 //! The worker loop: a pinned thread that owns one queue of every port and runs each frame to
 //! completion.
 //!
-//! Ports that had frames are on the hot list and are polled again; the rest is watched by
+//! Ports that had frames (*hot* ports) are polled again; the rest is watched by
 //! edge-triggered readiness, so a thousand idle ports cost nothing. When nothing is hot the worker
 //! polls briefly, then marks itself offline, so that no grace period waits for it, and sleeps.
 //!
@@ -38,9 +38,9 @@ use polling::Polling;
 pub struct Policy {
     /// The core to pin to; `None` leaves the choice to the scheduler.
     pub core: Option<usize>,
-    /// How long to poll before sleeping, once nothing is hot; ten times as long during request/response traffic.
-    /// The default, 20 µs, gave the best TCP throughput of the values from 0 to 100 µs: longer
-    /// polling takes CPU time from containers on the same cores.
+    /// How long to poll before sleeping, once all ports are idle; ten times as long during
+    /// request/response traffic. The default, 20 µs, gave the best TCP throughput of the values
+    /// from 0 to 100 µs: longer polling takes CPU time from containers on the same cores.
     pub linger: Duration,
 }
 
@@ -75,18 +75,18 @@ pub struct WorkerSlot {
 }
 
 impl WorkerSlot {
-    /// Creates the epoll instance and the doorbell of one worker.
+    /// Creates the epoll instance and the waker of one worker.
     ///
     /// # Errors
     /// [`WorkerError::Start`] if the process is out of file descriptors.
     pub fn new(worker: WorkerId) -> Result<Self, WorkerError> {
         let failed = |error| WorkerError::Start(worker, error);
         let poll = Poll::new().map_err(failed)?;
-        let waker = Waker::new(poll.registry(), BELL).map_err(failed)?;
+        let waker = Waker::new(poll.registry(), WAKER_TOKEN).map_err(failed)?;
         Ok(Self { poll, bell: Arc::new(Doorbell::new(waker)) })
     }
 
-    /// The future worker's doorbell.
+    /// The waker of the worker that will start in this slot.
     pub fn bell(&self) -> &Arc<Bell> {
         &self.bell
     }
@@ -127,8 +127,8 @@ pub struct Worker<P> {
     counters: Arc<WorkerCounters>,
     /// Ports that had frames at their last poll.
     hot: Vec<PortId>,
-    /// Ports without a readiness descriptor, polled in every iteration. Their senders ring the
-    /// doorbell.
+    /// Ports without a readiness descriptor, polled in every iteration. Their senders wake the
+    /// worker.
     unwatched: Vec<PortId>,
     batch: Vec<Packet>,
     origin: Instant,
@@ -186,8 +186,8 @@ impl<P: Pipeline> Worker<P> {
                 self.yield_core();
             }
             // Polls in every iteration; otherwise a busy port would delay responses on other ports.
-            let polled = self.poll.poll(&mut events, Some(Duration::ZERO));
-            self.mark_hot(&events, polled.is_ok());
+            let result = self.poll.poll(&mut events, Some(Duration::ZERO));
+            self.mark_hot(&events, result.is_ok());
         }
     }
 
@@ -233,19 +233,19 @@ impl<P: Pipeline> Worker<P> {
         status == ReceiveStatus::More
     }
 
-    /// Sleeps until a port is readable or the bell rings, unless there is work after all.
+    /// Sleeps until a port is readable or another thread wakes it, unless a last check finds work.
     fn sleep(&mut self, events: &mut Events) {
         let started = self.now();
         let bell = Arc::clone(&self.bell);
         let asleep = bell.prepare();
-        // Work from before `prepare` is found here; later work rings the doorbell.
+        // Work from before `prepare` is found here; later work triggers a wake-up.
         if !self.iterate(started) {
             self.counters.sleeps.add(1);
             let Self { engine, poll, .. } = self;
             let timeout = engine.held_until().map(|due| due.since(started).into());
             // An interrupted wait counts as one without events.
-            let woken = engine.pipeline().offline(|| poll.poll(events, timeout));
-            self.mark_hot(events, woken.is_ok());
+            let result = engine.pipeline().offline(|| poll.poll(events, timeout));
+            self.mark_hot(events, result.is_ok());
             self.counters.asleep_ns.add(self.now().since(started).0);
         }
         drop(asleep);
@@ -258,22 +258,22 @@ impl<P: Pipeline> Worker<P> {
         let _ = (0..MAX_BACKLOG / BATCH).take_while(|_| self.poll_port(port, BATCH, now)).count();
     }
 
-    /// Finishes buffered and handed-off packets.
+    /// Processes the packets that ports have buffered or other workers have passed on.
     fn finish(&mut self) {
         let now = self.now();
-        let worked = self.engine.finish(&mut self.batch, now);
-        self.pause = PauseState::Finishing(worked || self.pause == PauseState::Finishing(true));
+        let had_work = self.engine.finish(&mut self.batch, now);
+        self.pause = PauseState::Finishing(had_work || self.pause == PauseState::Finishing(true));
     }
 
     /// While paused: waits for the next command, and polls for handed-off packets until the
     /// handoff. Ports are not watched, since frames for the other process would wake this worker.
     fn wait_for_command(&mut self) {
         let Self { engine, commands, pause, .. } = self;
-        let next = engine.pipeline().offline(|| match pause {
+        let received = engine.pipeline().offline(|| match pause {
             PauseState::Finishing(_) => commands.recv_timeout(DRAIN_POLL_INTERVAL),
             _ => commands.recv().map_err(|_| RecvTimeoutError::Disconnected),
         });
-        match next {
+        match received {
             Ok(command) => command(self),
             Err(RecvTimeoutError::Timeout) => self.finish(),
             Err(RecvTimeoutError::Disconnected) => self.running = false,
@@ -290,9 +290,9 @@ impl<P: Pipeline> Worker<P> {
         busy
     }
 
-    /// Puts ports that have become readable on the hot list.
-    fn mark_hot(&mut self, events: &Events, valid: bool) {
-        for event in events.iter().filter(|_| valid) {
+    /// Adds ports that have become readable to those that are polled.
+    fn mark_hot(&mut self, events: &Events, is_valid: bool) {
+        for event in events.iter().filter(|_| is_valid) {
             if let Ok(port) = u16::try_from(event.token().0) {
                 mark_hot(&mut self.hot, PortId(port));
             }
@@ -312,8 +312,8 @@ impl<P: Pipeline> Worker<P> {
         }
         let devices = self.engine.queue(port).map(Port::readiness).unwrap_or_default();
         for device in &devices {
-            let watched = watch(&self.poll, *device, port);
-            watched.map_err(|error| WorkerError::Watch(self.worker, port, error))?;
+            let result = watch(&self.poll, *device, port);
+            result.map_err(|error| WorkerError::Watch(self.worker, port, error))?;
         }
         if devices.is_empty() {
             self.unwatched.push(port);
@@ -352,5 +352,5 @@ fn mark_hot(hot: &mut Vec<PortId>, port: PortId) {
     }
 }
 
-/// The token of the doorbell, beyond all ports.
-const BELL: Token = Token(usize::MAX);
+/// The epoll token of the waker, above all port numbers.
+const WAKER_TOKEN: Token = Token(usize::MAX);

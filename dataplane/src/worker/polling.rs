@@ -13,18 +13,19 @@ use std::time::Duration;
 use crate::ids::PortId;
 use crate::time::Nanos;
 
-/// The longer time, as a multiple of [`Policy::linger`](super::Policy::linger).
-const EXTENSION: u64 = 10;
-/// A pause of up to this multiple counts as short; it includes the wake-up.
-const SHORT_PAUSE: u64 = 13;
+/// The extended polling time, as a multiple of [`Policy::linger`](super::Policy::linger).
+const EXTENSION_FACTOR: u64 = 10;
+/// A pause of up to this multiple of the polling time is short; it includes the wake-up.
+const SHORT_PAUSE_FACTOR: u64 = 13;
 const MAX_BACKOFF: u32 = 1024;
 
 /// A longer yield, in nanoseconds, has given a time slice to a CPU-bound thread.
-const LONG_YIELD: u64 = 500_000;
-/// The nanoseconds without polling after a long yield. They grow while the next one follows within [`RECURRENCE`].
+const LONG_YIELD_NS: u64 = 500_000;
+/// The nanoseconds without polling after a long yield. They grow while the next one follows within
+/// [`RECURRENCE_NS`].
 const MIN_SUSPENSION: u64 = 1_000_000;
 const MAX_SUSPENSION: u64 = 256 * MIN_SUSPENSION;
-const RECURRENCE: u64 = 10 * MIN_SUSPENSION;
+const RECURRENCE_NS: u64 = 10 * MIN_SUSPENSION;
 
 #[derive(Debug)]
 pub(super) struct Polling {
@@ -36,10 +37,11 @@ pub(super) struct Polling {
     idle_since: Option<Nanos>,
     /// Whether the worker has slept since the last batch.
     has_slept: bool,
-    /// The extensions to skip after one has expired. An expiry doubles it, and a success lowers it by a quarter.
+    /// How many extended polling periods to skip after one ended without a packet. That doubles it,
+    /// and a period with a packet lowers it by a quarter.
     backoff: u32,
     skips_left: u32,
-    /// The length and the end of the last suspension.
+    /// The length and the end of the last period without polling.
     suspension: u64,
     suspended_until: Nanos,
 }
@@ -64,7 +66,7 @@ impl Polling {
     pub(super) fn received(&mut self, port: PortId, now: Nanos) {
         let (last_port, last_time) = std::mem::replace(&mut self.last_batch, (port, now));
         let pause = now.since(last_time).0;
-        let is_short = pause <= self.linger.saturating_mul(SHORT_PAUSE);
+        let is_short = pause <= self.linger.saturating_mul(SHORT_PAUSE_FACTOR);
         let has_slept = std::mem::take(&mut self.has_slept);
         if self.is_extended && (has_slept || !is_short) {
             self.backoff = (2 * self.backoff + 1).min(MAX_BACKOFF);
@@ -87,8 +89,8 @@ impl Polling {
     }
 
     pub(super) fn yielded(&mut self, start: Nanos, end: Nanos) {
-        if end.since(start).0 > LONG_YIELD {
-            let factor = if start.since(self.suspended_until).0 < RECURRENCE { 4 } else { 0 };
+        if end.since(start).0 > LONG_YIELD_NS {
+            let factor = if start.since(self.suspended_until).0 < RECURRENCE_NS { 4 } else { 0 };
             self.suspension = (factor * self.suspension).clamp(MIN_SUSPENSION, MAX_SUSPENSION);
             self.suspended_until = Nanos(end.0 + self.suspension);
         }
@@ -96,12 +98,13 @@ impl Polling {
 
     /// Records an iteration of the worker's loop, and returns whether to sleep now.
     pub(super) fn should_sleep(&mut self, was_busy: bool, now: Nanos) -> bool {
-        let since = self.idle_since.unwrap_or(now);
-        let limit = self.linger.saturating_mul(if self.is_extended { EXTENSION } else { 1 });
-        let sleeps = !was_busy && (now.since(since).0 >= limit || now < self.suspended_until);
-        self.idle_since = (!was_busy && !sleeps).then_some(since);
-        self.has_slept |= sleeps;
-        sleeps
+        let idle_start = self.idle_since.unwrap_or(now);
+        let limit = self.linger.saturating_mul(if self.is_extended { EXTENSION_FACTOR } else { 1 });
+        let should_sleep =
+            !was_busy && (now.since(idle_start).0 >= limit || now < self.suspended_until);
+        self.idle_since = (!was_busy && !should_sleep).then_some(idle_start);
+        self.has_slept |= should_sleep;
+        should_sleep
     }
 }
 
@@ -114,9 +117,9 @@ mod tests {
     }
 
     /// The microseconds of polling after each of 4,000 batches with this pause between them.
-    fn polled(polling: &mut Polling, ports: [u16; 2], pause: u64) -> Vec<u64> {
+    fn polling_times(polling: &mut Polling, ports: [u16; 2], pause: u64) -> Vec<u64> {
         let mut time = polling.last_batch.1.0 / 1000;
-        let after = |port: u16| {
+        let poll_time = |port: u16| {
             time += pause;
             polling.received(PortId(port), micros(time));
             assert!(!polling.should_sleep(true, micros(time)));
@@ -124,28 +127,30 @@ mod tests {
                 .find(|waited| polling.should_sleep(false, micros(time + waited)))
                 .unwrap_or(pause)
         };
-        ports.into_iter().cycle().take(4000).map(after).collect()
+        ports.into_iter().cycle().take(4000).map(poll_time).collect()
     }
 
     #[test]
     fn only_quick_responses_extend_polling() {
-        let polled =
-            |ports, pause| polled(&mut Polling::new(Duration::from_micros(20)), ports, pause);
-        assert_eq!(polled([1, 2], 67), [67; 4000]);
-        assert_eq!(polled([0, 0], 67), [20; 4000], "one direction");
-        assert_eq!(polled([1, 2], 357), [20; 4000], "slow responses");
+        let times = |ports, pause| {
+            polling_times(&mut Polling::new(Duration::from_micros(20)), ports, pause)
+        };
+        assert_eq!(times([1, 2], 67), [67; 4000]);
+        assert_eq!(times([0, 0], 67), [20; 4000], "one direction");
+        assert_eq!(times([1, 2], 357), [20; 4000], "slow responses");
     }
 
     #[test]
-    fn extensions_that_expire_become_rare_until_one_succeeds() {
+    fn extended_polling_backs_off_until_a_packet_arrives_in_time() {
         let mut polling = Polling::new(Duration::from_micros(20));
-        let extended = polled(&mut polling, [1, 2], 230).into_iter().filter(|time| *time == 200);
-        assert!((1..20).contains(&extended.count()));
-        assert_eq!(polled(&mut polling, [1, 2], 67)[1025..], [67; 2975]);
+        let extensions =
+            polling_times(&mut polling, [1, 2], 230).into_iter().filter(|time| *time == 200);
+        assert!((1..20).contains(&extensions.count()));
+        assert_eq!(polling_times(&mut polling, [1, 2], 67)[1025..], [67; 2975]);
     }
 
     #[test]
-    fn long_yields_suspend_polling_for_longer_while_they_recur() {
+    fn repeated_long_cpu_yields_suspend_polling_exponentially() {
         let mut polling = Polling::new(Duration::from_micros(20));
         assert!(!polling.should_yield(micros(0)), "no traffic");
         polling.received(PortId(1), micros(0));

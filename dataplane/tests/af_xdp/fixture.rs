@@ -25,7 +25,7 @@ use rustix::io::Errno;
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Frames in the fill ring of each port.
-pub(crate) const FRAMES: u32 = 257;
+pub(crate) const FILL_FRAMES: u32 = 257;
 
 const GEOMETRY: Geometry = Geometry { owners: 1, small: 4099, runs: 67 };
 
@@ -90,7 +90,7 @@ impl Drop for Namespace {
 }
 
 /// A container with its veth, XDP program and counters.
-pub(crate) struct Side {
+pub(crate) struct Endpoint {
     pub(crate) container: Namespace,
     /// The index of the veth's end in the switch's namespace.
     pub(crate) device: u32,
@@ -100,7 +100,7 @@ pub(crate) struct Side {
 }
 
 pub(crate) struct Fixture {
-    pub(crate) sides: Vec<Side>,
+    pub(crate) sides: Vec<Endpoint>,
     // Dropped after the programs, and before the namespace in which the UMEM is bound.
     worker: Option<Handle<CrossConnect>>,
     pub(crate) umem: Umem,
@@ -114,7 +114,7 @@ impl Fixture {
         let switch = Namespace::new();
         let bpffs = std::env::temp_dir().join(switch.0.path().file_name().unwrap());
         let pins = Pins::open(&bpffs, "af_xdp").unwrap();
-        let sides: Vec<Side> = (1..=2).map(|n| Side::new(&switch, &pins, n, mtu)).collect();
+        let sides: Vec<Endpoint> = (1..=2).map(|n| Endpoint::new(&switch, &pins, n, mtu)).collect();
         let pool = Arena::create(GEOMETRY).unwrap().pop().unwrap();
         let ledger = Arc::new(Ledger::new(Arc::clone(pool.arena())));
         let umem = switch.run(|| Umem::register(ledger)).unwrap();
@@ -137,11 +137,11 @@ impl Fixture {
         for number in 0..self.sides.len() {
             let settings = self.settings(number);
             let (umem, switch) = (&self.umem, &self.switch);
-            let opened = || switch.run(|| open(umem, umem.ledger(), settings));
+            let try_open = || switch.run(|| open(umem, umem.ledger(), settings));
             // A queue is free again some time after its last socket was closed.
-            let queue = until(|| match opened() {
+            let queue = until(|| match try_open() {
                 Err(error) if error.source == Errno::BUSY => None,
-                opened => Some(opened.unwrap()),
+                try_open => Some(try_open.unwrap()),
             });
             assert_eq!(queue.mode(), Mode::Copy);
             self.attach(number, queue);
@@ -151,7 +151,7 @@ impl Fixture {
     pub(crate) fn settings(&self, number: usize) -> Settings {
         let port = PortId(u16::try_from(number).unwrap());
         let queue = Queue { device: self.sides[number].device, number: 0 };
-        Settings { port, queue, frames: FRAMES, peer: Peer::Veth }
+        Settings { port, queue, frames: FILL_FRAMES, peer: Peer::Veth }
     }
 
     fn attach(&mut self, number: usize, queue: AfXdp) {
@@ -166,14 +166,14 @@ impl Fixture {
     /// Polls a port once, discards its frames, and returns its status.
     pub(crate) fn poll(&self, number: usize) -> ReceiveStatus {
         let port = self.settings(number).port;
-        let ask = move |worker: &mut Worker<CrossConnect>| {
+        let command = move |worker: &mut Worker<CrossConnect>| {
             let mut batch = Vec::new();
             let status = worker.engine().receive(port, &mut batch, 256, Nanos::default());
             let frames = batch.into_iter().map(Packet::into_frame);
             frames.for_each(|frame| worker.engine().pool().give(frame));
             status
         };
-        self.worker().ask(ask).unwrap()
+        self.worker().ask(command).unwrap()
     }
 
     pub(crate) fn close(&self) {
@@ -202,7 +202,7 @@ impl Drop for Fixture {
     }
 }
 
-impl Side {
+impl Endpoint {
     /// The number of frames that the program has redirected to sockets.
     pub(crate) fn taken(&self) -> u64 {
         self.program.as_ref().unwrap().counters().unwrap().taken

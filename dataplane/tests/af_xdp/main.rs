@@ -17,9 +17,9 @@ use rustix::io::Errno;
 use fixture::{ALL_FRAMES, Fixture, Namespace, TIMEOUT, until, v4, v6};
 
 /// The length of one stream: many windows, and an odd number of bytes.
-const STREAM: usize = (24 << 20) + 67;
+const STREAM_LEN: usize = (24 << 20) + 67;
 
-/// Sends `STREAM` known bytes from the first container to the second, and checks the echo.
+/// Sends `STREAM_LEN` known bytes from the first container to the second, and checks the echo.
 fn stream(fixture: &Fixture, to: IpAddr) {
     let [client, server] = &fixture.sides[..] else { unreachable!("two sides") };
     let listener = server.container.run(|| TcpListener::bind((to, 0)).unwrap());
@@ -28,8 +28,8 @@ fn stream(fixture: &Fixture, to: IpAddr) {
         threads.spawn(move || echo_back(&listener));
         let stream = client.container.run(|| connect(address));
         let mut reader = stream.try_clone().unwrap();
-        threads.spawn(move || check(&mut reader));
-        (&stream).write_all(&expected()).unwrap();
+        threads.spawn(move || check_echo(&mut reader));
+        (&stream).write_all(&test_data()).unwrap();
         stream.shutdown(std::net::Shutdown::Write).unwrap();
     });
 }
@@ -54,14 +54,14 @@ fn echo_back(listener: &TcpListener) {
     }
 }
 
-fn check(reader: &mut TcpStream) {
-    let mut back = Vec::with_capacity(STREAM);
-    reader.read_to_end(&mut back).unwrap();
-    assert!(back == expected(), "{} bytes came back, not as they were sent", back.len());
+fn check_echo(reader: &mut TcpStream) {
+    let mut echoed = Vec::with_capacity(STREAM_LEN);
+    reader.read_to_end(&mut echoed).unwrap();
+    assert!(echoed == test_data(), "{} bytes came back, not as they were sent", echoed.len());
 }
 
-fn expected() -> Vec<u8> {
-    (0..STREAM).map(|n| u8::try_from(n % 251).unwrap()).collect()
+fn test_data() -> Vec<u8> {
+    (0..STREAM_LEN).map(|n| u8::try_from(n % 251).unwrap()).collect()
 }
 
 /// Frames in = frames out + counted drops, at the worker's side of the ports.
@@ -76,8 +76,8 @@ fn assert_frames_conserved(counters: [&PortCounters; 2]) {
 /// Checks that the kernel reported no invalid descriptors, and that all frames are free.
 fn assert_all_frames_free(fixture: &Fixture) {
     for side in &fixture.sides {
-        let kernel = side.meter.as_ref().unwrap().read();
-        assert_eq!((kernel.tx_invalid, kernel.foreign, kernel.quarantined), (0, 0, 0));
+        let stats = side.meter.as_ref().unwrap().read();
+        assert_eq!((stats.tx_invalid, stats.foreign, stats.quarantined), (0, 0, 0));
     }
     assert_eq!(fixture.free(), ALL_FRAMES);
 }
@@ -137,8 +137,8 @@ fn reopening_ports_under_traffic_leaks_no_frames() {
     let flood = Flood::start(&fixture.sides[0].container);
     for _ in 0..7 {
         fixture.open();
-        let before = fixture.sides[1].counters.tx_packets.read();
-        until(|| (fixture.sides[1].counters.tx_packets.read() > before + 257).then_some(()));
+        let old_count = fixture.sides[1].counters.tx_packets.read();
+        until(|| (fixture.sides[1].counters.tx_packets.read() > old_count + 257).then_some(()));
         fixture.close();
         assert_all_frames_free(&fixture);
     }
@@ -176,14 +176,14 @@ fn binding_a_busy_or_missing_queue_fails() {
     let mut fixture = Fixture::new(1500);
     fixture.open();
     let (umem, settings) = (&fixture.umem, fixture.settings(0));
-    let second = fixture.switch.run(|| AfXdp::open(umem, settings)).unwrap_err();
-    assert_eq!((second.source, second.step), (Errno::BUSY, "bind"));
-    let other = Queue { number: 4711, ..settings.queue };
-    let settings = Settings { queue: other, ..settings };
-    let none = fixture.switch.run(|| AfXdp::open(umem, settings)).unwrap_err();
+    let busy_error = fixture.switch.run(|| AfXdp::open(umem, settings)).unwrap_err();
+    assert_eq!((busy_error.source, busy_error.step), (Errno::BUSY, "bind"));
+    let missing_queue = Queue { number: 4711, ..settings.queue };
+    let settings = Settings { queue: missing_queue, ..settings };
+    let error = fixture.switch.run(|| AfXdp::open(umem, settings)).unwrap_err();
     assert_eq!(
-        none.to_string(),
-        format!("AF_XDP on queue 4711 of device {}: bind: {}", other.device, none.source)
+        error.to_string(),
+        format!("AF_XDP on queue 4711 of device {}: bind: {}", missing_queue.device, error.source)
     );
     fixture.close();
     assert_all_frames_free(&fixture);

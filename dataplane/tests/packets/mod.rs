@@ -5,11 +5,11 @@ use dataplane::wire::{ethernet, tcp};
 use etherparse::{IpNumber, Ipv4Header, Ipv6Header, TcpHeader, UdpHeader};
 use proptest::prelude::*;
 
-pub(crate) const SOURCE: [u8; 6] = [0x02, 0x68, 0x65, 0x64, 0x64, 0x01];
+pub(crate) const SOURCE_MAC: [u8; 6] = [0x02, 0x68, 0x65, 0x64, 0x64, 0x01];
 
 /// The description of a GSO packet.
 #[derive(Clone, Debug)]
-pub(crate) struct Shape {
+pub(crate) struct GsoSpec {
     pub(crate) v6: bool,
     pub(crate) udp: bool,
     pub(crate) vlan: Option<u16>,
@@ -26,7 +26,7 @@ pub(crate) struct Shape {
 }
 
 /// Any packet of at most 300 segments, or 128 for UDP, which is the kernel's limit.
-pub(crate) fn any_shape() -> impl Strategy<Value = Shape> {
+pub(crate) fn any_spec() -> impl Strategy<Value = GsoSpec> {
     let layers = (any::<bool>(), any::<bool>(), prop::option::of(1u16..4095));
     let flags = prop::sample::subsequence(vec![tcp::PSH, tcp::FIN, tcp::CWR, tcp::ECE], 0..4);
     let tcp = (0usize..=10, flags, any::<u32>());
@@ -34,34 +34,36 @@ pub(crate) fn any_shape() -> impl Strategy<Value = Shape> {
     let lengths = prop_oneof![1usize..64, 1usize..3000, 1usize..65_000];
     let sizes = prop_oneof![1u16..64, Just(1448), 500u16..9000];
     (layers, tcp, ip, lengths, any::<u64>(), sizes).prop_map(
-        |((v6, udp, vlan), (options, flags, sequence_number), ip, payload, seed, gso_size)| Shape {
-            v6,
-            udp,
-            vlan,
-            options,
-            flags: tcp::ACK | flags.iter().sum::<u8>(),
-            identification: ip.0,
-            dont_fragment: ip.1,
-            sequence_number,
-            payload,
-            seed,
-            gso_size: gso_size.max(at_least(payload, if udp { 128 } else { 300 })),
+        |((v6, udp, vlan), (options, flags, sequence_number), ip, payload, seed, gso_size)| {
+            GsoSpec {
+                v6,
+                udp,
+                vlan,
+                options,
+                flags: tcp::ACK | flags.iter().sum::<u8>(),
+                identification: ip.0,
+                dont_fragment: ip.1,
+                sequence_number,
+                payload,
+                seed,
+                gso_size: gso_size.max(min_gso_size(payload, if udp { 128 } else { 300 })),
+            }
         },
     )
 }
 
 /// The size that makes at most `segments` of `payload` bytes.
-fn at_least(payload: usize, segments: usize) -> u16 {
+fn min_gso_size(payload: usize, segments: usize) -> u16 {
     payload.div_ceil(segments).try_into().unwrap()
 }
 
-impl Shape {
+impl GsoSpec {
     /// Builds the frame with a partial checksum, and its offload state.
     pub(crate) fn build(&self) -> (Vec<u8>, Offload) {
-        let mut frame = self.link();
-        let (mut layer4, csum_offset) = self.transport();
+        let mut frame = self.link_header();
+        let (mut layer4, csum_offset) = self.l4_header();
         let length = layer4.len() + self.payload;
-        let (addresses, ip) = self.network(length);
+        let (addresses, ip) = self.ip_header(length);
         let (l3, l4) = (frame.len(), frame.len() + ip.len());
         let protocol = if self.udp { IpNumber::UDP.0 } else { IpNumber::TCP.0 };
         let length = u16::try_from(length).unwrap().to_be_bytes();
@@ -69,7 +71,7 @@ impl Shape {
         layer4[csum_offset..csum_offset + 2].copy_from_slice(&seed.to_be_bytes());
         frame.extend_from_slice(&ip);
         frame.extend_from_slice(&layer4);
-        frame.extend(bytes(self.seed).take(self.payload));
+        frame.extend(random_bytes(self.seed).take(self.payload));
         assert!(l3 < l4 && l4 < frame.len());
         let offload = Offload {
             checksum: Checksum::Partial,
@@ -89,8 +91,8 @@ impl Shape {
         }
     }
 
-    fn link(&self) -> Vec<u8> {
-        let mut frame = [[0x02, 0x68, 0x65, 0x64, 0x64, 0x02], SOURCE].concat();
+    fn link_header(&self) -> Vec<u8> {
+        let mut frame = [[0x02, 0x68, 0x65, 0x64, 0x64, 0x02], SOURCE_MAC].concat();
         let ethertype = if self.v6 { ethernet::IPV6 } else { ethernet::IPV4 };
         if let Some(vid) = self.vlan {
             frame.extend_from_slice(&ethernet::VLAN.to_be_bytes());
@@ -101,7 +103,7 @@ impl Shape {
     }
 
     /// The addresses, and the header for `length` bytes behind it.
-    fn network(&self, length: usize) -> (Vec<u8>, Vec<u8>) {
+    fn ip_header(&self, length: usize) -> (Vec<u8>, Vec<u8>) {
         let next = if self.udp { IpNumber::UDP } else { IpNumber::TCP };
         let length = u16::try_from(length).unwrap();
         if self.v6 {
@@ -125,7 +127,7 @@ impl Shape {
     }
 
     /// The header, and where its checksum is.
-    fn transport(&self) -> (Vec<u8>, usize) {
+    fn l4_header(&self) -> (Vec<u8>, usize) {
         if self.udp {
             let length = u16::try_from(8 + self.payload).unwrap();
             let header = UdpHeader { source_port: 4097, destination_port: 53, length, checksum: 0 };
@@ -151,7 +153,7 @@ pub(crate) fn naive_sum(bytes: &[u8]) -> u16 {
 }
 
 /// Bytes without a pattern (Knuth's MMIX generator), the same for the same seed.
-fn bytes(seed: u64) -> impl Iterator<Item = u8> {
+fn random_bytes(seed: u64) -> impl Iterator<Item = u8> {
     let step = |state: &u64| {
         Some(state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407))
     };

@@ -108,15 +108,15 @@ impl fmt::Display for Packet {
 mod tests {
     use super::*;
 
-    const REQUESTER: MacAddr = MacAddr([2, 0, 0, 0, 0, 1]);
-    const OWNER: MacAddr = MacAddr([2, 0, 0, 0, 0, 2]);
+    const CLIENT_MAC: MacAddr = MacAddr([2, 0, 0, 0, 0, 1]);
+    const OWNER_MAC: MacAddr = MacAddr([2, 0, 0, 0, 0, 2]);
 
     #[test]
     fn request_is_parsed_by_etherparse() {
-        let packet = Packet::request(REQUESTER, [10, 0, 9, 65].into(), [10, 0, 9, 1].into());
+        let packet = Packet::request(CLIENT_MAC, [10, 0, 9, 65].into(), [10, 0, 9, 1].into());
         let slice = etherparse::ArpPacketSlice::from_slice(packet.as_bytes()).unwrap();
         assert_eq!(slice.operation(), etherparse::ArpOperation::REQUEST);
-        assert_eq!(slice.sender_hw_addr(), REQUESTER.0);
+        assert_eq!(slice.sender_hw_addr(), CLIENT_MAC.0);
         assert_eq!(slice.sender_protocol_addr(), [10, 0, 9, 65]);
         assert_eq!(slice.target_protocol_addr(), [10, 0, 9, 1]);
         assert!(packet.is_ethernet_ipv4());
@@ -125,15 +125,15 @@ mod tests {
 
     #[test]
     fn reply_swaps_sender_and_target() {
-        let request = Packet::request(REQUESTER, [10, 0, 9, 65].into(), [10, 0, 9, 1].into());
-        let reply = request.reply(OWNER);
+        let request = Packet::request(CLIENT_MAC, [10, 0, 9, 65].into(), [10, 0, 9, 1].into());
+        let reply = request.reply(OWNER_MAC);
         assert_eq!(reply.to_string(), "10.0.9.1 is at 02:00:00:00:00:02");
-        assert_eq!((reply.target(), reply.target_hardware_address), (request.sender(), REQUESTER));
+        assert_eq!((reply.target(), reply.target_hardware_address), (request.sender(), CLIENT_MAC));
     }
 
     #[test]
     fn non_ipv4_arp_is_recognised() {
-        let mut packet = Packet::request(REQUESTER, [10, 0, 9, 65].into(), [10, 0, 9, 1].into());
+        let mut packet = Packet::request(CLIENT_MAC, [10, 0, 9, 65].into(), [10, 0, 9, 1].into());
         packet.protocol_length = 16;
         assert!(!packet.is_ethernet_ipv4());
     }

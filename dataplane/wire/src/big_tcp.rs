@@ -35,7 +35,7 @@ pub struct BigPacket<'f> {
 /// Whether a frame of `len` bytes that starts with `head` claims to be a BIG TCP packet.
 #[inline]
 pub fn is_big(head: &[u8], len: usize, gso: Gso) -> bool {
-    let has_no_length = |at| head.get(L3 + at..L3 + at + 2) == Some(&[0, 0]);
+    let has_no_length = |offset| head.get(L3 + offset..L3 + offset + 2) == Some(&[0, 0]);
     (L3 + 0x1_0000..=MAX_LEN).contains(&len)
         && (gso == Gso::Tcp4 && has_no_length(2) || gso == Gso::Tcp6 && has_no_length(4))
 }
@@ -44,7 +44,7 @@ impl<'f> BigPacket<'f> {
     /// `None` unless the headers match `offload`.
     pub fn parse(frame: &'f [u8], offload: Offload) -> Option<Self> {
         let (l2, ip) = ethernet::Header::ref_from_prefix(frame).ok()?;
-        let (ip_len, skipped) = match (offload.gso, l2.ethertype.get()) {
+        let (ip_len, jumbo_len) = match (offload.gso, l2.ethertype.get()) {
             (Gso::Tcp4, ethernet::IPV4) => {
                 let (header, _) = ipv4::Header::ref_from_prefix(ip).ok()?;
                 let is_tcp = header.protocol == protocol::TCP && !header.is_fragment();
@@ -61,7 +61,7 @@ impl<'f> BigPacket<'f> {
             },
             _ => return None,
         };
-        let (network, l4) = (frame.get(..L3 + ip_len)?, L3 + ip_len + skipped);
+        let (network, l4) = (frame.get(..L3 + ip_len)?, L3 + ip_len + jumbo_len);
         let (header, _) = tcp::Header::ref_from_prefix(frame.get(l4..)?).ok()?;
         let (transport, payload) = frame[l4..].split_at_checked(header.length()?)?;
         let is_valid = offload.checksum == Checksum::Partial
@@ -102,12 +102,12 @@ impl Part<'_> {
         l4[transport.len()..].copy_from_slice(self.payload);
         let (ip, l4_len) = (&mut headers[L3..], u16::try_from(l4.len()).ok()?);
         let pseudo = if offload.gso == Gso::Tcp4 {
-            let total = l4_len.checked_add(ip.len().try_into().ok()?)?;
-            let earlier =
+            let total_len = l4_len.checked_add(ip.len().try_into().ok()?)?;
+            let prior_segments =
                 u16::try_from(self.start / usize::from(offload.gso_size) % 0x1_0000).ok()?;
             let (header, _) = ipv4::Header::mut_from_prefix(ip).ok()?;
-            header.total_length.set(total);
-            header.identification.set(header.identification.get().wrapping_add(earlier));
+            header.total_length.set(total_len);
+            header.identification.set(header.identification.get().wrapping_add(prior_segments));
             let sum =
                 pseudo_v4(header.source_address, header.destination_address, protocol::TCP, l4_len);
             ipv4::fill_checksum(ip);
@@ -153,7 +153,7 @@ mod tests {
     const SEQUENCE: u32 = u32::MAX - 67;
 
     /// A FIN with this payload; over IPv6 with `jumbo` bytes of hop-by-hop header.
-    fn big(gso: Gso, jumbo: usize, payload: &[u8]) -> (Vec<u8>, Offload) {
+    fn big_packet(gso: Gso, jumbo: usize, payload: &[u8]) -> (Vec<u8>, Offload) {
         let ethernet = PacketBuilder::ethernet2([2; 6], [4; 6]);
         let (ip, length_at) = match gso {
             Gso::Tcp4 => (ethernet.ipv4([10; 4], [11; 4], 64), L3 + 2),
@@ -173,10 +173,10 @@ mod tests {
     }
 
     #[test]
-    fn the_parts_are_valid_packets_with_the_whole_payload() {
+    fn big_tcp_packet_splits_into_valid_packets_with_the_whole_payload() {
         let payload: Vec<u8> = (0..=250).cycle().take(135 * 1448 + 67).collect();
         for (gso, jumbo) in [(Gso::Tcp4, 0), (Gso::Tcp6, 0), (Gso::Tcp6, JUMBO_LEN)] {
-            let (frame, offload) = big(gso, jumbo, &payload);
+            let (frame, offload) = big_packet(gso, jumbo, &payload);
             assert!(is_big(&frame, frame.len(), gso));
             let (mut received, mut kinds) = (Vec::new(), Vec::new());
             for part in BigPacket::parse(&frame, offload).unwrap().parts() {
@@ -198,14 +198,14 @@ mod tests {
 
     #[test]
     fn a_wrong_offload_state_is_refused() {
-        let (frame, right) = big(Gso::Tcp4, 0, &vec![0; 70_000]);
-        for wrong in [
-            Offload { csum_offset: 2, ..right },
-            Offload { checksum: Checksum::Unverified, ..right },
-            Offload { gso: Gso::Tcp6, ..right },
-            Offload { gso_size: u16::MAX, ..right },
+        let (frame, valid) = big_packet(Gso::Tcp4, 0, &vec![0; 70_000]);
+        for invalid in [
+            Offload { csum_offset: 2, ..valid },
+            Offload { checksum: Checksum::Unverified, ..valid },
+            Offload { gso: Gso::Tcp6, ..valid },
+            Offload { gso_size: u16::MAX, ..valid },
         ] {
-            assert!(BigPacket::parse(&frame, wrong).is_none(), "{wrong:?}");
+            assert!(BigPacket::parse(&frame, invalid).is_none(), "{invalid:?}");
         }
     }
 }

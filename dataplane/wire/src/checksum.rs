@@ -99,7 +99,7 @@ pub fn verify(frame: &[u8], layers: &Layers) -> bool {
     }
 }
 
-/// UDP has a length of its own, which may be less than IP's.
+/// Verifies a UDP checksum over UDP's own length, which may be less than IP's.
 #[inline]
 fn verify_udp(frame: &[u8], layers: &Layers, layer4: &[u8], version: Version) -> bool {
     let Ok((header, _)) = udp::Header::ref_from_prefix(layer4) else { return false };
@@ -122,8 +122,8 @@ mod tests {
 
     use super::*;
 
-    /// RFC 1071, 1, word by word.
-    fn naive(bytes: &[u8]) -> u16 {
+    /// The reference checksum: the sum of RFC 1071, 1, word by word.
+    fn naive_sum(bytes: &[u8]) -> u16 {
         let mut sum = 0u32;
         for pair in bytes.chunks(2) {
             sum += u32::from(pair[0]) << 8 | pair.get(1).copied().map_or(0, u32::from);
@@ -142,7 +142,7 @@ mod tests {
     fn carries_are_never_lost() {
         for length in [63, 64, 65, 67, 257, 65_535, 1 << 20] {
             let ones = vec![0xff; length];
-            assert_eq!(Sum::of(&ones).fold().get(), naive(&ones), "{length} bytes");
+            assert_eq!(Sum::of(&ones).fold().get(), naive_sum(&ones), "{length} bytes");
         }
         assert_eq!(Sum::ZERO.fold().get(), 0);
         assert_eq!(Sum::quad(u64::MAX).combine(Sum::quad(u64::MAX)).fold().get(), 0xffff);
@@ -160,16 +160,16 @@ mod tests {
         let mut frame = [7; 60];
         for (start, offset) in [(0, 59), (59, 0), (60, 0), (61, 0), (34, 25), (u16::MAX, u16::MAX)]
         {
-            let before = Offload {
+            let original = Offload {
                 checksum: Checksum::Partial,
                 csum_start: start,
                 csum_offset: offset,
                 ..Offload::PLAIN
             };
-            let mut offload = before;
-            let refused = OutOfFrame { start, offset, length: 60 };
-            assert_eq!(complete(&mut frame, &mut offload), Err(refused));
-            assert_eq!((frame, offload), ([7; 60], before));
+            let mut offload = original;
+            let error = OutOfFrame { start, offset, length: 60 };
+            assert_eq!(complete(&mut frame, &mut offload), Err(error));
+            assert_eq!((frame, offload), ([7; 60], original));
         }
     }
 
@@ -236,45 +236,45 @@ mod tests {
         #[test]
         fn sum_matches_the_reference_implementation(bytes in prop::collection::vec(any::<u8>(), 0..600), start in 0usize..9) {
             let bytes = &bytes[start.min(bytes.len())..];
-            prop_assert_eq!(Sum::of(bytes).fold().get(), naive(bytes));
+            prop_assert_eq!(Sum::of(bytes).fold().get(), naive_sum(bytes));
             let mut copy = vec![0; bytes.len()];
-            prop_assert_eq!(copy_and_sum(bytes, &mut copy).fold().get(), naive(bytes));
+            prop_assert_eq!(copy_and_sum(bytes, &mut copy).fold().get(), naive_sum(bytes));
             prop_assert_eq!(copy, bytes);
         }
 
         #[test]
         fn partial_sums_combine_at_any_offset(
-            bytes in prop::collection::vec(any::<u8>(), 1..300), at in any::<prop::sample::Index>(),
+            bytes in prop::collection::vec(any::<u8>(), 1..300), index in any::<prop::sample::Index>(),
         ) {
-            let (left, right) = bytes.split_at(at.index(bytes.len()));
-            let whole = Sum::of(left).combine(Sum::of(right).at(left.len()));
-            prop_assert_eq!(whole.fold().get(), naive(&bytes));
+            let (left, right) = bytes.split_at(index.index(bytes.len()));
+            let sum = Sum::of(left).combine(Sum::of(right).at(left.len()));
+            prop_assert_eq!(sum.fold().get(), naive_sum(&bytes));
         }
 
         #[test]
         fn incremental_update_equals_recomputation(
             mut bytes in prop::collection::vec(any::<u8>(), 2..100), word in any::<u16>(),
         ) {
-            let (old, before) = (u16::from_be_bytes([bytes[0], bytes[1]]), Sum::of(&bytes));
+            let (old, original) = (u16::from_be_bytes([bytes[0], bytes[1]]), Sum::of(&bytes));
             bytes[..2].copy_from_slice(&word.to_be_bytes());
             // Zero has two one's-complement representations; a real header is never all zero.
-            prop_assume!(bytes.iter().any(|byte| *byte != 0) && before.fold().get() != 0);
+            prop_assume!(bytes.iter().any(|byte| *byte != 0) && original.fold().get() != 0);
             let (old, new) = (Sum::word(old), Sum::word(word));
-            prop_assert_eq!(update(before.checksum(), old, new), Sum::of(&bytes).checksum());
-            prop_assert_eq!(update_partial(before.fold(), old, new), Sum::of(&bytes).fold());
+            prop_assert_eq!(update(original.checksum(), old, new), Sum::of(&bytes).checksum());
+            prop_assert_eq!(update_partial(original.fold(), old, new), Sum::of(&bytes).fold());
         }
 
         #[test]
         fn valid_frames_verify_and_bit_flips_are_detected(
-            mut frame in any_frame(), at in any::<prop::sample::Index>(), bit in 0u32..8,
+            mut frame in any_frame(), index in any::<prop::sample::Index>(), bit in 0u32..8,
         ) {
             let layers = Layers::of(&frame).unwrap();
             prop_assert!(verify(&frame, &layers));
-            let at = layers.l4 + at.index(layers.end - layers.l4);
-            frame[at] ^= 1 << bit;
-            let none = layers.protocol == protocol::UDP && frame[layers.l4 + 6..][..2] == [0, 0];
-            let cut = layers.protocol == protocol::UDP && (layers.l4 + 4..layers.l4 + 6).contains(&at);
-            prop_assert!(none || cut || !verify(&frame, &layers));
+            let index = layers.l4 + index.index(layers.end - layers.l4);
+            frame[index] ^= 1 << bit;
+            let is_zeroed = layers.protocol == protocol::UDP && frame[layers.l4 + 6..][..2] == [0, 0];
+            let is_in_length = layers.protocol == protocol::UDP && (layers.l4 + 4..layers.l4 + 6).contains(&index);
+            prop_assert!(is_zeroed || is_in_length || !verify(&frame, &layers));
         }
 
         #[test]

@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_tag_keeps_twelve_bits() {
+    fn vlan_id_is_masked_to_twelve_bits() {
         let tag = Tag::new(0xf02a, IPV4);
         assert_eq!((tag.vid(), tag.priority(), tag.ethertype.get()), (42, 0, IPV4));
     }

@@ -13,10 +13,10 @@ use crate::ids::MacAddr;
 /// The ethertype of convergence probes.
 pub const ETHERTYPE: u16 = 0x88b5;
 
-const HELLO: u8 = 1;
-const ANSWER: u8 = 2;
+const KIND_REQUEST: u8 = 1;
+const KIND_REPLY: u8 = 2;
 /// The encoding of an unknown age.
-const UNKNOWN: u64 = u64::MAX;
+const UNKNOWN_AGE: u64 = u64::MAX;
 
 /// A probe frame. Trailing bytes are ignored.
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -51,10 +51,10 @@ impl Greeting {
     /// Parses a frame; `None` if it is not a convergence probe.
     pub fn of(frame: &[u8]) -> Option<Self> {
         let (Frame { ethernet, kind, age, .. }, _) = Frame::read_from_prefix(frame).ok()?;
-        let age = (age != UNKNOWN).then(|| Duration::from_micros(age.get()));
+        let age = (age != UNKNOWN_AGE).then(|| Duration::from_micros(age.get()));
         match (ethernet.ethertype.get(), kind) {
-            (ETHERTYPE, HELLO) => Some(Self::Hello { to: ethernet.destination }),
-            (ETHERTYPE, ANSWER) => Some(Self::Answer { of: ethernet.destination, age }),
+            (ETHERTYPE, KIND_REQUEST) => Some(Self::Hello { to: ethernet.destination }),
+            (ETHERTYPE, KIND_REPLY) => Some(Self::Answer { of: ethernet.destination, age }),
             _ => None,
         }
     }
@@ -62,10 +62,11 @@ impl Greeting {
     /// Builds the frame, with this source address.
     pub fn frame(self, source: MacAddr) -> Vec<u8> {
         let (kind, destination, age) = match self {
-            Self::Hello { to } => (HELLO, to, None),
-            Self::Answer { of, age } => (ANSWER, of, age),
+            Self::Hello { to } => (KIND_REQUEST, to, None),
+            Self::Answer { of, age } => (KIND_REPLY, of, age),
         };
-        let age = age.and_then(|age| u64::try_from(age.as_micros()).ok()).unwrap_or(UNKNOWN).into();
+        let age =
+            age.and_then(|age| u64::try_from(age.as_micros()).ok()).unwrap_or(UNKNOWN_AGE).into();
         let ethernet = ethernet::Header { destination, source, ethertype: ETHERTYPE.into() };
         Frame { ethernet, kind, reserved: 0, age }.as_bytes().to_vec()
     }
@@ -78,20 +79,20 @@ mod tests {
     #[test]
     fn probe_round_trips_and_other_frames_are_rejected() {
         let (mac, source) = (MacAddr([2, 0, 0, 0, 0, 1]), MacAddr([2, 0, 0, 0, 0, 2]));
-        let answers = [None, Some(Duration::from_micros(0x1234))]
+        let replies = [None, Some(Duration::from_micros(0x1234))]
             .map(|age| Greeting::Answer { of: mac, age });
-        for greeting in answers.into_iter().chain([Greeting::Hello { to: mac }]) {
+        for greeting in replies.into_iter().chain([Greeting::Hello { to: mac }]) {
             let frame = greeting.frame(source);
             assert_eq!(Greeting::of(&[&frame[..], &[0; 36]].concat()), Some(greeting));
             assert_eq!(Greeting::of(&frame[..frame.len() - 1]), None);
-            for at in 12..15 {
-                let mut other = frame.clone();
-                other[at] ^= 4;
-                assert_eq!(Greeting::of(&other), None);
+            for offset in 12..15 {
+                let mut corrupt = frame.clone();
+                corrupt[offset] ^= 4;
+                assert_eq!(Greeting::of(&corrupt), None);
             }
         }
         assert_eq!(
-            answers[1].frame(source)[12..],
+            replies[1].frame(source)[12..],
             [0x88, 0xb5, 2, 0, 0, 0, 0, 0, 0, 0, 0x12, 0x34]
         );
     }

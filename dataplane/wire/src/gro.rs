@@ -20,21 +20,21 @@ use super::{ipv4, ipv6, protocol, tcp, udp};
 use crate::offload::{Checksum, Gso, Offload};
 
 /// The longest headers of a segment: Ethernet with two tags, IPv6, TCP with all options.
-const MAX_HEADERS: usize = 22 + 40 + 60;
+const MAX_HEADERS_LEN: usize = 22 + 40 + 60;
 
 /// The longest GSO packet, link header included, so that every offset and length has 16 bits.
-const MAX_FRAME: usize = 65_535;
+const MAX_FRAME_LEN: usize = 65_535;
 
 /// The maximum number of datagrams per GSO packet: the kernel coalesces no more
 /// (`UDP_GRO_CNT_MAX`), and with a virtio-net header it rejects more than this before 6.9, and 128
 /// since (`UDP_MAX_SEGMENTS`).
 const MAX_DATAGRAMS: usize = 64;
 
-/// A run of segments that will be one GSO packet.
+/// Consecutive segments of one flow (a *run*) that are coalesced into one GSO packet.
 #[derive(Clone, Debug)]
 pub struct Run {
     /// The first segment's original headers.
-    headers: [u8; MAX_HEADERS],
+    headers: [u8; MAX_HEADERS_LEN],
     head: Segment,
     /// The first segment's offload state, which applies if nothing is coalesced with it.
     offload: Offload,
@@ -77,15 +77,16 @@ impl Run {
     pub fn start(frame: &[u8], mut offload: Offload) -> Option<Self> {
         let head = Segment::of(frame, offload)?;
         // A padded head would have its padding in the middle of the GSO packet.
-        let whole = head.layers.end == frame.len();
-        let open = head.flags & (tcp::PSH | tcp::FIN) == 0 && head.bytes() % head.segment_size == 0;
-        if !whole || !open || !is_right(frame, &head.layers, offload) {
+        let is_unpadded = head.layers.end == frame.len();
+        let is_open =
+            head.flags & (tcp::PSH | tcp::FIN) == 0 && head.bytes() % head.segment_size == 0;
+        if !is_unpadded || !is_open || !is_right(frame, &head.layers, offload) {
             return None;
         }
         if offload.checksum == Checksum::Unverified {
             offload.checksum = Checksum::Verified;
         }
-        let mut headers = [0; MAX_HEADERS];
+        let mut headers = [0; MAX_HEADERS_LEN];
         headers.get_mut(..head.payload)?.copy_from_slice(frame.get(..head.payload)?);
         Some(Self {
             headers,
@@ -110,7 +111,7 @@ impl Run {
         let fits = next.layers.l4 == self.head.layers.l4
             && next.payload == self.head.payload
             && self.follows(&next)
-            && self.head.payload + bytes <= MAX_FRAME
+            && self.head.payload + bytes <= MAX_FRAME_LEN
             && (next.gso != Gso::Udp || bytes <= self.head.segment_size * MAX_DATAGRAMS)
             && self.same_flow(frame);
         let identifications = self.identifications.followed_by(frame, &next)?;
@@ -153,20 +154,20 @@ impl Run {
             return self.offload;
         }
         let Segment { layers, gso, payload, segment_size, .. } = self.head;
-        let layer4 = word(payload - layers.l4 + self.bytes);
-        let seed = checksum::pseudo(head, &layers, layer4).fold();
-        set_length(head, &layers, layer4);
+        let l4_len = to_u16(payload - layers.l4 + self.bytes);
+        let seed = checksum::pseudo(head, &layers, l4_len).fold();
+        set_length(head, &layers, l4_len);
         let transport = head.get_mut(layers.l4..).unwrap_or_default();
         let csum_offset = if gso == Gso::Udp {
-            finish_udp(transport, layer4, seed)
+            finish_udp(transport, l4_len, seed)
         } else {
             finish_tcp(transport, self.final_flags, seed)
         };
         Offload {
             checksum: Checksum::Partial,
             gso,
-            gso_size: word(segment_size),
-            csum_start: word(layers.l4),
+            gso_size: to_u16(segment_size),
+            csum_start: to_u16(layers.l4),
             csum_offset,
         }
     }
@@ -175,35 +176,35 @@ impl Run {
     /// the same if its ethertype is, which is part of the flow.
     #[inline(always)]
     fn follows(&self, next: &Segment) -> bool {
-        let is_super = next.bytes() > next.segment_size;
-        let expected = match self.head.gso {
+        let is_gso = next.bytes() > next.segment_size;
+        let next_sequence = match self.head.gso {
             Gso::Udp => 0,
-            _ => self.head.sequence_number.wrapping_add(long(self.bytes)),
+            _ => self.head.sequence_number.wrapping_add(to_u32(self.bytes)),
         };
         next.gso == self.head.gso
-            && next.sequence_number == expected
+            && next.sequence_number == next_sequence
             && (next.segment_size == self.head.segment_size
-                || (next.segment_size < self.head.segment_size && !is_super))
+                || (next.segment_size < self.head.segment_size && !is_gso))
     }
 
     /// Whether all header fields that the segments of a run share are equal.
     #[inline(always)]
     fn same_flow(&self, frame: &[u8]) -> bool {
         let Layers { version, l3, l4, .. } = self.head.layers;
-        let (Some(ours), Some(other)) =
+        let (Some(head_bytes), Some(next_bytes)) =
             (self.headers.get(..self.head.payload), frame.get(..self.head.payload))
         else {
             return false;
         };
         let same_network = match version {
-            Version::V4 => same(&ours[l3..l4], &other[l3..l4], blank_ipv4),
-            Version::V6 => same(&ours[l3..l4], &other[l3..l4], blank_ipv6),
+            Version::V4 => equal_except(&head_bytes[l3..l4], &next_bytes[l3..l4], blank_ipv4),
+            Version::V6 => equal_except(&head_bytes[l3..l4], &next_bytes[l3..l4], blank_ipv6),
         };
         let same_transport = match self.head.gso {
-            Gso::Udp => same(&ours[l4..], &other[l4..], blank_udp),
-            _ => same(&ours[l4..], &other[l4..], blank_tcp),
+            Gso::Udp => equal_except(&head_bytes[l4..], &next_bytes[l4..], blank_udp),
+            _ => equal_except(&head_bytes[l4..], &next_bytes[l4..], blank_tcp),
         };
-        ours[..l3] == other[..l3] && same_network && same_transport
+        head_bytes[..l3] == next_bytes[..l3] && same_network && same_transport
     }
 }
 
@@ -212,11 +213,11 @@ impl Segment {
     #[inline]
     fn of(frame: &[u8], offload: Offload) -> Option<Self> {
         let layers = Layers::of(frame)?;
-        let header = match layers.version {
+        let ip_len = match layers.version {
             Version::V4 => ipv4::HEADER_LEN,
             Version::V6 => ipv6::HEADER_LEN,
         };
-        if layers.fragment || layers.l4 - layers.l3 != header {
+        if layers.fragment || layers.l4 - layers.l3 != ip_len {
             return None;
         }
         let segment = match (layers.protocol, layers.version) {
@@ -232,8 +233,9 @@ impl Segment {
     fn of_tcp(frame: &[u8], layers: Layers, gso: Gso) -> Option<Self> {
         let (header, _) = tcp::Header::ref_from_prefix(frame.get(layers.l4..)?).ok()?;
         let payload = layers.l4 + header.length()?;
-        let plain = header.has(tcp::ACK) && !header.has(tcp::SYN | tcp::RST | tcp::URG | tcp::CWR);
-        (plain && payload < layers.end).then(|| Self {
+        let has_plain_flags =
+            header.has(tcp::ACK) && !header.has(tcp::SYN | tcp::RST | tcp::URG | tcp::CWR);
+        (has_plain_flags && payload < layers.end).then(|| Self {
             layers,
             gso,
             payload,
@@ -248,8 +250,8 @@ impl Segment {
     fn of_udp(frame: &[u8], layers: Layers) -> Option<Self> {
         let (header, _) = udp::Header::ref_from_prefix(frame.get(layers.l4..)?).ok()?;
         let payload = layers.l4 + udp::HEADER_LEN;
-        let whole = layers.l4 + usize::from(header.length.get()) == layers.end;
-        (whole && payload < layers.end && header.checksum.get() != 0).then(|| Self {
+        let is_whole = layers.l4 + usize::from(header.length.get()) == layers.end;
+        (is_whole && payload < layers.end && header.checksum.get() != 0).then(|| Self {
             layers,
             gso: Gso::Udp,
             payload,
@@ -291,8 +293,8 @@ impl Identifications {
     #[inline]
     fn first(frame: &[u8], head: &Segment) -> Self {
         let segments = head.bytes().div_ceil(head.segment_size);
-        let last = identification(frame, &head.layers).wrapping_add(word(segments - 1));
-        Self { last, fixed: (segments > 1).then_some(false) }
+        let last_id = identification(frame, &head.layers).wrapping_add(to_u16(segments - 1));
+        Self { last: last_id, fixed: (segments > 1).then_some(false) }
     }
 
     /// The progression after `next`; `None` if its identification does not fit.
@@ -302,13 +304,13 @@ impl Identifications {
             return Some(self);
         }
         let segments = next.bytes().div_ceil(next.segment_size);
-        let first = identification(frame, &next.layers);
-        let last = first.wrapping_add(word(segments - 1));
-        if self.fixed != Some(true) && first == self.last.wrapping_add(1) {
-            return Some(Self { last, fixed: Some(false) });
+        let first_id = identification(frame, &next.layers);
+        let last_id = first_id.wrapping_add(to_u16(segments - 1));
+        if self.fixed != Some(true) && first_id == self.last.wrapping_add(1) {
+            return Some(Self { last: last_id, fixed: Some(false) });
         }
         let may_stay = self.fixed != Some(false) && segments == 1 && dont_fragment(frame, next);
-        (may_stay && first == self.last).then_some(Self { last, fixed: Some(true) })
+        (may_stay && first_id == self.last).then_some(Self { last: last_id, fixed: Some(true) })
     }
 }
 
@@ -318,20 +320,20 @@ impl Identifications {
 fn is_right(frame: &[u8], layers: &Layers, offload: Offload) -> bool {
     // Without options, so that the length is known and the sum unrolled.
     let header = || frame.get(layers.l3..)?.first_chunk::<{ ipv4::HEADER_LEN }>();
-    let network =
+    let is_ip_valid =
         layers.version == Version::V6 || header().is_some_and(|header| Sum::of(header).is_right());
-    network && (offload.checksum != Checksum::Unverified || checksum::verify(frame, layers))
+    is_ip_valid && (offload.checksum != Checksum::Unverified || checksum::verify(frame, layers))
 }
 
 /// Whether two headers, including options, are equal except for the fields that `blank` zeroes.
 #[inline(always)]
-fn same<H>(ours: &[u8], other: &[u8], blank: impl Fn(&H) -> H) -> bool
+fn equal_except<H>(head_bytes: &[u8], next_bytes: &[u8], blank: impl Fn(&H) -> H) -> bool
 where
     H: FromBytes + zerocopy::KnownLayout + zerocopy::Immutable + zerocopy::Unaligned + PartialEq,
 {
-    match (H::ref_from_prefix(ours), H::ref_from_prefix(other)) {
-        (Ok((ours, our_options)), Ok((other, other_options))) => {
-            blank(ours) == blank(other) && our_options == other_options
+    match (H::ref_from_prefix(head_bytes), H::ref_from_prefix(next_bytes)) {
+        (Ok((head_bytes, our_options)), Ok((next_bytes, other_options))) => {
+            blank(head_bytes) == blank(next_bytes) && our_options == other_options
         }
         _ => false,
     }
@@ -376,25 +378,25 @@ fn dont_fragment(frame: &[u8], segment: &Segment) -> bool {
     ipv4_header(frame, &segment.layers).is_some_and(ipv4::Header::dont_fragment)
 }
 
-/// Sets the length in the IP header for `layer4` bytes behind it.
+/// Sets the length in the IP header for `l4_len` bytes behind it.
 #[inline(always)]
-fn set_length(frame: &mut [u8], layers: &Layers, layer4: u16) {
+fn set_length(frame: &mut [u8], layers: &Layers, l4_len: u16) {
     let packet = frame.get_mut(layers.l3..).unwrap_or_default();
     match layers.version {
         Version::V4 => {
             if let Ok((header, _)) = ipv4::Header::mut_from_prefix(packet) {
-                header.set_total_length(layer4 + word(ipv4::HEADER_LEN));
+                header.set_total_length(l4_len + to_u16(ipv4::HEADER_LEN));
             }
         }
         Version::V6 => {
             if let Ok((header, _)) = ipv6::Header::mut_from_prefix(packet) {
-                header.payload_length = U16::new(layer4);
+                header.payload_length = U16::new(l4_len);
             }
         }
     }
 }
 
-/// Returns the checksum field's offset in the header.
+/// Patches the header for the GSO packet, and returns the offset of its checksum field.
 #[inline(always)]
 fn finish_tcp(segment: &mut [u8], final_flags: u8, seed: U16) -> u16 {
     if let Ok((header, _)) = tcp::Header::mut_from_prefix(segment) {
@@ -404,7 +406,7 @@ fn finish_tcp(segment: &mut [u8], final_flags: u8, seed: U16) -> u16 {
     tcp::CHECKSUM_OFFSET
 }
 
-/// Returns the checksum field's offset in the header.
+/// Patches the header for the GSO packet, and returns the offset of its checksum field.
 #[inline(always)]
 fn finish_udp(datagram: &mut [u8], length: u16, seed: U16) -> u16 {
     if let Ok((header, _)) = udp::Header::mut_from_prefix(datagram) {
@@ -414,16 +416,16 @@ fn finish_udp(datagram: &mut [u8], length: u16, seed: U16) -> u16 {
     udp::CHECKSUM_OFFSET
 }
 
-/// A length within a GSO packet: at most [`MAX_FRAME`].
+/// A length within a GSO packet: at most [`MAX_FRAME_LEN`].
 #[inline(always)]
 #[expect(clippy::cast_possible_truncation, reason = "at most MAX_FRAME, see above")]
-const fn word(value: usize) -> u16 {
+const fn to_u16(value: usize) -> u16 {
     value as u16
 }
 
-/// Like [`word`], in 32 bits.
+/// Like [`to_u16`], in 32 bits.
 #[inline(always)]
 #[expect(clippy::cast_possible_truncation, reason = "at most MAX_FRAME, see above")]
-const fn long(value: usize) -> u32 {
+const fn to_u32(value: usize) -> u32 {
     value as u32
 }

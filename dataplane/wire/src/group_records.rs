@@ -48,7 +48,7 @@ pub enum Interest {
     Clone, Copy, PartialEq, Eq, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
 )]
 #[repr(C)]
-pub(super) struct Tail {
+pub(super) struct QueryTail {
     pub(super) flags: u8,
     pub(super) interval: u8,
     pub(super) sources: U16,
@@ -97,9 +97,9 @@ pub(super) fn read_report<const OCTETS: usize>(
     let (report, mut rest) = Report::ref_from_prefix(message).ok()?;
     let mut records = Vec::new();
     for _ in 0..report.records.get() {
-        let (record, after) = GroupRecord::ref_from_prefix(rest).ok()?;
+        let (record, tail) = GroupRecord::ref_from_prefix(rest).ok()?;
         let sources = record.sources.get();
-        rest = after.get(OCTETS * usize::from(sources) + 4 * usize::from(record.auxiliary)..)?;
+        rest = tail.get(OCTETS * usize::from(sources) + 4 * usize::from(record.auxiliary)..)?;
         let group = group(record.group)?;
         records.extend(
             interest_of(record.kind, sources).map(|interest| Record { group, wish: interest }),

@@ -180,18 +180,18 @@ impl Segmentation {
         self.payload + self.gso_size.min(self.end - self.payload)
     }
 
-    /// Writes segment `index` of the planned `frame` to the start of `into`; returns its length and
-    /// its offload state.
+    /// Writes segment `index` of the planned `frame` to the start of `buffer`; returns its length
+    /// and its offload state.
     ///
     /// # Errors
-    /// If there is no such segment, it does not fit, or the frame is not the planned one; `into`
+    /// If there is no such segment, it does not fit, or the frame is not the planned one; `buffer`
     /// is untouched then.
     #[inline]
     pub fn write(
         &self,
         index: usize,
         frame: &[u8],
-        into: &mut [u8],
+        buffer: &mut [u8],
         finish: Finish,
     ) -> Result<(usize, Offload), WriteError> {
         let payload = self.payload_of(index)?;
@@ -199,8 +199,8 @@ impl Segmentation {
         let (Some(headers), Some(source)) = (frame.get(..self.payload), frame.get(payload)) else {
             return Err(WriteError::Shrank(frame.len()));
         };
-        let available = into.len();
-        let segment = into.get_mut(..needed).ok_or(WriteError::TooSmall { needed, available })?;
+        let available = buffer.len();
+        let segment = buffer.get_mut(..needed).ok_or(WriteError::TooSmall { needed, available })?;
         let (new_headers, target) = segment.split_at_mut(self.payload);
         new_headers.copy_from_slice(headers);
         let sum = match finish {
@@ -228,16 +228,16 @@ impl Segmentation {
     /// sum if the checksum is to be complete.
     #[inline(always)]
     fn patch(&self, headers: &mut [u8], index: usize, length: usize, payload: Option<Sum>) {
-        let layer4 = word(self.payload - self.l4 + length);
+        let l4_len = to_u16(self.payload - self.l4 + length);
         let Some((network, transport)) = headers
             .get_mut(self.l3..)
             .and_then(|rest| rest.split_at_mut_checked(self.l4 - self.l3))
         else {
             return;
         };
-        self.network.patch(network, index, layer4);
+        self.network.patch(network, index, l4_len);
         let position = Position { index, last: index + 1 == self.count, gso_size: self.gso_size };
-        self.transport.patch(transport, position, layer4, payload);
+        self.transport.patch(transport, position, l4_len, payload);
     }
 
     #[inline(always)]
@@ -246,7 +246,7 @@ impl Segmentation {
             Finish::Complete => Offload { checksum: Checksum::Verified, ..Offload::PLAIN },
             Finish::Partial => Offload {
                 checksum: Checksum::Partial,
-                csum_start: word(self.l4),
+                csum_start: to_u16(self.l4),
                 csum_offset: self.transport.csum_offset(),
                 ..Offload::PLAIN
             },
@@ -267,24 +267,24 @@ impl Network {
         if layers.version == Version::V6 {
             return Ok(Self::V6);
         }
-        let whole = frame.get(layers.l3..layers.l4).unwrap_or_default();
-        let (header, _) = ipv4::Header::ref_from_prefix(whole)
+        let ip_bytes = frame.get(layers.l3..layers.l4).unwrap_or_default();
+        let (header, _) = ipv4::Header::ref_from_prefix(ip_bytes)
             .map_err(|_| SegmentationError::NotIp(frame.len()))?;
-        let rest = Sum::of(whole)
+        let rest = Sum::of(ip_bytes)
             .without(Sum::word(header.total_length.get()))
             .without(Sum::word(header.identification.get()))
             .without(Sum::word(header.header_checksum.get()));
         Ok(Self::V4 { identification: header.identification.get(), rest })
     }
 
-    /// Patches the IP header, with its options or extensions, for `layer4` bytes behind it.
+    /// Patches the IP header, with its options or extensions, for `l4_len` bytes behind it.
     #[inline(always)]
-    fn patch(&self, header: &mut [u8], index: usize, layer4: u16) {
-        let length = word(header.len()).wrapping_add(layer4);
+    fn patch(&self, header: &mut [u8], index: usize, l4_len: u16) {
+        let length = to_u16(header.len()).wrapping_add(l4_len);
         match *self {
             Self::V4 { identification, rest } => {
                 let Ok((header, _)) = ipv4::Header::mut_from_prefix(header) else { return };
-                let id = identification.wrapping_add(word(index));
+                let id = identification.wrapping_add(to_u16(index));
                 let sum = rest.combine(Sum::word(length)).combine(Sum::word(id));
                 header.total_length = U16::new(length);
                 header.identification = U16::new(id);
@@ -292,7 +292,7 @@ impl Network {
             }
             Self::V6 => {
                 let Ok((header, _)) = ipv6::Header::mut_from_prefix(header) else { return };
-                header.payload_length = U16::new(length.wrapping_sub(word(ipv6::HEADER_LEN)));
+                header.payload_length = U16::new(length.wrapping_sub(to_u16(ipv6::HEADER_LEN)));
             }
         }
     }
@@ -303,11 +303,11 @@ impl Transport {
     fn plan(frame: &[u8], layers: &Layers) -> Result<(Self, usize), SegmentationError> {
         let layer4 = frame.get(layers.l4..layers.end).unwrap_or_default();
         let pseudo = checksum::pseudo(frame, layers, 0);
-        let planned = match layers.protocol {
+        let result = match layers.protocol {
             protocol::TCP => Self::plan_tcp(layer4, pseudo),
             _ => Self::plan_udp(layer4, pseudo),
         };
-        planned.ok_or(SegmentationError::BadHeader(layer4.len()))
+        result.ok_or(SegmentationError::BadHeader(layer4.len()))
     }
 
     fn plan_tcp(layer4: &[u8], pseudo: Sum) -> Option<(Self, usize)> {
@@ -328,8 +328,8 @@ impl Transport {
         let rest = pseudo
             .combine(Sum::word(header.source_port.get()))
             .combine(Sum::word(header.destination_port.get()));
-        let whole = usize::from(header.length.get()) == layer4.len();
-        whole.then_some((Self::Udp { pseudo, rest }, udp::HEADER_LEN))
+        let is_whole = usize::from(header.length.get()) == layer4.len();
+        is_whole.then_some((Self::Udp { pseudo, rest }, udp::HEADER_LEN))
     }
 
     #[inline(always)]
@@ -388,16 +388,16 @@ impl Position {
     /// and PSH only in the last.
     #[inline(always)]
     const fn flags(self) -> u8 {
-        let first = if self.index == 0 { 0xff } else { !tcp::CWR };
-        let last = if self.last { 0xff } else { !(tcp::FIN | tcp::PSH) };
-        first & last
+        let cwr_mask = if self.index == 0 { 0xff } else { !tcp::CWR };
+        let fin_mask = if self.last { 0xff } else { !(tcp::FIN | tcp::PSH) };
+        cwr_mask & fin_mask
     }
 }
 
 /// A length within an IP packet, which is below 65,536 plus the link's header.
 #[inline(always)]
 #[expect(clippy::cast_possible_truncation, reason = "layers of an IP packet, see above")]
-const fn word(value: usize) -> u16 {
+const fn to_u16(value: usize) -> u16 {
     value as u16
 }
 
@@ -416,7 +416,7 @@ fn check_protocol(gso: Gso, layers: &Layers) -> Result<(), SegmentationError> {
     }
 }
 
-/// A partial checksum of another layer would be left wrong in every segment.
+/// Rejects a partial checksum of another layer, which would stay wrong in every segment.
 fn check_checksum(offload: Offload, layers: &Layers) -> Result<(), SegmentationError> {
     let Offload { checksum, gso, csum_start: start, csum_offset: offset, .. } = offload;
     let expected = if gso == Gso::Udp { udp::CHECKSUM_OFFSET } else { tcp::CHECKSUM_OFFSET };

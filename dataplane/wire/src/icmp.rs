@@ -99,9 +99,9 @@ mod tests {
     }
 
     #[test]
-    fn an_unreachable_carries_the_mtu() {
-        let why = icmpv4::DestUnreachableHeader::FragmentationNeeded { next_hop_mtu: 1400 };
-        let bytes = Icmpv4Header::new(Icmpv4Type::DestinationUnreachable(why)).to_bytes();
+    fn fragmentation_needed_carries_the_next_hop_mtu() {
+        let reason = icmpv4::DestUnreachableHeader::FragmentationNeeded { next_hop_mtu: 1400 };
+        let bytes = Icmpv4Header::new(Icmpv4Type::DestinationUnreachable(reason)).to_bytes();
         let (header, rest) = Header::ref_from_prefix(&bytes).unwrap();
         assert_eq!((header.kind, header.code), (DESTINATION_UNREACHABLE, FRAGMENTATION_NEEDED));
         assert_eq!(Unreachable::ref_from_bytes(rest).unwrap().next_hop_mtu.get(), 1400);

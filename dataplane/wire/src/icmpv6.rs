@@ -147,7 +147,7 @@ pub fn link_layer_address(mut options: &[u8], kind: u8) -> Option<MacAddr> {
         let bytes = 8 * usize::from(length);
         let (body, rest) = options.split_at_checked(bytes)?;
         if option == kind && length == 1 {
-            return LinkLayerAddress::ref_from_bytes(body).ok().map(|found| found.address);
+            return LinkLayerAddress::ref_from_bytes(body).ok().map(|parsed| parsed.address);
         }
         options = rest;
     }
@@ -187,9 +187,11 @@ mod tests {
 
     #[test]
     fn malformed_options_stop_parsing() {
-        let good = LinkLayerAddress::new(TARGET_LINK_LAYER_ADDRESS, MAC);
-        let behind = |bad: &[u8]| [bad, good.as_bytes()].concat();
-        for options in [behind(&[14, 0]), behind(&[14, 9]), good.as_bytes()[..7].to_vec()] {
+        let option = LinkLayerAddress::new(TARGET_LINK_LAYER_ADDRESS, MAC);
+        let after_option = |bad: &[u8]| [bad, option.as_bytes()].concat();
+        for options in
+            [after_option(&[14, 0]), after_option(&[14, 9]), option.as_bytes()[..7].to_vec()]
+        {
             assert_eq!(link_layer_address(&options, TARGET_LINK_LAYER_ADDRESS), None);
         }
     }

@@ -8,7 +8,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::checksum::Sum;
 use super::group_records::{
-    Interest, Message, Query, Record, Tail, decode, group_v4, read_report, write_report,
+    Interest, Message, Query, QueryTail, Record, decode, group_v4, read_report, write_report,
 };
 #[doc(hidden)]
 pub use crate::released::igmp::*;
@@ -72,7 +72,7 @@ pub fn parse(message: &[u8]) -> Option<Message> {
     }
 }
 
-/// The length distinguishes the versions (RFC 3376, 7.1).
+/// Parses a query. Its length distinguishes the versions (RFC 3376, 7.1).
 fn parse_query(header: &Header, rest: &[u8]) -> Option<Query> {
     let tenths = match (rest.len(), header.max_resp) {
         (0, 0) => 100,
@@ -93,7 +93,7 @@ pub fn query(group: Option<Ipv4Addr>, max_response: Duration, interval: u8) -> V
     let tenths = u8::try_from(max_response.as_millis() / 100).unwrap_or(127).min(127);
     let group = group.unwrap_or(Ipv4Addr::UNSPECIFIED).octets();
     let header = Header { kind: QUERY, max_resp: tenths, checksum: U16::ZERO, group };
-    let tail = Tail { flags: 2, interval: interval.min(127), sources: U16::ZERO };
+    let tail = QueryTail { flags: 2, interval: interval.min(127), sources: U16::ZERO };
     with_checksum([header.as_bytes(), tail.as_bytes()].concat())
 }
 
@@ -153,8 +153,8 @@ mod tests {
     fn queries_and_reports_round_trip() {
         let query = query(Some(GROUP), Duration::from_secs(1), 125);
         assert!(Sum::of(&query).is_right());
-        let read = Query { group: Some(GROUP.into()), patience: Duration::from_secs(1) };
-        assert_eq!(parse(&query), Some(Message::Query(read)));
+        let expected = Query { group: Some(GROUP.into()), patience: Duration::from_secs(1) };
+        assert_eq!(parse(&query), Some(Message::Query(expected)));
         let report = report(&records(67), true);
         assert!(Sum::of(&report).is_right());
         assert_eq!(parse(&report), Some(Message::Report(records(67))));

@@ -102,9 +102,9 @@ impl Header {
 pub fn fill_checksum(header: &mut [u8]) {
     if let Ok((fixed, _)) = Header::mut_from_prefix(header) {
         fixed.header_checksum = U16::ZERO;
-        let complete = Sum::of(header).checksum();
+        let checksum = Sum::of(header).checksum();
         if let Ok((fixed, _)) = Header::mut_from_prefix(header) {
-            fixed.header_checksum = complete;
+            fixed.header_checksum = checksum;
         }
     }
 }
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     fn bytes() -> Vec<u8> {
-        let mut other = etherparse::Ipv4Header::new(
+        let mut reference = etherparse::Ipv4Header::new(
             1480,
             64,
             etherparse::IpNumber::TCP,
@@ -136,9 +136,9 @@ mod tests {
             [10, 0, 9, 65],
         )
         .unwrap();
-        other.dont_fragment = true;
-        other.header_checksum = other.calc_header_checksum();
-        other.to_bytes().to_vec()
+        reference.dont_fragment = true;
+        reference.header_checksum = reference.calc_header_checksum();
+        reference.to_bytes().to_vec()
     }
 
     #[test]

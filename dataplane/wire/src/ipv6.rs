@@ -92,8 +92,8 @@ impl Header {
     /// Sets the traffic class.
     #[inline]
     pub fn set_class(&mut self, class: u8) {
-        let others = self.version_class_flow.get() & !(0xff << 20);
-        self.version_class_flow = U32::new(others | u32::from(class) << 20);
+        let other_bits = self.version_class_flow.get() & !(0xff << 20);
+        self.version_class_flow = U32::new(other_bits | u32::from(class) << 20);
     }
 }
 
@@ -139,13 +139,13 @@ pub fn fragment(packet: &[u8]) -> Option<(Fragment, usize)> {
     let mut upper =
         UpperLayer { protocol: header.next_header, offset: HEADER_LEN, fragment: false };
     for _ in 0..MAX_EXTENSIONS {
-        let at = upper.offset;
+        let offset = upper.offset;
         if !is_extension(upper.protocol) {
             return None;
         }
         skip_extension(&mut upper, packet)?;
         if upper.fragment {
-            return Some((Fragment::read_from_prefix(packet.get(at..)?).ok()?.0, at));
+            return Some((Fragment::read_from_prefix(packet.get(offset..)?).ok()?.0, offset));
         }
     }
     None
@@ -243,42 +243,45 @@ mod tests {
     }
 
     const OPTIONS: (u8, &[u8]) = (protocol::HOP_BY_HOP, &[0, 1, 4, 0, 0, 0, 0]);
-    const LONG: (u8, &[u8]) = (protocol::DESTINATION_OPTIONS, &[1; 15]);
-    const FIRST: (u8, &[u8]) = (protocol::FRAGMENT, &[0, 0, 1, 0, 0, 0, 9]);
-    const LATER: (u8, &[u8]) = (protocol::FRAGMENT, &[0, 0, 8, 0, 0, 0, 9]);
-    const ATOMIC: (u8, &[u8]) = (protocol::FRAGMENT, &[0, 0, 0, 0, 0, 0, 9]);
+    const LONG_OPTIONS: (u8, &[u8]) = (protocol::DESTINATION_OPTIONS, &[1; 15]);
+    const FIRST_FRAGMENT: (u8, &[u8]) = (protocol::FRAGMENT, &[0, 0, 1, 0, 0, 0, 9]);
+    const LATER_FRAGMENT: (u8, &[u8]) = (protocol::FRAGMENT, &[0, 0, 8, 0, 0, 0, 9]);
+    const ATOMIC_FRAGMENT: (u8, &[u8]) = (protocol::FRAGMENT, &[0, 0, 0, 0, 0, 0, 9]);
 
     #[test]
     fn upper_layer_is_found_after_extension_headers() {
-        let found = |protocol, offset, fragment| Some(UpperLayer { protocol, offset, fragment });
+        let layer = |protocol, offset, fragment| Some(UpperLayer { protocol, offset, fragment });
         let tcp = |chain: &[(u8, &[u8])]| upper_layer(&packet(chain, protocol::TCP));
-        assert_eq!(tcp(&[]), found(protocol::TCP, 40, false));
-        assert_eq!(tcp(&[OPTIONS, LONG]), found(protocol::TCP, 64, false));
-        assert_eq!(tcp(&[FIRST, OPTIONS]), found(protocol::TCP, 56, true));
-        assert_eq!(tcp(&[ATOMIC]), found(protocol::TCP, 48, false));
-        assert_eq!(tcp(&[LATER, OPTIONS]), found(protocol::HOP_BY_HOP, 48, true));
+        assert_eq!(tcp(&[]), layer(protocol::TCP, 40, false));
+        assert_eq!(tcp(&[OPTIONS, LONG_OPTIONS]), layer(protocol::TCP, 64, false));
+        assert_eq!(tcp(&[FIRST_FRAGMENT, OPTIONS]), layer(protocol::TCP, 56, true));
+        assert_eq!(tcp(&[ATOMIC_FRAGMENT]), layer(protocol::TCP, 48, false));
+        assert_eq!(tcp(&[LATER_FRAGMENT, OPTIONS]), layer(protocol::HOP_BY_HOP, 48, true));
     }
 
     #[test]
     fn the_fragment_header_is_found_wherever_it_is() {
-        let at = |chain: &[(u8, &[u8])]| {
-            let found = fragment(&packet(chain, protocol::TCP))?;
-            Some((found.0.next_header, found.0.identification.get(), found.1))
+        let fragment_of = |chain: &[(u8, &[u8])]| {
+            let header = fragment(&packet(chain, protocol::TCP))?;
+            Some((header.0.next_header, header.0.identification.get(), header.1))
         };
-        assert_eq!(at(&[]), None);
-        assert_eq!(at(&[OPTIONS, ATOMIC]), None);
-        assert_eq!(at(&[FIRST]), Some((protocol::TCP, 9, 40)));
-        assert_eq!(at(&[FIRST, OPTIONS]), Some((protocol::HOP_BY_HOP, 9, 40)));
-        assert_eq!(at(&[LONG, ATOMIC, LATER]), Some((protocol::TCP, 9, 64)));
+        assert_eq!(fragment_of(&[]), None);
+        assert_eq!(fragment_of(&[OPTIONS, ATOMIC_FRAGMENT]), None);
+        assert_eq!(fragment_of(&[FIRST_FRAGMENT]), Some((protocol::TCP, 9, 40)));
+        assert_eq!(fragment_of(&[FIRST_FRAGMENT, OPTIONS]), Some((protocol::HOP_BY_HOP, 9, 40)));
+        assert_eq!(
+            fragment_of(&[LONG_OPTIONS, ATOMIC_FRAGMENT, LATER_FRAGMENT]),
+            Some((protocol::TCP, 9, 64))
+        );
     }
 
     #[test]
     fn overlong_or_truncated_extension_chain_is_rejected() {
         assert!(upper_layer(&packet(&[OPTIONS; MAX_EXTENSIONS], protocol::UDP)).is_some());
         assert_eq!(upper_layer(&packet(&[OPTIONS; MAX_EXTENSIONS + 1], protocol::UDP)), None);
-        let whole = packet(&[OPTIONS, LONG], protocol::UDP);
-        for length in 0..whole.len() {
-            assert_eq!(upper_layer(&whole[..length]), None, "of {length} bytes");
+        let bytes = packet(&[OPTIONS, LONG_OPTIONS], protocol::UDP);
+        for length in 0..bytes.len() {
+            assert_eq!(upper_layer(&bytes[..length]), None, "of {length} bytes");
         }
     }
 
@@ -294,7 +297,7 @@ mod tests {
 
     #[test]
     fn header_layout_matches_the_specification() {
-        let other = etherparse::Ipv6Header {
+        let reference = etherparse::Ipv6Header {
             payload_length: 257,
             next_header: etherparse::IpNumber::UDP,
             hop_limit: 255,
@@ -302,7 +305,7 @@ mod tests {
             destination: [2; 16],
             ..Default::default()
         };
-        let bytes = other.to_bytes();
+        let bytes = reference.to_bytes();
         let header = Header::ref_from_bytes(&bytes).unwrap();
         assert!(header.is_version_6());
         let text = "IPv6 101:101:101:101:101:101:101:101 > 202:202:202:202:202:202:202:202, \

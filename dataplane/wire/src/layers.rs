@@ -38,7 +38,7 @@ impl Layers {
     /// Parses `frame`; `None` if it is not IP, is truncated, or has inconsistent lengths.
     #[inline]
     pub fn of(frame: &[u8]) -> Option<Self> {
-        let (ethertype, l3) = behind_tags(frame)?;
+        let (ethertype, l3) = skip_tags(frame)?;
         match ethertype {
             ethernet::IPV4 => Self::of_ipv4(frame, l3),
             ethernet::IPV6 => Self::of_ipv6(frame, l3),
@@ -80,7 +80,7 @@ impl Layers {
 
 /// The ethertype behind up to two VLAN tags, and where its payload starts.
 #[inline]
-fn behind_tags(frame: &[u8]) -> Option<(u16, usize)> {
+fn skip_tags(frame: &[u8]) -> Option<(u16, usize)> {
     let (header, _) = ethernet::Header::ref_from_prefix(frame).ok()?;
     let (mut ethertype, mut offset) = (header.ethertype.get(), ethernet::HEADER_LEN);
     for _ in 0..MAX_TAGS {
@@ -103,13 +103,13 @@ mod tests {
 
     #[test]
     fn up_to_two_vlan_tags_are_skipped() {
-        let mut plain = Vec::new();
+        let mut untagged = Vec::new();
         let udp = PacketBuilder::ethernet2([2; 6], [4; 6]).ipv6([1; 16], [2; 16], 9).udp(1, 2);
-        udp.write(&mut plain, b"odd").unwrap();
+        udp.write(&mut untagged, b"odd").unwrap();
         let tag = |ethertype: u16| [&ethertype.to_be_bytes()[..], &[0, 7]].concat();
         let tags = [tag(ethernet::SERVICE_VLAN), tag(ethernet::VLAN), tag(ethernet::VLAN)];
         for count in 0..=3 {
-            let frame = [&plain[..12], &tags[..count].concat(), &plain[12..]].concat();
+            let frame = [&untagged[..12], &tags[..count].concat(), &untagged[12..]].concat();
             let l3 = 14 + 4 * count;
             let expected = Layers {
                 version: Version::V6,
@@ -157,10 +157,10 @@ mod tests {
         let mut frame = Vec::new();
         let udp = PacketBuilder::ethernet2([2; 6], [4; 6]).ipv4([1; 4], [2; 4], 9).udp(1, 2);
         udp.write(&mut frame, &[7; 67]).unwrap();
-        for (at, value) in [(14, 0x55), (14, 0x44), (17, 19), (16, 1)] {
+        for (offset, value) in [(14, 0x55), (14, 0x44), (17, 19), (16, 1)] {
             let mut frame = frame.clone();
-            frame[at] = value;
-            assert_eq!(Layers::of(&frame), None, "byte {at} is {value}");
+            frame[offset] = value;
+            assert_eq!(Layers::of(&frame), None, "byte {offset} is {value}");
         }
         let mut arp = frame;
         arp[12..14].copy_from_slice(&ethernet::ARP.to_be_bytes());

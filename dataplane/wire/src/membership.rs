@@ -70,9 +70,9 @@ fn parse_v6(packet: &[u8], protocol: u8, payload: &[u8]) -> Option<ReceivedMessa
         && pseudo.combine(Sum::of(payload)).is_right();
     let message = is_valid.then(|| mld::parse(payload))??;
     let source = ip.source();
-    let reports = matches!(message, Message::Report(_));
-    let local = source.is_unicast_link_local() || source.is_unspecified() && reports;
-    local.then_some(ReceivedMessage { source: source.into(), message })
+    let is_report = matches!(message, Message::Report(_));
+    let is_on_link = source.is_unicast_link_local() || source.is_unspecified() && is_report;
+    is_on_link.then_some(ReceivedMessage { source: source.into(), message })
 }
 
 #[cfg(test)]
@@ -111,18 +111,18 @@ mod tests {
     proptest! {
         /// Any flipped bit after the MAC addresses is detected, and truncation never panics.
         #[test]
-        fn valid_frames_parse_and_bit_flips_are_rejected(groups in 0u8..67, at in 0usize..4096, cut in 0usize..67) {
-            let good = frame(groups);
-            let received = parse(&good).expect("the frame is valid");
+        fn valid_frames_parse_and_bit_flips_are_rejected(groups in 0u8..67, position in 0usize..4096, cut in 0usize..67) {
+            let valid_frame = frame(groups);
+            let received = parse(&valid_frame).expect("the frame is valid");
             prop_assert_eq!(received.source, IpAddr::from([10, 0, 9, 67]));
             let Message::Report(records) = received.message else { panic!("it is a report") };
             prop_assert_eq!(records.len(), usize::from(groups));
-            let mut bad = good.clone();
-            let bit = at % (8 * (good.len() - 12)) + 8 * 12;
-            bad[bit / 8] ^= 1 << (bit % 8);
-            prop_assert_eq!(parse(&bad), None, "bit {}", bit);
-            bad.truncate(bad.len() - cut.min(bad.len()));
-            let _ = parse(&bad);
+            let mut corrupt = valid_frame.clone();
+            let bit = position % (8 * (valid_frame.len() - 12)) + 8 * 12;
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            prop_assert_eq!(parse(&corrupt), None, "bit {}", bit);
+            corrupt.truncate(corrupt.len() - cut.min(corrupt.len()));
+            let _ = parse(&corrupt);
         }
 
         #[test]

@@ -7,7 +7,7 @@ use zerocopy::byteorder::network_endian::U16;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::group_records::{
-    Interest, Message, Query, Record, Tail, group_v6, read_report, write_report,
+    Interest, Message, Query, QueryTail, Record, group_v6, read_report, write_report,
 };
 #[doc(hidden)]
 pub use crate::released::mld::*;
@@ -75,7 +75,7 @@ pub fn parse(message: &[u8]) -> Option<Message> {
     }
 }
 
-/// The length distinguishes the versions (RFC 3810, 8.1).
+/// Parses a query. Its length distinguishes the versions (RFC 3810, 8.1).
 fn parse_query(header: &Header, rest: &[u8]) -> Option<Query> {
     let code = header.max_resp.get();
     let millis = match (rest.len(), code) {
@@ -103,7 +103,7 @@ pub fn query(group: Option<Ipv6Addr>, max_response: Duration, interval: u8) -> V
         reserved: U16::ZERO,
         group: group.unwrap_or(Ipv6Addr::UNSPECIFIED).octets(),
     };
-    let tail = Tail { flags: 2, interval: interval.min(127), sources: U16::ZERO };
+    let tail = QueryTail { flags: 2, interval: interval.min(127), sources: U16::ZERO };
     [header.as_bytes(), tail.as_bytes()].concat()
 }
 
@@ -153,8 +153,8 @@ mod tests {
     #[test]
     fn queries_and_reports_round_trip() {
         let query = query(None, Duration::from_secs(10), 125);
-        let read = Query { group: None, patience: Duration::from_secs(10) };
-        assert_eq!(parse(&query), Some(Message::Query(read)));
+        let expected = Query { group: None, patience: Duration::from_secs(10) };
+        assert_eq!(parse(&query), Some(Message::Query(expected)));
         let report = report(&records(33), true);
         assert_eq!(parse(&report), Some(Message::Report(records(33))));
     }

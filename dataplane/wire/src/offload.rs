@@ -86,11 +86,11 @@ impl Capabilities {
     /// Whether the device accepts a packet with this state unchanged.
     #[inline(always)]
     pub const fn takes(self, offload: Offload) -> bool {
-        let whole = match offload.gso {
+        let accepts_gso = match offload.gso {
             Gso::None => true,
             Gso::Tcp4 | Gso::Tcp6 => self.tcp_gso,
             Gso::Udp => self.udp_gso,
         };
-        whole && (self.checksum || !matches!(offload.checksum, Checksum::Partial))
+        accepts_gso && (self.checksum || !matches!(offload.checksum, Checksum::Partial))
     }
 }

@@ -50,13 +50,13 @@ pub fn recognise_in_tunnel(frame: &[u8]) -> Option<Offload> {
 #[inline]
 pub fn complete_in_tunnel(frame: &mut [u8]) -> bool {
     let Some((outer, mut partial)) = in_tunnel(frame) else { return false };
-    let at = usize::from(partial.csum_start) + usize::from(partial.csum_offset);
-    let before = [frame[at], frame[at + 1]];
+    let field_start = usize::from(partial.csum_start) + usize::from(partial.csum_offset);
+    let old_field = [frame[field_start], frame[field_start + 1]];
     let has_no_checksum = frame[outer.l4 + usize::from(udp::CHECKSUM_OFFSET)..][..2] == [0, 0];
     let completed = complete(&mut frame[..outer.end], &mut partial).is_ok()
         && (has_no_checksum || verify(frame, &outer));
     if !completed {
-        frame[at..at + 2].copy_from_slice(&before);
+        frame[field_start..field_start + 2].copy_from_slice(&old_field);
     }
     completed
 }
@@ -80,9 +80,9 @@ fn in_tunnel(frame: &[u8]) -> Option<(Layers, Offload)> {
 #[inline(always)]
 fn pseudo_header_only(frame: &[u8], offset: usize) -> Option<(Layers, Offload)> {
     let layers = Layers::of(frame).filter(|layers| !layers.fragment)?;
-    let (csum_offset, length) = field(frame, &layers)?;
-    let found = frame.get(layers.l4 + usize::from(csum_offset)..)?.first_chunk()?;
-    if *found != pseudo(frame, &layers, length).fold().to_bytes() {
+    let (csum_offset, length) = checksum_field(frame, &layers)?;
+    let stored = frame.get(layers.l4 + usize::from(csum_offset)..)?.first_chunk()?;
+    if *stored != pseudo(frame, &layers, length).fold().to_bytes() {
         return None;
     }
     let (checksum, csum_start) = (Checksum::Partial, u16::try_from(offset + layers.l4).ok()?);
@@ -103,8 +103,8 @@ pub fn is_in_place(frame: &[u8], offload: Offload) -> bool {
         let (header, _) = ethernet::Header::ref_from_prefix(frame.get(skipped..)?).ok()?;
         Some((skipped, header.ethertype.get())).filter(|(_, kind)| !ethernet::is_tag(*kind))
     };
-    let mut behind_tags = (0..=MAX_TAGS).filter_map(|tags| ethertype(tags * ethernet::TAG_LEN));
-    let Some((skipped, ethertype)) = behind_tags.next() else { return false };
+    let mut ethertypes = (0..=MAX_TAGS).filter_map(|tags| ethertype(tags * ethernet::TAG_LEN));
+    let Some((skipped, ethertype)) = ethertypes.next() else { return false };
     let (l4, protocol) = match (ethertype, Layers::of(&frame[skipped..])) {
         (_, Some(Layers { l4, protocol, fragment: false, .. })) => (l4, protocol),
         (ethernet::IPV4 | ethernet::IPV6 | ethernet::ARP, _) => return false,
@@ -126,7 +126,7 @@ pub fn is_in_place(frame: &[u8], offload: Offload) -> bool {
 
 /// The checksum field's offset in the layer 4 header, and the length for the pseudo-header.
 #[inline(always)]
-fn field(frame: &[u8], layers: &Layers) -> Option<(u16, u16)> {
+fn checksum_field(frame: &[u8], layers: &Layers) -> Option<(u16, u16)> {
     let layer4 = frame.get(layers.l4..layers.end)?;
     let length = u16::try_from(layer4.len()).ok()?;
     match layers.protocol {
@@ -147,14 +147,14 @@ mod tests {
 
     /// The description of a test frame, built by etherparse with a valid checksum.
     #[derive(Clone, Debug)]
-    struct Shape {
+    struct FrameSpec {
         v6: bool,
         tcp: bool,
         tagged: bool,
         payload: Vec<u8>,
     }
 
-    impl Shape {
+    impl FrameSpec {
         fn complete(&self) -> Vec<u8> {
             let ethernet = PacketBuilder::ethernet2([2; 6], [4; 6]);
             let tag = VlanHeader::Single(SingleVlanHeader::default());
@@ -177,29 +177,29 @@ mod tests {
         fn partial(&self) -> (Vec<u8>, Offload) {
             let mut frame = self.complete();
             let layers = Layers::of(&frame).unwrap();
-            let (csum_offset, length) = field(&frame, &layers).unwrap();
+            let (csum_offset, length) = checksum_field(&frame, &layers).unwrap();
             let sum = pseudo(&frame, &layers, length).fold().to_bytes();
-            let at = layers.l4 + usize::from(csum_offset);
-            frame[at..at + 2].copy_from_slice(&sum);
+            let field_start = layers.l4 + usize::from(csum_offset);
+            frame[field_start..field_start + 2].copy_from_slice(&sum);
             let csum_start = u16::try_from(layers.l4).unwrap();
             let checksum = Checksum::Partial;
             (frame, Offload { checksum, csum_start, csum_offset, ..Offload::PLAIN })
         }
     }
 
-    fn any_shape() -> impl Strategy<Value = Shape> {
+    fn any_spec() -> impl Strategy<Value = FrameSpec> {
         let payload = prop::collection::vec(any::<u8>(), 0..1500);
         (any::<bool>(), any::<bool>(), any::<bool>(), payload)
-            .prop_map(|(v6, tcp, tagged, payload)| Shape { v6, tcp, tagged, payload })
+            .prop_map(|(v6, tcp, tagged, payload)| FrameSpec { v6, tcp, tagged, payload })
     }
 
     /// Two bytes of payload with which the complete checksum is the sum of the pseudo-header.
-    fn coincidence(shape: &Shape) -> Vec<u8> {
-        let mut shape = shape.clone();
+    fn ambiguous_frame(spec: &FrameSpec) -> Vec<u8> {
+        let mut spec = spec.clone();
         (0..=u16::MAX)
             .find_map(|word| {
-                shape.payload = word.to_be_bytes().to_vec();
-                let (complete, (partial, _)) = (shape.complete(), shape.partial());
+                spec.payload = word.to_be_bytes().to_vec();
+                let (complete, (partial, _)) = (spec.complete(), spec.partial());
                 (complete == partial).then_some(complete)
             })
             .unwrap()
@@ -208,7 +208,7 @@ mod tests {
     #[test]
     fn complete_checksum_equal_to_the_pseudo_header_sum_is_verified() {
         for (v6, tcp) in [(false, true), (true, true), (false, false), (true, false)] {
-            let frame = coincidence(&Shape { v6, tcp, tagged: false, payload: Vec::new() });
+            let frame = ambiguous_frame(&FrameSpec { v6, tcp, tagged: false, payload: Vec::new() });
             let verified = Offload { checksum: Checksum::Verified, ..Offload::PLAIN };
             assert_eq!(recognise(&frame), verified, "v6 {v6}, tcp {tcp}");
         }
@@ -216,14 +216,14 @@ mod tests {
 
     #[test]
     fn fragments_zero_checksums_and_truncated_frames_are_not_partial() {
-        let udp = Shape { v6: false, tcp: false, tagged: false, payload: vec![7; 67] };
+        let udp = FrameSpec { v6: false, tcp: false, tagged: false, payload: vec![7; 67] };
         let (frame, _) = udp.partial();
         let mut fragment = frame.clone();
         fragment[20] |= 0x20;
         assert_eq!(recognise(&fragment), Offload::PLAIN);
-        let mut none = frame.clone();
-        none[40..42].fill(0);
-        assert_eq!(recognise(&none), Offload::PLAIN);
+        let mut no_checksum = frame.clone();
+        no_checksum[40..42].fill(0);
+        assert_eq!(recognise(&no_checksum), Offload::PLAIN);
         for length in 0..frame.len() {
             assert_eq!(recognise(&frame[..length]), Offload::PLAIN, "truncated to {length} bytes");
         }
@@ -232,7 +232,7 @@ mod tests {
     /// `inner` in VXLAN, with the outer checksum that is right for `summed`, or with none.
     fn tunnelled(inner: &[u8], summed: Option<&[u8]>, v6: bool) -> Vec<u8> {
         let payload = [&[8, 0, 0, 0, 0, 0, 67, 0], summed.unwrap_or(inner)].concat();
-        let mut frame = Shape { v6, tcp: false, tagged: false, payload }.complete();
+        let mut frame = FrameSpec { v6, tcp: false, tagged: false, payload }.complete();
         let start = frame.len() - inner.len();
         frame[start..].copy_from_slice(inner);
         if summed.is_none() {
@@ -244,12 +244,12 @@ mod tests {
     proptest! {
         #[test]
         fn partial_checksums_inside_vxlan_are_completed(
-            shape in any_shape(), v6 in any::<bool>(), has_checksum in any::<bool>(),
+            spec in any_spec(), v6 in any::<bool>(), has_checksum in any::<bool>(),
         ) {
-            let (whole, (partial, offload)) = (shape.complete(), shape.partial());
-            prop_assume!(partial != whole);
-            let summed = has_checksum.then_some(&*whole);
-            let (mut frame, expected) = (tunnelled(&partial, summed, v6), tunnelled(&whole, summed, v6));
+            let (complete_frame, (partial, offload)) = (spec.complete(), spec.partial());
+            prop_assume!(partial != complete_frame);
+            let summed = has_checksum.then_some(&*complete_frame);
+            let (mut frame, expected) = (tunnelled(&partial, summed, v6), tunnelled(&complete_frame, summed, v6));
             let csum_start = offload.csum_start + if v6 { 70 } else { 50 };
             prop_assert_eq!(recognise_in_tunnel(&frame), Some(Offload { csum_start, ..offload }));
             prop_assert!(complete_in_tunnel(&mut frame));
@@ -263,19 +263,19 @@ mod tests {
         }
 
         #[test]
-        fn partial_checksums_are_detected_and_complete_correctly(shape in any_shape()) {
-            let (mut frame, expected) = shape.partial();
-            let mut found = recognise(&frame);
+        fn partial_checksums_are_detected_and_complete_correctly(spec in any_spec()) {
+            let (mut frame, expected) = spec.partial();
+            let mut detected = recognise(&frame);
             // Skips frames whose complete and partial checksums are equal by chance.
-            prop_assume!(frame != shape.complete());
-            prop_assert_eq!(found, expected);
-            checksum::complete(&mut frame, &mut found).unwrap();
-            prop_assert_eq!(frame, shape.complete());
+            prop_assume!(frame != spec.complete());
+            prop_assert_eq!(detected, expected);
+            checksum::complete(&mut frame, &mut detected).unwrap();
+            prop_assert_eq!(frame, spec.complete());
         }
 
         #[test]
-        fn complete_checksums_are_not_reported_as_partial(shape in any_shape()) {
-            prop_assert_ne!(recognise(&shape.complete()).checksum, Checksum::Partial);
+        fn complete_checksums_are_not_reported_as_partial(spec in any_spec()) {
+            prop_assert_ne!(recognise(&spec.complete()).checksum, Checksum::Partial);
         }
 
         #[test]
@@ -300,19 +300,23 @@ mod tests {
         };
         for bits in 0..8 {
             let [v6, tcp, tagged] = [1, 2, 4].map(|bit| bits & bit != 0);
-            let mut frame = Shape { v6, tcp, tagged, payload: vec![7; 67] }.complete();
+            let mut frame = FrameSpec { v6, tcp, tagged, payload: vec![7; 67] }.complete();
             let (l4, expected) = (Layers::of(&frame).unwrap().l4, if tcp { 16 } else { 6 });
-            let places = (0..l4 + 8).flat_map(|start| (0..20).map(move |offset| (start, offset)));
-            let taken = places.filter(|&(start, offset)| accepts(&frame, start, offset));
-            assert_eq!(taken.collect::<Vec<_>>(), [(l4, expected)]);
+            let positions =
+                (0..l4 + 8).flat_map(|start| (0..20).map(move |offset| (start, offset)));
+            let accepted = positions.filter(|&(start, offset)| accepts(&frame, start, offset));
+            assert_eq!(accepted.collect::<Vec<_>>(), [(l4, expected)]);
             assert_eq!(accepts(&frame, l4 + 50, 16), !tcp, "inside of a tunnel");
             frame.splice(12..12, [0x88, 0xa8, 0, 7, 0x81, 0, 0, 9]);
             assert!(accepts(&frame, l4 + 8, expected) && !accepts(&frame, l4, expected));
             assert!(!accepts(&frame[..frame.len() - 1], l4 + 8, expected), "it is not whole");
         }
         // MPLS is not parsed, but ARP is.
-        let other = |ethertype: [u8; 2]| [&[2; 12][..], &ethertype, &[0; 67]].concat();
-        assert!(accepts(&other([0x88, 0x47]), 38, 16) && !accepts(&other([0x88, 0x47]), 6, 0));
-        assert!(!accepts(&other([8, 6]), 28, 0));
+        let non_ip_frame = |ethertype: [u8; 2]| [&[2; 12][..], &ethertype, &[0; 67]].concat();
+        assert!(
+            accepts(&non_ip_frame([0x88, 0x47]), 38, 16)
+                && !accepts(&non_ip_frame([0x88, 0x47]), 6, 0)
+        );
+        assert!(!accepts(&non_ip_frame([8, 6]), 28, 0));
     }
 }

@@ -7,7 +7,7 @@
 use zerocopy::byteorder::network_endian::U16;
 
 /// Bytes of one step of the summing loops: LLVM makes vector code of it.
-const BLOCK: usize = 64;
+const BLOCK_LEN: usize = 64;
 
 /// A one's-complement sum of 16-bit words, not yet folded to 16 bits.
 ///
@@ -24,7 +24,7 @@ impl Sum {
     /// high byte of a word whose low byte is zero.
     #[inline]
     pub fn of(bytes: &[u8]) -> Self {
-        let (blocks, tail) = bytes.as_chunks::<BLOCK>();
+        let (blocks, tail) = bytes.as_chunks::<BLOCK_LEN>();
         let tail = Self::of_tail(tail);
         if blocks.is_empty() { tail } else { Lanes::of(blocks).sum().combine(tail) }
     }
@@ -107,13 +107,13 @@ impl Sum {
     #[inline(always)]
     fn of_tail(tail: &[u8]) -> Self {
         let (words, rest) = tail.as_chunks::<8>();
-        let (long, rest) = rest.split_first_chunk().map_or(([0; 4], rest), |(a, b)| (*a, b));
+        let (four_bytes, rest) = rest.split_first_chunk().map_or(([0; 4], rest), |(a, b)| (*a, b));
         let (pair, rest) = rest.split_first_chunk().map_or(([0; 2], rest), |(a, b)| (*a, b));
-        let last = [rest.first().copied().unwrap_or(0), 0];
-        let short = u64::from(u32::from_ne_bytes(long))
+        let last_byte = [rest.first().copied().unwrap_or(0), 0];
+        let tail_sum = u64::from(u32::from_ne_bytes(four_bytes))
             + u64::from(u16::from_ne_bytes(pair))
-            + u64::from(u16::from_ne_bytes(last));
-        words.iter().fold(Self(short), |sum, word| sum.combine(Self(u64::from_ne_bytes(*word))))
+            + u64::from(u16::from_ne_bytes(last_byte));
+        words.iter().fold(Self(tail_sum), |sum, word| sum.combine(Self(u64::from_ne_bytes(*word))))
     }
 }
 
@@ -122,20 +122,20 @@ impl Sum {
 /// recovered.
 #[derive(Clone, Copy, Default)]
 struct Lanes {
-    total: [u64; BLOCK / 8],
-    high: [u64; BLOCK / 8],
+    total: [u64; BLOCK_LEN / 8],
+    high: [u64; BLOCK_LEN / 8],
 }
 
 // The loops are functions of their own that return the lanes in memory: LLVM vectorises them only
 // when it sees the lanes stored side by side. AVX2 is no faster: with packets, memory is the limit.
 impl Lanes {
     #[inline(never)]
-    fn of(blocks: &[[u8; BLOCK]]) -> Self {
+    fn of(blocks: &[[u8; BLOCK_LEN]]) -> Self {
         blocks.iter().fold(Self::default(), Self::with)
     }
 
     #[inline(never)]
-    fn of_copy(from: &[[u8; BLOCK]], to: &mut [[u8; BLOCK]]) -> Self {
+    fn of_copy(from: &[[u8; BLOCK_LEN]], to: &mut [[u8; BLOCK_LEN]]) -> Self {
         let mut lanes = Self::default();
         for (to, from) in to.iter_mut().zip(from) {
             // By value, so that memory is read once: behind a store, it would be read again.
@@ -147,7 +147,7 @@ impl Lanes {
     }
 
     #[inline(always)]
-    fn with(mut self, block: &[u8; BLOCK]) -> Self {
+    fn with(mut self, block: &[u8; BLOCK_LEN]) -> Self {
         let (words, _) = block.as_chunks::<8>();
         for (index, word) in words.iter().enumerate() {
             let word = u64::from_ne_bytes(*word);
@@ -174,8 +174,8 @@ impl Lanes {
 #[inline]
 pub fn copy_and_sum(source: &[u8], target: &mut [u8]) -> Sum {
     let length = source.len().min(target.len());
-    let (from, from_tail) = source[..length].as_chunks::<BLOCK>();
-    let (to, to_tail) = target[..length].as_chunks_mut::<BLOCK>();
+    let (from, from_tail) = source[..length].as_chunks::<BLOCK_LEN>();
+    let (to, to_tail) = target[..length].as_chunks_mut::<BLOCK_LEN>();
     to_tail.copy_from_slice(from_tail);
     Lanes::of_copy(from, to).sum().combine(Sum::of_tail(from_tail))
 }

@@ -86,11 +86,12 @@ mod tests {
 
     #[test]
     fn header_layout_matches_the_specification() {
-        let mut other = etherparse::TcpHeader::new(49_152, 80, 0x0102_0304, 512);
-        (other.syn, other.ack, other.cwr, other.acknowledgment_number) = (true, true, true, 99);
-        other.checksum = 0xbeef;
-        other.set_options_raw(&[1; 12]).unwrap();
-        let bytes = other.to_bytes();
+        let mut reference = etherparse::TcpHeader::new(49_152, 80, 0x0102_0304, 512);
+        (reference.syn, reference.ack, reference.cwr, reference.acknowledgment_number) =
+            (true, true, true, 99);
+        reference.checksum = 0xbeef;
+        reference.set_options_raw(&[1; 12]).unwrap();
+        let bytes = reference.to_bytes();
         let (header, options) = Header::ref_from_prefix(&bytes).unwrap();
         assert_eq!(header.to_string(), "TCP 49152 > 80 [SAC], seq 16909060, ack 99");
         assert_eq!((header.length(), header.window.get()), (Some(32), 512));

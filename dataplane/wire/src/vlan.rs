@@ -20,7 +20,7 @@ impl Vid {
     /// The identifier with this number, `None` outside of 1 to 4,094.
     pub const fn new(number: u16) -> Option<Self> {
         match NonZeroU16::new(number) {
-            Some(number) if number.get() < RESERVED => Some(Self(number)),
+            Some(number) if number.get() < RESERVED_VID => Some(Self(number)),
             _ => None,
         }
     }
@@ -60,8 +60,8 @@ impl Tag {
     /// The tag with this VLAN ID and marking.
     #[inline(always)]
     pub const fn new(vid: Vid, marking: Marking) -> Self {
-        let service = marking.0 & Marking::SERVICE != 0;
-        let protocol = if service { ethernet::SERVICE_VLAN } else { ethernet::VLAN };
+        let is_service = marking.0 & Marking::SERVICE != 0;
+        let protocol = if is_service { ethernet::SERVICE_VLAN } else { ethernet::VLAN };
         Self { protocol, control: marking.0 & Marking::PRIORITY | vid.number() }
     }
 
@@ -80,19 +80,19 @@ impl Tag {
     /// The raw VLAN ID, 0 to 4,095.
     #[inline(always)]
     pub const fn vid(self) -> u16 {
-        self.control & RESERVED
+        self.control & RESERVED_VID
     }
 
     /// The tag's fields other than the VLAN ID.
     #[inline(always)]
     pub const fn marking(self) -> Marking {
-        let service = self.protocol == ethernet::SERVICE_VLAN;
-        Marking(self.control & Marking::PRIORITY | if service { Marking::SERVICE } else { 0 })
+        let is_service = self.protocol == ethernet::SERVICE_VLAN;
+        Marking(self.control & Marking::PRIORITY | if is_service { Marking::SERVICE } else { 0 })
     }
 }
 
 /// The reserved identifier, which is also the mask of all identifiers.
-const RESERVED: u16 = 0x0fff;
+const RESERVED_VID: u16 = 0x0fff;
 
 impl fmt::Display for Vid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -126,8 +126,8 @@ mod tests {
         for (protocol, control) in [(0x8100, 0xe101), (0x88a8, 0x1101), (0x8100, 0x0101)] {
             let tag = Tag { protocol, control };
             assert_eq!((tag.vid(), Tag::new(vid, tag.marking())), (257, tag));
-            let other = Tag { control: control & 0xf000 | 67, ..tag };
-            assert_eq!(Tag::new(vid, other.marking()), tag);
+            let other_tag = Tag { control: control & 0xf000 | 67, ..tag };
+            assert_eq!(Tag::new(vid, other_tag.marking()), tag);
         }
         assert_eq!(Tag::new(vid, Marking::NONE), Tag { protocol: 0x8100, control: 0x0101 });
     }

@@ -126,13 +126,13 @@ impl Header {
     fn describe_gso(&mut self, offload: Offload, frame: &[u8]) {
         let start = usize::from(offload.csum_start);
         let layer4 = frame.get(start..).unwrap_or_default();
-        let transport = match offload.gso {
+        let l4_len = match offload.gso {
             Gso::Udp => udp::HEADER_LEN,
             _ => tcp_length(layer4),
         };
         self.gso_type = gso_type(offload.gso, layer4);
         self.gso_size = U16::new(offload.gso_size);
-        self.hdr_len = U16::new(u16::try_from(start + transport).unwrap_or(u16::MAX));
+        self.hdr_len = U16::new(u16::try_from(start + l4_len).unwrap_or(u16::MAX));
     }
 
     #[inline(always)]
@@ -195,7 +195,7 @@ mod tests {
         }
     }
 
-    const SUPER: Offload = Offload {
+    const TCP_GSO: Offload = Offload {
         checksum: Checksum::Partial,
         gso: Gso::Tcp4,
         gso_size: 1448,
@@ -206,32 +206,33 @@ mod tests {
     #[test]
     fn header_layout_matches_the_kernel() {
         let frame = [0x80; 100];
-        let written = Header::from_offload(SUPER, &frame);
+        let encoded = Header::from_offload(TCP_GSO, &frame);
         let mut expected = vec![1, 0x81];
         for field in [34u16 + 32, 1448, 34, 16] {
             expected.extend_from_slice(&field.to_ne_bytes());
         }
-        assert_eq!(written.as_bytes(), expected);
+        assert_eq!(encoded.as_bytes(), expected);
     }
 
     #[test]
     fn offload_states_round_trip() {
         let plain = |checksum| Offload { checksum, ..Offload::PLAIN };
-        let udp = Offload { gso: Gso::Udp, csum_offset: 6, ..SUPER };
-        let tcp6 = Offload { gso: Gso::Tcp6, ..SUPER };
-        for offload in [SUPER, udp, tcp6, plain(Checksum::Unverified), plain(Checksum::Verified)] {
-            let written = Header::from_offload(offload, &[0; 100]);
-            assert_eq!(written.to_offload(100), Ok(offload));
+        let udp = Offload { gso: Gso::Udp, csum_offset: 6, ..TCP_GSO };
+        let tcp6 = Offload { gso: Gso::Tcp6, ..TCP_GSO };
+        for offload in [TCP_GSO, udp, tcp6, plain(Checksum::Unverified), plain(Checksum::Verified)]
+        {
+            let encoded = Header::from_offload(offload, &[0; 100]);
+            assert_eq!(encoded.to_offload(100), Ok(offload));
         }
         assert_eq!(Header::from_offload(udp, &[0; 100]).hdr_len.get(), 42);
     }
 
     #[test]
     fn gso_header_is_encoded_even_for_a_truncated_frame() {
-        let written = Header::from_offload(SUPER, &[]);
-        assert_eq!((written.gso_type, written.hdr_len.get()), (GSO_TCPV4, 54));
-        let far = Offload { csum_start: u16::MAX, ..SUPER };
-        assert_eq!(Header::from_offload(far, &[]).hdr_len.get(), u16::MAX);
+        let encoded = Header::from_offload(TCP_GSO, &[]);
+        assert_eq!((encoded.gso_type, encoded.hdr_len.get()), (GSO_TCPV4, 54));
+        let out_of_range = Offload { csum_start: u16::MAX, ..TCP_GSO };
+        assert_eq!(Header::from_offload(out_of_range, &[]).hdr_len.get(), u16::MAX);
     }
 
     #[test]
@@ -247,12 +248,12 @@ mod tests {
     #[test]
     fn unknown_gso_types_and_zero_sizes_are_rejected() {
         for kind in [2, 3, 6, 0x20, 0x40, 0x80, 0x83, 0x85, 0xff] {
-            let refused = Err(VnetError::UnknownGso(kind));
-            assert_eq!(header(1, kind, 1448, 34, 16).to_offload(100), refused);
+            let expected = Err(VnetError::UnknownGso(kind));
+            assert_eq!(header(1, kind, 1448, 34, 16).to_offload(100), expected);
         }
         for kind in [1, 4, 5, 0x81, 0x84] {
-            let refused = Err(VnetError::NoSize(kind));
-            assert_eq!(header(1, kind, 0, 34, 16).to_offload(100), refused);
+            let expected = Err(VnetError::NoSize(kind));
+            assert_eq!(header(1, kind, 0, 34, 16).to_offload(100), expected);
         }
     }
 }

@@ -117,11 +117,11 @@ impl Message {
         }
         let (header, rest) = Header::read_from_prefix(body).map_err(|_| Ignored::Short)?;
         match (header.icmp.kind, header.icmp.code) {
-            (icmp::ECHO_REPLY, _) => reply(ip.source().into(), packet.len(), header, rest),
+            (icmp::ECHO_REPLY, _) => to_reply(ip.source().into(), packet.len(), header, rest),
             (icmp::DESTINATION_UNREACHABLE, code) => {
                 let quote = quote_v4(rest).ok_or(Ignored::Quote)?;
                 let mtu = u32::from(header.echo.sequence_number.get());
-                Ok(error(code == icmp::FRAGMENTATION_NEEDED, code, mtu, quote))
+                Ok(error_message(code == icmp::FRAGMENTATION_NEEDED, code, mtu, quote))
             }
             _ => Err(Ignored::Kind),
         }
@@ -132,25 +132,25 @@ impl Message {
     pub fn of_v6(from: IpAddr, body: &[u8]) -> Result<Self, Ignored> {
         let (header, rest) = Header::read_from_prefix(body).map_err(|_| Ignored::Short)?;
         match header.icmp.kind {
-            icmpv6::ECHO_REPLY => reply(from, ipv6::HEADER_LEN + body.len(), header, rest),
+            icmpv6::ECHO_REPLY => to_reply(from, ipv6::HEADER_LEN + body.len(), header, rest),
             kind @ (icmpv6::PACKET_TOO_BIG | icmpv6::DESTINATION_UNREACHABLE) => {
                 let quote = quote_v6(rest).ok_or(Ignored::Quote)?;
                 let high = u32::from(header.echo.identifier.get());
                 let mtu = high << 16 | u32::from(header.echo.sequence_number.get());
-                Ok(error(kind == icmpv6::PACKET_TOO_BIG, header.icmp.code, mtu, quote))
+                Ok(error_message(kind == icmpv6::PACKET_TOO_BIG, header.icmp.code, mtu, quote))
             }
             _ => Err(Ignored::Kind),
         }
     }
 }
 
-fn reply(from: IpAddr, size: usize, header: Header, payload: &[u8]) -> Result<Message, Ignored> {
-    let (token, _) = payload.split_first_chunk().ok_or(Ignored::Short)?;
+fn to_reply(from: IpAddr, size: usize, header: Header, data: &[u8]) -> Result<Message, Ignored> {
+    let (token, _) = data.split_first_chunk().ok_or(Ignored::Short)?;
     let (identifier, sequence) = (header.echo.identifier.get(), header.echo.sequence_number.get());
     Ok(Message::Reply { from, size, identifier, sequence, token: u64::from_be_bytes(*token) })
 }
 
-fn error(too_big: bool, code: u8, mtu: u32, quote: Quote) -> Message {
+fn error_message(too_big: bool, code: u8, mtu: u32, quote: Quote) -> Message {
     if too_big { Message::TooBig { mtu, quote } } else { Message::Unreachable { code, quote } }
 }
 
@@ -158,8 +158,8 @@ fn error(too_big: bool, code: u8, mtu: u32, quote: Quote) -> Message {
 fn quote_v4(bytes: &[u8]) -> Option<Quote> {
     let (ip, _) = ipv4::Header::ref_from_prefix(bytes).ok()?;
     let body = bytes.get(ip.length()?..)?;
-    // heddle sends no fragments.
-    let quoted = (!ip.is_fragment()).then(|| quoted(ip.protocol, body))??;
+    // A quoted fragment is ignored, since heddle sends none.
+    let quoted = (!ip.is_fragment()).then(|| parse_transport(ip.protocol, body))??;
     let (source, destination) = (ip.source().into(), ip.destination().into());
     Some(Quote { source, destination, length: ip.total_length.get().into(), quoted })
 }
@@ -167,13 +167,13 @@ fn quote_v4(bytes: &[u8]) -> Option<Quote> {
 /// A quoted IPv6 packet. heddle sends no extension headers.
 fn quote_v6(bytes: &[u8]) -> Option<Quote> {
     let (ip, body) = ipv6::Header::ref_from_prefix(bytes).ok()?;
-    let quoted = ip.is_version_6().then(|| quoted(ip.next_header, body))??;
+    let quoted = ip.is_version_6().then(|| parse_transport(ip.next_header, body))??;
     let length = ipv6::HEADER_LEN + usize::from(ip.payload_length.get());
     let (source, destination) = (ip.source().into(), ip.destination().into());
     Some(Quote { source, destination, length, quoted })
 }
 
-fn quoted(protocol: u8, body: &[u8]) -> Option<Quoted> {
+fn parse_transport(protocol: u8, body: &[u8]) -> Option<Quoted> {
     if protocol == protocol::UDP {
         let (udp, _) = udp::Header::ref_from_prefix(body).ok()?;
         let (source_port, destination_port) = (udp.source_port.get(), udp.destination_port.get());
@@ -182,6 +182,6 @@ fn quoted(protocol: u8, body: &[u8]) -> Option<Quoted> {
     let (header, _) = Header::ref_from_prefix(body).ok()?;
     let kinds = [(protocol::ICMP, icmp::ECHO), (protocol::ICMPV6, icmpv6::ECHO_REQUEST)];
     let (identifier, sequence) = (header.echo.identifier.get(), header.echo.sequence_number.get());
-    let probe = kinds.contains(&(protocol, header.icmp.kind)) && header.icmp.code == 0;
-    probe.then_some(Quoted::Probe { identifier, sequence })
+    let is_probe = kinds.contains(&(protocol, header.icmp.kind)) && header.icmp.code == 0;
+    is_probe.then_some(Quoted::Probe { identifier, sequence })
 }

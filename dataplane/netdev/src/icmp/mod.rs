@@ -112,7 +112,7 @@ impl Socket {
     /// Sends an echo request without blocking, with DF over IPv4 (RFC 8899, 3, item 1), ignoring
     /// the kernel's cached path MTU.
     pub fn send(&self, to: IpAddr, probe: Probe) -> Result<(), SendError> {
-        let bytes = echo(probe, to.is_ipv4()).ok_or(SendError::TooShort(probe.size))?;
+        let bytes = build_echo(probe, to.is_ipv4()).ok_or(SendError::TooShort(probe.size))?;
         let to = SocketAddr::new(to, 0);
         match rustix::net::sendto(&self.fd, &bytes, SendFlags::empty(), &to) {
             Ok(_) => Ok(()),
@@ -162,21 +162,22 @@ const ALLOWED_TYPES_V6: [u8; 3] =
 
 /// Builds the ICMP message of a probe; `None` if it is too short for header and token. The kernel
 /// computes the ICMPv6 checksum, which covers the addresses.
-fn echo(probe: Probe, v4: bool) -> Option<Vec<u8>> {
-    let (ip, kind) = match v4 {
+fn build_echo(probe: Probe, v4: bool) -> Option<Vec<u8>> {
+    let (ip_len, kind) = match v4 {
         true => (ipv4::HEADER_LEN, icmp::ECHO),
         false => (ipv6::HEADER_LEN, icmpv6::ECHO_REQUEST),
     };
-    let mut bytes = vec![0; usize::from(probe.size).checked_sub(ip)?];
+    let mut bytes = vec![0; usize::from(probe.size).checked_sub(ip_len)?];
     let (header, payload) = bytes.split_at_mut_checked(size_of::<Header>())?;
     payload.get_mut(..TOKEN_LEN)?.copy_from_slice(&probe.token.to_be_bytes());
-    let mut written = Header::new_zeroed();
-    written.icmp.kind = kind;
-    written.echo.identifier.set(probe.identifier);
-    written.echo.sequence_number.set(probe.sequence);
+    let mut echo_header = Header::new_zeroed();
+    echo_header.icmp.kind = kind;
+    echo_header.echo.identifier.set(probe.identifier);
+    echo_header.echo.sequence_number.set(probe.sequence);
     if v4 {
-        written.icmp.checksum = Sum::of(written.as_bytes()).combine(Sum::of(payload)).checksum();
+        echo_header.icmp.checksum =
+            Sum::of(echo_header.as_bytes()).combine(Sum::of(payload)).checksum();
     }
-    header.copy_from_slice(written.as_bytes());
+    header.copy_from_slice(echo_header.as_bytes());
     Some(bytes)
 }

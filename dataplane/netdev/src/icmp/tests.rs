@@ -9,12 +9,12 @@ use crate::netns::tests::Guard;
 
 const LOOPBACK: [IpAddr; 2] =
     [IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), IpAddr::V6(std::net::Ipv6Addr::LOCALHOST)];
-const LOCAL: [u8; 4] = [192, 0, 2, 11];
-const PEER: [u8; 4] = [192, 0, 2, 12];
-const ROUTER: [u8; 4] = [192, 0, 2, 254];
+const LOCAL_IP: [u8; 4] = [192, 0, 2, 11];
+const PEER_IP: [u8; 4] = [192, 0, 2, 12];
+const ROUTER_IP: [u8; 4] = [192, 0, 2, 254];
 
 /// Waits up to 10 s for a message.
-fn wait(socket: &Socket) -> Result<Message, Ignored> {
+fn next_message(socket: &Socket) -> Result<Message, Ignored> {
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
     loop {
         match socket.receive(&mut [0; 2048]) {
@@ -44,7 +44,7 @@ fn probes_up_to_the_mtu_get_replies() {
             socket.send(to, Probe { size, identifier: 7, sequence, token }).unwrap();
             let size = usize::from(size);
             let reply = Message::Reply { from: to, size, identifier: 7, sequence, token };
-            assert_eq!(wait(&socket), Ok(reply));
+            assert_eq!(next_message(&socket), Ok(reply));
         }
         assert_eq!(socket.receive(&mut [0; 2048]), None, "the request itself is filtered");
     }
@@ -64,8 +64,8 @@ fn invalid_probe_sizes_and_foreign_addresses_are_rejected() {
         }
         assert_eq!(send(min_size), Ok(()));
     }
-    let elsewhere = "192.0.2.1".parse().unwrap();
-    let error = guard.netns.run(|| Socket::open(elsewhere)).unwrap().unwrap_err();
+    let foreign_ip = "192.0.2.1".parse().unwrap();
+    let error = guard.netns.run(|| Socket::open(foreign_ip)).unwrap().unwrap_err();
     assert_eq!((error.step, error.source), ("bind", Errno::ADDRNOTAVAIL));
 }
 
@@ -83,13 +83,13 @@ fn port_unreachable_quotes_the_datagram() {
         let quoted = Quoted::Datagram { source_port, destination_port: 4789 };
         let (code, ip) = if local.is_ipv4() { (icmp::PORT_UNREACHABLE, 20) } else { (4, 40) };
         let quote = Quote { source: local, destination: local, length: ip + 8 + 67, quoted };
-        assert_eq!(wait(&socket), Ok(Message::Unreachable { code, quote }));
+        assert_eq!(next_message(&socket), Ok(Message::Unreachable { code, quote }));
     }
 }
 
 /// A router's *fragmentation needed* error for a 1,500-byte datagram.
 fn too_big_v4(mtu: u16) -> Vec<u8> {
-    let quoted = PacketBuilder::ipv4(LOCAL, PEER, 60).udp(50_000, 4789);
+    let quoted = PacketBuilder::ipv4(LOCAL_IP, PEER_IP, 60).udp(50_000, 4789);
     let mut datagram = Vec::new();
     quoted.write(&mut datagram, &[0; 1472]).unwrap();
     let kind =
@@ -97,7 +97,7 @@ fn too_big_v4(mtu: u16) -> Vec<u8> {
             next_hop_mtu: mtu,
         });
     let mut packet = Vec::new();
-    PacketBuilder::ipv4(ROUTER, LOCAL, 64)
+    PacketBuilder::ipv4(ROUTER_IP, LOCAL_IP, 64)
         .icmpv4(kind)
         .write(&mut packet, &datagram[..28])
         .unwrap();
@@ -119,50 +119,51 @@ fn too_big_v6(mtu: u32) -> Vec<u8> {
 #[test]
 fn packet_too_big_is_parsed_with_its_quoted_packet() {
     let quoted = Quoted::Datagram { source_port: 50_000, destination_port: 4789 };
-    let quote = Quote { source: LOCAL.into(), destination: PEER.into(), length: 1500, quoted };
+    let quote =
+        Quote { source: LOCAL_IP.into(), destination: PEER_IP.into(), length: 1500, quoted };
     assert_eq!(Message::of_v4(&too_big_v4(1400)), Ok(Message::TooBig { mtu: 1400, quote }));
     let quote = Quote { source: [0xfd; 16].into(), destination: [0xfe; 16].into(), ..quote };
     let from = IpAddr::from([0xfc; 16]);
     for mtu in [1280, 70_000] {
-        let read = Message::of_v6(from, &too_big_v6(mtu));
-        assert_eq!(read, Ok(Message::TooBig { mtu, quote }));
+        let parsed = Message::of_v6(from, &too_big_v6(mtu));
+        assert_eq!(parsed, Ok(Message::TooBig { mtu, quote }));
     }
 }
 
 #[test]
 fn truncated_corrupt_and_unrelated_errors_are_ignored() {
-    let whole = too_big_v4(1400);
-    for length in 0..whole.len() {
-        assert!(Message::of_v4(&whole[..length]).is_err(), "{length} bytes");
+    let packet = too_big_v4(1400);
+    for length in 0..packet.len() {
+        assert!(Message::of_v4(&packet[..length]).is_err(), "{length} bytes");
     }
-    let whole = too_big_v6(1400);
-    for length in 0..whole.len() {
-        let read = Message::of_v6([0xfc; 16].into(), &whole[..length]);
-        assert!(matches!(read, Err(Ignored::Short | Ignored::Quote)), "{length} bytes");
+    let packet = too_big_v6(1400);
+    for length in 0..packet.len() {
+        let parsed = Message::of_v6([0xfc; 16].into(), &packet[..length]);
+        assert!(matches!(parsed, Err(Ignored::Short | Ignored::Quote)), "{length} bytes");
     }
-    let mut damaged = too_big_v4(1400);
-    damaged[27] ^= 1;
-    assert_eq!(Message::of_v4(&damaged), Err(Ignored::Checksum));
+    let mut corrupt = too_big_v4(1400);
+    corrupt[27] ^= 1;
+    assert_eq!(Message::of_v4(&corrupt), Err(Ignored::Checksum));
     // A quoted fragment, and quoted TCP.
-    for (at, value) in [(28 + 6, 0x20), (28 + 9, 6)] {
-        let mut other = too_big_v4(1400);
-        other[at] = value;
-        other[22..24].fill(0);
-        let checksum = Sum::of(&other[20..]).checksum();
-        other[22..24].copy_from_slice(checksum.as_bytes());
-        assert_eq!(Message::of_v4(&other), Err(Ignored::Quote));
+    for (offset, value) in [(28 + 6, 0x20), (28 + 9, 6)] {
+        let mut message = too_big_v4(1400);
+        message[offset] = value;
+        message[22..24].fill(0);
+        let checksum = Sum::of(&message[20..]).checksum();
+        message[22..24].copy_from_slice(checksum.as_bytes());
+        assert_eq!(Message::of_v4(&message), Err(Ignored::Quote));
     }
 }
 
 proptest! {
     #[test]
-    fn arbitrary_bytes_never_panic_the_parser(bytes in prop::collection::vec(any::<u8>(), 0..257), at in 0..64usize) {
+    fn arbitrary_bytes_never_panic_the_parser(bytes in prop::collection::vec(any::<u8>(), 0..257), offset in 0..64usize) {
         let _ = Message::of_v4(&bytes);
         let _ = Message::of_v6([0xfc; 16].into(), &bytes);
         // Mutations of valid packets reach deeper into the parser.
         for mut packet in [too_big_v4(1400), too_big_v6(1400)] {
-            for (place, byte) in packet[at % 48..].iter_mut().zip(&bytes) {
-                *place ^= byte;
+            for (target, byte) in packet[offset % 48..].iter_mut().zip(&bytes) {
+                *target ^= byte;
             }
             let _ = Message::of_v4(&packet);
             let _ = Message::of_v6([0xfc; 16].into(), &packet);

@@ -20,8 +20,8 @@ pub type Prefix = (IpAddr, u8);
 impl Netlink {
     /// The addresses of a device, with their prefix lengths.
     pub fn addresses(&mut self, index: u32) -> Result<Vec<Prefix>, Error> {
-        let all = self.all_addresses()?.into_iter();
-        Ok(all.filter(|(device, _)| *device == index).map(|(_, address)| address).collect())
+        let addresses = self.all_addresses()?.into_iter();
+        Ok(addresses.filter(|(device, _)| *device == index).map(|(_, address)| address).collect())
     }
 
     /// The addresses of all devices, each with its device index.
@@ -34,43 +34,37 @@ impl Netlink {
     /// Adds an address to a device, unless it has it. An IPv6 address is usable at once: duplicate
     /// address detection (RFC 4862, 5.4) is off, since heddle allocates the addresses.
     pub fn add_address(&mut self, index: u32, address: Prefix) -> Result<(), Error> {
-        let request = RouteNetlinkMessage::NewAddress(message(index, address));
+        let request = RouteNetlinkMessage::NewAddress(address_message(index, address));
         let flags = NLM_F_CREATE | NLM_F_EXCL;
-        let added = self.change_device("add an address to", index, request, flags);
-        ignore_errno(Errno::EXIST, added)
+        let result = self.change_device("add an address to", index, request, flags);
+        ignore_errno(Errno::EXIST, result)
     }
 
     /// Like [`Netlink::add_address`], without the prefix route.
     pub fn add_address_without_route(&mut self, index: u32, address: Prefix) -> Result<(), Error> {
-        let mut message = message(index, address);
+        let mut message = address_message(index, address);
         let flags = AddressFlags::Nodad | AddressFlags::Noprefixroute;
         message.attributes.push(AddressAttribute::Flags(flags));
         let request = RouteNetlinkMessage::NewAddress(message);
-        let added =
+        let result =
             self.change_device("add an address to", index, request, NLM_F_CREATE | NLM_F_EXCL);
-        ignore_errno(Errno::EXIST, added)
+        ignore_errno(Errno::EXIST, result)
     }
 
     /// Removes an address from a device, if it has it.
     pub fn remove_address(&mut self, index: u32, address: Prefix) -> Result<(), Error> {
-        let request = RouteNetlinkMessage::DelAddress(message(index, address));
-        let removed = self.change_device("remove an address from", index, request, 0);
-        ignore_errno(Errno::ADDRNOTAVAIL, removed)
+        let request = RouteNetlinkMessage::DelAddress(address_message(index, address));
+        let result = self.change_device("remove an address from", index, request, 0);
+        ignore_errno(Errno::ADDRNOTAVAIL, result)
     }
 
     /// Adds a default route via `gateway`: [`Netlink::add_route`] for the zero-length prefix.
-    ///
-    /// # Errors
-    /// As [`Netlink::add_route`].
     pub fn add_default_route(&mut self, gateway: IpAddr, index: u32) -> Result<(), Error> {
         self.add_route((UNSPECIFIED[usize::from(gateway.is_ipv6())], 0), Some(gateway), index)
     }
 
     /// Adds a default route for a container that may have several devices. The metric grows with
     /// the device index, so the oldest device wins unless another route has a lower metric.
-    ///
-    /// # Errors
-    /// As [`Netlink::add_route`].
     pub fn offer_default_route(&mut self, gateway: IpAddr, index: u32) -> Result<(), Error> {
         let mut route =
             route((UNSPECIFIED[usize::from(gateway.is_ipv6())], 0), Some(gateway), index);
@@ -87,11 +81,11 @@ impl Netlink {
         // `NoWhere` matches any scope.
         (route.header.scope, route.header.kind) = (RouteScope::NoWhere, RouteType::Unspec);
         let request = RouteNetlinkMessage::DelRoute(route);
-        let removed = self.change_device("remove the default route through", index, request, 0);
+        let result = self.change_device("remove the default route through", index, request, 0);
         // A namespace without IPv6 has no such route.
         ignore_errno(
             Errno::AFNOSUPPORT,
-            ignore_errno(Errno::OPNOTSUPP, ignore_errno(Errno::SRCH, removed)),
+            ignore_errno(Errno::OPNOTSUPP, ignore_errno(Errno::SRCH, result)),
         )
     }
 
@@ -137,8 +131,8 @@ pub(super) fn route(destination: Prefix, via: Option<IpAddr>, index: u32) -> Rou
 }
 
 /// Treats one errno as success, where it means that there was nothing to do.
-pub(super) fn ignore_errno(errno: Errno, done: Result<(), Error>) -> Result<(), Error> {
-    match done {
+pub(super) fn ignore_errno(errno: Errno, result: Result<(), Error>) -> Result<(), Error> {
+    match result {
         Err(error) if error.is(errno) => Ok(()),
         other => other,
     }
@@ -148,7 +142,7 @@ pub(super) fn family(address: IpAddr) -> AddressFamily {
     if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 }
 }
 
-fn message(index: u32, (address, prefix_len): Prefix) -> AddressMessage {
+fn address_message(index: u32, (address, prefix_len): Prefix) -> AddressMessage {
     let mut message = AddressMessage::default();
     message.header.index = index;
     message.header.family = family(address);
@@ -184,57 +178,53 @@ mod tests {
     #[test]
     fn addresses_are_usable_at_once_and_changes_are_idempotent() {
         let (near, far) = (Guard::new(), Guard::new());
-        let four: IpAddr = "192.0.2.7".parse().unwrap();
-        let six: IpAddr = "2001:db8::7".parse().unwrap();
-        let work = || {
-            let mut nl = Netlink::open().unwrap();
+        let ipv4: IpAddr = "192.0.2.7".parse().unwrap();
+        let ipv6: IpAddr = "2001:db8::7".parse().unwrap();
+        near.with_netlink(|nl| {
             nl.add_veth("a0", "b0", 1, Some(&far.netns)).unwrap();
             let index = nl.link("a0").unwrap().unwrap().index;
             nl.set_up(index).unwrap();
-            for prefix in [(four, 24), (six, 64)] {
+            for prefix in [(ipv4, 24), (ipv6, 64)] {
                 nl.add_address(index, prefix).unwrap();
                 nl.add_address(index, prefix).unwrap();
                 assert!(nl.addresses(index).unwrap().contains(&prefix));
                 UdpSocket::bind((prefix.0, 0)).unwrap();
             }
             let addresses = nl.addresses(index).unwrap();
-            assert_eq!(addresses.iter().filter(|(a, _)| *a == four || *a == six).count(), 2);
-            nl.remove_address(index, (four, 24)).unwrap();
-            nl.remove_address(index, (four, 24)).unwrap();
-            assert!(UdpSocket::bind((four, 0)).is_err());
-        };
-        near.netns.run(work).unwrap();
+            assert_eq!(addresses.iter().filter(|(a, _)| *a == ipv4 || *a == ipv6).count(), 2);
+            nl.remove_address(index, (ipv4, 24)).unwrap();
+            nl.remove_address(index, (ipv4, 24)).unwrap();
+            assert!(UdpSocket::bind((ipv4, 0)).is_err());
+        });
     }
 
     #[test]
     fn default_route_gives_reachability_and_can_be_replaced() {
-        let guard = Guard::new();
-        let work = || {
-            let mut nl = Netlink::open().unwrap();
+        Guard::new().with_netlink(|nl| {
             nl.add_veth("a0", "a1", 1, None).unwrap();
             let index = nl.link("a0").unwrap().unwrap().index;
             let peer = nl.link("a1").unwrap().unwrap().index;
             nl.set_up(index).unwrap();
             nl.set_up(peer).unwrap();
-            for (local, gateway, far) in [
+            for (local, gateway, remote) in [
                 ("192.0.2.7", "192.0.2.1", "198.51.100.1"),
                 ("2001:db8::7", "2001:db8::1", "2001:db8:1::1"),
             ] {
-                let [local, gateway, far]: [IpAddr; 3] =
-                    [local, gateway, far].map(|a| a.parse().unwrap());
+                let [local, gateway, remote]: [IpAddr; 3] =
+                    [local, gateway, remote].map(|a| a.parse().unwrap());
                 let length = if local.is_ipv4() { 24 } else { 64 };
                 nl.add_address(index, (local, length)).unwrap();
-                let reaches = || UdpSocket::bind((local, 0)).unwrap().connect((far, 9)).is_ok();
-                assert!(!reaches());
+                let is_reachable =
+                    || UdpSocket::bind((local, 0)).unwrap().connect((remote, 9)).is_ok();
+                assert!(!is_reachable());
                 nl.add_default_route(gateway, index).unwrap();
                 nl.add_default_route(gateway, index).unwrap();
-                assert!(reaches());
-                let host = if far.is_ipv4() { 32 } else { 128 };
-                nl.add_route((far, host), None, index).unwrap();
+                assert!(is_reachable());
+                let host_len = if remote.is_ipv4() { 32 } else { 128 };
+                nl.add_route((remote, host_len), None, index).unwrap();
                 let off_link = nl.add_default_route("203.0.113.1".parse().unwrap(), index);
                 assert!(off_link.unwrap_err().to_string().contains("route through a0"));
             }
-        };
-        guard.netns.run(work).unwrap();
+        });
     }
 }

@@ -12,20 +12,19 @@ use super::netfilter::{ANY_FAMILY, Attributes, IPV4, IPV6, Message, attribute, n
 use super::{Context, Error, Netlink};
 
 /// `NFNL_SUBSYS_CTNETLINK` in the upper byte.
-const NEW: u16 = 1 << 8;
-const GET: u16 = 1 << 8 | 1;
-const DELETE: u16 = 1 << 8 | 2;
-/// `enum ctattr_type`.
-const ORIGINAL: u16 = 1;
-const REPLY: u16 = 2;
-const STATUS: u16 = 3;
-const PROTOCOL_INFO: u16 = 4;
-const SOURCE_NAT: u16 = 6;
-const TIMEOUT: u16 = 7;
-const ID: u16 = 12;
-const ZONE: u16 = 18;
+const CT_NEW: u16 = 1 << 8;
+const CT_GET: u16 = 1 << 8 | 1;
+const CT_DELETE: u16 = 1 << 8 | 2;
+const CTA_TUPLE_ORIG: u16 = 1;
+const CTA_TUPLE_REPLY: u16 = 2;
+const CTA_STATUS: u16 = 3;
+const CTA_PROTOINFO: u16 = 4;
+const CTA_NAT_SRC: u16 = 6;
+const CTA_TIMEOUT: u16 = 7;
+const CTA_ID: u16 = 12;
+const CTA_ZONE: u16 = 18;
 /// `IPS_SEEN_REPLY`, `IPS_ASSURED` and `IPS_CONFIRMED`.
-const ESTABLISHED: u32 = 0b1110;
+const STATUS_ESTABLISHED: u32 = 0b1110;
 
 /// A connection to conntrack of the namespace in which it was opened.
 #[derive(Debug)]
@@ -46,9 +45,6 @@ pub struct Entry {
 
 impl Conntrack {
     /// Connects in the calling thread's namespace.
-    ///
-    /// # Errors
-    /// [`Error::Open`].
     pub fn open() -> Result<Self, Error> {
         Netlink::open_netfilter().map(Self)
     }
@@ -56,9 +52,9 @@ impl Conntrack {
     /// The connection whose replies have this source and destination, if there is one.
     pub fn find_by_reply(&mut self, protocol: u8, reply: [SocketAddr; 2]) -> Option<Entry> {
         let context = Context { operation: "search", device: "the conntrack table" };
-        let (family, tuple) = (family(reply[0]), encode_tuple(REPLY, protocol, reply));
-        let found = self.0.query(context, Message::new(GET, family, tuple)).ok()??;
-        entry(Attributes(&found.attributes))
+        let (family, tuple) = (family(reply[0]), encode_tuple(CTA_TUPLE_REPLY, protocol, reply));
+        let response = self.0.query(context, Message::new(CT_GET, family, tuple)).ok()??;
+        parse_entry(Attributes(&response.attributes))
     }
 
     /// Adds an established TCP or UDP connection with this source and destination, whose source is
@@ -75,15 +71,15 @@ impl Conntrack {
     ) -> Result<(), Error> {
         let context = Context { operation: "add an entry to", device: "the conntrack table" };
         let mut attributes = vec![
-            encode_tuple(ORIGINAL, protocol, original),
+            encode_tuple(CTA_TUPLE_ORIG, protocol, original),
             // The kernel applies the SNAT to the reply tuple.
-            encode_tuple(REPLY, protocol, [destination, source]),
+            encode_tuple(CTA_TUPLE_REPLY, protocol, [destination, source]),
             source_nat(translated),
-            number(STATUS, ESTABLISHED),
-            number(TIMEOUT, u32::try_from(timeout.as_secs()).unwrap_or(u32::MAX)),
+            number(CTA_STATUS, STATUS_ESTABLISHED),
+            number(CTA_TIMEOUT, u32::try_from(timeout.as_secs()).unwrap_or(u32::MAX)),
         ];
         attributes.extend((protocol == TCP).then(established_tcp));
-        let message = Message::new(NEW, family(source), attributes.concat());
+        let message = Message::new(CT_NEW, family(source), attributes.concat());
         self.0.change(context, message, NLM_F_CREATE | NLM_F_EXCL)
     }
 
@@ -97,16 +93,18 @@ impl Conntrack {
         let mut deletions = Vec::new();
         self.0.request(
             context,
-            Message::new(GET, ANY_FAMILY, vec![]),
+            Message::new(CT_GET, ANY_FAMILY, vec![]),
             NLM_F_DUMP,
             &mut |message| {
                 let attributes = Attributes(&message.attributes);
-                if entry(attributes).is_some_and(|entry| !keep(&entry)) {
+                if parse_entry(attributes).is_some_and(|entry| !keep(&entry)) {
                     // The ID protects a newer connection with the same tuple.
-                    let tuple = nested(ORIGINAL, &[attributes.nested(ORIGINAL).0.to_vec()]);
-                    let copy = |kind| attributes.bytes(kind).map(|value| attribute(kind, value));
-                    let key = [Some(tuple), copy(ID), copy(ZONE)].into_iter().flatten().flatten();
-                    deletions.push(Message::new(DELETE, message.family(), key.collect()));
+                    let tuple =
+                        nested(CTA_TUPLE_ORIG, &[attributes.nested(CTA_TUPLE_ORIG).0.to_vec()]);
+                    let attr = |kind| attributes.bytes(kind).map(|value| attribute(kind, value));
+                    let key =
+                        [Some(tuple), attr(CTA_ID), attr(CTA_ZONE)].into_iter().flatten().flatten();
+                    deletions.push(Message::new(CT_DELETE, message.family(), key.collect()));
                 }
             },
         )?;
@@ -118,8 +116,8 @@ impl Conntrack {
     }
 }
 
-const fn family(end: SocketAddr) -> u8 {
-    if end.is_ipv4() { IPV4 } else { IPV6 }
+const fn family(endpoint: SocketAddr) -> u8 {
+    if endpoint.is_ipv4() { IPV4 } else { IPV6 }
 }
 
 /// The inverse of [`tuple`](fn@tuple), as an attribute of this kind.
@@ -140,7 +138,7 @@ fn source_nat(to: SocketAddr) -> Vec<u8> {
         IpAddr::V4(v4) => attribute(1, &v4.octets()),
         IpAddr::V6(v6) => attribute(4, &v6.octets()),
     };
-    nested(SOURCE_NAT, &[address, nested(3, &[attribute(1, &to.port().to_be_bytes())])])
+    nested(CTA_NAT_SRC, &[address, nested(3, &[attribute(1, &to.port().to_be_bytes())])])
 }
 
 /// `CTA_PROTOINFO_TCP` holds the state as 1, and each direction's flags and their mask as 4 and 5.
@@ -150,16 +148,16 @@ fn established_tcp() -> Vec<u8> {
     const IP_CT_TCP_FLAG_BE_LIBERAL: u8 = 8;
     let flags = |kind| attribute(kind, &[IP_CT_TCP_FLAG_BE_LIBERAL; 2]);
     let tcp = nested(1, &[attribute(1, &[TCP_CONNTRACK_ESTABLISHED]), flags(4), flags(5)]);
-    nested(PROTOCOL_INFO, &[tcp])
+    nested(CTA_PROTOINFO, &[tcp])
 }
 
-fn entry(attributes: Attributes<'_>) -> Option<Entry> {
-    let original = attributes.nested(ORIGINAL);
+fn parse_entry(attributes: Attributes<'_>) -> Option<Entry> {
+    let original = attributes.nested(CTA_TUPLE_ORIG);
     Some(Entry {
         protocol: *original.nested(2).bytes(1)?.first()?,
         original: tuple(original)?,
-        reply: tuple(attributes.nested(REPLY))?,
-        status: attributes.number(STATUS)?,
+        reply: tuple(attributes.nested(CTA_TUPLE_REPLY))?,
+        status: attributes.number(CTA_STATUS)?,
     })
 }
 
@@ -167,10 +165,10 @@ fn entry(attributes: Attributes<'_>) -> Option<Entry> {
 /// `CTA_TUPLE_PROTO` holds the ports as 2 and 3.
 fn tuple(tuple: Attributes<'_>) -> Option<[SocketAddr; 2]> {
     let (ip, transport) = (tuple.nested(1), tuple.nested(2));
-    let end = |index: u16| {
+    let endpoint = |index: u16| {
         let address = ip.address(1 + index).or_else(|| ip.address(3 + index))?;
         let port = transport.bytes(2 + index).and_then(|port| port.try_into().ok());
         Some(SocketAddr::new(address, port.map_or(0, u16::from_be_bytes)))
     };
-    Some([end(0)?, end(1)?])
+    Some([endpoint(0)?, endpoint(1)?])
 }

@@ -31,7 +31,7 @@ impl Netlink {
     pub fn host_routes(&mut self) -> Result<Vec<HostRoute>, Error> {
         Ok(self
             .dump_routes(AddressFamily::Unspec)?
-            .filter_map(|route| Some(summary(&route)?.0))
+            .filter_map(|route| Some(summarize(&route)?.0))
             .collect())
     }
 
@@ -39,7 +39,7 @@ impl Netlink {
     pub fn main_routes(&mut self) -> Result<Vec<(HostRoute, Option<IpAddr>)>, Error> {
         let routes = self.dump_routes(AddressFamily::Unspec)?;
         let main = routes.filter(|route| route.header.table == RouteHeader::RT_TABLE_MAIN);
-        Ok(main.filter_map(|route| summary(&route)).collect())
+        Ok(main.filter_map(|route| summarize(&route)).collect())
     }
 
     /// Adds a route via a next hop, on which this host's own packets have the address `source`.
@@ -60,9 +60,6 @@ impl Netlink {
 
     /// Routes an IPv4 subnet to a device's link, with global scope in the main table. The kernel resolves the next hops
     /// of other routes only by routes with link scope, so the table `default` gets one of those.
-    ///
-    /// # Errors
-    /// As [`Netlink::add_route`].
     pub fn add_subnet_routes(
         &mut self,
         subnet: Prefix,
@@ -101,14 +98,13 @@ impl Netlink {
 }
 
 fn subnet_routes(subnet: Prefix, index: u32) -> [RouteMessage; 2] {
-    /// `RT_TABLE_DEFAULT`.
-    const DEFAULT_TABLE: u8 = 253;
+    const RT_TABLE_DEFAULT: u8 = 253;
     let [mut main, mut fallback] = [(); 2].map(|()| route(subnet, None, index));
-    (main.header.scope, fallback.header.table) = (RouteScope::Universe, DEFAULT_TABLE);
+    (main.header.scope, fallback.header.table) = (RouteScope::Universe, RT_TABLE_DEFAULT);
     [main, fallback]
 }
 
-fn summary(route: &RouteMessage) -> Option<(HostRoute, Option<IpAddr>)> {
+fn summarize(route: &RouteMessage) -> Option<(HostRoute, Option<IpAddr>)> {
     let (is_local, mut next_hop) = (route.header.kind == RouteType::Local, None);
     let mut summary =
         HostRoute { prefix: paths::prefix(route)?, device: None, has_gateway: false, is_local };

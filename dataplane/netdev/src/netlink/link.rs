@@ -117,7 +117,7 @@ impl Netlink {
     pub fn enable_big_tcp(&mut self, index: u32) -> Result<(), Error> {
         let bytes = u32::try_from(big_tcp::MAX_LEN).unwrap_or(u32::MAX);
         let sizes = vec![LinkAttribute::GsoMaxSize(bytes), LinkAttribute::GsoIpv4MaxSize(bytes)];
-        let request = RouteNetlinkMessage::SetLink(message(index, sizes));
+        let request = RouteNetlinkMessage::SetLink(link_message(index, sizes));
         self.change_device("enable BIG TCP on", index, request, 0)
     }
 
@@ -186,7 +186,7 @@ impl Netlink {
     /// # Errors
     /// `EOPNOTSUPP` for hardware.
     pub fn delete(&mut self, index: u32) -> Result<(), Error> {
-        let request = RouteNetlinkMessage::DelLink(message(index, vec![]));
+        let request = RouteNetlinkMessage::DelLink(link_message(index, vec![]));
         self.change_device("delete", index, request, 0)
     }
 
@@ -202,11 +202,11 @@ impl Netlink {
         queues: u32,
         peer_netns: Option<&Netns>,
     ) -> Result<(), Error> {
-        let mut far = with_queues(queues);
-        far.push(LinkAttribute::IfName(peer.to_owned()));
-        far.extend(peer_netns.map(|n| LinkAttribute::NetNsFd(n.as_fd().as_raw_fd())));
-        let data = InfoData::Veth(InfoVeth::Peer(message(0, far)));
-        self.create("add veth", name, InfoKind::Veth, Some(data), with_queues(queues))
+        let mut peer_attrs = queue_attributes(queues);
+        peer_attrs.push(LinkAttribute::IfName(peer.to_owned()));
+        peer_attrs.extend(peer_netns.map(|n| LinkAttribute::NetNsFd(n.as_fd().as_raw_fd())));
+        let data = InfoData::Veth(InfoVeth::Peer(link_message(0, peer_attrs)));
+        self.create("add veth", name, InfoKind::Veth, Some(data), queue_attributes(queues))
     }
 
     /// Creates a bridge without STP.
@@ -226,9 +226,10 @@ impl Netlink {
         let device = name.map_or_else(|| format!("device {index}"), str::to_owned);
         let context = Context { operation: "look up", device: &device };
         let name = name.map(|name| LinkAttribute::IfName(name.to_owned()));
-        match self
-            .query(context, RouteNetlinkMessage::GetLink(message(index, Vec::from_iter(name))))?
-        {
+        match self.query(
+            context,
+            RouteNetlinkMessage::GetLink(link_message(index, Vec::from_iter(name))),
+        )? {
             Some(RouteNetlinkMessage::NewLink(link)) => Ok(link),
             _ => Err(context.unreadable("the reply contains no device")),
         }
@@ -239,9 +240,9 @@ impl Netlink {
         device: &str,
         filter: Vec<LinkAttribute>,
     ) -> Result<impl Iterator<Item = LinkMessage> + use<>, Error> {
-        let request = RouteNetlinkMessage::GetLink(message(0, filter));
-        let found = self.dump(Context { operation: "list", device }, &request)?;
-        Ok(found.into_iter().filter_map(|message| match message {
+        let request = RouteNetlinkMessage::GetLink(link_message(0, filter));
+        let messages = self.dump(Context { operation: "list", device }, &request)?;
+        Ok(messages.into_iter().filter_map(|message| match message {
             RouteNetlinkMessage::NewLink(link) => Some(link),
             _ => None,
         }))
@@ -258,7 +259,7 @@ impl Netlink {
         let info = [LinkInfo::Kind(kind)].into_iter().chain(data.map(LinkInfo::Data)).collect();
         attributes
             .extend([LinkAttribute::IfName(device.to_owned()), LinkAttribute::LinkInfo(info)]);
-        let request = RouteNetlinkMessage::NewLink(message(0, attributes));
+        let request = RouteNetlinkMessage::NewLink(link_message(0, attributes));
         self.change(Context { operation, device }, request, NLM_F_CREATE | NLM_F_EXCL)
     }
 
@@ -268,7 +269,7 @@ impl Netlink {
         index: u32,
         attribute: LinkAttribute,
     ) -> Result<(), Error> {
-        let request = RouteNetlinkMessage::SetLink(message(index, vec![attribute]));
+        let request = RouteNetlinkMessage::SetLink(link_message(index, vec![attribute]));
         self.change_device(operation, index, request, 0)
     }
 
@@ -279,28 +280,28 @@ impl Netlink {
         flag: LinkFlags,
         is_on: bool,
     ) -> Result<(), Error> {
-        let mut request = message(index, vec![]);
+        let mut request = link_message(index, vec![]);
         request.header.change_mask = flag;
         request.header.flags.set(flag, is_on);
         self.change_device(operation, index, RouteNetlinkMessage::SetLink(request), 0)
     }
 }
 
-fn message(index: u32, attributes: Vec<LinkAttribute>) -> LinkMessage {
+fn link_message(index: u32, attributes: Vec<LinkAttribute>) -> LinkMessage {
     let mut message = LinkMessage::default();
     message.header.index = index;
     message.attributes = attributes;
     message
 }
 
-fn with_queues(queues: u32) -> Vec<LinkAttribute> {
+fn queue_attributes(queues: u32) -> Vec<LinkAttribute> {
     vec![LinkAttribute::NumTxQueues(queues), LinkAttribute::NumRxQueues(queues)]
 }
 
-fn missing_as_none(found: Result<LinkMessage, Error>) -> Result<Option<LinkMessage>, Error> {
-    match found {
+fn missing_as_none(result: Result<LinkMessage, Error>) -> Result<Option<LinkMessage>, Error> {
+    match result {
         Err(error) if error.is(Errno::NODEV) => Ok(None),
-        found => found.map(Some),
+        result => result.map(Some),
     }
 }
 
@@ -314,9 +315,9 @@ fn parse(message: LinkMessage) -> Link {
         is_ethernet: message.header.link_layer_type == LinkLayerType::Ether,
         ..Link::default()
     };
-    let is_elsewhere =
+    let has_netns_id =
         |attribute: &LinkAttribute| matches!(attribute, LinkAttribute::LinkNetNsId(_));
-    let lower_is_here = !message.attributes.iter().any(is_elsewhere);
+    let is_same_netns = !message.attributes.iter().any(has_netns_id);
     for attribute in message.attributes {
         match attribute {
             LinkAttribute::IfName(name) => link.name = name,
@@ -328,7 +329,7 @@ fn parse(message: LinkMessage) -> Link {
             LinkAttribute::NumRxQueues(queues) => link.rx_queues = queues,
             LinkAttribute::IfAlias(alias) => link.alias = Some(alias),
             LinkAttribute::Controller(index) => link.master = Some(index),
-            LinkAttribute::Link(index) if lower_is_here => link.lower = Some(index),
+            LinkAttribute::Link(index) if is_same_netns => link.lower = Some(index),
             LinkAttribute::LinkInfo(infos) => {
                 infos.iter().for_each(|info| read_info(&mut link, info))
             }
@@ -344,7 +345,7 @@ fn is_bridged_macvlan(message: &LinkMessage) -> bool {
             if settings.contains(&InfoMacVlan::Mode(MacVlanMode::Bridge)))
     };
     message.attributes.iter().any(
-        |attribute| matches!(attribute, LinkAttribute::LinkInfo(all) if all.iter().any(is_bridged)),
+        |attribute| matches!(attribute, LinkAttribute::LinkInfo(infos) if infos.iter().any(is_bridged)),
     )
 }
 
@@ -371,14 +372,10 @@ mod tests {
     use super::*;
     use crate::netns::tests::Guard;
 
-    fn inside<R: Send>(guard: &Guard, work: impl FnOnce(&mut Netlink) -> R + Send) -> R {
-        guard.netns.run(|| work(&mut Netlink::open().unwrap())).unwrap()
-    }
-
     #[test]
     fn a_veth_across_namespaces_gets_carrier_when_both_ends_are_up() {
         let (near, far) = (Guard::new(), Guard::new());
-        let index = inside(&near, |nl| {
+        let index = near.with_netlink(|nl| {
             nl.add_veth("a0", "b0", 3, Some(&far.netns)).unwrap();
             let link = nl.link("a0").unwrap().unwrap();
             nl.set_up(link.index).unwrap();
@@ -386,12 +383,12 @@ mod tests {
             assert!(without_peer.up && !without_peer.carrier && !without_peer.running);
             link.index
         });
-        inside(&far, |nl| {
+        far.with_netlink(|nl| {
             let link = nl.link("b0").unwrap().unwrap();
             assert_eq!(link.kind.as_deref(), Some("veth"));
             nl.set_up(link.index).unwrap();
         });
-        inside(&near, |nl| {
+        near.with_netlink(|nl| {
             let link = nl.link_at(index).unwrap().unwrap();
             assert!(link.up && link.carrier);
             nl.set_down(index).unwrap();
@@ -399,13 +396,12 @@ mod tests {
             nl.delete(index).unwrap();
             assert_eq!(nl.link("a0").unwrap(), None);
         });
-        assert_eq!(inside(&far, |nl| nl.link("b0").unwrap()), None);
+        assert_eq!(far.with_netlink(|nl| nl.link("b0").unwrap()), None);
     }
 
     #[test]
     fn attributes_are_set_and_read_back() {
-        let guard = Guard::new();
-        inside(&guard, |nl| {
+        Guard::new().with_netlink(|nl| {
             nl.add_bridge("br0").unwrap();
             nl.add_veth("a0", "a1", 1, None).unwrap();
             let bridge = nl.link("br0").unwrap().unwrap();
@@ -433,29 +429,28 @@ mod tests {
     #[test]
     fn alias_survives_a_move_to_another_namespace() {
         let (from, to) = (Guard::new(), Guard::new());
-        inside(&from, |nl| {
+        from.with_netlink(|nl| {
             nl.add_veth("a0", "a1", 1, None).unwrap();
             let index = nl.link("a0").unwrap().unwrap().index;
             nl.set_alias(index, "kept").unwrap();
             nl.move_to(index, &to.netns).unwrap();
             assert_eq!(nl.link("a0").unwrap(), None);
         });
-        let moved = inside(&to, |nl| nl.link("a0").unwrap().unwrap());
-        assert_eq!(moved.alias.as_deref(), Some("kept"));
+        let moved_link = to.with_netlink(|nl| nl.link("a0").unwrap().unwrap());
+        assert_eq!(moved_link.alias.as_deref(), Some("kept"));
     }
 
     #[test]
     fn errors_name_the_operation_and_the_device() {
-        let guard = Guard::new();
-        inside(&guard, |nl| {
+        Guard::new().with_netlink(|nl| {
             nl.add_bridge("br0").unwrap();
-            let again = nl.add_bridge("br0").unwrap_err();
-            assert!(again.is(Errno::EXIST));
+            let duplicate = nl.add_bridge("br0").unwrap_err();
+            assert!(duplicate.is(Errno::EXIST));
             let index = nl.link("br0").unwrap().unwrap().index;
-            let group = nl.set_mac(index, MacAddr::BROADCAST).unwrap_err();
-            assert!(group.to_string().starts_with("cannot set the address of br0: "));
-            let missing = nl.set_up(4711).unwrap_err();
-            assert!(missing.to_string().starts_with("cannot set up device 4711: "));
+            let multicast_error = nl.set_mac(index, MacAddr::BROADCAST).unwrap_err();
+            assert!(multicast_error.to_string().starts_with("cannot set the address of br0: "));
+            let missing_error = nl.set_up(4711).unwrap_err();
+            assert!(missing_error.to_string().starts_with("cannot set up device 4711: "));
         });
     }
 }

@@ -46,7 +46,8 @@ pub use qdisc::NO_QUEUE;
 /// RTNL lock, for example while a namespace is being removed.
 pub const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The kernel sends at most 32 KiB per message of a dump (`netlink_dump`, `net/netlink`).
+/// The receive buffer's size. A dump's messages have at most 32 KiB (`netlink_dump`,
+/// `net/netlink`).
 const RECEIVE_BYTES: usize = 64 << 10;
 
 /// How often a dump is tried while concurrent changes interrupt it.
@@ -129,9 +130,6 @@ struct Context<'a> {
 
 impl Netlink {
     /// Connects to rtnetlink of the calling thread's namespace.
-    ///
-    /// # Errors
-    /// [`Error::Open`].
     pub fn open() -> Result<Self, Error> {
         Self::connect(None)
     }
@@ -180,7 +178,7 @@ impl Netlink {
     /// Requests one object, and returns it.
     fn query<M: Message>(&mut self, context: Context<'_>, message: M) -> Result<Option<M>, Error> {
         let mut response = None;
-        self.request(context, message, NLM_F_ACK, &mut |found| response = Some(found))?;
+        self.request(context, message, NLM_F_ACK, &mut |object| response = Some(object))?;
         Ok(response)
     }
 
@@ -191,11 +189,11 @@ impl Netlink {
         message: &M,
     ) -> Result<Vec<M>, Error> {
         for _ in 0..DUMP_ATTEMPTS {
-            let mut found = Vec::new();
+            let mut objects = Vec::new();
             if self
-                .request(context, message.clone(), NLM_F_DUMP, &mut |object| found.push(object))?
+                .request(context, message.clone(), NLM_F_DUMP, &mut |object| objects.push(object))?
             {
-                return Ok(found);
+                return Ok(objects);
             }
         }
         Err(context.unreadable("the dump was repeatedly interrupted by changes"))
@@ -207,10 +205,10 @@ impl Netlink {
         context: Context<'_>,
         message: M,
         flags: u16,
-        each: &mut dyn FnMut(M),
+        visit: &mut dyn FnMut(M),
     ) -> Result<bool, Error> {
         let datagram = self.encode([(message, flags)]);
-        self.exchange(context, &datagram, each)
+        self.exchange(context, &datagram, visit)
     }
 
     /// Encodes the next request's datagram. All its messages have the same sequence number.
@@ -230,13 +228,13 @@ impl Netlink {
         datagram
     }
 
-    /// Sends a request, and passes each object of the response to `each`. Returns false if a dump
+    /// Sends a request, and passes each object of the response to `visit`. Returns false if a dump
     /// was interrupted by changes.
     fn exchange<M: Message>(
         &mut self,
         context: Context<'_>,
         datagram: &[u8],
-        each: &mut dyn FnMut(M),
+        visit: &mut dyn FnMut(M),
     ) -> Result<bool, Error> {
         let no_answer = |errno| context.no_answer(errno);
         rustix::net::send(&self.socket, datagram, SendFlags::empty()).map_err(no_answer)?;
@@ -251,7 +249,7 @@ impl Netlink {
                 // Other sequence numbers are late responses to requests that timed out.
                 if message.header.sequence_number == self.sequence {
                     is_consistent &= message.header.flags & NLM_F_DUMP_INTR == 0;
-                    if context.handle(message.payload, each)? {
+                    if context.handle(message.payload, visit)? {
                         return Ok(is_consistent);
                     }
                 }
@@ -265,18 +263,18 @@ impl Context<'_> {
     fn handle<M: Message>(
         self,
         payload: NetlinkPayload<M>,
-        each: &mut dyn FnMut(M),
+        visit: &mut dyn FnMut(M),
     ) -> Result<bool, Error> {
         match payload {
-            NetlinkPayload::InnerMessage(found) => {
-                each(found);
+            NetlinkPayload::InnerMessage(object) => {
+                visit(object);
                 Ok(false)
             }
             NetlinkPayload::Error(response) if response.code.is_some() => {
                 Err(self.refused(response.to_io()))
             }
-            NetlinkPayload::Done(done) if done.code != 0 => {
-                Err(self.refused(io::Error::from_raw_os_error(done.code.saturating_abs())))
+            NetlinkPayload::Done(status) if status.code != 0 => {
+                Err(self.refused(io::Error::from_raw_os_error(status.code.saturating_abs())))
             }
             NetlinkPayload::Error(_) | NetlinkPayload::Done(_) => Ok(true),
             NetlinkPayload::Overrun(_) => Err(self.no_answer(Errno::NOBUFS)),

@@ -49,9 +49,6 @@ impl LinkEvents {
 
 impl Monitor {
     /// Subscribes in the calling thread's namespace.
-    ///
-    /// # Errors
-    /// [`Error::Open`].
     pub fn open() -> Result<Self, Error> {
         Netlink::subscribe(LINK_GROUPS).map(Self)
     }
@@ -81,8 +78,8 @@ impl Netlink {
     /// A connection that receives the events of these multicast groups, one bit each.
     pub(super) fn subscribe(groups: u32) -> Result<Self, Error> {
         let netlink = Self::open()?;
-        let bound = rustix::net::bind(&netlink.socket, &SocketAddrNetlink::new(0, groups));
-        bound.map(|()| netlink).map_err(|errno| Error::Open(errno.into()))
+        let result = rustix::net::bind(&netlink.socket, &SocketAddrNetlink::new(0, groups));
+        result.map(|()| netlink).map_err(|errno| Error::Open(errno.into()))
     }
 
     /// Passes the datagrams that have arrived to `read`, without waiting. Returns false if events were lost.
@@ -110,13 +107,12 @@ mod tests {
 
     #[test]
     fn added_changed_and_deleted_links_are_reported() {
-        let guard = Guard::new();
-        let work = || {
-            let (mut netlink, mut monitor) = (Netlink::open().unwrap(), Monitor::open().unwrap());
+        Guard::new().with_netlink(|netlink| {
+            let mut monitor = Monitor::open().unwrap();
             assert!(monitor.take().is_empty());
             netlink.add_veth("a0", "a1", 3, None).unwrap();
             let link = |netlink: &mut Netlink, name| netlink.link(name).unwrap().unwrap();
-            let [near, far] = ["a0", "a1"].map(|name| link(&mut netlink, name));
+            let [near, far] = ["a0", "a1"].map(|name| link(netlink, name));
             assert_eq!((near.rx_queues, far.rx_queues), (3, 3));
             assert_eq!(monitor.take(), LinkEvents::Of([near.index, far.index].into()));
             netlink.set_mtu(near.index, 9000).unwrap();
@@ -126,21 +122,19 @@ mod tests {
             netlink.delete(far.index).unwrap();
             assert_eq!(monitor.take(), LinkEvents::Of([near.index, far.index].into()));
             assert!(monitor.take().is_empty());
-        };
-        guard.netns.run(work).unwrap();
+        });
     }
 
     #[test]
     fn added_and_removed_addresses_are_reported() {
-        let guard = Guard::new();
-        let work = || {
-            let (mut netlink, mut monitor) = (Netlink::open().unwrap(), Monitor::open().unwrap());
+        Guard::new().with_netlink(|netlink| {
+            let mut monitor = Monitor::open().unwrap();
             netlink.add_veth("a0", "a1", 1, None).unwrap();
             let index = netlink.link("a0").unwrap().unwrap().index;
             netlink.set_up(index).unwrap();
             monitor.take();
             // The kernel reports IPv6 addresses later, after duplicate address detection.
-            let mut next = |what: &str| {
+            let mut expect_event = |what: &str| {
                 let deadline = Instant::now() + Duration::from_secs(10);
                 while !monitor.take().concern(index) {
                     assert!(Instant::now() < deadline, "no event for {what}");
@@ -149,19 +143,17 @@ mod tests {
             };
             for address in ["192.0.2.67".parse().unwrap(), "2001:db8::67".parse().unwrap()] {
                 netlink.add_address(index, (address, 24)).unwrap();
-                next(&format!("adding {address}"));
+                expect_event(&format!("adding {address}"));
                 netlink.remove_address(index, (address, 24)).unwrap();
-                next(&format!("removing {address}"));
+                expect_event(&format!("removing {address}"));
             }
-        };
-        guard.netns.run(work).unwrap();
+        });
     }
 
     #[test]
     fn event_overflow_reports_any_device_as_changed() {
-        let guard = Guard::new();
-        let work = || {
-            let (mut netlink, mut monitor) = (Netlink::open().unwrap(), Monitor::open().unwrap());
+        Guard::new().with_netlink(|netlink| {
+            let mut monitor = Monitor::open().unwrap();
             netlink.add_veth("a0", "a1", 1, None).unwrap();
             let index = netlink.link("a0").unwrap().unwrap().index;
             for mtu in 1000..2000 {
@@ -171,7 +163,6 @@ mod tests {
             while !monitor.take().is_empty() {}
             netlink.set_mtu(index, 68).unwrap();
             assert_eq!(monitor.take(), LinkEvents::Of([index].into()));
-        };
-        guard.netns.run(work).unwrap();
+        });
     }
 }

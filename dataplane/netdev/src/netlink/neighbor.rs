@@ -22,7 +22,7 @@ pub use crate::released::netlink::neighbor::*;
 const PROTOCOL: RouteProtocol = RouteProtocol::Other(104);
 
 /// How often a change is tried when the entry appears or expires between the lookup and the change.
-const ATTEMPTS: u32 = 3;
+const MAX_ATTEMPTS: u32 = 3;
 
 /// An entry of the neighbour table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -61,9 +61,9 @@ impl Netlink {
     pub fn neighbor(&mut self, index: u32, address: IpAddr) -> Result<Option<Neighbor>, Error> {
         let name = format!("{address} on device {index}");
         let context = Context { operation: "look up neighbour", device: &name };
-        let request = RouteNetlinkMessage::GetNeighbour(message(index, address));
+        let request = RouteNetlinkMessage::GetNeighbour(entry_message(index, address));
         match self.query(context, request) {
-            Ok(Some(RouteNetlinkMessage::NewNeighbour(found))) => Ok(Some(parse(&found))),
+            Ok(Some(RouteNetlinkMessage::NewNeighbour(entry))) => Ok(Some(parse(&entry))),
             Err(error) if error.is(Errno::NOENT) => Ok(None),
             other => other.map(|_| None),
         }
@@ -78,10 +78,10 @@ impl Netlink {
     pub fn keep_neighbor(&mut self, index: u32, address: IpAddr) -> Result<Neighbor, Error> {
         let name = format!("{address} on device {index}");
         let context = Context { operation: "keep neighbour", device: &name };
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_ATTEMPTS {
             let flags = match self.neighbor(index, address)? {
                 Some(Neighbor { keeper: Maintainer::Nobody, .. }) => 0,
-                Some(kept) => return Ok(kept),
+                Some(entry) => return Ok(entry),
                 None => NLM_F_CREATE | NLM_F_EXCL,
             };
             let managed = NeighbourAttribute::ExtFlags(NeighbourExtFlags::Managed);
@@ -89,7 +89,7 @@ impl Netlink {
             {
                 // The entry appeared or expired since the lookup.
                 Err(error) if error.is(Errno::EXIST) || error.is(Errno::NOENT) => {}
-                done => done?,
+                result => result?,
             }
         }
         let keeper = Maintainer::Nobody;
@@ -108,36 +108,36 @@ impl Netlink {
                 use_request(index, address, RouteProtocol::Kernel, None)
             }
             Some(Neighbor { keeper: Maintainer::Ours, .. }) => {
-                RouteNetlinkMessage::DelNeighbour(message(index, address))
+                RouteNetlinkMessage::DelNeighbour(entry_message(index, address))
             }
             _ => return Ok(()),
         };
-        // It may have expired meanwhile.
+        // The entry may have expired meanwhile.
         ignore_errno(Errno::NOENT, self.change(context, request, 0))
     }
 
     /// All neighbour entries of a device.
     pub fn known_neighbors(&mut self, index: u32) -> Result<Vec<(IpAddr, Neighbor)>, Error> {
-        let found = self.neighbors(index)?;
-        Ok(found.iter().filter_map(|entry| Some((destination(entry)?, parse(entry)))).collect())
+        let entries = self.neighbors(index)?;
+        Ok(entries.iter().filter_map(|entry| Some((destination(entry)?, parse(entry)))).collect())
     }
 
     /// The neighbours that are managed for this or an earlier heddle process.
     pub fn kept_neighbors(&mut self, index: u32) -> Result<Vec<IpAddr>, Error> {
-        let found = self.known_neighbors(index)?.into_iter();
-        let ours = found.filter(|(_, neighbor)| neighbor.keeper == Maintainer::Ours);
-        Ok(ours.map(|(address, _)| address).collect())
+        let entries = self.known_neighbors(index)?.into_iter();
+        let managed = entries.filter(|(_, neighbor)| neighbor.keeper == Maintainer::Ours);
+        Ok(managed.map(|(address, _)| address).collect())
     }
 
     /// Deletes a device's unresolved entries, so that the next packet triggers a solicitation at
     /// once instead of after `retrans_time_ms`, up to a second. Returns their number.
     pub fn forget_unresolved_neighbors(&mut self, index: u32) -> Result<usize, Error> {
-        let found = self.neighbors(index)?;
-        let unresolved: Vec<_> = found.into_iter().filter(is_unresolved).collect();
+        let entries = self.neighbors(index)?;
+        let unresolved: Vec<_> = entries.into_iter().filter(is_unresolved).collect();
         let count = unresolved.len();
         for neighbor in unresolved {
             let request = RouteNetlinkMessage::DelNeighbour(neighbor);
-            // It may have expired meanwhile.
+            // The entry may have expired meanwhile.
             ignore_errno(
                 Errno::NOENT,
                 self.change_device("delete a neighbour of", index, request, 0),
@@ -150,7 +150,7 @@ impl Netlink {
     pub fn set_neighbor(&mut self, index: u32, address: IpAddr, mac: MacAddr) -> Result<(), Error> {
         let name = format!("{address} on device {index}");
         let context = Context { operation: "set neighbour", device: &name };
-        let mut entry = message(index, address);
+        let mut entry = entry_message(index, address);
         entry.header.state = NeighbourState::Permanent;
         entry.attributes.push(NeighbourAttribute::LinkLayerAddress(mac.0.to_vec()));
         self.change(context, RouteNetlinkMessage::NewNeighbour(entry), NLM_F_CREATE | NLM_F_REPLACE)
@@ -160,7 +160,7 @@ impl Netlink {
     pub fn remove_neighbor(&mut self, index: u32, address: IpAddr) -> Result<(), Error> {
         let name = format!("{address} on device {index}");
         let context = Context { operation: "remove neighbour", device: &name };
-        let request = RouteNetlinkMessage::DelNeighbour(message(index, address));
+        let request = RouteNetlinkMessage::DelNeighbour(entry_message(index, address));
         ignore_errno(Errno::NOENT, self.change(context, request, 0))
     }
 
@@ -168,8 +168,8 @@ impl Netlink {
         let device = format!("device {index}");
         let context = Context { operation: "list the neighbours of", device: &device };
         let request = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
-        let found = self.dump(context, &request)?.into_iter();
-        Ok(found.filter_map(|message| on_device(index, message)).collect())
+        let entries = self.dump(context, &request)?.into_iter();
+        Ok(entries.filter_map(|message| on_device(index, message)).collect())
     }
 }
 
@@ -182,7 +182,7 @@ fn is_unresolved(neighbor: &NeighbourMessage) -> bool {
     matches!(neighbor.header.state, NeighbourState::Incomplete | NeighbourState::Failed)
 }
 
-fn message(index: u32, address: IpAddr) -> NeighbourMessage {
+fn entry_message(index: u32, address: IpAddr) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
     message.header.family = family(address);
     message.header.ifindex = index;
@@ -198,7 +198,7 @@ fn use_request(
     protocol: RouteProtocol,
     flags: Option<NeighbourAttribute>,
 ) -> RouteNetlinkMessage {
-    let mut message = message(index, address);
+    let mut message = entry_message(index, address);
     message.header.flags = NeighbourFlags::Use;
     message.attributes.push(NeighbourAttribute::Protocol(protocol));
     message.attributes.extend(flags);
@@ -206,30 +206,30 @@ fn use_request(
 }
 
 fn parse(message: &NeighbourMessage) -> Neighbor {
-    let (mut mac, mut managed, mut ours) = (None, false, false);
+    let (mut mac, mut is_managed, mut is_ours) = (None, false, false);
     for attribute in &message.attributes {
         match attribute {
             NeighbourAttribute::LinkLayerAddress(octets) => {
                 mac = <[u8; 6]>::try_from(&octets[..]).ok().map(MacAddr);
             }
             NeighbourAttribute::ExtFlags(flags) => {
-                managed = flags.contains(NeighbourExtFlags::Managed);
+                is_managed = flags.contains(NeighbourExtFlags::Managed);
             }
-            NeighbourAttribute::Protocol(protocol) => ours = *protocol == PROTOCOL,
+            NeighbourAttribute::Protocol(protocol) => is_ours = *protocol == PROTOCOL,
             _ => {}
         }
     }
     let state = message.header.state;
-    let fixed = matches!(state, NeighbourState::Permanent | NeighbourState::Noarp)
+    let is_static = matches!(state, NeighbourState::Permanent | NeighbourState::Noarp)
         || message.header.flags.contains(NeighbourFlags::ExtLearned);
     let answer = match (state, mac) {
         (NeighbourState::Failed, _) => Resolution::Silent,
         (NeighbourState::None | NeighbourState::Incomplete, _) | (_, None) => Resolution::Pending,
         (_, Some(mac)) => Resolution::At(mac),
     };
-    let keeper = match (fixed, managed) {
+    let keeper = match (is_static, is_managed) {
         (false, false) => Maintainer::Nobody,
-        (false, true) if ours => Maintainer::Ours,
+        (false, true) if is_ours => Maintainer::Ours,
         _ => Maintainer::Other,
     };
     Neighbor { answer, keeper }
@@ -261,7 +261,7 @@ mod tests {
         let addresses = |host: u8| -> [IpAddr; 2] {
             [format!("192.0.2.{host}"), format!("2001:db8::{host}")].map(|a| a.parse().unwrap())
         };
-        let prepare = |name: &str, host: u8| {
+        let configure = |name: &str, host: u8| {
             let mut nl = Netlink::open().unwrap();
             let index = nl.link(name).unwrap().unwrap().index;
             for (address, length) in addresses(host).into_iter().zip([24, 64]) {
@@ -270,21 +270,20 @@ mod tests {
             nl.set_up(index).unwrap();
             index
         };
-        let make = || Netlink::open().unwrap().add_veth("a0", "b0", 1, Some(&far.netns)).unwrap();
-        near.netns.run(make).unwrap();
-        far.netns.run(|| prepare("b0", 2)).unwrap();
+        near.with_netlink(|nl| nl.add_veth("a0", "b0", 1, Some(&far.netns)).unwrap());
+        far.netns.run(|| configure("b0", 2)).unwrap();
         let work = || {
-            let index = prepare("a0", 1);
+            let index = configure("a0", 1);
             let mut nl = Netlink::open().unwrap();
-            for (own, to) in addresses(1).iter().zip(addresses(3)) {
-                UdpSocket::bind((*own, 0)).unwrap().send_to(b"67", (to, 9)).unwrap();
+            for (source, to) in addresses(1).iter().zip(addresses(3)) {
+                UdpSocket::bind((*source, 0)).unwrap().send_to(b"67", (to, 9)).unwrap();
             }
             assert_eq!(nl.forget_unresolved_neighbors(index + 1).unwrap(), 0);
             assert_eq!(nl.forget_unresolved_neighbors(index).unwrap(), 2);
             // For the ICMP error to the sender, the kernel may resolve the sender's own address if
             // that is new.
-            let mut again = (0..3).map(|_| nl.forget_unresolved_neighbors(index).unwrap());
-            assert!(again.any(|found| found == 0));
+            let mut flush_counts = (0..3).map(|_| nl.forget_unresolved_neighbors(index).unwrap());
+            assert!(flush_counts.any(|count| count == 0));
         };
         near.netns.run(work).unwrap();
     }
@@ -313,13 +312,13 @@ mod tests {
         (near, far, index)
     }
 
-    const FAR: Resolution = Resolution::At(MacAddr([2, 0, 0, 0, 0, 2]));
+    const PEER_MAC: Resolution = Resolution::At(MacAddr([2, 0, 0, 0, 0, 2]));
 
     fn parse_ip(text: &str) -> IpAddr {
         text.parse().unwrap()
     }
 
-    fn wait(what: &str, mut condition: impl FnMut() -> bool) {
+    fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
         let deadline = Instant::now() + Duration::from_secs(10);
         while !condition() {
             assert!(Instant::now() < deadline, "{what}");
@@ -329,63 +328,61 @@ mod tests {
 
     /// The NUD state of `192.0.2.2`.
     fn state(nl: &mut Netlink, index: u32) -> NeighbourState {
-        let found = nl.neighbors(index).unwrap();
-        let entry = found.iter().find(|entry| destination(entry) == Some(parse_ip("192.0.2.2")));
+        let entries = nl.neighbors(index).unwrap();
+        let entry = entries.iter().find(|entry| destination(entry) == Some(parse_ip("192.0.2.2")));
         entry.unwrap().header.state
     }
 
     #[test]
     fn managed_neighbour_is_probed_periodically_without_traffic() {
         let (near, _far, index) = linked_hosts();
-        let work = || {
-            let mut nl = Netlink::open().unwrap();
+        near.with_netlink(|nl| {
             let to = parse_ip("192.0.2.2");
             assert_eq!(nl.neighbor(index, to).unwrap(), None);
-            let kept = nl.keep_neighbor(index, to).unwrap();
-            assert_eq!(kept.keeper, Maintainer::Ours);
+            let entry = nl.keep_neighbor(index, to).unwrap();
+            assert_eq!(entry.keeper, Maintainer::Ours);
             assert_eq!(nl.kept_neighbors(index).unwrap(), [to]);
             for _ in 0..3 {
-                wait("the neighbour becomes reachable", || {
-                    state(&mut nl, index) == NeighbourState::Reachable
+                wait_until("the neighbour becomes reachable", || {
+                    state(nl, index) == NeighbourState::Reachable
                 });
-                wait("reachability expires", || state(&mut nl, index) != NeighbourState::Reachable);
-                assert_eq!(nl.keep_neighbor(index, to).unwrap().answer, FAR);
+                wait_until("reachability expires", || {
+                    state(nl, index) != NeighbourState::Reachable
+                });
+                assert_eq!(nl.keep_neighbor(index, to).unwrap().answer, PEER_MAC);
             }
             nl.release_neighbor(index, to).unwrap();
             nl.release_neighbor(index, to).unwrap();
             let keeper = Maintainer::Nobody;
-            let left = nl.neighbor(index, to).unwrap();
-            assert_eq!(left, Some(Neighbor { answer: FAR, keeper }));
-            wait("the released entry becomes stale", || {
-                state(&mut nl, index) == NeighbourState::Stale
+            let released = nl.neighbor(index, to).unwrap();
+            assert_eq!(released, Some(Neighbor { answer: PEER_MAC, keeper }));
+            wait_until("the released entry becomes stale", || {
+                state(nl, index) == NeighbourState::Stale
             });
             assert!(nl.kept_neighbors(index).unwrap().is_empty());
-        };
-        near.netns.run(work).unwrap();
+        });
     }
 
     #[test]
-    fn managing_keeps_a_resolved_entry_and_release_deletes_a_failed_one() {
+    fn managed_neighbour_keeps_its_mac_and_a_failed_entry_is_deleted_on_release() {
         let (near, _far, index) = linked_hosts();
-        let work = || {
-            let mut nl = Netlink::open().unwrap();
+        near.with_netlink(|nl| {
             // Traffic makes the kernel resolve this neighbour.
             UdpSocket::bind("192.0.2.1:0").unwrap().send_to(b"67", "192.0.2.2:9").unwrap();
             let to = parse_ip("192.0.2.2");
-            let known = |nl: &mut Netlink| nl.neighbor(index, to).unwrap().map(|n| n.answer);
-            wait("the neighbour is resolved", || known(&mut nl) == Some(FAR));
+            let resolution = |nl: &mut Netlink| nl.neighbor(index, to).unwrap().map(|n| n.answer);
+            wait_until("the neighbour is resolved", || resolution(nl) == Some(PEER_MAC));
             let keeper = Maintainer::Ours;
-            assert_eq!(nl.keep_neighbor(index, to).unwrap(), Neighbor { answer: FAR, keeper });
+            assert_eq!(nl.keep_neighbor(index, to).unwrap(), Neighbor { answer: PEER_MAC, keeper });
             let absent_host = parse_ip("192.0.2.3");
             assert_eq!(nl.keep_neighbor(index, absent_host).unwrap().answer, Resolution::Pending);
             let answer = |nl: &mut Netlink| nl.keep_neighbor(index, absent_host).unwrap().answer;
-            wait("resolution fails", || answer(&mut nl) == Resolution::Silent);
+            wait_until("resolution fails", || answer(nl) == Resolution::Silent);
             nl.release_neighbor(index, absent_host).unwrap();
             assert_eq!(nl.neighbor(index, absent_host).unwrap(), None);
-            let absent = nl.keep_neighbor(67, to).unwrap_err();
-            assert_eq!(absent.errno(), Some(Errno::NODEV.raw_os_error()));
-        };
-        near.netns.run(work).unwrap();
+            let error = nl.keep_neighbor(67, to).unwrap_err();
+            assert_eq!(error.errno(), Some(Errno::NODEV.raw_os_error()));
+        });
     }
 
     #[test]
@@ -395,22 +392,20 @@ mod tests {
         ip(&near, &format!("neigh add 192.0.2.2 {lladdr} nud permanent"));
         ip(&near, &format!("neigh add 192.0.2.3 {lladdr} nud reachable extern_learn"));
         ip(&near, "neigh add 192.0.2.4 dev a0 managed");
-        let work = || {
-            let mut nl = Netlink::open().unwrap();
+        near.with_netlink(|nl| {
             let before = nl.neighbors(index).unwrap();
             for to in ["192.0.2.2", "192.0.2.3", "192.0.2.4"].map(parse_ip) {
                 assert_eq!(nl.keep_neighbor(index, to).unwrap().keeper, Maintainer::Other, "{to}");
                 nl.release_neighbor(index, to).unwrap();
             }
-            let flags = |found: &[NeighbourMessage]| {
-                let of = |message: &NeighbourMessage| {
+            let flags = |entries: &[NeighbourMessage]| {
+                let key_of = |message: &NeighbourMessage| {
                     (destination(message), message.header.flags, parse(message).keeper)
                 };
-                found.iter().map(of).collect::<Vec<_>>()
+                entries.iter().map(key_of).collect::<Vec<_>>()
             };
             assert_eq!(flags(&nl.neighbors(index).unwrap()), flags(&before));
-            assert_eq!(state(&mut nl, index), NeighbourState::Permanent);
-        };
-        near.netns.run(work).unwrap();
+            assert_eq!(state(nl, index), NeighbourState::Permanent);
+        });
     }
 }

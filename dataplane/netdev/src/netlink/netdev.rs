@@ -9,13 +9,13 @@ use rustix::net::netlink;
 use super::raw::{Attributes, Raw, attribute};
 use super::{Context, Error, Netlink};
 
-/// The generic netlink controller, which resolves family names (`GENL_ID_CTRL`).
-const CONTROLLER: u16 = 16;
+/// The generic netlink controller, which resolves family names.
+const GENL_ID_CTRL: u16 = 16;
 const CTRL_CMD_GETFAMILY: u8 = 3;
 const CTRL_ATTR_FAMILY_ID: u16 = 1;
 const CTRL_ATTR_FAMILY_NAME: u16 = 2;
 
-const NETDEV: &CStr = c"netdev";
+const FAMILY_NAME: &CStr = c"netdev";
 const NETDEV_CMD_DEV_GET: u8 = 1;
 const NETDEV_A_DEV_IFINDEX: u16 = 1;
 const NETDEV_A_DEV_XDP_FEATURES: u16 = 3;
@@ -39,16 +39,14 @@ pub fn zero_copy(index: u32) -> Result<Option<bool>, Error> {
     let mut netlink = Netlink::connect(Some(netlink::GENERIC))?;
     let name = index.to_string();
     let context = Context { operation: "query the XDP features of device", device: &name };
-    let mut query = |family, command, attributes, wanted| {
+    let mut query = |family, command, attributes, kind| {
         // The header is `struct genlmsghdr`: command, version, two reserved bytes.
         let request = Raw { kind: family, header: [command, 1, 0, 0], attributes };
         let response = netlink.query(context, request)?;
-        Ok::<_, Error>(
-            response.and_then(|response| Attributes(&response.attributes).native(wanted)),
-        )
+        Ok::<_, Error>(response.and_then(|response| Attributes(&response.attributes).native(kind)))
     };
-    let name = attribute(CTRL_ATTR_FAMILY_NAME, NETDEV.to_bytes_with_nul());
-    let family = match query(CONTROLLER, CTRL_CMD_GETFAMILY, name, CTRL_ATTR_FAMILY_ID) {
+    let name = attribute(CTRL_ATTR_FAMILY_NAME, FAMILY_NAME.to_bytes_with_nul());
+    let family = match query(GENL_ID_CTRL, CTRL_CMD_GETFAMILY, name, CTRL_ATTR_FAMILY_ID) {
         Err(error) if error.is(Errno::NOENT) => return Ok(None),
         response => response?,
     };
@@ -64,21 +62,16 @@ pub fn zero_copy(index: u32) -> Result<Option<bool>, Error> {
 mod tests {
     use netlink_packet_core::{NetlinkDeserializable, NetlinkHeader, NetlinkSerializable};
 
-    use super::super::super::netns::Netns;
     use super::*;
+    use crate::netns::tests::Guard;
 
     #[test]
     fn loopback_and_veth_have_no_zero_copy() {
-        let name = format!("heddle-netdev-{}", std::process::id());
-        let netns = Netns::create(&name).unwrap();
-        let results = netns.run(|| {
-            let mut netlink = Netlink::open().unwrap();
-            netlink.add_veth("one", "other", 1, None).unwrap();
-            let index = netlink.link("one").unwrap().unwrap().index;
+        let (loopback, veth, missing) = Guard::new().with_netlink(|netlink| {
+            netlink.add_veth("a0", "b0", 1, None).unwrap();
+            let index = netlink.link("a0").unwrap().unwrap().index;
             (has_zero_copy(1), has_zero_copy(index), has_zero_copy(index + 67))
         });
-        Netns::remove(&name).unwrap();
-        let (loopback, veth, missing) = results.unwrap();
         assert!(!loopback.unwrap());
         assert!(!veth.unwrap());
         assert!(missing.unwrap_err().errno().is_some());
@@ -99,12 +92,12 @@ mod tests {
         message.serialize(&mut bytes);
         let mut header = NetlinkHeader::default();
         header.message_type = 257;
-        let read = Raw::deserialize(&header, &bytes).unwrap();
-        assert_eq!(read, message);
-        let read = Attributes(&read.attributes);
-        assert_eq!(read.native(1), Some(67 + 256));
-        assert_eq!(read.native(2), Some(67 + (1 << 24)));
-        assert_eq!(read.native(3), Some(8 + (1 << 56)));
-        assert_eq!((read.native(4), read.native(5)), (None, None));
+        let decoded = Raw::deserialize(&header, &bytes).unwrap();
+        assert_eq!(decoded, message);
+        let decoded = Attributes(&decoded.attributes);
+        assert_eq!(decoded.native(1), Some(67 + 256));
+        assert_eq!(decoded.native(2), Some(67 + (1 << 24)));
+        assert_eq!(decoded.native(3), Some(8 + (1 << 56)));
+        assert_eq!((decoded.native(4), decoded.native(5)), (None, None));
     }
 }

@@ -9,8 +9,7 @@ use super::raw::Raw;
 pub(super) use super::raw::attribute;
 use super::{Error, Netlink};
 
-/// `NLA_F_NESTED`.
-const NESTED: u16 = 1 << 15;
+const NLA_F_NESTED: u16 = 1 << 15;
 
 /// `NFPROTO_*`.
 pub(super) const ANY_FAMILY: u8 = 0;
@@ -39,7 +38,7 @@ impl Netlink {
 }
 
 pub(super) fn nested(kind: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
-    attribute(kind | NESTED, &attributes.concat())
+    attribute(kind | NLA_F_NESTED, &attributes.concat())
 }
 
 pub(super) fn number(kind: u16, value: u32) -> Vec<u8> {

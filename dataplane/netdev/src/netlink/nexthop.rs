@@ -22,7 +22,7 @@ const NHA_ENCAP_TYPE: u16 = 7;
 const MEMBER_BYTES: usize = 8;
 
 /// The flags of an unusable next hop (`RTNH_F_DEAD`, `RTNH_F_LINKDOWN`).
-const DOWN: u32 = 1 | 16;
+const DOWN_FLAGS: u32 = 1 | 16;
 
 impl Netlink {
     /// Resolves a next-hop ID to one next hop or to the members of a group. Members that were
@@ -45,7 +45,7 @@ impl Netlink {
         let attributes = attribute(NHA_ID, &id.to_ne_bytes());
         match self.query(context, Object { kind: RTM_GETNEXTHOP, header: [0; 8], attributes }) {
             Err(error) if error.is(Errno::NOENT) => Ok(None),
-            found => found,
+            result => result,
         }
     }
 }
@@ -53,7 +53,7 @@ impl Netlink {
 /// `None` for a group or a blackhole.
 fn hop(object: &Object, weight: u16) -> Option<NextHop> {
     let ([.., a, b, c, d], attributes) = (object.header, Attributes(&object.attributes));
-    let is_down = u32::from_ne_bytes([a, b, c, d]) & DOWN != 0;
+    let is_down = u32::from_ne_bytes([a, b, c, d]) & DOWN_FLAGS != 0;
     Some(NextHop {
         device: attributes.native(NHA_OIF)?.try_into().ok()?,
         gateway: attributes.address(NHA_GATEWAY),
@@ -90,20 +90,18 @@ mod tests {
             let gateway = Some(gateway.parse().unwrap());
             NextHop { device: index, gateway, weight, standing: NextHopState::Usable }
         };
-        let work = || {
-            let mut nl = Netlink::open().unwrap();
+        guard.with_netlink(|nl| {
             for compatible in ["1", "0"] {
                 fs::write("/proc/sys/net/ipv4/nexthop_compat_mode", compatible).unwrap();
                 let mut hops =
                     |to: &str| nl.route(to.parse().unwrap(), None).unwrap().unwrap().hops;
-                let both = [hop("192.0.2.2", 1), hop("2001:db8::2", 67)];
-                assert_eq!(hops("198.51.100.1"), both, "{compatible}");
-                assert_eq!(hops("198.51.101.1"), both[..1], "{compatible}");
+                let expected = [hop("192.0.2.2", 1), hop("2001:db8::2", 67)];
+                assert_eq!(hops("198.51.100.1"), expected, "{compatible}");
+                assert_eq!(hops("198.51.101.1"), expected[..1], "{compatible}");
             }
             assert_eq!(nl.next_hops(4).unwrap(), []);
             assert_eq!(nl.next_hops(5).unwrap(), []);
-        };
-        guard.netns.run(work).unwrap();
+        });
     }
 
     const RTM_NEWNEXTHOP: u16 = 104;

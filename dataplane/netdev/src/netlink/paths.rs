@@ -16,7 +16,7 @@ pub use crate::released::netlink::paths::*;
 
 /// The multicast groups (`enum rtnetlink_groups`, `linux/rtnetlink.h`): links, neighbours;
 /// addresses, routes and rules for IPv4 and IPv6; next-hop objects.
-const GROUPS: [u32; 9] = [1, 3, 5, 7, 8, 9, 11, 19, 32];
+const MULTICAST_GROUPS: [u32; 9] = [1, 3, 5, 7, 8, 9, 11, 19, 32];
 
 /// The receive buffer's size, including the kernel's overhead: a few thousand messages.
 const BUFFER_BYTES: usize = 4 << 20;
@@ -57,14 +57,11 @@ impl RouteEvents {
 
 impl Monitor {
     /// Subscribes in the calling thread's namespace.
-    ///
-    /// # Errors
-    /// [`Error::Open`].
     pub fn open() -> Result<Self, Error> {
-        let groups = GROUPS.iter().fold(0, |groups, group| groups | 1 << (group - 1));
+        let groups = MULTICAST_GROUPS.iter().fold(0, |groups, group| groups | 1 << (group - 1));
         let netlink = Netlink::subscribe(groups)?;
-        let enlarged = set_socket_recv_buffer_size_force(&netlink.socket, BUFFER_BYTES);
-        enlarged.map(|()| Self(netlink)).map_err(|error| Error::Open(error.into()))
+        let result = set_socket_recv_buffer_size_force(&netlink.socket, BUFFER_BYTES);
+        result.map(|()| Self(netlink)).map_err(|error| Error::Open(error.into()))
     }
 
     /// Takes the events since the last call, without blocking. A large backlog takes several calls.
@@ -190,8 +187,8 @@ mod tests {
     #[test]
     fn event_overflow_reports_everything_as_changed() {
         let (guard, index) = host();
-        let work = || {
-            let (mut netlink, mut monitor) = (Netlink::open().unwrap(), Monitor::open().unwrap());
+        guard.with_netlink(|netlink| {
+            let mut monitor = Monitor::open().unwrap();
             for mtu in (1000..9000).cycle().take(16_000) {
                 netlink.set_mtu(index, mtu).unwrap();
             }
@@ -200,8 +197,7 @@ mod tests {
             while !monitor.take().is_empty() {}
             netlink.set_mtu(index, 9999).unwrap();
             assert!(changes(&mut monitor).links.contains(&index));
-        };
-        guard.netns.run(work).unwrap();
+        });
     }
 
     /// A message of a subscribed type, with arbitrary content.
@@ -225,8 +221,8 @@ mod tests {
             let mut changes = Changes::default();
             let datagram = messages.concat();
             changes.read(&datagram);
-            let found = changes.links.len() + changes.neighbors.len() + changes.routes.len();
-            prop_assert!(found <= datagram.len() / 16);
+            let change_count = changes.links.len() + changes.neighbors.len() + changes.routes.len();
+            prop_assert!(change_count <= datagram.len() / 16);
         }
     }
 }

@@ -20,7 +20,7 @@ pub const FIFO: &str = "pfifo";
 
 const FIRST_PRIORITY: u32 = 1;
 
-/// After filters that `tc` adds with its default priority, so that those see every packet.
+/// A filter priority after `tc`'s default one, so that the user's filters see every packet.
 const LAST_PRIORITY: u32 = 0xc100;
 
 /// The tc filters of a `clsact` qdisc at one priority.
@@ -124,21 +124,21 @@ impl Netlink {
     }
 
     fn remove_filters(&mut self, index: u32, handle: u32, priorities: &[u32]) -> Result<(), Error> {
-        let unnamed = format!("device {index}");
-        let context = Context { operation: "remove a tc program from", device: &unnamed };
+        let label = format!("device {index}");
+        let context = Context { operation: "remove a tc program from", device: &label };
         let ingress = Filters { index, hook: TcHandle::MIN_INGRESS, priority: FIRST_PRIORITY };
         let egress = Filters { index, hook: TcHandle::MIN_EGRESS, priority: LAST_PRIORITY };
         let hooks = [ingress, Filters { priority: LAST_PRIORITY, ..ingress }, egress].into_iter();
         for filters in hooks.filter(|filters| priorities.contains(&filters.priority)) {
             let filter = filters.message(handle, vec![TcAttribute::Kind("bpf".to_owned())]);
-            let removed = self.change(context, RouteNetlinkMessage::DelTrafficFilter(filter), 0);
+            let result = self.change(context, RouteNetlinkMessage::DelTrafficFilter(filter), 0);
             // `EINVAL`: the hook has no filter, or another kind at this priority.
-            ignore_errno(Errno::INVAL, ignore_errno(Errno::NOENT, removed))?;
+            ignore_errno(Errno::INVAL, ignore_errno(Errno::NOENT, result))?;
         }
         for hook in [TcHandle::MIN_INGRESS, TcHandle::MIN_EGRESS] {
-            let mut all = Filters { hook, ..ingress }.message(0, Vec::new());
-            all.header.info = 0;
-            if !self.dump(context, &RouteNetlinkMessage::GetTrafficFilter(all))?.is_empty() {
+            let mut request = Filters { hook, ..ingress }.message(0, Vec::new());
+            request.header.info = 0;
+            if !self.dump(context, &RouteNetlinkMessage::GetTrafficFilter(request))?.is_empty() {
                 return Ok(());
             }
         }
@@ -187,34 +187,29 @@ mod tests {
     fn tap_keeps_noqueue_across_a_link_flap() {
         let guard = Guard::new();
         ip(&guard, "tuntap add tap0 mode tap multi_queue");
-        let work = || {
-            let mut netlink = Netlink::open().unwrap();
+        guard.with_netlink(|netlink| {
             let tap = |netlink: &mut Netlink| netlink.link("tap0").unwrap().unwrap();
-            let index = tap(&mut netlink).index;
+            let index = tap(netlink).index;
             netlink.remove_queue(index).unwrap();
             netlink.set_up(index).unwrap();
-            assert_eq!(tap(&mut netlink).discipline.as_deref(), Some(NO_QUEUE));
+            assert_eq!(tap(netlink).discipline.as_deref(), Some(NO_QUEUE));
             // The default qdisc does not return after a link flap or a new queue length.
             netlink.set_down(index).unwrap();
             netlink.set_queue_length(index, 67).unwrap();
             netlink.set_up(index).unwrap();
-            assert_eq!(tap(&mut netlink).discipline.as_deref(), Some(NO_QUEUE));
-        };
-        guard.netns.run(work).unwrap();
+            assert_eq!(tap(netlink).discipline.as_deref(), Some(NO_QUEUE));
+        });
     }
     #[test]
     fn veth_gets_a_fifo_qdisc() {
-        let guard = Guard::new();
-        let work = || {
-            let mut netlink = Netlink::open().unwrap();
+        Guard::new().with_netlink(|netlink| {
             netlink.add_veth("a0", "a1", 1, None).unwrap();
             let link = |netlink: &mut Netlink| netlink.link("a0").unwrap().unwrap();
-            let index = link(&mut netlink).index;
+            let index = link(netlink).index;
             netlink.set_up(index).unwrap();
-            assert_eq!(link(&mut netlink).discipline.as_deref(), Some(NO_QUEUE));
+            assert_eq!(link(netlink).discipline.as_deref(), Some(NO_QUEUE));
             netlink.add_queue(index).unwrap();
-            assert_eq!(link(&mut netlink).discipline.as_deref(), Some(FIFO));
-        };
-        guard.netns.run(work).unwrap();
+            assert_eq!(link(netlink).discipline.as_deref(), Some(FIFO));
+        });
     }
 }

@@ -46,7 +46,7 @@ pub struct Attributes<'a>(pub &'a [u8]);
 impl<'a> Attributes<'a> {
     /// The value of the first attribute of a type.
     pub fn bytes(mut self, kind: u16) -> Option<&'a [u8]> {
-        self.find_map(|(found, value)| (found == kind).then_some(value))
+        self.find_map(|(actual, value)| (actual == kind).then_some(value))
     }
 
     /// The attributes inside one; none if it is absent.

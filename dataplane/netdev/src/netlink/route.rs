@@ -139,7 +139,7 @@ impl Netlink {
         let name = to.to_string();
         let context = Context { operation: "look up the route to", device: &name };
         match self.query(context, lookup_request(to, from)) {
-            Ok(Some(RouteNetlinkMessage::NewRoute(found))) => self.resolve(found),
+            Ok(Some(RouteNetlinkMessage::NewRoute(message))) => self.resolve(message),
             Ok(_) => Err(context.unreadable("the reply contains no route")),
             Err(error) => no_route_reason(&error).map(Err).ok_or(error),
         }
@@ -152,8 +152,8 @@ impl Netlink {
         let context = Context { operation: "list the routes of", device: "this host" };
         let mut request = RouteMessage::default();
         request.header.address_family = family;
-        let found = self.dump(context, &RouteNetlinkMessage::GetRoute(request))?;
-        Ok(found.into_iter().filter_map(|message| match message {
+        let messages = self.dump(context, &RouteNetlinkMessage::GetRoute(request))?;
+        Ok(messages.into_iter().filter_map(|message| match message {
             RouteNetlinkMessage::NewRoute(route) => Some(route),
             _ => None,
         }))
@@ -161,12 +161,12 @@ impl Netlink {
 
     /// Parses a route, and resolves its next-hop object. With `net.ipv4.nexthop_compat_mode` off,
     /// the route has only the object's ID.
-    fn resolve(&mut self, found: RouteMessage) -> Result<Result<Route, NoRoute>, Error> {
-        let next_hop_id = found.attributes.iter().find_map(|attribute| match attribute {
+    fn resolve(&mut self, message: RouteMessage) -> Result<Result<Route, NoRoute>, Error> {
+        let next_hop_id = message.attributes.iter().find_map(|attribute| match attribute {
             RouteAttribute::NhId(id) => Some(*id),
             _ => None,
         });
-        let mut parsed = parse(found);
+        let mut parsed = parse(message);
         if let (Some(id), Ok(route)) = (next_hop_id, &mut parsed)
             && route.hops.is_empty()
         {
@@ -204,7 +204,7 @@ fn rank(route: &RouteMessage) -> Option<(usize, u32)> {
             _ => {}
         }
     }
-    let position = DEFAULT_RULES.iter().position(|(_, known)| *known == table)?;
+    let position = DEFAULT_RULES.iter().position(|(_, id)| *id == table)?;
     Some((position, metric))
 }
 
@@ -225,14 +225,14 @@ fn lookup_request(to: IpAddr, from: Option<IpAddr>) -> RouteNetlinkMessage {
 /// Maps the errno of a route lookup to the route's type (`fib_props`, `net/ipv4/fib_semantics.c`;
 /// `ip6_rt_init_dst`, `net/ipv6/route.c`).
 fn no_route_reason(error: &Error) -> Option<NoRoute> {
-    let is = |errno| error.is(errno);
-    if is(Errno::NETUNREACH) || is(Errno::AFNOSUPPORT) || is(Errno::OPNOTSUPP) {
+    let is_errno = |errno| error.is(errno);
+    if is_errno(Errno::NETUNREACH) || is_errno(Errno::AFNOSUPPORT) || is_errno(Errno::OPNOTSUPP) {
         Some(NoRoute::NoRoute)
-    } else if is(Errno::HOSTUNREACH) {
+    } else if is_errno(Errno::HOSTUNREACH) {
         Some(NoRoute::Unreachable)
-    } else if is(Errno::ACCESS) {
+    } else if is_errno(Errno::ACCESS) {
         Some(NoRoute::Prohibited)
-    } else if is(Errno::INVAL) {
+    } else if is_errno(Errno::INVAL) {
         Some(NoRoute::Blackhole)
     } else {
         None
@@ -251,12 +251,12 @@ fn parse(message: RouteMessage) -> Result<Route, NoRoute> {
     let mut route = Route::default();
     // A single next hop has its flags in the route's flags, in the same bits.
     let bits = u8::try_from(message.header.flags.bits() & 0xff).unwrap_or(0);
-    let only = hop(None, 0, RouteNextHopFlags::from_bits_retain(bits), &message.attributes);
-    route.hops.extend(only);
+    let single_hop = hop(None, 0, RouteNextHopFlags::from_bits_retain(bits), &message.attributes);
+    route.hops.extend(single_hop);
     for attribute in message.attributes {
         match attribute {
-            RouteAttribute::MultiPath(hops) => route.hops.extend(hops.iter().filter_map(|each| {
-                hop(Some(each.interface_index), each.hops, each.flags, &each.attributes)
+            RouteAttribute::MultiPath(hops) => route.hops.extend(hops.iter().filter_map(|path| {
+                hop(Some(path.interface_index), path.hops, path.flags, &path.attributes)
             })),
             RouteAttribute::PrefSource(source) => route.source = address(&source),
             RouteAttribute::Metrics(metrics) => {
@@ -282,20 +282,20 @@ fn hop(
     for attribute in attributes {
         match attribute {
             RouteAttribute::Oif(index) => device = Some(*index),
-            RouteAttribute::Gateway(found) => gateway = address(found),
-            RouteAttribute::Via(RouteVia::Inet(found)) => gateway = Some((*found).into()),
-            RouteAttribute::Via(RouteVia::Inet6(found)) => gateway = Some((*found).into()),
+            RouteAttribute::Gateway(via) => gateway = address(via),
+            RouteAttribute::Via(RouteVia::Inet(via)) => gateway = Some((*via).into()),
+            RouteAttribute::Via(RouteVia::Inet6(via)) => gateway = Some((*via).into()),
             RouteAttribute::EncapType(_) | RouteAttribute::Encap(_) => encapsulated = true,
             _ => {}
         }
     }
-    let down = flags.intersects(RouteNextHopFlags::Dead | RouteNextHopFlags::Linkdown);
-    let standing = NextHopState::of(down, encapsulated);
+    let is_down = flags.intersects(RouteNextHopFlags::Dead | RouteNextHopFlags::Linkdown);
+    let standing = NextHopState::of(is_down, encapsulated);
     Some(NextHop { device: device?, gateway, weight: u16::from(extra_weight) + 1, standing })
 }
 
-pub(super) fn address(found: &RouteAddress) -> Option<IpAddr> {
-    match found {
+pub(super) fn address(attribute: &RouteAddress) -> Option<IpAddr> {
+    match attribute {
         RouteAddress::Inet(address) => Some((*address).into()),
         RouteAddress::Inet6(address) => Some((*address).into()),
         _ => None,
@@ -311,15 +311,15 @@ pub(super) mod tests {
 
     pub(in super::super) fn ip(guard: &Guard, words: &str) {
         let name = guard.netns.path().file_name().unwrap();
-        let done = Command::new("ip").arg("-n").arg(name).args(words.split(' ')).output().unwrap();
-        assert!(done.status.success(), "ip {words}: {}", String::from_utf8_lossy(&done.stderr));
+        let output =
+            Command::new("ip").arg("-n").arg(name).args(words.split(' ')).output().unwrap();
+        assert!(output.status.success(), "ip {words}: {}", String::from_utf8_lossy(&output.stderr));
     }
 
     /// A namespace with a veth pair, whose end `a0` is on `192.0.2.0/24` and `2001:db8::/64`.
     pub(in super::super) fn host() -> (Guard, u32) {
         let guard = Guard::new();
-        let index = guard.netns.run(|| {
-            let mut nl = Netlink::open().unwrap();
+        let index = guard.with_netlink(|nl| {
             nl.add_veth("a0", "b0", 1, None).unwrap();
             for name in ["a0", "b0"] {
                 let index = nl.link(name).unwrap().unwrap().index;
@@ -330,12 +330,11 @@ pub(super) mod tests {
         for words in ["192.0.2.1/24 dev a0", "2001:db8::1/64 dev a0 nodad"] {
             ip(&guard, &format!("address add {words}"));
         }
-        (guard, index.unwrap())
+        (guard, index)
     }
 
     fn route(guard: &Guard, to: &str, from: Option<&str>) -> Result<Route, NoRoute> {
-        let look_up = || Netlink::open().unwrap().route(address(to), from.map(address)).unwrap();
-        guard.netns.run(look_up).unwrap()
+        guard.with_netlink(|nl| nl.route(address(to), from.map(address)).unwrap())
     }
 
     fn address(text: &str) -> IpAddr {
@@ -386,7 +385,7 @@ pub(super) mod tests {
             assert_eq!(hops(route(&guard, to, None)), via(gateways, NextHopState::Usable), "{to}");
         }
         assert_eq!(route(&guard, "198.51.100.1", None).unwrap().mtu, Some(1400));
-        // Without carrier.
+        // Without carrier, all next hops are down.
         ip(&guard, "link set b0 down");
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
         while hops(route(&guard, "192.0.2.7", None))[0].2 != NextHopState::Down {
@@ -405,7 +404,7 @@ pub(super) mod tests {
         ip(&guard, "-6 route add default via 2001:db8::2");
         ip(&guard, "route add blackhole 198.51.100.0/24");
         ip(&guard, "route add 203.0.113.0/24 via 192.0.2.3 table 67");
-        let list = || guard.netns.run(|| Netlink::open().unwrap().routes().unwrap()).unwrap();
+        let list = || guard.with_netlink(|nl| nl.routes().unwrap());
         let entries = list().expect("there are no other rules");
         let find = |to: &str, length| {
             let has_prefix = |entry: &&Entry| entry.prefix == (address(to), length);
@@ -419,8 +418,8 @@ pub(super) mod tests {
         );
         assert_eq!(find("192.0.2.0", 24).unwrap().1.unwrap().hops[0].device, index);
         assert_eq!(find("198.51.100.0", 24).unwrap().1, Err(NoRoute::Blackhole));
-        for (known, length) in [("192.0.2.1", 32), ("2001:db8::1", 128)] {
-            assert_eq!(find(known, length).unwrap(), ((0, 0), Err(NoRoute::Local)));
+        for (local, length) in [("192.0.2.1", 32), ("2001:db8::1", 128)] {
+            assert_eq!(find(local, length).unwrap(), ((0, 0), Err(NoRoute::Local)));
         }
         assert_eq!(find("203.0.113.0", 24), None, "no default rule uses table 67");
         ip(&guard, "rule add from 192.0.2.1 table 67");
@@ -430,11 +429,11 @@ pub(super) mod tests {
     #[test]
     fn unusable_routes_report_their_type() {
         let (guard, _) = host();
-        for (kind, third) in [("blackhole", 1), ("unreachable", 2), ("prohibit", 3)] {
-            ip(&guard, &format!("route add {kind} 198.51.{third}.0/24"));
-            ip(&guard, &format!("-6 route add {kind} 2001:db8:{third}::/64"));
+        for (kind, octet) in [("blackhole", 1), ("unreachable", 2), ("prohibit", 3)] {
+            ip(&guard, &format!("route add {kind} 198.51.{octet}.0/24"));
+            ip(&guard, &format!("-6 route add {kind} 2001:db8:{octet}::/64"));
         }
-        for (to, why) in [
+        for (to, reason) in [
             ("203.0.113.1", NoRoute::NoRoute),
             ("2001:db8:9::1", NoRoute::NoRoute),
             ("198.51.1.1", NoRoute::Blackhole),
@@ -447,7 +446,7 @@ pub(super) mod tests {
             ("2001:db8::1", NoRoute::Local),
             ("192.0.2.255", NoRoute::Group),
         ] {
-            assert_eq!(route(&guard, to, None), Err(why), "{to}");
+            assert_eq!(route(&guard, to, None), Err(reason), "{to}");
         }
     }
 
@@ -457,7 +456,7 @@ pub(super) mod tests {
         ip(&guard, "route add default via 192.0.2.2 table 67");
         ip(&guard, "rule add from 192.0.2.1 table 67");
         assert_eq!(route(&guard, "203.0.113.1", None), Err(NoRoute::NoRoute));
-        let found = hops(route(&guard, "203.0.113.1", Some("192.0.2.1")));
-        assert_eq!(found, via(&[("192.0.2.2", 1)], NextHopState::Usable));
+        let next_hops = hops(route(&guard, "203.0.113.1", Some("192.0.2.1")));
+        assert_eq!(next_hops, via(&[("192.0.2.2", 1)], NextHopState::Usable));
     }
 }

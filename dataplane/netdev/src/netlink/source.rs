@@ -16,16 +16,14 @@ use super::{Context, Error, Netlink};
 
 /// A device's routing table ID is this base plus its index.
 pub(super) const TABLE_BASE: u32 = 0x6865_0000;
-/// Ahead of the kernel's own rule for the main table, 32766 (`fib_default_rules_init`, `net/ipv4/fib_rules.c`).
-const PRIORITY: u32 = 32_000;
+/// The rules' priority: ahead of the main table's 32766 (`fib_default_rules_init`,
+/// `net/ipv4/fib_rules.c`).
+const RULE_PRIORITY: u32 = 32_000;
 
 impl Netlink {
     /// For each `(source, gateway)`, routes packets from that source via the gateway, unless the
     /// main table has a more specific route than its default. Removes the device's rules for other
     /// sources.
-    ///
-    /// # Errors
-    /// As [`Netlink::add_route`].
     pub fn set_source_routes(
         &mut self,
         index: u32,
@@ -33,12 +31,12 @@ impl Netlink {
     ) -> Result<(), Error> {
         self.remove_rules(index, |source| !routes.iter().any(|(local, _)| *local == source))?;
         let copies = self.copy_local_routes(index)?;
-        let added = self.add_source_routes(index, routes);
+        let result = self.add_source_routes(index, routes);
         for copy in copies {
             let request = RouteNetlinkMessage::DelRoute(copy);
             ignore_errno(Errno::SRCH, self.change_device("remove a route for", index, request, 0))?;
         }
-        added
+        result
     }
 
     fn add_source_routes(&mut self, index: u32, routes: &[(IpAddr, IpAddr)]) -> Result<(), Error> {
@@ -54,8 +52,8 @@ impl Netlink {
             for rule in rules(source, table) {
                 let request = RouteNetlinkMessage::NewRule(rule);
                 let flags = NLM_F_CREATE | NLM_F_EXCL;
-                let added = self.change_device("add a rule for", index, request, flags);
-                ignore_errno(Errno::EXIST, added)?;
+                let result = self.change_device("add a rule for", index, request, flags);
+                ignore_errno(Errno::EXIST, result)?;
             }
         }
         Ok(())
@@ -100,12 +98,12 @@ impl Netlink {
         let request = RouteNetlinkMessage::GetRule(RuleMessage::default());
         let name = format!("device {index}");
         let context = Context { operation: "list the rules for", device: &name };
-        for found in self.dump(context, &request)? {
-            let RouteNetlinkMessage::NewRule(found) = found else { continue };
-            if !found.attributes.contains(&RuleAttribute::Table(table)) {
+        for entry in self.dump(context, &request)? {
+            let RouteNetlinkMessage::NewRule(entry) = entry else { continue };
+            if !entry.attributes.contains(&RuleAttribute::Table(table)) {
                 continue;
             }
-            let source = found.attributes.iter().find_map(|attribute| match attribute {
+            let source = entry.attributes.iter().find_map(|attribute| match attribute {
                 RuleAttribute::Source(source) => Some(*source),
                 _ => None,
             });
@@ -124,9 +122,9 @@ impl Netlink {
 
 /// The rules for one source: the main table without its default route, and then `table`.
 fn rules(source: IpAddr, table: u32) -> [RuleMessage; 2] {
-    let mut first = rule(source, RouteHeader::RT_TABLE_MAIN.into(), PRIORITY);
-    first.attributes.push(RuleAttribute::SuppressPrefixLen(0));
-    [first, rule(source, table, PRIORITY + 1)]
+    let mut main_rule = rule(source, RouteHeader::RT_TABLE_MAIN.into(), RULE_PRIORITY);
+    main_rule.attributes.push(RuleAttribute::SuppressPrefixLen(0));
+    [main_rule, rule(source, table, RULE_PRIORITY + 1)]
 }
 
 /// A rule that looks up packets from `source` in `table`.
@@ -164,20 +162,19 @@ mod tests {
         ip(&guard, "address add 198.51.100.1/24 dev c0");
         ip(&guard, "route add default via 198.51.100.2");
         let hop = |to: &str, from: Option<&str>| {
-            let look_up = || Netlink::open().unwrap().route(parse(to), from.map(parse)).unwrap();
-            let route = guard.netns.run(look_up).unwrap().ok()?;
+            let route =
+                guard.with_netlink(|nl| nl.route(parse(to), from.map(parse)).unwrap()).ok()?;
             route.hops[0].gateway
         };
         let set = |routes: &[(IpAddr, IpAddr)]| {
-            let set = || Netlink::open().unwrap().set_source_routes(index, routes).unwrap();
-            guard.netns.run(set).unwrap();
+            guard.with_netlink(|nl| nl.set_source_routes(index, routes).unwrap());
         };
-        let both = [("192.0.2.1", "192.0.2.254"), ("2001:db8::1", "2001:db8::fe")];
-        let routes = both.map(|(local, gateway)| (parse(local), parse(gateway)));
+        let pairs = [("192.0.2.1", "192.0.2.254"), ("2001:db8::1", "2001:db8::fe")];
+        let routes = pairs.map(|(local, gateway)| (parse(local), parse(gateway)));
         for _ in 0..2 {
             set(&routes);
-            assert_eq!(hop("203.0.113.1", Some(both[0].0)), Some(routes[0].1));
-            assert_eq!(hop("2001:db8:9::1", Some(both[1].0)), Some(routes[1].1));
+            assert_eq!(hop("203.0.113.1", Some(pairs[0].0)), Some(routes[0].1));
+            assert_eq!(hop("2001:db8:9::1", Some(pairs[1].0)), Some(routes[1].1));
         }
         assert_eq!(
             hop("203.0.113.1", None),
@@ -185,13 +182,16 @@ mod tests {
             "other sources use the default route"
         );
         assert_eq!(hop("2001:db8:9::1", None), None);
-        assert_eq!(hop("192.0.2.7", Some(both[0].0)), None, "on-link destinations need no gateway");
+        assert_eq!(
+            hop("192.0.2.7", Some(pairs[0].0)),
+            None,
+            "on-link destinations need no gateway"
+        );
         set(&routes[1..]);
-        assert_eq!(hop("203.0.113.1", Some(both[0].0)), Some(parse("198.51.100.2")));
-        assert_eq!(hop("2001:db8:9::1", Some(both[1].0)), Some(routes[1].1));
-        let remove = || Netlink::open().unwrap().remove_source_routes(index).unwrap();
-        guard.netns.run(remove).unwrap();
-        assert_eq!(hop("2001:db8:9::1", Some(both[1].0)), None);
+        assert_eq!(hop("203.0.113.1", Some(pairs[0].0)), Some(parse("198.51.100.2")));
+        assert_eq!(hop("2001:db8:9::1", Some(pairs[1].0)), Some(routes[1].1));
+        guard.with_netlink(|nl| nl.remove_source_routes(index).unwrap());
+        assert_eq!(hop("2001:db8:9::1", Some(pairs[1].0)), None);
     }
 
     #[test]
@@ -211,8 +211,8 @@ mod tests {
                     socket.recv(&mut [0]).expect("the datagram arrives");
                 }
             });
-            let main = guard.netns.run(|| Command::new("ip").arg("route").output()).unwrap();
-            assert!(!String::from_utf8(main.unwrap().stdout).unwrap().contains("local"));
+            let output = guard.netns.run(|| Command::new("ip").arg("route").output()).unwrap();
+            assert!(!String::from_utf8(output.unwrap().stdout).unwrap().contains("local"));
         }
     }
 }

@@ -104,9 +104,7 @@ mod tests {
 
     #[test]
     fn vxlan_device_is_created_and_gets_fdb_entries() {
-        let guard = Guard::new();
-        let work = || {
-            let mut nl = Netlink::open().unwrap();
+        Guard::new().with_netlink(|nl| {
             for (name, number, local) in [("x4", 4097, "192.0.2.11"), ("x6", 257, "2001:db8::11")] {
                 let (vni, local): (_, IpAddr) = (Vni::new(number).unwrap(), local.parse().unwrap());
                 nl.add_vxlan(name, vni, local, 4789).unwrap();
@@ -116,15 +114,14 @@ mod tests {
                 for mac in [Some(mac), None, None] {
                     nl.add_remote_station(link.index, mac, local).unwrap();
                 }
-                let again = nl.add_vxlan("y", vni, local, 4789).unwrap_err();
-                assert!(again.is(Errno::EXIST), "{again}");
+                let duplicate = nl.add_vxlan("y", vni, local, 4789).unwrap_err();
+                assert!(duplicate.is(Errno::EXIST), "{duplicate}");
             }
             nl.add_bridge("br0").unwrap();
             let bridge = nl.link("br0").unwrap().unwrap().index;
             let host = "192.0.2.12".parse().unwrap();
-            let refused = nl.add_remote_station(bridge, None, host).unwrap_err();
-            assert!(refused.to_string().starts_with("cannot add an FDB entry to br0: "));
-        };
-        guard.netns.run(work).unwrap();
+            let error = nl.add_remote_station(bridge, None, host).unwrap_err();
+            assert!(error.to_string().starts_with("cannot add an FDB entry to br0: "));
+        });
     }
 }

@@ -65,12 +65,9 @@ impl Program {
 
     /// Detaches the program, and removes its maps and pins. Call it in the device's namespace. A
     /// deleted device is not an error.
-    ///
-    /// # Errors
-    /// [`Error::Pins`]; [`Error::StillAttached`]; [`Error::OtherNamespace`].
     pub fn detach(mut self) -> Result<(), Error> {
-        let pinned = self.pinned_link()?.map(|(program, _)| program);
-        if let Some(program) = pinned {
+        let pinned_id = self.pinned_link()?.map(|(program, _)| program);
+        if let Some(program) = pinned_id {
             self.detach_link(program)?;
         }
         self.pins.remove()
@@ -78,9 +75,6 @@ impl Program {
 
     /// Removes the pins of a device whose namespace is gone. If the kernel has moved the device
     /// elsewhere, that detaches the program.
-    ///
-    /// # Errors
-    /// [`Error::Pins`].
     pub fn abandon(mut self) -> Result<(), Error> {
         self.pins.remove()
     }
@@ -117,18 +111,18 @@ impl Program {
 
     /// Whether a running program has the same instructions and maps as the loaded one.
     fn is_same_as(&mut self, program: u32) -> Result<bool, Cause> {
-        let ours = self.xdp()?.info()?;
-        let Some(theirs) = program_info(program) else { return Ok(false) };
-        Ok(ours.tag() == theirs.tag() && ours.map_ids()? == theirs.map_ids()?)
+        let new_info = self.xdp()?.info()?;
+        let Some(old_info) = program_info(program) else { return Ok(false) };
+        Ok(new_info.tag() == old_info.tag() && new_info.map_ids()? == old_info.map_ids()?)
     }
 
-    fn attach_new(&mut self, wanted: Option<Mode>) -> Result<Attached, Error> {
-        let mode = wanted.unwrap_or(Mode::Driver);
-        let mut tried = (mode, self.attach_in(mode));
-        if wanted.is_none() && tried.1.is_err() {
-            tried = (Mode::Skb, self.attach_in(Mode::Skb));
+    fn attach_new(&mut self, requested: Option<Mode>) -> Result<Attached, Error> {
+        let mode = requested.unwrap_or(Mode::Driver);
+        let mut attempt = (mode, self.attach_in(mode));
+        if requested.is_none() && attempt.1.is_err() {
+            attempt = (Mode::Skb, self.attach_in(Mode::Skb));
         }
-        let (mode, outcome) = tried;
+        let (mode, outcome) = attempt;
         let Err(cause) = outcome else { return Ok(Attached { mode, adoption: Adoption::New }) };
         // Another process may have attached a program first.
         match self.device.attached_program()? {

@@ -122,8 +122,8 @@ impl Cause {
     }
 
     fn chain(&self) -> impl Iterator<Item = &(dyn StdError + 'static)> {
-        let first: &(dyn StdError + 'static) = self.0.as_ref();
-        std::iter::successors(Some(first), |&error| error.source())
+        let outermost: &(dyn StdError + 'static) = self.0.as_ref();
+        std::iter::successors(Some(outermost), |&error| error.source())
     }
 }
 
@@ -135,15 +135,15 @@ impl<E: StdError + Send + Sync + 'static> From<E> for Cause {
 
 impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut before = String::new();
+        let mut last_text = String::new();
         for (depth, error) in self.chain().enumerate() {
             let text = error.to_string();
             // Some wrappers already include their source's message.
-            if before.ends_with(&text) {
+            if last_text.ends_with(&text) {
                 continue;
             }
             write!(f, "{}{text}", if depth == 0 { "" } else { ": " })?;
-            before = text;
+            last_text = text;
         }
         Ok(())
     }

@@ -13,19 +13,13 @@ pub struct InheritedPins(LockedDir);
 impl InheritedPins {
     /// Locks the pins of a device in the calling thread's namespace; `None` if it has none. While
     /// they are locked, no program can be loaded for the device.
-    ///
-    /// # Errors
-    /// [`Error::NoDevice`]; [`Error::InUse`]; [`Error::Pins`].
     pub fn hold(pins: &Pins, index: u32) -> Result<Option<Self>, Error> {
-        let held = pins.hold(&Device::look_up(index)?)?;
+        let directory = pins.hold(&Device::look_up(index)?)?;
         // Dropping a directory without a link removes it.
-        Ok(held.file(LINK).exists().then_some(Self(held)))
+        Ok(directory.file(LINK).exists().then_some(Self(directory)))
     }
 
     /// Removes the program with its maps and pins. The kernel releases it some time later.
-    ///
-    /// # Errors
-    /// [`Error::Pins`].
     pub fn remove(mut self) -> Result<(), Error> {
         self.0.remove()
     }

@@ -97,17 +97,11 @@ impl Program {
     /// Loads the program that redirects the frames that match its rules. There are none at first;
     /// they can be set before it is attached. An earlier process's rules apply until the first
     /// change.
-    ///
-    /// # Errors
-    /// As [`Program::load`].
     pub fn load_with_rules(pins: &Pins, index: u32) -> Result<Self, Error> {
         Self::load_object(RULES, pins, index)
     }
 
     /// Checks that the kernel accepts the program with rules. Nothing is pinned or attached.
-    ///
-    /// # Errors
-    /// The [`Cause`] of the refusal.
     pub fn check_support() -> Result<(), Cause> {
         let (bytes, name) = RULES;
         Object::open(bytes, None)?.load(name, &[])?;
@@ -161,9 +155,6 @@ impl Program {
     }
 
     /// Checks that rules are valid and fit the maps, without setting them.
-    ///
-    /// # Errors
-    /// [`Error::Rules`].
     pub fn check_rules(&self, rules: &[Rule]) -> Result<(), Error> {
         self.compile(rules).map(drop)
     }
@@ -174,18 +165,12 @@ impl Program {
     }
 
     /// Adds a rule. The first change removes an earlier process's rules.
-    ///
-    /// # Errors
-    /// As [`Program::set_rules`].
     pub fn add_rule(&mut self, rule: Rule) -> Result<(), Error> {
         let rules = self.rules.iter().copied().chain([rule]).collect::<Vec<_>>();
         self.set_rules(rules)
     }
 
     /// Removes a rule, if present. The first change removes an earlier process's rules.
-    ///
-    /// # Errors
-    /// As [`Program::set_rules`].
     pub fn remove_rule(&mut self, rule: &Rule) -> Result<(), Error> {
         let rules = self.rules.iter().copied().filter(|other| other != rule).collect::<Vec<_>>();
         self.set_rules(rules)
@@ -202,29 +187,23 @@ impl Program {
     /// # Errors
     /// [`Error::Refused`] if it is another kind of socket, or the queue's number is above 255.
     pub fn insert_socket(&mut self, queue: u32, socket: impl AsFd) -> Result<(), Error> {
-        let inserted = self.sockets.set(queue, socket.as_fd().as_raw_fd(), 0);
-        inserted.map_err(self.device.refused("insert a socket into the XDP program"))
+        let result = self.sockets.set(queue, socket.as_fd().as_raw_fd(), 0);
+        result.map_err(self.device.refused("insert a socket into the XDP program"))
     }
 
     /// Removes a queue's socket, if it has one. Matching frames are then dropped.
-    ///
-    /// # Errors
-    /// [`Error::Refused`].
     pub fn remove_socket(&mut self, queue: u32) -> Result<(), Error> {
         match self.sockets.unset(queue).map_err(Cause::from) {
             Err(cause) if cause.errno() == Some(Errno::NOENT.raw_os_error()) => Ok(()),
-            removed => removed.map_err(self.device.refused("remove a socket from the XDP program")),
+            result => result.map_err(self.device.refused("remove a socket from the XDP program")),
         }
     }
 
     /// The counters, summed over CPUs.
-    ///
-    /// # Errors
-    /// [`Error::Refused`].
     pub fn counters(&self) -> Result<Counters, Error> {
         let counts = self.counters.get(&0, 0);
         let counts = counts.map_err(self.device.refused("read the XDP counters"))?;
-        let sum = |at: usize| counts.iter().map(|of_cpu| of_cpu[at]).sum();
+        let sum = |index: usize| counts.iter().map(|per_cpu| per_cpu[index]).sum();
         Ok(Counters {
             taken: sum(0),
             passed: sum(1),
@@ -242,8 +221,7 @@ impl Program {
 
 impl fmt::Debug for Program {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut shown = f.debug_struct("Program");
-        shown
+        f.debug_struct("Program")
             .field("device", &self.device)
             .field("rules", &self.rules.len())
             .finish_non_exhaustive()

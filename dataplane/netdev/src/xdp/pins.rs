@@ -66,34 +66,28 @@ impl Pins {
 
     /// Removes all unlocked directories, which detaches their programs: those of deleted devices
     /// and, after adoption at start, of devices that are no longer configured. Returns their names.
-    ///
-    /// # Errors
-    /// [`Error::Pins`].
     pub fn sweep(&self) -> Result<Vec<String>, Error> {
-        let mut swept = Vec::new();
+        let mut names = Vec::new();
         for entry in fs::read_dir(&self.root).map_err(refused("list", &self.root))? {
             let entry = entry.map_err(refused("list", &self.root))?;
             match LockedDir::try_lock(entry.path()) {
                 Ok(None) => {}
                 // Another process has removed it.
                 Err(error) if error.is_not_found() => {}
-                held => {
-                    held?.map(|mut held| held.remove()).transpose()?;
-                    swept.push(entry.file_name().to_string_lossy().into_owned());
+                directory => {
+                    directory?.map(|mut directory| directory.remove()).transpose()?;
+                    names.push(entry.file_name().to_string_lossy().into_owned());
                 }
             }
         }
-        Ok(swept)
+        Ok(names)
     }
 
     /// Removes the directory, if no device has pins any more.
-    ///
-    /// # Errors
-    /// [`Error::Pins`].
     pub fn close(self) -> Result<(), Error> {
         match fs::remove_dir(&self.root) {
             Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(()),
-            removed => removed.map_err(refused("remove", &self.root)),
+            result => result.map_err(refused("remove", &self.root)),
         }
     }
 
@@ -120,7 +114,7 @@ impl LockedDir {
             match Self::try_lock(path.clone()) {
                 // A concurrent sweep removed the directory.
                 Err(error) if error.is_not_found() => {}
-                held => return held,
+                directory => return directory,
             }
         }
     }
@@ -129,12 +123,12 @@ impl LockedDir {
         let lock = fs::File::open(&path).map_err(refused("open", &path))?;
         match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
             Err(Errno::WOULDBLOCK) => return Ok(None),
-            locked => locked.map_err(|e| refused("lock", &path)(e.into()))?,
+            result => result.map_err(|e| refused("lock", &path)(e.into()))?,
         }
         // The directory may have been removed before the lock was taken.
         let inode = fstat(&lock).map_err(|e| refused("inspect", &path)(e.into()))?.st_ino;
-        let found = fs::metadata(&path).map_err(refused("inspect", &path))?;
-        if found.ino() != inode {
+        let metadata = fs::metadata(&path).map_err(refused("inspect", &path))?;
+        if metadata.ino() != inode {
             return Err(refused("lock", &path)(io::ErrorKind::NotFound.into()));
         }
         Ok(Some(Self { path, _lock: lock, removed: false }))
@@ -149,7 +143,7 @@ impl LockedDir {
         let file = self.file(name);
         match fs::remove_file(&file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed.map_err(refused("remove", &file)),
+            result => result.map_err(refused("remove", &file)),
         }
     }
 
@@ -172,7 +166,7 @@ impl LockedDir {
     }
 }
 
-/// Maps without a link are useless to the next start.
+/// Removes a directory without a link pin, whose maps the next start cannot use.
 impl Drop for LockedDir {
     fn drop(&mut self) {
         if !self.removed && !self.file(LINK).exists() {
@@ -183,8 +177,8 @@ impl Drop for LockedDir {
 }
 
 fn mount_if_missing(mount_point: &Path) -> io::Result<()> {
-    let found = statfs(mount_point)?;
-    if u64::try_from(found.f_type) == Ok(BPF_FS_MAGIC) {
+    let metadata = statfs(mount_point)?;
+    if u64::try_from(metadata.f_type) == Ok(BPF_FS_MAGIC) {
         return Ok(());
     }
     let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;

@@ -125,7 +125,7 @@ impl SpiPrefix {
 /// Why a set of rules is invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum BadRules {
-    /// Multicast frames must also reach the host.
+    /// A MAC rule has a multicast address, whose frames must also reach the host.
     #[error("{0} is a multicast address, not a unicast MAC address")]
     GroupStation(MacAddr),
     /// One address has two SPI prefixes.
@@ -158,7 +158,7 @@ const KIND_ADDRESSES: u32 = 2;
 const VLAN_SHIFT: u32 = 16;
 
 /// The value in maps that are used as sets.
-const PRESENT: [u8; 4] = [1, 0, 0, 0];
+const SET_MEMBER: [u8; 4] = [1, 0, 0, 0];
 
 /// The VNI of the entry that only marks a UDP port as heddle's.
 const ANY_VNI: u32 = u32::MAX;
@@ -167,16 +167,16 @@ const SERVICE_TUNNELS: u32 = 1;
 const SERVICE_PORTS: u32 = 2;
 const SERVICE_ESP: u32 = 4;
 
-/// `struct local`.
+/// The rule kinds and the SPI prefix of one local address (`struct local`).
 #[derive(Clone, Copy, Default, IntoBytes, Immutable)]
 #[repr(C)]
-struct Local {
+struct LocalAddress {
     services: u32,
     spi_mask: U32,
     spi_value: U32,
 }
 
-/// `struct tunnel`.
+/// The map key of a VXLAN rule (`struct tunnel`).
 #[derive(IntoBytes, Immutable)]
 #[repr(C)]
 struct Tunnel {
@@ -186,10 +186,10 @@ struct Tunnel {
     zero: [u8; 2],
 }
 
-/// `struct block`.
+/// The map key of a bitmap of 2,048 ports (`struct block`).
 #[derive(IntoBytes, Immutable)]
 #[repr(C)]
-struct Block {
+struct PortBlock {
     address: [u8; 16],
     protocol: u8,
     number: u8,
@@ -207,15 +207,15 @@ impl Compiled {
                 Rule::Station(mac) if mac.is_group() => return Err(BadRules::GroupStation(mac)),
                 Rule::Station(mac) => compiled.add_mac(mac),
                 Rule::Ports { address, transport, ports } => {
-                    local(&mut locals, address).services |= SERVICE_PORTS;
+                    local_entry(&mut locals, address).services |= SERVICE_PORTS;
                     compiled.add_ports(address, transport, ports);
                 }
                 Rule::Vxlan { address, port, vni } => {
-                    local(&mut locals, address).services |= SERVICE_TUNNELS;
+                    local_entry(&mut locals, address).services |= SERVICE_TUNNELS;
                     compiled.add_tunnel(address, port, vni);
                 }
                 Rule::Esp { address, spis } => {
-                    local(&mut locals, address).add_esp(address, spis)?
+                    local_entry(&mut locals, address).add_esp(address, spis)?
                 }
                 Rule::Vlan(vid) => compiled.kinds = u32::from(vid.number()) << VLAN_SHIFT,
             }
@@ -240,36 +240,37 @@ impl Compiled {
     fn add_mac(&mut self, mac: MacAddr) {
         let mut key = [0; 8];
         key[..6].copy_from_slice(&mac.0);
-        self.macs.insert(key, PRESENT);
+        self.macs.insert(key, SET_MEMBER);
     }
 
     fn add_tunnel(&mut self, address: IpAddr, port: u16, vni: Vni) {
         for vni in [vni.to_u32() << 8, ANY_VNI] {
             let (address, vni, port) = (mapped(address), U32::new(vni), U16::new(port));
-            self.tunnels.insert(transmute!(Tunnel { address, vni, port, zero: [0; 2] }), PRESENT);
+            self.tunnels
+                .insert(transmute!(Tunnel { address, vni, port, zero: [0; 2] }), SET_MEMBER);
         }
     }
 
     fn add_ports(&mut self, address: IpAddr, transport: Transport, ports: PortRange) {
         let PortRange { first, last } = ports;
         for number in first / BLOCK_PORTS..=last / BLOCK_PORTS {
-            let key = Block {
+            let key = PortBlock {
                 address: mapped(address),
                 protocol: transport.number(),
                 number: number.to_le_bytes()[0],
                 zero: [0; 2],
             };
             let bits = self.ports.entry(transmute!(key)).or_insert([0; 256]);
-            let begin = number * BLOCK_PORTS;
-            for port in first.max(begin)..=last.min(begin + (BLOCK_PORTS - 1)) {
-                let bit = port - begin;
+            let base_port = number * BLOCK_PORTS;
+            for port in first.max(base_port)..=last.min(base_port + (BLOCK_PORTS - 1)) {
+                let bit = port - base_port;
                 bits[usize::from(bit / 8)] |= 1 << (bit % 8);
             }
         }
     }
 }
 
-impl Local {
+impl LocalAddress {
     fn add_esp(&mut self, address: IpAddr, spis: SpiPrefix) -> Result<(), BadRules> {
         let (mask, value) = (U32::new(spis.mask()), U32::new(spis.value));
         if self.services & SERVICE_ESP != 0 && (self.spi_mask, self.spi_value) != (mask, value) {
@@ -290,7 +291,10 @@ impl Transport {
     }
 }
 
-fn local(locals: &mut BTreeMap<[u8; 16], Local>, address: IpAddr) -> &mut Local {
+fn local_entry(
+    locals: &mut BTreeMap<[u8; 16], LocalAddress>,
+    address: IpAddr,
+) -> &mut LocalAddress {
     locals.entry(mapped(address)).or_default()
 }
 
@@ -363,15 +367,15 @@ mod tests {
 
     #[test]
     fn invalid_and_excess_rules_are_rejected() {
-        let group = Compiled::new([&Rule::Station(MacAddr::BROADCAST)]).err();
-        assert_eq!(group, Some(BadRules::GroupStation(MacAddr::BROADCAST)));
+        let multicast_error = Compiled::new([&Rule::Station(MacAddr::BROADCAST)]).err();
+        assert_eq!(multicast_error, Some(BadRules::GroupStation(MacAddr::BROADCAST)));
         let esp =
             |value| Rule::Esp { address: LOCAL_ADDRESS, spis: SpiPrefix::new(value, 4).unwrap() };
-        let two = Compiled::new([&esp(0xd000_0000), &esp(0xe000_0000)]).err();
-        assert_eq!(two, Some(BadRules::TwoPrefixes(LOCAL_ADDRESS)));
-        let many: Vec<_> = (0..4097).map(|n| Rule::Station(MacAddr::from_u64(n))).collect();
-        let error = Compiled::new(&many).err().unwrap();
+        let conflict = Compiled::new([&esp(0xd000_0000), &esp(0xe000_0000)]).err();
+        assert_eq!(conflict, Some(BadRules::TwoPrefixes(LOCAL_ADDRESS)));
+        let mac_rules: Vec<_> = (0..4097).map(|n| Rule::Station(MacAddr::from_u64(n))).collect();
+        let error = Compiled::new(&mac_rules).err().unwrap();
         assert_eq!(error, BadRules::TooMany { what: "stations", count: 4097, most: 4096 });
-        assert!(Compiled::new(&many[1..]).is_ok());
+        assert!(Compiled::new(&mac_rules[1..]).is_ok());
     }
 }

@@ -29,19 +29,19 @@ impl Tables {
         })
     }
 
-    /// Makes the maps equal to `wanted`. New entries are added before old ones are removed, so
+    /// Makes the maps equal to `desired`. New entries are added before old ones are removed, so
     /// frames that match both rule sets are always redirected; the maps have twice the capacity for
     /// that. Addresses are added last and removed first, since the other lookups depend on them.
-    pub(super) fn set(&mut self, wanted: &Compiled) -> Result<(), Cause> {
-        self.macs.add(&wanted.macs)?;
-        self.tunnels.add(&wanted.tunnels)?;
-        self.ports.add(&wanted.ports)?;
-        self.addresses.add(&wanted.addresses)?;
-        self.kinds.set(0, wanted.kinds, 0)?;
-        self.addresses.retain(&wanted.addresses)?;
-        self.ports.retain(&wanted.ports)?;
-        self.tunnels.retain(&wanted.tunnels)?;
-        self.macs.retain(&wanted.macs)
+    pub(super) fn set(&mut self, desired: &Compiled) -> Result<(), Cause> {
+        self.macs.add(&desired.macs)?;
+        self.tunnels.add(&desired.tunnels)?;
+        self.ports.add(&desired.ports)?;
+        self.addresses.add(&desired.addresses)?;
+        self.kinds.set(0, desired.kinds, 0)?;
+        self.addresses.retain(&desired.addresses)?;
+        self.ports.retain(&desired.ports)?;
+        self.tunnels.retain(&desired.tunnels)?;
+        self.macs.retain(&desired.macs)
     }
 }
 
@@ -58,8 +58,8 @@ impl<const K: usize, const V: usize> Table<K, V> {
         Ok(Self { map, entries })
     }
 
-    fn add(&mut self, wanted: &BTreeMap<[u8; K], [u8; V]>) -> Result<(), Cause> {
-        for (key, value) in wanted {
+    fn add(&mut self, desired: &BTreeMap<[u8; K], [u8; V]>) -> Result<(), Cause> {
+        for (key, value) in desired {
             if self.entries.get(key) != Some(value) {
                 self.map.insert(key, value, 0)?;
                 self.entries.insert(*key, *value);
@@ -68,9 +68,10 @@ impl<const K: usize, const V: usize> Table<K, V> {
         Ok(())
     }
 
-    fn retain(&mut self, wanted: &BTreeMap<[u8; K], [u8; V]>) -> Result<(), Cause> {
-        let old: Vec<_> = self.entries.keys().filter(|key| !wanted.contains_key(*key)).collect();
-        for key in old.into_iter().copied().collect::<Vec<_>>() {
+    fn retain(&mut self, desired: &BTreeMap<[u8; K], [u8; V]>) -> Result<(), Cause> {
+        let stale_keys: Vec<_> =
+            self.entries.keys().filter(|key| !desired.contains_key(*key)).copied().collect();
+        for key in stale_keys {
             self.map.remove(&key)?;
             self.entries.remove(&key);
         }

@@ -27,20 +27,20 @@ impl RoundKeys {
         for (word, bytes) in words.iter_mut().zip(key.as_chunks().0) {
             *word = u32::from_le_bytes(*bytes);
         }
-        let mut constant = 1;
+        let mut rcon = 1;
         for i in length..4 * (self.rounds + 1) {
-            let last = _mm_set1_epi32(words[i - 1].cast_signed());
+            let last_word = _mm_set1_epi32(words[i - 1].cast_signed());
             let [substituted, rotated, ..]: [u32; 4] =
-                transmute!(_mm_aeskeygenassist_si128::<0>(last));
-            let mixed = match i % length {
-                0 => rotated ^ constant,
+                transmute!(_mm_aeskeygenassist_si128::<0>(last_word));
+            let temp_word = match i % length {
+                0 => rotated ^ rcon,
                 4 if length > 6 => substituted,
                 _ => words[i - 1],
             };
             if i % length == 0 {
-                constant = (constant << 1) ^ ((constant >> 7) * 0x11b);
+                rcon = (rcon << 1) ^ ((rcon >> 7) * 0x11b);
             }
-            words[i] = words[i - length] ^ mixed;
+            words[i] = words[i - length] ^ temp_word;
         }
     }
 

@@ -35,7 +35,7 @@ impl Powers {
     pub(super) fn fill(&mut self, hash_key: __m128i) {
         fill(&mut self.powers, hash_key);
         for (sum, power) in self.sums.iter_mut().zip(&self.powers) {
-            *sum = _mm_xor_si128(*power, _mm_shuffle_epi32::<SWAP>(*power));
+            *sum = _mm_xor_si128(*power, _mm_shuffle_epi32::<SWAP_HALVES>(*power));
         }
     }
 
@@ -66,10 +66,10 @@ impl Sum {
     /// Adds the products of two blocks with the powers at `indices`.
     #[inline]
     #[target_feature(enable = "vaes,vpclmulqdq")]
-    pub(super) fn add(&mut self, blocks: __m256i, of: &Powers, indices: [usize; 2]) {
-        let pair = |of: &[__m128i]| _mm256_set_m128i(of[indices[1]], of[indices[0]]);
-        let (powers, sums) = (pair(&of.powers), pair(&of.sums));
-        let halves = _mm256_xor_si256(blocks, _mm256_shuffle_epi32::<SWAP>(blocks));
+    pub(super) fn add(&mut self, blocks: __m256i, table: &Powers, indices: [usize; 2]) {
+        let pair = |table: &[__m128i]| _mm256_set_m128i(table[indices[1]], table[indices[0]]);
+        let (powers, sums) = (pair(&table.powers), pair(&table.sums));
+        let halves = _mm256_xor_si256(blocks, _mm256_shuffle_epi32::<SWAP_HALVES>(blocks));
         let low = _mm256_clmulepi64_epi128::<0x00>(blocks, powers);
         let middle = _mm256_clmulepi64_epi128::<0x00>(halves, sums);
         let high = _mm256_clmulepi64_epi128::<0x11>(blocks, powers);
@@ -85,9 +85,10 @@ impl Sum {
     #[inline]
     #[target_feature(enable = "vaes,vpclmulqdq")]
     pub(super) fn reduce(self) -> __m128i {
-        let both =
+        let xor_lanes =
             |sum| _mm_xor_si128(_mm256_castsi256_si128(sum), _mm256_extracti128_si256::<1>(sum));
-        let (low, middle, high) = (both(self.low), both(self.middle), both(self.high));
+        let (low, middle, high) =
+            (xor_lanes(self.low), xor_lanes(self.middle), xor_lanes(self.high));
         reduce(low, _mm_xor_si128(middle, _mm_xor_si128(low, high)), high)
     }
 }
@@ -97,11 +98,11 @@ impl Sum {
 fn fill(powers: &mut [__m128i], hash_key: __m128i) {
     let hash_key: u128 = transmute!(hash_key);
     let carry = (hash_key.cast_signed() >> 127).cast_unsigned();
-    let first = transmute!(hash_key << 1 ^ carry & (0xc2 << 120 | 1));
-    let mut power = first;
-    for place in powers.iter_mut().rev() {
-        *place = power;
-        power = multiply(power, first);
+    let shifted_key = transmute!(hash_key << 1 ^ carry & (0xc2 << 120 | 1));
+    let mut power = shifted_key;
+    for slot in powers.iter_mut().rev() {
+        *slot = power;
+        power = multiply(power, shifted_key);
     }
 }
 
@@ -119,16 +120,16 @@ pub(super) fn multiply(a: __m128i, b: __m128i) -> __m128i {
 #[inline]
 #[target_feature(enable = "vaes,vpclmulqdq")]
 fn reduce(low: __m128i, middle: __m128i, high: __m128i) -> __m128i {
-    let up = |low: __m128i, next: __m128i| {
+    let fold = |low: __m128i, next: __m128i| {
         let folded = _mm_clmulepi64_si128::<0x00>(low, POLYNOMIAL);
-        _mm_xor_si128(_mm_xor_si128(next, folded), _mm_shuffle_epi32::<SWAP>(low))
+        _mm_xor_si128(_mm_xor_si128(next, folded), _mm_shuffle_epi32::<SWAP_HALVES>(low))
     };
-    up(up(low, middle), high)
+    fold(fold(low, middle), high)
 }
 
 /// x^63 + x^62 + x^57: the reflected polynomial without its highest and lowest terms.
 const POLYNOMIAL: __m128i = transmute!([0xc2_u64 << 56, 0]);
 /// The shuffle that swaps 64-bit halves.
-const SWAP: i32 = 0x4e;
+const SWAP_HALVES: i32 = 0x4e;
 const ZERO: __m128i = transmute!([0_u64; 2]);
 const ZERO_PAIR: __m256i = transmute!([0_u64; 4]);

@@ -14,10 +14,10 @@ use crate::port::steering::{self, Layer};
 
 /// The fanout type: an eBPF program selects the socket. The option has a 16-bit ID and a 16-bit
 /// type (`linux/if_packet.h`).
-const KIND: u32 = libc::PACKET_FANOUT_EBPF | libc::PACKET_FANOUT_FLAG_IGNORE_OUTGOING;
+const FANOUT_TYPE: u32 = libc::PACKET_FANOUT_EBPF | libc::PACKET_FANOUT_FLAG_IGNORE_OUTGOING;
 
-/// The kernel chooses an id that no group of the namespace has.
-const NEW: u32 = libc::PACKET_FANOUT_FLAG_UNIQUEID;
+/// Makes the kernel choose an ID that no group of the namespace has.
+const UNIQUE_ID: u32 = libc::PACKET_FANOUT_FLAG_UNIQUEID;
 
 const KIND_SHIFT: u32 = 16;
 const ID_MASK: u32 = 0xffff;
@@ -27,14 +27,14 @@ const ID_MASK: u32 = 0xffff;
 /// # Errors
 /// The kernel's error; before Linux 6.13 also when the device is down.
 pub(super) fn join(sockets: &[Socket]) -> Result<(), Errno> {
-    let [first, others @ ..] = sockets else { return Ok(()) };
-    set(first, libc::PACKET_FANOUT, (KIND | NEW) << KIND_SHIFT)?;
-    let id = packet_option(first, libc::PACKET_FANOUT)?.cast_unsigned() & ID_MASK;
+    let [first_socket, others @ ..] = sockets else { return Ok(()) };
+    set(first_socket, libc::PACKET_FANOUT, (FANOUT_TYPE | UNIQUE_ID) << KIND_SHIFT)?;
+    let id = packet_option(first_socket, libc::PACKET_FANOUT)?.cast_unsigned() & ID_MASK;
     for socket in others {
-        set(socket, libc::PACKET_FANOUT, KIND << KIND_SHIFT | id)?;
+        set(socket, libc::PACKET_FANOUT, FANOUT_TYPE << KIND_SHIFT | id)?;
     }
     let program = steering::load(Layer::Network)?;
-    set_packet_option(first, libc::PACKET_FANOUT_DATA, program.as_raw_fd())
+    set_packet_option(first_socket, libc::PACKET_FANOUT_DATA, program.as_raw_fd())
 }
 
 fn set(socket: &Socket, option: c_int, value: u32) -> Result<(), Errno> {

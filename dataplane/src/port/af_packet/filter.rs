@@ -6,22 +6,22 @@ use super::socket::Frames;
 
 /// A filter that accepts `frames`, and never outgoing ones. Sockets also set
 /// `PACKET_IGNORE_OUTGOING`, but fanout groups on older kernels ignore that.
-pub(super) const fn of(frames: Frames) -> [sock_filter; 7] {
+pub(super) const fn for_frames(frames: Frames) -> [sock_filter; 7] {
     // Whether unicast frames are rejected.
     let skip = matches!(frames, Frames::Groups) as u8;
-    let host = match frames {
+    let rejected_type = match frames {
         Frames::ForOthers => libc::PACKET_HOST,
         Frames::All | Frames::Groups | Frames::Nothing => libc::PACKET_OUTGOING,
     };
-    let accepted = if matches!(frames, Frames::Nothing) { NOTHING } else { EVERYTHING };
+    let snap_len = if matches!(frames, Frames::Nothing) { SNAP_NONE } else { SNAP_ALL };
     [
         instruction(LOAD_WORD, 0, PACKET_TYPE),
         sock_filter { code: JUMP_IF_EQUAL, jt: 4, jf: 0, k: libc::PACKET_OUTGOING as u32 },
-        sock_filter { code: JUMP_IF_EQUAL, jt: 3, jf: 0, k: host as u32 },
+        sock_filter { code: JUMP_IF_EQUAL, jt: 3, jf: 0, k: rejected_type as u32 },
         instruction(LOAD_BYTE, 0, 0),
         sock_filter { code: JUMP_IF_SET, jt: 0, jf: skip, k: GROUP_BIT },
-        instruction(RETURN, 0, accepted),
-        instruction(RETURN, 0, NOTHING),
+        instruction(RETURN, 0, snap_len),
+        instruction(RETURN, 0, SNAP_NONE),
     ]
 }
 
@@ -38,8 +38,8 @@ const RETURN: u16 = 0x06;
 const PACKET_TYPE: u32 = (-0x1000i32 + 4).cast_unsigned();
 
 /// Snap lengths, which reject or accept a frame.
-const NOTHING: u32 = 0;
-const EVERYTHING: u32 = u32::MAX;
+const SNAP_NONE: u32 = 0;
+const SNAP_ALL: u32 = u32::MAX;
 
 const fn instruction(code: u16, jump: u8, operand: u32) -> sock_filter {
     sock_filter { code, jt: jump, jf: jump, k: operand }

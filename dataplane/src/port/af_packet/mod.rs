@@ -25,7 +25,7 @@ use crate::ids::PortId;
 use crate::memory::{Frame, Packet, Pool};
 use crate::offload::Capabilities;
 use crate::time::Nanos;
-use receive::{ReceiveBuffers, Taken};
+use receive::{ReadCounts, ReceiveBuffers};
 use socket::{Frames, Socket};
 
 /// The minimum number of frames between two reads of the kernel's drop counter. A socket drops only
@@ -71,21 +71,21 @@ impl Queue {
         batch: &mut Vec<Packet>,
         limit: usize,
         counters: &PortCounters,
-    ) -> Result<Taken, Errno> {
+    ) -> Result<ReadCounts, Errno> {
         let Self { port, socket, buffers, .. } = self;
-        let lost = |reason| counters.count_lost(reason, 1);
-        let taken = buffers.take(socket.as_fd(), *port, limit, pool, batch, lost)?;
-        self.since_drop_poll += taken.frames;
+        let count_drop = |reason| counters.count_lost(reason, 1);
+        let counts = buffers.take(socket.as_fd(), *port, limit, pool, batch, count_drop)?;
+        self.since_drop_poll += counts.frames;
         if self.link == LinkState::Down {
             self.link = LinkState::Up;
         }
-        Ok(taken)
+        Ok(counts)
     }
 
     /// Counts the frames that the kernel has dropped since the last call.
     fn poll_drops(&mut self, counters: &PortCounters) {
-        let lost = system::take_drops(self.socket.as_fd()).unwrap_or(0);
-        counters.count_lost(drops::QUEUE_FULL, u64::from(lost));
+        let dropped = system::take_drops(self.socket.as_fd()).unwrap_or(0);
+        counters.count_lost(drops::QUEUE_FULL, u64::from(dropped));
         self.since_drop_poll = 0;
     }
 
@@ -122,11 +122,12 @@ impl Port for Queue {
         counters: &PortCounters,
     ) -> ReceiveStatus {
         let frames = self.buffers.take_surplus(budget, batch);
-        let (mut sum, mut status) = (Taken { frames, bytes: 0 }, ReceiveStatus::More);
-        while sum.frames < budget && sum.bytes < BATCH_BYTES {
-            match self.take(pool, batch, budget - sum.frames, counters) {
-                Ok(Taken { frames, bytes }) => {
-                    sum = Taken { frames: sum.frames + frames, bytes: sum.bytes + bytes };
+        let (mut total, mut status) = (ReadCounts { frames, bytes: 0 }, ReceiveStatus::More);
+        while total.frames < budget && total.bytes < BATCH_BYTES {
+            match self.take(pool, batch, budget - total.frames, counters) {
+                Ok(ReadCounts { frames, bytes }) => {
+                    total =
+                        ReadCounts { frames: total.frames + frames, bytes: total.bytes + bytes };
                 }
                 Err(error) => {
                     status = self.status_after(error, counters);
@@ -146,11 +147,11 @@ impl Port for Queue {
         }
         let Self { socket, link, .. } = self;
         coalesce::transmit(pool, packets, |messages| {
-            let sent = system::send(socket.as_fd(), messages);
-            if matches!(sent, Err(Errno::NETDOWN | Errno::NXIO)) {
+            let result = system::send(socket.as_fd(), messages);
+            if matches!(result, Err(Errno::NETDOWN | Errno::NXIO)) {
                 *link = LinkState::Draining;
             }
-            sent
+            result
         })
     }
 

@@ -23,7 +23,7 @@ use crate::wire::big_tcp::{self, BigPacket, Part};
 
 thread_local! {
     /// Room for a BIG TCP packet in each message. Only such packets touch its pages.
-    static BIG: RefCell<Vec<u8>> = RefCell::new(vec![0; MESSAGES * big_tcp::MAX_LEN]);
+    static BIG_TCP_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; MESSAGES * big_tcp::MAX_LEN]);
 }
 
 #[derive(Debug)]
@@ -32,13 +32,13 @@ pub(super) struct ReceiveBuffers {
     pending: Vec<ScatterBuffer>,
     /// The number of frames to request next.
     depth: usize,
-    /// The packets beyond a budget, which splitting BIG TCP packets can cause.
+    /// Packets that exceeded the caller's budget, because a BIG TCP packet was split.
     surplus: VecDeque<Packet>,
 }
 
 /// The result of one receive call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) struct Taken {
+pub(super) struct ReadCounts {
     /// The number of frames read, or of packets made from them if that is larger.
     pub(super) frames: usize,
     pub(super) bytes: usize,
@@ -58,7 +58,7 @@ impl ReceiveBuffers {
         count
     }
 
-    /// Receives up to `limit` frames into `batch`, and calls `lost` for each that is dropped.
+    /// Receives up to `limit` frames into `batch`, and calls `count_drop` for each that is dropped.
     ///
     /// # Errors
     /// `ENOBUFS` if the pool is empty, or the socket's error. Nothing was received then.
@@ -69,14 +69,14 @@ impl ReceiveBuffers {
         limit: usize,
         pool: &mut Pool,
         batch: &mut Vec<Packet>,
-        mut lost: impl FnMut(Reason),
-    ) -> Result<Taken, Errno> {
-        let wanted = self.depth.min(limit);
-        self.pending.extend((0..wanted).map_while(|_| ScatterBuffer::new(pool, port)));
+        mut count_drop: impl FnMut(Reason),
+    ) -> Result<ReadCounts, Errno> {
+        let requested = self.depth.min(limit);
+        self.pending.extend((0..requested).map_while(|_| ScatterBuffer::new(pool, port)));
         let mut received = [Received::default(); MESSAGES];
         let (mut packets, mut bytes) = (0, 0);
-        let result = BIG.with_borrow_mut(|big| {
-            let count = self.read(socket, big, &mut received)?;
+        let result = BIG_TCP_BUFFER.with_borrow_mut(|big_buffer| {
+            let count = self.read(socket, big_buffer, &mut received)?;
             let mut add = |packet: Result<Packet, Reason>| match packet {
                 Ok(packet) => {
                     (packets, bytes) = (packets + 1, bytes + packet.len());
@@ -86,14 +86,14 @@ impl ReceiveBuffers {
                         self.surplus.push_back(packet)
                     }
                 }
-                Err(reason) => lost(reason),
+                Err(reason) => count_drop(reason),
             };
-            let messages = received.iter().zip(big.chunks_mut(big_tcp::MAX_LEN));
-            for (mut buffer, (received, big)) in self.pending.drain(..count).zip(messages) {
-                let Some((frame, offload)) = buffer.complete_big(received.len, big) else {
+            let messages = received.iter().zip(big_buffer.chunks_mut(big_tcp::MAX_LEN));
+            for (mut buffer, (received, big_buffer)) in self.pending.drain(..count).zip(messages) {
+                let Some((frame, offload)) = buffer.complete_big(received.len, big_buffer) else {
                     add(buffer
                         .into_packet(received.len, pool)
-                        .and_then(|one| tag(one, received, pool)));
+                        .and_then(|packet| tag(packet, received, pool)));
                     continue;
                 };
                 buffer.free(pool);
@@ -102,14 +102,14 @@ impl ReceiveBuffers {
             Ok(count)
         });
         self.pending.drain(..).for_each(|buffer| buffer.free(pool));
-        self.depth = depth_after(wanted, Taken { frames: result.unwrap_or(0), bytes });
-        result.map(|frames| Taken { frames: frames.max(packets), bytes })
+        self.depth = depth_after(requested, ReadCounts { frames: result.unwrap_or(0), bytes });
+        result.map(|frames| ReadCounts { frames: frames.max(packets), bytes })
     }
 
     fn read(
         &mut self,
         socket: BorrowedFd<'_>,
-        big: &mut [u8],
+        big_buffer: &mut [u8],
         received: &mut [Received; MESSAGES],
     ) -> Result<usize, Errno> {
         if self.pending.is_empty() {
@@ -118,9 +118,9 @@ impl ReceiveBuffers {
         let count = self.pending.len();
         let mut vectors: [[IoSliceMut<'_>; 3]; MESSAGES] =
             array::from_fn(|_| array::from_fn(|_| IoSliceMut::new(&mut [])));
-        let buffers = self.pending.iter_mut().zip(big.chunks_mut(big_tcp::MAX_LEN));
-        for (vectors, (buffer, big)) in vectors.iter_mut().zip(buffers) {
-            let rest = IoSliceMut::new(&mut big[buffer.capacity()..]);
+        let buffers = self.pending.iter_mut().zip(big_buffer.chunks_mut(big_tcp::MAX_LEN));
+        for (vectors, (buffer, big_buffer)) in vectors.iter_mut().zip(buffers) {
+            let rest = IoSliceMut::new(&mut big_buffer[buffer.capacity()..]);
             let [small, run] = buffer.vectors();
             *vectors = [small, run, rest];
         }
@@ -138,8 +138,10 @@ fn split(
     pool: &mut Pool,
     mut add: impl FnMut(Result<Packet, Reason>),
 ) {
-    let Some(whole) = BigPacket::parse(frame, offload) else { return add(Err(drops::BAD_OFFLOAD)) };
-    let copy = |part: Part<'_>| {
+    let Some(big) = BigPacket::parse(frame, offload) else {
+        return add(Err(drops::BAD_OFFLOAD));
+    };
+    let copy_part = |part: Part<'_>| {
         let mut packet = Packet::with_room(pool, port, part.len())?;
         let written = packet.set_len(part.len()).then(|| part.write(packet.data_mut()));
         let Some(offload) = written.flatten() else {
@@ -149,7 +151,7 @@ fn split(
         packet.offload = offload;
         tag(packet, received, pool)
     };
-    whole.parts().map(copy).for_each(&mut add);
+    big.parts().map(copy_part).for_each(&mut add);
 }
 
 /// Reinserts the VLAN tag that the kernel stripped.
@@ -164,8 +166,8 @@ fn tag(mut packet: Packet, received: &Received, pool: &mut Pool) -> Result<Packe
 }
 
 /// The next request size: doubled after a full read, otherwise reduced.
-fn depth_after(wanted: usize, Taken { frames, bytes }: Taken) -> usize {
-    let next = if frames == wanted { 2 * frames } else { frames.max(wanted / 2) };
-    let mean = bytes / frames.max(1);
-    next.min(BATCH_BYTES / mean.max(1)).clamp(1, MESSAGES)
+fn depth_after(requested: usize, ReadCounts { frames, bytes }: ReadCounts) -> usize {
+    let depth = if frames == requested { 2 * frames } else { frames.max(requested / 2) };
+    let mean_len = bytes / frames.max(1);
+    depth.min(BATCH_BYTES / mean_len.max(1)).clamp(1, MESSAGES)
 }

@@ -94,9 +94,6 @@ pub fn open(index: u32, options: &Options) -> Result<Vec<Socket>, SocketError> {
 }
 
 /// Like [`open`], with an eBPF socket filter that selects the frames.
-///
-/// # Errors
-/// As [`open`].
 pub fn open_filtered(
     index: u32,
     options: &Options,
@@ -104,14 +101,14 @@ pub fn open_filtered(
 ) -> Result<Vec<Socket>, SocketError> {
     let failed = |step| move |source| SocketError { index, step, source };
     let sockets: Vec<Socket> =
-        (0..options.sockets).map(|_| bound(index, options)).collect::<Result<_, _>>()?;
+        (0..options.sockets).map(|_| open_bound(index, options)).collect::<Result<_, _>>()?;
     if sockets.len() > 1 {
         fanout::join(&sockets).map_err(failed("PACKET_FANOUT"))?;
     }
     for socket in &sockets {
         match program {
             Some(program) => sockopt::attach_program(socket, program),
-            None => sockopt::attach_filter(socket, &filter::of(options.frames)),
+            None => sockopt::attach_filter(socket, &filter::for_frames(options.frames)),
         }
         .map_err(failed("attach a filter"))?;
     }
@@ -142,7 +139,7 @@ impl AsFd for Socket {
 }
 
 /// A bound socket that drops everything for now.
-fn bound(index: u32, options: &Options) -> Result<Socket, SocketError> {
+fn open_bound(index: u32, options: &Options) -> Result<Socket, SocketError> {
     let failed = |step| move |source| SocketError { index, step, source };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     // Without a protocol, it receives nothing until it is bound.
@@ -153,7 +150,8 @@ fn bound(index: u32, options: &Options) -> Result<Socket, SocketError> {
     system::set_packet_option(&socket, libc::PACKET_IGNORE_OUTGOING, 1)
         .map_err(failed("PACKET_IGNORE_OUTGOING"))?;
     // The kernel doubles the requested size, for its overhead.
-    let [receive, send] = [options.receive_bytes, options.send_bytes].map(|all| all as usize / 2);
+    let [receive, send] =
+        [options.receive_bytes, options.send_bytes].map(|bytes| bytes as usize / 2);
     set_socket_recv_buffer_size_force(&socket, receive).map_err(failed("SO_RCVBUFFORCE"))?;
     set_socket_send_buffer_size_force(&socket, send).map_err(failed("SO_SNDBUFFORCE"))?;
     sockopt::deafen(&socket).map_err(failed("SO_ATTACH_FILTER"))?;

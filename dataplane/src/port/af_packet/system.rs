@@ -38,7 +38,7 @@ pub(super) fn receive(
 ) -> Result<usize, Errno> {
     let mut controls = [const { Control::EMPTY }; MESSAGES];
     let mut messages = [const { EMPTY_MMSGHDR }; MESSAGES];
-    let wanted = vectors.len().min(MESSAGES);
+    let vlen = vectors.len().min(MESSAGES);
     for ((message, vectors), control) in messages.iter_mut().zip(vectors).zip(&mut controls) {
         message.msg_hdr.msg_iov = vectors.as_mut_ptr().cast();
         message.msg_hdr.msg_iovlen = vectors.len();
@@ -48,10 +48,10 @@ pub(super) fn receive(
     let flags = libc::MSG_DONTWAIT | libc::MSG_TRUNC;
     let (fd, timeout) = (socket.as_raw_fd(), std::ptr::null_mut());
     #[expect(clippy::cast_possible_truncation, reason = "at most `MESSAGES`")]
-    let wanted = wanted as u32;
+    let vlen = vlen as u32;
     // SAFETY: an `IoSliceMut` is an `iovec` whose bytes are writable; each control buffer is
     // as long as its stated length; all outlive the call.
-    let count = unsafe { libc::recvmmsg(fd, messages.as_mut_ptr(), wanted, flags, timeout) };
+    let count = unsafe { libc::recvmmsg(fd, messages.as_mut_ptr(), vlen, flags, timeout) };
     let count = usize::try_from(count).map_err(|_| last_error())?;
     for ((received, message), control) in
         received.iter_mut().zip(&messages).zip(&controls).take(count)
@@ -68,17 +68,17 @@ pub(super) fn receive(
 #[inline]
 pub(super) fn send(socket: BorrowedFd<'_>, slices: &[&[IoSlice<'_>]]) -> Result<usize, Errno> {
     let mut messages = [const { EMPTY_MMSGHDR }; MESSAGES];
-    let wanted = slices.len().min(MESSAGES);
+    let vlen = slices.len().min(MESSAGES);
     for (message, slices) in messages.iter_mut().zip(slices) {
         // The kernel only reads these buffers.
         message.msg_hdr.msg_iov = slices.as_ptr().cast_mut().cast();
         message.msg_hdr.msg_iovlen = slices.len();
     }
     #[expect(clippy::cast_possible_truncation, reason = "at most `MESSAGES`")]
-    let wanted = wanted as u32;
+    let vlen = vlen as u32;
     // SAFETY: an `IoSlice` is an `iovec` whose bytes may be read; all outlive the call.
     let count = unsafe {
-        libc::sendmmsg(socket.as_raw_fd(), messages.as_mut_ptr(), wanted, libc::MSG_DONTWAIT)
+        libc::sendmmsg(socket.as_raw_fd(), messages.as_mut_ptr(), vlen, libc::MSG_DONTWAIT)
     };
     usize::try_from(count).map_err(|_| last_error())
 }
@@ -165,7 +165,7 @@ pub(super) fn add_membership(socket: impl AsFd, index: u32, kind: c_int) -> Resu
 /// # Errors
 /// The kernel's error; `ENODEV` if there is no such device.
 pub(super) fn bind(socket: impl AsFd, index: u32) -> Result<(), Errno> {
-    let mut address = no_address();
+    let mut address = zeroed_address();
     address.sll_family = u16::try_from(libc::AF_PACKET).map_err(|_| Errno::INVAL)?;
     address.sll_protocol = u16::try_from(libc::ETH_P_ALL).map_err(|_| Errno::INVAL)?.to_be();
     address.sll_ifindex = index.cast_signed();
@@ -176,14 +176,14 @@ pub(super) fn bind(socket: impl AsFd, index: u32) -> Result<(), Errno> {
 
 /// The index of the device that the socket is bound to; -1 once that is gone.
 pub(super) fn device_of(socket: impl AsFd) -> Result<i32, Errno> {
-    let mut address = no_address();
+    let mut address = zeroed_address();
     let (fd, mut len) = (socket.as_fd().as_raw_fd(), length_of(&address));
     // SAFETY: the kernel writes at most `len` bytes of the address; both outlive the call.
     check_result(unsafe { libc::getsockname(fd, (&raw mut address).cast(), &raw mut len) })?;
     Ok(address.sll_ifindex)
 }
 
-fn no_address() -> sockaddr_ll {
+fn zeroed_address() -> sockaddr_ll {
     // SAFETY: all zeroes are valid for this plain C struct.
     unsafe { std::mem::zeroed() }
 }

@@ -89,9 +89,6 @@ impl Claim {
     }
 
     /// Detaches the program. Call it in the device's namespace.
-    ///
-    /// # Errors
-    /// [`ClaimError::Program`] if the program cannot be detached.
     pub fn release(self) -> Result<(), ClaimError> {
         Ok(self.program.detach()?)
     }

@@ -4,27 +4,27 @@
 use crate::memory::Packet;
 use crate::offload::Checksum;
 
-pub(super) const METADATA: usize = 24;
+pub(super) const METADATA_LEN: usize = 24;
 
 /// Requests checksum offload (`XDP_TXMD_FLAGS_CHECKSUM`).
-const CHECKSUM: u64 = 1 << 1;
+const CHECKSUM_FLAG: u64 = 1 << 1;
 
 /// Writes a checksum offload request into the packet's headroom. Returns false and writes nothing
 /// if the checksum is not partial or the request is impossible: the field must be in the frame's
-/// `first` bytes, or the kernel retries for ever.
+/// `first_len` bytes, or the kernel retries for ever.
 #[inline]
-pub(super) fn request(packet: &mut Packet, first: usize) -> bool {
+pub(super) fn request(packet: &mut Packet, first_len: usize) -> bool {
     let offload = packet.offload;
     let field = usize::from(offload.csum_start) + usize::from(offload.csum_offset);
-    if offload.checksum != Checksum::Partial || field + 2 > first {
+    if offload.checksum != Checksum::Partial || field + 2 > first_len {
         return false;
     }
-    let Some(header) = packet.data_behind(METADATA).and_then(|bytes| bytes.first_chunk_mut())
+    let Some(header) = packet.data_behind(METADATA_LEN).and_then(|bytes| bytes.first_chunk_mut())
     else {
         return false;
     };
-    *header = [0; METADATA];
-    header[..8].copy_from_slice(&CHECKSUM.to_ne_bytes());
+    *header = [0; METADATA_LEN];
+    header[..8].copy_from_slice(&CHECKSUM_FLAG.to_ne_bytes());
     header[8..10].copy_from_slice(&offload.csum_start.to_ne_bytes());
     header[10..12].copy_from_slice(&offload.csum_offset.to_ne_bytes());
     true
@@ -49,13 +49,13 @@ mod tests {
             ..Offload::PLAIN
         };
         assert!(!request(&mut packet, 51) && request(&mut packet, 52));
-        let written = packet.data_behind(METADATA).unwrap();
+        let bytes = packet.data_behind(METADATA_LEN).unwrap();
         let expected = [2u64.to_ne_bytes(), [34, 0, 16, 0, 0, 0, 0, 0], [0; 8]].concat();
         // The offsets are in the host's order.
         if cfg!(target_endian = "little") {
-            assert_eq!(written[..METADATA], expected);
+            assert_eq!(bytes[..METADATA_LEN], expected);
         }
-        assert!(written[METADATA..].iter().all(|&byte| byte == 7));
+        assert!(bytes[METADATA_LEN..].iter().all(|&byte| byte == 7));
         let headroom = u16::try_from(packet.headroom()).unwrap();
         packet.push_front(headroom - 23).unwrap();
         assert!(!request(&mut packet, 67), "no room in front");

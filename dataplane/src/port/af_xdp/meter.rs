@@ -19,7 +19,7 @@ pub struct Statistics {
     pub fill_ring_empty: u64,
     /// Transmit descriptors that the kernel rejected. Nonzero indicates a bug in heddle.
     pub tx_invalid: u64,
-    /// Addresses that the kernel returned but that were not lent to this socket. Normally zero.
+    /// Addresses that the kernel returned but never got from this socket. Normally zero.
     pub foreign: u64,
     /// Frames that were not reclaimed when the port closed, since the device may still use them.
     pub quarantined: u64,
@@ -55,12 +55,12 @@ impl Meter {
 
     /// The current statistics. While the port is open, this queries the kernel.
     pub fn read(&self) -> Statistics {
-        let kernel = match &*self.source.lock().unwrap_or_else(PoisonError::into_inner) {
+        let stats = match &*self.source.lock().unwrap_or_else(PoisonError::into_inner) {
             Source::Open(sockets) => query_statistics(sockets),
             Source::Closed(last) => *last,
         };
         let (foreign, quarantined) = (self.foreign.read(), self.quarantined.read());
-        Statistics { foreign, quarantined, ..kernel }
+        Statistics { foreign, quarantined, ..stats }
     }
 
     /// Whether the port is open.
@@ -86,20 +86,20 @@ impl Meter {
 }
 
 fn query_statistics(sockets: &SocketPair) -> Statistics {
-    let sent = sockopt::xdp_statistics(&sockets.send);
-    let tx_invalid = sent.map_or(0, |sent| sent.tx_invalid_descs);
+    let tx_stats = sockopt::xdp_statistics(&sockets.send);
+    let tx_invalid = tx_stats.map_or(0, |tx_stats| tx_stats.tx_invalid_descs);
     Statistics { tx_invalid, ..receive_statistics(sockets) }
 }
 
 pub(super) fn receive_statistics(sockets: &SocketPair) -> Statistics {
     // This cannot fail on a bound socket.
-    let Ok(kernel) = sockopt::xdp_statistics(&sockets.receive) else {
+    let Ok(stats) = sockopt::xdp_statistics(&sockets.receive) else {
         return Statistics::default();
     };
     Statistics {
-        rx_dropped: kernel.rx_dropped,
-        rx_ring_full: kernel.rx_ring_full.unwrap_or(0),
-        fill_ring_empty: kernel.rx_fill_ring_empty_descs.unwrap_or(0),
+        rx_dropped: stats.rx_dropped,
+        rx_ring_full: stats.rx_ring_full.unwrap_or(0),
+        fill_ring_empty: stats.rx_fill_ring_empty_descs.unwrap_or(0),
         ..Statistics::default()
     }
 }

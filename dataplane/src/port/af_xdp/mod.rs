@@ -40,7 +40,7 @@ pub use claim::{Claim, ClaimError, Driven};
 pub use meter::{Meter, Statistics};
 use receive::Reassembly;
 pub use settings::{Binding, Error, Mode, Peer, Queue, Settings};
-use socket::{Sizes, Socket};
+use socket::{RingSizes, Socket};
 use transmit::MAX_KICKS;
 pub use umem::{Layout, Umem};
 
@@ -63,10 +63,10 @@ pub struct AfXdp {
     ledger: Arc<Ledger>,
     borrower: Borrower,
     peer: Peer,
-    sizes: Sizes,
+    sizes: RingSizes,
     /// The target number of frames on the fill ring.
     depth: u32,
-    /// The number of frames that are lent for receiving.
+    /// The number of frames that the kernel holds for receiving.
     filled: u32,
     /// Transmitted packets that have not completed.
     in_flight: u32,
@@ -74,7 +74,7 @@ pub struct AfXdp {
     reassembly: Option<Reassembly>,
     /// Frames received since the kernel's drop counter was last read.
     since_drop_poll: usize,
-    /// The value of that counter at the last read.
+    /// The kernel's drop counter at the last read.
     lost: u64,
     meter: Arc<Meter>,
     /// Whether another process has the rings and their frames.
@@ -120,8 +120,8 @@ impl AfXdp {
     /// Counts the frames that the kernel has dropped since the last call.
     fn poll_drops(&mut self, counters: &PortCounters) {
         let lost = meter::receive_statistics(&self.socket.sockets).lost();
-        let new = lost.saturating_sub(self.lost);
-        counters.count_lost(drops::QUEUE_FULL, new);
+        let new_drops = lost.saturating_sub(self.lost);
+        counters.count_lost(drops::QUEUE_FULL, new_drops);
         (self.lost, self.since_drop_poll) = (self.lost.max(lost), 0);
     }
 
@@ -150,17 +150,17 @@ impl Port for AfXdp {
         counters: &PortCounters,
     ) -> ReceiveStatus {
         self.reclaim_completed(&mut |frame| pool.give(frame));
-        let before = batch.len();
-        let any = self.take(pool, batch, budget, counters);
+        let old_len = batch.len();
+        let has_frames = self.take(pool, batch, budget, counters);
         self.refill(pool);
-        self.since_drop_poll += batch.len() - before;
+        self.since_drop_poll += batch.len() - old_len;
         if self.since_drop_poll >= DROP_POLL_FRAMES {
             self.poll_drops(counters);
         }
         // A zero-copy queue without frames receives nothing, not even for the host, and never
         // becomes readable: it is polled until the pool has frames again.
         let is_starved = self.socket.zero_copy && self.filled == 0;
-        if any || is_starved { ReceiveStatus::More } else { self.poll_status() }
+        if has_frames || is_starved { ReceiveStatus::More } else { self.poll_status() }
     }
 
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
@@ -195,7 +195,7 @@ impl Port for AfXdp {
 
     /// The borrower ID, the fill depth, the receive and transmit ring sizes, and the UMEM layout.
     fn parameters(&self) -> Vec<u64> {
-        let Sizes { receive, transmit } = self.sizes;
+        let RingSizes { receive, transmit } = self.sizes;
         let [depth, receive, transmit] = [self.depth, receive, transmit].map(u64::from);
         vec![self.borrower.number(), depth, receive, transmit, self.layout.into()]
     }
@@ -225,22 +225,22 @@ impl Port for AfXdp {
         }
         self.drain(frames);
         frames.extend(self.reassembly.take().and_then(Reassembly::abandon));
-        let copies = self.mode() == Mode::Copy;
-        if copies {
+        let is_copy_mode = self.mode() == Mode::Copy;
+        if is_copy_mode {
             self.reclaim_unsent(frames);
         }
         let Self { socket, ledger, mut borrower, meter, peer, .. } = *self;
         meter.close();
         drop(socket);
-        if copies {
+        if is_copy_mode {
             ledger.reclaim_all(&mut borrower, Purpose::Fill, |frame| frames.push(frame));
         }
-        if copies && peer == Peer::Veth {
+        if is_copy_mode && peer == Peer::Veth {
             ledger.reclaim_all(&mut borrower, Purpose::Transmit, |frame| frames.push(frame));
         }
-        let kept =
+        let lent_counts =
             [Purpose::Fill, Purpose::Transmit].map(|purpose| ledger.lent(&borrower, purpose));
-        meter.quarantined.add(kept.iter().sum::<usize>() as u64);
+        meter.quarantined.add(lent_counts.iter().sum::<usize>() as u64);
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use rustix::io::Errno;
 
-use super::socket::{self, Memory, Sizes, Socket, SocketPair};
+use super::socket::{self, Memory, RingSizes, Socket, SocketPair};
 use super::{AfXdp, Binding, Error, Layout, Meter, Mode, Queue, Settings, Umem, meter};
 use crate::memory::{Frame, Ledger, Purpose};
 
@@ -19,7 +19,7 @@ impl AfXdp {
     /// device's namespace, with the XDP program attached.
     pub fn open(umem: &Umem, settings: Settings) -> Result<Self, Error> {
         let memory = Memory::Shared(umem.anchor());
-        let socket = Socket::bind(settings.queue, Sizes::of(settings), memory)?;
+        let socket = Socket::bind(settings.queue, RingSizes::of(settings), memory)?;
         Ok(Self::from_socket(socket, umem.layout(), Arc::clone(umem.ledger()), settings))
     }
 
@@ -29,14 +29,15 @@ impl AfXdp {
     /// # Errors
     /// [`struct@Error`] of the step that the kernel refuses; nothing stays open.
     pub fn open_native(ledger: &Arc<Ledger>, queues: &[Settings]) -> Result<Vec<Self>, Error> {
-        let Some((&first, others)) = queues.split_first() else { return Ok(Vec::new()) };
-        let [best, fallbacks @ ..] = Binding::ALL;
-        let open = |binding| Self::open_bound(ledger, first, binding);
-        let first =
-            fallbacks.into_iter().fold(open(best), |tried, next| tried.or_else(|_| open(next)))?;
-        let others = others.iter().map(|&settings| first.open_sibling(settings));
-        let others = others.collect::<Result<Vec<_>, _>>()?;
-        Ok([first].into_iter().chain(others).collect())
+        let Some((&first_queue, siblings)) = queues.split_first() else { return Ok(Vec::new()) };
+        let [preferred, fallbacks @ ..] = Binding::ALL;
+        let open = |binding| Self::open_bound(ledger, first_queue, binding);
+        let first_queue = fallbacks
+            .into_iter()
+            .fold(open(preferred), |result, next| result.or_else(|_| open(next)))?;
+        let siblings = siblings.iter().map(|&settings| first_queue.open_sibling(settings));
+        let siblings = siblings.collect::<Result<Vec<_>, _>>()?;
+        Ok([first_queue].into_iter().chain(siblings).collect())
     }
 
     /// Opens the first port of a device with its own UMEM registration. Call it like
@@ -52,7 +53,7 @@ impl AfXdp {
     ) -> Result<Self, Error> {
         let layout = Layout { multi_buffer: binding.multi_buffer, ..Layout::NATIVE };
         let memory = Memory::Own(layout.registration(ledger), binding.flags());
-        let socket = Socket::bind(settings.queue, Sizes::of(settings), memory)?;
+        let socket = Socket::bind(settings.queue, RingSizes::of(settings), memory)?;
         Ok(Self::from_socket(socket, layout, Arc::clone(ledger), settings))
     }
 
@@ -60,7 +61,7 @@ impl AfXdp {
     /// it like [`AfXdp::open`].
     pub fn open_sibling(&self, settings: Settings) -> Result<Self, Error> {
         let memory = Memory::Shared(self.socket());
-        let socket = Socket::bind(settings.queue, Sizes::of(settings), memory)?;
+        let socket = Socket::bind(settings.queue, RingSizes::of(settings), memory)?;
         Ok(Self::from_socket(socket, self.layout, Arc::clone(&self.ledger), settings))
     }
 
@@ -84,16 +85,16 @@ impl AfXdp {
     ) -> Result<Self, Error> {
         let failed = |source| Error { queue: settings.queue, step: "taking over", source };
         let sockets = <[OwnedFd; 2]>::try_from(files).ok().zip(parameters.try_into().ok());
-        let ([receive, send], [borrower, frames, slots, sent, layout]): (_, [u64; 5]) =
+        let ([receive, send], [borrower, frames, rx_size, tx_size, layout]): (_, [u64; 5]) =
             sockets.ok_or(failed(Errno::INVAL))?;
         let number = |word| u32::try_from(word).map_err(|_| failed(Errno::INVAL));
         let settings = Settings { frames: number(frames)?, ..settings };
-        let sizes = Sizes { receive: number(slots)?, transmit: number(sent)? };
+        let sizes = RingSizes { receive: number(rx_size)?, transmit: number(tx_size)? };
         let socket = Socket::take_over(SocketPair { receive, send }, sizes).map_err(failed)?;
         let lost = meter::receive_statistics(&socket.sockets).lost();
-        let this = Self::from_socket(socket, Layout::from(layout), Arc::clone(ledger), settings);
+        let port = Self::from_socket(socket, Layout::from(layout), Arc::clone(ledger), settings);
         let borrower = ledger.borrower_again(borrower);
-        Ok(Self { borrower, sizes, lost, is_handed_off: true, ..this })
+        Ok(Self { borrower, sizes, lost, is_handed_off: true, ..port })
     }
 
     /// Reclaims the frames of another process's queues, given their [parameters](crate::port::Port::parameters),
@@ -133,7 +134,7 @@ impl AfXdp {
             borrower: ledger.borrower(),
             ledger,
             peer: settings.peer,
-            sizes: Sizes::of(settings),
+            sizes: RingSizes::of(settings),
             depth: settings.frames.clamp(1, MAX_FILL_FRAMES),
             filled: 0,
             in_flight: 0,
@@ -146,7 +147,7 @@ impl AfXdp {
     }
 }
 
-impl Sizes {
+impl RingSizes {
     fn of(settings: Settings) -> Self {
         let receive = settings.frames.clamp(1, MAX_FILL_FRAMES).next_power_of_two();
         Self { receive, transmit: TX_RING_SIZE }

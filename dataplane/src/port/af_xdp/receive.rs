@@ -13,8 +13,8 @@ use crate::port::ReceiveStatus;
 use crate::sync::Ordering;
 use crate::wire::partial;
 
-/// The frame continues in the next descriptor (`XDP_PKT_CONTD`).
-pub(super) const CONTINUES: u32 = 1;
+/// The frame continues in the next descriptor.
+pub(super) const XDP_PKT_CONTD: u32 = 1;
 
 /// The position of the offset within an unaligned address (`XSK_UNALIGNED_BUF_OFFSET_SHIFT`).
 const OFFSET_SHIFT: u32 = 48;
@@ -38,11 +38,11 @@ impl AfXdp {
         counters: &PortCounters,
     ) -> bool {
         let budget = u32::try_from(budget).unwrap_or(u32::MAX);
-        let ready = self.socket.rx.ready(budget).min(budget);
-        for _ in 0..ready {
+        let count = self.socket.rx.ready(budget).min(budget);
+        for _ in 0..count {
             let buffer = self.socket.rx.pop(Descriptor::load);
             let Some(packet) = self.reclaim_packet(buffer, pool) else { continue };
-            let continues = buffer.options & CONTINUES != 0;
+            let continues = buffer.options & XDP_PKT_CONTD != 0;
             // The kernel fills chunks to their end, so a frame without tailroom is copied too.
             if continues || self.reassembly.is_some() || packet.capacity() < packet.len() + TAILROOM
             {
@@ -52,18 +52,20 @@ impl AfXdp {
             }
         }
         self.socket.rx.release();
-        ready > 0
+        count > 0
     }
 
     /// Tops up the fill ring to its target depth.
     pub(super) fn refill(&mut self, pool: &mut Pool) {
-        let wanted = self.depth.saturating_sub(self.filled);
-        let wanted = wanted.min(self.socket.fill.free(wanted));
+        let missing = self.depth.saturating_sub(self.filled);
+        let missing = missing.min(self.socket.fill.free(missing));
         let mut lent = 0;
-        while lent < wanted {
+        while lent < missing {
             let Some(frame) = pool.take(Size::Small) else { break };
             match self.ledger.lend(frame, &mut self.borrower, Purpose::Fill, 1) {
-                Ok(at) => self.socket.fill.push(|slot| slot.store(at as u64, Ordering::Relaxed)),
+                Ok(offset) => {
+                    self.socket.fill.push(|slot| slot.store(offset as u64, Ordering::Relaxed))
+                }
                 // Unreachable: the worker and the ledger have the same arena.
                 Err(frame) => {
                     pool.give(frame);
@@ -81,8 +83,8 @@ impl AfXdp {
     /// Polls the socket when the ring is empty. This makes a zero-copy driver check the fill ring,
     /// and is the only way to detect that the device is gone.
     pub(super) fn poll_status(&mut self) -> ReceiveStatus {
-        let mut nothing = [0; 0];
-        match rustix::net::recv(self.socket(), &mut nothing, RecvFlags::DONTWAIT) {
+        let mut empty_buffer = [0; 0];
+        match rustix::net::recv(self.socket(), &mut empty_buffer, RecvFlags::DONTWAIT) {
             Err(error) if is_gone(error) => ReceiveStatus::Gone,
             Err(Errno::INTR) => ReceiveStatus::More,
             // This includes a device that is down, which may come up again.
@@ -93,12 +95,14 @@ impl AfXdp {
     /// Reclaims a descriptor's frame, and makes it a packet.
     #[inline(always)]
     fn reclaim_packet(&mut self, buffer: Buffer, pool: &mut Pool) -> Option<Packet> {
-        let at = (buffer.address & ((1 << OFFSET_SHIFT) - 1)) + (buffer.address >> OFFSET_SHIFT);
-        let (at, length) = (usize::try_from(at).ok()?, usize::try_from(buffer.length).ok()?);
-        match self.ledger.reclaim(&mut self.borrower, Purpose::Fill, at) {
+        let offset =
+            (buffer.address & ((1 << OFFSET_SHIFT) - 1)) + (buffer.address >> OFFSET_SHIFT);
+        let (offset, length) =
+            (usize::try_from(offset).ok()?, usize::try_from(buffer.length).ok()?);
+        match self.ledger.reclaim(&mut self.borrower, Purpose::Fill, offset) {
             Return::Frame(frame) => {
                 self.filled -= 1;
-                match Packet::received(frame, self.port, at % SMALL_BYTES, length) {
+                match Packet::received(frame, self.port, offset % SMALL_BYTES, length) {
                     Ok(packet) => return Some(packet),
                     Err(frame) => pool.give(frame),
                 }
@@ -125,7 +129,7 @@ impl AfXdp {
             Some(run) => Reassembly::Partial(Packet::new(run, self.port)),
             None => Reassembly::Lost(drops::NO_MEMORY),
         });
-        let reassembly = reassembly.with(buffer.data(), pool);
+        let reassembly = reassembly.append(buffer.data(), pool);
         pool.give(buffer.into_frame());
         match reassembly {
             reassembly if continues => self.reassembly = Some(reassembly),
@@ -149,11 +153,11 @@ impl AfXdp {
 }
 
 impl Reassembly {
-    fn with(self, bytes: &[u8], pool: &mut Pool) -> Self {
+    fn append(self, bytes: &[u8], pool: &mut Pool) -> Self {
         let Self::Partial(mut packet) = self else { return self };
-        let (from, to) = (packet.len(), packet.len() + bytes.len());
-        if to + TAILROOM <= packet.capacity() && packet.set_len(to) {
-            packet.data_mut()[from..].copy_from_slice(bytes);
+        let (old_len, new_len) = (packet.len(), packet.len() + bytes.len());
+        if new_len + TAILROOM <= packet.capacity() && packet.set_len(new_len) {
+            packet.data_mut()[old_len..].copy_from_slice(bytes);
             return Self::Partial(packet);
         }
         pool.give(packet.into_frame());

@@ -2,8 +2,8 @@
 //! them the kernel (`linux/if_xdp.h`, `net/xdp/xsk_queue.h`).
 //!
 //! Indices increase and wrap at 32 bits; the slot is the index modulo the size. Each side caches
-//! the other's index, and reloads it only when the cached range is used up. The lines that must not
-//! swap:
+//! the other's index, and reloads it only when the cached range is used up. The required
+//! orderings are:
 //!
 //! - a producer writes slots *before* it stores its index (release), a consumer loads that index
 //!   (acquire) *before* it reads them;
@@ -108,12 +108,12 @@ impl<B: Backing> Producer<B> {
         self.limit = self.next;
     }
 
-    /// The number of free slots. Reloads the consumer's index only if fewer than `wanted` are
+    /// The number of free slots. Reloads the consumer's index only if fewer than `needed` are
     /// known.
     #[inline(always)]
-    pub(super) fn free(&mut self, wanted: u32) -> u32 {
+    pub(super) fn free(&mut self, needed: u32) -> u32 {
         let cached = self.limit.wrapping_sub(self.next);
-        if cached >= wanted { cached } else { self.reload() }
+        if cached >= needed { cached } else { self.reload() }
     }
 
     #[inline(never)]
@@ -183,12 +183,12 @@ impl<B: Backing> Consumer<B> {
         self.limit = self.next;
     }
 
-    /// The number of readable slots. Reloads the producer's index only if fewer than `wanted` are
+    /// The number of readable slots. Reloads the producer's index only if fewer than `needed` are
     /// known.
     #[inline(always)]
-    pub(super) fn ready(&mut self, wanted: u32) -> u32 {
+    pub(super) fn ready(&mut self, needed: u32) -> u32 {
         let cached = self.limit.wrapping_sub(self.next);
-        if cached >= wanted { cached } else { self.reload() }
+        if cached >= needed { cached } else { self.reload() }
     }
 
     #[inline(always)]
@@ -270,16 +270,16 @@ mod tests {
         ) {
             let (mut producer, mut consumer) = Heap::starting_at(64, start);
             let (mut written, mut read) = (0u64, 0u64);
-            for (give, take) in bursts {
-                let give = give.min(producer.free(give));
-                for _ in 0..give {
+            for (to_push, to_pop) in bursts {
+                let to_push = to_push.min(producer.free(to_push));
+                for _ in 0..to_push {
                     producer.push(|slot| slot.store(written, Ordering::Relaxed));
                     written += 1;
                 }
                 producer.publish();
                 prop_assert_eq!(u64::from(producer.waiting()), written - read);
-                let take = take.min(consumer.ready(take));
-                for _ in 0..take {
+                let to_pop = to_pop.min(consumer.ready(to_pop));
+                for _ in 0..to_pop {
                     prop_assert_eq!(consumer.pop(|slot| slot.load(Ordering::Relaxed)), read);
                     read += 1;
                 }
@@ -289,8 +289,8 @@ mod tests {
         }
 
         #[test]
-        fn resynced_sides_continue_from_the_shared_indices(
-            (written, read, more) in (0u64..=64, 0u64..=64, 0u64..=64), start in any::<u32>(),
+        fn producer_and_consumer_resume_from_the_shared_indices(
+            (written, read, extra) in (0u64..=64, 0u64..=64, 0u64..=64), start in any::<u32>(),
         ) {
             let heap = Heap::starting_at(64, start);
             let (mut producer, mut consumer) = heap;
@@ -305,17 +305,17 @@ mod tests {
                 consumer.pop(|_| ());
             });
             consumer.release();
-            let mut next = (Producer::new(producer.backing), Consumer::new(consumer.backing));
-            next.0.resync();
-            next.1.resync();
-            let more = more.min(next.0.free(64).into());
-            prop_assert!(more + written - read <= 64);
-            (written..written + more)
-                .for_each(|n| next.0.push(|slot| slot.store(n, Ordering::Relaxed)));
-            next.0.publish();
-            prop_assert_eq!(u64::from(next.1.ready(65)), more + written - read);
-            for n in read..written + more {
-                prop_assert_eq!(next.1.pop(|slot| slot.load(Ordering::Relaxed)), n);
+            let mut sides = (Producer::new(producer.backing), Consumer::new(consumer.backing));
+            sides.0.resync();
+            sides.1.resync();
+            let extra = extra.min(sides.0.free(64).into());
+            prop_assert!(extra + written - read <= 64);
+            (written..written + extra)
+                .for_each(|n| sides.0.push(|slot| slot.store(n, Ordering::Relaxed)));
+            sides.0.publish();
+            prop_assert_eq!(u64::from(sides.1.ready(65)), extra + written - read);
+            for n in read..written + extra {
+                prop_assert_eq!(sides.1.pop(|slot| slot.load(Ordering::Relaxed)), n);
             }
         }
 

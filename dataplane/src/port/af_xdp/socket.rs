@@ -25,11 +25,11 @@ const TX_BUDGET: u32 = 256;
 const XDP_MAX_TX_SKB_BUDGET: libc::c_int = 9;
 
 /// The send buffer's size in bytes. The kernel's default holds less than a batch of full frames.
-const SEND_BUFFER: usize = 4 << 20;
+const SEND_BUFFER_BYTES: usize = 4 << 20;
 
 /// Sizes of a socket's rings, in slots: powers of two.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Sizes {
+pub(super) struct RingSizes {
     /// The size of the receive and fill rings.
     pub(super) receive: u32,
     /// The size of the transmit and completion rings.
@@ -74,7 +74,7 @@ pub(super) struct Socket {
 
 impl Socket {
     /// Sockets bound to `queue`, in the namespace of the calling thread.
-    pub(super) fn bind(queue: Queue, sizes: Sizes, memory: Memory<'_>) -> Result<Self, Error> {
+    pub(super) fn bind(queue: Queue, sizes: RingSizes, memory: Memory<'_>) -> Result<Self, Error> {
         let failed = |step| move |source| Error { queue, step, source };
         let (fd, send) = (open(queue)?, open(queue)?);
         if let Memory::Own(registration, _) = memory {
@@ -94,7 +94,7 @@ impl Socket {
 
     /// Adopts another process's sockets with these ring sizes. Call [`Socket::resync`] before
     /// using them.
-    pub(super) fn take_over(sockets: SocketPair, sizes: Sizes) -> Result<Self, Errno> {
+    pub(super) fn take_over(sockets: SocketPair, sizes: RingSizes) -> Result<Self, Errno> {
         Self::map(sockets, sizes)?.read_mode()
     }
 
@@ -106,7 +106,7 @@ impl Socket {
         self.completion.resync();
     }
 
-    fn map(sockets: SocketPair, sizes: Sizes) -> Result<Self, Errno> {
+    fn map(sockets: SocketPair, sizes: RingSizes) -> Result<Self, Errno> {
         let SocketPair { receive: fd, send } = &sockets;
         let offsets = sockopt::xdp_mmap_offsets(fd)?;
         let (rx, tx) = (XDP_PGOFF_RX_RING, XDP_PGOFF_TX_RING);
@@ -129,7 +129,7 @@ impl Socket {
         let _ =
             unsafe { set(&self.sockets.send, libc::SOL_XDP, XDP_MAX_TX_SKB_BUDGET, &TX_BUDGET) };
         // Without the privilege the default stays, and long batches take more calls.
-        let _ = sockopt::set_socket_send_buffer_size_force(&self.sockets.send, SEND_BUFFER);
+        let _ = sockopt::set_socket_send_buffer_size_force(&self.sockets.send, SEND_BUFFER_BYTES);
         self.read_mode()
     }
 
@@ -150,7 +150,7 @@ pub(super) fn anchor(
     let fd = open(queue)?;
     sockopt::set_xdp_umem_reg(&fd, registration).map_err(failed("XDP_UMEM_REG"))?;
     sockopt::set_xdp_rx_ring_size(&fd, 1).map_err(failed("XDP_RX_RING"))?;
-    set_umem_rings(&fd, Sizes { receive: 1, transmit: 1 })
+    set_umem_rings(&fd, RingSizes { receive: 1, transmit: 1 })
         .map_err(failed("the rings of packet memory"))?;
     bind(fd.as_fd(), queue, Memory::Own(registration, flags)).map_err(failed("bind"))?;
     Ok(fd)
@@ -162,7 +162,7 @@ fn open(queue: Queue) -> Result<OwnedFd, Error> {
         .map_err(|source| Error { queue, step: "socket", source })
 }
 
-fn set_umem_rings(fd: &OwnedFd, sizes: Sizes) -> Result<(), Errno> {
+fn set_umem_rings(fd: &OwnedFd, sizes: RingSizes) -> Result<(), Errno> {
     sockopt::set_xdp_umem_fill_ring_size(fd, sizes.receive)?;
     sockopt::set_xdp_umem_completion_ring_size(fd, sizes.transmit)
 }
@@ -204,30 +204,31 @@ unsafe impl<T: Sync> Send for Mapping<T> {}
 impl Offsets {
     /// `None` if the kernel's offsets are misaligned or exceed `bytes`. `slots` is the slot array's
     /// size in bytes.
-    fn new(of: XdpRingOffset, bytes: usize, slots: usize) -> Option<Self> {
-        let within = |offset: u64, align: usize, length: usize| {
-            let at = usize::try_from(offset).ok()?;
-            let inside = at.checked_add(length).is_some_and(|end| end <= bytes);
-            (at.is_multiple_of(align) && inside).then_some(at)
+    fn new(layout: XdpRingOffset, bytes: usize, slots: usize) -> Option<Self> {
+        let checked_offset = |offset: u64, align: usize, length: usize| {
+            let start = usize::try_from(offset).ok()?;
+            let fits = start.checked_add(length).is_some_and(|end| end <= bytes);
+            (start.is_multiple_of(align) && fits).then_some(start)
         };
-        let index = |offset| within(offset, align_of::<AtomicU32>(), size_of::<AtomicU32>());
+        let index =
+            |offset| checked_offset(offset, align_of::<AtomicU32>(), size_of::<AtomicU32>());
         Some(Self {
-            producer: index(of.producer)?,
-            consumer: index(of.consumer)?,
+            producer: index(layout.producer)?,
+            consumer: index(layout.consumer)?,
             // Kernels before 5.4 have no flags, and no `need_wakeup` either.
-            flags: index(of.flags?)?,
-            slots: within(of.desc, align_of::<AtomicU64>(), slots)?,
+            flags: index(layout.flags?)?,
+            slots: checked_offset(layout.desc, align_of::<AtomicU64>(), slots)?,
         })
     }
 }
 
 /// Maps a ring of `slots` elements of type `T`.
-fn map<T>(fd: &OwnedFd, page: u64, of: XdpRingOffset, slots: u32) -> Result<Mapping<T>, Errno> {
+fn map<T>(fd: &OwnedFd, page: u64, layout: XdpRingOffset, slots: u32) -> Result<Mapping<T>, Errno> {
     let slots = usize::try_from(slots).map_err(|_| Errno::INVAL)?;
-    let array = slots.checked_mul(size_of::<T>()).ok_or(Errno::INVAL)?;
-    let start = usize::try_from(of.desc).map_err(|_| Errno::INVAL)?;
-    let bytes = start.checked_add(array).ok_or(Errno::INVAL)?;
-    let offsets = Offsets::new(of, bytes, array).ok_or(Errno::INVAL)?;
+    let array_len = slots.checked_mul(size_of::<T>()).ok_or(Errno::INVAL)?;
+    let start = usize::try_from(layout.desc).map_err(|_| Errno::INVAL)?;
+    let bytes = start.checked_add(array_len).ok_or(Errno::INVAL)?;
+    let offsets = Offsets::new(layout, bytes, array_len).ok_or(Errno::INVAL)?;
     let (protection, flags) =
         (ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED | MapFlags::POPULATE);
     // SAFETY: a new mapping at an address of the kernel's choice overlaps nothing.

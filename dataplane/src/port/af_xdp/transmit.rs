@@ -5,8 +5,8 @@ use std::os::fd::AsFd;
 use rustix::net::SendFlags;
 
 use super::AfXdp;
-use super::metadata::{self, METADATA};
-use super::receive::CONTINUES;
+use super::metadata::{self, METADATA_LEN};
+use super::receive::XDP_PKT_CONTD;
 use super::ring::{Buffer, Descriptor};
 use super::umem::Buffers;
 use crate::memory::{Frame, Packet, Pool, Purpose, Return, SMALL_BYTES, Size, drain_each};
@@ -44,7 +44,7 @@ impl AfXdp {
         refused
     }
 
-    /// Lends one packet to the transmit ring, if it has room for it.
+    /// Puts one packet on the transmit ring, if it has room.
     #[inline(always)]
     fn enqueue(
         &mut self,
@@ -52,7 +52,7 @@ impl AfXdp {
         pool: &mut Pool,
         kicks: &mut u32,
     ) -> Result<(), (Packet, TransmitError)> {
-        let (mut packet, metadata) = self.prepare(packet, pool)?;
+        let (mut packet, metadata) = self.offload_checksum(packet, pool)?;
         if !self.layout.multi_buffer && packet.headroom() % SMALL_BYTES + packet.len() > SMALL_BYTES
         {
             packet = into_one_chunk(packet, pool)?;
@@ -88,14 +88,14 @@ impl AfXdp {
     #[inline(always)]
     fn write_descriptors(&mut self, slot: usize, buffers: Buffers, count: u8, metadata: bool) {
         self.in_flight += 1;
-        for (index, (at, bytes)) in (1..=count).zip(buffers) {
-            let mut options = if index < count { CONTINUES } else { 0 };
+        for (index, (offset, bytes)) in (1..=count).zip(buffers) {
+            let mut options = if index < count { XDP_PKT_CONTD } else { 0 };
             if metadata && index == 1 {
                 options |= HAS_METADATA;
             }
             #[expect(clippy::cast_possible_truncation, reason = "a piece is at most a chunk")]
             let length = bytes as u32;
-            let buffer = Buffer { address: (slot + at) as u64, length, options };
+            let buffer = Buffer { address: (slot + offset) as u64, length, options };
             self.socket.tx.push(|descriptor| descriptor.store(buffer));
         }
     }
@@ -103,7 +103,7 @@ impl AfXdp {
     /// Ensures headroom for metadata, and requests checksum offload there or completes the checksum
     /// in software. Returns whether metadata was written.
     #[inline(always)]
-    fn prepare(
+    fn offload_checksum(
         &self,
         mut packet: Packet,
         pool: &mut Pool,
@@ -111,7 +111,7 @@ impl AfXdp {
         if packet.len() < ethernet::HEADER_LEN {
             return Err((packet, TransmitError::Failed));
         }
-        if self.layout.metadata && packet.headroom() < METADATA {
+        if self.layout.metadata && packet.headroom() < METADATA_LEN {
             // This needs more pushed headers than any of heddle's encapsulations has.
             let Ok(copy) = pool.duplicate(&packet) else {
                 return Err((packet, TransmitError::Full));
@@ -122,9 +122,9 @@ impl AfXdp {
         if packet.offload.checksum != Checksum::Partial {
             return Ok((packet, false));
         }
-        let first = self.layout.buffers(packet.headroom(), packet.len()).next();
+        let first_buffer = self.layout.buffers(packet.headroom(), packet.len()).next();
         if self.layout.metadata
-            && metadata::request(&mut packet, first.map_or(0, |buffer| buffer.1))
+            && metadata::request(&mut packet, first_buffer.map_or(0, |buffer| buffer.1))
         {
             return Ok((packet, true));
         }
@@ -140,15 +140,15 @@ impl AfXdp {
     pub(super) fn kick(&mut self, kicks: &mut u32, give: &mut impl FnMut(Frame)) {
         self.socket.tx.publish();
         while *kicks > 0 && self.socket.tx.needs_wakeup() {
-            let waiting = self.socket.tx.waiting();
-            if waiting == 0 {
+            let pending = self.socket.tx.waiting();
+            if pending == 0 {
                 break;
             }
             *kicks -= 1;
             // Only the ring's progress matters, not the result: EAGAIN at the budget or with a full
             // send buffer, EBUSY if the device dropped a frame, ENETDOWN while it is down.
             let _ = rustix::net::send(self.socket.sockets.send.as_fd(), &[], SendFlags::DONTWAIT);
-            if self.reclaim_completed(give) == 0 && self.socket.tx.waiting() == waiting {
+            if self.reclaim_completed(give) == 0 && self.socket.tx.waiting() == pending {
                 break;
             }
         }
@@ -160,25 +160,25 @@ impl AfXdp {
         if self.in_flight == 0 {
             return 0;
         }
-        let done = self.socket.completion.ready(u32::MAX);
-        for _ in 0..done {
+        let count = self.socket.completion.ready(u32::MAX);
+        for _ in 0..count {
             let address = self.socket.completion.pop(|slot| slot.load(Ordering::Relaxed));
-            self.finish(address, give);
+            self.reclaim_descriptor(address, give);
         }
-        if done > 0 {
+        if count > 0 {
             self.socket.completion.release();
         }
-        done
+        count
     }
 
     /// Reclaims the descriptors that the kernel has not taken. It must not be woken afterwards.
     pub(super) fn reclaim_unsent(&mut self, frames: &mut Vec<Frame>) {
         for buffer in self.socket.tx.unconsumed(Descriptor::load) {
-            self.finish(buffer.address, &mut |frame| frames.push(frame));
+            self.reclaim_descriptor(buffer.address, &mut |frame| frames.push(frame));
         }
     }
 
-    fn finish(&mut self, address: u64, give: &mut impl FnMut(Frame)) {
+    fn reclaim_descriptor(&mut self, address: u64, give: &mut impl FnMut(Frame)) {
         let address = usize::try_from(address).unwrap_or(usize::MAX);
         match self.ledger.reclaim(&mut self.borrower, Purpose::Transmit, address) {
             Return::Frame(frame) => {

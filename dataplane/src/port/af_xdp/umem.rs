@@ -6,12 +6,13 @@ use std::sync::Arc;
 use rustix::io::Errno;
 use rustix::net::xdp::{SocketAddrXdpFlags, XdpUmemReg, XdpUmemRegFlags};
 
-use super::metadata::METADATA;
+use super::metadata::METADATA_LEN;
 use super::{Binding, Error, Mode, Queue, socket};
 use crate::memory::{Ledger, SMALL_BYTES};
 
-/// The device of the anchor: `lo`, which has index 1 in every namespace.
-const LOOPBACK: Queue = Queue { device: 1, number: 0 };
+/// The device of the socket that holds the registration: `lo`, which has index 1 in every
+/// namespace.
+const LOOPBACK_QUEUE: Queue = Queue { device: 1, number: 0 };
 
 /// [`XdpUmemReg::tx_metadata_len`] is valid (`XDP_UMEM_TX_METADATA_LEN`).
 const TX_METADATA_LEN: XdpUmemRegFlags = XdpUmemRegFlags::from_bits_retain(1 << 2);
@@ -55,23 +56,29 @@ impl Umem {
     pub fn register(ledger: Arc<Ledger>) -> Result<Self, Error> {
         let flags = SocketAddrXdpFlags::XDP_COPY | SocketAddrXdpFlags::XDP_USE_NEED_WAKEUP;
         let multi_buffer_flags = flags | SocketAddrXdpFlags::XDP_USE_SG;
-        let full =
+        let all_features =
             Layout { chunk: SMALL_BYTES, unaligned: true, metadata: true, multi_buffer: true };
         // Kernels before 6.8 lack metadata, and those before 6.6 multi-buffer frames. Both give
         // EINVAL.
-        let plain = Layout { metadata: false, ..full };
-        let single = Layout { multi_buffer: false, ..plain };
-        let mut refused = None;
-        for (layout, flags) in
-            [(full, multi_buffer_flags), (plain, multi_buffer_flags), (single, flags)]
-        {
-            match socket::anchor(LOOPBACK, layout.registration(&ledger), flags) {
+        let no_metadata = Layout { metadata: false, ..all_features };
+        let single_buffer = Layout { multi_buffer: false, ..no_metadata };
+        let mut last_error = None;
+        for (layout, flags) in [
+            (all_features, multi_buffer_flags),
+            (no_metadata, multi_buffer_flags),
+            (single_buffer, flags),
+        ] {
+            match socket::anchor(LOOPBACK_QUEUE, layout.registration(&ledger), flags) {
                 Ok(anchor) => return Ok(Self { anchor, ledger, layout }),
-                Err(error) if error.source == Errno::INVAL => refused = Some(error),
+                Err(error) if error.source == Errno::INVAL => last_error = Some(error),
                 Err(error) => return Err(error),
             }
         }
-        Err(refused.unwrap_or(Error { queue: LOOPBACK, step: "bind", source: Errno::INVAL }))
+        Err(last_error.unwrap_or(Error {
+            queue: LOOPBACK_QUEUE,
+            step: "bind",
+            source: Errno::INVAL,
+        }))
     }
 
     /// Adopts another process's registration of the same memory, from its [`anchor`](Self::anchor)
@@ -80,7 +87,7 @@ impl Umem {
         Self { anchor, ledger, layout }
     }
 
-    /// The ledger of lent frames.
+    /// The record of the frames that the kernel holds.
     pub fn ledger(&self) -> &Arc<Ledger> {
         &self.ledger
     }
@@ -90,12 +97,12 @@ impl Umem {
         self.layout
     }
 
-    /// How the sockets that share it are bound.
+    /// The bind options of the sockets that share the UMEM.
     pub fn binding(&self) -> Binding {
         Binding { mode: Mode::Copy, multi_buffer: self.layout.multi_buffer }
     }
 
-    /// The socket that keeps it registered.
+    /// The socket that keeps the UMEM registered.
     pub fn anchor(&self) -> BorrowedFd<'_> {
         self.anchor.as_fd()
     }
@@ -112,7 +119,7 @@ impl From<Layout> for u64 {
 impl From<u64> for Layout {
     fn from(word: u64) -> Self {
         let [unaligned, metadata, multi_buffer] = [4, 2, 1].map(|bit| word & bit != 0);
-        let chunk = usize::try_from(word >> 3).ok().filter(|&chunk| chunk > METADATA);
+        let chunk = usize::try_from(word >> 3).ok().filter(|&chunk| chunk > METADATA_LEN);
         let chunk = chunk.unwrap_or(SMALL_BYTES);
         Self { chunk, unaligned, metadata, multi_buffer }
     }
@@ -137,7 +144,7 @@ impl Layout {
     /// Bytes that must be free in front of a sent frame.
     #[inline(always)]
     pub(super) const fn metadata_bytes(self) -> usize {
-        if self.metadata { METADATA } else { 0 }
+        if self.metadata { METADATA_LEN } else { 0 }
     }
 
     /// Splits a frame of `length` bytes at offset `start` of its slot into buffers, each as
@@ -177,7 +184,7 @@ mod tests {
     use super::*;
     use crate::memory::RUN_BYTES;
 
-    const COPYING: Layout =
+    const COPY_LAYOUT: Layout =
         Layout { chunk: SMALL_BYTES, unaligned: true, metadata: true, multi_buffer: true };
 
     proptest! {
@@ -185,19 +192,19 @@ mod tests {
         /// (`xp_aligned_validate_desc`, `xp_unaligned_validate_desc`).
         #[test]
         fn transmit_buffers_cover_the_frame_within_kernel_limits(
-            start in METADATA..SMALL_BYTES, length in 1usize..65_600, native in any::<bool>(),
+            start in METADATA_LEN..SMALL_BYTES, length in 1usize..65_600, native in any::<bool>(),
         ) {
             let length = length.min(RUN_BYTES - start);
-            let layout = if native { Layout::NATIVE } else { COPYING };
-            let mut next = start;
-            for (at, bytes) in layout.buffers(start, length) {
-                prop_assert_eq!(at, next);
-                next += bytes;
+            let layout = if native { Layout::NATIVE } else { COPY_LAYOUT };
+            let mut next_offset = start;
+            for (offset, bytes) in layout.buffers(start, length) {
+                prop_assert_eq!(offset, next_offset);
+                next_offset += bytes;
                 let metadata = layout.metadata_bytes();
-                let inside = if native { at % layout.chunk } else { 0 };
-                prop_assert!(bytes > 0 && inside + metadata + bytes <= layout.chunk);
+                let chunk_offset = if native { offset % layout.chunk } else { 0 };
+                prop_assert!(bytes > 0 && chunk_offset + metadata + bytes <= layout.chunk);
             }
-            prop_assert_eq!(next, start + length);
+            prop_assert_eq!(next_offset, start + length);
             // The limit of an skb: its head and 17 fragments.
             prop_assert!(layout.buffers(start, length).count() <= 18);
         }

@@ -77,8 +77,8 @@ impl Bucket {
         let burst = duration_ns(rate.burst, rate.per_second);
         let burst_changed = self.burst_ns.swap(burst, Ordering::Relaxed) != burst;
         self.max_delay_ns.store(max_delay, Ordering::Relaxed);
-        let before = self.per_second.swap(rate.per_second, Ordering::Relaxed);
-        let has_changed = burst_changed || before != rate.per_second;
+        let old_rate = self.per_second.swap(rate.per_second, Ordering::Relaxed);
+        let has_changed = burst_changed || old_rate != rate.per_second;
         if has_changed {
             // After a slow rate, the clock may be many seconds ahead.
             self.clock_ns.store(0, Ordering::Relaxed);
@@ -94,13 +94,13 @@ impl Bucket {
         let earliest = now.0.saturating_sub(self.burst_ns.load(Ordering::Relaxed));
         let latest = now.0.saturating_add(self.max_delay_ns.load(Ordering::Relaxed));
         let cost = duration_ns(amount, per_second);
-        let step = |clock: u64| {
+        let advance = |clock: u64| {
             let start = clock.max(earliest);
             (start <= latest).then(|| start.saturating_add(cost))
         };
         let order = Ordering::Relaxed;
-        let before = self.clock_ns.fetch_update(order, order, step).ok()?;
-        Some(Nanos(before.max(earliest).max(now.0)))
+        let old_clock = self.clock_ns.fetch_update(order, order, advance).ok()?;
+        Some(Nanos(old_clock.max(earliest).max(now.0)))
     }
 }
 
@@ -135,11 +135,14 @@ mod tests {
         // 1 MB/s: 1,000 bytes take a millisecond.
         let meter = meter(Rate { per_second: 1_000_000, burst: 3_000 }, Rate::default());
         let now = Nanos(67_000_000_000);
-        let waits = || meter.reserve((1_000, 1), now).map(|at| at.since(now).0 / 1_000_000);
-        let first: Vec<_> = (0..6).map(|_| waits()).collect();
-        assert_eq!(first, [0, 0, 0, 0, 1, 2].map(Some), "one more than the burst goes at once");
-        let rest = std::iter::from_fn(waits).count();
-        assert!((255..=262).contains(&rest), "{rest} of 262 ms, the time of four GSO packets");
+        let delay_ms = || meter.reserve((1_000, 1), now).map(|at| at.since(now).0 / 1_000_000);
+        let delays: Vec<_> = (0..6).map(|_| delay_ms()).collect();
+        assert_eq!(delays, [0, 0, 0, 0, 1, 2].map(Some), "one more than the burst goes at once");
+        let delayed_count = std::iter::from_fn(delay_ms).count();
+        assert!(
+            (255..=262).contains(&delayed_count),
+            "{delayed_count} of 262 ms, the time of four GSO packets"
+        );
     }
 
     #[test]
@@ -149,20 +152,24 @@ mod tests {
         let (meter, now) = (Meter::default(), Nanos(67_000_000_000));
         meter.set(slow);
         while meter.reserve((65_000, 1), now).is_some() {}
-        let edition = meter.edition();
+        let version = meter.edition();
         meter.set(slow);
-        assert_eq!((meter.reserve((1, 1), now), meter.edition()), (None, edition));
+        assert_eq!((meter.reserve((1, 1), now), meter.edition()), (None, version));
         meter.set(fast);
         assert_eq!(meter.reserve((1, 1), now), Some(now));
-        assert_ne!(meter.edition(), edition);
+        assert_ne!(meter.edition(), version);
     }
 
     #[test]
     fn packet_rate_is_enforced_without_a_byte_rate() {
         let meter = meter(Rate::default(), Rate { per_second: 1_000, burst: 10 });
         let now = Nanos(67_000_000_000);
-        let at = |packets| meter.reserve((0, packets), now).unwrap().since(now).0 / 1_000_000;
-        assert_eq!([at(11), at(5), at(1)], [0, 1, 6], "a GSO packet counts as its segments");
+        let delay_ms = |packets| meter.reserve((0, packets), now).unwrap().since(now).0 / 1_000_000;
+        assert_eq!(
+            [delay_ms(11), delay_ms(5), delay_ms(1)],
+            [0, 1, 6],
+            "a GSO packet counts as its segments"
+        );
     }
 
     proptest! {
@@ -178,17 +185,17 @@ mod tests {
             let (mut now, mut sent) = (Nanos(1_000_000_000), Vec::new());
             for (bytes, pause) in packets {
                 now.0 += pause;
-                if let Some(at) = meter.reserve((bytes, 1), now) {
-                    prop_assert!(sent.last().is_none_or(|(last, _)| *last <= at), "order");
-                    sent.push((at, bytes));
+                if let Some(departure) = meter.reserve((bytes, 1), now) {
+                    prop_assert!(sent.last().is_none_or(|(last, _)| *last <= departure), "order");
+                    sent.push((departure, bytes));
                 }
             }
             for from in 0..sent.len() {
                 let mut total = 0;
-                for (at, bytes) in &sent[from..] {
+                for (departure, bytes) in &sent[from..] {
                     // The interval's last packet may have only started.
-                    let allowed = burst + at.since(sent[from].0).0 * per_second / 1_000_000_000;
-                    prop_assert!(total <= allowed + 1, "{total} of {allowed}");
+                    let max_bytes = burst + departure.since(sent[from].0).0 * per_second / 1_000_000_000;
+                    prop_assert!(total <= max_bytes + 1, "{total} of {max_bytes}");
                     total += bytes;
                 }
             }

@@ -6,7 +6,7 @@ use super::Fault;
 use crate::wire::ethernet;
 
 /// The longest frame that a truncated record is padded to: tcpdump's default snap length.
-const MAX_PADDED: usize = 256 << 10;
+const MAX_PADDED_LEN: usize = 256 << 10;
 
 /// The link layer of a capture or of one of its interfaces.
 #[derive(Debug, Clone, Copy)]
@@ -29,11 +29,11 @@ impl Link {
         self.to_ethernet(Vec::new()).map(drop)
     }
 
-    /// The frame of a record that had `original` bytes. Zeroes replace what was not captured.
-    pub(super) fn frame(self, captured: &[u8], original: u32) -> Result<Vec<u8>, Fault> {
-        let length = usize::try_from(original).unwrap_or(usize::MAX).max(captured.len());
-        if length > captured.len().max(MAX_PADDED) {
-            return Err(Fault::Snapped { captured: captured.len(), original });
+    /// The frame of a record that had `original_len` bytes. Zeroes replace what was not captured.
+    pub(super) fn frame(self, captured: &[u8], original_len: u32) -> Result<Vec<u8>, Fault> {
+        let length = usize::try_from(original_len).unwrap_or(usize::MAX).max(captured.len());
+        if length > captured.len().max(MAX_PADDED_LEN) {
+            return Err(Fault::Snapped { captured: captured.len(), original: original_len });
         }
         let mut bytes = captured.to_vec();
         bytes.resize(length.saturating_sub(self.fcs), 0);
@@ -45,8 +45,8 @@ impl Link {
     fn to_ethernet(self, record: Vec<u8>) -> Result<Vec<u8>, Fault> {
         let frame = match self.kind {
             DataLink::ETHERNET => return Ok(record),
-            DataLink::LINUX_SLL => cooked(&record, [14, 5, 6, 16]),
-            kind if u32::from(kind) == LINUX_SLL2 => cooked(&record, [0, 11, 12, 20]),
+            DataLink::LINUX_SLL => from_sll(&record, [14, 5, 6, 16]),
+            kind if u32::from(kind) == LINUX_SLL2 => from_sll(&record, [0, 11, 12, 20]),
             DataLink::RAW | DataLink::IPV4 | DataLink::IPV6 => record.first().map(|first| {
                 let ethertype = if first >> 4 == 6 { ethernet::IPV6 } else { ethernet::IPV4 };
                 [&[0; 12][..], &ethertype.to_be_bytes(), &record].concat()
@@ -61,7 +61,7 @@ const LINUX_SLL2: u32 = 276;
 
 /// A record of `tcpdump -i any`, with the offsets of its ethertype, of the sender's address length and
 /// address, and of the payload.
-fn cooked(record: &[u8], [ethertype, length, address, payload]: [usize; 4]) -> Option<Vec<u8>> {
+fn from_sll(record: &[u8], [ethertype, length, address, payload]: [usize; 4]) -> Option<Vec<u8>> {
     let (header, payload) = record.split_at_checked(payload)?;
     let source = if header[length] == 6 { &header[address..][..6] } else { &[0; 6] };
     Some([&[0; 6], source, &header[ethertype..][..2], payload].concat())

@@ -62,9 +62,6 @@ const SNAPLEN: u32 = 256 << 10;
 
 impl<W: Write> Capture<W> {
     /// A port that writes to `writer`, which is flushed when the port is closed.
-    ///
-    /// # Errors
-    /// The writer's error.
     pub fn new(port: PortId, writer: W, clock: Arc<ReplayClock>) -> io::Result<Self> {
         let header = PcapHeader {
             ts_resolution: TsResolution::NanoSecond,
@@ -135,17 +132,17 @@ mod tests {
     use super::*;
     use crate::memory::{Arena, Geometry};
 
-    /// A writer that fails after `left` bytes.
-    struct Full {
-        left: usize,
+    /// A writer that fails after `room` bytes.
+    struct LimitedWriter {
+        room: usize,
     }
 
-    impl Write for Full {
+    impl Write for LimitedWriter {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            if bytes.len() > self.left {
+            if bytes.len() > self.room {
                 return Err(io::ErrorKind::StorageFull.into());
             }
-            self.left -= bytes.len();
+            self.room -= bytes.len();
             Ok(bytes.len())
         }
 
@@ -160,16 +157,16 @@ mod tests {
 
     fn packets(pool: &mut Pool, lengths: &[usize]) -> Vec<Packet> {
         let bytes = vec![7; 66_000];
-        let holding = |len: &usize| Packet::holding(pool, PortId(0), &bytes[..*len]).unwrap();
-        lengths.iter().map(holding).collect()
+        let packet = |len: &usize| Packet::holding(pool, PortId(0), &bytes[..*len]).unwrap();
+        lengths.iter().map(packet).collect()
     }
 
     #[test]
     fn written_records_are_read_back_with_their_time_stamps() {
         let (mut pool, clock, mut file) = (pool(), Arc::new(ReplayClock::default()), Vec::new());
         let mut port = Capture::new(PortId(3), &mut file, Arc::clone(&clock)).unwrap();
-        for (at, len) in [(67, 1), (1_000_000_257, 66_000)] {
-            clock.set(Nanos(at));
+        for (time, len) in [(67, 1), (1_000_000_257, 66_000)] {
+            clock.set(Nanos(time));
             let mut batch = packets(&mut pool, &[len]);
             assert_eq!(port.transmit(&mut pool, &mut batch), Refused::default());
         }
@@ -177,19 +174,19 @@ mod tests {
         assert_eq!(pool.free(), (8, 2));
         assert!(clock.failure().is_none());
         let mut reader = Reader::new(&file[..]).unwrap();
-        let mut next =
+        let mut next_record =
             || reader.record().unwrap().map(|record| (record.time.0, record.bytes.len()));
-        assert_eq!(next(), Some((67, 1)));
-        assert_eq!(next(), Some((1_000_000_257, 66_000)));
-        assert_eq!(next(), None);
+        assert_eq!(next_record(), Some((67, 1)));
+        assert_eq!(next_record(), Some((1_000_000_257, 66_000)));
+        assert_eq!(next_record(), None);
     }
 
     #[test]
     fn write_error_is_reported_with_its_port() {
         let (mut pool, clock) = (pool(), Arc::new(ReplayClock::default()));
-        assert!(Capture::new(PortId(3), Full { left: 3 }, Arc::clone(&clock)).is_err());
-        let full = Full { left: 24 + 16 + 67 };
-        let mut port = Capture::new(PortId(3), full, Arc::clone(&clock)).unwrap();
+        assert!(Capture::new(PortId(3), LimitedWriter { room: 3 }, Arc::clone(&clock)).is_err());
+        let writer = LimitedWriter { room: 24 + 16 + 67 };
+        let mut port = Capture::new(PortId(3), writer, Arc::clone(&clock)).unwrap();
         let mut batch = packets(&mut pool, &[67, 67]);
         let refused = port.transmit(&mut pool, &mut batch);
         assert_eq!(refused, Refused { failed: 1, bytes: 67, ..Refused::default() });

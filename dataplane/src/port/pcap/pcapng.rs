@@ -12,7 +12,7 @@ use super::link::Link;
 /// The type of a section header block, the same in both byte orders.
 pub(super) const MAGIC: [u8; 4] = [0x0a, 0x0d, 0x0d, 0x0a];
 
-const INTERFACE: u32 = 1;
+const INTERFACE_BLOCK: u32 = 1;
 const OBSOLETE_PACKET: u32 = 2;
 const SIMPLE_PACKET: u32 = 3;
 const ENHANCED_PACKET: u32 = 6;
@@ -21,7 +21,7 @@ const IF_TSRESOL: u64 = 9;
 const IF_FCSLEN: u64 = 13;
 const IF_TSOFFSET: u64 = 14;
 
-const MAX_BLOCK: u32 = 16 << 20;
+const MAX_BLOCK_LEN: u32 = 16 << 20;
 const MAX_INTERFACES: usize = 1 << 17;
 
 pub(super) struct Reader<R> {
@@ -46,10 +46,10 @@ impl<R: BufRead> Reader<R> {
     pub(super) fn frame(&mut self) -> Result<Option<(Duration, Vec<u8>)>, Fault> {
         while let Some((kind, body)) = self.block()? {
             match kind {
-                INTERFACE if self.interfaces.len() == MAX_INTERFACES => {
+                INTERFACE_BLOCK if self.interfaces.len() == MAX_INTERFACES => {
                     return Err(invalid("too many interfaces"));
                 }
-                INTERFACE => {
+                INTERFACE_BLOCK => {
                     let interface =
                         self.interface(&body).ok_or(invalid("interface description"))?;
                     self.interfaces.push(interface);
@@ -77,7 +77,7 @@ impl<R: BufRead> Reader<R> {
                 _ => return Err(invalid("byte-order magic")),
             };
         }
-        let is_valid = |length: &u32| (12..=MAX_BLOCK).contains(length);
+        let is_valid = |length: &u32| (12..=MAX_BLOCK_LEN).contains(length);
         let (kind, length) = self
             .word(&block, 0)
             .zip(self.word(&block, 4).filter(is_valid))
@@ -90,9 +90,9 @@ impl<R: BufRead> Reader<R> {
     }
 
     fn append(&mut self, block: &mut Vec<u8>, length: u32) -> Result<(), Fault> {
-        let read = self.source.by_ref().take(length.into()).read_to_end(block);
-        match read.map_err(PcapError::IoError)? {
-            read if read == length as usize => Ok(()),
+        let read_len = self.source.by_ref().take(length.into()).read_to_end(block);
+        match read_len.map_err(PcapError::IoError)? {
+            read_len if read_len == length as usize => Ok(()),
             _ => Err(PcapError::IoError(std::io::ErrorKind::UnexpectedEof.into()).into()),
         }
     }
@@ -125,7 +125,7 @@ impl<R: BufRead> Reader<R> {
     fn packet(&self, body: &[u8]) -> Result<(Duration, Vec<u8>), Fault> {
         let (head, data) = body.split_first_chunk::<20>().ok_or(invalid("packet block"))?;
         let [id, high, low, captured, original] =
-            [0, 4, 8, 12, 16].map(|at| self.word(head, at).unwrap_or(0));
+            [0, 4, 8, 12, 16].map(|offset| self.word(head, offset).unwrap_or(0));
         let interface = self.interfaces.get(id as usize).ok_or(Fault::Interface(id))?;
         let data = data.get(..captured as usize).ok_or(invalid("captured length"))?;
         Ok((
@@ -134,8 +134,8 @@ impl<R: BufRead> Reader<R> {
         ))
     }
 
-    fn word(&self, bytes: &[u8], at: usize) -> Option<u32> {
-        u32::try_from(self.number(bytes.get(at..at + 4)?)).ok()
+    fn word(&self, bytes: &[u8], offset: usize) -> Option<u32> {
+        u32::try_from(self.number(bytes.get(offset..offset + 4)?)).ok()
     }
 
     /// Decodes an integer in the section's byte order.

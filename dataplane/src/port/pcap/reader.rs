@@ -115,16 +115,16 @@ impl<R: Read> Reader<R> {
 impl<R: Read> Format<R> {
     fn open(source: R) -> Result<Self, Fault> {
         let source = match peek(source)? {
-            (start, source) if start.starts_with(&[0x1f, 0x8b]) => {
+            (magic, source) if magic.starts_with(&[0x1f, 0x8b]) => {
                 Source::Gzip(Box::new(MultiGzDecoder::new(source)))
             }
             (_, source) => Source::Plain(source),
         };
-        let (start, source) = peek(source)?;
-        match start[..] {
+        let (magic, source) = peek(source)?;
+        match magic[..] {
             [] => Err(Fault::Empty),
             [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => Err(Fault::Utf16),
-            _ if start == pcapng::MAGIC => {
+            _ if magic == pcapng::MAGIC => {
                 Ok(Self::PcapNg(pcapng::Reader::new(BufReader::new(source))))
             }
             _ => {
@@ -147,9 +147,9 @@ impl<R: Read> Read for Source<R> {
 
 /// Reads up to four bytes, and returns them with a source that still includes them.
 fn peek<R: Read>(mut source: R) -> Result<(Vec<u8>, Peeked<R>), Fault> {
-    let mut start = Vec::new();
-    source.by_ref().take(4).read_to_end(&mut start).map_err(PcapError::IoError)?;
-    Ok((start.clone(), Cursor::new(start).chain(source)))
+    let mut magic = Vec::new();
+    source.by_ref().take(4).read_to_end(&mut magic).map_err(PcapError::IoError)?;
+    Ok((magic.clone(), Cursor::new(magic).chain(source)))
 }
 
 fn next_of_pcap<R: Read>(reader: &mut PcapReader<R>) -> Result<Option<(Duration, Vec<u8>)>, Fault> {
@@ -168,7 +168,7 @@ fn in_range((time, bytes): (Duration, Vec<u8>)) -> Result<Record, Fault> {
     fits.then(|| Record { time: Nanos::from(time), bytes }).ok_or(Fault::Time(time))
 }
 
-/// The library's message omits the I/O error.
+/// Formats an error, including the I/O error that the library's message omits.
 fn error_message(error: &PcapError) -> String {
     match error {
         PcapError::IoError(error) => error.to_string(),
@@ -214,7 +214,7 @@ mod tests {
         writer.into_inner()
     }
 
-    fn first(file: &[u8]) -> Result<Option<Record>, CaptureError> {
+    fn first_record(file: &[u8]) -> Result<Option<Record>, CaptureError> {
         Reader::new(file)?.record()
     }
 
@@ -225,7 +225,7 @@ mod tests {
             [(TsResolution::MicroSecond, 123_456_000), (TsResolution::NanoSecond, 123_456_789)]
         {
             let header = PcapHeader { ts_resolution: resolution, ..PcapHeader::default() };
-            let record = first(&pcap(header, &[(time, 67, 67)])).unwrap().unwrap();
+            let record = first_record(&pcap(header, &[(time, 67, 67)])).unwrap().unwrap();
             assert_eq!(record.time.0, 1_700_000_000_000_000_000 + nanos);
         }
         let resolution = InterfaceDescriptionOption::IfTsResol;
@@ -237,7 +237,7 @@ mod tests {
             (vec![resolution(127)], u64::MAX, 0),
             (vec![resolution(0xff)], u64::MAX, 0),
         ] {
-            let record = first(&pcapng(options, units)).unwrap().unwrap();
+            let record = first_record(&pcapng(options, units)).unwrap().unwrap();
             assert_eq!((record.time.0, record.bytes.len()), (nanos, 67));
         }
     }
@@ -262,8 +262,8 @@ mod tests {
             let mut compressed = Vec::new();
             let mut encoder = flate2::read::GzEncoder::new(&file[..], flate2::Compression::fast());
             encoder.read_to_end(&mut compressed).unwrap();
-            assert_eq!(first(&compressed).unwrap().unwrap().bytes, [7; 67]);
-            assert!(first(&compressed[..compressed.len() / 2]).is_err());
+            assert_eq!(first_record(&compressed).unwrap().unwrap().bytes, [7; 67]);
+            assert!(first_record(&compressed[..compressed.len() / 2]).is_err());
         }
     }
 
@@ -280,7 +280,7 @@ mod tests {
         let file: Vec<u8> =
             [section, interface, packet].concat().into_iter().flat_map(u32::to_be_bytes).collect();
         assert_eq!(
-            first(&file).unwrap(),
+            first_record(&file).unwrap(),
             Some(Record { time: Nanos(67_000), bytes: vec![1, 2, 3, 4] })
         );
     }
@@ -288,14 +288,15 @@ mod tests {
     #[test]
     fn unsupported_link_types_and_non_captures_are_rejected() {
         let header = PcapHeader { datalink: DataLink::PPP, ..PcapHeader::default() };
-        let refused = |file: &[u8]| first(file).unwrap_err();
-        let CaptureError { record, fault } = refused(&pcap(header, &[]));
+        let error_of = |file: &[u8]| first_record(file).unwrap_err();
+        let CaptureError { record, fault } = error_of(&pcap(header, &[]));
         assert!(record == 0 && matches!(fault, Fault::LinkType(DataLink::PPP)), "{fault}");
-        assert!(matches!(refused(b"").fault, Fault::Empty));
-        assert!(matches!(refused(b"\xff\xfe\xd4\0").fault, Fault::Utf16));
-        assert!(matches!(refused(b"this is no capture").fault, Fault::Format(_)));
-        let late = pcapng(vec![InterfaceDescriptionOption::IfTsResol(0)], u64::from(u32::MAX) + 1);
-        assert!(matches!(refused(&late).fault, Fault::Time(_)));
+        assert!(matches!(error_of(b"").fault, Fault::Empty));
+        assert!(matches!(error_of(b"\xff\xfe\xd4\0").fault, Fault::Utf16));
+        assert!(matches!(error_of(b"this is no capture").fault, Fault::Format(_)));
+        let late_file =
+            pcapng(vec![InterfaceDescriptionOption::IfTsResol(0)], u64::from(u32::MAX) + 1);
+        assert!(matches!(error_of(&late_file).fault, Fault::Time(_)));
     }
 
     #[test]
@@ -305,20 +306,20 @@ mod tests {
         writer.write_block(&interface.into_block()).unwrap();
         let packet = SimplePacketBlock { original_len: 4, data: vec![7; 4].into() };
         writer.write_block(&packet.into_block()).unwrap();
-        let CaptureError { record, fault } = first(&writer.into_inner()).unwrap_err();
+        let CaptureError { record, fault } = first_record(&writer.into_inner()).unwrap_err();
         assert!(record == 1 && matches!(fault, Fault::Timeless), "{fault}");
     }
 
     #[test]
     fn truncated_file_gives_an_error_or_end_of_file() {
-        let whole = pcap(PcapHeader::default(), &[(Duration::from_secs(1), 67, 67)]);
-        for length in 0..whole.len() {
+        let file = pcap(PcapHeader::default(), &[(Duration::from_secs(1), 67, 67)]);
+        for length in 0..file.len() {
             // A file that ends after its header is a valid empty capture.
-            assert_eq!(first(&whole[..length]).is_ok(), length == 24, "of {length} bytes");
+            assert_eq!(first_record(&file[..length]).is_ok(), length == 24, "of {length} bytes");
         }
-        let whole = pcapng(vec![], 1);
-        for length in 0..whole.len() {
-            assert!(!matches!(first(&whole[..length]), Ok(Some(_))), "of {length} bytes");
+        let file = pcapng(vec![], 1);
+        for length in 0..file.len() {
+            assert!(!matches!(first_record(&file[..length]), Ok(Some(_))), "of {length} bytes");
         }
     }
 }

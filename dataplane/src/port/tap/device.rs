@@ -37,10 +37,10 @@ pub struct TapError {
 pub fn open(name: &str, queues: usize) -> Result<Vec<OwnedFd>, TapError> {
     let failed = |step| move |source| TapError { device: name.to_owned(), step, source };
     let queues = open_unsteered(name, queues)?;
-    if let Some(first) = queues.first() {
+    if let Some(queue) = queues.first() {
         let program =
             steering::load(Layer::Ethernet).map_err(failed("loading the steering program"))?;
-        set_by_pointer(first, libc::TUNSETSTEERINGEBPF, program.as_raw_fd())
+        set_by_pointer(queue, libc::TUNSETSTEERINGEBPF, program.as_raw_fd())
             .map_err(failed("TUNSETSTEERINGEBPF"))?;
     }
     Ok(queues)
@@ -48,9 +48,6 @@ pub fn open(name: &str, queues: usize) -> Result<Vec<OwnedFd>, TapError> {
 
 /// Like [`open`], but the kernel spreads packets by its own flow hash. That suits a device that is
 /// only read.
-///
-/// # Errors
-/// As [`open`].
 pub fn open_unsteered(name: &str, queues: usize) -> Result<Vec<OwnedFd>, TapError> {
     let failed = |source| TapError { device: name.to_owned(), step: "TUNSETOFFLOAD", source };
     let queues: Vec<OwnedFd> = (0..queues).map(|_| open_queue(name)).collect::<Result<_, _>>()?;
@@ -106,8 +103,8 @@ pub(in crate::port) fn open_queue(name: &str) -> Result<OwnedFd, TapError> {
 fn attach(queue: &OwnedFd, name: &str) -> Result<(), Errno> {
     // SAFETY: all zeroes are a valid `ifreq`.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
-    let space = request.ifr_name.len();
-    if name.is_empty() || name.len() >= space {
+    let max_len = request.ifr_name.len();
+    if name.is_empty() || name.len() >= max_len {
         return Err(Errno::NAMETOOLONG);
     }
     for (to, from) in request.ifr_name.iter_mut().zip(name.bytes()) {

@@ -79,14 +79,14 @@ pub(super) fn receive(
     let mut bytes = 0;
     for _ in 0..budget {
         let Some(mut buffer) = ScatterBuffer::new(pool, port) else { break };
-        let read = match rustix::io::readv(queue, &mut buffer.vectors()) {
-            Ok(read) => read,
+        let read_len = match rustix::io::readv(queue, &mut buffer.vectors()) {
+            Ok(read_len) => read_len,
             Err(error) => {
                 buffer.free(pool);
                 return status_after(error);
             }
         };
-        match buffer.into_packet(read, pool) {
+        match buffer.into_packet(read_len, pool) {
             Ok(packet) => {
                 bytes += packet.len();
                 batch.push(packet);
@@ -102,8 +102,8 @@ pub(super) fn receive(
 
 /// Writes the first message: a TAP takes one per call.
 fn write(queue: BorrowedFd<'_>, messages: &[&[IoSlice<'_>]]) -> Result<usize, Errno> {
-    let first = messages.first().copied().unwrap_or_default();
-    rustix::io::writev(queue, first).map(|_| 1)
+    let message = messages.first().copied().unwrap_or_default();
+    rustix::io::writev(queue, message).map(|_| 1)
 }
 
 fn status_after(error: Errno) -> ReceiveStatus {

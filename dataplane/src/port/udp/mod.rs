@@ -75,7 +75,7 @@ pub struct Queue {
     sender: Sender,
     /// Messages received since the kernel's drop counter was last read.
     since_drop_poll: usize,
-    /// The value of that counter at the last read.
+    /// The kernel's drop counter at the last read.
     lost: u32,
 }
 
@@ -119,7 +119,7 @@ impl Queue {
     #[inline]
     fn next(&mut self, pool: &mut Pool) -> Option<Result<Packet, Reason>> {
         let (mut packet, message) = match self.buffers.next(pool)? {
-            Ok(found) => found,
+            Ok(datagram) => datagram,
             Err(reason) => return Some(Err(reason)),
         };
         if outer::prepend(self.local, &mut packet, message).is_some() {
@@ -142,8 +142,8 @@ impl Queue {
         self.since_drop_poll += self.buffers.fill(self.receiving.as_fd(), limit, pool)?;
         if self.since_drop_poll >= DROP_POLL_MESSAGES {
             let lost = system::drops(self.receiving.as_fd()).unwrap_or(self.lost);
-            let more = u64::from(lost.wrapping_sub(self.lost));
-            counters.count_lost(drops::QUEUE_FULL, more);
+            let new_drops = u64::from(lost.wrapping_sub(self.lost));
+            counters.count_lost(drops::QUEUE_FULL, new_drops);
             (self.since_drop_poll, self.lost) = (0, lost);
         }
         Ok(())
@@ -162,16 +162,16 @@ impl Port for Queue {
         if let Some(port) = self.tap {
             return tap::receive(self.receiving.as_fd(), port, pool, batch, budget, counters);
         }
-        let (mut left, mut bytes) = (budget, 0);
-        while left > 0 && bytes < BATCH_BYTES {
+        let (mut room, mut bytes) = (budget, 0);
+        while room > 0 && bytes < BATCH_BYTES {
             match self.next(pool) {
                 Some(Ok(packet)) => {
                     bytes += packet.len();
-                    left -= 1;
+                    room -= 1;
                     batch.push(packet);
                 }
                 Some(Err(reason)) => counters.count_lost(reason, 1),
-                None => match self.fill(left, pool, counters) {
+                None => match self.fill(room, pool, counters) {
                     Ok(()) => {}
                     Err(Errno::AGAIN) => return ReceiveStatus::Empty,
                     // The pool is empty, or the socket reported a pending error.

@@ -90,8 +90,8 @@ pub(super) fn prepend(local: SocketAddr, packet: &mut Packet, received: &Receive
     match local.ip() {
         IpAddr::V4(local) => {
             packet.push_front(V4_LEN_U16)?;
-            let total = u16::try_from(ipv4::HEADER_LEN + length).ok()?;
-            let mut ip = ipv4_header(received, local.octets(), total);
+            let total_len = u16::try_from(ipv4::HEADER_LEN + length).ok()?;
+            let mut ip = ipv4_header(received, local.octets(), total_len);
             ipv4::fill_checksum(ip.as_mut_bytes());
             write_headers(packet, ethernet::IPV4, &ip, &udp)
         }
@@ -110,11 +110,11 @@ const V6_LEN_U16: u16 = V6_LEN as u16;
 
 /// The IPv4 header, without its checksum.
 #[inline(always)]
-fn ipv4_header(received: &Received, local: [u8; 4], total: u16) -> ipv4::Header {
+fn ipv4_header(received: &Received, local: [u8; 4], total_len: u16) -> ipv4::Header {
     ipv4::Header {
         version_ihl: VERSION_IHL,
         type_of_service: received.traffic_class,
-        total_length: U16::new(total),
+        total_length: U16::new(total_len),
         identification: U16::ZERO,
         flags_fragment_offset: U16::new(ipv4::DONT_FRAGMENT),
         time_to_live: TTL,
@@ -159,7 +159,7 @@ fn write_headers(
 /// Writes a header to the start of `bytes`; returns the rest.
 #[inline(always)]
 fn write<'a>(bytes: &'a mut [u8], header: &(impl IntoBytes + Immutable)) -> Option<&'a mut [u8]> {
-    let (place, rest) = bytes.split_at_mut_checked(size_of_val(header))?;
-    header.write_to(place).ok()?;
+    let (target, rest) = bytes.split_at_mut_checked(size_of_val(header))?;
+    header.write_to(target).ok()?;
     Some(rest)
 }

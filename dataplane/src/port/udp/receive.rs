@@ -20,7 +20,7 @@ use crate::memory::{Frame, Packet, Pool, Size};
 use crate::port::scatter::BATCH_BYTES;
 
 /// The maximum number of I/O vectors per call.
-const VECTORS: usize = 256;
+const MAX_VECTORS: usize = 256;
 
 const MAX_MESSAGE_LEN: usize = u16::MAX as usize;
 
@@ -42,7 +42,7 @@ pub(super) struct ReceiveBuffers {
     depth: usize,
     /// For each message, the predicted number of slots of the predicted size.
     slots: Vec<Packet>,
-    /// For each message, a run for the bytes beyond the prediction.
+    /// For each message, a large slot for the bytes beyond the prediction.
     runs: Vec<Packet>,
     arrived: [Received; MESSAGES],
     /// The numbers of messages received, and already split.
@@ -65,7 +65,7 @@ impl ReceiveBuffers {
             port,
             prediction: Prediction { size: SMALL_CAPACITY, count: 1 },
             depth: 1,
-            slots: Vec::with_capacity(VECTORS),
+            slots: Vec::with_capacity(MAX_VECTORS),
             runs: Vec::with_capacity(MESSAGES),
             arrived: [Received::default(); MESSAGES],
             count: 0,
@@ -80,18 +80,18 @@ impl ReceiveBuffers {
         let number = self.split;
         let message = *self.arrived[..self.count].get(number)?;
         let size = if message.segment == 0 { message.len } else { message.segment };
-        let part = self.at..message.len.min(self.at + size);
-        self.at = part.end;
+        let range = self.at..message.len.min(self.at + size);
+        self.at = range.end;
         if self.at == message.len || message.truncated {
             (self.at, self.split) = (0, number + 1);
         }
         if message.truncated {
             return Some(Err(drops::OVERSIZED));
         }
-        let whole = size == self.prediction.size || part.len() == message.len;
-        let packet = match self.slot_of(number, &part).filter(|_| whole) {
-            Some(slot) => self.take(slot, part.len(), pool),
-            None => self.copy(number, part, pool),
+        let is_whole = size == self.prediction.size || range.len() == message.len;
+        let packet = match self.slot_of(number, &range).filter(|_| is_whole) {
+            Some(slot) => self.take(slot, range.len(), pool),
+            None => self.copy(number, range, pool),
         };
         Some(packet.map(|packet| (packet, &self.arrived[number])))
     }
@@ -110,7 +110,7 @@ impl ReceiveBuffers {
         self.update_prediction(pool);
         let requested = self.reserve(self.depth.min(limit).min(self.prediction.depth()), pool)?;
         (self.count, self.split) = (0, 0);
-        let mut vectors = ArrayVec::<_, VECTORS>::new();
+        let mut vectors = ArrayVec::<_, MAX_VECTORS>::new();
         let targets =
             self.slots.chunks_exact_mut(self.prediction.count).zip(&mut self.runs).take(requested);
         for (slots, run) in targets {
@@ -159,64 +159,64 @@ impl ReceiveBuffers {
             let Some(run) = allocate(pool, self.port, Size::Run, MAX_MESSAGE_LEN) else { break };
             self.runs.push(run);
         }
-        let wanted = messages * self.prediction.count;
-        while self.slots.len() < wanted && self.prediction.free(pool) > self.slots.len() {
+        let slot_count = messages * self.prediction.count;
+        while self.slots.len() < slot_count && self.prediction.free(pool) > self.slots.len() {
             let Some(slot) = self.prediction.slot(pool, self.port) else { break };
             self.slots.push(slot);
         }
         self.prediction.count = self.prediction.count.min(self.slots.len());
-        let possible = self.slots.len().checked_div(self.prediction.count).unwrap_or(0);
-        let messages = messages.min(self.runs.len()).min(possible);
+        let max_messages = self.slots.len().checked_div(self.prediction.count).unwrap_or(0);
+        let messages = messages.min(self.runs.len()).min(max_messages);
         if messages == 0 { Err(Errno::NOBUFS) } else { Ok(messages) }
     }
 
     /// The slot that holds exactly this byte range of a message, if there is one.
     #[inline(always)]
-    fn slot_of(&self, message: usize, part: &Range<usize>) -> Option<usize> {
+    fn slot_of(&self, message: usize, range: &Range<usize>) -> Option<usize> {
         let Prediction { size, count } = self.prediction;
-        let number = part.start / size;
-        let inside = number < count && part.start == number * size && part.len() <= size;
-        // A datagram that fits a small slot must not occupy a run.
-        let fits = self.prediction.class() == Size::Small || part.len() > SMALL_CAPACITY;
-        (inside && fits).then_some(message * count + number)
+        let number = range.start / size;
+        let is_aligned = number < count && range.start == number * size && range.len() <= size;
+        // A datagram that fits a small slot must not occupy a large one.
+        let fits = self.prediction.class() == Size::Small || range.len() > SMALL_CAPACITY;
+        (is_aligned && fits).then_some(message * count + number)
     }
 
     /// Takes the packet out of a slot, and replaces the slot. Without a free slot, the packet is
     /// dropped.
     #[inline(always)]
     fn take(&mut self, slot: usize, len: usize, pool: &mut Pool) -> Result<Packet, Reason> {
-        let next = self.prediction.slot(pool, self.port).ok_or(drops::NO_MEMORY)?;
-        let mut packet = mem::replace(&mut self.slots[slot], next);
+        let new_slot = self.prediction.slot(pool, self.port).ok_or(drops::NO_MEMORY)?;
+        let mut packet = mem::replace(&mut self.slots[slot], new_slot);
         let fits = packet.set_len(len);
         debug_assert!(fits, "shorter than before");
         Ok(packet)
     }
 
     /// Copies a byte range of a message into a new packet.
-    fn copy(&self, message: usize, part: Range<usize>, pool: &mut Pool) -> Result<Packet, Reason> {
-        let mut packet = Packet::with_room(pool, self.port, part.len())?;
-        let fits = packet.set_len(part.len());
+    fn copy(&self, message: usize, range: Range<usize>, pool: &mut Pool) -> Result<Packet, Reason> {
+        let mut packet = Packet::with_room(pool, self.port, range.len())?;
+        let fits = packet.set_len(range.len());
         debug_assert!(fits, "the slot was chosen for this length");
-        let (mut rest, mut at) = (packet.data_mut(), part.start);
+        let (mut rest, mut offset) = (packet.data_mut(), range.start);
         while !rest.is_empty() {
-            let piece = self.bytes(message, at);
+            let piece = self.bytes(message, offset);
             let len = piece.len().min(rest.len());
             let (target, remaining) = rest.split_at_mut(len);
             target.copy_from_slice(&piece[..len]);
-            (rest, at) = (remaining, at + len);
+            (rest, offset) = (remaining, offset + len);
         }
         Ok(packet)
     }
 
-    /// A message's bytes from offset `at` to the end of their slot; not empty if `at` is inside the
-    /// message.
-    fn bytes(&self, message: usize, at: usize) -> &[u8] {
+    /// A message's bytes from `offset` to the end of their slot; not empty if `offset` is inside
+    /// the message.
+    fn bytes(&self, message: usize, offset: usize) -> &[u8] {
         let Prediction { size, count } = self.prediction;
-        let (number, from) = (at / size, at % size);
+        let (number, from) = (offset / size, offset % size);
         if number < count {
             &self.slots[message * count + number].data()[from..]
         } else {
-            &self.runs[message].data()[at - count * size..]
+            &self.runs[message].data()[offset - count * size..]
         }
     }
 }
@@ -224,25 +224,25 @@ impl ReceiveBuffers {
 impl Prediction {
     /// The maximum number of messages per call.
     fn depth(self) -> usize {
-        let by_vectors = VECTORS / (self.count + 1);
+        let by_vectors = MAX_VECTORS / (self.count + 1);
         by_vectors.min(BATCH_BYTES / (self.count * self.size)).clamp(1, MESSAGES)
     }
 
     /// The next prediction: the datagram size and count of the messages that did not fit one slot.
     /// The count decays by one, since long messages alternate with short ones.
     fn after(self, messages: &[Received]) -> Self {
-        let mut next = self;
+        let mut prediction = self;
         let mut count = 1;
         for message in messages.iter().filter(|message| message.len > self.size) {
             let size = if message.segment == 0 { message.len } else { message.segment };
             if size >= MIN_SCATTER_LEN {
-                next.size = size;
+                prediction.size = size;
                 count = count.max(message.len.div_ceil(size));
             }
         }
         let min_count = if messages.is_empty() { self.count } else { self.count.saturating_sub(1) };
-        next.count = count.max(min_count).clamp(1, MAX_MESSAGE_LEN.div_ceil(next.size));
-        next
+        prediction.count = count.max(min_count).clamp(1, MAX_MESSAGE_LEN.div_ceil(prediction.size));
+        prediction
     }
 
     /// The size class that holds one datagram.
@@ -277,8 +277,11 @@ mod tests {
     use crate::memory::{Arena, Geometry};
 
     /// Messages from `(length, segment size)` pairs.
-    fn messages(of: &[(usize, usize)]) -> Vec<Received> {
-        of.iter().map(|&(len, segment)| Received { len, segment, ..Received::default() }).collect()
+    fn messages(sizes: &[(usize, usize)]) -> Vec<Received> {
+        sizes
+            .iter()
+            .map(|&(len, segment)| Received { len, segment, ..Received::default() })
+            .collect()
     }
 
     #[test]
@@ -294,9 +297,9 @@ mod tests {
     }
 
     #[test]
-    fn prediction_follows_gro_batches_and_ignores_short_messages() {
-        let first = Prediction { size: SMALL_CAPACITY, count: 1 };
-        let batch = first.after(&messages(&[(100, 0), (44 * 1472 + 3, 1472), (1472, 0)]));
+    fn size_prediction_follows_gro_batches_and_ignores_short_messages() {
+        let initial = Prediction { size: SMALL_CAPACITY, count: 1 };
+        let batch = initial.after(&messages(&[(100, 0), (44 * 1472 + 3, 1472), (1472, 0)]));
         assert_eq!(batch, Prediction { size: 1472, count: 45 });
         assert_eq!(
             batch.after(&messages(&[(100, 0), (1000, 100)])),
@@ -308,8 +311,8 @@ mod tests {
         assert_eq!(batch.after(&messages(&[(8972, 0)])), Prediction { size: 8972, count: 8 });
         assert_eq!(batch.after(&messages(&[(65_507, 0)])), Prediction { size: 65_507, count: 2 });
         for size in MIN_SCATTER_LEN..=MAX_MESSAGE_LEN {
-            let prediction = first.after(&messages(&[(MAX_MESSAGE_LEN, size)]));
-            assert!(prediction.depth() * (prediction.count + 1) <= VECTORS, "{prediction:?}");
+            let prediction = initial.after(&messages(&[(MAX_MESSAGE_LEN, size)]));
+            assert!(prediction.depth() * (prediction.count + 1) <= MAX_VECTORS, "{prediction:?}");
         }
     }
 

@@ -101,27 +101,27 @@ pub fn open(options: &Options) -> Result<Vec<Sockets>, Error> {
         return Err(Error::None { workers, sending });
     }
     // The first socket binds exclusively, to detect conflicts, and only then lets the others join.
-    let first = receiving(options, false)?;
-    let share = sockopt::set_socket_reuseport(&first, true);
-    share.map_err(refused(options, "SO_REUSEPORT"))?;
-    let others = (1..workers).map(|_| receiving(options, true));
-    std::iter::once(Ok(first)).chain(others).map(|socket| with_senders(options, socket?)).collect()
+    let first_socket = open_receiver(options, false)?;
+    let result = sockopt::set_socket_reuseport(&first_socket, true);
+    result.map_err(refused(options, "SO_REUSEPORT"))?;
+    let siblings = (1..workers).map(|_| open_receiver(options, true));
+    std::iter::once(Ok(first_socket))
+        .chain(siblings)
+        .map(|socket| with_senders(options, socket?))
+        .collect()
 }
 
 /// Opens the sending sockets of a worker that receives by `receiving`: a socket, or a queue of the
 /// TAP behind a VXLAN device.
-///
-/// # Errors
-/// [`Error::NoAddress`], [`Error::System`].
 pub fn with_senders(options: &Options, receiving: OwnedFd) -> Result<Sockets, Error> {
-    let sending = (0..options.sending).map(|_| sender(options)).collect::<Result<_, _>>()?;
+    let sending = (0..options.sending).map(|_| open_sender(options)).collect::<Result<_, _>>()?;
     Ok(Sockets { local: SocketAddr::new(options.address, options.port), receiving, sending })
 }
 
-fn receiving(options: &Options, shared: bool) -> Result<OwnedFd, Error> {
+fn open_receiver(options: &Options, reuse_port: bool) -> Result<OwnedFd, Error> {
     let socket = socket(options)?;
     let failed = |step| refused(options, step);
-    sockopt::set_socket_reuseport(&socket, shared).map_err(failed("SO_REUSEPORT"))?;
+    sockopt::set_socket_reuseport(&socket, reuse_port).map_err(failed("SO_REUSEPORT"))?;
     sockopt::set_socket_recv_buffer_size_force(&socket, options.receive_bytes / 2)
         .map_err(failed("SO_RCVBUFFORCE"))?;
     system::enable_gro(&socket).map_err(failed("UDP_GRO"))?;
@@ -135,7 +135,7 @@ fn receiving(options: &Options, shared: bool) -> Result<OwnedFd, Error> {
 }
 
 /// Opens a transmit socket with its own source port, which drops everything that it receives.
-fn sender(options: &Options) -> Result<OwnedFd, Error> {
+fn open_sender(options: &Options) -> Result<OwnedFd, Error> {
     let socket = socket(options)?;
     let failed = |step| refused(options, step);
     attach_filter(&socket, &DROP_ALL).map_err(failed("SO_ATTACH_FILTER"))?;
@@ -143,7 +143,7 @@ fn sender(options: &Options) -> Result<OwnedFd, Error> {
     Ok(socket)
 }
 
-/// A socket with the options that both kinds have.
+/// Creates a UDP socket with the options that receive and transmit sockets share.
 fn socket(options: &Options) -> Result<OwnedFd, Error> {
     let failed = |step| refused(options, step);
     let v4 = options.address.is_ipv4();

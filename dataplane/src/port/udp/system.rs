@@ -100,26 +100,27 @@ pub(super) fn receive(
     received: &mut [Received; MESSAGES],
 ) -> Result<usize, Errno> {
     let vectors = vectors.chunks_exact_mut(count.max(1)).take(MESSAGES);
-    let mut extras = ArrayVec::<_, MESSAGES>::new();
-    extras.extend((0..vectors.len()).map(|_| (SockAddr::default(), Control::EMPTY)));
+    let mut metadata = ArrayVec::<_, MESSAGES>::new();
+    metadata.extend((0..vectors.len()).map(|_| (SockAddr::default(), Control::EMPTY)));
     let mut messages = ArrayVec::<_, MESSAGES>::new();
-    messages.extend(extras.iter().map(|_| EMPTY_MMSGHDR));
-    let mut wanted = 0;
-    for ((message, vectors), (name, control)) in messages.iter_mut().zip(vectors).zip(&mut extras) {
+    messages.extend(metadata.iter().map(|_| EMPTY_MMSGHDR));
+    let mut vlen = 0;
+    for ((message, vectors), (name, control)) in messages.iter_mut().zip(vectors).zip(&mut metadata)
+    {
         let header = &mut message.msg_hdr;
         (header.msg_iov, header.msg_iovlen) = (vectors.as_mut_ptr().cast(), vectors.len());
         (header.msg_name, header.msg_namelen) = ((&raw mut *name).cast(), SOCKADDR_LEN);
         header.msg_control = control.0.as_mut_ptr().cast();
         header.msg_controllen = size_of::<Control>();
-        wanted += 1;
+        vlen += 1;
     }
     let (fd, timeout) = (socket.as_raw_fd(), std::ptr::null_mut());
     // SAFETY: an `IoSliceMut` is an `iovec` whose bytes are writable; names and control
-    // buffers have their stated lengths; `wanted` messages are filled in; all outlive the call.
+    // buffers have their stated lengths; `vlen` messages are filled in; all outlive the call.
     let count =
-        unsafe { libc::recvmmsg(fd, messages.as_mut_ptr(), wanted, libc::MSG_DONTWAIT, timeout) };
+        unsafe { libc::recvmmsg(fd, messages.as_mut_ptr(), vlen, libc::MSG_DONTWAIT, timeout) };
     let count = usize::try_from(count).map_err(|_| last_error())?;
-    let parts = messages.iter().zip(&extras).take(count);
+    let parts = messages.iter().zip(&metadata).take(count);
     for (received, (message, (name, control))) in received.iter_mut().zip(parts) {
         *received = describe(message, control, name);
     }
@@ -160,9 +161,9 @@ pub(super) fn send(socket: BorrowedFd<'_>, messages: &[Message<'_>]) -> Result<u
     controls.extend(messages.iter().take(MESSAGES).map(|_| Control::EMPTY));
     let mut headers = ArrayVec::<_, MESSAGES>::new();
     headers.extend(controls.iter().map(|_| EMPTY_MMSGHDR));
-    let mut wanted = 0;
+    let mut vlen = 0;
     for ((header, control), message) in headers.iter_mut().zip(&mut controls).zip(messages) {
-        let used = control.write_for(message);
+        let used_len = control.write_for(message);
         let header = &mut header.msg_hdr;
         // The kernel only reads these buffers.
         header.msg_name = (&raw const *message.to).cast_mut().cast();
@@ -170,13 +171,13 @@ pub(super) fn send(socket: BorrowedFd<'_>, messages: &[Message<'_>]) -> Result<u
         header.msg_iov = message.payloads.as_ptr().cast_mut().cast();
         header.msg_iovlen = message.payloads.len();
         header.msg_control = control.0.as_mut_ptr().cast();
-        header.msg_controllen = used;
-        wanted += 1;
+        header.msg_controllen = used_len;
+        vlen += 1;
     }
     let fd = socket.as_raw_fd();
     // SAFETY: an `IoSlice` is an `iovec` whose bytes may be read; names and control messages have
-    // their stated lengths; `wanted` messages are filled in; all outlive the call.
-    let count = unsafe { libc::sendmmsg(fd, headers.as_mut_ptr(), wanted, libc::MSG_DONTWAIT) };
+    // their stated lengths; `vlen` messages are filled in; all outlive the call.
+    let count = unsafe { libc::sendmmsg(fd, headers.as_mut_ptr(), vlen, libc::MSG_DONTWAIT) };
     usize::try_from(count).map_err(|_| last_error())
 }
 
@@ -196,7 +197,7 @@ pub(super) fn enable_gro(socket: impl AsFd) -> Result<(), Errno> {
 /// The kernel's error, before Linux 4.12.
 pub(super) fn drops(socket: BorrowedFd<'_>) -> Result<u32, Errno> {
     let mut values = [0u32; MEMINFO_VALUES];
-    // SAFETY: the figures are plain integers.
+    // SAFETY: the values are plain integers.
     unsafe { get(socket, libc::SOL_SOCKET, libc::SO_MEMINFO, &mut values) }?;
     Ok(values[MEMINFO_VALUES - 1])
 }
@@ -231,13 +232,13 @@ const CONTROL_LEN: usize = HEADER_LEN + 8;
 impl Control {
     const EMPTY: Self = Self([0; 2 * CONTROL_LEN]);
 
-    /// Hands level, kind and value of each message within the first `used` bytes to `each`.
+    /// Hands level, kind and value of each message within the first `used_len` bytes to `visit`.
     #[inline(always)]
-    fn each(&self, used: usize, mut each: impl FnMut(c_int, c_int, &[u8])) {
-        let mut rest = self.0.get(..used).unwrap_or_default();
+    fn each(&self, used_len: usize, mut visit: impl FnMut(c_int, c_int, &[u8])) {
+        let mut rest = self.0.get(..used_len).unwrap_or_default();
         while let Ok((header, _)) = ControlHeader::read_from_prefix(rest) {
             let Some(value) = rest.get(HEADER_LEN..header.len) else { return };
-            each(header.level, header.kind, value);
+            visit(header.level, header.kind, value);
             rest = rest.get(header.len.next_multiple_of(size_of::<usize>())..).unwrap_or_default();
         }
     }
@@ -245,11 +246,11 @@ impl Control {
     /// Writes the control messages for segment size and traffic class, and returns their length.
     #[inline(always)]
     fn write_for(&mut self, message: &Message<'_>) -> usize {
-        let mut used = 0;
+        let mut used_len = 0;
         if let [first, _, ..] = message.payloads {
             #[expect(clippy::cast_possible_truncation, reason = "a datagram is below 64 KiB")]
             let size = first.len() as u16;
-            used += self.put(used, libc::SOL_UDP, libc::UDP_SEGMENT, &size.to_ne_bytes());
+            used_len += self.put(used_len, libc::SOL_UDP, libc::UDP_SEGMENT, &size.to_ne_bytes());
         }
         if message.traffic_class != 0 {
             let class = c_int::from(message.traffic_class).to_ne_bytes();
@@ -258,17 +259,17 @@ impl Control {
             } else {
                 (libc::IPPROTO_IPV6, libc::IPV6_TCLASS)
             };
-            used += self.put(used, level, kind, &class);
+            used_len += self.put(used_len, level, kind, &class);
         }
-        used
+        used_len
     }
 
     #[inline(always)]
-    fn put(&mut self, at: usize, level: c_int, kind: c_int, value: &[u8]) -> usize {
+    fn put(&mut self, offset: usize, level: c_int, kind: c_int, value: &[u8]) -> usize {
         let header = ControlHeader { len: HEADER_LEN + value.len(), level, kind };
-        let place = &mut self.0[at..][..CONTROL_LEN];
-        place[..HEADER_LEN].copy_from_slice(header.as_bytes());
-        place[HEADER_LEN..][..value.len()].copy_from_slice(value);
+        let target = &mut self.0[offset..][..CONTROL_LEN];
+        target[..HEADER_LEN].copy_from_slice(header.as_bytes());
+        target[HEADER_LEN..][..value.len()].copy_from_slice(value);
         CONTROL_LEN
     }
 }
@@ -287,8 +288,8 @@ mod tests {
         for size in sizes {
             socket.send_to(&vec![7; size], local).unwrap();
         }
-        let mut places = [[0; 4]; 5 * 3];
-        let mut vectors: Vec<_> = places.iter_mut().map(|p| IoSliceMut::new(&mut p[..])).collect();
+        let mut buffers = [[0; 4]; 5 * 3];
+        let mut vectors: Vec<_> = buffers.iter_mut().map(|p| IoSliceMut::new(&mut p[..])).collect();
         let mut received = [Received::default(); MESSAGES];
         // Each message has three vectors, 12 bytes in total.
         assert_eq!(receive(socket.as_fd(), &mut vectors, 3, &mut received), Ok(4));

@@ -18,7 +18,7 @@ use crate::port::Refused;
 use crate::port::coalesce::{Counts, count_failure};
 
 /// The maximum number of packets that are grouped at once.
-const WINDOW: usize = 256;
+const MAX_PLANNED: usize = 256;
 
 /// The maximum number of datagrams per message. Later kernels allow twice as many, but only small
 /// datagrams would then fit [`MAX_BATCH_BYTES`].
@@ -36,7 +36,7 @@ pub(super) struct Sender {
     sockets: Vec<OwnedFd>,
     /// The number of sockets that flows are spread over.
     spread: usize,
-    /// The port of the socket after those, which sends only packets with this source port.
+    /// The port of an additional socket, which sends only packets with this source port.
     fixed: Option<u16>,
     /// Whether the kernel supports UDP GSO on this route.
     has_gso: bool,
@@ -113,16 +113,16 @@ impl Sender {
             return count_failure(refused, counts(message), error);
         }
         for payload in message.payloads {
-            let single = Message { payloads: slice::from_ref(payload), ..*message };
-            match system::send(self.sockets[socket].as_fd(), &[single]) {
+            let datagram = Message { payloads: slice::from_ref(payload), ..*message };
+            match system::send(self.sockets[socket].as_fd(), &[datagram]) {
                 Ok(_) => self.has_gso &= !lacks_gso,
-                Err(error) => count_failure(refused, counts(&single), error),
+                Err(error) => count_failure(refused, counts(&datagram), error),
             }
         }
     }
 
     #[inline(always)]
-    fn choose(&self, source_port: u16) -> usize {
+    fn socket_for(&self, source_port: u16) -> usize {
         if Some(source_port) == self.fixed {
             return self.spread;
         }
@@ -140,13 +140,13 @@ fn counts(message: &Message<'_>) -> Counts {
 struct Plan {
     /// The batches, in the order in which they started.
     batches: ArrayVec<Batch, MESSAGES>,
-    /// Each packet's batch index; [`NONE`] for one that cannot be sent.
-    batch_of: ArrayVec<u8, WINDOW>,
+    /// Each packet's batch index; [`NO_BATCH`] for one that cannot be sent.
+    batch_of: ArrayVec<u8, MAX_PLANNED>,
 }
 
 /// An invalid batch index.
-const NONE: u8 = u8::MAX;
-const _: () = assert!(MESSAGES < NONE as usize);
+const NO_BATCH: u8 = u8::MAX;
+const _: () = assert!(MESSAGES < NO_BATCH as usize);
 
 /// Packets for one socket and destination that are sent as one message.
 #[derive(Clone, Copy)]
@@ -166,13 +166,14 @@ struct Batch {
 impl Plan {
     /// Assigns leading packets to batches, until the plan is full.
     fn assign(&mut self, packets: &[Packet], sender: &Sender, refused: &mut Refused) {
-        for packet in packets.iter().take(WINDOW) {
+        for packet in packets.iter().take(MAX_PLANNED) {
             let Some(address) = Address::of(packet.data()) else {
                 refused.failed(packet);
-                self.batch_of.push(NONE);
+                self.batch_of.push(NO_BATCH);
                 continue;
             };
-            let (socket, size) = (sender.choose(address.source_port), packet.len() - address.len);
+            let (socket, size) =
+                (sender.socket_for(address.source_port), packet.len() - address.len);
             let Some(batch) = self.batch_for(socket, &address, size, sender.has_gso) else { break };
             self.batch_of.push(batch);
         }
@@ -191,8 +192,8 @@ impl Plan {
         let batches = &mut self.batches;
         // Only the flow's last batch is considered, so that a change of traffic class cannot
         // reorder packets.
-        let last = batches.iter().rposition(|batch| batch.has_destination(socket, address));
-        if let Some(number) = last.filter(|_| has_gso)
+        let last_batch = batches.iter().rposition(|batch| batch.has_destination(socket, address));
+        if let Some(number) = last_batch.filter(|_| has_gso)
             && batches[number].accept(address.traffic_class, size)
         {
             return u8::try_from(number).ok();
@@ -202,24 +203,24 @@ impl Plan {
     }
 
     fn number_payloads(&mut self) {
-        let mut first = 0;
+        let mut first_index = 0;
         for batch in &mut self.batches {
-            batch.first = first;
-            first += batch.packets;
+            batch.first = first_index;
+            first_index += batch.packets;
         }
     }
 
     /// Arranges the payloads contiguously by batch.
-    fn gather<'a>(&self, packets: &'a [Packet], payloads: &mut ArrayVec<IoSlice<'a>, WINDOW>) {
+    fn gather<'a>(&self, packets: &'a [Packet], payloads: &mut ArrayVec<IoSlice<'a>, MAX_PLANNED>) {
         payloads.extend(packets.iter().map(|_| IoSlice::new(&[])));
-        let mut next: ArrayVec<_, MESSAGES> =
+        let mut cursors: ArrayVec<_, MESSAGES> =
             self.batches.iter().map(|batch| batch.first).collect();
         for (packet, &number) in packets.iter().zip(&self.batch_of) {
             let number = usize::from(number);
             if let Some(batch) = self.batches.get(number) {
                 let payload = &packet.data()[batch.address.len..];
-                payloads[next[number]] = IoSlice::new(payload);
-                next[number] += 1;
+                payloads[cursors[number]] = IoSlice::new(payload);
+                cursors[number] += 1;
             }
         }
     }
@@ -240,8 +241,8 @@ impl Batch {
     #[inline(always)]
     fn accept(&mut self, traffic_class: u8, size: usize) -> bool {
         let fits = size > 0 && size <= self.size && self.bytes + size <= MAX_BATCH_BYTES;
-        let full = self.complete || self.packets == MAX_BATCH;
-        if full || !fits || traffic_class != self.address.traffic_class {
+        let is_full = self.complete || self.packets == MAX_BATCH;
+        if is_full || !fits || traffic_class != self.address.traffic_class {
             return false;
         }
         self.bytes += size;

@@ -7,7 +7,8 @@ use super::{NFTABLES, Nftables};
 const GET_CHAIN: u16 = NFTABLES << 8 | 4;
 const GET_RULE: u16 = NFTABLES << 8 | 7;
 const GET_GENERATION: u16 = NFTABLES << 8 | 16;
-const RULESET: Context<'static> = Context { operation: "list", device: "the nftables ruleset" };
+const RULESET_CONTEXT: Context<'static> =
+    Context { operation: "list", device: "the nftables ruleset" };
 
 /// Identifies a chain.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -57,15 +58,13 @@ impl Nftables {
     /// # Errors
     /// [`enum@Error`], for example if the kernel has no nftables.
     pub fn generation(&mut self) -> Result<u32, Error> {
-        let response = self.0.query(RULESET, Message::new(GET_GENERATION, ANY_FAMILY, vec![]))?;
+        let response =
+            self.0.query(RULESET_CONTEXT, Message::new(GET_GENERATION, ANY_FAMILY, vec![]))?;
         let generation = response.and_then(|response| Attributes(&response.attributes).number(1));
-        generation.ok_or_else(|| RULESET.unreadable("no generation"))
+        generation.ok_or_else(|| RULESET_CONTEXT.unreadable("no generation"))
     }
 
     /// The chains of all tables.
-    ///
-    /// # Errors
-    /// As [`Nftables::generation`].
     pub fn chains(&mut self) -> Result<Vec<ListedChain>, Error> {
         self.list(&Message::new(GET_CHAIN, ANY_FAMILY, vec![]), |family, chain| {
             let hook = chain.nested(4);
@@ -78,9 +77,6 @@ impl Nftables {
     }
 
     /// The rules of one `inet` table, or of all tables; in order within each chain.
-    ///
-    /// # Errors
-    /// As [`Nftables::generation`].
     pub fn rules(&mut self, table: Option<&str>) -> Result<Vec<ListedRule>, Error> {
         let (family, filter) = table.map_or((ANY_FAMILY, vec![]), |name| (INET, text(1, name)));
         let expressions = |rule: Attributes<'_>| -> Vec<Expression> {
@@ -98,12 +94,12 @@ impl Nftables {
     fn list<T>(
         &mut self,
         request: &Message,
-        read: impl Fn(u8, Attributes<'_>) -> Option<T>,
+        parse: impl Fn(u8, Attributes<'_>) -> Option<T>,
     ) -> Result<Vec<T>, Error> {
-        let found = self.0.dump(RULESET, request)?;
-        Ok(found
+        let messages = self.0.dump(RULESET_CONTEXT, request)?;
+        Ok(messages
             .iter()
-            .filter_map(|item| read(item.family(), Attributes(&item.attributes)))
+            .filter_map(|item| parse(item.family(), Attributes(&item.attributes)))
             .collect())
     }
 }

@@ -23,8 +23,7 @@ const BATCH_END: u16 = 17;
 const NFTABLES: u16 = 10;
 const NEW_TABLE: u16 = NFTABLES << 8;
 const DELETE_TABLE: u16 = NFTABLES << 8 | 2;
-/// `NLM_F_APPEND`, for rules.
-const APPEND: u16 = 0x800;
+const NLM_F_APPEND: u16 = 0x800;
 
 /// A connection to nftables of the namespace in which it was opened. Keep it open between changes:
 /// closing it waits for an RCU grace period if anything was deleted.
@@ -33,9 +32,6 @@ pub struct Nftables(Netlink);
 
 impl Nftables {
     /// Connects in the calling thread's namespace.
-    ///
-    /// # Errors
-    /// [`Error::Open`].
     pub fn open() -> Result<Self, Error> {
         Netlink::open_netfilter().map(Self)
     }
@@ -49,9 +45,6 @@ impl Nftables {
     }
 
     /// Like [`Nftables::replace`], with additional named sets.
-    ///
-    /// # Errors
-    /// As [`Nftables::replace`].
     pub fn replace_with(&mut self, table: &Table, sets: &[(String, Set)]) -> Result<(), Error> {
         let mut messages = removal(&table.name);
         messages.push(Message::new(NEW_TABLE, INET, text(1, &table.name)));
@@ -71,7 +64,7 @@ impl Nftables {
             |kind| (Message { kind, header: [ANY_FAMILY, 0, high, low], attributes: vec![] }, 0);
         let count = messages.len();
         let changes = (1..).zip(messages).map(|(number, message)| {
-            let create = if message.kind == DELETE_TABLE { 0 } else { NLM_F_CREATE | APPEND };
+            let create = if message.kind == DELETE_TABLE { 0 } else { NLM_F_CREATE | NLM_F_APPEND };
             (message, create | if number == count { NLM_F_ACK } else { 0 })
         });
         // All messages share one sequence number, so an error for any of them is the batch's
@@ -85,7 +78,7 @@ impl Nftables {
     }
 }
 
-/// Deleting an absent table is an error, so it is created first.
+/// The messages that delete a table. They create it first, since deleting an absent one fails.
 fn removal(table: &str) -> Vec<Message> {
     [NEW_TABLE, DELETE_TABLE].map(|kind| Message::new(kind, INET, text(1, table))).into()
 }

@@ -116,9 +116,8 @@ const REG_2: u32 = 2;
 /// `enum nft_payload_bases`.
 const NETWORK_HEADER: u32 = 1;
 const TRANSPORT_HEADER: u32 = 2;
-/// `RTN_UNICAST` and `RTN_LOCAL`.
-const UNICAST: u32 = 1;
-const LOCAL: u32 = 2;
+const RTN_UNICAST: u32 = 1;
+const RTN_LOCAL: u32 = 2;
 
 impl Rule {
     /// A rule that applies `action` to packets that meet all `conditions`.
@@ -227,9 +226,9 @@ impl Match {
             Self::IsReply => {
                 vec![expression("ct", &[number(1, REG_1), number(2, 1)]), compare(&[1], must_match)]
             }
-            Self::FromLocal => address_type(1, LOCAL),
-            Self::ToLocal => address_type(2, LOCAL),
-            Self::ToUnicast => address_type(2, UNICAST),
+            Self::FromLocal => address_type(1, RTN_LOCAL),
+            Self::ToLocal => address_type(2, RTN_LOCAL),
+            Self::ToUnicast => address_type(2, RTN_UNICAST),
         }
     }
 }
@@ -275,8 +274,9 @@ impl Action {
 /// Compares the address at the offset for its IP version with a prefix.
 fn address((address, length): Prefix, [v4, v6]: [u32; 2], must_match: bool) -> Vec<Vec<u8>> {
     let octets = octets(address);
-    let all = u128::MAX.checked_shl(128 - u32::from(length.min(128))).unwrap_or(0).to_be_bytes();
-    let bits = &all[..octets.len()];
+    let netmask =
+        u128::MAX.checked_shl(128 - u32::from(length.min(128))).unwrap_or(0).to_be_bytes();
+    let bits = &netmask[..octets.len()];
     let network: Vec<u8> = octets.iter().zip(bits).map(|(octet, bits)| octet & bits).collect();
     let (offset, size) = if address.is_ipv4() { (v4, 4) } else { (v6, 16) };
     let mut expressions = Match::IsIpv4(address.is_ipv4()).encode(true);

@@ -23,9 +23,8 @@ pub enum Set {
     Sockets(bool, Vec<(u16, SocketAddr)>),
 }
 
-/// `NFT_SET_INTERVAL`, `NFT_SET_MAP` and `NFT_SET_ELEM_INTERVAL_END`.
-const INTERVALS: u32 = 4;
-const MAP: u32 = 8;
+const NFT_SET_INTERVAL: u32 = 4;
+const NFT_SET_MAP: u32 = 8;
 const INTERVAL_END: u32 = 1;
 /// The data types by which `nft` prints elements. A concatenation has six bits for each.
 const PORT_TYPE: u32 = 13;
@@ -40,20 +39,20 @@ impl Set {
         // `NFTNL_UDATA_SET_KEYBYTEORDER`: without it, `nft` prints names in reverse.
         let host_order = attribute(13, &[&[0, 4][..], &1_u32.to_ne_bytes()].concat());
         match *self {
-            Self::Ports(_) => key(INTERVALS, PORT_TYPE, 2),
-            Self::Prefixes(is_v4, _) => key(INTERVALS, address(is_v4).0, address(is_v4).1),
+            Self::Ports(_) => key(NFT_SET_INTERVAL, PORT_TYPE, 2),
+            Self::Prefixes(is_v4, _) => key(NFT_SET_INTERVAL, address(is_v4).0, address(is_v4).1),
             Self::Devices(_) => [key(0, DEVICE_TYPE, 16), host_order].concat(),
             Self::DevicePairs(_) => key(0, DEVICE_TYPE << 6 | DEVICE_TYPE, 32),
             Self::Sockets(is_v4, _) => {
                 let (kind, length) = address(is_v4);
                 let data = [number(6, kind << 6 | PORT_TYPE), number(7, length + 4)];
-                [key(MAP, PORT_TYPE, 2), data.concat()].concat()
+                [key(NFT_SET_MAP, PORT_TYPE, 2), data.concat()].concat()
             }
         }
     }
 
     pub(super) fn elements(&self) -> Vec<Vec<u8>> {
-        let plain = |key: Vec<u8>| element(&key, number(3, 0));
+        let key_element = |key: Vec<u8>| element(&key, number(3, 0));
         match self {
             Self::Ports(ranges) => intervals(
                 ranges.iter().map(|item| ((*item.start()).into(), (*item.end()).into())),
@@ -62,9 +61,9 @@ impl Set {
             Self::Prefixes(is_v4, prefixes) => {
                 intervals(prefixes.iter().map(bounds), if *is_v4 { 4 } else { 16 })
             }
-            Self::Devices(names) => names.iter().map(|name| plain(device(name))).collect(),
+            Self::Devices(names) => names.iter().map(|name| key_element(device(name))).collect(),
             Self::DevicePairs(names) => {
-                names.iter().map(|name| plain(device(name).repeat(2))).collect()
+                names.iter().map(|name| key_element(device(name).repeat(2))).collect()
             }
             Self::Sockets(_, pairs) => {
                 let pair = |(port, to): &(u16, SocketAddr)| {
@@ -92,26 +91,26 @@ fn bounds(&(address, length): &Prefix) -> (u128, u128) {
         IpAddr::V4(address) => (address.to_bits().into(), 32),
         IpAddr::V6(address) => (address.to_bits(), 128),
     };
-    let host = u128::MAX.checked_shr(128 - width + u32::from(length)).unwrap_or(0);
-    (bits & !host, bits | host)
+    let host_mask = u128::MAX.checked_shr(128 - width + u32::from(length)).unwrap_or(0);
+    (bits & !host_mask, bits | host_mask)
 }
 
 /// Encodes intervals as elements of `length` bytes: each start, and the key after each end. The
 /// kernel rejects overlapping intervals, so they are merged.
 fn intervals(ranges: impl Iterator<Item = (u128, u128)>, length: usize) -> Vec<Vec<u8>> {
-    let mut sorted: Vec<_> = ranges.collect();
-    sorted.sort_unstable();
-    sorted.dedup_by(|next, merged| {
-        let touches = next.0 <= merged.1.saturating_add(1);
-        if touches {
+    let mut intervals: Vec<_> = ranges.collect();
+    intervals.sort_unstable();
+    intervals.dedup_by(|next, merged| {
+        let is_adjacent = next.0 <= merged.1.saturating_add(1);
+        if is_adjacent {
             merged.1 = merged.1.max(next.1);
         }
-        touches
+        is_adjacent
     });
     let bound = |key: u128, flags| element(&key.to_be_bytes()[16 - length..], number(3, flags));
-    let highest = u128::MAX >> (128 - 8 * length);
-    let both = |(first, last): (u128, u128)| {
-        [Some(bound(first, 0)), (last < highest).then(|| bound(last + 1, INTERVAL_END))]
+    let max_key = u128::MAX >> (128 - 8 * length);
+    let bound_pair = |(first, last): (u128, u128)| {
+        [Some(bound(first, 0)), (last < max_key).then(|| bound(last + 1, INTERVAL_END))]
     };
-    sorted.into_iter().flat_map(both).flatten().collect()
+    intervals.into_iter().flat_map(bound_pair).flatten().collect()
 }

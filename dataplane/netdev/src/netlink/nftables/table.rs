@@ -74,7 +74,7 @@ impl Table {
         };
         let mut messages = Vec::new();
         let ports =
-            self.port_sets.iter().map(|(name, all)| (name.clone(), Set::Ports(all.clone())));
+            self.port_sets.iter().map(|(name, ranges)| (name.clone(), Set::Ports(ranges.clone())));
         let ports: Vec<_> = ports.collect();
         for (id, (name, set)) in (1..).zip(ports.iter().chain(sets)) {
             messages.push(message(NEW_SET, &[text(2, name), set.header(), number(10, id)]));

@@ -6,7 +6,7 @@ use super::super::route::tests::host;
 use super::*;
 
 fn table() -> Table {
-    let out = || "out".to_owned();
+    let device = || "out".to_owned();
     let prefix = |address: &str, length| (address.parse().unwrap(), length);
     let dnat = [Match::Protocol(6), Match::DestinationPortIn("ports".into()), Match::ToLocal];
     let prerouting = vec![
@@ -18,16 +18,16 @@ fn table() -> Table {
         Rule::new([Match::State(state::ESTABLISHED | state::RELATED)], Action::Accept),
         Rule::new([Match::InputKind("bridge")], Action::Drop).unless(Match::Status(status::DNAT)),
     ];
-    let high = [Match::Input(out()), Match::Protocol(17), Match::SourcePorts(1024..=2047)];
-    let postrouting = vec![Rule::new(high, Action::Masquerade(Some(1024..=2047)))];
+    let high_ports = [Match::Input(device()), Match::Protocol(17), Match::SourcePorts(1024..=2047)];
+    let postrouting = vec![Rule::new(high_ports, Action::Masquerade(Some(1024..=2047)))];
     let chain = |name, kind, hook, rules| Chain { name, kind, hook, priority: -7, rules };
     // More elements than one message holds.
-    let many = (0..1500).map(|step| 2 * step + 1..=2 * step + 1).collect();
+    let odd_ports = (0..1500).map(|step| 2 * step + 1..=2 * step + 1).collect();
     Table {
         name: "own".to_owned(),
         port_sets: vec![
             ("ports".to_owned(), vec![65_000..=65_535, 80..=80, 81..=90, 85..=86]),
-            ("many".to_owned(), many),
+            ("many".to_owned(), odd_ports),
         ],
         chains: vec![
             chain("pre", ChainKind::Nat, Hook::Prerouting, prerouting),
@@ -42,13 +42,13 @@ fn a_table_is_replaced_listed_and_removed() {
     let (guard, _) = host();
     let test = || {
         let mut nftables = Nftables::open().unwrap();
-        let before = nftables.generation().unwrap();
+        let generation = nftables.generation().unwrap();
         for _ in 0..2 {
             nftables.replace(&table()).unwrap();
         }
-        assert_ne!(nftables.generation().unwrap(), before);
-        let listed = Command::new("nft").args(["list", "ruleset"]).output().unwrap();
-        let listed = String::from_utf8(listed.stdout).unwrap();
+        assert_ne!(nftables.generation().unwrap(), generation);
+        let listing = Command::new("nft").args(["list", "ruleset"]).output().unwrap();
+        let listing = String::from_utf8(listing.stdout).unwrap();
         for line in [
             "elements = { 80-90, 65000-65535 }",
             "2997, 2999 }",
@@ -58,8 +58,8 @@ fn a_table_is_replaced_listed_and_removed() {
             "meta iifkind \"bridge\" ct status ! dnat counter packets 0 bytes 0 drop",
             "iifname \"out\" udp sport 1024-2047 masquerade to :1024-2047",
         ] {
-            let words = listed.split_whitespace().collect::<Vec<_>>().join(" ");
-            assert!(words.contains(line), "{line}\n{listed}");
+            let words = listing.split_whitespace().collect::<Vec<_>>().join(" ");
+            assert!(words.contains(line), "{line}\n{listing}");
         }
         let hooks: Vec<_> = nftables.chains().unwrap().iter().map(|chain| chain.hook).collect();
         assert_eq!(hooks, [0, 2, 4].map(|hook| Some((hook, -7))));
@@ -67,9 +67,9 @@ fn a_table_is_replaced_listed_and_removed() {
         assert_eq!(rules.len(), table().rule_count());
         assert_eq!(rules[4].expressions.last().unwrap().name, "masq");
         // A refused table changes nothing, and the connection stays usable.
-        let mut broken = table();
-        broken.port_sets.clear();
-        assert!(nftables.replace(&broken).is_err());
+        let mut bad_table = table();
+        bad_table.port_sets.clear();
+        assert!(nftables.replace(&bad_table).is_err());
         assert_eq!(nftables.rules(None).unwrap(), rules);
         for _ in 0..2 {
             nftables.remove("own").unwrap();

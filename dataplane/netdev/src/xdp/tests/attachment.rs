@@ -11,7 +11,7 @@ use super::super::*;
 use super::{Fixture, add_veth};
 use crate::netlink::Netlink;
 
-const DEADLINE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 const ENDPOINT_MAC: Rule = Rule::Station(MacAddr([2, 0, 0, 0, 0, 1]));
 const OTHER_ENDPOINT_MAC: Rule = Rule::Station(MacAddr([2, 0, 0, 0, 0, 2]));
@@ -30,9 +30,9 @@ fn trigger_traffic() {
     netlink.set_up(peer).unwrap();
 }
 
-fn wait_for(program: &Program, enough: impl Fn(Counters) -> bool) {
-    let deadline = Instant::now() + DEADLINE;
-    while !enough(program.counters().unwrap()) {
+fn wait_for(program: &Program, is_done: impl Fn(Counters) -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
+    while !is_done(program.counters().unwrap()) {
         assert!(Instant::now() < deadline, "{:?}", program.counters());
         std::thread::yield_now();
     }
@@ -68,7 +68,7 @@ fn abandon_removes_the_program_and_its_pins() {
     // Outside the device's namespace, where `detach` could not check its result.
     program.abandon().unwrap();
     assert!(fixture.pinned().is_empty());
-    let deadline = Instant::now() + DEADLINE;
+    let deadline = Instant::now() + TIMEOUT;
     while fixture.attached_program().is_some() {
         assert!(Instant::now() < deadline, "the program is still there");
     }
@@ -91,10 +91,10 @@ fn frames_are_redirected_to_a_socket_or_dropped() {
         let (mut program, _) = attached(&fixture.pins(), fixture.index);
         trigger_traffic();
         wait_for(&program, |counters| counters.unserved > 0);
-        let first = socket(AddressFamily::XDP, SocketType::RAW, None).unwrap();
+        let xsk = socket(AddressFamily::XDP, SocketType::RAW, None).unwrap();
         // Linux 7 rejects a socket without an RX ring.
-        set_xdp_rx_ring_size(&first, 64).unwrap();
-        program.insert_socket(0, &first).unwrap();
+        set_xdp_rx_ring_size(&xsk, 64).unwrap();
+        program.insert_socket(0, &xsk).unwrap();
         trigger_traffic();
         wait_for(&program, |counters| counters.taken > 0);
         program.remove_socket(0).unwrap();
@@ -109,7 +109,7 @@ fn frames_are_redirected_to_a_socket_or_dropped() {
             error.to_string().contains("program of a0: `bpf_map_update_elem` failed"),
             "{error}"
         );
-        assert!(program.insert_socket(256, &first).is_err());
+        assert!(program.insert_socket(256, &xsk).is_err());
         program.detach().unwrap();
     });
 }
@@ -119,21 +119,21 @@ fn program_drops_frames_after_exit_and_is_adopted_at_restart() {
     let fixture = Fixture::new();
     fixture.run(|| {
         let pins = fixture.pins();
-        let (first, _) = attached(&pins, fixture.index);
+        let (old_program, _) = attached(&pins, fixture.index);
         trigger_traffic();
-        wait_for(&first, |counters| counters.unserved > 0);
-        let before = first.counters().unwrap();
-        let current = fixture.attached_program().unwrap();
+        wait_for(&old_program, |counters| counters.unserved > 0);
+        let old_counters = old_program.counters().unwrap();
+        let installed = fixture.attached_program().unwrap();
         // Closes the descriptors, as a process exit does.
-        drop(first);
+        drop(old_program);
         trigger_traffic();
-        assert_eq!(fixture.attached_program(), Some(current));
-        let (second, attached) = attached(&pins, fixture.index);
+        assert_eq!(fixture.attached_program(), Some(installed));
+        let (new_program, attached) = attached(&pins, fixture.index);
         assert_eq!(attached, Attached { mode: Mode::Driver, adoption: Adoption::Kept });
-        assert_eq!(fixture.attached_program(), Some(current));
-        wait_for(&second, |counters| counters.unserved > before.unserved);
-        assert_eq!(second.counters().unwrap().passed, 0, "the host saw none");
-        second.detach().unwrap();
+        assert_eq!(fixture.attached_program(), Some(installed));
+        wait_for(&new_program, |counters| counters.unserved > old_counters.unserved);
+        assert_eq!(new_program.counters().unwrap().passed, 0, "the host saw none");
+        new_program.detach().unwrap();
         assert_eq!(fixture.attached_program(), None);
     });
 }
@@ -143,23 +143,23 @@ fn another_version_replaces_the_program_and_keeps_the_maps() {
     let fixture = Fixture::new();
     fixture.run(|| {
         let pins = fixture.pins();
-        let (first, _) = attached(&pins, fixture.index);
+        let (old_program, _) = attached(&pins, fixture.index);
         trigger_traffic();
-        wait_for(&first, |counters| counters.unserved > 0);
-        let counted = first.counters().unwrap().unserved;
-        let old = fixture.attached_program().unwrap();
-        drop(first);
-        let mut second = Program::load_with_rules(&pins, fixture.index).unwrap();
-        assert_eq!(second.attach(None).unwrap().adoption, Adoption::Replaced);
-        assert_ne!(fixture.attached_program().unwrap().program, old.program);
-        assert!(second.counters().unwrap().unserved >= counted, "the same counters");
+        wait_for(&old_program, |counters| counters.unserved > 0);
+        let old_count = old_program.counters().unwrap().unserved;
+        let old_attachment = fixture.attached_program().unwrap();
+        drop(old_program);
+        let mut new_program = Program::load_with_rules(&pins, fixture.index).unwrap();
+        assert_eq!(new_program.attach(None).unwrap().adoption, Adoption::Replaced);
+        assert_ne!(fixture.attached_program().unwrap().program, old_attachment.program);
+        assert!(new_program.counters().unwrap().unserved >= old_count, "the same counters");
         assert_eq!(fixture.pinned().len(), 9);
-        drop(second);
+        drop(new_program);
         // Replacing it again unpins the maps of the rule program.
-        let (third, attached) = attached(&pins, fixture.index);
+        let (last_program, attached) = attached(&pins, fixture.index);
         assert_eq!(attached.adoption, Adoption::Replaced);
         assert_eq!(fixture.pinned(), ["counters", "link", "sockets"]);
-        third.detach().unwrap();
+        last_program.detach().unwrap();
     });
 }
 
@@ -168,19 +168,19 @@ fn pinned_map_with_another_layout_is_recreated() {
     let fixture = Fixture::new();
     fixture.run(|| {
         let pins = fixture.pins();
-        let mut first = Program::load_with_rules(&pins, fixture.index).unwrap();
-        first.set_rules([ENDPOINT_MAC]).unwrap();
-        first.attach(None).unwrap();
-        let file = first.pins.file("stations");
-        drop(first);
+        let mut old_program = Program::load_with_rules(&pins, fixture.index).unwrap();
+        old_program.set_rules([ENDPOINT_MAC]).unwrap();
+        old_program.attach(None).unwrap();
+        let file = old_program.pins.file("stations");
+        drop(old_program);
         std::fs::remove_file(&file).unwrap();
         HashMap::<MapData, u32, u32>::create(3, 0).unwrap().pin(&file).unwrap();
-        let mut second = Program::load_with_rules(&pins, fixture.index).unwrap();
-        second.set_rules([ENDPOINT_MAC]).unwrap();
+        let mut new_program = Program::load_with_rules(&pins, fixture.index).unwrap();
+        new_program.set_rules([ENDPOINT_MAC]).unwrap();
         // The instructions are the same, but the maps differ.
-        assert_eq!(second.attach(None).unwrap().adoption, Adoption::Replaced);
+        assert_eq!(new_program.attach(None).unwrap().adoption, Adoption::Replaced);
         assert_eq!(MapInfo::from_pin(&file).unwrap().max_entries(), 8192);
-        second.detach().unwrap();
+        new_program.detach().unwrap();
     });
 }
 
@@ -189,29 +189,29 @@ fn inherited_rules_apply_until_the_first_change() {
     let fixture = Fixture::new();
     fixture.run(|| {
         let pins = fixture.pins();
-        let mut first = Program::load_with_rules(&pins, fixture.index).unwrap();
-        first.set_rules([ENDPOINT_MAC]).unwrap();
-        first.add_rule(OTHER_ENDPOINT_MAC).unwrap();
-        first.attach(None).unwrap();
-        drop(first);
-        let mut second = Program::load_with_rules(&pins, fixture.index).unwrap();
-        assert_eq!(second.attach(None).unwrap().adoption, Adoption::Kept);
+        let mut old_program = Program::load_with_rules(&pins, fixture.index).unwrap();
+        old_program.set_rules([ENDPOINT_MAC]).unwrap();
+        old_program.add_rule(OTHER_ENDPOINT_MAC).unwrap();
+        old_program.attach(None).unwrap();
+        drop(old_program);
+        let mut new_program = Program::load_with_rules(&pins, fixture.index).unwrap();
+        assert_eq!(new_program.attach(None).unwrap().adoption, Adoption::Kept);
         let macs = |program: &Program| {
             let map = MapData::from_pin(program.pins.file("stations")).unwrap();
             let map = HashMap::<_, [u8; 8], u32>::try_from(aya::maps::Map::HashMap(map)).unwrap();
             map.keys().count()
         };
-        assert_eq!((macs(&second), second.rules().len()), (2, 0));
-        second.set_rules([ENDPOINT_MAC, OTHER_ENDPOINT_MAC]).unwrap();
-        second.remove_rule(&ENDPOINT_MAC).unwrap();
-        assert_eq!((macs(&second), second.rules().len()), (1, 1));
-        let group = second.add_rule(Rule::Station(MacAddr::BROADCAST)).unwrap_err();
+        assert_eq!((macs(&new_program), new_program.rules().len()), (2, 0));
+        new_program.set_rules([ENDPOINT_MAC, OTHER_ENDPOINT_MAC]).unwrap();
+        new_program.remove_rule(&ENDPOINT_MAC).unwrap();
+        assert_eq!((macs(&new_program), new_program.rules().len()), (1, 1));
+        let error = new_program.add_rule(Rule::Station(MacAddr::BROADCAST)).unwrap_err();
         assert!(
-            group.to_string().starts_with("cannot set the XDP rules of a0: ff:ff:ff"),
-            "{group}"
+            error.to_string().starts_with("cannot set the XDP rules of a0: ff:ff:ff"),
+            "{error}"
         );
-        assert_eq!(macs(&second), 1);
-        second.detach().unwrap();
+        assert_eq!(macs(&new_program), 1);
+        new_program.detach().unwrap();
     });
 }
 
@@ -237,57 +237,57 @@ fn errors_name_a_second_instance_or_a_foreign_program() {
     let fixture = Fixture::new();
     fixture.run(|| {
         let pins = fixture.pins();
-        let (first, _) = attached(&pins, fixture.index);
-        let second = Program::load(&pins, fixture.index).unwrap_err();
-        assert!(second.to_string().starts_with("another heddle runs on a0"), "{second}");
-        assert!(first.counters().is_ok() && fixture.attached_program().is_some());
+        let (old_program, _) = attached(&pins, fixture.index);
+        let in_use = Program::load(&pins, fixture.index).unwrap_err();
+        assert!(in_use.to_string().starts_with("another heddle runs on a0"), "{in_use}");
+        assert!(old_program.counters().is_ok() && fixture.attached_program().is_some());
         // An instance with another pin directory sees a foreign program.
-        let elsewhere = Fixture::new();
-        let mut other_instance = Program::load(&elsewhere.pins(), fixture.index).unwrap();
-        let current = fixture.attached_program().unwrap().program;
+        let other_fixture = Fixture::new();
+        let mut other_instance = Program::load(&other_fixture.pins(), fixture.index).unwrap();
+        let installed = fixture.attached_program().unwrap().program;
         let error = other_instance.attach(None).unwrap_err();
         let expected =
-            format!("a0 has an XDP program already: number {current}, called `heddle_all`");
+            format!("a0 has an XDP program already: number {installed}, called `heddle_all`");
         assert!(error.to_string().starts_with(&expected), "{error}");
-        first.detach().unwrap();
+        old_program.detach().unwrap();
         other_instance.attach(None).unwrap();
         other_instance.detach().unwrap();
     });
 }
 
 #[test]
-fn sweep_removes_only_unlocked_pins() {
+fn cleanup_removes_only_unlocked_bpf_pins() {
     let fixture = Fixture::new();
     fixture.run(|| {
         let pins = fixture.pins();
-        let (gone, _) = attached(&pins, fixture.index);
+        let (orphan, _) = attached(&pins, fixture.index);
         Netlink::open().unwrap().delete(fixture.index).unwrap();
         let index = add_veth();
-        let (held, _) = attached(&pins, index);
+        let (live_program, _) = attached(&pins, index);
         assert!(pins.sweep().unwrap().is_empty(), "both are held");
-        drop(gone);
+        drop(orphan);
         let swept = pins.sweep().unwrap();
         assert_eq!(swept.len(), 1);
         assert!(swept[0].starts_with(&format!("{}@", fixture.index)), "{swept:?}");
         assert_eq!(fixture.pinned(), ["counters", "link", "sockets"]);
-        held.detach().unwrap();
+        live_program.detach().unwrap();
     });
 }
 
 #[test]
-fn locked_inherited_pins_survive_a_sweep() {
+fn locked_inherited_bpf_pins_survive_cleanup() {
     let fixture = Fixture::new();
     fixture.run(|| {
         let pins = fixture.pins();
         assert!(InheritedPins::hold(&pins, fixture.index).unwrap().is_none());
         drop(attached(&pins, fixture.index));
-        let current = fixture.attached_program();
-        let left = InheritedPins::hold(&pins, fixture.index).unwrap().unwrap();
+        let installed = fixture.attached_program();
+        let inherited = InheritedPins::hold(&pins, fixture.index).unwrap().unwrap();
         assert!(pins.sweep().unwrap().is_empty());
-        assert_eq!(fixture.attached_program(), current);
+        assert_eq!(fixture.attached_program(), installed);
         let error = Program::load(&pins, fixture.index).unwrap_err();
         assert!(matches!(error, Error::InUse { .. }), "{error}");
-        drop(left);
+        drop(inherited);
         let (program, attached) = attached(&pins, fixture.index);
         assert_eq!(attached.adoption, Adoption::Kept);
         drop(program);
@@ -326,9 +326,9 @@ fn loopback_uses_skb_mode_and_redirect_all_rejects_rules() {
 
 #[test]
 fn attach_from_another_namespace_fails() {
-    let (fixture, other) = (Fixture::new(), Fixture::new());
+    let (fixture, other_fixture) = (Fixture::new(), Fixture::new());
     let pins = fixture.pins();
     let mut program = fixture.run(|| Program::load(&pins, fixture.index).unwrap());
-    let error = other.run(|| program.attach(None).unwrap_err());
+    let error = other_fixture.run(|| program.attach(None).unwrap_err());
     assert!(matches!(error, Error::OtherNamespace { .. }), "{error}");
 }

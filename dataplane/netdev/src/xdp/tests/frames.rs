@@ -12,7 +12,7 @@ use wire::{ethernet, protocol};
 /// A MAC address that some rules match.
 pub(super) const ENDPOINT_MAC: MacAddr = MacAddr([2, 0, 0, 0, 0, 1]);
 /// The device's own MAC address.
-pub(super) const HOST: MacAddr = MacAddr([2, 0, 0, 0, 0, 2]);
+pub(super) const HOST_MAC: MacAddr = MacAddr([2, 0, 0, 0, 0, 2]);
 /// Local addresses that some rules match.
 pub(super) const LOCAL_ADDRESSES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
@@ -25,7 +25,7 @@ const PEERS: [IpAddr; 2] = [
 
 /// The description of a test frame, with optional truncation and bit flips.
 #[derive(Clone, Debug)]
-pub(super) struct Shape {
+pub(super) struct Spec {
     pub(super) destination: MacAddr,
     /// Ethertype and control of each tag.
     pub(super) tags: Vec<(u16, u16)>,
@@ -81,7 +81,7 @@ pub(super) enum Payload {
     Bytes(Vec<u8>),
 }
 
-impl Shape {
+impl Spec {
     /// A valid UDP datagram.
     pub(super) fn udp(family: usize, port: u16, payload: Payload) -> Self {
         Self::of(family, Transport::Udp { port, wrong_length: None, payload })
@@ -93,7 +93,7 @@ impl Shape {
             0 => Network::Ipv4 { destination: 1, option_words: 0, fragment: 0, id: 0, transport },
             _ => Network::Ipv6 { destination: 1, extensions: vec![], transport },
         };
-        Self { destination: HOST, tags: vec![], network, padding: 0, cut: None, flips: vec![] }
+        Self { destination: HOST_MAC, tags: vec![], network, padding: 0, cut: None, flips: vec![] }
     }
 
     pub(super) fn bytes(&self) -> Vec<u8> {
@@ -104,9 +104,9 @@ impl Shape {
         }
         self.network.write(&mut frame);
         frame.extend(std::iter::repeat_n(0, self.padding));
-        for (at, bits) in &self.flips {
-            let at = at.index(frame.len());
-            frame[at] ^= bits;
+        for (index, bits) in &self.flips {
+            let index = index.index(frame.len());
+            frame[index] ^= bits;
         }
         let length = self.cut.map_or(frame.len(), |cut| cut.index(frame.len()));
         // BPF_PROG_TEST_RUN needs at least an Ethernet header.
@@ -224,8 +224,8 @@ impl Payload {
     }
 }
 
-fn address(of: IpAddr, last: u8) -> Vec<u8> {
-    let mut octets = match of {
+fn address(base: IpAddr, last: u8) -> Vec<u8> {
+    let mut octets = match base {
         IpAddr::V4(v4) => v4.octets().to_vec(),
         IpAddr::V6(v6) => v6.octets().to_vec(),
     };
@@ -236,19 +236,19 @@ fn address(of: IpAddr, last: u8) -> Vec<u8> {
 /// Mostly frames that a rule can match, some of them corrupted, and some random bytes.
 pub(super) fn any_frame() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![
-        15 => any_shape().prop_map(|shape| shape.bytes()),
+        15 => any_spec().prop_map(|spec| spec.bytes()),
         1 => vec(any::<u8>(), 14..150),
     ]
 }
 
-fn any_shape() -> impl Strategy<Value = Shape> {
-    let destination = select(vec![HOST, HOST, HOST, ENDPOINT_MAC, MacAddr::BROADCAST]);
+fn any_spec() -> impl Strategy<Value = Spec> {
+    let destination = select(vec![HOST_MAC, HOST_MAC, HOST_MAC, ENDPOINT_MAC, MacAddr::BROADCAST]);
     let tag = (select(vec![ethernet::VLAN, ethernet::SERVICE_VLAN]), select(vec![0, 0xa000, 0x2a]));
     let tags = prop_oneof![3 => Just(vec![]), 1 => vec(tag, 0..4)];
     let cut = prop_oneof![6 => Just(None), 1 => any::<Index>().prop_map(Some)];
     let flips = prop_oneof![6 => Just(vec![]), 1 => vec((any::<Index>(), any::<u8>()), 1..4)];
     (destination, tags, any_network(), 0..20_usize, cut, flips).prop_map(
-        |(destination, tags, network, padding, cut, flips)| Shape {
+        |(destination, tags, network, padding, cut, flips)| Spec {
             destination,
             tags,
             network,
@@ -276,8 +276,8 @@ fn any_network() -> impl Strategy<Value = Network> {
         (1..3_u8, extensions, any_transport()).prop_map(|(destination, extensions, transport)| {
             Network::Ipv6 { destination, extensions, transport }
         });
-    let other = select(vec![ethernet::ARP, 0x05dc, 0x86dc]).prop_map(Network::Other);
-    prop_oneof![8 => ipv4, 8 => ipv6, 1 => other]
+    let non_ip = select(vec![ethernet::ARP, 0x05dc, 0x86dc]).prop_map(Network::Other);
+    prop_oneof![8 => ipv4, 8 => ipv6, 1 => non_ip]
 }
 
 fn any_extension() -> impl Strategy<Value = Extension> {
@@ -292,8 +292,8 @@ fn any_extension() -> impl Strategy<Value = Extension> {
 
 fn any_transport() -> impl Strategy<Value = Transport> {
     let port = || select(vec![53, 443, 2039, 2040, 2047, 2048, 2060, 2061, 4500, 4789, 65535, 0]);
-    let wrong = prop_oneof![6 => Just(None), 1 => any::<u16>().prop_map(Some), 1 => (0..20_u16).prop_map(Some)];
-    let udp = (port(), wrong, any_payload())
+    let wrong_length = prop_oneof![6 => Just(None), 1 => any::<u16>().prop_map(Some), 1 => (0..20_u16).prop_map(Some)];
+    let udp = (port(), wrong_length, any_payload())
         .prop_map(|(port, wrong_length, payload)| Transport::Udp { port, wrong_length, payload });
     let tcp = port().prop_map(|port| Transport::Tcp { port });
     let esp = any_spi().prop_map(|spi| Transport::Esp { spi });
@@ -307,8 +307,8 @@ fn any_transport() -> impl Strategy<Value = Transport> {
             protocol,
             port,
         });
-    let other = select(vec![1, 51, 58, 59]).prop_map(Transport::Other);
-    prop_oneof![6 => udp, 2 => tcp, 2 => esp, 4 => error, 1 => other]
+    let other_protocol = select(vec![1, 51, 58, 59]).prop_map(Transport::Other);
+    prop_oneof![6 => udp, 2 => tcp, 2 => esp, 4 => error, 1 => other_protocol]
 }
 
 fn any_payload() -> impl Strategy<Value = Payload> {

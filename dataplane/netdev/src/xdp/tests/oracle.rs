@@ -46,7 +46,7 @@ impl Oracle {
 
     fn frame(&mut self, mut rest: &[u8]) -> Result<Outcome, Truncated> {
         let [destination, _source] = [take::<6>(&mut rest)?, take::<6>(&mut rest)?].map(MacAddr);
-        let mut ethertype = number(&mut rest)?;
+        let mut ethertype = take_u16(&mut rest)?;
         if destination.is_group() {
             return Ok(Passed);
         }
@@ -58,8 +58,8 @@ impl Oracle {
         }
         for _ in 0..2 {
             if ethernet::is_tag(ethertype) {
-                let vlan = number(&mut rest)? % 4096;
-                ethertype = number(&mut rest)?;
+                let vlan = take_u16(&mut rest)? % 4096;
+                ethertype = take_u16(&mut rest)?;
                 if vlan != 0 {
                     return Ok(Passed);
                 }
@@ -81,7 +81,7 @@ impl Oracle {
             return Err(Truncated);
         }
         let address =
-            |at: usize| IpAddr::from([header[at], header[at + 1], header[at + 2], header[at + 3]]);
+            |i: usize| IpAddr::from([header[i], header[i + 1], header[i + 2], header[i + 3]]);
         let identification = u32::from(u16::from_be_bytes([id_high, id_low]));
         let ip = IpHeader {
             packet: (address(12), address(16), identification, header[9]),
@@ -89,17 +89,17 @@ impl Oracle {
             first: high & 0x1f == 0 && low == 0,
             more: high & 0x20 != 0,
         };
-        let check_limit = &packet[..total.min(packet.len())];
-        self.packet(&ip, check_limit.get(length..).unwrap_or_default(), total - length)
+        let bytes = &packet[..total.min(packet.len())];
+        self.packet(&ip, bytes.get(length..).unwrap_or_default(), total - length)
     }
 
     fn ipv6(&mut self, mut rest: &[u8]) -> Result<Outcome, Truncated> {
-        let first = take::<4>(&mut rest)?;
-        let length = usize::from(number(&mut rest)?);
+        let version_word = take::<4>(&mut rest)?;
+        let length = usize::from(take_u16(&mut rest)?);
         let [next, _hops] = take::<2>(&mut rest)?;
         let source = IpAddr::from(take::<16>(&mut rest)?);
         let destination = IpAddr::from(take::<16>(&mut rest)?);
-        if first[0] / 16 != 6 {
+        if version_word[0] / 16 != 6 {
             return Err(Truncated);
         }
         if !self.is_local(destination) {
@@ -113,8 +113,8 @@ impl Oracle {
         };
         rest = &rest[..length.min(rest.len())];
         // The remaining length according to the IP header.
-        let mut claimed = length;
-        if !extensions(&mut ip, &mut rest, &mut claimed)? {
+        let mut ip_len = length;
+        if !skip_headers(&mut ip, &mut rest, &mut ip_len)? {
             return Ok(Passed);
         }
         if ip.protocol == protocol::FRAGMENT {
@@ -123,16 +123,16 @@ impl Oracle {
             ip.protocol = next;
             ip.first = high == 0 && low & 0xf8 == 0;
             ip.more = low & 1 != 0;
-            claimed -= 8;
-            if ip.first && !extensions(&mut ip, &mut rest, &mut claimed)? {
+            ip_len -= 8;
+            if ip.first && !skip_headers(&mut ip, &mut rest, &mut ip_len)? {
                 return Ok(Passed);
             }
         }
-        self.packet(&ip, rest, claimed)
+        self.packet(&ip, rest, ip_len)
     }
 
-    /// `claimed` is the length of `rest` according to the IP header.
-    fn packet(&mut self, ip: &IpHeader, rest: &[u8], claimed: usize) -> Result<Outcome, Truncated> {
+    /// `ip_len` is the length of `rest` according to the IP header.
+    fn packet(&mut self, ip: &IpHeader, rest: &[u8], ip_len: usize) -> Result<Outcome, Truncated> {
         let destination = ip.packet.1;
         if !self.is_local(destination) {
             return Ok(Passed);
@@ -140,7 +140,7 @@ impl Oracle {
         if !ip.first {
             return Ok(if self.first_fragments.contains(&ip.packet) { Redirected } else { Passed });
         }
-        let outcome = self.transport(ip, destination, rest, claimed).unwrap_or(Malformed);
+        let outcome = self.transport(ip, destination, rest, ip_len).unwrap_or(Malformed);
         if ip.more && outcome == Redirected {
             self.first_fragments.insert(ip.packet);
         } else if ip.more {
@@ -154,14 +154,14 @@ impl Oracle {
         ip: &IpHeader,
         destination: IpAddr,
         mut rest: &[u8],
-        claimed: usize,
+        ip_len: usize,
     ) -> Result<Outcome, Truncated> {
-        let ours = |matches| if matches { Redirected } else { Passed };
+        let verdict = |matches| if matches { Redirected } else { Passed };
         let transport = match ip.protocol {
             protocol::ESP => {
                 let spi = u32::from_be_bytes(take(&mut rest)?);
                 take::<4>(&mut rest)?;
-                return Ok(ours(self.is_our_spi(destination, spi)));
+                return Ok(verdict(self.is_our_spi(destination, spi)));
             }
             protocol::ICMP | protocol::ICMPV6 => {
                 let is_v4 = ip.protocol == protocol::ICMP;
@@ -171,24 +171,24 @@ impl Oracle {
                     source == destination
                         && port.is_some_and(|port| self.has_port(destination, port))
                 };
-                return Ok(ours(quoted.is_some_and(is_ours)));
+                return Ok(verdict(quoted.is_some_and(is_ours)));
             }
             protocol => match transport(protocol) {
                 Some(transport) => transport,
                 None => return Ok(Passed),
             },
         };
-        let (_source, port) = (number(&mut rest)?, number(&mut rest)?);
+        let (_source, port) = (take_u16(&mut rest)?, take_u16(&mut rest)?);
         if self.has_port(destination, (transport, port)) || transport == Transport::Tcp {
-            return Ok(ours(self.has_port(destination, (transport, port))));
+            return Ok(verdict(self.has_port(destination, (transport, port))));
         }
-        let length = usize::from(number(&mut rest)?);
-        number(&mut rest)?;
-        if length < 8 || (length > claimed && !ip.more) {
+        let length = usize::from(take_u16(&mut rest)?);
+        take_u16(&mut rest)?;
+        if length < 8 || (length > ip_len && !ip.more) {
             return Err(Truncated);
         }
-        let claimed = claimed.min(length) - 8;
-        self.datagram(ip, port, &rest[..claimed.min(rest.len())], claimed)
+        let ip_len = ip_len.min(length) - 8;
+        self.datagram(ip, port, &rest[..ip_len.min(rest.len())], ip_len)
     }
 
     fn datagram(
@@ -196,23 +196,23 @@ impl Oracle {
         ip: &IpHeader,
         port: u16,
         mut rest: &[u8],
-        claimed: usize,
+        ip_len: usize,
     ) -> Result<Outcome, Truncated> {
         let destination = ip.packet.1;
         let is_tunnel_rule = |rule: &Rule| matches!(*rule, Rule::Vxlan { address, .. } | Rule::Esp { address, .. } if address == destination);
-        if claimed < 8 || !self.rules.iter().any(is_tunnel_rule) {
+        if ip_len < 8 || !self.rules.iter().any(is_tunnel_rule) {
             return Ok(Passed);
         }
-        let first = u32::from_be_bytes(take(&mut rest)?);
-        let second = u32::from_be_bytes(take(&mut rest)?);
-        let is_esp = port == 4500 && first != 0 && self.is_our_spi(destination, first);
-        let network = |rule: &Rule| match *rule {
-            Rule::Vxlan { address, port: of, vni } => {
-                (address, of, vni.to_u32()) == (destination, port, second / 256)
+        let word0 = u32::from_be_bytes(take(&mut rest)?);
+        let word1 = u32::from_be_bytes(take(&mut rest)?);
+        let is_esp = port == 4500 && word0 != 0 && self.is_our_spi(destination, word0);
+        let matches_vni = |rule: &Rule| match *rule {
+            Rule::Vxlan { address, port: rule_key, vni } => {
+                (address, rule_key, vni.to_u32()) == (destination, port, word1 / 256)
             }
             _ => false,
         };
-        let is_vxlan = first & 0x0800_0000 != 0 && self.rules.iter().any(network);
+        let is_vxlan = word0 & 0x0800_0000 != 0 && self.rules.iter().any(matches_vni);
         Ok(match (is_esp, is_vxlan) {
             (true, _) => Redirected,
             (false, true) if ip.more => Fragmented,
@@ -223,8 +223,8 @@ impl Oracle {
 
     fn has_port(&self, destination: IpAddr, (transport, port): (Transport, u16)) -> bool {
         self.rules.iter().any(|rule| match *rule {
-            Rule::Ports { address, transport: of, ports } => {
-                address == destination && of == transport && ports.ports().contains(&port)
+            Rule::Ports { address, transport: rule_key, ports } => {
+                address == destination && rule_key == transport && ports.ports().contains(&port)
             }
             _ => false,
         })
@@ -246,7 +246,11 @@ impl Oracle {
 }
 
 /// Skips up to four extension headers. Returns false if a routing header has segments left.
-fn extensions(ip: &mut IpHeader, rest: &mut &[u8], claimed: &mut usize) -> Result<bool, Truncated> {
+fn skip_headers(
+    ip: &mut IpHeader,
+    rest: &mut &[u8],
+    ip_len: &mut usize,
+) -> Result<bool, Truncated> {
     for _ in 0..4 {
         let kind = ip.protocol;
         let [options, routing] = [
@@ -261,9 +265,9 @@ fn extensions(ip: &mut IpHeader, rest: &mut &[u8], claimed: &mut usize) -> Resul
             return Ok(false);
         }
         ip.protocol = next;
-        let more = usize::from(length) * 8;
-        *rest = rest.get(more..).unwrap_or_default();
-        *claimed = (*claimed - 8).saturating_sub(more);
+        let extra_len = usize::from(length) * 8;
+        *rest = rest.get(extra_len..).unwrap_or_default();
+        *ip_len = (*ip_len - 8).saturating_sub(extra_len);
     }
     Ok(true)
 }
@@ -279,11 +283,12 @@ fn transport(protocol: u8) -> Option<Transport> {
 /// The source address, protocol and source port of the packet that an ICMP error quotes.
 fn quoted_source(message: &[u8], is_v4: bool) -> Option<(IpAddr, u8, u16)> {
     let (kind, quoted) = (message[..].first()?, message.get(8..)?);
-    let port = |at: usize| Some(u16::from_be_bytes(*quoted.get(at..at + 4)?.first_chunk()?));
+    let port =
+        |offset: usize| Some(u16::from_be_bytes(*quoted.get(offset..offset + 4)?.first_chunk()?));
     if is_v4 {
         let header: &[u8; 20] = quoted.first_chunk()?;
-        let is_whole = header[6] & 0x1f == 0 && header[7] == 0;
-        let is_error = [3, 11, 12].contains(kind) && header[0] / 16 == 4 && is_whole;
+        let is_first = header[6] & 0x1f == 0 && header[7] == 0;
+        let is_error = [3, 11, 12].contains(kind) && header[0] / 16 == 4 && is_first;
         let source = IpAddr::from(*header[12..].first_chunk::<4>()?);
         let length = usize::from(header[0] % 16) * 4;
         return Some((source, header[9], port(length)?)).filter(|_| is_error);
@@ -303,11 +308,11 @@ fn address_of(rule: &Rule) -> Option<IpAddr> {
 }
 
 fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], Truncated> {
-    let (bytes, after) = rest.split_first_chunk().ok_or(Truncated)?;
-    *rest = after;
+    let (bytes, tail) = rest.split_first_chunk().ok_or(Truncated)?;
+    *rest = tail;
     Ok(*bytes)
 }
 
-fn number(rest: &mut &[u8]) -> Result<u16, Truncated> {
+fn take_u16(rest: &mut &[u8]) -> Result<u16, Truncated> {
     take(rest).map(u16::from_be_bytes)
 }

@@ -17,33 +17,33 @@ use wire::{ethernet, protocol};
 use super::super::*;
 use super::Fixture;
 use super::frames::{
-    ENDPOINT_MAC, Extension, HOST, LOCAL_ADDRESSES, Network, Payload, Shape, Transport as Upper,
+    ENDPOINT_MAC, Extension, HOST_MAC, LOCAL_ADDRESSES, Network, Payload, Spec, Transport as Upper,
     any_frame,
 };
 use super::oracle::{Oracle, Outcome};
 
 /// Values of `enum xdp_action` (`linux/bpf.h`).
-const DROP: u32 = 1;
-const PASS: u32 = 2;
+const XDP_DROP: u32 = 1;
+const XDP_PASS: u32 = 2;
 
 /// The rule program, loaded but never attached.
-struct Loaded {
+struct Classifier {
     program: Program,
-    _scene: Fixture,
+    _fixture: Fixture,
 }
 
-impl Loaded {
+impl Classifier {
     fn new() -> Self {
         let fixture = Fixture::new();
         let pins = fixture.pins();
         let program = fixture.run(|| Program::load_with_rules(&pins, fixture.index).unwrap());
-        Self { program, _scene: fixture }
+        Self { program, _fixture: fixture }
     }
 
     fn with(rules: &[Rule]) -> Self {
-        let mut loaded = Self::new();
-        loaded.program.set_rules(rules.iter().copied()).unwrap();
-        loaded
+        let mut xdp = Self::new();
+        xdp.program.set_rules(rules.iter().copied()).unwrap();
+        xdp
     }
 
     /// Runs the program, and checks that its counters agree with its action.
@@ -52,18 +52,18 @@ impl Loaded {
         let options = TestRunOptions { data_in: Some(frame), ..TestRunOptions::default() };
         let result = self.program.xdp().unwrap().test_run(options).unwrap().return_value;
         let after = self.program.counters().unwrap();
-        let grown = [
+        let deltas = [
             after.taken - before.taken,
             after.passed - before.passed,
             after.unserved - before.unserved,
             after.malformed - before.malformed,
             after.fragments - before.fragments,
         ];
-        match (result, grown) {
-            (DROP, [0, 0, 1, 0, 0]) => Outcome::Redirected,
-            (PASS, [0, 1, 0, 0, 0]) => Outcome::Passed,
-            (PASS, [0, 1, 0, 1, 0]) => Outcome::Malformed,
-            (PASS, [0, 1, 0, 0, 1]) => Outcome::Fragmented,
+        match (result, deltas) {
+            (XDP_DROP, [0, 0, 1, 0, 0]) => Outcome::Redirected,
+            (XDP_PASS, [0, 1, 0, 0, 0]) => Outcome::Passed,
+            (XDP_PASS, [0, 1, 0, 1, 0]) => Outcome::Malformed,
+            (XDP_PASS, [0, 1, 0, 0, 1]) => Outcome::Fragmented,
             other => panic!("answer and counters {other:?} of {frame:02x?}"),
         }
     }
@@ -73,14 +73,14 @@ impl Loaded {
         let map = MapData::from_pin(self.program.pins.file("fragments")).unwrap();
         let mut map = HashMap::<_, [u8; 40], u64>::try_from(Map::LruHashMap(map)).unwrap();
         let now = clock_gettime(ClockId::Monotonic);
-        let then = u64::try_from((now.tv_sec - seconds).max(0) * 1_000_000_000).unwrap();
+        let timestamp = u64::try_from((now.tv_sec - seconds).max(0) * 1_000_000_000).unwrap();
         let keys: Vec<_> = map.keys().map(Result::unwrap).collect();
         assert!(!keys.is_empty());
-        keys.iter().for_each(|key| map.insert(key, then, 0).unwrap());
+        keys.iter().for_each(|key| map.insert(key, timestamp, 0).unwrap());
     }
 
-    fn redirects(&mut self, shape: &Shape) -> bool {
-        self.classify(&shape.bytes()) == Outcome::Redirected
+    fn redirects(&mut self, spec: &Spec) -> bool {
+        self.classify(&spec.bytes()) == Outcome::Redirected
     }
 }
 
@@ -100,15 +100,15 @@ fn esp(family: usize) -> Rule {
     Rule::Esp { address: LOCAL_ADDRESSES[family], spis: SpiPrefix::new(0xd000_0000, 4).unwrap() }
 }
 
-fn to_vni(family: usize, vni: u32) -> Shape {
-    Shape::udp(family, 4789, Payload::Vxlan { flags: 8, vni })
+fn to_vni(family: usize, vni: u32) -> Spec {
+    Spec::udp(family, 4789, Payload::Vxlan { flags: 8, vni })
 }
 
 #[test]
-fn a_vlan_rule_restricts_the_others_and_removes_the_tag() {
-    let mut loaded = Loaded::with(&[vxlan(0, 4789, 7), Rule::Vlan(Vid::new(257).unwrap())]);
+fn vlan_rule_limits_matching_to_its_vlan_and_strips_the_tag() {
+    let mut xdp = Classifier::with(&[vxlan(0, 4789, 7), Rule::Vlan(Vid::new(257).unwrap())]);
     let tagged = |frame: &[u8], tag: [u8; 4]| [&frame[..12], &tag, &frame[12..]].concat();
-    let (ours, other) = (to_vni(0, 7).bytes(), to_vni(0, 8).bytes());
+    let (hit, wrong_vni) = (to_vni(0, 7).bytes(), to_vni(0, 8).bytes());
     let mut run = |frame: &[u8]| {
         let mut out = vec![0; 2048];
         let options = TestRunOptions {
@@ -116,17 +116,17 @@ fn a_vlan_rule_restricts_the_others_and_removes_the_tag() {
             data_out: Some(&mut out),
             ..TestRunOptions::default()
         };
-        let result = loaded.program.xdp().unwrap().test_run(options).unwrap();
+        let result = xdp.program.xdp().unwrap().test_run(options).unwrap();
         out.truncate(result.data_size_out.try_into().unwrap());
         (result.return_value, out)
     };
     // With priority 5.
-    assert_eq!(run(&tagged(&ours, [0x81, 0, 0xa1, 1])), (DROP, ours.clone()));
+    assert_eq!(run(&tagged(&hit, [0x81, 0, 0xa1, 1])), (XDP_DROP, hit.clone()));
     let (customer, service) = (|low| [0x81, 0, 1, low], [0x88, 0xa8, 1, 1]);
     for frame in
-        [tagged(&other, customer(1)), tagged(&ours, customer(2)), tagged(&ours, service), ours]
+        [tagged(&wrong_vni, customer(1)), tagged(&hit, customer(2)), tagged(&hit, service), hit]
     {
-        assert_eq!(run(&frame), (PASS, frame.clone()));
+        assert_eq!(run(&frame), (XDP_PASS, frame.clone()));
     }
 }
 
@@ -148,182 +148,173 @@ fn program_and_oracle_agree_on_any_frame_under_any_rules() {
     ];
     let max_rules = pool.len();
     let cases = (subsequence(pool, 0..=max_rules), vec(any_frame(), 1..17));
-    let state = RefCell::new((Loaded::new(), Oracle::default()));
+    let state = RefCell::new((Classifier::new(), Oracle::default()));
     let config = Config { cases: 2_000, failure_persistence: None, ..Config::default() };
-    let seen = RefCell::new([0; 4]);
+    let outcome_counts = RefCell::new([0; 4]);
     let outcome = TestRunner::new(config).run(&cases, |(rules, frames)| {
-        let (loaded, oracle) = &mut *state.borrow_mut();
-        loaded.program.set_rules(rules.iter().copied()).unwrap();
+        let (xdp, oracle) = &mut *state.borrow_mut();
+        xdp.program.set_rules(rules.iter().copied()).unwrap();
         oracle.rules = rules;
         for frame in frames {
             let expected = oracle.classify(&frame);
-            seen.borrow_mut()[expected as usize] += 1;
-            prop_assert_eq!(loaded.classify(&frame), expected, "{:02x?}", frame);
+            outcome_counts.borrow_mut()[expected as usize] += 1;
+            prop_assert_eq!(xdp.classify(&frame), expected, "{:02x?}", frame);
         }
         Ok(())
     });
     outcome.unwrap();
-    let seen = seen.into_inner();
+    let outcome_counts = outcome_counts.into_inner();
     // Fragmented tunnel packets are rare here, and have their own test.
     assert!(
-        seen[..3].iter().all(|count| *count > 500),
-        "passed, redirected and malformed: {seen:?}"
+        outcome_counts[..3].iter().all(|count| *count > 500),
+        "passed, redirected and malformed: {outcome_counts:?}"
     );
 }
 
 #[test]
 fn mac_rule_matches_in_any_vlan_but_not_broadcast() {
-    let mut loaded = Loaded::with(&[Rule::Station(ENDPOINT_MAC)]);
+    let mut xdp = Classifier::with(&[Rule::Station(ENDPOINT_MAC)]);
     for tags in [vec![], vec![(0x8100, 42)], vec![(0x88a8, 7), (0x8100, 42), (0x8100, 1)]] {
-        let to = |destination| Shape { destination, tags: tags.clone(), ..to_vni(0, 7) };
-        assert!(loaded.redirects(&to(ENDPOINT_MAC)));
-        assert!(!loaded.redirects(&to(HOST)) && !loaded.redirects(&to(MacAddr::BROADCAST)));
+        let to = |destination| Spec { destination, tags: tags.clone(), ..to_vni(0, 7) };
+        assert!(xdp.redirects(&to(ENDPOINT_MAC)));
+        assert!(!xdp.redirects(&to(HOST_MAC)) && !xdp.redirects(&to(MacAddr::BROADCAST)));
     }
     let arp =
-        Shape { destination: ENDPOINT_MAC, network: Network::Other(ethernet::ARP), ..to_vni(0, 7) };
-    assert!(loaded.redirects(&arp));
+        Spec { destination: ENDPOINT_MAC, network: Network::Other(ethernet::ARP), ..to_vni(0, 7) };
+    assert!(xdp.redirects(&arp));
 }
 
 #[test]
 fn port_range_is_inclusive() {
     let rules = [0, 1].map(|family| ports(family, Transport::Tcp, 2047, 2049));
-    let mut loaded = Loaded::with(&rules);
+    let mut xdp = Classifier::with(&rules);
     for family in [0, 1] {
         for port in 2040..2060 {
-            let tcp = loaded.redirects(&Shape::of(family, Upper::Tcp { port }));
+            let tcp = xdp.redirects(&Spec::of(family, Upper::Tcp { port }));
             assert_eq!(tcp, (2047..=2049).contains(&port), "{port}");
-            assert!(!loaded.redirects(&Shape::udp(family, port, Payload::Bytes(vec![]))));
+            assert!(!xdp.redirects(&Spec::udp(family, port, Payload::Bytes(vec![]))));
         }
-        let elsewhere = Network::Ipv4 {
+        let other_host = Network::Ipv4 {
             destination: 2,
             option_words: 0,
             fragment: 0,
             id: 0,
             transport: Upper::Tcp { port: 2048 },
         };
-        assert!(!loaded.redirects(&Shape { network: elsewhere, ..to_vni(0, 7) }));
+        assert!(!xdp.redirects(&Spec { network: other_host, ..to_vni(0, 7) }));
     }
 }
 
 #[test]
 fn vxlan_rule_matches_only_its_port_and_vni() {
-    let mut loaded = Loaded::with(&[vxlan(0, 4789, 7), vxlan(1, 4789, 7)]);
+    let mut xdp = Classifier::with(&[vxlan(0, 4789, 7), vxlan(1, 4789, 7)]);
     for family in [0, 1] {
-        assert!(loaded.redirects(&to_vni(family, 7)));
-        assert!(!loaded.redirects(&to_vni(family, 8)), "a foreign VNI");
-        assert!(!loaded.redirects(&Shape::udp(family, 8472, Payload::Vxlan { flags: 8, vni: 7 })));
+        assert!(xdp.redirects(&to_vni(family, 7)));
+        assert!(!xdp.redirects(&to_vni(family, 8)), "a foreign VNI");
+        assert!(!xdp.redirects(&Spec::udp(family, 8472, Payload::Vxlan { flags: 8, vni: 7 })));
         let no_vni = Payload::Vxlan { flags: 0, vni: 7 };
-        assert!(!loaded.redirects(&Shape::udp(family, 4789, no_vni)));
-        let tagged = |control| Shape { tags: vec![(ethernet::VLAN, control)], ..to_vni(family, 7) };
-        assert!(loaded.redirects(&tagged(0xa000)), "a priority tag");
-        assert!(!loaded.redirects(&tagged(42)), "the address in another VLAN");
+        assert!(!xdp.redirects(&Spec::udp(family, 4789, no_vni)));
+        let tagged = |control| Spec { tags: vec![(ethernet::VLAN, control)], ..to_vni(family, 7) };
+        assert!(xdp.redirects(&tagged(0xa000)), "a priority tag");
+        assert!(!xdp.redirects(&tagged(42)), "the address in another VLAN");
     }
 }
 
 #[test]
 fn ike_and_foreign_spis_pass_to_the_kernel() {
-    let mut loaded = Loaded::with(&[esp(0), esp(1)]);
+    let mut xdp = Classifier::with(&[esp(0), esp(1)]);
     for family in [0, 1] {
-        for (spi, ours) in [(0xd000_0001, true), (0xdfff_ffff, true), (0xc000_0001, false)] {
-            assert_eq!(loaded.redirects(&Shape::of(family, Upper::Esp { spi })), ours);
-            assert_eq!(loaded.redirects(&Shape::udp(family, 4500, Payload::Spi(spi))), ours);
-            assert!(!loaded.redirects(&Shape::udp(family, 4501, Payload::Spi(spi))));
+        for (spi, is_ours) in [(0xd000_0001, true), (0xdfff_ffff, true), (0xc000_0001, false)] {
+            assert_eq!(xdp.redirects(&Spec::of(family, Upper::Esp { spi })), is_ours);
+            assert_eq!(xdp.redirects(&Spec::udp(family, 4500, Payload::Spi(spi))), is_ours);
+            assert!(!xdp.redirects(&Spec::udp(family, 4501, Payload::Spi(spi))));
         }
-        assert!(
-            !loaded.redirects(&Shape::udp(family, 4500, Payload::Spi(0))),
-            "the non-ESP marker"
-        );
-        let keepalive = Shape::udp(family, 4500, Payload::Bytes(vec![0xff]));
-        assert!(!loaded.redirects(&Shape { padding: 18, ..keepalive }), "padding is not an SPI");
+        assert!(!xdp.redirects(&Spec::udp(family, 4500, Payload::Spi(0))), "the non-ESP marker");
+        let keepalive = Spec::udp(family, 4500, Payload::Bytes(vec![0xff]));
+        assert!(!xdp.redirects(&Spec { padding: 18, ..keepalive }), "padding is not an SPI");
     }
 }
 
 #[test]
 fn ip_options_and_extension_headers_are_skipped() {
-    let mut loaded = Loaded::with(&[vxlan(0, 4789, 7), vxlan(1, 4789, 7)]);
+    let mut xdp = Classifier::with(&[vxlan(0, 4789, 7), vxlan(1, 4789, 7)]);
     for option_words in 0..=10 {
-        let mut shape = to_vni(0, 7);
-        let Network::Ipv4 { option_words: words, .. } = &mut shape.network else { unreachable!() };
+        let mut spec = to_vni(0, 7);
+        let Network::Ipv4 { option_words: words, .. } = &mut spec.network else { unreachable!() };
         *words = option_words;
-        assert!(loaded.redirects(&shape), "{option_words}");
+        assert!(xdp.redirects(&spec), "{option_words}");
     }
     let options = |length| Extension::Options { kind: protocol::DESTINATION_OPTIONS, length };
-    let mut after = |extensions: Vec<Extension>| {
-        let mut shape = to_vni(1, 7);
-        let Network::Ipv6 { extensions: headers, .. } = &mut shape.network else { unreachable!() };
+    let mut matches = |extensions: Vec<Extension>| {
+        let mut spec = to_vni(1, 7);
+        let Network::Ipv6 { extensions: headers, .. } = &mut spec.network else { unreachable!() };
         *headers = extensions;
-        loaded.redirects(&shape)
+        xdp.redirects(&spec)
     };
-    assert!(after(vec![options(0), Extension::Routing { segments_left: 0 }, options(3)]));
+    assert!(matches(vec![options(0), Extension::Routing { segments_left: 0 }, options(3)]));
     assert!(
-        !after(vec![Extension::Routing { segments_left: 1 }]),
+        !matches(vec![Extension::Routing { segments_left: 1 }]),
         "the host is not the final destination"
     );
-    assert!(after(vec![Extension::Fragment { offset_more: 0, id: 1 }]), "an atomic fragment");
-    assert!(after((0..4).map(options).collect()) && !after((0..5).map(options).collect()));
-    let mut both: Vec<_> = (0..4).map(options).collect();
-    both.push(Extension::Fragment { offset_more: 0, id: 1 });
-    both.extend((0..4).map(options));
-    assert!(after(both));
+    assert!(matches(vec![Extension::Fragment { offset_more: 0, id: 1 }]), "an atomic fragment");
+    assert!(matches((0..4).map(options).collect()) && !matches((0..5).map(options).collect()));
+    let mut chain: Vec<_> = (0..4).map(options).collect();
+    chain.push(Extension::Fragment { offset_more: 0, id: 1 });
+    chain.extend((0..4).map(options));
+    assert!(matches(chain));
 }
 
 #[test]
 fn later_fragments_get_the_verdict_of_the_first() {
     let udp = |family| ports(family, Transport::Udp, 67, 67);
-    let mut loaded = Loaded::with(&[udp(0), udp(1)]);
-    let to_port = |family, port| Shape::udp(family, port, Payload::Vxlan { flags: 0, vni: 0 });
+    let mut xdp = Classifier::with(&[udp(0), udp(1)]);
+    let to_port = |family, port| Spec::udp(family, port, Payload::Vxlan { flags: 0, vni: 0 });
     for family in [0, 1] {
-        let [ours, theirs] = [67, 68].map(|port| fragment(to_port(family, port), true));
+        let [hit, other_port] = [67, 68].map(|port| fragment(to_port(family, port), true));
         // A later fragment's payload must not be read as a header.
         let later = [67, 68].map(|port| fragment(to_port(family, port), false));
-        assert!(
-            !later.iter().any(|later| loaded.redirects(later)),
-            "the first fragment is unknown"
-        );
-        assert!(loaded.redirects(&ours));
-        assert!(later.iter().all(|later| loaded.redirects(later)));
-        loaded.age_fragments(31);
-        assert!(
-            !later.iter().any(|later| loaded.redirects(later)),
-            "the first fragment has expired"
-        );
-        assert!(loaded.redirects(&ours) && loaded.redirects(&later[0]));
-        assert!(!loaded.redirects(&theirs), "a reused identification");
-        assert!(!later.iter().any(|later| loaded.redirects(later)));
+        assert!(!later.iter().any(|later| xdp.redirects(later)), "the first fragment is unknown");
+        assert!(xdp.redirects(&hit));
+        assert!(later.iter().all(|later| xdp.redirects(later)));
+        xdp.age_fragments(31);
+        assert!(!later.iter().any(|later| xdp.redirects(later)), "the first fragment has expired");
+        assert!(xdp.redirects(&hit) && xdp.redirects(&later[0]));
+        assert!(!xdp.redirects(&other_port), "a reused identification");
+        assert!(!later.iter().any(|later| xdp.redirects(later)));
     }
 }
 
 #[test]
 fn fragmented_vxlan_is_passed_and_counted() {
-    let mut loaded = Loaded::with(&[vxlan(0, 4789, 7), vxlan(1, 4789, 7)]);
+    let mut xdp = Classifier::with(&[vxlan(0, 4789, 7), vxlan(1, 4789, 7)]);
     for family in [0, 1] {
-        let first = |vni| fragment(to_vni(family, vni), true).bytes();
-        assert_eq!(loaded.classify(&first(7)), Outcome::Fragmented);
-        assert_eq!(loaded.classify(&first(8)), Outcome::Passed);
-        assert!(!loaded.redirects(&fragment(to_vni(family, 7), false)));
+        let first_fragment = |vni| fragment(to_vni(family, vni), true).bytes();
+        assert_eq!(xdp.classify(&first_fragment(7)), Outcome::Fragmented);
+        assert_eq!(xdp.classify(&first_fragment(8)), Outcome::Passed);
+        assert!(!xdp.redirects(&fragment(to_vni(family, 7), false)));
     }
 }
 
-fn fragment(mut shape: Shape, first: bool) -> Shape {
-    match &mut shape.network {
-        Network::Ipv4 { fragment, .. } => *fragment = if first { 0x2000 } else { 0x0010 },
+fn fragment(mut spec: Spec, is_first: bool) -> Spec {
+    match &mut spec.network {
+        Network::Ipv4 { fragment, .. } => *fragment = if is_first { 0x2000 } else { 0x0010 },
         Network::Ipv6 { extensions, .. } => {
-            let offset_more = if first { 1 } else { 0x80 };
+            let offset_more = if is_first { 1 } else { 0x80 };
             extensions.push(Extension::Fragment { offset_more, id: 5 });
         }
         Network::Other(_) => unreachable!(),
     }
-    shape
+    spec
 }
 
 #[test]
 fn multi_buffer_frame_is_classified_by_its_first_buffer() {
-    let mut loaded = Loaded::with(&[vxlan(0, 4789, 7)]);
-    let long = |vni| {
+    let mut xdp = Classifier::with(&[vxlan(0, 4789, 7)]);
+    let jumbo_frame = |vni| {
         let mut frame = to_vni(0, vni).bytes();
         frame.resize(9014, 0);
         frame
     };
-    assert_eq!(loaded.classify(&long(7)), Outcome::Redirected);
-    assert_eq!(loaded.classify(&long(8)), Outcome::Passed);
+    assert_eq!(xdp.classify(&jumbo_frame(7)), Outcome::Redirected);
+    assert_eq!(xdp.classify(&jumbo_frame(8)), Outcome::Passed);
 }

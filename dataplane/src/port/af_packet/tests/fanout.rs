@@ -9,15 +9,18 @@ use super::*;
 const MACS: [[u8; 6]; 2] = [[2, 0, 0, 0, 0, 1], [2, 0, 0, 0, 0, 2]];
 
 #[derive(Clone, Copy, Debug)]
-struct End {
+struct Endpoint {
     mac: [u8; 6],
     host: u8,
     port: u16,
 }
 
-fn ends(flow: u8) -> [End; 2] {
+fn endpoints(flow: u8) -> [Endpoint; 2] {
     let port = 40_000 + 257 * u16::from(flow);
-    [End { mac: MACS[0], host: 1, port }, End { mac: MACS[1], host: 2 + flow % 3, port: 443 }]
+    [
+        Endpoint { mac: MACS[0], host: 1, port },
+        Endpoint { mac: MACS[1], host: 2 + flow % 3, port: 443 },
+    ]
 }
 
 fn v4(host: u8) -> [u8; 4] {
@@ -29,7 +32,7 @@ fn v6(host: u8) -> [u8; 16] {
 }
 
 /// Frames of one flow in one direction: TCP and UDP, over IPv4 (once with options) and IPv6.
-fn frames(from: End, to: End) -> [Vec<u8>; 5] {
+fn frames(from: Endpoint, to: Endpoint) -> [Vec<u8>; 5] {
     let ethernet = || PacketBuilder::ethernet2(from.mac, to.mac);
     let ipv4 = || ethernet().ipv4(v4(from.host), v4(to.host), 64);
     let ipv6 = || ethernet().ipv6(v6(from.host), v6(to.host), 64);
@@ -47,14 +50,14 @@ fn frames(from: End, to: End) -> [Vec<u8>; 5] {
 }
 
 /// Two workers' sockets on one device.
-struct Group {
+struct FanoutGroup {
     queues: Vec<Queue>,
     sender: Socket,
     receiver: Receiver,
     _veth: Veth,
 }
 
-impl Group {
+impl FanoutGroup {
     fn new() -> Self {
         let veth = Veth::quiet();
         let queues = veth.near(Options { sockets: 2, ..Options::default() });
@@ -74,25 +77,26 @@ impl Group {
 
 #[test]
 fn fanout_is_symmetric_and_uses_all_sockets() {
-    let mut group = Group::new();
-    let mut used = [HashSet::new(), HashSet::new(), HashSet::new(), HashSet::new(), HashSet::new()];
+    let mut group = FanoutGroup::new();
+    let mut used_sockets =
+        [HashSet::new(), HashSet::new(), HashSet::new(), HashSet::new(), HashSet::new()];
     for flow in 0..67 {
-        let [client, server] = ends(flow);
+        let [client, server] = endpoints(flow);
         let pairs = frames(client, server).into_iter().zip(frames(server, client));
-        for ((forward, reverse), used) in pairs.zip(&mut used) {
+        for ((forward, reverse), used_sockets) in pairs.zip(&mut used_sockets) {
             let socket = group.socket_for(&forward);
             assert_eq!(group.socket_for(&reverse), socket, "{client:?} {server:?}");
-            used.insert(socket);
+            used_sockets.insert(socket);
         }
     }
-    assert!(used.iter().all(|used| used.len() == 2), "{used:?}");
+    assert!(used_sockets.iter().all(|used_sockets| used_sockets.len() == 2), "{used_sockets:?}");
 }
 
 #[test]
 fn vlan_tag_does_not_change_the_fanout_socket() {
-    let mut group = Group::new();
+    let mut group = FanoutGroup::new();
     for flow in 0..67 {
-        let [client, server] = ends(flow);
+        let [client, server] = endpoints(flow);
         for frame in frames(client, server) {
             let socket = group.socket_for(&frame);
             let tagged = [&frame[..12], &[0x81, 0, 0x20, 0x0a], &frame[12..]].concat();
@@ -103,49 +107,49 @@ fn vlan_tag_does_not_change_the_fanout_socket() {
 
 #[test]
 fn all_fragments_of_a_packet_reach_one_socket() {
-    let mut group = Group::new();
-    let mut used = HashSet::new();
+    let mut group = FanoutGroup::new();
+    let mut used_sockets = HashSet::new();
     for host in 0..67 {
-        let [client, mut server] = ends(host);
+        let [client, mut server] = endpoints(host);
         server.host = 2 + host;
         let sockets = fragments(client, server).map(|fragment| group.socket_for(&fragment));
         assert_eq!((sockets[0], sockets[2]), (sockets[1], sockets[3]), "{sockets:?}");
-        used.extend(sockets);
+        used_sockets.extend(sockets);
     }
-    assert_eq!(used.len(), 2);
+    assert_eq!(used_sockets.len(), 2);
 }
 
 /// The first and a later fragment of a UDP datagram, over IPv4 and IPv6; the first has ports.
-fn fragments(from: End, to: End) -> [Vec<u8>; 4] {
+fn fragments(from: Endpoint, to: Endpoint) -> [Vec<u8>; 4] {
     let udp = [&from.port.to_be_bytes()[..], &to.port.to_be_bytes(), &[5, 0, 0, 0], &[9; 64]];
     let payload = udp.concat();
     [0, 1]
-        .map(|later| v4_fragment(from, to, later, &payload))
+        .map(|index| v4_fragment(from, to, index, &payload))
         .into_iter()
-        .chain([0, 1].map(|later| v6_fragment(from, to, later, &payload)))
+        .chain([0, 1].map(|index| v6_fragment(from, to, index, &payload)))
         .collect::<Vec<_>>()
         .try_into()
         .unwrap()
 }
 
-fn v4_fragment(from: End, to: End, later: u16, payload: &[u8]) -> Vec<u8> {
+fn v4_fragment(from: Endpoint, to: Endpoint, index: u16, payload: &[u8]) -> Vec<u8> {
     let length = u16::try_from(payload.len()).unwrap();
     let mut header =
         Ipv4Header::new(length, 64, IpNumber::UDP, v4(from.host), v4(to.host)).unwrap();
-    (header.dont_fragment, header.more_fragments) = (false, later == 0);
-    header.fragment_offset = IpFragOffset::try_new(later * 9).unwrap();
+    (header.dont_fragment, header.more_fragments) = (false, index == 0);
+    header.fragment_offset = IpFragOffset::try_new(index * 9).unwrap();
     header.header_checksum = header.calc_header_checksum();
     [&to.mac[..], &from.mac, &[0x08, 0x00], &header.to_bytes(), payload].concat()
 }
 
-fn v6_fragment(from: End, to: End, later: u16, payload: &[u8]) -> Vec<u8> {
+fn v6_fragment(from: Endpoint, to: Endpoint, index: u16, payload: &[u8]) -> Vec<u8> {
     let length = u16::try_from(payload.len() + 8).unwrap();
     let mut header = [0; 40];
     (header[0], header[6], header[7]) = (0x60, 44, 64);
     header[4..6].copy_from_slice(&length.to_be_bytes());
     header[8..24].copy_from_slice(&v6(from.host));
     header[24..].copy_from_slice(&v6(to.host));
-    let offset = IpFragOffset::try_new(later * 9).unwrap();
-    let fragment = Ipv6FragmentHeader::new(IpNumber::UDP, offset, later == 0, 4711);
+    let offset = IpFragOffset::try_new(index * 9).unwrap();
+    let fragment = Ipv6FragmentHeader::new(IpNumber::UDP, offset, index == 0, 4711);
     [&to.mac[..], &from.mac, &[0x86, 0xdd], &header, &fragment.to_bytes(), payload].concat()
 }

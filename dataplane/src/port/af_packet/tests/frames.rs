@@ -11,16 +11,16 @@ use crate::wire::layers::Layers;
 use crate::wire::tcp;
 use crate::wire::vlan::Tag;
 
-const UNICAST: MacAddr = MacAddr([0x02, 0x42, 0x0a, 0, 9, 0x41]);
-const SOURCE: [u8; 6] = [0x02, 0x42, 0x0a, 0, 9, 0x42];
+const UNICAST_MAC: MacAddr = MacAddr([0x02, 0x42, 0x0a, 0, 9, 0x41]);
+const SOURCE_MAC: [u8; 6] = [0x02, 0x42, 0x0a, 0, 9, 0x42];
 
 /// The segment count and size of the test's GSO packet, whose last segment is shorter.
 const SEGMENTS: usize = 30;
-const SEGMENT: u16 = 1448;
+const SEGMENT_LEN: u16 = 1448;
 
 /// A frame of 60 bytes that carries `mark`, behind these tags (ethertype, control).
 fn frame(destination: MacAddr, tags: &[(u16, u16)], mark: u8) -> Vec<u8> {
-    let mut frame = [&destination.0[..], &SOURCE].concat();
+    let mut frame = [&destination.0[..], &SOURCE_MAC].concat();
     for (ethertype, control) in tags {
         frame.extend(ethertype.to_be_bytes());
         frame.extend(control.to_be_bytes());
@@ -35,10 +35,12 @@ fn frame(destination: MacAddr, tags: &[(u16, u16)], mark: u8) -> Vec<u8> {
 fn gso_packet(tags: &[(u16, u16)]) -> (Vec<u8>, Offload) {
     let mut header = TcpHeader::new(4711, 80, 1, 1024);
     (header.ack, header.acknowledgment_number) = (true, 7);
-    let ip = PacketBuilder::ethernet2(SOURCE, UNICAST.0).ipv4([10, 0, 9, 1], [10, 0, 9, 2], 64);
+    let ip =
+        PacketBuilder::ethernet2(SOURCE_MAC, UNICAST_MAC.0).ipv4([10, 0, 9, 1], [10, 0, 9, 2], 64);
     let mut frame = Vec::new();
-    let payload: Vec<u8> =
-        (0..SEGMENTS * usize::from(SEGMENT) - 67).map(|n| u8::try_from(n % 251).unwrap()).collect();
+    let payload: Vec<u8> = (0..SEGMENTS * usize::from(SEGMENT_LEN) - 67)
+        .map(|n| u8::try_from(n % 251).unwrap())
+        .collect();
     ip.tcp_header(header).write(&mut frame, &payload).unwrap();
     let tags: Vec<u8> = tags
         .iter()
@@ -50,7 +52,7 @@ fn gso_packet(tags: &[(u16, u16)]) -> (Vec<u8>, Offload) {
     let offload = Offload {
         checksum: Checksum::Partial,
         gso: Gso::Tcp4,
-        gso_size: SEGMENT,
+        gso_size: SEGMENT_LEN,
         csum_start: u16::try_from(layers.l4).unwrap(),
         csum_offset: tcp::CHECKSUM_OFFSET,
     };
@@ -68,12 +70,12 @@ const TAGS: [&[(u16, u16)]; 5] = [
 
 #[test]
 fn stripped_vlan_tag_is_reinserted_exactly() {
-    let stripped = Tag { protocol: 0x8100, control: 0xa02a };
+    let tag = Tag { protocol: 0x8100, control: 0xa02a };
     let mut receiver = Receiver::new();
     let (untagged, offload) = gso_packet(&[]);
     let mut packet = Packet::holding(&mut receiver.pool, PortId(3), &untagged).unwrap();
     packet.offload = offload;
-    vlan::push(&mut packet, stripped).unwrap();
+    vlan::push(&mut packet, tag).unwrap();
     assert_eq!(
         packet.data()[..18],
         [
@@ -88,13 +90,13 @@ fn stripped_vlan_tag_is_reinserted_exactly() {
 
 #[test]
 fn invalid_frame_gets_no_vlan_tag() {
-    let stripped = Tag { protocol: 0x8100, control: 0xa02a };
+    let tag = Tag { protocol: 0x8100, control: 0xa02a };
     let mut receiver = Receiver::new();
     for (length, start) in [(11, 0), (60, u16::MAX - 3)] {
         let mut packet = Packet::holding(&mut receiver.pool, PortId(3), &vec![0; length]).unwrap();
         packet.offload =
             Offload { checksum: Checksum::Partial, csum_start: start, ..Offload::PLAIN };
-        assert_eq!(vlan::push(&mut packet, stripped), None);
+        assert_eq!(vlan::push(&mut packet, tag), None);
         receiver.pool.give(packet.into_frame());
     }
 }
@@ -102,24 +104,24 @@ fn invalid_frame_gets_no_vlan_tag() {
 #[test]
 fn tagged_frames_arrive_as_they_were_sent() {
     let veth = Veth::quiet();
-    let (mut near, far) = (veth.near(Options::default()).remove(0), veth.sender());
+    let (mut queue, far) = (veth.near(Options::default()).remove(0), veth.sender());
     let mut receiver = Receiver::new();
     for (mark, tags) in (1..).zip(TAGS) {
-        let sent = frame(UNICAST, tags, mark);
+        let sent = frame(UNICAST_MAC, tags, mark);
         send(&far, &sent, Offload::PLAIN);
-        assert_eq!(receiver.drain(&mut near), [(sent, Offload::PLAIN)], "{tags:x?}");
+        assert_eq!(receiver.drain(&mut queue), [(sent, Offload::PLAIN)], "{tags:x?}");
     }
 }
 
 #[test]
 fn tagged_gso_packets_arrive_unsegmented_with_adjusted_offsets() {
     let veth = Veth::quiet();
-    let (mut near, far) = (veth.near(Options::default()).remove(0), veth.sender());
+    let (mut queue, far) = (veth.near(Options::default()).remove(0), veth.sender());
     let mut receiver = Receiver::new();
     for tags in TAGS {
         let sent = gso_packet(tags);
         send(&far, &sent.0, sent.1);
-        let received = receiver.drain(&mut near);
+        let received = receiver.drain(&mut queue);
         assert!(received == [sent], "{tags:x?}: {} frames", received.len());
     }
 }
@@ -127,13 +129,13 @@ fn tagged_gso_packets_arrive_unsegmented_with_adjusted_offsets() {
 #[test]
 fn vlan_tags_are_transmitted_in_the_frame() {
     let veth = Veth::quiet();
-    let (mut near, mut far) = (veth.near(Options::default()).remove(0), veth.far());
+    let (mut queue, mut far) = (veth.near(Options::default()).remove(0), veth.far());
     let mut receiver = Receiver::new();
     for tags in TAGS {
-        for sent in [(frame(UNICAST, tags, 7), Offload::PLAIN), gso_packet(tags)] {
+        for sent in [(frame(UNICAST_MAC, tags, 7), Offload::PLAIN), gso_packet(tags)] {
             let mut packet = Packet::holding(&mut receiver.pool, PortId(3), &sent.0).unwrap();
             packet.offload = sent.1;
-            let refused = near.transmit(&mut receiver.pool, &mut vec![packet]);
+            let refused = queue.transmit(&mut receiver.pool, &mut vec![packet]);
             assert_eq!((refused.full, refused.failed), (0, 0));
             let received = receiver.drain(&mut far);
             assert!(received == [sent], "{tags:x?}: {} frames", received.len());
@@ -148,12 +150,12 @@ fn outgoing_frames_are_not_received() {
         let mut queues = veth.near(Options { sockets, ..Options::default() });
         let host = veth.near(Options::default()).remove(0);
         let mut receiver = Receiver::new();
-        send(&queues[0].socket, &frame(UNICAST, &[], 1), Offload::PLAIN);
+        send(&queues[0].socket, &frame(UNICAST_MAC, &[], 1), Offload::PLAIN);
         send(&host.socket, &frame(MacAddr::BROADCAST, &[], 2), Offload::PLAIN);
-        let arriving = frame(UNICAST, &[], 3);
-        send(&veth.sender(), &arriving, Offload::PLAIN);
+        let incoming = frame(UNICAST_MAC, &[], 3);
+        send(&veth.sender(), &incoming, Offload::PLAIN);
         let received: Vec<_> = queues.iter_mut().flat_map(|queue| receiver.drain(queue)).collect();
-        assert_eq!(received, [(arriving, Offload::PLAIN)], "{sockets} sockets");
+        assert_eq!(received, [(incoming, Offload::PLAIN)], "{sockets} sockets");
     }
 }
 
@@ -163,18 +165,18 @@ fn multicast_socket_receives_only_multicast_and_never_transmits() {
     let membership = Membership::AllMulticast;
     for sockets in [1, 2] {
         let options = Options { sockets, frames: Frames::Groups, membership, ..Options::default() };
-        let (mut taps, far) = (veth.near(options), veth.sender());
+        let (mut queues, far) = (veth.near(options), veth.sender());
         let mut receiver = Receiver::new();
         let multicast = MacAddr([0x01, 0x00, 0x5e, 0, 0, 0xfb]);
-        let sent = [(UNICAST, 1), (multicast, 2), (UNICAST, 3), (MacAddr::BROADCAST, 4)];
+        let sent = [(UNICAST_MAC, 1), (multicast, 2), (UNICAST_MAC, 3), (MacAddr::BROADCAST, 4)];
         sent.iter().for_each(|(to, mark)| send(&far, &frame(*to, &[], *mark), Offload::PLAIN));
-        let received: Vec<_> = taps.iter_mut().flat_map(|tap| receiver.drain(tap)).collect();
+        let received: Vec<_> = queues.iter_mut().flat_map(|queue| receiver.drain(queue)).collect();
         let expected = [(multicast, 2), (MacAddr::BROADCAST, 4)];
         assert_eq!(received, expected.map(|(to, mark)| (frame(to, &[], mark), Offload::PLAIN)));
 
         let bytes = frame(MacAddr::BROADCAST, &[], 5);
         let packet = Packet::holding(&mut receiver.pool, PortId(3), &bytes).unwrap();
-        let refused = taps[0].transmit(&mut receiver.pool, &mut vec![packet]);
+        let refused = queues[0].transmit(&mut receiver.pool, &mut vec![packet]);
         assert_eq!((refused.failed, refused.bytes), (1, 60));
     }
 }

@@ -5,7 +5,7 @@ use super::*;
 use crate::drops;
 
 /// More small frames than fit a 128 KiB buffer.
-const FLOOD: u64 = 257;
+const FLOOD_FRAMES: u64 = 257;
 
 /// A frame of the ethertype for local experiments.
 const FRAME: [u8; 60] = {
@@ -27,7 +27,7 @@ fn drain_status(receiver: &mut Receiver, queue: &mut Queue) -> ReceiveStatus {
 #[test]
 fn status_distinguishes_a_deleted_device_from_a_down_one() {
     let veth = Veth::quiet();
-    let (mut queues, far) =
+    let (mut queues, sender) =
         (veth.near(Options { sockets: 2, ..Options::default() }), veth.sender());
     let mut receiver = Receiver::new();
     let change = |change: fn(&mut Netlink, u32)| {
@@ -42,12 +42,12 @@ fn status_distinguishes_a_deleted_device_from_a_down_one() {
     }
     change(|netlink, index| netlink.set_up(index).unwrap());
     veth.wait_until_running();
-    send(&far, &FRAME, Offload::PLAIN);
+    send(&sender, &FRAME, Offload::PLAIN);
     let received: usize = queues.iter_mut().map(|queue| receiver.drain(queue).len()).sum();
     assert_eq!(received, 1, "after it came back");
 
     // A frame that arrived before the deletion is still delivered.
-    send(&far, &FRAME, Offload::PLAIN);
+    send(&sender, &FRAME, Offload::PLAIN);
     change(|netlink, index| netlink.delete(index).unwrap());
     let received: usize = queues.iter_mut().map(|queue| receiver.drain(queue).len()).sum();
     assert_eq!(received, 1, "from before it was deleted");
@@ -60,7 +60,7 @@ fn status_distinguishes_a_deleted_device_from_a_down_one() {
 #[test]
 fn receiving_resumes_after_a_link_flap() {
     let veth = Veth::quiet();
-    let (mut queue, far) = (veth.near(Options::default()).remove(0), veth.sender());
+    let (mut queue, sender) = (veth.near(Options::default()).remove(0), veth.sender());
     let mut receiver = Receiver::new();
     for _ in 0..3 {
         let flap = || {
@@ -72,7 +72,7 @@ fn receiving_resumes_after_a_link_flap() {
         veth.wait_until_running();
         assert_eq!(drain_status(&mut receiver, &mut queue), ReceiveStatus::Empty);
         assert_eq!(queue.link, LinkState::Down);
-        send(&far, &FRAME, Offload::PLAIN);
+        send(&sender, &FRAME, Offload::PLAIN);
         assert_eq!(receiver.drain(&mut queue).len(), 1);
         assert_eq!(queue.link, LinkState::Up);
     }
@@ -116,14 +116,14 @@ fn open_error_names_the_missing_device() {
 fn socket_buffer_overflows_are_counted() {
     let veth = Veth::quiet();
     let options = Options { receive_bytes: 128 << 10, ..Options::default() };
-    let (mut queue, far) = (veth.near(options).remove(0), veth.sender());
+    let (mut queue, sender) = (veth.near(options).remove(0), veth.sender());
     let mut receiver = Receiver::new();
     for round in 1..=3 {
-        (0..FLOOD).for_each(|_| send(&far, &FRAME, Offload::PLAIN));
+        (0..FLOOD_FRAMES).for_each(|_| send(&sender, &FRAME, Offload::PLAIN));
         let received = receiver.drain(&mut queue).len() as u64;
         let lost = receiver.counters.drops.of(drops::QUEUE_FULL).read();
-        assert!(received > 0 && received < FLOOD);
-        assert_eq!(lost, (FLOOD - received) * round);
+        assert!(received > 0 && received < FLOOD_FRAMES);
+        assert_eq!(lost, (FLOOD_FRAMES - received) * round);
         // The engine counts delivered frames; the port counts only drops.
         assert_eq!(receiver.counters.rx_packets.read(), lost);
     }

@@ -40,17 +40,17 @@ impl Veth {
         let (switch, container) = (Guard::new(), Guard::new());
         let near = switch.netns.run(|| add_veth("near", "far", &container.netns)).unwrap();
         let far = container.netns.run(|| index_of("far")).unwrap();
-        let this = Self { switch, container, near, far };
-        for (guard, name, index) in this.ends() {
-            let up = || {
+        let veth = Self { switch, container, near, far };
+        for (guard, name, index) in veth.ends() {
+            let bring_up = || {
                 let path = format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6");
                 std::fs::write(path, "1").unwrap();
                 Netlink::open().unwrap().set_up(index).unwrap();
             };
-            guard.netns.run(up).unwrap();
+            guard.netns.run(bring_up).unwrap();
         }
-        this.wait_until_running();
-        this
+        veth.wait_until_running();
+        veth
     }
 
     fn ends(&self) -> [(&Guard, &'static str, u32); 2] {
@@ -101,9 +101,9 @@ impl Receiver {
         while self.poll(queue) == ReceiveStatus::More {}
         let Self { pool, batch, .. } = self;
         let take = |packet: Packet| {
-            let taken = (packet.data().to_vec(), packet.offload);
+            let contents = (packet.data().to_vec(), packet.offload);
             pool.give(packet.into_frame());
-            taken
+            contents
         };
         batch.drain(..).map(take).collect()
     }

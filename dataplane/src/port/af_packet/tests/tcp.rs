@@ -11,7 +11,6 @@ use netdev::ethtool;
 use netdev::netlink::Netlink;
 
 use super::*;
-use crate::counters::PortCounters;
 use crate::drops;
 use crate::engine::{Placement, Rings};
 use crate::ids::{PortId, SegmentId, WorkerId};
@@ -21,7 +20,7 @@ use crate::test_netns::Guard;
 use crate::worker::{Handle, Policy, WorkerSlot};
 
 /// Bytes in each direction: a few hundred GSO packets.
-const BYTES: usize = 8 << 20;
+const STREAM_LEN: usize = 8 << 20;
 
 /// Cross-connects two ports.
 struct CrossConnect;
@@ -34,9 +33,9 @@ impl Pipeline for CrossConnect {
     }
 
     fn decide<T: Trace>(&mut self, part: &mut [Packet], verdicts: &mut Vec<Verdict>) {
-        let other = |packet: &Packet| PortId(1 - packet.in_port.0);
+        let peer_port = |packet: &Packet| PortId(1 - packet.in_port.0);
         let forward = |port| Verdict::Forward(Egress { port, segment: SegmentId(1) });
-        verdicts.extend(part.iter().map(|packet| forward(other(packet))));
+        verdicts.extend(part.iter().map(|packet| forward(peer_port(packet))));
     }
 
     fn emit<T: Trace>(&mut self, _egress: Egress, _packet: &mut Packet) -> Step {
@@ -57,7 +56,7 @@ impl Pipeline for CrossConnect {
 }
 
 /// Two containers on veths, connected by a worker.
-struct Bench {
+struct Fixture {
     containers: [Guard; 2],
     counters: [Arc<PortCounters>; 2],
     /// Dropped before the namespace of its devices.
@@ -75,7 +74,7 @@ const V6: [IpAddr; 2] = [
     IpAddr::V6(std::net::Ipv6Addr::new(0xfd00, 9, 0, 0, 0, 0, 0, 2)),
 ];
 
-impl Bench {
+impl Fixture {
     fn new(mtu: u32, offloads: bool) -> Self {
         let (switch, containers) = (Guard::new(), [Guard::new(), Guard::new()]);
         let geometry = Geometry { owners: 1, small: 4096, runs: 257 };
@@ -109,12 +108,12 @@ impl Bench {
             scope.spawn(|| {
                 let (mut stream, _) = listener.accept().unwrap();
                 set_timeouts(&stream);
-                check(&mut stream, 1);
+                check_data(&mut stream, 1);
                 send_data(&mut stream, 2);
             });
             let mut stream = client.netns.run(|| connect(address)).unwrap();
             send_data(&mut stream, 1);
-            check(&mut stream, 2);
+            check_data(&mut stream, 2);
         });
     }
 
@@ -124,10 +123,10 @@ impl Bench {
 
     /// Frames that heddle dropped. On a busy machine the kernel may drop more.
     fn lost(&self) -> u64 {
-        let of = |counters: &Arc<PortCounters>| {
+        let drops_of = |counters: &Arc<PortCounters>| {
             counters.drops.total() - counters.drops.of(drops::QUEUE_FULL).read()
         };
-        self.counters.iter().map(of).sum()
+        self.counters.iter().map(drops_of).sum()
     }
 }
 
@@ -161,7 +160,7 @@ fn set_timeouts(stream: &TcpStream) {
 /// Pseudo-random data, so that a lost or duplicated segment is detected.
 fn test_data(salt: u8) -> Vec<u8> {
     let word = |n: usize| (n as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29);
-    let bytes = (0..BYTES / 8).flat_map(|n| word(n).to_ne_bytes());
+    let bytes = (0..STREAM_LEN / 8).flat_map(|n| word(n).to_ne_bytes());
     bytes.map(|byte| byte ^ salt).collect()
 }
 
@@ -169,12 +168,12 @@ fn send_data(stream: &mut TcpStream, salt: u8) {
     stream.write_all(&test_data(salt)).unwrap();
 }
 
-fn check(stream: &mut TcpStream, salt: u8) {
-    let mut received = vec![0; BYTES];
+fn check_data(stream: &mut TcpStream, salt: u8) {
+    let mut received = vec![0; STREAM_LEN];
     stream.read_exact(&mut received).unwrap();
-    let differ =
+    let mismatch =
         received.iter().zip(test_data(salt)).position(|(received, sent)| *received != sent);
-    assert_eq!(differ, None, "the first byte that is wrong");
+    assert_eq!(mismatch, None, "the first byte that is wrong");
 }
 
 /// TCP segments that the kernel rejected, for example for their checksum (`/proc/net/snmp`).
@@ -182,27 +181,32 @@ fn bad_segments() -> u64 {
     let table = fs::read_to_string("/proc/thread-self/net/snmp").unwrap();
     let mut rows = table.lines().filter(|row| row.starts_with("Tcp:"));
     let (names, values) = (rows.next().unwrap(), rows.next().unwrap());
-    let named = names.split(' ').zip(values.split(' '));
-    let bad = named.filter(|(name, _)| ["InErrs", "InCsumErrors"].contains(name));
-    bad.map(|(_, value)| value.parse::<u64>().unwrap()).sum()
+    let fields = names.split(' ').zip(values.split(' '));
+    let errors = fields.filter(|(name, _)| ["InErrs", "InCsumErrors"].contains(name));
+    errors.map(|(_, value)| value.parse::<u64>().unwrap()).sum()
 }
 
 /// Runs IPv4 and IPv6 transfers at one MTU, with or without the containers' offloads.
 fn check_tcp(mtu: u32, offloads: bool) {
-    let bench = Bench::new(mtu, offloads);
+    let fixture = Fixture::new(mtu, offloads);
     // Frames that a container sent before the other port was attached.
-    let lost = bench.lost();
+    let lost = fixture.lost();
     for addresses in [V4, V6] {
-        let before = bench.frames();
-        bench.transfer(addresses);
-        let segments = 2 * BYTES / usize::try_from(mtu).unwrap();
-        let whole = bench.frames() - before < segments as u64 / 2;
-        assert_eq!(whole, offloads, "{} frames for {segments} segments", bench.frames() - before);
+        let old_frames = fixture.frames();
+        fixture.transfer(addresses);
+        let segments = 2 * STREAM_LEN / usize::try_from(mtu).unwrap();
+        let is_unsegmented = fixture.frames() - old_frames < segments as u64 / 2;
+        assert_eq!(
+            is_unsegmented,
+            offloads,
+            "{} frames for {segments} segments",
+            fixture.frames() - old_frames
+        );
     }
-    for container in &bench.containers {
+    for container in &fixture.containers {
         assert_eq!(container.netns.run(bad_segments).unwrap(), 0);
     }
-    assert_eq!(bench.lost(), lost);
+    assert_eq!(fixture.lost(), lost);
 }
 
 #[test]

@@ -10,10 +10,10 @@ use super::*;
 use crate::offload::{Checksum, Gso};
 use crate::wire::checksum;
 
-const SEGMENT: usize = 1000;
+const SEGMENT_LEN: usize = 1000;
 const SEGMENTS: usize = 31;
 /// Ethernet, IPv4, TCP.
-const HEADERS: usize = 14 + 20 + 20;
+const HEADERS_LEN: usize = 14 + 20 + 20;
 
 /// GSO packets would be too long for AF_XDP. In skb mode the device still reports `rx-gro`, but
 /// the kernel does not coalesce.
@@ -46,8 +46,8 @@ fn frames_received(queue: &mut Queue, sender: &Socket) -> usize {
     send(sender, &frame, offload);
     let (mut receiver, mut payloads) = (Receiver::new(), Vec::new());
     until(|| {
-        payloads.extend(receiver.drain(queue).iter().map(|(frame, _)| frame.len() - HEADERS));
-        payloads.iter().sum::<usize>() >= SEGMENTS * SEGMENT
+        payloads.extend(receiver.drain(queue).iter().map(|(frame, _)| frame.len() - HEADERS_LEN));
+        payloads.iter().sum::<usize>() >= SEGMENTS * SEGMENT_LEN
     });
     payloads.len()
 }
@@ -57,14 +57,14 @@ fn gso_packet() -> (Vec<u8>, Offload) {
     let builder = PacketBuilder::ethernet2([2, 0, 0, 0, 0, 1], [2, 0, 0, 0, 0, 2]);
     let builder = builder.ipv4([192, 0, 2, 1], [192, 0, 2, 2], 64).tcp(67, 257, 1, 1 << 14);
     let mut frame = Vec::new();
-    builder.write(&mut frame, &[67; SEGMENTS * SEGMENT]).unwrap();
+    builder.write(&mut frame, &[67; SEGMENTS * SEGMENT_LEN]).unwrap();
     let length = u16::try_from(frame.len() - 34).unwrap();
     let sum = checksum::pseudo_v4([192, 0, 2, 1], [192, 0, 2, 2], 6, length).fold();
     frame[50..52].copy_from_slice(sum.as_bytes());
     let offload = Offload {
         checksum: Checksum::Partial,
         gso: Gso::Tcp4,
-        gso_size: SEGMENT.try_into().unwrap(),
+        gso_size: SEGMENT_LEN.try_into().unwrap(),
         csum_start: 34,
         csum_offset: 16,
     };

@@ -60,8 +60,9 @@ impl Host {
     }
 
     fn transmit(&mut self, frames: &[Vec<u8>]) -> Refused {
-        let hold = |frame: &Vec<u8>| Packet::holding(&mut self.pool, PortId(3), frame).unwrap();
-        let mut packets: Vec<Packet> = frames.iter().map(hold).collect();
+        let to_packet =
+            |frame: &Vec<u8>| Packet::holding(&mut self.pool, PortId(3), frame).unwrap();
+        let mut packets: Vec<Packet> = frames.iter().map(to_packet).collect();
         let refused = self.queue.as_mut().unwrap().transmit(&mut self.pool, &mut packets);
         assert!(packets.is_empty());
         refused
@@ -145,7 +146,7 @@ fn frame_from(from: SocketAddr, to: SocketAddr, flow: u16, class: u8, payload: &
 
 /// A distinctive payload for a flow and a sequence number.
 fn payload(flow: u8, number: usize, len: usize) -> Vec<u8> {
-    let bytes = (0..len).map(|at| u8::try_from((at * 7 + number * 31) % 251).unwrap());
+    let bytes = (0..len).map(|index| u8::try_from((index * 7 + number * 31) % 251).unwrap());
     let mut payload: Vec<u8> = bytes.collect();
     if let Some(first) = payload.first_mut() {
         *first = flow;

@@ -24,7 +24,7 @@ fn open_again(guard: &Guard, options: &Options) -> Vec<Sockets> {
     loop {
         match open(guard, options) {
             Err(Error::Taken(_)) if Instant::now() < deadline => std::thread::yield_now(),
-            opened => return opened.unwrap(),
+            result => return result.unwrap(),
         }
     }
 }
@@ -49,13 +49,13 @@ fn open_fails_if_a_kernel_vxlan_device_has_the_port() {
 fn open_fails_if_the_port_is_bound_even_with_reuseport() {
     let guard = Guard::new();
     let options = Options { workers: 3, ..Options::on(LOOPBACK[0], PORT) };
-    let taken = Error::Taken(SocketAddr::new(LOOPBACK[0], PORT));
-    let other = guard.netns.run(|| UdpSocket::bind(("0.0.0.0", PORT)).unwrap()).unwrap();
-    assert_eq!(open(&guard, &options).unwrap_err(), taken);
-    drop(other);
+    let expected = Error::Taken(SocketAddr::new(LOOPBACK[0], PORT));
+    let blocker = guard.netns.run(|| UdpSocket::bind(("0.0.0.0", PORT)).unwrap()).unwrap();
+    assert_eq!(open(&guard, &options).unwrap_err(), expected);
+    drop(blocker);
     let sockets = open_again(&guard, &options);
     assert_eq!((sockets.len(), sockets[0].sending.len()), (3, 8));
-    assert_eq!(open(&guard, &options).unwrap_err(), taken);
+    assert_eq!(open(&guard, &options).unwrap_err(), expected);
     // The same port is free on another address, and in the other family.
     open(&guard, &Options::on("127.0.0.2".parse().unwrap(), PORT)).unwrap();
     open(&guard, &Options::on(LOOPBACK[1], PORT)).unwrap();

@@ -39,8 +39,8 @@ fn gro_batches_arrive_intact_for_any_sequence_of_sizes() {
         for (round, count) in [1, 2, 67, 257, 3].into_iter().enumerate() {
             let sizes = SIZES.iter().cycle().skip(round * 5).step_by(round * 2 + 1);
             for &size in sizes.take(SIZES.len()).filter(|&size| size * count < 3 << 20) {
-                let last = size.div_ceil(2);
-                let len = |n: usize| if n + 1 == count { last } else { size };
+                let last_len = size.div_ceil(2);
+                let len = |n: usize| if n + 1 == count { last_len } else { size };
                 let sent: Vec<_> = (0..count).map(|n| payload(1, n, len(n))).collect();
                 let frames: Vec<_> = sent.iter().map(|p| frame(to, 50_000, 0, p)).collect();
                 assert_eq!(host.transmit(&frames), Refused::default(), "{count} of {size}");
@@ -63,24 +63,24 @@ fn gro_batch_of_the_predicted_size_is_not_copied() {
         assert_eq!(host.drain().len(), count, "a wrong guess");
         host.transmit(&frames);
         let mut batch = Vec::new();
-        let before = host.queue().buffers.addresses();
+        let slot_addresses = host.queue().buffers.addresses();
         let Host { queue, pool, counters, .. } = &mut host;
         let queue = queue.as_mut().unwrap();
         while queue.receive(pool, &mut batch, 257, Nanos(0), counters) != ReceiveStatus::Empty {}
-        let landed: Vec<_> = batch.iter().map(|p| p.frame().bytes().as_ptr()).collect();
-        assert_eq!(landed, before[..count], "datagrams of {size} bytes");
+        let packet_addresses: Vec<_> = batch.iter().map(|p| p.frame().bytes().as_ptr()).collect();
+        assert_eq!(packet_addresses, slot_addresses[..count], "datagrams of {size} bytes");
         batch.drain(..).for_each(|packet| pool.give(packet.into_frame()));
     }
 }
 
 #[test]
 fn empty_and_maximum_size_datagrams_arrive() {
-    for (address, longest) in LOOPBACK.into_iter().zip([65_507, 65_527]) {
+    for (address, max_len) in LOOPBACK.into_iter().zip([65_507, 65_527]) {
         let guard = Guard::new();
         let mut host = Host::on_loopback(&guard, address);
         let bind = || UdpSocket::bind((address, 0)).unwrap();
         let peer = guard.netns.run(bind).unwrap();
-        for size in [0, 1, 65_000, longest, 0] {
+        for size in [0, 1, 65_000, max_len, 0] {
             let sent = payload(2, 5, size);
             assert_eq!(peer.send_to(&sent, host.local).unwrap(), size);
             assert!(host.payloads() == [sent], "{size} bytes");
@@ -120,14 +120,14 @@ fn socket_buffer_overflows_are_counted() {
     let options = Options { receive_bytes: 128 << 10, ..Options::on(LOOPBACK[0], PORT) };
     let mut host = Host::with(&guard, &options);
     let peer = guard.netns.run(|| UdpSocket::bind((LOOPBACK[0], 0)).unwrap()).unwrap();
-    let flood = 257;
+    let count = 257;
     for round in 1..=3 {
-        for n in 0..flood {
+        for n in 0..count {
             peer.send_to(&payload(1, n, 67), host.local).unwrap();
         }
         let received = host.drain().len();
-        assert!(received > super::super::DROP_POLL_MESSAGES && received < flood);
+        assert!(received > super::super::DROP_POLL_MESSAGES && received < count);
         let lost = host.counters.drops.of(drops::QUEUE_FULL).read();
-        assert_eq!(lost, (flood - received) as u64 * round);
+        assert_eq!(lost, (count - received) as u64 * round);
     }
 }

@@ -60,9 +60,9 @@ fn flows_get_distinct_and_stable_source_ports() {
         let frames: Vec<_> =
             (0..67).map(|n| frame(to, 60_000 + flow, 0, &payload(1, n, 100 + n % 3))).collect();
         host.transmit(&frames);
-        let seen = source_ports(&mut host);
-        assert_eq!(seen.len(), 1);
-        ports.extend(seen);
+        let seen_ports = source_ports(&mut host);
+        assert_eq!(seen_ports.len(), 1);
+        ports.extend(seen_ports);
     }
     assert_eq!(ports.len(), 8);
 }
@@ -77,9 +77,9 @@ fn each_flow_reaches_one_worker_and_all_workers_get_flows() {
     for _ in 0..2 {
         let frames: Vec<_> = (0..257).map(|n| frame(to, n, 0, &[1; 100])).collect();
         assert_eq!(hosts[0].transmit(&frames), Refused::default());
-        let seen: Vec<_> = hosts.iter_mut().map(source_ports).collect();
-        assert!(seen.iter().all(|ports| !ports.is_empty()), "{seen:?}");
-        assert_eq!(seen.iter().map(HashSet::len).sum::<usize>(), 67, "{seen:?}");
+        let seen_ports: Vec<_> = hosts.iter_mut().map(source_ports).collect();
+        assert!(seen_ports.iter().all(|ports| !ports.is_empty()), "{seen_ports:?}");
+        assert_eq!(seen_ports.iter().map(HashSet::len).sum::<usize>(), 67, "{seen_ports:?}");
     }
 }
 
@@ -91,14 +91,14 @@ fn datagrams_above_the_mtu_fail_and_others_are_sent() {
         let mut host = Host::on_loopback(&guard, address);
         let to = host.local;
         let headers = if address.is_ipv4() { 42 } else { 62 };
-        let longest = 1500 - headers + 14;
+        let max_len = 1500 - headers + 14;
         // A GSO batch of which only the last datagram fits, one that fits, and a single datagram
         // that does not.
-        let sizes = [longest + 1, longest + 1, longest, longest - 1, longest - 1, longest + 67];
+        let sizes = [max_len + 1, max_len + 1, max_len, max_len - 1, max_len - 1, max_len + 67];
         let sent: Vec<_> = (0..).zip(sizes).map(|(n, size)| payload(1, n, size)).collect();
         let frames: Vec<_> = sent.iter().map(|p| frame(to, 50_000, 0, p)).collect();
         let refused = host.transmit(&frames);
-        let bytes = 2 * (longest + 1) + longest + 67 + 3 * headers;
+        let bytes = 2 * (max_len + 1) + max_len + 67 + 3 * headers;
         assert_eq!(refused, Refused { failed: 3, bytes: bytes as u64, ..Refused::default() });
         assert!(host.payloads() == sent[2..5]);
     }
@@ -109,23 +109,24 @@ fn unroutable_and_malformed_packets_fail_and_others_are_sent() {
     let guard = Guard::new();
     let mut host = Host::on_loopback(&guard, LOOPBACK[0]);
     let (to, bytes) = (host.local, payload(1, 1, 100));
-    let good = frame(to, 50_000, 0, &bytes);
+    let valid_frame = frame(to, 50_000, 0, &bytes);
     let unreachable = frame("203.0.113.1:4789".parse().unwrap(), 50_000, 0, &bytes);
     let other_family = frame("[::1]:4789".parse().unwrap(), 50_000, 0, &bytes);
-    let changed = |at: usize, value| {
-        let mut frame = good.clone();
-        frame[at] = value;
+    let with_byte = |offset: usize, value| {
+        let mut frame = valid_frame.clone();
+        frame[offset] = value;
         frame
     };
     // Another ethertype, IPv4 with options, another protocol, and truncation in every header.
-    let mut bad =
-        vec![unreachable, other_family, changed(13, 6), changed(14, 0x46), changed(23, 6)];
-    bad.extend([41, 33, 13, 1, 0].map(|len| good[..len].to_vec()));
-    let failed = bad.len() as u64;
-    let mixed: Vec<_> = bad.into_iter().flat_map(|bad| [good.clone(), bad]).collect();
-    let refused = host.transmit(&mixed);
+    let mut bad_frames =
+        vec![unreachable, other_family, with_byte(13, 6), with_byte(14, 0x46), with_byte(23, 6)];
+    bad_frames.extend([41, 33, 13, 1, 0].map(|len| valid_frame[..len].to_vec()));
+    let failed = bad_frames.len() as u64;
+    let frames: Vec<_> =
+        bad_frames.into_iter().flat_map(|bad_frames| [valid_frame.clone(), bad_frames]).collect();
+    let refused = host.transmit(&frames);
     assert_eq!((refused.full, refused.failed), (0, failed));
-    assert!(host.payloads() == vec![bytes; mixed.len() / 2]);
+    assert!(host.payloads() == vec![bytes; frames.len() / 2]);
 }
 
 #[test]

@@ -33,8 +33,8 @@ fn is_running(device: &str) -> bool {
 #[test]
 fn gso_batches_cross_a_link_without_offloads() {
     let ends = [Guard::new(), Guard::new()];
-    let add = || Netlink::open().unwrap().add_veth("wire0", "wire1", 1, Some(&ends[1].netns));
-    ends[0].netns.run(add).unwrap().unwrap();
+    let add_veth = || Netlink::open().unwrap().add_veth("wire0", "wire1", 1, Some(&ends[1].netns));
+    ends[0].netns.run(add_veth).unwrap().unwrap();
     let deadline = Instant::now() + TIMEOUT;
     for (number, device) in ["wire0", "wire1"].into_iter().enumerate() {
         ends[number].netns.run(|| set_up(device, number)).unwrap();
