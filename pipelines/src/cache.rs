@@ -112,8 +112,9 @@ pub(crate) fn deliver(
     }
     Emitted::of(packets, |packet| {
         let context = Context::new(packet.in_port, egress.segment, Some(egress.port));
-        let holds = |outcome: &Outcome| is_current(state, outcome);
-        if state.cache.as_ref().and_then(|cache| cache.replay(context, packet, holds)).is_none() {
+        let is_valid = |outcome: &Outcome| is_current(state, outcome);
+        if state.cache.as_ref().and_then(|cache| cache.replay(context, packet, is_valid)).is_none()
+        {
             let before = miss(state, packet);
             check(state, packet)?;
             insert(state, tables, context, 0, before, packet, egress);
@@ -127,7 +128,7 @@ fn is_current(state: &WorkerState, outcome: &Outcome) -> bool {
     state.connections.holds(outcome.connection) && state.flows.holds(outcome.flow)
 }
 
-/// Counts a miss, and starts a recording.
+/// Counts a cache miss, resets the record of conntrack lookups, and parses the packet before its walk.
 #[inline(never)]
 fn miss(state: &mut WorkerState, packet: &Packet) -> Option<Segment> {
     if let Some(cache) = &mut state.cache {
@@ -139,7 +140,7 @@ fn miss(state: &mut WorkerState, packet: &Packet) -> Option<Segment> {
     Segment::parse(DeviceId::NONE, packet.data()).filter(is_steady)
 }
 
-/// Ends a recording. `allowed_misses` is the number of NAT lookups that are allowed to have found nothing.
+/// Caches the decision for a missed packet. `allowed_misses` is the number of NAT lookups that are allowed to have found nothing.
 #[inline(never)]
 fn insert(
     state: &mut WorkerState,
@@ -165,8 +166,8 @@ fn insert(
 }
 
 /// The state word that a decision depends on in one conntrack table; `None` if there are several.
-fn witness(Reads { count, last }: Reads, allowed_misses: u32) -> Option<Witness> {
-    (count <= allowed_misses + u32::from(last != Witness::NONE)).then_some(last)
+fn witness(Reads { count, last: last_witness }: Reads, allowed_misses: u32) -> Option<Witness> {
+    (count <= allowed_misses + u32::from(last_witness != Witness::NONE)).then_some(last_witness)
 }
 
 /// Whether NAT's first lookup is for a backend's reply, and the sender is no backend. No such connection

@@ -35,7 +35,7 @@ pub fn fits(port: &Port, segment: SegmentId, packet: &Packet) -> bool {
         || each_segment_fits(room(port, segment, packet).bytes(), packet)
 }
 
-/// As [`fits`], for a known result of [`room`].
+/// Whether a packet, or each of its GSO segments, fits an MTU that [`room`] has returned.
 #[inline(always)]
 pub(crate) fn is_within(mtu: u16, packet: &Packet) -> bool {
     packet.len() <= usize::from(mtu) + ethernet::HEADER_LEN || each_segment_fits(mtu, packet)
@@ -51,7 +51,7 @@ pub fn room(port: &Port, segment: SegmentId, packet: &Packet) -> Mtu {
     Mtu::new(mtu.bytes().saturating_sub(tags)).unwrap_or(Mtu::LEAST)
 }
 
-/// The slow path, for tagged frames and GSO packets.
+/// The MTU check for tagged frames and GSO packets.
 #[inline(never)]
 fn each_segment_fits(mtu: u16, packet: &Packet) -> bool {
     let l3 = usize::from(packet.layers.l3).max(ethernet::HEADER_LEN);

@@ -84,7 +84,7 @@ pub(crate) fn decide(
     Progress { parsed, decided }
 }
 
-/// Chooses the loop that parses the packets of an origin.
+/// Parses the leading packets that the fast path can take, and returns their number.
 #[inline(always)]
 fn parse_run(
     state: &WorkerState,
@@ -93,7 +93,7 @@ fn parse_run(
     packets: &mut [Packet],
     frames: &mut [Frame],
 ) -> usize {
-    let selected = match stateful::selection(state, from) {
+    let filter = match stateful::selection(state, from) {
         _ if from.segment == SegmentId::NONE => return 0,
         Selection::All => return 0,
         Selection::Some(ports) => Some(ports),
@@ -102,7 +102,7 @@ fn parse_run(
 
     match (&from.port.role, decap::underlay_of(tables, from.receiving_port()), from.outer_mark()) {
         (Role::Endpoint(_), ..) => {
-            parse(state, from, selected, packets, frames, |packet| Some(packet.data()))
+            parse(state, from, filter, packets, frames, |packet| Some(packet.data()))
         }
         (Role::Tunnel(_), Some((underlay, was_sealed)), Some(mark))
             if was_sealed || !from.sealed =>
@@ -110,10 +110,10 @@ fn parse_run(
             // One loop per IP version, in which the offsets are constants.
             let port = underlay.port;
             match underlay.address {
-                IpAddr::V4(local) => parse(state, from, selected, packets, frames, move |packet| {
+                IpAddr::V4(local) => parse(state, from, filter, packets, frames, move |packet| {
                     inner_frame(local.into(), port, mark, packet)
                 }),
-                IpAddr::V6(local) => parse(state, from, selected, packets, frames, move |packet| {
+                IpAddr::V6(local) => parse(state, from, filter, packets, frames, move |packet| {
                     inner_frame(local.into(), port, mark, packet)
                 }),
             }
@@ -128,7 +128,7 @@ fn parse_run(
 fn parse(
     state: &WorkerState,
     from: &Origin<'_>,
-    selected: Option<Ports<'_>>,
+    filter: Option<Ports<'_>>,
     packets: &mut [Packet],
     frames: &mut [Frame],
     bytes_of: impl Fn(&Packet) -> Option<&[u8]>,
@@ -150,7 +150,7 @@ fn parse(
         *frame =
             Frame { destination: Key::of_unicast(segment, destination), sender, len: bytes.len() };
         let is_read = || stateful::reads_packet(state, from, bytes, layers);
-        let may_be_read = |ports| selected.is_some_and(|filter| filter.select(ports));
+        let may_be_read = |ports| filter.is_some_and(|filter| filter.select(ports));
         let is_refused = match layers.protocol {
             protocol::TCP => {
                 let (tcp, _) = split::<tcp::Header>(transport)?;
@@ -161,7 +161,7 @@ fn parse(
                 let (udp, _) = split::<udp::Header>(transport)?;
                 may_be_read([udp.source_port, udp.destination_port]) && is_read()
             }
-            _ => selected.is_some() && is_read(),
+            _ => filter.is_some() && is_read(),
         };
         packet.layers = layers;
         (!is_refused).then_some(())
@@ -199,7 +199,7 @@ fn inner_frame(address: IpAddr, port: u16, mark: outer::Mark, packet: &Packet) -
     packet.data().get(outer.len.into()..).filter(|inner| inner.len() == usize::from(outer.inner))
 }
 
-/// Starts the cache misses of large tables, so that they overlap.
+/// Prefetches the FDB buckets of all frames, so that their cache misses overlap.
 fn prefetch(state: &WorkerState, tables: &Tables, from: &Origin<'_>, frames: &[Frame]) {
     if from.port.learns {
         let fdb = state.fdb.view();
@@ -239,11 +239,11 @@ fn admit(state: &WorkerState, tables: &Tables, from: &Origin<'_>, mut frames: &[
 /// The leading frames whose senders `accepts` approves.
 #[inline(never)]
 fn while_sender(frames: &[Frame], accepts: impl Fn(&Sender) -> bool) -> &[Frame] {
-    let mut last = &Sender::NONE;
-    let refused = frames.iter().position(|Frame { sender, .. }| {
-        std::mem::replace(&mut last, sender) != sender && !accepts(sender)
+    let mut previous = &Sender::NONE;
+    let refused_index = frames.iter().position(|Frame { sender, .. }| {
+        std::mem::replace(&mut previous, sender) != sender && !accepts(sender)
     });
-    &frames[..refused.unwrap_or(frames.len())]
+    &frames[..refused_index.unwrap_or(frames.len())]
 }
 
 /// Accepts frames that fit the port of their destination, and appends their verdicts.
@@ -261,13 +261,13 @@ fn forward(
     let mut decide = |frame: &Frame| {
         if frame.destination != destination {
             destination = frame.destination;
-            let found = Location::of(tables, fdb, now, ageing, destination)?;
-            if found != location {
-                let (port, to) = found.port(tables, from.segment)?;
+            let new_location = Location::of(tables, fdb, now, ageing, destination)?;
+            if new_location != location {
+                let (port, to) = new_location.port(tables, from.segment)?;
                 if port == from.id || from.port.bars.between(to.bars).is_some() {
                     return None;
                 }
-                (location, egress.port) = (found, port);
+                (location, egress.port) = (new_location, port);
                 max_len = usize::from(to.mtu.bytes()) + ethernet::HEADER_LEN;
             }
         }
@@ -277,11 +277,11 @@ fn forward(
     let start = verdicts.len();
     verdicts.resize(start + frames.len(), Verdict::Drop(drops::NO_NETWORK));
     let slots = verdicts[start..].iter_mut().zip(frames);
-    let accepted = slots
+    let count = slots
         .map_while(|(slot, frame)| decide(frame).map(|egress| *slot = Verdict::Forward(egress)))
         .count();
-    verdicts.truncate(start + accepted);
-    accepted
+    verdicts.truncate(start + count);
+    count
 }
 
 fn decapsulate(from: &Origin<'_>, packets: &mut [Packet]) {

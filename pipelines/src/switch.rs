@@ -107,9 +107,9 @@ impl Switch {
 
     /// As [`Installer::decide`], for an observed batch.
     #[inline(never)]
-    fn decide_missed<T: Trace>(&mut self, part: &mut [Packet], verdicts: &mut Vec<Verdict>) {
+    fn decide_missed<T: Trace>(&mut self, batch: &mut [Packet], verdicts: &mut Vec<Verdict>) {
         let Some(mut installer) = self.installer.take() else { return };
-        for packet in part {
+        for packet in batch {
             let missed = installer.before_walk(&mut self.state, self.tables.current(), packet);
             self.decrypt_and_walk::<T>(
                 packet.in_port,
@@ -135,35 +135,35 @@ impl Switch {
         &mut self,
         port: PortId,
         has_offload: bool,
-        mut part: &mut [Packet],
+        mut batch: &mut [Packet],
         verdicts: &mut Vec<Verdict>,
     ) {
-        let sealed = self.tables.current().opens(port);
+        let has_sas = self.tables.current().opens(port);
         loop {
-            let (run, refused) = if sealed { self.decrypt::<T>(part) } else { (part, None) };
+            let (run, refused) = if has_sas { self.decrypt::<T>(batch) } else { (batch, None) };
             self.walk::<T>(has_offload.then_some(port), run, verdicts);
             let Some((verdict, rest)) = refused else { return };
             verdicts.push(verdict);
-            part = rest;
+            batch = rest;
         }
     }
 
     /// Decrypts ESP packets, up to the first one that is refused. Returns the packets before it, its verdict, and the
     /// packets after it, which are still encrypted.
     #[inline(never)]
-    fn decrypt<'p, T: Trace>(&mut self, part: &'p mut [Packet]) -> Run<'p> {
-        for index in 0..part.len() {
-            if let Some(later) = part.get(index + 2) {
+    fn decrypt<'p, T: Trace>(&mut self, batch: &'p mut [Packet]) -> Run<'p> {
+        for index in 0..batch.len() {
+            if let Some(later) = batch.get(index + 2) {
                 later.prefetch_ends();
             }
             let tables = self.tables.current();
-            let step = ipsec::open::<T>(&mut self.state, tables, &mut part[index]);
+            let step = ipsec::open::<T>(&mut self.state, tables, &mut batch[index]);
             if let ControlFlow::Break(verdict) = step {
-                let (run, rest) = part.split_at_mut(index);
+                let (run, rest) = batch.split_at_mut(index);
                 return (run, Some((verdict, &mut rest[1..])));
             }
         }
-        (part, None)
+        (batch, None)
     }
 
     /// Decides about cleartext packets, alternating between the fast path and the walk. Those that still have the
@@ -172,23 +172,23 @@ impl Switch {
     fn walk<T: Trace>(
         &mut self,
         offloaded: Option<PortId>,
-        mut part: &mut [Packet],
+        mut batch: &mut [Packet],
         verdicts: &mut Vec<Verdict>,
     ) {
         let (state, tables) = (&mut self.state, &**self.tables.current());
         // Costs 4 cycles per packet with warm caches, and saves 50 to 100 with cold ones.
-        part.iter().for_each(Packet::prefetch);
+        batch.iter().for_each(Packet::prefetch);
 
         let mut installer = self.installer.as_deref_mut().filter(|_| offloaded.is_some());
         // The most packets that the fast path is offered. It bounds the parsing that a later refusal wastes.
         let mut window = BATCH;
-        while let Some(first) = part.first() {
+        while let Some(first) = batch.first() {
             let origin = Origin::of(tables, first);
             if T::ON {
-                return walk_run::<T>(state, tables, origin, part, verdicts);
+                return walk_run::<T>(state, tables, origin, batch, verdicts);
             }
-            let (length, missed) = (part.len(), installer.as_deref_mut());
-            let offered = &mut part[..window.min(length)];
+            let (length, missed) = (batch.len(), installer.as_deref_mut());
+            let candidates = &mut batch[..window.min(length)];
             let confirm = |packets: &[Packet], verdicts: &[Verdict]| {
                 missed.map_or(packets.len(), |installer| {
                     installer.keep(tables, origin.id, packets, verdicts)
@@ -198,7 +198,7 @@ impl Switch {
                 state,
                 tables,
                 &origin,
-                offered,
+                candidates,
                 &mut self.frames,
                 verdicts,
                 confirm,
@@ -206,11 +206,11 @@ impl Switch {
             window = if parsed > decided { 2 * decided + 1 } else { BATCH.min(window + decided) };
             if decided > 0 {
                 self.fast_path_packets += decided as u64;
-                (part, self.stride) = (&mut part[decided..], 1);
+                (batch, self.stride) = (&mut batch[decided..], 1);
                 continue;
             }
-            let (run, rest) = part.split_at_mut(self.stride.min(length));
-            (part, self.stride) = (rest, BATCH.min(2 * self.stride));
+            let (run, rest) = batch.split_at_mut(self.stride.min(length));
+            (batch, self.stride) = (rest, BATCH.min(2 * self.stride));
             match &mut installer {
                 Some(installer) if run.iter().any(|packet| Some(packet.in_port) == offloaded) => {
                     installer.decide(state, tables, run, verdicts);
@@ -227,12 +227,12 @@ fn walk_run<'t, T: Trace>(
     state: &mut WorkerState,
     tables: &'t Tables,
     mut origin: Origin<'t>,
-    part: &mut [Packet],
+    batch: &mut [Packet],
     verdicts: &mut Vec<Verdict>,
 ) {
     let mut addresses = std::mem::take(&mut state.addresses);
     addresses.clear();
-    addresses.extend(part.iter_mut().map(|packet| {
+    addresses.extend(batch.iter_mut().map(|packet| {
         if origin.follow(tables, packet) {
             classify::classify(state, tables, &origin, packet)
         } else {
@@ -242,13 +242,13 @@ fn walk_run<'t, T: Trace>(
     let is_flow = |(packet, addresses): (&Packet, &MacAddresses)| {
         has_ports(packet.layers.protocol) && !addresses.is_to_group()
     };
-    let has_flows = part.iter().zip(&addresses).any(is_flow);
-    let is_cached = !T::ON && has_flows && cache::admits(state, &origin, part.len());
+    let has_flows = batch.iter().zip(&addresses).any(is_flow);
+    let is_cached = !T::ON && has_flows && cache::admits(state, &origin, batch.len());
     let has_hints = has_flows && !is_cached && origin.services.is_some() && !origin.has_turned();
     if has_hints {
-        nat::prefetch(state, &origin, part, &addresses);
+        nat::prefetch(state, &origin, batch, &addresses);
     }
-    let packets = (part, &*addresses, has_hints);
+    let packets = (batch, &*addresses, has_hints);
     if is_cached {
         walk_each::<T, true>(state, tables, &mut origin, packets, verdicts);
     } else {
@@ -260,17 +260,17 @@ fn walk_run<'t, T: Trace>(
 /// Parsed packets, their MAC addresses, and whether they have conntrack hints.
 type Classified<'p> = (&'p mut [Packet], &'p [MacAddresses], bool);
 
-/// Not inlined, so that each kind of walk has the registers to itself.
+/// Decides each parsed packet. Not inlined, so that the cached and uncached loops get separate register allocation.
 #[inline(never)]
 fn walk_each<'t, T: Trace, const CACHED: bool>(
     state: &mut WorkerState,
     tables: &'t Tables,
     origin: &mut Origin<'t>,
-    (part, addresses, has_hints): Classified<'_>,
+    (batch, addresses, has_hints): Classified<'_>,
     verdicts: &mut Vec<Verdict>,
 ) {
     let has_mixed_origins = origin.has_turned();
-    let packets = part.iter_mut().zip(addresses).enumerate();
+    let packets = batch.iter_mut().zip(addresses).enumerate();
     verdicts.extend(packets.map(|(index, (packet, &addresses))| {
         if has_mixed_origins {
             origin.follow(tables, packet);
@@ -279,12 +279,12 @@ fn walk_each<'t, T: Trace, const CACHED: bool>(
             state.hint = state.hints[index];
         }
         state.watched::<T>(|observers, now| observers.enter(packet, origin.id, now));
-        let end = if CACHED {
+        let step = if CACHED {
             walk::walk_cached(state, tables, origin, addresses, packet)
         } else {
             walk::walk::<T, true>(state, tables, origin, addresses, packet)
         };
-        let (ControlFlow::Continue(verdict) | ControlFlow::Break(verdict)) = end;
+        let (ControlFlow::Continue(verdict) | ControlFlow::Break(verdict)) = step;
         state.watched::<T>(|observers, _| observers.decided(verdict));
         verdict
     }));
@@ -296,9 +296,9 @@ impl Pipeline for Switch {
         self.tables.refresh();
         self.state.now = now;
         self.state.tick = now.tick();
-        let unwitnessed = stateful::unwitnessed_generation(&self.state);
+        let generation = stateful::unwitnessed_generation(&self.state);
         if let Some(cache) = &mut self.state.cache {
-            cache.begin((self.tables.generation(), self.state.tick, unwitnessed));
+            cache.begin((self.tables.generation(), self.state.tick, generation));
         }
         if let Some(observers) = &mut self.state.watch {
             observers.begin();
@@ -312,14 +312,14 @@ impl Pipeline for Switch {
     }
 
     #[inline(always)]
-    fn decide<T: Trace>(&mut self, part: &mut [Packet], verdicts: &mut Vec<Verdict>) {
-        // All packets of a part come in by one port.
-        let Some(port) = part.first().map(|first| first.in_port) else { return };
+    fn decide<T: Trace>(&mut self, batch: &mut [Packet], verdicts: &mut Vec<Verdict>) {
+        // All packets of a batch have the same ingress port.
+        let Some(port) = batch.first().map(|first| first.in_port) else { return };
         let has_offload = self.installer.as_ref().is_some_and(|installer| installer.covers(port));
         if has_offload && T::ON {
-            self.decide_missed::<T>(part, verdicts);
+            self.decide_missed::<T>(batch, verdicts);
         } else {
-            self.decrypt_and_walk::<T>(port, has_offload, part, verdicts);
+            self.decrypt_and_walk::<T>(port, has_offload, batch, verdicts);
         }
         if let Some(installer) = &mut self.installer {
             installer.follow_tracking(&self.state);
@@ -339,7 +339,7 @@ impl Pipeline for Switch {
         let (state, tables) = (&mut self.state, &**self.tables.current());
         let port = tables.port(egress.port);
         match &port.role {
-            Role::Endpoint(installer) if *installer == egress.segment => match &port.policy {
+            Role::Endpoint(segment) if *segment == egress.segment => match &port.policy {
                 None => Emitted::of(packets, |packet| egress::fit(port, egress, packet)),
                 Some(policy) => cache::deliver(state, tables, policy, egress, packets),
             },

@@ -1,4 +1,4 @@
-//! Extracts the flow key by which ACLs judge a packet.
+//! Extracts the flow key that ACL rules are matched against.
 
 use dataplane::memory::{Kind, Packet};
 use dataplane::wire::{icmpv6, ipv4, ipv6, mld, protocol, tcp};
@@ -23,7 +23,6 @@ pub(super) enum FlowKind {
     NonIp,
     /// Any other IP packet.
     Flow {
-        /// The transport protocol.
         protocol: u8,
         /// For an ICMP echo, the identifier serves as the requester's port.
         ends: Ends,
@@ -53,13 +52,13 @@ impl FlowKind {
             return Self::HiddenPorts;
         }
         let frame = packet.data();
-        let is_echo = matches!(headers.protocol, protocol::ICMP | protocol::ICMPV6);
-        let echo = || Ends::of_echo(frame, &headers);
-        let plain = || {
+        let is_icmp = matches!(headers.protocol, protocol::ICMP | protocol::ICMPV6);
+        let echo_ends = || Ends::of_echo(frame, &headers);
+        let port_ends = || {
             let l4 = headers.l4.filter(|_| has_ports(headers.protocol));
             Ends::read(frame, &Headers { l4, ..headers })
         };
-        match is_echo.then(echo).flatten().or_else(plain) {
+        match is_icmp.then(echo_ends).flatten().or_else(port_ends) {
             Some(ends) => {
                 let protocol = headers.protocol;
                 let flags =

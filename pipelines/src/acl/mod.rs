@@ -1,7 +1,7 @@
 //! The policy stage: stateful access control lists (ACLs) and DSCP marking.
 //!
 //! Rules see packets as the endpoint does: before NAT on the way from it, after NAT on the way to
-//! it. They are evaluated once per flow. An allowed flow is stored with a number that identifies
+//! it. They are evaluated once per flow. An allowed flow is stored with a hash that identifies
 //! the rule set, its *edition*. While that is unchanged, packets in both directions pass without
 //! evaluation, however many rules there are; when it changes, the flow's next packet is evaluated
 //! again.
@@ -76,8 +76,8 @@ fn is_for_gateway(from: &Origin<'_>, packet: &Packet) -> bool {
     let services = from.services.filter(|services| services.listens_at(address));
     let is_for_service = |services: &Services| {
         let headers = Headers::of(packet);
-        let socket = headers.and_then(|headers| Ends::read(packet.data(), &headers));
-        headers.zip(socket).is_none_or(|(Headers { protocol, .. }, ends)| {
+        let sockets = headers.and_then(|headers| Ends::read(packet.data(), &headers));
+        headers.zip(sockets).is_none_or(|(Headers { protocol, .. }, ends)| {
             services.find(Listener { protocol, socket: ends.destination }).is_some()
         })
     };
@@ -106,9 +106,9 @@ impl<'t> Acls<'t> {
     /// The direction is included because addresses can be forged, and so do not show which end is the endpoint.
     fn edition(self, initial_direction: Direction) -> MacAddr {
         let edition_of = |rules: Option<&Rules>| rules.map_or(0, Rules::edition);
-        let combined = edition_of(self.endpoint) ^ edition_of(self.network).rotate_left(24);
+        let hash = edition_of(self.endpoint) ^ edition_of(self.network).rotate_left(24);
         MacAddr::from_u64(
-            (combined << 1 | u64::from(initial_direction == Direction::Sent)) & 0xffff_ffff_ffff,
+            (hash << 1 | u64::from(initial_direction == Direction::Sent)) & 0xffff_ffff_ffff,
         )
     }
 
@@ -133,7 +133,7 @@ fn check_packet<T: Trace>(
     direction: Direction,
     packet: &Packet,
 ) -> Step {
-    let passes = match FlowKind::of(packet) {
+    let is_passed = match FlowKind::of(packet) {
         // Address resolution must always work, and later fragments are useless without their first one.
         FlowKind::LinkControl | FlowKind::LaterFragment => true,
         FlowKind::HiddenPorts => false,
@@ -146,7 +146,7 @@ fn check_packet<T: Trace>(
             track_flow::<T>(state, acls, port, &flow, protocol, ends, flags)
         }
     };
-    if passes { Continue(()) } else { Break(Verdict::Drop(drops::DENIED)) }
+    if is_passed { Continue(()) } else { Break(Verdict::Drop(drops::DENIED)) }
 }
 
 /// Whether a packet that travelled in this direction belongs to a tracked flow that the current rules allow.
@@ -158,10 +158,10 @@ fn is_allowed<T: Trace>(
     protocol: u8,
     ends: Ends,
 ) -> bool {
-    let Some((found, is_original)) = find(state, port, protocol, &ends) else { return false };
-    let (initial_direction, first) = first_packet(direction, ends, is_original);
-    found.connection.station == acls.edition(initial_direction)
-        || acls.allow::<T>(state, &Flow::new(initial_direction, protocol, &first))
+    let Some((entry, is_original)) = find(state, port, protocol, &ends) else { return false };
+    let (initial_direction, first_ends) = first_packet(direction, ends, is_original);
+    entry.connection.station == acls.edition(initial_direction)
+        || acls.allow::<T>(state, &Flow::new(initial_direction, protocol, &first_ends))
 }
 
 /// The direction and sockets of a flow's first packet, given those of a packet in its original or reply direction.
@@ -184,15 +184,15 @@ fn track_flow<T: Trace>(
     let is_syn = flags & (tcp::SYN | tcp::ACK) == tcp::SYN;
     let is_original = match find(state, port, protocol, &ends) {
         // A SYN is never a reply. Otherwise an attacker could open a connection with a segment that looks like one.
-        Some((found, is_original))
-            if found.connection.station == edition(is_original) && (is_original || !is_syn) =>
+        Some((entry, is_original))
+            if entry.connection.station == edition(is_original) && (is_original || !is_syn) =>
         {
-            found.note(Event::of(flags, is_original), state.tick);
+            entry.note(Event::of(flags, is_original), state.tick);
             state.tell::<T>(|| TraceEvent::Followed);
             return true;
         }
         // Only a real packet creates an entry, or counts in a rule.
-        found if probe::is_inspecting() || probe::is_running() && found.is_none() => return false,
+        entry if probe::is_inspecting() || probe::is_running() && entry.is_none() => return false,
         // The rules have changed, so evaluate the flow again from its initiator's side. A denied flow stays tracked,
         // so that a reply is not taken for a new flow.
         Some((_, is_original)) if !is_syn => is_original,
@@ -200,24 +200,24 @@ fn track_flow<T: Trace>(
         None if protocol == protocol::TCP && !is_syn => ends.source.port >= ends.destination.port,
         _ => true,
     };
-    let (initial_direction, first) = first_packet(flow.direction, ends, is_original);
-    if !acls.allow::<T>(state, &Flow::new(initial_direction, protocol, &first)) {
+    let (initial_direction, first_ends) = first_packet(flow.direction, ends, is_original);
+    if !acls.allow::<T>(state, &Flow::new(initial_direction, protocol, &first_ends)) {
         return false;
     }
     match find(state, port, protocol, &ends) {
-        Some((found, was_original)) if was_original == is_original => {
-            found.move_to(edition(is_original));
-            found.note(Event::of(flags, is_original), state.tick);
+        Some((entry, was_original)) if was_original == is_original => {
+            entry.move_to(edition(is_original));
+            entry.note(Event::of(flags, is_original), state.tick);
         }
         other => {
-            if let Some((found, _)) = other {
-                found.end();
+            if let Some((entry, _)) = other {
+                entry.end();
             }
             if acls.tables.remembers_more_of(port) {
                 // If the table is full or busy, the flow's next packet is evaluated again.
-                let new = flow_entry(port, protocol, &first, edition(is_original));
-                let inserted = state.flows.insert(&new, state.tick);
-                state.balancing.allowed.add(u64::from(matches!(inserted, Inserted::New(_))));
+                let connection = flow_entry(port, protocol, &first_ends, edition(is_original));
+                let result = state.flows.insert(&connection, state.tick);
+                state.balancing.allowed.add(u64::from(matches!(result, Inserted::New(_))));
             }
         }
     }
@@ -248,14 +248,14 @@ fn find<'s>(
 ) -> Option<(Found<'s>, bool)> {
     let segment = SegmentId(port.0);
     // Entries are not translated, so a reply's tuple is the request's, reversed.
-    let find_from = |client, other| {
+    let find_from = |client, server| {
         state
             .flows
-            .find(&Lookup { segment, protocol, client, way: Target::ToService(other) }, state.tick)
+            .find(&Lookup { segment, protocol, client, way: Target::ToService(server) }, state.tick)
     };
-    let found = find_from(ends.source, ends.destination).map(|found| (found, true));
-    let found =
-        found.or_else(|| find_from(ends.destination, ends.source).map(|found| (found, false)));
-    Reads::note(&state.flow_reads, found.as_ref().map(|(found, _)| found));
-    found
+    let entry = find_from(ends.source, ends.destination).map(|entry| (entry, true));
+    let entry =
+        entry.or_else(|| find_from(ends.destination, ends.source).map(|entry| (entry, false)));
+    Reads::note(&state.flow_reads, entry.as_ref().map(|(entry, _)| entry));
+    entry
 }

@@ -107,9 +107,9 @@ fn check_arp(identity: &Identity, packet: &Packet) -> Step {
     }
     let Some((arp, _)) = layer3::<arp::Packet>(packet) else { return drop(drops::MALFORMED) };
     let sender = arp.sender();
-    let is_own = arp.sender_hardware_address == identity.mac
+    let is_valid = arp.sender_hardware_address == identity.mac
         && (sender.is_unspecified() || identity.owns(sender.into()));
-    if is_own { Continue(()) } else { drop(drops::SPOOFED_ARP) }
+    if is_valid { Continue(()) } else { drop(drops::SPOOFED_ARP) }
 }
 
 #[inline(always)]
@@ -117,15 +117,15 @@ fn check_ipv6(identity: &Identity, packet: &Packet) -> Step {
     let Some((header, _)) = layer3::<ipv6::Header>(packet) else {
         return drop(drops::MALFORMED);
     };
-    let (source, icmp) = (header.source(), packet.layers.protocol == protocol::ICMPV6);
+    let (source, is_icmp) = (header.source(), packet.layers.protocol == protocol::ICMPV6);
     // Duplicate address detection and MLD reports are sent before the endpoint has an address (RFC 4862, 5.4.2; RFC
     // 3810, 5.2.13).
-    let is_own =
-        identity.owns(source.into()) || source.is_unspecified() && (icmp || packet.layers.l4 == 0);
-    if !(is_own || icmp && is_link_local_mld_report(source, packet)) {
+    let is_valid = identity.owns(source.into())
+        || source.is_unspecified() && (is_icmp || packet.layers.l4 == 0);
+    if !(is_valid || is_icmp && is_link_local_mld_report(source, packet)) {
         return drop(drops::SPOOFED_IP);
     }
-    if icmp { check_neighbor(identity, source, packet) } else { Continue(()) }
+    if is_icmp { check_neighbor(identity, source, packet) } else { Continue(()) }
 }
 
 /// Whether a packet is an MLD report from any link-local address. A kernel's link-local address need not derive from
@@ -153,18 +153,18 @@ fn check_neighbor(identity: &Identity, source: Ipv6Addr, packet: &Packet) -> Ste
                 return drop(drops::MALFORMED);
             };
             // A duplicate address probe must not carry a link-layer address.
-            let claimed = icmpv6::link_layer_address(options, icmpv6::SOURCE_LINK_LAYER_ADDRESS);
-            let is_valid = claimed.is_none_or(|mac| mac == identity.mac)
-                && !(source.is_unspecified() && claimed.is_some());
+            let lladdr = icmpv6::link_layer_address(options, icmpv6::SOURCE_LINK_LAYER_ADDRESS);
+            let is_valid = lladdr.is_none_or(|mac| mac == identity.mac)
+                && !(source.is_unspecified() && lladdr.is_some());
             if is_valid { Continue(()) } else { drop(drops::SPOOFED_ND) }
         }
         icmpv6::NEIGHBOR_ADVERTISEMENT => {
             let Some((neighbor, options)) = split::<icmpv6::Neighbor>(body) else {
                 return drop(drops::MALFORMED);
             };
-            let claimed = icmpv6::link_layer_address(options, icmpv6::TARGET_LINK_LAYER_ADDRESS);
+            let lladdr = icmpv6::link_layer_address(options, icmpv6::TARGET_LINK_LAYER_ADDRESS);
             let is_valid = identity.owns(IpAddr::V6(neighbor.target()))
-                && claimed.is_none_or(|mac| mac == identity.mac);
+                && lladdr.is_none_or(|mac| mac == identity.mac);
             if is_valid { Continue(()) } else { drop(drops::SPOOFED_ND) }
         }
         _ => Continue(()),

@@ -46,7 +46,7 @@ pub fn learn<T: Trace>(
     Continue(())
 }
 
-/// The slow path, for a source that has not been seen on this port in this second.
+/// Learns a source MAC address that has not been seen on this port in this second.
 #[cold]
 #[inline(never)]
 fn learn_slow<T: Trace>(
@@ -81,12 +81,12 @@ fn learn_slow<T: Trace>(
 #[cold]
 pub fn owner(tables: &Tables, from: &Origin<'_>, source: u64) -> Option<(Key, PortId)> {
     let key = Key::of_word(from.segment, source)?;
-    let gateway = || match (&from.port.role, from.host) {
+    let gateway_port = || match (&from.port.role, from.host) {
         (Role::Endpoint(_), Some(host)) if source == from.gateway_mac => Some(host.port),
         _ => None,
     };
-    let configured = || tables.stations.find(key).filter(|_| source != from.gateway_mac);
-    let owner = gateway().or_else(configured)?;
+    let static_port = || tables.stations.find(key).filter(|_| source != from.gateway_mac);
+    let owner = gateway_port().or_else(static_port)?;
     (owner != from.id).then_some((key, owner))
 }
 
@@ -110,7 +110,7 @@ pub fn forward<'t, T: Trace>(
         return multicast::forward::<_, T>(state, tables, from, addresses, packet);
     }
     let Some(key) = Key::of_word(from.segment, addresses.destination) else { return flood };
-    let located =
+    let target =
         Location::of(tables, state.fdb.view(), state.tick, from.ageing, key).and_then(|location| {
             let (port, row) = location.port(tables, from.segment)?;
             state.tell::<T>(|| {
@@ -122,7 +122,7 @@ pub fn forward<'t, T: Trace>(
             });
             Some((port, row))
         });
-    match located {
+    match target {
         Some((port, _)) if port == from.id => Break(Verdict::Drop(drops::HAIRPIN)),
         Some((port, to)) => {
             if from.port.bars.any(to.bars) {

@@ -37,7 +37,7 @@ pub(crate) fn clamp_if_mtus_differ<T: Trace>(
 /// Lowers the MSS option of a TCP SYN to fit `mtu`.
 pub fn limit<T: Trace>(state: &mut WorkerState, mtu: Mtu, packet: &mut Packet) {
     if packet.layers.protocol == protocol::TCP
-        && let Some(mss) = lower(mtu.bytes(), packet)
+        && let Some(mss) = lower_mss(mtu.bytes(), packet)
     {
         state.tell::<T>(|| TraceEvent::Clamped(mss));
     }
@@ -45,63 +45,63 @@ pub fn limit<T: Trace>(state: &mut WorkerState, mtu: Mtu, packet: &mut Packet) {
 
 /// Lowers a SYN's MSS to fit `mtu` bytes, and returns the new value. TCP and IP options are not counted (RFC 6691,
 /// 2).
-fn lower(mtu: u16, packet: &mut Packet) -> Option<u16> {
+fn lower_mss(mtu: u16, packet: &mut Packet) -> Option<u16> {
     let (segment, options) = layer4::<tcp::Header>(packet)?;
     if !segment.has(tcp::SYN) {
         return None;
     }
     let options = options.get(..segment.length()? - tcp::HEADER_LEN)?;
-    let mut remaining = mss_offsets(options)?;
-    let headers = match packet.layers.kind {
+    let mut offsets = mss_offsets(options)?;
+    let header_len = match packet.layers.kind {
         Kind::Ipv4 => ipv4::HEADER_LEN + tcp::HEADER_LEN,
         _ => ipv6::HEADER_LEN + tcp::HEADER_LEN,
     };
-    let max = mtu.saturating_sub(u16::try_from(headers).ok()?);
-    let mut lowered = None;
-    while remaining != 0 {
-        let offset = tcp::HEADER_LEN + usize::try_from(remaining.trailing_zeros()).ok()?;
-        lowered = lower_at(offset, max, packet).or(lowered);
-        remaining &= remaining - 1;
+    let max_mss = mtu.saturating_sub(u16::try_from(header_len).ok()?);
+    let mut new_mss = None;
+    while offsets != 0 {
+        let offset = tcp::HEADER_LEN + usize::try_from(offsets.trailing_zeros()).ok()?;
+        new_mss = lower_at(offset, max_mss, packet).or(new_mss);
+        offsets &= offsets - 1;
     }
-    lowered
+    new_mss
 }
 
-/// Lowers the MSS value at `offset` in the TCP header to `max`, if it is larger.
-fn lower_at(offset: usize, max: u16, packet: &mut Packet) -> Option<u16> {
+/// Lowers the MSS value at `offset` in the TCP header to `max_mss`, if it is larger.
+fn lower_at(offset: usize, max_mss: u16, packet: &mut Packet) -> Option<u16> {
     let l4 = packet.layers.l4;
-    let partial = packet.offload.checksum == Checksum::Partial;
+    let is_partial = packet.offload.checksum == Checksum::Partial;
     let start = usize::from(l4) + offset;
     let value: &mut [u8; 2] = packet.data_mut().get_mut(start..)?.first_chunk_mut()?;
-    let offered = *value;
-    if u16::from_be_bytes(offered) <= max {
+    let old_mss = *value;
+    if u16::from_be_bytes(old_mss) <= max_mss {
         return None;
     }
-    *value = max.to_be_bytes();
+    *value = max_mss.to_be_bytes();
     // A partial checksum does not cover the options yet.
-    if !partial {
-        let (old, new) = (Sum::of(&offered).at(offset), Sum::word(max).at(offset));
+    if !is_partial {
+        let (old, new) = (Sum::of(&old_mss).at(offset), Sum::word(max_mss).at(offset));
         let segment: &mut tcp::Header = at(packet, l4)?;
         segment.checksum = checksum::update(segment.checksum, old, new);
     }
-    Some(max)
+    Some(max_mss)
 }
 
 /// The offsets of all MSS values in a SYN's options, as a bit mask: options have at most 40 bytes. `None` if they are
 /// malformed, which is left to the receiver.
 fn mss_offsets(options: &[u8]) -> Option<u64> {
-    let (mut mss_offsets, mut at) = (0, 0);
-    while let Some(&kind) = options.get(at) {
-        at += match kind {
+    let (mut mss_offsets, mut offset) = (0, 0);
+    while let Some(&kind) = options.get(offset) {
+        offset += match kind {
             END => break,
             NO_OPERATION => 1,
             kind => {
-                let length = usize::from(*options.get(at + 1)?);
-                if length < 2 || at + length > options.len() {
+                let length = usize::from(*options.get(offset + 1)?);
+                if length < 2 || offset + length > options.len() {
                     return None;
                 }
                 if kind == MAXIMUM_SEGMENT_SIZE {
                     (length == 4).then_some(())?;
-                    mss_offsets |= 1 << (at + 2);
+                    mss_offsets |= 1 << (offset + 2);
                 }
                 length
             }

@@ -94,8 +94,8 @@ pub fn is_heard(
     addresses: MacAddresses,
     packet: &Packet,
 ) -> bool {
-    let snooped = tables.segment(segment).is_some_and(|row| row.snooping.is_some());
-    snooped && addresses.is_to_group() && is_message(packet)
+    let is_snooped = tables.segment(segment).is_some_and(|row| row.snooping.is_some());
+    is_snooped && addresses.is_to_group() && is_message(packet)
 }
 
 /// Whether a peer may send this IGMP or MLD message from a MAC address that is not one of its endpoints. Another

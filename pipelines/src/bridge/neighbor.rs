@@ -115,9 +115,9 @@ pub fn reply_solicitation(mac: MacAddr, flags: u32, packet: &mut Packet) -> Opti
     let (solicitation, _) = icmpv6::Neighbor::ref_from_prefix(body).ok()?;
     let target = solicitation.target();
     // RFC 4861, 7.1.1: anything else did not come from this link.
-    let valid = hop_limit == icmpv6::NEIGHBOR_HOP_LIMIT && icmp.code == 0;
+    let is_valid = hop_limit == icmpv6::NEIGHBOR_HOP_LIMIT && icmp.code == 0;
     let has_no_extensions = l4 == l3 + ipv6::HEADER_LEN;
-    if !valid || !has_no_extensions {
+    if !is_valid || !has_no_extensions {
         return None;
     }
     let advertisement = Advertisement::new(mac, flags, requester, target);

@@ -32,7 +32,7 @@ use crate::tables::routes::Subnet;
 use crate::tables::snat::KernelEgress;
 use crate::tables::{Role, Tables};
 
-const DNS: u16 = 53;
+const DNS_PORT: u16 = 53;
 
 /// Delivers a packet from the shared link to a local endpoint of a routed subnet. Other packets continue.
 #[inline(never)]
@@ -50,9 +50,9 @@ pub fn enter<T: Trace>(
     }
     let gateway = tables.segment(segment).and_then(|row| row.gateway.as_deref());
     // A remote endpoint would reply to its own host, which has the same address.
-    let local = locate(tables, Neighbor { segment, address })
+    let endpoint = locate(tables, Neighbor { segment, address })
         .filter(|(_, port)| !matches!(tables.port(*port).role, Role::Tunnel(_)));
-    if let Some((gateway, (mac, port))) = gateway.zip(local) {
+    if let Some((gateway, (mac, port))) = gateway.zip(endpoint) {
         let egress = Egress { port, segment };
         return forward::<T>(state, tables, from, egress, [gateway.mac, mac], packet);
     }
@@ -156,19 +156,19 @@ pub fn takes(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> bool {
 /// Whether heddle's own stack handles a packet: DNS, the source ports of health checks, echo requests and neighbour
 /// discovery.
 fn is_for_own_stack(from: &Origin<'_>, packet: &Packet) -> bool {
-    let is_own = |protocol, port| {
+    let is_stack_port = |protocol, port| {
         matches!(protocol, protocol::TCP | protocol::UDP)
-            && (port == DNS || from.services.is_some() && SNAT_PORTS.contains(&port))
+            && (port == DNS_PORT || from.services.is_some() && SNAT_PORTS.contains(&port))
     };
     if let Some(headers) = Headers::of(packet) {
         let ends = Ends::read(packet.data(), &headers);
-        return ends.is_some_and(|ends| is_own(headers.protocol, ends.destination.port));
+        return ends.is_some_and(|ends| is_stack_port(headers.protocol, ends.destination.port));
     }
     if Fragment::any(packet).is_some() {
         return false;
     }
     if let Some(error) = IcmpError::of(packet) {
-        return is_own(error.inner.protocol, error.quoted.source.port);
+        return is_stack_port(error.inner.protocol, error.quoted.source.port);
     }
     let kind = layer4::<icmp::Header>(packet).map(|(header, _)| header.kind);
     match packet.layers.protocol {

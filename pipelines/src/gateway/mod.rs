@@ -67,7 +67,7 @@ pub fn answer<T: Trace>(
 #[inline(never)]
 fn has_bad_checksum(gateway: &Identity, packet: &Packet) -> bool {
     let frame = packet.data();
-    let is_own_icmp = match packet.layers.kind {
+    let is_gateway_icmp = match packet.layers.kind {
         Kind::Ipv4 => {
             let Some((ip, _)) = layer3::<ipv4::Header>(packet) else { return false };
             if has_bad_ipv4_header(packet) {
@@ -79,7 +79,7 @@ fn has_bad_checksum(gateway: &Identity, packet: &Packet) -> bool {
             .is_some_and(|(ip, _)| gateway.v6.contains(&ip.destination())),
         _ => false,
     };
-    is_own_icmp
+    is_gateway_icmp
         && packet.offload.checksum == Checksum::Unverified
         && Layers::of(frame)
             .is_some_and(|layers| !layers.fragment && !checksum::verify(frame, &layers))
@@ -204,16 +204,16 @@ fn reply_echo(gateway: &Identity, packet: &mut Packet) -> Option<()> {
     header.time_to_live = HOP_LIMIT;
     let bytes = packet.data_mut().get_mut(usize::from(l3)..usize::from(l4))?;
     ipv4::fill_checksum(bytes);
-    let partial = packet.offload.checksum == Checksum::Partial;
+    let is_partial = packet.offload.checksum == Checksum::Partial;
     let echo: &mut icmp::Header = at(packet, l4)?;
-    set_icmp_type(&mut echo.kind, icmp::ECHO_REPLY, &mut echo.checksum, partial);
+    set_icmp_type(&mut echo.kind, icmp::ECHO_REPLY, &mut echo.checksum, is_partial);
     address_to_sender(gateway.mac, packet)
 }
 
 /// Answers an ICMPv6 echo request (RFC 4443, 4.2). Swapping the addresses does not change the pseudo-header's sum.
 fn reply_echo_v6(gateway: &Identity, packet: &mut Packet) -> Option<()> {
     let (l3, l4) = (packet.layers.l3, packet.layers.l4);
-    let partial = packet.offload.checksum == Checksum::Partial;
+    let is_partial = packet.offload.checksum == Checksum::Partial;
     let header: &mut ipv6::Header = at(packet, l3)?;
     if !gateway.v6.contains(&header.destination()) {
         return None;
@@ -222,7 +222,7 @@ fn reply_echo_v6(gateway: &Identity, packet: &mut Packet) -> Option<()> {
         (header.destination_address, header.source_address);
     header.hop_limit = HOP_LIMIT;
     let echo: &mut icmpv6::Header = at(packet, l4)?;
-    set_icmp_type(&mut echo.kind, icmpv6::ECHO_REPLY, &mut echo.checksum, partial);
+    set_icmp_type(&mut echo.kind, icmpv6::ECHO_REPLY, &mut echo.checksum, is_partial);
     address_to_sender(gateway.mac, packet)
 }
 
@@ -261,10 +261,10 @@ fn reply_solicitation(gateway: &Identity, packet: &mut Packet) -> Option<()> {
 
 /// Changes an ICMP type, and updates the checksum unless that is partial.
 #[inline(always)]
-fn set_icmp_type(kind: &mut u8, to: u8, sum: &mut U16, partial: bool) {
+fn set_icmp_type(kind: &mut u8, to: u8, sum: &mut U16, is_partial: bool) {
     let (old, new) = (Sum::word(u16::from(*kind) << 8), Sum::word(u16::from(to) << 8));
     *kind = to;
-    if !partial {
+    if !is_partial {
         *sum = checksum::update(*sum, old, new);
     }
 }

@@ -47,10 +47,10 @@ fn error_v4(
         Some(IpAddr::V4(source)) => source,
         _ => gateway_address.copied().unwrap_or(ip.destination()),
     };
-    let max_quoted = from.port.mtu.bytes().min(MAX_LEN_V4).checked_sub(ERROR_V4_LEN)?;
-    let quoted = length.min(max_quoted);
-    let headers: &mut ErrorV4 = insert(packet, quoted)?;
-    *headers = ErrorV4::new(source, sender, cause, quoted);
+    let max_quote_len = from.port.mtu.bytes().min(MAX_LEN_V4).checked_sub(ERROR_V4_LEN)?;
+    let quote_len = length.min(max_quote_len);
+    let headers: &mut ErrorV4 = insert(packet, quote_len)?;
+    *headers = ErrorV4::new(source, sender, cause, quote_len);
     let start = usize::from(packet.layers.l3);
     ipv4::fill_checksum(packet.data_mut().get_mut(start..start + ipv4::HEADER_LEN)?);
     let sum = Sum::of(packet.data().get(start + ipv4::HEADER_LEN..)?).checksum();
@@ -66,26 +66,23 @@ fn error_v6(
 ) -> Option<()> {
     let (ip, _) = layer3::<ipv6::Header>(packet)?;
     let (sender, payload) = (ip.source(), ip.payload_length.get());
-    let length = payload.saturating_add(IPV6_HEADER);
+    let length = payload.saturating_add(IPV6_HEADER_LEN);
     if !may_be_answered_v6(ip, packet) {
         return None;
     }
     // Choose a source address of the sender's scope: link-local or global.
     let is_link_local = sender.is_unicast_link_local();
     let gateway_address = gateway(from).and_then(|gateway| {
-        gateway
-            .v6
-            .iter()
-            .find(|gateway_address| gateway_address.is_unicast_link_local() == is_link_local)
+        gateway.v6.iter().find(|address| address.is_unicast_link_local() == is_link_local)
     });
     let source = match source {
         Some(IpAddr::V6(source)) if !is_link_local => source,
         _ => gateway_address.copied().unwrap_or(ip.destination()),
     };
-    let max_quoted = from.port.mtu.bytes().min(MAX_LEN_V6).checked_sub(ERROR_V6_LEN)?;
-    let quoted = length.min(max_quoted);
-    let headers: &mut ErrorV6 = insert(packet, quoted)?;
-    *headers = ErrorV6::new(source, sender, cause, quoted);
+    let max_quote_len = from.port.mtu.bytes().min(MAX_LEN_V6).checked_sub(ERROR_V6_LEN)?;
+    let quote_len = length.min(max_quote_len);
+    let headers: &mut ErrorV6 = insert(packet, quote_len)?;
+    *headers = ErrorV6::new(source, sender, cause, quote_len);
     let start = usize::from(packet.layers.l3) + ipv6::HEADER_LEN;
     let message = Sum::of(packet.data().get(start..)?);
     let headers: &mut ErrorV6 = at(packet, packet.layers.l3)?;
@@ -154,9 +151,9 @@ fn is_later_fragment_or_error(packet: &[u8]) -> bool {
         // Parsing of a non-first fragment stops right after the fragment header. In a first fragment another header
         // may be at this offset; at worst, that packet gets no error.
         let header = packet.get(upper.offset - size_of::<ipv6::Fragment>()..).unwrap_or_default();
-        let first = ipv6::Fragment::ref_from_prefix(header)
+        let is_first = ipv6::Fragment::ref_from_prefix(header)
             .is_ok_and(|(fragment, _)| fragment.offset_bytes() == 0);
-        if !first {
+        if !is_first {
             return true;
         }
     }
@@ -166,13 +163,13 @@ fn is_later_fragment_or_error(packet: &[u8]) -> bool {
 }
 
 /// Inserts room for the headers `H` between the Ethernet header with its tags and the IP packet, of which the first
-/// `quoted` bytes stay. Returns `None`, and changes nothing, if there is no headroom.
-fn insert<H>(packet: &mut Packet, quoted: u16) -> Option<&mut H>
+/// `quote_len` bytes stay. Returns `None`, and changes nothing, if there is no headroom.
+fn insert<H>(packet: &mut Packet, quote_len: u16) -> Option<&mut H>
 where
     H: FromBytes + IntoBytes + KnownLayout + Immutable + Unaligned,
 {
-    let (l3, quoted) = (usize::from(packet.layers.l3), usize::from(quoted));
-    let length = size_of::<H>() + l3 + quoted.min(packet.len().checked_sub(l3)?);
+    let (l3, quote_len) = (usize::from(packet.layers.l3), usize::from(quote_len));
+    let length = size_of::<H>() + l3 + quote_len.min(packet.len().checked_sub(l3)?);
     packet.push_front(u16::try_from(size_of::<H>()).ok()?)?;
     packet.data_mut().copy_within(size_of::<H>()..size_of::<H>() + l3, 0);
     packet.set_len(length).then_some(())?;
@@ -217,19 +214,19 @@ const _: () = assert!(size_of::<ErrorV6>() == ERROR_V6_LEN as usize);
 const MAX_LEN_V4: u16 = 576;
 /// The longest ICMPv6 error, in bytes: the minimum MTU (RFC 4443, 2.4 (c)).
 const MAX_LEN_V6: u16 = 1280;
-pub(super) const IPV6_HEADER: u16 = 40;
+pub(super) const IPV6_HEADER_LEN: u16 = 40;
 /// The IP precedence "internetwork control" (RFC 1812, 4.3.2.5).
-const PRECEDENCE: u8 = 0xc0;
+const ERROR_TOS: u8 = 0xc0;
 
 impl ErrorV4 {
     /// Builds the headers with zero checksums.
-    fn new(source: Ipv4Addr, destination: Ipv4Addr, cause: IcmpCause, quoted: u16) -> Self {
+    fn new(source: Ipv4Addr, destination: Ipv4Addr, cause: IcmpCause, quote_len: u16) -> Self {
         let (kind, code) = cause.v4();
         Self {
             ip: ipv4::Header {
                 version_ihl: 0x45,
-                type_of_service: PRECEDENCE,
-                total_length: (ERROR_V4_LEN + quoted).into(),
+                type_of_service: ERROR_TOS,
+                total_length: (ERROR_V4_LEN + quote_len).into(),
                 identification: 0.into(),
                 flags_fragment_offset: ipv4::DONT_FRAGMENT.into(),
                 time_to_live: HOP_LIMIT,
@@ -246,12 +243,12 @@ impl ErrorV4 {
 
 impl ErrorV6 {
     /// Builds the headers with a zero checksum.
-    fn new(source: Ipv6Addr, destination: Ipv6Addr, cause: IcmpCause, quoted: u16) -> Self {
+    fn new(source: Ipv6Addr, destination: Ipv6Addr, cause: IcmpCause, quote_len: u16) -> Self {
         let (kind, code) = cause.v6();
         Self {
             ip: ipv6::Header {
                 version_class_flow: (6 << 28).into(),
-                payload_length: (ERROR_V6_LEN - IPV6_HEADER + quoted).into(),
+                payload_length: (ERROR_V6_LEN - IPV6_HEADER_LEN + quote_len).into(),
                 next_header: protocol::ICMPV6,
                 hop_limit: HOP_LIMIT,
                 source_address: source.octets(),

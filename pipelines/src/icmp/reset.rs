@@ -19,15 +19,15 @@ pub fn answer(packet: &mut Packet, headers: &Headers) -> Option<()> {
         Kind::Ipv4 => reverse_ipv4(at(packet, l3)?),
         _ => reverse_ipv6(at(packet, l3)?),
     };
-    let (ip, segment) = (usize::from(l3), usize::from(l3) + length);
-    packet.set_len(segment + tcp::HEADER_LEN).then_some(())?;
+    let (ip, l4) = (usize::from(l3), usize::from(l3) + length);
+    packet.set_len(l4 + tcp::HEADER_LEN).then_some(())?;
     if headers.kind == Kind::Ipv4 {
-        ipv4::fill_checksum(packet.data_mut().get_mut(ip..segment)?);
+        ipv4::fill_checksum(packet.data_mut().get_mut(ip..l4)?);
     }
-    let header: &mut tcp::Header = at(packet, u8::try_from(segment).ok()?)?;
+    let header: &mut tcp::Header = at(packet, u8::try_from(l4).ok()?)?;
     *header = reset;
-    let sum = pseudo.combine(Sum::of(packet.data().get(segment..)?)).checksum();
-    at::<tcp::Header>(packet, u8::try_from(segment).ok()?)?.checksum = sum;
+    let sum = pseudo.combine(Sum::of(packet.data().get(l4..)?)).checksum();
+    at::<tcp::Header>(packet, u8::try_from(l4).ok()?)?.checksum = sum;
     finish(packet, length, protocol::TCP)
 }
 
@@ -39,14 +39,14 @@ fn reset(frame: &[u8], headers: &Headers) -> Option<tcp::Header> {
     if segment.has(tcp::RST) {
         return None;
     }
-    let data = end(frame, headers)?.checked_sub(l4 + segment.length()?)?;
+    let payload_len = end(frame, headers)?.checked_sub(l4 + segment.length()?)?;
     let flags = [tcp::SYN, tcp::FIN].map(|flag| u32::from(segment.has(flag)));
-    let length = u32::try_from(data).ok()? + flags.iter().sum::<u32>();
+    let length = u32::try_from(payload_len).ok()? + flags.iter().sum::<u32>();
     let (sequence_number, acknowledgment_number, flags) = if segment.has(tcp::ACK) {
         (segment.acknowledgment_number, 0.into(), tcp::RST)
     } else {
-        let next = segment.sequence_number.get().wrapping_add(length);
-        (0.into(), next.into(), tcp::RST | tcp::ACK)
+        let next_sequence = segment.sequence_number.get().wrapping_add(length);
+        (0.into(), next_sequence.into(), tcp::RST | tcp::ACK)
     };
     Some(tcp::Header {
         source_port: segment.destination_port,
@@ -80,7 +80,7 @@ fn reverse_ipv4(ip: &mut ipv4::Header) -> (usize, Sum) {
     *ip = ipv4::Header {
         version_ihl: 0x45,
         type_of_service: 0,
-        total_length: (IPV4_HEADER + SEGMENT_LEN).into(),
+        total_length: (IPV4_LEN + SEGMENT_LEN).into(),
         identification: 0.into(),
         flags_fragment_offset: ipv4::DONT_FRAGMENT.into(),
         time_to_live: HOP_LIMIT,
@@ -107,8 +107,8 @@ fn reverse_ipv6(ip: &mut ipv6::Header) -> (usize, Sum) {
     (ipv6::HEADER_LEN, pseudo)
 }
 
-const IPV4_HEADER: u16 = 20;
+const IPV4_LEN: u16 = 20;
 /// The length of a segment without options and data, in bytes.
 const SEGMENT_LEN: u16 = 20;
 const _: () =
-    assert!(tcp::HEADER_LEN == SEGMENT_LEN as usize && ipv4::HEADER_LEN == IPV4_HEADER as usize);
+    assert!(tcp::HEADER_LEN == SEGMENT_LEN as usize && ipv4::HEADER_LEN == IPV4_LEN as usize);

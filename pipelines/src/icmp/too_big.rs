@@ -15,7 +15,7 @@ use dataplane::wire::{ipv4, ipv6, protocol, tcp};
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::context::undo;
-use crate::icmp::error::{self, IPV6_HEADER};
+use crate::icmp::error::{self, IPV6_HEADER_LEN};
 use crate::observe::trace::TraceEvent;
 use crate::packet::headers::{layer3, layer4};
 use crate::packet::icmp_error::IcmpCause;
@@ -76,9 +76,9 @@ fn as_gso_packet(packet: &Packet, mtu: Mtu) -> Option<Offload> {
     }
     let gso = if layers.kind == Kind::Ipv4 { Gso::Tcp4 } else { Gso::Tcp6 };
     let (tcp, _) = layer4::<tcp::Header>(packet)?;
-    let headers = usize::from(layers.l4.checked_sub(layers.l3)?) + tcp.length()?;
+    let header_len = usize::from(layers.l4.checked_sub(layers.l3)?) + tcp.length()?;
     let gso_size =
-        mtu.bytes().checked_sub(u16::try_from(headers).ok()?).filter(|&size| size > 0)?;
+        mtu.bytes().checked_sub(u16::try_from(header_len).ok()?).filter(|&size| size > 0)?;
     Some(Offload { gso, gso_size, ..offload })
 }
 
@@ -87,7 +87,7 @@ fn ip_length(packet: &Packet) -> u16 {
     let ip_length = match packet.layers.kind {
         Kind::Ipv4 => layer3::<ipv4::Header>(packet).map(|(ip, _)| ip.total_length.get()),
         Kind::Ipv6 => layer3::<ipv6::Header>(packet)
-            .map(|(ip, _)| ip.payload_length.get().saturating_add(IPV6_HEADER)),
+            .map(|(ip, _)| ip.payload_length.get().saturating_add(IPV6_HEADER_LEN)),
         Kind::Arp | Kind::Other | Kind::Malformed => None,
     };
     ip_length.unwrap_or_default()

@@ -22,7 +22,7 @@ pub(crate) trait OuterHeaders:
 
     /// Sets the protocol and length of the IP payload, and keeps the header checksum valid. `None` if the length
     /// exceeds an IP packet's.
-    fn set_payload(&mut self, protocol: u8, bytes: usize) -> Option<()>;
+    fn set_payload(&mut self, protocol: u8, payload_len: usize) -> Option<()>;
 
     /// The sum of the pseudo-header for a UDP datagram of this length.
     fn pseudo(&self, datagram: u16) -> Sum;
@@ -58,19 +58,19 @@ impl OuterHeaders for V4 {
             && self.ip.version_ihl == 0x45
             && !self.ip.is_fragment()
             && self.ip.destination_address == *address;
-        let bytes = usize::from(self.ip.total_length.get()).checked_sub(ipv4::HEADER_LEN)?;
-        is_for_this_host.then_some((self.ip.protocol, bytes))
+        let payload_len = usize::from(self.ip.total_length.get()).checked_sub(ipv4::HEADER_LEN)?;
+        is_for_this_host.then_some((self.ip.protocol, payload_len))
     }
 
     #[inline(always)]
-    fn set_payload(&mut self, protocol: u8, bytes: usize) -> Option<()> {
+    fn set_payload(&mut self, protocol: u8, payload_len: usize) -> Option<()> {
         let ip = &mut self.ip;
-        let total = u16::try_from(ipv4::HEADER_LEN + bytes).ok()?;
+        let total_len = u16::try_from(ipv4::HEADER_LEN + payload_len).ok()?;
         let words =
             |length: u16, protocol: u8| Sum::word(length).combine(Sum::word(protocol.into()));
-        let (old, new) = (words(ip.total_length.get(), ip.protocol), words(total, protocol));
+        let (old, new) = (words(ip.total_length.get(), ip.protocol), words(total_len, protocol));
         ip.header_checksum = checksum::update(ip.header_checksum, old, new);
-        ip.total_length = total.into();
+        ip.total_length = total_len.into();
         ip.protocol = protocol;
         Some(())
     }
@@ -96,8 +96,8 @@ impl OuterHeaders for V6 {
     }
 
     #[inline(always)]
-    fn set_payload(&mut self, protocol: u8, bytes: usize) -> Option<()> {
-        self.ip.payload_length = u16::try_from(bytes).ok()?.into();
+    fn set_payload(&mut self, protocol: u8, payload_len: usize) -> Option<()> {
+        self.ip.payload_length = u16::try_from(payload_len).ok()?.into();
         self.ip.next_header = protocol;
         Some(())
     }
@@ -111,15 +111,15 @@ impl OuterHeaders for V6 {
 /// The range of the UDP datagram in an IPv4 packet; `None` if it has options or no complete datagram.
 pub(crate) fn datagram_v4(packet: &[u8]) -> Option<Range<usize>> {
     let (ip, rest) = ipv4::Header::ref_from_prefix(packet).ok()?;
-    let bytes = usize::from(ip.total_length.get()).checked_sub(ipv4::HEADER_LEN)?;
+    let udp_len = usize::from(ip.total_length.get()).checked_sub(ipv4::HEADER_LEN)?;
     let is_udp = ip.version_ihl == 0x45 && !ip.is_fragment() && ip.protocol == protocol::UDP;
-    (is_udp && bytes <= rest.len()).then_some(ipv4::HEADER_LEN..ipv4::HEADER_LEN + bytes)
+    (is_udp && udp_len <= rest.len()).then_some(ipv4::HEADER_LEN..ipv4::HEADER_LEN + udp_len)
 }
 
 /// The range of the UDP datagram in an IPv6 packet; `None` if it has extension headers.
 pub(crate) fn datagram_v6(packet: &[u8]) -> Option<Range<usize>> {
     let (ip, rest) = ipv6::Header::ref_from_prefix(packet).ok()?;
-    let bytes = usize::from(ip.payload_length.get());
+    let udp_len = usize::from(ip.payload_length.get());
     let is_udp = ip.is_version_6() && ip.next_header == protocol::UDP;
-    (is_udp && bytes <= rest.len()).then_some(ipv6::HEADER_LEN..ipv6::HEADER_LEN + bytes)
+    (is_udp && udp_len <= rest.len()).then_some(ipv6::HEADER_LEN..ipv6::HEADER_LEN + udp_len)
 }

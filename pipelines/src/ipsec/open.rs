@@ -29,8 +29,8 @@ pub fn open<T: Trace>(state: &mut WorkerState, tables: &Tables, packet: &mut Pac
     let Some(offsets) = locate(underlay.address, packet) else { return Continue(()) };
     if T::ON {
         packet.layers = parse(packet.data());
-        let sealed = packet.data().get(offsets.sealed.clone()).unwrap_or_default();
-        let from = find_sa(tables, sealed).map_or(packet.in_port, |found| found.peer);
+        let esp_bytes = packet.data().get(offsets.sealed.clone()).unwrap_or_default();
+        let from = find_sa(tables, esp_bytes).map_or(packet.in_port, |sa| sa.peer);
         state.watched::<T>(|observers, now| observers.enter(packet, from, now));
     }
     match open_at(tables, state.worker, &offsets, packet) {
@@ -51,7 +51,7 @@ pub(crate) fn is_esp(address: IpAddr, packet: &Packet) -> bool {
 }
 
 #[inline(always)]
-fn locate(address: IpAddr, packet: &Packet) -> Option<Offsets> {
+fn locate(address: IpAddr, packet: &Packet) -> Option<EspOffsets> {
     match address {
         IpAddr::V4(local) => find::<V4>(packet.data(), &local.octets()),
         IpAddr::V6(local) => find::<V6>(packet.data(), &local.octets()),
@@ -59,7 +59,7 @@ fn locate(address: IpAddr, packet: &Packet) -> Option<Offsets> {
 }
 
 /// The position of an ESP packet according to its IP header. The frame may be shorter.
-struct Offsets {
+struct EspOffsets {
     /// The length of the Ethernet and IP headers.
     carrier: u16,
     /// The range from the ESP header to the end of the ICV.
@@ -67,16 +67,16 @@ struct Offsets {
 }
 
 #[inline(always)]
-fn find<C: OuterHeaders>(frame: &[u8], local: &C::Address) -> Option<Offsets> {
+fn find<C: OuterHeaders>(frame: &[u8], local: &C::Address) -> Option<EspOffsets> {
     let (headers, rest) = C::ref_from_prefix(frame).ok()?;
-    let (protocol, bytes) = headers.payload(local)?;
+    let (protocol, payload_len) = headers.payload(local)?;
     let start = usize::from(C::LEN);
-    let udp = match protocol {
+    let udp_len = match protocol {
         protocol::ESP => 0,
         protocol::UDP if is_in_udp(rest) => udp::HEADER_LEN,
         _ => return None,
     };
-    Some(Offsets { carrier: C::LEN, sealed: start + udp..start + bytes.max(udp) })
+    Some(EspOffsets { carrier: C::LEN, sealed: start + udp_len..start + payload_len.max(udp_len) })
 }
 
 /// Whether a UDP datagram carries ESP. IKE has zeros in place of the SPI (RFC 3948, 2.2).
@@ -93,14 +93,14 @@ fn is_in_udp(datagram: &[u8]) -> bool {
 fn open_at(
     tables: &Tables,
     worker: WorkerId,
-    offsets: &Offsets,
+    offsets: &EspOffsets,
     packet: &mut Packet,
 ) -> Result<PortId, Verdict> {
     let malformed = Verdict::Drop(drops::MALFORMED_ESP);
-    let sealed = packet.data_mut().get_mut(offsets.sealed.clone()).ok_or(malformed)?;
-    let sa = find_sa(tables, sealed).map_err(Verdict::Drop)?;
+    let esp_bytes = packet.data_mut().get_mut(offsets.sealed.clone()).ok_or(malformed)?;
+    let sa = find_sa(tables, esp_bytes).map_err(Verdict::Drop)?;
     sa.claim(worker).map_err(Verdict::Handoff)?;
-    let datagram = decrypt(sa, sealed).map_err(|reason| {
+    let datagram = decrypt(sa, esp_bytes).map_err(|reason| {
         sa.release_if_unauthenticated();
         Verdict::Drop(reason)
     })?;
@@ -113,12 +113,12 @@ fn open_at(
 }
 
 #[inline(always)]
-fn find_sa<'t>(tables: &'t Tables, sealed: &[u8]) -> Result<&'t Inbound, Reason> {
-    let (header, _) = esp::Header::ref_from_prefix(sealed).map_err(|_| drops::MALFORMED_ESP)?;
+fn find_sa<'t>(tables: &'t Tables, esp_bytes: &[u8]) -> Result<&'t Inbound, Reason> {
+    let (header, _) = esp::Header::ref_from_prefix(esp_bytes).map_err(|_| drops::MALFORMED_ESP)?;
     let sa = Spi::new(header.spi.get()).and_then(|spi| tables.inbound.find(spi));
     // A removed peer's port may be vacant or reused.
-    let has_peer = |found: &&Inbound| matches!(tables.port(found.peer).role, Role::Tunnel(_));
-    sa.map(|found| &**found).filter(has_peer).ok_or(drops::UNKNOWN_SPI)
+    let has_peer = |sa: &&Inbound| matches!(tables.port(sa.peer).role, Role::Tunnel(_));
+    sa.map(|sa| &**sa).filter(has_peer).ok_or(drops::UNKNOWN_SPI)
 }
 
 /// Authenticates and decrypts an ESP packet. Returns the range of its UDP datagram after the ESP header. In tunnel
@@ -127,22 +127,22 @@ fn find_sa<'t>(tables: &'t Tables, sealed: &[u8]) -> Result<&'t Inbound, Reason>
 /// The sequence number is untrusted until the ICV is verified, so the window is checked before and after (RFC 4303,
 /// 3.4.3).
 #[inline(always)]
-fn decrypt(sa: &Inbound, sealed: &mut [u8]) -> Result<Range<usize>, Reason> {
+fn decrypt(sa: &Inbound, esp_bytes: &mut [u8]) -> Result<Range<usize>, Reason> {
     let malformed = drops::MALFORMED_ESP;
-    let (header, rest) = esp::Header::mut_from_prefix(sealed).map_err(|_| malformed)?;
+    let (header, rest) = esp::Header::mut_from_prefix(esp_bytes).map_err(|_| malformed)?;
     let (text, icv) = rest.split_last_chunk_mut::<{ esp::ICV_LEN }>().ok_or(malformed)?;
     let number = sa.number(header.sequence_number.get())?;
     let aad = Aad::new(sa.spi, number, sa.extended);
     let iv = header.initialization_vector.to_bytes();
-    let opened = sa.key().open(iv, aad.bytes(), text, icv);
-    opened.map_err(|_| sa.icv_failure_reason(number))?;
+    let result = sa.key().open(iv, aad.bytes(), text, icv);
+    result.map_err(|_| sa.icv_failure_reason(number))?;
     sa.accept(number, text.len())?;
     let [payload @ .., pad_length, next_header] = text else { return Err(malformed) };
-    let bytes = payload.len().checked_sub((*pad_length).into()).ok_or(malformed)?;
+    let payload_len = payload.len().checked_sub((*pad_length).into()).ok_or(malformed)?;
     let datagram = match *next_header {
-        protocol::UDP => Some(0..bytes),
-        protocol::IPV4 => carrier::datagram_v4(&payload[..bytes]),
-        protocol::IPV6 => carrier::datagram_v6(&payload[..bytes]),
+        protocol::UDP => Some(0..payload_len),
+        protocol::IPV4 => carrier::datagram_v4(&payload[..payload_len]),
+        protocol::IPV6 => carrier::datagram_v6(&payload[..payload_len]),
         _ => None,
     };
     datagram.ok_or(malformed)
@@ -150,7 +150,7 @@ fn decrypt(sa: &Inbound, sealed: &mut [u8]) -> Result<Range<usize>, Reason> {
 
 /// Strips ESP, which leaves the Ethernet and IP headers followed by the datagram.
 #[inline(always)]
-fn unwrap(packet: &mut Packet, offsets: &Offsets, datagram: Range<usize>) -> Option<()> {
+fn unwrap(packet: &mut Packet, offsets: &EspOffsets, datagram: Range<usize>) -> Option<()> {
     let start = offsets.sealed.start + esp::HEADER_LEN + datagram.start;
     packet.set_len(start + datagram.len()).then_some(())?;
     match offsets.carrier {
@@ -162,10 +162,10 @@ fn unwrap(packet: &mut Packet, offsets: &Offsets, datagram: Range<usize>) -> Opt
 /// Moves the Ethernet and IP headers up to the payload at `start`.
 #[inline(always)]
 fn move_headers<C: OuterHeaders>(packet: &mut Packet, start: usize, payload: usize) -> Option<()> {
-    let front = start.checked_sub(C::LEN.into())?;
+    let new_start = start.checked_sub(C::LEN.into())?;
     let frame = packet.data_mut();
     let (&(mut headers), _) = C::ref_from_prefix(frame).ok()?;
     headers.set_payload(protocol::UDP, payload)?;
-    *C::mut_from_prefix(frame.get_mut(front..)?).ok()?.0 = headers;
-    packet.pull_front(u16::try_from(front).ok()?)
+    *C::mut_from_prefix(frame.get_mut(new_start..)?).ok()?.0 = headers;
+    packet.pull_front(u16::try_from(new_start).ok()?)
 }

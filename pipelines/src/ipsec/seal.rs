@@ -31,11 +31,11 @@ pub fn wrap(sa: &Outbound, underlay: &Underlay, packet: &mut Packet) -> Result<(
 /// cipher's wide loads would stall on the narrow stores of the headers.
 #[inline(always)]
 pub fn encrypt(sa: &Outbound, underlay: &Underlay, packet: &mut Packet) {
-    let done = match underlay.address {
+    let result = match underlay.address {
         IpAddr::V4(_) => encrypt_in::<carrier::V4>(sa, packet, underlay.checksum),
         IpAddr::V6(_) => encrypt_in::<carrier::V6>(sa, packet, underlay.checksum),
     };
-    if done.is_none() {
+    if result.is_none() {
         debug_assert!(false, "it was not wrapped");
         // Never send cleartext.
         packet.data_mut().fill(0);
@@ -52,11 +52,11 @@ impl Outbound {
     /// The number of free bytes that [`wrap`] needs after the outer IP header.
     #[inline(always)]
     pub fn gap(&self, underlay: &Underlay) -> u16 {
-        let ip = match underlay.address {
+        let ip_len = match underlay.address {
             IpAddr::V4(_) => carrier::V4::LEN - ETHERNET_LEN,
             IpAddr::V6(_) => carrier::V6::LEN - ETHERNET_LEN,
         };
-        self.header_len() + if self.tunnel { ip } else { 0 }
+        self.header_len() + if self.tunnel { ip_len } else { 0 }
     }
 
     #[inline(always)]
@@ -68,15 +68,15 @@ impl Outbound {
 #[inline(always)]
 fn wrap_in<C: OuterHeaders>(sa: &Outbound, packet: &mut Packet) -> Result<(), Reason> {
     let start = usize::from(C::LEN + sa.header_len());
-    let payload = packet.len().checked_sub(start).ok_or(BAD_OFFLOAD)?;
-    let text = payload + esp::padding(payload) + esp::TRAILER_LEN;
+    let payload_len = packet.len().checked_sub(start).ok_or(BAD_OFFLOAD)?;
+    let text_len = payload_len + esp::padding(payload_len) + esp::TRAILER_LEN;
     // There is always tailroom, so only a bad length can fail.
-    packet.set_len(start + text + esp::ICV_LEN).then_some(()).ok_or(BAD_OFFLOAD)?;
+    packet.set_len(start + text_len + esp::ICV_LEN).then_some(()).ok_or(BAD_OFFLOAD)?;
     let frame = packet.data_mut();
     if sa.tunnel {
         copy_ip_header::<C>(frame, start).ok_or(BAD_OFFLOAD)?;
     }
-    let (number, iv) = sa.take_number(text).ok_or(drops::SEQUENCE_EXHAUSTED)?;
+    let (number, iv) = sa.take_number(text_len).ok_or(drops::SEQUENCE_EXHAUSTED)?;
     let header = esp::Header {
         spi: sa.spi.to_u32().into(),
         #[expect(
@@ -87,7 +87,7 @@ fn wrap_in<C: OuterHeaders>(sa: &Outbound, packet: &mut Packet) -> Result<(), Re
         initialization_vector: iv.into(),
     };
     let next_header = if sa.tunnel { C::IP } else { protocol::UDP };
-    write_header_and_trailer(frame, start, header, payload, next_header)
+    write_header_and_trailer(frame, start, header, payload_len, next_header)
         .and_then(|()| set_payload::<C>(sa.in_udp, frame))
         .ok_or(BAD_OFFLOAD)
 }
@@ -107,13 +107,13 @@ fn write_header_and_trailer(
     frame: &mut [u8],
     start: usize,
     header: esp::Header,
-    payload: usize,
+    payload_len: usize,
     next_header: u8,
 ) -> Option<()> {
     let (before, sealed) = frame.split_at_mut_checked(start)?;
     *esp::Header::mut_from_suffix(before).ok()?.1 = header;
     let (text, _) = sealed.split_last_chunk_mut::<{ esp::ICV_LEN }>()?;
-    let [padding @ .., pad_length, last] = text.get_mut(payload..)? else { return None };
+    let [padding @ .., pad_length, last] = text.get_mut(payload_len..)? else { return None };
     (*pad_length, *last) = (0, next_header);
     for (byte, number) in padding.iter_mut().zip(1..) {
         (*byte, *pad_length) = (number, number);

@@ -266,14 +266,14 @@ fn truncated_packet_is_dropped() {
         let (clear, sealed) = pair.sealed(&counting(67));
         for length in 0..sealed.len() {
             // A UDP payload that is shorter than an SPI is not recognised as ESP.
-            let known = pair.start() + if params.in_udp { 4 } else { 0 };
-            let refused = Outcome::Dropped(drops::MALFORMED_ESP);
-            let expected = if length < known { Outcome::Unchanged } else { refused };
+            let min_len = pair.start() + if params.in_udp { 4 } else { 0 };
+            let malformed = Outcome::Dropped(drops::MALFORMED_ESP);
+            let expected = if length < min_len { Outcome::Unchanged } else { malformed };
             assert_eq!(pair.open(&sealed[..length]), expected, "{params:?}, {length} bytes");
         }
         // The frame may be padded after the IP packet.
-        let longer = [&sealed[..], &[7; 9]].concat();
-        assert_eq!(pair.open(&longer), Outcome::Opened(clear));
+        let padded = [&sealed[..], &[7; 9]].concat();
+        assert_eq!(pair.open(&padded), Outcome::Opened(clear));
     }
 }
 
@@ -283,11 +283,11 @@ fn bit_flip_in_the_esp_packet_is_detected() {
         let mut pair = SaPair::new(params);
         let (clear, sealed) = pair.sealed(&counting(67));
         let start = pair.start();
-        for at in start..sealed.len() {
+        for offset in start..sealed.len() {
             let mut damaged = sealed.clone();
-            damaged[at] ^= 1 << (at % 8);
-            let reason = if at < start + 4 { drops::UNKNOWN_SPI } else { drops::BAD_ICV };
-            assert_eq!(pair.open(&damaged), Outcome::Dropped(reason), "{params:?}, byte {at}");
+            damaged[offset] ^= 1 << (offset % 8);
+            let reason = if offset < start + 4 { drops::UNKNOWN_SPI } else { drops::BAD_ICV };
+            assert_eq!(pair.open(&damaged), Outcome::Dropped(reason), "{params:?}, byte {offset}");
         }
         assert_eq!(pair.open(&sealed), Outcome::Opened(clear), "none of them moved the window");
     }
@@ -296,14 +296,14 @@ fn bit_flip_in_the_esp_packet_is_detected() {
 #[test]
 fn corrupt_outer_header_never_changes_the_payload() {
     for params in all_params() {
-        for at in 0..SaPair::new(params).start() {
+        for offset in 0..SaPair::new(params).start() {
             let mut pair = SaPair::new(params);
             let (clear, sealed) = pair.sealed(&counting(67));
             let mut damaged = sealed.clone();
-            damaged[at] ^= 1 << (at % 8);
+            damaged[offset] ^= 1 << (offset % 8);
             let ip = if params.v6 { 54 } else { 34 };
             if let Outcome::Opened(opened) = pair.open(&damaged) {
-                assert_eq!(opened[ip..], clear[ip..], "{params:?}, byte {at}");
+                assert_eq!(opened[ip..], clear[ip..], "{params:?}, byte {offset}");
             }
         }
     }
@@ -386,14 +386,14 @@ fn packet_on_another_worker_is_handed_to_the_sa_owner() {
 #[test]
 fn dummy_packet_and_bad_padding_are_dropped() {
     let mut pair = SaPair::new(PLAIN);
-    let (_, good) = pair.sealed(&[]);
+    let (_, valid_frame) = pair.sealed(&[]);
     let start = pair.start();
     for (number, trailer) in [(2, [0, 59]), (3, [19, 17]), (4, [255, 17])] {
         // A dummy packet (RFC 4303, 2.6), and pad lengths that exceed the payload.
         let mut text = [&[7; 18][..], &trailer].concat();
         let aad = [SPI.to_be_bytes(), [0; 4], u32::to_be_bytes(number)].concat();
         let icv = key(PLAIN.cipher).seal([9; 8], &aad, &mut text);
-        let mut frame = good[..start].to_vec();
+        let mut frame = valid_frame[..start].to_vec();
         frame.extend([SPI, number].map(u32::to_be_bytes).concat());
         frame.extend([&[9; 8][..], &text, &icv].concat());
         frame[16..18].copy_from_slice(&u16::to_be_bytes(20 + 16 + 20 + 16));
@@ -429,8 +429,8 @@ proptest! {
         let params = all_params().nth(bits).unwrap();
         let mut pair = SaPair::new(params);
         let (clear, mut frame) = pair.sealed(&counting(67));
-        for (at, value) in changes {
-            frame[at] = value;
+        for (offset, value) in changes {
+            frame[offset] = value;
         }
         frame.truncate(length.max(14));
         let ip = if params.v6 { 54 } else { 34 };

@@ -116,28 +116,27 @@ pub fn probes<'a>(
             if tables.is_turned(connection) || connections.find(&request, now).is_some() {
                 return [None, None];
             }
-            let is_inside = gateway.owns(service.address.into());
+            let is_to_vip = gateway.owns(service.address.into());
             let mac = tables.neighbors.find(Neighbor { segment, address: client.address });
-            let translated = Socket { port: connection.source, ..client };
-            let for_backend = match mac {
-                _ if !is_inside => {
-                    client_snat::translated_source(tables, connections, connection, now).and_then(
-                        |translated| to_backend(tables, segment, None, [translated, backend]),
-                    )
+            let source = Socket { port: connection.source, ..client };
+            let backend_probe = match mac {
+                _ if !is_to_vip => {
+                    client_snat::translated_source(tables, connections, connection, now)
+                        .and_then(|source| to_backend(tables, segment, None, [source, backend]))
                 }
                 None => return [None, None],
                 Some(client_mac) if client_mac == connection.station => {
-                    let hairpin = Socket { address: service.address, ..translated };
+                    let hairpin = Socket { address: service.address, ..source };
                     to_backend(tables, segment, None, [hairpin, backend])
                 }
                 Some(client_mac) => {
-                    to_backend(tables, segment, Some(client_mac), [translated, backend])
+                    to_backend(tables, segment, Some(client_mac), [source, backend])
                 }
             };
             // This probe is translated like a reply. A client that has received a FIN needs no probe.
-            let frame = syn([gateway.mac; 2], [backend, translated], tcp::SYN | tcp::ACK);
-            let for_client = frame.filter(|_| *phase != Phase::BackendDone);
-            [for_client.map(|frame| Probe { segment, to: None, frame }), for_backend]
+            let frame = syn([gateway.mac; 2], [backend, source], tcp::SYN | tcp::ACK);
+            let client_probe = frame.filter(|_| *phase != Phase::BackendDone);
+            [client_probe.map(|frame| Probe { segment, to: None, frame }), backend_probe]
         });
         probes.into_iter().flatten().flatten()
     })

@@ -58,18 +58,18 @@ fn masquerade(
 ) -> Step<Socket> {
     let Connection { segment, protocol, backend, idle, .. } = *connection;
     let lookup = SnatLookup { segment, protocol, own: client_socket, remote: backend };
-    if let Some(found) = state.connections.outward(&lookup, SnatAddress::Own, state.tick) {
-        found.note(event, state.tick);
-        return Continue(found.connection.service);
+    if let Some(entry) = state.connections.outward(&lookup, SnatAddress::Own, state.tick) {
+        entry.note(event, state.tick);
+        return Continue(entry.connection.service);
     }
     let Some(address) = tables.disguise(segment, backend.address) else {
         return Break(Verdict::Drop(drops::SPOOFED_IP));
     };
-    let new = lookup.entry(address, MacAddr::default(), idle);
+    let snat_entry = lookup.entry(address, MacAddr::default(), idle);
     let inserted = if tables.host.routes_to(segment, address) {
-        state.connections.insert_below_ephemeral(&new, state.tick)
+        state.connections.insert_below_ephemeral(&snat_entry, state.tick)
     } else {
-        state.connections.insert_outward(&new, SnatAddress::Own, state.tick)
+        state.connections.insert_outward(&snat_entry, SnatAddress::Own, state.tick)
     };
     match inserted {
         Inserted::New(connection) => {
@@ -123,8 +123,8 @@ pub(crate) fn original_client(
     if tables.disguise(segment, backend.address) != Some(translated.address) {
         return None;
     }
-    let found =
+    let entry =
         state.connections.inward(protocol, backend, (translated, SnatAddress::Own), state.tick)?;
-    event.inspect(|event| found.note(*event, state.tick));
-    Some(found.connection.backend)
+    event.inspect(|event| entry.note(*event, state.tick));
+    Some(entry.connection.backend)
 }

@@ -35,19 +35,19 @@ pub(crate) fn connect<'s>(
     mac_of: impl Fn(&Backend) -> Option<MacAddr>,
 ) -> Step<Option<Connection>> {
     let Request { lookup, event, .. } = request;
-    let found = state.find(lookup).filter(|found| {
+    let entry = state.find(lookup).filter(|entry| {
         // A new SYN from the same port starts a new connection, unless the old backend still accepts it.
-        let is_new_syn = event == Event::Asked && found.phase() != Phase::Opening;
+        let is_new_syn = event == Event::Asked && entry.phase() != Phase::Opening;
         let is_kept =
-            !is_new_syn || service().is_some_and(|service| service.accepts_new(&found.connection));
-        is_kept || !found.end()
+            !is_new_syn || service().is_some_and(|service| service.accepts_new(&entry.connection));
+        is_kept || !entry.end()
     });
-    if let Some(found) = found {
-        found.note(event, state.tick);
+    if let Some(entry) = entry {
+        entry.note(event, state.tick);
         if let Some(next_hop) = request.next_hop {
-            found.move_to(next_hop);
+            entry.move_to(next_hop);
         }
-        return Continue(Some(found.connection));
+        return Continue(Some(entry.connection));
     }
     let is_mid_stream = lookup.protocol == protocol::TCP && event != Event::Asked;
     if is_mid_stream && state.connections.find_ended(lookup, state.tick).is_some() {
@@ -76,9 +76,9 @@ fn create(
         return Break(Verdict::Drop(drops::CLIENT_LIMIT));
     }
     let settings = service.settings();
-    let last = settings.affinity.and_then(|_| state.connections.last(lookup, state.tick));
-    let mut clash = false;
-    for backend in service.choices([client, listener], last, next_hop.is_some(), chosen) {
+    let last_backend = settings.affinity.and_then(|_| state.connections.last(lookup, state.tick));
+    let mut has_clashed = false;
+    for backend in service.choices([client, listener], last_backend, next_hop.is_some(), chosen) {
         let Some(mac) = mac_of(backend) else { continue };
         let connection = Connection {
             segment,
@@ -96,14 +96,14 @@ fn create(
                 return Continue(Some(connection));
             }
             Inserted::Known(connection) => return Continue(Some(connection)),
-            Inserted::Clash => clash = true,
+            Inserted::Clash => has_clashed = true,
             // The client will retransmit.
             Inserted::Full | Inserted::Busy => {
                 return Break(Verdict::Drop(drops::CONNECTIONS_FULL));
             }
         }
     }
-    if clash {
+    if has_clashed {
         return Break(Verdict::Drop(drops::TUPLE_CLASH));
     }
     state.balancing.without_backend.add(1);

@@ -36,15 +36,15 @@ pub(crate) fn translate<T: Trace>(
     packet: &mut Packet,
 ) -> Step<MacAddresses> {
     let Some(error) = IcmpError::of(packet) else { return Continue(addresses) };
-    let for_gateway = addresses.destination == from.gateway_mac;
-    let found = if published::is_from_host(from, addresses) {
+    let is_for_gateway = addresses.destination == from.gateway_mac;
+    let translation = if published::is_from_host(from, addresses) {
         if addresses.destination == RELAY_MAC.to_u64() {
             return relay_to_client(state, tables, from, &error, packet);
         }
         client_error(state, from, &error)
-    } else if for_gateway {
-        let found = client_error(state, from, &error);
-        if found.is_none()
+    } else if is_for_gateway {
+        let translation = client_error(state, from, &error);
+        if translation.is_none()
             && let Some((connection, ends, quoted)) = backend_error(state, tables, from, &error)
         {
             error.rewrite(packet, &ends, &quoted);
@@ -60,18 +60,18 @@ pub(crate) fn translate<T: Trace>(
             published::set_macs(packet, [MacAddr::from_u64(from.gateway_mac), mac]);
             return Continue(MacAddresses { destination: mac.to_u64(), ..addresses });
         }
-        found
+        translation
     } else if is_remote(tables, from, addresses.destination) {
         None
     } else {
         backend_error(state, tables, from, &error)
     };
-    let Some((connection, ends, quoted)) = found else { return Continue(addresses) };
+    let Some((connection, ends, quoted)) = translation else { return Continue(addresses) };
     let Connection { service, backend, .. } = connection;
     state.tell::<T>(|| TraceEvent::Balanced { service, backend });
     error.rewrite(packet, &ends, &quoted);
     let Some(l2) = at::<ethernet::Header>(packet, 0) else { return Continue(addresses) };
-    if for_gateway {
+    if is_for_gateway {
         l2.destination = connection.station;
     } else if ends != error.ends {
         l2.source = MacAddr::from_u64(from.gateway_mac);
@@ -97,13 +97,13 @@ pub(crate) fn enter<T: Trace>(
         return Continue(());
     };
     let lookup = Lookup { segment, protocol, client, way: Target::ToService(service) };
-    let found = state.connections.find(&lookup, state.tick).map(|found| found.connection);
+    let connection = state.connections.find(&lookup, state.tick).map(|entry| entry.connection);
     let gateway = tables.segment(segment).and_then(|row| row.gateway.as_ref());
-    let located = found.and_then(|connection| {
+    let target = connection.and_then(|connection| {
         let neighbor = Neighbor { segment, address: connection.backend.address };
         Some((connection, gateway?, published::locate(tables, neighbor)?))
     });
-    let Some((connection, gateway, (mac, port))) = located else {
+    let Some((connection, gateway, (mac, port))) = target else {
         return Break(Verdict::Drop(drops::NO_BACKEND));
     };
     let Connection { service, backend, source, .. } = connection;
@@ -187,7 +187,7 @@ fn find(
     target: Target,
 ) -> Option<Connection> {
     let (segment, protocol) = (from.segment, error.inner.protocol);
-    let found =
+    let entry =
         state.connections.find(&Lookup { segment, protocol, client, way: target }, state.tick);
-    found.map(|found| found.connection)
+    entry.map(|entry| entry.connection)
 }

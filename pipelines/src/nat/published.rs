@@ -105,11 +105,11 @@ pub(crate) fn balance<T: Trace>(
     let request = Request { tables, lookup: &lookup, event, chosen: None, next_hop };
     let connection = connect(state, service, request, |_| next_hop);
     let connection = abort::or_reset::<T, _>(connection, state, from, &flow, packet)?;
-    let located = connection.and_then(|connection| {
+    let target = connection.and_then(|connection| {
         let neighbor = Neighbor { segment, address: connection.backend.address };
         Some((connection, row?.gateway.as_ref()?, locate(tables, neighbor)?))
     });
-    let Some((connection, gateway, (mac, port))) = located else {
+    let Some((connection, gateway, (mac, port))) = target else {
         return Break(refuse::<T>(state, tables, from, segment, &flow, packet));
     };
     state.connections.track(&connection, state.tick);
@@ -187,26 +187,28 @@ pub(crate) fn arrive<T: Trace>(
     let Ends { source, destination } = flow.ends;
     if addresses.destination == RELAY_MAC.to_u64() {
         let lookup = flow.lookup(from.segment, destination, Target::ToService(source));
-        let Some(found) = state.connections.find(&lookup, state.tick) else {
+        let Some(entry) = state.connections.find(&lookup, state.tick) else {
             // Both hosts may end a connection at once. Its client answers only the first of their probes.
-            let ended = state.connections.find_ended(&lookup, state.tick);
-            return match ended.filter(|_| flow.flags & tcp::RST != 0) {
+            let ended_entry = state.connections.find_ended(&lookup, state.tick);
+            return match ended_entry.filter(|_| flow.flags & tcp::RST != 0) {
                 Some((connection, _)) => send_external(tables, from, connection.station, packet),
                 None => Break(Verdict::Drop(drops::NO_BACKEND)),
             };
         };
-        found.note(Event::of(flow.flags, false), state.tick);
-        return send_external(tables, from, found.connection.station, packet);
+        entry.note(Event::of(flow.flags, false), state.tick);
+        return send_external(tables, from, entry.connection.station, packet);
     }
     let frontend = Frontend::at(flow.protocol(), destination);
     let lookup = flow.lookup(from.segment, source, Target::ToService(destination));
-    let (event, chosen) = (Event::of(flow.flags, true), MacAddr::from_u64(addresses.destination));
-    let request = Request { tables, lookup: &lookup, event, chosen: Some(chosen), next_hop: None };
+    let (event, chosen_mac) =
+        (Event::of(flow.flags, true), MacAddr::from_u64(addresses.destination));
+    let request =
+        Request { tables, lookup: &lookup, event, chosen: Some(chosen_mac), next_hop: None };
     let connection = connect(
         state,
         || services.published(frontend),
         request,
-        |backend| (backend.station == chosen).then_some(chosen),
+        |backend| (backend.station == chosen_mac).then_some(chosen_mac),
     );
     let connection = abort::or_reset::<T, _>(connection, state, from, &flow, packet)?;
     let Some(connection) = connection else {

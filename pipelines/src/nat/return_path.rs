@@ -72,10 +72,10 @@ pub(crate) fn request<T: Trace>(
         (from.segment, flow.headers.protocol, entry.client(from, source));
     let lookup = SnatLookup { segment, protocol, own: client, remote };
     let connection = match state.connections.outward(&lookup, SnatAddress::Own, state.tick) {
-        Some(found) => {
-            found.note(Event::of(flow.flags, true), state.tick);
-            found.move_to(entry.to_mac());
-            found.connection
+        Some(hit) => {
+            hit.note(Event::of(flow.flags, true), state.tick);
+            hit.move_to(entry.to_mac());
+            hit.connection
         }
         None => insert(state, tables, &lookup, entry, source.address)?,
     };
@@ -153,30 +153,30 @@ fn send_back<T: Trace>(
     if !client.is_some_and(|client| state.connections.is_tracked(client, state.tick)) {
         return Continue(());
     }
-    let part = Classified::of(packet);
-    if let Classified::LaterFragment(fragment) = &part
+    let class = Classified::of(packet);
+    if let Classified::LaterFragment(fragment) = &class
         && snat::has_first_fragment(state, from, fragment)
     {
         return snat::translate_later_fragment(state, from, fragment, packet);
     }
     let find = |protocol, Ends { source, destination }| {
-        let found = state.connections.inward(
+        let hit = state.connections.inward(
             protocol,
             source,
             (destination, SnatAddress::Own),
             state.tick,
         )?;
         let entry =
-            Entry::of(&found.connection).filter(|_| found.connection.segment == from.segment)?;
-        Some((found, Socket { port: found.connection.backend.port, ..destination }, entry))
+            Entry::of(&hit.connection).filter(|_| hit.connection.segment == from.segment)?;
+        Some((hit, Socket { port: hit.connection.backend.port, ..destination }, entry))
     };
-    match part {
+    match class {
         Classified::Flow(flow, fragment) => {
-            let Some((found, client, entry)) = find(flow.headers.protocol, flow.ends) else {
+            let Some((hit, client, entry)) = find(flow.headers.protocol, flow.ends) else {
                 return Continue(());
             };
-            found.note(Event::of(flow.flags, false), state.tick);
-            state.connections.track(&found.connection, state.tick);
+            hit.note(Event::of(flow.flags, false), state.tick);
+            state.connections.track(&hit.connection, state.tick);
             let adjacency = reply_path(tables, from, sender, entry)?;
             snat::fit::<T>(state, tables, from, &adjacency, packet)?;
             let ends = Ends { destination: client, ..flow.ends };

@@ -54,7 +54,6 @@ fn translatable_flow(packet: &Packet, headers: Headers) -> Option<Flow> {
 pub(super) enum Classified {
     /// An unfragmented packet, or a first fragment.
     Flow(Flow, Option<Fragment>),
-    /// A non-first fragment.
     LaterFragment(Fragment),
     /// Any other packet, such as an ICMP error.
     Other,
@@ -148,7 +147,7 @@ pub(crate) fn leave_if_needed<T: Trace>(
             is_tunnel(tables, protocol, remote) || find(state, &lookup).is_some()
         }
         Classified::LaterFragment(fragment) => has_first_fragment(state, from, &fragment),
-        // A first fragment may hide that port behind extension headers.
+        // A first fragment may hide the VXLAN port behind extension headers.
         Classified::Other => match Fragment::any(packet) {
             Some(first) => tables.peers.find(first.ends.destination.address).is_some(),
             None => outbound_error(state, from, packet).is_some(),
@@ -170,10 +169,10 @@ fn connect(
     let (segment, protocol) = (from.segment, flow.headers.protocol);
     let lookup = SnatLookup { segment, protocol, own: endpoint, remote };
     let mac = ethernet_header(packet).map_or(MacAddr([0; 6]), |l2| l2.source);
-    if let Some(found) = find(state, &lookup) {
-        found.note(Event::of(flow.flags, true), state.tick);
-        found.move_to(mac);
-        return Continue(found.connection);
+    if let Some(entry) = find(state, &lookup) {
+        entry.note(Event::of(flow.flags, true), state.tick);
+        entry.move_to(mac);
+        return Continue(entry.connection);
     }
     probe::refuse_new_entry()?;
     let service = exit.address(packet.layers.kind);
@@ -247,11 +246,11 @@ pub fn arrive<T: Trace>(
         Classified::Flow(flow, fragment) => {
             let Ends { source: remote, destination: translated } = flow.ends;
             let protocol = flow.headers.protocol;
-            let found =
+            let entry =
                 state.connections.inward(protocol, remote, (translated, snat_address), state.tick);
-            let Some(found) = found else { return Continue(()) };
-            found.note(Event::of(flow.flags, false), state.tick);
-            let connection = found.connection;
+            let Some(entry) = entry else { return Continue(()) };
+            entry.note(Event::of(flow.flags, false), state.tick);
+            let connection = entry.connection;
             let adjacency = endpoint_adjacency::<T>(state, tables, from, &connection, packet)?;
             let ends = Ends { destination: connection.backend, ..flow.ends };
             apply_translation::<T>(state, from, flow, fragment, ends, &adjacency, packet)
@@ -263,9 +262,9 @@ pub fn arrive<T: Trace>(
             let Some(error) = IcmpError::of(packet) else { return Continue(()) };
             let Ends { source: translated, destination: remote } = error.quoted;
             let protocol = error.inner.protocol;
-            let found =
+            let entry =
                 state.connections.inward(protocol, remote, (translated, snat_address), state.tick);
-            let Some(connection) = found.map(|found| found.connection) else {
+            let Some(connection) = entry.map(|entry| entry.connection) else {
                 return Continue(());
             };
             let adjacency = endpoint_adjacency::<T>(state, tables, from, &connection, packet)?;
@@ -295,12 +294,12 @@ fn endpoint_adjacency<T: Trace>(
             (tables.port(entry.port).generation == entry.generation).then_some(entry.port)
         })
     });
-    let known = port.filter(|port| tables.port(*port).role.carries(segment));
-    let learning = || row?.members.iter().copied().find(|port| tables.port(*port).learns);
-    let Some((gateway, port)) = gateway.zip(known.or_else(learning)) else {
+    let known_port = port.filter(|port| tables.port(*port).role.carries(segment));
+    let learning_port = || row?.members.iter().copied().find(|port| tables.port(*port).learns);
+    let Some((gateway, port)) = gateway.zip(known_port.or_else(learning_port)) else {
         return Break(Verdict::Drop(drops::NO_ROUTE));
     };
-    let floods = known.is_none();
+    let floods = known_port.is_none();
     if floods {
         state.tell::<T>(|| TraceEvent::Unknown(mac));
         anti_spoof::storm_control(state, from.port)?;
@@ -363,9 +362,9 @@ pub(super) fn translate_later_fragment(
     packet: &mut Packet,
 ) -> Step {
     let wait_port = matches!(from.port.role, Role::Endpoint(_)).then_some(from.id);
-    let known =
+    let fragment_state =
         state.fragments.find(fragment_key_segment(from.segment), fragment, wait_port, state.now);
-    let (translation, verdict) = match known {
+    let (translation, verdict) = match fragment_state {
         Some(FragmentState::Translated(translation)) if translation.overlaps(fragment) => {
             return Break(Verdict::Drop(drops::OVERLAPPING_FRAGMENT));
         }

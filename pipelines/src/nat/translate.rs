@@ -115,12 +115,12 @@ fn translate_error_or_fragment<T: Trace>(
     let Some(fragment) = Fragment::of(packet) else {
         return errors::translate::<T>(state, tables, from, addresses, packet);
     };
-    let for_gateway = addresses.destination == from.gateway_mac;
+    let is_for_gateway = addresses.destination == from.gateway_mac;
     let may_be_reply = services
         .has_backend_at(fragment.headers.protocol, fragment.ends.source.address)
         && !is_remote(tables, from, addresses.destination);
     if fragment.headers.l4.is_none() {
-        let needs_nat = for_gateway && services.listens_at(fragment.ends.destination.address)
+        let needs_nat = is_for_gateway && services.listens_at(fragment.ends.destination.address)
             || published::is_from_host(from, addresses);
         return translate_later_fragment(
             state,
@@ -138,7 +138,7 @@ fn translate_error_or_fragment<T: Trace>(
         Break(verdict @ Verdict::Forward(_)) => Some(verdict),
         _ => None,
     };
-    if (for_gateway || may_be_reply || verdict.is_some() || state.translated.is_some())
+    if (is_for_gateway || may_be_reply || verdict.is_some() || state.translated.is_some())
         && let Some(l2) = at::<ethernet::Header>(packet, 0).map(|l2| *l2)
     {
         let ends = Ends::read(packet.data(), &fragment.headers).unwrap_or(flow.ends);
@@ -224,11 +224,12 @@ fn to_service<T: Trace>(
     let is_syn = flow.flags & (tcp::SYN | tcp::ACK) == tcp::SYN;
     let is_reply = || !is_syn && hairpin(state, from, &flow).is_some();
     let service = || services.find(listener).filter(|_| !is_reply());
-    let is_own = |mac: MacAddr| mac.to_u64() == addresses.source;
+    let is_sender = |mac: MacAddr| mac.to_u64() == addresses.source;
     let request = Request { tables, lookup: &lookup, event, chosen: None, next_hop: None };
     let connection = connect(state, service, request, |backend| {
         // An endpoint with several addresses can hairpin only to the address that it sends from.
-        let is_other_address = is_own(backend.station) && backend.socket.address != client.address;
+        let is_other_address =
+            is_sender(backend.station) && backend.socket.address != client.address;
         (!is_other_address).then_some(backend.station)
     });
     let connection = abort::or_reset::<T, _>(connection, state, from, &flow, packet)?;
@@ -237,10 +238,10 @@ fn to_service<T: Trace>(
     };
     let Connection { source, service, backend, station: mac, .. } = connection;
     // A hairpinned packet needs SNAT, since a host discards packets from its own address.
-    let address = if is_own(mac) { service.address } else { client.address };
+    let address = if is_sender(mac) { service.address } else { client.address };
     let ends = Ends { source: Socket { address, port: source }, destination: backend };
     apply_translation::<T>(state, &connection, flow, ends, packet);
-    if is_own(mac) {
+    if is_sender(mac) {
         return reflect(from, packet);
     }
     if let Some(l2) = at::<ethernet::Header>(packet, 0) {
@@ -273,9 +274,9 @@ fn translate_reply<T: Trace>(
     );
     let lookup =
         flow.lookup(from.segment, client.unwrap_or(destination), Target::FromBackend(backend));
-    let found = state.find(&lookup);
-    let ended = || abort::of_backend(state, from, &lookup);
-    if let Some(connection) = found.map(|found| found.connection).or_else(ended) {
+    let entry = state.find(&lookup);
+    let ended_entry = || abort::of_backend(state, from, &lookup);
+    if let Some(connection) = entry.map(|entry| entry.connection).or_else(ended_entry) {
         let neighbor = Neighbor { segment: from.segment, address: connection.client.address };
         // A local endpoint with a masqueraded client's address is not that client.
         let mac = tables.neighbors.find(neighbor).filter(|_| client.is_none());
@@ -283,9 +284,9 @@ fn translate_reply<T: Trace>(
         if mac.is_some_and(|mac| is_remote(tables, from, mac.to_u64())) {
             return Continue(addresses);
         }
-        match found {
-            Some(found) => found.note(event, state.tick),
-            // This is a reset probe for the client.
+        match entry {
+            Some(entry) => entry.note(event, state.tick),
+            // The host stack's reset probe for the client is translated like a reply.
             None if matches!(from.port.role, Role::Host(_)) => {}
             None => return Break(abort::answer::<T>(state, from, &flow, packet)),
         }
@@ -301,9 +302,9 @@ fn translate_reply<T: Trace>(
         published::set_macs(packet, [MacAddr::from_u64(from.gateway_mac), mac]);
         return Continue(MacAddresses { destination: mac.to_u64(), ..addresses });
     }
-    let Some(found) = hairpin(state, from, &flow) else { return Continue(addresses) };
-    found.note(event, state.tick);
-    let connection = found.connection;
+    let Some(entry) = hairpin(state, from, &flow) else { return Continue(addresses) };
+    entry.note(event, state.tick);
+    let connection = entry.connection;
     let ends = Ends { source: connection.service, destination: connection.client };
     apply_translation::<T>(state, &connection, flow, ends, packet);
     reflect(from, packet)
@@ -321,8 +322,8 @@ pub(super) fn came_by_host_port(from: &Origin<'_>, connection: &Connection) -> b
 fn hairpin<'s>(state: &'s WorkerState, from: &Origin<'_>, flow: &Flow) -> Option<Found<'s>> {
     let Ends { source: backend, destination } = flow.ends;
     let client = Socket { port: destination.port, ..backend };
-    let found = state.find(&flow.lookup(from.segment, client, Target::FromBackend(backend)))?;
-    (found.connection.service.address == destination.address).then_some(found)
+    let entry = state.find(&flow.lookup(from.segment, client, Target::FromBackend(backend)))?;
+    (entry.connection.service.address == destination.address).then_some(entry)
 }
 
 /// Sends a packet back out of its ingress port, from the gateway's MAC address.
@@ -349,12 +350,12 @@ fn translate_bridged<T: Trace>(
     let lookup = flow.lookup(from.segment, destination, Target::FromBackend(source));
     // A client that has moved to another host is served by that host.
     let has_moved = || !tables.peers.is_empty() && is_remote(tables, from, addresses.destination);
-    if let Some(found) = state.find(&lookup) {
+    if let Some(entry) = state.find(&lookup) {
         if has_moved() {
             return Continue(());
         }
-        found.note(Event::of(flow.flags, false), state.tick);
-        let connection = found.connection;
+        entry.note(Event::of(flow.flags, false), state.tick);
+        let connection = entry.connection;
         let ends = Ends { source: connection.service, destination: connection.client };
         if ends != flow.ends {
             apply_translation::<T>(state, &connection, flow, ends, packet);
@@ -403,9 +404,9 @@ fn track_direct<T: Trace>(
     let Ends { source: client, destination: backend } = flow.ends;
     let lookup = flow.lookup(from.segment, client, Target::ToService(backend));
     let connection = match state.find(&lookup) {
-        Some(found) => {
-            found.note(Event::of(flow.flags, true), state.tick);
-            found.connection
+        Some(entry) => {
+            entry.note(Event::of(flow.flags, true), state.tick);
+            entry.connection
         }
         None => {
             probe::refuse_new_entry()?;

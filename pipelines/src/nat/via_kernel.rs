@@ -79,7 +79,7 @@ pub(crate) fn enter_at_vip<T: Trace>(
     let Some((parsed, entry, published)) = NatPacket::of(packet).and_then(locate) else {
         return Continue(());
     };
-    let first = Fragment::of(packet);
+    let fragment = Fragment::of(packet);
     parsed.change(
         |ends| Ends { destination: with_port_if_any(ends.destination, entry), ..ends },
         packet,
@@ -90,13 +90,13 @@ pub(crate) fn enter_at_vip<T: Trace>(
         Break(verdict) => verdict,
     };
     // Later fragments have no ports, so they reuse this translation, as for any VIP.
-    if let (Some(first), Some(translated), Verdict::Forward(_)) =
-        (first, Fragment::of(packet), verdict)
+    if let (Some(fragment), Some(translated), Verdict::Forward(_)) =
+        (fragment, Fragment::of(packet), verdict)
         && let Some(l2) = at::<ethernet::Header>(packet, 0).map(|l2| *l2)
     {
         let (ends, verdict) = (translated.ends, Some(verdict));
         let translation = Translation { ends, l2, returned: false, first_len: 0, verdict };
-        state.fragments.record_first(from.segment, &first, translation, state.now);
+        state.fragments.record_first(from.segment, &fragment, translation, state.now);
     }
     Break(verdict)
 }
@@ -133,8 +133,8 @@ pub(crate) fn end_replaced(
     }
     let reply = flow.lookup(from.segment, client, Target::FromBackend(socket));
     state.connections.forget_ended(&reply, state.tick);
-    let found = state.connections.find(&reply, state.tick)?;
-    tables.is_entry(found.connection.service.address).then(|| found.end())
+    let entry = state.connections.find(&reply, state.tick)?;
+    tables.is_entry(entry.connection.service.address).then(|| entry.end())
 }
 
 /// The socket `new`, with a zero port if `old` has none, as in a later fragment.
@@ -146,8 +146,8 @@ const fn with_port_if_any(old: Socket, new: Socket) -> Socket {
 pub(crate) fn leave(tables: &Tables, exit: &KernelEgress, packet: &mut Packet) -> Verdict {
     if let Some(parsed) = NatPacket::of(packet) {
         let service = parsed.reply().1.address;
-        let default = tables.host.entry(service).map(|Entry { target, .. }| target);
-        let target = default.filter(|_| Frontend::slot_of(service).is_none());
+        let default_target = tables.host.entry(service).map(|Entry { target, .. }| target);
+        let target = default_target.filter(|_| Frontend::slot_of(service).is_none());
         parsed.set_source(target.unwrap_or(service), packet);
     }
     set_macs(packet, [exit.station, exit.next_hop]);

@@ -41,7 +41,7 @@ pub struct Record {
     pub at: Nanos,
     /// The ingress or egress port.
     pub port: PortId,
-    /// The event.
+    /// What happened to the frame.
     pub event: Event,
     /// The frame's pending offloads.
     pub offload: Offload,
@@ -86,14 +86,14 @@ pub struct Recording {
 /// The ring has one record per this many bytes, which is about the size of a small frame.
 const BYTES_PER_RECORD: usize = 128;
 /// All possible port numbers, since ports may be added during a capture.
-const PORTS: usize = 1 << 16;
+const PORT_COUNT: usize = 1 << 16;
 
 impl CaptureSpec {
     /// Creates a recorder and its reading end. The rings hold `bytes` bytes of frames, and a record for every 128 of
     /// them.
     pub fn recorder(self, bytes: usize) -> (Recorder, Recording) {
-        let (records, bytes) = (ring(bytes / BYTES_PER_RECORD, BLANK), ring(bytes, 0));
-        let missed: Arc<[Counter]> = (0..PORTS).map(|_| Counter::default()).collect();
+        let (records, bytes) = (ring(bytes / BYTES_PER_RECORD, BLANK_RECORD), ring(bytes, 0));
+        let missed: Arc<[Counter]> = (0..PORT_COUNT).map(|_| Counter::default()).collect();
         let recording =
             Recording { records: records.1, bytes: bytes.1, missed: Arc::clone(&missed) };
         let (records, bytes) = (records.0, bytes.0);
@@ -171,10 +171,10 @@ impl Recorder {
         Some(Record { at, port, event, offload: packet.offload, len, captured })
     }
 
-    /// The ring has room, which was checked before the bytes were copied.
+    /// Appends a record. `copy` has checked that the ring has room.
     fn push(&mut self, record: Record) {
-        let pushed = self.records.push(record);
-        debug_assert!(pushed.is_ok(), "bytes without a record");
+        let result = self.records.push(record);
+        debug_assert!(result.is_ok(), "bytes without a record");
     }
 }
 
@@ -207,15 +207,15 @@ impl Recording {
 fn ring<T: Copy>(capacity: usize, blank: T) -> (Producer<T>, Consumer<T>) {
     let capacity = capacity.max(1);
     let (mut producer, mut consumer) = RingBuffer::new(capacity);
-    let filled = producer.push_entire_slice(&vec![blank; capacity]);
-    debug_assert!(filled.is_ok(), "it was empty");
+    let result = producer.push_entire_slice(&vec![blank; capacity]);
+    debug_assert!(result.is_ok(), "it was empty");
     if let Ok(chunk) = consumer.read_chunk(capacity) {
         chunk.commit_all();
     }
     (producer, consumer)
 }
 
-const BLANK: Record = Record {
+const BLANK_RECORD: Record = Record {
     at: Nanos(0),
     port: PortId(0),
     event: Event::Received,
@@ -233,7 +233,7 @@ mod tests {
     use super::*;
     use crate::drops;
 
-    const ANY: CaptureSpec = CaptureSpec { port: None, filter: Filter::ANY, snaplen: 257 };
+    const CAPTURE_ALL: CaptureSpec = CaptureSpec { port: None, filter: Filter::ANY, snaplen: 257 };
     const EGRESS: Egress = Egress { port: PortId(2), segment: SegmentId(1) };
 
     fn pool() -> Pool {
@@ -243,18 +243,18 @@ mod tests {
     /// Takes the time, port, event, length and bytes of every record.
     fn drain(recording: &mut Recording) -> Vec<(u64, u16, Event, u32, Vec<u8>)> {
         let mut frame = Vec::new();
-        let mut next = || {
+        let mut next_record = || {
             let record = recording.take(&mut frame)?;
             assert_eq!(record.captured as usize, frame.len());
             Some((record.at.0, record.port.0, record.event, record.len, frame.clone()))
         };
-        std::iter::from_fn(&mut next).collect()
+        std::iter::from_fn(&mut next_record).collect()
     }
 
     #[test]
     fn frame_is_recorded_as_it_was_received() {
         let mut pool = pool();
-        let (mut recorder, mut recording) = ANY.recorder(4096);
+        let (mut recorder, mut recording) = CAPTURE_ALL.recorder(4096);
         let mut packet = Packet::holding(&mut pool, PortId(1), &[7; 67]).unwrap();
         recorder.enter(&packet, Nanos(5));
         assert_eq!(recording.next_at(), None, "the record waits for the verdict");
@@ -280,7 +280,7 @@ mod tests {
     #[test]
     fn only_the_selected_port_is_captured_up_to_the_snaplen() {
         let mut pool = pool();
-        let spec = CaptureSpec { port: Some(PortId(2)), snaplen: 14, ..ANY };
+        let spec = CaptureSpec { port: Some(PortId(2)), snaplen: 14, ..CAPTURE_ALL };
         let (mut recorder, mut recording) = spec.recorder(4096);
         let packet = Packet::holding(&mut pool, PortId(1), &[7; 67]).unwrap();
         recorder.enter(&packet, Nanos(5));
@@ -296,7 +296,7 @@ mod tests {
     fn full_rings_drop_and_count() {
         let mut pool = pool();
         // Room for 4 records, and for 7 frames of 67 bytes.
-        let (mut recorder, mut recording) = ANY.recorder(4 * BYTES_PER_RECORD);
+        let (mut recorder, mut recording) = CAPTURE_ALL.recorder(4 * BYTES_PER_RECORD);
         let small = Packet::holding(&mut pool, PortId(1), &[7; 67]).unwrap();
         let large = Packet::holding(&mut pool, PortId(1), &[8; 257]).unwrap();
         // Enough rounds that frames wrap around the end of the ring.

@@ -29,8 +29,9 @@ impl Observers {
 
     /// The port and the filter by which each observer selects packets.
     pub(crate) fn selections(&self) -> impl Iterator<Item = (Option<PortId>, &Filter)> {
-        let traced = self.teller.iter().map(|tracer| (None, tracer.filter()));
-        traced.chain(self.recorder.iter().map(Recorder::spec).map(|spec| (spec.port, &spec.filter)))
+        let filters = self.teller.iter().map(|tracer| (None, tracer.filter()));
+        filters
+            .chain(self.recorder.iter().map(Recorder::spec).map(|spec| (spec.port, &spec.filter)))
     }
 
     /// Starts a batch. Drops a tracer whose reader has gone.

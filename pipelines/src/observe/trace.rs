@@ -176,8 +176,8 @@ impl Tracer {
         self.is_tracing = self.filter.matches(packet, from);
         let mut head = [0; HEAD];
         let frame = packet.data().get(usize::from(packet.layers.outer)..).unwrap_or_default();
-        let shown = frame.len().min(HEAD);
-        head[..shown].copy_from_slice(&frame[..shown]);
+        let head_len = frame.len().min(HEAD);
+        head[..head_len].copy_from_slice(&frame[..head_len]);
         let len = u32::try_from(frame.len()).unwrap_or(u32::MAX);
         self.tell(TraceEvent::Entered {
             at,

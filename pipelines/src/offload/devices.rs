@@ -37,7 +37,7 @@ pub struct Devices {
     rows: Vec<Device>,
     /// Indices of `rows`, sorted by device.
     by_id: Vec<usize>,
-    /// The slots taken by flows from each of `rows`, and by all.
+    /// The flow table slots in use, for each device in `rows`.
     slots: Vec<AtomicUsize>,
     total: AtomicUsize,
     validates_checksums: bool,
@@ -99,7 +99,7 @@ impl Devices {
     /// The device of a port or a peer, if its flows may be offloaded.
     ///
     /// # Errors
-    /// Why they may not.
+    /// The [`Obstacle`] that prevents offload.
     pub fn open(&self, tables: &Tables, port: PortId) -> Result<&Device, Obstacle> {
         let row = tables.port(port);
         let device = match &row.role {
@@ -121,7 +121,7 @@ impl Devices {
     /// Checks that flows from a port or a peer to this egress can be offloaded.
     ///
     /// # Errors
-    /// Why they cannot.
+    /// The [`Obstacle`] that prevents offload.
     pub fn check_path(
         &self,
         tables: &Tables,
@@ -215,8 +215,8 @@ impl Devices {
     }
 
     pub(super) fn position(&self, id: DeviceId) -> Option<usize> {
-        let at = self.by_id.binary_search_by_key(&id, |index| self.rows[*index].id).ok()?;
-        Some(self.by_id[at])
+        let position = self.by_id.binary_search_by_key(&id, |index| self.rows[*index].id).ok()?;
+        Some(self.by_id[position])
     }
 
     fn index_of(&self, port: PortId) -> Option<usize> {

@@ -69,19 +69,19 @@ impl Installer {
         packets: &[Packet],
         verdicts: &[Verdict],
     ) -> usize {
-        let mut last = None;
-        let kept = verdicts.iter().take_while(|verdict| {
+        let mut last_egress = None;
+        let kept_count = verdicts.iter().take_while(|verdict| {
             let Verdict::Forward(egress) = **verdict else { return false };
-            last.replace(egress) == Some(egress)
+            last_egress.replace(egress) == Some(egress)
                 || self.devices.check_path(tables, from, egress).is_err()
         });
-        let kept = kept.count();
-        for packet in &packets[..kept] {
+        let kept_count = kept_count.count();
+        for packet in &packets[..kept_count] {
             if let Some(missed) = self.devices.arriving(tables, packet.in_port, packet.data()) {
                 self.count_unsent(&missed.fields);
             }
         }
-        kept
+        kept_count
     }
 
     /// Decides about cleartext packets of a port with offload, one at a time, so that conntrack sees their flags in
@@ -91,10 +91,10 @@ impl Installer {
         &mut self,
         state: &mut WorkerState,
         tables: &Tables,
-        part: &mut [Packet],
+        packets: &mut [Packet],
         verdicts: &mut Vec<Verdict>,
     ) {
-        for packet in part {
+        for packet in packets {
             let mut missed = self.devices.arriving(tables, packet.in_port, packet.data());
             let (Continue(verdict) | Break(verdict)) =
                 self.walk(state, tables, &mut missed, packet);
@@ -150,24 +150,24 @@ impl Installer {
     fn replay(&mut self, state: &mut WorkerState, tables: &Tables, missed: Segment) {
         let Segment { fields, tcp_flags, .. } = missed;
         let devices = &*self.devices;
-        let forward = self.table.of_connection(&fields);
-        let decision = forward
+        let forward_flow = self.table.of_connection(&fields);
+        let decision = forward_flow
             .map(|entry| entry.decision())
             .or_else(|| self.prober.decide(state, tables, devices, fields));
         self.is_undecided = decision.is_none();
         let result = decision.map(|decision| decision.result).filter(Fields::has_ports);
-        let reverse = result.and_then(|result| self.table.of_connection(&result.reversed()));
-        for entry in [forward, reverse].into_iter().flatten() {
+        let reverse_flow = result.and_then(|result| self.table.of_connection(&result.reversed()));
+        for entry in [forward_flow, reverse_flow].into_iter().flatten() {
             entry.take_events().map(|events| {
                 self.prober.replay(state, tables, devices, &entry.decision(), events)
             });
         }
         let ends_connection = tcp_flags & RST != 0 || tcp_flags & (SYN | ACK) == SYN;
         let is_replaced = |entry: &Entry<'_>| ends_connection || entry.decision().matched != fields;
-        forward
+        forward_flow
             .filter(is_replaced)
             .into_iter()
-            .chain(reverse.filter(|_| ends_connection))
+            .chain(reverse_flow.filter(|_| ends_connection))
             .for_each(supersede);
     }
 
@@ -193,7 +193,7 @@ impl Installer {
         }
     }
 
-    /// Notes a missed packet until it is [flushed](Self::flushed).
+    /// Records a packet that the kernel has passed to the worker, until it is [flushed](Self::flushed).
     #[inline(always)]
     fn count_unsent(&mut self, fields: &Fields) -> FlowHash {
         if self.unsent.len() == BATCH {
@@ -204,7 +204,7 @@ impl Installer {
         hash
     }
 
-    /// Tells the programs that the packets so far can no longer be overtaken.
+    /// Reports the missed packets as transmitted, so that the tc programs can forward their flows without reordering.
     #[inline(never)]
     pub(crate) fn flushed(&mut self) {
         self.unsent.drain(..).for_each(|hash| self.table.settle(hash));
@@ -232,7 +232,7 @@ impl Installer {
         }
     }
 
-    /// Returns the flows that the worker's observers select to the workers.
+    /// Revokes the offloaded flows that a trace or a capture selects.
     pub(crate) fn revoke_observed(&mut self, state: &mut WorkerState, tables: &Tables) {
         let devices = &*self.devices;
         for entry in self.table.entries().filter(Entry::is_live) {
@@ -258,13 +258,13 @@ impl Installer {
         let differs = |entry: &Entry<'_>, arrived: Fields| {
             entry.decision().result.sockets() != arrived.reversed().sockets()
         };
-        let of_connection = self.table.of_connection(&sent.reversed());
+        let reply_flow = self.table.of_connection(&sent.reversed());
         // Discard events from before the conntrack entry existed: they are not replies to it.
-        of_connection.filter(|_| self.is_undecided).map(|entry| entry.take_events());
-        of_connection.filter(|entry| differs(entry, arrived)).into_iter().for_each(supersede);
+        reply_flow.filter(|_| self.is_undecided).map(|entry| entry.take_events());
+        reply_flow.filter(|entry| differs(entry, arrived)).into_iter().for_each(supersede);
         // A new backend's flow for any ports is in the table until the revalidation.
-        let for_any_ports = self.table.get(&sent.any_ports().reversed());
-        for_any_ports.filter(|entry| differs(entry, arrived.any_ports())).inspect(Entry::retire);
+        let wildcard_flow = self.table.get(&sent.any_ports().reversed());
+        wildcard_flow.filter(|entry| differs(entry, arrived.any_ports())).inspect(Entry::retire);
     }
 
     /// Probes a flow, and installs its decision if there is room.

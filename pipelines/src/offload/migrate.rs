@@ -23,13 +23,13 @@ pub(super) fn adopt(
     devices: &Devices,
     now: Tick,
 ) {
-    let is_old =
+    let is_inherited =
         |entry: &Entry<'_>| entry.is_live() && entry.notes().flags.load(Relaxed) & TRACKED == 0;
     table
         .entries()
         .filter(|entry| entry.decision().matched.is_template())
         .for_each(|entry| entry.retire());
-    for entry in table.entries().filter(is_old).filter(|entry| entry.ending() == 0) {
+    for entry in table.entries().filter(is_inherited).filter(|entry| entry.ending() == 0) {
         if let Some(connection) = balanced_connection(tables, devices, &entry.decision()) {
             insert_established(connections, connection, now);
         }
@@ -42,7 +42,7 @@ fn insert_established(connections: &conntrack::Table, connection: Connection, no
     let lookup = Lookup { segment, protocol, client, way: Target::ToService(service) };
     if matches!(connections.insert(&connection, now), Inserted::New(_)) {
         for event in [Event::Answered, Event::Spoken] {
-            connections.find(&lookup, now).inspect(|found| found.note(event, now));
+            connections.find(&lookup, now).inspect(|config| config.note(event, now));
         }
     }
 }
@@ -57,7 +57,7 @@ fn balanced_connection(
         (matched.sockets().map(socket), result.sockets().map(socket));
     let segment = devices.end(tables, result)?.1;
     let (services, protocol) = (tables.segment(segment)?.services.as_deref()?, matched.protocol);
-    let (found, mac) = match Frontend::slot_of(service.address) {
+    let (config, mac) = match Frontend::slot_of(service.address) {
         None => (services.find(Listener { protocol, socket: service })?, result.stations()[1]),
         // A published port: see `nat::via_kernel`.
         Some(slot) => {
@@ -67,7 +67,7 @@ fn balanced_connection(
             (services.published(Frontend::at(protocol, service))?, matched.stations()[0])
         }
     };
-    let (source, idle) = (client.port, found.settings().idle);
+    let (source, idle) = (client.port, config.settings().idle);
     let connection =
         Connection { segment, protocol, client, source, service, backend, station: mac, idle };
     (!connection.is_direct() && tables.serves(&connection)).then_some(connection)

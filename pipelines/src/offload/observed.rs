@@ -1,4 +1,4 @@
-//! Which flows a trace or a capture needs to see. Only those are kept from the kernel.
+//! Which flows a trace or a capture needs to see. Only those are excluded from offload.
 
 use dataplane::flows::{Decision, Fields, Segment};
 use dataplane::memory::Kind;
@@ -43,12 +43,12 @@ fn may_match_frame(filter: &Filter, fields: &Fields) -> bool {
 
 /// The kernel chooses the outer MAC addresses and the source port, so any of them may match.
 fn may_match_tunnel(filter: &Filter, tables: &Tables, devices: &Devices, fields: &Fields) -> bool {
-    let role = devices.find(fields.device).map(|value| &tables.port(value.port).role);
+    let role = devices.find(fields.device).map(|device| &tables.port(device.port).role);
     let (Some((peer, _)), Some(Role::Underlay(underlay))) = (fields.tunnel(), role) else {
         return false;
     };
     filter.kind.is_none_or(|kind| kind == if peer.is_ipv4() { Kind::Ipv4 } else { Kind::Ipv6 })
-        && filter.protocol.is_none_or(|value| value == protocol::UDP)
+        && filter.protocol.is_none_or(|other| other == protocol::UDP)
         && filter.host.is_none_or(|host| host == peer || host == underlay.address)
         && filter.l4_port.is_none_or(|port| port == underlay.port || port >= FIRST_SOURCE_PORT)
 }

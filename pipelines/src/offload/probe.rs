@@ -24,7 +24,7 @@ use crate::{egress, walk};
 /// The ports of a probe for a flow of any ports.
 const PLACEHOLDER_PORTS: [u16; 2] = [49_152, 49_153];
 
-/// Walks probes, with packet memory for one at a time.
+/// Sends synthetic packets (probes) through the pipeline, one at a time.
 pub struct Prober(Pool);
 
 impl Prober {
@@ -44,7 +44,7 @@ impl Prober {
         self.decide(state, tables, devices, decision.matched).as_ref() == Some(decision)
     }
 
-    /// Shows conntrack the packets that a flow has forwarded. Returns whether its decision is still the pipeline's.
+    /// Updates conntrack for the packets that the kernel has forwarded. Returns whether its decision is still the pipeline's.
     pub(super) fn replay(
         &mut self,
         state: &mut WorkerState,
@@ -153,13 +153,13 @@ fn observe(
     if !is_to_peer {
         walk::emit::<Untraced>(state, tables, egress, packet).continue_value()?;
     }
-    let departed = devices.leaving(tables, egress, packet.data())?;
+    let output = devices.leaving(tables, egress, packet.data())?;
     let is_v4 = probe.fields.sockets()[0].is_ipv4();
-    let headers = tcp::HEADER_LEN + if is_v4 { ipv4::HEADER_LEN } else { ipv6::HEADER_LEN };
-    let clamped = from.mtu.min(to.mtu).bytes().checked_sub(u16::try_from(headers).ok()?)?;
+    let header_len = tcp::HEADER_LEN + if is_v4 { ipv4::HEADER_LEN } else { ipv6::HEADER_LEN };
+    let max_mss = from.mtu.min(to.mtu).bytes().checked_sub(u16::try_from(header_len).ok()?)?;
     Some(Decision {
-        mss: if is_from_peer || is_to_peer || from.mtu != to.mtu { clamped } else { u16::MAX },
-        ..Decision::between(probe, &departed, egress::room(to, egress.segment, packet).bytes())
+        mss: if is_from_peer || is_to_peer || from.mtu != to.mtu { max_mss } else { u16::MAX },
+        ..Decision::between(probe, &output, egress::room(to, egress.segment, packet).bytes())
     })
 }
 

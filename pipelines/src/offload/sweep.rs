@@ -30,7 +30,7 @@ const PAIR_IDLE_NS: u64 = 60 * SECOND;
 /// How long a flow stays after a FIN without a packet, and a retired slot stays untouched for
 /// programs that are still reading it.
 const LINGER_NS: u64 = SECOND / 10;
-/// A backlog that does not change for this long counts as lost.
+/// Missed packets count as lost if their number does not change for this long.
 const WRITE_OFF_NS: u64 = SECOND;
 
 /// The one thread that sweeps the flow table.
@@ -92,7 +92,7 @@ impl Sweeper {
         migrate::adopt(&self.table, &self.state.connections, tables, &self.devices, now.tick());
     }
 
-    /// Shows conntrack what the flows have forwarded. Call it before these tables are replaced.
+    /// Updates conntrack for the packets that the kernel has forwarded. Call it before these tables are replaced.
     pub fn replay(&mut self, tables: &Tables, now: Nanos) {
         self.set_time(now);
         for entry in self.table.entries() {
@@ -143,7 +143,7 @@ impl Sweeper {
         table.lease(Nanos(pass.clock.0 + LEASE_NS));
     }
 
-    /// Returns whether the slot is still needed.
+    /// Counts, expires and revalidates one flow. Returns whether its slot is still needed.
     fn visit(&mut self, pass: Pass<'_>, entry: Entry<'_>, decision: &Decision) -> bool {
         let (notes, is_used) = (entry.notes(), self.count(pass.tables, entry, decision));
         let previous_ns = notes.changed_ns.load(Relaxed);
@@ -154,7 +154,7 @@ impl Sweeper {
         let is_valid = if !self.has_same_mac_ports(pass.tables, decision) {
             false
         } else if decision.matched.has_ports() {
-            let holds = match take_events(entry) {
+            let is_current = match take_events(entry) {
                 Some(events) => self.replay_since(pass, decision, events, previous_ns),
                 // Revoking idle flows keeps a change quick.
                 None => {
@@ -162,7 +162,7 @@ impl Sweeper {
                         || idle_ns < SECOND && entry.is_live() && self.holds(pass, decision)
                 }
             };
-            holds && idle_ns < if entry.ending() == 0 { CONNECTION_IDLE_NS } else { LINGER_NS }
+            is_current && idle_ns < if entry.ending() == 0 { CONNECTION_IDLE_NS } else { LINGER_NS }
         } else {
             // A probe from a port that learns keeps its source in the FDB.
             let is_probed =
@@ -195,8 +195,8 @@ impl Sweeper {
         let is_on_same_port = |end: &Fields, mac| {
             let (port, segment) = self.devices.end(tables, end)?;
             let (key, ageing) = (Key::new(segment, mac)?, tables.segment(segment)?.ageing);
-            let learned = || Some(self.state.fdb.lookup(key, self.state.tick, ageing)?.port);
-            Some(tables.stations.find(key).or_else(learned)? == port)
+            let learned_port = || Some(self.state.fdb.lookup(key, self.state.tick, ageing)?.port);
+            Some(tables.stations.find(key).or_else(learned_port)? == port)
         };
         let ends = [(matched, matched.stations()[0]), (result, result.stations()[1])];
         ends.into_iter()
@@ -216,13 +216,13 @@ impl Sweeper {
         let gap_ns = if previous_ns == 0 { 0 } else { pass.clock.0.saturating_sub(previous_ns) };
         let steps =
             (1..=gap_ns.min(LEASE_NS) / CONNECTION_IDLE_NS).map(|step| step * CONNECTION_IDLE_NS);
-        let mut holds = true;
+        let mut is_current = true;
         for time in steps.map(|offset| Nanos(now.0.saturating_sub(gap_ns - offset))).chain([now]) {
             self.set_time(time);
-            holds =
+            is_current =
                 self.prober.replay(&mut self.state, pass.tables, &self.devices, decision, events);
         }
-        holds
+        is_current
     }
 
     fn set_time(&mut self, now: Nanos) {

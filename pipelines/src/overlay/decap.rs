@@ -50,7 +50,7 @@ fn decap<T: Trace>(
     from: &Origin<'_>,
     packet: &mut Packet,
 ) -> Step {
-    let Some((underlay, sealed)) = underlay_of(tables, packet.in_port) else {
+    let Some((underlay, was_encrypted)) = underlay_of(tables, packet.in_port) else {
         return drop(drops::NOT_TUNNELED);
     };
     let (address, port) = (underlay.address, underlay.port);
@@ -63,10 +63,10 @@ fn decap<T: Trace>(
         Err(reason) => return drop(reason),
     };
     if !matches!(from.port.role, Role::Tunnel(_)) || from.segment == SegmentId::NONE {
-        let known = sealed || tables.peers.find(outer.source).is_some();
-        return drop(if known { drops::UNKNOWN_VNI } else { drops::UNKNOWN_PEER });
+        let is_known_peer = was_encrypted || tables.peers.find(outer.source).is_some();
+        return drop(if is_known_peer { drops::UNKNOWN_VNI } else { drops::UNKNOWN_PEER });
     }
-    if from.sealed && !sealed {
+    if from.sealed && !was_encrypted {
         return drop(drops::CLEARTEXT);
     }
     packet.in_port = from.id;
@@ -117,9 +117,9 @@ fn inner_offload(packet: &Packet, outer: u8) -> Offload {
 fn unwrap(packet: &mut Packet, outer: Decap) -> Option<()> {
     packet.pull_front(outer.len.into())?;
     packet.layers.outer = 0;
-    let inner = usize::from(outer.inner);
-    if packet.len() != inner {
-        packet.set_len(packet.len().min(inner)).then_some(())?;
+    let inner_len = usize::from(outer.inner);
+    if packet.len() != inner_len {
+        packet.set_len(packet.len().min(inner_len)).then_some(())?;
         packet.layers = parse::parse(packet.data());
     }
     Some(())
@@ -150,7 +150,7 @@ fn is_of_peer(
     packet: &Packet,
 ) -> bool {
     let Some(key) = Key::of_word(from.segment, addresses.source) else { return false };
-    let claimed = match packet.layers.kind {
+    let source_ip = match packet.layers.kind {
         Kind::Ipv4 => layer3::<ipv4::Header>(packet).map(|(ip, _)| Address::v4(ip.source_address)),
         Kind::Ipv6 => layer3::<ipv6::Header>(packet).map(|(ip, _)| Address::v6(ip.source_address)),
         Kind::Arp => layer3::<arp::Packet>(packet)
@@ -158,21 +158,21 @@ fn is_of_peer(
             .map(|(arp, _)| Address::v4(arp.sender_protocol_address)),
         Kind::Other | Kind::Malformed => Some(Address::UNSPECIFIED),
     };
-    is_peer_endpoint(tables, from, key, claimed)
+    is_peer_endpoint(tables, from, key, source_ip)
 }
 
-/// Whether a MAC address is an endpoint of the peer and may use the `claimed` IP address. `None` is an invalid claim.
+/// Whether a MAC address is an endpoint of the peer and may use the `source_ip` IP address. `None` is an invalid claim.
 #[inline(always)]
 pub(crate) fn is_peer_endpoint(
     tables: &Tables,
     from: &Origin<'_>,
     key: Key,
-    claimed: Option<Address>,
+    source_ip: Option<Address>,
 ) -> bool {
     if tables.stations.find(key) != Some(from.id) {
         return false;
     }
-    let Some(address) = claimed.filter(|_| from.guarded) else { return !from.guarded };
+    let Some(address) = source_ip.filter(|_| from.guarded) else { return !from.guarded };
     let owner = tables.neighbors.find(Neighbor { segment: from.segment, address });
     owner.is_some_and(|mac| mac.to_u64() == key.mac_word()) || is_unspecified(address)
 }
@@ -239,13 +239,13 @@ pub(crate) fn signals_congestion(outer: u8) -> bool {
 #[cold]
 fn mark(outer: u8, packet: &mut Packet) -> Option<()> {
     let inner = class::of(packet);
-    let marked = match (outer & ECN, inner & ECN) {
+    let new_class = match (outer & ECN, inner & ECN) {
         (CE, NOT_ECT) if matches!(packet.layers.kind, Kind::Ipv4 | Kind::Ipv6) => return None,
         (CE, _) => inner | CE,
         (ECT_1, ECT_0) => inner & !ECN | ECT_1,
         _ => inner,
     };
     // Fails only for non-IP frames, which have no ECN field.
-    let _ = class::set(packet, marked);
+    let _ = class::set(packet, new_class);
     Some(())
 }

@@ -68,8 +68,8 @@ pub(crate) fn run(
     let mut bytes = 0;
     packets.iter().take(PREFETCH_DISTANCE).for_each(Packet::prefetch_headroom);
     for index in 0..packets.len() {
-        if let Some(later) = packets.get(index + PREFETCH_DISTANCE) {
-            later.prefetch_headroom();
+        if let Some(upcoming) = packets.get(index + PREFETCH_DISTANCE) {
+            upcoming.prefetch_headroom();
         }
         let packet = &mut packets[index];
         let len = packet.len() as u64;
@@ -101,7 +101,7 @@ fn encrypted_run<T: Trace>(
     packets.iter().take(GROUP_LEN).for_each(Packet::prefetch_surroundings);
     while total.refused.is_none() && total.packets < packets.len() {
         let rest = &mut packets[total.packets..];
-        let (group, later) = rest.split_at_mut(rest.len().min(GROUP_LEN));
+        let (group, upcoming) = rest.split_at_mut(rest.len().min(GROUP_LEN));
         let Emitted { packets: count, bytes, refused } = Emitted::of(group, |packet| {
             check(packet)?;
             let (hop, fields) = headers(tunnel, network, packet)?;
@@ -109,7 +109,7 @@ fn encrypted_run<T: Trace>(
             wrap::<T>(state, sa, underlay, hop, fields, packet)
         });
         for (index, packet) in group[..count].iter_mut().enumerate() {
-            if let Some(next) = later.get(index) {
+            if let Some(next) = upcoming.get(index) {
                 next.prefetch_ends();
                 next.prefetch_surroundings();
             }

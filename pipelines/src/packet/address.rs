@@ -130,8 +130,8 @@ pub(crate) fn is_routed(address: IpAddr) -> bool {
     match address {
         // 224 and above are multicast, class E and broadcast.
         IpAddr::V4(address) => {
-            let first = address.octets()[0];
-            first != 0 && first < 224 && !address.is_loopback()
+            let first_octet = address.octets()[0];
+            first_octet != 0 && first_octet < 224 && !address.is_loopback()
         }
         IpAddr::V6(address) => {
             !(address.is_multicast()

@@ -28,10 +28,10 @@ impl Codepoint {
     /// Sets the DSCP of an IP packet, and keeps its ECN bits.
     pub fn mark(self, packet: &mut Packet) {
         let class = of(packet);
-        let marked = self.0 << 2 | class & ECN;
-        if marked != class {
+        let new_class = self.0 << 2 | class & ECN;
+        if new_class != class {
             // Fails only for non-IP frames, which have no DSCP.
-            let _ = set(packet, marked);
+            let _ = set(packet, new_class);
         }
     }
 }

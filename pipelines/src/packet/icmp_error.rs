@@ -106,16 +106,16 @@ impl IcmpError {
         let frame = packet.data_mut();
         // The range that can change: the quoted headers, whose transport checksum may be cut off.
         let end = self.inner.l4.unwrap_or(self.inner.l3) + tcp::HEADER_LEN;
-        let changed = self.inner.l3..end.min(frame.len());
-        let sum = |frame: &[u8]| Sum::of(frame.get(changed.clone()).unwrap_or_default());
-        let before = sum(frame);
+        let range = self.inner.l3..end.min(frame.len());
+        let sum = |frame: &[u8]| Sum::of(frame.get(range.clone()).unwrap_or_default());
+        let old_sum = sum(frame);
         replace(frame, &self.inner, (&self.quoted, quoted), false);
-        let after = sum(frame);
+        let new_sum = sum(frame);
         replace(frame, &self.outer, (&self.ends, ends), false);
         let (old, new) = match self.outer.kind {
-            Kind::Ipv4 => (before, after),
+            Kind::Ipv4 => (old_sum, new_sum),
             // The ICMPv6 checksum covers a pseudo-header (RFC 4443, 2.3).
-            _ => (before.combine(addresses(&self.ends)), after.combine(addresses(ends))),
+            _ => (old_sum.combine(addresses(&self.ends)), new_sum.combine(addresses(ends))),
         };
         if let Some(field) = frame.get_mut(self.message + 2..)
             && let Ok((field, _)) = U16::mut_from_prefix(field)

@@ -209,10 +209,10 @@ fn datagram<'f>(
     udp: &udp::Header,
 ) -> Result<&'f [u8], Reason> {
     let length = usize::from(udp.length.get());
-    let fits = length >= usize::from(UDP_VXLAN_LEN)
-        && ip_payload_len.is_some_and(|ip_payload_len| length <= ip_payload_len);
+    let is_valid_len =
+        length >= usize::from(UDP_VXLAN_LEN) && ip_payload_len.is_some_and(|max| length <= max);
     let datagram = frame.get(start..start + length);
-    datagram.filter(|_| fits).ok_or(drops::MALFORMED)
+    datagram.filter(|_| is_valid_len).ok_or(drops::MALFORMED)
 }
 
 /// A zero checksum means that there is none. Tunnels may do this over IPv6 too (RFC 6935, 5).
@@ -344,12 +344,12 @@ fn write_v4(
     gap: usize,
     datagram: u16,
 ) -> Option<()> {
-    let total = datagram.checked_add(20)?;
+    let total_len = datagram.checked_add(20)?;
     let (ip, rest) = copy_to_ip::<ipv4::Header>(template.as_bytes(), frame)?;
     ip.type_of_service = fields.class;
-    ip.total_length = total.into();
-    let added = Sum::word(fields.class.into()).combine(Sum::word(total));
-    ip.header_checksum = checksum::update(template.ip.header_checksum, Sum::default(), added);
+    ip.total_length = total_len.into();
+    let delta = Sum::word(fields.class.into()).combine(Sum::word(total_len));
+    ip.header_checksum = checksum::update(template.ip.header_checksum, Sum::default(), delta);
     let pseudo = || {
         let (source, destination) = (template.ip.source_address, template.ip.destination_address);
         checksum::pseudo_v4(source, destination, protocol::UDP, datagram)

@@ -49,8 +49,8 @@ pub fn complete(packet: &Packet) -> Step {
     if packet.layers.kind != Kind::Malformed {
         return Continue(());
     }
-    let runt = packet.len() < ethernet::HEADER_LEN;
-    Break(Verdict::Drop(if runt { drops::RUNT } else { drops::MALFORMED }))
+    let is_runt = packet.len() < ethernet::HEADER_LEN;
+    Break(Verdict::Drop(if is_runt { drops::RUNT } else { drops::MALFORMED }))
 }
 
 /// Parses a frame outside the pipeline, allowing as many VLAN tags as an endpoint may send.
@@ -79,10 +79,10 @@ pub(crate) fn layers(frame: &[u8], ethertype: u16, is_trunk: impl FnOnce() -> bo
 pub(crate) fn plain_ipv4(frame: &[u8], ethertype: u16) -> Option<Layers> {
     const L3: usize = ethernet::HEADER_LEN;
     let (header, rest) = split::<ipv4::Header>(frame.get(L3..)?)?;
-    let total = usize::from(header.total_length.get());
+    let total_len = usize::from(header.total_length.get());
     let is_plain = ethertype == ethernet::IPV4
         && header.version_ihl == 0x45
-        && (ipv4::HEADER_LEN..=ipv4::HEADER_LEN + rest.len()).contains(&total)
+        && (ipv4::HEADER_LEN..=ipv4::HEADER_LEN + rest.len()).contains(&total_len)
         && header.fragment_offset_bytes() == 0;
     is_plain.then(|| layers_at(Kind::Ipv4, L3, L3 + ipv4::HEADER_LEN, header.protocol))
 }
@@ -124,18 +124,18 @@ fn parse_tagged(frame: &[u8], is_trunk: impl FnOnce() -> bool) -> Layers {
 #[inline(always)]
 fn parse_ipv4(frame: &[u8], l3: usize) -> Layers {
     let Some((header, rest)) = split::<ipv4::Header>(&frame[l3..]) else { return MALFORMED };
-    let Some(options) = header.length().map(|length| length - ipv4::HEADER_LEN) else {
+    let Some(options_len) = header.length().map(|length| length - ipv4::HEADER_LEN) else {
         return MALFORMED;
     };
-    let total = usize::from(header.total_length.get());
-    if total > ipv4::HEADER_LEN + rest.len() || total < ipv4::HEADER_LEN + options {
+    let total_len = usize::from(header.total_length.get());
+    if total_len > ipv4::HEADER_LEN + rest.len() || total_len < ipv4::HEADER_LEN + options_len {
         return MALFORMED;
     }
     // A non-first fragment has no transport header.
     if header.fragment_offset_bytes() != 0 {
         return layers_at(Kind::Ipv4, l3, 0, 0);
     }
-    layers_at(Kind::Ipv4, l3, l3 + ipv4::HEADER_LEN + options, header.protocol)
+    layers_at(Kind::Ipv4, l3, l3 + ipv4::HEADER_LEN + options_len, header.protocol)
 }
 
 #[inline(always)]

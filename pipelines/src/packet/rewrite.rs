@@ -155,15 +155,15 @@ impl Ends {
 pub fn rewrite(packet: &mut Packet, headers: &Headers, old: &Ends, new: &Ends) {
     let start = headers.l4.and_then(|l4| u16::try_from(l4).ok());
     // A partial checksum may belong to a packet that is tunnelled inside this one.
-    let partial =
+    let is_partial =
         packet.offload.checksum == Checksum::Partial && start == Some(packet.offload.csum_start);
-    replace(packet.data_mut(), headers, (old, new), partial);
+    replace(packet.data_mut(), headers, (old, new), is_partial);
 }
 
-/// As [`rewrite`], on a byte slice whose transport header may be truncated. A `partial` checksum covers only the
+/// As [`rewrite`], on a byte slice whose transport header may be truncated. A `is_partial` checksum covers only the
 /// pseudo-header.
 #[inline(always)]
-pub fn replace(frame: &mut [u8], headers: &Headers, (old, new): (&Ends, &Ends), partial: bool) {
+pub fn replace(frame: &mut [u8], headers: &Headers, (old, new): (&Ends, &Ends), is_partial: bool) {
     let addresses = [old.addresses(), new.addresses()];
     if headers.kind == Kind::Ipv4 {
         let Some(ip) = at::<ipv4::Header>(frame, headers.l3) else { return };
@@ -181,11 +181,11 @@ pub fn replace(frame: &mut [u8], headers: &Headers, (old, new): (&Ends, &Ends), 
     let field = match headers.protocol {
         protocol::TCP => l4 + usize::from(tcp::CHECKSUM_OFFSET),
         protocol::UDP => l4 + usize::from(udp::CHECKSUM_OFFSET),
-        _ => return rewrite_echo_identifier(frame, headers, addresses, old, new, partial),
+        _ => return rewrite_echo_identifier(frame, headers, addresses, old, new, is_partial),
     };
     (ports.source, ports.destination) = (new.source.port.into(), new.destination.port.into());
     let Some(sum) = at::<U16>(frame, field) else { return };
-    if partial {
+    if is_partial {
         *sum = checksum::update_partial(*sum, addresses[0], addresses[1]);
         return;
     }
@@ -209,7 +209,7 @@ fn rewrite_echo_identifier(
     [before, after]: [Sum; 2],
     old: &Ends,
     new: &Ends,
-    partial: bool,
+    is_partial: bool,
 ) {
     let (Some(l4), protocol::ICMP | protocol::ICMPV6) = (headers.l4, headers.protocol) else {
         return;
@@ -220,7 +220,7 @@ fn rewrite_echo_identifier(
     echo.identifier = identifiers[1].into();
     let Some(header) = at::<icmp::Header>(frame, l4) else { return };
     let is_v6 = headers.protocol == protocol::ICMPV6;
-    if partial {
+    if is_partial {
         if is_v6 {
             header.checksum = checksum::update_partial(header.checksum, before, after);
         }

@@ -206,8 +206,8 @@ mod loom_tests {
                 outcome: Outcome::Damped(Tick(n.into())),
             };
             log.note(event(1), Tick(1));
-            let theirs = log.clone();
-            let writer = thread::spawn(move || theirs.note(event(9), Tick(9)));
+            let writer_log = log.clone();
+            let writer = thread::spawn(move || writer_log.note(event(9), Tick(9)));
             if let Some((_, record)) = log.iter().next() {
                 let n = u8::try_from(record.last.0).unwrap();
                 assert_eq!((record.sighting, record.count), (event(n), 1));
@@ -231,7 +231,7 @@ mod tests {
         DuplicateEvent { key, seen_at: PortId(seen_at), belongs: Some(PortId(9)), outcome }
     }
 
-    fn all(log: &DuplicateLog) -> Vec<DuplicateRecord> {
+    fn records(log: &DuplicateLog) -> Vec<DuplicateRecord> {
         log.iter().map(|(_, record)| record).collect()
     }
 
@@ -240,18 +240,15 @@ mod tests {
         let log = DuplicateLog::default();
         let moved = event(1, 3, Outcome::Moved);
         log.note(moved, Tick(5));
-        assert_eq!(all(&log), [DuplicateRecord { sighting: moved, count: 1, last: Tick(5) }]);
+        assert_eq!(records(&log), [DuplicateRecord { sighting: moved, count: 1, last: Tick(5) }]);
         let damped = event(1, 3, Outcome::Damped(Tick(67)));
         log.note(damped, Tick(6));
-        assert_eq!(all(&log), [DuplicateRecord { sighting: damped, count: 2, last: Tick(6) }]);
+        assert_eq!(records(&log), [DuplicateRecord { sighting: damped, count: 2, last: Tick(6) }]);
         let unknown = DuplicateEvent { belongs: None, ..event(1, 4, Outcome::Misplaced) };
         log.note(unknown, Tick(7));
-        assert!(all(&log).contains(&DuplicateRecord {
-            sighting: unknown,
-            count: 1,
-            last: Tick(7)
-        }));
-        assert_eq!((all(&log).len(), log.missed()), (2, 0));
+        let record = DuplicateRecord { sighting: unknown, count: 1, last: Tick(7) };
+        assert!(records(&log).contains(&record));
+        assert_eq!((records(&log).len(), log.missed()), (2, 0));
     }
 
     #[test]
@@ -260,13 +257,13 @@ mod tests {
         let first = event(0, 3, Outcome::Misplaced);
         log.note(first, Tick(5));
         (1..1_000_000).for_each(|n| log.note(event(n, 3, Outcome::Misplaced), Tick(6)));
-        let found = all(&log);
-        assert_eq!(found.len(), SETS * WAYS);
-        assert!(found.iter().any(|record| record.sighting == first), "an unread record is kept");
-        assert_eq!(log.missed(), 1_000_000 - u64::try_from(found.len()).unwrap());
+        let stored = records(&log);
+        assert_eq!(stored.len(), SETS * WAYS);
+        assert!(stored.iter().any(|record| record.sighting == first), "an unread record is kept");
+        assert_eq!(log.missed(), 1_000_000 - u64::try_from(stored.len()).unwrap());
         (0..67)
             .for_each(|n| log.note(event(n, 4, Outcome::Misplaced), Tick(6 + RETENTION_SECONDS)));
-        assert!(all(&log).iter().filter(|n| n.sighting.seen_at == PortId(4)).count() > 60);
+        assert!(records(&log).iter().filter(|n| n.sighting.seen_at == PortId(4)).count() > 60);
     }
 
     proptest! {
@@ -278,9 +275,9 @@ mod tests {
             for &(mac, port) in &seen {
                 log.note(event(mac, port, Outcome::Moved), Tick(u32::MAX));
             }
-            let record: u64 = all(&log).iter().map(|record| record.count).sum();
-            prop_assert_eq!(record + log.missed(), u64::try_from(seen.len()).unwrap());
-            prop_assert!(all(&log).len() <= SETS * WAYS);
+            let recorded: u64 = records(&log).iter().map(|record| record.count).sum();
+            prop_assert_eq!(recorded + log.missed(), u64::try_from(seen.len()).unwrap());
+            prop_assert!(records(&log).len() <= SETS * WAYS);
         }
     }
 }

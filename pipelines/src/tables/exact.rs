@@ -156,11 +156,11 @@ impl<K: Key, V: Value, const WAYS: usize> Map<K, V, WAYS> {
     /// Removes an entry, and returns its value.
     pub fn remove(&mut self, key: K) -> Option<V> {
         let (index, slot) = self.locate(key)?;
-        let mut skipped = self.bucket(key);
-        while skipped != index {
-            let bucket = self.buckets.row_mut(skipped);
+        let mut skipped_index = self.bucket(key);
+        while skipped_index != index {
+            let bucket = self.buckets.row_mut(skipped_index);
             bucket.spilled -= u8::from(bucket.spilled < u8::MAX);
-            skipped = self.next(skipped);
+            skipped_index = self.next(skipped_index);
         }
         self.len -= 1;
         Some(self.buckets.row_mut(index).take(slot))
@@ -202,9 +202,9 @@ impl<K: Key, V: Value, const WAYS: usize> Map<K, V, WAYS> {
     }
 
     fn grow(&mut self) {
-        let mut larger = Self { bits: self.bits + 1, ..Self::new(self.seed) };
-        self.iter().for_each(|(key, value)| larger.insert_new(key, value));
-        *self = larger;
+        let mut new_table = Self { bits: self.bits + 1, ..Self::new(self.seed) };
+        self.iter().for_each(|(key, value)| new_table.insert_new(key, value));
+        *self = new_table;
     }
 
     fn next(&self, index: usize) -> usize {

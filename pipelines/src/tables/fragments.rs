@@ -26,7 +26,7 @@ const MAX_WAITING_PER_PORT: usize = 16;
 pub struct Fragments {
     rows: Box<[Option<Row>]>,
     waiting: Vec<Waiting>,
-    /// When the engine must process its held fragments again.
+    /// When the engine must retry the fragments that wait for a first fragment.
     due: Nanos,
 }
 
@@ -39,7 +39,7 @@ struct Row {
 
 /// A datagram without its first fragment.
 struct Waiting {
-    /// In no segment, since one fragment may be looked up for a service and for egress NAT.
+    /// The datagram's key, without a segment, since one fragment may be looked up for a service and for egress NAT.
     key: Key,
     port: PortId,
     deadline: Nanos,
@@ -131,7 +131,7 @@ impl Fragments {
         self.due
     }
 
-    /// Notes that the held fragments are being processed. Those that keep waiting set the next due time.
+    /// Notes that the waiting fragments are being retried. Those that keep waiting set the next due time.
     pub(crate) fn release(&mut self, now: Nanos) {
         self.due = Nanos(now.0 + REORDER_TIMEOUT.0);
     }

@@ -193,8 +193,8 @@ mod tests {
                     false => model.insert(key(segment, group), ports),
                 };
             }
-            let all: HashMap<_, _> = groups.iter().map(|(key, ports)| (key, ports.to_vec())).collect();
-            prop_assert_eq!(&all, &model);
+            let contents: HashMap<_, _> = groups.iter().map(|(key, ports)| (key, ports.to_vec())).collect();
+            prop_assert_eq!(&contents, &model);
             prop_assert!(usize::from(groups.used) <= 3 * 67, "slots are reused");
         }
     }
@@ -202,8 +202,8 @@ mod tests {
     #[test]
     fn full_table_refuses_new_groups_until_one_is_removed() {
         let mut groups = Groups::new(0x9e37_79b9_7f4a_7c15);
-        let max = u16::try_from(MAX_LISTS).unwrap();
-        assert!((0..max).all(|group| groups.set(key(1, group), &[PortId(3)])));
+        let group_count = u16::try_from(MAX_LISTS).unwrap();
+        assert!((0..group_count).all(|group| groups.set(key(1, group), &[PortId(3)])));
         assert!(!groups.set(key(2, 0), &[PortId(3)]));
         assert!(groups.set(key(1, 67), &[PortId(4)]), "an existing group can still change");
         assert!(groups.set(key(1, 257), &[]) && groups.set(key(2, 0), &[PortId(3)]));

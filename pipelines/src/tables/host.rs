@@ -43,19 +43,18 @@ impl Entry {
 impl HostLink {
     /// The routed subnet that contains an address, and its network.
     pub fn route(&self, address: Address) -> Option<&(Subnet, SegmentId)> {
-        let after = self.routes.partition_point(|(subnet, _)| subnet.first() <= address);
-        self.routes[..after].last().filter(|(subnet, _)| subnet.has(address))
+        let index = self.routes.partition_point(|(subnet, _)| subnet.first() <= address);
+        self.routes[..index].last().filter(|(subnet, _)| subnet.has(address))
     }
 
     /// Whether the host's route to an address leads into this network.
     pub fn routes_to(&self, segment: SegmentId, address: Address) -> bool {
-        self.route(address).is_some_and(|(_, route_segment)| *route_segment == segment)
+        self.route(address).is_some_and(|(_, routed)| *routed == segment)
     }
 
     /// Whether the host's route to an address leads to this network's host port.
     pub(crate) fn is_on_link(&self, segment: SegmentId, address: Address) -> bool {
-        self.route(address)
-            .is_some_and(|(subnet, route_segment)| *route_segment == segment && subnet.is_on_link)
+        self.route(address).is_some_and(|(subnet, routed)| *routed == segment && subnet.is_on_link)
     }
 
     /// The entry of an address's IP version.

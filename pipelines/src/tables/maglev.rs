@@ -94,27 +94,27 @@ impl Permutation {
 
 /// The index of each slot's owner: in turn, each permutation takes its first free slot. `None` if there is none.
 fn fill(permutations: &[Permutation]) -> Option<Vec<u16>> {
-    let heaviest = permutations.iter().map(|permutation| permutation.weight).max()?;
+    let max_weight = permutations.iter().map(|permutation| permutation.weight).max()?;
     let mut progress: Vec<_> =
         permutations.iter().map(|permutation| (permutation.offset, 0)).collect();
-    let (mut owners, mut free) = (vec![FREE; RING_SIZE], RING_SIZE);
+    let (mut owners, mut free_slots) = (vec![FREE; RING_SIZE], RING_SIZE);
     loop {
         for (index, (permutation, (next, credit))) in
             (0..).zip(permutations.iter().zip(&mut progress))
         {
             // Candidates with a lower weight skip turns.
             *credit += permutation.weight;
-            if *credit < heaviest {
+            if *credit < max_weight {
                 continue;
             }
-            *credit -= heaviest;
+            *credit -= max_weight;
             let mut slot = *next;
             while owners[slot as usize] != FREE {
                 slot = permutation.after(slot);
             }
             (owners[slot as usize], *next) = (index, permutation.after(slot));
-            free -= 1;
-            if free == 0 {
+            free_slots -= 1;
+            if free_slots == 0 {
                 return Some(owners);
             }
         }
@@ -148,9 +148,9 @@ mod tests {
     }
 
     /// The table as the code of release 713f164 builds it.
-    fn released(candidates: &[Candidate]) -> Vec<u16> {
+    fn released_table(candidates: &[Candidate]) -> Vec<u16> {
         let scale_hash = |hash: u64, limit| usize::try_from(((hash >> 32) * limit) >> 32).unwrap();
-        let heaviest =
+        let max_weight =
             candidates.iter().map(|candidate| u32::from(candidate.weight)).max().unwrap();
         let start = |(number, candidate): (u16, &Candidate)| {
             let next = scale_hash(mix(candidate.identity), 65_537);
@@ -168,10 +168,10 @@ mod tests {
         loop {
             for (number, candidate, next, step, credit) in &mut walks {
                 *credit += u32::from(candidate.weight);
-                if *credit < heaviest {
+                if *credit < max_weight {
                     continue;
                 }
-                *credit -= heaviest;
+                *credit -= max_weight;
                 while slots[*next] != u16::MAX {
                     *next = (*next + *step) % 65_537;
                 }
@@ -202,7 +202,7 @@ mod tests {
 
     fn assert_released(candidates: impl Iterator<Item = Candidate>) {
         let candidates: Vec<_> = candidates.collect();
-        let (ring, expected) = (Ring::new(&candidates).unwrap(), released(&candidates));
+        let (ring, expected) = (Ring::new(&candidates).unwrap(), released_table(&candidates));
         assert!(owners(&ring) == expected, "{candidates:?}");
         for flow in (0..257).map(mix).chain([u64::MAX]) {
             let slot = usize::try_from(((flow >> 32) * 65_537) >> 32).unwrap();
@@ -232,13 +232,13 @@ mod tests {
     }
 
     #[test]
-    fn shares_are_equal_within_one_percent() {
+    fn equal_backends_get_equal_shares_within_one_percent() {
         let shares = shares(&Ring::new(&candidates(100)).unwrap(), 100);
         assert!(shares.iter().all(|share| (649..=661).contains(share)), "{shares:?}");
     }
 
     #[test]
-    fn shares_follow_weights() {
+    fn backend_shares_follow_their_weights() {
         let mut weighted = candidates(4);
         (weighted[0].weight, weighted[1].weight, weighted[2].weight) = (6, 3, 0);
         let shares = shares(&Ring::new(&weighted).unwrap(), 4);
@@ -250,19 +250,19 @@ mod tests {
 
     #[test]
     fn removing_one_backend_moves_few_other_flows() {
-        let all = candidates(100);
-        let (before, after) = (Ring::new(&all).unwrap(), Ring::new(&all[..99]).unwrap());
-        let kept = |(before, after): &(&u16, &u16)| **before == 99 || before == after;
-        let moved = RING_SIZE - owners(&before).iter().zip(&owners(&after)).filter(kept).count();
+        let backends = candidates(100);
+        let (before, after) = (Ring::new(&backends).unwrap(), Ring::new(&backends[..99]).unwrap());
+        let is_kept = |(before, after): &(&u16, &u16)| **before == 99 || before == after;
+        let moved = RING_SIZE - owners(&before).iter().zip(&owners(&after)).filter(is_kept).count();
         assert!(moved * 50 < RING_SIZE, "{moved} slots");
     }
 
     #[test]
     fn backend_order_does_not_affect_the_table() {
-        let identities = |all: Vec<Candidate>| -> Vec<u64> {
-            owners(&Ring::new(&all).unwrap())
+        let identities = |backends: Vec<Candidate>| -> Vec<u64> {
+            owners(&Ring::new(&backends).unwrap())
                 .iter()
-                .map(|&n| all[usize::from(n)].identity)
+                .map(|&n| backends[usize::from(n)].identity)
                 .collect()
         };
         let reversed = candidates(50).into_iter().rev().collect();
@@ -274,7 +274,7 @@ mod tests {
         assert_eq!(Ring::new(&[]), None);
         assert_eq!(Ring::new(&[Candidate { identity: 1, weight: 0 }]), None);
         let ring = Ring::new(&candidates(3)).unwrap();
-        let picked: Vec<_> = (0..3000).map(|flow| ring.pick(mix(flow))).collect();
-        assert!((0..3).all(|n| picked.iter().filter(|picked| **picked == n).count() > 900));
+        let picks: Vec<_> = (0..3000).map(|flow| ring.pick(mix(flow))).collect();
+        assert!((0..3).all(|n| picks.iter().filter(|picks| **picks == n).count() > 900));
     }
 }

@@ -117,8 +117,8 @@ mod tests {
             for (key, mac) in &model {
                 prop_assert_eq!(neighbors.find(*key), Some(*mac));
             }
-            let all: HashMap<_, _> = neighbors.iter().collect();
-            prop_assert_eq!(all, model);
+            let contents: HashMap<_, _> = neighbors.iter().collect();
+            prop_assert_eq!(contents, model);
         }
     }
 

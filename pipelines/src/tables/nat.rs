@@ -49,11 +49,11 @@ impl Tables {
         // The host's kernel translates for the senders that it has a route to.
         let has_unrouted_subnet = |segment, routes: &Routes| {
             routes.lead_out
-                && routes.subnets.iter().any(|entry| !self.host.routes_to(segment, entry.first()))
+                && routes.subnets.iter().any(|net| !self.host.routes_to(segment, net.first()))
         };
         let translates = |(id, row): (SegmentId, &Segment)| {
             row.services.is_some()
-                || row.routes.as_ref().is_some_and(|entry| has_unrouted_subnet(id, entry))
+                || row.routes.as_ref().is_some_and(|routes| has_unrouted_subnet(id, routes))
         };
         let nat = (0..=u16::MAX).map(SegmentId).zip(self.segments.iter()).any(translates)
             || self.ports.iter().any(|port| {
@@ -64,7 +64,7 @@ impl Tables {
             || self
                 .ports
                 .iter()
-                .any(|port| port.policy.as_ref().is_some_and(|entry| entry.rules.is_some()));
+                .any(|port| port.policy.as_ref().is_some_and(|policy| policy.rules.is_some()));
         [nat, acl]
     }
 

@@ -25,7 +25,7 @@ impl PortFilter {
         self.slot(port).load(Relaxed) != 0
     }
 
-    /// Ports share a slot only within a block of 256, so well-known ports never match ephemeral ones.
+    /// A port's flag. Ports share a slot only within a block of 256, so well-known ports never match ephemeral ones.
     #[inline(always)]
     fn slot(&self, port: u16) -> &AtomicU8 {
         &self.0[usize::from(port.swap_bytes()) % SLOTS]

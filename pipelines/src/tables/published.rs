@@ -12,7 +12,7 @@ pub struct Frontend {
     pub protocol: u8,
     /// Whether the port is published on IPv4, not IPv6.
     pub is_v4: bool,
-    /// Stands for the host address of a port that is published there alone, and only to local
+    /// A hash of the host address, for a port that is published on that address alone and only to local
     /// backends; see [`Frontend::slot_for`]. Zero for every other port.
     pub slot: u32,
     /// The published port.

@@ -45,22 +45,22 @@ mod tests {
 
     #[test]
     fn sustained_rate_is_enforced_after_the_burst() {
-        let storm = RateLimiter::new(1000);
+        let limiter = RateLimiter::new(1000);
         let admitted = |from: u64, to: u64| {
-            (from..to).step_by(10_000).filter(|&ns| storm.admits(Nanos(ns))).count()
+            (from..to).step_by(10_000).filter(|&ns| limiter.admits(Nanos(ns))).count()
         };
         let start = 5_000_000_000;
-        let first = admitted(start, start + 1_000_000_000);
-        assert!((1095..=1105).contains(&first), "{first} with the burst");
-        let second = admitted(start + 1_000_000_000, start + 2_000_000_000);
-        assert!((995..=1005).contains(&second), "{second} without");
+        let first_second = admitted(start, start + 1_000_000_000);
+        assert!((1095..=1105).contains(&first_second), "{first_second} with the burst");
+        let next_second = admitted(start + 1_000_000_000, start + 2_000_000_000);
+        assert!((995..=1005).contains(&next_second), "{next_second} without");
     }
 
     #[test]
     fn one_frame_passes_after_an_idle_interval() {
-        let storm = RateLimiter::new(1);
-        assert!(storm.admits(Nanos(1_000_000_000)));
-        assert!(!storm.admits(Nanos(1_500_000_000)));
-        assert!(storm.admits(Nanos(2_000_000_000)));
+        let limiter = RateLimiter::new(1);
+        assert!(limiter.admits(Nanos(1_000_000_000)));
+        assert!(!limiter.admits(Nanos(1_500_000_000)));
+        assert!(limiter.admits(Nanos(2_000_000_000)));
     }
 }

@@ -160,8 +160,8 @@ impl Services {
 
     /// The published port that the kernel translates to a listener, if that has a backend.
     pub(crate) fn frontend_of(&self, listener: Listener) -> Option<Frontend> {
-        let after = self.frontends.partition_point(|(key, _)| *key <= listener);
-        let &(key, first) = self.frontends[..after].last()?;
+        let index = self.frontends.partition_point(|(key, _)| *key <= listener);
+        let &(key, first) = self.frontends[..index].last()?;
         let service = self.published(first).filter(|service| !service.backends.is_empty())?;
         let port = || first.port + (listener.socket.port - key.socket.port);
         key.spans(service.extra_ports, listener).then(|| Frontend { port: port(), ..first })
@@ -169,8 +169,8 @@ impl Services {
 
     /// The VIP and the port that the kernel translates a published port to.
     pub(crate) fn vip_of(&self, frontend: Frontend) -> Option<Socket> {
-        let after = self.vips.partition_point(|(key, _)| *key <= frontend);
-        let &(first, Listener { socket, .. }) = self.vips[..after].last()?;
+        let index = self.vips.partition_point(|(key, _)| *key <= frontend);
+        let &(first, Listener { socket, .. }) = self.vips[..index].last()?;
         let is_in_range = Frontend { port: first.port, ..frontend } == first
             && frontend.port - first.port <= self.published(first)?.extra_ports;
         is_in_range.then(|| Socket { port: socket.port + (frontend.port - first.port), ..socket })
@@ -178,15 +178,15 @@ impl Services {
 
     /// The service at a listener.
     pub fn find(&self, listener: Listener) -> Option<&Arc<Service>> {
-        let after = self.listeners.partition_point(|(key, _)| *key <= listener);
-        let (key, service) = self.listeners[..after].last()?;
+        let index = self.listeners.partition_point(|(key, _)| *key <= listener);
+        let (key, service) = self.listeners[..index].last()?;
         key.spans(service.extra_ports, listener).then_some(service)
     }
 
     /// The service behind a published port.
     pub fn published(&self, frontend: Frontend) -> Option<&Arc<Service>> {
-        let after = self.published.partition_point(|(key, _)| *key <= frontend);
-        let (key, service) = self.published[..after].last()?;
+        let index = self.published.partition_point(|(key, _)| *key <= frontend);
+        let (key, service) = self.published[..index].last()?;
         let is_same = Frontend { port: key.port, ..frontend } == *key;
         (is_same && frontend.port - key.port <= service.extra_ports).then_some(service)
     }
@@ -263,8 +263,8 @@ impl Service {
             identity: backend.socket.identity(),
             weight: backend.weight,
         };
-        let with_same_backends = Self::with_same_backends(others, &backends);
-        let ring = match with_same_backends {
+        let ring_owner = Self::with_same_backends(others, &backends);
+        let ring = match ring_owner {
             Some(other) => other.ring.clone(),
             None if backends.iter().filter(|backend| backend.weight > 0).count() < 2 => None,
             None => Ring::new(&backends.iter().map(candidate).collect::<Vec<_>>()),
@@ -276,7 +276,7 @@ impl Service {
             first: 0,
             extra_ports: 0,
             ring,
-            is_shared: with_same_backends.is_some(),
+            is_shared: ring_owner.is_some(),
             loads,
         }
     }
@@ -359,8 +359,7 @@ impl Service {
 
     /// Whether the connection's backend still accepts new connections.
     pub(crate) fn accepts_new(&self, connection: &Connection) -> bool {
-        self.backend_index(connection.backend)
-            .is_some_and(|backend_index| self.backends[backend_index].weight > 0)
+        self.backend_index(connection.backend).is_some_and(|index| self.backends[index].weight > 0)
     }
 
     fn backend_index(&self, backend: Socket) -> Option<usize> {
@@ -384,16 +383,16 @@ impl Service {
             // A client that uses one port towards several hosts should not look the same to one backend.
             client.identity() ^ listener.identity()
         };
-        let hashed = || self.ring.as_ref().map_or(0, |ring| ring.pick(flow));
-        let first = last.and_then(|last| self.backend_index(last)).unwrap_or_else(|| {
+        let hashed_index = || self.ring.as_ref().map_or(0, |ring| ring.pick(flow));
+        let first_index = last.and_then(|last| self.backend_index(last)).unwrap_or_else(|| {
             match self.settings.balance {
-                Balance::Maglev => hashed(),
-                Balance::LeastConnections if has_affinity && is_external => hashed(),
-                Balance::LeastConnections => self.least_loaded().unwrap_or_else(hashed),
+                Balance::Maglev => hashed_index(),
+                Balance::LeastConnections if has_affinity && is_external => hashed_index(),
+                Balance::LeastConnections => self.least_loaded().unwrap_or_else(hashed_index),
             }
         });
         let (before, rest) =
-            self.backends.split_at(first.checked_rem(self.backends.len()).unwrap_or(0));
+            self.backends.split_at(first_index.checked_rem(self.backends.len()).unwrap_or(0));
         let rotated = rest.iter().chain(before);
         rotated.filter(move |backend| backend.weight > 0 || Some(backend.station) == chosen)
     }
@@ -401,8 +400,8 @@ impl Service {
     /// The backend with the fewest connections relative to its weight.
     fn least_loaded(&self) -> Option<usize> {
         let loads = self.loads.iter().map(|load| u64::from(load.load(Ordering::Relaxed)));
-        let all = (0..).zip(self.backends.iter().zip(loads));
-        let accepting = all.filter(|(_, (backend, _))| backend.weight > 0);
+        let backend_loads = (0..).zip(self.backends.iter().zip(loads));
+        let accepting = backend_loads.filter(|(_, (backend, _))| backend.weight > 0);
         // Fixed point with 16 fraction bits, so that weights matter from the first connection on.
         let share = |load: u64, weight: u16| ((load + 1) << 16) / u64::from(weight);
         accepting.min_by_key(|(_, (backend, load))| share(*load, backend.weight)).map(|(n, _)| n)
@@ -410,9 +409,9 @@ impl Service {
 
     pub(crate) fn count_connection(&self, backend: Socket) {
         if self.settings.balance == Balance::LeastConnections
-            && let Some(backend_index) = self.backend_index(backend)
+            && let Some(index) = self.backend_index(backend)
         {
-            self.loads[backend_index].fetch_add(1, Ordering::Relaxed);
+            self.loads[index].fetch_add(1, Ordering::Relaxed);
         }
     }
 }

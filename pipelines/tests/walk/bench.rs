@@ -101,7 +101,7 @@ pub(crate) struct Bench {
 }
 
 /// The host stack's port in every network.
-pub(crate) const HOST: PortId = PortId(9);
+pub(crate) const HOST_STACK: PortId = PortId(9);
 /// The underlay's port in tests with tunnels; otherwise it is in no network.
 pub(crate) const UNDERLAY: PortId = PortId(8);
 pub(crate) const TUNNELS: [PortId; 2] = [PortId(10), PortId(11)];
@@ -121,9 +121,9 @@ impl Bench {
         let pool = Arena::create(MEMORY).unwrap().remove(0);
         let lines = SharedLines::create("walk-fdb", fdb::LAYOUT, 64).unwrap();
         let fdb = Arc::new(fdb::Table::new(lines, 64, SEEDS).unwrap());
-        let mut first = tables();
-        change(&mut first);
-        let tables = Publication::new(Arc::new(first), 1);
+        let mut initial_tables = tables();
+        change(&mut initial_tables);
+        let tables = Publication::new(Arc::new(initial_tables), 1);
         let state = WorkerState::new(fdb);
         let learning = Arc::clone(&state.learning);
         let balancing = Arc::clone(&state.balancing);
@@ -156,9 +156,9 @@ impl Bench {
 
     /// Publishes changed tables.
     pub(crate) fn change(&mut self, change: impl FnOnce(&mut Tables)) {
-        let mut next = (*self.tables.current()).clone();
-        change(&mut next);
-        self.tables.publish(Arc::new(next));
+        let mut new_tables = (*self.tables.current()).clone();
+        change(&mut new_tables);
+        self.tables.publish(Arc::new(new_tables));
     }
 
     pub(crate) fn tables(&self) -> Arc<Tables> {
@@ -203,6 +203,11 @@ impl Bench {
 
     pub(crate) fn send(&mut self, port: u16, frame: &[u8]) -> Outcome {
         self.send_with(port, frame, Offload::PLAIN)
+    }
+
+    /// Sends a frame from the underlay, and returns the only frame that leaves by the underlay.
+    pub(crate) fn relay(&mut self, frame: &[u8]) -> Vec<u8> {
+        self.send(UNDERLAY.0, frame).only(UNDERLAY.0)
     }
 
     pub(crate) fn send_with(&mut self, port: u16, frame: &[u8], offload: Offload) -> Outcome {
@@ -258,24 +263,24 @@ impl Bench {
         frames: &[Vec<u8>],
         pause: Duration,
     ) -> Outcome {
-        let before = self.drops();
+        let old_drops = self.drops();
         for frame in frames {
             let packet = Packet::holding(self.engine.pool(), PortId(port), frame).unwrap();
             self.engine.process(PortId(port), &mut vec![packet], self.now);
             self.wait(pause);
             self.engine.run_errands(&mut Vec::new(), self.now);
         }
-        self.outcome(before)
+        self.outcome(old_drops)
     }
 
     fn process(&mut self, mut batch: Vec<Packet>) -> Outcome {
-        let before = self.drops();
+        let old_drops = self.drops();
         self.engine.process(batch[0].in_port, &mut batch, self.now);
-        self.outcome(before)
+        self.outcome(old_drops)
     }
 
-    fn outcome(&mut self, before: Vec<(&'static str, u64)>) -> Outcome {
-        // Process held fragments until none is left.
+    fn outcome(&mut self, old_drops: Vec<(&'static str, u64)>) -> Outcome {
+        // Retry the fragments that wait for a first fragment, until none is left.
         while let Some(due) = self.engine.held_until() {
             self.now = self.now.max(due);
             self.engine.run_errands(&mut Vec::new(), self.now);
@@ -290,11 +295,11 @@ impl Bench {
         }
         while let Ok(Punted { packet, .. }) = self.host.pop() {
             outcome.punted += 1;
-            assert_eq!(packet.in_port, HOST, "the ingress port tells the host stack the network");
+            assert_eq!(packet.in_port, HOST_STACK, "the ingress port identifies the network");
             self.engine.pool().give(packet.into_frame());
         }
-        let after = self.drops();
-        let pairs = before.into_iter().zip(after);
+        let new_drops = self.drops();
+        let pairs = old_drops.into_iter().zip(new_drops);
         outcome.dropped =
             pairs.filter(|(old, new)| old != new).map(|((name, _), _)| name).collect();
         assert_eq!(
@@ -342,13 +347,13 @@ impl Bench {
             let ports = self.ports.iter().map(|(_, counters)| counters);
             ports.chain(&self.tunnels).map(|counters| counters.drops.of(reason).read()).sum()
         };
-        drops::explanations().map(|known| (known.symbol, total(known.reason))).collect()
+        drops::explanations().map(|drop| (drop.symbol, total(drop.reason))).collect()
     }
 }
 
 fn attach(engine: &mut Engine<Switch>, port: PortId) -> (FarEnd, Arc<PortCounters>) {
-    let vnet = port.0 == 1 || port.0 == 4;
-    attach_as(engine, port, if vnet { Capabilities::VNET } else { Capabilities::default() })
+    let has_offloads = port.0 == 1 || port.0 == 4;
+    attach_as(engine, port, if has_offloads { Capabilities::VNET } else { Capabilities::default() })
 }
 
 fn attach_as(
@@ -387,7 +392,7 @@ fn tables() -> Tables {
         let [rest, questions, refusals] = [PUNT_RATE; 3].map(RateLimiter::new);
         let limits =
             Arc::new(tables::Limits { questions, rest, senders: Box::default(), refusals });
-        let host = Some(tables::HostStack { port: HOST, limits });
+        let host = Some(tables::HostStack { port: HOST_STACK, limits });
         let (gateway, members) = (gateway.clone(), row.members.clone());
         *row = Segment { gateway, ageing: 10, host, members, ..Segment::default() };
         Arc::make_mut(&mut row.members).push(port);

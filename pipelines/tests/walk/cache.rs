@@ -56,7 +56,7 @@ fn flow_cache_changes_no_result() {
 fn compare(runner: &mut TestRunner) -> u64 {
     let mut benches = [(); 2].map(|()| Bench::with(route));
     benches[1].switch().disable_cache();
-    let (first, steps) = (benches[0].tables(), steps());
+    let (baseline, steps) = (benches[0].tables(), steps());
     for number in 0..STEPS / ROUNDS {
         let step = steps.new_tree(runner).unwrap().current();
         let [cached, walked] = benches.each_mut().map(|bench| {
@@ -74,12 +74,12 @@ fn compare(runner: &mut TestRunner) -> u64 {
                     };
                     return (0..3).filter_map(send).collect();
                 }
-                Step::Change(change) => bench.change(|tables| change.apply(tables, &first)),
+                Step::Change(change) => bench.change(|tables| change.apply(tables, &baseline)),
                 Step::FlushConntrack => {
                     let (now, state) = (bench.now().tick(), bench.switch().state());
                     [&state.connections, &state.flows]
                         .iter()
-                        .for_each(|selected| selected.retain(now, |_| false));
+                        .for_each(|table| table.retain(now, |_| false));
                 }
                 Step::Wait(milliseconds) => bench.wait(Duration::from_millis(*milliseconds)),
             }
@@ -96,18 +96,18 @@ fn compare(runner: &mut TestRunner) -> u64 {
 #[test]
 fn port_scan_pauses_the_flow_cache() {
     let mut bench = Bench::with(|tables| set_acl(tables, 0, &[ANY]));
-    let to = |port| {
+    let datagram_to = |port| {
         let ends = [(address(0, false), 40_000), (address(1, false), port)];
         segment([mac(0), mac(1)], ends, None, 0)
     };
     let hits_of_ten = |bench: &mut Bench| {
         let before = hits(bench);
-        (0..10).for_each(|_| _ = bench.send(0, &to(1)).only(1));
+        (0..10).for_each(|_| _ = bench.send(0, &datagram_to(1)).only(1));
         hits(bench) - before
     };
     // The first packet creates the flow, and the second is recorded.
     assert_eq!(hits_of_ten(&mut bench), 8);
-    (2..6000).for_each(|port| _ = bench.send(0, &to(port)).only(1));
+    (2..6000).for_each(|port| _ = bench.send(0, &datagram_to(port)).only(1));
     assert_eq!(hits_of_ten(&mut bench), 0);
 }
 

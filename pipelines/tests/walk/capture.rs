@@ -13,7 +13,8 @@ use crate::bench::{Bench, LEARNING, SECURED, V4_GATEWAY, mac, v4};
 use crate::frames::{arp, tcp, tcp4_gso, udp};
 use crate::vlan::{self, UPLINK, VM, tagged};
 
-const ALL: CaptureSpec = CaptureSpec { port: None, filter: Filter::ANY, snaplen: usize::MAX };
+const ALL_FRAMES: CaptureSpec =
+    CaptureSpec { port: None, filter: Filter::ANY, snaplen: usize::MAX };
 
 /// A record's port, event, frame length and captured bytes.
 type Captured = (u16, Event, usize, Vec<u8>);
@@ -38,7 +39,7 @@ fn dropped(port: u16, reason: Reason, frame: &[u8]) -> [Captured; 2] {
 #[test]
 fn frame_is_captured_on_ingress_and_egress() {
     let mut bench = Bench::new();
-    let mut recording = bench.capture(ALL);
+    let mut recording = bench.capture(ALL_FRAMES);
     let frame = udp(mac(0), mac(1), v4(0), 67);
     bench.send(0, &frame);
     let expected = [record_of(0, Event::Received, &frame), record_of(1, Event::Sent, &frame)];
@@ -48,7 +49,7 @@ fn frame_is_captured_on_ingress_and_egress() {
 #[test]
 fn in_place_reply_does_not_change_the_captured_request() {
     let mut bench = Bench::new();
-    let mut recording = bench.capture(ALL);
+    let mut recording = bench.capture(ALL_FRAMES);
     let request = arp(ArpOperation::REQUEST, mac(0), (mac(0), v4(0)), V4_GATEWAY);
     let reply = bench.send(0, &request).only(0);
     let expected = [record_of(0, Event::Received, &request), record_of(0, Event::Sent, &reply)];
@@ -58,7 +59,7 @@ fn in_place_reply_does_not_change_the_captured_request() {
 #[test]
 fn every_copy_of_a_flood_is_captured() {
     let mut bench = Bench::new();
-    let mut recording = bench.capture(ALL);
+    let mut recording = bench.capture(ALL_FRAMES);
     let frame = udp(mac(3), MacAddr::BROADCAST, v4(3), 67);
     bench.send(3, &frame);
     let received = record_of(3, Event::Received, &frame);
@@ -75,7 +76,7 @@ fn every_copy_of_a_flood_is_captured() {
 #[test]
 fn drop_is_captured_with_its_reason() {
     let mut bench = Bench::new();
-    let mut recording = bench.capture(ALL);
+    let mut recording = bench.capture(ALL_FRAMES);
     let spoofed = udp(mac(0), mac(1), v4(1), 67);
     assert_eq!(bench.send(0, &spoofed).dropped, ["spoofed_ip"]);
     assert_eq!(captured(&mut recording), [record_of(0, Event::Dropped(SPOOFED_IP), &spoofed)]);
@@ -84,30 +85,30 @@ fn drop_is_captured_with_its_reason() {
         let row = tables.segments.row_mut(SECURED.index());
         row.members = vec![PortId(0), PortId(1)].into();
     });
-    let long = udp(mac(0), MacAddr::BROADCAST, v4(0), 1_473);
-    assert_eq!(bench.send(0, &long).dropped, ["too_big"]);
-    assert_eq!(captured(&mut recording), dropped(0, TOO_BIG, &long));
+    let oversized = udp(mac(0), MacAddr::BROADCAST, v4(0), 1_473);
+    assert_eq!(bench.send(0, &oversized).dropped, ["too_big"]);
+    assert_eq!(captured(&mut recording), dropped(0, TOO_BIG, &oversized));
     bench.change(|tables| {
         tables.segments.row_mut(LEARNING.index()).members = vec![PortId(3)].into()
     });
-    let alone = udp(mac(3), MacAddr::BROADCAST, v4(3), 67);
-    assert_eq!(bench.send(3, &alone).dropped, ["no_receiver"]);
-    assert_eq!(captured(&mut recording), dropped(3, NO_RECEIVER, &alone));
+    let broadcast = udp(mac(3), MacAddr::BROADCAST, v4(3), 67);
+    assert_eq!(bench.send(3, &broadcast).dropped, ["no_receiver"]);
+    assert_eq!(captured(&mut recording), dropped(3, NO_RECEIVER, &broadcast));
 }
 
 #[test]
 fn gso_packet_is_captured_whole_and_then_as_segments() {
     let mut bench = Bench::new();
-    let mut recording = bench.capture(CaptureSpec { snaplen: 67, ..ALL });
+    let mut recording = bench.capture(CaptureSpec { snaplen: 67, ..ALL_FRAMES });
     let offload = tcp4_gso(1_448, 34);
     let frame = tcp(1, 2, 4_000);
-    let out = bench.send_with(1, &frame, offload).out;
+    let segments = bench.send_with(1, &frame, offload).out;
     let mut bytes = Vec::new();
     let record = recording.take(&mut bytes).unwrap();
     assert_eq!((record.event, record.offload), (Event::Received, offload));
     assert_eq!((record.len, &bytes[..]), (54 + 4_000, &frame[..67]));
     let sent: Vec<Captured> =
-        out.iter().map(|(_, s, _)| (2, Event::Sent, s.len(), s[..67].to_vec())).collect();
+        segments.iter().map(|(_, s, _)| (2, Event::Sent, s.len(), s[..67].to_vec())).collect();
     assert_eq!(sent.len(), 3);
     assert_eq!(captured(&mut recording), sent);
     // A GSO packet that is not segmented is captured whole on egress too.
@@ -120,7 +121,7 @@ fn gso_packet_is_captured_whole_and_then_as_segments() {
 #[test]
 fn vlan_tags_are_captured_as_on_each_link() {
     let mut bench = vlan::bench();
-    let mut recording = bench.capture(ALL);
+    let mut recording = bench.capture(ALL_FRAMES);
     let frame = udp(mac(70), MacAddr::BROADCAST, v4(3), 67);
     bench.send(UPLINK, &tagged(&frame, 67));
     let received = record_of(UPLINK, Event::Received, &tagged(&frame, 67));
@@ -136,7 +137,7 @@ fn vlan_tags_are_captured_as_on_each_link() {
 fn capture_shows_only_its_port_and_filter() {
     let mut bench = Bench::new();
     let filter = Filter { l4_port: Some(257), protocol: Some(6), ..Filter::ANY };
-    let mut recording = bench.capture(CaptureSpec { port: Some(PortId(1)), filter, ..ALL });
+    let mut recording = bench.capture(CaptureSpec { port: Some(PortId(1)), filter, ..ALL_FRAMES });
     bench.send(0, &udp(mac(0), mac(1), v4(0), 67));
     bench.send(0, &tcp(0, 2, 67));
     bench.send(0, &udp(mac(0), mac(1), v4(1), 67));
@@ -154,7 +155,7 @@ fn capture_shows_only_its_port_and_filter() {
 fn capture_does_not_allocate_and_can_be_stopped() {
     assert!(is_counting());
     let mut bench = Bench::new();
-    let mut recording = bench.capture(ALL);
+    let mut recording = bench.capture(ALL_FRAMES);
     let frame = udp(mac(0), mac(1), v4(0), 67);
     let mut walk = |bench: &mut Bench| {
         let mut batch = bench.batch(0, &frame, 67);

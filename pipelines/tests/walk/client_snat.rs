@@ -27,6 +27,14 @@ const OVERLAPPING_CLIENT: (IpAddr, u16) =
 /// A client whose source port is in the gateway's reserved range.
 const RESERVED_PORT_CLIENT: (IpAddr, u16) = (CLIENT.0, 61_440);
 
+/// The host at `LOCAL` with one backend and client SNAT.
+fn entry_host(backend: u8, masquerade: bool) -> Bench {
+    Bench::with(|tables| {
+        publish(tables, LOCAL, PEERS, &[(backend, 1)]);
+        enable_client_snat(tables, masquerade);
+    })
+}
+
 /// Gives the gateway a subnet, and sets `masquerade` on the services.
 fn enable_client_snat(tables: &mut Tables, masquerade: bool) {
     let row = tables.segments.row_mut(SECURED.index());
@@ -41,9 +49,9 @@ fn enable_client_snat(tables: &mut Tables, masquerade: bool) {
             slot: 0,
             port: PUBLISHED,
         };
-        let before = services.published(frontend).unwrap();
-        let settings = Settings { masquerade, ..before.settings() };
-        (frontend, Arc::new(Service::new(before.backends().to_vec(), settings)))
+        let service = services.published(frontend).unwrap();
+        let settings = Settings { masquerade, ..service.settings() };
+        (frontend, Arc::new(Service::new(service.backends().to_vec(), settings)))
     });
     row.services = Some(Arc::new(Services::new([], published)));
 }
@@ -53,13 +61,13 @@ fn client_request(client: (IpAddr, u16), protocol: u8) -> Vec<u8> {
 }
 
 /// Checks a request as endpoint 1 or 70 receives it, and returns its translated source.
-fn snat_source(arrived: &[u8], client: (IpAddr, u16), protocol: u8, endpoint: u8) -> (IpAddr, u16) {
-    let snat_source = (V4_GATEWAY.into(), source_port(arrived));
+fn snat_source(frame: &[u8], client: (IpAddr, u16), protocol: u8, endpoint: u8) -> (IpAddr, u16) {
+    let snat_source = (V4_GATEWAY.into(), source_port(frame));
     assert_eq!(snat_source.1 == client.1, client != RESERVED_PORT_CLIENT, "{snat_source:?}");
     assert!(!SNAT_PORTS.contains(&snat_source.1), "these ports are reserved for the gateway");
     let backend = (IpAddr::from(v4(endpoint)), TARGET);
     let expected = packet([GATEWAY, mac(endpoint)], [snat_source, backend], protocol, b"question");
-    assert_eq!(arrived, expected);
+    assert_eq!(frame, expected);
     snat_source
 }
 
@@ -69,35 +77,29 @@ fn backend_sees_the_gateway_and_replies_reach_the_client() {
         [(CLIENT, true), (RESERVED_PORT_CLIENT, true), (OVERLAPPING_CLIENT, false)]
     {
         for protocol in [protocol::TCP, protocol::UDP] {
-            let mut bench = Bench::with(|tables| {
-                publish(tables, LOCAL, PEERS, &[(1, 1)]);
-                enable_client_snat(tables, masquerade);
-            });
-            let arrived = bench.send(UNDERLAY.0, &client_request(client, protocol)).only(1);
-            let snat_source = snat_source(&arrived, client, protocol, 1);
-            assert_eq!(bench.send(UNDERLAY.0, &client_request(client, protocol)).only(1), arrived);
+            let mut bench = entry_host(1, masquerade);
+            let rx_frame = bench.send(UNDERLAY.0, &client_request(client, protocol)).only(1);
+            let snat_source = snat_source(&rx_frame, client, protocol, 1);
+            assert_eq!(bench.send(UNDERLAY.0, &client_request(client, protocol)).only(1), rx_frame);
             let backend = (IpAddr::from(v4(1)), TARGET);
             let reply = packet([mac(1), GATEWAY], [backend, snat_source], protocol, b"answer");
-            let published = (ip(LOCAL), PUBLISHED);
-            let expected = packet([UNDERLAY_MAC, ROUTER], [published, client], protocol, b"answer");
+            let frontend = (ip(LOCAL), PUBLISHED);
+            let expected = packet([UNDERLAY_MAC, ROUTER], [frontend, client], protocol, b"answer");
             assert_eq!(bench.send(1, &reply).only(UNDERLAY.0), expected);
             // ICMP errors quote the addresses that their receiver knows.
             let error =
-                icmp_error([ROUTER, UNDERLAY_MAC], [ip("203.0.113.1"), published.0], &expected);
-            let trace = bench.send(UNDERLAY.0, &error).only(1);
-            assert_eq!(quoted(&trace), [backend, snat_source]);
-            let error = icmp_error([mac(1), GATEWAY], [backend.0, snat_source.0], &arrived);
-            let trace = bench.send(1, &error).only(UNDERLAY.0);
-            assert_eq!((&trace[..6], quoted(&trace)), (&ROUTER.0[..], [client, published]));
+                icmp_error([ROUTER, UNDERLAY_MAC], [ip("203.0.113.1"), frontend.0], &expected);
+            let rx_error = bench.send(UNDERLAY.0, &error).only(1);
+            assert_eq!(quoted(&rx_error), [backend, snat_source]);
+            let error = icmp_error([mac(1), GATEWAY], [backend.0, snat_source.0], &rx_frame);
+            let rx_error = bench.send(1, &error).only(UNDERLAY.0);
+            assert_eq!((&rx_error[..6], quoted(&rx_error)), (&ROUTER.0[..], [client, frontend]));
             assert_eq!(bench.balancing.masqueraded.read(), 1);
         }
     }
-    let mut bench = Bench::with(|tables| {
-        publish(tables, LOCAL, PEERS, &[(1, 1)]);
-        enable_client_snat(tables, false);
-    });
-    let arrived = bench.send(UNDERLAY.0, &client_request(CLIENT, protocol::TCP)).only(1);
-    assert_eq!(source_port(&arrived), CLIENT.1, "other clients are not translated");
+    let mut bench = entry_host(1, false);
+    let rx_frame = bench.send(UNDERLAY.0, &client_request(CLIENT, protocol::TCP)).only(1);
+    assert_eq!(source_port(&rx_frame), CLIENT.1, "other clients are not translated");
 }
 
 #[test]
@@ -105,23 +107,18 @@ fn client_snat_is_done_on_the_backend_host() {
     for (client, masquerade) in
         [(CLIENT, true), (RESERVED_PORT_CLIENT, true), (OVERLAPPING_CLIENT, false)]
     {
-        let mut entry = Bench::with(|tables| {
-            publish(tables, LOCAL, PEERS, &[(70, 1)]);
-            enable_client_snat(tables, masquerade);
-        });
+        let mut entry = entry_host(70, masquerade);
         let mut remote = remote_host(&[(70, 1)]);
         remote.change(|tables| enable_client_snat(tables, masquerade));
-        let tunneled =
-            entry.send(UNDERLAY.0, &client_request(client, protocol::TCP)).only(UNDERLAY.0);
-        let arrived = remote.send(UNDERLAY.0, &tunneled).only(1);
-        let snat_source = snat_source(&arrived, client, protocol::TCP, 70);
+        let vxlan = entry.relay(&client_request(client, protocol::TCP));
+        let rx_frame = remote.send(UNDERLAY.0, &vxlan).only(1);
+        let snat_source = snat_source(&rx_frame, client, protocol::TCP, 70);
         let backend = (IpAddr::from(v4(70)), TARGET);
         let reply = packet([mac(70), GATEWAY], [backend, snat_source], protocol::TCP, b"answer");
-        let tunneled = remote.send(1, &reply).only(UNDERLAY.0);
-        let published = (ip(LOCAL), PUBLISHED);
-        let expected =
-            packet([UNDERLAY_MAC, ROUTER], [published, client], protocol::TCP, b"answer");
-        assert_eq!(entry.send(UNDERLAY.0, &tunneled).only(UNDERLAY.0), expected);
+        let vxlan = remote.send(1, &reply).only(UNDERLAY.0);
+        let frontend = (ip(LOCAL), PUBLISHED);
+        let expected = packet([UNDERLAY_MAC, ROUTER], [frontend, client], protocol::TCP, b"answer");
+        assert_eq!(entry.relay(&vxlan), expected);
     }
 }
 

@@ -9,10 +9,10 @@ use pipelines::tables::Tables;
 use pipelines::tables::prefixes::NextHops;
 use pipelines::tables::snat::DirectEgress;
 
-use crate::bench::{Bench, GATEWAY, UNDERLAY, mac, v4};
-use crate::overlay::{LOCAL, LOCAL6, PEERS};
+use crate::bench::{GATEWAY, UNDERLAY, mac, v4};
+use crate::overlay::{LOCAL, LOCAL6};
 use crate::published::{
-    CLIENT, PUBLISHED, ROUTER, TARGET, UNDERLAY_MAC, publish, remote_host, request,
+    CLIENT, PUBLISHED, ROUTER, TARGET, UNDERLAY_MAC, entry_host, remote_host, request,
 };
 use crate::routing::ip;
 use crate::services::packet;
@@ -27,8 +27,8 @@ fn routes(hop: Option<MacAddr>) -> Arc<NextHops> {
 fn direct(tables: &mut Tables, hop: Option<MacAddr>) {
     let addresses = UNDERLAY_ADDRESSES.map(|address| ip(address).into()).into();
     let (underlay, hops) = (UNDERLAY, routes(hop));
-    let (dst_mac, masquerades, returns) = (UNDERLAY_MAC, false, true);
-    let direct = DirectEgress { underlay, station: dst_mac, addresses, hops, masquerades, returns };
+    let (station, masquerades, returns) = (UNDERLAY_MAC, false, true);
+    let direct = DirectEgress { underlay, station, addresses, hops, masquerades, returns };
     tables.direct = Some(Arc::new(direct));
 }
 
@@ -36,19 +36,19 @@ fn direct(tables: &mut Tables, hop: Option<MacAddr>) {
 #[test]
 fn backend_host_replies_directly_from_the_entry_address() {
     for protocol in [protocol::TCP, protocol::UDP] {
-        let mut entry = Bench::with(|tables| publish(tables, LOCAL, PEERS, &[(70, 1)]));
+        let mut entry = entry_host(&[(70, 1)]);
         let mut remote = remote_host(&[(70, 1)]);
         remote.change(|tables| direct(tables, Some(ROUTER)));
-        let tunneled = entry.send(UNDERLAY.0, &request(LOCAL, protocol, b"")).only(UNDERLAY.0);
-        remote.send(UNDERLAY.0, &tunneled).only(1);
+        let vxlan = entry.relay(&request(LOCAL, protocol, b""));
+        remote.send(UNDERLAY.0, &vxlan).only(1);
         let backend = (IpAddr::from(v4(70)), TARGET);
         let reply = packet([mac(70), GATEWAY], [backend, CLIENT], protocol, b"answer");
-        let published = (ip(LOCAL), PUBLISHED);
-        let expected = packet([UNDERLAY_MAC, ROUTER], [published, CLIENT], protocol, b"answer");
+        let frontend = (ip(LOCAL), PUBLISHED);
+        let expected = packet([UNDERLAY_MAC, ROUTER], [frontend, CLIENT], protocol, b"answer");
         assert_eq!(remote.send(1, &reply).only(UNDERLAY.0), expected);
         // Without a known next hop, the reply returns through the entry host.
         remote.change(|tables| direct(tables, None));
-        let tunneled = remote.send(1, &reply).only(UNDERLAY.0);
-        assert_eq!(entry.send(UNDERLAY.0, &tunneled).only(UNDERLAY.0), expected);
+        let vxlan = remote.send(1, &reply).only(UNDERLAY.0);
+        assert_eq!(entry.relay(&vxlan), expected);
     }
 }

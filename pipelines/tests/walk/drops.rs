@@ -25,9 +25,9 @@ fn neighbor(kind: u8) -> Neighbor {
     Neighbor { kind, source: mac(0), from: v6(0), target, option, hop_limit: 255 }
 }
 
-fn damaged(at: usize, value: u8) -> Vec<u8> {
+fn damaged(offset: usize, value: u8) -> Vec<u8> {
     let mut frame = udp(mac(0), mac(1), v4(0), 67);
-    frame[at] = value;
+    frame[offset] = value;
     frame
 }
 
@@ -60,13 +60,13 @@ fn spoofed() -> Vec<Case> {
 fn refused() -> Vec<Case> {
     let mut arp_of_another_kind = arp(ArpOperation::REQUEST, mac(0), (mac(0), v4(0)), V4_GATEWAY);
     arp_of_another_kind[18] = 8;
-    let control = |last: u8| {
+    let control_frame = |last: u8| {
         let mut frame = udp(mac(0), MacAddr([1, 0x80, 0xc2, 0, 0, last]), v4(0), 67);
         frame[12..14].copy_from_slice(&0x88cc_u16.to_be_bytes());
         frame
     };
-    let corrupted = |mut frame: Vec<u8>, at: usize| {
-        frame[at] ^= 1;
+    let corrupted = |mut frame: Vec<u8>, offset: usize| {
+        frame[offset] ^= 1;
         frame
     };
     let to_gateway = echo(mac(0), GATEWAY, (v4(0), V4_GATEWAY), 67);
@@ -88,8 +88,8 @@ fn refused() -> Vec<Case> {
         ("malformed", 0, tagged(&[&mac(1).0[..], &mac(0).0].concat(), &[0x8100])[..15].to_vec()),
         ("hairpin", 0, udp(mac(0), mac(0), v4(0), 67)),
         ("isolated", 6, tcp(6, 7, 67)),
-        ("reserved_group", 0, control(0)),
-        ("reserved_group", 0, control(0x0e)),
+        ("reserved_group", 0, control_frame(0)),
+        ("reserved_group", 0, control_frame(0x0e)),
         ("no_route", 0, echo(mac(0), GATEWAY, (v4(0), [192, 0, 2, 1]), 67)),
         ("no_route", 0, [&GATEWAY.0[..], &mac(0).0, &[0x88, 0xb5, 7]].concat()),
         ("too_big", 0, too_big::unknown(0, 1, 1_501)),
@@ -116,8 +116,8 @@ fn every_drop_reason_is_covered_by_a_test() {
         assert!(outcome.out.is_empty() && outcome.punted == 0, "{reason}: {outcome:?}");
         covered.insert(reason);
     }
-    let all: BTreeSet<&str> = OF_THE_WALK.iter().map(|known| known.symbol).collect();
-    assert_eq!(covered, all);
+    let reasons: BTreeSet<&str> = OF_THE_WALK.iter().map(|drop| drop.symbol).collect();
+    assert_eq!(covered, reasons);
 }
 
 #[test]
@@ -183,8 +183,7 @@ fn frame_never_leaves_by_a_port_of_another_network() {
         tables.stations.insert(Key::new(SECURED, mac(99)).unwrap(), PortId(3));
         Arc::make_mut(&mut tables.segments.row_mut(SECURED.index()).members).push(PortId(4));
     });
-    let outcome = bench.send(0, &udp(mac(0), mac(99), v4(0), 67));
-    outcome.assert_dropped("stale_egress");
+    bench.send(0, &udp(mac(0), mac(99), v4(0), 67)).assert_dropped("stale_egress");
     let outcome = bench.send(0, &udp(mac(0), MacAddr::BROADCAST, v4(0), 67));
     assert_eq!((outcome.ports(), &outcome.dropped[..]), (vec![1, 2], &["stale_egress"][..]));
 }

@@ -7,7 +7,7 @@ use dataplane::time::Tick;
 use pipelines::tables::duplicates::Outcome;
 use pipelines::tables::fdb::{HOLD, Key};
 
-use crate::bench::{Bench, GATEWAY, HOST, LEARNING, mac, v4};
+use crate::bench::{Bench, GATEWAY, HOST_STACK, LEARNING, mac, v4};
 use crate::frames::{between, udp};
 
 /// The recorded events: MAC address, ingress port, owning port, action and count.
@@ -15,10 +15,10 @@ fn records(bench: &Bench) -> Vec<(MacAddr, u16, Option<u16>, Outcome, u64)> {
     let mut records: Vec<_> = bench
         .duplicates
         .iter()
-        .map(|(_, records)| {
-            let event = records.sighting;
+        .map(|(_, record)| {
+            let event = record.sighting;
             let owner = event.belongs.map(|port| port.0);
-            (event.key.mac(), event.seen_at.0, owner, event.outcome, records.count)
+            (event.key.mac(), event.seen_at.0, owner, event.outcome, record.count)
         })
         .collect();
     records.sort_by_key(|&(mac, seen_at, ..)| (mac.to_u64(), seen_at));
@@ -75,7 +75,7 @@ fn configured_mac_is_dropped_on_other_ports() {
     assert_eq!(bench.send(5, &between(77, 98)).dropped, [] as [&str; 0]);
     let mut expected = [
         (mac(77), 3, Some(5), Outcome::Misplaced, 1),
-        (GATEWAY, 3, Some(HOST.0), Outcome::Misplaced, 1),
+        (GATEWAY, 3, Some(HOST_STACK.0), Outcome::Misplaced, 1),
     ];
     expected.sort_by_key(|&(mac, ..)| mac.to_u64());
     assert_eq!(records(&bench), expected);

@@ -41,9 +41,9 @@ pub(crate) fn add_egress_nat(tables: &mut Tables) {
     let gateway = tables.segment(SECURED).unwrap().gateway.clone();
     let isolated = tables.segments.row_mut(ISOLATED.index());
     (isolated.routes, isolated.gateway) = (routes, gateway);
-    let same = [address(0, false), address(0, true)];
-    tables.ports.row_mut(6).identity = Some(Arc::new(Identity::new(mac(6), same)));
-    for address in same {
+    let addresses = [address(0, false), address(0, true)];
+    tables.ports.row_mut(6).identity = Some(Arc::new(Identity::new(mac(6), addresses)));
+    for address in addresses {
         tables.neighbors.insert(Neighbor { segment: ISOLATED, address: address.into() }, mac(6));
     }
     add_shared_link(tables);
@@ -67,8 +67,8 @@ pub(crate) fn add_shared_link(tables: &mut Tables) {
 pub(crate) fn source_port(frame: &[u8]) -> u16 {
     let l4 = if frame[12] == 8 { 34 } else { 54 };
     let is_echo = [1, 58].contains(&frame[if l4 == 34 { 23 } else { 20 }]);
-    let at = if is_echo { l4 + 4 } else { l4 };
-    u16::from_be_bytes([frame[at], frame[at + 1]])
+    let offset = if is_echo { l4 + 4 } else { l4 };
+    u16::from_be_bytes([frame[offset], frame[offset + 1]])
 }
 
 /// Sends a packet from port 0 or 6 to the external host, checks its translation, and returns the SNAT port.
@@ -76,13 +76,13 @@ fn send_outbound(bench: &mut Bench, from: u8, port: u16, protocol: u8, is_v6: bo
     let remote = ip(REMOTE[usize::from(is_v6)]);
     let snat_address = ip(SNAT_ADDRESSES[usize::from(is_v6)]);
     let ends = [(address(0, is_v6), port), (remote, 443)];
-    let sent = packet([mac(from), GATEWAY], ends, protocol, b"");
-    let received = bench.send(from.into(), &sent).only(HOST.into());
-    let snat_port = source_port(&received);
+    let request = packet([mac(from), GATEWAY], ends, protocol, b"");
+    let rx_frame = bench.send(from.into(), &request).only(HOST.into());
+    let snat_port = source_port(&rx_frame);
     assert!(SnatAddress::Own.has(snat_port), "{snat_port}");
     let expected =
         packet([GATEWAY, mac(HOST)], [(snat_address, snat_port), (remote, 443)], protocol, b"");
-    assert_eq!(received, with_ttl(expected, 63));
+    assert_eq!(rx_frame, with_ttl(expected, 63));
     snat_port
 }
 
@@ -92,20 +92,20 @@ fn send_reply(bench: &mut Bench, to: u8, port: u16, snat_port: u16, protocol: u8
     let snat_address = ip(SNAT_ADDRESSES[usize::from(is_v6)]);
     let ends = [(remote, 443), (snat_address, snat_port)];
     let reply = packet([mac(HOST), GATEWAY], ends, protocol, b"answer");
-    let received = bench.send(HOST.into(), &reply).only(to.into());
+    let rx_frame = bench.send(HOST.into(), &reply).only(to.into());
     let ends = [(remote, 443), (address(0, is_v6), port)];
     let expected = packet([GATEWAY, mac(to)], ends, protocol, b"answer");
-    assert_eq!(received, with_ttl(expected, 63));
+    assert_eq!(rx_frame, with_ttl(expected, 63));
 }
 
 #[test]
 fn endpoints_with_the_same_address_and_port_get_their_own_replies() {
     for (is_v6, protocol) in [(false, 6), (false, 17), (true, 6), (true, 17)] {
-        let (mut bench, mut taken) = (Bench::with(add_egress_nat), HashSet::new());
+        let (mut bench, mut ports) = (Bench::with(add_egress_nat), HashSet::new());
         for port in 50_000..50_007 {
             let first = send_outbound(&mut bench, 0, port, protocol, is_v6);
             let second = send_outbound(&mut bench, 6, port, protocol, is_v6);
-            assert!(taken.insert(first) && taken.insert(second), "{first} or {second} again");
+            assert!(ports.insert(first) && ports.insert(second), "{first} or {second} again");
             assert_eq!(
                 (first, second == port),
                 (port, false),
@@ -129,16 +129,17 @@ fn reply_is_flooded_for_an_aged_mac_and_dropped_without_learning() {
         let port = tables.ports.row_mut(0);
         (port.identity, port.learns) = (None, true);
     });
-    let (inside, remote) = ((ip("10.0.9.67"), 50_000), (ip(REMOTE[0]), 443));
-    let sent = packet([aged_mac, GATEWAY], [inside, remote], protocol::TCP, b"");
-    let snat_socket = (ip(SNAT_ADDRESSES[0]), source_port(&bench.send(0, &sent).only(HOST.into())));
+    let (endpoint, remote) = ((ip("10.0.9.67"), 50_000), (ip(REMOTE[0]), 443));
+    let tx_frame = packet([aged_mac, GATEWAY], [endpoint, remote], protocol::TCP, b"");
+    let snat_socket =
+        (ip(SNAT_ADDRESSES[0]), source_port(&bench.send(0, &tx_frame).only(HOST.into())));
     let reply = packet([mac(HOST), GATEWAY], [remote, snat_socket], protocol::TCP, b"answer");
     let expected = bench.send(HOST.into(), &reply).only(0);
     bench.wait(Duration::from_secs(2 * AGEING));
     let flooded = bench.send(HOST.into(), &reply);
     assert_eq!((flooded.ports(), &flooded.out[0].1), (vec![0, 1, 2], &expected));
-    let long = packet([mac(HOST), GATEWAY], [remote, snat_socket], protocol::TCP, &[7; 4_001]);
-    for fragment in fragment_packet(&long, 7) {
+    let segment = packet([mac(HOST), GATEWAY], [remote, snat_socket], protocol::TCP, &[7; 4_001]);
+    for fragment in fragment_packet(&segment, 7) {
         assert_eq!(bench.send(HOST.into(), &fragment).ports(), [0, 1, 2]);
     }
     bench.change(|tables| tables.ports.row_mut(0).learns = false);
@@ -160,15 +161,15 @@ fn icmp_echo_identifiers_are_translated() {
         .unwrap();
         frame
     };
-    for (is_v6, number) in [(false, 0), (true, 1)] {
-        let (snat_address, remote, inside) =
-            (ip(SNAT_ADDRESSES[number]), ip(REMOTE[number]), address(0, is_v6));
+    for (is_v6, version) in [(false, 0), (true, 1)] {
+        let (snat_address, remote, endpoint) =
+            (ip(SNAT_ADDRESSES[version]), ip(REMOTE[version]), address(0, is_v6));
         let ids = [0, 6].map(|from| {
-            let sent = echo([from, u8::MAX], [inside, remote], 67, false);
-            let received = bench.send(from.into(), &sent).only(HOST.into());
-            let id = source_port(&received);
+            let tx_frame = echo([from, u8::MAX], [endpoint, remote], 67, false);
+            let rx_frame = bench.send(from.into(), &tx_frame).only(HOST.into());
+            let id = source_port(&rx_frame);
             assert_eq!(
-                received,
+                rx_frame,
                 with_ttl(echo([u8::MAX, HOST], [snat_address, remote], id, false), 63)
             );
             (from, id)
@@ -176,8 +177,8 @@ fn icmp_echo_identifiers_are_translated() {
         assert_ne!(ids[0].1, ids[1].1);
         for (to, id) in ids {
             let reply = echo([HOST, u8::MAX], [remote, snat_address], id, true);
-            let received = bench.send(HOST.into(), &reply).only(to.into());
-            assert_eq!(received, with_ttl(echo([u8::MAX, to], [remote, inside], 67, true), 63));
+            let rx_frame = bench.send(HOST.into(), &reply).only(to.into());
+            assert_eq!(rx_frame, with_ttl(echo([u8::MAX, to], [remote, endpoint], 67, true), 63));
         }
     }
 }
@@ -186,67 +187,68 @@ fn icmp_echo_identifiers_are_translated() {
 fn icmp_errors_are_translated_in_both_directions() {
     let mut bench = Bench::with(add_egress_nat);
     for (is_v6, protocol) in [(false, 6), (false, 17), (true, 6), (true, 17)] {
-        let number = usize::from(is_v6);
-        let (snat_address, remote, inside) =
-            (ip(SNAT_ADDRESSES[number]), ip(REMOTE[number]), address(0, is_v6));
-        let router = ip(["198.51.100.7", "2001:db8:7::7"][number]);
+        let version = usize::from(is_v6);
+        let (snat_address, remote, endpoint) =
+            (ip(SNAT_ADDRESSES[version]), ip(REMOTE[version]), address(0, is_v6));
+        let router = ip(["198.51.100.7", "2001:db8:7::7"][version]);
         let snat_port = send_outbound(&mut bench, 0, 1_000, protocol, is_v6);
         let macs = [GATEWAY, mac(HOST)];
         let translated =
             packet(macs, [(snat_address, snat_port), (remote, 443)], protocol, b"question");
-        let original = packet(macs, [(inside, 1_000), (remote, 443)], protocol, b"question");
+        let original = packet(macs, [(endpoint, 1_000), (remote, 443)], protocol, b"question");
         for length in [500, 48] {
             let icmp_error =
                 error([mac(HOST), GATEWAY], [router, snat_address], &translated, length);
-            let trace = bench.send(HOST.into(), &icmp_error).only(0);
-            let expected = error([GATEWAY, mac(0)], [router, inside], &original, length);
-            assert_eq!(trace, with_ttl(expected, 63), "{protocol}, {length} bytes quoted");
+            let rx_error = bench.send(HOST.into(), &icmp_error).only(0);
+            let expected = error([GATEWAY, mac(0)], [router, endpoint], &original, length);
+            assert_eq!(rx_error, with_ttl(expected, 63), "{protocol}, {length} bytes quoted");
         }
         // The endpoint rejects an inbound packet.
-        let received = packet(macs, [(remote, 443), (inside, 1_000)], protocol, b"answer");
-        let sent = packet(macs, [(remote, 443), (snat_address, snat_port)], protocol, b"answer");
-        let trace = bench.send(0, &error([mac(0), GATEWAY], [inside, remote], &received, 500));
-        let expected = error([GATEWAY, mac(HOST)], [snat_address, remote], &sent, 500);
-        assert_eq!(trace.only(HOST.into()), with_ttl(expected, 63));
+        let rx_frame = packet(macs, [(remote, 443), (endpoint, 1_000)], protocol, b"answer");
+        let tx_frame =
+            packet(macs, [(remote, 443), (snat_address, snat_port)], protocol, b"answer");
+        let rx_error = bench.send(0, &error([mac(0), GATEWAY], [endpoint, remote], &rx_frame, 500));
+        let expected = error([GATEWAY, mac(HOST)], [snat_address, remote], &tx_frame, 500);
+        assert_eq!(rx_error.only(HOST.into()), with_ttl(expected, 63));
     }
 }
 
 #[test]
 fn fragments_get_the_translation_of_the_first() {
     let payload = counting(4_001);
-    for (is_v6, number) in [(false, 0), (true, 1)] {
+    for (is_v6, version) in [(false, 0), (true, 1)] {
         let mut bench = Bench::with(add_egress_nat);
-        let (snat_address, remote, inside) =
-            (ip(SNAT_ADDRESSES[number]), ip(REMOTE[number]), address(0, is_v6));
+        let (snat_address, remote, endpoint) =
+            (ip(SNAT_ADDRESSES[version]), ip(REMOTE[version]), address(0, is_v6));
         let snat_port = send_outbound(&mut bench, 0, 1_000, protocol::UDP, is_v6);
         let fragments = |macs, ends, hops| -> Vec<Vec<u8>> {
             let fragments = fragment_packet(&packet(macs, ends, protocol::UDP, &payload), 7);
             fragments.into_iter().map(|fragment| with_ttl(fragment, hops)).collect()
         };
-        let mut cross = |from: u8, to: u8, sent: Vec<Vec<u8>>, expected: Vec<Vec<u8>>| {
-            let mut sent: Vec<_> =
-                sent.into_iter().map(|fragment| (from.into(), fragment)).collect();
-            sent.swap(0, 1);
-            let outcome = bench.send_all(&sent);
-            let mut received: Vec<_> = outcome.out.into_iter().collect();
+        let mut cross = |from: u8, to: u8, tx_frame: Vec<Vec<u8>>, expected: Vec<Vec<u8>>| {
+            let mut tx_frame: Vec<_> =
+                tx_frame.into_iter().map(|fragment| (from.into(), fragment)).collect();
+            tx_frame.swap(0, 1);
+            let outcome = bench.send_all(&tx_frame);
+            let mut rx_frame = outcome.out;
             assert!(
-                received.iter().all(|(port, ..)| *port == u16::from(to)),
+                rx_frame.iter().all(|(port, ..)| *port == u16::from(to)),
                 "{:?}",
                 outcome.dropped
             );
             let position = |frame: &Vec<u8>| expected.iter().position(|other| other == frame);
-            received.sort_by_key(|(_, frame, _)| position(frame));
+            rx_frame.sort_by_key(|(_, frame, _)| position(frame));
             assert_eq!(
-                received.into_iter().map(|(_, frame, _)| frame).collect::<Vec<_>>(),
+                rx_frame.into_iter().map(|(_, frame, _)| frame).collect::<Vec<_>>(),
                 expected
             );
         };
-        let [translated, original] = [(snat_address, snat_port), (inside, 1_000)];
+        let [translated, original] = [(snat_address, snat_port), (endpoint, 1_000)];
         let remote = (remote, 443);
-        let sent = fragments([mac(0), GATEWAY], [original, remote], 64);
-        cross(0, HOST, sent, fragments([GATEWAY, mac(HOST)], [translated, remote], 63));
-        let sent = fragments([mac(HOST), GATEWAY], [remote, translated], 64);
-        cross(HOST, 0, sent, fragments([GATEWAY, mac(0)], [remote, original], 63));
+        let tx_frame = fragments([mac(0), GATEWAY], [original, remote], 64);
+        cross(0, HOST, tx_frame, fragments([GATEWAY, mac(HOST)], [translated, remote], 63));
+        let tx_frame = fragments([mac(HOST), GATEWAY], [remote, translated], 64);
+        cross(HOST, 0, tx_frame, fragments([GATEWAY, mac(0)], [remote, original], 63));
     }
 }
 
@@ -257,25 +259,25 @@ fn too_big_error_quotes_the_untranslated_packet() {
         tables.ports.row_mut(HOST.into()).mtu = Mtu::new(1_400).unwrap();
     });
     let ends = [(address(0, false), 67), (ip(REMOTE[0]), 257)];
-    let long = packet([mac(0), GATEWAY], ends, protocol::UDP, &[7; 1_373]);
-    assert_eq!(too_big::reported(&bench.send(0, &long).only(0), &long), 1_400);
+    let segment = packet([mac(0), GATEWAY], ends, protocol::UDP, &[7; 1_373]);
+    assert_eq!(too_big::reported(&bench.send(0, &segment).only(0), &segment), 1_400);
 }
 
 #[test]
 fn partial_checksum_is_valid_after_snat() {
     let mut bench = Bench::with(add_egress_nat);
     let ends = [(address(0, false), 1_000), (ip(REMOTE[0]), 443)];
-    let whole = packet([mac(0), GATEWAY], ends, protocol::TCP, b"odd");
-    let mut frame = whole.clone();
+    let original = packet([mac(0), GATEWAY], ends, protocol::TCP, b"odd");
+    let mut frame = original.clone();
     let length = u16::try_from(frame.len() - 34).unwrap();
     let (source, destination) =
         (frame[26..30].try_into().unwrap(), frame[30..34].try_into().unwrap());
     let pseudo = dataplane::wire::checksum::pseudo_v4(source, destination, protocol::TCP, length);
     frame[50..52].copy_from_slice(&pseudo.fold().to_bytes());
     let offload = partial_checksum(34, 16);
-    let (_, received, _) = bench.send_with(0, &frame, offload).out.remove(0);
-    let ends = [(ip(SNAT_ADDRESSES[0]), source_port(&received)), ends[1]];
-    assert_eq!(received, with_ttl(packet([GATEWAY, mac(HOST)], ends, protocol::TCP, b"odd"), 63));
+    let (_, rx_frame, _) = bench.send_with(0, &frame, offload).out.remove(0);
+    let ends = [(ip(SNAT_ADDRESSES[0]), source_port(&rx_frame)), ends[1]];
+    assert_eq!(rx_frame, with_ttl(packet([GATEWAY, mac(HOST)], ends, protocol::TCP, b"odd"), 63));
 }
 
 #[test]
@@ -334,8 +336,8 @@ fn snat_entry_ends_when_its_network_loses_egress() {
         idle: IdleTimeout::TCP,
     };
     assert!(tables.serves(&connection));
-    let elsewhere = Connection { segment: SegmentId(67), ..connection };
-    assert!(!tables.serves(&elsewhere));
+    let other_network = Connection { segment: SegmentId(67), ..connection };
+    assert!(!tables.serves(&other_network));
     tables.exit = None;
     assert!(!tables.serves(&connection));
 }
@@ -345,7 +347,7 @@ fn trace_shows_the_snat_address() {
     let mut bench = Bench::with(add_egress_nat);
     let ends = [(address(0, false), 1_000), (ip(REMOTE[0]), 443)];
     let trace = bench.trace(0, &packet([mac(0), GATEWAY], ends, protocol::TCP, b""));
-    let snat_source = trace.iter().find_map(|trace| match trace {
+    let snat_source = trace.iter().find_map(|event| match event {
         TraceEvent::Masqueraded { new, .. } => Some(IpAddr::from(new.source.address)),
         _ => None,
     });

@@ -97,8 +97,8 @@ pub(crate) fn seal(peer: u32, number: u32, clear: &[u8], is_v6: bool) -> Vec<u8>
     let (spi, iv) = (direction.spi().to_u32().to_be_bytes(), u64::from(number).to_be_bytes());
     let icv = direction.key().seal(iv, &[&spi[..], &iv].concat(), &mut text);
     let mut frame = [headers, &spi, &number.to_be_bytes(), &iv, &text, &icv].concat();
-    let (length_at, protocol_at, uncounted) = if is_v6 { (18, 20, 54) } else { (16, 23, 14) };
-    let length = u16::try_from(frame.len() - uncounted).unwrap();
+    let (length_at, protocol_at, header_len) = if is_v6 { (18, 20, 54) } else { (16, 23, 14) };
+    let length = u16::try_from(frame.len() - header_len).unwrap();
     frame[length_at..][..2].copy_from_slice(&length.to_be_bytes());
     frame[protocol_at] = 50;
     frame
@@ -119,9 +119,9 @@ fn remote(peer: u8, ends: (&str, [&str; 2]), in_udp: bool) -> Bench {
         let unused_peer = if local.contains(':') { "2001:db8::99" } else { "192.0.2.99" };
         overlay(tables, remote[usize::from(peer)], [local, unused_peer], local.contains(':'));
         set_sealed(tables, true);
-        let direction = SaDirection::In(peer.into()).outbound(in_udp);
+        let sa = SaDirection::In(peer.into()).outbound(in_udp);
         change_tunnel(tables, TUNNELS[0], |tunnel| {
-            tunnel.sealing = Some(Arc::new(OutboundSet::new([direction])))
+            tunnel.sealing = Some(Arc::new(OutboundSet::new([sa])))
         });
         tables.inbound.insert(SaDirection::Out(peer.into()).inbound(TUNNELS[0]));
         let endpoint = 70 + peer;
@@ -158,13 +158,13 @@ fn frames_cross_the_underlay_encrypted() {
             });
             let mut remote = remote(0, ends, in_udp);
             for len in (0..67).chain([257, 1_350]) {
-                let out = udp(mac(0), mac(70), v4(0), len);
-                let sealed = local.send(0, &out).only(UNDERLAY.0);
-                assert!(!sealed.windows(7).any(|seen| seen == [7; 7]), "{len} bytes in clear");
-                assert_eq!(remote.send(UNDERLAY.0, &sealed).only(0), out);
-                let back = udp6(mac(70), mac(0), v6(70));
-                let sealed = remote.send(0, &back).only(UNDERLAY.0);
-                assert_eq!(local.send(UNDERLAY.0, &sealed).only(0), back);
+                let request = udp(mac(0), mac(70), v4(0), len);
+                let sealed = local.send(0, &request).only(UNDERLAY.0);
+                assert!(!sealed.windows(7).any(|bytes| bytes == [7; 7]), "{len} bytes in clear");
+                assert_eq!(remote.send(UNDERLAY.0, &sealed).only(0), request);
+                let reply = udp6(mac(70), mac(0), v6(70));
+                let sealed = remote.send(0, &reply).only(UNDERLAY.0);
+                assert_eq!(local.send(UNDERLAY.0, &sealed).only(0), reply);
             }
             assert_eq!(local.tunnels[0].tx_packets.read(), 69);
             assert_eq!(local.tunnels[0].rx_packets.read(), 69);
@@ -178,7 +178,7 @@ fn encrypted_network_neither_sends_nor_accepts_cleartext() {
     let mut bench = local();
     let clear = vxlan_from(PEERS[0], &from_70());
     assert_eq!(bench.send(UNDERLAY.0, &clear).dropped, ["cleartext"]);
-    // The same holds without any SA.
+    // Cleartext is also dropped without any SA.
     let mut bench = Bench::with(|tables| {
         overlay_over_v4(tables);
         set_sealed(tables, true);
@@ -199,18 +199,18 @@ fn encrypted_network_neither_sends_nor_accepts_cleartext() {
 #[test]
 fn sa_authorizes_only_the_endpoints_of_its_peer() {
     let mut bench = local();
-    let mut second = peer(1);
-    let valid = from_peer(&mut second, 1, 67);
+    let mut peer_b = peer(1);
+    let valid = from_peer(&mut peer_b, 1, 67);
     assert_eq!(bench.send(UNDERLAY.0, &valid).ports(), [0]);
     // The second peer claims the first peer's endpoint.
-    second.change(|tables| {
+    peer_b.change(|tables| {
         let identity = Identity::new(mac(70), [v4(70).into()]);
         tables.ports.row_mut(0).identity = Some(Arc::new(identity));
     });
-    let mut forged = from_peer(&mut second, 0, 67);
+    let mut forged = from_peer(&mut peer_b, 0, 67);
     assert_eq!(bench.send(UNDERLAY.0, &forged).dropped, ["spoofed_remote"]);
     // Forging the unauthenticated outer source address does not help.
-    forged = from_peer(&mut second, 0, 67);
+    forged = from_peer(&mut peer_b, 0, 67);
     forged[26..30].copy_from_slice(&[192, 0, 2, 12]);
     assert_eq!(bench.send(UNDERLAY.0, &forged).dropped, ["spoofed_remote"]);
     let mut translated = from_peer(&mut peer(0), 0, 67);
@@ -224,15 +224,15 @@ fn sa_authorizes_only_the_endpoints_of_its_peer() {
 
 #[test]
 fn replayed_forged_and_corrupt_packets_are_dropped() {
-    let (mut bench, mut first) = (local(), peer(0));
-    let oldest = from_peer(&mut first, 0, 67);
-    let packet = from_peer(&mut first, 0, 67);
+    let (mut bench, mut peer_a) = (local(), peer(0));
+    let oldest = from_peer(&mut peer_a, 0, 67);
+    let packet = from_peer(&mut peer_a, 0, 67);
     assert_eq!(bench.send(UNDERLAY.0, &packet).ports(), [0]);
     for _ in 0..3 {
         assert_eq!(bench.send(UNDERLAY.0, &packet).dropped, ["replayed"]);
     }
     let mut assert_refused = |change: &dyn Fn(&mut Vec<u8>), reason| {
-        let mut packet = from_peer(&mut first, 0, 67);
+        let mut packet = from_peer(&mut peer_a, 0, 67);
         change(&mut packet);
         bench.send(UNDERLAY.0, &packet).assert_dropped(reason);
     };
@@ -244,7 +244,7 @@ fn replayed_forged_and_corrupt_packets_are_dropped() {
     assert_refused(&|packet| packet[33] ^= 1, "not_tunneled");
     assert_refused(&|packet| packet[20] |= 0x20, "outer_fragment");
     for _ in 0..DEFAULT_SIZE {
-        let packet = from_peer(&mut first, 0, 0);
+        let packet = from_peer(&mut peer_a, 0, 0);
         assert_eq!(bench.send(UNDERLAY.0, &packet).ports(), [0]);
     }
     assert_eq!(bench.send(UNDERLAY.0, &oldest).dropped, ["too_old"]);
@@ -264,24 +264,24 @@ fn join_clear(tables: &mut Tables) {
 fn encrypted_and_cleartext_networks_share_a_peer() {
     let mut bench = local();
     bench.change(join_clear);
-    let (first, mut second) = (&mut peer(0), peer(1));
-    let inside = udp(mac(80), mac(3), v4(80), 67);
+    let (peer_a, mut peer_b) = (&mut peer(0), peer(1));
+    let inner_frame = udp(mac(80), mac(3), v4(80), 67);
     bench.send(3, &udp(mac(3), mac(80), v4(3), 67));
-    let clear = vxlan(PEERS[0], LOCAL, CLEAR_VNI, &inside);
-    assert_eq!(bench.send(UNDERLAY.0, &clear).only(3), inside);
+    let clear = vxlan(PEERS[0], LOCAL, CLEAR_VNI, &inner_frame);
+    assert_eq!(bench.send(UNDERLAY.0, &clear).only(3), inner_frame);
     let out = bench.send(3, &udp(mac(3), mac(80), v4(3), 67)).only(UNDERLAY.0);
     assert_eq!((out[23], &out[50..]), (17, &udp(mac(3), mac(80), v4(3), 67)[..]));
     // One batch in which dropped packets alternate with valid ones.
-    let recorded = from_peer(first, 0, 67);
+    let recorded = from_peer(peer_a, 0, 67);
     assert_eq!(bench.send(UNDERLAY.0, &recorded).ports(), [0]);
     let batch: Vec<_> = (0..201)
         .map(|number| match number % 7 {
             0 => clear.clone(),
-            1 | 2 => from_peer(first, 0, number),
+            1 | 2 => from_peer(peer_a, 0, number),
             3 => recorded.clone(),
             4 => vxlan_from(PEERS[0], &from_70()),
-            5 => from_peer(&mut second, 1, number),
-            _ => vxlan("192.0.2.99", LOCAL, VNI, &inside),
+            5 => from_peer(&mut peer_b, 1, number),
+            _ => vxlan("192.0.2.99", LOCAL, VNI, &inner_frame),
         })
         .map(|packet| (UNDERLAY.0, packet))
         .collect();
@@ -293,27 +293,27 @@ fn encrypted_and_cleartext_networks_share_a_peer() {
     let expected: Vec<_> =
         (0..201).filter(|number| [1, 2, 5].contains(&(number % 7))).map(|len| 42 + len).collect();
     assert_eq!(lengths(0), expected, "in the order in which they came");
-    assert_eq!(lengths(3), [inside.len(); 29]);
+    assert_eq!(lengths(3), [inner_frame.len(); 29]);
     assert_eq!(outcome.dropped, ["unknown_peer", "replayed", "cleartext"]);
     // Encrypted packets are accepted even if the network is not yet encrypted here.
     bench.change(|tables| set_sealed(tables, false));
-    assert_eq!(bench.send(UNDERLAY.0, &from_peer(first, 0, 67)).ports(), [0]);
+    assert_eq!(bench.send(UNDERLAY.0, &from_peer(peer_a, 0, 67)).ports(), [0]);
 }
 
 #[test]
 fn decrypted_packet_with_an_unknown_vni_is_dropped() {
-    let (mut bench, mut first) = (local(), peer(0));
+    let (mut bench, mut peer_a) = (local(), peer(0));
     bench.change(|tables| change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.networks.clear()));
-    let packet = from_peer(&mut first, 0, 67);
+    let packet = from_peer(&mut peer_a, 0, 67);
     assert_eq!(bench.send(UNDERLAY.0, &packet).dropped, ["unknown_vni"]);
 }
 
 #[test]
 fn esp_without_any_sa_has_an_unknown_spi() {
-    let (mut bench, mut first) = (local(), peer(0));
+    let (mut bench, mut peer_a) = (local(), peer(0));
     let spis: Vec<_> = bench.tables().inbound.iter().map(|sa| sa.spi).collect();
     bench.change(|tables| spis.into_iter().for_each(|spi| _ = tables.inbound.remove(spi)));
-    assert_eq!(bench.send(UNDERLAY.0, &from_peer(&mut first, 0, 67)).dropped, ["unknown_spi"]);
+    assert_eq!(bench.send(UNDERLAY.0, &from_peer(&mut peer_a, 0, 67)).dropped, ["unknown_spi"]);
 }
 
 #[test]
@@ -330,7 +330,7 @@ fn each_flooded_copy_is_encrypted_for_one_peer() {
 
 #[test]
 fn gso_packet_leaves_as_encrypted_segments() {
-    let (mut bench, mut first) = (local(), peer(0));
+    let (mut bench, mut peer_a) = (local(), peer(0));
     let mut frame = tcp(1, 70, 4 * 1_300 + 67);
     let pseudo = Sum::of(&frame[26..34]).combine(Sum::word(6)).combine(Sum::word(5_287));
     frame[50..52].copy_from_slice(&pseudo.fold().to_bytes());
@@ -339,7 +339,7 @@ fn gso_packet_leaves_as_encrypted_segments() {
     assert_eq!(outcome.ports(), [UNDERLAY.0; 5]);
     let mut payload = Vec::new();
     for (_, sealed, _) in &outcome.out {
-        payload.extend_from_slice(&first.send(UNDERLAY.0, sealed).only(0)[54..]);
+        payload.extend_from_slice(&peer_a.send(UNDERLAY.0, sealed).only(0)[54..]);
     }
     assert_eq!(payload, frame[54..]);
 }
@@ -348,14 +348,14 @@ fn gso_packet_leaves_as_encrypted_segments() {
 #[test]
 fn segments_are_encrypted_before_an_early_flush() {
     const SEGMENTS: usize = 321;
-    let (mut bench, mut first) = (local(), peer(0));
+    let (mut bench, mut peer_a) = (local(), peer(0));
     let frame = tcp(1, 70, SEGMENTS * 200);
     let offload = tcp4_gso(200, 34);
     let outcome = bench.send_with(1, &frame, offload);
     assert_eq!(outcome.dropped, ["port_full"], "the port's ring holds fewer frames");
     assert!(outcome.out.len() >= 128, "{}", outcome.out.len());
     for (_, sealed, _) in &outcome.out {
-        assert_eq!(first.send(UNDERLAY.0, sealed).ports(), [0]);
+        assert_eq!(peer_a.send(UNDERLAY.0, sealed).ports(), [0]);
     }
 }
 
@@ -381,13 +381,13 @@ fn encrypted_network_has_a_smaller_mtu_than_a_cleartext_one() {
 
 #[test]
 fn sequence_numbers_survive_table_updates() {
-    let (mut bench, mut first) = (local(), peer(0));
+    let (mut bench, mut peer_a) = (local(), peer(0));
     for _ in 0..67 {
         let sealed = bench.send(0, &udp(mac(0), mac(70), v4(0), 67)).only(UNDERLAY.0);
-        assert_eq!(first.send(UNDERLAY.0, &sealed).ports(), [0]);
+        assert_eq!(peer_a.send(UNDERLAY.0, &sealed).ports(), [0]);
         bench.change(|tables| tables.segments.row_mut(SegmentId(7).index()).ageing += 1);
-        first.change(|tables| tables.segments.row_mut(SegmentId(7).index()).ageing += 1);
-        assert_eq!(first.send(UNDERLAY.0, &sealed).dropped, ["replayed"]);
+        peer_a.change(|tables| tables.segments.row_mut(SegmentId(7).index()).ageing += 1);
+        assert_eq!(peer_a.send(UNDERLAY.0, &sealed).dropped, ["replayed"]);
     }
 }
 
@@ -396,11 +396,11 @@ fn sequence_numbers_survive_table_updates() {
 #[test]
 fn rekeying_loses_no_packet() {
     const ROUNDS: usize = 20;
-    let (mut bench, mut first) = (local(), peer(0));
+    let (mut bench, mut peer_a) = (local(), peer(0));
     let (mut in_flight, mut sent) = (Vec::new(), Vec::new());
     for epoch in 1..=60 {
         let direction = SaDirection::Out(67 * epoch);
-        first.change(|tables| tables.inbound.insert(direction.inbound(TUNNELS[0])));
+        peer_a.change(|tables| tables.inbound.insert(direction.inbound(TUNNELS[0])));
         bench.change(|tables| {
             let sa_set = Arc::new(OutboundSet::new([direction.outbound(false)]));
             change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.sealing = Some(sa_set));
@@ -411,29 +411,29 @@ fn rekeying_loses_no_packet() {
             let batch: Vec<_> = frames.iter().map(|frame| (0, frame.clone())).collect();
             let sealed = bench.send_all(&batch).out;
             let sealed = sealed.into_iter().map(|(port, packet, _)| (port, packet)).collect();
-            let arriving: Vec<_> = std::mem::replace(&mut in_flight, sealed);
-            if !arriving.is_empty() {
-                let arrived = first.send_all(&arriving).out;
+            let in_transit: Vec<_> = std::mem::replace(&mut in_flight, sealed);
+            if !in_transit.is_empty() {
+                let arrived = peer_a.send_all(&in_transit).out;
                 let arrived: Vec<_> = arrived.into_iter().map(|(_, frame, _)| frame).collect();
                 assert!(arrived == sent, "epoch {epoch}, round {round}");
             }
             sent = frames;
         }
         let old = SaDirection::Out(67 * (epoch - 1)).spi();
-        first.change(|tables| assert!(tables.inbound.remove(old).is_some()));
+        peer_a.change(|tables| assert!(tables.inbound.remove(old).is_some()));
     }
 }
 
 #[test]
 fn esp_does_not_allocate() {
-    let (mut bench, mut first) = (local(), peer(0));
-    let out = udp(mac(0), mac(70), v4(0), 67);
-    let sealed: Vec<_> = (0..67).map(|_| from_peer(&mut first, 0, 67)).collect();
+    let (mut bench, mut peer_a) = (local(), peer(0));
+    let request = udp(mac(0), mac(70), v4(0), 67);
+    let sealed: Vec<_> = (0..67).map(|_| from_peer(&mut peer_a, 0, 67)).collect();
     // Warm up, so that one-time allocations are not counted.
     bench.send(UNDERLAY.0, &sealed[0]);
-    bench.send(0, &out);
+    bench.send(0, &request);
     for sealed in &sealed[1..] {
-        for (port, frame) in [(UNDERLAY.0, sealed), (0, &out)] {
+        for (port, frame) in [(UNDERLAY.0, sealed), (0, &request)] {
             let mut batch = bench.batch(port, frame, 1);
             let before = allocations();
             bench.walk(&mut batch);
@@ -445,13 +445,13 @@ fn esp_does_not_allocate() {
 
 #[test]
 fn trace_shows_encryption_and_decryption() {
-    let (mut bench, mut first) = (local(), peer(0));
+    let (mut bench, mut peer_a) = (local(), peer(0));
     let trace = bench.trace(0, &udp(mac(0), mac(70), v4(0), 67));
     let spi = SaDirection::Out(0).spi();
     assert!(trace.contains(&TraceEvent::Sealed { spi, number: 1 }), "{trace:?}");
-    let packet = from_peer(&mut first, 0, 67);
+    let packet = from_peer(&mut peer_a, 0, 67);
     let trace = bench.trace(UNDERLAY.0, &packet);
-    let entered = |trace: &TraceEvent| match trace {
+    let entered = |event: &TraceEvent| match event {
         TraceEvent::Entered { port, len, .. } => Some((*port, *len as usize)),
         _ => None,
     };
@@ -465,36 +465,36 @@ fn trace_shows_encryption_and_decryption() {
 
 #[test]
 fn capture_shows_esp_packets_and_inner_frames() {
-    let (mut bench, mut first) = (local(), peer(0));
+    let (mut bench, mut peer_a) = (local(), peer(0));
     let mut recording =
         bench.capture(CaptureSpec { port: None, filter: Filter::ANY, snaplen: 2_048 });
-    let inside = udp(mac(70), mac(0), v4(70), 67);
-    let packet = from_peer(&mut first, 0, 67);
-    assert_eq!(bench.send(UNDERLAY.0, &packet).only(0), inside);
+    let inner_frame = udp(mac(70), mac(0), v4(70), 67);
+    let packet = from_peer(&mut peer_a, 0, 67);
+    assert_eq!(bench.send(UNDERLAY.0, &packet).only(0), inner_frame);
     assert_eq!(bench.send(UNDERLAY.0, &packet).dropped, ["replayed"]);
     let frame = udp(mac(0), mac(70), v4(0), 67);
     let out = bench.send(0, &frame).only(UNDERLAY.0);
-    let seen = records(&mut recording);
+    let captured = records(&mut recording);
     let expected = [
         (UNDERLAY, Event::Received, packet.clone()),
-        (TUNNELS[0], Event::Received, inside.clone()),
-        (PortId(0), Event::Sent, inside),
+        (TUNNELS[0], Event::Received, inner_frame.clone()),
+        (PortId(0), Event::Sent, inner_frame),
         (UNDERLAY, Event::Dropped(pipelines::drops::REPLAYED), packet),
         (PortId(0), Event::Received, frame.clone()),
         (TUNNELS[0], Event::Sent, frame),
         (UNDERLAY, Event::Sent, out),
     ];
-    assert_eq!(seen, expected);
+    assert_eq!(captured, expected);
     assert!(bench.stop_capturing());
 }
 
 #[test]
 fn iv_is_never_repeated() {
     let mut bench = local();
-    let mut seen = BTreeSet::new();
+    let mut ivs = BTreeSet::new();
     for number in 0..257 {
         let outcome = bench.send(0, &udp(mac(0), mac(70), v4(0), number));
-        assert!(seen.insert(outcome.only(UNDERLAY.0)[42..50].to_vec()));
+        assert!(ivs.insert(outcome.only(UNDERLAY.0)[42..50].to_vec()));
         bench.change(|_| ());
     }
 }

@@ -52,22 +52,22 @@ struct Frame {
 }
 
 #[test]
-fn fast_path_equals_the_walk_for_vxlan_over_ipv4() {
+fn fast_path_matches_slow_path_for_vxlan_over_ipv4() {
     compare((LOCAL, PEERS), false);
 }
 
 #[test]
-fn fast_path_equals_the_walk_for_vxlan_over_ipv6() {
+fn fast_path_matches_slow_path_for_vxlan_over_ipv6() {
     compare((LOCAL6, PEERS6), false);
 }
 
 #[test]
-fn fast_path_equals_the_walk_for_esp_over_ipv4() {
+fn fast_path_matches_slow_path_for_esp_over_ipv4() {
     compare((LOCAL, PEERS), true);
 }
 
 #[test]
-fn fast_path_equals_the_walk_for_esp_over_ipv6() {
+fn fast_path_matches_slow_path_for_esp_over_ipv6() {
     compare((LOCAL6, PEERS6), true);
 }
 
@@ -80,7 +80,7 @@ fn compare(hosts: Hosts, is_encrypted: bool) {
     };
     let mut benches = [(); 3].map(|()| Bench::with(tables));
     add_installer(&mut benches[2], false);
-    let first = benches.each_ref().map(Bench::tables);
+    let initial_tables = benches.each_ref().map(Bench::tables);
     let (events, _reader) = RingBuffer::new(1);
     benches[1].switch().follow(Some(Tracer::new(Filter::ANY, events)));
     let (steps, mut runner) = (steps(), TestRunner::deterministic());
@@ -103,8 +103,8 @@ fn compare(hosts: Hosts, is_encrypted: bool) {
                 forwarded += fast.out.len();
             }
             Step::Change(change) => {
-                for (bench, first) in benches.iter_mut().zip(&first) {
-                    bench.change(|tables| change.apply(tables, first));
+                for (bench, initial_tables) in benches.iter_mut().zip(&initial_tables) {
+                    bench.change(|tables| change.apply(tables, initial_tables));
                 }
             }
             Step::Wait(seconds) => {
@@ -116,14 +116,14 @@ fn compare(hosts: Hosts, is_encrypted: bool) {
         assert_eq!([&fast, &missed], [&walked; 2], "step {number}: {step:?}");
     }
     assert!(benches[1].is_traced());
-    let taken = benches.each_mut().map(|bench| bench.switch().fast_path_packets());
-    assert!(matches!(taken, [(4000..), 0, (2000..)]), "{taken:?}");
+    let fast_path_counts = benches.each_mut().map(|bench| bench.switch().fast_path_packets());
+    assert!(matches!(fast_path_counts, [(4000..), 0, (2000..)]), "{fast_path_counts:?}");
     let [fast, ..] = &benches;
-    let tunnelled = fast
+    let per_peer = fast
         .tunnels
         .each_ref()
         .map(|counters| counters.rx_packets.read().min(counters.tx_packets.read()));
-    assert!(forwarded > 4 * STEPS && tunnelled.iter().all(|count| *count > 300), "{tunnelled:?}");
+    assert!(forwarded > 4 * STEPS && per_peer.iter().all(|count| *count > 300), "{per_peer:?}");
 }
 
 impl Frame {
@@ -145,15 +145,15 @@ impl Frame {
         let mut frame = segment([mac(from), dst_mac], ends, self.flags, self.payload);
         let mut csum_start = if self.is_v6 { 54 } else { 34 };
         if is_remote {
-            let inner = frame.len();
+            let inner_len = frame.len();
             frame = vxlan(hosts.1[usize::from(from - 70)], hosts.0, VNI, &frame);
-            let outer = frame.len() - inner;
-            csum_start += u16::try_from(outer).unwrap();
+            let outer_len = frame.len() - inner_len;
+            csum_start += u16::try_from(outer_len).unwrap();
             // Without a UDP checksum, damage is not caught before the inner frame is parsed.
-            frame[outer - 10..outer - 8].fill(0);
+            frame[outer_len - 10..outer_len - 8].fill(0);
         }
-        if let Some((at, value)) = self.damage.filter(|(at, _)| *at < frame.len()) {
-            frame[at] = value;
+        if let Some((offset, value)) = self.damage.filter(|(offset, _)| *offset < frame.len()) {
+            frame[offset] = value;
         }
         if let Some(number) = sequence_number.filter(|_| is_remote && !self.is_clear) {
             return (

@@ -6,8 +6,8 @@ use dataplane::ids::{MacAddr, Mtu, PortId};
 use dataplane::offload::{Checksum, Gso, Offload};
 use pipelines::tables::Role;
 
-use crate::bench::{AGEING, Bench, ISOLATED, LEARNING, MAC_LIMIT, mac, v4};
-use crate::frames::{between, partial_checksum, tagged, tcp, tcp4_gso, udp};
+use crate::bench::{AGEING, Bench, ISOLATED, LEARNING, MAC_LIMIT, Outcome, mac, v4};
+use crate::frames::{between, partial_checksum, tagged, tcp, tcp_payload, tcp4_gso, udp};
 use crate::too_big;
 
 #[test]
@@ -100,11 +100,11 @@ fn egress_port_mtu_is_enforced() {
     for (to, mtu) in [(1, 257), (2, 9_000), (0, 1_500)] {
         let from = if to == 2 { 1 } else { 2 };
         for tags in [&[][..], &[0x8100], &[0x88a8, 0x8100]] {
-            let fits = tagged(&udp(mac(from), mac(to), v4(from), mtu - 28), tags);
-            assert_eq!(bench.send(from.into(), &fits).only(to.into()), fits);
+            let max_frame = tagged(&udp(mac(from), mac(to), v4(from), mtu - 28), tags);
+            assert_eq!(bench.send(from.into(), &max_frame).only(to.into()), max_frame);
             let too_long = tagged(&udp(mac(from), mac(to), v4(from), mtu - 27), tags);
-            let answer = bench.send(from.into(), &too_long).only(from.into());
-            assert_eq!(usize::from(too_big::reported(&answer, &too_long)), mtu);
+            let error = bench.send(from.into(), &too_long).only(from.into());
+            assert_eq!(usize::from(too_big::reported(&error, &too_long)), mtu);
         }
     }
 }
@@ -120,8 +120,8 @@ fn gso_packet_stays_whole_for_a_port_with_offload() {
     let outcome = bench.send_with(0, &frame, offload);
     assert_eq!(outcome.out, [(1, frame, offload)]);
     let (frame, offload) = gso_packet(0, 1, 60_000, 1_461);
-    let answer = bench.send_with(0, &frame, offload).only(0);
-    assert_eq!(too_big::reported(&answer, &frame), 1_500, "its segments are too long");
+    let error = bench.send_with(0, &frame, offload).only(0);
+    assert_eq!(too_big::reported(&error, &frame), 1_500, "its segments are too long");
 }
 
 #[test]
@@ -131,37 +131,29 @@ fn gso_packet_is_segmented_for_a_port_without_offload() {
     let outcome = bench.send_with(1, &frame, offload);
     assert_eq!(outcome.out.len(), 60_000_usize.div_ceil(1_448));
     assert!(outcome.out.iter().all(|(port, ..)| *port == 2));
-    let payload: Vec<u8> = outcome.out.iter().flat_map(|(_, out, _)| out[54..].to_vec()).collect();
-    assert_eq!(payload, frame[54..]);
+    let mut payload = Vec::new();
     for (_, segment, offload) in &outcome.out {
         assert_ne!(offload.checksum, Checksum::Partial);
-        let packet = etherparse::PacketHeaders::from_ethernet_slice(segment).unwrap();
-        let Some(etherparse::NetHeaders::Ipv4(ip, _)) = packet.net else { panic!("no IPv4") };
-        let tcp = packet.transport.unwrap().tcp().unwrap();
-        let sum = tcp.calc_checksum_ipv4(&ip, packet.payload.slice()).unwrap();
-        assert_eq!((ip.header_checksum, tcp.checksum), (ip.calc_header_checksum(), sum));
+        payload.extend_from_slice(tcp_payload(segment));
     }
+    assert_eq!(payload, frame[54..]);
     let (frame, offload) = gso_packet(1, 2, 60_000, 1_461);
-    let answer = bench.send_with(1, &frame, offload).only(1);
-    assert_eq!(too_big::reported(&answer, &frame), 1_500);
+    let error = bench.send_with(1, &frame, offload).only(1);
+    assert_eq!(too_big::reported(&error, &frame), 1_500);
 }
 
 #[test]
 fn offload_metadata_that_contradicts_the_headers_is_dropped() {
     let mut bench = Bench::new();
     let (frame, offload) = gso_packet(1, 2, 3_000, 1_448);
-    for wrong in [
+    for invalid in [
         Offload { gso: Gso::Tcp6, ..offload },
         Offload { gso: Gso::Udp, ..offload },
         Offload { csum_start: 30, ..offload },
         Offload { gso_size: 0, ..offload },
     ] {
-        let outcome = bench.send_with(1, &frame, wrong);
-        assert_eq!(
-            (outcome.ports(), &outcome.dropped[..]),
-            (vec![], &["bad_offload"][..]),
-            "{wrong:?}"
-        );
+        let Outcome { out, dropped, .. } = bench.send_with(1, &frame, invalid);
+        assert!(out.is_empty() && dropped == ["bad_offload"], "{invalid:?}: {dropped:?}");
     }
     let (tiny, offload) = gso_packet(1, 2, 60_000, 7);
     assert_eq!(bench.send_with(1, &tiny, offload).dropped, ["bad_offload"], "8,572 segments");

@@ -1,4 +1,4 @@
-//! Frames, made by etherparse.
+//! Builders of test frames, using etherparse.
 
 use std::net::IpAddr;
 
@@ -130,6 +130,16 @@ pub(crate) fn echo6(
     frame
 }
 
+/// The payload of a TCP segment over IPv4, after checking both checksums.
+pub(crate) fn tcp_payload(frame: &[u8]) -> &[u8] {
+    let packet = etherparse::PacketHeaders::from_ethernet_slice(frame).unwrap();
+    let Some(etherparse::NetHeaders::Ipv4(ip, _)) = packet.net else { panic!("no IPv4") };
+    let (tcp, payload) = (packet.transport.unwrap().tcp().unwrap(), packet.payload.slice());
+    let sum = tcp.calc_checksum_ipv4(&ip, payload).unwrap();
+    assert_eq!((ip.header_checksum, tcp.checksum), (ip.calc_header_checksum(), sum));
+    payload
+}
+
 /// A payload in which adjacent bytes differ.
 pub(crate) fn counting(len: usize) -> Vec<u8> {
     (0..len).map(|byte| u8::try_from(byte % 251).unwrap()).collect()
@@ -146,6 +156,12 @@ pub(crate) struct Neighbor {
 }
 
 impl Neighbor {
+    /// A valid solicitation from an endpoint.
+    pub(crate) fn solicitation(from: u8, target: [u8; 16]) -> Self {
+        let (source, option) = (mac(from), Some((1, mac(from))));
+        Self { kind: 135, source, from: v6(from), target, option, hop_limit: 255 }
+    }
+
     pub(crate) fn frame(&self) -> Vec<u8> {
         let mut body = self.target.to_vec();
         if let Some((kind, mac)) = self.option {
@@ -176,12 +192,12 @@ pub(crate) fn tagged(frame: &[u8], types: &[u16]) -> Vec<u8> {
 /// that receivers skip.
 pub(crate) fn behind_options(frame: &[u8], units: u8) -> Vec<u8> {
     let bytes = 8 * usize::from(units);
-    let mut longer = frame[..54].to_vec();
+    let mut extended = frame[..54].to_vec();
     let length = u16::from_be_bytes([frame[18], frame[19]]) + u16::from(units) * 8;
-    longer[18..20].copy_from_slice(&length.to_be_bytes());
-    longer[20] = 60;
-    longer.extend([frame[20], units - 1, 0x1e, u8::try_from(bytes - 4).unwrap()]);
-    longer.resize(54 + bytes, 0);
-    longer.extend(&frame[54..]);
-    longer
+    extended[18..20].copy_from_slice(&length.to_be_bytes());
+    extended[20] = 60;
+    extended.extend([frame[20], units - 1, 0x1e, u8::try_from(bytes - 4).unwrap()]);
+    extended.resize(54 + bytes, 0);
+    extended.extend(&frame[54..]);
+    extended
 }

@@ -20,7 +20,7 @@ const GATEWAYS: [&str; 2] = ["10.0.9.1", "fd00:9::1"];
 /// Gives the host routes to the subnets of ports 0 and 1. Port 6 has port 0's addresses in another network.
 pub(crate) fn add_routes(tables: &mut Tables) {
     let subnets = [("10.0.9.0", 24, GATEWAYS[0]), ("fd00:9::", 64, GATEWAYS[1])];
-    let route = |(at, length, gateway)| (Subnet::new((ip(at), length), Some(ip(gateway))), SECURED);
+    let route = |(net, len, gateway)| (Subnet::new((ip(net), len), Some(ip(gateway))), SECURED);
     Arc::make_mut(&mut tables.host).routes = Arc::new(subnets.map(route).into());
 }
 
@@ -43,9 +43,9 @@ fn packets_via_the_host_keep_their_addresses_and_ttl() {
     {
         let (endpoint, remote) = ((address(0, version == 1), 700), (to, 2049));
         for protocol in [TCP, UDP] {
-            let sent = packet([mac(0), GATEWAY], [endpoint, remote], protocol, b"odd");
+            let frame = packet([mac(0), GATEWAY], [endpoint, remote], protocol, b"odd");
             let expected = packet([GATEWAY, mac(HOST)], [endpoint, remote], protocol, b"odd");
-            assert_eq!(bench.send(0, &sent).only(HOST.into()), expected);
+            assert_eq!(bench.send(0, &frame).only(HOST.into()), expected);
             let reply = packet([mac(HOST), GATEWAY], [remote, endpoint], protocol, b"reply");
             let expected = packet([GATEWAY, mac(0)], [remote, endpoint], protocol, b"reply");
             assert_eq!(bench.send(HOST.into(), &reply).only(0), expected);
@@ -70,12 +70,12 @@ fn other_protocols_and_fragments_in_any_order_reach_the_kernel() {
 fn network_with_a_duplicate_subnet_uses_snat() {
     let mut bench = bench();
     let (endpoint, remote) = ((address(0, false), 50_000), (ip(REMOTE[0]), 443));
-    let sent =
+    let frame =
         bench.send(6, &packet([mac(6), GATEWAY], [endpoint, remote], UDP, b"?")).only(HOST.into());
-    assert_eq!(source(&sent), ip(SNAT_ADDRESSES[0]));
+    assert_eq!(source(&frame), ip(SNAT_ADDRESSES[0]));
     let reply = packet(
         [mac(HOST), GATEWAY],
-        [remote, (ip(SNAT_ADDRESSES[0]), source_port(&sent))],
+        [remote, (ip(SNAT_ADDRESSES[0]), source_port(&frame))],
         UDP,
         b"!",
     );
@@ -88,28 +88,28 @@ fn network_with_a_duplicate_subnet_uses_snat() {
 #[test]
 fn connection_from_before_the_host_route_keeps_snat() {
     let mut bench = Bench::with(add_egress_nat);
-    let from = |port| {
+    let datagram_from = |port| {
         packet([mac(0), GATEWAY], [(address(0, false), port), (ip(REMOTE[0]), 443)], UDP, b"?")
     };
-    let before = bench.send(0, &from(50_000)).only(HOST.into());
+    let translated = bench.send(0, &datagram_from(50_000)).only(HOST.into());
     bench.change(add_routes);
-    assert_eq!(bench.send(0, &from(50_000)).only(HOST.into()), before);
-    assert_eq!(source(&bench.send(0, &from(50_002)).only(HOST.into())), address(0, false));
+    assert_eq!(bench.send(0, &datagram_from(50_000)).only(HOST.into()), translated);
+    assert_eq!(source(&bench.send(0, &datagram_from(50_002)).only(HOST.into())), address(0, false));
 }
 
 #[test]
 fn dns_is_punted_and_an_internal_network_reaches_only_the_gateway() {
     let mut bench = bench();
-    let to =
+    let datagram_to =
         |to, port| packet([mac(0), GATEWAY], [(address(0, false), 67), (ip(to), port)], UDP, b"?");
-    let query = bench.send(0, &to(GATEWAYS[0], 53));
+    let query = bench.send(0, &datagram_to(GATEWAYS[0], 53));
     assert_eq!((query.ports(), query.punted), (vec![], 1));
     bench.change(|tables| {
         let routes = &mut tables.segments.row_mut(SECURED.index()).routes;
         *routes = routes.as_deref().map(|old| Arc::new(Routes { lead_out: false, ..old.clone() }));
     });
-    assert_eq!(bench.send(0, &to(GATEWAYS[0], 80)).ports(), [HOST.into()]);
-    assert_eq!(bench.send(0, &to(REMOTE[0], 80)).ports(), [0], "an ICMP error");
+    assert_eq!(bench.send(0, &datagram_to(GATEWAYS[0], 80)).ports(), [HOST.into()]);
+    assert_eq!(bench.send(0, &datagram_to(REMOTE[0], 80)).ports(), [0], "an ICMP error");
 }
 
 #[test]
@@ -120,9 +120,9 @@ fn host_reaches_no_remote_endpoint_and_endpoints_forge_no_vxlan() {
         add_routes(tables);
     });
     for unreachable in ["10.0.9.80", "10.0.9.99"] {
-        let sent =
+        let frame =
             packet([mac(HOST), GATEWAY], [(ip(GATEWAYS[0]), 67), (ip(unreachable), 80)], TCP, b"");
-        let error = bench.send(HOST.into(), &sent).only(HOST.into());
+        let error = bench.send(HOST.into(), &frame).only(HOST.into());
         assert_eq!((error[23], error[34], error[35]), (1, 3, 1), "host unreachable");
     }
     let to_peer = |port| {
@@ -139,8 +139,8 @@ fn host_reaches_no_remote_endpoint_and_endpoints_forge_no_vxlan() {
 fn packet_routed_between_networks_by_the_kernel_is_dropped() {
     let mut bench = bench();
     for source in [address(1, false), ip(SNAT_ADDRESSES[0])] {
-        let sent = packet([mac(HOST), GATEWAY], [(source, 67), (address(0, false), 80)], TCP, b"");
-        assert_eq!(bench.send(HOST.into(), &sent).ports(), [0_u16; 0], "{source}");
+        let frame = packet([mac(HOST), GATEWAY], [(source, 67), (address(0, false), 80)], TCP, b"");
+        assert_eq!(bench.send(HOST.into(), &frame).ports(), [0_u16; 0], "{source}");
     }
 }
 

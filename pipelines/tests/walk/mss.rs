@@ -1,7 +1,6 @@
 //! TCP MSS clamping through a tunnel, checked by etherparse.
 
 use dataplane::ids::Mtu;
-use dataplane::offload::{Checksum, Offload};
 use etherparse::{
     NetSlice, PacketBuilder, SlicedPacket, TcpHeader, TcpOptionElement, TcpSlice, TransportSlice,
 };
@@ -12,12 +11,12 @@ use proptest::prelude::*;
 use crate::bench::{Bench, TUNNELS, UNDERLAY, mac, v4, v6};
 use crate::overlay::{PEERS, overlay_over_v4, vxlan_from};
 
-fn syn(from: u8, to: u8, ipv6: bool, change: impl FnOnce(&mut TcpHeader)) -> Vec<u8> {
+fn syn(from: u8, to: u8, is_v6: bool, change: impl FnOnce(&mut TcpHeader)) -> Vec<u8> {
     let mut header = TcpHeader::new(67, 257, 1, 512);
     header.syn = true;
     change(&mut header);
     let ethernet = PacketBuilder::ethernet2(mac(from).0, mac(to).0);
-    let builder = match ipv6 {
+    let builder = match is_v6 {
         true => ethernet.ipv6(v6(from), v6(to), 64),
         false => ethernet.ipv4(v4(from), v4(to), 64),
     };
@@ -56,26 +55,24 @@ fn mss_of(frame: &[u8]) -> Option<u16> {
     })
 }
 
-fn bench() -> Bench {
-    Bench::with(overlay_over_v4)
-}
-
 /// The inner frame that is sent to the peer.
-fn out(bench: &mut Bench, frame: &[u8]) -> Vec<u8> {
+fn sent_inner(bench: &mut Bench, frame: &[u8]) -> Vec<u8> {
     bench.send(0, frame).only(UNDERLAY.0)[50..].to_vec()
 }
 
 #[test]
 fn mss_is_clamped_to_the_tunnel_mtu() {
-    let mut bench = bench();
-    for (ipv6, max) in [(false, 1_410), (true, 1_390)] {
-        for (mss, expected) in [(1_460, max), (max + 1, max), (max, max), (536, 536), (0, 0)] {
+    let mut bench = Bench::with(overlay_over_v4);
+    for (is_v6, limit) in [(false, 1_410), (true, 1_390)] {
+        for (mss, expected) in
+            [(1_460, limit), (limit + 1, limit), (limit, limit), (536, 536), (0, 0)]
+        {
             for ack in [false, true] {
-                let frame = syn(0, 70, ipv6, |header| {
+                let frame = syn(0, 70, is_v6, |header| {
                     with_mss(mss)(header);
                     header.ack = ack;
                 });
-                assert_eq!(mss_of(&out(&mut bench, &frame)), Some(expected));
+                assert_eq!(mss_of(&sent_inner(&mut bench, &frame)), Some(expected));
             }
         }
     }
@@ -83,22 +80,22 @@ fn mss_is_clamped_to_the_tunnel_mtu() {
 
 #[test]
 fn mss_from_a_peer_is_clamped_to_both_ports() {
-    for (mtu, max) in [(1_500, 1_410), (1_400, 1_360)] {
+    for (mtu, limit) in [(1_500, 1_410), (1_400, 1_360)] {
         let mut bench = Bench::with(|tables: &mut Tables| {
             overlay_over_v4(tables);
             tables.ports.row_mut(1).mtu = Mtu::new(mtu).unwrap();
         });
         let frame = syn(70, 1, false, with_mss(8_960));
         let packet = vxlan_from(PEERS[0], &frame);
-        assert_eq!(mss_of(&bench.send(UNDERLAY.0, &packet).only(1)), Some(max));
+        assert_eq!(mss_of(&bench.send(UNDERLAY.0, &packet).only(1)), Some(limit));
     }
 }
 
 #[test]
 fn mss_is_unchanged_without_syn_or_tunnel() {
-    let mut bench = bench();
-    let local = syn(0, 1, false, with_mss(8_960));
-    assert_eq!(bench.send(0, &local).only(1), local);
+    let mut bench = Bench::with(overlay_over_v4);
+    let local_syn = syn(0, 1, false, with_mss(8_960));
+    assert_eq!(bench.send(0, &local_syn).only(1), local_syn);
     for change in [
         |header: &mut TcpHeader| header.syn = false,
         |header: &mut TcpHeader| {
@@ -109,26 +106,25 @@ fn mss_is_unchanged_without_syn_or_tunnel() {
             with_mss(8_960)(header);
             change(header);
         });
-        assert_eq!(out(&mut bench, &frame), frame);
+        assert_eq!(sent_inner(&mut bench, &frame), frame);
     }
 }
 
 #[test]
 fn clamping_keeps_a_partial_checksum_valid() {
-    let mut bench = bench();
+    let mut bench = Bench::with(overlay_over_v4);
     let mut frame = syn(1, 70, false, with_mss(1_460));
-    let expected_sum = syn(1, 70, false, with_mss(1_410));
+    let expected = syn(1, 70, false, with_mss(1_410));
     let pseudo = dataplane::wire::checksum::pseudo_v4(v4(1), v4(70), 6, 28).fold();
     frame[50..52].copy_from_slice(&pseudo.to_bytes());
-    let (checksum, csum_start, csum_offset) = (Checksum::Partial, 34, 16);
-    let offload = Offload { checksum, csum_start, csum_offset, ..Offload::PLAIN };
-    let out = bench.send_with(1, &frame, offload).only(UNDERLAY.0);
-    assert_eq!(out[50..], expected_sum);
+    let offload = crate::frames::partial_checksum(34, 16);
+    let sent_inner = bench.send_with(1, &frame, offload).only(UNDERLAY.0);
+    assert_eq!(sent_inner[50..], expected);
 }
 
 #[test]
 fn trace_shows_the_clamped_mss() {
-    let mut bench = bench();
+    let mut bench = Bench::with(overlay_over_v4);
     let trace = bench.trace(0, &syn(0, 70, false, with_mss(1_460)));
     assert!(trace.contains(&TraceEvent::Clamped(1_410)), "{trace:?}");
 }
@@ -156,18 +152,18 @@ proptest! {
         if corruption == 0 {
             frame[46] = 0xf0;
         }
-        let out = out(&mut bench, &frame);
-        prop_assert_eq!(out.len(), frame.len());
+        let sent_inner = sent_inner(&mut bench, &frame);
+        prop_assert_eq!(sent_inner.len(), frame.len());
         if corruption == 0 {
             if options.len() < 40 {
-                prop_assert_eq!(out, frame);
+                prop_assert_eq!(sent_inner, frame);
             }
             return Ok(());
         }
         // The sender's port has an MTU of 1,500 bytes.
-        let max = mtu.clamp(150, 1_500) - 40;
-        let read = |frame: &[u8]| -> Vec<_> { segment(frame).options_iterator().collect() };
-        let (before, after) = (read(&frame), read(&out));
+        let limit = mtu.clamp(150, 1_500) - 40;
+        let options_of = |frame: &[u8]| -> Vec<_> { segment(frame).options_iterator().collect() };
+        let (before, after) = (options_of(&frame), options_of(&sent_inner));
         let is_valid = before.iter().all(Result::is_ok);
         prop_assert_eq!(before.len(), after.len());
         for (before, after) in before.into_iter().zip(after) {
@@ -175,7 +171,7 @@ proptest! {
             match (before, after) {
                 (Ok(MaximumSegmentSize(old)), Ok(MaximumSegmentSize(new))) => {
                     // etherparse is stricter about other options than the pipeline.
-                    prop_assert!(new == old.min(max) || !is_valid && new == old);
+                    prop_assert!(new == old.min(limit) || !is_valid && new == old);
                 }
                 (before, after) => prop_assert_eq!(before, after),
             }

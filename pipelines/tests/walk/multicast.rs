@@ -43,10 +43,6 @@ fn packet(source: (MacAddr, [u8; 4]), group: Ipv4Addr, number: IpNumber, bytes: 
     frame
 }
 
-fn datagram(group: Ipv4Addr) -> Vec<u8> {
-    datagram_of(0, group)
-}
-
 fn report(source: (MacAddr, [u8; 4])) -> Vec<u8> {
     packet(source, igmp::V3_ROUTERS, IpNumber::IGMP, &[igmp::REPORT_V3, 0, 0, 0, 0, 0, 0, 0])
 }
@@ -54,22 +50,22 @@ fn report(source: (MacAddr, [u8; 4])) -> Vec<u8> {
 #[test]
 fn group_reaches_members_and_router_ports_once() {
     let mut bench = Bench::with(snooped);
-    assert_eq!(bench.send(0, &datagram(GROUP)).ports(), [1, 2, UNDERLAY.0]);
-    assert_eq!(bench.send(0, &datagram(UNJOINED_GROUP)).ports(), [2]);
-    assert_eq!(bench.send(2, &datagram_of(2, UNJOINED_GROUP)).dropped, ["no_receiver"]);
+    assert_eq!(bench.send(0, &datagram(0, GROUP)).ports(), [1, 2, UNDERLAY.0]);
+    assert_eq!(bench.send(0, &datagram(0, UNJOINED_GROUP)).ports(), [2]);
+    assert_eq!(bench.send(2, &datagram(2, UNJOINED_GROUP)).dropped, ["no_receiver"]);
 }
 
-fn datagram_of(port: u8, group: Ipv4Addr) -> Vec<u8> {
+fn datagram(port: u8, group: Ipv4Addr) -> Vec<u8> {
     packet((mac(port), v4(port)), group, IpNumber::UDP, &[0; 67])
 }
 
 #[test]
 fn link_local_multicast_and_broadcast_are_flooded() {
     let mut bench = Bench::with(snooped);
-    let all = [1, 2, UNDERLAY.0, UNDERLAY.0];
-    assert_eq!(bench.send(0, &datagram(LINK_LOCAL_GROUP)).ports(), all);
+    let all_ports = [1, 2, UNDERLAY.0, UNDERLAY.0];
+    assert_eq!(bench.send(0, &datagram(0, LINK_LOCAL_GROUP)).ports(), all_ports);
     let broadcast = udp(mac(0), MacAddr::BROADCAST, v4(0), 67);
-    assert_eq!(bench.send(0, &broadcast).ports(), all);
+    assert_eq!(bench.send(0, &broadcast).ports(), all_ports);
 }
 
 #[test]
@@ -82,15 +78,15 @@ fn multicast_from_a_peer_reaches_no_other_peer() {
 #[test]
 fn igmp_reports_are_punted_within_a_per_port_limit() {
     let mut bench = Bench::with(snooped);
-    for without_address in [v4(0), [0; 4]] {
-        let outcome = bench.send(0, &report((mac(0), without_address)));
+    for source in [v4(0), [0; 4]] {
+        let outcome = bench.send(0, &report((mac(0), source)));
         assert_eq!((outcome.punted, outcome.ports(), &outcome.dropped[..]), (1, vec![], &[][..]));
     }
     assert_eq!(bench.send(0, &report((mac(0), v4(0)))).dropped, ["punt_limit"]);
-    assert_eq!(bench.send(1, &report((mac(1), v4(1)))).punted, 1, "each port has its ip_of limit");
+    assert_eq!(bench.send(1, &report((mac(1), v4(1)))).punted, 1, "each port has its own limit");
     assert_eq!(bench.send(0, &report((mac(0), v4(1)))).dropped, ["spoofed_ip"]);
-    let other = packet((mac(0), v4(0)), LINK_LOCAL_GROUP, IpNumber::IGMP, &[0x13; 8]);
-    assert_eq!(bench.send(0, &other).ports().len(), 4, "of another protocol");
+    let non_membership = packet((mac(0), v4(0)), LINK_LOCAL_GROUP, IpNumber::IGMP, &[0x13; 8]);
+    assert_eq!(bench.send(0, &non_membership).ports().len(), 4, "of another protocol");
 }
 
 /// A kernel's link-local address may be random (RFC 7217).
@@ -98,19 +94,20 @@ fn igmp_reports_are_punted_within_a_per_port_limit() {
 fn mld_reports_are_accepted_from_any_link_local_address() {
     let mut bench = Bench::with(snooped);
     let mut send = |source: [u16; 8], kind: u8| {
-        let (source, all) = (Ipv6Addr::from(source), Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0x16));
+        let (source, all_routers) =
+            (Ipv6Addr::from(source), Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0x16));
         let mut body = [0; 8];
         body[0] = kind;
         let builder = PacketBuilder::ethernet2(mac(0).0, [0x33, 0x33, 0, 0, 0, 0x16]);
         let mut frame = Vec::new();
-        let builder = builder.ipv6(source.octets(), all.octets(), 1);
+        let builder = builder.ipv6(source.octets(), all_routers.octets(), 1);
         builder.write(&mut frame, IpNumber::IPV6_ICMP, &body).unwrap();
         bench.send(0, &frame)
     };
-    let random = [0xfe80, 0, 0, 0, 67, 257, 67, 257];
-    assert_eq!(send(random, mld::REPORT_V2).punted, 1);
-    assert_eq!(send(random, mld::QUERY).dropped, ["spoofed_ip"]);
-    assert_eq!(send(random, 128).dropped, ["spoofed_ip"], "an echo");
+    let random_address = [0xfe80, 0, 0, 0, 67, 257, 67, 257];
+    assert_eq!(send(random_address, mld::REPORT_V2).punted, 1);
+    assert_eq!(send(random_address, mld::QUERY).dropped, ["spoofed_ip"]);
+    assert_eq!(send(random_address, 128).dropped, ["spoofed_ip"], "an echo");
     assert_eq!(send([0xfd00, 0, 0, 0, 0, 0, 0, 67], mld::REPORT_V2).dropped, ["spoofed_ip"]);
 }
 
@@ -127,8 +124,8 @@ fn peers_may_send_proxy_reports_and_queries() {
     let datagram = packet((SNOOPING_MAC, [0; 4]), GROUP, IpNumber::UDP, &[0; 67]);
     assert_eq!(from_peer(&datagram).dropped, ["spoofed_remote"]);
     bench.change(|tables| tables.segments.row_mut(SECURED.index()).snooping = None);
-    let unsnooped = bench.send(UNDERLAY.0, &vxlan_from(PEERS[0], &query));
-    assert_eq!(unsnooped.dropped, ["spoofed_remote"], "snooping is off");
+    let outcome = bench.send(UNDERLAY.0, &vxlan_from(PEERS[0], &query));
+    assert_eq!(outcome.dropped, ["spoofed_remote"], "snooping is off");
 }
 
 #[test]

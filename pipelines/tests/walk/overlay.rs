@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use dataplane::ids::{MacAddr, Mtu, PortId, SegmentId, Vni};
+use dataplane::ids::{MacAddr, Mtu, PortId, Vni};
 
 use dataplane::wire::checksum::Sum;
 use etherparse::{ArpOperation, NetSlice, SlicedPacket, TransportSlice};
@@ -18,7 +18,9 @@ use pipelines::tables::tunnels::{Network, Tunnel, Underlay};
 use pipelines::tables::{Bars, Port, Role, Tables, Unknown};
 
 use crate::bench::{Bench, LEARNING, SECURED, TUNNELS, UNDERLAY, mac, v4, v6};
-use crate::frames::{Neighbor as Discovery, arp, ip_headers, tcp, tcp4_gso, udp, udp6};
+use crate::frames::{
+    Neighbor as Discovery, arp, ip_headers, tcp, tcp_payload, tcp4_gso, udp, udp6,
+};
 use crate::routing::ip;
 
 pub(crate) const VNI: u32 = 4097;
@@ -95,10 +97,6 @@ pub(crate) fn records(recording: &mut Recording) -> Vec<(PortId, Event, Vec<u8>)
     std::iter::from_fn(next).collect()
 }
 
-fn bench() -> Bench {
-    Bench::with(overlay_over_v4)
-}
-
 pub(crate) fn vxlan(from: &str, to: &str, vni: u32, inner: &[u8]) -> Vec<u8> {
     let mut payload = vec![0x08, 0, 0, 0];
     payload.extend_from_slice(&(vni << 8).to_be_bytes());
@@ -145,17 +143,17 @@ fn inner(frame: &[u8], from: &str, to: &str) -> Vec<u8> {
 
 #[test]
 fn frame_for_a_remote_endpoint_is_encapsulated() {
-    let mut bench = bench();
+    let mut bench = Bench::with(overlay_over_v4);
     let frame = udp(mac(0), mac(70), v4(0), 67);
-    let out = bench.send(0, &frame).only(UNDERLAY.0);
-    assert_eq!((&out[..6], &out[6..12]), (&MACS.1.0[..], &MACS.0.0[..]));
-    assert_eq!(inner(&out, LOCAL, PEERS[0]), frame);
-    assert_eq!(out[40..42], [0, 0], "no checksum");
+    let output = bench.send(0, &frame).only(UNDERLAY.0);
+    assert_eq!((&output[..6], &output[6..12]), (&MACS.1.0[..], &MACS.0.0[..]));
+    assert_eq!(inner(&output, LOCAL, PEERS[0]), frame);
+    assert_eq!(output[40..42], [0, 0], "no checksum");
     assert_eq!(bench.tunnels[0].tx_packets.read(), 1);
     assert_eq!(bench.tunnels[0].tx_bytes.read(), frame.len() as u64);
-    let other = udp(mac(0), mac(71), v4(0), 257);
-    let out = bench.send(0, &other).only(UNDERLAY.0);
-    assert_eq!(inner(&out, LOCAL, PEERS[1]), other);
+    let second_frame = udp(mac(0), mac(71), v4(0), 257);
+    let output = bench.send(0, &second_frame).only(UNDERLAY.0);
+    assert_eq!(inner(&output, LOCAL, PEERS[1]), second_frame);
 }
 
 #[test]
@@ -164,9 +162,9 @@ fn outer_udp_checksums_are_valid() {
         let mut bench = Bench::with(|tables| overlay(tables, local, peer, true));
         for length in [0, 1, 66, 67, 257, 1_400] {
             let frame = udp(mac(0), mac(70), v4(0), length);
-            let out = bench.send(0, &frame).only(UNDERLAY.0);
-            assert_eq!(inner(&out, local, peer[0]), frame);
-            let packet = SlicedPacket::from_ethernet(&out).unwrap();
+            let output = bench.send(0, &frame).only(UNDERLAY.0);
+            assert_eq!(inner(&output, local, peer[0]), frame);
+            let packet = SlicedPacket::from_ethernet(&output).unwrap();
             let Some(TransportSlice::Udp(udp)) = packet.transport else { panic!("no UDP") };
             let (header, payload) = (udp.to_header(), udp.payload());
             let expected_sum = match packet.net {
@@ -180,8 +178,8 @@ fn outer_udp_checksums_are_valid() {
             };
             assert_eq!(header.checksum, expected_sum.unwrap());
             // A received packet with a checksum is accepted too.
-            let back = vxlan(peer[0], local, VNI, &from_70());
-            assert_eq!(bench.send(UNDERLAY.0, &back).only(1), from_70());
+            let reply = vxlan(peer[0], local, VNI, &from_70());
+            assert_eq!(bench.send(UNDERLAY.0, &reply).only(1), from_70());
         }
     }
 }
@@ -197,69 +195,63 @@ fn vxlan_packet_from_a_peer_reaches_the_endpoint() {
         // Ethernet padding is ignored.
         packet.extend_from_slice(&[0; 67]);
         assert_eq!(bench.send(UNDERLAY.0, &packet).only(1), from_70());
-        let second = udp6(mac(71), mac(1), v6(71));
-        let mut packet = vxlan(peer[1], local, VNI, &second);
+        let inner_frame = udp6(mac(71), mac(1), v6(71));
+        let mut packet = vxlan(peer[1], local, VNI, &inner_frame);
         // Clear the checksum, which covers the reserved bits. The kernel's VXLAN device rejects them too.
-        let udp = packet.len() - second.len() - 16;
+        let udp = packet.len() - inner_frame.len() - 16;
         packet[udp + 6..udp + 8].fill(0);
-        assert_eq!(bench.send(UNDERLAY.0, &packet).only(1), second);
-        for (at, bit) in [(8, 0x80), (8, 0x01), (9, 0x40), (11, 0x01), (15, 0x01)] {
+        assert_eq!(bench.send(UNDERLAY.0, &packet).only(1), inner_frame);
+        for (offset, bit) in [(8, 0x80), (8, 0x01), (9, 0x40), (11, 0x01), (15, 0x01)] {
             let mut reserved = packet.clone();
-            reserved[udp + at] |= bit;
+            reserved[udp + offset] |= bit;
             let outcome = bench.send(UNDERLAY.0, &reserved);
-            assert_eq!((outcome.ports().len(), outcome.dropped.len()), (0, 1), "byte {at}");
+            assert_eq!((outcome.ports().len(), outcome.dropped.len()), (0, 1), "byte {offset}");
         }
     }
 }
 
 #[test]
 fn forged_and_malformed_vxlan_packets_are_dropped() {
-    let mut bench = bench();
+    let mut bench = Bench::with(overlay_over_v4);
     let mut assert_refused =
         |packet: &[u8], reason| bench.send(UNDERLAY.0, packet).assert_dropped(reason);
     assert_refused(&vxlan("192.0.2.99", LOCAL, VNI, &from_70()), "unknown_peer");
     assert_refused(&vxlan(PEERS[0], LOCAL, VNI + 1, &from_70()), "unknown_vni");
-    assert_refused(&vxlan(PEERS[1], LOCAL, VNI, &from_70()), "spoofed_remote");
-    assert_refused(&vxlan(PEERS[0], LOCAL, VNI, &udp(mac(0), mac(1), v4(0), 67)), "spoofed_remote");
-    assert_refused(
-        &vxlan(PEERS[0], LOCAL, VNI, &udp(mac(70), mac(1), v4(0), 67)),
-        "spoofed_remote",
-    );
-    assert_refused(&vxlan(PEERS[0], LOCAL, VNI, &udp6(mac(70), mac(1), v6(71))), "spoofed_remote");
+    assert_refused(&vxlan_from(PEERS[1], &from_70()), "spoofed_remote");
+    assert_refused(&vxlan_from(PEERS[0], &udp(mac(0), mac(1), v4(0), 67)), "spoofed_remote");
+    assert_refused(&vxlan_from(PEERS[0], &udp(mac(70), mac(1), v4(0), 67)), "spoofed_remote");
+    assert_refused(&vxlan_from(PEERS[0], &udp6(mac(70), mac(1), v6(71))), "spoofed_remote");
     let claim = arp(ArpOperation::REQUEST, mac(70), (mac(70), v4(71)), v4(1));
-    assert_refused(&vxlan(PEERS[0], LOCAL, VNI, &claim), "spoofed_remote");
+    assert_refused(&vxlan_from(PEERS[0], &claim), "spoofed_remote");
     assert_refused(&vxlan(PEERS[0], "192.0.2.14", VNI, &from_70()), "not_tunneled");
     assert_refused(&from_70(), "not_tunneled");
-    assert_refused(&vxlan(PEERS[0], LOCAL, VNI, &[7; 13]), "runt");
-    assert_refused(
-        &vxlan(PEERS[0], LOCAL, VNI, &udp(mac(70), mac(71), v4(70), 67)),
-        "split_horizon",
-    );
-    let good = vxlan(PEERS[0], LOCAL, VNI, &from_70());
-    let mut without_network = good.clone();
+    assert_refused(&vxlan_from(PEERS[0], &[7; 13]), "runt");
+    assert_refused(&vxlan_from(PEERS[0], &udp(mac(70), mac(71), v4(70), 67)), "split_horizon");
+    let valid_packet = vxlan_from(PEERS[0], &from_70());
+    let mut without_network = valid_packet.clone();
     without_network[40..42].fill(0);
     without_network[42] = 0;
     assert_refused(&without_network, "not_tunneled");
-    let mut damaged = good.clone();
-    damaged[good.len() - 1] ^= 1;
+    let mut damaged = valid_packet.clone();
+    damaged[valid_packet.len() - 1] ^= 1;
     assert_refused(&damaged, "outer_checksum");
-    let mut fragment = good.clone();
+    let mut fragment = valid_packet.clone();
     fragment[20] |= 0x20;
     assert_refused(&fragment, "outer_fragment");
     for length in [15, u16::MAX] {
-        let mut wrong = good.clone();
-        wrong[38..40].copy_from_slice(&length.to_be_bytes());
-        assert_refused(&wrong, "malformed");
+        let mut bad_length = valid_packet.clone();
+        bad_length[38..40].copy_from_slice(&length.to_be_bytes());
+        assert_refused(&bad_length, "malformed");
     }
-    for length in 0..good.len() {
-        let outcome = bench.send(UNDERLAY.0, &good[..length]);
+    for length in 0..valid_packet.len() {
+        let outcome = bench.send(UNDERLAY.0, &valid_packet[..length]);
         assert_eq!((outcome.ports(), outcome.dropped.len()), (vec![], 1), "{length} bytes");
     }
 }
 
 #[test]
 fn flood_reaches_peers_with_split_horizon() {
-    let mut bench = bench();
+    let mut bench = Bench::with(overlay_over_v4);
     let request = arp(ArpOperation::REQUEST, mac(0), (mac(0), v4(0)), v4(99));
     let outcome = bench.send(0, &request);
     assert_eq!(outcome.ports(), [1, 2, UNDERLAY.0, UNDERLAY.0]);
@@ -267,33 +259,33 @@ fn flood_reaches_peers_with_split_horizon() {
         assert_eq!(inner(&outcome.out[number].1, LOCAL, peer), request);
     }
     let request = arp(ArpOperation::REQUEST, mac(70), (mac(70), v4(70)), v4(99));
-    let outcome = bench.send(UNDERLAY.0, &vxlan(PEERS[0], LOCAL, VNI, &request));
+    let outcome = bench.send(UNDERLAY.0, &vxlan_from(PEERS[0], &request));
     assert_eq!(outcome.ports(), [0, 1, 2]);
 }
 
 #[test]
 fn storm_control_is_per_peer() {
-    let mut bench = bench();
+    let mut bench = Bench::with(overlay_over_v4);
     bench.change(|tables| {
         tables.ports.row_mut(TUNNELS[0].index()).storm = Some(Arc::new(RateLimiter::new(20)));
     });
     let broadcast = |from: u8| udp(mac(from), MacAddr::BROADCAST, v4(from), 67);
     let unknown = udp(mac(70), mac(99), v4(70), 67);
     for flooded in [broadcast(70), unknown.clone()] {
-        let outcome = bench.send(UNDERLAY.0, &vxlan(PEERS[0], LOCAL, VNI, &flooded));
+        let outcome = bench.send(UNDERLAY.0, &vxlan_from(PEERS[0], &flooded));
         assert_eq!(outcome.ports(), [0, 1, 2]);
     }
     for flooded in [broadcast(70), unknown] {
         bench.send(UNDERLAY.0, &vxlan_from(PEERS[0], &flooded)).assert_dropped("storm");
     }
-    assert_eq!(bench.send(UNDERLAY.0, &vxlan(PEERS[0], LOCAL, VNI, &from_70())).ports(), [1]);
-    let other = vxlan(PEERS[1], LOCAL, VNI, &broadcast(71));
+    assert_eq!(bench.send(UNDERLAY.0, &vxlan_from(PEERS[0], &from_70())).ports(), [1]);
+    let other = vxlan_from(PEERS[1], &broadcast(71));
     assert_eq!(bench.send(UNDERLAY.0, &other).ports(), [0, 1, 2]);
 }
 
 #[test]
 fn arp_and_nd_for_known_addresses_are_answered_locally() {
-    let mut bench = bench();
+    let mut bench = Bench::with(overlay_over_v4);
     let request = arp(ArpOperation::REQUEST, mac(0), (mac(0), v4(0)), v4(70));
     let reply = bench.send(0, &request).only(0);
     let packet = SlicedPacket::from_ethernet(&reply).unwrap();
@@ -301,21 +293,14 @@ fn arp_and_nd_for_known_addresses_are_answered_locally() {
     assert_eq!(arp_slice.operation(), ArpOperation::REPLY);
     assert_eq!(arp_slice.sender_hw_addr(), mac(70).0);
     assert_eq!(arp_slice.target_hw_addr(), mac(0).0);
-    let solicitation = Discovery {
-        kind: 135,
-        source: mac(0),
-        from: v6(0),
-        target: v6(71),
-        option: Some((1, mac(0))),
-        hop_limit: 255,
-    };
+    let solicitation = Discovery::solicitation(0, v6(71));
     let reply = bench.send(0, &solicitation.frame()).only(0);
     assert_eq!(reply[54], 136, "an advertisement");
     assert_eq!(reply[6..12], mac(71).0);
     assert_eq!(reply[58] & 0x80, 0, "the router flag is clear");
     // A peer's request is flooded, since the peer has already answered for the addresses that it knows.
     let request = arp(ArpOperation::REQUEST, mac(70), (mac(70), v4(70)), v4(71));
-    let outcome = bench.send(UNDERLAY.0, &vxlan(PEERS[0], LOCAL, VNI, &request));
+    let outcome = bench.send(UNDERLAY.0, &vxlan_from(PEERS[0], &request));
     assert_eq!(outcome.ports(), [0, 1, 2]);
     // A request for the sender's own address is an announcement.
     bench.change(|tables| {
@@ -334,7 +319,7 @@ fn arp_and_nd_for_known_addresses_are_answered_locally() {
 
 #[test]
 fn gso_packet_is_segmented_with_complete_checksums() {
-    let mut bench = bench();
+    let mut bench = Bench::with(overlay_over_v4);
     let mut frame = tcp(1, 70, 4 * 1_396 + 67);
     let pseudo = Sum::of(&frame[26..34]).combine(Sum::word(6)).combine(Sum::word(5_671));
     frame[50..52].copy_from_slice(&pseudo.fold().to_bytes());
@@ -345,16 +330,7 @@ fn gso_packet_is_segmented_with_complete_checksums() {
     for (number, (_, outer, offload)) in outcome.out.iter().enumerate() {
         assert!(!offload.is_super());
         let segment = inner(outer, LOCAL, PEERS[0]);
-        let packet = SlicedPacket::from_ethernet(&segment).unwrap();
-        let (Some(NetSlice::Ipv4(ip)), Some(TransportSlice::Tcp(tcp))) =
-            (packet.net, packet.transport)
-        else {
-            panic!("no TCP");
-        };
-        let expected_sum =
-            tcp.to_header().calc_checksum_ipv4(&ip.header().to_header(), tcp.payload());
-        assert_eq!(tcp.checksum(), expected_sum.unwrap());
-        assert_eq!(tcp.payload().len(), if number == 4 { 67 } else { 1_396 });
+        assert_eq!(tcp_payload(&segment).len(), if number == 4 { 67 } else { 1_396 });
         ports.push(outer[34..36].to_vec());
     }
     ports.dedup();
@@ -363,35 +339,22 @@ fn gso_packet_is_segmented_with_complete_checksums() {
 
 #[test]
 fn ecn_is_propagated_on_decapsulation_and_encapsulation() {
-    let mut bench = bench();
-    for (outer, inner_ecn, expected) in [
-        (0, 0, Some(0)),
-        (0, 1, Some(1)),
-        (0, 2, Some(2)),
-        (0, 3, Some(3)),
-        (1, 0, Some(0)),
-        (1, 1, Some(1)),
-        (1, 2, Some(1)),
-        (1, 3, Some(3)),
-        (2, 0, Some(0)),
-        (2, 1, Some(1)),
-        (2, 2, Some(2)),
-        (2, 3, Some(3)),
-        (3, 0, None),
-        (3, 1, Some(3)),
-        (3, 2, Some(3)),
-        (3, 3, Some(3)),
-    ] {
-        let mut inside = from_70();
-        set_class(&mut inside, 0xb8 | inner_ecn);
-        let mut packet = vxlan(PEERS[0], LOCAL, VNI, &inside);
+    let mut bench = Bench::with(overlay_over_v4);
+    // A row per outer ECN value, and a column per inner one. CE on a packet without ECN is a drop.
+    let results = [[0, 1, 2, 3], [0, 1, 1, 3], [0, 1, 2, 3], [0, 3, 3, 3]];
+    for (outer, inner_ecn) in (0..4_u8).flat_map(|outer| (0..4_u8).map(move |ecn| (outer, ecn))) {
+        let ecn = results[usize::from(outer)][usize::from(inner_ecn)];
+        let expected = ((outer, inner_ecn) != (3, 0)).then_some(ecn);
+        let mut inner_frame = from_70();
+        set_class(&mut inner_frame, 0xb8 | inner_ecn);
+        let mut packet = vxlan_from(PEERS[0], &inner_frame);
         set_class(&mut packet, 0x28 | outer);
         let outcome = bench.send(UNDERLAY.0, &packet);
         match expected {
             Some(ecn) => {
-                let out = outcome.only(1);
-                assert_eq!(out[15], 0xb8 | ecn, "{outer} outside, {inner_ecn} inside");
-                assert!(Sum::of(&out[14..34]).is_right());
+                let output = outcome.only(1);
+                assert_eq!(output[15], 0xb8 | ecn, "{outer} outside, {inner_ecn} inside");
+                assert!(Sum::of(&output[14..34]).is_right());
             }
             None => assert_eq!(outcome.dropped, ["congested"]),
         }
@@ -420,71 +383,71 @@ fn flows_spread_over_source_ports_and_next_hops() {
         let ends = Ends { macs: other, source, destination, port: 4789 };
         change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.hops.push(Template::new(&ends).unwrap()));
     });
-    let mut seen = std::collections::HashMap::new();
+    let mut hop_counts = std::collections::HashMap::new();
     for port in 0..67u16 {
         let mut frame = udp(mac(0), mac(70), v4(0), 67);
         frame[34..36].copy_from_slice(&port.to_be_bytes());
-        let out = bench.send(0, &frame).only(UNDERLAY.0);
-        let again = bench.send(0, &frame).only(UNDERLAY.0);
-        assert_eq!(out, again, "a flow keeps its next hop and source port");
-        *seen.entry(out[..6].to_vec()).or_insert(0) += 1;
-        assert!(u16::from_be_bytes([out[34], out[35]]) >= 49_152);
+        let output = bench.send(0, &frame).only(UNDERLAY.0);
+        let repeated = bench.send(0, &frame).only(UNDERLAY.0);
+        assert_eq!(output, repeated, "a flow keeps its next hop and source port");
+        *hop_counts.entry(output[..6].to_vec()).or_insert(0) += 1;
+        assert!(u16::from_be_bytes([output[34], output[35]]) >= 49_152);
     }
-    assert_eq!(seen.len(), 2);
-    assert!(seen.values().all(|&flows| flows > 67 / 4), "{seen:?}");
+    assert_eq!(hop_counts.len(), 2);
+    assert!(hop_counts.values().all(|&flows| flows > 67 / 4), "{hop_counts:?}");
 }
 
 #[test]
 fn peer_without_a_next_hop_or_the_network_gets_nothing() {
-    let mut bench = bench();
-    let with = |change: fn(&mut Tunnel)| {
+    let mut bench = Bench::with(overlay_over_v4);
+    let tunnel_change = |change: fn(&mut Tunnel)| {
         move |tables: &mut Tables| change_tunnel(tables, TUNNELS[0], change)
     };
     let frame = udp(mac(0), mac(70), v4(0), 67);
-    bench.change(with(|tunnel| tunnel.hops.clear()));
+    bench.change(tunnel_change(|tunnel| tunnel.hops.clear()));
     assert_eq!(bench.send(0, &frame).dropped, ["no_next_hop"]);
-    bench.change(with(|tunnel| tunnel.networks[0].segment = LEARNING));
+    bench.change(tunnel_change(|tunnel| tunnel.networks[0].segment = LEARNING));
     assert_eq!(bench.send(0, &frame).dropped, ["stale_egress"]);
-    let packet = vxlan(PEERS[0], LOCAL, VNI, &from_70());
+    let packet = vxlan_from(PEERS[0], &from_70());
     assert_eq!(bench.send(UNDERLAY.0, &packet).dropped, ["unknown_vni"]);
 }
 
 #[test]
 fn batch_with_packets_of_several_peers_is_demultiplexed() {
-    let mut bench = bench();
-    let second = udp(mac(71), mac(2), v4(71), 257);
+    let mut bench = Bench::with(overlay_over_v4);
+    let inner_frame = udp(mac(71), mac(2), v4(71), 257);
     let batch: Vec<_> = (0..67)
         .map(|number| match number % 3 {
-            0 => vxlan(PEERS[0], LOCAL, VNI, &from_70()),
-            1 => vxlan(PEERS[1], LOCAL, VNI, &second),
-            _ => vxlan("192.0.2.99", LOCAL, VNI, &second),
+            0 => vxlan_from(PEERS[0], &from_70()),
+            1 => vxlan_from(PEERS[1], &inner_frame),
+            _ => vxlan("192.0.2.99", LOCAL, VNI, &inner_frame),
         })
         .map(|packet| (UNDERLAY.0, packet))
         .collect();
     let outcome = bench.send_all(&batch);
-    let to = |port| outcome.out.iter().filter(|(out, ..)| *out == port).count();
-    assert_eq!((to(1), to(2), outcome.dropped.len()), (23, 22, 1));
+    let count_to = |port| outcome.out.iter().filter(|(output, ..)| *output == port).count();
+    assert_eq!((count_to(1), count_to(2), outcome.dropped.len()), (23, 22, 1));
     assert_eq!(bench.tunnels[0].rx_packets.read(), 23);
     assert_eq!(bench.tunnels[1].rx_packets.read(), 22);
 }
 
 #[test]
 fn trace_shows_decapsulation_and_encapsulation() {
-    let mut bench = bench();
-    let trace = bench.trace(UNDERLAY.0, &vxlan(PEERS[0], LOCAL, VNI, &from_70()));
+    let mut bench = Bench::with(overlay_over_v4);
+    let trace = bench.trace(UNDERLAY.0, &vxlan_from(PEERS[0], &from_70()));
     let Some(TraceEvent::Entered { port, len, .. }) = trace.first() else { panic!("{trace:?}") };
     assert_eq!((*port, *len as usize), (UNDERLAY, from_70().len()));
     let (tunnel, vni, segment) = (TUNNELS[0], Vni::new(VNI).unwrap(), SECURED);
     assert!(trace.contains(&TraceEvent::Decapsulated { tunnel, vni, segment }), "{trace:?}");
     let trace = bench.trace(0, &udp(mac(0), mac(70), v4(0), 67));
-    let wrapped = |trace: &TraceEvent| matches!(trace, TraceEvent::Encapsulated { vni: found, .. } if *found == vni);
-    assert!(trace.iter().any(wrapped), "{trace:?}");
+    let is_encapsulated = |event: &TraceEvent| matches!(event, TraceEvent::Encapsulated { vni: found, .. } if *found == vni);
+    assert!(trace.iter().any(is_encapsulated), "{trace:?}");
 }
 
 #[test]
 fn trace_filter_matches_the_peer_port_and_the_underlay_port() {
-    let mut bench = bench();
-    let packet = vxlan(PEERS[0], LOCAL, VNI, &from_70());
+    let mut bench = Bench::with(overlay_over_v4);
+    let packet = vxlan_from(PEERS[0], &from_70());
     let [peer, other] = TUNNELS;
     for (port, is_traced) in [(UNDERLAY, true), (peer, true), (other, false), (PortId(1), false)] {
         let filter = Filter { port: Some(port), ..Filter::ANY };
@@ -495,30 +458,30 @@ fn trace_filter_matches_the_peer_port_and_the_underlay_port() {
 
 #[test]
 fn capture_shows_inner_frames_at_the_peer_and_outer_ones_at_the_underlay() {
-    let mut bench = bench();
+    let mut bench = Bench::with(overlay_over_v4);
     let host = Some(IpAddr::from(v4(70)));
     let filter = Filter { host, ..Filter::ANY };
     let mut recording = bench.capture(CaptureSpec { port: None, filter, snaplen: 2_048 });
-    let packet = vxlan(PEERS[0], LOCAL, VNI, &from_70());
+    let packet = vxlan_from(PEERS[0], &from_70());
     bench.send(UNDERLAY.0, &packet);
-    let seen = records(&mut recording);
+    let captured = records(&mut recording);
     let expected = [
         (UNDERLAY, Event::Received, packet),
         (TUNNELS[0], Event::Received, from_70()),
         (PortId(1), Event::Sent, from_70()),
     ];
-    assert_eq!(seen, expected);
+    assert_eq!(captured, expected);
     let mut frame = udp(mac(0), mac(70), v4(0), 67);
     frame[30..34].copy_from_slice(&v4(70));
     frame[40..42].fill(0);
     dataplane::wire::ipv4::fill_checksum(&mut frame[14..34]);
-    let out = bench.send(0, &frame).only(UNDERLAY.0);
-    let seen = records(&mut recording);
+    let output = bench.send(0, &frame).only(UNDERLAY.0);
+    let captured = records(&mut recording);
     let expected = [
         (PortId(0), Event::Received, frame.clone()),
         (TUNNELS[0], Event::Sent, frame),
-        (UNDERLAY, Event::Sent, out),
+        (UNDERLAY, Event::Sent, output),
     ];
-    assert_eq!(seen, expected);
-    assert!(SegmentId::NONE != SECURED && bench.stop_capturing());
+    assert_eq!(captured, expected);
+    assert!(bench.stop_capturing());
 }

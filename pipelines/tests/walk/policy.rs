@@ -24,6 +24,7 @@ pub(crate) const REASONS: [&str; 1] = ["denied"];
 
 pub(crate) const ANY: Rule =
     Rule { allows: true, direction: None, protocol: None, from: None, to: None, ports: None };
+const OUTBOUND_ONLY: Rule = Rule { direction: Some(Direction::Sent), ..ANY };
 
 fn host(address: impl Into<IpAddr>) -> Option<Ranges> {
     let address = address.into();
@@ -67,8 +68,7 @@ fn only_replies_of_allowed_flows_pass() {
             (1, datagram(1, 53, 0, 68, is_v6)),
             (2, datagram(2, 53, 0, 67, is_v6)),
         ] {
-            let outcome = bench.send(port, &frame);
-            assert_eq!((outcome.ports(), &outcome.dropped[..]), (vec![], &["denied"][..]));
+            bench.send(port, &frame).assert_dropped("denied");
         }
         let trace = bench.trace(0, &request);
         assert!(trace.contains(&TraceEvent::Followed), "{trace:?}");
@@ -92,8 +92,8 @@ fn endpoint_rules_take_precedence_over_network_rules() {
     assert_eq!(bench.send(0, &datagram(0, 1, 1, 2, false)).dropped, ["denied"]);
     assert_eq!(bench.send(0, &datagram(0, 1, 2, 2, false)).ports(), [2]);
     bench.change(|tables| {
-        set_acl(tables, 0, std::slice::from_ref(&ANY));
-        set_acl(tables, 1, std::slice::from_ref(&ANY));
+        set_acl(tables, 0, &[ANY]);
+        set_acl(tables, 1, &[ANY]);
     });
     assert_eq!(bench.send(0, &datagram(0, 1, 1, 2, false)).ports(), [1]);
     assert_eq!(bench.send(2, &datagram(2, 1, 1, 2, false)).dropped, ["denied"]);
@@ -114,14 +114,13 @@ fn arp_and_the_gateway_are_never_denied() {
     let mut non_ip = echo;
     non_ip[12..14].copy_from_slice(&[0x88, 0xb5]);
     assert_eq!(bench.send(0, &non_ip).dropped, ["denied"]);
-    bench.change(|tables| set_acl(tables, 0, std::slice::from_ref(&ANY)));
+    bench.change(|tables| set_acl(tables, 0, &[ANY]));
     assert_eq!(bench.send(0, &non_ip).ports(), [1]);
 }
 
 #[test]
 fn icmp_errors_about_allowed_flows_pass() {
-    let outbound_only = Rule { direction: Some(Direction::Sent), ..ANY };
-    let mut bench = Bench::with(|tables| set_acl(tables, 0, std::slice::from_ref(&outbound_only)));
+    let mut bench = Bench::with(|tables| set_acl(tables, 0, &[OUTBOUND_ONLY]));
     let request = datagram(0, 67, 1, 53, false);
     let error = |quoted: &[u8]| {
         let header = icmpv4::DestUnreachableHeader::Port;
@@ -144,7 +143,7 @@ fn icmp_errors_about_allowed_flows_pass() {
     assert_eq!(bench.send(0, &tunnelled).ports(), [1]);
     assert_eq!(bench.send(1, &error(&tunnelled)).ports(), [0]);
     // Errors pass as long as the current rules allow the flow.
-    let datagrams = Rule { protocol: Some(protocol::UDP), ..outbound_only.clone() };
+    let datagrams = Rule { protocol: Some(protocol::UDP), ..OUTBOUND_ONLY };
     bench.change(|tables| set_acl(tables, 0, std::slice::from_ref(&datagrams)));
     assert_eq!(bench.send(1, &error(&request)).ports(), [0]);
     assert_eq!(bench.send(1, &error(&tunnelled)).dropped, ["denied"]);
@@ -152,16 +151,15 @@ fn icmp_errors_about_allowed_flows_pass() {
 
 #[test]
 fn rule_changes_apply_to_the_next_packet() {
-    let mut bench = Bench::with(|tables| set_acl(tables, 0, std::slice::from_ref(&ANY)));
+    let mut bench = Bench::with(|tables| set_acl(tables, 0, &[ANY]));
     let (request, reply) = (datagram(0, 67, 1, 53, false), datagram(1, 53, 0, 67, false));
     assert_eq!(bench.send(0, &request).ports(), [1]);
     // The endpoint initiated the flow, so replies still pass.
-    let outbound_only = Rule { direction: Some(Direction::Sent), ..ANY };
-    bench.change(|tables| set_acl(tables, 0, std::slice::from_ref(&outbound_only)));
+    bench.change(|tables| set_acl(tables, 0, &[OUTBOUND_ONLY]));
     assert_eq!(bench.send(1, &reply).ports(), [0]);
     bench.change(|tables| set_acl(tables, 0, &[]));
     assert_eq!(bench.send(1, &reply).dropped, ["denied"]);
-    bench.change(|tables| set_acl(tables, 0, std::slice::from_ref(&outbound_only)));
+    bench.change(|tables| set_acl(tables, 0, &[OUTBOUND_ONLY]));
     assert_eq!(bench.send(1, &reply).ports(), [0], "it is the same flow");
 }
 
@@ -174,12 +172,11 @@ fn segment(to_server: bool, payload: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn existing_connection_is_judged_from_its_initiator() {
+fn new_acl_matches_an_open_connection_by_its_initiator() {
     let no_ssh = Rule { allows: false, protocol: Some(protocol::TCP), ports: Some(22..=22), ..ANY };
     let outbound = Rule { direction: Some(Direction::Sent), ..no_ssh.clone() };
     let outbound = Rule { allows: true, ..outbound };
-    let earlier_rules = [vec![ANY], vec![]];
-    for before in earlier_rules {
+    for before in [vec![ANY], vec![]] {
         let mut bench = Bench::new();
         if !before.is_empty() {
             bench.change(|tables| set_acl(tables, 0, &before));
@@ -204,18 +201,16 @@ fn existing_connection_is_judged_from_its_initiator() {
 
 /// A segment from the lower port is taken for a reply in a connection that predates the rules.
 #[test]
-fn apparent_reply_does_not_admit_a_later_syn() {
-    let outbound_only = Rule { direction: Some(Direction::Sent), ..ANY };
+fn mid_stream_segment_does_not_let_a_later_syn_pass_the_acl() {
     for is_v6 in [false, true] {
-        let mut bench =
-            Bench::with(|tables| set_acl(tables, 0, std::slice::from_ref(&outbound_only)));
+        let mut bench = Bench::with(|tables| set_acl(tables, 0, &[OUTBOUND_ONLY]));
         let ends = [(ip_of(1, is_v6), 1), (ip_of(0, is_v6), 22)];
-        let [syn, ack] =
-            [&b""[..], b"odd"].map(|data| packet([mac(1), mac(0)], ends, protocol::TCP, data));
+        let [syn, ack] = [&b""[..], b"odd"]
+            .map(|payload| packet([mac(1), mac(0)], ends, protocol::TCP, payload));
         assert_eq!(bench.send(1, &ack).ports(), [0]);
         // The first fragment either has the SYN flag, or ends before the flags and is padded with an ACK's.
-        let hidden = [first_fragment(&syn, 20), first_fragment(&ack, 8)];
-        for frame in [&syn].into_iter().chain(&hidden) {
+        let evasive = [first_fragment(&syn, 20), first_fragment(&ack, 8)];
+        for frame in [&syn].into_iter().chain(&evasive) {
             assert_eq!(bench.send(1, frame).dropped, ["denied"], "{frame:02x?}");
         }
         assert_eq!(bench.send(1, &first_fragment(&ack, 20)).ports(), [0]);
@@ -225,12 +220,10 @@ fn apparent_reply_does_not_admit_a_later_syn() {
 /// Any host behind a parent can send the endpoint a packet with the endpoint's own source address.
 #[test]
 fn spoofed_reply_does_not_admit_a_later_syn() {
-    let outbound_only = Rule { direction: Some(Direction::Sent), ..ANY };
-    let mut bench =
-        vlan::bench_with(|tables| set_acl(tables, 4, std::slice::from_ref(&outbound_only)));
+    let mut bench = vlan::bench_with(|tables| set_acl(tables, 4, &[OUTBOUND_ONLY]));
     let [attacker, victim] = [(ip_of(88, false), 40_000), (ip_of(4, false), 22)];
-    let mut reaches = |ends, data: &[u8]| {
-        let frame = packet([mac(88), mac(67)], ends, protocol::TCP, data);
+    let mut reaches = |ends, payload: &[u8]| {
+        let frame = packet([mac(88), mac(67)], ends, protocol::TCP, payload);
         bench.send(vlan::UPLINK, &vlan::tagged(&frame, 257)).ports().contains(&vlan::VM)
     };
     assert!(reaches([victim, attacker], b"odd"));
@@ -238,12 +231,12 @@ fn spoofed_reply_does_not_admit_a_later_syn() {
 }
 
 /// Turns a packet into a first fragment with `bytes` bytes of payload. The rest stays in the frame as padding.
-fn first_fragment(whole: &[u8], bytes: u8) -> Vec<u8> {
-    let mut frame = whole.to_vec();
-    if whole[12] == 8 {
+fn first_fragment(original: &[u8], bytes: u8) -> Vec<u8> {
+    let mut frame = original.to_vec();
+    if original[12] == 8 {
         (frame[17], frame[20]) = (20 + bytes, 0x20);
     } else {
-        frame.splice(54..54, [whole[20], 0, 0, 1, 0, 0, 0, 67]);
+        frame.splice(54..54, [original[20], 0, 0, 1, 0, 0, 0, 67]);
         (frame[19], frame[20]) = (8 + bytes, protocol::FRAGMENT);
     }
     frame
@@ -254,32 +247,31 @@ fn no_extension_header_hides_ports() {
     let deny = Rule { allows: false, ports: Some(2..=2), protocol: Some(protocol::UDP), ..ANY };
     for rules in [vec![], vec![deny, ANY]] {
         let mut bench = Bench::with(|tables| set_acl(tables, 1, &rules));
-        let whole = datagram(0, 1, 1, 2, true);
-        assert_eq!(bench.send(0, &whole).dropped, ["denied"]);
+        let original = datagram(0, 1, 1, 2, true);
+        assert_eq!(bench.send(0, &original).dropped, ["denied"]);
         // The padding looks like the fragment header of a non-first fragment.
         let fragment = [protocol::DESTINATION_OPTIONS, 0, 0, 1, 0, 0, 0, 67];
         let options = [protocol::UDP, 0, 1, 4, 0, 0, 0, 0];
-        let mut hidden = [&whole[..54], &fragment, &options, &whole[54..]].concat();
-        hidden[19] += 16;
-        hidden[20] = protocol::FRAGMENT;
-        assert_eq!(bench.send(0, &hidden).dropped, ["denied"]);
+        let mut evasive = [&original[..54], &fragment, &options, &original[54..]].concat();
+        evasive[19] += 16;
+        evasive[20] = protocol::FRAGMENT;
+        assert_eq!(bench.send(0, &evasive).dropped, ["denied"]);
     }
 }
 
 #[test]
 fn acl_applies_to_a_trunk_endpoint() {
     let mut bench = vlan::bench_with(|tables| set_acl(tables, 4, &[]));
-    let frame = datagram(0, 1, 1, 2, false);
-    let mut to_machine = frame;
-    to_machine[..6].copy_from_slice(&mac(67).0);
+    let mut to_vm = datagram(0, 1, 1, 2, false);
+    to_vm[..6].copy_from_slice(&mac(67).0);
     // The destination is unknown, so the frame is flooded, but the VM's ACL denies its copy.
-    let outcome = bench.send(0, &to_machine);
+    let outcome = bench.send(0, &to_vm);
     assert_eq!(
         (outcome.ports(), &outcome.dropped[..]),
         (vec![1, 2, vlan::UPLINK], &["denied"][..])
     );
-    bench.change(|tables| set_acl(tables, 4, std::slice::from_ref(&ANY)));
-    assert_eq!(bench.send(0, &to_machine).ports(), [1, 2, vlan::VM, vlan::UPLINK]);
+    bench.change(|tables| set_acl(tables, 4, &[ANY]));
+    assert_eq!(bench.send(0, &to_vm).ports(), [1, 2, vlan::VM, vlan::UPLINK]);
 }
 
 /// The ACL allows only requests to the VIP, and the hairpinned request must pass too.
@@ -320,8 +312,8 @@ fn dscp_is_set_on_the_endpoints_packets() {
     assert_eq!(v4[15], 46 << 2);
     let v6 = bench.send(0, &datagram(0, 1, 1, 2, true)).only(1);
     assert_eq!(u16::from_be_bytes([v6[14], v6[15]]) >> 4 & 0xff, 46 << 2);
-    let back = bench.send(1, &datagram(1, 2, 0, 1, false)).only(0);
-    assert_eq!(back[15], 0);
+    let reply = bench.send(1, &datagram(1, 2, 0, 1, false)).only(0);
+    assert_eq!(reply[15], 0);
 }
 
 /// A step of the test: an endpoint gets new rules, or a packet is sent.
@@ -351,12 +343,12 @@ fn event() -> impl Strategy<Value = Event> {
     let ports = prop::option::of((1u16..3).prop_map(|port| port..=port));
     let kind =
         || prop::sample::select(&[PacketKind::Datagram, PacketKind::Syn, PacketKind::Ack][..]);
-    let any_rule = (any::<bool>(), prop::option::of(direction), peer(), peer(), ports, kind());
-    let any_rule = any_rule.prop_map(|(allows, direction, from, to, ports, kind)| {
+    let rule = (any::<bool>(), prop::option::of(direction), peer(), peer(), ports, kind());
+    let rule = rule.prop_map(|(allows, direction, from, to, ports, kind)| {
         let protocol = ports.is_some().then_some(kind.protocol());
         Rule { allows, direction, protocol, from, to, ports }
     });
-    let rules = (port(), prop::collection::vec(any_rule, 0..4));
+    let rules = (port(), prop::collection::vec(rule, 0..4));
     let end = || (port(), 1u16..3);
     prop_oneof![
         1 => rules.prop_map(|(port, rules)| Event::Rules(port, rules)),
@@ -377,13 +369,13 @@ impl Model {
         (direction, protocol, [source, destination]): (Direction, u8, [Socket; 2]),
     ) -> bool {
         let matches = |rule: &&Rule| {
-            let within = |ranges: &Option<Ranges>, end: Socket| {
+            let contains = |ranges: &Option<Ranges>, end: Socket| {
                 ranges.as_ref().is_none_or(|ranges| ranges.contains(end.address))
             };
-            rule.direction.is_none_or(|value| value == direction)
-                && rule.protocol.is_none_or(|value| value == protocol)
-                && within(&rule.from, source)
-                && within(&rule.to, destination)
+            rule.direction.is_none_or(|expected| expected == direction)
+                && rule.protocol.is_none_or(|expected| expected == protocol)
+                && contains(&rule.from, source)
+                && contains(&rule.to, destination)
                 && rule.ports.as_ref().is_none_or(|ports| ports.contains(&destination.port))
         };
         self.rules.iter().find(matches).is_some_and(|rule| rule.allows)
@@ -434,8 +426,8 @@ proptest! {
                     let passes = endpoints[usize::from(from.0)].passes(Direction::Sent, kind, ends)
                         && endpoints[usize::from(to.0)].passes(Direction::Received, kind, ends);
                     let sockets = [from, to].map(|(port, number)| (ip_of(port, false), number));
-                    let data = if kind == PacketKind::Syn { &b""[..] } else { b"odd" };
-                    let frame = packet([mac(from.0), mac(to.0)], sockets, kind.protocol(), data);
+                    let payload = if kind == PacketKind::Syn { &b""[..] } else { b"odd" };
+                    let frame = packet([mac(from.0), mac(to.0)], sockets, kind.protocol(), payload);
                     let outcome = bench.send(from.0.into(), &frame);
                     prop_assert_eq!(outcome.ports(), if passes { vec![u16::from(to.0)] } else { vec![] });
                 }

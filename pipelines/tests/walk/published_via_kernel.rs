@@ -53,30 +53,31 @@ fn client_via_the_kernel_reaches_a_local_backend() {
     let backend = (IpAddr::from(v4(1)), TARGET);
     for protocol in [protocol::TCP, protocol::UDP] {
         let mut bench = bench(1);
-        let arrived = bench.send(HOST.into(), &request(protocol, b"odd")).only(1);
-        assert_eq!(arrived, packet([GATEWAY, mac(1)], [CLIENT, backend], protocol, b"odd"));
-        let sent = packet([mac(1), GATEWAY], [backend, CLIENT], protocol, b"answer");
-        assert_eq!(bench.send(1, &sent).only(HOST.into()), reply(protocol, b"answer"));
+        let rx_frame = bench.send(HOST.into(), &request(protocol, b"odd")).only(1);
+        assert_eq!(rx_frame, packet([GATEWAY, mac(1)], [CLIENT, backend], protocol, b"odd"));
+        let tx_frame = packet([mac(1), GATEWAY], [backend, CLIENT], protocol, b"answer");
+        assert_eq!(bench.send(1, &tx_frame).only(HOST.into()), reply(protocol, b"answer"));
     }
 }
 
 #[test]
 fn fragmented_datagram_via_the_kernel_reaches_a_remote_backend() {
     let backend = (IpAddr::from(v4(70)), TARGET);
-    let payload: Vec<u8> = (0..=250).cycle().take(4_001).collect();
+    let payload = crate::frames::counting(4_001);
     let (mut entry, mut remote) = (bench(70), remote_host(&[(70, 1)]));
     let expected = packet([GATEWAY, mac(70)], [CLIENT, backend], protocol::UDP, &payload);
     let fragments = fragment_packet(&request(protocol::UDP, &payload), 7);
     for (fragment, expected) in fragments.iter().zip(fragment_packet(&expected, 7)) {
-        let tunneled = entry.send(HOST.into(), fragment).only(UNDERLAY.0);
-        assert_eq!(remote.send(UNDERLAY.0, &tunneled).only(1), expected);
+        let vxlan = entry.send(HOST.into(), fragment).only(UNDERLAY.0);
+        assert_eq!(remote.send(UNDERLAY.0, &vxlan).only(1), expected);
     }
-    let sent = packet([mac(70), GATEWAY], [backend, CLIENT], protocol::UDP, &payload);
-    for (fragment, expected) in
-        fragment_packet(&sent, 9).iter().zip(fragment_packet(&reply(protocol::UDP, &payload), 9))
+    let tx_frame = packet([mac(70), GATEWAY], [backend, CLIENT], protocol::UDP, &payload);
+    for (fragment, expected) in fragment_packet(&tx_frame, 9)
+        .iter()
+        .zip(fragment_packet(&reply(protocol::UDP, &payload), 9))
     {
-        let tunneled = remote.send(1, fragment).only(UNDERLAY.0);
-        assert_eq!(entry.send(UNDERLAY.0, &tunneled).only(HOST.into()), expected);
+        let vxlan = remote.send(1, fragment).only(UNDERLAY.0);
+        assert_eq!(entry.send(UNDERLAY.0, &vxlan).only(HOST.into()), expected);
     }
 }
 
@@ -85,20 +86,20 @@ fn icmp_errors_quote_the_addresses_that_their_receiver_knows() {
     let backend = (IpAddr::from(v4(1)), TARGET);
     let entry_socket = (target(0), PUBLISHED);
     let mut bench = bench(1);
-    let arrived = bench.send(HOST.into(), &request(protocol::UDP, b"?")).only(1);
+    let rx_frame = bench.send(HOST.into(), &request(protocol::UDP, b"?")).only(1);
     // The backend rejects the request.
-    let rejection = icmp_error([mac(1), GATEWAY], [backend.0, CLIENT.0], &arrived);
-    let refused = bench.send(1, &rejection).only(HOST.into());
+    let rejection = icmp_error([mac(1), GATEWAY], [backend.0, CLIENT.0], &rx_frame);
+    let rx_error = bench.send(1, &rejection).only(HOST.into());
     assert_eq!(
-        (&refused[26..30], quoted(&refused)),
+        (&rx_error[26..30], quoted(&rx_error)),
         (&Address::from(entry_socket.0).to_v4()[..], [CLIENT, entry_socket])
     );
     // The client rejects the reply.
-    let sent = packet([mac(1), GATEWAY], [backend, CLIENT], protocol::UDP, b"answer");
-    let received = bench.send(1, &sent).only(HOST.into());
-    let rejection = icmp_error([mac(HOST), GATEWAY], [CLIENT.0, entry_socket.0], &received);
-    let refused = bench.send(HOST.into(), &rejection).only(1);
-    assert_eq!(quoted(&refused), [backend, CLIENT]);
+    let tx_frame = packet([mac(1), GATEWAY], [backend, CLIENT], protocol::UDP, b"answer");
+    let kernel_frame = bench.send(1, &tx_frame).only(HOST.into());
+    let rejection = icmp_error([mac(HOST), GATEWAY], [CLIENT.0, entry_socket.0], &kernel_frame);
+    let rx_error = bench.send(HOST.into(), &rejection).only(1);
+    assert_eq!(quoted(&rx_error), [backend, CLIENT]);
     // A request exceeds the MTU of the tunnel to the backend.
     let mut request = request(protocol::UDP, &[7; 1_472]);
     request[20] |= 0x40;
@@ -115,23 +116,26 @@ fn icmp_error_from_the_host_reaches_the_endpoint() {
         publish(tables, LOCAL, PEERS, &[(1, 1)]);
     });
     let ends = [(address(0, false), 50_000), (ip(REMOTE[0]), 443)];
-    let sent = packet([mac(0), GATEWAY], ends, protocol::UDP, b"question");
-    let received = bench.send(0, &sent).only(HOST.into());
-    let error =
-        icmp_error([mac(HOST), GATEWAY], [ip(HOST_ADDRESSES[0]), ip(SNAT_ADDRESSES[0])], &received);
+    let tx_frame = packet([mac(0), GATEWAY], ends, protocol::UDP, b"question");
+    let kernel_frame = bench.send(0, &tx_frame).only(HOST.into());
+    let error = icmp_error(
+        [mac(HOST), GATEWAY],
+        [ip(HOST_ADDRESSES[0]), ip(SNAT_ADDRESSES[0])],
+        &kernel_frame,
+    );
     assert_eq!(quoted(&bench.send(HOST.into(), &error).only(0)), ends);
 }
 
 #[test]
 fn only_dnat_targets_of_published_ports_reach_backends() {
-    let to =
+    let syn_to =
         |address, port| packet([mac(HOST), GATEWAY], [CLIENT, (address, port)], protocol::TCP, b"");
-    for frame in [to(target(0), 81), to(target(67), PUBLISHED)] {
+    for frame in [syn_to(target(0), 81), syn_to(target(67), PUBLISHED)] {
         let outcome = bench(1).send(HOST.into(), &frame);
         assert_eq!((outcome.ports(), outcome.punted), (vec![], 0));
     }
     // Replies to heddle's own SNAT come to this address, at any port.
-    let outcome = bench(1).send(HOST.into(), &to(ip(SNAT_ADDRESSES[0]), PUBLISHED));
+    let outcome = bench(1).send(HOST.into(), &syn_to(ip(SNAT_ADDRESSES[0]), PUBLISHED));
     assert_eq!((outcome.ports(), outcome.punted), (vec![], 1));
 }
 
@@ -143,12 +147,12 @@ fn reply_returns_to_an_entry_host_with_an_alias() {
     remote.change(|tables| {
         tables.aliases.insert(entry_socket, tables.peers.find(ip(LOCAL).into()).unwrap())
     });
-    let tunneled = entry.send(HOST.into(), &request(protocol::TCP, b"?")).only(UNDERLAY.0);
-    let arrived = packet([GATEWAY, mac(70)], [CLIENT, backend], protocol::TCP, b"?");
-    assert_eq!(remote.send(UNDERLAY.0, &tunneled).only(1), arrived);
-    let sent = packet([mac(70), GATEWAY], [backend, CLIENT], protocol::TCP, b"!");
-    let tunneled = remote.send(1, &sent).only(UNDERLAY.0);
-    assert_eq!(entry.send(UNDERLAY.0, &tunneled).only(HOST.into()), reply(protocol::TCP, b"!"));
+    let vxlan = entry.send(HOST.into(), &request(protocol::TCP, b"?")).only(UNDERLAY.0);
+    let rx_frame = packet([GATEWAY, mac(70)], [CLIENT, backend], protocol::TCP, b"?");
+    assert_eq!(remote.send(UNDERLAY.0, &vxlan).only(1), rx_frame);
+    let tx_frame = packet([mac(70), GATEWAY], [backend, CLIENT], protocol::TCP, b"!");
+    let vxlan = remote.send(1, &tx_frame).only(UNDERLAY.0);
+    assert_eq!(entry.send(UNDERLAY.0, &vxlan).only(HOST.into()), reply(protocol::TCP, b"!"));
 }
 
 /// Two host addresses have the same range, each for its own backend.
@@ -167,9 +171,9 @@ fn slots_and_port_ranges_map_to_their_own_backends() {
         });
         tables.segments.row_mut(SECURED.index()).services =
             Some(Arc::new(Services::new([], services)));
-        let each = |slot| ports.clone().map(move |port| (frontend(slot, port), SECURED));
+        let frontends_of = |slot| ports.clone().map(move |port| (frontend(slot, port), SECURED));
         let frontends = &mut Arc::make_mut(tables.published.as_mut().unwrap()).entrances;
-        *frontends = slots.into_iter().flat_map(each).collect();
+        *frontends = slots.into_iter().flat_map(frontends_of).collect();
         frontends.sort_unstable();
     });
     for (slot, endpoint) in [(slots[0], 1), (slots[1], 2)] {
@@ -177,14 +181,14 @@ fn slots_and_port_ranges_map_to_their_own_backends() {
             let (service, backend) =
                 ((target(slot), port), (IpAddr::from(v4(endpoint)), backend_port));
             let frame = |macs, ends| packet(macs, ends, protocol::UDP, b"odd");
-            let arrived = bench.send(HOST.into(), &frame([mac(HOST), GATEWAY], [CLIENT, service]));
+            let rx_frame = bench.send(HOST.into(), &frame([mac(HOST), GATEWAY], [CLIENT, service]));
             assert_eq!(
-                arrived.only(endpoint.into()),
+                rx_frame.only(endpoint.into()),
                 frame([GATEWAY, mac(endpoint)], [CLIENT, backend])
             );
-            let replied =
+            let outcome =
                 bench.send(endpoint.into(), &frame([mac(endpoint), GATEWAY], [backend, CLIENT]));
-            assert_eq!(replied.only(HOST.into()), frame([GATEWAY, mac(HOST)], [service, CLIENT]));
+            assert_eq!(outcome.only(HOST.into()), frame([GATEWAY, mac(HOST)], [service, CLIENT]));
         }
     }
 }

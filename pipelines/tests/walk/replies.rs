@@ -72,14 +72,7 @@ fn advertisement(frame: &[u8]) -> ([u8; 16], [u8; 16], u8, Vec<u8>) {
 #[test]
 fn gateway_answers_neighbor_solicitations() {
     let mut bench = Bench::new();
-    let solicitation = |option| Neighbor {
-        kind: 135,
-        source: mac(0),
-        from: v6(0),
-        target: V6_GATEWAY,
-        option,
-        hop_limit: 255,
-    };
+    let solicitation = |option| Neighbor { option, ..Neighbor::solicitation(0, V6_GATEWAY) };
     let expected = [&V6_GATEWAY[..], &[2, 1], &GATEWAY.0].concat();
     for option in [Some((1, mac(0))), None] {
         let reply = bench.send(0, &solicitation(option).frame()).only(0);
@@ -105,9 +98,9 @@ fn gateway_answers_ipv4_echo_requests() {
     for len in LENGTHS {
         let request = echo(mac(0), GATEWAY, (v4(0), V4_GATEWAY), len);
         let partial = partial_checksum(34, 2);
-        let mut unfinished = request.clone();
-        unfinished[36..38].fill(0);
-        for (frame, offload) in [(&request, Offload::PLAIN), (&unfinished, partial)] {
+        let mut partial_request = request.clone();
+        partial_request[36..38].fill(0);
+        for (frame, offload) in [(&request, Offload::PLAIN), (&partial_request, partial)] {
             let reply = bench.send_with(0, frame, offload).only(0);
             let packet = SlicedPacket::from_ethernet(&reply).unwrap();
             assert_eq!(macs(&packet), (GATEWAY, mac(0)));

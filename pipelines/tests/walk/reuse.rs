@@ -49,9 +49,7 @@ fn move_to(tables: &mut Tables, port: u16, segment: SegmentId) {
 
 /// Checks that no frame leaves by a port that has left the frame's network.
 fn check(steps: &[Step]) -> Result<(), TestCaseError> {
-    let mut bench = Bench::with(|tables| {
-        tables.segments.row_mut(OTHER.index()).ageing = 10;
-    });
+    let mut bench = Bench::with(|tables| tables.segments.row_mut(OTHER.index()).ageing = 10);
     let mut segments = [LEARNING; 3];
     for step in steps {
         match *step {
@@ -61,10 +59,13 @@ fn check(steps: &[Step]) -> Result<(), TestCaseError> {
             }
             Step::Send { port, from, to } => {
                 let frame = frames::udp(host_mac(from), host_mac(to), [10, 0, 9, 67], 67);
-                let out = bench.send(port, &frame).ports();
+                let ports = bench.send(port, &frame).ports();
                 let network = segments[usize::from(port - 3)];
-                let leaks = |out: &u16| segments[usize::from(out - 3)] != network || *out == port;
-                prop_assert!(!out.iter().any(leaks), "{step:?} leaves by {out:?} of {segments:?}");
+                let is_leak = |to: &u16| segments[usize::from(to - 3)] != network || *to == port;
+                prop_assert!(
+                    !ports.iter().any(is_leak),
+                    "{step:?} leaves by {ports:?} of {segments:?}"
+                );
             }
         }
     }

@@ -38,11 +38,11 @@ pub(crate) fn address(port: u8, is_v6: bool) -> IpAddr {
 
 /// Gives the network two subnets of each IP version, and routing between them.
 pub(crate) fn route(tables: &mut Tables) {
-    let both = |port| [address(port, false), address(port, true)];
+    let addresses_of = |port| [address(port, false), address(port, true)];
     for port in 0..3 {
         let row = tables.ports.row_mut(port.into());
-        row.identity = Some(Arc::new(Identity::new(mac(port), both(port))));
-        for address in both(port) {
+        row.identity = Some(Arc::new(Identity::new(mac(port), addresses_of(port))));
+        for address in addresses_of(port) {
             tables
                 .neighbors
                 .insert(Neighbor { segment: SECURED, address: address.into() }, mac(port));
@@ -54,11 +54,11 @@ pub(crate) fn route(tables: &mut Tables) {
         ("10.0.10.0", 24, OTHER_GATEWAYS[0]),
         ("fd00:10::", 64, OTHER_GATEWAYS[1]),
     ];
-    let gateway_address = subnets.map(|(.., gateway)| ip(gateway));
-    let subnets = subnets
-        .map(|(at, len, gateway_address)| Subnet::new((ip(at), len), Some(ip(gateway_address))));
+    let gateways = subnets.map(|(.., gateway)| ip(gateway));
+    let subnets =
+        subnets.map(|(network, len, gateway)| Subnet::new((ip(network), len), Some(ip(gateway))));
     let row = tables.segments.row_mut(SECURED.index());
-    row.gateway = Some(Arc::new(Identity::new(GATEWAY, gateway_address)));
+    row.gateway = Some(Arc::new(Identity::new(GATEWAY, gateways)));
     row.routes = Some(Arc::new(Routes { subnets: subnets.into(), lead_out: true }));
 }
 
@@ -80,9 +80,9 @@ pub(crate) fn with_ttl(mut frame: Vec<u8>, ttl: u8) -> Vec<u8> {
 }
 
 /// Checks an ICMP error about `original`, and returns its source, type and code.
-fn icmp_error_of(answer: &[u8], original: &[u8]) -> (IpAddr, (u8, u8)) {
-    assert_eq!((&answer[..6], &answer[6..12]), (&original[6..12], &original[..6]));
-    let packet = SlicedPacket::from_ethernet(answer).unwrap();
+fn icmp_error_of(reply: &[u8], original: &[u8]) -> (IpAddr, (u8, u8)) {
+    assert_eq!((&reply[..6], &reply[6..12]), (&original[6..12], &original[..6]));
+    let packet = SlicedPacket::from_ethernet(reply).unwrap();
     match (packet.net, packet.transport) {
         (Some(NetSlice::Ipv4(ip)), Some(TransportSlice::Icmpv4(icmp))) => {
             let header = ip.header().to_header();
@@ -114,8 +114,8 @@ fn gateway_routes_between_subnets() {
             "the TTL is decremented and the checksum is valid"
         );
         let ends = [(address(2, is_v6), 257), (address(0, is_v6), 67)];
-        let back = packet([mac(2), GATEWAY], ends, protocol::UDP, b"and back");
-        assert_eq!(bench.send(2, &back).ports(), [0]);
+        let reply = packet([mac(2), GATEWAY], ends, protocol::UDP, b"and back");
+        assert_eq!(bench.send(2, &reply).ports(), [0]);
     }
     let trace = bench.trace(0, &datagram(address(2, false)));
     assert!(trace.contains(&TraceEvent::Routed(mac(2))), "{trace:?}");
@@ -124,7 +124,7 @@ fn gateway_routes_between_subnets() {
 #[test]
 fn unroutable_packets_get_icmp_errors() {
     let mut bench = Bench::with(route);
-    for (is_v6, number) in [(false, 0), (true, 1)] {
+    for (is_v6, version) in [(false, 0), (true, 1)] {
         let gateway_address = if is_v6 { ip("fd00:9::1") } else { V4_GATEWAY.into() };
         let mut error_for = |frame: &[u8]| icmp_error_of(&bench.send(0, frame).only(0), frame);
         let (unreachable, expired) = if is_v6 {
@@ -138,15 +138,18 @@ fn unroutable_packets_get_icmp_errors() {
         }
         let code = if is_v6 { 3 } else { 1 };
         assert_eq!(
-            error_for(&datagram(ip(UNASSIGNED[number]))),
+            error_for(&datagram(ip(UNASSIGNED[version]))),
             (gateway_address, (unreachable, code))
         );
-        assert_eq!(error_for(&datagram(ip(EXTERNAL[number]))), (gateway_address, (unreachable, 0)));
+        assert_eq!(
+            error_for(&datagram(ip(EXTERNAL[version]))),
+            (gateway_address, (unreachable, 0))
+        );
         // The error comes from the gateway's address in the sender's subnet.
-        let ends = [(address(2, is_v6), 67), (ip(EXTERNAL[number]), 257)];
+        let ends = [(address(2, is_v6), 67), (ip(EXTERNAL[version]), 257)];
         let frame = packet([mac(2), GATEWAY], ends, protocol::UDP, b"out");
         let (from, _) = icmp_error_of(&bench.send(2, &frame).only(2), &frame);
-        assert_eq!(from, ip(OTHER_GATEWAYS[number]));
+        assert_eq!(from, ip(OTHER_GATEWAYS[version]));
     }
     let trace = bench.trace(0, &datagram(ip(EXTERNAL[0])));
     assert!(trace.contains(&TraceEvent::Returned(IcmpCause::NoRoute)), "{trace:?}");
@@ -159,8 +162,8 @@ fn mtu_anti_spoofing_and_isolation_apply_to_routed_packets() {
         tables.ports.row_mut(2).mtu = Mtu::new(1_400).unwrap();
     });
     let ends = [(address(0, false), 67), (address(2, false), 257)];
-    let long = packet([mac(0), GATEWAY], ends, protocol::UDP, &[7; 1_373]);
-    assert_eq!(too_big::reported(&bench.send(0, &long).only(0), &long), 1_400);
+    let oversized = packet([mac(0), GATEWAY], ends, protocol::UDP, &[7; 1_373]);
+    assert_eq!(too_big::reported(&bench.send(0, &oversized).only(0), &oversized), 1_400);
     let forged = packet([mac(0), GATEWAY], [(address(1, false), 67), ends[1]], protocol::UDP, b"I");
     assert_eq!(bench.send(0, &forged).dropped, ["spoofed_ip"]);
     bench.change(|tables| {
@@ -172,16 +175,14 @@ fn mtu_anti_spoofing_and_isolation_apply_to_routed_packets() {
 #[test]
 fn link_local_multicast_and_tagged_packets_are_not_routed() {
     let mut bench = Bench::with(route);
-    let dropped = |outcome: crate::bench::Outcome| {
+    let is_dropped = |outcome: crate::bench::Outcome| {
         (outcome.out, outcome.dropped) == (vec![], vec!["no_route"])
     };
-    for to in ["255.255.255.255", "224.0.0.67", "127.0.0.1", "0.0.0.0"] {
-        assert!(dropped(bench.send(0, &datagram(ip(to)))), "{to}");
+    let ipv4 = ["255.255.255.255", "224.0.0.67", "127.0.0.1", "0.0.0.0"];
+    for to in ipv4.into_iter().chain(["ff02::67", "fe80::67", "::1", "::"]) {
+        assert!(is_dropped(bench.send(0, &datagram(ip(to)))), "{to}");
     }
-    for to in ["ff02::67", "fe80::67", "::1", "::"] {
-        assert!(dropped(bench.send(0, &datagram(ip(to)))), "{to}");
-    }
-    assert!(dropped(bench.send(0, &tagged(&datagram(address(2, false)), &[0x8100]))));
+    assert!(is_dropped(bench.send(0, &tagged(&datagram(address(2, false)), &[0x8100]))));
     let to_itself = datagram(address(0, false));
     assert_eq!(bench.send(0, &to_itself).dropped, ["hairpin"]);
 }
@@ -191,15 +192,15 @@ fn service_replies_to_a_client_in_another_subnet() {
     const VIP: &str = "10.0.9.200";
     let mut bench = Bench::with(|tables| {
         set_services(tables, [service(VIP, protocol::TCP, &[(1, 1)])]);
-        let gateway_address = tables.segment(SECURED).unwrap().gateway.clone().unwrap();
+        let gateway = tables.segment(SECURED).unwrap().gateway.clone().unwrap();
         route(tables);
-        tables.segments.row_mut(SECURED.index()).gateway = Some(gateway_address);
+        tables.segments.row_mut(SECURED.index()).gateway = Some(gateway);
     });
     let client = (address(2, false), 40_067);
     let syn = packet([mac(2), GATEWAY], [client, (ip(VIP), 80)], protocol::TCP, b"");
     assert_eq!(bench.send(2, &syn).ports(), [1]);
     let ends = [(address(1, false), 8080), client];
-    let answer = packet([mac(1), GATEWAY], ends, protocol::TCP, b"here");
-    let answer = bench.send(1, &answer).only(2);
-    assert_eq!((&answer[..6], &answer[26..30]), (&mac(2).0[..], &[10, 0, 9, 200][..]));
+    let reply = packet([mac(1), GATEWAY], ends, protocol::TCP, b"here");
+    let reply = bench.send(1, &reply).only(2);
+    assert_eq!((&reply[..6], &reply[26..30]), (&mac(2).0[..], &[10, 0, 9, 200][..]));
 }

@@ -21,7 +21,7 @@ pub(crate) fn fragment_packet(datagram: &[u8], identification: u8) -> Vec<Vec<u8
     let is_v6 = datagram[12] == 0x86;
     let start = if is_v6 { 54 } else { 34 };
     let (headers, content) = datagram.split_at(start);
-    let last = content.len().div_ceil(FRAGMENT_LEN) - 1;
+    let last_index = content.len().div_ceil(FRAGMENT_LEN) - 1;
     let fragments = content.chunks(FRAGMENT_LEN).enumerate().map(|(index, fragment)| {
         let mut frame = headers.to_vec();
         let offset = u16::try_from(index * FRAGMENT_LEN).unwrap();
@@ -29,14 +29,14 @@ pub(crate) fn fragment_packet(datagram: &[u8], identification: u8) -> Vec<Vec<u8
             let length = u16::try_from(8 + fragment.len()).unwrap();
             frame[18..20].copy_from_slice(&length.to_be_bytes());
             let next = std::mem::replace(&mut frame[20], protocol::FRAGMENT);
-            let [high, low] = (offset | u16::from(index < last)).to_be_bytes();
+            let [high, low] = (offset | u16::from(index < last_index)).to_be_bytes();
             frame.extend([next, 0, high, low, 0, 0, 0, identification]);
         } else {
             let length = u16::try_from(20 + fragment.len()).unwrap();
             frame[16..18].copy_from_slice(&length.to_be_bytes());
             frame[19] = identification;
-            let more = u16::from(index < last) << 13;
-            frame[20..22].copy_from_slice(&((offset / 8) | more).to_be_bytes());
+            let more_flag = u16::from(index < last_index) << 13;
+            frame[20..22].copy_from_slice(&((offset / 8) | more_flag).to_be_bytes());
             dataplane::wire::ipv4::fill_checksum(&mut frame[14..34]);
         }
         frame.extend_from_slice(fragment);
@@ -48,7 +48,7 @@ pub(crate) fn fragment_packet(datagram: &[u8], identification: u8) -> Vec<Vec<u8
 /// Tests both directions, in order and with the first two fragments swapped.
 #[test]
 fn all_fragments_reach_the_backend_of_the_first() {
-    let payload: Vec<u8> = (0..=250).cycle().take(4_001).collect();
+    let payload = crate::frames::counting(4_001);
     for vip in [VIPS[0], VIPS[1]] {
         for first in [0, 1] {
             let (is_v6, mut bench) = (vip.contains(':'), bench());
@@ -56,27 +56,28 @@ fn all_fragments_reach_the_backend_of_the_first() {
             fragments.swap(0, first);
             let outcome = bench
                 .send_all(&fragments.into_iter().map(|fragment| (0, fragment)).collect::<Vec<_>>());
-            let to = u8::try_from(outcome.out[0].0).unwrap();
-            let ends = [(ip_of(0, is_v6), 1_000), (ip_of(to, is_v6), 8080)];
+            let server = u8::try_from(outcome.out[0].0).unwrap();
+            let ends = [(ip_of(0, is_v6), 1_000), (ip_of(server, is_v6), 8080)];
             let expected =
-                fragment_packet(&packet([mac(0), mac(to)], ends, protocol::UDP, &payload), 7);
-            let mut arrived: Vec<_> = outcome.out.into_iter().map(|(_, frame, _)| frame).collect();
-            assert_eq!(arrived.len(), 3, "{:?}", outcome.dropped);
-            arrived.sort_by_key(|frame| expected.iter().position(|other| other == frame));
-            assert_eq!(arrived, expected);
+                fragment_packet(&packet([mac(0), mac(server)], ends, protocol::UDP, &payload), 7);
+            let mut rx_frames: Vec<_> =
+                outcome.out.into_iter().map(|(_, frame, _)| frame).collect();
+            assert_eq!(rx_frames.len(), 3, "{:?}", outcome.dropped);
+            rx_frames.sort_by_key(|frame| expected.iter().position(|other| other == frame));
+            assert_eq!(rx_frames, expected);
 
             let [client, backend] = ends;
-            let reply = packet([mac(to), mac(0)], [backend, client], protocol::UDP, &payload);
+            let reply = packet([mac(server), mac(0)], [backend, client], protocol::UDP, &payload);
             let reply: Vec<_> = fragment_packet(&reply, 9)
                 .into_iter()
-                .map(|fragment| (to.into(), fragment))
+                .map(|fragment| (server.into(), fragment))
                 .collect();
             let outcome = bench.send_all(&reply);
             let ends = [(vip.parse().unwrap(), 80), client];
             let expected =
                 fragment_packet(&packet([GATEWAY, mac(0)], ends, protocol::UDP, &payload), 9);
-            let arrived: Vec<_> = outcome.out.into_iter().map(|(_, frame, _)| frame).collect();
-            assert_eq!(arrived, expected);
+            let rx_frames: Vec<_> = outcome.out.into_iter().map(|(_, frame, _)| frame).collect();
+            assert_eq!(rx_frames, expected);
         }
     }
 }
@@ -117,10 +118,10 @@ fn early_fragments_of_requests_and_replies_wait() {
         pause,
     );
     assert_eq!((outcome.out.len(), &outcome.dropped), (3, &vec![]));
-    let to = u8::try_from(outcome.out[0].0).unwrap();
-    let ends = [(ip_of(to, false), 8080), (ip_of(0, false), 1_000)];
-    let reply = packet([mac(to), mac(0)], ends, protocol::UDP, &[7; 4_001]);
-    let outcome = bench.send_spaced(to.into(), &reversed(&reply), pause);
+    let server = u8::try_from(outcome.out[0].0).unwrap();
+    let ends = [(ip_of(server, false), 8080), (ip_of(0, false), 1_000)];
+    let reply = packet([mac(server), mac(0)], ends, protocol::UDP, &[7; 4_001]);
+    let outcome = bench.send_spaced(server.into(), &reversed(&reply), pause);
     let sources: Vec<_> = outcome.out.iter().map(|(_, frame, _)| &frame[26..30]).collect();
     assert_eq!(sources, [[10, 0, 9, 200]; 3]);
 }
@@ -132,9 +133,10 @@ fn one_port_cannot_fill_the_queue_for_early_fragments() {
     let orphans =
         (0..200).map(|identification| (0, fragment_packet(&datagram, identification).remove(1)));
     let ends = [(ip_of(1, false), 1_000), (VIPS[0].parse().unwrap(), 80)];
-    let other = fragment_packet(&packet([mac(1), GATEWAY], ends, protocol::UDP, &[7; 4_001]), 7);
+    let fragments =
+        fragment_packet(&packet([mac(1), GATEWAY], ends, protocol::UDP, &[7; 4_001]), 7);
     let frames: Vec<_> =
-        orphans.chain(other.into_iter().rev().map(|fragment| (1, fragment))).collect();
+        orphans.chain(fragments.into_iter().rev().map(|fragment| (1, fragment))).collect();
     let outcome = bench.send_all(&frames);
     assert_eq!((outcome.out.len(), outcome.dropped), (3, vec!["early_fragment"]));
 }
@@ -148,8 +150,8 @@ fn a_fragmented_ipv6_echo_request_is_answered() {
         let echo = link.ipv6(address, v6(0), 64).icmpv6_echo_reply(67, 257);
         echo.write(&mut reply, &counting(3_000)).unwrap();
         let mut bench = bench();
-        let answered: Vec<_> =
+        let replies: Vec<_> =
             request.iter().map(|fragment| bench.send(0, fragment).only(0)).collect();
-        assert_eq!(answered, fragment_packet(&reply, 7));
+        assert_eq!(replies, fragment_packet(&reply, 7));
     }
 }

@@ -12,7 +12,9 @@ use pipelines::observe::trace::TraceEvent;
 use crate::bench::{Bench, PUNT_RATE, UNDERLAY};
 use crate::frames::ip_headers;
 use crate::overlay::{LOCAL, LOCAL6, PEERS, PEERS6};
-use crate::published::{CLIENT, PUBLISHED, ROUTER, UNDERLAY_MAC, publish, remote_host, request};
+use crate::published::{
+    CLIENT, PUBLISHED, ROUTER, UNDERLAY_MAC, entry_host, publish, remote_host, request,
+};
 use crate::services::packet;
 
 const CLIENT6: &str = "2001:db8:7::7";
@@ -68,7 +70,7 @@ fn published_port_without_a_backend_rejects_clients() {
         let outcome = bench.send(UNDERLAY.0, &client_packet(protocol::TCP, b"odd"));
         assert_eq!(outcome.only(UNDERLAY.0), reset(local, client, 7, None));
         let probe = client_packet(protocol::UDP, b"odd");
-        assert!(is_port_unreachable(&bench.send(UNDERLAY.0, &probe).only(UNDERLAY.0), &probe));
+        assert!(is_port_unreachable(&bench.relay(&probe), &probe));
         assert!(
             bench
                 .trace(UNDERLAY.0, &client_packet(protocol::TCP, b""))
@@ -80,7 +82,7 @@ fn published_port_without_a_backend_rejects_clients() {
 
 #[test]
 fn rst_acknowledges_the_segment_without_ethernet_padding() {
-    let mut bench = Bench::with(|tables| publish(tables, LOCAL, PEERS, &[]));
+    let mut bench = entry_host(&[]);
     let mut frame = Vec::new();
     let (IpAddr::V4(client), entry) = (CLIENT.0, [192, 0, 2, 11]) else { panic!() };
     let ip = PacketBuilder::ethernet2(ROUTER.0, UNDERLAY_MAC.0).ipv4(client.octets(), entry, 64);
@@ -94,7 +96,7 @@ fn rst_acknowledges_the_segment_without_ethernet_padding() {
 
 #[test]
 fn rst_gets_no_rst_and_rejects_are_rate_limited() {
-    let mut bench = Bench::with(|tables| publish(tables, LOCAL, PEERS, &[]));
+    let mut bench = entry_host(&[]);
     for acknowledged in [None, Some(1)] {
         let mut rst = reset(LOCAL, CLIENT.0, 7, acknowledged);
         let (from, to) = (rst[26..30].to_vec(), rst[30..34].to_vec());
@@ -115,12 +117,12 @@ fn rst_gets_no_rst_and_rejects_are_rate_limited() {
 #[test]
 fn rejection_by_the_backend_host_returns_through_the_entry_host() {
     for protocol in [protocol::TCP, protocol::UDP] {
-        let mut entry = Bench::with(|tables| publish(tables, LOCAL, PEERS, &[(70, 1)]));
+        let mut entry = entry_host(&[(70, 1)]);
         let mut remote = remote_host(&[]);
         let probe = request(LOCAL, protocol, b"odd");
-        let tunneled = entry.send(UNDERLAY.0, &probe).only(UNDERLAY.0);
-        let tunneled = remote.send(UNDERLAY.0, &tunneled).only(UNDERLAY.0);
-        let rejection = entry.send(UNDERLAY.0, &tunneled).only(UNDERLAY.0);
+        let vxlan = entry.relay(&probe);
+        let vxlan = remote.relay(&vxlan);
+        let rejection = entry.relay(&vxlan);
         if protocol == protocol::TCP {
             assert_eq!(rejection, reset(LOCAL, CLIENT.0, 7, None));
         } else {
@@ -132,7 +134,7 @@ fn rejection_by_the_backend_host_returns_through_the_entry_host() {
 /// The backend has no known MAC address or port.
 #[test]
 fn backend_without_a_known_port_counts_as_absent() {
-    let mut bench = Bench::with(|tables| publish(tables, LOCAL, PEERS, &[(99, 1)]));
-    let rejection = bench.send(UNDERLAY.0, &request(LOCAL, protocol::TCP, b"")).only(UNDERLAY.0);
+    let mut bench = entry_host(&[(99, 1)]);
+    let rejection = bench.relay(&request(LOCAL, protocol::TCP, b""));
     assert_eq!(rejection, reset(LOCAL, CLIENT.0, 0, Some(2)));
 }

@@ -24,6 +24,9 @@ pub(crate) const REASONS: [&str; 4] =
     ["tuple_clash", "connections_full", "client_limit", "connection_ended"];
 
 pub(crate) const VIPS: [&str; 3] = ["10.0.9.200", "fd00:9::200", "10.0.9.201"];
+/// TCP and UDP at one VIP of each IP version.
+pub(crate) const VIP_PROTOCOLS: [(&str, u8); 4] =
+    [(VIPS[0], 6), (VIPS[0], 17), (VIPS[1], 6), (VIPS[1], 17)];
 
 fn socket(address: &str, port: u16) -> Socket {
     Socket { address: address.parse::<IpAddr>().unwrap().into(), port }
@@ -57,9 +60,9 @@ pub(crate) fn set_services(
 /// Services at every VIP, for TCP and UDP, with endpoints 1 and 2 as backends.
 pub(crate) fn bench() -> Bench {
     let protocols = [protocol::TCP, protocol::UDP];
-    let all = VIPS.into_iter().flat_map(|vip| protocols.map(|protocol| (vip, protocol)));
-    let all = all.map(|(vip, protocol)| service(vip, protocol, &[(1, 1), (2, 1)]));
-    Bench::with(|tables| set_services(tables, all))
+    let services = VIPS.into_iter().flat_map(|vip| protocols.map(|protocol| (vip, protocol)));
+    let services = services.map(|(vip, protocol)| service(vip, protocol, &[(1, 1), (2, 1)]));
+    Bench::with(|tables| set_services(tables, services))
 }
 
 /// A packet between two sockets. A TCP segment without payload is a SYN.
@@ -100,37 +103,25 @@ fn has_valid_checksum(frame: &[u8], protocol: u8) -> bool {
     pseudo.combine(Sum::word(length)).combine(Sum::of(&frame[start..])).is_right()
 }
 
-/// Asserts that a frame has this source and destination: MAC address, IP address and port.
-fn assert_addresses(
-    frame: &[u8],
-    from: (MacAddr, IpAddr, u16),
-    to: (MacAddr, IpAddr, u16),
-    protocol: u8,
-    payload: &[u8],
-) {
-    let ends = [(from.1, from.2), (to.1, to.2)];
-    assert_eq!(frame, packet([from.0, to.0], ends, protocol, payload));
-}
-
 #[test]
 fn requests_reach_a_backend_and_replies_come_from_the_vip() {
-    for (vip, protocol) in [(0, 6), (0, 17), (1, 6), (1, 17)].map(|(n, p)| (VIPS[n], p)) {
+    for (vip, protocol) in VIP_PROTOCOLS {
         let (mut bench, is_v6) = (bench(), vip.contains(':'));
         let mut counts = [0; 3];
         for port in 1_000..1_030 {
             for payload in [&b""[..], b"odd"] {
                 let outcome = bench.send(0, &request(port, vip, protocol, payload));
-                let to = outcome.ports()[0];
-                counts[usize::from(to)] += 1;
-                let to = u8::try_from(to).unwrap();
-                let client = (mac(0), ip_of(0, is_v6), port);
-                let backend = (mac(to), ip_of(to, is_v6), 8080);
-                assert_addresses(&outcome.only(to.into()), client, backend, protocol, payload);
-                let ends = [(backend.1, 8080), (client.1, port)];
-                let reply = packet([mac(to), mac(0)], ends, protocol, b"answer");
-                let reply = bench.send(to.into(), &reply).only(0);
-                let service = (GATEWAY, vip.parse().unwrap(), 80);
-                assert_addresses(&reply, service, client, protocol, b"answer");
+                let server = outcome.ports()[0];
+                counts[usize::from(server)] += 1;
+                let server = u8::try_from(server).unwrap();
+                let (client, backend) = ((ip_of(0, is_v6), port), (ip_of(server, is_v6), 8080));
+                let expected = packet([mac(0), mac(server)], [client, backend], protocol, payload);
+                assert_eq!(outcome.only(server.into()), expected);
+
+                let reply = packet([mac(server), mac(0)], [backend, client], protocol, b"answer");
+                let ends = [(vip.parse().unwrap(), 80), client];
+                let expected = packet([GATEWAY, mac(0)], ends, protocol, b"answer");
+                assert_eq!(bench.send(server.into(), &reply).only(0), expected);
             }
         }
         assert!(counts[1] > 10 && counts[2] > 10, "{counts:?}");
@@ -144,19 +135,19 @@ fn partial_checksums_stay_valid_after_dnat() {
         let mut frame = request(1_000, vip, protocol, b"odd");
         let csum_start = if vip.contains(':') { 54 } else { 34 };
         let start = usize::from(csum_start);
-        let at = start + usize::from(csum_offset);
+        let offset = start + usize::from(csum_offset);
         let pseudo = |frame: &[u8]| {
             let addresses = if start == 54 { 22..54 } else { 26..34 };
             let length = Sum::word(u16::try_from(frame.len() - start).unwrap());
             Sum::of(&frame[addresses]).combine(Sum::word(protocol.into())).combine(length).fold()
         };
         let sum = pseudo(&frame).to_bytes();
-        frame[at..at + 2].copy_from_slice(&sum);
+        frame[offset..offset + 2].copy_from_slice(&sum);
         let offload = partial_checksum(csum_start, csum_offset);
         let (_, out, offload) = bench.send_with(0, &frame, offload).out.remove(0);
         // Ports 1 and 4 accept partial checksums; for the others the switch completes them.
         if offload.checksum == Checksum::Partial {
-            assert_eq!(out[at..at + 2], pseudo(&out).to_bytes());
+            assert_eq!(out[offset..offset + 2], pseudo(&out).to_bytes());
         } else {
             assert!(has_valid_checksum(&out, protocol));
         }
@@ -166,17 +157,17 @@ fn partial_checksums_stay_valid_after_dnat() {
 #[test]
 fn connections_keep_their_backend_when_it_drains() {
     let mut bench = bench();
-    let to = |bench: &mut Bench, port, payload: &[u8]| {
+    let backend_of = |bench: &mut Bench, port, payload: &[u8]| {
         bench.send(0, &request(port, VIPS[0], protocol::TCP, payload)).ports()
     };
-    let before: Vec<_> = (1_000..1_050).map(|port| to(&mut bench, port, b"")).collect();
+    let before: Vec<_> = (1_000..1_050).map(|port| backend_of(&mut bench, port, b"")).collect();
     bench.change(|tables| {
         set_services(tables, [service(VIPS[0], protocol::TCP, &[(1, 0), (2, 1)])]);
     });
-    let after: Vec<_> = (1_000..1_050).map(|port| to(&mut bench, port, b"more")).collect();
+    let after: Vec<_> = (1_000..1_050).map(|port| backend_of(&mut bench, port, b"more")).collect();
     assert_eq!(before, after);
     assert!(
-        (2_000..2_050).all(|port| to(&mut bench, port, b"") == [2]),
+        (2_000..2_050).all(|port| backend_of(&mut bench, port, b"") == [2]),
         "a draining backend gets no new connections"
     );
 }
@@ -207,19 +198,19 @@ fn service_without_a_backend_is_punted_for_rejection() {
 /// In both directions, the hairpinned packet appears to come from the VIP.
 #[test]
 fn endpoint_reaches_itself_through_a_vip() {
-    for (vip, protocol) in [(0, 6), (0, 17), (1, 6), (1, 17)].map(|(n, p)| (VIPS[n], p)) {
+    for (vip, protocol) in VIP_PROTOCOLS {
         // The VIP also listens at the client's port, as one for all ports does.
-        let other = (
+        let decoy = (
             Listener { protocol, socket: socket(vip, 1_000) },
             service(vip, protocol, &[(1, 1)]).1,
         );
         let mut bench =
-            Bench::with(|tables| set_services(tables, [service(vip, protocol, &[(0, 1)]), other]));
+            Bench::with(|tables| set_services(tables, [service(vip, protocol, &[(0, 1)]), decoy]));
         let (endpoint, vip_address) = (ip_of(0, vip.contains(':')), vip.parse().unwrap());
         for payload in [&b""[..], b"odd"] {
-            let sent = bench.send(0, &request(1_000, vip, protocol, payload)).only(0);
+            let frame = bench.send(0, &request(1_000, vip, protocol, payload)).only(0);
             let ends = [(vip_address, 1_000), (endpoint, 8080)];
-            assert_eq!(sent, packet([GATEWAY, mac(0)], ends, protocol, payload));
+            assert_eq!(frame, packet([GATEWAY, mac(0)], ends, protocol, payload));
             let reply = packet(
                 [mac(0), GATEWAY],
                 [(endpoint, 8080), (vip_address, 1_000)],
@@ -242,16 +233,16 @@ fn connections_from_one_port_to_one_backend_get_distinct_ports() {
         });
         let (client, backend) = ((ip_of(0, false), 1_000), (ip_of(1, false), 8080));
         let [first, second] = [VIPS[0], VIPS[2]].map(|vip| (GATEWAY, (vip.parse().unwrap(), 80)));
-        let all = [first, (mac(1), backend), second];
+        let targets = [first, (mac(1), backend), second];
         // Several packets, since the first of each connection takes another path.
         for payload in [&b""[..], b"odd", b"more"] {
             let mut sources = Vec::new();
-            for (dst_mac, service) in all {
-                let sent = packet([mac(0), dst_mac], [client, service], protocol, payload);
-                let sent = bench.send(0, &sent).only(1);
-                let source = u16::from_be_bytes([sent[34], sent[35]]);
+            for (dst_mac, service) in targets {
+                let frame = packet([mac(0), dst_mac], [client, service], protocol, payload);
+                let frame = bench.send(0, &frame).only(1);
+                let source = u16::from_be_bytes([frame[34], frame[35]]);
                 let ends = [(client.0, source), backend];
-                assert_eq!(sent, packet([mac(0), mac(1)], ends, protocol, payload));
+                assert_eq!(frame, packet([mac(0), mac(1)], ends, protocol, payload));
                 sources.push(source);
                 let ends = [backend, (client.0, source)];
                 let reply = packet([mac(1), mac(0)], ends, protocol, b"answer");
@@ -268,20 +259,20 @@ fn connections_from_one_port_to_one_backend_get_distinct_ports() {
 #[test]
 fn sctp_ports_are_not_translated() {
     let mut bench = Bench::with(|tables| {
-        let all = [0, 1, 2].map(|vip| {
+        let services = [0, 1, 2].map(|vip| {
             let (listener, _) = service(VIPS[vip], protocol::SCTP, &[]);
             let address = ip_of(1, VIPS[vip].contains(':')).into();
             let socket = Socket { address, port: 80 };
             let backends = vec![Backend { socket, station: mac(1), weight: 1 }];
             (listener, Arc::new(Service::new(backends, Settings::of(protocol::SCTP))))
         });
-        set_services(tables, all);
+        set_services(tables, services);
     });
     for vip in [VIPS[0], VIPS[1]] {
         let is_v6 = vip.contains(':');
-        let sent = bench.send(0, &request(1_000, vip, protocol::SCTP, b"init")).only(1);
+        let frame = bench.send(0, &request(1_000, vip, protocol::SCTP, b"init")).only(1);
         let ends = [(ip_of(0, is_v6), 1_000), (ip_of(1, is_v6), 80)];
-        assert_eq!(sent, packet([mac(0), mac(1)], ends, protocol::SCTP, b"init"));
+        assert_eq!(frame, packet([mac(0), mac(1)], ends, protocol::SCTP, b"init"));
     }
     let outcome = bench.send(0, &request(1_000, VIPS[2], protocol::SCTP, b"init"));
     assert_eq!(outcome.dropped, ["tuple_clash"], "the same port through another VIP");
@@ -297,16 +288,16 @@ fn session_affinity_keeps_a_client_on_its_backend() {
         (listener, Arc::new(Service::new(service.backends().to_vec(), settings)))
     };
     let mut bench = Bench::with(|tables| set_services(tables, [with_weights([1, 1])]));
-    let to = |bench: &mut Bench, port| {
+    let backend_of = |bench: &mut Bench, port| {
         bench.send(0, &request(port, VIPS[0], protocol::TCP, b"")).ports()[0]
     };
-    let first = to(&mut bench, 1_000);
-    assert!((1_001..1_030).all(|port| to(&mut bench, port) == first));
-    let weights = if first == 1 { [0, 1] } else { [1, 0] };
+    let first_backend = backend_of(&mut bench, 1_000);
+    assert!((1_001..1_030).all(|port| backend_of(&mut bench, port) == first_backend));
+    let weights = if first_backend == 1 { [0, 1] } else { [1, 0] };
     bench.change(|tables| set_services(tables, [with_weights(weights)]));
-    assert_eq!(to(&mut bench, 2_000), 3 - first, "its backend is draining");
+    assert_eq!(backend_of(&mut bench, 2_000), 3 - first_backend, "its backend is draining");
     bench.change(|tables| set_services(tables, [with_weights([1, 1])]));
-    assert!((2_001..2_030).all(|port| to(&mut bench, port) == 3 - first));
+    assert!((2_001..2_030).all(|port| backend_of(&mut bench, port) == 3 - first_backend));
 }
 
 #[test]
@@ -374,17 +365,11 @@ fn tcp_connection_survives_three_idle_hours() {
         let reply = packet([mac(number), mac(0)], ends, protocol::TCP, b"answer");
         for _ in 0..2 {
             let reply = bench.send(backend, &reply).only(0);
-            let service = (GATEWAY, vip.parse().unwrap(), 80);
-            assert_addresses(
-                &reply,
-                service,
-                (mac(0), ip_of(0, is_v6), 1_000),
-                protocol::TCP,
-                b"answer",
-            );
+            let ends = [(vip.parse().unwrap(), 80), (ip_of(0, is_v6), 1_000)];
+            assert_eq!(reply, packet([GATEWAY, mac(0)], ends, protocol::TCP, b"answer"));
             bench.wait(Duration::from_secs(3 * 3600));
-            let more = bench.send(0, &request(1_000, vip, protocol::TCP, b"more"));
-            assert_eq!(more.ports(), [backend]);
+            let outcome = bench.send(0, &request(1_000, vip, protocol::TCP, b"more"));
+            assert_eq!(outcome.ports(), [backend]);
         }
     }
 }
@@ -392,18 +377,18 @@ fn tcp_connection_survives_three_idle_hours() {
 #[test]
 fn new_syn_on_the_same_port_leaves_a_draining_backend() {
     let mut bench = bench();
-    let to = |bench: &mut Bench, payload: &[u8]| {
+    let backend_of = |bench: &mut Bench, payload: &[u8]| {
         bench.send(0, &request(1_000, VIPS[0], protocol::TCP, payload)).ports()[0]
     };
-    let first = to(&mut bench, b"");
-    let drained = u8::try_from(first).unwrap();
+    let first_backend = backend_of(&mut bench, b"");
+    let drained = u8::try_from(first_backend).unwrap();
     let reply = [(ip_of(drained, false), 8080), (ip_of(0, false), 1_000)];
-    bench.send(first, &packet([mac(drained), mac(0)], reply, protocol::TCP, b"answer"));
-    assert_eq!(to(&mut bench, b"more"), first);
+    bench.send(first_backend, &packet([mac(drained), mac(0)], reply, protocol::TCP, b"answer"));
+    assert_eq!(backend_of(&mut bench, b"more"), first_backend);
     let backends = [(drained, 0), (3 - drained, 1)];
     bench.change(|tables| set_services(tables, [service(VIPS[0], protocol::TCP, &backends)]));
-    assert_eq!(to(&mut bench, b"more"), first);
-    assert_eq!(to(&mut bench, b""), 3 - first, "from the same port");
+    assert_eq!(backend_of(&mut bench, b"more"), first_backend);
+    assert_eq!(backend_of(&mut bench, b""), 3 - first_backend, "from the same port");
 }
 
 #[test]
@@ -426,7 +411,7 @@ fn too_big_error_quotes_the_packet_before_dnat() {
 #[test]
 fn trace_shows_the_selected_backend() {
     let trace = bench().trace(0, &request(1_000, VIPS[0], protocol::TCP, b""));
-    let balanced = trace.iter().find_map(|trace| match trace {
+    let balanced = trace.iter().find_map(|event| match event {
         TraceEvent::Balanced { service, backend } => Some((*service, backend.port)),
         _ => None,
     });
@@ -449,21 +434,21 @@ fn host_stack_can_connect_to_backends() {
 
 /// Opens a connection from port 1,000, and returns its backend's port and a reply.
 fn established(bench: &mut Bench, protocol: u8) -> (u16, Vec<u8>) {
-    let to = bench.send(0, &request(1_000, VIPS[0], protocol, b"")).ports()[0];
-    let backend = u8::try_from(to).unwrap();
+    let server = bench.send(0, &request(1_000, VIPS[0], protocol, b"")).ports()[0];
+    let backend = u8::try_from(server).unwrap();
     let ends = [(ip_of(backend, false), 8080), (ip_of(0, false), 1_000)];
     let reply = packet([mac(backend), mac(0)], ends, protocol, b"answer");
-    bench.send(to, &reply).only(0);
-    bench.send(0, &request(1_000, VIPS[0], protocol, b"more")).only(to);
-    (to, reply)
+    bench.send(server, &reply).only(0);
+    bench.send(0, &request(1_000, VIPS[0], protocol, b"more")).only(server);
+    (server, reply)
 }
 
 #[test]
 fn both_ends_of_an_expired_connection_get_a_reset() {
     let mut bench = bench();
-    let (to, reply) = established(&mut bench, protocol::TCP);
+    let (server, reply) = established(&mut bench, protocol::TCP);
     bench.wait(Duration::from_secs(24 * 3_600));
-    for (port, segment) in [(to, reply), (0, request(1_000, VIPS[0], protocol::TCP, b"more"))] {
+    for (port, segment) in [(server, reply), (0, request(1_000, VIPS[0], protocol::TCP, b"more"))] {
         let reset = bench.send(port, &segment).only(port);
         assert_eq!((reset[47], &reset[38..42]), (dataplane::wire::tcp::RST, &[0, 0, 0, 7][..]));
         assert!(has_valid_checksum(&reset, protocol::TCP) && reset[26..30] == segment[30..34]);
@@ -475,23 +460,23 @@ fn both_ends_of_an_expired_connection_get_a_reset() {
 #[test]
 fn a_late_datagram_of_a_backend_is_dropped() {
     let mut bench = bench();
-    let (to, reply) = established(&mut bench, protocol::UDP);
+    let (server, reply) = established(&mut bench, protocol::UDP);
     bench.wait(Duration::from_secs(160));
-    assert_eq!(bench.send(to, &reply).dropped, ["connection_ended"]);
+    assert_eq!(bench.send(server, &reply).dropped, ["connection_ended"]);
     bench.wait(Duration::from_secs(60));
-    assert_eq!(bench.send(to, &reply).only(0), reply, "by then it starts a direct flow");
+    assert_eq!(bench.send(server, &reply).only(0), reply, "by then it starts a direct flow");
 }
 
 #[test]
 fn direct_connection_can_reuse_the_ports_of_an_aborted_one() {
     let mut bench = bench();
-    let (to, reply) = established(&mut bench, protocol::TCP);
+    let (server, reply) = established(&mut bench, protocol::TCP);
     bench.change(|tables| set_services(tables, [service(VIPS[0], protocol::TCP, &[])]));
     let now = bench.now().tick();
     assert_eq!(bench.switch().state().connections.abort(now, |_| false).len(), 1);
-    bench.send(to, &reply).only(to);
-    let backend = u8::try_from(to).unwrap();
+    bench.send(server, &reply).only(server);
+    let backend = u8::try_from(server).unwrap();
     let ends = [(ip_of(0, false), 1_000), (ip_of(backend, false), 8080)];
-    bench.send(0, &packet([mac(0), mac(backend)], ends, protocol::TCP, b"")).only(to);
-    assert_eq!(bench.send(to, &reply).only(0), reply);
+    bench.send(0, &packet([mac(0), mac(backend)], ends, protocol::TCP, b"")).only(server);
+    assert_eq!(bench.send(server, &reply).only(0), reply);
 }

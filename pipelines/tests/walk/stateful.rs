@@ -1,5 +1,5 @@
 //! Batches that mix plain traffic with that of services, ACLs and return paths give the same bytes, counters and
-//! conntrack entries by every shortcut as by the walk alone.
+//! conntrack entries with the fast path, flow cache and offload as without them.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -36,9 +36,9 @@ use crate::services::{VIPS, ip_of, service, set_services};
 
 const STEPS: usize = 12_000;
 /// Endpoint 0 is the client, 1 is the server, and this is the host port.
-const HOST: u8 = 2;
+const HOST_PORT: u8 = 2;
 /// The server's ports. A service has one of the first two.
-const PORTS: [u16; 3] = [8080, 5432, 443];
+const SERVER_PORTS: [u16; 3] = [8080, 5432, 443];
 
 #[derive(Debug, Clone)]
 enum Step {
@@ -75,7 +75,7 @@ enum Packet {
 }
 
 #[test]
-fn no_shortcut_changes_packets_or_conntrack() {
+fn fast_path_cache_and_offload_agree_with_the_full_pipeline() {
     let mut benches = [(); 4].map(|()| bench());
     let (events, _reader) = RingBuffer::new(1);
     benches[0].switch().follow(Some(Tracer::new(Filter::ANY, events)));
@@ -92,8 +92,9 @@ fn no_shortcut_changes_packets_or_conntrack() {
             let mut conntrack = connections(bench);
             // A batch passes the sender's ACL before the receiver's, and a traced packet passes both at once. That
             // changes which slots their entries get.
-            conntrack.0[1]
-                .sort_by_key(|(item, _)| (item.segment, item.protocol, item.client, item.service));
+            conntrack.0[1].sort_by_key(|(entry, _)| {
+                (entry.segment, entry.protocol, entry.client, entry.service)
+            });
             (outcome, bench.counters(), conntrack)
         });
         for (index, other) in others.iter().enumerate() {
@@ -103,15 +104,15 @@ fn no_shortcut_changes_packets_or_conntrack() {
             );
         }
         for (port, frame, _) in walked.0.into_iter().flat_map(|outcome| outcome.out) {
-            through_host += usize::from(port == HOST.into());
-            arrived.extend(Arrived::of(&frame).filter(|_| port == 1));
+            through_host += usize::from(port == HOST_PORT.into());
+            arrived.extend(ServerFlow::of(&frame).filter(|_| port == 1));
         }
     }
     assert!(benches[0].is_traced() && through_host > 20, "{through_host}");
-    let taken = benches.each_mut().map(|bench| [bench.switch().fast_path_packets(), hits(bench)]);
+    let counts = benches.each_mut().map(|bench| [bench.switch().fast_path_packets(), hits(bench)]);
     // The fast path leaves a packet that the kernel could forward to the installer.
-    let [[0, 0], [(1000..), (1000..)], [0, (1000..)], [(1000..), (1000..)]] = taken else {
-        panic!("{taken:?}")
+    let [[0, 0], [(1000..), (1000..)], [0, (1000..)], [(1000..), (1000..)]] = counts else {
+        panic!("{counts:?}")
     };
 }
 
@@ -123,25 +124,25 @@ fn only_the_packets_of_a_service_leave_the_fast_path() {
         let request = Request { is_v6: false, is_tcp: true, source: 40_000, destination };
         (request, Packet::Whole(ACK))
     };
-    let mut fast = |requests: Vec<_>| {
+    let mut count_fast = |requests: Vec<_>| {
         let (port, frames) = batch(&Step::Requests(requests), &[]).unwrap();
         let before = bench.switch().fast_path_packets();
         assert_eq!(bench.send_batch(port, &frames).ports(), vec![1; frames.len()]);
         bench.switch().fast_path_packets() - before
     };
     let [plain, direct, balanced] = [Some(443), Some(8080), None].map(request);
-    assert_eq!(fast(vec![plain; 37]), 3 * 37);
+    assert_eq!(count_fast(vec![plain; 37]), 3 * 37);
     // Three in a row are refused: the walk takes one, and then two.
-    assert_eq!(fast([plain, direct, plain, plain, balanced, plain].repeat(7)), 3 * 4 * 7);
-    assert_eq!(fast(vec![balanced; 37]), 0);
+    assert_eq!(count_fast([plain, direct, plain, plain, balanced, plain].repeat(7)), 3 * 4 * 7);
+    assert_eq!(count_fast(vec![balanced; 37]), 0);
 }
 
 fn bench() -> Bench {
     let mut bench = Bench::with(|tables| {
         route(tables);
-        let row = tables.ports.row_mut(HOST.into());
+        let row = tables.ports.row_mut(HOST_PORT.into());
         (row.identity, row.bars) = (None, Bars::HOST_PORT);
-        tables.stations.insert(Key::new(SECURED, GATEWAY).unwrap(), PortId(HOST.into()));
+        tables.stations.insert(Key::new(SECURED, GATEWAY).unwrap(), PortId(HOST_PORT.into()));
     });
     let table = |seed| {
         let lines = SharedLines::create("stateful", conntrack::LAYOUT, conntrack::lines_for(512));
@@ -175,7 +176,8 @@ fn change(bench: &mut Bench, step: &Step) {
         Step::Serve(port, has_ended) => {
             bench.change(|tables| serve(tables, port));
             let tables = bench.tables();
-            bench.switch().state().connections.abort(now, |item| !has_ended || tables.serves(item));
+            let connections = &bench.switch().state().connections;
+            connections.abort(now, |entry| !has_ended || tables.serves(entry));
         }
         Step::Rule(port) => bench.change(|tables| set_acl(tables, port, &[ANY])),
         Step::Clear(has_services) => bench.change(|tables| {
@@ -199,21 +201,21 @@ fn change(bench: &mut Bench, step: &Step) {
 
 /// Services whose backend is at this port of the server.
 fn serve(tables: &mut Tables, port: u16) {
-    let items = VIPS.into_iter().flat_map(|vip| [TCP, UDP].map(|protocol| (vip, protocol)));
-    let moved = items.map(|(vip, protocol)| {
+    let listeners = VIPS.into_iter().flat_map(|vip| [TCP, UDP].map(|protocol| (vip, protocol)));
+    let services = listeners.map(|(vip, protocol)| {
         let (listener, default) = service(vip, protocol, &[(1, 1)]);
-        let item = default.backends()[0];
-        let backend = Backend { socket: Socket { port, ..item.socket }, ..item };
+        let template = default.backends()[0];
+        let backend = Backend { socket: Socket { port, ..template.socket }, ..template };
         (listener, Arc::new(Service::new(vec![backend], default.settings())))
     });
-    set_services(tables, moved);
+    set_services(tables, services);
 }
 
 /// The client's and the server's socket, as the server has seen them, and whether the protocol is TCP.
 #[derive(Clone, Copy)]
-struct Arrived([(IpAddr, u16); 2], bool);
+struct ServerFlow([(IpAddr, u16); 2], bool);
 
-impl Arrived {
+impl ServerFlow {
     fn of(frame: &[u8]) -> Option<Self> {
         use etherparse::TransportSlice::{Tcp, Udp};
         let packet = etherparse::SlicedPacket::from_ethernet(frame).ok()?;
@@ -229,7 +231,7 @@ impl Arrived {
 
 type Batch = (u8, Vec<(Vec<u8>, Offload)>);
 
-fn batch(step: &Step, arrived: &[Arrived]) -> Option<Batch> {
+fn batch(step: &Step, arrived: &[ServerFlow]) -> Option<Batch> {
     let request = |sender, (Request { is_v6, is_tcp, source, destination }, packet)| {
         let vip = (VIPS[usize::from(is_v6)].parse().unwrap(), 80);
         let (dst_mac, to) =
@@ -237,14 +239,14 @@ fn batch(step: &Step, arrived: &[Arrived]) -> Option<Batch> {
         frames([sender, dst_mac], [(ip_of(0, is_v6), source), to], is_tcp, packet)
     };
     let reply = |&(age, packet): &(usize, Packet)| {
-        let Arrived([client, server], is_tcp) = *arrived.iter().rev().nth(age)?;
+        let ServerFlow([client, server], is_tcp) = *arrived.iter().rev().nth(age)?;
         Some(frames([mac(1), mac(0)], [server, client], is_tcp, packet))
     };
     let (port, frames): (_, Vec<_>) = match step {
         Step::Requests(items) => {
             (0, items.iter().flat_map(|item| request(mac(0), *item)).collect())
         }
-        Step::Translated(item, packet) => (HOST, request(GATEWAY, (*item, *packet))),
+        Step::Translated(item, packet) => (HOST_PORT, request(GATEWAY, (*item, *packet))),
         Step::Replies(items) => (1, items.iter().filter_map(reply).flatten().collect()),
         _ => return None,
     };
@@ -258,19 +260,19 @@ fn frames(
     is_tcp: bool,
     packet: Packet,
 ) -> Vec<Vec<u8>> {
-    let whole = |ends, flags, payload| segment(macs, ends, is_tcp.then_some(flags), payload);
+    let unfragmented = |ends, flags, payload| segment(macs, ends, is_tcp.then_some(flags), payload);
     match packet {
-        Packet::Whole(flags) => vec![whole(ends, flags, 7); 3],
+        Packet::Whole(flags) => vec![unfragmented(ends, flags, 7); 3],
         Packet::Error if ends[0].0.is_ipv4() => {
-            vec![icmp_error(macs, ends.map(|end| end.0), &whole([ends[1], ends[0]], ACK, 7))]
+            vec![icmp_error(macs, ends.map(|end| end.0), &unfragmented([ends[1], ends[0]], ACK, 7))]
         }
-        Packet::Fragments | Packet::Error => fragment_packet(&whole(ends, ACK, 1500), 7),
+        Packet::Fragments | Packet::Error => fragment_packet(&unfragmented(ends, ACK, 1500), 7),
     }
 }
 
 fn steps() -> impl Strategy<Value = Step> {
     let request = || {
-        let destination = prop::option::weighted(0.7, prop::sample::select(&PORTS[..]));
+        let destination = prop::option::weighted(0.7, prop::sample::select(&SERVER_PORTS[..]));
         (any::<[bool; 2]>(), 40_000..40_002_u16, destination).prop_map(
             |([is_v6, is_tcp], source, destination)| Request { is_v6, is_tcp, source, destination },
         )
@@ -288,7 +290,7 @@ fn steps() -> impl Strategy<Value = Step> {
         60 => prop::collection::vec((request(), packet()), 1..6).prop_map(Step::Requests),
         60 => prop::collection::vec((0..24_usize, packet()), 1..6).prop_map(Step::Replies),
         1 => (request(), packet()).prop_map(|(request, packet)| Step::Translated(request, packet)),
-        6 => (0..2_usize, any::<bool>()).prop_map(|(port, has_ended)| Step::Serve(PORTS[port], has_ended)),
+        6 => (0..2_usize, any::<bool>()).prop_map(|(port, has_ended)| Step::Serve(SERVER_PORTS[port], has_ended)),
         2 => (0..2_u8).prop_map(Step::Rule),
         4 => any::<bool>().prop_map(Step::Clear),
         2 => any::<bool>().prop_map(Step::TakeOver),

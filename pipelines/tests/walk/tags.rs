@@ -5,7 +5,7 @@ use dataplane::offload::{Checksum, Gso, Offload};
 use proptest::prelude::*;
 
 use crate::bench::{mac, v4};
-use crate::frames::{between, tcp, tcp4_gso, udp};
+use crate::frames::{between, tcp, tcp_payload, tcp4_gso, udp};
 use crate::too_big;
 use crate::vlan::{UPLINK, VM, bench, bench_with, tagged, tags, transmitted};
 
@@ -54,10 +54,10 @@ fn up_to_two_inner_tags_are_payload() {
         (&[(0x8100, 1), (0x8100, 2), (0x8100, 3)], false),
         (&[(0x8100, 1), (0x8100, 2), (0x8100, 3), (0x8100, 4)], false),
     ] {
-        let inside = tags(&frame, inner);
-        let outcome = bench.send(UPLINK, &tagged(&inside, 257));
+        let inner_frame = tags(&frame, inner);
+        let outcome = bench.send(UPLINK, &tagged(&inner_frame, 257));
         if passes {
-            assert_eq!(outcome.only(1), inside);
+            assert_eq!(outcome.only(1), inner_frame);
         } else {
             assert_eq!(outcome.dropped, ["malformed"], "{inner:?}");
         }
@@ -85,17 +85,17 @@ fn vlan_tag_does_not_count_against_the_mtu() {
     });
     bench.send(UPLINK, &tagged(&between(70, 71), 67));
     for inner in [&[][..], &[(0x8100, 20)], &[(0x88a8, 20), (0x8100, 21)]] {
-        let fits = tags(&udp(mac(72), mac(70), v4(3), 257 - 28), inner);
-        assert_eq!(bench.send(3, &fits).only(UPLINK), tagged(&fits, 67));
+        let max_frame = tags(&udp(mac(72), mac(70), v4(3), 257 - 28), inner);
+        assert_eq!(bench.send(3, &max_frame).only(UPLINK), tagged(&max_frame, 67));
         let too_long = tags(&udp(mac(72), mac(70), v4(3), 258 - 28), inner);
-        let answer = bench.send(3, &too_long).only(3);
-        assert_eq!(too_big::reported(&answer, &too_long), 257);
+        let error = bench.send(3, &too_long).only(3);
+        assert_eq!(too_big::reported(&error, &too_long), 257);
         // A non-IP frame is measured by its frame length.
-        let mut other = [&mac(70).0[..], &mac(72).0, &[0x88, 0xb5]].concat();
-        other.resize(14 + 257, 7);
-        let other = tags(&other, inner);
-        assert_eq!(bench.send(3, &other).only(UPLINK), tagged(&other, 67));
-        assert_eq!(bench.send(3, &[&other[..], &[7]].concat()).dropped, ["too_big"]);
+        let mut non_ip = [&mac(70).0[..], &mac(72).0, &[0x88, 0xb5]].concat();
+        non_ip.resize(14 + 257, 7);
+        let non_ip = tags(&non_ip, inner);
+        assert_eq!(bench.send(3, &non_ip).only(UPLINK), tagged(&non_ip, 67));
+        assert_eq!(bench.send(3, &[&non_ip[..], &[7]].concat()).dropped, ["too_big"]);
     }
 }
 
@@ -125,12 +125,7 @@ fn gso_packet_is_segmented_with_tags() {
         assert_eq!((*port, &segment[12..18]), (UPLINK, &[0x81, 0, 0xa1, 1, 8, 0][..]));
         assert_ne!(offload.checksum, Checksum::Partial);
         assert!(segment.len() <= 1_500 + 18);
-        let packet = etherparse::PacketHeaders::from_ethernet_slice(segment).unwrap();
-        let Some(etherparse::NetHeaders::Ipv4(ip, _)) = packet.net else { panic!("no IPv4") };
-        let tcp = packet.transport.unwrap().tcp().unwrap();
-        let sum = tcp.calc_checksum_ipv4(&ip, packet.payload.slice()).unwrap();
-        assert_eq!((ip.header_checksum, tcp.checksum), (ip.calc_header_checksum(), sum));
-        payload.extend_from_slice(packet.payload.slice());
+        payload.extend_from_slice(tcp_payload(segment));
     }
     assert_eq!(payload, frame[54..]);
 }
@@ -173,23 +168,19 @@ proptest! {
     /// From a trunk to an endpoint and on to another trunk, only the VLAN changes. An inner tag must not look like a
     /// priority tag.
     #[test]
-    fn frame_crosses_an_access_port_unchanged(frame in any_frame(), inner in 1u16..4095) {
+    fn frame_crosses_an_access_port_unchanged(mut frame in any_frame(), inner in 1u16..4095) {
         let mut inbound = bench();
-        let frame = if frame[12] == 0x81 || frame[12] == 0x88 && frame[13] == 0xa8 {
-            let mut frame = frame;
+        if frame[12] == 0x81 || frame[12] == 0x88 && frame[13] == 0xa8 {
             frame[14..16].copy_from_slice(&inner.to_be_bytes());
-            frame
-        } else {
-            frame
-        };
+        }
         let outcome = inbound.send(UPLINK, &tagged(&frame, 257));
         prop_assert!(outcome.dropped.is_empty(), "{outcome:?}");
-        let inside = outcome.out.iter().find(|(port, ..)| *port == 0).unwrap();
-        prop_assert_eq!(&inside.1, &frame);
+        let untagged = outcome.out.iter().find(|(port, ..)| *port == 0).unwrap();
+        prop_assert_eq!(&untagged.1, &frame);
         let mut outbound = bench();
-        let outcome = outbound.send(3, &inside.1);
-        let outside = outcome.out.iter().find(|(port, ..)| *port == UPLINK).unwrap();
-        prop_assert_eq!(&outside.1, &tagged(&frame, 67));
+        let outcome = outbound.send(3, &untagged.1);
+        let uplink_copy = outcome.out.iter().find(|(port, ..)| *port == UPLINK).unwrap();
+        prop_assert_eq!(&uplink_copy.1, &tagged(&frame, 67));
     }
 
     #[test]
@@ -197,7 +188,7 @@ proptest! {
         let kind = if service { 0x88a8 } else { 0x8100 };
         let mut bench = bench();
         let outcome = bench.send(VM, &tags(&frame, &[(kind, priority_bits << 12 | 100)]));
-        let outside = outcome.out.iter().find(|(port, ..)| *port == UPLINK).unwrap();
-        prop_assert_eq!(&outside.1, &tags(&frame, &[(kind, priority_bits << 12 | 257)]));
+        let uplink_copy = outcome.out.iter().find(|(port, ..)| *port == UPLINK).unwrap();
+        prop_assert_eq!(&uplink_copy.1, &tags(&frame, &[(kind, priority_bits << 12 | 257)]));
     }
 }

@@ -10,7 +10,7 @@ use etherparse::{
 use pipelines::observe::trace::TraceEvent;
 use pipelines::tables::Tables;
 
-use crate::bench::{Bench, SECURED, UNDERLAY, V4_GATEWAY, V6_GATEWAY, mac, v4, v6};
+use crate::bench::{Bench, Outcome, SECURED, UNDERLAY, V4_GATEWAY, V6_GATEWAY, mac, v4, v6};
 use crate::frames::{counting, echo, tagged, tcp, tcp4_gso, udp};
 use crate::overlay::{PEERS, overlay_over_v4, vxlan_from};
 
@@ -39,11 +39,11 @@ pub(crate) fn reported(error: &[u8], original: &[u8]) -> u16 {
             assert_eq!(icmp.icmp_type().calc_checksum(quoted), icmp.checksum());
             assert_eq!(quoted, &original[l3..l3 + quoted.len()]);
             assert!(quoted.len() >= usize::from(original[l3] & 0xf) * 4 + 8);
-            let needed =
+            let expected_type =
                 Icmpv4Type::DestinationUnreachable(DestUnreachableHeader::FragmentationNeeded {
                     next_hop_mtu: word(error, l3 + 26),
                 });
-            assert_eq!(icmp.icmp_type(), needed);
+            assert_eq!(icmp.icmp_type(), expected_type);
             word(error, l3 + 26)
         }
         (Some(NetSlice::Ipv6(ip)), Some(TransportSlice::Icmpv6(icmp))) => {
@@ -60,16 +60,16 @@ pub(crate) fn reported(error: &[u8], original: &[u8]) -> u16 {
     }
 }
 
-fn bytes<const N: usize>(frame: &[u8], at: usize) -> [u8; N] {
-    frame[at..at + N].try_into().unwrap()
+fn bytes<const N: usize>(frame: &[u8], offset: usize) -> [u8; N] {
+    frame[offset..offset + N].try_into().unwrap()
 }
 
-fn word(frame: &[u8], at: usize) -> u16 {
-    u16::from_be_bytes(bytes(frame, at))
+fn word(frame: &[u8], offset: usize) -> u16 {
+    u16::from_be_bytes(bytes(frame, offset))
 }
 
 /// An IPv6 datagram of `len` bytes, including its headers.
-fn long6(from: u8, to: u8, source: [u8; 16], len: usize) -> Vec<u8> {
+fn ipv6_datagram(from: u8, to: u8, source: [u8; 16], len: usize) -> Vec<u8> {
     let mut frame = Vec::new();
     let builder = PacketBuilder::ethernet2(mac(from).0, mac(to).0).ipv6(source, v6(to), 64);
     builder.udp(67, 257).write(&mut frame, &counting(len - 48)).unwrap();
@@ -102,8 +102,8 @@ fn ipv6_sender_gets_packet_too_big() {
     let gateway = [0xfe, 0x80, 0, 0, 0, 0, 0, 0, 0, 0x42, 10, 0xff, 0xfe, 0, 9, 1];
     let mut bench = Bench::with(with_mtu(1_450));
     for (source, gateway) in [(v6(0), V6_GATEWAY), (link_local, gateway)] {
-        assert_eq!(bench.send(0, &long6(0, 2, source, 1_450)).ports(), [2]);
-        let frame = long6(0, 2, source, 1_451);
+        assert_eq!(bench.send(0, &ipv6_datagram(0, 2, source, 1_450)).ports(), [2]);
+        let frame = ipv6_datagram(0, 2, source, 1_451);
         let error = bench.send(0, &frame).only(0);
         assert_eq!(reported(&error, &frame), 1_450);
         assert_eq!((error.len(), &error[22..38]), (14 + 1_280, &gateway[..]));
@@ -119,7 +119,7 @@ fn error_comes_from_the_destination_without_a_gateway() {
     let frame = udp(mac(0), mac(2), v4(0), 1_450);
     let error = bench.send(0, &frame).only(0);
     assert_eq!((reported(&error, &frame), &error[26..30]), (1_450, &frame[30..34]));
-    let frame = long6(0, 2, v6(0), 1_451);
+    let frame = ipv6_datagram(0, 2, v6(0), 1_451);
     let error = bench.send(0, &frame).only(0);
     assert_eq!((reported(&error, &frame), &error[22..38]), (1_450, &v6(2)[..]));
 }
@@ -128,11 +128,11 @@ fn error_comes_from_the_destination_without_a_gateway() {
 fn error_keeps_the_senders_vlan_tags() {
     let mut bench = Bench::with(with_mtu(1_450));
     for tags in [&[0x8100][..], &[0x88a8, 0x8100]] {
-        for (fits, too_long) in [
+        for (max_frame, too_long) in [
             (udp(mac(0), mac(2), v4(0), 1_422), udp(mac(0), mac(2), v4(0), 1_423)),
-            (long6(0, 2, v6(0), 1_450), long6(0, 2, v6(0), 1_451)),
+            (ipv6_datagram(0, 2, v6(0), 1_450), ipv6_datagram(0, 2, v6(0), 1_451)),
         ] {
-            assert_eq!(bench.send(0, &tagged(&fits, tags)).ports(), [2]);
+            assert_eq!(bench.send(0, &tagged(&max_frame, tags)).ports(), [2]);
             let too_long = tagged(&too_long, tags);
             let error = bench.send(0, &too_long).only(0);
             assert_eq!(reported(&error, &too_long), 1_450);
@@ -159,7 +159,7 @@ fn error_fits_the_mtu_of_the_ingress_port() {
         with_mtu(1_450)(tables);
         tables.ports.row_mut(0).mtu = Mtu::new(257).unwrap();
     });
-    for frame in [udp(mac(0), mac(2), v4(0), 1_450), long6(0, 2, v6(0), 1_451)] {
+    for frame in [udp(mac(0), mac(2), v4(0), 1_450), ipv6_datagram(0, 2, v6(0), 1_451)] {
         let error = bench.send(0, &frame).only(0);
         assert_eq!((reported(&error, &frame), error.len()), (1_450, 14 + 257));
     }
@@ -168,11 +168,11 @@ fn error_fits_the_mtu_of_the_ingress_port() {
 #[test]
 fn packet_above_the_tunnel_mtu_gets_a_local_error() {
     let mut bench = Bench::with(overlay_over_v4);
-    for (fits, too_long) in [
+    for (max_frame, too_long) in [
         (udp(mac(0), mac(70), v4(0), 1_422), udp(mac(0), mac(70), v4(0), 1_423)),
-        (long6(0, 70, v6(0), 1_450), long6(0, 70, v6(0), 1_451)),
+        (ipv6_datagram(0, 70, v6(0), 1_450), ipv6_datagram(0, 70, v6(0), 1_451)),
     ] {
-        assert_eq!(bench.send(0, &fits).only(UNDERLAY.0).len(), 14 + 1_450 + 50);
+        assert_eq!(bench.send(0, &max_frame).only(UNDERLAY.0).len(), 14 + 1_450 + 50);
         let error = bench.send(0, &too_long).only(0);
         assert_eq!(reported(&error, &too_long), 1_450);
     }
@@ -208,7 +208,7 @@ fn error_for_a_remote_sender_comes_from_the_destination() {
         tables.ports.row_mut(1).mtu = Mtu::new(1_400).unwrap();
     });
     let frame = udp(mac(70), mac(1), v4(70), 1_400);
-    let out = bench.send(UNDERLAY.0, &vxlan_from(PEERS[0], &frame)).only(UNDERLAY.0);
+    let out = bench.relay(&vxlan_from(PEERS[0], &frame));
     let error = &out[50..];
     assert_eq!((reported(error, &frame), &error[26..30]), (1_400, &v4(1)[..]));
 }
@@ -225,8 +225,8 @@ fn ipv4(change: impl FnOnce(&mut Ipv4Header), payload: &[u8]) -> Vec<u8> {
 
 /// An IPv6 packet of 1,460 bytes from endpoint 3.
 fn ipv6(source: [u8; 16], destination: [u8; 16], next: u8, payload: &[u8]) -> Vec<u8> {
-    let fixed = [&[0x60, 0, 0, 0, 5, 0x8c, next, 64][..], &source, &destination].concat();
-    let mut frame = [&mac(4).0[..], &mac(3).0, &[0x86, 0xdd], &fixed, payload].concat();
+    let header = [&[0x60, 0, 0, 0, 5, 0x8c, next, 64][..], &source, &destination].concat();
+    let mut frame = [&mac(4).0[..], &mac(3).0, &[0x86, 0xdd], &header, payload].concat();
     frame.resize(14 + 1_460, 7);
     frame
 }
@@ -249,12 +249,13 @@ fn packets_that_may_get_no_icmp_error_are_dropped() {
     let icmp = |kind: u8| ipv4(|ip| ip.protocol = IpNumber::ICMP, &[kind, 0, 0, 0]);
     let icmp6 = |kind: u8| ipv6(v6(3), v6(4), 58, &[kind, 0, 0, 0]);
     let in_fragment = |kind: u8| [&fragment(0, IpNumber::IPV6_ICMP)[..], &[kind, 0, 0, 0]].concat();
-    let from = |source: [u8; 4]| ipv4(|ip| ip.source = source, &[]);
-    let to = |destination: [u8; 4]| ipv4(|ip| ip.destination = destination, &[]);
+    let from_ip = |source: [u8; 4]| ipv4(|ip| ip.source = source, &[]);
+    let to_ip = |destination: [u8; 4]| ipv4(|ip| ip.destination = destination, &[]);
     let mut unanswered: Vec<_> = [3, 4, 5, 11, 12].map(icmp).into();
     unanswered.extend([1, 2, 3, 4, 100, 127, 137].map(icmp6));
-    unanswered.extend([[0; 4], [127, 0, 0, 1], [224, 0, 0, 9], [240, 0, 0, 1], [255; 4]].map(from));
-    unanswered.extend([[224, 0, 0, 9], [255; 4]].map(to));
+    unanswered
+        .extend([[0; 4], [127, 0, 0, 1], [224, 0, 0, 9], [240, 0, 0, 1], [255; 4]].map(from_ip));
+    unanswered.extend([[224, 0, 0, 9], [255; 4]].map(to_ip));
     unanswered.push(ipv4(|ip| ip.fragment_offset = IpFragOffset::try_new(185).unwrap(), &[]));
     let group = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 9];
     let mut loopback = [0; 16];
@@ -267,12 +268,8 @@ fn packets_that_may_get_no_icmp_error_are_dropped() {
     // A short packet in a long frame.
     unanswered.push([udp(mac(3), mac(4), v4(3), 67), vec![0; 1_500]].concat());
     for frame in unanswered {
-        let outcome = bench.send(3, &frame);
-        assert_eq!(
-            (outcome.ports(), &outcome.dropped[..]),
-            (vec![], &["too_big"][..]),
-            "{frame:02x?}"
-        );
+        let Outcome { out, dropped, .. } = bench.send(3, &frame);
+        assert!(out.is_empty() && dropped == ["too_big"], "{frame:02x?}: {dropped:?}");
     }
     let mut answered: Vec<_> = [0, 8, 13, 14].map(icmp).into();
     answered.extend([128, 129, 135].map(icmp6));

@@ -8,16 +8,16 @@ use crate::frames::{partial_checksum, tcp, udp};
 use crate::overlay::{PEERS, overlay_over_v4, vxlan_from};
 
 /// The offsets of the inner frame, the outer UDP header and its checksum.
-const INNER: usize = 50;
-const UDP: u16 = 34;
+const INNER_OFFSET: usize = 50;
+const UDP_START: u16 = 34;
 const OUTER_CHECKSUM: std::ops::Range<usize> = 40..42;
 
 #[test]
 fn inner_checksum_is_completed_even_if_the_underlay_has_offload() {
     let mut bench = Bench::with(overlay_over_v4);
-    let whole = tcp(1, 70, 67);
-    let mut partial = whole.clone();
-    let pseudo = Sum::of(&whole[26..34]).combine(Sum::word(6)).combine(Sum::word(87));
+    let original = tcp(1, 70, 67);
+    let mut partial = original.clone();
+    let pseudo = Sum::of(&original[26..34]).combine(Sum::word(6)).combine(Sum::word(87));
     partial[50..52].copy_from_slice(&pseudo.fold().to_bytes());
     let offload = partial_checksum(34, 16);
     for capabilities in
@@ -27,7 +27,7 @@ fn inner_checksum_is_completed_even_if_the_underlay_has_offload() {
         let outcome = bench.send_with(1, &partial, offload);
         assert_eq!(outcome.ports(), [UNDERLAY.0]);
         let (_, outer, pending) = &outcome.out[0];
-        assert_eq!(outer[INNER..], whole);
+        assert_eq!(outer[INNER_OFFSET..], original);
         assert_ne!(pending.checksum, Checksum::Partial, "no checksum is left to the device");
     }
 }
@@ -41,7 +41,7 @@ fn outer_checksum_is_verified_unless_the_device_has_done_so() {
     packet[OUTER_CHECKSUM].copy_from_slice(&[0x12, 0x34]);
     assert_eq!(bench.send(UNDERLAY.0, &packet).dropped, ["outer_checksum"]);
     for checksum in [Checksum::Partial, Checksum::Verified] {
-        let offload = Offload { checksum, csum_start: UDP, csum_offset: 6, ..Offload::PLAIN };
+        let offload = Offload { checksum, csum_start: UDP_START, csum_offset: 6, ..Offload::PLAIN };
         assert_eq!(bench.send_with(UNDERLAY.0, &packet, offload).only(1), inner);
     }
 }

@@ -17,7 +17,7 @@ use pipelines::tables::{Port, Role, Tables};
 
 use crate::bench::{
     Bench, GATEWAY, ISOLATED, LEARNING, MAC_LIMIT, Outcome, SECURED, V4_GATEWAY, V6_GATEWAY, mac,
-    v4, v6,
+    v4,
 };
 use crate::frames::{Neighbor, arp, as_first_fragment, between, echo, udp};
 
@@ -83,17 +83,17 @@ pub(crate) fn transmitted(outcome: Outcome) -> Vec<(u16, Vec<u8>)> {
 }
 
 /// Two MAC addresses, an experimental ethertype (IEEE 802, 9.2.3) and two bytes of payload.
-const VECTOR: [u8; 16] = [
+const RAW_FRAME: [u8; 16] = [
     0x02, 0, 0, 0, 9, 77, 0x02, 0, 0, 0, 9, 88, //
     0x88, 0xb5, 0xca, 0xfe,
 ];
 /// That frame in VLAN 67 with priority 5.
-const VECTOR_IN_VLAN_67: [u8; 20] = [
+const RAW_FRAME_IN_VLAN_67: [u8; 20] = [
     0x02, 0, 0, 0, 9, 77, 0x02, 0, 0, 0, 9, 88, //
     0x81, 0x00, 0xa0, 0x43, 0x88, 0xb5, 0xca, 0xfe,
 ];
 /// That frame in VLAN 67 with priority 0.
-const VECTOR_IN_VLAN_67_PRIORITY_0: [u8; 20] = [
+const RAW_FRAME_WITHOUT_PRIORITY: [u8; 20] = [
     0x02, 0, 0, 0, 9, 77, 0x02, 0, 0, 0, 9, 88, //
     0x81, 0x00, 0x00, 0x43, 0x88, 0xb5, 0xca, 0xfe,
 ];
@@ -101,12 +101,12 @@ const VECTOR_IN_VLAN_67_PRIORITY_0: [u8; 20] = [
 #[test]
 fn tags_are_removed_and_added_byte_exactly() {
     let mut bench = bench();
-    let inside = [3, VM, 5].map(|port| (port, VECTOR.to_vec()));
-    assert_eq!(transmitted(bench.send(UPLINK, &VECTOR_IN_VLAN_67)), inside);
-    let outside = [(VM, VECTOR.to_vec()), (5, VECTOR.to_vec())];
-    let outcome = transmitted(bench.send(3, &VECTOR));
-    assert_eq!(outcome[..2], outside);
-    assert_eq!(outcome[2..], [(UPLINK, VECTOR_IN_VLAN_67_PRIORITY_0.to_vec())]);
+    let untagged = [3, VM, 5].map(|port| (port, RAW_FRAME.to_vec()));
+    assert_eq!(transmitted(bench.send(UPLINK, &RAW_FRAME_IN_VLAN_67)), untagged);
+    let untagged = [(VM, RAW_FRAME.to_vec()), (5, RAW_FRAME.to_vec())];
+    let outcome = transmitted(bench.send(3, &RAW_FRAME));
+    assert_eq!(outcome[..2], untagged);
+    assert_eq!(outcome[2..], [(UPLINK, RAW_FRAME_WITHOUT_PRIORITY.to_vec())]);
 }
 
 #[test]
@@ -135,15 +135,15 @@ fn macs_are_learned_per_vlan() {
     bench.send(UPLINK, &tagged(&between(70, 71), 67));
     bench.send(UPLINK, &tagged(&between(70, 71), 257));
     assert_eq!(bench.learning.learned.read(), 2);
-    let open = between(72, 70);
-    assert_eq!(bench.send(3, &open).only(UPLINK), tagged(&open, 67));
-    let secured = udp(mac(0), mac(70), v4(0), 67);
-    assert_eq!(bench.send(0, &secured).only(UPLINK), tagged(&secured, 257));
+    let learning_frame = between(72, 70);
+    assert_eq!(bench.send(3, &learning_frame).only(UPLINK), tagged(&learning_frame, 67));
+    let secured_frame = udp(mac(0), mac(70), v4(0), 67);
+    assert_eq!(bench.send(0, &secured_frame).only(UPLINK), tagged(&secured_frame, 257));
     // It moves to the other trunk in one VLAN only.
     bench.send(VM, &tagged(&between(70, 71), 100));
     assert_eq!(bench.learning.moved.read(), 1);
-    assert_eq!(bench.send(0, &secured).only(VM), tagged(&secured, 100));
-    assert_eq!(bench.send(3, &open).only(UPLINK), tagged(&open, 67));
+    assert_eq!(bench.send(0, &secured_frame).only(VM), tagged(&secured_frame, 100));
+    assert_eq!(bench.send(3, &learning_frame).only(UPLINK), tagged(&learning_frame, 67));
     let outcome = bench.send(UPLINK, &tagged(&between(73, 70), 257));
     assert_eq!(outcome.only(VM), tagged(&between(73, 70), 100));
 }
@@ -180,12 +180,8 @@ fn vlans_that_a_trunk_does_not_carry_are_dropped() {
         (UPLINK, tags(&frame, &[(0x8100, 0), (0x8100, 67)]), "untagged"),
         (UPLINK, tags(&frame, &[(0x88a8, 68), (0x8100, 67)]), "unknown_vlan"),
     ] {
-        let outcome = bench.send(port, &frame);
-        assert_eq!(
-            (outcome.ports(), &outcome.dropped[..]),
-            (vec![], &[reason][..]),
-            "{frame:02x?}"
-        );
+        let Outcome { out, dropped, .. } = bench.send(port, &frame);
+        assert!(out.is_empty() && dropped == [reason], "{frame:02x?}: {dropped:?}");
     }
     assert_eq!(bench.learning.learned.read(), 0);
 }
@@ -255,14 +251,7 @@ fn double_tagging_cannot_hop_vlans() {
 fn gateway_replies_in_the_requests_vlan() {
     let mut bench = bench();
     let request = arp(ArpOperation::REQUEST, mac(70), (mac(70), [0; 4]), V4_GATEWAY);
-    let solicitation = Neighbor {
-        kind: 135,
-        source: mac(70),
-        from: v6(70),
-        target: V6_GATEWAY,
-        option: Some((1, mac(70))),
-        hop_limit: 255,
-    };
+    let solicitation = Neighbor::solicitation(70, V6_GATEWAY);
     let ping = echo(mac(70), GATEWAY, (v4(70), V4_GATEWAY), 67);
     for (port, vlan) in [(UPLINK, 0xa043), (UPLINK, 0x0101), (VM, 0xf064)] {
         let reply = bench.send(port, &tagged(&request, vlan)).only(port);
@@ -296,8 +285,8 @@ fn trunk_drops_frames_of_a_removed_segment() {
     assert_eq!(bench.send(0, &unicast).ports(), [UPLINK]);
     // The flood list is stale, as if the port number had been reused.
     bench.change(|tables| {
-        let only = trunk([(LEARNING, Tagging::Tagged(vid(67)))]);
-        tables.ports.row_mut(UPLINK.into()).role = only;
+        let role = trunk([(LEARNING, Tagging::Tagged(vid(67)))]);
+        tables.ports.row_mut(UPLINK.into()).role = role;
     });
     for frame in [unicast, udp(mac(0), MacAddr::BROADCAST, v4(0), 67)] {
         let outcome = bench.send(0, &frame);

@@ -54,7 +54,7 @@ impl<const N: usize> Header<N> {
     #[inline(always)]
     pub(super) fn key_of(frame: &[u8]) -> Option<Self> {
         let words = Self::read(frame)?;
-        let (protocol, ttl, transport) = if Self::IS_V4 {
+        let (protocol, ttl, l4_len) = if Self::IS_V4 {
             let (ip, _) = ipv4::Header::ref_from_prefix(frame.get(L3..)?).ok()?;
             let length = usize::from(ip.total_length.get()).checked_sub(ipv4::HEADER_LEN)?;
             (ip.protocol, ip.time_to_live, length)
@@ -64,9 +64,9 @@ impl<const N: usize> Header<N> {
         };
         let is_steady = if protocol == protocol::TCP {
             let (segment, _) = tcp::Header::ref_from_prefix(frame.get(Self::L4..)?).ok()?;
-            transport >= tcp::HEADER_LEN && !segment.has(tcp::SYN | tcp::FIN | tcp::RST)
+            l4_len >= tcp::HEADER_LEN && !segment.has(tcp::SYN | tcp::FIN | tcp::RST)
         } else {
-            transport >= udp::HEADER_LEN
+            l4_len >= udp::HEADER_LEN
         };
         (is_steady && ttl > 1).then(|| words.key())
     }
@@ -82,8 +82,8 @@ impl<const N: usize> Header<N> {
 
     /// Compares without a branch per word, and without calling `memcmp`.
     #[inline(always)]
-    pub(super) fn equals(&self, other: &Self) -> bool {
-        self.0.iter().zip(&other.0).fold(0, |bits, (word, other)| bits | (word ^ other)) == 0
+    pub(super) fn equals(&self, flipped: &Self) -> bool {
+        self.0.iter().zip(&flipped.0).fold(0, |bits, (word, flipped)| bits | (word ^ flipped)) == 0
     }
 }
 
@@ -112,12 +112,13 @@ pub(super) fn compile<const N: usize>(decision: &Decision) -> Option<(Header<N>,
     let before = frame(decision.matched, HOP_LIMIT);
     let after = frame(decision.result, HOP_LIMIT - u8::from(decision.decrements_ttl));
     let (old, new) = (Header::<N>::read(&before)?, Header::<N>::read(&after)?);
-    let added = |at: Range<usize>| Sum::of(&after[at.clone()]).without(Sum::of(&before[at])).fold();
+    let delta =
+        |span: Range<usize>| Sum::of(&after[span.clone()]).without(Sum::of(&before[span])).fold();
     let rewrite = Rewrite {
         words: std::array::from_fn(|index| new.0[index].wrapping_sub(old.0[index])),
-        ip: added(L3..Header::<N>::L4),
-        addresses: added(Header::<N>::ADDRESSES),
-        addresses_and_ports: added(Header::<N>::ADDRESSES.start..Header::<N>::PORTS.end),
+        ip: delta(L3..Header::<N>::L4),
+        addresses: delta(Header::<N>::ADDRESSES),
+        addresses_and_ports: delta(Header::<N>::ADDRESSES.start..Header::<N>::PORTS.end),
         changes: !old.equals(&new),
         translates: decision.translates(),
     };
@@ -139,8 +140,8 @@ impl<const N: usize> Rewrite<N> {
             return;
         }
         if let Some(bytes) = packet.data_mut().get_mut(..8 * N) {
-            for (word, added) in bytes.as_chunks_mut().0.iter_mut().zip(self.words) {
-                *word = u64::from_le_bytes(*word).wrapping_add(added).to_le_bytes();
+            for (word, delta) in bytes.as_chunks_mut().0.iter_mut().zip(self.words) {
+                *word = u64::from_le_bytes(*word).wrapping_add(delta).to_le_bytes();
             }
         }
         if Header::<N>::IS_V4
@@ -206,22 +207,22 @@ mod tests {
 
     fn check<const N: usize>([old, new]: [Ends; 2], ttl: u8, hops: u8) {
         let segment = |frame: &[u8]| Segment::parse(DeviceId::NONE, frame);
-        let arrived = segment(&datagram::<N>(old, 9)).unwrap();
-        let sent = segment(&datagram::<N>(new, 9 - hops)).unwrap();
-        let (key, rewrite) = compile::<N>(&Decision::between(&arrived, &sent, 1500)).unwrap();
+        let ingress = segment(&datagram::<N>(old, 9)).unwrap();
+        let egress = segment(&datagram::<N>(new, 9 - hops)).unwrap();
+        let (key, rewrite) = compile::<N>(&Decision::between(&ingress, &egress, 1500)).unwrap();
         let frame = datagram::<N>(old, ttl);
 
         // With any bit flipped, the key matches where the decision does. Lengths are the parser's job.
         let length = if N == V4_WORDS { L3 + 2..L3 + 4 } else { L3 + 4..L3 + 6 };
         for bit in (0..64 * N).filter(|bit| !length.contains(&(bit / 8))) {
-            let mut other = frame.clone();
-            other[bit / 8] ^= 1 << (bit % 8);
+            let mut flipped = frame.clone();
+            flipped[bit / 8] ^= 1 << (bit % 8);
             if N == V4_WORDS {
-                ipv4::fill_checksum(&mut other[L3..Header::<N>::L4]);
+                ipv4::fill_checksum(&mut flipped[L3..Header::<N>::L4]);
             }
-            let matches = segment(&other).is_some_and(|parsed| parsed.fields == arrived.fields);
+            let matches = segment(&flipped).is_some_and(|parsed| parsed.fields == ingress.fields);
             assert_eq!(
-                Header::key_of(&other).is_some_and(|parsed| parsed.equals(&key)),
+                Header::key_of(&flipped).is_some_and(|parsed| parsed.equals(&key)),
                 matches,
                 "bit {bit}"
             );

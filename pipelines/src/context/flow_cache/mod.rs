@@ -81,7 +81,7 @@ impl FlowCache {
         (self.hits, self.lookups, self.misses) = (self.hits(), 0, 0);
     }
 
-    /// Repeats the decision for a packet, if there is one and `holds` confirms it.
+    /// Applies the cached decision to a packet, if there is one and `holds` confirms it.
     #[inline(always)]
     pub(crate) fn replay(
         &self,

@@ -1,4 +1,4 @@
-//! The cache's storage for one IP version: sets of eight entries, with one tag byte for each.
+//! The cache's storage for one IP version: a hash table with buckets of eight entries, with one tag byte for each.
 
 use dataplane::flows::Decision;
 use dataplane::ids::{PortId, SegmentId};
@@ -16,8 +16,8 @@ const WAYS: usize = 8;
 pub(super) const CAPACITY: u32 = (SETS * WAYS) as u32;
 
 /// The lowest and the highest bit of every byte.
-const LOW: u64 = u64::MAX / 0xff;
-const HIGH: u64 = LOW << 7;
+const LOW_BITS: u64 = u64::MAX / 0xff;
+const HIGH_BITS: u64 = LOW_BITS << 7;
 
 /// Where a decision is made: on ingress, or on delivery to a port.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
@@ -64,8 +64,8 @@ impl<const N: usize> Default for Table<N> {
         let egress = Egress { port: PortId(0), segment: SegmentId::NONE };
         let outcome = Outcome { egress, connection: Witness::NONE, flow: Witness::NONE };
         let (context, header) = (Context::default(), Header([0; N]));
-        let free = Entry { context, header, rewrite: Rewrite::new_zeroed(), outcome, mtu: 0 };
-        Self { tags: [[0; WAYS]; SETS], sets: vec![[free; WAYS]; SETS].into(), inserted: 0 }
+        let free_entry = Entry { context, header, rewrite: Rewrite::new_zeroed(), outcome, mtu: 0 };
+        Self { tags: [[0; WAYS]; SETS], sets: vec![[free_entry; WAYS]; SETS].into(), inserted: 0 }
     }
 }
 
@@ -100,9 +100,9 @@ impl<const N: usize> Table<N> {
     pub(super) fn insert(&mut self, context: Context, decision: &Decision, outcome: Outcome) {
         let Some((header, rewrite)) = compile(decision) else { return };
         let (set, tag) = set_and_tag(context, &header);
-        let known = self.find((set, tag), context, &header).map(|(way, _)| way);
-        let free = || self.tags[set].iter().position(|tag| *tag == 0);
-        let way = known.or_else(free).unwrap_or(self.inserted % WAYS);
+        let key_way = self.find((set, tag), context, &header).map(|(way, _)| way);
+        let free_way = || self.tags[set].iter().position(|tag| *tag == 0);
+        let way = key_way.or_else(free_way).unwrap_or(self.inserted % WAYS);
         self.inserted += 1;
         self.tags[set][way] = tag;
         self.sets[set][way] = Entry { context, header, rewrite, outcome, mtu: decision.mtu };
@@ -117,8 +117,8 @@ impl<const N: usize> Table<N> {
     ) -> Option<(usize, &Entry<N>)> {
         let tags = u64::from_le_bytes(self.tags[set]);
         // The highest bit of each byte that equals the tag. The last operand excludes free entries.
-        let differences = tags ^ (LOW * u64::from(tag));
-        let mut candidates = differences.wrapping_sub(LOW) & !differences & HIGH & tags;
+        let differences = tags ^ (LOW_BITS * u64::from(tag));
+        let mut candidates = differences.wrapping_sub(LOW_BITS) & !differences & HIGH_BITS & tags;
         let entries = self.sets.get(set)?;
         while candidates != 0 {
             let way = candidates.trailing_zeros() as usize / 8 % WAYS;

@@ -12,8 +12,8 @@ impl Table {
     /// The backend of the client's last connection to this service, unless the affinity has expired.
     pub fn last(&self, lookup: &Lookup, now: Tick) -> Option<Socket> {
         let Target::ToService(service) = lookup.way else { return None };
-        let found = self.find(&affinity_key(lookup, service), now)?;
-        Some(found.connection.backend)
+        let entry = self.find(&affinity_key(lookup, service), now)?;
+        Some(entry.connection.backend)
     }
 
     /// Records the backend of a client's new connection, with the affinity timeout `idle`.
@@ -21,11 +21,11 @@ impl Table {
         let Connection { segment, protocol, client, service, backend, .. } = *connection;
         let lookup = Lookup { segment, protocol, client, way: Target::ToService(service) };
         let lookup = affinity_key(&lookup, service);
-        if let Some(found) = self.find(&lookup, now) {
-            if found.connection.backend == backend {
-                return found.note(Event::Spoken, now);
+        if let Some(entry) = self.find(&lookup, now) {
+            if entry.connection.backend == backend {
+                return entry.note(Event::Spoken, now);
             }
-            found.end();
+            entry.end();
         }
         let Lookup { protocol, client, .. } = lookup;
         let last = Connection { protocol, client, source: client.port, idle, ..*connection };

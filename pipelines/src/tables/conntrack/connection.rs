@@ -73,12 +73,12 @@ impl Connection {
     /// Decodes a line. `source` gets the client's port and the line's two flag bits.
     #[inline(always)]
     pub(super) fn read(line: &Line, source: impl FnOnce(u16, u8) -> u16) -> Self {
-        let word = |at: usize| line.0[at].load(Ordering::Relaxed);
-        let address = |at: usize| Address::from_words([word(at), word(at + 1)]);
+        let word = |index: usize| line.0[index].load(Ordering::Relaxed);
+        let address = |index: usize| Address::from_words([word(index), word(index + 1)]);
         let (client, service, backend) = (address(0), address(2), address(4));
         let [client_port, service_port, backend_port, segment] = quarters(word(6));
-        let last = word(7);
-        let [protocol, flags, ..] = last.to_be_bytes();
+        let mac_word = word(7);
+        let [protocol, flags, ..] = mac_word.to_be_bytes();
         Self {
             segment: SegmentId(segment),
             protocol,
@@ -86,7 +86,7 @@ impl Connection {
             source: source(client_port, flags & 3),
             service: Socket { address: service, port: service_port },
             backend: Socket { address: backend, port: backend_port },
-            station: MacAddr::from_u64(last & MAC_MASK),
+            station: MacAddr::from_u64(mac_word & MAC_MASK),
             idle: IdleTimeout::from_bits(flags >> 2),
         }
     }
@@ -99,8 +99,9 @@ impl Connection {
         let ports = [self.client.port, self.service.port, self.backend.port, self.segment.0];
         let ports = ports.into_iter().fold(0, |word, port| word << 16 | u64::from(port));
         let flags = self.idle.to_bits() << 2 | u8::from(self.source != self.client.port);
-        let last = u64::from(self.protocol) << 56 | u64::from(flags) << 48 | self.station.to_u64();
-        for (word, value) in line.0.iter().zip([a, b, c, d, e, f, ports, last]) {
+        let mac_word =
+            u64::from(self.protocol) << 56 | u64::from(flags) << 48 | self.station.to_u64();
+        for (word, value) in line.0.iter().zip([a, b, c, d, e, f, ports, mac_word]) {
             word.store(value, Ordering::Relaxed);
         }
     }
@@ -110,12 +111,12 @@ impl Lookup {
     #[inline(always)]
     pub(super) fn matches(&self, connection: &Connection) -> bool {
         let Connection { segment, protocol, client, source, service, backend, .. } = *connection;
-        let (port, wanted, stored) = match self.way {
-            Target::ToService(wanted) => (client.port, wanted, service),
-            Target::FromBackend(wanted) => (source, wanted, backend),
+        let (port, socket, stored_socket) = match self.way {
+            Target::ToService(socket) => (client.port, socket, service),
+            Target::FromBackend(socket) => (source, socket, backend),
         };
         // No branch for each field: an entry with the right tag nearly always matches.
-        wanted.is(stored)
+        socket.is(stored_socket)
             & Socket { port, ..client }.is(self.client)
             & (self.segment.0 == segment.0)
             & (self.protocol == protocol)

@@ -29,8 +29,8 @@ impl Aborts {
     /// Records the backend of an aborted entry, and ignores other entries.
     pub(super) fn record(&self, connection: &Connection, state: State) {
         if state.is_aborted() {
-            let until = state.until().after(LINGER);
-            self.of(connection.backend.address).fetch_max(until.0, Ordering::Relaxed);
+            let expiry = state.until().after(LINGER);
+            self.of(connection.backend.address).fetch_max(expiry.0, Ordering::Relaxed);
         }
     }
 
@@ -88,8 +88,8 @@ impl Table {
         let mut aborted = Vec::new();
         for (slot, mut state) in self.slots() {
             // Retry if a packet changes the state concurrently.
-            while let Some(found) = self.live_entry(slot, state, now, is_rejected) {
-                let (connection, old) = (found.connection, found.state);
+            while let Some(entry) = self.live_entry(slot, state, now, is_rejected) {
+                let (connection, old) = (entry.connection, entry.state);
                 // A direct connection continues without its entry.
                 let needs_abort = !old.phase().is_over() && !connection.is_direct();
                 let new = if needs_abort { old.aborted(now) } else { old.ended() };
@@ -117,10 +117,10 @@ impl Table {
         for (slot, state) in self.slots() {
             if state.is_alive(now) {
                 // An entry that becomes established lives for the shortest idle timeout at least.
-                let shortest = const { IdleTimeout::at_least(0).seconds() };
-                let remaining =
-                    if state.is_established() { state.remaining(now) + 1 } else { shortest };
-                expired.next_in = expired.next_in.min(remaining);
+                let min_idle = const { IdleTimeout::at_least(0).seconds() };
+                let seconds_left =
+                    if state.is_established() { state.remaining(now) + 1 } else { min_idle };
+                expired.next_in = expired.next_in.min(seconds_left);
             } else if state.is_established()
                 && let Some((connection, _)) = self.read_if_same(slot, state)
                 && self.exchange(slot, state, state.aborted(state.until()))

@@ -36,17 +36,17 @@ impl Key {
     #[inline(always)]
     pub(super) fn hash(&self, kind: Kind, lookup: &Lookup) -> Hash {
         let Lookup { mut segment, protocol, client, way: target } = *lookup;
-        let (is_reply, mut other) = match target {
+        let (is_reply, mut server) = match target {
             Target::ToService(service) => (false, service),
             Target::FromBackend(backend) => (true, backend),
         };
         if kind == Kind::Snat && !is_reply {
             // A packet from outside is in no network, and `has_port` does not know the SNAT address.
-            (segment, other) = (SegmentId(0), Socket { address: Address::UNSPECIFIED, ..other });
+            (segment, server) = (SegmentId(0), Socket { address: Address::UNSPECIFIED, ..server });
         }
-        let ([a, b], [c, d], key) = (client.address.to_words(), other.address.to_words(), &self.0);
+        let ([a, b], [c, d], key) = (client.address.to_words(), server.address.to_words(), &self.0);
         let addresses = fold(a ^ key[0], b ^ key[1]) ^ fold(c ^ key[2], d ^ key[3]);
-        let ports = u64::from(client.port) << 16 | u64::from(other.port);
+        let ports = u64::from(client.port) << 16 | u64::from(server.port);
         let other_fields = u64::from(protocol) << 48 | u64::from(segment.0) << 32 | ports;
         let hash = fold(fold(addresses ^ key[4], other_fields ^ key[5]), GOLDEN_RATIO);
         Hash(hash & !3 | u64::from(is_reply) << 1 | kind as u64)

@@ -31,8 +31,8 @@ impl Table {
     /// As [`Table::find`], but tries the hinted slot first.
     #[inline(always)]
     pub fn find_near(&self, hint: Hint, lookup: &Lookup, now: Tick) -> Option<Found<'_>> {
-        let found = self.find_at(hint, lookup, now);
-        if found.is_some() { found } else { self.find_at(self.locate(lookup, now)?, lookup, now) }
+        let entry = self.find_at(hint, lookup, now);
+        if entry.is_some() { entry } else { self.find_at(self.locate(lookup, now)?, lookup, now) }
     }
 
     #[inline(always)]
@@ -42,10 +42,10 @@ impl Table {
         self.live_entry(slot, state, now, |connection| lookup.matches(connection))
     }
 
-    /// Not inlined and with a small result, so that a connection at the hint stays in registers.
+    /// Finds a connection's slot. Not inlined and with a small result, so that a connection at the hint stays in registers.
     #[inline(never)]
     fn locate(&self, lookup: &Lookup, now: Tick) -> Option<Hint> {
-        self.find(lookup, now).map(|found| found.hint)
+        self.find(lookup, now).map(|entry| entry.hint)
     }
 
     /// Prefetches the tags that a lookup reads. Returns the argument for [`Table::hint`].
@@ -70,8 +70,8 @@ impl Table {
         } else {
             self.find_tagged(hash, Some)
         };
-        let vacant = || self.vacant(hash, now).map(|(slot, _)| slot);
-        if let Some(slot) = slot.or_else(|| (!hash.is_reply()).then(vacant)?) {
+        let free_slot = || self.vacant(hash, now).map(|(slot, _)| slot);
+        if let Some(slot) = slot.or_else(|| (!hash.is_reply()).then(free_slot)?) {
             prefetch(self.line(slot));
         }
         slot.map_or(Hint::NONE, Hint::of)

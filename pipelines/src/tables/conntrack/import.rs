@@ -64,14 +64,14 @@ impl Table {
     /// Copies the live connections that `keep` accepts to a new table. `lines` must be zeroed and of this table's
     /// size.
     pub fn copy(&self, lines: SharedLines, now: Tick, keep: impl Fn(&Connection) -> bool) -> Self {
-        let copy = Self::new(lines, self.lines.notes().0[notes::SEED].load(Ordering::Relaxed));
-        let kept =
+        let table = Self::new(lines, self.lines.notes().0[notes::SEED].load(Ordering::Relaxed));
+        let entries =
             self.entries(now).filter(|(connection, state)| state.is_alive(now) && keep(connection));
-        copy.add_all(
-            kept.map(|(connection, state)| (Kind::of_tag(state.tag()), connection, state)),
+        table.add_all(
+            entries.map(|(connection, state)| (Kind::of_tag(state.tag()), connection, state)),
             now,
         );
-        copy
+        table
     }
 
     fn owner_word(&self, number: u16) -> Option<&AtomicU64> {
@@ -81,8 +81,8 @@ impl Table {
 
     /// The live entries, and the ended ones that lookups still report.
     pub(super) fn entries(&self, now: Tick) -> impl Iterator<Item = (Connection, State)> {
-        let kept = self.slots().filter(move |(_, state)| state.is_kept(now));
-        kept.filter_map(|(slot, state)| self.read_if_same(slot, state))
+        let entries = self.slots().filter(move |(_, state)| state.is_kept(now));
+        entries.filter_map(|(slot, state)| self.read_if_same(slot, state))
     }
 
     fn add_all(
@@ -96,11 +96,11 @@ impl Table {
                 self.track(connection, now);
             }
             let [forward, reverse] = self.key.both(*kind, connection);
-            let new = |filling: State| filling.copied_from(forward.tag(), *state);
-            let added = self
+            let new_state = |filling: State| filling.copied_from(forward.tag(), *state);
+            let result = self
                 .vacant(forward, now)
-                .map(|(slot, old)| self.fill(slot, old, reverse, connection, new, now));
-            !matches!(added, Some(Inserted::New(_))) && state.is_alive(now)
+                .map(|(slot, old)| self.fill(slot, old, reverse, connection, new_state, now));
+            !matches!(result, Some(Inserted::New(_))) && state.is_alive(now)
         };
         entries.filter(is_lost).count()
     }

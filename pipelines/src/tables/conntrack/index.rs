@@ -65,16 +65,16 @@ impl Table {
             self.slot_of(word(position)).is_none_or(|slot| !self.state(slot).is_alive(now))
         };
         let positions = || lines.clone().into_iter().flatten();
-        let empty = || {
+        let empty_position = || {
             let [first, second] =
                 lines.clone().map(|line| line.filter(|position| word(position) == 0));
-            let mut emptier =
+            let mut emptier_line =
                 if second.clone().count() > first.clone().count() { second } else { first };
-            emptier.next()
+            emptier_line.next()
         };
-        let replaced = positions()
+        let stale_position = positions()
             .find(|position| word(position) >> 32 == hash.long_tag() && has_ended(position));
-        replaced.or_else(empty).or_else(|| positions().find(has_ended))
+        stale_position.or_else(empty_position).or_else(|| positions().find(has_ended))
     }
 
     /// Clears the word at a position, unless another slot has taken it.

@@ -41,10 +41,12 @@ impl Table {
         let client_port = connection.client.port;
         // SCTP's checksum covers its ports, and cannot be updated incrementally.
         let attempts = if connection.protocol == protocol::SCTP { 1 } else { PORT_ATTEMPTS };
-        let preferred = (1..4).map(|high| client_port ^ high << 14).filter(|port| *port != 0);
-        let random = std::iter::once_with(|| self.key.hash(Kind::Dnat, &connection.request()));
-        let random = random.flat_map(|hash| hash.ports(UNPRIVILEGED, u16::MAX));
-        let sources = [client_port].into_iter().chain(preferred).chain(random).take(attempts);
+        let substitutes = (1..4).map(|high| client_port ^ high << 14).filter(|port| *port != 0);
+        let random_ports =
+            std::iter::once_with(|| self.key.hash(Kind::Dnat, &connection.request()));
+        let random_ports = random_ports.flat_map(|hash| hash.ports(UNPRIVILEGED, u16::MAX));
+        let sources =
+            [client_port].into_iter().chain(substitutes).chain(random_ports).take(attempts);
         self.insert_first(
             Kind::Dnat,
             sources.map(|source| Connection { source, ..*connection }),
@@ -81,8 +83,8 @@ impl Table {
                 }
             }
         }
-        let freed = || oldest.filter(|(_, holder)| holder.end()).map(|(variant, _)| variant);
-        match without_room.or_else(freed).map(|variant| self.try_insert(kind, &variant, true, now))
+        let reuse = || oldest.filter(|(_, holder)| holder.end()).map(|(variant, _)| variant);
+        match without_room.or_else(reuse).map(|variant| self.try_insert(kind, &variant, true, now))
         {
             Some(Ok(inserted)) => inserted,
             Some(Err(InsertError::NoRoom)) => Inserted::Full,
@@ -129,8 +131,8 @@ impl Table {
         let free_slot =
             self.vacant(forward, now).or_else(|| self.victim(forward).filter(|_| may_evict));
         let (slot, old) = free_slot.ok_or(InsertError::NoRoom)?;
-        let opened = |filling: State| filling.opened(forward.tag(), connection, now);
-        Ok(self.fill(slot, old, reverse, connection, opened, now))
+        let new_state = |filling: State| filling.opened(forward.tag(), connection, now);
+        Ok(self.fill(slot, old, reverse, connection, new_state, now))
     }
 
     /// A free slot of the emptier bucket, and its state. If the first bucket were filled first, seven times as
@@ -140,9 +142,9 @@ impl Table {
         let [first, second] = self.buckets_of(hash);
         let is_free = |state: State| !state.is_alive(now);
         let (mut bucket, mut ways) = (first, self.ways_where(first, is_free));
-        let others = self.ways_where(second, is_free);
-        if others.count_ones() > ways.count_ones() {
-            (bucket, ways) = (second, others);
+        let second_ways = self.ways_where(second, is_free);
+        if second_ways.count_ones() > ways.count_ones() {
+            (bucket, ways) = (second, second_ways);
         }
         let slot = (ways != 0).then(|| (bucket, ways.trailing_zeros() as usize))?;
         Some((slot, self.state(slot))).filter(|(_, state)| is_free(*state))
@@ -150,8 +152,8 @@ impl Table {
 
     fn victim(&self, hash: Hash) -> Option<(Slot, State)> {
         let slots = self.buckets_of(hash).into_iter().flat_map(|bucket| self.slots_of(bucket));
-        let ranked = slots.filter_map(|slot| Some((slot.1.eviction_rank()?, slot)));
-        ranked.min_by_key(|(rank, _)| *rank).map(|(_, slot)| slot)
+        let ranked_slots = slots.filter_map(|slot| Some((slot.1.eviction_rank()?, slot)));
+        ranked_slots.min_by_key(|(rank, _)| *rank).map(|(_, slot)| slot)
     }
 
     /// Writes a connection into a slot that had the state `old`. Its buckets and index lines are locked.
@@ -173,10 +175,10 @@ impl Table {
             return Inserted::Busy;
         }
         fence(Ordering::Release);
-        let side = self.side_word(slot);
-        self.unindex((side.load(Ordering::Relaxed) >> 16) as usize, slot);
+        let side_word = self.side_word(slot);
+        self.unindex((side_word.load(Ordering::Relaxed) >> 16) as usize, slot);
         let Some(position) = self.free_index_position(reverse, now) else { return Inserted::Full };
-        side.store((position as u64) << 16 | u64::from(connection.source), Ordering::Relaxed);
+        side_word.store((position as u64) << 16 | u64::from(connection.source), Ordering::Relaxed);
         connection.write(self.line(slot));
         self.tracked.record_port(Kind::of_tag(reverse.tag()), connection);
         self.index(position, reverse, slot);

@@ -42,12 +42,12 @@ fn check(model: impl Fn() + Sync + Send + 'static) {
 fn loom_concurrent_inserts_agree_on_one_backend() {
     check(|| {
         let table = table();
-        let theirs = table.clone();
-        let other = thread::spawn(move || theirs.insert(&connection(1, 2), Tick(9)));
-        let ours = table.insert(&connection(1, 3), Tick(9));
-        let theirs = other.join().unwrap();
+        let table_clone = table.clone();
+        let handle = thread::spawn(move || table_clone.insert(&connection(1, 2), Tick(9)));
+        let result_a = table.insert(&connection(1, 3), Tick(9));
+        let result_b = handle.join().unwrap();
         let found = table.find(&lookup(&connection(1, 2)), Tick(9)).unwrap().connection;
-        for (inserted, requested) in [(ours, connection(1, 3)), (theirs, connection(1, 2))] {
+        for (inserted, requested) in [(result_a, connection(1, 3)), (result_b, connection(1, 2))] {
             match inserted {
                 Inserted::New(new) => assert_eq!((found, new), (requested, requested)),
                 Inserted::Known(known) => assert_eq!(found, known),
@@ -66,13 +66,13 @@ fn loom_reader_never_sees_a_torn_entry() {
             let new = connection(client, 2);
             assert_eq!(table.insert(&new, Tick(0)), Inserted::New(new));
         }
-        let theirs = table.clone();
+        let table_clone = table.clone();
         // Both entries have expired at tick 100.
-        let other = thread::spawn(move || theirs.insert(&connection(1, 3), Tick(100)));
+        let handle = thread::spawn(move || table_clone.insert(&connection(1, 3), Tick(100)));
         let found = table.find(&lookup(&connection(1, 2)), Tick(0)).map(|found| found.connection);
         let possible = [connection(1, 2), connection(1, 3)];
         assert!(found.is_none_or(|found| possible.contains(&found)), "{found:?}");
-        assert_eq!(other.join().unwrap(), Inserted::New(connection(1, 3)));
+        assert_eq!(handle.join().unwrap(), Inserted::New(connection(1, 3)));
     });
 }
 
@@ -81,22 +81,22 @@ fn loom_reader_never_sees_a_torn_entry() {
 fn loom_concurrent_snat_inserts_get_different_ports() {
     check(|| {
         let table = table();
-        let theirs = table.clone();
+        let table_clone = table.clone();
         let outward = |endpoint_port| Connection {
             service: Socket { port: 0, ..connection(1, 2).service },
             ..connection(443, endpoint_port)
         };
         let snat_address = SnatAddress::Own;
-        let other =
-            thread::spawn(move || theirs.insert_outward(&outward(1), snat_address, Tick(9)));
-        let ours = table.insert_outward(&outward(2), snat_address, Tick(9));
-        let theirs = other.join().unwrap();
-        let (Inserted::New(ours), Inserted::New(theirs)) = (ours, theirs) else {
-            assert!([ours, theirs].contains(&Inserted::Busy), "{ours:?} {theirs:?}");
+        let handle =
+            thread::spawn(move || table_clone.insert_outward(&outward(1), snat_address, Tick(9)));
+        let result_a = table.insert_outward(&outward(2), snat_address, Tick(9));
+        let result_b = handle.join().unwrap();
+        let (Inserted::New(entry_a), Inserted::New(entry_b)) = (result_a, result_b) else {
+            assert!([result_a, result_b].contains(&Inserted::Busy), "{result_a:?} {result_b:?}");
             return;
         };
-        assert_ne!(ours.service, theirs.service);
-        for entry in [ours, theirs] {
+        assert_ne!(entry_a.service, entry_b.service);
+        for entry in [entry_a, entry_b] {
             let found =
                 table.inward(entry.protocol, entry.client, (entry.service, snat_address), Tick(9));
             assert_eq!(found.map(|found| found.connection), Some(entry));

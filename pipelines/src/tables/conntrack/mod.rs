@@ -152,11 +152,11 @@ impl Found<'_> {
     #[cold]
     #[inline(never)]
     fn store_mac(&self, mac: MacAddr) {
-        let last = &self.line.0[7];
-        let old = last.load(Ordering::Relaxed);
+        let mac_word = &self.line.0[7];
+        let old = mac_word.load(Ordering::Relaxed);
         if old & MAC_MASK == self.connection.station.to_u64() && !probe::is_inspecting() {
             let new = old & !MAC_MASK | mac.to_u64();
-            let _ = last.compare_exchange(old, new, Ordering::Relaxed, Ordering::Relaxed);
+            let _ = mac_word.compare_exchange(old, new, Ordering::Relaxed, Ordering::Relaxed);
         }
     }
 
@@ -245,10 +245,10 @@ impl Table {
     /// All live connections with their phases, in no order.
     pub fn iter(&self, now: Tick) -> impl Iterator<Item = (Connection, Phase)> {
         self.slots().filter_map(move |(slot, state)| {
-            let found = self.live_entry(slot, state, now, |connection| {
+            let entry = self.live_entry(slot, state, now, |connection| {
                 connection.protocol != affinity::PROTOCOL
             })?;
-            Some((found.connection, found.state.phase()))
+            Some((entry.connection, entry.state.phase()))
         })
     }
 
@@ -259,7 +259,7 @@ impl Table {
         };
         for (slot, mut state) in self.slots() {
             // Retry if a packet changes the state concurrently.
-            while self.live_entry(slot, state, now, is_rejected).is_some_and(|found| !found.end()) {
+            while self.live_entry(slot, state, now, is_rejected).is_some_and(|entry| !entry.end()) {
                 state = self.state(slot);
             }
         }
@@ -359,12 +359,11 @@ impl Table {
     /// A slot's contents, and its state afterwards.
     #[inline(always)]
     fn read(&self, slot: Slot) -> (Connection, State) {
-        let remapped = || connection::quarters(self.side_word(slot).load(Ordering::Relaxed))[3];
-        let connection =
-            Connection::read(
-                self.line(slot),
-                |client_port, flags| if flags == 0 { client_port } else { remapped() },
-            );
+        let remapped_port =
+            || connection::quarters(self.side_word(slot).load(Ordering::Relaxed))[3];
+        let connection = Connection::read(self.line(slot), |client_port, flags| {
+            if flags == 0 { client_port } else { remapped_port() }
+        });
         fence(Ordering::Acquire);
         (connection, State(self.state_word(slot).load(Ordering::Relaxed)))
     }

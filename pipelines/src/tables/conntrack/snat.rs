@@ -185,13 +185,13 @@ impl Table {
         } else {
             (FIRST_SHARED_PORT, u16::MAX)
         };
-        let preserved =
+        let original_port =
             Some(packet.own.port & mask).filter(|port| is_own && snat_address.has(*port));
-        let random =
+        let random_ports =
             self.key.hash(Kind::Snat, &packet.outbound()).ports(first, last).zip(0..PORT_ATTEMPTS);
         let odd_first =
             move |(port, attempt)| port | u16::from(is_own && attempt < PORT_ATTEMPTS / 2);
-        preserved.into_iter().chain(random.map(odd_first))
+        original_port.into_iter().chain(random_ports.map(odd_first))
     }
 }
 

@@ -145,7 +145,7 @@ impl State {
         self.is_alive(now) || self.is_established() || self.is_aborted() || is_unanswered
     }
 
-    /// Lower ranks are evicted first; `None` is never evicted.
+    /// The entry's eviction priority: lower ranks are evicted first; `None` is never evicted.
     pub(super) const fn eviction_rank(self) -> Option<u8> {
         match self.phase() {
             phase if phase.is_over() => Some(0),

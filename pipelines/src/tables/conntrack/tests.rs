@@ -47,6 +47,14 @@ fn find(table: &Table, connection: &Connection, now: Tick) -> Option<Connection>
     forward
 }
 
+/// Inserts a connection that must be new, and returns it with its translated port.
+#[track_caller]
+fn insert_new(table: &Table, connection: Connection, now: Tick) -> Connection {
+    let result = table.insert(&connection, now);
+    let Inserted::New(inserted) = result else { panic!("{connection:?}: {result:?}") };
+    inserted
+}
+
 /// Completes the handshake with a packet in each direction.
 fn establish(table: &Table, connection: &Connection, now: Tick) {
     let events = [
@@ -65,8 +73,8 @@ fn inserted_connection_is_found_in_both_directions() {
     let v6 = |last| Address::v6([0xfd, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, last]);
     let ends = [1, 2, 3].map(|last| Socket { address: v6(last), port: 0xff00 | u16::from(last) });
     let [client, service, backend] = ends;
-    let long = Connection { client, service, backend, ..connection(client, 1, 2) };
-    for connection in [connection(socket(5, u16::MAX), 1, 2), long] {
+    let ipv6_connection = Connection { client, service, backend, ..connection(client, 1, 2) };
+    for connection in [connection(socket(5, u16::MAX), 1, 2), ipv6_connection] {
         assert_eq!(find(&table, &connection, Tick(9)), None);
         assert_eq!(table.insert(&connection, Tick(9)), Inserted::New(connection));
         assert_eq!(find(&table, &connection, Tick(9)), Some(connection));
@@ -91,27 +99,19 @@ fn clashing_source_ports_are_remapped() {
     let mut sources = Vec::new();
     for service in 10..14 {
         let requested = connection(socket(5, 1000), service, 2);
-        let Inserted::New(inserted) = table.insert(&requested, Tick(9)) else {
-            panic!("{sources:?}")
-        };
+        let inserted = insert_new(&table, requested, Tick(9));
         assert_eq!(find(&table, &inserted, Tick(9)), Some(inserted));
         sources.push(inserted.source);
     }
     assert_eq!(sources, [1000, 1000 | 1 << 14, 1000 | 2 << 14, 1000 | 3 << 14]);
     // Further clashes get random ports.
-    let Inserted::New(fifth) = table.insert(&connection(socket(5, 1000), 17, 2), Tick(9)) else {
-        panic!("there are other ports")
-    };
+    let fifth = insert_new(&table, connection(socket(5, 1000), 17, 2), Tick(9));
     assert!(!sources.contains(&fifth.source) && find(&table, &fifth, Tick(9)) == Some(fifth));
     // The client's port is still free at another backend.
     let other = connection(socket(5, 1000), 14, 3);
     assert_eq!(table.insert(&other, Tick(9)), Inserted::New(other));
     // A client port that equals a remapped port at another backend is kept.
-    let Inserted::New(inserted) =
-        table.insert(&connection(socket(5, 1000 | 1 << 14), 15, 3), Tick(9))
-    else {
-        panic!("there is room")
-    };
+    let inserted = insert_new(&table, connection(socket(5, 1000 | 1 << 14), 15, 3), Tick(9));
     assert_eq!(inserted.source, 1000 | 1 << 14);
     // SCTP's ports are never remapped, since its checksum covers them.
     let sctp = |service| Connection {
@@ -122,10 +122,10 @@ fn clashing_source_ports_are_remapped() {
     assert_eq!(table.insert(&sctp(2), Tick(9)), Inserted::Clash);
     // A closed connection keeps its port while there are others, since its backend may be in TIME-WAIT.
     let third = Connection { source: sources[2], ..connection(socket(5, 1000), 12, 2) };
-    let request = lookup(&third, Target::ToService(third.service));
+    let request = third.request();
     table.find(&request, Tick(9)).unwrap().note(Event::ClientReset, Tick(9));
-    let later = table.insert(&connection(socket(5, 1000), 16, 2), Tick(9));
-    assert!(matches!(later, Inserted::New(later) if !sources.contains(&later.source)));
+    let result = table.insert(&connection(socket(5, 1000), 16, 2), Tick(9));
+    assert!(matches!(result, Inserted::New(result) if !sources.contains(&result.source)));
     assert!(table.find(&request, Tick(9)).is_some());
 }
 
@@ -245,7 +245,7 @@ fn spoofed_handshake_gets_only_the_short_timeout() {
     let is_established = |events: &[Event]| {
         let (table, connection) = (table(64), connection(socket(5, 1000), 1, 2));
         assert_eq!(table.insert(&connection, Tick(0)), Inserted::New(connection));
-        let lookup = lookup(&connection, Target::ToService(connection.service));
+        let lookup = connection.request();
         for event in events {
             table.find(&lookup, Tick(0)).unwrap().note(*event, Tick(0));
         }
@@ -259,14 +259,16 @@ fn spoofed_handshake_gets_only_the_short_timeout() {
         is_established(&[syn_ack, from_client(ACK), syn_ack, from_client(ACK)]),
         "the first ACK was lost"
     );
-    let crossed = [syn_ack, from_client(ACK), from_client(FIN | ACK), syn_ack, from_client(ACK)];
-    assert!(is_established(&crossed), "the backend may still answer");
+    let crossed_fin =
+        [syn_ack, from_client(ACK), from_client(FIN | ACK), syn_ack, from_client(ACK)];
+    assert!(is_established(&crossed_fin), "the backend may still answer");
     assert!(!is_established(
-        &[&crossed[..], &[Event::of(FIN | ACK, false), from_client(ACK)]].concat()
+        &[&crossed_fin[..], &[Event::of(FIN | ACK, false), from_client(ACK)]].concat()
     ));
-    let forged = [syn_ack, from_client(ACK), syn_ack, Event::of(RST, false), Event::of(ACK, false)];
+    let forged_reset =
+        [syn_ack, from_client(ACK), syn_ack, Event::of(RST, false), Event::of(ACK, false)];
     assert!(
-        is_established(&forged),
+        is_established(&forged_reset),
         "the SYN-ACK and the RST were forged, since the backend still sends"
     );
 }
@@ -277,26 +279,26 @@ fn active_flow_does_not_expire_and_rarely_stores_its_expiry() {
     let (protocol, idle) = (protocol::UDP, IdleTimeout::UDP);
     let connection = Connection { protocol, idle, ..connection(socket(5, 53), 1, 2) };
     assert_eq!(table.insert(&connection, Tick(0)), Inserted::New(connection));
-    let request = lookup(&connection, Target::ToService(connection.service));
-    let (mut stored, mut state) = (0, None);
+    let request = connection.request();
+    let (mut stores, mut state) = (0, None);
     for second in 0..1_000 {
         let found = table.find(&request, Tick(second)).unwrap();
-        stored += u32::from(state.replace(found.state) != Some(found.state));
+        stores += u32::from(state.replace(found.state) != Some(found.state));
         found.note(Event::Spoken, Tick(second));
     }
-    assert!(stored < 300, "{stored}");
+    assert!(stores < 300, "{stores}");
     assert!(table.find(&request, Tick(1_100)).is_none());
 }
 
 #[test]
 fn retain_removes_rejected_connections() {
     let table = table(1_000);
-    let all: Vec<_> = (0..200)
+    let connections: Vec<_> = (0..200)
         .map(|port| connection(socket(5, port), 1, u8::try_from(port % 3).unwrap()))
         .collect();
-    assert!(all.iter().all(|entry| table.insert(entry, Tick(9)) == Inserted::New(*entry)));
+    assert!(connections.iter().all(|entry| table.insert(entry, Tick(9)) == Inserted::New(*entry)));
     table.retain(Tick(9), |entry| entry.backend != socket(2, 8080));
-    for entry in &all {
+    for entry in &connections {
         assert_eq!(find(&table, entry, Tick(9)).is_some(), entry.backend != socket(2, 8080));
         assert_ne!(
             table.insert(entry, Tick(9)),
@@ -316,31 +318,31 @@ fn four_million_connections_take_109_bytes_each() {
     let one_client = (32_768..52_768).map(|port| socket(5, port));
     for clients in [many_clients.collect::<Vec<_>>(), one_client.collect()] {
         let table = table(capacity);
-        let full = clients.into_iter().filter(|client| {
+        let refusals = clients.into_iter().filter(|client| {
             let connection = connection(*client, 200, 201);
-            let refused = table.insert(&connection, Tick(0)) != Inserted::New(connection);
+            let is_refused = table.insert(&connection, Tick(0)) != Inserted::New(connection);
             // Established connections are not evicted.
             establish(&table, &connection, Tick(0));
-            refused
+            is_refused
         });
-        let full = full.count();
-        assert!(full <= capacity / 100, "{full} of {capacity}");
+        let refusals = refusals.count();
+        assert!(refusals <= capacity / 100, "{refusals} of {capacity}");
     }
 }
 
 #[test]
 fn one_socket_reaches_a_hundred_thousand_destinations() {
     let table = table(1 << 18);
-    let to = |number: u32| {
+    let entry_to = |number: u32| {
         let service =
             Socket { address: Address::v4((0x0a10_0000 + number).to_be_bytes()), port: 53 };
         Connection { service, backend: service, ..connection(socket(5, 1000), 1, 2) }
     };
-    for connection in (0..100_000).map(to) {
+    for connection in (0..100_000).map(entry_to) {
         assert_eq!(table.insert(&connection, Tick(0)), Inserted::New(connection));
         establish(&table, &connection, Tick(0));
     }
-    assert!((0..100_000).map(to).all(|entry| find(&table, &entry, Tick(0)) == Some(entry)));
+    assert!((0..100_000).map(entry_to).all(|entry| find(&table, &entry, Tick(0)) == Some(entry)));
 }
 
 /// The kernel's defaults are 30 s, and 120 s once a flow is more than one exchange.
@@ -365,9 +367,9 @@ fn udp_timeouts_are_no_shorter_than_the_kernels() {
 
 #[test]
 fn offload_probe_creates_and_ends_no_entry() {
-    let (table, known) = (table(64), connection(socket(5, 1000), 1, 2));
-    assert_eq!(table.insert(&known, Tick(0)), Inserted::New(known));
-    let found = || table.find(&known.request(), Tick(0)).unwrap();
+    let (table, existing) = (table(64), connection(socket(5, 1000), 1, 2));
+    assert_eq!(table.insert(&existing, Tick(0)), Inserted::New(existing));
+    let found = || table.find(&existing.request(), Tick(0)).unwrap();
     for (mode, phase) in
         [(probe::Mode::Inspect, Phase::Opening), (probe::Mode::Replay, Phase::Answered)]
     {
@@ -376,7 +378,7 @@ fn offload_probe_creates_and_ends_no_entry() {
             assert!(!found().end());
             found().note(Event::Accepted, Tick(0));
         });
-        assert_eq!(table.iter(Tick(0)).collect::<Vec<_>>(), [(known, phase)]);
+        assert_eq!(table.iter(Tick(0)).collect::<Vec<_>>(), [(existing, phase)]);
     }
 }
 
@@ -395,15 +397,16 @@ fn a_crash_in_an_insertion_leaves_no_lock_and_no_half_entry() {
     let table = Table::new(SharedLines::heap(LINES), SEED);
     assert_eq!(table.insert(&old, Tick(0)), Inserted::New(old));
     let (before, filling) = (words(&table), table.state((0, 0)).filling());
-    // The first has expired, so this reuses its slot.
+    // The old connection has expired, so the new one reuses its slot.
     assert_eq!(table.insert(&new, Tick(100)), Inserted::New(new));
     let after = words(&table);
-    let changed: Vec<_> = (1..after.len()).filter(|at| before[*at] != after[*at]).collect();
+    let changed: Vec<_> =
+        (1..after.len()).filter(|index| before[*index] != after[*index]).collect();
     for written in 0..1_u32 << changed.len() {
         let (lines, mut image) = (SharedLines::heap(LINES), before.clone());
         image[0] = filling.0;
-        for (_, at) in changed.iter().enumerate().filter(|(bit, _)| written >> bit & 1 != 0) {
-            image[*at] = after[*at];
+        for (_, index) in changed.iter().enumerate().filter(|(bit, _)| written >> bit & 1 != 0) {
+            image[*index] = after[*index];
         }
         for (word, value) in lines.iter().flat_map(|line| &line.0).zip(image) {
             word.store(value, Ordering::Relaxed);
@@ -419,19 +422,17 @@ fn a_crash_in_an_insertion_leaves_no_lock_and_no_half_entry() {
 }
 
 #[test]
-fn an_import_keeps_phases_timeouts_and_ports_under_new_numbers() {
+fn import_keeps_states_timeouts_and_ports_when_networks_are_renumbered() {
     let old = table(64);
     let removed = Connection { segment: SegmentId(8), ..connection(socket(5, 1000), 1, 2) };
-    let all = [connection(socket(5, 1000), 1, 2), connection(socket(5, 1000), 3, 2), removed].map(
-        |entry| {
-            let Inserted::New(inserted) = old.insert(&entry, Tick(0)) else { panic!("{entry:?}") };
-            inserted
-        },
-    );
-    establish(&old, &all[0], Tick(0));
+    let connections =
+        [connection(socket(5, 1000), 1, 2), connection(socket(5, 1000), 3, 2), removed]
+            .map(|entry| insert_new(&old, entry, Tick(0)));
+    establish(&old, &connections[0], Tick(0));
     let new = Table::new(SharedLines::heap(lines_for(1_000)), !SEED);
     assert_eq!(new.import(&old, &|number| (number == 7).then_some(9), Tick(10)), 0);
-    let [open, opening] = [0, 1].map(|at| Connection { segment: SegmentId(9), ..all[at] });
+    let [open, opening] =
+        [0, 1].map(|index| Connection { segment: SegmentId(9), ..connections[index] });
     assert_ne!(opening.source, opening.client.port);
     assert_eq!(new.iter(Tick(10)).count(), 2);
     assert_eq!(
@@ -442,7 +443,7 @@ fn an_import_keeps_phases_timeouts_and_ports_under_new_numbers() {
 }
 
 proptest! {
-    /// With few ports, so that tuples clash.
+    /// Uses few source ports, so that tuples clash.
     #[test]
     fn conntrack_table_agrees_with_a_hash_map(
         steps in prop::collection::vec((0u8..3, 0u16..9, 0u8..6, 0u8..3, 0u32..40), 0..300)
@@ -532,28 +533,29 @@ mod outward {
         endpoint: impl Iterator<Item = Socket>,
     ) -> [usize; 2] {
         let table = table(1 << 17);
-        let (remote, mut taken, mut kept) = (socket(9, 443), HashSet::new(), 0);
+        let (remote, mut used_ports, mut kept_ports) = (socket(9, 443), HashSet::new(), 0);
         for endpoint in endpoint {
-            let new = outward(1, endpoint, remote);
-            let Inserted::New(inserted) = table.insert_outward(&new, snat_address, Tick(9)) else {
+            let entry = outward(1, endpoint, remote);
+            let Inserted::New(inserted) = table.insert_outward(&entry, snat_address, Tick(9))
+            else {
                 break;
             };
-            assert!(taken.insert(inserted.service.port) && inserted.service.port >= 1024);
-            kept += usize::from(inserted.service.port == endpoint.port);
+            assert!(used_ports.insert(inserted.service.port) && inserted.service.port >= 1024);
+            kept_ports += usize::from(inserted.service.port == endpoint.port);
             for event in [Event::Answered, Event::Spoken] {
-                let found = table.outward(&snat_lookup(&new), snat_address, Tick(9));
+                let found = table.outward(&snat_lookup(&entry), snat_address, Tick(9));
                 found.unwrap().note(event, Tick(9));
             }
             assert_eq!(
-                find_both_directions(&table, &snat_lookup(&new), snat_address, Tick(9)),
+                find_both_directions(&table, &snat_lookup(&entry), snat_address, Tick(9)),
                 Some(inserted)
             );
             assert_eq!(
-                table.insert_outward(&new, snat_address, Tick(9)),
+                table.insert_outward(&entry, snat_address, Tick(9)),
                 Inserted::Known(inserted)
             );
         }
-        [taken.len(), kept]
+        [used_ports.len(), kept_ports]
     }
 
     #[test]
@@ -562,11 +564,12 @@ mod outward {
             count_fitting(SnatAddress::Shared, (10_000..14_096).map(|port| socket(5, port)));
         assert!(count > 1_000, "{count}");
         // A full ephemeral port range, from one endpoint and from two that use the same ports.
-        let all = |host| (32_768..61_000).map(move |port| socket(host, port));
-        assert_eq!(count_fitting(SnatAddress::Own, all(5)), [28_232; 2]);
-        let even = |host| all(host).step_by(2);
-        let both = even(5).zip(even(6)).flat_map(|(first, other)| [first, other]);
-        assert_eq!(count_fitting(SnatAddress::Own, both), [28_232, 14_116]);
+        let sockets = |host| (32_768..61_000).map(move |port| socket(host, port));
+        assert_eq!(count_fitting(SnatAddress::Own, sockets(5)), [28_232; 2]);
+        let even_sockets = |host| sockets(host).step_by(2);
+        let interleaved =
+            even_sockets(5).zip(even_sockets(6)).flat_map(|(first, other)| [first, other]);
+        assert_eq!(count_fitting(SnatAddress::Own, interleaved), [28_232, 14_116]);
         // A whole subnet of hosts that use one source port, as NTP clients do.
         assert_eq!(
             count_fitting(SnatAddress::Own, (0..=255).map(|host| socket(host, 1123))),
@@ -579,15 +582,19 @@ mod outward {
         for snat_address in [SnatAddress::Shared, SnatAddress::Own] {
             // With two buckets, all connections compete for the same slots.
             let table = Table::new(SharedLines::heap(2 * LINES), SEED);
-            let new = |port| outward(1, socket(5, port), socket(9, 443));
+            let from_port = |port| outward(1, socket(5, port), socket(9, 443));
             for port in 1..500 {
                 let Inserted::New(inserted) =
-                    table.insert_outward(&new(port), snat_address, Tick(9))
+                    table.insert_outward(&from_port(port), snat_address, Tick(9))
                 else {
                     panic!("half-open connections are evicted")
                 };
-                let found =
-                    find_both_directions(&table, &snat_lookup(&new(port)), snat_address, Tick(9));
+                let found = find_both_directions(
+                    &table,
+                    &snat_lookup(&from_port(port)),
+                    snat_address,
+                    Tick(9),
+                );
                 assert_eq!(found, Some(inserted));
             }
             let found: Vec<_> = table.iter(Tick(9)).map(|(entry, _)| entry.service).collect();
@@ -598,28 +605,28 @@ mod outward {
     /// The server may still have the previous connection in TIME-WAIT.
     #[test]
     fn snat_avoids_ports_of_recently_closed_connections() {
-        let (table, mut taken) = (table(1 << 17), HashSet::new());
+        let (table, mut used_ports) = (table(1 << 17), HashSet::new());
         for host in 0..=255 {
-            let new = outward(1, socket(host, 5060), socket(9, 443));
-            let inserted = table.insert_outward(&new, SnatAddress::Own, Tick(9));
+            let entry = outward(1, socket(host, 5060), socket(9, 443));
+            let inserted = table.insert_outward(&entry, SnatAddress::Own, Tick(9));
             let Inserted::New(inserted) = inserted else { panic!("{inserted:?}") };
-            assert!(taken.insert(inserted.service.port));
-            let found = table.outward(&snat_lookup(&new), SnatAddress::Own, Tick(9));
+            assert!(used_ports.insert(inserted.service.port));
+            let found = table.outward(&snat_lookup(&entry), SnatAddress::Own, Tick(9));
             found.unwrap().note(Event::ClientReset, Tick(9));
         }
     }
 
     #[test]
-    fn has_port_is_false_until_closed_connections_expire() {
+    fn snat_ports_stay_taken_until_closed_connections_expire() {
         let table = Table::new(SharedLines::heap(2 * LINES), SEED);
-        let new = |port| outward(1, socket(5, port), socket(9, 443));
+        let from_port = |port| outward(1, socket(5, port), socket(9, 443));
         let has_port =
-            |port, now| table.has_port(&snat_lookup(&new(port)), SnatAddress::Shared, now);
+            |port, now| table.has_port(&snat_lookup(&from_port(port)), SnatAddress::Shared, now);
         for port in 0..16 {
             assert!(has_port(port, Tick(9)));
-            let inserted = table.insert_outward(&new(port), SnatAddress::Shared, Tick(9));
+            let inserted = table.insert_outward(&from_port(port), SnatAddress::Shared, Tick(9));
             assert!(matches!(inserted, Inserted::New(_)), "{inserted:?}");
-            let found = table.outward(&snat_lookup(&new(port)), SnatAddress::Shared, Tick(9));
+            let found = table.outward(&snat_lookup(&from_port(port)), SnatAddress::Shared, Tick(9));
             found.unwrap().note(Event::ClientReset, Tick(9));
         }
         assert!(!has_port(16, Tick(60)));
@@ -640,31 +647,31 @@ mod outward {
                 now = now.after(pause / 8);
                 // Few low port bits, each with several high parts.
                 let port = (port % 8) | ((port / 8) << 12);
-                let new = outward(segment, socket(host, port), socket(9, 443));
+                let candidate = outward(segment, socket(host, port), socket(9, 443));
                 match operation {
                     0 => {
                         let _ = table.insert(&connection(socket(host, port), 1, 2), now);
                     }
-                    1 => if let Some(found) = table.outward(&snat_lookup(&new), outside, now) {
+                    1 => if let Some(found) = table.outward(&snat_lookup(&candidate), outside, now) {
                         found.note(Event::Answered, now);
                         found.note(Event::Spoken, now);
                     },
                     _ => if let Inserted::New(inserted) | Inserted::Known(inserted) =
-                        table.insert_outward(&new, outside, now)
+                        table.insert_outward(&candidate, outside, now)
                     {
-                        let found = find_both_directions(&table, &snat_lookup(&new), outside, now);
+                        let found = find_both_directions(&table, &snat_lookup(&candidate), outside, now);
                         prop_assert_eq!(found, Some(inserted));
-                        prop_assert_eq!(snat_lookup(&inserted), snat_lookup(&new));
+                        prop_assert_eq!(snat_lookup(&inserted), snat_lookup(&candidate));
                     },
                 }
-                let alive: Vec<_> = table.iter(now).map(|(entry, _)| entry).collect();
-                let outside: Vec<_> = alive
+                let entries: Vec<_> = table.iter(now).map(|(entry, _)| entry).collect();
+                let outside: Vec<_> = entries
                     .iter()
                     .filter(|entry| entry.service.address == socket(SNAT_HOST, 0).address)
                     .map(|entry| (entry.client, entry.service))
                     .collect();
-                let different: HashSet<_> = outside.iter().collect();
-                prop_assert_eq!(different.len(), outside.len());
+                let unique_tuples: HashSet<_> = outside.iter().collect();
+                prop_assert_eq!(unique_tuples.len(), outside.len());
             }
         }
     }

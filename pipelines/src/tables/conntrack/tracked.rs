@@ -27,7 +27,7 @@ pub(super) struct Tracked {
     until: Box<[AtomicU32; 1 << SLOT_BITS]>,
     /// Until when replies between two endpoints may have to return through the host.
     between_endpoints: AtomicU32,
-    /// How often a slot has become active.
+    /// The number of times that an address has become tracked.
     generation: AtomicU64,
     backend_ports: Box<PortFilter>,
     /// Whether `backend_ports` includes the ports of inherited entries.
@@ -68,10 +68,10 @@ impl Tracked {
     /// Adds the address of a connection that has a packet at `now`.
     pub(super) fn record(&self, connection: &Connection, now: Tick) {
         // An entry's expiry is rounded up, by less than its timeout.
-        let needed = now.after(2 * connection.idle.seconds());
+        let expiry = now.after(2 * connection.idle.seconds());
         let extend = |until: &AtomicU32| {
-            until.load(Relaxed) < needed.0
-                && until.fetch_max(needed.after(REFRESH_SECONDS).0, Relaxed) <= now.0
+            until.load(Relaxed) < expiry.0
+                && until.fetch_max(expiry.after(REFRESH_SECONDS).0, Relaxed) <= now.0
         };
         let entry = Entry::of(connection);
         if entry == Some(Entry::Local) {

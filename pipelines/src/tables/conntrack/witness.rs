@@ -15,7 +15,7 @@ pub struct Witness {
 }
 
 impl Witness {
-    /// The witness of a lookup that found no entry. It always holds.
+    /// The result of a lookup that found no entry. It is always valid.
     pub const NONE: Self = Self { slot: Hint::NONE, state: 0 };
 }
 
@@ -24,7 +24,7 @@ impl Witness {
 pub struct Reads {
     /// The number of lookups.
     pub count: u32,
-    /// The witness of the last lookup.
+    /// The slot and state word that the last lookup saw.
     pub last: Witness,
 }
 
@@ -38,9 +38,9 @@ impl Reads {
     /// Records a lookup and its result.
     #[inline(always)]
     pub fn note(reads: &Cell<Self>, found: Option<&Found<'_>>) {
-        let last =
+        let witness =
             found.map_or(Witness::NONE, |found| Witness { slot: found.hint, state: found.state.0 });
-        reads.set(Self { count: reads.get().count.wrapping_add(1), last });
+        reads.set(Self { count: reads.get().count.wrapping_add(1), last: witness });
     }
 }
 

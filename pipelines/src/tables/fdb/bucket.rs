@@ -28,9 +28,9 @@ impl Value {
     pub(super) const DEAD: Self = Self(0);
 
     #[inline(always)]
-    pub(super) fn new(at: Entry, seen: Tick) -> Self {
-        let generation = u64::from(at.generation.number());
-        Self(u64::from(at.port.0) << 48 | generation << 32 | u64::from(seen.0))
+    pub(super) fn new(entry: Entry, seen: Tick) -> Self {
+        let generation = u64::from(entry.generation.number());
+        Self(u64::from(entry.port.0) << 48 | generation << 32 | u64::from(seen.0))
     }
 
     #[inline(always)]
@@ -75,15 +75,15 @@ impl<'a> Slot<'a> {
         Self { key: &line.0[way % WAYS], value: &line.0[WAYS + way % WAYS] }
     }
 
-    /// Relaxed: the key was loaded before, and that load acquired.
+    /// Loads the value. Relaxed ordering is enough, since the key was loaded with acquire ordering before.
     #[inline(always)]
     pub(super) fn value(self) -> Value {
         Value(self.value.load(Ordering::Relaxed))
     }
 
-    pub(super) fn replace(self, known: Value, next: Value) -> bool {
+    pub(super) fn replace(self, old_value: Value, next: Value) -> bool {
         let (success, failure) = (Ordering::AcqRel, Ordering::Relaxed);
-        self.value.compare_exchange(known.0, next.0, success, failure).is_ok()
+        self.value.compare_exchange(old_value.0, next.0, success, failure).is_ok()
     }
 
     /// Fills a free slot, or revives a dead one with the same key. The bucket must be locked.
@@ -128,11 +128,11 @@ pub(super) fn find(line: &Line, key: Key) -> Option<Slot<'_>> {
     if line.0[0].load(Ordering::Acquire) == key.0 {
         return Some(Slot::at(line, 0));
     }
-    let mut matches = 0u32;
+    let mut match_mask = 0u32;
     for way in 1..WAYS {
-        matches |= u32::from(line.0[way].load(Ordering::Acquire) == key.0) << way;
+        match_mask |= u32::from(line.0[way].load(Ordering::Acquire) == key.0) << way;
     }
-    (matches != 0).then(|| Slot::at(line, matches.trailing_zeros() as usize))
+    (match_mask != 0).then(|| Slot::at(line, match_mask.trailing_zeros() as usize))
 }
 
 /// Whether the line has ever been full, so that its keys may lie in their secondary buckets.

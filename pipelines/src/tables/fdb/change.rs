@@ -8,7 +8,6 @@ use super::bucket::{self, Slot, Value};
 use super::moves::{self, MoveDecision};
 use super::{Key, Learned, Table};
 
-/// The rare cases of [`Table::learn`].
 impl Table {
     #[cold]
     pub(super) fn change(
@@ -19,8 +18,8 @@ impl Table {
         limit: u32,
     ) -> Learned {
         // Load the value only once: it could die between two loads.
-        let known = found.map(|slot| (slot, slot.value()));
-        match known {
+        let slot_value = found.map(|slot| (slot, slot.value()));
+        match slot_value {
             Some((slot, value)) if value.is_alive() => {
                 self.update(slot, key, value, seen_value, limit)
             }
@@ -34,15 +33,15 @@ impl Table {
         &self,
         slot: Slot<'_>,
         key: Key,
-        known: Value,
+        old_value: Value,
         seen_value: Value,
         limit: u32,
     ) -> Learned {
-        if known.entry() == seen_value.entry() && known.seen().age(seen_value.seen()) == 0 {
+        if old_value.entry() == seen_value.entry() && old_value.seen().age(seen_value.seen()) == 0 {
             return Learned::Known;
         }
-        if known.port() == seen_value.port() {
-            return if slot.replace(known, seen_value) {
+        if old_value.port() == seen_value.port() {
+            return if slot.replace(old_value, seen_value) {
                 Learned::Refreshed
             } else {
                 Learned::Busy
@@ -51,20 +50,20 @@ impl Table {
         let (hash, now) = (self.view().hash(key), seen_value.seen());
         match self.moves.check_move(key, hash, now) {
             MoveDecision::Allowed => {
-                let learned = self.move_entry(slot, known, seen_value, limit);
-                if let (Learned::Moved { .. }, Some(from)) = (learned, known.entry())
+                let learned = self.move_entry(slot, old_value, seen_value, limit);
+                if let (Learned::Moved { .. }, Some(from)) = (learned, old_value.entry())
                     && let Some(original) = self.moves.count(key, hash, from, now)
                 {
                     self.move_back(slot, Value::new(original, now), limit);
                 }
                 learned
             }
-            MoveDecision::Held { until } => Learned::Damped { at: known.port(), until },
+            MoveDecision::Held { until } => Learned::Damped { at: old_value.port(), until },
             MoveDecision::StartsHold { original, until } => {
                 self.move_back(slot, Value::new(original, now), limit);
                 match slot.value() {
                     value if value.entry() == seen_value.entry() => {
-                        Learned::Moved { from: known.port() }
+                        Learned::Moved { from: old_value.port() }
                     }
                     value => Learned::Damped { at: value.port(), until },
                 }
@@ -83,12 +82,12 @@ impl Table {
         }
     }
 
-    fn move_entry(&self, slot: Slot<'_>, known: Value, next: Value, limit: u32) -> Learned {
-        let (from, to) = (known.port(), next.port());
+    fn move_entry(&self, slot: Slot<'_>, old_value: Value, next: Value, limit: u32) -> Learned {
+        let (from, to) = (old_value.port(), next.port());
         if !self.try_increment_count(to, limit) {
             return Learned::Refused;
         }
-        if !slot.replace(known, next) {
+        if !slot.replace(old_value, next) {
             self.decrement_count(to);
             return Learned::Busy;
         }
@@ -104,8 +103,8 @@ impl Table {
         let Some(_locked) = self.locks.try_both(first, second) else { return Learned::Busy };
         let (primary, secondary) = (&self.lines[first], &self.lines[second]);
 
-        let known = bucket::find(primary, key).or_else(|| bucket::find(secondary, key));
-        if let Some(slot) = known {
+        let key_slot = bucket::find(primary, key).or_else(|| bucket::find(secondary, key));
+        if let Some(slot) = key_slot {
             let value = slot.value();
             return if value.is_alive() {
                 self.update(slot, key, value, seen_value, limit)
@@ -132,11 +131,11 @@ impl Table {
     fn evict(&self, primary: &Line, secondary: &Line, port: PortId) -> Learned {
         let slots = || bucket::slots(primary).chain(bucket::slots(secondary));
         let candidates = slots().map(|slot| (slot, slot.value()));
-        let fullest = candidates.max_by_key(|(_, value)| match value.is_alive() {
+        let victim = candidates.max_by_key(|(_, value)| match value.is_alive() {
             true => self.port_len(value.port()),
             false => u32::MAX,
         });
-        match fullest {
+        match victim {
             Some((slot, value))
                 if value.is_alive() && self.port_len(value.port()) > self.port_len(port) + 1 =>
             {
@@ -152,21 +151,21 @@ impl Table {
 
     /// Marks `slot` dead, unless its value is no longer `value`.
     pub(super) fn kill(&self, slot: Slot<'_>, value: Value) -> bool {
-        let killed = slot.replace(value, Value::DEAD);
-        if killed {
+        let is_killed = slot.replace(value, Value::DEAD);
+        if is_killed {
             self.decrement_count(value.port());
         }
-        killed
+        is_killed
     }
 
     /// Increments the entry count of `port`, unless it is at its limit.
     fn try_increment_count(&self, port: PortId, limit: u32) -> bool {
         let Some(count) = self.counts.of(port) else { return false };
-        let allowed = count.fetch_add(1, Ordering::Relaxed) < u64::from(limit);
-        if !allowed {
+        let is_allowed = count.fetch_add(1, Ordering::Relaxed) < u64::from(limit);
+        if !is_allowed {
             count.fetch_sub(1, Ordering::Relaxed);
         }
-        allowed
+        is_allowed
     }
 
     fn decrement_count(&self, port: PortId) {

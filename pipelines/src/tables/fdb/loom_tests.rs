@@ -27,8 +27,8 @@ fn one_bucket() -> Arc<Table> {
 
 fn assert_counted(table: &Table) {
     for port in (0..3).map(PortId) {
-        let found = table.iter().filter(|row| row.entry.port == port).count();
-        assert_eq!(found, table.port_len(port) as usize, "entries of {port}");
+        let count = table.iter().filter(|row| row.entry.port == port).count();
+        assert_eq!(count, table.port_len(port) as usize, "entries of {port}");
     }
 }
 
@@ -36,8 +36,8 @@ fn assert_counted(table: &Table) {
 fn loom_reader_sees_an_inserted_key_with_its_value() {
     loom::model(|| {
         let table = one_bucket();
-        let theirs = table.clone();
-        let writer = thread::spawn(move || theirs.learn(key(BLUE, 1), at(1), Tick(9), LIMIT));
+        let table_clone = table.clone();
+        let writer = thread::spawn(move || table_clone.learn(key(BLUE, 1), at(1), Tick(9), LIMIT));
         let found = table.lookup(key(BLUE, 1), Tick(9), AGEING);
         assert!(found.is_none_or(|entry| entry == at(1)));
         assert_eq!(writer.join().unwrap(), Learned::New);
@@ -53,11 +53,11 @@ fn loom_concurrent_learning_inserts_a_key_once() {
         let insert = |table: &Table, port| {
             [(); 2].map(|()| table.learn(key(BLUE, 1), at(port), Tick(9), LIMIT))
         };
-        let theirs = table.clone();
-        let other = thread::spawn(move || insert(&theirs, 1));
-        let ours = insert(&table, 2);
-        let theirs = other.join().unwrap();
-        assert!(ours.contains(&Learned::New) != theirs.contains(&Learned::New));
+        let table_clone = table.clone();
+        let handle = thread::spawn(move || insert(&table_clone, 1));
+        let main_result = insert(&table, 2);
+        let thread_result = handle.join().unwrap();
+        assert!(main_result.contains(&Learned::New) != thread_result.contains(&Learned::New));
         assert_eq!(table.iter().count(), 1);
         assert_counted(&table);
     });
@@ -72,8 +72,8 @@ fn loom_concurrent_moves_leave_one_entry() {
             let table = table.clone();
             thread::spawn(move || {
                 let outcome = table.learn(key(BLUE, 1), at(port), Tick(9), LIMIT);
-                let damped = matches!(outcome, Learned::Damped { at: PortId(0), .. });
-                assert!(damped || matches!(outcome, Learned::Moved { .. } | Learned::Busy));
+                let is_damped = matches!(outcome, Learned::Damped { at: PortId(0), .. });
+                assert!(is_damped || matches!(outcome, Learned::Moved { .. } | Learned::Busy));
             })
         });
         assert!(table.lookup(key(BLUE, 1), Tick(9), AGEING).is_some());
@@ -97,9 +97,9 @@ fn loom_flapping_address_returns_to_its_port() {
             thread::spawn(move || table.learn(key(BLUE, 1), at(port), Tick(9), LIMIT))
         });
         let outcomes = movers.map(|mover| mover.join().unwrap());
-        let damped = |outcome: &Learned| matches!(outcome, Learned::Damped { .. });
+        let is_damped = |outcome: &Learned| matches!(outcome, Learned::Damped { .. });
         let entry = table.lookup(key(BLUE, 1), Tick(9), AGEING).unwrap();
-        if outcomes.iter().any(damped) {
+        if outcomes.iter().any(is_damped) {
             assert_eq!(entry, at(0));
             let later = table.learn(key(BLUE, 1), at(2), Tick(10), LIMIT);
             assert_eq!(later, Learned::Damped { at: PortId(0), until: Tick(9 + HOLD) });
@@ -115,21 +115,21 @@ fn loom_flapping_address_returns_to_its_port() {
 fn loom_move_record_is_not_shared_between_keys() {
     loom::model(|| {
         let moves = Arc::new(moves::Moves::new());
-        let theirs = moves.clone();
+        let moves_clone = moves.clone();
         assert_eq!(moves.count(key(BLUE, 1), 0, at(0), Tick(1)), None);
-        let other = thread::spawn(move || {
-            assert_eq!(theirs.count(key(RED, 1), 0, at(1), Tick(2)), None);
-            theirs.check_move(key(RED, 1), 0, Tick(2))
+        let handle = thread::spawn(move || {
+            assert_eq!(moves_clone.count(key(RED, 1), 0, at(1), Tick(2)), None);
+            moves_clone.check_move(key(RED, 1), 0, Tick(2))
         });
-        let ours = moves.check_move(key(BLUE, 1), 0, Tick(2));
+        let main_result = moves.check_move(key(BLUE, 1), 0, Tick(2));
         let is_consistent = |decision, port| match decision {
             MoveDecision::Allowed => true,
             MoveDecision::StartsHold { original, .. } => original == at(port),
             MoveDecision::Held { .. } => false,
         };
-        assert!(is_consistent(ours, 0), "{ours:?}");
-        let theirs = other.join().unwrap();
-        assert!(is_consistent(theirs, 1), "{theirs:?}");
+        assert!(is_consistent(main_result, 0), "{main_result:?}");
+        let thread_result = handle.join().unwrap();
+        assert!(is_consistent(thread_result, 1), "{thread_result:?}");
     });
 }
 
@@ -148,9 +148,9 @@ fn sweep_old(table: Arc<Table>) -> Retired {
 }
 
 fn assert_kept_or_swept(table: &Table, outcome: Learned, retired: &Retired) {
-    let kept = matches!(outcome, Learned::Refreshed | Learned::New);
-    assert_eq!(table.lookup(key(BLUE, 1), Tick(999), AGEING).is_some(), kept);
-    assert!(kept || retired.len() == 1);
+    let is_kept = matches!(outcome, Learned::Refreshed | Learned::New);
+    assert_eq!(table.lookup(key(BLUE, 1), Tick(999), AGEING).is_some(), is_kept);
+    assert!(is_kept || retired.len() == 1);
     assert_counted(table);
 }
 
@@ -158,8 +158,8 @@ fn assert_kept_or_swept(table: &Table, outcome: Learned, retired: &Retired) {
 fn loom_refreshed_entry_is_not_swept() {
     loom::model(|| {
         let table = old_entry();
-        let theirs = table.clone();
-        let sweeper = thread::spawn(move || sweep_old(theirs));
+        let table_clone = table.clone();
+        let sweeper = thread::spawn(move || sweep_old(table_clone));
         let outcome = refresh(&table);
         assert_kept_or_swept(&table, outcome, &sweeper.join().unwrap());
     });
@@ -171,8 +171,8 @@ fn loom_refreshed_entry_is_not_swept() {
 fn loom_swept_entry_is_learned_again() {
     loom::model(|| {
         let table = old_entry();
-        let theirs = table.clone();
-        let worker = thread::spawn(move || refresh(&theirs));
+        let table_clone = table.clone();
+        let worker = thread::spawn(move || refresh(&table_clone));
         let retired = sweep_old(table.clone());
         assert_kept_or_swept(&table, worker.join().unwrap(), &retired);
     });
@@ -211,11 +211,11 @@ fn loom_reused_slot_and_port_leak_no_old_entry() {
             assert_eq!(outcome, Learned::New);
         }
         let mut worker = publication.subscribe(WorkerId(0)).unwrap();
-        let theirs = table.clone();
+        let table_clone = table.clone();
         let reader = thread::spawn(move || {
-            look_up_blue(&worker, &theirs);
+            look_up_blue(&worker, &table_clone);
             worker.refresh();
-            look_up_blue(&worker, &theirs);
+            look_up_blue(&worker, &table_clone);
         });
         reuse_port_and_slot(&publication, &table);
         reader.join().unwrap();

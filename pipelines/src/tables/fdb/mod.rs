@@ -329,8 +329,8 @@ impl Table {
 
     /// Whether `key` was already seen on this port in this tick, so that there is nothing to learn.
     #[inline(always)]
-    pub fn knows(&self, key: Key, at: Entry, now: Tick) -> bool {
-        self.view().knows(key, at, now)
+    pub fn knows(&self, key: Key, entry: Entry, now: Tick) -> bool {
+        self.view().knows(key, entry, now)
     }
 
     #[inline(always)]
@@ -340,8 +340,8 @@ impl Table {
 
     /// Learns `key` on a port that may have at most `limit` entries.
     #[inline(always)]
-    pub fn learn(&self, key: Key, at: Entry, now: Tick, limit: u32) -> Learned {
-        let seen_value = Value::new(at, now);
+    pub fn learn(&self, key: Key, entry: Entry, now: Tick, limit: u32) -> Learned {
+        let seen_value = Value::new(entry, now);
         match self.view().find(key) {
             Some(slot) if slot.value() == seen_value => Learned::Known,
             found => self.change(found, key, seen_value, limit),

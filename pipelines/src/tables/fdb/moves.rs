@@ -33,12 +33,12 @@ pub const WINDOW: u32 = 180;
 /// The hold time of a flapping address, in seconds.
 pub const HOLD: u32 = 30;
 
-/// Records in a set.
+/// The number of records per hash bucket.
 const WAYS: usize = if cfg!(loom) { 1 } else { 4 };
-/// Sized to exceed the 2,048 addresses that two ports of an attacker can learn by default.
+/// The number of hash buckets, sized to exceed the 2,048 addresses that two ports of an attacker can learn by default.
 const SETS: usize = if cfg!(loom) { 1 } else { 4096 };
 
-/// The records: 256 KiB.
+/// The hash table of recent MAC moves: 256 KiB.
 pub(super) struct Moves(Box<[[Record; WAYS]]>);
 
 struct Record {
@@ -129,7 +129,7 @@ impl Moves {
         })
     }
 
-    /// Uses other bits of the hash than those that select the buckets of small tables.
+    /// The records for a hash. Uses other bits than those that select the FDB buckets of small tables.
     fn set(&self, hash: u64) -> &[Record; WAYS] {
         let bits = usize::try_from(hash >> 16 & 0xffff_ffff).unwrap_or(0);
         &self.0[bits % self.0.len()]
@@ -137,14 +137,14 @@ impl Moves {
 }
 
 impl Record {
-    /// An acquire load, since the key is loaded after it.
+    /// Loads the state with acquire ordering, since the key is loaded after it.
     fn state(&self) -> State {
         State(self.state.load(Ordering::Acquire))
     }
 
-    fn replace(&self, known: State, next: State) -> bool {
+    fn replace(&self, old_state: State, next: State) -> bool {
         let (success, failure) = (Ordering::AcqRel, Ordering::Relaxed);
-        self.state.compare_exchange(known.0, next.0, success, failure).is_ok()
+        self.state.compare_exchange(old_state.0, next.0, success, failure).is_ok()
     }
 }
 
@@ -202,7 +202,7 @@ impl State {
         self.0 as u32 & Self::TICK_MASK
     }
 
-    /// The seconds since then, modulo 8.5 years. An age near that maximum counts as zero: the writer's clock was
+    /// The seconds since the window or the hold began, modulo 8.5 years. An age near that maximum counts as zero: the writer's clock was
     /// ahead.
     fn age(self, now: Tick) -> u32 {
         let age = now.0.wrapping_sub(self.since()) & Self::TICK_MASK;
@@ -251,8 +251,8 @@ mod tests {
                 assert_eq!(try_move(&moves, 1, 9, n, start + u32::from(n)), MoveDecision::Allowed);
             }
             let until = Tick(start + 4 + HOLD);
-            let caught = MoveDecision::StartsHold { original: at(0), until };
-            assert_eq!(try_move(&moves, 1, 9, 4, start + 4), caught);
+            let hold = MoveDecision::StartsHold { original: at(0), until };
+            assert_eq!(try_move(&moves, 1, 9, 4, start + 4), hold);
             assert_eq!(
                 try_move(&moves, 2, 9, 4, start + 4),
                 MoveDecision::Allowed,

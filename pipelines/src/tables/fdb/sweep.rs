@@ -74,12 +74,12 @@ impl Sweeper {
     /// next sweep does it.
     fn retire(&self, retired: &mut Retired) {
         let line = &self.table.lines[self.cursor];
-        let dead = |slot: &Slot<'_>| slot.key().is_some() && !slot.value().is_alive();
-        if !bucket::slots(line).any(|slot| dead(&slot)) {
+        let is_dead = |slot: &Slot<'_>| slot.key().is_some() && !slot.value().is_alive();
+        if !bucket::slots(line).any(|slot| is_dead(&slot)) {
             return;
         }
         let Some(_locked) = self.table.locks.try_one(self.cursor) else { return };
-        for (way, slot) in bucket::slots(line).enumerate().filter(|(_, slot)| dead(slot)) {
+        for (way, slot) in bucket::slots(line).enumerate().filter(|(_, slot)| is_dead(slot)) {
             slot.retire();
             // The table's size is limited so that slots have numbers in 32 bits.
             retired.0.extend(u32::try_from(self.cursor * WAYS + way));
@@ -90,8 +90,8 @@ impl Sweeper {
     /// become [`EMPTY`] again. The lock keeps the bucket from filling meanwhile.
     fn free(&self, bucket: usize, way: usize) {
         let line = &self.table.lines[bucket];
-        let locked = self.table.locks.try_one(bucket);
-        let never_full = locked.is_some() && !bucket::was_full(line);
-        Slot::at(line, way).free(if never_full { EMPTY } else { FREED });
+        let guard = self.table.locks.try_one(bucket);
+        let was_never_full = guard.is_some() && !bucket::was_full(line);
+        Slot::at(line, way).free(if was_never_full { EMPTY } else { FREED });
     }
 }

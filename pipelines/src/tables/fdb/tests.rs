@@ -34,12 +34,12 @@ fn sweep(table: &Arc<Table>, keep: impl FnMut(&Row) -> bool) -> usize {
 }
 
 fn assert_counted(table: &Table) {
-    let mut found = HashMap::new();
+    let mut counts = HashMap::new();
     for row in table.iter() {
-        *found.entry(row.entry.port).or_insert(0) += 1;
+        *counts.entry(row.entry.port).or_insert(0) += 1;
     }
     for port in (0..table.counts.iter().count()).map(|n| PortId(u16::try_from(n).unwrap())) {
-        assert_eq!(found.get(&port).copied().unwrap_or(0), table.port_len(port), "of {port}");
+        assert_eq!(counts.get(&port).copied().unwrap_or(0), table.port_len(port), "of {port}");
     }
 }
 
@@ -60,7 +60,7 @@ fn port_generation_skips_zero() {
 }
 
 #[test]
-fn zero_size_is_rejected() {
+fn fdb_of_zero_size_is_rejected() {
     let error = Table::new(SharedLines::heap(0), 1, SEED).err();
     assert_eq!(error, Some(BadSize { lines: 0 }));
 }
@@ -143,7 +143,7 @@ fn out_of_range_port_learns_nothing() {
 }
 
 #[test]
-fn learning_revives_a_dead_slot_before_retirement() {
+fn relearning_reuses_a_deleted_slot_before_the_sweep() {
     let table = table(1, 2);
     assert_eq!(table.learn(key(1), at(1), Tick(1), 1), Learned::New);
     let slot = bucket::find(&table.lines[0], key(1)).unwrap();
@@ -198,12 +198,12 @@ fn mac_flood_does_not_evict_other_ports() {
     assert_eq!(table.slots(), slots);
 
     // Other ports still find room within a few sweeps: each address first evicts, then inserts.
-    let mut late: Vec<_> = (200..267).collect();
+    let mut hosts: Vec<_> = (200..267).collect();
     for _ in 0..8 {
-        late.retain(|&host| table.learn(key(host), at(2), Tick(1), NO_LIMIT) != Learned::New);
+        hosts.retain(|&host| table.learn(key(host), at(2), Tick(1), NO_LIMIT) != Learned::New);
         sweep(&table, |_| true);
     }
-    assert!(late.is_empty(), "{late:?} not learned after eight sweeps");
+    assert!(hosts.is_empty(), "{hosts:?} not learned after eight sweeps");
     assert_eq!((table.port_len(PortId(1)), table.port_len(PortId(2))), (67, 67));
     assert_counted(&table);
 }
@@ -227,10 +227,10 @@ fn a_million_addresses_fit_in_forty_bytes_each() {
         let outcome = table.learn(key(host), at(0), Tick(1), NO_LIMIT);
         assert!(matches!(outcome, Learned::New | Learned::Full));
     }
-    let found = (0..MILLION).filter(|&n| table.lookup(key(n), Tick(1), AGEING).is_some()).count();
-    assert_eq!(found, table.len());
-    assert!(found > 998_000, "{found} found");
-    assert_eq!(sweep(&table, |row| row.key.mac().0[5] % 2 == 0), found - table.len());
+    let hits = (0..MILLION).filter(|&n| table.lookup(key(n), Tick(1), AGEING).is_some()).count();
+    assert_eq!(hits, table.len());
+    assert!(hits > 998_000, "{hits} found");
+    assert_eq!(sweep(&table, |row| row.key.mac().0[5] % 2 == 0), hits - table.len());
     assert!((table.len()..=table.len() + 2000).contains(&500_000));
     assert_eq!(table.iter().count(), table.len());
 }
@@ -289,26 +289,26 @@ impl Model {
 
     fn learn(&mut self, host: u32, port: u16) {
         let entry = Entry { port: PortId(port), generation: self.generations[usize::from(port)] };
-        let known = self.learned.get(&host).copied();
-        let before = self.table.port_len(entry.port);
+        let old_entry = self.learned.get(&host).copied();
+        let old_len = self.table.port_len(entry.port);
         match self.table.learn(key(host), entry, self.now, self.limit) {
-            Learned::Known => assert_eq!(known, Some((entry, self.now))),
-            Learned::Refreshed => assert_eq!(known.map(|(e, _)| e.port), Some(entry.port)),
-            Learned::New => assert_eq!(known, None),
-            Learned::Moved { from } => assert_eq!(known.map(|(e, _)| e.port), Some(from)),
+            Learned::Known => assert_eq!(old_entry, Some((entry, self.now))),
+            Learned::Refreshed => assert_eq!(old_entry.map(|(e, _)| e.port), Some(entry.port)),
+            Learned::New => assert_eq!(old_entry, None),
+            Learned::Moved { from } => assert_eq!(old_entry.map(|(e, _)| e.port), Some(from)),
             Learned::Damped { at, until } => {
                 assert!(until.0.wrapping_sub(self.now.0) <= HOLD, "for so long at most");
                 let learned = self.learned.get_mut(&host).expect("it was known");
-                let back = self.table.lookup(key(host), self.now, u32::MAX);
-                let back = back.expect("it is still known");
-                assert_eq!(back.port, at);
-                if learned.0 != back {
-                    *learned = (back, self.now);
+                let held_entry = self.table.lookup(key(host), self.now, u32::MAX);
+                let held_entry = held_entry.expect("it is still known");
+                assert_eq!(held_entry.port, at);
+                if learned.0 != held_entry {
+                    *learned = (held_entry, self.now);
                 }
                 return;
             }
-            Learned::Refused => return assert!(before >= self.limit),
-            Learned::Evicted { from } => return self.evicted(from, before),
+            Learned::Refused => return assert!(old_len >= self.limit),
+            Learned::Evicted { from } => return self.evicted(from, old_len),
             Learned::Full => return assert!(self.table.slots() < 300, "room for all"),
             Learned::Busy => panic!("busy with one thread"),
         }
@@ -318,14 +318,14 @@ impl Model {
     /// Checks that exactly one address is gone, from a port that had at least two more than the learning port.
     fn evicted(&mut self, from: PortId, other: u32) {
         assert!(self.table.port_len(from) > other);
-        let present: Vec<_> = self.table.iter().map(|row| row.key).collect();
-        let before = self.learned.len();
+        let keys: Vec<_> = self.table.iter().map(|row| row.key).collect();
+        let old_len = self.learned.len();
         self.learned.retain(|&host, (entry, _)| {
-            let kept = present.contains(&key(host));
-            assert!(kept || entry.port == from);
-            kept
+            let is_kept = keys.contains(&key(host));
+            assert!(is_kept || entry.port == from);
+            is_kept
         });
-        assert_eq!(self.learned.len(), before - 1);
+        assert_eq!(self.learned.len(), old_len - 1);
     }
 
     fn sweep(&mut self) {
@@ -339,8 +339,8 @@ impl Model {
     fn assert_agrees(&self) {
         for host in 0..67 {
             let learned = self.learned.get(&host).filter(|(_, seen)| seen.age(self.now) <= AGEING);
-            let found = self.table.lookup(key(host), self.now, AGEING);
-            assert_eq!(found, learned.map(|&(entry, _)| entry), "host {host}");
+            let entry = self.table.lookup(key(host), self.now, AGEING);
+            assert_eq!(entry, learned.map(|&(entry, _)| entry), "host {host}");
         }
         assert_eq!(self.table.iter().count(), self.learned.len());
     }

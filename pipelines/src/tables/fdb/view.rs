@@ -28,8 +28,8 @@ impl<'t> View<'t> {
     }
 
     #[inline(always)]
-    pub(crate) fn knows(self, key: Key, at: Entry, now: Tick) -> bool {
-        self.find(key).is_some_and(|slot| slot.value() == Value::new(at, now))
+    pub(crate) fn knows(self, key: Key, entry: Entry, now: Tick) -> bool {
+        self.find(key).is_some_and(|slot| slot.value() == Value::new(entry, now))
     }
 
     #[inline(always)]

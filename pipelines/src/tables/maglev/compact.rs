@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use super::{Permutation, RING_SIZE, SIZE};
 
-/// A lookup takes about ten instructions per candidate.
+/// The most candidates in a compact table. A lookup takes about ten instructions per candidate.
 const MAX_CANDIDATES: usize = 1 << INDEX_BITS;
 const INDEX_BITS: u32 = 5;
 /// With more exceptions, the full table is smaller.
@@ -23,7 +23,7 @@ const LANES: u32 = 16;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Compact {
     rankings: Arc<[Ranking]>,
-    /// Sorted. Each has a slot, and in its lowest bits the index of the owner's ranking.
+    /// The sorted slots that the formula gets wrong. Each word has a slot, and in its lowest bits the index of the owner's ranking.
     exceptions: Arc<[u32]>,
 }
 
@@ -42,11 +42,11 @@ impl Compact {
     /// Compresses the table `owners`, which `permutations` have filled; `None` if the full table is better.
     pub(super) fn of(permutations: &[Permutation], owners: &[u16]) -> Option<Self> {
         (permutations.len() <= MAX_CANDIDATES).then_some(())?;
-        let lightest = permutations.iter().map(|permutation| permutation.weight).min()?;
-        let is_weighted = permutations.iter().any(|permutation| permutation.weight != lightest);
+        let min_weight = permutations.iter().map(|permutation| permutation.weight).min()?;
+        let is_weighted = permutations.iter().any(|permutation| permutation.weight != min_weight);
         let ranking = |permutation: &Permutation| {
             let step = inverse(permutation.step);
-            let slowness = is_weighted.then(|| (lightest << 16) / permutation.weight);
+            let slowness = is_weighted.then(|| (min_weight << 16) / permutation.weight);
             Ranking {
                 number: permutation.number,
                 first: multiply(SIZE - permutation.offset, step),
@@ -63,7 +63,7 @@ impl Compact {
     #[inline(never)]
     pub(super) fn owner(&self, slot: u32) -> u16 {
         let word = match self.exceptions.binary_search_by_key(&slot, |word| word >> INDEX_BITS) {
-            Ok(at) => self.exceptions[at],
+            Ok(position) => self.exceptions[position],
             Err(_) => {
                 let rankings = (0..).zip(&*self.rankings);
                 let arrivals =
@@ -99,14 +99,14 @@ impl Ranking {
 
 /// The slots whose owners are not the first to arrive by the formula.
 fn exceptions(rankings: &[Ranking], owners: &[u16]) -> Vec<u32> {
-    let mut earliest = vec![i32::MAX; RING_SIZE.next_multiple_of(LANES as usize)];
+    let mut earliest_times = vec![i32::MAX; RING_SIZE.next_multiple_of(LANES as usize)];
     for (index, ranking) in (0..).zip(rankings) {
         let mut slots = 0..;
-        let mut ranks =
-            [(); LANES as usize].map(|()| slots.next().map_or(0, |at| ranking.rank(at)));
+        let mut ranks = [(); LANES as usize]
+            .map(|()| slots.next().map_or(0, |position| ranking.rank(position)));
         let step = multiply(LANES, ranking.step);
         // Signed, because SSE2 has no unsigned comparison.
-        for times in earliest.as_chunks_mut::<{ LANES as usize }>().0 {
+        for times in earliest_times.as_chunks_mut::<{ LANES as usize }>().0 {
             for (time, rank) in times.iter_mut().zip(&mut ranks) {
                 *time = ranking.arrival(*rank, index).cast_signed().min(*time);
                 *rank += step;
@@ -115,16 +115,16 @@ fn exceptions(rankings: &[Ranking], owners: &[u16]) -> Vec<u32> {
         }
     }
     let mut exceptions = Vec::new();
-    let chunks = earliest.chunks(LANES as usize).zip(owners.chunks(LANES as usize));
+    let chunks = earliest_times.chunks(LANES as usize).zip(owners.chunks(LANES as usize));
     for (first, (times, owners)) in (0..).step_by(LANES as usize).zip(chunks) {
         let pairs = || times.iter().zip(owners);
         let differs = |(time, owner): (&i32, &u16)| {
             time.cast_unsigned() % (1 << INDEX_BITS) != u32::from(*owner)
         };
         if pairs().fold(false, |any, pair| any | differs(pair)) {
-            let wrong = (first..).zip(pairs()).filter(|(_, pair)| differs(*pair));
+            let misses = (first..).zip(pairs()).filter(|(_, pair)| differs(*pair));
             exceptions.extend(
-                wrong.map(|(slot, (_, owner)): (u32, _)| slot << INDEX_BITS | u32::from(*owner)),
+                misses.map(|(slot, (_, owner)): (u32, _)| slot << INDEX_BITS | u32::from(*owner)),
             );
         }
     }

@@ -61,25 +61,25 @@ pub struct Rule {
 pub struct Ranges(Vec<(u128, u128)>);
 
 /// The range of IPv4-mapped addresses.
-const MAPPED: (u128, u128) = (0xffff_0000_0000, 0xffff_ffff_ffff);
+const MAPPED_RANGE: (u128, u128) = (0xffff_0000_0000, 0xffff_ffff_ffff);
 
 impl Ranges {
     /// The union of prefixes, each given as an address and a length.
     pub fn new(prefixes: impl IntoIterator<Item = (IpAddr, u8)>) -> Self {
-        let mut all: Vec<(u128, u128)> = Vec::new();
+        let mut ranges: Vec<(u128, u128)> = Vec::new();
         for item in prefixes {
             let (first, mask) = prefix(item);
             let last = first | !mask;
-            if item.0.is_ipv6() && first < MAPPED.0 && last > MAPPED.1 {
+            if item.0.is_ipv6() && first < MAPPED_RANGE.0 && last > MAPPED_RANGE.1 {
                 // A short IPv6 prefix must not match IPv4 addresses.
-                all.extend([(first, MAPPED.0 - 1), (MAPPED.1 + 1, last)]);
+                ranges.extend([(first, MAPPED_RANGE.0 - 1), (MAPPED_RANGE.1 + 1, last)]);
             } else {
-                all.push((first, last));
+                ranges.push((first, last));
             }
         }
-        all.sort_unstable();
+        ranges.sort_unstable();
         let mut merged: Vec<(u128, u128)> = Vec::new();
-        for (first, last) in all {
+        for (first, last) in ranges {
             match merged.last_mut() {
                 Some(before) if first <= before.1.saturating_add(1) => {
                     before.1 = before.1.max(last)
@@ -160,9 +160,9 @@ impl Rules {
         let mut hasher = DefaultHasher::new();
         rules.hash(&mut hasher);
         let mut builder = Builder::new(rules.len());
-        let all = || vec![(0, u128::MAX)];
+        let full_range = || vec![(0, u128::MAX)];
         let addresses =
-            |ranges: &Option<Ranges>| ranges.as_ref().map_or_else(all, |ranges| ranges.0.clone());
+            |ranges: &Option<Ranges>| ranges.as_ref().map_or_else(full_range, |set| set.0.clone());
         let ports =
             |ports: &RangeInclusive<u16>| vec![((*ports.start()).into(), (*ports.end()).into())];
         Self {
@@ -170,7 +170,7 @@ impl Rules {
             sources: builder.table(rules.iter().map(|rule| addresses(&rule.from))),
             destinations: builder.table(rules.iter().map(|rule| addresses(&rule.to))),
             ports: builder
-                .table(rules.iter().map(|rule| rule.ports.as_ref().map_or_else(all, ports))),
+                .table(rules.iter().map(|rule| rule.ports.as_ref().map_or_else(full_range, ports))),
             chunks: builder.chunks,
             edition: hasher.finish() >> 16,
             hits: rules.iter().map(|_| AtomicU64::new(0)).collect(),
@@ -266,8 +266,12 @@ struct Builder {
 
 impl Builder {
     fn new(rules: usize) -> Self {
-        let none = Chunk::default();
-        Self { chunks: vec![none], chunk_indices: [(none, 0)].into(), width: rules.div_ceil(CHUNK) }
+        let zeros = Chunk::default();
+        Self {
+            chunks: vec![zeros],
+            chunk_indices: [(zeros, 0)].into(),
+            width: rules.div_ceil(CHUNK),
+        }
     }
 
     /// Builds one dimension from each rule's ranges, which must neither touch nor overlap.
@@ -292,11 +296,9 @@ impl Builder {
             for (_, rule) in edges {
                 bits[rule / CHUNK][rule % CHUNK / 64] ^= 1 << (rule % 64);
             }
-            let mut touched: Vec<_> = edges.iter().map(|(_, rule)| rule / CHUNK).collect();
-            touched.dedup();
-            touched
-                .into_iter()
-                .for_each(|chunk_index| row[chunk_index] = self.chunk_index(bits[chunk_index]));
+            let mut changed_chunks: Vec<_> = edges.iter().map(|(_, rule)| rule / CHUNK).collect();
+            changed_chunks.dedup();
+            changed_chunks.into_iter().for_each(|index| row[index] = self.chunk_index(bits[index]));
         }
         table.chunks.extend_from_slice(&row);
         table
@@ -382,7 +384,7 @@ mod tests {
     }
 
     fn rule_matches((rule, [from, to]): &TestRule, flow: &Flow) -> bool {
-        let within = |prefixes: &Option<Vec<(IpAddr, u8)>>, address: Address| {
+        let contains = |prefixes: &Option<Vec<(IpAddr, u8)>>, address: Address| {
             let address = IpAddr::from(address);
             prefixes.as_ref().is_none_or(|prefixes| {
                 prefixes.iter().any(|(network, length)| match (network, address) {
@@ -404,8 +406,8 @@ mod tests {
         rule.direction.is_none_or(|direction| direction == flow.direction)
             && rule.protocol.is_none_or(|protocol| Some(protocol) == flow.protocol)
             && (flow.protocol.is_some() || !needs_ip)
-            && within(from, flow.source)
-            && within(to, flow.destination.address)
+            && contains(from, flow.source)
+            && contains(to, flow.destination.address)
             && rule.ports.as_ref().is_none_or(|ports| ports.contains(&flow.destination.port))
     }
 

@@ -97,10 +97,6 @@ impl Inbound {
     }
 
     /// The full sequence number for the low 32 bits in a header, if it passes the replay check.
-    ///
-    /// # Errors
-    ///
-    /// As [`Window::check`].
     #[inline(always)]
     pub(crate) fn number(&self, low: u32) -> Result<u64, Reason> {
         let number = if self.extended { self.window.extend(low) } else { low.into() };
@@ -112,15 +108,11 @@ impl Inbound {
     /// to the next 2^32 block (RFC 4303, A2.2), so it appears further ahead than packet loss can explain.
     #[cold]
     pub(crate) fn icv_failure_reason(&self, number: u64) -> Reason {
-        let ahead = number.saturating_sub(self.window.top());
-        if self.extended && ahead > 1 << 31 { drops::TOO_OLD } else { drops::BAD_ICV }
+        let distance = number.saturating_sub(self.window.top());
+        if self.extended && distance > 1 << 31 { drops::TOO_OLD } else { drops::BAD_ICV }
     }
 
     /// Records an authenticated packet in the window and the counters.
-    ///
-    /// # Errors
-    ///
-    /// As [`Window::advance`].
     #[inline(always)]
     pub(crate) fn accept(&self, number: u64, bytes: usize) -> Result<(), Reason> {
         self.window.advance(number)?;
@@ -129,11 +121,7 @@ impl Inbound {
         Ok(())
     }
 
-    /// Makes `worker` the owner if there is none.
-    ///
-    /// # Errors
-    ///
-    /// The other worker that owns the SA.
+    /// Makes `worker` the owner if there is none. Fails with the other worker that owns the SA.
     #[inline(always)]
     pub(crate) fn claim(&self, worker: WorkerId) -> Result<(), WorkerId> {
         let (claimant, owner) = (u16::from(worker.0) + 1, self.owner.load(Relaxed));
@@ -220,9 +208,9 @@ impl Table {
     pub fn insert(&mut self, sa: Arc<Inbound>) {
         let spi = Some(sa.spi);
         let Row(row) = self.rows.find(spi).unwrap_or_else(|| {
-            let next = Row(u32::try_from(self.rows.len()).unwrap_or(u32::MAX));
-            self.rows.insert(spi, next);
-            next
+            let new_row = Row(u32::try_from(self.rows.len()).unwrap_or(u32::MAX));
+            self.rows.insert(spi, new_row);
+            new_row
         });
         *self.associations.row_mut(row as usize) = Some(sa);
     }
@@ -279,15 +267,15 @@ mod tests {
             prop_assert_eq!(table.iter().count(), model.len());
             prop_assert_eq!(table.is_empty(), model.is_empty());
             for spi in 256..400 {
-                let found = table.find(Spi::new(spi).unwrap());
-                prop_assert_eq!(found.map(|found| found.peer.0), model.get(&spi).copied());
-                prop_assert!(found.is_none_or(|found| found.spi.to_u32() == spi));
+                let sa = table.find(Spi::new(spi).unwrap());
+                prop_assert_eq!(sa.map(|sa| sa.peer.0), model.get(&spi).copied());
+                prop_assert!(sa.is_none_or(|sa| sa.spi.to_u32() == spi));
             }
         }
     }
 
     #[test]
-    fn take_over_keeps_the_owner_and_the_replay_window() {
+    fn imported_sa_keeps_its_worker_and_replay_window() {
         let (old, new) = (inbound(257, 3), inbound(257, 3));
         assert_eq!(old.claim(WorkerId(1)), Ok(()));
         old.accept(67, 257).unwrap();

@@ -115,13 +115,13 @@ impl Outbound {
     /// Allocates the next sequence number and IV for a plaintext of `bytes` bytes; `None` if they are exhausted.
     #[inline(always)]
     pub(crate) fn take_number(&self, bytes: usize) -> Option<(u64, u64)> {
-        let before = self.sealed.read();
-        if before == self.most_packets() {
+        let previous = self.sealed.read();
+        if previous == self.most_packets() {
             return None;
         }
         self.sealed.add(1);
         self.bytes.add(bytes as u64);
-        Some((before + 1, self.first_iv.wrapping_add(before)))
+        Some((previous + 1, self.first_iv.wrapping_add(previous)))
     }
 
     #[inline(always)]

@@ -26,7 +26,7 @@ pub struct Window {
     size: u64,
     /// The highest number so far, zero for none.
     top: AtomicU64,
-    /// Their number is a power of two, and at least one more than the window needs, since the first and last blocks
+    /// The bitmap. The number of blocks is a power of two, and at least one more than the window needs, since the first and last blocks
     /// are usually partial (RFC 6479, 2).
     blocks: Box<[AtomicU64]>,
 }
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn take_over_rejects_replays_of_the_old_window() {
+    fn imported_window_rejects_replays_of_earlier_packets() {
         let numbers = [1, 67, 130, 133, 257];
         let old = Window::new(128);
         numbers.into_iter().for_each(|number| old.advance(number).unwrap());
@@ -245,10 +245,10 @@ mod tests {
             assert_eq!(window.advance(number), Ok(()));
         }
         // Late packets from before the boundary are still recognised.
-        let late = u32::MAX - 257;
-        assert_eq!(window.extend(late), late.into());
-        assert_eq!(window.advance(late.into()), Ok(()));
-        assert_eq!(window.advance(late.into()), Err(drops::REPLAYED));
+        let late_number = u32::MAX - 257;
+        assert_eq!(window.extend(late_number), late_number.into());
+        assert_eq!(window.advance(late_number.into()), Ok(()));
+        assert_eq!(window.advance(late_number.into()), Err(drops::REPLAYED));
     }
 
     #[test]

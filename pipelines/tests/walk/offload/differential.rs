@@ -31,30 +31,14 @@ enum Step {
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Change {
-    /// Restores the initial tables.
     Reset,
-    Services {
-        backend: u8,
-    },
-    Deny {
-        port: u8,
-        protocol: u8,
-    },
-    OnlyOutbound {
-        port: u8,
-    },
-    Mark {
-        port: u8,
-        dscp: u8,
-    },
-    Mtu {
-        port: u8,
-        bytes: u16,
-    },
+    Services { backend: u8 },
+    Deny { port: u8, protocol: u8 },
+    OnlyOutbound { port: u8 },
+    Mark { port: u8, dscp: u8 },
+    Mtu { port: u8, bytes: u16 },
     Isolate,
-    Readdress {
-        port: u8,
-    },
+    Readdress { port: u8 },
 }
 
 #[test]
@@ -73,22 +57,22 @@ type Publish = fn(&mut Offloaded, Box<dyn FnOnce(&mut Tables)>);
 /// Returns the number of offloaded packets, or the first difference.
 fn compare(publish: Publish) -> Result<usize, String> {
     let mut offloaded = Offloaded::new(Bench::with(route));
-    let (first, mut runner) = (offloaded.bench.tables(), TestRunner::deterministic());
+    let (baseline, mut runner) = (offloaded.bench.tables(), TestRunner::deterministic());
     let (steps, mut expected, mut hits) = (steps(), vec![[0; 4]; 3], 0);
     for _ in 0..STEPS {
         match steps.new_tree(&mut runner).unwrap().current() {
             Step::Send(port, frame, times) => {
                 for _ in 0..times {
-                    let in_kernel = offloaded.run(port, &frame);
+                    let kernel_out = offloaded.run(port, &frame);
                     let outcome = offloaded.bench.send(port, &frame);
-                    let Some(in_kernel) = in_kernel else { continue };
-                    let [(to, ref in_pipeline, _)] = outcome.out[..] else {
+                    let Some(kernel_out) = kernel_out else { continue };
+                    let [(to, ref walk_out, _)] = outcome.out[..] else {
                         return Err(format!(
                             "{frame:02x?} is offloaded, but the pipeline gives {outcome:?}"
                         ));
                     };
-                    if in_kernel != *in_pipeline {
-                        return Err(format!("{frame:02x?}:\n{in_kernel:02x?}\n{in_pipeline:02x?}"));
+                    if kernel_out != *walk_out {
+                        return Err(format!("{frame:02x?}:\n{kernel_out:02x?}\n{walk_out:02x?}"));
                     }
                     for (port, column) in [(port, 0), (to, 2)] {
                         expected[usize::from(port)][column] += 1;
@@ -98,8 +82,8 @@ fn compare(publish: Publish) -> Result<usize, String> {
                 }
             }
             Step::Change(change) => {
-                let first = Arc::clone(&first);
-                publish(&mut offloaded, Box::new(move |tables| change.apply(tables, &first)));
+                let baseline = Arc::clone(&baseline);
+                publish(&mut offloaded, Box::new(move |tables| change.apply(tables, &baseline)));
             }
             Step::Wait(milliseconds) => offloaded.sweep_after(Duration::from_millis(milliseconds)),
         }
@@ -110,14 +94,14 @@ fn compare(publish: Publish) -> Result<usize, String> {
 }
 
 impl Change {
-    pub(crate) fn apply(self, tables: &mut Tables, first: &Tables) {
+    pub(crate) fn apply(self, tables: &mut Tables, baseline: &Tables) {
         match self {
-            Self::Reset => *tables = first.clone(),
+            Self::Reset => *tables = baseline.clone(),
             Self::Services { backend } => {
-                let all = VIPS.into_iter().flat_map(|vip| [(vip, TCP), (vip, UDP)]);
+                let listeners = VIPS.into_iter().flat_map(|vip| [(vip, TCP), (vip, UDP)]);
                 set_services(
                     tables,
-                    all.map(|(vip, protocol)| service(vip, protocol, &[(backend, 1)])),
+                    listeners.map(|(vip, protocol)| service(vip, protocol, &[(backend, 1)])),
                 );
             }
             Self::Deny { port, protocol } => {
@@ -183,8 +167,8 @@ fn frames() -> impl Strategy<Value = (u16, Vec<u8>)> {
         let source = (address(from, is_v6), if destination.1 == 40_000 { 8080 } else { 40_000 });
         let transport = is_tcp.then_some(flags);
         let mut frame = segment([mac(from), dst_mac], [source, destination], transport, payload);
-        if let Some((at, value)) = damage.filter(|(at, _)| *at < frame.len()) {
-            frame[at] = value;
+        if let Some((offset, value)) = damage.filter(|(offset, _)| *offset < frame.len()) {
+            frame[offset] = value;
         }
         (from.into(), frame)
     })

@@ -31,7 +31,7 @@ use harness::Offloaded;
 const SWEEP_INTERVAL: Duration = Duration::from_millis(200);
 
 #[test]
-fn new_connections_between_plain_endpoints_need_no_miss() {
+fn one_offloaded_flow_covers_all_connections_between_plain_endpoints() {
     // The network has a service, with another endpoint as its backend.
     let mut offloaded = Offloaded::new(with_backends(&[(2, 1)]));
     assert!(!offloaded.send(0, &direct(0, 40_000, SYN)));
@@ -75,8 +75,8 @@ fn new_backends_reply_is_translated_before_revalidation() {
     });
     assert!(!offloaded.send(0, &request(SYN)));
     assert!(!offloaded.send(1, &reply(SYN | ACK)));
-    let by_kernel = offloaded.run(1, &reply(ACK)).unwrap();
-    assert_eq!(offloaded.bench.send(1, &reply(ACK)).only(0), by_kernel);
+    let kernel_frame = offloaded.run(1, &reply(ACK)).unwrap();
+    assert_eq!(offloaded.bench.send(1, &reply(ACK)).only(0), kernel_frame);
 }
 
 #[test]
@@ -122,14 +122,14 @@ fn offloaded_packets_refresh_the_idle_timeout() {
 
 #[test]
 fn flow_inherited_from_the_last_release_keeps_its_backend() {
-    let before = connected();
-    before.programs.table().entries().for_each(|entry| entry.notes().flags.store(0, Relaxed));
-    let translated = before.run(0, &request(ACK)).unwrap();
+    let old_process = connected();
+    old_process.programs.table().entries().for_each(|entry| entry.notes().flags.store(0, Relaxed));
+    let translated = old_process.run(0, &request(ACK)).unwrap();
     // New connections now go to the other backend.
-    let mut after = Offloaded::over(with_backends(&[(1, 0), (2, 1)]), before.programs);
-    assert_eq!(after.phases(), [Phase::Open]);
-    assert_eq!(after.run(0, &request(ACK)).as_ref(), Some(&translated));
-    assert_eq!(after.bench.send(0, &request(ACK)).only(1), translated);
+    let mut new_process = Offloaded::over(with_backends(&[(1, 0), (2, 1)]), old_process.programs);
+    assert_eq!(new_process.phases(), [Phase::Open]);
+    assert_eq!(new_process.run(0, &request(ACK)).as_ref(), Some(&translated));
+    assert_eq!(new_process.bench.send(0, &request(ACK)).only(1), translated);
 }
 
 #[test]
@@ -143,7 +143,7 @@ fn offloaded_packet_does_not_overtake_a_queued_one() {
 }
 
 #[test]
-fn packets_on_the_fast_path_leave_no_backlog() {
+fn packets_on_the_fast_path_do_not_delay_later_offload() {
     let mut offloaded = Offloaded::new(with_backends(&[(1, 1)]));
     let frame = direct(0, 40_000, ACK);
     offloaded.set_open(false);
@@ -154,7 +154,7 @@ fn packets_on_the_fast_path_leave_no_backlog() {
 }
 
 #[test]
-fn lost_missed_packet_delays_offload_by_two_seconds_at_most() {
+fn packet_lost_before_the_worker_delays_offload_by_two_seconds_at_most() {
     let (mut offloaded, frame) = (Offloaded::new(Bench::new()), direct(0, 40_000, ACK));
     assert_eq!(offloaded.run(0, &frame), None);
     for _ in 0..2 {
@@ -180,7 +180,7 @@ fn a_scan_evicts_no_flow_and_leaves_room_for_other_ports() {
 }
 
 #[test]
-fn a_trace_and_the_end_of_the_lease_return_flows_to_the_workers() {
+fn tracing_and_lease_expiry_stop_kernel_offload() {
     let (mut offloaded, frame) = (Offloaded::new(Bench::new()), direct(0, 40_000, ACK));
     assert!(!offloaded.send(0, &frame) && offloaded.send(0, &frame));
     offloaded.programs.table().lease(Nanos(1));
@@ -194,11 +194,11 @@ fn a_trace_and_the_end_of_the_lease_return_flows_to_the_workers() {
 #[test]
 fn trace_keeps_unselected_flows_offloaded() {
     let mut offloaded = connected();
-    let other = |port| Filter { l4_port: Some(port), ..Filter::ANY };
-    offloaded.bench.trace_filtered(other(53), 0, &request(ACK));
+    let port_filter = |port| Filter { l4_port: Some(port), ..Filter::ANY };
+    offloaded.bench.trace_filtered(port_filter(53), 0, &request(ACK));
     assert!(offloaded.send(0, &request(ACK)) && offloaded.send(1, &reply(ACK)));
     // The backend's port is in the packets only after the translation.
-    offloaded.bench.trace_filtered(other(8080), 2, &[0; 60]);
+    offloaded.bench.trace_filtered(port_filter(8080), 2, &[0; 60]);
     assert_eq!(offloaded.flows(), 0);
 }
 
@@ -255,21 +255,13 @@ fn vip() -> IpAddr {
 }
 
 /// A segment from port 0 to the service.
-fn request_from(port: u16, flags: u8) -> Vec<u8> {
-    segment([mac(0), GATEWAY], [(ip_of(0, false), port), (vip(), 80)], Some(flags), 0)
+fn request(flags: u8) -> Vec<u8> {
+    segment([mac(0), GATEWAY], [(ip_of(0, false), 40_000), (vip(), 80)], Some(flags), 0)
 }
 
 /// A segment from the backend at port 1 to the client.
-fn reply_to(port: u16, flags: u8) -> Vec<u8> {
-    segment([mac(1), mac(0)], [(ip_of(1, false), 8080), (ip_of(0, false), port)], Some(flags), 0)
-}
-
-fn request(flags: u8) -> Vec<u8> {
-    request_from(40_000, flags)
-}
-
 fn reply(flags: u8) -> Vec<u8> {
-    reply_to(40_000, flags)
+    segment([mac(1), mac(0)], [(ip_of(1, false), 8080), (ip_of(0, false), 40_000)], Some(flags), 0)
 }
 
 /// A segment between ports 0 and 1.

@@ -48,7 +48,7 @@ enum Step {
 struct Pair {
     offloaded: Offloaded,
     plain: Bench,
-    first: [Arc<Tables>; 2],
+    initial_tables: [Arc<Tables>; 2],
     /// For each connection, the last packet that has reached its server, and the server's port.
     requests: [Option<(u16, Vec<u8>)>; CONNECTIONS],
     hits: usize,
@@ -57,8 +57,8 @@ struct Pair {
 #[test]
 fn offload_changes_neither_packets_nor_conntrack() {
     let (offloaded, plain) = (Offloaded::new(bench()), bench());
-    let first = [offloaded.bench.tables(), plain.tables()];
-    let mut pair = Pair { offloaded, plain, first, requests: Default::default(), hits: 0 };
+    let initial_tables = [offloaded.bench.tables(), plain.tables()];
+    let mut pair = Pair { offloaded, plain, initial_tables, requests: Default::default(), hits: 0 };
     let (steps, mut runner, mut history) = (steps(), TestRunner::deterministic(), Vec::new());
     for number in 0..STEPS {
         let step = steps.new_tree(&mut runner).unwrap().current();
@@ -66,14 +66,14 @@ fn offload_changes_neither_packets_nor_conntrack() {
         if let Err(difference) = pair.step(step) {
             panic!(
                 "step {number}: {difference}\nsteps, from the last one backwards: {:#?}",
-                last_lines(&history)
+                recent_steps(&history)
             );
         }
     }
     assert!(pair.hits > STEPS / 8, "only {} packets were offloaded", pair.hits);
-    let taken =
+    let counts =
         [pair.offloaded.bench.switch().fast_path_packets(), hits(&mut pair.offloaded.bench)];
-    assert!(taken.iter().all(|count| *count > 100), "fast path and cache: {taken:?}");
+    assert!(counts.iter().all(|count| *count > 100), "fast path and cache: {counts:?}");
 }
 
 /// A bench with large conntrack tables. Which ended entry a new one overwrites depends on their slots, which a
@@ -102,8 +102,8 @@ impl Pair {
                 return Ok(());
             }
             Step::Change(change) => {
-                self.offloaded.change(|tables| change.apply(tables, &self.first[0]));
-                self.plain.change(|tables| change.apply(tables, &self.first[1]));
+                self.offloaded.change(|tables| change.apply(tables, &self.initial_tables[0]));
+                self.plain.change(|tables| change.apply(tables, &self.initial_tables[1]));
                 let (tables, now) = (self.plain.tables(), self.plain.now().tick());
                 self.plain.switch().state().connections.abort(now, |entry| tables.serves(entry));
             }
@@ -112,10 +112,11 @@ impl Pair {
                 // No flow of a connection outlasts 20 sweeps without a packet.
                 let mut remaining = time;
                 for sweep in 0..=20 {
-                    let part = if sweep < 20 { remaining.min(SWEEP_INTERVAL) } else { remaining };
-                    self.offloaded.sweep_after(part);
-                    self.plain.wait(part);
-                    remaining -= part;
+                    let interval =
+                        if sweep < 20 { remaining.min(SWEEP_INTERVAL) } else { remaining };
+                    self.offloaded.sweep_after(interval);
+                    self.plain.wait(interval);
+                    remaining -= interval;
                     if remaining.is_zero() {
                         break;
                     }
@@ -125,14 +126,14 @@ impl Pair {
             Step::Open(is_open) => self.offloaded.set_open(is_open),
         }
         let [offloaded, plain] = [&mut self.offloaded.bench, &mut self.plain].map(conntrack);
-        let differing: Vec<_> = offloaded
+        let differences: Vec<_> = offloaded
             .symmetric_difference(&plain)
             .map(|entry| (offloaded.contains(entry), entry))
             .collect();
-        if differing.is_empty() {
+        if differences.is_empty() {
             Ok(())
         } else {
-            Err(format!("(with offload, entry): {differing:#?}"))
+            Err(format!("(with offload, entry): {differences:#?}"))
         }
     }
 
@@ -140,16 +141,16 @@ impl Pair {
         set_class(&mut frame, class);
         let expected = self.plain.send(port, &frame);
         // Port 2 has no program.
-        let by_kernel = (port < 2).then(|| self.offloaded.run(port, &frame)).flatten();
-        let is_same = match &by_kernel {
+        let kernel_frame = (port < 2).then(|| self.offloaded.run(port, &frame)).flatten();
+        let is_same = match &kernel_frame {
             Some(sent) => matches!(&expected.out[..], [(_, only, _)] if only == sent),
             None => self.offloaded.bench.send(port, &frame) == expected,
         };
-        self.hits += usize::from(by_kernel.is_some());
+        self.hits += usize::from(kernel_frame.is_some());
         if is_same {
             Ok(expected)
         } else {
-            Err(format!("{by_kernel:02x?}, expected {expected:02x?}"))
+            Err(format!("{kernel_frame:02x?}, expected {expected:02x?}"))
         }
     }
 }
@@ -166,12 +167,12 @@ fn conntrack(bench: &mut Bench) -> BTreeSet<String> {
 
 /// A packet from port 0. The bits of a connection's number choose the protocol, the server and the client's port.
 fn request(connection: usize, flags: u8) -> Vec<u8> {
-    let [is_tcp, is_direct, is_other] = [1, 2, 4].map(|bit| connection & bit != 0);
+    let [is_tcp, is_direct, is_second_port] = [1, 2, 4].map(|bit| connection & bit != 0);
     let (dst_mac, server) = match is_direct {
         true => (mac(1), (address(1, false), 8080)),
         false => (GATEWAY, (VIPS[0].parse().unwrap(), 80)),
     };
-    let client = (address(0, false), 40_000 + u16::from(is_other));
+    let client = (address(0, false), 40_000 + u16::from(is_second_port));
     segment([mac(0), dst_mac], [client, server], is_tcp.then_some(flags), 7)
 }
 
@@ -216,7 +217,7 @@ fn steps() -> impl Strategy<Value = Step> {
 }
 
 /// The last steps, without the packets of the other protocol.
-fn last_lines(history: &[Step]) -> Vec<String> {
+fn recent_steps(history: &[Step]) -> Vec<String> {
     let protocol = |step: &Step| match step {
         Step::Packet { connection, .. } => Some(connection & 1),
         _ => None,

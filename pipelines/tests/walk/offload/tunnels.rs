@@ -15,9 +15,9 @@ use crate::policy::{ANY, set_acl};
 fn tunnel_flow_has_its_peer_and_vni_and_keeps_the_inner_frame() {
     let offloaded = with_both_directions(|_| ());
     let tunnel = Some((PEERS[0].parse().unwrap(), Vni::new(VNI).unwrap()));
-    let live = offloaded.programs.table().entries().map(|entry| entry.decision());
+    let flows = offloaded.programs.table().entries().map(|entry| entry.decision());
     let mut ends: Vec<_> =
-        live.map(|decision| [decision.matched.tunnel(), decision.result.tunnel()]).collect();
+        flows.map(|decision| [decision.matched.tunnel(), decision.result.tunnel()]).collect();
     ends.sort_by_key(|[from, _]| from.is_some());
     assert_eq!(ends, [[None, tunnel], [tunnel, None]]);
     assert_eq!(offloaded.run(0, &frame([0, 70], 1410)), Some(frame([0, 70], 1410)));
@@ -61,8 +61,9 @@ fn a_sender_with_an_acl_has_a_flow_only_if_checksums_are_validated() {
     assert!(offloaded.send(0, &frame([0, 70], 0)));
     offloaded.disable_checksum_validation();
     offloaded.bench.send(UNDERLAY.0, &vxlan_from(PEERS[0], &frame([70, 0], 0)));
-    let live = offloaded.programs.table().entries().filter(Entry::is_live);
-    let from_peer: Vec<_> = live.map(|entry| entry.decision().matched.tunnel().is_some()).collect();
+    let flows = offloaded.programs.table().entries().filter(Entry::is_live);
+    let from_peer: Vec<_> =
+        flows.map(|entry| entry.decision().matched.tunnel().is_some()).collect();
     assert_eq!(from_peer, [true]);
 }
 
