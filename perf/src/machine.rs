@@ -75,16 +75,16 @@ mod tests {
     fn run_queue_delay_grows_when_two_threads_share_a_core() {
         let pid = std::process::id();
         assert_eq!(waited(pid, "no such thread"), None);
-        let done = Arc::new(AtomicBool::new(false));
-        let other = Arc::clone(&done);
+        let stop = Arc::new(AtomicBool::new(false));
+        let should_stop = Arc::clone(&stop);
         let work = move || {
             pin(0).unwrap();
-            while !other.load(Relaxed) {}
+            while !should_stop.load(Relaxed) {}
         };
         let thread = std::thread::Builder::new().name("worker-67".to_owned()).spawn(work).unwrap();
         pin(0).unwrap();
         while waited(pid, "worker-67").is_none_or(|waited| waited < Duration::from_millis(5)) {}
-        done.store(true, Relaxed);
+        stop.store(true, Relaxed);
         thread.join().unwrap();
     }
 }

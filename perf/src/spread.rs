@@ -22,8 +22,8 @@ impl Spread {
         sorted.sort_unstable_by(f64::total_cmp);
         let (low, high) = (*sorted.first()?, *sorted.last()?);
         let middle = sorted.len() / 2;
-        let below = if sorted.len().is_multiple_of(2) { middle - 1 } else { middle };
-        Some(Self { median: f64::midpoint(sorted[below], sorted[middle]), low, high })
+        let lower_middle = if sorted.len().is_multiple_of(2) { middle - 1 } else { middle };
+        Some(Self { median: f64::midpoint(sorted[lower_middle], sorted[middle]), low, high })
     }
 }
 
@@ -46,12 +46,12 @@ pub(crate) fn median_interval(values: impl IntoIterator<Item = f64>) -> Option<(
     let count = sorted.len();
     // The number of values below the median is binomial. Logarithms keep 2^-count from underflowing.
     let (mut ln_probability, mut tail) = (count as f64 * 0.5_f64.ln(), 0.0);
-    let outside = (0..count).take_while(|&below| {
+    let tail_ranks = (0..count).take_while(|&below| {
         tail += ln_probability.exp();
         ln_probability += ((count - below) as f64 / (below + 1) as f64).ln();
         tail <= 0.025
     });
-    let rank = outside.last()?;
+    let rank = tail_ranks.last()?;
     Some((sorted[rank], sorted[count - 1 - rank]))
 }
 
@@ -80,10 +80,10 @@ mod tests {
     #[test]
     fn median_is_computed_for_odd_and_even_counts() {
         assert_eq!(Spread::of([]), None);
-        let three = Spread { median: 2.0, low: 1.0, high: 9.0 };
-        assert_eq!(Spread::of([9.0, 1.0, 2.0]), Some(three));
-        let two = Spread { median: 2.0, low: 1.0, high: 3.0 };
-        assert_eq!(Spread::of([3.0, 1.0]), Some(two));
+        let odd_spread = Spread { median: 2.0, low: 1.0, high: 9.0 };
+        assert_eq!(Spread::of([9.0, 1.0, 2.0]), Some(odd_spread));
+        let even_spread = Spread { median: 2.0, low: 1.0, high: 3.0 };
+        assert_eq!(Spread::of([3.0, 1.0]), Some(even_spread));
     }
 
     #[test]

@@ -16,7 +16,7 @@ use crate::lab::{Error, process};
 use crate::pipeline::measure::on_core;
 
 /// Frames per second during table changes: one every 10 µs, so that a pause of that length causes loss.
-const RATE: f64 = 100_000.0;
+const FRAME_RATE: f64 = 100_000.0;
 
 const RELOAD_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -30,7 +30,7 @@ const SERVICES_TARGET_MIB: f64 = 100.0;
 pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     table.note(format!(
         "Blocked: frames lost while {ENDPOINTS} endpoints are added or removed every {} ms, \
-         divided by the rate of {RATE} frames per second. Start: time from process start to the \
+         divided by the rate of {FRAME_RATE} frames per second. Start: time from process start to the \
          first ping reply between two containers whose devices already exist.",
         RELOAD_INTERVAL.as_millis()
     ));
@@ -43,17 +43,18 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
 }
 
 fn reload_stall(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    let [tester, core] = context.cores;
+    let [tester_core, worker_core] = context.cores;
     let testbed =
-        Testbed::new(context.lab, &context.options.heddle, &context.name("changes"), core)?;
+        Testbed::new(context.lab, &context.options.heddle, &context.name("changes"), worker_core)?;
     let heddle = Heddle { kind: Kind::VethByAfXdp, pinned: true };
     let mut running = heddle.start(&testbed)?;
-    let mut attached = testbed.wire(64, SendBackend::AfXdp)?;
-    let plan = Plan { rate: Some(RATE), burst: 1, amount: Amount::Time(context.length.time * 5) };
-    let texts = [running.configuration.clone(), with_extra_endpoints(&running.configuration)];
+    let mut tester = testbed.wire(64, SendBackend::AfXdp)?;
+    let plan =
+        Plan { rate: Some(FRAME_RATE), burst: 1, amount: Amount::Time(context.length.time * 5) };
+    let configs = [running.configuration.clone(), with_extra_endpoints(&running.configuration)];
     let run = thread::scope(|scope| {
-        let run = scope.spawn(|| on_core(tester, || attached.bench.run(&plan, context.cancel)));
-        for text in texts.iter().cycle() {
+        let run = scope.spawn(|| on_core(tester_core, || tester.bench.run(&plan, context.cancel)));
+        for text in configs.iter().cycle() {
             if run.is_finished() {
                 break;
             }
@@ -64,7 +65,7 @@ fn reload_stall(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), E
         let run = run.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         Ok::<_, Error>(run?)
     })?;
-    let microseconds = run.lost() as f64 / RATE * 1e6;
+    let microseconds = run.lost() as f64 / FRAME_RATE * 1e6;
     table.add(
         "tables change",
         HEDDLE,
@@ -74,7 +75,7 @@ fn reload_stall(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), E
             ..Reading::new("blocked", "µs", Better::Lower, microseconds)
         },
     );
-    attached.close()?;
+    tester.close()?;
     running.switch.stop()
 }
 
@@ -86,10 +87,10 @@ fn restart_time(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), E
         &context.name("starts"),
         context.cores[1],
     )?;
-    let running = Heddle { kind: Kind::Tap, pinned: false }.start(&testbed)?;
-    running.switch.stop()?;
+    let heddle = Heddle { kind: Kind::Tap, pinned: false }.start(&testbed)?;
+    heddle.switch.stop()?;
     let started = Instant::now();
-    let switch = Switch::start(context.lab, &running.host, testbed.heddle, &running.configuration)?;
+    let switch = Switch::start(context.lab, &heddle.host, testbed.heddle, &heddle.configuration)?;
     let pair = testbed.pair(false);
     // The requests are sequential, each with a timeout of 0.5 s.
     let has_reply = ping::ping(pair.client, pair.address, 1, 56, context.cancel)?.received > 0
@@ -108,19 +109,19 @@ fn restart_time(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), E
 /// Starts heddle with many services. Each has another port, so no two share a Maglev table.
 fn start_with_services(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     let host = context.lab.container(&context.name("services"))?;
-    let mut text = network::host_table(context.lab, &host, &[]);
-    text += "[[network]]\nname = \"large\"\ndriver = \"bridge\"\nsubnets = [\"10.1.0.0/16\"]\n";
+    let mut config = network::host_table(context.lab, &host, &[]);
+    config += "[[network]]\nname = \"large\"\ndriver = \"bridge\"\nsubnets = [\"10.1.0.0/16\"]\n";
     for name in ["a", "b"] {
-        text += &format!("[[port]]\nnetwork = \"large\"\nname = \"{name}\"\nkind = \"memory\"\n");
+        config += &format!("[[port]]\nnetwork = \"large\"\nname = \"{name}\"\nkind = \"memory\"\n");
     }
     for port in 1..=SERVICES {
-        text += &format!(
+        config += &format!(
             "[[service]]\nname = \"s{port}\"\nnetwork = \"large\"\nports = [{port}]\n\
              backends = [{{ endpoint = \"a\" }}, {{ endpoint = \"b\" }}]\n"
         );
     }
     let started = Instant::now();
-    let switch = Switch::start(context.lab, &host, &context.options.heddle, &text)?;
+    let switch = Switch::start(context.lab, &host, &context.options.heddle, &config)?;
     let (workload, seconds) = (format!("{SERVICES} services"), started.elapsed().as_secs_f64());
     table.add(&workload, HEDDLE, Reading::new("time until ready", "s", Better::Lower, seconds));
     let memory = own_memory(&switch);

@@ -35,8 +35,8 @@ const SAMPLES: usize = 49;
 /// the bound.
 const UNCERTAINTY: f64 = 8.0;
 const MAX_ROUNDS: u8 = 10;
-const DURATION: Duration = Duration::from_millis(300);
-const LOSS: &str = "throughput lost";
+const SAMPLE_TIME: Duration = Duration::from_millis(300);
+const LOSS_QUANTITY: &str = "throughput lost";
 /// The flooding container's index in the network, after the testbed's two.
 const FLOODER_INDEX: u8 = 2;
 
@@ -66,10 +66,10 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
                 sample_until_clear(sample)
             };
             for loss in losses? {
-                table.add(&workload, HEDDLE, Reading::new(LOSS, "%", Better::Lower, loss));
+                table.add(&workload, HEDDLE, Reading::new(LOSS_QUANTITY, "%", Better::Lower, loss));
             }
             if !limits.is_empty() {
-                table.target(&workload, LOSS, HEDDLE, MAX_LOSS_PERCENT);
+                table.target(&workload, LOSS_QUANTITY, HEDDLE, MAX_LOSS_PERCENT);
             }
         }
         running.switch.stop()?;
@@ -86,7 +86,7 @@ fn sample_until_clear(sample: impl Fn() -> Result<f64, Error>) -> Result<Vec<f64
         }
         let margin = UNCERTAINTY / f64::from(round).sqrt();
         if Spread::of(losses.iter().copied())
-            .is_some_and(|all| all.median + margin < MAX_LOSS_PERCENT)
+            .is_some_and(|spread| spread.median + margin < MAX_LOSS_PERCENT)
         {
             break;
         }
@@ -101,7 +101,7 @@ fn loss(
     attacker: &Container,
     frames: &Frames,
 ) -> Result<f64, Error> {
-    let time = if context.options.quick { context.length.time } else { DURATION };
+    let time = if context.options.quick { context.length.time } else { SAMPLE_TIME };
     let (pair, plan, cancel) = (testbed.pair(false), Bulk::throughput(1, time), context.cancel);
     let throughput = |device| {
         let injector = Injector::open(attacker.netns(), device)?;
@@ -123,18 +123,18 @@ fn floods(
     testbed: &Testbed<'_>,
     attacker: &Container,
 ) -> Result<[(&'static str, Frames); 5], Error> {
-    let own = resolve(context, &testbed.containers[0], testbed.address(FLOODER_INDEX, false))?;
+    let flooder = resolve(context, &testbed.containers[0], testbed.address(FLOODER_INDEX, false))?;
     let victim = resolve(context, attacker, testbed.address(1, false))?;
     let gateway = resolve(context, attacker, NETWORK.gateways()[0])?;
     let broadcast = (MacAddr::BROADCAST, Ipv4Addr::BROADCAST);
     let query = b"\0\x43\x01\0\0\x01\0\0\0\0\0\0\x04none\x04test\0\0\x01\0\x01";
     let small = |source, destination| datagram(source, destination, 9, &[0; 18]);
     Ok([
-        ("small datagrams", vec![small(own, victim)]),
+        ("small datagrams", vec![small(flooder, victim)]),
         ("spoofed source", vec![small(victim, gateway)]),
-        ("broadcast", vec![small(own, broadcast)]),
-        ("malformed frames", corrupted(&small(own, victim))),
-        ("DNS queries", vec![datagram(own, gateway, 53, query)]),
+        ("broadcast", vec![small(flooder, broadcast)]),
+        ("malformed frames", corrupted(&small(flooder, victim))),
+        ("DNS queries", vec![datagram(flooder, gateway, 53, query)]),
     ])
 }
 
@@ -144,12 +144,14 @@ fn resolve(
     container: &Container,
     address: IpAddr,
 ) -> Result<HostAddresses, Error> {
-    let within = netlink::TIMEOUT;
-    until_answered(container.netns(), address, within, context.cancel)?;
+    let timeout = netlink::TIMEOUT;
+    until_answered(container.netns(), address, timeout, context.cancel)?;
     let mac = container.arp_entry(address)?.and_then(|mac| mac.parse().ok());
     match (mac, address) {
         (Some(mac), IpAddr::V4(address)) if mac != MacAddr([0; 6]) => Ok((mac, address)),
-        _ => Err(Error::Unreachable { host: container.name().to_owned(), address, within }),
+        _ => {
+            Err(Error::Unreachable { host: container.name().to_owned(), address, within: timeout })
+        }
     }
 }
 

@@ -10,13 +10,10 @@ use crate::lab::peers::{Subject, Variant};
 use crate::lab::underlay::Underlay;
 use crate::lab::{Error, esp};
 
-/// Subject name of kernel VXLAN.
 pub(super) const KERNEL: &str = "kernel VXLAN";
 
-/// Subject name of kernel VXLAN inside ESP.
 const KERNEL_ESP: &str = "kernel VXLAN in ESP";
 
-/// Subject name of heddle with encryption.
 const HEDDLE_ENCRYPTED: &str = "heddle, encrypted";
 
 /// Target ratios of heddle's throughput to kernel VXLAN's.
@@ -27,10 +24,10 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
         "Two hosts as namespaces, joined by a veth with segmentation and checksum offloads \
          disabled. CPU seconds cover both hosts.",
     );
-    let (heddle, veth, off) = (HostKind::Heddle, Variant::Default, Variant::OffloadOff);
+    let (heddle, veth, no_offload) = (HostKind::Heddle, Variant::Default, Variant::OffloadOff);
     let subjects = [
         (HEDDLE, "default", (heddle, veth), None),
-        (off.name(), "off", (heddle, off), None),
+        (no_offload.name(), "off", (heddle, no_offload), None),
         (Variant::Taps.name(), "taps", (heddle, Variant::Taps), None),
         (KERNEL, "kernel", (HostKind::Kernel, veth), None),
         (HEDDLE_ENCRYPTED, "encrypted", (heddle, Variant::Taps), Some(Encryption::Agreed)),

@@ -34,17 +34,17 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
         let name = context.name("limits");
         let testbed = Testbed::new(context.lab, &context.options.heddle, &name, context.cores[1])?;
         // The configuration ends with the table of the server's port, so this key belongs to it.
-        let key = limits.map_or(String::new(), |[egress, ingress]| {
+        let limit_keys = limits.map_or(String::new(), |[egress, ingress]| {
             format!(
                 "limits.egress.rate = \"{egress}Mbps\"\nlimits.ingress.rate = \"{ingress}Mbps\"\n"
             )
         });
-        let running = Heddle { kind, pinned: false }.start_with(&testbed, &key)?;
+        let running = Heddle { kind, pinned: false }.start_with(&testbed, &limit_keys)?;
         let directions = [("egress", Direction::ServerSends), ("ingress", Direction::ClientSends)];
         for (index, (name, direction)) in directions.into_iter().enumerate() {
             let limit = limits.map(|limits| f64::from(limits[index]));
-            let shown = limit.map_or("unlimited".to_owned(), |limit| format!("{limit} Mbit/s"));
-            let workload = format!("{}, {name} {shown}", kind.mode());
+            let label = limit.map_or("unlimited".to_owned(), |limit| format!("{limit} Mbit/s"));
+            let workload = format!("{}, {name} {label}", kind.mode());
             context.show_progress(&workload);
             for _ in 0..context.length.repeats {
                 let rate = steady_rate(context, &testbed, direction)?;

@@ -41,7 +41,7 @@ pub struct Options {
 
 impl Options {
     fn selects(&self, name: &str) -> bool {
-        self.tables.is_empty() || self.tables.iter().any(|wanted| wanted == name)
+        self.tables.is_empty() || self.tables.iter().any(|table| table == name)
     }
 }
 
@@ -163,7 +163,7 @@ fn missed_target(figure: &Figure) -> Option<String> {
 /// The name of the in-memory pipeline's table, which has no baseline.
 const PIPELINE: &str = "pipeline";
 
-/// Short, because the speed of a virtual machine changes within seconds.
+/// The duration of a paired measurement. It is short, because the speed of a virtual machine changes within seconds.
 const PAIRED_DURATION: Duration = Duration::from_millis(50);
 
 /// The number and duration of measurements.
@@ -248,14 +248,14 @@ struct Comparison<'a> {
 
 impl<'a> Comparison<'a> {
     fn new(lab: &'a Lab, options: &'a Options) -> Result<Self, Error> {
-        let last = thread::available_parallelism().map_or(0, |cores| cores.get() - 1);
+        let last_core = thread::available_parallelism().map_or(0, |cores| cores.get() - 1);
         Ok(Self {
             lab,
             options,
             length: if options.quick { RunLength::QUICK } else { RunLength::FULL },
             pairs: None,
             cancel: lab.cancel(),
-            cores: measure::pair(last)?,
+            cores: measure::pair(last_core)?,
             bar: crate::progress::spinner("{spinner} {elapsed} {msg}"),
             testbeds: AtomicU32::new(0),
         })
@@ -297,8 +297,8 @@ impl<'a> Comparison<'a> {
         kind: &str,
     ) -> Result<(Testbed<'_>, Box<dyn Connection>), Error> {
         self.show_progress(&format!("building {}", subject.name()));
-        if let Some(lacks) = subject.lacks() {
-            return Err(Error::Unavailable(lacks));
+        if let Some(reason) = subject.lacks() {
+            return Err(Error::Unavailable(reason));
         }
         let testbed =
             Testbed::new(self.lab, &self.options.heddle, &self.name(kind), self.cores[1])?;
@@ -313,15 +313,15 @@ mod tests {
 
     #[test]
     fn the_median_is_compared_with_the_target() {
-        let missed = |better, target| {
+        let miss_message = |better, target| {
             let key = Key::new("flood", "broadcast", "loss", "heddle");
             missed_target(&Figure { target, ..Figure::new(key, "%", better, [67.0, 3.0, 25.0]) })
         };
         let message = "broadcast: loss is 25.0 %, expected below 25 %";
-        assert_eq!(missed(Better::Lower, Some(25.0)).as_deref(), Some(message));
-        assert_eq!(missed(Better::Lower, Some(26.0)), None);
-        assert_eq!(missed(Better::Higher, Some(25.0)), None);
-        assert!(missed(Better::Higher, Some(26.0)).is_some());
-        assert_eq!(missed(Better::Higher, None), None);
+        assert_eq!(miss_message(Better::Lower, Some(25.0)).as_deref(), Some(message));
+        assert_eq!(miss_message(Better::Lower, Some(26.0)), None);
+        assert_eq!(miss_message(Better::Higher, Some(25.0)), None);
+        assert!(miss_message(Better::Higher, Some(26.0)).is_some());
+        assert_eq!(miss_message(Better::Higher, None), None);
     }
 }

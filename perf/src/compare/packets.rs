@@ -70,7 +70,7 @@ struct SystemUnderTest<'a> {
     name: &'static str,
     connection: Box<dyn Connection>,
     attached: AttachedTester,
-    _site: Testbed<'a>,
+    _testbed: Testbed<'a>,
 }
 
 impl<'a> SystemUnderTest<'a> {
@@ -78,7 +78,7 @@ impl<'a> SystemUnderTest<'a> {
         let (testbed, mut connection) = context.connect(system, "packets")?;
         let attached = testbed.wire(size, SendBackend::PacketSocket)?;
         connection.rest(true)?;
-        Ok(Self { name: system.name(), connection, attached, _site: testbed })
+        Ok(Self { name: system.name(), connection, attached, _testbed: testbed })
     }
 
     /// Measures one repeat, and retries it if a thread was descheduled.
@@ -103,16 +103,16 @@ impl<'a> SystemUnderTest<'a> {
         let mut readings = Vec::new();
         let mut add = |workload: &str, reading| readings.push((workload.to_owned(), reading));
         let mut trials = self.attached.trials(self.connection.worker(), BURST, context.cancel);
-        let found = throughputs(context, &mut trials)?;
-        for (quantity, load) in [ZERO_LOSS, PARTIAL_LOSS].into_iter().zip(found) {
+        let rates = throughputs(context, &mut trials)?;
+        for (quantity, load) in [ZERO_LOSS, PARTIAL_LOSS].into_iter().zip(rates) {
             add(workload, Reading { conditions: trials.conditions, ..rate(quantity, load) });
         }
         let time = context.length.time;
-        let full = trials.run(None, time);
-        let received = rate("received at full load", full.received_per_second());
-        add(workload, Reading { conditions: Some(full.conditions), ..received });
-        for (load, part) in LOADS.into_iter().filter(|_| found[0] > 0.0) {
-            let run = trials.run(Some(found[0] * part), time);
+        let full_load_run = trials.run(None, time);
+        let received = rate("received at full load", full_load_run.received_per_second());
+        add(workload, Reading { conditions: Some(full_load_run.conditions), ..received });
+        for (load, fraction) in LOADS.into_iter().filter(|_| rates[0] > 0.0) {
+            let run = trials.run(Some(rates[0] * fraction), time);
             let workload = format!("{workload} at {load}");
             latencies(&run).for_each(|reading| add(&workload, reading));
         }
@@ -127,11 +127,11 @@ type Readings = Vec<(String, Reading)>;
 
 /// The zero-loss and 0.5 %-loss rates in frames per second; zero if even the minimum load loses more.
 fn throughputs(context: &Comparison<'_>, trials: &mut Trials<'_>) -> Result<[f64; 2], Error> {
-    let found = context.length.search().run(trials);
+    let results = context.length.search().run(trials);
     context.cancel.check()?;
-    let found = found.map_err(|error| Error::Search(error.to_string()))?;
+    let results = results.map_err(|error| Error::Search(error.to_string()))?;
     let load =
-        |goal: usize| found.get(goal).copied().flatten().map_or(0.0, |found| found.lower_bound);
+        |goal: usize| results.get(goal).copied().flatten().map_or(0.0, |result| result.lower_bound);
     Ok([load(0), load(1)])
 }
 

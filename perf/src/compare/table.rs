@@ -98,8 +98,8 @@ impl<'a> Table<'a> {
 }
 
 /// Adds a repeat's CPU cost to the running mean of `repeats` earlier ones.
-fn mean(before: Option<Cost>, repeats: usize, new: Option<Cost>) -> Option<Cost> {
-    let Some((before, new)) = before.clone().zip(new.clone()) else { return before.or(new) };
-    let seconds = before.seconds + (new.seconds - before.seconds) / (repeats + 1) as f64;
-    Some(Cost { seconds, per: new.per })
+fn mean(average: Option<Cost>, repeats: usize, cost: Option<Cost>) -> Option<Cost> {
+    let Some((average, cost)) = average.clone().zip(cost.clone()) else { return average.or(cost) };
+    let seconds = average.seconds + (cost.seconds - average.seconds) / (repeats + 1) as f64;
+    Some(Cost { seconds, per: cost.per })
 }

@@ -91,7 +91,7 @@ fn run_host_nat(
     );
     let baseline = HostNat::Nftables(direction);
     let [veths, taps] =
-        [Variant::Default, Variant::Taps].map(|one| HostNat::Heddle(one, direction));
+        [Variant::Default, Variant::Taps].map(|variant| HostNat::Heddle(variant, direction));
     run_interleaved(context, table, &[&veths, &taps, &baseline], baseline.name(), &NAT_WORKLOADS)?;
     set_targets(table, baseline.name());
     Ok(())
@@ -115,8 +115,8 @@ fn run_interleaved(
 ) -> Result<(), Error> {
     let mut subjects = Vec::new();
     for system in systems.iter().filter(|system| context.includes(system.name(), baseline)) {
-        let connected = table.available(system.name(), context.connect(*system, "kernel"))?;
-        if let Some((testbed, mut connection)) = connected {
+        let setup = table.available(system.name(), context.connect(*system, "kernel"))?;
+        if let Some((testbed, mut connection)) = setup {
             connection.rest(true)?;
             subjects.push((system.name(), testbed, connection));
         }
@@ -197,9 +197,9 @@ impl SocketWorkload {
                 add(Reading::new(CONNECTIONS, "/s", Better::Higher, connections.per_second()));
             }
             Self::RoundTrips => {
-                let trips = udp::round_trips(pair, 64, time, cancel)?;
+                let stats = udp::round_trips(pair, 64, time, cancel)?;
                 for (percentile, value) in
-                    [(50.0, trips.p50_us), (99.0, trips.p99_us), (99.9, trips.p999_us)]
+                    [(50.0, stats.p50_us), (99.0, stats.p99_us), (99.9, stats.p999_us)]
                 {
                     let at = Some(Point { axis: PERCENTILE.to_owned(), value: percentile });
                     add(Reading { at, ..Reading::new("round trip", "µs", Better::Lower, value) });

@@ -15,24 +15,24 @@ pub(super) struct Bars<'a> {
 impl<'a> Bars<'a> {
     /// The bar charts of a table: throughput, and every figure with a baseline, target or reference.
     pub(super) fn of(document: &'a Document, table: &str) -> Vec<Self> {
-        let mut all: Vec<Self> = Vec::new();
+        let mut charts: Vec<Self> = Vec::new();
         for figure in &document.figures {
             if figure.key.table != table || figure.key.at.is_some() {
                 continue;
             }
-            let same = |bars: &&mut Self| {
+            let is_same_chart = |bars: &&mut Self| {
                 bars.first.key.quantity == figure.key.quantity && bars.first.unit == figure.unit
             };
-            match all.iter_mut().find(same) {
+            match charts.iter_mut().find(is_same_chart) {
                 Some(bars) => bars.add(figure),
-                None => all.push(Self { first: figure, workloads: vec![vec![figure]] }),
+                None => charts.push(Self { first: figure, workloads: vec![vec![figure]] }),
             }
         }
-        for bars in &mut all {
+        for bars in &mut charts {
             bars.workloads.retain(|figures| needs_chart(figures));
         }
-        all.retain(|bars| !bars.workloads.is_empty());
-        all
+        charts.retain(|bars| !bars.workloads.is_empty());
+        charts
     }
 
     fn add(&mut self, figure: &'a Figure) {
@@ -87,8 +87,8 @@ fn needs_chart(figures: &[&Figure]) -> bool {
 
 /// The values that must fit on the scale.
 fn scale_values(figure: &Figure) -> impl Iterator<Item = f64> {
-    let values = figure.spread().filter(|_| figure.disturbed.is_none()).map(|values| values.high);
-    [values, target(figure), figure.reference.as_ref().map(|other| other.value)]
+    let highest = figure.spread().filter(|_| figure.disturbed.is_none()).map(|spread| spread.high);
+    [highest, target(figure), figure.reference.as_ref().map(|reference| reference.value)]
         .into_iter()
         .flatten()
 }

@@ -95,12 +95,16 @@ impl Diff {
     /// Compares each of heddle's figures that is in both reports.
     pub fn between(old: &Document, new: &Document) -> Self {
         let (mut changes, mut incomparable, mut unchanged) = (Vec::new(), Vec::new(), 0);
-        for (before, now) in old.figures.iter().filter_map(|f| Some((f, new.figure(&f.key)?))) {
-            for comparison in compare([old, new], [before, now]) {
+        for (old_figure, new_figure) in
+            old.figures.iter().filter_map(|f| Some((f, new.figure(&f.key)?)))
+        {
+            for comparison in compare([old, new], [old_figure, new_figure]) {
                 match comparison {
                     Ok(Some(change)) => changes.push(change),
                     Ok(None) => unchanged += 1,
-                    Err(reason) => incomparable.push(Incomparable { key: now.key.clone(), reason }),
+                    Err(reason) => {
+                        incomparable.push(Incomparable { key: new_figure.key.clone(), reason })
+                    }
                 }
             }
         }
@@ -130,8 +134,8 @@ fn compare(documents: [&Document; 2], figures: [&Figure; 2]) -> Vec<Comparison> 
     if old.key.subject != HEDDLE {
         return Vec::new();
     }
-    if let Some(why) = old.disturbed.as_ref().or(new.disturbed.as_ref()) {
-        return vec![Err(format!("disturbed: {why}"))];
+    if let Some(reason) = old.disturbed.as_ref().or(new.disturbed.as_ref()) {
+        return vec![Err(format!("disturbed: {reason}"))];
     }
     let peers = documents[0]
         .figures
@@ -139,9 +143,9 @@ fn compare(documents: [&Document; 2], figures: [&Figure; 2]) -> Vec<Comparison> 
         .filter(|peer| peer.key.subject != HEDDLE && peer.key.is_beside(&old.key));
     let by_ratio: Vec<Comparison> = peers
         .filter_map(|peer| {
-            let before = ratio(old, peer)?;
-            let now = ratio(new, documents[1].figure(&peer.key)?)?;
-            Some(change(new, Some(&peer.key.subject), [before, now]))
+            let old_sample = ratio(old, peer)?;
+            let new_sample = ratio(new, documents[1].figure(&peer.key)?)?;
+            Some(change(new, Some(&peer.key.subject), [old_sample, new_sample]))
         })
         .collect();
     if !by_ratio.is_empty() {
@@ -150,7 +154,7 @@ fn compare(documents: [&Document; 2], figures: [&Figure; 2]) -> Vec<Comparison> 
     let values =
         |figure: &Figure| Some(Sample { spread: figure.spread()?, repeats: figure.values.len() });
     match (values(old), values(new)) {
-        (Some(before), Some(now)) => vec![change(new, None, [before, now])],
+        (Some(old_sample), Some(new_sample)) => vec![change(new, None, [old_sample, new_sample])],
         _ => vec![Err("no values".to_owned())],
     }
 }
@@ -162,8 +166,8 @@ fn ratio(heddle: &Figure, peer: &Figure) -> Option<Sample> {
 
 /// Compares two samples of one figure.
 fn change(figure: &Figure, peer: Option<&str>, [old, new]: [Sample; 2]) -> Comparison {
-    let counted = old.repeats == 1 && new.repeats == 1 && EXACT_UNITS.contains(&&*figure.unit);
-    if !counted && p_value(old.repeats, new.repeats) > SIGNIFICANCE_LEVEL {
+    let is_exact = old.repeats == 1 && new.repeats == 1 && EXACT_UNITS.contains(&&*figure.unit);
+    if !is_exact && p_value(old.repeats, new.repeats) > SIGNIFICANCE_LEVEL {
         return Err(format!("too few repeats: {} and {}", old.repeats, new.repeats));
     }
     let (old, new) = (old.spread, new.spread);
@@ -210,10 +214,10 @@ impl fmt::Display for Diff {
         let count =
             |verdict| self.changes.iter().filter(|change| change.verdict == verdict).count();
         let (worse, better) = (count(Verdict::Worse), count(Verdict::Better));
-        let (same, unknown) = (self.unchanged, self.incomparable.len());
+        let (unchanged, skipped) = (self.unchanged, self.incomparable.len());
         writeln!(
             f,
-            "{worse} worse, {better} better, {same} unchanged within noise, {unknown} not compared"
+            "{worse} worse, {better} better, {unchanged} unchanged within noise, {skipped} not compared"
         )
     }
 }
@@ -245,35 +249,39 @@ mod tests {
     use super::super::tests::{document, figure};
     use super::*;
 
-    fn of(figures: Vec<Figure>) -> Document {
+    fn report_with(figures: Vec<Figure>) -> Document {
         Document { figures, ..document() }
     }
 
     fn verdicts(old: Vec<Figure>, new: Vec<Figure>) -> Vec<Verdict> {
-        Diff::between(&of(old), &of(new)).changes.iter().map(|change| change.verdict).collect()
+        Diff::between(&report_with(old), &report_with(new))
+            .changes
+            .iter()
+            .map(|change| change.verdict)
+            .collect()
     }
 
     const OLD: [f64; 5] = [10.0, 10.5, 11.0, 10.2, 10.1];
 
     #[test]
     fn only_disjoint_ranges_count_as_a_change() {
-        let with =
+        let verdicts_for =
             |values: &[f64]| verdicts(vec![figure(HEDDLE, &OLD)], vec![figure(HEDDLE, values)]);
-        assert_eq!(with(&[11.1, 12.0, 11.5, 11.2, 11.3]), [Verdict::Better]);
-        assert_eq!(with(&[11.0, 12.0, 11.5, 11.2, 11.3]), []);
-        assert_eq!(with(&[9.0, 9.9, 9.5, 9.6, 9.7]), [Verdict::Worse]);
+        assert_eq!(verdicts_for(&[11.1, 12.0, 11.5, 11.2, 11.3]), [Verdict::Better]);
+        assert_eq!(verdicts_for(&[11.0, 12.0, 11.5, 11.2, 11.3]), []);
+        assert_eq!(verdicts_for(&[9.0, 9.9, 9.5, 9.6, 9.7]), [Verdict::Worse]);
         // Two values are disjoint from five by chance in 1 of 10 cases.
-        assert_eq!(with(&[1.0, 2.0]), []);
+        assert_eq!(verdicts_for(&[1.0, 2.0]), []);
     }
 
     #[test]
     fn slowdown_shared_with_the_baseline_is_not_a_regression() {
         let slower = OLD.map(|value| value / 2.0);
-        let both = |values: &[f64]| vec![figure(HEDDLE, values), figure("bridge", values)];
-        assert_eq!(verdicts(both(&OLD), both(&slower)), []);
-        let mut new = both(&slower);
+        let figures = |values: &[f64]| vec![figure(HEDDLE, values), figure("bridge", values)];
+        assert_eq!(verdicts(figures(&OLD), figures(&slower)), []);
+        let mut new = figures(&slower);
         new[1] = figure("bridge", &OLD);
-        let diff = Diff::between(&of(both(&OLD)), &of(new));
+        let diff = Diff::between(&report_with(figures(&OLD)), &report_with(new));
         assert!(diff.is_worse());
         assert_eq!(diff.changes[0].peer.as_deref(), Some("bridge"));
         let text = diff.to_string();
@@ -282,25 +290,31 @@ mod tests {
 
     #[test]
     fn exact_counts_are_compared_but_single_measurements_are_not() {
-        let one = |unit: &str, value| {
+        let figures = |unit: &str, value| {
             let figure = figure(HEDDLE, &[value]);
             vec![Figure { unit: unit.to_owned(), better: Some(Better::Lower), ..figure }]
         };
         assert_eq!(
-            verdicts(one("instructions", 257.0), one("instructions", 257.1)),
+            verdicts(figures("instructions", 257.0), figures("instructions", 257.1)),
             [Verdict::Worse]
         );
-        assert_eq!(verdicts(one("instructions", 257.0), one("instructions", 257.0)), []);
-        assert_eq!(verdicts(one("allocations", 1.0), one("allocations", 0.0)), [Verdict::Better]);
-        let diff = Diff::between(&of(one("clocks", 67.0)), &of(one("clocks", 257.0)));
+        assert_eq!(verdicts(figures("instructions", 257.0), figures("instructions", 257.0)), []);
+        assert_eq!(
+            verdicts(figures("allocations", 1.0), figures("allocations", 0.0)),
+            [Verdict::Better]
+        );
+        let diff = Diff::between(
+            &report_with(figures("clocks", 67.0)),
+            &report_with(figures("clocks", 257.0)),
+        );
         assert!(diff.changes.is_empty() && diff.incomparable[0].reason.contains("1 and 1"));
     }
 
     #[test]
     fn missing_and_disturbed_figures_are_listed() {
         let disturbed = Figure { disturbed: Some("load".to_owned()), ..figure(HEDDLE, &[1.0; 5]) };
-        let old = of(vec![figure(HEDDLE, &OLD), figure("bridge", &OLD)]);
-        let diff = Diff::between(&old, &of(vec![disturbed, figure("OVS", &OLD)]));
+        let old = report_with(vec![figure(HEDDLE, &OLD), figure("bridge", &OLD)]);
+        let diff = Diff::between(&old, &report_with(vec![disturbed, figure("OVS", &OLD)]));
         assert_eq!((diff.incomparable.len(), diff.unchanged, diff.is_worse()), (1, 0, false));
         let text = diff.to_string();
         assert!(

@@ -52,13 +52,13 @@ impl Document {
     /// [`Error::File`] if the file cannot be read, [`Error::Schema`] for another format version, and
     /// [`Error::Json`] if it is not a report.
     pub fn read(path: &Path) -> Result<Self, Error> {
-        let text = fs::read_to_string(path).map_err(|source| failed(path, source))?;
-        let json = |source| Error::Json { path: path.to_owned(), source };
-        let VersionField { schema } = serde_json::from_str(&text).map_err(json)?;
+        let text = fs::read_to_string(path).map_err(|source| file_error(path, source))?;
+        let json_error = |source| Error::Json { path: path.to_owned(), source };
+        let VersionField { schema } = serde_json::from_str(&text).map_err(json_error)?;
         if schema != SCHEMA {
             return Err(Error::Schema { path: path.to_owned(), found: schema });
         }
-        serde_json::from_str(&text).map_err(json)
+        serde_json::from_str(&text).map_err(json_error)
     }
 
     /// The report as JSON, which `perf/report.schema.json` describes.
@@ -68,22 +68,18 @@ impl Document {
     }
 
     /// Writes `report.json` and `report.html` into a directory, which is created if necessary.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::File`] if a file cannot be written.
     pub fn write(&self, directory: &Path) -> Result<(), Error> {
-        fs::create_dir_all(directory).map_err(|source| failed(directory, source))?;
+        fs::create_dir_all(directory).map_err(|source| file_error(directory, source))?;
         let write = |name, text| {
             let path = directory.join(name);
-            fs::write(&path, text).map_err(|source| failed(&path, source))
+            fs::write(&path, text).map_err(|source| file_error(&path, source))
         };
         write("report.json", self.json() + "\n")?;
         write("report.html", self.html())
     }
 }
 
-fn failed(path: &Path, source: io::Error) -> Error {
+fn file_error(path: &Path, source: io::Error) -> Error {
     Error::File { path: path.to_owned(), source }
 }
 
@@ -113,16 +109,16 @@ mod tests {
             Document::read(file.path()).unwrap_err().to_string()
         };
         let path = file.path().display().to_string();
-        let other = read_error(r#"{"schema": "heddle-perf/67", "figures": {}}"#);
+        let schema_error = read_error(r#"{"schema": "heddle-perf/67", "figures": {}}"#);
         assert_eq!(
-            other,
+            schema_error,
             format!("{path}: unsupported report format `heddle-perf/67`: expected `{SCHEMA}`")
         );
         assert!(read_error("{\n\n7}").ends_with("key must be a string at line 3 column 1"));
         assert!(read_error("{}").contains("missing field `schema`"));
-        let short = read_error(&format!("{{\"schema\": \"{SCHEMA}\"}}"));
-        assert!(short.contains("missing field `command`"), "{short}");
-        let missing = Document::read(Path::new("/nonexistent/report.json"));
-        assert!(matches!(missing, Err(Error::File { .. })));
+        let field_error = read_error(&format!("{{\"schema\": \"{SCHEMA}\"}}"));
+        assert!(field_error.contains("missing field `command`"), "{field_error}");
+        let result = Document::read(Path::new("/nonexistent/report.json"));
+        assert!(matches!(result, Err(Error::File { .. })));
     }
 }

@@ -81,12 +81,12 @@ impl Document {
     }
 }
 
-fn is_same_plot(one: &Figure, other: &Figure) -> bool {
+fn is_same_plot(left: &Figure, right: &Figure) -> bool {
     let axis = |figure: &Figure| figure.key.at.as_ref().map(|at| at.axis.clone());
-    one.key.workload == other.key.workload
-        && one.key.quantity == other.key.quantity
-        && one.unit == other.unit
-        && axis(one) == axis(other)
+    left.key.workload == right.key.workload
+        && left.key.quantity == right.key.quantity
+        && left.unit == right.unit
+        && axis(left) == axis(right)
 }
 
 fn draw(curve: &[&Figure], subjects: &Subjects<'_>) -> Markup {
@@ -127,7 +127,7 @@ impl<'a> Subjects<'a> {
 
     /// The CSS class of a subject's colour. Baselines cycle through six colours.
     fn class(&self, subject: &str) -> String {
-        match self.0.iter().position(|one| *one == subject) {
+        match self.0.iter().position(|name| *name == subject) {
             None | Some(0) => "s0".to_owned(),
             Some(index) => format!("s{}", (index - 1) % 6 + 1),
         }
@@ -170,8 +170,8 @@ mod tests {
     #[test]
     fn page_references_no_external_resources() {
         let page = document().html();
-        for foreign in ["http:", "https:", "src=", "href=", "url(", "@import"] {
-            assert!(!page.contains(foreign), "{foreign}");
+        for pattern in ["http:", "https:", "src=", "href=", "url(", "@import"] {
+            assert!(!page.contains(pattern), "{pattern}");
         }
     }
 

@@ -294,10 +294,10 @@ mod tests {
         let bridge = Figure { cpu: cost(0.067), target: Some(0.97), ..bridge };
         let mut document = Document::new(["perf", "compare", "<script>"]);
         document.figures = vec![heddle, bridge, figure("<b>OVS</b>", &[0.4, 0.5, 0.4])];
-        let alone = figure("bare forwarder", &[2.0]);
+        let unpaired = figure("bare forwarder", &[2.0]);
         document.figures.push(Figure {
-            key: Key { workload: "64 B".to_owned(), ..alone.key.clone() },
-            ..alone
+            key: Key { workload: "64 B".to_owned(), ..unpaired.key.clone() },
+            ..unpaired
         });
         document.figures.extend(latencies(HEDDLE, 40.0));
         document.figures.extend(latencies("Linux bridge", 5.4));

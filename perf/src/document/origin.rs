@@ -47,11 +47,11 @@ impl fmt::Display for Origin {
 
 impl Conditions {
     /// Combines two optional conditions into the lower CPU share and the longer stall.
-    pub(crate) fn worse(one: Option<Self>, other: Option<Self>) -> Option<Self> {
-        let Some((one, other)) = one.zip(other) else { return one.or(other) };
+    pub(crate) fn worse(left: Option<Self>, right: Option<Self>) -> Option<Self> {
+        let Some((left, right)) = left.zip(right) else { return left.or(right) };
         Some(Self {
-            share: one.share.min(other.share),
-            longest_gap_us: one.longest_gap_us.max(other.longest_gap_us),
+            share: left.share.min(right.share),
+            longest_gap_us: left.longest_gap_us.max(right.longest_gap_us),
         })
     }
 

@@ -22,10 +22,10 @@ impl Document {
         let figures: Vec<&Figure> =
             self.figures.iter().filter(|figure| figure.key.table == table).collect();
         let counterparts = |figure: &Figure, is_heddle: bool| {
-            let wanted = |other: &&&Figure| {
+            let is_counterpart = |other: &&&Figure| {
                 (other.key.subject == HEDDLE) == is_heddle && other.key.is_beside(&figure.key)
             };
-            figures.iter().filter(wanted).copied().collect::<Vec<_>>()
+            figures.iter().filter(is_counterpart).copied().collect::<Vec<_>>()
         };
         let pairs = figures.iter().flat_map(|&figure| {
             let is_heddle = figure.key.subject == HEDDLE;
@@ -96,12 +96,12 @@ impl<'a> Pair<'a> {
 
     /// heddle's absolute target, and its target ratio to the baseline.
     fn target(self) -> String {
-        let of = |figure: Option<&Figure>, times: &str| {
+        let describe = |figure: Option<&Figure>, suffix: &str| {
             figure.and_then(|figure| {
-                Some(format!("{}{}{times}", bound(figure.better), figure.target?))
+                Some(format!("{}{}{suffix}", bound(figure.better), figure.target?))
             })
         };
-        let targets = [of(self.heddle, ""), of(self.peer, "×")];
+        let targets = [describe(self.heddle, ""), describe(self.peer, "×")];
         targets.into_iter().flatten().collect::<Vec<_>>().join(", ")
     }
 
@@ -109,33 +109,34 @@ impl<'a> Pair<'a> {
     fn cpu(self) -> String {
         let cost = |figure: Option<&'a Figure>| figure.and_then(|figure| figure.cpu.as_ref());
         let (heddle, peer) = (cost(self.heddle), cost(self.peer));
-        let Some(any) = heddle.or(peer) else { return String::new() };
+        let Some(first_cost) = heddle.or(peer) else { return String::new() };
         let seconds = [heddle, peer].map(|cost| cost.map_or("-".to_owned(), |c| number(c.seconds)));
-        let seconds = if self.peer.is_some() { seconds.join(" / ") } else { number(any.seconds) };
-        format!("{seconds} per {}", any.per)
+        let seconds =
+            if self.peer.is_some() { seconds.join(" / ") } else { number(first_cost.seconds) };
+        format!("{seconds} per {}", first_cost.per)
     }
 
     /// The CPU share and the longest stall of the measured threads.
     fn conditions(self) -> String {
-        let shown = |figure: Option<&Figure>| {
+        let describe = |figure: Option<&Figure>| {
             let conditions = figure.and_then(|figure| figure.conditions);
             conditions.map_or("-".to_owned(), |Conditions { share, longest_gap_us }| {
                 format!("{share:.3}, {:.1} ms", longest_gap_us / 1e3)
             })
         };
-        let all = [self.heddle, self.peer];
-        if all.iter().flatten().all(|figure| figure.conditions.is_none()) {
+        let figures = [self.heddle, self.peer];
+        if figures.iter().flatten().all(|figure| figure.conditions.is_none()) {
             return String::new();
         }
-        all.into_iter().filter(Option::is_some).map(shown).collect::<Vec<_>>().join(" / ")
+        figures.into_iter().filter(Option::is_some).map(describe).collect::<Vec<_>>().join(" / ")
     }
 
     /// The disturbances of both figures.
     fn note(self) -> String {
-        let disturbed = [self.heddle, self.peer].into_iter().flatten().filter_map(|figure| {
-            figure.disturbed.as_ref().map(|why| format!("{}: {why}", figure.key.subject))
+        let notes = [self.heddle, self.peer].into_iter().flatten().filter_map(|figure| {
+            figure.disturbed.as_ref().map(|reason| format!("{}: {reason}", figure.key.subject))
         });
-        disturbed.collect::<Vec<_>>().join("; ")
+        notes.collect::<Vec<_>>().join("; ")
     }
 }
 
@@ -213,10 +214,10 @@ mod tests {
             (name(pair.heddle), name(pair.peer))
         };
         let pairs: Vec<_> = document.pairs("tcp").iter().map(subjects).collect();
-        let some = |name: &str| Some(name.to_owned());
-        assert_eq!(pairs[0], (some(HEDDLE), some("Linux bridge")));
-        assert_eq!(pairs[1], (some(HEDDLE), some("<b>OVS</b>")));
-        assert_eq!(pairs[2], (None, some("bare forwarder")));
+        let subject = |name: &str| Some(name.to_owned());
+        assert_eq!(pairs[0], (subject(HEDDLE), subject("Linux bridge")));
+        assert_eq!(pairs[1], (subject(HEDDLE), subject("<b>OVS</b>")));
+        assert_eq!(pairs[2], (None, subject("bare forwarder")));
         assert_eq!(pairs.len(), 3);
     }
 

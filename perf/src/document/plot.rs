@@ -120,9 +120,9 @@ struct Scale {
 
 impl Scale {
     fn new(positions: impl Iterator<Item = f64>, to: [f64; 2]) -> Self {
-        let ends =
+        let range =
             Spread::of(positions).map_or([0.0, 1.0], |positions| [positions.low, positions.high]);
-        Self { from: ends, to }
+        Self { from: range, to }
     }
 
     /// Maps a coordinate. A range with only one value maps to the centre.
@@ -137,8 +137,8 @@ impl Scale {
 /// many.
 fn ticks(low: f64, high: f64) -> Vec<f64> {
     let with_steps = |steps: &'static [f64]| {
-        let first = 10f64.powf(low.log10().floor());
-        let decades = iter::successors(Some(first), |decade| Some(decade * 10.0));
+        let lowest_decade = 10f64.powf(low.log10().floor());
+        let decades = iter::successors(Some(lowest_decade), |decade| Some(decade * 10.0));
         let mut ticks = Vec::new();
         for tick in decades.flat_map(|decade| steps.iter().map(move |step| step * decade)) {
             // Keep only the greatest tick at or below `low`.
@@ -152,19 +152,19 @@ fn ticks(low: f64, high: f64) -> Vec<f64> {
         }
         ticks
     };
-    let fine = with_steps(&[1.0, 2.0, 5.0]);
-    if fine.len() <= 7 { fine } else { with_steps(&[1.0]) }
+    let fine_ticks = with_steps(&[1.0, 2.0, 5.0]);
+    if fine_ticks.len() <= 7 { fine_ticks } else { with_steps(&[1.0]) }
 }
 
 /// Selects the positions whose labels do not overlap.
 fn non_overlapping(positions: &[f64], x: impl Fn(f64) -> f64) -> Vec<f64> {
-    let mut non_overlapping: Vec<f64> = Vec::new();
+    let mut selected: Vec<f64> = Vec::new();
     for &position in positions {
-        if non_overlapping.last().is_none_or(|&last| x(position) - x(last) >= LABEL_WIDTH) {
-            non_overlapping.push(position);
+        if selected.last().is_none_or(|&last| x(position) - x(last) >= LABEL_WIDTH) {
+            selected.push(position);
         }
     }
-    non_overlapping
+    selected
 }
 
 /// Rounds a coordinate to a tenth of a pixel.

@@ -35,7 +35,6 @@ fn is_shown(pair: &Pair<'_>) -> bool {
 
 const SHOWN_PERCENTILES: [f64; 2] = [50.0, 99.0];
 
-/// The legend for all tables.
 pub(super) const LEGEND: &str = "\
     Values are median (min-max). Ratios are heddle / baseline, computed per repeat. A reference is \
     a fixed value that was not measured in this run.";

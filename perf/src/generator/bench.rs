@@ -61,9 +61,9 @@ impl Bench {
 
     /// Runs a plan on the calling thread.
     pub fn run(&mut self, plan: &Plan, cancel: &Cancel) -> Run {
-        let before = self.missed();
+        let missed_before = self.missed();
         let run = self.tester.run(plan, cancel);
-        Run { missed: self.missed() - before, ..run }
+        Run { missed: self.missed() - missed_before, ..run }
     }
 
     fn missed(&self) -> u64 {
@@ -120,9 +120,9 @@ mod tests {
             let run = bench.run(&plan(Some(2e4), Amount::Frames(1_021)), &Cancel::new());
             assert_eq!((run.intended, run.sent, run.lost()), (1_021, 1_021, 0));
             let arrivals = run.arrivals;
-            let wrong =
+            let error_counts =
                 [arrivals.reordered, arrivals.duplicates, arrivals.corrupt, arrivals.foreign];
-            assert_eq!(wrong, [0; 4]);
+            assert_eq!(error_counts, [0; 4]);
             assert!(run.latencies.len() == 1_021 && run.latencies.min() > 0);
             assert!(run.seconds > 0.05, "{}", run.seconds);
         }
@@ -153,19 +153,19 @@ mod tests {
             for _ in 0..8 {
                 let run = bench
                     .run(&Plan { burst, ..plan(Some(2e4), Amount::Frames(251)) }, lab.cancel());
-                let wrong = [run.lost(), run.arrivals.corrupt, run.arrivals.duplicates];
-                assert_eq!(wrong, [0; 3], "{:?}", run.arrivals);
+                let error_counts = [run.lost(), run.arrivals.corrupt, run.arrivals.duplicates];
+                assert_eq!(error_counts, [0; 3], "{:?}", run.arrivals);
             }
             bench.close().unwrap();
         }
         pins.close().unwrap();
-        let pair = crate::lab::traffic::ping::ping(
+        let pings = crate::lab::traffic::ping::ping(
             containers[0].netns(),
             "198.18.0.2".parse().unwrap(),
             3,
             56,
             lab.cancel(),
         );
-        assert!(pair.unwrap().received > 0, "the kernel receives on the device again");
+        assert!(pings.unwrap().received > 0, "the kernel receives on the device again");
     }
 }

@@ -17,7 +17,7 @@ use super::tester::TesterIo;
 /// Receive buffers per queue, for the frames that arrive while the tester is sending.
 const RX_BUFFERS: u32 = 4096;
 
-/// Enough for both devices, their transmit rings and frames in flight. Jumbo frames use the large buffers.
+/// Packet memory for both devices, their transmit rings and frames in flight. Jumbo frames use the large buffers.
 const GEOMETRY: Geometry = Geometry { owners: 1, small: 6 * RX_BUFFERS as usize, runs: 512 };
 
 /// The I/O backend for sending.
@@ -81,26 +81,26 @@ pub fn open(
     let frame_owners = Arc::new(Ledger::new(Arc::clone(pool.arena())));
     let umem = sender.netns.run(|| Umem::register(frame_owners))??;
     let mut ports: Vec<Box<dyn Port>> = Vec::new();
-    let mut claimed = None;
+    let mut receiver_claim = None;
     if let Some(DeviceRef { netns, device }) = receiver {
         let settings = (PortId(1), RX_BUFFERS);
         let (claim, queues) = netns.run(|| Claim::take(&umem, pins, device, settings))??;
         ports.extend(queues.into_iter().map(|port| Box::new(port) as Box<dyn Port>));
-        claimed = Some((Netns::open(netns.path())?, claim));
+        receiver_claim = Some((Netns::open(netns.path())?, claim));
     }
     // A queue can have only one AF_XDP socket, so the receiving socket also sends.
     let is_also_sender = |receiver: DeviceRef<'_>| {
-        let same = receiver.netns.identity()? == sender.netns.identity()?;
-        Ok::<_, netns::Error>(same && receiver.device == sender.device)
+        let is_same_netns = receiver.netns.identity()? == sender.netns.identity()?;
+        Ok::<_, netns::Error>(is_same_netns && receiver.device == sender.device)
     };
     if !receiver.map(is_also_sender).transpose()?.unwrap_or(false) {
         let port = sender.netns.run(|| open_sender(&umem, sender.device, backend))??;
         ports.insert(0, port);
     }
-    Ok((OpenDevices { receiver: claimed, _umem: umem }, TesterIo { pool, ports }))
+    Ok((OpenDevices { receiver: receiver_claim, _umem: umem }, TesterIo { pool, ports }))
 }
 
-/// Attaches no XDP program, so the kernel still gets what the device receives.
+/// Opens the sending port without an XDP program, so the kernel still gets what the device receives.
 fn open_sender(
     umem: &Umem,
     name: &str,
@@ -125,10 +125,6 @@ impl OpenDevices {
     }
 
     /// Releases the receiving device. Close the tester first.
-    ///
-    /// # Errors
-    ///
-    /// [`DeviceError::Claim`] if its XDP program can't be taken off.
     pub fn close(self) -> Result<(), DeviceError> {
         let Some((netns, claim)) = self.receiver else { return Ok(()) };
         Ok(netns.run(|| claim.release())??)

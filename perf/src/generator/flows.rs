@@ -67,7 +67,7 @@ pub struct Flows {
 }
 
 /// The lowest source port, and the number of source ports.
-const PORTS: (u16, u32) = (1024, 64_512);
+const SOURCE_PORTS: (u16, u32) = (1024, 64_512);
 
 /// The addresses and source port of one packet.
 #[derive(Clone, Copy, Debug)]
@@ -87,10 +87,10 @@ impl Flows {
         let (source, index_in_source) = (flow % self.sources.count, flow / self.sources.count);
         let destination = flow.wrapping_add(index_in_source) % self.destinations.count;
         let flows_per_source = self.count.div_ceil(self.sources.count);
-        let port =
-            index_in_source.wrapping_add(connection.wrapping_mul(flows_per_source)) % PORTS.1;
+        let port = index_in_source.wrapping_add(connection.wrapping_mul(flows_per_source))
+            % SOURCE_PORTS.1;
         #[expect(clippy::cast_possible_truncation, reason = "below 64,512")]
-        let source_port = PORTS.0 + port as u16;
+        let source_port = SOURCE_PORTS.0 + port as u16;
         let macs = [self.sources.mac(source), self.destinations.mac(destination)];
         FlowAddresses { macs, hosts: [source, destination], source_port }
     }
@@ -154,8 +154,8 @@ fn weighted(weights: impl Iterator<Item = f64>, length: usize, random: &mut Rand
         .collect();
     let (total, last) = (sums.last().copied().unwrap_or(0.0), sums.len().saturating_sub(1));
     let draw = |_| {
-        let at = f64::from(random.below(u32::MAX)) / f64::from(u32::MAX) * total;
-        u32::try_from(sums.partition_point(|sum| *sum <= at).min(last)).unwrap_or(u32::MAX)
+        let threshold = f64::from(random.below(u32::MAX)) / f64::from(u32::MAX) * total;
+        u32::try_from(sums.partition_point(|sum| *sum <= threshold).min(last)).unwrap_or(u32::MAX)
     };
     (0..length).map(draw).collect()
 }
@@ -181,14 +181,14 @@ mod tests {
     #[test]
     fn flows_are_distinct_and_cover_all_hosts() {
         let flows = flows(10_007);
-        let all: Vec<FlowAddresses> =
+        let tuples: Vec<FlowAddresses> =
             (0..flows.count).map(|flow| flows.addresses_of(flow, 0)).collect();
         let distinct: HashSet<_> =
-            all.iter().map(|addresses| (addresses.hosts, addresses.source_port)).collect();
+            tuples.iter().map(|addresses| (addresses.hosts, addresses.source_port)).collect();
         assert_eq!(distinct.len(), 10_007);
-        let reached: HashSet<_> = all.iter().map(|addresses| addresses.hosts[1]).collect();
-        assert_eq!(reached.len(), 10);
-        let macs: HashSet<_> = all.iter().map(|addresses| addresses.macs[0]).collect();
+        let destinations: HashSet<_> = tuples.iter().map(|addresses| addresses.hosts[1]).collect();
+        assert_eq!(destinations.len(), 10);
+        let macs: HashSet<_> = tuples.iter().map(|addresses| addresses.macs[0]).collect();
         assert_eq!(macs.len(), 67);
         assert!(macs.contains(&MacAddr([2, 0, 0, 0, 1, 0])), "carries go on to the next octet");
     }
@@ -197,8 +197,8 @@ mod tests {
     fn new_connection_gets_an_unused_source_port() {
         let flows = flows(1009);
         let ports = |connection| {
-            let of_one = (0..flows.count).step_by(67);
-            of_one
+            let source_flows = (0..flows.count).step_by(67);
+            source_flows
                 .map(|flow| flows.addresses_of(flow, connection).source_port)
                 .collect::<HashSet<_>>()
         };
@@ -209,8 +209,8 @@ mod tests {
     fn samples_follow_the_uniform_zipf_and_round_robin_orders() {
         let share_of_first_ten = |order| {
             let draws = Samples::of_flows(1009, order, &mut Random(67));
-            let first = draws.all().iter().filter(|flow| **flow < 10).count();
-            first as f64 / draws.all().len() as f64
+            let count = draws.all().iter().filter(|flow| **flow < 10).count();
+            count as f64 / draws.all().len() as f64
         };
         assert!((0.005..0.015).contains(&share_of_first_ten(Order::Uniform)));
         // The ratio of the harmonic numbers H(10) / H(1009) is 2.93 / 7.49.

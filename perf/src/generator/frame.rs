@@ -61,21 +61,21 @@ pub(super) struct Template {
 impl Template {
     pub(super) fn new(spec: &StreamSpec, size: u16) -> Result<Self, StreamSpecError> {
         let StreamSpec { flows, transport, tags, tunnel, .. } = spec;
-        let v4 = flows.sources.address.is_ipv4();
+        let is_ipv4 = flows.sources.address.is_ipv4();
         let l3 = ethernet::HEADER_LEN + tags.len() * ethernet::TAG_LEN;
-        let l4 = l3 + if v4 { ipv4::HEADER_LEN } else { ipv6::HEADER_LEN };
-        let headers = l4 + transport.header_len();
-        let least = headers + STAMP_LEN;
-        if usize::from(size) < least {
-            return Err(StreamSpecError::TooShort { size, least });
+        let l4 = l3 + if is_ipv4 { ipv4::HEADER_LEN } else { ipv6::HEADER_LEN };
+        let headers_len = l4 + transport.header_len();
+        let min_len = headers_len + STAMP_LEN;
+        if usize::from(size) < min_len {
+            return Err(StreamSpecError::TooShort { size, least: min_len });
         }
-        let payload = pattern(usize::from(size) - headers);
-        let body = Sum::of(&payload[..payload.len() - STAMP_LEN]);
-        let segment = transport.build_segment(v4, flows.port, &payload);
-        let number = transport.protocol(v4);
-        let (ethertype, packet) = match v4 {
-            true => (ethernet::IPV4, over_ipv4(number, &segment)),
-            false => (ethernet::IPV6, over_ipv6(number, &segment)),
+        let payload = pattern(usize::from(size) - headers_len);
+        let body_sum = Sum::of(&payload[..payload.len() - STAMP_LEN]);
+        let segment = transport.build_segment(is_ipv4, flows.port, &payload);
+        let protocol = transport.protocol(is_ipv4);
+        let (ethertype, packet) = match is_ipv4 {
+            true => (ethernet::IPV4, over_ipv4(protocol, &segment)),
+            false => (ethernet::IPV6, over_ipv6(protocol, &segment)),
         };
         let frame = over_ethernet([MacAddr::default(); 2], tags, ethertype, &packet);
         let outer = tunnel.as_ref().map_or(Vec::new(), |tunnel| tunnel.headers(&frame));
@@ -89,21 +89,22 @@ impl Template {
             l2,
             l3: l2 + l3,
             l4: l2 + l4,
-            payload: l2 + headers,
-            body,
-            pseudo: checksum::pseudo_v4([0; 4], [0; 4], number, segment_length),
+            payload: l2 + headers_len,
+            body: body_sum,
+            pseudo: checksum::pseudo_v4([0; 4], [0; 4], protocol, segment_length),
         })
     }
 
     /// Turns the headers into those of a UDP GSO packet with segments of `payload` bytes.
     #[inline(always)]
     pub(super) fn make_gso(&self, frame: &mut [u8], payload: usize) -> Offload {
-        let (packet, datagram) = (length(frame.len() - self.l3), length(frame.len() - self.l4));
+        let (packet_len, datagram_len) =
+            (length(frame.len() - self.l3), length(frame.len() - self.l4));
         match self.l4 - self.l3 {
-            ipv4::HEADER_LEN => at::<ipv4::Header>(frame, self.l3).total_length = packet,
-            _ => at::<ipv6::Header>(frame, self.l3).payload_length = datagram,
+            ipv4::HEADER_LEN => at::<ipv4::Header>(frame, self.l3).total_length = packet_len,
+            _ => at::<ipv6::Header>(frame, self.l3).payload_length = datagram_len,
         }
-        at::<udp::Header>(frame, self.l4).length = datagram;
+        at::<udp::Header>(frame, self.l4).length = datagram_len;
         Offload {
             checksum: Checksum::Partial,
             gso: Gso::Udp,
@@ -128,9 +129,9 @@ impl Template {
     pub(super) fn address(&self, frame: &mut [u8], flows: &Flows, flow: &FlowAddresses) {
         let l2: &mut ethernet::Header = at(frame, self.l2);
         [l2.source, l2.destination] = flow.macs;
-        let first = [flows.sources.address, flows.destinations.address];
+        let bases = [flows.sources.address, flows.destinations.address];
         let [source, destination] = flow.hosts;
-        match first {
+        match bases {
             [IpAddr::V4(from), IpAddr::V4(to)] => {
                 let l3: &mut ipv4::Header = at(frame, self.l3);
                 l3.source_address = from.to_bits().wrapping_add(source).to_be_bytes();

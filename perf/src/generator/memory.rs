@@ -30,7 +30,7 @@ pub use crate::released::generator::memory::*;
 /// Frames that each port holds in each direction: as many as the queue of an AF_XDP port.
 const QUEUE_DEPTH: usize = 1024;
 
-/// Enough for the rings of both ports, and as much again for frames in processing.
+/// Packet memory for the rings of both ports, and as much again for frames in processing.
 const GEOMETRY: Geometry = Geometry { owners: 2, small: 8 * QUEUE_DEPTH, runs: 64 };
 
 /// The size of the learned FDB, in cache lines.
@@ -49,14 +49,10 @@ pub const THREAD: &str = "worker-0";
 
 /// Starts the worker on `core`, and returns the I/O for a [`Tester`](super::tester::Tester). The MAC addresses
 /// in `destinations` are behind the second port. The first port accepts any source.
-///
-/// # Errors
-///
-/// [`Error`](enum@Error) if memory or a thread cannot be allocated.
 pub fn open(core: usize, destinations: Vec<MacAddr>) -> Result<(MemoryWorker, TesterIo), Error> {
     let publication = Arc::new(Publication::new(Arc::new(tables(destinations)), 1));
     let mut pools = Arena::create(GEOMETRY)?;
-    let (tester, worker) = (pools.remove(1), pools.remove(0));
+    let (tester_pool, worker) = (pools.remove(1), pools.remove(0));
     let fdb = Arc::new(empty_fdb(FDB_LINES)?);
     let switch = Switch::new(WorkerState::new(fdb), publication.subscribe(WorkerId(0))?);
     let policy = Policy { core: Some(core), ..Policy::default() };
@@ -65,12 +61,12 @@ pub fn open(core: usize, destinations: Vec<MacAddr>) -> Result<(MemoryWorker, Te
     let counters = <[Arc<PortCounters>; 2]>::default();
     let mut ports: Vec<Box<dyn Port>> = Vec::new();
     for (number, counters) in [PortId(0), PortId(1)].into_iter().zip(&counters) {
-        let (near, far) = Memory::pair(number, QUEUE_DEPTH, Capabilities::default());
-        handle.attach(number, Placement::Here(Box::new(near)), Arc::clone(counters))?;
+        let (worker_end, far) = Memory::pair(number, QUEUE_DEPTH, Capabilities::default());
+        handle.attach(number, Placement::Here(Box::new(worker_end)), Arc::clone(counters))?;
         ports.push(Box::new(TesterPort { far, waker: Arc::clone(handle.bell()) }));
     }
     let worker = MemoryWorker { _handle: handle, _publication: publication, counters };
-    Ok((worker, TesterIo { pool: tester, ports }))
+    Ok((worker, TesterIo { pool: tester_pool, ports }))
 }
 
 fn tables(destinations: Vec<MacAddr>) -> Tables {

@@ -86,9 +86,9 @@ fn stop_after(control: &Path, time: Duration) {
 }
 
 fn command(path: &Path, line: &str) -> Result<(), KernelError> {
-    let written = File::options().append(true).open(path);
-    let written = written.and_then(|mut file| file.write_all(format!("{line}\n").as_bytes()));
-    written.map_err(|source| KernelError::Refused {
+    let result = File::options().append(true).open(path);
+    let result = result.and_then(|mut file| file.write_all(format!("{line}\n").as_bytes()));
+    result.map_err(|source| KernelError::Refused {
         path: path.to_owned(),
         command: line.to_owned(),
         source,
@@ -102,7 +102,8 @@ fn commands(
     amount: Amount,
 ) -> Result<Vec<String>, KernelError> {
     let StreamSpec { flows, transport, sizes, tags, tunnel, .. } = spec;
-    let reject_if = |is: bool, what| if is { Err(KernelError::Unable(what)) } else { Ok(()) };
+    let reject_if =
+        |condition: bool, what| if condition { Err(KernelError::Unable(what)) } else { Ok(()) };
     reject_if(*transport != Transport::Udp, "protocols other than UDP")?;
     reject_if(sizes.len() != 1, "multiple frame sizes")?;
     reject_if(tunnel.is_some(), "tunnels")?;
@@ -132,21 +133,21 @@ fn commands(
     Ok(commands.iter().flat_map(|lines| lines.lines()).map(str::to_owned).collect())
 }
 
-/// The commands for an address range. `which` is `src` or `dst`.
-fn range(which: &str, hosts: &AddressRange) -> Vec<String> {
+/// The commands for an address range. `side` is `src` or `dst`.
+fn range(side: &str, hosts: &AddressRange) -> Vec<String> {
     match hosts.address {
         IpAddr::V4(first) => {
             let last = std::net::Ipv4Addr::from(first.to_bits().wrapping_add(hosts.count - 1));
-            vec![format!("{which}_min {first}"), format!("{which}_max {last}")]
+            vec![format!("{side}_min {first}"), format!("{side}_max {last}")]
         }
-        IpAddr::V6(address) => vec![format!("{which}6 {address}")],
+        IpAddr::V6(address) => vec![format!("{side}6 {address}")],
     }
 }
 
 /// The number after `name` in the device's status text.
 fn field(status: &str, name: &str) -> u64 {
-    let after = status.split_once(name).map_or("", |(_, rest)| rest);
-    after.split_whitespace().next().and_then(|word| word.parse().ok()).unwrap_or(0)
+    let rest = status.split_once(name).map_or("", |(_, rest)| rest);
+    rest.split_whitespace().next().and_then(|word| word.parse().ok()).unwrap_or(0)
 }
 
 #[cfg(test)]

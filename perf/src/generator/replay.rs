@@ -51,7 +51,7 @@ impl Replay {
     pub fn read(source: impl Read, speed: f64) -> Result<Self, BadCapture> {
         let mut reader = Reader::new(source)?;
         let cycles_per_ns = cpu::tsc_frequency() as f64 / 1e9 / speed;
-        let (mut bytes, mut frames, mut first) = (Vec::new(), Vec::new(), None);
+        let (mut bytes, mut frames, mut first_time) = (Vec::new(), Vec::new(), None);
         while let Some(record) = reader.record()? {
             let length = record.bytes.len();
             if length > usize::from(u16::MAX) {
@@ -61,8 +61,8 @@ impl Replay {
                 return Err(BadCapture::TooLarge);
             }
             // A frame with an earlier timestamp than its predecessor is due at once.
-            let after = record.time.0.saturating_sub(*first.get_or_insert(record.time.0));
-            let due = super::pace::truncate(after as f64 * cycles_per_ns);
+            let offset_ns = record.time.0.saturating_sub(*first_time.get_or_insert(record.time.0));
+            let due = super::pace::truncate(offset_ns as f64 * cycles_per_ns);
             let start = bytes.len();
             bytes.extend_from_slice(&record.bytes);
             frames.push((due, start..bytes.len()));
@@ -132,7 +132,7 @@ mod tests {
     #[test]
     fn frames_are_replayed_at_their_timestamps_scaled_by_speed() {
         let cycles = |us: u64| us * cpu::tsc_frequency() / 1_000_000;
-        for (speed, at) in [(1.0, 40), (4.0, 10)] {
+        for (speed, due_us) in [(1.0, 40), (4.0, 10)] {
             let mut replay = Replay::read(&*capture(&[7, 7, 47]), speed).unwrap();
             let start = Instant(1 << 40);
             let mut due = |us| {
@@ -144,7 +144,7 @@ mod tests {
                 };
                 std::iter::from_fn(next).collect::<Vec<_>>()
             };
-            assert_eq!([due(0), due(at - 1), due(at + 1)], [vec![0, 1], vec![], vec![2]]);
+            assert_eq!([due(0), due(due_us - 1), due(due_us + 1)], [vec![0, 1], vec![], vec![2]]);
             assert!(replay.is_over());
             replay.rewind();
             assert!(!replay.is_over() && replay.due(start).is_some());

@@ -35,14 +35,14 @@ pub struct Arrivals {
 pub struct Sink {
     /// The run whose stamps are expected. `None` if frames have no stamp and are only counted.
     run: Option<u16>,
-    flows: Vec<Flow>,
+    flows: Vec<ReplayWindow>,
     arrivals: Arrivals,
     latencies: Histogram<u64>,
 }
 
 /// The sequence numbers received on one flow: a sliding window as in RFC 4303, 3.4.3.
 #[derive(Clone, Copy, Default, Debug)]
-struct Flow {
+struct ReplayWindow {
     /// One more than the highest sequence number received.
     next: u32,
     /// A bitmap of the 64 sequence numbers below `next`. The lowest bit is the highest number.
@@ -73,7 +73,7 @@ impl Sink {
         let latencies = Histogram::new_with_max(MAX_LATENCY_CYCLES, 3);
         Self {
             run,
-            flows: vec![Flow::default(); flows as usize],
+            flows: vec![ReplayWindow::default(); flows as usize],
             arrivals: Arrivals::default(),
             latencies: latencies.unwrap_or_else(|_| unreachable!("the bounds are possible ones")),
         }
@@ -139,12 +139,12 @@ fn has_valid_checksum(packet: &Packet) -> bool {
             .is_none_or(|layers| layers.fragment || checksum::verify(frame, &layers))
 }
 
-impl Flow {
+impl ReplayWindow {
     #[inline(always)]
     fn record(&mut self, sequence: u32) -> Arrival {
-        let ahead = sequence.wrapping_sub(self.next);
-        if ahead < 1 << 31 {
-            self.seen = self.seen.checked_shl(ahead.saturating_add(1)).unwrap_or(0) | 1;
+        let distance = sequence.wrapping_sub(self.next);
+        if distance < 1 << 31 {
+            self.seen = self.seen.checked_shl(distance.saturating_add(1)).unwrap_or(0) | 1;
             self.next = sequence.wrapping_add(1);
             return Arrival::InOrder;
         }
@@ -168,14 +168,14 @@ mod tests {
     #[test]
     fn sequence_numbers_are_classified_as_in_order_late_or_duplicate() {
         use Arrival::{Duplicate, InOrder, Late};
-        let mut flow = Flow::default();
-        let found = [0, 1, 4, 3, 3, 4, 2, 70, 6, 7, 7, 1].map(|sequence| flow.record(sequence));
+        let mut flow = ReplayWindow::default();
+        let arrivals = [0, 1, 4, 3, 3, 4, 2, 70, 6, 7, 7, 1].map(|sequence| flow.record(sequence));
         let expected = [
             InOrder, InOrder, InOrder, Late, Duplicate, Duplicate, Late, InOrder, Duplicate, Late,
             Duplicate, Duplicate,
         ];
-        assert_eq!(found, expected);
-        let mut wrapping = Flow { next: u32::MAX, seen: 0 };
+        assert_eq!(arrivals, expected);
+        let mut wrapping = ReplayWindow { next: u32::MAX, seen: 0 };
         assert_eq!(
             [u32::MAX, 0, u32::MAX].map(|sequence| wrapping.record(sequence)),
             [InOrder, InOrder, Duplicate]
@@ -186,10 +186,10 @@ mod tests {
         /// Within the window, each distinct sequence number is accepted exactly once.
         #[test]
         fn each_sequence_number_is_counted_once(sequences in proptest::collection::vec(0u32..60, 0..257)) {
-            let mut flow = Flow::default();
-            let new = sequences.iter().filter(|sequence| flow.record(**sequence) != Arrival::Duplicate).count();
+            let mut flow = ReplayWindow::default();
+            let accepted_count = sequences.iter().filter(|sequence| flow.record(**sequence) != Arrival::Duplicate).count();
             let distinct: std::collections::HashSet<_> = sequences.iter().collect();
-            prop_assert_eq!(new, distinct.len());
+            prop_assert_eq!(accepted_count, distinct.len());
         }
     }
 }

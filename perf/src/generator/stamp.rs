@@ -121,9 +121,9 @@ mod tests {
             let length = body.len() + STAMP_LEN;
             let mut frame = [&[1, 2, 3][..], &body, &[0; STAMP_LEN]].concat();
             stamp(length).write(&mut frame[3..], Sum::of(&body));
-            let read = Stamp::read(&frame).unwrap();
-            prop_assert_eq!((read.flow.get(), read.sequence.get()), (257, 3));
-            prop_assert!(read.is_intact(&frame));
+            let parsed = Stamp::read(&frame).unwrap();
+            prop_assert_eq!((parsed.flow.get(), parsed.sequence.get()), (257, 3));
+            prop_assert!(parsed.is_intact(&frame));
             frame[3 + at.index(length)] ^= bits;
             prop_assert!(!Stamp::read(&frame).unwrap().is_intact(&frame));
         }
@@ -131,9 +131,9 @@ mod tests {
 
     #[test]
     fn latency_is_computed_across_a_timestamp_wrap() {
-        let then = Instant((1 << 37) - 64);
-        let later = Instant(then.0 + 6400);
-        assert_eq!(later.since(then.to_stamp()), 6400);
-        assert_eq!(then.since(later.to_stamp()), 0);
+        let sent_at = Instant((1 << 37) - 64);
+        let received_at = Instant(sent_at.0 + 6400);
+        assert_eq!(received_at.since(sent_at.to_stamp()), 6400);
+        assert_eq!(sent_at.since(received_at.to_stamp()), 0);
     }
 }

@@ -103,9 +103,11 @@ impl Stream {
             return Err(StreamSpecError::NoSize);
         }
         let tunnel_addresses = spec.tunnel.iter().map(|tunnel| tunnel.addresses);
-        for [one, other] in tunnel_addresses.chain([[sources.address, destinations.address]]) {
-            if one.is_ipv4() != other.is_ipv4() {
-                return Err(StreamSpecError::Families(one, other));
+        for [source, destination] in
+            tunnel_addresses.chain([[sources.address, destinations.address]])
+        {
+            if source.is_ipv4() != destination.is_ipv4() {
+                return Err(StreamSpecError::Families(source, destination));
             }
         }
         let templates = spec.sizes.iter().map(|(size, _)| Template::new(&spec, *size));
@@ -168,8 +170,8 @@ impl Stream {
     pub fn train(&self) -> u32 {
         let [template] = &self.templates[..] else { return 0 };
         let is_plain = self.spec.transport == Transport::Udp && self.spec.tunnel.is_none();
-        let room = usize::from(u16::MAX) - template.payload;
-        let max_segments = room / (template.bytes.len() - template.payload);
+        let max_payload = usize::from(u16::MAX) - template.payload;
+        let max_segments = max_payload / (template.bytes.len() - template.payload);
         if is_plain { u32::try_from(max_segments).unwrap_or(0).min(MAX_GSO_SEGMENTS) } else { 0 }
     }
 
@@ -235,7 +237,7 @@ impl Stream {
         let Template { l3, l4, payload, pseudo, .. } = *template;
         let addresses = addresses(&frame[l3..l4]);
         let sum = pseudo.combine(Sum::of(addresses));
-        let bytes = u32::try_from(frame.len() - payload).unwrap_or(0);
+        let payload_len = u32::try_from(frame.len() - payload).unwrap_or(0);
         match self.spec.transport {
             Transport::Udp => {
                 at::<udp::Header>(frame, l4).source_port = source_port.into();
@@ -245,7 +247,7 @@ impl Stream {
             Transport::Tcp => {
                 let header: &mut tcp::Header = at(frame, l4);
                 header.source_port = source_port.into();
-                header.sequence_number = index.wrapping_mul(bytes).into();
+                header.sequence_number = index.wrapping_mul(payload_len).into();
                 header.flags = self.flags(index);
                 let sum = sum.combine(Sum::of(&frame[l4..payload]));
                 at::<tcp::Header>(frame, l4).checksum = sum.checksum();
@@ -331,10 +333,10 @@ mod tests {
 
     fn frames(spec: StreamSpec, count: usize) -> Vec<Vec<u8>> {
         let mut stream = Stream::new(spec, 7).unwrap();
-        let mut room = vec![0; stream.longest()];
+        let mut buffer = vec![0; stream.longest()];
         let mut next = || {
-            let length = stream.write(&mut room, Instant::now());
-            room[..length].to_vec()
+            let length = stream.write(&mut buffer, Instant::now());
+            buffer[..length].to_vec()
         };
         (0..count).map(|_| next()).collect()
     }
@@ -364,11 +366,11 @@ mod tests {
                 for spec in [&plain, &tagged] {
                     frames(spec.clone(), 257).iter().for_each(|frame| check(frame));
                 }
-                for outer in [false, true] {
-                    let tunnel = Some(tunnel(outer));
+                for is_outer_v6 in [false, true] {
+                    let tunnel = Some(tunnel(is_outer_v6));
                     for frame in frames(StreamSpec { tunnel, ..tagged.clone() }, 67) {
                         check(&frame);
-                        let overhead = if outer { 78 } else { 58 };
+                        let overhead = if is_outer_v6 { 78 } else { 58 };
                         check(&frame[overhead..]);
                     }
                 }
@@ -379,18 +381,18 @@ mod tests {
     #[test]
     fn gso_packet_segments_into_valid_frames() {
         for v6 in [false, true] {
-            let plain =
+            let udp_spec =
                 StreamSpec { sizes: vec![(101, 1.0)], tags: tags(), ..spec(v6, Transport::Udp) };
-            let mut stream = Stream::new(plain.clone(), 7).unwrap();
+            let mut stream = Stream::new(udp_spec.clone(), 7).unwrap();
             assert_eq!(stream.train(), 64);
-            let mut room = vec![0; usize::from(u16::MAX)];
-            let (length, offload) = stream.write_train(&mut room, Instant::now(), 7);
-            let segmentation = Segmentation::plan(&room[..length], offload).unwrap();
+            let mut buffer = vec![0; usize::from(u16::MAX)];
+            let (length, offload) = stream.write_train(&mut buffer, Instant::now(), 7);
+            let segmentation = Segmentation::plan(&buffer[..length], offload).unwrap();
             assert_eq!(segmentation.count(), 7);
             for sequence in 0..7 {
                 let mut frame = vec![0; segmentation.segment_len()];
                 segmentation
-                    .write(sequence, &room[..length], &mut frame, Finish::Complete)
+                    .write(sequence, &buffer[..length], &mut frame, Finish::Complete)
                     .unwrap();
                 check(&frame);
                 assert_eq!(Stamp::read(&frame).unwrap().sequence.get() as usize, sequence);
@@ -404,26 +406,26 @@ mod tests {
     fn tcp_connections_start_with_syn_and_end_with_fin() {
         let mut spec = spec(false, Transport::Tcp);
         (spec.flows.count, spec.flows.connection) = (1, Some(3));
-        let of = |frame: &Vec<u8>| {
+        let port_and_flags = |frame: &Vec<u8>| {
             let headers = PacketHeaders::from_ethernet_slice(frame).unwrap();
             let Some(TransportHeader::Tcp(tcp)) = headers.transport else { panic!("TCP") };
             (tcp.source_port, tcp.syn, tcp.fin)
         };
-        let found: Vec<_> = frames(spec, 6).iter().map(of).collect();
+        let segments: Vec<_> = frames(spec, 6).iter().map(port_and_flags).collect();
         let expected = [(1024, true, false), (1024, false, false), (1024, false, true)];
-        let next = expected.map(|(port, syn, fin)| (port + 1, syn, fin));
-        assert_eq!(found, [expected, next].concat());
+        let second_connection = expected.map(|(port, syn, fin)| (port + 1, syn, fin));
+        assert_eq!(segments, [expected, second_connection].concat());
     }
 
     #[test]
     fn the_smallest_frame_has_room_for_its_stamp() {
-        let with = |size| StreamSpec { sizes: vec![(size, 1.0)], ..spec(false, Transport::Udp) };
-        assert_eq!(frames(with(60), 1)[0].len(), 60);
-        let error = Stream::new(with(59), 7).unwrap_err();
+        let spec_of = |size| StreamSpec { sizes: vec![(size, 1.0)], ..spec(false, Transport::Udp) };
+        assert_eq!(frames(spec_of(60), 1)[0].len(), 60);
+        let error = Stream::new(spec_of(59), 7).unwrap_err();
         assert_eq!(error, StreamSpecError::TooShort { size: 59, least: 60 });
         let mixed = Stream::new(spec(false, Transport::Udp), 7).unwrap();
         assert!((500.0..565.0).contains(&mixed.mean_len()), "{}", mixed.mean_len());
-        let none = StreamSpec { sizes: vec![], ..with(60) };
-        assert_eq!(Stream::new(none, 7).unwrap_err(), StreamSpecError::NoSize);
+        let empty_spec = StreamSpec { sizes: vec![], ..spec_of(60) };
+        assert_eq!(Stream::new(empty_spec, 7).unwrap_err(), StreamSpecError::NoSize);
     }
 }

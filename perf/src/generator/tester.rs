@@ -113,8 +113,8 @@ impl Source {
     ) -> Option<Packet> {
         match self {
             Self::Stream(stream) => {
-                let room = stream.longest() * usize::try_from(count).unwrap_or(1);
-                let mut packet = Packet::with_room(pool, PORT, room).ok()?;
+                let capacity = stream.longest() * usize::try_from(count).unwrap_or(1);
+                let mut packet = Packet::with_room(pool, PORT, capacity).ok()?;
                 let Some(due) = pacer.next(now, count) else {
                     pool.give(packet.into_frame());
                     return None;
@@ -178,11 +178,11 @@ impl Plan {
 }
 
 impl Amount {
-    /// The number of frames that remain after `passed` time and `sent` frames.
+    /// The number of frames that remain after `elapsed` time and `sent` frames.
     #[inline(always)]
-    fn left(self, passed: Duration, sent: u64) -> u64 {
+    fn remaining(self, elapsed: Duration, sent: u64) -> u64 {
         match self {
-            Self::Time(time) if passed >= time => 0,
+            Self::Time(time) if elapsed >= time => 0,
             Self::Time(_) => u64::MAX,
             Self::Frames(count) => count.saturating_sub(sent),
         }
@@ -230,13 +230,13 @@ impl Tester {
             let now = Instant::now();
             longest_gap = longest_gap.max(now.0 - last.0);
             last = now;
-            let left = plan.amount.left(duration(now.0 - start.0), intended);
-            if left == 0 || self.source.is_over() {
+            let remaining = plan.amount.remaining(duration(now.0 - start.0), intended);
+            if remaining == 0 || self.source.is_over() {
                 break;
             }
-            let built = self.build_batch(&mut pacer, now, left);
-            intended += built;
-            sent += self.send(built);
+            let batch_len = self.build_batch(&mut pacer, now, remaining);
+            intended += batch_len;
+            sent += self.send(batch_len);
             self.receive();
         }
         let seconds = duration(last.0 - start.0).as_secs_f64();
@@ -251,7 +251,7 @@ impl Tester {
     /// The maximum number of frames in one GSO packet.
     fn max_gso_segments(&self) -> u64 {
         match (&self.source, self.ports.first()) {
-            (Source::Stream(stream), Some(out)) if out.capabilities().udp_gso => {
+            (Source::Stream(stream), Some(port)) if port.capabilities().udp_gso => {
                 stream.train().into()
             }
             _ => 1,
@@ -273,8 +273,8 @@ impl Tester {
 
     /// Transmits the batch of `built` frames, and returns how many the device accepted.
     fn send(&mut self, built: u64) -> u64 {
-        let Some(out) = self.ports.first_mut().filter(|_| built > 0) else { return 0 };
-        let refused = out.transmit(&mut self.pool, &mut self.batch);
+        let Some(port) = self.ports.first_mut().filter(|_| built > 0) else { return 0 };
+        let refused = port.transmit(&mut self.pool, &mut self.batch);
         built.saturating_sub((refused.full + refused.failed) * self.gso_segments)
     }
 
@@ -297,15 +297,15 @@ impl Tester {
 
     /// Receives the frames still in flight, until all have arrived or the drain timeout passes.
     fn drain(&mut self, sent: u64) {
-        let mut last = Instant::now();
+        let mut last_arrival = Instant::now();
         let timeout = to_cycles(self.drain_timeout);
         while self.sink.arrivals().received < sent {
             // The clock is read first, so that a delay of this thread cannot count as a loss.
             let (now, before) = (Instant::now(), self.sink.arrivals().received);
             self.receive();
             if self.sink.arrivals().received > before {
-                last = now;
-            } else if now.0 - last.0 >= timeout {
+                last_arrival = now;
+            } else if now.0 - last_arrival.0 >= timeout {
                 break;
             }
         }

@@ -44,26 +44,26 @@ impl Trials<'_> {
 
     fn run_plan(&mut self, plan: &Plan) -> Run {
         let worker = self.worker.clone();
-        let waited = || worker.as_ref().map_or(Duration::ZERO, Worker::waited);
-        let (started, before) = (Instant::now(), waited());
+        let queue_time = || worker.as_ref().map_or(Duration::ZERO, Worker::waited);
+        let (started, before) = (Instant::now(), queue_time());
         let mut run = self.bench.run(plan, self.cancel);
         // Divide by the elapsed time, not the runnable time: a worker that sleeps between frames waits briefly
         // at every wake-up.
-        let missed = (waited() - before).as_secs_f64() / started.elapsed().as_secs_f64();
-        run.conditions.share = run.conditions.share.min(1.0 - missed);
+        let wait_share = (queue_time() - before).as_secs_f64() / started.elapsed().as_secs_f64();
+        run.conditions.share = run.conditions.share.min(1.0 - wait_share);
         run
     }
 
     /// The longest back-to-back burst without loss, to within 10 %.
     pub fn longest_burst(&mut self) -> u64 {
-        let (mut survived, mut lost) = (1, MAX_BURST);
-        while lost > survived + survived / 10 + 1 {
-            let middle = survived.midpoint(lost);
+        let (mut low, mut high) = (1, MAX_BURST);
+        while high > low + low / 10 + 1 {
+            let middle = low.midpoint(high);
             let amount = Amount::Frames(middle);
             let run = self.run_plan(&Plan { rate: None, burst: middle, amount });
-            if run.lost() == 0 { survived = middle } else { lost = middle }
+            if run.lost() == 0 { low = middle } else { high = middle }
         }
-        survived
+        low
     }
 }
 
@@ -121,8 +121,8 @@ mod tests {
         };
         let budget = Duration::from_secs(10);
         let search = Search { goals: vec![goal], min_load: 1e3, max_load: 1e6, budget };
-        let found = search.run(&mut trials).unwrap()[0].expect("a thousand frames per second");
-        assert!(found.lower_bound >= 1e3 && found.conditional > 900.0, "{found:?}");
+        let result = search.run(&mut trials).unwrap()[0].expect("a thousand frames per second");
+        assert!(result.lower_bound >= 1e3 && result.conditional > 900.0, "{result:?}");
         assert!(trials.longest_burst() >= 1);
     }
 }

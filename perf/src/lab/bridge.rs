@@ -36,7 +36,7 @@ impl<'a> Member<'a> {
     ) -> Vec<Self> {
         let members = containers.into_iter().zip(addresses);
         members
-            .map(|(container, own)| Self { container, device, addresses: own.as_ref() })
+            .map(|(container, nets)| Self { container, device, addresses: nets.as_ref() })
             .collect()
     }
 }
@@ -105,10 +105,11 @@ pub(crate) fn partition(netlink: &mut Netlink, members: &[usize]) -> Result<(), 
         netlink.add_bridge(PARTITION_BRIDGE)?;
         set_up(netlink, PARTITION_BRIDGE)?;
     }
-    let (first, other) = (index_of(netlink, BRIDGE)?, index_of(netlink, PARTITION_BRIDGE)?);
+    let (main_bridge, second_bridge) =
+        (index_of(netlink, BRIDGE)?, index_of(netlink, PARTITION_BRIDGE)?);
     for member in 0.. {
         let Some(port) = netlink.link(&port_name(member))? else { break };
-        let bridge = if members.contains(&member) { other } else { first };
+        let bridge = if members.contains(&member) { second_bridge } else { main_bridge };
         netlink.set_master(port.index, Some(bridge))?;
     }
     Ok(())
@@ -129,13 +130,11 @@ pub(crate) fn address(
     Ok(())
 }
 
-/// Brings a device up.
 pub(crate) fn set_up(netlink: &mut Netlink, device: &str) -> Result<(), netlink::Error> {
     let index = index_of(netlink, device)?;
     netlink.set_up(index)
 }
 
-/// Adds a default route to a container.
 pub(super) fn add_default_route(
     container: &Container,
     device: &str,
@@ -225,15 +224,15 @@ mod tests {
         let transfer =
             tcp::bulk(&bridged.pair(SERVER_ADDRESSES[0]), &plan, &bridged.cancel).unwrap();
         assert!(transfer.seconds >= 0.1 && transfer.bits_per_second() > 1e6);
-        let largest = 9000 - 20 - 8;
-        let whole = ping::ping(
+        let max_payload = 9000 - 20 - 8;
+        let pings = ping::ping(
             bridged.containers[0].netns(),
             bridged.pair(SERVER_ADDRESSES[0]).address,
             1,
-            largest,
+            max_payload,
             &bridged.cancel,
         );
-        assert_eq!(whole.unwrap().received, 1);
+        assert_eq!(pings.unwrap().received, 1);
     }
 
     #[test]
@@ -256,13 +255,16 @@ mod tests {
         let bridged = BridgedPair::new(1500);
         let pair = bridged.pair(SERVER_ADDRESSES[0]);
         let plan = udp::Flow { interval: Duration::from_millis(1), payload: 67, time: SHORT_TEST };
-        let whole = udp::flow(&pair, &plan, &bridged.cancel).unwrap();
-        assert_eq!((whole.sent, whole.received, whole.out_of_order), (100, 100, 0));
-        assert!(whole.longest_gap_us > 0);
+        let intact_flow = udp::flow(&pair, &plan, &bridged.cancel).unwrap();
+        assert_eq!(
+            (intact_flow.sent, intact_flow.received, intact_flow.out_of_order),
+            (100, 100, 0)
+        );
+        assert!(intact_flow.longest_gap_us > 0);
         take_down(&bridged.containers[1]);
         // The far side's device is down, but its address still binds.
-        let none = udp::flow(&pair, &plan, &bridged.cancel).unwrap();
-        assert_eq!((none.sent, none.received), (100, 0));
+        let lost_flow = udp::flow(&pair, &plan, &bridged.cancel).unwrap();
+        assert_eq!((lost_flow.sent, lost_flow.received), (100, 0));
     }
 
     #[test]
@@ -280,12 +282,12 @@ mod tests {
             0
         );
         let plan = Bulk::throughput(1, SHORT_TEST);
-        let failed = tcp::bulk(&pair, &plan, &bridged.cancel).unwrap_err();
-        assert!(failed.to_string().starts_with("cannot connect to 192.0.2.12:"), "{failed}");
+        let error = tcp::bulk(&pair, &plan, &bridged.cancel).unwrap_err();
+        assert!(error.to_string().starts_with("cannot connect to 192.0.2.12:"), "{error}");
     }
 
     /// Starts a transfer, calls `disturb` once data flows, and returns the transfer's error.
-    fn disturbed(bridged: &BridgedPair, disturb: impl FnOnce()) -> traffic::Error {
+    fn transfer_error(bridged: &BridgedPair, disturb: impl FnOnce()) -> traffic::Error {
         let pair = bridged.pair(SERVER_ADDRESSES[1]);
         let plan = Bulk::throughput(1, Duration::from_secs(60));
         thread::scope(|scope| {
@@ -309,19 +311,19 @@ mod tests {
     #[test]
     fn link_down_during_a_transfer_is_reported_as_a_stall() {
         let bridged = BridgedPair::new(1500);
-        let ended = disturbed(&bridged, || take_down(&bridged.containers[1]));
-        assert!(matches!(ended, traffic::Error::Stalled { bytes, .. } if bytes > 0), "{ended}");
+        let error = transfer_error(&bridged, || take_down(&bridged.containers[1]));
+        assert!(matches!(error, traffic::Error::Stalled { bytes, .. } if bytes > 0), "{error}");
     }
 
     #[test]
     fn cancelling_ends_a_transfer_at_once() {
         let bridged = BridgedPair::new(1500);
         let mut cancelled_at = None;
-        let ended = disturbed(&bridged, || {
+        let error = transfer_error(&bridged, || {
             bridged.cancel.cancel();
             cancelled_at = Some(Instant::now());
         });
-        assert!(matches!(ended, traffic::Error::Cancelled), "{ended}");
+        assert!(matches!(error, traffic::Error::Cancelled), "{error}");
         assert!(cancelled_at.unwrap().elapsed() < traffic::STALL);
     }
 }

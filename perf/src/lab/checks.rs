@@ -103,12 +103,12 @@ impl Checks {
         pair: &Pair<'_>,
     ) -> Result<Row, Error> {
         self.begin(&check);
-        let both = [Direction::ClientSends, Direction::ServerSends].map(|direction| {
+        let results = [Direction::ClientSends, Direction::ServerSends].map(|direction| {
             let amount = Amount::BytesPerStream(INTACT_BYTES / streams as u64 + ODD_BYTES);
             let plan = Bulk { streams, amount, direction, verify: Some(7) };
             Ok(tcp::bulk(pair, &plan, &self.cancel)?.checksum_errors())
         });
-        match both.into_iter().sum::<Result<u64, Error>>() {
+        match results.into_iter().sum::<Result<u64, Error>>() {
             Ok(0) => Ok(Row::plain(check, true, "")),
             Ok(errors) => Ok(Row::plain(check, false, format!("{errors} checksum errors"))),
             Err(error) => failed(check, error),
@@ -156,15 +156,15 @@ fn measure_interleaved<Side>(
     sides: &mut [Side; 2],
     mut measure: impl FnMut(&mut Side) -> Result<Sample, Error>,
 ) -> Result<[Series; 2], Error> {
-    let mut all = [Series::default(), Series::default()];
+    let mut both_series = [Series::default(), Series::default()];
     for _ in 0..repeats {
-        for (series, side) in all.iter_mut().zip(sides.iter_mut()) {
+        for (series, side) in both_series.iter_mut().zip(sides.iter_mut()) {
             let meter = Meter::start(None);
             let sample = measure(side)?;
             series.add(sample, meter.read().busy_seconds);
         }
     }
-    Ok(all)
+    Ok(both_series)
 }
 
 /// The repeats of one side.
@@ -184,7 +184,7 @@ impl Series {
     pub(super) fn compared_with(&self, peer: &Self, unit: Unit, row: Row) -> Row {
         let pairs = self.samples.iter().zip(&peer.samples);
         Row {
-            ratio: Spread::of(pairs.map(|(own, other)| own.value / other.value)),
+            ratio: Spread::of(pairs.map(|(heddle, baseline)| heddle.value / baseline.value)),
             heddle: self.figure(unit),
             peer: peer.figure(unit),
             ..row
@@ -210,8 +210,8 @@ impl Series {
     fn note(&self, peer: &Self) -> String {
         match (self.retransmissions(), peer.retransmissions()) {
             (0, 0) => String::new(),
-            (heddle_result, baseline_result) => {
-                format!("{heddle_result} / {baseline_result} retransmissions")
+            (heddle, baseline) => {
+                format!("{heddle} / {baseline} retransmissions")
             }
         }
     }
@@ -263,18 +263,13 @@ mod tests {
     #[test]
     fn heddle_and_baseline_are_measured_alternately() {
         let mut order = Vec::new();
-        let [heddle_result, baseline_result] =
-            measure_interleaved(2, &mut [3.0, 2.0], |&mut value| {
-                order.push(value);
-                Ok(Sample { value, ..Sample::default() })
-            })
-            .unwrap();
+        let [heddle, baseline] = measure_interleaved(2, &mut [3.0, 2.0], |&mut value| {
+            order.push(value);
+            Ok(Sample { value, ..Sample::default() })
+        })
+        .unwrap();
         assert_eq!(order, [3.0, 2.0, 3.0, 2.0]);
-        let row = heddle_result.compared_with(
-            &baseline_result,
-            Unit::PerSecond,
-            Row::plain("", true, ""),
-        );
+        let row = heddle.compared_with(&baseline, Unit::PerSecond, Row::plain("", true, ""));
         assert!((row.ratio.unwrap().low - 1.5).abs() < 1e-9);
     }
 }

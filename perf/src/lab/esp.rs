@@ -19,13 +19,13 @@ const MTU: u32 = 1408;
 /// # Errors
 /// [`Error::Command`] if the kernel has no ESP; [`Error::Netlink`].
 pub(crate) fn enable(topology: &Topology) -> Result<(), Error> {
-    let [one, other] = [0, 1].map(|host| topology.plan().host_address(host));
-    for (host, local, remote) in [(0, one, other), (1, other, one)] {
+    let [first_ip, second_ip] = [0, 1].map(|host| topology.plan().host_address(host));
+    for (host, local, remote) in [(0, first_ip, second_ip), (1, second_ip, first_ip)] {
         let netns = topology.host(host).netns();
         let run = |words: Vec<String>| {
             netns.run(|| process::run(Command::new("ip").arg("xfrm").args(words)))?
         };
-        for (from, to, spi) in [(one, other, 0x1001), (other, one, 0x1002)] {
+        for (from, to, spi) in [(first_ip, second_ip, 0x1001), (second_ip, first_ip, 0x1002)] {
             run(association(from, to, spi))?;
         }
         run(policy(local, remote, "out", topology.plan().port))?;

@@ -41,9 +41,9 @@ impl Lab {
             return Err(Error::NeedsRoot);
         }
         remove_leftovers();
-        let own = Identity::own().ok_or(Error::NoProc)?;
+        let owner = Identity::own().ok_or(Error::NoProc)?;
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let prefix = format!("{PREFIX}-{}-{}-{number}", own.pid, own.start);
+        let prefix = format!("{PREFIX}-{}-{}-{number}", owner.pid, owner.start);
         let directory = std::env::temp_dir().join(&prefix);
         fs::create_dir(&directory).map_err(|e| Error::file("create", &directory, e))?;
         Ok(Self { prefix, directory, cancel })
@@ -136,8 +136,8 @@ impl Container {
         let deadline = Instant::now() + within;
         loop {
             cancel.check()?;
-            let found = self.netlink(|netlink| netlink.link(device))?;
-            match found.filter(|link| link.running && link.carrier) {
+            let link = self.netlink(|netlink| netlink.link(device))?;
+            match link.filter(|link| link.running && link.carrier) {
                 Some(link) => return Ok(link),
                 None if Instant::now() > deadline => {
                     let (container, device) = (self.name.clone(), device.to_owned());
@@ -185,24 +185,26 @@ fn remove(prefix: &str, directory: &Path) {
     for name in names_in(directory) {
         kill_recorded(directory, &name);
     }
-    let start = format!("{prefix}-");
-    for name in names_in(Path::new(netns::RUN_DIR)).iter().filter(|name| name.starts_with(&start)) {
+    let name_prefix = format!("{prefix}-");
+    for name in
+        names_in(Path::new(netns::RUN_DIR)).iter().filter(|name| name.starts_with(&name_prefix))
+    {
         let _ = Netns::remove(name);
     }
-    let pinned = Path::new(xdp::MOUNT_POINT).join(xdp::OURS);
-    for name in names_in(&pinned).iter().filter(|name| name.starts_with(&start)) {
-        let _ = fs::remove_dir_all(pinned.join(name));
+    let pin_directory = Path::new(xdp::MOUNT_POINT).join(xdp::OURS);
+    for name in names_in(&pin_directory).iter().filter(|name| name.starts_with(&name_prefix)) {
+        let _ = fs::remove_dir_all(pin_directory.join(name));
     }
     let _ = fs::remove_dir_all(directory);
 }
 
 /// Kills the process recorded in `PID.pid`, unless its pid has been reused.
 fn kill_recorded(directory: &Path, file: &str) {
-    let recorded = file.strip_suffix(".pid").and_then(|pid| pid.parse().ok()).and_then(|pid| {
+    let process = file.strip_suffix(".pid").and_then(|pid| pid.parse().ok()).and_then(|pid| {
         let start = fs::read_to_string(directory.join(file)).ok()?.parse().ok()?;
         Some(Identity { pid, start })
     });
-    let Some(identity) = recorded.filter(|identity| identity.is_alive()) else { return };
+    let Some(identity) = process.filter(|identity| identity.is_alive()) else { return };
     if let Some(pid) = i32::try_from(identity.pid).ok().and_then(Pid::from_raw) {
         let _ = kill_process(pid, Signal::KILL);
     }
@@ -251,11 +253,12 @@ mod tests {
     #[test]
     fn only_leftovers_of_a_dead_process_are_removed() {
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
-        let dead = Identity::of(child.id()).unwrap();
-        let prefix = format!("{PREFIX}-{}-{}-0", dead.pid, dead.start);
-        let (ours, other) = (format!("{prefix}-web-1"), format!("hdlx-{}", std::process::id()));
-        Netns::create(&ours).unwrap();
-        Netns::create(&other).unwrap();
+        let owner = Identity::of(child.id()).unwrap();
+        let prefix = format!("{PREFIX}-{}-{}-0", owner.pid, owner.start);
+        let (lab_netns, other_netns) =
+            (format!("{prefix}-web-1"), format!("hdlx-{}", std::process::id()));
+        Netns::create(&lab_netns).unwrap();
+        Netns::create(&other_netns).unwrap();
         let directory = std::env::temp_dir().join(&prefix);
         fs::create_dir(&directory).unwrap();
         let mut orphan = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
@@ -267,11 +270,11 @@ mod tests {
         child.wait().unwrap();
 
         remove_leftovers();
-        let ended = orphan.wait().unwrap();
-        let kept = netns::identity_of(&other);
-        Netns::remove(&other).unwrap();
-        assert!(!ended.success() && !directory.exists());
-        assert!(netns::identity_of(&ours).is_err() && kept.is_ok());
+        let status = orphan.wait().unwrap();
+        let other_identity = netns::identity_of(&other_netns);
+        Netns::remove(&other_netns).unwrap();
+        assert!(!status.success() && !directory.exists());
+        assert!(netns::identity_of(&lab_netns).is_err() && other_identity.is_ok());
     }
 
     #[test]

@@ -325,10 +325,10 @@ mod tests {
 
     /// The directory of the lab that has a container of this name.
     fn directory_of(container: &str) -> Option<PathBuf> {
-        let own = format!("hdl-{}-", std::process::id());
+        let prefix = format!("hdl-{}-", std::process::id());
         let mut names = fs::read_dir(netns::RUN_DIR).ok()?.flatten();
         let mut names = names.by_ref().filter_map(|entry| entry.file_name().into_string().ok());
-        let name = names.find(|name| name.starts_with(&own) && name.ends_with(container))?;
+        let name = names.find(|name| name.starts_with(&prefix) && name.ends_with(container))?;
         Some(std::env::temp_dir().join(name.strip_suffix(container)?.trim_end_matches('-')))
     }
 
@@ -366,9 +366,9 @@ mod tests {
     #[test]
     fn scenario_names_parse_and_an_unknown_one_lists_the_choices() {
         assert!(Scenario::NAMES.iter().all(|name| name.parse::<Scenario>().is_ok()));
-        let unknown = "brigde".parse::<Scenario>().unwrap_err();
+        let error = "brigde".parse::<Scenario>().unwrap_err();
         assert_eq!(
-            unknown.to_string(),
+            error.to_string(),
             "`brigde` is not a scenario: expected one of bridge, ports, overlay, secure, services, \
              cluster"
         );

@@ -42,9 +42,9 @@ impl Network {
 
     /// A container's addresses with their prefix lengths.
     pub(crate) fn addresses(&self, member: u8) -> [IpNet; 2] {
-        let [four, six] = self.member_ips(member);
+        let [ipv4, ipv6] = self.member_ips(member);
         // Both lengths are in range.
-        [(four, 24), (six, 64)].map(|(address, length)| IpNet::new_assert(address, length))
+        [(ipv4, 24), (ipv6, 64)].map(|(address, length)| IpNet::new_assert(address, length))
     }
 
     /// The subnets as a TOML array.
@@ -63,8 +63,8 @@ impl Network {
     }
 
     fn hosts(&self, host: u8) -> [IpAddr; 2] {
-        let six = [0xfd00, 0x200, self.number.into(), 0, 0, 0, 0, u16::from(host)];
-        [IpAddr::from([10, 200, self.number, host]), IpAddr::from(six)]
+        let ipv6 = [0xfd00, 0x200, self.number.into(), 0, 0, 0, 0, u16::from(host)];
+        [IpAddr::from([10, 200, self.number, host]), IpAddr::from(ipv6)]
     }
 }
 
@@ -120,10 +120,10 @@ pub(crate) fn host_table(lab: &Lab, host: &Container, cores: &[usize]) -> String
 
 /// The `[[port]]` table of a container.
 pub(crate) fn port(network: &Network, kind: Kind, member: u8, container: &Container) -> String {
-    let [four, six] = network.addresses(member);
+    let [ipv4, ipv6] = network.addresses(member);
     format!(
         "\n[[port]]\nnetwork = \"{}\"\nname = \"{}\"\n{}\nnetns = \"{}\"\n\
-         device = \"{DEVICE}\"\naddress = [\"{four}\", \"{six}\"]\n",
+         device = \"{DEVICE}\"\naddress = [\"{ipv4}\", \"{ipv6}\"]\n",
         network.name,
         container.name(),
         kind.keys(),

@@ -109,9 +109,9 @@ impl Topology {
     /// Adds the peers' fingerprints to every host's configuration, and enables encryption.
     fn exchange_fingerprints(&mut self, heddle: &Path) -> Result<(), Error> {
         let fingerprint = |node: &TopologyHost| {
-            let shown = query::topic(heddle, &node.api, "keys")?;
-            let fingerprint = shown["fingerprint"].as_str().map(ToOwned::to_owned);
-            fingerprint.ok_or_else(|| Error::Shown(shown.to_string()))
+            let report = query::topic(heddle, &node.api, "keys")?;
+            let fingerprint = report["fingerprint"].as_str().map(ToOwned::to_owned);
+            fingerprint.ok_or_else(|| Error::Shown(report.to_string()))
         };
         self.fingerprints = self.nodes.iter().map(fingerprint).collect::<Result<_, Error>>()?;
         self.replan(self.plan.clone())
@@ -216,12 +216,12 @@ impl Topology {
         self.replan(plan)
     }
 
-    /// Sets up kernel VXLAN on a host.
     fn set_up_kernel_host(&self, lab: &Lab, host: usize) -> Result<(), Error> {
         let Plan { underlay, port, .. } = self.plan;
-        let own: Vec<_> = self.plan.members_of(host).collect();
-        let addresses: Vec<_> = own.iter().map(|&member| self.plan.prefixes(member)).collect();
-        let containers = own.iter().map(|&member| &self.containers[member]);
+        let local_members: Vec<_> = self.plan.members_of(host).collect();
+        let addresses: Vec<_> =
+            local_members.iter().map(|&member| self.plan.prefixes(member)).collect();
+        let containers = local_members.iter().map(|&member| &self.containers[member]);
         let members = Member::all(containers, DEVICE, &addresses);
         let remote_macs = self.plan.places.iter().enumerate().filter(|(_, place)| **place != host);
         let tunnels = Tunnels {
@@ -235,7 +235,7 @@ impl Topology {
                 .collect(),
         };
         vxlan::set_up(lab, &self.nodes[host].host, &members, &tunnels)?;
-        for member in own {
+        for member in local_members {
             self.containers[member].netlink(|netlink| {
                 let index = index_of(netlink, DEVICE)?;
                 netlink.set_mac(index, self.plan.mac(member))
@@ -283,31 +283,31 @@ mod tests {
     use crate::lab::underlay::Underlay;
 
     /// Starts a topology of kernel VXLAN hosts.
-    fn kernel(underlay: Underlay, hosts: usize) -> (Topology, Lab) {
+    fn kernel_topology(underlay: Underlay, hosts: usize) -> (Topology, Lab) {
         let lab = Lab::new(Cancel::new()).unwrap();
         let plan =
             (0..hosts).fold(Plan::new("", underlay), |plan, _| plan.host(HostKind::Kernel, 1));
         (Topology::start(&lab, Path::new("/nonexistent"), plan).unwrap(), lab)
     }
 
-    /// Whether pings succeed in both families with packets of the inner MTU minus `less`.
-    fn echoes(topology: &Topology, cancel: &Cancel, [from, to]: [usize; 2], less: u32) -> bool {
-        let mtu = usize::try_from(topology.plan.underlay.inner_mtu() - less).unwrap();
-        let exact = |family: Family, headers: usize| {
+    /// Whether pings succeed in both families with packets of the inner MTU minus `margin`.
+    fn echoes(topology: &Topology, cancel: &Cancel, [from, to]: [usize; 2], margin: u32) -> bool {
+        let mtu = usize::try_from(topology.plan.underlay.inner_mtu() - margin).unwrap();
+        let succeeds = |family: Family, headers: usize| {
             let pair = topology.pair(from, to, family);
             let pings = ping(pair.client, pair.address, 5, mtu - headers, cancel).unwrap();
             println!("{family:?}: {pings:?}");
             pings.received > 0
         };
-        exact(Family::V4, 28) && exact(Family::V6, 48)
+        succeeds(Family::V4, 28) && succeeds(Family::V6, 48)
     }
 
     fn transfer(topology: &Topology, cancel: &Cancel, family: Family) {
         let amount = Amount::BytesPerStream((1 << 20) + 257);
         for direction in [Direction::ClientSends, Direction::ServerSends] {
             let plan = Bulk { streams: 3, amount, direction, verify: Some(1) };
-            let done = tcp::bulk(&topology.pair(0, 1, family), &plan, cancel).unwrap();
-            assert_eq!(done.checksum_errors(), 0);
+            let result = tcp::bulk(&topology.pair(0, 1, family), &plan, cancel).unwrap();
+            assert_eq!(result.checksum_errors(), 0);
         }
     }
 
@@ -315,7 +315,7 @@ mod tests {
     fn kernel_vxlan_hosts_exchange_full_size_pings_and_tcp() {
         for (family, mtu) in [(Family::V4, 1500), (Family::V6, 9000)] {
             let underlay = Underlay { family, mtu, ..Underlay::default() };
-            let (topology, lab) = kernel(underlay, 2);
+            let (topology, lab) = kernel_topology(underlay, 2);
             assert!(echoes(&topology, lab.cancel(), [0, 1], 0), "{family:?}");
             transfer(&topology, lab.cancel(), Family::V4);
             transfer(&topology, lab.cancel(), Family::V6);
@@ -325,7 +325,7 @@ mod tests {
     #[test]
     fn three_hosts_reach_each_other_over_a_bridged_underlay() {
         for family in Family::BOTH {
-            let (topology, lab) = kernel(Underlay { family, ..Underlay::default() }, 3);
+            let (topology, lab) = kernel_topology(Underlay { family, ..Underlay::default() }, 3);
             for pair in [[0, 1], [1, 2], [2, 0]] {
                 assert!(echoes(&topology, lab.cancel(), pair, 0), "{pair:?}");
             }
@@ -336,7 +336,7 @@ mod tests {
     fn routed_underlay_drops_packets_above_the_path_mtu() {
         for family in Family::BOTH {
             let (topology, lab) =
-                kernel(Underlay { family, routed: true, ..Underlay::default() }, 2);
+                kernel_topology(Underlay { family, routed: true, ..Underlay::default() }, 2);
             assert!(echoes(&topology, lab.cancel(), [0, 1], 0));
             topology.wire().set_path_mtu(1, 1400).unwrap();
             assert!(echoes(&topology, lab.cancel(), [0, 1], 100));

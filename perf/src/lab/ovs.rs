@@ -28,28 +28,26 @@ impl Ovs {
     pub fn start(lab: &Lab, container: &Container, columns: &[&str]) -> Result<Self, Error> {
         let directory = lab.directory().join(format!("{}.ovs", container.name()));
         std::fs::create_dir(&directory).map_err(|e| Error::file("create", &directory, e))?;
-        let mut this = Self { directory, daemons: Vec::new() };
-        this.run("ovsdb-tool", &["create", &this.file("conf.db"), SCHEMA])?;
-        let (remote, control) = (format!("--remote=p{}", this.database()), this.control("db"));
-        let database = this.file("conf.db");
+        let mut ovs = Self { directory, daemons: Vec::new() };
+        ovs.run("ovsdb-tool", &["create", &ovs.file("conf.db"), SCHEMA])?;
+        let (remote, control) = (format!("--remote=p{}", ovs.database()), ovs.control("db"));
+        let database = ovs.file("conf.db");
         let arguments = [&*database, &remote, &control];
         let server =
-            Daemon::spawn(lab, container.netns(), this.command("ovsdb-server", &arguments))?;
-        this.daemons.push_mut(server).wait_for(&this.directory.join("db.sock"))?;
-        this.configure(&["--no-wait", "init"])?;
+            Daemon::spawn(lab, container.netns(), ovs.command("ovsdb-server", &arguments))?;
+        ovs.daemons.push_mut(server).wait_for(&ovs.directory.join("db.sock"))?;
+        ovs.configure(&["--no-wait", "init"])?;
         let enable_tso = "other_config:userspace-tso-enable=true";
-        this.configure(
-            &[&["--no-wait", "set", "Open_vSwitch", ".", enable_tso], columns].concat(),
-        )?;
-        let (database, control) = (this.database(), this.control("switch"));
+        ovs.configure(&[&["--no-wait", "set", "Open_vSwitch", ".", enable_tso], columns].concat())?;
+        let (database, control) = (ovs.database(), ovs.control("switch"));
         let arguments = [&*database, &control, "--disable-system"];
-        this.daemons.push(Daemon::spawn(
+        ovs.daemons.push(Daemon::spawn(
             lab,
             container.netns(),
-            this.command("ovs-vswitchd", &arguments),
+            ovs.command("ovs-vswitchd", &arguments),
         )?);
-        this.configure(&["add-br", "br0", "--", "set", "bridge", "br0", "datapath_type=netdev"])?;
-        Ok(this)
+        ovs.configure(&["add-br", "br0", "--", "set", "bridge", "br0", "datapath_type=netdev"])?;
+        Ok(ovs)
     }
 
     /// The process id of the switch.
@@ -58,12 +56,9 @@ impl Ovs {
     }
 
     /// Adds a device of the namespace as a port, with these port columns, such as `tag=10`.
-    ///
-    /// # Errors
-    /// [`Error::Command`] if Open vSwitch refuses.
     pub fn plug(&self, device: &str, columns: &[&str]) -> Result<(), Error> {
-        let add = ["add-port", "br0", device].into_iter();
-        self.configure(&add.chain(columns.iter().copied()).collect::<Vec<_>>())
+        let arguments = ["add-port", "br0", device].into_iter();
+        self.configure(&arguments.chain(columns.iter().copied()).collect::<Vec<_>>())
     }
 
     /// Creates a container whose [`DEVICE`] is attached to a new port `name` with these columns. `container` is
@@ -118,8 +113,8 @@ impl Ovs {
         format!("unix:{}", self.file("db.sock"))
     }
 
-    fn control(&self, of: &str) -> String {
-        format!("--unixctl={}", self.file(&format!("{of}.ctl")))
+    fn control(&self, daemon: &str) -> String {
+        format!("--unixctl={}", self.file(&format!("{daemon}.ctl")))
     }
 
     fn file(&self, name: &str) -> String {

@@ -36,9 +36,6 @@ impl Identity {
 }
 
 /// Runs a program and waits for it to exit.
-///
-/// # Errors
-/// [`Error::Command`] if it can't be started, or fails.
 pub fn run(command: &mut Command) -> Result<(), Error> {
     output(command).map(drop)
 }

@@ -19,8 +19,8 @@ pub(crate) fn topic(heddle: &Path, api: &Path, topic: &str) -> Result<Value, Err
     command.arg("--api").arg(api).args(["show", topic, "--json"]);
     let output = command.output().map_err(|e| Error::file("run", heddle, e))?;
     let text = String::from_utf8_lossy(&output.stdout);
-    let unreadable = || Error::Shown(format!("{text}{}", String::from_utf8_lossy(&output.stderr)));
-    serde_json::from_str(&text).map_err(|_| unreadable())
+    let parse_error = || Error::Shown(format!("{text}{}", String::from_utf8_lossy(&output.stderr)));
+    serde_json::from_str(&text).map_err(|_| parse_error())
 }
 
 /// Sends a POST request to the API, and returns the HTTP status code and the body of the response.
@@ -67,9 +67,9 @@ fn exchange(api: &Path, request: &str, timeout: Duration) -> io::Result<String> 
 }
 
 /// The I/O mode of the port whose field `key` equals `value`, or the reason why it is not served.
-pub(super) fn mode(shown: &Value, key: &str, value: &str) -> String {
-    let ports = shown["ports"].as_array().map_or(&[][..], Vec::as_slice);
-    let Some(port) = ports.iter().find(|found| found[key] == value) else {
+pub(super) fn mode(report: &Value, key: &str, value: &str) -> String {
+    let ports = report["ports"].as_array().map_or(&[][..], Vec::as_slice);
+    let Some(port) = ports.iter().find(|entry| entry[key] == value) else {
         return "no such port".to_owned();
     };
     let mode = ["reason", "io", "kind"].iter().find_map(|&key| port[key].as_str());
@@ -82,14 +82,14 @@ mod tests {
 
     #[test]
     fn port_modes_are_read_from_show_ports() {
-        let shown = serde_json::json!({ "ports": [
+        let report = serde_json::json!({ "ports": [
             { "name": "a", "kind": "tap", "io": null, "reason": null },
             { "name": "b", "kind": "veth", "io": "af_packet", "reason": null },
             { "name": "c", "kind": "veth", "io": "af_xdp", "reason": "no memory" },
             { "name": "d", "kind": "underlay", "io": "udp", "reason": null },
         ]});
-        let modes = ["a", "b", "c", "e"].map(|port| mode(&shown, "name", port));
+        let modes = ["a", "b", "c", "e"].map(|port| mode(&report, "name", port));
         assert_eq!(modes, ["tap", "af_packet", "no memory", "no such port"]);
-        assert_eq!(mode(&shown, "kind", "underlay"), "udp");
+        assert_eq!(mode(&report, "kind", "underlay"), "udp");
     }
 }

@@ -121,8 +121,8 @@ impl Row {
     }
 
     fn cpu(&self) -> String {
-        let of = |figure: &Option<Figure>| figure.and_then(|f| f.cpu_seconds_per_gigabit);
-        match (of(&self.heddle), of(&self.peer)) {
+        let cost_of = |figure: &Option<Figure>| figure.and_then(|f| f.cpu_seconds_per_gigabit);
+        match (cost_of(&self.heddle), cost_of(&self.peer)) {
             (None, None) => String::new(),
             (heddle, peer) => {
                 let text = |cpu: Option<f64>| cpu.map_or("-".to_owned(), |cpu| format!("{cpu:.3}"));
@@ -198,23 +198,23 @@ mod tests {
             cpu_seconds_per_gigabit: Some(0.0625),
             retransmissions: Some(0),
         };
-        let measured = Row {
+        let tcp_row = Row {
             heddle: Some(figure),
             peer: Some(figure),
             ratio: Some(Spread { median: 1.0, low: 1.0, high: 1.0 }),
             ..Row::plain("TCP", true, "")
         };
         let machine = Machine { kernel: "6.18".to_owned(), cores: 2, load: Some(0.5) };
-        let rows = vec![measured, Row::plain("isolation, long name", false, "got through")];
+        let rows = vec![tcp_row, Row::plain("isolation, long name", false, "got through")];
         let report =
             Report { scenario: "bridge", peer: BRIDGE, machine, rows, seconds: 3.0, kept: vec![] };
         assert!(!report.passed());
         let text = report.to_string();
         let lines: Vec<&str> = text.lines().collect();
-        let at = |line: &str, word: &str| line.find(word).unwrap();
-        assert_eq!(at(lines[0], "result"), at(lines[1], "ok"));
-        assert_eq!(at(lines[0], "heddle"), at(lines[1], "15.25 (15.00-15.50)"));
-        assert_eq!(at(lines[0], "note"), at(lines[2], "got through"));
+        let column_of = |line: &str, word: &str| line.find(word).unwrap();
+        assert_eq!(column_of(lines[0], "result"), column_of(lines[1], "ok"));
+        assert_eq!(column_of(lines[0], "heddle"), column_of(lines[1], "15.25 (15.00-15.50)"));
+        assert_eq!(column_of(lines[0], "note"), column_of(lines[2], "got through"));
         assert!(lines[1].contains("Gbit/s  1.00 ") && lines[1].contains("0.062 / 0.062"));
         assert!(text.contains("2 checks, 1 failed, in 3.0 s (Linux 6.18, 2 cores, load 0.50"));
         let json = serde_json::to_value(&report).unwrap();

@@ -98,8 +98,8 @@ impl Bridge {
         heddle: fn(&Topology) -> &Container,
         bridge: Option<fn(&Topology) -> &Container>,
     ) -> Result<(), Error> {
-        let pair = |of: fn(&Topology) -> &Container| {
-            let client = of(&self.topology).netns();
+        let pair = |select: fn(&Topology) -> &Container| {
+            let client = select(&self.topology).netns();
             Pair { client, server: client, address }
         };
         let row = self.checks.ping(check, 56, &pair(heddle), bridge.map(pair).as_ref())?;
@@ -108,13 +108,13 @@ impl Bridge {
 
     /// Checks that ARP resolved the neighbour's address to its device's MAC address.
     fn arp(&mut self) -> Result<(), Error> {
-        let [near, far] = &self.topology.web;
-        let device = far.netlink(|netlink| netlink.link(DEVICE))?;
-        let expected = device.map_or(String::new(), |link| link.mac.to_string());
+        let [client, server] = &self.topology.web;
+        let device = server.netlink(|netlink| netlink.link(DEVICE))?;
+        let device_mac = device.map_or(String::new(), |link| link.mac.to_string());
         let address = WEB.member_ips(1)[0];
-        let found = near.arp_entry(address)?.unwrap_or_else(|| "nothing".to_owned());
-        let note = format!("{address} is at {found}");
-        self.record(Row::plain("ARP resolves the neighbour", found == expected, note))
+        let resolved_mac = client.arp_entry(address)?.unwrap_or_else(|| "nothing".to_owned());
+        let note = format!("{address} is at {resolved_mac}");
+        self.record(Row::plain("ARP resolves the neighbour", resolved_mac == device_mac, note))
     }
 
     fn tcp_integrity(&mut self) -> Result<(), Error> {
@@ -158,12 +158,12 @@ impl Bridge {
             let outbound = Pair { client: web.netns(), server: db.netns(), address };
             let address = WEB.member_ips(0)[family];
             let inbound = Pair { client: db.netns(), server: web.netns(), address };
-            let connected = |pair: &Pair<'_>| -> Result<bool, traffic::Error> {
+            let connects = |pair: &Pair<'_>| -> Result<bool, traffic::Error> {
                 let replies =
                     ping::ping(pair.client, pair.address, 1, 56, &self.checks.cancel)?.received;
                 Ok(tcp::reaches(pair, ISOLATION_TIME)? || replies > 0)
             };
-            let row = match connected(&outbound).and_then(|one| Ok((one, connected(&inbound)?))) {
+            let row = match connects(&outbound).and_then(|leaks| Ok((leaks, connects(&inbound)?))) {
                 Ok((false, false)) => Row::plain(check, true, "no TCP connection, no ping reply"),
                 Ok(_) => Row::plain(check, false, "a packet got through"),
                 Err(error) => failed(check, error)?,

@@ -30,7 +30,7 @@ const STEADY_HOSTS: [usize; 3] = [1, 2, 3];
 const ISOLATED_HOSTS: [usize; 2] = [2, 3];
 const NETWORK: &str = "app";
 const SERVICE: &str = "web";
-const PORT: u16 = 80;
+const SERVICE_PORT: u16 = 80;
 /// The API's HTTP status for a request that the managers did not answer.
 const SERVICE_UNAVAILABLE: u16 = 503;
 
@@ -174,8 +174,8 @@ impl<'l> Cluster<'l> {
     /// Whether every host reports all members and three voters.
     fn has_full_membership(&self) -> Result<bool, Error> {
         for host in &self.hosts {
-            let shown = query::topic(&self.heddle, &network::api(self.lab, host), "cluster")?;
-            let members = shown["members"].as_array().map_or(&[][..], Vec::as_slice);
+            let report = query::topic(&self.heddle, &network::api(self.lab, host), "cluster")?;
+            let members = report["members"].as_array().map_or(&[][..], Vec::as_slice);
             let voters = members.iter().filter(|member| member["decides"] == true).count();
             if (members.len(), voters) != (HOSTS, MANAGERS) {
                 return Ok(false);
@@ -187,8 +187,8 @@ impl<'l> Cluster<'l> {
     /// Whether a host reports at least half of the voting managers as dead.
     fn lacks_majority(&self, host: usize) -> Result<bool, Error> {
         let api = network::api(self.lab, &self.hosts[host]);
-        let shown = query::topic(&self.heddle, &api, "cluster")?;
-        let members = shown["members"].as_array().into_iter().flatten();
+        let report = query::topic(&self.heddle, &api, "cluster")?;
+        let members = report["members"].as_array().into_iter().flatten();
         let dead = members.filter(|member| member["decides"] == true && member["state"] == "dead");
         Ok(2 * dead.count() >= MANAGERS)
     }
@@ -200,12 +200,12 @@ impl<'l> Cluster<'l> {
         let container = self.lab.container(&name)?;
         let netns = container.netns_name().to_owned();
         self.containers.push(container);
-        let created = self
+        let endpoint = self
             .run(host, &["endpoint", "create", &name, "--network", NETWORK, "--netns", &netns])?;
-        let created: Value = serde_json::from_str(&created).unwrap_or_default();
-        let address = created["address"][0].as_str().and_then(|text| text.split('/').next());
+        let endpoint: Value = serde_json::from_str(&endpoint).unwrap_or_default();
+        let address = endpoint["address"][0].as_str().and_then(|text| text.split('/').next());
         let address = address.and_then(|text| text.parse().ok());
-        self.addresses.push(address.ok_or_else(|| Error::Shown(created.to_string()))?);
+        self.addresses.push(address.ok_or_else(|| Error::Shown(endpoint.to_string()))?);
         Ok(number)
     }
 
@@ -223,56 +223,57 @@ impl<'l> Cluster<'l> {
 
     fn check_networks(&mut self) -> Result<(), Error> {
         self.check("a network created on one host is usable on all", |this| {
-            let keys = ["network", "create", NETWORK, "--driver", "overlay", "--encrypted"];
-            this.run(0, &keys)?;
+            let arguments = ["network", "create", NETWORK, "--driver", "overlay", "--encrypted"];
+            this.run(0, &arguments)?;
             let mut times = Vec::new();
             for host in 0..HOSTS {
                 let is_known =
                     |this: &Self| Ok(this.run(host, &["network", "ls"])?.contains(NETWORK));
                 this.wait("the host lists the network", is_known)?;
-                let new = this.add_container(host)?;
-                if new > 0 {
-                    times.push(this.reach(0, new)?);
+                let index = this.add_container(host)?;
+                if index > 0 {
+                    times.push(this.reach(0, index)?);
                 }
             }
             let slowest = times.iter().max().map_or(0, Duration::as_millis);
             Ok((true, format!("first packet at most {slowest} ms after a container was created")))
         })?;
         self.check("a container added later is reachable from another host", |this| {
-            let new = this.add_container(3)?;
-            let elapsed = this.reach(4, new)?;
+            let index = this.add_container(3)?;
+            let elapsed = this.reach(4, index)?;
             Ok((true, format!("first packet after {} ms", elapsed.as_millis())))
         })?;
         self.check("hosts report their convergence time", |this| {
-            let shown = |this: &Self, key: &str| -> Result<u64, Error> {
-                let shown =
+            let convergence = |this: &Self, key: &str| -> Result<u64, Error> {
+                let report =
                     query::topic(&this.heddle, &network::api(this.lab, &this.hosts[0]), "cluster")?;
-                shown["convergence"][key].as_u64().ok_or_else(|| Error::Shown(shown.to_string()))
+                report["convergence"][key].as_u64().ok_or_else(|| Error::Shown(report.to_string()))
             };
             // The first host has probed every container except its own.
-            let others = this.containers.len() as u64 - 1;
+            let remote_count = this.containers.len() as u64 - 1;
             this.wait("every container has been probed", |this| {
-                Ok(shown(this, "changes")? == others)
+                Ok(convergence(this, "changes")? == remote_count)
             })?;
             let [median, slowest] =
-                [shown(this, "median_us")?, shown(this, "slowest_us")?].map(Duration::from_micros);
+                [convergence(this, "median_us")?, convergence(this, "slowest_us")?]
+                    .map(Duration::from_micros);
             let note = format!("creation to first packet: median {median:.1?}, max {slowest:.1?}");
-            Ok((shown(this, "unreached")? == 0, note))
+            Ok((convergence(this, "unreached")? == 0, note))
         })
     }
 
     /// Starts a client of the service on each of `hosts`.
     fn clients(&self, hosts: &[usize]) -> Result<Vec<Clients>, Error> {
-        let shown = self.run(hosts[0], &["service", "inspect", SERVICE])?;
-        let shown: Value = serde_json::from_str(&shown).unwrap_or_default();
-        let vip = shown["vip"][0].as_str().and_then(|text| text.parse().ok());
-        let vip: IpAddr = vip.ok_or_else(|| Error::Shown(shown.to_string()))?;
+        let service = self.run(hosts[0], &["service", "inspect", SERVICE])?;
+        let service: Value = serde_json::from_str(&service).unwrap_or_default();
+        let vip = service["vip"][0].as_str().and_then(|text| text.parse().ok());
+        let vip: IpAddr = vip.ok_or_else(|| Error::Shown(service.to_string()))?;
         let client = |&host: &usize| {
             let netns = self.containers[host].netns();
             Ok(Clients::paced(
                 netns,
                 self.addresses[host],
-                (vip, PORT).into(),
+                (vip, SERVICE_PORT).into(),
                 (1, REQUEST_INTERVAL),
             )?)
         };
@@ -287,7 +288,7 @@ impl<'l> Cluster<'l> {
             let names: Vec<_> = (1..=HOSTS).map(|number| format!("{NETWORK}-{number}")).collect();
             names.iter().for_each(|name| arguments.extend(["--backend", name.as_str()]));
             for (container, name) in this.containers.iter().zip(&names) {
-                this.servers.push(Server::start(container.netns(), PORT, name)?);
+                this.servers.push(Server::start(container.netns(), SERVICE_PORT, name)?);
             }
             this.run(1, &arguments)?;
             let lists_service =
@@ -311,21 +312,21 @@ impl<'l> Cluster<'l> {
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<(), Error>,
     ) -> Result<(bool, String), Error> {
-        let [sent_before, before] = self.requests();
+        let [sent_before, failed_before] = self.requests();
         thread::sleep(STABLE_PERIOD);
         let started = Instant::now();
         work(self)?;
-        let (mut last_failure, mut last) = (started, before);
+        let (mut last_failure, mut last_count) = (started, failed_before);
         while last_failure.elapsed() < STABLE_PERIOD && started.elapsed() < STEP_TIMEOUT {
             self.checks.cancel.check()?;
             thread::sleep(POLL_INTERVAL);
-            let [_, now] = self.requests();
-            if now > last {
-                (last_failure, last) = (Instant::now(), now);
+            let [_, failed_count] = self.requests();
+            if failed_count > last_count {
+                (last_failure, last_count) = (Instant::now(), failed_count);
             }
         }
         let sent = self.requests()[0] - sent_before;
-        let (lost, elapsed) = (last - before, (last_failure - started).as_millis());
+        let (lost, elapsed) = (last_count - failed_before, (last_failure - started).as_millis());
         let note = format!("{lost} of {sent} requests failed, the last after {elapsed} ms");
         Ok((last_failure - started < RECOVERY_TIMEOUT, note))
     }
@@ -334,7 +335,8 @@ impl<'l> Cluster<'l> {
     /// VIP as source, which is not a failure.
     fn requests(&self) -> [u64; 2] {
         let outcomes = self.steady_clients.iter().map(Clients::outcome);
-        outcomes.fold([0, 0], |[sent, failed], one| [sent + one.sent(), failed + one.failed])
+        outcomes
+            .fold([0, 0], |[sent, failed], counts| [sent + counts.sent(), failed + counts.failed])
     }
 
     fn kill(&mut self, host: usize) -> Result<(), Error> {
@@ -367,16 +369,16 @@ impl<'l> Cluster<'l> {
     fn check_partition(&mut self) -> Result<(), Error> {
         let [manager, worker] = ISOLATED_HOSTS;
         self.check("network partition: a manager and a worker are isolated", |this| {
-            let cost = this.measure_fault(|this| this.fabric.part(&ISOLATED_HOSTS))?;
+            let outcome = this.measure_fault(|this| this.fabric.part(&ISOLATED_HOSTS))?;
             this.reach(manager, worker)?;
             this.reach(0, 1)?;
-            Ok(cost)
+            Ok(outcome)
         })?;
         self.check(
             "a container starts in the minority partition, and is reachable there",
             |this| {
-                let new = this.add_container(worker)?;
-                let elapsed = this.reach(manager, new)?;
+                let index = this.add_container(worker)?;
+                let elapsed = this.reach(manager, index)?;
                 Ok((true, format!("first packet after {} ms", elapsed.as_millis())))
             },
         )?;
@@ -393,8 +395,8 @@ impl<'l> Cluster<'l> {
         })?;
         self.check("the partition heals", |this| {
             this.fabric.part(&[])?;
-            let both = [this.reach(0, manager)?, this.reach(this.containers.len() - 1, 1)?];
-            let slowest = both.iter().max().map_or(0, Duration::as_millis);
+            let delays = [this.reach(0, manager)?, this.reach(this.containers.len() - 1, 1)?];
+            let slowest = delays.iter().max().map_or(0, Duration::as_millis);
             this.run(worker, &["network", "create", "fourth", "--driver", "overlay"])?;
             Ok((true, format!("containers reach each other after {slowest} ms")))
         })?;

@@ -38,8 +38,8 @@ const ECHO_HEADERS: [u32; 2] = [20 + 8, 40 + 8];
 /// If it cannot be built, a heddle exits, or the lab is cancelled. A failed check is only a row of the report.
 pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Error> {
     let mut overlay = Overlay { lab, options, checks: Checks::new(lab.cancel()) };
-    let (one, other) = (overlay.compare_over(Family::V4)?, overlay.compare_over(Family::V6)?);
-    let mut running = one.standing().merge(other.standing());
+    let (over_v4, over_v6) = (overlay.compare_over(Family::V4)?, overlay.compare_over(Family::V6)?);
+    let mut running = over_v4.standing().merge(over_v6.standing());
     for family in Family::BOTH {
         running = running.merge(overlay.interop(family)?.standing());
     }
@@ -56,7 +56,8 @@ impl Overlay<'_> {
     /// Compares two heddle hosts with two kernel VXLAN hosts, over an underlay of this family.
     fn compare_over(&mut self, family: Family) -> Result<Topologies, Error> {
         let name = name_of(family);
-        let start = |kind: &str, by| self.start(&format!("{name}-{kind}"), family, [by; 2]);
+        let start =
+            |kind: &str, host_kind| self.start(&format!("{name}-{kind}"), family, [host_kind; 2]);
         let mut topologies = Topologies {
             family,
             heddle: start("heddle", HostKind::Heddle)?,
@@ -75,12 +76,12 @@ impl Overlay<'_> {
     /// Checks interoperation between a heddle host and a kernel VXLAN host.
     fn interop(&mut self, family: Family) -> Result<Topology, Error> {
         let name = name_of(family);
-        let mut mixed =
+        let mut topology =
             self.start(&format!("{name}-mixed"), family, [HostKind::Heddle, HostKind::Kernel])?;
-        let what = format!("with kernel VXLAN over {name}");
-        self.full_size_pings(&what, &mut mixed, None)?;
-        self.tcp_integrity(&what, &mut mixed, &[3])?;
-        Ok(mixed)
+        let label = format!("with kernel VXLAN over {name}");
+        self.full_size_pings(&label, &mut topology, None)?;
+        self.tcp_integrity(&label, &mut topology, &[3])?;
+        Ok(topology)
     }
 
     fn start(&self, name: &str, family: Family, hosts: [HostKind; 2]) -> Result<Topology, Error> {
@@ -103,11 +104,16 @@ impl Overlay<'_> {
             let shown = query::topic(heddle, topologies.heddle.api(host), "ports")?;
             Ok::<_, Error>(query::mode(&shown, "kind", "underlay"))
         });
-        let [one, other] = modes;
-        let (one, other) = (one?, other?);
-        let is_driven = |mode: &str| ["udp", "af_xdp"].iter().any(|known| mode.starts_with(known));
-        let passed = is_driven(&one) && is_driven(&other);
-        let mode = if one == other { one } else { format!("{one}; {other}") };
+        let [first_mode, second_mode] = modes;
+        let (first_mode, second_mode) = (first_mode?, second_mode?);
+        let is_supported =
+            |mode: &str| ["udp", "af_xdp"].iter().any(|prefix| mode.starts_with(prefix));
+        let passed = is_supported(&first_mode) && is_supported(&second_mode);
+        let mode = if first_mode == second_mode {
+            first_mode
+        } else {
+            format!("{first_mode}; {second_mode}")
+        };
         let offloads = if self.options.plain_underlay {
             "veth with offloads"
         } else {
@@ -125,15 +131,15 @@ impl Overlay<'_> {
     /// Checks that the containers' MTU is the underlay's minus the encapsulation overhead.
     fn mtu(&mut self, topologies: &mut Topologies) -> Result<(), Error> {
         let expected = topologies.heddle.plan().underlay.inner_mtu();
-        let mut found = Vec::new();
+        let mut mtus = Vec::new();
         for member in [0, 1] {
             let link =
                 topologies.heddle.container(member).netlink(|netlink| netlink.link(DEVICE))?;
-            found.push(link.map_or(0, |link| link.mtu));
+            mtus.push(link.map_or(0, |link| link.mtu));
         }
         let check = format!("over {}: container MTU is {expected}", name_of(topologies.family));
-        let passed = found.iter().all(|mtu| *mtu == expected);
-        let note = if passed { String::new() } else { format!("{found:?}") };
+        let passed = mtus.iter().all(|mtu| *mtu == expected);
+        let note = if passed { String::new() } else { format!("{mtus:?}") };
         self.record(Row::plain(check, passed, note), &mut topologies.heddle)
     }
 
@@ -149,14 +155,16 @@ impl Overlay<'_> {
             }
         }
         let frames = listener.frames().map_err(Error::from)?;
-        let inner: Vec<_> = frames.iter().filter_map(|frame| Tunnelled::parse(frame)).collect();
+        let inner_frames: Vec<_> =
+            frames.iter().filter_map(|frame| Tunnelled::parse(frame)).collect();
         let members = [0, 1].map(|member| topologies.heddle.plan().addresses(member));
         let is_request = |frame: &&Tunnelled<'_>| {
             members.iter().flatten().any(|address| frame.asks_for(*address))
         };
-        let requests = inner.iter().filter(is_request).count();
-        let passed = requests == 0 && !inner.is_empty();
-        let note = format!("{requests} of {} underlay frames are ARP or ND requests", inner.len());
+        let requests = inner_frames.iter().filter(is_request).count();
+        let passed = requests == 0 && !inner_frames.is_empty();
+        let note =
+            format!("{requests} of {} underlay frames are ARP or ND requests", inner_frames.len());
         self.record(Row::plain(check, passed, note), &mut topologies.heddle)
     }
 
@@ -174,7 +182,7 @@ impl Overlay<'_> {
     /// Pings with packets of exactly the MTU, in both directions.
     fn full_size_pings(
         &mut self,
-        what: &str,
+        label: &str,
         topology: &mut Topology,
         peer: Option<&Topology>,
     ) -> Result<(), Error> {
@@ -182,7 +190,7 @@ impl Overlay<'_> {
         for ((family, name), headers) in Family::BOTH.into_iter().zip(FAMILIES).zip(ECHO_HEADERS) {
             let bytes = usize::try_from(mtu - headers).unwrap_or_default();
             for (from, to, direction) in [(0, 1, "forward"), (1, 0, "reverse")] {
-                let check = format!("{what}: ping {name} of {mtu} bytes, {direction}");
+                let check = format!("{label}: ping {name} of {mtu} bytes, {direction}");
                 let baseline = peer.map(|peer| peer.pair(from, to, family));
                 let pair = topology.pair(from, to, family);
                 let row = self.checks.ping(check, bytes, &pair, baseline.as_ref())?;
@@ -194,14 +202,14 @@ impl Overlay<'_> {
 
     fn tcp_integrity(
         &mut self,
-        what: &str,
+        label: &str,
         topology: &mut Topology,
         streams: &[usize],
     ) -> Result<(), Error> {
         for (family, name) in Family::BOTH.into_iter().zip(FAMILIES) {
             for &streams in streams {
                 let check = format!(
-                    "{what}: TCP {name}, {}, data intact, both directions",
+                    "{label}: TCP {name}, {}, data intact, both directions",
                     streams_text(streams)
                 );
                 let row =
@@ -237,11 +245,11 @@ impl Overlay<'_> {
     fn throughput(&mut self, topologies: &mut Topologies) -> Result<(), Error> {
         // An IPv6 underlay adds only 20 bytes of headers and a mandatory checksum, so one inner family is
         // enough.
-        let inner = match topologies.family {
+        let families = match topologies.family {
             Family::V4 => &Family::BOTH[..],
             Family::V6 => &[Family::V4],
         };
-        for family in inner {
+        for family in families {
             for streams in [1, 8] {
                 let (outer, name) = (name_of(topologies.family), name_of(*family));
                 let check = format!("over {outer}: TCP {name}, {}", streams_text(streams));

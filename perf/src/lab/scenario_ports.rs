@@ -29,7 +29,7 @@ const NETWORKS: [Network; 4] = [
 ];
 
 /// The network that is measured in both families.
-const BOTH_FAMILIES: &str = "af-packet";
+const DUAL_STACK_NETWORK: &str = "af-packet";
 
 /// The device by which the same containers are attached to the Linux bridge.
 const BRIDGE_DEVICE: &str = "eth1";
@@ -99,8 +99,7 @@ fn containers(lab: &Lab) -> Result<[[Container; 2]; 4], Error> {
         let container = |number| lab.container(&format!("{}-{number}", network.name));
         Ok([container(1)?, container(2)?])
     };
-    let [one, two, three, four] = &NETWORKS;
-    Ok([pair(one)?, pair(two)?, pair(three)?, pair(four)?])
+    Ok([pair(&NETWORKS[0])?, pair(&NETWORKS[1])?, pair(&NETWORKS[2])?, pair(&NETWORKS[3])?])
 }
 
 struct Ports {
@@ -111,13 +110,18 @@ struct Ports {
 impl Ports {
     /// Checks that `heddle show ports` reports the requested I/O mode for every port.
     fn modes(&mut self, heddle: &Path) -> Result<(), Error> {
-        let shown = query::topic(heddle, &self.topology.api, "ports")?;
+        let report = query::topic(heddle, &self.topology.api, "ports")?;
         for (network, containers) in NETWORKS.iter().zip(&self.topology.containers) {
-            let [one, other] =
-                containers.each_ref().map(|port| query::mode(&shown, "name", port.name()));
-            let is = |kind: Kind, mode: &str| mode.starts_with(kind.mode());
-            let passed = is(network.kinds[0], &one) && is(network.kinds[1], &other);
-            let note = if one == other { one } else { format!("{one}; {other}") };
+            let [first_mode, second_mode] =
+                containers.each_ref().map(|port| query::mode(&report, "name", port.name()));
+            let has_mode = |kind: Kind, mode: &str| mode.starts_with(kind.mode());
+            let passed =
+                has_mode(network.kinds[0], &first_mode) && has_mode(network.kinds[1], &second_mode);
+            let note = if first_mode == second_mode {
+                first_mode
+            } else {
+                format!("{first_mode}; {second_mode}")
+            };
             let row = Row::plain(format!("{}: I/O mode", network.name), passed, note);
             self.checks.record(row, [&mut self.topology.switch])?;
         }
@@ -132,7 +136,7 @@ impl Ports {
     }
 
     fn measure_throughput(&mut self, index: usize, network: &Network) -> Result<(), Error> {
-        let families = if network.name == BOTH_FAMILIES { 2 } else { 1 };
+        let families = if network.name == DUAL_STACK_NETWORK { 2 } else { 1 };
         for (family, name) in FAMILIES.iter().enumerate().take(families) {
             for streams in [1, 8] {
                 let check = format!("{}: TCP {name}, {}", network.name, streams_text(streams));

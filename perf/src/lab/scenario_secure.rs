@@ -132,7 +132,7 @@ impl Secure<'_> {
         self.record(row)?;
 
         // A new sequence number passes the replay check, so that the ICV is verified.
-        let altered = |mut frame: Vec<u8>| {
+        let alter = |mut frame: Vec<u8>| {
             frame[CHECKSUM_OFFSET..CHECKSUM_OFFSET + 2].fill(0);
             frame[SEQUENCE_OFFSET] ^= 1;
             frame
@@ -145,11 +145,7 @@ impl Secure<'_> {
         let clear = clear.into_iter().filter(|frame| Tunnelled::parse(frame).is_some());
         let forgeries: [(&str, &str, Vec<_>); 3] = [
             ("replayed packets are dropped", "replayed", encrypted.clone()),
-            (
-                "modified packets are dropped",
-                "bad_icv",
-                encrypted.into_iter().map(altered).collect(),
-            ),
+            ("modified packets are dropped", "bad_icv", encrypted.into_iter().map(alter).collect()),
             ("cleartext packets are dropped", "cleartext", clear.map(with_encrypted_vni).collect()),
         ];
         for (check, reason, frames) in forgeries {
@@ -179,18 +175,18 @@ impl Secure<'_> {
         frames: &[Vec<u8>],
         injector: &Injector,
     ) -> Result<Row, Error> {
-        let dropped = || {
+        let drop_count = || {
             let drops = self.show(1, "drops")?;
-            let found = drops["drops"].as_array().into_iter().flatten();
-            let found = found.filter(|drop| drop["reason"] == reason);
-            Ok::<_, Error>(found.filter_map(|drop| drop["count"].as_u64()).sum::<u64>())
+            let entries = drops["drops"].as_array().into_iter().flatten();
+            let entries = entries.filter(|drop| drop["reason"] == reason);
+            Ok::<_, Error>(entries.filter_map(|drop| drop["count"].as_u64()).sum::<u64>())
         };
-        let (before, started) = (dropped()?, Instant::now());
+        let (before, started) = (drop_count()?, Instant::now());
         frames.iter().for_each(|frame| injector.send(frame));
         let mut count = 0;
         while count < frames.len() as u64 && started.elapsed() < STEP_TIMEOUT {
             thread::sleep(Duration::from_millis(5));
-            count = dropped()? - before;
+            count = drop_count()? - before;
         }
         let note = format!("{count} of {} frames: {reason}", frames.len());
         let passed = !frames.is_empty() && count == frames.len() as u64;

@@ -17,21 +17,21 @@ use super::{Error, Options, RunningScenario};
 const BASELINE: &str = "direct requests to one backend";
 
 /// The indices of the client container and of the backend containers.
-const CLIENT: usize = 0;
+const CLIENT_INDEX: usize = 0;
 const BACKENDS: [usize; 4] = [1, 2, 3, 4];
 /// The indices of the heddle hosts and of the external client's host.
 const HOSTS: [usize; 3] = [0, 1, 2];
-const OUTSIDE: usize = 3;
+const OUTSIDE_HOST: usize = 3;
 
 /// The service's addresses, its port, and the one that is published.
 const VIPS: [&str; 2] = ["10.200.1.200", "fd00:200:1::200"];
-const PORT: u16 = 80;
-const PUBLISHED: u16 = 8080;
+const SERVICE_PORT: u16 = 80;
+const PUBLISHED_PORT: u16 = 8080;
 
 /// Concurrent clients at each location.
 const CONCURRENT_CLIENTS: usize = 2;
 /// The minimum number of requests in a reachability check.
-const REQUESTS: u64 = 257;
+const MIN_REQUESTS: u64 = 257;
 /// How long clients run before a change.
 const LEAD_TIME: Duration = Duration::from_millis(100);
 /// How long no request may fail after a change. Longer than the client timeout.
@@ -62,7 +62,7 @@ pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Er
     plan.settings.more = service(&plan, |_| "active");
     let topology = Topology::start(lab, &options.heddle, plan)?;
     let server = |member: &usize| {
-        Server::start(topology.container(*member).netns(), PORT, &name(*member)).map(Some)
+        Server::start(topology.container(*member).netns(), SERVICE_PORT, &name(*member)).map(Some)
     };
     let servers = BACKENDS.iter().map(server).collect::<Result<_, _>>()?;
     let mut services = Services { topology, checks, servers, states: ["active"; 4] };
@@ -88,10 +88,10 @@ fn service(plan: &Plan, state: impl Fn(usize) -> &'static str) -> String {
             backends += &format!("  {{ address = \"{address}\", state = \"{state}\" }},\n");
         }
     }
-    let [four, six] = VIPS;
+    let [ipv4, ipv6] = VIPS;
     format!(
-        "\n[[service]]\nname = \"frontend\"\nnetwork = \"web\"\nvip = [\"{four}\", \"{six}\"]\n\
-         ports = [{{ target = {PORT}, published = {PUBLISHED} }}]\nbackends = [\n{backends}]\n"
+        "\n[[service]]\nname = \"frontend\"\nnetwork = \"web\"\nvip = [\"{ipv4}\", \"{ipv6}\"]\n\
+         ports = [{{ target = {SERVICE_PORT}, published = {PUBLISHED_PORT} }}]\nbackends = [\n{backends}]\n"
     )
 }
 
@@ -111,17 +111,17 @@ impl Services {
 
     /// Starts clients of `server` in the client container.
     fn internal_clients(&self, family: usize, server: SocketAddr) -> Result<Clients, Error> {
-        let own = self.topology.plan().addresses(CLIENT)[family];
-        let netns = self.topology.container(CLIENT).netns();
-        Ok(Clients::start(netns, own, server, CONCURRENT_CLIENTS)?)
+        let source = self.topology.plan().addresses(CLIENT_INDEX)[family];
+        let netns = self.topology.container(CLIENT_INDEX).netns();
+        Ok(Clients::start(netns, source, server, CONCURRENT_CLIENTS)?)
     }
 
     /// Starts external clients of a host's published port.
     fn external_clients(&self, host: usize) -> Result<Clients, Error> {
         let plan = self.topology.plan();
-        let (own, entry) = (plan.host_address(OUTSIDE), plan.host_address(host));
-        let netns = self.topology.host(OUTSIDE).netns();
-        Ok(Clients::start(netns, own, (entry, PUBLISHED).into(), CONCURRENT_CLIENTS)?)
+        let (source, host_ip) = (plan.host_address(OUTSIDE_HOST), plan.host_address(host));
+        let netns = self.topology.host(OUTSIDE_HOST).netns();
+        Ok(Clients::start(netns, source, (host_ip, PUBLISHED_PORT).into(), CONCURRENT_CLIENTS)?)
     }
 
     /// Checks that all backends serve the clients and see their source address.
@@ -129,14 +129,14 @@ impl Services {
         self.checks.begin(&check);
         let started = Instant::now();
         let mut outcome = clients.outcome();
-        while outcome.sent() < REQUESTS && started.elapsed() < RECOVERY_TIMEOUT {
+        while outcome.sent() < MIN_REQUESTS && started.elapsed() < RECOVERY_TIMEOUT {
             self.checks.cancel.check()?;
             thread::sleep(Duration::from_millis(5));
             outcome = clients.outcome();
         }
         let passed = outcome.served.len() == BACKENDS.len()
             && (outcome.failed, outcome.mistaken) == (0, 0)
-            && outcome.sent() >= REQUESTS;
+            && outcome.sent() >= MIN_REQUESTS;
         self.record(Row::plain(check, passed, describe_outcome(&outcome)))
     }
 
@@ -165,22 +165,22 @@ impl Services {
     /// Requests the published port with curl, if that is installed.
     fn curl(&mut self) -> Result<(), Error> {
         let plan = self.topology.plan();
-        let url = format!("http://{}:{PUBLISHED}/", plan.host_address(HOSTS[0]));
-        let own = plan.host_address(OUTSIDE).to_string();
+        let url = format!("http://{}:{PUBLISHED_PORT}/", plan.host_address(HOSTS[0]));
+        let source = plan.host_address(OUTSIDE_HOST).to_string();
         let mut command = Command::new("curl");
         command.args(["--silent", "--show-error", "--max-time", "3", &url]);
-        let Ok(output) = self.topology.host(OUTSIDE).netns().run(|| command.output())? else {
+        let Ok(output) = self.topology.host(OUTSIDE_HOST).netns().run(|| command.output())? else {
             return Ok(());
         };
         let body = String::from_utf8_lossy(&output.stdout).trim_end().to_owned();
-        let passed = output.status.success() && body.ends_with(&own);
+        let passed = output.status.success() && body.ends_with(&source);
         self.record(Row::plain(format!("curl {url}"), passed, body))
     }
 
     /// Compares the request rate through the VIP with that to one backend.
     fn request_rate(&mut self) -> Result<(), Error> {
-        let own = self.topology.plan().addresses(BACKENDS[1])[0];
-        let mut sides = [vip(0)?, SocketAddr::new(own, PORT)];
+        let backend_ip = self.topology.plan().addresses(BACKENDS[1])[0];
+        let mut sides = [vip(0)?, SocketAddr::new(backend_ip, SERVICE_PORT)];
         let check = "request rate of 2 clients, one connection per request";
         let measure = |server: &mut SocketAddr| {
             let clients = self.internal_clients(0, *server)?;
@@ -217,13 +217,15 @@ impl Services {
     fn wait_until_stable(&self, clients: &[Clients], backend: usize) -> Result<Duration, Error> {
         let name = name(BACKENDS[backend]);
         let started = Instant::now();
-        let (mut last_event, mut last) = (started, sum(clients));
+        let (mut last_event, mut previous) = (started, sum(clients));
         while last_event.elapsed() < STABLE_PERIOD && started.elapsed() < RECOVERY_TIMEOUT {
             self.checks.cancel.check()?;
             thread::sleep(Duration::from_millis(5));
-            let now = sum(clients);
-            if now.failed > last.failed || now.served.get(&name) > last.served.get(&name) {
-                (last_event, last) = (Instant::now(), now);
+            let totals = sum(clients);
+            if totals.failed > previous.failed
+                || totals.served.get(&name) > previous.served.get(&name)
+            {
+                (last_event, previous) = (Instant::now(), totals);
             }
         }
         Ok(last_event - started)
@@ -287,7 +289,7 @@ impl Services {
 fn vip(family: usize) -> Result<SocketAddr, Error> {
     let address: Result<IpAddr, _> = VIPS[family].parse();
     let address = address.map_err(|error| Error::Unavailable(error.to_string()))?;
-    Ok(SocketAddr::new(address, PORT))
+    Ok(SocketAddr::new(address, SERVICE_PORT))
 }
 
 fn sum(clients: &[Clients]) -> Outcome {

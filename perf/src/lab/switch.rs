@@ -83,8 +83,8 @@ impl Switch {
     /// not exit.
     pub fn follow(&mut self, lab: &Lab, pid: u32) -> Result<(), Error> {
         let status = ExitStatus::default();
-        let ended = || Error::Ended { status, log: self.log_tail() };
-        let successor = Identity::of(pid).ok_or_else(ended)?;
+        let exit_error = || Error::Ended { status, log: self.log_tail() };
+        let successor = Identity::of(pid).ok_or_else(exit_error)?;
         lab.record(successor)?;
         if !self.wait(STOP_TIMEOUT).map_err(|e| self.wait_error(e))? {
             return Err(Error::NotReady { within: STOP_TIMEOUT, log: self.log_tail() });
@@ -95,11 +95,11 @@ impl Switch {
 
     /// Checks that heddle is still running.
     pub fn check(&mut self) -> Result<(), Error> {
-        let ended = match self.successor {
+        let exit_status = match self.successor {
             Some(_) => self.wait(Duration::ZERO).unwrap_or(true).then(ExitStatus::default),
             None => self.child.try_wait().ok().flatten(),
         };
-        match ended {
+        match exit_status {
             Some(status) => Err(Error::Ended { status, log: self.log_tail() }),
             None => Ok(()),
         }
@@ -118,9 +118,6 @@ impl Switch {
     }
 
     /// Kills heddle with SIGKILL, like a crash.
-    ///
-    /// # Errors
-    /// [`Error::File`] if it can't be waited for.
     pub fn kill(mut self) -> Result<(), Error> {
         self.kill_and_wait().map(drop).map_err(|e| self.wait_error(e))
     }
@@ -132,10 +129,10 @@ impl Switch {
     pub fn stop(mut self) -> Result<(), Error> {
         self.check()?;
         self.signal(Signal::TERM);
-        let ended = self
+        let result = self
             .wait(STOP_TIMEOUT)
             .and_then(|in_time| if in_time { self.child.wait() } else { self.kill_and_wait() });
-        let status = ended.map_err(|e| self.wait_error(e))?;
+        let status = result.map_err(|e| self.wait_error(e))?;
         if status.success() { Ok(()) } else { Err(Error::Ended { status, log: self.log_tail() }) }
     }
 
@@ -173,8 +170,8 @@ impl Switch {
         self.child.wait()
     }
 
-    /// Call this only after [`Switch::check`]. A process that exits after that is not yet reaped, so its pid
-    /// cannot be reused.
+    /// Signals heddle. Call this only after [`Switch::check`]: a process that exits after that is not yet
+    /// reaped, so its pid cannot be reused.
     fn signal(&self, signal: Signal) {
         let _ = self.process().map(|pid| kill_process(pid, signal));
     }
@@ -249,9 +246,9 @@ pub(super) mod tests {
     fn killed_heddle_can_be_started_again() {
         let lab = Lab::new(Cancel::new()).unwrap();
         let host = lab.container("host").unwrap();
-        let first = Switch::start(&lab, &host, &stand_in(), "works").unwrap();
-        let process = Identity::of(first.pid()).unwrap();
-        first.kill().unwrap();
+        let switch = Switch::start(&lab, &host, &stand_in(), "works").unwrap();
+        let process = Identity::of(switch.pid()).unwrap();
+        switch.kill().unwrap();
         assert!(!process.is_alive());
         Switch::start(&lab, &host, &stand_in(), "works").unwrap().stop().unwrap();
     }
@@ -260,13 +257,13 @@ pub(super) mod tests {
     fn startup_failure_is_reported_with_the_log() {
         let lab = Lab::new(Cancel::new()).unwrap();
         let host = lab.container("host").unwrap();
-        let failed = Switch::start(&lab, &host, &stand_in(), "fails").unwrap_err();
+        let error = Switch::start(&lab, &host, &stand_in(), "fails").unwrap_err();
         assert!(
-            matches!(&failed, Error::Ended { status, log }
+            matches!(&error, Error::Ended { status, log }
             if status.code() == Some(2) && log == "no such key"),
-            "{failed}"
+            "{error}"
         );
-        let missing = Switch::start(&lab, &host, Path::new("/nonexistent"), "").unwrap_err();
-        assert!(matches!(missing, Error::File { operation: "start", .. }));
+        let start_error = Switch::start(&lab, &host, Path::new("/nonexistent"), "").unwrap_err();
+        assert!(matches!(start_error, Error::File { operation: "start", .. }));
     }
 }

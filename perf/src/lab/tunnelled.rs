@@ -3,7 +3,6 @@
 
 use std::net::IpAddr;
 
-/// The length of the Ethernet header.
 const ETHERNET_LEN: usize = 14;
 /// The length of the UDP and VXLAN headers (RFC 7348, 5).
 const UDP_VXLAN_LEN: usize = 8 + 8;
@@ -24,30 +23,30 @@ impl<'a> Tunnelled<'a> {
     /// or VLAN tags.
     pub fn parse(frame: &'a [u8]) -> Option<Self> {
         let packet = frame.get(ETHERNET_LEN..)?;
-        let (protocol, header) = match <[u8; 2]>::try_from(frame.get(12..14)?).ok()? {
+        let (protocol, header_len) = match <[u8; 2]>::try_from(frame.get(12..14)?).ok()? {
             IPV4 => (packet.get(9)?, 20),
             IPV6 => (packet.get(6)?, 40),
             _ => return None,
         };
-        let port = packet.get(header + 2..header + 4)?;
+        let port = packet.get(header_len + 2..header_len + 4)?;
         let is_vxlan = *protocol == UDP && port == 4789_u16.to_be_bytes();
-        packet.get(header + UDP_VXLAN_LEN..).filter(|_| is_vxlan).map(Self)
+        packet.get(header_len + UDP_VXLAN_LEN..).filter(|_| is_vxlan).map(Self)
     }
 
     /// Whether it is an ARP request or a neighbour solicitation for `address`.
     pub fn asks_for(&self, address: IpAddr) -> bool {
-        let part = |from: usize, length: usize| self.0.get(from..from + length);
+        let field = |from: usize, length: usize| self.0.get(from..from + length);
         match address {
             IpAddr::V4(v4) => {
-                part(12, 2) == Some(&ARP)
-                    && part(ETHERNET_LEN + 6, 2) == Some(&[0, 1])
-                    && part(ETHERNET_LEN + 24, 4) == Some(&v4.octets())
+                field(12, 2) == Some(&ARP)
+                    && field(ETHERNET_LEN + 6, 2) == Some(&[0, 1])
+                    && field(ETHERNET_LEN + 24, 4) == Some(&v4.octets())
             }
             IpAddr::V6(v6) => {
-                part(12, 2) == Some(&IPV6)
-                    && part(ETHERNET_LEN + 6, 1) == Some(&[ICMPV6])
-                    && part(ETHERNET_LEN + 40, 1) == Some(&[NEIGHBOR_SOLICITATION])
-                    && part(ETHERNET_LEN + 48, 16) == Some(&v6.octets())
+                field(12, 2) == Some(&IPV6)
+                    && field(ETHERNET_LEN + 6, 1) == Some(&[ICMPV6])
+                    && field(ETHERNET_LEN + 40, 1) == Some(&[NEIGHBOR_SOLICITATION])
+                    && field(ETHERNET_LEN + 48, 16) == Some(&v6.octets())
             }
         }
     }
@@ -84,11 +83,11 @@ mod tests {
     #[test]
     fn neighbor_solicitations_match_but_advertisements_do_not() {
         let address: IpAddr = "fd00:200:1::3".parse().unwrap();
-        let IpAddr::V6(six) = address else { unreachable!("an IPv6 address") };
+        let IpAddr::V6(ipv6) = address else { unreachable!("an IPv6 address") };
         let mut frame = vec![0; ETHERNET_LEN + 64];
         frame[12..14].copy_from_slice(&IPV6);
         frame[ETHERNET_LEN + 6] = ICMPV6;
-        frame[ETHERNET_LEN + 48..].copy_from_slice(&six.octets());
+        frame[ETHERNET_LEN + 48..].copy_from_slice(&ipv6.octets());
         frame[ETHERNET_LEN + 40] = NEIGHBOR_SOLICITATION + 1;
         assert!(!Tunnelled::parse(&encapsulate(&frame)).unwrap().asks_for(address));
         frame[ETHERNET_LEN + 40] = NEIGHBOR_SOLICITATION;

@@ -40,7 +40,6 @@ const OFFLOADS: [&str; 11] = [
     "tx-udp_tnl-csum-segmentation",
 ];
 
-/// The ethtool feature name of GRO.
 const GRO_FEATURE: &str = "rx-gro";
 
 /// Maximum number of hosts on a routed underlay.
@@ -136,11 +135,11 @@ impl Underlay {
         if self.plain {
             return Ok(());
         }
-        let switch = || {
+        let set_offloads = || {
             ethtool::switch(device, &OFFLOADS, false)?;
             ethtool::switch(device, &[GRO_FEATURE], true)
         };
-        container.netns().run(switch)??;
+        container.netns().run(set_offloads)??;
         container.netlink(|netlink| {
             let index = index_of(netlink, device)?;
             netlink.add_queue(index)
@@ -163,10 +162,6 @@ pub struct Fabric {
 impl Fabric {
     /// Gives each host a device [`DEVICE`] with its address, and waits until all reach each other. `name` is
     /// the prefix of the bridge's and routers' namespace names.
-    ///
-    /// # Errors
-    /// [`Error::Netns`], [`Error::Netlink`], [`Error::Features`], [`Error::NotRunning`],
-    /// [`Error::Unreachable`], [`Error::Cancelled`].
     ///
     /// # Panics
     /// With more than [`MAX_ROUTED_HOSTS`] hosts behind routers.
@@ -191,9 +186,9 @@ impl Fabric {
                 fabric.routers.push(router);
             }
             fabric.route(lab, name, hosts)?;
-        } else if let (&[one, other], false) = (hosts, underlay.tapped) {
+        } else if let (&[left, right], false) = (hosts, underlay.tapped) {
             let [first, second] = [0, 1].map(|number| underlay.on_link(number, 11));
-            fabric.link(lab, [(one, DEVICE, first), (other, DEVICE, second)])?;
+            fabric.link(lab, [(left, DEVICE, first), (right, DEVICE, second)])?;
         } else {
             let addresses: Vec<_> = (0..hosts.len()).map(|n| underlay.on_link(n, 11)).collect();
             fabric.add_bridge(lab, name, hosts, DEVICE, &addresses)?;
@@ -206,9 +201,6 @@ impl Fabric {
     /// host are silently dropped if they are more than 4 bytes larger, unless the sender's router has the same
     /// MTU.
     ///
-    /// # Errors
-    /// [`Error::Netlink`].
-    ///
     /// # Panics
     /// If the underlay has no routers.
     pub fn set_path_mtu(&self, host: usize, mtu: u32) -> Result<(), Error> {
@@ -219,9 +211,6 @@ impl Fabric {
     }
 
     /// Partitions the underlay into these hosts and all others. An empty list heals the partition.
-    ///
-    /// # Errors
-    /// [`Error::Netlink`].
     ///
     /// # Panics
     /// If no bridge joins the hosts.
@@ -244,12 +233,12 @@ impl Fabric {
     fn wait_until_reachable(&self, lab: &Lab, hosts: &[&Container]) -> Result<(), Error> {
         let deadline = Instant::now() + netlink::TIMEOUT;
         for (number, host) in hosts.iter().enumerate() {
-            for far in (0..hosts.len()).filter(|&far| far != number) {
-                let address = self.underlay.address(far);
+            for peer in (0..hosts.len()).filter(|&peer| peer != number) {
+                let address = self.underlay.address(peer);
                 while ping(host.netns(), address, 1, 0, lab.cancel())?.received == 0 {
                     if Instant::now() > deadline {
-                        let (host, within) = (host.name().to_owned(), netlink::TIMEOUT);
-                        return Err(Error::Unreachable { host, address, within });
+                        let (host, timeout) = (host.name().to_owned(), netlink::TIMEOUT);
+                        return Err(Error::Unreachable { host, address, within: timeout });
                     }
                 }
             }
@@ -259,8 +248,8 @@ impl Fabric {
 
     /// Creates and configures a veth pair between two namespaces.
     fn link(&self, lab: &Lab, ends: [(&Container, &str, IpNet); 2]) -> Result<(), Error> {
-        let [(near, name, _), (far, peer, _)] = ends;
-        near.netlink(|netlink| netlink.add_veth(name, peer, 1, Some(far.netns())))?;
+        let [(left, name, _), (right, peer, _)] = ends;
+        left.netlink(|netlink| netlink.add_veth(name, peer, 1, Some(right.netns())))?;
         for (container, device, address) in ends {
             let member = Member { container, device, addresses: &[address] };
             container.netlink(|netlink| bridge::address(netlink, &member, self.underlay.mtu))?;
@@ -272,7 +261,6 @@ impl Fabric {
         Ok(())
     }
 
-    /// Joins the containers by a bridge.
     fn add_bridge(
         &mut self,
         lab: &Lab,
@@ -300,8 +288,8 @@ impl Fabric {
             bridge::add_default_route(host, DEVICE, gateway)?;
             router.set_sysctl("ipv4/ip_forward", "1")?;
             router.set_sysctl("ipv6/conf/all/forwarding", "1")?;
-            for far in (0..hosts.len()).filter(|&far| far != number) {
-                let (link, via) = (underlay.near(far).trunc(), underlay.core(far).addr());
+            for peer in (0..hosts.len()).filter(|&peer| peer != number) {
+                let (link, via) = (underlay.near(peer).trunc(), underlay.core(peer).addr());
                 router.netlink(|netlink| {
                     let index = index_of(netlink, CORE_DEVICE)?;
                     netlink.add_route((link.addr(), link.prefix_len()), Some(via), index)

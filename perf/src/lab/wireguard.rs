@@ -58,24 +58,24 @@ impl Tunnel {
     }
 
     fn start_end(&mut self, lab: &Lab, underlay: Underlay, number: u8) -> Result<(), Error> {
-        let (own, other) = (usize::from(number), usize::from(1 - number));
+        let (local, remote) = (usize::from(number), usize::from(1 - number));
         // The socket's directory is fixed and shared by all namespaces, so the name has to be unique.
         let device = format!("hdl{}-{number}", std::process::id());
         let socket = PathBuf::from(format!("/var/run/wireguard/{device}.sock"));
         let mut command = Command::new(PROGRAM);
         command.args(["--foreground", &device]);
-        let host = &self.hosts[own];
+        let host = &self.hosts[local];
         let daemon = Daemon::spawn(lab, host.netns(), command)?;
         let (daemon, socket) = self.ends.push_mut((daemon, socket));
         daemon.wait_for(socket)?;
-        let endpoint = SocketAddr::new(underlay.address(other), PORT);
+        let endpoint = SocketAddr::new(underlay.address(remote), PORT);
         let request = format!(
             "set=1\nprivate_key={}\nlisten_port={PORT}\npublic_key={}\nendpoint={endpoint}\n\
              allowed_ip=0.0.0.0/0\nallowed_ip=::/0\n\n",
-            KEYS[own][0], KEYS[other][1]
+            KEYS[local][0], KEYS[remote][1]
         );
-        let configured = UnixStream::connect(&*socket).and_then(|stream| set(stream, &request));
-        configured.map_err(|e| Error::file("configure", socket, e))?;
+        let result = UnixStream::connect(&*socket).and_then(|stream| set(stream, &request));
+        result.map_err(|e| Error::file("configure", socket, e))?;
         let member =
             Member { container: host, device: &device, addresses: &NETWORK.addresses(number) };
         host.netlink(|netlink| bridge::address(netlink, &member, MTU))

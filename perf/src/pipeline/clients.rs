@@ -48,8 +48,8 @@ pub(super) fn services() -> Arc<Services> {
     Arc::new(Services::new([(listener, Arc::new(service))], []))
 }
 
-/// Creates a conntrack table for 1.5 times `count` connections, with the first `known` established.
-pub(super) fn table(segment: SegmentId, count: u32, known: u32) -> Result<Table, Error> {
+/// Creates a conntrack table for 1.5 times `count` connections, with the first `established` in place.
+pub(super) fn table(segment: SegmentId, count: u32, established: u32) -> Result<Table, Error> {
     let capacity = usize::try_from(count).unwrap_or(usize::MAX) / 2 * 3;
     let lines = conntrack::lines_for(capacity);
     let lines = SharedLines::create("heddle-perf-connections", conntrack::LAYOUT, lines)?;
@@ -57,7 +57,7 @@ pub(super) fn table(segment: SegmentId, count: u32, known: u32) -> Result<Table,
     // Touch all pages now, so that page faults are not measured.
     let _ = table.iter(Tick(0)).count();
     table.collapse(usize::MAX);
-    for client in (0..known).map(client).map(socket) {
+    for client in (0..established).map(client).map(socket) {
         let connection = Connection {
             segment,
             protocol: protocol::TCP,
@@ -73,8 +73,8 @@ pub(super) fn table(segment: SegmentId, count: u32, known: u32) -> Result<Table,
         let target = Target::ToService(connection.service);
         let lookup = Lookup { segment, protocol: protocol::TCP, client, way: target };
         for event in [Event::Answered, Event::Spoken] {
-            let found = table.find(&lookup, Tick(0));
-            found.into_iter().for_each(|found| found.note(event, Tick(0)));
+            let entry = table.find(&lookup, Tick(0));
+            entry.into_iter().for_each(|entry| entry.note(event, Tick(0)));
         }
     }
     Ok(table)

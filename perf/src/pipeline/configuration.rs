@@ -93,8 +93,8 @@ fn port_table(name: &str, endpoint: u32) -> String {
 }
 
 fn addresses(endpoint: u32) -> String {
-    let (mac, four, six) = (mac(endpoint), ipv4(endpoint), ipv6(endpoint));
-    format!("mac = \"{mac}\"\naddress = [\"{four}\", \"{six}\"]\n")
+    let (mac, ipv4_address, ipv6_address) = (mac(endpoint), ipv4(endpoint), ipv6(endpoint));
+    format!("mac = \"{mac}\"\naddress = [\"{ipv4_address}\", \"{ipv6_address}\"]\n")
 }
 
 /// An ACL of `count` rules: denials of unused addresses, followed by one that allows everything.
@@ -125,13 +125,13 @@ fn idle_services(network: Network) -> String {
     let endpoints =
         if let Network::Learned(_) = network { [FIRST_IDLE, FIRST_IDLE + 1] } else { [0, 1] };
     let addresses =
-        endpoints.iter().flat_map(|&own| [ipv4(own).to_string(), ipv6(own).to_string()]);
-    let backends: Vec<_> = addresses.map(|own| format!("{{ address = \"{own}\" }}")).collect();
+        endpoints.iter().flat_map(|&host| [ipv4(host).to_string(), ipv6(host).to_string()]);
+    let backends: Vec<_> = addresses.map(|host| format!("{{ address = \"{host}\" }}")).collect();
     let service = |(number, port): (u32, u16)| {
-        let (four, six) = (ipv4(FIRST_IDLE + 3 + number), ipv6(FIRST_IDLE + 3 + number));
+        let (vip4, vip6) = (ipv4(FIRST_IDLE + 3 + number), ipv6(FIRST_IDLE + 3 + number));
         let published = if number == 0 { "8000:" } else { "" };
         format!(
-            "[[service]]\nname = \"idle-{port}\"\nnetwork = \"site\"\nvip = [\"{four}\", \"{six}\"]\n\
+            "[[service]]\nname = \"idle-{port}\"\nnetwork = \"site\"\nvip = [\"{vip4}\", \"{vip6}\"]\n\
              ports = [\"{published}{port}/tcp\", \"{port}/udp\"]\nbackends = [{}]\n",
             backends.join(", ")
         )

@@ -11,8 +11,8 @@ use crate::document::{
 use crate::spread::Repeats;
 
 const PIPELINE_TABLE: &str = "pipeline";
-const INSTRUCTIONS: &str = "instructions";
-const SCALING: &str = "two workers";
+const INSTRUCTIONS_TABLE: &str = "instructions";
+const SCALING_TABLE: &str = "two workers";
 
 impl Report {
     /// Converts all results to a [`Document`]. `command` is the program's arguments.
@@ -45,7 +45,7 @@ impl Report {
             notes.push(note(vteps::TABLE, vteps::DESCRIPTION));
         }
         if !self.scaling.is_empty() {
-            notes.push(note(SCALING, "Generator and sink are on the workers' own cores."));
+            notes.push(note(SCALING_TABLE, "Generator and sink are on the workers' own cores."));
         }
         notes
     }
@@ -63,23 +63,23 @@ impl Row {
             )
         };
         let clocks = |quantity, clocks: &Repeats| {
-            lower(key(quantity), "clocks", clocks).under(self.conditions)
+            cost_figure(key(quantity), "clocks", clocks).under(self.conditions)
         };
         let mut figures = vec![clocks("clocks per packet", &self.clocks)];
         let with_ends = self.clocks_with_ends.iter();
         figures.extend(with_ends.map(|repeats| clocks("clocks per packet with ends", repeats)));
-        figures.push(exact(key("allocations per packet"), "allocations", self.allocations));
+        figures.push(count_figure(key("allocations per packet"), "allocations", self.allocations));
         figures
     }
 }
 
 impl Counted {
     fn figure(&self) -> Figure {
-        let key = Key::new(INSTRUCTIONS, self.workload, "instructions per packet", HEDDLE);
+        let key = Key::new(INSTRUCTIONS_TABLE, self.workload, "instructions per packet", HEDDLE);
         let committed = |value| Reference { subject: "committed".to_owned(), value };
         Figure {
             reference: self.committed.map(committed),
-            ..exact(key, "instructions", self.instructions)
+            ..count_figure(key, "instructions", self.instructions)
         }
     }
 }
@@ -88,7 +88,7 @@ impl Scaling {
     fn figures(&self) -> [Figure; 3] {
         let figure = |workers: &str, quantity, unit, repeats: &Repeats| {
             let workload = format!("{}, {workers}", self.workload);
-            let key = Key::new(SCALING, &workload, quantity, HEDDLE);
+            let key = Key::new(SCALING_TABLE, &workload, quantity, HEDDLE);
             let figure = Figure::new(key, unit, Better::Higher, repeats.values.iter().copied());
             with_share(figure, &self.share)
         };
@@ -116,7 +116,7 @@ impl ports::Point {
     fn figure(&self) -> Figure {
         let key =
             on_curve(ports::TABLE, "one busy port", "clocks per packet", ("ports", self.ports));
-        with_share(lower(key, "clocks", &self.clocks), &self.share)
+        with_share(cost_figure(key, "clocks", &self.clocks), &self.share)
     }
 }
 
@@ -125,21 +125,21 @@ impl macs::Point {
         // Plot the nominal size, because the number of learned addresses may differ slightly.
         let key = |quantity| on_curve(macs::TABLE, "learned FDB", quantity, ("MACs", self.size));
         [
-            exact(key("memory per MAC"), "bytes", self.bytes_each),
-            lower(key("lookup"), "ns", &self.lookup_ns),
-            lower(key("learning again"), "ns", &self.learn_ns),
-            lower(key("sweep"), "ms", &self.sweep_ms),
+            count_figure(key("memory per MAC"), "bytes", self.bytes_each),
+            cost_figure(key("lookup"), "ns", &self.lookup_ns),
+            cost_figure(key("learning again"), "ns", &self.learn_ns),
+            cost_figure(key("sweep"), "ms", &self.sweep_ms),
         ]
     }
 }
 
 impl changes::Point {
     fn figures(&self) -> [Figure; 2] {
-        let at = ("endpoints", self.endpoints);
-        let key = |quantity| on_curve(changes::TABLE, "one endpoint more", quantity, at);
+        let position = ("endpoints", self.endpoints);
+        let key = |quantity| on_curve(changes::TABLE, "one endpoint more", quantity, position);
         [
-            lower(key("making the tables"), "µs", &self.change_us),
-            lower(key("until in force"), "µs", &self.in_force_us),
+            cost_figure(key("making the tables"), "µs", &self.change_us),
+            cost_figure(key("until in force"), "µs", &self.in_force_us),
         ]
     }
 }
@@ -149,9 +149,9 @@ impl vteps::Point {
         let key =
             |quantity| on_curve(vteps::TABLE, "50 remotes each", quantity, ("VTEPs", self.peers));
         [
-            exact(key("memory"), "bytes", self.bytes as f64),
-            lower(key("lookup"), "ns", &self.lookup_ns),
-            lower(key("moving one remote"), "µs", &self.move_us),
+            count_figure(key("memory"), "bytes", self.bytes as f64),
+            cost_figure(key("lookup"), "ns", &self.lookup_ns),
+            cost_figure(key("moving one remote"), "µs", &self.move_us),
         ]
     }
 }
@@ -161,11 +161,11 @@ fn on_curve(table: &str, workload: &str, quantity: &str, at: (&str, impl Into<f6
     Key { at: Some(at), ..Key::new(table, workload, quantity, HEDDLE) }
 }
 
-fn lower(key: Key, unit: &str, repeats: &Repeats) -> Figure {
+fn cost_figure(key: Key, unit: &str, repeats: &Repeats) -> Figure {
     Figure::new(key, unit, Better::Lower, repeats.values.iter().copied())
 }
 
-fn exact(key: Key, unit: &str, count: f64) -> Figure {
+fn count_figure(key: Key, unit: &str, count: f64) -> Figure {
     Figure::new(key, unit, Better::Lower, [count])
 }
 

@@ -81,10 +81,6 @@ pub struct SharedTables {
 
 impl SharedTables {
     /// Builds a workload's tables and packet memory for `workers` workers.
-    ///
-    /// # Errors
-    ///
-    /// If memory cannot be allocated.
     pub fn new(workload: &Workload, workers: u8) -> Result<Self, Error> {
         let (topology, tables) = Topology::build(workload)?;
         let publication = Arc::new(Publication::new(Arc::new(tables), usize::from(workers)));
@@ -165,10 +161,6 @@ impl SharedTables {
 
 impl Harness {
     /// Creates the harness for a workload with one worker.
-    ///
-    /// # Errors
-    ///
-    /// If memory cannot be allocated.
     pub fn new(workload: &Workload) -> Result<Self, Error> {
         SharedTables::new(workload, 1)?.rig(workload)
     }
@@ -185,12 +177,12 @@ impl Harness {
             let fits = packet.set_len(self.traffic.frame_len());
             debug_assert!(fits, "the slot was chosen so");
             packet.offload = self.traffic.offload();
-            let tagged =
+            let is_tagged =
                 tag.is_none_or(|tag| dataplane::memory::vlan::push(&mut packet, tag).is_some());
             let encapsulator = self.encapsulator.as_ref();
-            let wrapped =
-                encapsulator.is_none_or(|from| from.wrap(endpoint, &mut packet).is_some());
-            debug_assert!(tagged && wrapped, "there is headroom");
+            let is_wrapped =
+                encapsulator.is_none_or(|peer| peer.wrap(endpoint, &mut packet).is_some());
+            debug_assert!(is_tagged && is_wrapped, "there is headroom");
             self.batch.push(packet);
         }
         self.now.0 += PACKET_TIME_NS * self.batch.len() as u64;
@@ -382,9 +374,9 @@ mod tests {
         harness.process(port);
         let events: Vec<String> = std::iter::from_fn(|| events.pop().ok()).map(step).collect();
         assert_eq!(events.len(), 67 * 6);
-        for one in events.chunks(6) {
-            assert_eq!(one[0], "parse");
-            assert_eq!(one[5], "emit");
+        for trace in events.chunks(6) {
+            assert_eq!(trace[0], "parse");
+            assert_eq!(trace[5], "emit");
         }
     }
 
@@ -398,9 +390,9 @@ mod tests {
         let tagged = steps("trunk-learned-64");
         let expected = "parse, vlan, admit, learn (known), find learned, forward, tag, emit";
         assert_eq!(tagged, expected);
-        let out = steps("vxlan-encap-1k");
+        let outbound = steps("vxlan-encap-1k");
         let expected = "parse, admit, find MAC, forward, encapsulate, emit";
-        assert_eq!(out, expected);
+        assert_eq!(outbound, expected);
         let inbound = steps("vxlan-decap-1k");
         let expected = "parse, decapsulate, admit, find MAC, forward, emit";
         assert_eq!(inbound, expected);

@@ -140,10 +140,6 @@ fn per_packet(workload: &Workload, count: u64) -> f64 {
 }
 
 /// Runs a fixed number of a workload's packets, for the callgrind that runs this process.
-///
-/// # Errors
-///
-/// If the workload is unknown, or memory cannot be allocated.
 pub fn under_callgrind(name: &str) -> Result<(), Error> {
     let workload = Workload::named(name)?;
     let mut harness = Harness::new(workload)?;
@@ -185,7 +181,7 @@ fn allocations(workload: &'static Workload) -> Result<u64, Error> {
 }
 
 const BATCH: usize = 256;
-/// Enough for the flow cache to fill, or to pause.
+/// Enough batches for the flow cache to fill, or to pause.
 const WARM_UP_BATCHES: usize = 96;
 
 fn packets(workload: &Workload) -> usize {
@@ -194,23 +190,23 @@ fn packets(workload: &Workload) -> usize {
 
 /// Runs a workload under callgrind, and returns the instructions in the measured function.
 fn run(workload: &'static Workload) -> Result<u64, Error> {
-    let failed = |log: String| Error::Callgrind { workload: workload.name, log };
-    let binary = env::current_exe().map_err(|error| failed(error.to_string()))?;
-    let out = env::temp_dir().join(format!("heddle-callgrind-{}", std::process::id()));
+    let to_error = |log: String| Error::Callgrind { workload: workload.name, log };
+    let binary = env::current_exe().map_err(|error| to_error(error.to_string()))?;
+    let output_path = env::temp_dir().join(format!("heddle-callgrind-{}", std::process::id()));
     let output = Command::new("valgrind")
         .arg("--tool=callgrind")
         .arg("--toggle-collect=*heddle_measured_batch*")
-        .arg(format!("--callgrind-out-file={}", out.display()))
+        .arg(format!("--callgrind-out-file={}", output_path.display()))
         .arg(binary)
         .args(ARGUMENTS)
         .arg(workload.name)
         .output()
-        .map_err(|error| failed(format!("valgrind: {error}")))?;
-    let counts = fs::read_to_string(&out);
-    let _ = fs::remove_file(&out);
+        .map_err(|error| to_error(format!("valgrind: {error}")))?;
+    let counts = fs::read_to_string(&output_path);
+    let _ = fs::remove_file(&output_path);
     let log = String::from_utf8_lossy(&output.stderr);
     let total = counts.ok().filter(|_| output.status.success()).and_then(|text| total(&text));
-    total.filter(|&total| total > 0).ok_or_else(|| failed(last_lines(&log)))
+    total.filter(|&total| total > 0).ok_or_else(|| to_error(last_lines(&log)))
 }
 
 /// Parses the line `totals:` or `summary:` of callgrind's output.
@@ -236,8 +232,8 @@ fn read(path: &Path, bless: bool) -> Result<Baseline, Error> {
 }
 
 fn write(path: &Path, baseline: &Baseline) -> Result<(), Error> {
-    let counts = |source| Error::Counts { path: path.to_owned(), source };
-    let text = serde_json::to_string_pretty(baseline).map_err(counts)? + "\n";
+    let to_error = |source| Error::Counts { path: path.to_owned(), source };
+    let text = serde_json::to_string_pretty(baseline).map_err(to_error)? + "\n";
     fs::write(path, text).map_err(|source| Error::File { path: path.to_owned(), source })
 }
 

@@ -47,25 +47,21 @@ pub fn pin(core: usize) -> Result<(), Error> {
 ///
 /// [`Error::Pin`] when there is no such core.
 pub fn on_core<T: Send>(core: usize, work: impl FnOnce() -> T + Send) -> Result<T, Error> {
-    let pinned = || {
+    let run_pinned = || {
         pin(core)?;
         Ok(work())
     };
     thread::scope(|scope| {
-        let done = scope.spawn(pinned).join();
-        done.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        let result = scope.spawn(run_pinned).join();
+        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }
 
 /// Returns `core` and another core that this thread may use, or `core` twice if there is no other.
-///
-/// # Errors
-///
-/// [`Error::Pin`] if the affinity mask cannot be read.
 pub fn pair(core: usize) -> Result<[usize; 2], Error> {
-    let allowed =
+    let affinity =
         rustix::thread::sched_getaffinity(None).map_err(|source| Error::Pin { core, source })?;
-    let other = (0..CpuSet::MAX_CPU).find(|&other| other != core && allowed.is_set(other));
+    let other = (0..CpuSet::MAX_CPU).find(|&other| other != core && affinity.is_set(other));
     Ok([core, other.unwrap_or(core)])
 }
 
@@ -157,11 +153,11 @@ impl Bench<'_> {
             let allocations = alloc::allocations();
             let begin = tsc();
             self.harness.process(port);
-            let spent = tsc() - begin;
+            let batch_cycles = tsc() - begin;
             self.allocations += alloc::allocations() - allocations;
             self.harness.settle();
-            cycles += spent.saturating_sub(self.timer_overhead);
-            longest = longest.max(spent);
+            cycles += batch_cycles.saturating_sub(self.timer_overhead);
+            longest = longest.max(batch_cycles);
         }
         (cycles as f64 / self.packets as f64, longest)
     }

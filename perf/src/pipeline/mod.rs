@@ -178,7 +178,7 @@ pub enum Error {
 pub fn run(options: &Options) -> Result<Report, Error> {
     let workloads = selected_workloads(options)?;
     let mut sweep = Sweep::of_this_machine();
-    let (origin, begin) = (Origin::current(), Instant::now());
+    let (origin, started) = (Origin::current(), Instant::now());
     let instructions = match &options.instructions {
         Some(instructions) => instructions::count(&workloads, instructions)?,
         None => Vec::new(),
@@ -196,7 +196,7 @@ pub fn run(options: &Options) -> Result<Report, Error> {
     Ok(Report {
         origin,
         sweep_bytes: sweep.bytes(),
-        seconds: begin.elapsed().as_secs_f64(),
+        seconds: started.elapsed().as_secs_f64(),
         rows,
         instructions,
         curves,

@@ -25,7 +25,7 @@ pub const TUNNEL: PortId = PortId(2);
 
 pub(crate) const LOCAL_VTEP: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 18, 255, 254));
 /// The base of the peers' addresses, to which their port numbers are added.
-const PEERS: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 0);
+const PEER_BASE: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 0);
 pub(crate) const MACS: [MacAddr; 2] =
     [MacAddr([2, 0x42, 0xfe, 0, 0, 11]), MacAddr([2, 0x42, 0xfe, 0, 0, 12])];
 const VXLAN_PORT: u16 = 4789;
@@ -56,7 +56,7 @@ pub fn role(port: PortId) -> Role {
 
 /// The address of the peer at a port.
 pub(crate) fn address(port: u16) -> IpAddr {
-    IpAddr::V4(Ipv4Addr::from(u32::from(PEERS) + u32::from(port)))
+    IpAddr::V4(Ipv4Addr::from(u32::from(PEER_BASE) + u32::from(port)))
 }
 
 /// Adds an overlay's MAC, neighbour and peer entries. Endpoint 0 is local, and `remote` further ones are spread
@@ -149,14 +149,14 @@ impl PeerEncapsulator {
     pub fn wrap(&self, endpoint: u32, packet: &mut Packet) -> Option<()> {
         // The source port is per flow, and all frames of an endpoint are one flow here.
         let source_port = 0xc000 | u16::try_from(endpoint & 0x3fff).ok()?;
-        let fill = PerPacket { vni: VNI, class: 0, source_port, checksum: false };
+        let fields = PerPacket { vni: VNI, class: 0, source_port, checksum: false };
         if self.sas.is_empty() {
-            return self.headers.write(packet, fill, 0);
+            return self.headers.write(packet, fields, 0);
         }
         let sa = self.sas.get(usize::try_from(endpoint).ok()?.checked_sub(1)?)?;
         let underlay =
             Underlay { id: UNDERLAY, address: LOCAL_VTEP, port: VXLAN_PORT, checksum: false };
-        self.headers.write(packet, fill, sa.gap(&underlay))?;
+        self.headers.write(packet, fields, sa.gap(&underlay))?;
         pipelines::ipsec::wrap(sa, &underlay, packet).ok()?;
         pipelines::ipsec::encrypt(sa, &underlay, packet);
         Some(())

@@ -47,10 +47,6 @@ impl Scaling {
 }
 
 /// Measures one and two workers alternately, for bridging, encryption and decryption.
-///
-/// # Errors
-///
-/// [`Error`](enum@Error) if threads or memory cannot be allocated.
 pub fn measure(options: &Options, cores: [usize; 2]) -> Result<Vec<Scaling>, Error> {
     WORKLOADS.iter().map(|name| measure_one(Workload::named(name)?, options, cores)).collect()
 }
@@ -61,24 +57,24 @@ fn measure_one(
     cores: [usize; 2],
 ) -> Result<Scaling, Error> {
     let packets = options.packets * PACKETS_FACTOR;
-    let mut shared = SharedTables::new(workload, 2)?;
-    let mut harnesses = vec![shared.rig(workload)?, shared.rig(workload)?];
-    let (mut one, mut two, mut ratio, mut share) = (vec![], vec![], vec![], vec![]);
+    let mut tables = SharedTables::new(workload, 2)?;
+    let mut harnesses = vec![tables.rig(workload)?, tables.rig(workload)?];
+    let (mut one_mpps, mut two_mpps, mut ratio, mut share) = (vec![], vec![], vec![], vec![]);
     for _ in 0..options.repeats {
-        let alone = run_concurrently(&mut harnesses[..1], cores, packets)?;
-        let both = run_concurrently(&mut harnesses, cores, packets)?;
+        let single_run = run_concurrently(&mut harnesses[..1], cores, packets)?;
+        let dual_run = run_concurrently(&mut harnesses, cores, packets)?;
         let rate = |runs: &[Run]| runs.iter().map(|run| run.packets_per_second).sum::<f64>();
-        one.push(rate(&alone) / 1e6);
-        two.push(rate(&both) / 1e6);
-        ratio.push(rate(&both) / rate(&alone));
-        let shares = alone.iter().chain(&both).map(|run| run.conditions.share);
+        one_mpps.push(rate(&single_run) / 1e6);
+        two_mpps.push(rate(&dual_run) / 1e6);
+        ratio.push(rate(&dual_run) / rate(&single_run));
+        let shares = single_run.iter().chain(&dual_run).map(|run| run.conditions.share);
         share.push(shares.fold(1.0, f64::min));
     }
     let repeats = |values| Repeats::of(values).ok_or(Error::NoRepeats);
     Ok(Scaling {
         workload: workload.name,
-        one_mpps: repeats(one)?,
-        two_mpps: repeats(two)?,
+        one_mpps: repeats(one_mpps)?,
+        two_mpps: repeats(two_mpps)?,
         ratio: repeats(ratio)?,
         share: repeats(share)?,
     })
@@ -90,17 +86,17 @@ fn run_concurrently(
     cores: [usize; 2],
     packets: usize,
 ) -> Result<Vec<Run>, Error> {
-    let start = Arc::new(Barrier::new(harnesses.len()));
+    let barrier = Arc::new(Barrier::new(harnesses.len()));
     thread::scope(|scope| {
         let threads: Vec<_> = harnesses
             .iter_mut()
             .zip(cores)
             .map(|(harness, core)| {
-                let start = Arc::clone(&start);
+                let barrier = Arc::clone(&barrier);
                 scope.spawn(move || {
-                    let pinned = measure::pin(core);
-                    start.wait();
-                    pinned.map(|()| drive(harness, packets))
+                    let pin_result = measure::pin(core);
+                    barrier.wait();
+                    pin_result.map(|()| drive(harness, packets))
                 })
             })
             .collect();

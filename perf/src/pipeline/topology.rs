@@ -45,11 +45,11 @@ impl Topology {
         let Some(compile) = COMPILER.get() else {
             return Ok((Self::of(network), network.tables()));
         };
-        let failed =
+        let to_error =
             |source| Error::System { call: "compiling the workload's configuration", source };
-        let mut tables = compile(&configuration::text(workload), SEEDS[0]).map_err(failed)?;
+        let mut tables = compile(&configuration::text(workload), SEEDS[0]).map_err(to_error)?;
         let topology = Self::find(network, &tables);
-        let topology = topology.ok_or_else(|| failed(io::Error::other("a port is missing")))?;
+        let topology = topology.ok_or_else(|| to_error(io::Error::other("a port is missing")))?;
         if network.is_sealed() {
             // Keys are not in the configuration.
             let peers = (0..).map(PortId).zip(&topology.ports).skip(overlay::TUNNEL.index());
@@ -64,17 +64,17 @@ impl Topology {
 
     fn find(network: Network, tables: &Tables) -> Option<Self> {
         let (segment, gateway_mac) = (0..).zip(tables.segments.iter()).find_map(|(id, row)| {
-            let gateway = row.gateway.as_ref().filter(|own| own.owns(GATEWAY.into()))?;
+            let gateway = row.gateway.as_ref().filter(|identity| identity.owns(GATEWAY.into()))?;
             Some((SegmentId(id), gateway.mac))
         })?;
         // Trunks and the underlay, in the order of their numbers.
-        let mut shared = (0..).zip(tables.ports.iter()).filter_map(|(id, row)| {
+        let mut uplinks = (0..).zip(tables.ports.iter()).filter_map(|(id, row)| {
             matches!(row.role, Role::Trunk(_) | Role::Underlay(_)).then_some(PortId(id))
         });
         let find = |port: PortId| match configuration::endpoint_at(network, port) {
             Some(endpoint) => tables.stations.find(Key::new(segment, mac(endpoint))?),
             None if port >= overlay::TUNNEL => tables.peers.find(overlay::address(port.0).into()),
-            None => shared.next(),
+            None => uplinks.next(),
         };
         let ports = (0..network.ports()).map(PortId).map(find).collect::<Option<_>>()?;
         Some(Self { segment, gateway_mac, ports, has_one_vlan: true })

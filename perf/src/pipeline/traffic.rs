@@ -171,8 +171,8 @@ impl Traffic {
     fn choose_destination(&mut self, port: PortId) -> u32 {
         match self.network {
             Network::Endpoints(count) => {
-                let other = self.random.below(u32::from(count) - 1);
-                other + u32::from(other >= u32::from(port.0))
+                let index = self.random.below(u32::from(count) - 1);
+                index + u32::from(index >= u32::from(port.0))
             }
             Network::Learned(count) | Network::Trunks(count) => {
                 2 * self.random.below(count / 2) + 1 - u32::from(port.0)
@@ -277,7 +277,7 @@ mod tests {
     fn frames_have_the_expected_length_and_a_source_behind_their_port() {
         for workload in &workload::ALL {
             let mut traffic = Traffic::new(workload, 0);
-            let mut room = vec![0; traffic.frame_len()];
+            let mut buffer = vec![0; traffic.frame_len()];
             let expected = match workload.frames {
                 Frames::Super => 65_214,
                 Frames::Long => LONG_LEN,
@@ -286,11 +286,11 @@ mod tests {
             assert_eq!(traffic.frame_len(), expected, "{}", workload.name);
             for _ in 0..67 {
                 let port = traffic.next_port();
-                traffic.write(port, &mut room);
-                let l2: &ethernet::Header = at(&mut room, 0);
+                traffic.write(port, &mut buffer);
+                let l2: &ethernet::Header = at(&mut buffer, 0);
                 let sender =
                     (0..workload.network.stations()).find(|&s| workload::mac(s) == l2.source);
-                let behind = |endpoint: u32| match workload.network {
+                let is_behind_port = |endpoint: u32| match workload.network {
                     Network::Endpoints(_) | Network::Ruled(_) | Network::Clients(_) => {
                         endpoint == u32::from(port.0)
                     }
@@ -300,27 +300,27 @@ mod tests {
                         endpoint != 0 && port == overlay::UNDERLAY
                     }
                 };
-                assert!(behind(sender.unwrap()), "{}", workload.name);
+                assert!(is_behind_port(sender.unwrap()), "{}", workload.name);
             }
         }
     }
 
     #[test]
     fn the_same_seed_gives_the_same_frames() {
-        let make = |seed| {
+        let generate = |seed| {
             let workload =
-                workload::ALL.iter().find(|one| one.name == "bridge-learned-64").unwrap();
+                workload::ALL.iter().find(|entry| entry.name == "bridge-learned-64").unwrap();
             let mut traffic = Traffic::new(workload, seed);
-            let mut room = [0; FRAME_LEN];
+            let mut buffer = [0; FRAME_LEN];
             let frames: Vec<_> = (0..257)
                 .map(|_| {
-                    traffic.write(PortId(0), &mut room);
-                    room
+                    traffic.write(PortId(0), &mut buffer);
+                    buffer
                 })
                 .collect();
             frames
         };
-        assert_eq!(make(1), make(1));
-        assert_ne!(make(1), make(2));
+        assert_eq!(generate(1), generate(1));
+        assert_ne!(generate(1), generate(2));
     }
 }

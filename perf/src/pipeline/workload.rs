@@ -182,13 +182,9 @@ pub const SEEDS: [u64; 3] = [0x9e37_79b9_7f4a_7c15, 0xd1b5_4a32_d192_ed03, 0x254
 
 impl Workload {
     /// The workload of this name.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::UnknownWorkload`] if there is none.
     pub fn named(name: &str) -> Result<&'static Self, Error> {
-        let found = Self::all().find(|workload| workload.name == name);
-        found.ok_or_else(|| Error::UnknownWorkload(name.to_owned()))
+        let entry = Self::all().find(|workload| workload.name == name);
+        entry.ok_or_else(|| Error::UnknownWorkload(name.to_owned()))
     }
 
     /// [`ALL`], and then their variants.
@@ -197,8 +193,8 @@ impl Workload {
     }
 
     pub(super) fn variant(&self) -> Variant {
-        let found = VARIANTS.iter().find(|(workload, _)| workload.name == self.name);
-        found.map_or(Variant::Usual, |(_, variant)| *variant)
+        let entry = VARIANTS.iter().find(|(workload, _)| workload.name == self.name);
+        entry.map_or(Variant::Usual, |(_, variant)| *variant)
     }
 }
 
@@ -282,10 +278,6 @@ impl Network {
     }
 
     /// The conntrack table with the established connections, if the network has a service.
-    ///
-    /// # Errors
-    ///
-    /// If memory cannot be allocated.
     pub fn connections(self, frames: Frames) -> Result<Option<Arc<Table>>, Error> {
         self.connections_in(SEGMENT, frames)
     }
@@ -296,15 +288,11 @@ impl Network {
         frames: Frames,
     ) -> Result<Option<Arc<Table>>, Error> {
         let Self::Clients(count) = self else { return Ok(None) };
-        let known = if frames == Frames::Syn { 0 } else { count };
-        clients::table(segment, count, known).map(|table| Some(Arc::new(table)))
+        let established = if frames == Frames::Syn { 0 } else { count };
+        clients::table(segment, count, established).map(|table| Some(Arc::new(table)))
     }
 
     /// An FDB in which all of the workload's dynamic MAC addresses are already learned.
-    ///
-    /// # Errors
-    ///
-    /// If memory cannot be allocated.
     pub fn fdb(self) -> Result<Arc<fdb::Table>, Error> {
         self.fdb_in(&Topology::of(self))
     }
@@ -349,12 +337,12 @@ impl Network {
         let is_configured = matches!(self, Self::Endpoints(_) | Self::Ruled(_));
         let has_identity = is_configured || is_backend || is_local_endpoint;
         let learns = matches!(self, Self::Learned(_) | Self::Trunks(_));
-        let tunnel = self.through(PortId(number)).is_some();
+        let is_tunnel = self.through(PortId(number)).is_some();
         Port {
             role: self.role(number),
             identity: has_identity.then(|| Arc::new(Identity::new(mac(endpoint), addresses))),
             learns,
-            bars: if tunnel { Bars::PEER } else { Bars::NONE },
+            bars: if is_tunnel { Bars::PEER } else { Bars::NONE },
             mac_limit: u32::MAX,
             policy: if let Self::Ruled(count) = self { Some(policy(count)) } else { None },
             ..Port::default()
@@ -364,19 +352,16 @@ impl Network {
 
 /// An ACL of `count` rules: denials of unused addresses, followed by one that allows everything.
 fn policy(count: u32) -> Arc<Policy> {
-    let any =
+    let allow_all =
         Rule { allows: true, direction: None, protocol: None, from: None, to: None, ports: None };
     let host = |number| Some(Ranges::new([(Ipv4Addr::from((192 << 24) + 2 * number).into(), 32)]));
-    let denied = (1..count).map(|number| Rule { allows: false, to: host(number), ..any.clone() });
-    let rules = Rules::new(denied.chain([any.clone()]).collect());
+    let denials =
+        (1..count).map(|number| Rule { allows: false, to: host(number), ..allow_all.clone() });
+    let rules = Rules::new(denials.chain([allow_all.clone()]).collect());
     Arc::new(Policy { rules: Some(Arc::new(rules)), marking: None })
 }
 
 /// An empty FDB of `lines` lines.
-///
-/// # Errors
-///
-/// If memory cannot be allocated.
 pub fn empty_fdb(lines: usize) -> Result<fdb::Table, Error> {
     let lines = SharedLines::create("heddle-perf-fdb", fdb::LAYOUT, lines)?;
     Ok(fdb::Table::new(lines, usize::from(u16::MAX), [SEEDS[1], SEEDS[2]])?)

@@ -34,17 +34,17 @@ fn assert_agreement(device: &Simulated) -> [f64; 2] {
     let goals = [Goal::no_drop(), Goal::partial_drop()];
     let budget = Duration::from_secs(600);
     let search = Search { goals: goals.to_vec(), min_load: 1e4, max_load: 3e7, budget };
-    let (mut own, mut reference) = (device.clone(), device.clone());
-    let found = search.run(&mut own).unwrap();
-    let found = [0, 1].map(|goal| found[goal].unwrap().lower_bound);
+    let (mut subject, mut reference) = (device.clone(), device.clone());
+    let bounds = search.run(&mut subject).unwrap();
+    let bounds = [0, 1].map(|goal| bounds[goal].unwrap().lower_bound);
     let expected = run_mlrsearch(&search, &mut reference);
-    println!("{found:?} in {:?}, {expected:?} in {:?}", own.spent, reference.spent);
-    for ((goal, own), reference) in goals.iter().zip(found).zip(&expected) {
-        let difference = (own - reference).abs() / own.max(*reference);
-        assert!(difference <= goal.width, "{own} and {reference} for {goal:?}");
+    println!("{bounds:?} in {:?}, {expected:?} in {:?}", subject.spent, reference.spent);
+    for ((goal, subject), reference) in goals.iter().zip(bounds).zip(&expected) {
+        let difference = (subject - reference).abs() / subject.max(*reference);
+        assert!(difference <= goal.width, "{subject} and {reference} for {goal:?}");
     }
     assert_eq!(expected.len(), goals.len());
-    found
+    bounds
 }
 
 /// The lower bounds that the MLRsearch package finds.
@@ -58,20 +58,20 @@ fn run_mlrsearch(search: &Search, device: &mut Simulated) -> Vec<f64> {
         .spawn()
         .unwrap();
     let mut stdin = child.stdin.take().unwrap();
-    let mut found = vec![];
+    let mut bounds = vec![];
     for line in BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap) {
         let words: Vec<&str> = line.split(' ').collect();
-        let number = |at: usize| words[at].parse::<f64>().unwrap();
+        let number = |index: usize| words[index].parse::<f64>().unwrap();
         if words[0] == "trial" {
             let duration = Duration::from_secs_f64(number(2));
             let trial = device.trial(number(1), duration).unwrap();
             writeln!(stdin, "{} {}", trial.sent, trial.lost).unwrap();
         } else {
-            found.push(number(1));
+            bounds.push(number(1));
         }
     }
     assert!(child.wait().unwrap().success());
-    found
+    bounds
 }
 
 fn python() -> PathBuf {

@@ -145,8 +145,8 @@ impl Search {
         if !(0.0 < min_load && min_load < max_load && max_load.is_finite()) {
             return Err(Error::BadLoads { min_load, max_load });
         }
-        let bad = self.goals.iter().find(|goal| !goal.is_valid());
-        bad.map_or(Ok(()), |goal| Err(Error::BadGoal(*goal)))
+        let invalid_goal = self.goals.iter().find(|goal| !goal.is_valid());
+        invalid_goal.map_or(Ok(()), |goal| Err(Error::BadGoal(*goal)))
     }
 
     /// The load of the goal's next trial; `None` if the goal is finished or unreachable.

@@ -13,7 +13,7 @@ pub(super) struct Simulated {
     pub knee: f64,
     /// The maximum forwarding rate, in packets per second.
     pub capacity: f64,
-    /// The percentage of trials that lose an additional [`NOISE`].
+    /// The percentage of trials that lose an additional [`NOISE_LOSS`].
     pub disturbed: u32,
     pub random: Random,
     /// The number and total duration of the trials so far.
@@ -24,7 +24,7 @@ pub(super) struct Simulated {
 /// The loss ratio of a device with a soft knee at its capacity.
 const SOFT_LOSS: f64 = 0.004;
 /// The additional loss ratio of a disturbed trial.
-const NOISE: f64 = 0.02;
+const NOISE_LOSS: f64 = 0.02;
 
 impl Simulated {
     /// A device that loses only the load above its capacity.
@@ -41,13 +41,13 @@ impl Simulated {
 
     fn lost_per_second(&mut self, load: f64) -> f64 {
         let beyond_knee = (load.min(self.capacity) - self.knee).max(0.0);
-        let soft = if beyond_knee > 0.0 {
+        let soft_loss = if beyond_knee > 0.0 {
             load * SOFT_LOSS * (beyond_knee / (self.capacity - self.knee)).powi(2)
         } else {
             0.0
         };
-        let noise = if self.random.below(100) < self.disturbed { load * NOISE } else { 0.0 };
-        (load - self.capacity).max(0.0) + soft + noise
+        let noise = if self.random.below(100) < self.disturbed { load * NOISE_LOSS } else { 0.0 };
+        (load - self.capacity).max(0.0) + soft_loss + noise
     }
 }
 

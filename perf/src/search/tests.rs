@@ -12,15 +12,15 @@ fn search(goals: &[Goal]) -> Search {
 
 #[test]
 fn capacity_above_the_maximum_load_has_no_upper_bound() {
-    let found = search(&[Goal::no_drop()]).run(&mut Simulated::sharp(4e7)).unwrap();
+    let results = search(&[Goal::no_drop()]).run(&mut Simulated::sharp(4e7)).unwrap();
     let expected = Throughput { lower_bound: 3e7, upper_bound: None, conditional: 3e7 };
-    assert_eq!(found, [Some(expected)]);
+    assert_eq!(results, [Some(expected)]);
 }
 
 #[test]
 fn capacity_below_the_minimum_load_has_no_result() {
-    let found = search(&[Goal::no_drop()]).run(&mut Simulated::sharp(999.0)).unwrap();
-    assert_eq!(found, [None]);
+    let results = search(&[Goal::no_drop()]).run(&mut Simulated::sharp(999.0)).unwrap();
+    assert_eq!(results, [None]);
 }
 
 #[test]
@@ -48,8 +48,8 @@ proptest! {
     fn bounds_enclose_the_capacity(exponent in 3.01..7.4, width in 0.001..0.3) {
         let capacity = 10_f64.powf(exponent);
         let goal = Goal { width, ..Goal::no_drop() };
-        let found = search(&[goal]).run(&mut Simulated::sharp(capacity)).unwrap();
-        let Throughput { lower_bound, upper_bound, conditional } = found[0].unwrap();
+        let results = search(&[goal]).run(&mut Simulated::sharp(capacity)).unwrap();
+        let Throughput { lower_bound, upper_bound, conditional } = results[0].unwrap();
         let upper_bound = upper_bound.unwrap();
         prop_assert!(lower_bound <= capacity && capacity < upper_bound);
         prop_assert!(lower_bound >= upper_bound * (1.0 - width));

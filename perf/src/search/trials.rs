@@ -72,12 +72,12 @@ impl Trials {
 /// Short trials can establish an upper bound but no lower bound, because loss in a short trial implies loss in
 /// a long one. Short trials with low loss only offset those with high loss, as far as the exceed ratio allows.
 fn classify(trials: &[TrialResult], goal: &Goal) -> Class {
-    let sum = |full: bool, high: bool| -> Duration {
-        let counts = |trial: &&TrialResult| {
-            (trial.duration >= goal.final_trial) == full
+    let sum = |is_full: bool, high: bool| -> Duration {
+        let matches = |trial: &&TrialResult| {
+            (trial.duration >= goal.final_trial) == is_full
                 && (trial.loss_ratio > goal.loss_ratio) == high
         };
-        trials.iter().filter(counts).map(|trial| trial.duration).sum()
+        trials.iter().filter(matches).map(|trial| trial.duration).sum()
     };
     let offset = sum(false, false).mul_f64(goal.exceed_ratio / (1.0 - goal.exceed_ratio));
     let high = sum(true, true) + sum(false, true).saturating_sub(offset);
@@ -98,13 +98,13 @@ fn classify(trials: &[TrialResult], goal: &Goal) -> Class {
 fn typical_loss(mut trials: Vec<TrialResult>, goal: &Goal) -> f64 {
     trials.retain(|trial| trial.duration >= goal.final_trial);
     trials.sort_by(|one, other| one.loss_ratio.total_cmp(&other.loss_ratio));
-    let measured: Duration = trials.iter().map(|trial| trial.duration).sum();
-    let mut left = measured.max(goal.duration_sum).mul_f64(1.0 - goal.exceed_ratio);
+    let total_time: Duration = trials.iter().map(|trial| trial.duration).sum();
+    let mut remaining = total_time.max(goal.duration_sum).mul_f64(1.0 - goal.exceed_ratio);
     for trial in trials {
-        if trial.duration >= left {
+        if trial.duration >= remaining {
             return trial.loss_ratio;
         }
-        left -= trial.duration;
+        remaining -= trial.duration;
     }
     1.0
 }
@@ -144,7 +144,7 @@ mod tests {
         (1, 60, 0.0, [UpperBound, LowerBound, LowerBound, UpperBound]),
     ];
 
-    fn measured(load: f64, seconds: u64, loss_ratio: f64) -> TrialResult {
+    fn trial_result(load: f64, seconds: u64, loss_ratio: f64) -> TrialResult {
         TrialResult { load, duration: Duration::from_secs(seconds), loss_ratio }
     }
 
@@ -152,12 +152,12 @@ mod tests {
     fn classification_matches_the_example_of_rfc_9971() {
         let mut trials = Trials::default();
         for (count, seconds, loss_ratio, expected) in POINTS {
-            (0..count).for_each(|_| trials.add(measured(1e6, seconds, loss_ratio)));
+            (0..count).for_each(|_| trials.add(trial_result(1e6, seconds, loss_ratio)));
             assert_eq!(goals().map(|goal| classify(&trials.0, &goal)), expected);
         }
-        let found = goals().map(|goal| trials.throughput(&goal));
+        let results = goals().map(|goal| trials.throughput(&goal));
         let expected = Throughput { lower_bound: 1e6, upper_bound: None, conditional: 1e6 };
-        assert_eq!(found, [None, Some(expected), Some(expected), None]);
+        assert_eq!(results, [None, Some(expected), Some(expected), None]);
         assert_eq!(typical_loss(trials.0, &goals()[3]), 0.001);
     }
 
@@ -165,7 +165,7 @@ mod tests {
     fn a_lower_bound_above_an_upper_one_is_not_relevant() {
         let mut trials = Trials::default();
         for (load, loss_ratio) in [(4e6, 0.0), (1e6, 0.0), (3e6, 0.1), (2e6, 0.0), (5e6, 0.1)] {
-            trials.add(measured(load, 60, loss_ratio));
+            trials.add(trial_result(load, 60, loss_ratio));
         }
         let expected = Bounds { lower: Some(2e6), upper: Some(3e6) };
         assert_eq!(trials.bounds(&goals()[0]), expected);

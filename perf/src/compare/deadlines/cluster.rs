@@ -44,9 +44,9 @@ pub(super) fn health(rig: &Rig<'_>) -> Result<Duration, Error> {
 /// Starts a cluster of three hosts, with the first as its manager.
 fn start(rig: &Rig<'_>) -> Result<Topology, Error> {
     let mut hosts = overlay::start(rig, overlay::plan("udp").host(HostKind::Heddle, 1))?;
-    let texts = [0, 1, 2].map(|host| without_peers(&hosts, host));
-    for (switch, text) in hosts.switches().zip(texts) {
-        switch.configure(&text)?;
+    let configs = [0, 1, 2].map(|host| without_peers(&hosts, host));
+    for (switch, config) in hosts.switches().zip(configs) {
+        switch.configure(&config)?;
         switch.reload()?;
     }
     rig.run(hosts.api(0), "cluster init")?;

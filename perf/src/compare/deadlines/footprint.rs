@@ -21,8 +21,9 @@ pub(super) struct Memory {
 pub(super) fn cpu_time(pid: u32) -> Result<Duration, Error> {
     let path = format!("/proc/{pid}/task");
     let threads = fs::read_dir(&path).map_err(|e| Error::file("list", Path::new(&path), e))?;
-    let texts = threads.flatten().flat_map(|one| fs::read_to_string(one.path().join("schedstat")));
-    let times = texts.filter_map(|text| text.split(' ').next()?.parse::<u64>().ok());
+    let schedstats =
+        threads.flatten().flat_map(|task| fs::read_to_string(task.path().join("schedstat")));
+    let times = schedstats.filter_map(|text| text.split(' ').next()?.parse::<u64>().ok());
     match times.sum() {
         0 => Err(Error::Unavailable("the kernel has no /proc/PID/schedstat".to_owned())),
         ns => Ok(Duration::from_nanos(ns)),

@@ -81,12 +81,13 @@ fn crash_during_multicast<'a>(rig: &'a Rig<'a>) -> Result<(Host<'a>, [Probe; 2],
 pub(super) fn shared_parent(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
     let mut host = Host::new(rig)?;
     host.add_veth(1)?;
-    let [own, _] = NETWORK.addresses(9);
-    ip(&host.host, &format!("address add {own} dev near1"))?;
+    let [host_address, _] = NETWORK.addresses(9);
+    ip(&host.host, &format!("address add {host_address} dev near1"))?;
     let [container, lan] = &host.testbed.containers;
     let port = network::port(&NETWORK, Kind::VethByPacketSockets, 0, container);
     host.config += &format!("{}parent = \"near1\"\nio = \"{io}\"\n{port}", NETWORK.tables(&[]));
-    let inbound = Pair { client: lan.netns(), server: host.host.netns(), address: own.addr() };
+    let inbound =
+        Pair { client: lan.netns(), server: host.host.netns(), address: host_address.addr() };
     let outbound = Pair { client: host.host.netns(), ..host.testbed.pair(false) };
     let probes = [Probe::start(rig, &inbound)?, Probe::start(rig, &outbound)?];
     let started = Instant::now();
@@ -108,8 +109,12 @@ pub(super) fn wake_up(rig: &Rig<'_>) -> Result<Duration, Error> {
     let round_trip = |pair: Pair<'_>| {
         percentile(50, 31, &mut |_| {
             thread::sleep(Duration::from_millis(50));
-            let trip = ping(pair.client, pair.address, 1, 56, rig.lab.cancel())?;
-            Ok(if trip.lost() == 0 { Duration::from_secs_f64(trip.p50_us / 1e6) } else { TIMEOUT })
+            let stats = ping(pair.client, pair.address, 1, 56, rig.lab.cancel())?;
+            Ok(if stats.lost() == 0 {
+                Duration::from_secs_f64(stats.p50_us / 1e6)
+            } else {
+                TIMEOUT
+            })
         })
     };
     Ok(round_trip(host.testbed.pair(false))?.saturating_sub(round_trip(baseline.pair(false))?) / 2)
@@ -117,26 +122,26 @@ pub(super) fn wake_up(rig: &Rig<'_>) -> Result<Duration, Error> {
 
 /// The time until a gateway resets a connection, right after another network has flooded its own gateway.
 pub(super) fn gateway_reset(rig: &Rig<'_>, settings: &str) -> Result<Duration, Error> {
-    let other = Network { name: "other", number: 8, ..NETWORK };
+    let neighbour = Network { name: "other", number: 8, ..NETWORK };
     let flooder = [rig.lab.container("flooder")?];
-    let host = Host::start(rig, Port::Created(Kind::Tap), &(other.tables(&flooder) + settings))?;
-    let (pair, flooded) = (host.testbed.pair(false), SocketAddr::new(other.gateways()[0], 67));
-    rig.reach(&Pair { client: flooder[0].netns(), address: flooded.ip(), ..pair })?;
+    let host =
+        Host::start(rig, Port::Created(Kind::Tap), &(neighbour.tables(&flooder) + settings))?;
+    let (pair, target) = (host.testbed.pair(false), SocketAddr::new(neighbour.gateways()[0], 67));
+    rig.reach(&Pair { client: flooder[0].netns(), address: target.ip(), ..pair })?;
     longest(NETWORK.gateways(), |address| {
         rig.reach(&Pair { address, ..pair })?;
-        with_sockets(flooder[0].netns(), flooded, &|| {
+        with_sockets(flooder[0].netns(), target, &|| {
             let socket = UdpSocket::bind("0.0.0.0:0")?;
-            (0..5000).try_for_each(|_| socket.send_to(&[0], flooded).map(drop))
+            (0..5000).try_for_each(|_| socket.send_to(&[0], target).map(drop))
         })?;
-        let (closed, started) = (SocketAddr::new(address, 80), Instant::now());
-        with_sockets(
-            pair.client,
-            closed,
-            &|| match TcpStream::connect_timeout(&closed, TIMEOUT) {
-                Err(error) if error.kind() == ErrorKind::ConnectionRefused => Ok(()),
-                other => other.and(Err(io::Error::other("the port is open"))),
-            },
-        )?;
+        let (closed_port, started) = (SocketAddr::new(address, 80), Instant::now());
+        with_sockets(pair.client, closed_port, &|| match TcpStream::connect_timeout(
+            &closed_port,
+            TIMEOUT,
+        ) {
+            Err(error) if error.kind() == ErrorKind::ConnectionRefused => Ok(()),
+            result => result.and(Err(io::Error::other("the port is open"))),
+        })?;
         Ok(started.elapsed())
     })
 }
@@ -185,10 +190,10 @@ impl<'a> Host<'a> {
             Port::Created(kind) => return Ok(network::port(&NETWORK, kind, member, container)),
             Port::Existing(io) => io,
         };
-        let (mac, [four, six]) = (self.add_veth(member)?, NETWORK.addresses(member));
+        let (mac, [ipv4, ipv6]) = (self.add_veth(member)?, NETWORK.addresses(member));
         Ok(format!(
             "[[port]]\nnetwork = \"site\"\nname = \"p{member}\"\nkind = \"device\"\nio = \"{io}\"\n\
-             device = \"near{member}\"\nmac = \"{mac}\"\naddress = [\"{four}\", \"{six}\"]\n"
+             device = \"near{member}\"\nmac = \"{mac}\"\naddress = [\"{ipv4}\", \"{ipv6}\"]\n"
         ))
     }
 
@@ -198,9 +203,9 @@ impl<'a> Host<'a> {
         let (mac, netns) = (format!("02:67:00:00:00:{member:02x}"), container.netns_name());
         let peer = format!("peer name {DEVICE} address {mac} netns {netns}");
         ip(&self.host, &format!("link add near{member} up type veth {peer}"))?;
-        let [four, six] =
-            NETWORK.addresses(member).map(|own| format!("address add {own} dev {DEVICE}"));
-        ip(container, &format!("link set {DEVICE} up; {four}; {six} nodad"))?;
+        let [ipv4, ipv6] =
+            NETWORK.addresses(member).map(|net| format!("address add {net} dev {DEVICE}"));
+        ip(container, &format!("link set {DEVICE} up; {ipv4}; {ipv6} nodad"))?;
         Ok(mac)
     }
 
@@ -214,8 +219,8 @@ impl<'a> Host<'a> {
         self.switch.take().map_or(Ok(()), shutdown)
     }
 
-    fn probes(&self, [four, six]: [IpAddr; 2]) -> Result<[Probe; 2], Error> {
+    fn probes(&self, [ipv4, ipv6]: [IpAddr; 2]) -> Result<[Probe; 2], Error> {
         let start = |address| Probe::start(self.rig, &Pair { address, ..self.testbed.pair(false) });
-        Ok([start(four)?, start(six)?])
+        Ok([start(ipv4)?, start(ipv6)?])
     }
 }

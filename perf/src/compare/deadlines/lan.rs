@@ -10,7 +10,6 @@ use crate::lab::Error;
 use crate::lab::bridge::{self, Member};
 use crate::lab::host::Container;
 
-/// Each host's device.
 pub(super) const DEVICE: &str = "eth0";
 
 pub(super) struct Lan {
@@ -29,10 +28,10 @@ impl Lan {
             bridge::connect(&rig.lab, "lan", 1500, &Member::all(&hosts, DEVICE, &prefixes))?;
         let mac = |host: usize| format!("02:00:00:00:02:{host:02x}");
         let batch = rig.lab.directory().join("neighbours");
-        for (own, host) in hosts.iter().enumerate() {
-            let mut commands = format!("link set {DEVICE} address {}\n", mac(own));
-            for other in (0..count).filter(|other| *other != own) {
-                let (address, mac) = (address(other), mac(other));
+        for (index, host) in hosts.iter().enumerate() {
+            let mut commands = format!("link set {DEVICE} address {}\n", mac(index));
+            for peer in (0..count).filter(|peer| *peer != index) {
+                let (address, mac) = (address(peer), mac(peer));
                 commands += &format!("neighbour replace {address} lladdr {mac} dev {DEVICE}\n");
             }
             fs::write(&batch, commands).map_err(|e| Error::file("write", &batch, e))?;

@@ -115,9 +115,9 @@ impl Figures<'_, '_> {
 
 /// The names of the groups of rows.
 pub(super) fn groups() -> impl Iterator<Item = &'static str> {
-    ROWS.chunk_by(|one, next| one.0 == next.0)
+    ROWS.chunk_by(|row, next| row.0 == next.0)
         .map(|rows| rows[0].0)
-        .chain(SCENARIOS.map(|one| one.0))
+        .chain(SCENARIOS.map(|row| row.0))
 }
 
 /// Measures the selected rows, each repeat in a new lab. Returns a line for each row that failed.
@@ -142,7 +142,7 @@ pub(super) fn measure(
         )?);
     }
     for (group, repeats, measure) in
-        SCENARIOS.into_iter().filter(|one| context.options.selects(one.0))
+        SCENARIOS.into_iter().filter(|scenario| context.options.selects(scenario.0))
     {
         let figures = &mut Figures { group, is_quick: context.options.quick, table };
         failures.extend(repeat(context, group, repeats, figures, &measure)?);
@@ -159,13 +159,13 @@ fn repeat(
     measure: &dyn Fn(&Rig<'_>, &mut Figures<'_, '_>) -> Result<(), Error>,
 ) -> Result<Option<String>, Error> {
     context.show_progress(name);
-    let measured = (0..context.length.repeats.min(max_repeats)).try_for_each(|_| {
+    let result = (0..context.length.repeats.min(max_repeats)).try_for_each(|_| {
         let lab = Lab::new(context.cancel.clone())?;
         measure(&Rig { lab, heddle: &context.options.heddle, cores: context.cores }, figures)?;
         context.cancel.check()
     });
     context.cancel.check()?;
-    match measured {
+    match result {
         Ok(()) => {}
         Err(Error::Unavailable(reason)) => figures.table.add_unavailable(name, reason),
         Err(error) => return Ok(Some(format!("{name}: {error}"))),

@@ -80,8 +80,8 @@ pub(super) fn renumber(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
     rig.reach(&Pair { address, ..host_pair(&hosts) })?;
     plan.renumbered.insert(1, address);
     hosts.replan(plan)?;
-    let applied = rig.wait_until_shown(hosts.api(0), "peers", &address.to_string())?;
-    Ok(applied + reach(rig, &hosts, [0, 1])?)
+    let reload_time = rig.wait_until_shown(hosts.api(0), "peers", &address.to_string())?;
+    Ok(reload_time + reach(rig, &hosts, [0, 1])?)
 }
 
 /// The time from the return of the underlay's address to the first packet, whether or not heddle saw it go.
@@ -106,9 +106,9 @@ pub(super) fn publish(rig: &Rig<'_>, encryption: Option<Encryption>) -> Result<D
     plan.settings.underlay += "direct_return = true\n";
     let mut hosts = start(rig, plan.clone())?;
     let (probes, started) = (probes(rig, &hosts)?, Instant::now());
-    let published = service(&plan, "{ target = 80, published = 8080 }");
-    for (more, io) in [(published, "\"af_xdp"), (String::new(), "\"udp (")] {
-        plan.settings.more = more;
+    let service_table = service(&plan, "{ target = 80, published = 8080 }");
+    for (tables, io) in [(service_table, "\"af_xdp"), (String::new(), "\"udp (")] {
+        plan.settings.more = tables;
         hosts.replan(plan.clone())?;
         for host in [0, 1] {
             rig.wait_until_shown(hosts.api(host), "ports", io)?;
@@ -125,13 +125,13 @@ pub(super) fn rekeying(rig: &Rig<'_>) -> Result<Duration, Error> {
     let hosts = start(rig, plan)?;
     let _traffic = probes(rig, &hosts)?;
     let spi = || -> Result<_, Error> {
-        let shown = rig.show(hosts.api(0), "sas")?;
-        let mut sas = shown["sas"].as_array().into_iter().flatten();
+        let report = rig.show(hosts.api(0), "sas")?;
+        let mut sas = report["sas"].as_array().into_iter().flatten();
         Ok(sas.find(|sa| sa["direction"] == "out").map(|sa| sa["spi"].clone()))
     };
     let rotation = || {
-        let before = spi()?;
-        rig.wait("a new SA", &mut || Ok(spi()? != before))
+        let old_spi = spi()?;
+        rig.wait("a new SA", &mut || Ok(spi()? != old_spi))
     };
     rotation()?;
     let started = Instant::now();

@@ -39,7 +39,7 @@ impl Probe {
     pub(super) fn first_after(&self, rig: &Rig<'_>, moment: Instant) -> Result<Duration, Error> {
         rig.wait("a datagram", &mut || Ok(self.arrivals().last() > Some(&moment)))?;
         let arrivals = self.arrivals();
-        Ok(arrivals[arrivals.partition_point(|at| *at <= moment)] - moment)
+        Ok(arrivals[arrivals.partition_point(|time| *time <= moment)] - moment)
     }
 
     /// The longest time between two arrivals, from `since` to the next arrival after this call.
@@ -57,13 +57,13 @@ impl Probe {
 
 /// The non-blocking sockets of the client and the server, and the destination.
 fn open(pair: &Pair<'_>) -> Result<(UdpSocket, UdpSocket, SocketAddr), Error> {
-    let any = SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0));
+    let wildcard = SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0));
     let bind = || -> std::io::Result<UdpSocket> {
-        let socket = UdpSocket::bind(any)?;
+        let socket = UdpSocket::bind(wildcard)?;
         socket.set_nonblocking(true)?;
         Ok(socket)
     };
-    let (port, server) = with_sockets(pair.server, any, &|| {
+    let (port, server) = with_sockets(pair.server, wildcard, &|| {
         let socket = bind()?;
         match pair.address {
             address if !address.is_multicast() => {}
@@ -72,5 +72,5 @@ fn open(pair: &Pair<'_>) -> Result<(UdpSocket, UdpSocket, SocketAddr), Error> {
         }
         Ok((socket.local_addr()?.port(), socket))
     })?;
-    Ok((with_sockets(pair.client, any, &bind)?, server, SocketAddr::new(pair.address, port)))
+    Ok((with_sockets(pair.client, wildcard, &bind)?, server, SocketAddr::new(pair.address, port)))
 }

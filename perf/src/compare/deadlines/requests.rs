@@ -12,7 +12,7 @@ use crate::lab::Error;
 
 /// The time between two requests to one server.
 const INTERVAL: Duration = Duration::from_millis(20);
-/// Shorter than TCP's first retransmission of a SYN, so that a lost one is a failure.
+/// The request timeout. It is shorter than TCP's first SYN retransmission, so a lost SYN is a failure.
 pub(super) const TIMEOUT: Duration = Duration::from_millis(900);
 
 /// A completed request, with wall-clock times as in Docker's events.

@@ -41,22 +41,22 @@ impl Rig<'_> {
         query::topic(self.heddle, api, topic)
     }
 
-    /// Polls until `holds` returns true, and returns the elapsed time.
+    /// Polls until `condition` returns true, and returns the elapsed time.
     pub(super) fn wait(
         &self,
         what: &str,
-        holds: &mut dyn FnMut() -> Result<bool, Error>,
+        condition: &mut dyn FnMut() -> Result<bool, Error>,
     ) -> Result<Duration, Error> {
-        self.poll(what, Duration::from_millis(2), TIMEOUT, holds)
+        self.poll(what, Duration::from_millis(2), TIMEOUT, condition)
     }
 
     /// As [`Self::wait`], with a longer interval and timeout, for a slow step or a costly condition.
     pub(super) fn wait_long(
         &self,
         what: &str,
-        holds: &mut dyn FnMut() -> Result<bool, Error>,
+        condition: &mut dyn FnMut() -> Result<bool, Error>,
     ) -> Result<Duration, Error> {
-        self.poll(what, Duration::from_millis(250), 4 * TIMEOUT, holds)
+        self.poll(what, Duration::from_millis(250), 4 * TIMEOUT, condition)
     }
 
     fn poll(
@@ -64,10 +64,10 @@ impl Rig<'_> {
         what: &str,
         interval: Duration,
         timeout: Duration,
-        holds: &mut dyn FnMut() -> Result<bool, Error>,
+        condition: &mut dyn FnMut() -> Result<bool, Error>,
     ) -> Result<Duration, Error> {
         let started = Instant::now();
-        while !holds()? {
+        while !condition()? {
             self.lab.cancel().check()?;
             if started.elapsed() > timeout {
                 return Err(timed_out(what, timeout));
@@ -123,8 +123,9 @@ pub(super) fn with_sockets<T: Send>(
     address: SocketAddr,
     work: &(dyn Fn() -> io::Result<T> + Sync),
 ) -> Result<T, Error> {
-    let failed = |source| traffic::Error::Socket { operation: "use a socket for", address, source };
-    Ok(netns.run(work)?.map_err(failed)?)
+    let to_error =
+        |source| traffic::Error::Socket { operation: "use a socket for", address, source };
+    Ok(netns.run(work)?.map_err(to_error)?)
 }
 
 /// Runs `work` on one thread per item, and returns the results in the items' order.

@@ -22,7 +22,7 @@ const BATCH: usize = 5;
 const CHANGES: usize = 5;
 /// The time from the last change to the measurement of idle hosts.
 const SETTLING_TIME: Duration = Duration::from_secs(15);
-/// As long as the cycle of path MTU probes.
+/// How long idle hosts are measured: one cycle of path MTU probes.
 const IDLE_TIME: Duration = Duration::from_secs(60);
 const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 const PORT: u16 = 7;
@@ -48,8 +48,8 @@ pub(super) fn measure(rig: &Rig<'_>, figures: &mut Figures<'_, '_>) -> Result<()
     cluster.create_service()?;
     thread::sleep(SETTLING_TIME);
     cluster.measure_idle(figures)?;
-    let change = longest(0..CHANGES, |number| cluster.change(number, &endpoints))?;
-    figures.add_time("a new container reaches all, slowest", change, Some(2000.0));
+    let slowest_change = longest(0..CHANGES, |number| cluster.change(number, &endpoints))?;
+    figures.add_time("a new container reaches all, slowest", slowest_change, Some(2000.0));
     for (workload, message) in [
         ("hosts declared dead", "cluster host is dead"),
         ("failed key exchanges", "key exchange with a peer failed"),
@@ -77,12 +77,12 @@ impl<'a> Cluster<'a> {
 
     /// Forms the cluster, and waits until every host reports all members as alive.
     fn join(&self) -> Result<(), Error> {
-        let (first, others) = (&self.apis[0], &self.apis[1..]);
-        self.rig.run(first, "cluster init")?;
+        let (founder, joiners) = (&self.apis[0], &self.apis[1..]);
+        self.rig.run(founder, "cluster init")?;
         for (role, apis) in
-            [("manager", &others[..MANAGERS - 1]), ("worker", &others[MANAGERS - 1..])]
+            [("manager", &joiners[..MANAGERS - 1]), ("worker", &joiners[MANAGERS - 1..])]
         {
-            let token = self.rig.run(first, &format!("cluster token {role}"))?;
+            let token = self.rig.run(founder, &format!("cluster token {role}"))?;
             let join = format!("cluster join {token} {}", lan::address(0));
             for batch in apis.chunks(BATCH) {
                 concurrently(batch, |api| self.rig.run(api, &join))?;
@@ -129,16 +129,16 @@ impl<'a> Cluster<'a> {
     fn measure_idle(&self, figures: &mut Figures<'_, '_>) -> Result<(), Error> {
         let pids = self.switches.iter().map(Switch::pid);
         let times = || pids.clone().map(footprint::cpu_time).collect::<Result<Vec<_>, _>>();
-        let (started, before) = (Instant::now(), times()?);
+        let (started, start_times) = (Instant::now(), times()?);
         while started.elapsed() < IDLE_TIME {
             self.rig.lab.cancel().check()?;
             thread::sleep(Duration::from_secs(1));
         }
-        let (window, after) = (started.elapsed(), times()?);
-        let share = |(after, before): (&Duration, Duration)| {
-            after.saturating_sub(before).div_duration_f64(window) * 100.0
+        let (window, end_times) = (started.elapsed(), times()?);
+        let share = |(end_times, start_times): (&Duration, Duration)| {
+            end_times.saturating_sub(start_times).div_duration_f64(window) * 100.0
         };
-        let mut shares: Vec<_> = after.iter().zip(before).map(share).collect();
+        let mut shares: Vec<_> = end_times.iter().zip(start_times).map(share).collect();
         let (managers, workers) = shares.split_at_mut(MANAGERS);
         workers.sort_by(f64::total_cmp);
         let cpu = ("CPU", "% of a core");
@@ -146,36 +146,41 @@ impl<'a> Cluster<'a> {
         figures.add("idle worker, highest", cpu, highest(workers.iter().copied()), Some(0.5));
         figures.add("idle manager, highest", cpu, highest(managers.iter().copied()), Some(0.5));
         let memory = pids.map(footprint::memory).collect::<Result<Vec<_>, _>>()?;
-        let (all, mib) = (memory.iter(), ("memory", "MiB"));
+        let (hosts, mib) = (memory.iter(), ("memory", "MiB"));
         figures.add(
             "resident, highest",
             mib,
-            highest(all.clone().map(|one| one.resident)),
+            highest(hosts.clone().map(|host| host.resident)),
             Some(64.0),
         );
-        figures.add("of that anonymous", mib, highest(all.clone().map(|one| one.anonymous)), None);
-        figures.add("BPF tables besides", mib, highest(all.map(|one| one.bpf)), None);
+        figures.add(
+            "of that anonymous",
+            mib,
+            highest(hosts.clone().map(|host| host.anonymous)),
+            None,
+        );
+        figures.add("BPF tables besides", mib, highest(hosts.map(|host| host.bpf)), None);
         Ok(())
     }
 
     /// The time from the command that creates a container until it has had a reply from all others.
-    fn change(&self, number: usize, others: &[Endpoint]) -> Result<Duration, Error> {
-        let (started, host) = (Instant::now(), number * (others.len() - 1) / (CHANGES - 1));
+    fn change(&self, number: usize, peers: &[Endpoint]) -> Result<Duration, Error> {
+        let (started, host) = (Instant::now(), number * (peers.len() - 1) / (CHANGES - 1));
         let (socket, _) = self.add_container(host, &format!("new-{number}"))?;
-        let mut waiting: Vec<_> = others.iter().collect();
+        let mut unanswered: Vec<_> = peers.iter().collect();
         self.rig.wait("replies from all containers", &mut || {
             // A datagram that cannot be sent is lost.
-            waiting.iter().for_each(|(_, address)| _ = socket.send_to(&[0], address));
+            unanswered.iter().for_each(|(_, address)| _ = socket.send_to(&[0], address));
             thread::sleep(PROBE_INTERVAL);
-            for (other, _) in &waiting {
-                while let Ok((_, from)) = other.recv_from(&mut [0]) {
-                    let _ = other.send_to(&[0], from);
+            for (peer, _) in &unanswered {
+                while let Ok((_, from)) = peer.recv_from(&mut [0]) {
+                    let _ = peer.send_to(&[0], from);
                 }
             }
             while let Ok((_, from)) = socket.recv_from(&mut [0]) {
-                waiting.retain(|(_, address)| *address != from);
+                unanswered.retain(|(_, address)| *address != from);
             }
-            Ok(waiting.is_empty())
+            Ok(unanswered.is_empty())
         })?;
         Ok(started.elapsed())
     }
@@ -187,13 +192,13 @@ impl<'a> Cluster<'a> {
         let create =
             format!("endpoint create {name} --network web --netns {}", container.netns_name());
         let text = self.rig.run(&self.apis[host], &create)?;
-        let created: Value = serde_json::from_str(&text).unwrap_or_default();
+        let endpoint: Value = serde_json::from_str(&text).unwrap_or_default();
         let address =
-            created["address"][0].as_str().and_then(|net| net.split('/').next()?.parse().ok());
+            endpoint["address"][0].as_str().and_then(|net| net.split('/').next()?.parse().ok());
         let address: IpAddr = address.ok_or(Error::Shown(text))?;
-        let any = SocketAddr::from((Ipv4Addr::UNSPECIFIED, PORT));
-        let socket = with_sockets(container.netns(), any, &|| {
-            let socket = UdpSocket::bind(any)?;
+        let wildcard = SocketAddr::from((Ipv4Addr::UNSPECIFIED, PORT));
+        let socket = with_sockets(container.netns(), wildcard, &|| {
+            let socket = UdpSocket::bind(wildcard)?;
             socket.set_nonblocking(true).map(|()| socket)
         })?;
         Ok((socket, SocketAddr::new(address, PORT)))
@@ -208,8 +213,8 @@ impl<'a> Cluster<'a> {
         is_match: impl Fn(&Value) -> bool,
     ) -> Result<(), Error> {
         let mut is_complete = || {
-            let shown = self.rig.show(&self.apis[host], topic)?;
-            Ok(shown[list].as_array().into_iter().flatten().filter(|item| is_match(item)).count()
+            let report = self.rig.show(&self.apis[host], topic)?;
+            Ok(report[list].as_array().into_iter().flatten().filter(|item| is_match(item)).count()
                 >= count)
         };
         self.rig

@@ -46,9 +46,9 @@ pub(super) fn measure(rig: &Rig<'_>, figures: &mut Figures<'_, '_>) -> Result<()
             "leader" => leaders[0],
             _ => (0..WORKER).find(|node| !leaders.contains(node)).unwrap_or_default(),
         };
-        let [failures, new_task] = swarm.fail_node(victim, &requests)?;
-        figures.add_time(&format!("failures after the {role} dies"), failures, Some(5000.0));
-        figures.add_time(&format!("new task, {role} down"), new_task, Some(1000.0));
+        let [failure_time, task_delay] = swarm.fail_node(victim, &requests)?;
+        figures.add_time(&format!("failures after the {role} dies"), failure_time, Some(5000.0));
+        figures.add_time(&format!("new task, {role} down"), task_delay, Some(1000.0));
     }
     Ok(())
 }
@@ -68,42 +68,54 @@ impl<'a> Swarm<'a> {
             machine.import_image().map(|()| machine)
         })?;
         let swarm = Self { rig, machines, lan };
-        let first = &swarm.machines[0];
-        first.run("docker swarm init")?;
+        let manager = &swarm.machines[0];
+        manager.run("docker swarm init")?;
         for (node, machine) in swarm.machines.iter().enumerate().skip(1) {
             let role = if node == WORKER { "worker" } else { "manager" };
-            let token = retry(rig, first, &format!("docker swarm join-token --quiet {role}"))?;
+            let token = retry(rig, manager, &format!("docker swarm join-token --quiet {role}"))?;
             machine.run(&format!("docker swarm join --token {token} {}", lan::address(0)))?;
         }
         swarm.wait_for_members()?;
-        first.run("docker network create --driver heddle:swarm --opt encrypted web")?;
-        first.run(SERVICE).map(|_| swarm)
+        manager.run("docker network create --driver heddle:swarm --opt encrypted web")?;
+        manager.run(SERVICE).map(|_| swarm)
     }
 
     /// Cuts a node off, and replaces the tasks of the others. Returns the start of the last failed
     /// request, and the longest time from a task's readiness to its first response through a node.
     fn fail_node(&self, victim: usize, requests: &Requests) -> Result<[Duration; 2], Error> {
-        let others: Vec<_> = (0..NODES).filter(|node| *node != victim).collect();
-        let death = SystemTime::now();
+        let survivors: Vec<_> = (0..NODES).filter(|node| *node != victim).collect();
+        let failed_at = SystemTime::now();
         self.lan.isolate(&[victim])?;
         thread::sleep(UPDATE_DELAY);
         let update = "timeout 10 docker service update --detach --no-resolve-image --force front";
-        retry(self.rig, &self.machines[others[0]], update)?;
-        let tasks = concurrently(&others, |node| self.next_ready_task(*node, death))?;
+        retry(self.rig, &self.machines[survivors[0]], update)?;
+        let tasks = concurrently(&survivors, |node| self.next_ready_task(*node, failed_at))?;
         let pairs =
-            tasks.iter().flat_map(|task| others.iter().map(move |node| (task, port(*node))));
-        let new_task = longest(pairs, |((task, ready), server)| {
-            let is_from_task =
-                |one: &Request| one.server == server && one.response.as_ref() == Some(task);
-            let first = || requests.since(death).into_iter().find(is_from_task);
-            self.rig.wait_long("a new task's response", &mut || Ok(first().is_some()))?;
-            Ok(first().and_then(|first| first.end.duration_since(*ready).ok()).unwrap_or_default())
+            tasks.iter().flat_map(|task| survivors.iter().map(move |node| (task, port(*node))));
+        let task_delay = longest(pairs, |((task, ready), server)| {
+            let is_from_task = |request: &Request| {
+                request.server == server && request.response.as_ref() == Some(task)
+            };
+            let response = || requests.since(failed_at).into_iter().find(is_from_task);
+            self.rig.wait_long("a new task's response", &mut || Ok(response().is_some()))?;
+            Ok(response()
+                .and_then(|response| response.end.duration_since(*ready).ok())
+                .unwrap_or_default())
         })?;
         thread::sleep(2 * requests::TIMEOUT);
-        let failed = requests.since(death).into_iter().filter(|one| one.response.is_none());
-        let last = failed.filter(|one| one.server != port(victim)).map(|one| one.start).max();
+        let failures =
+            requests.since(failed_at).into_iter().filter(|request| request.response.is_none());
+        let last_failure = failures
+            .filter(|request| request.server != port(victim))
+            .map(|request| request.start)
+            .max();
         self.lan.isolate(&[])?;
-        Ok([last.and_then(|last| last.duration_since(death).ok()).unwrap_or_default(), new_task])
+        Ok([
+            last_failure
+                .and_then(|last_failure| last_failure.duration_since(failed_at).ok())
+                .unwrap_or_default(),
+            task_delay,
+        ])
     }
 
     /// Waits for a node's first task to become healthy after a moment. Returns its ID and that time.
@@ -128,28 +140,30 @@ impl<'a> Swarm<'a> {
     /// The leaders of heddle's managers and of the swarm's. Both are the first node until it fails.
     fn leaders(&self) -> Result<[usize; 2], Error> {
         let leader = self.members(0)?.into_iter().find(|member| member["leads"] == true);
-        let own = leader.unwrap_or_default()["name"].as_str().unwrap_or_default().to_owned();
+        let leader_name =
+            leader.unwrap_or_default()["name"].as_str().unwrap_or_default().to_owned();
         let list =
             "docker node ls --format '{{.Hostname}} {{.ManagerStatus}}' | sed -n 's/ Leader//p'";
         let find = |name: String| {
             let node = (0..NODES).find(|node| lan::name(*node) == name);
             node.ok_or_else(|| Error::Shown(format!("the leader is `{name}`")))
         };
-        Ok([find(own)?, find(retry(self.rig, &self.machines[0], list)?)?])
+        Ok([find(leader_name)?, find(retry(self.rig, &self.machines[0], list)?)?])
     }
 
     fn members(&self, node: usize) -> Result<Vec<Value>, Error> {
         let text = self.machines[node].run("heddle show cluster --json")?;
-        let shown: Value = serde_json::from_str(&text).map_err(|_| Error::Shown(text))?;
-        Ok(shown["members"].as_array().cloned().unwrap_or_default())
+        let report: Value = serde_json::from_str(&text).map_err(|_| Error::Shown(text))?;
+        Ok(report["members"].as_array().cloned().unwrap_or_default())
     }
 
     fn wait_for_members(&self) -> Result<(), Error> {
         (0..NODES).try_for_each(|node| {
             let mut is_complete = || {
                 let members = self.members(node)?;
-                let alive = members.iter().filter(|member| member["state"] == "alive").count();
-                Ok((alive, members.iter().filter(|one| one["decides"] == true).count())
+                let alive_count =
+                    members.iter().filter(|member| member["state"] == "alive").count();
+                Ok((alive_count, members.iter().filter(|member| member["decides"] == true).count())
                     == (NODES, WORKER))
             };
             self.rig.wait_long("all members and voters", &mut is_complete).map(drop)
@@ -162,14 +176,14 @@ impl<'a> Swarm<'a> {
         let list = "timeout 5 docker service ps --no-trunc --filter desired-state=running \
                     --format '{{.ID}} {{.CurrentState}}' front | sed -n 's/ Running.*//p'";
         let mut is_served = || {
-            let running = self.machines[0].run(list).unwrap_or_default();
-            let tasks: BTreeSet<_> = running.lines().map(|id| Some(id.to_owned())).collect();
-            let mut served = BTreeMap::<_, BTreeSet<_>>::new();
+            let task_ids = self.machines[0].run(list).unwrap_or_default();
+            let tasks: BTreeSet<_> = task_ids.lines().map(|id| Some(id.to_owned())).collect();
+            let mut responses = BTreeMap::<_, BTreeSet<_>>::new();
             for request in requests.since(SystemTime::now() - Duration::from_secs(3)) {
-                served.entry(request.server).or_default().insert(request.response);
+                responses.entry(request.server).or_default().insert(request.response);
             }
             Ok(tasks.len() == NODES
-                && served.values().filter(|own| **own == tasks).count() == NODES)
+                && responses.values().filter(|ids| **ids == tasks).count() == NODES)
         };
         self.rig.wait_long("responses of all tasks", &mut is_served).map(drop)
     }

@@ -17,7 +17,7 @@ use process::Vpp;
 use scenario::Scenario;
 
 const VPP: &str = "VPP";
-const CYCLES: &str = "clocks per packet";
+const QUANTITY: &str = "clocks per packet";
 
 /// The workloads that VPP has a counterpart of.
 const WORKLOADS: [&str; 13] = [
@@ -37,14 +37,14 @@ const WORKLOADS: [&str; 13] = [
 ];
 
 /// heddle's cycles as a share of VPP's, at most.
-const TARGET: f64 = 0.8;
+const TARGET_RATIO: f64 = 0.8;
 
 /// Packets of one repeat, on either side.
 const PACKETS: usize = 1 << 19;
 
 pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    let installed = process::PROGRAMS.into_iter().try_for_each(daemon::require);
-    if table.available(VPP, installed)?.is_none() {
+    let availability = process::PROGRAMS.into_iter().try_for_each(daemon::require);
+    if table.available(VPP, availability)?.is_none() {
         return Ok(());
     }
     table.note(
@@ -55,8 +55,8 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
     );
     for name in WORKLOADS {
         context.show_progress(&format!("{name}: {VPP}"));
-        let compared = compare(context, table, Workload::named(name)?);
-        table.available(&format!("{VPP}, {name}"), compared)?;
+        let result = compare(context, table, Workload::named(name)?);
+        table.available(&format!("{VPP}, {name}"), result)?;
     }
     Ok(())
 }
@@ -67,7 +67,7 @@ fn compare(
     workload: &Workload,
 ) -> Result<(), Error> {
     let vpp = Vpp::start(context.lab, workload.name, context.cores, &Scenario::of(workload)?)?;
-    let cycles = |value| Reading::new(CYCLES, "clocks", Better::Lower, value);
+    let cycles = |value| Reading::new(QUANTITY, "clocks", Better::Lower, value);
     let counts = SampleCounts { repeats: 15, packets: PACKETS / 16, sweeps: 0 };
     measure::on_core(context.cores[1], || {
         let mut harness = Harness::new(workload)?;
@@ -90,6 +90,6 @@ fn compare(
         }
         Ok::<_, Error>(())
     })??;
-    table.target(workload.name, CYCLES, VPP, TARGET);
+    table.target(workload.name, QUANTITY, VPP, TARGET_RATIO);
     Ok(())
 }

@@ -29,7 +29,7 @@ pub(super) struct Vpp {
     daemon: Daemon,
     directory: PathBuf,
     /// The name of the stream that is measured.
-    measured: String,
+    stream_name: String,
     cancel: Cancel,
 }
 
@@ -52,12 +52,12 @@ impl Vpp {
         let mut daemon = Daemon::spawn(lab, host.netns(), command)?;
         daemon.wait_for(&directory.join("cli.sock"))?;
         let mut vpp =
-            Self { daemon, directory, measured: String::new(), cancel: lab.cancel().clone() };
+            Self { daemon, directory, stream_name: String::new(), cancel: lab.cancel().clone() };
         for command in scenario.commands.lines() {
             vpp.run(command)?;
         }
         for (number, stream) in scenario.streams.iter().enumerate() {
-            vpp.measured = format!("stream{number}");
+            vpp.stream_name = format!("stream{number}");
             vpp.add(stream)?;
             vpp.send(stream.frames.len())?;
         }
@@ -73,8 +73,8 @@ impl Vpp {
         set_paused(self.daemon.pid(), true);
         let Runtime { cycles, sent } = runtime?;
         if sent != packets as u64 {
-            let errors = format!("VPP forwarded {sent} of {packets} packets");
-            return Err(Error::Unavailable(errors));
+            let message = format!("VPP forwarded {sent} of {packets} packets");
+            return Err(Error::Unavailable(message));
         }
         Ok(cycles / packets as f64)
     }
@@ -84,7 +84,7 @@ impl Vpp {
         write_capture(&path, &stream.frames).map_err(|e| Error::file("write", &path, e))?;
         self.run(&format!(
             "packet-generator new name {} source pg{} node ethernet-input worker 0 pcap {}",
-            self.measured,
+            self.stream_name,
             stream.interface,
             path.display()
         ))?;
@@ -92,7 +92,7 @@ impl Vpp {
     }
 
     fn send(&self, packets: usize) -> Result<Runtime, Error> {
-        let name = self.measured.as_str();
+        let name = self.stream_name.as_str();
         self.run(&format!("packet-generator configure {name} limit {packets}"))?;
         self.run("clear runtime")?;
         self.run(&format!("packet-generator enable-stream {name}"))?;
@@ -112,17 +112,17 @@ impl Vpp {
 
     /// Returns a command's output. `vppctl` exits with 0 after a refused command too.
     fn run(&self, command: &str) -> Result<String, Error> {
-        let failed =
+        let to_error =
             |message| Error::Command { command: format!("vppctl {command}"), said: message };
         let mut vppctl = Command::new(PROGRAMS[1]);
         vppctl.arg("-s").arg(self.directory.join("cli.sock")).arg(command);
-        let output = vppctl.output().map_err(|error| failed(error.to_string()))?;
+        let output = vppctl.output().map_err(|error| to_error(error.to_string()))?;
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         let is_refused = ["unknown input", "parse error"].iter().any(|words| text.contains(words));
         if output.status.success() && !is_refused {
             Ok(text)
         } else {
-            Err(failed(text.trim().to_owned()))
+            Err(to_error(text.trim().to_owned()))
         }
     }
 }
@@ -142,17 +142,18 @@ fn segment_prefix() -> String {
 
 fn startup(directory: &Path, [main, worker]: [usize; 2], plugin: Option<&str>) -> String {
     let (directory, prefix) = (directory.display(), segment_prefix());
-    let free = fs::read_to_string("/sys/kernel/mm/hugepages/hugepages-2048kB/free_hugepages");
-    let is_huge =
-        free.is_ok_and(|free| free.trim().parse().is_ok_and(|free: u64| free >= HUGE_PAGES));
-    let page = if is_huge { "2M" } else { "default" };
+    let free_pages = fs::read_to_string("/sys/kernel/mm/hugepages/hugepages-2048kB/free_hugepages");
+    let is_huge = free_pages.is_ok_and(|free_pages| {
+        free_pages.trim().parse().is_ok_and(|free_pages: u64| free_pages >= HUGE_PAGES)
+    });
+    let page_size = if is_huge { "2M" } else { "default" };
     let plugin =
         plugin.map_or(String::new(), |name| format!("plugin {name}_plugin.so {{ enable }}"));
     format!(
         "unix {{ nodaemon runtime-dir {directory} cli-listen {directory}/cli.sock }}\n\
          cpu {{ main-core {main} corelist-workers {worker} }}\n\
-         memory {{ main-heap-size 512M main-heap-page-size {page} }}\n\
-         buffers {{ buffers-per-numa 32768 page-size {page} }}\n\
+         memory {{ main-heap-size 512M main-heap-page-size {page_size} }}\n\
+         buffers {{ buffers-per-numa 32768 page-size {page_size} }}\n\
          api-segment {{ prefix {prefix} }}\n\
          plugins {{ plugin default {{ disable }} {plugin} }}\n"
     )

@@ -35,13 +35,14 @@ impl Scenario {
         let (plugin, commands, streams) = match network {
             Network::Clients(count) => (Some("nat"), nat(), vec![datagrams(count)]),
             _ if network.remote().is_some() => {
-                let inward = match network {
+                let inbound = match network {
                     Network::Encap(remote) => Network::Decap(remote),
                     Network::Seal(peers) => Network::Open(peers),
                     _ => network,
                 };
-                let outward = Network::Encap(network.stations() - 1);
-                let mut streams = vec![stream(workload, outward, 0)?, stream(workload, inward, 1)?];
+                let outbound = Network::Encap(network.stations() - 1);
+                let mut streams =
+                    vec![stream(workload, outbound, 0)?, stream(workload, inbound, 1)?];
                 if !network.is_from_peer() {
                     streams.push(stream(workload, network, 0)?);
                 }
@@ -90,7 +91,7 @@ fn tunnel(is_encrypted: bool) -> String {
     )
 }
 
-/// A load-balancing mapping needs two backends.
+/// VPP's commands for the service. A load-balancing mapping needs two backends.
 fn nat() -> String {
     let ((vip, port), target, mac) = (clients::VIP, clients::TARGET, workload::mac(1));
     let [first, second] = [1, 2].map(workload::ipv4);
@@ -117,8 +118,8 @@ fn stream(workload: &Workload, network: Network, interface: u16) -> Result<Strea
     let frame = |_| {
         let endpoint = traffic.write(port, &mut bytes);
         let mut packet = Packet::holding(&mut pool, port, &bytes).ok()?;
-        let wrapped = peer.as_ref().map_or(Some(()), |peer| peer.wrap(endpoint, &mut packet));
-        let frame = wrapped.map(|()| packet.data().to_vec());
+        let result = peer.as_ref().map_or(Some(()), |peer| peer.wrap(endpoint, &mut packet));
+        let frame = result.map(|()| packet.data().to_vec());
         pool.give(packet.into_frame());
         frame
     };

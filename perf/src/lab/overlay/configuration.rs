@@ -47,9 +47,9 @@ impl Topology {
         }
         for (network, _) in self.networks() {
             for member in self.plan.members_of(peer) {
-                let [four, six] = network.addresses(number(member));
+                let [ipv4, ipv6] = network.addresses(number(member));
                 *text += &format!(
-                    "\n[[remote]]\nnetwork = \"{}\"\npeer = \"{name}\"\naddress = [\"{four}\", \"{six}\"]\n",
+                    "\n[[remote]]\nnetwork = \"{}\"\npeer = \"{name}\"\naddress = [\"{ipv4}\", \"{ipv6}\"]\n",
                     network.name
                 );
             }

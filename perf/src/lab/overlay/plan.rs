@@ -104,8 +104,8 @@ impl Plan {
 
     /// The address of a host on the underlay.
     pub fn host_address(&self, host: usize) -> IpAddr {
-        let moved = self.renumbered.get(&host).copied();
-        moved.unwrap_or_else(|| self.underlay.address(host))
+        let new_address = self.renumbered.get(&host).copied();
+        new_address.unwrap_or_else(|| self.underlay.address(host))
     }
 
     /// The addresses of a container, by family.

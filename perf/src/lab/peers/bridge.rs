@@ -119,7 +119,7 @@ fn create_bridge(testbed: &Testbed<'_>) -> Result<Container, Error> {
     )
 }
 
-/// The bridge is removed with the lab's namespaces.
+/// A kernel baseline. It needs no clean-up, because it is removed with the lab's namespaces.
 pub(super) struct BridgeConnection;
 
 impl Connection for BridgeConnection {}

@@ -24,8 +24,7 @@ pub struct BareForwarder;
 /// The forwarder's ends of its veths.
 const HOST_VETHS: [&str; 2] = ["near-1", "near-2"];
 
-/// The forwarder's thread.
-const THREAD: &str = "forwarder";
+const THREAD_NAME: &str = "forwarder";
 
 impl Subject for BareForwarder {
     fn name(&self) -> &'static str {
@@ -35,13 +34,14 @@ impl Subject for BareForwarder {
     fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
         let host = testbed.host()?;
         host.disable_ipv6()?;
-        for ((near, far), member) in HOST_VETHS.into_iter().zip(&testbed.containers).zip(0..) {
+        for ((veth, container), member) in HOST_VETHS.into_iter().zip(&testbed.containers).zip(0..)
+        {
             host.netlink(|netlink| {
-                netlink.add_veth(near, DEVICE, 1, Some(far.netns()))?;
-                set_up(netlink, near)
+                netlink.add_veth(veth, DEVICE, 1, Some(container.netns()))?;
+                set_up(netlink, veth)
             })?;
             configure(testbed, member)?;
-            host.wait_until_running(near, netlink::TIMEOUT, testbed.cancel())?;
+            host.wait_until_running(veth, netlink::TIMEOUT, testbed.cancel())?;
         }
         let pins = Pins::open(MOUNT_POINT, host.netns_name())?;
         let forwarder = host.netns().run(|| Forwarder::open(&pins, HOST_VETHS))??;
@@ -51,7 +51,7 @@ impl Subject for BareForwarder {
     }
 }
 
-/// The forwarder busy-polls, so its thread runs only during a measurement.
+/// A connected forwarder. It busy-polls, so its thread runs only during a measurement.
 struct Running {
     /// The namespace and XDP pins of its devices.
     devices: Option<(Container, Pins)>,
@@ -67,7 +67,7 @@ struct ForwarderThread {
 
 impl Connection for Running {
     fn worker(&self) -> Option<Worker> {
-        Some(Worker { pid: std::process::id(), thread: THREAD })
+        Some(Worker { pid: std::process::id(), thread: THREAD_NAME })
     }
 
     fn rest(&mut self, is_paused: bool) -> Result<(), Error> {
@@ -93,7 +93,7 @@ impl Running {
             }
             forwarder
         };
-        let thread = thread::Builder::new().name(THREAD.to_owned()).spawn(forward);
+        let thread = thread::Builder::new().name(THREAD_NAME.to_owned()).spawn(forward);
         self.running = Some(ForwarderThread { stop, thread: thread.map_err(Error::Thread)? });
         Ok(())
     }

@@ -77,7 +77,8 @@ impl Subject for HostNat {
     }
 }
 
-/// The service is the one that `docker run -p` creates. The configuration has an underlay and no port ranges, so that the first release accepts it too.
+/// heddle's configuration, with the service that `docker run -p` creates.
+/// It has an underlay and no port ranges, so that the first release accepts it too.
 fn tables(container: &Container, kind: Kind, direction: Direction) -> String {
     let network = Network { kinds: [kind; 2], ..NETWORK };
     let mut tables = format!("\n[underlay]\ndevice = \"{UPLINK}\"\n");

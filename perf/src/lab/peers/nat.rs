@@ -34,7 +34,7 @@ const VIP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(198, 51, 100, 1));
 pub(super) const BACKEND_PORTS: std::ops::RangeInclusive<u16> = 40_000..=40_007;
 
 /// The firewall mark of the IPVS service, which would otherwise serve only one port.
-const MARK: &str = "257";
+const FIREWALL_MARK: &str = "257";
 
 impl Subject for VirtualIp {
     fn name(&self) -> &'static str {
@@ -87,13 +87,13 @@ impl Subject for VirtualIp {
                     "nft",
                     &format!(
                         "add table ip mark ; add chain ip mark before {{ type filter hook prerouting priority mangle ; }} ; \
-                     add rule ip mark before ip daddr {VIP} meta mark set {MARK}"
+                     add rule ip mark before ip daddr {VIP} meta mark set {FIREWALL_MARK}"
                     ),
                 )?;
                 // IPVS sees only packets that are delivered locally.
                 host.netlink(|netlink| netlink.add_address(1, (VIP, 32)))?;
-                run("ipvsadm", &format!("-A -f {MARK} -s rr"))?;
-                run("ipvsadm", &format!("-a -f {MARK} -r {server} -m"))?;
+                run("ipvsadm", &format!("-A -f {FIREWALL_MARK} -s rr"))?;
+                run("ipvsadm", &format!("-a -f {FIREWALL_MARK} -r {server} -m"))?;
             }
         }
         testbed.wait()?;
@@ -138,8 +138,10 @@ fn serve(
     let (first, last) = (BACKEND_PORTS.start(), BACKEND_PORTS.end());
     testbed.containers[1].set_sysctl("ipv4/ip_local_port_range", &format!("{first} {last}"))?;
     let (address, backend) = (NETWORK.member_ips(198)[0], testbed.containers[1].name());
-    let both = |port| format!("{{ target = {port} }}, {{ target = {port}, protocol = \"udp\" }}");
-    let (network, ports) = (NETWORK.name, BACKEND_PORTS.map(both).collect::<Vec<_>>().join(", "));
+    let tcp_and_udp =
+        |port| format!("{{ target = {port} }}, {{ target = {port}, protocol = \"udp\" }}");
+    let (network, ports) =
+        (NETWORK.name, BACKEND_PORTS.map(tcp_and_udp).collect::<Vec<_>>().join(", "));
     let service = format!(
         "\n[[service]]\nname = \"virtual\"\nnetwork = \"{network}\"\nvip = \"{address}\"\n\
          ports = [{ports}]\nbackends = [{{ endpoint = \"{backend}\" }}]\n{keys}"
@@ -166,12 +168,12 @@ pub(super) fn route(
     network: &Network,
     member: u8,
 ) -> Result<(), Error> {
-    let near = format!("near-{member}");
+    let host_veth = format!("near-{member}");
     let [gateway, _] = network.gateways();
     let addresses = network.addresses(member);
     host.netlink(|netlink| {
-        netlink.add_veth(&near, DEVICE, 1, Some(container.netns()))?;
-        let index = bridge::index_of(netlink, &near)?;
+        netlink.add_veth(&host_veth, DEVICE, 1, Some(container.netns()))?;
+        let index = bridge::index_of(netlink, &host_veth)?;
         netlink.set_up(index)?;
         netlink.add_address(index, (gateway, 24))
     })?;

@@ -22,10 +22,10 @@ pub struct AttachedTester {
 impl Testbed<'_> {
     /// Attaches a tester to the connected containers' devices, for frames of `size` bytes without FCS.
     pub fn wire(&self, size: u16, backend: SendBackend) -> Result<AttachedTester, Error> {
-        let [one, other] = self.containers.each_ref();
-        let pins = Pins::open(MOUNT_POINT, one.netns_name())?;
-        let [from, to] =
-            [one, other].map(|container| DeviceRef { netns: container.netns(), device: DEVICE });
+        let [sender, receiver] = self.containers.each_ref();
+        let pins = Pins::open(MOUNT_POINT, sender.netns_name())?;
+        let [from, to] = [sender, receiver]
+            .map(|container| DeviceRef { netns: container.netns(), device: DEVICE });
         let source = Source::Stream(Box::new(self.stream(size)?));
         let bench = Bench::between(&pins, (from, backend), Some(to), source)?;
         // Attaching the XDP program resets the link.

@@ -19,9 +19,6 @@ pub struct Counters {
 
 impl Counters {
     /// Reads the counters of a namespace.
-    ///
-    /// # Errors
-    /// If the namespace cannot be entered.
     pub fn of(netns: &Netns) -> Result<Self, netns::Error> {
         // Not /proc/net: that is the namespace of the process's first thread.
         let read = || fs::read_to_string("/proc/thread-self/net/snmp").unwrap_or_default();
@@ -56,7 +53,7 @@ fn value(text: &str, protocol: &str, name: &str) -> u64 {
     let mut lines = text.lines().filter(|line| line.starts_with(protocol));
     let (names, values) = (lines.next().unwrap_or_default(), lines.next().unwrap_or_default());
     let mut pairs = names.split_whitespace().zip(values.split_whitespace());
-    pairs.find(|(found, _)| *found == name).and_then(|(_, v)| v.parse().ok()).unwrap_or(0)
+    pairs.find(|(key, _)| *key == name).and_then(|(_, v)| v.parse().ok()).unwrap_or(0)
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ pub use crate::released::lab::traffic::http::*;
 pub const HTTP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The size limit of a request, in bytes.
 const MAX_REQUEST_LEN: usize = 1024;
-const STATUS: &str = "HTTP/1.1 200 OK";
+const STATUS_LINE: &str = "HTTP/1.1 200 OK";
 
 /// A server in a container. It closes its port when it is dropped.
 #[derive(Debug)]
@@ -72,7 +72,7 @@ fn respond(mut client: TcpStream, body: &str) -> io::Result<()> {
         }
     }
     let length = body.len();
-    let head = format!("{STATUS}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n");
+    let head = format!("{STATUS_LINE}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n");
     client.write_all(format!("{head}{body}").as_bytes())
 }
 
@@ -140,12 +140,12 @@ impl Clients {
             let netns = Netns::open(netns.path())?;
             Ok(thread::spawn(move || {
                 // If the thread cannot enter the namespace, all its requests count as failed.
-                let entered = netns.enter();
+                let enter_result = netns.enter();
                 let mut due = Instant::now();
                 while !should_stop.load(Ordering::Relaxed) {
                     thread::sleep(due.saturating_duration_since(Instant::now()));
                     due += interval;
-                    let response = entered.as_ref().ok().and_then(|()| fetch(server).ok());
+                    let response = enter_result.as_ref().ok().and_then(|()| fetch(server).ok());
                     let mut outcome = outcome.lock().unwrap_or_else(PoisonError::into_inner);
                     match response {
                         Some((name, source)) => {
@@ -187,7 +187,8 @@ fn fetch(server: SocketAddr) -> io::Result<(String, IpAddr)> {
 
 fn parse_response(response: &str) -> Option<(String, IpAddr)> {
     let (head, body) = response.split_once("\r\n\r\n")?;
-    let (name, source) = body.trim_end().split_once(' ').filter(|_| head.starts_with(STATUS))?;
+    let (name, source) =
+        body.trim_end().split_once(' ').filter(|_| head.starts_with(STATUS_LINE))?;
     Some((name.to_owned(), source.parse().ok()?))
 }
 
@@ -204,9 +205,9 @@ mod tests {
         let lab = Lab::new(Cancel::new()).unwrap();
         let container = lab.container("http").unwrap();
         let (netns, port) = (container.netns(), 80);
-        let own = IpAddr::from(Ipv4Addr::LOCALHOST);
+        let loopback = IpAddr::from(Ipv4Addr::LOCALHOST);
         let server = Server::start(netns, port, "a").unwrap();
-        let clients = Clients::start(netns, own, (own, port).into(), 2).unwrap();
+        let clients = Clients::start(netns, loopback, (loopback, port).into(), 2).unwrap();
         let wait = |condition: fn(&Outcome) -> bool| {
             while !condition(&clients.outcome()) {
                 thread::sleep(Duration::from_millis(1));
@@ -217,7 +218,7 @@ mod tests {
         assert_eq!((before.failed, before.mistaken), (0, 0));
         drop(server);
         wait(|outcome| outcome.failed > 2);
-        let since = clients.outcome().since(&before);
-        assert!(since.failed > 2 && since.sent() >= since.failed, "{since:?}");
+        let delta = clients.outcome().since(&before);
+        assert!(delta.failed > 2 && delta.sent() >= delta.failed, "{delta:?}");
     }
 }

@@ -118,16 +118,16 @@ pub struct RoundTrips {
 impl RoundTrips {
     fn new(sent: u64, mut times: Vec<Duration>) -> Self {
         times.sort_unstable();
-        let at = |permille: usize| {
+        let quantile_us = |permille: usize| {
             let rank = (times.len() * permille).div_ceil(1000).saturating_sub(1);
             times.get(rank).map_or(0.0, |time| time.as_secs_f64() * 1e6)
         };
         Self {
             sent,
             received: times.len() as u64,
-            p50_us: at(500),
-            p99_us: at(990),
-            p999_us: at(999),
+            p50_us: quantile_us(500),
+            p99_us: quantile_us(990),
+            p999_us: quantile_us(999),
         }
     }
 

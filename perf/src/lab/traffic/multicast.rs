@@ -30,24 +30,22 @@ pub struct GroupMember<'a> {
 }
 
 /// Sends `count` datagrams from `from` to a group that `to` has joined, and returns how many arrived.
-///
-/// # Errors
-/// [`Error::Socket`], [`Error::Netns`]. Loss is not an error.
+/// Loss is not an error.
 pub fn flood(from: GroupMember<'_>, to: GroupMember<'_>, count: u16) -> Result<u16, Error> {
-    let at = SocketAddr::new(to.address, 0);
-    let listener = to.netns.run(|| listen(to))?.map_err(socket_error("join a group at", at))?;
-    let port = listener.local_addr().map_err(socket_error("join a group at", at))?.port();
+    let local = SocketAddr::new(to.address, 0);
+    let listener = to.netns.run(|| listen(to))?.map_err(socket_error("join a group at", local))?;
+    let port = listener.local_addr().map_err(socket_error("join a group at", local))?.port();
     let group = match from.address {
         IpAddr::V4(_) => SocketAddr::from((GROUP_V4, port)),
         IpAddr::V6(_) => SocketAddrV6::new(GROUP_V6, port, 0, from.device).into(),
     };
-    let failed = socket_error("send to", group);
-    let sender = from.netns.run(|| UdpSocket::bind((from.address, 0)))?.map_err(failed)?;
-    warm_up(&listener, || sender.send_to(&[0], group)).map_err(failed)?;
+    let send_error = socket_error("send to", group);
+    let sender = from.netns.run(|| UdpSocket::bind((from.address, 0)))?.map_err(send_error)?;
+    warm_up(&listener, || sender.send_to(&[0], group)).map_err(send_error)?;
     for number in 0..count {
-        sender.send_to(&number.to_be_bytes(), group).map_err(failed)?;
+        sender.send_to(&number.to_be_bytes(), group).map_err(send_error)?;
     }
-    collect(&listener, from.address, count).map_err(socket_error("listen at", at))
+    collect(&listener, from.address, count).map_err(socket_error("listen at", local))
 }
 
 /// Sends until a datagram arrives, because a snooping switch learns of a listener shortly after its join.
@@ -68,12 +66,12 @@ fn warm_up(listener: &UdpSocket, send: impl Fn() -> io::Result<usize>) -> io::Re
 }
 
 fn listen(to: GroupMember<'_>) -> io::Result<UdpSocket> {
-    let (any, joined): (IpAddr, _) = match to.address {
+    let (wildcard, ipv4): (IpAddr, _) = match to.address {
         IpAddr::V4(address) => (Ipv4Addr::UNSPECIFIED.into(), Some(address)),
         IpAddr::V6(_) => (Ipv6Addr::UNSPECIFIED.into(), None),
     };
-    let socket = UdpSocket::bind((any, 0))?;
-    match joined {
+    let socket = UdpSocket::bind((wildcard, 0))?;
+    match ipv4 {
         Some(address) => socket.join_multicast_v4(&GROUP_V4, &address)?,
         None => socket.join_multicast_v6(&GROUP_V6, to.device)?,
     }

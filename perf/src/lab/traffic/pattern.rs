@@ -16,11 +16,11 @@ impl Pattern {
     /// Writes the bytes from `offset` on.
     pub fn fill(&self, offset: u64, out: &mut [u8]) {
         let mut index = offset / 8;
-        let into_word = usize::try_from(offset % 8).unwrap_or(0);
-        let (head, rest) = out.split_at_mut(out.len().min((8 - into_word) % 8));
-        if into_word > 0 {
+        let word_offset = usize::try_from(offset % 8).unwrap_or(0);
+        let (head, rest) = out.split_at_mut(out.len().min((8 - word_offset) % 8));
+        if word_offset > 0 {
             let word = self.word(index).to_le_bytes();
-            head.copy_from_slice(&word[into_word..into_word + head.len()]);
+            head.copy_from_slice(&word[word_offset..word_offset + head.len()]);
             index += 1;
         }
         for chunk in rest.chunks_mut(8) {
@@ -57,13 +57,13 @@ mod tests {
     #[test]
     fn any_range_matches_the_same_range_of_a_full_fill() {
         let pattern = Pattern::new(7);
-        let mut whole = [0; 257];
-        pattern.fill(0, &mut whole);
+        let mut reference = [0; 257];
+        pattern.fill(0, &mut reference);
         for offset in 0..67 {
             for length in [0, 1, 7, 8, 9, 67] {
                 let mut piece = vec![0; length];
                 pattern.fill(offset as u64, &mut piece);
-                assert_eq!(piece, whole[offset..offset + length], "{offset} {length}");
+                assert_eq!(piece, reference[offset..offset + length], "{offset} {length}");
             }
         }
     }

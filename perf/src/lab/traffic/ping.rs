@@ -35,19 +35,20 @@ pub fn ping(
     cancel: &Cancel,
 ) -> Result<RoundTrips, Error> {
     let destination = SocketAddr::new(address, 0);
-    let failed = |operation| move |errno: Errno| socket_error(operation, destination)(errno.into());
+    let to_error =
+        |operation| move |errno: Errno| socket_error(operation, destination)(errno.into());
     let echo = match client.run(|| Echo::open(address, payload))? {
         Err(Errno::NETUNREACH | Errno::HOSTUNREACH) => {
             return Ok(RoundTrips::new(count.into(), vec![]));
         }
-        opened => opened.map_err(failed("open a raw socket to"))?,
+        opened => opened.map_err(to_error("open a raw socket to"))?,
     };
     let mut times = Vec::new();
     for sequence in 0..count {
         if cancel.is_cancelled() {
             return Err(Error::Cancelled);
         }
-        times.extend(echo.round_trip(sequence, REPLY_TIMEOUT).map_err(failed("ping"))?);
+        times.extend(echo.round_trip(sequence, REPLY_TIMEOUT).map_err(to_error("ping"))?);
     }
     Ok(RoundTrips::new(count.into(), times))
 }
@@ -60,7 +61,7 @@ pub fn until_answered(
     within: Duration,
     cancel: &Cancel,
 ) -> Result<Option<Duration>, Error> {
-    let failed = |errno: Errno| socket_error("ping", SocketAddr::new(address, 0))(errno.into());
+    let to_error = |errno: Errno| socket_error("ping", SocketAddr::new(address, 0))(errno.into());
     let started = Instant::now();
     let mut sequence = 0;
     while started.elapsed() < within {
@@ -70,7 +71,7 @@ pub fn until_answered(
         // Open a new socket each time, because a missing route may appear.
         let echo = client.run(|| Echo::open(address, 0))?;
         if let Ok(echo) = echo
-            && echo.round_trip(sequence, CANCEL_POLL_INTERVAL).map_err(failed)?.is_some()
+            && echo.round_trip(sequence, CANCEL_POLL_INTERVAL).map_err(to_error)?.is_some()
         {
             return Ok(Some(started.elapsed()));
         }
@@ -132,16 +133,16 @@ impl Echo {
         message
     }
 
-    /// Raw IPv4 sockets receive the IP header too; raw ICMPv6 sockets have their checksum
-    /// made and verified by the kernel (RFC 3542, 3.1), so it is not compared.
+    /// Whether a packet is the expected reply. An IPv4 one includes its IP header. The kernel verifies
+    /// the ICMPv6 checksum (RFC 3542, 3.1), so that is not compared.
     fn is_reply(&self, received: &[u8], expected: &[u8]) -> bool {
         if !self.is_v4 {
             return received.len() == expected.len()
                 && received[..2] == expected[..2]
                 && received[4..] == expected[4..];
         }
-        let header = received.first().map_or(0, |byte| usize::from(byte & 0x0f) * 4);
-        received.get(header..) == Some(expected)
+        let header_len = received.first().map_or(0, |byte| usize::from(byte & 0x0f) * 4);
+        received.get(header_len..) == Some(expected)
     }
 }
 

@@ -189,9 +189,9 @@ pub fn connections(pair: &Pair<'_>, time: Duration, cancel: &Cancel) -> Result<C
             let _stop = StopOnDrop(&stop);
             pair.client.run(|| connect_repeatedly(address, time, cancel))
         };
-        let served = join(server);
+        let server_result = join(server);
         let connections = client??;
-        served.map_err(socket_error("accept at", address))?;
+        server_result.map_err(socket_error("accept at", address))?;
         Ok(connections)
     })
 }
@@ -232,8 +232,8 @@ impl Stream<'_> {
             if let Some(pattern) = &self.pattern {
                 pattern.fill(progress.bytes, &mut chunk[..length]);
             }
-            let written = socket.write(&chunk[..length]);
-            self.advance(&mut progress, "send to", written)?;
+            let result = socket.write(&chunk[..length]);
+            self.advance(&mut progress, "send to", result)?;
         }
         socket.shutdown(Shutdown::Write).map_err(socket_error("finish", self.address))?;
         Ok(progress.bytes)
@@ -246,17 +246,17 @@ impl Stream<'_> {
         let mut progress = Progress::new();
         loop {
             let offset = progress.bytes;
-            let read = socket.read(&mut chunk);
-            if matches!(read, Ok(0)) {
+            let result = socket.read(&mut chunk);
+            if matches!(result, Ok(0)) {
                 return Ok(offset);
             }
-            let length = self.advance(&mut progress, "receive from", read)?;
+            let length = self.advance(&mut progress, "receive from", result)?;
             received(progress.bytes);
-            let wrong =
+            let mismatch =
                 self.pattern.and_then(|p| p.mismatch(offset, &chunk[..length], &mut scratch));
-            if let Some(at) = wrong {
+            if let Some(index) = mismatch {
                 let (stream, address) = (self.number, self.address);
-                return Err(Error::Damaged { stream, address, offset: offset + at as u64 });
+                return Err(Error::Damaged { stream, address, offset: offset + index as u64 });
             }
         }
     }
@@ -278,12 +278,12 @@ impl Stream<'_> {
         &self,
         progress: &mut Progress,
         operation: &'static str,
-        moved: io::Result<usize>,
+        result: io::Result<usize>,
     ) -> Result<usize, Error> {
         if self.cancel.is_cancelled() {
             return Err(Error::Cancelled);
         }
-        match moved {
+        match result {
             Ok(length) => {
                 progress.bytes += length as u64;
                 progress.last = Instant::now();
@@ -335,15 +335,15 @@ fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
 /// Opens a listener on a free port in the server's namespace. Also returns the address for the client, which
 /// may be a NAT address.
 fn listen(pair: &Pair<'_>) -> Result<(TcpListener, SocketAddr), Error> {
-    let any = if pair.address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-    let wanted = SocketAddr::new(pair.address, 0);
+    let wildcard = if pair.address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
+    let address = SocketAddr::new(pair.address, 0);
     let open = || {
-        let listener = TcpListener::bind(any)?;
+        let listener = TcpListener::bind(wildcard)?;
         set_poll_timeouts(&listener)?;
         let port = listener.local_addr()?.port();
         Ok((listener, SocketAddr::new(pair.address, port)))
     };
-    pair.server.run(open)?.map_err(socket_error("listen at", wanted))
+    pair.server.run(open)?.map_err(socket_error("listen at", address))
 }
 
 type Connection = (TcpStream, TcpStream);

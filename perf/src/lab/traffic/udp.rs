@@ -21,9 +21,7 @@ const SEQUENCE_LEN: usize = 8;
 
 /// Sends requests of `payload` bytes (at least 8) for `time`, each after the previous reply or a timeout of 200
 /// ms.
-///
-/// # Errors
-/// [`Error::Socket`], [`Error::Netns`], [`Error::Cancelled`]. Loss is not an error.
+/// Loss is not an error.
 pub fn round_trips(
     pair: &Pair<'_>,
     payload: usize,
@@ -81,9 +79,7 @@ pub struct Arrivals {
 }
 
 /// Sends a paced flow from client to server.
-///
-/// # Errors
-/// [`Error::Socket`], [`Error::Netns`], [`Error::Cancelled`]. Loss is not an error.
+/// Loss is not an error.
 pub fn flow(pair: &Pair<'_>, flow: &Flow, cancel: &Cancel) -> Result<Arrivals, Error> {
     let (server, client, address) = open(pair)?;
     let (sent, mut arrivals) = with_server(
@@ -114,27 +110,28 @@ fn with_server<C: Send, S: Send>(
             let _stop = StopOnDrop(&stop);
             client()
         };
-        let served = thread.join().unwrap_or_else(|panic| panic::resume_unwind(panic));
-        Ok((outcome?, served.map_err(socket_error("serve", address))?))
+        let server_result = thread.join().unwrap_or_else(|panic| panic::resume_unwind(panic));
+        Ok((outcome?, server_result.map_err(socket_error("serve", address))?))
     })
 }
 
 /// A bound socket on the server's side, a connected one on the client's, and the address.
 fn open(pair: &Pair<'_>) -> Result<(UdpSocket, UdpSocket, SocketAddr), Error> {
-    let wanted = SocketAddr::new(pair.address, 0);
-    let bind = |at| {
-        let socket = UdpSocket::bind(at)?;
+    let target = SocketAddr::new(pair.address, 0);
+    let bind = |local| {
+        let socket = UdpSocket::bind(local)?;
         set_poll_timeouts(&socket)?;
         Ok(socket)
     };
-    let any = SocketAddr::new(if wanted.is_ipv4() { [0; 4].into() } else { [0; 16].into() }, 0);
+    let wildcard =
+        SocketAddr::new(if target.is_ipv4() { [0; 4].into() } else { [0; 16].into() }, 0);
     // Fall back to the wildcard address, because the server does not own a virtual IP.
-    let server = pair.server.run(|| bind(wanted).or_else(|_: io::Error| bind(any)))?;
-    let server = server.map_err(socket_error("listen at", wanted))?;
-    let port = server.local_addr().map_err(socket_error("listen at", wanted))?.port();
+    let server = pair.server.run(|| bind(target).or_else(|_: io::Error| bind(wildcard)))?;
+    let server = server.map_err(socket_error("listen at", target))?;
+    let port = server.local_addr().map_err(socket_error("listen at", target))?.port();
     let address = SocketAddr::new(pair.address, port);
     let connect = || {
-        let socket = UdpSocket::bind(any)?;
+        let socket = UdpSocket::bind(wildcard)?;
         socket.connect(address)?;
         socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
         Ok(socket)
@@ -194,8 +191,8 @@ fn send_paced(client: &UdpSocket, flow: &Flow, cancel: &Cancel) -> io::Result<u6
     let mut due = Duration::ZERO;
     let mut sent = 0_u64;
     while due < flow.time && !cancel.is_cancelled() {
-        if let Some(early) = due.checked_sub(started.elapsed()) {
-            thread::sleep(early);
+        if let Some(delay) = due.checked_sub(started.elapsed()) {
+            thread::sleep(delay);
         }
         datagram[..SEQUENCE_LEN].copy_from_slice(&sent.to_be_bytes());
         match client.send(&datagram) {
@@ -212,17 +209,17 @@ fn collect(server: &UdpSocket, stop: &AtomicBool) -> io::Result<Arrivals> {
     let mut buffer = [0; BUFFER_LEN];
     let mut arrivals = Arrivals::default();
     let mut seen = Vec::new();
-    let mut last: Option<Instant> = None;
+    let mut last_arrival: Option<Instant> = None;
     let mut quiet_since = Instant::now();
     loop {
         match server.recv(&mut buffer) {
             Ok(length) if length >= SEQUENCE_LEN => {
                 let now = Instant::now();
-                let gap = last.map_or(0, |last| (now - last).as_micros());
+                let gap = last_arrival.map_or(0, |last_arrival| (now - last_arrival).as_micros());
                 arrivals.longest_gap_us =
                     arrivals.longest_gap_us.max(u64::try_from(gap).unwrap_or(u64::MAX));
                 arrivals.record(&buffer, &mut seen);
-                (last, quiet_since) = (Some(now), now);
+                (last_arrival, quiet_since) = (Some(now), now);
             }
             Ok(_) => {}
             Err(error) if is_timeout(&error) => {

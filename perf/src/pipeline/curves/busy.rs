@@ -34,7 +34,7 @@ pub(super) const BURST: u64 = 32;
 pub(super) struct BusyWorker {
     pub(super) publication: Arc<Publication<Tables>>,
     handle: Handle<Switch>,
-    done: Receiver<WorkerCost>,
+    result: Receiver<WorkerCost>,
     counters: Vec<Arc<PortCounters>>,
 }
 
@@ -65,19 +65,19 @@ impl BusyWorker {
         let rings = Rings::default();
         let (slot, origin) = (WorkerSlot::new(WorkerId(0))?, Instant::now());
         let handle = pipelines::worker::start(slot, switch, pool, rings, policy, origin)?;
-        let (results, done) = channel();
-        let mut this = Self { publication, handle, done, counters: Vec::new() };
-        this.attach(1, Box::new(Sink))?;
+        let (results, result) = channel();
+        let mut worker = Self { publication, handle, result, counters: Vec::new() };
+        worker.attach(1, Box::new(Sink))?;
         for number in 2..idle + 2 {
-            this.attach(number, Box::new(Generator::new(0, results.clone())?))?;
+            worker.attach(number, Box::new(Generator::new(0, results.clone())?))?;
         }
-        this.attach(0, Box::new(Generator::new(packets, results)?))?;
-        Ok(this)
+        worker.attach(0, Box::new(Generator::new(packets, results)?))?;
+        Ok(worker)
     }
 
     /// Waits until the busy port has sent all its packets.
     pub(super) fn finish(self) -> Result<WorkerCost, Error> {
-        let cost = self.done.recv().map_err(|_| Error::ThreadEnded)?;
+        let cost = self.result.recv().map_err(|_| Error::ThreadEnded)?;
         drop(self.handle);
         let dropped = self.counters.iter().map(|port| port.drops.total()).sum();
         if dropped > 0 {
@@ -117,13 +117,16 @@ impl Generator {
     }
 
     fn send_result(&self) {
-        let Some((clock, cpu)) = self.started else { return };
+        let Some((start_tsc, start_cpu)) = self.started else { return };
         let frequency = tsc_frequency() as f64;
-        let cycles = thread_time().saturating_sub(cpu).as_secs_f64() * frequency;
-        let passed = tsc().wrapping_sub(clock) as f64;
+        let cycles = thread_time().saturating_sub(start_cpu).as_secs_f64() * frequency;
+        let elapsed = tsc().wrapping_sub(start_tsc) as f64;
         // The receiver is gone if the measurement was abandoned.
-        let _ =
-            self.results.send(WorkerCost { packets: self.packets, cycles, share: cycles / passed });
+        let _ = self.results.send(WorkerCost {
+            packets: self.packets,
+            cycles,
+            share: cycles / elapsed,
+        });
     }
 }
 

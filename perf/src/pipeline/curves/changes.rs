@@ -50,27 +50,27 @@ pub(super) fn measure(core: usize) -> Result<Vec<Point>, Error> {
 }
 
 fn point(core: usize, endpoints: u32) -> Result<Point, Error> {
-    let busy = BusyWorker::start(core, tables_with(endpoints), 0, u64::MAX)?;
+    let worker = BusyWorker::start(core, tables_with(endpoints), 0, u64::MAX)?;
     let mut number = endpoints;
     let mut change = || {
         number += 1;
-        let before = busy.publication.current();
-        let begin = Instant::now();
-        let tables = Arc::new(with_endpoint_added(&before, number));
-        (begin.elapsed(), tables)
+        let current = worker.publication.current();
+        let started = Instant::now();
+        let tables = Arc::new(with_endpoint_added(&current, number));
+        (started.elapsed(), tables)
     };
     let change_us = repeated(|| Ok(change().0.as_secs_f64() * 1e6))?;
     let in_force_us = repeated(|| {
         let (_, tables) = change();
-        let begin = Instant::now();
-        let generation = busy.publication.publish(tables);
-        while !busy.publication.quiesced(generation) {
-            if begin.elapsed() > PUBLISH_TIMEOUT {
+        let started = Instant::now();
+        let generation = worker.publication.publish(tables);
+        while !worker.publication.quiesced(generation) {
+            if started.elapsed() > PUBLISH_TIMEOUT {
                 return Err(Error::ThreadEnded);
             }
             std::thread::yield_now();
         }
-        Ok(begin.elapsed().as_secs_f64() * 1e6)
+        Ok(started.elapsed().as_secs_f64() * 1e6)
     })?;
     Ok(Point { endpoints, change_us, in_force_us })
 }

@@ -78,14 +78,14 @@ fn point(size: u32, lookups: u32) -> Result<Point, Error> {
 /// The mean time of `operation` on random addresses, in nanoseconds.
 fn time_per_address(size: u32, lookups: u32, operation: impl Fn(u32, Key) -> bool) -> f64 {
     let mut random = Random(0x5851_f42d_4c95_7f2d);
-    let begin = Instant::now();
+    let started = Instant::now();
     for _ in 0..lookups {
         let endpoint = random.below(size);
         if let Some(key) = Key::new(SEGMENT, mac(endpoint)) {
             black_box(operation(endpoint, key));
         }
     }
-    begin.elapsed().as_secs_f64() * 1e9 / f64::from(lookups)
+    started.elapsed().as_secs_f64() * 1e9 / f64::from(lookups)
 }
 
 fn find(table: &Table, key: Key) -> bool {
@@ -100,9 +100,9 @@ fn relearn(table: &Table, endpoint: u32, key: Key) -> bool {
 
 fn sweep(table: &Arc<Table>) -> f64 {
     let mut sweeper = Sweeper::new(Arc::clone(table));
-    let begin = Instant::now();
+    let started = Instant::now();
     let retired = sweeper.sweep(sweeper.buckets(), |row| row.seen.age(Tick(1)) <= 300);
-    let seconds = begin.elapsed().as_secs_f64();
+    let seconds = started.elapsed().as_secs_f64();
     sweeper.recycle(retired);
     seconds * 1e3
 }

@@ -33,10 +33,6 @@ const REPEATS: usize = 5;
 
 /// Measures all points, which takes a few seconds. Workers are pinned to the first core, and the calling
 /// thread, which publishes changes, to the second.
-///
-/// # Errors
-///
-/// [`Error`](enum@Error) if descriptors, threads or memory cannot be allocated.
 pub fn draw([core, other]: [usize; 2]) -> Result<Curves, Error> {
     raise_descriptor_limit()?;
     measure::pin(other)?;

@@ -50,8 +50,8 @@ fn point(core: usize, ports: u16, packets: u64) -> Result<Point, Error> {
         cycles.push(cost.cycles / cost.packets as f64);
         share.push(cost.share);
     }
-    let of = |values| Repeats::of(values).ok_or(Error::NoRepeats);
-    Ok(Point { ports, clocks: of(cycles)?, share: of(share)? })
+    let repeats = |values| Repeats::of(values).ok_or(Error::NoRepeats);
+    Ok(Point { ports, clocks: repeats(cycles)?, share: repeats(share)? })
 }
 
 #[cfg(test)]

@@ -73,10 +73,10 @@ fn point(peers: u16, lookups: u32) -> Result<Point, Error> {
     let mut endpoint = 0;
     let move_us = repeated(|| {
         endpoint += 67;
-        let begin = Instant::now();
-        let moved = with_one_moved(&tables, endpoint % remotes, peers);
-        let time = begin.elapsed();
-        tables = moved;
+        let started = Instant::now();
+        let new_tables = with_one_moved(&tables, endpoint % remotes, peers);
+        let time = started.elapsed();
+        tables = new_tables;
         Ok(time.as_secs_f64() * 1e6)
     })?;
     Ok(Point { peers, remotes, bytes: bytes(&tables), lookup_ns, move_us })
@@ -108,7 +108,7 @@ fn with_one_moved(tables: &Tables, endpoint: u32, peers: u16) -> Tables {
 /// The mean time of one packet's lookups, in nanoseconds.
 fn lookup(tables: &Tables, peers: u16, lookups: u32) -> f64 {
     let mut random = Random(0x5851_f42d_4c95_7f2d);
-    let begin = Instant::now();
+    let started = Instant::now();
     for _ in 0..lookups {
         let endpoint = random.below(u32::from(peers) * ENDPOINTS_PER_VTEP);
         let neighbor = Neighbor { segment: SEGMENT, address: IpAddr::V4(ipv4(endpoint)).into() };
@@ -116,7 +116,7 @@ fn lookup(tables: &Tables, peers: u16, lookups: u32) -> f64 {
         black_box(Key::new(SEGMENT, mac(endpoint)).and_then(|key| tables.stations.find(key)));
         black_box(tables.neighbors.find(neighbor));
     }
-    begin.elapsed().as_secs_f64() * 1e9 / f64::from(lookups)
+    started.elapsed().as_secs_f64() * 1e9 / f64::from(lookups)
 }
 
 fn bytes(tables: &Tables) -> usize {
