@@ -40,20 +40,20 @@ fn main() {
         Release::load(&std::env::args().nth(1).expect("usage: generate-released RELEASE"));
     let binary = release.binary();
     std::env::set_current_dir(release.fixture(".")).unwrap();
-    let backdated = backdate(&binary);
+    let faketime_script = backdate(&binary);
 
     write_names("commands.txt", &interface::commands(&binary));
     write_schemas(&release, &binary);
-    write_standalone(&release, &backdated);
-    write_manager(&release, &backdated);
+    write_standalone(&release, &faketime_script);
+    write_manager(&release, &faketime_script);
 
     let pair = HostPair::new(&release);
     reopen("standalone", &pair, &binary).stop();
     drop(pair);
     let pair = HostPair::new(&release);
     let host = reopen("manager", &pair, &binary);
-    let (token, settled) = (host.token(), Instant::now() + 2 * SETTLE_TIME);
-    let wait = |_: &Names| if Instant::now() < settled { Err(String::new()) } else { Ok(()) };
+    let (token, deadline) = (host.token(), Instant::now() + 2 * SETTLE_TIME);
+    let wait = |_: &Names| if Instant::now() < deadline { Err(String::new()) } else { Ok(()) };
     write_names("metrics.txt", &pair.metrics_in_use(&host, &token, wait));
     fs::write("manager-token.txt", token + "\n").unwrap();
 }
@@ -88,11 +88,12 @@ fn check_every_key(release: &Release, binary: &Path, schema: &Value) {
     let files =
         fs::read_dir("..").unwrap().map(|entry| entry.unwrap().path().join("every-key.toml"));
     let texts = files.filter_map(|file| fs::read_to_string(file).ok());
-    let used: Names =
+    let used_keys: Names =
         texts.flat_map(|text| interface::keys(&toml::from_str(&text).unwrap(), "")).collect();
     let keys = interface::schema(schema).into_iter().filter(|name| !name.contains(' '));
-    let unused: Vec<_> = keys.filter(|key| !used.contains(&key.replace("[]", ""))).collect();
-    assert!(unused.is_empty(), "every-key.toml lacks {unused:?}");
+    let missing_keys: Vec<_> =
+        keys.filter(|key| !used_keys.contains(&key.replace("[]", ""))).collect();
+    assert!(missing_keys.is_empty(), "every-key.toml lacks {missing_keys:?}");
 }
 
 fn write_standalone(release: &Release, binary: &Path) {

@@ -71,8 +71,9 @@ impl<'r> Cnitool<'r> {
             if let Some(valid) = &valid {
                 request["cni.dev/valid-attachments"] = valid.clone();
             }
-            let empty = ["CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"].map(|name| (name, ""));
-            let variables = [&[("CNI_COMMAND", command)][..], &empty].concat();
+            let unset_variables =
+                ["CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"].map(|name| (name, ""));
+            let variables = [&[("CNI_COMMAND", command)][..], &unset_variables].concat();
             self.runtime.call(&variables, &request).map(assert_no_output)
         })
     }
@@ -89,10 +90,10 @@ impl<'r> Cnitool<'r> {
         }
         let capabilities = request.remove("capabilities").unwrap_or_default();
         let capability_args = attachment.capability_args.as_object().cloned().unwrap_or_default();
-        let supported: Map<_, _> =
+        let runtime_config: Map<_, _> =
             capability_args.into_iter().filter(|(name, _)| capabilities[name] == true).collect();
-        if !supported.is_empty() {
-            request.insert("runtimeConfig".to_owned(), supported.into());
+        if !runtime_config.is_empty() {
+            request.insert("runtimeConfig".to_owned(), runtime_config.into());
         }
         if !attachment.result.is_null() {
             request.insert("prevResult".to_owned(), attachment.result.clone());
@@ -102,6 +103,6 @@ impl<'r> Cnitool<'r> {
 }
 
 /// Only ADD prints a result on success.
-fn assert_no_output(printed: Value) {
-    assert_eq!(printed, Value::Null);
+fn assert_no_output(output: Value) {
+    assert_eq!(output, Value::Null);
 }

@@ -85,7 +85,7 @@ impl Containerd {
 impl Drop for Containerd {
     fn drop(&mut self) {
         let tasks = self.command(&["tasks", "ls", "--quiet"]).output();
-        let tasks = tasks.map(|all| String::from_utf8_lossy(&all.stdout).into_owned());
+        let tasks = tasks.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
         for task in tasks.unwrap_or_default().lines() {
             _ = self.command(&["tasks", "rm", "--force", task]).output();
         }

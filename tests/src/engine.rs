@@ -28,9 +28,9 @@ pub struct Engine {
 
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The plugin's socket when it is behind a [`PluginProxy`].
-const PLUGIN: &str = "plugin.sock";
+const PLUGIN_SOCKET: &str = "plugin.sock";
 const IMAGE: &str = "busybox";
-const TOOLS: [&str; 11] =
+const APPLETS: [&str; 11] =
     ["cat", "true", "sh", "ping", "ip", "sleep", "wget", "httpd", "nc", "nslookup", "sha256sum"];
 
 impl Engine {
@@ -64,7 +64,7 @@ impl Engine {
     /// Like [`Engine::start`], with a separate plugin process behind a [`PluginProxy`].
     pub fn start_with_proxy(bed: &Testbed<Overlay>, host: usize) -> Self {
         let mut engine = Self::new(host);
-        let plugin = engine.directory.path().join(PLUGIN);
+        let plugin = engine.directory.path().join(PLUGIN_SOCKET);
         engine.proxy = Some(PluginProxy::start(&engine.discovery_socket(), &plugin));
         engine.launch_plugin(bed);
         engine.launch(bed);
@@ -100,7 +100,7 @@ impl Engine {
 
     fn plugin_socket(&self) -> PathBuf {
         match self.proxy {
-            Some(_) => self.directory.path().join(PLUGIN),
+            Some(_) => self.directory.path().join(PLUGIN_SOCKET),
             None => self.discovery_socket(),
         }
     }
@@ -226,7 +226,7 @@ impl Engine {
         let root = self.directory.path().join("image");
         fs::create_dir_all(root.join("bin")).unwrap();
         fs::copy("/bin/busybox", root.join("bin/busybox")).unwrap();
-        for tool in TOOLS {
+        for tool in APPLETS {
             std::os::unix::fs::symlink("busybox", root.join("bin").join(tool)).unwrap();
         }
         let tar = Command::new("tar").arg("-C").arg(&root).args(["-c", "."]).output().unwrap();
@@ -243,9 +243,10 @@ impl Drop for Engine {
             if self.is_in_swarm {
                 _ = self.command("swarm leave --force").output();
             }
-            let all = self.command("ps --all --quiet").output();
-            let all = all.map(|all| String::from_utf8_lossy(&all.stdout).into_owned());
-            for container in all.unwrap_or_default().lines() {
+            let listing = self.command("ps --all --quiet").output();
+            let listing =
+                listing.map(|listing| String::from_utf8_lossy(&listing.stdout).into_owned());
+            for container in listing.unwrap_or_default().lines() {
                 _ = self.command(&["rm", "--force", container]).output();
             }
         }

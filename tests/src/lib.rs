@@ -110,8 +110,8 @@ pub fn eventually<T>(what: &str, attempt: impl FnMut() -> Option<T>) -> T {
 pub fn within<T>(what: &str, timeout: Duration, mut attempt: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + timeout;
     loop {
-        if let Some(found) = attempt() {
-            return found;
+        if let Some(value) = attempt() {
+            return value;
         }
         assert!(Instant::now() < deadline, "{what}: not within {timeout:?}");
         thread::sleep(Duration::from_millis(2));

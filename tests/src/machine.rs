@@ -36,8 +36,8 @@ impl Machine {
     pub fn retry(&self, line: &str) -> String {
         within(line, machine::TIMEOUT, || {
             let output = self.try_run(line);
-            let printed = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-            output.status.success().then_some(printed)
+            let stdout = String::from_utf8_lossy(&output.stdout).trim().to_owned();
+            output.status.success().then_some(stdout)
         })
     }
 

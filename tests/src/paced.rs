@@ -65,17 +65,17 @@ impl Paced {
         let address = server.local_addr().unwrap();
         let client = pair.client.connect_udp(address, TIMEOUT);
         let progress = Arc::<Progress>::default();
-        let (sending, receiving) = (Arc::clone(&progress), Arc::clone(&progress));
-        let sender = thread::spawn(move || send(&client, interval, window, &sending));
-        let receiver = thread::spawn(move || receive(&server, &receiving));
+        let (send_progress, receive_progress) = (Arc::clone(&progress), Arc::clone(&progress));
+        let sender = thread::spawn(move || send(&client, interval, window, &send_progress));
+        let receiver = thread::spawn(move || receive(&server, &receive_progress));
         Self { progress: StopOnDrop(progress), sender, receiver }
     }
 
     /// Waits for the arrival of a datagram that is sent after this call.
     pub fn wait_for_arrival(&self) {
         let Progress { sent, delivered, .. } = &*self.progress.0;
-        let before = sent.load(SeqCst);
-        wait_until("a datagram of the flow arrives", || delivered.load(SeqCst) > before);
+        let sent_before = sent.load(SeqCst);
+        wait_until("a datagram of the flow arrives", || delivered.load(SeqCst) > sent_before);
     }
 
     /// Sends a last datagram, and waits for those in flight.
@@ -106,14 +106,14 @@ impl Arrivals {
     /// The longest gap between two arrivals that overlaps the period from `from` to `to`.
     pub fn longest_gap(&self, from: Instant, to: Instant) -> Option<Duration> {
         let gaps = self.received.windows(2).map(|pair| (pair[0].1, pair[1].1));
-        let within = gaps.filter(|&(before, after)| before < to && after > from);
-        within.map(|(before, after)| after - before).max()
+        let overlapping = gaps.filter(|&(before, after)| before < to && after > from);
+        overlapping.map(|(before, after)| after - before).max()
     }
 
     /// The time from a moment to the next arrival after it.
     pub fn first_after(&self, moment: Instant) -> Option<Duration> {
-        let mut times = self.received.iter().map(|&(_, at)| at);
-        times.find(|at| *at > moment).map(|at| at - moment)
+        let mut times = self.received.iter().map(|&(_, time)| time);
+        times.find(|time| *time > moment).map(|time| time - moment)
     }
 }
 
@@ -156,8 +156,8 @@ fn send(client: &UdpSocket, interval: Duration, window: u64, progress: &Progress
             thread::sleep(Duration::from_millis(1));
         }
         let now = started.elapsed();
-        if let Some(early) = due.checked_sub(now) {
-            thread::sleep(early);
+        if let Some(delay) = due.checked_sub(now) {
+            thread::sleep(delay);
         }
         due = due.max(now.saturating_sub(interval * BURST));
         let _ = client.send(&progress.sent.fetch_add(1, SeqCst).to_be_bytes());

@@ -93,7 +93,6 @@ impl Kind {
     /// The configuration keys for a port's device. `netns` is the namespace of its container.
     fn text(self, port: &str, netns: &str) -> String {
         let mut text = format!("kind = \"{}\"\n", self.config_name());
-        // Writing to a string can't fail.
         let _ = match self.io() {
             Some(io) => writeln!(text, "io = \"{io}\""),
             None => Ok(()),
@@ -216,17 +215,17 @@ impl Plan {
     /// The kind of a port.
     pub fn kind(&self, port: &str) -> Kind {
         let mut ports = self.networks.iter().flat_map(|network| &network.ports);
-        let found = ports.find(|other| other.name == port);
-        found.unwrap_or_else(|| panic!("no port is called {port}")).kind
+        let entry = ports.find(|entry| entry.name == port);
+        entry.unwrap_or_else(|| panic!("no port is called {port}")).kind
     }
 
     /// The address of a port, unless it is automatic.
     pub fn address(&self, port: &str, family: Family) -> IpAddr {
         let position =
-            |network: &Network| network.ports.iter().position(|other| other.name == port);
-        let mut numbered = (1..).zip(&self.networks);
-        let found = numbered.find_map(|(number, network)| Some((number, position(network)?)));
-        let (number, position) = found.unwrap_or_else(|| panic!("no port is called {port}"));
+            |network: &Network| network.ports.iter().position(|entry| entry.name == port);
+        let mut networks = (1..).zip(&self.networks);
+        let location = networks.find_map(|(number, network)| Some((number, position(network)?)));
+        let (number, position) = location.unwrap_or_else(|| panic!("no port is called {port}"));
         Self::address_of(number, u8::try_from(position + 2).expect("fewer than 254 ports"), family)
     }
 
@@ -255,7 +254,6 @@ impl Plan {
         text.extend([&offload_line(&self.host), &*self.host, "\n"]);
         for (number, Network { name, driver, settings, ports }) in (1_u8..).zip(&self.networks) {
             let keys = driver.keys(number);
-            // Writing to a string can't fail.
             let _ = write!(text, "\n[[network]]\nname = \"{name}\"\n{keys}\n{settings}\n");
             for port in ports {
                 let Port { name: port, settings, kind, automatic } = port;

@@ -97,8 +97,8 @@ impl State {
     /// Counts a call. Returns the process and the kill point if the kill is due in this call.
     fn kill_for(&mut self, method: &str) -> Option<(Pid, KillPoint)> {
         let pending_kill = self.pending_kill.as_mut().filter(|_| method != READ_ONLY_METHOD)?;
-        if let Some(left) = pending_kill.calls.checked_sub(1) {
-            pending_kill.calls = left;
+        if let Some(remaining) = pending_kill.calls.checked_sub(1) {
+            pending_kill.calls = remaining;
             return None;
         }
         self.pending_kill.take().map(|pending_kill| (pending_kill.engine, pending_kill.point))
@@ -111,8 +111,8 @@ fn relay(mut engine: UnixStream, mut plugin: UnixStream, state: &Mutex<State>) -
         let request = read_message(&mut engine)?;
         let head = String::from_utf8_lossy(&request);
         let method = head.split([' ', '/']).nth(2).unwrap_or_default().to_owned();
-        let kill_for = state.lock().unwrap().kill_for(&method);
-        let is_due = |now| kill_for.filter(|(_, point)| *point == now);
+        let due_kill = state.lock().unwrap().kill_for(&method);
+        let is_due = |moment| due_kill.filter(|(_, point)| *point == moment);
         if let Some((engine, _)) = is_due(KillPoint::Before) {
             return kill(engine);
         }

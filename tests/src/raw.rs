@@ -80,21 +80,21 @@ impl Raw {
         from: &[u8],
         is_complete: impl Fn(&[Frame]) -> bool,
     ) -> Vec<Frame> {
-        let (mut found, deadline) = (Vec::new(), Instant::now() + TIMEOUT);
-        while !is_complete(&found) && Instant::now() < deadline {
-            found.extend(self.take(from));
+        let (mut frames, deadline) = (Vec::new(), Instant::now() + TIMEOUT);
+        while !is_complete(&frames) && Instant::now() < deadline {
+            frames.extend(self.take(from));
             thread::yield_now();
         }
-        found
+        frames
     }
 
     /// Waits for `count` [`test_frame`]s whose source MAC starts with `from`, and ignores other frames. The result is
     /// sorted, because several workers may have forwarded them.
     pub fn receive(&mut self, from: &[u8], count: usize) -> Vec<Vec<u8>> {
         let is_test_frame = |(frame, _): &&Frame| has_test_ethertype(frame);
-        let found =
-            self.receive_until(from, |found| found.iter().filter(is_test_frame).count() >= count);
-        let frames = found.into_iter().map(|(frame, _)| frame);
+        let received = self
+            .receive_until(from, |received| received.iter().filter(is_test_frame).count() >= count);
+        let frames = received.into_iter().map(|(frame, _)| frame);
         let mut frames: Vec<_> = frames.filter(|frame| has_test_ethertype(frame)).collect();
         frames.sort();
         frames
@@ -103,17 +103,17 @@ impl Raw {
     /// Returns the queued frames whose source MAC starts with `from`, without waiting.
     pub fn take(&mut self, from: &[u8]) -> Vec<Frame> {
         let Self { queue, pool, batch, counters, .. } = self;
-        let mut found = Vec::new();
+        let mut frames = Vec::new();
         loop {
             let status = queue.receive(pool, batch, 67, Nanos(0), counters);
             for packet in batch.drain(..) {
                 if packet.data().get(6..6 + from.len()) == Some(from) {
-                    found.push((packet.data().to_vec(), packet.offload));
+                    frames.push((packet.data().to_vec(), packet.offload));
                 }
                 pool.give(packet.into_frame());
             }
             if status != ReceiveStatus::More {
-                return found;
+                return frames;
             }
         }
     }
@@ -127,8 +127,8 @@ pub fn test_frame(addresses: [[u8; 6]; 2], case: usize, tags: &[Tag]) -> Vec<u8>
 }
 
 fn has_test_ethertype(frame: &[u8]) -> bool {
-    let kind = frame.len().checked_sub(PAYLOAD_LEN).and_then(|end| frame[..end].last_chunk());
-    kind == Some(&EXPERIMENTAL_ETHERTYPE.to_be_bytes())
+    let ethertype = frame.len().checked_sub(PAYLOAD_LEN).and_then(|end| frame[..end].last_chunk());
+    ethertype == Some(&EXPERIMENTAL_ETHERTYPE.to_be_bytes())
 }
 
 /// Joins MAC addresses, VLAN tags (the outermost first) and the rest of a frame.

@@ -47,18 +47,18 @@ impl Resources {
     /// Takes a snapshot of a testbed's heddle, which includes the devices of `other_namespaces`.
     pub fn of(bed: &mut Testbed, other_namespaces: &[&str]) -> Self {
         let pid = bed.switch().pid();
-        let own = bed.host().own_netns();
+        let private_netns = bed.host().own_netns();
         let ports = bed.plan().ports().map(|port| bed.container(port).netns_name().to_owned());
         let mut names: Vec<String> = ports.collect();
         names.push(bed.host().netns_name().to_owned());
         names.extend(other_namespaces.iter().map(|&name| name.to_owned()));
         // heddle creates its private namespace on demand.
-        names.extend(Netns::open(&own).is_ok().then(|| own.clone()));
+        names.extend(Netns::open(&private_netns).is_ok().then(|| private_netns.clone()));
         Self {
             files: files(pid),
             threads: entries(format!("/proc/{pid}/task")).len(),
             devices: names.iter().flat_map(|name| devices(name)).collect(),
-            pins: entries(Path::new(xdp::MOUNT_POINT).join(xdp::OURS).join(own)),
+            pins: entries(Path::new(xdp::MOUNT_POINT).join(xdp::OURS).join(private_netns)),
         }
     }
 }
@@ -75,13 +75,15 @@ impl BpfObjects {
             self.programs.extend(id("prog_id:"));
             self.maps.extend(id("map_id:"));
         }
-        let own = loaded_programs().flatten().filter(|one| self.programs.contains(&one.id()));
-        self.maps.extend(own.filter_map(|program| program.map_ids().ok()?).flatten());
+        let programs =
+            loaded_programs().flatten().filter(|program| self.programs.contains(&program.id()));
+        self.maps.extend(programs.filter_map(|program| program.map_ids().ok()?).flatten());
     }
 
     /// The numbers of these programs and maps that the kernel still has.
     pub fn remaining(&self) -> (usize, usize) {
-        let programs = loaded_programs().flatten().filter(|one| self.programs.contains(&one.id()));
+        let programs =
+            loaded_programs().flatten().filter(|program| self.programs.contains(&program.id()));
         let maps = loaded_maps().flatten().filter(|map| self.maps.contains(&map.id()));
         (programs.count(), maps.count())
     }
@@ -102,15 +104,15 @@ impl Memory {
 
 /// Counts the open file descriptors of a process by their target, without inode numbers.
 fn files(pid: u32) -> BTreeMap<String, usize> {
-    let mut found = BTreeMap::new();
+    let mut counts = BTreeMap::new();
     for file in fs::read_dir(format!("/proc/{pid}/fd")).expect("the process").flatten() {
         // A descriptor that was closed meanwhile has no target.
         let Ok(target) = fs::read_link(file.path()) else { continue };
         let target = target.to_string_lossy();
         let kind = target.split_once(":[").map_or(&*target, |(kind, _)| kind);
-        *found.entry(kind.to_owned()).or_default() += 1;
+        *counts.entry(kind.to_owned()).or_default() += 1;
     }
-    found
+    counts
 }
 
 fn devices(netns: &str) -> Vec<String> {

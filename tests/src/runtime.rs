@@ -83,11 +83,11 @@ fn run_plugin(program: &mut Command, input: &Value) -> Result<Value, Value> {
     // The plug-in may exit without reading its input.
     _ = process.stdin.take().unwrap().write_all(input.to_string().as_bytes());
     let output = process.wait_with_output().unwrap();
-    let printed = match &*output.stdout {
+    let reply = match &*output.stdout {
         [] => Value::Null,
-        printed => serde_json::from_slice(printed).unwrap(),
+        reply => serde_json::from_slice(reply).unwrap(),
     };
-    if output.status.success() { Ok(printed) } else { Err(printed) }
+    if output.status.success() { Ok(reply) } else { Err(reply) }
 }
 
 impl Default for Runtime {

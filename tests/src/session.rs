@@ -37,9 +37,9 @@ impl Session {
     pub fn start(client: &Netns, server: &Netns, address: IpAddr) -> Self {
         let namespaces = [client, server].map(|netns| netns.reopen());
         let server = server.listen((address, 0));
-        let to = server.local_addr().unwrap();
+        let server_address = server.local_addr().unwrap();
         thread::spawn(move || echo(server.accept().unwrap().0));
-        let client = client.run(|| TcpStream::connect(to).unwrap()).unwrap();
+        let client = client.run(|| TcpStream::connect(server_address).unwrap()).unwrap();
         client.set_read_timeout(Some(TIMEOUT)).unwrap();
         client.set_nodelay(true).unwrap();
         let is_stopping = Arc::new(AtomicBool::new(false));
@@ -66,7 +66,7 @@ impl Session {
         self.is_stopping.store(true, Ordering::Relaxed);
         let stream = self.client.join().unwrap();
         let [client_port, server_port] =
-            [stream.local_addr(), stream.peer_addr()].map(|stop| stop.unwrap().port());
+            [stream.local_addr(), stream.peer_addr()].map(|address| address.unwrap().port());
         let [client, server] = &self.namespaces;
         // A retransmission after a mere delay is counted at both ends.
         wait_until("every segment of the session has arrived", || {

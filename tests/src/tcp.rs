@@ -14,9 +14,9 @@ pub fn transfer(pair: &Pair<'_>, streams: u64, bytes: u64, direction: Direction)
     let case = format!("{streams} streams to {}, {direction:?}", pair.address);
     let (amount, verify) = (Amount::BytesPerStream(bytes), Some(streams));
     let plan = Bulk { streams: streams.try_into().unwrap(), amount, direction, verify };
-    let done = tcp::bulk(pair, &plan, &Cancel::new()).expect(&case);
-    assert_eq!((done.bytes, done.checksum_errors()), (streams * bytes, 0), "{case}");
-    done
+    let result = tcp::bulk(pair, &plan, &Cancel::new()).expect(&case);
+    assert_eq!((result.bytes, result.checksum_errors()), (streams * bytes, 0), "{case}");
+    result
 }
 
 /// A [`transfer`] from the client, and then one from the server.

@@ -27,11 +27,11 @@ impl<T: Send + 'static> Repeater<T> {
     /// Starts the thread.
     pub fn start(mut step: impl FnMut() -> T + Send + 'static) -> Self {
         let (is_stopping, results) = <(Arc<AtomicBool>, Arc<Mutex<Vec<T>>>)>::default();
-        let (stop, collected) = (Arc::clone(&is_stopping), Arc::clone(&results));
+        let (stop, shared_results) = (Arc::clone(&is_stopping), Arc::clone(&results));
         let thread = thread::spawn(move || {
             while !stop.load(Ordering::Relaxed) {
                 let result = step();
-                collected.lock().unwrap().push(result);
+                shared_results.lock().unwrap().push(result);
             }
         });
         Self { is_stopping, results, thread: Some(thread) }

@@ -45,7 +45,7 @@ pub fn run_plugin_requests(script: &str) -> Vec<Result<Effect, String>> {
     let run = || {
         hide_host_files();
         let container = Netns::create("container").unwrap();
-        let (results, last) = with_daemon(|objects| {
+        let (results, final_objects) = with_daemon(|objects| {
             let front_ends = FrontEnds::open(API.as_ref(), DIRECTORY.as_ref(), container.path());
             let call = |request: &[&str]| {
                 let before = objects();
@@ -55,7 +55,7 @@ pub fn run_plugin_requests(script: &str) -> Vec<Result<Effect, String>> {
             };
             (lines.chunks(2).take(MAX_REQUESTS).map(call).collect(), objects())
         });
-        assert_eq!(with_daemon(|objects| objects()), last, "after a restart");
+        assert_eq!(with_daemon(|objects| objects()), final_objects, "after a restart");
         results
     };
     netns::isolated(run).expect("it needs root")
@@ -104,14 +104,16 @@ fn run_daemon(mut requests: UnboundedReceiver<()>, reply_tx: &mpsc::Sender<Objec
 
 impl Objects {
     fn of(model: &Model) -> Self {
-        let networks = model.networks.values().filter(|one| one.origin == Origin::Api).map(|one| {
-            (one.spec.name.clone(), one.spec.subnets.iter().map(|subnet| subnet.prefix).collect())
+        let networks = model.networks.values().filter(|network| network.origin == Origin::Api);
+        let networks = networks.map(|network| &network.spec).map(|spec| {
+            (spec.name.clone(), spec.subnets.iter().map(|subnet| subnet.prefix).collect())
         });
-        let endpoints = model.endpoints.values().filter(|one| one.origin == Origin::Api);
-        let endpoints = endpoints
-            .map(|one| (one.spec.name.clone(), (one.spec.network.clone(), one.addresses.clone())));
-        let services = model.services.values().map(|one| {
-            (one.spec.name.clone(), one.spec.backends.iter().map(|to| to.place.clone()).collect())
+        let endpoints = model.endpoints.values().filter(|object| object.origin == Origin::Api);
+        let endpoints = endpoints.map(|object| {
+            (object.spec.name.clone(), (object.spec.network.clone(), object.addresses.clone()))
+        });
+        let services = model.services.values().map(|service| &service.spec).map(|spec| {
+            (spec.name.clone(), spec.backends.iter().map(|backend| backend.place.clone()).collect())
         });
         Self {
             networks: networks.collect(),
@@ -122,11 +124,11 @@ impl Objects {
 
     /// Checks the objects after a request.
     fn check(&self, before: &Self, result: &Result<Effect, String>) {
-        let mut used = BTreeSet::new();
+        let mut used_addresses = BTreeSet::new();
         for (name, (network, addresses)) in &self.endpoints {
             for address in addresses {
                 assert!(
-                    used.insert((network, address.addr())),
+                    used_addresses.insert((network, address.addr())),
                     "{address} is used twice: {self:?}"
                 );
                 assert!(self.networks[network].contains(&address.trunc()), "{name}: {self:?}");

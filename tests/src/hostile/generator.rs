@@ -18,7 +18,7 @@ pub struct Generator {
     random: Random,
     templates: Vec<Template>,
     /// Valid frames from an endpoint of a peer.
-    remote: Vec<Vec<u8>>,
+    remote_frames: Vec<Vec<u8>>,
     /// The sequence number of the last ESP packet.
     esp_sequence: u32,
     /// The number of frames to and from services so far.
@@ -51,8 +51,9 @@ const MUTATIONS: &[Mutation] = &[
 impl Generator {
     /// The same `seed` gives the same frames.
     pub fn new(seed: u64) -> Self {
-        let (templates, remote) = (templates::all(), templates::remote());
-        Self { random: Random::new(seed), templates, remote, esp_sequence: 0, service_frames: 0 }
+        let (random, templates) = (Random::new(seed), templates::all());
+        let remote_frames = templates::remote();
+        Self { random, templates, remote_frames, esp_sequence: 0, service_frames: 0 }
     }
 
     /// Generates a frame.
@@ -82,16 +83,14 @@ impl Generator {
         let seconds = if random.below(1_000) == 0 { random.byte() } else { 0 };
         InputFrame { port: PortId(u16::try_from(port).unwrap_or(0)), seconds, header, frame }
     }
-}
 
-impl Generator {
     /// A tunnel packet on the underlay. Its inner frame and its outer headers are mutated independently.
     fn tunneled(&mut self) -> InputFrame {
         let random = &mut self.random;
-        let mut inner = self.remote[random.below(self.remote.len())].clone();
+        let mut inner = self.remote_frames[random.below(self.remote_frames.len())].clone();
         random.choose(MUTATIONS)(random, &mut inner);
         let unknown_peer = [192, 0, 2, 99];
-        let from = random.choose(&[
+        let source = random.choose(&[
             PEER_VTEPS[0],
             PEER_VTEPS[0],
             PEER_VTEPS[0],
@@ -99,14 +98,14 @@ impl Generator {
             unknown_peer,
         ]);
         let vni = random.choose(&[VNIS[0], VNIS[0], VNIS[0], VNIS[0], VNIS[1], ENCRYPTED_VNI]);
-        let mut frame = templates::vxlan(from, vni, &inner);
+        let mut frame = templates::vxlan(source, vni, &inner);
         set_ecn(random, &mut frame);
         if random.below(3) == 0 {
             // Occasionally repeats the last sequence number, skips ahead, or uses one that is far behind.
             self.esp_sequence = self.esp_sequence.wrapping_add(random.choose(&[0, 1, 1, 1, 1, 67]));
-            let number =
+            let sequence =
                 if random.below(16) == 0 { self.esp_sequence / 2 } else { self.esp_sequence };
-            frame = templates::seal(number, &frame);
+            frame = templates::seal(sequence, &frame);
         }
         random.choose(MUTATIONS)(random, &mut frame);
         let header = vnet::Header::from_offload(Offload::PLAIN, &frame);
@@ -183,8 +182,8 @@ fn flip_bits(random: &mut Random, frame: &mut Vec<u8>) {
 /// Writes a boundary value into a 16-bit header field, which may be a length, an offset or a type.
 fn bad_length(random: &mut Random, frame: &mut Vec<u8>) {
     let value = random.choose(&[0, 1, 7, 8, 19, 20, 0xff, 0x100, 0x4500, 0x7fff, 0x8000, 0xffff]);
-    let at = 12 + 2 * random.below(25);
-    if let Some(field) = frame.get_mut(at..at + 2) {
+    let offset = 12 + 2 * random.below(25);
+    if let Some(field) = frame.get_mut(offset..offset + 2) {
         field.copy_from_slice(&u16::to_be_bytes(value));
     }
 }

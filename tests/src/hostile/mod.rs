@@ -49,11 +49,11 @@ impl InputFrame {
     /// Parses a script. Any input is valid: port numbers wrap around, and the last frame may be truncated.
     pub fn read(mut script: &[u8]) -> Vec<Self> {
         let mut inputs = Vec::new();
-        while let Some((head, rest)) = script.split_at_checked(RECORD_HEADER_LEN) {
-            let length = usize::from(u16::from_be_bytes([head[2], head[3]])).min(rest.len());
-            let header = vnet::Header::read_from_bytes(&head[4..]).unwrap_or_default();
-            let port = PortId(u16::from(head[0]) % PORTS);
-            inputs.push(Self { port, seconds: head[1], header, frame: rest[..length].to_vec() });
+        while let Some((record, rest)) = script.split_at_checked(RECORD_HEADER_LEN) {
+            let length = usize::from(u16::from_be_bytes([record[2], record[3]])).min(rest.len());
+            let header = vnet::Header::read_from_bytes(&record[4..]).unwrap_or_default();
+            let port = PortId(u16::from(record[0]) % PORTS);
+            inputs.push(Self { port, seconds: record[1], header, frame: rest[..length].to_vec() });
             script = &rest[length..];
         }
         inputs
@@ -111,8 +111,8 @@ impl Random {
 
     /// A number below `limit`, which must not be zero.
     pub fn below(&mut self, limit: usize) -> usize {
-        let wide = u128::from(self.bits()) * limit as u128;
-        usize::try_from(wide >> 64).unwrap_or(0)
+        let product = u128::from(self.bits()) * limit as u128;
+        usize::try_from(product >> 64).unwrap_or(0)
     }
 
     /// A random element of a non-empty slice.

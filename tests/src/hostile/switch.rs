@@ -215,15 +215,15 @@ impl TestSwitch {
     /// Checks that no buffer has leaked, and that every frame was counted as sent, punted or dropped. The error
     /// describes the mismatch.
     pub fn check_accounting(&mut self) -> Result<(), String> {
-        let free = self.engine.pool().free();
-        if free != (MEMORY.small, MEMORY.runs) {
-            return Err(format!("free slots are {free:?} of {MEMORY:?}"));
+        let free_slots = self.engine.pool().free();
+        if free_slots != (MEMORY.small, MEMORY.runs) {
+            return Err(format!("free slots are {free_slots:?} of {MEMORY:?}"));
         }
-        let sum = |of: fn(&PortCounters) -> u64| -> u64 {
-            self.ports.iter().map(|(_, _, counters)| of(counters)).sum()
+        let sum = |counter: fn(&PortCounters) -> u64| -> u64 {
+            self.ports.iter().map(|(_, _, counters)| counter(counters)).sum()
         };
-        let device_count = |of: fn(&PortCounters) -> u64| {
-            self.device.map_or(0, |port| of(&self.ports[port.index()].2))
+        let device_count = |counter: fn(&PortCounters) -> u64| {
+            self.device.map_or(0, |port| counter(&self.ports[port.index()].2))
         };
         let received = sum(|port| port.rx_packets.read());
         let injected = self.injected + device_count(|port| port.rx_packets.read());
@@ -231,22 +231,22 @@ impl TestSwitch {
         let generated = sum(|port| port.copies.read() + port.segments.read());
         let (sent, punted) = (sum(|port| port.tx_packets.read()), sum(|port| port.punted.read()));
         // Decapsulated frames and their flooded copies are counted at the tunnel port.
-        let sum_of_tunnels = |of: fn(&PortCounters) -> u64| -> u64 {
-            self.tunnels.iter().map(|counters| of(counters)).sum()
+        let sum_of_tunnels = |counter: fn(&PortCounters) -> u64| -> u64 {
+            self.tunnels.iter().map(|counters| counter(counters)).sum()
         };
         let generated =
             generated + sum_of_tunnels(|port| port.copies.read() + port.segments.read());
         let punted = punted + sum_of_tunnels(|port| port.punted.read());
         let dropped = sum(|port| port.drops.total()) + sum_of_tunnels(|port| port.drops.total());
-        let counted = [
+        let totals = [
             ("fed", injected, received),
             ("delivered", delivered, sent),
             ("punted", self.punted, punted),
             ("received and made", received + generated, sent + punted + dropped),
         ];
-        for (what, one, other) in counted {
-            if one != other {
-                return Err(format!("frames {what}: {one} on one side, {other} on the other"));
+        for (what, left, right) in totals {
+            if left != right {
+                return Err(format!("frames {what}: {left} on one side, {right} on the other"));
             }
         }
         Ok(())
@@ -267,7 +267,7 @@ impl TestSwitch {
     fn load(&mut self, input: &InputFrame) {
         self.injected += 1;
         self.advance_time(input.seconds);
-        let (far, _, counters) = &mut self.ports[input.port.index()];
+        let (far_end, _, counters) = &mut self.ports[input.port.index()];
         let count_drop = |reason| {
             counters.rx_packets.add(1);
             counters.drops.of(reason).add(1);
@@ -278,8 +278,8 @@ impl TestSwitch {
         match Packet::holding(self.engine.pool(), input.port, &input.frame) {
             Ok(mut packet) => {
                 packet.offload = offload;
-                let pushed = far.tx.push(packet);
-                assert!(pushed.is_ok(), "a batch fits into the ring");
+                let result = far_end.tx.push(packet);
+                assert!(result.is_ok(), "a batch fits into the ring");
             }
             Err(reason) => count_drop(reason),
         }
@@ -357,27 +357,27 @@ fn check_output(packet: &Packet, capabilities: Capabilities, mtu: Mtu) {
     let max_len = usize::from(mtu.bytes()) + ethernet::HEADER_LEN + 3 * ethernet::TAG_LEN;
     assert!(packet.offload.is_super() || packet.len() <= max_len, "{} bytes", packet.len());
     let Offload { checksum, csum_start, csum_offset, .. } = packet.offload;
-    let field = usize::from(csum_start) + usize::from(csum_offset) + 2;
+    let field_end = usize::from(csum_start) + usize::from(csum_offset) + 2;
     assert!(
-        checksum != Checksum::Partial || field <= packet.len(),
+        checksum != Checksum::Partial || field_end <= packet.len(),
         "the checksum field is outside the packet"
     );
 }
 
 /// Runs GRO over consecutive packets, as a TAP port does when it transmits.
 fn coalesce(packets: &mut [Packet]) {
-    let mut waiting = packets;
-    while let Some((head, rest)) = std::mem::take(&mut waiting).split_first_mut() {
-        let mut taken = 0;
+    let mut remaining = packets;
+    while let Some((head, rest)) = std::mem::take(&mut remaining).split_first_mut() {
+        let mut merged_count = 0;
         if let Some(mut run) = Run::start(head.data(), head.offload) {
             let follows = |packet: &&mut Packet| {
                 let payload = run.accept(packet.data(), packet.offload);
                 payload.is_some_and(|range| packet.data().get(range).is_some())
             };
-            taken = rest.iter_mut().take_while(follows).count();
+            merged_count = rest.iter_mut().take_while(follows).count();
             head.offload = run.finish(head.data_mut());
         }
-        waiting = &mut rest[taken..];
+        remaining = &mut rest[merged_count..];
     }
 }
 
@@ -439,11 +439,11 @@ fn tables() -> Tables {
     let over_limit =
         Neighbor { segment: SegmentId(1), address: IpAddr::from(OVER_LIMIT_CLIENT).into() };
     tables.crowding = Arc::new(vec![over_limit]);
-    let any =
+    let allow_all =
         Rule { allows: true, direction: None, protocol: None, from: None, to: None, ports: None };
-    let low =
-        Rule { allows: false, protocol: Some(protocol::UDP), ports: Some(0..=1023), ..any.clone() };
-    let rules = Some(Arc::new(Rules::new(vec![low, any])));
+    let (protocol, ports) = (Some(protocol::UDP), Some(0..=1023));
+    let deny_low_udp = Rule { allows: false, protocol, ports, ..allow_all.clone() };
+    let rules = Some(Arc::new(Rules::new(vec![deny_low_udp, allow_all])));
     // Applies the ACL to an endpoint and to a trunk.
     for port in [1, 9] {
         let policy = Policy { rules: rules.clone(), marking: None };
@@ -469,7 +469,8 @@ fn add_egress(tables: &mut Tables) {
     // The host has routes to half of the first network's IPv4 addresses, and to its IPv6 addresses.
     let subnets =
         [([10, 0, 9, 0].into(), 25, [10, 0, 9, 1].into()), (v6(0).into(), 64, v6(1).into())];
-    let route = |(at, length, gateway)| (Subnet::new((at, length), Some(gateway)), SegmentId(1));
+    let route =
+        |(address, length, gateway)| (Subnet::new((address, length), Some(gateway)), SegmentId(1));
     Arc::make_mut(&mut tables.host).routes = Arc::new(subnets.map(route).into());
 }
 
@@ -515,8 +516,8 @@ fn add_overlay(tables: &mut Tables) {
     tables.vnis.insert(Some(encrypted_vni), ENCRYPTED_SEGMENT);
     let row = tables.segments.row_mut(segment.index());
     (row.guarded, row.unknown_neighbor) = (true, Some(Unknown::Drop));
-    let open = vec![PortId(2), TUNNELS[1]];
-    row.snooping = Some(Arc::new(Snooping { host: PortId(PORTS), open }));
+    let flood_ports = vec![PortId(2), TUNNELS[1]];
+    row.snooping = Some(Arc::new(Snooping { host: PortId(PORTS), open: flood_ports }));
     row.services = Some(Arc::new(services()));
     let group = Neighbor { segment, address: IpAddr::from(GROUP).into() };
     assert!(
@@ -549,8 +550,8 @@ pub(super) const fn v6(host: u8) -> [u8; 16] {
 }
 
 fn trunk(segments: [(u16, Tagging); 2]) -> Role {
-    let with = |trunk: Trunk, (segment, tagging)| trunk.with(SegmentId(segment), tagging);
-    let trunk = segments.into_iter().try_fold(Trunk::default(), with);
+    let add_vlan = |trunk: Trunk, (segment, tagging)| trunk.with(SegmentId(segment), tagging);
+    let trunk = segments.into_iter().try_fold(Trunk::default(), add_vlan);
     Role::Trunk(Arc::new(trunk.expect("each segment has a VLAN of its own")))
 }
 

@@ -26,21 +26,21 @@ const OUTSIDE: [u8; 4] = [198, 51, 100, 67];
 
 /// Frames from the endpoint of port 0: to another endpoint, to the gateway, and broadcast.
 pub(super) fn all() -> Vec<Template> {
-    let mut all = Vec::new();
+    let mut templates = Vec::new();
     for destination in [mac(1).0, GATEWAY.0, [0xff; 6], mac(77).0] {
-        all.extend(datagrams(destination));
-        all.extend(echoes(destination));
+        templates.extend(datagrams(destination));
+        templates.extend(echoes(destination));
     }
-    all.extend(arp());
-    all.extend(neighbour_discovery());
-    all.extend(extension_headers());
+    templates.extend(arp());
+    templates.extend(neighbour_discovery());
+    templates.extend(extension_headers());
     for destination in [mac(1).0, mac(2).0, [0xff; 6]] {
-        all.extend(gso_packets(destination));
+        templates.extend(gso_packets(destination));
     }
-    all.extend(other_ethertypes());
-    all.extend(egress());
-    all.extend(multicast().into_iter().map(|frame| (frame, Offload::PLAIN)));
-    all
+    templates.extend(other_ethertypes());
+    templates.extend(egress());
+    templates.extend(multicast().into_iter().map(|frame| (frame, Offload::PLAIN)));
+    templates
 }
 
 fn ethernet(destination: [u8; 6]) -> PacketBuilderStep<Ethernet2Header> {
@@ -102,10 +102,10 @@ fn neighbour_discovery() -> Vec<Template> {
         [(135, v6(10), 1), (135, [0; 16], 14), (136, v6(10), 2), (134, v6(10), 1), (137, v6(10), 2)]
     {
         let body = [&v6(1)[..], &[option, 1], &mac(0).0].concat();
-        let unknown = Icmpv6Type::Unknown { type_u8: kind, code_u8: 0, bytes5to8: [0; 4] };
+        let message = Icmpv6Type::Unknown { type_u8: kind, code_u8: 0, bytes5to8: [0; 4] };
         let mut frame = Vec::new();
         let builder = ethernet([0x33, 0x33, 0xff, 0, 0, 1]).ipv6(source, v6(1), 255);
-        builder.icmpv6(unknown).write(&mut frame, &body).expect("a template");
+        builder.icmpv6(message).write(&mut frame, &body).expect("a template");
         frames.push((frame, Offload::PLAIN));
     }
     frames
@@ -219,25 +219,25 @@ fn multicast() -> Vec<Vec<u8>> {
 
 /// Frames from the first peer's endpoint: to a local endpoint, to the other peer's, and broadcast.
 pub(super) fn remote() -> Vec<Vec<u8>> {
-    let [one, other] = REMOTES;
-    let v4 = [10, 0, 9, one];
+    let [sender, receiver] = REMOTES;
+    let v4 = [10, 0, 9, sender];
     let mut frames = Vec::new();
-    for destination in [mac(1).0, mac(other).0, [0xff; 6]] {
+    for destination in [mac(1).0, mac(receiver).0, [0xff; 6]] {
         for len in [0, 67, 1_400] {
-            let ethernet = || PacketBuilder::ethernet2(mac(one).0, destination);
+            let ethernet = || PacketBuilder::ethernet2(mac(sender).0, destination);
             let (mut ipv4, mut ipv6) = (Vec::new(), Vec::new());
             let udp = ethernet().ipv4(v4, V4_PEER, 64).udp(67, 257);
             udp.write(&mut ipv4, &vec![7; len]).expect("a template");
-            let tcp = ethernet().ipv6(v6(one), v6(11), 64).tcp(67, 257, 1, 2);
+            let tcp = ethernet().ipv6(v6(sender), v6(11), 64).tcp(67, 257, 1, 2);
             tcp.write(&mut ipv6, &vec![7; len]).expect("a template");
             frames.extend([ipv4, ipv6]);
         }
     }
     let (hardware, protocol) = (ArpHardwareId::ETHERNET, EtherType::IPV4);
     let request = ArpOperation::REQUEST;
-    let arp = ArpPacket::new(hardware, protocol, request, &mac(one).0, &v4, &[0; 6], &V4_PEER);
+    let arp = ArpPacket::new(hardware, protocol, request, &mac(sender).0, &v4, &[0; 6], &V4_PEER);
     let mut frame = Vec::new();
-    let arp = PacketBuilder::ethernet2(mac(one).0, [0xff; 6]).arp(arp.expect("lengths of ARP"));
+    let arp = PacketBuilder::ethernet2(mac(sender).0, [0xff; 6]).arp(arp.expect("lengths of ARP"));
     arp.write(&mut frame).expect("a template");
     frames.push(frame);
     // IGMP and MLD messages, as the snooper of a remote heddle sends them.
@@ -312,19 +312,19 @@ pub(super) fn key() -> Key {
 /// Encrypts the IP payload of `frame` as ESP (RFC 4303). The upper half of the extended sequence number is zero.
 pub(super) fn seal(number: u32, frame: &[u8]) -> Vec<u8> {
     let (headers, payload) = frame.split_at(34);
-    let mut text = payload.to_vec();
+    let mut body = payload.to_vec();
     let padding = (payload.len() + 2).wrapping_neg() % 4;
-    text.extend([1, 2, 3].into_iter().take(padding));
-    text.extend([padding.to_le_bytes()[0], 17]);
+    body.extend([1, 2, 3].into_iter().take(padding));
+    body.extend([padding.to_le_bytes()[0], 17]);
     let (spi, number) = (SPI.to_u32().to_be_bytes(), number.to_be_bytes());
     let iv = [number; 2].concat().try_into().expect("eight bytes");
-    let icv = key().seal(iv, &[spi, [0; 4], number].concat(), &mut text);
-    let mut sealed = [headers, &spi, &number, &iv, &text, &icv].concat();
-    let length = u16::try_from(sealed.len() - 14).expect("a packet");
-    sealed[16..18].copy_from_slice(&length.to_be_bytes());
-    sealed[23] = 50;
-    dataplane::wire::ipv4::fill_checksum(&mut sealed[14..34]);
-    sealed
+    let icv = key().seal(iv, &[spi, [0; 4], number].concat(), &mut body);
+    let mut packet = [headers, &spi, &number, &iv, &body, &icv].concat();
+    let length = u16::try_from(packet.len() - 14).expect("a packet");
+    packet[16..18].copy_from_slice(&length.to_be_bytes());
+    packet[23] = 50;
+    dataplane::wire::ipv4::fill_checksum(&mut packet[14..34]);
+    packet
 }
 
 /// The VNI of the peers' network, and an unknown one.

@@ -19,8 +19,8 @@ pub use perf::lab::overlay::Topology as Overlay;
 
 /// The plan of hosts with heddle on the default underlay, each with this number of containers.
 pub fn overlay_hosts(containers: &[usize]) -> Plan {
-    let empty = Plan::new("", Underlay::default());
-    containers.iter().fold(empty, |plan, count| plan.host(HostKind::Heddle, *count))
+    let empty_plan = Plan::new("", Underlay::default());
+    containers.iter().fold(empty_plan, |plan, count| plan.host(HostKind::Heddle, *count))
 }
 
 /// The plan of two hosts with heddle and one container each. `family` and `io` are the underlay's.
@@ -45,12 +45,12 @@ pub fn published_service(backend: IpAddr, target: u16, published: u16) -> String
 impl TopologyPlan for Plan {
     type Topology = Overlay;
 
-    fn build(self, empty: Testbed<()>) -> Testbed<Overlay> {
+    fn build(self, bed: Testbed<()>) -> Testbed<Overlay> {
         let has_veths =
             (self.encryption.is_none() || offload_setting().is_some()) && !defaults_to_taps();
         let kind = if has_veths { Kind::VethByPacketSockets } else { Kind::Tap };
-        let overlay = Overlay::start(&empty.lab, &heddle(), with_defaults(self, kind)).unwrap();
-        empty.with_topology(overlay)
+        let overlay = Overlay::start(&bed.lab, &heddle(), with_defaults(self, kind)).unwrap();
+        bed.with_topology(overlay)
     }
 }
 
@@ -65,9 +65,9 @@ impl Deref for Testbed<Overlay> {
 impl Testbed<Overlay> {
     /// Like [`Testbed::start`], with any build of heddle and with exactly the plan's devices.
     pub fn start_binary(binary: &Path, plan: Plan) -> Self {
-        let empty = Testbed::empty();
-        let overlay = Overlay::start(&empty.lab, binary, plan).unwrap();
-        empty.with_topology(overlay)
+        let bed = Testbed::empty();
+        let overlay = Overlay::start(&bed.lab, binary, plan).unwrap();
+        bed.with_topology(overlay)
     }
 
     /// A client of a host's heddle.

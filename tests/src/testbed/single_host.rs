@@ -136,6 +136,13 @@ impl Testbed {
         self.wait_until_running();
     }
 
+    /// Like [`Testbed::launch_and_wait`], and also waits until heddle has opened the parent.
+    pub fn launch_with_parent(&mut self) {
+        self.launch();
+        self.wait_for_parent();
+        self.wait_until_running();
+    }
+
     /// Starts heddle with another plan.
     pub fn launch_with(&mut self, plan: Plan) {
         self.topology.plan = plan;
@@ -183,8 +190,8 @@ impl Testbed {
     /// Waits until the device of every container is up and has a carrier.
     pub fn wait_until_running(&self) {
         for port in self.plan().ports() {
-            let running = self.container(port).wait_until_running(DEVICE, TIMEOUT, self.cancel());
-            running.unwrap_or_else(|error| panic!("{port}: {error}\n{}", self.log()));
+            let result = self.container(port).wait_until_running(DEVICE, TIMEOUT, self.cancel());
+            result.unwrap_or_else(|error| panic!("{port}: {error}\n{}", self.log()));
         }
     }
 
@@ -252,8 +259,8 @@ impl Testbed {
         let set = || ethtool::set_offloads(DEVICE, on).and_then(|_| ethtool::features(DEVICE));
         let features = self.netns(port).run(set).unwrap().unwrap();
         for name in ["tx-checksum-ip-generic", "tx-tcp-segmentation", "tx-udp-segmentation"] {
-            let found = features.iter().find(|feature| feature.name == name);
-            assert_eq!(found.map(|feature| feature.active), Some(on), "{name} of {port}");
+            let feature = features.iter().find(|feature| feature.name == name);
+            assert_eq!(feature.map(|feature| feature.active), Some(on), "{name} of {port}");
         }
     }
 

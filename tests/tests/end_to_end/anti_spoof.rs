@@ -29,8 +29,8 @@ fn send_from_second_address(bed: &Testbed, port: &str, (network, host): (u8, u8)
 fn anti_spoof_checks(host: &Netns, mut doctor: Command) -> Vec<Value> {
     let output = host.output(&mut doctor);
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
-    let all = report["checks"].as_array().unwrap().iter();
-    all.filter(|check| check["check"] == "anti_spoof").cloned().collect()
+    let checks = report["checks"].as_array().unwrap().iter();
+    checks.filter(|check| check["check"] == "anti_spoof").cloned().collect()
 }
 
 fn wait_until_logged(bed: &mut Testbed, endpoint: &str) {
@@ -42,8 +42,8 @@ fn wait_until_logged(bed: &mut Testbed, endpoint: &str) {
 #[test]
 fn a_second_address_is_reported_once_with_the_option_that_allows_it() {
     let plan = |settings| {
-        let protected = Plan::pair(settings).port("quiet", "").port("private", "");
-        protected.network("open", "anti_spoof = false").port("free", "")
+        let plan = Plan::pair(settings).port("quiet", "").port("private", "");
+        plan.network("open", "anti_spoof = false").port("free", "")
     };
     let mut bed = Testbed::start(plan(""));
     // Makes the kernel send router solicitations from a link-local address that is not derived from the MAC.
@@ -71,12 +71,12 @@ fn a_second_address_is_reported_once_with_the_option_that_allows_it() {
 
     let doctor =
         |bed: &Testbed| anti_spoof_checks(bed.host().netns(), bed.command("doctor --json"));
-    let found = doctor(&bed);
-    let subjects: Vec<_> = found.iter().map(|check| check["subject"].as_str().unwrap()).collect();
+    let checks = doctor(&bed);
+    let subjects: Vec<_> = checks.iter().map(|check| check["subject"].as_str().unwrap()).collect();
     assert_eq!(subjects, ["a", "b"]);
-    assert_eq!(found[0]["status"], "warning");
-    assert!(found[0]["detail"].as_str().unwrap().contains("10.200.1.2"), "{found:?}");
-    assert!(found[0]["fix"].as_str().unwrap().contains(SUGGESTED_OPTION), "{found:?}");
+    assert_eq!(checks[0]["status"], "warning");
+    assert!(checks[0]["detail"].as_str().unwrap().contains("10.200.1.2"), "{checks:?}");
+    assert!(checks[0]["fix"].as_str().unwrap().contains(SUGGESTED_OPTION), "{checks:?}");
 
     bed.reload(plan("anti_spoof = false"));
     wait_until("the warnings end", || doctor(&bed).is_empty());
@@ -102,10 +102,10 @@ fn a_docker_container_is_reported_by_its_name() {
     engine.run(&["exec", "balancer", "sh", "-c", script]);
 
     let host = bed.host(0).netns();
-    let found = eventually("the container is named", || {
-        let found = anti_spoof_checks(host, bed.on(0).command("doctor --json"));
-        found.iter().any(|check| check["subject"] == "balancer").then_some(found)
+    let checks = eventually("the container is named", || {
+        let checks = anti_spoof_checks(host, bed.on(0).command("doctor --json"));
+        checks.iter().any(|check| check["subject"] == "balancer").then_some(checks)
     });
-    assert_eq!(found.len(), 1, "{found:?}");
-    assert!(found[0]["fix"].as_str().unwrap().contains("-o anti_spoof=false"), "{found:?}");
+    assert_eq!(checks.len(), 1, "{checks:?}");
+    assert!(checks[0]["fix"].as_str().unwrap().contains("-o anti_spoof=false"), "{checks:?}");
 }

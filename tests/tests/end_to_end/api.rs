@@ -10,10 +10,10 @@ fn objects_created_at_run_time_carry_traffic_and_survive_a_crash() {
     let container = bed.add_namespace("late");
     bed.run("network create more --subnet 10.201.0.0/24");
     let netns = container.netns_name().to_owned();
-    let endpoint = ["endpoint", "create", "late", "--network", "web", "--netns", &netns];
-    let created = bed.json(&endpoint);
+    let arguments = ["endpoint", "create", "late", "--network", "web", "--netns", &netns];
+    let endpoint = bed.json(&arguments);
     container.wait_until_running(DEVICE, TIMEOUT, bed.cancel()).unwrap();
-    let address = created["address"][0].as_str().unwrap_or_else(|| panic!("{created:#}"));
+    let address = endpoint["address"][0].as_str().unwrap_or_else(|| panic!("{endpoint:#}"));
     let address = address.split('/').next().unwrap().parse().unwrap();
     let is_reachable = |bed: &Testbed| bed.netns("a").can_ping(address);
     assert!(is_reachable(&bed));
@@ -21,8 +21,8 @@ fn objects_created_at_run_time_carry_traffic_and_survive_a_crash() {
     container.wait_until_running(DEVICE, TIMEOUT, bed.cancel()).unwrap();
     wait_until("the endpoint is reachable again", || is_reachable(&bed));
     let networks = bed.show("networks");
-    let names: Vec<_> = networks["networks"].as_array().unwrap().iter().collect();
-    assert!(names.iter().any(|network| network["name"] == "more"), "{networks:#}");
+    let rows: Vec<_> = networks["networks"].as_array().unwrap().iter().collect();
+    assert!(rows.iter().any(|network| network["name"] == "more"), "{networks:#}");
     bed.run("endpoint rm late");
     assert_eq!(container.netlink(|netlink| netlink.link(DEVICE)).unwrap(), None);
     bed.run("network rm more");

@@ -42,8 +42,11 @@ fn a_flood_is_dropped_at_the_limit_while_others_communicate() {
         });
         let admitted = (bed.port("x").rx_packets - admitted) as f64;
         // The previous flood may have left a burst and 50 ms of frames in the queue.
-        let allowed = LIMIT_PPS * (started.elapsed().as_secs_f64() + 0.05) + 2.0 * BURST;
-        assert!(admitted <= allowed, "{name}: {admitted} frames admitted, {allowed:.0} allowed");
+        let max_admitted = LIMIT_PPS * (started.elapsed().as_secs_f64() + 0.05) + 2.0 * BURST;
+        assert!(
+            admitted <= max_admitted,
+            "{name}: {admitted} frames admitted, {max_admitted:.0} allowed"
+        );
     }
 }
 
@@ -52,16 +55,14 @@ fn a_flood_is_dropped_at_the_limit_while_others_communicate() {
 fn invalid_api_requests_block_neither_clients_nor_traffic() {
     let bed = Testbed::start(Plan::pair(""));
 
-    let _held: Vec<_> = (0..100).map(|_| UnixStream::connect(bed.socket()).unwrap()).collect();
-    let before = throughput(&bed);
-    let invalid = serde_json::json!({ "network": [67], "name": "\u{0}" });
-    let send_invalid = || _ = bed.create("endpoints", &invalid).unwrap_err();
+    let _idle_connections: Vec<_> =
+        (0..100).map(|_| UnixStream::connect(bed.socket()).unwrap()).collect();
+    let baseline = throughput(&bed);
+    let invalid_body = serde_json::json!({ "network": [67], "name": "\u{0}" });
+    let send_invalid = || _ = bed.create("endpoints", &invalid_body).unwrap_err();
     run_during(send_invalid, || {
-        let run_during = throughput(&bed);
-        println!(
-            "figure: TCP during invalid API requests: {:.2} of the baseline",
-            run_during / before
-        );
+        let ratio = throughput(&bed) / baseline;
+        println!("figure: TCP during invalid API requests: {ratio:.2} of the baseline");
         assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
         assert!(bed.run("show ports").contains('b'));
     });
@@ -82,14 +83,14 @@ fn run_during<T: Send>(background: impl Fn(), work: impl FnOnce() -> T + Send) -
 fn floods(bed: &Testbed) -> Vec<(&'static str, Frames)> {
     let address = |port| bed.address(port, Family::V4);
     let gateway = bed.plan().gateway(1, Family::V4);
-    let to = |at| {
+    let resolve_mac = |ip| {
         // A ping fills the ARP cache.
-        assert!(bed.netns("x").can_ping(at));
-        arp_entry(bed, "x", at)
+        assert!(bed.netns("x").can_ping(ip));
+        arp_entry(bed, "x", ip)
     };
     assert_eq!(bed.ping("a", "x", Family::V4).lost(), 0);
     let sender = (arp_entry(bed, "a", address("x")), address("x"));
-    let [victim, router] = [address("b"), gateway].map(|at| (to(at), at));
+    let [victim, router] = [address("b"), gateway].map(|ip| (resolve_mac(ip), ip));
     let datagram =
         |from, to, port: u16, payload: &[u8]| vec![udp_frame(from, to, [4000, port], payload)];
     let query = b"\0\x43\x01\0\0\x01\0\0\0\0\0\0\x04none\x04test\0\0\x01\0\x01";

@@ -20,8 +20,8 @@ fn neighbours_and_gateway_reply_to_ping() {
     let bed = Testbed::start(two_networks());
     for family in Family::BOTH {
         for payload in [0, 56, 1400] {
-            let others = [bed.address("b", family), bed.plan().gateway(1, family)];
-            for address in others {
+            let targets = [bed.address("b", family), bed.plan().gateway(1, family)];
+            for address in targets {
                 let trips = bed.netns("a").ping(address, 3, payload);
                 assert_eq!(trips.lost(), 0, "{address}, {payload} bytes");
             }
@@ -45,23 +45,23 @@ fn link_local_addresses_work() {
                 Ok((index, netlink.addresses(index)?))
             });
             let (index, addresses) = addresses;
-            let found = addresses.iter().find_map(|(address, _)| match address {
+            let link_local_ip = addresses.iter().find_map(|(address, _)| match address {
                 IpAddr::V6(ipv6) if ipv6.is_unicast_link_local() => Some(*ipv6),
                 _ => None,
             });
-            found.map(|address| (address, index))
+            link_local_ip.map(|address| (address, index))
         })
     };
-    let ((to, index_b), (_, index_a)) = (link_local("b"), link_local("a"));
+    let ((server_ip, index_b), (_, index_a)) = (link_local("b"), link_local("a"));
     let server = eventually("the address can be used", || {
-        let address = SocketAddrV6::new(to, 0, 0, index_b);
+        let address = SocketAddrV6::new(server_ip, 0, 0, index_b);
         bed.netns("b").run(|| UdpSocket::bind(address)).unwrap().ok()
     });
     let port = server.local_addr().unwrap().port();
     server.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
     eventually("a datagram between link-local addresses", || {
-        let send =
-            || UdpSocket::bind("[::]:0")?.send_to(b"67", SocketAddrV6::new(to, port, 0, index_a));
+        let destination = SocketAddrV6::new(server_ip, port, 0, index_a);
+        let send = || UdpSocket::bind("[::]:0")?.send_to(b"67", destination);
         // The sender's own address may still be tentative.
         bed.netns("a").run(send).unwrap().ok()?;
         server.recv(&mut [0; 8]).ok()
@@ -89,9 +89,9 @@ fn broadcast_and_multicast_stay_within_their_network() {
     bed.netns("a").run(send).unwrap();
     for (port, receiver) in &receivers {
         let expected: &[&[u8]] = if *port == "d" { &[] } else { &[b"all", b"net", b"group"] };
-        assert_eq!(receiver.all(&receiver.ipv4, expected.len()), expected, "v4 at {port}");
+        assert_eq!(receiver.read_all(&receiver.ipv4, expected.len()), expected, "v4 at {port}");
         let expected: &[&[u8]] = if *port == "d" { &[] } else { &[b"group"] };
-        assert_eq!(receiver.all(&receiver.ipv6, expected.len()), expected, "v6 at {port}");
+        assert_eq!(receiver.read_all(&receiver.ipv6, expected.len()), expected, "v6 at {port}");
     }
 }
 
@@ -149,13 +149,13 @@ fn internal_networks_have_no_default_route() {
 #[test]
 fn a_spoofed_source_mac_is_dropped() {
     let bed = Testbed::start(Plan::pair(""));
-    let own = bed.link("a").unwrap().mac;
+    let original_mac = bed.link("a").unwrap().mac;
     set_mac(&bed, "02:67:67:67:67:67".parse().unwrap());
     for family in Family::BOTH {
         assert!(!bed.can_ping("a", "b", family), "{family:?}");
     }
     assert!(bed.drops("spoofed_mac") > 0);
-    set_mac(&bed, own);
+    set_mac(&bed, original_mac);
     for family in Family::BOTH {
         wait_until("its own MAC works again", || bed.can_ping("a", "b", family));
     }
@@ -185,30 +185,30 @@ fn a_partial_checksum_that_points_at_the_l4_port_is_dropped() {
 #[test]
 fn a_spoofed_source_ip_is_dropped() {
     let bed = Testbed::start(Plan::pair(""));
-    for (foreign, family, prefix) in
+    for (spoofed_ip, family, prefix) in
         [("10.200.1.99", Family::V4, 24), ("fd00:200:1::99", Family::V6, 64)]
     {
-        let address: IpAddr = foreign.parse().unwrap();
+        let address: IpAddr = spoofed_ip.parse().unwrap();
         bed.netns("a")
             .change_link(DEVICE, |netlink, index| netlink.add_address(index, (address, prefix)));
         // With a static neighbour entry, the IP packet itself has to be dropped, and not only ARP.
-        let (to, mac) = (bed.address("b", family), bed.link("b").unwrap().mac);
-        bed.netns("a").exec(&format!("ip neigh replace {to} lladdr {mac} dev {DEVICE}"));
-        let server = bed.netns("b").bind_udp((to, 0));
-        let at = server.local_addr().unwrap();
+        let (server_ip, mac) = (bed.address("b", family), bed.link("b").unwrap().mac);
+        bed.netns("a").exec(&format!("ip neigh replace {server_ip} lladdr {mac} dev {DEVICE}"));
+        let server = bed.netns("b").bind_udp((server_ip, 0));
+        let server_address = server.local_addr().unwrap();
         let send = |from: IpAddr, timeout| {
             server.set_read_timeout(Some(timeout)).unwrap();
-            let sent = || UdpSocket::bind((from, 0)).and_then(|socket| socket.send_to(b"67", at));
-            bed.netns("a").run(sent).unwrap().unwrap();
+            let send_once = || UdpSocket::bind((from, 0))?.send_to(b"67", server_address);
+            bed.netns("a").run(send_once).unwrap().unwrap();
             server.recv(&mut [0; 8])
         };
-        let own = bed.address("a", family);
-        assert_eq!(send(own, TIMEOUT).unwrap(), 2, "{own}");
+        let own_ip = bed.address("a", family);
+        assert_eq!(send(own_ip, TIMEOUT).unwrap(), 2, "{own_ip}");
         let error = send(address, NO_REPLY_TIMEOUT).unwrap_err();
-        assert_eq!(error.kind(), io::ErrorKind::WouldBlock, "{foreign}");
+        assert_eq!(error.kind(), io::ErrorKind::WouldBlock, "{spoofed_ip}");
         // The container cannot receive traffic for the spoofed address either.
         let trips = bed.netns("b").ping(address, 1, 56);
-        assert_eq!(trips.received, 0, "{foreign}");
+        assert_eq!(trips.received, 0, "{spoofed_ip}");
     }
     for reason in ["spoofed_ip", "spoofed_arp"] {
         assert!(bed.drops(reason) > 0, "{reason}");
@@ -239,11 +239,11 @@ fn broadcast_storms_are_rate_limited() {
         (0..2000).for_each(|_| drop(socket.send_to(b"storm", (Ipv4Addr::BROADCAST, port))));
     };
     bed.netns("a").run(send).unwrap();
-    let arrived = receiver.all(&receiver.ipv4, 1).len() as u64;
+    let delivered = receiver.read_all(&receiver.ipv4, 1).len() as u64;
     // The burst is 100 ms of the rate. ARP and ND may have used part of it.
     let maximum = PER_SECOND / 10 + PER_SECOND * (started.elapsed().as_secs() + 1);
-    assert!((1..=maximum).contains(&arrived), "{arrived} of 2000 in {:?}", started.elapsed());
-    assert!(bed.drops("storm") >= 2000 - arrived);
+    assert!((1..=maximum).contains(&delivered), "{delivered} of 2000 in {:?}", started.elapsed());
+    assert!(bed.drops("storm") >= 2000 - delivered);
     // Unicast is not subject to the storm limit.
     let pair = bed.pair("a", "b", Family::V4);
     let time = Duration::from_millis(300);
@@ -272,13 +272,13 @@ impl Receiver {
     const PORTS: (u16, u16) = (6767, 6768);
 
     fn open(bed: &Testbed, port: &str) -> Self {
-        let (four_port, six_port) = Self::PORTS;
+        let (ipv4_port, ipv6_port) = Self::PORTS;
         let index = bed.link(port).unwrap().index;
-        let IpAddr::V4(own) = bed.address(port, Family::V4) else { unreachable!() };
+        let IpAddr::V4(local_ip) = bed.address(port, Family::V4) else { unreachable!() };
         let open = || {
-            let ipv4 = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, four_port))?;
-            ipv4.join_multicast_v4(&GROUP_V4, &own)?;
-            let ipv6 = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, six_port))?;
+            let ipv4 = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, ipv4_port))?;
+            ipv4.join_multicast_v4(&GROUP_V4, &local_ip)?;
+            let ipv6 = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, ipv6_port))?;
             ipv6.join_multicast_v6(&GROUP_V6, index)?;
             Ok::<_, io::Error>((ipv4, ipv6))
         };
@@ -287,15 +287,15 @@ impl Receiver {
     }
 
     /// Waits for `expected` datagrams, and then reads further ones until none arrives.
-    fn all(&self, socket: &UdpSocket, expected: usize) -> Vec<Vec<u8>> {
-        let mut found = Vec::new();
+    fn read_all(&self, socket: &UdpSocket, expected: usize) -> Vec<Vec<u8>> {
+        let mut datagrams = Vec::new();
         let mut buffer = [0; 64];
         loop {
-            let timeout = if found.len() < expected { TIMEOUT } else { NO_REPLY_TIMEOUT };
+            let timeout = if datagrams.len() < expected { TIMEOUT } else { NO_REPLY_TIMEOUT };
             socket.set_read_timeout(Some(timeout)).unwrap();
             match socket.recv(&mut buffer) {
-                Ok(length) => found.push(buffer[..length].to_vec()),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return found,
+                Ok(length) => datagrams.push(buffer[..length].to_vec()),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return datagrams,
                 Err(error) => panic!("{error}"),
             }
         }

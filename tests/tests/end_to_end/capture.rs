@@ -61,9 +61,9 @@ impl Capture {
     /// Waits for a successful exit, and returns the standard error.
     fn wait_for_exit(&mut self) -> String {
         assert!(self.child.0.wait().unwrap().success());
-        let mut printed = String::new();
-        self.child.0.stderr.take().unwrap().read_to_string(&mut printed).unwrap();
-        printed
+        let mut stderr = String::new();
+        self.child.0.stderr.take().unwrap().read_to_string(&mut stderr).unwrap();
+        stderr
     }
 }
 
@@ -92,7 +92,8 @@ fn read_with_tshark(file: &Path) -> Vec<Frame> {
 
 fn frame(line: &str) -> Frame {
     let fields: Vec<&str> = line.split('|').collect();
-    let number = |at: usize| fields[at].parse().unwrap_or_else(|_| panic!("{at} in {line}"));
+    let number =
+        |index: usize| fields[index].parse().unwrap_or_else(|_| panic!("{index} in {line}"));
     Frame {
         port: fields[0].to_owned(),
         outbound: match fields[1] {
@@ -111,8 +112,8 @@ fn frame(line: &str) -> Frame {
 }
 
 /// The frames that were captured at a port in one direction.
-fn at<'a>(frames: &'a [Frame], port: &str, outbound: bool) -> impl Iterator<Item = &'a Frame> {
-    frames.iter().filter(move |frame| frame.port == port && frame.outbound == outbound)
+fn frames_at<'a>(frames: &'a [Frame], port: &str, is_tx: bool) -> impl Iterator<Item = &'a Frame> {
+    frames.iter().filter(move |frame| frame.port == port && frame.outbound == is_tx)
 }
 
 fn since_epoch() -> f64 {
@@ -130,30 +131,31 @@ fn traffic_is_captured_in_both_directions_at_both_ports() {
     const BYTES: u64 = (1 << 20) + 67;
     let bed = Testbed::start(Plan::pair("").host("workers = [0, 1]"));
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
-    let began = since_epoch();
+    let start = since_epoch();
     let capture = Capture::start(&bed, ALL_PORTS);
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
     timed_transfer(&bed, BYTES);
-    let (printed, frames) = capture.finish();
-    assert_eq!(printed.trim(), format!("{} frames", frames.len()), "no frame is missed");
+    let (stderr, frames) = capture.finish();
+    assert_eq!(stderr.trim(), format!("{} frames", frames.len()), "no frame is missed");
     for (port, outbound, kind) in
         [("a", false, "8"), ("b", true, "8"), ("b", false, "0"), ("a", true, "0")]
     {
-        let echoes = at(&frames, port, outbound).filter(|frame| frame.icmp_type == kind);
+        let echoes = frames_at(&frames, port, outbound).filter(|frame| frame.icmp_type == kind);
         assert_eq!(echoes.count(), 3, "{port} {outbound} {kind}");
     }
-    let payload = |port, outbound| at(&frames, port, outbound).map(|f| f.tcp_payload).sum::<u64>();
+    let payload =
+        |port, outbound| frames_at(&frames, port, outbound).map(|f| f.tcp_payload).sum::<u64>();
     assert!(payload("a", false) >= BYTES);
     assert_eq!(payload("a", false), payload("b", true));
-    let large: Vec<_> = frames.iter().filter(|frame| frame.length > 1514).collect();
-    assert!(!large.is_empty(), "GSO packets are captured unsegmented");
-    for frame in large {
+    let gso_frames: Vec<_> = frames.iter().filter(|frame| frame.length > 1514).collect();
+    assert!(!gso_frames.is_empty(), "GSO packets are captured unsegmented");
+    for frame in gso_frames {
         assert!(frame.comment.starts_with("GSO packet with "), "{frame:?}");
     }
     let now = since_epoch();
     for frame in &frames {
         assert_eq!(frame.captured, frame.length);
-        assert!(frame.time > began - 1.0 && frame.time < now + 1.0, "{began} {now} {frame:?}");
+        assert!(frame.time > start - 1.0 && frame.time < now + 1.0, "{start} {now} {frame:?}");
     }
 }
 
@@ -163,26 +165,26 @@ fn a_spoofed_frame_is_captured_with_its_drop_reason() {
     let bed = Testbed::start(Plan::pair(""));
     // Resolves the neighbour first, so that no ARP request from the spoofed address precedes the datagram.
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
-    let foreign = bed.address("b", Family::V4).to_string().replace(".1.3", ".1.67");
+    let spoofed_ip = bed.address("b", Family::V4).to_string().replace(".1.3", ".1.67");
     bed.netns("a").change_link(DEVICE, |netlink, index| {
-        netlink.add_address(index, (foreign.parse().unwrap(), 32))
+        netlink.add_address(index, (spoofed_ip.parse().unwrap(), 32))
     });
     let capture = Capture::start(&bed, &["all", "udp", "and", "l4", "port", "6767"]);
-    let to = (bed.address("b", Family::V4), PORT);
+    let destination = (bed.address("b", Family::V4), PORT);
     let send = |from: &str| {
         let socket = UdpSocket::bind((from, 0)).unwrap();
-        socket.send_to(&[7; 67], to).unwrap();
+        socket.send_to(&[7; 67], destination).unwrap();
     };
     let before = bed.drops("spoofed_ip");
-    bed.netns("a").run(|| send(&foreign)).unwrap();
-    let own = bed.address("a", Family::V4).to_string();
-    bed.netns("a").run(|| send(&own)).unwrap();
-    let dropped = || bed.drops("spoofed_ip") - before;
-    wait_until("the drop is counted", || dropped() == 1);
+    bed.netns("a").run(|| send(&spoofed_ip)).unwrap();
+    let own_ip = bed.address("a", Family::V4).to_string();
+    bed.netns("a").run(|| send(&own_ip)).unwrap();
+    let drop_count = || bed.drops("spoofed_ip") - before;
+    wait_until("the drop is counted", || drop_count() == 1);
     let (_, frames) = capture.finish();
     let udp: Vec<_> = frames.iter().filter(|f| f.udp_port == PORT.to_string()).collect();
-    let seen: Vec<_> = udp.iter().map(|f| (&*f.port, f.outbound)).collect();
-    assert_eq!(seen, [("a", false), ("a", false), ("b", true)], "{frames:#?}");
+    let directions: Vec<_> = udp.iter().map(|f| (&*f.port, f.outbound)).collect();
+    assert_eq!(directions, [("a", false), ("a", false), ("b", true)], "{frames:#?}");
     let comment = "dropped, spoofed_ip: The source IP address was not one of the endpoint's own.";
     assert!(udp[0].comment.starts_with(comment), "{:?}", udp[0]);
     assert!(!udp[1].comment.contains("dropped"), "{:?}", udp[1]);
@@ -195,10 +197,11 @@ fn overlay_packets_are_captured_before_and_after_encapsulation() {
     let bed = Testbed::start(overlay_hosts(&[1, 1]));
     assert_eq!(bed.pings_lost([0, 1], Family::V4, 56), 0);
     let (device, peer) = (underlay::DEVICE, bed.plan().host_name(1));
-    for (port, seen) in [(device, 1), (&*peer, 1), ("all", 3)] {
-        let frames = capture_ping(&bed, port, 6 * seen);
-        let sizes =
-            |port| at(&frames, port, true).chain(at(&frames, port, false)).map(|f| f.length);
+    for (port, port_count) in [(device, 1), (&*peer, 1), ("all", 3)] {
+        let frames = capture_ping(&bed, port, 6 * port_count);
+        let sizes = |port| {
+            frames_at(&frames, port, true).chain(frames_at(&frames, port, false)).map(|f| f.length)
+        };
         for (name, length) in [(device, 98 + VXLAN_OVERHEAD), (&*peer, 98)] {
             let expected = if port == name || port == "all" { vec![length; 6] } else { vec![] };
             assert_eq!(sizes(name).collect::<Vec<_>>(), expected, "{name} of {port}: {frames:#?}");
@@ -213,8 +216,8 @@ fn capture_ping(bed: &Testbed<Overlay>, port: &str, frames: usize) -> Vec<Frame>
     let mut child = command.arg("-w").arg(&file).spawn().unwrap();
     bed.on(0).wait_for_workers("capturing", true);
     assert_eq!(bed.pings_lost([0, 1], Family::V4, 56), 0);
-    let ended = eventually("all frames are captured", || child.try_wait().unwrap());
-    assert!(ended.success());
+    let status = eventually("all frames are captured", || child.try_wait().unwrap());
+    assert!(status.success());
     read_with_tshark(&file)
 }
 
@@ -223,22 +226,24 @@ fn a_stalled_capture_misses_frames_but_does_not_affect_traffic() {
     const BYTES: u64 = (16 << 20) + 67;
     let bed = Testbed::start(Plan::pair("").host("workers = [0, 1]"));
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
-    let without = timed_transfer(&bed, BYTES);
+    let baseline = timed_transfer(&bed, BYTES);
     let capture = Capture::start(&bed, &["all", "--buffer", "128KiB"]);
     capture.signal(Signal::STOP);
     let flow = Paced::start(&bed.pair("b", "a", Family::V4), Duration::from_millis(1));
-    let with = timed_transfer(&bed, BYTES);
+    let stalled = timed_transfer(&bed, BYTES);
     let arrivals = flow.stop();
     assert_eq!(arrivals.lost(), [0; 0]);
-    println!("figure: TCP of 16 MiB in {without:?}, and {with:?} beside a capture that is stuck");
+    println!(
+        "figure: TCP of 16 MiB in {baseline:?}, and {stalled:?} beside a capture that is stuck"
+    );
     capture.signal(Signal::CONT);
-    let (printed, frames) = capture.finish();
-    let missed = printed.split(", ").nth(1).and_then(|rest| rest.split(' ').next());
+    let (stderr, frames) = capture.finish();
+    let missed = stderr.split(", ").nth(1).and_then(|rest| rest.split(' ').next());
     let missed: u64 =
-        missed.and_then(|word| word.parse().ok()).unwrap_or_else(|| panic!("{printed}"));
+        missed.and_then(|word| word.parse().ok()).unwrap_or_else(|| panic!("{stderr}"));
     assert!(missed > 0);
-    let written = format!("{} frames, {missed} missed", frames.len());
-    assert!(printed.starts_with(&written), "{printed}");
+    let summary = format!("{} frames, {missed} missed", frames.len());
+    assert!(stderr.starts_with(&summary), "{stderr}");
 }
 
 #[test]
@@ -291,9 +296,9 @@ fn capture_prints_a_line_per_frame_or_pcapng_to_stdout() {
         format!(" b in, 98 bytes: {} ip {b} > {a} icmp type 0 code 0", mac_pair(&bed, "b", "a")),
         format!(" a out, 98 bytes: {} ip {b} > {a} icmp type 0 code 0", mac_pair(&bed, "b", "a")),
     ];
-    let found: Vec<&str> = lines.lines().collect();
-    assert_eq!(found.len(), 4, "{lines}");
-    for (line, expected) in found.iter().zip(expected) {
+    let actual: Vec<&str> = lines.lines().collect();
+    assert_eq!(actual.len(), 4, "{lines}");
+    for (line, expected) in actual.iter().zip(expected) {
         assert!(line.contains(&expected), "{line}\n{expected}");
     }
     let bytes = run(&["capture", "b", "icmp", "--count", "2", "--snaplen", "34", "-w", "-"]);

@@ -59,8 +59,8 @@ impl Cluster {
 
     /// A connection to a host's published port, and its backend.
     fn connect(&self, host: usize) -> Option<(TcpStream, usize)> {
-        let (outside, entry) = (self.bed.host(3).netns(), self.plan.host_address(host));
-        let mut stream = connect(outside, (&entry.to_string(), 8080)).ok()?;
+        let (outside, host_ip) = (self.bed.host(3).netns(), self.plan.host_address(host));
+        let mut stream = connect(outside, (&host_ip.to_string(), 8080)).ok()?;
         let (backend, _) = read_greeting(&mut stream);
         Some((stream, backend))
     }
@@ -72,7 +72,7 @@ impl Cluster {
 
     fn wait_for_backends(&self, host: usize, expected: &[usize]) {
         eventually(&format!("host {host} serves {expected:?}"), || {
-            self.backends(host).filter(|found| found.iter().eq(expected))
+            self.backends(host).filter(|backends| backends.iter().eq(expected))
         });
     }
 
@@ -84,8 +84,8 @@ impl Cluster {
         }
     }
 
-    fn wait_for_state(&self, host: usize, of: usize, expected: &str) {
-        wait_until(expected, || member_state(&self.bed, host, of) == expected);
+    fn wait_for_state(&self, host: usize, member: usize, expected: &str) {
+        wait_until(expected, || member_state(&self.bed, host, member) == expected);
     }
 }
 
@@ -113,8 +113,8 @@ fn a_service_outlives_the_host_that_created_it() {
     assert_eq!(cluster.inspect(2, "service", "own")["host"], "host-1");
 
     cluster.run(1, "cluster rm host-1");
-    let in_use = cluster.bed.on(2).error_of("network rm app");
-    assert!(in_use.contains("service `web`"), "{in_use}");
+    let error = cluster.bed.on(2).error_of("network rm app");
+    assert!(error.contains("service `web`"), "{error}");
     [1, 2].into_iter().for_each(|host| cluster.wait_for_backends(host, &[1, 2]));
     cluster.run(2, "service rm web");
     assert!(cluster.connect(2).is_none());
@@ -217,8 +217,8 @@ fn a_round_robin_service_without_ports_resolves_on_every_host() {
     let wait_for_names = |expected: &[String]| {
         for host in 0..3 {
             wait_until("the name resolves to the backends", || {
-                let found = resolve(&cluster.bed, host, "127.0.0.11", "names");
-                found == expected.iter().cloned().collect()
+                let records = resolve(&cluster.bed, host, "127.0.0.11", "names");
+                records == expected.iter().cloned().collect()
             });
         }
     };

@@ -34,9 +34,9 @@ fn address(result: &Value, index: usize) -> &str {
 }
 
 fn assert_error(outcome: Result<Value, Value>, code: u64, text: &str) {
-    let printed = outcome.unwrap_err();
-    let message = printed["msg"].as_str().unwrap();
-    assert!(printed["code"] == code && message.contains(text), "{printed}");
+    let error = outcome.unwrap_err();
+    let message = error["msg"].as_str().unwrap();
+    assert!(error["code"] == code && message.contains(text), "{error}");
 }
 
 #[test]
@@ -44,62 +44,63 @@ fn add_check_gc_and_del_manage_the_endpoints_of_containers() {
     let mut bed = Testbed::start(overlay_hosts(&[1, 1]));
     let runtime = Runtime::new();
     let config = config(&bed, json!({}));
-    let [one, other] = ["one", "other"].map(|name| bed.add_namespace(name));
+    let [pod_a, pod_b] = ["one", "other"].map(|name| bed.add_namespace(name));
 
     // Both ADDs run concurrently, so both find that the network does not exist yet.
     let results = thread::scope(|scope| {
         let (runtime, config) = (&runtime, &config);
-        let add = |on| scope.spawn(move || runtime.run("ADD", on, config).unwrap());
-        [&one, &other].map(add).map(|thread| thread.join().unwrap())
+        let add = |container| scope.spawn(move || runtime.run("ADD", container, config).unwrap());
+        [&pod_a, &pod_b].map(add).map(|thread| thread.join().unwrap())
     });
     let result = &results[1];
     assert_eq!(result["cniVersion"], "1.1.0");
     assert_eq!(result["interfaces"][0]["name"], DEVICE);
-    assert_eq!(result["interfaces"][0]["sandbox"], other.netns().path().to_str().unwrap());
+    assert_eq!(result["interfaces"][0]["sandbox"], pod_b.netns().path().to_str().unwrap());
     assert_eq!(result["ips"][0]["gateway"], "10.66.0.1");
     assert_eq!(result["routes"][1], json!({ "dst": "::/0", "gw": "fd00:66::1" }));
     assert_eq!(result["dns"]["nameservers"], json!(["10.66.0.1", "fd00:66::1"]));
-    serve(other.netns(), 80, 1);
+    serve(pod_b.netns(), 80, 1);
     for family in [0, 1] {
-        bulk_echo(one.netns(), (address(result, family), 80));
+        bulk_echo(pod_a.netns(), (address(result, family), 80));
     }
 
     let mut with_result = config.clone();
     with_result["prevResult"] = result.clone();
-    let check = |of: &Container| runtime.run("CHECK", of, &with_result);
-    assert_eq!(check(&other), Ok(Value::Null));
-    assert_error(runtime.run("ADD", &other, &config), 4, "CNI_IFNAME is `eth0`");
-    assert_eq!(check(&other), Ok(Value::Null), "the failed ADD has changed nothing");
-    let lost = result["ips"][0]["address"].as_str().unwrap();
-    other.change_link(DEVICE, |netlink, index| {
+    let check = |container: &Container| runtime.run("CHECK", container, &with_result);
+    assert_eq!(check(&pod_b), Ok(Value::Null));
+    assert_error(runtime.run("ADD", &pod_b, &config), 4, "CNI_IFNAME is `eth0`");
+    assert_eq!(check(&pod_b), Ok(Value::Null), "the failed ADD has changed nothing");
+    let lost_address = result["ips"][0]["address"].as_str().unwrap();
+    pod_b.change_link(DEVICE, |netlink, index| {
         netlink.remove_address(index, (address(result, 0).parse().unwrap(), 24))
     });
-    assert_error(check(&other), 100, &format!("`eth0` has lost {lost}"));
+    assert_error(check(&pod_b), 100, &format!("`eth0` has lost {lost_address}"));
 
     // GC removes only the attachments that the runtime does not list.
-    let attachment = |of: &Container| json!({ "containerID": of.netns_name(), "ifname": DEVICE });
-    let mut valid = config.clone();
-    valid["cni.dev/valid-attachments"] = json!([attachment(&one)]);
-    assert_eq!(runtime.run("GC", &one, &valid), Ok(Value::Null));
-    assert_error(check(&other), 100, "heddle has no endpoint `cni-hdl-");
+    let attachment =
+        |container: &Container| json!({ "containerID": container.netns_name(), "ifname": DEVICE });
+    let mut gc_config = config.clone();
+    gc_config["cni.dev/valid-attachments"] = json!([attachment(&pod_a)]);
+    assert_eq!(runtime.run("GC", &pod_a, &gc_config), Ok(Value::Null));
+    assert_error(check(&pod_b), 100, "heddle has no endpoint `cni-hdl-");
     with_result["prevResult"] = results[0].clone();
-    assert_eq!(runtime.run("CHECK", &one, &with_result), Ok(Value::Null));
-    assert_error(runtime.run("GC", &one, &config), 7, "cni.dev/valid-attachments");
+    assert_eq!(runtime.run("CHECK", &pod_a, &with_result), Ok(Value::Null));
+    assert_error(runtime.run("GC", &pod_a, &config), 7, "cni.dev/valid-attachments");
 
     // DEL succeeds even if the endpoint or the namespace is already gone.
     let nowhere = Path::new("/run/netns/nowhere");
-    for netns in [one.netns().path(), one.netns().path(), nowhere] {
-        let outcome = runtime.run_at("DEL", one.netns_name(), netns, &config);
+    for netns in [pod_a.netns().path(), pod_a.netns().path(), nowhere] {
+        let outcome = runtime.run_at("DEL", pod_a.netns_name(), netns, &config);
         assert_eq!(outcome, Ok(Value::Null));
     }
-    assert_error(runtime.run("CHECK", &one, &with_result), 100, "heddle has no endpoint");
-    let left = bed.on(0).rows("networks").into_iter().find(|one| one["name"] == "pods");
-    assert_eq!(left.unwrap()["endpoints"], 0);
+    assert_error(runtime.run("CHECK", &pod_a, &with_result), 100, "heddle has no endpoint");
+    let network = bed.on(0).rows("networks").into_iter().find(|row| row["name"] == "pods");
+    assert_eq!(network.unwrap()["endpoints"], 0);
 
-    assert_eq!(runtime.run("STATUS", &one, &config), Ok(Value::Null));
+    assert_eq!(runtime.run("STATUS", &pod_a, &config), Ok(Value::Null));
     bed.stop(0, Exit::Stopped);
-    assert_error(runtime.run("STATUS", &one, &config), 50, "is it running?");
-    assert_error(runtime.run("ADD", &one, &config), 11, "is it running?");
+    assert_error(runtime.run("STATUS", &pod_a, &config), 50, "is it running?");
+    assert_error(runtime.run("ADD", &pod_a, &config), 11, "is it running?");
 }
 
 #[test]
@@ -127,10 +128,10 @@ fn runtime_config_sets_ports_addresses_aliases_and_dns() {
 
     serve(front.netns(), 80, 67);
     let outside = bed.host(1).netns();
-    let entry = bed.plan().host_address(0).to_string();
+    let host_ip = bed.plan().host_address(0).to_string();
     for port in [8080, 8081] {
-        let (member, seen) = tcp_greeting(outside, (&entry, port));
-        assert_eq!((member, seen), (67, bed.plan().host_address(1)));
+        let (member, source) = tcp_greeting(outside, (&host_ip, port));
+        assert_eq!((member, source), (67, bed.plan().host_address(1)));
     }
     runtime.run("ADD", &client, &with_runtime_config(&json!({}))).unwrap();
     assert_eq!(client.exec("dig +short @10.66.0.1 front"), "10.66.0.77\n");
@@ -142,18 +143,18 @@ fn runtime_config_sets_ports_addresses_aliases_and_dns() {
     assert_error(add(low_rate.clone()), 100, "67bps");
     assert_eq!(runtime.run("DEL", &late, &with_runtime_config(&low_rate)), Ok(Value::Null));
     assert_error(add(json!({ "ips": ["10.67.0.1"] })), 100, "10.67.0.1");
-    let mut taken = runtime_config["portMappings"].clone();
-    assert_error(add(json!({ "portMappings": taken })), 100, "8080");
-    taken[0]["hostIP"] = "224.0.0.1".into();
-    assert_error(add(json!({ "portMappings": taken })), 2, "224.0.0.1");
+    let mut mappings = runtime_config["portMappings"].clone();
+    assert_error(add(json!({ "portMappings": mappings })), 100, "8080");
+    mappings[0]["hostIP"] = "224.0.0.1".into();
+    assert_error(add(json!({ "portMappings": mappings })), 2, "224.0.0.1");
     // The first service is created before the second is refused, and must be removed again.
     let partly_taken = json!([
         { "hostPort": 8067, "containerPort": 80 },
         { "hostPort": 8080, "containerPort": 80, "hostIP": "127.0.0.1" },
     ]);
     assert_error(add(json!({ "portMappings": partly_taken })), 100, "8080");
-    let shown = bed.on(0).run("show services");
-    assert!(shown.contains(":8080") && !shown.contains(":8067"), "{shown}");
+    let listing = bed.on(0).run("show services");
+    assert!(listing.contains(":8080") && !listing.contains(":8067"), "{listing}");
     // The failed ADDs have left nothing behind, and a released address can be reused at once.
     assert_eq!(runtime.run("DEL", &front, &with_runtime_config(&runtime_config)), Ok(Value::Null));
     let result = add(runtime_config).unwrap();
@@ -174,9 +175,9 @@ fn cni_args_set_addresses_and_dns_keys_configure_the_network() {
     let extra_keys =
         json!({ "args": { "cni": { "ips": ["fd00:66::77"] } }, "dns": { "loopback": false } });
     let result = runtime.call(&variables, &config(&bed, extra_keys)).unwrap();
-    let inside = container.exec("ip address show dev eth0");
-    for own in ["10.66.0.77/24", "fd00:66::77/64", "02:00:00:00:00:67"] {
-        assert!(inside.contains(own), "{inside}");
+    let addresses = container.exec("ip address show dev eth0");
+    for expected in ["10.66.0.77/24", "fd00:66::77/64", "02:00:00:00:00:67"] {
+        assert!(addresses.contains(expected), "{addresses}");
     }
     assert_eq!(result["dns"], json!({ "nameservers": ["10.66.0.1", "fd00:66::1"] }));
     assert_eq!(bed.on(0).json("network inspect pods")["dns"]["loopback"], false);
@@ -192,15 +193,15 @@ fn ten_thousand_mappings_are_one_service_on_the_named_address() {
     let config = config(&bed, json!({ "runtimeConfig": { "portMappings": mappings } }));
     let server = bed.add_namespace("server");
     runtime.run("ADD", &server, &config).unwrap();
-    let shown = bed.on(0).run("show services");
-    assert_eq!(shown.matches("127.0.0.1:").count(), 1, "{shown}");
-    assert!(shown.contains("127.0.0.1:10000-19999 host"), "{shown}");
+    let listing = bed.on(0).run("show services");
+    assert_eq!(listing.matches("127.0.0.1:").count(), 1, "{listing}");
+    assert!(listing.contains("127.0.0.1:10000-19999 host"), "{listing}");
 
     serve(server.netns(), 19_999, 67);
     let [host, outside] = [0, 1].map(|number| bed.host(number).netns());
     assert_eq!(tcp_greeting(host, ("127.0.0.1", 19_999)).0, 67);
-    let entry = bed.plan().host_address(0).to_string();
-    assert!(connect(outside, (&entry, 19_999)).is_err());
+    let host_ip = bed.plan().host_address(0).to_string();
+    assert!(connect(outside, (&host_ip, 19_999)).is_err());
 }
 
 #[test]
@@ -214,66 +215,63 @@ fn ipam_and_chained_plugins_work_with_heddle() {
         "ranges": [[{ "subnet": "10.68.0.0/24", "rangeStart": "10.68.0.67", "gateway": "10.68.0.254" }]],
         "routes": [{ "dst": "0.0.0.0/0" }, { "dst": "10.99.0.0/16", "gw": "10.68.0.9" }],
     });
-    let mut own = config(&bed, json!({ "cniVersion": "1.0.0", "ipam": ipam }));
-    own.as_object_mut().unwrap().remove("subnets");
+    let mut plugin = config(&bed, json!({ "cniVersion": "1.0.0", "ipam": ipam }));
+    plugin.as_object_mut().unwrap().remove("subnets");
     let tuning = json!({
         "cniVersion": "1.0.0",
         "name": "pods",
         "type": "tuning",
         "sysctl": { "net.core.somaxconn": "67" },
     });
-    let list = json!({ "cniVersion": "1.0.0", "name": "pods", "plugins": [own, tuning] });
+    let list = json!({ "cniVersion": "1.0.0", "name": "pods", "plugins": [plugin, tuning] });
     let mut tool = Cnitool::new(&runtime, list);
-    let [one, other] = ["one", "other"].map(|name| bed.add_namespace(name));
-    let result = tool.add(&one, json!({})).unwrap();
-    assert_eq!(
-        (address(&result, 0), &result["ips"][0]["gateway"]),
-        ("10.68.0.67", &json!("10.68.0.254"))
-    );
-    let routes = one.exec("ip route");
+    let [pod_a, pod_b] = ["one", "other"].map(|name| bed.add_namespace(name));
+    let result = tool.add(&pod_a, json!({})).unwrap();
+    assert_eq!(address(&result, 0), "10.68.0.67");
+    assert_eq!(result["ips"][0]["gateway"], json!("10.68.0.254"));
+    let routes = pod_a.exec("ip route");
     assert!(routes.contains("default via 10.68.0.254"), "{routes}");
     assert!(routes.contains("10.99.0.0/16 via 10.68.0.9"), "{routes}");
-    assert_eq!(one.exec("cat /proc/sys/net/core/somaxconn"), "67\n");
-    serve(one.netns(), 80, 0);
-    tool.add(&other, json!({})).unwrap();
-    bulk_echo(other.netns(), ("10.68.0.67", 80));
+    assert_eq!(pod_a.exec("cat /proc/sys/net/core/somaxconn"), "67\n");
+    serve(pod_a.netns(), 80, 0);
+    tool.add(&pod_b, json!({})).unwrap();
+    bulk_echo(pod_b.netns(), ("10.68.0.67", 80));
 
     // DEL releases the address in the IPAM plug-in.
     let lease_count = || fs::read_dir(state.path().join("pods")).unwrap().count();
     let before = lease_count();
-    tool.del(&one).unwrap();
+    tool.del(&pod_a).unwrap();
     assert_eq!(lease_count(), before - 1);
-    own["ipam"]["type"] = "nobody".into();
-    assert_error(runtime.run("ADD", &one, &own), 7, "`nobody`");
+    plugin["ipam"]["type"] = "nobody".into();
+    assert_error(runtime.run("ADD", &pod_a, &plugin), 7, "`nobody`");
 }
 
 #[test]
 fn invalid_requests_return_error_codes_and_messages() {
     let bed = Testbed::start(overlay_hosts(&[1, 1]));
     let runtime = Runtime::new();
-    let one = bed.add_namespace("one");
-    let version = runtime.run("VERSION", &one, &json!({ "type": "heddle", "cniVersion": "1.0.0" }));
+    let pod_a = bed.add_namespace("one");
+    let version =
+        runtime.run("VERSION", &pod_a, &json!({ "type": "heddle", "cniVersion": "1.0.0" }));
     let supported = json!(["0.4.0", "1.0.0", "1.1.0"]);
     assert_eq!(version, Ok(json!({ "cniVersion": "1.0.0", "supportedVersions": supported })));
-    let add = |extra_keys: Value| runtime.run("ADD", &one, &config(&bed, extra_keys));
+    let add = |extra_keys: Value| runtime.run("ADD", &pod_a, &config(&bed, extra_keys));
     assert_error(add(json!({ "cniVersion": "0.2.0" })), 1, "`0.2.0`");
     assert_error(add(json!({ "name": 67 })), 6, "expected a string");
-    assert_error(
-        add(json!({ "subnet": "10.66.0.0/24" })),
-        2,
-        "`subnet`, which is \"10.66.0.0/24\"",
-    );
-    assert_error(runtime.run("SUB", &one, &config(&bed, json!({}))), 4, "`SUB`");
+    let subnet_key = json!({ "subnet": "10.66.0.0/24" });
+    assert_error(add(subnet_key), 2, "`subnet`, which is \"10.66.0.0/24\"");
+    assert_error(runtime.run("SUB", &pod_a, &config(&bed, json!({}))), 4, "`SUB`");
     let nowhere = Path::new("/run/netns/nowhere");
     let outcome = runtime.run_at("ADD", "one", nowhere, &config(&bed, json!({})));
     assert_error(outcome, 4, "CNI_NETNS is `/run/netns/nowhere`");
-    let old = add(json!({ "cniVersion": "0.4.0" })).unwrap();
-    assert_eq!((&old["ips"][0]["version"], &old["ips"][1]["version"]), (&json!("4"), &json!("6")));
+    let old_result = add(json!({ "cniVersion": "0.4.0" })).unwrap();
+    assert_eq!(old_result["ips"][0]["version"], json!("4"));
+    assert_eq!(old_result["ips"][1]["version"], json!("6"));
     // The network exists now, so a configuration with conflicting options is rejected.
-    let other = bed.add_namespace("other");
+    let pod_b = bed.add_namespace("other");
     let isolated = config(&bed, json!({ "isolated": true }));
-    assert_error(runtime.run("ADD", &other, &isolated), 7, "`isolated` is false, not true");
-    runtime.run("ADD", &other, &config(&bed, json!({ "mtu": 1400 }))).unwrap();
+    assert_error(runtime.run("ADD", &pod_b, &isolated), 7, "`isolated` is false, not true");
+    runtime.run("ADD", &pod_b, &config(&bed, json!({ "mtu": 1400 }))).unwrap();
 }
 
 /// netavark's description of a network named `pods`.
@@ -301,8 +299,8 @@ fn the_netavark_plugin_creates_networks_and_attaches_containers() {
     let info = runtime.run_with(&["info"], &Value::Null).unwrap();
     assert_eq!(info["api_version"], "1.0.0");
     let assert_error = |arguments: &[&str], input: &Value, text: &str| {
-        let printed = runtime.run_with(arguments, input).unwrap_err();
-        assert!(printed["error"].as_str().unwrap().contains(text), "{printed}");
+        let reply = runtime.run_with(arguments, input).unwrap_err();
+        assert!(reply["error"].as_str().unwrap().contains(text), "{reply}");
     };
     assert_error(&["create"], &podman_network(&bed, json!({ "colour": "red" })), "colour");
     let network = podman_network(&bed, json!({}));
@@ -311,9 +309,9 @@ fn the_netavark_plugin_creates_networks_and_attaches_containers() {
     expected["dns_enabled"] = false.into();
     assert_eq!(runtime.run_with(&["create"], &network), Ok(expected.clone()));
     // `create` returns the subnets of an existing network.
-    let mut other = network.clone();
-    other["subnets"] = Value::Null;
-    assert_eq!(runtime.run_with(&["create"], &other), Ok(expected));
+    let mut without_subnets = network.clone();
+    without_subnets["subnets"] = Value::Null;
+    assert_eq!(runtime.run_with(&["create"], &without_subnets), Ok(expected));
 
     let container = |name: &str, extra_keys: Value| {
         let mut container = json!({
@@ -323,11 +321,7 @@ fn the_netavark_plugin_creates_networks_and_attaches_containers() {
             "network": network,
             "network_options": { "interface_name": "eth0", "aliases": ["752947ff91f9"] },
         });
-        extra_keys
-            .as_object()
-            .unwrap()
-            .iter()
-            .for_each(|(key, value)| container[key] = value.clone());
+        container.as_object_mut().unwrap().extend(extra_keys.as_object().unwrap().clone());
         container
     };
     let runtime_config = json!({
@@ -342,8 +336,8 @@ fn the_netavark_plugin_creates_networks_and_attaches_containers() {
     });
     let ports = json!({ "port_mappings": runtime_config["port_mappings"] });
     let [server, client] = ["server", "client"].map(|name| bed.add_namespace(name));
-    let path = |of: &Container| of.netns().path().to_str().unwrap().to_owned();
-    let created =
+    let path = |namespace: &Container| namespace.netns().path().to_str().unwrap().to_owned();
+    let status =
         runtime.run_with(&["setup", &path(&server)], &container("server", runtime_config)).unwrap();
     let eth0 = json!({
         "mac_address": "aa:bb:cc:dd:aa:00",
@@ -354,23 +348,23 @@ fn the_netavark_plugin_creates_networks_and_attaches_containers() {
         "dns_search_domains": [],
         "interfaces": { "eth0": eth0 },
     });
-    assert_eq!(created, expected);
+    assert_eq!(status, expected);
     assert!(server.exec("ip route get 198.51.100.1").contains("via 10.69.0.9"));
-    let plain = container("client", json!({}));
-    runtime.run_with(&["setup", &path(&client)], &plain).unwrap();
+    let client_request = container("client", json!({}));
+    runtime.run_with(&["setup", &path(&client)], &client_request).unwrap();
     serve(server.netns(), 81, 67);
     bulk_echo(client.netns(), ("10.69.0.50", 81));
     assert_eq!(client.exec("dig +short @10.69.0.254 server"), "10.69.0.50\n");
-    let entry = bed.plan().host_address(0).to_string();
+    let host_ip = bed.plan().host_address(0).to_string();
     let outside = bed.host(1).netns();
-    assert_eq!(tcp_greeting(outside, (&entry, 8081)).0, 67);
+    assert_eq!(tcp_greeting(outside, (&host_ip, 8081)).0, 67);
 
     for _ in 0..2 {
-        let outcome = runtime.run_with(&["teardown", &path(&client)], &plain);
+        let outcome = runtime.run_with(&["teardown", &path(&client)], &client_request);
         assert_eq!(outcome, Ok(Value::Null));
     }
     assert!(!client.exec("ip link").contains("eth0"));
-    assert_error(&["setup", "/run/netns/nowhere"], &plain, "/run/netns/nowhere");
+    assert_error(&["setup", "/run/netns/nowhere"], &client_request, "/run/netns/nowhere");
 
     // After a reboot, no teardown runs for old containers. Their ports are freed when their namespaces are gone.
     assert_error(&["setup", &path(&client)], &container("client", ports.clone()), "8080");
@@ -379,8 +373,8 @@ fn the_netavark_plugin_creates_networks_and_attaches_containers() {
     let mut internal = network.clone();
     internal["internal"] = true.into();
     assert_error(&["create"], &internal, "`internal` is false, not true");
-    let late = container("late", json!({ "network": internal }));
-    assert_error(&["setup", "/run/netns/nowhere"], &late, "`internal` is false, not true");
+    let late_request = container("late", json!({ "network": internal }));
+    assert_error(&["setup", "/run/netns/nowhere"], &late_request, "`internal` is false, not true");
     assert_error(&["create"], &podman_network(&bed, json!({ "mtu": "1300" })), "1400, not 1300");
 }
 
@@ -443,10 +437,10 @@ fn podmans_unsupported_routes_cause_warnings() {
 #[test]
 fn containerd_attaches_containers_through_cni() {
     let bed = Testbed::start(overlay_hosts(&[1, 1]));
-    let mut own = config(&bed, json!({}));
-    own.as_object_mut().unwrap().remove("cniVersion");
+    let mut plugin = config(&bed, json!({}));
+    plugin.as_object_mut().unwrap().remove("cniVersion");
     let tuning = json!({ "type": "tuning", "sysctl": { "net.core.somaxconn": "67" } });
-    let list = json!({ "cniVersion": "1.0.0", "name": "pods", "plugins": [own, tuning] });
+    let list = json!({ "cniVersion": "1.0.0", "name": "pods", "plugins": [plugin, tuning] });
     let containerd = Containerd::start(&bed, &list);
     containerd.run(&["--detach"], "server", "httpd -f -p 80 -h /bin");
     let mut ports = bed.on(0).ports().into_iter();
@@ -455,9 +449,9 @@ fn containerd_attaches_containers_through_cni() {
     let script = format!(
         "cat /proc/sys/net/core/somaxconn; wget -q -O - http://{address}/busybox | sha256sum; sha256sum /bin/busybox"
     );
-    let printed = containerd.run(&["--rm"], "client", &script);
-    let words: Vec<_> = printed.split_whitespace().collect();
-    assert!(words[0] == "67" && words[1] == words[3], "{printed}");
+    let output = containerd.run(&["--rm"], "client", &script);
+    let words: Vec<_> = output.split_whitespace().collect();
+    assert!(words[0] == "67" && words[1] == words[3], "{output}");
 }
 
 #[test]
@@ -468,13 +462,13 @@ fn the_bandwidth_capability_sets_rate_limits() {
     let bandwidth =
         json!({ "egressRate": 40_000_000, "egressBurst": 800_000, "ingressRate": 80_000_000 });
     let config = config(&bed, json!({ "runtimeConfig": { "bandwidth": bandwidth } }));
-    let [limited, other] = ["limited", "other"].map(|name| bed.add_namespace(name));
+    let [limited, peer] = ["limited", "other"].map(|name| bed.add_namespace(name));
     runtime.run("ADD", &limited, &config).unwrap();
-    let free = self::config(&bed, json!({}));
-    let result = runtime.run("ADD", &other, &free).unwrap();
+    let unlimited_config = self::config(&bed, json!({}));
+    let result = runtime.run("ADD", &peer, &unlimited_config).unwrap();
     let pair = Pair {
         client: limited.netns(),
-        server: other.netns(),
+        server: peer.netns(),
         address: address(&result, 0).parse().unwrap(),
     };
     for (direction, limit) in [(Direction::ClientSends, 40), (Direction::ServerSends, 80)] {
@@ -482,8 +476,8 @@ fn the_bandwidth_capability_sets_rate_limits() {
     }
     // The transfers only show that the limits are not too high.
     let rates = bed.on(0).ports().into_iter().filter_map(|port| {
-        let shown = bed.on(0).try_run(&["endpoint", "inspect", &port.name]).ok()?;
-        let endpoint: Value = serde_json::from_str(&shown).ok()?;
+        let text = bed.on(0).try_run(&["endpoint", "inspect", &port.name]).ok()?;
+        let endpoint: Value = serde_json::from_str(&text).ok()?;
         let rate = |direction| endpoint["limits"][direction]["rate"][0].as_str().map(str::to_owned);
         Some(format!("{} {}", rate("egress")?, rate("ingress")?))
     });

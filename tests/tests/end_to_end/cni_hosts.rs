@@ -28,20 +28,20 @@ fn containers_lease_their_addresses_from_the_lan() {
     // The first creates the network, and the second finds it with a subnet.
     for container in ["a", "b"] {
         host.run(&format!("ip netns add {container}"));
-        let added = cni(host, "ADD", container, keys);
-        assert!(added.status.success(), "{added:?}");
+        let output = cni(host, "ADD", container, keys);
+        assert!(output.status.success(), "{output:?}");
         let address = host
             .run(&format!("ip -n {container} -4 -brief address show eth0 | awk '{{print $3 $4}}'"));
         let address = address.strip_suffix("/24").unwrap();
-        assert!(String::from_utf8_lossy(&added.stdout).contains(address), "{added:?}");
+        assert!(String::from_utf8_lossy(&output.stdout).contains(address), "{output:?}");
         server.run(&format!(
             "grep 'ACK to {address}' /var/log/dhcp && busybox ping -c 1 -W 5 {address}"
         ));
         host.run(&format!("ip -n {container} route | grep 'default via 192.0.2.1'"));
     }
     for container in ["a", "b"] {
-        let deleted = cni(host, "DEL", container, keys);
-        assert!(deleted.status.success(), "{deleted:?}");
+        let output = cni(host, "DEL", container, keys);
+        assert!(output.status.success(), "{output:?}");
     }
     host.run("! heddle show ports | grep cni-");
 }
@@ -61,12 +61,12 @@ fn containers_are_deleted_on_a_full_disk() {
     let fill = || host.run("! cat /dev/zero >> /var/lib/heddle/filler");
     assert_eq!(containers[..3].iter().take_while(add).count(), 3);
     fill();
-    let added = 3 + containers[3..].iter().take_while(add).count();
-    assert!(added < containers.len(), "the disk is not full");
-    for container in &containers[..added] {
+    let added_count = 3 + containers[3..].iter().take_while(add).count();
+    assert!(added_count < containers.len(), "the disk is not full");
+    for container in &containers[..added_count] {
         fill();
-        let deleted = cni(host, "DEL", container, keys);
-        assert!(deleted.status.success(), "{deleted:?}");
+        let output = cni(host, "DEL", container, keys);
+        assert!(output.status.success(), "{output:?}");
     }
     host.signal("heddle", "KILL");
     host.run("rm /var/lib/heddle/filler");

@@ -19,11 +19,11 @@ fn list(version: &str, plugins: &[Value]) -> Value {
 }
 
 /// Asserts an error result (section 5) with this code, whose message contains all of `words`.
-fn assert_error<T: std::fmt::Debug>(done: Result<T, Value>, code: u64, words: &[&str]) {
-    let printed = done.unwrap_err();
-    let message = printed["msg"].as_str().unwrap();
-    assert!(printed["code"] == code && printed["cniVersion"].is_string(), "{printed}, not {code}");
-    assert!(words.iter().all(|word| message.contains(word)), "{printed} lacks one of {words:?}");
+fn assert_error<T: std::fmt::Debug>(result: Result<T, Value>, code: u64, words: &[&str]) {
+    let error = result.unwrap_err();
+    let message = error["msg"].as_str().unwrap();
+    assert!(error["code"] == code && error["cniVersion"].is_string(), "{error}, not {code}");
+    assert!(words.iter().all(|word| message.contains(word)), "{error} lacks one of {words:?}");
 }
 
 /// Asserts a success result (section 5) that describes the container's only device.
@@ -47,8 +47,8 @@ fn assert_valid_result(result: &Value, version: &str, container: &Container) {
     }
     let routes = container.netlink(|netlink| netlink.destinations()).unwrap();
     for route in result["routes"].as_array().unwrap() {
-        let to: ipnet::IpNet = route["dst"].as_str().unwrap().parse().unwrap();
-        assert!(routes.contains(&(to.addr(), to.prefix_len())), "{route}, not {routes:?}");
+        let prefix: ipnet::IpNet = route["dst"].as_str().unwrap().parse().unwrap();
+        assert!(routes.contains(&(prefix.addr(), prefix.prefix_len())), "{route}, not {routes:?}");
     }
     assert!(result["dns"]["nameservers"].is_array());
 }
@@ -106,18 +106,18 @@ fn gc_removes_attachments_that_are_not_listed_as_valid() {
     let runtime = Runtime::new();
     let mut tool = Cnitool::new(&runtime, list("1.1.0", &[heddle(&bed)]));
     tool.run_for_network("STATUS", None).unwrap();
-    let [one, other] = ["one", "other"].map(|name| bed.add_namespace(name));
-    for container in [&one, &other] {
+    let [kept_pod, stale_pod] = ["one", "other"].map(|name| bed.add_namespace(name));
+    for container in [&kept_pod, &stale_pod] {
         tool.add(container, json!({})).unwrap();
     }
-    let valid = json!([{ "containerID": one.netns_name(), "ifname": DEVICE }]);
+    let valid = json!([{ "containerID": kept_pod.netns_name(), "ifname": DEVICE }]);
     tool.run_for_network("GC", Some(valid)).unwrap();
-    tool.check(&one).unwrap();
-    assert_error(tool.check(&other), 100, &["heddle has no endpoint"]);
+    tool.check(&kept_pod).unwrap();
+    assert_error(tool.check(&stale_pod), 100, &["heddle has no endpoint"]);
     // GC without a list of valid attachments, as `cnitool` sends it, fails while attachments exist.
     assert_error(tool.run_for_network("GC", None), 7, &["cni.dev/valid-attachments"]);
-    tool.check(&one).unwrap();
-    for container in [&one, &other] {
+    tool.check(&kept_pod).unwrap();
+    for container in [&kept_pod, &stale_pod] {
         tool.del(container).unwrap();
     }
     tool.run_for_network("GC", None).unwrap();
@@ -147,8 +147,8 @@ fn errors_have_the_codes_of_the_specification() {
     };
     let no_keys = || json!({});
     for command in ["ADD", "CHECK"] {
-        let all = ["CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"];
-        assert_error(call(command, "", "", "", no_keys()), 4, &all);
+        let names = ["CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"];
+        assert_error(call(command, "", "", "", no_keys()), 4, &names);
     }
     assert_error(call("DEL", "", "", "", no_keys()), 4, &["CNI_CONTAINERID", "CNI_IFNAME"]);
     assert_error(call("", "one", netns, DEVICE, no_keys()), 4, &["CNI_COMMAND"]);
@@ -162,11 +162,8 @@ fn errors_have_the_codes_of_the_specification() {
     let add = |extra_keys: Value| call("ADD", "one", netns, DEVICE, extra_keys);
     assert_error(add(json!({ "cniVersion": "2.0.0" })), 1, &["2.0.0"]);
     assert_error(add(json!({ "colour": "red" })), 2, &["colour", "red"]);
-    assert_error(
-        add(json!({ "runtimeConfig": { "infinibandGUID": "67" } })),
-        2,
-        &["infinibandGUID", "67"],
-    );
+    let guid_config = json!({ "runtimeConfig": { "infinibandGUID": "67" } });
+    assert_error(add(guid_config), 2, &["infinibandGUID", "67"]);
     assert_error(add(json!({ "prevResult": "none" })), 6, &["none", "map"]);
     assert_error(add(json!({ "name": "" })), 7, &["name"]);
     assert_error(add(json!({ "name": "../pods" })), 7, &["name", "../pods"]);

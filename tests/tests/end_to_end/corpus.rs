@@ -9,7 +9,7 @@ use tests::env_number;
 use tests::hostile::{self, Random};
 
 /// Values at the limits of common fields.
-const LIMITS: [&str; 9] =
+const BOUNDARY_VALUES: [&str; 9] =
     ["", "0", "-1", "255", "65535", "65536", "4294967295", "18446744073709551615", "null"];
 
 /// The files of a fuzz target's corpus, of which there must be at least `minimum`.
@@ -42,27 +42,27 @@ fn fuzz(target: &str, count: u64, run: fn(&[u8])) {
 
 /// Changes a byte, a word or a line. The last two usually leave text well-formed.
 fn mutate(input: &mut Vec<u8>, donor: &[u8], random: &mut Random) {
-    let word: fn(&u8) -> bool = u8::is_ascii_alphanumeric;
-    let line: fn(&u8) -> bool = |&byte| byte != b'\n';
-    let at = random.below(input.len() + 1);
-    let donor_at = random.below(donor.len() + 1);
-    let byte = at..input.len().min(at + 1);
-    let (old, new) = match random.below(8) {
-        0 => (at..input.len(), Vec::new()),
+    let is_word: fn(&u8) -> bool = u8::is_ascii_alphanumeric;
+    let is_line: fn(&u8) -> bool = |&byte| byte != b'\n';
+    let offset = random.below(input.len() + 1);
+    let donor_offset = random.below(donor.len() + 1);
+    let byte = offset..input.len().min(offset + 1);
+    let (range, bytes) = match random.below(8) {
+        0 => (offset..input.len(), Vec::new()),
         1 => (byte, vec![random.byte()]),
-        2 => (byte, vec![input.get(at).unwrap_or(&0) ^ (1 << random.below(8))]),
-        3 | 4 => (span(input, at, word), random.choose(&LIMITS).into()),
-        5 => (span(input, at, word), donor[span(donor, donor_at, word)].to_vec()),
-        _ => (span(input, at, line), donor[span(donor, donor_at, line)].to_vec()),
+        2 => (byte, vec![input.get(offset).unwrap_or(&0) ^ (1 << random.below(8))]),
+        3 | 4 => (span(input, offset, is_word), random.choose(&BOUNDARY_VALUES).into()),
+        5 => (span(input, offset, is_word), donor[span(donor, donor_offset, is_word)].to_vec()),
+        _ => (span(input, offset, is_line), donor[span(donor, donor_offset, is_line)].to_vec()),
     };
-    input.splice(old, new);
+    input.splice(range, bytes);
 }
 
-/// The longest range around `at` whose bytes all match.
-fn span(bytes: &[u8], at: usize, matches: fn(&u8) -> bool) -> Range<usize> {
-    let before = bytes[..at].iter().rev().take_while(|byte| matches(byte)).count();
-    let after = bytes[at..].iter().take_while(|byte| matches(byte)).count();
-    at - before..at + after
+/// The longest range around `offset` whose bytes all match.
+fn span(bytes: &[u8], offset: usize, matches: fn(&u8) -> bool) -> Range<usize> {
+    let before = bytes[..offset].iter().rev().take_while(|byte| matches(byte)).count();
+    let after = bytes[offset..].iter().take_while(|byte| matches(byte)).count();
+    offset - before..offset + after
 }
 
 #[test]

@@ -40,21 +40,21 @@ fn adding_and_removing_ports_leaks_nothing_and_loses_no_packet() {
         transients.iter().map(|transient| transient.container.netns_name()).collect();
     let pid = bed.switch().pid();
     let baseline = stable_resources(|| Resources::of(&mut bed, &containers));
-    let mut loaded = BpfObjects::default();
-    loaded.record(pid);
-    let (programs, maps) = loaded.remaining();
+    let mut bpf = BpfObjects::default();
+    bpf.record(pid);
+    let (programs, maps) = bpf.remaining();
     let memory = Memory::of(pid);
     times.fill(RequestTimes::default());
-    add_and_remove(&bed, &transients, cycles, &mut times, || loaded.record(pid));
-    assert!(loaded.programs.len() > programs && loaded.maps.len() > maps, "{loaded:?}");
+    add_and_remove(&bed, &transients, cycles, &mut times, || bpf.record(pid));
+    assert!(bpf.programs.len() > programs && bpf.maps.len() > maps, "{bpf:?}");
     let growth = Memory::of(pid).anonymous.saturating_sub(memory.anonymous);
     println!("figure: heddle's own memory grew by {} KiB of {memory:?}", growth >> 10);
     assert!(growth < MAX_GROWTH_BYTES, "{growth} bytes more than {memory:?}");
     // The kernel frees sockets and programs only after a grace period.
     wait_for_baseline(&baseline, || Resources::of(&mut bed, &containers));
     wait_until("the BPF programs and maps are freed", || {
-        let now = loaded.remaining();
-        now.0 <= programs && now.1 <= maps
+        let counts = bpf.remaining();
+        counts.0 <= programs && counts.1 <= maps
     });
     let (arrivals, tcp_bytes) = (flow.stop(), load.stop().iter().sum::<u64>());
     for (transient, times) in transients.iter().zip(&times) {
@@ -119,15 +119,15 @@ struct RequestTimes {
 impl RequestTimes {
     /// The durations of the requests, and the longest gaps in the background flow during removals.
     fn summary(&self, flow: &Arrivals) -> String {
-        let took =
+        let durations =
             |times: &[(Instant, Instant)]| times.iter().map(|(from, to)| *to - *from).collect();
         let gaps = self.removed.iter().filter_map(|&(from, to)| flow.longest_gap(from, to));
-        let all: [(_, Vec<Duration>); 3] = [
-            ("added in", took(&self.added)),
-            ("removed in", took(&self.removed)),
+        let series: [(_, Vec<Duration>); 3] = [
+            ("added in", durations(&self.added)),
+            ("removed in", durations(&self.removed)),
             ("longest gap then", gaps.collect()),
         ];
-        let summary = all.map(|(what, mut times)| {
+        let summary = series.map(|(what, mut times)| {
             times.sort_unstable();
             let (median, maximum) = (times[times.len() / 2], times[times.len() - 1]);
             format!("{what} {median:.1?} (p50), {maximum:.1?} (max)")
@@ -162,23 +162,23 @@ fn add_and_remove(
 
 /// Samples until two consecutive snapshots are equal. An API connection closes some time after its response.
 fn stable_resources(mut sample: impl FnMut() -> Resources) -> Resources {
-    let mut before = sample();
+    let mut previous = sample();
     eventually("heddle becomes idle", || {
         thread::sleep(Duration::from_millis(50));
-        let now = sample();
-        (std::mem::replace(&mut before, now.clone()) == now).then_some(now)
+        let current = sample();
+        (std::mem::replace(&mut previous, current.clone()) == current).then_some(current)
     })
 }
 
-fn wait_for_baseline(before: &Resources, mut now: impl FnMut() -> Resources) {
+fn wait_for_baseline(baseline: &Resources, mut sample: impl FnMut() -> Resources) {
     let deadline = Instant::now() + TIMEOUT;
     // The matching sample is the result: a later one can include a periodic check's socket.
-    let mut held = now();
-    while held != *before && Instant::now() < deadline {
+    let mut resources = sample();
+    while resources != *baseline && Instant::now() < deadline {
         thread::sleep(Duration::from_millis(20));
-        held = now();
+        resources = sample();
     }
-    assert_eq!(held, *before);
+    assert_eq!(resources, *baseline);
 }
 
 /// The store keeps nothing of the removed ports except their quarantined addresses.
@@ -192,7 +192,7 @@ fn assert_store_is_clean(bed: &mut Testbed) {
     let expected = ["_host.web", "_outside"].into_iter().chain(bed.plan().ports());
     assert_eq!(ports, expected.collect::<Vec<_>>(), "with the host's ports");
     // The network's host port has no address of its own.
-    let held = state.leases.iter().filter_map(|record| record.lease.as_ref());
-    let held = held.filter(|lease| lease.rests_until.is_none()).count();
-    assert_eq!(held, Family::BOTH.len() * (ports.len() - 1), "{:?}", state.leases);
+    let active_leases = state.leases.iter().filter_map(|record| record.lease.as_ref());
+    let active_leases = active_leases.filter(|lease| lease.rests_until.is_none()).count();
+    assert_eq!(active_leases, Family::BOTH.len() * (ports.len() - 1), "{:?}", state.leases);
 }

@@ -90,14 +90,15 @@ fn a_renamed_device_is_released_until_it_has_its_name_again() {
 #[test]
 fn a_new_device_with_the_same_name_replaces_the_old_one() {
     let mut bed = Testbed::start(plan(Kind::DeviceXdp));
-    let (netns, old) = switch_end(&bed, Kind::DeviceXdp);
-    change(&netns, |netlink| netlink.rename(old.index, "old"));
-    change(&netns, |netlink| netlink.add_veth(&old.name, "other", 1, None));
+    let (netns, old_link) = switch_end(&bed, Kind::DeviceXdp);
+    change(&netns, |netlink| netlink.rename(old_link.index, "old"));
+    change(&netns, |netlink| netlink.add_veth(&old_link.name, "other", 1, None));
     eventually("the new device gets an XDP program", || {
-        let new = netns.run(|| Netlink::open()?.link(&old.name)).unwrap().unwrap().unwrap();
-        netns.run(|| Netlink::open()?.xdp(new.index)).unwrap().unwrap()
+        let new_link =
+            netns.run(|| Netlink::open()?.link(&old_link.name)).unwrap().unwrap().unwrap();
+        netns.run(|| Netlink::open()?.xdp(new_link.index)).unwrap().unwrap()
     });
-    assert_eq!(netns.run(|| Netlink::open()?.xdp(old.index)).unwrap().unwrap(), None);
+    assert_eq!(netns.run(|| Netlink::open()?.xdp(old_link.index)).unwrap().unwrap(), None);
     assert_idle(&mut bed, Kind::DeviceXdp, 1);
 }
 
@@ -113,7 +114,7 @@ fn frames_do_not_reach_the_host_while_an_af_xdp_queue_is_busy() {
     for is_released in [true, false] {
         let pings = ping_continuously(&bed, host);
         bed.stop(Exit::Killed);
-        let busy = QueueHolder::take(&netns, switch_end.index);
+        let holder = QueueHolder::take(&netns, switch_end.index);
         bed.launch();
         eventually("the port is waiting", || {
             bed.port("b").reason?.contains("queue 0").then_some(())
@@ -124,7 +125,7 @@ fn frames_do_not_reach_the_host_while_an_af_xdp_queue_is_busy() {
         });
         assert_eq!(bed.port("b").state, State::Waiting);
         if is_released {
-            busy.release();
+            holder.release();
             wait_for_traffic(&bed);
             assert!(!pings.stop().contains(&true), "the host has replied");
         } else {
@@ -135,7 +136,7 @@ fn frames_do_not_reach_the_host_while_an_af_xdp_queue_is_busy() {
                 pings.count(|has_reply| *has_reply) > 0
             });
             pings.stop();
-            busy.release();
+            holder.release();
         }
     }
 }
@@ -191,19 +192,19 @@ fn newly_enabled_device_queues_are_served() {
     for kind in [Kind::DevicePacket, Kind::DeviceXdp] {
         let mut bed = Testbed::start(plan(kind));
         let (netns, switch_end) = switch_end(&bed, kind);
-        let mut reopened = 0;
+        let mut reopen_count = 0;
         let counts: &[u32] = if kind == Kind::DeviceXdp { &[2, 3] } else { &[2, 3, 2] };
         for &queues in counts {
             // A veth with XDP needs at least as many receive queues as its peer has transmit queues.
-            let both = [(&netns, &*switch_end.name), (bed.netns("b"), DEVICE)];
+            let ends = [(&netns, &*switch_end.name), (bed.netns("b"), DEVICE)];
             let grows = queues_of(&netns, &switch_end.name) < queues;
-            for (netns, name) in if grows { both } else { [both[1], both[0]] } {
+            for (netns, name) in if grows { ends } else { [ends[1], ends[0]] } {
                 let queues = Queues { receive: queues, send: queues };
                 netns.run(|| ethtool::set_queues(name, queues)).unwrap().unwrap();
             }
-            reopened += usize::from(kind == Kind::DeviceXdp);
+            reopen_count += usize::from(kind == Kind::DeviceXdp);
             wait_until("heddle serves all queues", || {
-                bed.log().matches(AVAILABLE_MESSAGE).count() == reopened
+                bed.log().matches(AVAILABLE_MESSAGE).count() == reopen_count
             });
             // Both ends briefly lose their carrier, which can drop an ARP request.
             wait_for_traffic(&bed);
@@ -211,7 +212,7 @@ fn newly_enabled_device_queues_are_served() {
             let lost = [(); 17].map(|()| bed.ping("b", "a", Family::V4).lost());
             assert_eq!(lost, [0; 17], "{kind:?}, {queues}");
         }
-        assert_idle(&mut bed, kind, reopened);
+        assert_idle(&mut bed, kind, reopen_count);
         assert_eq!(bed.upgrade(&[]).unwrap()["anew"], serde_json::json!([]), "{kind:?}");
         assert_eq!([(); 17].map(|()| bed.ping("b", "a", Family::V4).lost()), [0; 17], "{kind:?}");
     }
@@ -274,12 +275,8 @@ fn switch_end(bed: &Testbed, kind: Kind) -> (Netns, Link) {
 }
 
 fn queues_of(netns: &Netns, name: &str) -> u32 {
-    netns
-        .run(|| ethtool::queues(name))
-        .unwrap()
-        .unwrap()
-        .expect("a veth reports its queues")
-        .receive
+    let queues = netns.run(|| ethtool::queues(name)).unwrap().unwrap();
+    queues.expect("a veth reports its queues").receive
 }
 
 fn change(netns: &Netns, work: impl FnOnce(&mut Netlink) -> Result<(), netlink::Error> + Send) {
@@ -306,14 +303,14 @@ fn wait_for_new_device(bed: &mut Testbed) {
 /// no further work.
 fn assert_idle(bed: &mut Testbed, kind: Kind, reopen_count: usize) {
     const WINDOW: Duration = Duration::from_secs(1);
-    let before = eventually("the log reports the reopened device", || {
+    let log = eventually("the log reports the reopened device", || {
         Some(bed.log()).filter(|log| log.matches(AVAILABLE_MESSAGE).count() >= reopen_count)
     });
-    assert_eq!(before.matches(AVAILABLE_MESSAGE).count(), reopen_count, "{kind:?}: {before}");
+    assert_eq!(log.matches(AVAILABLE_MESSAGE).count(), reopen_count, "{kind:?}: {log}");
     let pid = bed.switch().pid();
-    let spent = cpu_time(pid).unwrap();
+    let cpu = cpu_time(pid).unwrap();
     thread::sleep(WINDOW);
-    let spent = cpu_time(pid).unwrap() - spent;
-    assert!(spent < WINDOW / 20, "{kind:?}: {spent:?} of {WINDOW:?}");
-    assert_eq!(bed.log(), before, "{kind:?}");
+    let cpu = cpu_time(pid).unwrap() - cpu;
+    assert!(cpu < WINDOW / 20, "{kind:?}: {cpu:?} of {WINDOW:?}");
+    assert_eq!(bed.log(), log, "{kind:?}");
 }

@@ -18,8 +18,8 @@ use super::cluster::{start_cluster, without_objects};
 fn get(engine: &Engine, client: &str, server: &str) {
     let script = format!("wget -q -O - http://{server}/busybox | sha256sum");
     let expected_sum = engine.run(&["exec", server, "sha256sum", "/bin/busybox"]);
-    let got = engine.run(&["exec", client, "sh", "-c", &script]);
-    assert_eq!(got.split(' ').next(), expected_sum.split(' ').next(), "{client} from {server}");
+    let sum = engine.run(&["exec", client, "sh", "-c", &script]);
+    assert_eq!(sum.split(' ').next(), expected_sum.split(' ').next(), "{client} from {server}");
 }
 
 const FILE_SERVER: [&str; 7] = ["nc", "-ll", "-p", "80", "-e", "cat", "/bin/busybox"];
@@ -44,15 +44,15 @@ fn check_lifecycle(port: &str) {
     let option = format!("port={port}");
     let words = ["--subnet", "10.66.0.0/24", "--gateway", "10.66.0.254", "--opt", "mtu=1400"];
     engine.run(&[&create[..], &words, &["--opt", &option, "web"]].concat());
-    let unknown = engine.error_of(&[&create[..], &["--opt", "colour=red", "bad"]].concat());
-    assert!(unknown.contains("heddle has no option `colour`"), "{unknown}");
+    let error = engine.error_of(&[&create[..], &["--opt", "colour=red", "bad"]].concat());
+    assert!(error.contains("heddle has no option `colour`"), "{error}");
     engine.container("client", "web", &[], &SLEEP);
     engine.server("server", "web", &["--ip", "10.66.0.77"]);
     get(&engine, "client", "server");
     let mut ports = bed.on(0).ports();
-    ports.retain(|shown| shown.name.starts_with("docker-"));
+    ports.retain(|row| row.name.starts_with("docker-"));
     assert_eq!(ports.len(), 2);
-    assert!(ports.iter().all(|shown| shown.io.is_some() == (port == "veth")), "{ports:?}");
+    assert!(ports.iter().all(|row| row.io.is_some() == (port == "veth")), "{ports:?}");
     let device = engine.run("exec client ip addr show eth0");
     assert!(device.contains("mtu 1400") && device.contains("10.66.0."), "{device}");
     let route = engine.run("exec client ip route");
@@ -155,12 +155,12 @@ fn compose_files_work_unmodified() {
     engine.wait_until_served("server");
     get(&engine, "client", "server");
     let address = engine.run("exec client ip addr show eth0");
-    for printed in ["10.66.0.50/24", "mtu 1400", "02:00:00:00:00:67"] {
-        assert!(address.contains(printed), "{address}");
+    for expected in ["10.66.0.50/24", "mtu 1400", "02:00:00:00:00:67"] {
+        assert!(address.contains(expected), "{address}");
     }
     compose(&["down", "--timeout", "0"]);
-    let left = bed.on(0).show("networks")["networks"].to_string();
-    assert!(!left.contains("docker-"), "{left}");
+    let networks = bed.on(0).show("networks")["networks"].to_string();
+    assert!(!networks.contains("docker-"), "{networks}");
 }
 
 #[test]
@@ -180,15 +180,15 @@ fn a_published_port_forwards_to_its_container() {
         let url = format!("http://{}:{port}/busybox", plan.host_address(0));
         let mut get = Command::new("curl");
         get.args(["--silent", "--show-error", "--max-time", "10", &url]);
-        let got = outside.output(&mut get);
-        assert!(got.status.success(), "{}", String::from_utf8_lossy(&got.stderr));
-        assert_eq!(got.stdout, std::fs::read("/bin/busybox").unwrap());
+        let output = outside.output(&mut get);
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        assert_eq!(output.stdout, std::fs::read("/bin/busybox").unwrap());
     };
     [8080, 8081].into_iter().for_each(get);
     assert_eq!(udp_greeting(outside, (plan.host_address(0), 8053)), (67, plan.host_address(1)));
-    let other = ["run", "--detach", "--network", "web", "--publish", "8080:80", "busybox"];
-    let taken = engine.error_of(&[&other[..], &SLEEP].concat());
-    assert!(taken.contains("8080"), "{taken}");
+    let arguments = ["run", "--detach", "--network", "web", "--publish", "8080:80", "busybox"];
+    let error = engine.error_of(&[&arguments[..], &SLEEP].concat());
+    assert!(error.contains("8080"), "{error}");
     engine.stop();
     engine.launch(&bed);
     get(8080);
@@ -227,21 +227,21 @@ fn engines_on_two_hosts_share_an_encrypted_network() {
     let sum = engines[0].run("exec server-0 sha256sum /bin/busybox");
     for (from, to) in [(0, 1), (1, 0)] {
         let script = format!("nc -w 5 {} 80 </dev/null | sha256sum", addresses[to]);
-        let get = ["exec", &format!("server-{from}"), "sh", "-c", &script];
+        let download = ["exec", &format!("server-{from}"), "sh", "-c", &script];
         wait_until("the containers reach each other", || {
-            engines[from].run(&get).split(' ').next() == sum.split(' ').next()
+            engines[from].run(&download).split(' ').next() == sum.split(' ').next()
         });
     }
     assert_ne!(bed.on(0).show("sas")["sas"], serde_json::json!([]), "the hosts have SAs");
     // A container with a static address can restart at once.
-    let last = ["--ip", &subnet.replace(".0/24", ".200")];
-    engines[1].container("fixed", "web", &last, &FILE_SERVER);
+    let static_ip = ["--ip", &subnet.replace(".0/24", ".200")];
+    engines[1].container("fixed", "web", &static_ip, &FILE_SERVER);
     engines[1].run("restart --time 0 fixed");
-    let dropped = engines[0].error_of(&format!(
+    let error = engines[0].error_of(&format!(
         "network create --driver {0} --ipam-driver {0} --ipam-opt name=web --opt encrypted other",
         engines[0].driver()
     ));
-    assert!(dropped.contains("--ipam-opt"), "{dropped}");
+    assert!(error.contains("--ipam-opt"), "{error}");
     engines[1].run("rm --force fixed");
 
     // Removing the network on the second host keeps it for the host that created it.
@@ -270,9 +270,9 @@ fn docker_adopts_an_existing_network_only_with_matching_options() {
     // Without `--ipv6`, containers get no IPv6 address and no AAAA record.
     engine.run(&[&create[..], &["--ipam-opt", "driver=overlay"], &subnets[..2]].concat());
     engine.container("server", "name=web,driver-opt=aliases=db", &["--ip", "10.66.0.67"], &SLEEP);
-    let found = ["A", "AAAA"]
+    let records = ["A", "AAAA"]
         .map(|kind| engine.netns("server").exec(&format!("dig +short @10.66.0.1 db {kind}")));
-    assert_eq!(found, ["10.66.0.67\n", ""]);
+    assert_eq!(records, ["10.66.0.67\n", ""]);
 }
 
 /// Docker's address flags have the same effect with Docker's IPAM and with heddle's.
@@ -288,20 +288,20 @@ fn address_flags_work_with_both_ipam_drivers() {
     let keys = "--ipam-opt subnets=10.66.0.0/24,10.67.0.0/24,fd00:66::/64 --ipam-opt ip_range=10.66.0.64/26 \
                 --ipam-opt gateway=10.66.0.65 --ipam-opt reserved=printer=10.66.0.66";
     let create = |extra: &str| format!("network create --driver {driver} {flags} {extra} web");
-    for (key, own, other) in
+    for (key, value, changed) in
         [("ip_range", ".64/26", ".0/25"), ("gateway", ".65", ".1"), ("reserved", ".0.66", ".0.9")]
     {
-        let keys = keys.replace(own, other);
+        let keys = keys.replace(value, changed);
         let error = engine.error_of(&create(&format!("{heddle_ipam} {keys}")));
         assert!(error.contains(&format!("--ipam-opt {key}=")), "{error}");
     }
     for ipam in [String::new(), format!("{heddle_ipam} {keys}")] {
         engine.run(&create(&ipam));
-        let fixed = "--ip 10.67.0.77 --ip6 fd00:66::77";
-        engine.server("server", "web", &fixed.words());
+        let static_ips = "--ip 10.67.0.77 --ip6 fd00:66::77";
+        engine.server("server", "web", &static_ips.words());
         let device = engine.run("exec server ip addr show eth0");
-        for own in ["10.67.0.77/24", "fd00:66::77/64"] {
-            assert!(device.contains(own), "{device}");
+        for value in ["10.67.0.77/24", "fd00:66::77/64"] {
+            assert!(device.contains(value), "{device}");
         }
         engine.container("client", "web", &["--ip", "10.66.0.67"], &SLEEP);
         let route = engine.run("exec client ip route");
@@ -312,13 +312,13 @@ fn address_flags_work_with_both_ipam_drivers() {
         }
         engine.container("any", "web", &[], &SLEEP);
         let format = "{{.NetworkSettings.Networks.web.IPAddress}}";
-        let assigned = engine.run(&["inspect", "--format", format, "any"]);
+        let assigned_ip = engine.run(&["inspect", "--format", format, "any"]);
         // The engine may allocate from either subnet first.
         let is_free = matches!(
-            assigned.parse::<Ipv4Addr>().unwrap().octets(),
+            assigned_ip.parse::<Ipv4Addr>().unwrap().octets(),
             [10, 66, 0, 64 | 68..128] | [10, 67, 0, _]
         );
-        assert!(is_free, "{assigned}");
+        assert!(is_free, "{assigned_ip}");
         engine.run("rm --force server client any");
         engine.run("network rm web");
     }
@@ -347,10 +347,11 @@ fn containers_on_a_parent_use_the_lan_router_as_gateway() {
         let route = engine.run("exec client ip route");
         assert!(route.contains(&format!("default via {router}")), "{route}");
         assert_eq!(tcp_greeting(&engine.netns("client"), (router, 80)).0, 67);
-        let offloaded = bed.on(0).show("flows")["ports"].to_string();
-        assert!(offloaded.contains("lan0"), "{offloaded}");
-        let other = "--opt driver=vlan --opt parent=lan0 --opt vlan=10 --opt io=af_xdp other";
-        engine.run(&format!("network create --driver {driver} {other}"));
+        let flow_ports = bed.on(0).show("flows")["ports"].to_string();
+        assert!(flow_ports.contains("lan0"), "{flow_ports}");
+        let vlan_options =
+            "--opt driver=vlan --opt parent=lan0 --opt vlan=10 --opt io=af_xdp other";
+        engine.run(&format!("network create --driver {driver} {vlan_options}"));
         engine.run("rm --force client");
         engine.run("network rm lan other");
     }
@@ -372,10 +373,10 @@ fn names_services_and_published_ports_are_the_same_on_all_hosts() {
     // The greeting identifies the server, and the client address that it sees.
     let greeting = |from: usize, server: &str| {
         let script = format!("nc -w 5 {server} 80 </dev/null");
-        let get = ["exec", &format!("server-{from}"), "sh", "-c", &script];
+        let arguments = ["exec", &format!("server-{from}"), "sh", "-c", &script];
         eventually("the server responds", || {
-            let printed = engines[from].command(&get).output().unwrap();
-            printed.status.success().then(|| parse_greeting(&printed.stdout))
+            let output = engines[from].command(&arguments).output().unwrap();
+            output.status.success().then(|| parse_greeting(&output.stdout))
         })
     };
     for (from, to) in [(0, 1), (1, 0)] {
@@ -383,25 +384,25 @@ fn names_services_and_published_ports_are_the_same_on_all_hosts() {
     }
 
     // The service is created on the first host and replicated to the second.
-    let [one, other] = addresses.map(|address| address.to_string());
+    let [first_ip, second_ip] = addresses.map(|address| address.to_string());
     let words = ["service", "create", "front", "--network", "web", "--port", "8080:80"];
-    bed.on(0).run(&[&words[..], &["--backend", &one, "--backend", &other]].concat());
+    bed.on(0).run(&[&words[..], &["--backend", &first_ip, "--backend", &second_ip]].concat());
     let outside = bed.host(2).netns();
-    for (host, own) in addresses.iter().enumerate() {
-        let entry = plan.host_address(host).to_string();
-        let connect_outside = || connect(outside, (&entry, 8080));
+    for (host, own_ip) in addresses.iter().enumerate() {
+        let host_ip = plan.host_address(host).to_string();
+        let connect_outside = || connect(outside, (&host_ip, 8080));
         eventually("the published port responds", || connect_outside().ok());
-        let both = BTreeSet::from([0, 1]);
+        let all_backends = BTreeSet::from([0, 1]);
         let mut by_name = BTreeSet::new();
         let mut from_outside = BTreeSet::new();
         wait_until("both backends serve", || {
             let (server, client) = greeting(host, "front");
-            assert!(client == *own || server == host, "{server} sees {client}");
+            assert!(client == *own_ip || server == host, "{server} sees {client}");
             by_name.insert(server);
             let (server, client) = read_greeting(&mut connect_outside().unwrap());
             assert_eq!(client, plan.host_address(2), "the server sees the client's address");
             from_outside.insert(server);
-            by_name == both && from_outside == both
+            by_name == all_backends && from_outside == all_backends
         });
     }
 }
@@ -426,10 +427,10 @@ fn fifty_containers_are_started_and_removed_concurrently() {
     let [median, p99] = [50, 99].map(|percent| calls[calls.len() * percent / 100].duration);
     // The engine used all cores during that measurement, so a single start is measured too.
     engine.container("late", "web", &[], &SLEEP);
-    let single = engine.proxy().take_completed().into_iter().max().unwrap();
+    let slowest_call = engine.proxy().take_completed().into_iter().max().unwrap();
     println!(
         "figure: calls of the driver while {CONTAINERS} containers start: median {median:.1?}, p99 {p99:.1?}; for one alone at most {:.1?} ({})",
-        single.duration, single.method,
+        slowest_call.duration, slowest_call.method,
     );
     engine.run("rm --force late");
     let endpoints = || {

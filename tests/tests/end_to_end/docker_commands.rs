@@ -24,14 +24,14 @@ fn start() -> Testbed<Lan<2>> {
 /// The routes of the container `web`, and the source address that the server sees for each pair of client and URL.
 fn observe(host: &Machine, requests: &[(&str, &str)]) -> String {
     host.retry("docker exec web wget -qO- 127.0.0.1");
-    let mut seen = host.run("docker exec web ip route | sed 's/ *$//'");
+    let mut report = host.run("docker exec web ip route | sed 's/ *$//'");
     for (client, url) in requests {
         let reply = host.try_run(&format!("{client} timeout 4 busybox wget -qO- {url}")).stdout;
         let reply = String::from_utf8_lossy(&reply);
-        write!(seen, "\n{client} {url}: {}", reply.split_whitespace().nth(1).unwrap_or("none"))
+        write!(report, "\n{client} {url}: {}", reply.split_whitespace().nth(1).unwrap_or("none"))
             .unwrap();
     }
-    seen
+    report
 }
 
 const CONTAINER: &str = "nsenter --net=$(docker inspect -f '{{.NetworkSettings.SandboxKey}}' web)";
@@ -54,9 +54,9 @@ fn a_named_bridge_behaves_like_dockers_bridge() {
     });
     assert!(expected.contains("lan 192.168.57.32: 192.168.57.1\n"), "{expected}");
     assert_eq!(actual, expected);
-    let refused =
+    let output =
         host.try_run("docker network create -d heddle -o com.docker.network.bridge.name=eth2 x");
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("did not create"), "{refused:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("did not create"), "{output:?}");
 }
 
 fn observe_bridge_with_lan_host(host: &Machine, driver: &str, router: &str) -> String {
@@ -78,34 +78,34 @@ fn observe_bridge_with_lan_host(host: &Machine, driver: &str, router: &str) -> S
         ("", "192.168.57.1"),
         ("", "192.168.57.32"),
     ];
-    let seen = observe(host, &requests);
+    let report = observe(host, &requests);
     if router.is_empty() {
         host.run(&format!("{LAN_HOST} timeout 10 busybox wget -qO- 192.168.57.11:8080"));
     }
     host.run("docker rm --force web && docker network rm brnet && ! ip link show brnet");
-    seen
+    report
 }
 
 #[test]
 fn macvlan_and_ipvlan_networks_share_the_nic_of_the_underlay() {
     let bed = start();
-    let [host, other] = &bed.hosts;
+    let [host, peer] = &bed.hosts;
     let [expected, actual] = ["macvlan", "heddle"].map(|driver| {
         host.run(&format!(
             "docker network create -d {driver} --subnet=192.168.57.0/24 --gateway=192.168.57.1 -o parent=eth2 lan && \
              ip -n lan neighbour flush all && docker run -d --name web --network lan web"
         ));
-        let seen = observe(host, &[(LAN_HOST, "192.168.57.2"), (CONTAINER, "192.168.57.1")]);
+        let report = observe(host, &[(LAN_HOST, "192.168.57.2"), (CONTAINER, "192.168.57.1")]);
         host.run("docker rm --force web && docker network rm lan");
-        seen
+        report
     });
     assert!(expected.contains("lan 192.168.57.2: 192.168.57.1\n"), "{expected}");
     assert_eq!(actual, expected);
 
     // The kernel may lack VLAN devices, so the routers are endpoints of the other host.
-    other.start_heddle();
+    peer.start_heddle();
     for vlan in [10, 20] {
-        other.run(&format!(
+        peer.run(&format!(
             "heddle network create v{vlan} --driver vlan --parent eth0 --vlan {vlan} --subnet 10.1.{vlan}.0/24 && \
              ip netns add r{vlan} && \
              heddle endpoint create r{vlan} --network v{vlan} --netns r{vlan} --address 10.1.{vlan}.1"
@@ -118,29 +118,29 @@ fn macvlan_and_ipvlan_networks_share_the_nic_of_the_underlay() {
     for (vlan, network, mac_of) in [(10, "mcvlan10", CONTAINER), (20, "ipvlan20", "")] {
         host.run(&format!("docker run -d --name web --network {network} web"));
         assert!(observe(host, &[]).contains(&format!("default via 10.1.{vlan}.1 dev eth0")));
-        let seen =
-            other.run(&format!("ip netns exec r{vlan} timeout 10 busybox wget -qO- 10.1.{vlan}.2"));
-        assert!(seen.ends_with(&format!(" 10.1.{vlan}.1")), "{seen}");
+        let report =
+            peer.run(&format!("ip netns exec r{vlan} timeout 10 busybox wget -qO- 10.1.{vlan}.2"));
+        assert!(report.ends_with(&format!(" 10.1.{vlan}.1")), "{report}");
         let mac = host.run(&format!("{mac_of} ip -brief link show eth0 | awk '{{print $3}}'"));
-        other.run(&format!("ip -n r{vlan} neighbour show 10.1.{vlan}.2 | grep {mac}"));
+        peer.run(&format!("ip -n r{vlan} neighbour show 10.1.{vlan}.2 | grep {mac}"));
         host.run(&format!("docker rename web c{vlan}"));
     }
 
     // The same NIC also carries an overlay and a published port.
     let token = host.run("heddle cluster init && heddle cluster token");
-    other.run(&format!("heddle cluster join {token} 192.0.2.11"));
+    peer.run(&format!("heddle cluster join {token} 192.0.2.11"));
     host.run(
         "docker network create -d heddle --ipam-driver heddle --ipam-opt name=shared shared && \
          docker run -d --name web --network shared -p 8080:80 web",
     );
     let address =
         host.run("docker inspect -f '{{.NetworkSettings.Networks.shared.IPAddress}}' web");
-    other.retry("ip netns add client; heddle endpoint create client --network shared --netns client --kind veth");
-    other.retry(&format!("ip netns exec client timeout 3 busybox wget -qO- {address}"));
-    assert!(other.retry("timeout 3 busybox wget -qO- 192.0.2.11:8080").ends_with(" 192.0.2.12"));
+    peer.retry("ip netns add client; heddle endpoint create client --network shared --netns client --kind veth");
+    peer.retry(&format!("ip netns exec client timeout 3 busybox wget -qO- {address}"));
+    assert!(peer.retry("timeout 3 busybox wget -qO- 192.0.2.11:8080").ends_with(" 192.0.2.12"));
     host.run("heddle upgrade");
     for vlan in [10, 20] {
-        other.run(&format!("ip netns exec r{vlan} timeout 10 busybox wget -qO- 10.1.{vlan}.2"));
+        peer.run(&format!("ip netns exec r{vlan} timeout 10 busybox wget -qO- 10.1.{vlan}.2"));
     }
     host.run("heddle show ports | grep '^eth0:parent ' && heddle show ports | grep '^eth0 '");
     host.run("docker rm --force c10 c20 && docker network rm mcvlan10 ipvlan20");

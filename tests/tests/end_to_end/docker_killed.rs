@@ -40,8 +40,8 @@ fn run_step(engine: &Engine, step: &Step) {
         let error = String::from_utf8_lossy(&output.stderr).into_owned();
         // The killed engine may already have completed the command.
         let is_done =
-            ["No such", "not found", "already exists"].iter().any(|done| error.contains(done));
-        let is_dead = ["Cannot connect", "EOF"].iter().any(|dead| error.contains(dead));
+            ["No such", "not found", "already exists"].iter().any(|text| error.contains(text));
+        let is_dead = ["Cannot connect", "EOF"].iter().any(|text| error.contains(text));
         if is_dead {
             return;
         }
@@ -80,10 +80,10 @@ fn kill_during_each_call(
     let after = docker_objects(bed);
     assert_ne!(before, after);
     run_step(engine, undo);
-    let mut killed = 0;
-    for first in 0..rounds() {
+    let mut kills = 0;
+    for round in 0..rounds() {
         for calls in 0.. {
-            let point = KILL_POINTS[(first + calls) % KILL_POINTS.len()];
+            let point = KILL_POINTS[(round + calls) % KILL_POINTS.len()];
             engine.schedule_kill(calls, point);
             run_step(engine, step);
             let has_survived = engine.proxy().cancel_kill();
@@ -91,7 +91,7 @@ fn kill_during_each_call(
             if !has_survived {
                 engine.launch(bed);
                 run_step(engine, step);
-                killed += 1;
+                kills += 1;
             }
             let case = format!("{point:?} what follows {last_call:?} of {step:?}");
             wait_for_objects(bed, &after, &case);
@@ -102,7 +102,7 @@ fn kill_during_each_call(
             }
         }
     }
-    killed
+    kills
 }
 
 fn wait_for_objects(bed: &Testbed<Overlay>, expected: &BTreeSet<String>, case: &str) {
@@ -119,14 +119,14 @@ fn state_stays_consistent_if_docker_is_killed_during_any_plugin_call() {
     let bed = Testbed::start(overlay_hosts(&[1]));
     let mut engine = Engine::start_with_proxy(&bed, 0);
     let initial = docker_objects(&bed);
-    let mut killed = kill_during_each_call(&bed, &mut engine, CREATE_NETWORKS, REMOVE_NETWORKS);
+    let mut kills = kill_during_each_call(&bed, &mut engine, CREATE_NETWORKS, REMOVE_NETWORKS);
     run_step(&engine, CREATE_NETWORKS);
-    killed += kill_during_each_call(&bed, &mut engine, RUN_CONTAINER, REMOVE_CONTAINER);
+    kills += kill_during_each_call(&bed, &mut engine, RUN_CONTAINER, REMOVE_CONTAINER);
     run_step(&engine, RUN_CONTAINER);
-    killed += kill_during_each_call(&bed, &mut engine, REMOVE_CONTAINER, RUN_CONTAINER);
+    kills += kill_during_each_call(&bed, &mut engine, REMOVE_CONTAINER, RUN_CONTAINER);
     run_step(&engine, REMOVE_CONTAINER);
-    killed += kill_during_each_call(&bed, &mut engine, REMOVE_NETWORKS, CREATE_NETWORKS);
+    kills += kill_during_each_call(&bed, &mut engine, REMOVE_NETWORKS, CREATE_NETWORKS);
     run_step(&engine, REMOVE_NETWORKS);
     assert_eq!(docker_objects(&bed), initial);
-    println!("figure: {killed} engines were killed in the middle of a call");
+    println!("figure: {kills} engines were killed in the middle of a call");
 }

@@ -13,10 +13,10 @@ fn driver_options_behave_as_with_dockers_built_in_drivers() {
     bed.host(0).exec("ip link set lo up");
     let engine = Engine::start(&bed, 0);
     let heddle = engine.driver();
-    let [expected, actual] = ["bridge", &heddle].map(|own| observe_container(&bed, &engine, own));
+    let [expected, actual] = ["bridge", &heddle].map(|name| observe_container(&bed, &engine, name));
     assert!(expected.contains("default via 192.168.57.11 dev lan0"), "{expected}");
     assert_eq!(actual, expected);
-    let [expected, actual] = ["bridge", &heddle].map(|own| routes_with_a_router(&engine, own));
+    let [expected, actual] = ["bridge", &heddle].map(|name| routes_with_a_router(&engine, name));
     assert!(expected.contains("default via 192.168.57.1 dev eth0"), "{expected}");
     assert_eq!(actual, expected);
     check_drivers_follow_from_options(&bed, &engine);
@@ -26,13 +26,13 @@ fn driver_options_behave_as_with_dockers_built_in_drivers() {
 
 fn check_device_names(engine: &Engine) {
     engine.run(&["network", "create", "--driver", &engine.driver(), "own"]);
-    let [numbered, other] = ["db0", "uplink"].map(|name| {
+    let [db_routes, routes] = ["db0", "uplink"].map(|name| {
         let network = format!("name=own,driver-opt=com.docker.network.endpoint.ifname={name}");
         engine.run(&["run", "--rm", "--network", &network, "busybox", "ip", "route"])
     });
-    assert!(numbered.contains("dev db0"), "{numbered}");
+    assert!(db_routes.contains("dev db0"), "{db_routes}");
     // This name depends on the engine's version.
-    assert!(other.contains("dev uplink") || other.contains("dev eth0"), "{other}");
+    assert!(routes.contains("dev uplink") || routes.contains("dev eth0"), "{routes}");
     engine.run("network rm own");
 }
 
@@ -58,12 +58,12 @@ fn observe_container(bed: &Testbed<Overlay>, engine: &Engine, driver: &str) -> S
     engine.server("server", "own", &["--publish", "8080:80"]);
     let host = bed.host(0).netns();
     eventually("the port is published", || connect(host, ("127.0.0.2", 8080)).ok());
-    let elsewhere = connect(host, ("127.0.0.1", 8080)).is_ok();
+    let is_on_others = connect(host, ("127.0.0.1", 8080)).is_ok();
     let script = "ip route; cat /sys/class/net/lan0/mtu";
-    let inside = engine.run(&["exec", "server", "sh", "-c", script]);
+    let settings = engine.run(&["exec", "server", "sh", "-c", script]);
     engine.run("rm --force server");
     engine.run("network rm own");
-    format!("{inside}\npublished on other addresses: {elsewhere}")
+    format!("{settings}\npublished on other addresses: {is_on_others}")
 }
 
 fn routes_with_a_router(engine: &Engine, driver: &str) -> String {
@@ -86,13 +86,13 @@ fn check_drivers_follow_from_options(bed: &Testbed<Overlay>, engine: &Engine) {
         (&no_icc, [("driver", "\"bridge\""), ("isolated", "true")]),
     ] {
         engine.run(&create(options));
-        let shown = bed.on(0).json("network inspect own");
+        let network = bed.on(0).json("network inspect own");
         assert_eq!(
-            expected.map(|(key, _)| shown[key].to_string()),
+            expected.map(|(key, _)| network[key].to_string()),
             expected.map(|(_, value)| value)
         );
         engine.run("network rm own");
     }
-    let why = engine.error_of(&create("--opt driver=bridge --opt encrypted"));
-    assert!(why.contains("set driver = ") && !why.contains("remove"), "{why}");
+    let error = engine.error_of(&create("--opt driver=bridge --opt encrypted"));
+    assert!(error.contains("set driver = ") && !error.contains("remove"), "{error}");
 }

@@ -35,12 +35,12 @@ fn check_restarts(cases: &[(Stop, bool)]) {
         let started = Instant::now();
         match stop {
             Stop::EngineFirst => {
-                ["dockerd", "heddle"].iter().for_each(|one| host.signal(one, "TERM"))
+                ["dockerd", "heddle"].iter().for_each(|name| host.signal(name, "TERM"))
             }
             Stop::HeddleFirst => {
-                ["heddle", "dockerd"].iter().for_each(|one| host.signal(one, "TERM"))
+                ["heddle", "dockerd"].iter().for_each(|name| host.signal(name, "TERM"))
             }
-            Stop::Killed => ["heddle", "dockerd"].iter().for_each(|one| host.signal(one, "KILL")),
+            Stop::Killed => ["heddle", "dockerd"].iter().for_each(|name| host.signal(name, "KILL")),
             Stop::Reboot => {
                 drop(host);
                 namespace = bed.add_namespace(&format!("boot{number}"));

@@ -107,9 +107,9 @@ impl DoctorSetup {
         ));
         let errors = String::from_utf8_lossy(&output.stderr);
         let report: Report = serde_json::from_slice(&output.stdout).expect(&errors);
-        let mut failed = report.checks.iter().filter(|check| check.status == Failed).peekable();
-        assert_eq!(output.status.code(), Some(failed.peek().is_some().into()), "{errors}");
-        assert!(failed.all(|check| check.fix.is_some()));
+        let mut failures = report.checks.iter().filter(|check| check.status == Failed).peekable();
+        assert_eq!(output.status.code(), Some(failures.peek().is_some().into()), "{errors}");
+        assert!(failures.all(|check| check.fix.is_some()));
         println!("{}", String::from_utf8_lossy(&output.stdout));
         report
     }
@@ -120,11 +120,12 @@ impl DoctorSetup {
         within(&format!("{expected:?}"), 4 * TIMEOUT, || {
             let checks = self.doctor().checks;
             let name = |check: &Check| format!("{} {}", check.check, check.subject);
-            let found: Vec<_> = checks.iter().map(|check| (name(check), check.status)).collect();
-            let found: Vec<_> = found.iter().map(|(name, status)| (&**name, *status)).collect();
-            let is_complete = expected.iter().all(|line| found.contains(line));
-            let mut failed = found.iter().filter(|(_, status)| *status == Failed);
-            (is_complete && failed.all(|line| expected.contains(line))).then_some(())
+            let statuses: Vec<_> = checks.iter().map(|check| (name(check), check.status)).collect();
+            let statuses: Vec<_> =
+                statuses.iter().map(|(name, status)| (&**name, *status)).collect();
+            let is_complete = expected.iter().all(|line| statuses.contains(line));
+            let mut failures = statuses.iter().filter(|(_, status)| *status == Failed);
+            (is_complete && failures.all(|line| expected.contains(line))).then_some(())
         });
     }
 
@@ -135,12 +136,11 @@ impl DoctorSetup {
 
     /// Makes a host's firewall silently drop the received packets that match, and no others.
     fn drop_input(&self, host: usize, matching: &str) {
-        self.bed.host(host).exec("nft add table inet fault");
-        self.bed
-            .host(host)
-            .exec("nft add chain inet fault in { type filter hook input priority 0 ; }");
-        self.bed.host(host).exec("nft flush chain inet fault in");
-        self.bed.host(host).exec(&format!("nft add rule inet fault in {matching} drop"));
+        let host = self.bed.host(host);
+        host.exec("nft add table inet fault");
+        host.exec("nft add chain inet fault in { type filter hook input priority 0 ; }");
+        host.exec("nft flush chain inet fault in");
+        host.exec(&format!("nft add rule inet fault in {matching} drop"));
     }
 }
 
@@ -152,7 +152,7 @@ fn encrypted_pair() -> Plan {
 #[test]
 fn a_healthy_host_passes_with_and_without_a_daemon_and_is_not_changed() {
     let mut setup = DoctorSetup::start(encrypted_pair());
-    let passing = [
+    let common_checks = [
         "kernel tun",
         "kernel veth",
         "kernel af_xdp",
@@ -170,11 +170,11 @@ fn a_healthy_host_passes_with_and_without_a_daemon_and_is_not_changed() {
         "mtu host-2",
     ]
     .map(|line| (line, Passed));
-    setup.expect(&[&passing[..], &[("esp host-2", Passed)]].concat());
+    setup.expect(&[&common_checks[..], &[("esp host-2", Passed)]].concat());
     setup.bed.stop(0, Exit::Stopped);
     let state = "nft -s list ruleset; ip -o link | cut -d: -f2; cat /proc/sys/net/ipv4/ip_forward";
     let before = setup.shell(state);
-    setup.expect(&[&passing[..], &[("esp host-2", Skipped)]].concat());
+    setup.expect(&[&common_checks[..], &[("esp host-2", Skipped)]].concat());
     assert_eq!(setup.shell(state), before);
     setup.has_file = false;
     setup.expect(&[("config /etc/heddle/heddle.toml", Skipped), ("kernel tun", Passed)]);
@@ -225,10 +225,10 @@ fn a_blocked_cluster_port_is_reported() {
         setup.bed.reconfigure(host, without_peers);
     }
     form_cluster(&setup.bed);
-    let others = [("gossip host-2", Passed), ("vxlan host-2", Passed)];
-    setup.expect(&[("cluster host-2", Passed), others[0], others[1]]);
+    let passing_checks = [("gossip host-2", Passed), ("vxlan host-2", Passed)];
+    setup.expect(&[("cluster host-2", Passed), passing_checks[0], passing_checks[1]]);
     setup.drop_input(1, "tcp dport 7946 tcp flags syn");
-    setup.expect(&[("cluster host-2", Failed), others[0], others[1]]);
+    setup.expect(&[("cluster host-2", Failed), passing_checks[0], passing_checks[1]]);
 }
 
 #[test]
@@ -262,13 +262,13 @@ fn firewall_advice_preserves_drop_rules_and_names_those_for_the_shared_link() {
     setup.bed.host(0).exec("iptables -A FORWARD -m conntrack --ctstate NEW -j DROP");
     setup.bed.host(0).exec("iptables -A FORWARD -o heddle-out -p tcp --dport 22 -j DROP");
     let checks = setup.doctor().checks;
-    let [blocked, shared] = ["10.200.1.0/24", "heddle-out"].map(|subject| {
+    let [subnet_check, link_check] = ["10.200.1.0/24", "heddle-out"].map(|subject| {
         checks.iter().find(|check| check.check == "firewall" && check.subject == subject).unwrap()
     });
-    assert!(blocked.detail.starts_with("rule 1 of chain FORWARD"), "{blocked:?}");
-    assert_eq!(blocked.fix.as_deref(), Some("if that is not intended, change that rule"));
-    assert!(shared.detail.starts_with("rule 2 of chain FORWARD"), "{shared:?}");
-    assert_eq!(shared.status, Warning);
+    assert!(subnet_check.detail.starts_with("rule 1 of chain FORWARD"), "{subnet_check:?}");
+    assert_eq!(subnet_check.fix.as_deref(), Some("if that is not intended, change that rule"));
+    assert!(link_check.detail.starts_with("rule 2 of chain FORWARD"), "{link_check:?}");
+    assert_eq!(link_check.status, Warning);
 }
 
 #[test]
@@ -296,7 +296,7 @@ fn host_misconfigurations_are_reported_with_and_without_a_daemon() {
     plan.settings.more = OWN_FIREWALL_AND_SERVICE.to_owned();
     let mut setup = DoctorSetup::start(plan);
     setup.bed.stop(0, Exit::Stopped);
-    let _occupied = setup.bed.host(0).listen("127.0.0.1:8080");
+    let _listener = setup.bed.host(0).listen("127.0.0.1:8080");
     setup.bed.host(0).exec("ip address add 10.200.1.193/32 dev underlay");
     setup.bed.host(0).exec("iptables -P FORWARD DROP");
     setup.write("resolv.conf", &format!("nameserver nonsense\nnameserver 127.0.0.54\n{RESOLVER}"));
@@ -311,8 +311,8 @@ fn host_misconfigurations_are_reported_with_and_without_a_daemon() {
     setup.expect(&expected);
     setup.bed.launch(0);
     setup.bed.on(0).run("network create later --driver bridge --subnet 10.200.1.192/27");
-    let later = [("subnets later", Failed), ("firewall 10.200.1.192/27", Failed)];
-    setup.expect(&[&expected[..], &later].concat());
+    let new_failures = [("subnets later", Failed), ("firewall 10.200.1.192/27", Failed)];
+    setup.expect(&[&expected[..], &new_failures].concat());
 
     // Further faults, with the daemon stopped so that only the file counts.
     setup.bed.stop(0, Exit::Stopped);
@@ -320,15 +320,16 @@ fn host_misconfigurations_are_reported_with_and_without_a_daemon() {
     setup.bed.host(0).exec("ip address del 10.200.1.193/32 dev underlay");
     setup.drop_input(0, "tcp dport { 8080 , 49151 }");
     let file = setup.bed.configuration(0);
-    let with = |settings| setup.write("heddle.toml", &file.replace("firewall = \"own\"", settings));
-    let common = [
+    let configure =
+        |settings| setup.write("heddle.toml", &file.replace("firewall = \"own\"", settings));
+    let common_checks = [
         ("port tcp/8080", Failed),
         ("firewall 10.200.1.0/24", Failed),
         ("resolver 127.0.0.54:53", Warning),
     ];
-    with("firewall = \"own\"\nmasquerade = false");
-    setup.expect(&[&common[..], &[("forwarding ipv4", Passed)]].concat());
-    with("firewall = \"off\"");
+    configure("firewall = \"own\"\nmasquerade = false");
+    setup.expect(&[&common_checks[..], &[("forwarding ipv4", Passed)]].concat());
+    configure("firewall = \"off\"");
     let unmanaged = [("forwarding masquerading", Warning), ("firewall tcp/8080 ipv4", Warning)];
-    setup.expect(&[&common[..], &unmanaged].concat());
+    setup.expect(&[&common_checks[..], &unmanaged].concat());
 }

@@ -70,24 +70,24 @@ fn egress_traffic_is_masqueraded_to_the_host_address() {
         "name": "twin", "driver": "bridge", "subnets": ["10.200.1.0/24", "fd00:200:1::/64"],
     });
     bed.create("networks", &twin).unwrap();
-    let same = Family::BOTH.map(|family| bed.address("a", family).to_string());
-    let twin = endpoint(&bed, "twin", "t", [&same[0], &same[1]]);
-    for (own, address) in HOST.into_iter().zip(OUTSIDE) {
+    let twin_ips = Family::BOTH.map(|family| bed.address("a", family).to_string());
+    let twin = endpoint(&bed, "twin", "t", [&twin_ips[0], &twin_ips[1]]);
+    for (host_ip, address) in HOST.into_iter().zip(OUTSIDE) {
         for container in [bed.container("a"), bed.container("b"), &twin] {
             wait_for(container, address);
             let trips = container.ping(ip(address), 3, 4_000);
             assert_eq!(trips.lost(), 0, "in fragments to {address}");
             let mut stream = echo::connect(container.netns(), (address, PORT)).unwrap();
-            assert_eq!(echo::read_greeting(&mut stream), (67, ip(own)));
+            assert_eq!(echo::read_greeting(&mut stream), (67, ip(host_ip)));
             let sent: Vec<u8> = (0..=250).cycle().take(1 << 20).collect();
-            let mut got = vec![0; sent.len()];
+            let mut received = vec![0; sent.len()];
             let mut writer = stream.try_clone().unwrap();
             std::thread::scope(|scope| {
                 scope.spawn(|| writer.write_all(&sent).unwrap());
-                stream.read_exact(&mut got).unwrap();
+                stream.read_exact(&mut received).unwrap();
             });
-            assert!(got == sent, "every byte came back");
-            assert_eq!(echo::udp_greeting(container, (ip(address), PORT)), (67, ip(own)));
+            assert!(received == sent, "every byte came back");
+            assert_eq!(echo::udp_greeting(container, (ip(address), PORT)), (67, ip(host_ip)));
         }
         let pair = Pair { client: bed.netns("a"), server: remote.netns(), address: ip(address) };
         let plan = Bulk::throughput(2, Duration::from_secs(1));
@@ -96,19 +96,19 @@ fn egress_traffic_is_masqueraded_to_the_host_address() {
         assert_eq!(transfer.checksum_errors(), 0);
     }
     // The outside host cannot open a flow to a container.
-    assert!(remote.ping(ip(&same[0]), 1, 56).lost() > 0);
+    assert!(remote.ping(ip(&twin_ips[0]), 1, 56).lost() > 0);
 }
 
 pub(crate) const HTTP_PORT: u16 = 8067;
 
 /// Opens connections to one server until all source ports have been reused. The server closes each, so it keeps it in
-/// TIME_WAIT for a minute. It must see the client as `seen`.
-pub(crate) fn exhaust_source_ports(client: &Netns, remote: &Netns, [seen, address]: [IpAddr; 2]) {
+/// TIME_WAIT for a minute. It must see the client as `source`.
+pub(crate) fn exhaust_source_ports(client: &Netns, remote: &Netns, [source, address]: [IpAddr; 2]) {
     let server = Server::start(remote, HTTP_PORT, "there").unwrap();
     eventually("the server is reachable", || {
         echo::connect(client, (&address.to_string(), HTTP_PORT)).ok()
     });
-    let clients = Clients::start(client, seen, (address, HTTP_PORT).into(), 2).unwrap();
+    let clients = Clients::start(client, source, (address, HTTP_PORT).into(), 2).unwrap();
     // The timeout bounds a stall, and not the rate.
     for sent in (1_000..=20_000).step_by(1_000) {
         let outcome = within("more connections are made", TIMEOUT * 3, || {
@@ -122,9 +122,9 @@ pub(crate) fn exhaust_source_ports(client: &Netns, remote: &Netns, [seen, addres
 #[test]
 fn snat_port_reuse_fails_no_connection_to_one_server() {
     let (bed, remote) = start(Plan::pair(""));
-    for (own, address) in HOST.into_iter().zip(OUTSIDE) {
+    for (host_ip, address) in HOST.into_iter().zip(OUTSIDE) {
         wait_for(bed.container("a"), address);
-        exhaust_source_ports(bed.netns("a"), remote.netns(), [ip(own), ip(address)]);
+        exhaust_source_ports(bed.netns("a"), remote.netns(), [ip(host_ip), ip(address)]);
     }
 }
 
@@ -151,23 +151,21 @@ fn internal_networks_have_no_egress() {
 #[test]
 fn subnets_of_one_network_reach_each_other() {
     let (bed, _remote) = start(Plan::pair(""));
-    let wide = json!({
+    let network = json!({
         "name": "wide", "driver": "bridge",
         "subnets": ["10.201.1.0/24", "10.201.2.0/24", "fd00:201:1::/64", "fd00:201:2::/64"],
     });
-    bed.create("networks", &wide).unwrap();
-    let one = endpoint(&bed, "wide", "one", ["10.201.1.67", "fd00:201:1::67"]);
-    let two = endpoint(&bed, "wide", "two", ["10.201.2.67", "fd00:201:2::67"]);
-    echo::serve(two.netns(), PORT, 2);
-    for (own, address) in [("10.201.1.67", "10.201.2.67"), ("fd00:201:1::67", "fd00:201:2::67")] {
-        wait_for(&one, address);
-        let mut stream = echo::connect(one.netns(), (address, PORT)).unwrap();
-        assert_eq!(
-            echo::read_greeting(&mut stream),
-            (2, ip(own)),
-            "the server sees the client's address"
-        );
-        assert_eq!(echo::udp_greeting(&one, (ip(address), PORT)), (2, ip(own)));
+    bed.create("networks", &network).unwrap();
+    let client = endpoint(&bed, "wide", "one", ["10.201.1.67", "fd00:201:1::67"]);
+    let server = endpoint(&bed, "wide", "two", ["10.201.2.67", "fd00:201:2::67"]);
+    echo::serve(server.netns(), PORT, 2);
+    for (source, address) in [("10.201.1.67", "10.201.2.67"), ("fd00:201:1::67", "fd00:201:2::67")]
+    {
+        wait_for(&client, address);
+        let mut stream = echo::connect(client.netns(), (address, PORT)).unwrap();
+        let greeting = echo::read_greeting(&mut stream);
+        assert_eq!(greeting, (2, ip(source)), "the server sees the client's address");
+        assert_eq!(echo::udp_greeting(&client, (ip(address), PORT)), (2, ip(source)));
     }
 }
 
@@ -175,8 +173,8 @@ fn subnets_of_one_network_reach_each_other() {
 #[test]
 fn a_second_network_does_not_replace_the_default_route() {
     let (bed, _remote) = start(Plan::pair(""));
-    let second = json!({ "name": "second", "driver": "bridge", "subnets": ["10.201.1.0/24"] });
-    bed.create("networks", &second).unwrap();
+    let network = json!({ "name": "second", "driver": "bridge", "subnets": ["10.201.1.0/24"] });
+    bed.create("networks", &network).unwrap();
     let container = bed.container("a");
     let next_hop = || {
         let route = container.netlink(|netlink| netlink.route(ip(OUTSIDE[0]), None)).unwrap();
@@ -193,8 +191,8 @@ fn a_second_network_does_not_replace_the_default_route() {
     assert_eq!(next_hop(), before);
     bed.update("networks", "second", &json!({ "mtu": 1400 })).unwrap();
     assert_eq!(next_hop(), before);
-    let first = bed.link("a").expect("heddle's device").index;
-    container.netlink(|netlink| netlink.set_down(first)).unwrap();
+    let first_index = bed.link("a").expect("heddle's device").index;
+    container.netlink(|netlink| netlink.set_down(first_index)).unwrap();
     assert_eq!(next_hop(), Some(ip("10.201.1.1")));
     wait_for(container, OUTSIDE[0]);
 }
@@ -213,11 +211,12 @@ fn only_one_heddle_owns_the_egress_device_and_nat_table() {
     let before = nat_table(&bed);
     assert!(before.contains("snat ip to 169.254.104.2"), "{before}");
     let lab = Lab::new(Cancel::new()).unwrap();
-    let (directory, own) = (lab.directory().to_owned(), lab.container("own").unwrap().own_netns());
+    let (directory, netns) =
+        (lab.directory().to_owned(), lab.container("own").unwrap().own_netns());
     let api = directory.join("api.sock");
     let text = format!(
         "[host]\nname = \"other\"\nmemory = \"64MiB\"\nstate = \"{}\"\napi = \"{}\"\n\
-         netns = \"{own}\"\n[outside]\nsubnets = [\"169.254.105.0/30\"]\n\
+         netns = \"{netns}\"\n[outside]\nsubnets = [\"169.254.105.0/30\"]\n\
          [[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.201.1.0/24\"]\n",
         directory.join("state").display(),
         api.display(),
@@ -226,15 +225,15 @@ fn only_one_heddle_owns_the_egress_device_and_nat_table() {
     let api = Client::new(api);
     for _ in 0..2 {
         // After a restart, the second heddle must not take the first one's device for its own.
-        let other = run();
+        let second = run();
         assert_eq!(nat_table(&bed), before);
-        drop(other);
+        drop(second);
     }
-    let _other = run();
+    let _second = run();
     api.run("stop --detach");
     assert_eq!(nat_table(&bed), before);
     wait_for(bed.container("b"), OUTSIDE[0]);
-    let _other = run();
+    let _second = run();
     bed.run("stop --detach");
     wait_until("the second heddle takes over the table", || {
         nat_table(&bed).contains("snat ip to 169.254.105.2")

@@ -40,13 +40,14 @@ fn explain_uses_an_existing_conntrack_entry_and_creates_none() {
     );
     echo::serve(bed.netns("b"), 80, 0);
     let mut client = echo::open(bed.netns("a"), ("10.200.1.200", 80));
-    let own = client.local_addr().unwrap();
+    let client_address = client.local_addr().unwrap();
     let explain = |source: SocketAddr| {
         let text = bed.run(&["explain", "tcp", &source.to_string(), "front:80"]);
         assert!(text.contains("  service  10.200.1.200:80 to backend 10.200.1.3:80"), "{text}");
         bed.rows("connections").len()
     };
-    assert_eq!((explain(own), explain(SocketAddr::new(own.ip(), 67))), (1, 1));
+    assert_eq!(explain(client_address), 1);
+    assert_eq!(explain(SocketAddr::new(client_address.ip(), 67)), 1);
     // The connection still works.
     echo::round_trip(&mut client);
 }

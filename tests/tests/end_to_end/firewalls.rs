@@ -15,7 +15,7 @@ const OUTSIDE: [&str; 2] = ["198.51.100.2", "2001:db8:67::2"];
 /// The names that heddle's allow rules and zones have for its devices.
 const DEVICES: [&str; 2] = ["br-hd-+", "heddle-out"];
 const PORT: u16 = 6767;
-const PUBLISHED: u16 = 8067;
+const PUBLISHED_PORT: u16 = 8067;
 
 /// Connects a machine to the host's device `device`. The host has address 1 in both subnets.
 fn connect(host: &Netns, machine: &Container, device: &str, [v4, v6]: [&str; 2]) {
@@ -43,14 +43,14 @@ fn connect_outside(host: &Netns, remote: &Container) {
 fn plan(firewall: &str) -> Plan {
     let tables = format!(
         "\n[[service]]\nname = \"front\"\nnetwork = \"web\"\nvip = \"10.200.1.200\"\n\
-         ports = [{{ target = {PORT}, published = {PUBLISHED} }}]\n\
+         ports = [{{ target = {PORT}, published = {PUBLISHED_PORT} }}]\n\
          backends = [{{ endpoint = \"a\" }}]\n[outside]\nfirewall = \"{firewall}\"\n"
     );
     Plan::new().network("web", "").port("a", &tables)
 }
 
 /// Returns a host on which heddle has not started yet, and the outside host.
-fn prepare() -> (Testbed, Container) {
+fn set_up_host() -> (Testbed, Container) {
     let bed = Testbed::prepare(plan("auto"));
     let remote = bed.add_namespace("there");
     connect_outside(bed.host().netns(), &remote);
@@ -65,7 +65,9 @@ fn can_connect(client: &Netns, address: &str, port: u16) -> bool {
 #[track_caller]
 fn wait_for_traffic(bed: &Testbed, remote: &Container) {
     let egress = OUTSIDE.map(|address| (bed.netns("a"), address, PORT));
-    for (client, address, port) in egress.into_iter().chain([(remote.netns(), HOST, PUBLISHED)]) {
+    for (client, address, port) in
+        egress.into_iter().chain([(remote.netns(), HOST, PUBLISHED_PORT)])
+    {
         let what = format!("{address} answers at port {port}");
         wait_until(&what, || can_connect(client, address, port));
     }
@@ -105,16 +107,16 @@ fn set_drop_policy(bed: &Testbed, backend: &str) {
 
 #[test]
 fn allow_rules_are_added_for_a_drop_policy_in_iptables_nft() {
-    drop_policy("nft");
+    check_drop_policy("nft");
 }
 
 #[test]
 fn allow_rules_are_added_for_a_drop_policy_in_iptables_legacy() {
-    drop_policy("legacy");
+    check_drop_policy("legacy");
 }
 
-fn drop_policy(backend: &str) {
-    let (mut bed, remote) = prepare();
+fn check_drop_policy(backend: &str) {
+    let (mut bed, remote) = set_up_host();
     set_drop_policy(&bed, backend);
     bed.launch();
     wait_for_traffic(&bed, &remote);
@@ -137,7 +139,7 @@ fn drop_policy(backend: &str) {
 
 #[test]
 fn allow_rules_are_removed_when_disabled_or_without_networks() {
-    let (mut bed, remote) = prepare();
+    let (mut bed, remote) = set_up_host();
     set_drop_policy(&bed, "nft");
     bed.launch();
     wait_for_rules(&bed, "nft", 4);
@@ -152,9 +154,9 @@ fn allow_rules_are_removed_when_disabled_or_without_networks() {
     let fix = "`iptables-nft -A FORWARD -i br-hd-web -j ACCEPT`";
     assert!(warning.contains(fix) && text.contains(fix), "{warning} {text}");
     assert!(!can_connect(bed.netns("a"), OUTSIDE[0], PORT));
-    let text = bed.run(&["explain", "tcp", OUTSIDE[0], &format!("{HOST}:{PUBLISHED}")]);
+    let text = bed.run(&["explain", "tcp", OUTSIDE[0], &format!("{HOST}:{PUBLISHED_PORT}")]);
     assert!(text.contains("result: not delivered") && text.contains(policy), "{text}");
-    assert!(!can_connect(remote.netns(), HOST, PUBLISHED));
+    assert!(!can_connect(remote.netns(), HOST, PUBLISHED_PORT));
 
     bed.reload(plan("auto"));
     wait_for_traffic(&bed, &remote);
@@ -172,21 +174,21 @@ fn allow_rules_are_removed_when_disabled_or_without_networks() {
 
 #[test]
 fn a_foreign_rule_that_blocks_is_named_and_not_overridden() {
-    let (mut bed, remote) = prepare();
+    let (mut bed, remote) = set_up_host();
     bed.launch();
     wait_for_traffic(&bed, &remote);
     bed.host().sh("nft 'add table inet site; add chain inet site through { type filter hook forward priority 0; }
          add rule inet site through ct state { established, related } accept
          add rule inet site through iifname != wan reject'");
-    let rules = bed.host().sh("nft --handle list table inet site");
-    let handle = rules.split("reject # handle ").nth(1).unwrap().lines().next().unwrap();
+    let ruleset = bed.host().sh("nft --handle list table inet site");
+    let handle = ruleset.split("reject # handle ").nth(1).unwrap().lines().next().unwrap();
     let rule =
         format!("the rule with handle {handle} of chain through in nftables table inet site");
     let warning = wait_for_log(&bed, &rule);
     assert!(!can_connect(bed.netns("a"), OUTSIDE[0], PORT));
     let (passes, text) = explain(&bed, OUTSIDE[0]);
     assert!(!passes && text.contains(&rule) && text.contains("result: not delivered"), "{text}");
-    assert_eq!(bed.host().sh("nft --handle list table inet site"), rules);
+    assert_eq!(bed.host().sh("nft --handle list table inet site"), ruleset);
 
     for advice in [&warning, &text] {
         assert!(advice.contains("change that rule") && !advice.contains("`nft"), "{advice}");
@@ -201,28 +203,28 @@ fn a_foreign_rule_that_blocks_is_named_and_not_overridden() {
 /// `docker_bridge::firewall` covers the published ports of single containers.
 #[test]
 fn rules_match_a_balanced_service_by_its_vip_and_target_port() {
-    let (mut bed, remote) = prepare();
+    let (mut bed, remote) = set_up_host();
     bed.launch();
-    for matched in [
+    for condition in [
         format!("-s {}", OUTSIDE[0]),
         format!("-o br-hd-web -d 10.200.1.200 -p tcp --dport {PORT}"),
-        format!("-p tcp -m conntrack --ctorigdstport {PUBLISHED}"),
+        format!("-p tcp -m conntrack --ctorigdstport {PUBLISHED_PORT}"),
     ] {
         wait_for_traffic(&bed, &remote);
-        bed.host().sh(&format!("iptables -w -I FORWARD -i wan {matched} -j DROP"));
-        assert!(!can_connect(remote.netns(), HOST, PUBLISHED), "{matched}");
+        bed.host().sh(&format!("iptables -w -I FORWARD -i wan {condition} -j DROP"));
+        assert!(!can_connect(remote.netns(), HOST, PUBLISHED_PORT), "{condition}");
         bed.host().sh("iptables -w -D FORWARD 1");
     }
 }
 
 #[test]
 fn traffic_passes_ufw_whose_deny_rules_take_precedence() {
-    let (mut bed, remote) = prepare();
-    let copy = bed.directory().join("ufw").display().to_string();
-    bed.host().sh(&format!("cp -a /etc/ufw {copy}; : >{copy}/sysctl.conf"));
+    let (mut bed, remote) = set_up_host();
+    let ufw_dir = bed.directory().join("ufw").display().to_string();
+    bed.host().sh(&format!("cp -a /etc/ufw {ufw_dir}; : >{ufw_dir}/sysctl.conf"));
     let ufw = |bed: &Testbed, arguments: &str| {
-        let private = format!("mount --bind {copy} /etc/ufw; mount -t tmpfs tmpfs /run");
-        bed.host().sh(&format!("unshare --mount sh -ec '{private}; ufw {arguments}'"));
+        let mounts = format!("mount --bind {ufw_dir} /etc/ufw; mount -t tmpfs tmpfs /run");
+        bed.host().sh(&format!("unshare --mount sh -ec '{mounts}; ufw {arguments}'"));
     };
     ufw(&bed, &format!("route deny to {} port {PORT} proto tcp from 10.200.1.3", OUTSIDE[0]));
     bed.launch_with(plan("auto").port("b", ""));
@@ -246,12 +248,12 @@ fn traffic_passes_ufw_whose_deny_rules_take_precedence() {
 
 #[test]
 fn devices_join_the_trusted_firewalld_zone_unless_they_have_a_zone() {
-    let (mut bed, remote) = prepare();
+    let (mut bed, remote) = set_up_host();
     let firewalld = Firewalld::start(bed.host().netns());
     bed.launch_program(&firewalld.heddle());
     let wait_for_zone = |zone: Option<&str>| {
         within(&format!("the zone is {zone:?}"), TIMEOUT * 2, || {
-            DEVICES.iter().all(|one| firewalld.zone(one).as_deref() == zone).then_some(())
+            DEVICES.iter().all(|device| firewalld.zone(device).as_deref() == zone).then_some(())
         });
     };
     wait_for_zone(Some("trusted"));
@@ -277,16 +279,16 @@ fn devices_join_the_trusted_firewalld_zone_unless_they_have_a_zone() {
 
 #[test]
 fn forwarding_works_if_docker_starts_before_heddle() {
-    beside_docker(true);
+    check_beside_docker(true);
 }
 
 #[test]
 fn forwarding_works_if_docker_starts_after_heddle() {
-    beside_docker(false);
+    check_beside_docker(false);
 }
 
 /// Docker sets its DROP policy only if it is the one that enables forwarding.
-fn beside_docker(docker_is_first: bool) {
+fn check_beside_docker(docker_is_first: bool) {
     let mut bed = Testbed::start(overlay_hosts(&[1]));
     bed.on(0).run("stop --detach");
     bed.stop(0, Exit::Killed);
@@ -298,11 +300,11 @@ fn beside_docker(docker_is_first: bool) {
     neighbour.sh("ip route add default via 203.0.113.1");
     remote.sh(&format!("ip route add 203.0.113.0/24 via {HOST}"));
 
-    let early = docker_is_first.then(|| Engine::start(&bed, 0));
+    let early_engine = docker_is_first.then(|| Engine::start(&bed, 0));
     // Engine 28 enables it with its first bridge network.
-    early.iter().for_each(|engine| _ = engine.run("network create first"));
+    early_engine.iter().for_each(|engine| _ = engine.run("network create first"));
     bed.launch(0);
-    let engine = early.unwrap_or_else(|| Engine::start(&bed, 0));
+    let engine = early_engine.unwrap_or_else(|| Engine::start(&bed, 0));
     let host = bed.host(0).netns();
     let policy = if docker_is_first { "-P FORWARD DROP" } else { "-P FORWARD ACCEPT" };
     assert!(host.sh("iptables -w -S FORWARD").starts_with(policy));
@@ -335,9 +337,9 @@ fn beside_docker(docker_is_first: bool) {
 #[test]
 fn the_ruleset_loads_again_whatever_the_device_is_called() {
     let bed = Testbed::start(plan("own\"\ndevice = '1a\"b;c'\n#"));
-    let saved = eventually("the table is installed", || {
+    let ruleset = eventually("the table is installed", || {
         Some(bed.host().sh("nft list ruleset")).filter(|text| text.contains("masquerade"))
     });
-    assert!(saved.contains("table inet _1a_b_c {"), "{saved}");
+    assert!(ruleset.contains("table inet _1a_b_c {"), "{ruleset}");
     bed.host().sh("nft list ruleset | nft --check --file -");
 }

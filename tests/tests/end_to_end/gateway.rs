@@ -35,9 +35,9 @@ fn a_connection_is_refused_at_its_first_syn() {
 fn a_datagram_to_a_closed_port_is_refused() {
     let bed = Testbed::start(two_networks());
     for family in Family::BOTH {
-        let to = SocketAddr::new(bed.plan().gateway(1, family), 67);
-        let error = eventually("a refusal", || bed.netns("a").run(|| udp_error(to)).unwrap());
-        assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "{to}: {error}");
+        let target = SocketAddr::new(bed.plan().gateway(1, family), 67);
+        let error = eventually("a refusal", || bed.netns("a").run(|| udp_error(target)).unwrap());
+        assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "{target}: {error}");
     }
 }
 
@@ -52,10 +52,10 @@ fn flooding_one_gateway_does_not_affect_other_networks() {
 
 /// Floods the gateway of one network, and asserts that the other's still answers every SYN.
 fn flood_gateway(bed: &Testbed) {
-    let to = SocketAddr::new(bed.plan().gateway(1, Family::V4), 67);
+    let target = SocketAddr::new(bed.plan().gateway(1, Family::V4), 67);
     let flood = || {
         let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
-        (0..5000).filter(|_| socket.send_to(b"question", to).is_ok()).count()
+        (0..5000).filter(|_| socket.send_to(b"question", target).is_ok()).count()
     };
     let sent = bed.netns("a").run(flood).unwrap();
     assert!(sent > 2500, "{sent} datagrams sent");
@@ -103,8 +103,8 @@ fn assert_refused(bed: &Testbed, port: &str, gateway: IpAddr) {
 
 /// The error that a connected UDP socket reports after one datagram. It is `None` if sending fails or no error arrives.
 fn udp_error(to: SocketAddr) -> Option<io::Error> {
-    let any = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-    let socket = UdpSocket::bind(any).ok()?;
+    let wildcard = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
+    let socket = UdpSocket::bind(wildcard).ok()?;
     socket.set_read_timeout(Some(Duration::from_millis(200))).ok()?;
     socket.connect(to).ok()?;
     socket.send(b"question").ok()?;

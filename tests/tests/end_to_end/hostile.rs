@@ -17,22 +17,22 @@ const FRAMES_PER_CHECK: usize = 4_099;
 #[test]
 fn malformed_frames_cause_no_panic_leak_or_uncounted_drop() {
     let (mut generator, mut switch) = (Generator::new(67), TestSwitch::new());
-    let (total, mut done) = (env_number("HOSTILE_FRAMES", FRAMES), 0);
+    let (total, mut frame_count) = (env_number("HOSTILE_FRAMES", FRAMES), 0);
     let mut inputs = Vec::new();
-    while done < total {
-        let round = FRAMES_PER_CHECK.min(total - done);
+    while frame_count < total {
+        let round = FRAMES_PER_CHECK.min(total - frame_count);
         for _ in 0..round {
             inputs.push(generator.next_frame());
             // Varies the batch size.
-            if inputs.len() > done % 67 {
+            if inputs.len() > frame_count % 67 {
                 switch.feed(&inputs);
                 inputs.clear();
             }
-            done += 1;
+            frame_count += 1;
         }
         switch.feed(&inputs);
         inputs.clear();
-        assert_eq!(switch.check_accounting(), Ok(()), "after {done} frames");
+        assert_eq!(switch.check_accounting(), Ok(()), "after {frame_count} frames");
     }
     println!("figure: {total} hostile frames in, {} out", switch.delivered());
     assert_drop_coverage(&switch, total);
@@ -54,15 +54,15 @@ fn assert_drop_coverage(switch: &TestSwitch, total: usize) {
         drops::CONNECTION_ENDED,
     ];
     let unreachable = HashSet::from(unreachable);
-    let missed: Vec<_> = drops::explanations()
-        .filter(|known| !unreachable.contains(&known.reason) && switch.dropped(known.reason) == 0)
-        .map(|known| known.symbol)
+    let unused_reasons: Vec<_> = drops::explanations()
+        .filter(|entry| !unreachable.contains(&entry.reason) && switch.dropped(entry.reason) == 0)
+        .map(|entry| entry.symbol)
         .collect();
-    assert!(total < 100_000 || missed.is_empty(), "no frame was dropped for {missed:?}");
     assert!(
-        total < 100_000 || switch.membership_reports() > 1_000,
-        "{} times",
-        switch.membership_reports()
+        total < 100_000 || unused_reasons.is_empty(),
+        "no frame was dropped for {unused_reasons:?}"
     );
+    let report_count = switch.membership_reports();
+    assert!(total < 100_000 || report_count > 1_000, "{report_count} times");
     assert!(switch.delivered() > total as u64 / 10, "{} of {total} came out", switch.delivered());
 }

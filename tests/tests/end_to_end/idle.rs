@@ -19,15 +19,15 @@ fn an_idle_switch_uses_almost_no_cpu() {
     // New containers send router solicitations and MLD reports for a few seconds.
     let solicitations = format!("ipv6/conf/{DEVICE}/router_solicitations");
     ports.iter().for_each(|port| bed.netns(port).set_sysctl(&solicitations, "0"));
-    let spent = (0..5).find_map(|_| {
+    let cpu = (0..5).find_map(|_| {
         let (frames_before, before) = (frames(), cpu_time(pid).unwrap());
         thread::sleep(WINDOW);
-        let spent = cpu_time(pid).unwrap() - before;
-        (frames() == frames_before).then_some(spent)
+        let cpu = cpu_time(pid).unwrap() - before;
+        (frames() == frames_before).then_some(cpu)
     });
-    let spent = spent.expect("a window without frames");
-    println!("figure: {spent:?} of CPU in {WINDOW:?} without frames");
-    assert!(spent < WINDOW / 100, "{spent:?} in {WINDOW:?}");
+    let cpu = cpu.expect("a window without frames");
+    println!("figure: {cpu:?} of CPU in {WINDOW:?} without frames");
+    assert!(cpu < WINDOW / 100, "{cpu:?} in {WINDOW:?}");
 }
 
 #[test]

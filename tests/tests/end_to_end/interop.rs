@@ -31,7 +31,8 @@ fn cases(directory: &Path) -> Vec<Case> {
     let case = |(number, (bits, (cipher, length))): (usize, (u8, (&'static str, usize)))| Case {
         directory: directory.join(number.to_string()),
         cipher,
-        key: (0..length + 4).fold(String::new(), |hex, at| format!("{hex}{:02x}", at * 5 + number)),
+        key: (0..length + 4)
+            .fold(String::new(), |hex, index| format!("{hex}{:02x}", index * 5 + number)),
         esn: bits & 1 == 1,
         tunnel: bits & 2 == 2,
         in_udp: bits & 4 == 4,
@@ -47,10 +48,10 @@ impl Case {
     }
 
     fn configuration(&self) -> String {
-        let [own, peer] = self.addresses();
+        let [local, peer] = self.addresses();
         let mut text = format!(
             "[host]\nmemory = \"64MiB\"\n\
-             [underlay]\ndevice = \"eth0\"\naddress = \"{own}\"\nio = \"af_xdp\"\n\
+             [underlay]\ndevice = \"eth0\"\naddress = \"{local}\"\nio = \"af_xdp\"\n\
              [[peer]]\nname = \"b\"\naddress = \"{peer}\"\n"
         );
         for direction in ["in", "out"] {
@@ -84,7 +85,7 @@ impl Case {
 
     /// The parameters for scapy, which encrypts inbound packets and decrypts outbound ones.
     fn to_json(&self, direction: &str, file: &str, inner: &[String]) -> Value {
-        let [own, peer] = self.addresses();
+        let [local, peer] = self.addresses();
         json!({
             "spi": 0x1001,
             "cipher": self.cipher,
@@ -92,14 +93,13 @@ impl Case {
             "esn": self.esn,
             "tunnel": self.tunnel,
             "in_udp": self.in_udp,
-            "ends": if direction == "in" { [peer, own] } else { [own, peer] },
+            "ends": if direction == "in" { [peer, local] } else { [local, peer] },
             "file": self.directory.join(file),
             "inner": inner,
         })
     }
 
-    /// Writes configuration and keys.
-    fn prepare(&self) {
+    fn write_files(&self) {
         std::fs::create_dir(&self.directory).unwrap();
         std::fs::write(self.directory.join("heddle.toml"), self.configuration()).unwrap();
         for direction in ["in", "out"] {
@@ -120,17 +120,17 @@ impl Case {
 }
 
 /// Runs `seal` or `open` of the scapy script on all cases, and returns its parsed output lines.
-fn scapy(work: &str, cases: &[Value]) -> Vec<Vec<String>> {
+fn scapy(action: &str, cases: &[Value]) -> Vec<Vec<String>> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("scapy/esp.py");
     // Only Debian's Python has the scapy package.
     let mut command = Command::new("/usr/bin/python3");
-    command.arg(script).arg(work).stdin(Stdio::piped()).stdout(Stdio::piped());
+    command.arg(script).arg(action).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = command.spawn().expect("python3");
     let mut input = child.stdin.take().unwrap();
     input.write_all(&serde_json::to_vec(cases).unwrap()).unwrap();
     drop(input);
     let output = child.wait_with_output().unwrap();
-    assert!(output.status.success(), "scapy fails to {work}");
+    assert!(output.status.success(), "scapy fails to {action}");
     let lines = output.stdout.split(|&byte| byte == b'\n').filter(|line| !line.is_empty());
     lines.map(|line| serde_json::from_slice(line).unwrap()).collect()
 }
@@ -152,16 +152,16 @@ fn hex(frame: &[u8]) -> String {
 fn esp_interoperates_with_scapy_in_both_directions() {
     let directory = tempfile::tempdir().unwrap();
     let cases = cases(directory.path());
-    cases.iter().for_each(Case::prepare);
+    cases.iter().for_each(Case::write_files);
 
     let inbound = frames([2, 1]);
     let inner: Vec<_> = inbound.iter().map(|frame| hex(frame)).collect();
-    let sealed = cases.iter().map(|case| case.to_json("in", "sealed.pcap", &inner));
-    scapy("seal", &sealed.collect::<Vec<_>>());
+    let inputs = cases.iter().map(|case| case.to_json("in", "sealed.pcap", &inner));
+    scapy("seal", &inputs.collect::<Vec<_>>());
     for case in &cases {
         case.replay("eth0", "sealed.pcap", "opened");
-        let opened = pcap::read(&case.directory.join("opened/w1.pcap"));
-        assert_eq!(opened, inbound, "{}", case.configuration());
+        let decrypted = pcap::read(&case.directory.join("opened/w1.pcap"));
+        assert_eq!(decrypted, inbound, "{}", case.configuration());
     }
 
     let outbound = frames([1, 2]);
@@ -170,7 +170,7 @@ fn esp_interoperates_with_scapy_in_both_directions() {
         pcap::write(&case.directory.join("clear.pcap"), &outbound);
         case.replay("w1", "clear.pcap", "closed");
     }
-    let encrypted = cases.iter().map(|case| case.to_json("out", "closed/eth0.pcap", &[]));
-    let opened = scapy("open", &encrypted.collect::<Vec<_>>());
-    assert_eq!(opened, vec![inner; cases.len()]);
+    let outputs = cases.iter().map(|case| case.to_json("out", "closed/eth0.pcap", &[]));
+    let decrypted = scapy("open", &outputs.collect::<Vec<_>>());
+    assert_eq!(decrypted, vec![inner; cases.len()]);
 }

@@ -27,11 +27,8 @@ fn iperf3_loses_no_udp_datagram_at_20_mbps() {
     let bed = Testbed::start(Plan::pair(""));
     // The server's socket holds the whole run, if the kernel allows such a buffer.
     let limit = |name| -> u32 {
-        std::fs::read_to_string(format!("/proc/sys/net/core/{name}"))
-            .unwrap()
-            .trim()
-            .parse()
-            .unwrap()
+        let text = std::fs::read_to_string(format!("/proc/sys/net/core/{name}"));
+        text.unwrap().trim().parse().unwrap()
     };
     let buffer = limit("rmem_max").min(limit("wmem_max")).min(2 << 20).to_string();
     for family in Family::BOTH {
@@ -51,8 +48,8 @@ fn iperf3(bed: &Testbed, family: Family, arguments: &[&str]) -> Value {
         let client = start(bed, "a", &[&["-c", &address, "-J"], arguments].concat());
         let Output { stdout, .. } = client.wait_with_output().unwrap();
         let report: Value = serde_json::from_slice(&stdout).unwrap();
-        let refused = report["error"].as_str().is_some_and(|e| e.contains("refused"));
-        (!refused).then_some(report)
+        let is_refused = report["error"].as_str().is_some_and(|e| e.contains("refused"));
+        (!is_refused).then_some(report)
     });
     assert_eq!(report["error"], Value::Null);
     assert!(server.0.wait().unwrap().success());
@@ -62,6 +59,6 @@ fn iperf3(bed: &Testbed, family: Family, arguments: &[&str]) -> Value {
 fn start(bed: &Testbed, port: &str, arguments: &[&str]) -> Child {
     let mut command = Command::new("iperf3");
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped());
-    let started = bed.netns(port).run(|| command.spawn()).unwrap();
-    started.unwrap_or_else(|error| panic!("iperf3 is not installed: {error}"))
+    let child = bed.netns(port).run(|| command.spawn()).unwrap();
+    child.unwrap_or_else(|error| panic!("iperf3 is not installed: {error}"))
 }

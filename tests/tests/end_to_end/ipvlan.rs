@@ -47,8 +47,8 @@ fn endpoints_and_the_host_share_one_mac_address() {
     };
     check();
     host.run("heddle show flows | grep '^eth0:parent  *veth'");
-    let forwarded = "awk '$1 == \"Ip:\" && $7 ~ /^[0-9]/ { print $7 }' /proc/net/snmp";
-    assert_eq!(host.run(forwarded), "0", "the host routes none of the endpoints' packets");
+    let forward_counter = "awk '$1 == \"Ip:\" && $7 ~ /^[0-9]/ { print $7 }' /proc/net/snmp";
+    assert_eq!(host.run(forward_counter), "0", "the host routes none of the endpoints' packets");
 
     filter("02:00:00:00:00:12");
     check();

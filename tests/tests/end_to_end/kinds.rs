@@ -10,39 +10,39 @@ const ODD_BYTES: u64 = 67;
 
 #[test]
 fn all_port_kinds_carry_tcp_with_offloads_at_mtu_1500() {
-    matrix(1500, true);
+    check_all_pairs(1500, true);
 }
 
 #[test]
 fn all_port_kinds_carry_tcp_with_offloads_at_mtu_9000() {
-    matrix(9000, true);
+    check_all_pairs(9000, true);
 }
 
 #[test]
 fn all_port_kinds_carry_tcp_without_offloads_at_mtu_1500() {
-    matrix(1500, false);
+    check_all_pairs(1500, false);
 }
 
 #[test]
 fn all_port_kinds_carry_tcp_without_offloads_at_mtu_9000() {
-    matrix(9000, false);
+    check_all_pairs(9000, false);
 }
 
-fn matrix(mtu: u32, offloads: bool) {
-    for (index, one) in Kind::ALL.into_iter().enumerate() {
-        for other in Kind::ALL.into_iter().skip(index) {
-            pair(one, other, mtu, offloads);
+fn check_all_pairs(mtu: u32, offloads: bool) {
+    for (index, kind_a) in Kind::ALL.into_iter().enumerate() {
+        for kind_b in Kind::ALL.into_iter().skip(index) {
+            check_pair(kind_a, kind_b, mtu, offloads);
         }
     }
 }
 
-fn pair(one: Kind, other: Kind, mtu: u32, offloads: bool) {
+fn check_pair(kind_a: Kind, kind_b: Kind, mtu: u32, offloads: bool) {
     let plan = Plan::new().network("web", &format!("mtu = {mtu}"));
-    let bed = Testbed::start(plan.port("a", "").of(one).port("b", "").of(other));
-    let case = format!("{one:?} and {other:?}");
+    let bed = Testbed::start(plan.port("a", "").of(kind_a).port("b", "").of(kind_b));
+    let case = format!("{kind_a:?} and {kind_b:?}");
     // During the start, frames can be flooded to a port that is not up yet.
     let failed_at_start = bed.drops("port_failed");
-    for (port, kind) in [("a", one), ("b", other)] {
+    for (port, kind) in [("a", kind_a), ("b", kind_b)] {
         if kind.is_existing() {
             bed.set_mtu(port, mtu);
         }
@@ -58,13 +58,9 @@ fn pair(one: Kind, other: Kind, mtu: u32, offloads: bool) {
         for streams in [1, 8] {
             for direction in [Direction::ClientSends, Direction::ServerSends] {
                 let case = format!("{case}, {family:?}, {streams} streams, {direction:?}");
-                let done = transfer(
-                    &bed.pair("a", "b", family),
-                    streams,
-                    BYTES / streams + ODD_BYTES,
-                    direction,
-                );
-                println!("figure: {case}: {} retransmissions", done.retransmissions());
+                let pair = bed.pair("a", "b", family);
+                let result = transfer(&pair, streams, BYTES / streams + ODD_BYTES, direction);
+                println!("figure: {case}: {} retransmissions", result.retransmissions());
             }
         }
     }
@@ -73,6 +69,6 @@ fn pair(one: Kind, other: Kind, mtu: u32, offloads: bool) {
         assert_eq!(bed.drops(reason), 0, "{case}: {reason}");
     }
     // With AF_XDP, TCP finds the available rate through queue drops. Other kinds must not drop.
-    let xdp = one.is_xdp() || other.is_xdp();
-    assert!(xdp || bed.drops("queue_full") == 0, "{case}: queue_full");
+    let has_xdp = kind_a.is_xdp() || kind_b.is_xdp();
+    assert!(has_xdp || bed.drops("queue_full") == 0, "{case}: queue_full");
 }

@@ -48,8 +48,8 @@ fn assert_scenario_passes(scenario: &str) {
     let Output { status, stdout, .. } = lab.child.wait_with_output().unwrap();
     let report: Value = serde_json::from_slice(&stdout).unwrap();
     let rows = report["rows"].as_array().unwrap();
-    let failed: Vec<_> = rows.iter().filter(|row| row["passed"] != true).collect();
-    assert!(rows.len() >= 10 && failed.is_empty(), "{failed:#?}");
+    let failures: Vec<_> = rows.iter().filter(|row| row["passed"] != true).collect();
+    assert!(rows.len() >= 10 && failures.is_empty(), "{failures:#?}");
     assert!(status.success(), "{status}");
     println!("figure: lab {scenario} takes {:.1} s", report["seconds"].as_f64().unwrap());
     assert_nothing_is_left(&prefix);
@@ -71,21 +71,21 @@ fn an_interrupted_lab_removes_its_namespaces_and_processes() {
 #[test]
 fn a_new_lab_removes_the_leftovers_of_a_killed_lab() {
     let _lock = TestLock::acquire();
-    let mut killed = Lab::start("ports");
-    let switch = killed.switch();
-    killed.signal(Signal::KILL);
-    killed.child.wait().unwrap();
+    let mut killed_lab = Lab::start("ports");
+    let switch = killed_lab.switch();
+    killed_lab.signal(Signal::KILL);
+    killed_lab.child.wait().unwrap();
     assert!(
-        !leftovers(&killed.prefix).is_empty() && switch.is_alive(),
+        !leftovers(&killed_lab.prefix).is_empty() && switch.is_alive(),
         "the killed lab has left nothing to remove"
     );
-    let mut next = Lab::start("bridge");
+    let mut next_lab = Lab::start("bridge");
     wait_until("the leftovers of the killed lab are removed", || {
-        leftovers(&killed.prefix).is_empty() && !switch.is_alive()
+        leftovers(&killed_lab.prefix).is_empty() && !switch.is_alive()
     });
-    next.signal(Signal::INT);
-    next.child.wait().unwrap();
-    assert_nothing_is_left(&next.prefix);
+    next_lab.signal(Signal::INT);
+    next_lab.child.wait().unwrap();
+    assert_nothing_is_left(&next_lab.prefix);
 }
 
 /// A running `heddle lab`.
@@ -107,8 +107,8 @@ impl Lab {
     /// Waits for the lab's heddle process.
     fn switch(&self) -> Identity {
         eventually("the lab's heddle starts", || {
-            let directory = named(&std::env::temp_dir(), &self.prefix).pop()?;
-            let record = named(&directory, "").into_iter().find(|path| is_record(path))?;
+            let directory = entries_named(&std::env::temp_dir(), &self.prefix).pop()?;
+            let record = entries_named(&directory, "").into_iter().find(|path| is_record(path))?;
             Identity::of(record.file_stem()?.to_str()?.parse().ok()?)
         })
     }
@@ -120,21 +120,21 @@ impl Lab {
 }
 
 fn assert_nothing_is_left(prefix: &str) {
-    let found = leftovers(prefix);
-    assert!(found.is_empty(), "{found:?}");
+    let paths = leftovers(prefix);
+    assert!(paths.is_empty(), "{paths:?}");
 }
 
 /// A lab's namespaces, files and pinned BPF objects.
 fn leftovers(prefix: &str) -> Vec<PathBuf> {
-    let pinned = Path::new(MOUNT_POINT).join(OURS);
-    let places = [Path::new(RUN_DIR), &std::env::temp_dir(), &pinned];
-    places.iter().flat_map(|place| named(place, prefix)).collect()
+    let pin_directory = Path::new(MOUNT_POINT).join(OURS);
+    let directories = [Path::new(RUN_DIR), &std::env::temp_dir(), &pin_directory];
+    directories.iter().flat_map(|directory| entries_named(directory, prefix)).collect()
 }
 
-fn named(directory: &Path, prefix: &str) -> Vec<PathBuf> {
+fn entries_named(directory: &Path, prefix: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    let named = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
-    named.map(|entry| entry.path()).collect()
+    let matches = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
+    matches.map(|entry| entry.path()).collect()
 }
 
 fn is_record(path: &Path) -> bool {

@@ -35,7 +35,7 @@ pub(super) fn assert_limited(pair: &Pair<'_>, direction: Direction, limit: u32) 
 }
 
 /// Applies another plan. Unlike SIGHUP, the command waits until it is in force.
-fn change(bed: &mut Testbed, plan: Plan) {
+fn apply_plan(bed: &mut Testbed, plan: Plan) {
     bed.reload(plan);
     bed.run("reload");
 }
@@ -52,7 +52,7 @@ fn tcp_does_not_exceed_a_limit_and_follows_a_change() {
         };
         check(&bed, [100, 50]);
         if kind == Kind::Tap {
-            change(&mut bed, plan(kind, [20, 200]));
+            apply_plan(&mut bed, plan(kind, [20, 200]));
             check(&bed, [20, 200]);
         }
     }
@@ -60,15 +60,15 @@ fn tcp_does_not_exceed_a_limit_and_follows_a_change() {
 
 #[test]
 fn a_limit_that_is_raised_or_removed_no_longer_applies() {
-    let slow = || plan(Kind::Tap, [1, 1]);
-    let mut bed = Testbed::start(slow());
-    for faster in [plan(Kind::Tap, [200, 200]), Plan::pair("")] {
-        change(&mut bed, slow());
-        change(&mut bed, faster);
+    let slow_plan = || plan(Kind::Tap, [1, 1]);
+    let mut bed = Testbed::start(slow_plan());
+    for fast_plan in [plan(Kind::Tap, [200, 200]), Plan::pair("")] {
+        apply_plan(&mut bed, slow_plan());
+        apply_plan(&mut bed, fast_plan);
         for direction in [Direction::ClientSends, Direction::ServerSends] {
             // The old limit would need a minute.
-            let took = timed_transfer(&bed.pair("a", "b", Family::V4), direction, 60);
-            assert!(took < Duration::from_secs(30), "{direction:?}: {took:?}");
+            let elapsed = timed_transfer(&bed.pair("a", "b", Family::V4), direction, 60);
+            assert!(elapsed < Duration::from_secs(30), "{direction:?}: {elapsed:?}");
         }
     }
 }

@@ -30,8 +30,8 @@ fn a_bridging_loop_is_damped_and_reported() {
     attach_guest(&bed, "a", &guest);
     assert!(reaches_b(&bed, &guest), "before there is a loop");
 
-    let l = bed.container("l").netns_name().to_owned();
-    bed.netns("m").exec(&format!("ip link set {DEVICE} netns {l} name {LOOP_DEVICE}"));
+    let netns_l = bed.container("l").netns_name().to_owned();
+    bed.netns("m").exec(&format!("ip link set {DEVICE} netns {netns_l} name {LOOP_DEVICE}"));
     bridge(bed.container("l"), &[DEVICE, LOOP_DEVICE], 1500);
     eventually("the guest's MAC is damped", || {
         let _ = ping(guest.netns(), UNUSED_ADDRESS.parse().unwrap(), 1, 56, bed.cancel());
@@ -44,21 +44,21 @@ fn a_bridging_loop_is_damped_and_reported() {
     let mac_of_b = bed.link("b").unwrap().mac;
     eventually("the MAC of b is reported as misplaced", || {
         let _ = ping(bed.netns("b"), UNUSED_ADDRESS.parse().unwrap(), 1, 56, bed.cancel());
-        find_duplicate(&bed, mac_of_b, "misplaced").filter(|seen| seen["belongs"] == "b")
+        find_duplicate(&bed, mac_of_b, "misplaced").filter(|row| row["belongs"] == "b")
     });
-    for printed in [
+    for message in [
         format!("MAC {GUEST_MAC} (network `web`) is flapping"),
         format!("MAC {mac_of_b} of endpoint `b` (network `web`) was seen at endpoint"),
     ] {
-        wait_until(&printed, || bed.switch().log_tail().contains(&printed));
+        wait_until(&message, || bed.switch().log_tail().contains(&message));
     }
-    let mut started = (Instant::now(), bed.port("l").rx_packets);
+    let mut last_sample = (Instant::now(), bed.port("l").rx_packets);
     eventually("frames stop looping", || {
         let (now, received) = (Instant::now(), bed.port("l").rx_packets);
-        if now - started.0 < Duration::from_millis(200) {
+        if now - last_sample.0 < Duration::from_millis(200) {
             return None;
         }
-        let before = std::mem::replace(&mut started, (now, received));
+        let before = std::mem::replace(&mut last_sample, (now, received));
         (received - before.1 < 67).then_some(())
     });
     assert!(bed.drops("damped") > 0 && bed.drops("misplaced") > 0);
@@ -80,18 +80,18 @@ fn a_bridging_loop_is_damped_and_reported() {
 /// Attaches the guest behind a port, by a macvlan on the device of the port's container.
 fn attach_guest(bed: &Testbed, port: &str, guest: &Container) {
     let name = guest.netns_name();
-    let make = format!(
+    let command = format!(
         "ip link add link {DEVICE} name guest address {GUEST_MAC} type macvlan mode bridge"
     );
-    bed.netns(port).exec(&make);
+    bed.netns(port).exec(&command);
     bed.netns(port).exec(&format!("ip link set guest netns {name} name {DEVICE}"));
     guest.exec(&format!("ip address add {ADDRESS}/24 dev {DEVICE}"));
     guest.exec(&format!("ip link set {DEVICE} up"));
 }
 
 fn reaches_b(bed: &Testbed, guest: &Container) -> bool {
-    let to = bed.address("b", Family::V4);
-    ping(guest.netns(), to, 3, 56, bed.cancel()).is_ok_and(|trips| trips.lost() == 0)
+    let target = bed.address("b", Family::V4);
+    ping(guest.netns(), target, 3, 56, bed.cancel()).is_ok_and(|trips| trips.lost() == 0)
 }
 
 /// The row of `show duplicates` for a MAC address in this state.

@@ -11,11 +11,11 @@ use tests::{
     wait_until,
 };
 
-const WIRE: &str = "wire0";
+const WIRE_DEVICE: &str = "wire0";
 const SHIM: &str = "shim";
 /// The last address bytes of the host's macvlan device, and of another host on the LAN.
-const HOST: u8 = 201;
-const LAN_HOST: u8 = 202;
+const HOST_BYTE: u8 = 201;
+const LAN_HOST_BYTE: u8 = 202;
 const PORT: u16 = 6767;
 
 #[test]
@@ -59,10 +59,10 @@ fn check_reachability(kind: Kind) -> Testbed {
     bed.host().sh(&format!("echo 1 > /proc/sys/net/ipv4/conf/{NIC}/rp_filter"));
     check_broadcasts(&[host, endpoint, lan_host.netns()]);
     [host, endpoint].into_iter().for_each(|netns| serve(netns, PORT, 0));
-    let on_wire = || DeviceCounters::of(&lan_host, WIRE).rx_bytes;
+    let on_wire = || DeviceCounters::of(&lan_host, WIRE_DEVICE).rx_bytes;
     let before = on_wire();
     for family in Family::BOTH {
-        let directions = [(host, bed.address("a", family)), (endpoint, address(family, HOST))];
+        let directions = [(host, bed.address("a", family)), (endpoint, address(family, HOST_BYTE))];
         for (client, server) in directions {
             // Each side has to resolve the other.
             for side in [bed.host(), bed.container("a")] {
@@ -80,8 +80,8 @@ fn check_reachability(kind: Kind) -> Testbed {
 /// Each of `members` sends a broadcast, and all receive it once: the sender by its own loopback.
 fn check_broadcasts(members: &[&Netns; 3]) {
     let sockets = members.map(|netns| netns.bind_udp(("0.0.0.0", PORT + 1)));
-    let IpAddr::V4(own) = address(Family::V4, HOST) else { panic!("an IPv4 address") };
-    let broadcast = Ipv4Addr::from(own.to_bits() | 0xff);
+    let IpAddr::V4(host_ip) = address(Family::V4, HOST_BYTE) else { panic!("an IPv4 address") };
+    let broadcast = Ipv4Addr::from(host_ip.to_bits() | 0xff);
     // By default the kernel drops IP packets with a local source, which would hide a reflected broadcast.
     members.iter().for_each(|netns| netns.set_sysctl("ipv4/conf/all/accept_local", "1"));
     for (number, sender) in (0..).zip(&sockets) {
@@ -106,8 +106,8 @@ fn start(kind: Kind, io: &str) -> (Testbed, Container) {
     let settings = format!("parent = \"{NIC}\"\nio = \"{io}\"");
     let mut bed = Testbed::prepare(Plan::new().network("lan", &settings).port("a", "").of(kind));
     let lan_host = bed.add_namespace("station");
-    bed.connect_nic(&lan_host, WIRE, 1500);
-    assign(&lan_host, WIRE, &Family::BOTH.map(|family| address(family, LAN_HOST)));
+    bed.connect_nic(&lan_host, WIRE_DEVICE, 1500);
+    assign(&lan_host, WIRE_DEVICE, &Family::BOTH.map(|family| address(family, LAN_HOST_BYTE)));
     bed.launch_and_wait();
     add_shim(&bed);
     (bed, lan_host)
@@ -115,16 +115,16 @@ fn start(kind: Kind, io: &str) -> (Testbed, Container) {
 
 fn add_shim(bed: &Testbed) {
     bed.host().sh(&format!("ip link add {SHIM} link {NIC} up type macvlan mode bridge"));
-    assign(bed.host(), SHIM, &Family::BOTH.map(|family| address(family, HOST)));
+    assign(bed.host(), SHIM, &Family::BOTH.map(|family| address(family, HOST_BYTE)));
 }
 
 fn wait_for_filters(bed: &Testbed, is_expected: bool) {
     wait_until("the tc filters follow the macvlan device", || {
-        let has = |(hook, name)| {
+        let has_filter = |(hook, name)| {
             bed.host().sh(&format!("tc filter show dev {NIC} {hook}")).contains(name)
         };
-        let found = [("egress", "heddle_macvlan"), ("ingress", "heddle_no_echo")].map(has);
-        found == [is_expected; 2]
+        let filters = [("egress", "heddle_macvlan"), ("ingress", "heddle_no_echo")].map(has_filter);
+        filters == [is_expected; 2]
     });
 }
 

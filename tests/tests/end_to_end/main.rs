@@ -1,5 +1,5 @@
-//! heddle as its users have it: the binary, in namespaces that stand for hosts and containers. One program, since
-//! linking one for each file would take longer than most of them run.
+//! End-to-end tests of the heddle binary, with network namespaces as hosts and containers. They are one
+//! program, because linking one per file would take longer than most of them run.
 
 mod anti_spoof;
 mod api;

@@ -38,30 +38,30 @@ fn check_many_ports(kind: Kind) {
     let bed = Testbed::empty();
 
     let containers = ["host", "a", "b", "rest"].map(|name| quiet_namespace(&bed, name));
-    let [host, one, other, rest] = &containers;
-    let container_of = |port: usize| [one, other].get(port).copied().unwrap_or(rest);
+    let [host, client, server, shared_netns] = &containers;
+    let container_of = |port: usize| [client, server].get(port).copied().unwrap_or(shared_netns);
     let before = kernel_memory();
     let started = Instant::now();
     let text = configuration(kind, ports, container_of);
     let switch = bed.start_heddle(host, "512MiB", &text);
-    let start = started.elapsed();
+    let start_time = started.elapsed();
     for port in [0, 1, ports - 1] {
         let (device, container) = (device(port), container_of(port));
         container.wait_until_running(&device, TIMEOUT, bed.cancel()).unwrap();
     }
     let (memory, files) = (Memory::of(switch.pid()), open_files(switch.pid()));
     let kernel = kernel_memory();
-    let spent = idle_cpu_time(&switch);
+    let cpu = idle_cpu_time(&switch);
     println!(
-        "figure: {ports} of {kind:?}: ready after {start:.1?}; {} KiB of its own and {} of packet \
-         memory in use, {files} open files; idle {spent:?} of CPU in {WINDOW:?}; the kernel has {}",
+        "figure: {ports} of {kind:?}: ready after {start_time:.1?}; {} KiB of its own and {} of packet \
+         memory in use, {files} open files; idle {cpu:?} of CPU in {WINDOW:?}; the kernel has {}",
         memory.anonymous >> 10,
         memory.shared >> 10,
         difference(&before, &kernel)
     );
-    assert!(spent < WINDOW / 20, "{spent:?} in {WINDOW:?}");
+    assert!(cpu < WINDOW / 20, "{cpu:?} in {WINDOW:?}");
     let address = [10, 200, 0, 3].into();
-    let trips = one.ping(address, 3, 56);
+    let trips = client.ping(address, 3, 56);
     assert_eq!(trips.lost(), 0, "{}", bed.client().run("show drops"));
 }
 
@@ -86,13 +86,12 @@ fn configuration<'a>(
         "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.200.0.0/16\"]\n"
             .to_owned();
     for port in 0..ports {
-        let (netns, device, word) =
+        let (netns, device, kind_name) =
             (container_of(port).netns_name(), device(port), kind.config_name());
         let (third, fourth) = ((port + 2) / 256, (port + 2) % 256);
-        // Writing to a string can't fail.
         let _ = write!(
             text,
-            "[[port]]\nnetwork = \"web\"\nname = \"p{port}\"\nkind = \"{word}\"\n\
+            "[[port]]\nnetwork = \"web\"\nname = \"p{port}\"\nkind = \"{kind_name}\"\n\
              netns = \"{netns}\"\ndevice = \"{device}\"\naddress = [\"10.200.{third}.{fourth}/16\"]\n"
         );
         let _ = kind.io().map_or(Ok(()), |io| writeln!(text, "io = \"{io}\""));
@@ -102,15 +101,15 @@ fn configuration<'a>(
 
 /// Waits until heddle is idle, and returns the CPU time that it uses in one [`WINDOW`].
 fn idle_cpu_time(switch: &Switch) -> Duration {
-    let spent = || cpu_time(switch.pid()).unwrap();
+    let cpu = || cpu_time(switch.pid()).unwrap();
     wait_until("heddle becomes idle", || {
-        let before = spent();
+        let before = cpu();
         thread::sleep(WINDOW / 10);
-        spent() - before < WINDOW / 100
+        cpu() - before < WINDOW / 100
     });
-    let before = spent();
+    let before = cpu();
     thread::sleep(WINDOW);
-    spent() - before
+    cpu() - before
 }
 
 fn open_files(pid: u32) -> usize {

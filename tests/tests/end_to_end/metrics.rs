@@ -31,11 +31,12 @@ fn scraped_metrics_agree_with_show_ports() {
     }
     for port in bed.ports().iter().filter(|port| !port.name.starts_with('_')) {
         let name = &*port.name;
-        let of = |family: &str| value(&families, family, &[("port", name), ("network", "web")]);
-        let received = of("heddle_port_received_packets_total");
+        let port_value =
+            |family: &str| value(&families, family, &[("port", name), ("network", "web")]);
+        let received = port_value("heddle_port_received_packets_total");
         // The containers may have sent more packets since the scrape.
         assert!(received >= 3.0 && received <= port.rx_packets as f64, "{port:?}");
-        assert_eq!(of("heddle_port_served"), 1.0);
+        assert_eq!(port_value("heddle_port_served"), 1.0);
     }
     assert!(value(&families, "heddle_worker_packets_total", &[("worker", "0")]) >= 6.0);
 }
@@ -43,12 +44,12 @@ fn scraped_metrics_agree_with_show_ports() {
 #[test]
 fn the_metrics_server_retries_while_its_address_is_in_use() {
     let mut bed = Testbed::prepare(Plan::pair(""));
-    let other = bed.host().listen(ADDRESS);
+    let listener = bed.host().listen(ADDRESS);
     bed.launch_and_wait();
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
-    let printed = "set `metrics` in [host] to another address";
-    wait_until("a warning", || bed.switch().log_tail().contains(printed));
-    drop(other);
+    let warning = "set `metrics` in [host] to another address";
+    wait_until("a warning", || bed.switch().log_tail().contains(warning));
+    drop(listener);
     eventually("metrics", || scrape(bed.host().netns()));
     bed.stop(Exit::Stopped);
 }
@@ -100,12 +101,14 @@ fn parse(page: &str) -> Value {
 /// The sample of a family with exactly these labels.
 fn value(families: &Value, name: &str, labels: &[(&str, &str)]) -> f64 {
     let samples = families.as_array().unwrap().iter().flat_map(|f| f[3].as_array().unwrap());
-    let has = |sample: &&Value| {
-        let own = sample[1].as_object().unwrap();
+    let is_match = |sample: &&Value| {
+        let actual = sample[1].as_object().unwrap();
         sample[0] == name
-            && own.len() == labels.len()
-            && labels.iter().all(|(key, value)| own.get(*key).is_some_and(|own| own == value))
+            && actual.len() == labels.len()
+            && labels
+                .iter()
+                .all(|(key, value)| actual.get(*key).is_some_and(|actual| actual == value))
     };
-    let found = samples.clone().find(has).unwrap_or_else(|| panic!("no {name} {labels:?}"));
-    found[2].as_f64().unwrap()
+    let sample = samples.clone().find(is_match).unwrap_or_else(|| panic!("no {name} {labels:?}"));
+    sample[2].as_f64().unwrap()
 }

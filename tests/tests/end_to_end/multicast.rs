@@ -48,12 +48,12 @@ impl<'a> Member<'a> {
 
     /// A socket that has joined the group.
     fn join(&self) -> UdpSocket {
-        let any: IpAddr = match self.address {
+        let wildcard: IpAddr = match self.address {
             IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
             IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
         };
         let open = || {
-            let socket = UdpSocket::bind((any, port(any)))?;
+            let socket = UdpSocket::bind((wildcard, port(wildcard)))?;
             match self.address {
                 IpAddr::V4(address) => socket.join_multicast_v4(&GROUP_V4, &address)?,
                 IpAddr::V6(_) => socket.join_multicast_v6(&GROUP_V6, self.device)?,
@@ -83,14 +83,14 @@ impl<'a> Member<'a> {
     fn flood(&self, listener: Option<&UdpSocket>) -> u16 {
         let send = self.sender();
         thread::scope(|scope| {
-            let reading = listener.map(|listener| scope.spawn(|| arrivals(listener)));
+            let reader = listener.map(|listener| scope.spawn(|| arrivals(listener)));
             for number in 0..DATAGRAMS {
                 send(number);
                 if number % 32 == 0 {
                     thread::sleep(Duration::from_millis(1));
                 }
             }
-            reading.map_or(0, |reading| reading.join().unwrap())
+            reader.map_or(0, |reader| reader.join().unwrap())
         })
     }
 }
@@ -110,8 +110,8 @@ fn arrivals(listener: &UdpSocket) -> u16 {
 }
 
 /// The port and reason of each row of `show groups` for a group. `None` selects the ports that receive all groups.
-fn listeners(shown: &Value, group: Option<IpAddr>) -> Vec<(String, String)> {
-    let rows = shown["groups"].as_array().unwrap().iter();
+fn listeners(report: &Value, group: Option<IpAddr>) -> Vec<(String, String)> {
+    let rows = report["groups"].as_array().unwrap().iter();
     let group = group.map(|group| group.to_string());
     let text = |value: &Value| value.as_str().unwrap().to_owned();
     rows.filter(|row| row["group"].as_str() == group.as_deref())
@@ -150,17 +150,19 @@ fn multicast_reaches_only_group_members() {
         let group = a.group();
         let member = b.join();
         wait_for(show, group, &["b"]);
-        let counted = |port| bed.device_counters(port).rx_bytes;
-        let before = counted("c");
+        let rx_bytes = |port| bed.device_counters(port).rx_bytes;
+        let before = rx_bytes("c");
         assert_eq!(a.flood(Some(&member)), DATAGRAMS, "{family:?}");
-        assert!(counted("c") - before < BACKGROUND_BYTES, "{family:?}: {}", counted("c") - before);
+        let leaked_bytes = rx_bytes("c") - before;
+        assert!(leaked_bytes < BACKGROUND_BYTES, "{family:?}: {leaked_bytes}");
         let second = member_at(bed, "d", family).join();
         wait_for(show, group, &["b", "d"]);
         drop(member);
         wait_for(show, group, &["d"]);
-        let before = counted("b");
+        let before = rx_bytes("b");
         assert_eq!(a.flood(Some(&second)), DATAGRAMS, "{family:?}");
-        assert!(counted("b") - before < BACKGROUND_BYTES, "{family:?}: {}", counted("b") - before);
+        let leaked_bytes = rx_bytes("b") - before;
+        assert!(leaked_bytes < BACKGROUND_BYTES, "{family:?}: {leaked_bytes}");
         drop(second);
         wait_for(show, group, &[]);
     }
@@ -176,8 +178,8 @@ fn without_snooping_multicast_is_flooded() {
         let before = bed.device_counters("c").rx_bytes;
         let arrived = member_at(&bed, "a", family).flood(Some(&member));
         assert_eq!(arrived, DATAGRAMS);
-        let counted = bed.device_counters("c").rx_bytes - before;
-        assert!(counted >= RUN_BYTES, "{family:?}: {counted}");
+        let rx_bytes = bed.device_counters("c").rx_bytes - before;
+        assert!(rx_bytes >= RUN_BYTES, "{family:?}: {rx_bytes}");
     }
 }
 
@@ -189,34 +191,31 @@ fn a_multicast_stream_resumes_after_a_crash() {
     let members: Vec<_> =
         Family::BOTH.iter().map(|family| member_at(&bed, "b", *family).join()).collect();
     let senders = Family::BOTH.map(|family| member_at(&bed, "a", family).sender());
-    let (stop, known) = (AtomicBool::new(false), AtomicBool::new(false));
+    let (stop, is_learned) = (AtomicBool::new(false), AtomicBool::new(false));
     thread::scope(|scope| {
         scope.spawn(|| stream(&senders, &stop));
-        let _stops = [StopOnDrop(&stop), StopOnDrop(&known)];
+        let _stops = [StopOnDrop(&stop), StopOnDrop(&is_learned)];
         bed.restart(Exit::Killed);
         bed.wait_until_running();
         for member in &members {
             assert!(arrives_within(member, TIMEOUT), "nothing arrives");
         }
-        let is_known = &known;
+        let is_known = &is_learned;
         let watch = |member| scope.spawn(move || gaps(member, is_known));
-        let watching: Vec<_> = members.iter().map(watch).collect();
+        let watchers: Vec<_> = members.iter().map(watch).collect();
         let show = || bed.show("groups");
         wait_for_snooping("the new process has queried all ports", show);
         for group in [GROUP_V4.into(), GROUP_V6.into()] {
             wait_for(show, group, &["b"]);
         }
-        let [before, later] = [Duration::ZERO, Duration::from_millis(500)].map(|wait| {
+        let [before, after] = [Duration::ZERO, Duration::from_millis(500)].map(|wait| {
             thread::sleep(wait);
             bed.device_counters("c").rx_bytes
         });
-        assert!(
-            later - before < BACKGROUND_BYTES,
-            "{} bytes at a port without members",
-            later - before
-        );
-        known.store(true, Ordering::Relaxed);
-        for watcher in watching {
+        let leaked_bytes = after - before;
+        assert!(leaked_bytes < BACKGROUND_BYTES, "{leaked_bytes} bytes at a port without members");
+        is_learned.store(true, Ordering::Relaxed);
+        for watcher in watchers {
             assert_eq!(watcher.join().unwrap(), 0, "gaps in the stream");
         }
     });
@@ -257,10 +256,10 @@ fn arrives_within(member: &UdpSocket, timeout: Duration) -> bool {
 }
 
 /// Counts the gaps in the stream's sequence numbers until the members are known.
-fn gaps(member: &UdpSocket, known: &AtomicBool) -> usize {
+fn gaps(member: &UdpSocket, is_learned: &AtomicBool) -> usize {
     member.set_read_timeout(Some(TIMEOUT)).unwrap();
     let mut numbers = Vec::new();
-    while !known.load(Ordering::Relaxed) {
+    while !is_learned.load(Ordering::Relaxed) {
         let mut number = [0];
         member.recv(&mut number).expect("the stream continues");
         numbers.push(number[0]);
@@ -287,10 +286,8 @@ fn hosts_without_group_members_receive_no_multicast() {
         let before = received(&bed, 2);
         assert_eq!(from.flood(Some(&member)), DATAGRAMS, "{family:?}");
         assert!(received(&bed, 2) - before < BACKGROUND_BYTES, "{family:?}");
-        assert!(
-            DeviceCounters::of(bed.container(2), DEVICE).rx_bytes < RUN_BYTES,
-            "{family:?}: a non-member on a member's host"
-        );
+        let rx_bytes = DeviceCounters::of(bed.container(2), DEVICE).rx_bytes;
+        assert!(rx_bytes < RUN_BYTES, "{family:?}: a non-member on a member's host");
         drop(member);
         for host in [0, 1, 2] {
             wait_for(|| bed.on(host).show("groups"), group, &[]);
@@ -316,8 +313,8 @@ fn snooping_interoperates_with_a_linux_bridge_and_vxlan() {
     let show = || bed.on(0).show("groups");
     // The Linux bridge may be a querier, which receives all groups.
     wait_until("the initial queries are over", || {
-        let open = listeners(&show(), None);
-        open.iter().all(|(_, why)| why != "not_yet_known")
+        let flood_ports = listeners(&show(), None);
+        flood_ports.iter().all(|(_, reason)| reason != "not_yet_known")
     });
     let member_at = |member, family| overlay_member(&bed, member, family);
     for family in Family::BOTH {

@@ -34,8 +34,8 @@ fn start() -> Testbed {
 
 /// Runs `dig` in a port's container, and returns its output lines, sorted.
 fn dig(bed: &Testbed, port: &str, words: &str) -> Vec<String> {
-    let printed = bed.netns(port).exec(&format!("dig +tries=1 +time=5 {words}"));
-    let mut lines: Vec<String> = printed.lines().map(str::to_owned).collect();
+    let output = bed.netns(port).exec(&format!("dig +tries=1 +time=5 {words}"));
+    let mut lines: Vec<String> = output.lines().map(str::to_owned).collect();
     lines.sort();
     lines
 }
@@ -44,7 +44,9 @@ fn dig(bed: &Testbed, port: &str, words: &str) -> Vec<String> {
 fn resolver_options(bed: &Testbed) -> Vec<String> {
     let gateways = Family::BOTH.map(|family| bed.plan().gateway(1, family).to_string());
     let servers = gateways.into_iter().chain(["127.0.0.11".to_owned()]);
-    servers.flat_map(|at| ["+notcp", "+tcp"].map(|by| format!("@{at} {by}"))).collect()
+    servers
+        .flat_map(|server| ["+notcp", "+tcp"].map(|transport| format!("@{server} {transport}")))
+        .collect()
 }
 
 /// A name server on the host, with its count of UDP queries. The first label selects the response: `none` is NXDOMAIN,
@@ -90,8 +92,8 @@ impl Upstream {
             Some("none") => {
                 response.metadata.response_code = ResponseCode::NXDomain;
                 let zone = Name::from_ascii("example.").unwrap();
-                let data = SOA::new(zone.clone(), zone.clone(), 1, 1, 1, 1, 60);
-                response.add_authority(Record::from_rdata(zone, 60, RData::SOA(data)));
+                let soa = SOA::new(zone.clone(), zone.clone(), 1, 1, 1, 1, 60);
+                response.add_authority(Record::from_rdata(zone, 60, RData::SOA(soa)));
             }
             Some("old") if response.edns.is_some() => {
                 (response.metadata.response_code, response.edns) = (ResponseCode::FormErr, None);
@@ -117,17 +119,17 @@ fn endpoint_names_resolve_only_within_their_network() {
     let bed = start();
     let [ipv4, ipv6] = Family::BOTH.map(|family| bed.address("b", family).to_string());
     for options in resolver_options(&bed) {
-        let ask = |what: &str| dig(&bed, "a", &format!("+short {options} {what}"));
+        let ask = |question: &str| dig(&bed, "a", &format!("+short {options} {question}"));
         assert_eq!(ask("DB"), [&*ipv4], "{options}");
         assert_eq!(ask("b.web AAAA"), [&*ipv6], "{options}");
         assert_eq!(ask(&format!("-x {ipv6}")), ["b.web."], "{options}");
-        let full = dig(&bed, "a", &format!("{options} b MX"));
-        assert!(full.iter().any(|line| line.contains("status: NOERROR")), "{full:?}");
-        assert!(full.iter().any(|line| line.contains("SOA")), "{full:?}");
+        let lines = dig(&bed, "a", &format!("{options} b MX"));
+        assert!(lines.iter().any(|line| line.contains("status: NOERROR")), "{lines:?}");
+        assert!(lines.iter().any(|line| line.contains("SOA")), "{lines:?}");
     }
     // The other network is internal, so it neither has this name nor forwards the query.
-    let full = dig(&bed, "c", "@127.0.0.11 db");
-    assert!(full.iter().any(|line| line.contains("status: NXDOMAIN")), "{full:?}");
+    let lines = dig(&bed, "c", "@127.0.0.11 db");
+    assert!(lines.iter().any(|line| line.contains("status: NXDOMAIN")), "{lines:?}");
     assert_eq!(dig(&bed, "c", "+short @127.0.0.11 c").len(), 1);
 
     let dns = bed.show("dns");
@@ -141,17 +143,14 @@ fn other_names_are_forwarded_to_upstreams_and_cached() {
     let bed = start();
     let upstream = Upstream::start(&bed);
     for options in resolver_options(&bed) {
-        let ask = |what: &str| dig(&bed, "a", &format!("+short {options} {what}"));
+        let ask = |question: &str| dig(&bed, "a", &format!("+short {options} {question}"));
         assert_eq!(ask("www.example"), ["192.0.2.80"], "{options}");
         assert_eq!(ask("long.example TXT").len(), 67, "{options}");
-        let full = dig(&bed, "a", &format!("{options} none.example"));
-        assert!(full.iter().any(|line| line.contains("status: NXDOMAIN")), "{full:?}");
+        let lines = dig(&bed, "a", &format!("{options} none.example"));
+        assert!(lines.iter().any(|line| line.contains("status: NXDOMAIN")), "{lines:?}");
     }
-    assert_eq!(
-        upstream.0.load(Ordering::Relaxed),
-        3,
-        "repeated queries are answered from the cache"
-    );
+    let upstream_queries = upstream.0.load(Ordering::Relaxed);
+    assert_eq!(upstream_queries, 3, "repeated queries are answered from the cache");
     assert_eq!(dig(&bed, "a", "+short @127.0.0.11 old.example"), ["192.0.2.80"]);
 }
 
@@ -165,9 +164,9 @@ fn half_closed_connections_are_answered() {
         let mut stream = echo::connect(bed.netns("a"), (&server, 53)).unwrap();
         stream.write_all(&request).unwrap();
         stream.shutdown(Shutdown::Write).unwrap();
-        let (mut printed, started) = (Vec::new(), Instant::now());
-        stream.read_to_end(&mut printed).unwrap();
-        let response = Message::from_vec(printed.get(2..).unwrap_or_default()).unwrap();
+        let (mut bytes, started) = (Vec::new(), Instant::now());
+        stream.read_to_end(&mut bytes).unwrap();
+        let response = Message::from_vec(bytes.get(2..).unwrap_or_default()).unwrap();
         assert_eq!(response.answers.len(), 1, "{server}: {response}");
         assert!(started.elapsed() < Duration::from_secs(5), "{server} closes the connection");
     }

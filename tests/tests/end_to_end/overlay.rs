@@ -87,10 +87,8 @@ fn assert_no_arp_or_nd_on_underlay(bed: &Testbed<Overlay>) {
     let inner: Vec<_> = frames.iter().filter_map(|frame| Tunnelled::parse(frame)).collect();
     assert!(inner.len() >= 6, "{} frames were captured", inner.len());
     for address in [0, 1].into_iter().flat_map(|member| bed.plan().addresses(member)) {
-        assert!(
-            !inner.iter().any(|frame| frame.asks_for(address)),
-            "ARP or ND for {address} crosses the underlay"
-        );
+        let has_request = inner.iter().any(|frame| frame.asks_for(address));
+        assert!(!has_request, "ARP or ND for {address} crosses the underlay");
     }
 }
 
@@ -102,8 +100,8 @@ fn full_mtu_pings_lost(bed: &Testbed<Overlay>, family: Family) -> u64 {
 
 /// The payload size of an echo request whose IP packet has `bytes` bytes.
 fn echo_payload(bytes: u32, family: Family) -> usize {
-    let headers = if family == Family::V4 { 20 + 8 } else { 40 + 8 };
-    usize::try_from(bytes - headers).unwrap()
+    let header_len = if family == Family::V4 { 20 + 8 } else { 40 + 8 };
+    usize::try_from(bytes - header_len).unwrap()
 }
 
 #[test]
@@ -139,10 +137,10 @@ fn check_mtu_limit(outer: Family, io: &str, mtu: u16) {
         let echo = |bytes| pair.client.ping(pair.address, 1, echo_payload(bytes, family));
         assert_eq!(echo(u32::from(mtu)).lost(), 0);
         assert_eq!(echo(u32::from(mtu) + 1).lost(), 1, "{family:?}: one byte too many passes");
-        let own = bed.plan().addresses(0)[usize::from(family == Family::V6)];
+        let source = bed.plan().addresses(0)[usize::from(family == Family::V6)];
         let frames = listener.frames().unwrap();
         let icmp_errors: Vec<_> =
-            frames.iter().filter_map(|frame| parse_too_big(frame, own)).collect();
+            frames.iter().filter_map(|frame| parse_too_big(frame, source)).collect();
         assert_eq!(icmp_errors, [(mtu, pair.address)], "{family:?}");
         assert_eq!(echo(u32::from(mtu) + 1).lost(), 0, "{family:?}: fragments pass");
     }
@@ -168,33 +166,33 @@ fn vlan_tags_count_towards_the_overlay_mtu() {
                 let rest = frame.split_off(12);
                 raw::tagged(&frame, &[(raw::CUSTOMER, 67)], &rest)
             };
-            let (fits, exceeds) = (tagged(tagged_mtu), tagged(tagged_mtu + 1));
-            sender.send(&exceeds, Offload::PLAIN);
+            let (max_frame, oversized) = (tagged(tagged_mtu), tagged(tagged_mtu + 1));
+            sender.send(&oversized, Offload::PLAIN);
             let icmp_errors = |frames: &[raw::Frame]| {
                 frames.iter().find_map(|(frame, _)| parse_too_big(frame, from.1))
             };
             let replies = sender.receive_until(&[], |frames| icmp_errors(frames).is_some());
             assert_eq!(icmp_errors(&replies), Some((tagged_mtu, to.1)), "{io} over {outer:?}");
-            sender.send(&fits, Offload::PLAIN);
-            let received =
-                receiver.receive_until(&from.0.0, |frames| frames.iter().any(|(f, _)| *f == fits));
-            assert!(received.iter().any(|(frame, _)| *frame == fits), "{io} over {outer:?}");
+            sender.send(&max_frame, Offload::PLAIN);
+            let received = receiver
+                .receive_until(&from.0.0, |frames| frames.iter().any(|(f, _)| *f == max_frame));
+            assert!(received.iter().any(|(frame, _)| *frame == max_frame), "{io} over {outer:?}");
             assert!(
-                !received.iter().any(|(frame, _)| frame.len() == exceeds.len()),
+                !received.iter().any(|(frame, _)| frame.len() == oversized.len()),
                 "the oversized frame passes"
             );
         }
     }
 }
 
-/// The MTU in an ICMP error to `own`, and the destination of the quoted packet.
-fn parse_too_big(frame: &[u8], own: IpAddr) -> Option<(u16, IpAddr)> {
+/// The MTU in an ICMP error to `source`, and the destination of the quoted packet.
+fn parse_too_big(frame: &[u8], source: IpAddr) -> Option<(u16, IpAddr)> {
     let packet = SlicedPacket::from_ethernet(frame).ok()?;
-    let quoted = |payload: &[u8]| match own {
+    let quoted = |payload: &[u8]| match source {
         IpAddr::V4(_) => IpAddr::from(<[u8; 4]>::try_from(&payload[16..20]).unwrap()),
         IpAddr::V6(_) => IpAddr::from(<[u8; 16]>::try_from(&payload[24..40]).unwrap()),
     };
-    let to = match packet.net? {
+    let destination = match packet.net? {
         NetSlice::Ipv4(ipv4) => IpAddr::from(ipv4.header().destination_addr()),
         NetSlice::Ipv6(ipv6) => IpAddr::from(ipv6.header().destination_addr()),
         NetSlice::Arp(_) => return None,
@@ -212,7 +210,7 @@ fn parse_too_big(frame: &[u8], own: IpAddr) -> Option<(u16, IpAddr)> {
         },
         _ => return None,
     };
-    (to == own).then(|| (mtu, quoted(payload)))
+    (destination == source).then(|| (mtu, quoted(payload)))
 }
 
 #[test]
@@ -226,7 +224,7 @@ fn forged_vxlan_packets_are_dropped_over_ipv6() {
 }
 
 /// The payload that identifies forged packets.
-const MARK: &[u8] = b"forged, or as good as that";
+const MARKER: &[u8] = b"forged, or as good as that";
 
 fn check_forged_packets(outer: Family, unknown_peer: IpAddr) {
     let underlay = Underlay { family: outer, ..Underlay::default() };
@@ -250,22 +248,22 @@ fn check_forged_packets(outer: Family, unknown_peer: IpAddr) {
     let (vni, mac) = (VNI.to_u32(), plan.mac(1));
     let unknown_mac = MacAddr([2, 0x42, 10, 200, 1, 77]);
     let duplicate_owner = |mac: MacAddr| {
-        let shown = bed.on(0).show("duplicates");
-        let mut rows = shown["duplicates"].as_array().unwrap().iter();
+        let report = bed.on(0).show("duplicates");
+        let mut rows = report["duplicates"].as_array().unwrap().iter();
         let row = rows.find(|row| row["mac"] == mac.to_string())?;
         assert_eq!((&row["network"], &row["state"]), (&"web".into(), &"misplaced".into()));
         assert_eq!(row["seen_at"], plan.host_name(1));
         Some(row["belongs"].clone())
     };
     for family in [0, 1] {
-        let of = |member: usize| (plan.mac(member), plan.addresses(member)[family]);
-        let good = datagram(of(1), of(0));
+        let endpoint = |member: usize| (plan.mac(member), plan.addresses(member)[family]);
+        let valid_frame = datagram(endpoint(1), endpoint(0));
         let forged: [(&UdpSocket, u32, Vec<u8>, &str); 5] = [
-            (&unknown_peer, vni, good.clone(), "unknown_peer"),
-            (&peer, vni + 1, good.clone(), "unknown_vni"),
-            (&peer, vni, datagram((unknown_mac, of(1).1), of(0)), "spoofed_remote"),
-            (&peer, vni, datagram((plan.mac(0), of(1).1), of(0)), "spoofed_remote"),
-            (&peer, vni, datagram((mac, plan.addresses(9)[family]), of(0)), "spoofed_remote"),
+            (&unknown_peer, vni, valid_frame.clone(), "unknown_peer"),
+            (&peer, vni + 1, valid_frame.clone(), "unknown_vni"),
+            (&peer, vni, datagram((unknown_mac, endpoint(1).1), endpoint(0)), "spoofed_remote"),
+            (&peer, vni, datagram((plan.mac(0), endpoint(1).1), endpoint(0)), "spoofed_remote"),
+            (&peer, vni, datagram((mac, plan.addresses(9)[family]), endpoint(0)), "spoofed_remote"),
         ];
         for (case, (socket, vni, frame, reason)) in forged.into_iter().enumerate() {
             let before = bed.on(0).drops(reason);
@@ -275,12 +273,12 @@ fn check_forged_packets(outer: Family, unknown_peer: IpAddr) {
             });
             assert_eq!(count_marked(&capture), 0, "{reason}");
         }
-        for (mac, known) in [(unknown_mac, false), (plan.mac(0), true)] {
-            let belongs = eventually("the MAC is reported as misplaced", || duplicate_owner(mac));
-            assert_eq!(belongs.is_string(), known, "{mac} at {belongs}");
+        for (mac, is_known) in [(unknown_mac, false), (plan.mac(0), true)] {
+            let owner = eventually("the MAC is reported as misplaced", || duplicate_owner(mac));
+            assert_eq!(owner.is_string(), is_known, "{mac} at {owner}");
         }
         assert_eq!(duplicate_owner(mac), None, "the peer's own MAC is not reported");
-        send(&peer, vni, &good);
+        send(&peer, vni, &valid_frame);
         wait_until("the valid packet arrives", || count_marked(&capture) > 0);
     }
 }
@@ -288,13 +286,13 @@ fn check_forged_packets(outer: Family, unknown_peer: IpAddr) {
 /// A frame with a UDP datagram whose IP packet has `bytes` bytes.
 fn datagram_of(from: MacAndIp, to: MacAndIp, bytes: u16) -> Vec<u8> {
     let frame = datagram(from, to);
-    let headers = frame.len() - MARK.len() - 14;
-    raw::udp_frame(from, to, [67, 257], &vec![67; usize::from(bytes) - headers])
+    let header_len = frame.len() - MARKER.len() - 14;
+    raw::udp_frame(from, to, [67, 257], &vec![67; usize::from(bytes) - header_len])
 }
 
-/// A frame with a UDP datagram that carries [`MARK`].
+/// A frame with a UDP datagram that carries [`MARKER`].
 fn datagram(from: MacAndIp, to: MacAndIp) -> Vec<u8> {
-    raw::udp_frame(from, to, [67, 257], MARK)
+    raw::udp_frame(from, to, [67, 257], MARKER)
 }
 
 /// The number of marked datagrams since the last call. The container answers a delivered datagram
@@ -304,7 +302,8 @@ fn count_marked(capture: &Listener) -> usize {
         let transport = SlicedPacket::from_ethernet(frame).ok().and_then(|packet| packet.transport);
         matches!(transport, Some(TransportSlice::Udp(_)))
     };
-    capture.frames().unwrap().iter().filter(|frame| frame.ends_with(MARK) && is_udp(frame)).count()
+    let frames = capture.frames().unwrap();
+    frames.iter().filter(|frame| frame.ends_with(MARKER) && is_udp(frame)).count()
 }
 
 /// The path MTU drops during a TCP transfer. The transfer continues whether or not routers send ICMP errors, and `show
@@ -355,12 +354,12 @@ fn traffic_resumes_after_a_peer_restarts_with_af_xdp() {
 
 /// Traffic resumes after a peer restarts, even if its NIC then has another MAC address.
 fn check_host_restart(io: &str) {
-    for (end, has_new_mac) in [(Exit::Killed, false), (Exit::Stopped, false), (Exit::Killed, true)]
+    for (exit, has_new_mac) in [(Exit::Killed, false), (Exit::Stopped, false), (Exit::Killed, true)]
     {
         let mut bed = Testbed::start(overlay_pair(Family::V4, io));
         let flows = Family::BOTH
             .map(|family| Paced::start(&bed.pair(0, 1, family), Duration::from_millis(1)));
-        bed.stop(1, end);
+        bed.stop(1, exit);
         if has_new_mac {
             let mac = MacAddr([2, 0, 0, 0, 2, 67]);
             let host = bed.host(1);

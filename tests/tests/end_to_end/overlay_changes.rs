@@ -17,24 +17,24 @@ fn a_container_moves_from_host_to_host() {
         let underlay = Underlay { family: outer, ..Underlay::default() };
         let plan = (0..3).fold(Plan::new("", underlay), |plan, _| plan.host(HostKind::Heddle, 2));
         let mut bed = Testbed::start(plan);
-        let moving = 2;
+        let migrant = 2;
         for host in [2, 0] {
-            let others = [[0, 4], [4, 3], [3, 1]];
-            let flows = others.map(|pair| paced(&bed, pair, outer));
-            bed.relocate(moving, host);
+            let bystanders = [[0, 4], [4, 3], [3, 1]];
+            let flows = bystanders.map(|pair| paced(&bed, pair, outer));
+            bed.relocate(migrant, host);
             for from in [1, 3, 5] {
-                wait_for_replies(&bed, [from, moving]);
+                wait_for_replies(&bed, [from, migrant]);
             }
             for from in [0, 4] {
-                assert_eq!(lost(&bed, [from, moving]), 0, "from {from}");
+                assert_eq!(lost(&bed, [from, migrant]), 0, "from {from}");
             }
-            for (flow, pair) in flows.into_iter().zip(others) {
+            for (flow, pair) in flows.into_iter().zip(bystanders) {
                 assert_eq!(flow.stop().lost(), [0u64; 0], "{pair:?}");
             }
-            check_tcp(&bed, [0, moving]);
-            check_tcp(&bed, [moving, 4]);
+            check_tcp(&bed, [0, migrant]);
+            check_tcp(&bed, [migrant, 4]);
             for other in 0..3 {
-                assert_eq!(remote_host_of(&bed, other, moving), (other != host).then_some(host));
+                assert_eq!(remote_host_of(&bed, other, migrant), (other != host).then_some(host));
             }
         }
     }
@@ -63,7 +63,7 @@ fn traffic_follows_a_change_of_a_peers_underlay_address() {
                 neighbour.ping(address, 1, 0).received == 1
             });
         }
-        let unaffected = paced(&bed, [0, 2], Family::V4);
+        let other_flow = paced(&bed, [0, 2], Family::V4);
         plan.renumbered.insert(1, address);
         bed.reload(plan);
         let pairs = [[0, 1], [2, 1], [1, 0]];
@@ -71,7 +71,7 @@ fn traffic_follows_a_change_of_a_peers_underlay_address() {
         for pair in pairs {
             check_tcp(&bed, pair);
         }
-        assert_eq!(unaffected.stop().lost(), [0u64; 0], "{io} over {outer:?}");
+        assert_eq!(other_flow.stop().lost(), [0u64; 0], "{io} over {outer:?}");
         for host in [0, 2] {
             let peers = bed.on(host).show("peers");
             let peer = peers["peers"].as_array().unwrap().iter().find(|p| p["name"] == "host-2");
@@ -125,10 +125,10 @@ fn remote_host_of(bed: &Testbed<Overlay>, host: usize, member: usize) -> Option<
     let address = bed.plan().addresses(member)[0].to_string();
     let neighbors = bed.on(host).show("neighbors");
     let rows = neighbors["neighbors"].as_array().unwrap();
-    let found: Vec<_> = rows.iter().filter(|row| row["address"] == address).collect();
-    assert_eq!(found.len(), 1, "one entry per address: {neighbors:#}");
-    let peer = found[0]["port"].as_str().unwrap();
-    (found[0]["remote"] == true).then(|| {
+    let entries: Vec<_> = rows.iter().filter(|row| row["address"] == address).collect();
+    assert_eq!(entries.len(), 1, "one entry per address: {neighbors:#}");
+    let peer = entries[0]["port"].as_str().unwrap();
+    (entries[0]["remote"] == true).then(|| {
         let number = peer.strip_prefix("host-").expect("the name of a host");
         number.parse::<usize>().unwrap() - 1
     })

@@ -33,16 +33,13 @@ fn start(encryption: Option<Encryption>, network: &str) -> Testbed<Overlay> {
 
 /// Connects by TCP and UDP, and checks the address that the second host's container sees.
 #[track_caller]
-fn reach(client: &Netns, server: &str, seen: &str) -> TcpStream {
-    let expected = (1, seen.parse::<IpAddr>().unwrap());
+fn reach(client: &Netns, server: &str, source: &str) -> TcpStream {
+    let expected = (1, source.parse::<IpAddr>().unwrap());
     let mut stream = eventually(server, || connect(client, (server, PORT)).ok());
 
     assert_eq!(read_greeting(&mut stream), expected, "{server}");
-    assert_eq!(
-        udp_greeting(client, (server.parse::<IpAddr>().unwrap(), PORT)),
-        expected,
-        "{server}"
-    );
+    let server_ip: IpAddr = server.parse().unwrap();
+    assert_eq!(udp_greeting(client, (server_ip, PORT)), expected, "{server}");
     stream
 }
 
@@ -62,11 +59,12 @@ fn hosts_reach_containers_and_vips_on_any_host() {
             );
             (0..2).for_each(|host| bed.host(host).nft(&rules));
         }
-        let [ipv4, ipv6] = bed.plan().addresses(1).map(|one| one.to_string());
+        let [ipv4, ipv6] = bed.plan().addresses(1).map(|ip| ip.to_string());
         let rows = [(&*ipv4, GATEWAYS[0]), (&ipv6, GATEWAYS[1]), (VIP, GATEWAYS[0])];
         let mut streams = Vec::new();
-        for (number, (server, seen)) in [0, 1].into_iter().flat_map(|n| rows.map(|row| (n, row))) {
-            streams.push(reach(bed.host(number).netns(), server, seen));
+        for (number, (server, source)) in [0, 1].into_iter().flat_map(|n| rows.map(|row| (n, row)))
+        {
+            streams.push(reach(bed.host(number).netns(), server, source));
         }
         rows.iter().for_each(|(server, _)| bulk_echo(bed.host(0).netns(), (server, PORT)));
         for (server, payload) in [&ipv4, &ipv6].into_iter().flat_map(|to| [(to, 56), (to, 4000)]) {
@@ -106,11 +104,11 @@ fn dnat_to_a_container_on_another_host_keeps_the_clients_address() {
         for (version, (program, service)) in
             [("iptables", "10.96.0.10"), ("ip6tables", "fd00:96::10")].into_iter().enumerate()
         {
-            let (seen, to) = (client[version].to_string(), backend[version].to_string());
+            let (source, to) = (client[version].to_string(), backend[version].to_string());
             let rule = format!("-A PREROUTING -d {service} -j DNAT --to-destination {to}");
             bed.host(0).exec(&format!("{program} -w -t nat {rule}"));
             let netns = bed.container(0).netns();
-            let mut streams = [service, &to].map(|server| reach(netns, server, &seen));
+            let mut streams = [service, &to].map(|server| reach(netns, server, &source));
             bulk_echo(netns, (service, PORT));
             streams.iter_mut().for_each(round_trip);
         }

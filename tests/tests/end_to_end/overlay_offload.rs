@@ -10,23 +10,23 @@ use perf::lab::underlay::Underlay;
 use serde_json::{Value, json};
 use tests::{Exit, Family, Namespace, Overlay, Paced, TIMEOUT, Testbed, echo, wait_until};
 
-const ECHO: u16 = 7001;
+const ECHO_PORT: u16 = 7001;
 const EXCHANGES: u64 = 200;
 
-fn plan(family: Family, other: HostKind) -> Plan {
+fn plan(family: Family, peer: HostKind) -> Plan {
     let underlay = Underlay { family, ..Underlay::default() };
-    Plan { kind: Kind::VethByPacketSockets, ..Plan::pair("", underlay, [HostKind::Heddle, other]) }
+    Plan { kind: Kind::VethByPacketSockets, ..Plan::pair("", underlay, [HostKind::Heddle, peer]) }
 }
 
 fn start(plan: Plan) -> Testbed<Overlay> {
     let bed = Testbed::start(plan);
-    echo::serve(bed.container(1).netns(), ECHO, 0);
+    echo::serve(bed.container(1).netns(), ECHO_PORT, 0);
     bed
 }
 
 fn connect(bed: &Testbed<Overlay>, family: Family) -> TcpStream {
     let pair = bed.pair(0, 1, family);
-    echo::open(pair.client, (&pair.address.to_string(), ECHO))
+    echo::open(pair.client, (&pair.address.to_string(), ECHO_PORT))
 }
 
 /// The number of packets that the first host's workers handle during [`EXCHANGES`] round trips.
@@ -37,7 +37,7 @@ fn worker_packets(bed: &Testbed<Overlay>, stream: &mut TcpStream) -> u64 {
 }
 
 /// Opens a connection, and waits until the first host has offloaded both directions.
-fn offloaded(bed: &Testbed<Overlay>, family: Family) -> TcpStream {
+fn open_offloaded(bed: &Testbed<Overlay>, family: Family) -> TcpStream {
     let mut stream = connect(bed, family);
     wait_until("the connection is offloaded", || worker_packets(bed, &mut stream) < EXCHANGES / 4);
     stream
@@ -49,19 +49,19 @@ fn output(bed: &Testbed<Overlay>, arguments: &[&str]) -> String {
 
 #[test]
 fn offloaded_overlay_traffic_appears_in_peer_counters() {
-    for (outer, other) in [
+    for (outer, peer_kind) in [
         (Family::V4, HostKind::Heddle),
         (Family::V6, HostKind::Heddle),
         (Family::V4, HostKind::Kernel),
         (Family::V6, HostKind::Kernel),
     ] {
-        let bed = start(plan(outer, other));
+        let bed = start(plan(outer, peer_kind));
         for family in Family::BOTH {
-            let mut stream = offloaded(&bed, family);
-            let counted = || ["rx_packets", "tx_packets"].map(|key| bed.on(0).total("peers", key));
-            let before = counted();
+            let mut stream = open_offloaded(&bed, family);
+            let packets = || ["rx_packets", "tx_packets"].map(|key| bed.on(0).total("peers", key));
+            let before = packets();
             worker_packets(&bed, &mut stream);
-            assert!(counted().iter().zip(before).all(|(now, before)| now - before >= EXCHANGES));
+            assert!(packets().iter().zip(before).all(|(now, before)| now - before >= EXCHANGES));
             bed.transfer(family);
         }
         assert!(output(&bed, &["show", "flows"]).contains("host-2"));
@@ -73,7 +73,7 @@ struct Datagrams([UdpSocket; 2]);
 
 impl Datagrams {
     fn open(bed: &Testbed<Overlay>) -> Self {
-        let address = |member| (bed.plan().addresses(member)[0], ECHO);
+        let address = |member| (bed.plan().addresses(member)[0], ECHO_PORT);
         Self([0, 1].map(|member| {
             let socket = bed.container(member).bind_udp(address(member));
             socket.connect(address(1 - member)).unwrap();
@@ -81,19 +81,19 @@ impl Datagrams {
         }))
     }
 
-    fn arrives(&self, from: usize, within: Duration) -> bool {
+    fn arrives(&self, from: usize, timeout: Duration) -> bool {
         self.0[from].send(&[7; 100]).unwrap();
-        self.0[1 - from].set_read_timeout(Some(within)).unwrap();
+        self.0[1 - from].set_read_timeout(Some(timeout)).unwrap();
         self.0[1 - from].recv(&mut [0; 200]).is_ok_and(|length| length == 100)
     }
 
     /// Exchanges datagrams, and returns the VXLAN packets that the first host's firewall counted at output and input.
-    fn filtered(&self, bed: &Testbed<Overlay>) -> [u64; 2] {
+    fn firewall_counts(&self, bed: &Testbed<Overlay>) -> [u64; 2] {
         bed.host(0).exec("nft reset counters");
         assert!((0..EXCHANGES).all(|_| self.arrives(0, TIMEOUT) && self.arrives(1, TIMEOUT)));
         ["output", "input"].map(|hook| {
-            let listed = bed.host(0).sh(&format!("nft list counter ip own {hook}_vxlan"));
-            let mut words = listed.split_whitespace().skip_while(|word| *word != "packets");
+            let listing = bed.host(0).sh(&format!("nft list counter ip own {hook}_vxlan"));
+            let mut words = listing.split_whitespace().skip_while(|word| *word != "packets");
             words.nth(1).unwrap().parse().unwrap()
         })
     }
@@ -130,8 +130,8 @@ fn the_hosts_firewall_and_routes_apply_to_every_offloaded_packet() {
     ] {
         wait_until("the datagrams are offloaded", || {
             let before = bed.on(0).total("workers", "packets");
-            let seen = datagrams.filtered(&bed);
-            assert!(seen.iter().all(|seen| *seen >= EXCHANGES), "{seen:?}");
+            let counts = datagrams.firewall_counts(&bed);
+            assert!(counts.iter().all(|counts| *counts >= EXCHANGES), "{counts:?}");
             bed.on(0).total("workers", "packets") - before < EXCHANGES / 4
         });
         bed.host(0).sh(&change);
@@ -147,13 +147,13 @@ fn offload_misses_dropped_at_a_full_worker_queue_are_counted() {
     // This resolves the addresses, and leaves no flow for UDP.
     drop(connect(&bed, Family::V4));
     let pid = bed.switch(0).pid();
-    let to = (bed.plan().addresses(0)[0], ECHO);
+    let target = (bed.plan().addresses(0)[0], ECHO_PORT);
     let socket = bed.container(1).bind_udp("0.0.0.0:0");
     let before = bed.on(0).total("peers", "rx_packets");
     bed.host(0).sh(&format!(
         "kill -STOP {pid}; while grep -qv ') T ' /proc/{pid}/task/*/stat; do :; done"
     ));
-    let sent = (0..SENT).filter(|_| socket.send_to(b"x", to).is_ok()).count();
+    let sent = (0..SENT).filter(|_| socket.send_to(b"x", target).is_ok()).count();
     bed.host(0).sh(&format!("kill -CONT {pid}"));
     wait_until("every datagram is forwarded or counted", || {
         let (forwarded, lost) =
@@ -173,29 +173,30 @@ fn a_port_without_offload_receives_through_the_kernel_vxlan_device() {
             worker_packets(&bed, &mut connect(&bed, outer)) >= 2 * EXCHANGES
         });
         Family::BOTH.into_iter().for_each(|family| bed.transfer(family));
-        assert_eq!(["bad_offload", "too_big", "malformed"].map(|why| bed.on(0).drops(why)), [0; 3]);
+        let reasons = ["bad_offload", "too_big", "malformed"];
+        assert_eq!(reasons.map(|reason| bed.on(0).drops(reason)), [0; 3]);
     }
 }
 
 #[test]
 fn a_flow_between_hosts_loses_nothing_in_restarts() {
     let mut bed = start(plan(Family::V4, HostKind::Heddle));
-    let mut stream = offloaded(&bed, Family::V4);
+    let mut stream = open_offloaded(&bed, Family::V4);
     let pairs = [[0, 1], [1, 0]].map(|[from, to]| bed.pair(from, to, Family::V4));
     let flows = pairs.map(|pair| Paced::start(&pair, Duration::from_millis(1)));
     wait_until("the datagrams are offloaded", || {
-        let shown = bed.on(0).show("flows");
+        let report = bed.on(0).show("flows");
         let is_used = |flow: &&Value| flow["protocol"] == "udp" && flow["packets"] != 0;
-        shown["flows"].as_array().unwrap().iter().filter(is_used).count() == 2
+        report["flows"].as_array().unwrap().iter().filter(is_used).count() == 2
     });
-    for end in [Exit::Killed, Exit::Stopped] {
-        bed.stop(0, end);
+    for exit in [Exit::Killed, Exit::Stopped] {
+        bed.stop(0, exit);
         echo::round_trip(&mut stream);
         bed.launch(0);
     }
     assert_eq!(bed.upgrade(0)["anew"], json!([]));
     flows.into_iter().for_each(|flow| assert_eq!(flow.stop().lost(), [0; 0]));
-    offloaded(&bed, Family::V6);
+    open_offloaded(&bed, Family::V6);
 }
 
 #[test]
@@ -207,16 +208,16 @@ fn the_vxlan_port_moves_between_udp_sockets_and_the_kernel_device() {
     wait_until("the port is offloaded", || {
         bed.on(0).show("flows")["ports"].as_array().unwrap().len() >= 2
     });
-    let mut stream = offloaded(&bed, Family::V4);
+    let mut stream = open_offloaded(&bed, Family::V4);
     let doctor = output(&bed, &["doctor"]);
     assert!(doctor.contains("no conflict for VXLAN"), "{doctor}");
     bed.host(0).exec(&format!("ip -netns {} link delete vxlan-4789", bed.host(0).own_netns()));
     echo::round_trip(&mut stream);
-    offloaded(&bed, Family::V6);
-    let mut without = with_veths;
-    without.settings.host += "offload = \"off\"\n";
+    open_offloaded(&bed, Family::V6);
+    let mut no_offload = with_veths;
+    no_offload.settings.host += "offload = \"off\"\n";
     bed.stop(0, Exit::Killed);
-    bed.reload(without);
+    bed.reload(no_offload);
     bed.launch(0);
     assert!(worker_packets(&bed, &mut stream) >= 2 * EXCHANGES);
 }
@@ -236,7 +237,7 @@ fn an_encrypted_network_is_not_offloaded_while_a_cleartext_one_is() {
     let flow = Paced::start(&bed.open_pair(0, 1, Family::V4), Duration::from_millis(1));
     wait_until("the clear network is offloaded", || bed.on(0).total("flows", "packets") > 0);
     flow.stop();
-    let [own, other] = [0, 1].map(|member| bed.plan().addresses(member)[0]);
-    let explained = output(&bed, &["explain", "tcp", &own.to_string(), &format!("{other}:80")]);
-    assert!(explained.contains("offload  no: its network is encrypted"), "{explained}");
+    let [source, target] = [0, 1].map(|member| bed.plan().addresses(member)[0]);
+    let text = output(&bed, &["explain", "tcp", &source.to_string(), &format!("{target}:80")]);
+    assert!(text.contains("offload  no: its network is encrypted"), "{text}");
 }

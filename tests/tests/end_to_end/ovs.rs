@@ -9,14 +9,14 @@ use perf::lab::traffic::tcp::Direction;
 use tests::raw::{CUSTOMER, Raw, Tag, test_frame};
 use tests::{DEVICE, Family, Kind, NIC, Namespace, Plan, Testbed, assign, transfer, wait_for_tcp};
 
-const WIRE: &str = "wire0";
+const WIRE_DEVICE: &str = "wire0";
 
 /// VLANs in the order of the plan's networks, with heddle's container and Open vSwitch's.
 const VLANS: [(u16, &str, &str); 3] =
     [(1, "native", "peer1"), (10, "ten", "peer10"), (20, "twenty", "peer20")];
 
 /// The last address byte of the containers behind Open vSwitch.
-const PEER: u8 = 202;
+const PEER_BYTE: u8 = 202;
 
 #[test]
 fn vlans_interoperate_with_open_vswitch_over_af_packet() {
@@ -58,26 +58,24 @@ const BYTES: u64 = (512 << 10) + 67;
 fn start(plan: Plan) -> (Testbed, Ovs, Vec<Container>) {
     let mut bed = Testbed::prepare(plan);
     let outside = bed.add_namespace("outside");
-    bed.connect_nic(&outside, WIRE, 1500);
+    bed.connect_nic(&outside, WIRE_DEVICE, 1500);
     let ovs = Ovs::start(bed.lab(), &outside, &[]).unwrap();
-    ovs.plug(WIRE, &["vlan_mode=native-untagged", "tag=1", "trunks=10,20"]).unwrap();
-    let numbered = (1..).zip(VLANS);
-    let peers = numbered.map(|(network, (vid, _, name))| {
+    ovs.plug(WIRE_DEVICE, &["vlan_mode=native-untagged", "tag=1", "trunks=10,20"]).unwrap();
+    let networks = (1..).zip(VLANS);
+    let peers = networks.map(|(network, (vid, _, name))| {
         let peer = ovs.station(bed.lab(), &outside, name, &[&format!("tag={vid}")]).unwrap();
-        assign(&peer, DEVICE, &Family::BOTH.map(|f| Plan::address_of(network, PEER, f)));
+        assign(&peer, DEVICE, &Family::BOTH.map(|f| Plan::address_of(network, PEER_BYTE, f)));
         peer
     });
     let peers = peers.collect();
-    bed.launch();
-    bed.wait_for_parent();
-    bed.wait_until_running();
+    bed.launch_with_parent();
     (bed, ovs, peers)
 }
 
 /// A packet socket in each container, with the container's VLAN.
 fn sockets(bed: &Testbed, peers: &[Container]) -> Vec<(Raw, Option<u16>)> {
-    let sockets = VLANS.iter().zip(peers).flat_map(|((vid, inside, _), peer)| {
-        [bed.netns(inside), peer.netns()].map(|netns| (Raw::open(netns, DEVICE), Some(*vid)))
+    let sockets = VLANS.iter().zip(peers).flat_map(|((vid, port, _), peer)| {
+        [bed.netns(port), peer.netns()].map(|netns| (Raw::open(netns, DEVICE), Some(*vid)))
     });
     sockets.collect()
 }
@@ -96,20 +94,20 @@ fn check_floods(sockets: &mut [(Raw, Option<u16>)]) {
             }
         }
     }
-    for (at, (expected, (socket, _))) in expected.iter_mut().zip(sockets).enumerate() {
+    for (index, (expected, (socket, _))) in expected.iter_mut().zip(sockets).enumerate() {
         expected.sort();
-        assert!(socket.receive(&MAC_PREFIX, expected.len()) == *expected, "to {at}");
+        assert!(socket.receive(&MAC_PREFIX, expected.len()) == *expected, "to {index}");
     }
 }
 
 fn assert_no_more_frames(sockets: &mut [(Raw, Option<u16>)]) {
-    for (at, (socket, _)) in sockets.iter_mut().enumerate() {
-        assert_eq!(socket.take(&MAC_PREFIX), [], "to {at}");
+    for (index, (socket, _)) in sockets.iter_mut().enumerate() {
+        assert_eq!(socket.take(&MAC_PREFIX), [], "to {index}");
     }
 }
 
 fn is_in_vlan(socket: Option<u16>, vid: u16) -> bool {
-    socket.is_none_or(|of| of == vid)
+    socket.is_none_or(|vlan| vlan == vid)
 }
 
 /// The prefix of the source MACs of the flooded frames.
@@ -125,15 +123,15 @@ fn flood(sender: usize, vid: u16, to: Option<u16>) -> Vec<u8> {
 
 /// In each VLAN, checks ping and verified TCP in both directions between the containers of both switches.
 fn check_traffic(bed: &Testbed, peers: &[Container]) {
-    for (network, ((_, inside, _), peer)) in (1..).zip(VLANS.iter().zip(peers)) {
+    for (network, ((_, port, _), peer)) in (1..).zip(VLANS.iter().zip(peers)) {
         for family in Family::BOTH {
-            let outside = Plan::address_of(network, PEER, family);
-            let pair = Pair { client: bed.netns(inside), server: peer.netns(), address: outside };
+            let outside = Plan::address_of(network, PEER_BYTE, family);
+            let pair = Pair { client: bed.netns(port), server: peer.netns(), address: outside };
             wait_for_tcp(&pair);
             let trips = pair.client.ping(outside, 3, 1400);
-            assert_eq!(trips.lost(), 0, "{inside} to {outside}");
+            assert_eq!(trips.lost(), 0, "{port} to {outside}");
             for direction in [Direction::ClientSends, Direction::ServerSends] {
-                check_tcp(bed, inside, &pair, direction);
+                check_tcp(bed, port, &pair, direction);
             }
         }
     }
@@ -142,14 +140,14 @@ fn check_traffic(bed: &Testbed, peers: &[Container]) {
     }
 }
 
-fn check_tcp(bed: &Testbed, inside: &str, pair: &Pair<'_>, direction: Direction) {
-    let before = bed.device_counters(inside);
-    let done = transfer(pair, 1, BYTES, direction);
-    let counters = bed.device_counters(inside) - before;
+fn check_tcp(bed: &Testbed, port: &str, pair: &Pair<'_>, direction: Direction) {
+    let before = bed.device_counters(port);
+    let result = transfer(pair, 1, BYTES, direction);
+    let counters = bed.device_counters(port) - before;
     println!(
-        "figure: {inside} {direction:?}: {} bytes per packet sent, {} received, {} retransmissions",
+        "figure: {port} {direction:?}: {} bytes per packet sent, {} received, {} retransmissions",
         counters.tx_bytes / counters.tx_packets,
         counters.rx_bytes / counters.rx_packets,
-        done.retransmissions()
+        result.retransmissions()
     );
 }

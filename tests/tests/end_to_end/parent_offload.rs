@@ -14,7 +14,7 @@ use tests::{
 };
 
 const WIRE: &str = "wire0";
-const ECHO: u16 = 7001;
+const ECHO_PORT: u16 = 7001;
 const EXCHANGES: u64 = 200;
 
 /// The container `a` on the untagged LAN, and `b` in VLAN 10.
@@ -29,10 +29,8 @@ fn start() -> (Testbed, Container) {
     let outside = bed.add_namespace("outside");
     bed.connect_nic(&outside, WIRE, 1500);
     assign(&outside, WIRE, &Family::BOTH.map(|family| Plan::address_of(1, 100, family)));
-    echo::serve(outside.netns(), ECHO, 0);
-    bed.launch();
-    bed.wait_for_parent();
-    bed.wait_until_running();
+    echo::serve(outside.netns(), ECHO_PORT, 0);
+    bed.launch_with_parent();
     (bed, outside)
 }
 
@@ -44,9 +42,9 @@ fn worker_packets(bed: &Testbed, stream: &mut TcpStream) -> u64 {
 }
 
 /// Opens a connection from `a` to the LAN, and waits until both directions are offloaded.
-fn offloaded(bed: &Testbed, family: Family) -> TcpStream {
+fn open_offloaded(bed: &Testbed, family: Family) -> TcpStream {
     let server = Plan::address_of(1, 100, family).to_string();
-    let mut stream = echo::open(bed.netns("a"), (&server, ECHO));
+    let mut stream = echo::open(bed.netns("a"), (&server, ECHO_PORT));
     wait_until("the connection is offloaded", || worker_packets(bed, &mut stream) < EXCHANGES / 4);
     stream
 }
@@ -55,15 +53,15 @@ fn offloaded(bed: &Testbed, family: Family) -> TcpStream {
 fn the_kernel_forwards_to_and_from_the_lan_and_the_parent_is_restored() {
     let (mut bed, _outside) = start();
     for family in Family::BOTH {
-        let mut stream = offloaded(&bed, family);
+        let mut stream = open_offloaded(&bed, family);
         let before = bed.total("ports", "rx_packets");
         worker_packets(&bed, &mut stream);
         assert!(bed.total("ports", "rx_packets") - before >= 2 * EXCHANGES);
-        echo::bulk_echo(bed.netns("a"), (&Plan::address_of(1, 100, family).to_string(), ECHO));
+        echo::bulk_echo(bed.netns("a"), (&Plan::address_of(1, 100, family).to_string(), ECHO_PORT));
     }
     let state = |bed: &Testbed| {
-        let shown = bed.host().sh(&format!("ip link show {NIC}; tc qdisc show dev {NIC}"));
-        ["PROMISC", "clsact"].map(|word| shown.contains(word))
+        let text = bed.host().sh(&format!("ip link show {NIC}; tc qdisc show dev {NIC}"));
+        ["PROMISC", "clsact"].map(|word| text.contains(word))
     };
     assert_eq!(state(&bed), [true; 2]);
     bed.restart(Exit::Killed);
@@ -74,7 +72,7 @@ fn the_kernel_forwards_to_and_from_the_lan_and_the_parent_is_restored() {
 #[test]
 fn workers_take_over_when_the_tc_program_of_the_parent_is_removed() {
     let (bed, _outside) = start();
-    let mut stream = offloaded(&bed, Family::V4);
+    let mut stream = open_offloaded(&bed, Family::V4);
     bed.host().sh(&format!("tc qdisc delete dev {NIC} clsact"));
     assert!(worker_packets(&bed, &mut stream) >= EXCHANGES);
 }
@@ -82,27 +80,27 @@ fn workers_take_over_when_the_tc_program_of_the_parent_is_removed() {
 #[test]
 fn offloaded_lan_flows_survive_a_crash_and_an_upgrade() {
     let (mut bed, outside) = start();
-    let mut stream = offloaded(&bed, Family::V4);
+    let mut stream = open_offloaded(&bed, Family::V4);
     bed.stop(Exit::Killed);
     echo::round_trip(&mut stream);
     bed.launch();
     let address = bed.address("a", Family::V4);
     let pair = Pair { client: outside.netns(), server: bed.netns("a"), address };
-    offloaded(&bed, Family::V4);
+    open_offloaded(&bed, Family::V4);
     let flow = Paced::start(&pair, Duration::from_millis(2));
     wait_until("the flow is offloaded", || bed.show("flows").to_string().contains("udp"));
     bed.upgrade(&[]).unwrap();
     assert_eq!(flow.stop().lost(), [0; 0]);
-    offloaded(&bed, Family::V6);
+    open_offloaded(&bed, Family::V6);
 }
 
 #[test]
 fn offloaded_flows_pop_and_push_vlan_tags() {
     let (bed, outside) = start();
-    let (own, other) = (bed.link("b").unwrap().mac.0, [2, 0, 0, 0, 0, 0x67]);
+    let (endpoint_mac, lan_mac) = (bed.link("b").unwrap().mac.0, [2, 0, 0, 0, 0, 0x67]);
     let std::net::IpAddr::V4(address) = bed.address("b", Family::V4) else { panic!() };
     let frame = |is_inbound: bool, tags: &[Tag]| {
-        let mut ends = [(own, address.octets()), (other, [192, 0, 2, 67])];
+        let mut ends = [(endpoint_mac, address.octets()), (lan_mac, [192, 0, 2, 67])];
         ends.rotate_left(is_inbound.into());
         let ip = PacketBuilder::ethernet2(ends[0].0, ends[1].0).ipv4(ends[0].1, ends[1].1, 64);
         let mut frame = Vec::new();
@@ -112,7 +110,7 @@ fn offloaded_flows_pop_and_push_vlan_tags() {
     };
     let mut ends = [Raw::open(bed.netns("b"), DEVICE), Raw::open(outside.netns(), WIRE)];
     let mut check = |is_inbound: bool, sent: &[Tag], received: &[Tag]| {
-        let (from, source) = if is_inbound { (1, other) } else { (0, own) };
+        let (from, source) = if is_inbound { (1, lan_mac) } else { (0, endpoint_mac) };
         let (expected, before) = (frame(is_inbound, received), bed.total("flows", "packets"));
         wait_until("the flow is offloaded", || {
             ends[from].send(&frame(is_inbound, sent), Offload::PLAIN);
@@ -120,9 +118,9 @@ fn offloaded_flows_pop_and_push_vlan_tags() {
         });
         while !ends[1 - from].take(&source).is_empty() {}
         ends[from].send(&frame(is_inbound, sent), Offload::PLAIN);
-        let is_own = |(frame, _): &(Vec<u8>, _)| frame.windows(6).any(|part| part == b"padded");
-        let got = ends[1 - from].receive_until(&source, |all| all.iter().any(is_own));
-        assert_eq!(got.into_iter().rfind(is_own).map(|(frame, _)| frame), Some(expected));
+        let is_marked = |(frame, _): &(Vec<u8>, _)| frame.windows(6).any(|part| part == b"padded");
+        let frames = ends[1 - from].receive_until(&source, |queued| queued.iter().any(is_marked));
+        assert_eq!(frames.into_iter().rfind(is_marked).map(|(frame, _)| frame), Some(expected));
     };
     check(true, &[(CUSTOMER, 10)], &[]);
     check(true, &[(SERVICE, 0xe00a)], &[]);
@@ -138,7 +136,7 @@ fn macs_learned_on_a_parent_are_flushed_when_it_is_deleted() {
     let find = || Netlink::open().unwrap().link(WIRE).unwrap().unwrap().mac.to_string();
     let lan_mac = outside.netns().run(find).unwrap();
     let is_learned = || bed.show("fdb").to_string().contains(&lan_mac);
-    drop(offloaded(&bed, Family::V4));
+    drop(open_offloaded(&bed, Family::V4));
     assert!(is_learned());
     bed.host().sh(&format!("ip link delete {NIC}"));
     wait_until("the MAC is flushed", || !is_learned());

@@ -48,19 +48,19 @@ impl Generator {
         Self { bed, words }
     }
 
-    fn send(&self, more: &[&str]) -> Document {
-        document(&[&["gen", "--json"], &self.words.words()[..], more].concat())
+    fn send(&self, options: &[&str]) -> Document {
+        document(&[&["gen", "--json"], &self.words.words()[..], options].concat())
     }
 }
 
 #[test]
 fn the_generator_reports_received_and_lost_frames() {
     let generator = Generator::new(Kind::VethXdp);
-    for more in [
+    for options in [
         &["--rate", "20kpps", "--flows", "67"][..],
         &["--rate", "20kpps", "--engine", "af-packet", "--burst", "7"],
     ] {
-        let report = generator.send(more);
+        let report = generator.send(options);
         assert!(value(&report, "received") > 0.0, "{report}");
         for quantity in ["lost", "reordered", "duplicates", "corrupt"] {
             assert!(value(&report, quantity).abs() < 0.5, "{quantity}: {report}");
@@ -68,10 +68,8 @@ fn the_generator_reports_received_and_lost_frames() {
     }
     // Anti-spoofing drops frames with a forged source MAC, so the generator reports them as lost.
     let forged = generator.send(&["--rate", "1kpps", "--source-mac", "02:00:00:00:00:67"]);
-    assert!(
-        value(&forged, "received").abs() < 1e-9 && value(&forged, "lost") >= f64::from(FRAMES),
-        "{forged}"
-    );
+    assert!(value(&forged, "received").abs() < 1e-9, "{forged}");
+    assert!(value(&forged, "lost") >= f64::from(FRAMES), "{forged}");
     assert!(generator.bed.can_ping("b", "a", Family::V4), "the containers have their devices back");
 }
 
@@ -80,7 +78,7 @@ fn a_capture_is_replayed_with_its_original_timing() {
     let generator = Generator::new(Kind::Tap);
     let path = generator.bed.directory().join("frames.pcap");
     let [from, to] = ["a", "b"].map(|port| generator.bed.mac_and_ip(port, Family::V4));
-    write(&path, &udp_frame(from, to, [4097, 9], &[0x5a; 67]));
+    write_capture(&path, &udp_frame(from, to, [4097, 9], &[0x5a; 67]));
     for speed in [0.5, 1.0, 4.0] {
         let report =
             generator.send(&["--replay", path.to_str().unwrap(), "--speed", &speed.to_string()]);
@@ -90,7 +88,7 @@ fn a_capture_is_replayed_with_its_original_timing() {
 }
 
 /// Writes a capture with the same frame four times, 100 ms apart.
-fn write(path: &Path, frame: &[u8]) {
+fn write_capture(path: &Path, frame: &[u8]) {
     let clock = Arc::new(ReplayClock::default());
     let file = File::create(path).unwrap();
     let mut port = Box::new(Capture::new(PortId(0), file, Arc::clone(&clock)).unwrap());
@@ -106,8 +104,8 @@ fn write(path: &Path, frame: &[u8]) {
 #[test]
 fn the_throughput_search_runs_on_in_memory_ports() {
     let _lock = TestLock::acquire();
-    let found = document("search --engine memory --trial 20ms --sum 20ms --width 0.3 --json");
-    assert!(value(&found, "lower bound") > 0.0, "{found}");
+    let report = document("search --engine memory --trial 20ms --sum 20ms --width 0.3 --json");
+    assert!(value(&report, "lower bound") > 0.0, "{report}");
 }
 
 #[test]
@@ -116,11 +114,8 @@ fn compare_writes_a_report_with_all_available_baselines() {
     let directory = tempfile::tempdir().unwrap();
     let report_dir = directory.path().to_str().unwrap();
     let tables = "packets tcp services published egress parent hosts encrypted changes";
-    stdout_of(
-        Command::new(heddle())
-            .args(["perf", "compare", "--quick", "--report", report_dir])
-            .args(tables.words()),
-    );
+    let compare_args = ["perf", "compare", "--quick", "--report", report_dir];
+    stdout_of(Command::new(heddle()).args(compare_args).args(tables.words()));
     let report = Document::read(&directory.path().join("report.json")).unwrap();
     println!("figure: perf compare --quick without the pipeline takes {:.0} s", report.seconds);
     let subjects = |table: &str| {
@@ -141,11 +136,8 @@ fn compare_writes_a_report_with_all_available_baselines() {
     assert!(subjects("to the LAN").contains(&HEDDLE), "{report}");
     assert!(subjects("virtual IP").contains(&"nftables DNAT"), "{report}");
     for table in ["published port", "to the outside"] {
-        assert_eq!(
-            subjects(table),
-            ["Linux bridge, nftables", HEDDLE, "heddle, TAP ports"],
-            "{report}"
-        );
+        let expected_subjects = ["Linux bridge, nftables", HEDDLE, "heddle, TAP ports"];
+        assert_eq!(subjects(table), expected_subjects, "{report}");
     }
     assert!(report.figures.iter().all(|figure| !figure.values.is_empty()));
     let page = std::fs::read_to_string(directory.path().join("report.html")).unwrap();

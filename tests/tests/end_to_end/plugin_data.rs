@@ -14,8 +14,8 @@ fn put(host: &Machine, url: &str, value: &str) -> Output {
 /// Waits until a host lists exactly these keys, hosts and values.
 fn expect(host: &Machine, records: &[[&str; 3]]) {
     let record = |[key, host, value]: &[&str; 3]| serde_json::json!({ "key": key, "host": host, "value": value });
-    let listed = serde_json::json!({ "records": records.iter().map(record).collect::<Vec<_>>() });
-    host.retry(&format!("{CURL} {TABLE} | grep -xF '{listed}'"));
+    let expected = serde_json::json!({ "records": records.iter().map(record).collect::<Vec<_>>() });
+    host.retry(&format!("{CURL} {TABLE} | grep -xF '{expected}'"));
 }
 
 #[test]
@@ -40,8 +40,8 @@ fn records_reach_the_hosts_of_a_network_and_leave_with_their_owner() {
     ] {
         assert!(put(b, &url, value).status.success());
     }
-    let (own, other) = (["k", "host-a", "from a"], ["k", "host-b", "from b"]);
-    bed.hosts.iter().for_each(|host| expect(host, &[own, other]));
+    let (record_a, record_b) = (["k", "host-a", "from a"], ["k", "host-b", "from b"]);
+    bed.hosts.iter().for_each(|host| expect(host, &[record_a, record_b]));
     let wait_for_events =
         |count: usize| a.retry(&format!("wc -l < /var/log/watch | grep -x {count}"));
     wait_for_events(3);
@@ -52,20 +52,20 @@ fn records_reach_the_hosts_of_a_network_and_leave_with_their_owner() {
     b.start_heddle();
     wait_for_events(5);
     a.run(&format!("{CURL} -X DELETE {TABLE}/k && ! {CURL} -X DELETE {TABLE}/k"));
-    expect(b, &[other]);
+    expect(b, &[record_b]);
     wait_for_events(6);
     b.run("heddle cluster leave");
     wait_for_events(7);
     let events = a.run("sed 's/.*\"event\":\"\\([a-z]*\\)\".*/\\1/' /var/log/watch | xargs");
     assert_eq!(events, "put synced put delete put delete delete");
 
-    for (url, value, why) in [
+    for (url, value, reason) in [
         (format!("{TABLE}/k"), "v".repeat(1025), "at most 1024 bytes"),
         (format!("{TABLE}/k%20"), String::new(), "letters"),
         (format!("{}/k", TABLE.replace("web", "none")), String::new(), "not in a network"),
     ] {
-        let refused = put(a, &url, &value);
-        assert!(String::from_utf8_lossy(&refused.stdout).contains(why), "{refused:?}");
+        let output = put(a, &url, &value);
+        assert!(String::from_utf8_lossy(&output.stdout).contains(reason), "{output:?}");
     }
     assert!(put(a, &format!("{TABLE}/k"), "old").status.success());
     a.run("heddle network rm web && heddle network create web --driver overlay");

@@ -23,8 +23,8 @@ fn is_denied(bed: &Testbed, from: &str, to: (IpAddr, u16)) -> bool {
 
 /// The hit count of the rule with this text.
 fn hits(bed: &Testbed, rule: &str) -> u64 {
-    let found = bed.rows("rules").into_iter().find(|row| row["rule"] == rule);
-    found.expect(rule)["hits"].as_u64().unwrap()
+    let entry = bed.rows("rules").into_iter().find(|row| row["rule"] == rule);
+    entry.expect(rule)["hits"].as_u64().unwrap()
 }
 
 #[test]
@@ -39,35 +39,35 @@ fn acls_filter_new_connections_and_reevaluate_open_ones() {
     }
     for family in Family::BOTH {
         let [a, b] = ["a", "b"].map(|port| bed.address(port, family));
-        let (own_a, own_b) = (a.to_string(), b.to_string());
-        let mut open = connect(bed.netns("a"), (&own_b, 80)).unwrap();
-        assert_eq!(read_greeting(&mut open), (80, a));
+        let (ip_a, ip_b) = (a.to_string(), b.to_string());
+        let mut outbound = connect(bed.netns("a"), (&ip_b, 80)).unwrap();
+        assert_eq!(read_greeting(&mut outbound), (80, a));
         assert!(is_denied(&bed, "a", (b, 81)));
         assert!(is_denied(&bed, "b", (a, 81)), "no rule allows the connection");
-        let mut back = connect(bed.netns("b"), (&own_a, 80)).unwrap();
-        assert_eq!(read_greeting(&mut back), (80, b));
-        connect(bed.netns("probe"), (&own_b, 81)).expect("the ACL does not affect other ports");
+        let mut inbound = connect(bed.netns("b"), (&ip_a, 80)).unwrap();
+        assert_eq!(read_greeting(&mut inbound), (80, b));
+        connect(bed.netns("probe"), (&ip_b, 81)).expect("the ACL does not affect other ports");
     }
     assert!(hits(&bed, "deny tcp to b port 81") >= 2);
     assert_eq!(hits(&bed, "allow tcp from b port 80"), 2);
 
     // Open connections are evaluated again. `a` opened this one, and the new ACL still allows that.
     let b = bed.address("b", Family::V4).to_string();
-    let mut open = tests::echo::open(bed.netns("a"), (&b, 80));
+    let mut outbound = tests::echo::open(bed.netns("a"), (&b, 80));
     bed.reload(plan("acl = \"allow tcp to b port 80\""));
     let echo = |stream: &mut TcpStream| {
         use std::io::{Read, Write};
         stream.set_read_timeout(Some(DENY_TIMEOUT)).unwrap();
         stream.write_all(b"67").and_then(|()| stream.read_exact(&mut [0; 2])).is_ok()
     };
-    round_trip(&mut open);
+    round_trip(&mut outbound);
     bed.reload(plan("acl = []"));
-    wait_until("the rules are in force", || !echo(&mut open));
+    wait_until("the rules are in force", || !echo(&mut outbound));
     assert!(!bed.can_ping("a", "b", Family::V4));
     assert!(bed.can_ping("probe", "b", Family::V4));
     bed.reload(plan(""));
     // The kernel retransmits the dropped segments.
-    wait_until("the connection resumes", || echo(&mut open));
+    wait_until("the connection resumes", || echo(&mut outbound));
 }
 
 #[test]
@@ -92,16 +92,16 @@ fn mistyped_rules_are_refused_or_reported() {
 #[test]
 fn an_acl_change_under_load_takes_effect_atomically() {
     const ROUNDS: usize = 7;
-    let [allows, denies] = ["acl = \"allow any\"", "acl = [\"deny udp\", \"allow any\"]"];
-    let mut bed = Testbed::start(plan(allows));
+    let [allow_acl, deny_acl] = ["acl = \"allow any\"", "acl = [\"deny udp\", \"allow any\"]"];
+    let mut bed = Testbed::start(plan(allow_acl));
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
     let flow = Paced::start(&bed.pair("a", "b", Family::V4), Duration::from_micros(100));
     for _ in 0..ROUNDS {
         flow.wait_for_arrival();
         let before = bed.drops("denied");
-        bed.reload(plan(denies));
+        bed.reload(plan(deny_acl));
         wait_until("packets are denied", || bed.drops("denied") > before + 31);
-        bed.reload(plan(allows));
+        bed.reload(plan(allow_acl));
     }
     flow.wait_for_arrival();
     let lost = flow.stop().lost();
@@ -121,8 +121,8 @@ fn a_mirror_port_receives_truncated_copies_with_dscp_marks() {
     let [a, b] = ["a", "b"].map(|port| mac(&bed, port));
     // The probe also receives flooded frames, which are filtered out here.
     let echoes = |frames: &[Frame], from: [u8; 6]| -> Vec<Vec<u8>> {
-        let own = frames.iter().map(|(frame, _)| frame);
-        own.filter(|frame| frame[6..14] == [&from[..], &[8, 0]].concat()).cloned().collect()
+        let bytes = frames.iter().map(|(frame, _)| frame);
+        bytes.filter(|frame| frame[6..14] == [&from[..], &[8, 0]].concat()).cloned().collect()
     };
     let copies = probe
         .receive_until(&[2], |frames| [a, b].iter().all(|port| echoes(frames, *port).len() >= 3));
@@ -140,7 +140,7 @@ fn a_mirror_port_receives_truncated_copies_with_dscp_marks() {
     wait_until("mirroring stops", || {
         assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
         assert_eq!(bed.ping("b", "probe", Family::V4).lost(), 0);
-        let others = probe.receive_until(&b, |frames| !frames.is_empty());
-        others.iter().all(|(frame, _)| frame[..6] != a)
+        let received = probe.receive_until(&b, |frames| !frames.is_empty());
+        received.iter().all(|(frame, _)| frame[..6] != a)
     });
 }

@@ -47,26 +47,28 @@ fn threads_have_minimal_capabilities_and_seccomp_filters() {
     let mut bed = Testbed::start(Plan::pair(""));
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
     let threads = threads(bed.switch().pid());
-    let mut confined = Vec::new();
+    let mut confined_threads = Vec::new();
     for (name, status) in &threads {
         assert_eq!(field(status, "NoNewPrivs"), "1", "{name}");
         assert_eq!(capabilities(status, "CapBnd") & UNUSED_CAPS, 0, "{name}");
         if name == "firewall" {
             // It runs iptables, which would inherit a seccomp filter.
-            let all = ["CapEff", "CapPrm", "CapBnd", "CapInh"].map(|key| capabilities(status, key));
-            assert_eq!(all.map(|set| set & !FIREWALL_CAPS), [0; 4], "{name}: {all:x?}");
+            let sets =
+                ["CapEff", "CapPrm", "CapBnd", "CapInh"].map(|key| capabilities(status, key));
+            assert_eq!(sets.map(|set| set & !FIREWALL_CAPS), [0; 4], "{name}: {sets:x?}");
             continue;
         }
         let is_control = ["heddle", "porter", "netns"].contains(&&**name);
         assert_eq!(field(status, "Seccomp"), if is_control { "0" } else { "2" }, "{name}");
         if !is_control {
-            let all = ["CapEff", "CapPrm", "CapBnd", "CapInh"].map(|key| capabilities(status, key));
-            assert_eq!(all.map(|set| set & !CONFINED_CAPS), [0; 4], "{name}: {all:x?}");
-            confined.push(&**name);
+            let sets =
+                ["CapEff", "CapPrm", "CapBnd", "CapInh"].map(|key| capabilities(status, key));
+            assert_eq!(sets.map(|set| set & !CONFINED_CAPS), [0; 4], "{name}: {sets:x?}");
+            confined_threads.push(&**name);
         }
     }
     for name in ["worker-0", "host", "names", "keys", "cluster"] {
-        assert!(confined.contains(&name), "{name} is not among {confined:?}");
+        assert!(confined_threads.contains(&name), "{name} is not among {confined_threads:?}");
     }
 }
 
@@ -84,10 +86,10 @@ fn memory_is_locked_and_excluded_from_core_dumps() {
         kill_process(pid, Signal::ABORT).unwrap();
     };
     // A control: another program does dump core here.
-    let mut other = Command::new("sleep").arg("60").current_dir(bed.directory()).spawn();
-    let other = other.as_mut().unwrap();
-    abort(other.id());
-    assert!(other.wait().unwrap().core_dumped(), "there are no core dumps here at all");
+    let mut child = Command::new("sleep").arg("60").current_dir(bed.directory()).spawn();
+    let child = child.as_mut().unwrap();
+    abort(child.id());
+    assert!(child.wait().unwrap().core_dumped(), "there are no core dumps here at all");
     abort(pid);
     let status = eventually("heddle exits", || match bed.switch().check() {
         Err(Error::Ended { status, .. }) => Some(status),
@@ -105,13 +107,13 @@ fn viewers_have_read_only_api_access() {
         let mut command = bed.command_of(&program, words);
         command.uid(user).gid(user);
         let Output { status, stderr, .. } = command.output().unwrap();
-        let printed = String::from_utf8(stderr).unwrap();
-        if status.success() { Ok(()) } else { Err(printed) }
+        let error = String::from_utf8(stderr).unwrap();
+        if status.success() { Ok(()) } else { Err(error) }
     };
     for topic in ["ports", "networks", "counters", "keys", "connections"] {
         call(NOBODY, &format!("show {topic}")).unwrap();
     }
-    for refused in [
+    for arguments in [
         "network create x",
         "endpoint rm a",
         "trace --count 1",
@@ -120,18 +122,18 @@ fn viewers_have_read_only_api_access() {
         "stop",
         "cluster token",
     ] {
-        let printed = call(NOBODY, refused).unwrap_err();
-        assert!(printed.contains("requires root or the group heddle"), "{refused}: {printed}");
+        let error = call(NOBODY, arguments).unwrap_err();
+        assert!(error.contains("requires root or the group heddle"), "{arguments}: {error}");
     }
-    let printed = call(UNNAMED_USER, "show ports").unwrap_err();
-    assert!(printed.contains("Permission denied") && printed.contains("heddle-view"), "{printed}");
+    let error = call(UNNAMED_USER, "show ports").unwrap_err();
+    assert!(error.contains("Permission denied") && error.contains("heddle-view"), "{error}");
     // Root can connect however many connections viewers hold.
     let socket = bed.socket().to_owned();
     let hold = move || {
         set_thread_uid(Uid::from_raw(NOBODY)).unwrap();
         (0..257).map(|_| UnixStream::connect(&socket).unwrap()).collect::<Vec<_>>()
     };
-    let (_held, started) = (std::thread::spawn(hold).join().unwrap(), Instant::now());
+    let (_connections, started) = (std::thread::spawn(hold).join().unwrap(), Instant::now());
     bed.run("show ports");
     assert!(started.elapsed() < TIMEOUT);
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);

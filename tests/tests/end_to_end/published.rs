@@ -28,7 +28,7 @@ const HOST_MODE_PORT: u16 = 9090;
 /// A port that the default plan does not publish.
 const EXTRA_PORT: u16 = 9091;
 /// The index of the host that is only a client.
-const OUTSIDE: usize = 2;
+const OUTSIDE_HOST: usize = 2;
 /// The source address that backends see for a host's own programs.
 const GATEWAY: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 200, 1, 1));
 /// The interval between datagrams of the background flows.
@@ -75,29 +75,29 @@ fn a_published_port_answers_on_every_host_and_backends_see_the_client() {
 
 fn check_every_host(plan: &Plan) {
     let bed = Testbed::start(plan.clone());
-    let client = bed.host(OUTSIDE).reopen();
+    let client = bed.host(OUTSIDE_HOST).reopen();
     for member in [0, 1] {
         serve(bed.container(member).netns(), PORTS[1], member);
     }
-    let client_address = plan.host_address(OUTSIDE);
+    let client_address = plan.host_address(OUTSIDE_HOST);
     for host in [0, 1] {
         let ingress = plan.host_address(host).to_string();
         eventually("the published port responds", || connect(&client, (&ingress, PORTS[0])).ok());
-        let mut served = BTreeSet::new();
+        let mut backends = BTreeSet::new();
         for _ in 0..20 {
-            let (member, seen) = tcp_greeting(&client, (&ingress, PORTS[0]));
-            assert_eq!(seen, client_address, "the backend sees the client's address");
-            served.insert(member);
+            let (member, source) = tcp_greeting(&client, (&ingress, PORTS[0]));
+            assert_eq!(source, client_address, "the backend sees the client's address");
+            backends.insert(member);
         }
-        assert_eq!(served.len(), 2, "by host {host}");
+        assert_eq!(backends.len(), 2, "by host {host}");
 
         let ingress = SocketAddr::new(plan.host_address(host), PORTS[0]);
         assert_eq!(udp_greeting(&client, ingress).1, client_address);
         bulk_echo(&client, (&ingress.ip().to_string(), PORTS[0]));
     }
     let ingresses = [0, 1].map(|host| plan.host_address(host).to_string());
-    let refused = connect(&client, (&ingresses[0], HOST_MODE_PORT)).unwrap_err();
-    assert_eq!(refused.kind(), ErrorKind::ConnectionRefused, "the host's kernel sends the reset");
+    let error = connect(&client, (&ingresses[0], HOST_MODE_PORT)).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "the host's kernel sends the reset");
     assert_eq!(tcp_greeting(&client, (&ingresses[1], HOST_MODE_PORT)), (1, client_address));
     let bind = |port| bed.host(1).netns().run(|| TcpListener::bind(("::", port)));
     for port in [PORTS[0], HOST_MODE_PORT] {
@@ -122,12 +122,12 @@ fn switching_the_underlay_for_direct_return_loses_no_packet() {
 
 /// Connects until both backends have served a connection. Each must see the client as `source`.
 fn wait_for_both_backends(client: &Netns, server: (&str, u16), source: IpAddr) {
-    let mut served = BTreeSet::new();
+    let mut backends = BTreeSet::new();
     eventually("both backends respond", || {
-        let (backend, seen) = read_greeting(&mut connect(client, server).ok()?);
-        assert_eq!(seen, source);
-        served.insert(backend);
-        (served.len() == 2).then_some(())
+        let (backend, client_ip) = read_greeting(&mut connect(client, server).ok()?);
+        assert_eq!(client_ip, source);
+        backends.insert(backend);
+        (backends.len() == 2).then_some(())
     });
 }
 
@@ -140,7 +140,7 @@ fn check_publishing_under_load(plan: Plan) {
     let backend = format!("{{ address = \"{}\" }}", plan.addresses(0)[0]);
     let service = service("frontend", &[port], &[backend]);
     let mut bed = Testbed::start(plan.clone());
-    let client = bed.host(OUTSIDE).reopen();
+    let client = bed.host(OUTSIDE_HOST).reopen();
     serve(bed.container(0).netns(), PORTS[1], 0);
     let directions = [[0, 1], [1, 0]];
     if plan.encryption.is_some() {
@@ -184,7 +184,7 @@ fn published_ports_answer_while_direct_return_waits_for_af_xdp() {
     let backend = format!("{{ address = \"{}\" }}", plan.addresses(0)[0]);
     let mut bed = Testbed::start(plan.clone());
     let open = |host: usize| bed.host(host).reopen();
-    let [host, client] = [0, OUTSIDE].map(open);
+    let [host, client] = [0, OUTSIDE_HOST].map(open);
     serve(bed.container(0).netns(), PORTS[1], 0);
     let pins = Pins::open(MOUNT_POINT, "another").unwrap();
     let attach = || {
@@ -193,27 +193,27 @@ fn published_ports_answer_while_direct_return_waits_for_af_xdp() {
         program.attach(None).unwrap();
         program
     };
-    let other = host.run(attach).unwrap();
+    let other_program = host.run(attach).unwrap();
     bed.reconfigure(0, |text| text + &service("frontend", &[port], &[backend]));
-    let shown = bed.on(0).show("ports").to_string();
-    assert!(shown.contains("direct return unavailable: "), "{shown}");
+    let report = bed.on(0).show("ports").to_string();
+    assert!(report.contains("direct return unavailable: "), "{report}");
     assert_eq!(bed.pings_lost([1, 0], Family::V4, 56), 0);
     let ingress = plan.host_address(0).to_string();
-    let seen = || tcp_greeting(&client, (&ingress, PORTS[0])).1;
-    assert_eq!(seen(), plan.host_address(OUTSIDE), "through the kernel");
-    host.run(|| other.detach().unwrap()).unwrap();
+    let seen_source = || tcp_greeting(&client, (&ingress, PORTS[0])).1;
+    assert_eq!(seen_source(), plan.host_address(OUTSIDE_HOST), "through the kernel");
+    host.run(|| other_program.detach().unwrap()).unwrap();
     wait_until("AF_XDP is used", || {
         bed.on(0).show("ports").to_string().contains("required for direct return")
     });
-    assert_eq!(seen(), plan.host_address(OUTSIDE));
+    assert_eq!(seen_source(), plan.host_address(OUTSIDE_HOST));
     assert_eq!(bed.pings_lost([1, 0], Family::V4, 56), 0);
     pins.close().unwrap();
 }
 
 /// The second host's container, as a backend over the underlay's IP version.
 fn backend_of(plan: &Plan) -> String {
-    let at = plan.addresses(1)[usize::from(plan.underlay.family == Family::V6)];
-    format!("{{ address = \"{at}\" }}")
+    let address = plan.addresses(1)[usize::from(plan.underlay.family == Family::V6)];
+    format!("{{ address = \"{address}\" }}")
 }
 
 /// Two hosts and a client, with one service whose backend is on the second host, and one without backends.
@@ -235,33 +235,34 @@ fn routed_service_plan(underlay: Underlay) -> Plan {
 fn hops(client: &Netns, words: &[&str], ingress: IpAddr) -> Vec<String> {
     let mut command = Command::new("traceroute");
     command.args(["-n", "-q", "1", "-w", "3", "-m", "7"]).args(words).arg(ingress.to_string());
-    let printed = client.stdout(&mut command);
+    let output = client.stdout(&mut command);
     let hop = |line: &str| line.split_whitespace().nth(1).map(str::to_owned);
-    printed.lines().skip(1).filter_map(hop).collect()
+    output.lines().skip(1).filter_map(hop).collect()
 }
 
 /// The path to a backend on the other host crosses the client's router and the host's.
 #[test]
 fn traceroute_ends_at_the_service() {
     let routers = [["192.0.2.129", "198.51.100.1"], ["2001:db8:0:2::1", "2001:db8:0:ffff::1"]];
-    let cases = Family::BOTH.into_iter().zip(routers).flat_map(|one| PATHS.map(|path| (one, path)));
+    let cases =
+        Family::BOTH.into_iter().zip(routers).flat_map(|case| PATHS.map(|path| (case, path)));
     for ((family, routers), path) in cases {
         let mut plan =
             routed_service_plan(Underlay { family, routed: true, ..Underlay::default() });
         plan.settings.underlay = path.to_owned();
         let bed = Testbed::start(plan.clone());
-        let client = bed.host(OUTSIDE).reopen();
+        let client = bed.host(OUTSIDE_HOST).reopen();
         serve(bed.container(1).netns(), PORTS[1], 1);
         let ingress = plan.host_address(0);
         let text = ingress.to_string();
         eventually("the server responds", || connect(&client, (&text, PORTS[0])).ok());
-        let [published, nobody] = [PORTS[0], HOST_MODE_PORT].map(|port| port.to_string());
-        for by in ["-T", "-U"] {
-            for port in [&*published, &*nobody] {
-                let hops = hops(&client, &[by, "-p", port], ingress);
+        let [published, unserved] = [PORTS[0], HOST_MODE_PORT].map(|port| port.to_string());
+        for method in ["-T", "-U"] {
+            for port in [&*published, &*unserved] {
+                let hops = hops(&client, &[method, "-p", port], ingress);
                 // The host's kernel forwards, as it does to a Linux bridge.
                 let host = vec![&*text; if path.contains("direct_return") { 1 } else { 2 }];
-                assert_eq!(hops, [&routers[..], &host].concat(), "{by} to port {port}, {path}");
+                assert_eq!(hops, [&routers[..], &host].concat(), "{method} to port {port}, {path}");
             }
         }
     }
@@ -278,28 +279,25 @@ fn connection_errors(client: &Netns, ingress: SocketAddr) -> [Option<ErrorKind>;
 /// Covers a service without backends, and one whose backend was removed without the ingress host's knowledge.
 #[test]
 fn a_published_port_without_backends_refuses_connections() {
-    let refused = [Some(ErrorKind::ConnectionRefused); 2];
+    let refusals = [Some(ErrorKind::ConnectionRefused); 2];
     for family in Family::BOTH {
         let plan = routed_service_plan(Underlay { family, ..Underlay::default() });
         let backend = backend_of(&plan);
         let mut bed = Testbed::start(plan.clone());
-        let client = bed.host(OUTSIDE).reopen();
+        let client = bed.host(OUTSIDE_HOST).reopen();
         serve(bed.container(1).netns(), PORTS[1], 1);
         let [first, second] = [0, 1].map(|host| plan.host_address(host));
         for ingress in [first, second] {
             let text = ingress.to_string();
             eventually("the server responds", || connect(&client, (&text, PORTS[0])).ok());
-            assert_eq!(
-                connection_errors(&client, (ingress, HOST_MODE_PORT).into()),
-                refused,
-                "by {ingress}"
-            );
+            let connect_errors = connection_errors(&client, (ingress, HOST_MODE_PORT).into());
+            assert_eq!(connect_errors, refusals, "by {ingress}");
         }
         // The first host still lists the backend, which serves connections until it has drained.
         bed.reconfigure(1, |text| text.replace(&format!("{backend}]"), "]\ndrain = \"1s\""));
         for ingress in [first, second] {
             wait_until("the backend's host refuses", || {
-                connection_errors(&client, (ingress, PORTS[0]).into()) == refused
+                connection_errors(&client, (ingress, PORTS[0]).into()) == refusals
             });
         }
         let counters = bed.on(1).show("counters");
@@ -329,9 +327,9 @@ fn host_programs_reach_the_hosts_published_ports() {
     }
     // Publishing a port that another program has bound fails, and the error names the process.
     let _program = bed.host(0).listen(("0.0.0.0", EXTRA_PORT));
-    let printed =
+    let error =
         bed.on(0).error_of(&format!("service create late --network web --port {EXTRA_PORT}:80"));
-    assert!(printed.contains(&format!("(pid {})", std::process::id())), "{printed}");
+    assert!(error.contains(&format!("(pid {})", std::process::id())), "{error}");
 }
 
 #[test]
@@ -343,26 +341,27 @@ fn a_published_port_answers_over_both_ip_versions() {
     plan.settings.more += &service("both", &ports, &backends);
     let mut bed = Testbed::start(plan.clone());
     let second = |host: usize| format!("2001:db8:67::{}", host + 1);
-    for host in 0..=OUTSIDE {
+    for host in 0..=OUTSIDE_HOST {
         bed.host(host).exec(&format!("ip address add {}/64 dev underlay nodad", second(host)));
     }
     for host in [0, 1] {
         // Adds the IPv6 address to both the host's own entry and its peer's.
-        let both = |text: String| {
+        let add_ipv6 = |text: String| {
             [0, 1].into_iter().fold(text, |text, host| {
                 let (first, second) = (plan.host_address(host), second(host));
                 let list = format!("address = [\"{first}\", \"{second}\"]");
                 text.replace(&format!("address = \"{first}\""), &list)
             })
         };
-        bed.reconfigure(host, both);
+        bed.reconfigure(host, add_ipv6);
         serve(bed.container(host).netns(), PORTS[1], host);
     }
-    let client = bed.host(OUTSIDE).reopen();
+    let client = bed.host(OUTSIDE_HOST).reopen();
     for host in [0, 1] {
         let ingress = second(host);
         let program = bed.host(host).netns();
-        for (netns, client_address) in [(&client, second(OUTSIDE)), (program, ingress.clone())] {
+        for (netns, client_address) in [(&client, second(OUTSIDE_HOST)), (program, ingress.clone())]
+        {
             wait_for_both_backends(netns, (&ingress, EXTRA_PORT), client_address.parse().unwrap());
             bulk_echo(netns, (&ingress, EXTRA_PORT));
         }
@@ -381,10 +380,10 @@ fn an_ip_version_that_the_underlay_lacks_reaches_a_backend_on_another_host() {
     let bed = Testbed::start(plan);
     serve(bed.container(1).netns(), PORTS[1], 1);
     let [ingress, client_address] = ["2001:db8:67::1", "2001:db8:67::3"];
-    for (host, address) in [(0, ingress), (OUTSIDE, client_address)] {
+    for (host, address) in [(0, ingress), (OUTSIDE_HOST, client_address)] {
         bed.host(host).exec(&format!("ip address add {address}/64 dev underlay nodad"));
     }
-    let client = bed.host(OUTSIDE).netns();
+    let client = bed.host(OUTSIDE_HOST).netns();
     let mut stream =
         eventually("the server responds", || connect(client, (ingress, EXTRA_PORT)).ok());
     assert_eq!(read_greeting(&mut stream), (1, client_address.parse().unwrap()));
@@ -396,7 +395,7 @@ fn backends_without_a_default_route_answer_clients_outside() {
     let mut plan = plan();
     plan.settings.network = "internal = true\n".to_owned();
     let bed = Testbed::start(plan.clone());
-    let client = bed.host(OUTSIDE).reopen();
+    let client = bed.host(OUTSIDE_HOST).reopen();
     // It also works with strict reverse path filtering in the backends (RFC 3704, 2.2).
 
     for host in [0, 1] {
@@ -407,13 +406,16 @@ fn backends_without_a_default_route_answer_clients_outside() {
     for host in [0, 1] {
         let ingress = &*plan.host_address(host).to_string();
         let program = bed.host(host).netns();
-        for (netns, client_address) in [(&client, plan.host_address(OUTSIDE)), (program, GATEWAY)] {
+        for (netns, client_address) in
+            [(&client, plan.host_address(OUTSIDE_HOST)), (program, GATEWAY)]
+        {
             wait_for_both_backends(netns, (ingress, PORTS[0]), client_address);
         }
         // The backends still cannot open connections to the outside.
         let container = bed.container(host).netns();
-        let refused = connect(container, (&plan.host_address(OUTSIDE).to_string(), 9)).unwrap_err();
-        assert_eq!(refused.kind(), ErrorKind::NetworkUnreachable);
+        let error =
+            connect(container, (&plan.host_address(OUTSIDE_HOST).to_string(), 9)).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::NetworkUnreachable);
     }
 }
 
@@ -425,15 +427,15 @@ fn an_automatically_assigned_port_survives_a_restart() {
     let port = format!("{{ target = {}, published = \"auto\", mode = \"host\" }}", PORTS[1]);
     plan.settings.more += &service("chosen", &[port], &backends);
     let mut bed = Testbed::start(plan.clone());
-    let client = bed.host(OUTSIDE).reopen();
+    let client = bed.host(OUTSIDE_HOST).reopen();
     serve(bed.container(0).netns(), PORTS[1], 0);
     let ingress = plan.host_address(0);
     let address = |bed: &Testbed<Overlay>| {
-        let shown = bed.on(0).show("services");
-        let mut services = shown["services"].as_array().unwrap().iter();
-        let chosen = |one: &&Value| one["service"] == "chosen" && one["published"] == "host";
+        let report = bed.on(0).show("services");
+        let mut services = report["services"].as_array().unwrap().iter();
+        let is_chosen = |row: &&Value| row["service"] == "chosen" && row["published"] == "host";
         let address =
-            services.find(chosen).expect("the service is listed")["address"].as_str().unwrap();
+            services.find(is_chosen).expect("the service is listed")["address"].as_str().unwrap();
         address.parse::<SocketAddr>().unwrap()
     };
     let before = address(&bed);
@@ -442,7 +444,7 @@ fn an_automatically_assigned_port_survives_a_restart() {
         let server = (&*ingress.to_string(), before.port());
         eventually("the published port responds", || connect(&client, server).ok())
     };
-    assert_eq!(read_greeting(&mut reach()), (0, plan.host_address(OUTSIDE)));
+    assert_eq!(read_greeting(&mut reach()), (0, plan.host_address(OUTSIDE_HOST)));
     bed.restart(0, Exit::Killed);
     assert_eq!(address(&bed), before);
     assert_eq!(read_greeting(&mut reach()).0, 0);
@@ -461,10 +463,10 @@ fn direct_return_replies_bypass_the_ingress_host() {
     let mut plan = routed_service_plan(Underlay { routed: true, ..Underlay::default() });
     plan.settings.underlay = "direct_return = true\n".to_owned();
     let bed = Testbed::start(plan.clone());
-    let client = bed.host(OUTSIDE).reopen();
+    let client = bed.host(OUTSIDE_HOST).reopen();
     serve(bed.container(1).netns(), PORTS[1], 1);
     let ingress = &*plan.host_address(0).to_string();
-    let client_address = plan.host_address(OUTSIDE);
+    let client_address = plan.host_address(OUTSIDE_HOST);
     eventually("replies bypass the ingress host", || {
         assert_eq!(
             read_greeting(&mut connect(&client, (ingress, PORTS[0])).ok()?),
@@ -474,8 +476,8 @@ fn direct_return_replies_bypass_the_ingress_host() {
         bulk_echo(&client, (ingress, PORTS[0]));
         (tunnel_rx_bytes(&bed, 0) - before < 1 << 20).then_some(())
     });
-    let refused = connect(&client, (ingress, HOST_MODE_PORT)).unwrap_err();
-    assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
+    let error = connect(&client, (ingress, HOST_MODE_PORT)).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
 }
 
 /// The gateway's SNAT range is as large as a host's range of ephemeral ports.
@@ -487,7 +489,7 @@ fn a_masquerading_service_handles_thousands_of_connections() {
     let backend = format!("{{ address = \"{}\" }}", plan.addresses(0)[0]);
     plan.settings.more = service("frontend", &[port], &[backend]) + "masquerade = true\n";
     let bed = Testbed::start(plan.clone());
-    let client = bed.host(OUTSIDE).netns();
+    let client = bed.host(OUTSIDE_HOST).netns();
     let addresses = ["10.200.1.1".parse().unwrap(), plan.host_address(0)];
     exhaust_source_ports(client, bed.container(0).netns(), addresses);
 }
@@ -498,7 +500,7 @@ fn backends_of_a_masquerading_service_see_the_gateway_address() {
     plan.settings.network = "internal = true\n".to_owned();
     plan.settings.more = plan.settings.more.replace("\nports", "\nmasquerade = true\nports");
     let bed = Testbed::start(plan.clone());
-    let client = bed.host(OUTSIDE).reopen();
+    let client = bed.host(OUTSIDE_HOST).reopen();
     for host in [0, 1] {
         serve(bed.container(host).netns(), PORTS[1], host);
     }

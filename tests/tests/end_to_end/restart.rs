@@ -42,19 +42,16 @@ fn traffic_resumes_after_a_stop() {
 fn restarts_leak_no_devices_or_files() {
     let mut bed = Testbed::start(Plan::pair("").all_of(Kind::Tap));
     let before = devices_and_files(&bed);
-    for end in [Exit::Killed, Exit::Stopped] {
-        bed.restart(end);
+    for exit in [Exit::Killed, Exit::Stopped] {
+        bed.restart(exit);
         bed.wait_until_running();
-        assert_eq!(devices_and_files(&bed), before, "{end:?}");
+        assert_eq!(devices_and_files(&bed), before, "{exit:?}");
     }
     bed.stop(Exit::Killed);
-    let host = bed.host().netlink(Netlink::links).unwrap();
-    let left: Vec<&str> = host.iter().map(|link| &*link.name).collect();
-    assert_eq!(
-        left,
-        ["lo", "br-hd-web", "heddle-out"],
-        "the host's devices stay, as the containers' do"
-    );
+    let links = bed.host().netlink(Netlink::links).unwrap();
+    let names: Vec<&str> = links.iter().map(|link| &*link.name).collect();
+    let host_devices = ["lo", "br-hd-web", "heddle-out"];
+    assert_eq!(names, host_devices, "the host's devices stay, as the containers' do");
 }
 
 #[test]
@@ -125,27 +122,24 @@ fn a_device_name_conflict_is_logged() {
     });
     assert!(log.contains("waiting for its device"), "{log}");
     assert!(log.lines().any(|line| line.contains("port=\"b\"")), "{log}");
-    assert_eq!(
-        bed.link("b").unwrap().kind.as_deref(),
-        Some("veth"),
-        "the foreign device is unchanged"
-    );
+    let link_kind = bed.link("b").unwrap().kind;
+    assert_eq!(link_kind.as_deref(), Some("veth"), "the foreign device is unchanged");
 }
 
-fn tcp_survives(end: Exit, kind: Kind) {
+fn tcp_survives(exit: Exit, kind: Kind) {
     let mut bed = Testbed::start(Plan::pair("").all_of(kind));
     let before = ["a", "b"].map(|port| identity(&bed, port));
     let transfers = Family::BOTH.map(|family| Streams::start(&bed, family));
     for _ in 0..2 {
         transfers.iter().for_each(Streams::wait_for_each);
-        bed.restart(end);
+        bed.restart(exit);
         bed.wait_until_running();
     }
     transfers.iter().for_each(Streams::wait_for_each);
     for transfer in transfers {
         transfer.is_enough.store(true, Ordering::Relaxed);
-        let done = transfer.thread.join().unwrap();
-        assert_eq!(done.unwrap_or_else(|error| panic!("{kind:?}: {error}")).checksum_errors(), 0);
+        let result = transfer.thread.join().unwrap();
+        assert_eq!(result.unwrap_or_else(|error| panic!("{kind:?}: {error}")).checksum_errors(), 0);
     }
     assert_eq!(["a", "b"].map(|port| identity(&bed, port)), before, "{kind:?}");
 }
@@ -163,12 +157,12 @@ impl Streams {
         let received = Arc::<[AtomicU64; 3]>::default();
         let [client, server] = ["a", "b"].map(|port| bed.netns(port).reopen());
         let address = bed.address("b", family);
-        let (cancel, watched, stop) = (bed.cancel().clone(), received.clone(), is_enough.clone());
+        let (cancel, counters, stop) = (bed.cancel().clone(), received.clone(), is_enough.clone());
         let thread = thread::spawn(move || {
             let pair = Pair { client: &client, server: &server, address };
             let (amount, direction) = (Amount::Time(MAX_TRANSFER_TIME), Direction::ClientSends);
-            let plan = Bulk { streams: watched.len(), amount, direction, verify: Some(67) };
-            let record = |stream: usize, bytes| watched[stream].store(bytes, Ordering::Relaxed);
+            let plan = Bulk { streams: counters.len(), amount, direction, verify: Some(67) };
+            let record = |stream: usize, bytes| counters[stream].store(bytes, Ordering::Relaxed);
             // An outage of a second, and one retransmission that the other streams push out of a full
             // receive queue, silence a stream for over 3 s.
             let watch = Watch { is_enough: &stop, received: &record, stall: TIMEOUT };
@@ -189,16 +183,16 @@ impl Streams {
     }
 }
 
-fn traffic_resumes(end: Exit, kind: Kind) {
+fn traffic_resumes(exit: Exit, kind: Kind) {
     let mut bed = Testbed::start(Plan::pair("").all_of(kind));
     let flows = Family::BOTH
         .map(|family| Paced::start(&bed.pair("a", "b", family), Duration::from_millis(1)));
     for _ in 0..3 {
-        bed.stop(end);
+        bed.stop(exit);
         // Loss of carrier flushes the container's neighbour cache, which is the worst case for a start.
         wait_until("the devices lose their carrier", || {
-            let ready = |port: &&str| kind != Kind::Tap || !bed.link(port).unwrap().running;
-            ["a", "b"].iter().all(ready)
+            let is_ready = |port: &&str| kind != Kind::Tap || !bed.link(port).unwrap().running;
+            ["a", "b"].iter().all(is_ready)
         });
         bed.launch();
         for family in Family::BOTH {
@@ -228,11 +222,11 @@ fn identity(bed: &Testbed, port: &str) -> impl PartialEq + std::fmt::Debug + use
 
 /// The devices in all namespaces, and the files in the test's directory.
 fn devices_and_files(bed: &Testbed) -> BTreeSet<String> {
-    let mut found = BTreeSet::new();
+    let mut names = BTreeSet::new();
     let containers = [bed.host(), bed.container("a"), bed.container("b")];
     for container in containers {
         let links = container.netlink(Netlink::links).unwrap();
-        found.extend(links.iter().map(|link| format!("{}: {}", container.name(), link.name)));
+        names.extend(links.iter().map(|link| format!("{}: {}", container.name(), link.name)));
     }
     let mut directories = vec![bed.directory().to_owned()];
     while let Some(directory) = directories.pop() {
@@ -241,9 +235,9 @@ fn devices_and_files(bed: &Testbed) -> BTreeSet<String> {
             if path.is_dir() {
                 directories.push(path);
             } else if path.extension().is_none_or(|extension| extension != "pid") {
-                found.insert(path.display().to_string());
+                names.insert(path.display().to_string());
             }
         }
     }
-    found
+    names
 }

@@ -88,10 +88,10 @@ fn a_rolling_update_loses_no_connection() {
     let client = bed.netns("client");
     let mut backends: Vec<_> =
         (0..BACKENDS).map(|number| Backend::start(&bed, client, number)).collect();
-    let named = backends.iter().map(|backend| format!(" --backend {}", backend.name));
-    let named: String = named.collect();
+    let backend_flags = backends.iter().map(|backend| format!(" --backend {}", backend.name));
+    let backend_flags: String = backend_flags.collect();
     let [tcp, udp] = PORTS;
-    let words = format!("create front --network web --port {tcp} --port {udp}/udp{named}");
+    let words = format!("create front --network web --port {tcp} --port {udp}/udp{backend_flags}");
     let vips: Vec<IpAddr> = serde_json::from_value(service(&bed, &words)["vip"].clone()).unwrap();
     assert_eq!(vips.len(), 2);
 
@@ -102,15 +102,15 @@ fn a_rolling_update_loses_no_connection() {
         .into_iter()
         .zip(&vips)
         .map(|(family, vip)| {
-            let own = bed.address("client", family);
-            Clients::paced(client, own, SocketAddr::new(*vip, tcp), CLIENTS).unwrap()
+            let source = bed.address("client", family);
+            Clients::paced(client, source, SocketAddr::new(*vip, tcp), CLIENTS).unwrap()
         })
         .collect();
     let (started, mut flows) = (Instant::now(), Some(flows));
     for number in 0..BACKENDS {
-        let old = backends.remove(0);
+        let old_backend = backends.remove(0);
         service(&bed, "update front --drain 1h");
-        service(&bed, &format!("drain front {}", old.name));
+        service(&bed, &format!("drain front {}", old_backend.name));
         if number == last {
             // A UDP flow stays with its backend while that drains.
             for replies in flows.take().into_iter().flatten().map(stop_flow) {
@@ -120,25 +120,25 @@ fn a_rolling_update_loses_no_connection() {
         }
         service(&bed, "update front --drain 2s");
         wait_until("the backend is drained", || {
-            let shown = bed.show("services");
-            let mut all = shown["services"][0]["backends"].as_array().unwrap().iter();
-            all.any(|one| one["state"] == "drained")
+            let report = bed.show("services");
+            let mut rows = report["services"][0]["backends"].as_array().unwrap().iter();
+            rows.any(|row| row["state"] == "drained")
         });
-        service(&bed, &format!("update front --backend-rm {}", old.name));
-        old.remove(&bed);
-        let new = Backend::start(&bed, client, number + BACKENDS);
-        service(&bed, &format!("update front --backend-add {}", new.name));
-        backends.push(new);
+        service(&bed, &format!("update front --backend-rm {}", old_backend.name));
+        old_backend.remove(&bed);
+        let new_backend = Backend::start(&bed, client, number + BACKENDS);
+        service(&bed, &format!("update front --backend-add {}", new_backend.name));
+        backends.push(new_backend);
         for clients in &client_groups {
             wait_until("the new backend serves connections", || {
                 clients.outcome().served.contains_key(&backends[last].name)
             });
         }
     }
-    let took = started.elapsed().as_secs_f64();
+    let seconds = started.elapsed().as_secs_f64();
     for (vip, clients) in vips.iter().zip(&client_groups) {
         let outcome = clients.outcome();
-        println!("figure: {vip}: {} connections in {took:.1} s", outcome.sent());
+        println!("figure: {vip}: {} connections in {seconds:.1} s", outcome.sent());
         assert_eq!((outcome.failed, outcome.mistaken), (0, 0), "{outcome:?}");
         assert_eq!(outcome.served.len(), 2 * BACKENDS, "{outcome:?}");
     }

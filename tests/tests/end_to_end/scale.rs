@@ -20,8 +20,7 @@ const CHANGES: usize = 31;
 /// The interval between the datagrams of the background flow.
 const INTERVAL: Duration = Duration::from_micros(500);
 
-/// The underlay device.
-const WIRE: &str = "wire0";
+const UNDERLAY_DEVICE: &str = "wire0";
 const HOST_ADDRESS: &str = "172.31.0.1";
 /// The names and addresses of the containers of the background flow.
 const CONTAINERS: [(&str, &str); 2] = [("a", "10.255.0.2"), ("b", "10.255.0.3")];
@@ -30,15 +29,15 @@ const CONTAINERS: [(&str, &str); 2] = [("a", "10.255.0.2"), ("b", "10.255.0.3")]
 fn changes_with_thousands_of_remotes_lose_no_packet() {
     let (peers, remotes) =
         (env_number("HEDDLE_PEERS", PEERS), env_number("HEDDLE_REMOTES", REMOTES));
-    let large = LargeHost::start(peers, remotes);
-    let (api, changes) = (large.client(), env_number("HEDDLE_CHANGES", CHANGES));
-    let flow = Paced::start(&large.pair(), INTERVAL);
+    let host = LargeHost::start(peers, remotes);
+    let (api, changes) = (host.client(), env_number("HEDDLE_CHANGES", CHANGES));
+    let flow = Paced::start(&host.pair(), INTERVAL);
     for (what, times) in time_changes(&api, peers, changes) {
-        let [p50, p99, max] = [50, 99, 100].map(|part| times[(times.len() - 1) * part / 100]);
-        let of = times.len();
-        println!("figure: {what}: p50 {p50:.2?}, p99 {p99:.2?}, max {max:.2?} ({of})");
+        let [p50, p99, max] = [50, 99, 100].map(|percent| times[(times.len() - 1) * percent / 100]);
+        let count = times.len();
+        println!("figure: {what}: p50 {p50:.2?}, p99 {p99:.2?}, max {max:.2?} ({count})");
     }
-    let reload = large.reload_with_one_moved();
+    let reload = host.reload_with_one_moved();
     let arrivals = flow.stop();
     println!("figure: one remote moved by a reload of the whole file: {reload:.1?}");
     println!(
@@ -128,14 +127,14 @@ impl LargeHost {
         let text = configuration(lab, &containers, peers, remotes);
         let started = Instant::now();
         let switch = Switch::start(lab, host, &heddle(), &text).unwrap();
-        let start = started.elapsed();
+        let start_time = started.elapsed();
         for container in &containers[1..3] {
             container.wait_until_running("eth0", TIMEOUT, lab.cancel()).unwrap();
         }
         let memory = Memory::of(switch.pid());
         println!(
             "figure: {peers} peers and {remotes} remotes in {} KiB of configuration: ready after \
-             {start:.1?}, {} KiB of its own memory",
+             {start_time:.1?}, {} KiB of its own memory",
             text.len() >> 10,
             memory.anonymous >> 10
         );
@@ -152,37 +151,39 @@ impl LargeHost {
     }
 
     fn reload_with_one_moved(&self) -> Duration {
-        let moved =
+        let text =
             self.text.replacen("peer = \"host-0\"\naddress", "peer = \"host-1\"\naddress", 1);
-        self.switch.configure(&moved).unwrap();
+        self.switch.configure(&text).unwrap();
         let started = Instant::now();
-        let reloaded = self.client().request("POST", "/v1/reload", "").unwrap();
+        let reply = self.client().request("POST", "/v1/reload", "").unwrap();
         let time = started.elapsed();
-        assert!(reloaded["changed"].as_u64() >= Some(1), "{reloaded}");
+        assert!(reply["changed"].as_u64() >= Some(1), "{reply}");
         time
     }
 }
 
 /// Creates the underlay link, on which nothing replies.
 fn connect(host: &Container, outside: &Container) {
-    host.netlink(|netlink| netlink.add_veth(WIRE, WIRE, 1, Some(outside.netns()))).unwrap();
-    host.change_link(WIRE, |netlink, index| {
+    host.netlink(|netlink| {
+        netlink.add_veth(UNDERLAY_DEVICE, UNDERLAY_DEVICE, 1, Some(outside.netns()))
+    })
+    .unwrap();
+    host.change_link(UNDERLAY_DEVICE, |netlink, index| {
         netlink.set_up(index)?;
         netlink.add_address(index, (HOST_ADDRESS.parse().unwrap(), 12))
     });
-    outside.set_sysctl(&format!("ipv6/conf/{WIRE}/disable_ipv6"), "1");
-    outside.change_link(WIRE, Netlink::set_up);
+    outside.set_sysctl(&format!("ipv6/conf/{UNDERLAY_DEVICE}/disable_ipv6"), "1");
+    outside.change_link(UNDERLAY_DEVICE, Netlink::set_up);
 }
 
 fn configuration(lab: &Lab, containers: &[Container], peers: usize, remotes: usize) -> String {
-    let (directory, own) = (lab.directory().display(), containers[0].own_netns());
+    let (directory, private_netns) = (lab.directory().display(), containers[0].own_netns());
     let mut text = format!(
         "[host]\nname = \"host\"\nmemory = \"256MiB\"\nstate = \"{directory}/state\"\n\
-         api = \"{directory}/api.sock\"\nnetns = \"{own}\"\n\
-         [underlay]\ndevice = \"{WIRE}\"\naddress = \"{HOST_ADDRESS}\"\nio = \"udp\"\n\
+         api = \"{directory}/api.sock\"\nnetns = \"{private_netns}\"\n\
+         [underlay]\ndevice = \"{UNDERLAY_DEVICE}\"\naddress = \"{HOST_ADDRESS}\"\nio = \"udp\"\n\
          [[network]]\nname = \"web\"\ndriver = \"overlay\"\nsubnets = [\"10.0.0.0/8\"]\n"
     );
-    // Writing to a string can't fail.
     for (number, (name, address)) in (1..).zip(CONTAINERS) {
         let netns = containers[number].netns_name();
         let _ = write!(

@@ -48,8 +48,8 @@ fn peers_with_fingerprints_negotiate_keys() {
         let listener = Listener::open(bed.host(1).netns()).unwrap();
         exchange(&bed, 0);
         let frames = listener.frames().unwrap();
-        let clear = frames.iter().filter(|frame| Tunnelled::parse(frame).is_some()).count();
-        assert!(frames.len() > 5 && clear == 0, "{clear} of {} in clear", frames.len());
+        let clear_count = frames.iter().filter(|frame| Tunnelled::parse(frame).is_some()).count();
+        assert!(frames.len() > 5 && clear_count == 0, "{clear_count} of {} in clear", frames.len());
     }
 }
 
@@ -68,8 +68,8 @@ fn rekeying_loses_and_reorders_no_packet() {
         while epochs.len() <= seconds {
             assert!(Instant::now() < deadline, "{io}: only {epochs:?}");
             let sas = bed.on(0).rows("sas");
-            let sending = sas.iter().filter(|sa| sa["direction"] == "out");
-            epochs.extend(sending.filter_map(|sa| sa["spi"].as_str().map(ToOwned::to_owned)));
+            let outbound_sas = sas.iter().filter(|sa| sa["direction"] == "out");
+            epochs.extend(outbound_sas.filter_map(|sa| sa["spi"].as_str().map(ToOwned::to_owned)));
             std::thread::sleep(Duration::from_millis(200));
         }
         for flow in flows {
@@ -93,8 +93,8 @@ fn filtered_esp_falls_back_to_udp_encapsulation() {
     let mut bed = Testbed::start(plan);
     wait_for_keys(&bed);
     let in_udp = |bed: &Testbed<Overlay>| {
-        let out = bed.on(0).rows("sas").into_iter().find(|sa| sa["direction"] == "out");
-        out.and_then(|sa| sa["udp_encap"].as_bool())
+        let outbound_sa = bed.on(0).rows("sas").into_iter().find(|sa| sa["direction"] == "out");
+        outbound_sa.and_then(|sa| sa["udp_encap"].as_bool())
     };
     assert_eq!(in_udp(&bed), Some(false));
     let rules = "add table inet filter; add chain inet filter f { type filter hook forward priority 0; }; \
@@ -151,12 +151,12 @@ fn peers_behind_nat_are_identified_by_their_keys() {
     let underlay = Underlay { routed: true, ..Underlay::default() };
     let encryption = Some(Encryption::Agreed);
     let plan = Plan { encryption, underlay, ..overlay_pair(Family::V4, "udp") };
-    let first = plan.host_address(0);
+    let private_ip = plan.host_address(0);
     let mut bed = Testbed::start(plan);
-    let other = std::net::Ipv4Addr::from(NAT_ADDRESS);
+    let public_ip = std::net::Ipv4Addr::from(NAT_ADDRESS);
     let rules = format!(
         "add table ip nat; add chain ip nat p {{ type nat hook postrouting priority 100; }}; \
-         add rule ip nat p ip saddr {first} udp dport 4500 snat to {other}"
+         add rule ip nat p ip saddr {private_ip} udp dport 4500 snat to {public_ip}"
     );
     bed.wire().router(0).unwrap().nft(&rules);
     // NAT applies only to new conntrack entries, so the host restarts.
@@ -164,28 +164,28 @@ fn peers_behind_nat_are_identified_by_their_keys() {
     wait_for_keys(&bed);
     let listener = Listener::open(bed.host(1).netns()).unwrap();
     bed.transfer(Family::V4);
-    let translated =
+    let is_translated =
         |frame: &Vec<u8>| frame.get(26..30) == Some(&NAT_ADDRESS) && frame[36..38] == [0x11, 0x94];
-    let count = listener.frames().unwrap().iter().filter(|frame| translated(frame)).count();
+    let count = listener.frames().unwrap().iter().filter(|frame| is_translated(frame)).count();
     assert!(count > 5, "{count}");
 }
 
 #[test]
 fn encrypted_traffic_resumes_promptly_after_a_peer_restarts() {
     let mut bed = start_rotating(Family::V4, "udp", "12h");
-    for (host, end) in [(0, Exit::Killed), (1, Exit::Stopped)] {
+    for (host, exit) in [(0, Exit::Killed), (1, Exit::Stopped)] {
         let flow = Paced::start(&bed.pair(0, 1, Family::V4), Duration::from_millis(1));
-        bed.stop(host, end);
+        bed.stop(host, exit);
         let started = Instant::now();
         bed.launch(host);
-        let ready = started.elapsed();
+        let start_time = started.elapsed();
         wait_for_keys(&bed);
         bed.wait_for_ping([0, 1]);
-        let took = flow.stop().first_after(started + Duration::from_millis(5)).unwrap();
+        let outage = flow.stop().first_after(started + Duration::from_millis(5)).unwrap();
         println!(
-            "figure: host {host} {end:?}: ready after {ready:?}, encrypted traffic after {took:?}"
+            "figure: host {host} {exit:?}: ready after {start_time:?}, encrypted traffic after {outage:?}"
         );
-        assert!(took < Duration::from_secs(5), "{took:?}");
+        assert!(outage < Duration::from_secs(5), "{outage:?}");
         for host in [0, 1] {
             assert!(keys(&bed, host).0.is_some_and(|age| age < 10));
         }
@@ -198,11 +198,11 @@ fn sas_are_removed_with_the_peers_last_endpoint() {
     assert!(keys(&bed, 0).1 > 0);
     let plan = bed.plan().clone();
     bed.reload(Plan { places: vec![0, 0], ..plan });
-    let left = |bed: &Testbed<Overlay>| {
+    let key_state = |bed: &Testbed<Overlay>| {
         let keys = bed.on(0).show("keys");
         (keys["peers"].as_array().unwrap().len(), bed.on(0).show("sas")["sas"] == json!([]))
     };
-    wait_until("the keys and SAs are removed", || left(&bed) == (0, true));
+    wait_until("the keys and SAs are removed", || key_state(&bed) == (0, true));
 }
 
 /// Two hosts with an encrypted network and static keys.
@@ -264,8 +264,8 @@ fn exchange(bed: &Testbed<Overlay>, associations: usize) {
     for host in [0, 1] {
         let sas = bed.on(host).rows("sas");
         let packets = |direction: &str| -> u64 {
-            let own = sas.iter().filter(|sa| sa["direction"] == direction);
-            own.filter_map(|sa| sa["packets"].as_u64()).sum()
+            let matching = sas.iter().filter(|sa| sa["direction"] == direction);
+            matching.filter_map(|sa| sa["packets"].as_u64()).sum()
         };
         assert!(sas.len() >= associations && packets("in") > 67 && packets("out") > 67, "{sas:#?}");
     }
@@ -318,9 +318,9 @@ fn static_keys_use_port_4500_at_both_ends_and_tunnel_mode_lowers_the_mtu() {
         let tunnel = |text: String| text.replace("[[sa]]\n", "[[sa]]\nmode = \"tunnel\"\n");
         bed.configure(host, tunnel);
         bed.upgrade(host);
-        let shown = bed.on(host).show("networks");
-        let web = shown["networks"].as_array().unwrap().iter().find(|one| one["name"] == "web");
-        assert_eq!(web.unwrap()["mtu"], 1_388, "{shown}");
+        let report = bed.on(host).show("networks");
+        let web = report["networks"].as_array().unwrap().iter().find(|row| row["name"] == "web");
+        assert_eq!(web.unwrap()["mtu"], 1_388, "{report}");
     }
     let listener = Listener::open(bed.host(1).netns()).unwrap();
     assert_eq!(bed.pings_lost([0, 1], Family::V4, 1_360), 0);

@@ -25,17 +25,18 @@ pub(super) fn service(bed: &Testbed, words: &str) -> Value {
 }
 
 /// Creates the service with both backends, and returns its VIPs.
-fn create(bed: &Testbed, more: &str) -> Vec<IpAddr> {
+fn create(bed: &Testbed, options: &str) -> Vec<IpAddr> {
     let b = SocketAddr::new(bed.address("b", Family::V4), BACKENDS[1].1);
-    let words = format!("create frontend --network web --port 80 --backend a --backend {b}{more}");
-    let created = service(bed, &words);
-    serde_json::from_value(created["vip"].clone()).unwrap()
+    let words =
+        format!("create frontend --network web --port 80 --backend a --backend {b}{options}");
+    let object = service(bed, &words);
+    serde_json::from_value(object["vip"].clone()).unwrap()
 }
 
 /// The last message of a client, after which the server closes the connection.
-const BYE: [u8; 67] = [b'!'; 67];
+const LAST_MESSAGE: [u8; 67] = [b'!'; 67];
 
-/// Runs a server in a container until it is dropped. It sends its name, and then echoes up to [`BYE`].
+/// Runs a server in a container until it is dropped. It sends its name, and then echoes up to [`LAST_MESSAGE`].
 fn start_server(bed: &Testbed, (name, port): (&'static str, u16)) -> Repeater<()> {
     let listener = bed.netns(name).listen(("::", port));
     listener.set_nonblocking(true).unwrap();
@@ -48,8 +49,8 @@ fn start_server(bed: &Testbed, (name, port): (&'static str, u16)) -> Repeater<()
 fn greet(mut client: TcpStream, name: &str) -> io::Result<()> {
     client.set_nonblocking(false)?;
     client.write_all(name.as_bytes())?;
-    let mut bytes = [0; BYE.len()];
-    while bytes != BYE {
+    let mut bytes = [0; LAST_MESSAGE.len()];
+    while bytes != LAST_MESSAGE {
         client.read_exact(&mut bytes)?;
         client.write_all(&bytes)?;
     }
@@ -80,9 +81,9 @@ impl Requests {
         self.0.iter().map(|client| client.count(|other| *other == result)).sum()
     }
 
-    /// Waits until a backend has served `more` further requests.
-    fn wait(&self, backend: char, more: usize) {
-        let expected = self.count(Some(backend)) + more;
+    /// Waits until a backend has served `count` further requests.
+    fn wait(&self, backend: char, count: usize) {
+        let expected = self.count(Some(backend)) + count;
         wait_until("the backend serves requests", || self.count(Some(backend)) >= expected);
     }
 
@@ -96,17 +97,17 @@ impl Requests {
 
 /// Exchanges two messages. The backend closes first, so the client's port does not stay in TIME_WAIT.
 fn request((mut stream, name): (TcpStream, char)) -> io::Result<char> {
-    echo_once(&mut stream, [67; BYE.len()])?;
-    echo_once(&mut stream, BYE)?;
+    echo_once(&mut stream, [67; LAST_MESSAGE.len()])?;
+    echo_once(&mut stream, LAST_MESSAGE)?;
     if stream.read(&mut [0])? > 0 {
         return Err(ErrorKind::InvalidData.into());
     }
     Ok(name)
 }
 
-fn echo_once(stream: &mut TcpStream, message: [u8; BYE.len()]) -> io::Result<()> {
+fn echo_once(stream: &mut TcpStream, message: [u8; LAST_MESSAGE.len()]) -> io::Result<()> {
     stream.write_all(&message)?;
-    let mut reply = [0; BYE.len()];
+    let mut reply = [0; LAST_MESSAGE.len()];
     stream.read_exact(&mut reply)?;
     if reply == message { Ok(()) } else { Err(ErrorKind::InvalidData.into()) }
 }
@@ -127,16 +128,16 @@ fn draining_under_load_loses_no_request() {
     let (_, name) = connect(client, SocketAddr::new(vips[1], 80)).unwrap();
     assert_eq!(name, 'a');
 
-    let at = SocketAddr::new(vips[0], 80);
-    let requests = Requests::start(&bed, at);
-    let mut long = eventually("a connection to the first backend", || {
-        connect(client, at).ok().filter(|(_, name)| *name == 'a')
+    let address = SocketAddr::new(vips[0], 80);
+    let requests = Requests::start(&bed, address);
+    let mut long_lived = eventually("a connection to the first backend", || {
+        connect(client, address).ok().filter(|(_, name)| *name == 'a')
     });
     ['a', 'b'].into_iter().for_each(|backend| requests.wait(backend, 67));
     // The time is taken before the command, because the drain period starts before it returns.
     let started = Instant::now();
     service(&bed, "drain frontend a");
-    let mut is_alive = || echo_once(&mut long.0, [67; BYE.len()]).is_ok();
+    let mut is_alive = || echo_once(&mut long_lived.0, [67; LAST_MESSAGE.len()]).is_ok();
     assert!(is_alive(), "the draining backend keeps its connection");
     wait_until("new connections go to the second backend", || {
         let before = requests.count(Some('a'));
@@ -146,10 +147,8 @@ fn draining_under_load_loses_no_request() {
     if started.elapsed() < DRAIN_TIME / 2 {
         assert!(is_alive(), "the draining backend still has its connection");
         let backend_status = backend_status(&bed, 0);
-        assert_eq!(
-            (&backend_status["state"], &backend_status["connections"]),
-            (&json!("draining"), &json!(1))
-        );
+        assert_eq!(backend_status["state"], json!("draining"));
+        assert_eq!(backend_status["connections"], json!(1));
     }
     wait_until("the connection ends after the drain time", || !is_alive());
     assert!(started.elapsed() >= DRAIN_TIME, "only {:?}", started.elapsed());
@@ -211,22 +210,17 @@ fn a_service_is_restored_after_a_crash() {
     eventually("a second passes", || {
         backend_status(&bed, 0)["draining_for"].as_u64().filter(|seconds| *seconds > 0)
     });
-    for end in [Exit::Killed, Exit::Stopped] {
-        bed.restart(end);
+    for exit in [Exit::Killed, Exit::Stopped] {
+        bed.restart(exit);
         bed.wait_until_running();
         assert_eq!(service(&bed, "inspect frontend"), before);
-        assert!(
-            backend_status(&bed, 0)["draining_for"].as_u64().unwrap() > 0,
-            "the drain time survives the restart"
-        );
+        let drain_time = backend_status(&bed, 0)["draining_for"].as_u64().unwrap();
+        assert!(drain_time > 0, "the drain time survives the restart");
         let (_, name) = connect(bed.netns("client"), SocketAddr::new(vips[0], 80)).unwrap();
         assert_eq!(name, 'b');
     }
     service(&bed, "rm frontend");
-    let refused = connect(bed.netns("client"), SocketAddr::new(vips[0], 80)).unwrap_err();
-    assert_ne!(
-        refused.kind(),
-        ErrorKind::ConnectionRefused,
-        "the VIP is gone, so nothing sends a reset"
-    );
+    let error = connect(bed.netns("client"), SocketAddr::new(vips[0], 80)).unwrap_err();
+    let is_refused = error.kind() == ErrorKind::ConnectionRefused;
+    assert!(!is_refused, "the VIP is gone, so nothing sends a reset");
 }

@@ -11,9 +11,9 @@ use tests::echo::connect;
 use tests::{Namespace, Overlay, TIMEOUT, Testbed, eventually, overlay_hosts, wait_until};
 
 const VIPS: [&str; 2] = ["10.200.1.200", "fd00:200:1::200"];
-const PUBLISHED: u16 = 8080;
+const PUBLISHED_PORT: u16 = 8080;
 /// The host without heddle.
-const OUTSIDE: usize = 2;
+const OUTSIDE_HOST: usize = 2;
 
 /// A client and a backend on the first host, and a backend on the second.
 struct ServiceSetup {
@@ -39,9 +39,9 @@ impl ServiceSetup {
     fn connect(&self) -> Vec<(String, [TcpStream; 2])> {
         let inside = [(0, VIPS[0]), (0, VIPS[1]), (self.backend, VIPS[0])];
         let inside = inside.map(|(member, vip)| (self.bed.container(member), vip.to_owned(), 80));
-        let outside = self.bed.host(OUTSIDE);
+        let outside = self.bed.host(OUTSIDE_HOST);
         let outside =
-            [0, 1].map(|host| (outside, self.plan.host_address(host).to_string(), PUBLISHED));
+            [0, 1].map(|host| (outside, self.plan.host_address(host).to_string(), PUBLISHED_PORT));
         let open = |(number, (client, address, port)): (usize, (&Container, String, u16))| {
             let path = format!("path {number} to {address}, backend {}", self.backend);
             let client = eventually(&path, || connect(client.netns(), (&address, port)).ok());
@@ -55,8 +55,9 @@ impl ServiceSetup {
 
     /// Replaces the service's table by `text` in the configuration of both hosts.
     fn replace(&mut self, text: &str) {
-        let old = service(&backends(&self.plan, self.backend), self.settings);
-        (0..2).for_each(|host| self.bed.reconfigure(host, |all| all.replace(&old, text)));
+        let old_table = service(&backends(&self.plan, self.backend), self.settings);
+        (0..2)
+            .for_each(|host| self.bed.reconfigure(host, |config| config.replace(&old_table, text)));
     }
 }
 
@@ -67,7 +68,7 @@ fn backends(plan: &Plan, member: usize) -> String {
 fn service(backends: &str, settings: &str) -> String {
     format!(
         "\n[[service]]\nname = \"front\"\nnetwork = \"web\"\nvip = {VIPS:?}\n\
-         ports = [{{ target = 80, published = {PUBLISHED} }}]\nbackends = [{backends}]\n{settings}\n"
+         ports = [{{ target = 80, published = {PUBLISHED_PORT} }}]\nbackends = [{backends}]\n{settings}\n"
     )
 }
 
@@ -83,8 +84,8 @@ fn expect_resets(connections: Vec<(String, [TcpStream; 2])>) {
     for (path, ends) in connections {
         for (name, mut end) in ["client", "backend"].into_iter().zip(ends) {
             end.set_read_timeout(Some(TIMEOUT + Duration::from_secs(10))).unwrap();
-            let read = end.read(&mut [0]).map_err(|error| error.kind());
-            assert_eq!(read, Err(ErrorKind::ConnectionReset), "the {name} of {path}");
+            let result = end.read(&mut [0]).map_err(|error| error.kind());
+            assert_eq!(result, Err(ErrorKind::ConnectionReset), "the {name} of {path}");
         }
     }
 }
@@ -102,9 +103,9 @@ fn a_removed_backend_drains_and_then_both_ends_are_reset() {
             wait_until("the backend is draining", || state() == "draining");
         }
         connections.iter_mut().for_each(|(_, ends)| exchange(ends));
-        let refused = connect(setup.bed.container(0).netns(), (VIPS[0], 80)).unwrap_err();
+        let error = connect(setup.bed.container(0).netns(), (VIPS[0], 80)).unwrap_err();
         assert_eq!(
-            refused.kind(),
+            error.kind(),
             ErrorKind::ConnectionRefused,
             "a draining backend gets no new connection"
         );

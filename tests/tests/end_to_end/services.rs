@@ -51,24 +51,24 @@ fn a_vip_balances_across_hosts_and_preserves_the_client_address() {
     for member in [1, 2] {
         serve(bed.container(member).netns(), PORTS[1], member);
     }
-    for (vip, own) in VIPS.into_iter().zip(plan.addresses(0)) {
+    for (vip, client_ip) in VIPS.into_iter().zip(plan.addresses(0)) {
         let mut served = BTreeMap::new();
         for _ in 0..40 {
-            let (member, seen) = tcp_greeting(&client, (vip, PORTS[0]));
-            assert_eq!(seen, own, "the backend sees the client's address");
+            let (member, source) = tcp_greeting(&client, (vip, PORTS[0]));
+            assert_eq!(source, client_ip, "the backend sees the client's address");
             *served.entry(member).or_insert(0) += 1;
         }
         assert!(served.len() == 2 && served.values().all(|&times| times > 5), "{served:?}");
-        assert_eq!(udp_greeting(&client, (vip.parse::<IpAddr>().unwrap(), PORTS[0])).1, own);
+        assert_eq!(udp_greeting(&client, (vip.parse::<IpAddr>().unwrap(), PORTS[0])).1, client_ip);
         // A port that the service lacks is refused at once, and the VIP replies to ping.
-        let refused = connect(&client, (vip, 81)).unwrap_err();
-        assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
+        let error = connect(&client, (vip, 81)).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
         let echo = client.ping(vip.parse().unwrap(), 3, 56);
         assert_eq!(echo.lost(), 0);
     }
     VIPS.into_iter().for_each(|vip| bulk_echo(&client, (vip, PORTS[0])));
-    let shown = bed.on(0).show("services");
-    assert_eq!(shown["services"].as_array().unwrap().len(), 4, "{shown}");
+    let report = bed.on(0).show("services");
+    assert_eq!(report["services"].as_array().unwrap().len(), 4, "{report}");
 
     // With weight 0, the first backend gets no new connections and keeps its open ones.
     let mut streams: Vec<_> =
@@ -77,28 +77,29 @@ fn a_vip_balances_across_hosts_and_preserves_the_client_address() {
     assert!(served.contains(&1), "{served:?}");
     for host in [0, 1] {
         let text = service(&plan, [0, 1]);
-        let old = service(&plan, [1, 1]);
-        bed.reconfigure(host, |all| all.replace(&old, &text));
+        let old_table = service(&plan, [1, 1]);
+        bed.reconfigure(host, |config| config.replace(&old_table, &text));
     }
     wait_until("new connections go to the second backend", || {
-        let ten = (0..10).map(|_| tcp_greeting(&client, (VIPS[0], PORTS[0])).0);
-        ten.filter(|member| *member == 1).count() == 0
+        let backends = (0..10).map(|_| tcp_greeting(&client, (VIPS[0], PORTS[0])).0);
+        backends.filter(|member| *member == 1).count() == 0
     });
     streams.iter_mut().for_each(echo::round_trip);
-    let shown = bed.on(0).show("connections");
-    let open = |one: &&serde_json::Value| one["state"] == "open";
-    assert!(shown["connections"].as_array().unwrap().iter().filter(open).count() >= 10, "{shown}");
+    let report = bed.on(0).show("connections");
+    let is_open = |row: &&serde_json::Value| row["state"] == "open";
+    let open_count = report["connections"].as_array().unwrap().iter().filter(is_open).count();
+    assert!(open_count >= 10, "{report}");
 
     // The connections of a removed backend are reset once it has drained.
-    let removed = second_backend_only(&plan) + "drain = \"1s\"\n";
-    bed.reconfigure(0, |all| all.replace(&service(&plan, [1, 1]), &removed));
+    let new_table = second_backend_only(&plan) + "drain = \"1s\"\n";
+    bed.reconfigure(0, |config| config.replace(&service(&plan, [1, 1]), &new_table));
     for (stream, member) in streams.iter_mut().zip(served) {
-        let lost = eventually("the connection is reset or still served", || {
+        let is_reset = eventually("the connection is reset or still served", || {
             let sent = stream.write_all(b"still there?");
             let response = sent.and_then(|()| stream.read_exact(&mut [0; 12]));
             (response.is_err() || member == 2).then_some(response.is_err())
         });
-        assert_eq!(lost, member == 1);
+        assert_eq!(is_reset, member == 1);
     }
 }
 

@@ -11,15 +11,14 @@ use tests::{
     transfer, wait_for_tcp, wait_until,
 };
 
-/// The device of the outside namespace.
-const WIRE: &str = "wire0";
+const WIRE_DEVICE: &str = "wire0";
 
 /// The last address bytes of the host and of the outside namespace.
-const HOST: u8 = 201;
-const OUTSIDE: u8 = 202;
+const HOST_BYTE: u8 = 201;
+const OUTSIDE_BYTE: u8 = 202;
 /// Further addresses, whose neighbour entries the test flushes. A flush can lose a packet, so the session uses the
 /// other addresses.
-const RESOLVED: [u8; 2] = [203, 204];
+const FLUSHED_BYTES: [u8; 2] = [203, 204];
 
 #[test]
 fn the_host_keeps_its_connectivity_on_a_nic_shared_by_af_packet() {
@@ -33,11 +32,8 @@ fn the_host_keeps_its_connectivity_on_a_nic_shared_by_af_xdp() {
 
 #[test]
 fn auto_selects_af_packet_for_a_veth_parent() {
-    check_shared_nic(
-        Kind::default(),
-        "auto",
-        "af_packet (auto: only sockets receive GSO packets from a veth unsegmented)",
-    );
+    let io_mode = "af_packet (auto: only sockets receive GSO packets from a veth unsegmented)";
+    check_shared_nic(Kind::default(), "auto", io_mode);
 }
 
 /// The XDP program counts the frames that it redirects to heddle (`taken`) and those that it passes to the host.
@@ -53,14 +49,14 @@ fn xdp_counts_redirected_and_passed_frames() {
     let count = |to| {
         let before = taken_and_passed(&bed);
         assert_eq!(reach(to).lost(), 0, "{to}");
-        let now = taken_and_passed(&bed);
-        [now[0] - before[0], now[1] - before[1]]
+        let after = taken_and_passed(&bed);
+        [after[0] - before[0], after[1] - before[1]]
     };
     let inside = bed.address("a", Family::V4);
     wait_until("a first reply", || reach(inside).lost() == 0);
     // ARP adds a few frames to the counts.
     let trips = u64::from(TRIPS);
-    let [taken, passed] = count(address(Family::V4, HOST));
+    let [taken, passed] = count(address(Family::V4, HOST_BYTE));
     assert!(passed >= trips && taken < trips / 2, "the host's: {taken} taken, {passed} passed");
     let [taken, passed] = count(inside);
     assert!(taken >= trips && passed < trips / 2, "heddle's: {taken} taken, {passed} passed");
@@ -84,7 +80,7 @@ fn taken_and_passed(bed: &Testbed) -> [u64; 2] {
     ["taken", "passed"].map(|name| program[name].as_u64().unwrap_or_else(|| panic!("{counters:#}")))
 }
 
-fn check_shared_nic(kind: Kind, io: &str, shown: &str) {
+fn check_shared_nic(kind: Kind, io: &str, mode: &str) {
     let lan = |ports: &[&str]| {
         let settings = format!("parent = \"{NIC}\"\nio = \"{io}\"");
         ports
@@ -93,16 +89,17 @@ fn check_shared_nic(kind: Kind, io: &str, shown: &str) {
     };
     let mut bed = Testbed::prepare(lan(&["a", "b"]));
     let outside = connect_lan(&bed);
-    let session = Session::start(bed.host().netns(), outside.netns(), address(Family::V4, OUTSIDE));
+    let session =
+        Session::start(bed.host().netns(), outside.netns(), address(Family::V4, OUTSIDE_BYTE));
     let mut launch = || {
         bed.launch();
         eventually("the parent uses the expected I/O mode", || {
-            bed.port_of_kind("uplink")?.io.filter(|io| io == shown)
+            bed.port_of_kind("uplink")?.io.filter(|io| io == mode)
         });
         bed.wait_until_running();
     };
     // For offload the parent gets a `clsact` qdisc, and the kernel drops what it sends meanwhile.
-    if kind == Kind::VethPacket && shown.starts_with("af_packet") {
+    if kind == Kind::VethPacket && mode.starts_with("af_packet") {
         session.while_paused(launch);
     } else {
         launch();
@@ -129,13 +126,16 @@ fn check_shared_nic(kind: Kind, io: &str, shown: &str) {
 /// Connects the host to the outside namespace, and gives both ends addresses in the network's subnets.
 fn connect_lan(bed: &Testbed) -> Container {
     let outside = bed.add_namespace("outside");
-    bed.connect_nic(&outside, WIRE, 1500);
-    let ends = [(bed.host(), NIC, [HOST, RESOLVED[0]]), (&outside, WIRE, [OUTSIDE, RESOLVED[1]])];
+    bed.connect_nic(&outside, WIRE_DEVICE, 1500);
+    let ends = [
+        (bed.host(), NIC, [HOST_BYTE, FLUSHED_BYTES[0]]),
+        (&outside, WIRE_DEVICE, [OUTSIDE_BYTE, FLUSHED_BYTES[1]]),
+    ];
     for (container, device, numbers) in ends {
-        let both = numbers
+        let addresses = numbers
             .into_iter()
             .flat_map(|number| Family::BOTH.map(|family| address(family, number)));
-        assign(container, device, &both.collect::<Vec<_>>());
+        assign(container, device, &addresses.collect::<Vec<_>>());
     }
     outside
 }
@@ -149,7 +149,7 @@ fn check_containers(bed: &Testbed, outside: &Container) {
     for family in Family::BOTH {
         let inside = bed.address("a", family);
         let pairs = [
-            (bed.netns("a"), outside.netns(), address(family, OUTSIDE)),
+            (bed.netns("a"), outside.netns(), address(family, OUTSIDE_BYTE)),
             (outside.netns(), bed.netns("a"), inside),
             (bed.netns("a"), bed.netns("b"), bed.address("b", family)),
         ];
@@ -164,7 +164,7 @@ fn check_containers(bed: &Testbed, outside: &Container) {
 /// Checks that the host and the outside resolve each other again, and that the host receives broadcasts, as DHCP needs.
 fn check_host(bed: &Testbed, outside: &Container) {
     for family in Family::BOTH {
-        let [host, lan_end] = RESOLVED.map(|number| address(family, number));
+        let [host, lan_end] = FLUSHED_BYTES.map(|number| address(family, number));
         for (container, to) in [(bed.host(), lan_end), (outside, host)] {
             container.exec(&format!("ip neigh flush {to}"));
             let trips = container.ping(to, 3, 67);
@@ -174,12 +174,13 @@ fn check_host(bed: &Testbed, outside: &Container) {
     let client = bed.host().bind_udp(("0.0.0.0", 68));
     client.set_read_timeout(Some(TIMEOUT)).unwrap();
     let broadcast = || {
-        let server = UdpSocket::bind((address(Family::V4, OUTSIDE), 67)).unwrap();
+        let server = UdpSocket::bind((address(Family::V4, OUTSIDE_BYTE), 67)).unwrap();
         server.set_broadcast(true).unwrap();
         server.send_to(b"DHCPOFFER", ("255.255.255.255", 68)).unwrap();
     };
     outside.netns().run(broadcast).unwrap();
     let mut offer = [0; 67];
     let (length, from) = client.recv_from(&mut offer).expect("the host receives broadcasts");
-    assert_eq!((&offer[..length], from.ip()), (&b"DHCPOFFER"[..], address(Family::V4, OUTSIDE)));
+    assert_eq!(&offer[..length], b"DHCPOFFER");
+    assert_eq!(from.ip(), address(Family::V4, OUTSIDE_BYTE));
 }

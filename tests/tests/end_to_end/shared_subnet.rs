@@ -24,8 +24,8 @@ const ARP_CLIENT: &str = "asker";
 const BEHIND_ROUTER: [&str; 2] = ["198.51.100.67", "2001:db8::67"];
 
 /// The last address byte of the gateway that the third heddle provides, and of an unused address.
-const GATEWAY: u8 = 3;
-const UNUSED: u8 = 250;
+const GATEWAY_BYTE: u8 = 3;
+const UNUSED_BYTE: u8 = 250;
 
 #[test]
 fn three_hosts_share_a_subnet_by_packet_sockets() {
@@ -52,9 +52,7 @@ fn check_shared_subnet(io: &str) {
     }
     bridge(&lan, &[HOSTS.as_slice(), &[ROUTER, ARP_CLIENT]].concat(), MTU);
     for bed in &mut beds {
-        bed.launch();
-        bed.wait_for_parent();
-        bed.wait_until_running();
+        bed.launch_with_parent();
     }
     let endpoints = endpoints(&beds);
     check_reach(&beds, &router, &endpoints);
@@ -65,8 +63,8 @@ fn check_shared_subnet(io: &str) {
 /// The plan of one host, with its own range of the subnet.
 fn plan(io: &str, number: u8) -> Plan {
     let (range, ipv6) = (64 + 32 * number, number + 1);
-    let gateway =
-        if number == 2 { format!("gateway = \"10.200.1.{GATEWAY}\"\n") } else { String::new() };
+    let gateway_key = format!("gateway = \"10.200.1.{GATEWAY_BYTE}\"\n");
+    let gateway = if number == 2 { gateway_key.as_str() } else { "" };
     let keys = format!(
         "parent = \"{NIC}\"\nio = \"{io}\"\nmtu = {MTU}\n{gateway}\
          ip_range = [\"10.200.1.{range}/27\", \"fd00:200:1::{ipv6}:0/112\"]\n\
@@ -114,18 +112,18 @@ struct Endpoint {
 
 fn endpoints(beds: &[Testbed]) -> Vec<Endpoint> {
     let mut endpoints = Vec::new();
-    for (bed, at) in beds.iter().zip(0..) {
+    for (bed, number) in beds.iter().zip(0..) {
         for port in ["tap", "veth"] {
             let index = bed.link(port).unwrap().index;
-            let found = bed.netlink(port, |netlink| netlink.addresses(index));
-            let of = |v6| {
-                found
+            let assigned = bed.netlink(port, |netlink| netlink.addresses(index));
+            let global_ip = |v6| {
+                assigned
                     .iter()
                     .map(|(address, _)| *address)
                     .find(|a| is_global(*a) && a.is_ipv6() == v6)
             };
-            let addresses = [false, true].map(|v6| of(v6).expect("an address"));
-            endpoints.push(Endpoint { bed: at, port, addresses });
+            let addresses = [false, true].map(|v6| global_ip(v6).expect("an address"));
+            endpoints.push(Endpoint { bed: number, port, addresses });
         }
     }
     let distinct: BTreeSet<_> = endpoints.iter().flat_map(|endpoint| endpoint.addresses).collect();
@@ -140,10 +138,10 @@ fn is_global(address: IpAddr) -> bool {
 /// Every container reaches all others, the router, the addresses behind it and the other hosts. Every host reaches the
 /// other hosts and the router.
 fn check_reach(beds: &[Testbed], router: &Container, endpoints: &[Endpoint]) {
-    for (at, family) in Family::BOTH.into_iter().enumerate() {
-        let outside = [Plan::address_of(1, 1, family), BEHIND_ROUTER[at].parse().unwrap()];
+    for (version, family) in Family::BOTH.into_iter().enumerate() {
+        let outside = [Plan::address_of(1, 1, family), BEHIND_ROUTER[version].parse().unwrap()];
         for from in endpoints {
-            let others = endpoints.iter().map(|endpoint| endpoint.addresses[at]);
+            let others = endpoints.iter().map(|endpoint| endpoint.addresses[version]);
             let hosts = (0..3).filter(|number| usize::from(*number) != from.bed);
             let hosts = hosts.map(|number| host(number, family));
             for to in others.chain(hosts).chain(outside) {
@@ -159,8 +157,8 @@ fn check_reach(beds: &[Testbed], router: &Container, endpoints: &[Endpoint]) {
         }
     }
     // A container cannot reach its own host: frames that heddle sends on the NIC do not return to the host's stack.
-    let (own, to) = (&endpoints[0], host(0, Family::V4));
-    let container = beds[own.bed].container(own.port);
+    let (endpoint, to) = (&endpoints[0], host(0, Family::V4));
+    let container = beds[endpoint.bed].container(endpoint.port);
     assert_eq!(container.ping(to, 1, 67).lost(), 1);
 }
 
@@ -173,11 +171,11 @@ fn reaches(from: &Container, to: IpAddr) {
 
 /// Checks verified TCP between the containers of each pair of hosts.
 fn check_tcp(beds: &[Testbed], endpoints: &[Endpoint]) {
-    for (one, other) in [(0, 3), (2, 5), (4, 1)] {
-        let [one, other] = [one, other].map(|at: usize| &endpoints[at]);
-        for address in other.addresses {
-            let client = beds[one.bed].netns(one.port);
-            let pair = Pair { client, server: beds[other.bed].netns(other.port), address };
+    for (from, to) in [(0, 3), (2, 5), (4, 1)] {
+        let [from, to] = [from, to].map(|index: usize| &endpoints[index]);
+        for address in to.addresses {
+            let client = beds[from.bed].netns(from.port);
+            let pair = Pair { client, server: beds[to.bed].netns(to.port), address };
             transfer(&pair, 2, 1 << 20, Direction::ClientSends);
         }
     }
@@ -206,43 +204,43 @@ fn check_arp_replies(
     for (number, bed) in (0..).zip(beds) {
         expected.insert((v4(host(number, Family::V4)), mac(bed.host(), NIC)));
     }
-    let heddle = [2, 0x42, 10, 200, 1, GATEWAY];
-    expected.insert(([10, 200, 1, GATEWAY], heddle));
+    let gateway_mac = [2, 0x42, 10, 200, 1, GATEWAY_BYTE];
+    expected.insert(([10, 200, 1, GATEWAY_BYTE], gateway_mac));
     let mut raw = Raw::open(arp_client.netns(), DEVICE);
-    let own = mac(arp_client, DEVICE);
+    let own_mac = mac(arp_client, DEVICE);
     // The unused addresses are requested first, so the later replies show that they got none.
-    let others = [[10, 200, 1, 2], [10, 200, 1, UNUSED]];
-    for address in others.into_iter().chain(expected.iter().map(|(address, _)| *address)) {
-        raw.send(&arp_request(own, address), Offload::PLAIN);
+    let unused_ips = [[10, 200, 1, 2], [10, 200, 1, UNUSED_BYTE]];
+    for address in unused_ips.into_iter().chain(expected.iter().map(|(address, _)| *address)) {
+        raw.send(&arp_request(own_mac, address), Offload::PLAIN);
     }
-    let found = raw.receive_until(&[], |found| arp_replies(found, own).len() >= expected.len());
-    let mut found = arp_replies(&found, own);
+    let frames = raw.receive_until(&[], |seen| arp_replies(seen, own_mac).len() >= expected.len());
+    let mut replies = arp_replies(&frames, own_mac);
     // A duplicate reply would have arrived by the end of this second round.
     for (address, _) in &expected {
-        raw.send(&arp_request(own, *address), Offload::PLAIN);
+        raw.send(&arp_request(own_mac, *address), Offload::PLAIN);
     }
-    let again = raw.receive_until(&[], |found| arp_replies(found, own).len() >= expected.len());
-    found.extend(arp_replies(&again, own));
-    assert_eq!(found.len(), 2 * expected.len(), "{found:02x?}");
-    assert_eq!(found.into_iter().collect::<BTreeSet<_>>(), expected);
+    let frames = raw.receive_until(&[], |seen| arp_replies(seen, own_mac).len() >= expected.len());
+    replies.extend(arp_replies(&frames, own_mac));
+    assert_eq!(replies.len(), 2 * expected.len(), "{replies:02x?}");
+    assert_eq!(replies.into_iter().collect::<BTreeSet<_>>(), expected);
 }
 
-fn arp_request(own: [u8; 6], address: [u8; 4]) -> Vec<u8> {
+fn arp_request(source: [u8; 6], address: [u8; 4]) -> Vec<u8> {
     let (hardware, protocol) = (ArpHardwareId::ETHERNET, EtherType::IPV4);
     let sender = [10, 200, 1, 240];
-    let arp =
-        ArpPacket::new(hardware, protocol, ArpOperation::REQUEST, &own, &sender, &[0; 6], &address);
+    let operation = ArpOperation::REQUEST;
+    let arp = ArpPacket::new(hardware, protocol, operation, &source, &sender, &[0; 6], &address);
     let mut frame = Vec::new();
-    let builder = PacketBuilder::ethernet2(own, [0xff; 6]).arp(arp.unwrap());
+    let builder = PacketBuilder::ethernet2(source, [0xff; 6]).arp(arp.unwrap());
     builder.write(&mut frame).unwrap();
     frame
 }
 
-/// The ARP replies to the MAC address `own`.
-fn arp_replies(frames: &[Frame], own: [u8; 6]) -> Vec<ArpReply> {
+/// The ARP replies to the MAC address `mac`.
+fn arp_replies(frames: &[Frame], mac: [u8; 6]) -> Vec<ArpReply> {
     let frames = frames.iter().map(|(frame, _)| frame);
     let replies = frames.filter(|frame| {
-        frame.starts_with(&own)
+        frame.starts_with(&mac)
             && frame.get(12..14) == Some(&[8, 6])
             && frame.get(20..22) == Some(&[0, 2])
     });

@@ -20,7 +20,7 @@ use tests::{
     echo, env_number, eventually, overlay_hosts, wait_until,
 };
 
-const SECONDS: u64 = 20;
+const SOAK_SECONDS: u64 = 20;
 /// The interval between the datagrams of a flow.
 const INTERVAL: Duration = Duration::from_millis(2);
 const CONNECTION_INTERVAL: Duration = Duration::from_millis(10);
@@ -37,14 +37,14 @@ const GUEST_MAC: MacAddr = MacAddr([0x02, 0x42, 10, 200, 1, 101]);
 
 #[test]
 fn continuous_changes_lose_no_packet_and_leak_no_memory() {
-    let duration = Duration::from_secs(env_number("HEDDLE_SOAK", SECONDS));
+    let duration = Duration::from_secs(env_number("HEDDLE_SOAK", SOAK_SECONDS));
     let mut bed = Testbed::start(plan(duration));
     for member in [1, 2] {
         serve(bed.container(member).netns(), PORT, member);
     }
     bed.wait_for_keys();
     // Before there were keys, the containers' multicast to the peer was dropped.
-    let initial_drops = [0, 1].map(|host| dropped(&bed, host));
+    let initial_drops = [0, 1].map(|host| drop_counts(&bed, host));
     let pairs = [[0, 2], [2, 0], [1, 0]];
     for [from, to] in pairs {
         assert_eq!(bed.pings_lost([from, to], Family::V4, 56), 0);
@@ -67,9 +67,9 @@ fn continuous_changes_lose_no_packet_and_leak_no_memory() {
     let mut probes = ArpProbes::watch(&bed);
     // The first capture allocates its buffers, so it must precede the memory baseline on a slow machine too.
     while started.elapsed() < duration || rounds < 2 * RELOAD_PERIOD {
-        round(&mut bed, &guest, rounds);
+        run_round(&mut bed, &guest, rounds);
         rounds += 1;
-        memory.push([0, 1].map(|host| anonymous(&mut bed, host)));
+        memory.push([0, 1].map(|host| private_memory(&mut bed, host)));
         let spi = bed.on(0).show("sas")["sas"][0]["spi"].to_string();
         keys.entry(spi).or_insert(rounds);
         probes.count();
@@ -85,7 +85,7 @@ fn continuous_changes_lose_no_packet_and_leak_no_memory() {
          memory grew by {growth:?} KiB to {:?}",
         started.elapsed(),
         keys.len(),
-        memory.last().map(|both| both.map(|bytes| bytes >> 10)),
+        memory.last().map(|sample| sample.map(|bytes| bytes >> 10)),
     );
     assert_eq!(lost, 0, "of {sent}");
     assert!(connections > rounds && rounds > 5, "{connections} connections, {rounds} rounds");
@@ -103,10 +103,10 @@ fn continuous_changes_lose_no_packet_and_leak_no_memory() {
         let count = probes.count();
         count > 0 && count == bed.on(1).drops("hairpin")
     });
-    for (host, (initial_drops, more)) in
+    for (host, (initial_drops, extra)) in
         initial_drops.iter().zip([None, Some("hairpin")]).enumerate()
     {
-        assert_expected_drops(initial_drops, &dropped(&bed, host), more);
+        assert_expected_drops(initial_drops, &drop_counts(&bed, host), extra);
     }
 }
 
@@ -136,7 +136,7 @@ fn rules(number: usize) -> String {
 }
 
 /// Adds and removes an endpoint and a service. Some rounds also reload, capture or trace.
-fn round(bed: &mut Testbed<Overlay>, guest: &Container, number: usize) {
+fn run_round(bed: &mut Testbed<Overlay>, guest: &Container, number: usize) {
     let api = bed.on(0);
     let kind = ["tap", "veth"][number % 2];
     let endpoint = json!({
@@ -174,7 +174,7 @@ fn watch(bed: &Testbed<Overlay>) {
     }
 }
 
-fn anonymous(bed: &mut Testbed<Overlay>, host: usize) -> u64 {
+fn private_memory(bed: &mut Testbed<Overlay>, host: usize) -> u64 {
     Memory::of(bed.switch(host).pid()).anonymous
 }
 
@@ -182,10 +182,10 @@ fn anonymous(bed: &mut Testbed<Overlay>, host: usize) -> u64 {
 fn memory_growth(memory: &[[u64; 2]], host: usize) -> u64 {
     let quarter = memory.len() / 4;
     let median = |from: usize| {
-        let mut some: Vec<u64> =
-            memory[from..from + quarter].iter().map(|both| both[host]).collect();
-        some.sort_unstable();
-        some[quarter / 2]
+        let mut values: Vec<u64> =
+            memory[from..from + quarter].iter().map(|sample| sample[host]).collect();
+        values.sort_unstable();
+        values[quarter / 2]
     };
     median(memory.len() - quarter).saturating_sub(median(quarter)) >> 10
 }
@@ -205,8 +205,8 @@ impl FrameCounts {
             let kernel = DeviceCounters::of(container, DEVICE);
             let port = bed.on(bed.plan().places[member]).port(container.name());
             let (received, sent) = (port.rx_packets, port.tx_packets);
-            let since = DeviceCounters::of(container, DEVICE) - kernel;
-            (since.tx_packets + since.rx_packets == 0).then_some(Self { kernel, received, sent })
+            let delta = DeviceCounters::of(container, DEVICE) - kernel;
+            (delta.tx_packets + delta.rx_packets == 0).then_some(Self { kernel, received, sent })
         })
     }
 
@@ -252,7 +252,7 @@ impl ArpProbes {
 }
 
 /// How many packets a host has dropped, by reason.
-fn dropped(bed: &Testbed<Overlay>, host: usize) -> BTreeMap<String, u64> {
+fn drop_counts(bed: &Testbed<Overlay>, host: usize) -> BTreeMap<String, u64> {
     let view: drops::View = bed.on(host).view("drops");
     view.drops.into_iter().map(|row| (row.reason, row.count)).collect()
 }
@@ -260,12 +260,12 @@ fn dropped(bed: &Testbed<Overlay>, host: usize) -> BTreeMap<String, u64> {
 /// Asserts that every new drop has a reason in [`EXPECTED_DROPS`], or the reason `counted`, which the caller checks.
 fn assert_expected_drops(
     before: &BTreeMap<String, u64>,
-    dropped: &BTreeMap<String, u64>,
+    final_drops: &BTreeMap<String, u64>,
     counted: Option<&str>,
 ) {
     let earlier = |reason| before.get(reason).copied().unwrap_or_default();
     let new_drops =
-        dropped.iter().map(|(reason, count)| (reason.as_str(), count - earlier(reason)));
+        final_drops.iter().map(|(reason, count)| (reason.as_str(), count - earlier(reason)));
     let new_drops: BTreeMap<_, _> = new_drops.filter(|(_, count)| *count > 0).collect();
     println!("figure: dropped: {new_drops:?}");
     let unexpected = new_drops

@@ -26,8 +26,8 @@ fn swarm(mut plan: Plan) -> (Testbed<Overlay>, [Engine; 2]) {
     let addresses = [0, 1].map(|host| plan.host_address(host).to_string());
     for (host, address) in addresses.iter().enumerate() {
         bed.reconfigure(host, |text| {
-            let own = without_objects(&text);
-            format!("{own}\n[cluster]\nlisten = \"{address}:{CLUSTER_PORT}\"\n")
+            let config = without_objects(&text);
+            format!("{config}\n[cluster]\nlisten = \"{address}:{CLUSTER_PORT}\"\n")
         });
     }
     bed.on(0).run("cluster init");
@@ -42,24 +42,24 @@ fn swarm(mut plan: Plan) -> (Testbed<Overlay>, [Engine; 2]) {
 }
 
 /// The ID and address of the service's task on this engine.
-fn own(engine: &Engine, service: &str) -> Option<(String, String)> {
+fn local_task(engine: &Engine, service: &str) -> Option<(String, String)> {
     let filter = format!("label=com.docker.swarm.service.name={service}");
-    let all = engine.run(&["ps", "--quiet", "--filter", &filter]);
-    let task = all.lines().next()?;
+    let ids = engine.run(&["ps", "--quiet", "--filter", &filter]);
+    let task = ids.lines().next()?;
     let format = "{{.NetworkSettings.Networks.web.IPAddress}}";
     Some((task.to_owned(), engine.run(&["inspect", "--format", format, task])))
 }
 
 /// Checks that every task can download a file from every task.
-fn reach(engines: &[Engine; 2], tasks: &[(String, String); 2]) {
+fn check_downloads(engines: &[Engine; 2], tasks: &[(String, String); 2]) {
     let sum = Command::new("sha256sum").arg("/bin/busybox").output().unwrap().stdout;
     let sum = String::from_utf8(sum).unwrap();
     for (engine, (task, _)) in engines.iter().zip(tasks) {
         for (_, address) in tasks {
             let script = format!("nc -w 5 {address} 80 </dev/null | sha256sum");
-            let get = ["exec", task, "sh", "-c", &script];
+            let arguments = ["exec", task, "sh", "-c", &script];
             wait_until("the containers reach each other", || {
-                engine.run(&get).split(' ').next() == sum.split(' ').next()
+                engine.run(&arguments).split(' ').next() == sum.split(' ').next()
             });
         }
     }
@@ -67,10 +67,10 @@ fn reach(engines: &[Engine; 2], tasks: &[(String, String); 2]) {
 
 /// The addresses to which a name resolves in a container.
 fn resolve(engine: &Engine, container: &str, name: &str) -> BTreeSet<String> {
-    let printed = engine.command(&["exec", container, "nslookup", name]).output().unwrap();
-    let printed = String::from_utf8(printed.stdout).unwrap();
-    let response = printed.lines().filter_map(|line| line.strip_prefix("Address: "));
-    response.map(|address| address.trim().to_owned()).collect()
+    let output = engine.command(&["exec", container, "nslookup", name]).output().unwrap();
+    let output = String::from_utf8(output.stdout).unwrap();
+    let addresses = output.lines().filter_map(|line| line.strip_prefix("Address: "));
+    addresses.map(|address| address.trim().to_owned()).collect()
 }
 
 #[test]
@@ -82,10 +82,10 @@ fn tasks_on_two_hosts_find_and_reach_each_other() {
     engines[0].run(&[&create[..], &["web"]].concat());
     let create = ["service", "create", "--detach", "--no-resolve-image", "--network", "web"];
     let options = ["--mode", "global", "--stop-grace-period", "1s", "--endpoint-mode", "dnsrr"];
-    let send = ["busybox", "nc", "-ll", "-p", "80", "-e", "cat", "/bin/busybox"];
-    engines[0].run(&[&create[..], &options, &["--name", "app"], &send].concat());
-    let both = || Some([own(&engines[0], "app")?, own(&engines[1], "app")?]);
-    let tasks = within("each host has a task", CONVERGENCE_TIMEOUT, both);
+    let server = ["busybox", "nc", "-ll", "-p", "80", "-e", "cat", "/bin/busybox"];
+    engines[0].run(&[&create[..], &options, &["--name", "app"], &server].concat());
+    let both_tasks = || Some([local_task(&engines[0], "app")?, local_task(&engines[1], "app")?]);
+    let tasks = within("each host has a task", CONVERGENCE_TIMEOUT, both_tasks);
     let addresses: BTreeSet<_> = tasks.iter().map(|(_, address)| address.clone()).collect();
     for (engine, (task, _)) in engines.iter().zip(&tasks) {
         for name in ["app", "tasks.app"] {
@@ -94,7 +94,7 @@ fn tasks_on_two_hosts_find_and_reach_each_other() {
             });
         }
     }
-    reach(&engines, &tasks);
+    check_downloads(&engines, &tasks);
     assert_ne!(bed.on(0).show("sas")["sas"], serde_json::json!([]), "the hosts have SAs");
     engines[1].container("other", "web", &[], &["sleep", "3600"]);
     assert_eq!(resolve(&engines[1], "other", "app"), addresses);
@@ -106,16 +106,16 @@ fn tasks_on_two_hosts_find_and_reach_each_other() {
     assert!(before.contains("vni:"), "{before}");
     engines[0].stop();
     engines[0].launch(&bed);
-    let both = || Some([own(&engines[0], "app")?, own(&engines[1], "app")?]);
-    reach(&engines, &within("there is a task again", CONVERGENCE_TIMEOUT, both));
+    let both_tasks = || Some([local_task(&engines[0], "app")?, local_task(&engines[1], "app")?]);
+    check_downloads(&engines, &within("there is a task again", CONVERGENCE_TIMEOUT, both_tasks));
     assert_eq!(engines[0].run(&options), before);
 
     engines[0].run("service rm app");
     within("the swarm allows removal of the network", CONVERGENCE_TIMEOUT, || {
-        let removed = engines[0].command("network rm web").output().unwrap();
-        let error = String::from_utf8_lossy(&removed.stderr);
-        assert!(removed.status.success() || error.contains("is in use by task"), "{error}");
-        removed.status.success().then_some(())
+        let output = engines[0].command("network rm web").output().unwrap();
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success() || error.contains("is in use by task"), "{error}");
+        output.status.success().then_some(())
     });
     within("the network's objects are removed", CONVERGENCE_TIMEOUT, || {
         (0..2).all(|host| !bed.on(host).run("network ls").contains("docker-")).then_some(())
@@ -137,8 +137,8 @@ fn a_service_with_a_label_is_reached_at_its_address_and_published_port() {
         ["--mode", "global", "--stop-grace-period", "1s", "--label", "heddle.port=8080:80"];
     engines[0]
         .run(&[&create[..], &options, &["--name", "app", "busybox", "sleep", "3600"]].concat());
-    let both = || Some([own(&engines[0], "app")?, own(&engines[1], "app")?]);
-    let tasks = within("each host has a task", CONVERGENCE_TIMEOUT, both);
+    let both_tasks = || Some([local_task(&engines[0], "app")?, local_task(&engines[1], "app")?]);
+    let tasks = within("each host has a task", CONVERGENCE_TIMEOUT, both_tasks);
     for (host, (task, _)) in tasks.iter().enumerate() {
         serve(&engines[host].netns(task), 80, host);
     }
@@ -149,19 +149,19 @@ fn a_service_with_a_label_is_reached_at_its_address_and_published_port() {
         let script = format!("nc -w 5 {vip} 80 </dev/null");
         let mut served = [BTreeSet::new(), BTreeSet::new()];
         within("both tasks serve", CONVERGENCE_TIMEOUT, || {
-            let printed =
+            let output =
                 engines[host].command(&["exec", task, "sh", "-c", &script]).output().unwrap();
-            if !printed.stdout.is_empty() {
-                let (server, seen) = parse_greeting(&printed.stdout);
+            if !output.stdout.is_empty() {
+                let (server, source) = parse_greeting(&output.stdout);
                 assert!(
-                    server == host || seen.to_string() == *client,
-                    "{seen} instead of {client}"
+                    server == host || source.to_string() == *client,
+                    "{source} instead of {client}"
                 );
                 served[0].insert(server);
             }
             if let Ok(mut stream) = connect(outside, (&plan.host_address(host).to_string(), 8080)) {
-                let (server, seen) = read_greeting(&mut stream);
-                assert_eq!(seen, plan.host_address(2), "the server sees the client's address");
+                let (server, source) = read_greeting(&mut stream);
+                assert_eq!(source, plan.host_address(2), "the server sees the client's address");
                 served[1].insert(server);
             }
             served.iter().all(|served| *served == BTreeSet::from([0, 1])).then_some(())

@@ -114,9 +114,9 @@ fn assert_updates_refuse_no_connection(manager: &Machine, router: &Netns) {
                 wait_for_tasks(manager, count);
             }
         });
-        let changed = changes.join();
+        let result = changes.join();
         is_done.store(true, Relaxed);
-        changed.unwrap();
+        result.unwrap();
         clients.map(|client| client.join().unwrap()).concat()
     });
     let failures: Vec<_> = results.iter().flatten().collect();
@@ -125,10 +125,8 @@ fn assert_updates_refuse_no_connection(manager: &Machine, router: &Netns) {
         failures.len(),
         results.len()
     );
-    assert!(
-        results.len() > 100 && !failures.contains(&&io::ErrorKind::ConnectionRefused),
-        "{failures:?}"
-    );
+    assert!(results.len() > 100, "{failures:?}");
+    assert!(!failures.contains(&&io::ErrorKind::ConnectionRefused), "{failures:?}");
 }
 
 /// The task that serves a request to a host's published port, and the client address that it sees.
@@ -137,7 +135,7 @@ fn fetch(client: &Netns, host: &str) -> io::Result<(String, String)> {
     stream.set_read_timeout(Some(CONVERGENCE_TIMEOUT))?;
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
     stream.read_to_string(&mut response)?;
-    let both = response.lines().last().and_then(|line| line.split_once(' '));
-    let (task, client) = both.ok_or(io::ErrorKind::InvalidData)?;
+    let fields = response.lines().last().and_then(|line| line.split_once(' '));
+    let (task, client) = fields.ok_or(io::ErrorKind::InvalidData)?;
     Ok((task.to_owned(), client.to_owned()))
 }

@@ -10,38 +10,38 @@ const ODD_BYTES: u64 = 67;
 
 #[test]
 fn tcp_is_intact_with_offloads_at_mtu_1500() {
-    matrix(1500, [true, true]);
+    check_transfers(1500, [true, true]);
 }
 
 #[test]
 fn tcp_is_intact_with_offloads_at_mtu_9000() {
-    matrix(9000, [true, true]);
+    check_transfers(9000, [true, true]);
 }
 
 #[test]
 fn tcp_is_intact_without_offloads_at_mtu_1500() {
-    matrix(1500, [false, false]);
+    check_transfers(1500, [false, false]);
 }
 
 #[test]
 fn tcp_is_intact_without_offloads_at_mtu_9000() {
-    matrix(9000, [false, false]);
+    check_transfers(9000, [false, false]);
 }
 
 /// One container sends GSO packets and partial checksums, which the switch must complete for the other.
 #[test]
 fn tcp_is_intact_with_offloads_on_one_side_only() {
-    matrix(1500, [true, false]);
+    check_transfers(1500, [true, false]);
 }
 
 /// Tests IPv4 and IPv6, with one and with eight streams, in both directions.
-fn matrix(mtu: u32, offloads: [bool; 2]) {
+fn check_transfers(mtu: u32, offloads: [bool; 2]) {
     // Veths reorder a sender's packets between CPUs, which causes retransmissions; `kinds` covers them.
     let bed = Testbed::start(Plan::pair(&format!("mtu = {mtu}")).all_of(Kind::Tap));
     // During the start, frames can be flooded to a port that is not up yet.
     let failed_at_start = bed.drops("port_failed");
-    for (port, on) in ["a", "b"].into_iter().zip(offloads) {
-        bed.set_offloads(port, on);
+    for (port, is_on) in ["a", "b"].into_iter().zip(offloads) {
+        bed.set_offloads(port, is_on);
         assert_eq!(bed.link(port).unwrap().mtu, mtu);
     }
     tolerate_delays(&bed, "a", "b");
@@ -52,13 +52,8 @@ fn matrix(mtu: u32, offloads: [bool; 2]) {
     for family in Family::BOTH {
         for streams in [1, 8] {
             for direction in [Direction::ClientSends, Direction::ServerSends] {
-                let done = transfer(
-                    &bed.pair("a", "b", family),
-                    streams,
-                    BYTES / streams + ODD_BYTES,
-                    direction,
-                );
-                let count = done.retransmissions();
+                let (pair, bytes) = (bed.pair("a", "b", family), BYTES / streams + ODD_BYTES);
+                let count = transfer(&pair, streams, bytes, direction).retransmissions();
                 assert!(count <= streams, "{family:?}, {direction:?}: {count} retransmissions");
             }
         }
@@ -67,12 +62,12 @@ fn matrix(mtu: u32, offloads: [bool; 2]) {
     for reason in ["no_memory", "port_full", "bad_offload", "too_big"] {
         assert_eq!(bed.drops(reason), 0, "{reason}");
     }
-    for ((port, on), before) in ["a", "b"].into_iter().zip(offloads).zip(before) {
+    for ((port, is_on), before) in ["a", "b"].into_iter().zip(offloads).zip(before) {
         let counters = bed.device_counters(port) - before;
         assert_eq!((counters.rx_lost, counters.tx_lost), (0, 0), "lost at {port}'s device");
         // Only GSO packets can raise the average packet size above the MTU.
         let has_gso = counters.tx_bytes / counters.tx_packets > u64::from(mtu);
-        assert_eq!(has_gso, on, "GSO packets sent by {port}: {counters:?}");
+        assert_eq!(has_gso, is_on, "GSO packets sent by {port}: {counters:?}");
     }
 }
 

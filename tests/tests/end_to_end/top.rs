@@ -33,11 +33,9 @@ impl Terminal {
 
     /// Sends traffic until `is_shown` accepts the screen.
     fn wait_for(&self, bed: &Testbed, what: &str, is_shown: impl Fn(&str) -> bool) -> String {
-        let mut last = String::new();
         eventually(what, || {
             bed.can_ping("a", "b", Family::V4);
-            last = self.screen();
-            if is_shown(&last) { Some(last.clone()) } else { None }
+            Some(self.screen()).filter(|screen| is_shown(screen))
         })
     }
 
@@ -80,8 +78,8 @@ fn top_shows_traffic_and_restores_the_terminal() {
     // Sorts by port name, and then reverses the order.
     terminal.keys(&["s", "port", "Enter"]);
     let order = |screen: &str| {
-        let at = |name| screen.lines().position(|line| line.starts_with(name));
-        at("a ").zip(at("b "))
+        let row_of = |name| screen.lines().position(|line| line.starts_with(name));
+        row_of("a ").zip(row_of("b "))
     };
     terminal.wait_for(&bed, "a before b", |s| order(s).is_some_and(|(a, b)| a < b));
     terminal.keys(&["r"]);
@@ -136,8 +134,8 @@ fn show_watch_prints_rates() {
     }
     child.kill().unwrap();
     child.wait().unwrap();
-    let refused = bed.error_of("show ports --watch=1ms");
-    assert!(refused.contains("at least 100ms"), "{refused}");
-    let refused = bed.error_of("top");
-    assert!(refused.contains("needs a terminal"), "{refused}");
+    let error = bed.error_of("show ports --watch=1ms");
+    assert!(error.contains("at least 100ms"), "{error}");
+    let error = bed.error_of("top");
+    assert!(error.contains("needs a terminal"), "{error}");
 }

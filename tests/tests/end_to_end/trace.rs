@@ -17,17 +17,17 @@ fn trace_lists_the_pipeline_steps_of_a_frame() {
         let steps = packet["steps"].as_array().unwrap();
         assert_eq!(steps[0]["step"], "entered");
         assert_eq!((&steps[0]["port"], &steps[0]["length"]), (&json!(from), &json!(98)));
-        let rest = [
+        let later_steps = [
             json!({ "step": "admitted" }),
             json!({ "step": "station", "port": to }),
             json!({ "step": "decided", "verdict": "forward", "port": to }),
             json!({ "step": "emitted", "port": to }),
         ];
-        assert_eq!(steps[1..], rest);
+        assert_eq!(steps[1..], later_steps);
     }
     let text = trace(&bed, &["icmp", "port", "b", "--count", "1"]);
-    let last = text.lines().last().unwrap();
-    assert_eq!(last, "  emit     on a", "{text}");
+    let last_line = text.lines().last().unwrap();
+    assert_eq!(last_line, "  emit     on a", "{text}");
 }
 
 #[test]

@@ -70,8 +70,8 @@ const FULL_MTU_TAGS: [Tags; 4] = [&[], &[(CUSTOMER, 10)], &[(SERVICE, 10)], &[(S
 const FULL_CASE: usize = 98;
 
 /// The payload of a GSO packet, with an odd remainder.
-const GSO_BYTES: usize = 30 * SEGMENT + 67;
-const SEGMENT: usize = 1440;
+const GSO_BYTES: usize = 30 * SEGMENT_LEN + 67;
+const SEGMENT_LEN: usize = 1440;
 
 /// The offset of the TCP header in a tagged IPv4 frame.
 const TCP_OFFSET: usize = 18 + 20;
@@ -86,22 +86,20 @@ fn trunks_carry_only_their_vlans_on_every_port_kind() {
     let outside = bed.add_namespace("outside");
     bed.connect_nic(&outside, WIRE, TAGGED_MTU);
     bed.set_mtu("devpacket", TAGGED_MTU);
-    bed.launch();
-    bed.wait_for_parent();
-    bed.wait_until_running();
+    bed.launch_with_parent();
     disable_tag_offload(bed.container("devxdp"), DEVICE);
 
-    let mut directly = sockets(&bed, &ENDPOINTS, DEVICE, (&outside, WIRE));
-    check_tags(&bed, &mut directly);
-    check_gso_packets(&mut directly);
+    let mut direct_sockets = sockets(&bed, &ENDPOINTS, DEVICE, (&outside, WIRE));
+    check_tags(&bed, &mut direct_sockets);
+    check_gso_packets(&mut direct_sockets);
     let containers = ENDPOINTS.map(|(name, _)| (bed.container(name), DEVICE));
     for (container, device) in containers.into_iter().chain([(&outside, WIRE)]) {
         behind_bridge(container, device, &bed);
     }
-    let mut bridged = sockets(&bed, &ENDPOINTS, BRIDGED_DEVICE, (&outside, BRIDGED_DEVICE));
-    check_tags(&bed, &mut bridged);
-    check_gso_packets(&mut bridged);
-    check_full_frames(&mut bridged);
+    let mut bridged_sockets = sockets(&bed, &ENDPOINTS, BRIDGED_DEVICE, (&outside, BRIDGED_DEVICE));
+    check_tags(&bed, &mut bridged_sockets);
+    check_gso_packets(&mut bridged_sockets);
+    check_full_frames(&mut bridged_sockets);
 }
 
 #[test]
@@ -115,9 +113,7 @@ fn vlan_tags_are_pushed_and_popped_on_an_af_xdp_parent() {
     bed.connect_nic(&outside, WIRE, 1500);
     behind_bridge(&outside, WIRE, &bed);
     disable_tag_offload(&outside, WIRE);
-    bed.launch();
-    bed.wait_for_parent();
-    bed.wait_until_running();
+    bed.launch_with_parent();
     assert!(!strips_vlan_tags(&bed));
 
     let mut sockets = sockets(&bed, &ENDPOINTS[..OUTSIDE], DEVICE, (&outside, BRIDGED_DEVICE));
@@ -138,7 +134,7 @@ fn vlan_tags_are_pushed_and_popped_on_an_af_xdp_parent() {
 const BYTES: u64 = (512 << 10) + 67;
 
 /// The last address byte of the containers behind the trunk endpoint.
-const PEER: u8 = 202;
+const PEER_BYTE: u8 = 202;
 
 /// The VLANs in the order of their networks, each with its endpoint and its container behind the trunk.
 const VLANS: [(u16, &str, &str); 2] = [(1, "native", "peer1"), (10, "ten", "peer10")];
@@ -156,10 +152,10 @@ fn tcp_crosses_trunks_on_existing_devices() {
         let inside = bed.container("trunk");
         let ovs = Ovs::start(bed.lab(), inside, &[]).unwrap();
         ovs.plug(DEVICE, &["vlan_mode=native-untagged", "tag=1", "trunks=10"]).unwrap();
-        let numbered = (1..).zip(VLANS);
-        let peers = numbered.map(|(network, (vid, _, name))| {
+        let networks = (1..).zip(VLANS);
+        let peers = networks.map(|(network, (vid, _, name))| {
             let peer = ovs.station(bed.lab(), inside, name, &[&format!("tag={vid}")]).unwrap();
-            assign(&peer, DEVICE, &Family::BOTH.map(|f| Plan::address_of(network, PEER, f)));
+            assign(&peer, DEVICE, &Family::BOTH.map(|f| Plan::address_of(network, PEER_BYTE, f)));
             peer
         });
         let peers: Vec<_> = peers.collect();
@@ -168,7 +164,7 @@ fn tcp_crosses_trunks_on_existing_devices() {
         for (network, ((_, endpoint, _), peer)) in (1..).zip(VLANS.iter().zip(&peers)) {
             for family in Family::BOTH {
                 let (client, server) = (bed.netns(endpoint), peer.netns());
-                let address = Plan::address_of(network, PEER, family);
+                let address = Plan::address_of(network, PEER_BYTE, family);
                 check_tcp(&bed, kind, &Pair { client, server, address });
             }
         }
@@ -214,8 +210,8 @@ fn sockets(
 
 /// A veth passes VLAN tags to its peer out of band, where AF_XDP cannot see them.
 fn disable_tag_offload(container: &Container, device: &str) {
-    let switch = || ethtool::switch(device, &ethtool::TAG_INSERTION, false);
-    container.netns().run(switch).unwrap().unwrap();
+    let disable = || ethtool::switch(device, &ethtool::TAG_INSERTION, false);
+    container.netns().run(disable).unwrap().unwrap();
 }
 
 /// Puts the device into a Linux bridge, with [`BRIDGED_DEVICE`] behind another port.
@@ -241,14 +237,14 @@ fn check_tags(bed: &Testbed, sockets: &mut [Raw]) {
         let mut expected: Vec<_> =
             cases.filter_map(|(case, (_, tags))| Some(frame(sender, case, tags.ok()?))).collect();
         expected.sort();
-        for (at, receiver) in sockets.iter_mut().enumerate().filter(|(at, _)| *at != sender) {
-            let found = receiver.receive(&mac(sender, 0)[..5], expected.len());
-            assert!(found == expected, "from {sender} to {at}: {:02x?}", headers(&found));
+        for (slot, receiver) in sockets.iter_mut().enumerate().filter(|(slot, _)| *slot != sender) {
+            let received = receiver.receive(&mac(sender, 0)[..5], expected.len());
+            assert!(received == expected, "from {sender} to {slot}: {:02x?}", headers(&received));
         }
     }
     // An unknown VLAN is dropped once, on ingress. A forbidden inner tag is dropped on each egress port.
     let copies = u64::try_from(sockets.len() - 1).unwrap();
-    let [native, unknown] = [0, 1].map(|at| bed.drops(reasons[at]) - before[at]);
+    let [native, unknown] = [0, 1].map(|slot| bed.drops(reasons[slot]) - before[slot]);
     assert_eq!((native, unknown), (2 * copies * (copies + 1), 2 * (copies + 1)));
 }
 
@@ -269,20 +265,20 @@ const INBOUND: [(Tags, Option<(usize, Tags)>); 8] = [
 fn check_inbound(bed: &Testbed, sockets: &mut [Raw], is_unicast: bool) {
     let before = bed.drops("unknown_vlan");
     for (case, (tags, to)) in INBOUND.iter().enumerate() {
-        let to = to.map(|(at, _)| at).filter(|_| is_unicast);
-        let to = to.map_or([0xff; 6], |at| address_of(bed, at));
+        let to = to.map(|(slot, _)| slot).filter(|_| is_unicast);
+        let to = to.map_or([0xff; 6], |slot| address_of(bed, slot));
         sockets[OUTSIDE].send(&test_frame([to, mac(OUTSIDE, case)], case, tags), Offload::PLAIN);
     }
-    for at in [TAP, PACKET, XDP] {
-        let to = if is_unicast { address_of(bed, at) } else { [0xff; 6] };
+    for slot in [TAP, PACKET, XDP] {
+        let to = if is_unicast { address_of(bed, slot) } else { [0xff; 6] };
         let cases = INBOUND.iter().enumerate();
         let expected =
-            cases.filter_map(|(case, (_, to))| Some((case, to.filter(|to| to.0 == at)?.1)));
+            cases.filter_map(|(case, (_, to))| Some((case, to.filter(|to| to.0 == slot)?.1)));
         let mut expected: Vec<_> =
             expected.map(|(case, tags)| test_frame([to, mac(OUTSIDE, case)], case, tags)).collect();
         expected.sort();
-        let found = sockets[at].receive(&mac(OUTSIDE, 0)[..5], expected.len());
-        assert!(found == expected, "to {at}: {:02x?}", headers(&found));
+        let received = sockets[slot].receive(&mac(OUTSIDE, 0)[..5], expected.len());
+        assert!(received == expected, "to {slot}: {:02x?}", headers(&received));
     }
     wait_until("unknown VLANs are dropped", || bed.drops("unknown_vlan") == before + 2);
 }
@@ -305,25 +301,25 @@ const OUTBOUND: [(usize, Tags, Result<Tags, &str>); 10] = [
 fn check_outbound(bed: &Testbed, sockets: &mut [Raw]) {
     let reasons = ["own_vlan", "native_tag"];
     let before = reasons.map(|reason| bed.drops(reason));
-    for at in [TAP, XDP, PACKET] {
-        let mac = address_of(bed, at);
-        let cases = OUTBOUND.iter().enumerate().filter(|(_, (from, ..))| *from == at);
+    for slot in [TAP, XDP, PACKET] {
+        let mac = address_of(bed, slot);
+        let cases = OUTBOUND.iter().enumerate().filter(|(_, (from, ..))| *from == slot);
         let frame = |case, tags| test_frame([[0xff; 6], mac], case, tags);
         let mut expected = Vec::new();
-        for (case, (_, tags, leaves)) in cases {
-            sockets[at].send(&frame(case, tags), Offload::PLAIN);
-            expected.extend(leaves.ok().map(|tags| frame(case, tags)));
+        for (case, (_, tags, outcome)) in cases {
+            sockets[slot].send(&frame(case, tags), Offload::PLAIN);
+            expected.extend(outcome.ok().map(|tags| frame(case, tags)));
         }
-        let found = sockets[OUTSIDE].receive(&mac, expected.len());
+        let received = sockets[OUTSIDE].receive(&mac, expected.len());
         expected.sort();
-        assert!(found == expected, "from {at}: {:02x?}", headers(&found));
+        assert!(received == expected, "from {slot}: {:02x?}", headers(&received));
     }
-    let drops = || [0, 1].map(|at| bed.drops(reasons[at]) - before[at]);
+    let drops = || [0, 1].map(|slot| bed.drops(reasons[slot]) - before[slot]);
     wait_until("the invalid frames are dropped", || drops() == [2, 1]);
 }
 
-fn address_of(bed: &Testbed, at: usize) -> [u8; 6] {
-    bed.link(ENDPOINTS[at].0).unwrap().mac.0
+fn address_of(bed: &Testbed, slot: usize) -> [u8; 6] {
+    bed.link(ENDPOINTS[slot].0).unwrap().mac.0
 }
 
 /// The bytes before each frame's payload, for a failure message.
@@ -345,28 +341,25 @@ fn check_gso_packets(sockets: &mut [Raw]) {
     for sender in 0..sockets.len() {
         let (frame, offload) = gso_packet(sender);
         sockets[sender].send(&frame, offload);
-        for (at, receiver) in sockets.iter_mut().enumerate().filter(|(at, _)| *at != sender) {
-            let all = |found: &[Frame]| {
-                segments(found).map(|(_, bytes)| bytes.len()).sum::<usize>() >= GSO_BYTES
+        for (slot, receiver) in sockets.iter_mut().enumerate().filter(|(slot, _)| *slot != sender) {
+            let is_complete = |received: &[Frame]| {
+                segments(received).map(|(_, bytes)| bytes.len()).sum::<usize>() >= GSO_BYTES
             };
-            let found = receiver.receive_until(&mac(sender, 0)[..5], all);
-            let mut segments: Vec<_> = segments(&found).collect();
+            let received = receiver.receive_until(&mac(sender, 0)[..5], is_complete);
+            let mut segments: Vec<_> = segments(&received).collect();
             segments.sort();
-            let joined: Vec<u8> = segments.iter().flat_map(|(_, bytes)| bytes.to_vec()).collect();
-            assert!(joined == stream(), "from {sender} to {at}: {} bytes", joined.len());
-            for (frame, offload) in &found {
-                assert_eq!(frame[12..16], [0x81, 0, 0x60, 10], "from {sender} to {at}");
+            let payload: Vec<u8> = segments.iter().flat_map(|(_, bytes)| bytes.to_vec()).collect();
+            let len = payload.len();
+            assert!(payload == pattern(GSO_BYTES), "from {sender} to {slot}: {len} bytes");
+            for (frame, offload) in &received {
+                assert_eq!(frame[12..16], [0x81, 0, 0x60, 10], "from {sender} to {slot}");
                 assert!(
                     offload.checksum == Checksum::Partial || has_valid_checksum(frame),
-                    "from {sender} to {at}"
+                    "from {sender} to {slot}"
                 );
             }
         }
     }
-}
-
-fn stream() -> Vec<u8> {
-    pattern(GSO_BYTES)
 }
 
 fn pattern(len: usize) -> Vec<u8> {
@@ -381,13 +374,13 @@ fn check_full_frames(sockets: &mut [Raw]) {
         let mut frames = FULL_MTU_TAGS.map(|tags| full_frame(sender, tags));
         frames.iter().for_each(|frame| sockets[sender].send(frame, Offload::PLAIN));
         frames.sort();
-        for (at, receiver) in sockets.iter_mut().enumerate().filter(|(at, _)| *at != sender) {
-            let all = |found: &[Frame]| found.len() >= FULL_MTU_TAGS.len();
-            let found = receiver.receive_until(&mac(sender, FULL_CASE), all);
-            let mut found: Vec<_> = found.into_iter().map(|(frame, _)| frame).collect();
-            found.sort();
-            let headers: Vec<_> = found.iter().map(|frame| &frame[12..18]).collect();
-            assert!(found == frames, "from {sender} to {at}: {headers:02x?}");
+        for (slot, receiver) in sockets.iter_mut().enumerate().filter(|(slot, _)| *slot != sender) {
+            let is_complete = |received: &[Frame]| received.len() >= FULL_MTU_TAGS.len();
+            let received = receiver.receive_until(&mac(sender, FULL_CASE), is_complete);
+            let mut received: Vec<_> = received.into_iter().map(|(frame, _)| frame).collect();
+            received.sort();
+            let headers: Vec<_> = received.iter().map(|frame| &frame[12..18]).collect();
+            assert!(received == frames, "from {sender} to {slot}: {headers:02x?}");
         }
     }
 }
@@ -405,16 +398,15 @@ fn gso_packet(sender: usize) -> Frame {
     let to = [2, 0x67, 0, 2, 0, 0];
     let builder =
         PacketBuilder::ethernet2(mac(sender, 99), to).ipv4([10, 0, 10, 1], [10, 0, 10, 2], 64);
-    builder.tcp(67, 257, 1, 1 << 14).write(&mut frame, &stream()).unwrap();
-    let frame = tagged(&frame[..12], &[(CUSTOMER, 0x600a)], &frame[12..]);
+    builder.tcp(67, 257, 1, 1 << 14).write(&mut frame, &pattern(GSO_BYTES)).unwrap();
+    let mut frame = tagged(&frame[..12], &[(CUSTOMER, 0x600a)], &frame[12..]);
     let length = u16::try_from(frame.len() - TCP_OFFSET).unwrap();
     let sum = checksum::pseudo_v4([10, 0, 10, 1], [10, 0, 10, 2], 6, length).fold();
-    let mut frame = frame;
     frame[TCP_OFFSET + 16..TCP_OFFSET + 18].copy_from_slice(sum.as_bytes());
     let offload = Offload {
         checksum: Checksum::Partial,
         gso: Gso::Tcp4,
-        gso_size: SEGMENT.try_into().unwrap(),
+        gso_size: SEGMENT_LEN.try_into().unwrap(),
         csum_start: TCP_OFFSET.try_into().unwrap(),
         csum_offset: 16,
     };

@@ -55,10 +55,10 @@ fn run_step(hosts: &[Machine], step: &str, token: &mut String) {
             (String::from_utf8_lossy(&output.stdout).trim() == expected).then_some(())
         });
     }
-    let printed = host.run(&line);
+    let stdout = host.run(&line);
     let is_token = |word: &&str| word.starts_with("heddle-1-") || word.starts_with("SWMTKN-");
-    if let Some(printed) = printed.split_whitespace().find(is_token) {
-        *token = printed.to_owned();
+    if let Some(word) = stdout.split_whitespace().find(is_token) {
+        *token = word.to_owned();
     }
 }
 

@@ -84,14 +84,14 @@ fn check_round_trips(bed: &Testbed, family: Family, payload: usize, case: &str) 
 }
 
 fn check_segments(bed: &Testbed, family: Family, count: usize, last: usize, case: &str) {
-    const SEGMENT: usize = 1400;
+    const SEGMENT_LEN: usize = 1400;
     let [client, server] = sockets(bed, family);
     setsockopt(&client, sockopt::UdpGsoSegment, &1400).unwrap();
-    let mut contents = vec![0; (count - 1) * SEGMENT + last];
+    let mut contents = vec![0; (count - 1) * SEGMENT_LEN + last];
     Pattern::new(7).fill(0, &mut contents);
     assert_eq!(client.send(&contents).unwrap(), contents.len(), "{case}");
     let mut buffer = [0; 2048];
-    for (index, expected) in contents.chunks(SEGMENT).enumerate() {
+    for (index, expected) in contents.chunks(SEGMENT_LEN).enumerate() {
         let length = server.recv(&mut buffer).unwrap_or_else(|e| panic!("{case}: {index}: {e}"));
         assert!(buffer[..length] == *expected, "{case}: segment {index} is damaged");
     }

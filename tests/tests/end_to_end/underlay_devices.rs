@@ -7,8 +7,8 @@ use perf::lab::underlay::{DEVICE, Underlay};
 use tests::echo::{bulk_echo, connect, read_greeting, serve};
 use tests::{Family, Namespace, Overlay, Testbed, eventually, published_service, wait_until};
 
-const PUBLISHED: u16 = 8080;
-const TARGET: u16 = 8000;
+const PUBLISHED_PORT: u16 = 8080;
+const TARGET_PORT: u16 = 8000;
 
 #[test]
 fn tcp_from_a_kernel_peer_with_all_offloads_arrives_in_every_mode() {
@@ -84,12 +84,12 @@ fn start() -> (Testbed<Overlay>, Plan) {
     // With this, a published port makes `auto` choose AF_XDP.
     plan.settings.underlay = "direct_return = true\n".to_owned();
     let bed = Testbed::start(plan.clone());
-    serve(bed.container(0).netns(), TARGET, 0);
+    serve(bed.container(0).netns(), TARGET_PORT, 0);
     (bed, plan)
 }
 
 fn service(plan: &Plan) -> String {
-    published_service(plan.addresses(0)[0], TARGET, PUBLISHED)
+    published_service(plan.addresses(0)[0], TARGET_PORT, PUBLISHED_PORT)
 }
 
 fn wait_for_mode(bed: &Testbed<Overlay>, text: &str) {
@@ -104,9 +104,10 @@ fn check_overlay(bed: &Testbed<Overlay>) {
 fn check_published(bed: &Testbed<Overlay>, plan: &Plan) {
     check_overlay(bed);
     let client = bed.host(1).reopen();
-    let entry = plan.host_address(0).to_string();
-    let mut stream =
-        eventually("the published port responds", || connect(&client, (&entry, PUBLISHED)).ok());
+    let host_ip = plan.host_address(0).to_string();
+    let mut stream = eventually("the published port responds", || {
+        connect(&client, (&host_ip, PUBLISHED_PORT)).ok()
+    });
     assert_eq!(read_greeting(&mut stream).1, plan.host_address(1), "the backend sees the client");
-    bulk_echo(&client, (&entry, PUBLISHED));
+    bulk_echo(&client, (&host_ip, PUBLISHED_PORT));
 }

@@ -30,9 +30,9 @@ fn check_late_device(io: &str, family: Family) {
     ip(&bed, &format!("link set {DEVICE} name away"));
     ip(&bed, "address flush dev away");
     bed.launch(0);
-    for (topic, of) in [("ports", "underlay"), ("peers", "peer")] {
+    for (topic, subject) in [("ports", "underlay"), ("peers", "peer")] {
         let reason = reason(&bed, topic);
-        assert!(reason.contains("there is no device"), "{of}: {reason}");
+        assert!(reason.contains("there is no device"), "{subject}: {reason}");
     }
     ip(&bed, &format!("link set away name {DEVICE}"));
     ip(&bed, &format!("link set {DEVICE} up"));
@@ -70,9 +70,9 @@ fn check_address_renewal(io: &str, family: Family, finds_address: bool) {
         let flow = Paced::start(&bed.pair(0, 1, Family::V4), Duration::from_millis(1));
         ip(&bed, &format!("address flush dev {DEVICE}"));
         if waits_for_loss {
-            let words = format!("no address {}", bed.plan().underlay.address(0));
+            let message = format!("no address {}", bed.plan().underlay.address(0));
             wait_until("the loss of the address is detected", || {
-                reason(&bed, "ports").contains(&words)
+                reason(&bed, "ports").contains(&message)
             });
         }
         add_address(&bed, 0);
@@ -93,8 +93,8 @@ fn the_underlay_adopts_a_new_device_address() {
         });
         // The other host learns the new address from its configuration.
         let addresses = [bed.plan().underlay.address(0), new_address(&bed)];
-        let [before, now] = addresses.map(|address| format!("\"{address}\""));
-        bed.reconfigure(1, |text| text.replace(&before, &now));
+        let [old_text, new_text] = addresses.map(|address| format!("\"{address}\""));
+        bed.reconfigure(1, |text| text.replace(&old_text, &new_text));
         bed.wait_for_ping([0, 1]);
     }
 }
@@ -115,17 +115,19 @@ fn check_mtu_change(io: &str) {
     let bed = start(io, Family::V4, true);
     let peer = |key: &str| bed.on(0).show("peers")["peers"][0][key].as_u64().unwrap_or_default();
     wait_until("the path MTU is known", || peer("mtu") == 1450);
-    for (mtu, fits) in [(1400, 1350), (1500, 1450)] {
+    for (mtu, peer_mtu) in [(1400, 1350), (1500, 1450)] {
         ip(&bed, &format!("link set {DEVICE} mtu {mtu}"));
-        wait_until("the peer's MTU follows the device's", || peer("mtu") == fits);
+        wait_until("the peer's MTU follows the device's", || peer("mtu") == peer_mtu);
         let container = bed.container(0);
         let link = container.netlink(|netlink| netlink.link(CONTAINER_DEVICE)).unwrap().unwrap();
         assert_eq!(link.mtu, 1450, "containers keep their MTU");
-        let echo = usize::try_from(fits - 28).unwrap();
-        wait_until("packets of the new MTU pass", || bed.pings_lost([0, 1], Family::V4, echo) == 0);
+        let payload = usize::try_from(peer_mtu - 28).unwrap();
+        wait_until("packets of the new MTU pass", || {
+            bed.pings_lost([0, 1], Family::V4, payload) == 0
+        });
         wait_until("a too small MTU is reported", || {
-            let printed = reason(&bed, "ports");
-            let warns = printed.contains("its MTU is 1400") && printed.contains("need 1500");
+            let text = reason(&bed, "ports");
+            let warns = text.contains("its MTU is 1400") && text.contains("need 1500");
             warns == (mtu == 1400)
         });
     }

@@ -21,8 +21,8 @@ const KERNEL_VNI: Vni = Vni::new(67).unwrap();
 const ADDED_VNI: Vni = Vni::new(257).unwrap();
 
 /// Two hosts, of which the first runs heddle. Containers have TAPs.
-fn start(family: Family, io: &str, other: HostKind) -> Testbed<Overlay> {
-    let plan = Plan { hosts: vec![HostKind::Heddle, other], ..overlay_pair(family, io) };
+fn start(family: Family, io: &str, peer_kind: HostKind) -> Testbed<Overlay> {
+    let plan = Plan { hosts: vec![HostKind::Heddle, peer_kind], ..overlay_pair(family, io) };
     Testbed::start_binary(&heddle(), plan)
 }
 
@@ -57,11 +57,11 @@ fn wait_for_reply(pair: &Pair<'_>) {
 /// Gives each host a kernel VXLAN device with another VNI on the same UDP port.
 fn add_kernel_vxlan(bed: &Testbed<Overlay>) {
     for (host, peer) in [(0, 1), (1, 0)] {
-        let (own, other) = (bed.plan().host_address(host), bed.plan().host_address(peer));
+        let (local, remote) = (bed.plan().host_address(host), bed.plan().host_address(peer));
         let add = |netlink: &mut Netlink| {
-            netlink.add_vxlan("beside", KERNEL_VNI, own, bed.plan().port)?;
+            netlink.add_vxlan("beside", KERNEL_VNI, local, bed.plan().port)?;
             let index = netlink.link("beside")?.expect("the new device").index;
-            netlink.add_remote_station(index, None, other)?;
+            netlink.add_remote_station(index, None, remote)?;
             netlink.set_up(index)?;
             netlink.add_address(index, (kernel_vxlan_address(host), 24))
         };
@@ -87,8 +87,8 @@ fn send_vxlan(bed: &Testbed<Overlay>, vni: Vni, payload: usize) {
     let mut datagram = vec![0; payload];
     datagram[0] = 8;
     datagram[4..8].copy_from_slice(&(vni.to_u32() << 8).to_be_bytes());
-    let (own, to) = (bed.plan().host_address(1), (bed.plan().host_address(0), bed.plan().port));
-    let send = || UdpSocket::bind((own, 0)).unwrap().send_to(&datagram, to).unwrap();
+    let (source, to) = (bed.plan().host_address(1), (bed.plan().host_address(0), bed.plan().port));
+    let send = || UdpSocket::bind((source, 0)).unwrap().send_to(&datagram, to).unwrap();
     bed.host(1).netns().run(send).unwrap();
 }
 
@@ -118,9 +118,9 @@ fn an_af_xdp_underlay_reaches_a_kernel_peer_over_ipv6() {
     check_overlay(Family::V6, HostKind::Kernel);
 }
 
-fn check_overlay(family: Family, other: HostKind) {
-    let bed = start(family, "af_xdp", other);
-    assert_eq!(io_mode(&bed,), AF_XDP_MODE);
+fn check_overlay(family: Family, peer_kind: HostKind) {
+    let bed = start(family, "af_xdp", peer_kind);
+    assert_eq!(io_mode(&bed), AF_XDP_MODE);
     check_containers(&bed);
     for defect in ["tx_invalid", "foreign", "quarantined"] {
         let counters = bed.on(0).show("counters");
@@ -135,7 +135,7 @@ fn check_overlay(family: Family, other: HostKind) {
 fn auto_selects_udp_sockets_for_a_veth_underlay() {
     let bed = start(Family::V4, "auto", HostKind::Heddle);
     assert_eq!(
-        io_mode(&bed,),
+        io_mode(&bed),
         "udp (auto: only sockets receive GSO packets from a veth unsegmented)"
     );
     check_containers(&bed);
@@ -144,18 +144,19 @@ fn auto_selects_udp_sockets_for_a_veth_underlay() {
 #[test]
 fn xdp_passes_host_traffic_and_foreign_vnis_to_the_kernel() {
     let mut bed = start(Family::V4, "af_xdp", HostKind::Kernel);
-    let [one, other] = [0, 1].map(|host| bed.host(host).netns());
-    let session = Session::start(one, other, bed.plan().host_address(1));
+    let [client, server] = [0, 1].map(|host| bed.host(host).netns());
+    let session = Session::start(client, server, bed.plan().host_address(1));
     add_kernel_vxlan(&bed);
     check_containers(&bed);
     check_host(&bed, &session);
 
-    let unknown = xdp_counter(&bed, "unknown_vni");
+    let unknown_count = xdp_counter(&bed, "unknown_vni");
     send_vxlan(&bed, ADDED_VNI, 67);
-    wait_until("the unknown VNI is counted", || xdp_counter(&bed, "unknown_vni") > unknown);
-    let later = format!("[[network]]\nname = \"later\"\ndriver = \"overlay\"\nvni = {ADDED_VNI}\n");
+    wait_until("the unknown VNI is counted", || xdp_counter(&bed, "unknown_vni") > unknown_count);
+    let new_network =
+        format!("[[network]]\nname = \"later\"\ndriver = \"overlay\"\nvni = {ADDED_VNI}\n");
     let passed = xdp_counter(&bed, "passed");
-    bed.reconfigure(0, |text| text + &later);
+    bed.reconfigure(0, |text| text + &new_network);
     wait_until("packets of a new network are taken", || {
         let before = bed.on(0).drops("unknown_vni");
         send_vxlan(&bed, ADDED_VNI, 67);
@@ -185,11 +186,8 @@ fn outer_fragments_are_left_to_the_host_and_counted() {
         let (taken, before) = (xdp_counter(&bed, "taken"), xdp_counter(&bed, "fragments"));
         send_vxlan(&bed, VNI, 2000);
         wait_until("a fragment", || xdp_counter(&bed, "fragments") > before);
-        assert_eq!(
-            xdp_counter(&bed, "fragments"),
-            before + 1,
-            "only the first fragment is counted"
-        );
+        let fragment_count = xdp_counter(&bed, "fragments");
+        assert_eq!(fragment_count, before + 1, "only the first fragment is counted");
         send_vxlan(&bed, VNI, 67);
         wait_until("a packet", || xdp_counter(&bed, "taken") > taken);
     }

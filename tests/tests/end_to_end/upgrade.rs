@@ -48,10 +48,8 @@ fn upgrades_lose_no_packet_between_containers() {
         let arrivals = flows.map(finish);
         arrivals.iter().for_each(assert_in_order_without_loss);
         let sent: u64 = arrivals.iter().map(|flow| flow.sent).sum();
-        assert!(
-            bed.port("b").tx_packets >= received_before + sent,
-            "counters continue across upgrades"
-        );
+        let received_after = bed.port("b").tx_packets;
+        assert!(received_after >= received_before + sent, "counters continue across upgrades");
         // The new process handles API requests, traffic, reloads and SIGTERM.
         let body = json!({ "name": "more", "driver": "bridge" });
         bed.create("networks", &body).unwrap();
@@ -80,16 +78,18 @@ fn a_failed_upgrade_leaves_the_old_process_running() {
     }
     // Two invalid configurations: one fails at once, and the other after the state has been handed over.
     let path = directory.join("host.toml");
-    let good = fs::read_to_string(&path).unwrap();
-    let missing_key =
-        format!("{good}\n[underlay]\ndevice = \"lo\"\naddress = \"127.0.0.1\"{MISSING_KEY_CONFIG}");
-    for (bad, message) in [(good.replace("driver", "drivre"), "drivre"), (missing_key, "/nowhere")]
+    let valid_config = fs::read_to_string(&path).unwrap();
+    let missing_key = format!(
+        "{valid_config}\n[underlay]\ndevice = \"lo\"\naddress = \"127.0.0.1\"{MISSING_KEY_CONFIG}"
+    );
+    for (config, message) in
+        [(valid_config.replace("driver", "drivre"), "drivre"), (missing_key, "/nowhere")]
     {
-        fs::write(&path, bad).unwrap();
+        fs::write(&path, config).unwrap();
         let error = bed.upgrade(&[]).unwrap_err();
         assert!(error.contains(message), "{error}");
     }
-    fs::write(&path, good).unwrap();
+    fs::write(&path, valid_config).unwrap();
     bed.create("networks", &json!({ "name": "more", "driver": "bridge" })).unwrap();
     bed.upgrade(&[]).unwrap();
     assert!(bed.run("network ls").contains("more"));
@@ -126,10 +126,11 @@ fn crashing_binary(directory: &Path) -> String {
 /// The new process receives the SAs before it fails, and encrypts packets with them before it is killed.
 #[test]
 fn a_failed_upgrade_reuses_no_esp_nonce() {
-    let mut bed = encrypted("udp", "");
+    let mut bed = start_encrypted("udp", "");
     let capture = capture_underlay(&bed);
-    let upgrade_error =
-        |bed: &Testbed<Overlay>, more: &[&str]| bed.on(0).error_of(&[&["upgrade"], more].concat());
+    let upgrade_error = |bed: &Testbed<Overlay>, options: &[&str]| {
+        bed.on(0).error_of(&[&["upgrade"], options].concat())
+    };
     let flows = both_ways(&bed, Paced::start, INTERVAL * 5);
     bed.configure(0, |text| text + MISSING_KEY_CONFIG);
     let message = upgrade_error(&bed, &[]);
@@ -152,7 +153,7 @@ fn a_failed_upgrade_reuses_no_esp_nonce() {
 #[test]
 fn upgrades_of_an_encrypted_overlay_lose_no_packet_and_reuse_no_nonce() {
     for io in ["udp", "af_xdp"] {
-        let mut bed = encrypted(io, "");
+        let mut bed = start_encrypted(io, "");
         let capture = capture_underlay(&bed);
         let flows = both_ways(&bed, Paced::start, INTERVAL * 5);
         for host in [0, 1, 0, 1] {
@@ -193,7 +194,7 @@ fn loss_free_rate(bed: &Testbed<Overlay>) -> u32 {
 fn upgrade_under_load(start: StartFlow, rate: impl FnOnce(&Testbed<Overlay>) -> u32) {
     let members = overlay_hosts(&[1, 1]);
     let backends = members.addresses(1).map(|address| format!("{{ address = \"{address}\" }}"));
-    let mut bed = encrypted(
+    let mut bed = start_encrypted(
         "udp",
         &format!(
             "\n[[service]]\nname = \"front\"\nnetwork = \"web\"\nvip = {VIPS:?}\nidle = {{ udp = \"5m\" }}\n\
@@ -205,9 +206,9 @@ fn upgrade_under_load(start: StartFlow, rate: impl FnOnce(&Testbed<Overlay>) -> 
     serve(bed.container(1).netns(), 80, 1);
     let mut streams = streams(bed.container(0).netns());
     within("the connection table is filled", TIMEOUT * 8, || {
-        let own = bed.plan().addresses(0);
-        for (service, own) in [81, 82].into_iter().flat_map(|port| services(port).zip(own)) {
-            bed.container(0).netns().run(|| open_udp_flows(own, service)).unwrap();
+        let sources = bed.plan().addresses(0);
+        for (service, source) in [81, 82].into_iter().flat_map(|port| services(port).zip(sources)) {
+            bed.container(0).netns().run(|| open_udp_flows(source, service)).unwrap();
         }
         (count(&bed.on(0).show("connections")) >= MIN_CONNECTIONS).then_some(())
     });
@@ -228,12 +229,12 @@ fn upgrade_under_load(start: StartFlow, rate: impl FnOnce(&Testbed<Overlay>) -> 
 }
 
 /// Two hosts with a container each, in an encrypted network whose keys are negotiated.
-fn encrypted(io: &str, more: &str) -> Testbed<Overlay> {
+fn start_encrypted(io: &str, tables: &str) -> Testbed<Overlay> {
     // Frames that AF_XDP takes cannot be captured on the host, so a bridge between the hosts taps them.
     let underlay = Underlay { tapped: true, ..Underlay::default() };
     let encryption = Some(Encryption::Agreed);
     let mut plan = overlay::Plan { encryption, underlay, ..overlay_pair(Family::V4, io) };
-    more.clone_into(&mut plan.settings.more);
+    tables.clone_into(&mut plan.settings.more);
     let bed = Testbed::start(plan);
     bed.wait_for_keys();
     for ends in [[0, 1], [1, 0]] {
@@ -268,14 +269,14 @@ fn capture_underlay(bed: &Testbed<Overlay>) -> Repeater<Vec<Vec<u8>>> {
 
 fn assert_unique_nonces(capture: Repeater<Vec<Vec<u8>>>) {
     let frames = capture.stop();
-    let (mut seen, mut reused) = (HashMap::new(), 0_usize);
+    let (mut nonces, mut reused) = (HashMap::new(), 0_usize);
     for frame in frames.iter().flatten() {
         let Some(nonce) = nonce(frame) else { continue };
         // Each frame is captured twice: when it enters the bridge, and when it leaves.
-        reused += usize::from(*seen.entry(nonce).or_insert(frame) != frame);
+        reused += usize::from(*nonces.entry(nonce).or_insert(frame) != frame);
     }
-    println!("figure: {} ESP packets on the wire, {reused} reused nonces", seen.len());
-    assert!(seen.len() > 1000 && reused == 0, "{reused} of {}", seen.len());
+    println!("figure: {} ESP packets on the wire, {reused} reused nonces", nonces.len());
+    assert!(nonces.len() > 1000 && reused == 0, "{reused} of {}", nonces.len());
 }
 
 /// There are 100,000 connections, some of which are open TCP streams.
@@ -294,8 +295,8 @@ fn connections_to_a_service_survive_an_upgrade() {
     within("the connection table is filled", TIMEOUT * 8, || {
         for client in ["x", "y"] {
             for (service, family) in services(81).zip(Family::BOTH) {
-                let own = bed.address(client, family);
-                bed.netns(client).run(|| open_udp_flows(own, service)).unwrap();
+                let source = bed.address(client, family);
+                bed.netns(client).run(|| open_udp_flows(source, service)).unwrap();
             }
         }
         (count(&bed.show("connections")) >= MIN_CONNECTIONS).then_some(())
@@ -320,7 +321,7 @@ fn connections_to_a_service_survive_an_upgrade() {
 fn an_upgrade_reports_the_ports_that_it_reopens() {
     let plan = Plan::pair("").all_of(Kind::Tap).port("x", "");
     let mut bed = Testbed::start(plan.of(Kind::VethXdp));
-    let [flow, other] = ["b", "x"].map(|to| flow(&bed, ["a", to], Family::V4));
+    let [flow, reopened_flow] = ["b", "x"].map(|to| flow(&bed, ["a", to], Family::V4));
     // The port's sockets no longer match its configured I/O mode.
     let path = bed.directory().join("host.toml");
     let text = fs::read_to_string(&path).unwrap();
@@ -330,7 +331,7 @@ fn an_upgrade_reports_the_ports_that_it_reopens() {
     assert!(reopened.len() == 1 && reopened[0].as_str().unwrap().contains("`x`"), "{reopened:?}");
     assert_in_order_without_loss(&finish(flow));
     wait_until("the reopened port is reachable", || bed.can_ping("a", "x", Family::V4));
-    other.wait_for_arrival();
+    reopened_flow.wait_for_arrival();
 }
 
 /// Resolves the neighbour and then starts a flow. Packets that wait for ARP or ND would be reordered.
@@ -353,8 +354,8 @@ fn services(port: u16) -> impl Iterator<Item = SocketAddr> {
 }
 
 /// The total number of connections in the output of `show connections`.
-fn count(shown: &Value) -> u64 {
-    shown["omitted"].as_u64().unwrap() + shown["connections"].as_array().unwrap().len() as u64
+fn count(report: &Value) -> u64 {
+    report["omitted"].as_u64().unwrap() + report["connections"].as_array().unwrap().len() as u64
 }
 
 /// Stops a flow once it has sent enough for [`assert_in_order_without_loss`].
@@ -382,19 +383,19 @@ fn spis(bed: &Testbed<Overlay>, host: usize) -> HashSet<String> {
 
 /// The SPI and IV of an ESP packet over IPv4, with or without UDP encapsulation (RFC 3948, RFC 4106).
 fn nonce(frame: &[u8]) -> Option<([u8; 4], [u8; 8])> {
-    let at = match (frame.get(12..14)?, *frame.get(23)?) {
+    let offset = match (frame.get(12..14)?, *frame.get(23)?) {
         ([8, 0], 50) => 34,
         ([8, 0], 17) if frame.get(36..38)? == 4500_u16.to_be_bytes() => 42,
         _ => return None,
     };
-    let esp = frame.get(at..at + 16)?;
+    let esp = frame.get(offset..offset + 16)?;
     Some((esp[..4].try_into().ok()?, esp[8..].try_into().ok()?))
 }
 
 /// Sends one datagram to a service from each of 32,768 source ports, slowly enough not to overflow a queue.
-fn open_udp_flows(own: IpAddr, service: SocketAddr) {
+fn open_udp_flows(source: IpAddr, service: SocketAddr) {
     for port in 1 << 14..3 << 14 {
-        let Ok(socket) = UdpSocket::bind((own, port)) else { continue };
+        let Ok(socket) = UdpSocket::bind((source, port)) else { continue };
         socket.send_to(b"hello", service).unwrap();
         if port % 256 == 0 {
             thread::sleep(Duration::from_millis(1));

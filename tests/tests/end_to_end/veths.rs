@@ -15,10 +15,8 @@ fn a_partly_configured_veth_is_recreated_after_a_crash() {
         let private = Netns::open(bed.host().own_netns()).unwrap();
         let unmark = |netlink: &mut Netlink| {
             let links = netlink.links()?;
-            let switch_end = links
-                .iter()
-                .find(|switch_end| switch_end.alias == container_end.alias)
-                .expect("the near end");
+            let switch_end =
+                links.iter().find(|link| link.alias == container_end.alias).expect("the near end");
             netlink.set_alias(switch_end.index, "")
         };
         private.run(|| unmark(&mut Netlink::open()?)).unwrap().unwrap();
@@ -26,11 +24,8 @@ fn a_partly_configured_veth_is_recreated_after_a_crash() {
         bed.launch();
         bed.wait_until_running();
         let recreated = bed.link("b").expect("a device");
-        assert_eq!(
-            (recreated.mac, recreated.alias),
-            (container_end.mac, container_end.alias),
-            "{kind:?}"
-        );
+        assert_eq!(recreated.mac, container_end.mac, "{kind:?}");
+        assert_eq!(recreated.alias, container_end.alias, "{kind:?}");
         assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0, "{kind:?}");
     }
 }
@@ -42,9 +37,7 @@ fn vlan_tag_offload_is_disabled_on_af_xdp_veths() {
     for port in ["a", "b"] {
         let features = bed.netns(port).run(|| ethtool::features(DEVICE)).unwrap().unwrap();
         let tag_offloads = features.iter().filter(|f| TAG_INSERTION.contains(&&*f.name));
-        assert!(
-            tag_offloads.clone().count() == TAG_INSERTION.len()
-                && tag_offloads.clone().all(|f| !f.active)
-        );
+        assert_eq!(tag_offloads.clone().count(), TAG_INSERTION.len());
+        assert!(tag_offloads.clone().all(|f| !f.active));
     }
 }

@@ -57,10 +57,10 @@ fn flows_keep_their_order_over_two_queues() {
 fn a_device_is_kept_when_the_number_of_workers_changes() {
     let mut bed = Testbed::start(plan("[0]"));
     let before = bed.link("a").unwrap();
-    for (workers, end) in
+    for (workers, exit) in
         [("[0, 1]", Exit::Stopped), ("[1]", Exit::Killed), ("[0, 1]", Exit::Killed)]
     {
-        bed.stop(end);
+        bed.stop(exit);
         bed.launch_with(plan(workers));
         bed.wait_until_running();
         let after = bed.link("a").unwrap();
@@ -75,30 +75,30 @@ fn flows_stick_to_a_queue_in_both_directions() {
     const QUEUES: usize = 3;
     const FLOWS: u16 = 67;
     let bed = Testbed::empty();
-    let [forward, reverse_side] = ["there", "back"].map(|name| bed.add_namespace(name));
+    let [forward, backward] = ["there", "back"].map(|name| bed.add_namespace(name));
     for version in ["4", "6"] {
         let [local, remote]: [IpAddr; 2] = match version {
             "4" => ["10.67.0.1", "10.67.0.2"].map(|text| text.parse().unwrap()),
             _ => ["fd00:67::1", "fd00:67::2"].map(|text| text.parse().unwrap()),
         };
         let name = format!("tap{version}");
-        let [mut one, mut other] = [
+        let [mut local_tap, mut remote_tap] = [
             TapSide::open(&forward, &name, local, remote, QUEUES),
-            TapSide::open(&reverse_side, &name, remote, local, QUEUES),
+            TapSide::open(&backward, &name, remote, local, QUEUES),
         ];
         for flow in 0..FLOWS {
             // Twice each: a flow must not jump to the queue that wrote it last.
             for _ in 0..2 {
-                one.send(1000 + flow, 2000);
-                other.send(2000, 1000 + flow);
+                local_tap.send(1000 + flow, 2000);
+                remote_tap.send(2000, 1000 + flow);
             }
         }
-        let (forward, reverse_side) =
-            (one.queues(usize::from(FLOWS)), other.queues(usize::from(FLOWS)));
+        let (forward, backward) =
+            (local_tap.queues(usize::from(FLOWS)), remote_tap.queues(usize::from(FLOWS)));
         for flow in 0..FLOWS {
             let (port, reverse) = ((1000 + flow, 2000), (2000, 1000 + flow));
             assert_eq!(forward[&port].len(), 1, "v{version}, flow {flow}");
-            assert_eq!(forward[&port], reverse_side[&reverse], "v{version}, flow {flow}");
+            assert_eq!(forward[&port], backward[&reverse], "v{version}, flow {flow}");
         }
         for queue in 0..QUEUES {
             let flows = forward.values().filter(|queues| queues[0] == queue).count();
@@ -126,7 +126,7 @@ fn check_tcp(bed: &Testbed) {
 struct TapSide<'a> {
     container: &'a Container,
     queues: Vec<OwnedFd>,
-    own: IpAddr,
+    local: IpAddr,
     peer: IpAddr,
 }
 
@@ -134,26 +134,26 @@ impl<'a> TapSide<'a> {
     fn open(
         container: &'a Container,
         name: &str,
-        own: IpAddr,
+        local: IpAddr,
         peer: IpAddr,
         queues: usize,
     ) -> Self {
         let queues = container.netns().run(|| device::open(name, queues)).unwrap().unwrap();
         device::set_carrier(queues[0].as_fd(), true).unwrap();
-        assign(container, name, &[own]);
+        assign(container, name, &[local]);
         container.change_link(name, Netlink::set_up);
         container.wait_until_running(name, TIMEOUT, &Cancel::new()).unwrap();
         container.exec(&format!("ip neigh add {peer} lladdr 02:00:00:00:00:67 dev {name}"));
-        Self { container, queues, own, peer }
+        Self { container, queues, local, peer }
     }
 
     fn send(&mut self, from: u16, to: u16) {
-        self.container.bind_udp((self.own, from)).send_to(b"67", (self.peer, to)).unwrap();
+        self.container.bind_udp((self.local, from)).send_to(b"67", (self.peer, to)).unwrap();
     }
 
     /// The queues on which each flow's frames arrived. A flow is identified by its UDP ports.
     fn queues(&self, flows: usize) -> HashMap<(u16, u16), Vec<usize>> {
-        let mut found: HashMap<(u16, u16), Vec<usize>> = HashMap::new();
+        let mut queues_by_flow: HashMap<(u16, u16), Vec<usize>> = HashMap::new();
         let mut frames = 0;
         wait_until("all frames arrive", || {
             for (number, queue) in self.queues.iter().enumerate() {
@@ -161,7 +161,7 @@ impl<'a> TapSide<'a> {
                 while let Ok(length) = rustix::io::read(queue, &mut frame) {
                     let Some(ports) = self.ports(&frame[..length]) else { continue };
                     frames += 1;
-                    let queues = found.entry(ports).or_default();
+                    let queues = queues_by_flow.entry(ports).or_default();
                     if !queues.contains(&number) {
                         queues.push(number);
                     }
@@ -169,18 +169,18 @@ impl<'a> TapSide<'a> {
             }
             frames == 2 * flows
         });
-        found
+        queues_by_flow
     }
 
     /// The ports of a UDP datagram behind a virtio-net header and an Ethernet header.
     fn ports(&self, frame: &[u8]) -> Option<(u16, u16)> {
-        const ETHERNET: usize = 10 + 14;
-        let (protocol, header) = if self.own.is_ipv4() { (9, 20) } else { (6, 40) };
-        if frame[ETHERNET + protocol] != 17 {
+        const IP_OFFSET: usize = 10 + 14;
+        let (protocol, header_len) = if self.local.is_ipv4() { (9, 20) } else { (6, 40) };
+        if frame[IP_OFFSET + protocol] != 17 {
             return None;
         }
-        let ports = frame.get(ETHERNET + header..)?;
-        let word = |at: usize| u16::from_be_bytes([ports[at], ports[at + 1]]);
+        let ports = frame.get(IP_OFFSET + header_len..)?;
+        let word = |offset: usize| u16::from_be_bytes([ports[offset], ports[offset + 1]]);
         Some((word(0), word(2)))
     }
 }

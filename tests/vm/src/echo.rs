@@ -15,9 +15,7 @@ pub const PORT: u16 = 7;
 const TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Serves IPv4 and IPv6 clients in the calling thread's network namespace.
-///
-/// # Errors
-/// If the port can't be bound or a connection can't be accepted; it does not return otherwise.
+/// Returns only on an error.
 pub fn serve() -> io::Result<()> {
     let listener = TcpListener::bind((Ipv6Addr::UNSPECIFIED, PORT))?;
     loop {
@@ -35,28 +33,24 @@ pub fn serve() -> io::Result<()> {
 pub struct Client(BufReader<TcpStream>);
 
 impl Client {
-    /// Connects to `server`.
-    ///
-    /// # Errors
-    /// If that fails, or if the server sees another source address than the client's own.
+    /// Connects to `server`. Fails if the server sees a source address other than the client's.
     pub fn connect(server: SocketAddr) -> io::Result<Self> {
         let stream = TcpStream::connect_timeout(&server, TIMEOUT)?;
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.set_write_timeout(Some(TIMEOUT))?;
         stream.set_nodelay(true)?;
-        let own = stream.local_addr()?.ip().to_string();
-        let (mut reader, mut seen) = (BufReader::new(stream), String::new());
-        reader.read_line(&mut seen)?;
-        if seen.trim_end() != own {
-            return Err(io::Error::other(format!("the server sees the client {own} as {seen:?}")));
+        let local_ip = stream.local_addr()?.ip().to_string();
+        let (mut reader, mut greeting) = (BufReader::new(stream), String::new());
+        reader.read_line(&mut greeting)?;
+        if greeting.trim_end() != local_ip {
+            return Err(io::Error::other(format!(
+                "the server sees the client {local_ip} as {greeting:?}"
+            )));
         }
         Ok(Self(reader))
     }
 
-    /// Sends `bytes` pseudo-random bytes and compares them with those that return.
-    ///
-    /// # Errors
-    /// If the connection fails or stalls, or if the contents differ.
+    /// Sends `bytes` pseudo-random bytes. Fails if the echo stalls or differs from them.
     pub fn exchange(&mut self, bytes: usize) -> io::Result<()> {
         let mut writer = self.0.get_ref().try_clone()?;
         let sent = contents(writer.local_addr()?, bytes);

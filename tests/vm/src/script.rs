@@ -20,9 +20,6 @@ pub struct Outcome {
 }
 
 /// Runs `script` in `dash -e`. Background processes that it starts are left running.
-///
-/// # Errors
-/// If the shell can't be started or its output can't be stored.
 pub fn run(script: &str) -> io::Result<Outcome> {
     // Not a pipe: a background process would keep that open.
     let mut file = tempfile::tempfile()?;

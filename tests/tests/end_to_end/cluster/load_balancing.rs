@@ -51,8 +51,8 @@ fn a_service_created_on_one_host_works_on_all_hosts() {
         assert_eq!(backends_reached(&bed, client, &vip), replicas.into());
         bulk_echo(bed.container(client).netns(), (&vip, 80));
     }
-    let listed = bed.on(1).run("service ls");
-    assert!(listed.contains(" cluster ") && !listed.contains("host-1"), "{listed}");
+    let listing = bed.on(1).run("service ls");
+    assert!(listing.contains(" cluster ") && !listing.contains("host-1"), "{listing}");
     bed.on(1).run("service update frontend --drain 47s");
     wait_until("the creator has the other host's change", || {
         bed.on(0).run("service inspect frontend").contains("\"47s\"")
@@ -62,15 +62,16 @@ fn a_service_created_on_one_host_works_on_all_hosts() {
     for host in [0, 1] {
         let host_address = plan.host_address(host).to_string();
         eventually("the published port answers", || connect(outside, (&host_address, 8080)).ok());
-        let next = |_| tcp_greeting(outside, (&host_address, 8080)).0;
-        assert_eq!((0..20).map(next).collect::<BTreeSet<_>>(), replicas.into(), "by host {host}");
+        let next_backend = |_| tcp_greeting(outside, (&host_address, 8080)).0;
+        let backends: BTreeSet<_> = (0..20).map(next_backend).collect();
+        assert_eq!(backends, replicas.into(), "by host {host}");
     }
 
     // The second host's backend fails. That host detects it, and the first learns it from the cluster.
     bed.container(3).exec("ip link set eth0 down");
     let sees_failure = |host: usize| {
-        let shown = bed.on(host).show("services");
-        let backends = shown["services"][0]["backends"].as_array().unwrap().clone();
+        let report = bed.on(host).show("services");
+        let backends = report["services"][0]["backends"].as_array().unwrap().clone();
         backends.iter().any(|backend| backend["health"]["is_up"] == false)
     };
     wait_until("the backend's host marks it down", || sees_failure(1));
@@ -105,17 +106,17 @@ fn a_published_service_is_reachable_through_every_host() {
     // The third host has no endpoint in the network, and the client is external.
     let outside = bed.host(3).reopen();
     let host_address = plan.host_address(2).to_string();
-    let next = || {
+    let next_backend = || {
         connect(&outside, (&host_address, port)).ok().map(|mut stream| read_greeting(&mut stream).0)
     };
     // The third host learns each backend separately, from the backend's host.
     for backend in [0, 1] {
         eventually("the published port reaches the backend", || {
-            next().filter(|backends_reached| *backends_reached == backend)
+            next_backend().filter(|reached| *reached == backend)
         });
     }
-    let backends_reached: BTreeSet<_> = (0..20).filter_map(|_| next()).collect();
-    assert_eq!(backends_reached, BTreeSet::from([0, 1]));
+    let reached: BTreeSet<_> = (0..20).filter_map(|_| next_backend()).collect();
+    assert_eq!(reached, BTreeSet::from([0, 1]));
     // A hot restart keeps the published port, although this host knows the service only from other hosts.
     let mut streams: Vec<_> =
         (0..7).map(|_| connect(&outside, (&host_address, port)).unwrap()).collect();
@@ -123,12 +124,12 @@ fn a_published_service_is_reachable_through_every_host() {
     for _ in 0..2 {
         assert_eq!(bed.upgrade(2)["anew"], json!([]));
         streams.iter_mut().for_each(round_trip);
-        assert!(next().is_some());
+        assert!(next_backend().is_some());
     }
     let same_port = format!("{port}:80");
     let words = ["service", "create", "db", "--network", "app", "--port", &same_port];
-    let taken = bed.on(1).error_of(&[&words[..], &backends[..]].concat());
-    assert!(taken.contains("published for the service `web`"), "{taken}");
+    let error = bed.on(1).error_of(&[&words[..], &backends[..]].concat());
+    assert!(error.contains("published for the service `web`"), "{error}");
 
     // This range includes the ports that the managers would assign next.
     let create = |name, port| {
@@ -143,9 +144,9 @@ fn a_published_service_is_reachable_through_every_host() {
             eventually("the range answers", || connect(&outside, (&host_address, last)).ok());
         assert_eq!(read_greeting(&mut stream).0, 7);
     }
-    let inside = format!("{}:80", first + 67);
-    let taken = bed.on(1).error_of(&create("db", &inside));
-    assert!(taken.contains("`rtp`"), "{taken}");
+    let port_in_range = format!("{}:80", first + 67);
+    let error = bed.on(1).error_of(&create("db", &port_in_range));
+    assert!(error.contains("`rtp`"), "{error}");
     let created: Value = bed.on(1).json(&create("db", "auto:80"));
     assert_eq!(created["ports"][0]["published"], last + 1);
 }
@@ -153,6 +154,6 @@ fn a_published_service_is_reachable_through_every_host() {
 /// The backends that serve a client's next 20 connections to a VIP.
 fn backends_reached(bed: &Testbed<Overlay>, client: usize, vip: &str) -> BTreeSet<usize> {
     let netns = bed.container(client).netns();
-    let next = |_| tcp_greeting(netns, (vip, 80)).0;
-    (0..20).map(next).collect()
+    let next_backend = |_| tcp_greeting(netns, (vip, 80)).0;
+    (0..20).map(next_backend).collect()
 }

@@ -47,19 +47,19 @@ fn a_manager_with_a_full_disk_keeps_every_acknowledged_change() {
         bed.on(0).command(&[&words, subnet].concat()).output().unwrap()
     };
     disk.fill();
-    let mut created = Vec::new();
+    let mut networks = Vec::new();
     // Fills the host's database and then the cluster's. Both files have some free space at first.
     for (driver, reason) in [("bridge", "heddle.redb"), ("overlay", "has no quorum")] {
-        let refused = loop {
-            let name = format!("{driver}-{}", created.len());
+        let failure = loop {
+            let name = format!("{driver}-{}", networks.len());
             let output = create(&bed, &name, driver);
             if !output.status.success() {
                 break output;
             }
-            created.push(name);
-            assert!(created.len() < 1_000, "no request fails on the full disk");
+            networks.push(name);
+            assert!(networks.len() < 1_000, "no request fails on the full disk");
         };
-        let error = String::from_utf8_lossy(&refused.stderr).into_owned();
+        let error = String::from_utf8_lossy(&failure.stderr).into_owned();
         assert!(error.contains(reason), "{error}");
     }
     disk.clear();
@@ -67,12 +67,12 @@ fn a_manager_with_a_full_disk_keeps_every_acknowledged_change() {
         within("requests succeed again", ELECTION_TIMEOUT, || {
             create(&bed, driver, driver).status.success().then_some(())
         });
-        created.push(driver.to_owned());
+        networks.push(driver.to_owned());
     }
     bed.restart(0, Exit::Killed);
     within("all acknowledged networks are listed", ELECTION_TIMEOUT, || {
-        let listed = bed.on(0).run("network ls --json");
-        created.iter().all(|name| listed.contains(&format!("\"{name}\""))).then_some(())
+        let listing = bed.on(0).run("network ls --json");
+        networks.iter().all(|name| listing.contains(&format!("\"{name}\""))).then_some(())
     });
 }
 
@@ -97,11 +97,8 @@ struct Disk(PathBuf);
 
 impl Disk {
     fn mount(directory: PathBuf) -> Self {
-        stdout_of(
-            Command::new("mount")
-                .args(["-t", "tmpfs", "-o", "size=8m", "heddle-test"])
-                .arg(&directory),
-        );
+        let mount_args = ["-t", "tmpfs", "-o", "size=8m", "heddle-test"];
+        stdout_of(Command::new("mount").args(mount_args).arg(&directory));
         Self(directory)
     }
 

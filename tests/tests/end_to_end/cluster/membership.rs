@@ -20,9 +20,9 @@ fn joined_hosts_encrypt_their_overlay_traffic() {
         let plan = Plan::pair("", underlay, [HostKind::Heddle; 2]);
         let mut bed = Testbed::start(plan.clone());
         for host in [0, 1] {
-            let encrypted = "driver = \"overlay\"\nencrypted = true\n";
+            let encrypted_keys = "driver = \"overlay\"\nencrypted = true\n";
             bed.reconfigure(host, |text| {
-                without_peers(&text).replacen("driver = \"overlay\"\n", encrypted, 1)
+                without_peers(&text).replacen("driver = \"overlay\"\n", encrypted_keys, 1)
             });
         }
         wait_until("the hosts have no peers", || bed.pings_lost([0, 1], Family::V4, 56) == 3);
@@ -67,32 +67,35 @@ fn conflicting_addresses_of_a_joining_host_are_reassigned_once() {
     let plan = overlay_hosts(&[2, 2]);
     let mut bed = Testbed::start(plan.clone());
     for host in [0, 1] {
-        let own = [2 * host, 2 * host + 1].map(|member| {
+        let port_tables = [2 * host, 2 * host + 1].map(|member| {
             let netns = bed.container(member).netns_name();
             format!("[[port]]\nname = \"app-{member}\"\nkind = \"tap\"\nnetns = \"{netns}\"\nnetwork = \"app\"\n")
         });
         let network = "name = \"app\"\ndriver = \"overlay\"\nsubnets = [\"10.50.0.0/24\"]\n";
         bed.reconfigure(host, |text| {
-            format!("{}\n[[network]]\n{network}{}", without_objects(&text), own.concat())
+            format!("{}\n[[network]]\n{network}{}", without_objects(&text), port_tables.concat())
         });
     }
     let address = |bed: &Testbed<Overlay>, member: usize| {
         let words = ["endpoint", "inspect", &format!("app-{member}")];
-        let shown: Value = bed.on(member / 2).json(&words);
-        shown["address"][0].as_str().unwrap().split('/').next().unwrap().to_owned()
+        let endpoint: Value = bed.on(member / 2).json(&words);
+        endpoint["address"][0].as_str().unwrap().split('/').next().unwrap().to_owned()
     };
     assert_eq!(address(&bed, 0), address(&bed, 2));
     form_cluster(&bed);
     for _ in 0..2 {
-        let (started, mut seen) = (Instant::now(), [2, 3].map(|_| BTreeSet::new()));
+        let (started, mut history) = (Instant::now(), [2, 3].map(|_| BTreeSet::new()));
         while started.elapsed() < Duration::from_secs(5) {
-            let now = [2, 3].map(|member| address(&bed, member));
-            seen.iter_mut().zip(now).for_each(|(seen, now)| _ = seen.insert(now));
+            let current = [2, 3].map(|member| address(&bed, member));
+            history
+                .iter_mut()
+                .zip(current)
+                .for_each(|(history, current)| _ = history.insert(current));
         }
-        assert!(seen.iter().all(|seen| seen.len() <= 2), "{seen:?}");
+        assert!(history.iter().all(|history| history.len() <= 2), "{history:?}");
         for ends in [[0, 2], [2, 0], [1, 3], [3, 1]] {
-            let to = address(&bed, ends[1]).parse().unwrap();
-            assert_eq!(bed.container(ends[0]).ping(to, 3, 56).lost(), 0, "{ends:?}");
+            let target = address(&bed, ends[1]).parse().unwrap();
+            assert_eq!(bed.container(ends[0]).ping(target, 3, 56).lost(), 0, "{ends:?}");
         }
         bed.on(1).run("cluster leave");
         join(&bed, 1);
@@ -110,9 +113,9 @@ fn acknowledged_changes_are_visible_to_the_next_command() {
     assert_eq!(member_count(&bed, 1), 2);
 
     bed.on(0).run("network create app --driver overlay --encrypted");
-    let listed = bed.on(0).run("network ls");
-    let row = listed.lines().find(|row| row.starts_with("app ")).expect(&listed);
-    assert!(row.contains(" 1408 ") && row.contains("encrypted"), "{listed}");
+    let listing = bed.on(0).run("network ls");
+    let row = listing.lines().find(|row| row.starts_with("app ")).expect(&listing);
+    assert!(row.contains(" 1408 ") && row.contains("encrypted"), "{listing}");
 
     bed.on(1).run("cluster leave");
     assert_eq!(member_count(&bed, 1), 0);
@@ -130,14 +133,14 @@ fn hosts_stay_in_the_cluster_after_an_address_change() {
     let error = bed.on(1).error_of(&join);
     assert!(error.contains("no manager given"), "{error}");
     // The only manager changes its address last. The others find it through their configured seeds.
-    let others = [8, 7, 6].map(|number| plan.underlay.address(number));
-    let seeds = format!("join = [\"{}\", \"{}\"]", plan.host_address(0), others[2]);
+    let new_addresses = [8, 7, 6].map(|number| plan.underlay.address(number));
+    let seeds = format!("join = [\"{}\", \"{}\"]", plan.host_address(0), new_addresses[2]);
     for host in [1, 2] {
         bed.reconfigure(host, |text| format!("{}\n\n[cluster]\n{seeds}\n", without_peers(&text)));
         bed.on(host).run(&join);
     }
     (0..3).for_each(|host| bed.wait_for_ping([host, (host + 1) % 3]));
-    for (renumbered, address) in [2, 1, 0].into_iter().zip(others) {
+    for (renumbered, address) in [2, 1, 0].into_iter().zip(new_addresses) {
         let started = Instant::now();
         bed.host(renumbered).exec(&format!("ip address flush dev {DEVICE}"));
         bed.host(renumbered).exec(&format!("ip address add {address}/24 dev {DEVICE}"));

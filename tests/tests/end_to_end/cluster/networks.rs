@@ -25,27 +25,26 @@ fn a_network_created_on_one_host_works_on_all_hosts() {
             bed.container(2 * from).ping(addresses[to], 3, 56).lost() == 0
         });
     }
-    let all: BTreeSet<_> = addresses.iter().map(ToString::to_string).collect();
+    let expected_ips: BTreeSet<_> = addresses.iter().map(ToString::to_string).collect();
     wait_until("the shared alias resolves to all endpoints", || {
-        resolve(&bed, 0, "127.0.0.11", "all") == all
+        resolve(&bed, 0, "127.0.0.11", "all") == expected_ips
     });
-    let taken = addresses[0].to_string();
     let netns = bed.container(3).netns_name();
-    let again =
-        ["endpoint", "create", "again", "--network", "app", "--netns", netns, "--address", &taken];
-    let taken = bed.on(1).error_of(&again);
-    assert!(taken.contains("is allocated to `host-1`"), "{taken}");
-    let in_use = bed.on(0).error_of("network rm app");
-    assert!(in_use.contains("(app-0)"), "{in_use}");
+    let line =
+        format!("endpoint create again --network app --netns {netns} --address {}", addresses[0]);
+    let error = bed.on(1).error_of(&*line);
+    assert!(error.contains("is allocated to `host-1`"), "{error}");
+    let error = bed.on(0).error_of("network rm app");
+    assert!(error.contains("(app-0)"), "{error}");
 
     bed.on(0).run("endpoint rm app-0");
-    let in_use = bed.on(0).error_of("network rm app");
-    assert!(in_use.contains("`host-2`, `host-3`"), "{in_use}");
+    let error = bed.on(0).error_of("network rm app");
+    assert!(error.contains("`host-2`, `host-3`"), "{error}");
     bed.stop(0, Exit::Killed);
-    let new = add_endpoint(&bed, 2, 5, "app");
-    assert_eq!(bed.container(4).ping(new, 3, 56).lost(), 0, "a new endpoint needs no manager");
+    let new_ip = add_endpoint(&bed, 2, 5, "app");
+    assert_eq!(bed.container(4).ping(new_ip, 3, 56).lost(), 0, "a new endpoint needs no manager");
     wait_until("another host reaches the new endpoint", || {
-        bed.container(2).ping(new, 3, 56).lost() == 0
+        bed.container(2).ping(new_ip, 3, 56).lost() == 0
     });
     bed.launch(0);
     bed.reconfigure(0, |text| without_objects(&text));
@@ -66,7 +65,7 @@ fn convergence_time_of_a_new_endpoint_is_measured() {
         bed.on(0).run(&[&["network", "create", "app", "--driver", "overlay"], kind].concat());
         add_endpoint(&bed, 0, 0, "app");
         wait_for_network(&bed, 1, "app");
-        let shown = |host, key: &str| {
+        let statistic = |host, key: &str| {
             bed.on(host).json("cluster status --json")["convergence"][key].as_u64().unwrap()
         };
         let router = bed.wire().router(0).unwrap().netns();
@@ -77,42 +76,40 @@ fn convergence_time_of_a_new_endpoint_is_measured() {
             let address = add_endpoint(&bed, 1, member, "app");
             if is_blocked {
                 std::thread::sleep(BLOCKED);
-                assert_eq!(shown(0, "changes"), 2, "the blocked endpoint has not converged");
+                assert_eq!(statistic(0, "changes"), 2, "the blocked endpoint has not converged");
                 block_tunnels(router, false);
             }
-            wait_until("the convergence is measured", || shown(0, "changes") == member as u64);
-            let took = started.elapsed();
-            assert_eq!(
-                bed.container(0).ping(address, 3, 56).lost(),
-                0,
-                "the container is reachable after convergence"
-            );
+            wait_until("the convergence is measured", || statistic(0, "changes") == member as u64);
+            let elapsed = started.elapsed();
+            let lost_pings = bed.container(0).ping(address, 3, 56).lost();
+            assert_eq!(lost_pings, 0, "the container is reachable after convergence");
             let [median, slowest] =
-                ["median_us", "slowest_us"].map(|key| Duration::from_micros(shown(0, key)));
+                ["median_us", "slowest_us"].map(|key| Duration::from_micros(statistic(0, key)));
             println!(
                 "figure: {kind:?}, {member} endpoints: median {median:.1?}, slowest {slowest:.1?}"
             );
-            assert!(median > Duration::ZERO && (!is_blocked || (BLOCKED..took).contains(&slowest)));
+            assert!(median > Duration::ZERO);
+            assert!(!is_blocked || (BLOCKED..elapsed).contains(&slowest));
         }
-        assert_eq!(shown(1, "changes"), 0, "the first container was there before this host");
+        assert_eq!(statistic(1, "changes"), 0, "the first container was there before this host");
         assert_eq!(
-            [0, 1].map(|host| (shown(host, "unreached"), bed.on(host).drops("spoofed_remote"))),
+            [0, 1].map(|host| (statistic(host, "unreached"), bed.on(host).drops("spoofed_remote"))),
             [(0, 0); 2]
         );
         if kind.is_empty() {
             block_tunnels(router, true);
             add_endpoint(&bed, 1, 4, "app");
             within("a blocked endpoint is counted as unreached", ELECTION_TIMEOUT, || {
-                (shown(0, "unreached") == 1).then_some(())
+                (statistic(0, "unreached") == 1).then_some(())
             });
         }
     }
 }
 
 /// Makes a router drop VXLAN and ESP, or stops that. Cluster traffic still passes.
-fn block_tunnels(router: &Netns, drops: bool) {
+fn block_tunnels(router: &Netns, is_blocked: bool) {
     let rules = "add table inet filter; add chain inet filter f { type filter hook forward priority 0; }; \
                  add rule inet filter f udp dport { 4789, 4500 } drop; add rule inet filter f meta l4proto esp drop";
-    let rules = if drops { rules } else { "delete table inet filter" };
+    let rules = if is_blocked { rules } else { "delete table inet filter" };
     router.nft(rules);
 }

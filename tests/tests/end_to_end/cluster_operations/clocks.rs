@@ -27,26 +27,26 @@ fn members_work_with_a_wrong_clock_and_renew_expired_certificates() {
     let bed = start::<3>();
     let [a, b, c] = &bed.hosts;
     deploy_service(&bed, &["worker"]);
-    let works = |network| {
+    let check_cluster = |network| {
         assert_eq!(create_network(b, network), subnet(a, network));
         [a, b].iter().for_each(|host| wait_for_backends(host, 2));
     };
     shift_clock(&[b, c], "-3h");
     wait_for_log(b, "s behind the leader's");
-    works("behind");
+    check_cluster("behind");
     let join = format!("heddle cluster join {} 192.0.2.11", a.run("heddle cluster token"));
     let error = error_of(c, &join);
     assert!(error.contains("in the future: one of the two clocks is wrong"), "{error}");
 
-    let issued = |host: &Machine| {
+    let issue_time = |host: &Machine| {
         host.run("grep -o '\"admitted\":{\"secs\":[0-9]*' /var/lib/heddle/cluster.json | grep -o '[0-9]*$'")
     };
-    let before: u64 = issued(b).parse().unwrap();
+    let before: u64 = issue_time(b).parse().unwrap();
     shift_clock(&[a, b], "+200d");
-    works("expired");
+    check_cluster("expired");
     for host in [a, b] {
         within("the certificate is renewed", CONVERGENCE_TIMEOUT, || {
-            (issued(host).parse::<u64>().unwrap() > before + 199 * 86_400).then_some(())
+            (issue_time(host).parse::<u64>().unwrap() > before + 199 * 86_400).then_some(())
         });
     }
 }

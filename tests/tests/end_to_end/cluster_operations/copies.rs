@@ -35,19 +35,19 @@ fn a_rolled_back_sole_manager_allocates_nothing_until_it_is_recovered() {
     let bed = start::<2>();
     let [a, b] = &bed.hosts;
     deploy_service(&bed, &["worker"]);
-    let later = roll_back(&[a], || {
-        let later = create_networks(b, "later");
+    let new_subnets = roll_back(&[a], || {
+        let new_subnets = create_networks(b, "later");
         // The creator lists a network before it has the managers' view of it.
         b.retry(&format!("grep later-2 {STATE}/cluster.json"));
-        later
+        new_subnets
     });
     wait_for_log(a, ROLLED_BACK);
     wait_for_backends(a, 2);
 
     a.run("heddle cluster recover");
-    assert_eq!(subnet(a, "later-2"), later[2]);
-    assert!(!later.contains(&create_network(a, "after")));
-    assert!(!later.contains(&create_network(b, "last")));
+    assert_eq!(subnet(a, "later-2"), new_subnets[2]);
+    assert!(!new_subnets.contains(&create_network(a, "after")));
+    assert!(!new_subnets.contains(&create_network(b, "last")));
     wait_for_backends(b, 2);
 }
 
@@ -56,22 +56,23 @@ fn a_rolled_back_sole_manager_allocates_nothing_until_it_is_recovered() {
 fn a_rolled_back_leader_or_follower_catches_up() {
     let bed = start::<3>();
     deploy_service(&bed, &["manager", "manager"]);
-    let with_role = |leads| status(&bed.hosts[0]).members.iter().position(|it| it.leads == leads);
+    let with_role =
+        |leads| status(&bed.hosts[0]).members.iter().position(|member| member.leads == leads);
     let mut subnets = Vec::new();
     for (leads, prefix) in [(true, "first"), (false, "second")] {
         let number = with_role(leads).unwrap();
         let (host, other) = (&bed.hosts[number], &bed.hosts[(number + 1) % 3]);
-        let later = roll_back(&[host], || {
-            let later = create_networks(other, prefix);
-            assert_eq!(subnet(host, &format!("{prefix}-2")), later[2]);
-            later
+        let new_subnets = roll_back(&[host], || {
+            let new_subnets = create_networks(other, prefix);
+            assert_eq!(subnet(host, &format!("{prefix}-2")), new_subnets[2]);
+            new_subnets
         });
-        subnets.extend(later);
-        let after = create_network(host, &format!("after-{prefix}"));
-        assert!(!subnets.contains(&after), "{after} in {subnets:?}");
+        subnets.extend(new_subnets);
+        let next_subnet = create_network(host, &format!("after-{prefix}"));
+        assert!(!subnets.contains(&next_subnet), "{next_subnet} in {subnets:?}");
         // The quorum now needs the restored manager.
         other.signal("heddle", "KILL");
-        subnets.extend([after, create_network(host, &format!("last-{prefix}"))]);
+        subnets.extend([next_subnet, create_network(host, &format!("last-{prefix}"))]);
         other.start_heddle();
         subnet(other, &format!("last-{prefix}"));
     }
@@ -84,22 +85,22 @@ fn a_rollback_of_all_managers_is_detected_through_a_worker() {
     let bed = start::<4>();
     let [a, b, c, worker] = &bed.hosts;
     deploy_service(&bed, &["manager", "manager", "worker"]);
-    let later = roll_back(&[a, b, c], || {
-        let later: Vec<_> =
+    let new_subnets = roll_back(&[a, b, c], || {
+        let new_subnets: Vec<_> =
             (0..5).flat_map(|n| create_networks(worker, &format!("n{n}"))).collect();
         worker.retry(&format!("grep n4-2 {STATE}/cluster.json"));
-        later
+        new_subnets
     });
     within("two leaders have stopped", CONVERGENCE_TIMEOUT, || {
         let has_stopped = |host: &&&Machine| host.run("cat /var/log/heddle").contains(ROLLED_BACK);
         ([a, b, c].iter().filter(has_stopped).count() >= 2).then_some(())
     });
     a.run("heddle cluster recover");
-    assert_eq!(subnet(b, "n4-2"), later[14]);
+    assert_eq!(subnet(b, "n4-2"), new_subnets[14]);
 
-    let after = roll_back(&[worker], || create_network(b, "after"));
-    assert!(!later.contains(&after));
-    assert_eq!(subnet(worker, "after"), after);
+    let next_subnet = roll_back(&[worker], || create_network(b, "after"));
+    assert!(!new_subnets.contains(&next_subnet));
+    assert_eq!(subnet(worker, "after"), next_subnet);
     bed.hosts.iter().for_each(|host| wait_for_backends(host, 4));
 }
 
@@ -109,28 +110,28 @@ fn a_cloned_state_directory_does_not_displace_the_running_member() {
     let bed = start::<3>();
     let [a, b, clone] = &bed.hosts;
     deploy_service(&bed, &["worker"]);
-    let registered = || status(a).members[1].address.ip().to_string();
-    let copy = || {
+    let member_ip = || status(a).members[1].address.ip().to_string();
+    let copy_state = || {
         clone.signal("heddle", "TERM");
         clone.run(&format!("rm -r {STATE}"));
-        let mut copy = Command::new("cp");
-        copy.arg("-a").arg(bed.disk(1).join("lib/heddle")).arg(bed.disk(2).join("lib"));
-        stdout_of(&mut copy);
+        let mut command = Command::new("cp");
+        command.arg("-a").arg(bed.disk(1).join("lib/heddle")).arg(bed.disk(2).join("lib"));
+        stdout_of(&mut command);
     };
-    copy();
+    copy_state();
     clone.start_heddle();
     wait_for_log(clone, "is a copy of that of the host at 192.0.2.12");
     let join = format!("heddle cluster join {} 192.0.2.11", a.run("heddle cluster token"));
     assert!(error_of(clone, &join).contains("is a copy"));
-    assert_eq!(registered(), "192.0.2.12");
+    assert_eq!(member_ip(), "192.0.2.12");
     wait_for_backends(a, 2);
 
     // While the original is off, a copy looks like a host that has moved. The host that starts later is rejected.
     b.signal("heddle", "TERM");
-    copy();
+    copy_state();
     clone.start_heddle();
     a.retry("heddle cluster status | grep 192.0.2.13");
     b.start_heddle();
     wait_for_log(b, "is a copy of that of the host at 192.0.2.13");
-    assert_eq!(registered(), "192.0.2.13");
+    assert_eq!(member_ip(), "192.0.2.13");
 }

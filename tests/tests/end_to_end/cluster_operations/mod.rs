@@ -65,7 +65,7 @@ fn wait_for_backends(host: &Machine, count: usize) {
     ));
 }
 
-/// Waits until one web server's namespace reaches spoofed source.
+/// Waits until one web server's namespace can fetch a page from `address`, and returns the page.
 fn wait_for_fetch(host: &Machine, from: &str, address: &str) -> String {
     host.retry(&format!("ip netns exec {from} timeout 1 busybox wget -qO- {address}"))
 }

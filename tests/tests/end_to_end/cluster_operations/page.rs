@@ -33,14 +33,14 @@ fn documented_cluster_commands_work() {
     b.start_heddle();
     run_next("cluster promote");
     wait_for_voters(b, &["host-b", "host-d"]);
-    let later = create_network(b, "later");
+    let new_subnet = create_network(b, "later");
     b.retry("grep later /var/lib/heddle/cluster.json");
 
     d.signal("heddle", "KILL");
     fs::copy(bed.disk(0).join(BACKUP), bed.disk(2).join(BACKUP)).unwrap();
     run_next("cluster recover --from");
     wait_for_voters(b, &["host-c"]);
-    assert_eq!([subnet(c, "web"), subnet(c, "later")], ["10.0.9.0/24", &later]);
+    assert_eq!([subnet(c, "web"), subnet(c, "later")], ["10.0.9.0/24", &new_subnet]);
     assert!(status(c).members.iter().all(|member| member.name != "host-a"));
     assert_eq!(blocks.next(), None);
 }

@@ -15,16 +15,16 @@ fn a_surviving_manager_keeps_everything_and_fences_off_the_others() {
     let bed = start::<3>();
     let [a, b, c] = &bed.hosts;
     deploy_service(&bed, &["manager", "manager"]);
-    let spare = create_network(a, "spare");
-    assert_eq!(subnet(c, "spare"), spare);
+    let old_subnet = create_network(a, "spare");
+    assert_eq!(subnet(c, "spare"), old_subnet);
     assert!(error_of(c, "heddle cluster recover").contains("needs no recovery"));
 
     [a, b].iter().for_each(|host| host.signal("heddle", "KILL"));
     let report = c.run("heddle cluster recover");
     assert!(report.contains("not reachable: host-a, host-b"), "{report}");
-    assert_eq!([subnet(c, "web"), subnet(c, "spare")], ["10.0.9.0/24", &spare]);
-    let after = create_network(c, "after");
-    assert_ne!(after, spare);
+    assert_eq!([subnet(c, "web"), subnet(c, "spare")], ["10.0.9.0/24", &old_subnet]);
+    let new_subnet = create_network(c, "after");
+    assert_ne!(new_subnet, old_subnet);
     wait_for_backends(c, 1);
 
     // The two old managers together have a quorum of the old epoch.
@@ -32,13 +32,13 @@ fn a_surviving_manager_keeps_everything_and_fences_off_the_others() {
     for host in [a, b] {
         wait_for_log(host, "follows the new epoch");
         wait_for_voters(host, &["host-c"]);
-        assert_eq!(subnet(host, "after"), after);
+        assert_eq!(subnet(host, "after"), new_subnet);
         wait_for_backends(host, 3);
     }
     c.run("heddle cluster promote host-a && heddle cluster promote host-b");
     wait_for_voters(a, &["host-a", "host-b", "host-c"]);
     c.signal("heddle", "KILL");
-    assert!(![spare, after].contains(&create_network(a, "last")));
+    assert!(![old_subnet, new_subnet].contains(&create_network(a, "last")));
 }
 
 #[test]
@@ -55,10 +55,10 @@ fn recovery_from_an_old_backup_merges_the_newer_state_of_members() {
     // The following changes are newer than the backup.
     let token = a.run("heddle cluster token");
     c.run(&format!("heddle cluster join {token} 192.0.2.11"));
-    let later = [create_network(a, "later"), create_network(a, "unused")];
+    let subnets = [create_network(a, "later"), create_network(a, "unused")];
     a.run("heddle network rm removed");
-    let used = [add_web_server(b, "later-b", "later"), add_web_server(c, "later-c", "later")];
-    wait_for_fetch(b, "later-b", &used[1]);
+    let addresses = [add_web_server(b, "later-b", "later"), add_web_server(c, "later-c", "later")];
+    wait_for_fetch(b, "later-b", &addresses[1]);
     b.retry("! heddle network ls | grep removed");
     a.signal("heddle", "KILL");
 
@@ -66,19 +66,19 @@ fn recovery_from_an_old_backup_merges_the_newer_state_of_members() {
     fs::copy(bed.disk(0).join("lib/backup"), bed.disk(3).join("lib/backup")).unwrap();
     d.run("head -c 200 /var/lib/backup > /tmp/cut");
     assert!(error_of(d, "heddle cluster recover --from /tmp/cut").contains("not a backup"));
-    b.spawn("ping", &format!("ip netns exec later-b busybox ping -i 0.02 {}", used[1]));
+    b.spawn("ping", &format!("ip netns exec later-b busybox ping -i 0.02 {}", addresses[1]));
     let report = d.run("heddle cluster recover --from /var/lib/backup");
     assert!(report.contains("not reachable: host-a;"), "{report}");
 
     assert_eq!(status(d).members.len(), 4);
-    assert_eq!([subnet(d, "later"), subnet(d, "unused")], later);
+    assert_eq!([subnet(d, "later"), subnet(d, "unused")], subnets);
     d.run("! heddle network ls | grep removed");
-    let new = add_web_server(d, "later-d", "later");
-    assert_eq!(BTreeSet::from([&used[0], &used[1], &new]).len(), 3);
-    assert_eq!(wait_for_fetch(d, "later-d", &used[0]), "later-b");
+    let new_address = add_web_server(d, "later-d", "later");
+    assert_eq!(BTreeSet::from([&addresses[0], &addresses[1], &new_address]).len(), 3);
+    assert_eq!(wait_for_fetch(d, "later-d", &addresses[0]), "later-b");
     for (host, name) in [(b, "of-b"), (c, "of-c")] {
         wait_for_voters(host, &["host-d"]);
-        assert!(!later.contains(&create_network(host, name)));
+        assert!(!subnets.contains(&create_network(host, name)));
     }
     wait_for_backends(d, 1);
     stop_ping_without_loss(b);

@@ -33,9 +33,10 @@ fn a_new_ca_loses_no_traffic_and_locks_out_a_removed_manager() {
     // With the old CA's key, the removed host becomes the manager of a newer epoch and announces that to the members.
     let report = removed.run("heddle cluster recover --from /var/lib/backup");
     assert!(report.contains("not reachable: host-a, host-b, host-c"), "{report}");
-    let refused = "was not issued by the cluster's current CA";
-    let members = "curl -s --unix-socket /run/heddle/heddle.sock http://heddle/v1/cluster/health";
-    removed.retry(&format!("{members} | grep -F \"{refused}\""));
+    let error_text = "was not issued by the cluster's current CA";
+    let health_query =
+        "curl -s --unix-socket /run/heddle/heddle.sock http://heddle/v1/cluster/health";
+    removed.retry(&format!("{health_query} | grep -F \"{error_text}\""));
     create_network(a, "last");
     assert_eq!(voters(offline), ["host-a", "host-b"]);
     a.run("! grep 'new epoch' /var/log/heddle");

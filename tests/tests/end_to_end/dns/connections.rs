@@ -22,15 +22,15 @@ fn assert_others_are_served(count: usize, server: impl Fn(&Testbed) -> SocketAdd
         stream.write_all(&[0, 67, 1]).unwrap();
         stream
     };
-    let mut older = connect(bed.netns("a"), server);
-    let mut held: Vec<TcpStream> = Vec::new();
+    let mut old_stream = connect(bed.netns("a"), server);
+    let mut idle_streams: Vec<TcpStream> = Vec::new();
     for name in &names {
         // Keeps the connection from timing out on a slow machine.
-        assert_eq!(resolve_tcp(&mut older, "a.").unwrap(), expected);
-        held.extend((0..37).map(|_| hold(name)));
+        assert_eq!(resolve_tcp(&mut old_stream, "a.").unwrap(), expected);
+        idle_streams.extend((0..37).map(|_| hold(name)));
     }
     assert_eq!(resolve_tcp(&mut connect(bed.netns("a"), server), "a.").unwrap(), expected);
-    assert_eq!(resolve_tcp(&mut older, "a.").unwrap(), expected);
+    assert_eq!(resolve_tcp(&mut old_stream, "a.").unwrap(), expected);
 }
 
 #[test]

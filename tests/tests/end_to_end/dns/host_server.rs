@@ -87,14 +87,14 @@ fn a_wildcard_host_server_is_preferred_unless_the_network_has_upstreams() {
         .port("d", "");
     let (host, _system) = start(plan);
     let bed = &host.bed;
-    let _own = start_server(host.bind("127.0.0.1:5353"), Ok(NETWORK_ANSWER));
+    let _upstream = start_server(host.bind("127.0.0.1:5353"), Ok(NETWORK_ANSWER));
     for address in ["0.0.0.0:53", "[::]:53"] {
         let server = start_server(host.bind(address), Ok(HOST_ANSWER));
         wait_for(bed, Some(HOST_ANSWER));
         assert_eq!(lookup(bed, "c", gateway(2), NAME), Some(NETWORK_ANSWER));
         assert_eq!(lookup(bed, "d", gateway(3), NAME), None);
         drop(server);
-        let _refusing = start_server(host.bind(address), Err(ResponseCode::Refused));
+        let _refuser = start_server(host.bind(address), Err(ResponseCode::Refused));
         assert_eq!(lookup(bed, "a", gateway(1), NAME), Some(SYSTEM_ANSWER));
     }
 }

@@ -41,10 +41,10 @@ impl Server {
         let length = self.0.recv(&mut bytes).unwrap();
         assert_eq!(&bytes[..length], client.as_bytes());
         let stream = connect(netns, address);
-        let (accepted, from) = self.1.accept().unwrap();
+        let (connection, from) = self.1.accept().unwrap();
         assert_eq!(from.port(), stream.local_addr().unwrap().port());
         // Leaves no TIME_WAIT on port 53.
-        sockopt::set_socket_linger(&accepted, Some(std::time::Duration::ZERO)).unwrap();
+        sockopt::set_socket_linger(&connection, Some(std::time::Duration::ZERO)).unwrap();
     }
 
     fn assert_coexists(&self, bed: &Testbed) {
@@ -82,8 +82,8 @@ fn embedded_dns_and_a_container_server_coexist_across_restarts() {
     let server = Server::bind(&bed, "[::]:53", false);
     bed.launch_and_wait();
     server.assert_coexists(&bed);
-    for end in [Exit::Killed, Exit::Stopped] {
-        bed.restart(end);
+    for exit in [Exit::Killed, Exit::Stopped] {
+        bed.restart(exit);
         bed.wait_until_running();
         server.assert_coexists(&bed);
     }
@@ -116,14 +116,14 @@ fn the_redirect_is_removed_with_the_endpoint() {
 #[test]
 fn without_sk_lookup_heddle_binds_port_53() {
     let mut bed = Testbed::prepare(Plan::pair(""));
-    let other = Server::bind(&bed, "127.0.0.1:5300", false);
+    let server = Server::bind(&bed, "127.0.0.1:5300", false);
     let address = "127.0.0.1:5301".parse().unwrap();
-    let attach = |_| Redirect::attach(bed.netns("a"), address, other.0.as_fd(), other.1.as_fd());
+    let attach = |_| Redirect::attach(bed.netns("a"), address, server.0.as_fd(), server.1.as_fd());
     let _programs: Vec<Redirect> = (0..64).map(attach).map(Result::unwrap).collect();
     bed.launch_and_wait();
     assert_resolves(&bed);
-    let bound = bed.netns("a").run(|| UdpSocket::bind("0.0.0.0:53")).unwrap();
-    assert_eq!(bound.unwrap_err().kind(), ErrorKind::AddrInUse);
+    let result = bed.netns("a").run(|| UdpSocket::bind("0.0.0.0:53")).unwrap();
+    assert_eq!(result.unwrap_err().kind(), ErrorKind::AddrInUse);
     eventually("a warning", || bed.switch().log_tail().find("sk_lookup"));
 }
 

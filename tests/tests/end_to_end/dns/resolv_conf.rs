@@ -15,8 +15,8 @@ use tests::{Namespace, Plan, Testbed, eventually, heddle, write_script};
 use super::{LOOPBACK, resolve_udp, response, wait_until_served};
 
 const NAME: &str = "git.corp.test.";
-const PRIVATE: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 7);
-const PUBLIC: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 8);
+const PRIVATE_IP: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 7);
+const PUBLIC_IP: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 8);
 
 /// A host whose heddle has a private `/etc/resolv.conf`.
 pub(super) struct Host {
@@ -34,7 +34,7 @@ impl Host {
         let [file, script] = ["resolv.conf", "heddle.sh"].map(|name| bed.directory().join(name));
         fs::write(&file, resolv_conf).unwrap();
         let text = format!(
-            "exec unshare --mount --propagation slave sh -c '{WITH_FILE}' {file:?} {:?} \"$@\"",
+            "exec unshare --mount --propagation slave sh -c '{MOUNT_SCRIPT}' {file:?} {:?} \"$@\"",
             heddle()
         );
         bed.launch_program(&write_script(&script, &text));
@@ -79,7 +79,7 @@ impl Host {
 
     fn glibc_result(&self) -> Option<String> {
         let mut getent = Command::new("unshare");
-        getent.args(["--mount", "sh", "-c", WITH_FILE]).arg(&self.file);
+        getent.args(["--mount", "sh", "-c", MOUNT_SCRIPT]).arg(&self.file);
         let output = self.run(getent.args(["getent", "-s", "dns", "hosts", NAME]));
         output.split_whitespace().next().map(str::to_owned)
     }
@@ -93,14 +93,14 @@ impl Host {
 }
 
 /// A shell command that mounts `$0` and executes its other arguments.
-const WITH_FILE: &str = r#"mount --bind "$0" /etc/resolv.conf && exec "$@""#;
+const MOUNT_SCRIPT: &str = r#"mount --bind "$0" /etc/resolv.conf && exec "$@""#;
 
 #[test]
 fn the_first_server_wins_over_a_faster_one() {
-    for result in [Ok(PRIVATE), Err(ResponseCode::NXDomain)] {
+    for result in [Ok(PRIVATE_IP), Err(ResponseCode::NXDomain)] {
         let host = Host::start("nameserver 127.0.0.2\nnameserver 127.0.0.3\n");
         host.serve("127.0.0.2:53", Duration::from_millis(67), result);
-        let fallback = host.serve("127.0.0.3:53", Duration::ZERO, Ok(PUBLIC));
+        let fallback = host.serve("127.0.0.3:53", Duration::ZERO, Ok(PUBLIC_IP));
         host.assert_both_find(result.ok());
         assert_eq!(fallback.load(Ordering::Relaxed), 0, "the fallback received a query");
     }
@@ -109,12 +109,13 @@ fn the_first_server_wins_over_a_faster_one() {
 #[test]
 fn unreachable_and_failing_servers_are_skipped() {
     // No route, and a closed port.
-    for first in ["192.0.2.53", "127.0.0.2"] {
-        let host =
-            Host::start(&format!("nameserver {first}\nnameserver 127.0.0.3\nnameserver 127.4\n"));
+    for dead_server in ["192.0.2.53", "127.0.0.2"] {
+        let host = Host::start(&format!(
+            "nameserver {dead_server}\nnameserver 127.0.0.3\nnameserver 127.4\n"
+        ));
         host.serve("127.0.0.3:53", Duration::ZERO, Err(ResponseCode::ServFail));
-        host.serve("127.0.0.4:53", Duration::ZERO, Ok(PUBLIC));
-        host.assert_both_find(Some(PUBLIC));
+        host.serve("127.0.0.4:53", Duration::ZERO, Ok(PUBLIC_IP));
+        host.assert_both_find(Some(PUBLIC_IP));
     }
 }
 
@@ -122,15 +123,15 @@ fn unreachable_and_failing_servers_are_skipped() {
 fn a_silent_server_is_skipped() {
     let host = Host::start("options timeout:1\nnameserver 127.0.0.2\nnameserver 127.0.0.3\n");
     let _silent = host.bind("127.0.0.2:53");
-    host.serve("127.0.0.3:53", Duration::ZERO, Ok(PUBLIC));
-    host.assert_both_find(Some(PUBLIC));
+    host.serve("127.0.0.3:53", Duration::ZERO, Ok(PUBLIC_IP));
+    host.assert_both_find(Some(PUBLIC_IP));
 }
 
 #[test]
 fn a_fourth_server_is_not_used() {
     let host =
         Host::start(&[2, 3, 4, 5].map(|host| format!("nameserver 127.0.0.{host}\n")).concat());
-    host.serve("127.0.0.5:53", Duration::ZERO, Ok(PUBLIC));
+    host.serve("127.0.0.5:53", Duration::ZERO, Ok(PUBLIC_IP));
     host.assert_both_find(None);
 }
 
@@ -141,22 +142,22 @@ fn a_link_local_server_is_used_once_its_interface_exists() {
     let script = "ip link add lan0 index 67 type veth peer name lan1 && ip link set lan0 up \
                   && ip link set lan1 up && ip address add fe80::53/64 dev lan0 nodad";
     host.run(Command::new("sh").args(["-c", script]));
-    host.serve("[fe80::53%67]:53", Duration::ZERO, Ok(PRIVATE));
+    host.serve("[fe80::53%67]:53", Duration::ZERO, Ok(PRIVATE_IP));
     eventually("the zone is found", || host.container_result());
-    host.assert_both_find(Some(PRIVATE));
+    host.assert_both_find(Some(PRIVATE_IP));
 }
 
 #[test]
 fn unusable_lines_are_logged_once_and_the_default_applies() {
-    let unusable = " nameserver 127.0.0.2\nnameserver 127.0.0.2\r\nnameserver 127.0.0.2#one\n";
-    let mut host = Host::start(unusable);
-    host.serve("127.0.0.1:53", Duration::ZERO, Ok(PRIVATE));
-    host.serve("127.0.0.2:53", Duration::ZERO, Ok(PUBLIC));
-    host.assert_both_find(Some(PRIVATE));
+    let bad_lines = " nameserver 127.0.0.2\nnameserver 127.0.0.2\r\nnameserver 127.0.0.2#one\n";
+    let mut host = Host::start(bad_lines);
+    host.serve("127.0.0.1:53", Duration::ZERO, Ok(PRIVATE_IP));
+    host.serve("127.0.0.2:53", Duration::ZERO, Ok(PUBLIC_IP));
+    host.assert_both_find(Some(PRIVATE_IP));
 
-    fs::write(&host.file, format!("{unusable}nameserver 127.0.0.2\n")).unwrap();
+    fs::write(&host.file, format!("{bad_lines}nameserver 127.0.0.2\n")).unwrap();
     eventually("the file is read again", || {
-        host.container_result().filter(|address| *address == PUBLIC.to_string())
+        host.container_result().filter(|address| *address == PUBLIC_IP.to_string())
     });
     let log = host.bed.switch().log_tail();
     assert_eq!(log.matches("ignoring a name server").count(), 3, "{log}");

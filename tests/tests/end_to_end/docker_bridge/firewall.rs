@@ -28,30 +28,31 @@ fn firewall_rules_allow_the_same_connections_with_a_named_bridge() {
 
 fn compare_rule_sets(options: &str) {
     let (seed, count) = (env_number("HEDDLE_SEED", 67), 24 * env_number("HEDDLE_MUTATIONS", 1_u64));
-    let mut hosts = DriverComparison::start();
-    hosts.connect(options);
-    hosts.all.iter().for_each(super::hosts::Host::serve_at_gateway);
-    let devices: Vec<_> = hosts.all.iter().map(super::hosts::Host::device).collect();
+    let mut comparison = DriverComparison::start();
+    comparison.connect(options);
+    comparison.hosts.iter().for_each(super::hosts::Host::serve_at_gateway);
+    let devices: Vec<_> = comparison.hosts.iter().map(super::hosts::Host::device).collect();
     let flows = traffic();
-    hosts.wait_for(&flows);
-    assert!(hosts.offloaded(1) > 0 && hosts.offloaded(2) == 0);
+    comparison.wait_for(&flows);
+    assert!(comparison.offloaded(1) > 0 && comparison.offloaded(2) == 0);
 
-    let (mut random, mut blocked) = (Random::new(seed), 0);
+    let (mut random, mut blocked_count) = (Random::new(seed), 0);
     for round in 0..count {
         let rules: Vec<_> = (0..=random.below(6)).map(|_| Rule::generate(&mut random)).collect();
         let script = match round % 2 {
             0 => iptables(&rules),
             _ => nftables(&rules, random.choose(&[-10, 0, 10])),
         };
-        for (host, device) in hosts.all.iter().zip(&devices) {
+        for (host, device) in comparison.hosts.iter().zip(&devices) {
             host.sh(&format!("{FLUSH}\n{}", script.replace(DEVICE, device)));
         }
-        let outcomes = hosts.compare(&flows, &format!("seed {seed}, round {round}:\n{script}"));
-        blocked += outcomes.iter().filter(|outcome| outcome.is_none()).count();
+        let outcomes =
+            comparison.compare(&flows, &format!("seed {seed}, round {round}:\n{script}"));
+        blocked_count += outcomes.iter().filter(|outcome| outcome.is_none()).count();
     }
     let total = flows.len() * usize::try_from(count).unwrap();
-    println!("figure: {count} rule sets block the same {blocked} of {total} connections");
-    assert!((total / 20..total * 19 / 20).contains(&blocked));
+    println!("figure: {count} rule sets block the same {blocked_count} of {total} connections");
+    assert!((total / 20..total * 19 / 20).contains(&blocked_count));
 }
 
 /// All flows between the containers and the outside or the host.
@@ -108,16 +109,16 @@ impl Rule {
         let hook = random.choose(&[Hook::Forward, Hook::Forward, Hook::Input, Hook::Output]);
         let mut conditions: Vec<(bool, Condition)> = Vec::new();
         for _ in 0..=random.below(2) {
-            let new = Condition::generate(random);
-            let is_repeated = |(_, old): &(bool, Condition)| {
-                std::mem::discriminant(old) == std::mem::discriminant(&new)
+            let condition = Condition::generate(random);
+            let is_repeated = |(_, existing): &(bool, Condition)| {
+                std::mem::discriminant(existing) == std::mem::discriminant(&condition)
             };
             let is_unknown = matches!(
-                (hook, new),
+                (hook, condition),
                 (Hook::Input, Condition::Output(_)) | (Hook::Output, Condition::Input(_))
             );
             if !is_unknown && !conditions.iter().any(is_repeated) {
-                conditions.push((random.below(5) == 0, new));
+                conditions.push((random.below(5) == 0, condition));
             }
         }
         let (protocol, verdict) =
@@ -167,7 +168,7 @@ impl Condition {
 
     fn nftables(self, is_negated: bool, version: usize) -> String {
         let (not, ip) = (if is_negated { "!=" } else { "" }, ["ip", "ip6"][version]);
-        let bits = if is_negated { "==" } else { "!=" };
+        let mask_test = if is_negated { "==" } else { "!=" };
         match self {
             Self::Source(address) => format!("{ip} saddr {not} {}", address[version]),
             Self::Destination(address) => format!("{ip} daddr {not} {}", address[version]),
@@ -176,7 +177,7 @@ impl Condition {
             Self::Input(device) => format!("iifname {not} \"{}\"", device.replace('+', "*")),
             Self::Output(device) => format!("oifname {not} \"{}\"", device.replace('+', "*")),
             Self::State(state) => format!("ct state {not} {{ {state} }}"),
-            Self::IsDnat => format!("ct status & dnat {bits} 0"),
+            Self::IsDnat => format!("ct status & dnat {mask_test} 0"),
             Self::OriginalDestination(address) => {
                 format!("ct original {ip} daddr {not} {}", address[version])
             }
@@ -191,7 +192,8 @@ fn iptables(rules: &[Rule]) -> String {
     for (version, program) in ["iptables", "ip6tables"].into_iter().enumerate() {
         for Rule { hook, protocol, conditions, verdict } in rules {
             let chain = ["DOCKER-USER", "INPUT", "OUTPUT"][*hook as usize];
-            let conditions = conditions.iter().map(|(not, one)| one.iptables(*not, version));
+            let conditions =
+                conditions.iter().map(|(not, condition)| condition.iptables(*not, version));
             let (conditions, target) =
                 (Vec::from_iter(conditions).join(" "), verdict.to_uppercase());
             writeln!(script, "{program} -w -A {chain} -p {protocol} {conditions} -j {target}")
@@ -214,7 +216,8 @@ fn nftables(rules: &[Rule], priority: i32) -> String {
     }
     for (version, family) in ["ipv4", "ipv6"].into_iter().enumerate() {
         for Rule { hook, protocol, conditions, verdict } in rules {
-            let conditions = conditions.iter().map(|(not, one)| one.nftables(*not, version));
+            let conditions =
+                conditions.iter().map(|(not, condition)| condition.nftables(*not, version));
             let (chain, conditions) = (HOOKS[*hook as usize], Vec::from_iter(conditions).join(" "));
             writeln!(
                 script,

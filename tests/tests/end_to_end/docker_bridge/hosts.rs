@@ -36,7 +36,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(300);
 const EXCHANGES: usize = 4;
 
 pub(super) struct DriverComparison {
-    pub(super) all: Vec<Host>,
+    pub(super) hosts: Vec<Host>,
     bed: Testbed<Overlay>,
 }
 
@@ -69,8 +69,8 @@ pub(super) type Outcome = Option<IpAddr>;
 /// The flows to a destination, by TCP and UDP over both IP versions.
 pub(super) fn flows(client: Client, server: Addresses, port: u16) -> Vec<Flow> {
     let servers = server.map(|address| SocketAddr::new(address.parse().unwrap(), port));
-    let both = |server| [true, false].map(|is_tcp| Flow { client, server, is_tcp });
-    servers.into_iter().flat_map(both).collect()
+    let tcp_and_udp = |server| [true, false].map(|is_tcp| Flow { client, server, is_tcp });
+    servers.into_iter().flat_map(tcp_and_udp).collect()
 }
 
 impl DriverComparison {
@@ -81,13 +81,13 @@ impl DriverComparison {
         plan.settings.host = "offload = \"off\"\n".to_owned();
         bed.stop(2, Exit::Stopped);
         bed.launch_with(2, plan);
-        let all = concurrently(0..DRIVER_NAMES.len(), |number| Host::start(&bed, number));
-        Self { all, bed }
+        let hosts = concurrently(0..DRIVER_NAMES.len(), |number| Host::start(&bed, number));
+        Self { hosts, bed }
     }
 
     /// Creates the network and its containers on each host, in place of the earlier ones.
     pub(super) fn connect(&mut self, options: &str) {
-        concurrently(&mut self.all, |host| host.connect(options));
+        concurrently(&mut self.hosts, |host| host.connect(options));
     }
 
     /// The outcomes of flows, which have to be the same on all hosts. A flow that is slow on a busy machine looks blocked,
@@ -95,24 +95,25 @@ impl DriverComparison {
     #[track_caller]
     pub(super) fn compare(&self, flows: &[Flow], situation: &str) -> Vec<Outcome> {
         let outcomes = concurrently(flows, |flow| {
-            let first = concurrently(&self.all, |host| host.attempt(flow, REPLY_TIMEOUT).ok());
-            let passes = first.iter().any(Option::is_some);
-            let again = |(host, first): (&Host, Outcome)| first.or_else(|| host.retry(flow));
-            if passes { concurrently(self.all.iter().zip(first), again) } else { first }
+            let attempts = concurrently(&self.hosts, |host| host.attempt(flow, REPLY_TIMEOUT).ok());
+            let passes = attempts.iter().any(Option::is_some);
+            let retry = |(host, outcome): (&Host, Outcome)| outcome.or_else(|| host.retry(flow));
+            if passes { concurrently(self.hosts.iter().zip(attempts), retry) } else { attempts }
         });
-        let differing = flows.iter().zip(&outcomes).filter(|(_, all)| all[1..] != [all[0]; 2]);
-        let describe = |(flow, all): (_, &Vec<Outcome>)| {
-            format!("{flow:?}: {:?}\n", DRIVER_NAMES.iter().zip(all).collect::<Vec<_>>())
+        let mismatches =
+            flows.iter().zip(&outcomes).filter(|(_, results)| results[1..] != [results[0]; 2]);
+        let describe = |(flow, results): (_, &Vec<Outcome>)| {
+            format!("{flow:?}: {:?}\n", DRIVER_NAMES.iter().zip(results).collect::<Vec<_>>())
         };
-        let differences: String = differing.map(describe).collect();
+        let differences: String = mismatches.map(describe).collect();
         assert!(differences.is_empty(), "{situation}\n{differences}");
-        outcomes.iter().map(|all| all[0]).collect()
+        outcomes.iter().map(|results| results[0]).collect()
     }
 
     /// Waits until flows pass on all hosts.
     #[track_caller]
     pub(super) fn wait_for(&self, flows: &[Flow]) {
-        for (host, name) in self.all.iter().zip(DRIVER_NAMES) {
+        for (host, name) in self.hosts.iter().zip(DRIVER_NAMES) {
             for (flow, outcome) in flows.iter().zip(concurrently(flows, |flow| host.retry(flow))) {
                 assert!(outcome.is_some(), "{name}: {flow:?}");
             }
@@ -134,11 +135,11 @@ impl Host {
             "for scope in default lo; do echo 0 >/proc/sys/net/ipv6/conf/$scope/disable_ipv6; done",
         );
         netns.sh(&format!("ip link set lo up; ip link add wan type veth peer wan netns {peer}"));
-        for (netns, own, router) in
+        for (netns, addresses, router) in
             [(&netns, &[HOST, SECOND_HOST][..], OUTSIDE), (outside.netns(), &[OUTSIDE], HOST)]
         {
             netns.sh("echo 0 >/proc/sys/net/ipv6/conf/wan/accept_dad; ip link set wan up");
-            for [ipv4, ipv6] in own {
+            for [ipv4, ipv6] in addresses {
                 let lifetime = if [*ipv4, *ipv6] == SECOND_HOST { "0" } else { "forever" };
                 let script = format!(
                     "ip address add {ipv4}/24 dev wan
@@ -167,7 +168,7 @@ impl Host {
         run(&format!(
             "network create --driver {driver} --ipv6 --subnet {ipv4} --subnet {ipv6} {options} {NETWORK}"
         ));
-        for (number, own @ [ipv4, ipv6]) in CONTAINERS.into_iter().enumerate() {
+        for (number, addresses @ [ipv4, ipv6]) in CONTAINERS.into_iter().enumerate() {
             let ports = format!("{}:{}", PUBLISHED[number], PORTS[number]);
             let name = format!("container-{number}");
             run(&format!(
@@ -175,7 +176,7 @@ impl Host {
                  --publish {ports}/tcp --publish {ports}/udp busybox sleep 3600"
             ));
             let netns = self.engine.netns(&name);
-            serve(&netns, own);
+            serve(&netns, addresses);
             self.containers.push(netns);
         }
     }
@@ -244,8 +245,8 @@ const REPLY_LEN: usize = 40;
 
 fn serve(netns: &Netns, addresses: Addresses) {
     let reply = |client: SocketAddr| format!("{:REPLY_LEN$}", client.ip().to_string());
-    for at in addresses.into_iter().flat_map(|address| PORTS.map(|port| (address, port))) {
-        let bind = || netns.run(|| TcpListener::bind(at).ok().zip(UdpSocket::bind(at).ok()));
+    for local in addresses.into_iter().flat_map(|address| PORTS.map(|port| (address, port))) {
+        let bind = || netns.run(|| TcpListener::bind(local).ok().zip(UdpSocket::bind(local).ok()));
         let (listener, socket) = eventually("the address is usable", || bind().ok()?);
         thread::spawn(move || {
             while let Ok((mut stream, client)) = listener.accept() {

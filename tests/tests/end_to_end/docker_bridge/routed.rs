@@ -7,31 +7,31 @@ use super::hosts::{
 
 #[test]
 fn gateway_modes_masquerading_and_isolation_have_the_same_effect() {
-    let ([ipv4, ipv6], [own, _]) = (SECOND_HOST, CONTAINERS);
+    let ([ipv4, ipv6], [inside, _]) = (SECOND_HOST, CONTAINERS);
     let mut hosts = DriverComparison::start();
     let egress = flows(Container(0), OUTSIDE, PORTS[0]);
     let inbound = [
         flows(Outside, HOST, PUBLISHED[0]),
-        flows(Outside, own, PORTS[0]),
-        flows(Outside, own, PORTS[1]),
-        flows(Host, own, PORTS[1]),
-        flows(Container(1), own, PORTS[1]),
+        flows(Outside, inside, PORTS[0]),
+        flows(Outside, inside, PORTS[1]),
+        flows(Host, inside, PORTS[1]),
+        flows(Container(1), inside, PORTS[1]),
     ];
     for (options, source) in [
         ("bridge.enable_icc=false", HOST),
         (
             "bridge.gateway_mode_ipv4=routed bridge.gateway_mode_ipv6=nat-unprotected",
-            [own[0], HOST[1]],
+            [inside[0], HOST[1]],
         ),
         (
             "bridge.gateway_mode_ipv4=nat-unprotected bridge.gateway_mode_ipv6=routed",
-            [HOST[0], own[1]],
+            [HOST[0], inside[1]],
         ),
         // In the mode `nat`, Docker 28 drops the replies to a container's own address.
         (
             "bridge.enable_ip_masquerade=false bridge.gateway_mode_ipv4=nat-unprotected \
              bridge.gateway_mode_ipv6=nat-unprotected",
-            own,
+            inside,
         ),
         (&format!("host_ipv4={ipv4} host_ipv6={ipv6}"), SECOND_HOST),
     ] {

@@ -11,8 +11,8 @@ use tests::{Exit, Kind, Namespace, Plan, TIMEOUT, echo, within};
 use super::setup::{HOST, HostSetup, address};
 
 const VIP: &str = "10.200.1.200";
-const ECHO: u16 = 7001;
-const PUBLISHED: u16 = 8080;
+const ECHO_PORT: u16 = 7001;
+const PUBLISHED_PORT: u16 = 8080;
 
 /// These objects sort before the other networks and before `b`, which are therefore renumbered at the next start.
 const RENUMBERING: &str = r#"
@@ -26,21 +26,22 @@ name = "aa"
 kind = "memory""#;
 
 /// The client `a`, and a service whose backends are among `b` and `c`.
-fn plan(of_b: &str, backends: &[&str], more: &str) -> Plan {
+fn plan(b_settings: &str, backends: &[&str], extra_config: &str) -> Plan {
     let backends: Vec<_> =
         backends.iter().map(|name| format!("{{ endpoint = \"{name}\" }}")).collect();
     let service = format!(
         "[[service]]\nname = \"echo\"\nnetwork = \"web\"\nvip = \"{VIP}\"\n\
-         ports = [{{ target = {ECHO}, published = {PUBLISHED} }}]\nbackends = [{}]{more}",
+         ports = [{{ target = {ECHO_PORT}, published = {PUBLISHED_PORT} }}]\nbackends = [{}]{extra_config}",
         backends.join(", ")
     );
-    let plan = Plan::new().network("web", "").port("a", "").port("b", of_b).port("c", &service);
+    let plan =
+        Plan::new().network("web", "").port("a", "").port("b", b_settings).port("c", &service);
     plan.all_of(Kind::VethPacket)
 }
 
 /// The client and its destination, through the virtual IP and through the published port.
 fn paths() -> [(&'static str, SocketAddr); 2] {
-    [("a", (VIP.parse().unwrap(), ECHO)), ("outside", (HOST[0], PUBLISHED))]
+    [("a", (VIP.parse().unwrap(), ECHO_PORT)), ("outside", (HOST[0], PUBLISHED_PORT))]
         .map(|(client, to)| (client, to.into()))
 }
 
@@ -53,7 +54,7 @@ fn wait_until_no_flow_is_left(setup: &HostSetup) {
 #[test]
 fn idle_connections_keep_their_backend_through_a_stop_a_crash_and_an_upgrade() {
     let mut setup = HostSetup::start(plan("", &["b"], ""));
-    let listener = setup.netns("b").listen(("::", ECHO));
+    let listener = setup.netns("b").listen(("::", ECHO_PORT));
     let open = |(client, to): (&str, SocketAddr)| {
         let client_end = setup.netns(client).run(|| TcpStream::connect_timeout(&to, TIMEOUT));
         [client_end.unwrap().unwrap(), listener.accept().unwrap().0]
@@ -85,13 +86,13 @@ fn an_acl_admits_replies_after_a_restart_until_heddle_is_detached() {
     const ACL: &str = "acl = [\"allow any to 10.200.1.2\"]";
     let mut setup = HostSetup::start(plan(ACL, &["c"], ""));
     let bind = |name, port| setup.netns(name).bind_udp(("0.0.0.0", port));
-    let [own, server, unrelated] = [bind("b", 5000), bind("a", 5001), bind("a", 5002)];
-    let arrives = |from: &UdpSocket, within| {
+    let [client, server, unrelated] = [bind("b", 5000), bind("a", 5001), bind("a", 5002)];
+    let arrives = |from: &UdpSocket, timeout| {
         from.send_to(b"x", (address(1, 3)[0], 5000)).unwrap();
-        own.set_read_timeout(Some(within)).unwrap();
-        own.recv(&mut [0]).is_ok()
+        client.set_read_timeout(Some(timeout)).unwrap();
+        client.recv(&mut [0]).is_ok()
     };
-    own.send_to(b"x", (address(1, 2)[0], 5001)).unwrap();
+    client.send_to(b"x", (address(1, 2)[0], 5001)).unwrap();
     server.set_read_timeout(Some(TIMEOUT)).unwrap();
     server.recv(&mut [0]).unwrap();
     setup.bed.stop(Exit::Killed);
@@ -118,18 +119,18 @@ fn tunnel_and_sctp_offloads_are_disabled_in_containers() {
         assert!(features.contains(&format!("{feature}: off")), "{features}");
     }
     assert!(features.contains("tx-tcp-segmentation: on"), "{features}");
-    for (name, own, other) in [("a", 2, 3), ("b", 3, 2)] {
-        let remote = address(1, other)[0];
+    for (name, local, peer) in [("a", 2, 3), ("b", 3, 2)] {
+        let remote = address(1, peer)[0];
         setup.run(
             name,
             &format!(
                 "ip link add inner up type vxlan id 67 remote {remote} dstport 4790 dev eth0
-                 ip address add 10.198.0.{own}/24 dev inner"
+                 ip address add 10.198.0.{local}/24 dev inner"
             ),
         );
     }
-    echo::serve(setup.netns("b"), ECHO, 0);
-    echo::bulk_echo(setup.netns("a"), ("10.198.0.3", ECHO));
+    echo::serve(setup.netns("b"), ECHO_PORT, 0);
+    echo::bulk_echo(setup.netns("a"), ("10.198.0.3", ECHO_PORT));
 }
 
 #[test]
@@ -139,7 +140,7 @@ fn a_million_short_connections_take_each_path_without_a_failure() {
     const CONNECTIONS: usize = 1_000_000;
     let setup = HostSetup::start(plan("", &["b", "c"], ""));
     for backend in ["b", "c"] {
-        let listener = setup.netns(backend).listen(("::", ECHO));
+        let listener = setup.netns(backend).listen(("::", ECHO_PORT));
         thread::spawn(move || {
             listener.incoming().flatten().for_each(|mut client| _ = client.write_all(b"x"))
         });
@@ -155,7 +156,7 @@ fn a_million_short_connections_take_each_path_without_a_failure() {
             for _ in 0..CONNECTIONS / CLIENTS {
                 match exchange() {
                     Ok(1) => {}
-                    other => *failures.entry(format!("{other:?}")).or_default() += 1,
+                    result => *failures.entry(format!("{result:?}")).or_default() += 1,
                 }
                 assert!(failures.values().sum::<usize>() < 10, "{failures:?}");
             }
@@ -167,10 +168,7 @@ fn a_million_short_connections_take_each_path_without_a_failure() {
             threads.map(|thread| thread.join().unwrap())
         });
         println!("figure: {CONNECTIONS} connections to {to} in {:.0?}", start.elapsed());
-        assert!(
-            failures.iter().all(BTreeMap::is_empty),
-            "{failures:?}\n{}",
-            setup.bed.show("drops")
-        );
+        let has_no_failures = failures.iter().all(BTreeMap::is_empty);
+        assert!(has_no_failures, "{failures:?}\n{}", setup.bed.show("drops"));
     }
 }

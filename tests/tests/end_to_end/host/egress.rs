@@ -16,10 +16,10 @@ fn egress_keeps_source_ports_and_carries_other_protocols_and_related_flows() {
     compare_with_bridges(|setup| {
         server::start_raw(setup.netns("outside"), "outside");
         server::start_tftp(setup.netns("outside"), "outside");
-        let (plain, tftp) = (probe("a", OUTSIDE, PORT), probe("a", OUTSIDE, TFTP_PORT).by(Tftp));
+        let (egress, tftp) = (probe("a", OUTSIDE, PORT), probe("a", OUTSIDE, TFTP_PORT).by(Tftp));
         setup.check(&[
-            plain.by(Tcp).source_port(700).reaches("outside", AddressAndPort(HOST)),
-            plain.by(Udp).source_port(5060).reaches("outside", AddressAndPort(HOST)),
+            egress.by(Tcp).source_port(700).reaches("outside", AddressAndPort(HOST)),
+            egress.by(Udp).source_port(5060).reaches("outside", AddressAndPort(HOST)),
             probe("a", OUTSIDE, 0).by(Raw).reaches("outside", Address(HOST)),
             // Without the helper, the reply belongs to no connection.
             tftp.source_port(6901).is_blocked(),
@@ -55,8 +55,8 @@ fn underlay_masquerade_leaves_egress_to_the_kernel_and_warns() {
     let log = setup.bed.switch().log_tail();
     assert_eq!(log.matches("underlay.masquerade no longer").count(), 1, "{log}");
     // Direct egress replaced the first port, and took the replies to the second.
-    let plain = probe("a", OUTSIDE, PORT).reaches("outside", AddressAndPort(HOST));
-    setup.check(&[700, 65_000].map(|port| plain.source_port(port)));
+    let egress = probe("a", OUTSIDE, PORT).reaches("outside", AddressAndPort(HOST));
+    setup.check(&[700, 65_000].map(|port| egress.source_port(port)));
 }
 
 #[test]
@@ -98,24 +98,24 @@ fn a_reused_address_receives_no_replies_for_its_previous_owner() {
     for change in [reused_in_its_network, route_goes_to_another_network] {
         let (mut setup, address) = (HostSetup::start(Plan::pair("")), [10, 201, 1, 67].into());
         setup.add_network("first", "old", &[address]);
-        let bind = |setup: &HostSetup, name, at: IpAddr| {
-            let socket = setup.netns(name).bind_udp((at, 5060));
+        let bind = |setup: &HostSetup, name, ip: IpAddr| {
+            let socket = setup.netns(name).bind_udp((ip, 5060));
             socket.set_read_timeout(Some(TIMEOUT)).unwrap();
             socket
         };
         let server = bind(&setup, "outside", OUTSIDE[0]);
         bind(&setup, "old", address).send_to(b"old", (OUTSIDE[0], 5060)).unwrap();
-        let (_, old) = server.recv_from(&mut [0; 8]).unwrap();
+        let (_, old_source) = server.recv_from(&mut [0; 8]).unwrap();
         change(&mut setup, address);
-        let new = bind(&setup, "new", address);
-        server.send_to(b"for old", old).unwrap();
+        let new_socket = bind(&setup, "new", address);
+        server.send_to(b"for old", old_source).unwrap();
         // The new container's own flow follows on the same path, so a stray datagram would arrive first.
-        let other = setup.netns("outside").bind_udp((OUTSIDE[0], 5061));
-        other.set_read_timeout(Some(TIMEOUT)).unwrap();
-        new.send_to(b"new", (OUTSIDE[0], 5061)).unwrap();
-        other.send_to(b"for new", other.recv_from(&mut [0; 8]).unwrap().1).unwrap();
+        let new_server = setup.netns("outside").bind_udp((OUTSIDE[0], 5061));
+        new_server.set_read_timeout(Some(TIMEOUT)).unwrap();
+        new_socket.send_to(b"new", (OUTSIDE[0], 5061)).unwrap();
+        new_server.send_to(b"for new", new_server.recv_from(&mut [0; 8]).unwrap().1).unwrap();
         let mut received = [0; 7];
-        new.recv(&mut received).unwrap();
+        new_socket.recv(&mut received).unwrap();
         assert_eq!(String::from_utf8_lossy(&received), "for new");
     }
 }

@@ -11,7 +11,7 @@ use super::setup::{HOST, HostSetup, OUTSIDE, PORT, address, on_link, plan};
 #[test]
 fn an_administrators_snat_rule_wins() {
     let mut setup = HostSetup::start(plan());
-    let second @ [ipv4, ipv6] = on_link(1, 11);
+    let snat_ips @ [ipv4, ipv6] = on_link(1, 11);
     let script = format!(
         "ip address add {ipv4}/24 dev wan; ip address add {ipv6}/64 dev wan nodad preferred_lft 0
          iptables -w -t nat -A POSTROUTING -s 10.200.1.0/24 -o wan -j SNAT --to-source {ipv4}
@@ -19,7 +19,7 @@ fn an_administrators_snat_rule_wins() {
     );
     setup.run("host", &script);
     setup.check(&[
-        probe("a", OUTSIDE, PORT).reaches("outside", Address(second)),
+        probe("a", OUTSIDE, PORT).reaches("outside", Address(snat_ips)),
         probe("c", OUTSIDE, PORT).reaches("outside", Address(HOST)),
     ]);
 }

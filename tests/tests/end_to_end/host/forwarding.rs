@@ -11,7 +11,7 @@ use super::setup::{Addresses, HOST, HostSetup, OUTSIDE, PORT, address, on_link};
 
 #[test]
 fn the_host_does_not_become_a_router_and_detaching_restores_it() {
-    let mut setup = prepare(Plan::pair(""));
+    let mut setup = prepare_router(Plan::pair(""));
     setup.run("host", &format!("echo 1 >{ACCEPT_RA}"));
     let before = configuration(&setup);
     setup.launch();
@@ -19,8 +19,8 @@ fn the_host_does_not_become_a_router_and_detaching_restores_it() {
     let published = probe("outside", HOST, 8080).reaches("a", Address(OUTSIDE));
     let [inward, outward] = transit().map(Probe::is_blocked);
     let direct = probe("outside", address(1, 2), PORT).is_blocked();
-    let running = [egress(), published, inward, outward, direct];
-    setup.check(&running);
+    let probes = [egress(), published, inward, outward, direct];
+    setup.check(&probes);
     assert_eq!(setup.forwarding(), [true, true]);
     assert_eq!(setup.run("host", &format!("cat {ACCEPT_RA}")), "2\n");
 
@@ -28,21 +28,21 @@ fn the_host_does_not_become_a_router_and_detaching_restores_it() {
     wait_until("the tables are restored", || {
         has_table(&setup, TABLE) && has_table(&setup, GUARD_TABLE)
     });
-    setup.check(&running);
+    setup.check(&probes);
 
     setup.bed.stop(Exit::Killed);
     setup.check(&[inward, outward]);
 
     // The next process finds forwarding enabled, and must still restore the original setting.
     setup.launch();
-    setup.check(&running);
+    setup.check(&probes);
     detach(&mut setup);
     assert_eq!(configuration(&setup), before);
 }
 
 #[test]
 fn a_bridge_of_another_program_works_beside_heddle_and_after_it() {
-    let mut setup = prepare(Plan::pair(""));
+    let mut setup = prepare_router(Plan::pair(""));
     setup.launch();
     setup.check(&[egress()]);
     setup.add_namespace("guest");
@@ -61,8 +61,8 @@ fn a_bridge_of_another_program_works_beside_heddle_and_after_it() {
 }
 
 #[test]
-fn forward_other_lets_the_host_route() {
-    let mut setup = prepare(Plan::pair("").host("[outside]\nforward_other = true"));
+fn the_forward_other_setting_lets_the_host_route() {
+    let mut setup = prepare_router(Plan::pair("").host("[outside]\nforward_other = true"));
     setup.launch();
     check_router(&mut setup);
     detach(&mut setup);
@@ -70,8 +70,8 @@ fn forward_other_lets_the_host_route() {
 }
 
 #[test]
-fn a_host_that_was_a_router_stays_one() {
-    let mut setup = prepare(Plan::pair(""));
+fn a_host_that_already_routes_keeps_routing() {
+    let mut setup = prepare_router(Plan::pair(""));
     setup.set_forwarding("host", true);
     setup.launch();
     check_router(&mut setup);
@@ -94,7 +94,7 @@ fn ipv6_forwarding_is_enabled_only_for_a_network_with_ipv6() {
 }
 
 /// A setup whose host reaches both of its neighbours. heddle is not started.
-fn prepare(plan: Plan) -> HostSetup {
+fn prepare_router(plan: Plan) -> HostSetup {
     let mut setup = HostSetup::prepare(plan);
     setup.add_namespace("inner");
     setup.add_veth("lan", "inner", DEVICE);

@@ -16,7 +16,7 @@ use super::setup::{
 #[test]
 fn the_host_follows_a_floating_address_and_routes_through_a_container() {
     compare_plan_with_bridges(&|| super::setup::plan_with("anti_spoof = false"), |setup| {
-        let (floating @ [ipv4, ipv6], behind) = (address(1, 100), on_link(7, 1));
+        let (floating @ [ipv4, ipv6], routed_ips) = (address(1, 100), on_link(7, 1));
         for owner in ["a", "b"] {
             let script = format!(
                 "echo 1 >/proc/sys/net/ipv6/conf/{DEVICE}/ndisc_notify
@@ -32,11 +32,11 @@ fn the_host_follows_a_floating_address_and_routes_through_a_container() {
             );
             setup.run(owner, &script);
         }
-        for (destination, router) in behind.into_iter().zip(address(1, 2)) {
+        for (destination, router) in routed_ips.into_iter().zip(address(1, 2)) {
             setup.run("a", &format!("ip address add {destination} dev lo"));
             setup.run("host", &format!("ip route add {destination} via {router}"));
         }
-        setup.check(&[probe("host", behind, PORT).by(Tcp).reaches("a", Address(gateway(1)))]);
+        setup.check(&[probe("host", routed_ips, PORT).by(Tcp).reaches("a", Address(gateway(1)))]);
     });
 }
 
@@ -65,22 +65,22 @@ fn multicast_passes_between_the_host_and_a_container() {
 fn join(
     setup: &HostSetup,
     namespace: &str,
-    (device, [own, _]): (&str, Addresses),
+    (device, [local_ip, _]): (&str, Addresses),
     group: IpAddr,
 ) -> (UdpSocket, SocketAddr) {
     let open = || {
         let index = Netlink::open().unwrap().link(device).unwrap().unwrap().index;
-        let mut at = SocketAddr::new(group, 5353);
-        if let SocketAddr::V6(at) = &mut at {
-            at.set_scope_id(index);
+        let mut address = SocketAddr::new(group, 5353);
+        if let SocketAddr::V6(address) = &mut address {
+            address.set_scope_id(index);
         }
-        let socket = UdpSocket::bind(at)?;
+        let socket = UdpSocket::bind(address)?;
         socket.set_read_timeout(Some(TIMEOUT / 50))?;
-        match (group, own) {
-            (IpAddr::V4(group), IpAddr::V4(own)) => {
-                socket.join_multicast_v4(&group, &own)?;
+        match (group, local_ip) {
+            (IpAddr::V4(group), IpAddr::V4(local_ip)) => {
+                socket.join_multicast_v4(&group, &local_ip)?;
                 socket.set_multicast_loop_v4(false)?;
-                rustix::net::sockopt::set_ip_multicast_if(&socket, &own)?;
+                rustix::net::sockopt::set_ip_multicast_if(&socket, &local_ip)?;
             }
             (IpAddr::V6(group), _) => {
                 socket.join_multicast_v6(&group, index)?;
@@ -88,7 +88,7 @@ fn join(
             }
             _ => unreachable!("the first address is IPv4"),
         }
-        std::io::Result::Ok((socket, at))
+        std::io::Result::Ok((socket, address))
     };
     setup.netns(namespace).run(open).unwrap().unwrap()
 }

@@ -148,16 +148,16 @@ fn the_older_of_two_overlapping_networks_keeps_the_hosts_route() {
 #[test]
 fn a_network_does_not_replace_a_host_route_with_the_same_prefix() {
     let mut setup = HostSetup::prepare(Plan::new());
-    let (shared, routes) = (address(7, 2), ["10.200.7.0/24", "fd00:200:7::/64"]);
-    for ((route, next_hop), address) in routes.iter().zip(OUTSIDE).zip(shared) {
+    let (addresses, routes) = (address(7, 2), ["10.200.7.0/24", "fd00:200:7::/64"]);
+    for ((route, next_hop), address) in routes.iter().zip(OUTSIDE).zip(addresses) {
         setup.run("host", &format!("ip route add {route} via {next_hop}"));
         setup.run("outside", &format!("ip address add {address} dev lo"));
     }
     setup.launch();
-    setup.add_network("web", "a", &shared);
+    setup.add_network("web", "a", &addresses);
     setup.check(&[
         probe("a", OUTSIDE, PORT).reaches("outside", Address(HOST)),
-        probe("host", shared, PORT).by(Tcp).reaches("outside", Address(HOST)),
+        probe("host", addresses, PORT).by(Tcp).reaches("outside", Address(HOST)),
     ]);
     let cause = host_route(&setup, "web");
     assert!(routes.iter().any(|route| cause.contains(route)), "{cause}");

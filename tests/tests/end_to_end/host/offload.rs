@@ -12,32 +12,31 @@ use tests::{DEVICE, Exit, Family, Kind, Paced, Plan, Testbed, echo, wait_until};
 use super::setup::{HOST, HostSetup, OUTSIDE, address};
 
 const VIPS: [&str; 2] = ["10.200.1.200", "fd00:200:1::200"];
-const ECHO: u16 = 7001;
-const PUBLISHED: u16 = 8080;
+const ECHO_PORT: u16 = 7001;
+const PUBLISHED_PORT: u16 = 8080;
 
 /// The containers `a` and `b` on veths, with the settings of `b`, which is a service's backend.
-fn plan(of_b: &str) -> Plan {
+fn plan(b_settings: &str) -> Plan {
     let service = format!(
-        "{of_b}\n[[service]]\nname = \"echo\"\nnetwork = \"web\"\nvip = {VIPS:?}\n\
-         ports = [{{ target = {ECHO}, published = {PUBLISHED} }}]\nbackends = [{{ endpoint = \"b\" }}]"
+        "{b_settings}\n[[service]]\nname = \"echo\"\nnetwork = \"web\"\nvip = {VIPS:?}\n\
+         ports = [{{ target = {ECHO_PORT}, published = {PUBLISHED_PORT} }}]\nbackends = [{{ endpoint = \"b\" }}]"
     );
     Plan::new().network("web", "").port("a", "").port("b", &service).all_of(Kind::VethPacket)
 }
 
 fn start(plan: Plan) -> HostSetup {
     let setup = HostSetup::start(plan);
-    ["b", "outside"].into_iter().for_each(|name| echo::serve(setup.netns(name), ECHO, 0));
+    ["b", "outside"].into_iter().for_each(|name| echo::serve(setup.netns(name), ECHO_PORT, 0));
     setup
 }
 
 /// The client, address and port of each path, over both IP versions.
 fn paths() -> Vec<(&'static str, String, u16)> {
     let b = address(1, 3);
-    let rows =
-        [("a", b, ECHO), ("host", b, ECHO), ("a", OUTSIDE, ECHO), ("outside", HOST, PUBLISHED)];
-    let rows =
-        rows.into_iter().flat_map(|(client, to, port)| to.map(|to| (client, to.to_string(), port)));
-    rows.chain(VIPS.map(|vip| ("a", vip.to_owned(), ECHO))).collect()
+    let direct = [("a", b, ECHO_PORT), ("host", b, ECHO_PORT), ("a", OUTSIDE, ECHO_PORT)];
+    let rows = direct.into_iter().chain([("outside", HOST, PUBLISHED_PORT)]);
+    let rows = rows.flat_map(|(client, to, port)| to.map(|to| (client, to.to_string(), port)));
+    rows.chain(VIPS.map(|vip| ("a", vip.to_owned(), ECHO_PORT))).collect()
 }
 
 fn connect(setup: &HostSetup, (client, address, port): &(&str, String, u16)) -> TcpStream {
@@ -50,8 +49,8 @@ fn offloaded_streams(setup: &HostSetup) -> Vec<TcpStream> {
     wait_until("all connections are offloaded", || {
         streams.iter_mut().for_each(echo::round_trip);
         let flows = setup.bed.rows("flows");
-        let used = flows.iter().filter(|flow| flow["packets"].as_u64() > Some(0));
-        used.count() >= 2 * streams.len()
+        let used_flows = flows.iter().filter(|flow| flow["packets"].as_u64() > Some(0));
+        used_flows.count() >= 2 * streams.len()
     });
     streams
 }
@@ -66,18 +65,18 @@ fn reload(setup: &mut HostSetup, plan: Plan) {
 fn the_kernel_forwards_on_every_local_path_and_ports_count_it() {
     const EXCHANGES: u64 = 500;
     let setup = start(plan(""));
-    let by_workers = || setup.bed.total("workers", "packets");
+    let worker_packets = || setup.bed.total("workers", "packets");
     let received = || setup.bed.total("ports", "rx_packets");
     for path @ (client, address, port) in &paths() {
         echo::bulk_echo(setup.netns(client), (address, *port));
         let mut stream = connect(&setup, path);
-        let before = (by_workers(), received());
+        let before = (worker_packets(), received());
         (0..EXCHANGES).for_each(|_| echo::round_trip(&mut stream));
-        assert!(by_workers() - before.0 < EXCHANGES, "{path:?}: {}", setup.bed.show("flows"));
+        assert!(worker_packets() - before.0 < EXCHANGES, "{path:?}: {}", setup.bed.show("flows"));
         assert!(received() - before.1 >= 2 * EXCHANGES, "{path:?}");
     }
     let _streams = offloaded_streams(&setup);
-    assert!(setup.bed.run("show flows").contains(&format!("{}:{ECHO}", VIPS[0])));
+    assert!(setup.bed.run("show flows").contains(&format!("{}:{ECHO_PORT}", VIPS[0])));
 }
 
 #[test]
@@ -109,8 +108,8 @@ fn workers_forward_everything_with_offload_off() {
     setup.bed.stop(Exit::Killed);
     setup.bed.launch_with(plan("").host("offload = \"off\""));
     streams.iter_mut().for_each(echo::round_trip);
-    let shown = setup.bed.show("flows");
-    assert_eq!((&shown["total"], shown["unavailable"].is_string()), (&json!(0), true));
+    let report = setup.bed.show("flows");
+    assert_eq!((&report["total"], report["unavailable"].is_string()), (&json!(0), true));
     assert_eq!(setup.run("host", "ip -brief link show type veth").lines().count(), 1, "only `wan`");
 }
 
@@ -160,11 +159,11 @@ fn a_new_acl_is_in_force_when_it_is_acknowledged() {
 fn flows_that_an_acl_allows_are_offloaded_on_every_path() {
     const EXCHANGES: u64 = 200;
     let setup = start(plan("acl = [\"allow any\"]"));
-    let by_workers = || setup.bed.total("workers", "packets");
-    for path in paths().into_iter().chain(OUTSIDE.map(|to| ("b", to.to_string(), ECHO))) {
-        let (mut stream, before) = (connect(&setup, &path), by_workers());
+    let worker_packets = || setup.bed.total("workers", "packets");
+    for path in paths().into_iter().chain(OUTSIDE.map(|to| ("b", to.to_string(), ECHO_PORT))) {
+        let (mut stream, before) = (connect(&setup, &path), worker_packets());
         (0..EXCHANGES).for_each(|_| echo::round_trip(&mut stream));
-        assert!(by_workers() - before < EXCHANGES, "{path:?}");
+        assert!(worker_packets() - before < EXCHANGES, "{path:?}");
     }
 }
 
@@ -174,24 +173,24 @@ fn a_misplaced_partial_checksum_is_dropped_in_an_offloaded_flow() {
     let [a, b] = ["a", "b"].map(|port| bed.link(port).unwrap().mac);
     let sender = Raw::open(bed.netns("a"), DEVICE);
     let hits = || bed.total("flows", "packets");
-    for (family, is_tcp) in Family::BOTH.into_iter().flat_map(|own| [(own, true), (own, false)]) {
+    for (family, is_tcp) in Family::BOTH.into_iter().flat_map(|f| [(f, true), (f, false)]) {
         let mut frame = Vec::new();
         // No endpoint has the destination address, so nothing replies.
         let ip =
             ip_builder((a, Plan::address_of(1, 2, family)), (b, Plan::address_of(1, 99, family)));
-        let transport = if family == Family::V4 { 34 } else { 54 };
-        let field = if is_tcp {
+        let l4_offset = if family == Family::V4 { 34 } else { 54 };
+        let csum_field = if is_tcp {
             ip.tcp(67, 80, 1, 2).ack(1).write(&mut frame, &[7; 67]).map(|()| 16).unwrap()
         } else {
             ip.udp(67, 80).write(&mut frame, &[7; 67]).map(|()| 6).unwrap()
         };
         let partial = |start: u16, csum_offset| Offload {
             checksum: Checksum::Partial,
-            csum_start: transport + start,
+            csum_start: l4_offset + start,
             csum_offset,
             ..Offload::PLAIN
         };
-        for valid in [partial(0, field), Offload::PLAIN] {
+        for valid in [partial(0, csum_field), Offload::PLAIN] {
             let before = hits();
             wait_until("the flow is offloaded", || {
                 sender.send(&frame, valid);
@@ -199,7 +198,8 @@ fn a_misplaced_partial_checksum_is_dropped_in_an_offloaded_flow() {
             });
         }
         let before = bed.drops("bad_offload");
-        [partial(0, 2), partial(2, field)].into_iter().for_each(|bad| sender.send(&frame, bad));
+        sender.send(&frame, partial(0, 2));
+        sender.send(&frame, partial(2, csum_field));
         wait_until("both are dropped", || bed.drops("bad_offload") == before + 2);
     }
 }
@@ -212,8 +212,8 @@ fn a_rate_limited_or_mirrored_port_is_not_offloaded() {
         let mut streams = offloaded_streams(&setup);
         reload(&mut setup, plan(settings));
         streams.iter_mut().for_each(echo::round_trip);
-        let shown = setup.bed.show("flows");
-        assert!(!shown.to_string().contains("\"b\""), "{settings}: {shown}");
+        let report = setup.bed.show("flows");
+        assert!(!report.to_string().contains("\"b\""), "{settings}: {report}");
         reload(&mut setup, plan(""));
     }
 }

@@ -130,9 +130,11 @@ impl Flow {
         match self.probe.expected {
             None => BLOCKED.to_owned(),
             Some((server, Source::Host)) => format!("{server} sees the host"),
-            Some((server, Source::Address(own))) => format!("{server} sees {}", self.pick(own)),
-            Some((server, Source::AddressAndPort(own))) => {
-                format!("{server} sees {} port {}", self.pick(own), self.probe.source_port)
+            Some((server, Source::Address(source))) => {
+                format!("{server} sees {}", self.pick(source))
+            }
+            Some((server, Source::AddressAndPort(source))) => {
+                format!("{server} sees {} port {}", self.pick(source), self.probe.source_port)
             }
         }
     }
@@ -169,7 +171,7 @@ impl Flow {
         }
     }
 
-    /// The reply is empty if the connection was accepted and nothing was sent.
+    /// Connects by TCP and returns the reply, which is empty if the connection was accepted and nothing was sent.
     fn connect(&self) -> io::Result<String> {
         let socket = self.open(SocketType::STREAM);
         rustix::net::connect(&socket, &self.destination())?;
@@ -206,8 +208,8 @@ impl Flow {
             if self.family == Family::V6 {
                 sockopt::set_ipv6_v6only(&socket, true).unwrap();
             }
-            let any = self.pick([Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()]);
-            rustix::net::bind(&socket, &SocketAddr::new(any, self.probe.source_port)).unwrap();
+            let wildcard = self.pick([Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()]);
+            rustix::net::bind(&socket, &SocketAddr::new(wildcard, self.probe.source_port)).unwrap();
         }
         socket
     }

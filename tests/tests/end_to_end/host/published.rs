@@ -115,10 +115,10 @@ fn port_65535_ranges_and_ports_with_stale_conntrack_entries_can_be_published() {
         check_range(setup, &range);
 
         // The first datagrams leave conntrack entries without NAT, which later ones would refresh.
-        let early = probe("outside", HOST, 5060).by(Udp).source_port(5060);
-        setup.check(&[early.is_blocked()]);
+        let early_probe = probe("outside", HOST, 5060).by(Udp).source_port(5060);
+        setup.check(&[early_probe.is_blocked()]);
         setup.publish("b", None, 5060);
-        setup.check(&[early.reaches("b", Address(OUTSIDE))]);
+        setup.check(&[early_probe.reaches("b", Address(OUTSIDE))]);
     });
 }
 
@@ -146,8 +146,8 @@ fn the_proxy_serves_every_port_of_a_long_range() {
     let backends = json!([{ "address": address(1, 2)[0] }]);
     let service = json!({ "name": "four", "network": "web", "ports": ports, "backends": backends });
     // This flow's conntrack entry is older than the rules.
-    let early = probe("outside", HOST, 29_999).by(Udp).over(V6).source_port(5060);
-    setup.check(&[early]);
+    let early_probe = probe("outside", HOST, 29_999).by(Udp).over(V6).source_port(5060);
+    setup.check(&[early_probe]);
     setup.bed.create("services", &service).unwrap();
     let range = Publication { backend: "b", address: None, ports: 1000..=1999, target: 1000 };
     setup.publish_ports(&range);
@@ -189,7 +189,7 @@ fn a_busy_udp_client_keeps_its_address_when_its_port_is_published() {
     });
     setup.publish("a", None, 5060);
     let reply = first_reply.join().unwrap();
-    assert_eq!(server::parse_reply(&reply).map(|(_, seen, _)| seen), Some(OUTSIDE[0]));
+    assert_eq!(server::parse_reply(&reply).map(|(_, source, _)| source), Some(OUTSIDE[0]));
 }
 
 #[test]
@@ -223,10 +223,10 @@ fn removing_a_udp_port_causes_no_send_error_and_leaks_no_packet() {
                 });
             }
             thread::sleep(Duration::from_millis(100));
-            let removed = setup.bed.remove("services", &format!("service-{round}"));
+            let result = setup.bed.remove("services", &format!("service-{round}"));
             thread::sleep(Duration::from_millis(400));
             is_done.store(true, Ordering::Relaxed);
-            removed.unwrap();
+            result.unwrap();
         });
         setup.check(&[probe("outside", HOST, 5060).by(Udp).is_blocked()]);
     }
@@ -296,9 +296,9 @@ fn add_devices(setup: &HostSetup) -> [KillOnDrop; 2] {
 
 /// Two processes that copy packets between a TUN device of the host and one of the neighbour. socat
 /// exits if it writes to a device that is down, so each creates its device up and in place.
-fn start_relay(setup: &HostSetup, near: &str, far: &str) -> [KillOnDrop; 2] {
-    let (one, other) = UnixDatagram::pair().unwrap();
-    let ends = [("host", near, one), ("outside", far, other)];
+fn start_relay(setup: &HostSetup, host_device: &str, peer_device: &str) -> [KillOnDrop; 2] {
+    let (host_end, peer_end) = UnixDatagram::pair().unwrap();
+    let ends = [("host", host_device, host_end), ("outside", peer_device, peer_end)];
     ends.map(|(namespace, device, socket)| {
         let tun = format!("TUN,tun-name={device},iff-no-pi,iff-up");
         let mut command = Command::new("socat");

@@ -21,17 +21,17 @@ impl Servers {
     /// Serves TCP and UDP over both IP versions.
     pub(super) fn start(&self, netns: &Netns, port: u16, name: &str) {
         let (listener, socket) = (netns.listen(("::", port)), netns.bind_udp(("::", port)));
-        let (own, received) = (name.to_owned(), Arc::clone(&self.received));
+        let (tcp_name, received) = (name.to_owned(), Arc::clone(&self.received));
         thread::spawn(move || {
             while let Ok((mut stream, client)) = listener.accept() {
                 // The client may have given up.
-                let _ = stream.write_all(reply(&own, client).as_bytes());
+                let _ = stream.write_all(reply(&tcp_name, client).as_bytes());
             }
         });
         let name = name.to_owned();
         thread::spawn(move || {
             while let Ok((text, client)) = receive(&socket, false) {
-                let is_request = text.starts_with(REQUEST);
+                let is_request = text.starts_with(REQUEST_PREFIX);
                 received.lock().unwrap().push((name.clone(), text));
                 if is_request {
                     let _ = socket.send_to(reply(&name, client).as_bytes(), client);
@@ -49,7 +49,7 @@ impl Servers {
     /// Describes each reply that has reached a server instead of its client.
     pub(super) fn misdelivered(&self) -> Vec<String> {
         let received = self.received.lock().unwrap();
-        let replies = received.iter().filter(|(_, text)| !text.starts_with(REQUEST));
+        let replies = received.iter().filter(|(_, text)| !text.starts_with(REQUEST_PREFIX));
         replies.map(|(name, text)| format!("the server of {name} received `{text}`")).collect()
     }
 }
@@ -98,7 +98,7 @@ pub(super) fn receive(
 
 /// A datagram that servers reply to. It is a TFTP read request, so that conntrack's helper accepts it.
 pub(super) fn request(number: usize) -> String {
-    format!("{REQUEST}{number}\0octet\0")
+    format!("{REQUEST_PREFIX}{number}\0octet\0")
 }
 
 /// The server's name, and the client's address and port, from a reply.
@@ -117,4 +117,4 @@ pub(super) const TFTP_PORT: u16 = 69;
 const EXPERIMENTAL_PROTOCOL: NonZeroU32 = NonZeroU32::new(253).unwrap();
 
 /// TFTP's opcode for a read request.
-const REQUEST: &str = "\0\x01";
+const REQUEST_PREFIX: &str = "\0\x01";

@@ -39,10 +39,10 @@ pub(super) struct HostSetup {
     pub(super) servers: Servers,
     driver: Driver,
     /// The namespaces that are not in the testbed's plan.
-    others: BTreeMap<String, Container>,
+    extra_namespaces: BTreeMap<String, Container>,
     /// The description and the outcome of each probe so far.
     outcomes: Vec<(String, String)>,
-    services: usize,
+    service_count: usize,
 }
 
 /// TCP and UDP ports of the host that are forwarded to a container.
@@ -119,9 +119,9 @@ impl HostSetup {
             bed: Testbed::prepare(plan),
             servers: Servers::default(),
             driver: Driver::Heddle,
-            others: BTreeMap::new(),
+            extra_namespaces: BTreeMap::new(),
             outcomes: Vec::new(),
-            services: 0,
+            service_count: 0,
         };
         setup.bed.plan().ports().chain(["host"]).for_each(|name| setup.initialise(name));
         setup.add_namespace("outside");
@@ -137,9 +137,7 @@ impl HostSetup {
     pub(super) fn launch(&mut self) {
         match self.driver {
             Driver::Bridges => bridges::connect(self),
-            Driver::Heddle => {
-                self.bed.launch_and_wait();
-            }
+            Driver::Heddle => self.bed.launch_and_wait(),
         }
     }
 
@@ -179,8 +177,8 @@ impl HostSetup {
         match self.driver {
             Driver::Bridges => bridges::publish(self, publication),
             Driver::Heddle => {
-                self.services += 1;
-                let service = publication.service(&format!("service-{}", self.services));
+                self.service_count += 1;
+                let service = publication.service(&format!("service-{}", self.service_count));
                 self.bed.create("services", &service).unwrap();
             }
         }
@@ -209,7 +207,7 @@ impl HostSetup {
 
     /// Creates a namespace with a server and no device.
     pub(super) fn add_namespace(&mut self, name: &str) {
-        self.others.insert(name.to_owned(), self.bed.add_namespace(name));
+        self.extra_namespaces.insert(name.to_owned(), self.bed.add_namespace(name));
         self.initialise(name);
     }
 
@@ -239,7 +237,8 @@ impl HostSetup {
 
     pub(super) fn set_forwarding(&self, namespace: &str, is_on: bool) {
         let value = u8::from(is_on);
-        self.run(namespace, &format!("for file in {FORWARDING}; do echo {value} >$file; done"));
+        let script = format!("for file in {FORWARDING_FILES}; do echo {value} >$file; done");
+        self.run(namespace, &script);
     }
 
     /// The host's device in a network.
@@ -250,7 +249,8 @@ impl HostSetup {
 
     /// Whether the host forwards IPv4 and IPv6.
     pub(super) fn forwarding(&self) -> Vec<bool> {
-        self.run("host", &format!("cat {FORWARDING}")).lines().map(|value| value == "1").collect()
+        let values = self.run("host", &format!("cat {FORWARDING_FILES}"));
+        values.lines().map(|value| value == "1").collect()
     }
 
     /// Loads nftables rules on the host.
@@ -269,14 +269,14 @@ impl HostSetup {
     }
 
     pub(super) fn container(&self, name: &str) -> &Container {
-        match self.others.get(name) {
+        match self.extra_namespaces.get(name) {
             Some(container) => container,
             None if name == "host" => self.bed.host(),
             None => self.bed.container(name),
         }
     }
 
-    /// A new namespace can inherit the machine's forwarding and reverse path filter.
+    /// Starts a namespace's server, and turns off forwarding and the reverse path filter, which it can inherit.
     fn initialise(&self, name: &str) {
         self.set_forwarding(name, false);
         self.run(name, "for file in /proc/sys/net/ipv4/conf/*/rp_filter; do echo 0 >$file; done");
@@ -293,12 +293,12 @@ impl HostSetup {
 }
 
 impl Publication {
-    /// The API's object for it, in the network `web`.
+    /// The equivalent service of the API, in the network `web`.
     fn service(&self, name: &str) -> Value {
         let (first, last) = (*self.ports.start(), *self.ports.end());
         let target = match last - first {
             0 => json!(self.target),
-            more => json!(format!("{}-{}", self.target, self.target + more)),
+            span => json!(format!("{}-{}", self.target, self.target + span)),
         };
         let published = match self.address {
             None if first == last => json!(first),
@@ -341,4 +341,5 @@ pub(super) const OUTSIDE: Addresses = on_link(1, 2);
 pub(super) const LOOPBACK: Addresses =
     [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
 
-const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv6/conf/all/forwarding";
+const FORWARDING_FILES: &str =
+    "/proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv6/conf/all/forwarding";

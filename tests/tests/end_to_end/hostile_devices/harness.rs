@@ -53,9 +53,9 @@ impl<E: Backend> Harness<E> {
     /// device.
     pub(crate) fn write(&mut self, frames: usize, change: impl Fn(&mut Header)) -> Written {
         let mut written = Written::default();
-        let mut left = frames;
-        while left > 0 {
-            let burst = left.min(1 + left % E::BURST);
+        let mut remaining = frames;
+        while remaining > 0 {
+            let burst = remaining.min(1 + remaining % E::BURST);
             for _ in 0..burst {
                 let mut input = self.generator.next_frame();
                 change(&mut input.header);
@@ -72,7 +72,7 @@ impl<E: Backend> Harness<E> {
             for _ in 0..burst {
                 self.switch.feed(&[addressed_to_device(self.generator.next_frame())]);
             }
-            left -= burst;
+            remaining -= burst;
         }
         self.uncounted += written.uncounted;
         self.read_all();
@@ -92,11 +92,8 @@ impl<E: Backend> Harness<E> {
     /// Asserts that the kernel has counted each of `written` non-GSO frames as queued or dropped.
     pub(crate) fn assert_all_counted(&self, written: u64) {
         let kernel = self.kernel();
-        assert_eq!(
-            kernel.queued + kernel.dropped_early,
-            written + self.backend.flushed(),
-            "{kernel:?}"
-        );
+        let sent_frames = written + self.backend.flushed();
+        assert_eq!(kernel.queued + kernel.dropped_early, sent_frames, "{kernel:?}");
     }
 
     /// Closes the device and checks all counters.

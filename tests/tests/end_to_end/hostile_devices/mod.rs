@@ -48,16 +48,16 @@ fn check_backend<E: Backend>(check_coverage: impl FnOnce(&Harness<E>) + Send + '
         // exactly.
         let without_gso = harness.write(frames, |header| header.gso_type = 0);
         harness.assert_all_counted(without_gso.sent);
-        let all = harness.write(frames, |_| ());
-        let (kernel, dropped_early) =
-            (harness.check_accounting(without_gso.sent + all.sent), harness.dropped_late());
-        assert!(kernel.queued - dropped_early > 10_000, "{kernel:?}, {dropped_early} dropped late");
+        let with_gso = harness.write(frames, |_| ());
+        let (kernel, dropped_late) =
+            (harness.check_accounting(without_gso.sent + with_gso.sent), harness.dropped_late());
+        assert!(kernel.queued - dropped_late > 10_000, "{kernel:?}, {dropped_late} dropped late");
         println!(
-            "figure: hostile frames over a {}: {without_gso:?} without GSO, {all:?} with GSO; \
-             {kernel:?}, {dropped_early} dropped late",
+            "figure: hostile frames over a {}: {without_gso:?} without GSO, {with_gso:?} with GSO; \
+             {kernel:?}, {dropped_late} dropped late",
             E::NAME
         );
-        assert!(without_gso.refused > 0 && without_gso.sent > 1_000 && all.sent > 1_000);
+        assert!(without_gso.refused > 0 && without_gso.sent > 1_000 && with_gso.sent > 1_000);
         check_coverage(&harness);
     });
 }

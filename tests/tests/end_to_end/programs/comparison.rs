@@ -47,15 +47,15 @@ fn run(topology: &mut Topology, files: &Files, cases: &[Case]) -> BTreeMap<Case,
             .extend(programs.iter().map(|program| Server::start(files, *program, netns, *address)));
     }
     let client = |case: Case| Client::new(files, case.program, &route.client, route.destination);
-    let (pooled, others): (BTreeSet<Case>, _) =
+    let (pool_cases, other_cases): (BTreeSet<Case>, _) =
         cases.iter().partition(|case| case.workload == Workload::Pool);
     // The pools idle at the same time.
-    let pools = concurrently(pooled, |case| (case, Pool::open(client(case))));
+    let pools = concurrently(pool_cases, |case| (case, Pool::open(client(case))));
     if !pools.is_empty() {
         thread::sleep(IDLE_TIME);
         topology.restart_in_every_way();
     }
     let mut exchanges = concurrently(pools, |(case, pool)| (case, pool.resume()));
-    exchanges.extend(others.into_iter().map(|case| (case, case.workload.run(client(case)))));
+    exchanges.extend(other_cases.into_iter().map(|case| (case, case.workload.run(client(case)))));
     exchanges.into_iter().map(|(case, exchanges)| (case, exchanges.into())).collect()
 }

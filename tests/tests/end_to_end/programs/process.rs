@@ -187,25 +187,25 @@ impl Session {
     pub(super) fn request(&mut self, request: &str) -> Result<Reply, String> {
         // This fails if the client has exited. Its output then has the reply or the reason.
         let _ = self.child.stdin.as_ref().unwrap().write_all(request.as_bytes());
-        let mut printed = String::new();
-        while self.output.read_line(&mut printed).map_err(|error| error.to_string())? > 0 {
-            if let Some(reply) = Reply::parse(&printed) {
+        let mut text = String::new();
+        while self.output.read_line(&mut text).map_err(|error| error.to_string())? > 0 {
+            if let Some(reply) = Reply::parse(&text) {
                 return Ok(reply);
             }
         }
-        Err(format!("no reply: {}", printed.trim()))
+        Err(format!("no reply: {}", text.trim()))
     }
 
     /// Closes its input, and returns the rest of its output if it exits successfully.
     pub(super) fn finish(mut self) -> Result<Vec<u8>, String> {
         drop(self.child.stdin.take());
-        let mut printed = Vec::new();
-        self.output.read_to_end(&mut printed).unwrap();
+        let mut bytes = Vec::new();
+        self.output.read_to_end(&mut bytes).unwrap();
         let status = self.child.wait().unwrap();
         if status.success() {
-            return Ok(printed);
+            return Ok(bytes);
         }
-        let tail = &printed[printed.len().saturating_sub(200)..];
+        let tail = &bytes[bytes.len().saturating_sub(200)..];
         Err(format!("{status}: {}", String::from_utf8_lossy(tail)))
     }
 }

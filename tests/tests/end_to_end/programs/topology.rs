@@ -90,16 +90,16 @@ impl Topology {
 
     /// Stops, kills and upgrades each heddle.
     pub(super) fn restart_in_every_way(&mut self) {
-        let ends = [Exit::Stopped, Exit::Killed];
+        let exits = [Exit::Stopped, Exit::Killed];
         match &mut self.hosts {
             _ if self.driver == Driver::Kernel => {}
             Hosts::Local(host) => {
-                ends.into_iter().for_each(|end| host.bed.restart(end));
+                exits.into_iter().for_each(|exit| host.bed.restart(exit));
                 host.bed.upgrade(&[]).unwrap();
             }
             Hosts::Overlay(bed) => {
-                for (host, end) in ends.into_iter().enumerate() {
-                    bed.restart(host, end);
+                for (host, exit) in exits.into_iter().enumerate() {
+                    bed.restart(host, exit);
                     bed.upgrade(host);
                 }
                 wait_for_overlay(bed, self.path == Path::EncryptedOverlay);

@@ -105,16 +105,18 @@ impl Pool {
     }
 
     pub(super) fn resume(self) -> Vec<Exchange> {
-        concurrently(self.sessions, |opened| {
-            let (mut session, before) = opened?;
+        concurrently(self.sessions, |result| {
+            let (mut session, first_reply) = result?;
             // The first request installs the flows again, and the second uses them.
             for _ in 0..2 {
-                let after = session.request(self.request)?;
-                if after != before {
-                    return Err(format!("the connection changed from {before:?} to {after:?}"));
+                let reply = session.request(self.request)?;
+                if reply != first_reply {
+                    return Err(format!(
+                        "the connection changed from {first_reply:?} to {reply:?}"
+                    ));
                 }
             }
-            session.finish().map(|_| format!("resumed from {}", source(before)))
+            session.finish().map(|_| format!("resumed from {}", source(first_reply)))
         })
     }
 }
@@ -122,8 +124,8 @@ impl Pool {
 fn transfer(client: Client<'_>) -> Exchange {
     let spec = client.program.spec();
     let script = format!("session() {{ {}; }}; {}", spec.session, spec.bulk.unwrap());
-    let printed = client.spawn(0, &script).finish()?;
-    let (sent, received) = (&client.files.payload, printed.trim_ascii_end());
+    let output = client.spawn(0, &script).finish()?;
+    let (sent, received) = (&client.files.payload, output.trim_ascii_end());
     if sent == received {
         return Ok(format!("{} bytes", received.len()));
     }
@@ -141,12 +143,12 @@ fn read_greeting(client: Client<'_>) -> Exchange {
     let connect = || TcpStream::connect_timeout(&client.destination, TIMEOUT);
     let mut stream = client.netns.run(connect).unwrap().map_err(|error| error.to_string())?;
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-    let mut start = [0; 32];
-    stream.read_exact(&mut start).map_err(|error| match error.kind() {
+    let mut prefix = [0; 32];
+    stream.read_exact(&mut prefix).map_err(|error| match error.kind() {
         ErrorKind::WouldBlock => NO_GREETING.to_owned(),
         _ => error.to_string(),
     })?;
-    let text = start.escape_ascii().to_string();
+    let text = prefix.escape_ascii().to_string();
     let expected = client.program.spec().greeting.unwrap();
     if text.contains(expected) { Ok(expected.to_owned()) } else { Err(text) }
 }

@@ -14,7 +14,7 @@ use tests::{Family, Namespace, TIMEOUT, Testbed, eventually, published_service};
 use super::release::Release;
 
 const PORT: u16 = 6767;
-const PUBLISHED: u16 = 8080;
+const PUBLISHED_PORT: u16 = 8080;
 
 test_each_release! {
     #[ignore = "it needs the released binary: tests/run released"]
@@ -41,7 +41,7 @@ fn upgrade(released: &Path, family: Family, is_routed: bool) {
     }
     let listen = |netns: &Netns| netns.listen(("::", PORT));
     let (backend, remote) = (listen(&inside), listen(&outside));
-    let published = || stream(&outside, (host, PUBLISHED), &backend);
+    let published = || stream(&outside, (host, PUBLISHED_PORT), &backend);
     let egress = || stream(&inside, (server, PORT), &remote);
     let direct = || {
         eventually("direct egress", || {
@@ -76,7 +76,7 @@ fn plan(family: Family) -> Plan {
     let mut plan = plan.host(HostKind::Heddle, 1).host(HostKind::Kernel, 0);
     let backend = plan.addresses(0)[usize::from(family == Family::V6)];
     plan.settings.underlay = "io = \"af_xdp\"\nmasquerade = true\n".to_owned();
-    plan.settings.more = published_service(backend, PORT, PUBLISHED);
+    plan.settings.more = published_service(backend, PORT, PUBLISHED_PORT);
     plan
 }
 
@@ -88,8 +88,8 @@ fn stream(client: &Netns, to: (IpAddr, u16), server: &TcpListener) -> Option<[Tc
 
 /// Both ends of a new UDP flow. Each socket is connected, so it accepts no other port.
 fn flow(inside: &Netns, outside: &Netns, server: IpAddr) -> [UdpSocket; 2] {
-    let any = if server.is_ipv4() { "0.0.0.0" } else { "::" };
-    let bind = |netns: &Netns| netns.bind_udp((any, PORT));
+    let wildcard = if server.is_ipv4() { "0.0.0.0" } else { "::" };
+    let bind = |netns: &Netns| netns.bind_udp((wildcard, PORT));
     let ends = [inside, outside].map(bind);
     ends.iter().for_each(|end| end.set_read_timeout(Some(TIMEOUT / 10)).unwrap());
     ends[0].connect(SocketAddr::new(server, PORT)).unwrap();

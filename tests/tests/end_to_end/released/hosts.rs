@@ -98,7 +98,7 @@ pub(crate) struct HostPair {
     bed: Testbed<()>,
     /// Selects the objects that the hosts create.
     release: Release,
-    _stored_namespaces: File,
+    _namespace_lock: File,
 }
 
 impl HostPair {
@@ -128,7 +128,7 @@ impl HostPair {
             stdout_of(Command::new("ip").args(command.split(' ')));
         }
         let client = bed.add_namespace("client");
-        Self { web, db, client, hosts, bed, release: release.clone(), _stored_namespaces: lock }
+        Self { web, db, client, hosts, bed, release: release.clone(), _namespace_lock: lock }
     }
 
     /// The state directory of `host-a`, which is the first host.
@@ -317,8 +317,8 @@ impl Host<'_> {
 
     /// Each route comes before those of the objects that it depends on.
     fn object_routes(&self) -> impl Iterator<Item = &str> {
-        let added = self.pair.release.objects.iter().rev().map(|object| object.route.as_str());
-        added.chain(OBJECT_ROUTES)
+        let routes = self.pair.release.objects.iter().rev().map(|object| object.route.as_str());
+        routes.chain(OBJECT_ROUTES)
     }
 
     /// Creates a cluster and returns its join token for workers.
@@ -371,11 +371,11 @@ impl Host<'_> {
     fn try_run(&self, words: &str) -> Result<String, String> {
         let mut command = Command::new(&self.client);
         command.arg("--api").arg(self.state.with_extension("api"));
-        let done =
+        let output =
             command.args(words.split_whitespace().map(|word| word.replace('~', " "))).output();
-        match done.unwrap() {
-            done if done.status.success() => Ok(String::from_utf8(done.stdout).unwrap()),
-            done => Err(format!("heddle {words}: {}", String::from_utf8_lossy(&done.stderr))),
+        match output.unwrap() {
+            output if output.status.success() => Ok(String::from_utf8(output.stdout).unwrap()),
+            output => Err(format!("heddle {words}: {}", String::from_utf8_lossy(&output.stderr))),
         }
     }
 

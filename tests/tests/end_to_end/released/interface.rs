@@ -63,7 +63,7 @@ fn help_entries(help: &str) -> Vec<String> {
 
 /// `-w VALUE` and `--write VALUE` for `-w, --write <FILE>`.
 fn flags(syntax: &str) -> Vec<String> {
-    let value = match syntax.find(['<', '[']).map(|at| &syntax[at..=at]) {
+    let value = match syntax.find(['<', '[']).map(|index| &syntax[index..=index]) {
         Some("<") => " VALUE",
         Some(_) => " [VALUE]",
         None => "",
@@ -108,18 +108,21 @@ impl<'d> SchemaWalk<'d> {
                     self.enter(value, &format!("{path} {keyword}"));
                 }
                 "parameters" => {
-                    for parameter in each(value) {
+                    for parameter in as_items(value) {
                         self.enter(parameter, &format!("{path} ?{}", parameter["name"]));
                     }
                 }
                 "enum" | "const" => {
-                    self.names.extend(each(value).iter().map(|one| format!("{path} = {one}")));
+                    self.names
+                        .extend(as_items(value).iter().map(|item| format!("{path} = {item}")));
                 }
-                "type" => self.names.extend(each(value).iter().map(|one| format!("{path}: {one}"))),
+                "type" => {
+                    self.names.extend(as_items(value).iter().map(|item| format!("{path}: {item}")))
+                }
                 "items" => self.visit(value, &format!("{path}[]")),
                 "additionalProperties" => self.visit(value, &format!("{path}.*")),
                 "schema" | "allOf" | "anyOf" | "oneOf" => {
-                    each(value).iter().for_each(|inner| self.visit(inner, path));
+                    as_items(value).iter().for_each(|inner| self.visit(inner, path));
                 }
                 _ => {}
             }
@@ -142,14 +145,14 @@ impl<'d> SchemaWalk<'d> {
 }
 
 /// The items of an array, or any other value by itself.
-fn each(value: &Value) -> &[Value] {
+fn as_items(value: &Value) -> &[Value] {
     value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice)
 }
 
 /// The paths of all keys in a document, without array indices.
 pub(crate) fn keys(document: &Value, path: &str) -> Names {
     let mut names = Names::new();
-    for object in each(document).iter().filter_map(Value::as_object) {
+    for object in as_items(document).iter().filter_map(Value::as_object) {
         for (key, value) in object {
             let path = format!("{path}.{key}");
             names.extend(keys(value, &path));

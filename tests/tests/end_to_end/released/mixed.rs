@@ -63,8 +63,8 @@ fn upgrade_in_order(release: &Release, order: [usize; 2]) {
     // The owner's next change hands the service over to the cluster, and then any host can change it.
     retry("the handover", || {
         hosts[0].run("service update front --drain 47s");
-        let listed = hosts[1].run("service inspect front");
-        listed.contains("\"host\": \"*\"").then_some(()).ok_or(listed)
+        let service = hosts[1].run("service inspect front");
+        service.contains("\"host\": \"*\"").then_some(()).ok_or(service)
     });
     hosts[1].run("service update front --drain 43s");
     round_trip(&mut stream);

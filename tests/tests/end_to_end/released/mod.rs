@@ -72,14 +72,14 @@ fn every_api_route_field_and_value_is_in_the_schema(release: &Release) {
 }
 
 fn compare_schema(release: &Release, name: &str) {
-    let [released, today] = [
+    let [released, current] = [
         stdout_of(
             Command::new("gzip").arg("-dc").arg(release.fixture(&format!("schema-{name}.json.gz"))),
         ),
         stdout_of(Command::new(heddle()).args(["schema", name])),
     ]
     .map(|text| interface::schema(&serde_json::from_str(&text).unwrap()));
-    check_names(&released, &today).unwrap_or_else(fail);
+    check_names(&released, &current).unwrap_or_else(fail);
 }
 
 fn names(release: &Release, name: &str) -> Names {
@@ -87,21 +87,21 @@ fn names(release: &Release, name: &str) -> Names {
 }
 
 /// Fails with the released names that are missing from the current binary.
-fn check_names(released: &Names, today: &Names) -> Result<(), String> {
+fn check_names(released: &Names, current: &Names) -> Result<(), String> {
     assert!(!released.is_empty());
-    report(released.difference(today).map(|name| format!("{name} is gone")).collect())
+    report(released.difference(current).map(|name| format!("{name} is gone")).collect())
 }
 
 /// Fails with the places where today's responses differ from the released ones.
-fn check_objects(released: &hosts::Objects, today: &hosts::Objects) -> Result<(), String> {
+fn check_objects(released: &hosts::Objects, current: &hosts::Objects) -> Result<(), String> {
     report(
-        released.iter().flat_map(|(route, old)| differences(old, &today[route], route)).collect(),
+        released.iter().flat_map(|(route, old)| differences(old, &current[route], route)).collect(),
     )
 }
 
 /// Responses may gain keys. The lists in a report may also gain items and change their order; those in an object may not.
-fn differences(released: &Value, today: &Value, path: &str) -> Vec<String> {
-    match (released, today) {
+fn differences(released: &Value, current: &Value, path: &str) -> Vec<String> {
+    match (released, current) {
         (Value::Object(old), Value::Object(new)) => {
             let compare = |(key, old)| match new.get(key) {
                 Some(new) => differences(old, new, &format!("{path}.{key}")),
@@ -120,8 +120,8 @@ fn differences(released: &Value, today: &Value, path: &str) -> Vec<String> {
         (Value::Array(old), Value::Array(new)) if old.len() == new.len() => {
             old.iter().zip(new).flat_map(|(old, new)| differences(old, new, path)).collect()
         }
-        _ if released == today => Vec::new(),
-        _ => vec![format!("{path} was {released} and is {today}")],
+        _ if released == current => Vec::new(),
+        _ => vec![format!("{path} was {released} and is {current}")],
     }
 }
 
@@ -130,11 +130,11 @@ fn is_object(path: &str) -> bool {
     hosts::REPORTS.iter().all(|(report, _)| route != Some(report))
 }
 
-fn report(breaks: Vec<String>) -> Result<(), String> {
-    if breaks.is_empty() {
+fn report(changes: Vec<String>) -> Result<(), String> {
+    if changes.is_empty() {
         Ok(())
     } else {
-        Err(format!("differs from the release:\n{}", breaks.join("\n")))
+        Err(format!("differs from the release:\n{}", changes.join("\n")))
     }
 }
 

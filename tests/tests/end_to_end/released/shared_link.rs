@@ -13,8 +13,8 @@ use tests::{
 use super::release::Release;
 
 const PORT: u16 = 6767;
-const BLOCKED: u16 = 6768;
-const PUBLISHED: u16 = 8080;
+const BLOCKED_PORT: u16 = 6768;
+const PUBLISHED_PORT: u16 = 8080;
 const GATEWAY: &str = "10.200.1.1";
 
 test_each_release! {
@@ -37,8 +37,9 @@ fn networks_get_their_devices_and_keep_their_connections(release: &Release) {
 
 fn a_rule_for_the_shared_link_keeps_its_effect_until_it_is_replaced(release: &Release) {
     let mut bed = start(&release.binary(), Kind::Tap);
-    let rule =
-        |device| format!("iptables -w -A FORWARD -i {device} -p tcp --dport {BLOCKED} -j DROP");
+    let rule = |device| {
+        format!("iptables -w -A FORWARD -i {device} -p tcp --dport {BLOCKED_PORT} -j DROP")
+    };
     bed.host(0).sh(&rule("heddle-out"));
     let mut streams = open_streams(&bed);
     assert!(is_blocked(&bed));
@@ -64,11 +65,11 @@ fn a_rule_for_the_shared_link_keeps_its_effect_until_it_is_replaced(release: &Re
 fn start(released: &Path, kind: Kind) -> Testbed<Overlay> {
     let mut plan = overlay_hosts(&[1]).host(HostKind::Kernel, 0);
     plan.kind = kind;
-    plan.settings.more = published_service(plan.addresses(0)[0], PORT, PUBLISHED);
+    plan.settings.more = published_service(plan.addresses(0)[0], PORT, PUBLISHED_PORT);
     let bed = Testbed::start_binary(released, plan);
     for netns in [bed.container(0).netns(), bed.host(0).netns(), bed.host(1).netns()] {
         serve(netns, PORT, 0);
-        serve(netns, BLOCKED, 0);
+        serve(netns, BLOCKED_PORT, 0);
     }
     bed
 }
@@ -77,11 +78,11 @@ fn start(released: &Path, kind: Kind) -> Testbed<Overlay> {
 fn open_streams(bed: &Testbed<Overlay>) -> Vec<TcpStream> {
     let (plan, inside) = (bed.plan(), bed.container(0).netns());
     let [host, outside] = [0, 1].map(|host| plan.host_address(host).to_string());
-    let own = plan.addresses(0)[0].to_string();
-    let mut paths = vec![(inside, &*outside, PORT), (bed.host(1).netns(), &host, PUBLISHED)];
+    let container_ip = plan.addresses(0)[0].to_string();
+    let mut paths = vec![(inside, &*outside, PORT), (bed.host(1).netns(), &host, PUBLISHED_PORT)];
     if !bed.host(0).sh(&format!("ip address show to {GATEWAY}")).is_empty() {
-        paths.extend([(inside, GATEWAY, PORT), (bed.host(0).netns(), &own, PORT)]);
-        paths.push((bed.host(0).netns(), "127.0.0.1", PUBLISHED));
+        paths.extend([(inside, GATEWAY, PORT), (bed.host(0).netns(), &container_ip, PORT)]);
+        paths.push((bed.host(0).netns(), "127.0.0.1", PUBLISHED_PORT));
     }
     let open = |(client, server, port)| {
         let mut stream = eventually(server, || connect(client, (server, port)).ok());
@@ -93,7 +94,8 @@ fn open_streams(bed: &Testbed<Overlay>) -> Vec<TcpStream> {
 }
 
 fn is_blocked(bed: &Testbed<Overlay>) -> bool {
-    !bed.container(0).can_connect((bed.plan().host_address(1), BLOCKED), Duration::from_millis(400))
+    !bed.container(0)
+        .can_connect((bed.plan().host_address(1), BLOCKED_PORT), Duration::from_millis(400))
 }
 
 fn has_device(bed: &Testbed<Overlay>) -> bool {

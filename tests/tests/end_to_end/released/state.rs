@@ -21,7 +21,7 @@ use super::{check_names, check_objects, fail, names};
 
 /// Files and tables that were added after the first release, as `FILE` or `FILE TABLE`. Any other new name
 /// is taken for a released one that was renamed.
-const ADDED: [&str; 3] = ["cluster-records.json", "host.json", "reserve"];
+const ADDED_NAMES: [&str; 3] = ["cluster-records.json", "host.json", "reserve"];
 /// The tables that keep rows when no object is left: the format number, and addresses in quarantine.
 const NEVER_EMPTY: [&str; 2] = ["heddle.redb meta", "heddle.redb leases"];
 
@@ -54,7 +54,7 @@ fn a_manager_keeps_its_cluster_and_exports_every_metric(release: &Release) {
     let token = fs::read_to_string(release.fixture("manager-token.txt")).unwrap();
     assert_eq!(host.token(), token.trim());
     let metrics = names(release, "metrics.txt");
-    pair.metrics_in_use(&host, token.trim(), |today| check_names(&metrics, today));
+    pair.metrics_in_use(&host, token.trim(), |current| check_names(&metrics, current));
     // Rewrites docker.json. The cluster's files were rewritten when the second host joined.
     host.docker("NetworkDriver.CreateNetwork", &json!({ "NetworkID": "fedcba9876543210" }));
     host.stop();
@@ -69,7 +69,7 @@ fn a_raft_snapshot_keeps_its_keys(release: &Release) {
     let pair = HostPair::new(release);
     unpack(release, "manager", &pair);
     let released = take_snapshot(&pair).unwrap();
-    let today = retry("a new snapshot", || {
+    let current = retry("a new snapshot", || {
         let host = pair.start_first(&heddle());
         host.token();
         // The manager checks once a second whether it has a snapshot, and locks the database while it runs.
@@ -79,22 +79,22 @@ fn a_raft_snapshot_keeps_its_keys(release: &Release) {
     });
     // These depend on the last request of each host, and on what is in quarantine.
     let is_lasting = |key: &String| !key.contains(".answers.") && !key.contains(".rests_until.");
-    let [released, today] = [released, today].map(|snapshot| {
+    let [released, current] = [released, current].map(|snapshot| {
         let keys = interface::keys(&snapshot, "snapshot").into_iter().filter(is_lasting);
         keys.map(|key| key.replace(|c: char| c.is_ascii_digit(), "")).collect()
     });
-    check_names(&released, &today).unwrap_or_else(fail);
+    check_names(&released, &current).unwrap_or_else(fail);
 }
 
 /// Removes the Raft snapshot from the manager's database and returns it.
 fn take_snapshot(pair: &HostPair) -> Option<Value> {
     let database = Database::open(pair.state().join("managers.redb")).unwrap();
-    let write = database.begin_write().unwrap();
-    let mut table = write.open_table(TableDefinition::<&str, &[u8]>::new("rest")).unwrap();
+    let transaction = database.begin_write().unwrap();
+    let mut table = transaction.open_table(TableDefinition::<&str, &[u8]>::new("rest")).unwrap();
     let row = table.remove("snapshot").unwrap();
     let snapshot = row.map(|json| serde_json::from_slice(json.value()).unwrap());
     drop(table);
-    write.commit().unwrap();
+    transaction.commit().unwrap();
     snapshot
 }
 
@@ -131,12 +131,13 @@ impl Contents {
             let file = entry.file_name().into_string().unwrap();
             if file.ends_with(".redb") {
                 let database = ReadOnlyDatabase::open(entry.path()).unwrap();
-                let read = database.begin_read().unwrap();
-                for table in read.list_tables().unwrap() {
+                let transaction = database.begin_read().unwrap();
+                for table in transaction.list_tables().unwrap() {
                     let name = format!("{file} {}", table.name());
-                    contents
-                        .tables
-                        .insert(name, read.open_untyped_table(table).unwrap().len().unwrap());
+                    contents.tables.insert(
+                        name,
+                        transaction.open_untyped_table(table).unwrap().len().unwrap(),
+                    );
                 }
             } else if file.ends_with(".json") {
                 let document = serde_json::from_slice(&fs::read(entry.path()).unwrap()).unwrap();
@@ -148,11 +149,13 @@ impl Contents {
     }
 
     fn assert_nothing_renamed(&self, released: &Self) {
-        let all = |of: &Self| of.files.iter().chain(of.tables.keys()).cloned().collect::<Names>();
-        let mut expected = all(released);
-        expected.extend(ADDED.map(str::to_owned));
-        check_names(&all(released), &all(self)).unwrap_or_else(fail);
-        let new: Vec<_> = all(self).difference(&expected).cloned().collect();
-        assert!(new.is_empty(), "renamed, or missing from ADDED: {new:?}");
+        let names_of = |state: &Self| -> Names {
+            state.files.iter().chain(state.tables.keys()).cloned().collect()
+        };
+        let mut expected = names_of(released);
+        expected.extend(ADDED_NAMES.map(str::to_owned));
+        check_names(&names_of(released), &names_of(self)).unwrap_or_else(fail);
+        let unknown: Vec<_> = names_of(self).difference(&expected).cloned().collect();
+        assert!(unknown.is_empty(), "renamed, or missing from ADDED_NAMES: {unknown:?}");
     }
 }

@@ -29,8 +29,8 @@ impl Clients {
         Self(HOSTS.map(|host| {
             let (log, netns) = (Arc::default(), router.reopen());
             let server = format!("{}:8080", address(host)).parse().unwrap();
-            let own = Arc::downgrade(&log);
-            thread::spawn(move || netns.run(|| run(server, &own)).unwrap());
+            let weak_log = Arc::downgrade(&log);
+            thread::spawn(move || netns.run(|| run(server, &weak_log)).unwrap());
             log
         }))
     }
@@ -58,8 +58,8 @@ impl Clients {
         let mut failures = Vec::new();
         for host in hosts {
             for (time, result) in self.0[*host].lock().unwrap().iter() {
-                if let (Some(after), Err(error)) = (time.checked_duration_since(since), result) {
-                    failures.push((after, format!("host {host}: {error}")));
+                if let (Some(delay), Err(error)) = (time.checked_duration_since(since), result) {
+                    failures.push((delay, format!("host {host}: {error}")));
                 }
             }
         }

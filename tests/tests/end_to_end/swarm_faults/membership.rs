@@ -19,13 +19,13 @@ fn roles_and_members_follow_the_swarm() {
     second.retry("heddle cluster status | grep 'host-0 *worker  '");
     swarm.wait_for_cluster(1, 3, 1);
 
-    let rotating = "docker service create --detach --no-resolve-image --name rotating \
+    let create_service = "docker service create --detach --no-resolve-image --name rotating \
                     --network mynet --endpoint-mode dnsrr web";
-    let allocated = || second.run("heddle cluster pools | grep 'addresses of'");
-    let before = allocated();
-    second.run(rotating);
+    let allocations = || second.run("heddle cluster pools | grep 'addresses of'");
+    let before = allocations();
+    second.run(create_service);
     second.retry("heddle service inspect rotating | grep '\"address\"'");
-    assert_eq!(allocated(), before, "the task's address is the swarm's");
+    assert_eq!(allocations(), before, "the task's address is the swarm's");
 
     // The removed node still runs its engine and heddle.
     second.run("heddle show sas | grep host-2");

@@ -129,15 +129,18 @@ impl Scenario {
             Fault::Reboot => {
                 ["dockerd", "heddle"]
                     .iter()
-                    .for_each(|one| self.swarm.host(host).signal(one, "TERM"));
+                    .for_each(|name| self.swarm.host(host).signal(name, "TERM"));
                 self.swarm.power_off(host);
             }
             _ => self.swarm.power_off(host),
         }
         self.wait_for_service(&others(host));
         let failures = self.clients.failures(&others(host), started);
-        let last = failures.iter().map(|(after, _)| *after).max().unwrap_or_default();
-        println!("figure: {fault:?}: {} requests fail, the last after {last:.1?}", failures.len());
+        let last_failure = failures.iter().map(|(after, _)| *after).max().unwrap_or_default();
+        println!(
+            "figure: {fault:?}: {} requests fail, the last after {last_failure:.1?}",
+            failures.len()
+        );
 
         let (started, manager) = (Instant::now(), others(host)[0]);
         self.update(manager);
@@ -181,7 +184,7 @@ impl Scenario {
     fn wait_for_service(&self, hosts: &[usize]) {
         let list = "timeout 5 docker service ps --no-trunc --filter desired-state=running \
                     --format '{{.ID}} {{.Node}} {{.CurrentState}}' frontend";
-        let running = |line: &str| match line.split(' ').collect::<Vec<_>>()[..] {
+        let running_task = |line: &str| match line.split(' ').collect::<Vec<_>>()[..] {
             [id, node, "Running", ..] if hosts.iter().any(|host| name(*host) == node) => {
                 Some(id.to_owned())
             }
@@ -190,7 +193,7 @@ impl Scenario {
         self.clients.wait_for(hosts, || {
             let output = self.swarm.host(hosts[0]).try_run(list).stdout;
             let tasks: Option<BTreeSet<_>> =
-                String::from_utf8_lossy(&output).lines().map(running).collect();
+                String::from_utf8_lossy(&output).lines().map(running_task).collect();
             tasks.filter(|tasks| tasks.len() >= 3)
         });
     }

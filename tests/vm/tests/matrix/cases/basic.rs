@@ -37,7 +37,7 @@ pub(crate) fn restarts(guest: &Guest) {
     heddle.upgrade();
     lan.check_published(&heddle);
     lan.check_overlay();
-    lan.expect_mode(&heddle, |now| now == mode);
+    lan.expect_mode(&heddle, |new_mode| new_mode == mode);
     session.check("the upgrade");
 
     heddle.stop();

@@ -65,8 +65,9 @@ pub(crate) fn ipvlan(guest: &Guest) {
     let heddle = Heddle::start(guest, &configuration);
     lan.check_parent();
     let mac = guest.host().run("cat /sys/class/net/eth0/address");
-    let seen = lan.peer.run(&format!("ip neighbour show {} dev tagged", lan.container_address()));
-    assert!(seen.contains(mac.trim()), "{seen}");
+    let neighbour =
+        lan.peer.run(&format!("ip neighbour show {} dev tagged", lan.container_address()));
+    assert!(neighbour.contains(mac.trim()), "{neighbour}");
     heddle.stop();
 }
 

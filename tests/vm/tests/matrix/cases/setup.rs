@@ -40,9 +40,9 @@ pub(crate) fn after_setup(guest: &Guest) {
     lan.check_published(&heddle);
     guest.host().run(CLOSE_PUBLISHED_PORT);
     let connect = format!("socat -u /dev/null TCP:{}:8080,connect-timeout=2", lan.host_address());
-    let closed = lan.peer.attempt(&connect);
+    let result = lan.peer.attempt(&connect);
     guest.host().run("nft delete table inet own");
-    assert!(closed.as_ref().is_err_and(|error| error.contains("timed out")), "{closed:?}");
+    assert!(result.as_ref().is_err_and(|error| error.contains("timed out")), "{result:?}");
     lan.peer.run(&connect);
     heddle.stop();
 }
@@ -66,14 +66,14 @@ pub(crate) fn encrypted_after_setup(guest: &Guest) {
 
 /// Adds the objects of these configurations to the file of `heddle setup`, whose settings stay as they are.
 fn start_after_setup<'a>(lan: &Lan<'a>, configurations: &[&str]) -> Heddle<'a> {
-    let written = lan.guest.host().run(&format!(
+    let setup_file = lan.guest.host().run(&format!(
         "ip route add default via {}; heddle setup >/dev/null; cat /etc/heddle/heddle.toml; rm -r /etc/heddle",
         lan.peer_address()
     ));
-    let mut merged: Table = written.parse().unwrap();
+    let mut config: Table = setup_file.parse().unwrap();
     for (key, value) in configurations.iter().flat_map(|text| text.parse::<Table>().unwrap()) {
         if let Value::Array(rows) = value {
-            merged
+            config
                 .entry(key)
                 .or_insert(Value::Array(Vec::new()))
                 .as_array_mut()
@@ -81,5 +81,5 @@ fn start_after_setup<'a>(lan: &Lan<'a>, configurations: &[&str]) -> Heddle<'a> {
                 .extend(rows);
         }
     }
-    Heddle::start(lan.guest, &merged.to_string())
+    Heddle::start(lan.guest, &config.to_string())
 }

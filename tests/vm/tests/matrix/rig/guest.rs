@@ -25,7 +25,7 @@ const BOOT_TIMEOUT: Duration = Duration::from_secs(90);
 const KERNEL_ARGUMENTS: &str = "console=ttyS0 loglevel=5 panic=-1 mitigations=off tsc=reliable \
                                 no_timer_check cryptomgr.notests";
 
-/// QEMU is killed on drop. If the test process exits first, the guest powers off.
+/// A running guest. QEMU is killed on drop. If the test process exits first, the guest powers off.
 pub(crate) struct Guest {
     pub(crate) machine: Machine,
     wire: Wire,
@@ -37,8 +37,8 @@ pub(crate) struct Guest {
 }
 
 impl Guest {
-    /// A boot on an overloaded machine occasionally hangs. heddle does not run yet at that point,
-    /// so another attempt hides no defect of it.
+    /// Boots a guest, with retries because a boot on an overloaded machine can hang. heddle does
+    /// not run yet at that point, so a retry hides none of its defects.
     pub(super) fn boot(machine: Machine) -> Self {
         fs::create_dir_all(LOGS).unwrap();
         let directory = tempfile::tempdir_in(LOGS).unwrap();
@@ -185,7 +185,7 @@ fn pack(machine: Machine, directory: &Path) {
 fn qemu(machine: Machine) -> Command {
     let usr = tools().join("qemu/usr");
     let libraries = usr.join("lib/x86_64-linux-gnu");
-    let common = "-nodefaults -display none -no-reboot -accel tcg,thread=multi \
+    let arguments = "-nodefaults -display none -no-reboot -accel tcg,thread=multi \
         -kernel vmlinuz -initrd initrd \
         -chardev file,id=console,path=console,append=on -serial chardev:console \
         -chardev socket,id=agent,fd=0 -device virtio-serial-pci,bus=pcie.0 \
@@ -194,7 +194,7 @@ fn qemu(machine: Machine) -> Command {
     let mut command = Command::new(libraries.join("ld-linux-x86-64.so.2"));
     command.arg("--library-path").arg(libraries).arg(usr.join("bin/qemu-system-x86_64"));
     command.arg("-L").arg(usr.join("share/qemu")).arg("-L").arg(usr.join("share/seabios"));
-    command.args(common.split_whitespace()).args(machine.arguments().split_whitespace());
+    command.args(arguments.split_whitespace()).args(machine.arguments().split_whitespace());
     command.args(["-append", KERNEL_ARGUMENTS]);
     command
 }

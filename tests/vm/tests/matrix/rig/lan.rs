@@ -10,10 +10,10 @@ use super::shell::Shell;
 use super::{Guest, Heddle, eventually};
 
 /// The last part of addresses, on the LAN or in the overlay.
-const PEER: u8 = 130;
-const HOST: u8 = 12;
-const CONTAINER: u8 = 66;
-const VIP: u8 = 2;
+const PEER_BYTE: u8 = 130;
+const HOST_BYTE: u8 = 12;
+const CONTAINER_BYTE: u8 = 66;
+const VIP_BYTE: u8 = 2;
 
 const PUBLISHED_PORT: u16 = 8080;
 const PEER_MAC: &str = "02:00:00:00:00:82";
@@ -86,23 +86,23 @@ impl<'a> Lan<'a> {
              ip link add overlay address {PEER_MAC} type vxlan id 5000 local {peer} remote {host} dstport {}
              {}",
             self.vxlan_port,
-            self.configure("overlay", self.overlay_mtu(), self.on_overlay(PEER))
+            self.configure("overlay", self.overlay_mtu(), self.on_overlay(PEER_BYTE))
         ));
         self.peer.wait_for_ping(host, self.mtu);
         self
     }
 
     pub(crate) fn host_address(&self) -> IpAddr {
-        self.on_lan(HOST)
+        self.on_lan(HOST_BYTE)
     }
 
     pub(crate) fn peer_address(&self) -> IpAddr {
-        self.on_lan(PEER)
+        self.on_lan(PEER_BYTE)
     }
 
     /// The container's address in a network with a parent.
     pub(crate) fn container_address(&self) -> IpAddr {
-        self.on_lan(CONTAINER)
+        self.on_lan(CONTAINER_BYTE)
     }
 
     /// The configuration of an overlay with the container and the peer.
@@ -119,8 +119,8 @@ impl<'a> Lan<'a> {
             self.peer_address(),
             self.with_prefix(self.on_overlay(0)),
             if self.encrypted { ", encrypted = true" } else { "" },
-            self.on_overlay(PEER),
-            port(self.on_overlay(CONTAINER)),
+            self.on_overlay(PEER_BYTE),
+            port(self.on_overlay(CONTAINER_BYTE)),
         )
     }
 
@@ -135,7 +135,7 @@ impl<'a> Lan<'a> {
             ports = [{{ target = {}, published = {PUBLISHED_PORT} }}]
             backends = [{{ endpoint = "container" }}]
             "#,
-            self.on_overlay(VIP),
+            self.on_overlay(VIP_BYTE),
             echo::PORT,
         )
     }
@@ -163,7 +163,8 @@ impl<'a> Lan<'a> {
 
     #[track_caller]
     pub(crate) fn check_overlay(&self) {
-        self.check_between(self.on_overlay(CONTAINER), self.on_overlay(PEER), self.overlay_mtu());
+        let (container, peer) = (self.on_overlay(CONTAINER_BYTE), self.on_overlay(PEER_BYTE));
+        self.check_between(container, peer, self.overlay_mtu());
     }
 
     /// Checks the overlay, and that workers see few of its packets besides `handshakes` handshake packets.

@@ -25,8 +25,9 @@ impl Session {
     /// Checks all exchanges so far, and one that starts after this call.
     #[track_caller]
     pub(crate) fn check(&self, after: &str) {
-        let past: Vec<_> = self.0.try_iter().collect();
-        if let Some(error) = past.into_iter().chain(self.0.iter().take(2)).find_map(Result::err) {
+        let results: Vec<_> = self.0.try_iter().collect();
+        if let Some(error) = results.into_iter().chain(self.0.iter().take(2)).find_map(Result::err)
+        {
             panic!("the host's TCP session failed after {after}: {error}");
         }
     }
