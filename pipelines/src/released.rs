@@ -30,7 +30,7 @@ pub mod connections {
     pub use crate::packet::address::Socket;
     pub use crate::tables::conntrack::{
         Connection, Event as Turn, Found, Hint, IdleTimeout as Idle, Inserted, LAYOUT, Phase,
-        Table, Target as Translated, lines_for,
+        Table, Target as Way, lines_for,
     };
 
     #[deprecated]
@@ -89,7 +89,7 @@ pub mod groups {
         SNOOPING_MAC as STATION, forward as spread, is_heard, is_message, is_of_switch,
     };
     pub use crate::tables::groups::{
-        Groups, Keys, MAX_LISTS as MOST_LISTS, NO_MEMBERS as NONE, Snooping,
+        Groups, Keys, MAX_LISTS as MOST_LISTS, NO_MEMBERS as NOBODY, Snooping,
     };
 }
 

@@ -47,7 +47,7 @@ impl SpoofingEndpoint {
         let address_list =
             if address_list.is_empty() { "none".to_owned() } else { address_list.join(", ") };
         format!(
-            "{sender} in network {network} uses an address other than its address_list ({address_list}); \
+            "{sender} in network {network} uses an address other than its own ({address_list}); \
              packets dropped by anti-spoofing: {packets}"
         )
     }

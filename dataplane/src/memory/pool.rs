@@ -33,7 +33,7 @@ impl Pool {
         frames: Vec<(Vec<Frame>, Vec<Frame>)>,
     ) -> Vec<Self> {
         let owners = frames.len();
-        let mut pools: Vec<Self> = (0u8..)
+        let mut pools: Vec<Self> = (0..=u8::MAX)
             .zip(frames)
             .map(|(owner, (small, runs))| Self {
                 owner: WorkerId(owner),
