@@ -74,7 +74,8 @@ impl EventLoop {
     /// Handles events until a shutdown, then stops the API and the daemon.
     pub(super) async fn run(mut self) -> Result<(), RunError> {
         tell_systemd(&[NotifyState::Ready]);
-        tracing::info!("ready");
+        // Scripts wait for the line `control::run: ready`.
+        tracing::info!(target: "control::run", "ready");
         let mode = self.handle_events().await?;
         if mode == ShutdownMode::Succeeded {
             self.docker.docker.take().into_iter().for_each(Socket::leave);

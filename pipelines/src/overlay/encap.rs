@@ -40,12 +40,12 @@ pub fn leave<T: Trace>(
             Some(network) if network.sealed => {
                 let packets = slice::from_mut(packet);
                 let emitted =
-                    encrypted_run::<T>(state, tunnel, network, egress, packets, |_| Continue(()));
+                    encrypt::<T>(state, tunnel, network, egress, packets, |_| Continue(()));
                 emitted.refused.map_or(Continue(()), Break)
             }
-            network => encap::<T>(state, tunnel, network, egress, packet),
+            Some(network) => encap::<T>(state, tunnel, network, egress, packet),
+            None => drop(drops::STALE_EGRESS),
         },
-        // Packets for external hosts belong to no network.
         Role::Underlay(_) if egress.segment == SegmentId::NONE => Continue(()),
         _ => drop(drops::STALE_EGRESS),
     }
@@ -60,10 +60,14 @@ pub(crate) fn run(
     egress: Egress,
     packets: &mut [Packet],
 ) -> Emitted {
-    let network = tunnel.network(egress.segment);
-    if let Some(network) = network.filter(|network| network.sealed) {
-        let check_mtu = |packet: &Packet| egress::fit(port, egress, packet);
-        return encrypted_run::<Untraced>(state, tunnel, network, egress, packets, check_mtu);
+    let Some(network) = tunnel.network(egress.segment) else {
+        return Emitted::of(packets, |packet| {
+            egress::fit(port, egress, packet)?;
+            drop(drops::STALE_EGRESS)
+        });
+    };
+    if network.sealed {
+        return encrypted_run(state, port, tunnel, network, egress, packets);
     }
     let mut bytes = 0;
     packets.iter().take(PREFETCH_DISTANCE).for_each(Packet::prefetch_headroom);
@@ -85,10 +89,24 @@ pub(crate) fn run(
     Emitted { packets: packets.len(), bytes, refused: None }
 }
 
-/// The only place that encrypts: writes the VXLAN and ESP headers of a group of packets, then encrypts the group. The
-/// cache misses of each group overlap with the encryption of the one before.
 #[inline(never)]
-fn encrypted_run<T: Trace>(
+fn encrypted_run(
+    state: &mut WorkerState,
+    port: &Port,
+    tunnel: &Tunnel,
+    network: Network,
+    egress: Egress,
+    packets: &mut [Packet],
+) -> Emitted {
+    let check_mtu = |packet: &Packet| egress::fit(port, egress, packet);
+    encrypt::<Untraced>(state, tunnel, network, egress, packets, check_mtu)
+}
+
+/// The only place that encrypts: writes the VXLAN and ESP headers of a group of packets, then encrypts the group. The
+/// cache misses of each group overlap with the encryption of the one before. It is inlined so that the loops
+/// disappear for a single packet.
+#[inline(always)]
+fn encrypt<T: Trace>(
     state: &mut WorkerState,
     tunnel: &Tunnel,
     network: Network,
@@ -128,11 +146,10 @@ fn encrypted_run<T: Trace>(
 fn encap<T: Trace>(
     state: &mut WorkerState,
     tunnel: &Tunnel,
-    network: Option<Network>,
+    network: Network,
     egress: Egress,
     packet: &mut Packet,
 ) -> Step {
-    let Some(network) = network else { return drop(drops::STALE_EGRESS) };
     debug_assert!(!network.sealed, "an encrypted network's packet would leave in clear");
     let (hop, fields) = headers(tunnel, network, packet)?;
     state.watched::<T>(|observers, now| observers.sent(egress.port, packet, now));

@@ -242,8 +242,8 @@ segment 2: ageing 60, members [PortId(0), PortId(4), PortId(5)]
 segment 3: ageing 300, members [PortId(0), PortId(5)]
   gateway None, host stack None
 port 0: Port { role: Trunk(Trunk { native: SegmentId(1), \
-        inwards: [(Vid(1), SegmentId(1)), (Vid(10), SegmentId(2)), (Vid(20), SegmentId(3))], \
-        outwards: [(SegmentId(1), Native(Some(Vid(1)))), (SegmentId(2), Tagged(Vid(10))), \
+        by_vlan: [(Vid(1), SegmentId(1)), (Vid(10), SegmentId(2)), (Vid(20), SegmentId(3))], \
+        by_segment: [(SegmentId(1), Native(Some(Vid(1)))), (SegmentId(2), Tagged(Vid(10))), \
         (SegmentId(3), Tagged(Vid(20)))] }), generation: PortGeneration(1), mtu: Mtu(9000), \
         vlan: None, identity: None, learns: true, bars: Bars(0), mac_limit: 4294967295, \
         storm: None, messages: None, policy: None }
@@ -256,8 +256,8 @@ port 4: Port { role: Endpoint(SegmentId(2)), generation: PortGeneration(1), mtu:
         v6: [fe80::42:aff:fe00:901] }), learns: false, bars: Bars(0), mac_limit: 1024, \
         storm: None, messages: None, policy: None }
 port 5: Port { role: Trunk(Trunk { native: SegmentId(1), \
-        inwards: [(Vid(1), SegmentId(1)), (Vid(10), SegmentId(2)), (Vid(20), SegmentId(3))], \
-        outwards: [(SegmentId(1), Native(Some(Vid(1)))), (SegmentId(2), Tagged(Vid(10))), \
+        by_vlan: [(Vid(1), SegmentId(1)), (Vid(10), SegmentId(2)), (Vid(20), SegmentId(3))], \
+        by_segment: [(SegmentId(1), Native(Some(Vid(1)))), (SegmentId(2), Tagged(Vid(10))), \
         (SegmentId(3), Tagged(Vid(20)))] }), generation: PortGeneration(1), mtu: Mtu(1500), \
         vlan: None, identity: None, learns: true, bars: Bars(0), mac_limit: 7, storm: None, messages: None, policy: None }
 station 02:42:0a:00:09:01 in 2: PortId(4)
