@@ -10,7 +10,7 @@ use dataplane::wire::protocol;
 use crate::context::state::WorkerState;
 use crate::drops;
 use crate::tables::Tables;
-use crate::tables::conntrack::{Connection, Event, Inserted, Lookup, Phase, Target, probe};
+use crate::tables::conntrack::{Connection, Event, Inserted, Lookup, Target, probe};
 use crate::tables::maps::Neighbor;
 use crate::tables::services::{Backend, Service};
 
@@ -36,10 +36,10 @@ pub(crate) fn connect<'s>(
 ) -> Step<Option<Connection>> {
     let Request { lookup, event, .. } = request;
     let entry = state.find(lookup).filter(|entry| {
-        // A new SYN from the same port starts a new connection, unless the old backend still accepts it.
-        let is_new_syn = event == Event::Asked && entry.phase() != Phase::Opening;
-        let is_kept =
-            !is_new_syn || service().is_some_and(|service| service.accepts_new(&entry.connection));
+        // A SYN from the same port starts a new connection, unless the old backend still accepts it. That includes
+        // an unanswered entry, whose backend may be on a dead host: each SYN would renew it.
+        let is_kept = event != Event::Asked
+            || service().is_some_and(|service| service.accepts_new(&entry.connection));
         is_kept || !entry.end()
     });
     if let Some(entry) = entry {

@@ -392,6 +392,19 @@ fn new_syn_on_the_same_port_leaves_a_draining_backend() {
 }
 
 #[test]
+fn repeated_syn_leaves_an_unanswering_backend_once_it_is_avoided() {
+    let mut bench = bench();
+    let backend_of_syn =
+        |bench: &mut Bench| bench.send(0, &request(1_000, VIPS[0], protocol::TCP, b"")).ports()[0];
+    let first_backend = backend_of_syn(&mut bench);
+    assert_eq!(backend_of_syn(&mut bench), first_backend);
+    let avoided = u8::try_from(first_backend).unwrap();
+    let backends = [(avoided, 0), (3 - avoided, 1)];
+    bench.change(|tables| set_services(tables, [service(VIPS[0], protocol::TCP, &backends)]));
+    assert_eq!(backend_of_syn(&mut bench), 3 - first_backend);
+}
+
+#[test]
 fn too_big_error_quotes_the_packet_before_dnat() {
     let mut bench = bench();
     bench.change(|tables| {
