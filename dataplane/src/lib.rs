@@ -13,7 +13,7 @@
 //! | `memory/frame.rs` | access to a slot's bytes | a frame is its slot's only token, and is never copied |
 //! | `memory/packet.rs` | access to a packet without a bounds check | `start + len` stays inside the slot |
 //! | `memory/drain.rs` | moves packets out of a batch | each is read once, after its vector has released it |
-//! | `shm.rs` | maps cache lines of atomics | the file is sealed against resizing, and mapped until drop |
+//! | `shm.rs` | maps cache lines of atomics | the file is sealed against resizing or private, and mapped until drop |
 //! | `flows/table.rs` | maps the flow table, which is all atomics | a BPF array keeps its size, and is mapped until drop |
 //! | `port/tap/device.rs` | ioctls of `/dev/net/tun` | the arguments outlive the call |
 //! | `port/af_xdp/socket.rs` | maps a socket's rings; one socket option | offsets are checked against the mapping, which outlives its views |

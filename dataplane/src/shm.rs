@@ -1,9 +1,9 @@
 //! Tables in shared memory: cache lines of atomic words on a memfd, which the new process maps
-//! again in a hot restart, or in a BPF array, which can be pinned to outlive the process.
+//! again in a hot restart, or in a tmpfs file, which outlives the process.
 //!
 //! The first page is a header that describes the contents. The lines follow, initially zero, and
-//! on a memfd cost memory only once touched. They hold indices, never pointers. The file is sealed against
-//! resizing, so that no mapping can lose its pages.
+//! cost memory only once read or written. They hold indices, never pointers. A memfd is sealed against
+//! resizing, and only its owner can open a tmpfs file, so that no mapping loses its pages.
 //!
 //! The table on top defines which thread writes which line. The words are atomic, so a process that
 //! breaks those rules causes wrong values but no undefined behaviour.
@@ -21,6 +21,9 @@ use crate::sync::AtomicU64;
 /// Bytes of a huge page (x86-64 and, with pages of 4 KiB, arm64).
 pub(crate) const HUGE_PAGE: usize = 2 << 20;
 
+/// The length of [`SharedLines::summary`]. Short under loom, which models every word.
+const SUMMARY_LINES: usize = if cfg!(loom) { 1 } else { 32 };
+
 /// One cache line: eight words, in the host's byte order.
 #[derive(Default)]
 #[repr(C, align(64))]
@@ -35,7 +38,7 @@ pub struct Layout {
     pub version: u32,
 }
 
-/// A slice of lines, on a memfd or, for tests, on the heap.
+/// A slice of lines, in a file or, for tests, on the heap.
 pub struct SharedLines {
     lines: NonNull<Line>,
     count: usize,
@@ -46,6 +49,7 @@ pub struct SharedLines {
 enum Backing {
     Heap {
         notes: Box<Line>,
+        summary: Box<[Line; SUMMARY_LINES]>,
         _lines: Box<[Line]>,
     },
     #[cfg(not(loom))]
@@ -63,7 +67,8 @@ impl SharedLines {
     pub fn heap(count: usize) -> Self {
         let boxed: Box<[Line]> = (0..count).map(|_| Line::default()).collect();
         let lines = NonNull::from(&*boxed).cast();
-        Self { lines, count, backing: Backing::Heap { notes: Box::default(), _lines: boxed } }
+        let (notes, summary) = Default::default();
+        Self { lines, count, backing: Backing::Heap { notes, summary, _lines: boxed } }
     }
 
     /// Eight extra words in the header, for the table's parameters.
@@ -72,6 +77,17 @@ impl SharedLines {
             Backing::Heap { notes, .. } => notes,
             #[cfg(not(loom))]
             Backing::Mapped(mapping) => mapping.notes(),
+        }
+    }
+
+    /// Further lines in the header, where a table can record which parts it has used. A scan of the others would
+    /// make them resident.
+    #[inline]
+    pub fn summary(&self) -> &[Line] {
+        match &self.backing {
+            Backing::Heap { summary, .. } => &**summary,
+            #[cfg(not(loom))]
+            Backing::Mapped(mapping) => mapping.summary(),
         }
     }
 }
@@ -146,6 +162,22 @@ mod tests {
         assert_eq!(std::ptr::from_ref(&lines[0]).addr() % 64, 0);
         // `st_blocks` counts 512 bytes; the header may have got a huge page.
         assert!(fstat(lines.fd().unwrap()).unwrap().st_blocks <= (2 << 20) / 512);
+    }
+
+    #[test]
+    fn a_named_file_keeps_its_lines_without_a_mapping() {
+        let path = format!("/dev/shm/heddle-test-{}", std::process::id());
+        let created = SharedLines::create_file(path.as_ref(), LAYOUT, 257).unwrap();
+        created[256].0[7].store(67, Ordering::Relaxed);
+        created.summary()[31].0[7].store(5, Ordering::Relaxed);
+        drop(created);
+        let opened = SharedLines::open_file(path.as_ref(), LAYOUT);
+        std::fs::remove_file(path).unwrap();
+        let inherited = SharedLines::map(duplicate(&opened.unwrap()), LAYOUT).unwrap();
+        assert_eq!(inherited[256].0[7].load(Ordering::Relaxed), 67);
+        assert_eq!(inherited.summary()[31].0[7].load(Ordering::Relaxed), 5);
+        assert!(inherited.is_persistent());
+        assert!(!SharedLines::create("heddle-test", LAYOUT, 1).unwrap().is_persistent());
     }
 
     #[test]

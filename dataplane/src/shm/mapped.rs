@@ -1,4 +1,4 @@
-//! The memfd or BPF array behind [`SharedLines`]: its header, mapping and seals.
+//! The memfd or tmpfs file behind [`SharedLines`]: its header, mapping and seals.
 
 use std::ffi::{c_int, c_void};
 use std::io;
@@ -7,14 +7,14 @@ use std::path::Path;
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use netdev::bpf;
 use rustix::fs::{
-    MemfdFlags, SealFlags, fcntl_add_seals, fcntl_get_seals, fstat, ftruncate, memfd_create,
+    MemfdFlags, Mode, OFlags, SealFlags, fcntl_add_seals, fcntl_get_seals, fstat, ftruncate,
+    memfd_create, open,
 };
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap, mmap_anonymous, munmap};
 use thiserror::Error;
 
-use super::{Backing, HUGE_PAGE, Layout, Line, SharedLines};
+use super::{Backing, HUGE_PAGE, Layout, Line, SUMMARY_LINES, SharedLines};
 
 /// The header's size: one page before the lines.
 const HEADER_BYTES: usize = 4096;
@@ -23,10 +23,6 @@ const HEADER_VERSION: u64 = 1;
 
 /// Linux 6.1 and later (`asm-generic/mman-common.h`).
 const MADV_COLLAPSE: c_int = 25;
-
-/// `BPF_MAP_TYPE_ARRAY` and `BPF_F_MMAPABLE` (`linux/bpf.h`).
-const ARRAY_MAP: u32 = 2;
-const MMAPABLE: u32 = 1 << 10;
 
 /// The seals that fix a file's size, and the seals themselves.
 const SEALS: SealFlags = SealFlags::SHRINK.union(SealFlags::GROW).union(SealFlags::SEAL);
@@ -92,12 +88,13 @@ pub(super) struct Mapping {
     collapsed: AtomicUsize,
 }
 
-/// The header's first two lines, as they lie in the file.
+/// The header's first lines, as they lie in the file.
 #[repr(C)]
 struct Header {
     /// Magic, header version, layout name, layout version, number of lines.
     identity: Line,
     notes: Line,
+    summary: [Line; SUMMARY_LINES],
 }
 
 const _: () = assert!(size_of::<Header>() <= HEADER_BYTES && size_of::<Line>() == 64);
@@ -118,39 +115,32 @@ impl SharedLines {
         Ok(Self::initialize(Mapping::new(file, bytes)?, layout, count))
     }
 
-    /// `count` zeroed lines in a new BPF array. All of them are resident, in small pages.
-    pub fn create_array(layout: Layout, count: usize) -> Result<Self, SharedError> {
-        let bytes = file_bytes(count).ok_or(SharedError::TooLarge(count))?;
-        let lines =
-            u32::try_from(bytes / size_of::<Line>()).map_err(|_| SharedError::TooLarge(count))?;
-        let array = bpf::create_map("heddle_lines", [ARRAY_MAP, 4, 64, lines, MMAPABLE])
-            .map_err(|source| system("BPF_MAP_CREATE", bytes, source))?;
-        Ok(Self::initialize(Mapping::new(array, bytes)?, layout, count))
-    }
-
-    /// Whether the lines are in a BPF array.
-    pub fn is_array(&self) -> bool {
-        self.fd().and_then(array_size).is_some()
-    }
-
-    /// Pins the array on a BPF file system, atomically replacing an existing pin.
+    /// `count` zeroed lines in a new file, which outlives the process. Its tmpfs must have no size limit, because
+    /// touching a page that does not fit raises `SIGBUS`.
     ///
     /// # Errors
-    /// The kernel's error, for example if the lines are not in an array.
-    pub fn pin(&self, path: &Path) -> io::Result<()> {
-        let mut temporary = path.as_os_str().to_owned();
-        temporary.push("-new");
-        let _ = std::fs::remove_file(&temporary);
-        bpf::pin(self.fd().ok_or(io::ErrorKind::InvalidInput)?, temporary.as_ref())?;
-        std::fs::rename(temporary, path)
+    /// As [`SharedLines::create`].
+    pub fn create_file(path: &Path, layout: Layout, count: usize) -> Result<Self, SharedError> {
+        let bytes = file_bytes(count).ok_or(SharedError::TooLarge(count))?;
+        let refused = |call| move |source| system(call, bytes, source);
+        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+        let file = open(path, flags, Mode::RUSR | Mode::WUSR).map_err(refused("open"))?;
+        ftruncate(&file, bytes as u64).map_err(refused("ftruncate"))?;
+        Ok(Self::initialize(Mapping::new(file, bytes)?, layout, count))
     }
 
-    /// The lines that are pinned at a path.
-    pub fn open_pinned(path: &Path, layout: Layout) -> Result<Self, SharedError> {
-        Self::map(
-            bpf::open_pinned(path).map_err(|source| system("BPF_OBJ_GET", 0, source))?,
-            layout,
-        )
+    /// Maps the lines that [`SharedLines::create_file`] has created at a path.
+    ///
+    /// # Errors
+    /// As [`SharedLines::map`].
+    pub fn open_file(path: &Path, layout: Layout) -> Result<Self, SharedError> {
+        let file = open(path, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty());
+        Self::map(file.map_err(|source| system("open", 0, source))?, layout)
+    }
+
+    /// Whether the lines are from [`SharedLines::create_file`].
+    pub fn is_persistent(&self) -> bool {
+        self.fd().and_then(|file| fstat(file).ok()).is_some_and(|file| is_private(file.st_mode))
     }
 
     /// Maps lines that were created with the same layout, by this or another process.
@@ -159,7 +149,7 @@ impl SharedLines {
     /// The variant of [`SharedError`] for the first mismatch with what [`SharedLines::create`]
     /// writes.
     pub fn map(file: OwnedFd, layout: Layout) -> Result<Self, SharedError> {
-        let size = array_size(file.as_fd()).map_or_else(|| sealed_size(&file), Ok)?;
+        let size = fixed_size(&file)?;
         let bytes = usize::try_from(size).ok().filter(|&bytes| bytes >= HEADER_BYTES);
         let mapping = Mapping::new(file, bytes.ok_or(SharedError::Short(size))?)?;
         let lines = mapping.header().check(layout)?;
@@ -224,29 +214,31 @@ impl Mapping {
         &self.header().notes
     }
 
+    pub(super) fn summary(&self) -> &[Line; SUMMARY_LINES] {
+        &self.header().summary
+    }
+
     fn header(&self) -> &Header {
-        // SAFETY: the mapping is page-aligned, has at least `HEADER_BYTES`, cannot
+        // SAFETY: the mapping is page-aligned, has at least `HEADER_BYTES`, does not
         // shrink and lives as long as `self`; any bytes are a valid `Header` of atomics.
         unsafe { self.base.cast().as_ref() }
     }
 }
 
-/// The size of a BPF array that can be mapped.
-fn array_size(file: BorrowedFd<'_>) -> Option<u64> {
-    let Ok([ARRAY_MAP, _, value, entries, MMAPABLE]) = bpf::shape_of(file) else {
-        return None;
-    };
-    Some(u64::from(value) * u64::from(entries))
+/// Whether only its owner can open a file. The mode of a memfd allows everyone.
+const fn is_private(mode: u32) -> bool {
+    mode & 0o077 == 0
 }
 
-/// The size of a memfd that cannot shrink.
-fn sealed_size(file: &OwnedFd) -> Result<u64, SharedError> {
+/// The size of a memfd that cannot shrink, or of a private file. A file with a name cannot be sealed.
+fn fixed_size(file: &OwnedFd) -> Result<u64, SharedError> {
     let refused = |call| move |source| system(call, 0, source);
     let seals = fcntl_get_seals(file).map_err(refused("fcntl(F_GET_SEALS)"))?;
-    if !seals.contains(SealFlags::SHRINK) {
+    let status = fstat(file).map_err(refused("fstat"))?;
+    if !seals.contains(SealFlags::SHRINK) && !is_private(status.st_mode) {
         return Err(SharedError::Unsealed { found: seals.bits() });
     }
-    Ok(u64::try_from(fstat(file).map_err(refused("fstat"))?.st_size).unwrap_or(0))
+    Ok(u64::try_from(status.st_size).unwrap_or(0))
 }
 
 /// A free address on a huge page boundary, or null. The kernel aligns shared memory by itself only where

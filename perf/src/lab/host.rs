@@ -191,9 +191,10 @@ fn remove(prefix: &str, directory: &Path) {
     {
         let _ = Netns::remove(name);
     }
-    let pin_directory = Path::new(xdp::MOUNT_POINT).join(xdp::OURS);
-    for name in names_in(&pin_directory).iter().filter(|name| name.starts_with(&name_prefix)) {
-        let _ = fs::remove_dir_all(pin_directory.join(name));
+    for pins in [&Path::new(xdp::MOUNT_POINT).join(xdp::OURS), Path::new(xdp::TABLES)] {
+        for name in names_in(pins).iter().filter(|name| name.starts_with(&name_prefix)) {
+            let _ = fs::remove_dir_all(pins.join(name));
+        }
     }
     let _ = fs::remove_dir_all(directory);
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
 use netdev::netns::RUN_DIR;
-use netdev::xdp::{MOUNT_POINT, OURS};
+use netdev::xdp::{MOUNT_POINT, OURS, TABLES};
 use perf::lab::process::Identity;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -127,7 +127,8 @@ fn assert_nothing_is_left(prefix: &str) {
 /// A lab's namespaces, files and pinned BPF objects.
 fn leftovers(prefix: &str) -> Vec<PathBuf> {
     let pin_directory = Path::new(MOUNT_POINT).join(OURS);
-    let directories = [Path::new(RUN_DIR), &std::env::temp_dir(), &pin_directory];
+    let directories =
+        [Path::new(RUN_DIR), &std::env::temp_dir(), &pin_directory, Path::new(TABLES)];
     directories.iter().flat_map(|directory| entries_named(directory, prefix)).collect()
 }
 

@@ -87,7 +87,7 @@ impl Connections {
         }
     }
 
-    /// Removes the tables' BPF pins.
+    /// Removes the tables' files.
     pub(crate) fn discard(&mut self) {
         self.tables.discard();
     }
@@ -126,7 +126,7 @@ impl Connections {
             self.reset_unserved(datapath, &datapath.tables);
         }
         let nat = self.tables.nat();
-        if nat.tracking_generation() == 0 || nat.memory().is_array() {
+        if nat.tracking_generation() == 0 || nat.memory().is_persistent() {
             return Ok(());
         }
         self.prepare_tables(datapath, &datapath.tables)

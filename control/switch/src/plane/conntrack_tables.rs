@@ -1,15 +1,16 @@
 //! The two conntrack tables, and how they outlive the process.
 //!
 //! A table starts as an untouched memfd. Before the first tables that can create entries in it are published,
-//! a pinned BPF array replaces it. For return paths, which few hosts have, that happens after the first entry.
-//! A start copies the pinned table into a new one, since numbers and the size
-//! may differ. A hot restart maps the same array.
+//! a tmpfs file replaces it. For return paths, which few hosts have, that happens after the first entry.
+//! The file is *pinned* when it gets the name that the next start looks for. That start copies it into a new
+//! one, since numbers and the size may differ. A hot restart maps the same file.
 
 use std::collections::{BTreeMap, HashMap};
 use std::error::Error;
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
 use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -18,11 +19,10 @@ use base::hash::fnv1a;
 use dataplane::shm::{SharedError, SharedLines};
 use dataplane::time::{Nanos, Tick};
 use model::Change;
-use netdev::xdp::{MOUNT_POINT, Pins};
+use netdev::xdp::{Pins, TABLES};
 use pipelines::tables::conntrack::{self, LAYOUT, LAYOUT_2, OWNER_LINES};
 
 use super::handoff::NOT_RECEIVED;
-use super::private_netns::pin_directory;
 
 /// Bytes of `host.memory` for each entry of a table. The tables' own memory comes on top of that budget.
 const BYTES_PER_ENTRY: usize = 1024;
@@ -33,23 +33,30 @@ const ORIGIN_NOTE: usize = 4;
 /// The NAT and ACL conntrack tables.
 pub(super) struct ConntrackTables {
     tables: [Table; 2],
-    /// The name of heddle's directory of pins, and of the tables' subdirectory in it.
-    owner: String,
-    directory: String,
-    /// The lock on that subdirectory: see [`Pins::share`].
-    lock: Option<File>,
+    directory: Directory,
     /// The origin of the workers' time, by `CLOCK_MONOTONIC`.
     origin: Duration,
 }
 
+/// The directory of the tables' files.
+struct Directory {
+    /// The name of heddle's directory in [`TABLES`], and of this one in it.
+    owner: String,
+    name: String,
+    /// See [`Pins::share`].
+    lock: Option<File>,
+}
+
 struct Table {
-    /// The name of its pin.
+    /// The name of its file.
     name: &'static str,
     current: Arc<conntrack::Table>,
     /// Whether `current` is still the initial memfd, which no published tables have needed.
     is_unused: bool,
     /// Whether it can have entries that this process has not counted.
     is_inherited: bool,
+    /// The temporary name of `current`, until it is pinned.
+    unpinned: Option<PathBuf>,
     /// A table whose entries are still to be copied.
     source: Option<Source>,
     /// Hashes of the names of networks or ports, by their numbers.
@@ -79,7 +86,7 @@ pub fn conntrack_tables(
 }
 
 impl ConntrackTables {
-    /// Empty tables, whose pins belong to the heddle with this `host.netns` and this instance name.
+    /// Empty tables, whose files belong to the heddle with this `host.netns` and this instance name.
     pub(super) fn new(
         [nat, acl]: [Arc<conntrack::Table>; 2],
         owner: &str,
@@ -91,22 +98,25 @@ impl ConntrackTables {
             current,
             is_unused: true,
             is_inherited: false,
+            unpinned: None,
             source: None,
             owners: BTreeMap::new(),
         };
-        let directory = format!("conntrack-{}-{:016x}", LAYOUT.version, fnv1a(instance.bytes()));
+        let name = format!("conntrack-{}-{:016x}", LAYOUT.version, fnv1a(instance.bytes()));
+        let directory = Directory { owner: owner.to_owned(), name, lock: None };
         let tables = [table("nat", nat), table("acl", acl)];
-        Self { tables, owner: owner.to_owned(), directory, lock: None, origin }
+        Self { tables, directory, origin }
     }
 
     /// Opens the tables that an earlier process has pinned, and continues its time.
     pub(super) fn open_pinned(&mut self) {
+        self.directory.remove_stale();
         for table in &mut self.tables {
-            let path = pin_directory(&self.owner).join(&self.directory).join(table.name);
+            let path = self.directory.path().join(table.name);
             if !path.exists() {
                 continue;
             }
-            match SharedLines::open_pinned(&path, LAYOUT) {
+            match SharedLines::open_file(&path, LAYOUT) {
                 Ok(lines) => {
                     self.origin = Duration::from_nanos(lines.notes().0[ORIGIN_NOTE].load(Relaxed));
                     table.source = Some(Source::Pinned(conntrack::Table::taken_over(lines)));
@@ -181,7 +191,7 @@ impl ConntrackTables {
         self.tables.iter().any(|table| table.is_unused)
     }
 
-    /// Moves each table that is needed for the first time into a BPF array. Returns whether there was one.
+    /// Moves each table that is needed for the first time into a file. Returns whether there was one.
     pub(super) fn prepare(&mut self, needed: [bool; 2], now: Tick) -> bool {
         let mut has_changed = false;
         for (table, is_needed) in self.tables.iter_mut().zip(needed) {
@@ -190,7 +200,9 @@ impl ConntrackTables {
             if table.is_unused && (is_needed || is_pinned || has_entries) {
                 has_changed = true;
                 let previous = Arc::clone(&table.current);
-                table.move_to_array(self.origin);
+                if let Err(error) = table.move_to_file(&mut self.directory, self.origin) {
+                    tracing::warn!(%error, "conntrack cannot use a file: a restart loses its connections");
+                }
                 if has_entries && !Arc::ptr_eq(&previous, &table.current) {
                     table.current.import(&previous, &Some, now);
                 }
@@ -198,7 +210,7 @@ impl ConntrackTables {
                     table.copy_entries(now);
                     table.source = None;
                 } else {
-                    table.touch_source();
+                    table.touch_source(now);
                 }
             }
         }
@@ -216,34 +228,56 @@ impl ConntrackTables {
         }
     }
 
-    /// Pins the arrays in place of those of an earlier process, which must have ended.
+    /// Pins the files in place of those of an earlier process, which must have ended.
     pub(super) fn pin(&mut self) {
         for table in &mut self.tables {
             table.source.take_if(|source| !matches!(source, Source::Pinned(_)));
+            let is_persistent = table.current.memory().is_persistent();
             let mut pin = || -> Result<(), Box<dyn Error>> {
-                let pins = Pins::open(MOUNT_POINT, &self.owner)?;
-                self.lock = Some(pins.share(&self.directory)?);
-                Ok(table
-                    .current
-                    .memory()
-                    .pin(&pins.path().join(&self.directory).join(table.name))?)
+                let path = self.directory.open()?.join(table.name);
+                Ok(table.unpinned.take().map_or(Ok(()), |unpinned| fs::rename(unpinned, path))?)
             };
-            if table.current.memory().is_array()
-                && let Err(error) = pin()
-            {
+            if is_persistent && let Err(error) = pin() {
                 tracing::warn!(%error, "cannot pin the conntrack table: a restart loses its connections");
             }
         }
     }
 
-    /// Removes the pins.
+    /// Removes the files.
     pub(super) fn discard(&mut self) {
-        let pins = pin_directory(&self.owner);
-        if fs::remove_dir_all(pins.join(&self.directory)).is_ok() {
-            // This fails if the directory has other pins.
-            let _ = fs::remove_dir(pins);
+        let _ = fs::remove_dir_all(self.directory.path());
+        self.directory.lock = None;
+        self.directory.remove_stale();
+    }
+}
+
+impl Directory {
+    fn path(&self) -> PathBuf {
+        Path::new(TABLES).join(&self.owner).join(&self.name)
+    }
+
+    /// Creates and locks the directory, and returns its path.
+    fn open(&mut self) -> Result<PathBuf, Box<dyn Error>> {
+        self.lock = Some(Pins::open_tables(&self.owner)?.share(&self.name)?);
+        Ok(self.path())
+    }
+
+    /// Removes the owner's other directories that no process uses: those of other layouts and instance names.
+    fn remove_stale(&mut self) {
+        let mut remove = || -> Result<(), Box<dyn Error>> {
+            if self.path().exists() {
+                self.open()?;
+            }
+            if Path::new(TABLES).join(&self.owner).exists() {
+                let pins = Pins::open_tables(&self.owner)?;
+                pins.sweep()?;
+                pins.close()?;
+            }
+            Ok(())
+        };
+        if let Err(error) = remove() {
+            tracing::warn!(%error, "cannot remove stale conntrack tables");
         }
-        self.lock = None;
     }
 }
 
@@ -251,7 +285,7 @@ impl Table {
     fn take_over(&mut self, file: Option<OwnedFd>) -> Result<(), Box<dyn Error>> {
         let file = file.ok_or(NOT_RECEIVED)?;
         match SharedLines::map(file.try_clone()?, LAYOUT) {
-            Ok(lines) if lines.is_array() => {
+            Ok(lines) if lines.is_persistent() => {
                 self.current = Arc::new(conntrack::Table::taken_over(lines));
                 self.current.recall_aborts();
                 (self.is_unused, self.is_inherited) = (false, true);
@@ -271,29 +305,35 @@ impl Table {
         self.current.set_owner(number, owner);
     }
 
-    fn move_to_array(&mut self, origin: Duration) {
+    fn move_to_file(
+        &mut self,
+        directory: &mut Directory,
+        origin: Duration,
+    ) -> Result<(), Box<dyn Error>> {
         (self.is_unused, self.is_inherited) = (false, self.source.is_some());
-        match SharedLines::create_array(LAYOUT, self.current.lines() + OWNER_LINES) {
-            Ok(lines) => {
-                lines.notes().0[ORIGIN_NOTE].store(Nanos::from(origin).0, Relaxed);
-                let table = conntrack::Table::with_owners(lines, RandomState::new().hash_one(0));
-                self.owners.iter().for_each(|(number, owner)| table.set_owner(*number, *owner));
-                self.current = Arc::new(table);
-            }
-            Err(error) => {
-                tracing::warn!(%error, "conntrack cannot use a BPF array: a restart loses its connections")
-            }
-        }
+        let path = directory.open()?.join(self.name).with_extension("new");
+        // A failed hot restart leaves this file.
+        let _ = fs::remove_file(&path);
+        let lines = SharedLines::create_file(&path, LAYOUT, self.current.lines() + OWNER_LINES)?;
+        lines.notes().0[ORIGIN_NOTE].store(Nanos::from(origin).0, Relaxed);
+        let table = conntrack::Table::with_owners(lines, RandomState::new().hash_one(0));
+        self.owners.iter().for_each(|(number, owner)| table.set_owner(*number, *owner));
+        (self.current, self.unpinned) = (Arc::new(table), Some(path));
+        Ok(())
     }
 
-    /// Maps the pages of a handed table, so that copying it causes no page faults while packets wait.
-    fn touch_source(&self) {
-        let lines = match &self.source {
-            Some(Source::Handed(table)) => table.memory(),
+    /// Maps the pages of a handed table and of its copy, so that copying causes no page faults while packets wait.
+    fn touch_source(&self, now: Tick) {
+        let source = match &self.source {
+            Some(Source::Handed(table)) if table.iter(now).count() > 0 => table.memory(),
             Some(Source::HandedLayout2(lines)) => lines,
             _ => return,
         };
-        lines.iter().step_by(64).for_each(|line| _ = std::hint::black_box(line.0[0].load(Relaxed)));
+        for line in
+            [source, self.current.memory()].into_iter().flat_map(|lines| lines.iter().step_by(64))
+        {
+            std::hint::black_box(line.0[0].load(Relaxed));
+        }
     }
 
     fn copy_entries(&self, now: Tick) {

@@ -19,6 +19,10 @@ use super::device::Device;
 /// The conventional mount point of the BPF file system.
 pub const MOUNT_POINT: &str = "/sys/fs/bpf";
 
+/// The mount point of the tmpfs for tables that outlive the process. Unlike a BPF map, a file there takes memory
+/// only for the pages that are used.
+pub const TABLES: &str = "/run/heddle-tables";
+
 /// The subdirectory of the mount point for all heddle instances.
 pub const OURS: &str = "heddle";
 
@@ -46,6 +50,18 @@ impl Pins {
         mount_if_missing(mount_point)
             .map_err(refused("mount a BPF file system at", mount_point))?;
         let root = mount_point.join(OURS).join(owner);
+        create_directory(&root).map_err(refused("create", &root))?;
+        Ok(Self { root })
+    }
+
+    /// Opens or creates the directory of the instance `owner` under [`TABLES`]. Mounts a tmpfs there if there is none.
+    ///
+    /// # Errors
+    /// [`Error::Pins`] without `CAP_SYS_ADMIN`.
+    pub fn open_tables(owner: &str) -> Result<Self, Error> {
+        let mount_point = Path::new(TABLES);
+        mount_tmpfs_if_missing(mount_point).map_err(refused("mount a tmpfs at", mount_point))?;
+        let root = mount_point.join(owner);
         create_directory(&root).map_err(refused("create", &root))?;
         Ok(Self { root })
     }
@@ -183,6 +199,19 @@ fn mount_if_missing(mount_point: &Path) -> io::Result<()> {
     }
     let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
     Ok(mount("bpf", mount_point, "bpf", flags, c"mode=0700")?)
+}
+
+/// `/run` itself has a size limit, and a mapping of a file on a full tmpfs raises `SIGBUS`.
+fn mount_tmpfs_if_missing(mount_point: &Path) -> io::Result<()> {
+    create_directory(mount_point)?;
+    // Of two processes that start together, one must not cover the other's mount.
+    let lock = fs::File::open(mount_point)?;
+    flock(&lock, FlockOperation::LockExclusive)?;
+    if fs::metadata(mount_point)?.dev() != fs::metadata(mount_point.join(".."))?.dev() {
+        return Ok(());
+    }
+    let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
+    Ok(mount("heddle", mount_point, "tmpfs", flags, c"mode=0700,size=0")?)
 }
 
 fn create_directory(path: &Path) -> io::Result<()> {

@@ -9,12 +9,10 @@ use crate::lab::Error;
 /// Memory in MiB.
 #[derive(Clone, Copy, Default, Debug, PartialEq)]
 pub(super) struct Memory {
-    /// Resident pages outside BPF maps. Those of the executable and its libraries count in full.
+    /// Resident pages, and the whole of mapped BPF arrays. The pages of the executable and its libraries count in full.
     pub(super) resident: f64,
     /// The anonymous part of `resident`.
     pub(super) anonymous: f64,
-    /// Mapped BPF arrays, which are the kernel's memory.
-    pub(super) bpf: f64,
 }
 
 /// The CPU time of the process's current threads, from `schedstat`, which is more precise than clock ticks.
@@ -44,7 +42,7 @@ fn parse(smaps: &str) -> Memory {
         let size =
             words.next().and_then(|kib| kib.parse::<f64>().ok()).unwrap_or_default() / 1024.0;
         match key {
-            "Size:" if is_bpf => memory.bpf += size,
+            "Size:" if is_bpf => memory.resident += size,
             "Rss:" if !is_bpf => memory.resident += size,
             "Anonymous:" => memory.anonymous += size,
             _ if key.ends_with(':') => {}
@@ -59,9 +57,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bpf_maps_are_counted_by_size_and_not_as_resident() {
+    fn bpf_maps_are_counted_by_size() {
         let smaps = "1000-9000 rw-s 00000000 00:10 67   anon_inode:bpf-map\nSize: 8192 kB\nRss: 1024 kB\n\
                      a000-f000 rw-p 00000000 00:00 0\nSize: 4096 kB\nRss: 3072 kB\nAnonymous: 2048 kB\n";
-        assert_eq!(parse(smaps), Memory { resident: 3.0, anonymous: 2.0, bpf: 8.0 });
+        assert_eq!(parse(smaps), Memory { resident: 11.0, anonymous: 2.0 });
     }
 }

@@ -153,13 +153,7 @@ impl<'a> Cluster<'a> {
             highest(hosts.clone().map(|host| host.resident)),
             Some(64.0),
         );
-        figures.add(
-            "of that anonymous",
-            mib,
-            highest(hosts.clone().map(|host| host.anonymous)),
-            None,
-        );
-        figures.add("BPF tables besides", mib, highest(hosts.map(|host| host.bpf)), None);
+        figures.add("of that anonymous", mib, highest(hosts.map(|host| host.anonymous)), None);
         Ok(())
     }
 

@@ -169,6 +169,7 @@ impl Table {
         new: impl FnOnce(State) -> State,
         now: Tick,
     ) -> Inserted {
+        self.mark_used(slot.0);
         let filling = old.filling();
         if !self.exchange(slot, old, filling) {
             // A packet of the old connection has just arrived.

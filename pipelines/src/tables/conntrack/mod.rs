@@ -56,6 +56,7 @@ mod state;
 #[cfg(all(test, not(loom)))]
 mod tests;
 mod tracked;
+mod used;
 mod witness;
 
 use connection::MAC_MASK;
@@ -70,7 +71,7 @@ pub use state::{Event, IdleTimeout, Phase};
 pub use witness::{Reads, Witness};
 
 /// The shared-memory layout of a conntrack table.
-pub const LAYOUT: Layout = Layout { name: *b"heddlCON", version: 3 };
+pub const LAYOUT: Layout = Layout { name: *b"heddlCON", version: 4 };
 
 /// Slots in a bucket. Fewer under loom, so that they are reused within few steps.
 const WAYS: usize = if cfg!(loom) { 2 } else { 8 };
@@ -317,8 +318,9 @@ impl Table {
         (0..WAYS).fold(0, |bits, way| bits | u32::from(is_match(way)) << way)
     }
 
+    /// The slots that may ever have had an entry.
     fn slots(&self) -> impl Iterator<Item = (Slot, State)> {
-        (0..self.buckets).flat_map(|bucket| self.slots_of(bucket))
+        self.used_buckets().flat_map(|bucket| self.slots_of(bucket))
     }
 
     #[inline(always)]

@@ -676,3 +676,19 @@ mod outward {
         }
     }
 }
+
+#[test]
+fn scans_find_every_entry_and_leave_unused_pages_unallocated() {
+    use std::os::unix::fs::MetadataExt;
+
+    let lines = SharedLines::create("heddle-test", LAYOUT, lines_for(1 << 19)).unwrap();
+    let file = std::fs::File::from(lines.fd().unwrap().try_clone_to_owned().unwrap());
+    let (table, now) = (Table::new(lines, SEED), Tick(1));
+    for port in 1..=67 {
+        insert_new(&table, connection(socket(2, port), 100, 3), now);
+    }
+    let blocks = file.metadata().unwrap().blocks();
+    assert_eq!(table.iter(now).count(), 67);
+    // A group of buckets has two pages more than one of its entries, at most.
+    assert!((file.metadata().unwrap().blocks() - blocks) * 512 <= 67 * 2 * 4096);
+}

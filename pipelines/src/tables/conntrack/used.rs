@@ -1,0 +1,47 @@
+//! A bitmap of the groups of buckets that have ever had an entry. Scans skip the others, whose pages
+//! therefore take no memory.
+//!
+//! A bit is set before its first entry is written, and is never cleared.
+
+use dataplane::sync::{AtomicU64, Ordering};
+
+use super::Table;
+
+const WORD_BITS: usize = 64;
+const LINE_BITS: usize = 8 * WORD_BITS;
+
+impl Table {
+    #[inline(always)]
+    pub(super) fn mark_used(&self, bucket: usize) {
+        let group = bucket >> self.group_shift();
+        let (word, bit) = (self.used_word(group / WORD_BITS), 1 << (group % WORD_BITS));
+        if word.load(Ordering::Relaxed) & bit == 0 {
+            word.fetch_or(bit, Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn used_buckets(&self) -> impl Iterator<Item = usize> {
+        let shift = self.group_shift();
+        let words = 0..self.buckets.div_ceil(WORD_BITS << shift);
+        let groups = words.flat_map(|index| {
+            let bits = self.used_word(index).load(Ordering::Relaxed);
+            let length = (u64::BITS - bits.leading_zeros()) as usize;
+            (0..length)
+                .filter(move |bit| bits >> bit & 1 != 0)
+                .map(move |bit| index * WORD_BITS + bit)
+        });
+        groups.flat_map(move |group| group << shift..((group + 1) << shift).min(self.buckets))
+    }
+
+    /// The binary logarithm of the number of buckets in a group.
+    #[inline(always)]
+    fn group_shift(&self) -> u32 {
+        let excess_bits = self.buckets >> (self.lines.summary().len() * LINE_BITS).ilog2();
+        usize::BITS - excess_bits.leading_zeros()
+    }
+
+    #[inline(always)]
+    fn used_word(&self, index: usize) -> &AtomicU64 {
+        &self.lines.summary()[index / 8].0[index % 8]
+    }
+}
