@@ -3,13 +3,13 @@
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::Command;
 
 use api::show::{drops, ports};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::{TIMEOUT, heddle, stdout_of, wait_until};
+use crate::{TIMEOUT, heddle, result_of, stdout_of, wait_until};
 
 /// The arguments of a command: a list, or one string that is split at white space.
 pub trait Args {
@@ -78,9 +78,7 @@ impl Client {
 
     /// Runs a command. Returns its standard output, or its standard error if it fails.
     pub fn try_run(&self, arguments: &(impl Args + ?Sized)) -> Result<String, String> {
-        let Output { status, stdout, stderr } = self.command(arguments).output().unwrap();
-        let text = |bytes| String::from_utf8(bytes).unwrap();
-        if status.success() { Ok(text(stdout)) } else { Err(text(stderr)) }
+        result_of(&mut self.command(arguments))
     }
 
     /// Runs a command that must succeed. Returns its standard output.
@@ -116,6 +114,11 @@ impl Client {
         serde_json::from_value(self.show(topic)[topic].take()).unwrap()
     }
 
+    /// The first row of a topic's table that has this value in a column.
+    pub fn row(&self, topic: &str, column: &str, value: &str) -> Option<Value> {
+        self.rows(topic).into_iter().find(|row| row[column] == value)
+    }
+
     /// The sum of a column of a topic's table.
     pub fn total(&self, topic: &str, column: &str) -> u64 {
         self.rows(topic).iter().filter_map(|row| row[column].as_u64()).sum()
@@ -142,10 +145,24 @@ impl Client {
         rows.find(|row| row.reason == reason).expect(reason).count
     }
 
+    /// Asserts that no frame was dropped for any of these reasons.
+    #[track_caller]
+    pub fn assert_no_drops(&self, reasons: &[&str]) {
+        for reason in reasons {
+            assert_eq!(self.drops(reason), 0, "{reason}");
+        }
+    }
+
     /// Waits until a flag of `heddle show workers`, such as `tracing`, has a value for every worker.
     pub fn wait_for_workers(&self, flag: &str, value: bool) {
         let is_set = || self.rows("workers").iter().all(|worker| worker[flag] == value);
         wait_until(&format!("{flag} becomes {value}"), is_set);
+    }
+
+    /// Waits until a topic's JSON contains a text.
+    #[track_caller]
+    pub fn wait_for_text(&self, topic: &str, text: &str) {
+        wait_until(text, || self.show(topic).to_string().contains(text));
     }
 
     /// Creates an object in a collection such as `endpoints`. Returns the stored object.

@@ -45,21 +45,17 @@ impl<'r> Cnitool<'r> {
     /// Runs CHECK for a container.
     pub fn check(&self, container: &Container) -> Result<(), Value> {
         let attachment = &self.attachments[container.netns_name()];
-        self.plugins().iter().try_for_each(|plugin| {
-            self.runtime
-                .run("CHECK", container, &self.request(plugin, attachment))
-                .map(assert_no_output)
-        })
+        let check =
+            |plugin| self.runtime.run("CHECK", container, &self.request(plugin, attachment));
+        self.plugins().iter().try_for_each(|plugin| check(plugin).map(assert_no_output))
     }
 
     /// Runs DEL for a container, which need not be attached.
     pub fn del(&mut self, container: &Container) -> Result<(), Value> {
         let attachment = self.attachments.get(container.netns_name()).cloned().unwrap_or_default();
-        self.plugins().iter().rev().try_for_each(|plugin| {
-            self.runtime
-                .run("DEL", container, &self.request(plugin, &attachment))
-                .map(assert_no_output)
-        })?;
+        let delete =
+            |plugin| self.runtime.run("DEL", container, &self.request(plugin, &attachment));
+        self.plugins().iter().rev().try_for_each(|plugin| delete(plugin).map(assert_no_output))?;
         self.attachments.remove(container.netns_name());
         Ok(())
     }
@@ -71,10 +67,9 @@ impl<'r> Cnitool<'r> {
             if let Some(valid) = &valid {
                 request["cni.dev/valid-attachments"] = valid.clone();
             }
-            let unset_variables =
-                ["CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"].map(|name| (name, ""));
-            let variables = [&[("CNI_COMMAND", command)][..], &unset_variables].concat();
-            self.runtime.call(&variables, &request).map(assert_no_output)
+            self.runtime
+                .call(&Runtime::variables(command, "", "", ""), &request)
+                .map(assert_no_output)
         })
     }
 

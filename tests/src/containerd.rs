@@ -6,18 +6,19 @@ use std::path::Path;
 use std::process::{Child, Command};
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
+use crate::process::terminate;
 use crate::runtime::DEBIAN_PLUGINS;
-use crate::{Overlay, Testbed, heddle, within};
+use crate::{Namespace, Overlay, Testbed, heddle, result_of, stdout_of, within};
 
 /// A containerd with its own data directory. Dropping it removes its containers.
 #[derive(Debug)]
 pub struct Containerd {
     directory: TempDir,
-    process: Child,
+    process: Option<Child>,
 }
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -38,11 +39,7 @@ impl Containerd {
         symlink(Path::new(DEBIAN_PLUGINS).join("tuning"), path("plugins/tuning")).unwrap();
         fs::copy("/bin/busybox", path("image/bin/busybox")).unwrap();
         // Creates a hard link for each applet.
-        let install = Command::new(path("image/bin/busybox"))
-            .arg("--install")
-            .arg(path("image/bin"))
-            .status();
-        assert!(install.unwrap().success());
+        stdout_of(Command::new(path("image/bin/busybox")).arg("--install").arg(path("image/bin")));
         let settings = format!(
             "version = 2\nroot = {:?}\nstate = {:?}\ndisabled_plugins = [\"io.containerd.grpc.v1.cri\"]\n\
              [grpc]\naddress = {:?}\n",
@@ -53,11 +50,8 @@ impl Containerd {
         fs::write(path("config.toml"), settings).unwrap();
         let mut command = Command::new("containerd");
         command.arg("--config").arg(path("config.toml"));
-        let log = fs::File::create(path("log")).unwrap();
-        command.stdout(log.try_clone().unwrap()).stderr(log);
-        let netns = bed.host(0).netns();
-        let process = netns.run(|| command.spawn()).unwrap().unwrap();
-        let containerd = Self { directory, process };
+        let containerd =
+            Self { process: Some(bed.host(0).spawn_logged(&mut command, &path("log"))), directory };
         within("containerd responds", START_TIMEOUT, || {
             containerd.command(&["version"]).output().unwrap().status.success().then_some(())
         });
@@ -76,22 +70,16 @@ impl Containerd {
         let image = self.directory.path().join("image").display().to_string();
         let words = ["run", "--cni", "--rootfs"];
         let command = [&image, name, "/bin/sh", "-c", script];
-        let output = self.command(&[&words[..], options, &command].concat()).output().unwrap();
-        assert!(output.status.success(), "{name}: {}", String::from_utf8_lossy(&output.stderr));
-        String::from_utf8(output.stdout).unwrap()
+        stdout_of(&mut self.command(&[&words[..], options, &command].concat()))
     }
 }
 
 impl Drop for Containerd {
     fn drop(&mut self) {
-        let tasks = self.command(&["tasks", "ls", "--quiet"]).output();
-        let tasks = tasks.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
+        let tasks = result_of(&mut self.command(&["tasks", "ls", "--quiet"]));
         for task in tasks.unwrap_or_default().lines() {
             _ = self.command(&["tasks", "rm", "--force", task]).output();
         }
-        if let Some(pid) = i32::try_from(self.process.id()).ok().and_then(Pid::from_raw) {
-            _ = kill_process(pid, Signal::TERM);
-        }
-        _ = self.process.wait();
+        terminate(self.process.take(), Signal::TERM);
     }
 }

@@ -1,10 +1,11 @@
 //! An echo server that first sends a greeting: its own number, and the source address of the client.
 
+use std::fmt::Display;
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::thread;
 
-use crate::{Namespace, TIMEOUT};
+use crate::{Namespace, TIMEOUT, eventually, serve_tcp, serve_udp};
 
 /// The number of the server, and the client's address as the server sees it.
 pub type Greeting = (usize, IpAddr);
@@ -13,41 +14,37 @@ pub type Greeting = (usize, IpAddr);
 pub fn serve(namespace: &impl Namespace, port: u16, number: usize) {
     let (listener, socket) = (namespace.listen(("::", port)), namespace.bind_udp(("::", port)));
     let greeting = move |client: SocketAddr| format!("{number} {}\n", client.ip().to_canonical());
-    thread::spawn(move || {
-        for mut client in listener.incoming().map(Result::unwrap) {
-            thread::spawn(move || {
-                client.write_all(greeting(client.peer_addr().unwrap()).as_bytes()).unwrap();
-                let mut bytes = [0; 65_536];
-                while let Ok(length @ 1..) = client.read(&mut bytes) {
-                    client.write_all(&bytes[..length]).unwrap();
-                }
-            });
+    serve_tcp(listener, move |mut stream, client| {
+        stream.write_all(greeting(client).as_bytes())?;
+        let mut bytes = [0; 65_536];
+        while let length @ 1.. = stream.read(&mut bytes)? {
+            stream.write_all(&bytes[..length])?;
         }
+        Ok(())
     });
-    thread::spawn(move || {
-        while let Ok((_, client)) = socket.recv_from(&mut [0; 67]) {
-            socket.send_to(greeting(client).as_bytes(), client).unwrap();
-        }
-    });
+    serve_udp(socket, move |_, client| Some(greeting(client).into()));
 }
 
 /// Opens a TCP connection with a read timeout.
-pub fn connect(client: &impl Namespace, server: (&str, u16)) -> io::Result<TcpStream> {
-    let server = SocketAddr::new(server.0.parse().unwrap(), server.1);
-    let stream = client.as_netns().run(|| TcpStream::connect_timeout(&server, TIMEOUT)).unwrap()?;
-    stream.set_read_timeout(Some(TIMEOUT))?;
-    Ok(stream)
+pub fn connect(client: &impl Namespace, server: (impl Display, u16)) -> io::Result<TcpStream> {
+    client.connect_tcp((server.0.to_string().parse::<IpAddr>().unwrap(), server.1), TIMEOUT)
+}
+
+/// Repeats [`connect`] until it succeeds.
+#[track_caller]
+pub fn wait_for_server(client: &impl Namespace, (ip, port): (impl Display, u16)) -> TcpStream {
+    eventually(&format!("{ip} responds at port {port}"), || connect(client, (&ip, port)).ok())
 }
 
 /// Opens a TCP connection and consumes the greeting.
-pub fn open(client: &impl Namespace, server: (&str, u16)) -> TcpStream {
+pub fn open(client: &impl Namespace, server: (impl Display, u16)) -> TcpStream {
     let mut stream = connect(client, server).unwrap();
     read_greeting(&mut stream);
     stream
 }
 
 /// The greeting of a new TCP connection.
-pub fn tcp_greeting(client: &impl Namespace, server: (&str, u16)) -> Greeting {
+pub fn tcp_greeting(client: &impl Namespace, server: (impl Display, u16)) -> Greeting {
     read_greeting(&mut connect(client, server).unwrap())
 }
 
@@ -60,17 +57,22 @@ pub fn udp_greeting(client: &impl Namespace, server: impl Into<SocketAddr>) -> G
 }
 
 /// Sends 4 MiB on each of four new connections, and verifies the echo.
-pub fn bulk_echo(client: &impl Namespace, server: (&str, u16)) {
-    let sent: Vec<u8> = (0..=250).cycle().take((4 << 20) + 257).collect();
+pub fn bulk_echo(client: &impl Namespace, server: (impl Display, u16)) {
     for _ in 0..4 {
-        let mut stream = open(client, server);
-        let (mut writer, bytes) = (stream.try_clone().unwrap(), sent.clone());
-        let sender = thread::spawn(move || writer.write_all(&bytes));
-        let mut received = vec![0; sent.len()];
-        stream.read_exact(&mut received).unwrap();
-        sender.join().unwrap().unwrap();
-        assert!(received == sent, "{server:?}");
+        let stream = open(client, (&server.0, server.1));
+        send_verified(&stream, &stream, (4 << 20) + 257);
     }
+}
+
+/// Writes `length` bytes to one stream, and verifies that they can be read from the other.
+pub fn send_verified(from: &TcpStream, mut to: &TcpStream, length: usize) {
+    let sent: Vec<u8> = (0..=250).cycle().take(length).collect();
+    let (mut writer, bytes) = (from.try_clone().unwrap(), sent.clone());
+    let sender = thread::spawn(move || writer.write_all(&bytes));
+    let mut received = vec![0; length];
+    to.read_exact(&mut received).unwrap_or_else(|error| panic!("{to:?}: {error}"));
+    sender.join().unwrap().unwrap();
+    assert!(received == sent, "{to:?}");
 }
 
 /// Sends a short message after the greeting has been read, and verifies the echo.

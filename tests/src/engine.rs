@@ -1,18 +1,21 @@
 //! Docker Engine on a host of a [`Testbed`], with heddle as its network driver.
 
-use std::io::Write;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 use std::{env, fs};
 
 use netdev::netns::Netns;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal};
 use tempfile::TempDir;
 
 use crate::echo::connect;
-use crate::{Args, KillPoint, Overlay, PluginProxy, Testbed, stdout_of, within};
+use crate::process::terminate;
+use crate::{
+    Args, KillPoint, Namespace, Overlay, PluginProxy, Testbed, output_with_input, result_of,
+    stdout_of, within,
+};
 
 /// An engine with its own data directory, and heddle's Docker plugin. Dropping it stops both and removes the
 /// containers.
@@ -41,21 +44,17 @@ impl Engine {
         if !engine.plugin_listens() {
             engine.launch_plugin(bed);
         }
-        engine.launch(bed);
-        engine.make_image();
-        engine
+        engine.launch_with_image(bed)
     }
 
     /// Starts an engine for swarm mode, with heddle as a managed plugin named `driver`.
     pub fn start_for_swarm(bed: &Testbed<Overlay>, host: usize, driver: &str) -> Self {
         let mut engine = Self::new(host);
         engine.is_in_swarm = true;
-        engine.launch(bed);
-        engine.make_image();
+        let engine = engine.launch_with_image(bed);
         let path = |name: &str| engine.directory.path().join(name).display().to_string();
         let (plugin, state) = (path("plugin"), path("state"));
-        let words = ["docker-plugin", "--managed", &plugin, "--state", &state];
-        bed.on(host).run(&words);
+        bed.on(host).run(&["docker-plugin", "--managed", &plugin, "--state", &state]);
         engine.run(&["plugin", "create", driver, &plugin]);
         engine.run(&["plugin", "enable", driver]);
         engine
@@ -67,9 +66,7 @@ impl Engine {
         let plugin = engine.directory.path().join(PLUGIN_SOCKET);
         engine.proxy = Some(PluginProxy::start(&engine.discovery_socket(), &plugin));
         engine.launch_plugin(bed);
-        engine.launch(bed);
-        engine.make_image();
-        engine
+        engine.launch_with_image(bed)
     }
 
     fn new(host: usize) -> Self {
@@ -84,9 +81,8 @@ impl Engine {
 
     /// Kills the engine during a plugin call, once `after_calls` others have completed.
     pub fn schedule_kill(&self, after_calls: usize, point: KillPoint) {
-        let engine =
-            self.engine.as_ref().and_then(|engine| Pid::from_raw(engine.id().try_into().ok()?));
-        self.proxy().schedule_kill(engine.unwrap(), after_calls, point);
+        let engine = Pid::from_child(self.engine.as_ref().unwrap());
+        self.proxy().schedule_kill(engine, after_calls, point);
     }
 
     /// The name of heddle's driver on this host.
@@ -137,10 +133,7 @@ impl Engine {
         if !self.is_in_swarm {
             command.arg("--live-restore");
         }
-        let log = fs::File::create(path("log")).unwrap();
-        command.stdout(log.try_clone().unwrap()).stderr(log);
-        let netns = bed.host(self.host).netns();
-        self.engine = Some(netns.run(|| command.spawn()).unwrap().unwrap());
+        self.engine = Some(bed.host(self.host).spawn_logged(&mut command, &path("log")));
         let deadline = Instant::now() + ENGINE_TIMEOUT;
         while !self.command("version").output().unwrap().status.success() {
             let log = || fs::read_to_string(path("log")).unwrap();
@@ -190,9 +183,17 @@ impl Engine {
 
     /// Runs a `docker` command that must fail. Returns its standard error.
     pub fn error_of(&self, arguments: &(impl Args + ?Sized)) -> String {
-        let output = self.command(arguments).output().unwrap();
-        assert!(!output.status.success(), "{:?} succeeds", arguments.words());
-        String::from_utf8(output.stderr).unwrap()
+        result_of(&mut self.command(arguments)).expect_err(&arguments.words().join(" "))
+    }
+
+    /// Creates a network with heddle's driver. `arguments` are the further options and its name.
+    pub fn create_network(&self, arguments: &str) {
+        self.run(&format!("network create --driver {} {arguments}", self.driver()));
+    }
+
+    /// A container's IPv4 address in the network `web`.
+    pub fn address_of(&self, container: &str) -> String {
+        self.run(&["inspect", "-f", "{{.NetworkSettings.Networks.web.IPAddress}}", container])
     }
 
     /// Starts a container on a network.
@@ -221,8 +222,9 @@ impl Engine {
         Netns::open(self.run(&["inspect", "--format", format, name])).unwrap()
     }
 
-    /// Imports an image that contains this machine's BusyBox.
-    fn make_image(&self) {
+    /// Starts the engine, and imports an image that contains this machine's BusyBox.
+    fn launch_with_image(mut self, bed: &Testbed<Overlay>) -> Self {
+        self.launch(bed);
         let root = self.directory.path().join("image");
         fs::create_dir_all(root.join("bin")).unwrap();
         fs::copy("/bin/busybox", root.join("bin/busybox")).unwrap();
@@ -230,10 +232,9 @@ impl Engine {
             std::os::unix::fs::symlink("busybox", root.join("bin").join(tool)).unwrap();
         }
         let tar = Command::new("tar").arg("-C").arg(&root).args(["-c", "."]).output().unwrap();
-        let mut import = self.command(&["import", "-", IMAGE]);
-        let mut import = import.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
-        import.stdin.take().unwrap().write_all(&tar.stdout).unwrap();
-        assert!(import.wait().unwrap().success());
+        let import = output_with_input(&mut self.command(&["import", "-", IMAGE]), &tar.stdout);
+        assert!(import.status.success());
+        self
     }
 }
 
@@ -243,9 +244,7 @@ impl Drop for Engine {
             if self.is_in_swarm {
                 _ = self.command("swarm leave --force").output();
             }
-            let listing = self.command("ps --all --quiet").output();
-            let listing =
-                listing.map(|listing| String::from_utf8_lossy(&listing.stdout).into_owned());
+            let listing = result_of(&mut self.command("ps --all --quiet"));
             for container in listing.unwrap_or_default().lines() {
                 _ = self.command(&["rm", "--force", container]).output();
             }
@@ -265,12 +264,4 @@ fn program(name: &str) -> Command {
     let mut command = Command::new(name);
     command.env("PATH", search_path(&env::var("PATH").unwrap_or_default()));
     command
-}
-
-fn terminate(process: Option<Child>, signal: Signal) {
-    let Some(mut process) = process else { return };
-    if let Some(pid) = i32::try_from(process.id()).ok().and_then(Pid::from_raw) {
-        _ = kill_process(pid, signal);
-    }
-    _ = process.wait();
 }

@@ -1,13 +1,13 @@
 //! firewalld in a test's network namespace, with its own mount namespace and its own D-Bus.
 
-use std::fs::{self};
+use std::fs;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 
 use netdev::netns::Netns;
 use tempfile::TempDir;
 
-use crate::{KillOnDrop, TIMEOUT, heddle, wait_until, within, write_script};
+use crate::{KillOnDrop, Namespace, TIMEOUT, heddle, wait_until, within, write_script};
 
 /// A running firewalld with its default configuration. Dropping it kills it and its bus.
 #[derive(Debug)]
@@ -29,15 +29,15 @@ impl Firewalld {
         let (file, socket) = (directory.path().join("bus.conf"), directory.path().join("bus"));
         let mut firewalld = Self { processes: Vec::new(), directory };
         let (variable, address) = firewalld.bus();
-        fs::write(&file, format!("<busconfig><listen>{address}</listen>{BUS_POLICY}</busconfig>"))
-            .unwrap();
+        let config = format!("<busconfig><listen>{address}</listen>{BUS_POLICY}</busconfig>");
+        fs::write(&file, config).unwrap();
         let mut bus = Command::new("dbus-daemon");
         bus.arg("--nofork").arg("--config-file").arg(file).stderr(Stdio::null());
-        firewalld.processes.insert(0, KillOnDrop(netns.run(|| bus.spawn()).unwrap().unwrap()));
+        firewalld.processes.insert(0, KillOnDrop(netns.spawn(&mut bus)));
         wait_until("the bus listens", || socket.exists());
         let mut daemon = Command::new("unshare");
         daemon.args(["--mount", "sh", "-ec", START_SCRIPT]).env(variable, address);
-        firewalld.processes.insert(0, KillOnDrop(netns.run(|| daemon.spawn()).unwrap().unwrap()));
+        firewalld.processes.insert(0, KillOnDrop(netns.spawn(&mut daemon)));
         within("firewalld runs", TIMEOUT * 4, || {
             firewalld.output("--state").status.success().then_some(())
         });
@@ -47,10 +47,8 @@ impl Firewalld {
     /// A script that executes heddle with this firewalld's bus.
     pub fn heddle(&self) -> PathBuf {
         let ((variable, address), script) = (self.bus(), self.directory.path().join("heddle"));
-        write_script(
-            &script,
-            &format!("{variable}='{address}' exec '{}' \"$@\"", heddle().display()),
-        )
+        let commands = format!("{variable}='{address}' exec '{}' \"$@\"", heddle().display());
+        write_script(&script, &commands)
     }
 
     /// Runs `firewall-cmd` with arguments that contain no spaces.

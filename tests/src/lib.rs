@@ -24,15 +24,18 @@ mod paced;
 pub mod pcap;
 mod plan;
 mod plugin_proxy;
+pub mod prelude;
 mod process;
 pub mod raw;
 mod resources;
 mod runtime;
+mod server;
 mod session;
 mod tcp;
 mod testbed;
 mod threads;
 
+use std::fmt::Debug;
 use std::fs::File;
 use std::path::PathBuf;
 use std::thread;
@@ -43,21 +46,22 @@ pub use cnitool::Cnitool;
 pub use containerd::Containerd;
 pub use engine::Engine;
 pub use firewalld::Firewalld;
-pub use links::{DeviceCounters, NIC, add_port_veth, assign, bridge};
+pub use links::{DeviceCounters, NIC, WIRE, add_port_veth, assign, bridge};
 pub use machine::Machine;
 pub use namespace::Namespace;
 pub use paced::{Arrivals, Paced};
 pub use perf::lab::underlay::Family;
-pub use plan::{Kind, Plan, container_mac, host_device};
+pub use plan::{Kind, Plan, container_mac, host_device, service_table};
 pub use plugin_proxy::{Call, KillPoint, PluginProxy};
-pub use process::{KillOnDrop, stdout_of, write_script};
+pub use process::{KillOnDrop, output_with_input, result_of, send_signal, stdout_of, write_script};
 pub use resources::{BpfObjects, Memory, Resources};
 pub use runtime::Runtime;
+pub use server::{serve_tcp, serve_udp};
 pub use session::Session;
 pub use tcp::{tcp_load, transfer, transfer_both_ways, wait_for_tcp};
 pub use testbed::{
-    Exit, Lan, Overlay, SingleHost, Testbed, TopologyPlan, overlay_hosts, overlay_pair,
-    published_service,
+    Exit, Lan, Overlay, OverlayPlan, SingleHost, Testbed, TopologyPlan, overlay_hosts,
+    overlay_pair, published_service,
 };
 pub use threads::{Repeater, concurrently};
 
@@ -93,6 +97,18 @@ pub fn env_number<T: std::str::FromStr>(name: &str, default: T) -> T {
     std::env::var(name).map_or(default, parse)
 }
 
+/// Asserts that a text contains `part`.
+#[track_caller]
+pub fn assert_contains(text: &str, part: &str) {
+    assert!(text.contains(part), "`{part}` is not in: {text}");
+}
+
+/// Asserts that a text contains each of `parts`.
+#[track_caller]
+pub fn assert_contains_all(text: &str, parts: &[&str]) {
+    assert!(parts.iter().all(|part| text.contains(part)), "one of {parts:?} is not in: {text}");
+}
+
 /// Polls until `condition` holds. After [`TIMEOUT`], panics with `what`.
 #[track_caller]
 pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
@@ -116,6 +132,17 @@ pub fn within<T>(what: &str, timeout: Duration, mut attempt: impl FnMut() -> Opt
         assert!(Instant::now() < deadline, "{what}: not within {timeout:?}");
         thread::sleep(Duration::from_millis(2));
     }
+}
+
+/// Polls until a sample equals `expected`. After [`TIMEOUT`], panics with the last one.
+#[track_caller]
+pub fn wait_for_eq<T: PartialEq + Debug>(what: &str, expected: &T, mut sample: impl FnMut() -> T) {
+    let (deadline, mut actual) = (Instant::now() + TIMEOUT, sample());
+    while actual != *expected && Instant::now() < deadline {
+        thread::sleep(Duration::from_millis(20));
+        actual = sample();
+    }
+    assert_eq!(actual, *expected, "{what}");
 }
 
 /// A file lock that serialises the tests that share a temporary directory, and so `/run`. Under

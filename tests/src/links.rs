@@ -12,6 +12,9 @@ use crate::{DEVICE, Namespace, container_mac, host_device};
 /// The host's device that is the parent of its networks.
 pub const NIC: &str = "nic0";
 
+/// The other end of [`NIC`].
+pub const WIRE: &str = "wire0";
+
 const BRIDGE: &str = "br0";
 
 /// A device's line in `/proc/net/dev`. A GSO packet counts as one packet.

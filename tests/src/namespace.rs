@@ -1,11 +1,13 @@
 //! Programs, sockets and `/proc` files in a network namespace.
 
-use std::fs;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs, UdpSocket};
-use std::process::{Command, Output};
+use std::path::Path;
+use std::process::{Child, Command, Output};
 use std::time::Duration;
+use std::{fs, io};
 
-use netdev::netlink::{self, Netlink};
+use netdev::ethtool;
+use netdev::netlink::{self, Link, Netlink};
 use netdev::netns::Netns;
 use perf::lab::Cancel;
 use perf::lab::host::Container;
@@ -21,6 +23,23 @@ pub trait Namespace {
     /// Another handle to the namespace, which does not borrow the testbed.
     fn reopen(&self) -> Netns {
         Netns::open(self.as_netns().path()).unwrap()
+    }
+
+    /// The path of the namespace's file.
+    fn path(&self) -> &str {
+        self.as_netns().path().to_str().unwrap()
+    }
+
+    /// Starts a command.
+    fn spawn(&self, command: &mut Command) -> Child {
+        let child = self.as_netns().run(|| command.spawn()).unwrap();
+        child.unwrap_or_else(|error| panic!("{command:?}: {error}"))
+    }
+
+    /// Starts a command whose output goes to a new file.
+    fn spawn_logged(&self, command: &mut Command, log: &Path) -> Child {
+        let log = fs::File::create(log).unwrap();
+        self.spawn(command.stdout(log.try_clone().unwrap()).stderr(log))
     }
 
     /// Runs a command, which may fail.
@@ -61,6 +80,15 @@ pub trait Namespace {
         self.as_netns().run(read).unwrap().unwrap()
     }
 
+    /// A counter in a group of `/proc/net/snmp` or `/proc/net/netstat`, such as `Tcp:`.
+    fn snmp_counter(&self, group: &str, name: &str) -> u64 {
+        let text = self.proc_net("snmp") + &self.proc_net("netstat");
+        let mut rows =
+            text.lines().filter(|line| line.starts_with(group)).map(str::split_whitespace);
+        let mut columns = rows.next().unwrap().zip(rows.next().unwrap());
+        columns.find(|(column, _)| *column == name).unwrap().1.parse().unwrap()
+    }
+
     /// Writes a setting below `/proc/sys/net`.
     fn set_sysctl(&self, name: &str, value: &str) {
         self.as_netns().run(|| fs::write(format!("/proc/sys/net/{name}"), value)).unwrap().unwrap();
@@ -72,12 +100,35 @@ pub trait Namespace {
         device: &str,
         change: impl FnOnce(&mut Netlink, u32) -> Result<R, netlink::Error> + Send,
     ) -> R {
-        let apply = || {
-            let mut netlink = Netlink::open()?;
+        self.with_netlink(|netlink| {
             let index = netlink.link(device)?.expect(device).index;
-            change(&mut netlink, index)
-        };
-        self.as_netns().run(apply).unwrap().unwrap()
+            change(netlink, index)
+        })
+    }
+
+    /// Calls `work` with an rtnetlink socket.
+    fn with_netlink<R: Send>(
+        &self,
+        work: impl FnOnce(&mut Netlink) -> Result<R, netlink::Error> + Send,
+    ) -> R {
+        self.as_netns().run(|| work(&mut Netlink::open()?)).unwrap().unwrap()
+    }
+
+    /// The device with this name.
+    fn link(&self, device: &str) -> Option<Link> {
+        self.with_netlink(|netlink| netlink.link(device))
+    }
+
+    /// Sets a device's MTU, and sets the device up.
+    fn set_up(&self, device: &str, mtu: u32) {
+        self.change_link(device, |netlink, index| netlink.set_mtu(index, mtu));
+        self.change_link(device, Netlink::set_up);
+    }
+
+    /// Whether an ethtool feature of a device is active. Panics if the kernel does not know it.
+    fn has_feature(&self, device: &str, name: &str) -> bool {
+        let features = self.as_netns().run(|| ethtool::features(device)).unwrap().unwrap();
+        features.iter().find(|feature| feature.name == name).expect(name).active
     }
 
     /// Opens a UDP socket.
@@ -85,10 +136,17 @@ pub trait Namespace {
         self.as_netns().run(|| UdpSocket::bind(address)).unwrap().unwrap()
     }
 
+    /// Opens a UDP socket with a read timeout.
+    fn udp_receiver(&self, address: impl ToSocketAddrs + Send, timeout: Duration) -> UdpSocket {
+        let socket = self.bind_udp(address);
+        socket.set_read_timeout(Some(timeout)).unwrap();
+        socket
+    }
+
     /// Opens a UDP socket that is connected to `server`, and so receives from no other address.
     fn connect_udp(&self, server: SocketAddr, read_timeout: Duration) -> UdpSocket {
-        let socket = self.bind_udp(if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" });
-        socket.set_read_timeout(Some(read_timeout)).unwrap();
+        let wildcard = if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
+        let socket = self.udp_receiver(wildcard, read_timeout);
         socket.connect(server).unwrap();
         socket
     }
@@ -100,13 +158,31 @@ pub trait Namespace {
 
     /// Whether a TCP handshake completes in time.
     fn can_connect(&self, server: impl Into<SocketAddr>, timeout: Duration) -> bool {
+        self.connect_tcp(server, timeout).is_ok()
+    }
+
+    /// Opens a TCP connection. The timeout applies to the handshake and to each read.
+    fn connect_tcp(
+        &self,
+        server: impl Into<SocketAddr>,
+        timeout: Duration,
+    ) -> io::Result<TcpStream> {
         let server = server.into();
-        self.as_netns().run(|| TcpStream::connect_timeout(&server, timeout)).unwrap().is_ok()
+        let stream =
+            self.as_netns().run(|| TcpStream::connect_timeout(&server, timeout)).unwrap()?;
+        stream.set_read_timeout(Some(timeout))?;
+        Ok(stream)
     }
 
     /// Sends `count` ICMP echo requests with `payload` bytes each.
     fn ping(&self, address: IpAddr, count: u16, payload: usize) -> RoundTrips {
         ping::ping(self.as_netns(), address, count, payload, &Cancel::new()).unwrap()
+    }
+
+    /// Asserts that three ICMP echo requests with `payload` bytes each get replies.
+    #[track_caller]
+    fn assert_pings(&self, address: IpAddr, payload: usize) {
+        assert_eq!(self.ping(address, 3, payload).lost(), 0, "{payload} bytes to {address}");
     }
 
     /// Whether a single ICMP echo request gets a reply.

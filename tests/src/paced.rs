@@ -59,8 +59,7 @@ impl Paced {
     }
 
     fn with_window(pair: &Pair<'_>, interval: Duration, window: u64) -> Self {
-        let server = pair.server.bind_udp((pair.address, 0));
-        server.set_read_timeout(Some(Duration::from_millis(20))).unwrap();
+        let server = pair.server.udp_receiver((pair.address, 0), Duration::from_millis(20));
         set_socket_recv_buffer_size_force(&server, RECEIVE_BUFFER_BYTES).unwrap();
         let address = server.local_addr().unwrap();
         let client = pair.client.connect_udp(address, TIMEOUT);
@@ -101,6 +100,19 @@ impl Arrivals {
             arrived[usize::try_from(number).unwrap()] = true;
         }
         (0..).zip(arrived).filter(|(_, arrived)| !arrived).map(|(number, _)| number).collect()
+    }
+
+    /// Asserts that every datagram has arrived.
+    #[track_caller]
+    pub fn assert_no_loss(&self) {
+        assert_eq!(self.lost(), [0; 0], "of {}", self.sent);
+    }
+
+    /// Asserts that every datagram has arrived, in the order of sending.
+    #[track_caller]
+    pub fn assert_in_order(&self) {
+        self.assert_no_loss();
+        assert_eq!(self.received.windows(2).find(|pair| pair[0].0 > pair[1].0), None);
     }
 
     /// The longest gap between two arrivals that overlaps the period from `from` to `to`.

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use dataplane::ids::MacAddr;
+use serde_json::Value;
 
 use crate::{DEVICE, Family};
 
@@ -14,6 +15,7 @@ use crate::{DEVICE, Family};
 pub struct Plan {
     host: String,
     networks: Vec<Network>,
+    tables: String,
 }
 
 #[derive(Clone, Debug)]
@@ -93,10 +95,7 @@ impl Kind {
     /// The configuration keys for a port's device. `netns` is the namespace of its container.
     fn text(self, port: &str, netns: &str) -> String {
         let mut text = format!("kind = \"{}\"\n", self.config_name());
-        let _ = match self.io() {
-            Some(io) => writeln!(text, "io = \"{io}\""),
-            None => Ok(()),
-        };
+        text.extend(self.io().map(|io| format!("io = \"{io}\"\n")));
         let _ = if self.is_existing() {
             write!(text, "device = \"{}\"\nmac = \"{}\"", host_device(port), container_mac(port))
         } else {
@@ -144,9 +143,14 @@ impl Plan {
 
     /// Sets the lines of the `[host]` table.
     #[must_use]
-    pub fn host(mut self, settings: &str) -> Self {
-        self.host = settings.to_owned();
-        self
+    pub fn host(self, settings: &str) -> Self {
+        Self { host: settings.to_owned(), ..self }
+    }
+
+    /// Sets the tables that follow those of the ports.
+    #[must_use]
+    pub fn tables(self, tables: &str) -> Self {
+        Self { tables: tables.to_owned(), ..self }
     }
 
     /// Adds a bridge network. Its settings may name a parent.
@@ -186,17 +190,19 @@ impl Plan {
     /// Lets heddle's IPAM assign the address of the port that was added last.
     #[must_use]
     pub fn automatic(mut self) -> Self {
-        let network = self.networks.last_mut().expect("a network before its ports");
-        network.ports.last_mut().expect("a port before its address").automatic = true;
+        self.last_port().automatic = true;
         self
     }
 
     /// Sets the kind of the port that was added last.
     #[must_use]
     pub fn of(mut self, kind: Kind) -> Self {
-        let network = self.networks.last_mut().expect("a network before its ports");
-        network.ports.last_mut().expect("a port before its kind").kind = kind;
+        self.last_port().kind = kind;
         self
+    }
+
+    fn last_port(&mut self) -> &mut Port {
+        self.networks.last_mut().and_then(|network| network.ports.last_mut()).expect("a port")
     }
 
     /// Sets the kind of all ports that were added so far.
@@ -237,6 +243,11 @@ impl Plan {
         }
     }
 
+    /// Like [`Plan::address_of`], for both IP versions.
+    pub fn addresses_of(network: u8, host: u8) -> [IpAddr; 2] {
+        Family::BOTH.map(|family| Self::address_of(network, host, family))
+    }
+
     /// The gateway of a network, counted from 1.
     pub fn gateway(&self, number: u8, family: Family) -> IpAddr {
         Self::address_of(number, 1, family)
@@ -267,7 +278,7 @@ impl Plan {
                 );
             }
         }
-        text
+        text + &self.tables
     }
 
     fn address_key(&self, port: &str) -> String {
@@ -286,6 +297,13 @@ impl Driver {
             Self::Trunk => "driver = \"vlan\"".to_owned(),
         }
     }
+}
+
+/// The table of a service in the network `web`, with these further keys.
+pub fn service_table(name: &str, keys: Value) -> String {
+    let keys = toml::Table::try_from(keys).unwrap();
+    let lines: String = keys.iter().map(|(key, value)| format!("{key} = {value}\n")).collect();
+    format!("\n[[service]]\nname = \"{name}\"\nnetwork = \"web\"\n{lines}")
 }
 
 /// The name of the host's end of the veth for a port of the kind `device`.

@@ -1,9 +1,12 @@
 //! Child processes of a test.
 
 use std::fs;
+use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output};
+use std::process::{Child, Command, Output, Stdio};
+
+use rustix::process::{Pid, Signal, kill_process};
 
 /// A child process that is killed and reaped when it is dropped.
 #[derive(Debug)]
@@ -28,6 +31,33 @@ pub fn write_script(path: &Path, commands: &str) -> PathBuf {
 pub fn stdout_of(command: &mut Command) -> String {
     let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
     checked_stdout(command, output)
+}
+
+/// Runs a command. Returns its standard output, or its standard error if it fails.
+pub fn result_of(command: &mut Command) -> Result<String, String> {
+    let Output { status, stdout, stderr } = command.output().unwrap();
+    let text = |bytes| String::from_utf8(bytes).unwrap();
+    if status.success() { Ok(text(stdout)) } else { Err(text(stderr)) }
+}
+
+/// Runs a command with this standard input, and captures its standard output.
+pub fn output_with_input(command: &mut Command, input: &[u8]) -> Output {
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    // The program may exit without reading its input.
+    _ = child.stdin.take().unwrap().write_all(input);
+    child.wait_with_output().unwrap()
+}
+
+/// Sends a signal to a process.
+pub fn send_signal(pid: u32, signal: Signal) {
+    kill_process(Pid::from_raw(pid.try_into().unwrap()).unwrap(), signal).unwrap();
+}
+
+/// Sends a signal to a child process, if there is one, and reaps it.
+pub(crate) fn terminate(process: Option<Child>, signal: Signal) {
+    let Some(mut process) = process else { return };
+    _ = kill_process(Pid::from_child(&process), signal);
+    _ = process.wait();
 }
 
 #[track_caller]

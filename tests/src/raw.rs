@@ -13,12 +13,13 @@ use dataplane::port::af_packet::socket::{self, Options, Socket};
 use dataplane::port::{Port, ReceiveStatus};
 use dataplane::time::Nanos;
 use dataplane::wire::vnet::Header;
-use etherparse::{IpHeaders, PacketBuilder, PacketBuilderStep};
-use netdev::netlink::Netlink;
+use etherparse::{
+    ArpHardwareId, ArpOperation, ArpPacket, EtherType, IpHeaders, PacketBuilder, PacketBuilderStep,
+};
 use netdev::netns::Netns;
 use zerocopy::IntoBytes;
 
-use crate::TIMEOUT;
+use crate::{Namespace, TIMEOUT};
 
 /// The local experimental ethertype (IEEE 802-2014, 9.2.4).
 const EXPERIMENTAL_ETHERTYPE: u16 = 0x88b5;
@@ -52,11 +53,9 @@ pub type Frame = (Vec<u8>, Offload);
 impl Raw {
     /// Opens a socket on a device of a namespace.
     pub fn open(netns: &Netns, device: &str) -> Self {
-        let open = || {
-            let link = Netlink::open().unwrap().link(device).unwrap().expect("the device");
-            socket::open(link.index, &Options::default()).unwrap().remove(0)
-        };
-        let socket = netns.run(open).unwrap();
+        let index = netns.link(device).expect(device).index;
+        let socket =
+            netns.run(|| socket::open(index, &Options::default())).unwrap().unwrap().remove(0);
         let geometry = Geometry { owners: 1, small: 256, runs: 67 };
         Self {
             queue: Queue::new(PortId(1), socket.clone()),
@@ -139,8 +138,20 @@ pub fn tagged(addresses: &[u8], tags: &[Tag], rest: &[u8]) -> Vec<u8> {
 
 /// A frame with a UDP datagram. Both IP addresses must be of the same version.
 pub fn udp_frame(from: MacAndIp, to: MacAndIp, ports: [u16; 2], payload: &[u8]) -> Vec<u8> {
+    build(|frame| ip_builder(from, to).udp(ports[0], ports[1]).write(frame, payload))
+}
+
+/// A broadcast ARP packet from a sender's MAC and IPv4 addresses.
+pub fn arp_frame(operation: ArpOperation, sender: ([u8; 6], [u8; 4]), target: [u8; 4]) -> Vec<u8> {
+    let (hardware, protocol, (mac, ip)) = (ArpHardwareId::ETHERNET, EtherType::IPV4, sender);
+    let arp = ArpPacket::new(hardware, protocol, operation, &mac, &ip, &[0; 6], &target).unwrap();
+    build(|frame| PacketBuilder::ethernet2(mac, [0xff; 6]).arp(arp).write(frame))
+}
+
+/// The bytes that a packet builder writes.
+pub fn build<E: std::fmt::Debug>(write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>) -> Vec<u8> {
     let mut frame = Vec::new();
-    ip_builder(from, to).udp(ports[0], ports[1]).write(&mut frame, payload).unwrap();
+    write(&mut frame).unwrap();
     frame
 }
 

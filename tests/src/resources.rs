@@ -10,7 +10,7 @@ use netdev::netlink::Netlink;
 use netdev::netns::Netns;
 use netdev::xdp;
 
-use crate::Testbed;
+use crate::{Namespace, Testbed};
 
 /// A snapshot of all resources except memory. Two equal snapshots mean that nothing leaked between them.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -116,8 +116,7 @@ fn files(pid: u32) -> BTreeMap<String, usize> {
 }
 
 fn devices(netns: &str) -> Vec<String> {
-    let links = Netns::open(netns).unwrap().run(|| Netlink::open()?.links());
-    let links = links.unwrap().unwrap();
+    let links = Netns::open(netns).unwrap().with_netlink(Netlink::links);
     links.iter().map(|link| format!("{netns}: {} {}", link.index, link.name)).collect()
 }
 

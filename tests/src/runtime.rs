@@ -1,15 +1,14 @@
 //! The part of a container runtime that executes CNI and netavark plug-ins.
 
-use std::io::Write;
 use std::os::unix::fs::symlink;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use perf::lab::host::Container;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::{DEVICE, heddle};
+use crate::{DEVICE, Namespace, heddle, output_with_input};
 
 /// Executes plug-ins from a private directory, which links to heddle, or from Debian's.
 #[derive(Debug)]
@@ -29,24 +28,18 @@ impl Runtime {
 
     /// Runs the plug-in that `config` names, for a container's `eth0`. Returns its JSON result or its JSON error.
     pub fn run(&self, command: &str, target: &Container, config: &Value) -> Result<Value, Value> {
-        self.run_at(command, target.netns_name(), target.netns().path(), config)
+        self.call(&Self::variables(command, target.netns_name(), target.path(), DEVICE), config)
     }
 
-    /// Like [`Runtime::run`], with any container ID and namespace path.
-    pub fn run_at(
-        &self,
-        command: &str,
-        container: &str,
-        netns: &Path,
-        config: &Value,
-    ) -> Result<Value, Value> {
-        let variables = [
-            ("CNI_COMMAND", command),
-            ("CNI_CONTAINERID", container),
-            ("CNI_NETNS", netns.to_str().unwrap()),
-            ("CNI_IFNAME", DEVICE),
-        ];
-        self.call(&variables, config)
+    /// The environment of a request.
+    pub fn variables<'a>(
+        command: &'a str,
+        container: &'a str,
+        netns: &'a str,
+        device: &'a str,
+    ) -> Vec<(&'a str, &'a str)> {
+        let names = ["CNI_COMMAND", "CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"];
+        names.into_iter().zip([command, container, netns, device]).collect()
     }
 
     /// Like [`Runtime::run`], with only these environment variables and `CNI_PATH`.
@@ -79,10 +72,7 @@ impl Runtime {
 
 /// Writes `input` to a plug-in and parses its output, which is an error if the exit status is not zero.
 fn run_plugin(program: &mut Command, input: &Value) -> Result<Value, Value> {
-    let mut process = program.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    // The plug-in may exit without reading its input.
-    _ = process.stdin.take().unwrap().write_all(input.to_string().as_bytes());
-    let output = process.wait_with_output().unwrap();
+    let output = output_with_input(program, input.to_string().as_bytes());
     let reply = match &*output.stdout {
         [] => Value::Null,
         reply => serde_json::from_slice(reply).unwrap(),

@@ -127,10 +127,8 @@ impl Objects {
         let mut used_addresses = BTreeSet::new();
         for (name, (network, addresses)) in &self.endpoints {
             for address in addresses {
-                assert!(
-                    used_addresses.insert((network, address.addr())),
-                    "{address} is used twice: {self:?}"
-                );
+                let is_unique = used_addresses.insert((network, address.addr()));
+                assert!(is_unique, "{address} is used twice: {self:?}");
                 assert!(self.networks[network].contains(&address.trunc()), "{name}: {self:?}");
             }
         }

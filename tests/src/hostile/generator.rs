@@ -89,14 +89,8 @@ impl Generator {
         let random = &mut self.random;
         let mut inner = self.remote_frames[random.below(self.remote_frames.len())].clone();
         random.choose(MUTATIONS)(random, &mut inner);
-        let unknown_peer = [192, 0, 2, 99];
-        let source = random.choose(&[
-            PEER_VTEPS[0],
-            PEER_VTEPS[0],
-            PEER_VTEPS[0],
-            PEER_VTEPS[1],
-            unknown_peer,
-        ]);
+        let ([first, second], unknown_peer) = (PEER_VTEPS, [192, 0, 2, 99]);
+        let source = random.choose(&[first, first, first, second, unknown_peer]);
         let vni = random.choose(&[VNIS[0], VNIS[0], VNIS[0], VNIS[0], VNIS[1], ENCRYPTED_VNI]);
         let mut frame = templates::vxlan(source, vni, &inner);
         set_ecn(random, &mut frame);

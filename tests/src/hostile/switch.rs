@@ -60,26 +60,16 @@ pub(super) const ENCRYPTED_VNI: u32 = 4100;
 const ENCRYPTED_SEGMENT: SegmentId = SegmentId(2);
 
 /// The SPI of the inbound SA from the first peer.
-pub(super) const SPI: Spi = match Spi::new(0x6865_6464) {
-    Some(spi) => spi,
-    None => unreachable!(),
-};
+pub(super) const SPI: Spi = Spi::new(0x6865_6464).unwrap();
 
 /// A multicast group that has members in the first network.
 pub(super) const GROUP: [u8; 4] = [239, 1, 2, 3];
 
 /// VIPs in the first network. The first has the endpoint of port 0 as its backend, and the others that of port 1.
-pub(super) const VIPS: [[u8; 4]; 6] = [
-    [10, 0, 9, 200],
-    [10, 0, 9, 201],
-    [10, 0, 9, 202],
-    [10, 0, 9, 203],
-    [10, 0, 9, 204],
-    [10, 0, 9, 205],
-];
+pub(super) const VIPS: [[u8; 4]; 6] = [v4(200), v4(201), v4(202), v4(203), v4(204), v4(205)];
 
 /// A second address of the endpoint of port 0, which has exceeded its connection limit.
-pub(super) const OVER_LIMIT_CLIENT: [u8; 4] = [10, 0, 9, 99];
+pub(super) const OVER_LIMIT_CLIENT: [u8; 4] = v4(99);
 
 pub(super) const SERVICE_PORT: u16 = 80;
 
@@ -112,6 +102,11 @@ pub struct TestSwitch {
     batch: Vec<Packet>,
     /// The port that has a real device in place of an in-memory ring.
     device: Option<PortId>,
+    frames: FrameCounts,
+}
+
+#[derive(Default)]
+struct FrameCounts {
     injected: u64,
     /// Frames that were read from the in-memory ports.
     delivered: u64,
@@ -143,22 +138,8 @@ impl TestSwitch {
         });
         let sweeper = Sweeper::new(fdb);
         let (now, batch) = (Nanos(Nanos::SECOND.0), Vec::new());
-        let (device, injected, delivered, punted, membership_reports) = (None, 0, 0, 0, 0);
-        Self {
-            engine,
-            tables,
-            sweeper,
-            ports,
-            tunnels,
-            host,
-            now,
-            batch,
-            device,
-            injected,
-            delivered,
-            punted,
-            membership_reports,
-        }
+        let frames = FrameCounts::default();
+        Self { engine, tables, sweeper, ports, tunnels, host, now, batch, device: None, frames }
     }
 
     /// Replaces a port's in-memory ring by a real device. At most one port can have one.
@@ -184,7 +165,7 @@ impl TestSwitch {
 
     /// The number of IGMP and MLD messages that were punted.
     pub fn membership_reports(&self) -> u64 {
-        self.membership_reports
+        self.frames.membership_reports
     }
 
     /// A port's counters.
@@ -226,22 +207,19 @@ impl TestSwitch {
             self.device.map_or(0, |port| counter(&self.ports[port.index()].2))
         };
         let received = sum(|port| port.rx_packets.read());
-        let injected = self.injected + device_count(|port| port.rx_packets.read());
-        let delivered = self.delivered + device_count(|port| port.tx_packets.read());
-        let generated = sum(|port| port.copies.read() + port.segments.read());
-        let (sent, punted) = (sum(|port| port.tx_packets.read()), sum(|port| port.punted.read()));
+        let injected = self.frames.injected + device_count(|port| port.rx_packets.read());
+        let delivered = self.frames.delivered + device_count(|port| port.tx_packets.read());
+        let sent = sum(|port| port.tx_packets.read());
         // Decapsulated frames and their flooded copies are counted at the tunnel port.
-        let sum_of_tunnels = |counter: fn(&PortCounters) -> u64| -> u64 {
-            self.tunnels.iter().map(|counters| counter(counters)).sum()
-        };
-        let generated =
-            generated + sum_of_tunnels(|port| port.copies.read() + port.segments.read());
-        let punted = punted + sum_of_tunnels(|port| port.punted.read());
-        let dropped = sum(|port| port.drops.total()) + sum_of_tunnels(|port| port.drops.total());
+        let total =
+            |counter: fn(&PortCounters) -> u64| -> u64 { self.all_counters().map(counter).sum() };
+        let generated = total(|port| port.copies.read() + port.segments.read());
+        let (punted, dropped) =
+            (total(|port| port.punted.read()), total(|port| port.drops.total()));
         let totals = [
             ("fed", injected, received),
             ("delivered", delivered, sent),
-            ("punted", self.punted, punted),
+            ("punted", self.frames.punted, punted),
             ("received and made", received + generated, sent + punted + dropped),
         ];
         for (what, left, right) in totals {
@@ -254,18 +232,21 @@ impl TestSwitch {
 
     /// How many frames were dropped for `reason`.
     pub fn dropped(&self, reason: Reason) -> u64 {
-        let ports = self.ports.iter().map(|(_, _, counters)| counters);
-        ports.chain(&self.tunnels).map(|counters| counters.drops.of(reason).read()).sum()
+        self.all_counters().map(|counters| counters.drops.of(reason).read()).sum()
+    }
+
+    fn all_counters(&self) -> impl Iterator<Item = &PortCounters> {
+        self.ports.iter().map(|(_, _, counters)| counters).chain(&self.tunnels).map(Arc::as_ref)
     }
 
     /// The number of frames that were read from the in-memory ports.
     pub fn delivered(&self) -> u64 {
-        self.delivered
+        self.frames.delivered
     }
 
     /// Queues a frame for reception at its port, as a device would.
     fn load(&mut self, input: &InputFrame) {
-        self.injected += 1;
+        self.frames.injected += 1;
         self.advance_time(input.seconds);
         let (far_end, _, counters) = &mut self.ports[input.port.index()];
         let count_drop = |reason| {
@@ -297,7 +278,7 @@ impl TestSwitch {
     fn drain(&mut self) {
         for (number, (far, capabilities, _)) in (0..).map(PortId).zip(&mut self.ports) {
             let mut sent: Vec<Packet> = std::iter::from_fn(|| far.rx.pop().ok()).collect();
-            self.delivered += sent.len() as u64;
+            self.frames.delivered += sent.len() as u64;
             for packet in &sent {
                 check_output(packet, *capabilities, mtu(number));
             }
@@ -306,9 +287,9 @@ impl TestSwitch {
         }
         let punted: Vec<Packet> =
             std::iter::from_fn(|| self.host.pop().ok()).map(|p| p.packet).collect();
-        self.punted += punted.len() as u64;
+        self.frames.punted += punted.len() as u64;
         let messages = punted.iter().filter_map(|packet| membership::parse(packet.data()));
-        self.membership_reports += messages.count() as u64;
+        self.frames.membership_reports += messages.count() as u64;
         free(self.engine.pool(), punted);
     }
 
@@ -463,12 +444,11 @@ fn add_egress(tables: &mut Tables) {
         port: PortId(4),
         next_hop: mac(4),
         station: GATEWAY,
-        addresses: vec![[10, 0, 9, 1].into(), v6(1).into()],
-        host: vec![[10, 0, 9, 14].into(), v6(14).into()],
+        addresses: vec![v4(1).into(), v6(1).into()],
+        host: vec![v4(14).into(), v6(14).into()],
     }));
     // The host has routes to half of the first network's IPv4 addresses, and to its IPv6 addresses.
-    let subnets =
-        [([10, 0, 9, 0].into(), 25, [10, 0, 9, 1].into()), (v6(0).into(), 64, v6(1).into())];
+    let subnets = [(v4(0).into(), 25, v4(1).into()), (v6(0).into(), 64, v6(1).into())];
     let route =
         |(address, length, gateway)| (Subnet::new((address, length), Some(gateway)), SegmentId(1));
     Arc::make_mut(&mut tables.host).routes = Arc::new(subnets.map(route).into());
@@ -506,7 +486,7 @@ fn add_overlay(tables: &mut Tables) {
         tables.peers.insert(IpAddr::from(vtep).into(), port);
         let station = Key::new(segment, mac(remote)).expect("a station");
         tables.stations.insert(station, port);
-        for address in [IpAddr::from([10, 0, 9, remote]), v6(remote).into()] {
+        for address in [IpAddr::from(v4(remote)), v6(remote).into()] {
             tables.neighbors.insert(Neighbor { segment, address: address.into() }, mac(remote));
         }
     }
@@ -520,10 +500,8 @@ fn add_overlay(tables: &mut Tables) {
     row.snooping = Some(Arc::new(Snooping { host: PortId(PORTS), open: flood_ports }));
     row.services = Some(Arc::new(services()));
     let group = Neighbor { segment, address: IpAddr::from(GROUP).into() };
-    assert!(
-        tables.groups.set(group, &[PortId(1), PortId(2), TUNNELS[0]]),
-        "the group table has room"
-    );
+    let has_room = tables.groups.set(group, &[PortId(1), PortId(2), TUNNELS[0]]);
+    assert!(has_room, "the group table is full");
     for port in [PortId(0), PortId(1), TUNNELS[0]] {
         tables.ports.row_mut(port.index()).messages = Some(Arc::new(RateLimiter::new(67)));
     }
@@ -544,6 +522,11 @@ fn services() -> Services {
     Services::new(services, [])
 }
 
+/// An IPv4 address of the networks.
+const fn v4(host: u8) -> [u8; 4] {
+    [10, 0, 9, host]
+}
+
 /// An IPv6 address of the networks.
 pub(super) const fn v6(host: u8) -> [u8; 16] {
     [0xfd, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, host]
@@ -557,7 +540,7 @@ fn trunk(segments: [(u16, Tagging); 2]) -> Role {
 
 fn port_row(port: PortId, segment: SegmentId) -> Port {
     let host = u8::try_from(port.0 + 10).unwrap_or(0);
-    let addresses = [[10, 0, 9, host].into(), [0xfd00, 9, 0, 0, 0, 0, 0, host.into()].into()];
+    let addresses = [v4(host).into(), v6(host).into()];
     let over_limit = (port.0 == 0).then_some(OVER_LIMIT_CLIENT.into());
     let identity =
         Identity::new(mac(port.0.to_be_bytes()[1]), addresses.into_iter().chain(over_limit));

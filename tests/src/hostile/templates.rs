@@ -8,13 +8,14 @@ use dataplane::offload::{Checksum, Gso, Offload};
 use dataplane::wire::igmp;
 use dataplane::wire::membership::{Interest, Record};
 use etherparse::{
-    ArpHardwareId, ArpOperation, ArpPacket, EtherType, Ethernet2Header, Icmpv6Type, IpNumber,
-    Ipv6RawExtHeader, PacketBuilder, PacketBuilderStep,
+    ArpOperation, Ethernet2Header, Icmpv6Type, IpNumber, Ipv6RawExtHeader, PacketBuilder,
+    PacketBuilderStep,
 };
 use pipelines::bridge::multicast::SNOOPING_MAC;
 use pipelines::nat::published;
 
 use super::switch::{GATEWAY, GROUP, LOCAL_VTEP, REMOTES, SERVICE_PORT, SPI, VNI, mac, v6};
+use crate::raw::{arp_frame, build};
 
 /// A frame and its offload metadata.
 pub(super) type Template = (Vec<u8>, Offload);
@@ -26,20 +27,16 @@ const OUTSIDE: [u8; 4] = [198, 51, 100, 67];
 
 /// Frames from the endpoint of port 0: to another endpoint, to the gateway, and broadcast.
 pub(super) fn all() -> Vec<Template> {
+    let plain =
+        |frames: &[Vec<Vec<u8>>]| frames.concat().into_iter().map(|frame| (frame, Offload::PLAIN));
     let mut templates = Vec::new();
     for destination in [mac(1).0, GATEWAY.0, [0xff; 6], mac(77).0] {
-        templates.extend(datagrams(destination));
-        templates.extend(echoes(destination));
+        templates.extend(plain(&[datagrams((0, 10), destination, &[0, 1, 67, 1_472])]));
+        templates.extend(plain(&[echoes(destination)]));
     }
-    templates.extend(arp());
-    templates.extend(neighbour_discovery());
-    templates.extend(extension_headers());
-    for destination in [mac(1).0, mac(2).0, [0xff; 6]] {
-        templates.extend(gso_packets(destination));
-    }
-    templates.extend(other_ethertypes());
-    templates.extend(egress());
-    templates.extend(multicast().into_iter().map(|frame| (frame, Offload::PLAIN)));
+    templates.extend(plain(&[arp(), neighbour_discovery(), extension_headers()]));
+    templates.extend([mac(1).0, mac(2).0, [0xff; 6]].into_iter().flat_map(gso_packets));
+    templates.extend(plain(&[other_ethertypes(), egress(), multicast()]));
     templates
 }
 
@@ -47,136 +44,92 @@ fn ethernet(destination: [u8; 6]) -> PacketBuilderStep<Ethernet2Header> {
     PacketBuilder::ethernet2(mac(0).0, destination)
 }
 
-fn datagrams(destination: [u8; 6]) -> Vec<Template> {
-    let mut frames = Vec::new();
-    for len in [0, 1, 67, 1_472] {
+/// UDP over IPv4 and TCP over IPv6 with each payload length. The sender is given by the last bytes of its MAC address
+/// and of its IP addresses.
+fn datagrams((port, host): (u8, u8), destination: [u8; 6], lengths: &[usize]) -> Vec<Vec<u8>> {
+    let ethernet = || PacketBuilder::ethernet2(mac(port).0, destination);
+    let frames = |&len: &usize| {
+        let udp = ethernet().ipv4([10, 0, 9, host], V4_PEER, 64).udp(67, 257);
+        let tcp = ethernet().ipv6(v6(host), v6(11), 64).tcp(67, 257, 1, 2);
         let payload = vec![7; len];
-        let mut frame = Vec::new();
-        let udp = ethernet(destination).ipv4(V4, V4_PEER, 64).udp(67, 257);
-        udp.write(&mut frame, &payload).expect("a template");
-        frames.push((std::mem::take(&mut frame), Offload::PLAIN));
-        let tcp = ethernet(destination).ipv6(v6(10), v6(11), 64).tcp(67, 257, 1, 2);
-        tcp.write(&mut frame, &payload).expect("a template");
-        frames.push((frame, Offload::PLAIN));
-    }
-    frames
+        [build(|frame| udp.write(frame, &payload)), build(|frame| tcp.write(frame, &payload))]
+    };
+    lengths.iter().flat_map(frames).collect()
 }
 
-fn echoes(destination: [u8; 6]) -> Vec<Template> {
-    let mut frames = Vec::new();
-    for len in [0, 1, 56, 1_471] {
-        let payload = vec![7; len];
-        let mut frame = Vec::new();
+fn echoes(destination: [u8; 6]) -> Vec<Vec<u8>> {
+    let frames = |payload: Vec<u8>| {
         let v4 = ethernet(destination).ipv4(V4, V4_GATEWAY, 64).icmpv4_echo_request(1, 2);
-        v4.write(&mut frame, &payload).expect("a template");
-        frames.push((std::mem::take(&mut frame), Offload::PLAIN));
         let v6 = ethernet(destination).ipv6(v6(10), v6(1), 64).icmpv6_echo_request(1, 2);
-        v6.write(&mut frame, &payload).expect("a template");
-        frames.push((frame, Offload::PLAIN));
-    }
-    frames
+        [build(|frame| v4.write(frame, &payload)), build(|frame| v6.write(frame, &payload))]
+    };
+    [0, 1, 56, 1_471].map(|len| frames(vec![7; len])).concat()
 }
 
-fn arp() -> Vec<Template> {
-    let mut frames = Vec::new();
-    for (operation, target) in [
-        (ArpOperation::REQUEST, V4_GATEWAY),
-        (ArpOperation::REQUEST, V4_PEER),
-        (ArpOperation::REPLY, V4_GATEWAY),
-        (ArpOperation(7), V4_GATEWAY),
-    ] {
-        let (hardware, protocol) = (ArpHardwareId::ETHERNET, EtherType::IPV4);
-        let arp = ArpPacket::new(hardware, protocol, operation, &mac(0).0, &V4, &[0; 6], &target);
-        let mut frame = Vec::new();
-        let arp = ethernet([0xff; 6]).arp(arp.expect("lengths of ARP for IPv4"));
-        arp.write(&mut frame).expect("a template");
-        frames.push((frame, Offload::PLAIN));
-    }
-    frames
+fn arp() -> Vec<Vec<u8>> {
+    let (request, reply, unknown) = (ArpOperation::REQUEST, ArpOperation::REPLY, ArpOperation(7));
+    let packets =
+        [(request, V4_GATEWAY), (request, V4_PEER), (reply, V4_GATEWAY), (unknown, V4_GATEWAY)];
+    packets.map(|(operation, target)| arp_frame(operation, (mac(0).0, V4), target)).into()
 }
 
 /// Neighbour solicitations and advertisements, router advertisements and redirects.
-fn neighbour_discovery() -> Vec<Template> {
-    let mut frames = Vec::new();
-    for (kind, source, option) in
-        [(135, v6(10), 1), (135, [0; 16], 14), (136, v6(10), 2), (134, v6(10), 1), (137, v6(10), 2)]
-    {
+fn neighbour_discovery() -> Vec<Vec<u8>> {
+    let frame = |(kind, source, option)| {
         let body = [&v6(1)[..], &[option, 1], &mac(0).0].concat();
         let message = Icmpv6Type::Unknown { type_u8: kind, code_u8: 0, bytes5to8: [0; 4] };
-        let mut frame = Vec::new();
-        let builder = ethernet([0x33, 0x33, 0xff, 0, 0, 1]).ipv6(source, v6(1), 255);
-        builder.icmpv6(message).write(&mut frame, &body).expect("a template");
-        frames.push((frame, Offload::PLAIN));
-    }
-    frames
+        let ip = ethernet([0x33, 0x33, 0xff, 0, 0, 1]).ipv6(source, v6(1), 255);
+        build(|frame| ip.icmpv6(message).write(frame, &body))
+    };
+    let own = v6(10);
+    [(135, own, 1), (135, [0; 16], 14), (136, own, 2), (134, own, 1), (137, own, 2)]
+        .map(frame)
+        .into()
 }
 
 /// IPv6 with extension headers: hop by hop, destination options, routing, fragment.
-fn extension_headers() -> Vec<Template> {
-    let mut frames = Vec::new();
-    for kind in [0, 60, 43, 44] {
-        let mut frame = Vec::new();
-        let builder = ethernet(mac(1).0).ipv6(v6(10), v6(11), 64);
-        builder.udp(67, 257).write(&mut frame, &[7; 67]).expect("a template");
-        let header = Ipv6RawExtHeader::new_raw(IpNumber::UDP, &[1, 4, 0, 0, 0, 0]);
-        let mut bytes = Vec::new();
-        header.expect("eight bytes").write(&mut bytes).expect("a template");
+fn extension_headers() -> Vec<Vec<u8>> {
+    let frame = |kind| {
+        let udp = ethernet(mac(1).0).ipv6(v6(10), v6(11), 64).udp(67, 257);
+        let mut frame = build(|frame| udp.write(frame, &[7; 67]));
+        let header = Ipv6RawExtHeader::new_raw(IpNumber::UDP, &[1, 4, 0, 0, 0, 0]).unwrap();
         let payload_length = u16::from_be_bytes([frame[18], frame[19]]) + 8;
         frame[18..20].copy_from_slice(&payload_length.to_be_bytes());
         frame[20] = kind;
-        frame.splice(54..54, bytes);
-        frames.push((frame, Offload::PLAIN));
-    }
-    frames
+        frame.splice(54..54, build(|bytes| header.write(bytes)));
+        frame
+    };
+    [0, 60, 43, 44].map(frame).into()
 }
 
 /// TCP and UDP GSO packets with partial checksums, as the kernel sends them.
-fn gso_packets(destination: [u8; 6]) -> Vec<Template> {
-    let mut frames = Vec::new();
-    for (gso, len, size) in [
+fn gso_packets(destination: [u8; 6]) -> [Template; 4] {
+    let template = |(gso, len, gso_size)| {
+        let (ip, csum_start) = match gso {
+            Gso::Tcp6 => (ethernet(destination).ipv6(v6(10), v6(11), 64), 54),
+            _ => (ethernet(destination).ipv4(V4, V4_PEER, 64), 34),
+        };
+        let (frame, csum_offset) = match gso {
+            Gso::Udp => (build(|frame| ip.udp(67, 257).write(frame, &vec![7; len])), 6),
+            _ => (build(|frame| ip.tcp(67, 257, 1, 2).write(frame, &vec![7; len])), 16),
+        };
+        (frame, Offload { checksum: Checksum::Partial, gso, gso_size, csum_start, csum_offset })
+    };
+    [
         (Gso::Tcp4, 3_000, 1_448),
         (Gso::Tcp4, 60_000, 1_448),
         (Gso::Tcp6, 8_000, 1_428),
         (Gso::Udp, 5_000, 1_400),
-    ] {
-        let payload = vec![7; len];
-        let mut frame = Vec::new();
-        let ethernet = ethernet(destination);
-        let (start, offset) = match gso {
-            Gso::Tcp6 => {
-                let ip = ethernet.ipv6(v6(10), v6(11), 64);
-                ip.tcp(67, 257, 1, 2).write(&mut frame, &payload).expect("a template");
-                (54, 16)
-            }
-            Gso::Udp => {
-                let ip = ethernet.ipv4(V4, V4_PEER, 64);
-                ip.udp(67, 257).write(&mut frame, &payload).expect("a template");
-                (34, 6)
-            }
-            _ => {
-                let ip = ethernet.ipv4(V4, V4_PEER, 64);
-                ip.tcp(67, 257, 1, 2).write(&mut frame, &payload).expect("a template");
-                (34, 16)
-            }
-        };
-        let offload = Offload {
-            checksum: Checksum::Partial,
-            gso,
-            gso_size: size,
-            csum_start: start,
-            csum_offset: offset,
-        };
-        frames.push((frame, offload));
-    }
-    frames
+    ]
+    .map(template)
 }
 
 /// Frames that are neither IP nor ARP: STP, LLDP and unknown ethertypes.
-fn other_ethertypes() -> Vec<Template> {
+fn other_ethertypes() -> Vec<Vec<u8>> {
     let frame = |destination: [u8; 6], ethertype: u16| {
         let mut frame = [&destination[..], &mac(0).0, &ethertype.to_be_bytes()].concat();
         frame.resize(60, 7);
-        (frame, Offload::PLAIN)
+        frame
     };
     vec![
         frame([1, 0x80, 0xc2, 0, 0, 0], 38),
@@ -191,10 +144,8 @@ fn other_ethertypes() -> Vec<Template> {
 fn multicast() -> Vec<Vec<u8>> {
     let mut frames = Vec::new();
     let mut v4 = |group: [u8; 4], number: IpNumber, body: &[u8]| {
-        let mut frame = Vec::new();
-        let builder = ethernet([1, 0, 0x5e, group[1], group[2], group[3]]).ipv4(V4, group, 1);
-        builder.write(&mut frame, number, body).expect("a template");
-        frames.push(frame);
+        let ip = ethernet([1, 0, 0x5e, group[1], group[2], group[3]]).ipv4(V4, group, 1);
+        frames.push(build(|frame| ip.write(frame, number, body)));
     };
     v4(GROUP, IpNumber::UDP, &[0; 67]);
     v4([239, 1, 2, 4], IpNumber::UDP, &[0; 67]);
@@ -207,12 +158,9 @@ fn multicast() -> Vec<Vec<u8>> {
         source[..8].copy_from_slice(&[0xfe, 0x80, 0, 0, 0, 0, 0, 0]);
         let destination = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, group).octets();
         let body = [&[4, 0, 0, 0][..], &v6(67)].concat();
-        let bytes5to8 = [0, 0, 0, 1];
-        let message = Icmpv6Type::Unknown { type_u8: kind, code_u8: 0, bytes5to8 };
-        let mut frame = Vec::new();
-        let builder = ethernet([0x33, 0x33, 0, 0, 0, 0x16]).ipv6(source, destination, 1);
-        builder.icmpv6(message).write(&mut frame, &body).expect("a template");
-        frames.push(frame);
+        let message = Icmpv6Type::Unknown { type_u8: kind, code_u8: 0, bytes5to8: [0, 0, 0, 1] };
+        let ip = ethernet([0x33, 0x33, 0, 0, 0, 0x16]).ipv6(source, destination, 1);
+        frames.push(build(|frame| ip.icmpv6(message).write(frame, &body)));
     }
     frames
 }
@@ -220,26 +168,9 @@ fn multicast() -> Vec<Vec<u8>> {
 /// Frames from the first peer's endpoint: to a local endpoint, to the other peer's, and broadcast.
 pub(super) fn remote() -> Vec<Vec<u8>> {
     let [sender, receiver] = REMOTES;
-    let v4 = [10, 0, 9, sender];
-    let mut frames = Vec::new();
-    for destination in [mac(1).0, mac(receiver).0, [0xff; 6]] {
-        for len in [0, 67, 1_400] {
-            let ethernet = || PacketBuilder::ethernet2(mac(sender).0, destination);
-            let (mut ipv4, mut ipv6) = (Vec::new(), Vec::new());
-            let udp = ethernet().ipv4(v4, V4_PEER, 64).udp(67, 257);
-            udp.write(&mut ipv4, &vec![7; len]).expect("a template");
-            let tcp = ethernet().ipv6(v6(sender), v6(11), 64).tcp(67, 257, 1, 2);
-            tcp.write(&mut ipv6, &vec![7; len]).expect("a template");
-            frames.extend([ipv4, ipv6]);
-        }
-    }
-    let (hardware, protocol) = (ArpHardwareId::ETHERNET, EtherType::IPV4);
-    let request = ArpOperation::REQUEST;
-    let arp = ArpPacket::new(hardware, protocol, request, &mac(sender).0, &v4, &[0; 6], &V4_PEER);
-    let mut frame = Vec::new();
-    let arp = PacketBuilder::ethernet2(mac(sender).0, [0xff; 6]).arp(arp.expect("lengths of ARP"));
-    arp.write(&mut frame).expect("a template");
-    frames.push(frame);
+    let datagrams_to = |destination| datagrams((sender, sender), destination, &[0, 67, 1_400]);
+    let mut frames = [mac(1).0, mac(receiver).0, [0xff; 6]].map(datagrams_to).concat();
+    frames.push(arp_frame(ArpOperation::REQUEST, (mac(sender).0, [10, 0, 9, sender]), V4_PEER));
     // IGMP and MLD messages, as the snooper of a remote heddle sends them.
     frames.extend(multicast().into_iter().map(|mut frame| {
         frame[6..12].copy_from_slice(&SNOOPING_MAC.0);
@@ -247,38 +178,31 @@ pub(super) fn remote() -> Vec<Vec<u8>> {
     }));
     // A packet that the peer relays from an external client, for a port that is not published.
     let ethernet = PacketBuilder::ethernet2(published::RELAY_MAC.0, mac(1).0);
-    let mut frame = Vec::new();
     let tcp = ethernet.ipv4(OUTSIDE, LOCAL_VTEP, 64).tcp(67, SERVICE_PORT, 1, 2);
-    tcp.write(&mut frame, &[7; 67]).expect("a template");
-    frames.push(frame);
+    frames.push(build(|frame| tcp.write(frame, &[7; 67])));
     frames
 }
 
 /// Egress traffic: an echo request, two fragments of a datagram, and an ICMP error.
-fn egress() -> Vec<Template> {
+fn egress() -> Vec<Vec<u8>> {
     let ip = || ethernet(GATEWAY.0).ipv4(V4, OUTSIDE, 64);
-    let mut frames = vec![Vec::new(); 4];
-    ip().icmpv4_echo_request(67, 1).write(&mut frames[0], &[7; 67]).expect("a template");
-    for (frame, offset) in frames[1..3].iter_mut().zip([0x2000_u16, 0x0020]) {
-        ip().udp(67, 257).write(frame, &[7; 248]).expect("a template");
-        frame[20..22].copy_from_slice(&offset.to_be_bytes());
-    }
-    let mut quoted = Vec::new();
+    let echo = build(|frame| ip().icmpv4_echo_request(67, 1).write(frame, &[7; 67]));
+    let fragment = |field: u16| {
+        let mut frame = build(|frame| ip().udp(67, 257).write(frame, &[7; 248]));
+        frame[20..22].copy_from_slice(&field.to_be_bytes());
+        frame
+    };
     let response = PacketBuilder::ipv4(OUTSIDE, V4, 64).udp(257, 67);
-    response.write(&mut quoted, &[7; 67]).expect("a template");
-    ip().icmpv4_raw(3, 3, [0; 4]).write(&mut frames[3], &quoted).expect("a template");
-    frames.into_iter().map(|frame| (frame, Offload::PLAIN)).collect()
+    let quoted = build(|packet| response.write(packet, &[7; 67]));
+    let error = build(|frame| ip().icmpv4_raw(3, 3, [0; 4]).write(frame, &quoted));
+    vec![echo, fragment(0x2000), fragment(0x0020), error]
 }
 
 /// A VXLAN packet of `inner` for this host.
 pub(super) fn vxlan(from: [u8; 4], vni: u32, inner: &[u8]) -> Vec<u8> {
     let payload = [&[8, 0, 0, 0][..], &(vni << 8).to_be_bytes(), inner].concat();
-    let mut frame = Vec::new();
-    let udp = PacketBuilder::ethernet2(mac(102).0, mac(101).0)
-        .ipv4(from, LOCAL_VTEP, 64)
-        .udp(50_000, 4789);
-    udp.write(&mut frame, &payload).expect("a template");
-    frame
+    let ip = PacketBuilder::ethernet2(mac(102).0, mac(101).0).ipv4(from, LOCAL_VTEP, 64);
+    build(|frame| ip.udp(50_000, 4789).write(frame, &payload))
 }
 
 /// A TCP segment between the endpoint of port 0, at `port`, and a service whose backend is at port 1.
@@ -292,9 +216,7 @@ pub(super) fn service_segment(port: u16, vip: [u8; 4], kind: SegmentKind) -> Vec
             ethernet(1, mac(0).0).ipv4(V4_PEER, V4, 64).tcp(SERVICE_PORT, port, 1, 2).ack(7)
         }
     };
-    let mut frame = Vec::new();
-    tcp.write(&mut frame, &[7; 67]).expect("a template");
-    frame
+    build(|frame| tcp.write(frame, &[7; 67]))
 }
 
 #[derive(Clone, Copy)]

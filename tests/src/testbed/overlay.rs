@@ -3,16 +3,18 @@
 use std::net::IpAddr;
 use std::ops::Deref;
 use std::path::Path;
+use std::time::Duration;
 
-use perf::lab::overlay::{HostKind, Kind, Plan};
+use perf::lab::overlay::{Encryption, HostKind, Kind, Plan};
 use perf::lab::switch::Switch;
 use perf::lab::underlay::Underlay;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{Exit, Testbed, TopologyPlan, track_upgrade};
 use crate::plan::{defaults_to_taps, offload_line, offload_setting};
 use crate::{
-    Client, Family, Namespace, eventually, heddle, stdout_of, transfer_both_ways, wait_until,
+    Client, Family, Namespace, Paced, eventually, heddle, service_table, stdout_of,
+    transfer_both_ways, wait_until,
 };
 
 pub use perf::lab::overlay::Topology as Overlay;
@@ -25,19 +27,67 @@ pub fn overlay_hosts(containers: &[usize]) -> Plan {
 
 /// The plan of two hosts with heddle and one container each. `family` and `io` are the underlay's.
 pub fn overlay_pair(family: Family, io: &str) -> Plan {
-    let mut plan = overlay_hosts(&[1, 1]);
-    plan.underlay.family = family;
-    plan.settings.underlay = format!("io = \"{io}\"\n");
-    plan
+    overlay_hosts(&[1, 1]).over(family).with_underlay(&format!("io = \"{io}\"\n"))
+}
+
+/// Builder methods for the plan of an overlay. Settings are whole lines of the configuration file.
+pub trait OverlayPlan: Sized {
+    /// Applies any change.
+    fn with(self, change: impl FnOnce(&mut Plan)) -> Self;
+
+    /// Adds a host with kernel VXLAN. Without containers, it is an external client.
+    fn kernel_host(self, containers: usize) -> Self {
+        self.with(|plan| *plan = plan.clone().host(HostKind::Kernel, containers))
+    }
+
+    /// Sets the underlay's IP version.
+    fn over(self, family: Family) -> Self {
+        self.with(|plan| plan.underlay.family = family)
+    }
+
+    /// Puts routers between the hosts.
+    fn routed(self) -> Self {
+        self.with(|plan| plan.underlay.routed = true)
+    }
+
+    /// Encrypts the network, with keys that the hosts negotiate.
+    fn encrypted(self) -> Self {
+        self.with(|plan| plan.encryption = Some(Encryption::Agreed))
+    }
+
+    /// Adds settings to `[host]`.
+    fn with_host(self, settings: &str) -> Self {
+        self.with(|plan| plan.settings.host += settings)
+    }
+
+    /// Adds settings to `[underlay]`.
+    fn with_underlay(self, settings: &str) -> Self {
+        self.with(|plan| plan.settings.underlay += settings)
+    }
+
+    /// Adds settings to the network.
+    fn with_network(self, settings: &str) -> Self {
+        self.with(|plan| plan.settings.network += settings)
+    }
+
+    /// Appends tables to each host's file.
+    fn with_tables(self, tables: &str) -> Self {
+        self.with(|plan| plan.settings.more += tables)
+    }
+}
+
+impl OverlayPlan for Plan {
+    fn with(mut self, change: impl FnOnce(&mut Plan)) -> Self {
+        change(&mut self);
+        self
+    }
 }
 
 /// The table of the service `front`, which publishes the port `target` of one backend.
 pub fn published_service(backend: IpAddr, target: u16, published: u16) -> String {
-    format!(
-        "\n[[service]]\nname = \"front\"\nnetwork = \"web\"\nvip = \"10.200.1.200\"\n\
-         ports = [{{ target = {target}, published = {published} }}]\n\
-         backends = [{{ address = \"{backend}\" }}]\n"
-    )
+    let ports = [json!({ "target": target, "published": published })];
+    let backends = [json!({ "address": backend })];
+    service_table("front", json!({ "vip": "10.200.1.200", "ports": ports, "backends": backends }))
 }
 
 /// In place of the plan's TAPs, containers get the device that a container engine would give them: a
@@ -160,6 +210,22 @@ impl Testbed<Overlay> {
     pub fn wait_for_ping(&self, containers: [usize; 2]) {
         let what = format!("the containers {containers:?} reach each other");
         wait_until(&what, || self.pings_lost(containers, Family::V4, 56) == 0);
+    }
+
+    /// Asserts that the first two containers can ping each other over IPv4.
+    #[track_caller]
+    pub fn assert_pings_both_ways(&self) {
+        assert_eq!([[0, 1], [1, 0]].map(|ends| self.pings_lost(ends, Family::V4, 56)), [0, 0]);
+    }
+
+    /// Starts an IPv4 flow in each direction between the first two containers.
+    pub fn paced_both_ways(&self, interval: Duration) -> [Paced; 2] {
+        [[0, 1], [1, 0]].map(|[from, to]| Paced::start(&self.pair(from, to, Family::V4), interval))
+    }
+
+    /// A host's address on the underlay.
+    pub fn host_address(&self, host: usize) -> IpAddr {
+        self.plan().host_address(host)
     }
 
     /// Sends eight verified TCP streams each way between the first two containers.

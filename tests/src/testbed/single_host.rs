@@ -16,8 +16,8 @@ use serde_json::Value;
 use super::{Exit, Testbed, TopologyPlan, track_upgrade};
 use crate::raw::MacAndIp;
 use crate::{
-    Client, DEVICE, DeviceCounters, Family, NIC, Namespace, Plan, TIMEOUT, add_port_veth,
-    eventually, heddle, host_device, wait_until,
+    Client, DEVICE, DeviceCounters, Family, NIC, Namespace, Plan, TIMEOUT, WIRE, add_port_veth,
+    assign, eventually, heddle, host_device, wait_until,
 };
 
 /// One host with heddle, and a container for each port of a [`Plan`].
@@ -109,6 +109,13 @@ impl Testbed {
         self.log_of(self.host())
     }
 
+    /// Waits until heddle's log contains a text. Returns the last line that does.
+    #[track_caller]
+    pub fn wait_for_log(&self, text: &str) -> String {
+        let find = || self.log().lines().rfind(|line| line.contains(text)).map(str::to_owned);
+        eventually(&format!("the log has `{text}`"), find)
+    }
+
     /// The endpoints of traffic between two ports.
     pub fn pair(&self, client: &str, server: &str, family: Family) -> Pair<'_> {
         let address = self.address(server, family);
@@ -118,6 +125,22 @@ impl Testbed {
     /// Sends three echo requests from one port to another.
     pub fn ping(&self, from: &str, to: &str, family: Family) -> RoundTrips {
         self.netns(from).ping(self.address(to, family), 3, 56)
+    }
+
+    /// Asserts that three echo requests per IP version from one port to another get replies.
+    #[track_caller]
+    pub fn assert_pings(&self, from: &str, to: &str) {
+        for family in Family::BOTH {
+            self.netns(from).assert_pings(self.address(to, family), 56);
+        }
+    }
+
+    /// Waits until one port can ping another over each IP version.
+    #[track_caller]
+    pub fn wait_for_pings(&self, from: &str, to: &str) {
+        for family in Family::BOTH {
+            wait_until(&format!("{from} reaches {to}"), || self.can_ping(from, to, family));
+        }
     }
 
     /// Whether a single echo request from one port to another gets a reply.
@@ -187,6 +210,12 @@ impl Testbed {
         }
     }
 
+    /// Like [`Testbed::reload`], and also waits until the plan is in force, which SIGHUP does not tell.
+    pub fn apply(&mut self, plan: Plan) {
+        self.reload(plan);
+        self.run("reload");
+    }
+
     /// Waits until the device of every container is up and has a carrier.
     pub fn wait_until_running(&self) {
         for port in self.plan().ports() {
@@ -225,13 +254,17 @@ impl Testbed {
     pub fn connect_nic(&self, other: &Container, device: &str, mtu: u32) {
         let add = |netlink: &mut Netlink| netlink.add_veth(NIC, device, 1, Some(other.netns()));
         self.host().netlink(add).unwrap();
-        for (container, device) in [(self.host(), NIC), (other, device)] {
-            container.change_link(device, |netlink, index| {
-                netlink.set_mtu(index, mtu)?;
-                netlink.set_up(index)
-            });
-        }
+        self.host().set_up(NIC, mtu);
+        other.set_up(device, mtu);
         other.wait_until_running(device, TIMEOUT, self.cancel()).unwrap();
+    }
+
+    /// Creates a namespace whose device [`WIRE`] has these addresses, and is connected to [`NIC`].
+    pub fn add_lan(&self, mtu: u32, addresses: &[IpAddr]) -> Container {
+        let lan = self.add_namespace("outside");
+        self.connect_nic(&lan, WIRE, mtu);
+        assign(&lan, WIRE, addresses);
+        lan
     }
 
     /// Sets the MTU at both ends of the veth of a port of the kind `device`.
@@ -242,7 +275,7 @@ impl Testbed {
 
     /// The device in a port's container.
     pub fn link(&self, port: &str) -> Option<Link> {
-        self.netlink(port, |netlink| netlink.link(DEVICE))
+        self.container(port).link(DEVICE)
     }
 
     /// Calls `work` with an rtnetlink socket in a port's container.
@@ -256,11 +289,9 @@ impl Testbed {
 
     /// Enables or disables checksum and segmentation offload in a port's container.
     pub fn set_offloads(&self, port: &str, on: bool) {
-        let set = || ethtool::set_offloads(DEVICE, on).and_then(|_| ethtool::features(DEVICE));
-        let features = self.netns(port).run(set).unwrap().unwrap();
+        self.netns(port).run(|| ethtool::set_offloads(DEVICE, on)).unwrap().unwrap();
         for name in ["tx-checksum-ip-generic", "tx-tcp-segmentation", "tx-udp-segmentation"] {
-            let feature = features.iter().find(|feature| feature.name == name);
-            assert_eq!(feature.map(|feature| feature.active), Some(on), "{name} of {port}");
+            assert_eq!(self.netns(port).has_feature(DEVICE, name), on, "{name} of {port}");
         }
     }
 

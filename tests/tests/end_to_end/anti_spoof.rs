@@ -1,13 +1,6 @@
 //! The log and `heddle doctor` report a container whose second address is dropped by anti-spoofing.
 
-use std::process::Command;
-
-use netdev::netns::Netns;
-use serde_json::Value;
-use tests::{
-    DEVICE, Engine, Family, Namespace, Plan, TIMEOUT, Testbed, eventually, overlay_hosts,
-    wait_until, within,
-};
+use tests::prelude::*;
 
 const SUGGESTED_OPTION: &str = "`anti_spoof = false`";
 
@@ -26,17 +19,11 @@ fn send_from_second_address(bed: &Testbed, port: &str, (network, host): (u8, u8)
 }
 
 /// The `anti_spoof` checks of `heddle doctor`, run in a host's namespace.
-fn anti_spoof_checks(host: &Netns, mut doctor: Command) -> Vec<Value> {
-    let output = host.output(&mut doctor);
-    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+fn anti_spoof_checks(host: &Container, client: &Client) -> Vec<Value> {
+    let report: Value =
+        serde_json::from_slice(&host.output(&mut client.command("doctor --json")).stdout).unwrap();
     let checks = report["checks"].as_array().unwrap().iter();
     checks.filter(|check| check["check"] == "anti_spoof").cloned().collect()
-}
-
-fn wait_until_logged(bed: &mut Testbed, endpoint: &str) {
-    wait_until(&format!("{endpoint} is logged"), || {
-        bed.switch().log_tail().contains(&format!("endpoint {endpoint} in network"))
-    });
 }
 
 #[test]
@@ -53,24 +40,22 @@ fn a_second_address_is_reported_once_with_the_option_that_allows_it() {
          echo -1 >{settings}/router_solicitations; ip link set {DEVICE} up"
     );
     bed.netns("private").sh(&script);
-    within("two solicitations are dropped", TIMEOUT * 3, || {
-        (bed.drops("spoofed_ip") >= 2).then_some(())
-    });
+    let is_dropped = || (bed.drops("spoofed_ip") >= 2).then_some(());
+    within("two solicitations are dropped", TIMEOUT * 3, is_dropped);
     for family in Family::BOTH {
         assert_eq!(bed.ping("quiet", "b", family).lost(), 0);
         send_from_second_address(&bed, "free", (2, 67), family);
     }
 
     send_from_second_address(&bed, "a", (1, 67), Family::V4);
-    wait_until_logged(&mut bed, "a");
+    bed.wait_for_log("endpoint a in network");
     send_from_second_address(&bed, "a", (1, 67), Family::V6);
     send_from_second_address(&bed, "b", (1, 68), Family::V6);
-    wait_until_logged(&mut bed, "b");
+    bed.wait_for_log("endpoint b in network");
     let log = bed.switch().log_tail();
     assert_eq!(log.matches(SUGGESTED_OPTION).count(), 2, "{log}");
 
-    let doctor =
-        |bed: &Testbed| anti_spoof_checks(bed.host().netns(), bed.command("doctor --json"));
+    let doctor = |bed: &Testbed| anti_spoof_checks(bed.host(), bed);
     let checks = doctor(&bed);
     let subjects: Vec<_> = checks.iter().map(|check| check["subject"].as_str().unwrap()).collect();
     assert_eq!(subjects, ["a", "b"]);
@@ -92,18 +77,15 @@ fn a_docker_container_is_reported_by_its_name() {
     // `[host]` is read only at the start of a process.
     bed.upgrade(0);
 
-    let subnets = ["--subnet=192.168.57.0/24", "--ipv6", "--subnet=fd00:57::/64"];
-    engine
-        .run(&[&["network", "create", "--driver", &engine.driver(), "own"], &subnets[..]].concat());
+    engine.create_network("--subnet=192.168.57.0/24 --ipv6 --subnet=fd00:57::/64 own");
     engine.server("ordinary", "own", &[]);
     engine.server("balancer", "own", &["--cap-add", "NET_ADMIN"]);
     let script = "ip address add 192.168.57.67/24 dev eth0 && \
                   ! ping -c 3 -W 1 -I 192.168.57.67 192.168.57.1";
     engine.run(&["exec", "balancer", "sh", "-c", script]);
 
-    let host = bed.host(0).netns();
     let checks = eventually("the container is named", || {
-        let checks = anti_spoof_checks(host, bed.on(0).command("doctor --json"));
+        let checks = anti_spoof_checks(bed.host(0), &bed.on(0));
         checks.iter().any(|check| check["subject"] == "balancer").then_some(checks)
     });
     assert_eq!(checks.len(), 1, "{checks:?}");

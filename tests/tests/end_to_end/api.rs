@@ -1,17 +1,15 @@
 //! The command line against a running heddle: objects at run time, `show` and `stop`.
 
 use api::show::ports::State;
-use netdev::netlink::Netlink;
-use tests::{DEVICE, Exit, Family, Namespace, Plan, TIMEOUT, Testbed, wait_until};
+use tests::prelude::*;
 
 #[test]
 fn objects_created_at_run_time_carry_traffic_and_survive_a_crash() {
     let mut bed = Testbed::start(Plan::pair(""));
     let container = bed.add_namespace("late");
     bed.run("network create more --subnet 10.201.0.0/24");
-    let netns = container.netns_name().to_owned();
-    let arguments = ["endpoint", "create", "late", "--network", "web", "--netns", &netns];
-    let endpoint = bed.json(&arguments);
+    let netns = container.netns_name();
+    let endpoint = bed.json(&format!("endpoint create late --network web --netns {netns}"));
     container.wait_until_running(DEVICE, TIMEOUT, bed.cancel()).unwrap();
     let address = endpoint["address"][0].as_str().unwrap_or_else(|| panic!("{endpoint:#}"));
     let address = address.split('/').next().unwrap().parse().unwrap();
@@ -20,11 +18,9 @@ fn objects_created_at_run_time_carry_traffic_and_survive_a_crash() {
     bed.restart(Exit::Killed);
     container.wait_until_running(DEVICE, TIMEOUT, bed.cancel()).unwrap();
     wait_until("the endpoint is reachable again", || is_reachable(&bed));
-    let networks = bed.show("networks");
-    let rows: Vec<_> = networks["networks"].as_array().unwrap().iter().collect();
-    assert!(rows.iter().any(|network| network["name"] == "more"), "{networks:#}");
+    assert!(bed.row("networks", "name", "more").is_some());
     bed.run("endpoint rm late");
-    assert_eq!(container.netlink(|netlink| netlink.link(DEVICE)).unwrap(), None);
+    assert_eq!(container.link(DEVICE), None);
     bed.run("network rm more");
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
 }
@@ -35,9 +31,7 @@ fn an_address_change_keeps_an_endpoint_reachable_and_its_default_route() {
     let bed = Testbed::start(Plan::pair(""));
     let container = bed.add_namespace("late");
     container.set_sysctl("ipv4/conf/all/promote_secondaries", "0");
-    let create =
-        ["endpoint", "create", "late", "--network", "web", "--netns", container.netns_name()];
-    bed.run(&create);
+    bed.run(&format!("endpoint create late --network web --netns {}", container.netns_name()));
     container.wait_until_running(DEVICE, TIMEOUT, bed.cancel()).unwrap();
     for address in ["10.200.1.101", "10.200.1.102", "10.200.1.103"] {
         bed.run(&["endpoint", "update", "late", "--address", address]);
@@ -62,8 +56,7 @@ fn an_endpoint_from_the_config_file_cannot_be_removed() {
 fn reloading_an_invalid_config_reports_the_unknown_key() {
     let mut bed = Testbed::start(Plan::pair(""));
     bed.switch().configure("[[network]]\nnmae = \"web\"\n").unwrap();
-    let error = bed.error_of("reload");
-    assert!(error.contains("nmae") && error.contains("name"), "{error}");
+    assert_contains_all(&bed.error_of("reload"), &["nmae", "name"]);
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
 }
 
@@ -75,10 +68,8 @@ fn stopping_with_detach_removes_the_devices() {
         let links = bed.netlink(port, Netlink::links);
         assert_eq!(links.len(), 1, "only lo is left in {port}: {links:?}");
     }
-    wait_until("the egress device is removed", || {
-        let links = bed.host().netlink(Netlink::links).unwrap();
-        links.len() == 1
-    });
+    let host_devices = || bed.host().with_netlink(Netlink::links).len();
+    wait_until("the egress device is removed", || host_devices() == 1);
 }
 
 #[test]

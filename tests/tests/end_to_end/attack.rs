@@ -6,12 +6,11 @@ use std::os::unix::net::UnixStream;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use dataplane::ids::MacAddr;
 use perf::lab::traffic::inject::Injector;
-use perf::lab::traffic::tcp::{self, Amount, Bulk, Direction};
+use perf::lab::traffic::tcp::{self, Amount, Bulk};
 use tests::hostile::Generator;
+use tests::prelude::*;
 use tests::raw::udp_frame;
-use tests::{DEVICE, Family, Namespace, Plan, Testbed, wait_until};
 
 use super::bridge::arp_entry;
 
@@ -43,10 +42,7 @@ fn a_flood_is_dropped_at_the_limit_while_others_communicate() {
         let admitted = (bed.port("x").rx_packets - admitted) as f64;
         // The previous flood may have left a burst and 50 ms of frames in the queue.
         let max_admitted = LIMIT_PPS * (started.elapsed().as_secs_f64() + 0.05) + 2.0 * BURST;
-        assert!(
-            admitted <= max_admitted,
-            "{name}: {admitted} frames admitted, {max_admitted:.0} allowed"
-        );
+        assert!(admitted <= max_admitted, "{name}: {admitted} admitted, {max_admitted:.0} allowed");
     }
 }
 
@@ -107,8 +103,6 @@ fn floods(bed: &Testbed) -> Vec<(&'static str, Frames)> {
 
 /// The throughput of one TCP stream, in bits per second.
 fn throughput(bed: &Testbed) -> f64 {
-    let pair = bed.pair("a", "b", Family::V4);
-    tcp::bulk(&pair, &Bulk::throughput(1, MEASUREMENT_TIME), bed.cancel())
-        .unwrap()
-        .bits_per_second()
+    let (pair, plan) = (bed.pair("a", "b", Family::V4), Bulk::throughput(1, MEASUREMENT_TIME));
+    tcp::bulk(&pair, &plan, bed.cancel()).unwrap().bits_per_second()
 }

@@ -4,27 +4,25 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV6, UdpSocket};
 use std::time::{Duration, Instant};
 
-use dataplane::ids::MacAddr;
-use dataplane::offload::{Checksum, Offload};
-use perf::lab::traffic::{Pair, tcp};
-use tests::raw::{Raw, ip_builder};
-use tests::{DEVICE, Family, Namespace, Plan, TIMEOUT, Testbed, eventually, wait_until};
+use dataplane::offload::Checksum;
+use perf::lab::traffic::tcp;
+use tests::prelude::*;
+use tests::raw::ip_builder;
 
 /// How long to wait for a packet that must not arrive.
 const NO_REPLY_TIMEOUT: Duration = Duration::from_millis(300);
 const GROUP_V4: Ipv4Addr = Ipv4Addr::new(239, 67, 67, 67);
 const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0x67, 0x67);
+const PORT_V4: u16 = 6767;
+const PORT_V6: u16 = 6768;
 
 #[test]
 fn neighbours_and_gateway_reply_to_ping() {
     let bed = Testbed::start(two_networks());
     for family in Family::BOTH {
         for payload in [0, 56, 1400] {
-            let targets = [bed.address("b", family), bed.plan().gateway(1, family)];
-            for address in targets {
-                let trips = bed.netns("a").ping(address, 3, payload);
-                assert_eq!(trips.lost(), 0, "{address}, {payload} bytes");
-            }
+            bed.netns("a").assert_pings(bed.address("b", family), payload);
+            bed.netns("a").assert_pings(bed.plan().gateway(1, family), payload);
         }
         assert_eq!(bed.ping("d", "e", family).lost(), 0);
     }
@@ -40,16 +38,12 @@ fn link_local_addresses_work() {
     let bed = Testbed::start(Plan::pair(""));
     let link_local = |port: &str| {
         eventually("a link-local address", || {
-            let addresses = bed.netlink(port, |netlink| {
-                let index = netlink.link(DEVICE)?.expect("the device").index;
-                Ok((index, netlink.addresses(index)?))
-            });
-            let (index, addresses) = addresses;
-            let link_local_ip = addresses.iter().find_map(|(address, _)| match address {
-                IpAddr::V6(ipv6) if ipv6.is_unicast_link_local() => Some(*ipv6),
+            let index = bed.link(port).unwrap().index;
+            let addresses = bed.netlink(port, |netlink| netlink.addresses(index));
+            addresses.iter().find_map(|(address, _)| match address {
+                IpAddr::V6(ipv6) if ipv6.is_unicast_link_local() => Some((*ipv6, index)),
                 _ => None,
-            });
-            link_local_ip.map(|address| (address, index))
+            })
         })
     };
     let ((server_ip, index_b), (_, index_a)) = (link_local("b"), link_local("a"));
@@ -71,44 +65,32 @@ fn link_local_addresses_work() {
 #[test]
 fn broadcast_and_multicast_stay_within_their_network() {
     let bed = Testbed::start(two_networks());
-    let receivers: Vec<_> = ["b", "c", "d"].map(|port| (port, Receiver::open(&bed, port))).into();
-    let sender = |address: &str| {
-        let socket = UdpSocket::bind((address, 0)).unwrap();
-        socket.set_broadcast(true).unwrap();
-        socket
-    };
+    let receivers = ["b", "c", "d"].map(|port| (port, open_receivers(&bed, port)));
+    let [v4, v6] =
+        Family::BOTH.map(|family| bed.netns("a").bind_udp((bed.address("a", family), 0)));
     let index = bed.link("a").unwrap().index;
-    let (ipv4, ipv6) = Receiver::PORTS;
-    let send = || {
-        let (v4, v6) = (sender("10.200.1.2"), sender("fd00:200:1::2"));
-        v4.send_to(b"all", (Ipv4Addr::BROADCAST, ipv4)).unwrap();
-        v4.send_to(b"net", ("10.200.1.255", ipv4)).unwrap();
-        v4.send_to(b"group", (GROUP_V4, ipv4)).unwrap();
-        v6.send_to(b"group", SocketAddrV6::new(GROUP_V6, ipv6, 0, index)).unwrap();
-    };
-    bed.netns("a").run(send).unwrap();
-    for (port, receiver) in &receivers {
+    v4.set_broadcast(true).unwrap();
+    v4.send_to(b"all", (Ipv4Addr::BROADCAST, PORT_V4)).unwrap();
+    v4.send_to(b"net", ("10.200.1.255", PORT_V4)).unwrap();
+    v4.send_to(b"group", (GROUP_V4, PORT_V4)).unwrap();
+    v6.send_to(b"group", SocketAddrV6::new(GROUP_V6, PORT_V6, 0, index)).unwrap();
+    for (port, [ipv4, ipv6]) in &receivers {
         let expected: &[&[u8]] = if *port == "d" { &[] } else { &[b"all", b"net", b"group"] };
-        assert_eq!(receiver.read_all(&receiver.ipv4, expected.len()), expected, "v4 at {port}");
+        assert_eq!(read_all(ipv4, expected.len()), expected, "v4 at {port}");
         let expected: &[&[u8]] = if *port == "d" { &[] } else { &[b"group"] };
-        assert_eq!(receiver.read_all(&receiver.ipv6, expected.len()), expected, "v6 at {port}");
+        assert_eq!(read_all(ipv6, expected.len()), expected, "v6 at {port}");
     }
 }
 
 #[test]
 fn networks_are_isolated_from_each_other() {
     let bed = Testbed::start(two_networks());
-    let foreign_mac = bed.link("d").unwrap().mac;
     for family in Family::BOTH {
         let address = bed.address("d", family);
         // First through the gateway, then directly with a static neighbour entry.
         assert!(!can_connect(&bed.pair("a", "d", family)), "{family:?} by the gateway");
-        for arguments in [
-            format!("route add {address} dev {DEVICE}"),
-            format!("neigh replace {address} lladdr {foreign_mac} dev {DEVICE}"),
-        ] {
-            bed.netns("a").exec(&format!("ip {arguments}"));
-        }
+        bed.netns("a").exec(&format!("ip route add {address} dev {DEVICE}"));
+        add_static_neighbour(&bed, "d", family);
         assert!(!bed.can_ping("a", "d", family), "{family:?} as a neighbour");
         assert!(!can_connect(&bed.pair("a", "d", family)), "{family:?} as a neighbour");
     }
@@ -118,14 +100,11 @@ fn networks_are_isolated_from_each_other() {
 fn isolated_endpoints_reach_only_the_gateway() {
     let bed = Testbed::start(Plan::pair("isolated = true").port("c", ""));
     for family in Family::BOTH {
-        let gateway = bed.plan().gateway(1, family);
-        let trips = bed.netns("a").ping(gateway, 3, 56);
-        assert_eq!(trips.lost(), 0, "{family:?}");
+        bed.netns("a").assert_pings(bed.plan().gateway(1, family), 56);
         assert!(!bed.can_ping("a", "b", family), "{family:?}");
         assert!(!can_connect(&bed.pair("a", "b", family)));
         // A static neighbour entry does not bypass isolation.
-        let (address, mac) = (bed.address("b", family), bed.link("b").unwrap().mac);
-        bed.netns("a").exec(&format!("ip neigh replace {address} lladdr {mac} dev {DEVICE}"));
+        add_static_neighbour(&bed, "b", family);
         assert!(!bed.can_ping("a", "b", family), "{family:?}");
     }
     assert!(bed.drops("isolated") > 0);
@@ -137,9 +116,7 @@ fn internal_networks_have_no_default_route() {
     let mut bed = Testbed::start(plan("").port("d", "").port("e", ""));
     assert_eq!(default_routes(&bed, "a"), 2);
     assert_eq!(default_routes(&bed, "d"), 0);
-    for family in Family::BOTH {
-        assert_eq!(bed.ping("d", "e", family).lost(), 0, "{family:?}");
-    }
+    bed.assert_pings("d", "e");
     for (web, routes) in [("internal = true", 0), ("", 2)] {
         bed.reload(plan(web).port("d", "").port("e", ""));
         wait_until("the default routes follow the setting", || default_routes(&bed, "a") == routes);
@@ -156,9 +133,7 @@ fn a_spoofed_source_mac_is_dropped() {
     }
     assert!(bed.drops("spoofed_mac") > 0);
     set_mac(&bed, original_mac);
-    for family in Family::BOTH {
-        wait_until("its own MAC works again", || bed.can_ping("a", "b", family));
-    }
+    bed.wait_for_pings("a", "b");
 }
 
 /// The checksum is written after the frame was admitted, so it could rewrite a port that was already checked.
@@ -166,8 +141,7 @@ fn a_spoofed_source_mac_is_dropped() {
 fn a_partial_checksum_that_points_at_the_l4_port_is_dropped() {
     let bed = Testbed::start(Plan::pair(""));
     let [from, to] = ["a", "b"].map(|port| bed.mac_and_ip(port, Family::V4));
-    let mut frame = Vec::new();
-    ip_builder(from, to).tcp(67, 80, 1, 2).syn().write(&mut frame, &[]).unwrap();
+    let frame = raw::build(|frame| ip_builder(from, to).tcp(67, 80, 1, 2).syn().write(frame, &[]));
     let [sender, mut receiver] = ["a", "b"].map(|port| Raw::open(bed.netns(port), DEVICE));
     let [forged, valid] = [2, 16].map(|csum_offset| Offload {
         checksum: Checksum::Partial,
@@ -185,21 +159,17 @@ fn a_partial_checksum_that_points_at_the_l4_port_is_dropped() {
 #[test]
 fn a_spoofed_source_ip_is_dropped() {
     let bed = Testbed::start(Plan::pair(""));
-    for (spoofed_ip, family, prefix) in
-        [("10.200.1.99", Family::V4, 24), ("fd00:200:1::99", Family::V6, 64)]
-    {
+    for family in Family::BOTH {
+        let spoofed_ip = if family == Family::V4 { "10.200.1.99" } else { "fd00:200:1::99" };
         let address: IpAddr = spoofed_ip.parse().unwrap();
-        bed.netns("a")
-            .change_link(DEVICE, |netlink, index| netlink.add_address(index, (address, prefix)));
+        assign(bed.container("a"), DEVICE, &[address]);
         // With a static neighbour entry, the IP packet itself has to be dropped, and not only ARP.
-        let (server_ip, mac) = (bed.address("b", family), bed.link("b").unwrap().mac);
-        bed.netns("a").exec(&format!("ip neigh replace {server_ip} lladdr {mac} dev {DEVICE}"));
-        let server = bed.netns("b").bind_udp((server_ip, 0));
+        add_static_neighbour(&bed, "b", family);
+        let server = bed.netns("b").bind_udp((bed.address("b", family), 0));
         let server_address = server.local_addr().unwrap();
         let send = |from: IpAddr, timeout| {
             server.set_read_timeout(Some(timeout)).unwrap();
-            let send_once = || UdpSocket::bind((from, 0))?.send_to(b"67", server_address);
-            bed.netns("a").run(send_once).unwrap().unwrap();
+            bed.netns("a").bind_udp((from, 0)).send_to(b"67", server_address).unwrap();
             server.recv(&mut [0; 8])
         };
         let own_ip = bed.address("a", family);
@@ -207,8 +177,7 @@ fn a_spoofed_source_ip_is_dropped() {
         let error = send(address, NO_REPLY_TIMEOUT).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::WouldBlock, "{spoofed_ip}");
         // The container cannot receive traffic for the spoofed address either.
-        let trips = bed.netns("b").ping(address, 1, 56);
-        assert_eq!(trips.received, 0, "{spoofed_ip}");
+        assert_eq!(bed.netns("b").ping(address, 1, 56).received, 0, "{spoofed_ip}");
     }
     for reason in ["spoofed_ip", "spoofed_arp"] {
         assert!(bed.drops(reason) > 0, "{reason}");
@@ -219,9 +188,7 @@ fn a_spoofed_source_ip_is_dropped() {
 fn networks_without_anti_spoofing_learn_new_macs() {
     let bed = Testbed::start(Plan::pair("anti_spoof = false"));
     set_mac(&bed, "02:67:67:67:67:67".parse().unwrap());
-    for family in Family::BOTH {
-        wait_until("another MAC is learned", || bed.can_ping("a", "b", family));
-    }
+    bed.wait_for_pings("a", "b");
 }
 
 #[test]
@@ -230,16 +197,11 @@ fn broadcast_storms_are_rate_limited() {
     let limits = format!("limits = {{ storm = \"{PER_SECOND}pps\" }}");
     let plan = Plan::new().network("web", "").port("a", &limits).port("b", "").port("c", "");
     let bed = Testbed::start(plan);
-    let receiver = Receiver::open(&bed, "b");
-    let port = Receiver::PORTS.0;
-    let started = Instant::now();
-    let send = || {
-        let socket = UdpSocket::bind("10.200.1.2:0").unwrap();
-        socket.set_broadcast(true).unwrap();
-        (0..2000).for_each(|_| drop(socket.send_to(b"storm", (Ipv4Addr::BROADCAST, port))));
-    };
-    bed.netns("a").run(send).unwrap();
-    let delivered = receiver.read_all(&receiver.ipv4, 1).len() as u64;
+    let ([receiver, _ipv6], started) = (open_receivers(&bed, "b"), Instant::now());
+    let socket = bed.netns("a").bind_udp("10.200.1.2:0");
+    socket.set_broadcast(true).unwrap();
+    (0..2000).for_each(|_| drop(socket.send_to(b"storm", (Ipv4Addr::BROADCAST, PORT_V4))));
+    let delivered = read_all(&receiver, 1).len() as u64;
     // The burst is 100 ms of the rate. ARP and ND may have used part of it.
     let maximum = PER_SECOND / 10 + PER_SECOND * (started.elapsed().as_secs() + 1);
     assert!((1..=maximum).contains(&delivered), "{delivered} of 2000 in {:?}", started.elapsed());
@@ -262,42 +224,33 @@ fn can_connect(pair: &Pair<'_>) -> bool {
     tcp::reaches(pair, NO_REPLY_TIMEOUT).unwrap()
 }
 
-/// UDP sockets that receive broadcast and multicast.
-struct Receiver {
-    ipv4: UdpSocket,
-    ipv6: UdpSocket,
+/// Gives `a` a static neighbour entry for a port.
+fn add_static_neighbour(bed: &Testbed, port: &str, family: Family) {
+    let (mac, address) = bed.mac_and_ip(port, family);
+    bed.netns("a").exec(&format!("ip neigh replace {address} lladdr {mac} dev {DEVICE}"));
 }
 
-impl Receiver {
-    const PORTS: (u16, u16) = (6767, 6768);
+/// An IPv4 and an IPv6 socket that receive broadcast and multicast.
+fn open_receivers(bed: &Testbed, port: &str) -> [UdpSocket; 2] {
+    let IpAddr::V4(local_ip) = bed.address(port, Family::V4) else { unreachable!() };
+    let [ipv4, ipv6] =
+        [("0.0.0.0", PORT_V4), ("::", PORT_V6)].map(|at| bed.netns(port).bind_udp(at));
+    ipv4.join_multicast_v4(&GROUP_V4, &local_ip).unwrap();
+    ipv6.join_multicast_v6(&GROUP_V6, bed.link(port).unwrap().index).unwrap();
+    [ipv4, ipv6]
+}
 
-    fn open(bed: &Testbed, port: &str) -> Self {
-        let (ipv4_port, ipv6_port) = Self::PORTS;
-        let index = bed.link(port).unwrap().index;
-        let IpAddr::V4(local_ip) = bed.address(port, Family::V4) else { unreachable!() };
-        let open = || {
-            let ipv4 = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, ipv4_port))?;
-            ipv4.join_multicast_v4(&GROUP_V4, &local_ip)?;
-            let ipv6 = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, ipv6_port))?;
-            ipv6.join_multicast_v6(&GROUP_V6, index)?;
-            Ok::<_, io::Error>((ipv4, ipv6))
-        };
-        let (ipv4, ipv6) = bed.netns(port).run(open).unwrap().unwrap();
-        Self { ipv4, ipv6 }
-    }
-
-    /// Waits for `expected` datagrams, and then reads further ones until none arrives.
-    fn read_all(&self, socket: &UdpSocket, expected: usize) -> Vec<Vec<u8>> {
-        let mut datagrams = Vec::new();
-        let mut buffer = [0; 64];
-        loop {
-            let timeout = if datagrams.len() < expected { TIMEOUT } else { NO_REPLY_TIMEOUT };
-            socket.set_read_timeout(Some(timeout)).unwrap();
-            match socket.recv(&mut buffer) {
-                Ok(length) => datagrams.push(buffer[..length].to_vec()),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return datagrams,
-                Err(error) => panic!("{error}"),
-            }
+/// Waits for `expected` datagrams, and then reads further ones until none arrives.
+fn read_all(socket: &UdpSocket, expected: usize) -> Vec<Vec<u8>> {
+    let mut datagrams = Vec::new();
+    let mut buffer = [0; 64];
+    loop {
+        let timeout = if datagrams.len() < expected { TIMEOUT } else { NO_REPLY_TIMEOUT };
+        socket.set_read_timeout(Some(timeout)).unwrap();
+        match socket.recv(&mut buffer) {
+            Ok(length) => datagrams.push(buffer[..length].to_vec()),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return datagrams,
+            Err(error) => panic!("{error}"),
         }
     }
 }

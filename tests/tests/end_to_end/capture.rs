@@ -1,18 +1,14 @@
 //! Captures of a running heddle, read back by Wireshark's tshark.
 
 use std::io::Read;
-use std::net::UdpSocket;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use perf::lab::traffic::tcp::Direction;
 use perf::lab::underlay;
-use rustix::process::{Pid, Signal, kill_process};
-use tests::{
-    DEVICE, Exit, Family, KillOnDrop, Namespace, Overlay, Paced, Plan, Testbed, eventually,
-    overlay_hosts, transfer, wait_until,
-};
+use rustix::process::Signal;
+use tests::prelude::*;
 
 const ALL_PORTS: &[&str] = &["all"];
 
@@ -42,14 +38,12 @@ impl Capture {
         let mut command = bed.command("capture");
         command.args(arguments).arg("-w").arg(&file).stderr(Stdio::piped());
         let child = KillOnDrop(command.spawn().unwrap());
-        let capture = Self { child, file };
         bed.wait_for_workers("capturing", true);
-        capture
+        Self { child, file }
     }
 
     fn signal(&self, signal: Signal) {
-        let pid = Pid::from_child(&self.child.0);
-        kill_process(pid, signal).unwrap();
+        send_signal(self.child.0.id(), signal);
     }
 
     /// Stops the capture with SIGINT. Returns its standard error and the frames in its file.
@@ -165,22 +159,16 @@ fn a_spoofed_frame_is_captured_with_its_drop_reason() {
     let bed = Testbed::start(Plan::pair(""));
     // Resolves the neighbour first, so that no ARP request from the spoofed address precedes the datagram.
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
-    let spoofed_ip = bed.address("b", Family::V4).to_string().replace(".1.3", ".1.67");
-    bed.netns("a").change_link(DEVICE, |netlink, index| {
-        netlink.add_address(index, (spoofed_ip.parse().unwrap(), 32))
-    });
+    let spoofed_ip = IpAddr::from([10, 200, 1, 67]);
+    bed.netns("a")
+        .change_link(DEVICE, |netlink, index| netlink.add_address(index, (spoofed_ip, 32)));
     let capture = Capture::start(&bed, &["all", "udp", "and", "l4", "port", "6767"]);
     let destination = (bed.address("b", Family::V4), PORT);
-    let send = |from: &str| {
-        let socket = UdpSocket::bind((from, 0)).unwrap();
-        socket.send_to(&[7; 67], destination).unwrap();
-    };
     let before = bed.drops("spoofed_ip");
-    bed.netns("a").run(|| send(&spoofed_ip)).unwrap();
-    let own_ip = bed.address("a", Family::V4).to_string();
-    bed.netns("a").run(|| send(&own_ip)).unwrap();
-    let drop_count = || bed.drops("spoofed_ip") - before;
-    wait_until("the drop is counted", || drop_count() == 1);
+    for source in [spoofed_ip, bed.address("a", Family::V4)] {
+        bed.netns("a").bind_udp((source, 0)).send_to(&[7; 67], destination).unwrap();
+    }
+    wait_until("the drop is counted", || bed.drops("spoofed_ip") == before + 1);
     let (_, frames) = capture.finish();
     let udp: Vec<_> = frames.iter().filter(|f| f.udp_port == PORT.to_string()).collect();
     let directions: Vec<_> = udp.iter().map(|f| (&*f.port, f.outbound)).collect();
@@ -231,11 +219,8 @@ fn a_stalled_capture_misses_frames_but_does_not_affect_traffic() {
     capture.signal(Signal::STOP);
     let flow = Paced::start(&bed.pair("b", "a", Family::V4), Duration::from_millis(1));
     let stalled = timed_transfer(&bed, BYTES);
-    let arrivals = flow.stop();
-    assert_eq!(arrivals.lost(), [0; 0]);
-    println!(
-        "figure: TCP of 16 MiB in {baseline:?}, and {stalled:?} beside a capture that is stuck"
-    );
+    flow.stop().assert_no_loss();
+    println!("figure: TCP of 16 MiB in {baseline:?}, and {stalled:?} beside a stalled capture");
     capture.signal(Signal::CONT);
     let (stderr, frames) = capture.finish();
     let missed = stderr.split(", ").nth(1).and_then(|rest| rest.split(' ').next());
@@ -250,8 +235,7 @@ fn a_stalled_capture_misses_frames_but_does_not_affect_traffic() {
 fn a_capture_stops_when_its_client_is_killed() {
     let bed = Testbed::start(Plan::pair(""));
     let capture = Capture::start(&bed, ALL_PORTS);
-    let error = bed.error_of("capture a");
-    assert!(error.contains("a capture is already running"), "{error}");
+    assert_contains(&bed.error_of("capture a"), "a capture is already running");
     capture.signal(Signal::KILL);
     bed.wait_for_workers("capturing", false);
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
@@ -279,37 +263,20 @@ fn capture_prints_a_line_per_frame_or_pcapng_to_stdout() {
     // One worker, so that the order is certain.
     let bed = Testbed::start(Plan::pair("").host("workers = [0]"));
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
-    let run = |arguments: &[&str]| {
-        let mut command = bed.command(arguments);
-        let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-        bed.wait_for_workers("capturing", true);
-        assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
-        let output = child.wait_with_output().unwrap();
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        output.stdout
-    };
-    let lines = String::from_utf8(run(&["capture", "all", "icmp", "--count", "4"])).unwrap();
-    let [a, b] = ["a", "b"].map(|port| bed.address(port, Family::V4));
-    let expected = [
-        format!(" a in, 98 bytes: {} ip {a} > {b} icmp type 8 code 0", mac_pair(&bed, "a", "b")),
-        format!(" b out, 98 bytes: {} ip {a} > {b} icmp type 8 code 0", mac_pair(&bed, "a", "b")),
-        format!(" b in, 98 bytes: {} ip {b} > {a} icmp type 0 code 0", mac_pair(&bed, "b", "a")),
-        format!(" a out, 98 bytes: {} ip {b} > {a} icmp type 0 code 0", mac_pair(&bed, "b", "a")),
-    ];
-    let actual: Vec<&str> = lines.lines().collect();
-    assert_eq!(actual.len(), 4, "{lines}");
-    for (line, expected) in actual.iter().zip(expected) {
-        assert!(line.contains(&expected), "{line}\n{expected}");
+    let run = |arguments| super::trace::output_during_ping(&bed, arguments, "capturing");
+    let lines = String::from_utf8(run("capture all icmp --count 4")).unwrap();
+    let [(mac_a, a), (mac_b, b)] = ["a", "b"].map(|port| bed.mac_and_ip(port, Family::V4));
+    let request = format!("98 bytes: {mac_a} > {mac_b} ip {a} > {b} icmp type 8 code 0");
+    let reply = format!("98 bytes: {mac_b} > {mac_a} ip {b} > {a} icmp type 0 code 0");
+    let expected = [("a in", &request), ("b out", &request), ("b in", &reply), ("a out", &reply)];
+    assert_eq!(lines.lines().count(), 4, "{lines}");
+    for (line, (place, packet)) in lines.lines().zip(expected) {
+        assert_contains(line, &format!(" {place}, {packet}"));
     }
-    let bytes = run(&["capture", "b", "icmp", "--count", "2", "--snaplen", "34", "-w", "-"]);
+    let bytes = run("capture b icmp --count 2 --snaplen 34 -w -");
     let file = bed.directory().join("piped.pcapng");
     std::fs::write(&file, bytes).unwrap();
     let sizes: Vec<_> =
         read_with_tshark(&file).iter().map(|frame| (frame.length, frame.captured)).collect();
     assert_eq!(sizes, [(98, 34); 2]);
-}
-
-fn mac_pair(bed: &Testbed, from: &str, to: &str) -> String {
-    let mac = |port| bed.link(port).unwrap().mac;
-    format!("{} > {}", mac(from), mac(to))
 }

@@ -1,31 +1,33 @@
 //! heddle as a CNI and netavark plug-in.
 
-use std::path::Path;
-use std::{fs, thread};
+use std::fs;
 
-use netdev::netns::Netns;
-use perf::lab::host::Container;
-use perf::lab::traffic::Pair;
-use perf::lab::traffic::tcp::Direction;
-use serde_json::{Value, json};
-use tests::echo::{bulk_echo, connect, serve, tcp_greeting};
-use tests::{
-    Cnitool, Containerd, DEVICE, Exit, Namespace, Overlay, Runtime, Testbed, overlay_hosts,
-};
+use tests::prelude::*;
 
 use super::limits::assert_limited;
 
+const NOWHERE: &str = "/run/netns/nowhere";
+
 /// A CNI network configuration, with additional keys.
 fn config(bed: &Testbed<Overlay>, extra_keys: Value) -> Value {
-    let mut config = json!({
+    let config = json!({
         "cniVersion": "1.1.0",
         "name": "pods",
         "type": "heddle",
         "api": bed.api(0),
         "subnets": ["10.66.0.0/24", "fd00:66::/64"],
     });
-    extra_keys.as_object().unwrap().iter().for_each(|(key, value)| config[key] = value.clone());
-    config
+    merged(config, extra_keys)
+}
+
+/// An object with the keys of another, which take precedence.
+pub(super) fn merged(mut object: Value, extra_keys: Value) -> Value {
+    object.as_object_mut().unwrap().extend(extra_keys.as_object().unwrap().clone());
+    object
+}
+
+fn start() -> (Testbed<Overlay>, Runtime) {
+    (Testbed::start(overlay_hosts(&[1, 1])), Runtime::new())
 }
 
 /// An address of an ADD result, without its prefix length.
@@ -41,21 +43,16 @@ fn assert_error(outcome: Result<Value, Value>, code: u64, text: &str) {
 
 #[test]
 fn add_check_gc_and_del_manage_the_endpoints_of_containers() {
-    let mut bed = Testbed::start(overlay_hosts(&[1, 1]));
-    let runtime = Runtime::new();
+    let (mut bed, runtime) = start();
     let config = config(&bed, json!({}));
     let [pod_a, pod_b] = ["one", "other"].map(|name| bed.add_namespace(name));
 
     // Both ADDs run concurrently, so both find that the network does not exist yet.
-    let results = thread::scope(|scope| {
-        let (runtime, config) = (&runtime, &config);
-        let add = |container| scope.spawn(move || runtime.run("ADD", container, config).unwrap());
-        [&pod_a, &pod_b].map(add).map(|thread| thread.join().unwrap())
-    });
+    let results = concurrently([&pod_a, &pod_b], |pod| runtime.run("ADD", pod, &config).unwrap());
     let result = &results[1];
     assert_eq!(result["cniVersion"], "1.1.0");
     assert_eq!(result["interfaces"][0]["name"], DEVICE);
-    assert_eq!(result["interfaces"][0]["sandbox"], pod_b.netns().path().to_str().unwrap());
+    assert_eq!(result["interfaces"][0]["sandbox"], pod_b.path());
     assert_eq!(result["ips"][0]["gateway"], "10.66.0.1");
     assert_eq!(result["routes"][1], json!({ "dst": "::/0", "gw": "fd00:66::1" }));
     assert_eq!(result["dns"]["nameservers"], json!(["10.66.0.1", "fd00:66::1"]));
@@ -64,8 +61,7 @@ fn add_check_gc_and_del_manage_the_endpoints_of_containers() {
         bulk_echo(pod_a.netns(), (address(result, family), 80));
     }
 
-    let mut with_result = config.clone();
-    with_result["prevResult"] = result.clone();
+    let mut with_result = merged(config.clone(), json!({ "prevResult": result }));
     let check = |container: &Container| runtime.run("CHECK", container, &with_result);
     assert_eq!(check(&pod_b), Ok(Value::Null));
     assert_error(runtime.run("ADD", &pod_b, &config), 4, "CNI_IFNAME is `eth0`");
@@ -77,10 +73,8 @@ fn add_check_gc_and_del_manage_the_endpoints_of_containers() {
     assert_error(check(&pod_b), 100, &format!("`eth0` has lost {lost_address}"));
 
     // GC removes only the attachments that the runtime does not list.
-    let attachment =
-        |container: &Container| json!({ "containerID": container.netns_name(), "ifname": DEVICE });
-    let mut gc_config = config.clone();
-    gc_config["cni.dev/valid-attachments"] = json!([attachment(&pod_a)]);
+    let valid = json!([{ "containerID": pod_a.netns_name(), "ifname": DEVICE }]);
+    let gc_config = merged(config.clone(), json!({ "cni.dev/valid-attachments": valid }));
     assert_eq!(runtime.run("GC", &pod_a, &gc_config), Ok(Value::Null));
     assert_error(check(&pod_b), 100, "heddle has no endpoint `cni-hdl-");
     with_result["prevResult"] = results[0].clone();
@@ -88,14 +82,12 @@ fn add_check_gc_and_del_manage_the_endpoints_of_containers() {
     assert_error(runtime.run("GC", &pod_a, &config), 7, "cni.dev/valid-attachments");
 
     // DEL succeeds even if the endpoint or the namespace is already gone.
-    let nowhere = Path::new("/run/netns/nowhere");
-    for netns in [pod_a.netns().path(), pod_a.netns().path(), nowhere] {
-        let outcome = runtime.run_at("DEL", pod_a.netns_name(), netns, &config);
-        assert_eq!(outcome, Ok(Value::Null));
+    for netns in [pod_a.path(), pod_a.path(), NOWHERE] {
+        let variables = Runtime::variables("DEL", pod_a.netns_name(), netns, DEVICE);
+        assert_eq!(runtime.call(&variables, &config), Ok(Value::Null));
     }
     assert_error(runtime.run("CHECK", &pod_a, &with_result), 100, "heddle has no endpoint");
-    let network = bed.on(0).rows("networks").into_iter().find(|row| row["name"] == "pods");
-    assert_eq!(network.unwrap()["endpoints"], 0);
+    assert_eq!(bed.on(0).row("networks", "name", "pods").unwrap()["endpoints"], 0);
 
     assert_eq!(runtime.run("STATUS", &pod_a, &config), Ok(Value::Null));
     bed.stop(0, Exit::Stopped);
@@ -105,8 +97,7 @@ fn add_check_gc_and_del_manage_the_endpoints_of_containers() {
 
 #[test]
 fn runtime_config_sets_ports_addresses_aliases_and_dns() {
-    let bed = Testbed::start(overlay_hosts(&[1, 1]));
-    let runtime = Runtime::new();
+    let (bed, runtime) = start();
     let runtime_config = json!({
         "portMappings": [
             { "hostPort": 8080, "containerPort": 80, "protocol": "tcp", "hostIP": "" },
@@ -127,11 +118,11 @@ fn runtime_config_sets_ports_addresses_aliases_and_dns() {
     assert_eq!(result["dns"], dns);
 
     serve(front.netns(), 80, 67);
-    let outside = bed.host(1).netns();
-    let host_ip = bed.plan().host_address(0).to_string();
     for port in [8080, 8081] {
-        let (member, source) = tcp_greeting(outside, (&host_ip, port));
-        assert_eq!((member, source), (67, bed.plan().host_address(1)));
+        assert_eq!(
+            tcp_greeting(bed.host(1), (bed.host_address(0), port)),
+            (67, bed.host_address(1))
+        );
     }
     runtime.run("ADD", &client, &with_runtime_config(&json!({}))).unwrap();
     assert_eq!(client.exec("dig +short @10.66.0.1 front"), "10.66.0.77\n");
@@ -163,30 +154,22 @@ fn runtime_config_sets_ports_addresses_aliases_and_dns() {
 
 #[test]
 fn cni_args_set_addresses_and_dns_keys_configure_the_network() {
-    let (bed, runtime) = (Testbed::start(overlay_hosts(&[1, 1])), Runtime::new());
+    let (bed, runtime) = start();
     let container = bed.add_namespace("one");
-    let variables = [
-        ("CNI_COMMAND", "ADD"),
-        ("CNI_CONTAINERID", "one"),
-        ("CNI_NETNS", container.netns().path().to_str().unwrap()),
-        ("CNI_IFNAME", DEVICE),
-        ("CNI_ARGS", "IgnoreUnknown=1;IP=10.66.0.77;MAC=02:00:00:00:00:67"),
-    ];
+    let mut variables = Runtime::variables("ADD", "one", container.path(), DEVICE);
+    variables.push(("CNI_ARGS", "IgnoreUnknown=1;IP=10.66.0.77;MAC=02:00:00:00:00:67"));
     let extra_keys =
         json!({ "args": { "cni": { "ips": ["fd00:66::77"] } }, "dns": { "loopback": false } });
     let result = runtime.call(&variables, &config(&bed, extra_keys)).unwrap();
     let addresses = container.exec("ip address show dev eth0");
-    for expected in ["10.66.0.77/24", "fd00:66::77/64", "02:00:00:00:00:67"] {
-        assert!(addresses.contains(expected), "{addresses}");
-    }
+    assert_contains_all(&addresses, &["10.66.0.77/24", "fd00:66::77/64", "02:00:00:00:00:67"]);
     assert_eq!(result["dns"], json!({ "nameservers": ["10.66.0.1", "fd00:66::1"] }));
     assert_eq!(bed.on(0).json("network inspect pods")["dns"]["loopback"], false);
 }
 
 #[test]
 fn ten_thousand_mappings_are_one_service_on_the_named_address() {
-    let bed = Testbed::start(overlay_hosts(&[1, 1]));
-    let runtime = Runtime::new();
+    let (bed, runtime) = start();
     let mapping =
         |port: u16| json!({ "hostPort": port, "containerPort": port, "hostIP": "127.0.0.1" });
     let mappings: Vec<_> = (10_000..20_000).rev().map(mapping).collect();
@@ -195,19 +178,16 @@ fn ten_thousand_mappings_are_one_service_on_the_named_address() {
     runtime.run("ADD", &server, &config).unwrap();
     let listing = bed.on(0).run("show services");
     assert_eq!(listing.matches("127.0.0.1:").count(), 1, "{listing}");
-    assert!(listing.contains("127.0.0.1:10000-19999 host"), "{listing}");
+    assert_contains(&listing, "127.0.0.1:10000-19999 host");
 
     serve(server.netns(), 19_999, 67);
-    let [host, outside] = [0, 1].map(|number| bed.host(number).netns());
-    assert_eq!(tcp_greeting(host, ("127.0.0.1", 19_999)).0, 67);
-    let host_ip = bed.plan().host_address(0).to_string();
-    assert!(connect(outside, (&host_ip, 19_999)).is_err());
+    assert_eq!(tcp_greeting(bed.host(0), ("127.0.0.1", 19_999)).0, 67);
+    assert!(connect(bed.host(1), (bed.host_address(0), 19_999)).is_err());
 }
 
 #[test]
 fn ipam_and_chained_plugins_work_with_heddle() {
-    let bed = Testbed::start(overlay_hosts(&[1, 1]));
-    let runtime = Runtime::new();
+    let (bed, runtime) = start();
     let state = tempfile::tempdir().unwrap();
     let ipam = json!({
         "type": "host-local",
@@ -217,12 +197,7 @@ fn ipam_and_chained_plugins_work_with_heddle() {
     });
     let mut plugin = config(&bed, json!({ "cniVersion": "1.0.0", "ipam": ipam }));
     plugin.as_object_mut().unwrap().remove("subnets");
-    let tuning = json!({
-        "cniVersion": "1.0.0",
-        "name": "pods",
-        "type": "tuning",
-        "sysctl": { "net.core.somaxconn": "67" },
-    });
+    let tuning = json!({ "type": "tuning", "sysctl": { "net.core.somaxconn": "67" } });
     let list = json!({ "cniVersion": "1.0.0", "name": "pods", "plugins": [plugin, tuning] });
     let mut tool = Cnitool::new(&runtime, list);
     let [pod_a, pod_b] = ["one", "other"].map(|name| bed.add_namespace(name));
@@ -230,8 +205,8 @@ fn ipam_and_chained_plugins_work_with_heddle() {
     assert_eq!(address(&result, 0), "10.68.0.67");
     assert_eq!(result["ips"][0]["gateway"], json!("10.68.0.254"));
     let routes = pod_a.exec("ip route");
-    assert!(routes.contains("default via 10.68.0.254"), "{routes}");
-    assert!(routes.contains("10.99.0.0/16 via 10.68.0.9"), "{routes}");
+    assert_contains(&routes, "default via 10.68.0.254");
+    assert_contains(&routes, "10.99.0.0/16 via 10.68.0.9");
     assert_eq!(pod_a.exec("cat /proc/sys/net/core/somaxconn"), "67\n");
     serve(pod_a.netns(), 80, 0);
     tool.add(&pod_b, json!({})).unwrap();
@@ -248,8 +223,7 @@ fn ipam_and_chained_plugins_work_with_heddle() {
 
 #[test]
 fn invalid_requests_return_error_codes_and_messages() {
-    let bed = Testbed::start(overlay_hosts(&[1, 1]));
-    let runtime = Runtime::new();
+    let (bed, runtime) = start();
     let pod_a = bed.add_namespace("one");
     let version =
         runtime.run("VERSION", &pod_a, &json!({ "type": "heddle", "cniVersion": "1.0.0" }));
@@ -261,8 +235,8 @@ fn invalid_requests_return_error_codes_and_messages() {
     let subnet_key = json!({ "subnet": "10.66.0.0/24" });
     assert_error(add(subnet_key), 2, "`subnet`, which is \"10.66.0.0/24\"");
     assert_error(runtime.run("SUB", &pod_a, &config(&bed, json!({}))), 4, "`SUB`");
-    let nowhere = Path::new("/run/netns/nowhere");
-    let outcome = runtime.run_at("ADD", "one", nowhere, &config(&bed, json!({})));
+    let variables = Runtime::variables("ADD", "one", NOWHERE, DEVICE);
+    let outcome = runtime.call(&variables, &config(&bed, json!({})));
     assert_error(outcome, 4, "CNI_NETNS is `/run/netns/nowhere`");
     let old_result = add(json!({ "cniVersion": "0.4.0" })).unwrap();
     assert_eq!(old_result["ips"][0]["version"], json!("4"));
@@ -276,8 +250,7 @@ fn invalid_requests_return_error_codes_and_messages() {
 
 /// netavark's description of a network named `pods`.
 fn podman_network(bed: &Testbed<Overlay>, extra_keys: Value) -> Value {
-    let mut options = json!({ "api": bed.api(0), "mtu": "1400" });
-    options.as_object_mut().unwrap().extend(extra_keys.as_object().unwrap().clone());
+    let options = merged(json!({ "api": bed.api(0), "mtu": "1400" }), extra_keys);
     json!({
         "name": "pods",
         "id": "2f259bab93aaaaa2542ba43ef33eb990d0999ee1b9924b557b7be53c0b7a1bb9",
@@ -294,8 +267,7 @@ fn podman_network(bed: &Testbed<Overlay>, extra_keys: Value) -> Value {
 
 #[test]
 fn the_netavark_plugin_creates_networks_and_attaches_containers() {
-    let bed = Testbed::start(overlay_hosts(&[1, 1]));
-    let runtime = Runtime::new();
+    let (bed, runtime) = start();
     let info = runtime.run_with(&["info"], &Value::Null).unwrap();
     assert_eq!(info["api_version"], "1.0.0");
     let assert_error = |arguments: &[&str], input: &Value, text: &str| {
@@ -309,20 +281,18 @@ fn the_netavark_plugin_creates_networks_and_attaches_containers() {
     expected["dns_enabled"] = false.into();
     assert_eq!(runtime.run_with(&["create"], &network), Ok(expected.clone()));
     // `create` returns the subnets of an existing network.
-    let mut without_subnets = network.clone();
-    without_subnets["subnets"] = Value::Null;
+    let without_subnets = merged(network.clone(), json!({ "subnets": null }));
     assert_eq!(runtime.run_with(&["create"], &without_subnets), Ok(expected));
 
     let container = |name: &str, extra_keys: Value| {
-        let mut container = json!({
+        let container = json!({
             "container_id": format!("752947ff91f961eb3cb47ffe9315016979f3ffbec09e4d96a4fae3fb0339{name}"),
             "container_name": name,
             "port_mappings": null,
             "network": network,
             "network_options": { "interface_name": "eth0", "aliases": ["752947ff91f9"] },
         });
-        container.as_object_mut().unwrap().extend(extra_keys.as_object().unwrap().clone());
-        container
+        merged(container, extra_keys)
     };
     let runtime_config = json!({
         "port_mappings": [{
@@ -336,9 +306,8 @@ fn the_netavark_plugin_creates_networks_and_attaches_containers() {
     });
     let ports = json!({ "port_mappings": runtime_config["port_mappings"] });
     let [server, client] = ["server", "client"].map(|name| bed.add_namespace(name));
-    let path = |namespace: &Container| namespace.netns().path().to_str().unwrap().to_owned();
     let status =
-        runtime.run_with(&["setup", &path(&server)], &container("server", runtime_config)).unwrap();
+        runtime.run_with(&["setup", server.path()], &container("server", runtime_config)).unwrap();
     let eth0 = json!({
         "mac_address": "aa:bb:cc:dd:aa:00",
         "subnets": [{ "ipnet": "10.69.0.50/24", "gateway": "10.69.0.254" }],
@@ -351,30 +320,27 @@ fn the_netavark_plugin_creates_networks_and_attaches_containers() {
     assert_eq!(status, expected);
     assert!(server.exec("ip route get 198.51.100.1").contains("via 10.69.0.9"));
     let client_request = container("client", json!({}));
-    runtime.run_with(&["setup", &path(&client)], &client_request).unwrap();
+    runtime.run_with(&["setup", client.path()], &client_request).unwrap();
     serve(server.netns(), 81, 67);
     bulk_echo(client.netns(), ("10.69.0.50", 81));
     assert_eq!(client.exec("dig +short @10.69.0.254 server"), "10.69.0.50\n");
-    let host_ip = bed.plan().host_address(0).to_string();
-    let outside = bed.host(1).netns();
-    assert_eq!(tcp_greeting(outside, (&host_ip, 8081)).0, 67);
+    assert_eq!(tcp_greeting(bed.host(1), (bed.host_address(0), 8081)).0, 67);
 
     for _ in 0..2 {
-        let outcome = runtime.run_with(&["teardown", &path(&client)], &client_request);
+        let outcome = runtime.run_with(&["teardown", client.path()], &client_request);
         assert_eq!(outcome, Ok(Value::Null));
     }
     assert!(!client.exec("ip link").contains("eth0"));
-    assert_error(&["setup", "/run/netns/nowhere"], &client_request, "/run/netns/nowhere");
+    assert_error(&["setup", NOWHERE], &client_request, NOWHERE);
 
     // After a reboot, no teardown runs for old containers. Their ports are freed when their namespaces are gone.
-    assert_error(&["setup", &path(&client)], &container("client", ports.clone()), "8080");
+    assert_error(&["setup", client.path()], &container("client", ports.clone()), "8080");
     Netns::remove(server.netns_name()).unwrap();
-    runtime.run_with(&["setup", &path(&client)], &container("client", ports)).unwrap();
-    let mut internal = network.clone();
-    internal["internal"] = true.into();
+    runtime.run_with(&["setup", client.path()], &container("client", ports)).unwrap();
+    let internal = merged(network.clone(), json!({ "internal": true }));
     assert_error(&["create"], &internal, "`internal` is false, not true");
     let late_request = container("late", json!({ "network": internal }));
-    assert_error(&["setup", "/run/netns/nowhere"], &late_request, "`internal` is false, not true");
+    assert_error(&["setup", NOWHERE], &late_request, "`internal` is false, not true");
     assert_error(&["create"], &podman_network(&bed, json!({ "mtu": "1300" })), "1400, not 1300");
 }
 
@@ -388,14 +354,13 @@ fn podman_container(bed: &Testbed<Overlay>, network: &Value) -> (Container, Stri
         "network": network,
         "network_options": { "interface_name": "eth0" },
     });
-    let netns = container.netns().path().to_str().unwrap();
-    let (_, warnings) = Runtime::new().run_with_warnings(&["setup", netns], &request);
+    let (_, warnings) = Runtime::new().run_with_warnings(&["setup", container.path()], &request);
     (container, warnings)
 }
 
 #[test]
 fn podmans_ipv6_flag_generates_a_subnet_or_a_warning() {
-    let (bed, runtime) = (Testbed::start(overlay_hosts(&[1, 1])), Runtime::new());
+    let (bed, runtime) = start();
     for (name, subnet, options, has_ipv6) in [
         ("bare", None, json!({}), true),
         ("dual", Some("10.69.0.0/24"), json!({}), true),
@@ -456,8 +421,7 @@ fn containerd_attaches_containers_through_cni() {
 
 #[test]
 fn the_bandwidth_capability_sets_rate_limits() {
-    let bed = Testbed::start(overlay_hosts(&[1, 1]));
-    let runtime = Runtime::new();
+    let (bed, runtime) = start();
     // Runtimes give rates in bits per second, and bursts in bits.
     let bandwidth =
         json!({ "egressRate": 40_000_000, "egressBurst": 800_000, "ingressRate": 80_000_000 });
@@ -466,14 +430,10 @@ fn the_bandwidth_capability_sets_rate_limits() {
     runtime.run("ADD", &limited, &config).unwrap();
     let unlimited_config = self::config(&bed, json!({}));
     let result = runtime.run("ADD", &peer, &unlimited_config).unwrap();
-    let pair = Pair {
-        client: limited.netns(),
-        server: peer.netns(),
-        address: address(&result, 0).parse().unwrap(),
-    };
-    for (direction, limit) in [(Direction::ClientSends, 40), (Direction::ServerSends, 80)] {
-        assert_limited(&pair, direction, limit);
-    }
+    let address = address(&result, 0).parse().unwrap();
+    let pair = Pair { client: limited.netns(), server: peer.netns(), address };
+    assert_limited(&pair, Direction::ClientSends, 40);
+    assert_limited(&pair, Direction::ServerSends, 80);
     // The transfers only show that the limits are not too high.
     let rates = bed.on(0).ports().into_iter().filter_map(|port| {
         let text = bed.on(0).try_run(&["endpoint", "inspect", &port.name]).ok()?;

@@ -1,15 +1,14 @@
 //! CNI with a DHCP server on the LAN, and on a full disk.
 
-use std::process::Output;
+use tests::prelude::*;
 
-use tests::{Lan, Machine, Testbed};
-
-fn cni(host: &Machine, command: &str, container: &str, keys: &str) -> Output {
-    host.try_run(&format!(
+/// The command line that runs the plug-in.
+fn cni(command: &str, container: &str, keys: &str) -> String {
+    format!(
         "echo '{{\"cniVersion\": \"1.0.0\", \"name\": \"pods\", \"type\": \"heddle\", {keys}}}' | \
          CNI_COMMAND={command} CNI_CONTAINERID={container} CNI_NETNS=/run/netns/{container} \
          CNI_IFNAME=eth0 CNI_PATH=/usr/lib/cni heddle cni"
-    ))
+    )
 }
 
 #[test]
@@ -28,20 +27,18 @@ fn containers_lease_their_addresses_from_the_lan() {
     // The first creates the network, and the second finds it with a subnet.
     for container in ["a", "b"] {
         host.run(&format!("ip netns add {container}"));
-        let output = cni(host, "ADD", container, keys);
-        assert!(output.status.success(), "{output:?}");
+        let result = host.run(&cni("ADD", container, keys));
         let address = host
             .run(&format!("ip -n {container} -4 -brief address show eth0 | awk '{{print $3 $4}}'"));
         let address = address.strip_suffix("/24").unwrap();
-        assert!(String::from_utf8_lossy(&output.stdout).contains(address), "{output:?}");
+        assert_contains(&result, address);
         server.run(&format!(
             "grep 'ACK to {address}' /var/log/dhcp && busybox ping -c 1 -W 5 {address}"
         ));
         host.run(&format!("ip -n {container} route | grep 'default via 192.0.2.1'"));
     }
     for container in ["a", "b"] {
-        let output = cni(host, "DEL", container, keys);
-        assert!(output.status.success(), "{output:?}");
+        host.run(&cni("DEL", container, keys));
     }
     host.run("! heddle show ports | grep cni-");
 }
@@ -56,7 +53,7 @@ fn containers_are_deleted_on_a_full_disk() {
     let containers: Vec<_> = (0..30).map(|number| format!("c{number}")).collect();
     let add = |container: &&String| {
         host.run(&format!("ip netns add {container}"));
-        cni(host, "ADD", container, keys).status.success()
+        host.try_run(&cni("ADD", container, keys)).status.success()
     };
     let fill = || host.run("! cat /dev/zero >> /var/lib/heddle/filler");
     assert_eq!(containers[..3].iter().take_while(add).count(), 3);
@@ -65,8 +62,7 @@ fn containers_are_deleted_on_a_full_disk() {
     assert!(added_count < containers.len(), "the disk is not full");
     for container in &containers[..added_count] {
         fill();
-        let output = cni(host, "DEL", container, keys);
-        assert!(output.status.success(), "{output:?}");
+        host.run(&cni("DEL", container, keys));
     }
     host.signal("heddle", "KILL");
     host.run("rm /var/lib/heddle/filler");

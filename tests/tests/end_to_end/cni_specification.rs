@@ -1,8 +1,8 @@
 //! Conformance with the CNI specification 1.1.0, with requests as `cnitool` sends them.
 
-use perf::lab::host::Container;
-use serde_json::{Value, json};
-use tests::{Cnitool, DEVICE, Exit, Namespace, Overlay, Runtime, Testbed, overlay_hosts};
+use tests::prelude::*;
+
+use super::cni::merged;
 
 /// heddle's entry in a configuration list.
 fn heddle(bed: &Testbed<Overlay>) -> Value {
@@ -31,8 +31,8 @@ fn assert_valid_result(result: &Value, version: &str, container: &Container) {
     assert_eq!(result["cniVersion"], version);
     let [interface] = &result["interfaces"].as_array().unwrap()[..] else { panic!("{result}") };
     assert_eq!(interface["name"], DEVICE);
-    assert_eq!(interface["sandbox"], container.netns().path().to_str().unwrap());
-    let link = container.netlink(|netlink| netlink.link(DEVICE)).unwrap().unwrap();
+    assert_eq!(interface["sandbox"], container.path());
+    let link = container.link(DEVICE).unwrap();
     assert_eq!(interface["mac"], link.mac.to_string());
     // Results have `mtu` only from version 1.1.0.
     assert!(version != "1.1.0" || interface["mtu"] == link.mtu, "{interface}");
@@ -55,8 +55,7 @@ fn assert_valid_result(result: &Value, version: &str, container: &Container) {
 
 #[test]
 fn results_conform_to_every_supported_cni_version() {
-    let bed = Testbed::start(overlay_hosts(&[1]));
-    let runtime = Runtime::new();
+    let (bed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::new());
     let request = json!({ "cniVersion": "67.0.0", "type": "heddle" });
     let version = runtime.call(&[("CNI_COMMAND", "VERSION")], &request).unwrap();
     assert_eq!(version["cniVersion"], "67.0.0");
@@ -71,14 +70,13 @@ fn results_conform_to_every_supported_cni_version() {
         for _ in 0..2 {
             tool.del(&container).unwrap();
         }
-        assert_eq!(container.netlink(|netlink| netlink.link(DEVICE)).unwrap(), None);
+        assert_eq!(container.link(DEVICE), None);
     }
 }
 
 #[test]
 fn only_declared_capabilities_are_applied() {
-    let bed = Testbed::start(overlay_hosts(&[1]));
-    let runtime = Runtime::new();
+    let (bed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::new());
     let tuning = json!({ "type": "tuning", "capabilities": { "mac": false }, "sysctl": { "net.core.somaxconn": "67" } });
     let mut tool = Cnitool::new(&runtime, list("1.0.0", &[heddle(&bed), tuning]));
     let container = bed.add_namespace("one");
@@ -102,8 +100,7 @@ fn only_declared_capabilities_are_applied() {
 
 #[test]
 fn gc_removes_attachments_that_are_not_listed_as_valid() {
-    let mut bed = Testbed::start(overlay_hosts(&[1]));
-    let runtime = Runtime::new();
+    let (mut bed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::new());
     let mut tool = Cnitool::new(&runtime, list("1.1.0", &[heddle(&bed)]));
     tool.run_for_network("STATUS", None).unwrap();
     let [kept_pod, stale_pod] = ["one", "other"].map(|name| bed.add_namespace(name));
@@ -127,23 +124,13 @@ fn gc_removes_attachments_that_are_not_listed_as_valid() {
 
 #[test]
 fn errors_have_the_codes_of_the_specification() {
-    let bed = Testbed::start(overlay_hosts(&[1]));
-    let runtime = Runtime::new();
+    let (bed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::new());
     let container = bed.add_namespace("one");
     let valid_tool = Cnitool::new(&runtime, list("1.1.0", &[heddle(&bed)]));
-    let netns = container.netns().path().to_str().unwrap();
+    let netns = container.path();
     let call = |command: &str, id: &str, netns: &str, device: &str, extra_keys: Value| {
-        let mut config = heddle(&bed);
-        config["cniVersion"] = "1.1.0".into();
-        config["name"] = "pods".into();
-        config.as_object_mut().unwrap().extend(extra_keys.as_object().unwrap().clone());
-        let variables = [
-            ("CNI_COMMAND", command),
-            ("CNI_CONTAINERID", id),
-            ("CNI_NETNS", netns),
-            ("CNI_IFNAME", device),
-        ];
-        runtime.call(&variables, &config)
+        let config = merged(heddle(&bed), json!({ "cniVersion": "1.1.0", "name": "pods" }));
+        runtime.call(&Runtime::variables(command, id, netns, device), &merged(config, extra_keys))
     };
     let no_keys = || json!({});
     for command in ["ADD", "CHECK"] {
@@ -169,6 +156,6 @@ fn errors_have_the_codes_of_the_specification() {
     assert_error(add(json!({ "name": "../pods" })), 7, &["name", "../pods"]);
     assert_error(add(json!({ "subnets": ["10.66.0.0/33"] })), 7, &["10.66.0.0/33"]);
     assert_error(call("CHECK", "one", netns, DEVICE, no_keys()), 7, &["prevResult"]);
-    assert_eq!(container.netlink(|netlink| netlink.link(DEVICE)).unwrap(), None);
+    assert_eq!(container.link(DEVICE), None);
     valid_tool.run_for_network("STATUS", None).unwrap();
 }

@@ -2,11 +2,14 @@
 
 use std::fs;
 use std::ops::Range;
-use std::panic::catch_unwind;
+use std::panic::{RefUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 
-use tests::env_number;
-use tests::hostile::{self, Random};
+use tests::hostile::{
+    Random, run_cluster_requests, run_config, run_dns, run_frames, run_gossip, run_key_exchange,
+    run_plugin_requests,
+};
+use tests::prelude::*;
 
 /// Values at the limits of common fields.
 const BOUNDARY_VALUES: [&str; 9] =
@@ -23,7 +26,7 @@ fn corpus(target: &str, minimum: usize) -> Vec<(PathBuf, Vec<u8>)> {
 }
 
 /// Runs a target on `count` mutations of its corpus. An input that fails is saved.
-fn fuzz(target: &str, count: u64, run: fn(&[u8])) {
+fn fuzz(target: &str, count: u64, run: impl Fn(&[u8]) + RefUnwindSafe) {
     let mut random = Random::new(env_number("HEDDLE_SEED", 67));
     let corpus = corpus(target, 1);
     for _ in 0..count * env_number("HEDDLE_MUTATIONS", 1) {
@@ -65,83 +68,45 @@ fn span(bytes: &[u8], offset: usize, matches: fn(&u8) -> bool) -> Range<usize> {
     offset - before..offset + after
 }
 
-#[test]
-fn mutated_frames_are_handled() {
-    fuzz("frame", 10_000, hostile::run_frames);
+/// Adapts a target that takes text to any bytes.
+fn lossy<T>(run: fn(&str) -> T) -> impl Fn(&[u8]) {
+    move |bytes| drop(run(&String::from_utf8_lossy(bytes)))
 }
 
-#[test]
-fn mutated_configurations_are_handled() {
-    fuzz("config", 30_000, |bytes| hostile::run_config(&String::from_utf8_lossy(bytes)));
+test_cases! {
+    mutated_frames_are_handled: fuzz("frame", 10_000, run_frames),
+    mutated_configurations_are_handled: fuzz("config", 30_000, lossy(run_config)),
+    mutated_key_exchange_messages_are_handled: fuzz("message", 20_000, lossy(run_key_exchange)),
+    mutated_dns_messages_are_handled: fuzz("names", 50_000, run_dns),
+    mutated_gossip_datagrams_are_handled: fuzz("datagram", 20_000, run_gossip),
+    mutated_cluster_requests_are_handled: fuzz("request", 10_000, lossy(run_cluster_requests)),
+    mutated_plugin_requests_are_handled: fuzz("door", 30, lossy(run_plugin_requests)),
 }
 
-#[test]
-fn mutated_key_exchange_messages_are_handled() {
-    fuzz("message", 20_000, |bytes| hostile::run_key_exchange(&String::from_utf8_lossy(bytes)));
-}
-
-#[test]
-fn mutated_dns_messages_are_handled() {
-    fuzz("names", 50_000, hostile::run_dns);
-}
-
-#[test]
-fn mutated_gossip_datagrams_are_handled() {
-    fuzz("datagram", 20_000, hostile::run_gossip);
-}
-
-#[test]
-fn mutated_cluster_requests_are_handled() {
-    fuzz("request", 10_000, |bytes| hostile::run_cluster_requests(&String::from_utf8_lossy(bytes)));
-}
-
-#[test]
-fn mutated_plugin_requests_are_handled() {
-    fuzz("door", 30, |bytes| drop(hostile::run_plugin_requests(&String::from_utf8_lossy(bytes))));
-}
-
-fn replay(target: &str, minimum: usize, run: fn(&[u8])) {
+fn replay(target: &str, minimum: usize, run: impl Fn(&[u8])) {
     for (file, input) in corpus(target, minimum) {
         println!("{}", file.display());
         run(&input);
     }
 }
 
-#[test]
-fn the_frame_corpus_is_handled() {
-    replay("frame", 20, hostile::run_frames);
-}
-
-#[test]
-fn the_configuration_corpus_is_parsed_or_rejected() {
-    replay("config", 20, |bytes| _ = str::from_utf8(bytes).map(hostile::run_config));
-}
-
-#[test]
-fn the_key_exchange_corpus_is_handled() {
-    replay("message", 2, |bytes| hostile::run_key_exchange(str::from_utf8(bytes).unwrap()));
-}
-
-#[test]
-fn the_dns_corpus_is_handled() {
-    replay("names", 6, hostile::run_dns);
-}
-
-#[test]
-fn the_gossip_corpus_is_handled() {
-    replay("datagram", 4, hostile::run_gossip);
-}
-
-#[test]
-fn the_cluster_request_corpus_is_handled() {
-    replay("request", 4, |bytes| hostile::run_cluster_requests(str::from_utf8(bytes).unwrap()));
+test_cases! {
+    the_frame_corpus_is_handled: replay("frame", 20, run_frames),
+    the_configuration_corpus_is_parsed_or_rejected:
+        replay("config", 20, |bytes| _ = str::from_utf8(bytes).map(run_config)),
+    the_key_exchange_corpus_is_handled:
+        replay("message", 2, |bytes| run_key_exchange(str::from_utf8(bytes).unwrap())),
+    the_dns_corpus_is_handled: replay("names", 6, run_dns),
+    the_gossip_corpus_is_handled: replay("datagram", 4, run_gossip),
+    the_cluster_request_corpus_is_handled:
+        replay("request", 4, |bytes| run_cluster_requests(str::from_utf8(bytes).unwrap())),
 }
 
 #[test]
 fn the_plugin_request_corpus_is_handled() {
     for (file, bytes) in corpus("door", 8) {
         println!("{}", file.display());
-        let results = hostile::run_plugin_requests(std::str::from_utf8(&bytes).unwrap());
+        let results = run_plugin_requests(std::str::from_utf8(&bytes).unwrap());
         if file.to_string_lossy().ends_with("-lifecycle") {
             assert!(results.iter().all(Result::is_ok), "{results:?}");
         }

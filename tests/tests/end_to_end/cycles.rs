@@ -7,13 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use model::store::Store;
-use perf::lab::host::Container;
-use serde_json::{Value, json};
-use tests::{
-    Arrivals, BpfObjects, DEVICE, Exit, Family, Kind, Memory, Namespace, Paced, Plan, Resources,
-    TIMEOUT, Testbed, add_port_veth, container_mac, env_number, eventually, host_device, tcp_load,
-    wait_until,
-};
+use tests::prelude::*;
 
 const CYCLES: usize = 10;
 
@@ -29,11 +23,8 @@ fn adding_and_removing_ports_leaks_nothing_and_loses_no_packet() {
     let mut bed = Testbed::start(background_plan());
     let flow = Paced::start(&bed.pair("a", "b", Family::V4), Duration::from_millis(1));
     let load = tcp_load(&bed, "c", "d");
-    let transients: Vec<TransientPort> = Kind::ALL
-        .into_iter()
-        .zip(101..)
-        .map(|(kind, host)| TransientPort::new(&bed, kind, host))
-        .collect();
+    let kinds = Kind::ALL.into_iter().zip(101..);
+    let transients = Vec::from_iter(kinds.map(|(kind, host)| TransientPort::new(&bed, kind, host)));
     let mut times = vec![RequestTimes::default(); transients.len()];
     add_and_remove(&bed, &transients, WARM_UP_CYCLES, &mut times, || {});
     let containers: Vec<&str> =
@@ -51,7 +42,8 @@ fn adding_and_removing_ports_leaks_nothing_and_loses_no_packet() {
     println!("figure: heddle's own memory grew by {} KiB of {memory:?}", growth >> 10);
     assert!(growth < MAX_GROWTH_BYTES, "{growth} bytes more than {memory:?}");
     // The kernel frees sockets and programs only after a grace period.
-    wait_for_baseline(&baseline, || Resources::of(&mut bed, &containers));
+    // The matching sample is the result: a later one can include a periodic check's socket.
+    wait_for_eq("the resources are freed", &baseline, || Resources::of(&mut bed, &containers));
     wait_until("the BPF programs and maps are freed", || {
         let counts = bpf.remaining();
         counts.0 <= programs && counts.1 <= maps
@@ -61,7 +53,7 @@ fn adding_and_removing_ports_leaks_nothing_and_loses_no_packet() {
         println!("figure: {:?}, {cycles} times: {}", transient.kind, times.summary(&arrivals));
     }
     println!("figure: {} datagrams passed while {} MB of TCP did", arrivals.sent, tcp_bytes >> 20);
-    assert_eq!(arrivals.lost(), [0; 0], "of {}", arrivals.sent);
+    arrivals.assert_no_loss();
     assert!(tcp_bytes > 1 << 20);
     assert_store_is_clean(&mut bed);
 }
@@ -150,8 +142,7 @@ fn add_and_remove(
             bed.create("endpoints", &transient.body()).unwrap();
             times.added.push((started, Instant::now()));
             transient.container.wait_until_running(DEVICE, TIMEOUT, bed.cancel()).unwrap();
-            let trips = bed.netns("a").ping(transient.address, 1, 56);
-            assert_eq!(trips.lost(), 0, "{:?} does not answer in cycle {cycle}", transient.kind);
+            assert!(bed.netns("a").can_ping(transient.address), "{:?}, {cycle}", transient.kind);
             inspect();
             let started = Instant::now();
             bed.remove("endpoints", &transient.name).unwrap();
@@ -168,17 +159,6 @@ fn stable_resources(mut sample: impl FnMut() -> Resources) -> Resources {
         let current = sample();
         (std::mem::replace(&mut previous, current.clone()) == current).then_some(current)
     })
-}
-
-fn wait_for_baseline(baseline: &Resources, mut sample: impl FnMut() -> Resources) {
-    let deadline = Instant::now() + TIMEOUT;
-    // The matching sample is the result: a later one can include a periodic check's socket.
-    let mut resources = sample();
-    while resources != *baseline && Instant::now() < deadline {
-        thread::sleep(Duration::from_millis(20));
-        resources = sample();
-    }
-    assert_eq!(resources, *baseline);
 }
 
 /// The store keeps nothing of the removed ports except their quarantined addresses.

@@ -11,13 +11,9 @@ use dataplane::memory::{Arena, Geometry, Ledger, Pool};
 use dataplane::port::Port;
 use dataplane::port::af_xdp::{AfXdp, Peer, Queue, Settings};
 use netdev::ethtool::{self, Queues};
-use netdev::netlink::{self, Link, Netlink};
-use netdev::netns::Netns;
+use netdev::netlink::Link;
 use perf::lab::process::cpu_time;
-use tests::{
-    DEVICE, Exit, Family, Kind, Namespace, Plan, Repeater, Testbed, add_port_veth, eventually,
-    host_device, wait_until,
-};
+use tests::prelude::*;
 
 /// The log message for a device that heddle has reopened.
 const AVAILABLE_MESSAGE: &str = "device is available";
@@ -42,9 +38,7 @@ fn a_device_mtu_below_the_network_mtu_is_reported() {
         let mut bed = Testbed::start(plan(kind));
         for (mtu, reason) in [(9000, None), (1280, Some(MTU_WARNING)), (1500, None)] {
             bed.set_mtu("b", mtu);
-            wait_until("the port's reason reflects its MTU", || {
-                bed.port("b").reason.as_deref() == reason
-            });
+            wait_until("the port reports its MTU", || bed.port("b").reason.as_deref() == reason);
             assert_eq!(bed.port("b").state, State::Serving);
             wait_for_traffic(&bed);
         }
@@ -59,9 +53,7 @@ fn a_device_mtu_below_the_network_mtu_is_reported() {
         // An MTU that is too small at the start is reported too.
         bed.set_mtu("b", 1279);
         bed.restart(Exit::Stopped);
-        eventually("the port reports its MTU", || {
-            bed.port("b").reason?.starts_with("its MTU is 1279").then_some(())
-        });
+        wait_until("the port reports its MTU", || reason(&bed).starts_with("its MTU is 1279"));
     }
 }
 
@@ -71,13 +63,13 @@ fn a_renamed_device_is_released_until_it_has_its_name_again() {
     for kind in [Kind::DevicePacket, Kind::DeviceXdp] {
         let mut bed = Testbed::start(plan(kind));
         let (netns, switch_end) = switch_end(&bed, kind);
-        let rename = |name: &str| change(&netns, |netlink| netlink.rename(switch_end.index, name));
+        let rename =
+            |name: &str| netns.with_netlink(|netlink| netlink.rename(switch_end.index, name));
         rename("renamed");
         wait_until("the port is waiting", || bed.port("b").state == State::Waiting);
-        let reason = bed.port("b").reason.unwrap();
-        assert_eq!(reason, format!("there is no device `{}` here", switch_end.name));
+        assert_eq!(reason(&bed), format!("there is no device `{}` here", switch_end.name));
         assert!(bed.log().contains("its device was renamed"));
-        let program = netns.run(|| Netlink::open()?.xdp(switch_end.index)).unwrap().unwrap();
+        let program = netns.with_netlink(|netlink| netlink.xdp(switch_end.index));
         assert_eq!(program, None, "the device is returned to the host");
         assert!(!bed.can_ping("a", "b", Family::V4));
         rename(&switch_end.name);
@@ -91,14 +83,11 @@ fn a_renamed_device_is_released_until_it_has_its_name_again() {
 fn a_new_device_with_the_same_name_replaces_the_old_one() {
     let mut bed = Testbed::start(plan(Kind::DeviceXdp));
     let (netns, old_link) = switch_end(&bed, Kind::DeviceXdp);
-    change(&netns, |netlink| netlink.rename(old_link.index, "old"));
-    change(&netns, |netlink| netlink.add_veth(&old_link.name, "other", 1, None));
-    eventually("the new device gets an XDP program", || {
-        let new_link =
-            netns.run(|| Netlink::open()?.link(&old_link.name)).unwrap().unwrap().unwrap();
-        netns.run(|| Netlink::open()?.xdp(new_link.index)).unwrap().unwrap()
-    });
-    assert_eq!(netns.run(|| Netlink::open()?.xdp(old_link.index)).unwrap().unwrap(), None);
+    netns.with_netlink(|netlink| netlink.rename(old_link.index, "old"));
+    netns.with_netlink(|netlink| netlink.add_veth(&old_link.name, "other", 1, None));
+    let program = |index| netns.with_netlink(|netlink| netlink.xdp(index));
+    eventually("the new device gets an XDP program", || program(netns.link(&old_link.name)?.index));
+    assert_eq!(program(old_link.index), None);
     assert_idle(&mut bed, Kind::DeviceXdp, 1);
 }
 
@@ -110,19 +99,16 @@ fn frames_do_not_reach_the_host_while_an_af_xdp_queue_is_busy() {
     let (netns, switch_end) = switch_end(&bed, kind);
     // The host would reply at this address if frames reached its stack.
     let host = Plan::address_of(1, 201, Family::V4);
-    change(&netns, |netlink| netlink.add_address(switch_end.index, (host, 24)));
+    netns.with_netlink(|netlink| netlink.add_address(switch_end.index, (host, 24)));
     for is_released in [true, false] {
         let pings = ping_continuously(&bed, host);
         bed.stop(Exit::Killed);
         let holder = QueueHolder::take(&netns, switch_end.index);
         bed.launch();
-        eventually("the port is waiting", || {
-            bed.port("b").reason?.contains("queue 0").then_some(())
-        });
-        let before = pings.count(|has_reply| !has_reply);
-        wait_until("heddle has had time to retry", || {
-            pings.count(|has_reply| !has_reply) > before + 6
-        });
+        wait_until("the port is waiting", || reason(&bed).contains("queue 0"));
+        let unanswered = || pings.count(|has_reply| !has_reply);
+        let before = unanswered();
+        wait_until("heddle has had time to retry", || unanswered() > before + 6);
         assert_eq!(bed.port("b").state, State::Waiting);
         if is_released {
             holder.release();
@@ -132,9 +118,7 @@ fn frames_do_not_reach_the_host_while_an_af_xdp_queue_is_busy() {
             assert!(!pings.stop().contains(&true), "the host has replied");
             bed.run("stop --detach");
             let pings = ping_continuously(&bed, host);
-            wait_until("the device is returned to the host", || {
-                pings.count(|has_reply| *has_reply) > 0
-            });
+            wait_until("the host has its device back", || pings.count(|has_reply| *has_reply) > 0);
             pings.stop();
             holder.release();
         }
@@ -150,9 +134,7 @@ fn a_device_renamed_in_its_container_is_removed_with_its_endpoint() {
         wait_for_traffic(&bed);
         let only_a = Plan::new().host("workers = [0, 1]").network("web", "").port("a", "");
         bed.reload(only_a);
-        wait_until("the device is removed", || {
-            bed.netlink("b", |netlink| netlink.link("renamed")).is_none()
-        });
+        wait_until("the device is removed", || bed.netns("b").link("renamed").is_none());
     }
 }
 
@@ -161,7 +143,7 @@ fn deleted_veths_are_recreated() {
     for kind in [Kind::VethPacket, Kind::VethXdp] {
         let mut bed = Testbed::start(plan(kind));
         let (netns, switch_end) = switch_end(&bed, kind);
-        change(&netns, |netlink| netlink.delete(switch_end.index));
+        netns.with_netlink(|netlink| netlink.delete(switch_end.index));
         wait_for_new_device(&mut bed);
         bed.netns("b").change_link(DEVICE, |netlink, index| netlink.delete(index));
         wait_for_new_device(&mut bed);
@@ -175,7 +157,7 @@ fn a_port_waits_for_its_deleted_device_to_return() {
         let mut bed = Testbed::start(plan(kind));
         for _ in 0..2 {
             let (netns, switch_end) = switch_end(&bed, kind);
-            change(&netns, |netlink| netlink.delete(switch_end.index));
+            netns.with_netlink(|netlink| netlink.delete(switch_end.index));
             wait_until("the port is waiting", || bed.port("b").state == State::Waiting);
             let addresses = Family::BOTH.map(|family| bed.address("b", family));
             add_port_veth(bed.host(), "b", bed.container("b"), &addresses);
@@ -261,13 +243,11 @@ fn ping_continuously(bed: &Testbed, host: IpAddr) -> Repeater<bool> {
 
 /// The namespace and the link of heddle's end of the device of port `b`.
 fn switch_end(bed: &Testbed, kind: Kind) -> (Netns, Link) {
-    let netns_name = if kind.is_existing() {
-        bed.host().netns_name().to_owned()
-    } else {
-        bed.host().own_netns()
+    let netns = match kind.is_existing() {
+        true => bed.host().reopen(),
+        false => Netns::open(bed.host().own_netns()).unwrap(),
     };
-    let netns = Netns::open(netns_name).unwrap();
-    let links = netns.run(|| Netlink::open()?.links()).unwrap().unwrap();
+    let links = netns.with_netlink(Netlink::links);
     let is_switch_end = |link: &Link| {
         link.name == host_device("b") || link.alias.as_deref().is_some_and(|a| a.ends_with(":b"))
     };
@@ -279,8 +259,9 @@ fn queues_of(netns: &Netns, name: &str) -> u32 {
     queues.expect("a veth reports its queues").receive
 }
 
-fn change(netns: &Netns, work: impl FnOnce(&mut Netlink) -> Result<(), netlink::Error> + Send) {
-    netns.run(|| work(&mut Netlink::open()?)).unwrap().unwrap();
+/// Why port `b` is waiting or impaired.
+fn reason(bed: &Testbed) -> String {
+    bed.port("b").reason.unwrap_or_default()
 }
 
 fn down_and_up(bed: &Testbed, netns: &Netns, name: &str) {

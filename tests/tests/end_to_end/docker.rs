@@ -4,13 +4,8 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::process::Command;
 
-use perf::lab::overlay::{HostKind, Plan};
-use serde_json::json;
-use tests::echo::{connect, parse_greeting, read_greeting, serve, tcp_greeting, udp_greeting};
-use tests::{
-    Args, Engine, Exit, Namespace, Overlay, Testbed, assign, concurrently, eventually,
-    overlay_hosts, stdout_of, wait_until,
-};
+use perf::lab::overlay::Plan;
+use tests::prelude::*;
 
 use super::cluster::{start_cluster, without_objects};
 
@@ -25,27 +20,20 @@ fn get(engine: &Engine, client: &str, server: &str) {
 const FILE_SERVER: [&str; 7] = ["nc", "-ll", "-p", "80", "-e", "cat", "/bin/busybox"];
 const SLEEP: [&str; 2] = ["sleep", "3600"];
 
-#[test]
-fn container_lifecycle_works_with_taps() {
-    check_lifecycle("tap");
-}
-
-#[test]
-fn container_lifecycle_works_with_veths() {
-    check_lifecycle("veth");
+test_cases! {
+    container_lifecycle_works_with_taps: check_lifecycle("tap"),
+    container_lifecycle_works_with_veths: check_lifecycle("veth"),
 }
 
 /// Tests a network with this device kind, from its creation through restarts to its removal.
 fn check_lifecycle(port: &str) {
     let mut bed = Testbed::start(overlay_hosts(&[1]));
     let mut engine = Engine::start(&bed, 0);
-    let driver = engine.driver();
-    let create = ["network", "create", "--driver", &driver];
-    let option = format!("port={port}");
-    let words = ["--subnet", "10.66.0.0/24", "--gateway", "10.66.0.254", "--opt", "mtu=1400"];
-    engine.run(&[&create[..], &words, &["--opt", &option, "web"]].concat());
-    let error = engine.error_of(&[&create[..], &["--opt", "colour=red", "bad"]].concat());
-    assert!(error.contains("heddle has no option `colour`"), "{error}");
+    let options = "--subnet 10.66.0.0/24 --gateway 10.66.0.254 --opt mtu=1400";
+    engine.create_network(&format!("{options} --opt port={port} web"));
+    let error =
+        engine.error_of(&format!("network create -d {} -o colour=red bad", engine.driver()));
+    assert_contains(&error, "heddle has no option `colour`");
     engine.container("client", "web", &[], &SLEEP);
     engine.server("server", "web", &["--ip", "10.66.0.77"]);
     get(&engine, "client", "server");
@@ -53,10 +41,8 @@ fn check_lifecycle(port: &str) {
     ports.retain(|row| row.name.starts_with("docker-"));
     assert_eq!(ports.len(), 2);
     assert!(ports.iter().all(|row| row.io.is_some() == (port == "veth")), "{ports:?}");
-    let device = engine.run("exec client ip addr show eth0");
-    assert!(device.contains("mtu 1400") && device.contains("10.66.0."), "{device}");
-    let route = engine.run("exec client ip route");
-    assert!(route.contains("default via 10.66.0.254"), "{route}");
+    assert_contains_all(&engine.run("exec client ip addr show eth0"), &["mtu 1400", "10.66.0."]);
+    assert_contains(&engine.run("exec client ip route"), "default via 10.66.0.254");
 
     // A released address can be reused at once.
     engine.run("restart --time 0 server");
@@ -66,14 +52,13 @@ fn check_lifecycle(port: &str) {
     engine.run("network connect --ip 10.66.0.77 web server");
     get(&engine, "client", "server");
 
-    engine.run(&[&create[..], &["--internal", "--subnet", "10.67.0.0/24", "inside"]].concat());
+    engine.create_network("--internal --subnet 10.67.0.0/24 inside");
     engine.run("network connect inside client");
     engine.run("network connect inside server");
     let routes = engine.run("exec client ip route");
     assert!(routes.contains("10.67.0.0/24") && !routes.contains("via 10.67."), "{routes}");
-    for name in ["client", "server"] {
-        engine.run(&["network", "disconnect", "inside", name]);
-    }
+    engine.run("network disconnect inside client");
+    engine.run("network disconnect inside server");
     engine.run("network rm inside");
 
     // An upgrade keeps the devices, although the engine has moved them into containers.
@@ -143,41 +128,34 @@ networks:
 fn compose_files_work_unmodified() {
     let bed = Testbed::start(overlay_hosts(&[1]));
     let engine = Engine::start(&bed, 0);
-    let directory = tempfile::tempdir().unwrap();
-    let file = directory.path().join("compose.yaml");
+    let file = bed.directory().join("compose.yaml");
     std::fs::write(&file, COMPOSE.replace("DRIVER", &engine.driver())).unwrap();
-    let compose = |words: &[&str]| {
-        stdout_of(
-            engine.compose().arg("--file").arg(&file).args(["--project-name", "demo"]).args(words),
-        )
-    };
-    compose(&["up", "--detach"]);
+    let compose =
+        |words: &str| stdout_of(engine.compose().arg("--file").arg(&file).args(words.words()));
+    compose("--project-name demo up --detach");
     engine.wait_until_served("server");
     get(&engine, "client", "server");
     let address = engine.run("exec client ip addr show eth0");
-    for expected in ["10.66.0.50/24", "mtu 1400", "02:00:00:00:00:67"] {
-        assert!(address.contains(expected), "{address}");
-    }
-    compose(&["down", "--timeout", "0"]);
+    assert_contains_all(&address, &["10.66.0.50/24", "mtu 1400", "02:00:00:00:00:67"]);
+    compose("--project-name demo down --timeout 0");
     let networks = bed.on(0).show("networks")["networks"].to_string();
     assert!(!networks.contains("docker-"), "{networks}");
 }
 
 #[test]
 fn a_published_port_forwards_to_its_container() {
-    let mut plan = overlay_hosts(&[1]).host(HostKind::Kernel, 1);
     // The daemon serves the plugin socket itself.
-    plan.settings.host = "docker = \"/run/docker/plugins/heddle-test-0.sock\"\n".to_owned();
-    let bed = Testbed::start(plan.clone());
+    let socket = "docker = \"/run/docker/plugins/heddle-test-0.sock\"\n";
+    let bed = Testbed::start(overlay_hosts(&[1]).kernel_host(1).with_host(socket));
     let mut engine = Engine::start(&bed, 0);
-    engine.run(&["network", "create", "--driver", &engine.driver(), "web"]);
+    engine.create_network("web");
     let ports = ["--publish", "8080:80", "--publish", "8081-8089:80", "--publish", "8053:53/udp"];
     engine.server("server", "web", &ports);
     let outside = bed.host(1).netns();
     serve(&engine.netns("server"), 53, 67);
 
     let get = |port: u16| {
-        let url = format!("http://{}:{port}/busybox", plan.host_address(0));
+        let url = format!("http://{}:{port}/busybox", bed.host_address(0));
         let mut get = Command::new("curl");
         get.args(["--silent", "--show-error", "--max-time", "10", &url]);
         let output = outside.output(&mut get);
@@ -185,10 +163,9 @@ fn a_published_port_forwards_to_its_container() {
         assert_eq!(output.stdout, std::fs::read("/bin/busybox").unwrap());
     };
     [8080, 8081].into_iter().for_each(get);
-    assert_eq!(udp_greeting(outside, (plan.host_address(0), 8053)), (67, plan.host_address(1)));
-    let arguments = ["run", "--detach", "--network", "web", "--publish", "8080:80", "busybox"];
-    let error = engine.error_of(&[&arguments[..], &SLEEP].concat());
-    assert!(error.contains("8080"), "{error}");
+    assert_eq!(udp_greeting(outside, (bed.host_address(0), 8053)), (67, bed.host_address(1)));
+    let error = engine.error_of("run --detach --network web --publish 8080:80 busybox sleep 3600");
+    assert_contains(&error, "8080");
     engine.stop();
     engine.launch(&bed);
     get(8080);
@@ -198,30 +175,27 @@ fn a_published_port_forwards_to_its_container() {
 }
 
 /// Starts a cluster of two hosts with an engine each and a shared encrypted network. Also returns the network's subnet.
-fn cluster_with_engines(plan: &Plan) -> (Testbed<Overlay>, [Engine; 2], String) {
-    let bed = start_cluster(plan.clone(), without_objects);
+fn cluster_with_engines(plan: Plan) -> (Testbed<Overlay>, [Engine; 2], String) {
+    let bed = start_cluster(plan, without_objects);
     let engines = [0, 1].map(|host| Engine::start(&bed, host));
-    let create = |engine: &Engine, extra: &[&str]| {
-        let driver = engine.driver();
-        let words = ["network", "create", "--driver", &driver, "--ipam-driver", &driver];
-        engine.run(&[&words[..], &["--ipam-opt", "name=web"], extra, &["web"]].concat());
+    let create = |engine: &Engine, options: &str| {
+        let ipam = format!("--ipam-driver {} --ipam-opt name=web", engine.driver());
+        engine.create_network(&format!("{ipam} {options} web"));
     };
-    create(&engines[0], &["--ipam-opt", "encrypted=true"]);
+    create(&engines[0], "--ipam-opt encrypted=true");
     let subnet = "{{(index .IPAM.Config 0).Subnet}}";
     let subnet = engines[0].run(&["network", "inspect", "--format", subnet, "web"]);
-    create(&engines[1], &["--subnet", &subnet]);
+    create(&engines[1], &format!("--subnet {subnet}"));
     (bed, engines, subnet)
 }
 
 #[test]
 fn engines_on_two_hosts_share_an_encrypted_network() {
-    let plan = overlay_hosts(&[1, 1]);
-    let (bed, engines, subnet) = cluster_with_engines(&plan);
-    let format = "{{.NetworkSettings.Networks.web.IPAddress}}";
+    let (bed, engines, subnet) = cluster_with_engines(overlay_hosts(&[1, 1]));
     let addresses = [0, 1].map(|host| {
         let name = format!("server-{host}");
         engines[host].container(&name, "web", &[], &FILE_SERVER);
-        engines[host].run(&["inspect", "--format", format, &name])
+        engines[host].address_of(&name)
     });
     assert_ne!(addresses[0], addresses[1]);
     let sum = engines[0].run("exec server-0 sha256sum /bin/busybox");
@@ -241,7 +215,7 @@ fn engines_on_two_hosts_share_an_encrypted_network() {
         "network create --driver {0} --ipam-driver {0} --ipam-opt name=web --opt encrypted other",
         engines[0].driver()
     ));
-    assert!(error.contains("--ipam-opt"), "{error}");
+    assert_contains(&error, "--ipam-opt");
     engines[1].run("rm --force fixed");
 
     // Removing the network on the second host keeps it for the host that created it.
@@ -259,16 +233,16 @@ fn engines_on_two_hosts_share_an_encrypted_network() {
 fn docker_adopts_an_existing_network_only_with_matching_options() {
     let bed = Testbed::start(overlay_hosts(&[1]));
     let engine = Engine::start(&bed, 0);
-    let subnets = ["--subnet", "10.66.0.0/24", "--subnet", "fd00:66::/64"];
-    bed.on(0).run(&[&["network", "create", "both", "--driver", "overlay"][..], &subnets].concat());
+    bed.on(0)
+        .run("network create both --driver overlay --subnet 10.66.0.0/24 --subnet fd00:66::/64");
     let driver = engine.driver();
-    let create = ["network", "create", "--driver", &driver, "--ipam-driver", &driver];
-    let create = [&create[..], &["--ipam-opt", "name=both", "web"]].concat();
-    let error = engine.error_of(&[&create[..], &["--ipam-opt", "encrypted=true"]].concat());
-    assert!(error.contains("`encrypted` is false, not true"), "{error}");
+    let create =
+        format!("network create -d {driver} --ipam-driver {driver} --ipam-opt name=both web");
+    let error = engine.error_of(&format!("{create} --ipam-opt encrypted=true"));
+    assert_contains(&error, "`encrypted` is false, not true");
 
     // Without `--ipv6`, containers get no IPv6 address and no AAAA record.
-    engine.run(&[&create[..], &["--ipam-opt", "driver=overlay"], &subnets[..2]].concat());
+    engine.run(&format!("{create} --ipam-opt driver=overlay --subnet 10.66.0.0/24"));
     engine.container("server", "name=web,driver-opt=aliases=db", &["--ip", "10.66.0.67"], &SLEEP);
     let records = ["A", "AAAA"]
         .map(|kind| engine.netns("server").exec(&format!("dig +short @10.66.0.1 db {kind}")));
@@ -297,22 +271,17 @@ fn address_flags_work_with_both_ipam_drivers() {
     }
     for ipam in [String::new(), format!("{heddle_ipam} {keys}")] {
         engine.run(&create(&ipam));
-        let static_ips = "--ip 10.67.0.77 --ip6 fd00:66::77";
-        engine.server("server", "web", &static_ips.words());
+        engine.server("server", "web", &"--ip 10.67.0.77 --ip6 fd00:66::77".words());
         let device = engine.run("exec server ip addr show eth0");
-        for value in ["10.67.0.77/24", "fd00:66::77/64"] {
-            assert!(device.contains(value), "{device}");
-        }
+        assert_contains_all(&device, &["10.67.0.77/24", "fd00:66::77/64"]);
         engine.container("client", "web", &["--ip", "10.66.0.67"], &SLEEP);
-        let route = engine.run("exec client ip route");
-        assert!(route.contains("default via 10.66.0.65"), "{route}");
+        assert_contains(&engine.run("exec client ip route"), "default via 10.66.0.65");
         serve(&engine.netns("server"), 81, 67);
         for address in ["10.67.0.77", "fd00:66::77"] {
             assert_eq!(tcp_greeting(&engine.netns("client"), (address, 81)).0, 67);
         }
         engine.container("any", "web", &[], &SLEEP);
-        let format = "{{.NetworkSettings.Networks.web.IPAddress}}";
-        let assigned_ip = engine.run(&["inspect", "--format", format, "any"]);
+        let assigned_ip = engine.address_of("any");
         // The engine may allocate from either subnet first.
         let is_free = matches!(
             assigned_ip.parse::<Ipv4Addr>().unwrap().octets(),
@@ -341,17 +310,13 @@ fn containers_on_a_parent_use_the_lan_router_as_gateway() {
          --ipam-opt reserved=router={router}"
     );
     for options in ["--opt parent=lan0", &heddle_ipam] {
-        let addresses = format!("--subnet 10.66.0.0/24 --gateway {router}");
-        engine.run(&format!("network create --driver {driver} {addresses} {options} lan"));
+        engine.create_network(&format!("--subnet 10.66.0.0/24 --gateway {router} {options} lan"));
         engine.container("client", "lan", &[], &SLEEP);
         let route = engine.run("exec client ip route");
         assert!(route.contains(&format!("default via {router}")), "{route}");
         assert_eq!(tcp_greeting(&engine.netns("client"), (router, 80)).0, 67);
-        let flow_ports = bed.on(0).show("flows")["ports"].to_string();
-        assert!(flow_ports.contains("lan0"), "{flow_ports}");
-        let vlan_options =
-            "--opt driver=vlan --opt parent=lan0 --opt vlan=10 --opt io=af_xdp other";
-        engine.run(&format!("network create --driver {driver} {vlan_options}"));
+        assert_contains(&bed.on(0).show("flows")["ports"].to_string(), "lan0");
+        engine.create_network("-o driver=vlan -o parent=lan0 -o vlan=10 -o io=af_xdp other");
         engine.run("rm --force client");
         engine.run("network rm lan other");
     }
@@ -359,16 +324,14 @@ fn containers_on_a_parent_use_the_lan_router_as_gateway() {
 
 #[test]
 fn names_services_and_published_ports_are_the_same_on_all_hosts() {
-    let plan = overlay_hosts(&[1, 1]).host(HostKind::Kernel, 1);
-    let (bed, engines, subnet) = cluster_with_engines(&plan);
+    let (bed, engines, subnet) = cluster_with_engines(overlay_hosts(&[1, 1]).kernel_host(1));
     let gateway = subnet.replace(".0/24", ".1");
     let addresses = [0, 1].map(|host| {
         let name = format!("server-{host}");
         let network = format!("name=web,driver-opt=aliases={name}");
         engines[host].container(&name, &network, &["--dns", &gateway], &SLEEP);
         serve(&engines[host].netns(&name), 80, host);
-        let format = "{{.NetworkSettings.Networks.web.IPAddress}}";
-        engines[host].run(&["inspect", "--format", format, &name]).parse::<IpAddr>().unwrap()
+        engines[host].address_of(&name).parse::<IpAddr>().unwrap()
     });
     // The greeting identifies the server, and the client address that it sees.
     let greeting = |from: usize, server: &str| {
@@ -384,23 +347,20 @@ fn names_services_and_published_ports_are_the_same_on_all_hosts() {
     }
 
     // The service is created on the first host and replicated to the second.
-    let [first_ip, second_ip] = addresses.map(|address| address.to_string());
-    let words = ["service", "create", "front", "--network", "web", "--port", "8080:80"];
-    bed.on(0).run(&[&words[..], &["--backend", &first_ip, "--backend", &second_ip]].concat());
+    let backends = format!("--backend {} --backend {}", addresses[0], addresses[1]);
+    bed.on(0).run(&format!("service create front --network web --port 8080:80 {backends}"));
     let outside = bed.host(2).netns();
     for (host, own_ip) in addresses.iter().enumerate() {
-        let host_ip = plan.host_address(host).to_string();
-        let connect_outside = || connect(outside, (&host_ip, 8080));
-        eventually("the published port responds", || connect_outside().ok());
+        let published = (bed.host_address(host), 8080);
+        wait_for_server(outside, published);
         let all_backends = BTreeSet::from([0, 1]);
-        let mut by_name = BTreeSet::new();
-        let mut from_outside = BTreeSet::new();
+        let (mut by_name, mut from_outside) = (BTreeSet::new(), BTreeSet::new());
         wait_until("both backends serve", || {
             let (server, client) = greeting(host, "front");
             assert!(client == *own_ip || server == host, "{server} sees {client}");
             by_name.insert(server);
-            let (server, client) = read_greeting(&mut connect_outside().unwrap());
-            assert_eq!(client, plan.host_address(2), "the server sees the client's address");
+            let (server, client) = tcp_greeting(outside, published);
+            assert_eq!(client, bed.host_address(2), "the server sees the client's address");
             from_outside.insert(server);
             by_name == all_backends && from_outside == all_backends
         });
@@ -412,16 +372,11 @@ fn fifty_containers_are_started_and_removed_concurrently() {
     const CONTAINERS: usize = 50;
     let bed = Testbed::start(overlay_hosts(&[1]));
     let engine = Engine::start_with_proxy(&bed, 0);
-    let subnets = ["--ipv6", "--subnet", "10.66.0.0/24", "--subnet", "fd00:66::/64"];
-    let create = ["network", "create", "--driver", &engine.driver(), "web"];
-    engine.run(&[&create[..], &subnets].concat());
+    engine.create_network("--ipv6 --subnet 10.66.0.0/24 --subnet fd00:66::/64 web");
     let names: Vec<String> = (0..CONTAINERS).map(|number| format!("app-{number}")).collect();
-    let all_at_once = |command: &(dyn Fn(&str) -> String + Sync)| {
-        concurrently(&names, |name| engine.run(&command(name)))
-    };
     let run = "run --detach --network web --name";
     engine.proxy().take_completed();
-    all_at_once(&|name| format!("{run} {name} busybox sleep 3600"));
+    concurrently(&names, |name| engine.run(&format!("{run} {name} busybox sleep 3600")));
     let mut calls = engine.proxy().take_completed();
     calls.sort();
     let [median, p99] = [50, 99].map(|percent| calls[calls.len() * percent / 100].duration);
@@ -442,7 +397,7 @@ fn fifty_containers_are_started_and_removed_concurrently() {
     for version in ["-4", "-6"] {
         engine.run(&["exec", "app-0", "ping", version, "-c", "1", "-w", "10", "app-49"]);
     }
-    all_at_once(&|name| format!("rm --force {name}"));
+    concurrently(&names, |name| engine.run(&format!("rm --force {name}")));
     assert_eq!(endpoints().count(), 0);
 }
 
@@ -450,7 +405,7 @@ fn fifty_containers_are_started_and_removed_concurrently() {
 fn short_lived_containers_run_beside_the_engines_own_bridge() {
     let bed = Testbed::start(overlay_hosts(&[1]));
     let engine = Engine::start(&bed, 0);
-    engine.run(&["network", "create", "--driver", &engine.driver(), "ours"]);
+    engine.create_network("ours");
     engine.run("network create --driver bridge theirs");
     for network in ["ours", "theirs"].repeat(3) {
         let routes = engine.run(&["run", "--rm", "--network", network, "busybox", "ip", "route"]);

@@ -3,7 +3,7 @@
 
 use std::fmt::Write;
 
-use tests::{Lan, Machine, Testbed};
+use tests::prelude::*;
 
 /// Serves the client's address on port 80.
 const START_SERVER: &str = "busybox httpd -p 0.0.0.0:80 -h /tmp/image/www";
@@ -52,7 +52,7 @@ fn a_named_bridge_behaves_like_dockers_bridge() {
         let router = "--aux-address DefaultGatewayIPv4=192.168.57.1";
         [router, ""].map(|router| observe_bridge_with_lan_host(host, driver, router)).join("\n")
     });
-    assert!(expected.contains("lan 192.168.57.32: 192.168.57.1\n"), "{expected}");
+    assert_contains(&expected, "lan 192.168.57.32: 192.168.57.1\n");
     assert_eq!(actual, expected);
     let output =
         host.try_run("docker network create -d heddle -o com.docker.network.bridge.name=eth2 x");
@@ -99,7 +99,7 @@ fn macvlan_and_ipvlan_networks_share_the_nic_of_the_underlay() {
         host.run("docker rm --force web && docker network rm lan");
         report
     });
-    assert!(expected.contains("lan 192.168.57.2: 192.168.57.1\n"), "{expected}");
+    assert_contains(&expected, "lan 192.168.57.2: 192.168.57.1\n");
     assert_eq!(actual, expected);
 
     // The kernel may lack VLAN devices, so the routers are endpoints of the other host.

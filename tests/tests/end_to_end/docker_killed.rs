@@ -1,11 +1,8 @@
 //! Docker Engine is killed during each plugin call. After its restart, heddle has no duplicate or orphaned object.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
 
-use netdev::netlink::Netlink;
-use serde_json::Value;
-use tests::{Engine, KillPoint, Overlay, TIMEOUT, Testbed, overlay_hosts};
+use tests::prelude::*;
 
 /// A sequence of `docker` commands. `DRIVER` is replaced by the name of heddle's driver.
 type Step = [&'static str];
@@ -61,8 +58,8 @@ fn docker_objects(bed: &Testbed<Overlay>) -> BTreeSet<String> {
     let services =
         rows("services").into_iter().filter(|service| is_from_docker(&service["service"]));
     let services = services.map(|service| format!("port {}", service["published"]));
-    let links = bed.host(0).netns().run(|| Netlink::open()?.links());
-    let links = links.unwrap().unwrap().into_iter().filter(|link| link.name.starts_with("hd"));
+    let links = bed.host(0).with_netlink(Netlink::links).into_iter();
+    let links = links.filter(|link| link.name.starts_with("hd"));
     let links = links.map(|link| format!("device {}", link.name));
     networks.chain(ports).chain(services).chain(links).collect()
 }
@@ -94,24 +91,15 @@ fn kill_during_each_call(
                 kills += 1;
             }
             let case = format!("{point:?} what follows {last_call:?} of {step:?}");
-            wait_for_objects(bed, &after, &case);
+            wait_for_eq(&case, &after, || docker_objects(bed));
             run_step(engine, undo);
-            wait_for_objects(bed, &before, &format!("{case}, and back"));
+            wait_for_eq(&format!("{case}, and back"), &before, || docker_objects(bed));
             if has_survived {
                 break;
             }
         }
     }
     kills
-}
-
-fn wait_for_objects(bed: &Testbed<Overlay>, expected: &BTreeSet<String>, case: &str) {
-    let matches_expected = || (docker_objects(bed) == *expected).then_some(());
-    let deadline = Instant::now() + TIMEOUT;
-    while matches_expected().is_none() {
-        assert!(Instant::now() < deadline, "{case}: {:#?}, not {expected:#?}", docker_objects(bed));
-        std::thread::sleep(Duration::from_millis(20));
-    }
 }
 
 #[test]

@@ -1,7 +1,6 @@
 //! The options of Docker's own drivers, with Docker's bridge driver as the reference.
 
-use tests::echo::connect;
-use tests::{Engine, Namespace, Overlay, Testbed, eventually, overlay_hosts};
+use tests::prelude::*;
 
 const OPTION_PREFIX: &str = "--opt com.docker.network";
 const ADDRESSES: &str =
@@ -14,10 +13,10 @@ fn driver_options_behave_as_with_dockers_built_in_drivers() {
     let engine = Engine::start(&bed, 0);
     let heddle = engine.driver();
     let [expected, actual] = ["bridge", &heddle].map(|name| observe_container(&bed, &engine, name));
-    assert!(expected.contains("default via 192.168.57.11 dev lan0"), "{expected}");
+    assert_contains(&expected, "default via 192.168.57.11 dev lan0");
     assert_eq!(actual, expected);
     let [expected, actual] = ["bridge", &heddle].map(|name| routes_with_a_router(&engine, name));
-    assert!(expected.contains("default via 192.168.57.1 dev eth0"), "{expected}");
+    assert_contains(&expected, "default via 192.168.57.1 dev eth0");
     assert_eq!(actual, expected);
     check_drivers_follow_from_options(&bed, &engine);
     check_device_names(&engine);
@@ -25,12 +24,12 @@ fn driver_options_behave_as_with_dockers_built_in_drivers() {
 }
 
 fn check_device_names(engine: &Engine) {
-    engine.run(&["network", "create", "--driver", &engine.driver(), "own"]);
+    engine.create_network("own");
     let [db_routes, routes] = ["db0", "uplink"].map(|name| {
         let network = format!("name=own,driver-opt=com.docker.network.endpoint.ifname={name}");
         engine.run(&["run", "--rm", "--network", &network, "busybox", "ip", "route"])
     });
-    assert!(db_routes.contains("dev db0"), "{db_routes}");
+    assert_contains(&db_routes, "dev db0");
     // This name depends on the engine's version.
     assert!(routes.contains("dev uplink") || routes.contains("dev eth0"), "{routes}");
     engine.run("network rm own");
@@ -44,7 +43,7 @@ fn check_ignored_default_gateway(engine: &Engine) {
          --aux-address DefaultGatewayIPv4=192.168.57.9 own"
     ));
     let routes = engine.run("run --rm --network own busybox ip route");
-    assert!(routes.contains("default via 192.168.57.1 "), "{routes}");
+    assert_contains(&routes, "default via 192.168.57.1 ");
 }
 
 /// The routes, addresses and MTU of a container, and the host addresses of its published port.
@@ -87,10 +86,7 @@ fn check_drivers_follow_from_options(bed: &Testbed<Overlay>, engine: &Engine) {
     ] {
         engine.run(&create(options));
         let network = bed.on(0).json("network inspect own");
-        assert_eq!(
-            expected.map(|(key, _)| network[key].to_string()),
-            expected.map(|(_, value)| value)
-        );
+        expected.iter().for_each(|(key, value)| assert_eq!(network[key].to_string(), *value));
         engine.run("network rm own");
     }
     let error = engine.error_of(&create("--opt driver=bridge --opt encrypted"));

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use tests::{Machine, Testbed};
+use tests::prelude::*;
 
 const CREATE_CONTAINERS: &str = "
     docker network create -d heddle --subnet 10.63.0.0/28 own &&
@@ -33,14 +33,12 @@ fn check_restarts(cases: &[(Stop, bool)]) {
     host.retry(HEALTH_CHECK);
     for (number, &(stop, is_engine_first)) in cases.iter().enumerate() {
         let started = Instant::now();
+        let signal =
+            |names: [&str; 2], signal| names.iter().for_each(|name| host.signal(name, signal));
         match stop {
-            Stop::EngineFirst => {
-                ["dockerd", "heddle"].iter().for_each(|name| host.signal(name, "TERM"))
-            }
-            Stop::HeddleFirst => {
-                ["heddle", "dockerd"].iter().for_each(|name| host.signal(name, "TERM"))
-            }
-            Stop::Killed => ["heddle", "dockerd"].iter().for_each(|name| host.signal(name, "KILL")),
+            Stop::EngineFirst => signal(["dockerd", "heddle"], "TERM"),
+            Stop::HeddleFirst => signal(["heddle", "dockerd"], "TERM"),
+            Stop::Killed => signal(["heddle", "dockerd"], "KILL"),
             Stop::Reboot => {
                 drop(host);
                 namespace = bed.add_namespace(&format!("boot{number}"));
@@ -89,10 +87,8 @@ fn an_endpoint_that_the_engine_has_forgotten_is_replaced() {
     };
     call("CreateNetwork", r#""IPv4Data": [{"Pool": "10.63.0.0/28", "Gateway": "10.63.0.1/28"}]"#);
     for id in ["old", "new"] {
-        call(
-            "CreateEndpoint",
-            &format!(r#""EndpointID": "{id}", "Interface": {{"Address": "10.63.0.2/28"}}"#),
-        );
+        let body = format!(r#""EndpointID": "{id}", "Interface": {{"Address": "10.63.0.2/28"}}"#);
+        call("CreateEndpoint", &body);
         host.run(&format!("ip netns add {id} && ip link set hd{id} netns {id} name eth0"));
     }
     assert_eq!(host.run("heddle show ports | grep -o '^docker-[a-z]*'"), "docker-new");

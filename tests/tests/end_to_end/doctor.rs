@@ -4,13 +4,11 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::{Command, Output};
-use std::time::Duration;
 
-use perf::lab::overlay::{Encryption, HostKind, Plan};
-use perf::lab::underlay::Underlay;
+use perf::lab::overlay::Plan;
 use serde::Deserialize;
 use tempfile::TempDir;
-use tests::{Exit, Namespace, Overlay, Repeater, TIMEOUT, Testbed, heddle, overlay_hosts, within};
+use tests::prelude::*;
 
 use Status::{Failed, Ok as Passed, Skipped, Warning};
 
@@ -57,7 +55,6 @@ enum Status {
 struct DoctorSetup {
     bed: Testbed<Overlay>,
     directory: TempDir,
-    _resolver: Repeater<()>,
     program: PathBuf,
     /// The command that `heddle` runs under.
     prefix: &'static str,
@@ -67,19 +64,13 @@ struct DoctorSetup {
 impl DoctorSetup {
     fn start(plan: Plan) -> Self {
         let bed = Testbed::start(plan);
-        let socket = bed.host(0).bind_udp("127.0.0.53:53");
-        socket.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
-        let _resolver = Repeater::start(move || {
-            let mut message = [0; 512];
-            if let Ok((length, client)) = socket.recv_from(&mut message) {
-                message[2] |= 0x80;
-                socket.send_to(&message[..length], client).unwrap();
-            }
+        serve_udp(bed.host(0).bind_udp("127.0.0.53:53"), |query, _| {
+            let mut response = query.to_vec();
+            response[2] |= 0x80;
+            Some(response)
         });
         let directory = tempfile::tempdir().unwrap();
-
-        let setup =
-            Self { bed, directory, _resolver, program: heddle(), prefix: "", has_file: true };
+        let setup = Self { bed, directory, program: heddle(), prefix: "", has_file: true };
         setup.write("resolv.conf", RESOLVER);
         setup.write("heddle.toml", &setup.bed.configuration(0));
         setup
@@ -146,7 +137,7 @@ impl DoctorSetup {
 
 /// A plan with an encrypted and a cleartext network.
 fn encrypted_pair() -> Plan {
-    Plan { encryption: Some(Encryption::Agreed), has_open: true, ..overlay_hosts(&[1, 1]) }
+    Plan { has_open: true, ..overlay_hosts(&[1, 1]).encrypted() }
 }
 
 #[test]
@@ -182,9 +173,8 @@ fn a_healthy_host_passes_with_and_without_a_daemon_and_is_not_changed() {
 
 #[test]
 fn privileged_checks_are_reported_as_skipped_for_a_viewer() {
-    let mut plan = overlay_hosts(&[1, 1]);
-    plan.settings.host = "viewers = [\"nobody\"]\n".to_owned();
-    let mut setup = DoctorSetup::start(plan);
+    let mut setup =
+        DoctorSetup::start(overlay_hosts(&[1, 1]).with_host("viewers = [\"nobody\"]\n"));
     fs::set_permissions(setup.directory.path(), fs::Permissions::from_mode(0o755)).unwrap();
     (setup.program, setup.prefix) = (setup.directory.path().join("heddle"), AS_NOBODY);
     fs::copy(heddle(), &setup.program).unwrap();
@@ -233,8 +223,7 @@ fn a_blocked_cluster_port_is_reported() {
 
 #[test]
 fn a_path_mtu_black_hole_is_reported() {
-    let underlay = Underlay { routed: true, ..Underlay::default() };
-    let setup = DoctorSetup::start(Plan { underlay, ..overlay_hosts(&[1, 1]) });
+    let setup = DoctorSetup::start(overlay_hosts(&[1, 1]).routed());
     // A black hole: one byte too small, and no ICMP error reports it.
     let router = setup.bed.wire().router(1).unwrap();
     router.nft(
@@ -249,16 +238,13 @@ fn a_path_mtu_black_hole_is_reported() {
 
 #[test]
 fn a_peer_that_is_not_heddle_is_reported_as_unconfirmed() {
-    let kinds = [HostKind::Heddle, HostKind::Kernel];
-    let setup = DoctorSetup::start(Plan::pair("", Underlay::default(), kinds));
+    let setup = DoctorSetup::start(overlay_hosts(&[1]).kernel_host(1));
     setup.expect(&[("vxlan host-2", Warning), ("mtu host-2", Passed)]);
 }
 
 #[test]
 fn firewall_advice_preserves_drop_rules_and_names_those_for_the_shared_link() {
-    let mut plan = overlay_hosts(&[1, 1]);
-    plan.settings.more = OWN_FIREWALL_AND_SERVICE.to_owned();
-    let setup = DoctorSetup::start(plan);
+    let setup = DoctorSetup::start(overlay_hosts(&[1, 1]).with_tables(OWN_FIREWALL_AND_SERVICE));
     setup.bed.host(0).exec("iptables -A FORWARD -m conntrack --ctstate NEW -j DROP");
     setup.bed.host(0).exec("iptables -A FORWARD -o heddle-out -p tcp --dport 22 -j DROP");
     let checks = setup.doctor().checks;
@@ -273,9 +259,8 @@ fn firewall_advice_preserves_drop_rules_and_names_those_for_the_shared_link() {
 
 #[test]
 fn the_rules_of_a_kubelet_and_of_an_administrator_cause_no_alarm() {
-    let mut plan = overlay_hosts(&[1, 1]);
-    plan.settings.more = OWN_FIREWALL_AND_SERVICE.replace("own", "auto");
-    let setup = DoctorSetup::start(plan);
+    let tables = OWN_FIREWALL_AND_SERVICE.replace("own", "auto");
+    let setup = DoctorSetup::start(overlay_hosts(&[1, 1]).with_tables(&tables));
     for rule in [
         "INPUT ! -s 127.0.0.0/8 -d 127.0.0.0/8 -m conntrack ! --ctstate RELATED,ESTABLISHED,DNAT",
         "FORWARD -d 10.200.1.2 -p tcp --dport 5432",
@@ -292,9 +277,8 @@ fn the_rules_of_a_kubelet_and_of_an_administrator_cause_no_alarm() {
 
 #[test]
 fn host_misconfigurations_are_reported_with_and_without_a_daemon() {
-    let mut plan = overlay_hosts(&[1, 1]);
-    plan.settings.more = OWN_FIREWALL_AND_SERVICE.to_owned();
-    let mut setup = DoctorSetup::start(plan);
+    let mut setup =
+        DoctorSetup::start(overlay_hosts(&[1, 1]).with_tables(OWN_FIREWALL_AND_SERVICE));
     setup.bed.stop(0, Exit::Stopped);
     let _listener = setup.bed.host(0).listen("127.0.0.1:8080");
     setup.bed.host(0).exec("ip address add 10.200.1.193/32 dev underlay");

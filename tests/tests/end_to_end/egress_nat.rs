@@ -1,22 +1,14 @@
 //! Egress NAT, and routing between the subnets of one network.
 
-use std::io::{Read, Write};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use netdev::netlink::Netlink;
-use netdev::netns::Netns;
 use perf::lab::Cancel;
-use perf::lab::host::{Container, Lab};
+use perf::lab::host::Lab;
 use perf::lab::switch::Switch;
-use perf::lab::traffic::Pair;
 use perf::lab::traffic::http::{Clients, Server};
 use perf::lab::traffic::tcp::{Bulk, bulk};
-use serde_json::json;
-use tests::{
-    Client, DEVICE, Family, Namespace, Plan, TIMEOUT, Testbed, assign, echo, eventually, heddle,
-    wait_until, within,
-};
+use tests::prelude::*;
 
 /// The addresses on the link between the host and the outside host, which has no route to any container network.
 const HOST: [&str; 2] = ["192.0.2.1", "2001:db8:67::1"];
@@ -27,20 +19,11 @@ fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-fn add_outside_host(bed: &Testbed) -> Container {
-    let remote = bed.add_namespace("there");
-    bed.host().netlink(|netlink| netlink.add_veth("wan", DEVICE, 1, Some(remote.netns()))).unwrap();
-    for (namespace, device, addresses) in [(bed.host(), "wan", HOST), (&remote, DEVICE, OUTSIDE)] {
-        namespace.change_link(device, Netlink::set_up);
-        assign(namespace, device, &addresses.map(ip));
-    }
-    remote
-}
-
 /// Starts heddle, and an echo server on the outside host.
 fn start(plan: Plan) -> (Testbed, Container) {
     let mut bed = Testbed::prepare(plan);
-    let remote = add_outside_host(&bed);
+    let remote = bed.add_lan(1500, &OUTSIDE.map(ip));
+    assign(bed.host(), NIC, &HOST.map(ip));
     bed.launch_and_wait();
     echo::serve(remote.netns(), PORT, 67);
     (bed, remote)
@@ -75,18 +58,11 @@ fn egress_traffic_is_masqueraded_to_the_host_address() {
     for (host_ip, address) in HOST.into_iter().zip(OUTSIDE) {
         for container in [bed.container("a"), bed.container("b"), &twin] {
             wait_for(container, address);
-            let trips = container.ping(ip(address), 3, 4_000);
-            assert_eq!(trips.lost(), 0, "in fragments to {address}");
-            let mut stream = echo::connect(container.netns(), (address, PORT)).unwrap();
-            assert_eq!(echo::read_greeting(&mut stream), (67, ip(host_ip)));
-            let sent: Vec<u8> = (0..=250).cycle().take(1 << 20).collect();
-            let mut received = vec![0; sent.len()];
-            let mut writer = stream.try_clone().unwrap();
-            std::thread::scope(|scope| {
-                scope.spawn(|| writer.write_all(&sent).unwrap());
-                stream.read_exact(&mut received).unwrap();
-            });
-            assert!(received == sent, "every byte came back");
+            // These are fragmented.
+            container.assert_pings(ip(address), 4_000);
+            let mut stream = connect(container, (address, PORT)).unwrap();
+            assert_eq!(read_greeting(&mut stream), (67, ip(host_ip)));
+            send_verified(&stream, &stream, 1 << 20);
             assert_eq!(echo::udp_greeting(container, (ip(address), PORT)), (67, ip(host_ip)));
         }
         let pair = Pair { client: bed.netns("a"), server: remote.netns(), address: ip(address) };
@@ -105,9 +81,7 @@ pub(crate) const HTTP_PORT: u16 = 8067;
 /// TIME_WAIT for a minute. It must see the client as `source`.
 pub(crate) fn exhaust_source_ports(client: &Netns, remote: &Netns, [source, address]: [IpAddr; 2]) {
     let server = Server::start(remote, HTTP_PORT, "there").unwrap();
-    eventually("the server is reachable", || {
-        echo::connect(client, (&address.to_string(), HTTP_PORT)).ok()
-    });
+    wait_for_server(client, (address, HTTP_PORT));
     let clients = Clients::start(client, source, (address, HTTP_PORT).into(), 2).unwrap();
     // The timeout bounds a stall, and not the rate.
     for sent in (1_000..=20_000).step_by(1_000) {
@@ -141,8 +115,7 @@ fn internal_networks_have_no_egress() {
         assert!(bed.netns("d").ping(ip(address), 1, 56).lost() > 0);
     }
     // The egress device is removed with the last network.
-    let device =
-        |bed: &Testbed| bed.host().netlink(|netlink| netlink.link("heddle-out")).unwrap().is_some();
+    let device = |bed: &Testbed| bed.host().link("heddle-out").is_some();
     assert!(device(&bed));
     bed.reload(Plan::new());
     wait_until("the egress device is removed", || !device(&bed));
@@ -162,8 +135,7 @@ fn subnets_of_one_network_reach_each_other() {
     for (source, address) in [("10.201.1.67", "10.201.2.67"), ("fd00:201:1::67", "fd00:201:2::67")]
     {
         wait_for(&client, address);
-        let mut stream = echo::connect(client.netns(), (address, PORT)).unwrap();
-        let greeting = echo::read_greeting(&mut stream);
+        let greeting = tcp_greeting(&client, (address, PORT));
         assert_eq!(greeting, (2, ip(source)), "the server sees the client's address");
         assert_eq!(echo::udp_greeting(&client, (ip(address), PORT)), (2, ip(source)));
     }
@@ -209,20 +181,16 @@ fn only_one_heddle_owns_the_egress_device_and_nat_table() {
     let (bed, _remote) = start(Plan::pair(""));
     wait_for(bed.container("a"), OUTSIDE[0]);
     let before = nat_table(&bed);
-    assert!(before.contains("snat ip to 169.254.104.2"), "{before}");
+    assert_contains(&before, "snat ip to 169.254.104.2");
     let lab = Lab::new(Cancel::new()).unwrap();
-    let (directory, netns) =
-        (lab.directory().to_owned(), lab.container("own").unwrap().own_netns());
-    let api = directory.join("api.sock");
+    let (directory, netns) = (lab.directory().display(), lab.container("own").unwrap().own_netns());
     let text = format!(
-        "[host]\nname = \"other\"\nmemory = \"64MiB\"\nstate = \"{}\"\napi = \"{}\"\n\
+        "[host]\nname = \"other\"\nmemory = \"64MiB\"\nstate = \"{directory}/state\"\napi = \"{directory}/api.sock\"\n\
          netns = \"{netns}\"\n[outside]\nsubnets = [\"169.254.105.0/30\"]\n\
          [[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.201.1.0/24\"]\n",
-        directory.join("state").display(),
-        api.display(),
     );
     let run = || Switch::start(&lab, bed.host(), &heddle(), &text).unwrap();
-    let api = Client::new(api);
+    let api = Client::new(lab.directory().join("api.sock"));
     for _ in 0..2 {
         // After a restart, the second heddle must not take the first one's device for its own.
         let second = run();
@@ -235,9 +203,8 @@ fn only_one_heddle_owns_the_egress_device_and_nat_table() {
     wait_for(bed.container("b"), OUTSIDE[0]);
     let _second = run();
     bed.run("stop --detach");
-    wait_until("the second heddle takes over the table", || {
-        nat_table(&bed).contains("snat ip to 169.254.105.2")
-    });
+    let snat = "snat ip to 169.254.105.2";
+    wait_until("the second heddle takes over the table", || nat_table(&bed).contains(snat));
     api.run("stop --detach");
     assert_eq!(nat_table(&bed), "");
 }

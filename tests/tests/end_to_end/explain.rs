@@ -2,15 +2,12 @@
 
 use std::net::SocketAddr;
 
-use tests::{Family, Plan, Testbed, echo};
+use tests::prelude::*;
 
 #[test]
 fn explain_matches_real_forwarding_and_has_no_side_effects() {
-    let plan = Plan::pair("anti_spoof = false")
-        .network("alone", "isolated = true")
-        .port("c", "")
-        .port("d", "");
-    let bed = Testbed::start(plan);
+    let plan = Plan::pair("anti_spoof = false").network("alone", "isolated = true");
+    let bed = Testbed::start(plan.port("c", "").port("d", ""));
     let [b, d] = ["b", "d"].map(|port| bed.address(port, Family::V4));
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
     assert!(!bed.can_ping("c", "d", Family::V4));
@@ -20,11 +17,10 @@ fn explain_matches_real_forwarding_and_has_no_side_effects() {
     assert!(text.contains("  learn    source known") || text.contains("refreshed"), "{text}");
     assert!(text.ends_with("result: forwarded to b\n"), "{text}");
     let text = bed.run(&["explain", "icmp", "c", &d.to_string()]);
-    assert!(text.contains("result: not delivered\n  to pass: Turn off `isolated` "), "{text}");
+    assert_contains(&text, "result: not delivered\n  to pass: Turn off `isolated` ");
     let json = bed.json("explain --json tcp c d:80");
     assert_eq!((&json["passes"], &json["drops"][0]["reason"]), (&false.into(), &"isolated".into()));
-    let error = bed.error_of("explain tcp a nobody:80");
-    assert!(error.contains("no endpoint or service `nobody`"), "{error}");
+    assert_contains(&bed.error_of("explain tcp a nobody:80"), "no endpoint or service `nobody`");
 
     let after = (bed.drops("isolated"), bed.rows("fdb").len());
     assert_eq!(before, after);
@@ -32,18 +28,14 @@ fn explain_matches_real_forwarding_and_has_no_side_effects() {
 
 #[test]
 fn explain_uses_an_existing_conntrack_entry_and_creates_none() {
-    let service = "[[service]]\nname = \"front\"\nnetwork = \"web\"\nvip = \"10.200.1.200\"\n\
-                   ports = [{ target = 80 }]\nbackends = [{ endpoint = \"b\" }]\n";
-    // The service's table has to follow all other tables, so it is in the last port's settings.
-    let bed = Testbed::start(
-        Plan::new().network("web", "").port("a", "").port("b", &format!("\n{service}")),
-    );
+    let keys = json!({ "vip": "10.200.1.200", "ports": [{ "target": 80 }], "backends": [{ "endpoint": "b" }] });
+    let bed = Testbed::start(Plan::pair("").tables(&service_table("front", keys)));
     echo::serve(bed.netns("b"), 80, 0);
     let mut client = echo::open(bed.netns("a"), ("10.200.1.200", 80));
     let client_address = client.local_addr().unwrap();
     let explain = |source: SocketAddr| {
         let text = bed.run(&["explain", "tcp", &source.to_string(), "front:80"]);
-        assert!(text.contains("  service  10.200.1.200:80 to backend 10.200.1.3:80"), "{text}");
+        assert_contains(&text, "  service  10.200.1.200:80 to backend 10.200.1.3:80");
         bed.rows("connections").len()
     };
     assert_eq!(explain(client_address), 1);
@@ -64,7 +56,7 @@ fn explain_names_the_matching_acl_rule() {
     ];
     for (from, to, rule, passes) in cases {
         let text = bed.run(&["explain", "tcp", from, to]);
-        assert!(text.contains(rule), "{text}");
+        assert_contains(&text, rule);
         assert_eq!(text.contains("result: not delivered"), !passes, "{text}");
         assert_eq!(text.contains("`heddle show rules`"), !passes, "{text}");
     }

@@ -3,12 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use netdev::netns::Netns;
-use perf::lab::host::Container;
-use tests::{
-    Engine, Exit, Firewalld, Namespace, Plan, TIMEOUT, Testbed, echo, eventually, overlay_hosts,
-    wait_until, within,
-};
+use tests::prelude::*;
 
 const HOST: &str = "198.51.100.1";
 const OUTSIDE: [&str; 2] = ["198.51.100.2", "2001:db8:67::2"];
@@ -64,13 +59,13 @@ fn can_connect(client: &Netns, address: &str, port: u16) -> bool {
 
 #[track_caller]
 fn wait_for_traffic(bed: &Testbed, remote: &Container) {
-    let egress = OUTSIDE.map(|address| (bed.netns("a"), address, PORT));
-    for (client, address, port) in
-        egress.into_iter().chain([(remote.netns(), HOST, PUBLISHED_PORT)])
-    {
-        let what = format!("{address} answers at port {port}");
-        wait_until(&what, || can_connect(client, address, port));
-    }
+    let wait = |client, address, port| {
+        wait_until(&format!("{address} answers at port {port}"), || {
+            can_connect(client, address, port)
+        })
+    };
+    OUTSIDE.into_iter().for_each(|address| wait(bed.netns("a"), address, PORT));
+    wait(remote.netns(), HOST, PUBLISHED_PORT);
 }
 
 /// The numbers of heddle's allow rules for IPv4 and IPv6.
@@ -90,10 +85,6 @@ fn logged(bed: &Testbed, text: &str) -> Vec<String> {
     bed.log().lines().filter(|line| line.contains(text)).map(str::to_owned).collect()
 }
 
-fn wait_for_log(bed: &Testbed, text: &str) -> String {
-    eventually(&format!("the log has `{text}`"), || logged(bed, text).pop())
-}
-
 /// Whether `heddle explain` lets a connection to an address pass, and its text.
 fn explain(bed: &Testbed, address: &str) -> (bool, String) {
     let server = SocketAddr::new(address.parse().unwrap(), PORT).to_string();
@@ -105,14 +96,9 @@ fn set_drop_policy(bed: &Testbed, backend: &str) {
     bed.host().sh(&format!("for v in '' 6; do ip${{v}}tables-{backend} -w -P FORWARD DROP; done"));
 }
 
-#[test]
-fn allow_rules_are_added_for_a_drop_policy_in_iptables_nft() {
-    check_drop_policy("nft");
-}
-
-#[test]
-fn allow_rules_are_added_for_a_drop_policy_in_iptables_legacy() {
-    check_drop_policy("legacy");
+test_cases! {
+    allow_rules_are_added_for_a_drop_policy_in_iptables_nft: check_drop_policy("nft"),
+    allow_rules_are_added_for_a_drop_policy_in_iptables_legacy: check_drop_policy("legacy"),
 }
 
 fn check_drop_policy(backend: &str) {
@@ -147,15 +133,15 @@ fn allow_rules_are_removed_when_disabled_or_without_networks() {
     bed.reload(plan("own"));
     wait_for_rules(&bed, "nft", 0);
     let policy = "the drop policy of chain FORWARD in iptables-nft table filter";
-    let warning = wait_for_log(&bed, policy);
-    assert!(warning.contains("set `firewall = \"auto\"`"), "{warning}");
+    let warning = bed.wait_for_log(policy);
+    assert_contains(&warning, "set `firewall = \"auto\"`");
     let (passes, text) = explain(&bed, OUTSIDE[0]);
     assert!(!passes && text.contains(policy), "{text}");
     let fix = "`iptables-nft -A FORWARD -i br-hd-web -j ACCEPT`";
     assert!(warning.contains(fix) && text.contains(fix), "{warning} {text}");
     assert!(!can_connect(bed.netns("a"), OUTSIDE[0], PORT));
     let text = bed.run(&["explain", "tcp", OUTSIDE[0], &format!("{HOST}:{PUBLISHED_PORT}")]);
-    assert!(text.contains("result: not delivered") && text.contains(policy), "{text}");
+    assert_contains_all(&text, &["result: not delivered", policy]);
     assert!(!can_connect(remote.netns(), HOST, PUBLISHED_PORT));
 
     bed.reload(plan("auto"));
@@ -184,7 +170,7 @@ fn a_foreign_rule_that_blocks_is_named_and_not_overridden() {
     let handle = ruleset.split("reject # handle ").nth(1).unwrap().lines().next().unwrap();
     let rule =
         format!("the rule with handle {handle} of chain through in nftables table inet site");
-    let warning = wait_for_log(&bed, &rule);
+    let warning = bed.wait_for_log(&rule);
     assert!(!can_connect(bed.netns("a"), OUTSIDE[0], PORT));
     let (passes, text) = explain(&bed, OUTSIDE[0]);
     assert!(!passes && text.contains(&rule) && text.contains("result: not delivered"), "{text}");
@@ -196,7 +182,7 @@ fn a_foreign_rule_that_blocks_is_named_and_not_overridden() {
     bed.host().sh(&format!("nft delete rule inet site through handle {handle}"));
     wait_for_traffic(&bed, &remote);
     assert!(explain(&bed, OUTSIDE[0]).0);
-    wait_for_log(&bed, "no longer blocks");
+    bed.wait_for_log("no longer blocks");
     assert_eq!(logged(&bed, "change that rule").len(), 1);
 }
 
@@ -236,7 +222,7 @@ fn traffic_passes_ufw_whose_deny_rules_take_precedence() {
     wait_for_traffic(&bed, &remote);
     assert!(!can_connect(bed.netns("b"), OUTSIDE[0], PORT));
     let text = bed.run(&["explain", "tcp", "b", &format!("{}:{PORT}", OUTSIDE[0])]);
-    assert!(text.contains("blocks it: rule 1 of chain ufw-user-forward"), "{text}");
+    assert_contains(&text, "blocks it: rule 1 of chain ufw-user-forward");
     for address in OUTSIDE {
         let (passes, text) = explain(&bed, address);
         assert!(passes && text.contains("no rule of another firewall blocks it"), "{text}");
@@ -270,21 +256,16 @@ fn devices_join_the_trusted_firewalld_zone_unless_they_have_a_zone() {
     wait_for_zone(None);
     firewalld.run("--zone=block --add-interface=br-hd-+");
     bed.reload(plan("auto"));
-    let warning = wait_for_log(&bed, "chain filter_FWD_block in nftables table inet firewalld");
+    let warning = bed.wait_for_log("chain filter_FWD_block in nftables table inet firewalld");
     assert!(warning.contains("change that rule") && !warning.contains("trusted"), "{warning}");
     assert!(!can_connect(bed.netns("a"), OUTSIDE[0], PORT) && !explain(&bed, OUTSIDE[0]).0);
     bed.run("stop --detach");
     assert_eq!(firewalld.zone("br-hd-+").as_deref(), Some("block"));
 }
 
-#[test]
-fn forwarding_works_if_docker_starts_before_heddle() {
-    check_beside_docker(true);
-}
-
-#[test]
-fn forwarding_works_if_docker_starts_after_heddle() {
-    check_beside_docker(false);
+test_cases! {
+    forwarding_works_if_docker_starts_before_heddle: check_beside_docker(true),
+    forwarding_works_if_docker_starts_after_heddle: check_beside_docker(false),
 }
 
 /// Docker sets its DROP policy only if it is the one that enables forwarding.
@@ -313,9 +294,7 @@ fn check_beside_docker(docker_is_first: bool) {
         engine.run(&["network", "create", "--driver", driver, &network]);
         engine.container(name, &network, &[], &["sleep", "3600"]);
         let netns = engine.netns(name);
-        wait_until(&format!("the container of {name} reaches the outside"), || {
-            can_connect(&netns, OUTSIDE[0], PORT)
-        });
+        wait_until(&format!("{name} has egress"), || can_connect(&netns, OUTSIDE[0], PORT));
     }
     echo::serve(host, PORT, 0);
     assert!(echo::connect(neighbour.netns(), (HOST, PORT)).is_ok());
@@ -340,6 +319,6 @@ fn the_ruleset_loads_again_whatever_the_device_is_called() {
     let ruleset = eventually("the table is installed", || {
         Some(bed.host().sh("nft list ruleset")).filter(|text| text.contains("masquerade"))
     });
-    assert!(ruleset.contains("table inet _1a_b_c {"), "{ruleset}");
+    assert_contains(&ruleset, "table inet _1a_b_c {");
     bed.host().sh("nft list ruleset | nft --check --file -");
 }

@@ -1,10 +1,10 @@
 //! The gateway's IP stack: fragments, closed ports and floods.
 
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use tests::{Family, Namespace, Plan, TIMEOUT, Testbed, eventually, wait_until};
+use tests::prelude::*;
 
 fn two_networks() -> Plan {
     Plan::new().network("web", "").port("a", "").network("db", "").port("d", "")
@@ -14,10 +14,8 @@ fn two_networks() -> Plan {
 fn a_fragmented_echo_is_answered() {
     let bed = Testbed::start(two_networks());
     let gateway = bed.plan().gateway(1, Family::V4);
-    for payload in [8000, 65_507] {
-        let trips = bed.netns("a").ping(gateway, 3, payload);
-        assert_eq!(trips.lost(), 0, "{payload} bytes");
-    }
+    bed.netns("a").assert_pings(gateway, 8000);
+    bed.netns("a").assert_pings(gateway, 65_507);
 }
 
 #[test]
@@ -53,11 +51,8 @@ fn flooding_one_gateway_does_not_affect_other_networks() {
 /// Floods the gateway of one network, and asserts that the other's still answers every SYN.
 fn flood_gateway(bed: &Testbed) {
     let target = SocketAddr::new(bed.plan().gateway(1, Family::V4), 67);
-    let flood = || {
-        let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
-        (0..5000).filter(|_| socket.send_to(b"question", target).is_ok()).count()
-    };
-    let sent = bed.netns("a").run(flood).unwrap();
+    let socket = bed.netns("a").bind_udp("0.0.0.0:0");
+    let sent = (0..5000).filter(|_| socket.send_to(b"question", target).is_ok()).count();
     assert!(sent > 2500, "{sent} datagrams sent");
     assert_every_syn_is_reset(bed, "d", bed.plan().gateway(2, Family::V4));
 }
@@ -78,26 +73,14 @@ fn a_gateway_is_removed_and_recreated_with_its_network() {
 #[track_caller]
 fn assert_every_syn_is_reset(bed: &Testbed, port: &str, gateway: IpAddr) {
     assert_refused(bed, port, gateway);
-    wait_until("there is a reset for every SYN", || {
-        let [received, sent, retransmitted] = tcp_segments(bed, port);
-        received == sent + retransmitted
-    });
-}
-
-/// The TCP segments that a container has received, sent for the first time, and retransmitted.
-fn tcp_segments(bed: &Testbed, port: &str) -> [u64; 3] {
-    let text = bed.netns(port).proc_net("snmp");
-    let rows: Vec<_> = text.lines().filter(|line| line.starts_with("Tcp:")).collect();
-    ["InSegs", "OutSegs", "RetransSegs"].map(|counter| {
-        let mut columns = rows[0].split(' ').zip(rows[1].split(' '));
-        columns.find(|(name, _)| *name == counter).unwrap().1.parse().unwrap()
-    })
+    let count = |name| bed.netns(port).snmp_counter("Tcp:", name);
+    let is_balanced = || count("InSegs") == count("OutSegs") + count("RetransSegs");
+    wait_until("there is a reset for every SYN", is_balanced);
 }
 
 #[track_caller]
 fn assert_refused(bed: &Testbed, port: &str, gateway: IpAddr) {
-    let connect = || TcpStream::connect_timeout(&SocketAddr::new(gateway, 80), TIMEOUT);
-    let error = bed.netns(port).run(connect).unwrap().expect_err("nothing listens");
+    let error = bed.netns(port).connect_tcp((gateway, 80), TIMEOUT).expect_err("nothing listens");
     assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "{gateway}: {error}");
 }
 

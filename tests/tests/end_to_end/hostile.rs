@@ -7,8 +7,8 @@ use std::collections::HashSet;
 
 use dataplane::drops as engine_drops;
 use pipelines::drops;
-use tests::env_number;
 use tests::hostile::{Generator, TestSwitch};
+use tests::prelude::*;
 
 const FRAMES: usize = 10_000_000;
 
@@ -58,10 +58,7 @@ fn assert_drop_coverage(switch: &TestSwitch, total: usize) {
         .filter(|entry| !unreachable.contains(&entry.reason) && switch.dropped(entry.reason) == 0)
         .map(|entry| entry.symbol)
         .collect();
-    assert!(
-        total < 100_000 || unused_reasons.is_empty(),
-        "no frame was dropped for {unused_reasons:?}"
-    );
+    assert!(total < 100_000 || unused_reasons.is_empty(), "no drop for {unused_reasons:?}");
     let report_count = switch.membership_reports();
     assert!(total < 100_000 || report_count > 1_000, "{report_count} times");
     assert!(switch.delivered() > total as u64 / 10, "{} of {total} came out", switch.delivered());

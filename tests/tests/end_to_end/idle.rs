@@ -1,11 +1,10 @@
 //! A switch without traffic uses almost no CPU, and wakes for the next packet.
 
-use std::net::UdpSocket;
 use std::thread;
 use std::time::Duration;
 
 use perf::lab::process::cpu_time;
-use tests::{DEVICE, Family, Kind, Namespace, Plan, TIMEOUT, Testbed};
+use tests::prelude::*;
 
 #[test]
 fn an_idle_switch_uses_almost_no_cpu() {
@@ -37,25 +36,13 @@ fn a_sleeping_worker_wakes_for_every_packet() {
     let bed = Testbed::start(Plan::pair("").all_of(Kind::Tap));
     let pair = bed.pair("a", "b", Family::V4);
     let server = pair.server.bind_udp((pair.address, 0));
-    let address = server.local_addr().unwrap();
-    let client = pair.client.connect_udp(address, TIMEOUT);
-    server.set_read_timeout(Some(TIMEOUT)).unwrap();
-    thread::scope(|scope| {
-        scope.spawn(|| echo(&server, ROUNDS));
-        for request in (0..ROUNDS).map(usize::to_be_bytes) {
-            thread::sleep(IDLE_TIME);
-            client.send(&request).unwrap();
-            let mut reply = [0; 8];
-            client.recv(&mut reply).unwrap();
-            assert_eq!(reply, request);
-        }
-    });
-}
-
-fn echo(server: &UdpSocket, requests: usize) {
-    let mut buffer = [0; 8];
-    for _ in 0..requests {
-        let (length, from) = server.recv_from(&mut buffer).unwrap();
-        server.send_to(&buffer[..length], from).unwrap();
+    let client = pair.client.connect_udp(server.local_addr().unwrap(), TIMEOUT);
+    serve_udp(server, |request, _| Some(request.to_vec()));
+    for request in (0..ROUNDS).map(usize::to_be_bytes) {
+        thread::sleep(IDLE_TIME);
+        client.send(&request).unwrap();
+        let mut reply = [0; 8];
+        client.recv(&mut reply).unwrap();
+        assert_eq!(reply, request);
     }
 }

@@ -4,12 +4,10 @@ use std::fmt::Write as _;
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
-use dataplane::ids::MacAddr;
-use serde_json::{Value, json};
+use tests::prelude::*;
 use tests::raw::udp_frame;
-use tests::{heddle, pcap, stdout_of};
 
 const CIPHERS: [(&str, usize); 3] =
     [("aes-128-gcm", 16), ("aes-256-gcm", 32), ("chacha20-poly1305", 32)];
@@ -124,12 +122,8 @@ fn scapy(action: &str, cases: &[Value]) -> Vec<Vec<String>> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("scapy/esp.py");
     // Only Debian's Python has the scapy package.
     let mut command = Command::new("/usr/bin/python3");
-    command.arg(script).arg(action).stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut child = command.spawn().expect("python3");
-    let mut input = child.stdin.take().unwrap();
-    input.write_all(&serde_json::to_vec(cases).unwrap()).unwrap();
-    drop(input);
-    let output = child.wait_with_output().unwrap();
+    let output =
+        output_with_input(command.arg(script).arg(action), &serde_json::to_vec(cases).unwrap());
     assert!(output.status.success(), "scapy fails to {action}");
     let lines = output.stdout.split(|&byte| byte == b'\n').filter(|line| !line.is_empty());
     lines.map(|line| serde_json::from_slice(line).unwrap()).collect()

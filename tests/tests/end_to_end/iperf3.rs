@@ -2,8 +2,7 @@
 
 use std::process::{Child, Command, Output, Stdio};
 
-use serde_json::Value;
-use tests::{Family, KillOnDrop, Plan, Testbed, eventually};
+use tests::prelude::*;
 
 #[test]
 fn iperf3_completes_tcp_transfers() {
@@ -14,10 +13,7 @@ fn iperf3_completes_tcp_transfers() {
             let [sent, received] = ["sum_sent", "sum_received"]
                 .map(|sum| report["end"][sum]["bytes"].as_u64().unwrap());
             // iperf3 stops when it has written the last byte, so the receiver may have counted fewer.
-            assert!(
-                sent >= 20_000_000 && received > sent / 2,
-                "{family:?} {options:?}: {received}"
-            );
+            assert!(sent >= 20_000_000 && received > sent / 2, "{options:?}: {report}");
         }
     }
 }
@@ -58,7 +54,5 @@ fn iperf3(bed: &Testbed, family: Family, arguments: &[&str]) -> Value {
 
 fn start(bed: &Testbed, port: &str, arguments: &[&str]) -> Child {
     let mut command = Command::new("iperf3");
-    command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped());
-    let child = bed.netns(port).run(|| command.spawn()).unwrap();
-    child.unwrap_or_else(|error| panic!("iperf3 is not installed: {error}"))
+    bed.netns(port).spawn(command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()))
 }

@@ -1,6 +1,6 @@
 //! ipvlan networks: on the wire, endpoints have the parent's MAC address.
 
-use tests::{Lan, Testbed};
+use tests::prelude::*;
 
 /// The LAN host drops frames with any source MAC but the parent's, as cloud networks do.
 const FILTER: &str = "nft add table netdev cloud && \
@@ -13,10 +13,8 @@ fn endpoints_and_the_host_share_one_mac_address() {
     let [host, lan_host] = &bed.hosts;
     let filter = |mac: &str| {
         host.run(&format!("ip link set eth0 address {mac}"));
-        lan_host.run(&format!(
-            "nft flush ruleset; ip neighbour flush all; {}",
-            FILTER.replace("MAC", mac)
-        ));
+        let rules = FILTER.replace("MAC", mac);
+        lan_host.run(&format!("nft flush ruleset; ip neighbour flush all; {rules}"));
     };
     filter("02:00:00:00:00:11");
     lan_host.run("ip address add 2001:db8::12/64 dev eth0 nodad");

@@ -1,31 +1,15 @@
 //! Every kind of port with every other: TCP with checked contents, both families, one stream and
 //! eight, both directions, container offloads on and off.
 
-use perf::lab::traffic::tcp::Direction;
-use tests::{Family, Kind, Plan, Testbed, transfer, wait_until};
+use tests::prelude::*;
 
-/// The bytes of each transfer across all streams. Each stream adds an odd remainder.
-const BYTES: u64 = 4 << 20;
-const ODD_BYTES: u64 = 67;
+use super::tcp::transfer_in_every_way;
 
-#[test]
-fn all_port_kinds_carry_tcp_with_offloads_at_mtu_1500() {
-    check_all_pairs(1500, true);
-}
-
-#[test]
-fn all_port_kinds_carry_tcp_with_offloads_at_mtu_9000() {
-    check_all_pairs(9000, true);
-}
-
-#[test]
-fn all_port_kinds_carry_tcp_without_offloads_at_mtu_1500() {
-    check_all_pairs(1500, false);
-}
-
-#[test]
-fn all_port_kinds_carry_tcp_without_offloads_at_mtu_9000() {
-    check_all_pairs(9000, false);
+test_cases! {
+    all_port_kinds_carry_tcp_with_offloads_at_mtu_1500: check_all_pairs(1500, true),
+    all_port_kinds_carry_tcp_with_offloads_at_mtu_9000: check_all_pairs(9000, true),
+    all_port_kinds_carry_tcp_without_offloads_at_mtu_1500: check_all_pairs(1500, false),
+    all_port_kinds_carry_tcp_without_offloads_at_mtu_9000: check_all_pairs(9000, false),
 }
 
 fn check_all_pairs(mtu: u32, offloads: bool) {
@@ -54,20 +38,11 @@ fn check_pair(kind_a: Kind, kind_b: Kind, mtu: u32, offloads: bool) {
     // A kernel may drop packets while a device's offloads change, but not afterwards.
     wait_until("the offloads are changed", || bed.can_ping("b", "a", Family::V6));
     assert_eq!(bed.ping("a", "b", Family::V6).lost(), 0, "{case}");
-    for family in Family::BOTH {
-        for streams in [1, 8] {
-            for direction in [Direction::ClientSends, Direction::ServerSends] {
-                let case = format!("{case}, {family:?}, {streams} streams, {direction:?}");
-                let pair = bed.pair("a", "b", family);
-                let result = transfer(&pair, streams, BYTES / streams + ODD_BYTES, direction);
-                println!("figure: {case}: {} retransmissions", result.retransmissions());
-            }
-        }
-    }
+    transfer_in_every_way(&bed, 4 << 20, |transfer, _, count| {
+        println!("figure: {case}, {transfer}: {count} retransmissions")
+    });
     assert_eq!(bed.drops("port_failed"), failed_at_start, "{case}");
-    for reason in ["no_memory", "bad_offload", "too_big"] {
-        assert_eq!(bed.drops(reason), 0, "{case}: {reason}");
-    }
+    bed.assert_no_drops(&["no_memory", "bad_offload", "too_big"]);
     // With AF_XDP, TCP finds the available rate through queue drops. Other kinds must not drop.
     let has_xdp = kind_a.is_xdp() || kind_b.is_xdp();
     assert!(has_xdp || bed.drops("queue_full") == 0, "{case}: queue_full");

@@ -7,38 +7,16 @@ use std::process::{Child, Command, Output, Stdio};
 use netdev::netns::RUN_DIR;
 use netdev::xdp::{MOUNT_POINT, OURS, TABLES};
 use perf::lab::process::Identity;
-use rustix::process::{Pid, Signal, kill_process};
-use serde_json::Value;
-use tests::{TestLock, eventually, heddle, wait_until};
+use rustix::process::Signal;
+use tests::prelude::*;
 
-#[test]
-fn the_bridge_scenario_passes() {
-    assert_scenario_passes("bridge");
-}
-
-#[test]
-fn the_ports_scenario_passes() {
-    assert_scenario_passes("ports");
-}
-
-#[test]
-fn the_overlay_scenario_passes() {
-    assert_scenario_passes("overlay");
-}
-
-#[test]
-fn the_secure_scenario_passes() {
-    assert_scenario_passes("secure");
-}
-
-#[test]
-fn the_services_scenario_passes() {
-    assert_scenario_passes("services");
-}
-
-#[test]
-fn the_cluster_scenario_passes() {
-    assert_scenario_passes("cluster");
+test_cases! {
+    the_bridge_scenario_passes: assert_scenario_passes("bridge"),
+    the_ports_scenario_passes: assert_scenario_passes("ports"),
+    the_overlay_scenario_passes: assert_scenario_passes("overlay"),
+    the_secure_scenario_passes: assert_scenario_passes("secure"),
+    the_services_scenario_passes: assert_scenario_passes("services"),
+    the_cluster_scenario_passes: assert_scenario_passes("cluster"),
 }
 
 fn assert_scenario_passes(scenario: &str) {
@@ -75,10 +53,7 @@ fn a_new_lab_removes_the_leftovers_of_a_killed_lab() {
     let switch = killed_lab.switch();
     killed_lab.signal(Signal::KILL);
     killed_lab.child.wait().unwrap();
-    assert!(
-        !leftovers(&killed_lab.prefix).is_empty() && switch.is_alive(),
-        "the killed lab has left nothing to remove"
-    );
+    assert!(!leftovers(&killed_lab.prefix).is_empty() && switch.is_alive(), "nothing to remove");
     let mut next_lab = Lab::start("bridge");
     wait_until("the leftovers of the killed lab are removed", || {
         leftovers(&killed_lab.prefix).is_empty() && !switch.is_alive()
@@ -114,8 +89,7 @@ impl Lab {
     }
 
     fn signal(&self, signal: Signal) {
-        let pid = Pid::from_raw(i32::try_from(self.child.id()).unwrap()).unwrap();
-        kill_process(pid, signal).unwrap();
+        send_signal(self.child.id(), signal);
     }
 }
 

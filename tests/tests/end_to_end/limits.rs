@@ -6,9 +6,8 @@
 use std::time::Duration;
 
 use perf::lab::Cancel;
-use perf::lab::traffic::Pair;
-use perf::lab::traffic::tcp::{self, Amount, Bulk, Direction};
-use tests::{Family, Kind, Plan, Testbed};
+use perf::lab::traffic::tcp::{self, Amount, Bulk};
+use tests::prelude::*;
 
 /// Two ports, of which `a` has these egress and ingress limits, in Mbit/s.
 fn plan(kind: Kind, [egress, ingress]: [u32; 2]) -> Plan {
@@ -34,12 +33,6 @@ pub(super) fn assert_limited(pair: &Pair<'_>, direction: Direction, limit: u32) 
     assert!(rate < f64::from(limit) * 1.05, "{rate:.1} Mbit/s of {limit}");
 }
 
-/// Applies another plan. Unlike SIGHUP, the command waits until it is in force.
-fn apply_plan(bed: &mut Testbed, plan: Plan) {
-    bed.reload(plan);
-    bed.run("reload");
-}
-
 #[test]
 fn tcp_does_not_exceed_a_limit_and_follows_a_change() {
     for kind in [Kind::Tap, Kind::VethPacket, Kind::VethXdp] {
@@ -52,7 +45,7 @@ fn tcp_does_not_exceed_a_limit_and_follows_a_change() {
         };
         check(&bed, [100, 50]);
         if kind == Kind::Tap {
-            apply_plan(&mut bed, plan(kind, [20, 200]));
+            bed.apply(plan(kind, [20, 200]));
             check(&bed, [20, 200]);
         }
     }
@@ -63,8 +56,8 @@ fn a_limit_that_is_raised_or_removed_no_longer_applies() {
     let slow_plan = || plan(Kind::Tap, [1, 1]);
     let mut bed = Testbed::start(slow_plan());
     for fast_plan in [plan(Kind::Tap, [200, 200]), Plan::pair("")] {
-        apply_plan(&mut bed, slow_plan());
-        apply_plan(&mut bed, fast_plan);
+        bed.apply(slow_plan());
+        bed.apply(fast_plan);
         for direction in [Direction::ClientSends, Direction::ServerSends] {
             // The old limit would need a minute.
             let elapsed = timed_transfer(&bed.pair("a", "b", Family::V4), direction, 60);

@@ -2,14 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use dataplane::ids::MacAddr;
-use perf::lab::host::Container;
 use perf::lab::traffic::ping::ping;
 use pipelines::tables::fdb::HOLD;
-use serde_json::Value;
-use tests::{
-    DEVICE, Family, Kind, Namespace, Plan, Testbed, bridge, eventually, wait_until, within,
-};
+use tests::prelude::*;
 
 /// A MAC address that heddle has to learn.
 const GUEST_MAC: MacAddr = MacAddr([0x02, 0x67, 0, 0, 0, 0x43]);
@@ -25,7 +20,7 @@ fn a_bridging_loop_is_damped_and_reported() {
     let storm = "limits = { storm = \"2000pps\" }";
     let plan = Plan::pair("anti_spoof = false");
     let plan = plan.port("l", storm).of(Kind::DevicePacket).port("m", storm).of(Kind::DevicePacket);
-    let mut bed = Testbed::start(plan);
+    let bed = Testbed::start(plan);
     let guest = bed.add_namespace("guest");
     attach_guest(&bed, "a", &guest);
     assert!(reaches_b(&bed, &guest), "before there is a loop");
@@ -50,7 +45,7 @@ fn a_bridging_loop_is_damped_and_reported() {
         format!("MAC {GUEST_MAC} (network `web`) is flapping"),
         format!("MAC {mac_of_b} of endpoint `b` (network `web`) was seen at endpoint"),
     ] {
-        wait_until(&message, || bed.switch().log_tail().contains(&message));
+        bed.wait_for_log(&message);
     }
     let mut last_sample = (Instant::now(), bed.port("l").rx_packets);
     eventually("frames stop looping", || {
@@ -68,9 +63,7 @@ fn a_bridging_loop_is_damped_and_reported() {
     guest.exec(&format!("ip link delete {DEVICE}"));
     attach_guest(&bed, "l", &guest);
     let timeout = Duration::from_secs(u64::from(HOLD) + 3);
-    within("the guest is reachable at its new port", timeout, || {
-        reaches_b(&bed, &guest).then_some(())
-    });
+    within("the guest has moved", timeout, || reaches_b(&bed, &guest).then_some(()));
     eventually("the move is reported", || {
         let moved = find_duplicate(&bed, GUEST_MAC, "moved");
         moved.filter(|moved| moved["belongs"] == "a" && moved["seen_at"] == "l")
@@ -80,13 +73,10 @@ fn a_bridging_loop_is_damped_and_reported() {
 /// Attaches the guest behind a port, by a macvlan on the device of the port's container.
 fn attach_guest(bed: &Testbed, port: &str, guest: &Container) {
     let name = guest.netns_name();
-    let command = format!(
-        "ip link add link {DEVICE} name guest address {GUEST_MAC} type macvlan mode bridge"
-    );
-    bed.netns(port).exec(&command);
-    bed.netns(port).exec(&format!("ip link set guest netns {name} name {DEVICE}"));
-    guest.exec(&format!("ip address add {ADDRESS}/24 dev {DEVICE}"));
-    guest.exec(&format!("ip link set {DEVICE} up"));
+    let macvlan = format!("link {DEVICE} name guest address {GUEST_MAC} type macvlan mode bridge");
+    bed.netns(port)
+        .sh(&format!("ip link add {macvlan}; ip link set guest netns {name} name {DEVICE}"));
+    guest.sh(&format!("ip address add {ADDRESS}/24 dev {DEVICE}; ip link set {DEVICE} up"));
 }
 
 fn reaches_b(bed: &Testbed, guest: &Container) -> bool {

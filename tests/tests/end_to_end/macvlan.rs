@@ -1,17 +1,9 @@
 //! The host's macvlan devices reach heddle's endpoints on the same parent, as they reach other macvlan devices.
 
-use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use netdev::netns::Netns;
-use perf::lab::host::Container;
-use tests::echo::{bulk_echo, connect, serve};
-use tests::{
-    DeviceCounters, Exit, Family, Kind, NIC, Namespace, Plan, TIMEOUT, Testbed, assign, eventually,
-    wait_until,
-};
+use tests::prelude::*;
 
-const WIRE_DEVICE: &str = "wire0";
 const SHIM: &str = "shim";
 /// The last address bytes of the host's macvlan device, and of another host on the LAN.
 const HOST_BYTE: u8 = 201;
@@ -46,8 +38,8 @@ fn tc_filters_exist_only_while_the_parent_has_a_macvlan_device() {
 
 #[test]
 fn a_parent_with_af_xdp_warns_that_it_has_no_macvlan_filters() {
-    let (mut bed, _lan_host) = start(Kind::Tap, "af_xdp");
-    wait_until("the warning", || bed.switch().log_tail().contains("while the parent uses AF_XDP"));
+    let (bed, _lan_host) = start(Kind::Tap, "af_xdp");
+    bed.wait_for_log("while the parent uses AF_XDP");
     wait_for_filters(&bed, false);
 }
 
@@ -59,18 +51,18 @@ fn check_reachability(kind: Kind) -> Testbed {
     bed.host().sh(&format!("echo 1 > /proc/sys/net/ipv4/conf/{NIC}/rp_filter"));
     check_broadcasts(&[host, endpoint, lan_host.netns()]);
     [host, endpoint].into_iter().for_each(|netns| serve(netns, PORT, 0));
-    let on_wire = || DeviceCounters::of(&lan_host, WIRE_DEVICE).rx_bytes;
+    let on_wire = || DeviceCounters::of(&lan_host, WIRE).rx_bytes;
     let before = on_wire();
     for family in Family::BOTH {
-        let directions = [(host, bed.address("a", family)), (endpoint, address(family, HOST_BYTE))];
+        let directions =
+            [(host, bed.address("a", family)), (endpoint, Plan::address_of(1, HOST_BYTE, family))];
         for (client, server) in directions {
             // Each side has to resolve the other.
             for side in [bed.host(), bed.container("a")] {
                 side.sh("ip neighbour flush all");
             }
-            let server = (&*server.to_string(), PORT);
-            eventually("a first reply", || connect(client, server).ok());
-            bulk_echo(client, server);
+            wait_for_server(client, (server, PORT));
+            bulk_echo(client, (server, PORT));
         }
     }
     assert!(on_wire() - before < 1 << 16, "only multicast leaves the NIC");
@@ -80,13 +72,11 @@ fn check_reachability(kind: Kind) -> Testbed {
 /// Each of `members` sends a broadcast, and all receive it once: the sender by its own loopback.
 fn check_broadcasts(members: &[&Netns; 3]) {
     let sockets = members.map(|netns| netns.bind_udp(("0.0.0.0", PORT + 1)));
-    let IpAddr::V4(host_ip) = address(Family::V4, HOST_BYTE) else { panic!("an IPv4 address") };
-    let broadcast = Ipv4Addr::from(host_ip.to_bits() | 0xff);
     // By default the kernel drops IP packets with a local source, which would hide a reflected broadcast.
     members.iter().for_each(|netns| netns.set_sysctl("ipv4/conf/all/accept_local", "1"));
     for (number, sender) in (0..).zip(&sockets) {
         sender.set_broadcast(true).unwrap();
-        sender.send_to(&[number], (broadcast, PORT + 1)).unwrap();
+        sender.send_to(&[number], ("10.200.1.255", PORT + 1)).unwrap();
     }
     for (member, socket) in sockets.iter().enumerate() {
         let next = |timeout| {
@@ -105,9 +95,7 @@ fn check_broadcasts(members: &[&Netns; 3]) {
 fn start(kind: Kind, io: &str) -> (Testbed, Container) {
     let settings = format!("parent = \"{NIC}\"\nio = \"{io}\"");
     let mut bed = Testbed::prepare(Plan::new().network("lan", &settings).port("a", "").of(kind));
-    let lan_host = bed.add_namespace("station");
-    bed.connect_nic(&lan_host, WIRE_DEVICE, 1500);
-    assign(&lan_host, WIRE_DEVICE, &Family::BOTH.map(|family| address(family, LAN_HOST_BYTE)));
+    let lan_host = bed.add_lan(1500, &Plan::addresses_of(1, LAN_HOST_BYTE));
     bed.launch_and_wait();
     add_shim(&bed);
     (bed, lan_host)
@@ -115,7 +103,7 @@ fn start(kind: Kind, io: &str) -> (Testbed, Container) {
 
 fn add_shim(bed: &Testbed) {
     bed.host().sh(&format!("ip link add {SHIM} link {NIC} up type macvlan mode bridge"));
-    assign(bed.host(), SHIM, &Family::BOTH.map(|family| address(family, HOST_BYTE)));
+    assign(bed.host(), SHIM, &Plan::addresses_of(1, HOST_BYTE));
 }
 
 fn wait_for_filters(bed: &Testbed, is_expected: bool) {
@@ -126,8 +114,4 @@ fn wait_for_filters(bed: &Testbed, is_expected: bool) {
         let filters = [("egress", "heddle_macvlan"), ("ingress", "heddle_no_echo")].map(has_filter);
         filters == [is_expected; 2]
     });
-}
-
-fn address(family: Family, number: u8) -> IpAddr {
-    Plan::address_of(1, number, family)
 }

@@ -1,6 +1,13 @@
 //! End-to-end tests of the heddle binary, with network namespaces as hosts and containers. They are one
 //! program, because linking one per file would take longer than most of them run.
 
+/// Declares a table of tests: each row has a test's name, and the call that is its body.
+macro_rules! test_cases {
+    ($($(#[$attribute:meta])* $name:ident: $call:expr,)+) => {
+        $(#[test] $(#[$attribute])* fn $name() { $call; })+
+    };
+}
+
 mod anti_spoof;
 mod api;
 mod attack;

@@ -8,29 +8,19 @@ use std::fs;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use perf::lab::host::Container;
 use perf::lab::process::cpu_time;
 use perf::lab::switch::Switch;
-use tests::{Kind, Memory, Namespace, TIMEOUT, Testbed, env_number, wait_until};
+use tests::prelude::*;
 
 const PORTS: usize = 67;
 
 /// The period over which idle CPU time is measured.
 const WINDOW: Duration = Duration::from_secs(3);
 
-#[test]
-fn many_taps_use_little_cpu_when_idle() {
-    check_many_ports(Kind::Tap);
-}
-
-#[test]
-fn many_af_packet_veths_use_little_cpu_when_idle() {
-    check_many_ports(Kind::VethPacket);
-}
-
-#[test]
-fn many_af_xdp_veths_use_little_cpu_when_idle() {
-    check_many_ports(Kind::VethXdp);
+test_cases! {
+    many_taps_use_little_cpu_when_idle: check_many_ports(Kind::Tap),
+    many_af_packet_veths_use_little_cpu_when_idle: check_many_ports(Kind::VethPacket),
+    many_af_xdp_veths_use_little_cpu_when_idle: check_many_ports(Kind::VethXdp),
 }
 
 fn check_many_ports(kind: Kind) {
@@ -60,8 +50,7 @@ fn check_many_ports(kind: Kind) {
         difference(&before, &kernel)
     );
     assert!(cpu < WINDOW / 20, "{cpu:?} in {WINDOW:?}");
-    let address = [10, 200, 0, 3].into();
-    let trips = client.ping(address, 3, 56);
+    let trips = client.ping([10, 200, 0, 3].into(), 3, 56);
     assert_eq!(trips.lost(), 0, "{}", bed.client().run("show drops"));
 }
 
@@ -128,9 +117,7 @@ fn kernel_memory() -> BTreeMap<&'static str, u64> {
 }
 
 fn difference(before: &BTreeMap<&str, u64>, now: &BTreeMap<&str, u64>) -> String {
-    let changes = now.iter().map(|(name, now)| {
-        let before = i128::from(before.get(name).copied().unwrap_or(0));
-        format!("{name} {:+} KiB", i128::from(*now) - before)
-    });
+    let change = |name| i128::from(now[name]) - i128::from(before[name]);
+    let changes = now.keys().map(|name| format!("{name} {:+} KiB", change(name)));
     changes.collect::<Vec<_>>().join(", ")
 }

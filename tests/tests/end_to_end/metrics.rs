@@ -1,15 +1,11 @@
 //! The Prometheus endpoint of a running heddle.
 
-use std::fmt::Write as _;
 use std::io::{Read, Write};
-use std::net::TcpStream;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
-use netdev::netns::Netns;
-use serde_json::Value;
-use tests::{Exit, Family, Namespace, Plan, TIMEOUT, Testbed, eventually, wait_until};
+use tests::prelude::*;
 
-const ADDRESS: &str = "127.0.0.1:9477";
+const ADDRESS: (&str, u16) = ("127.0.0.1", 9477);
 const PORTS: usize = 1003;
 
 /// A Python script that prints each metric family with its type, help text and samples.
@@ -47,8 +43,7 @@ fn the_metrics_server_retries_while_its_address_is_in_use() {
     let listener = bed.host().listen(ADDRESS);
     bed.launch_and_wait();
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
-    let warning = "set `metrics` in [host] to another address";
-    wait_until("a warning", || bed.switch().log_tail().contains(warning));
+    bed.wait_for_log("set `metrics` in [host] to another address");
     drop(listener);
     eventually("metrics", || scrape(bed.host().netns()));
     bed.stop(Exit::Stopped);
@@ -61,54 +56,41 @@ fn a_thousand_ports_are_scraped() {
     let mut text = "[outside]\nmasquerade = false\n".to_owned();
     text += "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.200.0.0/16\"]\n";
     for port in 0..PORTS {
-        let _ =
-            write!(text, "[[port]]\nnetwork = \"web\"\nname = \"p{port}\"\nkind = \"memory\"\n");
+        text += &format!("[[port]]\nnetwork = \"web\"\nname = \"p{port}\"\nkind = \"memory\"\n");
     }
     let switch = bed.start_heddle(&host, "128MiB", &text);
     let families = parse(&eventually("metrics", || scrape(host.netns())));
     assert!(value(&families, "heddle_metrics_reading_seconds", &[]) > 0.0);
-    assert_eq!(
-        value(&families, "heddle_port_served", &[("port", "p1002"), ("network", "web")]),
-        1.0
-    );
+    let labels = [("port", "p1002"), ("network", "web")];
+    assert_eq!(value(&families, "heddle_port_served", &labels), 1.0);
     switch.stop().unwrap();
 }
 
 /// Fetches the metrics page, or returns `None` if the connection fails.
 fn scrape(host: &Netns) -> Option<String> {
-    let mut stream = host.run(|| TcpStream::connect(ADDRESS)).unwrap().ok()?;
-    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let mut stream = connect(host, ADDRESS).ok()?;
     stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: heddle\r\n\r\n").unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).unwrap();
     let (head, page) = response.split_once("\r\n\r\n").unwrap();
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
-    assert!(head.contains("text/plain; version=0.0.4"), "{head}");
+    assert_contains(head, "text/plain; version=0.0.4");
     Some(page.to_owned())
 }
 
 /// Parses a page with Prometheus' client library for Python.
 fn parse(page: &str) -> Value {
     let mut command = Command::new("/usr/bin/python3");
-    command.args(["-c", PARSER]).stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut parser = command.spawn().expect("python3");
-    parser.stdin.take().unwrap().write_all(page.as_bytes()).unwrap();
-    let output = parser.wait_with_output().unwrap();
+    let output = output_with_input(command.args(["-c", PARSER]), page.as_bytes());
     assert!(output.status.success(), "python3-prometheus-client does not read\n{page}");
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
 /// The sample of a family with exactly these labels.
 fn value(families: &Value, name: &str, labels: &[(&str, &str)]) -> f64 {
-    let samples = families.as_array().unwrap().iter().flat_map(|f| f[3].as_array().unwrap());
-    let is_match = |sample: &&Value| {
-        let actual = sample[1].as_object().unwrap();
-        sample[0] == name
-            && actual.len() == labels.len()
-            && labels
-                .iter()
-                .all(|(key, value)| actual.get(*key).is_some_and(|actual| actual == value))
-    };
-    let sample = samples.clone().find(is_match).unwrap_or_else(|| panic!("no {name} {labels:?}"));
+    let mut samples = families.as_array().unwrap().iter().flat_map(|f| f[3].as_array().unwrap());
+    let labels = Value::from_iter(labels.iter().copied());
+    let sample = samples.find(|sample| sample[0] == name && sample[1] == labels);
+    let sample = sample.unwrap_or_else(|| panic!("no {name} {labels}"));
     sample[2].as_f64().unwrap()
 }

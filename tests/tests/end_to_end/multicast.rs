@@ -1,20 +1,12 @@
 //! IGMP and MLD snooping: on one host, across hosts, and with a Linux bridge and VXLAN as the peer.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
-use std::{io, thread};
+use std::thread;
+use std::time::Duration;
 
-use netdev::netns::Netns;
-use perf::lab::host::Container;
-use perf::lab::overlay;
-use perf::lab::underlay::{self, Underlay};
+use perf::lab::underlay;
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
-use serde_json::Value;
-use tests::{
-    DEVICE, DeviceCounters, Exit, Family, Namespace, Overlay, Plan, TIMEOUT, Testbed, eventually,
-    overlay_hosts, wait_until,
-};
+use tests::prelude::*;
 
 const GROUP_V4: Ipv4Addr = Ipv4Addr::new(239, 67, 67, 67);
 /// A site-local group. Link-local groups are always flooded.
@@ -38,8 +30,7 @@ struct Member<'a> {
 
 impl<'a> Member<'a> {
     fn new(container: &'a Container, address: IpAddr) -> Self {
-        let link = container.netlink(|netlink| netlink.link(DEVICE)).unwrap();
-        Self { netns: container.netns(), device: link.expect("the device").index, address }
+        Self { netns: container.netns(), device: container.link(DEVICE).unwrap().index, address }
     }
 
     fn group(&self) -> IpAddr {
@@ -48,22 +39,15 @@ impl<'a> Member<'a> {
 
     /// A socket that has joined the group.
     fn join(&self) -> UdpSocket {
-        let wildcard: IpAddr = match self.address {
-            IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-            IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-        };
-        let open = || {
-            let socket = UdpSocket::bind((wildcard, port(wildcard)))?;
-            match self.address {
-                IpAddr::V4(address) => socket.join_multicast_v4(&GROUP_V4, &address)?,
-                IpAddr::V6(_) => socket.join_multicast_v6(&GROUP_V6, self.device)?,
-            }
-            socket.set_read_timeout(Some(ARRIVAL_TIMEOUT))?;
-            // A whole run fits, so a reader that is not scheduled loses nothing.
-            set_socket_recv_buffer_size_force(&socket, 4 << 20)?;
-            io::Result::Ok(socket)
-        };
-        self.netns.run(open).unwrap().unwrap()
+        let wildcard = if self.address.is_ipv4() { "0.0.0.0" } else { "::" };
+        let socket = self.netns.udp_receiver((wildcard, port(self.address)), ARRIVAL_TIMEOUT);
+        // A whole run fits, so a reader that is not scheduled loses nothing.
+        set_socket_recv_buffer_size_force(&socket, 4 << 20).unwrap();
+        match self.address {
+            IpAddr::V4(address) => socket.join_multicast_v4(&GROUP_V4, &address).unwrap(),
+            IpAddr::V6(_) => socket.join_multicast_v6(&GROUP_V6, self.device).unwrap(),
+        }
+        socket
     }
 
     /// Returns a function that sends a numbered datagram to the group.
@@ -110,26 +94,20 @@ fn arrivals(listener: &UdpSocket) -> u16 {
 }
 
 /// The port and reason of each row of `show groups` for a group. `None` selects the ports that receive all groups.
-fn listeners(report: &Value, group: Option<IpAddr>) -> Vec<(String, String)> {
-    let rows = report["groups"].as_array().unwrap().iter();
-    let group = group.map(|group| group.to_string());
-    let text = |value: &Value| value.as_str().unwrap().to_owned();
-    rows.filter(|row| row["group"].as_str() == group.as_deref())
-        .map(|row| (text(&row["port"]), text(&row["why"])))
-        .collect()
+fn listeners(client: &Client, group: Option<IpAddr>) -> Vec<[Value; 2]> {
+    let rows = client.rows("groups").into_iter().filter(|row| row["group"] == json!(group));
+    rows.map(|row| ["port", "why"].map(|key| row[key].clone())).collect()
 }
 
 /// Waits until the initial queries are over, and no port receives all groups any more.
-fn wait_for_snooping(what: &str, show: impl Fn() -> Value) {
-    wait_until(what, || listeners(&show(), None).is_empty());
+fn wait_for_snooping(client: &Client) {
+    wait_until("the initial queries are over", || listeners(client, None).is_empty());
 }
 
 /// Waits until exactly these ports are members of a group.
-fn wait_for(show: impl Fn() -> Value, group: IpAddr, ports: &[&str]) {
-    let expected: Vec<_> = ports.iter().map(|p| ((*p).to_owned(), "member".to_owned())).collect();
-    wait_until(&format!("{ports:?} listen to {group}"), || {
-        listeners(&show(), Some(group)) == expected
-    });
+fn wait_for(client: &Client, group: IpAddr, ports: &[&str]) {
+    let expected: Vec<_> = ports.iter().map(|port| [json!(port), json!("member")]).collect();
+    wait_until(&format!("{ports:?} join {group}"), || listeners(client, Some(group)) == expected);
 }
 
 fn member_at<'a>(bed: &'a Testbed, port: &str, family: Family) -> Member<'a> {
@@ -143,28 +121,26 @@ fn overlay_member(bed: &Testbed<Overlay>, container: usize, family: Family) -> M
 #[test]
 fn multicast_reaches_only_group_members() {
     let bed = &Testbed::start(Plan::pair("").port("c", "").port("d", ""));
-    let show = || bed.show("groups");
-    wait_for_snooping("the initial queries are over", show);
+    wait_for_snooping(bed);
     for family in Family::BOTH {
         let (a, b) = (member_at(bed, "a", family), member_at(bed, "b", family));
         let group = a.group();
+        let check_flood = |member: &UdpSocket, other_port| {
+            let before = bed.device_counters(other_port);
+            assert_eq!(a.flood(Some(member)), DATAGRAMS, "{family:?}");
+            let leaked_bytes = (bed.device_counters(other_port) - before).rx_bytes;
+            assert!(leaked_bytes < BACKGROUND_BYTES, "{family:?}: {leaked_bytes}");
+        };
         let member = b.join();
-        wait_for(show, group, &["b"]);
-        let rx_bytes = |port| bed.device_counters(port).rx_bytes;
-        let before = rx_bytes("c");
-        assert_eq!(a.flood(Some(&member)), DATAGRAMS, "{family:?}");
-        let leaked_bytes = rx_bytes("c") - before;
-        assert!(leaked_bytes < BACKGROUND_BYTES, "{family:?}: {leaked_bytes}");
+        wait_for(bed, group, &["b"]);
+        check_flood(&member, "c");
         let second = member_at(bed, "d", family).join();
-        wait_for(show, group, &["b", "d"]);
+        wait_for(bed, group, &["b", "d"]);
         drop(member);
-        wait_for(show, group, &["d"]);
-        let before = rx_bytes("b");
-        assert_eq!(a.flood(Some(&second)), DATAGRAMS, "{family:?}");
-        let leaked_bytes = rx_bytes("b") - before;
-        assert!(leaked_bytes < BACKGROUND_BYTES, "{family:?}: {leaked_bytes}");
+        wait_for(bed, group, &["d"]);
+        check_flood(&second, "b");
         drop(second);
-        wait_for(show, group, &[]);
+        wait_for(bed, group, &[]);
     }
 }
 
@@ -187,101 +163,61 @@ fn without_snooping_multicast_is_flooded() {
 #[test]
 fn a_multicast_stream_resumes_after_a_crash() {
     let mut bed = Testbed::start(Plan::pair("").port("c", ""));
-    wait_for_snooping("the initial queries are over", || bed.show("groups"));
-    let members: Vec<_> =
-        Family::BOTH.iter().map(|family| member_at(&bed, "b", *family).join()).collect();
+    wait_for_snooping(&bed);
+    let members = Family::BOTH.map(|family| member_at(&bed, "b", family).join());
     let senders = Family::BOTH.map(|family| member_at(&bed, "a", family).sender());
-    let (stop, is_learned) = (AtomicBool::new(false), AtomicBool::new(false));
-    thread::scope(|scope| {
-        scope.spawn(|| stream(&senders, &stop));
-        let _stops = [StopOnDrop(&stop), StopOnDrop(&is_learned)];
-        bed.restart(Exit::Killed);
-        bed.wait_until_running();
-        for member in &members {
-            assert!(arrives_within(member, TIMEOUT), "nothing arrives");
-        }
-        let is_known = &is_learned;
-        let watch = |member| scope.spawn(move || gaps(member, is_known));
-        let watchers: Vec<_> = members.iter().map(watch).collect();
-        let show = || bed.show("groups");
-        wait_for_snooping("the new process has queried all ports", show);
-        for group in [GROUP_V4.into(), GROUP_V6.into()] {
-            wait_for(show, group, &["b"]);
-        }
-        let [before, after] = [Duration::ZERO, Duration::from_millis(500)].map(|wait| {
-            thread::sleep(wait);
-            bed.device_counters("c").rx_bytes
-        });
-        let leaked_bytes = after - before;
-        assert!(leaked_bytes < BACKGROUND_BYTES, "{leaked_bytes} bytes at a port without members");
-        is_learned.store(true, Ordering::Relaxed);
-        for watcher in watchers {
-            assert_eq!(watcher.join().unwrap(), 0, "gaps in the stream");
-        }
-    });
-}
-
-/// Sends to groups every 5 ms.
-fn stream(senders: &[impl Fn(u16)], stop: &AtomicBool) {
-    for number in (0..=u16::MAX).cycle() {
-        if stop.load(Ordering::Relaxed) {
-            return;
-        }
+    let mut number = 0_u16;
+    let _stream = Repeater::start(move || {
         senders.iter().for_each(|send| send(number));
+        number = number.wrapping_add(1);
         thread::sleep(Duration::from_millis(5));
+    });
+    bed.restart(Exit::Killed);
+    bed.wait_until_running();
+    members.iter().for_each(wait_for_new_datagram);
+    let readers = members.map(|member| {
+        Repeater::start(move || {
+            let mut number = [0];
+            member.recv(&mut number).expect("the stream continues");
+            number[0]
+        })
+    });
+    wait_for_snooping(&bed);
+    for group in [GROUP_V4.into(), GROUP_V6.into()] {
+        wait_for(&bed, group, &["b"]);
+    }
+    let before = bed.device_counters("c");
+    thread::sleep(Duration::from_millis(500));
+    let leaked_bytes = (bed.device_counters("c") - before).rx_bytes;
+    assert!(leaked_bytes < BACKGROUND_BYTES, "{leaked_bytes} bytes at a port without members");
+    for numbers in readers.map(Repeater::stop) {
+        let gaps = numbers.windows(2).filter(|pair| pair[0].wrapping_add(1) != pair[1]);
+        assert_eq!(gaps.count(), 0, "gaps in the stream");
     }
 }
 
-/// Sets a stop flag even if the test panics.
-struct StopOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for StopOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
-
-fn arrives_within(member: &UdpSocket, timeout: Duration) -> bool {
-    // Discards the datagrams that arrived earlier.
+/// Discards the queued datagrams, and waits for another. The socket keeps [`TIMEOUT`] as its read timeout.
+fn wait_for_new_datagram(member: &UdpSocket) {
     member.set_nonblocking(true).unwrap();
     while member.recv(&mut [0; 8]).is_ok() {}
     member.set_nonblocking(false).unwrap();
-    let deadline = Instant::now() + timeout;
-    while Instant::now() < deadline {
-        if member.recv(&mut [0; 8]).is_ok() {
-            return true;
-        }
-    }
-    false
-}
-
-/// Counts the gaps in the stream's sequence numbers until the members are known.
-fn gaps(member: &UdpSocket, is_learned: &AtomicBool) -> usize {
     member.set_read_timeout(Some(TIMEOUT)).unwrap();
-    let mut numbers = Vec::new();
-    while !is_learned.load(Ordering::Relaxed) {
-        let mut number = [0];
-        member.recv(&mut number).expect("the stream continues");
-        numbers.push(number[0]);
-    }
-    numbers.windows(2).filter(|pair| pair[0].wrapping_add(1) != pair[1]).count()
+    member.recv(&mut [0; 8]).expect("the stream resumes");
 }
 
 /// Three hosts run heddle, and the third has no member of the group.
 #[test]
 fn hosts_without_group_members_receive_no_multicast() {
     let bed = Testbed::start(overlay_hosts(&[1, 2, 1]));
-    for host in 0..3 {
-        wait_for_snooping("the initial queries are over", || bed.on(host).show("groups"));
-    }
+    (0..3).for_each(|host| wait_for_snooping(&bed.on(host)));
     let member_at = |member, family| overlay_member(&bed, member, family);
     for family in Family::BOTH {
         let (from, to) = (member_at(0, family), member_at(1, family));
         let group = from.group();
         let member = to.join();
-        wait_for(|| bed.on(1).show("groups"), group, &["web-2"]);
+        wait_for(&bed.on(1), group, &["web-2"]);
         for host in [0, 2] {
-            wait_for(|| bed.on(host).show("groups"), group, &["host-2"]);
+            wait_for(&bed.on(host), group, &["host-2"]);
         }
         let before = received(&bed, 2);
         assert_eq!(from.flood(Some(&member)), DATAGRAMS, "{family:?}");
@@ -290,15 +226,18 @@ fn hosts_without_group_members_receive_no_multicast() {
         assert!(rx_bytes < RUN_BYTES, "{family:?}: a non-member on a member's host");
         drop(member);
         for host in [0, 1, 2] {
-            wait_for(|| bed.on(host).show("groups"), group, &[]);
+            wait_for(&bed.on(host), group, &[]);
         }
-        let before = received(&bed, 1);
-        from.flood(None);
-        wait_until("multicast without members is dropped", || {
-            bed.on(0).drops("no_receiver") >= u64::from(DATAGRAMS)
-        });
-        assert!(received(&bed, 1) - before < BACKGROUND_BYTES, "{family:?}: no member remains");
+        check_flood_without_members(&bed, family);
     }
+}
+
+/// The first host drops what its container sends to the group, and the second receives none of it.
+fn check_flood_without_members(bed: &Testbed<Overlay>, family: Family) {
+    let before = received(bed, 1);
+    overlay_member(bed, 0, family).flood(None);
+    wait_until("the run is dropped", || bed.on(0).drops("no_receiver") >= u64::from(DATAGRAMS));
+    assert!(received(bed, 1) - before < BACKGROUND_BYTES, "{family:?}: no member remains");
 }
 
 fn received(bed: &Testbed<Overlay>, host: usize) -> u64 {
@@ -308,20 +247,17 @@ fn received(bed: &Testbed<Overlay>, host: usize) -> u64 {
 /// The kernel peer forwards its members' reports, and receives heddle's proxy reports.
 #[test]
 fn snooping_interoperates_with_a_linux_bridge_and_vxlan() {
-    let hosts = [overlay::HostKind::Heddle, overlay::HostKind::Kernel];
-    let bed = Testbed::start(overlay::Plan::pair("", Underlay::default(), hosts));
-    let show = || bed.on(0).show("groups");
+    let bed = Testbed::start(overlay_hosts(&[1]).kernel_host(1));
     // The Linux bridge may be a querier, which receives all groups.
     wait_until("the initial queries are over", || {
-        let flood_ports = listeners(&show(), None);
-        flood_ports.iter().all(|(_, reason)| reason != "not_yet_known")
+        listeners(&bed.on(0), None).iter().all(|[_, reason]| reason != "not_yet_known")
     });
     let member_at = |member, family| overlay_member(&bed, member, family);
     for family in Family::BOTH {
         for ([from, to], port) in [([0, 1], "host-2"), ([1, 0], "web-1")] {
             let (from, to) = (member_at(from, family), member_at(to, family));
             let member = to.join();
-            wait_for(show, from.group(), &[port]);
+            wait_for(&bed.on(0), from.group(), &[port]);
             // The other host learns of the member slightly later.
             eventually("a first datagram arrives", || {
                 from.sender()(67);
@@ -330,13 +266,8 @@ fn snooping_interoperates_with_a_linux_bridge_and_vxlan() {
             while member.recv(&mut [0; 8]).is_ok() {}
             assert_eq!(from.flood(Some(&member)), DATAGRAMS, "{family:?} to {port}");
             drop(member);
-            wait_for(show, from.group(), &[]);
+            wait_for(&bed.on(0), from.group(), &[]);
         }
-        let before = received(&bed, 1);
-        member_at(0, family).flood(None);
-        wait_until("multicast without members is dropped", || {
-            bed.on(0).drops("no_receiver") >= u64::from(DATAGRAMS)
-        });
-        assert!(received(&bed, 1) - before < BACKGROUND_BYTES, "{family:?}: no member remains");
+        check_flood_without_members(&bed, family);
     }
 }

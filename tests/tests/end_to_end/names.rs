@@ -5,7 +5,6 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::Shutdown;
 use std::path::PathBuf;
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
@@ -15,10 +14,9 @@ use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::rdata::{A, SOA, TXT};
 use hickory_proto::rr::{Name, RData, Record};
 use protocols::dns::framed;
-use serde_json::json;
-use tests::{Family, Namespace, Plan, Testbed, echo};
+use tests::prelude::*;
 
-use super::dns::{query, wait_until_served};
+use super::dns::{query, read_framed, wait_until_served};
 
 const UPSTREAM: &str = "127.0.0.1:5353";
 const CLOSED_UPSTREAM: &str = "127.0.0.1:5354";
@@ -49,69 +47,55 @@ fn resolver_options(bed: &Testbed) -> Vec<String> {
         .collect()
 }
 
-/// A name server on the host, with its count of UDP queries. The first label selects the response: `none` is NXDOMAIN,
+/// Starts a name server on the host, and returns its count of UDP queries.
+/// The first label selects the response: `none` is NXDOMAIN,
 /// `long` is truncated over UDP, `old` rejects EDNS, `slow` is delayed, and any other gets an address.
-struct Upstream(Arc<AtomicUsize>);
+fn start_upstream(bed: &Testbed) -> Arc<AtomicUsize> {
+    let queries = Arc::new(AtomicUsize::new(0));
+    let count = Arc::clone(&queries);
+    serve_udp(bed.host().bind_udp(UPSTREAM), move |query, _| {
+        count.fetch_add(1, Ordering::Relaxed);
+        Some(response(query, false))
+    });
+    serve_tcp(bed.host().listen(UPSTREAM), |mut stream, _| {
+        let query = read_framed(&mut stream)?;
+        stream.write_all(&framed(&response(&query, true)))
+    });
+    queries
+}
 
-impl Upstream {
-    fn start(bed: &Testbed) -> Self {
-        let (datagrams, listener) = (bed.host().bind_udp(UPSTREAM), bed.host().listen(UPSTREAM));
-        let queries = Arc::new(AtomicUsize::new(0));
-        let count = Arc::clone(&queries);
-        thread::spawn(move || {
-            let mut bytes = [0; 4096];
-            while let Ok((length, from)) = datagrams.recv_from(&mut bytes) {
-                count.fetch_add(1, Ordering::Relaxed);
-                let response = Self::response(&bytes[..length], false);
-                datagrams.send_to(&response, from).unwrap();
-            }
-        });
-        thread::spawn(move || {
-            for mut stream in listener.incoming().map(Result::unwrap) {
-                let mut length = [0; 2];
-                stream.read_exact(&mut length).unwrap();
-                let mut query_bytes = vec![0; u16::from_be_bytes(length).into()];
-                stream.read_exact(&mut query_bytes).unwrap();
-                let response = Self::response(&query_bytes, true);
-                stream.write_all(&framed(&response)).unwrap();
-            }
-        });
-        Self(queries)
+fn response(query_bytes: &[u8], is_stream: bool) -> Vec<u8> {
+    let request = Message::from_vec(query_bytes).unwrap();
+    let mut response = request.clone().into_response();
+    response.edns = request.edns;
+    let name = response.queries[0].name.clone();
+    let kind = name.to_ascii().to_lowercase();
+    if kind.starts_with("slow") {
+        thread::sleep(Duration::from_millis(100));
     }
-
-    fn response(query_bytes: &[u8], is_stream: bool) -> Vec<u8> {
-        let request = Message::from_vec(query_bytes).unwrap();
-        let mut response = request.clone().into_response();
-        response.edns = request.edns;
-        let name = response.queries[0].name.clone();
-        let kind = name.to_ascii().to_lowercase();
-        if kind.starts_with("slow") {
-            thread::sleep(Duration::from_millis(100));
+    match kind.split('.').next() {
+        Some("none") => {
+            response.metadata.response_code = ResponseCode::NXDomain;
+            let zone = Name::from_ascii("example.").unwrap();
+            let soa = SOA::new(zone.clone(), zone.clone(), 1, 1, 1, 1, 60);
+            response.add_authority(Record::from_rdata(zone, 60, RData::SOA(soa)));
         }
-        match kind.split('.').next() {
-            Some("none") => {
-                response.metadata.response_code = ResponseCode::NXDomain;
-                let zone = Name::from_ascii("example.").unwrap();
-                let soa = SOA::new(zone.clone(), zone.clone(), 1, 1, 1, 1, 60);
-                response.add_authority(Record::from_rdata(zone, 60, RData::SOA(soa)));
-            }
-            Some("old") if response.edns.is_some() => {
-                (response.metadata.response_code, response.edns) = (ResponseCode::FormErr, None);
-            }
-            Some("long") if !is_stream => response.metadata.truncation = true,
-            Some("long") => {
-                for number in 0..67 {
-                    let text = TXT::try_from(format!("{number:0>200}")).unwrap();
-                    response.add_answer(Record::from_rdata(name.clone(), 60, RData::TXT(text)));
-                }
-            }
-            _ => {
-                let address = RData::A(A([192, 0, 2, 80].into()));
-                response.add_answer(Record::from_rdata(name, 60, address));
+        Some("old") if response.edns.is_some() => {
+            (response.metadata.response_code, response.edns) = (ResponseCode::FormErr, None);
+        }
+        Some("long") if !is_stream => response.metadata.truncation = true,
+        Some("long") => {
+            for number in 0..67 {
+                let text = TXT::try_from(format!("{number:0>200}")).unwrap();
+                response.add_answer(Record::from_rdata(name.clone(), 60, RData::TXT(text)));
             }
         }
-        response.to_vec().unwrap()
+        _ => {
+            let address = RData::A(A([192, 0, 2, 80].into()));
+            response.add_answer(Record::from_rdata(name, 60, address));
+        }
     }
+    response.to_vec().unwrap()
 }
 
 #[test]
@@ -123,13 +107,13 @@ fn endpoint_names_resolve_only_within_their_network() {
         assert_eq!(ask("DB"), [&*ipv4], "{options}");
         assert_eq!(ask("b.web AAAA"), [&*ipv6], "{options}");
         assert_eq!(ask(&format!("-x {ipv6}")), ["b.web."], "{options}");
-        let lines = dig(&bed, "a", &format!("{options} b MX"));
-        assert!(lines.iter().any(|line| line.contains("status: NOERROR")), "{lines:?}");
-        assert!(lines.iter().any(|line| line.contains("SOA")), "{lines:?}");
+        assert_contains_all(
+            &dig(&bed, "a", &format!("{options} b MX")).concat(),
+            &["status: NOERROR", "SOA"],
+        );
     }
     // The other network is internal, so it neither has this name nor forwards the query.
-    let lines = dig(&bed, "c", "@127.0.0.11 db");
-    assert!(lines.iter().any(|line| line.contains("status: NXDOMAIN")), "{lines:?}");
+    assert_contains(&dig(&bed, "c", "@127.0.0.11 db").concat(), "status: NXDOMAIN");
     assert_eq!(dig(&bed, "c", "+short @127.0.0.11 c").len(), 1);
 
     let dns = bed.show("dns");
@@ -141,15 +125,17 @@ fn endpoint_names_resolve_only_within_their_network() {
 #[test]
 fn other_names_are_forwarded_to_upstreams_and_cached() {
     let bed = start();
-    let upstream = Upstream::start(&bed);
+    let upstream = start_upstream(&bed);
     for options in resolver_options(&bed) {
         let ask = |question: &str| dig(&bed, "a", &format!("+short {options} {question}"));
         assert_eq!(ask("www.example"), ["192.0.2.80"], "{options}");
         assert_eq!(ask("long.example TXT").len(), 67, "{options}");
-        let lines = dig(&bed, "a", &format!("{options} none.example"));
-        assert!(lines.iter().any(|line| line.contains("status: NXDOMAIN")), "{lines:?}");
+        assert_contains(
+            &dig(&bed, "a", &format!("{options} none.example")).concat(),
+            "status: NXDOMAIN",
+        );
     }
-    let upstream_queries = upstream.0.load(Ordering::Relaxed);
+    let upstream_queries = upstream.load(Ordering::Relaxed);
     assert_eq!(upstream_queries, 3, "repeated queries are answered from the cache");
     assert_eq!(dig(&bed, "a", "+short @127.0.0.11 old.example"), ["192.0.2.80"]);
 }
@@ -158,7 +144,7 @@ fn other_names_are_forwarded_to_upstreams_and_cached() {
 #[test]
 fn half_closed_connections_are_answered() {
     let bed = start();
-    let _upstream = Upstream::start(&bed);
+    start_upstream(&bed);
     let request = framed(&query("slow.example."));
     for server in ["127.0.0.11".to_owned(), bed.plan().gateway(1, Family::V4).to_string()] {
         let mut stream = echo::connect(bed.netns("a"), (&server, 53)).unwrap();
@@ -188,15 +174,11 @@ fn glibc_resolves_endpoint_names() {
     let etc = EtcOverride(PathBuf::from("/etc/netns").join(netns));
     fs::create_dir_all(&etc.0).unwrap();
     fs::write(etc.0.join("resolv.conf"), "nameserver 127.0.0.11\noptions ndots:0\n").unwrap();
-    let getent = |words: &[&str]| {
-        let mut getent = Command::new("ip");
-        getent.args(["netns", "exec", netns, "getent"]).args(words);
-        String::from_utf8(getent.output().unwrap().stdout).unwrap()
-    };
+    let getent = |words: &str| bed.host().exec(&format!("ip netns exec {netns} getent {words}"));
     let [ipv4, ipv6] = Family::BOTH.map(|family| bed.address("b", family).to_string());
-    assert!(getent(&["ahostsv4", "db"]).starts_with(&ipv4));
-    assert!(getent(&["ahostsv6", "db"]).starts_with(&ipv6));
-    assert!(getent(&["hosts", &ipv4]).ends_with("b.web\n"));
+    assert!(getent("ahostsv4 db").starts_with(&ipv4));
+    assert!(getent("ahostsv6 db").starts_with(&ipv6));
+    assert!(getent(&format!("hosts {ipv4}")).ends_with("b.web\n"));
 }
 
 #[test]

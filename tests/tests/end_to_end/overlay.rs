@@ -5,43 +5,29 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use dataplane::ids::MacAddr;
-use dataplane::offload::Offload;
 use etherparse::icmpv4::DestUnreachableHeader;
 use etherparse::{Icmpv4Type, Icmpv6Type, NetSlice, SlicedPacket, TransportSlice};
-use perf::lab::overlay::{DEVICE, HostKind, Plan, VNI};
-use perf::lab::traffic::Pair;
-use perf::lab::traffic::listen::Listener;
+use perf::lab::overlay::VNI;
 use perf::lab::traffic::multicast::{self, GroupMember};
-use perf::lab::traffic::tcp::{self, Amount, Bulk, Direction};
+use perf::lab::traffic::tcp::{self, Amount, Bulk};
 use perf::lab::tunnelled::Tunnelled;
-use perf::lab::underlay::{self, Underlay};
+use perf::lab::underlay;
 use perf::lab::vxlan;
-use tests::raw::{self, MacAndIp, Raw};
-use tests::{
-    Exit, Family, Namespace, Overlay, Paced, TIMEOUT, Testbed, eventually, overlay_pair, wait_until,
-};
+use tests::prelude::*;
+use tests::raw::{self, MacAndIp};
 
 /// The number of multicast datagrams per direction.
 const DATAGRAMS: u16 = 67;
 
-#[test]
-fn vxlan_interoperates_with_the_kernel_over_ipv4() {
-    interop(Underlay { family: Family::V4, ..Underlay::default() });
+test_cases! {
+    vxlan_interoperates_with_the_kernel_over_ipv4: interop(Family::V4, 1500),
+    vxlan_interoperates_with_the_kernel_over_ipv6: interop(Family::V6, 1500),
+    vxlan_interoperates_with_the_kernel_with_jumbo_frames: interop(Family::V4, 9000),
 }
 
-#[test]
-fn vxlan_interoperates_with_the_kernel_over_ipv6() {
-    interop(Underlay { family: Family::V6, ..Underlay::default() });
-}
-
-#[test]
-fn vxlan_interoperates_with_the_kernel_with_jumbo_frames() {
-    interop(Underlay { family: Family::V4, mtu: 9000, ..Underlay::default() });
-}
-
-fn interop(underlay: Underlay) {
-    let bed = Testbed::start(Plan::pair("", underlay, [HostKind::Heddle, HostKind::Kernel]));
+fn interop(outer: Family, mtu: u32) {
+    let plan = overlay_hosts(&[1]).kernel_host(1).over(outer);
+    let bed = Testbed::start(plan.with(|plan| plan.underlay.mtu = mtu));
     enable_neighbour_suppression(&bed);
     assert_no_arp_or_nd_on_underlay(&bed);
     for family in Family::BOTH {
@@ -53,14 +39,12 @@ fn interop(underlay: Underlay) {
         }
     }
     // `spoofed_remote` is not checked: the Linux bridge sends multicast reports from its own MAC addresses.
-    for reason in ["unknown_peer", "unknown_vni", "bad_offload", "too_big"] {
-        assert_eq!(bed.on(0).drops(reason), 0, "{reason}");
-    }
+    bed.on(0).assert_no_drops(&["unknown_peer", "unknown_vni", "bad_offload", "too_big"]);
 }
 
 fn group_member(bed: &Testbed<Overlay>, container: usize, family: Family) -> GroupMember<'_> {
     let Pair { server: netns, address, .. } = bed.pair(0, container, family);
-    GroupMember { netns, device: netns.change_link(DEVICE, |_, index| Ok(index)), address }
+    GroupMember { netns, device: netns.link(DEVICE).unwrap().index, address }
 }
 
 /// Makes the Linux bridge answer ARP and ND for heddle's container, as heddle does for the kernel's.
@@ -104,24 +88,13 @@ fn echo_payload(bytes: u32, family: Family) -> usize {
     usize::try_from(bytes - header_len).unwrap()
 }
 
-#[test]
-fn oversized_packets_get_icmp_errors_over_ipv4() {
-    check_mtu_limit(Family::V4, "udp", 1450);
-}
-
-#[test]
-fn oversized_packets_get_icmp_errors_over_ipv6() {
-    check_mtu_limit(Family::V6, "udp", 1430);
-}
-
-#[test]
-fn oversized_packets_get_icmp_errors_over_ipv4_with_af_xdp() {
-    check_mtu_limit(Family::V4, "af_xdp", 1450);
-}
-
-#[test]
-fn oversized_packets_get_icmp_errors_over_ipv6_with_af_xdp() {
-    check_mtu_limit(Family::V6, "af_xdp", 1430);
+test_cases! {
+    oversized_packets_get_icmp_errors_over_ipv4: check_mtu_limit(Family::V4, "udp", 1450),
+    oversized_packets_get_icmp_errors_over_ipv6: check_mtu_limit(Family::V6, "udp", 1430),
+    oversized_packets_get_icmp_errors_over_ipv4_with_af_xdp:
+        check_mtu_limit(Family::V4, "af_xdp", 1450),
+    oversized_packets_get_icmp_errors_over_ipv6_with_af_xdp:
+        check_mtu_limit(Family::V6, "af_xdp", 1430),
 }
 
 /// A container whose MTU exceeds the network's gets an ICMP error from heddle. It then sends fragments, which pass.
@@ -177,10 +150,7 @@ fn vlan_tags_count_towards_the_overlay_mtu() {
             let received = receiver
                 .receive_until(&from.0.0, |frames| frames.iter().any(|(f, _)| *f == max_frame));
             assert!(received.iter().any(|(frame, _)| *frame == max_frame), "{io} over {outer:?}");
-            assert!(
-                !received.iter().any(|(frame, _)| frame.len() == oversized.len()),
-                "the oversized frame passes"
-            );
+            assert!(received.iter().all(|(frame, _)| frame.len() != oversized.len()));
         }
     }
 }
@@ -213,44 +183,35 @@ fn parse_too_big(frame: &[u8], source: IpAddr) -> Option<(u16, IpAddr)> {
     (destination == source).then(|| (mtu, quoted(payload)))
 }
 
-#[test]
-fn forged_vxlan_packets_are_dropped_over_ipv4() {
-    check_forged_packets(Family::V4, "192.0.2.99".parse().unwrap());
-}
-
-#[test]
-fn forged_vxlan_packets_are_dropped_over_ipv6() {
-    check_forged_packets(Family::V6, "2001:db8::99".parse().unwrap());
+test_cases! {
+    forged_vxlan_packets_are_dropped_over_ipv4: check_forged_packets(Family::V4, "192.0.2.99"),
+    forged_vxlan_packets_are_dropped_over_ipv6: check_forged_packets(Family::V6, "2001:db8::99"),
 }
 
 /// The payload that identifies forged packets.
 const MARKER: &[u8] = b"forged, or as good as that";
 
-fn check_forged_packets(outer: Family, unknown_peer: IpAddr) {
-    let underlay = Underlay { family: outer, ..Underlay::default() };
-    let bed = Testbed::start(Plan::pair("", underlay, [HostKind::Heddle, HostKind::Kernel]));
-    let forger = bed.host(1);
-    let prefix = (unknown_peer, if unknown_peer.is_ipv4() { 24 } else { 64 });
-    forger.change_link(underlay::DEVICE, |netlink, index| netlink.add_address(index, prefix));
+fn check_forged_packets(outer: Family, unknown_peer: &str) {
+    let bed = Testbed::start(overlay_hosts(&[1]).kernel_host(1).over(outer));
+    let (forger, unknown_peer) = (bed.host(1), unknown_peer.parse().unwrap());
+    assign(forger, underlay::DEVICE, &[unknown_peer]);
     let socket = |address: IpAddr| {
         eventually("the forger has its address", || {
             forger.netns().run(|| UdpSocket::bind((address, 0))).unwrap().ok()
         })
     };
-    let [peer, unknown_peer] = [underlay.address(1), unknown_peer].map(socket);
+    let [peer, unknown_peer] = [bed.host_address(1), unknown_peer].map(socket);
     let capture = Listener::open(bed.container(0).netns()).unwrap();
     let send = |socket: &UdpSocket, vni: u32, frame: &[u8]| {
         let header = [[8, 0, 0, 0], (vni << 8).to_be_bytes()].concat();
-        let to = SocketAddr::new(underlay.address(0), bed.plan().port);
+        let to = SocketAddr::new(bed.host_address(0), bed.plan().port);
         socket.send_to(&[&header, frame].concat(), to).unwrap();
     };
     let plan = bed.plan();
     let (vni, mac) = (VNI.to_u32(), plan.mac(1));
     let unknown_mac = MacAddr([2, 0x42, 10, 200, 1, 77]);
     let duplicate_owner = |mac: MacAddr| {
-        let report = bed.on(0).show("duplicates");
-        let mut rows = report["duplicates"].as_array().unwrap().iter();
-        let row = rows.find(|row| row["mac"] == mac.to_string())?;
+        let row = bed.on(0).row("duplicates", "mac", &mac.to_string())?;
         assert_eq!((&row["network"], &row["state"]), (&"web".into(), &"misplaced".into()));
         assert_eq!(row["seen_at"], plan.host_name(1));
         Some(row["belongs"].clone())
@@ -268,9 +229,7 @@ fn check_forged_packets(outer: Family, unknown_peer: IpAddr) {
         for (case, (socket, vni, frame, reason)) in forged.into_iter().enumerate() {
             let before = bed.on(0).drops(reason);
             send(socket, vni, &frame);
-            wait_until(&format!("case {case}: {reason} is counted"), || {
-                bed.on(0).drops(reason) > before
-            });
+            wait_until(&format!("case {case}: {reason}"), || bed.on(0).drops(reason) > before);
             assert_eq!(count_marked(&capture), 0, "{reason}");
         }
         for (mac, is_known) in [(unknown_mac, false), (plan.mac(0), true)] {
@@ -310,8 +269,7 @@ fn count_marked(capture: &Listener) -> usize {
 /// peers` reports the new MTU.
 #[test]
 fn tcp_continues_when_the_path_mtu_drops() {
-    let underlay = Underlay { routed: true, ..Underlay::default() };
-    let bed = Testbed::start(Plan::pair("", underlay, [HostKind::Heddle; 2]));
+    let bed = Testbed::start(overlay_hosts(&[1, 1]).routed());
     let path = |host: usize| bed.on(host).show("peers")["peers"][0].clone();
     for host in [0, 1] {
         wait_until("the path MTU is known", || path(host)["path"]["state"] == "complete");
@@ -342,14 +300,9 @@ fn tcp_continues_when_the_path_mtu_drops() {
     });
 }
 
-#[test]
-fn traffic_resumes_after_a_peer_restarts_with_udp_sockets() {
-    check_host_restart("udp");
-}
-
-#[test]
-fn traffic_resumes_after_a_peer_restarts_with_af_xdp() {
-    check_host_restart("af_xdp");
+test_cases! {
+    traffic_resumes_after_a_peer_restarts_with_udp_sockets: check_host_restart("udp"),
+    traffic_resumes_after_a_peer_restarts_with_af_xdp: check_host_restart("af_xdp"),
 }
 
 /// Traffic resumes after a peer restarts, even if its NIC then has another MAC address.
@@ -362,8 +315,7 @@ fn check_host_restart(io: &str) {
         bed.stop(1, exit);
         if has_new_mac {
             let mac = MacAddr([2, 0, 0, 0, 2, 67]);
-            let host = bed.host(1);
-            host.change_link(underlay::DEVICE, |netlink, index| netlink.set_mac(index, mac));
+            bed.host(1).change_link(underlay::DEVICE, |netlink, index| netlink.set_mac(index, mac));
         }
         bed.launch(1);
         for family in Family::BOTH {

@@ -3,20 +3,16 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use perf::lab::overlay::{HostKind, Plan};
-use perf::lab::traffic::Pair;
 use perf::lab::traffic::ping::until_answered;
-use perf::lab::underlay::{self, Underlay};
-use tests::{Family, Namespace, Overlay, Paced, TIMEOUT, Testbed, transfer_both_ways, wait_until};
+use perf::lab::underlay;
+use tests::prelude::*;
 
 /// One container moves between hosts. Local and remote containers reach it, other flows lose nothing, and every host
 /// reports its new location.
 #[test]
 fn a_container_moves_from_host_to_host() {
     for outer in Family::BOTH {
-        let underlay = Underlay { family: outer, ..Underlay::default() };
-        let plan = (0..3).fold(Plan::new("", underlay), |plan, _| plan.host(HostKind::Heddle, 2));
-        let mut bed = Testbed::start(plan);
+        let mut bed = Testbed::start(overlay_hosts(&[2, 2, 2]).over(outer));
         let migrant = 2;
         for host in [2, 0] {
             let bystanders = [[0, 4], [4, 3], [3, 1]];
@@ -42,26 +38,17 @@ fn a_container_moves_from_host_to_host() {
 
 #[test]
 fn traffic_follows_a_change_of_a_peers_underlay_address() {
-    let hosts: [(_, IpAddr); 2] = [
-        (Family::V4, "192.0.2.67".parse().unwrap()),
-        (Family::V6, "2001:db8::67".parse().unwrap()),
-    ];
+    let hosts = [(Family::V4, "192.0.2.67"), (Family::V6, "2001:db8::67")];
     for (io, (outer, address)) in
         ["udp", "af_xdp"].into_iter().flat_map(|io| hosts.map(|h| (io, h)))
     {
-        let underlay = Underlay { family: outer, ..Underlay::default() };
-        let mut plan =
-            (0..3).fold(Plan::new("", underlay), |plan, _| plan.host(HostKind::Heddle, 1));
-        plan.settings.underlay = format!("io = \"{io}\"\n");
+        let address: IpAddr = address.parse().unwrap();
+        let mut plan = overlay_pair(outer, io).host(HostKind::Heddle, 1);
         let mut bed = Testbed::start(plan.clone());
-        let prefix = (address, if address.is_ipv4() { 24 } else { 64 });
-        let host = bed.host(1);
-        host.change_link(underlay::DEVICE, |netlink, index| netlink.add_address(index, prefix));
+        assign(bed.host(1), underlay::DEVICE, &[address]);
         // The kernel repeats a neighbour solicitation only once a second.
         for neighbour in [0, 2].map(|host| bed.host(host).netns()) {
-            wait_until("the new address is reachable", || {
-                neighbour.ping(address, 1, 0).received == 1
-            });
+            wait_until("the new address responds", || neighbour.ping(address, 1, 0).received == 1);
         }
         let other_flow = paced(&bed, [0, 2], Family::V4);
         plan.renumbered.insert(1, address);
@@ -73,9 +60,10 @@ fn traffic_follows_a_change_of_a_peers_underlay_address() {
         }
         assert_eq!(other_flow.stop().lost(), [0u64; 0], "{io} over {outer:?}");
         for host in [0, 2] {
-            let peers = bed.on(host).show("peers");
-            let peer = peers["peers"].as_array().unwrap().iter().find(|p| p["name"] == "host-2");
-            assert_eq!(peer.expect("host-2")["address"], address.to_string());
+            assert_eq!(
+                bed.on(host).row("peers", "name", "host-2").unwrap()["address"],
+                address.to_string()
+            );
         }
     }
 }
@@ -85,13 +73,8 @@ fn traffic_follows_a_change_of_a_peers_underlay_address() {
 fn several_workers_carry_an_overlay() {
     for io in ["udp", "af_xdp"] {
         for outer in Family::BOTH {
-            let underlay = Underlay { family: outer, ..Underlay::default() };
-            let mut plan =
-                Plan::new("", underlay).host(HostKind::Heddle, 3).host(HostKind::Heddle, 2);
-            plan = plan.host(HostKind::Kernel, 1);
-            plan.settings.underlay = format!("io = \"{io}\"\n");
-            plan.settings.host = "workers = [0, 1]\n".to_owned();
-            let bed = Testbed::start(plan);
+            let plan = overlay_hosts(&[3, 2]).kernel_host(1).with_host("workers = [0, 1]\n");
+            let bed = Testbed::start(plan.over(outer).with_underlay(&format!("io = \"{io}\"\n")));
             for pair in [[0, 3], [4, 1], [2, 5], [5, 3], [0, 2]] {
                 assert_eq!(lost(&bed, pair), 0, "{pair:?}, {io} over {outer:?}");
                 check_tcp(&bed, pair);
@@ -123,10 +106,9 @@ fn lost(bed: &Testbed<Overlay>, pair: [usize; 2]) -> usize {
 /// The host on which `host` believes a container to be, or `None` if the container is local.
 fn remote_host_of(bed: &Testbed<Overlay>, host: usize, member: usize) -> Option<usize> {
     let address = bed.plan().addresses(member)[0].to_string();
-    let neighbors = bed.on(host).show("neighbors");
-    let rows = neighbors["neighbors"].as_array().unwrap();
+    let rows = bed.on(host).rows("neighbors");
     let entries: Vec<_> = rows.iter().filter(|row| row["address"] == address).collect();
-    assert_eq!(entries.len(), 1, "one entry per address: {neighbors:#}");
+    assert_eq!(entries.len(), 1, "one entry per address: {rows:#?}");
     let peer = entries[0]["port"].as_str().unwrap();
     (entries[0]["remote"] == true).then(|| {
         let number = peer.strip_prefix("host-").expect("the name of a host");
@@ -137,7 +119,6 @@ fn remote_host_of(bed: &Testbed<Overlay>, host: usize, member: usize) -> Option<
 /// Sends three verified TCP streams each way, over both IP versions.
 fn check_tcp(bed: &Testbed<Overlay>, [client, server]: [usize; 2]) {
     for family in Family::BOTH {
-        let pair = bed.pair(client, server, family);
-        transfer_both_ways(&pair, 3, (1 << 19) + 257);
+        transfer_both_ways(&bed.pair(client, server, family), 3, (1 << 19) + 257);
     }
 }

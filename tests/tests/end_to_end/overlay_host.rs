@@ -3,11 +3,8 @@
 use std::net::{IpAddr, TcpStream};
 use std::time::Duration;
 
-use netdev::netns::Netns;
-use perf::lab::overlay::Encryption;
 use perf::lab::underlay::DEVICE;
-use tests::echo::{bulk_echo, connect, read_greeting, round_trip, serve, udp_greeting};
-use tests::{Exit, Namespace, Overlay, Testbed, eventually, overlay_hosts, wait_until};
+use tests::prelude::*;
 
 const PORT: u16 = 7000;
 const VIP: &str = "10.200.1.200";
@@ -15,15 +12,12 @@ const GATEWAYS: [&str; 2] = ["10.200.1.1", "fd00:200:1::1"];
 
 /// Two hosts with a container each. The service's only backend is on the second.
 fn start(encryption: Option<Encryption>, network: &str) -> Testbed<Overlay> {
-    let mut plan = overlay_hosts(&[1, 1]);
-    plan.encryption = encryption;
-    plan.settings.network = network.to_owned();
-    plan.settings.more = format!(
-        "\n[[service]]\nname = \"back\"\nnetwork = \"web\"\nvip = \"{VIP}\"\n\
-         ports = [\"{PORT}/tcp\", \"{PORT}/udp\"]\nbackends = [{{ address = \"{}\" }}]\n",
-        plan.addresses(1)[0]
-    );
-    let bed = Testbed::start(plan);
+    let plan = overlay_hosts(&[1, 1]).with(|plan| plan.encryption = encryption);
+    let ports = [format!("{PORT}/tcp"), format!("{PORT}/udp")];
+    let backends = [json!({ "address": plan.addresses(1)[0] })];
+    let service =
+        service_table("back", json!({ "vip": VIP, "ports": ports, "backends": backends }));
+    let bed = Testbed::start(plan.with_network(network).with_tables(&service));
     if encryption.is_some() {
         bed.wait_for_keys();
     }
@@ -35,8 +29,7 @@ fn start(encryption: Option<Encryption>, network: &str) -> Testbed<Overlay> {
 #[track_caller]
 fn reach(client: &Netns, server: &str, source: &str) -> TcpStream {
     let expected = (1, source.parse::<IpAddr>().unwrap());
-    let mut stream = eventually(server, || connect(client, (server, PORT)).ok());
-
+    let mut stream = wait_for_server(client, (server, PORT));
     assert_eq!(read_greeting(&mut stream), expected, "{server}");
     let server_ip: IpAddr = server.parse().unwrap();
     assert_eq!(udp_greeting(client, (server_ip, PORT)), expected, "{server}");
@@ -62,14 +55,12 @@ fn hosts_reach_containers_and_vips_on_any_host() {
         let [ipv4, ipv6] = bed.plan().addresses(1).map(|ip| ip.to_string());
         let rows = [(&*ipv4, GATEWAYS[0]), (&ipv6, GATEWAYS[1]), (VIP, GATEWAYS[0])];
         let mut streams = Vec::new();
-        for (number, (server, source)) in [0, 1].into_iter().flat_map(|n| rows.map(|row| (n, row)))
-        {
-            streams.push(reach(bed.host(number).netns(), server, source));
+        for host in [0, 1].map(|number| bed.host(number).netns()) {
+            streams.extend(rows.map(|(server, source)| reach(host, server, source)));
         }
         rows.iter().for_each(|(server, _)| bulk_echo(bed.host(0).netns(), (server, PORT)));
         for (server, payload) in [&ipv4, &ipv6].into_iter().flat_map(|to| [(to, 56), (to, 4000)]) {
-            let replies = bed.host(0).ping(server.parse().unwrap(), 3, payload);
-            assert_eq!(replies.lost(), 0, "{payload} bytes to {server}");
+            bed.host(0).assert_pings(server.parse().unwrap(), payload);
         }
         bed.upgrade(1);
         streams.iter_mut().for_each(round_trip);

@@ -1,18 +1,15 @@
 //! VLAN interoperability with Open vSwitch. heddle's parent is connected to an OVS trunk port, and containers of both
 //! switches reach each other only within their VLAN.
 
-use dataplane::offload::Offload;
-use perf::lab::host::Container;
 use perf::lab::ovs::Ovs;
-use perf::lab::traffic::Pair;
-use perf::lab::traffic::tcp::Direction;
-use tests::raw::{CUSTOMER, Raw, Tag, test_frame};
-use tests::{DEVICE, Family, Kind, NIC, Namespace, Plan, Testbed, assign, transfer, wait_for_tcp};
+use tests::prelude::*;
+use tests::raw::{CUSTOMER, Tag, test_frame};
 
-const WIRE_DEVICE: &str = "wire0";
+/// A VLAN ID, with the names of heddle's container and of Open vSwitch's.
+type Vlan = (u16, &'static str, &'static str);
 
-/// VLANs in the order of the plan's networks, with heddle's container and Open vSwitch's.
-const VLANS: [(u16, &str, &str); 3] =
+/// In the order of the plan's networks.
+pub(super) const VLANS: [Vlan; 3] =
     [(1, "native", "peer1"), (10, "ten", "peer10"), (20, "twenty", "peer20")];
 
 /// The last address byte of the containers behind Open vSwitch.
@@ -52,24 +49,44 @@ fn plan(io: &str, anti_spoof: bool) -> Plan {
 }
 
 /// The bytes of each transfer, with an odd remainder. Open vSwitch can buffer only a few GSO packets.
-const BYTES: u64 = (512 << 10) + 67;
+pub(super) const BYTES: u64 = (512 << 10) + 67;
 
 /// Starts heddle and Open vSwitch on one link. Also returns the containers behind Open vSwitch.
 fn start(plan: Plan) -> (Testbed, Ovs, Vec<Container>) {
     let mut bed = Testbed::prepare(plan);
-    let outside = bed.add_namespace("outside");
-    bed.connect_nic(&outside, WIRE_DEVICE, 1500);
-    let ovs = Ovs::start(bed.lab(), &outside, &[]).unwrap();
-    ovs.plug(WIRE_DEVICE, &["vlan_mode=native-untagged", "tag=1", "trunks=10,20"]).unwrap();
-    let networks = (1..).zip(VLANS);
-    let peers = networks.map(|(network, (vid, _, name))| {
-        let peer = ovs.station(bed.lab(), &outside, name, &[&format!("tag={vid}")]).unwrap();
-        assign(&peer, DEVICE, &Family::BOTH.map(|f| Plan::address_of(network, PEER_BYTE, f)));
-        peer
-    });
-    let peers = peers.collect();
+    let (ovs, peers) = start_ovs(&bed, (&bed.add_lan(1500, &[]), WIRE), &VLANS);
     bed.launch_with_parent();
     (bed, ovs, peers)
+}
+
+/// Starts Open vSwitch in a namespace, with one of its devices as a trunk of these VLANs, the first of which is native.
+/// Also returns a container in each VLAN.
+pub(super) fn start_ovs(
+    bed: &Testbed,
+    (host, device): (&Container, &str),
+    vlans: &[Vlan],
+) -> (Ovs, Vec<Container>) {
+    let ovs = Ovs::start(bed.lab(), host, &[]).unwrap();
+    let tagged = Vec::from_iter(vlans[1..].iter().map(|(vid, ..)| vid.to_string())).join(",");
+    ovs.plug(device, &["vlan_mode=native-untagged", "tag=1", &format!("trunks={tagged}")]).unwrap();
+    let peers = Vec::from_iter((1..).zip(vlans).map(|(network, (vid, _, name))| {
+        let peer = ovs.station(bed.lab(), host, name, &[&format!("tag={vid}")]).unwrap();
+        assign(&peer, DEVICE, &Plan::addresses_of(network, PEER_BYTE));
+        peer
+    }));
+    (ovs, peers)
+}
+
+/// Each VLAN's port of heddle, with the paths from it to the container behind Open vSwitch.
+pub(super) fn pairs<'a>(
+    bed: &'a Testbed,
+    peers: &'a [Container],
+) -> impl Iterator<Item = (&'static str, Pair<'a>)> {
+    (1..).zip(VLANS).zip(peers).flat_map(|((network, (_, port, _)), peer)| {
+        let (client, server) = (bed.netns(port), peer.netns());
+        Plan::addresses_of(network, PEER_BYTE)
+            .map(|address| (port, Pair { client, server, address }))
+    })
 }
 
 /// A packet socket in each container, with the container's VLAN.
@@ -123,21 +140,14 @@ fn flood(sender: usize, vid: u16, to: Option<u16>) -> Vec<u8> {
 
 /// In each VLAN, checks ping and verified TCP in both directions between the containers of both switches.
 fn check_traffic(bed: &Testbed, peers: &[Container]) {
-    for (network, ((_, port, _), peer)) in (1..).zip(VLANS.iter().zip(peers)) {
-        for family in Family::BOTH {
-            let outside = Plan::address_of(network, PEER_BYTE, family);
-            let pair = Pair { client: bed.netns(port), server: peer.netns(), address: outside };
-            wait_for_tcp(&pair);
-            let trips = pair.client.ping(outside, 3, 1400);
-            assert_eq!(trips.lost(), 0, "{port} to {outside}");
-            for direction in [Direction::ClientSends, Direction::ServerSends] {
-                check_tcp(bed, port, &pair, direction);
-            }
+    for (port, pair) in pairs(bed, peers) {
+        wait_for_tcp(&pair);
+        pair.client.assert_pings(pair.address, 1400);
+        for direction in [Direction::ClientSends, Direction::ServerSends] {
+            check_tcp(bed, port, &pair, direction);
         }
     }
-    for reason in ["no_memory", "bad_offload", "too_big", "queue_full"] {
-        assert_eq!(bed.drops(reason), 0, "{reason}");
-    }
+    bed.assert_no_drops(&["no_memory", "bad_offload", "too_big", "queue_full"]);
 }
 
 fn check_tcp(bed: &Testbed, port: &str, pair: &Pair<'_>, direction: Direction) {

@@ -11,8 +11,8 @@ use dataplane::port::Port;
 use dataplane::port::pcap::{Capture, ReplayClock};
 use dataplane::time::Nanos;
 use perf::document::{Document, HEDDLE};
+use tests::prelude::*;
 use tests::raw::udp_frame;
-use tests::{Args, DEVICE, Family, Kind, Plan, TestLock, Testbed, heddle, stdout_of};
 
 /// Frames per run. They fit into every queue, so none is lost while a worker waits for a CPU.
 const FRAMES: u32 = 245;
@@ -36,11 +36,9 @@ struct Generator {
 
 impl Generator {
     fn new(kind: Kind) -> Self {
-        let plan = Plan::pair("").of(kind);
-        let bed = Testbed::start(plan);
-        let netns = |port| bed.netns(port).path().display().to_string();
-        let address = |port| bed.address(port, Family::V4).to_string();
-        let ([from, to], [source, destination]) = (["a", "b"].map(netns), ["a", "b"].map(address));
+        let bed = Testbed::start(Plan::pair("").of(kind));
+        let [from, to] = ["a", "b"].map(|port| bed.container(port).path());
+        let [source, destination] = ["a", "b"].map(|port| bed.address(port, Family::V4));
         let words = format!(
             "--to {DEVICE} --to-netns {from} --from {DEVICE} --from-netns {to} \
              --source {source} --destination {destination} --count {FRAMES} --size 67"

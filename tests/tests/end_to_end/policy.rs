@@ -3,9 +3,8 @@
 use std::net::{IpAddr, TcpStream};
 use std::time::Duration;
 
-use tests::echo::{connect, read_greeting, round_trip, serve};
-use tests::raw::{Frame, Raw};
-use tests::{DEVICE, Family, Namespace, Paced, Plan, Testbed, wait_until};
+use tests::prelude::*;
+use tests::raw::Frame;
 
 /// How long to wait for a connection that must be denied.
 const DENY_TIMEOUT: Duration = Duration::from_millis(500);
@@ -23,8 +22,7 @@ fn is_denied(bed: &Testbed, from: &str, to: (IpAddr, u16)) -> bool {
 
 /// The hit count of the rule with this text.
 fn hits(bed: &Testbed, rule: &str) -> u64 {
-    let entry = bed.rows("rules").into_iter().find(|row| row["rule"] == rule);
-    entry.expect(rule)["hits"].as_u64().unwrap()
+    bed.row("rules", "rule", rule).expect(rule)["hits"].as_u64().unwrap()
 }
 
 #[test]
@@ -39,21 +37,17 @@ fn acls_filter_new_connections_and_reevaluate_open_ones() {
     }
     for family in Family::BOTH {
         let [a, b] = ["a", "b"].map(|port| bed.address(port, family));
-        let (ip_a, ip_b) = (a.to_string(), b.to_string());
-        let mut outbound = connect(bed.netns("a"), (&ip_b, 80)).unwrap();
-        assert_eq!(read_greeting(&mut outbound), (80, a));
+        assert_eq!(tcp_greeting(bed.netns("a"), (b, 80)), (80, a));
         assert!(is_denied(&bed, "a", (b, 81)));
         assert!(is_denied(&bed, "b", (a, 81)), "no rule allows the connection");
-        let mut inbound = connect(bed.netns("b"), (&ip_a, 80)).unwrap();
-        assert_eq!(read_greeting(&mut inbound), (80, b));
-        connect(bed.netns("probe"), (&ip_b, 81)).expect("the ACL does not affect other ports");
+        assert_eq!(tcp_greeting(bed.netns("b"), (a, 80)), (80, b));
+        connect(bed.netns("probe"), (b, 81)).expect("the ACL does not affect other ports");
     }
     assert!(hits(&bed, "deny tcp to b port 81") >= 2);
     assert_eq!(hits(&bed, "allow tcp from b port 80"), 2);
 
     // Open connections are evaluated again. `a` opened this one, and the new ACL still allows that.
-    let b = bed.address("b", Family::V4).to_string();
-    let mut outbound = tests::echo::open(bed.netns("a"), (&b, 80));
+    let mut outbound = echo::open(bed.netns("a"), (bed.address("b", Family::V4), 80));
     bed.reload(plan("acl = \"allow tcp to b port 80\""));
     let echo = |stream: &mut TcpStream| {
         use std::io::{Read, Write};
@@ -78,14 +72,13 @@ fn mistyped_rules_are_refused_or_reported() {
 
     let create = ["network", "create", "more", "--subnet", "10.201.0.0/24", "--acl"];
     let error = bed.error_of(&[&create[..], &["deny tcp to 10.0.9.066"]].concat());
-    assert!(error.contains("10.0.9.066") && error.contains("not an address"), "{error}");
+    assert_contains_all(&error, &["10.0.9.066", "not an address"]);
 
     let output = bed.command(&[&create[..], &["deny tcp to dbb"]].concat()).output().unwrap();
     let warning = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && warning.contains("nothing is named `dbb`"), "{warning}");
     assert!(bed.run("show rules").contains("nothing is named `dbb`"));
-    let log = bed.switch().log_tail();
-    assert!(log.contains("`dbb`"), "{log}");
+    assert_contains(&bed.switch().log_tail(), "`dbb`");
 }
 
 /// All packets before a change pass, and none after it, so the flow has exactly one gap per denial.
@@ -115,10 +108,8 @@ fn a_mirror_port_receives_truncated_copies_with_dscp_marks() {
         "dscp = \"ef\"\nmirror_to = { port = \"probe\", filter = \"icmp\", snaplen = \"60B\" }",
     ));
     let mut probe = Raw::open(bed.netns("probe"), DEVICE);
-    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
-    assert_eq!(bed.ping("a", "b", Family::V6).lost(), 0);
-    let mac = |bed: &Testbed, port: &str| bed.link(port).unwrap().mac.0;
-    let [a, b] = ["a", "b"].map(|port| mac(&bed, port));
+    bed.assert_pings("a", "b");
+    let [a, b] = ["a", "b"].map(|port| bed.link(port).unwrap().mac.0);
     // The probe also receives flooded frames, which are filtered out here.
     let echoes = |frames: &[Frame], from: [u8; 6]| -> Vec<Vec<u8>> {
         let bytes = frames.iter().map(|(frame, _)| frame);

@@ -4,13 +4,13 @@ use std::fs;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::PathBuf;
-use std::process::{Command, Output};
+use std::process::Command;
 use std::time::Instant;
 
 use perf::lab::Error;
-use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit};
+use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 use rustix::thread::{Uid, set_thread_uid};
-use tests::{Family, Plan, TIMEOUT, Testbed, eventually, heddle};
+use tests::prelude::*;
 
 /// CAP_NET_BIND_SERVICE, CAP_IPC_LOCK and CAP_SYS_NICE (`linux/capability.h`).
 const CONFINED_CAPS: u64 = 1 << 10 | 1 << 14 | 1 << 23;
@@ -51,18 +51,15 @@ fn threads_have_minimal_capabilities_and_seccomp_filters() {
     for (name, status) in &threads {
         assert_eq!(field(status, "NoNewPrivs"), "1", "{name}");
         assert_eq!(capabilities(status, "CapBnd") & UNUSED_CAPS, 0, "{name}");
+        let sets = ["CapEff", "CapPrm", "CapBnd", "CapInh"].map(|key| capabilities(status, key));
         if name == "firewall" {
             // It runs iptables, which would inherit a seccomp filter.
-            let sets =
-                ["CapEff", "CapPrm", "CapBnd", "CapInh"].map(|key| capabilities(status, key));
             assert_eq!(sets.map(|set| set & !FIREWALL_CAPS), [0; 4], "{name}: {sets:x?}");
             continue;
         }
         let is_control = ["heddle", "porter", "netns"].contains(&&**name);
         assert_eq!(field(status, "Seccomp"), if is_control { "0" } else { "2" }, "{name}");
         if !is_control {
-            let sets =
-                ["CapEff", "CapPrm", "CapBnd", "CapInh"].map(|key| capabilities(status, key));
             assert_eq!(sets.map(|set| set & !CONFINED_CAPS), [0; 4], "{name}: {sets:x?}");
             confined_threads.push(&**name);
         }
@@ -81,16 +78,12 @@ fn memory_is_locked_and_excluded_from_core_dumps() {
     let pid = bed.switch().pid();
     let (_, status) = threads(pid).into_iter().next().unwrap();
     assert_ne!(field(&status, "VmLck"), "0 kB", "no memory is locked");
-    let abort = |pid: u32| {
-        let pid = Pid::from_raw(pid.try_into().unwrap()).unwrap();
-        kill_process(pid, Signal::ABORT).unwrap();
-    };
     // A control: another program does dump core here.
     let mut child = Command::new("sleep").arg("60").current_dir(bed.directory()).spawn();
     let child = child.as_mut().unwrap();
-    abort(child.id());
+    send_signal(child.id(), Signal::ABORT);
     assert!(child.wait().unwrap().core_dumped(), "there are no core dumps here at all");
-    abort(pid);
+    send_signal(pid, Signal::ABORT);
     let status = eventually("heddle exits", || match bed.switch().check() {
         Err(Error::Ended { status, .. }) => Some(status),
         _ => None,
@@ -103,13 +96,7 @@ fn viewers_have_read_only_api_access() {
     let bed = Testbed::start(Plan::pair("").host("viewers = [\"nobody\"]"));
     let program = bed.directory().join("heddle");
     fs::copy(heddle(), &program).unwrap();
-    let call = |user: u32, words: &str| {
-        let mut command = bed.command_of(&program, words);
-        command.uid(user).gid(user);
-        let Output { status, stderr, .. } = command.output().unwrap();
-        let error = String::from_utf8(stderr).unwrap();
-        if status.success() { Ok(()) } else { Err(error) }
-    };
+    let call = |user, words: &str| result_of(bed.command_of(&program, words).uid(user).gid(user));
     for topic in ["ports", "networks", "counters", "keys", "connections"] {
         call(NOBODY, &format!("show {topic}")).unwrap();
     }
@@ -126,7 +113,7 @@ fn viewers_have_read_only_api_access() {
         assert!(error.contains("requires root or the group heddle"), "{arguments}: {error}");
     }
     let error = call(UNNAMED_USER, "show ports").unwrap_err();
-    assert!(error.contains("Permission denied") && error.contains("heddle-view"), "{error}");
+    assert_contains_all(&error, &["Permission denied", "heddle-view"]);
     // Root can connect however many connections viewers hold.
     let socket = bed.socket().to_owned();
     let hold = move || {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tests::{Family, Paced, Plan, Testbed, tcp_load, wait_until};
+use tests::prelude::*;
 
 /// How often a network and its ports are added and removed.
 const ROUNDS: usize = 25;
@@ -23,13 +23,10 @@ fn reloads_lose_no_packet_on_unchanged_ports() {
     let tcp_bytes = load.stop().iter().sum::<u64>();
     for (flow, family) in flows.into_iter().zip(Family::BOTH) {
         let arrivals = flow.stop_after(1000);
-        let sent = arrivals.sent;
-        println!(
-            "figure: {family:?}: {sent} datagrams passed while {} MB of TCP did",
-            tcp_bytes >> 20
-        );
-        assert!(arrivals.sent > 1000, "{family:?}: {} sent", arrivals.sent);
-        assert_eq!(arrivals.lost(), [0; 0], "{family:?}, of {}", arrivals.sent);
+        let (sent, megabytes) = (arrivals.sent, tcp_bytes >> 20);
+        println!("figure: {family:?}: {sent} datagrams passed while {megabytes} MB of TCP did");
+        assert!(sent > 1000, "{family:?}: {sent} sent");
+        arrivals.assert_no_loss();
     }
     assert!(tcp_bytes > 1 << 20);
 }
@@ -39,7 +36,7 @@ fn an_invalid_config_file_is_logged_and_not_applied() {
     let mut bed = Testbed::start(background_plan());
     bed.switch().configure("[[network]]\nnmae = \"web\"\n").unwrap();
     bed.switch().reload().unwrap();
-    wait_until("the log names the unknown key", || bed.switch().log_tail().contains("nmae"));
+    bed.wait_for_log("nmae");
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
     bed.switch().check().unwrap();
 }

@@ -8,34 +8,18 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use netdev::netlink::Netlink;
-use perf::lab::traffic::tcp::{self, Amount, Bulk, Direction, Watch};
-use perf::lab::traffic::{self, Pair};
-use tests::{
-    DEVICE, Exit, Family, Kind, Namespace, Paced, Plan, TIMEOUT, Testbed, eventually, wait_until,
-};
+use perf::lab::traffic;
+use perf::lab::traffic::tcp::{self, Amount, Bulk, Watch};
+use tests::prelude::*;
 
 /// The test stops its streams itself. This limit only ends those of a failed test.
 const MAX_TRANSFER_TIME: Duration = Duration::from_secs(120);
 
-#[test]
-fn tcp_survives_a_crash() {
-    Kind::ALL.into_iter().for_each(|kind| tcp_survives(Exit::Killed, kind));
-}
-
-#[test]
-fn tcp_survives_a_stop() {
-    Kind::ALL.into_iter().for_each(|kind| tcp_survives(Exit::Stopped, kind));
-}
-
-#[test]
-fn traffic_resumes_after_a_crash() {
-    Kind::ALL.into_iter().for_each(|kind| traffic_resumes(Exit::Killed, kind));
-}
-
-#[test]
-fn traffic_resumes_after_a_stop() {
-    Kind::ALL.into_iter().for_each(|kind| traffic_resumes(Exit::Stopped, kind));
+test_cases! {
+    tcp_survives_a_crash: for_each_kind(tcp_survives, Exit::Killed),
+    tcp_survives_a_stop: for_each_kind(tcp_survives, Exit::Stopped),
+    traffic_resumes_after_a_crash: for_each_kind(traffic_resumes, Exit::Killed),
+    traffic_resumes_after_a_stop: for_each_kind(traffic_resumes, Exit::Stopped),
 }
 
 #[test]
@@ -71,9 +55,7 @@ fn a_recreated_container_is_reconnected() {
         bed.remove_container("b");
         bed.create_containers();
         bed.wait_until_running();
-        for family in Family::BOTH {
-            assert_eq!(bed.ping("a", "b", family).lost(), 0, "{family:?}");
-        }
+        bed.assert_pings("a", "b");
     }
 }
 
@@ -82,8 +64,7 @@ fn a_container_created_after_the_start_is_connected() {
     let mut bed = Testbed::start(Plan::pair(""));
     bed.remove_container("b");
     bed.restart(Exit::Stopped);
-    let log = bed.switch().log_tail();
-    assert!(log.contains("waiting for its device"), "{log}");
+    assert_contains(&bed.switch().log_tail(), "waiting for its device");
     bed.create_containers();
     bed.wait_until_running();
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
@@ -94,15 +75,11 @@ fn a_device_deleted_in_its_container_is_recreated() {
     let bed = Testbed::start(Plan::pair(""));
     let deleted = bed.link("b").expect("heddle's device");
     bed.netlink("b", |netlink| netlink.delete(deleted.index));
-    eventually("there is another device", || {
-        bed.link("b").filter(|link| link.index != deleted.index)
-    });
+    eventually("a new device", || bed.link("b").filter(|link| link.index != deleted.index));
     bed.wait_until_running();
     let recreated = bed.link("b").expect("heddle's device");
-    assert_eq!(
-        (recreated.mac, recreated.mtu, recreated.alias),
-        (deleted.mac, deleted.mtu, deleted.alias)
-    );
+    assert_eq!((recreated.mac, recreated.mtu), (deleted.mac, deleted.mtu));
+    assert_eq!(recreated.alias, deleted.alias);
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
 }
 
@@ -116,14 +93,14 @@ fn a_device_name_conflict_is_logged() {
         netlink.add_veth(DEVICE, "other", 1, None)
     });
     bed.launch();
-    let log = eventually("the log reports the conflict", || {
-        let log = bed.switch().log_tail();
-        log.contains("has a device `eth0` that is not heddle's").then_some(log)
-    });
-    assert!(log.contains("waiting for its device"), "{log}");
-    assert!(log.lines().any(|line| line.contains("port=\"b\"")), "{log}");
+    bed.wait_for_log("has a device `eth0` that is not heddle's");
+    assert_contains_all(&bed.switch().log_tail(), &["waiting for its device", "port=\"b\""]);
     let link_kind = bed.link("b").unwrap().kind;
     assert_eq!(link_kind.as_deref(), Some("veth"), "the foreign device is unchanged");
+}
+
+fn for_each_kind(check: fn(Exit, Kind), exit: Exit) {
+    Kind::ALL.into_iter().for_each(|kind| check(exit, kind));
 }
 
 fn tcp_survives(exit: Exit, kind: Kind) {
@@ -195,20 +172,15 @@ fn traffic_resumes(exit: Exit, kind: Kind) {
             ["a", "b"].iter().all(is_ready)
         });
         bed.launch();
-        for family in Family::BOTH {
-            wait_until("traffic resumes", || bed.can_ping("a", "b", family));
-        }
+        bed.wait_for_pings("a", "b");
         flows.iter().for_each(Paced::wait_for_arrival);
     }
 }
 
 /// The state that a restart must not change: the device, its addresses and all routes.
 fn identity(bed: &Testbed, port: &str) -> impl PartialEq + std::fmt::Debug + use<> {
-    let (link, mut addresses) = bed.netlink(port, |netlink| {
-        let link = netlink.link(DEVICE)?.expect("the device");
-        let addresses = netlink.addresses(link.index)?;
-        Ok(((link.index, link.mac, link.mtu, link.alias), addresses))
-    });
+    let link = bed.link(port).unwrap();
+    let mut addresses = bed.netlink(port, |netlink| netlink.addresses(link.index));
     addresses.retain(|(address, _)| !address.to_string().starts_with("fe80"));
     addresses.sort();
 
@@ -217,7 +189,7 @@ fn identity(bed: &Testbed, port: &str) -> impl PartialEq + std::fmt::Debug + use
     let [ipv4, ipv6] = ["route", "ipv6_route"].map(|file| bed.netns(port).proc_net(file));
     let ipv6 = ipv6.lines().filter(|line| !line.starts_with("fe80")).map(|line| &line[..70]);
     let ipv6: Vec<String> = ipv6.map(str::to_owned).collect();
-    (link, addresses, ipv4, ipv6)
+    ((link.index, link.mac, link.mtu, link.alias), addresses, ipv4, ipv6)
 }
 
 /// The devices in all namespaces, and the files in the test's directory.

@@ -5,13 +5,8 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use netdev::netns::Netns;
-use perf::lab::host::Container;
 use perf::lab::traffic::http::{Clients, Server};
-use serde_json::json;
-use tests::{
-    DEVICE, Family, Namespace, Plan, Repeater, TIMEOUT, Testbed, echo, eventually, wait_until,
-};
+use tests::prelude::*;
 
 use super::service_objects::service;
 
@@ -35,7 +30,7 @@ impl Backend {
         let name = format!("backend-{number}");
         let container = bed.add_namespace(&name);
         let host = u8::try_from(100 + number).unwrap();
-        let addresses = Family::BOTH.map(|family| Plan::address_of(1, host, family).to_string());
+        let addresses = Plan::addresses_of(1, host);
         let body = json!({
             "network": "web", "name": name, "kind": "veth", "netns": container.netns_name(),
             "device": DEVICE, "address": addresses,
@@ -43,9 +38,7 @@ impl Backend {
         bed.create("endpoints", &body).unwrap();
         let server = Server::start(container.netns(), PORTS[0], &name).unwrap();
         echo::serve(container.netns(), PORTS[1], number);
-        for address in &addresses {
-            eventually("the server responds", || echo::connect(client, (address, PORTS[0])).ok());
-        }
+        addresses.iter().for_each(|address| _ = wait_for_server(client, (address, PORTS[0])));
         Self { name, container, _server: server }
     }
 

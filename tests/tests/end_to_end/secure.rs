@@ -1,50 +1,40 @@
 //! Encrypted overlay networks: key exchange, rekeying, NAT traversal, and the traffic on the wire.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use perf::lab::overlay::{Encryption, Plan};
-use perf::lab::traffic::listen::Listener;
+use perf::lab::overlay::Plan;
 use perf::lab::tunnelled::Tunnelled;
-use perf::lab::underlay::Underlay;
-use serde_json::json;
-use tests::{
-    Exit, Family, Lan, Namespace, Overlay, Paced, TIMEOUT, Testbed, env_number, eventually,
-    overlay_hosts, overlay_pair, pcap, stdout_of, wait_until,
-};
+use tests::prelude::*;
 
 const ENCRYPTED: &str = "encrypted = true\n";
 
 /// Two hosts with an encrypted network, whose negotiated keys rotate every `time`.
 fn start_rotating(family: Family, io: &str, time: &str) -> Testbed<Overlay> {
-    let mut plan = Plan { encryption: Some(Encryption::Agreed), ..overlay_pair(family, io) };
-    plan.settings.more = format!("\n[encryption]\nrotate = {{ time = \"{time}\" }}\n");
-    let bed = Testbed::start(plan);
+    let rotation = format!("\n[encryption]\nrotate = {{ time = \"{time}\" }}\n");
+    let bed = Testbed::start(overlay_pair(family, io).encrypted().with_tables(&rotation));
     wait_for_keys(&bed);
     bed
 }
 
 fn wait_for_keys(bed: &Testbed<Overlay>) {
     bed.wait_for_keys();
-    for ends in [[0, 1], [1, 0]] {
-        assert_eq!(bed.pings_lost(ends, Family::V4, 56), 0, "{ends:?}");
-    }
+    bed.assert_pings_both_ways();
 }
 
 /// The age of a host's keys for its peer, and the number of its SAs.
 fn keys(bed: &Testbed<Overlay>, host: usize) -> (Option<u64>, usize) {
-    let keys = bed.on(host).show("keys");
-    let sas = bed.on(host).show("sas");
-    (keys["peers"][0]["age"].as_u64(), sas["sas"].as_array().unwrap().len())
+    (bed.on(host).show("keys")["peers"][0]["age"].as_u64(), bed.on(host).rows("sas").len())
 }
 
 #[test]
 fn peers_with_fingerprints_negotiate_keys() {
-    for (family, io) in [(Family::V4, "udp"), (Family::V6, "udp")] {
-        let bed = start_rotating(family, io, "12h");
+    for family in Family::BOTH {
+        let bed = start_rotating(family, "udp", "12h");
         let listener = Listener::open(bed.host(1).netns()).unwrap();
         exchange(&bed, 0);
         let frames = listener.frames().unwrap();
@@ -59,10 +49,7 @@ fn rekeying_loses_and_reorders_no_packet() {
     let seconds = env_number("HEDDLE_REKEY_SECONDS", 60);
     for (io, seconds, interval) in [("udp", seconds, 100), ("af_xdp", 10, 500)] {
         let bed = start_rotating(Family::V4, io, "1s");
-        let flows = [[0, 1], [1, 0]].map(|[from, to]| {
-            let pair = bed.pair(from, to, Family::V4);
-            Paced::start(&pair, Duration::from_micros(interval))
-        });
+        let flows = bed.paced_both_ways(Duration::from_micros(interval));
         let mut epochs = BTreeSet::new();
         let deadline = Instant::now() + TIMEOUT + Duration::from_secs(4 * seconds as u64);
         while epochs.len() <= seconds {
@@ -72,30 +59,17 @@ fn rekeying_loses_and_reorders_no_packet() {
             epochs.extend(outbound_sas.filter_map(|sa| sa["spi"].as_str().map(ToOwned::to_owned)));
             std::thread::sleep(Duration::from_millis(200));
         }
-        for flow in flows {
-            let arrivals = flow.stop();
-            let lost = arrivals.lost();
-            assert!(lost.is_empty(), "{io}: {} of {}", lost.len(), arrivals.sent);
-            assert!(
-                arrivals.received.is_sorted_by_key(|(number, _)| *number),
-                "{io}: datagrams are reordered"
-            );
-        }
+        flows.map(Paced::stop).iter().for_each(Arrivals::assert_in_order);
     }
 }
 
 /// The routers drop ESP, as some cloud networks do.
 #[test]
 fn filtered_esp_falls_back_to_udp_encapsulation() {
-    let underlay = Underlay { routed: true, ..Underlay::default() };
-    let encryption = Some(Encryption::Agreed);
-    let plan = Plan { encryption, underlay, ..overlay_pair(Family::V4, "af_xdp") };
-    let mut bed = Testbed::start(plan);
+    let mut bed = Testbed::start(overlay_pair(Family::V4, "af_xdp").routed().encrypted());
     wait_for_keys(&bed);
-    let in_udp = |bed: &Testbed<Overlay>| {
-        let outbound_sa = bed.on(0).rows("sas").into_iter().find(|sa| sa["direction"] == "out");
-        outbound_sa.and_then(|sa| sa["udp_encap"].as_bool())
-    };
+    let in_udp =
+        |bed: &Testbed<Overlay>| bed.on(0).row("sas", "direction", "out")?["udp_encap"].as_bool();
     assert_eq!(in_udp(&bed), Some(false));
     let rules = "add table inet filter; add chain inet filter f { type filter hook forward priority 0; }; \
                  add rule inet filter f meta l4proto esp drop";
@@ -117,10 +91,7 @@ fn adding_the_first_encrypted_network_loses_no_packet() {
     let mut bed = Testbed::start(overlay_hosts(&[1, 1]));
     assert_eq!(bed.pings_lost([0, 1], Family::V4, 56), 0);
     let fingerprints = [0, 1].map(|host| bed.on(host).show("keys")["fingerprint"].clone());
-    let flows = [[0, 1], [1, 0]].map(|[from, to]| {
-        let pair = bed.pair(from, to, Family::V4);
-        Paced::start(&pair, Duration::from_micros(100))
-    });
+    let flows = bed.paced_both_ways(Duration::from_micros(100));
     for host in [0, 1] {
         let tables = format!(
             "\n[[network]]\nname = \"secret\"\ndriver = \"overlay\"\nvni = 70000\n\
@@ -133,27 +104,20 @@ fn adding_the_first_encrypted_network_loses_no_packet() {
         wait_until("UDP port 4500 is bound", || is_open(&bed));
     }
     // heddle reads the new sockets: it counts a packet with an unknown SPI.
-    let (socket, address) = (bed.host(1).bind_udp("0.0.0.0:0"), bed.plan().host_address(0));
+    let (socket, address) = (bed.host(1).bind_udp("0.0.0.0:0"), bed.host_address(0));
     wait_until("a packet with an unknown SPI is dropped", || {
         socket.send_to(&[1; 67], (address, 4500)).unwrap();
         bed.on(0).drops("unknown_spi") > 0
     });
-    for flow in flows {
-        let arrivals = flow.stop();
-        assert!(arrivals.lost().is_empty(), "{} of {}", arrivals.lost().len(), arrivals.sent);
-    }
+    flows.map(Paced::stop).iter().for_each(Arrivals::assert_no_loss);
 }
 
 /// A router translates the first host's source address.
 #[test]
 fn peers_behind_nat_are_identified_by_their_keys() {
     const NAT_ADDRESS: [u8; 4] = [198, 51, 100, 7];
-    let underlay = Underlay { routed: true, ..Underlay::default() };
-    let encryption = Some(Encryption::Agreed);
-    let plan = Plan { encryption, underlay, ..overlay_pair(Family::V4, "udp") };
-    let private_ip = plan.host_address(0);
-    let mut bed = Testbed::start(plan);
-    let public_ip = std::net::Ipv4Addr::from(NAT_ADDRESS);
+    let mut bed = Testbed::start(overlay_pair(Family::V4, "udp").routed().encrypted());
+    let (private_ip, public_ip) = (bed.host_address(0), IpAddr::from(NAT_ADDRESS));
     let rules = format!(
         "add table ip nat; add chain ip nat p {{ type nat hook postrouting priority 100; }}; \
          add rule ip nat p ip saddr {private_ip} udp dport 4500 snat to {public_ip}"
@@ -198,11 +162,8 @@ fn sas_are_removed_with_the_peers_last_endpoint() {
     assert!(keys(&bed, 0).1 > 0);
     let plan = bed.plan().clone();
     bed.reload(Plan { places: vec![0, 0], ..plan });
-    let key_state = |bed: &Testbed<Overlay>| {
-        let keys = bed.on(0).show("keys");
-        (keys["peers"].as_array().unwrap().len(), bed.on(0).show("sas")["sas"] == json!([]))
-    };
-    wait_until("the keys and SAs are removed", || key_state(&bed) == (0, true));
+    let is_empty = || bed.on(0).show("keys")["peers"] == json!([]) && keys(&bed, 0).1 == 0;
+    wait_until("the keys and SAs are removed", is_empty);
 }
 
 /// Two hosts with an encrypted network and static keys.
@@ -210,14 +171,11 @@ fn start(family: Family, io: &str) -> Testbed<Overlay> {
     Testbed::start(Plan { encryption: Some(Encryption::Given), ..overlay_pair(family, io) })
 }
 
-#[test]
-fn captured_esp_is_readable_only_with_the_keys_over_ipv4() {
-    check_decryption_needs_keys(&start_rotating(Family::V4, "udp", "12h"));
-}
-
-#[test]
-fn captured_esp_is_readable_only_with_the_keys_over_ipv6() {
-    check_decryption_needs_keys(&start(Family::V6, "udp"));
+test_cases! {
+    captured_esp_is_readable_only_with_the_keys_over_ipv4:
+        check_decryption_needs_keys(&start_rotating(Family::V4, "udp", "12h")),
+    captured_esp_is_readable_only_with_the_keys_over_ipv6:
+        check_decryption_needs_keys(&start(Family::V6, "udp")),
 }
 
 /// Plain ESP has no UDP header, and may arrive on either worker's queue.
@@ -292,12 +250,10 @@ fn cleartext_for_an_encrypted_network_is_dropped() {
     let mut bed = start(Family::V4, "udp");
     assert_eq!(bed.pings_lost([0, 1], Family::V4, 56), 0);
     bed.reconfigure(1, |text| text.replace(ENCRYPTED, ""));
-    let lost = || bed.pings_lost([1, 0], Family::V4, 56);
-    wait_until("nothing arrives", || lost() == 3);
+    wait_until("nothing arrives", || bed.pings_lost([1, 0], Family::V4, 56) == 3);
     assert!(bed.on(0).drops("cleartext") >= 3);
     bed.reconfigure(1, |text| text);
-    let lost = || bed.pings_lost([1, 0], Family::V4, 56);
-    wait_until("everything arrives", || lost() == 0);
+    wait_until("everything arrives", || bed.pings_lost([1, 0], Family::V4, 56) == 0);
 }
 
 #[test]
@@ -318,9 +274,7 @@ fn static_keys_use_port_4500_at_both_ends_and_tunnel_mode_lowers_the_mtu() {
         let tunnel = |text: String| text.replace("[[sa]]\n", "[[sa]]\nmode = \"tunnel\"\n");
         bed.configure(host, tunnel);
         bed.upgrade(host);
-        let report = bed.on(host).show("networks");
-        let web = report["networks"].as_array().unwrap().iter().find(|row| row["name"] == "web");
-        assert_eq!(web.unwrap()["mtu"], 1_388, "{report}");
+        assert_eq!(bed.on(host).row("networks", "name", "web").unwrap()["mtu"], 1_388);
     }
     let listener = Listener::open(bed.host(1).netns()).unwrap();
     assert_eq!(bed.pings_lost([0, 1], Family::V4, 1_360), 0);

@@ -5,9 +5,7 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use netdev::netns::Netns;
-use serde_json::{Value, json};
-use tests::{Exit, Family, Namespace, Plan, Repeater, TIMEOUT, Testbed, eventually, wait_until};
+use tests::prelude::*;
 
 /// The backend containers, each with the port that it listens on.
 const BACKENDS: [(&str, u16); 2] = [("a", 80), ("b", 8000)];
@@ -59,8 +57,7 @@ fn greet(mut client: TcpStream, name: &str) -> io::Result<()> {
 
 /// Connects to a service, and returns the connection with the name of its backend.
 fn connect(client: &Netns, service: SocketAddr) -> io::Result<(TcpStream, char)> {
-    let mut stream = client.run(|| TcpStream::connect_timeout(&service, TIMEOUT)).unwrap()?;
-    stream.set_read_timeout(Some(TIMEOUT))?;
+    let mut stream = client.connect_tcp(service, TIMEOUT)?;
     let mut name = [0];
     stream.read_exact(&mut name)?;
     Ok((stream, name[0].into()))
@@ -172,8 +169,7 @@ fn health_checks_detect_backend_failure_and_recovery() {
             (0..2).all(|backend| backend_status(&bed, backend)["health"]["last"] == expected)
         });
         wait_until("the backend's state follows its health checks", || {
-            let is_up = backend_status(&bed, 0)["health"]["is_up"].clone();
-            is_up == json!(expected == "answered")
+            backend_status(&bed, 0)["health"]["is_up"] == (expected == "answered")
         });
         service(&bed, "rm frontend");
     }
@@ -182,10 +178,8 @@ fn health_checks_detect_backend_failure_and_recovery() {
     let requests = Requests::start(&bed, SocketAddr::new(vips[0], 80));
     ['a', 'b'].into_iter().for_each(|backend| requests.wait(backend, 67));
     drop(a);
-    wait_until("the backend is marked down", || {
-        let health = backend_status(&bed, 0)["health"].clone();
-        health == json!({ "is_up": false, "last": "refused" })
-    });
+    let down = json!({ "is_up": false, "last": "refused" });
+    wait_until("the backend is marked down", || backend_status(&bed, 0)["health"] == down);
     let failed = || requests.count(None);
     let before = eventually("requests in flight finish", || {
         let before = failed();

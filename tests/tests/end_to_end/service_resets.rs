@@ -1,14 +1,11 @@
 //! How connections to a service end: removed backends drain, and then both idle ends get a reset.
 
 use std::io::{ErrorKind, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::{IpAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
-use perf::lab::host::Container;
-use perf::lab::overlay::{HostKind, Plan};
 use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepidle};
-use tests::echo::connect;
-use tests::{Namespace, Overlay, TIMEOUT, Testbed, eventually, overlay_hosts, wait_until};
+use tests::prelude::*;
 
 const VIPS: [&str; 2] = ["10.200.1.200", "fd00:200:1::200"];
 const PUBLISHED_PORT: u16 = 8080;
@@ -18,20 +15,19 @@ const OUTSIDE_HOST: usize = 2;
 /// A client and a backend on the first host, and a backend on the second.
 struct ServiceSetup {
     bed: Testbed<Overlay>,
-    plan: Plan,
     backend: usize,
-    settings: &'static str,
+    /// The service's table.
+    service: String,
     listener: TcpListener,
 }
 
 impl ServiceSetup {
-    fn start(backend: usize, underlay: &str, settings: &'static str) -> Self {
-        let mut plan = overlay_hosts(&[2, 1]).host(HostKind::Kernel, 0);
-        plan.settings.underlay = underlay.to_owned();
-        plan.settings.more = service(&backends(&plan, backend), settings);
-        let bed = Testbed::start(plan.clone());
+    fn start(backend: usize, underlay: &str, settings: &str) -> Self {
+        let plan = overlay_hosts(&[2, 1]).kernel_host(0).with_underlay(underlay);
+        let service = service(&plan.addresses(backend), settings);
+        let bed = Testbed::start(plan.with_tables(&service));
         let listener = bed.container(backend).listen(("::", 80));
-        Self { bed, plan, backend, settings, listener }
+        Self { bed, backend, service, listener }
     }
 
     /// Opens a connection on each path: to the VIPs, from the backend itself, and to each host's published port.
@@ -41,7 +37,7 @@ impl ServiceSetup {
         let inside = inside.map(|(member, vip)| (self.bed.container(member), vip.to_owned(), 80));
         let outside = self.bed.host(OUTSIDE_HOST);
         let outside =
-            [0, 1].map(|host| (outside, self.plan.host_address(host).to_string(), PUBLISHED_PORT));
+            [0, 1].map(|host| (outside, self.bed.host_address(host).to_string(), PUBLISHED_PORT));
         let open = |(number, (client, address, port)): (usize, (&Container, String, u16))| {
             let path = format!("path {number} to {address}, backend {}", self.backend);
             let client = eventually(&path, || connect(client.netns(), (&address, port)).ok());
@@ -55,21 +51,18 @@ impl ServiceSetup {
 
     /// Replaces the service's table by `text` in the configuration of both hosts.
     fn replace(&mut self, text: &str) {
-        let old_table = service(&backends(&self.plan, self.backend), self.settings);
-        (0..2)
-            .for_each(|host| self.bed.reconfigure(host, |config| config.replace(&old_table, text)));
+        for host in [0, 1] {
+            self.bed.reconfigure(host, |config| config.replace(&self.service, text));
+        }
     }
 }
 
-fn backends(plan: &Plan, member: usize) -> String {
-    plan.addresses(member).map(|address| format!("{{ address = \"{address}\" }}")).join(", ")
-}
-
-fn service(backends: &str, settings: &str) -> String {
-    format!(
-        "\n[[service]]\nname = \"front\"\nnetwork = \"web\"\nvip = {VIPS:?}\n\
-         ports = [{{ target = 80, published = {PUBLISHED_PORT} }}]\nbackends = [{backends}]\n{settings}\n"
-    )
+fn service(backends: &[IpAddr], settings: &str) -> String {
+    let backends = Vec::from_iter(backends.iter().map(|address| json!({ "address": address })));
+    let ports = [json!({ "target": 80, "published": PUBLISHED_PORT })];
+    service_table("front", json!({ "vip": VIPS, "ports": ports, "backends": backends }))
+        + settings
+        + "\n"
 }
 
 fn exchange(ends: &mut [TcpStream; 2]) {
@@ -95,7 +88,7 @@ fn a_removed_backend_drains_and_then_both_ends_are_reset() {
     for (backend, underlay) in [(1, ""), (2, ""), (2, "io = \"af_xdp\"\n")] {
         let mut setup = ServiceSetup::start(backend, underlay, "");
         let mut connections = setup.connect();
-        setup.replace(&service("", "drain = \"1h\""));
+        setup.replace(&service(&[], "drain = \"1h\""));
         for host in [0, 1] {
             let state = || {
                 setup.bed.on(host).show("services")["services"][0]["backends"][0]["state"].take()
@@ -104,12 +97,8 @@ fn a_removed_backend_drains_and_then_both_ends_are_reset() {
         }
         connections.iter_mut().for_each(|(_, ends)| exchange(ends));
         let error = connect(setup.bed.container(0).netns(), (VIPS[0], 80)).unwrap_err();
-        assert_eq!(
-            error.kind(),
-            ErrorKind::ConnectionRefused,
-            "a draining backend gets no new connection"
-        );
-        setup.replace(&service("", "drain = \"4s\""));
+        assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "the backend is draining");
+        setup.replace(&service(&[], "drain = \"4s\""));
         expect_resets(connections);
     }
 }
@@ -133,18 +122,10 @@ fn a_client_that_ignores_the_first_probe_is_reset() {
         set_socket_keepalive(backend, true).unwrap();
         set_tcp_keepidle(backend, Duration::from_secs(1)).unwrap();
     }
-    let keepalives = || keepalives_sent(setup.bed.container(1));
+    let keepalives = || setup.bed.container(1).snmp_counter("TcpExt:", "TCPKeepAlive");
     wait_until("the backend sends keepalives", || keepalives() > 0);
     setup.replace("");
     expect_resets(connections);
-}
-
-/// The counter `TcpExtTCPKeepAlive` of a container.
-fn keepalives_sent(container: &Container) -> u64 {
-    let text = container.proc_net("netstat");
-    let mut lines = text.lines().map(str::split_whitespace);
-    let mut columns = lines.next().unwrap().zip(lines.next().unwrap());
-    columns.find(|(name, _)| *name == "TCPKeepAlive").unwrap().1.parse().unwrap()
 }
 
 #[test]

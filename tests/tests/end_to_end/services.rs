@@ -5,8 +5,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr};
 
 use perf::lab::overlay::Plan;
-use tests::echo::{bulk_echo, connect, read_greeting, serve, tcp_greeting, udp_greeting};
-use tests::{Namespace, Testbed, echo, eventually, overlay_hosts, wait_until};
+use tests::prelude::*;
 
 const VIPS: [&str; 2] = ["10.200.1.200", "fd00:200:1::200"];
 /// The service's port and the backends' port.
@@ -17,41 +16,25 @@ fn plan() -> Plan {
     overlay_hosts(&[2, 1])
 }
 
-/// The service's table, with a weight for each backend.
-fn service(plan: &Plan, weights: [u16; 2]) -> String {
-    let [vip, vip6] = VIPS;
-    let backends = weights.iter().zip(1..).flat_map(|(weight, member)| {
-        plan.addresses(member).map(|address| {
-            let socket = SocketAddr::new(address, PORTS[1]);
-            format!("{{ address = \"{socket}\", weight = {weight} }}")
-        })
-    });
-    let backends = backends.collect::<Vec<_>>().join(", ");
-    format!(
-        "\n[[service]]\nname = \"frontend\"\nnetwork = \"web\"\nvip = [\"{vip}\", \"{vip6}\"]\n\
-         ports = [{{ target = 80 }}, {{ target = 80, protocol = \"udp\" }}]\nbackends = [{backends}]\n"
-    )
-}
-
-fn second_backend_only(plan: &Plan) -> String {
-    let text = service(plan, [0, 1]);
-    let first = plan.addresses(1).map(|address| {
-        format!("{{ address = \"{}\", weight = 0 }}, ", SocketAddr::new(address, PORTS[1]))
-    });
-    first.iter().fold(text, |text, first| text.replace(first, ""))
+/// The service's table. Each backend is a container with its weight.
+fn service(backends: &[(usize, u16)]) -> String {
+    let backends = Vec::from_iter(backends.iter().flat_map(|&(member, weight)| {
+        let sockets = plan().addresses(member).map(|address| SocketAddr::new(address, PORTS[1]));
+        sockets.map(|socket| json!({ "address": socket, "weight": weight }))
+    }));
+    let ports = json!([{ "target": 80 }, { "target": 80, "protocol": "udp" }]);
+    service_table("frontend", json!({ "vip": VIPS, "ports": ports, "backends": backends }))
 }
 
 #[test]
 fn a_vip_balances_across_hosts_and_preserves_the_client_address() {
-    let plan = plan();
-    let mut with_service = plan.clone();
-    with_service.settings.more = service(&plan, [1, 1]);
-    let mut bed = Testbed::start(with_service);
+    let table = service(&[(1, 1), (2, 1)]);
+    let mut bed = Testbed::start(plan().with_tables(&table));
     let client = bed.container(0).reopen();
     for member in [1, 2] {
         serve(bed.container(member).netns(), PORTS[1], member);
     }
-    for (vip, client_ip) in VIPS.into_iter().zip(plan.addresses(0)) {
+    for (vip, client_ip) in VIPS.into_iter().zip(plan().addresses(0)) {
         let mut served = BTreeMap::new();
         for _ in 0..40 {
             let (member, source) = tcp_greeting(&client, (vip, PORTS[0]));
@@ -63,12 +46,10 @@ fn a_vip_balances_across_hosts_and_preserves_the_client_address() {
         // A port that the service lacks is refused at once, and the VIP replies to ping.
         let error = connect(&client, (vip, 81)).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
-        let echo = client.ping(vip.parse().unwrap(), 3, 56);
-        assert_eq!(echo.lost(), 0);
+        client.assert_pings(vip.parse().unwrap(), 56);
     }
     VIPS.into_iter().for_each(|vip| bulk_echo(&client, (vip, PORTS[0])));
-    let report = bed.on(0).show("services");
-    assert_eq!(report["services"].as_array().unwrap().len(), 4, "{report}");
+    assert_eq!(bed.on(0).rows("services").len(), 4);
 
     // With weight 0, the first backend gets no new connections and keeps its open ones.
     let mut streams: Vec<_> =
@@ -76,23 +57,19 @@ fn a_vip_balances_across_hosts_and_preserves_the_client_address() {
     let served: Vec<_> = streams.iter_mut().map(|stream| read_greeting(stream).0).collect();
     assert!(served.contains(&1), "{served:?}");
     for host in [0, 1] {
-        let text = service(&plan, [0, 1]);
-        let old_table = service(&plan, [1, 1]);
-        bed.reconfigure(host, |config| config.replace(&old_table, &text));
+        bed.reconfigure(host, |config| config.replace(&table, &service(&[(1, 0), (2, 1)])));
     }
     wait_until("new connections go to the second backend", || {
         let backends = (0..10).map(|_| tcp_greeting(&client, (VIPS[0], PORTS[0])).0);
         backends.filter(|member| *member == 1).count() == 0
     });
     streams.iter_mut().for_each(echo::round_trip);
-    let report = bed.on(0).show("connections");
-    let is_open = |row: &&serde_json::Value| row["state"] == "open";
-    let open_count = report["connections"].as_array().unwrap().iter().filter(is_open).count();
-    assert!(open_count >= 10, "{report}");
+    let rows = bed.on(0).rows("connections");
+    assert!(rows.iter().filter(|row| row["state"] == "open").count() >= 10, "{rows:?}");
 
     // The connections of a removed backend are reset once it has drained.
-    let new_table = second_backend_only(&plan) + "drain = \"1s\"\n";
-    bed.reconfigure(0, |config| config.replace(&service(&plan, [1, 1]), &new_table));
+    let new_table = service(&[(2, 1)]) + "drain = \"1s\"\n";
+    bed.reconfigure(0, |config| config.replace(&table, &new_table));
     for (stream, member) in streams.iter_mut().zip(served) {
         let is_reset = eventually("the connection is reset or still served", || {
             let sent = stream.write_all(b"still there?");
@@ -105,10 +82,7 @@ fn a_vip_balances_across_hosts_and_preserves_the_client_address() {
 
 #[test]
 fn a_vip_works_on_an_encrypted_network() {
-    let plan = Plan { encryption: Some(perf::lab::overlay::Encryption::Agreed), ..plan() };
-    let mut with_service = plan.clone();
-    with_service.settings.more = service(&plan, [0, 1]);
-    let bed = Testbed::start(with_service);
+    let bed = Testbed::start(plan().encrypted().with_tables(&service(&[(1, 0), (2, 1)])));
     bed.wait_for_ping([0, 2]);
     serve(bed.container(2).netns(), PORTS[1], 2);
     VIPS.into_iter().for_each(|vip| bulk_echo(bed.container(0).netns(), (vip, PORTS[0])));

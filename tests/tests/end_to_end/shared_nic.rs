@@ -1,17 +1,9 @@
 //! A NIC that heddle shares with the host, modelled by a veth to an outside namespace. The host's own traffic continues
 //! across heddle's starts and stops, while containers use the same link.
 
-use std::net::{IpAddr, UdpSocket};
+use std::net::IpAddr;
 
-use perf::lab::host::Container;
-use perf::lab::traffic::Pair;
-use perf::lab::traffic::tcp::Direction;
-use tests::{
-    Exit, Family, Kind, NIC, Namespace, Plan, Session, TIMEOUT, Testbed, assign, eventually,
-    transfer, wait_for_tcp, wait_until,
-};
-
-const WIRE_DEVICE: &str = "wire0";
+use tests::prelude::*;
 
 /// The last address bytes of the host and of the outside namespace.
 const HOST_BYTE: u8 = 201;
@@ -20,14 +12,11 @@ const OUTSIDE_BYTE: u8 = 202;
 /// other addresses.
 const FLUSHED_BYTES: [u8; 2] = [203, 204];
 
-#[test]
-fn the_host_keeps_its_connectivity_on_a_nic_shared_by_af_packet() {
-    check_shared_nic(Kind::Tap, "af_packet", "af_packet");
-}
-
-#[test]
-fn the_host_keeps_its_connectivity_on_a_nic_shared_by_af_xdp() {
-    check_shared_nic(Kind::default(), "af_xdp", "af_xdp, driver mode, copy");
+test_cases! {
+    the_host_keeps_its_connectivity_on_a_nic_shared_by_af_packet:
+        check_shared_nic(Kind::Tap, "af_packet", "af_packet"),
+    the_host_keeps_its_connectivity_on_a_nic_shared_by_af_xdp:
+        check_shared_nic(Kind::default(), "af_xdp", "af_xdp, driver mode, copy"),
 }
 
 #[test]
@@ -60,14 +49,9 @@ fn xdp_counts_redirected_and_passed_frames() {
     assert!(passed >= trips && taken < trips / 2, "the host's: {taken} taken, {passed} passed");
     let [taken, passed] = count(inside);
     assert!(taken >= trips && passed < trips / 2, "heddle's: {taken} taken, {passed} passed");
-    let text = bed.run("show counters");
-    for line in [
-        format!("port.{NIC}.xdp.taken "),
-        format!("port.{NIC}.xdp.passed "),
-        "  Frames that the XDP program passed to the kernel".to_owned(),
-    ] {
-        assert!(text.contains(&line), "{text}");
-    }
+    let [taken, passed] = ["taken", "passed"].map(|name| format!("port.{NIC}.xdp.{name} "));
+    let description = "  Frames that the XDP program passed to the kernel";
+    assert_contains_all(&bed.run("show counters"), &[&taken, &passed, description]);
     for defect in ["tx_invalid", "foreign", "quarantined"] {
         assert_eq!(bed.show("counters")["ports"][NIC]["af_xdp"][defect], 0, "{defect}");
     }
@@ -82,10 +66,8 @@ fn taken_and_passed(bed: &Testbed) -> [u64; 2] {
 
 fn check_shared_nic(kind: Kind, io: &str, mode: &str) {
     let lan = |ports: &[&str]| {
-        let settings = format!("parent = \"{NIC}\"\nio = \"{io}\"");
-        ports
-            .iter()
-            .fold(Plan::new().network("lan", &settings), |plan, port| plan.port(port, "").of(kind))
+        let plan = Plan::new().network("lan", &format!("parent = \"{NIC}\"\nio = \"{io}\""));
+        ports.iter().fold(plan, |plan, port| plan.port(port, "").of(kind))
     };
     let mut bed = Testbed::prepare(lan(&["a", "b"]));
     let outside = connect_lan(&bed);
@@ -125,18 +107,9 @@ fn check_shared_nic(kind: Kind, io: &str, mode: &str) {
 
 /// Connects the host to the outside namespace, and gives both ends addresses in the network's subnets.
 fn connect_lan(bed: &Testbed) -> Container {
-    let outside = bed.add_namespace("outside");
-    bed.connect_nic(&outside, WIRE_DEVICE, 1500);
-    let ends = [
-        (bed.host(), NIC, [HOST_BYTE, FLUSHED_BYTES[0]]),
-        (&outside, WIRE_DEVICE, [OUTSIDE_BYTE, FLUSHED_BYTES[1]]),
-    ];
-    for (container, device, numbers) in ends {
-        let addresses = numbers
-            .into_iter()
-            .flat_map(|number| Family::BOTH.map(|family| address(family, number)));
-        assign(container, device, &addresses.collect::<Vec<_>>());
-    }
+    let addresses = |numbers: [u8; 2]| numbers.map(|number| Plan::addresses_of(1, number)).concat();
+    let outside = bed.add_lan(1500, &addresses([OUTSIDE_BYTE, FLUSHED_BYTES[1]]));
+    assign(bed.host(), NIC, &addresses([HOST_BYTE, FLUSHED_BYTES[0]]));
     outside
 }
 
@@ -167,18 +140,13 @@ fn check_host(bed: &Testbed, outside: &Container) {
         let [host, lan_end] = FLUSHED_BYTES.map(|number| address(family, number));
         for (container, to) in [(bed.host(), lan_end), (outside, host)] {
             container.exec(&format!("ip neigh flush {to}"));
-            let trips = container.ping(to, 3, 67);
-            assert_eq!(trips.lost(), 0, "{to}");
+            container.assert_pings(to, 67);
         }
     }
-    let client = bed.host().bind_udp(("0.0.0.0", 68));
-    client.set_read_timeout(Some(TIMEOUT)).unwrap();
-    let broadcast = || {
-        let server = UdpSocket::bind((address(Family::V4, OUTSIDE_BYTE), 67)).unwrap();
-        server.set_broadcast(true).unwrap();
-        server.send_to(b"DHCPOFFER", ("255.255.255.255", 68)).unwrap();
-    };
-    outside.netns().run(broadcast).unwrap();
+    let client = bed.host().udp_receiver(("0.0.0.0", 68), TIMEOUT);
+    let server = outside.bind_udp((address(Family::V4, OUTSIDE_BYTE), 67));
+    server.set_broadcast(true).unwrap();
+    server.send_to(b"DHCPOFFER", ("255.255.255.255", 68)).unwrap();
     let mut offer = [0; 67];
     let (length, from) = client.recv_from(&mut offer).expect("the host receives broadcasts");
     assert_eq!(&offer[..length], b"DHCPOFFER");

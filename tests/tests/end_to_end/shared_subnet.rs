@@ -4,16 +4,9 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use dataplane::offload::Offload;
-use etherparse::{ArpHardwareId, ArpOperation, ArpPacket, EtherType, PacketBuilder};
-use netdev::netlink::Netlink;
-use perf::lab::host::Container;
-use perf::lab::traffic::Pair;
-use perf::lab::traffic::tcp::Direction;
-use tests::raw::{Frame, Raw};
-use tests::{
-    DEVICE, Family, Kind, NIC, Namespace, Plan, Testbed, assign, bridge, transfer, wait_until,
-};
+use etherparse::ArpOperation;
+use tests::prelude::*;
+use tests::raw::{Frame, arp_frame};
 
 /// The names of the ports of the LAN's bridge.
 const HOSTS: [&str; 3] = ["host0", "host1", "host2"];
@@ -27,14 +20,9 @@ const BEHIND_ROUTER: [&str; 2] = ["198.51.100.67", "2001:db8::67"];
 const GATEWAY_BYTE: u8 = 3;
 const UNUSED_BYTE: u8 = 250;
 
-#[test]
-fn three_hosts_share_a_subnet_by_packet_sockets() {
-    check_shared_subnet("af_packet");
-}
-
-#[test]
-fn three_hosts_share_a_subnet_by_af_xdp() {
-    check_shared_subnet("af_xdp");
+test_cases! {
+    three_hosts_share_a_subnet_by_packet_sockets: check_shared_subnet("af_packet"),
+    three_hosts_share_a_subnet_by_af_xdp: check_shared_subnet("af_xdp"),
 }
 
 const MTU: u32 = 9000;
@@ -77,20 +65,15 @@ fn plan(io: &str, number: u8) -> Plan {
 /// Creates a namespace with a veth to the LAN.
 fn add_lan_host(bed: &Testbed, lan: &Container, name: &str) -> Container {
     let container = bed.add_namespace(name);
-    let add = |netlink: &mut Netlink| netlink.add_veth(name, DEVICE, 1, Some(container.netns()));
-    lan.netlink(add).unwrap();
-    for (namespace, device) in [(lan, name), (&container, DEVICE)] {
-        namespace.change_link(device, |netlink, index| {
-            netlink.set_mtu(index, MTU)?;
-            netlink.set_up(index)
-        });
-    }
+    lan.with_netlink(|netlink| netlink.add_veth(name, DEVICE, 1, Some(container.netns())));
+    lan.set_up(name, MTU);
+    container.set_up(DEVICE, MTU);
     container
 }
 
 /// Gives the router its LAN addresses, and puts [`BEHIND_ROUTER`] on its loopback device.
 fn configure_router(router: &Container) {
-    assign(router, DEVICE, &Family::BOTH.map(|family| Plan::address_of(1, 1, family)));
+    assign(router, DEVICE, &Plan::addresses_of(1, 1));
     router.change_link("lo", |netlink, lo| {
         netlink.set_up(lo)?;
         BEHIND_ROUTER.into_iter().zip([32, 128]).try_for_each(|(address, length)| {
@@ -116,12 +99,8 @@ fn endpoints(beds: &[Testbed]) -> Vec<Endpoint> {
         for port in ["tap", "veth"] {
             let index = bed.link(port).unwrap().index;
             let assigned = bed.netlink(port, |netlink| netlink.addresses(index));
-            let global_ip = |v6| {
-                assigned
-                    .iter()
-                    .map(|(address, _)| *address)
-                    .find(|a| is_global(*a) && a.is_ipv6() == v6)
-            };
+            let ips = assigned.iter().map(|(address, _)| *address).filter(|ip| is_global(*ip));
+            let global_ip = |v6| ips.clone().find(|ip| ip.is_ipv6() == v6);
             let addresses = [false, true].map(|v6| global_ip(v6).expect("an address"));
             endpoints.push(Endpoint { bed: number, port, addresses });
         }
@@ -163,10 +142,7 @@ fn check_reach(beds: &[Testbed], router: &Container, endpoints: &[Endpoint]) {
 }
 
 fn reaches(from: &Container, to: IpAddr) {
-    wait_until(&format!("{} reaches {to}", from.name()), || {
-        let trips = from.ping(to, 1, 8000);
-        trips.lost() == 0
-    });
+    wait_until(&format!("{} reaches {to}", from.name()), || from.ping(to, 1, 8000).lost() == 0);
 }
 
 /// Checks verified TCP between the containers of each pair of hosts.
@@ -192,9 +168,7 @@ fn check_arp_replies(
     arp_client: &Container,
     endpoints: &[Endpoint],
 ) {
-    let mac = |container: &Container, device| {
-        container.netlink(|netlink| netlink.link(device)).unwrap().expect("its device").mac.0
-    };
+    let mac = |container: &Container, device| container.link(device).unwrap().mac.0;
     let mut expected =
         BTreeSet::from([(v4(Plan::address_of(1, 1, Family::V4)), mac(router, DEVICE))]);
     for endpoint in endpoints {
@@ -208,32 +182,20 @@ fn check_arp_replies(
     expected.insert(([10, 200, 1, GATEWAY_BYTE], gateway_mac));
     let mut raw = Raw::open(arp_client.netns(), DEVICE);
     let own_mac = mac(arp_client, DEVICE);
+    let mut request = |unused: &[[u8; 4]]| {
+        for &target in unused.iter().chain(expected.iter().map(|(address, _)| address)) {
+            let sender = (own_mac, [10, 200, 1, 240]);
+            raw.send(&arp_frame(ArpOperation::REQUEST, sender, target), Offload::PLAIN);
+        }
+        let is_complete = |seen: &[Frame]| arp_replies(seen, own_mac).len() >= expected.len();
+        arp_replies(&raw.receive_until(&[], is_complete), own_mac)
+    };
     // The unused addresses are requested first, so the later replies show that they got none.
-    let unused_ips = [[10, 200, 1, 2], [10, 200, 1, UNUSED_BYTE]];
-    for address in unused_ips.into_iter().chain(expected.iter().map(|(address, _)| *address)) {
-        raw.send(&arp_request(own_mac, address), Offload::PLAIN);
-    }
-    let frames = raw.receive_until(&[], |seen| arp_replies(seen, own_mac).len() >= expected.len());
-    let mut replies = arp_replies(&frames, own_mac);
+    let mut replies = request(&[[10, 200, 1, 2], [10, 200, 1, UNUSED_BYTE]]);
     // A duplicate reply would have arrived by the end of this second round.
-    for (address, _) in &expected {
-        raw.send(&arp_request(own_mac, *address), Offload::PLAIN);
-    }
-    let frames = raw.receive_until(&[], |seen| arp_replies(seen, own_mac).len() >= expected.len());
-    replies.extend(arp_replies(&frames, own_mac));
+    replies.extend(request(&[]));
     assert_eq!(replies.len(), 2 * expected.len(), "{replies:02x?}");
     assert_eq!(replies.into_iter().collect::<BTreeSet<_>>(), expected);
-}
-
-fn arp_request(source: [u8; 6], address: [u8; 4]) -> Vec<u8> {
-    let (hardware, protocol) = (ArpHardwareId::ETHERNET, EtherType::IPV4);
-    let sender = [10, 200, 1, 240];
-    let operation = ArpOperation::REQUEST;
-    let arp = ArpPacket::new(hardware, protocol, operation, &source, &sender, &[0; 6], &address);
-    let mut frame = Vec::new();
-    let builder = PacketBuilder::ethernet2(source, [0xff; 6]).arp(arp.unwrap());
-    builder.write(&mut frame).unwrap();
-    frame
 }
 
 /// The ARP replies to the MAC address `mac`.
@@ -250,8 +212,6 @@ fn arp_replies(frames: &[Frame], mac: [u8; 6]) -> Vec<ArpReply> {
 }
 
 fn v4(address: IpAddr) -> [u8; 4] {
-    match address {
-        IpAddr::V4(address) => address.octets(),
-        IpAddr::V6(address) => panic!("{address} is an IPv6 address"),
-    }
+    let IpAddr::V4(address) = address else { panic!("{address} is an IPv6 address") };
+    address.octets()
 }

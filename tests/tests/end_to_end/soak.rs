@@ -4,21 +4,13 @@
 //! `HEDDLE_SOAK` sets the duration in seconds. The default is for CI.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use api::show::drops;
-use dataplane::ids::MacAddr;
-use perf::lab::host::Container;
-use perf::lab::overlay::{Encryption, Plan};
-use serde_json::json;
-use tests::echo::serve;
-use tests::raw::Raw;
-use tests::{
-    DEVICE, DeviceCounters, Family, Memory, Namespace, Overlay, Paced, Repeater, TIMEOUT, Testbed,
-    echo, env_number, eventually, overlay_hosts, wait_until,
-};
+use perf::lab::overlay::Plan;
+use tests::prelude::*;
 
 const SOAK_SECONDS: u64 = 20;
 /// The interval between the datagrams of a flow.
@@ -69,7 +61,7 @@ fn continuous_changes_lose_no_packet_and_leak_no_memory() {
     while started.elapsed() < duration || rounds < 2 * RELOAD_PERIOD {
         run_round(&mut bed, &guest, rounds);
         rounds += 1;
-        memory.push([0, 1].map(|host| private_memory(&mut bed, host)));
+        memory.push([0, 1].map(|host| Memory::of(bed.switch(host).pid()).anonymous));
         let spi = bed.on(0).show("sas")["sas"][0]["spi"].to_string();
         keys.entry(spi).or_insert(rounds);
         probes.count();
@@ -103,31 +95,20 @@ fn continuous_changes_lose_no_packet_and_leak_no_memory() {
         let count = probes.count();
         count > 0 && count == bed.on(1).drops("hairpin")
     });
-    for (host, (initial_drops, extra)) in
-        initial_drops.iter().zip([None, Some("hairpin")]).enumerate()
-    {
-        assert_expected_drops(initial_drops, &drop_counts(&bed, host), extra);
-    }
+    assert_expected_drops(&initial_drops[0], &drop_counts(&bed, 0), None);
+    assert_expected_drops(&initial_drops[1], &drop_counts(&bed, 1), Some("hairpin"));
 }
 
 /// Two containers on one host and one on the other, in an encrypted network. Keys rotate every minute, or faster in a
 /// short run.
 fn plan(duration: Duration) -> Plan {
-    let plan = overlay_hosts(&[2, 1]);
-    let mut plan = Plan { encryption: Some(Encryption::Agreed), ..plan };
+    let plan = overlay_hosts(&[2, 1]).encrypted().with_network(&rules(0));
     let age = (duration / 5).clamp(Duration::from_secs(2), Duration::from_secs(60)).as_secs();
-    let backends = [1, 2].map(|member| {
-        let [address, _] = plan.addresses(member);
-        format!("{{ address = \"{address}:{PORT}\" }}")
-    });
-    plan.settings.network = rules(0);
-    plan.settings.more = format!(
-        "\n[encryption]\nrotate = {{ time = \"{age}s\" }}\n\
-         \n[[service]]\nname = \"frontend\"\nnetwork = \"web\"\nvip = \"{VIP}\"\n\
-         ports = [{{ target = {PORT} }}]\nbackends = [{}]\n",
-        backends.join(", ")
-    );
-    plan
+    let backend = |member| json!({ "address": SocketAddr::new(plan.addresses(member)[0], PORT) });
+    let keys =
+        json!({ "vip": VIP, "ports": [{ "target": PORT }], "backends": ([1, 2].map(backend)) });
+    let rotation = format!("\n[encryption]\nrotate = {{ time = \"{age}s\" }}\n");
+    plan.with_tables(&rotation).with_tables(&service_table("frontend", keys))
 }
 
 /// An ACL that differs for each number, and allows all traffic of the test.
@@ -168,14 +149,8 @@ fn run_round(bed: &mut Testbed<Overlay>, guest: &Container, number: usize) {
 
 /// Captures packets on one host, and traces them on the other.
 fn watch(bed: &Testbed<Overlay>) {
-    let capture = &["capture", "all", "--count", "100", "-w", "/dev/null"];
-    for (host, arguments) in [(0, &capture[..]), (1, &["trace", "--count", "10", "--json"])] {
-        bed.on(host).run(arguments);
-    }
-}
-
-fn private_memory(bed: &mut Testbed<Overlay>, host: usize) -> u64 {
-    Memory::of(bed.switch(host).pid()).anonymous
+    bed.on(0).run("capture all --count 100 -w /dev/null");
+    bed.on(1).run("trace --count 10 --json");
 }
 
 /// The growth in KiB from the median of the second quarter to that of the last.
@@ -268,10 +243,8 @@ fn assert_expected_drops(
         final_drops.iter().map(|(reason, count)| (reason.as_str(), count - earlier(reason)));
     let new_drops: BTreeMap<_, _> = new_drops.filter(|(_, count)| *count > 0).collect();
     println!("figure: dropped: {new_drops:?}");
-    let unexpected = new_drops
-        .keys()
-        .find(|&&reason| !EXPECTED_DROPS.contains(&reason) && Some(reason) != counted);
-    assert_eq!(unexpected, None, "{new_drops:?}");
+    let is_expected = |reason: &&str| EXPECTED_DROPS.contains(reason) || Some(*reason) == counted;
+    assert!(new_drops.keys().all(is_expected), "{new_drops:?}");
 }
 
 /// A kernel sends on a new device before its port is in a network, sends to groups without other members, and probes

@@ -1,40 +1,17 @@
 //! TCP between containers, with every byte verified. Faults with partial checksums and GSO packets break TCP but not
 //! ping.
 
-use perf::lab::traffic::tcp::Direction;
-use tests::{DEVICE, Family, Kind, Namespace, Plan, Testbed, transfer};
+use tests::prelude::*;
 
-/// The bytes of each transfer across all streams. Each stream adds an odd remainder.
-const BYTES: u64 = 16 << 20;
-const ODD_BYTES: u64 = 67;
-
-#[test]
-fn tcp_is_intact_with_offloads_at_mtu_1500() {
-    check_transfers(1500, [true, true]);
+test_cases! {
+    tcp_is_intact_with_offloads_at_mtu_1500: check_transfers(1500, [true, true]),
+    tcp_is_intact_with_offloads_at_mtu_9000: check_transfers(9000, [true, true]),
+    tcp_is_intact_without_offloads_at_mtu_1500: check_transfers(1500, [false, false]),
+    tcp_is_intact_without_offloads_at_mtu_9000: check_transfers(9000, [false, false]),
+    /// One container sends GSO packets and partial checksums, which the switch must complete for the other.
+    tcp_is_intact_with_offloads_on_one_side_only: check_transfers(1500, [true, false]),
 }
 
-#[test]
-fn tcp_is_intact_with_offloads_at_mtu_9000() {
-    check_transfers(9000, [true, true]);
-}
-
-#[test]
-fn tcp_is_intact_without_offloads_at_mtu_1500() {
-    check_transfers(1500, [false, false]);
-}
-
-#[test]
-fn tcp_is_intact_without_offloads_at_mtu_9000() {
-    check_transfers(9000, [false, false]);
-}
-
-/// One container sends GSO packets and partial checksums, which the switch must complete for the other.
-#[test]
-fn tcp_is_intact_with_offloads_on_one_side_only() {
-    check_transfers(1500, [true, false]);
-}
-
-/// Tests IPv4 and IPv6, with one and with eight streams, in both directions.
 fn check_transfers(mtu: u32, offloads: [bool; 2]) {
     // Veths reorder a sender's packets between CPUs, which causes retransmissions; `kinds` covers them.
     let bed = Testbed::start(Plan::pair(&format!("mtu = {mtu}")).all_of(Kind::Tap));
@@ -49,25 +26,35 @@ fn check_transfers(mtu: u32, offloads: [bool; 2]) {
     // After the first reply the devices are up, so no further packet may be lost.
     assert_eq!(bed.ping("a", "b", Family::V6).lost(), 0);
     let before = ["a", "b"].map(|port| bed.device_counters(port));
-    for family in Family::BOTH {
-        for streams in [1, 8] {
-            for direction in [Direction::ClientSends, Direction::ServerSends] {
-                let (pair, bytes) = (bed.pair("a", "b", family), BYTES / streams + ODD_BYTES);
-                let count = transfer(&pair, streams, bytes, direction).retransmissions();
-                assert!(count <= streams, "{family:?}, {direction:?}: {count} retransmissions");
-            }
-        }
-    }
+    transfer_in_every_way(&bed, 16 << 20, |case, streams, count| {
+        assert!(count <= streams, "{case}: {count} retransmissions")
+    });
     assert_eq!(bed.drops("port_failed"), failed_at_start);
-    for reason in ["no_memory", "port_full", "bad_offload", "too_big"] {
-        assert_eq!(bed.drops(reason), 0, "{reason}");
-    }
+    bed.assert_no_drops(&["no_memory", "port_full", "bad_offload", "too_big"]);
     for ((port, is_on), before) in ["a", "b"].into_iter().zip(offloads).zip(before) {
         let counters = bed.device_counters(port) - before;
         assert_eq!((counters.rx_lost, counters.tx_lost), (0, 0), "lost at {port}'s device");
         // Only GSO packets can raise the average packet size above the MTU.
         let has_gso = counters.tx_bytes / counters.tx_packets > u64::from(mtu);
         assert_eq!(has_gso, is_on, "GSO packets sent by {port}: {counters:?}");
+    }
+}
+
+/// Sends about `bytes` between `a` and `b` over IPv4 and IPv6, with one and with eight streams, in both directions.
+/// `check` gets each transfer's description, streams and retransmissions.
+pub(super) fn transfer_in_every_way(bed: &Testbed, bytes: u64, check: impl Fn(&str, u64, u64)) {
+    for (family, streams) in Family::BOTH.into_iter().flat_map(|family| [(family, 1), (family, 8)])
+    {
+        for direction in [Direction::ClientSends, Direction::ServerSends] {
+            // Each stream adds an odd remainder.
+            let result =
+                transfer(&bed.pair("a", "b", family), streams, bytes / streams + 67, direction);
+            check(
+                &format!("{family:?}, {streams} streams, {direction:?}"),
+                streams,
+                result.retransmissions(),
+            );
+        }
     }
 }
 

@@ -4,8 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use serde_json::Value;
-use tests::{Family, Plan, Testbed, eventually, heddle, stdout_of, wait_until};
+use tests::prelude::*;
 
 /// A terminal with a shell in it. Dropping it ends both.
 struct Terminal(PathBuf);
@@ -72,7 +71,7 @@ fn top_shows_traffic_and_restores_the_terminal() {
     terminal.keys(&[&top, "Enter"]);
     let is_busy = |screen: &str| line(screen, "a").get(3).is_some_and(|pps| *pps != "0");
     let screen = terminal.wait_for(&bed, "packets of port a", is_busy);
-    assert!(screen.contains("1 ports") && screen.contains("q quit"), "{screen}");
+    assert_contains_all(&screen, &["1 ports", "q quit"]);
     assert_ne!(terminal.settings(), before);
 
     // Sorts by port name, and then reverses the order.
@@ -110,12 +109,10 @@ fn top_shows_traffic_and_restores_the_terminal() {
 #[test]
 fn show_watch_prints_rates() {
     let bed = Testbed::start(Plan::pair(""));
-    let watch = |arguments: &[&str]| {
-        let mut command = bed.command("show ports");
-        command.args(arguments).stdout(Stdio::piped()).spawn().unwrap()
-    };
-    let mut child = watch(&["--watch=200ms"]);
-    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+    let watch =
+        |arguments| KillOnDrop(bed.command(arguments).stdout(Stdio::piped()).spawn().unwrap());
+    let mut child = watch("show ports --watch=200ms");
+    let mut lines = BufReader::new(child.0.stdout.take().unwrap()).lines();
     let rates = eventually("a rate", || {
         bed.can_ping("a", "b", Family::V4);
         let row = lines.find_map(|line| line.ok().filter(|line| line.starts_with("a ")))?;
@@ -124,18 +121,14 @@ fn show_watch_prints_rates() {
         (cells[1] != "-" && cells[1] != "0").then(|| cells[1].to_owned())
     });
     assert!(rates.parse::<f64>().unwrap() > 0.0, "{rates}");
-    child.kill().unwrap();
-    child.wait().unwrap();
-    let mut child = watch(&["--json", "--watch=100ms"]);
-    let lines = BufReader::new(child.stdout.take().unwrap()).lines();
+    drop(child);
+    let mut child = watch("show ports --json --watch=100ms");
+    let lines = BufReader::new(child.0.stdout.take().unwrap()).lines();
     for line in lines.take(3) {
         let body: Value = serde_json::from_str(&line.unwrap()).unwrap();
         assert!(body["ports"].as_array().unwrap().len() >= 2);
     }
-    child.kill().unwrap();
-    child.wait().unwrap();
-    let error = bed.error_of("show ports --watch=1ms");
-    assert!(error.contains("at least 100ms"), "{error}");
-    let error = bed.error_of("top");
-    assert!(error.contains("needs a terminal"), "{error}");
+    drop(child);
+    assert_contains(&bed.error_of("show ports --watch=1ms"), "at least 100ms");
+    assert_contains(&bed.error_of("top"), "needs a terminal");
 }

@@ -2,16 +2,17 @@
 
 use std::process::Stdio;
 
-use serde_json::{Value, json};
-use tests::{Family, Plan, Testbed};
+use tests::prelude::*;
 
 #[test]
 fn trace_lists_the_pipeline_steps_of_a_frame() {
     let bed = Testbed::start(Plan::pair(""));
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
-    let packets = trace(&bed, &["icmp", "--json", "--count", "2"]);
+    let trace =
+        |arguments| String::from_utf8(output_during_ping(&bed, arguments, "tracing")).unwrap();
+    let text = trace("trace icmp --json --count 2");
     let packets: Vec<Value> =
-        packets.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+        text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     assert_eq!(packets.len(), 2, "{packets:#?}");
     for (packet, from, to) in [(&packets[0], "a", "b"), (&packets[1], "b", "a")] {
         let steps = packet["steps"].as_array().unwrap();
@@ -25,31 +26,28 @@ fn trace_lists_the_pipeline_steps_of_a_frame() {
         ];
         assert_eq!(steps[1..], later_steps);
     }
-    let text = trace(&bed, &["icmp", "port", "b", "--count", "1"]);
-    let last_line = text.lines().last().unwrap();
-    assert_eq!(last_line, "  emit     on a", "{text}");
+    let text = trace("trace icmp port b --count 1");
+    assert_eq!(text.lines().last().unwrap(), "  emit     on a", "{text}");
 }
 
 #[test]
 fn a_trace_stops_when_its_client_is_killed() {
     let bed = Testbed::start(Plan::pair(""));
-    let mut child = bed.command("trace").stdout(Stdio::null()).spawn().unwrap();
+    let child = KillOnDrop(bed.command("trace").stdout(Stdio::null()).spawn().unwrap());
     bed.wait_for_workers("tracing", true);
-    child.kill().unwrap();
-    child.wait().unwrap();
+    drop(child);
     // A worker stops tracing only at its next batch.
     while bed.show("workers")["workers"][0]["tracing"] == true {
         assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
     }
 }
 
-/// Runs `heddle trace` while `a` pings `b`, and returns its output.
-fn trace(bed: &Testbed, arguments: &[&str]) -> String {
-    let mut command = bed.command("trace");
-    let child = command.args(arguments).stdout(Stdio::piped()).spawn().unwrap();
-    bed.wait_for_workers("tracing", true);
+/// Runs a command, lets `a` ping `b` as soon as the workers have set `flag`, and returns the command's output.
+pub(super) fn output_during_ping(bed: &Testbed, arguments: &str, flag: &str) -> Vec<u8> {
+    let child = bed.command(arguments).stdout(Stdio::piped()).spawn().unwrap();
+    bed.wait_for_workers(flag, true);
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
     let output = child.wait_with_output().unwrap();
     assert!(output.status.success());
-    String::from_utf8(output.stdout).unwrap()
+    output.stdout
 }

@@ -1,23 +1,16 @@
 //! VLAN trunks on every kind of port. Known frames are sent from the wire and from trunk endpoints, directly and
 //! through a Linux bridge, which carries tags out of band.
 
-use dataplane::offload::{Checksum, Gso, Offload};
+use dataplane::offload::{Checksum, Gso};
 use dataplane::wire::checksum;
 use etherparse::{PacketBuilder, SlicedPacket, TransportSlice};
 use netdev::ethtool;
-use perf::lab::host::Container;
-use perf::lab::ovs::Ovs;
-use perf::lab::traffic::Pair;
 use perf::lab::traffic::pattern::Pattern;
-use perf::lab::traffic::tcp::Direction;
-use tests::raw::{CUSTOMER, Frame, Raw, SERVICE, Tag, tagged, test_frame};
-use tests::{
-    DEVICE, Exit, Family, Kind, NIC, Namespace, Plan, TIMEOUT, Testbed, assign, bridge, transfer,
-    wait_for_tcp, wait_until,
-};
+use tests::prelude::*;
+use tests::raw::{CUSTOMER, Frame, SERVICE, Tag, tagged, test_frame};
 use zerocopy::IntoBytes;
 
-const WIRE: &str = "wire0";
+use super::ovs::{BYTES, VLANS, pairs, start_ovs};
 
 /// The device behind a Linux bridge, like that of a virtual machine.
 const BRIDGED_DEVICE: &str = "vm0";
@@ -83,8 +76,7 @@ fn trunks_carry_only_their_vlans_on_every_port_kind() {
     let plan = plan.trunk("all", &format!("{keys}\ntrunk = [20, 10]\nnative = 1"));
     let plan = ENDPOINTS.iter().fold(plan, |plan, (name, kind)| plan.port(name, "").of(*kind));
     let mut bed = Testbed::prepare(plan);
-    let outside = bed.add_namespace("outside");
-    bed.connect_nic(&outside, WIRE, TAGGED_MTU);
+    let outside = bed.add_lan(TAGGED_MTU, &[]);
     bed.set_mtu("devpacket", TAGGED_MTU);
     bed.launch_with_parent();
     disable_tag_offload(bed.container("devxdp"), DEVICE);
@@ -109,8 +101,7 @@ fn vlan_tags_are_pushed_and_popped_on_an_af_xdp_parent() {
     let plan = plan.vlan("lan10", &format!("{keys}\nvlan = 10")).port("tap", "");
     let plan = plan.vlan("lan20", &format!("{keys}\nvlan = 20")).port("xdp", "").of(Kind::VethXdp);
     let mut bed = Testbed::prepare(plan);
-    let outside = bed.add_namespace("outside");
-    bed.connect_nic(&outside, WIRE, 1500);
+    let outside = bed.add_lan(1500, &[]);
     behind_bridge(&outside, WIRE, &bed);
     disable_tag_offload(&outside, WIRE);
     bed.launch_with_parent();
@@ -130,15 +121,6 @@ fn vlan_tags_are_pushed_and_popped_on_an_af_xdp_parent() {
     wait_until("receive VLAN offload is restored", || strips_vlan_tags(&bed));
 }
 
-/// The bytes of each transfer, with an odd remainder. Open vSwitch can buffer only a few GSO packets.
-const BYTES: u64 = (512 << 10) + 67;
-
-/// The last address byte of the containers behind the trunk endpoint.
-const PEER_BYTE: u8 = 202;
-
-/// The VLANs in the order of their networks, each with its endpoint and its container behind the trunk.
-const VLANS: [(u16, &str, &str); 2] = [(1, "native", "peer1"), (10, "ten", "peer10")];
-
 #[test]
 fn tcp_crosses_trunks_on_existing_devices() {
     for kind in [Kind::DevicePacket, Kind::DeviceXdp] {
@@ -147,27 +129,11 @@ fn tcp_crosses_trunks_on_existing_devices() {
         let plan = plan.vlan("lan10", &format!("{keys}\nvlan = 10")).port("ten", "");
         let plan = plan.trunk("all", &format!("{keys}\ntrunk = [10]\nnative = 1"));
         let mut bed = Testbed::prepare(plan.port("trunk", "").of(kind));
-        let outside = bed.add_namespace("outside");
-        bed.connect_nic(&outside, WIRE, 1500);
-        let inside = bed.container("trunk");
-        let ovs = Ovs::start(bed.lab(), inside, &[]).unwrap();
-        ovs.plug(DEVICE, &["vlan_mode=native-untagged", "tag=1", "trunks=10"]).unwrap();
-        let networks = (1..).zip(VLANS);
-        let peers = networks.map(|(network, (vid, _, name))| {
-            let peer = ovs.station(bed.lab(), inside, name, &[&format!("tag={vid}")]).unwrap();
-            assign(&peer, DEVICE, &Family::BOTH.map(|f| Plan::address_of(network, PEER_BYTE, f)));
-            peer
-        });
-        let peers: Vec<_> = peers.collect();
-        disable_tag_offload(inside, DEVICE);
+        bed.add_lan(1500, &[]);
+        let (_ovs, peers) = start_ovs(&bed, (bed.container("trunk"), DEVICE), &VLANS[..2]);
+        disable_tag_offload(bed.container("trunk"), DEVICE);
         bed.launch_and_wait();
-        for (network, ((_, endpoint, _), peer)) in (1..).zip(VLANS.iter().zip(&peers)) {
-            for family in Family::BOTH {
-                let (client, server) = (bed.netns(endpoint), peer.netns());
-                let address = Plan::address_of(network, PEER_BYTE, family);
-                check_tcp(&bed, kind, &Pair { client, server, address });
-            }
-        }
+        pairs(&bed, &peers).for_each(|(_, pair)| check_tcp(&bed, kind, &pair));
     }
 }
 
@@ -183,18 +149,13 @@ fn check_tcp(bed: &Testbed, kind: Kind, pair: &Pair<'_>) {
             Direction::ServerSends => (counters.tx_bytes, counters.tx_packets),
         };
         let has_gso = bytes / packets > 2 * 1500;
-        assert_eq!(
-            has_gso,
-            !kind.is_xdp(),
-            "{kind:?}, {direction:?}: {bytes} in {packets} packets"
-        );
+        assert_eq!(has_gso, !kind.is_xdp(), "{kind:?}, {direction:?}: {counters:?}");
     }
 }
 
 /// Whether the parent has receive VLAN offload enabled.
 fn strips_vlan_tags(bed: &Testbed) -> bool {
-    let features = bed.host().netns().run(|| ethtool::features(NIC)).unwrap().unwrap();
-    features.iter().any(|feature| feature.name == "rx-vlan-hw-parse" && feature.active)
+    bed.host().has_feature(NIC, "rx-vlan-hw-parse")
 }
 
 /// Opens a packet socket in each container, and one outside.
@@ -218,10 +179,7 @@ fn disable_tag_offload(container: &Container, device: &str) {
 fn behind_bridge(container: &Container, device: &str, bed: &Testbed) {
     container.netlink(|netlink| netlink.add_veth("port1", BRIDGED_DEVICE, 1, None)).unwrap();
     bridge(container, &[device, "port1"], 1500);
-    container.change_link(BRIDGED_DEVICE, |netlink, index| {
-        netlink.set_mtu(index, TAGGED_MTU)?;
-        netlink.set_up(index)
-    });
+    container.set_up(BRIDGED_DEVICE, TAGGED_MTU);
     container.wait_until_running(BRIDGED_DEVICE, TIMEOUT, bed.cancel()).unwrap();
 }
 
@@ -353,10 +311,8 @@ fn check_gso_packets(sockets: &mut [Raw]) {
             assert!(payload == pattern(GSO_BYTES), "from {sender} to {slot}: {len} bytes");
             for (frame, offload) in &received {
                 assert_eq!(frame[12..16], [0x81, 0, 0x60, 10], "from {sender} to {slot}");
-                assert!(
-                    offload.checksum == Checksum::Partial || has_valid_checksum(frame),
-                    "from {sender} to {slot}"
-                );
+                let is_valid = offload.checksum == Checksum::Partial || has_valid_checksum(frame);
+                assert!(is_valid, "from {sender} to {slot}");
             }
         }
     }
@@ -394,11 +350,9 @@ fn full_frame(sender: usize, tags: &[Tag]) -> Vec<u8> {
 
 /// A TCP GSO packet for an unknown MAC address, in VLAN 10 with priority 3.
 fn gso_packet(sender: usize) -> Frame {
-    let mut frame = Vec::new();
-    let to = [2, 0x67, 0, 2, 0, 0];
-    let builder =
-        PacketBuilder::ethernet2(mac(sender, 99), to).ipv4([10, 0, 10, 1], [10, 0, 10, 2], 64);
-    builder.tcp(67, 257, 1, 1 << 14).write(&mut frame, &pattern(GSO_BYTES)).unwrap();
+    let ethernet = PacketBuilder::ethernet2(mac(sender, 99), [2, 0x67, 0, 2, 0, 0]);
+    let tcp = ethernet.ipv4([10, 0, 10, 1], [10, 0, 10, 2], 64).tcp(67, 257, 1, 1 << 14);
+    let frame = raw::build(|frame| tcp.write(frame, &pattern(GSO_BYTES)));
     let mut frame = tagged(&frame[..12], &[(CUSTOMER, 0x600a)], &frame[12..]);
     let length = u16::try_from(frame.len() - TCP_OFFSET).unwrap();
     let sum = checksum::pseudo_v4([10, 0, 10, 1], [10, 0, 10, 2], 6, length).fold();
@@ -422,10 +376,7 @@ fn segments(frames: &[Frame]) -> impl Iterator<Item = (u32, &[u8])> {
 }
 
 fn has_valid_checksum(frame: &[u8]) -> bool {
-    let Ok(SlicedPacket { transport: Some(TransportSlice::Tcp(tcp)), .. }) =
-        SlicedPacket::from_ethernet(frame)
-    else {
-        panic!("no TCP")
-    };
+    let packet = SlicedPacket::from_ethernet(frame).unwrap();
+    let Some(TransportSlice::Tcp(tcp)) = packet.transport else { panic!("no TCP") };
     tcp.calc_checksum_ipv4([10, 0, 10, 1], [10, 0, 10, 2]) == Ok(tcp.checksum())
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use tests::{Lan, Machine, Testbed, within};
+use tests::prelude::*;
 
 const PAGE: &str = include_str!("../../../docs/tutorial.md");
 

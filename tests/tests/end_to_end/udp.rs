@@ -4,7 +4,7 @@ use std::net::UdpSocket;
 
 use nix::sys::socket::{setsockopt, sockopt};
 use perf::lab::traffic::pattern::Pattern;
-use tests::{Family, Namespace, Plan, TIMEOUT, Testbed};
+use tests::prelude::*;
 
 const MTU: usize = 1500;
 const UDP_HEADER_LEN: usize = 8;
@@ -30,8 +30,7 @@ fn datagrams_around_the_mtu_arrive_intact() {
 fn fragmented_echo_requests_get_replies() {
     let bed = Testbed::start(Plan::pair(""));
     for family in Family::BOTH {
-        let address = bed.address("b", family);
-        let trips = bed.netns("a").ping(address, 5, 8000);
+        let trips = bed.netns("a").ping(bed.address("b", family), 5, 8000);
         assert_eq!(trips.lost(), 0, "{family:?}");
     }
 }
@@ -59,14 +58,9 @@ fn udp_gso_segments_arrive_intact() {
 
 /// A socket in `a` and one in `b`, connected to each other.
 fn sockets(bed: &Testbed, family: Family) -> [UdpSocket; 2] {
-    let [client, server] = ["a", "b"].map(|port| {
-        let address = bed.address(port, family);
-        bed.netns(port).bind_udp((address, 0))
-    });
-    for (socket, peer) in [(&client, &server), (&server, &client)] {
-        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
-        socket.connect(peer.local_addr().unwrap()).unwrap();
-    }
+    let server = bed.netns("b").udp_receiver((bed.address("b", family), 0), TIMEOUT);
+    let client = bed.netns("a").connect_udp(server.local_addr().unwrap(), TIMEOUT);
+    server.connect(client.local_addr().unwrap()).unwrap();
     [client, server]
 }
 

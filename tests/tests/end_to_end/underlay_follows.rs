@@ -1,26 +1,15 @@
 //! heddle follows the underlay device: it may appear late, lose and regain its address, or change its MTU.
 
-use std::net::IpAddr;
 use std::time::Duration;
 
 use api::show::ports::{Port, State};
-use perf::lab::overlay::DEVICE as CONTAINER_DEVICE;
 use perf::lab::underlay::DEVICE;
-use tests::{Exit, Family, Namespace, Overlay, Paced, Testbed, overlay_pair, wait_until};
+use tests::prelude::*;
 
-#[test]
-fn the_underlay_waits_for_its_device_with_udp_sockets() {
-    check_late_device("udp", Family::V4);
-}
-
-#[test]
-fn the_underlay_waits_for_its_device_with_af_xdp() {
-    check_late_device("af_xdp", Family::V4);
-}
-
-#[test]
-fn the_underlay_waits_for_its_device_over_ipv6() {
-    check_late_device("udp", Family::V6);
+test_cases! {
+    the_underlay_waits_for_its_device_with_udp_sockets: check_late_device("udp", Family::V4),
+    the_underlay_waits_for_its_device_with_af_xdp: check_late_device("af_xdp", Family::V4),
+    the_underlay_waits_for_its_device_over_ipv6: check_late_device("udp", Family::V6),
 }
 
 fn check_late_device(io: &str, family: Family) {
@@ -30,15 +19,11 @@ fn check_late_device(io: &str, family: Family) {
     ip(&bed, &format!("link set {DEVICE} name away"));
     ip(&bed, "address flush dev away");
     bed.launch(0);
-    for (topic, subject) in [("ports", "underlay"), ("peers", "peer")] {
-        let reason = reason(&bed, topic);
-        assert!(reason.contains("there is no device"), "{subject}: {reason}");
-    }
+    assert_contains(&reason(&bed, "ports"), "there is no device");
+    assert_contains(&reason(&bed, "peers"), "there is no device");
     ip(&bed, &format!("link set away name {DEVICE}"));
     ip(&bed, &format!("link set {DEVICE} up"));
-    wait_until("the underlay waits for an address", || {
-        reason(&bed, "ports").contains("has no address yet")
-    });
+    wait_until("the device is found", || reason(&bed, "ports").contains("has no address yet"));
     assert!(reason(&bed, "peers").contains("underlay not ready: its device has no address"));
     add_address(&bed, 0);
     bed.wait_for_ping([0, 1]);
@@ -47,14 +32,11 @@ fn check_late_device(io: &str, family: Family) {
     assert_eq!(port.addresses[0], bed.plan().underlay.address(0).to_string());
 }
 
-#[test]
-fn traffic_resumes_after_an_address_renewal_with_udp_sockets() {
-    check_address_renewal("udp", Family::V4, true);
-}
-
-#[test]
-fn traffic_resumes_after_an_address_renewal_with_af_xdp() {
-    check_address_renewal("af_xdp", Family::V4, true);
+test_cases! {
+    traffic_resumes_after_an_address_renewal_with_udp_sockets:
+        check_address_renewal("udp", Family::V4, true),
+    traffic_resumes_after_an_address_renewal_with_af_xdp:
+        check_address_renewal("af_xdp", Family::V4, true),
 }
 
 #[test]
@@ -71,9 +53,7 @@ fn check_address_renewal(io: &str, family: Family, finds_address: bool) {
         ip(&bed, &format!("address flush dev {DEVICE}"));
         if waits_for_loss {
             let message = format!("no address {}", bed.plan().underlay.address(0));
-            wait_until("the loss of the address is detected", || {
-                reason(&bed, "ports").contains(&message)
-            });
+            wait_until("the loss is detected", || reason(&bed, "ports").contains(&message));
         }
         add_address(&bed, 0);
         bed.wait_for_ping([0, 1]);
@@ -88,25 +68,17 @@ fn the_underlay_adopts_a_new_device_address() {
         let mut bed = start(io, Family::V4, true);
         ip(&bed, &format!("address flush dev {DEVICE}"));
         add_address(&bed, 6);
-        wait_until("the underlay has the new address", || {
-            underlay(&bed).addresses[0] == new_address(&bed).to_string()
-        });
+        let [old, new] = [0, 6].map(|host| bed.host_address(host).to_string());
+        wait_until("the underlay has the new address", || underlay(&bed).addresses[0] == new);
         // The other host learns the new address from its configuration.
-        let addresses = [bed.plan().underlay.address(0), new_address(&bed)];
-        let [old_text, new_text] = addresses.map(|address| format!("\"{address}\""));
-        bed.reconfigure(1, |text| text.replace(&old_text, &new_text));
+        bed.reconfigure(1, |text| text.replace(&format!("{old:?}"), &format!("{new:?}")));
         bed.wait_for_ping([0, 1]);
     }
 }
 
-#[test]
-fn the_peer_mtu_follows_the_device_mtu_with_udp_sockets() {
-    check_mtu_change("udp");
-}
-
-#[test]
-fn the_peer_mtu_follows_the_device_mtu_with_af_xdp() {
-    check_mtu_change("af_xdp");
+test_cases! {
+    the_peer_mtu_follows_the_device_mtu_with_udp_sockets: check_mtu_change("udp"),
+    the_peer_mtu_follows_the_device_mtu_with_af_xdp: check_mtu_change("af_xdp"),
 }
 
 /// When the device's MTU drops, the MTU towards peers follows, and containers keep theirs. When it rises again, so does
@@ -118,13 +90,13 @@ fn check_mtu_change(io: &str) {
     for (mtu, peer_mtu) in [(1400, 1350), (1500, 1450)] {
         ip(&bed, &format!("link set {DEVICE} mtu {mtu}"));
         wait_until("the peer's MTU follows the device's", || peer("mtu") == peer_mtu);
-        let container = bed.container(0);
-        let link = container.netlink(|netlink| netlink.link(CONTAINER_DEVICE)).unwrap().unwrap();
-        assert_eq!(link.mtu, 1450, "containers keep their MTU");
+        assert_eq!(
+            bed.container(0).link(tests::DEVICE).unwrap().mtu,
+            1450,
+            "containers keep their MTU"
+        );
         let payload = usize::try_from(peer_mtu - 28).unwrap();
-        wait_until("packets of the new MTU pass", || {
-            bed.pings_lost([0, 1], Family::V4, payload) == 0
-        });
+        wait_until("full packets pass", || bed.pings_lost([0, 1], Family::V4, payload) == 0);
         wait_until("a too small MTU is reported", || {
             let text = reason(&bed, "ports");
             let warns = text.contains("its MTU is 1400") && text.contains("need 1500");
@@ -135,9 +107,9 @@ fn check_mtu_change(io: &str) {
 }
 
 fn start(io: &str, family: Family, finds_address: bool) -> Testbed<Overlay> {
-    let mut plan = overlay_pair(family, io);
-    plan.settings.finds_address = finds_address;
-    Testbed::start(plan)
+    Testbed::start(
+        overlay_pair(family, io).with(|plan| plan.settings.finds_address = finds_address),
+    )
 }
 
 /// Gives the first host's device the underlay address with the index `host`.
@@ -145,10 +117,6 @@ fn add_address(bed: &Testbed<Overlay>, host: usize) {
     let address = bed.plan().underlay.address(host);
     let prefix = if address.is_ipv4() { "24" } else { "64 nodad" };
     ip(bed, &format!("address add {address}/{prefix} dev {DEVICE}"));
-}
-
-fn new_address(bed: &Testbed<Overlay>) -> IpAddr {
-    bed.plan().underlay.address(6)
 }
 
 fn underlay(bed: &Testbed<Overlay>) -> Port {

@@ -2,18 +2,13 @@
 //! stays with the host, including that of a kernel VXLAN device on the same UDP port. The peer is another heddle or the
 //! kernel.
 
-use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr};
 
 use dataplane::ids::Vni;
-use netdev::netlink::Netlink;
-use perf::lab::overlay::{HostKind, Plan, VNI};
-use perf::lab::traffic::Pair;
+use perf::lab::overlay::{Plan, VNI};
 use perf::lab::underlay;
 
-use tests::{
-    Exit, Family, Namespace, Overlay, Session, Testbed, eventually, heddle, overlay_pair,
-    transfer_both_ways, wait_until,
-};
+use tests::prelude::*;
 
 /// The VNI of the kernel's own VXLAN device.
 const KERNEL_VNI: Vni = Vni::new(67).unwrap();
@@ -44,8 +39,7 @@ fn check_containers(bed: &Testbed<Overlay>) {
             let pair = bed.pair(client, server, family);
             wait_for_reply(&pair);
             transfer_both_ways(&pair, 2, 1 << 20);
-            let echoes = pair.client.ping(pair.address, 3, 56).received;
-            assert_eq!(echoes, 3, "{client} to {server}, {family:?}");
+            pair.client.assert_pings(pair.address, 56);
         }
     }
 }
@@ -57,7 +51,7 @@ fn wait_for_reply(pair: &Pair<'_>) {
 /// Gives each host a kernel VXLAN device with another VNI on the same UDP port.
 fn add_kernel_vxlan(bed: &Testbed<Overlay>) {
     for (host, peer) in [(0, 1), (1, 0)] {
-        let (local, remote) = (bed.plan().host_address(host), bed.plan().host_address(peer));
+        let (local, remote) = (bed.host_address(host), bed.host_address(peer));
         let add = |netlink: &mut Netlink| {
             netlink.add_vxlan("beside", KERNEL_VNI, local, bed.plan().port)?;
             let index = netlink.link("beside")?.expect("the new device").index;
@@ -75,10 +69,9 @@ fn check_host(bed: &Testbed<Overlay>, session: &Session) {
         let host = bed.host(from);
         assert_eq!(host.ping(kernel_vxlan_address(to), 3, 56).received, 3, "the kernel's VXLAN");
         // A packet that is queued on a neighbour entry is lost when the entry is deleted.
-        let flush =
-            format!("ip neigh del {} dev {}", bed.plan().host_address(to), underlay::DEVICE);
+        let flush = format!("ip neigh del {} dev {}", bed.host_address(to), underlay::DEVICE);
         session.while_paused(|| host.exec(&flush));
-        assert_eq!(host.ping(bed.plan().host_address(to), 3, 56).received, 3);
+        assert_eq!(host.ping(bed.host_address(to), 3, 56).received, 3);
     }
 }
 
@@ -87,9 +80,8 @@ fn send_vxlan(bed: &Testbed<Overlay>, vni: Vni, payload: usize) {
     let mut datagram = vec![0; payload];
     datagram[0] = 8;
     datagram[4..8].copy_from_slice(&(vni.to_u32() << 8).to_be_bytes());
-    let (source, to) = (bed.plan().host_address(1), (bed.plan().host_address(0), bed.plan().port));
-    let send = || UdpSocket::bind((source, 0)).unwrap().send_to(&datagram, to).unwrap();
-    bed.host(1).netns().run(send).unwrap();
+    let (source, to) = (bed.host_address(1), (bed.host_address(0), bed.plan().port));
+    bed.host(1).bind_udp((source, 0)).send_to(&datagram, to).unwrap();
 }
 
 fn kernel_vxlan_address(host: usize) -> IpAddr {
@@ -98,24 +90,11 @@ fn kernel_vxlan_address(host: usize) -> IpAddr {
 
 const AF_XDP_MODE: &str = "af_xdp, driver mode, copy";
 
-#[test]
-fn an_af_xdp_underlay_reaches_a_heddle_peer_over_ipv4() {
-    check_overlay(Family::V4, HostKind::Heddle);
-}
-
-#[test]
-fn an_af_xdp_underlay_reaches_a_heddle_peer_over_ipv6() {
-    check_overlay(Family::V6, HostKind::Heddle);
-}
-
-#[test]
-fn an_af_xdp_underlay_reaches_a_kernel_peer_over_ipv4() {
-    check_overlay(Family::V4, HostKind::Kernel);
-}
-
-#[test]
-fn an_af_xdp_underlay_reaches_a_kernel_peer_over_ipv6() {
-    check_overlay(Family::V6, HostKind::Kernel);
+test_cases! {
+    an_af_xdp_underlay_reaches_a_heddle_peer_over_ipv4: check_overlay(Family::V4, HostKind::Heddle),
+    an_af_xdp_underlay_reaches_a_heddle_peer_over_ipv6: check_overlay(Family::V6, HostKind::Heddle),
+    an_af_xdp_underlay_reaches_a_kernel_peer_over_ipv4: check_overlay(Family::V4, HostKind::Kernel),
+    an_af_xdp_underlay_reaches_a_kernel_peer_over_ipv6: check_overlay(Family::V6, HostKind::Kernel),
 }
 
 fn check_overlay(family: Family, peer_kind: HostKind) {
@@ -126,18 +105,14 @@ fn check_overlay(family: Family, peer_kind: HostKind) {
         let counters = bed.on(0).show("counters");
         assert_eq!(counters["ports"][underlay::DEVICE]["af_xdp"][defect], 0, "{defect}");
     }
-    for reason in ["outer_checksum", "not_tunneled", "malformed"] {
-        assert_eq!(bed.on(0).drops(reason), 0, "{reason}");
-    }
+    bed.on(0).assert_no_drops(&["outer_checksum", "not_tunneled", "malformed"]);
 }
 
 #[test]
 fn auto_selects_udp_sockets_for_a_veth_underlay() {
     let bed = start(Family::V4, "auto", HostKind::Heddle);
-    assert_eq!(
-        io_mode(&bed),
-        "udp (auto: only sockets receive GSO packets from a veth unsegmented)"
-    );
+    let mode = "udp (auto: only sockets receive GSO packets from a veth unsegmented)";
+    assert_eq!(io_mode(&bed), mode);
     check_containers(&bed);
 }
 
@@ -145,7 +120,7 @@ fn auto_selects_udp_sockets_for_a_veth_underlay() {
 fn xdp_passes_host_traffic_and_foreign_vnis_to_the_kernel() {
     let mut bed = start(Family::V4, "af_xdp", HostKind::Kernel);
     let [client, server] = [0, 1].map(|host| bed.host(host).netns());
-    let session = Session::start(client, server, bed.plan().host_address(1));
+    let session = Session::start(client, server, bed.host_address(1));
     add_kernel_vxlan(&bed);
     check_containers(&bed);
     check_host(&bed, &session);

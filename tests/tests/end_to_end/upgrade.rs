@@ -8,17 +8,7 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use netdev::netns::Netns;
-use perf::lab::overlay::{self, Encryption};
-use perf::lab::traffic::Pair;
-use perf::lab::traffic::listen::Listener;
-use perf::lab::underlay::Underlay;
-use serde_json::{Value, json};
-use tests::echo::{connect, read_greeting, round_trip, serve};
-use tests::{
-    Arrivals, Exit, Family, Kind, Overlay, Paced, Plan, Repeater, TIMEOUT, Testbed, echo, heddle,
-    overlay_hosts, overlay_pair, wait_until, within, write_script,
-};
+use tests::prelude::*;
 
 /// The interval between the datagrams of a flow. Two flows run at a time, one per direction or per IP version.
 const INTERVAL: Duration = Duration::from_micros(100);
@@ -32,11 +22,9 @@ const MISSING_KEY_CONFIG: &str = "\n[[peer]]\nname = \"x\"\naddress = \"192.0.2.
 #[test]
 fn upgrades_lose_no_packet_between_containers() {
     for kind in Kind::ALL {
-        let plan = Plan::new().network("web", "").port("a", "").of(kind).port("b", "").of(kind);
-        let mut bed = Testbed::start(plan);
+        let mut bed = Testbed::start(Plan::pair("").all_of(kind));
         serve(bed.netns("b"), 80, 1);
-        let address = bed.address("b", Family::V4).to_string();
-        let mut stream = echo::open(bed.netns("a"), (&address, 80));
+        let mut stream = echo::open(bed.netns("a"), (bed.address("b", Family::V4), 80));
         let received_before = bed.port("b").tx_packets;
         let flows = Family::BOTH.map(|family| flow(&bed, ["a", "b"], family));
         for _ in 0..3 {
@@ -45,9 +33,7 @@ fn upgrades_lose_no_packet_between_containers() {
             assert_eq!(report["anew"], json!([]), "{kind:?}");
             round_trip(&mut stream);
         }
-        let arrivals = flows.map(finish);
-        arrivals.iter().for_each(assert_in_order_without_loss);
-        let sent: u64 = arrivals.iter().map(|flow| flow.sent).sum();
+        let sent: u64 = flows.map(finish).iter().sum();
         let received_after = bed.port("b").tx_packets;
         assert!(received_after >= received_before + sent, "counters continue across upgrades");
         // The new process handles API requests, traffic, reloads and SIGTERM.
@@ -73,8 +59,7 @@ fn a_failed_upgrade_leaves_the_old_process_running() {
         (program("wraps", &format!("'{}' \"$@\"; exit $?", heddle().display())), "`exec` it"),
     ];
     for (binary, message) in &failures {
-        let error = bed.upgrade(&["--binary", binary]).unwrap_err();
-        assert!(error.contains(message), "{error}");
+        assert_contains(&bed.upgrade(&["--binary", binary]).unwrap_err(), message);
     }
     // Two invalid configurations: one fails at once, and the other after the state has been handed over.
     let path = directory.join("host.toml");
@@ -86,14 +71,13 @@ fn a_failed_upgrade_leaves_the_old_process_running() {
         [(valid_config.replace("driver", "drivre"), "drivre"), (missing_key, "/nowhere")]
     {
         fs::write(&path, config).unwrap();
-        let error = bed.upgrade(&[]).unwrap_err();
-        assert!(error.contains(message), "{error}");
+        assert_contains(&bed.upgrade(&[]).unwrap_err(), message);
     }
     fs::write(&path, valid_config).unwrap();
     bed.create("networks", &json!({ "name": "more", "driver": "bridge" })).unwrap();
     bed.upgrade(&[]).unwrap();
     assert!(bed.run("network ls").contains("more"));
-    assert_in_order_without_loss(&finish(flow));
+    finish(flow);
 }
 
 /// The old process has to resume forwarding.
@@ -101,14 +85,11 @@ fn a_failed_upgrade_leaves_the_old_process_running() {
 fn an_upgrade_rolls_back_if_the_new_process_crashes_at_once() {
     let mut bed = Testbed::start(Plan::pair("").all_of(Kind::Tap));
     let crashing_binary = crashing_binary(bed.directory());
-    let error = bed.upgrade(&["--binary", &crashing_binary]).unwrap_err();
-    assert!(error.contains("signal: 9"), "{error}");
-    for family in Family::BOTH {
-        assert_eq!(bed.ping("a", "b", family).lost(), 0);
-    }
+    assert_contains(&bed.upgrade(&["--binary", &crashing_binary]).unwrap_err(), "signal: 9");
+    bed.assert_pings("a", "b");
     let flow = flow(&bed, ["a", "b"], Family::V4);
     bed.upgrade(&[]).unwrap();
-    assert_in_order_without_loss(&finish(flow));
+    finish(flow);
 }
 
 /// A script that runs heddle and kills it as soon as it has taken over. Its priority keeps the kill within the rollback
@@ -128,22 +109,17 @@ fn crashing_binary(directory: &Path) -> String {
 fn a_failed_upgrade_reuses_no_esp_nonce() {
     let mut bed = start_encrypted("udp", "");
     let capture = capture_underlay(&bed);
-    let upgrade_error = |bed: &Testbed<Overlay>, options: &[&str]| {
-        bed.on(0).error_of(&[&["upgrade"], options].concat())
-    };
-    let flows = both_ways(&bed, Paced::start, INTERVAL * 5);
+    let flows = bed.paced_both_ways(INTERVAL * 5);
     bed.configure(0, |text| text + MISSING_KEY_CONFIG);
-    let message = upgrade_error(&bed, &[]);
-    assert!(message.contains("/nowhere"), "{message}");
+    assert_contains(&bed.on(0).error_of("upgrade"), "/nowhere");
     bed.configure(0, |text| text);
     (0..3).for_each(|_| upgrade_keeping_keys(&mut bed, 0));
-    flows.map(finish).iter().for_each(assert_in_order_without_loss);
+    _ = flows.map(finish);
 
     // The packets in the killed process are lost, so only the nonces are checked.
-    let flows = both_ways(&bed, Paced::start, INTERVAL * 5);
-    let directory = tempfile::tempdir().unwrap();
-    let message = upgrade_error(&bed, &["--binary", &crashing_binary(directory.path())]);
-    assert!(message.contains("signal: 9"), "{message}");
+    let flows = bed.paced_both_ways(INTERVAL * 5);
+    let message = bed.on(0).error_of(&["upgrade", "--binary", &crashing_binary(bed.directory())]);
+    assert_contains(&message, "signal: 9");
     bed.transfer(Family::V4);
     flows.into_iter().for_each(|flow| _ = flow.stop());
     assert_unique_nonces(capture);
@@ -155,24 +131,20 @@ fn upgrades_of_an_encrypted_overlay_lose_no_packet_and_reuse_no_nonce() {
     for io in ["udp", "af_xdp"] {
         let mut bed = start_encrypted(io, "");
         let capture = capture_underlay(&bed);
-        let flows = both_ways(&bed, Paced::start, INTERVAL * 5);
+        let flows = bed.paced_both_ways(INTERVAL * 5);
         for host in [0, 1, 0, 1] {
             upgrade_keeping_keys(&mut bed, host);
         }
-        flows.map(finish).iter().for_each(assert_in_order_without_loss);
+        _ = flows.map(finish);
         assert_unique_nonces(capture);
     }
 }
 
-#[test]
-fn upgrades_with_100_000_connections_lose_no_packet() {
-    upgrade_under_load(Paced::start, |_| 2000);
-}
-
-#[test]
-#[ignore = "it measures the highest loss-free rate, which needs an idle machine"]
-fn upgrades_at_half_the_loss_free_rate_lose_no_packet() {
-    upgrade_under_load(Paced::open_loop, |bed| loss_free_rate(bed) / 2);
+test_cases! {
+    upgrades_with_100_000_connections_lose_no_packet: upgrade_under_load(Paced::start, |_| 2000),
+    #[ignore = "it measures the highest loss-free rate, which needs an idle machine"]
+    upgrades_at_half_the_loss_free_rate_lose_no_packet:
+        upgrade_under_load(Paced::open_loop, |bed| loss_free_rate(bed) / 2),
 }
 
 /// The highest rate in packets per second that passes in both directions without a loss.
@@ -192,17 +164,12 @@ fn loss_free_rate(bed: &Testbed<Overlay>) -> u32 {
 /// Upgrades both hosts twice, with encryption, 100,000 connections, open TCP streams, and datagrams in both directions at
 /// the rate that `rate` returns, in packets per second.
 fn upgrade_under_load(start: StartFlow, rate: impl FnOnce(&Testbed<Overlay>) -> u32) {
-    let members = overlay_hosts(&[1, 1]);
-    let backends = members.addresses(1).map(|address| format!("{{ address = \"{address}\" }}"));
-    let mut bed = start_encrypted(
-        "udp",
-        &format!(
-            "\n[[service]]\nname = \"front\"\nnetwork = \"web\"\nvip = {VIPS:?}\nidle = {{ udp = \"5m\" }}\n\
-             ports = [{{ target = 80 }}, {{ target = 81, protocol = \"udp\" }}, {{ target = 82, protocol = \"udp\" }}]\n\
-             backends = [{}]\n",
-            backends.join(", ")
-        ),
-    );
+    let backends = overlay_hosts(&[1, 1]).addresses(1).map(|address| json!({ "address": address }));
+    let udp = |port| json!({ "target": port, "protocol": "udp" });
+    let ports = [json!({ "target": 80 }), udp(81), udp(82)];
+    let keys =
+        json!({ "vip": VIPS, "idle": { "udp": "5m" }, "ports": ports, "backends": backends });
+    let mut bed = start_encrypted("udp", &service_table("front", keys));
     serve(bed.container(1).netns(), 80, 1);
     let mut streams = streams(bed.container(0).netns());
     within("the connection table is filled", TIMEOUT * 8, || {
@@ -222,7 +189,7 @@ fn upgrade_under_load(start: StartFlow, rate: impl FnOnce(&Testbed<Overlay>) -> 
         upgrade_keeping_keys(&mut bed, host);
         streams.iter_mut().for_each(round_trip);
     }
-    flows.map(finish).iter().for_each(assert_in_order_without_loss);
+    _ = flows.map(finish);
     assert_unique_nonces(capture);
     assert_eq!(count(&bed.on(0).show("connections")), connections);
     println!("figure: {connections} connections, {rate} packets a second each way");
@@ -231,15 +198,10 @@ fn upgrade_under_load(start: StartFlow, rate: impl FnOnce(&Testbed<Overlay>) -> 
 /// Two hosts with a container each, in an encrypted network whose keys are negotiated.
 fn start_encrypted(io: &str, tables: &str) -> Testbed<Overlay> {
     // Frames that AF_XDP takes cannot be captured on the host, so a bridge between the hosts taps them.
-    let underlay = Underlay { tapped: true, ..Underlay::default() };
-    let encryption = Some(Encryption::Agreed);
-    let mut plan = overlay::Plan { encryption, underlay, ..overlay_pair(Family::V4, io) };
-    tables.clone_into(&mut plan.settings.more);
-    let bed = Testbed::start(plan);
+    let plan = overlay_pair(Family::V4, io).with(|plan| plan.underlay.tapped = true);
+    let bed = Testbed::start(plan.encrypted().with_tables(tables));
     bed.wait_for_keys();
-    for ends in [[0, 1], [1, 0]] {
-        assert_eq!(bed.pings_lost(ends, Family::V4, 56), 0);
-    }
+    bed.assert_pings_both_ways();
     bed
 }
 
@@ -313,7 +275,7 @@ fn connections_to_a_service_survive_an_upgrade() {
     print_pause(format!("{before} connections"), &report);
     assert_eq!(count(&bed.show("connections")), before);
     streams.iter_mut().for_each(round_trip);
-    assert_in_order_without_loss(&finish(flow));
+    finish(flow);
 }
 
 /// A port that cannot be handed over is reopened, and listed in the report.
@@ -329,7 +291,7 @@ fn an_upgrade_reports_the_ports_that_it_reopens() {
     let report = bed.upgrade(&[]).unwrap();
     let reopened = report["anew"].as_array().unwrap();
     assert!(reopened.len() == 1 && reopened[0].as_str().unwrap().contains("`x`"), "{reopened:?}");
-    assert_in_order_without_loss(&finish(flow));
+    finish(flow);
     wait_until("the reopened port is reachable", || bed.can_ping("a", "x", Family::V4));
     reopened_flow.wait_for_arrival();
 }
@@ -358,17 +320,11 @@ fn count(report: &Value) -> u64 {
     report["omitted"].as_u64().unwrap() + report["connections"].as_array().unwrap().len() as u64
 }
 
-/// Stops a flow once it has sent enough for [`assert_in_order_without_loss`].
-fn finish(flow: Paced) -> Arrivals {
-    flow.stop_after(1000)
-}
-
-fn assert_in_order_without_loss(arrivals: &Arrivals) {
-    let lost = arrivals.lost();
-    assert!(arrivals.sent > 1000 && lost.is_empty(), "{} of {}", lost.len(), arrivals.sent);
-    let mut pairs = arrivals.received.windows(2);
-    let reordered = pairs.find(|pair| pair[0].0 > pair[1].0);
-    assert!(reordered.is_none(), "{reordered:?}");
+/// Stops a flow once it has sent 1,000 datagrams, and asserts that none was lost or reordered. Returns their number.
+fn finish(flow: Paced) -> u64 {
+    let arrivals = flow.stop_after(1000);
+    arrivals.assert_in_order();
+    arrivals.sent
 }
 
 fn print_pause(what: impl std::fmt::Debug, report: &Value) {

@@ -1,9 +1,7 @@
 //! Veths: recovery of one that was only partly configured, and VLAN offload with AF_XDP.
 
-use netdev::ethtool::{self, TAG_INSERTION};
-use netdev::netlink::Netlink;
-use netdev::netns::Netns;
-use tests::{DEVICE, Exit, Family, Kind, Plan, Testbed};
+use netdev::ethtool::TAG_INSERTION;
+use tests::prelude::*;
 
 #[test]
 fn a_partly_configured_veth_is_recreated_after_a_crash() {
@@ -13,13 +11,9 @@ fn a_partly_configured_veth_is_recreated_after_a_crash() {
         // Simulates a crash after heddle created the veth, and before it set the aliases of its ends.
         let container_end = bed.link("b").expect("heddle's device");
         let private = Netns::open(bed.host().own_netns()).unwrap();
-        let unmark = |netlink: &mut Netlink| {
-            let links = netlink.links()?;
-            let switch_end =
-                links.iter().find(|link| link.alias == container_end.alias).expect("the near end");
-            netlink.set_alias(switch_end.index, "")
-        };
-        private.run(|| unmark(&mut Netlink::open()?)).unwrap().unwrap();
+        let links = private.with_netlink(Netlink::links);
+        let switch_end = links.iter().find(|link| link.alias == container_end.alias).unwrap();
+        private.with_netlink(|netlink| netlink.set_alias(switch_end.index, ""));
         bed.netlink("b", |netlink| netlink.set_alias(container_end.index, ""));
         bed.launch();
         bed.wait_until_running();
@@ -35,9 +29,6 @@ fn a_partly_configured_veth_is_recreated_after_a_crash() {
 fn vlan_tag_offload_is_disabled_on_af_xdp_veths() {
     let bed = Testbed::start(Plan::pair("").all_of(Kind::VethXdp));
     for port in ["a", "b"] {
-        let features = bed.netns(port).run(|| ethtool::features(DEVICE)).unwrap().unwrap();
-        let tag_offloads = features.iter().filter(|f| TAG_INSERTION.contains(&&*f.name));
-        assert_eq!(tag_offloads.clone().count(), TAG_INSERTION.len());
-        assert!(tag_offloads.clone().all(|f| !f.active));
+        assert!(TAG_INSERTION.iter().all(|name| !bed.netns(port).has_feature(DEVICE, name)));
     }
 }

@@ -6,19 +6,14 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
 use dataplane::port::tap::device;
-use netdev::netlink::Netlink;
 use perf::lab::Cancel;
-use perf::lab::host::Container;
 use perf::lab::traffic::udp;
-use tests::{
-    Exit, Family, Kind, Namespace, Plan, TIMEOUT, Testbed, assign, transfer_both_ways, wait_until,
-};
+use tests::prelude::*;
 
 #[test]
 fn tcp_is_intact_over_two_queues() {
     for kind in Kind::ALL {
-        let bed =
-            Testbed::start(plan_of(kind, "[0, 1]").host("workers = [0, 1]\noffload = \"off\""));
+        let bed = Testbed::start(plan(kind, "[0, 1]").host("workers = [0, 1]\noffload = \"off\""));
         check_tcp(&bed);
         if kind.is_existing() && kind.is_xdp() {
             // This device has one queue, which one worker serves. The other worker hands its packets off.
@@ -38,7 +33,7 @@ fn flows_keep_their_order_over_two_queues() {
     let (interval, time) = (Duration::from_micros(20), Duration::from_millis(300));
     let flow = udp::Flow { interval, payload: 67, time };
     for kind in Kind::ALL {
-        let bed = Testbed::start(plan_of(kind, "[0, 1]"));
+        let bed = Testbed::start(plan(kind, "[0, 1]"));
         for (from, to) in [("a", "b"), ("b", "a"), ("a", "b"), ("b", "a")] {
             for family in Family::BOTH {
                 // Resolves the neighbour first, because packets that wait for ARP or ND would be reordered.
@@ -55,13 +50,13 @@ fn flows_keep_their_order_over_two_queues() {
 /// A device keeps its name, address and connections whatever number of queues it had before.
 #[test]
 fn a_device_is_kept_when_the_number_of_workers_changes() {
-    let mut bed = Testbed::start(plan("[0]"));
+    let mut bed = Testbed::start(plan(Kind::Tap, "[0]"));
     let before = bed.link("a").unwrap();
     for (workers, exit) in
         [("[0, 1]", Exit::Stopped), ("[1]", Exit::Killed), ("[0, 1]", Exit::Killed)]
     {
         bed.stop(exit);
-        bed.launch_with(plan(workers));
+        bed.launch_with(plan(Kind::Tap, workers));
         bed.wait_until_running();
         let after = bed.link("a").unwrap();
         assert_eq!((after.index, after.mac), (before.index, before.mac), "{workers}");
@@ -69,23 +64,19 @@ fn a_device_is_kept_when_the_number_of_workers_changes() {
     }
 }
 
+const QUEUES: usize = 3;
+
 /// The kernel steers all frames of a flow to one TAP queue, and the reverse flow to the same one.
 #[test]
 fn flows_stick_to_a_queue_in_both_directions() {
-    const QUEUES: usize = 3;
     const FLOWS: u16 = 67;
     let bed = Testbed::empty();
     let [forward, backward] = ["there", "back"].map(|name| bed.add_namespace(name));
-    for version in ["4", "6"] {
-        let [local, remote]: [IpAddr; 2] = match version {
-            "4" => ["10.67.0.1", "10.67.0.2"].map(|text| text.parse().unwrap()),
-            _ => ["fd00:67::1", "fd00:67::2"].map(|text| text.parse().unwrap()),
-        };
+    for (version, prefix) in [(4, "10.67.0."), (6, "fd00:67::")] {
+        let [local, remote]: [IpAddr; 2] = [1, 2].map(|n| format!("{prefix}{n}").parse().unwrap());
         let name = format!("tap{version}");
-        let [mut local_tap, mut remote_tap] = [
-            TapSide::open(&forward, &name, local, remote, QUEUES),
-            TapSide::open(&backward, &name, remote, local, QUEUES),
-        ];
+        let local_tap = TapSide::open(&forward, &name, local, remote);
+        let remote_tap = TapSide::open(&backward, &name, remote, local);
         for flow in 0..FLOWS {
             // Twice each: a flow must not jump to the queue that wrote it last.
             for _ in 0..2 {
@@ -107,13 +98,8 @@ fn flows_stick_to_a_queue_in_both_directions() {
     }
 }
 
-fn plan(workers: &str) -> Plan {
-    plan_of(Kind::Tap, workers)
-}
-
-fn plan_of(kind: Kind, workers: &str) -> Plan {
-    let plan = Plan::new().host(&format!("workers = {workers}")).network("web", "");
-    plan.port("a", "").of(kind).port("b", "").of(kind)
+fn plan(kind: Kind, workers: &str) -> Plan {
+    Plan::pair("").all_of(kind).host(&format!("workers = {workers}"))
 }
 
 fn check_tcp(bed: &Testbed) {
@@ -131,14 +117,8 @@ struct TapSide<'a> {
 }
 
 impl<'a> TapSide<'a> {
-    fn open(
-        container: &'a Container,
-        name: &str,
-        local: IpAddr,
-        peer: IpAddr,
-        queues: usize,
-    ) -> Self {
-        let queues = container.netns().run(|| device::open(name, queues)).unwrap().unwrap();
+    fn open(container: &'a Container, name: &str, local: IpAddr, peer: IpAddr) -> Self {
+        let queues = container.netns().run(|| device::open(name, QUEUES)).unwrap().unwrap();
         device::set_carrier(queues[0].as_fd(), true).unwrap();
         assign(container, name, &[local]);
         container.change_link(name, Netlink::set_up);
@@ -147,7 +127,7 @@ impl<'a> TapSide<'a> {
         Self { container, queues, local, peer }
     }
 
-    fn send(&mut self, from: u16, to: u16) {
+    fn send(&self, from: u16, to: u16) {
         self.container.bind_udp((self.local, from)).send_to(b"67", (self.peer, to)).unwrap();
     }
 

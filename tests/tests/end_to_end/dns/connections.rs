@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
 
-use tests::{Family, Plan, Testbed};
+use tests::prelude::*;
 
 use super::{LOOPBACK, connect, resolve_tcp, wait_until_served};
 
@@ -33,13 +33,9 @@ fn assert_others_are_served(count: usize, server: impl Fn(&Testbed) -> SocketAdd
     assert_eq!(resolve_tcp(&mut old_stream, "a.").unwrap(), expected);
 }
 
-#[test]
-fn held_tcp_connections_do_not_block_dns_at_the_gateway() {
-    assert_others_are_served(1, |bed| SocketAddr::new(bed.plan().gateway(1, Family::V4), 53));
-}
-
-/// 17 containers exceed the limit that all containers share.
-#[test]
-fn held_tcp_connections_do_not_block_dns_at_127_0_0_11() {
-    assert_others_are_served(17, |_| LOOPBACK);
+test_cases! {
+    held_tcp_connections_do_not_block_dns_at_the_gateway:
+        assert_others_are_served(1, |bed| SocketAddr::new(bed.plan().gateway(1, Family::V4), 53)),
+    /// 17 containers exceed the limit that all containers share.
+    held_tcp_connections_do_not_block_dns_at_127_0_0_11: assert_others_are_served(17, |_| LOOPBACK),
 }

@@ -4,8 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use hickory_proto::op::ResponseCode;
-use serde_json::json;
-use tests::{Family, Namespace, Plan, Repeater, Testbed, eventually};
+use tests::prelude::*;
 
 use super::resolv_conf::Host;
 use super::{LOOPBACK, connect, resolve_tcp, resolve_udp, response};
@@ -80,12 +79,9 @@ fn a_host_server_at_the_gateway_address_is_used_as_upstream() {
 
 #[test]
 fn a_wildcard_host_server_is_preferred_unless_the_network_has_upstreams() {
-    let plan = Plan::pair("")
-        .network("own", "dns = { upstreams = [\"127.0.0.1:5353\"] }")
-        .port("c", "")
-        .network("closed", "internal = true")
-        .port("d", "");
-    let (host, _system) = start(plan);
+    let plan = Plan::pair("").network("own", "dns = { upstreams = [\"127.0.0.1:5353\"] }");
+    let (host, _system) =
+        start(plan.port("c", "").network("closed", "internal = true").port("d", ""));
     let bed = &host.bed;
     let _upstream = start_server(host.bind("127.0.0.1:5353"), Ok(NETWORK_ANSWER));
     for address in ["0.0.0.0:53", "[::]:53"] {

@@ -6,19 +6,16 @@ mod port_53;
 mod resolv_conf;
 
 use std::io::{self, Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::rdata::A;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
-use netdev::netns::Netns;
 use protocols::dns::framed;
-use serde_json::json;
-use tests::{Testbed, wait_until};
+use tests::prelude::*;
 
-const LOOPBACK: SocketAddr =
-    SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11)), 53);
+const LOOPBACK: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11)), 53);
 /// Longer than heddle's timeout for upstreams.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -57,9 +54,7 @@ fn address_in(response: &[u8]) -> Option<String> {
 
 /// Looks a name up with a connected socket, which accepts responses only from `server`.
 fn resolve_udp(netns: &Netns, server: SocketAddr, name: &str) -> io::Result<Option<String>> {
-    let socket = netns.run(|| UdpSocket::bind("0.0.0.0:0")).unwrap()?;
-    socket.set_read_timeout(Some(QUERY_TIMEOUT))?;
-    socket.connect(server)?;
+    let socket = netns.connect_udp(server, QUERY_TIMEOUT);
     socket.send(&query(name))?;
     let mut bytes = [0; 512];
     let length = socket.recv(&mut bytes)?;
@@ -67,16 +62,19 @@ fn resolve_udp(netns: &Netns, server: SocketAddr, name: &str) -> io::Result<Opti
 }
 
 fn connect(netns: &Netns, server: SocketAddr) -> TcpStream {
-    let stream = netns.run(|| TcpStream::connect_timeout(&server, QUERY_TIMEOUT)).unwrap().unwrap();
-    stream.set_read_timeout(Some(QUERY_TIMEOUT)).unwrap();
-    stream
+    netns.connect_tcp(server, QUERY_TIMEOUT).unwrap()
 }
 
 fn resolve_tcp(stream: &mut TcpStream, name: &str) -> io::Result<Option<String>> {
     stream.write_all(&framed(&query(name)))?;
+    Ok(address_in(&read_framed(stream)?))
+}
+
+/// Reads a message that follows its length (RFC 1035, 4.2.2).
+pub(super) fn read_framed(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     let mut length = [0; 2];
     stream.read_exact(&mut length)?;
     let mut bytes = vec![0; u16::from_be_bytes(length).into()];
     stream.read_exact(&mut bytes)?;
-    Ok(address_in(&bytes))
+    Ok(bytes)
 }

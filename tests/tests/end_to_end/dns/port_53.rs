@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, OwnedFd};
 
 use netdev::sk_lookup::Redirect;
 use rustix::net::{self, AddressFamily, SocketType, sockopt};
-use tests::{Exit, Family, Namespace, Plan, Testbed, eventually};
+use tests::prelude::*;
 
 use super::{LOOPBACK, QUERY_TIMEOUT, connect, query, resolve_tcp, resolve_udp, wait_until_served};
 

@@ -10,7 +10,7 @@ use std::thread;
 use std::time::Duration;
 
 use hickory_proto::op::ResponseCode;
-use tests::{Namespace, Plan, Testbed, eventually, heddle, write_script};
+use tests::prelude::*;
 
 use super::{LOOPBACK, resolve_udp, response, wait_until_served};
 
@@ -57,13 +57,10 @@ impl Host {
     ) -> Arc<AtomicUsize> {
         let (socket, queries) = (self.bind(address), Arc::<AtomicUsize>::default());
         let count = Arc::clone(&queries);
-        thread::spawn(move || {
-            let mut bytes = [0; 512];
-            while let Ok((length, client)) = socket.recv_from(&mut bytes) {
-                count.fetch_add(1, Ordering::Relaxed);
-                thread::sleep(delay);
-                let _ = socket.send_to(&response(&bytes[..length], result), client);
-            }
+        serve_udp(socket, move |query, _| {
+            count.fetch_add(1, Ordering::Relaxed);
+            thread::sleep(delay);
+            Some(response(query, result))
         });
         queries
     }

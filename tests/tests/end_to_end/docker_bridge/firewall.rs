@@ -1,9 +1,7 @@
 //! Seeded firewall rule sets allow the same connections with both drivers.
 
-use std::fmt::Write;
-
-use tests::env_number;
 use tests::hostile::Random;
+use tests::prelude::*;
 
 use super::hosts::Client::{Container, Host, Outside};
 use super::hosts::{
@@ -15,15 +13,11 @@ use super::hosts::{
 const DEVICE: &str = "DEVICE";
 const PRIVATE: Addresses = ["172.16.0.0/12", "fc00::/7"];
 
-#[test]
-fn firewall_rules_allow_the_same_connections() {
-    compare_rule_sets("");
-}
-
-#[test]
-#[ignore = "tests/run docker-slow"]
-fn firewall_rules_allow_the_same_connections_with_a_named_bridge() {
-    compare_rule_sets("--opt com.docker.network.bridge.name=br-named");
+test_cases! {
+    firewall_rules_allow_the_same_connections: compare_rule_sets(""),
+    #[ignore = "tests/run docker-slow"]
+    firewall_rules_allow_the_same_connections_with_a_named_bridge:
+        compare_rule_sets("--opt com.docker.network.bridge.name=br-named"),
 }
 
 fn compare_rule_sets(options: &str) {
@@ -196,8 +190,7 @@ fn iptables(rules: &[Rule]) -> String {
                 conditions.iter().map(|(not, condition)| condition.iptables(*not, version));
             let (conditions, target) =
                 (Vec::from_iter(conditions).join(" "), verdict.to_uppercase());
-            writeln!(script, "{program} -w -A {chain} -p {protocol} {conditions} -j {target}")
-                .unwrap();
+            script += &format!("{program} -w -A {chain} -p {protocol} {conditions} -j {target}\n");
         }
     }
     script
@@ -208,22 +201,16 @@ fn nftables(rules: &[Rule], priority: i32) -> String {
     const HOOKS: [&str; 3] = ["forward", "input", "output"];
     let mut script = "nft -f - <<'END'\nadd table inet site\n".to_owned();
     for hook in HOOKS {
-        writeln!(
-            script,
-            "add chain inet site {hook} {{ type filter hook {hook} priority {priority}; }}"
-        )
-        .unwrap();
+        let definition = format!("type filter hook {hook} priority {priority};");
+        script += &format!("add chain inet site {hook} {{ {definition} }}\n");
     }
     for (version, family) in ["ipv4", "ipv6"].into_iter().enumerate() {
         for Rule { hook, protocol, conditions, verdict } in rules {
             let conditions =
                 conditions.iter().map(|(not, condition)| condition.nftables(*not, version));
             let (chain, conditions) = (HOOKS[*hook as usize], Vec::from_iter(conditions).join(" "));
-            writeln!(
-                script,
-                "add rule inet site {chain} meta nfproto {family} meta l4proto {protocol} {conditions} {verdict}"
-            )
-            .unwrap();
+            let protocols = format!("meta nfproto {family} meta l4proto {protocol}");
+            script += &format!("add rule inet site {chain} {protocols} {conditions} {verdict}\n");
         }
     }
     script + "END\n"

@@ -2,16 +2,11 @@
 //! bridge driver, the second heddle with flow offload, and the third heddle without it.
 
 use std::io::{self, Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use netdev::netns::Netns;
-use perf::lab::host::Container;
-use perf::lab::overlay::HostKind;
-use tests::{
-    Engine, Exit, Namespace, Overlay, TIMEOUT, Testbed, concurrently, eventually, overlay_hosts,
-};
+use tests::prelude::*;
 
 /// An IPv4 and an IPv6 address.
 pub(super) type Addresses = [&'static str; 2];
@@ -75,7 +70,7 @@ pub(super) fn flows(client: Client, server: Addresses, port: u16) -> Vec<Flow> {
 
 impl DriverComparison {
     pub(super) fn start() -> Self {
-        let plan = overlay_hosts(&[]).host(HostKind::Kernel, 0);
+        let plan = overlay_hosts(&[]).kernel_host(0);
         let mut bed = Testbed::start(plan.host(HostKind::Heddle, 0).host(HostKind::Heddle, 0));
         let mut plan = bed.plan().clone();
         plan.settings.host = "offload = \"off\"\n".to_owned();
@@ -212,24 +207,22 @@ impl Host {
             Client::Host => &self.netns,
             Client::Container(number) => &self.containers[number],
         };
-        netns.run(|| flow.exchange(timeout)).unwrap()
+        flow.exchange(netns, timeout)
     }
 }
 
 impl Flow {
-    fn exchange(&self, timeout: Duration) -> io::Result<IpAddr> {
+    fn exchange(&self, netns: &Netns, timeout: Duration) -> io::Result<IpAddr> {
         let mut reply = [0; REPLY_LEN];
         if self.is_tcp {
-            let mut stream = TcpStream::connect_timeout(&self.server, timeout)?;
-            stream.set_read_timeout(Some(timeout))?;
+            let mut stream = netns.connect_tcp(self.server, timeout)?;
             for _ in 0..EXCHANGES {
                 stream.write_all(b"?")?;
                 stream.read_exact(&mut reply)?;
             }
         } else {
-            let socket =
-                UdpSocket::bind((if self.server.is_ipv4() { "0.0.0.0" } else { "::" }, 0))?;
-            socket.set_read_timeout(Some(timeout))?;
+            let socket = netns
+                .udp_receiver((if self.server.is_ipv4() { "0.0.0.0" } else { "::" }, 0), timeout);
             socket.connect(self.server)?;
             for _ in 0..EXCHANGES {
                 socket.send(b"?")?;
@@ -248,20 +241,12 @@ fn serve(netns: &Netns, addresses: Addresses) {
     for local in addresses.into_iter().flat_map(|address| PORTS.map(|port| (address, port))) {
         let bind = || netns.run(|| TcpListener::bind(local).ok().zip(UdpSocket::bind(local).ok()));
         let (listener, socket) = eventually("the address is usable", || bind().ok()?);
-        thread::spawn(move || {
-            while let Ok((mut stream, client)) = listener.accept() {
-                thread::spawn(move || {
-                    while stream.read_exact(&mut [0]).is_ok() {
-                        _ = stream.write_all(reply(client).as_bytes());
-                    }
-                });
+        serve_tcp(listener, move |mut stream, client| {
+            loop {
+                stream.read_exact(&mut [0])?;
+                _ = stream.write_all(reply(client).as_bytes());
             }
         });
-        thread::spawn(move || {
-            while let Ok((_, client)) = socket.recv_from(&mut [0]) {
-                // The host's firewall may reject the reply.
-                _ = socket.send_to(reply(client).as_bytes(), client);
-            }
-        });
+        serve_udp(socket, move |_, client| Some(reply(client).into()));
     }
 }

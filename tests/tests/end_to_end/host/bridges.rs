@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use netdev::netlink::conntrack::Conntrack;
-use tests::{DEVICE, Family};
+use tests::prelude::*;
 
 use super::setup::{HostSetup, Publication, address, gateway};
 

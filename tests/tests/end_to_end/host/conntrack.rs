@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use tests::{Exit, Kind, Namespace, Plan, TIMEOUT, echo, within};
+use tests::prelude::*;
 
 use super::setup::{HOST, HostSetup, address};
 
@@ -27,16 +27,12 @@ kind = "memory""#;
 
 /// The client `a`, and a service whose backends are among `b` and `c`.
 fn plan(b_settings: &str, backends: &[&str], extra_config: &str) -> Plan {
-    let backends: Vec<_> =
-        backends.iter().map(|name| format!("{{ endpoint = \"{name}\" }}")).collect();
-    let service = format!(
-        "[[service]]\nname = \"echo\"\nnetwork = \"web\"\nvip = \"{VIP}\"\n\
-         ports = [{{ target = {ECHO_PORT}, published = {PUBLISHED_PORT} }}]\nbackends = [{}]{extra_config}",
-        backends.join(", ")
-    );
-    let plan =
-        Plan::new().network("web", "").port("a", "").port("b", b_settings).port("c", &service);
-    plan.all_of(Kind::VethPacket)
+    let backends: Vec<_> = backends.iter().map(|name| json!({ "endpoint": name })).collect();
+    let ports = [json!({ "target": ECHO_PORT, "published": PUBLISHED_PORT })];
+    let service =
+        service_table("echo", json!({ "vip": VIP, "ports": ports, "backends": backends }));
+    let plan = Plan::new().network("web", "").port("a", "").port("b", b_settings).port("c", "");
+    plan.tables(&(service + extra_config)).all_of(Kind::VethPacket)
 }
 
 /// The client and its destination, through the virtual IP and through the published port.
@@ -45,19 +41,12 @@ fn paths() -> [(&'static str, SocketAddr); 2] {
         .map(|(client, to)| (client, to.into()))
 }
 
-fn wait_until_no_flow_is_left(setup: &HostSetup) {
-    within("idle flows leave the kernel", 2 * TIMEOUT, || {
-        (setup.bed.show("flows")["total"] == 0).then_some(())
-    });
-}
-
 #[test]
 fn idle_connections_keep_their_backend_through_a_stop_a_crash_and_an_upgrade() {
     let mut setup = HostSetup::start(plan("", &["b"], ""));
     let listener = setup.netns("b").listen(("::", ECHO_PORT));
     let open = |(client, to): (&str, SocketAddr)| {
-        let client_end = setup.netns(client).run(|| TcpStream::connect_timeout(&to, TIMEOUT));
-        [client_end.unwrap().unwrap(), listener.accept().unwrap().0]
+        [setup.netns(client).connect_tcp(to, TIMEOUT).unwrap(), listener.accept().unwrap().0]
     };
     let mut connections: Vec<_> = paths().into_iter().cycle().take(16).map(open).collect();
     // The server sends first: without the conntrack entry, its packet would not be translated.
@@ -69,7 +58,8 @@ fn idle_connections_keep_their_backend_through_a_stop_a_crash_and_an_upgrade() {
                 to.read_exact(&mut [0]).unwrap_or_else(|error| panic!("after {after}: {error}"));
             }
         }
-        wait_until_no_flow_is_left(setup);
+        let is_empty = || (setup.bed.show("flows")["total"] == 0).then_some(());
+        within("idle flows leave the kernel", 2 * TIMEOUT, is_empty);
     };
     check(&setup, "the start");
     setup.bed.stop(Exit::Stopped);
@@ -110,24 +100,18 @@ fn an_acl_admits_replies_after_a_restart_until_heddle_is_detached() {
 fn tunnel_and_sctp_offloads_are_disabled_in_containers() {
     let setup = HostSetup::start(plan("", &["b"], "").host("offload = \"off\""));
     let features = setup.run("a", "ethtool --show-features eth0");
-    for feature in [
-        "tx-checksum-sctp",
-        "tx-sctp-segmentation",
-        "tx-udp_tnl-segmentation",
-        "tx-gre-segmentation",
-    ] {
-        assert!(features.contains(&format!("{feature}: off")), "{features}");
-    }
-    assert!(features.contains("tx-tcp-segmentation: on"), "{features}");
+    let segmentations =
+        ["sctp", "udp_tnl", "gre"].map(|kind| format!("tx-{kind}-segmentation: off"));
+    segmentations.iter().for_each(|line| assert_contains(&features, line));
+    assert_contains(&features, "tx-checksum-sctp: off");
+    assert_contains(&features, "tx-tcp-segmentation: on");
     for (name, local, peer) in [("a", 2, 3), ("b", 3, 2)] {
         let remote = address(1, peer)[0];
-        setup.run(
-            name,
-            &format!(
-                "ip link add inner up type vxlan id 67 remote {remote} dstport 4790 dev eth0
+        let script = format!(
+            "ip link add inner up type vxlan id 67 remote {remote} dstport 4790 dev eth0
                  ip address add 10.198.0.{local}/24 dev inner"
-            ),
         );
+        setup.run(name, &script);
     }
     echo::serve(setup.netns("b"), ECHO_PORT, 0);
     echo::bulk_echo(setup.netns("a"), ("10.198.0.3", ECHO_PORT));
@@ -163,10 +147,7 @@ fn a_million_short_connections_take_each_path_without_a_failure() {
             failures
         };
         let (netns, start) = (setup.netns(client), Instant::now());
-        let failures = thread::scope(|scope| {
-            let threads = [(); CLIENTS].map(|()| scope.spawn(|| netns.run(connect_all).unwrap()));
-            threads.map(|thread| thread.join().unwrap())
-        });
+        let failures = concurrently(0..CLIENTS, |_| netns.run(connect_all).unwrap());
         println!("figure: {CONNECTIONS} connections to {to} in {:.0?}", start.elapsed());
         let has_no_failures = failures.iter().all(BTreeMap::is_empty);
         assert!(has_no_failures, "{failures:?}\n{}", setup.bed.show("drops"));

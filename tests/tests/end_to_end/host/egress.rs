@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use api::show::ports::State;
-use tests::{Namespace, Plan, TIMEOUT, eventually};
+use tests::prelude::*;
 
 use super::probe::Source::{Address, AddressAndPort};
 use super::probe::Transport::{Raw, Tcp, Tftp, Udp};
@@ -98,11 +98,8 @@ fn a_reused_address_receives_no_replies_for_its_previous_owner() {
     for change in [reused_in_its_network, route_goes_to_another_network] {
         let (mut setup, address) = (HostSetup::start(Plan::pair("")), [10, 201, 1, 67].into());
         setup.add_network("first", "old", &[address]);
-        let bind = |setup: &HostSetup, name, ip: IpAddr| {
-            let socket = setup.netns(name).bind_udp((ip, 5060));
-            socket.set_read_timeout(Some(TIMEOUT)).unwrap();
-            socket
-        };
+        let bind =
+            |setup: &HostSetup, name, ip| setup.netns(name).udp_receiver((ip, 5060), TIMEOUT);
         let server = bind(&setup, "outside", OUTSIDE[0]);
         bind(&setup, "old", address).send_to(b"old", (OUTSIDE[0], 5060)).unwrap();
         let (_, old_source) = server.recv_from(&mut [0; 8]).unwrap();
@@ -110,8 +107,7 @@ fn a_reused_address_receives_no_replies_for_its_previous_owner() {
         let new_socket = bind(&setup, "new", address);
         server.send_to(b"for old", old_source).unwrap();
         // The new container's own flow follows on the same path, so a stray datagram would arrive first.
-        let new_server = setup.netns("outside").bind_udp((OUTSIDE[0], 5061));
-        new_server.set_read_timeout(Some(TIMEOUT)).unwrap();
+        let new_server = setup.netns("outside").udp_receiver((OUTSIDE[0], 5061), TIMEOUT);
         new_socket.send_to(b"new", (OUTSIDE[0], 5061)).unwrap();
         new_server.send_to(b"for new", new_server.recv_from(&mut [0; 8]).unwrap().1).unwrap();
         let mut received = [0; 7];

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use tests::Plan;
+use tests::prelude::*;
 
 use super::probe::Source::Address;
 use super::probe::probe;
@@ -32,20 +32,17 @@ fn dnat_between_containers_keeps_the_clients_address() {
         let (service, [a, b]) = (on_link(9, 1), [address(1, 2), address(1, 3)]);
         for ((program, from), to) in ["iptables", "ip6tables"].into_iter().zip(service).zip(b) {
             let to = SocketAddr::new(to, PORT);
-            let rule = |protocol| {
-                format!(
-                    "{program} -w -t nat -A PREROUTING -d {from} -p {protocol} --dport 80 \
-                     -j DNAT --to-destination {to}\n"
-                )
-            };
-            setup.run("host", &["tcp", "udp"].map(rule).concat());
+            for protocol in ["tcp", "udp"] {
+                let rule =
+                    format!("-d {from} -p {protocol} --dport 80 -j DNAT --to-destination {to}");
+                setup.run("host", &format!("{program} -w -t nat -A PREROUTING {rule}"));
+            }
         }
         // The same source port reaches the backend both through DNAT and directly.
-        let [translated, direct] = [probe("a", service, 80), probe("a", b, PORT)]
-            .map(|probe| probe.source_port(40_067).reaches("b", Address(a)));
-        setup.check(&[translated]);
-        setup.check(&[direct]);
         let probes = [probe("a", service, 80), probe("a", b, PORT)];
+        for probe in probes {
+            setup.check(&[probe.source_port(40_067).reaches("b", Address(a))]);
+        }
         setup.check(&probes.map(|probe| probe.reaches("b", Address(a))));
     }
 }

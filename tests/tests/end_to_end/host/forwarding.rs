@@ -2,7 +2,7 @@
 //!
 //! The host has a second link to `inner`, whose default routes lead to the host as those of `outside` do.
 
-use tests::{DEVICE, Exit, Family, Plan, eventually, wait_until};
+use tests::prelude::*;
 
 use super::bridges;
 use super::probe::Source::Address;
@@ -25,9 +25,7 @@ fn the_host_does_not_become_a_router_and_detaching_restores_it() {
     assert_eq!(setup.run("host", &format!("cat {ACCEPT_RA}")), "2\n");
 
     setup.nft("flush ruleset");
-    wait_until("the tables are restored", || {
-        has_table(&setup, TABLE) && has_table(&setup, GUARD_TABLE)
-    });
+    wait_until("the tables are restored", || has_tables(&setup, [TABLE, GUARD_TABLE]) == [true; 2]);
     setup.check(&probes);
 
     setup.bed.stop(Exit::Killed);
@@ -54,9 +52,7 @@ fn a_bridge_of_another_program_works_beside_heddle_and_after_it() {
 
     detach(&mut setup);
     assert_eq!(setup.forwarding(), [true, true]);
-    assert!(
-        has_table(&setup, GUARD_TABLE) && has_table(&setup, "foreign") && !has_table(&setup, TABLE)
-    );
+    assert_eq!(has_tables(&setup, [GUARD_TABLE, "foreign", TABLE]), [true, true, false]);
     setup.check(&[guest, inward, outward]);
 }
 
@@ -112,7 +108,7 @@ fn prepare_router(plan: Plan) -> HostSetup {
 fn check_router(setup: &mut HostSetup) {
     let [inward, outward] = transit();
     setup.check(&[egress(), inward, outward, probe("outside", address(1, 2), PORT).is_blocked()]);
-    assert!(has_table(setup, TABLE) && !has_table(setup, GUARD_TABLE));
+    assert_eq!(has_tables(setup, [TABLE, GUARD_TABLE]), [true, false]);
 }
 
 fn egress() -> Probe {
@@ -133,8 +129,9 @@ fn detach(setup: &mut HostSetup) {
     eventually("heddle exits", || setup.bed.switch().check().err());
 }
 
-fn has_table(setup: &HostSetup, name: &str) -> bool {
-    setup.run("host", "nft list tables").lines().any(|line| line == format!("table inet {name}"))
+fn has_tables<const N: usize>(setup: &HostSetup, names: [&str; N]) -> [bool; N] {
+    let tables = setup.run("host", "nft list tables");
+    names.map(|name| tables.contains(&format!("table inet {name}\n")))
 }
 
 /// Everything on the host that heddle changes. The flag `linkdown` follows the carrier with a delay.

@@ -2,15 +2,15 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
-use netdev::netlink::Netlink;
-use tests::{DEVICE, Plan, TIMEOUT, eventually};
+use tests::prelude::*;
 
 use super::probe::Source::Address;
 use super::probe::Transport::Tcp;
 use super::probe::probe;
+use super::repair::every_path;
 use super::setup::{
-    Addresses, HOST, HostSetup, OUTSIDE, PORT, address, compare_plan_with_bridges,
-    compare_with_bridges, gateway, on_link,
+    Addresses, HostSetup, OUTSIDE, PORT, address, compare_plan_with_bridges, compare_with_bridges,
+    gateway, on_link,
 };
 
 #[test]
@@ -24,13 +24,10 @@ fn the_host_follows_a_floating_address_and_routes_through_a_container() {
                  busybox arping -U -c 1 -I {DEVICE} {ipv4} || true"
             );
             setup.run(owner, &script);
-            setup.check(&[probe("host", floating, PORT)
-                .by(Tcp)
-                .reaches(owner, Address(gateway(1)))]);
-            let script = format!(
-                "ip address del {ipv4}/24 dev {DEVICE}; ip address del {ipv6}/64 dev {DEVICE}"
-            );
-            setup.run(owner, &script);
+            let to_owner = probe("host", floating, PORT).by(Tcp);
+            setup.check(&[to_owner.reaches(owner, Address(gateway(1)))]);
+            setup.run(owner, &format!("ip address del {ipv4}/24 dev {DEVICE}"));
+            setup.run(owner, &format!("ip address del {ipv6}/64 dev {DEVICE}"));
         }
         for (destination, router) in routed_ips.into_iter().zip(address(1, 2)) {
             setup.run("a", &format!("ip address add {destination} dev lo"));
@@ -68,29 +65,25 @@ fn join(
     (device, [local_ip, _]): (&str, Addresses),
     group: IpAddr,
 ) -> (UdpSocket, SocketAddr) {
-    let open = || {
-        let index = Netlink::open().unwrap().link(device).unwrap().unwrap().index;
-        let mut address = SocketAddr::new(group, 5353);
-        if let SocketAddr::V6(address) = &mut address {
-            address.set_scope_id(index);
+    let netns = setup.netns(namespace);
+    let (index, mut address) = (netns.link(device).unwrap().index, SocketAddr::new(group, 5353));
+    if let SocketAddr::V6(address) = &mut address {
+        address.set_scope_id(index);
+    }
+    let socket = netns.udp_receiver(address, TIMEOUT / 50);
+    match (group, local_ip) {
+        (IpAddr::V4(group), IpAddr::V4(local_ip)) => {
+            socket.join_multicast_v4(&group, &local_ip).unwrap();
+            socket.set_multicast_loop_v4(false).unwrap();
+            rustix::net::sockopt::set_ip_multicast_if(&socket, &local_ip).unwrap();
         }
-        let socket = UdpSocket::bind(address)?;
-        socket.set_read_timeout(Some(TIMEOUT / 50))?;
-        match (group, local_ip) {
-            (IpAddr::V4(group), IpAddr::V4(local_ip)) => {
-                socket.join_multicast_v4(&group, &local_ip)?;
-                socket.set_multicast_loop_v4(false)?;
-                rustix::net::sockopt::set_ip_multicast_if(&socket, &local_ip)?;
-            }
-            (IpAddr::V6(group), _) => {
-                socket.join_multicast_v6(&group, index)?;
-                socket.set_multicast_loop_v6(false)?;
-            }
-            _ => unreachable!("the first address is IPv4"),
+        (IpAddr::V6(group), _) => {
+            socket.join_multicast_v6(&group, index).unwrap();
+            socket.set_multicast_loop_v6(false).unwrap();
         }
-        std::io::Result::Ok((socket, address))
-    };
-    setup.netns(namespace).run(open).unwrap().unwrap()
+        _ => unreachable!("the first address is IPv4"),
+    }
+    (socket, address)
 }
 
 /// OpenVPN adds two halves of the default route, and wg-quick a table with a rule that suppresses only the default.
@@ -110,10 +103,5 @@ fn the_longest_prefix_wins_beside_the_routes_of_a_vpn() {
     setup.run("host", &script);
     setup.launch();
     setup.publish("a", None, 8080);
-    setup.check(&[
-        probe("host", address(1, 2), PORT).reaches("a", Address(gateway(1))),
-        probe("a", gateway(1), PORT).reaches("host", Address(address(1, 2))),
-        probe("a", OUTSIDE, PORT).reaches("outside", Address(HOST)),
-        probe("outside", HOST, 8080).reaches("a", Address(OUTSIDE)),
-    ]);
+    setup.check(&every_path());
 }

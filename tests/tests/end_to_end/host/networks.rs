@@ -3,12 +3,12 @@
 use std::net::UdpSocket;
 
 use rustix::net::{AddressFamily, SocketType, ipproto};
-use serde_json::{Value, json};
-use tests::{Family, Plan, TIMEOUT, echo};
+use tests::prelude::*;
 
 use super::probe::Source::{Address, Host};
 use super::probe::Transport::{Tcp, Udp};
 use super::probe::probe;
+use super::repair::every_path;
 use super::setup::{
     HOST, HostSetup, LOOPBACK, OUTSIDE, PORT, address, compare_with_bridges, gateway, plan,
 };
@@ -141,8 +141,7 @@ fn the_older_of_two_overlapping_networks_keeps_the_hosts_route() {
     setup.check(&[probe("twin", OUTSIDE, PORT).reaches("outside", Address(HOST))]);
     setup.check(&probes);
     streams.iter_mut().for_each(echo::round_trip);
-    let cause = host_route(&setup, "newer");
-    assert!(cause.contains("web"), "{cause}");
+    assert_contains(&host_route(&setup, "newer"), "web");
 }
 
 #[test]
@@ -182,20 +181,13 @@ fn check_single_stack(family: Family, remove_other_family: &str) {
     setup.launch();
     setup.add_network("web", "a", &[Plan::address_of(1, 2, family)]);
     setup.publish("a", None, 8080);
-    let probes = [
-        probe("host", address(1, 2), PORT).reaches("a", Address(gateway(1))),
-        probe("a", gateway(1), PORT).reaches("host", Address(address(1, 2))),
-        probe("a", OUTSIDE, PORT).reaches("outside", Address(HOST)),
-        probe("outside", HOST, 8080).reaches("a", Address(OUTSIDE)),
-        probe("host", LOOPBACK, 8080).reaches("a", Host),
-    ];
-    setup.check(&probes.map(|probe| probe.over(family)));
+    let probes = [&every_path()[..], &[probe("host", LOOPBACK, 8080).reaches("a", Host)]].concat();
+    setup.check(&Vec::from_iter(probes.iter().map(|probe| probe.over(family))));
 }
 
 /// The `host_route` texts of a network and of its subnets in `show networks`.
 fn host_route(setup: &HostSetup, name: &str) -> String {
-    let networks = setup.bed.rows("networks");
-    let network = networks.iter().find(|network| network["name"] == name).unwrap();
+    let network = &setup.bed.row("networks", "name", name).unwrap();
     let objects = network["subnets"].as_array().unwrap().iter().chain([network]);
     let texts = objects.filter_map(|object| object.get("host_route").and_then(Value::as_str));
     texts.collect::<Vec<_>>().join("; ")

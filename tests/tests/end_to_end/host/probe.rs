@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use rustix::net::sockopt::{self, Timeout};
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
-use tests::{Family, TIMEOUT, concurrently};
+use tests::prelude::*;
 
 use super::server;
 use super::setup::{Addresses, HostSetup};
@@ -68,10 +68,7 @@ pub(super) fn run(setup: &HostSetup, probes: &[Probe]) -> Vec<Report> {
     let (allowed, blocked): (Vec<_>, Vec<_>) =
         flows.partition(|flow| flow.probe.expected.is_some());
 
-    [allowed, blocked]
-        .into_iter()
-        .flat_map(|flows| concurrently(flows, |flow| flow.run(setup)))
-        .collect()
+    [allowed, blocked].into_iter().flat_map(|flows| concurrently(flows, |f| f.run(setup))).collect()
 }
 
 impl Probe {

@@ -4,15 +4,12 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixDatagram;
 use std::process::Command;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use netdev::netlink::Netlink;
 use perf::lab::process::Identity;
-use serde_json::json;
 use tests::Family::{V4, V6};
-use tests::{KillOnDrop, Memory, Namespace, Plan, Resources, TIMEOUT, eventually};
+use tests::prelude::*;
 
 use super::probe::Source::{Address, Host};
 use super::probe::Transport::Udp;
@@ -175,8 +172,7 @@ fn the_proxy_serves_every_port_of_a_long_range() {
 #[test]
 fn a_busy_udp_client_keeps_its_address_when_its_port_is_published() {
     let mut setup = HostSetup::start(Plan::pair(""));
-    let client = setup.netns("outside").bind_udp((OUTSIDE[0], 0));
-    client.set_read_timeout(Some(Duration::from_millis(1))).unwrap();
+    let client = setup.netns("outside").udp_receiver((OUTSIDE[0], 0), Duration::from_millis(1));
     let deadline = Instant::now() + TIMEOUT;
     let first_reply = thread::spawn(move || {
         while Instant::now() < deadline {
@@ -207,31 +203,23 @@ fn removing_a_udp_port_causes_no_send_error_and_leaks_no_packet() {
     ));
     for round in 1..=3 {
         setup.publish("a", None, 5060);
-        setup
-            .check(&[probe("outside", HOST, 5060).by(Udp).over(V4).reaches("a", Address(OUTSIDE))]);
-        let is_done = AtomicBool::new(false);
-        thread::scope(|scope| {
-            for (client, to) in [("host", LOOPBACK), ("host", HOST), ("outside", HOST), ("b", HOST)]
-            {
-                let socket = setup.netns(client).bind_udp("0.0.0.0:0");
-                let is_done = &is_done;
-                scope.spawn(move || {
-                    while !is_done.load(Ordering::Relaxed) {
-                        socket.send_to(server::request(0).as_bytes(), (to[0], 5060)).unwrap();
-                        thread::sleep(Duration::from_millis(1));
-                    }
-                });
-            }
-            thread::sleep(Duration::from_millis(100));
-            let result = setup.bed.remove("services", &format!("service-{round}"));
-            thread::sleep(Duration::from_millis(400));
-            is_done.store(true, Ordering::Relaxed);
-            result.unwrap();
+        let inbound = probe("outside", HOST, 5060).by(Udp);
+        setup.check(&[inbound.over(V4).reaches("a", Address(OUTSIDE))]);
+        let paths = [("host", LOOPBACK), ("host", HOST), ("outside", HOST), ("b", HOST)];
+        let senders = paths.map(|(client, to)| {
+            let socket = setup.netns(client).bind_udp("0.0.0.0:0");
+            Repeater::start(move || {
+                socket.send_to(server::request(0).as_bytes(), (to[0], 5060)).unwrap();
+                thread::sleep(Duration::from_millis(1));
+            })
         });
-        setup.check(&[probe("outside", HOST, 5060).by(Udp).is_blocked()]);
+        thread::sleep(Duration::from_millis(100));
+        setup.bed.remove("services", &format!("service-{round}")).unwrap();
+        thread::sleep(Duration::from_millis(400));
+        senders.into_iter().for_each(|sender| drop(sender.stop()));
+        setup.check(&[inbound.is_blocked()]);
     }
-    let counter = setup.run("host", "nft list table inet watch");
-    assert!(counter.contains("counter packets 0 "), "{counter}");
+    assert_contains(&setup.run("host", "nft list table inet watch"), "counter packets 0 ");
 }
 
 #[test]
@@ -303,12 +291,10 @@ fn start_relay(setup: &HostSetup, host_device: &str, peer_device: &str) -> [Kill
         let tun = format!("TUN,tun-name={device},iff-no-pi,iff-up");
         let mut command = Command::new("socat");
         command.args([&tun, "FD:0"]).stdin(OwnedFd::from(socket));
-        let child = setup.netns(namespace).run(|| command.spawn()).unwrap().unwrap();
+        let child = setup.netns(namespace).spawn(&mut command);
         setup.bed.lab().record(Identity::of(child.id()).unwrap()).unwrap();
-        eventually("socat creates its device", || {
-            let link = setup.netns(namespace).run(|| Netlink::open()?.link(device));
-            link.unwrap().unwrap().filter(|link| link.up)
-        });
+        let device_is_up = || setup.netns(namespace).link(device).is_some_and(|link| link.up);
+        wait_until("socat creates its device", device_is_up);
         KillOnDrop(child)
     })
 }

@@ -1,6 +1,6 @@
 //! Connectivity after a crash, and after another program has changed heddle's device.
 
-use tests::{Exit, Plan, echo};
+use tests::prelude::*;
 
 use super::probe::Source::Address;
 use super::probe::{Probe, probe};
@@ -35,7 +35,8 @@ fn start() -> HostSetup {
     setup
 }
 
-fn every_path() -> [Probe; 4] {
+/// The paths to and from the container `a`, which has published the port 8080.
+pub(super) fn every_path() -> [Probe; 4] {
     [
         probe("host", address(1, 2), PORT).reaches("a", Address(gateway(1))),
         probe("a", gateway(1), PORT).reaches("host", Address(address(1, 2))),

@@ -4,11 +4,9 @@ use std::io::Write;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::num::NonZeroU32;
 use std::sync::{Arc, Mutex};
-use std::thread;
 
-use netdev::netns::Netns;
 use rustix::net::{AddressFamily, Protocol, SocketFlags, SocketType, socket_with};
-use tests::Namespace;
+use tests::prelude::*;
 
 /// The servers of one test. They run until the process ends.
 #[derive(Default)]
@@ -22,21 +20,11 @@ impl Servers {
     pub(super) fn start(&self, netns: &Netns, port: u16, name: &str) {
         let (listener, socket) = (netns.listen(("::", port)), netns.bind_udp(("::", port)));
         let (tcp_name, received) = (name.to_owned(), Arc::clone(&self.received));
-        thread::spawn(move || {
-            while let Ok((mut stream, client)) = listener.accept() {
-                // The client may have given up.
-                let _ = stream.write_all(reply(&tcp_name, client).as_bytes());
-            }
-        });
+        serve_tcp(listener, move |mut stream, client| stream.write_all(&reply(&tcp_name, client)));
         let name = name.to_owned();
-        thread::spawn(move || {
-            while let Ok((text, client)) = receive(&socket, false) {
-                let is_request = text.starts_with(REQUEST_PREFIX);
-                received.lock().unwrap().push((name.clone(), text));
-                if is_request {
-                    let _ = socket.send_to(reply(&name, client).as_bytes(), client);
-                }
-            }
+        serve_udp(socket, move |bytes, client| {
+            received.lock().unwrap().push((name.clone(), String::from_utf8_lossy(bytes).into()));
+            bytes.starts_with(REQUEST_PREFIX.as_bytes()).then(|| reply(&name, client))
         });
     }
 
@@ -57,25 +45,16 @@ impl Servers {
 /// Replies to each request from a new port, as a TFTP server does (RFC 1350, 4).
 pub(super) fn start_tftp(netns: &Netns, name: &'static str) {
     let netns = netns.reopen();
-    let socket = netns.bind_udp(("::", TFTP_PORT));
-    thread::spawn(move || {
-        netns.enter().unwrap();
-        while let Ok((_, client)) = receive(&socket, false) {
-            let transfer = UdpSocket::bind(("::", 0)).unwrap();
-            let _ = transfer.send_to(reply(name, client).as_bytes(), client);
-        }
+    serve_udp(netns.bind_udp(("::", TFTP_PORT)), move |_, client| {
+        _ = netns.bind_udp(("::", 0)).send_to(&reply(name, client), client);
+        None
     });
 }
 
 /// Serves [`EXPERIMENTAL_PROTOCOL`] over both IP versions.
 pub(super) fn start_raw(netns: &Netns, name: &'static str) {
     for family in [AddressFamily::INET, AddressFamily::INET6] {
-        let socket = netns.run(|| raw_socket(family)).unwrap();
-        thread::spawn(move || {
-            while let Ok((_, client)) = receive(&socket, family == AddressFamily::INET) {
-                let _ = socket.send_to(reply(name, client).as_bytes(), client);
-            }
-        });
+        serve_udp(netns.run(|| raw_socket(family)).unwrap(), |_, client| Some(reply(name, client)));
     }
 }
 
@@ -107,8 +86,8 @@ pub(super) fn parse_reply(text: &str) -> Option<(&str, IpAddr, u16)> {
     Some((words.next()?, words.next()?.parse().ok()?, words.next()?.parse().ok()?))
 }
 
-fn reply(name: &str, client: SocketAddr) -> String {
-    format!("{name} {} {}", client.ip().to_canonical(), client.port())
+fn reply(name: &str, client: SocketAddr) -> Vec<u8> {
+    format!("{name} {} {}", client.ip().to_canonical(), client.port()).into()
 }
 
 pub(super) const TFTP_PORT: u16 = 69;

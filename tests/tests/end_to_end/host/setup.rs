@@ -14,10 +14,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::ops::RangeInclusive;
 
 use ipnet::IpNet;
-use netdev::netns::Netns;
-use perf::lab::host::Container;
-use serde_json::{Value, json};
-use tests::{DEVICE, Family, Kind, Namespace, Plan, TIMEOUT, Testbed, echo};
+use tests::prelude::*;
 
 use super::bridges;
 use super::probe::{self, Probe};
@@ -63,11 +60,8 @@ pub(super) fn compare_with_bridges(scenario: fn(&mut HostSetup)) {
 
 /// Like [`compare_with_bridges`], with another plan.
 pub(super) fn compare_plan_with_bridges(plan: &dyn Fn() -> Plan, scenario: fn(&mut HostSetup)) {
-    let runs = [
-        (Driver::Bridges, Kind::Tap),
-        (Driver::Heddle, Kind::Tap),
-        (Driver::Heddle, Kind::VethPacket),
-    ];
+    use Driver::{Bridges, Heddle};
+    let runs = [(Bridges, Kind::Tap), (Heddle, Kind::Tap), (Heddle, Kind::VethPacket)];
     let [kernel, workers, offloaded] = runs.map(|(driver, kind)| {
         let mut setup = HostSetup { driver, ..HostSetup::prepare(plan().all_of(kind)) };
         setup.launch();
@@ -92,7 +86,7 @@ pub(super) fn plan_with(web: &str) -> Plan {
 
 /// The addresses of a member of a network. The first container is member 2.
 pub(super) fn address(network: u8, member: u8) -> Addresses {
-    Family::BOTH.map(|family| Plan::address_of(network, member, family))
+    Plan::addresses_of(network, member)
 }
 
 pub(super) fn gateway(network: u8) -> Addresses {
@@ -161,9 +155,7 @@ impl HostSetup {
         let mut streams = Vec::new();
         for (client, server, addresses) in rows {
             echo::serve(self.netns(server), ECHO_PORT, 0);
-            for address in addresses.map(|address| address.to_string()) {
-                streams.push(echo::open(self.netns(client), (&address, ECHO_PORT)));
-            }
+            streams.extend(addresses.map(|ip| echo::open(self.netns(client), (ip, ECHO_PORT))));
         }
         streams
     }
@@ -201,8 +193,7 @@ impl HostSetup {
             "netns": self.container(container).netns_name(), "address": addresses,
         });
         self.bed.create("endpoints", &endpoint).unwrap();
-        let cancel = self.bed.cancel();
-        self.container(container).wait_until_running(DEVICE, TIMEOUT, cancel).unwrap();
+        self.container(container).wait_until_running(DEVICE, TIMEOUT, self.bed.cancel()).unwrap();
     }
 
     /// Creates a namespace with a server and no device.

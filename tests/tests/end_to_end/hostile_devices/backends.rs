@@ -11,10 +11,10 @@ use dataplane::port::Port;
 use dataplane::port::af_packet::{self, socket};
 use dataplane::port::af_xdp::{AfXdp, Meter, Peer, Queue, Settings, Umem};
 use dataplane::port::tap::{self, device};
-use netdev::netlink::Netlink;
 use netdev::xdp::{Pins, Program};
 use rustix::net::SendFlags;
 use tests::hostile::TestSwitch;
+use tests::prelude::*;
 
 use super::harness::PORT;
 

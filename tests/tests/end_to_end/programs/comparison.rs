@@ -8,7 +8,7 @@ use super::process::{Client, Files, Server};
 use super::program::Program;
 use super::topology::{Driver, Path, Topology};
 use super::workload::{Case, IDLE_TIME, Pool, Workload};
-use tests::concurrently;
+use tests::prelude::*;
 
 /// Panics with every case whose outcome on heddle differs from the kernel's.
 pub(super) fn compare(path: Path, cases: &[Case]) {

@@ -10,12 +10,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use perf::lab::host::Container;
-use perf::lab::process;
-use tests::{
-    DEVICE, Family, Kind, NIC, Namespace, Plan, TIMEOUT, Testbed, add_port_veth, assign,
-    host_device,
-};
+use tests::prelude::*;
 
 use super::program::Program;
 use super::topology::{Driver, Path, Route};
@@ -40,10 +35,8 @@ impl LocalHost {
         let plan = Plan::new().host(driver.settings()).network("web", "").port("client", "");
         let plan = backends.iter().fold(plan, |plan, name| plan.port(name, ""));
         let bed = Testbed::prepare(plan.all_of(Kind::VethPacket));
-        let lan = bed.add_namespace("lan");
-        bed.connect_nic(&lan, DEVICE, 1500);
+        let lan = bed.add_lan(1500, &[LAN]);
         assign(bed.host(), NIC, &[HOST]);
-        assign(&lan, DEVICE, &[LAN]);
         let mut host = Self { bed, lan, backends };
         if driver == Driver::Kernel {
             host.create_bridge();
@@ -83,7 +76,7 @@ impl LocalHost {
             let published = if is_published { format!("{port}:") } else { String::new() };
             command.arg(format!("--port={published}{port}/{protocol}"));
         }
-        process::run(&mut command).unwrap();
+        stdout_of(&mut command);
     }
 
     /// Connects the containers as Docker Engine does.

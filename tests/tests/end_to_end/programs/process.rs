@@ -10,7 +10,7 @@
 //! Clients run in the directory of [`Files`], and each server in an empty subdirectory.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io::{BufRead, BufReader, PipeReader, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -18,11 +18,10 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use netdev::netns::Netns;
 use perf::lab::host::Lab;
 use perf::lab::{Cancel, process};
 use tempfile::TempDir;
-use tests::TIMEOUT;
+use tests::prelude::*;
 
 use super::program::{Program, Reply};
 
@@ -106,24 +105,19 @@ impl Server {
     /// Runs a script with the network namespace and the variables of `context`.
     fn spawn(context: Client<'_>, script: &str) -> Self {
         let directory = TempDir::new_in(context.files.lab.directory()).unwrap();
-        let log = File::create(directory.path().join("log")).unwrap();
         let mut command = context.command("unshare");
         command.args(["--pid", "--fork", "--mount-proc", "--ipc"]);
         command.args(["sh", "-ec", include_str!("servers/init.sh"), "init", script]);
-        command.current_dir(&directory).stdout(log.try_clone().unwrap()).stderr(log);
-        Self { init: context.netns.run(|| command.spawn()).unwrap().unwrap(), directory }
+        let log = directory.path().join("log");
+        Self { init: context.netns.spawn_logged(command.current_dir(&directory), &log), directory }
     }
 
     fn wait_until_ready(&self, client: Client<'_>) {
         let deadline = Instant::now() + PROCESS_TIMEOUT;
         while let Err(error) = client.request_once(0, client.program.spec().request) {
             let log = || fs::read_to_string(self.directory.path().join("log")).unwrap();
-            assert!(
-                Instant::now() < deadline,
-                "{:?} does not start: {error}\n{}",
-                client.program,
-                log()
-            );
+            let program = client.program;
+            assert!(Instant::now() < deadline, "{program:?} does not start: {error}\n{}", log());
             // Each attempt starts processes, so `eventually` would poll too often.
             thread::sleep(Duration::from_millis(100));
         }
@@ -158,16 +152,9 @@ impl<'a> Client<'a> {
     pub(super) fn spawn(self, number: u16, script: &str) -> Session {
         let (reader, writer) = io::pipe().unwrap();
         let mut command = self.command("timeout");
-        command
-            .arg("--verbose")
-            .arg(PROCESS_TIMEOUT.as_secs().to_string())
-            .args(["sh", "-ec", script]);
-        command
-            .env("NUMBER", number.to_string())
-            .stdout(writer.try_clone().unwrap())
-            .stderr(writer);
-        let child = self.netns.run(|| command.spawn()).unwrap().unwrap();
-        Session { child, output: BufReader::new(reader) }
+        command.args(["--verbose", &PROCESS_TIMEOUT.as_secs().to_string(), "sh", "-ec", script]);
+        command.env("NUMBER", number.to_string()).stdout(writer.try_clone().unwrap());
+        Session { child: self.netns.spawn(command.stderr(writer)), output: BufReader::new(reader) }
     }
 
     fn command(self, wrapper: &str) -> Command {

@@ -5,12 +5,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use api::show::{drops, flows};
-use netdev::netns::Netns;
-use perf::lab::host::Container;
-use perf::lab::overlay::{Encryption, HostKind, Kind, Plan};
-use perf::lab::underlay::Underlay;
+use perf::lab::overlay::{Kind, Plan};
 use serde::de::DeserializeOwned;
-use tests::{Exit, Overlay, Testbed, wait_until};
+use tests::prelude::*;
 
 use super::local::LocalHost;
 
@@ -119,11 +116,10 @@ impl Topology {
 
     /// `heddle show` of each host.
     fn show<V: DeserializeOwned>(&self, topic: &str) -> Vec<V> {
-        let views = match &self.hosts {
-            Hosts::Local(host) => vec![host.bed.show(topic)],
-            Hosts::Overlay(bed) => vec![bed.on(0).show(topic), bed.on(1).show(topic)],
-        };
-        views.into_iter().map(|view| serde_json::from_value(view).unwrap()).collect()
+        match &self.hosts {
+            Hosts::Local(host) => vec![host.bed.view(topic)],
+            Hosts::Overlay(bed) => vec![bed.on(0).view(topic), bed.on(1).view(topic)],
+        }
     }
 }
 
@@ -140,9 +136,8 @@ impl Route {
         destination: IpAddr,
         servers: &[(&Container, IpAddr)],
     ) -> Self {
-        let open = |container: &Container| Netns::open(container.netns_name()).unwrap();
-        let servers = servers.iter().map(|(server, address)| (open(server), *address)).collect();
-        Self { client: open(client), destination, servers }
+        let servers = servers.iter().map(|(server, address)| (server.reopen(), *address)).collect();
+        Self { client: client.reopen(), destination, servers }
     }
 }
 
@@ -153,8 +148,7 @@ fn start_overlay(path: Path, driver: Driver) -> Testbed<Overlay> {
     let mut plan = Plan::pair("", Underlay::default(), [host; 2]);
     plan.kind = if is_encrypted { Kind::Tap } else { Kind::VethByPacketSockets };
     plan.encryption = is_encrypted.then_some(Encryption::Agreed);
-    plan.settings.host += driver.settings();
-    let bed = Testbed::start(plan);
+    let bed = Testbed::start(plan.with_host(driver.settings()));
     wait_for_overlay(&bed, is_encrypted);
     bed
 }

@@ -1,11 +1,10 @@
 //! The traffic patterns of the clients.
 
 use std::io::{ErrorKind, Read};
-use std::net::TcpStream;
 use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
-use tests::{TIMEOUT, concurrently};
+use tests::prelude::*;
 
 use super::local::HOST_ALIASES;
 use super::outcome::Exchange;
@@ -111,9 +110,7 @@ impl Pool {
             for _ in 0..2 {
                 let reply = session.request(self.request)?;
                 if reply != first_reply {
-                    return Err(format!(
-                        "the connection changed from {first_reply:?} to {reply:?}"
-                    ));
+                    return Err(format!("the reply changed from {first_reply:?} to {reply:?}"));
                 }
             }
             session.finish().map(|_| format!("resumed from {}", source(first_reply)))
@@ -140,9 +137,8 @@ fn short_connection(client: Client<'_>, number: u16) -> Exchange {
 
 /// Uses a plain socket, because ssh does not wait for the greeting before it sends its own.
 fn read_greeting(client: Client<'_>) -> Exchange {
-    let connect = || TcpStream::connect_timeout(&client.destination, TIMEOUT);
-    let mut stream = client.netns.run(connect).unwrap().map_err(|error| error.to_string())?;
-    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let stream = client.netns.connect_tcp(client.destination, TIMEOUT);
+    let mut stream = stream.map_err(|error| error.to_string())?;
     let mut prefix = [0; 32];
     stream.read_exact(&mut prefix).map_err(|error| match error.kind() {
         ErrorKind::WouldBlock => NO_GREETING.to_owned(),

@@ -1,15 +1,12 @@
 //! `heddle upgrade` keeps the connections that a release carried by AF_XDP, and that now go through the kernel.
 
-use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::Path;
 
-use netdev::netns::Netns;
-use perf::lab::overlay::{HostKind, Plan};
-use perf::lab::underlay::{DEVICE, Underlay};
+use perf::lab::overlay::Plan;
+use perf::lab::underlay::DEVICE;
 use pipelines::tables::conntrack::snat::SNAT_PORTS;
-use tests::echo::connect;
-use tests::{Family, Namespace, TIMEOUT, Testbed, eventually, published_service};
+use tests::prelude::*;
 
 use super::release::Release;
 
@@ -30,10 +27,9 @@ fn connections_by_af_xdp_survive_the_upgrade(release: &Release) {
 }
 
 fn upgrade(released: &Path, family: Family, is_routed: bool) {
-    let plan = plan(family);
-    let mut bed = Testbed::start_binary(released, plan.clone());
+    let mut bed = Testbed::start_binary(released, plan(family));
     let [inside, outside] = [bed.container(0), bed.host(1)].map(Namespace::reopen);
-    let [host, server] = [0, 1].map(|host| plan.host_address(host));
+    let [host, server] = [0, 1].map(|host| bed.host_address(host));
     if !is_routed {
         // A more specific route of the host takes the subnet's away, so heddle's own SNAT is needed.
         let subnet = if family == Family::V4 { "10.200.1.252/30" } else { "fd00:200:1::ff00/120" };
@@ -57,9 +53,12 @@ fn upgrade(released: &Path, family: Family, is_routed: bool) {
     bed.upgrade_from(0, released);
 
     streams.extend([egress().unwrap(), published().unwrap()]);
-    for [first, second] in &mut streams {
-        send(first, second);
-        send(second, first);
+    for [first, second] in &streams {
+        // This is more than fits in either end's TCP window.
+        for (from, to) in [(first, second), (second, first)] {
+            to.set_read_timeout(Some(TIMEOUT)).unwrap();
+            send_verified(from, to, (1 << 20) + 257);
+        }
     }
     for (from, to) in [(1, 0), (0, 1)] {
         // The XDP program takes the ports of direct egress until the old process has exited.
@@ -72,43 +71,25 @@ fn upgrade(released: &Path, family: Family, is_routed: bool) {
 
 /// A host with one endpoint, which has a published port, and a host outside.
 fn plan(family: Family) -> Plan {
-    let plan = Plan::new("", Underlay { family, ..Underlay::default() });
-    let mut plan = plan.host(HostKind::Heddle, 1).host(HostKind::Kernel, 0);
+    let plan = overlay_hosts(&[1]).kernel_host(0).over(family);
     let backend = plan.addresses(0)[usize::from(family == Family::V6)];
-    plan.settings.underlay = "io = \"af_xdp\"\nmasquerade = true\n".to_owned();
-    plan.settings.more = published_service(backend, PORT, PUBLISHED_PORT);
-    plan
+    let service = published_service(backend, PORT, PUBLISHED_PORT);
+    plan.with_underlay("io = \"af_xdp\"\nmasquerade = true\n").with_tables(&service)
 }
 
 /// The client's and the server's end of a new TCP connection.
 fn stream(client: &Netns, to: (IpAddr, u16), server: &TcpListener) -> Option<[TcpStream; 2]> {
-    let client = connect(client, (&to.0.to_string(), to.1)).ok()?;
-    Some([client, server.accept().unwrap().0])
+    Some([connect(client, to).ok()?, server.accept().unwrap().0])
 }
 
 /// Both ends of a new UDP flow. Each socket is connected, so it accepts no other port.
 fn flow(inside: &Netns, outside: &Netns, server: IpAddr) -> [UdpSocket; 2] {
     let wildcard = if server.is_ipv4() { "0.0.0.0" } else { "::" };
-    let bind = |netns: &Netns| netns.bind_udp((wildcard, PORT));
-    let ends = [inside, outside].map(bind);
-    ends.iter().for_each(|end| end.set_read_timeout(Some(TIMEOUT / 10)).unwrap());
+    let ends = [inside, outside].map(|netns| netns.udp_receiver((wildcard, PORT), TIMEOUT / 10));
     ends[0].connect(SocketAddr::new(server, PORT)).unwrap();
     ends[0].send(b"?").unwrap();
     let (_, client) = ends[1].recv_from(&mut [0]).unwrap();
     assert!(SNAT_PORTS.contains(&client.port()), "{client}");
     ends[1].connect(client).unwrap();
     ends
-}
-
-/// Sends and verifies more data than fits in either end's TCP window.
-fn send(from: &mut TcpStream, to: &mut TcpStream) {
-    let sent = vec![67; (1 << 20) + 257];
-    let mut received = vec![0; sent.len()];
-    from.set_write_timeout(Some(TIMEOUT)).unwrap();
-    to.set_read_timeout(Some(TIMEOUT)).unwrap();
-    std::thread::scope(|scope| {
-        scope.spawn(|| from.write_all(&sent).unwrap());
-        to.read_exact(&mut received).unwrap_or_else(|error| panic!("{to:?}: {error}"));
-    });
-    assert!(received == sent);
 }

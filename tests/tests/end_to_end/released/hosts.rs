@@ -9,12 +9,9 @@ use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use netdev::netns::Netns;
-use perf::lab::host::Container;
 use perf::lab::switch::Switch;
 use serde::Deserialize;
-use serde_json::{Value, json};
-use tests::{Namespace, Testbed, echo, http, stdout_of};
+use tests::prelude::*;
 
 use super::interface::{self, Names};
 use super::release::Release;
@@ -113,20 +110,14 @@ impl HostPair {
         });
 
         let hosts = ["first", "second"].map(|name| bed.add_namespace(name));
-        let [first, second] = hosts.each_ref().map(Container::netns_name);
-        for command in [
-            format!("-n {first} link add eth0 type veth peer name eth0 netns {second}"),
-            format!("-n {first} link add eth1 up type veth peer name wire1 netns {second}"),
-            format!("-n {second} link set wire1 up"),
-            format!("-n {first} link add eth2 up type veth peer name wire2 netns {second}"),
-            format!("-n {second} link set wire2 up"),
-            format!("-n {first} link set eth0 up"),
-            format!("-n {second} link set eth0 up"),
-            format!("-n {first} link set lo up"),
-            format!("-n {second} link set lo up"),
-        ] {
-            stdout_of(Command::new("ip").args(command.split(' ')));
+        let second = hosts[1].netns_name();
+        for (device, peer) in [("eth0", "eth0"), ("eth1", "wire1"), ("eth2", "wire2")] {
+            hosts[0].exec(&format!(
+                "ip link add {device} up type veth peer name {peer} netns {second}"
+            ));
+            hosts[1].exec(&format!("ip link set {peer} up"));
         }
+        hosts.iter().for_each(|host| _ = host.exec("ip link set lo up"));
         let client = bed.add_namespace("client");
         Self { web, db, client, hosts, bed, release: release.clone(), _namespace_lock: lock }
     }
@@ -152,9 +143,7 @@ impl HostPair {
         address: &str,
         binary: &Path,
     ) -> Host<'s> {
-        let prefix = format!("{address}/24");
-        let assign = ["-n", host.netns_name(), "address", "replace", &prefix, "dev", "eth0"];
-        stdout_of(Command::new("ip").args(assign));
+        host.exec(&format!("ip address replace {address}/24 dev eth0"));
         let state = self.bed.directory().join(name);
         let configuration = format!(
             "[host]\nname = \"{name}\"\nmemory = \"128MiB\"\nnetns = \"{own}\"\nstate = \"{path}\"\n\
@@ -180,28 +169,19 @@ impl HostPair {
 
     /// Opens another connection from the client to the service `front`.
     pub(crate) fn connect(&self) -> TcpStream {
-        let connect = || echo::connect(self.client.netns(), FRONT_SERVICE);
-        let mut stream =
-            retry("a connection to the service", || connect().map_err(|e| e.to_string()));
-        echo::read_greeting(&mut stream);
-        stream
+        open_stream(self.client.netns(), FRONT_SERVICE)
     }
 
     /// Opens connections through the hosts themselves: from each to the other's published port, and
     /// from `web` to a server on the second. [`HostPair::attach_client`] comes first.
     pub(crate) fn connect_through_hosts(&self) -> [TcpStream; 3] {
         let [first, second] = self.hosts.each_ref().map(Container::netns);
-        let ends = [
-            (second, FIRST_ADDRESS, 8080),
-            (first, SECOND_ADDRESS, 8080),
-            (&self.web, SECOND_ADDRESS, 7000),
-        ];
-        ends.map(|(client, address, port)| {
-            let connect = || echo::connect(client, (address, port)).map_err(|e| e.to_string());
-            let mut stream = retry(&format!("a connection to {address}:{port}"), connect);
-            echo::read_greeting(&mut stream);
-            stream
-        })
+        [
+            (second, (FIRST_ADDRESS, 8080)),
+            (first, (SECOND_ADDRESS, 8080)),
+            (&self.web, (SECOND_ADDRESS, 7000)),
+        ]
+        .map(|(client, server)| open_stream(client, server))
     }
 
     /// Joins a second host with a token and sends traffic, so that the first host has a sample of every metric. Returns
@@ -215,9 +195,7 @@ impl HostPair {
         let second = self.start_second("host-c", "192.0.2.13", &first.client);
         second.join(token, FIRST_ADDRESS);
         let _inbound = self.attach_client(&second);
-        let _local = retry("a connection on the first host", || {
-            echo::connect(&self.web, FRONT_SERVICE).map_err(|error| error.to_string())
-        });
+        let _local = open_stream(&self.web, FRONT_SERVICE);
         let probes = [
             (&self.db, "10.68.0.1:25"),              // dropped at a port, by its ACL
             (&self.db, "10.68.0.1:9"),               // dropped by the host stack
@@ -371,12 +349,8 @@ impl Host<'_> {
     fn try_run(&self, words: &str) -> Result<String, String> {
         let mut command = Command::new(&self.client);
         command.arg("--api").arg(self.state.with_extension("api"));
-        let output =
-            command.args(words.split_whitespace().map(|word| word.replace('~', " "))).output();
-        match output.unwrap() {
-            output if output.status.success() => Ok(String::from_utf8(output.stdout).unwrap()),
-            output => Err(format!("heddle {words}: {}", String::from_utf8_lossy(&output.stderr))),
-        }
+        command.args(words.split_whitespace().map(|word| word.replace('~', " ")));
+        result_of(&mut command).map_err(|error| format!("heddle {words}: {error}"))
     }
 
     fn api(&self, method: &str, route: &str, body: &Value) -> Result<Value, String> {
@@ -402,10 +376,17 @@ impl Host<'_> {
     }
 
     fn metrics(&self) -> Names {
-        let stream = self.netns.run(|| TcpStream::connect("127.0.0.1:9477")).unwrap().unwrap();
-        stream.set_read_timeout(Some(RETRY_TIMEOUT)).unwrap();
+        let stream = self.netns.connect_tcp(([127, 0, 0, 1], 9477), RETRY_TIMEOUT).unwrap();
         interface::metrics(&http(stream, "GET", "/metrics", "").unwrap())
     }
+}
+
+/// Opens a connection to an echo server as soon as that responds, and consumes the greeting.
+fn open_stream(client: &Netns, server: (&str, u16)) -> TcpStream {
+    let attempt = || connect(client, server).map_err(|error| error.to_string());
+    let mut stream = retry(&format!("a connection to {server:?}"), attempt);
+    read_greeting(&mut stream);
+    stream
 }
 
 /// Removes all other keys, at every depth.

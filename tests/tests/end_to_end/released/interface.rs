@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 
-use serde_json::Value;
-use tests::stdout_of;
+use tests::prelude::*;
 
 pub(crate) type Names = BTreeSet<String>;
 

@@ -2,8 +2,7 @@
 
 use std::path::Path;
 
-use tests::echo::round_trip;
-use tests::heddle;
+use tests::prelude::*;
 
 use super::check_objects;
 use super::hosts::{FIRST_ADDRESS, Host, HostPair, SECOND_ADDRESS, retry};

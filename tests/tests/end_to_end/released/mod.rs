@@ -31,8 +31,7 @@ mod state;
 use std::fs;
 use std::process::Command;
 
-use serde_json::Value;
-use tests::{heddle, stdout_of};
+use tests::prelude::*;
 
 use interface::Names;
 use release::Release;
@@ -72,13 +71,11 @@ fn every_api_route_field_and_value_is_in_the_schema(release: &Release) {
 }
 
 fn compare_schema(release: &Release, name: &str) {
-    let [released, current] = [
-        stdout_of(
-            Command::new("gzip").arg("-dc").arg(release.fixture(&format!("schema-{name}.json.gz"))),
-        ),
-        stdout_of(Command::new(heddle()).args(["schema", name])),
-    ]
-    .map(|text| interface::schema(&serde_json::from_str(&text).unwrap()));
+    let file = release.fixture(&format!("schema-{name}.json.gz"));
+    let released = stdout_of(Command::new("gzip").arg("-dc").arg(file));
+    let current = stdout_of(Command::new(heddle()).args(["schema", name]));
+    let [released, current] =
+        [released, current].map(|text| interface::schema(&serde_json::from_str(&text).unwrap()));
     check_names(&released, &current).unwrap_or_else(fail);
 }
 
@@ -112,10 +109,8 @@ fn differences(released: &Value, current: &Value, path: &str) -> Vec<String> {
         (Value::Array(old), Value::Array(new)) if !is_object(path) => {
             let is_kept =
                 |old: &&Value| new.iter().any(|new| differences(old, new, path).is_empty());
-            old.iter()
-                .filter(|old| !is_kept(old))
-                .map(|old| format!("{path} lacks {old}"))
-                .collect()
+            let missing = old.iter().filter(|old| !is_kept(old));
+            missing.map(|old| format!("{path} lacks {old}")).collect()
         }
         (Value::Array(old), Value::Array(new)) if old.len() == new.len() => {
             old.iter().zip(new).flat_map(|(old, new)| differences(old, new, path)).collect()

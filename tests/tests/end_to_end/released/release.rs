@@ -7,8 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde::Deserialize;
-use serde_json::Value;
-use tests::stdout_of;
+use tests::prelude::*;
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/released");
 const BINARIES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/released");

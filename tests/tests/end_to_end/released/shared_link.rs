@@ -4,11 +4,8 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::time::Duration;
 
-use perf::lab::overlay::{HostKind, Kind};
-use tests::echo::{connect, read_greeting, round_trip, serve};
-use tests::{
-    Namespace, Overlay, Testbed, eventually, overlay_hosts, published_service, wait_until,
-};
+use perf::lab::overlay::Kind;
+use tests::prelude::*;
 
 use super::release::Release;
 
@@ -47,8 +44,7 @@ fn a_rule_for_the_shared_link_keeps_its_effect_until_it_is_replaced(release: &Re
     let name = "rule 1 of chain FORWARD in iptables-nft table filter matches the device heddle-out";
     wait_until("the log names the rule", || bed.log_of(bed.host(0)).contains(name));
     let doctor = bed.host(0).output(&mut bed.on(0).command("doctor")).stdout;
-    let doctor = String::from_utf8_lossy(&doctor);
-    assert!(doctor.contains(name), "{doctor}");
+    assert_contains(&String::from_utf8_lossy(&doctor), name);
     bed.on(0).run("reload");
     assert!(is_blocked(&bed) && !has_device(&bed));
     streams.extend(open_streams(&bed));
@@ -63,10 +59,9 @@ fn a_rule_for_the_shared_link_keeps_its_effect_until_it_is_replaced(release: &Re
 
 /// A host with one endpoint, which has a published port, and a host outside.
 fn start(released: &Path, kind: Kind) -> Testbed<Overlay> {
-    let mut plan = overlay_hosts(&[1]).host(HostKind::Kernel, 0);
-    plan.kind = kind;
-    plan.settings.more = published_service(plan.addresses(0)[0], PORT, PUBLISHED_PORT);
-    let bed = Testbed::start_binary(released, plan);
+    let plan = overlay_hosts(&[1]).kernel_host(0).with(|plan| plan.kind = kind);
+    let service = published_service(plan.addresses(0)[0], PORT, PUBLISHED_PORT);
+    let bed = Testbed::start_binary(released, plan.with_tables(&service));
     for netns in [bed.container(0).netns(), bed.host(0).netns(), bed.host(1).netns()] {
         serve(netns, PORT, 0);
         serve(netns, BLOCKED_PORT, 0);
@@ -85,8 +80,7 @@ fn open_streams(bed: &Testbed<Overlay>) -> Vec<TcpStream> {
         paths.push((bed.host(0).netns(), "127.0.0.1", PUBLISHED_PORT));
     }
     let open = |(client, server, port)| {
-        let mut stream = eventually(server, || connect(client, (server, port)).ok());
-
+        let mut stream = wait_for_server(client, (server, port));
         read_greeting(&mut stream);
         stream
     };
@@ -94,8 +88,7 @@ fn open_streams(bed: &Testbed<Overlay>) -> Vec<TcpStream> {
 }
 
 fn is_blocked(bed: &Testbed<Overlay>) -> bool {
-    !bed.container(0)
-        .can_connect((bed.plan().host_address(1), BLOCKED_PORT), Duration::from_millis(400))
+    !bed.container(0).can_connect((bed.host_address(1), BLOCKED_PORT), Duration::from_millis(400))
 }
 
 fn has_device(bed: &Testbed<Overlay>) -> bool {

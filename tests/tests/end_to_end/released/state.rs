@@ -11,8 +11,7 @@ use redb::{
     Database, ReadOnlyDatabase, ReadableDatabase, ReadableTableMetadata, TableDefinition,
     TableHandle,
 };
-use serde_json::{Value, json};
-use tests::{heddle, stdout_of};
+use tests::prelude::*;
 
 use super::hosts::{Host, HostPair, Objects, retry};
 use super::interface::{self, Names};
@@ -134,10 +133,8 @@ impl Contents {
                 let transaction = database.begin_read().unwrap();
                 for table in transaction.list_tables().unwrap() {
                     let name = format!("{file} {}", table.name());
-                    contents.tables.insert(
-                        name,
-                        transaction.open_untyped_table(table).unwrap().len().unwrap(),
-                    );
+                    let rows = transaction.open_untyped_table(table).unwrap().len().unwrap();
+                    contents.tables.insert(name, rows);
                 }
             } else if file.ends_with(".json") {
                 let document = serde_json::from_slice(&fs::read(entry.path()).unwrap()).unwrap();
