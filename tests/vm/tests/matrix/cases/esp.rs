@@ -4,33 +4,15 @@ use std::net::IpAddr;
 
 use crate::rig::{Family, Guest, Heddle, Lan};
 
-pub(crate) fn esp_gcm(guest: &Guest) {
-    run(guest, PLAIN);
-}
-
-pub(crate) fn esp_chacha20(guest: &Guest) {
-    run(guest, Esp { cipher: CHACHA20_POLY1305, ..PLAIN });
-}
-
-pub(crate) fn esp_esn(guest: &Guest) {
-    run(guest, Esp { cipher: AES_256_GCM, esn: true, ..PLAIN });
-}
-
-pub(crate) fn esp_tunnel(guest: &Guest) {
-    run(guest, Esp { mode: "tunnel", ..PLAIN });
-}
-
-pub(crate) fn esp_ipv6(guest: &Guest) {
-    run(guest, Esp { family: Family::V6, ..PLAIN });
-}
-
-/// heddle's defaults for a manual SA.
-pub(crate) fn esp_in_udp(guest: &Guest) {
-    run(guest, IN_UDP);
-}
-
-pub(crate) fn esp_udp_sockets(guest: &Guest) {
-    run(guest, Esp { udp_encap: true, io: Some("udp"), ..PLAIN });
+cases! { |guest|
+    esp_gcm: run(guest, PLAIN),
+    esp_chacha20: run(guest, Esp { cipher: CHACHA20_POLY1305, ..PLAIN }),
+    esp_esn: run(guest, Esp { cipher: AES_256_GCM, esn: true, ..PLAIN }),
+    esp_tunnel: run(guest, Esp { mode: "tunnel", ..PLAIN }),
+    esp_ipv6: run(guest, Esp { family: Family::V6, ..PLAIN }),
+    /// heddle's defaults for a manual SA.
+    esp_in_udp: run(guest, IN_UDP),
+    esp_udp_sockets: run(guest, Esp { udp_encap: true, io: Some("udp"), ..PLAIN }),
 }
 
 #[derive(Clone, Copy)]

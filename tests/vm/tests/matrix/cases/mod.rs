@@ -1,5 +1,12 @@
 //! The test cases. `main.rs` selects the guests in which each runs.
 
+/// Declares a table of cases: each row has a case's name, and the call that is its body.
+macro_rules! cases {
+    (|$guest:ident| $($(#[$attribute:meta])* $name:ident: $call:expr,)+) => {
+        $($(#[$attribute])* pub(crate) fn $name($guest: &Guest) { $call; })+
+    };
+}
+
 mod basic;
 mod esp;
 mod offload;

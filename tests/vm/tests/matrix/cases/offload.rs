@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use vm::echo;
 
 use super::variants::tagged_parent;
-use crate::rig::{Family, Guest, HANDSHAKES, Heddle, Lan, eventually};
+use crate::rig::{Family, Guest, HANDSHAKES, Heddle, Lan};
 
 const CONFIGURATION: &str = r#"
     network = [{ name = "net", driver = "bridge", subnets = ["10.0.9.0/24", "fd00:9::/64"] }]
@@ -31,16 +31,7 @@ pub(crate) fn offload(guest: &Guest) {
     client.wait_for_ping("fd00:9::2".parse().unwrap(), 1500);
     let paths = [vip, vip_v6, gateway].map(|address| (client, address, echo::PORT));
     for (shell, address, port) in paths.into_iter().chain([(lan.peer, lan.host_address(), 8080)]) {
-        eventually(|| {
-            let before = heddle.packets_of_workers();
-            shell.check_tcp(address, port);
-            let misses = heddle.packets_of_workers() - before;
-            if misses < 20 + HANDSHAKES {
-                Ok(())
-            } else {
-                Err(format!("{misses} misses to {address}"))
-            }
-        });
+        heddle.wait_for_offload(20 + HANDSHAKES, || shell.check_tcp(address, port));
     }
     client.check_tcp(server, echo::PORT);
     heddle.stop();
@@ -50,12 +41,7 @@ pub(crate) fn parent_offload(guest: &Guest) {
     let lan = Lan::with_peer_in_guest(guest).up();
     let configuration = tagged_parent(&lan).replace(r#""tap""#, r#""veth""#);
     let heddle = Heddle::start(guest, &configuration);
-    eventually(|| {
-        let before = heddle.packets_of_workers();
-        lan.check_parent();
-        let misses = heddle.packets_of_workers() - before;
-        if misses < 100 { Ok(()) } else { Err(format!("{misses} misses")) }
-    });
+    heddle.wait_for_offload(100, || lan.check_parent());
     heddle.stop();
 }
 

@@ -73,12 +73,8 @@ fn start_after_setup<'a>(lan: &Lan<'a>, configurations: &[&str]) -> Heddle<'a> {
     let mut config: Table = setup_file.parse().unwrap();
     for (key, value) in configurations.iter().flat_map(|text| text.parse::<Table>().unwrap()) {
         if let Value::Array(rows) = value {
-            config
-                .entry(key)
-                .or_insert(Value::Array(Vec::new()))
-                .as_array_mut()
-                .unwrap()
-                .extend(rows);
+            let tables = config.entry(key).or_insert(Value::Array(Vec::new()));
+            tables.as_array_mut().unwrap().extend(rows);
         }
     }
     Heddle::start(lan.guest, &config.to_string())

@@ -5,8 +5,12 @@ use crate::rig::{Guest, Heddle, Lan};
 
 const UPPER_MAC: &str = "02:00:00:00:00:0c";
 
-pub(crate) fn bond_published(guest: &Guest) {
-    run_without_af_xdp(&bond(guest, "mode active-backup"));
+cases! { |guest|
+    bond_published: run_without_af_xdp(&bond(guest, "mode active-backup")),
+    vlan_published: run_without_af_xdp(&vlan(guest)),
+    vlan_device: run_with_af_xdp(vlan(guest)),
+    bridge_published: run_without_af_xdp(&bridge(guest)),
+    bridge_one_port: run_with_af_xdp(bridge(guest)),
 }
 
 pub(crate) fn bond_active_backup(guest: &Guest) {
@@ -35,30 +39,6 @@ pub(crate) fn bond_balance_xor(guest: &Guest) {
         lan.check_published(&heddle);
         lan.check_overlay();
     }
-    heddle.stop();
-}
-
-pub(crate) fn vlan_published(guest: &Guest) {
-    run_without_af_xdp(&vlan(guest));
-}
-
-pub(crate) fn vlan_device(guest: &Guest) {
-    let lan = vlan(guest).with_af_xdp();
-    let heddle = start_af_xdp(&lan);
-    lan.check_published(&heddle);
-    lan.check_overlay();
-    heddle.stop();
-}
-
-pub(crate) fn bridge_published(guest: &Guest) {
-    run_without_af_xdp(&bridge(guest));
-}
-
-pub(crate) fn bridge_one_port(guest: &Guest) {
-    let lan = bridge(guest).with_af_xdp();
-    let heddle = start_af_xdp(&lan);
-    lan.check_published(&heddle);
-    lan.check_overlay();
     heddle.stop();
 }
 
@@ -114,6 +94,14 @@ fn bridge(guest: &Guest) -> Lan<'_> {
         "ip link add upper address {UPPER_MAC} type bridge; ip link set eth0 master upper up"
     ));
     Lan { device: "upper", ..Lan::new(guest) }.up()
+}
+
+fn run_with_af_xdp(lan: Lan) {
+    let lan = lan.with_af_xdp();
+    let heddle = start_af_xdp(&lan);
+    lan.check_published(&heddle);
+    lan.check_overlay();
+    heddle.stop();
 }
 
 fn start_af_xdp<'a>(lan: &Lan<'a>) -> Heddle<'a> {

@@ -3,49 +3,27 @@
 use super::basic::{run_overlay, run_parent, run_published, run_without_af_xdp};
 use crate::rig::{Family, Guest, Heddle, Lan};
 
-pub(crate) fn overlay_udp(guest: &Guest) {
-    run_overlay(&Lan { io: Some("udp"), ..Lan::new(guest) }.up());
-}
-
-pub(crate) fn overlay_af_xdp(guest: &Guest) {
-    run_overlay(&Lan { io: Some("af_xdp"), ..Lan::new(guest) }.up());
-}
-
-pub(crate) fn parent_af_xdp(guest: &Guest) {
-    run_parent(&Lan { io: Some("af_xdp"), ..Lan::new(guest) }.up());
-}
-
-pub(crate) fn published_af_xdp(guest: &Guest) {
-    run_published(&Lan::new(guest).with_af_xdp().up());
-}
-
-pub(crate) fn ipv6_published(guest: &Guest) {
-    run_without_af_xdp(&Lan { family: Family::V6, ..Lan::new(guest) }.up());
-}
-
-pub(crate) fn ipv6_published_af_xdp(guest: &Guest) {
-    run_published(&Lan { family: Family::V6, ..Lan::new(guest) }.with_af_xdp().up());
-}
-
-pub(crate) fn ipv6_overlay_af_xdp(guest: &Guest) {
-    run_overlay(&Lan { family: Family::V6, io: Some("af_xdp"), ..Lan::new(guest) }.up());
-}
-
-pub(crate) fn ipv6_parent(guest: &Guest) {
-    run_parent(&Lan { family: Family::V6, ..Lan::new(guest) }.up());
-}
-
-/// This also works before Linux 6.6, where AF_XDP can't receive frames larger than a page.
-pub(crate) fn jumbo_published(guest: &Guest) {
-    run_without_af_xdp(&Lan { mtu: 9000, ..Lan::new(guest) }.up());
-}
-
-pub(crate) fn jumbo_published_af_xdp(guest: &Guest) {
-    run_published(&Lan { mtu: 9000, ..Lan::new(guest) }.with_af_xdp().up());
-}
-
-pub(crate) fn jumbo_parent(guest: &Guest) {
-    run_parent(&Lan { mtu: 9000, ..Lan::new(guest) }.up());
+cases! { |guest|
+    overlay_udp: run_overlay(&Lan { io: Some("udp"), ..Lan::new(guest) }.up()),
+    overlay_af_xdp: run_overlay(&Lan { io: Some("af_xdp"), ..Lan::new(guest) }.up()),
+    parent_af_xdp: run_parent(&Lan { io: Some("af_xdp"), ..Lan::new(guest) }.up()),
+    published_af_xdp: run_published(&Lan::new(guest).with_af_xdp().up()),
+    ipv6_published: run_without_af_xdp(&Lan { family: Family::V6, ..Lan::new(guest) }.up()),
+    ipv6_published_af_xdp:
+        run_published(&Lan { family: Family::V6, ..Lan::new(guest) }.with_af_xdp().up()),
+    ipv6_overlay_af_xdp:
+        run_overlay(&Lan { family: Family::V6, io: Some("af_xdp"), ..Lan::new(guest) }.up()),
+    ipv6_parent: run_parent(&Lan { family: Family::V6, ..Lan::new(guest) }.up()),
+    /// This also works before Linux 6.6, where AF_XDP can't receive frames larger than a page.
+    jumbo_published: run_without_af_xdp(&Lan { mtu: 9000, ..Lan::new(guest) }.up()),
+    jumbo_published_af_xdp: run_published(&Lan { mtu: 9000, ..Lan::new(guest) }.with_af_xdp().up()),
+    jumbo_parent: run_parent(&Lan { mtu: 9000, ..Lan::new(guest) }.up()),
+    /// AF_XDP can't receive the merged frames of a NIC whose hardware GRO is fixed on, so even
+    /// `direct_return` must not select it.
+    af_xdp_refused: run_without_af_xdp(&Lan { direct_return: true, ..Lan::new(guest) }.up()),
+    /// Before Linux 6.6, AF_XDP cannot receive frames larger than a page, so it must not be selected.
+    jumbo_af_xdp_refused:
+        run_without_af_xdp(&Lan { mtu: 9000, direct_return: true, ..Lan::new(guest) }.up()),
 }
 
 /// With `direct_return`, publishing a port changes the underlay's mode to AF_XDP, which must not break
@@ -58,17 +36,6 @@ pub(crate) fn service_added(guest: &Guest) {
     lan.check_overlay();
     lan.check_mode(&heddle);
     heddle.stop();
-}
-
-/// AF_XDP can't receive the merged frames of a NIC whose hardware GRO is fixed on, so even
-/// `direct_return` must not select it.
-pub(crate) fn af_xdp_refused(guest: &Guest) {
-    run_without_af_xdp(&Lan { direct_return: true, ..Lan::new(guest) }.up());
-}
-
-/// Before Linux 6.6, AF_XDP cannot receive frames larger than a page, so it must not be selected.
-pub(crate) fn jumbo_af_xdp_refused(guest: &Guest) {
-    run_without_af_xdp(&Lan { mtu: 9000, direct_return: true, ..Lan::new(guest) }.up());
 }
 
 /// The container is in VLAN 100, and the host stays reachable without a tag.

@@ -3,8 +3,8 @@
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::Guest;
 use super::shell::Shell;
+use super::{Guest, eventually};
 
 /// Prints heddle's state after a failure.
 pub(super) const STATE: &str = "cd /tmp/heddle; cat heddle.toml; tail -n 60 log
@@ -96,8 +96,16 @@ impl<'a> Heddle<'a> {
         self.show("workers")
     }
 
-    pub(crate) fn packets_of_workers(&self) -> u64 {
-        self.workers().iter().map(|worker| worker.packets).sum()
+    /// Repeats `traffic` until workers handle fewer than `limit` of its packets.
+    #[track_caller]
+    pub(crate) fn wait_for_offload(&self, limit: u64, traffic: impl Fn()) {
+        let packets = || self.workers().iter().map(|worker| worker.packets).sum::<u64>();
+        eventually(|| {
+            let before = packets();
+            traffic();
+            let misses = packets() - before;
+            if misses < limit { Ok(()) } else { Err(format!("{misses} misses")) }
+        });
     }
 
     /// The kernel's list of the CPUs on which the thread of that name may run.

@@ -170,12 +170,7 @@ impl<'a> Lan<'a> {
     /// Checks the overlay, and that workers see few of its packets besides `handshakes` handshake packets.
     #[track_caller]
     pub(crate) fn check_offloaded_overlay(&self, heddle: &Heddle, handshakes: u64) {
-        eventually(|| {
-            let before = heddle.packets_of_workers();
-            self.check_overlay();
-            let misses = heddle.packets_of_workers() - before;
-            if misses < 100 + handshakes { Ok(()) } else { Err(format!("{misses} misses")) }
-        });
+        heddle.wait_for_offload(100 + handshakes, || self.check_overlay());
     }
 
     /// Checks the container, and that the host still gets its own traffic.
