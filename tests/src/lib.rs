@@ -4,6 +4,7 @@
 //! calls a running heddle, and [`Namespace`] runs programs and opens sockets in a namespace. Traffic
 //! comes from [`echo`], [`Paced`] (UDP that records every loss), [`transfer`] (verified TCP), [`raw`]
 //! (Ethernet frames) and [`hostile`] (malformed input). All of them panic if a step fails.
+//! Tests import them from [`prelude`].
 //!
 //! The tests need root and the binary: the one that is built with them, or the one that the
 //! environment variable `HEDDLE` names. They run concurrently only in separate processes under

@@ -1,5 +1,5 @@
 //! A generator of malformed frames, which applies one or more mutations to valid ones.
-#![expect(clippy::ptr_arg, reason = "spoilers share a signature, and some change the length")]
+#![expect(clippy::ptr_arg, reason = "mutations share a signature, and some change the length")]
 
 use dataplane::ids::PortId;
 use dataplane::offload::Offload;

@@ -107,7 +107,7 @@ impl DoctorSetup {
 
     /// Waits until the `expected` lines have their statuses, and no other line fails. On a busy
     /// machine a probe can time out.
-    fn expect(&self, expected: &[(&str, Status)]) {
+    fn wait_for(&self, expected: &[(&str, Status)]) {
         within(&format!("{expected:?}"), 4 * TIMEOUT, || {
             let checks = self.doctor().checks;
             let name = |check: &Check| format!("{} {}", check.check, check.subject);
@@ -161,14 +161,14 @@ fn a_healthy_host_passes_with_and_without_a_daemon_and_is_not_changed() {
         "mtu host-2",
     ]
     .map(|line| (line, Passed));
-    setup.expect(&[&common_checks[..], &[("esp host-2", Passed)]].concat());
+    setup.wait_for(&[&common_checks[..], &[("esp host-2", Passed)]].concat());
     setup.bed.stop(0, Exit::Stopped);
     let state = "nft -s list ruleset; ip -o link | cut -d: -f2; cat /proc/sys/net/ipv4/ip_forward";
     let before = setup.shell(state);
-    setup.expect(&[&common_checks[..], &[("esp host-2", Skipped)]].concat());
+    setup.wait_for(&[&common_checks[..], &[("esp host-2", Skipped)]].concat());
     assert_eq!(setup.shell(state), before);
     setup.has_file = false;
-    setup.expect(&[("config /etc/heddle/heddle.toml", Skipped), ("kernel tun", Passed)]);
+    setup.wait_for(&[("config /etc/heddle/heddle.toml", Skipped), ("kernel tun", Passed)]);
 }
 
 #[test]
@@ -178,7 +178,7 @@ fn privileged_checks_are_reported_as_skipped_for_a_viewer() {
     fs::set_permissions(setup.directory.path(), fs::Permissions::from_mode(0o755)).unwrap();
     (setup.program, setup.prefix) = (setup.directory.path().join("heddle"), AS_NOBODY);
     fs::copy(heddle(), &setup.program).unwrap();
-    setup.expect(&[
+    setup.wait_for(&[
         ("kernel tun", Skipped),
         ("firewall rules", Skipped),
         ("vxlan host-2", Skipped),
@@ -191,11 +191,11 @@ fn privileged_checks_are_reported_as_skipped_for_a_viewer() {
 fn blocked_vxlan_in_either_direction_is_reported() {
     let setup = DoctorSetup::start(overlay_hosts(&[1, 1]));
     setup.drop_input(0, "udp dport 4789");
-    setup.expect(&[("vxlan host-2", Failed), ("firewall udp/4789", Failed)]);
+    setup.wait_for(&[("vxlan host-2", Failed), ("firewall udp/4789", Failed)]);
     setup.bed.host(0).exec("nft delete table inet fault");
     setup.drop_input(1, "udp dport 4789");
     setup.detach();
-    setup.expect(&[("vxlan host-2", Failed), ("mtu host-2", Passed)]);
+    setup.wait_for(&[("vxlan host-2", Failed), ("mtu host-2", Passed)]);
 }
 
 #[test]
@@ -203,7 +203,7 @@ fn blocked_esp_and_key_exchange_are_reported_while_vxlan_passes() {
     let setup = DoctorSetup::start(encrypted_pair());
     setup.bed.wait_for_keys();
     setup.drop_input(1, "th dport { 4500 , 7947 }");
-    setup.expect(&[("esp host-2", Failed), ("keys host-2", Failed), ("vxlan host-2", Passed)]);
+    setup.wait_for(&[("esp host-2", Failed), ("keys host-2", Failed), ("vxlan host-2", Passed)]);
 }
 
 #[test]
@@ -216,9 +216,9 @@ fn a_blocked_cluster_port_is_reported() {
     }
     form_cluster(&setup.bed);
     let passing_checks = [("gossip host-2", Passed), ("vxlan host-2", Passed)];
-    setup.expect(&[("cluster host-2", Passed), passing_checks[0], passing_checks[1]]);
+    setup.wait_for(&[("cluster host-2", Passed), passing_checks[0], passing_checks[1]]);
     setup.drop_input(1, "tcp dport 7946 tcp flags syn");
-    setup.expect(&[("cluster host-2", Failed), passing_checks[0], passing_checks[1]]);
+    setup.wait_for(&[("cluster host-2", Failed), passing_checks[0], passing_checks[1]]);
 }
 
 #[test]
@@ -231,15 +231,15 @@ fn a_path_mtu_black_hole_is_reported() {
          add rule inet fault f meta length > 1499 drop",
     );
     let expected = [("mtu host-2", Failed), ("vxlan host-2", Passed)];
-    setup.expect(&expected);
+    setup.wait_for(&expected);
     setup.detach();
-    setup.expect(&expected);
+    setup.wait_for(&expected);
 }
 
 #[test]
 fn a_peer_that_is_not_heddle_is_reported_as_unconfirmed() {
     let setup = DoctorSetup::start(overlay_hosts(&[1]).kernel_host(1));
-    setup.expect(&[("vxlan host-2", Warning), ("mtu host-2", Passed)]);
+    setup.wait_for(&[("vxlan host-2", Warning), ("mtu host-2", Passed)]);
 }
 
 #[test]
@@ -292,11 +292,11 @@ fn host_misconfigurations_are_reported_with_and_without_a_daemon() {
         ("resolver 127.0.0.54:53", Failed),
         ("resolver 127.0.0.53:53", Passed),
     ];
-    setup.expect(&expected);
+    setup.wait_for(&expected);
     setup.bed.launch(0);
     setup.bed.on(0).run("network create later --driver bridge --subnet 10.200.1.192/27");
     let new_failures = [("subnets later", Failed), ("firewall 10.200.1.192/27", Failed)];
-    setup.expect(&[&expected[..], &new_failures].concat());
+    setup.wait_for(&[&expected[..], &new_failures].concat());
 
     // Further faults, with the daemon stopped so that only the file counts.
     setup.bed.stop(0, Exit::Stopped);
@@ -312,8 +312,8 @@ fn host_misconfigurations_are_reported_with_and_without_a_daemon() {
         ("resolver 127.0.0.54:53", Warning),
     ];
     configure("firewall = \"own\"\nmasquerade = false");
-    setup.expect(&[&common_checks[..], &[("forwarding ipv4", Passed)]].concat());
+    setup.wait_for(&[&common_checks[..], &[("forwarding ipv4", Passed)]].concat());
     configure("firewall = \"off\"");
     let unmanaged = [("forwarding masquerading", Warning), ("firewall tcp/8080 ipv4", Warning)];
-    setup.expect(&[&common_checks[..], &unmanaged].concat());
+    setup.wait_for(&[&common_checks[..], &unmanaged].concat());
 }

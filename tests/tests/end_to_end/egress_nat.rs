@@ -185,8 +185,9 @@ fn only_one_heddle_owns_the_egress_device_and_nat_table() {
     let lab = Lab::new(Cancel::new()).unwrap();
     let (directory, netns) = (lab.directory().display(), lab.container("own").unwrap().own_netns());
     let text = format!(
-        "[host]\nname = \"other\"\nmemory = \"64MiB\"\nstate = \"{directory}/state\"\napi = \"{directory}/api.sock\"\n\
-         netns = \"{netns}\"\n[outside]\nsubnets = [\"169.254.105.0/30\"]\n\
+        "[host]\nname = \"other\"\nmemory = \"64MiB\"\nstate = \"{directory}/state\"\n\
+         api = \"{directory}/api.sock\"\nnetns = \"{netns}\"\n\
+         [outside]\nsubnets = [\"169.254.105.0/30\"]\n\
          [[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.201.1.0/24\"]\n",
     );
     let run = || Switch::start(&lab, bed.host(), &heddle(), &text).unwrap();

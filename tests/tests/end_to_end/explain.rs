@@ -28,7 +28,8 @@ fn explain_matches_real_forwarding_and_has_no_side_effects() {
 
 #[test]
 fn explain_uses_an_existing_conntrack_entry_and_creates_none() {
-    let keys = json!({ "vip": "10.200.1.200", "ports": [{ "target": 80 }], "backends": [{ "endpoint": "b" }] });
+    let (ports, backends) = (json!([{ "target": 80 }]), json!([{ "endpoint": "b" }]));
+    let keys = json!({ "vip": "10.200.1.200", "ports": ports, "backends": backends });
     let bed = Testbed::start(Plan::pair("").tables(&service_table("front", keys)));
     echo::serve(bed.netns("b"), 80, 0);
     let mut client = echo::open(bed.netns("a"), ("10.200.1.200", 80));

@@ -275,14 +275,14 @@ fn tcp_continues_when_the_path_mtu_drops() {
         wait_until("the path MTU is known", || path(host)["path"]["state"] == "complete");
         assert_eq!(path(host)["path"]["mtu"], 1500);
     }
-    let is_enough = AtomicBool::new(false);
+    let is_stopping = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let transfer = scope.spawn(|| {
             // The time limit only ends the transfer if the test fails.
             let (amount, direction) = (Amount::Time(3 * TIMEOUT), Direction::ClientSends);
             let plan = Bulk { streams: 2, amount, direction, verify: Some(67) };
             let pair = bed.pair(0, 1, Family::V4);
-            tcp::watched_bulk(&pair, &plan, bed.cancel(), &is_enough, &|_, _| {}).unwrap()
+            tcp::watched_bulk(&pair, &plan, bed.cancel(), &is_stopping, &|_, _| {}).unwrap()
         });
         let sent = || path(0)["tx_bytes"].as_u64().unwrap();
         wait_until("TCP is under way", || sent() > 1 << 20);
@@ -295,7 +295,7 @@ fn tcp_continues_when_the_path_mtu_drops() {
         let before = sent();
         wait_until("TCP continues", || sent() > before + (1 << 20));
         assert_eq!(path(0)["mtu"], 1350);
-        is_enough.store(true, Ordering::Relaxed);
+        is_stopping.store(true, Ordering::Relaxed);
         assert_eq!(transfer.join().unwrap().checksum_errors(), 0);
     });
 }

@@ -3,17 +3,10 @@
 use std::net::TcpStream;
 use std::time::Duration;
 
-use dataplane::offload::Offload;
 use etherparse::PacketBuilder;
-use netdev::netlink::Netlink;
-use perf::lab::host::Container;
-use perf::lab::traffic::Pair;
-use tests::raw::{CUSTOMER, Raw, SERVICE, Tag, tagged};
-use tests::{
-    DEVICE, Exit, Family, Kind, NIC, Namespace, Paced, Plan, Testbed, assign, echo, wait_until,
-};
+use tests::prelude::*;
+use tests::raw::{CUSTOMER, SERVICE, Tag, tagged};
 
-const WIRE: &str = "wire0";
 const ECHO_PORT: u16 = 7001;
 const EXCHANGES: u64 = 200;
 
@@ -26,9 +19,7 @@ fn plan() -> Plan {
 
 fn start() -> (Testbed, Container) {
     let mut bed = Testbed::prepare(plan());
-    let outside = bed.add_namespace("outside");
-    bed.connect_nic(&outside, WIRE, 1500);
-    assign(&outside, WIRE, &Family::BOTH.map(|family| Plan::address_of(1, 100, family)));
+    let outside = bed.add_lan(1500, &Plan::addresses_of(1, 100));
     echo::serve(outside.netns(), ECHO_PORT, 0);
     bed.launch_with_parent();
     (bed, outside)
@@ -43,8 +34,7 @@ fn worker_packets(bed: &Testbed, stream: &mut TcpStream) -> u64 {
 
 /// Opens a connection from `a` to the LAN, and waits until both directions are offloaded.
 fn open_offloaded(bed: &Testbed, family: Family) -> TcpStream {
-    let server = Plan::address_of(1, 100, family).to_string();
-    let mut stream = echo::open(bed.netns("a"), (&server, ECHO_PORT));
+    let mut stream = echo::open(bed.netns("a"), (Plan::address_of(1, 100, family), ECHO_PORT));
     wait_until("the connection is offloaded", || worker_packets(bed, &mut stream) < EXCHANGES / 4);
     stream
 }
@@ -90,7 +80,7 @@ fn offloaded_lan_flows_survive_a_crash_and_an_upgrade() {
     let flow = Paced::start(&pair, Duration::from_millis(2));
     wait_until("the flow is offloaded", || bed.show("flows").to_string().contains("udp"));
     bed.upgrade(&[]).unwrap();
-    assert_eq!(flow.stop().lost(), [0; 0]);
+    flow.stop().assert_no_loss();
     open_offloaded(&bed, Family::V6);
 }
 
@@ -103,8 +93,7 @@ fn offloaded_flows_pop_and_push_vlan_tags() {
         let mut ends = [(endpoint_mac, address.octets()), (lan_mac, [192, 0, 2, 67])];
         ends.rotate_left(is_inbound.into());
         let ip = PacketBuilder::ethernet2(ends[0].0, ends[1].0).ipv4(ends[0].1, ends[1].1, 64);
-        let mut frame = Vec::new();
-        ip.udp(40_000, 40_001).write(&mut frame, b"padded").unwrap();
+        let mut frame = raw::build(|frame| ip.udp(40_000, 40_001).write(frame, b"padded"));
         frame.resize(if is_inbound { 56 } else { frame.len() }, 0);
         tagged(&frame[..12], tags, &frame[12..])
     };
@@ -133,8 +122,7 @@ fn offloaded_flows_pop_and_push_vlan_tags() {
 #[test]
 fn macs_learned_on_a_parent_are_flushed_when_it_is_deleted() {
     let (bed, outside) = start();
-    let find = || Netlink::open().unwrap().link(WIRE).unwrap().unwrap().mac.to_string();
-    let lan_mac = outside.netns().run(find).unwrap();
+    let lan_mac = outside.link(WIRE).unwrap().mac.to_string();
     let is_learned = || bed.show("fdb").to_string().contains(&lan_mac);
     drop(open_offloaded(&bed, Family::V4));
     assert!(is_learned());

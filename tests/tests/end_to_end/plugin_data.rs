@@ -2,7 +2,7 @@
 
 use std::process::Output;
 
-use tests::{Lan, Machine, Testbed};
+use tests::prelude::*;
 
 const CURL: &str = "curl --silent --fail-with-body --unix-socket /run/heddle/heddle.sock";
 const TABLE: &str = "http://heddle/v1/networks/web/records/routes";
@@ -12,7 +12,7 @@ fn put(host: &Machine, url: &str, value: &str) -> Output {
 }
 
 /// Waits until a host lists exactly these keys, hosts and values.
-fn expect(host: &Machine, records: &[[&str; 3]]) {
+fn wait_for_records(host: &Machine, records: &[[&str; 3]]) {
     let record = |[key, host, value]: &[&str; 3]| serde_json::json!({ "key": key, "host": host, "value": value });
     let expected = serde_json::json!({ "records": records.iter().map(record).collect::<Vec<_>>() });
     host.retry(&format!("{CURL} {TABLE} | grep -xF '{expected}'"));
@@ -41,7 +41,7 @@ fn records_reach_the_hosts_of_a_network_and_leave_with_their_owner() {
         assert!(put(b, &url, value).status.success());
     }
     let (record_a, record_b) = (["k", "host-a", "from a"], ["k", "host-b", "from b"]);
-    bed.hosts.iter().for_each(|host| expect(host, &[record_a, record_b]));
+    bed.hosts.iter().for_each(|host| wait_for_records(host, &[record_a, record_b]));
     let wait_for_events =
         |count: usize| a.retry(&format!("wc -l < /var/log/watch | grep -x {count}"));
     wait_for_events(3);
@@ -52,7 +52,7 @@ fn records_reach_the_hosts_of_a_network_and_leave_with_their_owner() {
     b.start_heddle();
     wait_for_events(5);
     a.run(&format!("{CURL} -X DELETE {TABLE}/k && ! {CURL} -X DELETE {TABLE}/k"));
-    expect(b, &[record_b]);
+    wait_for_records(b, &[record_b]);
     wait_for_events(6);
     b.run("heddle cluster leave");
     wait_for_events(7);
@@ -70,5 +70,5 @@ fn records_reach_the_hosts_of_a_network_and_leave_with_their_owner() {
     assert!(put(a, &format!("{TABLE}/k"), "old").status.success());
     a.run("heddle network rm web && heddle network create web --driver overlay");
     assert!(put(a, &format!("{TABLE}2/k"), "new").status.success());
-    expect(a, &[]);
+    wait_for_records(a, &[]);
 }

@@ -114,7 +114,7 @@ fn tcp_survives(exit: Exit, kind: Kind) {
     }
     transfers.iter().for_each(Streams::wait_for_each);
     for transfer in transfers {
-        transfer.is_enough.store(true, Ordering::Relaxed);
+        transfer.is_stopping.store(true, Ordering::Relaxed);
         let result = transfer.thread.join().unwrap();
         assert_eq!(result.unwrap_or_else(|error| panic!("{kind:?}: {error}")).checksum_errors(), 0);
     }
@@ -124,17 +124,18 @@ fn tcp_survives(exit: Exit, kind: Kind) {
 /// TCP streams from `a` to `b`, with the bytes that each has received.
 struct Streams {
     received: Arc<[AtomicU64; 3]>,
-    is_enough: Arc<AtomicBool>,
+    is_stopping: Arc<AtomicBool>,
     thread: JoinHandle<Result<tcp::Transfer, traffic::Error>>,
 }
 
 impl Streams {
     fn start(bed: &Testbed, family: Family) -> Self {
-        let is_enough = Arc::<AtomicBool>::default();
+        let is_stopping = Arc::<AtomicBool>::default();
         let received = Arc::<[AtomicU64; 3]>::default();
         let [client, server] = ["a", "b"].map(|port| bed.netns(port).reopen());
         let address = bed.address("b", family);
-        let (cancel, counters, stop) = (bed.cancel().clone(), received.clone(), is_enough.clone());
+        let (cancel, counters, stop) =
+            (bed.cancel().clone(), received.clone(), is_stopping.clone());
         let thread = thread::spawn(move || {
             let pair = Pair { client: &client, server: &server, address };
             let (amount, direction) = (Amount::Time(MAX_TRANSFER_TIME), Direction::ClientSends);
@@ -145,7 +146,7 @@ impl Streams {
             let watch = Watch { is_enough: &stop, received: &record, stall: TIMEOUT };
             tcp::bulk_with(&pair, &plan, &cancel, watch)
         });
-        Self { received, is_enough, thread }
+        Self { received, is_stopping, thread }
     }
 
     /// Waits until each stream has received another 128 KiB. Without that progress, TCP would double its retransmission

@@ -140,7 +140,7 @@ fn run_round(bed: &mut Testbed<Overlay>, guest: &Container, number: usize) {
             let (old, new) = (rules(0), rules(number + 1));
             (0..2).for_each(|host| bed.reconfigure(host, |text| text.replace(&old, &new)));
         }
-        4 => watch(bed),
+        4 => capture_and_trace(bed),
         _ => {}
     }
     api.remove("services", "short").unwrap();
@@ -148,7 +148,7 @@ fn run_round(bed: &mut Testbed<Overlay>, guest: &Container, number: usize) {
 }
 
 /// Captures packets on one host, and traces them on the other.
-fn watch(bed: &Testbed<Overlay>) {
+fn capture_and_trace(bed: &Testbed<Overlay>) {
     bed.on(0).run("capture all --count 100 -w /dev/null");
     bed.on(1).run("trace --count 10 --json");
 }

@@ -4,9 +4,8 @@ use std::collections::BTreeSet;
 use std::process::Command;
 use std::time::Duration;
 
-use perf::lab::overlay::{HostKind, Plan};
-use tests::echo::{connect, parse_greeting, read_greeting, serve};
-use tests::{Engine, Overlay, Testbed, eventually, overlay_hosts, wait_until, within};
+use perf::lab::overlay::Plan;
+use tests::prelude::*;
 
 use super::cluster::without_objects;
 
@@ -18,6 +17,8 @@ const VXLAN_PORT: u16 = 4790;
 /// How long the swarm may take to reach a service's desired state.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 const CLUSTER_PORT: u16 = 7950;
+const CREATE_SERVICE: &str = "service create --detach --no-resolve-image --name app --network web \
+                              --mode global --stop-grace-period 1s";
 
 /// Two hosts in one heddle cluster and one swarm. The first is the manager.
 fn swarm(mut plan: Plan) -> (Testbed<Overlay>, [Engine; 2]) {
@@ -46,8 +47,13 @@ fn local_task(engine: &Engine, service: &str) -> Option<(String, String)> {
     let filter = format!("label=com.docker.swarm.service.name={service}");
     let ids = engine.run(&["ps", "--quiet", "--filter", &filter]);
     let task = ids.lines().next()?;
-    let format = "{{.NetworkSettings.Networks.web.IPAddress}}";
-    Some((task.to_owned(), engine.run(&["inspect", "--format", format, task])))
+    Some((task.to_owned(), engine.address_of(task)))
+}
+
+/// Waits until each engine has a task of the service `app`.
+fn wait_for_tasks(engines: &[Engine; 2]) -> [(String, String); 2] {
+    let both_tasks = || Some([local_task(&engines[0], "app")?, local_task(&engines[1], "app")?]);
+    within("each host has a task", CONVERGENCE_TIMEOUT, both_tasks)
 }
 
 /// Checks that every task can download a file from every task.
@@ -75,17 +81,11 @@ fn resolve(engine: &Engine, container: &str, name: &str) -> BTreeSet<String> {
 
 #[test]
 fn tasks_on_two_hosts_find_and_reach_each_other() {
-    let plan = overlay_hosts(&[1, 1]);
-    let (bed, mut engines) = swarm(plan);
-    let create =
-        ["network", "create", "--driver", TAGGED_DRIVER, "--opt", "encrypted", "--attachable"];
-    engines[0].run(&[&create[..], &["web"]].concat());
-    let create = ["service", "create", "--detach", "--no-resolve-image", "--network", "web"];
-    let options = ["--mode", "global", "--stop-grace-period", "1s", "--endpoint-mode", "dnsrr"];
-    let server = ["busybox", "nc", "-ll", "-p", "80", "-e", "cat", "/bin/busybox"];
-    engines[0].run(&[&create[..], &options, &["--name", "app"], &server].concat());
-    let both_tasks = || Some([local_task(&engines[0], "app")?, local_task(&engines[1], "app")?]);
-    let tasks = within("each host has a task", CONVERGENCE_TIMEOUT, both_tasks);
+    let (bed, mut engines) = swarm(overlay_hosts(&[1, 1]));
+    engines[0].run(&format!("network create -d {TAGGED_DRIVER} --opt encrypted --attachable web"));
+    let server = "busybox nc -ll -p 80 -e cat /bin/busybox";
+    engines[0].run(&format!("{CREATE_SERVICE} --endpoint-mode dnsrr {server}"));
+    let tasks = wait_for_tasks(&engines);
     let addresses: BTreeSet<_> = tasks.iter().map(|(_, address)| address.clone()).collect();
     for (engine, (task, _)) in engines.iter().zip(&tasks) {
         for name in ["app", "tasks.app"] {
@@ -103,11 +103,10 @@ fn tasks_on_two_hosts_find_and_reach_each_other() {
     // After its restart, the swarm's leader allocates the network again.
     let options = ["network", "inspect", "--format", "{{.Options}}", "web"];
     let before = engines[0].run(&options);
-    assert!(before.contains("vni:"), "{before}");
+    assert_contains(&before, "vni:");
     engines[0].stop();
     engines[0].launch(&bed);
-    let both_tasks = || Some([local_task(&engines[0], "app")?, local_task(&engines[1], "app")?]);
-    check_downloads(&engines, &within("there is a task again", CONVERGENCE_TIMEOUT, both_tasks));
+    check_downloads(&engines, &wait_for_tasks(&engines));
     assert_eq!(engines[0].run(&options), before);
 
     engines[0].run("service rm app");
@@ -126,19 +125,14 @@ fn tasks_on_two_hosts_find_and_reach_each_other() {
 fn a_service_with_a_label_is_reached_at_its_address_and_published_port() {
     let directory = tempfile::tempdir().unwrap();
     let manager = directory.path().join("docker.sock");
-    let mut plan = overlay_hosts(&[1, 1]).host(HostKind::Kernel, 1);
+    let mut plan = overlay_hosts(&[1, 1]).kernel_host(1);
     // Both heddles watch the manager's services, as they would on two swarm managers.
     plan.settings.host = format!("swarm = {manager:?}\n");
     let (bed, engines) = swarm(plan.clone());
     std::os::unix::fs::symlink(engines[0].socket(), &manager).unwrap();
     engines[0].run(&["network", "create", "--driver", TAGGED_DRIVER, "web"]);
-    let create = ["service", "create", "--detach", "--no-resolve-image", "--network", "web"];
-    let options =
-        ["--mode", "global", "--stop-grace-period", "1s", "--label", "heddle.port=8080:80"];
-    engines[0]
-        .run(&[&create[..], &options, &["--name", "app", "busybox", "sleep", "3600"]].concat());
-    let both_tasks = || Some([local_task(&engines[0], "app")?, local_task(&engines[1], "app")?]);
-    let tasks = within("each host has a task", CONVERGENCE_TIMEOUT, both_tasks);
+    engines[0].run(&format!("{CREATE_SERVICE} --label heddle.port=8080:80 busybox sleep 3600"));
+    let tasks = wait_for_tasks(&engines);
     for (host, (task, _)) in tasks.iter().enumerate() {
         serve(&engines[host].netns(task), 80, host);
     }
@@ -153,10 +147,7 @@ fn a_service_with_a_label_is_reached_at_its_address_and_published_port() {
                 engines[host].command(&["exec", task, "sh", "-c", &script]).output().unwrap();
             if !output.stdout.is_empty() {
                 let (server, source) = parse_greeting(&output.stdout);
-                assert!(
-                    server == host || source.to_string() == *client,
-                    "{source} instead of {client}"
-                );
+                assert!(server == host || source.to_string() == *client, "{source}, not {client}");
                 served[0].insert(server);
             }
             if let Ok(mut stream) = connect(outside, (&plan.host_address(host).to_string(), 8080)) {

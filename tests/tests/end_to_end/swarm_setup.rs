@@ -1,15 +1,12 @@
 //! The tutorial's swarm: one command per host, and a service without labels.
 
 use std::collections::BTreeSet;
-use std::io::{self, Read, Write};
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::Relaxed;
+use std::io::{self, Write};
+use std::net::TcpStream;
 use std::thread;
 use std::time::Duration;
 
-use netdev::netns::Netns;
-use tests::echo::connect;
-use tests::{Lan, Machine, Testbed, within};
+use tests::prelude::*;
 
 use super::tutorial::{run_section, section};
 
@@ -91,50 +88,43 @@ fn wait_for_tasks(manager: &Machine, count: usize) {
 }
 
 fn assert_updates_refuse_no_connection(manager: &Machine, router: &Netns) {
-    let is_done = AtomicBool::new(false);
-    let load = |host| {
-        let mut results = Vec::new();
-        while !is_done.load(Relaxed) && results.len() < 50_000 {
-            results.push(fetch(router, host).err().map(|error| error.kind()));
+    let clients = HOSTS.map(|host| {
+        let router = router.reopen();
+        Repeater::start(move || {
+            let error = fetch(&router, host).err();
             thread::sleep(Duration::from_millis(5));
-        }
-        results
-    };
-    let results = thread::scope(|scope| {
-        let clients = HOSTS.map(|host| scope.spawn(move || load(host)));
-        let changes = scope.spawn(|| {
-            // The worker loses its last task, and still publishes the port.
-            let update = "--force --update-parallelism 1 --update-order stop-first \
-                          --constraint-add node.role==manager";
-            for (change, count) in [("--replicas 8", 8), ("--replicas 2", 2), (update, 2)] {
-                manager.run(&format!("docker service update --detach {change} frontend"));
-                if change == update {
-                    manager.retry("docker service inspect frontend | grep '\"updating\"'");
-                }
-                wait_for_tasks(manager, count);
-            }
-        });
-        let result = changes.join();
-        is_done.store(true, Relaxed);
-        result.unwrap();
-        clients.map(|client| client.join().unwrap()).concat()
+            error.map(|error| error.kind())
+        })
     });
+    // The worker loses its last task, and still publishes the port.
+    let update = "--force --update-parallelism 1 --update-order stop-first \
+                  --constraint-add node.role==manager";
+    for (change, count) in [("--replicas 8", 8), ("--replicas 2", 2), (update, 2)] {
+        manager.run(&format!("docker service update --detach {change} frontend"));
+        if change == update {
+            manager.retry("docker service inspect frontend | grep '\"updating\"'");
+        }
+        wait_for_tasks(manager, count);
+    }
+    let results = clients.map(Repeater::stop).concat();
     let failures: Vec<_> = results.iter().flatten().collect();
-    println!(
-        "figure: {} of {} requests failed in changes of a service",
-        failures.len(),
-        results.len()
-    );
+    let (failed, total) = (failures.len(), results.len());
+    println!("figure: {failed} of {total} requests failed in changes of a service");
     assert!(results.len() > 100, "{failures:?}");
     assert!(!failures.contains(&&io::ErrorKind::ConnectionRefused), "{failures:?}");
 }
 
 /// The task that serves a request to a host's published port, and the client address that it sees.
 fn fetch(client: &Netns, host: &str) -> io::Result<(String, String)> {
-    let (mut stream, mut response) = (connect(client, (host, 8080))?, String::new());
+    let stream = connect(client, (host, 8080))?;
     stream.set_read_timeout(Some(CONVERGENCE_TIMEOUT))?;
+    request_page(stream)
+}
+
+/// Requests the page of the image `web`, which has the task's host name and the client's address.
+pub(super) fn request_page(mut stream: TcpStream) -> io::Result<(String, String)> {
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
-    stream.read_to_string(&mut response)?;
+    let response = io::read_to_string(stream)?;
     let fields = response.lines().last().and_then(|line| line.split_once(' '));
     let (task, client) = fields.ok_or(io::ErrorKind::InvalidData)?;
     Ok((task.to_owned(), client.to_owned()))

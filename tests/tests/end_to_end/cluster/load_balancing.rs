@@ -2,10 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use perf::lab::overlay::HostKind;
-use serde_json::{Value, json};
-use tests::echo::{bulk_echo, connect, read_greeting, round_trip, serve, tcp_greeting};
-use tests::{Namespace, Overlay, Testbed, eventually, overlay_hosts, wait_until};
+use tests::prelude::*;
 
 use super::{
     add_endpoint, form_cluster, resolve, start_cluster, wait_for_network, without_objects,
@@ -16,9 +13,8 @@ const GATEWAY: &str = "10.200.1.1";
 
 #[test]
 fn a_service_created_on_one_host_works_on_all_hosts() {
-    let plan = overlay_hosts(&[2, 2]);
     // The third host is an external client.
-    let plan = plan.host(HostKind::Kernel, 0);
+    let plan = overlay_hosts(&[2, 2]).kernel_host(0);
     let mut bed = Testbed::start(plan.clone());
     for host in [0, 1] {
         // Each host allocates from its own range.
@@ -60,10 +56,9 @@ fn a_service_created_on_one_host_works_on_all_hosts() {
 
     let outside = bed.host(2).netns();
     for host in [0, 1] {
-        let host_address = plan.host_address(host).to_string();
-        eventually("the published port answers", || connect(outside, (&host_address, 8080)).ok());
-        let next_backend = |_| tcp_greeting(outside, (&host_address, 8080)).0;
-        let backends: BTreeSet<_> = (0..20).map(next_backend).collect();
+        let published = (plan.host_address(host), 8080);
+        wait_for_server(outside, published);
+        let backends: BTreeSet<_> = (0..20).map(|_| tcp_greeting(outside, published).0).collect();
         assert_eq!(backends, replicas.into(), "by host {host}");
     }
 
@@ -90,7 +85,7 @@ fn a_service_created_on_one_host_works_on_all_hosts() {
 
 #[test]
 fn a_published_service_is_reachable_through_every_host() {
-    let plan = overlay_hosts(&[1, 1, 1]).host(HostKind::Kernel, 0);
+    let plan = overlay_hosts(&[1, 1, 1]).kernel_host(0);
     let mut bed = start_cluster(plan.clone(), without_objects);
     bed.on(0).run("network create app --driver overlay");
     for host in [0, 1] {
@@ -98,10 +93,10 @@ fn a_published_service_is_reachable_through_every_host() {
         add_endpoint(&bed, host, host, "app");
         serve(bed.container(host).netns(), 80, host);
     }
-    let backends = ["--backend", "app-0", "--backend", "app-1"];
-    let words = ["service", "create", "web", "--network", "app", "--port", "auto:80"];
-    let created = bed.on(0).run(&[&words[..], &backends[..]].concat());
-    let created: Value = serde_json::from_str(&created).unwrap();
+    let backends = "--backend app-0 --backend app-1";
+    let create =
+        |name, port: &str| format!("service create {name} --network app --port {port} {backends}");
+    let created = bed.on(0).json(&create("web", "auto:80"));
     let port = u16::try_from(created["ports"][0]["published"].as_u64().unwrap()).unwrap();
     // The third host has no endpoint in the network, and the client is external.
     let outside = bed.host(3).reopen();
@@ -118,42 +113,29 @@ fn a_published_service_is_reachable_through_every_host() {
     let reached: BTreeSet<_> = (0..20).filter_map(|_| next_backend()).collect();
     assert_eq!(reached, BTreeSet::from([0, 1]));
     // A hot restart keeps the published port, although this host knows the service only from other hosts.
-    let mut streams: Vec<_> =
-        (0..7).map(|_| connect(&outside, (&host_address, port)).unwrap()).collect();
-    streams.iter_mut().for_each(|stream| _ = read_greeting(stream));
+    let mut streams = [(); 7].map(|()| echo::open(&outside, (&host_address, port)));
     for _ in 0..2 {
         assert_eq!(bed.upgrade(2)["anew"], json!([]));
         streams.iter_mut().for_each(round_trip);
         assert!(next_backend().is_some());
     }
-    let same_port = format!("{port}:80");
-    let words = ["service", "create", "db", "--network", "app", "--port", &same_port];
-    let error = bed.on(1).error_of(&[&words[..], &backends[..]].concat());
-    assert!(error.contains("published for the service `web`"), "{error}");
+    let error = bed.on(1).error_of(&create("db", &format!("{port}:80")));
+    assert_contains(&error, "published for the service `web`");
 
     // This range includes the ports that the managers would assign next.
-    let create = |name, port| {
-        [&["service", "create", name, "--network", "app", "--port", port], &backends[..]].concat()
-    };
     let (first, last) = (port + 1, port + 2000);
-    let range = format!("{first}-{last}:10001-12000");
-    bed.on(0).run(&create("rtp", &range));
+    bed.on(0).run(&create("rtp", &format!("{first}-{last}:10001-12000")));
     [0, 1].into_iter().for_each(|host| serve(bed.container(host).netns(), 12_000, 7));
-    for host_address in (0..3).map(|host| plan.host_address(host).to_string()) {
-        let mut stream =
-            eventually("the range answers", || connect(&outside, (&host_address, last)).ok());
+    for host in 0..3 {
+        let mut stream = wait_for_server(&outside, (plan.host_address(host), last));
         assert_eq!(read_greeting(&mut stream).0, 7);
     }
-    let port_in_range = format!("{}:80", first + 67);
-    let error = bed.on(1).error_of(&create("db", &port_in_range));
-    assert!(error.contains("`rtp`"), "{error}");
+    assert_contains(&bed.on(1).error_of(&create("db", &format!("{}:80", first + 67))), "`rtp`");
     let created: Value = bed.on(1).json(&create("db", "auto:80"));
     assert_eq!(created["ports"][0]["published"], last + 1);
 }
 
 /// The backends that serve a client's next 20 connections to a VIP.
 fn backends_reached(bed: &Testbed<Overlay>, client: usize, vip: &str) -> BTreeSet<usize> {
-    let netns = bed.container(client).netns();
-    let next_backend = |_| tcp_greeting(netns, (vip, 80)).0;
-    (0..20).map(next_backend).collect()
+    (0..20).map(|_| tcp_greeting(bed.container(client), (vip, 80)).0).collect()
 }

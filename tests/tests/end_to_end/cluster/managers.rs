@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Instant;
 
-use tests::{Exit, Overlay, Testbed, eventually, overlay_hosts, stdout_of, wait_until, within};
+use tests::prelude::*;
 
 use super::{
     ELECTION_TIMEOUT, member_state, start_cluster, status, wait_for_network, without_objects,
@@ -41,32 +41,26 @@ fn a_manager_with_a_full_disk_keeps_every_acknowledged_change() {
     bed.reconfigure(0, |text| without_objects(&text));
     bed.on(0).run("cluster init");
     let create = |bed: &Testbed<Overlay>, name: &str, driver: &str| {
-        let words = ["network", "create", name, "--driver", driver];
-        let subnet = ["--subnet", "10.9.0.0/24"];
-        let subnet = if driver == "bridge" { &subnet[..] } else { &[] };
-        bed.on(0).command(&[&words, subnet].concat()).output().unwrap()
+        let subnet = if driver == "bridge" { "--subnet 10.9.0.0/24" } else { "" };
+        bed.on(0).try_run(&format!("network create {name} --driver {driver} {subnet}"))
     };
     disk.fill();
     let mut networks = Vec::new();
     // Fills the host's database and then the cluster's. Both files have some free space at first.
     for (driver, reason) in [("bridge", "heddle.redb"), ("overlay", "has no quorum")] {
-        let failure = loop {
+        let error = loop {
             let name = format!("{driver}-{}", networks.len());
-            let output = create(&bed, &name, driver);
-            if !output.status.success() {
-                break output;
+            if let Err(error) = create(&bed, &name, driver) {
+                break error;
             }
             networks.push(name);
             assert!(networks.len() < 1_000, "no request fails on the full disk");
         };
-        let error = String::from_utf8_lossy(&failure.stderr).into_owned();
-        assert!(error.contains(reason), "{error}");
+        assert_contains(&error, reason);
     }
     disk.clear();
     for driver in ["bridge", "overlay"] {
-        within("requests succeed again", ELECTION_TIMEOUT, || {
-            create(&bed, driver, driver).status.success().then_some(())
-        });
+        within("requests succeed again", ELECTION_TIMEOUT, || create(&bed, driver, driver).ok());
         networks.push(driver.to_owned());
     }
     bed.restart(0, Exit::Killed);

@@ -3,10 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use perf::lab::overlay::{HostKind, Plan};
-use perf::lab::underlay::{DEVICE, Underlay};
-use serde_json::Value;
-use tests::{Exit, Family, Namespace, Overlay, Testbed, overlay_hosts, wait_until};
+use perf::lab::underlay::DEVICE;
+use tests::prelude::*;
 
 use super::{
     form_cluster, join, member_count, member_state, start_cluster, status, without_objects,
@@ -16,9 +14,7 @@ use super::{
 #[test]
 fn joined_hosts_encrypt_their_overlay_traffic() {
     for family in Family::BOTH {
-        let underlay = Underlay { family, ..Underlay::default() };
-        let plan = Plan::pair("", underlay, [HostKind::Heddle; 2]);
-        let mut bed = Testbed::start(plan.clone());
+        let mut bed = Testbed::start(overlay_hosts(&[1, 1]).over(family));
         for host in [0, 1] {
             let encrypted_keys = "driver = \"overlay\"\nencrypted = true\n";
             bed.reconfigure(host, |text| {
@@ -64,8 +60,7 @@ fn a_host_restarts_while_the_manager_is_down() {
 /// Before the join, both hosts have allocated the same addresses.
 #[test]
 fn conflicting_addresses_of_a_joining_host_are_reassigned_once() {
-    let plan = overlay_hosts(&[2, 2]);
-    let mut bed = Testbed::start(plan.clone());
+    let mut bed = Testbed::start(overlay_hosts(&[2, 2]));
     for host in [0, 1] {
         let port_tables = [2 * host, 2 * host + 1].map(|member| {
             let netns = bed.container(member).netns_name();
@@ -77,8 +72,7 @@ fn conflicting_addresses_of_a_joining_host_are_reassigned_once() {
         });
     }
     let address = |bed: &Testbed<Overlay>, member: usize| {
-        let words = ["endpoint", "inspect", &format!("app-{member}")];
-        let endpoint: Value = bed.on(member / 2).json(&words);
+        let endpoint = bed.on(member / 2).json(&format!("endpoint inspect app-{member}"));
         endpoint["address"][0].as_str().unwrap().split('/').next().unwrap().to_owned()
     };
     assert_eq!(address(&bed, 0), address(&bed, 2));
@@ -86,11 +80,9 @@ fn conflicting_addresses_of_a_joining_host_are_reassigned_once() {
     for _ in 0..2 {
         let (started, mut history) = (Instant::now(), [2, 3].map(|_| BTreeSet::new()));
         while started.elapsed() < Duration::from_secs(5) {
-            let current = [2, 3].map(|member| address(&bed, member));
-            history
-                .iter_mut()
-                .zip(current)
-                .for_each(|(history, current)| _ = history.insert(current));
+            for (addresses, member) in history.iter_mut().zip([2, 3]) {
+                addresses.insert(address(&bed, member));
+            }
         }
         assert!(history.iter().all(|history| history.len() <= 2), "{history:?}");
         for ends in [[0, 2], [2, 0], [1, 3], [3, 1]] {
@@ -104,8 +96,7 @@ fn conflicting_addresses_of_a_joining_host_are_reassigned_once() {
 
 #[test]
 fn acknowledged_changes_are_visible_to_the_next_command() {
-    let plan = overlay_hosts(&[1, 1]);
-    let mut bed = Testbed::start(plan.clone());
+    let mut bed = Testbed::start(overlay_hosts(&[1, 1]));
     (0..2).for_each(|host| bed.reconfigure(host, |text| without_objects(&text)));
     bed.on(0).run("cluster init");
     assert_eq!(member_count(&bed, 0), 1);
@@ -130,8 +121,7 @@ fn hosts_stay_in_the_cluster_after_an_address_change() {
     bed.on(0).run("cluster init");
     let token = bed.on(0).run("cluster token");
     let join = ["cluster", "join", token.trim()];
-    let error = bed.on(1).error_of(&join);
-    assert!(error.contains("no manager given"), "{error}");
+    assert_contains(&bed.on(1).error_of(&join), "no manager given");
     // The only manager changes its address last. The others find it through their configured seeds.
     let new_addresses = [8, 7, 6].map(|number| plan.underlay.address(number));
     let seeds = format!("join = [\"{}\", \"{}\"]", plan.host_address(0), new_addresses[2]);
@@ -149,10 +139,7 @@ fn hosts_stay_in_the_cluster_after_an_address_change() {
                 status(&bed, host).members[renumbered].address == (address, 7946).into()
             });
         }
-        println!(
-            "figure: host {renumbered} is known to have moved after {:.1?}",
-            started.elapsed()
-        );
+        println!("figure: the move of host {renumbered} is known after {:.1?}", started.elapsed());
         (0..3).for_each(|host| bed.wait_for_ping([host, (host + 1) % 3]));
         println!("figure: traffic goes on after {:.1?}", started.elapsed());
     }

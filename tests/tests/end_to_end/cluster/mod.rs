@@ -11,8 +11,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use api::show::cluster::View;
-use perf::lab::overlay::{HostKind, Plan};
-use tests::{Namespace, Overlay, Testbed, wait_until};
+use perf::lab::overlay::Plan;
+use tests::prelude::*;
 
 /// The time for the managers to elect a leader and apply a request.
 pub(super) const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -56,7 +56,7 @@ fn heddle_hosts(bed: &Testbed<Overlay>) -> usize {
 }
 
 fn join(bed: &Testbed<Overlay>, host: usize) {
-    let (token, manager) = (bed.on(0).run("cluster token"), bed.plan().host_address(0));
+    let (token, manager) = (bed.on(0).run("cluster token"), bed.host_address(0));
     bed.on(host).run(&format!("cluster join {token} {manager}"));
 }
 

@@ -3,10 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use netdev::netns::Netns;
-use perf::lab::overlay::{HostKind, Plan};
-use perf::lab::underlay::Underlay;
-use tests::{Exit, Namespace, overlay_hosts, wait_until, within};
+use tests::prelude::*;
 
 use super::{
     ELECTION_TIMEOUT, add_endpoint, resolve, start_cluster, wait_for_network, without_objects,
@@ -14,10 +11,8 @@ use super::{
 
 #[test]
 fn a_network_created_on_one_host_works_on_all_hosts() {
-    let plan = overlay_hosts(&[2, 2, 2]);
-    let mut bed = start_cluster(plan.clone(), without_objects);
-    let created = bed.on(1).run("network create app --driver overlay");
-    assert!(created.contains("\"10.0.0.0/24\""), "{created}");
+    let mut bed = start_cluster(overlay_hosts(&[2, 2, 2]), without_objects);
+    assert_contains(&bed.on(1).run("network create app --driver overlay"), "\"10.0.0.0/24\"");
     (0..3).for_each(|host| wait_for_network(&bed, host, "app"));
     let addresses: Vec<_> = (0..3).map(|host| add_endpoint(&bed, host, 2 * host, "app")).collect();
     for (from, to) in [(0, 1), (1, 2), (2, 0)] {
@@ -32,14 +27,11 @@ fn a_network_created_on_one_host_works_on_all_hosts() {
     let netns = bed.container(3).netns_name();
     let line =
         format!("endpoint create again --network app --netns {netns} --address {}", addresses[0]);
-    let error = bed.on(1).error_of(&*line);
-    assert!(error.contains("is allocated to `host-1`"), "{error}");
-    let error = bed.on(0).error_of("network rm app");
-    assert!(error.contains("(app-0)"), "{error}");
+    assert_contains(&bed.on(1).error_of(&*line), "is allocated to `host-1`");
+    assert_contains(&bed.on(0).error_of("network rm app"), "(app-0)");
 
     bed.on(0).run("endpoint rm app-0");
-    let error = bed.on(0).error_of("network rm app");
-    assert!(error.contains("`host-2`, `host-3`"), "{error}");
+    assert_contains(&bed.on(0).error_of("network rm app"), "`host-2`, `host-3`");
     bed.stop(0, Exit::Killed);
     let new_ip = add_endpoint(&bed, 2, 5, "app");
     assert_eq!(bed.container(4).ping(new_ip, 3, 56).lost(), 0, "a new endpoint needs no manager");
@@ -59,9 +51,7 @@ fn a_network_created_on_one_host_works_on_all_hosts() {
 fn convergence_time_of_a_new_endpoint_is_measured() {
     const BLOCKED: Duration = Duration::from_millis(700);
     for kind in [&[][..], &["--encrypted"]] {
-        let plan = Plan::new("", Underlay { routed: true, ..Underlay::default() });
-        let plan = plan.host(HostKind::Heddle, 1).host(HostKind::Heddle, 4);
-        let bed = start_cluster(plan.clone(), without_objects);
+        let bed = start_cluster(overlay_hosts(&[1, 4]).routed(), without_objects);
         bed.on(0).run(&[&["network", "create", "app", "--driver", "overlay"], kind].concat());
         add_endpoint(&bed, 0, 0, "app");
         wait_for_network(&bed, 1, "app");
@@ -81,8 +71,7 @@ fn convergence_time_of_a_new_endpoint_is_measured() {
             }
             wait_until("the convergence is measured", || statistic(0, "changes") == member as u64);
             let elapsed = started.elapsed();
-            let lost_pings = bed.container(0).ping(address, 3, 56).lost();
-            assert_eq!(lost_pings, 0, "the container is reachable after convergence");
+            bed.container(0).assert_pings(address, 56);
             let [median, slowest] =
                 ["median_us", "slowest_us"].map(|key| Duration::from_micros(statistic(0, key)));
             println!(

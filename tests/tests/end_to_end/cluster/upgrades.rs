@@ -3,10 +3,7 @@
 use std::time::Duration;
 
 use perf::lab::overlay::Plan;
-use tests::{
-    Exit, Family, Namespace, Overlay, Paced, Testbed, next_heddle, overlay_hosts, wait_until,
-    within,
-};
+use tests::prelude::*;
 
 use super::managers::three_managers;
 use super::{

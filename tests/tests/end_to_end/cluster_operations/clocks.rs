@@ -1,6 +1,6 @@
 //! Wrong clocks and expired certificates. libfaketime changes the wall clock of heddle alone.
 
-use tests::{Machine, within};
+use tests::prelude::*;
 
 use super::{
     CONVERGENCE_TIMEOUT, create_network, deploy_service, error_of, start, subnet,
@@ -13,10 +13,8 @@ pub(super) fn shift_clock(hosts: &[&Machine], offset: &str) {
     for host in hosts {
         let library = host.run("ls /usr/lib/*/faketime/libfaketimeMT.so.1");
         let settings = "DONT_FAKE_MONOTONIC=1 FAKETIME_FORCE_MONOTONIC_FIX=0";
-        host.spawn(
-            "heddle",
-            &format!("env LD_PRELOAD={library} FAKETIME={offset} {settings} heddle run"),
-        );
+        let command = format!("env LD_PRELOAD={library} FAKETIME={offset} {settings} heddle run");
+        host.spawn("heddle", &command);
         host.retry("heddle show ports");
     }
 }
@@ -35,8 +33,7 @@ fn members_work_with_a_wrong_clock_and_renew_expired_certificates() {
     wait_for_log(b, "s behind the leader's");
     check_cluster("behind");
     let join = format!("heddle cluster join {} 192.0.2.11", a.run("heddle cluster token"));
-    let error = error_of(c, &join);
-    assert!(error.contains("in the future: one of the two clocks is wrong"), "{error}");
+    assert_contains(&error_of(c, &join), "in the future: one of the two clocks is wrong");
 
     let issue_time = |host: &Machine| {
         host.run("grep -o '\"admitted\":{\"secs\":[0-9]*' /var/lib/heddle/cluster.json | grep -o '[0-9]*$'")

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use tests::{Machine, stdout_of, within};
+use tests::prelude::*;
 
 use super::{
     CONVERGENCE_TIMEOUT, STATE, create_network, deploy_service, error_of, start, status, subnet,

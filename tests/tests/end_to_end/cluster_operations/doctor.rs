@@ -1,10 +1,10 @@
 //! The checks of `heddle doctor` for a host's disk, Docker Engine and cluster.
 
-use tests::Machine;
+use tests::prelude::*;
 
 use super::clocks::shift_clock;
 use super::page::PAGE;
-use super::{STATE, start, wait_for_voters};
+use super::{STATE, join_command, start, wait_for_voters};
 
 /// Waits for a line of the report with this status and name that contains `text`.
 fn expect(host: &Machine, status: &str, name: &str, text: &str) {
@@ -13,17 +13,12 @@ fn expect(host: &Machine, status: &str, name: &str, text: &str) {
     ));
 }
 
-fn join(host: &Machine, manager: &Machine, role: &str) {
-    let token = manager.run(&format!("heddle cluster token {role}"));
-    host.run(&format!("heddle cluster join {token} 192.0.2.11"));
-}
-
 #[test]
 fn voters_clocks_certificates_and_the_disk_are_checked() {
     let bed = start::<2>();
     let [a, b] = &bed.hosts;
     a.run("heddle cluster init");
-    join(b, a, "worker");
+    b.run(&join_command(a, "worker"));
     let names = ["disk", "quorum", "nat", "clock", "certificate"].join("|");
     assert_eq!(b.run(&format!("{{ heddle doctor; true; }} | grep -cE '^ok +({names}) '")), "5");
     a.run("heddle cluster promote host-b");
@@ -55,7 +50,7 @@ fn a_host_behind_nat_is_reported_until_it_advertises_its_public_address() {
          chain out { type nat hook postrouting priority 100; oif eth0 snat to 198.51.100.12; }; }'",
     );
     a.run("heddle cluster init");
-    join(b, a, "worker");
+    b.run(&join_command(a, "worker"));
     let line = PAGE.lines().find(|line| line.starts_with("advertise")).unwrap();
     expect(b, "FAILED", "nat this host", line);
     // `[underlay]` is the file's last table.
@@ -81,10 +76,8 @@ fn a_missing_plugin_and_an_unenrolled_swarm_node_are_reported() {
         "nft 'table f { chain in { type filter hook input priority 0; tcp dport 7951 drop; }; }'",
     );
     a.run("docker swarm init");
-    b.run(&format!(
-        "docker swarm join --token {} 192.0.2.11",
-        a.run("docker swarm join-token -q worker")
-    ));
+    let token = a.run("docker swarm join-token -q worker");
+    b.run(&format!("docker swarm join --token {token} 192.0.2.11"));
     expect(a, "FAILED", "swarm nodes", "cluster: host-b");
     expect(b, "FAILED", "swarm this node", "not enrolled");
     a.run("nft delete table f");

@@ -10,7 +10,7 @@ mod rotation;
 use std::time::Duration;
 
 use api::show::cluster::View;
-use tests::{Lan, Machine, Testbed, within};
+use tests::prelude::*;
 
 /// The time for an election, or for a change to reach all hosts.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -32,8 +32,7 @@ fn deploy_service<const N: usize>(bed: &Testbed<Lan<N>>, roles: &[&str]) {
     let hosts = &bed.hosts[..=roles.len()];
     hosts[0].run("heddle cluster init");
     for (host, role) in hosts[1..].iter().zip(roles) {
-        let token = hosts[0].run(&format!("heddle cluster token {role}"));
-        host.run(&format!("heddle cluster join {token} 192.0.2.11"));
+        host.run(&join_command(&hosts[0], role));
         assert_eq!(voters(host).contains(&host.run("hostname")), *role == "manager");
     }
     hosts[0].run("heddle network create web --driver overlay --subnet 10.0.9.0/24 --encrypted");
@@ -44,6 +43,11 @@ fn deploy_service<const N: usize>(bed: &Testbed<Lan<N>>, roles: &[&str]) {
     }
     hosts[roles.len()].run(&service);
     hosts.iter().for_each(|host| wait_for_backends(host, hosts.len()));
+}
+
+/// The command that joins the cluster of the first host in a role.
+fn join_command(first: &Machine, role: &str) -> String {
+    format!("heddle cluster join {} 192.0.2.11", first.run(&format!("heddle cluster token {role}")))
 }
 
 /// Starts a web server that replies with its name. Returns its address.

@@ -1,8 +1,9 @@
 //! Rotation of the cluster's CA.
 
 use super::{
-    add_web_server, create_network, deploy_service, error_of, start, stop_ping_without_loss,
-    subnet, voters, wait_for_backends, wait_for_fetch, wait_for_log, wait_for_voters,
+    add_web_server, create_network, deploy_service, error_of, join_command, start,
+    stop_ping_without_loss, subnet, voters, wait_for_backends, wait_for_fetch, wait_for_log,
+    wait_for_voters,
 };
 
 #[test]
@@ -11,7 +12,7 @@ fn a_new_ca_loses_no_traffic_and_locks_out_a_removed_manager() {
     let bed = start::<4>();
     let [a, b, offline, removed] = &bed.hosts;
     deploy_service(&bed, &["manager", "worker"]);
-    let join = format!("heddle cluster join {} 192.0.2.11", a.run("heddle cluster token manager"));
+    let join = join_command(a, "manager");
     removed.run(&format!("{join} && heddle cluster backup /var/lib/backup"));
     a.run("heddle cluster rm host-d");
     removed.retry("heddle cluster status | grep 'not in a cluster'");
@@ -42,7 +43,6 @@ fn a_new_ca_loses_no_traffic_and_locks_out_a_removed_manager() {
     a.run("! grep 'new epoch' /var/log/heddle");
 
     removed.run("heddle cluster leave --force");
-    removed
-        .run(&format!("heddle cluster join {} 192.0.2.11", a.run("heddle cluster token manager")));
+    removed.run(&join_command(a, "manager"));
     wait_for_voters(offline, &["host-a", "host-b", "host-d"]);
 }

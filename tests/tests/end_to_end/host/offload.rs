@@ -4,10 +4,9 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use dataplane::offload::{Checksum, Offload};
-use serde_json::json;
-use tests::raw::{Raw, ip_builder};
-use tests::{DEVICE, Exit, Family, Kind, Paced, Plan, Testbed, echo, wait_until};
+use dataplane::offload::Checksum;
+use tests::prelude::*;
+use tests::raw::ip_builder;
 
 use super::setup::{HOST, HostSetup, OUTSIDE, address};
 
@@ -17,11 +16,10 @@ const PUBLISHED_PORT: u16 = 8080;
 
 /// The containers `a` and `b` on veths, with the settings of `b`, which is a service's backend.
 fn plan(b_settings: &str) -> Plan {
-    let service = format!(
-        "{b_settings}\n[[service]]\nname = \"echo\"\nnetwork = \"web\"\nvip = {VIPS:?}\n\
-         ports = [{{ target = {ECHO_PORT}, published = {PUBLISHED_PORT} }}]\nbackends = [{{ endpoint = \"b\" }}]"
-    );
-    Plan::new().network("web", "").port("a", "").port("b", &service).all_of(Kind::VethPacket)
+    let ports = [json!({ "target": ECHO_PORT, "published": PUBLISHED_PORT })];
+    let keys = json!({ "vip": VIPS, "ports": ports, "backends": [{ "endpoint": "b" }] });
+    let plan = Plan::new().network("web", "").port("a", "").port("b", b_settings);
+    plan.tables(&service_table("echo", keys)).all_of(Kind::VethPacket)
 }
 
 fn start(plan: Plan) -> HostSetup {
@@ -53,12 +51,6 @@ fn offloaded_streams(setup: &HostSetup) -> Vec<TcpStream> {
         used_flows.count() >= 2 * streams.len()
     });
     streams
-}
-
-/// Returns when heddle has acknowledged the change.
-fn reload(setup: &mut HostSetup, plan: Plan) {
-    setup.bed.reload(plan);
-    setup.bed.run("reload");
 }
 
 #[test]
@@ -97,7 +89,7 @@ fn explain_says_whether_a_flow_is_offloaded() {
     let explain = |setup: &HostSetup, protocol, to| setup.bed.run(&["explain", protocol, "a", to]);
     assert!(explain(&setup, "tcp", "b:80").contains("offload  yes"));
     assert!(explain(&setup, "icmp", "b").contains("offload  no: it is not a whole"));
-    reload(&mut setup, plan("limits = { egress = { rate = \"100Mbps\" } }"));
+    setup.bed.apply(plan("limits = { egress = { rate = \"100Mbps\" } }"));
     assert!(explain(&setup, "tcp", "b:80").contains("offload  no: b is rate-limited"));
 }
 
@@ -134,16 +126,14 @@ fn an_offloaded_flow_is_neither_lost_nor_reordered_by_restarts() {
     setup.bed.restart(Exit::Killed);
     setup.bed.upgrade(&[]).unwrap();
     setup.bed.restart(Exit::Stopped);
-    let arrivals = flow.stop();
-    assert_eq!(arrivals.lost(), [0; 0]);
-    assert!(arrivals.received.is_sorted_by(|one, next| one.0 < next.0));
+    flow.stop().assert_in_order();
 }
 
 #[test]
 fn a_new_acl_is_in_force_when_it_is_acknowledged() {
     let mut setup = start(plan(""));
     let mut streams = offloaded_streams(&setup);
-    reload(&mut setup, plan("acl = [\"deny any\"]"));
+    setup.bed.apply(plan("acl = [\"deny any\"]"));
     for (stream, path) in streams.iter_mut().zip(paths()) {
         if OUTSIDE.iter().any(|outside| outside.to_string() == path.1) {
             echo::round_trip(stream);
@@ -210,11 +200,11 @@ fn a_rate_limited_or_mirrored_port_is_not_offloaded() {
     for settings in ["limits = { egress = { rate = \"100Mbps\" } }", "mirror_to = { port = \"a\" }"]
     {
         let mut streams = offloaded_streams(&setup);
-        reload(&mut setup, plan(settings));
+        setup.bed.apply(plan(settings));
         streams.iter_mut().for_each(echo::round_trip);
         let report = setup.bed.show("flows");
         assert!(!report.to_string().contains("\"b\""), "{settings}: {report}");
-        reload(&mut setup, plan(""));
+        setup.bed.apply(plan(""));
     }
 }
 
@@ -222,10 +212,8 @@ fn a_rate_limited_or_mirrored_port_is_not_offloaded() {
 fn a_deleted_transit_veth_is_recreated() {
     let setup = start(plan(""));
     let mut streams = offloaded_streams(&setup);
-    setup.run(
-        "host",
-        "ip link delete $(ip -brief link show type veth | grep -o '^heddle-[0-9a-f]*')",
-    );
+    let transit_veth = "$(ip -brief link show type veth | grep -o '^heddle-[0-9a-f]*')";
+    setup.run("host", &format!("ip link delete {transit_veth}"));
     streams.iter_mut().for_each(echo::round_trip);
     offloaded_streams(&setup);
 }

@@ -37,8 +37,8 @@ fn upgrade(released: &Path, family: Family, is_routed: bool) {
     }
     let listen = |netns: &Netns| netns.listen(("::", PORT));
     let (backend, remote) = (listen(&inside), listen(&outside));
-    let published = || stream(&outside, (host, PUBLISHED_PORT), &backend);
-    let egress = || stream(&inside, (server, PORT), &remote);
+    let published = || open_stream(&outside, (host, PUBLISHED_PORT), &backend);
+    let egress = || open_stream(&inside, (server, PORT), &remote);
     let direct = || {
         eventually("direct egress", || {
             egress().filter(|[_, end]| SNAT_PORTS.contains(&end.peer_addr().unwrap().port()))
@@ -48,7 +48,7 @@ fn upgrade(released: &Path, family: Family, is_routed: bool) {
     let mut streams = vec![direct(), direct()];
     streams.extend([(); 2].map(|()| eventually("the published port", published)));
     streams.iter_mut().step_by(2).for_each(|ends| ends.reverse());
-    let datagrams = flow(&inside, &outside, server);
+    let datagrams = open_udp_flow(&inside, &outside, server);
 
     bed.upgrade_from(0, released);
 
@@ -78,12 +78,12 @@ fn plan(family: Family) -> Plan {
 }
 
 /// The client's and the server's end of a new TCP connection.
-fn stream(client: &Netns, to: (IpAddr, u16), server: &TcpListener) -> Option<[TcpStream; 2]> {
+fn open_stream(client: &Netns, to: (IpAddr, u16), server: &TcpListener) -> Option<[TcpStream; 2]> {
     Some([connect(client, to).ok()?, server.accept().unwrap().0])
 }
 
 /// Both ends of a new UDP flow. Each socket is connected, so it accepts no other port.
-fn flow(inside: &Netns, outside: &Netns, server: IpAddr) -> [UdpSocket; 2] {
+fn open_udp_flow(inside: &Netns, outside: &Netns, server: IpAddr) -> [UdpSocket; 2] {
     let wildcard = if server.is_ipv4() { "0.0.0.0" } else { "::" };
     let ends = [inside, outside].map(|netns| netns.udp_receiver((wildcard, PORT), TIMEOUT / 10));
     ends[0].connect(SocketAddr::new(server, PORT)).unwrap();

@@ -1,16 +1,16 @@
 //! A client of each node's published port, which records the result of every request.
 
 use std::collections::BTreeSet;
-use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::io;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use netdev::netns::Netns;
-use tests::{Namespace, within};
+use tests::prelude::*;
 
 use super::swarm::{HOSTS, address};
+use crate::swarm_setup::request_page;
 
 const INTERVAL: Duration = Duration::from_millis(100);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -30,7 +30,7 @@ impl Clients {
             let (log, netns) = (Arc::default(), router.reopen());
             let server = format!("{}:8080", address(host)).parse().unwrap();
             let weak_log = Arc::downgrade(&log);
-            thread::spawn(move || netns.run(|| run(server, &weak_log)).unwrap());
+            thread::spawn(move || run(&netns, server, &weak_log));
             log
         }))
     }
@@ -67,25 +67,11 @@ impl Clients {
     }
 }
 
-fn run(server: SocketAddr, log: &Weak<Log>) {
+fn run(netns: &Netns, server: SocketAddr, log: &Weak<Log>) {
     while let Some(log) = log.upgrade() {
-        let result = (Instant::now(), fetch(server));
-        log.lock().unwrap().push(result);
+        let started = Instant::now();
+        let page = netns.connect_tcp(server, REQUEST_TIMEOUT).and_then(request_page);
+        log.lock().unwrap().push((started, page.map(|(task, _)| task)));
         thread::sleep(INTERVAL);
     }
-}
-
-/// The host name of the task that serves a request.
-fn fetch(server: SocketAddr) -> io::Result<String> {
-    let (mut stream, mut response) =
-        (TcpStream::connect_timeout(&server, REQUEST_TIMEOUT)?, String::new());
-    stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
-    stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
-    stream.read_to_string(&mut response)?;
-    let (task, _) = response
-        .lines()
-        .last()
-        .and_then(|line| line.split_once(' '))
-        .ok_or(io::ErrorKind::InvalidData)?;
-    Ok(task.to_owned())
 }

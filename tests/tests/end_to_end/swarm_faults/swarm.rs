@@ -2,10 +2,8 @@
 
 use std::thread;
 
-use netdev::netns::Netns;
-use perf::lab::host::Container;
 use tempfile::TempDir;
-use tests::{Machine, Namespace, Testbed, concurrently};
+use tests::prelude::*;
 
 pub(super) const HOSTS: [usize; 3] = [0, 1, 2];
 
