@@ -38,7 +38,7 @@ pub(super) struct FibMirror {
     last_result: Option<ExternalRoutes>,
     /// Whether routes or neighbours have changed since the last refresh.
     is_stale: bool,
-    /// The neighbours that this mirror has marked as managed, with their device.
+    /// The managed neighbours that this mirror releases when it no longer needs them, with their device.
     managed: BTreeSet<(u32, IpAddr)>,
 }
 
@@ -132,12 +132,14 @@ impl FibMirror {
             Via::Link | Via::Kernel => None,
         });
         let next_hops: BTreeSet<IpAddr> = gateways.chain(on_link_hosts.iter().copied()).collect();
-        let is_managed = |address: &&IpAddr| {
-            neighbors.get(address).is_some_and(|neighbor| neighbor.keeper != Maintainer::Nobody)
-        };
-        let unmanaged = next_hops.iter().filter(|address| !is_managed(address));
-        for address in unmanaged {
-            netlink.keep_neighbor(device, *address)?;
+        for address in &next_hops {
+            match neighbors.get(address).map(|neighbor| neighbor.keeper) {
+                Some(Maintainer::Other) => continue,
+                // The previous process marks entries until a hot restart is complete. If a peer
+                // needs the entry too, the resolver marks it again after its release.
+                Some(Maintainer::Ours) => {}
+                Some(Maintainer::Nobody) | None => _ = netlink.keep_neighbor(device, *address)?,
+            }
             self.managed.insert((device, *address));
         }
         self.release_unused(netlink, device, &next_hops)?;

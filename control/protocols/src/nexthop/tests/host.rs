@@ -329,3 +329,21 @@ fn external_hosts_resolve_only_through_single_next_hop_routes() {
     lan.monitor.look_away().unwrap();
     assert!(lan.managed().is_empty());
 }
+
+#[test]
+fn external_routes_release_a_neighbour_that_the_previous_process_marked_late() {
+    let mut lan = Lan::new("late");
+    lan.set(1, "192.0.2.3");
+    lan.expect_via(1, &[3]);
+    let mark = || {
+        let mut netlink = Netlink::open().unwrap();
+        let index = netlink.link("eth0").unwrap().unwrap().index;
+        netlink.keep_neighbor(index, ip("192.0.2.2")).unwrap();
+    };
+    lan.host.run(mark).unwrap();
+    lan.host("route add default via 192.0.2.2");
+    lan.expect_next_hops(&[("203.0.113.1", Some(2)), ("192.0.2.3", Some(3))]);
+    lan.monitor.look_away().unwrap();
+    lan.expect_via(1, &[3]);
+    assert_eq!(lan.managed(), [ip("192.0.2.3")].into(), "only the peer's entry stays managed");
+}
