@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use client::AsyncClient;
 use client::objects::{BackendSpec, HostPort, Network, ServiceSpec};
 use config::service::{HostPorts, PortRange, PortSyntaxError, host_address};
 
@@ -81,9 +82,13 @@ pub(crate) fn is_ignored(network: Option<Network>, endpoint: &str) -> bool {
     }).is_some()
 }
 
-/// Whether `service` publishes a port of `endpoint`.
-pub(crate) fn belongs_to(service: &str, endpoint: &str) -> bool {
-    service.strip_prefix(endpoint).is_some_and(|rest| rest.starts_with('-'))
+/// Removes the services of an endpoint's published ports.
+pub(crate) async fn remove(api: &AsyncClient, endpoint: &str) -> Result<(), client::Error> {
+    let prefix = format!("{endpoint}-");
+    for service in api.service_names().await?.iter().filter(|name| name.starts_with(&prefix)) {
+        api.delete_service(service).await?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

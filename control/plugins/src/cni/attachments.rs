@@ -4,13 +4,12 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use aws_lc_rs::digest::{SHA256, digest};
-use client::Client;
 use client::objects::{Endpoint, EndpointSpec, HostPort, Keys, Network, PortState};
+use client::{AsyncClient, Client};
 use config::service::PortSyntaxError;
-use ipnet::IpNet;
 use serde_json::json;
 
-use super::error::{CniError, Code};
+use super::error::{Code, Result};
 use super::ipam::Ip;
 use crate::{network, publish};
 
@@ -34,25 +33,19 @@ pub(super) fn name(prefix: &str, container: &str, device: &str) -> String {
 
 impl Attachments {
     /// Connects to the daemon at `api`. Failure is temporary: the daemon may be starting.
-    pub(super) fn at(api: &Path) -> Result<Self, CniError> {
+    pub(super) fn at(api: &Path) -> Result<Self> {
         let connect_error = |error| {
             let message =
                 format!("cannot connect to heddle at {}: {error}; is it running?", api.display());
-            CniError::new(Code::TryAgainLater, message)
+            Code::TryAgainLater.error(message)
         };
         UnixStream::connect(api).map_err(connect_error)?;
         Ok(Self { client: Client::new(api)? })
     }
 
     /// Returns the network `name`, created from `keys` if it does not exist. It must match `required`.
-    pub(super) fn network(
-        &self,
-        name: &str,
-        keys: &Keys,
-        required: &Keys,
-    ) -> Result<Network, CniError> {
-        let api = self.client.heddle();
-        let existing = self.client.block_on(async {
+    pub(super) fn network(&self, name: &str, keys: &Keys, required: &Keys) -> Result<Network> {
+        let existing = self.call(async |api| {
             if let Some(network) = api.network(name).await? {
                 return Ok(network);
             }
@@ -64,85 +57,58 @@ impl Attachments {
                 created => created,
             }
         });
-        let existing =
-            existing.map_err(|error| CniError::from(error).with_code(Code::InvalidConfig))?;
-        network::check(&existing, required)
-            .map_err(|error| CniError::new(Code::InvalidConfig, error.to_string()))?;
+        let existing = existing.map_err(|error| error.with_code(Code::InvalidConfig))?;
+        network::check(&existing, required).map_err(|error| Code::InvalidConfig.error(error))?;
         Ok(existing)
     }
 
-    pub(super) fn endpoint_names(&self, network: &str) -> Result<Vec<String>, CniError> {
-        let network = self.client.block_on(self.client.heddle().network(network))?;
-        Ok(network.unwrap_or_default().endpoints)
+    /// Makes one API request.
+    pub(super) fn call<T>(
+        &self,
+        request: impl AsyncFnOnce(&AsyncClient) -> Result<T, client::Error>,
+    ) -> Result<T> {
+        Ok(self.client.block_on(request(self.client.heddle()))?)
     }
 
     /// Creates an endpoint and publishes its ports. On failure, nothing of it remains.
-    pub(super) fn attach(
-        &self,
-        spec: &EndpointSpec<'_>,
-        ports: Vec<HostPort>,
-    ) -> Result<Endpoint, CniError> {
+    pub(super) fn attach(&self, spec: &EndpointSpec<'_>, ports: Vec<HostPort>) -> Result<Endpoint> {
         // A stale endpoint may have this name, for example from before a reboot.
         self.detach(spec.name)?;
         self.create(spec, ports).inspect_err(|_| _ = self.detach(spec.name))
     }
 
-    fn create(&self, spec: &EndpointSpec<'_>, ports: Vec<HostPort>) -> Result<Endpoint, CniError> {
-        let api = self.client.heddle();
-        let endpoint = self.client.block_on(api.create_endpoint(spec))?;
+    fn create(&self, spec: &EndpointSpec<'_>, ports: Vec<HostPort>) -> Result<Endpoint> {
+        let endpoint = self.call(async |api| api.create_endpoint(spec).await)?;
         self.check(spec.name)?;
         self.publish(spec.network, spec.name, ports)?;
         Ok(endpoint)
     }
 
     /// Creates a service for each of an endpoint's published ports.
-    pub(super) fn publish(
-        &self,
-        network: &str,
-        name: &str,
-        ports: Vec<HostPort>,
-    ) -> Result<(), CniError> {
-        if !ports.is_empty()
-            && publish::is_ignored(
-                self.client.block_on(self.client.heddle().network(network))?,
-                name,
-            )
-        {
-            return Ok(());
-        }
-        for (index, port) in ports.into_iter().enumerate() {
-            let service = publish::service(network, name, index, port);
-            self.client.block_on(self.client.heddle().create_service(&service))?;
-        }
-        Ok(())
-    }
-
-    pub(super) fn update_network(&self, network: &str, patch: &Keys) -> Result<Network, CniError> {
-        Ok(self.client.block_on(self.client.heddle().update_network(network, patch))?)
-    }
-
-    pub(super) fn set_addresses(
-        &self,
-        name: &str,
-        addresses: &[IpNet],
-    ) -> Result<Endpoint, CniError> {
-        Ok(self.client.block_on(self.client.heddle().set_endpoint_addresses(name, addresses))?)
+    pub(super) fn publish(&self, network: &str, name: &str, ports: Vec<HostPort>) -> Result<()> {
+        self.call(async |api| {
+            if !ports.is_empty() && publish::is_ignored(api.network(network).await?, name) {
+                return Ok(());
+            }
+            for (index, port) in ports.into_iter().enumerate() {
+                api.create_service(&publish::service(network, name, index, port)).await?;
+            }
+            Ok(())
+        })
     }
 
     /// Removes an endpoint and its services, if they exist.
-    pub(super) fn detach(&self, name: &str) -> Result<(), CniError> {
-        let api = self.client.heddle();
-        let services = self.client.block_on(api.service_names())?;
-        for service in services.iter().filter(|service| publish::belongs_to(service, name)) {
-            self.client.block_on(api.delete_service(service))?;
-        }
-        Ok(self.client.block_on(api.delete_endpoint(name))?)
+    pub(super) fn detach(&self, name: &str) -> Result<()> {
+        self.call(async |api| {
+            publish::remove(api, name).await?;
+            api.delete_endpoint(name).await
+        })
     }
 
     /// Removes the endpoints with this name prefix whose namespaces are gone. Containers from before
     /// a reboot get no teardown.
-    pub(super) fn remove_stale(&self, prefix: &str) -> Result<(), CniError> {
-        let ports = self.client.block_on(self.client.heddle().ports())?;
+    pub(super) fn remove_stale(&self, prefix: &str) -> Result<()> {
+        let ports = self.call(AsyncClient::ports)?;
         let is_gone = |netns: &str| netns.starts_with('/') && !Path::new(netns).exists();
         let ports = ports.iter().filter(|port| port.netns.as_deref().is_some_and(is_gone));
         let mut stale_ports = ports.filter(|port| port.name.starts_with(prefix));
@@ -150,14 +116,14 @@ impl Attachments {
     }
 
     /// Fails, with the daemon's reason, unless the endpoint is served.
-    pub(super) fn check(&self, name: &str) -> Result<(), CniError> {
-        let ports = self.client.block_on(self.client.heddle().ports())?;
+    pub(super) fn check(&self, name: &str) -> Result<()> {
+        let ports = self.call(AsyncClient::ports)?;
         let message = match ports.into_iter().find(|port| port.name == name) {
             Some(port) if port.state == PortState::Serving => return Ok(()),
             Some(port) => port.reason.unwrap_or_else(|| format!("endpoint `{name}` is not served")),
             None => format!("heddle has no endpoint `{name}`"),
         };
-        Err(CniError::new(Code::Heddle, message))
+        Err(Code::Heddle.error(message))
     }
 }
 
@@ -179,10 +145,9 @@ pub(super) type Mapping<'m> = (&'m str, &'m str, (u16, u16), u16);
 /// The ports and ranges to publish for a runtime's mappings.
 pub(super) fn published<'m>(
     runtime_mappings: impl Iterator<Item = Mapping<'m>>,
-) -> Result<Vec<HostPort>, CniError> {
-    let syntax_error = |message: PortSyntaxError| {
-        CniError::new(Code::UnsupportedField, format!("port mapping: {message}"))
-    };
+) -> Result<Vec<HostPort>> {
+    let syntax_error =
+        |message: PortSyntaxError| Code::UnsupportedField.error(format!("port mapping: {message}"));
     let mut mappings = publish::Mappings::default();
     for (protocol, address, ports, count) in runtime_mappings {
         let protocol = if protocol.is_empty() { "tcp" } else { protocol };

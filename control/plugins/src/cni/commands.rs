@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::arguments::StaticAddresses;
 use super::attachments::{self, Attachments};
 use super::dhcp;
-use super::error::{CniError, Code};
+use super::error::{CniError, Code, Result};
 use super::ipam::{self, IpamResult, Route};
 use super::request::{Bandwidth, NAME_PREFIX, Request, VALID_ATTACHMENTS};
 use super::result::{Attached, Interface, IpConfig, entries};
@@ -15,13 +15,13 @@ use super::sandbox::Sandbox;
 use crate::network::security_keys;
 
 /// ADD: attaches a container to a network.
-pub(super) fn add(request: &Request) -> Result<Value, CniError> {
+pub(super) fn add(request: &Request) -> Result<Value> {
     request.reject_unknown()?;
     let sandbox = sandbox(request)?;
     if sandbox.addresses()?.is_some() {
         let message =
             format!("CNI_IFNAME is `{}`, which already exists in the container", sandbox.device);
-        return Err(CniError::new(Code::InvalidEnvironment, message));
+        return Err(Code::InvalidEnvironment.error(message));
     }
     let client = Attachments::at(&request.api)?;
     let allocation = if request.uses_dhcp() { IpamResult::default() } else { ipam::add(request)? };
@@ -32,7 +32,7 @@ pub(super) fn add(request: &Request) -> Result<Value, CniError> {
 }
 
 /// DEL: removes whatever remains of an attachment.
-pub(super) fn delete(request: &Request) -> Result<(), CniError> {
+pub(super) fn delete(request: &Request) -> Result<()> {
     let (client, name) = (Attachments::at(&request.api)?, request.endpoint()?);
     let release = || ipam::delegate(request, "DEL").map(drop);
     if request.uses_dhcp() {
@@ -43,35 +43,34 @@ pub(super) fn delete(request: &Request) -> Result<(), CniError> {
 }
 
 /// CHECK: verifies that the container still has what [`add`] configured.
-pub(super) fn check(request: &Request) -> Result<(), CniError> {
+pub(super) fn check(request: &Request) -> Result<()> {
     let sandbox = sandbox(request)?;
     let result = request.config.prev_result.as_ref();
-    let result =
-        result.ok_or_else(|| CniError::new(Code::InvalidConfig, "prevResult is missing"))?;
+    let result = result.ok_or_else(|| Code::InvalidConfig.error("prevResult is missing"))?;
     Attachments::at(&request.api)?.check(&request.endpoint()?)?;
     let device = &sandbox.device;
-    let no_device =
-        || CniError::new(Code::Heddle, format!("the container has no device `{device}`"));
+    let no_device = || Code::Heddle.error(format!("the container has no device `{device}`"));
     let addresses = sandbox.addresses()?.ok_or_else(no_device)?;
     if let Some(lost) =
         expected_addresses(&sandbox, result).find(|address| !addresses.contains(address))
     {
-        return Err(CniError::new(Code::Heddle, format!("`{device}` has lost {lost}")));
+        return Err(Code::Heddle.error(format!("`{device}` has lost {lost}")));
     }
     // Only destinations are compared: other plug-ins may have changed the next hops.
     let routes = sandbox.with_device(|netlink, _| netlink.destinations())?.unwrap_or_default();
     let has_route = |dst: &IpNet| routes.contains(&(dst.network(), dst.prefix_len()));
     if let Some(lost) = destinations(result).find(|dst| !has_route(dst)) {
         let message = format!("the container has lost its route to {lost}");
-        return Err(CniError::new(Code::Heddle, message));
+        return Err(Code::Heddle.error(message));
     }
     ipam::delegate(request, "CHECK").map(drop)
 }
 
 /// GC: removes the endpoints that are not valid attachments, and continues after errors.
-pub(super) fn garbage_collect(request: &Request) -> Result<(), CniError> {
+pub(super) fn garbage_collect(request: &Request) -> Result<()> {
     let client = Attachments::at(&request.api)?;
-    let mut names = client.endpoint_names(&request.config.name)?;
+    let network = client.call(async |api| api.network(&request.config.name).await)?;
+    let mut names = network.unwrap_or_default().endpoints;
     names.retain(|name| name.starts_with(&format!("{NAME_PREFIX}-")));
     match request.valid_endpoints()? {
         Some(valid) => names.retain(|name| !valid.contains(name)),
@@ -82,7 +81,7 @@ pub(super) fn garbage_collect(request: &Request) -> Result<(), CniError> {
                 "{VALID_ATTACHMENTS} is missing, but network `{}` has containers",
                 request.config.name
             );
-            return Err(CniError::new(Code::InvalidConfig, message));
+            return Err(Code::InvalidConfig.error(message));
         }
     }
     let results = names.iter().map(|name| client.detach(name));
@@ -91,17 +90,17 @@ pub(super) fn garbage_collect(request: &Request) -> Result<(), CniError> {
     if errors.is_empty() {
         return Ok(());
     }
-    let messages: Vec<_> = errors.iter().map(CniError::message).collect();
-    Err(CniError::new(Code::Heddle, messages.join("; ")))
+    let messages: Vec<_> = errors.iter().map(CniError::to_string).collect();
+    Err(Code::Heddle.error(messages.join("; ")))
 }
 
 /// STATUS: fails if ADD cannot currently succeed.
-pub(super) fn status(request: &Request) -> Result<(), CniError> {
+pub(super) fn status(request: &Request) -> Result<()> {
     Attachments::at(&request.api).map_err(|error| error.with_code(Code::NotAvailable))?;
     ipam::delegate(request, "STATUS").map(drop)
 }
 
-fn sandbox(request: &Request) -> Result<Sandbox, CniError> {
+fn sandbox(request: &Request) -> Result<Sandbox> {
     Ok(Sandbox { netns: request.variable("CNI_NETNS")?, device: request.variable("CNI_IFNAME")? })
 }
 
@@ -121,7 +120,7 @@ fn attach(
     client: &Attachments,
     sandbox: &Sandbox,
     allocation: IpamResult,
-) -> Result<Value, CniError> {
+) -> Result<Value> {
     let options = &request.config.runtime_config;
     let mappings = options.port_mappings.iter().flatten();
     let ports =

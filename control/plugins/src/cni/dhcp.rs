@@ -5,7 +5,7 @@ use client::objects::{Endpoint, EndpointSpec, Keys, Network};
 use serde_json::json;
 
 use super::attachments::Attachments;
-use super::error::CniError;
+use super::error::Result;
 use super::ipam::{self, Ip, IpamResult};
 use super::request::Request;
 
@@ -13,9 +13,9 @@ use super::request::Request;
 pub(super) fn attach(
     request: &Request,
     client: &Attachments,
-    network: Network,
+    mut network: Network,
     spec: EndpointSpec<'_>,
-) -> Result<(Network, Endpoint, IpamResult), CniError> {
+) -> Result<(Network, Endpoint, IpamResult)> {
     // The default MAC address would change with the first IPv4 address.
     let derived_mac = config::derive_mac([], spec.name, 0).to_string();
     let mac = spec.mac.or(Some(&derived_mac));
@@ -23,10 +23,13 @@ pub(super) fn attach(
     client.attach(&spec, Vec::new())?;
     let lease = ipam::add(request)?;
     let patch = lease_patch(&network, &lease.ips);
-    let network =
-        if patch.is_empty() { network } else { client.update_network(&network.name, &patch)? };
     let addresses: Vec<_> = lease.ips.iter().map(|ip| ip.address).collect();
-    Ok((network, client.set_addresses(spec.name, &addresses)?, lease))
+    client.call(async |api| {
+        if !patch.is_empty() {
+            network = api.update_network(&network.name, &patch).await?;
+        }
+        Ok((network, api.set_endpoint_addresses(spec.name, &addresses).await?, lease))
+    })
 }
 
 /// The keys that give a network the subnets and the router of a lease, as far as it lacks them.

@@ -3,61 +3,52 @@
 use serde_json::{Value, json};
 use thiserror::Error;
 
+pub(super) type Result<T, E = CniError> = std::result::Result<T, E>;
+
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{message}")]
 pub(super) struct CniError {
-    code: Code,
+    code: u64,
     message: String,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy)]
 pub(super) enum Code {
-    IncompatibleVersion,
-    UnsupportedField,
-    InvalidEnvironment,
-    Io,
-    Decode,
-    InvalidConfig,
-    TryAgainLater,
-    NotAvailable,
+    IncompatibleVersion = 1,
+    UnsupportedField = 2,
+    InvalidEnvironment = 4,
+    Io = 5,
+    Decode = 6,
+    InvalidConfig = 7,
+    TryAgainLater = 11,
+    NotAvailable = 50,
     /// The daemon rejected a request, or an attachment is broken.
-    Heddle,
-    /// The code that the IPAM plug-in returned.
-    Delegated(u64),
+    Heddle = 100,
+}
+
+impl Code {
+    pub(super) fn error(self, message: impl ToString) -> CniError {
+        CniError { code: self as u64, message: message.to_string() }
+    }
 }
 
 impl CniError {
-    pub(super) fn new(code: Code, message: impl Into<String>) -> Self {
-        Self { code, message: message.into() }
+    /// The failure of an IPAM plug-in, with its code if it returned one.
+    pub(super) fn delegated(code: Option<u64>, message: String) -> Self {
+        Self { code: code.unwrap_or(Code::Io as u64), message }
     }
 
     pub(super) fn with_code(self, code: Code) -> Self {
-        Self { code, ..self }
-    }
-
-    pub(super) fn message(&self) -> &str {
-        &self.message
+        code.error(self.message)
     }
 
     pub(super) fn to_json(&self, version: &str) -> Value {
-        let code = match self.code {
-            Code::IncompatibleVersion => 1,
-            Code::UnsupportedField => 2,
-            Code::InvalidEnvironment => 4,
-            Code::Io => 5,
-            Code::Decode => 6,
-            Code::InvalidConfig => 7,
-            Code::TryAgainLater => 11,
-            Code::NotAvailable => 50,
-            Code::Heddle => 100,
-            Code::Delegated(code) => code,
-        };
-        json!({ "cniVersion": version, "code": code, "msg": self.message })
+        json!({ "cniVersion": version, "code": self.code, "msg": self.message })
     }
 }
 
 impl From<client::Error> for CniError {
     fn from(error: client::Error) -> Self {
-        Self::new(Code::Heddle, error.to_string())
+        Code::Heddle.error(error)
     }
 }

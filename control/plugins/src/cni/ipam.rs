@@ -10,7 +10,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::error::{CniError, Code};
+use super::error::{CniError, Code, Result};
 use super::request::Request;
 use super::{COMMAND, MAX_INPUT_BYTES};
 
@@ -45,20 +45,19 @@ struct Failure {
 }
 
 /// Allocates addresses, and releases them again if that fails.
-pub(super) fn add(request: &Request) -> Result<IpamResult, CniError> {
+pub(super) fn add(request: &Request) -> Result<IpamResult> {
     let output = delegate(request, "ADD").inspect_err(|_| _ = delegate(request, "DEL"))?;
     if output.is_null() {
         return Ok(IpamResult::default());
     }
-    let decode_error = |error| CniError::new(Code::Decode, format!("invalid IPAM result: {error}"));
+    let decode_error = |error| Code::Decode.error(format!("invalid IPAM result: {error}"));
     serde_json::from_value(output).map_err(decode_error)
 }
 
 /// Runs the configured IPAM plug-in, if there is one, and returns its output.
-pub(super) fn delegate(request: &Request, command: &str) -> Result<Value, CniError> {
+pub(super) fn delegate(request: &Request, command: &str) -> Result<Value> {
     let Some(plugin) = request.ipam() else { return Ok(Value::Null) };
-    let io_error =
-        |error| CniError::new(Code::Io, format!("cannot run IPAM plug-in `{plugin}`: {error}"));
+    let io_error = |error| Code::Io.error(format!("cannot run IPAM plug-in `{plugin}`: {error}"));
     let mut process = Command::new(find_plugin(plugin, &request.variable("CNI_PATH")?)?);
     process.env(COMMAND, command).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut process = process.spawn().map_err(io_error)?;
@@ -76,14 +75,14 @@ pub(super) fn delegate(request: &Request, command: &str) -> Result<Value, CniErr
     let Failure { code, msg } = Failure::deserialize(stdout).unwrap_or_default();
     let reason = msg.as_deref().unwrap_or("no error message");
     let message = format!("IPAM plug-in `{plugin}` failed on {command}: {reason}");
-    Err(CniError::new(code.map_or(Code::Io, Code::Delegated), message))
+    Err(CniError::delegated(code, message))
 }
 
-fn find_plugin(plugin: &str, path: &str) -> Result<PathBuf, CniError> {
+fn find_plugin(plugin: &str, path: &str) -> Result<PathBuf> {
     // The type must be a file name, not a path.
     let mut directories = env::split_paths(path).filter(|_| !plugin.contains('/'));
     let executable = directories
         .find_map(|directory| Some(directory.join(plugin)).filter(|file| file.is_file()));
     let not_found = || format!("IPAM plug-in `{plugin}` not found in CNI_PATH ({path})");
-    executable.ok_or_else(|| CniError::new(Code::InvalidConfig, not_found()))
+    executable.ok_or_else(|| Code::InvalidConfig.error(not_found()))
 }

@@ -19,10 +19,9 @@ use std::env;
 use std::io::Read;
 use std::path::Path;
 
-use serde::Deserialize;
 use serde_json::{Value, json};
 
-use error::{CniError, Code};
+use error::{Code, Result};
 use request::{Request, VERSIONS};
 
 /// The environment variable that names the operation.
@@ -43,16 +42,14 @@ pub fn run(api: &Path) -> Reply {
     text.and_then(|text| dispatch(api, &text)).map_err(|error| error.to_json(&version))
 }
 
-fn input() -> Result<String, CniError> {
-    let io_error = |message: String| CniError::new(Code::Io, format!("standard input: {message}"));
+fn input() -> Result<String> {
+    let io_error = |message: String| Code::Io.error(format!("standard input: {message}"));
     let mut text = String::new();
     let result = std::io::stdin().take(MAX_INPUT_BYTES + 1).read_to_string(&mut text);
-    match result.map_err(|error| io_error(error.to_string()))? {
-        length if length as u64 > MAX_INPUT_BYTES => {
-            Err(io_error(format!("more than {MAX_INPUT_BYTES} bytes")))
-        }
-        _ => Ok(text),
+    if result.map_err(|error| io_error(error.to_string()))? as u64 > MAX_INPUT_BYTES {
+        return Err(io_error(format!("more than {MAX_INPUT_BYTES} bytes")));
     }
+    Ok(text)
 }
 
 /// Processes a configuration as far as is possible without a daemon or a container.
@@ -86,7 +83,7 @@ pub(crate) fn fuzz(command: &str, [api, netns]: [&Path; 2], text: &str) -> crate
     })
 }
 
-fn dispatch(api: &Path, text: &str) -> Result<Value, CniError> {
+fn dispatch(api: &Path, text: &str) -> Result<Value> {
     let command = env::var(COMMAND).ok().filter(|command| !command.is_empty());
     let command = command.ok_or_else(|| request::not_set(COMMAND))?;
     if command == "VERSION" {
@@ -96,7 +93,7 @@ fn dispatch(api: &Path, text: &str) -> Result<Value, CniError> {
     execute(&command, &Request::read(api, text)?)
 }
 
-fn execute(command: &str, request: &Request) -> Result<Value, CniError> {
+fn execute(command: &str, request: &Request) -> Result<Value> {
     match command {
         "ADD" => commands::add(request),
         "DEL" => commands::delete(request).map(|()| Value::Null),
@@ -105,19 +102,13 @@ fn execute(command: &str, request: &Request) -> Result<Value, CniError> {
         "STATUS" => commands::status(request).map(|()| Value::Null),
         _ => {
             let message = format!("{COMMAND} is `{command}`, which is not a CNI command");
-            Err(CniError::new(Code::InvalidEnvironment, message))
+            Err(Code::InvalidEnvironment.error(message))
         }
     }
 }
 
 /// The version for the reply: the runtime's, or else the newest.
 fn version(text: &str) -> String {
-    #[derive(Deserialize)]
-    struct Versioned {
-        #[serde(rename = "cniVersion")]
-        version: String,
-    }
-    let config = serde_json::from_str::<Value>(text).ok().filter(Value::is_object);
-    let config = config.and_then(|config| Versioned::deserialize(config).ok());
-    config.map_or_else(|| VERSIONS[VERSIONS.len() - 1].to_owned(), |config| config.version)
+    let config = serde_json::from_str::<Value>(text).unwrap_or_default();
+    config["cniVersion"].as_str().unwrap_or(VERSIONS[VERSIONS.len() - 1]).to_owned()
 }

@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
 use super::attachments::{self, Attachments};
-use super::error::{CniError, Code};
+use super::error::{Code, Result};
 use super::input;
 use super::ipam::{Ip, IpamResult};
 use super::result::{self, Attached};
@@ -111,11 +111,11 @@ pub fn run(api: &Path, command: &Netavark) -> super::Reply {
             Ok(json!({ "version": env!("CARGO_PKG_VERSION"), "api_version": "1.0.0" }))
         }
     };
-    result.map_err(|error| json!({ "error": error.message() }))
+    result.map_err(|error| json!({ "error": error.to_string() }))
 }
 
-fn read<T: DeserializeOwned>(text: &str) -> Result<T, CniError> {
-    let decode_error = |error| CniError::new(Code::Decode, format!("standard input: {error}"));
+fn read<T: DeserializeOwned>(text: &str) -> Result<T> {
+    let decode_error = |error| Code::Decode.error(format!("standard input: {error}"));
     serde_json::from_str(text).map_err(decode_error)
 }
 
@@ -145,9 +145,8 @@ pub(crate) fn fuzz(is_setup: bool, [api, netns]: [&Path; 2], text: &str) -> crat
 
 /// Creates or looks up a network, and returns Podman's description of it. heddle provides IPAM and
 /// DNS.
-fn create(api: &Path, mut network: Value) -> Result<Value, CniError> {
-    let decode_error = |error: serde_json::Error| CniError::new(Code::Decode, error.to_string());
-    let spec: Network = serde_json::from_value(network.clone()).map_err(decode_error)?;
+fn create(api: &Path, mut network: Value) -> Result<Value> {
+    let spec = Network::deserialize(&network).map_err(|error| Code::Decode.error(error))?;
     let (api, requested_keys) = spec.requested(api)?;
     let client = Attachments::at(&api)?;
     let keys = with_default_driver(requested_keys.clone());
@@ -173,7 +172,7 @@ fn create(api: &Path, mut network: Value) -> Result<Value, CniError> {
     Ok(network)
 }
 
-fn setup(api: &Path, netns: &str, container: &Container) -> Result<Value, CniError> {
+fn setup(api: &Path, netns: &str, container: &Container) -> Result<Value> {
     let options = &container.network_options;
     let (api, requested_keys) = container.network.requested(api)?;
     let client = Attachments::at(&api)?;
@@ -211,7 +210,7 @@ fn setup(api: &Path, netns: &str, container: &Container) -> Result<Value, CniErr
     }))
 }
 
-fn teardown(api: &Path, container: &Container) -> Result<Value, CniError> {
+fn teardown(api: &Path, container: &Container) -> Result<Value> {
     let (api, _) = container.network.requested(api)?;
     Attachments::at(&api)?.detach(&container.endpoint())?;
     Ok(Value::Null)
@@ -222,7 +221,7 @@ impl Container {
         attachments::name(NAME_PREFIX, &self.container_id, &self.network_options.interface_name)
     }
 
-    fn ports(&self) -> Result<Vec<HostPort>, CniError> {
+    fn ports(&self) -> Result<Vec<HostPort>> {
         let mappings = self.port_mappings.iter().flatten();
         let host_ports = attachments::published(mappings.flat_map(|mapping| {
             let ports = (mapping.host_port, mapping.container_port);
@@ -232,7 +231,7 @@ impl Container {
         if host_ports.len() > MAX_PORTS {
             let message =
                 format!("heddle publishes at most {MAX_PORTS} ports or ranges of a container");
-            return Err(CniError::new(Code::UnsupportedField, message));
+            return Err(Code::UnsupportedField.error(message));
         }
         Ok(host_ports)
     }
@@ -264,11 +263,11 @@ impl Network {
     }
 
     /// The API socket, and the requested keys of `[[network]]`.
-    fn requested(&self, api: &Path) -> Result<(PathBuf, Keys), CniError> {
+    fn requested(&self, api: &Path) -> Result<(PathBuf, Keys)> {
         let subnets = || self.subnets.iter().flatten();
         if subnets().any(|subnet| subnet.lease_range.is_some()) {
             let message = "lease ranges are not supported; use `-o ip_range=10.66.0.64/26`";
-            return Err(CniError::new(Code::UnsupportedField, message));
+            return Err(Code::UnsupportedField.error(message));
         }
         let mut keys = Map::new();
         keys.insert("name".to_owned(), self.name.as_str().into());

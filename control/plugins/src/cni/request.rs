@@ -13,7 +13,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use super::attachments;
-use super::error::{CniError, Code};
+use super::error::{CniError, Code, Result};
 
 /// The supported CNI versions, the newest last.
 pub(super) const VERSIONS: [&str; 3] = ["0.4.0", "1.0.0", "1.1.0"];
@@ -147,19 +147,18 @@ pub(super) const VALID_ATTACHMENTS: &str = "cni.dev/valid-attachments";
 
 impl Request {
     /// Parses a configuration. `api` is the default API socket.
-    pub(super) fn read(api: &Path, text: &str) -> Result<Self, CniError> {
-        let decode_error = |error| {
-            CniError::new(Code::Decode, format!("invalid configuration on standard input: {error}"))
-        };
+    pub(super) fn read(api: &Path, text: &str) -> Result<Self> {
+        let decode_error =
+            |error| Code::Decode.error(format!("invalid configuration on standard input: {error}"));
         let config: Config = serde_json::from_str(text).map_err(decode_error)?;
         if !VERSIONS.contains(&&*config.cni_version) {
             let (version, supported) = (&config.cni_version, VERSIONS.join(", "));
             let message = format!("unsupported cniVersion `{version}`; supported: {supported}");
-            return Err(CniError::new(Code::IncompatibleVersion, message));
+            return Err(Code::IncompatibleVersion.error(message));
         }
         if !is_identifier(&config.name) {
             let message = format!("invalid network name `{}`", config.name);
-            return Err(CniError::new(Code::InvalidConfig, message));
+            return Err(Code::InvalidConfig.error(message));
         }
         let api = config.api.clone().unwrap_or_else(|| api.to_owned());
         let variables = env::vars_os().filter(|(_, value)| !value.is_empty());
@@ -170,40 +169,33 @@ impl Request {
     }
 
     /// A required environment variable.
-    pub(super) fn variable(&self, name: &str) -> Result<String, CniError> {
+    pub(super) fn variable(&self, name: &str) -> Result<String> {
         self.variables.get(name).cloned().ok_or_else(|| not_set(name))
     }
 
-    pub(super) fn endpoint(&self) -> Result<String, CniError> {
+    pub(super) fn endpoint(&self) -> Result<String> {
         let (container, device) = (self.variable("CNI_CONTAINERID")?, self.variable("CNI_IFNAME")?);
         Ok(attachments::name(NAME_PREFIX, &container, &device))
     }
 
     /// Rejects unknown keys and capabilities.
-    pub(super) fn reject_unknown(&self) -> Result<(), CniError> {
+    pub(super) fn reject_unknown(&self) -> Result<()> {
         let network = self.network();
         if let Some((key, value)) = network.iter().find(|(key, _)| !NETWORK.has(key)) {
             let suggestion = NETWORK.nearest(key).map(|known| format!("; did you mean `{known}`?"));
             let suggestion = suggestion.unwrap_or_default();
             let message = format!("unknown key `{key}`, which is {value}{suggestion}");
-            return Err(CniError::new(Code::UnsupportedField, message));
+            return Err(Code::UnsupportedField.error(message));
         }
-        self.reject_unknown_capabilities()
-    }
-
-    /// `ipRanges` is accepted if there is an IPAM plug-in to handle it.
-    fn reject_unknown_capabilities(&self) -> Result<(), CniError> {
+        // `ipRanges` is accepted if there is an IPAM plug-in to handle it.
         let is_delegated = |key: &str| key == "ipRanges" && self.ipam().is_some();
-        let mut unknown_keys = self.config.runtime_config.others.iter();
-        let Some((key, value)) =
-            unknown_keys.find(|(key, value)| !value.is_null() && !is_delegated(key.as_str()))
-        else {
-            return Ok(());
-        };
+        let mut unknown = self.config.runtime_config.others.iter();
+        let unknown = unknown.find(|(key, value)| !value.is_null() && !is_delegated(key));
+        let Some((key, value)) = unknown else { return Ok(()) };
         let capabilities = "portMappings, ips, mac, aliases, dns and bandwidth";
         let message =
             format!("unsupported capability `{key}` with value {value}; supported: {capabilities}");
-        Err(CniError::new(Code::UnsupportedField, message))
+        Err(Code::UnsupportedField.error(message))
     }
 
     /// The IPAM plug-in, if one is configured.
@@ -217,10 +209,10 @@ impl Request {
     }
 
     /// The endpoints of the runtime's valid attachments; `None` if it sent no list.
-    pub(super) fn valid_endpoints(&self) -> Result<Option<BTreeSet<String>>, CniError> {
+    pub(super) fn valid_endpoints(&self) -> Result<Option<BTreeSet<String>>> {
         let Some(list) = self.config.others.get(VALID_ATTACHMENTS) else { return Ok(None) };
         let config_error =
-            |error| CniError::new(Code::InvalidConfig, format!("{VALID_ATTACHMENTS}: {error}"));
+            |error| Code::InvalidConfig.error(format!("{VALID_ATTACHMENTS}: {error}"));
         let list: Option<Vec<Attachment>> =
             serde_json::from_value(list.clone()).map_err(config_error)?;
         let name =
@@ -245,7 +237,7 @@ impl Request {
 }
 
 /// Checks the variables that a command requires, and reports all that are missing or invalid.
-pub(super) fn check_variables(command: &str) -> Result<(), CniError> {
+pub(super) fn check_variables(command: &str) -> Result<()> {
     let required_names: &[&str] = match command {
         "ADD" | "CHECK" => &["CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"],
         "DEL" => &["CNI_CONTAINERID", "CNI_IFNAME"],
@@ -264,7 +256,7 @@ pub(super) fn check_variables(command: &str) -> Result<(), CniError> {
     if errors.is_empty() {
         return Ok(());
     }
-    Err(CniError::new(Code::InvalidEnvironment, errors.join(", ")))
+    Err(Code::InvalidEnvironment.error(errors.join(", ")))
 }
 
 /// Whether `text` is a valid container ID or network name.
@@ -277,7 +269,7 @@ fn is_identifier(text: &str) -> bool {
 pub(super) const NAME_PREFIX: &str = "cni";
 
 pub(super) fn not_set(name: &str) -> CniError {
-    CniError::new(Code::InvalidEnvironment, format!("{name} is not set"))
+    Code::InvalidEnvironment.error(format!("{name} is not set"))
 }
 
 #[cfg(test)]
@@ -286,7 +278,7 @@ mod tests {
 
     use super::*;
 
-    fn read(overrides: Value) -> Result<Request, CniError> {
+    fn read(overrides: Value) -> Result<Request> {
         let mut config = json!({
             "cniVersion": "1.1.0",
             "name": "pods",
@@ -316,9 +308,9 @@ mod tests {
     fn errors_name_the_key_and_value() {
         let error = read(json!({ "subnet": "10.66.0.0/24" })).unwrap().reject_unknown();
         let message = "unknown key `subnet`, which is \"10.66.0.0/24\"; did you mean `subnets`?";
-        assert_eq!(error, Err(CniError::new(Code::UnsupportedField, message)));
+        assert_eq!(error, Err(Code::UnsupportedField.error(message)));
         let error = read(json!({ "name": "../pods" })).unwrap_err();
-        assert!(error.message().contains("`../pods`"), "{error:?}");
+        assert!(error.to_string().contains("`../pods`"), "{error:?}");
     }
 
     #[test]
@@ -343,7 +335,7 @@ mod tests {
         let ranges = json!({ "ipRanges": [], "bandwidth": null });
         let request = read(json!({ "runtimeConfig": ranges })).unwrap();
         let error = request.reject_unknown().unwrap_err();
-        assert!(error.message().contains("`ipRanges`"), "{error:?}");
+        assert!(error.to_string().contains("`ipRanges`"), "{error:?}");
         let with_ipam = json!({ "runtimeConfig": ranges, "ipam": { "type": "host-local" } });
         let with_ipam = read(with_ipam).unwrap();
         assert_eq!(with_ipam.ipam(), Some("host-local"));

@@ -63,23 +63,19 @@ pub(super) fn object_name(id: &str) -> String {
 
 impl Driver {
     pub(super) fn new(client: AsyncClient, state: StateFile, scope: Scope) -> Self {
-        let (pools, removal_lock, cleanup_lock, created_networks, daemon_is_down) =
-            Default::default();
-        // A managed plug-in restarts together with the engine.
-        let needs_orphan_cleanup = Cell::new(scope == Scope::Swarm);
-        let cleanup_needed = Notify::new();
         Self {
             client,
             scope,
             state,
-            pools,
-            removal_lock,
-            needs_orphan_cleanup,
-            cleanup_lock,
-            created_networks,
+            pools: Pools::default(),
+            removal_lock: Mutex::default(),
+            // A managed plug-in restarts together with the engine.
+            needs_orphan_cleanup: Cell::new(scope == Scope::Swarm),
+            cleanup_lock: Mutex::default(),
+            created_networks: RefCell::default(),
             ifnames: RefCell::default(),
-            cleanup_needed,
-            daemon_is_down,
+            cleanup_needed: Notify::new(),
+            daemon_is_down: Cell::new(false),
         }
     }
 
@@ -88,10 +84,9 @@ impl Driver {
         if !HANDSHAKE_METHODS.contains(&method) {
             self.clean_up_once().await?;
         }
-        let reply = |()| json!({});
         let endpoint =
             |body| from_value(body).map(|request: EndpointRequest| object_name(&request.endpoint));
-        Ok(Some(match method {
+        let reply = match method {
             "Plugin.Activate" => {
                 self.created_networks.take();
                 self.engine_changed();
@@ -105,49 +100,41 @@ impl Driver {
                 "GlobalDefaultAddressSpace": ADDRESS_SPACES[1],
             }),
             "IpamDriver.RequestPool" => json!(self.request_pool(&from_value(body)?).await?),
-            "IpamDriver.ReleasePool" => self.release_pool(&from_value(body)?).await.map(reply)?,
+            "IpamDriver.ReleasePool" => json!(self.release_pool(&from_value(body)?).await?),
             "IpamDriver.RequestAddress" => json!(self.request_address(&from_value(body)?).await?),
-            "IpamDriver.ReleaseAddress" => {
-                self.release_address(&from_value(body)?).await.map(reply)?
-            }
-            "NetworkDriver.AllocateNetwork" => {
-                json!(self.allocate_network(from_value(body)?).await?)
-            }
-            "NetworkDriver.FreeNetwork" => self.free_network(&from_value(body)?).map(reply)?,
-            "NetworkDriver.CreateNetwork" if self.scope == Scope::Swarm => {
-                self.create_swarm_network(&from_value(body)?).await.map(reply)?
-            }
-            "NetworkDriver.CreateNetwork" => {
-                self.create_network(&from_value(body)?).await.map(reply)?
-            }
-            "NetworkDriver.DeleteNetwork" => {
-                self.delete_network(&from_value(body)?).await.map(reply)?
-            }
+            "IpamDriver.ReleaseAddress" => json!(self.release_address(&from_value(body)?).await?),
+            "NetworkDriver.AllocateNetwork" => json!(self.allocate(from_value(body)?).await?),
+            "NetworkDriver.FreeNetwork" => json!(self.free_network(&from_value(body)?)?),
+            "NetworkDriver.CreateNetwork" => json!(self.create_network(&from_value(body)?).await?),
+            "NetworkDriver.DeleteNetwork" => json!(self.delete_network(&from_value(body)?).await?),
             "NetworkDriver.CreateEndpoint" => {
                 json!(self.create_endpoint(&from_value(body)?).await?)
             }
             "NetworkDriver.EndpointOperInfo" => {
                 json!({ "Value": { "heddle.endpoint": endpoint(body)? } })
             }
-            "NetworkDriver.DeleteEndpoint" => {
-                self.remove_endpoint(&endpoint(body)?).await.map(reply)?
-            }
+            "NetworkDriver.DeleteEndpoint" => json!(self.remove_endpoint(&endpoint(body)?).await?),
             "NetworkDriver.Join" => json!(self.join(&from_value(body)?).await?),
             "NetworkDriver.ProgramExternalConnectivity" => {
-                self.publish(&from_value(body)?).await.map(reply)?
+                json!(self.publish(&from_value(body)?).await?)
             }
             "NetworkDriver.RevokeExternalConnectivity" => {
-                self.unpublish(&endpoint(body)?).await.map(reply)?
+                json!(self.unpublish(&endpoint(body)?).await?)
             }
             "IpamDriver.GetCapabilities"
             | "NetworkDriver.Leave"
             | "NetworkDriver.DiscoverNew"
-            | "NetworkDriver.DiscoverDelete" => json!({}),
+            | "NetworkDriver.DiscoverDelete" => Value::Null,
             _ => return Ok(None),
-        }))
+        };
+        // A method without a result replies with an empty object.
+        Ok(Some(if reply.is_null() { json!({}) } else { reply }))
     }
 
     async fn create_network(&self, request: &CreateNetwork) -> Result<()> {
+        if self.scope == Scope::Swarm {
+            return self.create_swarm_network(request).await;
+        }
         self.created_networks.borrow_mut().insert(request.network.clone());
         let mut subnets = request.v4.iter().chain(&request.v6).flatten();
         if let Some(subnet) = subnets.find(|subnet| ADDRESS_SPACES.contains(&&*subnet.space)) {

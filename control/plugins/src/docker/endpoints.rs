@@ -180,11 +180,7 @@ impl Driver {
 
     /// Removes the services of an endpoint's published ports.
     pub(super) async fn unpublish(&self, endpoint: &str) -> Result<()> {
-        let services = self.api().await.service_names().await?;
-        for name in services.iter().filter(|name| publish::belongs_to(name, endpoint)) {
-            self.api().await.delete_service(name).await?;
-        }
-        Ok(())
+        Ok(publish::remove(self.api().await, endpoint).await?)
     }
 
     fn entry(&self, request: &EndpointRequest) -> Result<Entry> {

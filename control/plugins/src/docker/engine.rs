@@ -21,6 +21,8 @@ use tokio::time::timeout;
 
 use super::engine_objects::{Event, Info, NodeState};
 
+type Result<T, E = EngineError> = std::result::Result<T, E>;
+
 #[derive(Debug, Error)]
 pub(super) enum EngineError {
     #[error("cannot connect to Docker at {}: {source}", socket.display())]
@@ -68,15 +70,14 @@ impl Engine {
         &self,
         path: &str,
         filters: &Value,
-    ) -> Result<Vec<T>, EngineError> {
+    ) -> Result<Vec<T>> {
         self.fetch(&filtered(path, filters)).await.map(decode_each)
     }
 
     /// Subscribes to the events that pass Docker's `filters`.
-    pub(super) async fn events(&self, filters: &Value) -> Result<Events, EngineError> {
+    pub(super) async fn events(&self, filters: &Value) -> Result<Events> {
         let response = self.open(Request::get(filtered("/events", filters)), Vec::new());
-        let response = timeout(RESPONSE_TIMEOUT, response).await;
-        let response = response.map_err(|_| EngineError::Timeout(RESPONSE_TIMEOUT))??;
+        let response = within(RESPONSE_TIMEOUT, response).await?;
         if !response.status().is_success() {
             return Err(EngineError::Rejected(response.status().to_string()));
         }
@@ -85,51 +86,34 @@ impl Engine {
 
     /// The node's state in a swarm. For `/info` the engine runs several programs, so only engines
     /// before version 23, whose ping lacks the header, are asked for that.
-    pub(super) async fn node_state(&self) -> Result<NodeState, EngineError> {
-        let ping = self.send(Request::get("/_ping"), Vec::new(), RESPONSE_TIMEOUT).await?;
+    pub(super) async fn node_state(&self) -> Result<NodeState> {
+        let ping = self.get("/_ping").await?;
         Ok(match ping.headers().get("swarm") {
             Some(state) => NodeState::parse(state.to_str().unwrap_or_default()),
             None => self.fetch::<Info>("/info").await?.swarm.state(),
         })
     }
 
-    pub(super) async fn fetch<T: DeserializeOwned>(&self, path: &str) -> Result<T, EngineError> {
-        let response = self.send(Request::get(path), Vec::new(), RESPONSE_TIMEOUT).await?;
-        Ok(serde_json::from_slice(response.body())?)
+    pub(super) async fn fetch<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+        Ok(serde_json::from_slice(self.get(path).await?.body())?)
     }
 
     /// Posts a body of a content type.
-    pub(super) async fn post(
-        &self,
-        path: &str,
-        content_type: &str,
-        body: Vec<u8>,
-    ) -> Result<(), EngineError> {
+    pub(super) async fn post(&self, path: &str, content_type: &str, body: Vec<u8>) -> Result<()> {
         let request = Request::post(path).header("content-type", content_type);
-        self.send(request, body, POST_TIMEOUT).await.map(drop)
+        within(POST_TIMEOUT, self.exchange(request, body)).await.map(drop)
     }
 
-    pub(super) async fn post_json(&self, path: &str, body: &Value) -> Result<(), EngineError> {
+    pub(super) async fn post_json(&self, path: &str, body: &Value) -> Result<()> {
         self.post(path, "application/json", body.to_string().into_bytes()).await
     }
 
-    async fn send(
-        &self,
-        request: request::Builder,
-        body: Vec<u8>,
-        limit: Duration,
-    ) -> Result<Response<Bytes>, EngineError> {
-        timeout(limit, self.exchange(request, body))
-            .await
-            .map_err(|_| EngineError::Timeout(limit))?
+    async fn get(&self, path: &str) -> Result<Response<Bytes>> {
+        within(RESPONSE_TIMEOUT, self.exchange(Request::get(path), Vec::new())).await
     }
 
     /// Sends a request, and returns the response before its body is read.
-    async fn open(
-        &self,
-        request: request::Builder,
-        body: Vec<u8>,
-    ) -> Result<Response<Incoming>, EngineError> {
+    async fn open(&self, request: request::Builder, body: Vec<u8>) -> Result<Response<Incoming>> {
         let io_error = |source| EngineError::Unreachable { socket: self.socket.clone(), source };
         let stream = UnixStream::connect(&self.socket).await.map_err(io_error)?;
         let http_error = |error: hyper::Error| EngineError::Http(error.into());
@@ -141,11 +125,7 @@ impl Engine {
         sender.send_request(request).await.map_err(http_error)
     }
 
-    async fn exchange(
-        &self,
-        request: request::Builder,
-        body: Vec<u8>,
-    ) -> Result<Response<Bytes>, EngineError> {
+    async fn exchange(&self, request: request::Builder, body: Vec<u8>) -> Result<Response<Bytes>> {
         let (head, body) = self.open(request, body).await?.into_parts();
         let status = head.status;
         let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
@@ -161,7 +141,7 @@ impl Engine {
 impl Events {
     /// Waits for data, and returns the events that it completes; `None` at the end of the stream.
     /// Malformed events are skipped. Cancelling it loses nothing.
-    pub(super) async fn next(&mut self) -> Result<Option<Vec<Event>>, EngineError> {
+    pub(super) async fn next(&mut self) -> Result<Option<Vec<Event>>> {
         let Some(Ok(frame)) = self.body.frame().await else { return Ok(None) };
         self.buffer.extend_from_slice(&frame.into_data().unwrap_or_default());
         if self.buffer.len() > MAX_RESPONSE_BYTES {
@@ -172,6 +152,14 @@ impl Events {
         let lines = complete_lines.split(|byte| *byte == b'\n');
         Ok(Some(lines.filter_map(|line| serde_json::from_slice(line).ok()).collect()))
     }
+}
+
+/// Limits the duration of requests to the engine.
+pub(super) async fn within<T>(
+    limit: Duration,
+    requests: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    timeout(limit, requests).await.map_err(|_| EngineError::Timeout(limit))?
 }
 
 fn filtered(path: &str, filters: &Value) -> String {

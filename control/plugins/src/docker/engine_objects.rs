@@ -227,7 +227,6 @@ pub(super) struct Container {
     #[serde(default)]
     pub(super) id: String,
     pub(super) names: Vec<String>,
-    #[serde(default)]
     pub(super) labels: Option<BTreeMap<String, String>>,
     #[serde(default)]
     pub(super) state: String,

@@ -58,6 +58,8 @@ pub(super) struct Credentials {
     key: PrivateKeyDer<'static>,
 }
 
+type Result<T, E = EnrolmentError> = std::result::Result<T, E>;
+
 #[derive(Debug, thiserror::Error)]
 pub(super) enum EnrolmentError {
     #[error("cannot read {}: {source}", path.display())]
@@ -86,7 +88,7 @@ pub(super) enum EnrolmentError {
 
 impl Credentials {
     /// Reads the credentials from the engine's data directory, where the swarm renews them.
-    pub(super) async fn read(engine: &Engine, docker_root: &Path) -> Result<Self, EnrolmentError> {
+    pub(super) async fn read(engine: &Engine, docker_root: &Path) -> Result<Self> {
         let read = |name| {
             let path = docker_root.join("swarm/certificates").join(name);
             fs::read_to_string(&path).map_err(|source| EnrolmentError::Read { path, source })
@@ -99,12 +101,7 @@ impl Credentials {
         Self::parse(&roots, &chain, &key, unlock_key)
     }
 
-    fn parse(
-        roots: &str,
-        chain: &str,
-        key: &str,
-        unlock_key: Option<UnlockKey>,
-    ) -> Result<Self, EnrolmentError> {
+    fn parse(roots: &str, chain: &str, key: &str, unlock_key: Option<UnlockKey>) -> Result<Self> {
         let mut store = RootCertStore::empty();
         for root in CertificateDer::pem_slice_iter(roots.as_bytes()) {
             store.add(root?)?;
@@ -122,24 +119,16 @@ impl Credentials {
     }
 
     /// Asks the manager at an address for an invitation for this `node`.
-    pub(super) async fn request(
-        &self,
-        manager: IpAddr,
-        node: &str,
-    ) -> Result<Invitation, EnrolmentError> {
+    pub(super) async fn request(&self, manager: IpAddr, node: &str) -> Result<Invitation> {
         self.call(manager, &Request::Invite(node.to_owned())).await
     }
 
     /// Asks the manager at an address for its fingerprint in the cluster.
-    pub(super) async fn identify(&self, manager: IpAddr) -> Result<Fingerprint, EnrolmentError> {
+    pub(super) async fn identify(&self, manager: IpAddr) -> Result<Fingerprint> {
         self.call(manager, &Request::Identify {}).await
     }
 
-    async fn call<T: DeserializeOwned>(
-        &self,
-        manager: IpAddr,
-        request: &Request,
-    ) -> Result<T, EnrolmentError> {
+    async fn call<T: DeserializeOwned>(&self, manager: IpAddr, request: &Request) -> Result<T> {
         let exchange =
             async { self.send_request(TcpStream::connect((manager, PORT)).await?, request).await };
         timeout(TIMEOUT, exchange).await.map_err(|_| EnrolmentError::Timeout)?
@@ -149,7 +138,7 @@ impl Credentials {
         &self,
         stream: impl AsyncRead + AsyncWrite + Unpin,
         request: &Request,
-    ) -> Result<T, EnrolmentError> {
+    ) -> Result<T> {
         let config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
             .with_protocol_versions(&[&TLS13])?
             .with_root_certificates(Arc::clone(&self.roots))
@@ -166,7 +155,7 @@ impl Credentials {
         stream: impl AsyncRead + AsyncWrite + Unpin,
         fingerprint: Fingerprint,
         invite: impl AsyncFnOnce(&str) -> Result<Invitation, String>,
-    ) -> Result<(), EnrolmentError> {
+    ) -> Result<()> {
         let provider = Arc::new(default_provider());
         let verifier =
             WebPkiClientVerifier::builder_with_provider(Arc::clone(&self.roots), provider.clone());
@@ -195,17 +184,12 @@ fn belongs_to_node(certificate: &CertificateDer<'_>, node: &str) -> bool {
     pair.is_some_and(|(certificate, name)| verify_server_name(&certificate, &name).is_ok())
 }
 
-async fn send(
-    stream: &mut (impl AsyncWrite + Unpin),
-    message: &impl Serialize,
-) -> Result<(), EnrolmentError> {
+async fn send(stream: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> Result<()> {
     stream.write_all(format!("{}\n", serde_json::to_string(message)?).as_bytes()).await?;
     Ok(stream.flush().await?)
 }
 
-async fn receive<T: DeserializeOwned>(
-    stream: &mut (impl AsyncRead + Unpin),
-) -> Result<T, EnrolmentError> {
+async fn receive<T: DeserializeOwned>(stream: &mut (impl AsyncRead + Unpin)) -> Result<T> {
     let mut line = String::new();
     BufReader::new(stream.take(MAX_LINE_BYTES)).read_line(&mut line).await?;
     Ok(serde_json::from_str(&line)?)
@@ -243,12 +227,8 @@ mod tests {
         let (server_end, client_end) = tokio::io::duplex(1 << 16);
         let manager = ([192, 0, 2, 1], 7950).into();
         let invite = async |node: &str| Ok(Invitation { token: node.to_owned(), manager });
-        tokio::join!(
-            server.respond(server_end, FINGERPRINT, invite),
-            client.send_request(client_end, &request)
-        )
-        .1
-        .ok()
+        let response = server.respond(server_end, FINGERPRINT, invite);
+        tokio::join!(response, client.send_request(client_end, &request)).1.ok()
     }
 
     /// The token that a client gets, which is the ID that the server has authenticated.

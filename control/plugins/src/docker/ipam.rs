@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use base::secret_string::SecretString;
-use client::objects::{EndpointKind, EndpointSpec, Keys, Network, Port};
+use client::objects::{EndpointKind, EndpointSpec, Keys, Network};
 use ipnet::IpNet;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -221,15 +221,12 @@ impl Driver {
     /// Removes reservations left by a previous plug-in process. Docker passes addresses that it
     /// still needs explicitly.
     pub(super) async fn release_stale_reservations(&self) -> Result<()> {
-        let ports = self.api().await.ports().await?;
-        for Port { name, .. } in
-            ports.iter().filter(|port| port.name.starts_with(RESERVATION_PREFIX))
-        {
-            let is_current =
-                self.pools.reservations.borrow().values().any(|reservation| reservation == name);
-            if !is_current {
-                self.api().await.delete_endpoint(name).await?;
-            }
+        let is_stale = |name: &String| {
+            name.starts_with(RESERVATION_PREFIX)
+                && !self.pools.reservations.borrow().values().any(|current| current == name)
+        };
+        for port in self.api().await.ports().await?.iter().filter(|port| is_stale(&port.name)) {
+            self.api().await.delete_endpoint(&port.name).await?;
         }
         Ok(())
     }

@@ -31,18 +31,14 @@ pub(super) struct Subnet {
     pub(super) reserved: BTreeMap<String, IpNet>,
 }
 
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
 pub(super) struct RequestPool {
     /// The requested subnet; empty for any.
-    #[serde(default)]
     pub(super) pool: String,
     /// The part of it that automatic addresses come from.
-    #[serde(default)]
     pub(super) sub_pool: String,
-    #[serde(default)]
     pub(super) options: Option<BTreeMap<String, Value>>,
-    #[serde(rename = "V6", default)]
     pub(super) v6: bool,
 }
 
@@ -54,7 +50,6 @@ pub(super) struct AddressRequest {
     pub(super) pool: String,
     #[serde(default)]
     pub(super) address: String,
-    #[serde(default)]
     pub(super) options: Option<BTreeMap<String, Value>>,
 }
 
@@ -65,6 +60,7 @@ pub(super) struct NetworkRequest {
 }
 
 #[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
 pub(super) struct EndpointRequest {
     #[serde(rename = "NetworkID")]
     pub(super) network: String,
@@ -73,9 +69,7 @@ pub(super) struct EndpointRequest {
     /// The namespace's path.
     #[serde(rename = "SandboxKey", default)]
     pub(super) sandbox: String,
-    #[serde(rename = "Interface", default)]
     pub(super) interface: Option<Interface>,
-    #[serde(rename = "Options", default)]
     pub(super) options: Option<Options>,
 }
 

@@ -158,10 +158,8 @@ async fn retry(remove: impl AsyncFn() -> Result<()>) {
 }
 
 async fn serve_connection(stream: UnixStream, driver: Rc<Driver>) {
-    let service = service_fn(|request| {
-        let driver = Rc::clone(&driver);
-        async move { Ok::<_, Infallible>(respond(&driver, request).await) }
-    });
+    let service =
+        service_fn(|request| async { Ok::<_, Infallible>(respond(&driver, request).await) });
     if let Err(error) = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await
     {
         tracing::debug!(%error, "connection to Docker lost");
@@ -171,11 +169,7 @@ async fn serve_connection(stream: UnixStream, driver: Rc<Driver>) {
 /// Docker shows the text in `Err` to the user.
 async fn respond(driver: &Driver, request: Request<Incoming>) -> Response<Full<Bytes>> {
     let method = request.uri().path().trim_start_matches('/').to_owned();
-    let result = match body(request).await {
-        Ok(body) => driver.handle(&method, body).await,
-        Err(error) => Err(error),
-    };
-    let (status, json) = match result {
+    let (status, json) = match handle(driver, &method, request.into_body()).await {
         Ok(Some(json)) => (StatusCode::OK, json),
         // Docker recognizes an unimplemented method by this status.
         Ok(None) => (
@@ -192,12 +186,13 @@ async fn respond(driver: &Driver, request: Request<Incoming>) -> Response<Full<B
     response
 }
 
-/// Reads the body as JSON, whatever its content type; an empty body is `null`.
-async fn body(request: Request<Incoming>) -> Result<Value> {
-    let body = Limited::new(request.into_body(), MAX_REQUEST_BYTES).collect().await;
-    read(&body.map_err(DriverError::Body)?.to_bytes())
+/// Reads the body as JSON, whatever its content type, and passes it to the driver.
+async fn handle(driver: &Driver, method: &str, body: Incoming) -> Result<Option<Value>> {
+    let body = Limited::new(body, MAX_REQUEST_BYTES).collect().await;
+    driver.handle(method, read(&body.map_err(DriverError::Body)?.to_bytes())?).await
 }
 
+/// An empty body is `null`.
 fn read(bytes: &[u8]) -> Result<Value> {
     if bytes.trim_ascii().is_empty() {
         return Ok(Value::Null);

@@ -19,7 +19,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::engine::{Engine, EngineError};
+use super::engine::{Engine, EngineError, within};
 use super::engine_objects::{Info, Manager, Node, NodeState, PluginState, Swarm, SwarmConfig};
 use super::enrolment::{self, Credentials, EnrolmentError, Invitation};
 use super::membership::Action;
@@ -258,8 +258,7 @@ impl NodeSetup {
                 let nodes: Vec<Node> = engine.fetch("/nodes").await?;
                 Ok((swarm.id, nodes))
             };
-            let response = timeout(NODES_TIMEOUT, fetch_nodes).await;
-            let (swarm, nodes) = response.unwrap_or(Err(EngineError::Timeout(NODES_TIMEOUT)))?;
+            let (swarm, nodes) = within(NODES_TIMEOUT, fetch_nodes).await?;
             if membership::needs_recovery(&status.members, &swarm, &nodes) {
                 if quorum_lost_polls + 1 < POLLS_BEFORE_RECOVERY {
                     self.quorum_lost_polls = quorum_lost_polls + 1;
@@ -362,10 +361,8 @@ impl NodeSetup {
         let Some(fingerprint) = status.own().and_then(|member| member.fingerprint) else {
             return Ok(());
         };
-        let addresses: [SocketAddr; 2] = [
-            (Ipv6Addr::UNSPECIFIED, enrolment::PORT).into(),
-            (Ipv4Addr::UNSPECIFIED, enrolment::PORT).into(),
-        ];
+        let addresses = [IpAddr::from(Ipv6Addr::UNSPECIFIED), Ipv4Addr::UNSPECIFIED.into()];
+        let addresses = addresses.map(|address| SocketAddr::new(address, enrolment::PORT));
         let listener = TcpListener::bind(&addresses[..]).await.map_err(SetupError::Listen)?;
         let (apis, root) = (Rc::clone(&self.apis), info.docker_root_dir);
         self.server.spawn_local(apis.serve(listener, root.into(), fingerprint));
@@ -383,7 +380,7 @@ impl LocalApis {
     async fn serve(
         self: Rc<Self>,
         listener: TcpListener,
-        docker_root: Rc<Path>,
+        root: Rc<Path>,
         fingerprint: Fingerprint,
     ) {
         let mut clients = JoinSet::new();
@@ -392,21 +389,19 @@ impl LocalApis {
             let Ok((stream, _)) = listener.accept().await else { continue };
             while clients.try_join_next().is_some() {}
             if clients.len() < MAX_CLIENTS {
-                let (apis, root) = (Rc::clone(&self), Rc::clone(&docker_root));
-                clients.spawn_local(apis.respond(stream, root, fingerprint));
+                clients.spawn_local(Rc::clone(&self).respond(
+                    stream,
+                    Rc::clone(&root),
+                    fingerprint,
+                ));
             }
         }
     }
 
-    async fn respond(
-        self: Rc<Self>,
-        stream: TcpStream,
-        docker_root: Rc<Path>,
-        fingerprint: Fingerprint,
-    ) {
+    async fn respond(self: Rc<Self>, stream: TcpStream, root: Rc<Path>, fingerprint: Fingerprint) {
         let invite = async |node: &str| self.invite(node).await.map_err(|error| error.to_string());
         let exchange = async {
-            let credentials = Credentials::read(&self.engine, &docker_root).await?;
+            let credentials = Credentials::read(&self.engine, &root).await?;
             credentials.respond(stream, fingerprint, invite).await
         };
         if let Err(error) = exchange.await {

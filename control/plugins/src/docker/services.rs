@@ -89,11 +89,10 @@ impl Watcher {
     /// state file from the directory `state`.
     pub fn open(engine: &Path, api: &Path, state: &Path) -> Result<Self, Error> {
         let (engine, client) = (Engine::at(engine), AsyncClient::at(api));
-        let host_services = HostServices::open(api, state)?;
         Ok(Self {
             engine,
             client,
-            host_services,
+            host_services: HostServices::open(api, state)?,
             submitted: None,
             unpromoted_since: None,
             reported: Failures::new(),

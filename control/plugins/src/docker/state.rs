@@ -44,16 +44,15 @@ impl StateFile {
     /// Loads the file from the directory `state`.
     pub(super) fn open(state: &Path) -> Result<Self, Error> {
         let path = state.join(FILE_NAME);
-        let state_error = |error: &dyn std::fmt::Display| Error::State {
-            path: path.clone(),
-            reason: error.to_string(),
+        let load = || -> io::Result<_> {
+            fs::create_dir_all(state)?;
+            match fs::read(&path) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeMap::new()),
+                bytes => Ok(serde_json::from_slice(&bytes?)?),
+            }
         };
-        fs::create_dir_all(state).map_err(|error| state_error(&error))?;
-        let networks = match fs::read(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeMap::new(),
-            Err(error) => return Err(state_error(&error)),
-            Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| state_error(&error))?,
-        };
+        let networks = load()
+            .map_err(|error| Error::State { path: path.clone(), reason: error.to_string() })?;
         Ok(Self { state: state.to_owned(), networks: RefCell::new(networks) })
     }
 

@@ -48,10 +48,7 @@ const CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 impl Driver {
     /// Creates a network for all hosts, and returns the options for each node. A new swarm leader
     /// repeats the request with those options.
-    pub(super) async fn allocate_network(
-        &self,
-        mut request: CreateNetwork,
-    ) -> Result<AllocatedNetwork> {
+    pub(super) async fn allocate(&self, mut request: CreateNetwork) -> Result<AllocatedNetwork> {
         let mut params = std::mem::take(&mut request.options);
         params.entry("name".to_owned()).or_insert_with(|| object_name(&request.network).into());
         params.entry("driver".to_owned()).or_insert_with(|| "overlay".into());

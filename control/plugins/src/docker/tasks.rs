@@ -11,6 +11,7 @@ use tokio::time::{sleep, timeout};
 use super::driver::object_name;
 use super::engine::{Engine, EngineError};
 use super::engine_objects::{Container, Event};
+use super::services::SyncError;
 use super::swarm_api::{self, Task, TaskState};
 
 /// The label of a task's container that has the ID of its service.
@@ -21,21 +22,13 @@ const STOP_SIGNALS: [&str; 4] = ["2", "3", "9", "15"];
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-#[derive(Debug, thiserror::Error)]
-enum AnnounceError {
-    #[error(transparent)]
-    Engine(#[from] EngineError),
-    #[error(transparent)]
-    Api(#[from] client::Error),
-}
-
 /// Runs until the future is dropped.
 pub(super) async fn announce(engine: Engine, client: AsyncClient) {
     let (mut stopping, mut last_error) = (BTreeSet::new(), String::new());
     loop {
         match announce_on_events(&engine, &client, &mut stopping).await {
             // Docker is stopping, or may be installed later.
-            Ok(()) | Err(AnnounceError::Engine(EngineError::Unreachable { .. })) => {}
+            Ok(()) | Err(SyncError::Engine(EngineError::Unreachable { .. })) => {}
             Err(error) if error.to_string() == last_error => {}
             Err(error) => {
                 tracing::warn!(%error, "cannot announce this node's swarm tasks; retrying");
@@ -52,7 +45,7 @@ async fn announce_on_events(
     engine: &Engine,
     client: &AsyncClient,
     stopping: &mut BTreeSet<String>,
-) -> Result<(), AnnounceError> {
+) -> Result<(), SyncError> {
     let actions = ["start", "health_status", "kill", "die", "pause", "unpause"];
     let filters = json!({ "type": ["container"], "label": [SERVICE_LABEL], "event": actions });
     let mut events = engine.events(&filters).await?;
