@@ -21,3 +21,4 @@ pub mod nexthop;
 pub mod path_probe;
 pub mod pmtu;
 pub mod snooping;
+mod udp;

@@ -150,12 +150,9 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
         }
         self.last_number += 1;
         self.by_key.insert(key.clone(), self.last_number);
+        let options = |_| Some(QueryOptions { id: random(), has_edns: true });
         let mut query = InFlightQuery {
-            upstream_options: key
-                .upstreams
-                .iter()
-                .map(|_| Some(QueryOptions { id: random(), has_edns: true }))
-                .collect(),
+            upstream_options: key.upstreams.iter().map(options).collect(),
             key,
             question: request.question.clone(),
             waiting: vec![(client, waiter)],
@@ -191,12 +188,11 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
         let Some(query) = self.in_flight.get_mut(&number) else { return UpstreamOutcome::Strange };
         // Ignore an unparsable datagram: it may be forged. Over TCP it can only come from the
         // upstream.
-        let Ok(message) = Message::from_vec(bytes) else {
+        let message = Message::from_vec(bytes).ok();
+        let Some(message) = message.filter(|message| query.is_answered_by(upstream, message))
+        else {
             return if is_stream { self.fail(number, upstream) } else { UpstreamOutcome::Strange };
         };
-        if !query.is_answered_by(upstream, &message) {
-            return if is_stream { self.fail(number, upstream) } else { UpstreamOutcome::Strange };
-        }
         if message.metadata.truncation && !is_stream {
             return UpstreamOutcome::Truncated;
         }

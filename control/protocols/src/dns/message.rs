@@ -81,12 +81,9 @@ impl Request {
             return Err(InvalidQuery::Noise);
         }
         let id = u16::from_be_bytes([bytes[0], bytes[1]]);
-        let Ok(message) = Message::from_vec(bytes) else {
-            return Err(rejection(
-                Metadata::new(id, MessageType::Query, OpCode::Query),
-                ResponseCode::FormErr,
-            ));
-        };
+        let unparsed = Metadata::new(id, MessageType::Query, OpCode::Query);
+        let message =
+            Message::from_vec(bytes).map_err(|_| rejection(unparsed, ResponseCode::FormErr))?;
         let Message { metadata, mut queries, edns, .. } = message;
         if metadata.op_code != OpCode::Query {
             return Err(rejection(metadata, ResponseCode::NotImp));

@@ -97,16 +97,6 @@ impl Counters {
         [&self.cache_entries, &self.in_flight, &self.containers]
             .map(|gauge| gauge.load(Ordering::Relaxed))
     }
-
-    fn set<C: Clone + Eq + std::hash::Hash, W>(
-        &self,
-        forwarder: &Forwarder<C, W>,
-        containers: usize,
-    ) {
-        self.cache_entries.store(forwarder.cache().len(), Ordering::Relaxed);
-        self.in_flight.store(forwarder.under_way(), Ordering::Relaxed);
-        self.containers.store(containers, Ordering::Relaxed);
-    }
 }
 
 /// A command from the control thread.

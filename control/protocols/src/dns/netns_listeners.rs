@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use base::privileges::PrivilegedHelper;
 use dataplane::ids::SegmentId;
+use mio::Registry;
 use model::{Change, Endpoint};
 use netdev::netns::{self, Identity, Netns, identity_of};
 
@@ -27,7 +28,10 @@ const MAX_OPENS_PER_SCAN: usize = 32;
 pub(super) struct NetnsListeners {
     /// The endpoints in each namespace, by its name or path, with their networks.
     endpoints_by_netns: BTreeMap<String, BTreeMap<String, SegmentId>>,
-    listeners: HashMap<Identity, usize>,
+    numbers: HashMap<Identity, usize>,
+    /// The listeners by their numbers, which are never reused.
+    open: HashMap<usize, NetnsListener>,
+    last_number: usize,
     /// The namespaces in which opening the sockets failed, with the time.
     failed: HashMap<Identity, Duration>,
     due: Duration,
@@ -57,67 +61,62 @@ impl NetnsListeners {
 
     /// The time of the next scan; `None` without containers.
     pub(super) fn due(&self) -> Option<Duration> {
-        (!self.endpoints_by_netns.is_empty() || !self.listeners.is_empty()).then_some(self.due)
+        (!self.endpoints_by_netns.is_empty() || !self.open.is_empty()).then_some(self.due)
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.open.len()
+    }
+
+    pub(super) fn find(&self, number: usize) -> Option<&NetnsListener> {
+        self.open.get(&number)
     }
 
     /// Opens listeners in new containers, and closes those of removed ones, since a socket keeps
-    /// its namespace alive. `open` has the listeners by number, and `number` allocates one. Returns
-    /// the numbers of the new listeners.
+    /// its namespace alive.
     pub(super) fn scan(
         &mut self,
         helper: &PrivilegedHelper,
         zones: &Zones,
-        open: &mut HashMap<usize, NetnsListener>,
-        mut number: impl FnMut() -> usize,
+        registry: &Registry,
         now: Duration,
-    ) -> Vec<usize> {
+    ) {
         let started = Instant::now();
         let paths: Vec<String> = self.endpoints_by_netns.keys().cloned().collect();
         let netns_ids = helper.ask(move || identities(&paths)).unwrap_or_default();
         let is_complete = netns_ids.iter().all(Result::is_ok);
         let namespaces = self.existing_namespaces(netns_ids, zones);
-        let closed_numbers: HashSet<usize> = self
-            .listeners
-            .iter()
-            .filter(|(id, _)| !namespaces.contains_key(id))
-            .map(|(_, listener)| *listener)
-            .collect();
-        self.listeners.retain(|_, listener| !closed_numbers.contains(listener));
-        open.retain(|listener, _| !closed_numbers.contains(listener));
+        for (_, number) in self.numbers.extract_if(|id, _| !namespaces.contains_key(id)) {
+            self.open.remove(&number);
+        }
         self.failed
             .retain(|id, since| namespaces.contains_key(id) && now < *since + BIND_RETRY_INTERVAL);
-        let mut new_numbers = Vec::new();
-        for (id, (path, scope)) in namespaces {
-            if let Some(listener) =
-                self.listeners.get(&id).and_then(|listener| open.get_mut(listener))
-            {
+        let mut opened = 0;
+        for (id, (netns, scope)) in namespaces {
+            if let Some(listener) = self.numbers.get(&id).and_then(|n| self.open.get_mut(n)) {
                 listener.scope = scope;
-            } else if new_numbers.len() < MAX_OPENS_PER_SCAN && !self.failed.contains_key(&id) {
-                match NetnsListener::open(helper, &path, scope) {
-                    Ok(listener) => {
-                        let number = number();
-                        self.listeners.insert(id, number);
-                        open.insert(number, listener);
-                        new_numbers.push(number);
+            } else if opened < MAX_OPENS_PER_SCAN && !self.failed.contains_key(&id) {
+                match open_sockets(helper, netns.clone()) {
+                    Ok(mut sockets) => {
+                        opened += 1;
+                        self.last_number += 1;
+                        sockets.register(registry, self.last_number);
+                        self.numbers.insert(id, self.last_number);
+                        self.open.insert(self.last_number, NetnsListener { sockets, scope });
                     }
                     Err(error) => {
-                        tracing::debug!(
-                            netns = path,
-                            %error,
-                            "cannot listen for DNS queries at 127.0.0.11"
-                        );
+                        tracing::debug!(netns, %error, "cannot listen for DNS queries at 127.0.0.11");
                         self.failed.insert(id, now);
                     }
                 }
             }
         }
-        let interval = match new_numbers.len() {
+        let interval = match opened {
             MAX_OPENS_PER_SCAN => Duration::ZERO,
             0 if is_complete => IDLE_SCAN_INTERVAL,
             _ => SCAN_INTERVAL,
         };
         self.due = now + interval.max(pause_after(started.elapsed()));
-        new_numbers
     }
 
     /// The existing namespaces, each with a name or path and its networks. It excludes heddle's
@@ -158,12 +157,8 @@ impl NetnsListeners {
     }
 
     fn remove(&mut self, endpoint: &Endpoint) {
-        let netns = endpoint.spec.device.netns().map(ToString::to_string);
-        let Some((netns, endpoints)) =
-            netns.and_then(|name| Some((name.clone(), self.endpoints_by_netns.get_mut(&name)?)))
-        else {
-            return;
-        };
+        let Some(netns) = endpoint.spec.device.netns().map(ToString::to_string) else { return };
+        let Some(endpoints) = self.endpoints_by_netns.get_mut(&netns) else { return };
         endpoints.remove(&endpoint.spec.name);
         if endpoints.is_empty() {
             self.endpoints_by_netns.remove(&netns);
@@ -171,17 +166,9 @@ impl NetnsListeners {
     }
 }
 
-impl NetnsListener {
-    /// Opens the sockets inside a namespace, through the privileged helper.
-    fn open(
-        helper: &PrivilegedHelper,
-        path: &str,
-        scope: Vec<SegmentId>,
-    ) -> Result<Self, OpenError> {
-        let path = path.to_owned();
-        let sockets = helper.ask(move || NetnsSockets::open(&Netns::open(path)?))??;
-        Ok(Self { sockets, scope })
-    }
+/// Opens the sockets inside a namespace, through the privileged helper.
+fn open_sockets(helper: &PrivilegedHelper, path: String) -> Result<NetnsSockets, OpenError> {
+    helper.ask(move || NetnsSockets::open(&Netns::open(path)?))?
 }
 
 /// The identity of each namespace; `None` for heddle's own.

@@ -11,13 +11,13 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Once;
 
 use mio::net::{TcpListener, UdpSocket};
+use mio::{Interest, Registry};
 use netdev::netns::{self, Netns};
 use netdev::sk_lookup::Redirect;
 use rustix::net::{self, AddressFamily, SendFlags, SocketFlags, SocketType, ipproto, sockopt};
-use smoltcp::phy::ChecksumCapabilities;
-use smoltcp::wire::{
-    IPV4_HEADER_LEN, IpProtocol, Ipv4Packet, Ipv4Repr, UDP_HEADER_LEN, UdpPacket, UdpRepr,
-};
+
+use super::server::Kind;
+use crate::udp;
 
 /// The address of Docker's embedded resolver.
 const RESOLVER_ADDRESS: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), 53);
@@ -51,25 +51,30 @@ impl NetnsSockets {
         Ok(netns.run(|| Self::redirected(netns).or_else(|cause| Self::on_port_53(&cause)))??)
     }
 
+    /// Polls the sockets as those of the container with this number.
+    pub(super) fn register(&mut self, registry: &Registry, number: usize) {
+        let [udp, tcp] = [Kind::Datagrams, Kind::Listener].map(|kind| kind.token(number));
+        let udp = registry.register(&mut self.datagrams, udp, Interest::READABLE);
+        if let Err(error) = udp.and(registry.register(&mut self.listener, tcp, Interest::READABLE))
+        {
+            tracing::warn!(%error, "cannot poll a container's DNS sockets; its queries will not be answered");
+        }
+    }
+
     /// Sends a response from 127.0.0.11:53.
     pub(super) fn send_to(&self, message: &[u8], client: SocketAddr) -> io::Result<usize> {
-        match (&self.redirect, client) {
-            (Some((_, raw_fd)), SocketAddr::V4(client)) => {
-                let packet = response_packet(message, client);
-                Ok(net::sendto(raw_fd, &packet, SendFlags::empty(), &client)?)
-            }
-            _ => self.datagrams.send_to(message, client),
-        }
+        let Some((_, raw_fd)) = &self.redirect else {
+            return self.datagrams.send_to(message, client);
+        };
+        let mut packet = vec![0; udp::headers_len(client) + message.len()];
+        udp::write_packet(&mut packet, RESOLVER_ADDRESS.into(), client, message);
+        Ok(net::sendto(raw_fd, &packet, SendFlags::empty(), &client)?)
     }
 
     fn redirected(netns: &Netns) -> io::Result<Self> {
         let sockets = Self::bind(0)?;
-        let raw_fd = net::socket_with(
-            AddressFamily::INET,
-            SocketType::RAW,
-            SOCKET_FLAGS,
-            Some(ipproto::RAW),
-        )?;
+        let (family, protocol) = (AddressFamily::INET, Some(ipproto::RAW));
+        let raw_fd = net::socket_with(family, SocketType::RAW, SOCKET_FLAGS, protocol)?;
         let (udp, tcp) = (sockets.datagrams.as_fd(), sockets.listener.as_fd());
         let redirect = Redirect::attach(netns, RESOLVER_ADDRESS, udp, tcp)?;
         Ok(Self { redirect: Some((redirect, raw_fd)), ..sockets })
@@ -107,24 +112,4 @@ fn bind_socket(kind: SocketType, port: u16) -> io::Result<OwnedFd> {
     sockopt::set_socket_reuseport(&socket, port != 0)?;
     net::bind(&socket, &SocketAddrV4::new(*RESOLVER_ADDRESS.ip(), port))?;
     Ok(socket)
-}
-
-/// The IPv4 packet of a response. `message` is at most the EDNS payload size.
-fn response_packet(message: &[u8], client: SocketAddrV4) -> Vec<u8> {
-    let (src_addr, dst_addr, checksums) =
-        (*RESOLVER_ADDRESS.ip(), *client.ip(), ChecksumCapabilities::default());
-    let payload_len = UDP_HEADER_LEN + message.len();
-    let mut bytes = vec![0; IPV4_HEADER_LEN + payload_len];
-    let mut ip = Ipv4Packet::new_unchecked(&mut bytes[..]);
-    Ipv4Repr { src_addr, dst_addr, next_header: IpProtocol::Udp, payload_len, hop_limit: 64 }
-        .emit(&mut ip, &checksums);
-    UdpRepr { src_port: RESOLVER_ADDRESS.port(), dst_port: client.port() }.emit(
-        &mut UdpPacket::new_unchecked(ip.payload_mut()),
-        &src_addr.into(),
-        &dst_addr.into(),
-        message.len(),
-        |payload| payload.copy_from_slice(message),
-        &checksums,
-    );
-    bytes
 }

@@ -7,6 +7,7 @@ mod forwarding;
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
@@ -14,7 +15,7 @@ use base::privileges::PrivilegedHelper;
 use dataplane::ids::SegmentId;
 use dataplane::sleep::Bell;
 use hickory_proto::op::ResponseCode;
-use mio::{Events, Interest, Poll, Token};
+use mio::{Events, Poll, Token};
 
 use self::connections::Client;
 use super::answer::{answer, nxdomain};
@@ -22,7 +23,7 @@ use super::forward::{Forwarder, QueryTimer};
 use super::gateway_channel::{DnsServerEnd, GatewayClient, GatewayMessage};
 use super::host_servers::HostServers;
 use super::message::{InvalidQuery, MAX_UDP_PAYLOAD, QueryTransport, Request, Response};
-use super::netns_listeners::{NetnsListener, NetnsListeners};
+use super::netns_listeners::NetnsListeners;
 use super::random::RandomPool;
 use super::resolv::SystemResolvers;
 use super::upstream::Sockets;
@@ -40,8 +41,7 @@ pub(super) struct Server {
     dns_channel: DnsServerEnd,
     counters: Arc<Counters>,
     zones: Zones,
-    netns_listeners: NetnsListeners,
-    listeners: HashMap<usize, NetnsListener>,
+    listeners: NetnsListeners,
     connections: HashMap<usize, Client>,
     forwarder: Forwarder<ClientKey, PendingRequest>,
     sockets: Sockets,
@@ -52,7 +52,7 @@ pub(super) struct Server {
     random: RandomPool,
     /// Sources that used up their poll budget and may have more input.
     backlog: Vec<Token>,
-    last_socket: usize,
+    last_connection: usize,
     running: bool,
 }
 
@@ -79,7 +79,7 @@ enum Recipient {
 
 /// The kind of socket behind a poll token, stored in the token's low bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+pub(super) enum Kind {
     Datagrams = 0,
     Listener = 1,
     Connection = 2,
@@ -96,26 +96,25 @@ impl Server {
     ) -> Self {
         // Use at most an eighth of the descriptor limit; ports need the rest.
         let max_files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-        let max_in_flight = max_files.map_or(MAX_IN_FLIGHT, |max_files| {
-            usize::try_from(max_files / 8).unwrap_or(MAX_IN_FLIGHT)
-        });
+        let max_in_flight = max_files.and_then(|files| usize::try_from(files / 8).ok());
         Self {
             poll,
             commands,
             dns_channel,
             counters,
             zones: Zones::default(),
-            netns_listeners: NetnsListeners::default(),
-            listeners: HashMap::new(),
+            listeners: NetnsListeners::default(),
             connections: HashMap::new(),
-            forwarder: Forwarder::new(max_in_flight.clamp(16, MAX_IN_FLIGHT)),
+            forwarder: Forwarder::new(
+                max_in_flight.unwrap_or(MAX_IN_FLIGHT).clamp(16, MAX_IN_FLIGHT),
+            ),
             sockets: Sockets::default(),
             system: SystemResolvers::default(),
             host_servers: HostServers::default(),
             helper,
             random: RandomPool::default(),
             backlog: Vec::new(),
-            last_socket: 0,
+            last_connection: 0,
             running: true,
         }
     }
@@ -150,16 +149,21 @@ impl Server {
             busy = true;
             match command {
                 Command::Update(changes, model) => {
-                    changes.iter().for_each(|change| self.netns_listeners.apply(change));
+                    changes.iter().for_each(|change| self.listeners.apply(change));
                     self.zones.follow(changes, *model);
                 }
                 Command::Stop => self.running = false,
             }
         }
         for _ in 0..POLL_BUDGET {
-            let Ok(message) = self.dns_channel.questions.pop() else { break };
+            let Ok(GatewayMessage { visitor, message }) = self.dns_channel.questions.pop() else {
+                break;
+            };
             busy = true;
-            self.handle_gateway_query(message, now);
+            if let Some(segment) = self.zones.segment(visitor.host) {
+                let client = ClientKey::Address(segment, visitor.client.ip());
+                self.handle_query(&message, &[segment], client, Recipient::Gateway(visitor), now);
+            }
         }
         self.dns_channel.answers.ring();
         self.run_timers(now);
@@ -177,40 +181,18 @@ impl Server {
                 }
             }
         }
-        if self.netns_listeners.due().is_some_and(|due| due <= now) {
-            let last_socket = &mut self.last_socket;
-            let next_number = || {
-                *last_socket += 1;
-                *last_socket
-            };
-            let (helper, zones, listeners) = (&self.helper, &self.zones, &mut self.listeners);
-            for container in self.netns_listeners.scan(helper, zones, listeners, next_number, now) {
-                self.register_listener(container);
-            }
+        if self.listeners.due().is_some_and(|due| due <= now) {
+            self.listeners.scan(&self.helper, &self.zones, self.poll.registry(), now);
             self.expire_connections(now);
         }
-        self.counters.set(&self.forwarder, self.listeners.len());
+        self.counters.cache_entries.store(self.forwarder.cache().len(), Relaxed);
+        self.counters.in_flight.store(self.forwarder.under_way(), Relaxed);
+        self.counters.containers.store(self.listeners.len(), Relaxed);
     }
 
     fn poll_timeout(&self, now: Duration) -> Option<Duration> {
-        let due = self.forwarder.due().into_iter().chain(self.netns_listeners.due()).min();
+        let due = self.forwarder.due().into_iter().chain(self.listeners.due()).min();
         due.map(|due| due.saturating_sub(now))
-    }
-
-    fn register_listener(&mut self, number: usize) {
-        let Some(container) = self.listeners.get_mut(&number) else { return };
-        let (registry, readable) = (self.poll.registry(), Interest::READABLE);
-        let datagrams = Kind::Datagrams.token(number);
-        let result = registry.register(&mut container.sockets.datagrams, datagrams, readable);
-        let listener = Kind::Listener.token(number);
-        let result =
-            result.and(registry.register(&mut container.sockets.listener, listener, readable));
-        if let Err(error) = result {
-            tracing::warn!(
-                %error,
-                "cannot poll a container's DNS sockets; its queries will not be answered"
-            );
-        }
     }
 
     fn handle_event(&mut self, token: Token, now: Duration) {
@@ -232,41 +214,31 @@ impl Server {
     fn read_datagrams(&mut self, number: usize, now: Duration) -> bool {
         let mut bytes = [0; 4096];
         for _ in 0..POLL_BUDGET {
-            let Some(container) = self.listeners.get(&number) else { return false };
+            let Some(container) = self.listeners.find(number) else { return false };
             let Ok((length, client)) = container.sockets.datagrams.recv_from(&mut bytes) else {
                 return false;
             };
-            let scope = container.scope.clone();
-            let to = Recipient::Datagram(number, client);
-            let transport = QueryTransport::Datagram(MAX_UDP_PAYLOAD);
-            let client_key = ClientKey::Container(number);
-            self.handle_query(&bytes[..length], transport, &scope, client_key, to, now);
+            let (scope, to) = (container.scope.clone(), Recipient::Datagram(number, client));
+            self.handle_query(&bytes[..length], &scope, ClientKey::Container(number), to, now);
         }
         true
-    }
-
-    fn handle_gateway_query(
-        &mut self,
-        GatewayMessage { visitor, message }: GatewayMessage,
-        now: Duration,
-    ) {
-        let Some(segment) = self.zones.segment(visitor.host) else { return };
-        let client_key = ClientKey::Address(segment, visitor.client.ip());
-        let to = Recipient::Gateway(visitor);
-        self.handle_query(&message, visitor.route.carrier(), &[segment], client_key, to, now);
     }
 
     /// Answers a query from the zones, or forwards it.
     fn handle_query(
         &mut self,
         bytes: &[u8],
-        transport: QueryTransport,
         scope: &[SegmentId],
-        client_key: ClientKey,
+        client: ClientKey,
         to: Recipient,
         now: Duration,
     ) {
         self.counters.questions.add(1);
+        let transport = match to {
+            Recipient::Gateway(visitor) => visitor.route.carrier(),
+            Recipient::Datagram(..) => QueryTransport::Datagram(MAX_UDP_PAYLOAD),
+            Recipient::Connection(_) => QueryTransport::Stream,
+        };
         let request = match Request::read(bytes, transport) {
             Ok(request) => request,
             Err(error) => {
@@ -288,22 +260,17 @@ impl Server {
             self.counters.own.add(1);
             return self.reply(to, request.respond(response));
         }
-        let upstreams = match self.zones.upstreams(scope) {
-            Some(configured) => {
-                configured.unwrap_or_else(|| self.default_upstreams(client_key, now))
-            }
-            // Without upstreams, reply NXDOMAIN: many clients wait for seconds after any other
-            // error.
-            None => {
-                self.counters.own.add(1);
-                return self.reply(to, request.respond(nxdomain(&request.question.name)));
-            }
+        // Without upstreams, reply NXDOMAIN: many clients wait for seconds after any other error.
+        let Some(configured) = self.zones.upstreams(scope) else {
+            self.counters.own.add(1);
+            return self.reply(to, request.respond(nxdomain(&request.question.name)));
         };
+        let upstreams = configured.unwrap_or_else(|| self.default_upstreams(client, now));
         if !request.wants_recursion() {
             self.counters.refused.add(1);
             return self.reply(to, request.respond(Response::of(ResponseCode::Refused)));
         }
-        self.forward(upstreams, request, client_key, to, now);
+        self.forward(upstreams, client, PendingRequest { request, to }, now);
     }
 
     fn reply_to_all(&mut self, waiters: Vec<PendingRequest>, response: &Response) {
@@ -319,9 +286,8 @@ impl Server {
                 self.dns_channel.answers.push(GatewayMessage { visitor, message }).is_ok()
             }
             Recipient::Datagram(container, client) => {
-                let container = self.listeners.get(&container);
-                container
-                    .is_some_and(|container| container.sockets.send_to(&message, client).is_ok())
+                let listener = self.listeners.find(container);
+                listener.is_some_and(|listener| listener.sockets.send_to(&message, client).is_ok())
             }
             Recipient::Connection(connection) => self.write_connection(connection, &message),
         };
@@ -332,7 +298,7 @@ impl Server {
 }
 
 impl Kind {
-    fn token(self, number: usize) -> Token {
+    pub(super) fn token(self, number: usize) -> Token {
         // Token 0 is the waker's; socket numbers start at 1.
         Token(number << 2 | self as usize)
     }

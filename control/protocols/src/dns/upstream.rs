@@ -6,12 +6,13 @@ use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use mio::net::{TcpStream, UdpSocket};
-use mio::{Interest, Registry, Token};
+use mio::{Interest, Registry};
 
+use super::server::Kind;
 use super::tcp_framing::DnsConnection;
 
 /// A query's number and the index of one of its upstreams.
-type UpstreamKey = (u64, usize);
+pub(super) type UpstreamKey = (u64, usize);
 
 /// Messages read from an upstream socket, and whether it is TCP.
 type UpstreamRead = io::Result<(Vec<Vec<u8>>, bool)>;
@@ -21,6 +22,7 @@ pub(super) struct Sockets {
     open: HashMap<usize, (UpstreamKey, Socket)>,
     /// The socket numbers of each query.
     by_query: HashMap<u64, Vec<usize>>,
+    last_number: usize,
 }
 
 enum Socket {
@@ -36,17 +38,12 @@ impl Sockets {
         address: SocketAddr,
         message: &[u8],
         registry: &Registry,
-        token: impl FnOnce() -> (usize, Token),
     ) -> io::Result<()> {
-        let mut udp_socket = None;
-        for socket in self.sockets_of(key) {
-            match socket {
-                Socket::Stream(_) => return Ok(()),
-                Socket::Datagrams(socket) => udp_socket = Some(socket),
-            }
-        }
-        if let Some(socket) = udp_socket {
-            return socket.send(message).map(drop);
+        // A TCP connection is opened after the UDP socket.
+        match self.sockets_of(key).last() {
+            Some(Socket::Stream(_)) => return Ok(()),
+            Some(Socket::Datagrams(socket)) => return socket.send(message).map(drop),
+            None => {}
         }
         let local_address = match address {
             SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
@@ -55,10 +52,9 @@ impl Sockets {
         let mut socket = UdpSocket::bind(local_address)?;
         // After `connect`, the kernel drops datagrams from other sources.
         socket.connect(address)?;
-        let (number, token) = token();
-        registry.register(&mut socket, token, Interest::READABLE)?;
+        registry.register(&mut socket, self.next_token(), Interest::READABLE)?;
         socket.send(message)?;
-        self.insert(number, key, Socket::Datagrams(socket));
+        self.insert(key, Socket::Datagrams(socket));
         Ok(())
     }
 
@@ -68,17 +64,20 @@ impl Sockets {
         address: SocketAddr,
         message: &[u8],
         registry: &Registry,
-        (number, token): (usize, Token),
     ) -> io::Result<()> {
         // A truncated response may arrive several times.
         if self.sockets_of(key).any(|socket| matches!(socket, Socket::Stream(_))) {
             return Ok(());
         }
         let mut stream = TcpStream::connect(address)?;
-        registry.register(&mut stream, token, Interest::READABLE | Interest::WRITABLE)?;
+        registry.register(
+            &mut stream,
+            self.next_token(),
+            Interest::READABLE | Interest::WRITABLE,
+        )?;
         let mut connection = DnsConnection::new(stream);
         connection.send(message)?;
-        self.insert(number, key, Socket::Stream(connection));
+        self.insert(key, Socket::Stream(connection));
         Ok(())
     }
 
@@ -114,9 +113,15 @@ impl Sockets {
         sockets.filter(move |(socket_key, _)| *socket_key == key).map(|(_, socket)| socket)
     }
 
-    fn insert(&mut self, number: usize, key: UpstreamKey, socket: Socket) {
-        self.by_query.entry(key.0).or_default().push(number);
-        self.open.insert(number, (key, socket));
+    fn next_token(&mut self) -> mio::Token {
+        self.last_number += 1;
+        Kind::Upstream.token(self.last_number)
+    }
+
+    /// Stores the socket that got the last token.
+    fn insert(&mut self, key: UpstreamKey, socket: Socket) {
+        self.by_query.entry(key.0).or_default().push(self.last_number);
+        self.open.insert(self.last_number, (key, socket));
     }
 }
 

@@ -50,13 +50,13 @@ pub struct ProbeEvent {
 /// Parses punted control messages and queues them for the control thread.
 #[derive(Debug)]
 pub(super) struct ControlTap {
-    memberships: EventSender<MembershipEvent>,
-    probes: EventSender<ProbeEvent>,
+    pub(super) memberships: EventSender<MembershipEvent>,
+    pub(super) probes: EventSender<ProbeEvent>,
 }
 
 /// The host thread's end of the ring for one kind of message.
 #[derive(Debug)]
-struct EventSender<T> {
+pub(super) struct EventSender<T> {
     ring: Producer<T>,
     notify: Arc<Notify>,
 }
@@ -64,25 +64,14 @@ struct EventSender<T> {
 /// The control thread's end of the ring for one kind of message.
 #[derive(Debug)]
 pub(super) struct EventReceiver<T> {
-    ring: Consumer<T>,
-    notify: Arc<Notify>,
+    pub(super) ring: Consumer<T>,
+    pub(super) notify: Arc<Notify>,
 }
 
-/// Creates the host thread's end and the control thread's two receivers.
-pub(super) fn control_tap()
--> (ControlTap, EventReceiver<MembershipEvent>, EventReceiver<ProbeEvent>) {
-    let ((memberships, membership_receiver), (probes, probe_receiver)) =
-        (event_channel(), event_channel());
-    (ControlTap { memberships, probes }, membership_receiver, probe_receiver)
-}
-
-fn event_channel<T>() -> (EventSender<T>, EventReceiver<T>) {
-    let (producer, consumer) = RingBuffer::new(RING_CAPACITY);
-    let notify = Arc::new(Notify::new());
-    (
-        EventSender { ring: producer, notify: Arc::clone(&notify) },
-        EventReceiver { ring: consumer, notify },
-    )
+pub(super) fn event_channel<T>() -> (EventSender<T>, EventReceiver<T>) {
+    let (ring, consumer) = RingBuffer::new(RING_CAPACITY);
+    let receiver = EventReceiver { ring: consumer, notify: Arc::default() };
+    (EventSender { ring, notify: Arc::clone(&receiver.notify) }, receiver)
 }
 
 impl<T> EventSender<T> {
@@ -90,20 +79,6 @@ impl<T> EventSender<T> {
         self.ring.push(message).map_err(|_| NO_HOST_STACK)?;
         self.notify.notify_one();
         Ok(())
-    }
-}
-
-impl<T> EventReceiver<T> {
-    pub(super) fn next(&mut self) -> Option<T> {
-        self.ring.pop().ok()
-    }
-
-    pub(super) fn take_all(&mut self) -> Vec<T> {
-        (0..self.ring.slots()).filter_map(|_| self.next()).collect()
-    }
-
-    pub(super) fn notify(&self) -> Arc<Notify> {
-        Arc::clone(&self.notify)
     }
 }
 

@@ -64,7 +64,7 @@ use model::Network;
 
 use crate::dns::gateway_channel::DnsClientEnd;
 use crate::snooping::Outgoing;
-use control_messages::EventReceiver;
+use control_messages::{ControlTap, EventReceiver, event_channel};
 use stack::{Command, Stack};
 
 const PUNT_RING_CAPACITY: usize = 1024;
@@ -188,7 +188,9 @@ impl Host {
     ) -> io::Result<Self> {
         let Wiring { poll, bell: host_bell, punted } = wiring;
         let (commands, receiver) = channel();
-        let (control_tap, memberships, probes) = control_messages::control_tap();
+        let ((membership_sender, memberships), (probe_sender, probes)) =
+            (event_channel(), event_channel());
+        let control_tap = ControlTap { memberships: membership_sender, probes: probe_sender };
         let mut stack = Stack::new(pool, punted, ring, receiver, Some(control_tap));
         dns_channel.into_iter().for_each(|dns_channel| stack.set_dns_channel(dns_channel));
         let doorbell = Arc::clone(&host_bell);
@@ -225,22 +227,22 @@ impl Host {
 
     /// The next IGMP or MLD message received.
     pub fn hear(&mut self) -> Option<MembershipEvent> {
-        self.memberships.next()
+        self.memberships.ring.pop().ok()
     }
 
     /// Notified when [`Host::hear`] has a message.
     pub fn news(&self) -> Arc<Notify> {
-        self.memberships.notify()
+        Arc::clone(&self.memberships.notify)
     }
 
     /// The convergence probes received since the last call.
     pub fn greeted(&mut self) -> Vec<ProbeEvent> {
-        self.probes.take_all()
+        (0..self.probes.ring.slots()).filter_map(|_| self.probes.ring.pop().ok()).collect()
     }
 
     /// Notified when [`Host::greeted`] has probes.
     pub fn greetings(&self) -> Arc<Notify> {
-        self.probes.notify()
+        Arc::clone(&self.probes.notify)
     }
 
     /// Queues frames for sending. Those that do not fit into the outbox are dropped.

@@ -5,7 +5,7 @@
 //! frame carries both its addresses, and anti-spoofing has checked them where it is enabled, so it
 //! is as trustworthy as an ARP reply.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr};
 
 use dataplane::ids::MacAddr;
 use smoltcp::phy::ChecksumCapabilities;
@@ -40,7 +40,15 @@ impl NeighborHint {
         let payload_len = match (address, local) {
             (IpAddr::V4(address), IpAddr::V4(local)) => {
                 frame.set_ethertype(EthernetProtocol::Arp);
-                write_arp(frame.payload_mut(), mac, address, local_mac, local)
+                let reply = ArpRepr::EthernetIpv4 {
+                    operation: ArpOperation::Reply,
+                    source_hardware_addr: mac,
+                    source_protocol_addr: address,
+                    target_hardware_addr: local_mac,
+                    target_protocol_addr: local,
+                };
+                reply.emit(&mut ArpPacket::new_unchecked(frame.payload_mut()));
+                reply.buffer_len()
             }
             (IpAddr::V6(address), IpAddr::V6(local)) => {
                 frame.set_ethertype(EthernetProtocol::Ipv6);
@@ -55,25 +63,6 @@ impl NeighborHint {
     pub(super) fn frame(&self) -> &[u8] {
         &self.bytes[..self.len]
     }
-}
-
-/// Writes an ARP reply, and returns its length.
-fn write_arp(
-    bytes: &mut [u8],
-    mac: EthernetAddress,
-    address: Ipv4Addr,
-    local_mac: EthernetAddress,
-    local: Ipv4Addr,
-) -> usize {
-    let reply = ArpRepr::EthernetIpv4 {
-        operation: ArpOperation::Reply,
-        source_hardware_addr: mac,
-        source_protocol_addr: address,
-        target_hardware_addr: local_mac,
-        target_protocol_addr: local,
-    };
-    reply.emit(&mut ArpPacket::new_unchecked(bytes));
-    reply.buffer_len()
 }
 
 /// Writes a neighbour advertisement, and returns its length.

@@ -10,7 +10,7 @@ use dataplane::ids::PortId;
 use dataplane::memory::Packet;
 use dataplane::time::Nanos;
 use dataplane::wire::gso::{Finish, Segmentation};
-use dataplane::wire::{checksum, ethernet, ipv6};
+use dataplane::wire::{checksum, ipv6};
 use ipnet::{IpNet, Ipv6Net};
 use pipelines::drops;
 use smoltcp::iface::{Config, Interface, SocketSet};
@@ -136,18 +136,17 @@ impl Network {
         }
         let hint = self.neighbor_hint(info);
         let (time, now) = (now, to_smoltcp_time(now));
-        let mut streams = std::mem::take(&mut self.streams);
-        let (mut ip_stack, mut phy) = self.take_stack(output, now);
+        let mut phy = output.phy(self.port, &self.config, &self.counters);
+        let ip_stack =
+            self.ip_stack.get_or_insert_with(|| IpStack::new(&self.config, &mut phy, now));
         if let Some(hint) = &hint {
             ip_stack.deliver(hint.frame(), &mut phy, now);
         }
         if let Some(local) = dns_address {
-            streams.listen(local, &info, &mut ip_stack.sockets, phy.output, time.into());
+            self.streams.listen(local, &info, &mut ip_stack.sockets, phy.output, time.into());
         }
         ip_stack.deliver(frame, &mut phy, now);
         ip_stack.send(&mut phy, now);
-        self.ip_stack = Some(ip_stack);
-        self.streams = streams;
         if !self.streams.is_empty() {
             self.poll_streams(output, time);
         }
@@ -163,21 +162,18 @@ impl Network {
             self.poll_streams(output, now);
         }
         let now = to_smoltcp_time(now);
-        let is_due =
-            self.ip_stack.as_ref().and_then(|ip_stack| ip_stack.due).is_some_and(|due| due <= now);
-        if is_due {
-            let (mut ip_stack, mut phy) = self.take_stack(output, now);
-            ip_stack.send(&mut phy, now);
-            self.ip_stack = Some(ip_stack);
-        }
-        is_due || has_checked || has_timeout
+        let is_due = |ip_stack: &&mut IpStack| ip_stack.due.is_some_and(|due| due <= now);
+        let Some(ip_stack) = self.ip_stack.as_deref_mut().filter(is_due) else {
+            return has_checked || has_timeout;
+        };
+        ip_stack.send(&mut output.phy(self.port, &self.config, &self.counters), now);
+        true
     }
 
     pub(super) fn due(&self) -> Option<Nanos> {
-        let micros =
-            self.ip_stack.as_ref().and_then(|ip_stack| ip_stack.due).map(|due| due.total_micros());
-        let due =
-            micros.map(|micros| Nanos(u64::try_from(micros).unwrap_or(0).saturating_mul(1000)));
+        let due = self.ip_stack.as_ref().and_then(|ip_stack| ip_stack.due);
+        let due = due
+            .map(|due| Nanos(u64::try_from(due.total_micros()).unwrap_or(0).saturating_mul(1000)));
         let other_timers = self.probes.due().into_iter().chain(self.streams.due());
         due.into_iter().chain(other_timers.map(Nanos::from)).min()
     }
@@ -188,25 +184,10 @@ impl Network {
         let local = local.find(|local: &IpAddr| local.is_ipv4() == address.is_ipv4())?;
         NeighborHint::new(info.mac, address, self.config.mac, local)
     }
-
-    /// Takes the TCP/IP stack out for one step, and returns it with its device.
-    fn take_stack<'a>(
-        &'a mut self,
-        output: &'a mut StackOutput,
-        now: Instant,
-    ) -> (Box<IpStack>, Phy<'a>) {
-        let existing_stack = self.ip_stack.take();
-        let max_frame_len = usize::from(self.config.mtu.bytes()) + ethernet::HEADER_LEN;
-        let (port, counters) = (self.port, &*self.counters);
-        let mut phy = Phy { frame: None, port, max_frame_len, counters, output };
-        let ip_stack =
-            existing_stack.unwrap_or_else(|| Box::new(IpStack::new(&self.config, &mut phy, now)));
-        (ip_stack, phy)
-    }
 }
 
 impl IpStack {
-    fn new(gateway: &GatewayConfig, phy: &mut Phy<'_>, now: Instant) -> Self {
+    fn new(gateway: &GatewayConfig, phy: &mut Phy<'_>, now: Instant) -> Box<Self> {
         let mut config = Config::new(EthernetAddress(gateway.mac.0).into());
         // Without sockets, the seed determines only fragment IDs.
         config.random_seed = gateway.mac.to_u64();
@@ -221,7 +202,7 @@ impl IpStack {
                 let _ = addresses.push(net);
             }
         });
-        Self { interface, sockets: SocketSet::new(Vec::new()), due: None }
+        Box::new(Self { interface, sockets: SocketSet::new(Vec::new()), due: None })
     }
 
     fn deliver<'a>(&mut self, frame: &'a [u8], phy: &mut Phy<'a>, now: Instant) {

@@ -5,11 +5,12 @@ use dataplane::drops;
 use dataplane::engine::WorkerMessage;
 use dataplane::ids::PortId;
 use dataplane::memory::{Packet, Pool};
+use dataplane::wire::ethernet;
 use rtrb::{Producer, PushError};
 use smoltcp::phy::{Device, DeviceCapabilities, Medium, RxToken, TxToken};
 use smoltcp::time::Instant;
 
-use super::Counters;
+use super::{Counters, GatewayConfig};
 use crate::dns::gateway_channel::{DnsClientEnd, GatewayMessage};
 
 /// The host stack's output, shared by all networks: buffer pool, ring to worker 0 and DNS channel.
@@ -28,6 +29,17 @@ impl StackOutput {
     pub(super) fn new(pool: Pool, ring: Producer<WorkerMessage>) -> Self {
         let scratch = vec![0; SCRATCH_LEN];
         Self { pool, ring, sent: false, scratch, dns_channel: None, last_number: 0 }
+    }
+
+    /// The device of the network with this host stack port.
+    pub(super) fn phy<'a>(
+        &'a mut self,
+        port: PortId,
+        config: &GatewayConfig,
+        counters: &'a Counters,
+    ) -> Phy<'a> {
+        let max_frame_len = usize::from(config.mtu.bytes()) + ethernet::HEADER_LEN;
+        Phy { frame: None, port, max_frame_len, counters, output: self }
     }
 
     /// A unique number for a network or connection, so that late responses cannot reach a
@@ -53,10 +65,8 @@ impl StackOutput {
 
     /// Passes a DNS query to the DNS thread. Returns whether the ring had room.
     pub(super) fn send_query(&mut self, message: GatewayMessage, counters: &Counters) -> bool {
-        let is_queued = self
-            .dns_channel
-            .as_mut()
-            .is_some_and(|dns_channel| dns_channel.questions.push(message).is_ok());
+        let channel = self.dns_channel.as_mut();
+        let is_queued = channel.is_some_and(|channel| channel.questions.push(message).is_ok());
         let counter =
             if is_queued { &counters.questions } else { counters.drops.of(drops::HANDOFF_FULL) };
         counter.add(1);

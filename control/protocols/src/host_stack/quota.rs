@@ -28,18 +28,9 @@ pub(super) struct Quotas([RateLimiter; 7]);
 impl Quotas {
     /// The rates are in packets per second, with a burst of a tenth.
     pub(super) fn new() -> Self {
-        let rate = |class| match class {
-            Class::Neighbor | Class::Icmp => 500,
-            Class::Fragment | Class::Tcp => 2000,
-            Class::Udp => 1000,
-            Class::DnsQuery => DNS_QUERY_LIMIT,
-            Class::Other => 50,
-        };
-        use Class::*;
-        Self(
-            [Neighbor, Fragment, Icmp, Tcp, Udp, DnsQuery, Other]
-                .map(|class| RateLimiter::new(rate(class))),
-        )
+        let (neighbor, fragment, icmp, tcp, udp, other) = (500, 2000, 500, 2000, 1000, 50);
+        // In the order of `Class`.
+        Self([neighbor, fragment, icmp, tcp, udp, DNS_QUERY_LIMIT, other].map(RateLimiter::new))
     }
 
     /// Whether the class's rate admits one more packet, which is then counted.

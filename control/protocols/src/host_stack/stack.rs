@@ -77,11 +77,11 @@ impl Stack {
     }
 
     pub(super) fn join(&mut self, port: PortId, config: GatewayConfig, counters: Arc<Counters>) {
-        let network = Network::new(port, self.output.next_number(), config, counters);
-        let previous = self.networks.insert(port, network);
-        if let (Some(network), Some(previous)) = (self.networks.get_mut(&port), previous) {
+        let mut network = Network::new(port, self.output.next_number(), config, counters);
+        if let Some(previous) = self.networks.remove(&port) {
             network.inherit_from(previous);
         }
+        self.networks.insert(port, network);
     }
 
     /// Runs until [`Command::Stop`]. `bell` wakes this thread, and `worker` wakes worker 0.
@@ -149,11 +149,7 @@ impl Stack {
         // The worker does not signal when its ring has room again, so pending output is polled.
         let is_idle =
             self.outbox.is_empty() && self.flushes.is_empty() && !self.output.has_responses();
-        if is_idle {
-            timeout
-        } else {
-            Some(timeout.unwrap_or(FULL_RING_POLL_INTERVAL).min(FULL_RING_POLL_INTERVAL))
-        }
+        timeout.into_iter().chain((!is_idle).then_some(FULL_RING_POLL_INTERVAL)).min()
     }
 
     fn take_punted(&mut self, index: usize, limit: usize, now: Nanos) -> bool {

@@ -19,9 +19,10 @@ mod resolution;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
 use dataplane::ids::{MacAddr, PortId};
+use ipnet::IpNet;
 use netdev::netlink::Error;
 use netdev::netlink::address::Prefix;
 use netdev::netlink::neighbor::Resolution;
@@ -213,11 +214,8 @@ impl NextHopResolver {
             Some(update) => self.links.insert(index, update),
             None => self.links.remove(&index),
         };
-        let is_running = |device: &Device| device.running;
-        if old_state
-            .as_ref()
-            .is_some_and(|old| new_state.as_ref().map(is_running) != Some(old.running))
-        {
+        let is_running = new_state.as_ref().map(|device| device.running);
+        if old_state.as_ref().is_some_and(|old| is_running != Some(old.running)) {
             self.pending.routes.extend(self.peers.keys());
         } else if old_state.map(|old| old.name) != new_state.map(|new| new.name) {
             // Error messages contain the device's name.
@@ -360,16 +358,6 @@ impl NextHopResolver {
 }
 
 fn address_range((address, length): Prefix) -> (IpAddr, IpAddr) {
-    match address {
-        IpAddr::V4(address) => {
-            let mask = u32::MAX.checked_shr(length.into()).unwrap_or(0);
-            let bits = address.to_bits();
-            (Ipv4Addr::from_bits(bits & !mask).into(), Ipv4Addr::from_bits(bits | mask).into())
-        }
-        IpAddr::V6(address) => {
-            let mask = u128::MAX.checked_shr(length.into()).unwrap_or(0);
-            let bits = address.to_bits();
-            (Ipv6Addr::from_bits(bits & !mask).into(), Ipv6Addr::from_bits(bits | mask).into())
-        }
-    }
+    let net = IpNet::new(address, length).unwrap_or_else(|_| address.into());
+    (net.network(), net.broadcast())
 }

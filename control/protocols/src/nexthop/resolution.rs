@@ -97,11 +97,8 @@ impl NextHopResolver {
         };
         let (mut hops, mut first_error) = (Vec::new(), None);
         for address in peer.route.as_ref().map_err(Clone::clone)? {
-            let resolution = self
-                .gateways
-                .get(address)
-                .map_or(&Ok(Resolution::Pending), |gateway| &gateway.resolution);
-            let reason = match resolution {
+            let resolution = self.gateways.get(address).map(|gateway| &gateway.resolution);
+            let reason = match resolution.unwrap_or(&Ok(Resolution::Pending)) {
                 Ok(Resolution::At(mac)) => {
                     hops.push(Hop { source_mac, destination_mac: *mac });
                     continue;

@@ -22,15 +22,10 @@ pub struct Probe {
 
 #[derive(Debug, Default)]
 pub(super) struct ProbesInFlight {
-    pub(super) sent: VecDeque<Sent>,
+    /// The probes, oldest first, each with the time at which it was sent.
+    pub(super) sent: VecDeque<(Probe, Instant)>,
     round_trip: Option<RoundTrip>,
     pub(super) counts: Counts,
-}
-
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Sent {
-    probe: Probe,
-    sent_at: Instant,
 }
 
 /// The RTT estimator of RFC 6298, 2, without the clock granularity term.
@@ -50,11 +45,11 @@ impl ProbesInFlight {
     ) -> Probe {
         let [low, high, ..] = random().to_ne_bytes();
         let mut sequence = u16::from_ne_bytes([low, high]);
-        while self.sent.iter().any(|sent| sent.probe.sequence == sequence) {
+        while self.sent.iter().any(|(probe, _)| probe.sequence == sequence) {
             sequence = sequence.wrapping_add(1);
         }
         let probe = Probe { size, sequence, token: random() };
-        self.sent.push_back(Sent { probe, sent_at: now });
+        self.sent.push_back((probe, now));
         self.counts.sent += 1;
         probe
     }
@@ -67,30 +62,27 @@ impl ProbesInFlight {
         size: usize,
         now: Instant,
     ) -> Option<u16> {
-        let matches = |sent: &Sent| {
-            let probe = sent.probe;
-            (probe.sequence, probe.token, usize::from(probe.size)) == (sequence, token, size)
-        };
-        let sent = self.sent.remove(self.sent.iter().position(matches)?)?;
+        let expected = Probe { size: size.try_into().ok()?, sequence, token };
+        let index = self.sent.iter().position(|(probe, _)| *probe == expected)?;
+        let (probe, sent_at) = self.sent.remove(index)?;
         self.counts.answered += 1;
-        let rtt_sample = now.saturating_duration_since(sent.sent_at);
+        let rtt_sample = now.saturating_duration_since(sent_at);
         self.round_trip = Some(RoundTrip::with(self.round_trip, rtt_sample));
-        Some(sent.probe.size)
+        Some(probe.size)
     }
 
     /// Removes a probe that an ICMP error has reported as lost, and returns its size.
     pub(super) fn on_error(&mut self, sequence: u16) -> Option<u16> {
-        let index = self.sent.iter().position(|sent| sent.probe.sequence == sequence)?;
-        let sent = self.sent.remove(index)?;
+        let index = self.sent.iter().position(|(probe, _)| probe.sequence == sequence)?;
         self.counts.lost += 1;
-        Some(sent.probe.size)
+        self.sent.remove(index).map(|(probe, _)| probe.size)
     }
 
     /// Counts old probes as lost.
     pub(super) fn expire(&mut self, now: Instant, timing: Timing) {
         let max_age = 4 * timing.most;
-        while let Some(oldest) = self.sent.front()
-            && (oldest.sent_at + max_age <= now || self.sent.len() > MAX_IN_FLIGHT)
+        while let Some(&(_, sent_at)) = self.sent.front()
+            && (sent_at + max_age <= now || self.sent.len() > MAX_IN_FLIGHT)
         {
             self.sent.pop_front();
             self.counts.lost += 1;

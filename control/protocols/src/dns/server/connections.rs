@@ -6,7 +6,6 @@ use mio::Interest;
 
 use super::{ClientKey, Kind, POLL_BUDGET, Recipient, Server};
 use crate::dns::connection_limit::{ConnectionLimit, Usage};
-use crate::dns::message::QueryTransport;
 use crate::dns::tcp_framing::DnsConnection;
 
 /// The limits on connections: of all containers together, and of each.
@@ -47,20 +46,20 @@ impl Server {
     /// Accepts a container's connections. Returns whether there may be more.
     pub(super) fn accept(&mut self, number: usize, now: Duration) -> bool {
         for _ in 0..POLL_BUDGET {
-            let Some(container) = self.listeners.get(&number) else { return false };
+            let Some(container) = self.listeners.find(number) else { return false };
             let Ok((mut stream, _)) = container.sockets.listener.accept() else { return false };
             let usages =
                 self.connections.iter().map(|(connection, client)| (*connection, client.usage()));
             if let Some(victim) = CONNECTION_LIMIT.victim(number, usages) {
                 self.connections.remove(&victim);
             }
-            self.last_socket += 1;
+            self.last_connection += 1;
             let interest = Interest::READABLE | Interest::WRITABLE;
-            let token = Kind::Connection.token(self.last_socket);
+            let token = Kind::Connection.token(self.last_connection);
             if self.poll.registry().register(&mut stream, token, interest).is_ok() {
                 let connection = DnsConnection::new(stream);
                 let client = Client { container: number, connection, pending: 0, active_at: now };
-                self.connections.insert(self.last_socket, client);
+                self.connections.insert(self.last_connection, client);
             }
         }
         true
@@ -71,7 +70,7 @@ impl Server {
         let Some(client) = self.connections.get_mut(&number) else { return false };
         let result = client.connection.flush().and_then(|()| client.connection.read());
         let (Ok((messages, has_more)), Some(container)) =
-            (result, self.listeners.get(&client.container))
+            (result, self.listeners.find(client.container))
         else {
             self.connections.remove(&number);
             return false;
@@ -86,8 +85,7 @@ impl Server {
         }
         let (scope, client_key) = (container.scope.clone(), ClientKey::Container(client.container));
         for message in messages {
-            let to = Recipient::Connection(number);
-            self.handle_query(&message, QueryTransport::Stream, &scope, client_key, to, now);
+            self.handle_query(&message, &scope, client_key, Recipient::Connection(number), now);
         }
         has_more
     }
@@ -105,7 +103,7 @@ impl Server {
 
     pub(super) fn expire_connections(&mut self, now: Duration) {
         self.connections.retain(|_, client| {
-            self.listeners.contains_key(&client.container) && now < client.active_at + IDLE_TIMEOUT
+            self.listeners.find(client.container).is_some() && now < client.active_at + IDLE_TIMEOUT
         });
     }
 }

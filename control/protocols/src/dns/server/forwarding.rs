@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use hickory_proto::op::ResponseCode;
 
-use super::{ClientKey, Kind, PendingRequest, Recipient, Server};
+use super::{ClientKey, PendingRequest, Server};
 use crate::dns::cache::Key;
 use crate::dns::forward::{QueryOutcome, UpstreamOutcome};
-use crate::dns::message::{Request, Response};
+use crate::dns::message::Response;
+use crate::dns::upstream::UpstreamKey;
 
 impl Server {
     /// The upstreams of a network that names none: for a query to a gateway, the host's name server
@@ -32,19 +33,17 @@ impl Server {
     pub(super) fn forward(
         &mut self,
         upstreams: Arc<[SocketAddr]>,
-        request: Request,
-        client_key: ClientKey,
-        to: Recipient,
+        client: ClientKey,
+        waiter: PendingRequest,
         now: Duration,
     ) {
+        let request = waiter.request.clone();
         if upstreams.is_empty() {
             self.counters.failed.add(1);
-            return self.reply(to, request.respond(Response::of(ResponseCode::ServFail)));
+            return self.reply(waiter.to, request.respond(Response::of(ResponseCode::ServFail)));
         }
-        let key = Key::new(upstreams, &request);
-        let waiter = PendingRequest { request: request.clone(), to };
-        let random = &mut || self.random.next();
-        match self.forwarder.ask(key, &request, (client_key, waiter), random, now) {
+        let (key, random) = (Key::new(upstreams, &request), &mut || self.random.next());
+        match self.forwarder.ask(key, &request, (client, waiter), random, now) {
             QueryOutcome::Known(waiter, response) => {
                 self.counters.cached.add(1);
                 self.reply_to_all(vec![waiter], &response);
@@ -65,23 +64,29 @@ impl Server {
     pub(super) fn send(&mut self, query_id: u64, only: Option<usize>) {
         let mut messages = self.forwarder.messages(query_id);
         messages.retain(|(upstream, ..)| only.is_none_or(|only| only == *upstream));
-        let mut failed_upstreams = Vec::new();
-        for (upstream, address, message) in messages {
-            let (registry, last_socket) = (self.poll.registry(), &mut self.last_socket);
-            let token = || {
-                *last_socket += 1;
-                (*last_socket, Kind::Upstream.token(*last_socket))
-            };
-            if self.sockets.send((query_id, upstream), address, &message, registry, token).is_err()
-            {
-                failed_upstreams.push(upstream);
-            }
+        messages.retain(|(upstream, address, message)| {
+            self.sockets
+                .send((query_id, *upstream), *address, message, self.poll.registry())
+                .is_err()
+        });
+        // After all sends, because a failure can start the next upstream or end the query.
+        for (upstream, ..) in messages {
+            self.fail((query_id, upstream));
         }
-        // After the loop, because a failure can start the next upstream or end the query.
-        for upstream in failed_upstreams {
-            let outcome = self.forwarder.fail(query_id, upstream);
-            self.handle_outcome(query_id, outcome);
+    }
+
+    fn retry_over_tcp(&mut self, key @ (query_id, upstream): UpstreamKey) {
+        let mut messages = self.forwarder.messages(query_id).into_iter();
+        if let Some((_, address, message)) = messages.find(|message| message.0 == upstream)
+            && self.sockets.connect(key, address, &message, self.poll.registry()).is_err()
+        {
+            self.fail(key);
         }
+    }
+
+    fn fail(&mut self, key @ (query_id, upstream): UpstreamKey) {
+        let outcome = self.forwarder.fail(query_id, upstream);
+        self.handle_outcome(key, outcome);
     }
 
     /// Sends a query to the upstream that was started last, unless that has been done.
@@ -93,43 +98,22 @@ impl Server {
     }
 
     pub(super) fn read_upstream(&mut self, socket: usize, now: Duration) -> bool {
-        let Some(((query_id, upstream), messages)) = self.sockets.read(socket) else {
+        let Some((key @ (query_id, upstream), messages)) = self.sockets.read(socket) else {
             return false;
         };
         let Ok((messages, is_stream)) = messages else {
-            let outcome = self.forwarder.fail(query_id, upstream);
-            self.handle_outcome(query_id, outcome);
+            self.fail(key);
             return false;
         };
         for message in messages {
             let outcome = self.forwarder.hear(query_id, upstream, (&message, is_stream), now);
-            if matches!(outcome, UpstreamOutcome::Truncated) {
-                let queries = self.forwarder.messages(query_id);
-                let Some((_, address, question)) =
-                    queries.into_iter().find(|message| message.0 == upstream)
-                else {
-                    continue;
-                };
-                let (registry, last_socket) = (self.poll.registry(), &mut self.last_socket);
-                *last_socket += 1;
-                let token = (*last_socket, Kind::Upstream.token(*last_socket));
-                let result =
-                    self.sockets.connect((query_id, upstream), address, &question, registry, token);
-                if result.is_err() {
-                    let outcome = self.forwarder.fail(query_id, upstream);
-                    self.handle_outcome(query_id, outcome);
-                }
-                continue;
-            }
-            if matches!(outcome, UpstreamOutcome::Simpler) {
-                self.send(query_id, Some(upstream));
-            }
-            self.handle_outcome(query_id, outcome);
+            self.handle_outcome(key, outcome);
         }
         false
     }
 
-    fn handle_outcome(&mut self, query_id: u64, outcome: UpstreamOutcome<PendingRequest>) {
+    fn handle_outcome(&mut self, key: UpstreamKey, outcome: UpstreamOutcome<PendingRequest>) {
+        let (query_id, upstream) = key;
         match outcome {
             UpstreamOutcome::Over(waiters, response) => {
                 self.sockets.close(query_id);
@@ -140,7 +124,8 @@ impl Server {
             }
             UpstreamOutcome::Strange => self.counters.strange.add(1),
             UpstreamOutcome::Useless => self.fail_over(query_id),
-            UpstreamOutcome::Truncated | UpstreamOutcome::Simpler => {}
+            UpstreamOutcome::Truncated => self.retry_over_tcp(key),
+            UpstreamOutcome::Simpler => self.send(query_id, Some(upstream)),
         }
     }
 }

@@ -114,16 +114,13 @@ fn address_records_are_shuffled() {
     let model = model_of(CONFIG);
     let (zones, scope) = (Zones::of(&model), segments(&model, &["web"]));
     let (request, mut number) = (request("www.", RecordType::A), 0);
-    let mut first_records: Vec<String> = (0..67)
-        .map(|_| {
-            let mut random = || {
-                number += 1;
-                number
-            };
-            let response = answer(&zones, &scope, &request.question, &mut random).unwrap();
-            response.answers[0].data.to_string()
-        })
-        .collect();
+    let first_record = |_| {
+        number += 1;
+        answer(&zones, &scope, &request.question, &mut || number).unwrap().answers[0]
+            .data
+            .to_string()
+    };
+    let mut first_records: Vec<String> = (0..67).map(first_record).collect();
     first_records.sort();
     first_records.dedup();
     assert_eq!(first_records.len(), 2);

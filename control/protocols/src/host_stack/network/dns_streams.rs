@@ -6,7 +6,6 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use dataplane::ids::PortId;
 use smoltcp::iface::{SocketHandle, SocketSet};
 use smoltcp::socket::tcp;
 use smoltcp::wire::{EthernetAddress, IpAddress};
@@ -103,7 +102,6 @@ impl Streams {
     /// Passes queries on, sends responses, and removes connections that have ended or timed out.
     pub(super) fn poll(
         &mut self,
-        host: PortId,
         network: u64,
         sockets: &mut SocketSet<'static>,
         phy: &mut Phy<'_>,
@@ -111,7 +109,7 @@ impl Streams {
     ) {
         self.open.retain_mut(|stream| {
             let socket = sockets.get_mut::<tcp::Socket<'_>>(stream.socket);
-            let is_open = now < stream.deadline() && stream.poll(socket, host, network, phy, now);
+            let is_open = now < stream.deadline() && stream.poll(socket, network, phy, now);
             if !is_open {
                 sockets.remove(stream.socket);
             }
@@ -134,14 +132,13 @@ impl Stream {
     fn poll(
         &mut self,
         socket: &mut tcp::Socket<'static>,
-        host: PortId,
         network: u64,
         phy: &mut Phy<'_>,
         now: Duration,
     ) -> bool {
         self.is_established |= socket.may_send();
         let route = ReturnPath::Stream(self.number);
-        let visitor = GatewayClient { host, network, client: self.client, route };
+        let visitor = GatewayClient { host: phy.port, network, client: self.client, route };
         while self.pending < MAX_PIPELINED
             && let Some(message) = self.next_query(socket)
         {

@@ -10,7 +10,7 @@ use dataplane::time::Nanos;
 use ipnet::IpNet;
 use pipelines::drops::PUNT_LIMIT;
 use pipelines::tables::conntrack::snat::SNAT_PORTS;
-use smoltcp::iface::{Interface, SocketHandle, SocketSet};
+use smoltcp::iface::{SocketHandle, SocketSet};
 use smoltcp::socket::{icmp, tcp, udp};
 use smoltcp::wire::{EthernetAddress, IpAddress, IpListenEndpoint};
 
@@ -106,43 +106,33 @@ impl Network {
         if !self.probes.is_due(time) {
             return false;
         }
-        let mut probes = std::mem::take(&mut self.probes);
-        let load = PuntLoad::of(&self.counters);
-        let gateway_mac = self.config.mac;
-        let due_backends: Vec<(u32, IpAddr)> = probes.take_due(time, &self.config.addresses);
-        let hints: Vec<_> = due_backends
-            .iter()
-            .filter_map(|(backend, local)| {
-                let target = &probes.backends.get(backend)?.target;
-                // A UDP backend need not reply, so it must at least answer ARP or ND: give it no
-                // hint.
-                let mac =
-                    (target.rule.check != Check::Udp).then_some(EthernetAddress(target.mac.0));
-                NeighborHint::new(mac?, target.at.ip(), gateway_mac, *local)
-            })
-            .collect();
-        let (mut ip_stack, mut phy) = self.take_stack(output, instant);
+        let (probes, load) = (&mut self.probes, PuntLoad::of(&self.counters));
+        let due_backends = probes.take_due(time, &self.config.addresses);
+        let hint = |(backend, local): &(u32, IpAddr)| {
+            let target = &probes.backends.get(backend)?.target;
+            // A UDP backend need not reply, so it must at least answer ARP or ND: give it no hint.
+            let mac = (target.rule.check != Check::Udp).then_some(EthernetAddress(target.mac.0));
+            NeighborHint::new(mac?, target.at.ip(), self.config.mac, *local)
+        };
+        let hints: Vec<_> = due_backends.iter().filter_map(hint).collect();
+        let mut phy = output.phy(self.port, &self.config, &self.counters);
+        let ip_stack =
+            self.ip_stack.get_or_insert_with(|| IpStack::new(&self.config, &mut phy, instant));
         for hint in &hints {
             ip_stack.deliver(hint.frame(), &mut phy, instant);
         }
-        let IpStack { interface, sockets, .. } = &mut *ip_stack;
-        for (backend, local) in due_backends {
-            probes.start(backend, local, interface, sockets, time, load);
+        for backend in due_backends {
+            probes.start(backend, ip_stack, time, load);
         }
-        probes.poll(sockets, time, load);
+        probes.poll(&mut ip_stack.sockets, time, load);
         ip_stack.send(&mut phy, instant);
-        self.ip_stack = Some(ip_stack);
-        self.probes = probes;
         true
     }
 }
 
 impl Probes {
-    fn watch(
-        &mut self,
-        HealthWatch { service, targets, findings: results }: HealthWatch,
-        now: Duration,
-    ) {
+    fn watch(&mut self, watch: HealthWatch, now: Duration) {
+        let HealthWatch { service, targets, findings: results } = watch;
         self.results = results;
         let is_kept = |backend: &CheckedBackend| {
             backend.service != service
@@ -200,13 +190,12 @@ impl Probes {
 
     fn start(
         &mut self,
-        number: u32,
-        local: IpAddr,
-        interface: &mut Interface,
-        sockets: &mut SocketSet<'static>,
+        backend: (u32, IpAddr),
+        stack: &mut IpStack,
         now: Duration,
         load: PuntLoad,
     ) {
+        let ((number, local), IpStack { interface, sockets, .. }) = (backend, stack);
         let port = self.next_port();
         let Some(CheckedBackend { target, .. }) = self.backends.get(&number) else { return };
         let to = (IpAddress::from(target.at.ip()), target.at.port());
@@ -302,11 +291,7 @@ impl Probe {
             // still queued because the address did not resolve.
             let on_timeout =
                 if socket.send_queue() == 0 { Ok(()) } else { Err(CheckFailure::Silent) };
-            return if socket.can_recv() {
-                Some(Ok(()))
-            } else {
-                has_timed_out.then_some(on_timeout)
-            };
+            return socket.can_recv().then_some(Ok(())).or(has_timed_out.then_some(on_timeout));
         }
         let socket = sockets.get_mut::<tcp::Socket<'_>>(self.socket);
         let on_timeout = has_timed_out.then_some(Err(CheckFailure::Silent));

@@ -55,23 +55,11 @@ fn syn_to_a_closed_port_gets_rst() {
         let mut rig = Rig::new();
         let replies = rig.exchange(&frames::syn(version));
         let [reply] = &replies[..] else { panic!("IPv{version}: {} answers", replies.len()) };
-        let packet = SlicedPacket::from_ethernet(reply).unwrap();
-        let Some(TransportSlice::Tcp(tcp)) = packet.transport else { panic!("not TCP") };
-        assert!(tcp.rst() && tcp.ack());
-        assert_eq!((tcp.source_port(), tcp.acknowledgment_number()), (80, 101));
+        let tcp = frames::tcp(reply).unwrap();
+        assert!(tcp.rst && tcp.ack);
+        assert_eq!((tcp.source_port, tcp.acknowledgment_number), (80, 101));
         assert_eq!(&reply[..12], &[frames::CLIENT_MAC, frames::GATEWAY_MAC].concat()[..]);
-        let expected = match packet.net.unwrap() {
-            NetSlice::Ipv4(ip) => {
-                let (source, destination) = (ip.header().source(), ip.header().destination());
-                tcp.calc_checksum_ipv4(source, destination).unwrap()
-            }
-            NetSlice::Ipv6(ip) => {
-                let (source, destination) = (ip.header().source(), ip.header().destination());
-                tcp.calc_checksum_ipv6(source, destination).unwrap()
-            }
-            NetSlice::Arp(_) => panic!("ARP"),
-        };
-        assert_eq!(tcp.checksum(), expected);
+        frames::assert_valid_checksums(reply);
         rig.assert_no_frame_leaks();
     }
 }

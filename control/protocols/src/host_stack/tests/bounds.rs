@@ -41,12 +41,12 @@ fn igmp_reports_reach_control_until_the_ring_is_full_and_corrupt_ones_are_droppe
         rig.stack.poll_once(rig.now);
         rig.pool.collect();
     }
-    let events = std::iter::from_fn(|| rig.memberships.next());
+    let events = std::iter::from_fn(|| rig.memberships.pop().ok());
     assert_eq!(events.filter(|event| (event.host, event.from) == (GATEWAY, FROM)).count(), 1024);
     assert_eq!(rig.dropped(dataplane::drops::NO_HOST_STACK), 7);
     frame[40] ^= 1;
     rig.punt(GATEWAY, &frame, Offload::PLAIN);
-    assert!(rig.sent().is_empty() && rig.memberships.next().is_none());
+    assert!(rig.sent().is_empty() && rig.memberships.is_empty());
     assert_eq!(rig.dropped(drops::BAD_MEMBERSHIP), 1);
     rig.assert_no_frame_leaks();
 }
@@ -118,15 +118,14 @@ fn seeds() -> Vec<Vec<u8>> {
 fn offload() -> impl Strategy<Value = Offload> {
     let checksum = prop::sample::select(vec![Checksum::Unverified, Checksum::Partial]);
     let gso = prop::sample::select(vec![Gso::None, Gso::None, Gso::Tcp4, Gso::Tcp6, Gso::Udp]);
-    (checksum, gso, 0..80_u16, 0..80_u16, 0..20_u16).prop_map(
-        |(checksum, gso, gso_size, csum_start, csum_offset)| Offload {
-            checksum,
-            gso,
-            gso_size,
-            csum_start,
-            csum_offset,
-        },
-    )
+    let offload = |(checksum, gso, gso_size, csum_start, csum_offset)| Offload {
+        checksum,
+        gso,
+        gso_size,
+        csum_start,
+        csum_offset,
+    };
+    (checksum, gso, 0..80_u16, 0..80_u16, 0..20_u16).prop_map(offload)
 }
 
 proptest! {

@@ -1,10 +1,10 @@
 //! Tests of the limits and timeouts of DNS connections to the gateway.
 
 use dataplane::time::Nanos;
-use etherparse::{PacketBuilder, PacketBuilderStep, PacketHeaders, TcpHeader};
+use etherparse::{PacketBuilder, PacketBuilderStep, TcpHeader};
 
 use super::Rig;
-use super::frames::{GATEWAY, GATEWAY_MAC};
+use super::frames::{GATEWAY, GATEWAY_MAC, tcp};
 use super::names::rig;
 use crate::dns::gateway_channel::GatewayMessage;
 
@@ -47,8 +47,7 @@ fn exchange(rig: &mut Rig, segment: PacketBuilderStep<TcpHeader>, data: &[u8]) -
     let mut frame = Vec::new();
     segment.write(&mut frame, data).unwrap();
     rig.pool.collect();
-    let tcp = |frame: &Vec<u8>| PacketHeaders::from_ethernet_slice(frame).ok()?.transport?.tcp();
-    rig.exchange(&frame).iter().filter_map(tcp).collect()
+    rig.exchange(&frame).iter().filter_map(|reply| tcp(reply)).collect()
 }
 
 #[test]

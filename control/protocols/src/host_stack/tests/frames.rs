@@ -1,7 +1,8 @@
 //! Test frames, built by an independent network stack.
 
 use etherparse::{
-    IpFragOffset, IpHeaders, IpNumber, Ipv4Header, Ipv6FragmentHeader, Ipv6Header, PacketBuilder,
+    IpFragOffset, IpHeaders, IpNumber, Ipv4Header, Ipv6FragmentHeader, Ipv6Header, NetHeaders,
+    PacketBuilder, PacketHeaders, TcpHeader,
 };
 
 pub(super) const GATEWAY_MAC: [u8; 6] = [2, 0x42, 10, 0, 9, 1];
@@ -14,6 +15,24 @@ pub(super) fn v6(host: u8) -> [u8; 16] {
     let mut address = [0; 16];
     (address[0], address[3], address[15]) = (0xfd, 9, host);
     address
+}
+
+pub(super) fn tcp(frame: &[u8]) -> Option<TcpHeader> {
+    PacketHeaders::from_ethernet_slice(frame).ok()?.transport?.tcp()
+}
+
+pub(super) fn assert_valid_checksums(frame: &[u8]) {
+    let packet = PacketHeaders::from_ethernet_slice(frame).unwrap();
+    let (mut expected, payload) = (packet.transport.clone().unwrap(), packet.payload.slice());
+    match packet.net.unwrap() {
+        NetHeaders::Ipv4(ip, _) => {
+            assert_eq!(ip.header_checksum, ip.calc_header_checksum());
+            expected.update_checksum_ipv4(&ip, payload).unwrap();
+        }
+        NetHeaders::Ipv6(ip, _) => expected.update_checksum_ipv6(&ip, payload).unwrap(),
+        NetHeaders::Arp(_) => panic!("ARP"),
+    }
+    assert_eq!(packet.transport, Some(expected));
 }
 
 fn build<E: std::fmt::Debug>(write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>) -> Vec<u8> {

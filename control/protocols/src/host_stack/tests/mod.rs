@@ -21,7 +21,7 @@ use dataplane::time::Nanos;
 use mio::{Poll, Token, Waker};
 use rtrb::{Consumer, Producer, RingBuffer};
 
-use super::control_messages::{self, EventReceiver};
+use super::control_messages::{ControlTap, MembershipEvent, event_channel};
 use super::stack::{Command, Stack};
 use super::{Counters, GatewayConfig, Host, Wiring};
 
@@ -45,7 +45,7 @@ struct Rig {
     counters: Arc<Counters>,
     pool: Pool,
     punt: Producer<Punted>,
-    memberships: EventReceiver<control_messages::MembershipEvent>,
+    memberships: Consumer<MembershipEvent>,
     to_worker: Consumer<WorkerMessage>,
     now: Nanos,
 }
@@ -57,7 +57,9 @@ impl Rig {
         let (punt, punted) = RingBuffer::new(1024);
         let (ring, to_worker) = RingBuffer::new(BATCH);
         let (commands, receiver) = channel();
-        let (control_tap, memberships, _) = control_messages::control_tap();
+        let (sender, events) = event_channel();
+        let control_tap = ControlTap { memberships: sender, probes: event_channel().0 };
+        let memberships = events.ring;
         let stack = Stack::new(host, vec![punted], ring, receiver, Some(control_tap));
         let (counters, now) = (Arc::default(), Nanos::SECOND);
         let mut rig = Self { stack, commands, counters, pool, punt, memberships, to_worker, now };

@@ -2,11 +2,11 @@
 
 use std::net::SocketAddr;
 
-use etherparse::{NetHeaders, PacketHeaders, SlicedPacket, TransportSlice};
+use etherparse::PacketHeaders;
 use pipelines::drops;
 
 use super::frames::{self, L3};
-use super::{Command, GATEWAY, Rig, Wiring};
+use super::{Command, GATEWAY, PortId, Rig, Wiring};
 use crate::dns::gateway_channel::{DnsServerEnd, GatewayClient, GatewayMessage, ReturnPath, open};
 
 /// A host stack with a DNS channel, and that channel's server end.
@@ -16,6 +16,16 @@ pub(super) fn rig() -> (Rig, DnsServerEnd) {
     let mut rig = Rig::new();
     rig.stack.set_dns_channel(client_end);
     (rig, dns_channel)
+}
+
+/// Passes a response to the host stack, and returns the frames that it sends.
+fn respond(
+    rig: &mut Rig,
+    dns_channel: &mut DnsServerEnd,
+    visitor: GatewayClient,
+) -> Vec<(PortId, Vec<u8>)> {
+    dns_channel.answers.push(GatewayMessage { visitor, message: b"an answer".to_vec() }).unwrap();
+    rig.sent()
 }
 
 #[test]
@@ -30,25 +40,14 @@ fn udp_query_reaches_the_dns_thread_and_its_response_the_client() {
         let ReturnPath::Datagram { room, .. } = visitor.route else { panic!("{visitor:?}") };
         assert_eq!(room, if version == 4 { 1472 } else { 1452 });
 
-        dns_channel
-            .answers
-            .push(GatewayMessage { visitor, message: b"an answer".to_vec() })
-            .unwrap();
-        let sent = rig.sent();
+        let sent = respond(&mut rig, &mut dns_channel, visitor);
         let [(GATEWAY, reply)] = &sent[..] else { panic!("{sent:?}") };
         assert_eq!(&reply[..12], &[frames::CLIENT_MAC, frames::GATEWAY_MAC].concat()[..]);
         let packet = PacketHeaders::from_ethernet_slice(reply).unwrap();
         let udp = packet.transport.unwrap().udp().unwrap();
         assert_eq!((udp.source_port, udp.destination_port), (53, 40_000));
-        let sum = match packet.net.unwrap() {
-            NetHeaders::Ipv4(ip, _) => {
-                assert_eq!(ip.header_checksum, ip.calc_header_checksum());
-                udp.calc_checksum_ipv4(&ip, b"an answer")
-            }
-            NetHeaders::Ipv6(ip, _) => udp.calc_checksum_ipv6(&ip, b"an answer"),
-            NetHeaders::Arp(_) => panic!("ARP"),
-        };
-        assert_eq!(udp.checksum, sum.unwrap());
+        assert_eq!(packet.payload.slice(), b"an answer");
+        frames::assert_valid_checksums(reply);
         rig.assert_no_frame_leaks();
     }
 }
@@ -76,10 +75,8 @@ fn new_connections_are_accepted_despite_incomplete_handshakes() {
     let (mut rig, _dns_channel) = rig();
     for port in 40_000..40_067 {
         let replies = rig.exchange(&frames::syn_to(port, 53));
-        let is_accepted = replies.iter().any(|reply| {
-            let packet = SlicedPacket::from_ethernet(reply).unwrap();
-            matches!(packet.transport, Some(TransportSlice::Tcp(tcp)) if tcp.syn() && tcp.ack())
-        });
+        let is_accepted =
+            replies.iter().filter_map(|reply| frames::tcp(reply)).any(|tcp| tcp.syn && tcp.ack);
         assert!(is_accepted, "port {port}");
     }
     rig.now.0 += 60_000_000_000;
@@ -91,13 +88,10 @@ fn new_connections_are_accepted_despite_incomplete_handshakes() {
 
 /// Sends a query over TCP from this port, and returns its client.
 fn query_over_tcp(rig: &mut Rig, dns_channel: &mut DnsServerEnd, port: u16) -> GatewayClient {
-    let server_sequence = rig.exchange(&frames::syn_to(port, 53)).into_iter().find_map(|reply| {
-        match SlicedPacket::from_ethernet(&reply).unwrap().transport {
-            Some(TransportSlice::Tcp(tcp)) if tcp.syn() => Some(tcp.sequence_number()),
-            _ => None,
-        }
-    });
-    rig.exchange(&frames::segment_from(port, server_sequence.unwrap() + 1, b"\0\x08question"));
+    let replies = rig.exchange(&frames::syn_to(port, 53));
+    let syn_ack =
+        replies.iter().filter_map(|reply| frames::tcp(reply)).find(|tcp| tcp.syn).unwrap();
+    rig.exchange(&frames::segment_from(port, syn_ack.sequence_number + 1, b"\0\x08question"));
     dns_channel.questions.pop().unwrap().visitor
 }
 
@@ -106,12 +100,7 @@ fn query_over_tcp(rig: &mut Rig, dns_channel: &mut DnsServerEnd, port: u16) -> G
 fn late_response_reaches_only_its_own_connection_and_network() {
     let (mut rig, mut dns_channel) = rig();
     let reply = |rig: &mut Rig, dns_channel: &mut DnsServerEnd, visitor| {
-        dns_channel
-            .answers
-            .push(GatewayMessage { visitor, message: b"an answer".to_vec() })
-            .unwrap();
-        let sent = rig.sent();
-        sent.iter().any(|(_, frame)| frame.ends_with(b"an answer"))
+        respond(rig, dns_channel, visitor).iter().any(|(_, frame)| frame.ends_with(b"an answer"))
     };
     rig.exchange(&frames::datagram_to(4, 53, b"question"));
     let udp_client = dns_channel.questions.pop().unwrap().visitor;

@@ -71,16 +71,9 @@ fn run_checks(
         rig.pool.collect();
         for (port, frame) in rig.sent() {
             assert_eq!(port, GATEWAY);
-            let packet = SlicedPacket::from_ethernet(&frame).unwrap();
-            if let (Some(NetSlice::Ipv4(ip)), Some(TransportSlice::Tcp(tcp))) =
-                (&packet.net, &packet.transport)
-                && tcp.syn()
-            {
-                assert!(
-                    !SnatAddress::Own.has(tcp.source_port()),
-                    "probes avoid the ports of client SNAT"
-                );
-                checks.push((now, ip.header().destination()[3]));
+            if let Some(syn) = frames::tcp(&frame).filter(|tcp| tcp.syn) {
+                assert!(!SnatAddress::Own.has(syn.source_port), "that port is for client SNAT");
+                checks.push((now, frame[frames::L3 + 19]));
             }
             if let Some(backend_reply) = backend_reply(&frame, backend) {
                 rig.punt(GATEWAY, &backend_reply, Offload::PLAIN);

@@ -108,12 +108,8 @@ impl Kernel for MockKernel {
 
     fn kept(&mut self, device: u32) -> Result<Vec<IpAddr>, Error> {
         self.count_request()?;
-        Ok(self
-            .kept
-            .iter()
-            .filter(|(index, _)| *index == device)
-            .map(|(_, address)| *address)
-            .collect())
+        let on_device = self.kept.iter().filter(|(index, _)| *index == device);
+        Ok(on_device.map(|(_, address)| *address).collect())
     }
 }
 

@@ -14,7 +14,7 @@ use rustix::net::sockopt::{
 use tokio::time::timeout;
 
 use super::*;
-use crate::pmtu::{State, Timing};
+use crate::pmtu::{State, Timing, random};
 
 const PEER: PortId = PortId(3);
 const PORT: u16 = 4789;
@@ -53,8 +53,8 @@ impl Topology {
         } else {
             topology.bridge()
         }
-        topology.assign(&topology.host, "nic0", topology.local_address());
-        topology.assign(&topology.peer, "nic0", topology.peer_address());
+        topology.assign(&topology.host, "nic0", topology.local_address(), 1);
+        topology.assign(&topology.peer, "nic0", topology.peer_address(), 2);
         let devices = [(&topology.host, "nic0"), (&topology.peer, "nic0")];
         for (end, device) in
             devices.into_iter().chain(["m0", "m1"].map(|device| (&topology.middle, device)))
@@ -80,9 +80,9 @@ impl Topology {
         self.address(if self.routed { 2 } else { 1 }, 2)
     }
 
-    fn assign(&self, container: &Container, device: &str, address: IpAddr) {
-        let prefix = if self.is_v4 { 24 } else { 64 };
-        let gateway = self.address(if address == self.local_address() { 1 } else { 2 }, 254);
+    /// Gives a device its address, and a host its default route through the router in `network`.
+    fn assign(&self, container: &Container, device: &str, address: IpAddr, network: u8) {
+        let (prefix, gateway) = (if self.is_v4 { 24 } else { 64 }, self.address(network, 254));
         let assign = |netlink: &mut Netlink| {
             let index = netlink.link(device)?.expect("the veth").index;
             netlink.add_address(index, (address, prefix))?;
@@ -96,19 +96,10 @@ impl Topology {
     }
 
     fn route(&self) {
-        self.assign_router("m0", self.address(1, 254));
-        self.assign_router("m1", self.address(2, 254));
+        self.assign(&self.middle, "m0", self.address(1, 254), 1);
+        self.assign(&self.middle, "m1", self.address(2, 254), 2);
         write(&self.middle, "net/ipv4/ip_forward", "1");
         write(&self.middle, "net/ipv6/conf/all/forwarding", "1");
-    }
-
-    fn assign_router(&self, device: &str, address: IpAddr) {
-        let assign = |netlink: &mut Netlink| {
-            let index = netlink.link(device)?.expect("the veth").index;
-            netlink.add_address(index, (address, if self.is_v4 { 24 } else { 64 }))?;
-            netlink.set_up(index)
-        };
-        self.middle.netlink(assign).unwrap();
     }
 
     fn bridge(&self) {
@@ -134,12 +125,9 @@ impl Topology {
     }
 
     fn ignore_echo(&self) {
-        let file = if self.is_v4 {
-            "net/ipv4/icmp_echo_ignore_all"
-        } else {
-            "net/ipv6/icmp/echo_ignore_all"
-        };
-        write(&self.peer, file, "1");
+        let file =
+            if self.is_v4 { "ipv4/icmp_echo_ignore_all" } else { "ipv6/icmp/echo_ignore_all" };
+        write(&self.peer, &format!("net/{file}"), "1");
     }
 
     /// Runs `work` with a prober of the path, in the host's namespace.
@@ -150,7 +138,8 @@ impl Topology {
                 let timing = Timing { raise: self.raise, ..Timing::default() };
                 let options =
                     Options { address: self.local_address(), port: PORT, mtu: 1500, timing };
-                let prober = Prober::open(options, random()).unwrap();
+                let mut seed = 67;
+                let prober = Prober::open(options, move || random(&mut seed)).unwrap();
                 prober.insert(PEER, self.peer_address());
                 work(&prober).await;
             });
@@ -176,14 +165,6 @@ impl Topology {
 fn write(container: &Container, file: &str, value: &str) {
     let path = format!("/proc/sys/{file}");
     container.netns().run(|| fs::write(path, value).unwrap()).unwrap();
-}
-
-fn random() -> impl FnMut() -> u64 {
-    let mut seed = 67u64;
-    move || {
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        seed ^ seed >> 31
-    }
 }
 
 /// Waits for this path MTU and state, and returns how long that took.

@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 
 use super::*;
-use crate::pmtu::{State, Timing};
+use crate::pmtu::{State, Timing, random};
 
 const LOCAL: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 11));
 const IDENTIFIER: u16 = 7;
@@ -43,11 +43,9 @@ impl Simulation {
 
     fn poll(&mut self, path_mtu: u16) {
         let (now, seed) = (self.now, &mut self.seed);
-        let mut random = || {
-            *seed = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
-            *seed ^ *seed >> 29
+        let Some((_, from, probes)) = self.scheduler.poll(now, &mut || random(seed)) else {
+            return;
         };
-        let Some((_, from, probes)) = self.scheduler.poll(now, &mut random) else { return };
         for icmp::Probe { size, identifier, sequence, token } in probes {
             self.sent += 1;
             if size <= path_mtu {

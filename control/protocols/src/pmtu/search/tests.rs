@@ -7,6 +7,7 @@ use proptest::test_runner::TestCaseError;
 
 use super::*;
 use crate::pmtu::in_flight::MAX_IN_FLIGHT;
+use crate::pmtu::random;
 
 const TIMING: Timing = Timing {
     confirm: Duration::from_millis(1500),
@@ -37,15 +38,6 @@ struct Simulation {
     excess: Option<Instant>,
     longest_excess: Duration,
     round_trip: Duration,
-}
-
-fn random(seed: &mut u64) -> u64 {
-    // SplitMix64 (Steele, Lea, Flood: Fast splittable pseudorandom number generators, 2014).
-    *seed = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let mut word = *seed;
-    word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    word ^ (word >> 31)
 }
 
 impl Simulation {
