@@ -1,5 +1,6 @@
 //! The test harness: a switch on in-memory ports, driven one frame at a time.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,8 +22,11 @@ use pipelines::observe::trace::{TraceEvent, Tracer};
 use pipelines::switch::Switch;
 use pipelines::tables::duplicates::DuplicateLog;
 use pipelines::tables::fdb::{self, Key};
+use pipelines::tables::maps;
 use pipelines::tables::rate_limit::RateLimiter;
 use pipelines::tables::{self, Bars, Identity, Port, Role, Segment, Tables};
+use proptest::strategy::{Strategy, ValueTree};
+use proptest::test_runner::TestRunner;
 use rtrb::{Consumer, RingBuffer};
 
 /// A network of endpoints with anti-spoofing.
@@ -73,7 +77,18 @@ impl Outcome {
     /// Asserts that nothing was transmitted, and that `reason` is the only drop reason.
     #[track_caller]
     pub(crate) fn assert_dropped(&self, reason: &str) {
-        assert_eq!((self.ports(), &self.dropped[..]), (vec![], &[reason][..]));
+        self.assert_ports(&[], &[reason]);
+    }
+
+    /// Asserts the egress ports and the drop reasons.
+    #[track_caller]
+    pub(crate) fn assert_ports(&self, ports: &[u16], dropped: &[&str]) {
+        assert_eq!((&self.ports()[..], &self.dropped[..]), (ports, dropped));
+    }
+
+    /// The transmitted frames with their ports.
+    pub(crate) fn frames(self) -> Vec<(u16, Vec<u8>)> {
+        self.out.into_iter().map(|(port, frame, _)| (port, frame)).collect()
     }
 
     pub(crate) fn ports(&self) -> Vec<u16> {
@@ -85,6 +100,47 @@ impl Outcome {
         assert_eq!((self.ports(), &self.dropped[..], self.punted), (vec![port], &[][..], 0));
         self.out.remove(0).1
     }
+}
+
+/// The usual changes of the tables.
+pub(crate) trait Configure {
+    fn set_mtu(&mut self, port: u16, bytes: u16);
+    fn set_identity(&mut self, port: u8, mac: MacAddr, addresses: &[IpAddr]);
+    /// Adds a static MAC address.
+    fn add_mac(&mut self, segment: SegmentId, mac: MacAddr, port: PortId);
+    fn add_neighbors(&mut self, segment: SegmentId, mac: MacAddr, addresses: &[IpAddr]);
+    fn segment_mut(&mut self, segment: SegmentId) -> &mut Segment;
+}
+
+impl Configure for Tables {
+    fn set_mtu(&mut self, port: u16, bytes: u16) {
+        self.ports.row_mut(port.into()).mtu = Mtu::new(bytes).unwrap();
+    }
+
+    fn set_identity(&mut self, port: u8, mac: MacAddr, addresses: &[IpAddr]) {
+        let identity = Identity::new(mac, addresses.iter().copied());
+        self.ports.row_mut(port.into()).identity = Some(Arc::new(identity));
+    }
+
+    fn add_mac(&mut self, segment: SegmentId, mac: MacAddr, port: PortId) {
+        self.stations.insert(Key::new(segment, mac).unwrap(), port);
+    }
+
+    fn add_neighbors(&mut self, segment: SegmentId, mac: MacAddr, addresses: &[IpAddr]) {
+        for &address in addresses {
+            self.neighbors.insert(maps::Neighbor { segment, address: address.into() }, mac);
+        }
+    }
+
+    fn segment_mut(&mut self, segment: SegmentId) -> &mut Segment {
+        self.segments.row_mut(segment.index())
+    }
+}
+
+/// An endless sequence of random values, the same in every run.
+pub(crate) fn samples<S: Strategy>(strategy: S) -> impl Iterator<Item = S::Value> {
+    let mut runner = TestRunner::deterministic();
+    std::iter::repeat_with(move || strategy.new_tree(&mut runner).unwrap().current())
 }
 
 pub(crate) struct Bench {
@@ -130,10 +186,9 @@ impl Bench {
         let duplicates = Arc::clone(&state.duplicates);
         let switch = Switch::new(state, tables.subscribe(pool.owner()).unwrap());
         let (host_ring, host) = RingBuffer::new(1);
-        let to_host = RingSender::new(host_ring, None);
         // The only worker has no ring to itself.
-        let (to, host_sender) = (vec![None], Some(to_host));
-        let rings = Rings { to, host: host_sender, ..Rings::default() };
+        let to_host = Some(RingSender::new(host_ring, None));
+        let rings = Rings { to: vec![None], host: to_host, ..Rings::default() };
         let mut engine = Engine::new(switch, pool, rings);
         let ports = (0..9).map(|number| attach(&mut engine, PortId(number))).collect();
         let tunnels = TUNNELS.map(|tunnel| {
@@ -141,17 +196,8 @@ impl Bench {
             engine.attach(tunnel, Placement::Through(UNDERLAY), Arc::clone(&counters));
             counters
         });
-        Self {
-            engine,
-            tables,
-            ports,
-            tunnels,
-            host,
-            now: Nanos(Nanos::SECOND.0),
-            learning,
-            balancing,
-            duplicates,
-        }
+        let now = Nanos::SECOND;
+        Self { engine, tables, ports, tunnels, host, now, learning, balancing, duplicates }
     }
 
     /// Publishes changed tables.
@@ -211,43 +257,31 @@ impl Bench {
     }
 
     pub(crate) fn send_with(&mut self, port: u16, frame: &[u8], offload: Offload) -> Outcome {
-        let mut packet = Packet::holding(self.engine.pool(), PortId(port), frame).unwrap();
-        packet.offload = offload;
+        let packet = self.packet(port, frame, offload);
         self.process(vec![packet])
     }
 
     /// Sends frames in one batch, each from its own port.
     pub(crate) fn send_all(&mut self, frames: &[(u16, Vec<u8>)]) -> Outcome {
-        let pool = self.engine.pool();
-        let packets =
-            frames.iter().map(|(port, frame)| Packet::holding(pool, PortId(*port), frame).unwrap());
+        let packets = frames.iter().map(|(port, frame)| self.packet(*port, frame, Offload::PLAIN));
         let packets = packets.collect();
         self.process(packets)
     }
 
     /// Sends frames in one batch from one port, each with its offload state.
     pub(crate) fn send_batch(&mut self, port: u8, frames: &[(Vec<u8>, Offload)]) -> Outcome {
-        let packet = |(frame, offload): &(Vec<u8>, Offload)| {
-            let mut packet =
-                Packet::holding(self.engine.pool(), PortId(port.into()), frame).unwrap();
-            packet.offload = *offload;
-            packet
-        };
-        let packets = frames.iter().map(packet).collect();
+        let packets =
+            frames.iter().map(|(frame, offload)| self.packet(port.into(), frame, *offload));
+        let packets = packets.collect();
         self.process(packets)
     }
 
     /// Every port's RX and TX packets, bytes and drops, and the number of learned addresses.
-    pub(crate) fn counters(&self) -> (Vec<[u64; 5]>, u64) {
+    pub(crate) fn counters(&self) -> (Vec<([u64; 4], u64)>, u64) {
         let ports = self.ports.iter().map(|(_, counters)| counters).chain(&self.tunnels);
-        let read_port = |counters: &Arc<PortCounters>| {
-            let [a, b, c, d] = [
-                &counters.rx_packets,
-                &counters.rx_bytes,
-                &counters.tx_packets,
-                &counters.tx_bytes,
-            ];
-            [a.read(), b.read(), c.read(), d.read(), counters.drops.total()]
+        let read_port = |port: &Arc<PortCounters>| {
+            let traffic = [&port.rx_packets, &port.rx_bytes, &port.tx_packets, &port.tx_bytes];
+            (traffic.map(|counter| counter.read()), port.drops.total())
         };
         (ports.map(read_port).collect(), self.learning.learned.read())
     }
@@ -257,20 +291,21 @@ impl Bench {
     }
 
     /// Sends frames from one port, with a pause after each.
-    pub(crate) fn send_spaced(
-        &mut self,
-        port: u16,
-        frames: &[Vec<u8>],
-        pause: Duration,
-    ) -> Outcome {
+    pub(crate) fn send_spaced(&mut self, port: u16, frames: &[Vec<u8>], gap: Duration) -> Outcome {
         let old_drops = self.drops();
         for frame in frames {
-            let packet = Packet::holding(self.engine.pool(), PortId(port), frame).unwrap();
+            let packet = self.packet(port, frame, Offload::PLAIN);
             self.engine.process(PortId(port), &mut vec![packet], self.now);
-            self.wait(pause);
+            self.wait(gap);
             self.engine.run_errands(&mut Vec::new(), self.now);
         }
         self.outcome(old_drops)
+    }
+
+    fn packet(&mut self, port: u16, frame: &[u8], offload: Offload) -> Packet {
+        let mut packet = Packet::holding(self.engine.pool(), PortId(port), frame).unwrap();
+        packet.offload = offload;
+        packet
     }
 
     fn process(&mut self, mut batch: Vec<Packet>) -> Outcome {
@@ -302,11 +337,7 @@ impl Bench {
         let pairs = old_drops.into_iter().zip(new_drops);
         outcome.dropped =
             pairs.filter(|(old, new)| old != new).map(|((name, _), _)| name).collect();
-        assert_eq!(
-            self.engine.pool().free(),
-            (MEMORY.small, MEMORY.runs),
-            "a packet buffer has leaked"
-        );
+        assert_eq!(self.engine.pool().free(), (MEMORY.small, MEMORY.runs), "a buffer has leaked");
         outcome
     }
 
@@ -323,8 +354,7 @@ impl Bench {
 
     /// A batch of `count` copies of a frame from `port`.
     pub(crate) fn batch(&mut self, port: u16, frame: &[u8], count: usize) -> Vec<Packet> {
-        let pool = self.engine.pool();
-        (0..count).map(|_| Packet::holding(pool, PortId(port), frame).unwrap()).collect()
+        (0..count).map(|_| self.packet(port, frame, Offload::PLAIN)).collect()
     }
 
     pub(crate) fn walk(&mut self, batch: &mut Vec<Packet>) {
@@ -386,7 +416,7 @@ fn tables() -> Tables {
         if segment == SegmentId::NONE {
             *tables.ports.row_mut(port.index()) = Port::default();
         } else if segment != LEARNING {
-            tables.stations.insert(Key::new(segment, mac(number)).unwrap(), port);
+            tables.add_mac(segment, mac(number), port);
         }
         let row = tables.segments.row_mut(segment.index());
         let [rest, questions, refusals] = [PUNT_RATE; 3].map(RateLimiter::new);

@@ -1,22 +1,10 @@
 //! Random tables, changes and packets give the same bytes, ports and counters with and without the flow cache.
 
-use std::net::IpAddr;
-use std::time::Duration;
-
-use dataplane::offload::Offload;
-use dataplane::wire::tcp::{ACK, FIN, RST, SYN};
-use pipelines::tables::conntrack::{Connection, Phase};
 use proptest::prelude::*;
-use proptest::strategy::ValueTree;
-use proptest::test_runner::TestRunner;
 
-use crate::bench::{Bench, GATEWAY, mac};
-use crate::frames::partial_checksum;
 use crate::offload::differential::{Change, changes};
 use crate::offload::segment;
-use crate::policy::{ANY, set_acl};
-use crate::routing::{address, route};
-use crate::services::VIPS;
+use crate::prelude::*;
 
 const STEPS: usize = 30_000;
 const ROUNDS: usize = 6;
@@ -47,50 +35,51 @@ pub(crate) fn connections(bench: &mut Bench) -> ([Vec<(Connection, Phase)>; 2], 
 #[test]
 fn flow_cache_changes_no_result() {
     // This many misses pause a cache, so each round starts with a new one.
-    let mut runner = TestRunner::deterministic();
-    let hits: u64 = (0..ROUNDS).map(|_| compare(&mut runner)).sum();
+    let mut steps = samples(steps());
+    let hits: u64 = (0..ROUNDS).map(|_| compare(steps.by_ref().take(STEPS / ROUNDS))).sum();
     assert!(hits > STEPS as u64 / 10, "only {hits} hits");
 }
 
 /// Returns the number of hits.
-fn compare(runner: &mut TestRunner) -> u64 {
+fn compare(steps: impl Iterator<Item = Step>) -> u64 {
     let mut benches = [(); 2].map(|()| Bench::with(route));
     benches[1].switch().disable_cache();
-    let (baseline, steps) = (benches[0].tables(), steps());
-    for number in 0..STEPS / ROUNDS {
-        let step = steps.new_tree(runner).unwrap().current();
-        let [cached, walked] = benches.each_mut().map(|bench| {
-            match &step {
-                Step::Send(port, frame, offload, times) => {
-                    return (0..*times).map(|_| bench.send_with(*port, frame, *offload)).collect();
-                }
-                Step::Batches(frames) => {
-                    let send = |port: u8| {
-                        let selected = frames.iter().filter(|(from, ..)| *from == port.into());
-                        let batch: Vec<_> = selected
-                            .flat_map(|(_, frame, offload)| vec![(frame.clone(), *offload); 2])
-                            .collect();
-                        (!batch.is_empty()).then(|| bench.send_batch(port, &batch))
-                    };
-                    return (0..3).filter_map(send).collect();
-                }
-                Step::Change(change) => bench.change(|tables| change.apply(tables, &baseline)),
-                Step::FlushConntrack => {
-                    let (now, state) = (bench.now().tick(), bench.switch().state());
-                    [&state.connections, &state.flows]
-                        .iter()
-                        .for_each(|table| table.retain(now, |_| false));
-                }
-                Step::Wait(milliseconds) => bench.wait(Duration::from_millis(*milliseconds)),
-            }
-            Vec::new()
-        });
+    let baseline = benches[0].tables();
+    for (number, step) in steps.enumerate() {
+        let run =
+            |bench: &mut Bench| (step.run(bench, &baseline), connections(bench), bench.counters());
+        let [cached, walked] = benches.each_mut().map(run);
         assert_eq!(cached, walked, "step {number}: {step:02x?}");
-        let [cached, walked] = benches.each_mut().map(connections);
-        assert_eq!(cached, walked, "step {number}: {step:02x?}");
-        assert_eq!(benches[0].counters(), benches[1].counters(), "step {number}: {step:02x?}");
     }
     hits(&mut benches[0])
+}
+
+impl Step {
+    fn run(&self, bench: &mut Bench, baseline: &Tables) -> Vec<Outcome> {
+        match self {
+            Self::Send(port, frame, offload, times) => {
+                return (0..*times).map(|_| bench.send_with(*port, frame, *offload)).collect();
+            }
+            Self::Batches(frames) => {
+                let send = |port: u8| {
+                    let selected = frames.iter().filter(|(from, ..)| *from == port.into());
+                    let batch =
+                        selected.flat_map(|(_, frame, offload)| vec![(frame.clone(), *offload); 2]);
+                    let batch: Vec<_> = batch.collect();
+                    (!batch.is_empty()).then(|| bench.send_batch(port, &batch))
+                };
+                return (0..3).filter_map(send).collect();
+            }
+            Self::Change(change) => bench.change(|tables| change.apply(tables, baseline)),
+            Self::FlushConntrack => {
+                let (now, state) = (bench.now().tick(), bench.switch().state());
+                state.connections.retain(now, |_| false);
+                state.flows.retain(now, |_| false);
+            }
+            Self::Wait(milliseconds) => bench.wait(Duration::from_millis(*milliseconds)),
+        }
+        Vec::new()
+    }
 }
 
 #[test]
@@ -142,9 +131,7 @@ fn frames() -> impl Strategy<Value = (u16, Vec<u8>, Offload)> {
             };
             let dst_mac = if is_routed { GATEWAY } else { dst_mac };
             let mut frame = segment([mac(from), dst_mac], ends, is_tcp.then_some(flags), payload);
-            if let Some((at, value)) = damage.filter(|(at, _)| *at < frame.len()) {
-                frame[at] = value;
-            }
+            corrupt(&mut frame, damage);
             let partial =
                 partial_checksum(if is_v6 { 54 } else { 34 }, if is_tcp { 16 } else { 6 });
             (from.into(), frame, if is_partial { partial } else { Offload::PLAIN })

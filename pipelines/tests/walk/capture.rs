@@ -2,15 +2,10 @@
 
 use dataplane::alloc::{allocations, is_counting};
 use dataplane::drops::{NO_RECEIVER, Reason};
-use dataplane::ids::{MacAddr, PortId};
-
-use etherparse::ArpOperation;
 use pipelines::drops::{SPOOFED_IP, STALE_EGRESS, TOO_BIG};
-use pipelines::observe::capture::{CaptureSpec, Event, Recording};
-use pipelines::observe::filter::Filter;
+use pipelines::observe::capture::Event;
 
-use crate::bench::{Bench, LEARNING, SECURED, V4_GATEWAY, mac, v4};
-use crate::frames::{arp, tcp, tcp4_gso, udp};
+use crate::prelude::*;
 use crate::vlan::{self, UPLINK, VM, tagged};
 
 const ALL_FRAMES: CaptureSpec =
@@ -36,10 +31,16 @@ fn dropped(port: u16, reason: Reason, frame: &[u8]) -> [Captured; 2] {
     [record_of(port, Event::Received, frame), record_of(port, Event::Lost(reason), frame)]
 }
 
+/// A switch that captures all frames.
+fn capturing() -> (Bench, Recording) {
+    let mut bench = Bench::new();
+    let recording = bench.capture(ALL_FRAMES);
+    (bench, recording)
+}
+
 #[test]
 fn frame_is_captured_on_ingress_and_egress() {
-    let mut bench = Bench::new();
-    let mut recording = bench.capture(ALL_FRAMES);
+    let (mut bench, mut recording) = capturing();
     let frame = udp(mac(0), mac(1), v4(0), 67);
     bench.send(0, &frame);
     let expected = [record_of(0, Event::Received, &frame), record_of(1, Event::Sent, &frame)];
@@ -48,9 +49,8 @@ fn frame_is_captured_on_ingress_and_egress() {
 
 #[test]
 fn in_place_reply_does_not_change_the_captured_request() {
-    let mut bench = Bench::new();
-    let mut recording = bench.capture(ALL_FRAMES);
-    let request = arp(ArpOperation::REQUEST, mac(0), (mac(0), v4(0)), V4_GATEWAY);
+    let (mut bench, mut recording) = capturing();
+    let request = arp_request(0, V4_GATEWAY);
     let reply = bench.send(0, &request).only(0);
     let expected = [record_of(0, Event::Received, &request), record_of(0, Event::Sent, &reply)];
     assert_eq!(captured(&mut recording), expected);
@@ -58,8 +58,7 @@ fn in_place_reply_does_not_change_the_captured_request() {
 
 #[test]
 fn every_copy_of_a_flood_is_captured() {
-    let mut bench = Bench::new();
-    let mut recording = bench.capture(ALL_FRAMES);
+    let (mut bench, mut recording) = capturing();
     let frame = udp(mac(3), MacAddr::BROADCAST, v4(3), 67);
     bench.send(3, &frame);
     let received = record_of(3, Event::Received, &frame);
@@ -75,22 +74,16 @@ fn every_copy_of_a_flood_is_captured() {
 
 #[test]
 fn drop_is_captured_with_its_reason() {
-    let mut bench = Bench::new();
-    let mut recording = bench.capture(ALL_FRAMES);
+    let (mut bench, mut recording) = capturing();
     let spoofed = udp(mac(0), mac(1), v4(1), 67);
     assert_eq!(bench.send(0, &spoofed).dropped, ["spoofed_ip"]);
     assert_eq!(captured(&mut recording), [record_of(0, Event::Dropped(SPOOFED_IP), &spoofed)]);
     // The walk floods the frame, and its only copy is dropped on egress.
-    bench.change(|tables| {
-        let row = tables.segments.row_mut(SECURED.index());
-        row.members = vec![PortId(0), PortId(1)].into();
-    });
+    bench.change(|tables| tables.segment_mut(SECURED).members = vec![PortId(0), PortId(1)].into());
     let oversized = udp(mac(0), MacAddr::BROADCAST, v4(0), 1_473);
     assert_eq!(bench.send(0, &oversized).dropped, ["too_big"]);
     assert_eq!(captured(&mut recording), dropped(0, TOO_BIG, &oversized));
-    bench.change(|tables| {
-        tables.segments.row_mut(LEARNING.index()).members = vec![PortId(3)].into()
-    });
+    bench.change(|tables| tables.segment_mut(LEARNING).members = vec![PortId(3)].into());
     let broadcast = udp(mac(3), MacAddr::BROADCAST, v4(3), 67);
     assert_eq!(bench.send(3, &broadcast).dropped, ["no_receiver"]);
     assert_eq!(captured(&mut recording), dropped(3, NO_RECEIVER, &broadcast));
@@ -145,17 +138,14 @@ fn capture_shows_only_its_port_and_filter() {
     let (forward, reverse) = (tcp(0, 1, 67), tcp(1, 0, 67));
     bench.send(0, &forward);
     bench.send(1, &reverse);
-    assert_eq!(
-        captured(&mut recording),
-        [record_of(1, Event::Sent, &forward), record_of(1, Event::Received, &reverse)]
-    );
+    let expected = [record_of(1, Event::Sent, &forward), record_of(1, Event::Received, &reverse)];
+    assert_eq!(captured(&mut recording), expected);
 }
 
 #[test]
 fn capture_does_not_allocate_and_can_be_stopped() {
     assert!(is_counting());
-    let mut bench = Bench::new();
-    let mut recording = bench.capture(ALL_FRAMES);
+    let (mut bench, mut recording) = capturing();
     let frame = udp(mac(0), mac(1), v4(0), 67);
     let mut walk = |bench: &mut Bench| {
         let mut batch = bench.batch(0, &frame, 67);

@@ -1,20 +1,8 @@
 //! Provokes every drop reason of the walk, each beside a similar frame that passes.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::time::Duration;
-
-use dataplane::ids::{MacAddr, PortId};
-use etherparse::ArpOperation;
 use pipelines::drops::OF_THE_WALK;
-use pipelines::tables::fdb::Key;
-use pipelines::tables::rate_limit::RateLimiter;
 
-use crate::bench::{Bench, GATEWAY, PUNT_RATE, SECURED, V4_GATEWAY, V6_GATEWAY, mac, v4, v6};
-use crate::frames::{
-    Neighbor, arp, as_first_fragment, behind_options, dhcp, echo, echo6, tagged, tcp, udp, udp6,
-};
-use crate::too_big;
+use crate::prelude::*;
 
 type Case = (&'static str, u16, Vec<u8>);
 
@@ -58,7 +46,7 @@ fn spoofed() -> Vec<Case> {
 }
 
 fn refused() -> Vec<Case> {
-    let mut arp_of_another_kind = arp(ArpOperation::REQUEST, mac(0), (mac(0), v4(0)), V4_GATEWAY);
+    let mut arp_of_another_kind = arp_request(0, V4_GATEWAY);
     arp_of_another_kind[18] = 8;
     let control_frame = |last: u8| {
         let mut frame = udp(mac(0), MacAddr([1, 0x80, 0xc2, 0, 0, last]), v4(0), 67);
@@ -137,7 +125,6 @@ fn punts_are_rate_limited_per_network() {
 #[test]
 fn valid_frames_pass_anti_spoofing() {
     let mut bench = Bench::new();
-    let sender = (mac(0), v4(0));
     let link_local = [0xfe, 0x80, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xfe, 0, 9, 0];
     for (frame, ports) in [
         (udp(mac(0), mac(1), v4(0), 1_472), vec![1]),
@@ -145,7 +132,7 @@ fn valid_frames_pass_anti_spoofing() {
         (udp6(mac(0), mac(1), v6(0)), vec![1]),
         (udp6(mac(0), mac(1), link_local), vec![1]),
         (dhcp(mac(0), 67), vec![1, 2]),
-        (arp(ArpOperation::REQUEST, mac(0), sender, v4(1)), vec![1, 2]),
+        (arp_request(0, v4(1)), vec![1, 2]),
         // A duplicate address probe.
         (arp(ArpOperation::REQUEST, mac(0), (mac(0), [0; 4]), v4(0)), vec![1, 2]),
         (neighbor(135).frame(), vec![1, 2]),
@@ -180,10 +167,11 @@ fn storm_control_drops_excess_floods_and_recovers() {
 fn frame_never_leaves_by_a_port_of_another_network() {
     let mut bench = Bench::with(|tables| {
         // As if the port numbers had been reused since the tables were read.
-        tables.stations.insert(Key::new(SECURED, mac(99)).unwrap(), PortId(3));
-        Arc::make_mut(&mut tables.segments.row_mut(SECURED.index()).members).push(PortId(4));
+        tables.add_mac(SECURED, mac(99), PortId(3));
+        Arc::make_mut(&mut tables.segment_mut(SECURED).members).push(PortId(4));
     });
     bench.send(0, &udp(mac(0), mac(99), v4(0), 67)).assert_dropped("stale_egress");
-    let outcome = bench.send(0, &udp(mac(0), MacAddr::BROADCAST, v4(0), 67));
-    assert_eq!((outcome.ports(), &outcome.dropped[..]), (vec![1, 2], &["stale_egress"][..]));
+    bench
+        .send(0, &udp(mac(0), MacAddr::BROADCAST, v4(0), 67))
+        .assert_ports(&[1, 2], &["stale_egress"]);
 }

@@ -1,26 +1,19 @@
 //! Duplicate MAC addresses: flapping ones are held, misplaced ones are dropped, both are recorded.
 
-use std::time::Duration;
-
-use dataplane::ids::{MacAddr, PortId};
 use dataplane::time::Tick;
 use pipelines::tables::duplicates::Outcome;
-use pipelines::tables::fdb::{HOLD, Key};
+use pipelines::tables::fdb::HOLD;
 
-use crate::bench::{Bench, GATEWAY, HOST_STACK, LEARNING, mac, v4};
-use crate::frames::{between, udp};
+use crate::prelude::*;
 
 /// The recorded events: MAC address, ingress port, owning port, action and count.
 fn records(bench: &Bench) -> Vec<(MacAddr, u16, Option<u16>, Outcome, u64)> {
-    let mut records: Vec<_> = bench
-        .duplicates
-        .iter()
-        .map(|(_, record)| {
-            let event = record.sighting;
-            let owner = event.belongs.map(|port| port.0);
-            (event.key.mac(), event.seen_at.0, owner, event.outcome, record.count)
-        })
-        .collect();
+    let records = bench.duplicates.iter().map(|(_, record)| {
+        let event = record.sighting;
+        let owner = event.belongs.map(|port| port.0);
+        (event.key.mac(), event.seen_at.0, owner, event.outcome, record.count)
+    });
+    let mut records: Vec<_> = records.collect();
     records.sort_by_key(|&(mac, seen_at, ..)| (mac.to_u64(), seen_at));
     records
 }
@@ -36,22 +29,16 @@ fn looped_mac_stays_reachable_at_its_original_port() {
         bench.send(5, &between(70, 98));
     }
     assert_eq!(bench.send(3, &between(70, 71)).ports(), [5], "the original port can still send");
-    assert_eq!(
-        bench.send(5, &between(71, 70)).ports(),
-        [3],
-        "the address is still at its original port"
-    );
+    assert_eq!(bench.send(5, &between(71, 70)).ports(), [3], "the address has not moved");
     assert_eq!(bench.send(4, &between(70, 71)).dropped, ["damped"]);
     assert_eq!(bench.learning.moved.read(), 4);
     let damped = Outcome::Damped(Tick(1 + HOLD));
-    assert_eq!(
-        records(&bench),
-        [
-            (mac(70), 3, Some(5), Outcome::Moved, 1),
-            (mac(70), 4, Some(3), damped, 68),
-            (mac(70), 5, Some(3), damped, 67),
-        ]
-    );
+    let expected = [
+        (mac(70), 3, Some(5), Outcome::Moved, 1),
+        (mac(70), 4, Some(3), damped, 68),
+        (mac(70), 5, Some(3), damped, 67),
+    ];
+    assert_eq!(records(&bench), expected);
 
     // The hold expires on its own.
     bench.wait(Duration::from_secs(u64::from(HOLD) - 1));
@@ -65,9 +52,7 @@ fn looped_mac_stays_reachable_at_its_original_port() {
 /// The address is configured on port 5 of the learning network.
 #[test]
 fn configured_mac_is_dropped_on_other_ports() {
-    let mut bench = Bench::with(|tables| {
-        tables.stations.insert(Key::new(LEARNING, mac(77)).unwrap(), PortId(5));
-    });
+    let mut bench = Bench::with(|tables| tables.add_mac(LEARNING, mac(77), PortId(5)));
     for source in [mac(77), GATEWAY] {
         let outcome = bench.send(3, &udp(source, mac(98), v4(3), 67));
         assert_eq!(outcome.dropped, ["misplaced"], "{source}");

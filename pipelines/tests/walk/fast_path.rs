@@ -1,26 +1,15 @@
 //! Random batches give the same bytes, ports and counters as in a traced switch, which walks and emits
 //! each packet alone, without the fast path and the flow cache. So they do on ports with offload.
 
-use std::time::Duration;
-
-use dataplane::ids::MacAddr;
-use dataplane::offload::{Checksum, Offload};
-use dataplane::wire::tcp::{ACK, SYN};
-use pipelines::observe::filter::Filter;
-use pipelines::observe::trace::Tracer;
-use pipelines::tables::Tables;
+use dataplane::counters::PortCounters;
 use proptest::prelude::*;
-use proptest::strategy::ValueTree;
-use proptest::test_runner::TestRunner;
-use rtrb::RingBuffer;
 
-use crate::bench::{Bench, GATEWAY, UNDERLAY, mac};
 use crate::cache::connections;
 use crate::esp::{add_encryption, seal};
 use crate::offload::differential::{Change, changes};
 use crate::offload::segment;
-use crate::overlay::{LOCAL, LOCAL6, PEERS, PEERS6, VNI, overlay, vxlan};
-use crate::routing::address;
+use crate::overlay::vxlan;
+use crate::prelude::*;
 use crate::stateful::add_installer;
 
 const STEPS: usize = 4000;
@@ -83,10 +72,8 @@ fn compare(hosts: Hosts, is_encrypted: bool) {
     let initial_tables = benches.each_ref().map(Bench::tables);
     let (events, _reader) = RingBuffer::new(1);
     benches[1].switch().follow(Some(Tracer::new(Filter::ANY, events)));
-    let (steps, mut runner) = (steps(), TestRunner::deterministic());
     let (mut sequence_number, mut forwarded) = (0, 0);
-    for number in 0..STEPS {
-        let step = steps.new_tree(&mut runner).unwrap().current();
+    for (number, step) in samples(steps()).take(STEPS).enumerate() {
         match &step {
             Step::Send(port, runs) => {
                 let frames =
@@ -118,11 +105,8 @@ fn compare(hosts: Hosts, is_encrypted: bool) {
     assert!(benches[1].is_traced());
     let fast_path_counts = benches.each_mut().map(|bench| bench.switch().fast_path_packets());
     assert!(matches!(fast_path_counts, [(4000..), 0, (2000..)]), "{fast_path_counts:?}");
-    let [fast, ..] = &benches;
-    let per_peer = fast
-        .tunnels
-        .each_ref()
-        .map(|counters| counters.rx_packets.read().min(counters.tx_packets.read()));
+    let traffic = |peer: &Arc<PortCounters>| peer.rx_packets.read().min(peer.tx_packets.read());
+    let per_peer = benches[0].tunnels.each_ref().map(traffic);
     assert!(forwarded > 4 * STEPS && per_peer.iter().all(|count| *count > 300), "{per_peer:?}");
 }
 
@@ -135,10 +119,8 @@ impl Frame {
             6..8 => (&[port], &[6, 7]),
             _ => (if is_remote { &[70, 71] } else { &[port] }, &[0, 1, 2, 70, 71, 99]),
         };
-        let (from, to) = (
-            sources[self.endpoints[0] % sources.len()],
-            network[self.endpoints[1] % network.len()],
-        );
+        let from = sources[self.endpoints[0] % sources.len()];
+        let to = network[self.endpoints[1] % network.len()];
         let dst_mac: MacAddr = if to == 99 && self.is_v6 { GATEWAY } else { mac(to) };
         let ends =
             [(address(from, self.is_v6), self.ports[0]), (address(to, self.is_v6), self.ports[1])];
@@ -152,14 +134,10 @@ impl Frame {
             // Without a UDP checksum, damage is not caught before the inner frame is parsed.
             frame[outer_len - 10..outer_len - 8].fill(0);
         }
-        if let Some((offset, value)) = self.damage.filter(|(offset, _)| *offset < frame.len()) {
-            frame[offset] = value;
-        }
+        corrupt(&mut frame, self.damage);
         if let Some(number) = sequence_number.filter(|_| is_remote && !self.is_clear) {
-            return (
-                seal(u32::from(from - 70), number, &frame, hosts.0.contains(':')),
-                Offload::PLAIN,
-            );
+            let sealed = seal(u32::from(from - 70), number, &frame, hosts.0.contains(':'));
+            return (sealed, Offload::PLAIN);
         }
         let csum_offset = if self.flags.is_some() { 16 } else { 6 };
         let offload = match self.checksum {

@@ -1,14 +1,6 @@
 //! Learning, ageing, moves, floods, MTU and GSO packets.
 
-use std::time::Duration;
-
-use dataplane::ids::{MacAddr, Mtu, PortId};
-use dataplane::offload::{Checksum, Gso, Offload};
-use pipelines::tables::Role;
-
-use crate::bench::{AGEING, Bench, ISOLATED, LEARNING, MAC_LIMIT, Outcome, mac, v4};
-use crate::frames::{between, partial_checksum, tagged, tcp, tcp_payload, tcp4_gso, udp};
-use crate::too_big;
+use crate::prelude::*;
 
 #[test]
 fn learned_mac_is_forwarded_to_its_port() {
@@ -69,8 +61,7 @@ fn entry_of_a_reused_port_number_is_stale() {
     assert_eq!(bench.send(4, &between(71, 70)).ports(), [3, 5], "the stale entry is ignored");
     bench.send(3, &between(70, 71));
     bench.change(|tables| tables.ports.row_mut(3).role = Role::Endpoint(ISOLATED));
-    let outcome = bench.send(4, &between(71, 70));
-    assert_eq!((outcome.ports(), &outcome.dropped[..]), (vec![5], &["stale_egress"][..]));
+    bench.send(4, &between(71, 70)).assert_ports(&[5], &["stale_egress"]);
 }
 
 #[test]
@@ -79,23 +70,22 @@ fn broadcast_reaches_every_other_port() {
     let frame = udp(mac(3), MacAddr::BROADCAST, v4(3), 67);
     for (port, others) in [(3, [4, 5]), (4, [3, 5]), (5, [3, 4])] {
         let outcome = bench.send(port, &frame);
-        assert_eq!((outcome.ports(), &outcome.dropped[..]), (others.to_vec(), &[][..]));
+        outcome.assert_ports(&others, &[]);
         assert!(outcome.out.iter().all(|(_, copy, _)| *copy == frame));
     }
     // In an isolated network, a flood has no receiver.
     let frame = udp(mac(6), MacAddr::BROADCAST, v4(6), 67);
     assert_eq!(bench.send(6, &frame).dropped, ["no_receiver"]);
-    bench.change(|tables| {
-        tables.segments.row_mut(LEARNING.index()).members = vec![PortId(3), PortId(77)].into();
-    });
+    bench
+        .change(|tables| tables.segment_mut(LEARNING).members = vec![PortId(3), PortId(77)].into());
     bench.send(3, &udp(mac(3), MacAddr::BROADCAST, v4(3), 67)).assert_dropped("no_queue");
 }
 
 #[test]
 fn egress_port_mtu_is_enforced() {
     let mut bench = Bench::with(|tables| {
-        tables.ports.row_mut(1).mtu = Mtu::new(257).unwrap();
-        tables.ports.row_mut(2).mtu = Mtu::new(9_000).unwrap();
+        tables.set_mtu(1, 257);
+        tables.set_mtu(2, 9_000);
     });
     for (to, mtu) in [(1, 257), (2, 9_000), (0, 1_500)] {
         let from = if to == 2 { 1 } else { 2 };
@@ -152,14 +142,12 @@ fn offload_metadata_that_contradicts_the_headers_is_dropped() {
         Offload { csum_start: 30, ..offload },
         Offload { gso_size: 0, ..offload },
     ] {
-        let Outcome { out, dropped, .. } = bench.send_with(1, &frame, invalid);
-        assert!(out.is_empty() && dropped == ["bad_offload"], "{invalid:?}: {dropped:?}");
+        bench.send_with(1, &frame, invalid).assert_dropped("bad_offload");
     }
     let (tiny, offload) = gso_packet(1, 2, 60_000, 7);
     assert_eq!(bench.send_with(1, &tiny, offload).dropped, ["bad_offload"], "8,572 segments");
     let out_of_bounds = partial_checksum(60_000, 6);
-    assert_eq!(
-        bench.send_with(1, &udp(mac(1), mac(2), v4(1), 67), out_of_bounds).dropped,
-        ["bad_offload"]
-    );
+    bench
+        .send_with(1, &udp(mac(1), mac(2), v4(1), 67), out_of_bounds)
+        .assert_dropped("bad_offload");
 }

@@ -4,14 +4,28 @@ use std::net::IpAddr;
 
 use dataplane::ids::MacAddr;
 use dataplane::offload::{Checksum, Gso, Offload};
+use dataplane::wire::checksum::Sum;
 use etherparse::{
     ArpHardwareId, ArpOperation, ArpPacket, EtherType, Ethernet2Header, Icmpv6Type, IpHeaders,
-    PacketBuilder, PacketBuilderStep,
+    NetHeaders, PacketBuilder, PacketBuilderStep, PacketHeaders,
 };
+use etherparse::{NetSlice, SlicedPacket, TransportSlice};
 
 use crate::bench::{mac, v4, v6};
 
-fn ethernet(source: MacAddr, destination: MacAddr) -> PacketBuilderStep<Ethernet2Header> {
+/// The frame that `write` produces.
+pub(crate) fn build<E: std::fmt::Debug>(
+    write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>,
+) -> Vec<u8> {
+    let mut frame = Vec::new();
+    write(&mut frame).unwrap();
+    frame
+}
+
+pub(crate) fn ethernet(
+    source: MacAddr,
+    destination: MacAddr,
+) -> PacketBuilderStep<Ethernet2Header> {
     PacketBuilder::ethernet2(source.0, destination.0)
 }
 
@@ -32,6 +46,28 @@ pub(crate) fn partial_checksum(csum_start: u16, csum_offset: u16) -> Offload {
     Offload { checksum: Checksum::Partial, csum_start, csum_offset, ..Offload::PLAIN }
 }
 
+/// The sum of the pseudo-header of an untagged frame without IP options, and the offset of its payload.
+pub(crate) fn pseudo_header(frame: &[u8]) -> (Sum, u16) {
+    let (addresses, protocol, start) =
+        if frame[12] == 8 { (26..34, 23, 34) } else { (22..54, 20, 54) };
+    let length = Sum::word(u16::try_from(frame.len()).unwrap() - start);
+    (Sum::of(&frame[addresses]).combine(Sum::word(frame[protocol].into())).combine(length), start)
+}
+
+/// A TCP or UDP packet as a sender with checksum offload passes it on, with its checksum at `offset`.
+pub(crate) fn with_partial_checksum(mut frame: Vec<u8>, offset: u16) -> (Vec<u8>, Offload) {
+    let (sum, start) = pseudo_header(&frame);
+    frame[usize::from(start + offset)..][..2].copy_from_slice(&sum.fold().to_bytes());
+    (frame, partial_checksum(start, offset))
+}
+
+/// Overwrites the byte at an offset, if the frame has it.
+pub(crate) fn corrupt(frame: &mut [u8], damage: Option<(usize, u8)>) {
+    if let Some((offset, value)) = damage.filter(|(offset, _)| *offset < frame.len()) {
+        frame[offset] = value;
+    }
+}
+
 /// The offload state of a TCP/IPv4 GSO packet whose TCP header is at `csum_start`.
 pub(crate) fn tcp4_gso(gso_size: u16, csum_start: u16) -> Offload {
     Offload { gso: Gso::Tcp4, gso_size, ..partial_checksum(csum_start, 16) }
@@ -44,35 +80,26 @@ pub(crate) fn between(from: u8, to: u8) -> Vec<u8> {
 
 /// A UDP datagram over IPv4.
 pub(crate) fn udp(source: MacAddr, destination: MacAddr, from: [u8; 4], len: usize) -> Vec<u8> {
-    let mut frame = Vec::new();
     let builder = ethernet(source, destination).ipv4(from, v4(1), 64).udp(67, 257);
-    builder.write(&mut frame, &vec![7; len]).unwrap();
-    frame
+    build(|frame| builder.write(frame, &vec![7; len]))
 }
 
 /// A TCP segment over IPv4 from one port's endpoint to another's.
 pub(crate) fn tcp(from: u8, to: u8, len: usize) -> Vec<u8> {
-    let mut frame = Vec::new();
-    let ethernet = ethernet(mac(from), mac(to));
-    let builder = ethernet.ipv4(v4(from), v4(to), 64).tcp(67, 257, 1, 2);
-    builder.write(&mut frame, &vec![7; len]).unwrap();
-    frame
+    let builder = ethernet(mac(from), mac(to)).ipv4(v4(from), v4(to), 64).tcp(67, 257, 1, 2);
+    build(|frame| builder.write(frame, &vec![7; len]))
 }
 
 /// A UDP datagram over IPv6.
 pub(crate) fn udp6(source: MacAddr, destination: MacAddr, from: [u8; 16]) -> Vec<u8> {
-    let mut frame = Vec::new();
     let builder = ethernet(source, destination).ipv6(from, v6(1), 64).udp(67, 257);
-    builder.write(&mut frame, &[7; 67]).unwrap();
-    frame
+    build(|frame| builder.write(frame, &[7; 67]))
 }
 
 /// A broadcast datagram from 0.0.0.0, port 68, to port `to`: a DHCP request if that is 67.
 pub(crate) fn dhcp(source: MacAddr, to: u16) -> Vec<u8> {
-    let mut frame = Vec::new();
     let builder = ethernet(source, MacAddr::BROADCAST).ipv4([0; 4], [255; 4], 64).udp(68, to);
-    builder.write(&mut frame, &[7; 67]).unwrap();
-    frame
+    build(|frame| builder.write(frame, &[7; 67]))
 }
 
 /// A broadcast ARP packet.
@@ -82,31 +109,21 @@ pub(crate) fn arp(
     sender: (MacAddr, [u8; 4]),
     target: [u8; 4],
 ) -> Vec<u8> {
-    let arp = ArpPacket::new(
-        ArpHardwareId::ETHERNET,
-        EtherType::IPV4,
-        operation,
-        &sender.0.0,
-        &sender.1,
-        &[0; 6],
-        &target,
-    );
-    let mut frame = Vec::new();
-    ethernet(source, MacAddr::BROADCAST).arp(arp.unwrap()).write(&mut frame).unwrap();
-    frame
+    let (hardware, (mac, address)) = (ArpHardwareId::ETHERNET, sender);
+    let arp =
+        ArpPacket::new(hardware, EtherType::IPV4, operation, &mac.0, &address, &[0; 6], &target);
+    build(|frame| ethernet(source, MacAddr::BROADCAST).arp(arp.unwrap()).write(frame))
+}
+
+/// An endpoint's ARP request.
+pub(crate) fn arp_request(from: u8, target: [u8; 4]) -> Vec<u8> {
+    arp(ArpOperation::REQUEST, mac(from), (mac(from), v4(from)), target)
 }
 
 /// An echo request over IPv4.
-pub(crate) fn echo(
-    source: MacAddr,
-    gateway: MacAddr,
-    ip: ([u8; 4], [u8; 4]),
-    len: usize,
-) -> Vec<u8> {
-    let mut frame = Vec::new();
-    let builder = ethernet(source, gateway).ipv4(ip.0, ip.1, 17).icmpv4_echo_request(67, 257);
-    builder.write(&mut frame, &counting(len)).unwrap();
-    frame
+pub(crate) fn echo(from: MacAddr, to: MacAddr, ip: ([u8; 4], [u8; 4]), len: usize) -> Vec<u8> {
+    let builder = ethernet(from, to).ipv4(ip.0, ip.1, 17).icmpv4_echo_request(67, 257);
+    build(|frame| builder.write(frame, &counting(len)))
 }
 
 /// Turns an IPv4 packet into the first fragment of a longer datagram.
@@ -118,26 +135,77 @@ pub(crate) fn as_first_fragment(mut frame: Vec<u8>) -> Vec<u8> {
 }
 
 /// An echo request over IPv6.
-pub(crate) fn echo6(
-    source: MacAddr,
-    gateway: MacAddr,
-    ip: ([u8; 16], [u8; 16]),
-    len: usize,
-) -> Vec<u8> {
-    let mut frame = Vec::new();
-    let builder = ethernet(source, gateway).ipv6(ip.0, ip.1, 17).icmpv6_echo_request(67, 257);
-    builder.write(&mut frame, &counting(len)).unwrap();
-    frame
+pub(crate) fn echo6(from: MacAddr, to: MacAddr, ip: ([u8; 16], [u8; 16]), len: usize) -> Vec<u8> {
+    let builder = ethernet(from, to).ipv6(ip.0, ip.1, 17).icmpv6_echo_request(67, 257);
+    build(|frame| builder.write(frame, &counting(len)))
 }
 
-/// The payload of a TCP segment over IPv4, after checking both checksums.
+/// Parses a TCP, UDP or ICMP packet, and checks its lengths and checksums.
+#[track_caller]
+pub(crate) fn verified(frame: &[u8]) -> PacketHeaders<'_> {
+    let packet = PacketHeaders::from_ethernet_slice(frame).unwrap();
+    let (mut transport, payload) = (packet.transport.clone().unwrap(), packet.payload.slice());
+    match packet.net.as_ref().unwrap() {
+        NetHeaders::Ipv4(ip, _) => {
+            assert_eq!(ip.header_checksum, ip.calc_header_checksum());
+            transport.update_checksum_ipv4(ip, payload).unwrap();
+        }
+        NetHeaders::Ipv6(ip, _) => transport.update_checksum_ipv6(ip, payload).unwrap(),
+        NetHeaders::Arp(_) => panic!("no IP"),
+    }
+    assert_eq!(packet.transport, Some(transport), "the transport checksum");
+    packet
+}
+
+/// The payload of a TCP segment with valid checksums.
 pub(crate) fn tcp_payload(frame: &[u8]) -> &[u8] {
-    let packet = etherparse::PacketHeaders::from_ethernet_slice(frame).unwrap();
-    let Some(etherparse::NetHeaders::Ipv4(ip, _)) = packet.net else { panic!("no IPv4") };
-    let (tcp, payload) = (packet.transport.unwrap().tcp().unwrap(), packet.payload.slice());
-    let sum = tcp.calc_checksum_ipv4(&ip, payload).unwrap();
-    assert_eq!((ip.header_checksum, tcp.checksum), (ip.calc_header_checksum(), sum));
-    payload
+    let packet = verified(frame);
+    assert!(packet.transport.unwrap().tcp().is_some());
+    packet.payload.slice()
+}
+
+/// An ICMP or ICMPv6 message with valid lengths and checksums. Each array has the source first.
+pub(crate) struct Icmp<'f> {
+    pub(crate) macs: [MacAddr; 2],
+    pub(crate) addresses: [IpAddr; 2],
+    pub(crate) hop_limit: u8,
+    /// The type and the code.
+    pub(crate) kind: (u8, u8),
+    /// The second word of the header.
+    pub(crate) word: u32,
+    pub(crate) body: &'f [u8],
+}
+
+impl<'f> Icmp<'f> {
+    #[track_caller]
+    pub(crate) fn parse(frame: &'f [u8]) -> Self {
+        let packet = SlicedPacket::from_ethernet(frame).unwrap();
+        let (addresses, hop_limit, message) = match (packet.net, packet.transport) {
+            (Some(NetSlice::Ipv4(ip)), Some(TransportSlice::Icmpv4(icmp))) => {
+                let ip = ip.header().to_header();
+                assert_eq!(ip.header_checksum, ip.calc_header_checksum());
+                assert_eq!(icmp.icmp_type().calc_checksum(icmp.payload()), icmp.checksum());
+                ([ip.source.into(), ip.destination.into()], ip.time_to_live, icmp.slice())
+            }
+            (Some(NetSlice::Ipv6(ip)), Some(TransportSlice::Icmpv6(icmp))) => {
+                let ip = ip.header().to_header();
+                assert!(icmp.is_checksum_valid(ip.source, ip.destination));
+                ([ip.source.into(), ip.destination.into()], ip.hop_limit, icmp.slice())
+            }
+            other => panic!("no ICMP: {other:?}"),
+        };
+        assert_eq!(message.as_ptr_range().end, frame.as_ptr_range().end, "the IP length");
+        let macs = [6, 0].map(|offset| MacAddr(*frame[offset..].first_chunk().unwrap()));
+        let word = u32::from_be_bytes(*message[4..].first_chunk().unwrap());
+        Self {
+            macs,
+            addresses,
+            hop_limit,
+            kind: (message[0], message[1]),
+            word,
+            body: &message[8..],
+        }
+    }
 }
 
 /// A payload in which adjacent bytes differ.
@@ -171,21 +239,14 @@ impl Neighbor {
         let group = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, 0, 0, self.target[15]];
         let kind = Icmpv6Type::Unknown { type_u8: self.kind, code_u8: 0, bytes5to8: [0; 4] };
         let dst_mac = MacAddr([0x33, 0x33, 0xff, 0, 0, self.target[15]]);
-        let mut frame = Vec::new();
         let builder = ethernet(self.source, dst_mac).ipv6(self.from, group, self.hop_limit);
-        builder.icmpv6(kind).write(&mut frame, &body).unwrap();
-        frame
+        build(|frame| builder.icmpv6(kind).write(frame, &body))
     }
 }
 
 pub(crate) fn tagged(frame: &[u8], types: &[u16]) -> Vec<u8> {
-    let mut tagged = frame[..12].to_vec();
-    for tag in types {
-        tagged.extend(tag.to_be_bytes());
-        tagged.extend([0, 7]);
-    }
-    tagged.extend(&frame[12..]);
-    tagged
+    let tags: Vec<u8> = types.iter().flat_map(|&tag| [tag, 7]).flat_map(u16::to_be_bytes).collect();
+    [&frame[..12], &tags, &frame[12..]].concat()
 }
 
 /// Inserts a destination options header of `units` times eight bytes (RFC 8200, 4.6). It holds one unknown option

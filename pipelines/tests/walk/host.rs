@@ -1,19 +1,9 @@
 //! Routing between endpoints and the host's kernel, without NAT.
 
-use std::net::IpAddr;
-use std::sync::Arc;
+use pipelines::tables::Limits;
 
-use dataplane::wire::protocol::{TCP, UDP};
-use pipelines::tables::rate_limit::RateLimiter;
-use pipelines::tables::routes::{Routes, Subnet};
-use pipelines::tables::{Limits, Tables};
-
-use crate::bench::{Bench, GATEWAY, SECURED, UNDERLAY, mac};
 use crate::egress_nat::{HOST, REMOTE, SNAT_ADDRESSES, add_egress_nat, source_port};
-use crate::overlay::{LOCAL, PEERS, overlay};
-use crate::routing::{address, ip};
-use crate::service_fragments::fragment_packet;
-use crate::services::packet;
+use crate::prelude::*;
 
 const GATEWAYS: [&str; 2] = ["10.0.9.1", "fd00:9::1"];
 
@@ -73,12 +63,8 @@ fn network_with_a_duplicate_subnet_uses_snat() {
     let frame =
         bench.send(6, &packet([mac(6), GATEWAY], [endpoint, remote], UDP, b"?")).only(HOST.into());
     assert_eq!(source(&frame), ip(SNAT_ADDRESSES[0]));
-    let reply = packet(
-        [mac(HOST), GATEWAY],
-        [remote, (ip(SNAT_ADDRESSES[0]), source_port(&frame))],
-        UDP,
-        b"!",
-    );
+    let snat_socket = (ip(SNAT_ADDRESSES[0]), source_port(&frame));
+    let reply = packet([mac(HOST), GATEWAY], [remote, snat_socket], UDP, b"!");
     assert_eq!(bench.send(HOST.into(), &reply).ports(), [6]);
     // The host's replies would go to the other network.
     let to_host = packet([mac(6), GATEWAY], [endpoint, (ip(GATEWAYS[0]), 80)], TCP, b"");
@@ -105,7 +91,7 @@ fn dns_is_punted_and_an_internal_network_reaches_only_the_gateway() {
     let query = bench.send(0, &datagram_to(GATEWAYS[0], 53));
     assert_eq!((query.ports(), query.punted), (vec![], 1));
     bench.change(|tables| {
-        let routes = &mut tables.segments.row_mut(SECURED.index()).routes;
+        let routes = &mut tables.segment_mut(SECURED).routes;
         *routes = routes.as_deref().map(|old| Arc::new(Routes { lead_out: false, ..old.clone() }));
     });
     assert_eq!(bench.send(0, &datagram_to(GATEWAYS[0], 80)).ports(), [HOST.into()]);
@@ -151,7 +137,7 @@ fn each_endpoint_has_its_own_punt_limit_for_dns_over_tcp() {
         let [questions, rest, refusals, first, second] =
             [100, 100, 100, 50, 50].map(RateLimiter::new);
         let limits = Limits { questions, rest, senders: [first, second].into(), refusals };
-        tables.segments.row_mut(SECURED.index()).host.as_mut().unwrap().limits = Arc::new(limits);
+        tables.segment_mut(SECURED).host.as_mut().unwrap().limits = Arc::new(limits);
     });
     let mut punted = |port: u8| -> usize {
         let ends = [(address(port, false), 67), (ip(GATEWAYS[0]), 53)];

@@ -19,6 +19,7 @@ mod multicast;
 mod offload;
 mod overlay;
 mod policy;
+mod prelude;
 mod published;
 mod published_via_kernel;
 mod replies;

@@ -1,28 +1,16 @@
 //! TCP MSS clamping through a tunnel, checked by etherparse.
 
-use dataplane::ids::Mtu;
-use etherparse::{
-    NetSlice, PacketBuilder, SlicedPacket, TcpHeader, TcpOptionElement, TcpSlice, TransportSlice,
-};
-use pipelines::observe::trace::TraceEvent;
-use pipelines::tables::Tables;
+use etherparse::{TcpHeader, TcpOptionElement};
 use proptest::prelude::*;
 
-use crate::bench::{Bench, TUNNELS, UNDERLAY, mac, v4, v6};
-use crate::overlay::{PEERS, overlay_over_v4, vxlan_from};
+use crate::prelude::*;
 
 fn syn(from: u8, to: u8, is_v6: bool, change: impl FnOnce(&mut TcpHeader)) -> Vec<u8> {
     let mut header = TcpHeader::new(67, 257, 1, 512);
     header.syn = true;
     change(&mut header);
-    let ethernet = PacketBuilder::ethernet2(mac(from).0, mac(to).0);
-    let builder = match is_v6 {
-        true => ethernet.ipv6(v6(from), v6(to), 64),
-        false => ethernet.ipv4(v4(from), v4(to), 64),
-    };
-    let mut frame = Vec::new();
-    builder.tcp_header(header).write(&mut frame, &[]).unwrap();
-    frame
+    let builder = ip_headers([from, to].map(mac), [from, to].map(|port| ip_of(port, is_v6)));
+    build(|frame| builder.tcp_header(header).write(frame, &[]))
 }
 
 fn with_mss(mss: u16) -> impl FnOnce(&mut TcpHeader) {
@@ -32,20 +20,8 @@ fn with_mss(mss: u16) -> impl FnOnce(&mut TcpHeader) {
 }
 
 /// The TCP header of a frame, after checking its checksum.
-fn segment(frame: &[u8]) -> TcpSlice<'_> {
-    let packet = SlicedPacket::from_ethernet(frame).unwrap();
-    let Some(TransportSlice::Tcp(tcp)) = packet.transport else { panic!("no TCP") };
-    let expected_sum = match packet.net {
-        Some(NetSlice::Ipv4(ip)) => {
-            tcp.to_header().calc_checksum_ipv4(&ip.header().to_header(), tcp.payload())
-        }
-        Some(NetSlice::Ipv6(ip)) => {
-            tcp.to_header().calc_checksum_ipv6(&ip.header().to_header(), tcp.payload())
-        }
-        other => panic!("no IP: {other:?}"),
-    };
-    assert_eq!(tcp.checksum(), expected_sum.unwrap());
-    tcp
+fn segment(frame: &[u8]) -> TcpHeader {
+    verified(frame).transport.unwrap().tcp().unwrap()
 }
 
 fn mss_of(frame: &[u8]) -> Option<u16> {
@@ -81,9 +57,9 @@ fn mss_is_clamped_to_the_tunnel_mtu() {
 #[test]
 fn mss_from_a_peer_is_clamped_to_both_ports() {
     for (mtu, limit) in [(1_500, 1_410), (1_400, 1_360)] {
-        let mut bench = Bench::with(|tables: &mut Tables| {
+        let mut bench = Bench::with(|tables| {
             overlay_over_v4(tables);
-            tables.ports.row_mut(1).mtu = Mtu::new(mtu).unwrap();
+            tables.set_mtu(1, mtu);
         });
         let frame = syn(70, 1, false, with_mss(8_960));
         let packet = vxlan_from(PEERS[0], &frame);
@@ -96,12 +72,8 @@ fn mss_is_unchanged_without_syn_or_tunnel() {
     let mut bench = Bench::with(overlay_over_v4);
     let local_syn = syn(0, 1, false, with_mss(8_960));
     assert_eq!(bench.send(0, &local_syn).only(1), local_syn);
-    for change in [
-        |header: &mut TcpHeader| header.syn = false,
-        |header: &mut TcpHeader| {
-            header.set_options(&[]).unwrap();
-        },
-    ] {
+    let no_syn: fn(&mut TcpHeader) = |header| header.syn = false;
+    for change in [no_syn, |header| header.set_options(&[]).unwrap()] {
         let frame = syn(0, 70, false, |header| {
             with_mss(8_960)(header);
             change(header);
@@ -113,13 +85,9 @@ fn mss_is_unchanged_without_syn_or_tunnel() {
 #[test]
 fn clamping_keeps_a_partial_checksum_valid() {
     let mut bench = Bench::with(overlay_over_v4);
-    let mut frame = syn(1, 70, false, with_mss(1_460));
-    let expected = syn(1, 70, false, with_mss(1_410));
-    let pseudo = dataplane::wire::checksum::pseudo_v4(v4(1), v4(70), 6, 28).fold();
-    frame[50..52].copy_from_slice(&pseudo.to_bytes());
-    let offload = crate::frames::partial_checksum(34, 16);
-    let sent_inner = bench.send_with(1, &frame, offload).only(UNDERLAY.0);
-    assert_eq!(sent_inner[50..], expected);
+    let (frame, offload) = with_partial_checksum(syn(1, 70, false, with_mss(1_460)), 16);
+    let sent = bench.send_with(1, &frame, offload).only(UNDERLAY.0);
+    assert_eq!(sent[50..], syn(1, 70, false, with_mss(1_410)));
 }
 
 #[test]
@@ -142,9 +110,7 @@ proptest! {
     ) {
         let mut bench = Bench::with(|tables: &mut Tables| {
             overlay_over_v4(tables);
-            for port in TUNNELS {
-                tables.ports.row_mut(port.index()).mtu = Mtu::new(mtu.max(150)).unwrap();
-            }
+            TUNNELS.into_iter().for_each(|port| tables.set_mtu(port.0, mtu.max(150)));
         });
         let options: Vec<u8> = words.concat();
         let mut frame = syn(0, 70, false, |header| header.set_options_raw(&options).unwrap());

@@ -1,21 +1,15 @@
 //! Multicast snooping: which ports get a group, and where membership reports go.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::sync::Arc;
+use std::net::Ipv6Addr;
 
-use dataplane::ids::{MacAddr, PortId};
 use dataplane::wire::greeting::Greeting;
 use dataplane::wire::{igmp, mld};
-use etherparse::{IpNumber, PacketBuilder};
+use etherparse::IpNumber;
 use pipelines::bridge::multicast::SNOOPING_MAC;
-use pipelines::tables::Tables;
 use pipelines::tables::groups::Snooping;
 use pipelines::tables::maps::Neighbor;
-use pipelines::tables::rate_limit::RateLimiter;
 
-use crate::bench::{Bench, SECURED, TUNNELS, UNDERLAY, mac, v4};
-use crate::frames::udp;
-use crate::overlay::{PEERS, overlay_over_v4, vxlan_from};
+use crate::prelude::*;
 
 const GROUP: Ipv4Addr = Ipv4Addr::new(239, 1, 2, 3);
 const UNJOINED_GROUP: Ipv4Addr = Ipv4Addr::new(239, 1, 2, 4);
@@ -25,7 +19,7 @@ const LINK_LOCAL_GROUP: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
 fn snooped(tables: &mut Tables) {
     overlay_over_v4(tables);
     let open = vec![PortId(2)];
-    let row = tables.segments.row_mut(SECURED.index());
+    let row = tables.segment_mut(SECURED);
     row.snooping = Some(Arc::new(Snooping { host: PortId(9), open }));
     let group = Neighbor { segment: SECURED, address: IpAddr::from(GROUP).into() };
     assert!(tables.groups.set(group, &[PortId(1), PortId(2), TUNNELS[1]]));
@@ -36,11 +30,8 @@ fn snooped(tables: &mut Tables) {
 
 fn packet(source: (MacAddr, [u8; 4]), group: Ipv4Addr, number: IpNumber, bytes: &[u8]) -> Vec<u8> {
     let [_, a, b, c] = group.octets();
-    let builder = PacketBuilder::ethernet2(source.0.0, [1, 0, 0x5e, a & 0x7f, b, c]);
-    let mut frame = Vec::new();
-    let builder = builder.ipv4(source.1, group.octets(), 1);
-    builder.write(&mut frame, number, bytes).unwrap();
-    frame
+    let link = PacketBuilder::ethernet2(source.0.0, [1, 0, 0x5e, a & 0x7f, b, c]);
+    build(|frame| link.ipv4(source.1, group.octets(), 1).write(frame, number, bytes))
 }
 
 fn report(source: (MacAddr, [u8; 4])) -> Vec<u8> {
@@ -94,15 +85,11 @@ fn igmp_reports_are_punted_within_a_per_port_limit() {
 fn mld_reports_are_accepted_from_any_link_local_address() {
     let mut bench = Bench::with(snooped);
     let mut send = |source: [u16; 8], kind: u8| {
-        let (source, all_routers) =
-            (Ipv6Addr::from(source), Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0x16));
-        let mut body = [0; 8];
-        body[0] = kind;
-        let builder = PacketBuilder::ethernet2(mac(0).0, [0x33, 0x33, 0, 0, 0, 0x16]);
-        let mut frame = Vec::new();
-        let builder = builder.ipv6(source.octets(), all_routers.octets(), 1);
-        builder.write(&mut frame, IpNumber::IPV6_ICMP, &body).unwrap();
-        bench.send(0, &frame)
+        let all_routers = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0x16);
+        let link = PacketBuilder::ethernet2(mac(0).0, [0x33, 0x33, 0, 0, 0, 0x16]);
+        let ip = link.ipv6(Ipv6Addr::from(source).octets(), all_routers.octets(), 1);
+        let body = [kind, 0, 0, 0, 0, 0, 0, 0];
+        bench.send(0, &build(|frame| ip.write(frame, IpNumber::IPV6_ICMP, &body)))
     };
     let random_address = [0xfe80, 0, 0, 0, 67, 257, 67, 257];
     assert_eq!(send(random_address, mld::REPORT_V2).punted, 1);
@@ -123,7 +110,7 @@ fn peers_may_send_proxy_reports_and_queries() {
     assert_eq!(from_peer(&query).punted, 1, "a bridge may send queries");
     let datagram = packet((SNOOPING_MAC, [0; 4]), GROUP, IpNumber::UDP, &[0; 67]);
     assert_eq!(from_peer(&datagram).dropped, ["spoofed_remote"]);
-    bench.change(|tables| tables.segments.row_mut(SECURED.index()).snooping = None);
+    bench.change(|tables| tables.segment_mut(SECURED).snooping = None);
     let outcome = bench.send(UNDERLAY.0, &vxlan_from(PEERS[0], &query));
     assert_eq!(outcome.dropped, ["spoofed_remote"], "snooping is off");
 }

@@ -1,23 +1,15 @@
 //! ACLs: the first matching rule decides, and an allowed flow passes in both directions.
 
 use std::collections::HashSet;
-use std::net::IpAddr;
-use std::sync::Arc;
 
-use dataplane::wire::protocol;
-use etherparse::{ArpOperation, Icmpv4Type, PacketBuilder, icmpv4};
-use pipelines::observe::trace::TraceEvent;
-use pipelines::packet::address::Socket;
 use pipelines::packet::class::Codepoint;
 use pipelines::packet::rewrite::Ends;
-use pipelines::tables::Tables;
-use pipelines::tables::policy::Policy;
-use pipelines::tables::policy::{Direction, Flow, Ranges, Rule, Rules};
+use pipelines::tables::policy::{Flow, Policy, Ranges, Rules};
 use proptest::prelude::*;
 
-use crate::bench::{Bench, GATEWAY, SECURED, V4_GATEWAY, mac, v4, v6};
-use crate::services::{VIPS, ip_of, packet, request, service, set_services};
-use crate::{frames, vlan};
+use crate::prelude::*;
+use crate::services::{request, service};
+use crate::{frames, service_errors, vlan};
 
 /// The drop reason that is tested here.
 pub(crate) const REASONS: [&str; 1] = ["denied"];
@@ -38,15 +30,8 @@ pub(crate) fn set_acl(tables: &mut Tables, port: u8, rules: &[Rule]) {
 }
 
 fn datagram(from: u8, source: u16, to: u8, destination: u16, is_v6: bool) -> Vec<u8> {
-    let ethernet = PacketBuilder::ethernet2(mac(from).0, mac(to).0);
-    let mut frame = Vec::new();
-    let ip = if is_v6 {
-        ethernet.ipv6(v6(from), v6(to), 64)
-    } else {
-        ethernet.ipv4(v4(from), v4(to), 64)
-    };
-    ip.udp(source, destination).write(&mut frame, &[7; 67]).unwrap();
-    frame
+    let ends = [(ip_of(from, is_v6), source), (ip_of(to, is_v6), destination)];
+    packet([mac(from), mac(to)], ends, protocol::UDP, &[7; 67])
 }
 
 #[test]
@@ -72,11 +57,8 @@ fn only_replies_of_allowed_flows_pass() {
         }
         let trace = bench.trace(0, &request);
         assert!(trace.contains(&TraceEvent::Followed), "{trace:?}");
-        assert_eq!(
-            bench.send(1, &datagram(1, 1, 2, 2, is_v6)).ports(),
-            [2],
-            "other endpoints have no ACL"
-        );
+        let unrelated = datagram(1, 1, 2, 2, is_v6);
+        assert_eq!(bench.send(1, &unrelated).ports(), [2], "other endpoints have no ACL");
     }
 }
 
@@ -102,10 +84,8 @@ fn endpoint_rules_take_precedence_over_network_rules() {
 #[test]
 fn arp_and_the_gateway_are_never_denied() {
     let mut bench = Bench::with(|tables| set_acl(tables, 0, &[]));
-    let request = frames::arp(ArpOperation::REQUEST, mac(0), (mac(0), v4(0)), v4(1));
-    assert_eq!(bench.send(0, &request).ports(), [1, 2]);
-    let request = frames::arp(ArpOperation::REQUEST, mac(1), (mac(1), v4(1)), v4(0));
-    assert_eq!(bench.send(1, &request).ports(), [0, 2]);
+    assert_eq!(bench.send(0, &arp_request(0, v4(1))).ports(), [1, 2]);
+    assert_eq!(bench.send(1, &arp_request(1, v4(0))).ports(), [0, 2]);
     let echo = frames::echo(mac(0), GATEWAY, (v4(0), V4_GATEWAY), 67);
     assert_eq!(bench.send(0, &echo).ports(), [0], "the gateway answers");
     let echo = frames::echo(mac(0), mac(1), (v4(0), v4(1)), 67);
@@ -122,23 +102,16 @@ fn arp_and_the_gateway_are_never_denied() {
 fn icmp_errors_about_allowed_flows_pass() {
     let mut bench = Bench::with(|tables| set_acl(tables, 0, &[OUTBOUND_ONLY]));
     let request = datagram(0, 67, 1, 53, false);
-    let error = |quoted: &[u8]| {
-        let header = icmpv4::DestUnreachableHeader::Port;
-        let builder = PacketBuilder::ethernet2(mac(1).0, mac(0).0).ipv4(v4(1), v4(0), 64);
-        let mut frame = Vec::new();
-        let icmp = builder.icmpv4(Icmpv4Type::DestinationUnreachable(header));
-        icmp.write(&mut frame, &quoted[14..42]).unwrap();
-        frame
-    };
+    let ends = [ip_of(1, false), ip_of(0, false)];
+    let error = |original: &[u8]| service_errors::error([mac(1), mac(0)], ends, original, 28);
     assert_eq!(bench.send(1, &error(&request)).dropped, ["denied"]);
     assert_eq!(bench.send(0, &request).ports(), [1]);
     assert_eq!(bench.send(1, &error(&request)).ports(), [0]);
     let other = datagram(0, 67, 1, 54, false);
     assert_eq!(bench.send(1, &error(&other)).dropped, ["denied"]);
     // The same holds for a protocol without ports.
-    let mut tunnelled = Vec::new();
-    let ip = PacketBuilder::ethernet2(mac(0).0, mac(1).0).ipv4(v4(0), v4(1), 64);
-    ip.write(&mut tunnelled, 47.into(), &[7; 67]).unwrap();
+    let ip = ethernet(mac(0), mac(1)).ipv4(v4(0), v4(1), 64);
+    let tunnelled = build(|frame| ip.write(frame, 47.into(), &[7; 67]));
     assert_eq!(bench.send(1, &error(&tunnelled)).dropped, ["denied"]);
     assert_eq!(bench.send(0, &tunnelled).ports(), [1]);
     assert_eq!(bench.send(1, &error(&tunnelled)).ports(), [0]);
@@ -265,11 +238,7 @@ fn acl_applies_to_a_trunk_endpoint() {
     let mut to_vm = datagram(0, 1, 1, 2, false);
     to_vm[..6].copy_from_slice(&mac(67).0);
     // The destination is unknown, so the frame is flooded, but the VM's ACL denies its copy.
-    let outcome = bench.send(0, &to_vm);
-    assert_eq!(
-        (outcome.ports(), &outcome.dropped[..]),
-        (vec![1, 2, vlan::UPLINK], &["denied"][..])
-    );
+    bench.send(0, &to_vm).assert_ports(&[1, 2, vlan::UPLINK], &["denied"]);
     bench.change(|tables| set_acl(tables, 4, &[ANY]));
     assert_eq!(bench.send(0, &to_vm).ports(), [1, 2, vlan::VM, vlan::UPLINK]);
 }
@@ -356,18 +325,18 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
+/// A direction, a protocol, and the source and destination.
+type ModelFlow = (Direction, u8, [Socket; 2]);
+
 /// The reference model: a list of rules and a set of allowed flows.
 #[derive(Default)]
 struct Model {
     rules: Vec<Rule>,
-    flows: HashSet<(Direction, u8, [Socket; 2])>,
+    flows: HashSet<ModelFlow>,
 }
 
 impl Model {
-    fn allows(
-        &self,
-        (direction, protocol, [source, destination]): (Direction, u8, [Socket; 2]),
-    ) -> bool {
+    fn allows(&self, (direction, protocol, [source, destination]): ModelFlow) -> bool {
         let matches = |rule: &&Rule| {
             let contains = |ranges: &Option<Ranges>, end: Socket| {
                 ranges.as_ref().is_none_or(|ranges| ranges.contains(end.address))
@@ -381,12 +350,8 @@ impl Model {
         self.rules.iter().find(matches).is_some_and(|rule| rule.allows)
     }
 
-    fn passes(
-        &mut self,
-        direction: Direction,
-        kind: PacketKind,
-        [source, destination]: [Socket; 2],
-    ) -> bool {
+    fn passes(&mut self, direction: Direction, kind: PacketKind, ends: [Socket; 2]) -> bool {
+        let [source, destination] = ends;
         let forward = (direction, kind.protocol(), [source, destination]);
         let backward = (direction.opposite(), kind.protocol(), [destination, source]);
         let is_reply = match kind {

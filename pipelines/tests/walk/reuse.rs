@@ -1,13 +1,9 @@
 //! Port numbers that are reused in another network.
 
-use std::sync::Arc;
-
-use dataplane::ids::{MacAddr, PortId, SegmentId};
-use pipelines::tables::{Role, Tables};
 use proptest::prelude::*;
 
-use crate::bench::{Bench, LEARNING};
 use crate::frames;
+use crate::prelude::*;
 
 /// A second network that learns MAC addresses.
 const OTHER: SegmentId = SegmentId(4);
@@ -37,7 +33,7 @@ fn host_mac(number: u8) -> MacAddr {
 fn move_to(tables: &mut Tables, port: u16, segment: SegmentId) {
     let port = PortId(port);
     for other in [LEARNING, OTHER] {
-        let members = Arc::make_mut(&mut tables.segments.row_mut(other.index()).members);
+        let members = Arc::make_mut(&mut tables.segment_mut(other).members);
         members.retain(|member| *member != port);
         members.extend((other == segment).then_some(port));
         members.sort();
@@ -49,7 +45,7 @@ fn move_to(tables: &mut Tables, port: u16, segment: SegmentId) {
 
 /// Checks that no frame leaves by a port that has left the frame's network.
 fn check(steps: &[Step]) -> Result<(), TestCaseError> {
-    let mut bench = Bench::with(|tables| tables.segments.row_mut(OTHER.index()).ageing = 10);
+    let mut bench = Bench::with(|tables| tables.segment_mut(OTHER).ageing = 10);
     let mut segments = [LEARNING; 3];
     for step in steps {
         match *step {

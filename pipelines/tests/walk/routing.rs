@@ -1,21 +1,10 @@
 //! The gateway as a router between the subnets of a network.
 
-use std::net::IpAddr;
-use std::sync::Arc;
-
-use dataplane::ids::Mtu;
-use dataplane::wire::protocol;
-use etherparse::{NetSlice, SlicedPacket, TransportSlice, icmpv4, icmpv6};
-use pipelines::observe::trace::TraceEvent;
+use etherparse::icmpv6;
 use pipelines::packet::icmp_error::IcmpCause;
-use pipelines::tables::maps::Neighbor;
-use pipelines::tables::routes::{Routes, Subnet};
-use pipelines::tables::{Bars, Identity, Tables};
 
-use crate::bench::{Bench, GATEWAY, SECURED, V4_GATEWAY, mac};
-use crate::frames::tagged;
-use crate::services::{packet, service, set_services};
-use crate::too_big;
+use crate::prelude::*;
+use crate::services::service;
 
 /// The gateway's addresses in the second subnets.
 const OTHER_GATEWAYS: [&str; 2] = ["10.0.10.1", "fd00:10::1"];
@@ -38,15 +27,10 @@ pub(crate) fn address(port: u8, is_v6: bool) -> IpAddr {
 
 /// Gives the network two subnets of each IP version, and routing between them.
 pub(crate) fn route(tables: &mut Tables) {
-    let addresses_of = |port| [address(port, false), address(port, true)];
     for port in 0..3 {
-        let row = tables.ports.row_mut(port.into());
-        row.identity = Some(Arc::new(Identity::new(mac(port), addresses_of(port))));
-        for address in addresses_of(port) {
-            tables
-                .neighbors
-                .insert(Neighbor { segment: SECURED, address: address.into() }, mac(port));
-        }
+        let addresses = [address(port, false), address(port, true)];
+        tables.set_identity(port, mac(port), &addresses);
+        tables.add_neighbors(SECURED, mac(port), &addresses);
     }
     let subnets = [
         ("10.0.9.0", 24, "10.0.9.1"),
@@ -57,7 +41,7 @@ pub(crate) fn route(tables: &mut Tables) {
     let gateways = subnets.map(|(.., gateway)| ip(gateway));
     let subnets =
         subnets.map(|(network, len, gateway)| Subnet::new((ip(network), len), Some(ip(gateway))));
-    let row = tables.segments.row_mut(SECURED.index());
+    let row = tables.segment_mut(SECURED);
     row.gateway = Some(Arc::new(Identity::new(GATEWAY, gateways)));
     row.routes = Some(Arc::new(Routes { subnets: subnets.into(), lead_out: true }));
 }
@@ -82,23 +66,9 @@ pub(crate) fn with_ttl(mut frame: Vec<u8>, ttl: u8) -> Vec<u8> {
 /// Checks an ICMP error about `original`, and returns its source, type and code.
 fn icmp_error_of(reply: &[u8], original: &[u8]) -> (IpAddr, (u8, u8)) {
     assert_eq!((&reply[..6], &reply[6..12]), (&original[6..12], &original[..6]));
-    let packet = SlicedPacket::from_ethernet(reply).unwrap();
-    match (packet.net, packet.transport) {
-        (Some(NetSlice::Ipv4(ip)), Some(TransportSlice::Icmpv4(icmp))) => {
-            let header = ip.header().to_header();
-            assert_eq!(header.header_checksum, header.calc_header_checksum());
-            assert_eq!(icmp.icmp_type().calc_checksum(icmp.payload()), icmp.checksum());
-            assert_eq!(icmp.payload(), &original[14..]);
-            (header.source.into(), (icmp.type_u8(), icmp.code_u8()))
-        }
-        (Some(NetSlice::Ipv6(ip)), Some(TransportSlice::Icmpv6(icmp))) => {
-            let header = ip.header();
-            assert!(icmp.is_checksum_valid(header.source(), header.destination()));
-            assert_eq!(icmp.payload(), &original[14..]);
-            (header.source_addr().into(), (icmp.type_u8(), icmp.code_u8()))
-        }
-        other => panic!("no answer: {other:?}"),
-    }
+    let error = Icmp::parse(reply);
+    assert_eq!(error.body, &original[14..]);
+    (error.addresses[0], error.kind)
 }
 
 #[test]
@@ -108,11 +78,7 @@ fn gateway_routes_between_subnets() {
         let frame = datagram(address(2, is_v6));
         let routed = bench.send(0, &frame).only(2);
         assert_eq!((&routed[..6], &routed[6..12]), (&mac(2).0[..], &GATEWAY.0[..]));
-        assert_eq!(
-            routed[14..],
-            with_ttl(frame, 63)[14..],
-            "the TTL is decremented and the checksum is valid"
-        );
+        assert_eq!(routed[14..], with_ttl(frame, 63)[14..], "only the TTL and checksum change");
         let ends = [(address(2, is_v6), 257), (address(0, is_v6), 67)];
         let reply = packet([mac(2), GATEWAY], ends, protocol::UDP, b"and back");
         assert_eq!(bench.send(2, &reply).ports(), [0]);
@@ -137,14 +103,9 @@ fn unroutable_packets_get_icmp_errors() {
             assert_eq!(error_for(&frame), (gateway_address, (expired, 0)));
         }
         let code = if is_v6 { 3 } else { 1 };
-        assert_eq!(
-            error_for(&datagram(ip(UNASSIGNED[version]))),
-            (gateway_address, (unreachable, code))
-        );
-        assert_eq!(
-            error_for(&datagram(ip(EXTERNAL[version]))),
-            (gateway_address, (unreachable, 0))
-        );
+        for (to, code) in [(UNASSIGNED[version], code), (EXTERNAL[version], 0)] {
+            assert_eq!(error_for(&datagram(ip(to))), (gateway_address, (unreachable, code)));
+        }
         // The error comes from the gateway's address in the sender's subnet.
         let ends = [(address(2, is_v6), 67), (ip(EXTERNAL[version]), 257)];
         let frame = packet([mac(2), GATEWAY], ends, protocol::UDP, b"out");
@@ -159,7 +120,7 @@ fn unroutable_packets_get_icmp_errors() {
 fn mtu_anti_spoofing_and_isolation_apply_to_routed_packets() {
     let mut bench = Bench::with(|tables| {
         route(tables);
-        tables.ports.row_mut(2).mtu = Mtu::new(1_400).unwrap();
+        tables.set_mtu(2, 1_400);
     });
     let ends = [(address(0, false), 67), (address(2, false), 257)];
     let oversized = packet([mac(0), GATEWAY], ends, protocol::UDP, &[7; 1_373]);
@@ -175,14 +136,11 @@ fn mtu_anti_spoofing_and_isolation_apply_to_routed_packets() {
 #[test]
 fn link_local_multicast_and_tagged_packets_are_not_routed() {
     let mut bench = Bench::with(route);
-    let is_dropped = |outcome: crate::bench::Outcome| {
-        (outcome.out, outcome.dropped) == (vec![], vec!["no_route"])
-    };
     let ipv4 = ["255.255.255.255", "224.0.0.67", "127.0.0.1", "0.0.0.0"];
     for to in ipv4.into_iter().chain(["ff02::67", "fe80::67", "::1", "::"]) {
-        assert!(is_dropped(bench.send(0, &datagram(ip(to)))), "{to}");
+        bench.send(0, &datagram(ip(to))).assert_dropped("no_route");
     }
-    assert!(is_dropped(bench.send(0, &tagged(&datagram(address(2, false)), &[0x8100]))));
+    bench.send(0, &tagged(&datagram(address(2, false)), &[0x8100])).assert_dropped("no_route");
     let to_itself = datagram(address(0, false));
     assert_eq!(bench.send(0, &to_itself).dropped, ["hairpin"]);
 }
@@ -194,7 +152,7 @@ fn service_replies_to_a_client_in_another_subnet() {
         set_services(tables, [service(VIP, protocol::TCP, &[(1, 1)])]);
         let gateway = tables.segment(SECURED).unwrap().gateway.clone().unwrap();
         route(tables);
-        tables.segments.row_mut(SECURED.index()).gateway = Some(gateway);
+        tables.segment_mut(SECURED).gateway = Some(gateway);
     });
     let client = (address(2, false), 40_067);
     let syn = packet([mac(2), GATEWAY], [client, (ip(VIP), 80)], protocol::TCP, b"");

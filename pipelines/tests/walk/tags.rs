@@ -1,12 +1,8 @@
 //! VLAN tags: preserved fields, inner tags, GSO packets, and crafted frames.
 
-use dataplane::ids::{MacAddr, Mtu};
-use dataplane::offload::{Checksum, Gso, Offload};
 use proptest::prelude::*;
 
-use crate::bench::{mac, v4};
-use crate::frames::{between, tcp, tcp_payload, tcp4_gso, udp};
-use crate::too_big;
+use crate::prelude::*;
 use crate::vlan::{UPLINK, VM, bench, bench_with, tagged, tags, transmitted};
 
 #[test]
@@ -70,19 +66,15 @@ fn frames_truncated_in_their_tags_are_dropped() {
     let frame = tags(&between(70, 71), &[(0x8100, 67), (0x8100, 1), (0x88a8, 2)]);
     for length in 0..frame.len() {
         for port in [UPLINK, VM, 3] {
-            let outcome = bench.send(port, &frame[..length]);
             let reason = if length < 14 { "runt" } else { "malformed" };
-            let expected = (vec![], &[reason][..]);
-            assert_eq!((outcome.ports(), &outcome.dropped[..]), expected, "{length} bytes");
+            bench.send(port, &frame[..length]).assert_dropped(reason);
         }
     }
 }
 
 #[test]
 fn vlan_tag_does_not_count_against_the_mtu() {
-    let mut bench = bench_with(|tables| {
-        tables.ports.row_mut(UPLINK.into()).mtu = Mtu::new(257).unwrap();
-    });
+    let mut bench = bench_with(|tables| tables.set_mtu(UPLINK, 257));
     bench.send(UPLINK, &tagged(&between(70, 71), 67));
     for inner in [&[][..], &[(0x8100, 20)], &[(0x88a8, 20), (0x8100, 21)]] {
         let max_frame = tags(&udp(mac(72), mac(70), v4(3), 257 - 28), inner);

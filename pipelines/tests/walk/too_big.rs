@@ -1,18 +1,8 @@
 //! ICMP errors for packets above the egress MTU, checked by etherparse.
 
-use dataplane::ids::{MacAddr, Mtu};
-use dataplane::offload::{Checksum, Offload};
-use etherparse::icmpv4::DestUnreachableHeader;
-use etherparse::{
-    Icmpv4Type, Icmpv6Type, IpFragOffset, IpNumber, Ipv4Header, Ipv6FragmentHeader, NetSlice,
-    PacketBuilder, SlicedPacket, TransportSlice,
-};
-use pipelines::observe::trace::TraceEvent;
-use pipelines::tables::Tables;
+use etherparse::{IpFragOffset, IpNumber, Ipv4Header, Ipv6FragmentHeader};
 
-use crate::bench::{Bench, Outcome, SECURED, UNDERLAY, V4_GATEWAY, V6_GATEWAY, mac, v4, v6};
-use crate::frames::{counting, echo, tagged, tcp, tcp4_gso, udp};
-use crate::overlay::{PEERS, overlay_over_v4, vxlan_from};
+use crate::prelude::*;
 
 /// A frame with an experimental ethertype and `len` bytes of payload.
 pub(crate) fn unknown(from: u8, to: u8, len: usize) -> Vec<u8> {
@@ -23,61 +13,34 @@ pub(crate) fn unknown(from: u8, to: u8, len: usize) -> Vec<u8> {
 /// original destination.
 pub(crate) fn reported(error: &[u8], original: &[u8]) -> u16 {
     assert_eq!((&error[..6], &error[6..12]), (&original[6..12], &original[..6]));
-    let packet = SlicedPacket::from_ethernet(error).unwrap();
-    let tags = packet.vlan_ids().len();
-    let l3 = 14 + 4 * tags;
+    let l3 = 14 + 4 * SlicedPacket::from_ethernet(error).unwrap().vlan_ids().len();
     assert_eq!(error[12..l3], original[12..l3], "tags stay");
-    match (packet.net, packet.transport) {
-        (Some(NetSlice::Ipv4(ip)), Some(TransportSlice::Icmpv4(icmp))) => {
-            let header = ip.header().to_header();
-            assert_eq!(header.header_checksum, header.calc_header_checksum());
-            assert_eq!((header.destination, header.time_to_live), (bytes(original, l3 + 12), 64));
-            assert_eq!(usize::from(header.total_len), error.len() - l3);
-            let destination: [u8; 4] = bytes(original, l3 + 16);
-            assert!(header.source == V4_GATEWAY || header.source == destination);
-            let quoted = icmp.payload();
-            assert_eq!(icmp.icmp_type().calc_checksum(quoted), icmp.checksum());
-            assert_eq!(quoted, &original[l3..l3 + quoted.len()]);
-            assert!(quoted.len() >= usize::from(original[l3] & 0xf) * 4 + 8);
-            let expected_type =
-                Icmpv4Type::DestinationUnreachable(DestUnreachableHeader::FragmentationNeeded {
-                    next_hop_mtu: word(error, l3 + 26),
-                });
-            assert_eq!(icmp.icmp_type(), expected_type);
-            word(error, l3 + 26)
-        }
-        (Some(NetSlice::Ipv6(ip)), Some(TransportSlice::Icmpv6(icmp))) => {
-            let header = ip.header();
-            assert_eq!(header.destination(), bytes(original, l3 + 8));
-            assert_eq!(usize::from(header.payload_length()), error.len() - l3 - 40);
-            assert!(icmp.is_checksum_valid(header.source(), header.destination()));
-            let quoted = icmp.payload();
-            assert_eq!(quoted, &original[l3..l3 + quoted.len()]);
-            let Icmpv6Type::PacketTooBig { mtu } = icmp.icmp_type() else { panic!("{icmp:?}") };
-            u16::try_from(mtu).unwrap()
-        }
-        other => panic!("no answer: {other:?}"),
+    let Icmp { addresses: [from, to], hop_limit, kind, word, body: quoted, .. } =
+        Icmp::parse(error);
+    assert_eq!(quoted, &original[l3..l3 + quoted.len()]);
+    if from.is_ipv4() {
+        let [sender, destination] = [12, 16].map(|at| IpAddr::from(bytes::<4>(original, l3 + at)));
+        assert_eq!((kind, to, hop_limit), ((3, 4), sender, 64));
+        assert!([V4_GATEWAY.into(), destination].contains(&from));
+        assert!(quoted.len() >= usize::from(original[l3] & 0xf) * 4 + 8);
+    } else {
+        assert_eq!((kind, to), ((2, 0), bytes::<16>(original, l3 + 8).into()));
     }
+    u16::try_from(word).unwrap()
 }
 
 fn bytes<const N: usize>(frame: &[u8], offset: usize) -> [u8; N] {
     frame[offset..offset + N].try_into().unwrap()
 }
 
-fn word(frame: &[u8], offset: usize) -> u16 {
-    u16::from_be_bytes(bytes(frame, offset))
-}
-
 /// An IPv6 datagram of `len` bytes, including its headers.
 fn ipv6_datagram(from: u8, to: u8, source: [u8; 16], len: usize) -> Vec<u8> {
-    let mut frame = Vec::new();
-    let builder = PacketBuilder::ethernet2(mac(from).0, mac(to).0).ipv6(source, v6(to), 64);
-    builder.udp(67, 257).write(&mut frame, &counting(len - 48)).unwrap();
-    frame
+    let builder = ethernet(mac(from), mac(to)).ipv6(source, v6(to), 64).udp(67, 257);
+    build(|frame| builder.write(frame, &counting(len - 48)))
 }
 
 fn with_mtu(mtu: u16) -> impl FnOnce(&mut Tables) {
-    move |tables| tables.ports.row_mut(2).mtu = Mtu::new(mtu).unwrap()
+    move |tables| tables.set_mtu(2, mtu)
 }
 
 #[test]
@@ -114,7 +77,7 @@ fn ipv6_sender_gets_packet_too_big() {
 fn error_comes_from_the_destination_without_a_gateway() {
     let mut bench = Bench::with(|tables| {
         with_mtu(1_450)(tables);
-        tables.segments.row_mut(SECURED.index()).gateway = None;
+        tables.segment_mut(SECURED).gateway = None;
     });
     let frame = udp(mac(0), mac(2), v4(0), 1_450);
     let error = bench.send(0, &frame).only(0);
@@ -150,14 +113,14 @@ fn gso_packet_is_quoted_unsegmented() {
     assert_eq!(outcome.out[0].2, Offload { checksum: Checksum::Verified, ..Offload::PLAIN });
     let error = outcome.only(1);
     assert_eq!(reported(&error, &frame), 1_450);
-    assert_eq!(word(&error, 14 + 28 + 2), 60_040, "the quote has the GSO packet's length");
+    assert_eq!(bytes(&error, 14 + 28 + 2), 60_040_u16.to_be_bytes(), "the GSO packet's length");
 }
 
 #[test]
 fn error_fits_the_mtu_of_the_ingress_port() {
     let mut bench = Bench::with(|tables| {
         with_mtu(1_450)(tables);
-        tables.ports.row_mut(0).mtu = Mtu::new(257).unwrap();
+        tables.set_mtu(0, 257);
     });
     for frame in [udp(mac(0), mac(2), v4(0), 1_450), ipv6_datagram(0, 2, v6(0), 1_451)] {
         let error = bench.send(0, &frame).only(0);
@@ -205,7 +168,7 @@ fn vlan_tags_count_against_the_tunnel_mtu() {
 fn error_for_a_remote_sender_comes_from_the_destination() {
     let mut bench = Bench::with(|tables| {
         overlay_over_v4(tables);
-        tables.ports.row_mut(1).mtu = Mtu::new(1_400).unwrap();
+        tables.set_mtu(1, 1_400);
     });
     let frame = udp(mac(70), mac(1), v4(70), 1_400);
     let out = bench.relay(&vxlan_from(PEERS[0], &frame));
@@ -238,7 +201,7 @@ fn fragment(offset: u16, next: IpNumber) -> Vec<u8> {
 
 /// A bench whose learning network has a lower MTU at port 4.
 fn learning_bench() -> Bench {
-    let mut bench = Bench::with(|tables| tables.ports.row_mut(4).mtu = Mtu::new(1_450).unwrap());
+    let mut bench = Bench::with(|tables| tables.set_mtu(4, 1_450));
     bench.send(4, &udp(mac(4), MacAddr::BROADCAST, v4(4), 67));
     bench
 }
@@ -287,12 +250,9 @@ fn packets_that_may_get_no_icmp_error_are_dropped() {
 #[test]
 fn oversized_flood_copies_are_dropped_without_an_error() {
     let mut bench = learning_bench();
-    let frame = udp(mac(3), MacAddr::BROADCAST, v4(3), 1_432);
-    let outcome = bench.send(3, &frame);
-    assert_eq!((outcome.ports(), &outcome.dropped[..]), (vec![5], &["too_big"][..]));
-    let frame = udp(mac(3), mac(99), v4(3), 1_432);
-    let outcome = bench.send(3, &frame);
-    assert_eq!((outcome.ports(), &outcome.dropped[..]), (vec![5], &["too_big"][..]));
+    for to in [MacAddr::BROADCAST, mac(99)] {
+        bench.send(3, &udp(mac(3), to, v4(3), 1_432)).assert_ports(&[5], &["too_big"]);
+    }
 }
 
 #[test]

@@ -1,25 +1,13 @@
 //! Trunks, uplinks and tags: two networks as VLANs of one link, and a virtual machine on both.
 
-use std::sync::Arc;
-use std::time::Duration;
-
-use dataplane::ids::{MacAddr, PortId, SegmentId};
 use dataplane::memory::Kind;
 use dataplane::pipeline::{Egress, Verdict};
 use dataplane::wire::vlan::Vid;
-use etherparse::{ArpOperation, NetSlice, SlicedPacket};
 use pipelines::drops;
-use pipelines::observe::trace::TraceEvent;
 use pipelines::tables::fdb::Learned;
-use pipelines::tables::rate_limit::RateLimiter;
 use pipelines::tables::trunk::{Tagging, Trunk};
-use pipelines::tables::{Port, Role, Tables};
 
-use crate::bench::{
-    Bench, GATEWAY, ISOLATED, LEARNING, MAC_LIMIT, Outcome, SECURED, V4_GATEWAY, V6_GATEWAY, mac,
-    v4,
-};
-use crate::frames::{Neighbor, arp, as_first_fragment, between, echo, udp};
+use crate::prelude::*;
 
 /// A virtual machine with every offload: the learning network untagged, and the secured one as VLAN 100.
 pub(crate) const VM: u16 = 4;
@@ -41,7 +29,7 @@ pub(crate) fn add_trunk_port(tables: &mut Tables, port: u16, role: Role) {
     for segment in
         [SECURED, LEARNING, ISOLATED].into_iter().filter(|&segment| role.carries(segment))
     {
-        let members = Arc::make_mut(&mut tables.segments.row_mut(segment.index()).members);
+        let members = Arc::make_mut(&mut tables.segment_mut(segment).members);
         members.push(PortId(port));
         members.sort();
         members.dedup();
@@ -79,7 +67,7 @@ pub(crate) fn tagged(frame: &[u8], tci: u16) -> Vec<u8> {
 /// The transmitted frames with their ports. Asserts that nothing was dropped or punted.
 pub(crate) fn transmitted(outcome: Outcome) -> Vec<(u16, Vec<u8>)> {
     assert_eq!((&outcome.dropped[..], outcome.punted), (&[][..], 0));
-    outcome.out.into_iter().map(|(port, frame, _)| (port, frame)).collect()
+    outcome.frames()
 }
 
 /// Two MAC addresses, an experimental ethertype (IEEE 802, 9.2.3) and two bytes of payload.
@@ -156,10 +144,8 @@ fn frame_never_returns_by_its_ingress_trunk() {
     // A destination in the same VLAN is a hairpin.
     assert_eq!(bench.send(UPLINK, &tagged(&between(72, 70), 67)).dropped, ["hairpin"]);
     // A destination in another VLAN is unknown, and the flood stays in its network.
-    let outcome = bench.send(UPLINK, &tagged(&between(72, 71), 67));
-    assert_eq!((outcome.ports(), &outcome.dropped[..]), (vec![3, VM, 5], &[][..]));
-    let outcome = bench.send(UPLINK, &tagged(&between(72, 70), 257));
-    assert_eq!((outcome.ports(), &outcome.dropped[..]), (vec![0, 1, 2, VM], &[][..]));
+    bench.send(UPLINK, &tagged(&between(72, 71), 67)).assert_ports(&[3, VM, 5], &[]);
+    bench.send(UPLINK, &tagged(&between(72, 70), 257)).assert_ports(&[0, 1, 2, VM], &[]);
     let broadcast = udp(mac(70), MacAddr::BROADCAST, v4(3), 67);
     assert_eq!(bench.send(UPLINK, &tagged(&broadcast, 67)).ports(), [3, VM, 5]);
 }
@@ -196,7 +182,7 @@ fn endpoint_must_not_tag_its_own_vlan() {
     for inner in [vec![(0x8100, 68)], vec![(0x8100, 68), (0x8100, 67)], vec![(0x8100, 4095)]] {
         let frame = tags(&frame, &inner);
         let outcome = bench.send(3, &frame);
-        assert_eq!((outcome.ports(), &outcome.dropped[..]), (vec![5, UPLINK], &["native_tag"][..]));
+        outcome.assert_ports(&[5, UPLINK], &["native_tag"]);
         assert_eq!(outcome.out[0].1, frame);
         assert_eq!(outcome.out[1].1, tagged(&frame, 67));
     }
@@ -219,7 +205,7 @@ fn batch_with_several_vlans_is_demultiplexed() {
         (3, between(73, 70)),
         (UPLINK, tagged(&between(71, 72), 257)),
     ]);
-    let out: Vec<_> = outcome.out.into_iter().map(|(port, frame, _)| (port, frame)).collect();
+    assert_eq!(outcome.dropped, ["unknown_vlan"]);
     let expected = [
         (3, between(70, 73)),
         (3, between(74, 73)),
@@ -229,7 +215,7 @@ fn batch_with_several_vlans_is_demultiplexed() {
         (UPLINK, tagged(&between(72, 71), 257)),
         (UPLINK, tagged(&between(73, 70), 67)),
     ];
-    assert_eq!((&out[..], &outcome.dropped[..]), (&expected[..], &["unknown_vlan"][..]));
+    assert_eq!(outcome.frames(), expected);
 }
 
 /// Double tagging: the native VLAN leaves untagged, so the sender's tag would be taken for the trunk's.
@@ -273,7 +259,7 @@ fn gateway_replies_in_the_requests_vlan() {
     assert_eq!(
         bench.send(UPLINK, &tagged(&fragment, 67)).punted,
         1,
-        "other packets for the gateway are punted"
+        "the host stack gets the rest"
     );
 }
 
@@ -289,9 +275,7 @@ fn trunk_drops_frames_of_a_removed_segment() {
         tables.ports.row_mut(UPLINK.into()).role = role;
     });
     for frame in [unicast, udp(mac(0), MacAddr::BROADCAST, v4(0), 67)] {
-        let outcome = bench.send(0, &frame);
-        assert_eq!(outcome.ports(), [1, 2, VM]);
-        assert_eq!(outcome.dropped, ["stale_egress"]);
+        bench.send(0, &frame).assert_ports(&[1, 2, VM], &["stale_egress"]);
     }
     assert_eq!(bench.send(UPLINK, &tagged(&between(70, 71), 257)).dropped, ["unknown_vlan"]);
 }
@@ -328,7 +312,7 @@ fn isolated_network_reaches_its_uplink() {
 fn untagged_uplink_carries_no_vlans() {
     let mut bench = bench_with(|tables| {
         add_trunk_port(tables, UPLINK, trunk([(LEARNING, Tagging::Native(None))]));
-        Arc::make_mut(&mut tables.segments.row_mut(SECURED.index()).members).pop();
+        Arc::make_mut(&mut tables.segment_mut(SECURED).members).pop();
     });
     let frame = between(70, 71);
     for frame in [&frame, &tagged(&frame, 0xe000)] {
