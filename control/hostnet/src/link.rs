@@ -8,6 +8,7 @@ use netdev::netlink::address::Prefix;
 use netdev::netlink::{Error, Netlink};
 
 use crate::Setup;
+use crate::ruleset::prefix;
 
 /// Restores the MAC address, which udev may replace, and sets the device up. Returns its index.
 pub(crate) fn restore(netlink: &mut Netlink, setup: &Setup) -> Result<Option<u32>, Error> {
@@ -61,20 +62,16 @@ pub(crate) fn configure(
 /// The link's desired addresses, and its routes with their source addresses.
 fn desired(setup: &Setup, is_v4: bool) -> (BTreeSet<Prefix>, BTreeMap<Prefix, IpAddr>) {
     let Some(transit) = setup.transit(is_v4) else { return Default::default() };
-    let prefix = |net: IpNet| (net.addr(), net.prefix_len());
     let subnets = || setup.subnets.iter().filter(|subnet| subnet.gateway.is_ipv4() == is_v4);
     let gateways = subnets().map(|subnet| prefix(subnet.gateway.into()));
     let targets = setup.publications.iter().flat_map(|publication| &publication.targets);
     let targets = targets.filter(|target| target.is_ipv4() == is_v4);
     let targets = targets.map(|target| (prefix((*target).into()), transit.host.addr()));
     let routes = subnets().flat_map(|subnet| {
-        let destinations =
-            match setup.bridged.iter().find(|bridged| bridged.prefix == subnet.prefix) {
-                Some(bridged) => {
-                    bridged.endpoints.iter().map(|address| IpNet::from(*address)).collect()
-                }
-                None => vec![subnet.prefix],
-            };
+        let destinations = match setup.bridged.iter().find(|other| other.prefix == subnet.prefix) {
+            Some(bridged) => bridged.endpoints.iter().copied().map(IpNet::from).collect(),
+            None => vec![subnet.prefix],
+        };
         destinations.into_iter().map(move |to| (prefix(to), subnet.gateway))
     });
     let routes = routes.chain(targets);

@@ -79,15 +79,8 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
         let mut translated: Vec<_> =
             setup.subnets.iter().map(|net| net.prefix).chain(subnets).chain(link).collect();
         translated.sort_unstable();
-        Self {
-            changes,
-            setup,
-            networks,
-            translated,
-            is_local,
-            is_published,
-            forwards: HashMap::new(),
-        }
+        let forwards = HashMap::new();
+        Self { changes, setup, networks, translated, is_local, is_published, forwards }
     }
 
     pub(crate) fn is_stale(&mut self, entry: &Entry) -> bool {
@@ -185,25 +178,18 @@ mod tests {
 
     const TARGET: [u8; 4] = [240, 0, 0, 0];
 
-    fn is_stale(
-        changes: &Changes,
-        protocol: u8,
-        status: u32,
-        [from, to, responder]: [&str; 3],
-    ) -> bool {
+    fn publication(ports: std::ops::RangeInclusive<u16>) -> Publication {
+        Publication { protocol: protocol::UDP, ports, address: None, targets: vec![TARGET.into()] }
+    }
+
+    fn is_stale(changes: &Changes, protocol: u8, status: u32, sockets: [&str; 3]) -> bool {
         let (prefix, gateway) = ("10.0.9.0/24".parse().unwrap(), [10, 0, 9, 1].into());
-        let (ports, targets) = (53..=53, vec![TARGET.into()]);
         let setup = Setup {
             subnets: vec![RoutedSubnet { prefix, gateway, is_internal: false }],
-            publications: vec![Publication {
-                protocol: protocol::UDP,
-                ports,
-                address: None,
-                targets,
-            }],
+            publications: vec![publication(53..=53)],
             ..Setup::default()
         };
-        let [from, to, responder] = [from, to, responder].map(|socket| socket.parse().unwrap());
+        let [from, to, responder] = sockets.map(|socket| socket.parse().unwrap());
         let entry = Entry { protocol, original: [from, to], reply: [responder, from], status };
         let host_ips = ["192.0.2.1", "10.0.9.1"].map(|address| address.parse::<IpAddr>().unwrap());
         let networks = Networks::of(&setup);
@@ -232,13 +218,7 @@ mod tests {
 
     #[test]
     fn withdrawn_port_makes_only_its_own_dnat_entries_stale() {
-        let (protocol, targets) = (protocol::UDP, vec![TARGET.into()]);
-        let mut forward = Forward::to_placeholders(Publication {
-            protocol,
-            ports: 60..=61,
-            address: None,
-            targets,
-        });
+        let mut forward = Forward::to_placeholders(publication(60..=61));
         forward.sockets = vec!["10.0.9.5:80".parse().unwrap()];
         let changes = Changes { rules: true, withdrawn: vec![forward], ..Changes::default() };
         for (sockets, expected) in [
@@ -246,7 +226,7 @@ mod tests {
             (["192.0.2.7:9", "192.0.2.1:61", "10.0.9.6:81"], false),
             (["10.0.9.7:9", "10.96.0.1:61", "10.0.9.5:81"], false),
         ] {
-            let actual = is_stale(&changes, protocol, status::DNAT, sockets);
+            let actual = is_stale(&changes, protocol::UDP, status::DNAT, sockets);
             assert_eq!(actual, expected, "{sockets:?}");
         }
     }

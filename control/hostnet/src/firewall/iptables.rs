@@ -95,14 +95,10 @@ fn apply(edit: Edit, rule: &str, backend: Backend, version: Version) -> Result<(
 impl Allow {
     fn of(rule: &Rule) -> Option<Self> {
         let name = |field| {
-            let bytes =
-                device_names(rule.conditions.iter().find(|condition| condition.tests(field))?)
-                    .next()?;
-            let text = String::from_utf8_lossy(bytes);
-            Some(
-                text.split_once('\0')
-                    .map_or_else(|| format!("{text}+"), |(name, _)| name.to_owned()),
-            )
+            let condition = rule.conditions.iter().find(|condition| condition.tests(field))?;
+            let text = String::from_utf8_lossy(device_names(condition).next()?);
+            let name = text.split_once('\0').map(|(name, _)| name.to_owned());
+            Some(name.unwrap_or_else(|| format!("{text}+")))
         };
         Some(match (name(Field::InputName), name(Field::OutputName)) {
             (Some(name), None) => Self::From(name),

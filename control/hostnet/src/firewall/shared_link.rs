@@ -12,7 +12,7 @@ use super::blocker::{Blocker, Outcome};
 use super::iptables::is_heddle_rule;
 use super::packet::{Connection, Device, Field, Original, Packet, Version, octets};
 use super::read;
-use super::ruleset::{Action, Chain, Condition, Ruleset, Table};
+use super::ruleset::{Action, Chain, Condition, Rule, Ruleset, Table};
 
 /// A foreign rule that depends on the shared link. `Display` names it, and says what to write instead.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -158,17 +158,13 @@ fn link_rules_in_chain(
 
 /// The zone that the administrator has given the device, unless the networks' devices have one.
 fn link_zone(table: &Table, device: &str, prefix: &str) -> Option<SharedLinkRule> {
-    let trusts = |chain: &Chain| {
-        chain.rules.iter().any(|rule| {
-            matches!(&rule.action, Action::Jump(to) | Action::Goto(to) if to.ends_with("_trusted"))
-                && rule
-                    .conditions
-                    .iter()
-                    .flat_map(device_names)
-                    .any(|name| name.starts_with(device.as_bytes()))
-        })
+    let trusts = |rule: &Rule| {
+        let mut names = rule.conditions.iter().flat_map(device_names);
+        matches!(&rule.action, Action::Jump(to) | Action::Goto(to) if to.ends_with("_trusted"))
+            && names.any(|name| name.starts_with(device.as_bytes()))
     };
-    let is_restricted = table.has_zone(device) && !table.chains.values().any(trusts);
+    let mut rules = table.chains.values().flat_map(|chain| &chain.rules);
+    let is_restricted = table.has_zone(device) && !rules.any(trusts);
     (is_restricted && !table.has_zone(&format!("{prefix}0"))).then(|| SharedLinkRule {
         rule: "a zone of firewalld".to_owned(),
         matches: format!("the device {device}"),

@@ -64,6 +64,17 @@ fn letter(outcome: &Outcome) -> char {
     }
 }
 
+#[track_caller]
+fn blocker(outcome: Outcome) -> Blocker {
+    let Outcome::Blocked(blocker) = outcome else { panic!("{outcome:?}") };
+    blocker
+}
+
+/// The outcome for connections from a subnet behind a device to the Internet.
+fn egress(device: &str, subnet: &str) -> Outcome {
+    inspect(device, &[subnet.parse().unwrap()]).unwrap().forwarding.swap_remove(0).now
+}
+
 /// The outcomes for egress, replies and published ports, for IPv4 and then IPv6.
 fn outcomes() -> String {
     report().forwarding.iter().map(|entry| letter(&entry.now)).collect()
@@ -121,10 +132,7 @@ fn allow_rules_exist_only_with_a_drop_policy_and_stay_last_in_the_chain() {
             assert_eq!(forward_rules(v6), ALLOW);
             // A new process with `firewall = "own"`.
             settle(&mut Reconciler::new(access(&SUBNETS, false), Some(state)), now);
-            assert_eq!(
-                (forward_rules(v4), forward_rules(v6)),
-                (vec![foreign_rule.to_owned()], vec![])
-            );
+            assert_eq!([v4, v6].map(|program| forward_rules(program)), [&[foreign_rule][..], &[]]);
         });
     }
 }
@@ -177,11 +185,8 @@ fn iptables_rules_are_evaluated_alike_with_both_back_ends() {
             sh(&format!("{iptables} -R DOCKER-USER 2 -j DROP"));
             let report = report();
             assert_eq!(report.firewalls[0], Kind::Docker);
-            let Outcome::Blocked(blocker) = &report.forwarding[0].with_allow_rules else {
-                panic!()
-            };
             let name = format!("rule 2 of chain DOCKER-USER in iptables-{backend} table filter");
-            assert_eq!(blocker.to_string(), name);
+            assert_eq!(blocker(report.forwarding[0].with_allow_rules.clone()).to_string(), name);
         });
     }
 }
@@ -226,11 +231,9 @@ fn the_suggested_commands_allow_the_traffic() {
             let inbound =
                 |report: &Report| report.inbound(Version::V4, None, protocol::UDP, Some(4789));
             let initial = report();
-            for outcome in
-                initial.forwarding[..3].iter().map(|entry| &entry.now).chain([&inbound(&initial)])
-            {
-                let Outcome::Blocked(blocker) = outcome else { panic!("{outcome:?}") };
-                sh(&blocker.fix);
+            let outcomes_before = initial.forwarding[..3].iter().map(|entry| entry.now.clone());
+            for outcome in outcomes_before.chain([inbound(&initial)]) {
+                sh(&blocker(outcome).fix);
             }
             assert_eq!((outcomes().as_str(), inbound(&report())), ("pppppp", Outcome::Passes));
         });
@@ -243,17 +246,12 @@ fn no_suggested_command_overrides_a_rule() {
         add chain ip own through { type filter hook forward priority 0; policy drop; }
         add rule ip own through ip saddr 10.0.8.0/24 drop'";
     let iptables = "iptables-nft -P FORWARD DROP; iptables-nft -A FORWARD -s 10.0.8.0/24 -j DROP";
-    let egress = |subnet: &str| {
-        inspect("out", &[subnet.parse().unwrap()]).unwrap().forwarding.swap_remove(0).now
-    };
     for firewall in [nft_script, iptables] {
         on_host(|_| {
             sh(firewall);
-            let Outcome::Blocked(policy) = egress(SUBNETS[0]) else { panic!("{firewall}") };
-            sh(&policy.fix);
-            assert_eq!(egress(SUBNETS[0]), Outcome::Passes);
-            let Outcome::Blocked(rule) = egress("10.0.8.0/24") else { panic!("{}", policy.fix) };
-            assert_eq!(rule.command(), None);
+            sh(&blocker(egress("out", SUBNETS[0])).fix);
+            assert_eq!(egress("out", SUBNETS[0]), Outcome::Passes);
+            assert_eq!(blocker(egress("out", "10.0.8.0/24")).command(), None);
         });
     }
 }

@@ -144,9 +144,7 @@ fn replace_reconciler(
             Some(Reconciler { networks, ..old.with_access(new) })
         }
         (old, new) => {
-            if let Some(old) = old {
-                clear(&old.access.device, state);
-            }
+            old.inspect(|old| clear(&old.access.device, state));
             new.map(|(access, networks)| Reconciler { networks, ..Reconciler::new(access, state) })
         }
     }
@@ -232,13 +230,11 @@ impl Reconciler {
             (&self.access.device, |version| self.access.rules(&self.networks, version));
         let edit = |table| Ok(iptables::reconcile(table, device, desired_rules)?);
         let mut results: Vec<_> = self.ruleset.tables.iter().map(edit).collect();
-        let zones =
-            [Version::V4, Version::V6].into_iter().flat_map(desired_rules).filter_map(|rule| {
-                match rule {
-                    Allow::From(device) => Some(device),
-                    _ => None,
-                }
-            });
+        let rules = [Version::V4, Version::V6].into_iter().flat_map(desired_rules);
+        let zones = rules.filter_map(|rule| match rule {
+            Allow::From(device) => Some(device),
+            _ => None,
+        });
         let state = self.state.as_deref();
         results.push(firewalld::reconcile(&self.ruleset, device, &zones.collect(), state));
         let was_attempted = results.iter().any(|result| !matches!(result, Ok(false)));

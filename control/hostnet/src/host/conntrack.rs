@@ -30,7 +30,7 @@ impl Host {
     /// are published, or the new endpoint would receive the replies.
     pub fn begin_handover(&mut self) {
         if self.stale.has_reassignment() {
-            self.delete_stale();
+            self.delete_stale(|_| true);
         }
     }
 
@@ -60,16 +60,12 @@ impl Host {
     }
 
     pub(super) fn clean_conntrack(&mut self) {
-        self.delete_stale();
+        self.delete_stale(|_| true);
         self.stale = stale::Changes::default();
         self.setup.iter().for_each(|setup| self.stale.record_targets(setup));
     }
 
-    fn delete_stale(&mut self) {
-        self.delete_stale_matching(|_| true);
-    }
-
-    pub(super) fn delete_stale_matching(&mut self, is_selected: impl Fn(&Entry) -> bool) {
+    pub(super) fn delete_stale(&mut self, is_selected: impl Fn(&Entry) -> bool) {
         let empty_setup = Setup::default();
         let setup = self.setup.as_ref().unwrap_or(&empty_setup);
         let mut filter =

@@ -253,7 +253,7 @@ impl Host {
             // The next pass repeats it, for packets that were between the old rules and conntrack. TCP waits for that
             // pass, since the resets for its clients need their entries.
             self.stale.rules = true;
-            self.delete_stale_matching(|entry| entry.protocol != TCP);
+            self.delete_stale(|entry| entry.protocol != TCP);
         }
     }
 

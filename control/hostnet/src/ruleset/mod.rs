@@ -59,6 +59,16 @@ impl Sets {
         name
     }
 
+    /// Adds the host ports of `forwards`, if there are any, and returns the condition for them.
+    fn add_ports<'f>(
+        &mut self,
+        purpose: &str,
+        forwards: impl Iterator<Item = &'f Forward>,
+    ) -> Option<Match> {
+        let ports: Vec<_> = forwards.map(|forward| forward.publication.ports.clone()).collect();
+        (!ports.is_empty()).then(|| Match::DestinationPortIn(self.add(purpose, Set::Ports(ports))))
+    }
+
     /// Adds the subnets of one IP version of the devices that `filter` accepts.
     fn add_subnets(
         &mut self,
@@ -130,10 +140,8 @@ fn forward(
         drop().if_in(Key::Input, &internal_set),
     ];
     let internal_subnets = setup.subnets.iter().filter(|subnet| subnet.is_internal);
-    rules
-        .extend(internal_subnets.map(|subnet| {
-            Rule::new([input(), Match::Source(prefix(subnet.prefix))], Action::Drop)
-        }));
+    let from_subnet = |subnet| Rule::new([input(), Match::Source(prefix(subnet))], Action::Drop);
+    rules.extend(internal_subnets.map(|subnet| from_subnet(subnet.prefix)));
     // A rule with `ct status` never matches an invalid or untracked packet, so this is no exception in the drop rules.
     rules.push(Rule::new([Match::Status(status::DNAT)], Action::Accept));
     // NAT does not apply to these, so they would leave with a private address.
@@ -159,13 +167,9 @@ fn forward(
     for Forward { publication, routed, .. } in &networks.forwards {
         let span = publication.ports.end() - publication.ports.start();
         rules.extend(routed.iter().map(|to| {
-            let (address, ports) =
-                (prefix(to.ip().into()), to.port()..=to.port().saturating_add(span));
-            let protocol = Match::Protocol(publication.protocol);
-            Rule::new(
-                [Match::Destination(address), protocol, Match::DestinationPorts(ports)],
-                Action::Accept,
-            )
+            let address = Match::Destination(prefix(to.ip().into()));
+            let ports = Match::DestinationPorts(to.port()..=to.port().saturating_add(span));
+            Rule::new([address, Match::Protocol(publication.protocol), ports], Action::Accept)
         }));
     }
     rules.extend([drop().if_in(Key::Output, DEVICE_SET), Rule::new([output()], Action::Drop)]);
@@ -236,10 +240,8 @@ fn egress(setup: &Setup, networks: &Networks, snat_sets: &[(bool, String)]) -> V
         let bypassed = setup.bypassed.iter().filter(|(number, _)| *number == protocol);
         let ranges = free_ranges(bypassed.map(|(_, ports)| ports.clone()).collect());
         for ports in &ranges {
-            masquerade(
-                &[Match::Protocol(protocol), Match::SourcePorts(ports.clone())],
-                Some(ports.clone()),
-            );
+            let conditions = [Match::Protocol(protocol), Match::SourcePorts(ports.clone())];
+            masquerade(&conditions, Some(ports.clone()));
         }
         if let Some(ports) = ranges.into_iter().max_by_key(ExactSizeIterator::len) {
             masquerade(&[Match::Protocol(protocol)], Some(ports));
@@ -268,12 +270,9 @@ fn free_ranges(mut bypassed: Vec<RangeInclusive<u16>>) -> Vec<RangeInclusive<u16
     // An unprivileged port must not become a privileged one.
     let split = |gap: RangeInclusive<u16>| {
         let (first, last) = gap.into_inner();
-        let (low, high) =
-            (first..=last.min(FIRST_UNPRIVILEGED - 1), first.max(FIRST_UNPRIVILEGED)..=last);
-        [
-            Some(low).filter(|low| !low.is_empty()),
-            Some(high).filter(|high| high.len() >= MIN_SNAT_RANGE_LEN),
-        ]
+        let low = first..=last.min(FIRST_UNPRIVILEGED - 1);
+        let high = first.max(FIRST_UNPRIVILEGED)..=last;
+        [(!low.is_empty()).then_some(low), (high.len() >= MIN_SNAT_RANGE_LEN).then_some(high)]
     };
     gaps.into_iter().flat_map(split).flatten().collect()
 }

@@ -146,10 +146,8 @@ fn internal_clients(setup: &Setup, networks: &Networks, sets: &mut Sets) -> Vec<
                 publication.overlaps(protocol, (gateway, *publication.ports.start()).into())
                     && (is_bridged || !forward.translates(gateway.is_ipv4()))
             };
-            let ports = networks.forwards.iter().filter(is_proxied);
-            let ports: Vec<_> = ports.map(|forward| forward.publication.ports.clone()).collect();
-            if !ports.is_empty() {
-                let to = Match::DestinationPortIn(sets.add("proxied", Set::Ports(ports)));
+            if let Some(to) = sets.add_ports("proxied", networks.forwards.iter().filter(is_proxied))
+            {
                 let conditions = [Match::Source(prefix(subnet)), Match::Protocol(protocol), to];
                 rules.push(Rule::new(conditions, Action::Drop).unless(ESTABLISHED));
             }
@@ -168,10 +166,8 @@ fn bridged_clients(networks: &Networks, sets: &mut Sets) -> Vec<Rule> {
                 forward.publication.protocol == protocol
                     && forward.sockets.iter().any(|to| bridge.contains(to.ip()))
             };
-            let ports = networks.forwards.iter().filter(is_hairpin);
-            let ports: Vec<_> = ports.map(|forward| forward.publication.ports.clone()).collect();
-            if !ports.is_empty() {
-                let to = Match::DestinationPortIn(sets.add("bridged", Set::Ports(ports)));
+            if let Some(to) = sets.add_ports("bridged", networks.forwards.iter().filter(is_hairpin))
+            {
                 let conditions = [Match::Input(bridge.name.clone()), Match::Protocol(protocol), to];
                 rules.push(Rule::new(conditions, Action::Accept));
             }
@@ -213,11 +209,9 @@ fn redirections(setup: &Setup, networks: &Networks) -> Vec<Rule> {
                 if forward.translates(is_v4) { unroutable.map(Some).collect() } else { vec![None] };
             rules.extend(clients.into_iter().map(|client| {
                 let ports = Match::DestinationPorts(port.saturating_add(1)..=last);
-                let matches = [
-                    destination(publication.address, is_v4),
-                    Match::Protocol(publication.protocol),
-                    ports,
-                ];
+                let (address, protocol) =
+                    (destination(publication.address, is_v4), publication.protocol);
+                let matches = [address, Match::Protocol(protocol), ports];
                 let conditions = matches.into_iter().chain(client).chain([Match::ToLocal]);
                 Rule::new(conditions, Action::DestinationPort(port))
             }));

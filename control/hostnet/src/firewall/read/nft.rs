@@ -149,11 +149,8 @@ fn bitwise(loaded: LoadedRegister, attrs: Attributes<'_>) -> Option<LoadedRegist
     let is_plain = attrs.number(1) == Some(loaded.register)
         && loaded.mask.is_empty()
         && value(attrs, 5)?.iter().all(|byte| *byte == 0);
-    is_plain.then_some(LoadedRegister {
-        register: attrs.number(2)?,
-        mask: value(attrs, 4)?,
-        ..loaded
-    })
+    let (register, mask) = (attrs.number(2)?, value(attrs, 4)?);
+    is_plain.then_some(LoadedRegister { register, mask, ..loaded })
 }
 
 /// Ranges of values, and whether the test is negated.

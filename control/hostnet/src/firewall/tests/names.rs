@@ -24,8 +24,7 @@ fn suggested_commands_quote_names_and_allow_no_other_device() {
     let nft_script = "nft 'add table ip own
         add chain ip own through { type filter hook forward priority 0; policy drop; }'";
     let iptables = "iptables-nft -P FORWARD DROP";
-    let egress =
-        |name| inspect(name, &[SUBNETS[0].parse().unwrap()]).unwrap().forwarding.swap_remove(0).now;
+    let egress = |name| egress(name, SUBNETS[0]);
     for firewall in [nft_script, iptables] {
         on_host(|_| {
             sh(firewall);
