@@ -286,7 +286,7 @@ fn decode_name(padded: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::netns::tests::Guard;
+    use crate::testing::Guard;
 
     fn active(device: &str, name: &str) -> bool {
         features(device).unwrap().iter().any(|f| f.name == name && f.active)
@@ -295,7 +295,7 @@ mod tests {
     #[test]
     fn offloads_can_be_disabled_and_enabled() {
         Guard::new().with_netlink(|netlink| {
-            netlink.add_veth("a0", "b0", 1, None).unwrap();
+            netlink.add_pair();
             let sample = ["tx-tcp-segmentation", "tx-udp-segmentation", "tx-checksum-ip-generic"];
             assert!(sample.iter().all(|name| active("a0", name)));
             set_offloads("a0", false).unwrap();
@@ -310,7 +310,7 @@ mod tests {
     #[test]
     fn vlan_offloads_can_be_disabled_on_one_veth_end() {
         Guard::new().with_netlink(|netlink| {
-            netlink.add_veth("a0", "b0", 1, None).unwrap();
+            netlink.add_pair();
             for names in [TAG_INSERTION, TAG_STRIPPING] {
                 assert!(names.iter().all(|name| active("a0", name)));
                 switch("a0", &names, false).unwrap();
@@ -328,7 +328,7 @@ mod tests {
             let counts = Queues { receive: 2, send: 1 };
             set_queues("a0", counts).unwrap();
             assert_eq!(queues("a0").unwrap(), Some(counts));
-            assert_eq!(netlink.link("a0").unwrap().unwrap().rx_queues, 3);
+            assert_eq!(netlink.existing("a0").rx_queues, 3);
             assert!(set_queues("a0", Queues { receive: 4, send: 1 }).is_err());
             assert_eq!(queues("lo").unwrap(), None);
         });

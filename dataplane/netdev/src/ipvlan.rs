@@ -66,15 +66,15 @@ impl Station {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::netns::tests::Guard;
+    use crate::testing::Guard;
 
     /// The object has a `.rodata` section, which must not be loaded as a map.
     #[test]
     fn ipvlan_tc_programs_load_and_attach() {
         let guard = Guard::new();
         let mut netlink = guard.netns.run(Netlink::open).unwrap().unwrap();
-        netlink.add_veth("a0", "b0", 1, None).unwrap();
-        let parent = netlink.link("a0").unwrap().unwrap();
+        netlink.add_pair();
+        let parent = netlink.existing("a0");
         let addresses = vec![[192, 0, 2, 67].into()];
         let station = Station { vlan: None, mac: MacAddr([2, 0, 0, 0, 0, 67]), addresses };
         attach(&mut netlink, &parent, 2, &[station]).unwrap();

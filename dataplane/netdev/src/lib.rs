@@ -31,4 +31,6 @@ pub mod sk_lookup;
 pub mod sockopt;
 pub mod sysfs;
 mod tc;
+#[cfg(test)]
+mod testing;
 pub mod xdp;

@@ -254,38 +254,9 @@ fn on_a_thread<R: Send>(
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use super::*;
-    use std::process;
-    use std::sync::atomic::{AtomicU32, Ordering};
-
-    /// A temporary namespace, removed on drop.
-    pub(crate) struct Guard {
-        pub(crate) netns: Netns,
-    }
-
-    impl Guard {
-        pub(crate) fn new() -> Self {
-            static NEXT: AtomicU32 = AtomicU32::new(0);
-            let number = NEXT.fetch_add(1, Ordering::Relaxed);
-            let netns = Netns::create(&format!("hdltest-{}-{number}", process::id())).unwrap();
-            Self { netns }
-        }
-
-        /// Runs `work` in the namespace, with a new rtnetlink socket.
-        pub(crate) fn with_netlink<R: Send>(
-            &self,
-            work: impl FnOnce(&mut Netlink) -> R + Send,
-        ) -> R {
-            self.netns.run(|| work(&mut Netlink::open().unwrap())).unwrap()
-        }
-    }
-
-    impl Drop for Guard {
-        fn drop(&mut self) {
-            let _ = Netns::remove(self.netns.path());
-        }
-    }
+    use crate::testing::Guard;
 
     #[test]
     fn namespace_is_created_entered_and_removed() {
@@ -306,10 +277,9 @@ pub(crate) mod tests {
     #[test]
     fn recreated_namespace_has_a_new_identity() {
         let guard = Guard::new();
-        let name = guard.netns.path().file_name().unwrap().to_str().unwrap().to_owned();
-        Netns::remove(&name).unwrap();
-        Netns::create(&name).unwrap();
-        assert_ne!(guard.netns.identity().unwrap(), identity_of(&name).unwrap());
+        Netns::remove(&guard.name).unwrap();
+        Netns::create(&guard.name).unwrap();
+        assert_ne!(guard.netns.identity().unwrap(), identity_of(&guard.name).unwrap());
     }
 
     #[test]
@@ -329,11 +299,10 @@ pub(crate) mod tests {
         }
         assert!(matches!(Netns::open("/proc/self/status"), Err(Error::NotNamespace(_))));
         let guard = Guard::new();
-        let name = guard.netns.path().file_name().unwrap().to_str().unwrap();
-        let duplicate = Netns::create(name).unwrap_err();
+        let duplicate = Netns::create(&guard.name).unwrap_err();
         assert!(matches!(duplicate, Error::Refused { source, .. }
             if source.kind() == io::ErrorKind::AlreadyExists));
-        assert_eq!(guard.netns.identity().unwrap(), identity_of(name).unwrap());
+        assert_eq!(guard.netns.identity().unwrap(), identity_of(&guard.name).unwrap());
     }
 
     #[test]

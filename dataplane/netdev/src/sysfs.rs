@@ -28,17 +28,15 @@ pub fn transmit_queues(device: &str) -> io::Result<u32> {
 mod tests {
     use super::*;
     use crate::ethtool::{self, Queues};
-    use crate::netlink::Netlink;
-    use crate::netns::tests::Guard;
+    use crate::testing::Guard;
 
     #[test]
     fn the_queues_in_use_are_counted_in_the_namespace_of_the_thread() {
-        let count = || {
-            Netlink::open().unwrap().add_veth("a0", "b0", 5, None).unwrap();
+        Guard::new().with_netlink(|netlink| {
+            netlink.add_veth("a0", "b0", 5, None).unwrap();
             ethtool::set_queues("a0", Queues { receive: 5, send: 3 }).unwrap();
             assert_eq!(transmit_queues("a0").unwrap(), 3);
             assert!(transmit_queues("c0").is_err());
-        };
-        Guard::new().netns.run(count).unwrap();
+        });
     }
 }

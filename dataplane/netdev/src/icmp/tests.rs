@@ -4,8 +4,7 @@ use etherparse::{Icmpv4Type, Icmpv6Type, PacketBuilder, icmpv4};
 use proptest::prelude::*;
 
 use super::*;
-use crate::netlink::Netlink;
-use crate::netns::tests::Guard;
+use crate::testing::{Guard, wait_until};
 
 const LOOPBACK: [IpAddr; 2] =
     [IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), IpAddr::V6(std::net::Ipv6Addr::LOCALHOST)];
@@ -15,23 +14,20 @@ const ROUTER_IP: [u8; 4] = [192, 0, 2, 254];
 
 /// Waits up to 10 s for a message.
 fn next_message(socket: &Socket) -> Result<Message, Ignored> {
-    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
-    loop {
-        match socket.receive(&mut [0; 2048]) {
-            Some(message) => return message,
-            None => assert!(std::time::Instant::now() < deadline, "no ICMP message arrived"),
-        }
-        std::thread::yield_now();
-    }
+    let mut message = None;
+    wait_until("an ICMP message arrives", || {
+        message = socket.receive(&mut [0; 2048]);
+        message.is_some()
+    });
+    message.unwrap()
 }
 
 /// Sockets on a namespace's loopback device, with an MTU of 1,500.
 fn sockets(guard: &Guard) -> [Socket; 2] {
-    let open = || {
-        Netlink::open().unwrap().set_mtu(1, 1500).unwrap();
+    guard.with_netlink(|netlink| {
+        netlink.set_mtu(1, 1500).unwrap();
         LOOPBACK.map(|address| Socket::open(address).unwrap())
-    };
-    guard.netns.run(open).unwrap()
+    })
 }
 
 #[test]
@@ -92,15 +88,11 @@ fn too_big_v4(mtu: u16) -> Vec<u8> {
     let quoted = PacketBuilder::ipv4(LOCAL_IP, PEER_IP, 60).udp(50_000, 4789);
     let mut datagram = Vec::new();
     quoted.write(&mut datagram, &[0; 1472]).unwrap();
-    let kind =
-        Icmpv4Type::DestinationUnreachable(icmpv4::DestUnreachableHeader::FragmentationNeeded {
-            next_hop_mtu: mtu,
-        });
+    let header = icmpv4::DestUnreachableHeader::FragmentationNeeded { next_hop_mtu: mtu };
+    let error = PacketBuilder::ipv4(ROUTER_IP, LOCAL_IP, 64);
+    let error = error.icmpv4(Icmpv4Type::DestinationUnreachable(header));
     let mut packet = Vec::new();
-    PacketBuilder::ipv4(ROUTER_IP, LOCAL_IP, 64)
-        .icmpv4(kind)
-        .write(&mut packet, &datagram[..28])
-        .unwrap();
+    error.write(&mut packet, &datagram[..28]).unwrap();
     packet
 }
 

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage,
 };
@@ -35,9 +35,7 @@ impl Netlink {
     /// address detection (RFC 4862, 5.4) is off, since heddle allocates the addresses.
     pub fn add_address(&mut self, index: u32, address: Prefix) -> Result<(), Error> {
         let request = RouteNetlinkMessage::NewAddress(address_message(index, address));
-        let flags = NLM_F_CREATE | NLM_F_EXCL;
-        let result = self.change_device("add an address to", index, request, flags);
-        ignore_errno(Errno::EXIST, result)
+        self.add_if_missing("add an address to", index, request)
     }
 
     /// Like [`Netlink::add_address`], without the prefix route.
@@ -45,17 +43,13 @@ impl Netlink {
         let mut message = address_message(index, address);
         let flags = AddressFlags::Nodad | AddressFlags::Noprefixroute;
         message.attributes.push(AddressAttribute::Flags(flags));
-        let request = RouteNetlinkMessage::NewAddress(message);
-        let result =
-            self.change_device("add an address to", index, request, NLM_F_CREATE | NLM_F_EXCL);
-        ignore_errno(Errno::EXIST, result)
+        self.add_if_missing("add an address to", index, RouteNetlinkMessage::NewAddress(message))
     }
 
     /// Removes an address from a device, if it has it.
     pub fn remove_address(&mut self, index: u32, address: Prefix) -> Result<(), Error> {
         let request = RouteNetlinkMessage::DelAddress(address_message(index, address));
-        let result = self.change_device("remove an address from", index, request, 0);
-        ignore_errno(Errno::ADDRNOTAVAIL, result)
+        self.remove_if_present("remove an address from", index, request, &[Errno::ADDRNOTAVAIL])
     }
 
     /// Adds a default route via `gateway`: [`Netlink::add_route`] for the zero-length prefix.
@@ -81,12 +75,9 @@ impl Netlink {
         // `NoWhere` matches any scope.
         (route.header.scope, route.header.kind) = (RouteScope::NoWhere, RouteType::Unspec);
         let request = RouteNetlinkMessage::DelRoute(route);
-        let result = self.change_device("remove the default route through", index, request, 0);
         // A namespace without IPv6 has no such route.
-        ignore_errno(
-            Errno::AFNOSUPPORT,
-            ignore_errno(Errno::OPNOTSUPP, ignore_errno(Errno::SRCH, result)),
-        )
+        let absent = [Errno::SRCH, Errno::OPNOTSUPP, Errno::AFNOSUPPORT];
+        self.remove_if_present("remove the default route through", index, request, &absent)
     }
 
     /// Adds a route through a device, via a next hop or on-link. It replaces a route to the same
@@ -130,14 +121,6 @@ pub(super) fn route(destination: Prefix, via: Option<IpAddr>, index: u32) -> Rou
     route
 }
 
-/// Treats one errno as success, where it means that there was nothing to do.
-pub(super) fn ignore_errno(errno: Errno, result: Result<(), Error>) -> Result<(), Error> {
-    match result {
-        Err(error) if error.is(errno) => Ok(()),
-        other => other,
-    }
-}
-
 pub(super) fn family(address: IpAddr) -> AddressFamily {
     if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 }
 }
@@ -156,33 +139,29 @@ fn address_message(index: u32, (address, prefix_len): Prefix) -> AddressMessage 
 /// peer of a point-to-point link; IPv6 gives only `IFA_ADDRESS` unless there is a peer.
 fn parse(message: RouteNetlinkMessage) -> Option<(u32, Prefix)> {
     let RouteNetlinkMessage::NewAddress(message) = message else { return None };
-    let local = message.attributes.iter().find_map(|attribute| match attribute {
-        AddressAttribute::Local(address) => Some(*address),
-        _ => None,
-    });
-    let fallback = || {
-        message.attributes.iter().find_map(|attribute| match attribute {
-            AddressAttribute::Address(address) => Some(*address),
-            _ => None,
-        })
-    };
-    Some((message.header.index, (local.or_else(fallback)?, message.header.prefix_len)))
+    let mut own = None;
+    for attribute in message.attributes {
+        match attribute {
+            AddressAttribute::Local(address) => own = Some(address),
+            AddressAttribute::Address(address) => own = own.or(Some(address)),
+            _ => {}
+        }
+    }
+    Some((message.header.index, (own?, message.header.prefix_len)))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::netns::tests::Guard;
+    use crate::testing::{Guard, parse_ip};
     use std::net::UdpSocket;
 
     #[test]
     fn addresses_are_usable_at_once_and_changes_are_idempotent() {
         let (near, far) = (Guard::new(), Guard::new());
-        let ipv4: IpAddr = "192.0.2.7".parse().unwrap();
-        let ipv6: IpAddr = "2001:db8::7".parse().unwrap();
+        let [ipv4, ipv6] = ["192.0.2.7", "2001:db8::7"].map(parse_ip);
         near.with_netlink(|nl| {
             nl.add_veth("a0", "b0", 1, Some(&far.netns)).unwrap();
-            let index = nl.link("a0").unwrap().unwrap().index;
+            let index = nl.existing("a0").index;
             nl.set_up(index).unwrap();
             for prefix in [(ipv4, 24), (ipv6, 64)] {
                 nl.add_address(index, prefix).unwrap();
@@ -201,17 +180,12 @@ mod tests {
     #[test]
     fn default_route_gives_reachability_and_can_be_replaced() {
         Guard::new().with_netlink(|nl| {
-            nl.add_veth("a0", "a1", 1, None).unwrap();
-            let index = nl.link("a0").unwrap().unwrap().index;
-            let peer = nl.link("a1").unwrap().unwrap().index;
-            nl.set_up(index).unwrap();
-            nl.set_up(peer).unwrap();
+            let index = nl.add_running_pair();
             for (local, gateway, remote) in [
                 ("192.0.2.7", "192.0.2.1", "198.51.100.1"),
                 ("2001:db8::7", "2001:db8::1", "2001:db8:1::1"),
             ] {
-                let [local, gateway, remote]: [IpAddr; 3] =
-                    [local, gateway, remote].map(|a| a.parse().unwrap());
+                let [local, gateway, remote] = [local, gateway, remote].map(parse_ip);
                 let length = if local.is_ipv4() { 24 } else { 64 };
                 nl.add_address(index, (local, length)).unwrap();
                 let is_reachable =

@@ -7,9 +7,8 @@ use netlink_packet_core::{NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL};
 use rustix::io::Errno;
 use wire::protocol::TCP;
 
-use super::address::ignore_errno;
 use super::netfilter::{ANY_FAMILY, Attributes, IPV4, IPV6, Message, attribute, nested, number};
-use super::{Context, Error, Netlink};
+use super::{Context, Error, Netlink, ignore_errnos};
 
 /// `NFNL_SUBSYS_CTNETLINK` in the upper byte.
 const CT_NEW: u16 = 1 << 8;
@@ -91,29 +90,26 @@ impl Conntrack {
     pub fn retain(&mut self, mut keep: impl FnMut(&Entry) -> bool) -> Result<usize, Error> {
         let context = Context { operation: "update", device: "the conntrack table" };
         let mut deletions = Vec::new();
-        self.0.request(
-            context,
-            Message::new(CT_GET, ANY_FAMILY, vec![]),
-            NLM_F_DUMP,
-            &mut |message| {
-                let attributes = Attributes(&message.attributes);
-                if parse_entry(attributes).is_some_and(|entry| !keep(&entry)) {
-                    // The ID protects a newer connection with the same tuple.
-                    let tuple =
-                        nested(CTA_TUPLE_ORIG, &[attributes.nested(CTA_TUPLE_ORIG).0.to_vec()]);
-                    let attr = |kind| attributes.bytes(kind).map(|value| attribute(kind, value));
-                    let key =
-                        [Some(tuple), attr(CTA_ID), attr(CTA_ZONE)].into_iter().flatten().flatten();
-                    deletions.push(Message::new(CT_DELETE, message.family(), key.collect()));
-                }
-            },
-        )?;
+        let dump = Message::new(CT_GET, ANY_FAMILY, vec![]);
+        self.0.request(context, dump, NLM_F_DUMP, &mut |message| {
+            if parse_entry(Attributes(&message.attributes)).is_some_and(|entry| !keep(&entry)) {
+                deletions.push(deletion(&message));
+            }
+        })?;
         let count = deletions.len();
         for deletion in deletions {
-            ignore_errno(Errno::NOENT, self.0.query(context, deletion).map(drop))?;
+            ignore_errnos(&[Errno::NOENT], self.0.query(context, deletion).map(drop))?;
         }
         Ok(count)
     }
+}
+
+/// The request that deletes a listed entry. Its ID protects a newer connection with the same tuple.
+fn deletion(entry: &Message) -> Message {
+    let attributes = Attributes(&entry.attributes);
+    let tuple = nested(CTA_TUPLE_ORIG, &[attributes.nested(CTA_TUPLE_ORIG).0.to_vec()]);
+    let copy = |kind| attributes.bytes(kind).map_or_else(Vec::new, |value| attribute(kind, value));
+    Message::new(CT_DELETE, entry.family(), [tuple, copy(CTA_ID), copy(CTA_ZONE)].concat())
 }
 
 const fn family(endpoint: SocketAddr) -> u8 {

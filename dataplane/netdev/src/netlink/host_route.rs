@@ -9,9 +9,9 @@ use netlink_packet_route::route::{
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::Errno;
 
-use super::address::{Prefix, ignore_errno, route};
+use super::address::{Prefix, route};
 use super::route::address;
-use super::{Error, Netlink, paths};
+use super::{Error, Netlink, ignore_errnos, paths};
 
 /// A unicast or local route of any table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,10 +29,8 @@ pub struct HostRoute {
 impl Netlink {
     /// The unicast and local routes of all tables.
     pub fn host_routes(&mut self) -> Result<Vec<HostRoute>, Error> {
-        Ok(self
-            .dump_routes(AddressFamily::Unspec)?
-            .filter_map(|route| Some(summarize(&route)?.0))
-            .collect())
+        let routes = self.dump_routes(AddressFamily::Unspec)?;
+        Ok(routes.filter_map(|route| Some(summarize(&route)?.0)).collect())
     }
 
     /// The unicast routes of the main table, each with its next hop if it has exactly one.
@@ -69,10 +67,8 @@ impl Netlink {
         subnet_routes(subnet, index).into_iter().try_for_each(|mut route| {
             route.attributes.push(RouteAttribute::PrefSource(source.into()));
             let request = RouteNetlinkMessage::NewRoute(route);
-            ignore_errno(
-                Errno::EXIST,
-                self.change_device("add a route through", index, request, NLM_F_CREATE),
-            )
+            let result = self.change_device("add a route through", index, request, NLM_F_CREATE);
+            ignore_errnos(&[Errno::EXIST], result)
         })
     }
 
@@ -80,10 +76,7 @@ impl Netlink {
     pub fn remove_subnet_routes(&mut self, subnet: Prefix, index: u32) -> Result<(), Error> {
         subnet_routes(subnet, index).into_iter().try_for_each(|route| {
             let request = RouteNetlinkMessage::DelRoute(route);
-            ignore_errno(
-                Errno::SRCH,
-                self.change_device("remove a route through", index, request, 0),
-            )
+            self.remove_if_present("remove a route through", index, request, &[Errno::SRCH])
         })
     }
 
@@ -93,7 +86,7 @@ impl Netlink {
         // Matches any scope.
         route.header.scope = RouteScope::NoWhere;
         let request = RouteNetlinkMessage::DelRoute(route);
-        ignore_errno(Errno::SRCH, self.change_device("remove a route through", index, request, 0))
+        self.remove_if_present("remove a route through", index, request, &[Errno::SRCH])
     }
 }
 

@@ -83,11 +83,8 @@ impl Netlink {
     pub fn bridged_macvlans(&mut self) -> Result<Vec<Link>, Error> {
         // The kernel leaves out other kinds, unless the macvlan module is not loaded.
         let kind = LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::MacVlan)]);
-        Ok(self
-            .list("macvlan devices", vec![kind])?
-            .filter(is_bridged_macvlan)
-            .map(parse)
-            .collect())
+        let links = self.list("macvlan devices", vec![kind])?;
+        Ok(links.filter(is_bridged_macvlan).map(parse).collect())
     }
 
     /// Brings a device up.
@@ -226,10 +223,8 @@ impl Netlink {
         let device = name.map_or_else(|| format!("device {index}"), str::to_owned);
         let context = Context { operation: "look up", device: &device };
         let name = name.map(|name| LinkAttribute::IfName(name.to_owned()));
-        match self.query(
-            context,
-            RouteNetlinkMessage::GetLink(link_message(index, Vec::from_iter(name))),
-        )? {
+        let request = RouteNetlinkMessage::GetLink(link_message(index, Vec::from_iter(name)));
+        match self.query(context, request)? {
             Some(RouteNetlinkMessage::NewLink(link)) => Ok(link),
             _ => Err(context.unreadable("the reply contains no device")),
         }
@@ -370,21 +365,21 @@ fn read_info(link: &mut Link, info: &LinkInfo) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::netns::tests::Guard;
+    use crate::testing::Guard;
 
     #[test]
     fn a_veth_across_namespaces_gets_carrier_when_both_ends_are_up() {
         let (near, far) = (Guard::new(), Guard::new());
         let index = near.with_netlink(|nl| {
             nl.add_veth("a0", "b0", 3, Some(&far.netns)).unwrap();
-            let link = nl.link("a0").unwrap().unwrap();
+            let link = nl.existing("a0");
             nl.set_up(link.index).unwrap();
-            let without_peer = nl.link("a0").unwrap().unwrap();
+            let without_peer = nl.existing("a0");
             assert!(without_peer.up && !without_peer.carrier && !without_peer.running);
             link.index
         });
         far.with_netlink(|nl| {
-            let link = nl.link("b0").unwrap().unwrap();
+            let link = nl.existing("b0");
             assert_eq!(link.kind.as_deref(), Some("veth"));
             nl.set_up(link.index).unwrap();
         });
@@ -392,7 +387,7 @@ mod tests {
             let link = nl.link_at(index).unwrap().unwrap();
             assert!(link.up && link.carrier);
             nl.set_down(index).unwrap();
-            assert!(!nl.link("a0").unwrap().unwrap().up);
+            assert!(!nl.existing("a0").up);
             nl.delete(index).unwrap();
             assert_eq!(nl.link("a0").unwrap(), None);
         });
@@ -403,9 +398,7 @@ mod tests {
     fn attributes_are_set_and_read_back() {
         Guard::new().with_netlink(|nl| {
             nl.add_bridge("br0").unwrap();
-            nl.add_veth("a0", "a1", 1, None).unwrap();
-            let bridge = nl.link("br0").unwrap().unwrap();
-            let index = nl.link("a0").unwrap().unwrap().index;
+            let (index, bridge) = (nl.add_pair(), nl.existing("br0"));
             let mac: MacAddr = "02:42:0a:00:09:41".parse().unwrap();
             nl.rename(index, "eth0").unwrap();
             nl.set_mac(index, mac).unwrap();
@@ -414,15 +407,15 @@ mod tests {
             nl.set_queue_length(index, 257).unwrap();
             nl.set_gso_max(index, 32_000, 44).unwrap();
             nl.set_master(index, Some(bridge.index)).unwrap();
-            let link = nl.link("eth0").unwrap().unwrap();
+            let link = nl.existing("eth0");
             assert_eq!((link.index, link.mac, link.mtu), (index, mac, 9000));
             assert_eq!(link.alias.as_deref(), Some("heddle:web-1"));
             assert_eq!(link.master, Some(bridge.index));
             assert_eq!(bridge.kind.as_deref(), Some("bridge"));
             nl.set_master(index, None).unwrap();
-            assert_eq!(nl.link("eth0").unwrap().unwrap().master, None);
+            assert_eq!(nl.existing("eth0").master, None);
             let names: Vec<_> = nl.links().unwrap().into_iter().map(|l| l.name).collect();
-            assert!(["lo", "br0", "eth0", "a1"].iter().all(|n| names.iter().any(|m| m == n)));
+            assert!(["lo", "br0", "eth0", "b0"].iter().all(|n| names.iter().any(|m| m == n)));
         });
     }
 
@@ -430,13 +423,12 @@ mod tests {
     fn alias_survives_a_move_to_another_namespace() {
         let (from, to) = (Guard::new(), Guard::new());
         from.with_netlink(|nl| {
-            nl.add_veth("a0", "a1", 1, None).unwrap();
-            let index = nl.link("a0").unwrap().unwrap().index;
+            let index = nl.add_pair();
             nl.set_alias(index, "kept").unwrap();
             nl.move_to(index, &to.netns).unwrap();
             assert_eq!(nl.link("a0").unwrap(), None);
         });
-        let moved_link = to.with_netlink(|nl| nl.link("a0").unwrap().unwrap());
+        let moved_link = to.with_netlink(|nl| nl.existing("a0"));
         assert_eq!(moved_link.alias.as_deref(), Some("kept"));
     }
 
@@ -446,7 +438,7 @@ mod tests {
             nl.add_bridge("br0").unwrap();
             let duplicate = nl.add_bridge("br0").unwrap_err();
             assert!(duplicate.is(Errno::EXIST));
-            let index = nl.link("br0").unwrap().unwrap().index;
+            let index = nl.existing("br0").index;
             let multicast_error = nl.set_mac(index, MacAddr::BROADCAST).unwrap_err();
             assert!(multicast_error.to_string().starts_with("cannot set the address of br0: "));
             let missing_error = nl.set_up(4711).unwrap_err();

@@ -28,9 +28,10 @@ use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use netlink_packet_core::{
-    DecodeError, NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkDeserializable,
-    NetlinkHeader, NetlinkMessage, NetlinkPayload, NetlinkSerializable,
+    DecodeError, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_EXCL, NLM_F_REQUEST,
+    NetlinkDeserializable, NetlinkHeader, NetlinkMessage, NetlinkPayload, NetlinkSerializable,
 };
+use netlink_packet_route::RouteNetlinkMessage;
 use rustix::io::Errno;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType};
@@ -105,6 +106,13 @@ impl Error {
     }
 }
 
+/// Treats these errnos as success, where they mean that there was nothing to do.
+fn ignore_errnos(errnos: &[Errno], result: Result<(), Error>) -> Result<(), Error> {
+    result.or_else(
+        |error| if errnos.iter().any(|errno| error.is(*errno)) { Ok(()) } else { Err(error) },
+    )
+}
+
 /// An rtnetlink socket. It stays in the namespace in which it was opened.
 ///
 /// Every request can fail with [`Error::NoAnswer`], [`Error::Unreadable`] or [`Error::Refused`].
@@ -175,6 +183,28 @@ impl Netlink {
         result
     }
 
+    /// Creates an object of a device, unless it exists.
+    fn add_if_missing(
+        &mut self,
+        operation: &'static str,
+        index: u32,
+        request: RouteNetlinkMessage,
+    ) -> Result<(), Error> {
+        let result = self.change_device(operation, index, request, NLM_F_CREATE | NLM_F_EXCL);
+        ignore_errnos(&[Errno::EXIST], result)
+    }
+
+    /// Deletes an object of a device. The errnos in `absent` mean that it does not exist.
+    fn remove_if_present(
+        &mut self,
+        operation: &'static str,
+        index: u32,
+        request: RouteNetlinkMessage,
+        absent: &[Errno],
+    ) -> Result<(), Error> {
+        ignore_errnos(absent, self.change_device(operation, index, request, 0))
+    }
+
     /// Requests one object, and returns it.
     fn query<M: Message>(&mut self, context: Context<'_>, message: M) -> Result<Option<M>, Error> {
         let mut response = None;
@@ -190,9 +220,8 @@ impl Netlink {
     ) -> Result<Vec<M>, Error> {
         for _ in 0..DUMP_ATTEMPTS {
             let mut objects = Vec::new();
-            if self
-                .request(context, message.clone(), NLM_F_DUMP, &mut |object| objects.push(object))?
-            {
+            let mut collect = |object| objects.push(object);
+            if self.request(context, message.clone(), NLM_F_DUMP, &mut collect)? {
                 return Ok(objects);
             }
         }
@@ -208,7 +237,10 @@ impl Netlink {
         visit: &mut dyn FnMut(M),
     ) -> Result<bool, Error> {
         let datagram = self.encode([(message, flags)]);
-        self.exchange(context, &datagram, visit)
+        self.exchange(context, &datagram, &mut |object| {
+            visit(object);
+            true
+        })
     }
 
     /// Encodes the next request's datagram. All its messages have the same sequence number.
@@ -228,13 +260,13 @@ impl Netlink {
         datagram
     }
 
-    /// Sends a request, and passes each object of the response to `visit`. Returns false if a dump
-    /// was interrupted by changes.
+    /// Sends a request, and passes the objects of the response to `visit` until it returns false.
+    /// Returns false if a dump was interrupted by changes.
     fn exchange<M: Message>(
         &mut self,
         context: Context<'_>,
         datagram: &[u8],
-        visit: &mut dyn FnMut(M),
+        visit: &mut dyn FnMut(M) -> bool,
     ) -> Result<bool, Error> {
         let no_answer = |errno| context.no_answer(errno);
         rustix::net::send(&self.socket, datagram, SendFlags::empty()).map_err(no_answer)?;
@@ -263,13 +295,10 @@ impl Context<'_> {
     fn handle<M: Message>(
         self,
         payload: NetlinkPayload<M>,
-        visit: &mut dyn FnMut(M),
+        visit: &mut dyn FnMut(M) -> bool,
     ) -> Result<bool, Error> {
         match payload {
-            NetlinkPayload::InnerMessage(object) => {
-                visit(object);
-                Ok(false)
-            }
+            NetlinkPayload::InnerMessage(object) => Ok(!visit(object)),
             NetlinkPayload::Error(response) if response.code.is_some() => {
                 Err(self.refused(response.to_io()))
             }

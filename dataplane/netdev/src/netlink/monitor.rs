@@ -58,17 +58,14 @@ impl Monitor {
         use RouteNetlinkMessage::{DelAddress, DelLink, NewAddress, NewLink};
         let mut devices = BTreeSet::new();
         let is_complete = self.0.read_events(|datagram| {
-            devices.extend(decode(datagram).flatten().filter_map(
-                |message| match message.payload {
-                    NetlinkPayload::InnerMessage(NewLink(link) | DelLink(link)) => {
-                        Some(link.header.index)
-                    }
-                    NetlinkPayload::InnerMessage(NewAddress(address) | DelAddress(address)) => {
-                        Some(address.header.index)
-                    }
+            for message in decode(datagram).flatten() {
+                let NetlinkPayload::InnerMessage(event) = message.payload else { continue };
+                devices.extend(match event {
+                    NewLink(link) | DelLink(link) => Some(link.header.index),
+                    NewAddress(address) | DelAddress(address) => Some(address.header.index),
                     _ => None,
-                },
-            ));
+                });
+            }
         });
         if is_complete { LinkEvents::Of(devices) } else { LinkEvents::OfAny }
     }
@@ -100,10 +97,8 @@ impl Netlink {
 
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, Instant};
-
     use super::*;
-    use crate::netns::tests::Guard;
+    use crate::testing::{Guard, parse_ip, wait_until};
 
     #[test]
     fn added_changed_and_deleted_links_are_reported() {
@@ -111,8 +106,7 @@ mod tests {
             let mut monitor = Monitor::open().unwrap();
             assert!(monitor.take().is_empty());
             netlink.add_veth("a0", "a1", 3, None).unwrap();
-            let link = |netlink: &mut Netlink, name| netlink.link(name).unwrap().unwrap();
-            let [near, far] = ["a0", "a1"].map(|name| link(netlink, name));
+            let [near, far] = ["a0", "a1"].map(|name| netlink.existing(name));
             assert_eq!((near.rx_queues, far.rx_queues), (3, 3));
             assert_eq!(monitor.take(), LinkEvents::Of([near.index, far.index].into()));
             netlink.set_mtu(near.index, 9000).unwrap();
@@ -129,23 +123,15 @@ mod tests {
     fn added_and_removed_addresses_are_reported() {
         Guard::new().with_netlink(|netlink| {
             let mut monitor = Monitor::open().unwrap();
-            netlink.add_veth("a0", "a1", 1, None).unwrap();
-            let index = netlink.link("a0").unwrap().unwrap().index;
+            let index = netlink.add_pair();
             netlink.set_up(index).unwrap();
             monitor.take();
             // The kernel reports IPv6 addresses later, after duplicate address detection.
-            let mut expect_event = |what: &str| {
-                let deadline = Instant::now() + Duration::from_secs(10);
-                while !monitor.take().concern(index) {
-                    assert!(Instant::now() < deadline, "no event for {what}");
-                    std::thread::yield_now();
-                }
-            };
-            for address in ["192.0.2.67".parse().unwrap(), "2001:db8::67".parse().unwrap()] {
+            for address in ["192.0.2.67", "2001:db8::67"].map(parse_ip) {
                 netlink.add_address(index, (address, 24)).unwrap();
-                expect_event(&format!("adding {address}"));
+                wait_until(&format!("{address} is added"), || monitor.take().concern(index));
                 netlink.remove_address(index, (address, 24)).unwrap();
-                expect_event(&format!("removing {address}"));
+                wait_until(&format!("{address} is removed"), || monitor.take().concern(index));
             }
         });
     }
@@ -154,8 +140,7 @@ mod tests {
     fn event_overflow_reports_any_device_as_changed() {
         Guard::new().with_netlink(|netlink| {
             let mut monitor = Monitor::open().unwrap();
-            netlink.add_veth("a0", "a1", 1, None).unwrap();
-            let index = netlink.link("a0").unwrap().unwrap().index;
+            let index = netlink.add_pair();
             for mtu in 1000..2000 {
                 netlink.set_mtu(index, mtu).unwrap();
             }

@@ -12,8 +12,8 @@ use netlink_packet_route::route::RouteProtocol;
 use rustix::io::Errno;
 use wire::ids::MacAddr;
 
-use super::address::{family, ignore_errno};
-use super::{Context, Error, Netlink};
+use super::address::family;
+use super::{Context, Error, Netlink, ignore_errnos};
 #[doc(hidden)]
 pub use crate::released::netlink::neighbor::*;
 
@@ -85,17 +85,12 @@ impl Netlink {
                 None => NLM_F_CREATE | NLM_F_EXCL,
             };
             let managed = NeighbourAttribute::ExtFlags(NeighbourExtFlags::Managed);
-            match self.change(context, use_request(index, address, PROTOCOL, Some(managed)), flags)
-            {
-                // The entry appeared or expired since the lookup.
-                Err(error) if error.is(Errno::EXIST) || error.is(Errno::NOENT) => {}
-                result => result?,
-            }
+            let request = use_request(index, address, PROTOCOL, Some(managed));
+            // The entry may have appeared or expired since the lookup.
+            ignore_errnos(&[Errno::EXIST, Errno::NOENT], self.change(context, request, flags))?;
         }
-        let keeper = Maintainer::Nobody;
-        Ok(self
-            .neighbor(index, address)?
-            .unwrap_or(Neighbor { answer: Resolution::Pending, keeper }))
+        let pending = Neighbor { answer: Resolution::Pending, keeper: Maintainer::Nobody };
+        Ok(self.neighbor(index, address)?.unwrap_or(pending))
     }
 
     /// Undoes [`Netlink::keep_neighbor`]: a resolved entry becomes an ordinary one, and an
@@ -113,7 +108,7 @@ impl Netlink {
             _ => return Ok(()),
         };
         // The entry may have expired meanwhile.
-        ignore_errno(Errno::NOENT, self.change(context, request, 0))
+        ignore_errnos(&[Errno::NOENT], self.change(context, request, 0))
     }
 
     /// All neighbour entries of a device.
@@ -138,10 +133,7 @@ impl Netlink {
         for neighbor in unresolved {
             let request = RouteNetlinkMessage::DelNeighbour(neighbor);
             // The entry may have expired meanwhile.
-            ignore_errno(
-                Errno::NOENT,
-                self.change_device("delete a neighbour of", index, request, 0),
-            )?;
+            self.remove_if_present("delete a neighbour of", index, request, &[Errno::NOENT])?;
         }
         Ok(count)
     }
@@ -161,7 +153,7 @@ impl Netlink {
         let name = format!("{address} on device {index}");
         let context = Context { operation: "remove neighbour", device: &name };
         let request = RouteNetlinkMessage::DelNeighbour(entry_message(index, address));
-        ignore_errno(Errno::NOENT, self.change(context, request, 0))
+        ignore_errnos(&[Errno::NOENT], self.change(context, request, 0))
     }
 
     fn neighbors(&mut self, index: u32) -> Result<Vec<NeighbourMessage>, Error> {
@@ -247,23 +239,20 @@ pub(super) fn destination(message: &NeighbourMessage) -> Option<IpAddr> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::net::UdpSocket;
-    use std::time::{Duration, Instant};
-    use std::{fs, thread};
 
-    use super::super::route::tests::{host, ip};
     use super::*;
-    use crate::netns::tests::Guard;
+    use crate::testing::{Guard, host, parse_ip, wait_until};
 
     #[test]
     fn only_unresolved_neighbours_are_flushed() {
         let (near, far) = (Guard::new(), Guard::new());
-        let addresses = |host: u8| -> [IpAddr; 2] {
-            [format!("192.0.2.{host}"), format!("2001:db8::{host}")].map(|a| a.parse().unwrap())
+        let addresses = |host: u8| {
+            [format!("192.0.2.{host}"), format!("2001:db8::{host}")].map(|a| parse_ip(&a))
         };
-        let configure = |name: &str, host: u8| {
-            let mut nl = Netlink::open().unwrap();
-            let index = nl.link(name).unwrap().unwrap().index;
+        let configure = |nl: &mut Netlink, name: &str, host: u8| {
+            let index = nl.existing(name).index;
             for (address, length) in addresses(host).into_iter().zip([24, 64]) {
                 nl.add_address(index, (address, length)).unwrap();
             }
@@ -271,10 +260,9 @@ mod tests {
             index
         };
         near.with_netlink(|nl| nl.add_veth("a0", "b0", 1, Some(&far.netns)).unwrap());
-        far.netns.run(|| configure("b0", 2)).unwrap();
-        let work = || {
-            let index = configure("a0", 1);
-            let mut nl = Netlink::open().unwrap();
+        far.with_netlink(|nl| configure(nl, "b0", 2));
+        near.with_netlink(|nl| {
+            let index = configure(nl, "a0", 1);
             for (source, to) in addresses(1).iter().zip(addresses(3)) {
                 UdpSocket::bind((*source, 0)).unwrap().send_to(b"67", (to, 9)).unwrap();
             }
@@ -284,8 +272,7 @@ mod tests {
             // that is new.
             let mut flush_counts = (0..3).map(|_| nl.forget_unresolved_neighbors(index).unwrap());
             assert!(flush_counts.any(|count| count == 0));
-        };
-        near.netns.run(work).unwrap();
+        });
     }
 
     /// Two hosts on a veth pair: `192.0.2.1` on `a0`, which probes its neighbours several times a
@@ -293,11 +280,10 @@ mod tests {
     fn linked_hosts() -> (Guard, Guard, u32) {
         let (near, index) = host();
         let far = Guard::new();
-        let far_name = far.netns.path().file_name().unwrap().to_str().unwrap();
-        ip(&near, &format!("link set b0 netns {far_name}"));
-        ip(&far, "address add 192.0.2.2/24 dev b0");
-        ip(&far, "link set b0 address 02:00:00:00:00:02");
-        ip(&far, "link set b0 up");
+        near.ip(&format!("link set b0 netns {}", far.name));
+        far.ip("address add 192.0.2.2/24 dev b0");
+        far.ip("link set b0 address 02:00:00:00:00:02");
+        far.ip("link set b0 up");
         let shorten_timers = || {
             for (timer, value) in [
                 ("base_reachable_time_ms", "200"),
@@ -313,18 +299,6 @@ mod tests {
     }
 
     const PEER_MAC: Resolution = Resolution::At(MacAddr([2, 0, 0, 0, 0, 2]));
-
-    fn parse_ip(text: &str) -> IpAddr {
-        text.parse().unwrap()
-    }
-
-    fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-        let deadline = Instant::now() + Duration::from_secs(10);
-        while !condition() {
-            assert!(Instant::now() < deadline, "{what}");
-            thread::sleep(Duration::from_millis(5));
-        }
-    }
 
     /// The NUD state of `192.0.2.2`.
     fn state(nl: &mut Netlink, index: u32) -> NeighbourState {
@@ -343,12 +317,9 @@ mod tests {
             assert_eq!(entry.keeper, Maintainer::Ours);
             assert_eq!(nl.kept_neighbors(index).unwrap(), [to]);
             for _ in 0..3 {
-                wait_until("the neighbour becomes reachable", || {
-                    state(nl, index) == NeighbourState::Reachable
-                });
-                wait_until("reachability expires", || {
-                    state(nl, index) != NeighbourState::Reachable
-                });
+                let is_reachable = |nl: &mut _| state(nl, index) == NeighbourState::Reachable;
+                wait_until("the neighbour is reachable", || is_reachable(nl));
+                wait_until("reachability expires", || !is_reachable(nl));
                 assert_eq!(nl.keep_neighbor(index, to).unwrap().answer, PEER_MAC);
             }
             nl.release_neighbor(index, to).unwrap();
@@ -356,9 +327,7 @@ mod tests {
             let keeper = Maintainer::Nobody;
             let released = nl.neighbor(index, to).unwrap();
             assert_eq!(released, Some(Neighbor { answer: PEER_MAC, keeper }));
-            wait_until("the released entry becomes stale", || {
-                state(nl, index) == NeighbourState::Stale
-            });
+            wait_until("the released entry is stale", || state(nl, index) == NeighbourState::Stale);
             assert!(nl.kept_neighbors(index).unwrap().is_empty());
         });
     }
@@ -389,9 +358,9 @@ mod tests {
     fn neighbour_entries_of_other_programs_are_unchanged() {
         let (near, _far, index) = linked_hosts();
         let lladdr = "lladdr 02:00:00:00:00:43 dev a0";
-        ip(&near, &format!("neigh add 192.0.2.2 {lladdr} nud permanent"));
-        ip(&near, &format!("neigh add 192.0.2.3 {lladdr} nud reachable extern_learn"));
-        ip(&near, "neigh add 192.0.2.4 dev a0 managed");
+        near.ip(&format!("neigh add 192.0.2.2 {lladdr} nud permanent"));
+        near.ip(&format!("neigh add 192.0.2.3 {lladdr} nud reachable extern_learn"));
+        near.ip("neigh add 192.0.2.4 dev a0 managed");
         near.with_netlink(|nl| {
             let before = nl.neighbors(index).unwrap();
             for to in ["192.0.2.2", "192.0.2.3", "192.0.2.4"].map(parse_ip) {

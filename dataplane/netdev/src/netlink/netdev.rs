@@ -63,13 +63,12 @@ mod tests {
     use netlink_packet_core::{NetlinkDeserializable, NetlinkHeader, NetlinkSerializable};
 
     use super::*;
-    use crate::netns::tests::Guard;
+    use crate::testing::Guard;
 
     #[test]
     fn loopback_and_veth_have_no_zero_copy() {
         let (loopback, veth, missing) = Guard::new().with_netlink(|netlink| {
-            netlink.add_veth("a0", "b0", 1, None).unwrap();
-            let index = netlink.link("a0").unwrap().unwrap().index;
+            let index = netlink.add_pair();
             (has_zero_copy(1), has_zero_copy(index), has_zero_copy(index + 67))
         });
         assert!(!loopback.unwrap());

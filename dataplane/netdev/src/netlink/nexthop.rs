@@ -70,8 +70,8 @@ mod tests {
     use proptest::collection::vec;
     use proptest::prelude::*;
 
-    use super::super::route::tests::{host, ip};
     use super::*;
+    use crate::testing::host;
 
     #[test]
     fn route_lookup_resolves_next_hop_objects_and_groups() {
@@ -82,10 +82,10 @@ mod tests {
             "id 3 group 1/2,67",
             "id 4 blackhole",
         ] {
-            ip(&guard, &format!("nexthop add {words}"));
+            guard.ip(&format!("nexthop add {words}"));
         }
-        ip(&guard, "route add 198.51.100.0/24 nhid 3");
-        ip(&guard, "route add 198.51.101.0/24 nhid 1");
+        guard.ip("route add 198.51.100.0/24 nhid 3");
+        guard.ip("route add 198.51.101.0/24 nhid 1");
         let hop = |gateway: &str, weight| {
             let gateway = Some(gateway.parse().unwrap());
             NextHop { device: index, gateway, weight, standing: NextHopState::Usable }

@@ -134,12 +134,8 @@ mod tests {
     use proptest::collection::vec;
     use proptest::prelude::*;
 
-    use super::super::route::tests::{host, ip};
     use super::*;
-
-    fn address(text: &str) -> IpAddr {
-        text.parse().unwrap()
-    }
+    use crate::testing::{host, parse_ip};
 
     fn changes(monitor: &mut Monitor) -> Changes {
         match monitor.take() {
@@ -159,14 +155,14 @@ mod tests {
             ("-6 route add 2001:db8:1::/64 via 2001:db8::2", ("2001:db8:1::", 64)),
             ("-6 route add default via 2001:db8::2", ("::", 0)),
         ] {
-            ip(&guard, words);
+            guard.ip(words);
             let routes = changes(&mut monitor).routes;
-            assert!(routes.contains(&(address(prefix.0), prefix.1)), "{words}: {routes:?}");
+            assert!(routes.contains(&(parse_ip(prefix.0), prefix.1)), "{words}: {routes:?}");
         }
-        ip(&guard, "neigh add 192.0.2.3 lladdr 02:00:00:00:00:03 dev a0");
-        let neighbor = (index, address("192.0.2.3"));
+        guard.ip("neigh add 192.0.2.3 lladdr 02:00:00:00:00:03 dev a0");
+        let neighbor = (index, parse_ip("192.0.2.3"));
         assert!(changes(&mut monitor).neighbors.contains(&neighbor));
-        ip(&guard, "neigh del 192.0.2.3 dev a0");
+        guard.ip("neigh del 192.0.2.3 dev a0");
         assert!(changes(&mut monitor).neighbors.contains(&neighbor));
         for words in [
             "rule add from 192.0.2.1 table 67",
@@ -175,12 +171,12 @@ mod tests {
             "nexthop del id 67",
             "address del 192.0.2.1/24 dev a0",
         ] {
-            ip(&guard, words);
+            guard.ip(words);
             assert!(changes(&mut monitor).any_route, "{words}");
         }
-        ip(&guard, "link set a0 mtu 9000");
+        guard.ip("link set a0 mtu 9000");
         assert!(changes(&mut monitor).links.contains(&index));
-        ip(&guard, "link del a0");
+        guard.ip("link del a0");
         assert!(changes(&mut monitor).links.contains(&index));
     }
 
@@ -207,11 +203,7 @@ mod tests {
         (kind, contents, -20..20i32).prop_map(|(kind, content, length_error)| {
             let length = i32::try_from(content.len() + 16).unwrap();
             let length = if length_error.abs() < 5 { length + length_error } else { length };
-            let mut message = length.to_ne_bytes().to_vec();
-            message.extend(kind.to_ne_bytes());
-            message.extend([0; 10]);
-            message.extend(content);
-            message
+            [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), &[0; 10], &content].concat()
         })
     }
 

@@ -2,15 +2,14 @@
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 
-use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::tc::{
     TcAttribute, TcBpfFlags, TcFilterBpfOption, TcHandle, TcMessage, TcOption,
 };
 use rustix::io::Errno;
 
-use super::address::ignore_errno;
-use super::{Context, Error, Netlink};
+use super::{Context, Error, Netlink, ignore_errnos};
 
 /// The name of the qdisc that does not queue.
 pub const NO_QUEUE: &str = "noqueue";
@@ -133,7 +132,7 @@ impl Netlink {
             let filter = filters.message(handle, vec![TcAttribute::Kind("bpf".to_owned())]);
             let result = self.change(context, RouteNetlinkMessage::DelTrafficFilter(filter), 0);
             // `EINVAL`: the hook has no filter, or another kind at this priority.
-            ignore_errno(Errno::INVAL, ignore_errno(Errno::NOENT, result))?;
+            ignore_errnos(&[Errno::INVAL, Errno::NOENT], result)?;
         }
         for hook in [TcHandle::MIN_INGRESS, TcHandle::MIN_EGRESS] {
             let mut request = Filters { hook, ..ingress }.message(0, Vec::new());
@@ -144,7 +143,7 @@ impl Netlink {
         }
         // The filter may have been on an `ingress` qdisc.
         let qdisc = RouteNetlinkMessage::DelQueueDiscipline(clsact(index));
-        ignore_errno(Errno::INVAL, self.change(context, qdisc, 0))
+        ignore_errnos(&[Errno::INVAL], self.change(context, qdisc, 0))
     }
 
     fn set_filter(
@@ -154,17 +153,11 @@ impl Netlink {
         program: BorrowedFd<'_>,
         name: &str,
     ) -> Result<(), Error> {
-        let mut create = |request, flags| {
-            self.change_device(
-                "attach a tc program to",
-                filters.index,
-                request,
-                NLM_F_CREATE | flags,
-            )
-        };
-        ignore_errno(
-            Errno::EXIST,
-            create(RouteNetlinkMessage::NewQueueDiscipline(clsact(filters.index)), NLM_F_EXCL),
+        let (operation, index) = ("attach a tc program to", filters.index);
+        self.add_if_missing(
+            operation,
+            index,
+            RouteNetlinkMessage::NewQueueDiscipline(clsact(index)),
         )?;
         let options = [
             TcFilterBpfOption::ProgFd(program.as_raw_fd().cast_unsigned()),
@@ -173,43 +166,40 @@ impl Netlink {
         ];
         let options = TcAttribute::Options(options.map(TcOption::Bpf).into());
         let filter = filters.message(handle, vec![TcAttribute::Kind("bpf".to_owned()), options]);
-        create(RouteNetlinkMessage::NewTrafficFilter(filter), NLM_F_REPLACE)
+        let request = RouteNetlinkMessage::NewTrafficFilter(filter);
+        self.change_device(operation, index, request, NLM_F_CREATE | NLM_F_REPLACE)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::netlink::route::tests::ip;
-    use crate::netns::tests::Guard;
+    use crate::testing::Guard;
 
     #[test]
     fn tap_keeps_noqueue_across_a_link_flap() {
         let guard = Guard::new();
-        ip(&guard, "tuntap add tap0 mode tap multi_queue");
+        guard.ip("tuntap add tap0 mode tap multi_queue");
         guard.with_netlink(|netlink| {
-            let tap = |netlink: &mut Netlink| netlink.link("tap0").unwrap().unwrap();
-            let index = tap(netlink).index;
+            let index = netlink.existing("tap0").index;
             netlink.remove_queue(index).unwrap();
             netlink.set_up(index).unwrap();
-            assert_eq!(tap(netlink).discipline.as_deref(), Some(NO_QUEUE));
+            assert_eq!(netlink.existing("tap0").discipline.as_deref(), Some(NO_QUEUE));
             // The default qdisc does not return after a link flap or a new queue length.
             netlink.set_down(index).unwrap();
             netlink.set_queue_length(index, 67).unwrap();
             netlink.set_up(index).unwrap();
-            assert_eq!(tap(netlink).discipline.as_deref(), Some(NO_QUEUE));
+            assert_eq!(netlink.existing("tap0").discipline.as_deref(), Some(NO_QUEUE));
         });
     }
+
     #[test]
     fn veth_gets_a_fifo_qdisc() {
         Guard::new().with_netlink(|netlink| {
-            netlink.add_veth("a0", "a1", 1, None).unwrap();
-            let link = |netlink: &mut Netlink| netlink.link("a0").unwrap().unwrap();
-            let index = link(netlink).index;
-            netlink.set_up(index).unwrap();
-            assert_eq!(link(netlink).discipline.as_deref(), Some(NO_QUEUE));
+            let index = netlink.add_running_pair();
+            assert_eq!(netlink.existing("a0").discipline.as_deref(), Some(NO_QUEUE));
             netlink.add_queue(index).unwrap();
-            assert_eq!(link(netlink).discipline.as_deref(), Some(FIFO));
+            assert_eq!(netlink.existing("a0").discipline.as_deref(), Some(FIFO));
         });
     }
 }

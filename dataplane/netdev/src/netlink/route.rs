@@ -225,17 +225,12 @@ fn lookup_request(to: IpAddr, from: Option<IpAddr>) -> RouteNetlinkMessage {
 /// Maps the errno of a route lookup to the route's type (`fib_props`, `net/ipv4/fib_semantics.c`;
 /// `ip6_rt_init_dst`, `net/ipv6/route.c`).
 fn no_route_reason(error: &Error) -> Option<NoRoute> {
-    let is_errno = |errno| error.is(errno);
-    if is_errno(Errno::NETUNREACH) || is_errno(Errno::AFNOSUPPORT) || is_errno(Errno::OPNOTSUPP) {
-        Some(NoRoute::NoRoute)
-    } else if is_errno(Errno::HOSTUNREACH) {
-        Some(NoRoute::Unreachable)
-    } else if is_errno(Errno::ACCESS) {
-        Some(NoRoute::Prohibited)
-    } else if is_errno(Errno::INVAL) {
-        Some(NoRoute::Blackhole)
-    } else {
-        None
+    match Errno::from_raw_os_error(error.errno()?) {
+        Errno::NETUNREACH | Errno::AFNOSUPPORT | Errno::OPNOTSUPP => Some(NoRoute::NoRoute),
+        Errno::HOSTUNREACH => Some(NoRoute::Unreachable),
+        Errno::ACCESS => Some(NoRoute::Prohibited),
+        Errno::INVAL => Some(NoRoute::Blackhole),
+        _ => None,
     }
 }
 
@@ -303,66 +298,36 @@ pub(super) fn address(attribute: &RouteAddress) -> Option<IpAddr> {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
-    use std::process::Command;
-
+mod tests {
+    use super::NextHopState::{Down, Usable};
     use super::*;
-    use crate::netns::tests::Guard;
-
-    pub(in super::super) fn ip(guard: &Guard, words: &str) {
-        let name = guard.netns.path().file_name().unwrap();
-        let output =
-            Command::new("ip").arg("-n").arg(name).args(words.split(' ')).output().unwrap();
-        assert!(output.status.success(), "ip {words}: {}", String::from_utf8_lossy(&output.stderr));
-    }
-
-    /// A namespace with a veth pair, whose end `a0` is on `192.0.2.0/24` and `2001:db8::/64`.
-    pub(in super::super) fn host() -> (Guard, u32) {
-        let guard = Guard::new();
-        let index = guard.with_netlink(|nl| {
-            nl.add_veth("a0", "b0", 1, None).unwrap();
-            for name in ["a0", "b0"] {
-                let index = nl.link(name).unwrap().unwrap().index;
-                nl.set_up(index).unwrap();
-            }
-            nl.link("a0").unwrap().unwrap().index
-        });
-        for words in ["192.0.2.1/24 dev a0", "2001:db8::1/64 dev a0 nodad"] {
-            ip(&guard, &format!("address add {words}"));
-        }
-        (guard, index)
-    }
+    use crate::testing::{Guard, host, parse_ip, wait_until};
 
     fn route(guard: &Guard, to: &str, from: Option<&str>) -> Result<Route, NoRoute> {
-        guard.with_netlink(|nl| nl.route(address(to), from.map(address)).unwrap())
+        guard.with_netlink(|nl| nl.route(parse_ip(to), from.map(parse_ip)).unwrap())
     }
 
-    fn address(text: &str) -> IpAddr {
-        text.parse().unwrap()
-    }
+    /// The gateway, weight and state of each next hop.
+    type Hops = Vec<(Option<IpAddr>, u16, NextHopState)>;
 
     /// The next hops, sorted because their order varies for IPv6.
-    fn hops(route: Result<Route, NoRoute>) -> Vec<(Option<IpAddr>, u16, NextHopState)> {
+    fn hops(route: Result<Route, NoRoute>) -> Hops {
         let mut hops: Vec<_> =
             route.unwrap().hops.iter().map(|hop| (hop.gateway, hop.weight, hop.standing)).collect();
         hops.sort_by_key(|hop| hop.0);
         hops
     }
 
-    fn via(
-        gateways: &[(&str, u16)],
-        standing: NextHopState,
-    ) -> Vec<(Option<IpAddr>, u16, NextHopState)> {
-        gateways.iter().map(|(gateway, w)| (Some(address(gateway)), *w, standing)).collect()
+    fn via(gateways: &[(&str, u16)], standing: NextHopState) -> Hops {
+        gateways.iter().map(|(gateway, w)| (Some(parse_ip(gateway)), *w, standing)).collect()
     }
 
     #[test]
     fn the_matching_route_is_found_with_all_of_its_next_hops() {
         let (guard, index) = host();
         let on_link = route(&guard, "192.0.2.7", None).unwrap();
-        let hop =
-            NextHop { device: index, gateway: None, weight: 1, standing: NextHopState::Usable };
-        let source = Some(address("192.0.2.1"));
+        let hop = NextHop { device: index, gateway: None, weight: 1, standing: Usable };
+        let source = Some(parse_ip("192.0.2.1"));
         assert_eq!(on_link, Route { hops: vec![hop], source, mtu: None });
         assert_eq!(route(&guard, "2001:db8::7", None).unwrap().hops, [hop]);
         for words in [
@@ -372,7 +337,7 @@ pub(super) mod tests {
             "-6 route add 2001:db8:1::/64 nexthop via 2001:db8::2 nexthop via 2001:db8::3",
             "-6 route add 2001:db8:2::/64 via 2001:db8::2",
         ] {
-            ip(&guard, words);
+            guard.ip(words);
         }
         let cases = [
             ("198.51.100.1", &[("192.0.2.2", 1)][..]),
@@ -382,47 +347,40 @@ pub(super) mod tests {
             ("2001:db8:2::1", &[("2001:db8::2", 1)]),
         ];
         for (to, gateways) in cases {
-            assert_eq!(hops(route(&guard, to, None)), via(gateways, NextHopState::Usable), "{to}");
+            assert_eq!(hops(route(&guard, to, None)), via(gateways, Usable), "{to}");
         }
         assert_eq!(route(&guard, "198.51.100.1", None).unwrap().mtu, Some(1400));
         // Without carrier, all next hops are down.
-        ip(&guard, "link set b0 down");
-        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
-        while hops(route(&guard, "192.0.2.7", None))[0].2 != NextHopState::Down {
-            assert!(std::time::Instant::now() < deadline);
-            std::thread::yield_now();
-        }
+        guard.ip("link set b0 down");
+        wait_until("the link is down", || hops(route(&guard, "192.0.2.7", None))[0].2 == Down);
         for (to, gateways) in cases {
-            assert_eq!(hops(route(&guard, to, None)), via(gateways, NextHopState::Down), "{to}");
+            assert_eq!(hops(route(&guard, to, None)), via(gateways, Down), "{to}");
         }
     }
 
     #[test]
     fn routes_are_listed_only_without_policy_rules() {
         let (guard, index) = host();
-        ip(&guard, "route add default via 192.0.2.2 metric 67");
-        ip(&guard, "-6 route add default via 2001:db8::2");
-        ip(&guard, "route add blackhole 198.51.100.0/24");
-        ip(&guard, "route add 203.0.113.0/24 via 192.0.2.3 table 67");
+        guard.ip("route add default via 192.0.2.2 metric 67");
+        guard.ip("-6 route add default via 2001:db8::2");
+        guard.ip("route add blackhole 198.51.100.0/24");
+        guard.ip("route add 203.0.113.0/24 via 192.0.2.3 table 67");
         let list = || guard.with_netlink(|nl| nl.routes().unwrap());
         let entries = list().expect("there are no other rules");
         let find = |to: &str, length| {
-            let has_prefix = |entry: &&Entry| entry.prefix == (address(to), length);
+            let has_prefix = |entry: &&Entry| entry.prefix == (parse_ip(to), length);
             entries.iter().find(has_prefix).map(|entry| (entry.rank, entry.route.clone()))
         };
         let (rank, route) = find("0.0.0.0", 0).unwrap();
-        assert_eq!((rank, hops(route)), ((1, 67), via(&[("192.0.2.2", 1)], NextHopState::Usable)));
-        assert_eq!(
-            hops(find("::", 0).unwrap().1),
-            via(&[("2001:db8::2", 1)], NextHopState::Usable)
-        );
+        assert_eq!((rank, hops(route)), ((1, 67), via(&[("192.0.2.2", 1)], Usable)));
+        assert_eq!(hops(find("::", 0).unwrap().1), via(&[("2001:db8::2", 1)], Usable));
         assert_eq!(find("192.0.2.0", 24).unwrap().1.unwrap().hops[0].device, index);
         assert_eq!(find("198.51.100.0", 24).unwrap().1, Err(NoRoute::Blackhole));
         for (local, length) in [("192.0.2.1", 32), ("2001:db8::1", 128)] {
             assert_eq!(find(local, length).unwrap(), ((0, 0), Err(NoRoute::Local)));
         }
         assert_eq!(find("203.0.113.0", 24), None, "no default rule uses table 67");
-        ip(&guard, "rule add from 192.0.2.1 table 67");
+        guard.ip("rule add from 192.0.2.1 table 67");
         assert_eq!(list(), None);
     }
 
@@ -430,8 +388,8 @@ pub(super) mod tests {
     fn unusable_routes_report_their_type() {
         let (guard, _) = host();
         for (kind, octet) in [("blackhole", 1), ("unreachable", 2), ("prohibit", 3)] {
-            ip(&guard, &format!("route add {kind} 198.51.{octet}.0/24"));
-            ip(&guard, &format!("-6 route add {kind} 2001:db8:{octet}::/64"));
+            guard.ip(&format!("route add {kind} 198.51.{octet}.0/24"));
+            guard.ip(&format!("-6 route add {kind} 2001:db8:{octet}::/64"));
         }
         for (to, reason) in [
             ("203.0.113.1", NoRoute::NoRoute),
@@ -453,10 +411,10 @@ pub(super) mod tests {
     #[test]
     fn lookup_applies_source_based_rules() {
         let (guard, _) = host();
-        ip(&guard, "route add default via 192.0.2.2 table 67");
-        ip(&guard, "rule add from 192.0.2.1 table 67");
+        guard.ip("route add default via 192.0.2.2 table 67");
+        guard.ip("rule add from 192.0.2.1 table 67");
         assert_eq!(route(&guard, "203.0.113.1", None), Err(NoRoute::NoRoute));
         let next_hops = hops(route(&guard, "203.0.113.1", Some("192.0.2.1")));
-        assert_eq!(next_hops, via(&[("192.0.2.2", 1)], NextHopState::Usable));
+        assert_eq!(next_hops, via(&[("192.0.2.2", 1)], Usable));
     }
 }

@@ -11,8 +11,8 @@ use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::Errno;
 
-use super::address::{UNSPECIFIED, family, ignore_errno, route};
-use super::{Context, Error, Netlink};
+use super::address::{UNSPECIFIED, family, route};
+use super::{Context, Error, Netlink, ignore_errnos};
 
 /// A device's routing table ID is this base plus its index.
 pub(super) const TABLE_BASE: u32 = 0x6865_0000;
@@ -34,7 +34,7 @@ impl Netlink {
         let result = self.add_source_routes(index, routes);
         for copy in copies {
             let request = RouteNetlinkMessage::DelRoute(copy);
-            ignore_errno(Errno::SRCH, self.change_device("remove a route for", index, request, 0))?;
+            self.remove_if_present("remove a route for", index, request, &[Errno::SRCH])?;
         }
         result
     }
@@ -50,10 +50,7 @@ impl Netlink {
             let flags = NLM_F_CREATE | NLM_F_REPLACE;
             self.change_device("add a source route through", index, request, flags)?;
             for rule in rules(source, table) {
-                let request = RouteNetlinkMessage::NewRule(rule);
-                let flags = NLM_F_CREATE | NLM_F_EXCL;
-                let result = self.change_device("add a rule for", index, request, flags);
-                ignore_errno(Errno::EXIST, result)?;
+                self.add_if_missing("add a rule for", index, RouteNetlinkMessage::NewRule(rule))?;
             }
         }
         Ok(())
@@ -75,11 +72,9 @@ impl Netlink {
                 (RouteHeader::RT_TABLE_MAIN, RouteFlags::empty());
             copy.attributes.retain(|attribute| !matches!(attribute, RouteAttribute::Table(_)));
             let request = RouteNetlinkMessage::NewRoute(copy.clone());
+            let flags = NLM_F_CREATE | NLM_F_EXCL;
             // Its device may be down, or the main table has such a route.
-            if self
-                .change_device("copy a route for", index, request, NLM_F_CREATE | NLM_F_EXCL)
-                .is_ok()
-            {
+            if self.change_device("copy a route for", index, request, flags).is_ok() {
                 copies.push(copy);
             }
         }
@@ -90,7 +85,7 @@ impl Netlink {
     /// device.
     pub fn remove_source_routes(&mut self, index: u32) -> Result<(), Error> {
         // A kernel without rules has none to remove.
-        ignore_errno(Errno::OPNOTSUPP, self.remove_rules(index, |_| true))
+        ignore_errnos(&[Errno::OPNOTSUPP], self.remove_rules(index, |_| true))
     }
 
     fn remove_rules(&mut self, index: u32, is_old: impl Fn(IpAddr) -> bool) -> Result<(), Error> {
@@ -110,10 +105,7 @@ impl Netlink {
             let Some(source) = source.filter(|source| is_old(*source)) else { continue };
             for rule in rules(source, table) {
                 let request = RouteNetlinkMessage::DelRule(rule);
-                ignore_errno(
-                    Errno::NOENT,
-                    self.change_device("remove a rule for", index, request, 0),
-                )?;
+                self.remove_if_present("remove a rule for", index, request, &[Errno::NOENT])?;
             }
         }
         Ok(())
@@ -148,47 +140,38 @@ mod tests {
     use std::thread;
     use std::time::Duration;
 
-    use super::super::route::tests::{host, ip};
     use super::*;
+    use crate::testing::{host, parse_ip};
 
     #[test]
     fn source_routes_override_the_default_route() {
         let (guard, index) = host();
-        let parse = |text: &str| -> IpAddr { text.parse().unwrap() };
         // A default route through another device.
-        ip(&guard, "link add c0 type veth peer name d0");
-        ip(&guard, "link set c0 up");
-        ip(&guard, "link set d0 up");
-        ip(&guard, "address add 198.51.100.1/24 dev c0");
-        ip(&guard, "route add default via 198.51.100.2");
+        guard.ip("link add c0 type veth peer name d0");
+        guard.ip("link set c0 up");
+        guard.ip("link set d0 up");
+        guard.ip("address add 198.51.100.1/24 dev c0");
+        guard.ip("route add default via 198.51.100.2");
         let hop = |to: &str, from: Option<&str>| {
-            let route =
-                guard.with_netlink(|nl| nl.route(parse(to), from.map(parse)).unwrap()).ok()?;
-            route.hops[0].gateway
+            let route = guard.with_netlink(|nl| nl.route(parse_ip(to), from.map(parse_ip)));
+            route.unwrap().ok()?.hops[0].gateway
         };
         let set = |routes: &[(IpAddr, IpAddr)]| {
             guard.with_netlink(|nl| nl.set_source_routes(index, routes).unwrap());
         };
         let pairs = [("192.0.2.1", "192.0.2.254"), ("2001:db8::1", "2001:db8::fe")];
-        let routes = pairs.map(|(local, gateway)| (parse(local), parse(gateway)));
+        let routes = pairs.map(|(local, gateway)| (parse_ip(local), parse_ip(gateway)));
         for _ in 0..2 {
             set(&routes);
             assert_eq!(hop("203.0.113.1", Some(pairs[0].0)), Some(routes[0].1));
             assert_eq!(hop("2001:db8:9::1", Some(pairs[1].0)), Some(routes[1].1));
         }
-        assert_eq!(
-            hop("203.0.113.1", None),
-            Some(parse("198.51.100.2")),
-            "other sources use the default route"
-        );
+        let default = Some(parse_ip("198.51.100.2"));
+        assert_eq!(hop("203.0.113.1", None), default, "other sources use the default route");
         assert_eq!(hop("2001:db8:9::1", None), None);
-        assert_eq!(
-            hop("192.0.2.7", Some(pairs[0].0)),
-            None,
-            "on-link destinations need no gateway"
-        );
+        assert_eq!(hop("192.0.2.7", Some(pairs[0].0)), None, "an on-link host needs no gateway");
         set(&routes[1..]);
-        assert_eq!(hop("203.0.113.1", Some(pairs[0].0)), Some(parse("198.51.100.2")));
+        assert_eq!(hop("203.0.113.1", Some(pairs[0].0)), default);
         assert_eq!(hop("2001:db8:9::1", Some(pairs[1].0)), Some(routes[1].1));
         guard.with_netlink(|nl| nl.remove_source_routes(index).unwrap());
         assert_eq!(hop("2001:db8:9::1", Some(pairs[1].0)), None);
@@ -198,7 +181,7 @@ mod tests {
     fn local_addresses_stay_reachable_while_the_first_rule_is_added() {
         for _ in 0..8 {
             let (guard, index) = host();
-            ip(&guard, "link set lo up");
+            guard.ip("link set lo up");
             let local = SocketAddr::from(([192, 0, 2, 1], 9));
             let socket = guard.netns.run(|| UdpSocket::bind(local)).unwrap().unwrap();
             let routes = [(local.ip(), [192, 0, 2, 254].into())];

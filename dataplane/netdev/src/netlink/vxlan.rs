@@ -38,13 +38,8 @@ impl Netlink {
             InfoVxlan::Port(port),
             InfoVxlan::Learning(false),
         ];
-        self.create(
-            "add VXLAN device",
-            name,
-            InfoKind::Vxlan,
-            Some(InfoData::Vxlan(settings)),
-            vec![],
-        )
+        let data = Some(InfoData::Vxlan(settings));
+        self.create("add VXLAN device", name, InfoKind::Vxlan, data, vec![])
     }
 
     /// Creates a collect-metadata VXLAN device in `netns`, for all VNIs and peers. Once it is up,
@@ -99,7 +94,7 @@ impl Netlink {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::netns::tests::Guard;
+    use crate::testing::Guard;
     use rustix::io::Errno;
 
     #[test]
@@ -108,7 +103,7 @@ mod tests {
             for (name, number, local) in [("x4", 4097, "192.0.2.11"), ("x6", 257, "2001:db8::11")] {
                 let (vni, local): (_, IpAddr) = (Vni::new(number).unwrap(), local.parse().unwrap());
                 nl.add_vxlan(name, vni, local, 4789).unwrap();
-                let link = nl.link(name).unwrap().unwrap();
+                let link = nl.existing(name);
                 assert_eq!(link.kind.as_deref(), Some("vxlan"));
                 let mac = MacAddr([2, 0x42, 10, 200, 1, 3]);
                 for mac in [Some(mac), None, None] {
@@ -118,7 +113,7 @@ mod tests {
                 assert!(duplicate.is(Errno::EXIST), "{duplicate}");
             }
             nl.add_bridge("br0").unwrap();
-            let bridge = nl.link("br0").unwrap().unwrap().index;
+            let bridge = nl.existing("br0").index;
             let host = "192.0.2.12".parse().unwrap();
             let error = nl.add_remote_station(bridge, None, host).unwrap_err();
             assert!(error.to_string().starts_with("cannot add an FDB entry to br0: "));

@@ -201,21 +201,21 @@ const BLOCK_PORTS: u16 = 2048;
 impl Compiled {
     pub(super) fn new<'a>(rules: impl IntoIterator<Item = &'a Rule>) -> Result<Self, BadRules> {
         let mut compiled = Self::default();
-        let mut locals = BTreeMap::new();
+        let mut locals = BTreeMap::<_, LocalAddress>::new();
         for rule in rules {
             match *rule {
                 Rule::Station(mac) if mac.is_group() => return Err(BadRules::GroupStation(mac)),
                 Rule::Station(mac) => compiled.add_mac(mac),
                 Rule::Ports { address, transport, ports } => {
-                    local_entry(&mut locals, address).services |= SERVICE_PORTS;
+                    locals.entry(mapped(address)).or_default().services |= SERVICE_PORTS;
                     compiled.add_ports(address, transport, ports);
                 }
                 Rule::Vxlan { address, port, vni } => {
-                    local_entry(&mut locals, address).services |= SERVICE_TUNNELS;
+                    locals.entry(mapped(address)).or_default().services |= SERVICE_TUNNELS;
                     compiled.add_tunnel(address, port, vni);
                 }
                 Rule::Esp { address, spis } => {
-                    local_entry(&mut locals, address).add_esp(address, spis)?
+                    locals.entry(mapped(address)).or_default().add_esp(address, spis)?
                 }
                 Rule::Vlan(vid) => compiled.kinds = u32::from(vid.number()) << VLAN_SHIFT,
             }
@@ -289,13 +289,6 @@ impl Transport {
             Self::Udp => protocol::UDP,
         }
     }
-}
-
-fn local_entry(
-    locals: &mut BTreeMap<[u8; 16], LocalAddress>,
-    address: IpAddr,
-) -> &mut LocalAddress {
-    locals.entry(mapped(address)).or_default()
 }
 
 fn check_limit(what: &'static str, count: usize, most: usize) -> Result<(), BadRules> {

@@ -1,11 +1,14 @@
 //! Reads the ruleset: its generation, and the chains and rules of every table.
 
+use netlink_packet_core::NLM_F_DUMP;
+
 use super::super::netfilter::{ANY_FAMILY, Attributes, INET, Message, text};
 use super::super::{Context, Error};
 use super::{NFTABLES, Nftables};
 
 const GET_CHAIN: u16 = NFTABLES << 8 | 4;
 const GET_RULE: u16 = NFTABLES << 8 | 7;
+const GET_ELEMENTS: u16 = NFTABLES << 8 | 13;
 const GET_GENERATION: u16 = NFTABLES << 8 | 16;
 const RULESET_CONTEXT: Context<'static> =
     Context { operation: "list", device: "the nftables ruleset" };
@@ -91,16 +94,33 @@ impl Nftables {
         })
     }
 
+    /// The encoded [`Attributes`] of each element of a set in the table of `chain`; `None` if there are
+    /// more than `limit`. It closes the connection, on which the dump may be unfinished.
+    pub fn set_elements(
+        mut self,
+        chain: &ChainId,
+        set: &str,
+        limit: usize,
+    ) -> Result<Option<Vec<Vec<u8>>>, Error> {
+        let filter = [text(1, &chain.table), text(2, set)].concat();
+        let dump = self.0.encode([(Message::new(GET_ELEMENTS, chain.family, filter), NLM_F_DUMP)]);
+        let mut elements = Vec::new();
+        self.0.exchange(RULESET_CONTEXT, &dump, &mut |part: Message| {
+            let list = Attributes(&part.attributes).nested(3);
+            elements.extend(list.map(|(_, element)| element.to_vec()));
+            elements.len() <= limit
+        })?;
+        Ok((elements.len() <= limit).then_some(elements))
+    }
+
     fn list<T>(
         &mut self,
         request: &Message,
         parse: impl Fn(u8, Attributes<'_>) -> Option<T>,
     ) -> Result<Vec<T>, Error> {
         let messages = self.0.dump(RULESET_CONTEXT, request)?;
-        Ok(messages
-            .iter()
-            .filter_map(|item| parse(item.family(), Attributes(&item.attributes)))
-            .collect())
+        let parse = |item: &Message| parse(item.family(), Attributes(&item.attributes));
+        Ok(messages.iter().filter_map(parse).collect())
     }
 }
 

@@ -74,7 +74,7 @@ impl Nftables {
         );
         // A transaction is one datagram. If this fails, the send reports a batch that is too long.
         let _ = set_socket_send_buffer_size_force(&self.0.socket, batch.len() + 4096);
-        self.0.exchange::<Message>(context, &batch, &mut drop).map(drop)
+        self.0.exchange::<Message>(context, &batch, &mut |_| true).map(drop)
     }
 }
 

@@ -6,7 +6,6 @@ use std::ops::RangeInclusive;
 
 use super::super::address::Prefix;
 use super::super::netfilter::{INET, IPV4, IPV6, attribute, nested, number, text};
-use super::set::lookup;
 
 /// The bits of [`Match::State`].
 pub mod state {
@@ -116,6 +115,9 @@ const REG_2: u32 = 2;
 /// `enum nft_payload_bases`.
 const NETWORK_HEADER: u32 = 1;
 const TRANSPORT_HEADER: u32 = 2;
+/// The offsets of the addresses in an IPv4 and in an IPv6 header.
+const SOURCE_OFFSETS: [u32; 2] = [12, 8];
+const DESTINATION_OFFSETS: [u32; 2] = [16, 24];
 const RTN_UNICAST: u32 = 1;
 const RTN_LOCAL: u32 = 2;
 
@@ -134,13 +136,8 @@ impl Rule {
     ) -> Self {
         // The port follows the address: in `NFT_REG32_01`, or in the next register of 16 bytes.
         let port = if is_v4 { 9 } else { REG_2 };
-        let nat =
-            [number(1, 1), number(2, family(is_v4).into()), number(3, REG_1), number(5, port)];
-        let action = vec![
-            payload(TRANSPORT_HEADER, 2, 2),
-            expression("lookup", &lookup(map, REG_1, number(3, REG_1))),
-            expression("nat", &nat),
-        ];
+        let nat = numbers("nat", &[(1, 1), (2, family(is_v4).into()), (3, REG_1), (5, port)]);
+        let action = vec![payload(TRANSPORT_HEADER, 2, 2), lookup(map, number(3, REG_1)), nat];
         Self { action, ..Self::new(conditions, Action::Accept) }
     }
 
@@ -157,25 +154,18 @@ impl Rule {
     }
 
     fn with_lookup(mut self, key: Key, set: &str, must_match: bool) -> Self {
-        let meta = |register, key| expression("meta", &[number(1, register), number(2, key)]);
-        let address = |is_v4, [v4, v6]: [u32; 2]| {
-            let (offset, size) = if is_v4 { (v4, 4) } else { (v6, 16) };
-            [Match::IsIpv4(is_v4).encode(true), vec![payload(NETWORK_HEADER, offset, size)]]
-                .concat()
-        };
         self.conditions.extend(match key {
             Key::Input => vec![meta(REG_1, 6)],
             Key::Output => vec![meta(REG_1, 7)],
             Key::InputAndOutput => vec![meta(REG_1, 6), meta(REG_2, 7)],
-            Key::Source(is_v4) => address(is_v4, [12, 8]),
-            Key::Destination(is_v4) => address(is_v4, [16, 24]),
+            Key::Source(is_v4) => load_address(is_v4, SOURCE_OFFSETS),
+            Key::Destination(is_v4) => load_address(is_v4, DESTINATION_OFFSETS),
             // `NFT_CT_PROTO_DST` of the original direction.
             Key::OriginalPort => {
                 vec![expression("ct", &[number(1, REG_1), number(2, 12), attribute(3, &[0])])]
             }
         });
-        let lookup = lookup(set, REG_1, number(5, u32::from(!must_match)));
-        self.conditions.push(expression("lookup", &lookup));
+        self.conditions.push(lookup(set, number(5, u32::from(!must_match))));
         self
     }
 
@@ -194,38 +184,30 @@ impl Rule {
 
 impl Match {
     fn encode(&self, must_match: bool) -> Vec<Vec<u8>> {
-        let meta = |key| expression("meta", &[number(1, REG_1), number(2, key)]);
+        let meta = |key, value: &[u8]| vec![meta(REG_1, key), compare(value, must_match)];
+        let conntrack = |key| numbers("ct", &[(1, REG_1), (2, key)]);
         let bits = |key, bits: u32| {
-            let load = expression("ct", &[number(1, REG_1), number(2, key)]);
-            vec![load, mask(&bits.to_ne_bytes()), compare(&[0; 4], !must_match)]
+            vec![conntrack(key), mask(&bits.to_ne_bytes()), compare(&[0; 4], !must_match)]
         };
         let address_type = |flag, kind: u32| {
-            let load = expression("fib", &[number(1, REG_1), number(2, 3), number(3, flag)]);
+            let load = numbers("fib", &[(1, REG_1), (2, 3), (3, flag)]);
             vec![load, compare(&kind.to_ne_bytes(), must_match)]
         };
+        let port = |offset, test| vec![payload(TRANSPORT_HEADER, offset, 2), test];
         match self {
-            Self::Input(name) => vec![meta(6), compare(&device(name), must_match)],
-            Self::Output(name) => vec![meta(7), compare(&device(name), must_match)],
-            Self::InputKind(kind) => vec![meta(26), compare(&device(kind), must_match)],
-            Self::IsIpv4(is_v4) => vec![meta(15), compare(&[family(*is_v4)], must_match)],
-            Self::Protocol(protocol) => vec![meta(16), compare(&[*protocol], must_match)],
-            Self::Source(prefix) => address(*prefix, [12, 8], must_match),
-            Self::Destination(prefix) => address(*prefix, [16, 24], must_match),
-            Self::SourcePorts(range) => {
-                vec![payload(TRANSPORT_HEADER, 0, 2), ports(range, must_match)]
-            }
-            Self::DestinationPorts(range) => {
-                vec![payload(TRANSPORT_HEADER, 2, 2), ports(range, must_match)]
-            }
-            Self::DestinationPortIn(set) => {
-                let lookup = lookup(set, REG_1, number(5, u32::from(!must_match)));
-                vec![payload(TRANSPORT_HEADER, 2, 2), expression("lookup", &lookup)]
-            }
+            Self::Input(name) => meta(6, &device(name)),
+            Self::Output(name) => meta(7, &device(name)),
+            Self::InputKind(kind) => meta(26, &device(kind)),
+            Self::IsIpv4(is_v4) => meta(15, &[family(*is_v4)]),
+            Self::Protocol(protocol) => meta(16, &[*protocol]),
+            Self::Source(prefix) => address(*prefix, SOURCE_OFFSETS, must_match),
+            Self::Destination(prefix) => address(*prefix, DESTINATION_OFFSETS, must_match),
+            Self::SourcePorts(range) => port(0, ports(range, must_match)),
+            Self::DestinationPorts(range) => port(2, ports(range, must_match)),
+            Self::DestinationPortIn(set) => port(2, lookup(set, number(5, u32::from(!must_match)))),
             Self::State(states) => bits(0, *states),
             Self::Status(status) => bits(2, *status),
-            Self::IsReply => {
-                vec![expression("ct", &[number(1, REG_1), number(2, 1)]), compare(&[1], must_match)]
-            }
+            Self::IsReply => vec![conntrack(1), compare(&[1], must_match)],
             Self::FromLocal => address_type(1, RTN_LOCAL),
             Self::ToLocal => address_type(2, RTN_LOCAL),
             Self::ToUnicast => address_type(2, RTN_UNICAST),
@@ -245,26 +227,25 @@ impl Action {
             expression("immediate", &[number(1, 0), verdict])
         };
         let nat = |kind, to: &IpAddr| {
-            let nat = [number(1, kind), number(2, family(to.is_ipv4()).into()), number(3, REG_1)];
-            vec![load(REG_1, &octets(*to)), expression("nat", &nat)]
+            let nat = numbers("nat", &[(1, kind), (2, family(to.is_ipv4()).into()), (3, REG_1)]);
+            vec![load(REG_1, &octets(*to)), nat]
+        };
+        let with_ports = |ports: &RangeInclusive<u16>, nat| {
+            let (first, last) = (ports.start().to_be_bytes(), ports.end().to_be_bytes());
+            vec![load(REG_1, &first), load(REG_2, &last), nat]
         };
         // With an IP version, `nft list ruleset` prints a rule that `nft` cannot read.
-        let port_nat = |kind, ports: &RangeInclusive<u16>| {
-            let nat = [number(1, kind), number(2, INET.into()), number(5, REG_1), number(6, REG_2)];
-            let (first, last) = (ports.start().to_be_bytes(), ports.end().to_be_bytes());
-            vec![load(REG_1, &first), load(REG_2, &last), expression("nat", &nat)]
-        };
+        let port_nat =
+            |kind| numbers("nat", &[(1, kind), (2, INET.into()), (5, REG_1), (6, REG_2)]);
         match self {
             Self::Accept => vec![verdict(1)],
             Self::Drop => vec![expression("counter", &[]), verdict(0)],
             Self::Masquerade(None) => vec![expression("masq", &[])],
-            Self::Masquerade(Some(ports)) => vec![
-                load(REG_1, &ports.start().to_be_bytes()),
-                load(REG_2, &ports.end().to_be_bytes()),
-                expression("masq", &[number(1, WITH_PORTS), number(2, REG_1), number(3, REG_2)]),
-            ],
-            Self::SourcePorts(ports) => port_nat(0, ports),
-            Self::DestinationPort(port) => port_nat(1, &(*port..=*port)),
+            Self::Masquerade(Some(ports)) => {
+                with_ports(ports, numbers("masq", &[(1, WITH_PORTS), (2, REG_1), (3, REG_2)]))
+            }
+            Self::SourcePorts(ports) => with_ports(ports, port_nat(0)),
+            Self::DestinationPort(port) => with_ports(&(*port..=*port), port_nat(1)),
             Self::Snat(to) => nat(0, to),
             Self::Dnat(to) => nat(1, to),
         }
@@ -272,25 +253,39 @@ impl Action {
 }
 
 /// Compares the address at the offset for its IP version with a prefix.
-fn address((address, length): Prefix, [v4, v6]: [u32; 2], must_match: bool) -> Vec<Vec<u8>> {
+fn address((address, length): Prefix, offsets: [u32; 2], must_match: bool) -> Vec<Vec<u8>> {
     let octets = octets(address);
     let netmask =
         u128::MAX.checked_shl(128 - u32::from(length.min(128))).unwrap_or(0).to_be_bytes();
     let bits = &netmask[..octets.len()];
     let network: Vec<u8> = octets.iter().zip(bits).map(|(octet, bits)| octet & bits).collect();
-    let (offset, size) = if address.is_ipv4() { (v4, 4) } else { (v6, 16) };
-    let mut expressions = Match::IsIpv4(address.is_ipv4()).encode(true);
-    expressions.push(payload(NETWORK_HEADER, offset, size));
-    expressions.extend((u32::from(length) < size * 8).then(|| mask(bits)));
+    let mut expressions = load_address(address.is_ipv4(), offsets);
+    expressions.extend((usize::from(length) < bits.len() * 8).then(|| mask(bits)));
     expressions.push(compare(&network, must_match));
     expressions
 }
 
+fn load_address(is_v4: bool, [v4, v6]: [u32; 2]) -> Vec<Vec<u8>> {
+    let (offset, size) = if is_v4 { (v4, 4) } else { (v6, 16) };
+    [Match::IsIpv4(is_v4).encode(true), vec![payload(NETWORK_HEADER, offset, size)]].concat()
+}
+
 fn payload(base: u32, offset: u32, length: u32) -> Vec<u8> {
-    expression(
-        "payload",
-        &[number(1, REG_1), number(2, base), number(3, offset), number(4, length)],
-    )
+    numbers("payload", &[(1, REG_1), (2, base), (3, offset), (4, length)])
+}
+
+fn meta(register: u32, key: u32) -> Vec<u8> {
+    numbers("meta", &[(1, register), (2, key)])
+}
+
+/// Looks up the first register in a set. `extra` names a register for the data, or negates the test.
+fn lookup(set: &str, extra: Vec<u8>) -> Vec<u8> {
+    expression("lookup", &[text(1, set), number(2, REG_1), extra])
+}
+
+/// An expression whose attributes are all numbers, given as type and value.
+fn numbers(name: &str, attributes: &[(u16, u32)]) -> Vec<u8> {
+    expression(name, &Vec::from_iter(attributes.iter().map(|&(kind, value)| number(kind, value))))
 }
 
 fn compare(value: &[u8], is_equal: bool) -> Vec<u8> {

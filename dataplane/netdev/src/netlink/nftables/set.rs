@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
 use super::super::address::Prefix;
-use super::super::netfilter::{attribute, nested, number, text};
+use super::super::netfilter::{attribute, nested, number};
 use super::rule::{device, octets};
 
 /// The contents of a set or map of a table.
@@ -74,11 +74,6 @@ impl Set {
             }
         }
     }
-}
-
-/// The expression that loads a set's data into a register, or tests whether a key is in the set.
-pub(super) fn lookup(set: &str, register: u32, extra: Vec<u8>) -> [Vec<u8>; 3] {
-    [text(1, set), number(2, register), extra]
 }
 
 fn element(key: &[u8], extra: Vec<u8>) -> Vec<u8> {

@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
-use super::super::route::tests::host;
 use super::*;
+use crate::testing::host;
 
 fn table() -> Table {
     let device = || "out".to_owned();

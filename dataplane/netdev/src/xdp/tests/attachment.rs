@@ -1,20 +1,23 @@
 //! The life cycle of an attachment: attached, left behind, adopted, replaced, swept, detached.
 
-use std::time::{Duration, Instant};
-
 use aya::maps::{HashMap, MapData, MapInfo};
 use rustix::net::sockopt::set_xdp_rx_ring_size;
 use rustix::net::{AddressFamily, SocketType, socket};
 use wire::ids::MacAddr;
 
 use super::super::*;
-use super::{Fixture, add_veth};
+use super::Fixture;
 use crate::netlink::Netlink;
-
-const TIMEOUT: Duration = Duration::from_secs(10);
+use crate::testing::wait_until;
 
 const ENDPOINT_MAC: Rule = Rule::Station(MacAddr([2, 0, 0, 0, 0, 1]));
 const OTHER_ENDPOINT_MAC: Rule = Rule::Station(MacAddr([2, 0, 0, 0, 0, 2]));
+
+/// Runs a test in the namespace of a new fixture.
+fn with_fixture(test: impl FnOnce(&Fixture, Pins) + Send) {
+    let fixture = Fixture::new();
+    fixture.run(|| test(&fixture, fixture.pins()));
+}
 
 fn attached(pins: &Pins, index: u32) -> (Program, Attached) {
     let mut program = Program::load(pins, index).unwrap();
@@ -25,24 +28,19 @@ fn attached(pins: &Pins, index: u32) -> (Program, Attached) {
 /// Flaps the peer's link, so that it sends IPv6 neighbour discovery.
 fn trigger_traffic() {
     let mut netlink = Netlink::open().unwrap();
-    let peer = netlink.link("b0").unwrap().unwrap().index;
+    let peer = netlink.existing("b0").index;
     netlink.set_down(peer).unwrap();
     netlink.set_up(peer).unwrap();
 }
 
+#[track_caller]
 fn wait_for(program: &Program, is_done: impl Fn(Counters) -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !is_done(program.counters().unwrap()) {
-        assert!(Instant::now() < deadline, "{:?}", program.counters());
-        std::thread::yield_now();
-    }
+    wait_until("the frames are counted", || is_done(program.counters().unwrap()));
 }
 
 #[test]
 fn detach_removes_the_program_and_its_pins() {
-    let fixture = Fixture::new();
-    fixture.run(|| {
-        let pins = fixture.pins();
+    with_fixture(|fixture, pins| {
         for mode in [None, Some(Mode::Skb), Some(Mode::Driver)] {
             let mut program = Program::load(&pins, fixture.index).unwrap();
             let attached = program.attach(mode).unwrap();
@@ -60,35 +58,27 @@ fn detach_removes_the_program_and_its_pins() {
 #[test]
 fn abandon_removes_the_program_and_its_pins() {
     let fixture = Fixture::new();
-    let (pins, program) = fixture.run(|| {
-        let pins = fixture.pins();
-        let (program, _) = attached(&pins, fixture.index);
-        (pins, program)
-    });
+    let pins = fixture.pins();
+    let (program, _) = fixture.run(|| attached(&pins, fixture.index));
     // Outside the device's namespace, where `detach` could not check its result.
     program.abandon().unwrap();
     assert!(fixture.pinned().is_empty());
-    let deadline = Instant::now() + TIMEOUT;
-    while fixture.attached_program().is_some() {
-        assert!(Instant::now() < deadline, "the program is still there");
-    }
+    wait_until("the program is detached", || fixture.attached_program().is_none());
     pins.close().unwrap();
 }
 
 #[test]
 fn dropping_an_unattached_program_removes_its_pins() {
-    let fixture = Fixture::new();
-    fixture.run(|| {
-        drop(Program::load_with_rules(&fixture.pins(), fixture.index).unwrap());
+    with_fixture(|fixture, pins| {
+        drop(Program::load_with_rules(&pins, fixture.index).unwrap());
         assert!(fixture.pinned().is_empty());
     });
 }
 
 #[test]
 fn frames_are_redirected_to_a_socket_or_dropped() {
-    let fixture = Fixture::new();
-    fixture.run(|| {
-        let (mut program, _) = attached(&fixture.pins(), fixture.index);
+    with_fixture(|fixture, pins| {
+        let (mut program, _) = attached(&pins, fixture.index);
         trigger_traffic();
         wait_for(&program, |counters| counters.unserved > 0);
         let xsk = socket(AddressFamily::XDP, SocketType::RAW, None).unwrap();
@@ -104,11 +94,8 @@ fn frames_are_redirected_to_a_socket_or_dropped() {
         wait_for(&program, |counters| counters.unserved > unserved);
         assert_eq!(program.counters().unwrap().passed, 0);
         let udp = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-        let error = program.insert_socket(0, &udp).unwrap_err();
-        assert!(
-            error.to_string().contains("program of a0: `bpf_map_update_elem` failed"),
-            "{error}"
-        );
+        let error = program.insert_socket(0, &udp).unwrap_err().to_string();
+        assert!(error.contains("program of a0: `bpf_map_update_elem` failed"), "{error}");
         assert!(program.insert_socket(256, &xsk).is_err());
         program.detach().unwrap();
     });
@@ -116,9 +103,7 @@ fn frames_are_redirected_to_a_socket_or_dropped() {
 
 #[test]
 fn program_drops_frames_after_exit_and_is_adopted_at_restart() {
-    let fixture = Fixture::new();
-    fixture.run(|| {
-        let pins = fixture.pins();
+    with_fixture(|fixture, pins| {
         let (old_program, _) = attached(&pins, fixture.index);
         trigger_traffic();
         wait_for(&old_program, |counters| counters.unserved > 0);
@@ -140,9 +125,7 @@ fn program_drops_frames_after_exit_and_is_adopted_at_restart() {
 
 #[test]
 fn another_version_replaces_the_program_and_keeps_the_maps() {
-    let fixture = Fixture::new();
-    fixture.run(|| {
-        let pins = fixture.pins();
+    with_fixture(|fixture, pins| {
         let (old_program, _) = attached(&pins, fixture.index);
         trigger_traffic();
         wait_for(&old_program, |counters| counters.unserved > 0);
@@ -165,9 +148,7 @@ fn another_version_replaces_the_program_and_keeps_the_maps() {
 
 #[test]
 fn pinned_map_with_another_layout_is_recreated() {
-    let fixture = Fixture::new();
-    fixture.run(|| {
-        let pins = fixture.pins();
+    with_fixture(|fixture, pins| {
         let mut old_program = Program::load_with_rules(&pins, fixture.index).unwrap();
         old_program.set_rules([ENDPOINT_MAC]).unwrap();
         old_program.attach(None).unwrap();
@@ -186,9 +167,7 @@ fn pinned_map_with_another_layout_is_recreated() {
 
 #[test]
 fn inherited_rules_apply_until_the_first_change() {
-    let fixture = Fixture::new();
-    fixture.run(|| {
-        let pins = fixture.pins();
+    with_fixture(|fixture, pins| {
         let mut old_program = Program::load_with_rules(&pins, fixture.index).unwrap();
         old_program.set_rules([ENDPOINT_MAC]).unwrap();
         old_program.add_rule(OTHER_ENDPOINT_MAC).unwrap();
@@ -205,11 +184,9 @@ fn inherited_rules_apply_until_the_first_change() {
         new_program.set_rules([ENDPOINT_MAC, OTHER_ENDPOINT_MAC]).unwrap();
         new_program.remove_rule(&ENDPOINT_MAC).unwrap();
         assert_eq!((macs(&new_program), new_program.rules().len()), (1, 1));
-        let error = new_program.add_rule(Rule::Station(MacAddr::BROADCAST)).unwrap_err();
-        assert!(
-            error.to_string().starts_with("cannot set the XDP rules of a0: ff:ff:ff"),
-            "{error}"
-        );
+        let error =
+            new_program.add_rule(Rule::Station(MacAddr::BROADCAST)).unwrap_err().to_string();
+        assert!(error.starts_with("cannot set the XDP rules of a0: ff:ff:ff"), "{error}");
         assert_eq!(macs(&new_program), 1);
         new_program.detach().unwrap();
     });
@@ -217,9 +194,7 @@ fn inherited_rules_apply_until_the_first_change() {
 
 #[test]
 fn maps_hold_old_and_new_rules_at_the_maximum_size() {
-    let fixture = Fixture::new();
-    fixture.run(|| {
-        let pins = fixture.pins();
+    with_fixture(|fixture, pins| {
         let mut program = Program::load_with_rules(&pins, fixture.index).unwrap();
         let macs = |from: u64| {
             let macs = (from..).take(MAX_MACS).map(MacAddr::from_u64);
@@ -234,9 +209,7 @@ fn maps_hold_old_and_new_rules_at_the_maximum_size() {
 
 #[test]
 fn errors_name_a_second_instance_or_a_foreign_program() {
-    let fixture = Fixture::new();
-    fixture.run(|| {
-        let pins = fixture.pins();
+    with_fixture(|fixture, pins| {
         let (old_program, _) = attached(&pins, fixture.index);
         let in_use = Program::load(&pins, fixture.index).unwrap_err();
         assert!(in_use.to_string().starts_with("another heddle runs on a0"), "{in_use}");
@@ -257,12 +230,10 @@ fn errors_name_a_second_instance_or_a_foreign_program() {
 
 #[test]
 fn cleanup_removes_only_unlocked_bpf_pins() {
-    let fixture = Fixture::new();
-    fixture.run(|| {
-        let pins = fixture.pins();
+    with_fixture(|fixture, pins| {
         let (orphan, _) = attached(&pins, fixture.index);
         Netlink::open().unwrap().delete(fixture.index).unwrap();
-        let index = add_veth();
+        let index = Netlink::open().unwrap().add_running_pair();
         let (live_program, _) = attached(&pins, index);
         assert!(pins.sweep().unwrap().is_empty(), "both are held");
         drop(orphan);
@@ -276,9 +247,7 @@ fn cleanup_removes_only_unlocked_bpf_pins() {
 
 #[test]
 fn locked_inherited_bpf_pins_survive_cleanup() {
-    let fixture = Fixture::new();
-    fixture.run(|| {
-        let pins = fixture.pins();
+    with_fixture(|fixture, pins| {
         assert!(InheritedPins::hold(&pins, fixture.index).unwrap().is_none());
         drop(attached(&pins, fixture.index));
         let installed = fixture.attached_program();
@@ -298,27 +267,25 @@ fn locked_inherited_bpf_pins_survive_cleanup() {
 
 #[test]
 fn detach_succeeds_after_the_device_is_deleted() {
-    let fixture = Fixture::new();
-    fixture.run(|| {
-        let (program, _) = attached(&fixture.pins(), fixture.index);
+    with_fixture(|fixture, pins| {
+        let (program, _) = attached(&pins, fixture.index);
         Netlink::open().unwrap().delete(fixture.index).unwrap();
         program.detach().unwrap();
         assert!(fixture.pinned().is_empty());
-        let error = Program::load(&fixture.pins(), fixture.index).unwrap_err();
+        let error = Program::load(&pins, fixture.index).unwrap_err();
         assert!(matches!(error, Error::NoDevice(index) if index == fixture.index));
     });
 }
 
 #[test]
 fn loopback_uses_skb_mode_and_redirect_all_rejects_rules() {
-    let fixture = Fixture::new();
-    fixture.run(|| {
-        let (mut program, attached) = attached(&fixture.pins(), 1);
+    with_fixture(|_, pins| {
+        let (mut program, attached) = attached(&pins, 1);
         assert_eq!(attached, Attached { mode: Mode::Skb, adoption: Adoption::New });
         let error = program.set_rules([ENDPOINT_MAC]).unwrap_err();
         assert!(matches!(error, Error::TakesEverything { device } if device == "lo"));
         program.detach().unwrap();
-        let mut program = Program::load(&fixture.pins(), 1).unwrap();
+        let mut program = Program::load(&pins, 1).unwrap();
         let error = program.attach(Some(Mode::Driver)).unwrap_err();
         assert!(error.to_string().starts_with("cannot attach to lo in driver mode"), "{error}");
     });

@@ -18,10 +18,8 @@ pub(super) const LOCAL_ADDRESSES: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
-const PEERS: [IpAddr; 2] = [
-    IpAddr::V4(Ipv4Addr::new(192, 0, 2, 9)),
-    IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 9)),
-];
+/// The last byte of the peer's addresses, which are in the subnets of the local ones.
+const PEER: u8 = 9;
 
 /// The description of a test frame, with optional truncation and bit flips.
 #[derive(Clone, Debug)]
@@ -127,7 +125,7 @@ impl Network {
                 frame.extend(u16::try_from(header + body.len()).unwrap().to_be_bytes());
                 frame.extend([id.to_be_bytes(), fragment.to_be_bytes()].concat());
                 frame.extend([64, next, 0, 0]);
-                frame.extend(address(PEERS[0], 9));
+                frame.extend(address(LOCAL_ADDRESSES[0], PEER));
                 frame.extend(address(LOCAL_ADDRESSES[0], *destination));
                 frame.extend(std::iter::repeat_n(1, header - 20));
                 frame.extend(body);
@@ -143,7 +141,7 @@ impl Network {
                 frame.extend([0x60, 0, 0, 0]);
                 frame.extend(u16::try_from(body.len()).unwrap().to_be_bytes());
                 frame.extend([next, 64]);
-                frame.extend(address(PEERS[1], 9));
+                frame.extend(address(LOCAL_ADDRESSES[1], PEER));
                 frame.extend(address(LOCAL_ADDRESSES[1], *destination));
                 frame.extend(body);
             }
@@ -175,34 +173,26 @@ impl Transport {
         match self {
             Self::Udp { port, wrong_length, payload } => {
                 let payload = payload.bytes();
-                let length = u16::try_from(8 + payload.len()).unwrap();
-                let mut header = 40_000_u16.to_be_bytes().to_vec();
-                header.extend(port.to_be_bytes());
-                header.extend(wrong_length.unwrap_or(length).to_be_bytes());
-                header.extend([0, 0]);
-                header.extend(payload);
-                (header, protocol::UDP)
+                let length = wrong_length.unwrap_or(u16::try_from(8 + payload.len()).unwrap());
+                let header = [40_000, *port, length, 0].map(u16::to_be_bytes);
+                ([header.concat(), payload].concat(), protocol::UDP)
             }
             Self::Tcp { port } => {
-                let mut header = 40_000_u16.to_be_bytes().to_vec();
-                header.extend(port.to_be_bytes());
-                header.extend([0, 0, 0, 1, 0, 0, 0, 0, 0x50, 2, 0xff, 0xff, 0, 0, 0, 0]);
-                (header, protocol::TCP)
+                let header = [40_000, *port, 0, 1, 0, 0, 0x5002, 0xffff, 0, 0];
+                (header.map(u16::to_be_bytes).concat(), protocol::TCP)
             }
             Self::Esp { spi } => (Payload::Spi(*spi).bytes(), protocol::ESP),
             Self::Error { is_v4, kind, source, fragment, protocol, port } => {
                 let mut message = vec![*kind, 0, 0, 0, 0, 0, 0, 0];
+                let local = LOCAL_ADDRESSES[usize::from(!is_v4)];
                 if *is_v4 {
                     message.extend([0x46, 0, 0, 28, 0, 0, 0, *fragment, 64, *protocol, 0, 0]);
                     message.extend(
-                        [address(LOCAL_ADDRESSES[0], *source), address(PEERS[0], 9)].concat(),
+                        [address(local, *source), address(local, PEER), vec![1; 4]].concat(),
                     );
-                    message.extend([1; 4]);
                 } else {
                     message.extend([0x60, 0, 0, 0, 0, 8, *protocol, 64]);
-                    message.extend(
-                        [address(LOCAL_ADDRESSES[1], *source), address(PEERS[1], 9)].concat(),
-                    );
+                    message.extend([address(local, *source), address(local, PEER)].concat());
                 }
                 message.extend([port.to_be_bytes(), [0x9c, 0x40]].concat());
                 (message, if *is_v4 { protocol::ICMP } else { protocol::ICMPV6 })
@@ -247,16 +237,15 @@ fn any_spec() -> impl Strategy<Value = Spec> {
     let tags = prop_oneof![3 => Just(vec![]), 1 => vec(tag, 0..4)];
     let cut = prop_oneof![6 => Just(None), 1 => any::<Index>().prop_map(Some)];
     let flips = prop_oneof![6 => Just(vec![]), 1 => vec((any::<Index>(), any::<u8>()), 1..4)];
-    (destination, tags, any_network(), 0..20_usize, cut, flips).prop_map(
-        |(destination, tags, network, padding, cut, flips)| Spec {
-            destination,
-            tags,
-            network,
-            padding,
-            cut,
-            flips,
-        },
-    )
+    let spec = (destination, tags, any_network(), 0..20_usize, cut, flips);
+    spec.prop_map(|(destination, tags, network, padding, cut, flips)| Spec {
+        destination,
+        tags,
+        network,
+        padding,
+        cut,
+        flips,
+    })
 }
 
 fn any_network() -> impl Strategy<Value = Network> {

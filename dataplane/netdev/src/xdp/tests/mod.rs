@@ -6,15 +6,14 @@ mod oracle;
 mod verdicts;
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::{env, fs, process};
+use std::{env, fs};
 
 use rustix::mount::{UnmountFlags, unmount};
 
 use super::{OURS, Pins};
 use crate::netlink::Netlink;
 use crate::netlink::xdp::AttachedProgram;
-use crate::netns::tests::Guard;
+use crate::testing::Guard;
 
 /// A veth `a0` with its peer `b0` in a namespace, both up, and a BPF file system.
 struct Fixture {
@@ -25,11 +24,9 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let bpffs = env::temp_dir().join(format!("hdltest-bpf-{}-{number}", process::id()));
         let netns = Guard::new();
-        let index = netns.netns.run(add_veth).unwrap();
+        let bpffs = env::temp_dir().join(format!("{}-bpf", netns.name));
+        let index = netns.with_netlink(Netlink::add_running_pair);
         Self { netns, bpffs, index }
     }
 
@@ -53,7 +50,7 @@ impl Fixture {
     }
 
     fn attached_program(&self) -> Option<AttachedProgram> {
-        self.run(|| Netlink::open().unwrap().xdp(self.index).unwrap())
+        self.netns.with_netlink(|netlink| netlink.xdp(self.index).unwrap())
     }
 }
 
@@ -62,13 +59,4 @@ impl Drop for Fixture {
         let _ = unmount(&self.bpffs, UnmountFlags::DETACH);
         let _ = fs::remove_dir(&self.bpffs);
     }
-}
-
-fn add_veth() -> u32 {
-    let mut netlink = Netlink::open().unwrap();
-    netlink.add_veth("a0", "b0", 1, None).unwrap();
-    let [near, far] = ["a0", "b0"].map(|name| netlink.link(name).unwrap().unwrap().index);
-    netlink.set_up(near).unwrap();
-    netlink.set_up(far).unwrap();
-    near
 }

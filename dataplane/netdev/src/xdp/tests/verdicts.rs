@@ -33,17 +33,12 @@ struct Classifier {
 }
 
 impl Classifier {
-    fn new() -> Self {
+    fn with(rules: &[Rule]) -> Self {
         let fixture = Fixture::new();
         let pins = fixture.pins();
-        let program = fixture.run(|| Program::load_with_rules(&pins, fixture.index).unwrap());
+        let mut program = fixture.run(|| Program::load_with_rules(&pins, fixture.index).unwrap());
+        program.set_rules(rules.iter().copied()).unwrap();
         Self { program, _fixture: fixture }
-    }
-
-    fn with(rules: &[Rule]) -> Self {
-        let mut xdp = Self::new();
-        xdp.program.set_rules(rules.iter().copied()).unwrap();
-        xdp
     }
 
     /// Runs the program, and checks that its counters agree with its action.
@@ -85,11 +80,8 @@ impl Classifier {
 }
 
 fn ports(family: usize, transport: Transport, first: u16, last: u16) -> Rule {
-    Rule::Ports {
-        address: LOCAL_ADDRESSES[family],
-        transport,
-        ports: PortRange::new(first, last).unwrap(),
-    }
+    let ports = PortRange::new(first, last).unwrap();
+    Rule::Ports { address: LOCAL_ADDRESSES[family], transport, ports }
 }
 
 fn vxlan(family: usize, port: u16, vni: u32) -> Rule {
@@ -111,11 +103,8 @@ fn vlan_rule_limits_matching_to_its_vlan_and_strips_the_tag() {
     let (hit, wrong_vni) = (to_vni(0, 7).bytes(), to_vni(0, 8).bytes());
     let mut run = |frame: &[u8]| {
         let mut out = vec![0; 2048];
-        let options = TestRunOptions {
-            data_in: Some(frame),
-            data_out: Some(&mut out),
-            ..TestRunOptions::default()
-        };
+        let (data_in, data_out) = (Some(frame), Some(&mut out[..]));
+        let options = TestRunOptions { data_in, data_out, ..TestRunOptions::default() };
         let result = xdp.program.xdp().unwrap().test_run(options).unwrap();
         out.truncate(result.data_size_out.try_into().unwrap());
         (result.return_value, out)
@@ -148,7 +137,7 @@ fn program_and_oracle_agree_on_any_frame_under_any_rules() {
     ];
     let max_rules = pool.len();
     let cases = (subsequence(pool, 0..=max_rules), vec(any_frame(), 1..17));
-    let state = RefCell::new((Classifier::new(), Oracle::default()));
+    let state = RefCell::new((Classifier::with(&[]), Oracle::default()));
     let config = Config { cases: 2_000, failure_persistence: None, ..Config::default() };
     let outcome_counts = RefCell::new([0; 4]);
     let outcome = TestRunner::new(config).run(&cases, |(rules, frames)| {
@@ -194,13 +183,9 @@ fn port_range_is_inclusive() {
             assert_eq!(tcp, (2047..=2049).contains(&port), "{port}");
             assert!(!xdp.redirects(&Spec::udp(family, port, Payload::Bytes(vec![]))));
         }
-        let other_host = Network::Ipv4 {
-            destination: 2,
-            option_words: 0,
-            fragment: 0,
-            id: 0,
-            transport: Upper::Tcp { port: 2048 },
-        };
+        let transport = Upper::Tcp { port: 2048 };
+        let other_host =
+            Network::Ipv4 { destination: 2, option_words: 0, fragment: 0, id: 0, transport };
         assert!(!xdp.redirects(&Spec { network: other_host, ..to_vni(0, 7) }));
     }
 }

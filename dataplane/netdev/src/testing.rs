@@ -1,0 +1,83 @@
+//! Fixtures of this crate's tests.
+
+use std::net::IpAddr;
+use std::process::{self, Command};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use crate::netlink::{Link, Netlink};
+use crate::netns::Netns;
+
+/// A temporary namespace, removed on drop.
+pub(crate) struct Guard {
+    pub(crate) netns: Netns,
+    pub(crate) name: String,
+}
+
+impl Guard {
+    pub(crate) fn new() -> Self {
+        static NEXT: AtomicU32 = AtomicU32::new(0);
+        let name = format!("hdltest-{}-{}", process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+        Self { netns: Netns::create(&name).unwrap(), name }
+    }
+
+    /// Runs `work` in the namespace, with a new rtnetlink socket.
+    pub(crate) fn with_netlink<R: Send>(&self, work: impl FnOnce(&mut Netlink) -> R + Send) -> R {
+        self.netns.run(|| work(&mut Netlink::open().unwrap())).unwrap()
+    }
+
+    pub(crate) fn ip(&self, words: &str) {
+        let output = Command::new("ip").args(["-n", &self.name]).args(words.split(' ')).output();
+        let output = output.unwrap();
+        assert!(output.status.success(), "ip {words}: {}", String::from_utf8_lossy(&output.stderr));
+    }
+}
+
+impl Drop for Guard {
+    fn drop(&mut self) {
+        let _ = Netns::remove(&self.name);
+    }
+}
+
+impl Netlink {
+    pub(crate) fn existing(&mut self, name: &str) -> Link {
+        self.link(name).unwrap().unwrap()
+    }
+
+    /// Adds the veth pair `a0` and `b0`. Returns the index of `a0`.
+    pub(crate) fn add_pair(&mut self) -> u32 {
+        self.add_veth("a0", "b0", 1, None).unwrap();
+        self.existing("a0").index
+    }
+
+    /// Like [`Netlink::add_pair`], with both ends up.
+    pub(crate) fn add_running_pair(&mut self) -> u32 {
+        let [near, far] = [self.add_pair(), self.existing("b0").index];
+        self.set_up(near).unwrap();
+        self.set_up(far).unwrap();
+        near
+    }
+}
+
+/// A namespace with a veth pair, whose end `a0` is on `192.0.2.0/24` and `2001:db8::/64`.
+pub(crate) fn host() -> (Guard, u32) {
+    let guard = Guard::new();
+    let index = guard.with_netlink(Netlink::add_running_pair);
+    guard.ip("address add 192.0.2.1/24 dev a0");
+    guard.ip("address add 2001:db8::1/64 dev a0 nodad");
+    (guard, index)
+}
+
+pub(crate) fn parse_ip(text: &str) -> IpAddr {
+    text.parse().unwrap()
+}
+
+#[track_caller]
+pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(10);
+    while !condition() {
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
+        thread::sleep(Duration::from_millis(5));
+    }
+}
