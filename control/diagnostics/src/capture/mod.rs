@@ -16,7 +16,6 @@ use dataplane::ids::PortId;
 use dataplane::worker::WorkerError;
 use model::{Model, Network};
 use pipelines::observe::capture::{CaptureSpec, Recording};
-use pipelines::observe::filter::Filter;
 use pipelines::tables::fdb::PortGeneration;
 use pipelines::tables::{Segment, Tables};
 use switch::Switch;
@@ -98,11 +97,12 @@ struct Interface {
     /// The port's count of missed frames when the interface was created.
     missed: u64,
     /// The port's device drop counts at that time.
-    device_drops: [u64; PORT_DROP_REASONS.len()],
+    device_drops: DeviceDrops,
 }
 
 /// Drop reasons that occur inside a port, where no capture sees the frames.
 const PORT_DROP_REASONS: [Reason; 3] = [PORT_FULL, PORT_FAILED, OVERSIZED];
+type DeviceDrops = [u64; PORT_DROP_REASONS.len()];
 
 impl Capture {
     /// Starts the capture on every worker.
@@ -126,34 +126,23 @@ impl Capture {
             frame: Vec::new(),
         };
         capture.name_interfaces(switch);
-        capture.record(switch, filter, request)?;
-        Ok(capture)
-    }
-
-    fn record(
-        &mut self,
-        switch: &Switch,
-        filter: Filter,
-        request: &Request,
-    ) -> Result<(), WorkerError> {
         let snaplen = usize::try_from(request.snaplen).unwrap_or(usize::MAX);
-        let port = self.selected.as_ref().map(|selected| selected.id);
+        let port = capture.selected.as_ref().map(|selected| selected.id);
         for worker in switch.plane.workers() {
             let (recorder, recording) =
                 CaptureSpec { port, filter, snaplen }.recorder(request.buffer);
             let result = worker.ask(|worker| worker.engine().pipeline().record(Some(recorder)));
-            if let Err(error) = result {
-                self.stop(switch);
-                return Err(error);
-            }
-            self.recordings.push(recording);
+            result.inspect_err(|_| capture.stop(switch))?;
+            capture.recordings.push(recording);
         }
-        Ok(())
+        Ok(capture)
     }
 
     /// Returns the pcapng blocks that are ready, up to about `max_bytes` bytes.
     pub fn look(&mut self, switch: &Switch, max_bytes: usize) -> Vec<u8> {
-        if self.is_port_gone(switch) {
+        let is_gone =
+            |port: &SelectedPort| find_port(switch, &port.name) != Some((port.id, port.generation));
+        if self.selected.as_ref().is_some_and(is_gone) {
             // Frames on the rings may belong to a new port with the same number.
             self.remaining = Some(0);
         }
@@ -187,13 +176,6 @@ impl Capture {
             self.file.statistics(interface.number, &statistics);
         }
         self.file.take()
-    }
-
-    /// Whether the selected port has been removed or replaced.
-    fn is_port_gone(&self, switch: &Switch) -> bool {
-        self.selected
-            .as_ref()
-            .is_some_and(|selected| find_port(switch, &selected.name) != Some(selected.identity()))
     }
 
     /// Adds interfaces for new and renamed ports.
@@ -263,10 +245,6 @@ impl SelectedPort {
             find_port(switch, name).ok_or_else(|| FilterError::NoPort(name.to_owned()))?;
         Ok(Some(Self { name: name.to_owned(), id, generation }))
     }
-
-    fn identity(&self) -> (PortId, PortGeneration) {
-        (self.id, self.generation)
-    }
 }
 
 fn find_port(switch: &Switch, name: &str) -> Option<(PortId, PortGeneration)> {
@@ -292,7 +270,7 @@ fn missed(recordings: &[Recording], port: PortId) -> u64 {
     recordings.iter().map(|recording| recording.missed(port)).sum()
 }
 
-fn device_drops(switch: &Switch, port: PortId) -> [u64; PORT_DROP_REASONS.len()] {
+fn device_drops(switch: &Switch, port: PortId) -> DeviceDrops {
     let row = switch.ports.port(port);
     PORT_DROP_REASONS.map(|reason| {
         row.map_or(0, |port| sum(&port.counters, |counters| counters.drops.of(reason).read()))
@@ -300,10 +278,7 @@ fn device_drops(switch: &Switch, port: PortId) -> [u64; PORT_DROP_REASONS.len()]
 }
 
 /// The statistics comment for frames that were dropped inside the port.
-fn comment(
-    before: [u64; PORT_DROP_REASONS.len()],
-    after: [u64; PORT_DROP_REASONS.len()],
-) -> Option<String> {
+fn comment(before: DeviceDrops, after: DeviceDrops) -> Option<String> {
     let deltas = PORT_DROP_REASONS.iter().zip(before).zip(after);
     let deltas = deltas.map(|((reason, before), after)| (reason, after.saturating_sub(before)));
     let parts: Vec<String> = deltas

@@ -67,11 +67,8 @@ impl Pcapng {
             IfDescription(Cow::Borrowed(description)),
             IfTsResol(NANOSECOND_RESOLUTION),
         ];
-        let block = InterfaceDescriptionBlock {
-            linktype: DataLink::ETHERNET,
-            snaplen: self.snaplen,
-            options,
-        };
+        let (linktype, snaplen) = (DataLink::ETHERNET, self.snaplen);
+        let block = InterfaceDescriptionBlock { linktype, snaplen, options };
         // The writer keeps interface descriptions, so they must be owned.
         self.write(block.into_owned());
         self.interfaces += 1;
@@ -106,11 +103,8 @@ impl Pcapng {
             IsbUsrDeliv(written),
         ];
         options.extend(comment.as_deref().map(|text| Comment(Cow::Borrowed(text))));
-        self.write(InterfaceStatisticsBlock {
-            interface_id: interface,
-            timestamp: swap_halves(end),
-            options,
-        });
+        let timestamp = swap_halves(end);
+        self.write(InterfaceStatisticsBlock { interface_id: interface, timestamp, options });
     }
 
     pub(super) fn len(&self) -> usize {

@@ -62,10 +62,7 @@ impl Explanation {
         let mut drops: Vec<Dropped> = events.iter().filter_map(drop_of).chain(loss).collect();
         let mut seen_reasons = HashSet::new();
         drops.retain(|drop| seen_reasons.insert(drop.reason.clone()));
-        let verdict = events.iter().rev().find_map(|event| match event {
-            TraceEvent::Decided(verdict) => Some(*verdict),
-            _ => None,
-        });
+        let verdict = trace.verdict();
         let to = egress_ports(events);
         let passes = match verdict {
             Some(Verdict::Forward(_) | Verdict::Flood(..)) => !to.is_empty(),

@@ -84,11 +84,8 @@ impl HostView<'_> {
             let is_behind = self.setup.subnets.iter().any(|entry| entry.prefix.contains(&address))
                 || self.setup.publications.iter().any(|entry| entry.targets.contains(&address));
             let (network, port) = model.networks.get(OUTSIDE).zip(model.endpoints.get(OUTSIDE))?;
-            return is_behind.then_some((
-                &**port,
-                [port.mac, network.gateway_mac],
-                &*self.setup.device,
-            ));
+            let macs = [port.mac, network.gateway_mac];
+            return is_behind.then_some((&**port, macs, &*self.setup.device));
         };
         let mut ports = model.endpoints.values().filter(|port| port.is_host_port());
         let port = ports.find(|port| device_of(model, port) == Some(&device.name))?;

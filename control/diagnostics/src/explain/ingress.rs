@@ -79,13 +79,21 @@ impl<'m> IngressPort<'m> {
         endpoint.or_else(uplink).or_else(peer).or_else(|| underlay().map(Self::Underlay))
     }
 
-    fn name(self) -> &'m str {
+    fn id_and_name(self) -> (PortId, &'m str) {
         match self {
-            Self::Endpoint(port) => &port.spec.name,
-            Self::Peer(port) => &port.spec.name,
-            Self::Uplink(port) => &port.name,
-            Self::Underlay(port) => &port.spec.device,
+            Self::Endpoint(port) => (port.id, &port.spec.name),
+            Self::Peer(port) => (port.id, &port.spec.name),
+            Self::Uplink(port) => (port.id, &port.name),
+            Self::Underlay(port) => (port.id, &port.spec.device),
         }
+    }
+
+    fn id(self) -> PortId {
+        self.id_and_name().0
+    }
+
+    fn name(self) -> &'m str {
+        self.id_and_name().1
     }
 
     fn is_in(self, network: &Network) -> bool {
@@ -120,19 +128,11 @@ pub(super) fn build_arrival(
         }
         Packet::Frame(hex) => {
             let mut frame = decode_hex(hex).ok_or(RequestError::NotHex)?;
-            crate::addresses::complete(model, from.map(port), &mut frame);
-            let port = from.map_or_else(|| port_of_source(model, &frame), |from| Ok(port(from)))?;
+            let port = from.map(IngressPort::id);
+            crate::addresses::complete(model, port, &mut frame);
+            let port = port.map_or_else(|| port_of_source(model, &frame), Ok)?;
             Ok(Arrival { port, frame, ends: None, note: None })
         }
-    }
-}
-
-fn port(ingress: IngressPort<'_>) -> PortId {
-    match ingress {
-        IngressPort::Endpoint(port) => port.id,
-        IngressPort::Peer(port) => port.id,
-        IngressPort::Uplink(port) => port.id,
-        IngressPort::Underlay(port) => port.id,
     }
 }
 
@@ -277,7 +277,7 @@ impl<'m> InternalFlow<'m> {
         };
         let (port, frame) = match self.ingress {
             IngressPort::Peer(peer) => self.encapsulate(peer, &frame)?,
-            ingress => (port(ingress), frame),
+            ingress => (ingress.id(), frame),
         };
         Ok(Arrival { port, frame, ends: Some(ends), note })
     }

@@ -97,11 +97,6 @@ struct LiveState {
     offload: OffloadState,
 }
 
-struct ConntrackCopies {
-    connections: Option<conntrack::Table>,
-    flows: Option<conntrack::Table>,
-}
-
 impl Simulator {
     /// A snapshot of the running switch.
     pub fn of(switch: &Switch) -> Self {
@@ -146,18 +141,16 @@ impl Simulator {
         let (mut arrival, step) = self.build_arrival(request, true)?;
         let live = self.live.as_ref();
         let copy_table = |table| self.copy_conntrack(table, &arrival);
-        let copies = ConntrackCopies {
-            connections: copy_table(live.and_then(|live| live.connections.as_deref()))?,
-            flows: copy_table(live.and_then(|live| live.flows.as_deref()))?,
-        };
-        if let Some((copies, ends)) = copies.connections.as_ref().zip(arrival.ends)
+        let connections = copy_table(live.and_then(|live| live.connections.as_deref()))?;
+        let flows = copy_table(live.and_then(|live| live.flows.as_deref()))?;
+        if let Some((copies, ends)) = connections.as_ref().zip(arrival.ends)
             && copies
                 .iter(self.now.tick())
                 .any(|(connection, phase)| !phase.is_over() && has_sockets(&connection, ends))
         {
             arrival = self.build_arrival(request, false)?.0;
         }
-        let mut engine = self.engine(&arrival, copies)?;
+        let mut engine = self.engine(&arrival, connections, flows)?;
         let clock = Arc::new(ReplayClock::default());
         let host_devices = self.host_devices();
         let captures: BTreeMap<_, _> =
@@ -220,9 +213,9 @@ impl Simulator {
     fn engine(
         &self,
         arrival: &Arrival,
-        copies: ConntrackCopies,
+        connections: Option<conntrack::Table>,
+        flows: Option<conntrack::Table>,
     ) -> Result<OfflineEngine, PlaneError> {
-        let ConntrackCopies { connections, flows } = copies;
         let memory = usize::try_from(MEMORY_FLOOR.0).unwrap_or(usize::MAX);
         let Some(live) = &self.live else {
             return OfflineEngine::new(&self.model, &self.paths, memory);
@@ -230,11 +223,11 @@ impl Simulator {
         let tables = compile::compile_dry_run(&live.tables, &self.model, &self.paths, SEED);
         let macs = connections.iter().flat_map(|copies| copies.iter(self.now.tick()));
         let macs: HashSet<_> = macs.map(|(connection, _)| connection.station).collect();
-        let windows = ByteWindows::<6>::of(&arrival.frame);
+        let frame_macs = windows::<6>(&arrival.frame);
         OfflineEngine::with_tables(&self.model, tables, memory, |fdb| {
             for row in live.fdb.iter() {
                 let mac = row.key.mac();
-                if windows.has(mac.0) || macs.contains(&mac) {
+                if frame_macs.contains(&mac.0) || macs.contains(&mac) {
                     let _ = fdb.learn(row.key, row.entry, row.seen, u32::MAX);
                 }
             }
@@ -252,11 +245,10 @@ impl Simulator {
         arrival: &Arrival,
     ) -> Result<Option<conntrack::Table>, SharedError> {
         let Some(table) = table else { return Ok(None) };
-        let (v4, v6) =
-            (ByteWindows::<4>::of(&arrival.frame), ByteWindows::<16>::of(&arrival.frame));
+        let (v4, v6) = (windows::<4>(&arrival.frame), windows::<16>(&arrival.frame));
         let is_named = |socket: Socket| match IpAddr::from(socket.address) {
-            IpAddr::V4(address) => v4.has(address.octets()),
-            IpAddr::V6(address) => v6.has(address.octets()),
+            IpAddr::V4(address) => v4.contains(&address.octets()),
+            IpAddr::V6(address) => v6.contains(&address.octets()),
         };
         let lines = SharedLines::create("heddle-explain", conntrack::LAYOUT, table.lines())?;
         Ok(Some(table.copy(lines, self.now.tick(), |connection| {
@@ -274,16 +266,8 @@ fn has_sockets(connection: &Connection, [source, destination]: [SocketAddr; 2]) 
 }
 
 /// Every `N`-byte window of a frame, which includes every address in any of its headers.
-struct ByteWindows<const N: usize>(HashSet<[u8; N]>);
-
-impl<const N: usize> ByteWindows<N> {
-    fn of(frame: &[u8]) -> Self {
-        Self(frame.windows(N).filter_map(|bytes| bytes.try_into().ok()).collect())
-    }
-
-    fn has(&self, address: [u8; N]) -> bool {
-        self.0.contains(&address)
-    }
+fn windows<const N: usize>(frame: &[u8]) -> HashSet<[u8; N]> {
+    frame.windows(N).filter_map(|bytes| bytes.try_into().ok()).collect()
 }
 
 #[cfg(test)]

@@ -3,12 +3,9 @@
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use dataplane::ids::{MacAddr, Vni};
-use dataplane::wire::{ethernet, vxlan};
+use dataplane::wire::{arp, ethernet, vxlan};
 use etherparse::icmpv6::TYPE_NEIGHBOR_SOLICITATION;
-use etherparse::{
-    ArpHardwareId, ArpOperation, ArpPacket, EtherType, IpHeaders, IpNumber, PacketBuilder,
-    PacketBuilderStep,
-};
+use etherparse::{IpHeaders, IpNumber, PacketBuilder, PacketBuilderStep};
 use zerocopy::IntoBytes;
 
 use super::request::Protocol;
@@ -69,17 +66,8 @@ pub(super) fn neighbor_request(
 ) -> Option<Vec<u8>> {
     let (to, packet) = match ends {
         [IpAddr::V4(source), IpAddr::V4(target)] => {
-            let (source, target) = (source.octets(), target.octets());
-            let arp = ArpPacket::new(
-                ArpHardwareId::ETHERNET,
-                EtherType::IPV4,
-                ArpOperation::REQUEST,
-                &mac.0,
-                &source,
-                &[0; 6],
-                &target,
-            );
-            (MacAddr([0xff; 6]), (ethernet::ARP, arp.ok()?.to_bytes().to_vec()))
+            let request = arp::Packet::request(mac, source, target);
+            (MacAddr::BROADCAST, (ethernet::ARP, request.as_bytes().to_vec()))
         }
         [source @ IpAddr::V6(_), IpAddr::V6(target)] => {
             // To the solicited-node address (RFC 4291, 2.7.1), with the own MAC address (RFC 4861, 4.3).

@@ -200,18 +200,11 @@ fn raw_frame_enters_at_the_port_of_its_source_mac() {
     assert_eq!(run_explain(hex(&arrival.frame), None).unwrap().to, ["web-2"]);
     let spoofed = run_explain(hex(&arrival.frame), Some("web-2")).unwrap();
     assert_eq!(spoofed.drops[0].reason, "spoofed_mac");
-    assert_eq!(
-        run_explain(hex(&arrival.frame[..7]), Some("web-1")).unwrap().drops[0].reason,
-        "runt"
-    );
+    let runt = run_explain(hex(&arrival.frame[..7]), Some("web-1")).unwrap();
+    assert_eq!(runt.drops[0].reason, "runt");
+    let error = |frame: &str| run_explain(frame.to_owned(), None).unwrap_err();
     for invalid_hex in ["0", "0g", "é"] {
-        assert!(matches!(
-            run_explain(invalid_hex.to_owned(), None),
-            Err(Error::Refused(RequestError::NotHex))
-        ));
+        assert!(matches!(error(invalid_hex), Error::Refused(RequestError::NotHex)));
     }
-    assert!(matches!(
-        run_explain(String::new(), None),
-        Err(Error::Refused(RequestError::NoSender(_)))
-    ));
+    assert!(matches!(error(""), Error::Refused(RequestError::NoSender(_))));
 }

@@ -241,16 +241,22 @@ impl OfflineEngine {
     }
 }
 
-impl FrameOutcome {
-    fn of(FrameTrace { events, reason, answers }: &FrameTrace) -> Self {
-        let last_verdict = events.iter().rev().find_map(|event| match event {
+impl FrameTrace {
+    /// The pipeline's last verdict on the frame.
+    pub(crate) fn verdict(&self) -> Option<Verdict> {
+        self.events.iter().rev().find_map(|event| match event {
             TraceEvent::Decided(verdict) => Some(*verdict),
             _ => None,
-        });
+        })
+    }
+}
+
+impl FrameOutcome {
+    fn of(trace @ FrameTrace { events, reason, answers }: &FrameTrace) -> Self {
         let to = egress_ports(events);
         let verdict = match reason {
             Some(reason) if to.is_empty() => Verdict::Drop(*reason),
-            _ => last_verdict.unwrap_or(Verdict::Drop(drops::NO_NETWORK)),
+            _ => trace.verdict().unwrap_or(Verdict::Drop(drops::NO_NETWORK)),
         };
         Self { verdict, reason: *reason, to, answers: egress_ports(answers) }
     }

@@ -74,11 +74,8 @@ impl Replay {
         for &(port, ..) in frames_in {
             if inputs.iter().all(|input| input.port != port) {
                 let file = dir.path().join(format!("{port}.in"));
-                std::fs::write(
-                    &file,
-                    capture(frames_in.iter().filter(|frame_in| frame_in.0 == port)),
-                )
-                .unwrap();
+                let frames = frames_in.iter().filter(|frame_in| frame_in.0 == port);
+                std::fs::write(&file, capture(frames)).unwrap();
                 inputs.push(Input { port: port.to_owned(), file });
             }
         }
@@ -111,18 +108,12 @@ fn configuration() -> String {
     let mut text = CONFIG.to_owned();
     for (network, ports) in PORTS {
         for (number, port) in (1..).zip(ports) {
-            let third = if network == "alone" { 8 } else { 9 };
-            let (address, mac) = match network {
-                "lan" => (String::new(), format!("02:00:00:00:07:0{number}")),
-                "web" => (
-                    format!("address = [\"10.0.9.1{number}\", \"fd00:9::1{number}\"]"),
-                    format!("02:00:00:00:09:0{number}"),
-                ),
-                _ => (
-                    format!("address = [\"10.0.8.1{number}\"]"),
-                    format!("02:00:00:00:0{third}:0{number}"),
-                ),
+            let (subnet, address) = match network {
+                "lan" => (7, String::new()),
+                "web" => (9, format!("address = [\"10.0.9.1{number}\", \"fd00:9::1{number}\"]")),
+                _ => (8, format!("address = [\"10.0.8.1{number}\"]")),
             };
+            let mac = format!("02:00:00:00:0{subnet}:0{number}");
             text += &format!(
                 "[[port]]\nnetwork = \"{network}\"\nname = \"{port}\"\nkind = \"memory\"\n\
                  mac = \"{mac}\"\n{address}\n"
@@ -341,10 +332,8 @@ fn invalid_inputs_give_specific_errors() {
     std::fs::write(&truncated, file).unwrap();
     replay.options.inputs[0].file = truncated.clone();
     let error = run_error(&replay.options);
-    assert!(
-        error.starts_with(&format!("{}: record 2: it holds 42 of", truncated.display())),
-        "{error}"
-    );
+    let prefix = format!("{}: record 2: it holds 42 of", truncated.display());
+    assert!(error.starts_with(&prefix), "{error}");
 
     replay.options.inputs[0].file = replay.dir.path().join("none.pcap");
     assert!(run_error(&replay.options).contains("none.pcap: No such file"));

@@ -39,15 +39,9 @@ impl Names {
         let gateways = model.networks.values();
         let gateways =
             gateways.map(|network| (network.host, format!("gateway of {}", network.spec.name)));
-        Self {
-            ports: gateways.chain(ports).collect(),
-            networks: model.segments(),
-            segments: model
-                .endpoints
-                .values()
-                .map(|endpoint| (endpoint.id, endpoint.segment))
-                .collect(),
-        }
+        let segments = model.endpoints.values().map(|endpoint| (endpoint.id, endpoint.segment));
+        let ports = gateways.chain(ports).collect();
+        Self { ports, networks: model.segments(), segments: segments.collect() }
     }
 
     /// A port's name; `port 7` if it no longer exists.
@@ -150,6 +144,7 @@ mod tests {
     use etherparse::PacketBuilder;
     use pipelines::observe::trace::HEAD;
     use pipelines::packet::address::{Address, Socket};
+    use pipelines::tables::fdb;
     use serde_json::json;
 
     use super::*;
@@ -180,57 +175,50 @@ mod tests {
 
     #[test]
     fn each_record_is_one_line_of_text() {
+        use TraceEvent::*;
         let names = names();
         let mac = MacAddr([2, 0, 0, 0, 7, 7]);
+        let (service, backend) = (end([10, 0, 9, 2], 80), end([10, 0, 9, 66], 8080));
+        let denied = Ruled { number: Some(1), of_network: true, allows: false };
         let cases = [
             (
                 entered(),
                 "67.000000257 web-1 in web, 121 bytes: 02:02:02:02:02:02 > \
-                04:04:04:04:04:04 ip 10.0.9.65 > 10.0.9.66 tcp 49152 > 443",
+                 04:04:04:04:04:04 ip 10.0.9.65 > 10.0.9.66 tcp 49152 > 443",
             ),
-            (TraceEvent::Vlan { vid: 67, segment: SegmentId(1) }, "  vlan     67: web"),
-            (TraceEvent::Vlan { vid: 0, segment: SegmentId(1) }, "  vlan     none: web"),
-            (TraceEvent::Admitted, "  admit    source allowed"),
+            (Vlan { vid: 67, segment: SegmentId(1) }, "  vlan     67: web"),
+            (Vlan { vid: 0, segment: SegmentId(1) }, "  vlan     none: web"),
+            (Admitted, "  admit    source allowed"),
+            (denied, "  rules    rule 2 of the network denies it"),
+            (Followed, "  rules    part of an allowed flow"),
+            (Tagged(Tagging::Tagged(Vid::new(67).unwrap())), "  tag      vlan 67"),
+            (Tagged(Tagging::Native(None)), "  tag      none, the vlan is native"),
             (
-                TraceEvent::Ruled { number: Some(1), of_network: true, allows: false },
-                "  rules    rule 2 of the network denies it",
-            ),
-            (TraceEvent::Followed, "  rules    part of an allowed flow"),
-            (TraceEvent::Tagged(Tagging::Tagged(Vid::new(67).unwrap())), "  tag      vlan 67"),
-            (TraceEvent::Tagged(Tagging::Native(None)), "  tag      none, the vlan is native"),
-            (
-                TraceEvent::Learned(Learned::Moved { from: PortId(9) }),
+                Learned(fdb::Learned::Moved { from: PortId(9) }),
                 "  learn    source moved from port 9",
             ),
-            (TraceEvent::Learned(Learned::New), "  learn    source new"),
-            (TraceEvent::Station(PortId(2)), "  locate   configured on web-2"),
-            (TraceEvent::Heard(PortId(2)), "  locate   learned on web-2"),
-            (TraceEvent::Unknown(mac), "  locate   unknown destination 02:00:00:00:07:07"),
-            (TraceEvent::Answered(Kind::Arp), "  answer   gateway replies (arp)"),
+            (Learned(fdb::Learned::New), "  learn    source new"),
+            (Station(PortId(2)), "  locate   configured on web-2"),
+            (Heard(PortId(2)), "  locate   learned on web-2"),
+            (Unknown(mac), "  locate   unknown destination 02:00:00:00:07:07"),
+            (Answered(Kind::Arp), "  answer   gateway replies (arp)"),
+            (Balanced { service, backend }, "  service  10.0.9.2:80 to backend 10.0.9.66:8080"),
             (
-                TraceEvent::Balanced {
-                    service: end([10, 0, 9, 2], 80),
-                    backend: end([10, 0, 9, 66], 8080),
-                },
-                "  service  10.0.9.2:80 to backend 10.0.9.66:8080",
-            ),
-            (
-                TraceEvent::TooBig { port: PortId(2), mtu: Mtu::ETHERNET },
+                TooBig { port: PortId(2), mtu: Mtu::ETHERNET },
                 "  too big  icmp error: mtu 1500 on web-2",
             ),
-            (TraceEvent::Routed(MacAddr([2, 0, 0, 0, 9, 67])), "  route    to 02:00:00:00:09:43"),
-            (TraceEvent::Returned(IcmpCause::Expired), "  return   icmp error: time exceeded"),
-            (TraceEvent::Reset, "  reset    no backend for the connection"),
-            (TraceEvent::Clamped(1410), "  clamp    mss 1410"),
-            (TraceEvent::Decided(Verdict::Forward(EGRESS)), "  verdict  forward to web-2"),
-            (TraceEvent::Decided(Verdict::Flood(SegmentId(1), List::ALL)), "  verdict  flood web"),
-            (TraceEvent::Decided(Verdict::Punt(PortId(3))), "  verdict  punt to the host stack"),
-            (TraceEvent::Emitted(EGRESS), "  emit     on web-2"),
+            (Routed(MacAddr([2, 0, 0, 0, 9, 67])), "  route    to 02:00:00:00:09:43"),
+            (Returned(IcmpCause::Expired), "  return   icmp error: time exceeded"),
+            (Reset, "  reset    no backend for the connection"),
+            (Clamped(1410), "  clamp    mss 1410"),
+            (Decided(Verdict::Forward(EGRESS)), "  verdict  forward to web-2"),
+            (Decided(Verdict::Flood(SegmentId(1), List::ALL)), "  verdict  flood web"),
+            (Decided(Verdict::Punt(PortId(3))), "  verdict  punt to the host stack"),
+            (Emitted(EGRESS), "  emit     on web-2"),
             (
-                TraceEvent::Refused(EGRESS, Verdict::Drop(drops::TOO_BIG)),
-                "  emit     not on web-2: drop, \
-                too_big: The packet exceeds the egress port's MTU, \
-                and no ICMP error could be sent.",
+                Refused(EGRESS, Verdict::Drop(drops::TOO_BIG)),
+                "  emit     not on web-2: drop, too_big: The packet exceeds the egress port's MTU, \
+                 and no ICMP error could be sent.",
             ),
         ];
         for (event, line) in cases {
@@ -252,10 +240,7 @@ mod tests {
                 TraceEvent::Vlan { vid: 67, segment: SegmentId(1) },
                 json!({ "step": "vlan", "vlan": 67, "network": "web" }),
             ),
-            (
-                TraceEvent::Tagged(Tagging::Native(None)),
-                json!({ "step": "tagged", "vlan": serde_json::Value::Null }),
-            ),
+            (TraceEvent::Tagged(Tagging::Native(None)), json!({ "step": "tagged", "vlan": null })),
             (TraceEvent::Unknown(mac), json!({ "step": "unknown", "mac": "02:00:00:00:07:07" })),
             (
                 TraceEvent::Decided(Verdict::Reply(EGRESS)),

@@ -61,11 +61,10 @@ pub(super) fn specific(group: IpAddr, max_response_time: Duration) -> Arc<[u8]> 
             let query = igmp::query(Some(group), max_response_time, interval_secs());
             ipv4_frame(Ipv4Addr::UNSPECIFIED, group, &query)
         }
-        IpAddr::V6(group) => ipv6_frame(
-            MLD_SOURCE,
-            group,
-            mld::query(Some(group), max_response_time, interval_secs()),
-        ),
+        IpAddr::V6(group) => {
+            let query = mld::query(Some(group), max_response_time, interval_secs());
+            ipv6_frame(MLD_SOURCE, group, query)
+        }
     }
 }
 
@@ -151,10 +150,8 @@ mod tests {
             for frame in general(patience, role) {
                 let parsed = parse(&frame).expect("a valid frame");
                 assert_eq!(parsed.message, Message::Query(Query { group: None, patience }));
-                assert_eq!(
-                    (is_from_switch(parsed.source), is_for_router(parsed.source)),
-                    (is_switch, !is_switch)
-                );
+                assert_eq!(is_from_switch(parsed.source), is_switch);
+                assert_eq!(is_for_router(parsed.source), !is_switch);
             }
         }
         for group in ["239.1.2.3", "ff05::67"].map(|group| group.parse().unwrap()) {

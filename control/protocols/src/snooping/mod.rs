@@ -244,11 +244,11 @@ impl Snooper {
         self.networks.values().flat_map(Network::rows)
     }
 
-    fn step<R>(
+    fn step(
         &mut self,
         segment: SegmentId,
         now: Duration,
-        work: impl FnOnce(&mut Network, &mut Context<'_>) -> R,
+        work: impl FnOnce(&mut Network, &mut Context<'_>),
     ) {
         let Self { networks, groups, timers, updates, outbox, random, .. } = self;
         let Some(network) = networks.get_mut(&segment) else { return };

@@ -94,10 +94,8 @@ impl Port {
             Phase::Querying(_, due) => Some(due),
             Phase::Closed | Phase::Known => None,
         };
-        [query_due, self.router_until, self.overflow_until, self.report_due]
-            .into_iter()
-            .flatten()
-            .min()
+        let deadlines = [query_due, self.router_until, self.overflow_until, self.report_due];
+        deadlines.into_iter().flatten().min()
     }
 
     pub(super) fn on_timer(&mut self, now: Duration) -> Due {

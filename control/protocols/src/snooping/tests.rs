@@ -1,7 +1,5 @@
 //! Tests of multicast joins, leaves and expiry, on a simulated clock.
 
-use std::collections::BTreeSet;
-
 use dataplane::wire::membership::{Interest, Message, Query, Record, parse};
 use pipelines::tables::groups::MAX_LISTS;
 use proptest::prelude::*;
@@ -123,14 +121,11 @@ impl Rig {
 
     /// The messages sent since the last call, each with its egress port.
     fn sent(&mut self) -> Vec<(Option<PortId>, Message)> {
-        let frames = self.snooper.outgoing().into_iter();
-        frames
-            .map(|outgoing| {
-                assert_eq!(outgoing.host, HOST);
-                let message = parse(&outgoing.frame).expect("a valid frame").message;
-                (outgoing.to.map(|to| to.port), message)
-            })
-            .collect()
+        let decode = |outgoing: Outgoing| {
+            assert_eq!(outgoing.host, HOST);
+            (outgoing.to.map(|to| to.port), parse(&outgoing.frame).expect("a valid frame").message)
+        };
+        self.snooper.outgoing().into_iter().map(decode).collect()
     }
 
     /// The report records sent to a port since the last call.
@@ -157,10 +152,7 @@ fn new_port_receives_every_group_until_its_startup_queries_end() {
     let mut rig = Rig::new();
     let queries = |rig: &mut Rig| {
         let sent = rig.sent();
-        let is_query = |(to, message): &(Option<PortId>, Message), port| {
-            *to == Some(port) && *message == query(None, 1)
-        };
-        LOCAL.map(|port| sent.iter().filter(|sent| is_query(sent, port)).count())
+        LOCAL.map(|port| sent.iter().filter(|sent| **sent == (Some(port), query(None, 1))).count())
     };
     assert_eq!(queries(&mut rig), [2; 3], "both families at once");
     rig.join(LOCAL[0], group(2));
@@ -278,13 +270,8 @@ fn peer_query_gets_a_report_of_local_groups_only() {
     rig.sent();
     rig.receive(PEERS[0], "0.0.0.0", query(None, 1));
     rig.advance(seconds(1));
-    let reports_to: BTreeSet<_> =
-        rig.reports_to(PEERS[0]).into_iter().map(|record| record.group).collect();
-    assert_eq!(
-        reports_to,
-        BTreeSet::from([group(2), group(3)]),
-        "another peer's groups are not reported"
-    );
+    let local_groups = [wanted(group(2)), wanted(group(3))];
+    assert_eq!(rig.reports_to(PEERS[0]), local_groups, "another peer's groups are not reported");
     rig.receive(PEERS[0], "0.0.0.0", query(Some(group(2)), 1));
     assert_eq!(rig.reports_to(PEERS[0]), [wanted(group(2))]);
     rig.receive(PEERS[0], "0.0.0.0", query(Some(group(4)), 1));
@@ -309,10 +296,8 @@ fn router_port_receives_every_group_and_peers_are_asked_to_forward_all() {
         received.message == query(None, 10) && !frames::is_from_switch(received.source)
     };
     assert_eq!(to(PEERS[0]).filter(is_query).count(), 2, "both families");
-    assert_eq!(
-        to(LOCAL[2]).map(|received| received.message).collect::<Vec<_>>(),
-        [Message::Report(vec![wanted(group(4))])]
-    );
+    let to_router: Vec<_> = to(LOCAL[2]).map(|received| received.message).collect();
+    assert_eq!(to_router, [Message::Report(vec![wanted(group(4))])]);
     rig.advance(seconds(248));
     assert!(!rig.receives(LOCAL[2], group(9)), "the router port has expired");
 }
@@ -343,10 +328,8 @@ fn port_above_the_group_limit_receives_every_group() {
     let open_rows: Vec<_> = rig.snooper.rows().filter(|row| row.group.is_none()).collect();
     assert_eq!(open_rows[0].why, ForwardReason::TooMany);
     rig.join(LOCAL[1], group(256));
-    assert!(
-        rig.receives(LOCAL[1], group(256)) && !rig.receives(LOCAL[1], group(1000)),
-        "other ports are unaffected"
-    );
+    assert!(rig.receives(LOCAL[1], group(256)));
+    assert!(!rig.receives(LOCAL[1], group(1000)), "other ports are unaffected");
     rig.advance(seconds(261));
     assert!(rig.open.is_empty() && rig.groups.is_empty());
 }
@@ -386,11 +369,8 @@ fn groups_across_all_networks_are_limited() {
     let overflow =
         |row: Row| (row.why == ForwardReason::TooMany).then_some((row.segment, row.port));
     let overflowing_ports: Vec<_> = snooper.rows().filter_map(overflow).collect();
-    assert_eq!(
-        overflowing_ports,
-        [13, 14, 15].map(|port| (SegmentId(15), PortId(port))),
-        "they get every group"
-    );
+    let expected = [13, 14, 15].map(|port| (SegmentId(15), PortId(port)));
+    assert_eq!(overflowing_ports, expected, "they get every group");
     snooper.follow(&BTreeMap::new(), seconds(6));
     assert_eq!(snooper.groups, 0);
 }

@@ -53,15 +53,13 @@ fn overlay_frames_enter_and_leave_by_the_underlay_capture() {
         ("eth0", 3, vxlan([192, 0, 2, 13], &inbound)),
     ];
     let replay = Replay::with(CONFIG, &frames_in);
-    let (_, lines) = replay.run();
-    let lines: Vec<Value> = lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    let outcome =
-        |line: &Value| (line["verdict"].clone(), line["reason"].clone(), line["to"].clone());
-    let outcomes: Vec<_> = lines.iter().map(outcome).collect();
-    assert_eq!(outcomes[0], (json!("forward"), Value::Null, json!(["host-b"])));
-    assert_eq!(outcomes[1], (json!("reply"), Value::Null, json!(["w1"])));
-    assert_eq!(outcomes[2], (json!("forward"), Value::Null, json!(["w1"])));
-    assert_eq!(outcomes[3], (json!("drop"), json!("unknown_peer"), json!([])));
+    let outcomes: [Expected; 4] = [
+        ("w1", 0, "forward", None, &["host-b"]),
+        ("w1", 1, "reply", None, &["w1"]),
+        ("eth0", 0, "forward", None, &["w1"]),
+        ("eth0", 1, "drop", Some("unknown_peer"), &[]),
+    ];
+    assert_outcomes(&frames_in, &outcomes, &replay.run().1);
     let underlay_frames = replay.output_of("eth0");
     assert_eq!(underlay_frames.len(), 1);
     assert_eq!((underlay_frames[0].0, &underlay_frames[0].1[50..]), (0, &outbound[..]));

@@ -109,10 +109,13 @@ const fn drop(port: &'static str, index: u64, reason: &'static str) -> Expected 
     (port, index, "drop", Some(reason), &[])
 }
 
+fn in_vlan(vid: u16, frame: &[u8]) -> Vec<u8> {
+    tagged(CUSTOMER_TPID, 0, vid, frame)
+}
+
 /// The input frames, one nanosecond apart, and their expected outcomes.
-fn test_cases() -> Vec<(&'static str, Vec<u8>, Expected)> {
-    let in_vlan = |vid, frame: &[u8]| tagged(CUSTOMER_TPID, 0, vid, frame);
-    let uplink_cases: Vec<(Vec<u8>, Expected)> = vec![
+fn test_cases() -> Vec<(Vec<u8>, Expected)> {
+    vec![
         (data(UNTAGGED, BCAST), flood("eth1", 0, &["h", "vm", "router"])),
         (tagged(CUSTOMER_TPID, 5, 10, &data(IN_10, A)), forward("eth1", 1, &["a"])),
         (tagged(SERVICE_TPID, 3, 20, &data(IN_20, BCAST)), flood("eth1", 2, &["vm", "router"])),
@@ -131,32 +134,26 @@ fn test_cases() -> Vec<(&'static str, Vec<u8>, Expected)> {
         ),
         (arp_for_gateway(), ("eth1", 8, "reply", None, &["eth1"])),
         (in_vlan(1, &arp_for_gateway()), ("eth1", 9, "reply", None, &["eth1"])),
-    ];
-    let port_cases: Vec<(&str, Vec<u8>, Expected)> = vec![
-        ("a", data(A, IN_10), forward("a", 0, &["eth1"])),
-        ("a", data(A, BCAST), flood("a", 1, &["eth1", "b", "vm", "router"])),
-        ("a", in_vlan(10, &data(A, BCAST)), drop("a", 2, "own_vlan")),
-        ("h", data(H, UNTAGGED), forward("h", 0, &["eth1"])),
-        ("vm", data(VM, UNTAGGED), forward("vm", 0, &["eth1"])),
-        ("vm", tagged(CUSTOMER_TPID, 6, 10, &data(VM, A)), forward("vm", 1, &["a"])),
-        ("vm", tagged(SERVICE_TPID, 2, 20, &data(VM, IN_20)), forward("vm", 2, &["eth1"])),
-        ("vm", in_vlan(30, &data(VM, BCAST)), drop("vm", 3, "unknown_vlan")),
+        (data(A, IN_10), forward("a", 0, &["eth1"])),
+        (data(A, BCAST), flood("a", 1, &["eth1", "b", "vm", "router"])),
+        (in_vlan(10, &data(A, BCAST)), drop("a", 2, "own_vlan")),
+        (data(H, UNTAGGED), forward("h", 0, &["eth1"])),
+        (data(VM, UNTAGGED), forward("vm", 0, &["eth1"])),
+        (tagged(CUSTOMER_TPID, 6, 10, &data(VM, A)), forward("vm", 1, &["a"])),
+        (tagged(SERVICE_TPID, 2, 20, &data(VM, IN_20)), forward("vm", 2, &["eth1"])),
+        (in_vlan(30, &data(VM, BCAST)), drop("vm", 3, "unknown_vlan")),
         // A MAC address is looked up only in the frame's VLAN.
-        ("vm", in_vlan(20, &data(VM, IN_10)), flood("vm", 4, &["eth1", "router"])),
+        (in_vlan(20, &data(VM, IN_10)), flood("vm", 4, &["eth1", "router"])),
         // Learned earlier in VLAN 10, behind a trunk.
-        ("a", data(A, VM), forward("a", 3, &["vm"])),
-    ];
-    let uplink_cases = uplink_cases.into_iter().map(|(frame, outcome)| ("eth1", frame, outcome));
-    uplink_cases.chain(port_cases).collect()
+        (data(A, VM), forward("a", 3, &["vm"])),
+    ]
 }
 
 #[test]
 fn parent_vlans_are_demultiplexed_and_tagged_again() {
-    let (mut frames_in, mut outcomes) = (Vec::new(), Vec::new());
-    for (time_ns, (port, frame, outcome)) in (0..).zip(test_cases()) {
-        frames_in.push((port, time_ns, frame));
-        outcomes.push(outcome);
-    }
+    let cases = (0..).zip(test_cases());
+    let cases = cases.map(|(time_ns, (frame, outcome))| ((outcome.0, time_ns, frame), outcome));
+    let (frames_in, outcomes): (Vec<_>, Vec<_>) = cases.unzip();
     let replay = Replay::with(CONFIG, &frames_in);
     let (summary, lines) = replay.run();
     assert_outcomes(&frames_in, &outcomes, &lines);
@@ -165,7 +162,6 @@ fn parent_vlans_are_demultiplexed_and_tagged_again() {
     let output_of = |port: &str| -> Vec<Vec<u8>> {
         replay.output_of(port).into_iter().map(|(_, frame)| frame).collect()
     };
-    let in_vlan = |vid, frame: &[u8]| tagged(CUSTOMER_TPID, 0, vid, frame);
     // An access port never gets its network's tag.
     let nested = in_vlan(7, &data(IN_10, BCAST));
     let untagged = [data(UNTAGGED, BCAST), data(UNTAGGED, H), data(UNTAGGED, H)];
