@@ -18,7 +18,7 @@ pub(crate) struct PendingMigration {
 }
 
 /// Returns whether `networks` must stay on the shared link, and logs why. With `needs_reload` they always do.
-pub(crate) fn must_stay(
+pub(crate) fn keeps_shared_link(
     networks: &BTreeSet<String>,
     outside: &Outside,
     ports: &[MappedPort],

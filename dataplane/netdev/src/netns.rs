@@ -154,7 +154,7 @@ impl Netns {
     /// # Errors
     /// [`Error::Refused`] if the thread can't be started or can't enter.
     pub fn run<R: Send>(&self, work: impl FnOnce() -> R + Send) -> Result<R, Error> {
-        on_a_thread(&self.path, || {
+        run_on_new_thread(&self.path, || {
             self.enter()?;
             Ok(work())
         })
@@ -229,7 +229,7 @@ fn bind_new_namespace(path: &Path) -> Result<(), Error> {
 /// # Errors
 /// [`Error::Refused`] without `CAP_SYS_ADMIN`, or if the thread can't be started.
 pub fn isolated<R: Send>(work: impl FnOnce() -> R + Send) -> Result<R, Error> {
-    on_a_thread(Path::new(THREAD_NETNS), || {
+    run_on_new_thread(Path::new(THREAD_NETNS), || {
         // SAFETY: the file table stays shared, only the network namespace of this thread
         // changes, and the thread ends with this closure.
         unsafe { unshare_unsafe(UnshareFlags::NEWNET) }
@@ -240,7 +240,7 @@ pub fn isolated<R: Send>(work: impl FnOnce() -> R + Send) -> Result<R, Error> {
 
 /// Runs `work` on a new thread and waits for it. A thread that has changed its namespace cannot be
 /// reused.
-fn on_a_thread<R: Send>(
+fn run_on_new_thread<R: Send>(
     path: &Path,
     work: impl FnOnce() -> Result<R, Error> + Send,
 ) -> Result<R, Error> {

@@ -125,7 +125,8 @@ impl Host {
     ) -> bool {
         let networks = self.shared_networks().clone();
         let needs_reload = self.record.shared.is_some() || self.migration.needs_reload(outside);
-        let stays = migration::must_stay(&networks, outside, ports, needs_reload && !is_requested);
+        let stays =
+            migration::keeps_shared_link(&networks, outside, ports, needs_reload && !is_requested);
         let have_moved = !stays && !networks.is_empty();
         self.set_shared(if stays { networks } else { BTreeSet::new() });
         have_moved

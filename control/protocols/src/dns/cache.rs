@@ -93,10 +93,10 @@ impl Cache {
 
     /// Caches a response of `bytes` on the wire, unless its TTL is zero.
     pub fn put(&mut self, key: &Key, response: &Response, bytes: usize, now: Duration) {
-        self.put_for_at_most(u32::MAX, key, response, bytes, now);
+        self.put_with_max_ttl(u32::MAX, key, response, bytes, now);
     }
 
-    pub(super) fn put_for_at_most(
+    pub(super) fn put_with_max_ttl(
         &mut self,
         max_seconds: u32,
         key: &Key,

@@ -209,7 +209,7 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
         let Message { answers, authorities, additionals, .. } = message;
         let response = Response { code, is_own: false, answers, authorities, additionals };
         let max_ttl = query.max_ttl(upstream, &response);
-        self.cache.put_for_at_most(max_ttl, &query.key, &response, bytes.len(), now);
+        self.cache.put_with_max_ttl(max_ttl, &query.key, &response, bytes.len(), now);
         UpstreamOutcome::Over(self.finish(number), response)
     }
 

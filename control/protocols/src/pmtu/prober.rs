@@ -31,7 +31,7 @@ pub struct Prober {
     /// `AsyncFd` takes a file descriptor only in unsafe code.
     readiness: UdpSocket,
     /// Notified when the next deadline may have become earlier.
-    woken: Notify,
+    wakeup: Notify,
     inner: RefCell<Inner>,
 }
 
@@ -58,13 +58,13 @@ impl Prober {
         let scheduler =
             PathScheduler::new(options, u16::from_ne_bytes([low, high]), Instant::now());
         let inner = Inner { scheduler, random: Box::new(random), buffer: vec![0; MAX_PACKET_LEN] };
-        Ok(Self { socket, readiness, woken: Notify::new(), inner: RefCell::new(inner) })
+        Ok(Self { socket, readiness, wakeup: Notify::new(), inner: RefCell::new(inner) })
     }
 
     /// Starts probing the path to a peer. The search restarts if the peer's address has changed.
     pub fn insert(&self, peer: PortId, address: IpAddr) {
         self.inner.borrow_mut().scheduler.insert(peer, address, Instant::now());
-        self.woken.notify_one();
+        self.wakeup.notify_one();
     }
 
     /// Stops probing a peer.
@@ -75,14 +75,14 @@ impl Prober {
     /// Sets the underlay device's MTU.
     pub fn set_mtu(&self, mtu: u16) {
         self.inner.borrow_mut().scheduler.set_mtu(mtu, Instant::now());
-        self.woken.notify_one();
+        self.wakeup.notify_one();
     }
 
     /// Records the total bytes sent to a peer. Its path is idle if the total has grown too little
     /// since the last call to include a packet that may not fit.
     pub fn note_traffic(&self, peer: PortId, sent_bytes: u64) {
         if self.inner.borrow_mut().scheduler.note_traffic(peer, sent_bytes, Instant::now()) {
-            self.woken.notify_one();
+            self.wakeup.notify_one();
         }
     }
 
@@ -112,7 +112,7 @@ impl Prober {
             tokio::select! {
                 _ = self.readiness.readable() => self.receive(),
                 () = wait(due) => {}
-                () = self.woken.notified() => {}
+                () = self.wakeup.notified() => {}
             }
             // Let other tasks on the thread run.
             tokio::task::yield_now().await;

@@ -78,7 +78,7 @@ pub struct Search {
     trial: Option<Trial>,
     due: Instant,
     raise_at: Instant,
-    distrust_until: Option<Instant>,
+    ignore_icmp_until: Option<Instant>,
     /// Whether `high` comes only from an ICMP error about a datagram, which could be forged.
     is_unconfirmed: bool,
     confirmed: Option<Instant>,
@@ -98,7 +98,7 @@ impl Search {
             trial: None,
             due: now,
             raise_at: now + timing.raise,
-            distrust_until: None,
+            ignore_icmp_until: None,
             is_unconfirmed: false,
             confirmed: None,
             in_flight: ProbesInFlight::default(),
@@ -358,8 +358,8 @@ impl Search {
         if answered >= self.high {
             self.mtu = answered;
             self.high = self.limits.most.saturating_add(1);
-            self.distrust_until =
-                is_unconfirmed.then_some(now + DISTRUST_PERIOD).or(self.distrust_until);
+            self.ignore_icmp_until =
+                is_unconfirmed.then_some(now + DISTRUST_PERIOD).or(self.ignore_icmp_until);
         }
         self.advance(now, random);
     }
@@ -420,7 +420,7 @@ impl Search {
     /// Whether to act on an ICMP error about a datagram. Not while another is being verified, or
     /// after a false one.
     fn trusts_icmp(&self, now: Instant) -> bool {
-        !self.is_unconfirmed && self.distrust_until.is_none_or(|until| until <= now)
+        !self.is_unconfirmed && self.ignore_icmp_until.is_none_or(|until| until <= now)
     }
 
     /// Confirms the MTU now, unless it was just confirmed.

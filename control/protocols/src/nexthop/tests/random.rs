@@ -19,7 +19,7 @@ enum Event {
     /// The netlink socket overruns, and events are lost.
     Overrun,
     /// A tick in which the kernel answers this many requests.
-    Tend(usize),
+    RunTimers(usize),
 }
 
 const PEERS: [&str; 4] = ["198.51.100.1", "198.51.100.2", "203.0.113.1", "192.0.2.1"];
@@ -42,7 +42,7 @@ fn event() -> impl Strategy<Value = Event> {
         (gateway(), answer).prop_map(|(address, answer)| Event::Answer(address, answer)),
         (index(), proptest::option::of(link)).prop_map(|(index, link)| Event::Link(index, link)),
         Just(Event::Overrun),
-        (0..20usize).prop_map(Event::Tend),
+        (0..20usize).prop_map(Event::RunTimers),
     ]
 }
 
@@ -86,7 +86,7 @@ impl Simulation {
             }
             Event::Link(index, link) => self.link(index, link),
             Event::Overrun => self.resolver.hear(&RouteEvents::OfAny),
-            Event::Tend(remaining_requests) => self.tend(Some(remaining_requests)),
+            Event::RunTimers(remaining_requests) => self.tend(Some(remaining_requests)),
         }
     }
 
