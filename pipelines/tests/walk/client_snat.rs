@@ -1,24 +1,10 @@
 //! SNAT of external clients to the gateway's address.
 
-use std::net::IpAddr;
-use std::sync::Arc;
-
-use dataplane::ids::MacAddr;
-use dataplane::wire::protocol;
 use pipelines::tables::conntrack::snat::SNAT_PORTS;
-use pipelines::tables::conntrack::{Connection, IdleTimeout};
-use pipelines::tables::routes::{Routes, Subnet};
-use pipelines::tables::services::{Service, Services, Settings};
-use pipelines::tables::{Identity, Tables};
 
-use crate::bench::{Bench, GATEWAY, SECURED, UNDERLAY, V4_GATEWAY, mac, v4};
 use crate::egress_nat::source_port;
-use crate::overlay::{LOCAL, PEERS};
-use crate::published::{
-    CLIENT, PUBLISHED, ROUTER, TARGET, UNDERLAY_MAC, icmp_error, publish, quoted, remote_host,
-};
-use crate::routing::ip;
-use crate::services::packet;
+use crate::prelude::*;
+use crate::published::quoted;
 
 /// An external client with the same address as port 2's endpoint.
 const OVERLAPPING_CLIENT: (IpAddr, u16) =
@@ -37,18 +23,13 @@ fn entry_host(backend: u8, masquerade: bool) -> Bench {
 
 /// Gives the gateway a subnet, and sets `masquerade` on the services.
 fn enable_client_snat(tables: &mut Tables, masquerade: bool) {
-    let row = tables.segments.row_mut(SECURED.index());
+    let row = tables.segment_mut(SECURED);
     let subnet = Subnet::new((IpAddr::from([10, 0, 9, 0]), 24), Some(V4_GATEWAY.into()));
     row.routes = Some(Arc::new(Routes { subnets: vec![subnet], lead_out: false }));
     row.gateway = Some(Arc::new(Identity::new(GATEWAY, [V4_GATEWAY.into()])));
     let services = row.services.take().unwrap();
     let published = [protocol::TCP, protocol::UDP].map(|protocol| {
-        let frontend = pipelines::tables::published::Frontend {
-            protocol,
-            is_v4: true,
-            slot: 0,
-            port: PUBLISHED,
-        };
+        let frontend = Frontend { protocol, is_v4: true, slot: 0, port: PUBLISHED };
         let service = services.published(frontend).unwrap();
         let settings = Settings { masquerade, ..service.settings() };
         (frontend, Arc::new(Service::new(service.backends().to_vec(), settings)))
@@ -139,6 +120,6 @@ fn client_snat_entry_ends_when_the_network_has_no_services() {
         idle: IdleTimeout::TCP,
     };
     assert!(tables.serves(&connection) && tables.is_turned(&connection));
-    tables.segments.row_mut(SECURED.index()).services = None;
+    tables.segment_mut(SECURED).services = None;
     assert!(!tables.serves(&connection));
 }

@@ -1,21 +1,10 @@
 //! Direct server return: a backend's host replies to external clients by its underlay port.
 
-use std::net::IpAddr;
-use std::sync::Arc;
-
-use dataplane::ids::MacAddr;
-use dataplane::wire::protocol;
-use pipelines::tables::Tables;
 use pipelines::tables::prefixes::NextHops;
 use pipelines::tables::snat::DirectEgress;
 
-use crate::bench::{GATEWAY, UNDERLAY, mac, v4};
-use crate::overlay::{LOCAL, LOCAL6};
-use crate::published::{
-    CLIENT, PUBLISHED, ROUTER, TARGET, UNDERLAY_MAC, entry_host, remote_host, request,
-};
-use crate::routing::ip;
-use crate::services::packet;
+use crate::prelude::*;
+use crate::published::{entry_host, request};
 
 const UNDERLAY_ADDRESSES: [&str; 2] = [LOCAL, LOCAL6];
 

@@ -1,30 +1,16 @@
 //! Egress NAT: endpoints of several networks share one address, and each gets its own replies.
 
 use std::collections::HashSet;
-use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
-use std::time::Duration;
+use std::net::SocketAddr;
 
-use dataplane::ids::{Mtu, PortId, SegmentId};
-
-use dataplane::wire::protocol;
-
-use pipelines::observe::trace::TraceEvent;
 use pipelines::tables::conntrack::snat::SnatAddress;
-use pipelines::tables::conntrack::{Connection, IdleTimeout};
-use pipelines::tables::maps::Neighbor;
-use pipelines::tables::services::Services;
 use pipelines::tables::snat::KernelEgress;
-use pipelines::tables::{Identity, Tables};
 
-use crate::bench::{AGEING, Bench, GATEWAY, ISOLATED, LEARNING, SECURED, mac};
-use crate::frames::{counting, ip_headers, partial_checksum};
-use crate::overlay::{LOCAL, PEERS, overlay};
-use crate::routing::{address, ip, route, with_ttl};
+use crate::prelude::*;
+use crate::routing::with_ttl;
 use crate::service_errors::error;
-use crate::service_fragments::fragment_packet;
-use crate::services::{packet, service};
-use crate::too_big;
+use crate::service_fragments::{assert_same_frames, at_port};
+use crate::services::service;
 
 /// The port of the shared link to the host, in the learning network.
 pub(crate) const HOST: u8 = 3;
@@ -39,20 +25,18 @@ pub(crate) fn add_egress_nat(tables: &mut Tables) {
     route(tables);
     let routes = tables.segment(SECURED).unwrap().routes.clone();
     let gateway = tables.segment(SECURED).unwrap().gateway.clone();
-    let isolated = tables.segments.row_mut(ISOLATED.index());
+    let isolated = tables.segment_mut(ISOLATED);
     (isolated.routes, isolated.gateway) = (routes, gateway);
     let addresses = [address(0, false), address(0, true)];
-    tables.ports.row_mut(6).identity = Some(Arc::new(Identity::new(mac(6), addresses)));
-    for address in addresses {
-        tables.neighbors.insert(Neighbor { segment: ISOLATED, address: address.into() }, mac(6));
-    }
+    tables.set_identity(6, mac(6), &addresses);
+    tables.add_neighbors(ISOLATED, mac(6), &addresses);
     add_shared_link(tables);
 }
 
 pub(crate) fn add_shared_link(tables: &mut Tables) {
     let addresses = SNAT_ADDRESSES.map(ip);
     let gateway = Identity::new(GATEWAY, addresses);
-    tables.segments.row_mut(LEARNING.index()).gateway = Some(Arc::new(gateway));
+    tables.segment_mut(LEARNING).gateway = Some(Arc::new(gateway));
     tables.exit = Some(Arc::new(KernelEgress {
         segment: LEARNING,
         port: PortId(HOST.into()),
@@ -71,12 +55,16 @@ pub(crate) fn source_port(frame: &[u8]) -> u16 {
     u16::from_be_bytes([frame[offset], frame[offset + 1]])
 }
 
+/// The SNAT address, the external host and the endpoint of an IP version.
+fn addresses(is_v6: bool) -> [IpAddr; 3] {
+    let version = usize::from(is_v6);
+    [ip(SNAT_ADDRESSES[version]), ip(REMOTE[version]), address(0, is_v6)]
+}
+
 /// Sends a packet from port 0 or 6 to the external host, checks its translation, and returns the SNAT port.
 fn send_outbound(bench: &mut Bench, from: u8, port: u16, protocol: u8, is_v6: bool) -> u16 {
-    let remote = ip(REMOTE[usize::from(is_v6)]);
-    let snat_address = ip(SNAT_ADDRESSES[usize::from(is_v6)]);
-    let ends = [(address(0, is_v6), port), (remote, 443)];
-    let request = packet([mac(from), GATEWAY], ends, protocol, b"");
+    let [snat_address, remote, endpoint] = addresses(is_v6);
+    let request = packet([mac(from), GATEWAY], [(endpoint, port), (remote, 443)], protocol, b"");
     let rx_frame = bench.send(from.into(), &request).only(HOST.into());
     let snat_port = source_port(&rx_frame);
     assert!(SnatAddress::Own.has(snat_port), "{snat_port}");
@@ -88,13 +76,12 @@ fn send_outbound(bench: &mut Bench, from: u8, port: u16, protocol: u8, is_v6: bo
 
 /// Sends the external host's reply, and checks what the endpoint receives.
 fn send_reply(bench: &mut Bench, to: u8, port: u16, snat_port: u16, protocol: u8, is_v6: bool) {
-    let remote = ip(REMOTE[usize::from(is_v6)]);
-    let snat_address = ip(SNAT_ADDRESSES[usize::from(is_v6)]);
+    let [snat_address, remote, endpoint] = addresses(is_v6);
     let ends = [(remote, 443), (snat_address, snat_port)];
     let reply = packet([mac(HOST), GATEWAY], ends, protocol, b"answer");
     let rx_frame = bench.send(HOST.into(), &reply).only(to.into());
-    let ends = [(remote, 443), (address(0, is_v6), port)];
-    let expected = packet([GATEWAY, mac(to)], ends, protocol, b"answer");
+    let expected =
+        packet([GATEWAY, mac(to)], [(remote, 443), (endpoint, port)], protocol, b"answer");
     assert_eq!(rx_frame, with_ttl(expected, 63));
 }
 
@@ -106,15 +93,11 @@ fn endpoints_with_the_same_address_and_port_get_their_own_replies() {
             let first = send_outbound(&mut bench, 0, port, protocol, is_v6);
             let second = send_outbound(&mut bench, 6, port, protocol, is_v6);
             assert!(ports.insert(first) && ports.insert(second), "{first} or {second} again");
-            assert_eq!(
-                (first, second == port),
-                (port, false),
-                "only the first endpoint keeps its source port"
-            );
+            assert!(first == port && second != port, "only the first keeps its source port");
             assert_eq!(
                 send_outbound(&mut bench, 0, port, protocol, is_v6),
                 first,
-                "it keeps its port"
+                "for all packets"
             );
             send_reply(&mut bench, 0, port, first, protocol, is_v6);
             send_reply(&mut bench, 6, port, second, protocol, is_v6);
@@ -149,36 +132,32 @@ fn reply_is_flooded_for_an_aged_mac_and_dropped_without_learning() {
 #[test]
 fn icmp_echo_identifiers_are_translated() {
     let mut bench = Bench::with(add_egress_nat);
-    let echo = |macs: [u8; 2], ends: [IpAddr; 2], id, is_reply: bool| {
-        let macs = macs.map(|port| if port == u8::MAX { GATEWAY } else { mac(port) });
-        let (ip, mut frame) = (ip_headers(macs, ends), Vec::new());
-        match (ends[0].is_ipv4(), is_reply) {
-            (true, false) => ip.icmpv4_echo_request(id, 7).write(&mut frame, b"odd"),
-            (true, true) => ip.icmpv4_echo_reply(id, 7).write(&mut frame, b"odd"),
-            (false, false) => ip.icmpv6_echo_request(id, 7).write(&mut frame, b"odd"),
-            (false, true) => ip.icmpv6_echo_reply(id, 7).write(&mut frame, b"odd"),
-        }
-        .unwrap();
-        frame
+    let echo = |macs, ends: [IpAddr; 2], id, is_reply: bool| {
+        let ip = ip_headers(macs, ends);
+        build(|frame| match (ends[0].is_ipv4(), is_reply) {
+            (true, false) => ip.icmpv4_echo_request(id, 7).write(frame, b"odd"),
+            (true, true) => ip.icmpv4_echo_reply(id, 7).write(frame, b"odd"),
+            (false, false) => ip.icmpv6_echo_request(id, 7).write(frame, b"odd"),
+            (false, true) => ip.icmpv6_echo_reply(id, 7).write(frame, b"odd"),
+        })
     };
-    for (is_v6, version) in [(false, 0), (true, 1)] {
-        let (snat_address, remote, endpoint) =
-            (ip(SNAT_ADDRESSES[version]), ip(REMOTE[version]), address(0, is_v6));
+    for [snat_address, remote, endpoint] in [false, true].map(addresses) {
         let ids = [0, 6].map(|from| {
-            let tx_frame = echo([from, u8::MAX], [endpoint, remote], 67, false);
+            let tx_frame = echo([mac(from), GATEWAY], [endpoint, remote], 67, false);
             let rx_frame = bench.send(from.into(), &tx_frame).only(HOST.into());
             let id = source_port(&rx_frame);
-            assert_eq!(
-                rx_frame,
-                with_ttl(echo([u8::MAX, HOST], [snat_address, remote], id, false), 63)
-            );
+            let expected = echo([GATEWAY, mac(HOST)], [snat_address, remote], id, false);
+            assert_eq!(rx_frame, with_ttl(expected, 63));
             (from, id)
         });
         assert_ne!(ids[0].1, ids[1].1);
         for (to, id) in ids {
-            let reply = echo([HOST, u8::MAX], [remote, snat_address], id, true);
+            let reply = echo([mac(HOST), GATEWAY], [remote, snat_address], id, true);
             let rx_frame = bench.send(HOST.into(), &reply).only(to.into());
-            assert_eq!(rx_frame, with_ttl(echo([u8::MAX, to], [remote, endpoint], 67, true), 63));
+            assert_eq!(
+                rx_frame,
+                with_ttl(echo([GATEWAY, mac(to)], [remote, endpoint], 67, true), 63)
+            );
         }
     }
 }
@@ -187,10 +166,8 @@ fn icmp_echo_identifiers_are_translated() {
 fn icmp_errors_are_translated_in_both_directions() {
     let mut bench = Bench::with(add_egress_nat);
     for (is_v6, protocol) in [(false, 6), (false, 17), (true, 6), (true, 17)] {
-        let version = usize::from(is_v6);
-        let (snat_address, remote, endpoint) =
-            (ip(SNAT_ADDRESSES[version]), ip(REMOTE[version]), address(0, is_v6));
-        let router = ip(["198.51.100.7", "2001:db8:7::7"][version]);
+        let [snat_address, remote, endpoint] = addresses(is_v6);
+        let router = ip(if is_v6 { "2001:db8:7::7" } else { "198.51.100.7" });
         let snat_port = send_outbound(&mut bench, 0, 1_000, protocol, is_v6);
         let macs = [GATEWAY, mac(HOST)];
         let translated =
@@ -216,32 +193,18 @@ fn icmp_errors_are_translated_in_both_directions() {
 #[test]
 fn fragments_get_the_translation_of_the_first() {
     let payload = counting(4_001);
-    for (is_v6, version) in [(false, 0), (true, 1)] {
+    for is_v6 in [false, true] {
         let mut bench = Bench::with(add_egress_nat);
-        let (snat_address, remote, endpoint) =
-            (ip(SNAT_ADDRESSES[version]), ip(REMOTE[version]), address(0, is_v6));
+        let [snat_address, remote, endpoint] = addresses(is_v6);
         let snat_port = send_outbound(&mut bench, 0, 1_000, protocol::UDP, is_v6);
         let fragments = |macs, ends, hops| -> Vec<Vec<u8>> {
             let fragments = fragment_packet(&packet(macs, ends, protocol::UDP, &payload), 7);
             fragments.into_iter().map(|fragment| with_ttl(fragment, hops)).collect()
         };
-        let mut cross = |from: u8, to: u8, tx_frame: Vec<Vec<u8>>, expected: Vec<Vec<u8>>| {
-            let mut tx_frame: Vec<_> =
-                tx_frame.into_iter().map(|fragment| (from.into(), fragment)).collect();
-            tx_frame.swap(0, 1);
-            let outcome = bench.send_all(&tx_frame);
-            let mut rx_frame = outcome.out;
-            assert!(
-                rx_frame.iter().all(|(port, ..)| *port == u16::from(to)),
-                "{:?}",
-                outcome.dropped
-            );
-            let position = |frame: &Vec<u8>| expected.iter().position(|other| other == frame);
-            rx_frame.sort_by_key(|(_, frame, _)| position(frame));
-            assert_eq!(
-                rx_frame.into_iter().map(|(_, frame, _)| frame).collect::<Vec<_>>(),
-                expected
-            );
+        let mut cross = |from: u8, to: u8, sent: Vec<Vec<u8>>, expected: Vec<Vec<u8>>| {
+            let mut sent = at_port(from, sent);
+            sent.swap(0, 1);
+            assert_same_frames(bench.send_all(&sent), at_port(to, expected));
         };
         let [translated, original] = [(snat_address, snat_port), (endpoint, 1_000)];
         let remote = (remote, 443);
@@ -256,7 +219,7 @@ fn fragments_get_the_translation_of_the_first() {
 fn too_big_error_quotes_the_untranslated_packet() {
     let mut bench = Bench::with(|tables| {
         add_egress_nat(tables);
-        tables.ports.row_mut(HOST.into()).mtu = Mtu::new(1_400).unwrap();
+        tables.set_mtu(HOST.into(), 1_400);
     });
     let ends = [(address(0, false), 67), (ip(REMOTE[0]), 257)];
     let segment = packet([mac(0), GATEWAY], ends, protocol::UDP, &[7; 1_373]);
@@ -267,14 +230,8 @@ fn too_big_error_quotes_the_untranslated_packet() {
 fn partial_checksum_is_valid_after_snat() {
     let mut bench = Bench::with(add_egress_nat);
     let ends = [(address(0, false), 1_000), (ip(REMOTE[0]), 443)];
-    let original = packet([mac(0), GATEWAY], ends, protocol::TCP, b"odd");
-    let mut frame = original.clone();
-    let length = u16::try_from(frame.len() - 34).unwrap();
-    let (source, destination) =
-        (frame[26..30].try_into().unwrap(), frame[30..34].try_into().unwrap());
-    let pseudo = dataplane::wire::checksum::pseudo_v4(source, destination, protocol::TCP, length);
-    frame[50..52].copy_from_slice(&pseudo.fold().to_bytes());
-    let offload = partial_checksum(34, 16);
+    let (frame, offload) =
+        with_partial_checksum(packet([mac(0), GATEWAY], ends, protocol::TCP, b"odd"), 16);
     let (_, rx_frame, _) = bench.send_with(0, &frame, offload).out.remove(0);
     let ends = [(ip(SNAT_ADDRESSES[0]), source_port(&rx_frame)), ends[1]];
     assert_eq!(rx_frame, with_ttl(packet([GATEWAY, mac(HOST)], ends, protocol::TCP, b"odd"), 63));
@@ -284,13 +241,9 @@ fn partial_checksum_is_valid_after_snat() {
 fn unsolicited_inbound_packets_reach_no_endpoint() {
     let mut bench = Bench::with(add_egress_nat);
     let snat_port = send_outbound(&mut bench, 0, 1_000, protocol::TCP, false);
-    let unsolicited = |from: (IpAddr, u16), port| {
-        packet(
-            [mac(HOST), GATEWAY],
-            [from, (ip(SNAT_ADDRESSES[0]), port)],
-            protocol::TCP,
-            b"let me in",
-        )
+    let unsolicited = |from, port| {
+        let ends = [from, (ip(SNAT_ADDRESSES[0]), port)];
+        packet([mac(HOST), GATEWAY], ends, protocol::TCP, b"let me in")
     };
     let remote = ip(REMOTE[0]);
     for (from, port) in [
@@ -322,7 +275,7 @@ fn sctp_and_networks_without_egress_get_no_snat() {
 #[test]
 fn snat_entry_ends_when_its_network_loses_egress() {
     let mut tables = Tables::new(67);
-    tables.segments.row_mut(SECURED.index()).gateway = None;
+    tables.segment_mut(SECURED).gateway = None;
     add_egress_nat(&mut tables);
     let socket = |address, port| SocketAddr::new(address, port).into();
     let connection = Connection {
@@ -359,10 +312,8 @@ fn trace_shows_the_snat_address() {
 fn snat_entries_are_not_mistaken_for_service_connections() {
     let mut bench = Bench::with(|tables| {
         add_egress_nat(tables);
-        let backends = [(0, 1), (1, 1)];
-        let (listener, service) = service("10.0.9.200", protocol::TCP, &backends);
-        let row = tables.segments.row_mut(SECURED.index());
-        row.services = Some(Arc::new(Services::new([(listener, service)], [])));
+        let service = service("10.0.9.200", protocol::TCP, &[(0, 1), (1, 1)]);
+        tables.segment_mut(SECURED).services = Some(Arc::new(Services::new([service], [])));
     });
     for port in 1_000..3_000 {
         let snat_port = send_outbound(&mut bench, 0, port, protocol::TCP, false);

@@ -1,27 +1,12 @@
 //! VXLAN encapsulation and decapsulation, checked by etherparse.
 
-use std::net::{IpAddr, Ipv4Addr};
-use std::sync::Arc;
-
-use dataplane::ids::{MacAddr, Mtu, PortId, Vni};
-
-use dataplane::wire::checksum::Sum;
-use etherparse::{ArpOperation, NetSlice, SlicedPacket, TransportSlice};
-use pipelines::observe::capture::{CaptureSpec, Event, Recording};
-use pipelines::observe::filter::Filter;
-use pipelines::observe::trace::TraceEvent;
+use pipelines::observe::capture::Event;
 use pipelines::packet::outer::{Ends, Template};
-use pipelines::tables::fdb::Key;
-use pipelines::tables::maps::Neighbor;
-use pipelines::tables::rate_limit::RateLimiter;
+use pipelines::tables::Unknown;
 use pipelines::tables::tunnels::{Network, Tunnel, Underlay};
-use pipelines::tables::{Bars, Port, Role, Tables, Unknown};
 
-use crate::bench::{Bench, LEARNING, SECURED, TUNNELS, UNDERLAY, mac, v4, v6};
-use crate::frames::{
-    Neighbor as Discovery, arp, ip_headers, tcp, tcp_payload, tcp4_gso, udp, udp6,
-};
-use crate::routing::ip;
+use crate::frames::Neighbor as Discovery;
+use crate::prelude::*;
 
 pub(crate) const VNI: u32 = 4097;
 pub(crate) const LOCAL: &str = "192.0.2.11";
@@ -68,14 +53,11 @@ pub(crate) fn overlay(tables: &mut Tables, local: &str, peers: [&str; 2], checks
         *tables.ports.row_mut(port.index()) =
             Port { role, mtu, bars: Bars::PEER, ..Port::default() };
         tables.peers.insert(ip(peer).into(), port);
-        tables.stations.insert(Key::new(SECURED, mac(endpoint)).unwrap(), port);
-        for address in [IpAddr::from(v4(endpoint)), v6(endpoint).into()] {
-            let neighbor = Neighbor { segment: SECURED, address: address.into() };
-            tables.neighbors.insert(neighbor, mac(endpoint));
-        }
-        Arc::make_mut(&mut tables.segments.row_mut(SECURED.index()).members).push(port);
+        tables.add_mac(SECURED, mac(endpoint), port);
+        tables.add_neighbors(SECURED, mac(endpoint), &[v4(endpoint).into(), v6(endpoint).into()]);
+        Arc::make_mut(&mut tables.segment_mut(SECURED).members).push(port);
     }
-    let row = tables.segments.row_mut(SECURED.index());
+    let row = tables.segment_mut(SECURED);
     (row.guarded, row.unknown_neighbor) = (true, Some(Unknown::Flood));
 }
 
@@ -98,13 +80,9 @@ pub(crate) fn records(recording: &mut Recording) -> Vec<(PortId, Event, Vec<u8>)
 }
 
 pub(crate) fn vxlan(from: &str, to: &str, vni: u32, inner: &[u8]) -> Vec<u8> {
-    let mut payload = vec![0x08, 0, 0, 0];
-    payload.extend_from_slice(&(vni << 8).to_be_bytes());
-    payload.extend_from_slice(inner);
+    let payload = [&[0x08, 0, 0, 0], &(vni << 8).to_be_bytes(), inner].concat();
     let builder = ip_headers([MACS.1, MACS.0], [ip(from), ip(to)]);
-    let mut frame = Vec::new();
-    builder.udp(50_000, 4789).write(&mut frame, &payload).unwrap();
-    frame
+    build(|frame| builder.udp(50_000, 4789).write(frame, &payload))
 }
 
 pub(crate) fn vxlan_from(peer: &str, inner: &[u8]) -> Vec<u8> {
@@ -164,19 +142,7 @@ fn outer_udp_checksums_are_valid() {
             let frame = udp(mac(0), mac(70), v4(0), length);
             let output = bench.send(0, &frame).only(UNDERLAY.0);
             assert_eq!(inner(&output, local, peer[0]), frame);
-            let packet = SlicedPacket::from_ethernet(&output).unwrap();
-            let Some(TransportSlice::Udp(udp)) = packet.transport else { panic!("no UDP") };
-            let (header, payload) = (udp.to_header(), udp.payload());
-            let expected_sum = match packet.net {
-                Some(NetSlice::Ipv4(ip)) => {
-                    header.calc_checksum_ipv4(&ip.header().to_header(), payload)
-                }
-                Some(NetSlice::Ipv6(ip)) => {
-                    header.calc_checksum_ipv6(&ip.header().to_header(), payload)
-                }
-                _ => panic!("no IP"),
-            };
-            assert_eq!(header.checksum, expected_sum.unwrap());
+            verified(&output);
             // A received packet with a checksum is accepted too.
             let reply = vxlan(peer[0], local, VNI, &from_70());
             assert_eq!(bench.send(UNDERLAY.0, &reply).only(1), from_70());
@@ -252,15 +218,14 @@ fn forged_and_malformed_vxlan_packets_are_dropped() {
 #[test]
 fn flood_reaches_peers_with_split_horizon() {
     let mut bench = Bench::with(overlay_over_v4);
-    let request = arp(ArpOperation::REQUEST, mac(0), (mac(0), v4(0)), v4(99));
+    let request = arp_request(0, v4(99));
     let outcome = bench.send(0, &request);
     assert_eq!(outcome.ports(), [1, 2, UNDERLAY.0, UNDERLAY.0]);
     for (number, peer) in [(2, PEERS[0]), (3, PEERS[1])] {
         assert_eq!(inner(&outcome.out[number].1, LOCAL, peer), request);
     }
-    let request = arp(ArpOperation::REQUEST, mac(70), (mac(70), v4(70)), v4(99));
-    let outcome = bench.send(UNDERLAY.0, &vxlan_from(PEERS[0], &request));
-    assert_eq!(outcome.ports(), [0, 1, 2]);
+    let request = vxlan_from(PEERS[0], &arp_request(70, v4(99)));
+    assert_eq!(bench.send(UNDERLAY.0, &request).ports(), [0, 1, 2]);
 }
 
 #[test]
@@ -286,8 +251,7 @@ fn storm_control_is_per_peer() {
 #[test]
 fn arp_and_nd_for_known_addresses_are_answered_locally() {
     let mut bench = Bench::with(overlay_over_v4);
-    let request = arp(ArpOperation::REQUEST, mac(0), (mac(0), v4(0)), v4(70));
-    let reply = bench.send(0, &request).only(0);
+    let reply = bench.send(0, &arp_request(0, v4(70))).only(0);
     let packet = SlicedPacket::from_ethernet(&reply).unwrap();
     let Some(NetSlice::Arp(arp_slice)) = packet.net else { panic!("no ARP") };
     assert_eq!(arp_slice.operation(), ArpOperation::REPLY);
@@ -299,32 +263,20 @@ fn arp_and_nd_for_known_addresses_are_answered_locally() {
     assert_eq!(reply[6..12], mac(71).0);
     assert_eq!(reply[58] & 0x80, 0, "the router flag is clear");
     // A peer's request is flooded, since the peer has already answered for the addresses that it knows.
-    let request = arp(ArpOperation::REQUEST, mac(70), (mac(70), v4(70)), v4(71));
-    let outcome = bench.send(UNDERLAY.0, &vxlan_from(PEERS[0], &request));
-    assert_eq!(outcome.ports(), [0, 1, 2]);
+    let request = vxlan_from(PEERS[0], &arp_request(70, v4(71)));
+    assert_eq!(bench.send(UNDERLAY.0, &request).ports(), [0, 1, 2]);
     // A request for the sender's own address is an announcement.
-    bench.change(|tables| {
-        let neighbor = Neighbor { segment: SECURED, address: IpAddr::from(v4(0)).into() };
-        tables.neighbors.insert(neighbor, mac(0));
-    });
-    let announcement = arp(ArpOperation::REQUEST, mac(0), (mac(0), v4(0)), v4(0));
-    assert_eq!(bench.send(0, &announcement).ports().len(), 4);
-    bench.change(|tables| {
-        let row = tables.segments.row_mut(SECURED.index());
-        row.unknown_neighbor = Some(Unknown::Drop);
-    });
-    let request = arp(ArpOperation::REQUEST, mac(0), (mac(0), v4(0)), v4(99));
-    assert_eq!(bench.send(0, &request).dropped, ["unknown_neighbor"]);
+    bench.change(|tables| tables.add_neighbors(SECURED, mac(0), &[v4(0).into()]));
+    assert_eq!(bench.send(0, &arp_request(0, v4(0))).ports().len(), 4);
+    bench.change(|tables| tables.segment_mut(SECURED).unknown_neighbor = Some(Unknown::Drop));
+    assert_eq!(bench.send(0, &arp_request(0, v4(99))).dropped, ["unknown_neighbor"]);
 }
 
 #[test]
 fn gso_packet_is_segmented_with_complete_checksums() {
     let mut bench = Bench::with(overlay_over_v4);
-    let mut frame = tcp(1, 70, 4 * 1_396 + 67);
-    let pseudo = Sum::of(&frame[26..34]).combine(Sum::word(6)).combine(Sum::word(5_671));
-    frame[50..52].copy_from_slice(&pseudo.fold().to_bytes());
-    let offload = tcp4_gso(1_396, 34);
-    let outcome = bench.send_with(1, &frame, offload);
+    let (frame, _) = with_partial_checksum(tcp(1, 70, 4 * 1_396 + 67), 16);
+    let outcome = bench.send_with(1, &frame, tcp4_gso(1_396, 34));
     assert_eq!(outcome.ports(), [UNDERLAY.0; 5]);
     let mut ports = Vec::new();
     for (number, (_, outer, offload)) in outcome.out.iter().enumerate() {

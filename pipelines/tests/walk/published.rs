@@ -1,27 +1,11 @@
 //! Published ports: an external client, the entry host, and a local or remote backend.
 
-use std::net::{IpAddr, Ipv4Addr};
-use std::sync::Arc;
-
-use dataplane::ids::{MacAddr, PortId};
-use dataplane::wire::checksum::Sum;
-use dataplane::wire::protocol;
-use dataplane::wire::tcp::{ACK, RST, SYN};
+use etherparse::Icmpv4Type;
 use etherparse::icmpv4::DestUnreachableHeader;
-use etherparse::{Icmpv4Type, PacketBuilder};
-use pipelines::packet::address::Socket;
-use pipelines::tables::conntrack::{Connection, IdleTimeout};
-use pipelines::tables::fdb::Key;
-use pipelines::tables::published::{Frontend, Published};
-use pipelines::tables::services::{Backend, Service, Services, Settings};
-use pipelines::tables::{Identity, Tables};
+use pipelines::tables::published::Published;
 
-use crate::bench::{Bench, GATEWAY, SECURED, UNDERLAY, mac, v4};
 use crate::offload::segment;
-use crate::overlay::{LOCAL, PEERS, overlay};
-use crate::routing::ip;
-use crate::service_fragments::fragment_packet;
-use crate::services::packet;
+use crate::prelude::*;
 
 /// The drop reason that is tested here.
 pub(crate) const REASONS: [&str; 1] = ["no_backend"];
@@ -46,9 +30,7 @@ pub(crate) fn publish(tables: &mut Tables, local: &str, peers: [&str; 2], backen
         (Frontend { protocol, is_v4, slot: 0, port: PUBLISHED }, Arc::new(service))
     });
     for endpoint in 0..3 {
-        let address = IpAddr::from(v4(endpoint)).into();
-        let neighbor = pipelines::tables::maps::Neighbor { segment: SECURED, address };
-        tables.neighbors.insert(neighbor, mac(endpoint));
+        tables.add_neighbors(SECURED, mac(endpoint), &[v4(endpoint).into()]);
     }
     tables.published = Some(Arc::new(Published {
         underlay: UNDERLAY,
@@ -56,7 +38,7 @@ pub(crate) fn publish(tables: &mut Tables, local: &str, peers: [&str; 2], backen
         addresses: vec![local.parse::<IpAddr>().unwrap().into()],
         entrances: frontends.iter().map(|(frontend, _)| (*frontend, SECURED)).collect(),
     }));
-    let row = tables.segments.row_mut(SECURED.index());
+    let row = tables.segment_mut(SECURED);
     row.services = Some(Arc::new(Services::new([], frontends)));
 }
 
@@ -69,9 +51,8 @@ pub(crate) fn entry_host(backends: &[(u8, u16)]) -> Bench {
 pub(crate) fn remote_host(backends: &[(u8, u16)]) -> Bench {
     Bench::with(|tables| {
         publish(tables, PEERS[0], [LOCAL, PEERS[1]], backends);
-        tables.stations.insert(Key::new(SECURED, mac(70)).unwrap(), PortId(1));
-        let identity = Identity::new(mac(70), [v4(70).into()]);
-        tables.ports.row_mut(1).identity = Some(Arc::new(identity));
+        tables.add_mac(SECURED, mac(70), PortId(1));
+        tables.set_identity(1, mac(70), &[v4(70).into()]);
     })
 }
 
@@ -201,28 +182,17 @@ fn unpublished_ports_and_addresses_are_dropped() {
 }
 
 /// An ICMP "fragmentation needed" error with the minimum quote of a packet.
-pub(crate) fn icmp_error(
-    [from, to]: [MacAddr; 2],
-    [source, destination]: [IpAddr; 2],
-    quoted: &[u8],
-) -> Vec<u8> {
-    let (IpAddr::V4(source), IpAddr::V4(destination)) = (source, destination) else { panic!() };
-    let too_big = Icmpv4Type::DestinationUnreachable(DestUnreachableHeader::FragmentationNeeded {
-        next_hop_mtu: 1_400,
-    });
-    let error = PacketBuilder::ethernet2(from.0, to.0);
-    let error = error.ipv4(source.octets(), destination.octets(), 64).icmpv4(too_big);
-    let mut frame = Vec::new();
-    error.write(&mut frame, &quoted[14..42]).unwrap();
-    frame
+pub(crate) fn icmp_error(macs: [MacAddr; 2], ends: [IpAddr; 2], quoted: &[u8]) -> Vec<u8> {
+    let too_big = DestUnreachableHeader::FragmentationNeeded { next_hop_mtu: 1_400 };
+    let error = ip_headers(macs, ends).icmpv4(Icmpv4Type::DestinationUnreachable(too_big));
+    build(|frame| error.write(frame, &quoted[14..42]))
 }
 
 /// The source and destination of the packet that an ICMP error quotes.
 pub(crate) fn quoted(error: &[u8]) -> [(IpAddr, u16); 2] {
-    let inner = &error[42..];
+    let inner = Icmp::parse(error).body;
     let port = |offset: usize| u16::from_be_bytes([inner[offset], inner[offset + 1]]);
     let address = |offset: usize| IpAddr::from(*inner[offset..].first_chunk::<4>().unwrap());
-    assert!(Sum::of(&error[34..]).is_right(), "the checksum of the message");
     [(address(12), port(20)), (address(16), port(22))]
 }
 

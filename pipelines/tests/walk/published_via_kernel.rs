@@ -1,24 +1,13 @@
 //! Published ports through the host's kernel, which DNATs them to a target behind the egress port.
 
-use std::net::IpAddr;
-use std::sync::Arc;
-
-use dataplane::wire::protocol;
-use pipelines::packet::address::{Address, Socket};
-use pipelines::tables::Tables;
+use pipelines::packet::address::Address;
 use pipelines::tables::host::{Entry, alias};
-use pipelines::tables::published::Frontend;
-use pipelines::tables::services::{Backend, Service, Services, Settings};
 
-use crate::bench::{Bench, GATEWAY, SECURED, UNDERLAY, mac, v4};
 use crate::egress_nat::{
     HOST, HOST_ADDRESSES, REMOTE, SNAT_ADDRESSES, add_egress_nat, add_shared_link,
 };
-use crate::overlay::{LOCAL, PEERS};
-use crate::published::{CLIENT, PUBLISHED, TARGET, icmp_error, publish, quoted, remote_host};
-use crate::routing::{address, ip};
-use crate::service_fragments::fragment_packet;
-use crate::services::packet;
+use crate::prelude::*;
+use crate::published::quoted;
 
 /// The kernel's DNAT target for a slot.
 fn target(slot: u32) -> IpAddr {
@@ -72,10 +61,8 @@ fn fragmented_datagram_via_the_kernel_reaches_a_remote_backend() {
         assert_eq!(remote.send(UNDERLAY.0, &vxlan).only(1), expected);
     }
     let tx_frame = packet([mac(70), GATEWAY], [backend, CLIENT], protocol::UDP, &payload);
-    for (fragment, expected) in fragment_packet(&tx_frame, 9)
-        .iter()
-        .zip(fragment_packet(&reply(protocol::UDP, &payload), 9))
-    {
+    let expected = fragment_packet(&reply(protocol::UDP, &payload), 9);
+    for (fragment, expected) in fragment_packet(&tx_frame, 9).iter().zip(expected) {
         let vxlan = remote.send(1, fragment).only(UNDERLAY.0);
         assert_eq!(entry.send(UNDERLAY.0, &vxlan).only(HOST.into()), expected);
     }
@@ -90,10 +77,8 @@ fn icmp_errors_quote_the_addresses_that_their_receiver_knows() {
     // The backend rejects the request.
     let rejection = icmp_error([mac(1), GATEWAY], [backend.0, CLIENT.0], &rx_frame);
     let rx_error = bench.send(1, &rejection).only(HOST.into());
-    assert_eq!(
-        (&rx_error[26..30], quoted(&rx_error)),
-        (&Address::from(entry_socket.0).to_v4()[..], [CLIENT, entry_socket])
-    );
+    assert_eq!(Icmp::parse(&rx_error).addresses[0], entry_socket.0);
+    assert_eq!(quoted(&rx_error), [CLIENT, entry_socket]);
     // The client rejects the reply.
     let tx_frame = packet([mac(1), GATEWAY], [backend, CLIENT], protocol::UDP, b"answer");
     let kernel_frame = bench.send(1, &tx_frame).only(HOST.into());
@@ -118,11 +103,8 @@ fn icmp_error_from_the_host_reaches_the_endpoint() {
     let ends = [(address(0, false), 50_000), (ip(REMOTE[0]), 443)];
     let tx_frame = packet([mac(0), GATEWAY], ends, protocol::UDP, b"question");
     let kernel_frame = bench.send(0, &tx_frame).only(HOST.into());
-    let error = icmp_error(
-        [mac(HOST), GATEWAY],
-        [ip(HOST_ADDRESSES[0]), ip(SNAT_ADDRESSES[0])],
-        &kernel_frame,
-    );
+    let addresses = [ip(HOST_ADDRESSES[0]), ip(SNAT_ADDRESSES[0])];
+    let error = icmp_error([mac(HOST), GATEWAY], addresses, &kernel_frame);
     assert_eq!(quoted(&bench.send(HOST.into(), &error).only(0)), ends);
 }
 
@@ -169,8 +151,7 @@ fn slots_and_port_ranges_map_to_their_own_backends() {
             let service = Service::new(backends, Settings::of(protocol::UDP)).for_ports(&ports);
             (frontend(slot, *ports.start()), Arc::new(service))
         });
-        tables.segments.row_mut(SECURED.index()).services =
-            Some(Arc::new(Services::new([], services)));
+        tables.segment_mut(SECURED).services = Some(Arc::new(Services::new([], services)));
         let frontends_of = |slot| ports.clone().map(move |port| (frontend(slot, port), SECURED));
         let frontends = &mut Arc::make_mut(tables.published.as_mut().unwrap()).entrances;
         *frontends = slots.into_iter().flat_map(frontends_of).collect();
@@ -182,10 +163,8 @@ fn slots_and_port_ranges_map_to_their_own_backends() {
                 ((target(slot), port), (IpAddr::from(v4(endpoint)), backend_port));
             let frame = |macs, ends| packet(macs, ends, protocol::UDP, b"odd");
             let rx_frame = bench.send(HOST.into(), &frame([mac(HOST), GATEWAY], [CLIENT, service]));
-            assert_eq!(
-                rx_frame.only(endpoint.into()),
-                frame([GATEWAY, mac(endpoint)], [CLIENT, backend])
-            );
+            let expected = frame([GATEWAY, mac(endpoint)], [CLIENT, backend]);
+            assert_eq!(rx_frame.only(endpoint.into()), expected);
             let outcome =
                 bench.send(endpoint.into(), &frame([mac(endpoint), GATEWAY], [backend, CLIENT]));
             assert_eq!(outcome.only(HOST.into()), frame([GATEWAY, mac(HOST)], [service, CLIENT]));

@@ -1,30 +1,20 @@
 //! NAT of ICMP errors: the receiver recognises the quoted packet.
 
-use std::net::IpAddr;
-
-use dataplane::ids::MacAddr;
-use dataplane::wire::protocol;
-
-use crate::bench::{Bench, GATEWAY, mac};
-use crate::frames::ip_headers;
-use crate::services::{VIP_PROTOCOLS, VIPS, bench, ip_of, packet, request};
+use crate::prelude::*;
+use crate::services::{VIP_PROTOCOLS, bench, request};
 
 /// An ICMP port unreachable error that quotes `quoted` bytes of a packet.
 pub(crate) fn error(
     macs: [MacAddr; 2],
     ends: [IpAddr; 2],
-    original: &[u8],
+    packet: &[u8],
     quoted: usize,
 ) -> Vec<u8> {
-    let ip = ip_headers(macs, ends);
-    let quoted = &original[14..original.len().min(14 + quoted)];
-    let mut frame = Vec::new();
-    match ends[0] {
-        IpAddr::V4(_) => ip.icmpv4_raw(3, 3, [0; 4]).write(&mut frame, quoted),
-        IpAddr::V6(_) => ip.icmpv6_raw(1, 4, [0; 4]).write(&mut frame, quoted),
-    }
-    .unwrap();
-    frame
+    let (ip, quoted) = (ip_headers(macs, ends), &packet[14..packet.len().min(14 + quoted)]);
+    build(|frame| match ends[0] {
+        IpAddr::V4(_) => ip.icmpv4_raw(3, 3, [0; 4]).write(frame, quoted),
+        IpAddr::V6(_) => ip.icmpv6_raw(1, 4, [0; 4]).write(frame, quoted),
+    })
 }
 
 /// Sends a request to a VIP. Returns it as sent and as received, and the backend's port.
@@ -45,12 +35,8 @@ fn backend_error_quotes_the_clients_original_packet() {
             let (is_v6, mut bench) = (vip.contains(':'), bench());
             let (sent, arrived, backend) = send_request(&mut bench, vip, protocol);
             let quoted = length + if is_v6 { 40 } else { 20 };
-            let rejection = error(
-                [mac(backend), mac(0)],
-                [ip_of(backend, is_v6), ip_of(0, is_v6)],
-                &arrived,
-                quoted,
-            );
+            let ends = [ip_of(backend, is_v6), ip_of(0, is_v6)];
+            let rejection = error([mac(backend), mac(0)], ends, &arrived, quoted);
             let rx_frame = bench.send(backend.into(), &rejection).only(0);
             let ends = [vip.parse().unwrap(), ip_of(0, is_v6)];
             assert_eq!(rx_frame, error([GATEWAY, mac(0)], ends, &sent, quoted), "{vip} {protocol}");

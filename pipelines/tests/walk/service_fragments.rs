@@ -1,14 +1,7 @@
 //! NAT of fragmented datagrams, where only the first fragment has ports.
 
-use std::net::IpAddr;
-use std::time::Duration;
-
-use dataplane::wire::protocol;
-use etherparse::PacketBuilder;
-
-use crate::bench::{GATEWAY, V6_GATEWAY, mac, v6};
-use crate::frames::{counting, echo6};
-use crate::services::{VIPS, bench, ip_of, packet, request};
+use crate::prelude::*;
+use crate::services::{bench, request};
 
 /// The drop reasons that are tested here.
 pub(crate) const REASONS: [&str; 2] = ["early_fragment", "overlapping_fragment"];
@@ -45,6 +38,18 @@ pub(crate) fn fragment_packet(datagram: &[u8], identification: u8) -> Vec<Vec<u8
     fragments.collect()
 }
 
+pub(crate) fn at_port(port: u8, frames: Vec<Vec<u8>>) -> Vec<(u16, Vec<u8>)> {
+    frames.into_iter().map(|frame| (port.into(), frame)).collect()
+}
+
+/// Asserts the transmitted frames and their ports, in any order.
+#[track_caller]
+pub(crate) fn assert_same_frames(outcome: Outcome, expected: Vec<(u16, Vec<u8>)>) {
+    let (dropped, mut frames) = (outcome.dropped.clone(), outcome.frames());
+    frames.sort_by_key(|frame| expected.iter().position(|other| other == frame));
+    assert_eq!(frames, expected, "{dropped:?}");
+}
+
 /// Tests both directions, in order and with the first two fragments swapped.
 #[test]
 fn all_fragments_reach_the_backend_of_the_first() {
@@ -54,30 +59,17 @@ fn all_fragments_reach_the_backend_of_the_first() {
             let (is_v6, mut bench) = (vip.contains(':'), bench());
             let mut fragments = fragment_packet(&request(1_000, vip, protocol::UDP, &payload), 7);
             fragments.swap(0, first);
-            let outcome = bench
-                .send_all(&fragments.into_iter().map(|fragment| (0, fragment)).collect::<Vec<_>>());
+            let outcome = bench.send_all(&at_port(0, fragments));
             let server = u8::try_from(outcome.out[0].0).unwrap();
-            let ends = [(ip_of(0, is_v6), 1_000), (ip_of(server, is_v6), 8080)];
-            let expected =
-                fragment_packet(&packet([mac(0), mac(server)], ends, protocol::UDP, &payload), 7);
-            let mut rx_frames: Vec<_> =
-                outcome.out.into_iter().map(|(_, frame, _)| frame).collect();
-            assert_eq!(rx_frames.len(), 3, "{:?}", outcome.dropped);
-            rx_frames.sort_by_key(|frame| expected.iter().position(|other| other == frame));
-            assert_eq!(rx_frames, expected);
+            let (client, backend) = ((ip_of(0, is_v6), 1_000), (ip_of(server, is_v6), 8080));
+            let datagram =
+                |macs, ends, id| fragment_packet(&packet(macs, ends, protocol::UDP, &payload), id);
+            let expected = datagram([mac(0), mac(server)], [client, backend], 7);
+            assert_same_frames(outcome, at_port(server, expected));
 
-            let [client, backend] = ends;
-            let reply = packet([mac(server), mac(0)], [backend, client], protocol::UDP, &payload);
-            let reply: Vec<_> = fragment_packet(&reply, 9)
-                .into_iter()
-                .map(|fragment| (server.into(), fragment))
-                .collect();
-            let outcome = bench.send_all(&reply);
-            let ends = [(vip.parse().unwrap(), 80), client];
-            let expected =
-                fragment_packet(&packet([GATEWAY, mac(0)], ends, protocol::UDP, &payload), 9);
-            let rx_frames: Vec<_> = outcome.out.into_iter().map(|(_, frame, _)| frame).collect();
-            assert_eq!(rx_frames, expected);
+            let reply = at_port(server, datagram([mac(server), mac(0)], [backend, client], 9));
+            let expected = datagram([GATEWAY, mac(0)], [(vip.parse().unwrap(), 80), client], 9);
+            assert_eq!(bench.send_all(&reply).frames(), at_port(0, expected));
         }
     }
 }
@@ -112,11 +104,8 @@ fn early_fragments_of_requests_and_replies_wait() {
     let (mut bench, pause) = (bench(), Duration::from_millis(300));
     let reversed =
         |datagram: &[u8]| -> Vec<_> { fragment_packet(datagram, 7).into_iter().rev().collect() };
-    let outcome = bench.send_spaced(
-        0,
-        &reversed(&request(1_000, VIPS[0], protocol::UDP, &[7; 4_001])),
-        pause,
-    );
+    let datagram = request(1_000, VIPS[0], protocol::UDP, &[7; 4_001]);
+    let outcome = bench.send_spaced(0, &reversed(&datagram), pause);
     assert_eq!((outcome.out.len(), &outcome.dropped), (3, &vec![]));
     let server = u8::try_from(outcome.out[0].0).unwrap();
     let ends = [(ip_of(server, false), 8080), (ip_of(0, false), 1_000)];
@@ -146,9 +135,8 @@ fn a_fragmented_ipv6_echo_request_is_answered() {
     let IpAddr::V6(vip) = VIPS[1].parse().unwrap() else { panic!("no IPv6") };
     for address in [V6_GATEWAY, vip.octets()] {
         let request = fragment_packet(&echo6(mac(0), GATEWAY, (v6(0), address), 3_000), 7);
-        let (mut reply, link) = (Vec::new(), PacketBuilder::ethernet2(GATEWAY.0, mac(0).0));
-        let echo = link.ipv6(address, v6(0), 64).icmpv6_echo_reply(67, 257);
-        echo.write(&mut reply, &counting(3_000)).unwrap();
+        let echo = ethernet(GATEWAY, mac(0)).ipv6(address, v6(0), 64).icmpv6_echo_reply(67, 257);
+        let reply = build(|frame| echo.write(frame, &counting(3_000)));
         let mut bench = bench();
         let replies: Vec<_> =
             request.iter().map(|fragment| bench.send(0, fragment).only(0)).collect();

@@ -1,21 +1,7 @@
 //! External clients without a backend are rejected as by a closed port.
 
-use std::net::IpAddr;
-use std::time::Duration;
-
-use dataplane::wire::protocol;
-use etherparse::{
-    Icmpv4Type, Icmpv6Type, PacketBuilder, SlicedPacket, TransportSlice, icmpv4, icmpv6,
-};
-use pipelines::observe::trace::TraceEvent;
-
-use crate::bench::{Bench, PUNT_RATE, UNDERLAY};
-use crate::frames::ip_headers;
-use crate::overlay::{LOCAL, LOCAL6, PEERS, PEERS6};
-use crate::published::{
-    CLIENT, PUBLISHED, ROUTER, UNDERLAY_MAC, entry_host, publish, remote_host, request,
-};
-use crate::services::packet;
+use crate::prelude::*;
+use crate::published::{entry_host, request};
 
 const CLIENT6: &str = "2001:db8:7::7";
 
@@ -29,32 +15,19 @@ fn reset(entry: &str, client: IpAddr, sequence: u32, acknowledged: Option<u32>) 
     let ip = ip_headers([UNDERLAY_MAC, ROUTER], [entry.parse().unwrap(), client]);
     let tcp = ip.tcp(PUBLISHED, CLIENT.1, sequence, 0).rst();
     let tcp = if let Some(number) = acknowledged { tcp.ack(number) } else { tcp };
-    let mut frame = Vec::new();
-    tcp.write(&mut frame, &[]).unwrap();
-    frame
+    build(|frame| tcp.write(frame, &[]))
 }
 
-/// Whether a frame is an ICMP port unreachable error about `original`.
-fn is_port_unreachable(frame: &[u8], original: &[u8]) -> bool {
-    assert_eq!((&frame[..6], &frame[6..12]), (&ROUTER.0[..], &UNDERLAY_MAC.0[..]));
-    let packet = SlicedPacket::from_ethernet(frame).unwrap();
-    match packet.transport.unwrap() {
-        TransportSlice::Icmpv4(icmp) => {
-            let unreachable =
-                Icmpv4Type::DestinationUnreachable(icmpv4::DestUnreachableHeader::Port);
-            assert_eq!(icmp.icmp_type().calc_checksum(icmp.payload()), icmp.checksum());
-            assert_eq!((&frame[26..30], &frame[30..34]), (&original[30..34], &original[26..30]));
-            icmp.icmp_type() == unreachable && icmp.payload() == &original[14..]
-        }
-        TransportSlice::Icmpv6(icmp) => {
-            let unreachable = Icmpv6Type::DestinationUnreachable(icmpv6::DestUnreachableCode::Port);
-            let ends = [&frame[22..38], &frame[38..54]].map(|end| end.try_into().unwrap());
-            assert!(icmp.is_checksum_valid(ends[0], ends[1]));
-            assert_eq!((&frame[22..38], &frame[38..54]), (&original[38..54], &original[22..38]));
-            icmp.icmp_type() == unreachable && icmp.payload() == &original[14..]
-        }
-        other => panic!("{other:?}"),
-    }
+/// Asserts that a frame is the ICMP port unreachable error for a client's packet to `entry`.
+#[track_caller]
+fn assert_port_unreachable(frame: &[u8], entry: &str, client: IpAddr, original: &[u8]) {
+    let error = Icmp::parse(frame);
+    assert_eq!(
+        (error.macs, error.addresses),
+        ([UNDERLAY_MAC, ROUTER], [entry.parse().unwrap(), client])
+    );
+    let kind = if client.is_ipv4() { (3, 3) } else { (1, 4) };
+    assert_eq!((error.kind, error.body), (kind, &original[14..]));
 }
 
 #[test]
@@ -70,25 +43,19 @@ fn published_port_without_a_backend_rejects_clients() {
         let outcome = bench.send(UNDERLAY.0, &client_packet(protocol::TCP, b"odd"));
         assert_eq!(outcome.only(UNDERLAY.0), reset(local, client, 7, None));
         let probe = client_packet(protocol::UDP, b"odd");
-        assert!(is_port_unreachable(&bench.relay(&probe), &probe));
-        assert!(
-            bench
-                .trace(UNDERLAY.0, &client_packet(protocol::TCP, b""))
-                .contains(&TraceEvent::Reset)
-        );
-        bench.discard_output();
+        assert_port_unreachable(&bench.relay(&probe), local, client, &probe);
+        let trace = bench.trace(UNDERLAY.0, &client_packet(protocol::TCP, b""));
+        assert!(trace.contains(&TraceEvent::Reset));
     }
 }
 
 #[test]
 fn rst_acknowledges_the_segment_without_ethernet_padding() {
     let mut bench = entry_host(&[]);
-    let mut frame = Vec::new();
-    let (IpAddr::V4(client), entry) = (CLIENT.0, [192, 0, 2, 11]) else { panic!() };
-    let ip = PacketBuilder::ethernet2(ROUTER.0, UNDERLAY_MAC.0).ipv4(client.octets(), entry, 64);
+    let ip = ip_headers([ROUTER, UNDERLAY_MAC], [CLIENT.0, LOCAL.parse().unwrap()]);
     let options = [etherparse::TcpOptionElement::MaximumSegmentSize(1_400)];
     let tcp = ip.tcp(CLIENT.1, PUBLISHED, u32::MAX, 2).syn().fin().options(&options).unwrap();
-    tcp.write(&mut frame, b"odd").unwrap();
+    let mut frame = build(|frame| tcp.write(frame, b"odd"));
     frame.resize(67, 0xff);
     let outcome = bench.send(UNDERLAY.0, &frame);
     assert_eq!(outcome.only(UNDERLAY.0), reset(LOCAL, CLIENT.0, 0, Some(4)));
@@ -126,7 +93,7 @@ fn rejection_by_the_backend_host_returns_through_the_entry_host() {
         if protocol == protocol::TCP {
             assert_eq!(rejection, reset(LOCAL, CLIENT.0, 7, None));
         } else {
-            assert!(is_port_unreachable(&rejection, &probe));
+            assert_port_unreachable(&rejection, LOCAL, CLIENT.0, &probe);
         }
     }
 }

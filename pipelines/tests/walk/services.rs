@@ -1,23 +1,9 @@
 //! Load balancing: packets to a VIP reach a backend, and replies come from the VIP.
 
-use std::net::IpAddr;
-use std::sync::Arc;
-use std::time::Duration;
-
-use dataplane::ids::MacAddr;
-use dataplane::offload::Checksum;
-use dataplane::wire::checksum::Sum;
-use dataplane::wire::protocol;
-
-use pipelines::observe::trace::TraceEvent;
-use pipelines::packet::address::Socket;
-use pipelines::tables::conntrack::IdleTimeout;
 use pipelines::tables::maps::Neighbor;
-use pipelines::tables::services::{Backend, Balance, Listener, Service, Services, Settings};
-use pipelines::tables::{Identity, Role, Tables};
+use pipelines::tables::services::{Balance, Listener};
 
-use crate::bench::{Bench, GATEWAY, SECURED, UNDERLAY, V4_GATEWAY, V6_GATEWAY, mac, v4, v6};
-use crate::frames::{ip_headers, partial_checksum};
+use crate::prelude::*;
 
 /// The drop reasons that are tested here.
 pub(crate) const REASONS: [&str; 4] =
@@ -50,7 +36,7 @@ pub(crate) fn set_services(
     tables: &mut Tables,
     services: impl IntoIterator<Item = (Listener, Arc<Service>)>,
 ) {
-    let row = tables.segments.row_mut(SECURED.index());
+    let row = tables.segment_mut(SECURED);
     row.services = Some(Arc::new(Services::new(services, [])));
     let addresses = VIPS.map(|vip| vip.parse().unwrap());
     let gateway = [IpAddr::from(V4_GATEWAY), V6_GATEWAY.into()].into_iter().chain(addresses);
@@ -74,20 +60,17 @@ pub(crate) fn packet(
 ) -> Vec<u8> {
     let [(from, source), (to, destination)] = ends;
     let ip = ip_headers(macs, [from, to]);
-    let mut frame = Vec::new();
-    match protocol {
+    build(|frame| match protocol {
         protocol::TCP if payload.is_empty() => {
-            ip.tcp(source, destination, 1, 2).syn().write(&mut frame, payload)
+            ip.tcp(source, destination, 1, 2).syn().write(frame, payload)
         }
-        protocol::TCP => ip.tcp(source, destination, 1, 2).ack(7).write(&mut frame, payload),
+        protocol::TCP => ip.tcp(source, destination, 1, 2).ack(7).write(frame, payload),
         protocol::SCTP => {
             let ports = [source, destination].map(u16::to_be_bytes).concat();
-            ip.write(&mut frame, protocol.into(), &[&ports[..], &[7; 8], payload].concat())
+            ip.write(frame, protocol.into(), &[&ports[..], &[7; 8], payload].concat())
         }
-        _ => ip.udp(source, destination).write(&mut frame, payload),
-    }
-    .unwrap();
-    frame
+        _ => ip.udp(source, destination).write(frame, payload),
+    })
 }
 
 /// A request from endpoint 0 to a VIP.
@@ -96,11 +79,23 @@ pub(crate) fn request(port: u16, vip: &str, protocol: u8, payload: &[u8]) -> Vec
     packet([mac(0), GATEWAY], ends, protocol, payload)
 }
 
-fn has_valid_checksum(frame: &[u8], protocol: u8) -> bool {
-    let (addresses, start) = if frame[12] == 8 { (26..34, 34) } else { (22..54, 54) };
-    let length = u16::try_from(frame.len() - start).unwrap();
-    let pseudo = Sum::of(&frame[addresses]).combine(Sum::word(protocol.into()));
-    pseudo.combine(Sum::word(length)).combine(Sum::of(&frame[start..])).is_right()
+/// A backend's reply to port `client` of endpoint 0.
+fn reply(backend: u16, client: u16, is_v6: bool, protocol: u8) -> Vec<u8> {
+    let backend = u8::try_from(backend).unwrap();
+    let ends = [(ip_of(backend, is_v6), 8080), (ip_of(0, is_v6), client)];
+    packet([mac(backend), mac(0)], ends, protocol, b"answer")
+}
+
+/// Sends a TCP segment to the first VIP from `port`, and returns the only egress port.
+fn backend_of(bench: &mut Bench, port: u16, payload: &[u8]) -> u16 {
+    let ports = bench.send(0, &request(port, VIPS[0], protocol::TCP, payload)).ports();
+    let [backend] = ports[..] else { panic!("{ports:?}") };
+    backend
+}
+
+/// Leaves only a TCP service at the first VIP, with these backends and weights.
+fn set_backends(bench: &mut Bench, backends: &[(u8, u16)]) {
+    bench.change(|tables| set_services(tables, [service(VIPS[0], protocol::TCP, backends)]));
 }
 
 #[test]
@@ -131,25 +126,14 @@ fn requests_reach_a_backend_and_replies_come_from_the_vip() {
 #[test]
 fn partial_checksums_stay_valid_after_dnat() {
     for (vip, protocol, csum_offset) in [(VIPS[0], 6, 16), (VIPS[1], 6, 16), (VIPS[0], 17, 6)] {
-        let mut bench = bench();
-        let mut frame = request(1_000, vip, protocol, b"odd");
-        let csum_start = if vip.contains(':') { 54 } else { 34 };
-        let start = usize::from(csum_start);
-        let offset = start + usize::from(csum_offset);
-        let pseudo = |frame: &[u8]| {
-            let addresses = if start == 54 { 22..54 } else { 26..34 };
-            let length = Sum::word(u16::try_from(frame.len() - start).unwrap());
-            Sum::of(&frame[addresses]).combine(Sum::word(protocol.into())).combine(length).fold()
-        };
-        let sum = pseudo(&frame).to_bytes();
-        frame[offset..offset + 2].copy_from_slice(&sum);
-        let offload = partial_checksum(csum_start, csum_offset);
-        let (_, out, offload) = bench.send_with(0, &frame, offload).out.remove(0);
+        let (frame, offload) =
+            with_partial_checksum(request(1_000, vip, protocol, b"odd"), csum_offset);
+        let (_, out, offload) = bench().send_with(0, &frame, offload).out.remove(0);
         // Ports 1 and 4 accept partial checksums; for the others the switch completes them.
         if offload.checksum == Checksum::Partial {
-            assert_eq!(out[offset..offset + 2], pseudo(&out).to_bytes());
+            assert_eq!(out, with_partial_checksum(out.clone(), csum_offset).0);
         } else {
-            assert!(has_valid_checksum(&out, protocol));
+            verified(&out);
         }
     }
 }
@@ -157,19 +141,11 @@ fn partial_checksums_stay_valid_after_dnat() {
 #[test]
 fn connections_keep_their_backend_when_it_drains() {
     let mut bench = bench();
-    let backend_of = |bench: &mut Bench, port, payload: &[u8]| {
-        bench.send(0, &request(port, VIPS[0], protocol::TCP, payload)).ports()
-    };
     let before: Vec<_> = (1_000..1_050).map(|port| backend_of(&mut bench, port, b"")).collect();
-    bench.change(|tables| {
-        set_services(tables, [service(VIPS[0], protocol::TCP, &[(1, 0), (2, 1)])]);
-    });
+    set_backends(&mut bench, &[(1, 0), (2, 1)]);
     let after: Vec<_> = (1_000..1_050).map(|port| backend_of(&mut bench, port, b"more")).collect();
     assert_eq!(before, after);
-    assert!(
-        (2_000..2_050).all(|port| backend_of(&mut bench, port, b"") == [2]),
-        "a draining backend gets no new connections"
-    );
+    assert!((2_000..2_050).all(|port| backend_of(&mut bench, port, b"") == 2), "new connections");
 }
 
 #[test]
@@ -182,12 +158,9 @@ fn vip_port_without_a_service_is_punted() {
 
 #[test]
 fn service_without_a_backend_is_punted_for_rejection() {
-    let mut bench = Bench::with(|tables| {
-        set_services(
-            tables,
-            [service(VIPS[0], protocol::TCP, &[]), service(VIPS[2], protocol::TCP, &[(1, 0)])],
-        );
-    });
+    let services =
+        [service(VIPS[0], protocol::TCP, &[]), service(VIPS[2], protocol::TCP, &[(1, 0)])];
+    let mut bench = Bench::with(|tables| set_services(tables, services));
     for vip in [VIPS[0], VIPS[2]] {
         let outcome = bench.send(0, &request(1_000, vip, protocol::TCP, b""));
         assert_eq!((outcome.out.len(), outcome.punted), (0, 1), "the host stack rejects it");
@@ -200,10 +173,8 @@ fn service_without_a_backend_is_punted_for_rejection() {
 fn endpoint_reaches_itself_through_a_vip() {
     for (vip, protocol) in VIP_PROTOCOLS {
         // The VIP also listens at the client's port, as one for all ports does.
-        let decoy = (
-            Listener { protocol, socket: socket(vip, 1_000) },
-            service(vip, protocol, &[(1, 1)]).1,
-        );
+        let listener = Listener { protocol, socket: socket(vip, 1_000) };
+        let decoy = (listener, service(vip, protocol, &[(1, 1)]).1);
         let mut bench =
             Bench::with(|tables| set_services(tables, [service(vip, protocol, &[(0, 1)]), decoy]));
         let (endpoint, vip_address) = (ip_of(0, vip.contains(':')), vip.parse().unwrap());
@@ -211,12 +182,7 @@ fn endpoint_reaches_itself_through_a_vip() {
             let frame = bench.send(0, &request(1_000, vip, protocol, payload)).only(0);
             let ends = [(vip_address, 1_000), (endpoint, 8080)];
             assert_eq!(frame, packet([GATEWAY, mac(0)], ends, protocol, payload));
-            let reply = packet(
-                [mac(0), GATEWAY],
-                [(endpoint, 8080), (vip_address, 1_000)],
-                protocol,
-                b"answer",
-            );
+            let reply = packet([mac(0), GATEWAY], [ends[1], ends[0]], protocol, b"answer");
             let ends = [(vip_address, 80), (endpoint, 1_000)];
             let expected = packet([GATEWAY, mac(0)], ends, protocol, b"answer");
             assert_eq!(bench.send(0, &reply).only(0), expected);
@@ -288,16 +254,13 @@ fn session_affinity_keeps_a_client_on_its_backend() {
         (listener, Arc::new(Service::new(service.backends().to_vec(), settings)))
     };
     let mut bench = Bench::with(|tables| set_services(tables, [with_weights([1, 1])]));
-    let backend_of = |bench: &mut Bench, port| {
-        bench.send(0, &request(port, VIPS[0], protocol::TCP, b"")).ports()[0]
-    };
-    let first_backend = backend_of(&mut bench, 1_000);
-    assert!((1_001..1_030).all(|port| backend_of(&mut bench, port) == first_backend));
+    let first_backend = backend_of(&mut bench, 1_000, b"");
+    assert!((1_001..1_030).all(|port| backend_of(&mut bench, port, b"") == first_backend));
     let weights = if first_backend == 1 { [0, 1] } else { [1, 0] };
     bench.change(|tables| set_services(tables, [with_weights(weights)]));
-    assert_eq!(backend_of(&mut bench, 2_000), 3 - first_backend, "its backend is draining");
+    assert_eq!(backend_of(&mut bench, 2_000, b""), 3 - first_backend, "its backend is draining");
     bench.change(|tables| set_services(tables, [with_weights([1, 1])]));
-    assert!((2_001..2_030).all(|port| backend_of(&mut bench, port) == 3 - first_backend));
+    assert!((2_001..2_030).all(|port| backend_of(&mut bench, port, b"") == 3 - first_backend));
 }
 
 #[test]
@@ -306,22 +269,14 @@ fn least_connections_respects_weights_and_counts() {
     let settings = Settings { balance: Balance::LeastConnections, ..maglev.settings() };
     let service = Arc::new(Service::new(maglev.backends().to_vec(), settings));
     let mut bench = Bench::with(|tables| set_services(tables, [(listener, Arc::clone(&service))]));
-    let mut counts = [0; 3];
-    let mut connect_all = |bench: &mut Bench, ports: std::ops::Range<u16>| {
-        counts = [0; 3];
-        for port in ports {
-            let outcome = bench.send(0, &request(port, VIPS[0], protocol::TCP, b""));
-            counts[usize::from(outcome.ports()[0])] += 1;
-        }
+    let mut connect_all = |ports: std::ops::Range<u16>| {
+        let mut counts = [0; 3];
+        ports.for_each(|port| counts[usize::from(backend_of(&mut bench, port, b""))] += 1);
         counts
     };
-    assert_eq!(connect_all(&mut bench, 1_000..1_030), [0, 10, 20]);
+    assert_eq!(connect_all(1_000..1_030), [0, 10, 20]);
     service.load([0, 30]);
-    assert_eq!(
-        connect_all(&mut bench, 2_000..2_015),
-        [0, 15, 0],
-        "the control plane's counts are used"
-    );
+    assert_eq!(connect_all(2_000..2_015), [0, 15, 0], "the control plane's counts are used");
 }
 
 #[test]
@@ -330,16 +285,13 @@ fn full_conntrack_table_drops_new_connections() {
         set_services(tables, [service(VIPS[0], protocol::TCP, &[(1, 1)])]);
     });
     // Half-open connections are evicted, and established ones are not.
-    let drops: Vec<_> = (2_000..3_000)
-        .map(|port| {
-            let outcome = bench.send(0, &request(port, VIPS[0], protocol::TCP, b""));
-            let ends = [(ip_of(1, false), 8080), (ip_of(0, false), port)];
-            bench.send(1, &packet([mac(1), mac(0)], ends, protocol::TCP, b"answer"));
-            bench.send(0, &request(port, VIPS[0], protocol::TCP, b"more"));
-            outcome.dropped
-        })
-        .collect();
-    assert!(drops.iter().filter(|dropped| **dropped == ["connections_full"]).count() > 500);
+    let is_refused = |port: &u16| {
+        let outcome = bench.send(0, &request(*port, VIPS[0], protocol::TCP, b""));
+        bench.send(1, &reply(1, *port, false, protocol::TCP));
+        bench.send(0, &request(*port, VIPS[0], protocol::TCP, b"more"));
+        outcome.dropped == ["connections_full"]
+    };
+    assert!((2_000..3_000).filter(is_refused).count() > 500);
 }
 
 #[test]
@@ -360,9 +312,7 @@ fn tcp_connection_survives_three_idle_hours() {
     for vip in [VIPS[0], VIPS[1]] {
         let (mut bench, is_v6) = (bench(), vip.contains(':'));
         let backend = bench.send(0, &request(1_000, vip, protocol::TCP, b"")).ports()[0];
-        let number = u8::try_from(backend).unwrap();
-        let ends = [(ip_of(number, is_v6), 8080), (ip_of(0, is_v6), 1_000)];
-        let reply = packet([mac(number), mac(0)], ends, protocol::TCP, b"answer");
+        let reply = reply(backend, 1_000, is_v6, protocol::TCP);
         for _ in 0..2 {
             let reply = bench.send(backend, &reply).only(0);
             let ends = [(vip.parse().unwrap(), 80), (ip_of(0, is_v6), 1_000)];
@@ -377,41 +327,29 @@ fn tcp_connection_survives_three_idle_hours() {
 #[test]
 fn new_syn_on_the_same_port_leaves_a_draining_backend() {
     let mut bench = bench();
-    let backend_of = |bench: &mut Bench, payload: &[u8]| {
-        bench.send(0, &request(1_000, VIPS[0], protocol::TCP, payload)).ports()[0]
-    };
-    let first_backend = backend_of(&mut bench, b"");
+    let first_backend = backend_of(&mut bench, 1_000, b"");
+    bench.send(first_backend, &reply(first_backend, 1_000, false, protocol::TCP));
+    assert_eq!(backend_of(&mut bench, 1_000, b"more"), first_backend);
     let drained = u8::try_from(first_backend).unwrap();
-    let reply = [(ip_of(drained, false), 8080), (ip_of(0, false), 1_000)];
-    bench.send(first_backend, &packet([mac(drained), mac(0)], reply, protocol::TCP, b"answer"));
-    assert_eq!(backend_of(&mut bench, b"more"), first_backend);
-    let backends = [(drained, 0), (3 - drained, 1)];
-    bench.change(|tables| set_services(tables, [service(VIPS[0], protocol::TCP, &backends)]));
-    assert_eq!(backend_of(&mut bench, b"more"), first_backend);
-    assert_eq!(backend_of(&mut bench, b""), 3 - first_backend, "from the same port");
+    set_backends(&mut bench, &[(drained, 0), (3 - drained, 1)]);
+    assert_eq!(backend_of(&mut bench, 1_000, b"more"), first_backend);
+    assert_eq!(backend_of(&mut bench, 1_000, b""), 3 - first_backend, "from the same port");
 }
 
 #[test]
 fn repeated_syn_leaves_an_unanswering_backend_once_it_is_avoided() {
     let mut bench = bench();
-    let backend_of_syn =
-        |bench: &mut Bench| bench.send(0, &request(1_000, VIPS[0], protocol::TCP, b"")).ports()[0];
-    let first_backend = backend_of_syn(&mut bench);
-    assert_eq!(backend_of_syn(&mut bench), first_backend);
+    let first_backend = backend_of(&mut bench, 1_000, b"");
+    assert_eq!(backend_of(&mut bench, 1_000, b""), first_backend);
     let avoided = u8::try_from(first_backend).unwrap();
-    let backends = [(avoided, 0), (3 - avoided, 1)];
-    bench.change(|tables| set_services(tables, [service(VIPS[0], protocol::TCP, &backends)]));
-    assert_eq!(backend_of_syn(&mut bench), 3 - first_backend);
+    set_backends(&mut bench, &[(avoided, 0), (3 - avoided, 1)]);
+    assert_eq!(backend_of(&mut bench, 1_000, b""), 3 - first_backend);
 }
 
 #[test]
 fn too_big_error_quotes_the_packet_before_dnat() {
     let mut bench = bench();
-    bench.change(|tables| {
-        for port in [1, 2] {
-            tables.ports.row_mut(port).mtu = dataplane::ids::Mtu::new(1_280).unwrap();
-        }
-    });
+    bench.change(|tables| [1, 2].into_iter().for_each(|port| tables.set_mtu(port, 1_280)));
     for vip in [VIPS[0], VIPS[1]] {
         let frame = request(1_000, vip, protocol::TCP, &[7; 1_300]);
         let report = bench.send(0, &frame).only(0);
@@ -448,9 +386,7 @@ fn host_stack_can_connect_to_backends() {
 /// Opens a connection from port 1,000, and returns its backend's port and a reply.
 fn established(bench: &mut Bench, protocol: u8) -> (u16, Vec<u8>) {
     let server = bench.send(0, &request(1_000, VIPS[0], protocol, b"")).ports()[0];
-    let backend = u8::try_from(server).unwrap();
-    let ends = [(ip_of(backend, false), 8080), (ip_of(0, false), 1_000)];
-    let reply = packet([mac(backend), mac(0)], ends, protocol, b"answer");
+    let reply = reply(server, 1_000, false, protocol);
     bench.send(server, &reply).only(0);
     bench.send(0, &request(1_000, VIPS[0], protocol, b"more")).only(server);
     (server, reply)
@@ -464,7 +400,8 @@ fn both_ends_of_an_expired_connection_get_a_reset() {
     for (port, segment) in [(server, reply), (0, request(1_000, VIPS[0], protocol::TCP, b"more"))] {
         let reset = bench.send(port, &segment).only(port);
         assert_eq!((reset[47], &reset[38..42]), (dataplane::wire::tcp::RST, &[0, 0, 0, 7][..]));
-        assert!(has_valid_checksum(&reset, protocol::TCP) && reset[26..30] == segment[30..34]);
+        verified(&reset);
+        assert_eq!((reset[23], &reset[26..30]), (protocol::TCP, &segment[30..34]));
     }
     // The ports are free for a new connection.
     established(&mut bench, protocol::TCP);
@@ -484,7 +421,7 @@ fn a_late_datagram_of_a_backend_is_dropped() {
 fn direct_connection_can_reuse_the_ports_of_an_aborted_one() {
     let mut bench = bench();
     let (server, reply) = established(&mut bench, protocol::TCP);
-    bench.change(|tables| set_services(tables, [service(VIPS[0], protocol::TCP, &[])]));
+    set_backends(&mut bench, &[]);
     let now = bench.now().tick();
     assert_eq!(bench.switch().state().connections.abort(now, |_| false).len(), 1);
     bench.send(server, &reply).only(server);

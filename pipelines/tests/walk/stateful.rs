@@ -1,38 +1,15 @@
 //! Batches that mix plain traffic with that of services, ACLs and return paths give the same bytes, counters and
 //! conntrack entries with the fast path, flow cache and offload as without them.
 
-use std::net::IpAddr;
-use std::sync::Arc;
-use std::time::Duration;
-
 use dataplane::flows::{self, DeviceId};
-use dataplane::ids::PortId;
-use dataplane::memory::{Arena, Geometry};
-use dataplane::offload::Offload;
-use dataplane::shm::SharedLines;
-use dataplane::wire::protocol::{TCP, UDP};
-use dataplane::wire::tcp::{ACK, FIN, RST, SYN};
-use pipelines::observe::filter::Filter;
-use pipelines::observe::trace::Tracer;
 use pipelines::offload::{Device, Devices, Installer, Prober};
-use pipelines::packet::address::Socket;
 use pipelines::tables::conntrack::{self, Table};
-use pipelines::tables::fdb::Key;
-use pipelines::tables::services::{Backend, Service};
-use pipelines::tables::{Bars, Tables};
 use proptest::prelude::*;
-use proptest::strategy::ValueTree;
-use proptest::test_runner::TestRunner;
-use rtrb::RingBuffer;
 
-use crate::bench::{Bench, GATEWAY, SECURED, mac};
 use crate::cache::{connections, hits};
 use crate::offload::segment;
-use crate::policy::{ANY, set_acl};
-use crate::published::icmp_error;
-use crate::routing::route;
-use crate::service_fragments::fragment_packet;
-use crate::services::{VIPS, ip_of, service, set_services};
+use crate::prelude::*;
+use crate::services::service;
 
 const STEPS: usize = 12_000;
 /// Endpoint 0 is the client, 1 is the server, and this is the host port.
@@ -81,10 +58,8 @@ fn fast_path_cache_and_offload_agree_with_the_full_pipeline() {
     benches[0].switch().follow(Some(Tracer::new(Filter::ANY, events)));
     add_installer(&mut benches[2], true);
     add_installer(&mut benches[3], false);
-    let (steps, mut runner, mut arrived) = (steps(), TestRunner::deterministic(), Vec::new());
-    let mut through_host = 0;
-    for number in 0..STEPS {
-        let step = steps.new_tree(&mut runner).unwrap().current();
+    let (mut arrived, mut through_host) = (Vec::new(), 0);
+    for (number, step) in samples(steps()).take(STEPS).enumerate() {
         let batch = batch(&step, &arrived);
         let [walked, others @ ..] = benches.each_mut().map(|bench| {
             change(bench, &step);
@@ -98,10 +73,7 @@ fn fast_path_cache_and_offload_agree_with_the_full_pipeline() {
             (outcome, bench.counters(), conntrack)
         });
         for (index, other) in others.iter().enumerate() {
-            assert!(
-                *other == walked,
-                "step {number}, bench {index}: {step:?}\n{other:02x?}\n{walked:02x?}"
-            );
+            assert_eq!(*other, walked, "step {number}, bench {index}: {step:?}");
         }
         for (port, frame, _) in walked.0.into_iter().flat_map(|outcome| outcome.out) {
             through_host += usize::from(port == HOST_PORT.into());
@@ -142,7 +114,7 @@ fn bench() -> Bench {
         route(tables);
         let row = tables.ports.row_mut(HOST_PORT.into());
         (row.identity, row.bars) = (None, Bars::HOST_PORT);
-        tables.stations.insert(Key::new(SECURED, GATEWAY).unwrap(), PortId(HOST_PORT.into()));
+        tables.add_mac(SECURED, GATEWAY, PortId(HOST_PORT.into()));
     });
     let table = |seed| {
         let lines = SharedLines::create("stateful", conntrack::LAYOUT, conntrack::lines_for(512));
@@ -182,7 +154,7 @@ fn change(bench: &mut Bench, step: &Step) {
         Step::Rule(port) => bench.change(|tables| set_acl(tables, port, &[ANY])),
         Step::Clear(has_services) => bench.change(|tables| {
             (0..2).for_each(|port| tables.ports.row_mut(port).policy = None);
-            tables.segments.row_mut(SECURED.index()).services.take_if(|_| !has_services);
+            tables.segment_mut(SECURED).services.take_if(|_| !has_services);
         }),
         Step::TakeOver(has_read_all) => {
             let state = bench.switch().state();
@@ -255,7 +227,7 @@ fn batch(step: &Step, arrived: &[ServerFlow]) -> Option<Batch> {
 }
 
 fn frames(
-    macs: [dataplane::ids::MacAddr; 2],
+    macs: [MacAddr; 2],
     ends: [(IpAddr, u16); 2],
     is_tcp: bool,
     packet: Packet,

@@ -1,11 +1,8 @@
 //! Checksum offload on the underlay device, which applies to the outer packet.
 
-use dataplane::offload::{Capabilities, Checksum, Offload};
-use dataplane::wire::checksum::Sum;
+use dataplane::offload::Capabilities;
 
-use crate::bench::{Bench, UNDERLAY, mac, v4};
-use crate::frames::{partial_checksum, tcp, udp};
-use crate::overlay::{PEERS, overlay_over_v4, vxlan_from};
+use crate::prelude::*;
 
 /// The offsets of the inner frame, the outer UDP header and its checksum.
 const INNER_OFFSET: usize = 50;
@@ -16,10 +13,7 @@ const OUTER_CHECKSUM: std::ops::Range<usize> = 40..42;
 fn inner_checksum_is_completed_even_if_the_underlay_has_offload() {
     let mut bench = Bench::with(overlay_over_v4);
     let original = tcp(1, 70, 67);
-    let mut partial = original.clone();
-    let pseudo = Sum::of(&original[26..34]).combine(Sum::word(6)).combine(Sum::word(87));
-    partial[50..52].copy_from_slice(&pseudo.fold().to_bytes());
-    let offload = partial_checksum(34, 16);
+    let (partial, offload) = with_partial_checksum(original.clone(), 16);
     for capabilities in
         [Capabilities { checksum: true, ..Capabilities::default() }, Capabilities::VNET]
     {
