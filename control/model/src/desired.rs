@@ -117,41 +117,29 @@ impl Desired {
     pub fn new(config: &Config, stored: &[Stored]) -> (Self, Vec<Skipped>) {
         let mut desired = Self::default();
         let mut skipped = Vec::new();
+        let mut record = |name: &str, result| record_conflict(&mut skipped, name, result);
         if let Some(underlay) = &config.underlay {
             desired.set_underlay(underlay.clone());
         }
         for peer in &config.peers {
-            record_conflict(&mut skipped, &peer.name, desired.add_peer(Origin::File, peer.clone()));
+            record(&peer.name, desired.add_peer(Origin::File, peer.clone()));
         }
         for sa in &config.sas {
-            record_conflict(&mut skipped, &sa.peer, desired.validator.add_sa(sa));
+            record(&sa.peer, desired.validator.add_sa(sa));
             desired.has_tunnel_sa |= sa.tunnel && sa.direction == config::Direction::Out;
         }
         for network in &config.networks {
-            record_conflict(
-                &mut skipped,
-                &network.name,
-                desired.insert_network(Origin::File, network.clone()),
-            );
+            record(&network.name, desired.insert_network(Origin::File, network.clone()));
         }
         for service in &config.services {
-            let result = desired.add_service(Origin::File, Arc::clone(service));
-            record_conflict(&mut skipped, &service.name, result);
+            record(&service.name, desired.add_service(Origin::File, Arc::clone(service)));
         }
         for port in &config.ports {
-            record_conflict(
-                &mut skipped,
-                &port.name,
-                desired.insert_port(Origin::File, port.clone()),
-            );
+            record(&port.name, desired.insert_port(Origin::File, port.clone()));
         }
         for remote in &config.remotes {
             let name = remote.name.as_deref().unwrap_or_default();
-            record_conflict(
-                &mut skipped,
-                name,
-                desired.add_remote(Origin::File, Arc::clone(remote)),
-            );
+            record(name, desired.add_remote(Origin::File, Arc::clone(remote)));
         }
         desired.add_stored(config, stored, &mut skipped);
         (desired, skipped)
@@ -173,11 +161,8 @@ impl Desired {
         let has_bridge = self.networks.iter().any(|(_, network)| network.bridge().is_some());
         if outside.masquerade && has_host || is_published || has_bridge {
             let result = self.insert_network(Origin::File, outside.network());
-            record_conflict(
-                skipped,
-                OUTSIDE,
-                result.and_then(|()| self.insert_port(Origin::File, outside.port())),
-            );
+            let result = result.and_then(|()| self.insert_port(Origin::File, outside.port()));
+            record_conflict(skipped, OUTSIDE, result);
         }
     }
 
@@ -191,20 +176,19 @@ impl Desired {
         stored.sort_by_key(|object| object.dependency_order());
         for object in stored {
             let name = object.name();
-            match object {
-                Stored::Network(_) if networks.contains(name) => {
-                    skipped.push(Skipped::NetworkOwnedByFile(name.to_owned()));
+            let (names_in_file, overridden): (_, fn(_) -> _) = match object {
+                Stored::Network(_) => (&networks, Skipped::NetworkOwnedByFile),
+                Stored::Endpoint(_) => (&ports, Skipped::EndpointOwnedByFile),
+                Stored::Peer(_) => (&peers, Skipped::PeerOwnedByFile),
+                Stored::Service(_) => (&services, Skipped::ServiceOwnedByFile),
+                Stored::Remote(_) => {
+                    record_conflict(skipped, name, self.add(object));
+                    continue;
                 }
-                Stored::Endpoint(_) if ports.contains(name) => {
-                    skipped.push(Skipped::EndpointOwnedByFile(name.to_owned()));
-                }
-                Stored::Peer(_) if peers.contains(name) => {
-                    skipped.push(Skipped::PeerOwnedByFile(name.to_owned()));
-                }
-                Stored::Service(_) if services.contains(name) => {
-                    skipped.push(Skipped::ServiceOwnedByFile(name.to_owned()));
-                }
-                _ => record_conflict(skipped, name, self.add(object)),
+            };
+            match names_in_file.contains(name) {
+                true => skipped.push(overridden(name.to_owned())),
+                false => record_conflict(skipped, name, self.add(object)),
             }
         }
     }
@@ -345,8 +329,7 @@ impl Desired {
 }
 
 fn record_conflict(skipped: &mut Vec<Skipped>, name: &str, result: Result<(), Vec<Problem>>) {
-    let problem = result.err().and_then(|problems| problems.into_iter().next());
-    skipped.extend(
-        problem.map(|problem| Skipped::Clash { name: name.to_owned(), problem: Box::new(problem) }),
-    );
+    if let Some(problem) = result.err().into_iter().flatten().next().map(Box::new) {
+        skipped.push(Skipped::Clash { name: name.to_owned(), problem });
+    }
 }

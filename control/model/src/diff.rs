@@ -162,12 +162,30 @@ impl Model {
         let removed = old.peers.values().filter(|peer| !is_kept(peer));
         changes.extend(removed.cloned().map(Change::PeerRemoved));
         changes.extend(diff_underlay(old.underlay.as_ref(), new.underlay.as_ref()));
-        changes.extend(new.uplinks.values().filter_map(|u| diff_uplink(old, u)));
-        changes.extend(new.peers.values().filter_map(|p| diff_peer(old, p)));
+        for new in new.uplinks.values() {
+            let changed = |old, new| Change::UplinkChanged { old, new };
+            changes.extend(put(old.uplinks.get(&new.device), new, Change::UplinkAdded, changed));
+        }
+        for new in new.peers.values() {
+            let changed = |old, new| Change::PeerChanged { old, new };
+            changes.extend(put(old.peers.get(&new.spec.name), new, Change::PeerAdded, changed));
+        }
         changes.extend(new.networks.values().filter_map(|n| diff_network(old, new, n)));
-        changes.extend(new.endpoints.values().filter_map(|e| diff_endpoint(old, e)));
+        for new in new.endpoints.values() {
+            let old = old.endpoints.get(&new.spec.name).filter(|old| old.id == new.id);
+            let changed = |old, new| Change::EndpointChanged { old, new };
+            changes.extend(put(old, new, Change::EndpointAdded, changed));
+        }
         diff_remotes(old, new, &mut changes);
-        changes.extend(new.services.values().filter_map(|s| diff_service(old, s)));
+        for new in new.services.values() {
+            let changed = |old, new| Change::ServiceChanged { old, new };
+            changes.extend(put(
+                old.services.get(&new.spec.name),
+                new,
+                Change::ServiceAdded,
+                changed,
+            ));
+        }
         let removed = old.services.iter().filter(|(name, _)| !new.services.contains_key(*name));
         changes.extend(removed.map(|(_, service)| Change::ServiceRemoved(Arc::clone(service))));
         changes
@@ -186,12 +204,15 @@ fn diff_underlay(old: Option<&Arc<Underlay>>, new: Option<&Arc<Underlay>>) -> Ve
     removed.into_iter().chain(new.cloned().map(Change::UnderlayAdded)).collect()
 }
 
-fn diff_peer(old: &Model, new: &Arc<Peer>) -> Option<Change> {
-    match old.peers.get(&new.spec.name) {
-        None => Some(Change::PeerAdded(new.clone())),
-        Some(old) if old == new => None,
-        Some(old) => Some(Change::PeerChanged { old: old.clone(), new: new.clone() }),
-    }
+/// The change, if any, that puts `new` in place of `old`.
+fn put<T: Eq>(
+    old: Option<&Arc<T>>,
+    new: &Arc<T>,
+    added: fn(Arc<T>) -> Change,
+    changed: fn(Arc<T>, Arc<T>) -> Change,
+) -> Option<Change> {
+    let Some(old) = old else { return Some(added(Arc::clone(new))) };
+    (old != new).then(|| changed(Arc::clone(old), Arc::clone(new)))
 }
 
 /// Adds the changes of remotes by merging the two sorted maps, which may be large. Unchanged
@@ -203,23 +224,12 @@ fn diff_remotes(old: &Model, new: &Model, changes: &mut Vec<Change>) {
         while let Some((_, old)) = old_remotes.next_if(|(other, _)| *other < mac_key) {
             removed.push(Change::RemoteRemoved(Arc::clone(old)));
         }
-        let new = Arc::clone(new);
-        match old_remotes.next_if(|(other, _)| *other == mac_key) {
-            None => changes.push(Change::RemoteAdded(new)),
-            Some((_, old)) if *old == new => {}
-            Some((_, old)) => changes.push(Change::RemoteChanged { old: Arc::clone(old), new }),
-        }
+        let old = old_remotes.next_if(|(other, _)| *other == mac_key).map(|(_, old)| old);
+        let changed = |old, new| Change::RemoteChanged { old, new };
+        changes.extend(put(old, new, Change::RemoteAdded, changed));
     }
     changes.extend(removed);
     changes.extend(old_remotes.map(|(_, old)| Change::RemoteRemoved(Arc::clone(old))));
-}
-
-fn diff_uplink(old: &Model, new: &Arc<Uplink>) -> Option<Change> {
-    match old.uplinks.get(&new.device) {
-        None => Some(Change::UplinkAdded(new.clone())),
-        Some(old) if old == new => None,
-        Some(old) => Some(Change::UplinkChanged { old: old.clone(), new: new.clone() }),
-    }
 }
 
 fn diff_network(old: &Model, next: &Model, new: &Arc<Network>) -> Option<Change> {
@@ -228,21 +238,5 @@ fn diff_network(old: &Model, next: &Model, new: &Arc<Network>) -> Option<Change>
         None => Some(Change::NetworkAdded(new.clone())),
         Some(old) if old == new && has_same_routing => None,
         Some(old) => Some(Change::NetworkChanged { old: old.clone(), new: new.clone() }),
-    }
-}
-
-fn diff_endpoint(old: &Model, new: &Arc<Endpoint>) -> Option<Change> {
-    match old.endpoints.get(&new.spec.name).filter(|old| old.id == new.id) {
-        None => Some(Change::EndpointAdded(new.clone())),
-        Some(old) if old == new => None,
-        Some(old) => Some(Change::EndpointChanged { old: old.clone(), new: new.clone() }),
-    }
-}
-
-fn diff_service(old: &Model, new: &Arc<Service>) -> Option<Change> {
-    match old.services.get(&new.spec.name) {
-        None => Some(Change::ServiceAdded(new.clone())),
-        Some(old) if old == new => None,
-        Some(old) => Some(Change::ServiceChanged { old: old.clone(), new: new.clone() }),
     }
 }

@@ -154,18 +154,15 @@ impl Ids {
 
     /// The segment ID that `owner` had in the previous process, or else a new one.
     pub(crate) fn segment_of(&mut self, owner: Owner<'_>) -> Result<SegmentId, Error> {
-        match self.segments.take_inherited(owner) {
-            Some(segment) => Ok(SegmentId(segment)),
-            None => self.allocate_segment(),
-        }
+        self.segments
+            .take_inherited(owner)
+            .map(SegmentId)
+            .map_or_else(|| self.allocate_segment(), Ok)
     }
 
     /// The port ID that `owner` had in the previous process, or else a new one.
     pub(crate) fn port_of(&mut self, owner: Owner<'_>) -> Result<PortId, Error> {
-        match self.ports.take_inherited(owner) {
-            Some(port) => Ok(PortId(port)),
-            None => self.allocate_port(),
-        }
+        self.ports.take_inherited(owner).map(PortId).map_or_else(|| self.allocate_port(), Ok)
     }
 
     /// Allocates a segment ID, if one is free.

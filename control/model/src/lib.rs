@@ -40,6 +40,8 @@ mod service;
 mod service_index;
 pub mod store;
 #[cfg(test)]
+mod testing;
+#[cfg(test)]
 mod tests;
 mod uplink;
 

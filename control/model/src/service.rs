@@ -128,18 +128,18 @@ impl Service {
 
     /// Whether one of its backends is on this host.
     pub fn has_backend_here(&self, model: &Model) -> bool {
-        self.targets().any(|target| {
-            model.resident(self.segment, target).is_some_and(|resident| resident.endpoint.is_some())
-        })
+        self.targets().any(|target| self.is_local(model, target))
     }
 
     /// The local backends that fail their health checks.
     pub fn failing_here(&self, model: &Model) -> impl Iterator<Item = &BackendTarget> {
         let statuses = self.spec.backends.iter().zip(&self.standings);
         let failing = statuses.filter(|(_, status)| status.is_failing);
-        failing.map(|(backend, _)| &backend.place).filter(|target| {
-            model.resident(self.segment, target).is_some_and(|resident| resident.endpoint.is_some())
-        })
+        failing.map(|(backend, _)| &backend.place).filter(|target| self.is_local(model, target))
+    }
+
+    fn is_local(&self, model: &Model, target: &BackendTarget) -> bool {
+        model.resident(self.segment, target).is_some_and(|resident| resident.endpoint.is_some())
     }
 
     /// The backend statuses of a service that replaces `old`, if any. `drain_start` returns the
@@ -155,23 +155,19 @@ impl Service {
             return old.standings.clone();
         }
         let status = |backend: &config::service::Backend| {
-            let is_draining = backend.state == State::Draining;
+            let position =
+                |old: &Self| old.spec.backends.iter().position(|b| b.place == backend.place);
+            let old_status = old.and_then(|old| old.standings.get(position(old)?));
             // A backend that is added again starts a new drain. The clock may have been set back.
-            let was_listed =
-                |old: &Self| old.spec.backends.iter().any(|other| other.place == backend.place);
-            let drain_start = is_draining
-                .then(|| drain_start(&backend.place).filter(|_| old.is_none_or(was_listed)));
-            let since =
-                drain_start.map(|drain_start| drain_start.map_or(now, |since| since.min(now)));
-            let old_status = old.filter(|_| spec.health.is_some()).and_then(|old| {
-                let index =
-                    old.spec.backends.iter().position(|other| other.place == backend.place)?;
-                old.standings.get(index)
+            let drains_since = (backend.state == State::Draining).then(|| {
+                let recorded =
+                    drain_start(&backend.place).filter(|_| old.is_none() || old_status.is_some());
+                recorded.map_or(now, |since| since.min(now))
             });
-            let is_failing = old_status.is_some_and(|old_status| old_status.is_failing);
+            let is_failing = spec.health.is_some() && old_status.is_some_and(|old| old.is_failing);
             BackendStatus {
-                drains_since: since,
-                is_drained: has_timed_out(spec, since, now),
+                drains_since,
+                is_drained: has_timed_out(spec, drains_since, now),
                 is_failing,
             }
         };

@@ -9,6 +9,9 @@ use ipnet::IpNet;
 use crate::service::Service;
 use crate::{Change, Endpoint, Model, Remote};
 
+/// A backend without its port, and its segment.
+type Target = (SegmentId, BackendTarget);
+
 impl Model {
     /// The services of a segment, by name.
     pub fn services_of(&self, segment: SegmentId) -> impl Iterator<Item = &Arc<Service>> {
@@ -30,24 +33,18 @@ impl Model {
             Change::RemoteChanged { old, new } => [of_remote(old), of_remote(new)].concat(),
             _ => Vec::new(),
         };
-        targets
-            .into_iter()
-            .flat_map(|(segment, target)| self.services_with_backend(segment, target))
-            .collect()
+        targets.into_iter().flat_map(|target| self.services_with_backend(target)).collect()
     }
 
     /// The services that have this local endpoint as a backend.
     pub fn backed_here(&self, endpoint: &Endpoint) -> impl Iterator<Item = &Arc<Service>> {
         let targets = targets(endpoint.segment, Some(&endpoint.spec.name), &endpoint.addresses);
-        targets
-            .into_iter()
-            .flat_map(|(segment, target)| self.services_with_backend(segment, target))
+        targets.into_iter().flat_map(|target| self.services_with_backend(target))
     }
 
     fn services_with_backend(
         &self,
-        segment: SegmentId,
-        target: BackendTarget,
+        (segment, target): Target,
     ) -> impl Iterator<Item = &Arc<Service>> {
         let tail = self.backend_entries.from(&(segment, target.clone(), String::new()));
         let entries = tail.take_while(move |((entry_segment, entry_target, _), ())| {
@@ -74,16 +71,10 @@ impl Model {
 }
 
 /// The backend targets that can refer to an endpoint with this name and these addresses.
-fn targets(
-    segment: SegmentId,
-    name: Option<&String>,
-    nets: &[IpNet],
-) -> Vec<(SegmentId, BackendTarget)> {
+fn targets(segment: SegmentId, name: Option<&String>, nets: &[IpNet]) -> Vec<Target> {
     let addresses = nets.iter().map(|net| BackendTarget::Address(net.addr(), None));
-    addresses
-        .chain(name.cloned().map(BackendTarget::Endpoint))
-        .map(|target| (segment, target))
-        .collect()
+    let targets = addresses.chain(name.cloned().map(BackendTarget::Endpoint));
+    targets.map(|target| (segment, target)).collect()
 }
 
 fn backend_entries(service: &Service) -> impl Iterator<Item = (SegmentId, BackendTarget, String)> {

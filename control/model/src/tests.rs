@@ -1,16 +1,17 @@
 //! Tests of planning: what a plan keeps, changes and rejects.
 
 use std::collections::{BTreeSet, HashSet};
-use std::time::Duration;
 
 use config::Config;
 use dataplane::ids::{PortId, SegmentId};
 use dataplane::wire::vlan::Vid;
 use ipnet::IpNet;
 use proptest::prelude::*;
+use serde_json::json;
 
 use super::*;
 use crate::ipam::{self, Ipam, QUARANTINE};
+use crate::testing::{change_kinds, error, inventory_of, plan, port, secs, try_plan};
 
 const BASE: &str = r#"
 [[network]]
@@ -30,27 +31,13 @@ kind = "memory"
 address = "10.0.9.2/24"
 "#;
 
-fn desired(text: &str) -> Desired {
-    let (desired, skipped) = Desired::new(&Config::parse(text, "test").unwrap(), &[]);
-    assert_eq!(skipped, []);
-    desired
-}
-
-fn secs(seconds: u64) -> Duration {
-    Duration::from_secs(seconds)
-}
-
-fn plan(inventory: &Inventory, text: &str, now: u64) -> Plan {
-    inventory.plan(&desired(text), secs(now)).unwrap()
-}
-
 fn addresses(inventory: &Inventory, endpoint: &str) -> Vec<String> {
     inventory.model().endpoints[endpoint].addresses.iter().map(IpNet::to_string).collect()
 }
 
 #[test]
 fn explicit_addresses_are_claimed_before_automatic_allocation() {
-    let Plan { next, changes, records, retired, .. } = plan(&Inventory::default(), BASE, 0);
+    let Plan { next, changes, records, retired, .. } = plan(&Inventory::default(), BASE);
     assert_eq!(addresses(&next, "b"), ["10.0.9.2/24", "fd00:9::3/64"]);
     assert_eq!(addresses(&next, "a"), ["10.0.9.3/24", "fd00:9::2/64"]);
     let a = &next.model().endpoints["a"];
@@ -63,61 +50,59 @@ fn explicit_addresses_are_claimed_before_automatic_allocation() {
 
 #[test]
 fn replanning_the_same_state_changes_nothing() {
-    let inventory = plan(&Inventory::default(), BASE, 0).next;
-    let replan = plan(&inventory, BASE, 5);
+    let inventory = inventory_of(BASE);
+    let replan = try_plan(&inventory, BASE, 5).unwrap();
     assert_eq!((replan.changes, replan.records), (vec![], vec![]));
 }
 
 #[test]
 fn addresses_survive_a_restart() {
-    let first_plan = plan(&Inventory::default(), BASE, 0);
+    let first_plan = plan(&Inventory::default(), BASE);
     let restored = Inventory::new(Ipam::restore(QUARANTINE, first_plan.records, secs(9)));
-    let second_plan = plan(&restored, BASE, 9);
+    let second_plan = try_plan(&restored, BASE, 9).unwrap();
     assert_eq!(second_plan.next.model(), first_plan.next.model());
     assert_eq!(second_plan.records, []);
 }
 
 #[test]
 fn removed_endpoint_retires_its_port_id_and_quarantines_its_addresses() {
-    let inventory = plan(&Inventory::default(), BASE, 0).next;
+    let inventory = inventory_of(BASE);
     let (without_b, _) = BASE.rsplit_once("[[port]]").unwrap();
-    let Plan { mut next, changes, retired, .. } = plan(&inventory, without_b, 10);
+    let Plan { mut next, changes, retired, .. } = try_plan(&inventory, without_b, 10).unwrap();
     assert!(matches!(&changes[..], [Change::EndpointRemoved(b)] if b.spec.name == "b"));
     assert_eq!(retired.ports, [PortId(2)]);
 
     let with_c = BASE.replace("\"b\"", "\"c\"");
-    let errors = next.plan(&desired(&with_c), secs(69)).unwrap_err();
-    assert!(matches!(
-        &errors[..],
-        [PlanError::Address { source: ipam::Error::Resting { .. }, .. }]
-    ));
-    assert_eq!(plan(&next, &with_c, 70).next.model().endpoints["c"].id, PortId(3));
+    let errors = try_plan(&next, &with_c, 69).unwrap_err();
+    let [PlanError::Address { source, .. }] = &errors[..] else { panic!("{errors:?}") };
+    assert!(matches!(source, ipam::Error::Resting { .. }));
+    assert_eq!(try_plan(&next, &with_c, 70).unwrap().next.model().endpoints["c"].id, PortId(3));
     next.release(&retired).unwrap();
-    assert_eq!(plan(&next, &with_c, 70).next.model().endpoints["c"].id, PortId(2));
+    assert_eq!(try_plan(&next, &with_c, 70).unwrap().next.model().endpoints["c"].id, PortId(2));
     assert!(next.release(&retired).is_err());
 }
 
 #[test]
 fn changed_device_gets_a_new_port_id_but_changed_alias_does_not() {
-    let inventory = plan(&Inventory::default(), BASE, 0).next;
+    let inventory = inventory_of(BASE);
     let new_device =
         BASE.replace("name = \"b\"\nkind = \"memory\"", "name = \"b\"\nkind = \"pcap\"");
-    let replan = plan(&inventory, &new_device, 1);
+    let replan = plan(&inventory, &new_device);
     assert_eq!(replan.retired.ports, [PortId(2)]);
     assert_eq!(replan.next.model().endpoints["b"].id, PortId(3));
     assert_eq!(addresses(&replan.next, "b"), addresses(&inventory, "b"));
     assert!(matches!(&replan.changes[..], [Change::EndpointRemoved(_), Change::EndpointAdded(_)]));
 
     let new_alias = BASE.replace("name = \"b\"", "name = \"b\"\naliases = [\"db\"]");
-    let changes = plan(&inventory, &new_alias, 1).changes;
+    let changes = plan(&inventory, &new_alias).changes;
     assert!(matches!(&changes[..], [Change::EndpointChanged { .. }]));
 }
 
 #[test]
 fn endpoints_are_readdressed_when_the_subnet_changes() {
-    let inventory = plan(&Inventory::default(), BASE, 0).next;
+    let inventory = inventory_of(BASE);
     let renumbered = BASE.replace("10.0.9.", "10.1.0.");
-    let Plan { next, changes, retired, .. } = plan(&inventory, &renumbered, 1);
+    let Plan { next, changes, retired, .. } = plan(&inventory, &renumbered);
     assert_eq!(addresses(&next, "b"), ["10.1.0.2/24", "fd00:9::3/64"]);
     assert_eq!(addresses(&next, "a"), ["10.1.0.3/24", "fd00:9::2/64"]);
     assert_eq!(retired, Retired::default());
@@ -128,8 +113,8 @@ fn endpoints_are_readdressed_when_the_subnet_changes() {
 
 #[test]
 fn removed_network_releases_its_leases_and_ids() {
-    let inventory = plan(&Inventory::default(), BASE, 0).next;
-    let Plan { next, changes, records, retired, .. } = plan(&inventory, "", 1);
+    let inventory = inventory_of(BASE);
+    let Plan { next, changes, records, retired, .. } = plan(&inventory, "");
     assert_eq!(next.ipam().leases().count(), 0);
     assert!(matches!(&changes[..], [.., Change::NetworkRemoved(_)]));
     assert_eq!((changes.len(), records.iter().filter(|r| r.lease.is_none()).count()), (3, 4));
@@ -138,37 +123,30 @@ fn removed_network_releases_its_leases_and_ids() {
 
 #[test]
 fn gateway_mac_is_rejected_and_default_mac_collision_is_avoided() {
-    let with_mac = |mac: &str| {
-        BASE.replace(
-            "kind = \"memory\"\naddress",
-            &format!("kind = \"memory\"\nmac = \"{mac}\"\naddress"),
-        )
-    };
-    let errors = Inventory::default().plan(&desired(&with_mac("02:42:0a:00:09:01")), secs(0));
-    assert!(matches!(&errors.unwrap_err()[..], [PlanError::GatewayMac { .. }]));
+    let with_mac = |mac: &str| format!("{BASE}mac = \"{mac}\"");
+    let error = error(&Inventory::default(), &with_mac("02:42:0a:00:09:01"));
+    assert!(matches!(error, PlanError::GatewayMac { .. }));
     // The default MAC address of `a`.
-    let next = plan(&Inventory::default(), &with_mac("02:42:0a:00:09:03"), 0).next;
+    let next = inventory_of(&with_mac("02:42:0a:00:09:03"));
     assert_eq!(next.model().endpoints["a"].mac.0[0], 0x06);
 }
 
 #[test]
 fn address_exhaustion_is_reported_per_endpoint() {
     let text = BASE.replace("10.0.9.0/24", "10.0.9.0/30").replace("10.0.9.2/24", "10.0.9.2/30");
-    let errors = Inventory::default().plan(&desired(&text), secs(0)).unwrap_err();
-    assert!(errors[0].to_string().contains("no address is left in 10.0.9.0/30"), "{errors:?}");
-    assert_eq!(errors.len(), 1);
+    let error = error(&Inventory::default(), &text).to_string();
+    assert!(error.contains("no address is left in 10.0.9.0/30"), "{error}");
 }
 
 #[test]
 fn file_objects_override_stored_objects_of_the_same_name() {
     let config = Config::parse(BASE, "test").unwrap();
     let port = |name: &str, address: &str| {
-        let body = serde_json::json!({
-            "network": "lan", "name": name, "kind": "memory", "address": address,
-        });
-        Stored::Endpoint(body)
+        Stored::Endpoint(
+            json!({ "network": "lan", "name": name, "kind": "memory", "address": address }),
+        )
     };
-    let network = Stored::Network(serde_json::json!({ "name": "lan", "driver": "bridge" }));
+    let network = Stored::Network(json!({ "name": "lan", "driver": "bridge" }));
     let stored = [port("a", "10.0.9.7"), port("c", "10.0.9.7"), port("d", "10.0.9.2"), network];
     let (desired, skipped) = Desired::new(&config, &stored);
     assert_eq!(skipped[0], Skipped::NetworkOwnedByFile("lan".into()));
@@ -223,7 +201,7 @@ kind = "memory"
 
 #[test]
 fn networks_of_one_parent_share_its_segments() {
-    let next = plan(&Inventory::default(), WITH_PARENT, 0).next;
+    let next = inventory_of(WITH_PARENT);
     let model = next.model();
     let (uplink, trunked) = (&model.uplinks["eth1"], &model.networks["all"]);
     let (house, lan10) = (&model.networks["house"], &model.networks["lan10"]);
@@ -263,17 +241,17 @@ fn explicit_io_backend_overrides_prefer_offload() {
                  vlan = {vlan}\n{key}\n"
             )
         });
-        let next = plan(&Inventory::default(), &text.concat(), 0).next;
+        let next = inventory_of(&text.concat());
         assert_eq!(next.model().uplinks["eth1"].io, expected, "{text:?}");
     }
 }
 
 #[test]
 fn uplink_is_updated_and_removed_with_its_networks() {
-    let inventory = plan(&Inventory::default(), WITH_PARENT, 0).next;
+    let inventory = inventory_of(WITH_PARENT);
     let uplink = Arc::clone(&inventory.model().uplinks["eth1"]);
     let fewer_vlans = WITH_PARENT.replace("trunk = [10, 20]", "trunk = [10]");
-    let Plan { next, changes, retired, .. } = plan(&inventory, &fewer_vlans, 1);
+    let Plan { next, changes, retired, .. } = plan(&inventory, &fewer_vlans);
     assert!(matches!(
         &changes[..],
         [Change::UplinkChanged { old, new }, Change::NetworkChanged { .. }]
@@ -284,31 +262,20 @@ fn uplink_is_updated_and_removed_with_its_networks() {
 
     // Renaming a VLAN network keeps its segment.
     let renamed = WITH_PARENT.replace("\"lan10\"", "\"ten\"");
-    let Plan { next, changes, retired, .. } = plan(&inventory, &renamed, 1);
+    let Plan { next, changes, retired, .. } = plan(&inventory, &renamed);
     assert_eq!(next.model().networks["ten"].id, inventory.model().networks["lan10"].id);
     assert_eq!((retired.segments, retired.ports.len()), (vec![], 1));
-    assert!(matches!(
-        &changes[..],
-        [Change::NetworkRemoved(_), Change::NetworkAdded(_), Change::EndpointChanged { .. }]
-    ));
+    assert_eq!(change_kinds(&changes), "NetworkRemoved NetworkAdded EndpointChanged");
 
     let other_vlan = WITH_PARENT.replace("vlan = 10", "vlan = 11");
-    let Plan { changes, retired, .. } = plan(&inventory, &other_vlan, 1);
-    assert!(matches!(
-        &changes[..],
-        [
-            Change::EndpointRemoved(_),
-            Change::NetworkRemoved(_),
-            Change::UplinkChanged { .. },
-            Change::NetworkAdded(_),
-            Change::EndpointAdded(_)
-        ]
-    ));
+    let Plan { changes, retired, .. } = plan(&inventory, &other_vlan);
+    let expected = "EndpointRemoved NetworkRemoved UplinkChanged NetworkAdded EndpointAdded";
+    assert_eq!(change_kinds(&changes), expected);
     // The trunk still has the VLAN's segment. Only the gateway's and the endpoint's ports are
     // retired.
     assert_eq!((retired.segments, retired.ports.len()), (vec![], 2));
 
-    let Plan { next, changes, retired, .. } = plan(&inventory, BASE, 1);
+    let Plan { next, changes, retired, .. } = plan(&inventory, BASE);
     assert!(next.model().uplinks.is_empty());
     let removals = changes.iter().filter(|change| change.is_removal()).count();
     assert_eq!((removals, retired.segments.len(), retired.ports.len()), (5 + 2, 3, 7));
@@ -318,54 +285,50 @@ fn uplink_is_updated_and_removed_with_its_networks() {
 #[test]
 fn merging_native_and_untagged_vlans_keeps_the_untagged_segment() {
     let separate = WITH_PARENT.replace("native = 1", "").replace("vlan = 10", "vlan = 1");
-    let inventory = plan(&Inventory::default(), &separate, 0).next;
+    let inventory = inventory_of(&separate);
     let house = inventory.model().networks["house"].id;
     let vlan1 = inventory.model().networks["lan10"].id;
     assert_ne!(house, vlan1);
     let merged = WITH_PARENT.replace("vlan = 10", "vlan = 11");
-    let merge_plan = plan(&inventory, &merged, 1);
+    let merge_plan = plan(&inventory, &merged);
     assert_eq!(merge_plan.next.model().networks["house"].id, house);
     assert_eq!(merge_plan.next.model().uplinks["eth1"].trunk.segment(1), house);
     assert_eq!(merge_plan.retired.segments, [vlan1]);
     // Splitting them again needs a new segment.
-    let after_split = plan(&merge_plan.next, &separate, 2).next;
+    let after_split = plan(&merge_plan.next, &separate).next;
     assert_eq!(after_split.model().networks["house"].id, house);
     assert_ne!(after_split.model().networks["lan10"].id, house);
 }
 
 /// A configuration with up to three networks, with or without a parent, and up to nine endpoints.
 fn config_text() -> impl Strategy<Value = String> {
-    let port = (0_u8..9, 0_u8..3, prop::option::of(2_u8..14));
-    (prop::collection::vec(port, 0..9), prop::collection::btree_map(0_u8..3, any::<bool>(), 0..4))
-        .prop_map(|(ports, networks)| {
-            let network = |(n, has_parent): (&u8, &bool)| {
-                let driver_keys = match (n, has_parent) {
-                    (_, false) => "\"bridge\"".to_owned(),
-                    (0, true) => "\"bridge\"\nparent = \"eth1\"".to_owned(),
-                    (vid, true) => format!("\"vlan\"\nparent = \"eth1\"\nvlan = {vid}"),
-                };
-                format!(
-                    "[[network]]\nname = \"n{n}\"\ndriver = {driver_keys}\n\
+    let ports = prop::collection::vec((0_u8..9, 0_u8..3, prop::option::of(2_u8..14)), 0..9);
+    let networks = prop::collection::btree_map(0_u8..3, any::<bool>(), 0..4);
+    (ports, networks).prop_map(|(ports, networks)| {
+        let network = |(n, has_parent): (&u8, &bool)| {
+            let driver_keys = match (n, has_parent) {
+                (_, false) => "\"bridge\"".to_owned(),
+                (0, true) => "\"bridge\"\nparent = \"eth1\"".to_owned(),
+                (vid, true) => format!("\"vlan\"\nparent = \"eth1\"\nvlan = {vid}"),
+            };
+            format!(
+                "[[network]]\nname = \"n{n}\"\ndriver = {driver_keys}\n\
                      subnets = [\"10.0.{n}.0/28\", \"fd00:{n}::/64\"]\n"
-                )
-            };
-            let (mut names, mut used_addresses) = (BTreeSet::new(), BTreeSet::new());
-            let ports = ports.into_iter().filter(|(name, network, host)| {
-                networks.contains_key(network)
-                    && names.insert(*name)
-                    && host.is_none_or(|host| used_addresses.insert((*network, host)))
-            });
-            let port = |(name, network, host): (u8, u8, Option<u8>)| {
-                let address = host
-                    .map_or(String::new(), |host| format!("address = \"10.0.{network}.{host}\"\n"));
-                format!(
-                    "[[port]]\nname = \"p{name}\"\nnetwork = \"n{network}\"\n\
-                     kind = \"memory\"\n{address}"
-                )
-            };
-            let ports: String = ports.map(port).collect();
-            networks.iter().map(network).chain([ports]).collect()
-        })
+            )
+        };
+        let (mut names, mut used_addresses) = (BTreeSet::new(), BTreeSet::new());
+        let ports = ports.into_iter().filter(|(name, network, host)| {
+            networks.contains_key(network)
+                && names.insert(*name)
+                && host.is_none_or(|host| used_addresses.insert((*network, host)))
+        });
+        let port = |(name, network, host): (u8, u8, Option<u8>)| {
+            let address = host.map(|host| format!("address = \"10.0.{network}.{host}\""));
+            port(&format!("n{network}"), &format!("p{name}"), &address.unwrap_or_default())
+        };
+        let ports: String = ports.map(port).collect();
+        networks.iter().map(network).chain([ports]).collect()
+    })
 }
 
 /// The port IDs of all endpoints, uplinks and gateways.
@@ -389,9 +352,8 @@ proptest! {
         let mut retired_segments: HashSet<SegmentId> = HashSet::new();
         for (config_text, pause) in configs {
             now += pause;
-            let desired = desired(&config_text);
             // An explicit address that is in use or quarantined fails the whole plan.
-            let Ok(plan) = inventory.plan(&desired, secs(now)) else { continue };
+            let Ok(plan) = try_plan(&inventory, &config_text, now) else { continue };
             let model = plan.next.model();
             let ids = port_ids(model);
             let owners = model.endpoints.len() + model.networks.len() + model.uplinks.len();
@@ -435,26 +397,22 @@ proptest! {
 
 #[test]
 fn explicit_address_moves_to_another_endpoint_without_quarantine() {
-    let inventory = plan(&Inventory::default(), BASE, 0).next;
+    let inventory = inventory_of(BASE);
     let renamed = BASE.replace("name = \"b\"", "name = \"c\"");
-    let next = plan(&inventory, &renamed, 1).next;
+    let next = plan(&inventory, &renamed).next;
     assert_eq!(addresses(&next, "c")[0], "10.0.9.2/24");
     assert!(next.model().endpoints.get("b").is_none());
 }
 
 #[test]
 fn default_mac_of_an_existing_endpoint_cannot_be_taken() {
-    let inventory = plan(&Inventory::default(), BASE, 0).next;
+    let inventory = inventory_of(BASE);
     let [mac, free_mac] = ["02:42:0a:00:09:03", "02:42:0a:00:09:07"];
-    let with_new_port = |mac| {
-        format!(
-            "{BASE}[[port]]\nnetwork = \"lan\"\nname = \"c\"\nkind = \"memory\"\nmac = \"{mac}\"\n"
-        )
-    };
-    let errors = inventory.plan(&desired(&with_new_port(mac)), secs(1)).unwrap_err();
-    assert!(matches!(&errors[..], [PlanError::TakenMac { owner, .. }] if owner == "a"));
-    let extended = plan(&inventory, &with_new_port(free_mac), 1).next;
+    let with_new_port = |mac| BASE.to_owned() + &port("lan", "c", &format!("mac = \"{mac}\""));
+    let error = error(&inventory, &with_new_port(mac));
+    assert!(matches!(error, PlanError::TakenMac { owner, .. } if owner == "a"));
+    let extended = plan(&inventory, &with_new_port(free_mac)).next;
     // Existing endpoints keep their MAC addresses.
-    let next = plan(&extended, &with_new_port(free_mac), 2).next;
+    let next = plan(&extended, &with_new_port(free_mac)).next;
     assert_eq!(next.model(), extended.model());
 }

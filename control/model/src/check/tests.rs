@@ -1,6 +1,7 @@
 //! Tests of the output of `heddle check`.
 
 use super::*;
+use crate::testing::{WEB, port};
 
 /// A configuration with every key.
 const FULL: &str = include_str!("../../../config/src/tests/full.toml");
@@ -71,8 +72,7 @@ fn check_shows_vlan_tagging_on_parents() {
 
 #[test]
 fn check_lists_changes_to_the_host() {
-    let network = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
-    let summary_with = |extra: &str| check_text(&format!("{network}{extra}")).unwrap().to_string();
+    let summary_with = |extra: &str| check_text(&format!("{WEB}{extra}")).unwrap().to_string();
     assert!(summary_with("").contains("nftables table inet heddle-out"));
     let summary = summary_with("internal = true\n");
     assert!(summary.contains("link to the host") && !summary.contains("forwarding"), "{summary}");
@@ -86,25 +86,15 @@ fn check_lists_changes_to_the_host() {
 
 #[test]
 fn check_shows_a_published_range_as_one_entry() {
-    let text = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n\
-                [[service]]\nname = \"a\"\nnetwork = \"web\"\n\
+    let text = "[[service]]\nname = \"a\"\nnetwork = \"web\"\n\
                 ports = [{ target = \"80-90\", published = \"[::1]:8080-8090\" }, { target = 91 }]\n";
-    let summary = check_text(text).unwrap().to_string();
+    let summary = check_text(&[WEB, text].concat()).unwrap().to_string();
     assert!(summary.contains("tcp 80-90 published as [::1]:8080-8090, tcp 91,"), "{summary}");
 }
 
 #[test]
 fn check_warns_of_backends_that_get_no_connections() {
-    let text = r#"
-        [[network]]
-        name = "web"
-        driver = "bridge"
-        subnets = "10.0.9.0/24"
-        [[port]]
-        network = "web"
-        name = "web-1"
-        kind = "memory"
-        address = "10.0.9.65"
+    let service = r#"
         [[service]]
         name = "front"
         network = "web"
@@ -120,5 +110,6 @@ fn check_warns_of_backends_that_get_no_connections() {
         "backend `10.0.9.66:0` of service front has port 0, and can never be reached",
         "backend `10.0.9.2` of service front is the service's own address, and can never be reached",
     ];
-    assert_eq!(unresolved_references(&check_text(text).unwrap().model), expected);
+    let text = [WEB, &port("web", "web-1", "address = \"10.0.9.65\""), service].concat();
+    assert_eq!(unresolved_references(&check_text(&text).unwrap().model), expected);
 }

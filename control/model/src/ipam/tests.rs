@@ -6,6 +6,7 @@ use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
+use crate::testing::secs;
 
 fn network(body: serde_json::Value) -> config::Network {
     let mut json = json!({ "name": "lan", "driver": "bridge" });
@@ -17,10 +18,6 @@ fn ipam(body: serde_json::Value) -> Ipam {
     let mut ipam = Ipam::default();
     assert_eq!(ipam.set_network(&network(body)), []);
     ipam
-}
-
-fn secs(seconds: u64) -> Duration {
-    Duration::from_secs(seconds)
 }
 
 fn allocate_next(ipam: &mut Ipam, family: Family, owner: &str, now: u64) -> Result<String, Error> {

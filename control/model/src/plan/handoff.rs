@@ -45,12 +45,8 @@ fn port_owners(model: &Model) -> Owners {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
-    use config::Config;
-
     use super::*;
-    use crate::Desired;
+    use crate::testing::{plan, port};
 
     const OBJECTS: &str = "[underlay]\ndevice = \"eth0\"\naddress = \"192.0.2.11\"\n\
         [[peer]]\nname = \"b\"\naddress = \"192.0.2.12\"\n\
@@ -59,13 +55,10 @@ mod tests {
         [[network]]\nname = \"ten\"\ndriver = \"vlan\"\nparent = \"eth1\"\nvlan = 10\n\
         [[network]]\nname = \"all\"\ndriver = \"vlan\"\nparent = \"eth1\"\ntrunk = [10, 20]\nnative = 1\n";
 
-    fn port(name: &str) -> String {
-        format!("[[port]]\nnetwork = \"web\"\nname = \"{name}\"\nkind = \"memory\"\n")
-    }
-
-    fn apply(inventory: &Inventory, text: &str) -> Inventory {
-        let (desired, _) = Desired::new(&Config::parse(text, "test").unwrap(), &[]);
-        let mut plan = inventory.plan(&desired, Duration::ZERO).unwrap();
+    /// Applies `objects` with these ports.
+    fn apply(inventory: &Inventory, objects: &str, ports: &[&str]) -> Inventory {
+        let ports: String = ports.iter().map(|name| port("web", name, "")).collect();
+        let mut plan = plan(inventory, &format!("{objects}{ports}"));
         plan.next.release(&plan.retired).unwrap();
         plan.next
     }
@@ -73,19 +66,17 @@ mod tests {
     /// Earlier additions and removals leave gaps in the IDs, which must be preserved.
     #[test]
     fn objects_keep_their_ids_across_a_hot_restart() {
-        let objects = OBJECTS.to_owned();
-        let old = apply(&Inventory::default(), &(objects.clone() + &port("x") + &port("a")));
-        let objects = objects.replace("[[network]]\nname = \"gone\"\ndriver = \"bridge\"\n", "");
-        let old = apply(&old, &(objects.clone() + &port("a") + &port("d")));
+        let old = apply(&Inventory::default(), OBJECTS, &["x", "a"]);
+        let objects = OBJECTS.replace("[[network]]\nname = \"gone\"\ndriver = \"bridge\"\n", "");
+        let old = apply(&old, &objects, &["a", "d"]);
         let text = serde_json::to_string(&old.register()).unwrap();
         let next = Inventory::default().registered(serde_json::from_str(&text).unwrap());
-        let mut next = apply(&next, &(objects.clone() + &port("a") + &port("d")));
+        let mut next = apply(&next, &objects, &["a", "d"]);
         assert_eq!(next.model(), old.model());
 
         // Later objects get the same free IDs and generations as in the old process.
         next.forget_owners();
-        let [old, next] =
-            [old, next].map(|inventory| apply(&inventory, &(objects.clone() + &port("c"))));
+        let [old, next] = [old, next].map(|inventory| apply(&inventory, &objects, &["c"]));
         assert_eq!(next.model(), old.model());
     }
 }

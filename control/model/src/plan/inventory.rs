@@ -138,28 +138,26 @@ impl Inventory {
         link: &Link,
         now: Duration,
     ) -> Result<Plan, Vec<PlanError>> {
-        let mut planner = Planner::new(self);
-        planner.next.link = link.clone();
-        planner.plan_underlay(desired, link);
+        // The model is rebuilt from the allocators' state.
+        let Self { ids, ipam, vnis, drains, published, .. } = self.clone();
+        let model = Model { avoided: self.model.avoided.clone(), ..Model::default() };
+        let link = link.clone();
+        let next = Self { model, ids, ipam, vnis, drains, published, link, ..Self::default() };
+        let mut planner = Planner::new(&self.model, next, now);
+        planner.plan_underlay(desired);
         planner.plan_uplinks(desired);
         planner.assign_vnis(desired);
         planner.plan_networks(desired);
         planner.exclude_remote_addresses(desired);
-        planner.release_unused(desired, now);
-        planner.claim_explicit(desired, now);
-        planner.allocate_missing(desired, now);
+        planner.plan_leases(desired);
         planner.reject_remote_conflicts(desired);
         planner.plan_peers(desired);
         planner.plan_endpoints(desired);
         planner.allocate_published_ports(desired);
-        planner.plan_services(desired, now);
-        if !planner.errors.is_empty() {
-            return Err(planner.errors);
-        }
-        let retired = planner.retire_unused_ids();
-        let Planner { next, records, vnis, drains, published, .. } = planner;
-        let changes = Model::diff(&self.model, &next.model);
-        Ok(Plan { next, changes, records, vnis, drains, published, retired })
+        planner.plan_services(desired);
+        planner.plan.retired = planner.retire_unused_ids();
+        planner.plan.changes = Model::diff(&self.model, &planner.next.model);
+        planner.finish()
     }
 
     /// Frees retired IDs, after every worker has seen tables without them.

@@ -1,12 +1,13 @@
 //! Planning: computes the next [`Inventory`](crate::Inventory) and the changes that lead to it.
 //! Planning modifies nothing and queries no device; the underlay's state is an argument.
 //!
-//! `planner` makes a full plan from the desired state, with `overlay`, `service`, `published` and
-//! `macs` as its stages. `step` plans a change of one object incrementally.
+//! One `Planner` makes every plan. `planner` has the full plan from the desired state, with `overlay`,
+//! `leases`, `service`, `published` and `macs` as its stages. `step` runs those stages for one object.
 
 pub(crate) mod error;
 mod handoff;
 pub(crate) mod inventory;
+mod leases;
 mod macs;
 mod overlay;
 mod planner;

@@ -28,20 +28,16 @@ impl Inventory {
 }
 
 impl Planner<'_> {
-    pub(crate) fn plan_underlay(&mut self, desired: &Desired, link: &Link) {
+    pub(crate) fn plan_underlay(&mut self, desired: &Desired) {
         let Some(spec) = &desired.underlay else { return };
-        let device = &spec.device;
+        let (device, link) = (&spec.device, self.next.link.clone());
         let is_ipv4 = desired.peers.first().is_none_or(|(_, peer)| peer.address.is_ipv4());
         let is_peer_family = |address: &IpAddr| address.is_ipv4() == is_ipv4;
         let old_underlay = self.old.underlay.as_ref().filter(|old| old.spec.device == *device);
-        // The address in use is preferred while the device has it, because peers know it.
-        let current_address =
-            old_underlay.map(|old| old.address).filter(|old| link.addresses.contains(old));
-        let candidates = current_address.into_iter().chain(link.addresses.iter().copied());
-        let mut candidates = candidates.filter(|address| !address.is_unspecified());
-        let link_address = candidates.clone().find(is_peer_family);
+        let candidates = || assigned_addresses(&link, old_underlay.map(|old| old.address));
+        let link_address = candidates().find(is_peer_family);
         // Without peers, either family will do.
-        let any_family = || candidates.next().filter(|_| desired.peers.is_empty());
+        let any_family = || candidates().next().filter(|_| desired.peers.is_empty());
         let placeholder = || link.addresses.iter().copied().find(is_peer_family);
         let address = spec.address.or(link_address).or_else(any_family).or_else(placeholder);
         let Some(address) = address else {
@@ -58,12 +54,9 @@ impl Planner<'_> {
         let address =
             Some(address).filter(|a| !a.is_unspecified()).or(old_address).unwrap_or(address);
         let is_other_family = |other: &IpAddr| other.is_ipv4() != address.is_ipv4();
-        let previous_other =
-            old_underlay.and_then(|old| old.other).filter(|old| link.addresses.contains(old));
-        let candidates = previous_other.into_iter().chain(link.addresses.iter().copied());
-        let mut candidates = candidates
-            .filter(|candidate| !candidate.is_unspecified() && is_other_family(candidate));
-        let other = spec.other.or_else(|| candidates.next());
+        let previous_other = old_underlay.and_then(|old| old.other);
+        let other =
+            spec.other.or_else(|| assigned_addresses(&link, previous_other).find(is_other_family));
         let mtu = spec.mtu.or(link.mtu).or(old_underlay.map(|old| old.mtu));
         self.is_underlay_mtu_known = spec.mtu.or(link.mtu).is_some();
         let owner = Owner::Underlay(device);
@@ -105,9 +98,9 @@ impl Planner<'_> {
         let vnis = &self.next.vnis;
         let record = |network: &String, vni| VniRecord { network: network.clone(), vni };
         let released = old_vnis.keys().filter(|network| !vnis.contains_key(*network));
-        self.vnis.extend(released.map(|network| record(network, None)));
+        self.plan.vnis.extend(released.map(|network| record(network, None)));
         let changed = vnis.iter().filter(|(network, vni)| old_vnis.get(*network) != Some(vni));
-        self.vnis.extend(changed.map(|(network, vni)| record(network, Some(*vni))));
+        self.plan.vnis.extend(changed.map(|(network, vni)| record(network, Some(*vni))));
     }
 
     /// The network's MTU: the explicit one, or the maximum that the underlay allows. `None` if the
@@ -237,6 +230,12 @@ impl Planner<'_> {
         self.next.model.remotes = desired.remotes.iter().filter_map(resolve).collect();
         self.next.model.whereabouts = AddressIndex::from_remotes(&self.next.model.remotes);
     }
+}
+
+/// The device's addresses. The one in use comes first while the device has it, because peers know it.
+fn assigned_addresses(link: &Link, in_use: Option<IpAddr>) -> impl Iterator<Item = IpAddr> {
+    let in_use = in_use.filter(|address| link.addresses.contains(address));
+    in_use.into_iter().chain(link.addresses.clone()).filter(|address| !address.is_unspecified())
 }
 
 #[cfg(test)]

@@ -1,62 +1,48 @@
-//! The full planner: computes the next inventory from the whole desired state.
+//! The planner, and its full plan: computes the next inventory from the whole desired state.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use config::{Family, Io, Outside};
+use config::{Io, Outside};
 use dataplane::ids::{PortId, SegmentId};
 use ipnet::IpNet;
 use pipelines::tables::trunk::{Trunk, TrunkError};
 
-use super::inventory::{Inventory, Retired};
+use super::inventory::{Inventory, Plan, Retired};
 use super::macs::{Macs, default_mac};
-use super::published::PublishedRecord;
-use super::service;
 use crate::id_table::Owner;
-use crate::service::DrainRecord;
-use crate::{
-    Desired, Endpoint, IdError, Model, Network, Origin, PlanError, Uplink, VniRecord, ipam, uplink,
-};
+use crate::{Desired, Endpoint, IdError, Model, Network, Origin, PlanError, Uplink, uplink};
 
-/// The state of a full plan while it is computed.
+/// The state of a plan while it is computed.
 pub(crate) struct Planner<'a> {
     pub(crate) old: &'a Model,
     pub(crate) next: Inventory,
-    pub(super) records: Vec<ipam::Record>,
-    pub(crate) vnis: Vec<VniRecord>,
-    pub(crate) drains: Vec<DrainRecord>,
-    pub(crate) published: Vec<PublishedRecord>,
+    /// The result so far, without its `next`.
+    pub(super) plan: Plan,
+    pub(super) now: Duration,
     /// The addresses of each endpoint and service, by lease owner.
     pub(crate) addresses: HashMap<String, Vec<IpNet>>,
     /// The network and address of each lease that this plan releases.
-    released_addresses: HashSet<(String, IpAddr)>,
+    pub(super) released_addresses: HashSet<(String, IpAddr)>,
     /// Whether the underlay's MTU is known, not assumed.
     pub(crate) is_underlay_mtu_known: bool,
     pub(crate) errors: Vec<PlanError>,
 }
 
 impl<'a> Planner<'a> {
-    pub(super) fn new(current: &'a Inventory) -> Self {
-        let Inventory { ids, ipam, vnis, drains, published, .. } = current.clone();
-        let model = Model { avoided: Arc::clone(&current.model.avoided), ..Model::default() };
-        let next = Inventory { model, ids, ipam, vnis, drains, published, ..Inventory::default() };
-        let (records, vnis, drains, published, addresses) = Default::default();
-        let (is_underlay_mtu_known, errors, old) = (false, Vec::new(), &current.model);
-        let released_addresses = HashSet::new();
-        Self {
-            old,
-            next,
-            records,
-            vnis,
-            drains,
-            published,
-            addresses,
-            released_addresses,
-            is_underlay_mtu_known,
-            errors,
-        }
+    /// A planner that changes `next`, which is what the plan takes over from `old`.
+    pub(super) fn new(old: &'a Model, next: Inventory, now: Duration) -> Self {
+        let (plan, addresses, released_addresses, is_underlay_mtu_known, errors) =
+            Default::default();
+        Self { old, next, plan, now, addresses, released_addresses, is_underlay_mtu_known, errors }
+    }
+
+    /// The plan, or all errors.
+    pub(super) fn finish(self) -> Result<Plan, Vec<PlanError>> {
+        let Self { next, plan, errors, .. } = self;
+        if errors.is_empty() { Ok(Plan { next, ..plan }) } else { Err(errors) }
     }
 
     pub(super) fn plan_uplinks(&mut self, desired: &Desired) {
@@ -103,7 +89,7 @@ impl<'a> Planner<'a> {
         let networks = &self.next.model.networks;
         let removed_names = self.next.ipam.networks().filter(|name| !networks.contains_key(*name));
         for name in removed_names.map(str::to_owned).collect::<Vec<_>>() {
-            self.records.extend(self.next.ipam.remove_network(&name));
+            self.plan.records.extend(self.next.ipam.remove_network(&name));
         }
     }
 
@@ -136,7 +122,7 @@ impl<'a> Planner<'a> {
         let owner = Owner::Gateway(&spec.name);
         let host = reused.map_or_else(|| self.next.ids.port_of(owner), |old| Ok(old.host));
         let Some(host) = self.check_id(&spec.name, host) else { return };
-        self.records.extend(self.next.ipam.set_network(spec));
+        self.plan.records.extend(self.next.ipam.set_network(spec));
         let network = Network {
             id,
             vlan,
@@ -150,117 +136,6 @@ impl<'a> Planner<'a> {
             publishes,
         };
         self.next.model.networks.insert(spec.name.clone(), Arc::new(network));
-    }
-
-    /// Releases the leases that their endpoints and services no longer need.
-    pub(super) fn release_unused(&mut self, desired: &Desired, now: Duration) {
-        let ports: HashMap<&str, &config::Port> =
-            desired.ports.iter().map(|(_, port)| (&*port.name, port)).collect();
-        let services: HashMap<&str, &config::Service> =
-            desired.services.iter().map(|(_, service)| (&*service.name, &**service)).collect();
-        let Inventory { model, ipam, .. } = &self.next;
-        let mut unused_leases = Vec::new();
-        for (network, address, lease) in ipam.leases().filter(|(.., l)| l.rests_until.is_none()) {
-            let spec = model.networks.get(network).map(|network| &network.spec);
-            let kept = self.addresses.entry(lease.owner.clone()).or_default();
-            let is_yielded = ipam.is_yielded(network, address);
-            let is_kept = if let Some(name) = service::name_of_owner(&lease.owner) {
-                let service = services.get(name).filter(|service| service.network == network);
-                let service = service.filter(|service| !is_yielded || !service.is_allocated());
-                service
-                    .zip(spec)
-                    .is_some_and(|(s, spec)| service::keeps_address(s, spec, address, kept))
-            } else {
-                let port = ports.get(&*lease.owner).filter(|port| port.network == network);
-                let is_explicit =
-                    |port: &config::Port| port.addresses.iter().any(|a| a.ip == address);
-                let port = port.filter(|port| !is_yielded || is_explicit(port));
-                port.zip(spec).is_some_and(|(port, spec)| keeps_address(port, spec, address, kept))
-            };
-            if !is_kept {
-                unused_leases.push((network.to_owned(), address, lease.owner.clone()));
-            }
-        }
-        for (network, address, owner) in unused_leases {
-            let record = self.next.ipam.release(&network, address, &owner, now);
-            self.records.extend(record);
-            self.released_addresses.insert((network, address));
-        }
-        self.next.ipam.forget_yielded();
-    }
-
-    pub(super) fn claim_explicit(&mut self, desired: &Desired, now: Duration) {
-        for (_, port) in &desired.ports {
-            for address in &port.addresses {
-                if port.reuse {
-                    self.next.ipam.wake(&port.network, address.ip);
-                }
-                self.claim(&port.network, address.ip, &port.name, now);
-            }
-        }
-        for (_, service) in desired.services.iter().filter(|(_, spec)| spec.host.is_none()) {
-            for vip in &service.vips {
-                self.claim(&service.network, *vip, &service::owner(&service.name), now);
-            }
-        }
-    }
-
-    fn claim(&mut self, network: &str, address: IpAddr, owner: &str, now: Duration) {
-        // An address that this plan moves to another owner skips the quarantine.
-        if self.released_addresses.contains(&(network.to_owned(), address)) {
-            self.next.ipam.wake(network, address);
-        }
-        let old_lease = self.next.ipam.lease(network, address).cloned();
-        let claim = self.next.ipam.claim(network, address, owner, now);
-        self.record_lease(owner, old_lease, claim);
-    }
-
-    pub(super) fn allocate_missing(&mut self, desired: &Desired, now: Duration) {
-        for (_, port) in &desired.ports {
-            for family in [Family::V4, Family::V6] {
-                let has_family =
-                    |addresses: &Vec<IpNet>| addresses.iter().any(|a| is_family(family, a.addr()));
-                let has_address = self.addresses.get(&port.name).is_some_and(has_family);
-                if port.is_given(family) && !has_address && self.has_subnet(&port.network, family) {
-                    let lease_result =
-                        self.next.ipam.allocate(&port.network, family, &port.name, now);
-                    self.record_lease(&port.name, None, lease_result);
-                }
-            }
-        }
-        for (_, spec) in &desired.services {
-            let Some(network) = self.next.model.networks.get(&spec.network) else { continue };
-            let owner = service::owner(&spec.name);
-            let kept_nets = self.addresses.get(&owner).map_or(&[][..], Vec::as_slice);
-            let ipam = &mut self.next.ipam;
-            for lease_result in service::allocate(ipam, spec, &network.spec, kept_nets, now) {
-                self.record_lease(&owner, None, lease_result);
-            }
-        }
-    }
-
-    fn has_subnet(&self, network: &str, family: Family) -> bool {
-        let network = self.next.model.networks.get(network);
-        network
-            .is_some_and(|n| n.spec.subnets.iter().any(|s| is_family(family, s.prefix.network())))
-    }
-
-    /// Records a new lease, or the error that prevented it.
-    fn record_lease(
-        &mut self,
-        owner: &str,
-        old_lease: Option<ipam::Lease>,
-        lease_result: Result<(IpNet, ipam::Record), ipam::Error>,
-    ) {
-        match lease_result {
-            Ok((net, record)) => {
-                self.addresses.entry(owner.to_owned()).or_default().push(net);
-                self.records.extend((old_lease != record.lease).then_some(record));
-            }
-            // The network's own error is already reported.
-            Err(ipam::Error::NoNetwork(_)) if !self.errors.is_empty() => {}
-            Err(source) => self.errors.push(PlanError::address(owner, source)),
-        }
     }
 
     pub(super) fn plan_endpoints(&mut self, desired: &Desired) {
@@ -309,7 +184,7 @@ impl<'a> Planner<'a> {
     fn plan_endpoint(&mut self, origin: Origin, port: &config::Port, macs: &mut Macs) {
         let Some(network) = self.next.model.networks.get(&port.network).cloned() else { return };
         let segment = network.id;
-        let addresses = sort_addresses(port, self.addresses.remove(&port.name).unwrap_or_default());
+        let addresses = self.take_addresses(port);
         let remotes = &self.next.model.remotes;
         let is_remote = |mac| remotes.contains_key(&(segment, mac));
         let host_port_mac = Outside::is_host_port(&port.name).then_some(network.gateway_mac);
@@ -375,41 +250,4 @@ fn used_ids(model: &Model) -> (BTreeSet<SegmentId>, BTreeSet<PortId>) {
     ports.extend(model.peers.values().map(|peer| peer.id));
     ports.extend(model.underlay.iter().map(|underlay| underlay.id));
     (segments, ports)
-}
-
-/// Whether a port keeps a leased address: an explicit one, or its first still valid automatic one
-/// of an IP version. An automatic one is added to `kept`.
-fn keeps_address(
-    port: &config::Port,
-    network: &config::Network,
-    address: IpAddr,
-    kept: &mut Vec<IpNet>,
-) -> bool {
-    if port.addresses.iter().any(|explicit| explicit.ip == address) {
-        return true;
-    }
-    let family = Family::of(address);
-    let has_family = kept.iter().any(|net| is_family(family, net.addr()));
-    let subnet =
-        network.subnet_of(address).filter(|s| s.is_host(address) && s.gateway != Some(address));
-    match subnet {
-        Some(subnet)
-            if port.is_given(family) && !has_family && network.reservation(address).is_none() =>
-        {
-            kept.push(IpNet::new_assert(address, subnet.prefix.prefix_len()));
-            true
-        }
-        _ => false,
-    }
-}
-
-pub(crate) fn is_family(family: Family, address: IpAddr) -> bool {
-    Family::of(address) == family
-}
-
-/// Sorts IPv4 before IPv6, and then in the configured order.
-pub(crate) fn sort_addresses(port: &config::Port, mut addresses: Vec<IpNet>) -> Vec<IpNet> {
-    let position = |net: &IpNet| port.addresses.iter().position(|a| a.ip == net.addr());
-    addresses.sort_by_key(|net| (net.addr().is_ipv6(), position(net)));
-    addresses
 }

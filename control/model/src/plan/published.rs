@@ -41,13 +41,16 @@ pub(crate) fn affects_port_allocation(spec: &config::Service) -> bool {
 /// A service's listeners, with the allocated published ports filled in.
 pub(crate) fn ports(spec: &config::Service, allocated: &AllocatedPorts) -> Vec<Listener> {
     let port = |listener: &Listener| {
-        let published = listener.published.map(|published| Published {
-            port: published.port.or_else(|| allocated.get(&listener_key(spec, listener)).copied()),
-            ..published
-        });
-        Listener { published, ..*listener }
+        let is_automatic = listener.published_ports().is_none();
+        let port = is_automatic.then(|| allocated.get(&listener_key(spec, listener))).flatten();
+        port.map_or(*listener, |port| published_at(*listener, *port))
     };
     spec.ports.iter().map(port).collect()
+}
+
+fn published_at(listener: Listener, port: u16) -> Listener {
+    let published = listener.published.map(|published| Published { port: Some(port), ..published });
+    Listener { published, ..listener }
 }
 
 fn listener_key(spec: &config::Service, listener: &Listener) -> ListenerKey {
@@ -57,8 +60,8 @@ fn listener_key(spec: &config::Service, listener: &Listener) -> ListenerKey {
 impl Planner<'_> {
     /// Allocates the automatic published ports. A listener keeps the port that it has.
     pub(crate) fn allocate_published_ports(&mut self, desired: &Desired) {
-        let services = || desired.services.iter().map(|(_, spec)| &**spec);
-        let ports = || services().flat_map(|spec| spec.ports.iter().map(move |port| (spec, port)));
+        let ports =
+            || desired.services().flat_map(|spec| spec.ports.iter().map(move |port| (spec, port)));
         let mut claims = PortClaims::default();
         ports().for_each(|(spec, port)| claims.insert(*port, &spec.name));
         let auto_listeners: Vec<_> = ports()
@@ -69,9 +72,7 @@ impl Planner<'_> {
         let (mut allocated, mut used_ports) = (AllocatedPorts::default(), HashSet::new());
         for (key, listener) in &auto_listeners {
             let Some(&port) = old.get(key) else { continue };
-            let published =
-                listener.published.map(|current| Published { port: Some(port), ..current });
-            if let Some((_, service)) = claims.conflict(Listener { published, ..*listener }) {
+            if let Some((_, service)) = claims.conflict(published_at(*listener, port)) {
                 let (service, owner) = (service.to_owned(), key.0.clone());
                 self.errors.push(PlanError::Published { service, port, owner });
             }
@@ -84,16 +85,13 @@ impl Planner<'_> {
             }
             let protocol = listener.protocol;
             // A new port is free on all addresses, so it stays valid if the address changes.
+            let published = listener.published.map(|own| Published { address: None, ..own });
             let is_free = |&port: &u16| {
-                let published = Some(Published {
-                    port: Some(port),
-                    is_local: false,
-                    is_swarm: false,
-                    address: None,
-                });
                 !used_ports.contains(&(protocol, port))
                     && !desired.occupied.contains(&(protocol, port))
-                    && claims.conflict(Listener { published, ..listener }).is_none()
+                    && claims
+                        .conflict(published_at(Listener { published, ..listener }, port))
+                        .is_none()
             };
             let free_port = candidates(&key).find(is_free);
             let Some(port) = free_port else {
@@ -108,7 +106,7 @@ impl Planner<'_> {
         let released =
             old.keys().filter(|key| !allocated.contains_key(*key)).map(|key| record(key, None));
         let changed = allocated.iter().filter(|(key, port)| old.get(*key) != Some(port));
-        self.published =
+        self.plan.published =
             released.chain(changed.map(|(key, port)| record(key, Some(*port)))).collect();
         self.next.published = allocated;
     }
@@ -126,27 +124,21 @@ fn candidates((service, _, port): &ListenerKey) -> impl Iterator<Item = u16> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
-    use config::Config;
     use dataplane::wire::protocol;
 
     use super::*;
     use crate::Inventory;
+    use crate::testing::{WEB, desired, error, inventory_of, plan, secs, try_plan};
 
-    const NETWORK: &str = "[underlay]\ndevice = \"eth0\"\naddress = \"192.0.2.11\"\n\
-                           [[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
+    fn service(name: &str, ports: &str) -> String {
+        format!("[[service]]\nname = \"{name}\"\nnetwork = \"web\"\nports = [{ports}]\n")
+    }
 
-    fn desired(services: &[(&str, &str)]) -> Desired {
-        let service = |(name, published): &(&str, &str)| {
-            let port = |protocol| {
-                format!("{{ target = 53, protocol = \"{protocol}\", published = {published} }}")
-            };
-            let ports = [port("tcp"), port("udp")].join(", ");
-            format!("[[service]]\nname = \"{name}\"\nnetwork = \"web\"\nports = [{ports}]\n")
-        };
-        let services: String = services.iter().map(service).collect();
-        Desired::new(&Config::parse(&format!("{NETWORK}{services}"), "test").unwrap(), &[]).0
+    /// A file whose services publish their TCP and UDP port 53 at the given port.
+    fn dns_services(services: &[(&str, &str)]) -> String {
+        let table =
+            |(name, port): &(&str, &str)| service(name, &format!("'{port}:53', '{port}:53/udp'"));
+        WEB.to_owned() + &services.iter().map(table).collect::<String>()
     }
 
     fn published(inventory: &Inventory, service: &str) -> Vec<u16> {
@@ -156,34 +148,21 @@ mod tests {
 
     #[test]
     fn allocated_published_port_is_stable_and_released_with_its_service() {
-        let auto = "\"auto\"";
-        let plan = |inventory: &Inventory, services: &[(&str, &str)]| {
-            inventory.plan(&desired(services), Duration::ZERO)
-        };
-        let first_plan = plan(&Inventory::default(), &[("a", auto)]).unwrap();
-        let first_ports = published(&first_plan.next, "a");
-        assert!(
-            first_ports[0] == first_ports[1] && ALLOCATION_RANGE.contains(&first_ports[0]),
-            "{first_ports:?}"
-        );
-        let stored_ports =
-            first_plan.published.iter().map(|entry| (entry.listening.clone(), entry.port.unwrap()));
+        let first = plan(&Inventory::default(), &dns_services(&[("a", "auto")]));
+        let ports = published(&first.next, "a");
+        assert!(ports[0] == ports[1] && ALLOCATION_RANGE.contains(&ports[0]), "{ports:?}");
+
         // The stored port wins over the one that would be allocated now.
-        let shifted_ports = stored_ports
-            .map(|(entry, port)| (entry, if port == 30_000 { 30_001 } else { port - 1 }));
-        let restored = Inventory::default().publishing(shifted_ports);
-        let second_plan = plan(&restored, &[("a", auto), ("b", auto)]).unwrap();
-        let second_ports = published(&second_plan.next, "a");
-        assert_ne!(second_ports, first_ports);
-        assert!(
-            second_plan.published.iter().all(|entry| entry.listening.0 == "b"),
-            "a's port is stored already"
-        );
-        let errors = plan(&second_plan.next, &[("a", auto), ("c", &second_ports[0].to_string())])
-            .unwrap_err();
-        let message = errors[0].to_string();
+        let stored = ports[0] ^ 1;
+        let records = first.published.into_iter().map(|record| (record.listening, stored));
+        let restored = Inventory::default().publishing(records);
+        let second = plan(&restored, &dns_services(&[("a", "auto"), ("b", "auto")]));
+        assert_eq!(published(&second.next, "a"), [stored; 2]);
+        assert!(second.published.iter().all(|entry| entry.listening.0 == "b"), "a's is stored");
+        let conflicting = dns_services(&[("a", "auto"), ("c", &stored.to_string())]);
+        let message = try_plan(&second.next, &conflicting, 0).unwrap_err()[0].to_string();
         assert!(message.contains("service `c`") && message.contains("service `a`"), "{message}");
-        let removal_plan = plan(&second_plan.next, &[("b", auto)]).unwrap();
+        let removal_plan = plan(&second.next, &dns_services(&[("b", "auto")]));
         let record =
             |protocol| PublishedRecord { listening: ("a".to_owned(), protocol, 53), port: None };
         assert_eq!(removal_plan.published, [protocol::TCP, protocol::UDP].map(record));
@@ -191,33 +170,27 @@ mod tests {
 
     #[test]
     fn allocated_ports_and_explicit_ranges_do_not_overlap() {
-        let with_range = |range: &str| {
-            let text = format!(
-                "{NETWORK}[[service]]\nname = \"a\"\nnetwork = \"web\"\n\
-                 ports = [{{ target = 80, published = \"127.0.0.1:auto\" }}]\n\
-                 [[service]]\nname = \"b\"\nnetwork = \"web\"\n\
-                 ports = [{{ target = \"{range}\", published = \"{range}\" }}]\n"
-            );
-            Desired::new(&Config::parse(&text, "test").unwrap(), &[]).0
-        };
-        let plan = Inventory::default().plan(&with_range("20000-32766"), Duration::ZERO).unwrap();
-        let services = &plan.next.model().services;
+        let automatic = service("a", "'127.0.0.1:auto:80'");
+        let with_range =
+            |range| [WEB, &automatic, &service("b", &format!("'{range}:{range}'"))].concat();
+        let inventory = inventory_of(&with_range("20000-32766"));
+        let services = &inventory.model().services;
         assert_eq!(services["a"].ports[0].host_ports().unwrap().to_string(), "127.0.0.1:32767");
         assert!(affects_port_allocation(&services["b"].spec));
-        let errors = plan.next.plan(&with_range("20000-40000"), Duration::ZERO).unwrap_err();
+        let error = error(&inventory, &with_range("20000-40000"));
         let (service, owner) = ("b".to_owned(), "a".to_owned());
-        assert_eq!(errors, [PlanError::Published { service, port: 32_767, owner }]);
+        assert_eq!(error, PlanError::Published { service, port: 32_767, owner });
     }
 
     #[test]
     fn ports_used_by_host_programs_are_not_allocated() {
-        let mut desired_state = desired(&[("a", "\"auto\"")]);
+        let mut desired_state = desired(&dns_services(&[("a", "auto")]), &[]);
         let tcp_ports = ALLOCATION_RANGE.map(|port| (protocol::TCP, port));
         desired_state.leave_out(tcp_ports.clone().filter(|(_, port)| *port != 31_067).collect());
-        let plan = Inventory::default().plan(&desired_state, Duration::ZERO).unwrap();
+        let plan = Inventory::default().plan(&desired_state, secs(0)).unwrap();
         assert_eq!(published(&plan.next, "a")[0], 31_067);
         desired_state.leave_out(tcp_ports.collect());
-        let errors = Inventory::default().plan(&desired_state, Duration::ZERO).unwrap_err();
+        let errors = Inventory::default().plan(&desired_state, secs(0)).unwrap_err();
         assert_eq!(errors, [PlanError::NoPort { service: "a".to_owned() }]);
     }
 }

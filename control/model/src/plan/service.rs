@@ -12,11 +12,12 @@ use std::time::Duration;
 use config::service::BackendTarget;
 use ipnet::IpNet;
 
+use super::leases::assignable;
 use super::planner::Planner;
 use super::published;
 use crate::ipam::{self, Ipam};
 use crate::service::{DrainRecord, Drains, Service, drains_of, has_timed_out};
-use crate::{Change, Desired, Inventory, Plan, PlanError};
+use crate::{Change, Desired, Inventory, Origin, Plan, PlanError};
 
 /// Updates a service's entries in `drains`, or removes them if `service` is `None`. Returns the
 /// records to store.
@@ -124,24 +125,9 @@ impl Inventory {
 }
 
 impl Planner<'_> {
-    pub(crate) fn plan_services(&mut self, desired: &Desired, now: Duration) {
+    pub(crate) fn plan_services(&mut self, desired: &Desired) {
         for (origin, spec) in &desired.services {
-            let Some(network) = self.next.model.networks.get(&spec.network) else { continue };
-            let nets = self.addresses.remove(&owner(&spec.name)).unwrap_or_default();
-            let vips = match spec.host {
-                Some(_) => spec.vips.clone(),
-                None => sort_addresses(spec, &network.spec, nets),
-            };
-            let drain_start = |target: &BackendTarget| {
-                self.next.drains.get(&(spec.name.clone(), target.clone())).copied()
-            };
-            let old = self.old.services.get(&spec.name).map(|old| &**old);
-            let standings = Service::standings(old, spec, drain_start, now);
-            let removed = Service::removed(old, spec, &self.next.drains, now);
-            let ports = published::ports(spec, &self.next.published);
-            let (segment, origin, spec) = (network.id, *origin, Arc::clone(spec));
-            let service = Service { segment, origin, spec, ports, vips, standings, removed };
-            self.next.model.insert_service(Arc::new(service));
+            self.plan_service(*origin, spec, self.old.services.get(&spec.name));
         }
         let Inventory { model, drains, .. } = &mut self.next;
         let draining_services = drains.keys().map(|(service, _)| service.clone());
@@ -149,8 +135,33 @@ impl Planner<'_> {
             draining_services.chain(model.services.keys().cloned()).collect();
         for name in names {
             let service = model.services.get(&name).map(|service| &**service);
-            self.drains.extend(update_drains(drains, &name, service));
+            self.plan.drains.extend(update_drains(drains, &name, service));
         }
+    }
+
+    /// Adds a service to the model in place of `old`, with the VIPs that are leased for it.
+    pub(super) fn plan_service(
+        &mut self,
+        origin: Origin,
+        spec: &Arc<config::Service>,
+        old: Option<&Arc<Service>>,
+    ) -> Option<Arc<Service>> {
+        let network = self.next.model.networks.get(&spec.network)?;
+        let nets = self.addresses.remove(&owner(&spec.name)).unwrap_or_default();
+        let vips = match spec.host {
+            Some(_) => spec.vips.clone(),
+            None => sort_addresses(spec, &network.spec, nets),
+        };
+        let (old, drains) = (old.map(|old| &**old), &self.next.drains);
+        let drain_start =
+            |target: &BackendTarget| drains.get(&(spec.name.clone(), target.clone())).copied();
+        let standings = Service::standings(old, spec, drain_start, self.now);
+        let removed = Service::removed(old, spec, drains, self.now);
+        let ports = published::ports(spec, &self.next.published);
+        let (segment, spec) = (network.id, Arc::clone(spec));
+        let service = Arc::new(Service { segment, origin, spec, ports, vips, standings, removed });
+        self.next.model.insert_service(Arc::clone(&service));
+        Some(service)
     }
 }
 
@@ -177,14 +188,14 @@ pub(crate) fn keeps_address(
     if !service.is_allocated() {
         return service.host.is_none() && service.vips.contains(&address);
     }
-    let subnet = network.subnet_of(address).filter(|subnet| {
-        let has_vip = kept.iter().any(|net| subnet.prefix.contains(net));
-        let is_free = subnet.is_host(address) && network.reservation(address).is_none();
-        !has_vip && is_free && subnet.gateway.is_some_and(|gateway| gateway != address)
-    });
-    let net = subnet.map(|s| IpNet::new_assert(address, s.prefix.prefix_len()));
+    let lacks_vip = network.subnet_of(address).is_some_and(|subnet| needs_vip(subnet, kept));
+    let net = assignable(network, address).filter(|_| lacks_vip);
     kept.extend(net);
     net.is_some()
+}
+
+fn needs_vip(subnet: &config::Subnet, kept: &[IpNet]) -> bool {
+    subnet.gateway.is_some() && !kept.iter().any(|net| subnet.prefix.contains(net))
 }
 
 /// Allocates an automatic VIP in each subnet that has a gateway and no address in `kept`.
@@ -195,16 +206,14 @@ pub(crate) fn allocate(
     kept: &[IpNet],
     now: Duration,
 ) -> Vec<Result<(IpNet, ipam::Record), ipam::Error>> {
-    let subnets = network.subnets.iter().filter(|subnet| {
-        let has_vip = kept.iter().any(|net| subnet.prefix.contains(net));
-        service.is_allocated() && subnet.gateway.is_some() && !has_vip
-    });
+    let subnets =
+        network.subnets.iter().filter(|net| service.is_allocated() && needs_vip(net, kept));
     let owner = owner(&service.name);
     subnets.map(|subnet| ipam.allocate_in(&network.name, subnet.prefix, &owner, now)).collect()
 }
 
 /// Sorts VIPs in the configured order, or else in the order of the subnets.
-pub(crate) fn sort_addresses(
+fn sort_addresses(
     service: &config::Service,
     network: &config::Network,
     mut nets: Vec<IpNet>,

@@ -11,6 +11,13 @@ use super::*;
 /// The environment variable that makes the test process a writer, and names its directory.
 const WRITER_DIRECTORY: &str = "HEDDLE_TEST_STORE_WRITER";
 
+/// An empty store in a directory that is removed on drop.
+fn new_store() -> (tempfile::TempDir, Store) {
+    let directory = tempfile::tempdir().unwrap();
+    let store = Store::open(directory.path()).unwrap();
+    (directory, store)
+}
+
 fn lease(network: &str, address: &str, owner: &str, quarantine_end: Option<u64>) -> Record {
     let rests_until = quarantine_end.map(Duration::from_secs);
     let lease = Some(Lease { owner: owner.to_owned(), rests_until });
@@ -46,8 +53,7 @@ fn leases_and_objects_survive_reopening() {
 
 #[test]
 fn removing_an_old_device_record_keeps_a_newer_one_of_the_same_name() {
-    let directory = tempfile::tempdir().unwrap();
-    let mut store = Store::open(directory.path()).unwrap();
+    let (_directory, mut store) = new_store();
     let location = |name: &str, alias: &str| {
         let (netns, name, alias) = ("web-1".into(), name.to_owned(), alias.to_owned());
         DeviceLocation { netns, name, alias }
@@ -63,8 +69,7 @@ fn removing_an_old_device_record_keeps_a_newer_one_of_the_same_name() {
 
 #[test]
 fn published_ports_survive_reopening() {
-    let directory = tempfile::tempdir().unwrap();
-    let mut store = Store::open(directory.path()).unwrap();
+    let (directory, mut store) = new_store();
     assert_eq!(store.load().unwrap().published, []);
     let listener_key = |service: &str| (service.to_owned(), 6, 80);
     let publish = |service: &str, port: Option<u16>| {
@@ -79,8 +84,7 @@ fn published_ports_survive_reopening() {
 
 #[test]
 fn vnis_survive_reopening_and_invalid_ones_are_corruption() {
-    let directory = tempfile::tempdir().unwrap();
-    let mut store = Store::open(directory.path()).unwrap();
+    let (directory, mut store) = new_store();
     assert_eq!(store.load().unwrap().vnis, []);
     let set_vni = |network: &str, vni: Option<u32>| {
         Edit::Number(VniRecord { network: network.to_owned(), vni: vni.and_then(Vni::new) })
@@ -96,15 +100,13 @@ fn vnis_survive_reopening_and_invalid_ones_are_corruption() {
 
 #[test]
 fn second_open_fails_while_the_file_is_in_use() {
-    let directory = tempfile::tempdir().unwrap();
-    let _store = Store::open(directory.path()).unwrap();
+    let (directory, _store) = new_store();
     assert!(matches!(Store::open(directory.path()), Err(Error::InUse { .. })));
 }
 
 #[test]
 fn newer_format_is_rejected() {
-    let directory = tempfile::tempdir().unwrap();
-    let store = Store::open(directory.path()).unwrap();
+    let (directory, store) = new_store();
     store.transaction(|write| Ok(write.open_table(META)?.insert("format", 7).map(drop)?)).unwrap();
     drop(store);
     let error = Store::open(directory.path()).unwrap_err();
@@ -126,8 +128,7 @@ fn non_database_file_is_reported_as_corrupt() {
 /// A flipped bit is either detected, or in an unused part of the file.
 #[test]
 fn flipped_bits_never_cause_a_partial_load() {
-    let directory = tempfile::tempdir().unwrap();
-    let mut store = Store::open(directory.path()).unwrap();
+    let (directory, mut store) = new_store();
     let leases: Vec<Record> =
         (2..69).map(|host| lease("lan", &format!("10.0.9.{host}"), "owner", None)).collect();
     store.write(&leases, &[]).unwrap();

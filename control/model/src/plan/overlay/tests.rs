@@ -5,9 +5,11 @@ use std::time::Duration;
 use config::Config;
 use ipnet::IpNet;
 use proptest::prelude::*;
+use serde_json::json;
 
 use super::*;
 use crate::ipam::{Ipam, QUARANTINE};
+use crate::testing::{change_kinds, desired, error, inventory_of, link, plan, port, try_plan};
 use crate::{Change, Inventory, Model, Plan, Stored};
 
 const BASE: &str = r#"
@@ -38,28 +40,27 @@ peer = "b"
 address = "10.0.9.2"
 "#;
 
-fn desired(text: &str) -> Desired {
-    let (desired, skipped) = Desired::new(&Config::parse(text, "test").unwrap(), &[]);
-    assert_eq!(skipped, []);
-    desired
+/// [`BASE`] without its remote.
+fn without_remote() -> &'static str {
+    BASE.split_once("[[remote]]").unwrap().0
 }
 
-fn link() -> Link {
-    let addresses = ["2001:db8::11", "192.0.2.11", "192.0.2.99"];
-    let addresses = addresses.map(|address| address.parse().unwrap()).to_vec();
-    Link { mtu: Some(Mtu::ETHERNET), addresses, ..Link::default() }
+/// Plans a file over another state of the underlay's device.
+fn plan_over(old: &Inventory, text: &str, link: &Link) -> Result<Inventory, Vec<PlanError>> {
+    old.plan_over(&desired(text, &[]), link, Duration::ZERO).map(|plan| plan.next)
 }
 
-fn try_plan(inventory: &Inventory, text: &str) -> Result<Plan, Vec<PlanError>> {
-    inventory.plan_over(&desired(text), &link(), Duration::ZERO)
+/// A device with this MTU; with 0, a missing one.
+fn link_with_mtu(mtu: u16) -> Link {
+    Link { mtu: Mtu::new(mtu), ..link() }
 }
 
-fn plan(inventory: &Inventory, text: &str) -> Plan {
-    try_plan(inventory, text).unwrap()
+fn web_mtu(inventory: &Inventory) -> u16 {
+    inventory.model().networks["web"].spec.mtu.bytes()
 }
 
-fn inventory_of(text: &str) -> Inventory {
-    plan(&Inventory::default(), text).next
+fn underlay(inventory: &Inventory) -> &Underlay {
+    inventory.model().underlay.as_ref().unwrap()
 }
 
 fn remote(model: &Model) -> Arc<Remote> {
@@ -86,17 +87,8 @@ fn plans_underlay_peers_vni_and_remotes() {
     assert_eq!((segments("b"), segments("c")), (vec![web.id], vec![]));
     // The endpoint does not get the remote's address.
     assert_eq!(model.endpoints["p"].addresses, ["10.0.9.3/28".parse().unwrap()]);
-    assert!(matches!(
-        &changes[..],
-        [
-            Change::UnderlayAdded(_),
-            Change::PeerAdded(_),
-            Change::PeerAdded(_),
-            Change::NetworkAdded(_),
-            Change::EndpointAdded(_),
-            Change::RemoteAdded(_)
-        ]
-    ));
+    let expected = "UnderlayAdded PeerAdded PeerAdded NetworkAdded EndpointAdded RemoteAdded";
+    assert_eq!(change_kinds(&changes), expected);
     let ports: BTreeSet<PortId> = model.ports().map(|(id, _)| id).chain([web.host]).collect();
     assert_eq!(ports.len(), 5);
     assert_eq!(model.port("b"), Some(model.peers["b"].id));
@@ -124,10 +116,7 @@ fn remote_moving_to_another_peer_is_a_single_change() {
 #[test]
 fn endpoint_migrating_here_is_added_before_its_remote_is_removed() {
     let inventory = inventory_of(BASE);
-    let (without_remote, _) = BASE.split_once("[[remote]]").unwrap();
-    let migrated = format!(
-        "{without_remote}[[port]]\nnetwork = \"web\"\nname = \"q\"\nkind = \"memory\"\naddress = \"10.0.9.2\""
-    );
+    let migrated = without_remote().to_owned() + &port("web", "q", "address = \"10.0.9.2\"");
     let Plan { next, changes, .. } = plan(&inventory, &migrated);
     let [changed, added, removed] = &changes[..] else { panic!("{changes:?}") };
     assert!(matches!(changed, Change::PeerChanged { .. }));
@@ -137,11 +126,7 @@ fn endpoint_migrating_here_is_added_before_its_remote_is_removed() {
     assert!(!changes.iter().any(Change::is_removal));
 
     // It can migrate away again, although its address is quarantined here.
-    let Plan { changes, .. } = plan(&next, BASE);
-    assert!(matches!(
-        &changes[..],
-        [Change::EndpointRemoved(_), Change::PeerChanged { .. }, Change::RemoteAdded(_)]
-    ));
+    assert_eq!(change_kinds(&plan(&next, BASE).changes), "EndpointRemoved PeerChanged RemoteAdded");
 }
 
 #[test]
@@ -152,9 +137,8 @@ fn peer_keeps_its_port_id_when_its_address_changes() {
     assert_eq!((old.id, old.generation), (new.id, new.generation));
     assert_eq!(retired.ports, []);
 
-    let (without_remote, _) = BASE.split_once("[[remote]]").unwrap();
     let without_b =
-        without_remote.replace("[[peer]]\nname = \"b\"\naddress = \"192.0.2.12\"\n", "");
+        without_remote().replace("[[peer]]\nname = \"b\"\naddress = \"192.0.2.12\"\n", "");
     let Plan { mut next, changes, retired, .. } = plan(&inventory, &without_b);
     let [Change::PeerRemoved(removed), Change::RemoteRemoved(remote)] = &changes[..] else {
         panic!("{changes:?}")
@@ -189,33 +173,25 @@ fn changing_the_underlay_device_replaces_its_port() {
 
 #[test]
 fn overlay_mtu_is_derived_from_the_underlay_mtu() {
-    let inventory = inventory_of(BASE);
-    let jumbo = Link { mtu: Mtu::new(9000), ..link() };
-    let next = inventory.plan_over(&desired(BASE), &jumbo, Duration::ZERO).unwrap().next;
-    assert_eq!(next.model().networks["web"].spec.mtu.bytes(), 8950);
+    let (inventory, jumbo) = (inventory_of(BASE), link_with_mtu(9000));
+    assert_eq!(web_mtu(&plan_over(&inventory, BASE, &jumbo).unwrap()), 8950);
+
     let explicit_mtu = BASE.replace("subnets", "mtu = 1451\nsubnets");
-    let errors = try_plan(&inventory, &explicit_mtu).unwrap_err();
-    let message = errors[0].to_string();
+    let message = error(&inventory, &explicit_mtu).to_string();
     assert!(["1451", "1450", "1500"].iter().all(|figure| message.contains(figure)), "{message}");
-    assert!(inventory.plan_over(&desired(&explicit_mtu), &jumbo, Duration::ZERO).is_ok());
-    let ipv6_underlay = BASE.replace("192.0.2.", "2001:db8::");
-    let next = inventory_of(&ipv6_underlay);
-    assert_eq!(next.model().networks["web"].spec.mtu.bytes(), 1430);
-    assert!(next.model().underlay.as_ref().unwrap().udp_checksum);
+    assert!(plan_over(&inventory, &explicit_mtu, &jumbo).is_ok());
+
+    let over_ipv6 = inventory_of(&BASE.replace("192.0.2.", "2001:db8::"));
+    assert_eq!((web_mtu(&over_ipv6), underlay(&over_ipv6).udp_checksum), (1430, true));
+
+    // Enabling encryption lowers the MTU of an existing network.
+    let cleartext = inventory_of(without_remote());
+    let encrypted = without_remote().replace("subnets", "encrypted = true\nsubnets");
+    assert!(web_mtu(&plan(&cleartext, &encrypted).next) < web_mtu(&cleartext));
+
     // IPv6 inside needs 1280.
     let ipv6_subnet = BASE.replace("10.0.9.0/28\"", "10.0.9.0/28\", \"fd00:9::/64\"");
-    // Enabling encryption lowers the MTU of an existing network.
-    let (without_remote, _) = BASE.split_once("[[remote]]").unwrap();
-    let cleartext = inventory_of(without_remote);
-    let encrypted = without_remote.replace("subnets", "encrypted = true\nsubnets");
-    let encrypted = try_plan(&cleartext, &encrypted).unwrap().next;
-    assert!(
-        encrypted.model().networks["web"].spec.mtu < cleartext.model().networks["web"].spec.mtu
-    );
-    let plan_with_mtu = |mtu| {
-        let link = Link { mtu: Mtu::new(mtu), ..link() };
-        Inventory::default().plan_over(&desired(&ipv6_subnet), &link, Duration::ZERO)
-    };
+    let plan_with_mtu = |mtu| plan_over(&Inventory::default(), &ipv6_subnet, &link_with_mtu(mtu));
     assert!(plan_with_mtu(1330).is_ok());
     assert!(matches!(&plan_with_mtu(1329).unwrap_err()[..], [PlanError::Mtu { most: 1279, .. }]));
     assert!(matches!(&plan_with_mtu(68).unwrap_err()[..], [PlanError::Mtu { most: 0, .. }]));
@@ -224,37 +200,28 @@ fn overlay_mtu_is_derived_from_the_underlay_mtu() {
 /// A derived MTU grows with the device's MTU, but never shrinks with it.
 #[test]
 fn overlay_mtu_does_not_shrink_with_the_device_mtu() {
-    let web_mtu = |next: &Inventory| next.model().networks["web"].spec.mtu.bytes();
-    let underlay_mtu = |next: &Inventory| next.model().underlay.as_ref().unwrap().mtu.bytes();
-    let plan_with = |inventory: &Inventory, text: &str, mtu: Option<u16>| {
-        let link = Link { mtu: mtu.and_then(Mtu::new), ..link() };
-        inventory.plan_over(&desired(text), &link, Duration::ZERO).map(|plan| plan.next)
-    };
-    let mut inventory = Inventory::default();
+    let plan_with = |old: &Inventory, text: &str, mtu| plan_over(old, text, &link_with_mtu(mtu));
+    let (empty, mut inventory) = (Inventory::default(), Inventory::default());
     for (mtu, expected) in [
-        (None, (1500, 1450)),
-        (Some(1500), (1500, 1450)),
-        (Some(1400), (1400, 1450)),
-        (None, (1400, 1450)),
-        (Some(9000), (9000, 8950)),
-        (Some(1500), (1500, 8950)),
+        (0, (1500, 1450)),
+        (1500, (1500, 1450)),
+        (1400, (1400, 1450)),
+        (0, (1400, 1450)),
+        (9000, (9000, 8950)),
+        (1500, (1500, 8950)),
     ] {
         inventory = plan_with(&inventory, BASE, mtu).unwrap();
-        assert_eq!((underlay_mtu(&inventory), web_mtu(&inventory)), expected, "{mtu:?}");
+        assert_eq!((underlay(&inventory).mtu.bytes(), web_mtu(&inventory)), expected, "{mtu}");
     }
     // An explicit MTU is kept too, but a configured underlay MTU always applies.
     let explicit_mtu = BASE.replace("subnets", "mtu = 8000\nsubnets");
-    assert!(plan_with(&Inventory::default(), &explicit_mtu, Some(1500)).is_err());
-    assert_eq!(
-        web_mtu(&plan_with(&Inventory::default(), &explicit_mtu, None).unwrap()),
-        8000,
-        "not there yet"
-    );
-    let jumbo = plan_with(&Inventory::default(), &explicit_mtu, Some(9000)).unwrap();
-    assert_eq!(web_mtu(&plan_with(&jumbo, &explicit_mtu, Some(1500)).unwrap()), 8000);
+    assert!(plan_with(&empty, &explicit_mtu, 1500).is_err());
+    assert_eq!(web_mtu(&plan_with(&empty, &explicit_mtu, 0).unwrap()), 8000, "no device yet");
+    let jumbo = plan_with(&empty, &explicit_mtu, 9000).unwrap();
+    assert_eq!(web_mtu(&plan_with(&jumbo, &explicit_mtu, 1500).unwrap()), 8000);
     let underlay_1400 = BASE.replace("device = \"eth0\"", "device = \"eth0\"\nmtu = 1400");
     assert_ne!(underlay_1400, BASE);
-    assert_eq!(web_mtu(&plan_with(&inventory, &underlay_1400, Some(1500)).unwrap()), 1350);
+    assert_eq!(web_mtu(&plan_with(&inventory, &underlay_1400, 1500).unwrap()), 1350);
 }
 
 /// If a failed plan recorded the link state, the next plan would miss the change.
@@ -262,50 +229,42 @@ fn overlay_mtu_does_not_shrink_with_the_device_mtu() {
 fn link_state_is_recorded_only_by_a_successful_plan() {
     let inventory = inventory_of(BASE);
     assert_eq!(inventory.link(), &link());
-    let smaller_mtu = Link { mtu: Mtu::new(1400), ..link() };
-    let plan_with = |text: &str| inventory.plan_over(&desired(text), &smaller_mtu, Duration::ZERO);
+    let smaller_mtu = link_with_mtu(1400);
+    let plan_with = |text: &str| plan_over(&inventory, text, &smaller_mtu);
     assert!(plan_with(&BASE.replace("subnets", "mtu = 1451\nsubnets")).is_err());
     assert_eq!(inventory.link(), &link());
-    assert_eq!(plan_with(BASE).unwrap().next.link(), &smaller_mtu);
+    assert_eq!(plan_with(BASE).unwrap().link(), &smaller_mtu);
 }
 
 /// A missing address is waited for, and a removed one is expected to return.
 #[test]
 fn underlay_address_changes_only_when_a_replacement_is_assigned() {
-    let plan_with_addresses = |inventory: &Inventory, addresses: &[&str]| {
-        let addresses = addresses.iter().map(|a| a.parse().unwrap()).collect();
-        let plan = inventory
-            .plan_over(&desired(BASE), &Link { addresses, ..link() }, Duration::ZERO)
-            .unwrap();
-        let address = plan.next.model().underlay.as_ref().unwrap().address.to_string();
-        (plan.next, address)
-    };
-    let (inventory, unassigned) = plan_with_addresses(&Inventory::default(), &["0.0.0.0", "::"]);
-    assert_eq!(unassigned, "0.0.0.0");
-    let (inventory, assigned) = plan_with_addresses(&inventory, &["192.0.2.11", "0.0.0.0", "::"]);
-    assert_eq!(assigned, "192.0.2.11");
-    let (inventory, removed) = plan_with_addresses(&inventory, &["2001:db8::11", "0.0.0.0", "::"]);
-    assert_eq!(removed, "192.0.2.11");
-    let (inventory, with_second) =
-        plan_with_addresses(&inventory, &["192.0.2.14", "192.0.2.11", "0.0.0.0", "::"]);
-    assert_eq!(with_second, "192.0.2.11", "the address in use is kept, because peers know it");
-    let (_, replaced) = plan_with_addresses(&inventory, &["192.0.2.14", "0.0.0.0", "::"]);
-    assert_eq!(replaced, "192.0.2.14");
+    let mut inventory = Inventory::default();
+    for (assigned, expected) in [
+        (&[][..], "0.0.0.0"),
+        (&["192.0.2.11"], "192.0.2.11"),
+        (&["2001:db8::11"], "192.0.2.11"),
+        // The address in use is kept, because peers know it.
+        (&["192.0.2.14", "192.0.2.11"], "192.0.2.11"),
+        (&["192.0.2.14"], "192.0.2.14"),
+    ] {
+        let addresses =
+            assigned.iter().chain(&["0.0.0.0", "::"]).map(|a| a.parse().unwrap()).collect();
+        inventory = plan_over(&inventory, BASE, &Link { addresses, ..link() }).unwrap();
+        assert_eq!(underlay(&inventory).address.to_string(), expected, "{assigned:?}");
+    }
 }
 
 #[test]
 fn underlay_needs_an_address_that_no_peer_has() {
-    let bare_link = Link::default();
-    let result = Inventory::default().plan_over(&desired(BASE), &bare_link, Duration::ZERO);
+    let empty = Inventory::default();
+    let result = plan_over(&empty, BASE, &Link::default());
     assert!(matches!(&result.unwrap_err()[..], [PlanError::NoUnderlayAddress { .. }]));
-    let same_address = BASE.replace("192.0.2.12", "192.0.2.11");
-    let errors = try_plan(&Inventory::default(), &same_address).unwrap_err();
-    assert!(matches!(&errors[..], [PlanError::PeerIsSelf { peer, .. }] if peer == "b"));
+    let error = error(&empty, &BASE.replace("192.0.2.12", "192.0.2.11"));
+    assert!(matches!(error, PlanError::PeerIsSelf { peer, .. } if peer == "b"));
     let address_without_peers = |addresses: Vec<IpAddr>| {
         let link = Link { addresses, ..Link::default() };
-        let desired = desired("[underlay]\ndevice = \"eth0\"");
-        let plan = Inventory::default().plan_over(&desired, &link, Duration::ZERO).unwrap();
-        plan.next.model().underlay.as_ref().unwrap().address
+        underlay(&plan_over(&empty, "[underlay]\ndevice = \"eth0\"", &link).unwrap()).address
     };
     assert_eq!(address_without_peers(link().addresses), link().addresses[1]);
     assert_eq!(address_without_peers(link().addresses[..1].to_vec()), link().addresses[0]);
@@ -352,12 +311,8 @@ fn allocated_vni_is_stable_while_the_network_exists() {
 
 #[test]
 fn remote_cannot_use_a_locally_leased_address() {
-    let (without_remote, _) = BASE.split_once("[[remote]]").unwrap();
-    let inventory = inventory_of(without_remote);
-    let errors = try_plan(&inventory, BASE).unwrap_err();
-    let [error] = &errors[..] else { panic!("{errors:?}") };
     assert_eq!(
-        error.to_string(),
+        error(&inventory_of(without_remote()), BASE).to_string(),
         "remote 10.0.9.2 on `b`: 10.0.9.2 in the network `web` is already used by `p` on this host"
     );
 }
@@ -371,8 +326,8 @@ fn addresses_of_remotes_are_not_allocated_locally() {
         |hosts: std::ops::Range<u8>| BASE.to_owned() + &hosts.map(remote).collect::<String>();
     let next = inventory_of(&with_remotes(3..14));
     assert_eq!(next.model().endpoints["p"].addresses, ["10.0.9.14/28".parse().unwrap()]);
-    let errors = try_plan(&Inventory::default(), &with_remotes(3..15)).unwrap_err();
-    assert!(errors[0].to_string().contains("no address is left"), "{errors:?}");
+    let error = error(&Inventory::default(), &with_remotes(3..15)).to_string();
+    assert!(error.contains("no address is left"), "{error}");
     // A default MAC address also avoids that of a remote.
     let mac_in_use = BASE.to_owned()
         + "[[remote]]\nnetwork = \"web\"\npeer = \"c\"\nmac = \"02:42:0a:00:09:03\"";
@@ -381,39 +336,25 @@ fn addresses_of_remotes_are_not_allocated_locally() {
 
 #[test]
 fn overlays_peers_and_remotes_can_be_added_at_run_time() {
-    let config = Config::parse(BASE, "test").unwrap();
-    let network = Stored::Network(serde_json::json!({
+    let network = Stored::Network(json!({
         "name": "late", "driver": "overlay", "vni": 77, "subnets": ["10.0.30.0/24"],
     }));
-    let (desired_state, skipped) = Desired::new(&config, std::slice::from_ref(&network));
-    assert_eq!(skipped, []);
+    let desired_state = desired(BASE, std::slice::from_ref(&network));
     let plan = Inventory::default().plan_over(&desired_state, &link(), Duration::ZERO).unwrap();
     let late = &plan.next.model().networks["late"];
     assert_eq!((late.vni, late.spec.mtu.bytes(), late.origin), (Vni::new(77), 1450, Origin::Api));
     let (_, skipped) = Desired::new(&Config::default(), &[network]);
     assert_eq!(skipped.len(), 1);
     // Remotes and peers from any origin go through the same validation.
-    let mut desired_state = desired(BASE);
-    let remote_spec = config::Remote {
-        network: "web".to_owned(),
-        peer: "c".to_owned(),
-        name: None,
-        aliases: Vec::new(),
-        addresses: vec!["10.0.9.7".parse().unwrap()],
-        mac: None,
-    };
-    desired_state.add_remote(Origin::Api, Arc::new(remote_spec.clone())).unwrap();
-    assert!(desired_state.add_remote(Origin::Api, Arc::new(remote_spec)).is_err());
-    let peer = config::Peer {
-        name: "d".to_owned(),
-        address: "192.0.2.13".parse().unwrap(),
-        other: None,
-        fingerprint: None,
-    };
-    assert!(desired_state.add_peer(Origin::Api, peer.clone()).is_err());
-    desired_state
-        .add_peer(Origin::Api, config::Peer { address: "192.0.2.14".parse().unwrap(), ..peer })
-        .unwrap();
+    let mut desired_state = desired(BASE, &[]);
+    let remote = json!({ "name": "r", "network": "web", "peer": "c", "address": "10.0.9.7" });
+    let remote = Arc::new(config::Remote::from_json(remote).unwrap());
+    desired_state.add_remote(Origin::Api, Arc::clone(&remote)).unwrap();
+    assert!(desired_state.add_remote(Origin::Api, remote).is_err());
+    let peer =
+        |address| config::Peer::from_json(json!({ "name": "d", "address": address })).unwrap();
+    assert!(desired_state.add_peer(Origin::Api, peer("192.0.2.13")).is_err());
+    desired_state.add_peer(Origin::Api, peer("192.0.2.14")).unwrap();
     let plan = Inventory::default().plan_over(&desired_state, &link(), Duration::ZERO).unwrap();
     assert_eq!((plan.next.model().remotes.len(), plan.next.model().peers.len()), (2, 3));
 }
@@ -439,8 +380,7 @@ fn config_text() -> impl Strategy<Value = String> {
             }
         };
         let tables: String = locations.iter().enumerate().filter_map(table).collect();
-        let port = |n| format!("[[port]]\nnetwork = \"web\"\nname = \"a{n}\"\nkind = \"memory\"\n");
-        let automatic: String = (0..automatic).map(port).collect();
+        let automatic: String = (0..automatic).map(|n| port("web", &format!("a{n}"), "")).collect();
         format!(
             "[underlay]\ndevice = \"eth{}\"\n{peers}[[network]]\nname = \"web\"\ndriver = \"overlay\"\n\
              subnets = [\"10.0.9.0/27\"]\nip_range = \"10.0.9.8/29\"\n{tables}{automatic}",
@@ -476,9 +416,8 @@ proptest! {
         let (mut inventory, mut replayed) = (Inventory::default(), Model::default());
         let mut stored_vnis = BTreeMap::new();
         for (text, now) in configs.iter().zip(0..) {
-            let now = Duration::from_secs(now * 100);
             // The plan fails if a remote takes an endpoint's automatic address.
-            let Ok(plan) = inventory.plan_over(&desired(text), &link(), now) else { continue };
+            let Ok(plan) = try_plan(&inventory, text, now * 100) else { continue };
             let model = plan.next.model();
             let local = model.endpoints.values().flat_map(|endpoint| &endpoint.addresses);
             let remote = model.remotes.values().flat_map(|remote| &remote.addresses);

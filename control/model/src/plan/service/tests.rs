@@ -1,6 +1,5 @@
 //! Tests of backend draining against a reference model.
 
-use config::Config;
 use config::service::State;
 use proptest::prelude::*;
 use serde_json::json;
@@ -8,9 +7,8 @@ use serde_json::json;
 use super::*;
 use crate::Stored;
 use crate::service::BackendEligibility;
+use crate::testing::{WEB, desired, secs};
 
-const FILE: &str =
-    "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
 const BACKENDS: usize = 3;
 
 #[derive(Debug, Clone)]
@@ -47,9 +45,7 @@ impl Reference {
             "name": "s", "network": "web", "ports": [{ "target": 80 }], "backends": backends,
             "drain": format!("{}s", self.timeout),
         }));
-        let (desired, skipped) = Desired::new(&Config::parse(FILE, "test").unwrap(), &[service]);
-        assert_eq!(skipped, []);
-        desired
+        desired(WEB, &[service])
     }
 
     fn eligibilities(&self) -> Vec<BackendEligibility> {
@@ -104,9 +100,8 @@ proptest! {
 fn a_removed_backend_drains_across_a_restart() {
     let desired = |backends: serde_json::Value| {
         let service = json!({ "name": "s", "network": "web", "ports": [80], "backends": backends });
-        Desired::new(&Config::parse(FILE, "test").unwrap(), &[Stored::Service(service)]).0
+        desired(WEB, &[Stored::Service(service)])
     };
-    let secs = Duration::from_secs;
     let initial = desired(json!([{ "endpoint": "up" }, { "endpoint": "down", "state": "down" }]));
     let inventory = Inventory::default().plan(&initial, secs(0)).unwrap().next;
     let plan = inventory.plan(&desired(json!([])), secs(100)).unwrap();
@@ -114,10 +109,8 @@ fn a_removed_backend_drains_across_a_restart() {
     assert_eq!(plan.next.model.services["s"].removed, expected);
     assert_eq!(plan.next.plan(&initial, secs(110)).unwrap().next.model.services["s"].removed, []);
 
-    let drains = plan
-        .drains
-        .into_iter()
-        .map(|record| ((record.service, record.backend), record.since.unwrap()));
+    let drain = |record: DrainRecord| ((record.service, record.backend), record.since.unwrap());
+    let drains = plan.drains.into_iter().map(drain);
     let restarted = Inventory::default().draining(drains).plan(&desired(json!([])), secs(120));
     let restarted = restarted.unwrap().next;
     assert_eq!(restarted.model.services["s"].removed, expected);

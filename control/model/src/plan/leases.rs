@@ -1,0 +1,165 @@
+//! Planning for address leases: releases, claims of explicit addresses, and automatic allocation.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+
+use config::Family;
+use ipnet::IpNet;
+
+use super::planner::Planner;
+use super::service;
+use crate::{Desired, Inventory, PlanError, ipam};
+
+impl Planner<'_> {
+    /// Releases unused leases, then claims all explicit addresses, and then allocates the others.
+    pub(super) fn plan_leases(&mut self, desired: &Desired) {
+        self.release_unused(desired);
+        desired.ports.iter().for_each(|(_, port)| self.claim_addresses(port));
+        desired.services().for_each(|service| self.claim_vips(service));
+        desired.ports.iter().for_each(|(_, port)| self.allocate_addresses(port));
+        desired.services().for_each(|service| self.allocate_vips(service));
+    }
+
+    fn release_unused(&mut self, desired: &Desired) {
+        let ports: HashMap<&str, _> =
+            desired.ports.iter().map(|(_, port)| (&*port.name, port)).collect();
+        let services: HashMap<&str, _> =
+            desired.services().map(|spec| (&*spec.name, spec)).collect();
+        let Inventory { model, ipam, .. } = &self.next;
+        let mut unused_leases = Vec::new();
+        for (network, address, lease) in ipam.leases().filter(|(.., l)| l.rests_until.is_none()) {
+            let spec = model.networks.get(network).map(|network| &network.spec);
+            let kept = self.addresses.entry(lease.owner.clone()).or_default();
+            let is_yielded = ipam.is_yielded(network, address);
+            let is_kept = if let Some(name) = service::name_of_owner(&lease.owner) {
+                let service = services.get(name).filter(|service| service.network == network);
+                let service = service.filter(|service| !is_yielded || !service.is_allocated());
+                let keeps = |(service, spec): (&&_, _)| {
+                    service::keeps_address(service, spec, address, kept)
+                };
+                service.zip(spec).is_some_and(keeps)
+            } else {
+                let port = ports.get(&*lease.owner).filter(|port| port.network == network);
+                let port = port.filter(|port| !is_yielded || is_explicit(port, address));
+                port.zip(spec).is_some_and(|(port, spec)| keeps_address(port, spec, address, kept))
+            };
+            if !is_kept {
+                unused_leases.push((network.to_owned(), address, lease.owner.clone()));
+            }
+        }
+        for (network, address, owner) in unused_leases {
+            self.release(&network, address, &owner);
+            self.released_addresses.insert((network, address));
+        }
+        self.next.ipam.forget_yielded();
+    }
+
+    pub(super) fn release(&mut self, network: &str, address: IpAddr, owner: &str) {
+        self.plan.records.extend(self.next.ipam.release(network, address, owner, self.now));
+    }
+
+    pub(super) fn claim_addresses(&mut self, port: &config::Port) {
+        for address in &port.addresses {
+            if port.reuse {
+                self.next.ipam.wake(&port.network, address.ip);
+            }
+            self.claim(&port.network, address.ip, &port.name);
+        }
+    }
+
+    /// Claims the explicit VIPs of a service of this host.
+    pub(super) fn claim_vips(&mut self, spec: &config::Service) {
+        for vip in spec.vips.iter().filter(|_| spec.host.is_none()) {
+            self.claim(&spec.network, *vip, &service::owner(&spec.name));
+        }
+    }
+
+    fn claim(&mut self, network: &str, address: IpAddr, owner: &str) {
+        // An address that this plan moves to another owner skips the quarantine.
+        if self.released_addresses.contains(&(network.to_owned(), address)) {
+            self.next.ipam.wake(network, address);
+        }
+        let old_lease = self.next.ipam.lease(network, address).cloned();
+        let claim = self.next.ipam.claim(network, address, owner, self.now);
+        self.record_lease(owner, old_lease, claim);
+    }
+
+    /// Allocates an address of each IP version that the port lacks and its network has.
+    pub(super) fn allocate_addresses(&mut self, port: &config::Port) {
+        for family in [Family::V4, Family::V6] {
+            let leased = self.addresses.get(&port.name).into_iter().flatten();
+            let network = self.next.model.networks.get(&port.network).into_iter();
+            let subnets = network.flat_map(|network| &network.spec.subnets);
+            let has_subnet = has_family(subnets.map(|subnet| &subnet.prefix), family);
+            if port.is_given(family) && has_subnet && !has_family(leased, family) {
+                let result = self.next.ipam.allocate(&port.network, family, &port.name, self.now);
+                self.record_lease(&port.name, None, result);
+            }
+        }
+    }
+
+    pub(super) fn allocate_vips(&mut self, spec: &config::Service) {
+        let Some(network) = self.next.model.networks.get(&spec.network) else { return };
+        let owner = service::owner(&spec.name);
+        let kept = self.addresses.get(&owner).map_or(&[][..], Vec::as_slice);
+        for result in service::allocate(&mut self.next.ipam, spec, &network.spec, kept, self.now) {
+            self.record_lease(&owner, None, result);
+        }
+    }
+
+    /// Takes a port's leased addresses: IPv4 before IPv6, and then in the configured order.
+    pub(super) fn take_addresses(&mut self, port: &config::Port) -> Vec<IpNet> {
+        let mut addresses = self.addresses.remove(&port.name).unwrap_or_default();
+        let position = |net: &IpNet| port.addresses.iter().position(|a| a.ip == net.addr());
+        addresses.sort_by_key(|net| (net.addr().is_ipv6(), position(net)));
+        addresses
+    }
+
+    /// Records a new lease, or the error that prevented it.
+    fn record_lease(
+        &mut self,
+        owner: &str,
+        old_lease: Option<ipam::Lease>,
+        result: Result<(IpNet, ipam::Record), ipam::Error>,
+    ) {
+        match result {
+            Ok((net, record)) => {
+                self.addresses.entry(owner.to_owned()).or_default().push(net);
+                self.plan.records.extend((old_lease != record.lease).then_some(record));
+            }
+            // The network's own error is already reported.
+            Err(ipam::Error::NoNetwork(_)) if !self.errors.is_empty() => {}
+            Err(source) => self.errors.push(PlanError::address(owner, source)),
+        }
+    }
+}
+
+/// Whether a port keeps a leased address: an explicit one, or its first still valid automatic one
+/// of an IP version. An automatic one is added to `kept`.
+fn keeps_address(
+    port: &config::Port,
+    network: &config::Network,
+    address: IpAddr,
+    kept: &mut Vec<IpNet>,
+) -> bool {
+    let family = Family::of(address);
+    let needs_address = port.is_given(family) && !has_family(kept.iter(), family);
+    let net = assignable(network, address).filter(|_| needs_address);
+    kept.extend(net);
+    net.is_some() || is_explicit(port, address)
+}
+
+/// The address with its subnet's prefix length, if it may be allocated in the network.
+pub(super) fn assignable(network: &config::Network, address: IpAddr) -> Option<IpNet> {
+    let subnet = network.subnet_of(address).filter(|subnet| subnet.is_host(address))?;
+    let is_free = subnet.gateway != Some(address) && network.reservation(address).is_none();
+    is_free.then(|| IpNet::new_assert(address, subnet.prefix.prefix_len()))
+}
+
+fn is_explicit(port: &config::Port, address: IpAddr) -> bool {
+    port.addresses.iter().any(|explicit| explicit.ip == address)
+}
+
+fn has_family<'n>(mut nets: impl Iterator<Item = &'n IpNet>, family: Family) -> bool {
+    nets.any(|net| Family::of(net.addr()) == family)
+}

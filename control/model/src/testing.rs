@@ -1,0 +1,59 @@
+//! What the crate's tests share: configuration text, and plans of it.
+
+use std::time::Duration;
+
+use config::Config;
+
+use crate::{Desired, Inventory, Link, Plan, PlanError, Stored};
+
+/// A bridge network.
+pub(crate) const WEB: &str =
+    "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
+
+/// An in-memory port, with further `keys`.
+pub(crate) fn port(network: &str, name: &str, keys: &str) -> String {
+    format!("[[port]]\nnetwork = \"{network}\"\nname = \"{name}\"\nkind = \"memory\"\n{keys}\n")
+}
+
+/// The objects of a file and `stored` ones, none of which may be skipped.
+pub(crate) fn desired(text: &str, stored: &[Stored]) -> Desired {
+    let (desired, skipped) = Desired::new(&Config::parse(text, "test").unwrap(), stored);
+    assert_eq!(skipped, []);
+    desired
+}
+
+pub(crate) fn secs(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
+
+/// An underlay device with an MTU of 1500.
+pub(crate) fn link() -> Link {
+    let addresses = ["2001:db8::11", "192.0.2.11", "192.0.2.99"];
+    Link { addresses: addresses.map(|address| address.parse().unwrap()).into(), ..Link::default() }
+}
+
+/// Plans a file over [`link`], `now` seconds after the epoch.
+pub(crate) fn try_plan(old: &Inventory, text: &str, now: u64) -> Result<Plan, Vec<PlanError>> {
+    old.plan_over(&desired(text, &[]), &link(), secs(now))
+}
+
+pub(crate) fn plan(old: &Inventory, text: &str) -> Plan {
+    try_plan(old, text, 0).unwrap()
+}
+
+pub(crate) fn inventory_of(text: &str) -> Inventory {
+    plan(&Inventory::default(), text).next
+}
+
+/// The only error of a plan.
+pub(crate) fn error(old: &Inventory, text: &str) -> PlanError {
+    let [error] = try_plan(old, text, 0).unwrap_err().try_into().unwrap();
+    error
+}
+
+/// The variant names of a plan's changes, separated by spaces.
+pub(crate) fn change_kinds(changes: &[crate::Change]) -> String {
+    let name =
+        |change| format!("{change:?}").chars().take_while(char::is_ascii_alphabetic).collect();
+    changes.iter().map(name).collect::<Vec<String>>().join(" ")
+}
