@@ -127,11 +127,8 @@ impl Config {
             return Err(Report::whole(file_name, Kind::BadValue, found, expected, ""));
         }
         let root = parse_toml(text).map_err(|errors| {
-            Report::at(
-                file_name,
-                text,
-                errors.iter().take(MAX_PROBLEMS).map(syntax_problem).collect(),
-            )
+            let problems = errors.iter().take(MAX_PROBLEMS).map(syntax_problem);
+            Report::at(file_name, text, problems.collect())
         })?;
         let root = Node::from_toml(root);
         let mut problems = Vec::new();

@@ -177,6 +177,14 @@ impl<'a> Fields<'a> {
         self.report(Problem::new(Kind::MissingKey, self.path(key), "nothing", expected, advice));
     }
 
+    /// Reports a list of `count` elements if that exceeds `max`. `unit` follows that number.
+    pub(crate) fn limit_length(&mut self, key: &str, count: usize, max: usize, unit: &str) {
+        if count > max {
+            let (path, expected) = (self.path(key), format!("at most {max}{unit}"));
+            self.report(Problem::new(Kind::BadValue, path, count.to_string(), expected, ""));
+        }
+    }
+
     /// Reports that the value of `key` conflicts with another key.
     pub(crate) fn conflict(&mut self, key: &str, found: impl ToString, expected: &str) {
         self.conflict_at(self.path(key), found, expected);

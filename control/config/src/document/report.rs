@@ -6,7 +6,7 @@ use std::fmt;
 use serde::Serialize;
 use thiserror::Error;
 
-use super::{Node, Path};
+use super::{Node, Path, Span};
 
 /// More problems than this are counted, not shown.
 const MAX_SHOWN_PROBLEMS: usize = 50;
@@ -102,6 +102,10 @@ impl Problem {
         Self { kind, key, found, expected, advice, place: None, at_key }
     }
 
+    pub(crate) fn advise(self, advice: impl Into<String>) -> Self {
+        Self { advice: advice.into(), ..self }
+    }
+
     pub(crate) fn pointing_at_key(self) -> Self {
         Self { at_key: true, ..self }
     }
@@ -142,17 +146,10 @@ impl Report {
     }
 
     /// Builds a report of errors whose byte ranges in `text` are known.
-    pub fn at(
-        file: &str,
-        text: &str,
-        mut problems: Vec<(std::ops::Range<usize>, Problem)>,
-    ) -> Self {
+    pub fn at(file: &str, text: &str, mut problems: Vec<(Span, Problem)>) -> Self {
         problems.sort_by_key(|(span, _)| span.start);
         let omitted = problems.len().saturating_sub(MAX_SHOWN_PROBLEMS);
-        let locate = |(span, problem): (std::ops::Range<usize>, Problem)| Problem {
-            place: Some(Place::new(text, span)),
-            ..problem
-        };
+        let locate = |(span, problem)| Problem { place: Some(Place::new(text, span)), ..problem };
         let problems = problems.into_iter().take(MAX_SHOWN_PROBLEMS).map(locate).collect();
         Self { file: file.to_owned(), problems, omitted }
     }
@@ -205,7 +202,7 @@ fn write_diagnostic(f: &mut fmt::Formatter<'_>, file: &str, problem: &Problem) -
 }
 
 impl Place {
-    fn new(text: &str, span: std::ops::Range<usize>) -> Self {
+    fn new(text: &str, span: Span) -> Self {
         let start = next_char_boundary(text, span.start);
         let end = next_char_boundary(text, span.end.max(start));
         let line_start = text[..start].rfind('\n').map_or(0, |newline| newline + 1);

@@ -126,38 +126,21 @@ mod tests {
             assert_eq!(seed.to_string(), canonical);
             assert_eq!(canonical.parse(), Ok(seed));
         }
-        for text in [
-            "",
-            ":67",
-            "192.0.2",
-            "192.0.2.256",
-            "192.0.2.11:0",
-            "192.0.2.11:65536",
-            "0.0.0.0",
-            "ff02::1",
-            "[manager]",
-            "manager:",
-            "manager:0",
-            "manager:67:67",
-            "man ager",
-            "-manager",
-            "http://manager",
-        ] {
+        let addresses =
+            ["192.0.2", "192.0.2.256", "192.0.2.11:0", "192.0.2.11:65536", "0.0.0.0", "ff02::1"];
+        let names = ["", "[manager]", "man ager", "-manager", "http://manager"];
+        let ports = [":67", "manager:", "manager:0", "manager:67:67"];
+        for text in [&addresses[..], &names, &ports].concat() {
             assert_eq!(text.parse::<Seed>(), Err(BadSeed), "{text}");
         }
     }
 
-    #[test]
-    fn seed_names_resolve_through_the_system_resolver() {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(async {
-            let addresses = Seed::Name("localhost".to_owned(), 67).resolve().await.unwrap();
-            assert!(
-                addresses.iter().any(|address| address.ip().is_loopback() && address.port() == 67),
-                "{addresses:?}"
-            );
-            let result = Seed::Name("nowhere.invalid".to_owned(), 67).resolve().await;
-            assert!(result.is_err(), "{result:?}");
-        });
+    #[tokio::test]
+    async fn seed_names_resolve_through_the_system_resolver() {
+        let addresses = Seed::Name("localhost".to_owned(), 67).resolve().await.unwrap();
+        let is_expected = |address: &SocketAddr| address.ip().is_loopback() && address.port() == 67;
+        assert!(addresses.iter().any(is_expected), "{addresses:?}");
+        let result = Seed::Name("nowhere.invalid".to_owned(), 67).resolve().await;
+        assert!(result.is_err(), "{result:?}");
     }
 }

@@ -100,11 +100,7 @@ pub(crate) fn read(
     let name = key.spec.name;
     fields.node(name)?;
     let rules = fields.list_with_paths(key);
-    if rules.len() > MAX_RULES {
-        let (path, found) = (fields.path(name), rules.len().to_string());
-        let expected = format!("at most {MAX_RULES} rules");
-        fields.report(Problem::new(Kind::BadValue, path, found, expected, ""));
-    }
+    fields.limit_length(name, rules.len(), MAX_RULES, " rules");
     let names_both_ends = |rule: &Rule| rule.from.is_some() && rule.to.is_some();
     if let Some((path, rule)) = rules.iter().find(|(_, rule)| is_endpoint && names_both_ends(rule))
     {
@@ -156,14 +152,11 @@ impl FromStr for Rule {
                 _ => rule.ports = Some(parse_ports(value)?),
             }
         }
-        let protocols_with_ports = [protocol::TCP, protocol::UDP, protocol::SCTP].map(Some);
-        match protocol_word {
-            Some(word) if rule.ports.is_some() && !protocols_with_ports.contains(&protocol) => {
-                Err(BadRule::NoPorts(word.to_owned()))
-            }
-            None if rule.ports.is_some() => Err(BadRule::NoPorts("any".to_owned())),
-            _ => Ok(rule),
+        let has_ports = matches!(protocol, Some(protocol::TCP | protocol::UDP | protocol::SCTP));
+        if rule.ports.is_some() && !has_ports {
+            return Err(BadRule::NoPorts(protocol_word.unwrap_or("any").to_owned()));
         }
+        Ok(rule)
     }
 }
 
@@ -171,11 +164,8 @@ fn parse_protocol(word: &str) -> Result<Option<u8>, BadRule> {
     if word.eq_ignore_ascii_case("any") {
         return Ok(None);
     }
-    let named_number = PROTOCOLS
-        .iter()
-        .find(|(name, _)| name.eq_ignore_ascii_case(word))
-        .map(|(_, number)| *number);
-    let number = named_number.or_else(|| word.parse().ok());
+    let named = PROTOCOLS.iter().find(|(name, _)| name.eq_ignore_ascii_case(word));
+    let number = named.map(|(_, number)| *number).or_else(|| word.parse().ok());
     number.map(Some).ok_or_else(|| BadRule::Word(word.to_owned()))
 }
 
@@ -183,18 +173,12 @@ fn parse_target(word: &str) -> Result<RuleTarget, BadRule> {
     if word.eq_ignore_ascii_case("any") {
         return Ok(RuleTarget::Any);
     }
-    if let Ok(address) = word.parse::<IpAddr>() {
-        return Ok(RuleTarget::Prefix(address.into()));
+    match word.parse::<IpAddr>().map(IpNet::from).or_else(|_| word.parse()) {
+        Ok(prefix) if prefix == prefix.trunc() => Ok(RuleTarget::Prefix(prefix)),
+        Ok(prefix) => Err(BadRule::Prefix(prefix, prefix.trunc())),
+        Err(_) if values::is_name(word) => Ok(RuleTarget::Name(word.to_owned())),
+        Err(_) => Err(BadRule::Who(word.to_owned())),
     }
-    if let Ok(prefix) = word.parse::<IpNet>() {
-        let (input, prefix) = (prefix, prefix.trunc());
-        let has_no_host_bits = input == prefix;
-        return has_no_host_bits
-            .then_some(RuleTarget::Prefix(prefix))
-            .ok_or(BadRule::Prefix(input, prefix));
-    }
-    let name = values::is_name(word).then(|| RuleTarget::Name(word.to_owned()));
-    name.ok_or_else(|| BadRule::Who(word.to_owned()))
 }
 
 fn parse_ports(word: &str) -> Result<RangeInclusive<u16>, BadRule> {

@@ -8,7 +8,6 @@ use serde_json::{Value, json};
 use crate::document::Node;
 use crate::document::fields::Fields;
 use crate::document::key::{Format, keys};
-use crate::document::report::{Kind, Problem};
 use crate::document::values::{BOOLEAN, Mismatch, SOCKET_ADDRESS};
 use crate::schema::shape::Shape;
 
@@ -54,10 +53,7 @@ impl Dns {
             let allowed = "on networks with external access";
             fields.forbid(&["upstreams"], "with internal = true", allowed);
         }
-        if let Some(count) = upstreams.as_ref().map(Vec::len).filter(|len| *len > MAX_UPSTREAMS) {
-            let (path, expected) = (fields.path("upstreams"), format!("at most {MAX_UPSTREAMS}"));
-            fields.report(Problem::new(Kind::BadValue, path, count.to_string(), expected, ""));
-        }
+        fields.limit_length("upstreams", upstreams.as_ref().map_or(0, Vec::len), MAX_UPSTREAMS, "");
         Self { upstreams: upstreams.map(Arc::from), loopback: fields.get(DnsKeys::loopback) }
     }
 

@@ -62,7 +62,10 @@ fn from_seed(seed: &str, attempt: u32) -> MacAddr {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+    use crate::tests::network_body;
 
     #[test]
     fn mac_is_derived_from_the_ipv4_address_if_there_is_one() {
@@ -81,17 +84,12 @@ mod tests {
 
     #[test]
     fn seed_is_the_ipv6_address_only_on_networks_that_span_hosts() {
-        let network = |parent: Option<&str>| {
-            let mut body = serde_json::json!({ "name": "n", "driver": "bridge" });
-            if let Some(parent) = parent {
-                body["parent"] = parent.into();
-            }
-            Network::from_json(body).unwrap()
-        };
+        let [local, on_lan] = [json!({}), json!({ "parent": "eth1" })]
+            .map(|keys| Network::from_json(network_body(keys)).unwrap());
         let addresses = ["10.0.9.2".parse().unwrap(), "fd00::2".parse().unwrap()];
-        assert_eq!(mac_seed(&network(None), addresses.into_iter(), "a"), "a");
-        assert_eq!(mac_seed(&network(Some("eth1")), addresses.into_iter(), "a"), "fd00::2");
-        assert_eq!(mac_seed(&network(Some("eth1")), addresses.into_iter().take(1), "a"), "a");
+        assert_eq!(mac_seed(&local, addresses.into_iter(), "a"), "a");
+        assert_eq!(mac_seed(&on_lan, addresses.into_iter(), "a"), "fd00::2");
+        assert_eq!(mac_seed(&on_lan, addresses.into_iter().take(1), "a"), "a");
     }
 
     #[test]

@@ -17,6 +17,9 @@ use crate::device::Io;
 use crate::document::fields::Fields;
 use crate::document::report::{Kind, Problem};
 
+const PARENT_KEYS: [&str; 8] =
+    ["parent", "vlan", "trunk", "native", "io", "prefer_offload", "ipvlan", "bridge"];
+
 /// The host device that connects a network to a LAN.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Parent {
@@ -69,18 +72,8 @@ impl Parent {
     pub(super) fn read(fields: &mut Fields<'_>, driver: Driver) -> Option<Self> {
         let (device, lan) = match driver {
             Driver::Overlay => {
-                let keys = [
-                    "parent",
-                    "vlan",
-                    "trunk",
-                    "native",
-                    "io",
-                    "prefer_offload",
-                    "ipvlan",
-                    "bridge",
-                ];
                 let allowed = "for drivers that attach a network to a parent device";
-                fields.forbid(&keys, "with driver = \"overlay\"", allowed);
+                fields.forbid(&PARENT_KEYS, "with driver = \"overlay\"", allowed);
                 return None;
             }
             Driver::Bridge if fields.has("bridge") => return Self::read_linux_bridge(fields),

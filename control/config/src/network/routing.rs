@@ -134,15 +134,10 @@ const EXPECTED_NO_PARENT: &str = "a network without `parent`: the host does not 
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use serde_json::json;
 
     use super::*;
-
-    fn body(keys: Value) -> Value {
-        let mut body = json!({ "name": "web", "driver": "bridge", "subnets": ["10.0.9.0/24"] });
-        body.as_object_mut().unwrap().append(&mut serde_json::from_value(keys).unwrap());
-        body
-    }
+    use crate::tests::network_body as body;
 
     #[test]
     fn routing_keys_round_trip_through_json() {

@@ -1,8 +1,8 @@
 //! A subnet: its host addresses, gateway and allocation range.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
-use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use ipnet::IpNet;
 
 use crate::document::key::Format;
 use crate::document::values::{Mismatch, PREFIX};
@@ -21,8 +21,9 @@ pub struct Subnet {
 impl Subnet {
     /// A subnet whose gateway is its first host address, and whose range is the whole prefix.
     pub fn new(prefix: IpNet) -> Self {
-        let offset = u32::from(has_network_address(&prefix));
-        Self { prefix, gateway: Some(add_offset(prefix.network(), offset)), range: prefix }
+        let offset = usize::from(prefix.addr().is_ipv6() && has_network_address(&prefix));
+        // In IPv4, `hosts` leaves out the network address itself.
+        Self { prefix, gateway: prefix.hosts().nth(offset), range: prefix }
     }
 
     /// A subnet of a LAN that is shared with other hosts. heddle has no gateway address in it.
@@ -49,15 +50,6 @@ impl Subnet {
 /// Whether the first address of a prefix names the subnet and not a host.
 fn has_network_address(prefix: &IpNet) -> bool {
     prefix.max_prefix_len() - prefix.prefix_len() > 1
-}
-
-fn add_offset(first: IpAddr, offset: u32) -> IpAddr {
-    match first {
-        IpAddr::V4(first) => Ipv4Addr::from_bits(first.to_bits().wrapping_add(offset)).into(),
-        IpAddr::V6(first) => {
-            Ipv6Addr::from_bits(first.to_bits().wrapping_add(offset.into())).into()
-        }
-    }
 }
 
 /// A unicast prefix.
@@ -91,22 +83,18 @@ pub(crate) fn overlap(a: &IpNet, b: &IpNet) -> bool {
 }
 
 /// The special-purpose address block that `prefix` overlaps, if any.
-fn special_purpose_block(prefix: &IpNet) -> Option<&'static str> {
-    let v4 = |a, b, c, d, len| Ipv4Net::new([a, b, c, d].into(), len).map(IpNet::V4);
-    let v6 =
-        |first: u16, len| Ipv6Net::new([first, 0, 0, 0, 0, 0, 0, 0].into(), len).map(IpNet::V6);
+fn special_purpose_block(prefix: &IpNet) -> Option<String> {
     let blocks = [
-        (v4(0, 0, 0, 0, 8), "0.0.0.0/8 (this network, RFC 1122)"),
-        (v4(127, 0, 0, 0, 8), "127.0.0.0/8 (loopback)"),
-        (v4(224, 0, 0, 0, 3), "224.0.0.0/3 (multicast and reserved)"),
-        (v6(0, 8), "::/8 (loopback and mapped addresses)"),
-        (v6(0xfe80, 10), "fe80::/10 (link-local)"),
-        (v6(0xff00, 8), "ff00::/8 (multicast)"),
+        ("0.0.0.0/8", "this network, RFC 1122"),
+        ("127.0.0.0/8", "loopback"),
+        ("224.0.0.0/3", "multicast and reserved"),
+        ("::/8", "loopback and mapped addresses"),
+        ("fe80::/10", "link-local"),
+        ("ff00::/8", "multicast"),
     ];
-    let overlapping_name = |(block, name): &(Result<IpNet, _>, &'static str)| {
-        block.as_ref().is_ok_and(|block| overlap(block, prefix)).then_some(*name)
-    };
-    blocks.iter().find_map(overlapping_name)
+    let overlaps = |block: &str| block.parse().is_ok_and(|block| overlap(&block, prefix));
+    let (block, purpose) = blocks.into_iter().find(|(block, _)| overlaps(block))?;
+    Some(format!("{block} ({purpose})"))
 }
 
 #[cfg(test)]

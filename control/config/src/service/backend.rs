@@ -102,11 +102,13 @@ impl BackendTarget {
         text.parse().unwrap_or_else(|_| Self::Endpoint(text.to_owned()))
     }
 
+    /// The port that overrides the service's.
+    pub(crate) fn port(&self) -> Option<u16> {
+        if let Self::Address(_, port) = self { *port } else { None }
+    }
+
     fn endpoint(&self) -> Option<&str> {
-        match self {
-            Self::Endpoint(name) => Some(name),
-            Self::Address(..) => None,
-        }
+        if let Self::Endpoint(name) = self { Some(name) } else { None }
     }
 }
 

@@ -19,7 +19,6 @@ use self::health::Health;
 use self::keys::ServiceKeys as Keys;
 use crate::document::fields::Fields;
 use crate::document::key::{keywords, serialize_with};
-use crate::document::report::{Kind, Problem};
 use crate::units::Interval;
 
 pub use self::backend::{Backend, BackendTarget, BadBackendTarget, State};
@@ -81,11 +80,7 @@ impl Service {
             fields.report_missing("ports", "the service's ports, such as [{ target = 80 }]");
         }
         let backends = fields.tables(Keys::backends, |_| Ok(None), Backend::read);
-        if backends.len() > MAX_BACKENDS {
-            let (path, expected) = (fields.path("backends"), format!("at most {MAX_BACKENDS}"));
-            let found = backends.len().to_string();
-            fields.report(Problem::new(Kind::BadValue, path, found, expected, ""));
-        }
+        fields.limit_length("backends", backends.len(), MAX_BACKENDS, "");
         let drain = fields.get(Keys::drain);
         let health = fields.table(Keys::health, Health::read).flatten();
         let needs_port = health.as_ref().is_some_and(|health| health.port.is_none());

@@ -3,30 +3,23 @@
 use super::rejected::assert_rejected;
 use super::*;
 
-fn network(extra: &str) -> String {
-    format!("[[network]]\nname = \"web\"\ndriver = \"bridge\"\n{extra}\n")
-}
-
 #[test]
 fn dns_upstreams_parse_and_round_trip_through_json() {
-    let cases: [(&str, Option<&[&str]>, bool); 5] = [
-        ("", None, true),
-        ("dns = { upstreams = \"system\", loopback = false }", None, false),
-        ("dns = { upstreams = \"192.0.2.53\" }", Some(&["192.0.2.53:53"]), true),
+    for (keys, upstreams, loopback) in [
+        ("", json!("system"), true),
+        ("upstreams = \"system\", loopback = false", json!("system"), false),
+        ("upstreams = \"192.0.2.53\"", json!(["192.0.2.53:53"]), true),
         (
-            "dns = { upstreams = [\"192.0.2.53:5353\", \"2001:db8::53\", \"[2001:db8::53]:54\"] }",
-            Some(&["192.0.2.53:5353", "[2001:db8::53]:53", "[2001:db8::53]:54"]),
+            "upstreams = [\"192.0.2.53:5353\", \"2001:db8::53\", \"[2001:db8::53]:54\"]",
+            json!(["192.0.2.53:5353", "[2001:db8::53]:53", "[2001:db8::53]:54"]),
             true,
         ),
-        ("dns = { upstreams = [] }", Some(&[]), true),
-    ];
-    for (text, upstreams, loopback) in cases {
-        let config = parse(&network(text)).unwrap();
-        let dns = &config.networks[0].dns;
-        let actual = dns.upstreams.as_ref().map(|list| list.iter().map(ToString::to_string));
-        let expected = upstreams.map(|list| list.iter().map(ToString::to_string).collect());
-        assert_eq!(actual.map(Iterator::collect::<Vec<_>>), expected, "{text}");
-        assert_eq!(dns.loopback, loopback, "{text}");
+        ("upstreams = []", json!([]), true),
+    ] {
+        let text = if keys.is_empty() { String::new() } else { format!("dns = {{ {keys} }}") };
+        let config = parse(&bridge("web", &text)).unwrap();
+        let expected = json!({ "upstreams": upstreams, "loopback": loopback });
+        assert_eq!(config.networks[0].dns.to_json(), expected, "{text}");
         let reparsed = Network::from_json(config.networks[0].to_json()).unwrap();
         assert_eq!(reparsed, config.networks[0], "{text}");
     }
@@ -41,12 +34,12 @@ fn invalid_dns_upstreams_are_rejected() {
         ("\"192.0.2.53:0\"", 21, key, Kind::BadValue),
         ("53", 21, key, Kind::WrongType),
     ] {
-        let text = network(&format!("dns = {{ upstreams = {upstreams} }}"));
+        let text = bridge("web", &format!("dns = {{ upstreams = {upstreams} }}"));
         assert_rejected(&text, 4, column, key, kind);
     }
     let addresses = ["\"192.0.2.53\""; 9].join(", ");
-    let text = network(&format!("dns = {{ upstreams = [{addresses}] }}"));
+    let text = bridge("web", &format!("dns = {{ upstreams = [{addresses}] }}"));
     assert_rejected(&text, 4, 21, key, Kind::BadValue);
-    let text = network("internal = true\ndns = { upstreams = \"192.0.2.53\" }");
+    let text = bridge("web", "internal = true\ndns = { upstreams = \"192.0.2.53\" }");
     assert_rejected(&text, 5, 9, key, Kind::Conflict);
 }

@@ -41,13 +41,8 @@ fn invalid_encryption_values_are_rejected() {
         ("rotate = { hours = 1 }", 12, "rotate.hours", Kind::UnknownKey),
         ("udp_encap = true", 13, "udp_encap", Kind::WrongType),
     ] {
-        assert_rejected(
-            &format!("[encryption]\n{line}"),
-            2,
-            column,
-            &format!("encryption.{key}"),
-            kind,
-        );
+        let (text, key) = (format!("[encryption]\n{line}"), format!("encryption.{key}"));
+        assert_rejected(&text, 2, column, &key, kind);
     }
 }
 
@@ -63,11 +58,9 @@ fn raw_esp_requires_an_af_xdp_underlay() {
 /// Fingerprints must be unique, because only the fingerprint identifies a connecting peer.
 #[test]
 fn duplicate_peer_fingerprint_is_rejected() {
-    let peer = |name: &str, address: &str| {
-        let fingerprint = "ab".repeat(32);
-        format!(
-            "[[peer]]\nname = \"{name}\"\naddress = \"{address}\"\nfingerprint = \"sha256:{fingerprint}\"\n"
-        )
+    let fingerprint = format!("fingerprint = \"sha256:{}\"\n", "ab".repeat(32));
+    let peer = |name, address| {
+        format!("[[peer]]\nname = \"{name}\"\naddress = \"{address}\"\n{fingerprint}")
     };
     let text =
         ["[underlay]\ndevice = \"eth0\"\n", &peer("b", "192.0.2.1"), &peer("c", "192.0.2.2")];

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-use super::parse;
+use super::{WEB, parse};
 use crate::Service;
 use crate::service::{Listener, PortClaims, Published};
 
@@ -16,12 +16,11 @@ fn read(port: &Value) -> Result<Listener, String> {
 
 /// Validates one service for each text of keys, and returns the report if there is one.
 fn report(services: &[&str]) -> Option<String> {
-    let network = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
     let service = |(index, keys): (usize, &&str)| {
         format!("[[service]]\nname = \"s{index}\"\nnetwork = \"web\"\n{keys}\n")
     };
     let services: String = services.iter().enumerate().map(service).collect();
-    parse(&format!("{network}{services}")).err().map(|report| report.to_string())
+    parse(&format!("{WEB}{services}")).err().map(|report| report.to_string())
 }
 
 #[test]
@@ -77,15 +76,9 @@ fn ranges_of_one_service_are_disjoint_and_fit_the_backends() {
     };
     assert_error("ports = [{ target = 90 }, { target = \"80-90\" }]", "each port once");
     assert_eq!(report(&["ports = [{ target = 91 }, { target = \"80-90\" }]"]), None);
-    assert_error(
-        "ports = [{ target = \"1-3\", published = \"1-3\" }, { target = 4, published = 3 }]",
-        "each published port once",
-    );
-    let backend = |port: u16| {
-        format!(
-            "ports = [{{ target = \"1-3\" }}]\nbackends = [{{ address = \"10.0.9.9:{port}\" }}]"
-        )
-    };
+    assert_error("ports = ['1-3:1-3', '3:4']", "each published port once");
+    let backend =
+        |port: u16| format!("ports = ['1-3']\nbackends = [{{ address = '10.0.9.9:{port}' }}]");
     assert_error(&backend(65_534), "at most 65533");
     assert_eq!(report(&[&backend(65_533)]), None);
 }
@@ -115,16 +108,10 @@ fn listener() -> impl Strategy<Value = Listener> {
     let addresses = [&HOST_ADDRESSES[..], &["", "0.0.0.0", "::"]].concat();
     let parts =
         (1..40_u16, 1..8_u16, any::<bool>(), any::<bool>(), prop::sample::select(addresses));
-    parts.prop_map(|(port, count, is_tcp, is_local, address)| Listener {
-        port,
-        protocol: if is_tcp { 6 } else { 17 },
-        published: Some(Published {
-            port: Some(port),
-            is_local,
-            is_swarm: false,
-            address: address.parse().ok(),
-        }),
-        count,
+    parts.prop_map(|(port, count, is_tcp, is_local, address)| {
+        let (is_swarm, address) = (false, address.parse().ok());
+        let published = Some(Published { port: Some(port), is_local, is_swarm, address });
+        Listener { port, protocol: if is_tcp { 6 } else { 17 }, published, count }
     })
 }
 
@@ -175,16 +162,11 @@ proptest! {
 #[test]
 fn ports_accept_docker_short_syntax() {
     let service = |ports: &str| {
-        parse(&format!(
-            "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = \"10.0.9.0/24\"\n\
-             [[service]]\nname = \"front\"\nnetwork = \"web\"\nports = [{ports}]\n"
-        ))
+        parse(&format!("{WEB}[[service]]\nname = \"a\"\nnetwork = \"web\"\nports = [{ports}]"))
     };
     let table_form = "{ target = 80, published = 8080, protocol = \"TCP\" }, { target = 53, protocol = \"udp\" }, { target = 443 }";
     assert_eq!(service("\"8080:80/tcp\", \"53/UDP\", 443").unwrap(), service(table_form).unwrap());
     let error = service("\"8080:http\"").unwrap_err().to_string();
-    assert!(
-        error.contains("service[0].ports[0]") && error.contains("`http` is not a port"),
-        "{error}"
-    );
+    assert!(error.contains("service[0].ports[0]"), "{error}");
+    assert!(error.contains("`http` is not a port"), "{error}");
 }

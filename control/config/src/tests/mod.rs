@@ -14,6 +14,8 @@ mod schema_agreement;
 mod service;
 mod stored_json;
 
+use serde_json::{Value, json};
+
 use super::*;
 
 /// A configuration with most keys.
@@ -21,6 +23,36 @@ const FULL: &str = include_str!("full.toml");
 
 pub(crate) fn parse(text: &str) -> Result<Config, Report> {
     Config::parse(text, "heddle.toml")
+}
+
+/// The body of a bridge network with further `keys`.
+pub(crate) fn network_body(keys: Value) -> Value {
+    let mut body = json!({ "name": "web", "driver": "bridge", "subnets": ["10.0.9.0/24"] });
+    body.as_object_mut().unwrap().append(&mut serde_json::from_value(keys).unwrap());
+    body
+}
+
+/// Three lines that declare a bridge network, and then `lines`.
+fn bridge(name: &str, lines: &str) -> String {
+    format!("[[network]]\nname = \"{name}\"\ndriver = \"bridge\"\n{lines}\n")
+}
+
+/// Four lines that declare the network `web`.
+const WEB: &str = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
+
+/// The key, kind and "expected" text of the configuration's only error.
+#[track_caller]
+fn only_problem(text: &str) -> (String, Kind, String) {
+    let report = parse(text).expect_err("must be refused");
+    let [problem] = &report.problems[..] else { panic!("{report}") };
+    (problem.key.to_string(), problem.kind, problem.expected.clone())
+}
+
+/// Asserts that the report of the configuration's errors contains `expected`.
+#[track_caller]
+fn assert_reported(text: &str, expected: &str) {
+    let report = parse(text).expect_err("must be refused").to_string();
+    assert!(report.contains(expected), "{report}");
 }
 
 #[test]
@@ -82,11 +114,7 @@ fn changed_host_keys_are_reported_as_needing_a_restart() {
 
 #[test]
 fn different_networks_may_use_the_same_addresses() {
-    let network = |name: &str| {
-        format!(
-            "[[network]]\nname = \"{name}\"\ndriver = \"bridge\"\nsubnets = [\"10.0.0.0/24\"]\n"
-        )
-    };
+    let network = |name| bridge(name, "subnets = [\"10.0.0.0/24\"]");
     let port = |name: &str, network: &str| {
         format!(
             "[[port]]\nnetwork = \"{network}\"\nname = \"{name}\"\nkind = \"memory\"\n\
@@ -98,26 +126,12 @@ fn different_networks_may_use_the_same_addresses() {
 }
 
 #[test]
-fn networks_and_ports_round_trip_through_json() {
-    let config = parse(FULL).unwrap();
-    for network in &config.networks {
-        assert_eq!(Network::from_json(network.to_json()).as_ref(), Ok(network));
-    }
-    for port in &config.ports {
-        assert_eq!(Port::from_json(port.to_json()).as_ref(), Ok(port));
-    }
-}
-
-#[test]
 fn json_bodies_are_checked_like_the_file() {
-    let body = serde_json::json!({ "name": "n", "driver": "bridge", "subnet": ["10.0.0.0/24"], "mtu": 1.5 });
+    let body = json!({ "name": "n", "driver": "bridge", "subnet": ["10.0.0.0/24"], "mtu": 1.5 });
     let problems = Network::from_json(body).unwrap_err();
     let message: Vec<String> = problems.iter().map(Problem::to_string).collect();
-    assert!(
-        message[0].contains("subnet: unknown key") && message[0].contains("`subnets`"),
-        "{message:?}"
-    );
+    assert!(message[0].contains("subnet: unknown key") && message[0].contains("`subnets`"));
     assert!(message[1].starts_with("mtu: wrong type: found float 1.5"), "{message:?}");
-    assert!(Network::from_json(serde_json::json!([])).is_err());
-    assert!(Port::from_json(serde_json::json!({})).unwrap_err().len() == 3);
+    assert!(Network::from_json(json!([])).is_err());
+    assert!(Port::from_json(json!({})).unwrap_err().len() == 3);
 }

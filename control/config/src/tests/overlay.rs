@@ -45,9 +45,8 @@ fn parses_underlay_peer_overlay_and_remote_keys() {
     assert_eq!(overlay.vni, dataplane::ids::Vni::new(5000));
     assert_eq!((overlay.unknown_neighbor, overlay.derives_mtu), (UnknownNeighbor::Drop, false));
     let [named_remote, unnamed_remote] = &config.remotes[..] else { panic!("two remotes") };
-    assert_eq!((named_remote.to_string(), unnamed_remote.to_string()), {
-        ("`far-2` on `host-b`".to_owned(), "10.0.20.71 on `host-b`".to_owned())
-    });
+    assert_eq!(named_remote.to_string(), "`far-2` on `host-b`");
+    assert_eq!(unnamed_remote.to_string(), "10.0.20.71 on `host-b`");
     assert_eq!(named_remote.addresses.len(), 2);
     assert_eq!(unnamed_remote.station(&config.networks[5]).to_string(), "02:42:0a:00:14:47");
 }
@@ -59,12 +58,8 @@ fn absent_underlay_and_overlay_keys_get_their_defaults() {
     assert_eq!((underlay.address, underlay.mtu, underlay.io), (None, None, Transport::Auto));
     assert_eq!((underlay.vxlan_port, underlay.udp_checksum), (4789, false));
     let web = &config.networks[0];
-    let overlay = Overlay {
-        vni: None,
-        unknown_neighbor: UnknownNeighbor::Flood,
-        encrypted: false,
-        derives_mtu: true,
-    };
+    let unknown_neighbor = UnknownNeighbor::Flood;
+    let overlay = Overlay { vni: None, unknown_neighbor, encrypted: false, derives_mtu: true };
     assert_eq!(web.overlay, Some(overlay));
     // Unlike on a parent's LAN, the first address is the gateway's, on every host.
     assert_eq!(web.subnets[0].gateway, Some("10.0.9.1".parse().unwrap()));
@@ -129,25 +124,15 @@ fn static_sas_are_validated_and_required_in_both_directions() {
     let config = parse(&encrypted("udp", &[OUTBOUND_SA, INBOUND_SA])).unwrap();
     assert!(config.networks[0].is_encrypted());
     let [outbound, inbound] = &config.sas[..] else { panic!("two associations") };
-    assert_eq!(
-        (outbound.direction, outbound.spi.to_u32(), inbound.spi.to_u32()),
-        (Direction::Out, 4097, 4098)
-    );
-    assert_eq!(
-        (outbound.esn, outbound.window, outbound.cipher.to_string()),
-        (true, 1024, "aes-128-gcm".to_owned())
-    );
+    assert_eq!((outbound.spi.to_u32(), inbound.spi.to_u32()), (4097, 4098));
+    assert_eq!((outbound.direction, outbound.esn, outbound.window), (Direction::Out, true, 1024));
+    assert_eq!(outbound.cipher.to_string(), "aes-128-gcm");
     let message = conflict_message(&encrypted("udp", &[OUTBOUND_SA]), 24, 8, "remote[0].peer");
     assert!(message.contains("for both directions"), "{message}");
 
-    let assert_invalid = |io, lines: &str, line, column, key: &str, kind| {
-        assert_rejected(
-            &encrypted(io, &[OUTBOUND_SA, INBOUND_SA, lines]),
-            line,
-            column,
-            &format!("sa[2].{key}"),
-            kind,
-        )
+    let assert_invalid = |lines: &str, line, column, key: &str, kind| {
+        let text = encrypted("udp", &[OUTBOUND_SA, INBOUND_SA, lines]);
+        assert_rejected(&text, line, column, &format!("sa[2].{key}"), kind)
     };
     for (lines, line, column, key) in [
         ("peer = \"d\"\ndirection = \"in\"\nspi = 4099", 38, 8, "peer"),
@@ -157,15 +142,15 @@ fn static_sas_are_validated_and_required_in_both_directions() {
         ("peer = \"c\"\ndirection = \"in\"\nspi = 257\nudp_encap = false", 41, 13, "udp_encap"),
         ("peer = \"c\"\ndirection = \"in\"\nspi = 257\nwindow = 0", 41, 10, "window"),
     ] {
-        assert_invalid("udp", lines, line, column, key, Kind::Conflict);
+        assert_invalid(lines, line, column, key, Kind::Conflict);
     }
     for spi in ["255", "-1", "\"4097\"", "\"0x+fff\"", "\"0x100000000\""] {
         let lines = format!("peer = \"b\"\ndirection = \"in\"\nspi = {spi}");
-        assert_invalid("udp", &lines, 40, 7, "spi", Kind::BadValue);
+        assert_invalid(&lines, 40, 7, "spi", Kind::BadValue);
     }
     let base_keys = "peer = \"c\"\ndirection = \"in\"\nspi = 257\n";
-    assert_invalid("udp", &format!("{base_keys}window = 31"), 41, 10, "window", Kind::BadValue);
-    assert_invalid("udp", &format!("{base_keys}mode = \"beet\""), 41, 8, "mode", Kind::BadValue);
+    assert_invalid(&format!("{base_keys}window = 31"), 41, 10, "window", Kind::BadValue);
+    assert_invalid(&format!("{base_keys}mode = \"beet\""), 41, 8, "mode", Kind::BadValue);
     let valid_keys = format!("{base_keys}window = 0\nesn = false\nudp_encap = false");
     assert!(parse(&encrypted("af_xdp", &[OUTBOUND_SA, INBOUND_SA, &valid_keys])).is_ok());
 }
@@ -177,7 +162,7 @@ fn driver_specific_keys_are_rejected_with_other_drivers() {
         conflict_message(&overlay("", line, REMOTE), 15, 1, &key);
     }
     for line in ["vni = 1", "encrypted = true", "unknown_neighbor = \"drop\""] {
-        let text = format!("[[network]]\nname = \"n\"\ndriver = \"bridge\"\n{line}");
+        let text = bridge("n", line);
         conflict_message(&text, 4, 1, &format!("network[0].{}", line.split(' ').next().unwrap()));
     }
     let text = "[[network]]\nname = \"n\"\ndriver = \"overlay\"";
@@ -211,10 +196,8 @@ fn explicit_overlay_mtu_must_fit_the_underlay_mtu() {
 #[test]
 fn peer_names_and_addresses_must_not_conflict() {
     let without_underlay = "[[peer]]\nname = \"b\"\naddress = \"192.0.2.12\"";
-    assert_eq!(
-        conflict_message(without_underlay, 2, 8, "peer[0].name"),
-        "an [underlay] to reach it through"
-    );
+    let message = conflict_message(without_underlay, 2, 8, "peer[0].name");
+    assert_eq!(message, "an [underlay] to reach it through");
     let peer = |name: &str, address: &str| {
         let table = format!("[[peer]]\nname = \"{name}\"\naddress = \"{address}\"");
         overlay("address = \"192.0.2.11\"", "", &format!("{REMOTE}\n{table}"))
@@ -227,10 +210,8 @@ fn peer_names_and_addresses_must_not_conflict() {
     assert!(address("192.0.2.11").contains("this host's own"));
     assert_eq!(address("2001:db8::1"), "an IPv4 address, to match [underlay]");
     let mixed_families = with_tables("[[peer]]\nname = \"d\"\naddress = \"2001:db8::1\"");
-    assert_eq!(
-        conflict_message(&mixed_families, 28, 11, "peer[2].address"),
-        "an IPv4 address, to match peer `b`"
-    );
+    let message = conflict_message(&mixed_families, 28, 11, "peer[2].address");
+    assert_eq!(message, "an IPv4 address, to match peer `b`");
     let underlay = |lines: &str| {
         overlay(&format!("address = \"2001:db8::1\"\n{lines}"), "", REMOTE)
             .replace("192.0.2.", "2001:db8::")
@@ -244,20 +225,14 @@ fn ports_and_parents_must_not_use_peer_or_underlay_names() {
     let port = |name: &str, rest: &str| {
         with_tables(&format!("[[port]]\nname = \"{name}\"\nnetwork = \"web\"\n{rest}"))
     };
-    assert!(
-        conflict_message(&port("b", "kind = \"memory\""), 27, 8, "port[1].name").contains("a peer")
-    );
+    let message = conflict_message(&port("b", "kind = \"memory\""), 27, 8, "port[1].name");
+    assert!(message.contains("a peer"), "{message}");
     conflict_message(&port("eth0", "kind = \"memory\""), 27, 8, "port[1].name");
     conflict_message(&port("x", "kind = \"device\"\ndevice = \"eth0\""), 30, 10, "port[1].device");
-    let parent = |device: &str| {
-        let table =
-            format!("[[network]]\nname = \"x\"\ndriver = \"bridge\"\nparent = \"{device}\"");
-        conflict_message(&with_tables(&table), 29, 10, "network[1].parent")
-    };
-    parent("b");
-    let table = "[[network]]\nname = \"x\"\ndriver = \"bridge\"\nparent = \"eth0\"\n";
-    assert!(Config::parse(&with_tables(table), "test").is_ok());
-    conflict_message(&with_tables(&format!("{table}io = \"af_xdp\"")), 30, 6, "network[1].io");
+    let lan = |lines| with_tables(&bridge("x", lines));
+    conflict_message(&lan("parent = \"b\""), 29, 10, "network[1].parent");
+    assert!(parse(&lan("parent = \"eth0\"")).is_ok());
+    conflict_message(&lan("parent = \"eth0\"\nio = \"af_xdp\""), 30, 6, "network[1].io");
 }
 
 #[test]
@@ -273,14 +248,11 @@ fn remote_addresses_must_be_free_and_in_a_subnet() {
     assert_eq!(address("10.0.9.2"), "an address not used by port `p`");
     address("10.0.9.255");
     address("10.0.9.70/25");
-    assert_eq!(
-        assert_invalid("mac = \"02:00:00:00:00:02\"", 7, "mac"),
-        "a MAC address not used by port `p`"
-    );
-    assert!(assert_invalid("mac = \"02:42:0a:00:09:01\"", 7, "mac").contains("the gateway's"));
-    assert_eq!(assert_invalid("address = [\"10.0.9.7\", \"10.0.9.7\"]", 24, "address[1]"), {
-        "each address of this remote listed once"
-    });
+    let mac = |mac: &str| assert_invalid(&format!("mac = \"{mac}\""), 7, "mac");
+    assert_eq!(mac("02:00:00:00:00:02"), "a MAC address not used by port `p`");
+    assert!(mac("02:42:0a:00:09:01").contains("the gateway's"));
+    let message = assert_invalid("address = [\"10.0.9.7\", \"10.0.9.7\"]", 24, "address[1]");
+    assert_eq!(message, "each address of this remote listed once");
     assert_rejected(&overlay("", "", ""), 22, 1, "remote[0].address", Kind::MissingKey);
     let with_second_remote =
         |lines: &str| with_tables(&format!("[[remote]]\nnetwork = \"web\"\npeer = \"c\"\n{lines}"));
@@ -305,10 +277,8 @@ fn remotes_must_refer_to_an_existing_peer_and_overlay() {
     assert_eq!(problem.advice, "did you mean `web`?");
     let problem = assert_rejected(&remote("web", "x"), 28, 8, "remote[1].peer", Kind::Conflict);
     assert_eq!((&*problem.expected, &*problem.advice), ("the name of a peer", "did you mean `b`?"));
-    let bridge = remote("lan", "c") + "\n[[network]]\nname = \"lan\"\ndriver = \"bridge\"";
-    assert!(
-        conflict_message(&bridge, 27, 11, "remote[1].network").starts_with("an overlay network")
-    );
+    let on_bridge = remote("lan", "c") + "\n" + &bridge("lan", "");
+    assert_eq!(conflict_message(&on_bridge, 27, 11, "remote[1].network"), "an overlay network");
     // An invalid peer is not also reported as missing.
     let text = remote("web", "c").replace("192.0.2.13", "192.0.2.12");
     assert_eq!(problems(&text).len(), 1);

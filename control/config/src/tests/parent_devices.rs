@@ -17,25 +17,16 @@ fn vids(numbers: &[u16]) -> Vec<Vid> {
 /// The "expected" text of the configuration's only error, which must be a conflict at `key`.
 #[track_caller]
 fn expected(text: &str, key: &str) -> String {
-    let report = parse(text).expect_err("must be refused");
-    let [problem] = &report.problems[..] else { panic!("{report}") };
-    assert_eq!(
-        (problem.key.to_string(), problem.kind),
-        (key.to_owned(), Kind::Conflict),
-        "{report}"
-    );
-    problem.expected.clone()
+    let (found_key, kind, expected) = only_problem(text);
+    assert_eq!((&*found_key, kind), (key, Kind::Conflict), "{expected}");
+    expected
 }
 
 #[test]
 fn parses_each_port_kind() {
     let config = parse(FULL).unwrap();
-    let veth = Device::Veth {
-        netns: Netns::Name("db".to_owned()),
-        name: "eth0".to_owned(),
-        io: Io::AfXdp,
-    };
-    assert_eq!(config.ports[2].device, veth);
+    let (netns, name) = (Netns::Name("db".to_owned()), "eth0".to_owned());
+    assert_eq!(config.ports[2].device, Device::Veth { netns, name, io: Io::AfXdp });
     let device = Device::Existing { netns: None, name: "vm0".to_owned(), io: Io::Auto };
     assert_eq!(config.ports[3].device, device);
     let netns_device = &config.ports[4].device;
@@ -50,13 +41,8 @@ fn parses_untagged_vlan_and_trunk_parents() {
     let config = parse(FULL).unwrap();
     let [_, _, lan10, trunked, house, _] = &config.networks[..] else { panic!("six networks") };
     let parent = |device: &str, io, lan| {
-        Some(Parent {
-            device: device.to_owned(),
-            io,
-            prefer_offload: false,
-            lan,
-            kind: Default::default(),
-        })
+        let (device, kind) = (device.to_owned(), ParentKind::Macvlan);
+        Some(Parent { device, io, prefer_offload: false, lan, kind })
     };
     let vid = Vid::new(10).unwrap();
     assert_eq!(lan10.parent, parent("eth1", Io::AfPacket, Lan::Vlan(vid)));
@@ -82,14 +68,13 @@ fn default_routes_go_to_routers_before_gateways() {
     assert_eq!(next_hops(0), [""; 0]);
     assert_eq!(next_hops(2), ["192.168.10.1"]);
     assert_eq!(next_hops(4), ["192.168.57.1", "fd00:57::1", "192.168.57.11"]);
-    let bridge = "[[network]]\nname = \"n\"\ndriver = \"bridge\"\nsubnets = \"10.0.9.0/24\"\n";
     let router = |reserved: &str| {
-        let config = parse(&format!("{bridge}reserved = {{ {reserved} }}")).unwrap();
+        let config = parse(&format!("{WEB}reserved = {{ {reserved} }}")).unwrap();
         config.networks[0].next_hops().next().unwrap().to_string()
     };
     assert_eq!(router("r = \"10.0.9.9\""), "10.0.9.1");
     assert_eq!(router("router = \"10.0.9.9\""), "10.0.9.9");
-    let text = format!("{bridge}reserved = {{ router6 = \"10.0.9.9\" }}");
+    let text = format!("{WEB}reserved = {{ router6 = \"10.0.9.9\" }}");
     assert!(expected(&text, "network[0].reserved.router6").starts_with("an IPv6 address"));
 }
 
@@ -107,8 +92,7 @@ fn keys_of_other_drivers_and_port_kinds_are_rejected() {
     assert_rejected(&vlan_and_trunk, 6, "network[0].trunk", Kind::Conflict);
     let vlan_and_native = with_parent("n", "vlan", "vlan = 10\nnative = 1");
     assert_rejected(&vlan_and_native, 6, "network[0].native", Kind::Conflict);
-    let io_without_parent = "[[network]]\nname = \"n\"\ndriver = \"bridge\"\nio = \"auto\"";
-    assert_rejected(io_without_parent, 4, "network[0].io", Kind::Conflict);
+    assert_rejected(&bridge("n", "io = \"auto\""), 4, "network[0].io", Kind::Conflict);
     let without_parent = "[[network]]\nname = \"n\"\ndriver = \"vlan\"\nvlan = 10";
     assert_rejected(without_parent, 1, "network[0].parent", Kind::MissingKey);
     assert_rejected(&memory("io = \"auto\""), 10, "port[0].io", Kind::Conflict);
@@ -158,24 +142,17 @@ fn networks_on_one_parent_must_use_different_vlans() {
         expected(&text, &format!("network[{}].{key}", networks.len() - 1))
     };
     let house2 = house.replace("house", "again");
-    let message = conflict(&[&house, &house2], "parent");
-    assert_eq!(
-        message,
-        "a parent other than eth1, whose untagged frames belong to network `house`"
-    );
+    let message = "a parent other than eth1, whose untagged frames belong to network `house`";
+    assert_eq!(conflict(&[&house, &house2], "parent"), message);
     let message = conflict(&[&vlan10, &vlan10.replace("\"ten\"", "\"more\"")], "vlan");
     assert_eq!(message, "a VLAN of eth1 not used by network `ten`");
     let message = conflict(&[&trunk, &trunk2.replace("native = 1", "native = 2")], "native");
     assert_eq!(message, "1, the native VLAN of eth1 set by network `trunk`");
     // Two networks would own the native VLAN, in any order of definition.
-    assert!(
-        conflict(&[&trunk, &vlan1, &house], "parent")
-            .contains("(set by `trunk`) belongs to network `one`")
-    );
-    assert!(
-        conflict(&[&trunk, &house, &vlan1], "vlan")
-            .contains("(set by `trunk`), which belongs to network `house`")
-    );
+    let message = conflict(&[&trunk, &vlan1, &house], "parent");
+    assert!(message.contains("(set by `trunk`) belongs to network `one`"), "{message}");
+    let message = conflict(&[&trunk, &house, &vlan1], "vlan");
+    assert!(message.contains("(set by `trunk`), which belongs to network `house`"), "{message}");
     assert!(conflict(&[&house, &vlan1, &trunk], "native").contains("`one`, since the untagged"));
 }
 
@@ -234,26 +211,17 @@ fn af_xdp_parent_rejects_networks_with_unknown_mac_addresses() {
     parse(&(trunk.clone() + &no_anti_spoof)).unwrap();
     parse(&(xdp.replace("af_xdp", "af_packet") + &trunk + &no_anti_spoof)).unwrap();
     let needs_known_macs = "known MAC addresses only, since network `xdp` uses af_xdp on eth1";
-    assert_eq!(expected(&(xdp.clone() + &trunk), "network[1].trunk"), needs_known_macs);
-    assert_eq!(
-        expected(&(xdp.clone() + &no_anti_spoof), "network[1].anti_spoof"),
-        needs_known_macs
-    );
-    let unrestricted_network = |text: &str, key: &str| {
-        let message = expected(text, key);
-        message
-            .strip_prefix("`af_packet` or `auto`, since any MAC address may appear on ")
-            .map(str::to_owned)
-    };
-    let network = |name: &str| Some(format!("network `{name}`"));
-    assert_eq!(unrestricted_network(&(trunk.clone() + &xdp), "network[1].io"), network("trunk"));
-    assert_eq!(
-        unrestricted_network(&(no_anti_spoof.clone() + &xdp), "network[1].io"),
-        network("open")
-    );
-    for keys in [trunk, no_anti_spoof] {
-        let text = keys + "io = \"af_xdp\"\n";
-        assert_eq!(unrestricted_network(&text, "network[0].io").as_deref(), Some("this network"));
+    let needs_af_packet = "`af_packet` or `auto`, since any MAC address may appear on";
+    let cases = [(trunk, "trunk", "trunk"), (no_anti_spoof, "anti_spoof", "open")];
+    for (network, key, name) in cases {
+        assert_eq!(
+            expected(&format!("{xdp}{network}"), &format!("network[1].{key}")),
+            needs_known_macs
+        );
+        let message = expected(&format!("{network}{xdp}"), "network[1].io");
+        assert_eq!(message, format!("{needs_af_packet} network `{name}`"));
+        let text = network + "io = \"af_xdp\"\n";
+        assert_eq!(expected(&text, "network[0].io"), format!("{needs_af_packet} this network"));
         let advice = &parse(&text).unwrap_err().problems[0].advice;
         let suffix = "(at most 4096) and leaves the rest to the host; af_packet has no such limit";
         assert!(advice.ends_with(suffix), "{advice}");
@@ -296,22 +264,19 @@ fn af_xdp_parent_is_limited_to_4096_mac_addresses() {
     assert!(problem.expected.ends_with("eth1 has 4097 MAC addresses"), "{problem}");
     let auto_network = parse(&network(3, "")).unwrap().networks.remove(0);
     let problem = filled("af_xdp", 4094).add_network(&auto_network).unwrap_err().remove(0);
-    assert_eq!(
-        (problem.key.to_string(), &*problem.found),
-        ("parent".to_owned(), "eth1 has 4097 MAC addresses")
-    );
+    assert_eq!(problem.key.to_string(), "parent");
+    assert_eq!(problem.found, "eth1 has 4097 MAC addresses");
 }
 
 #[test]
 fn ipvlan_and_named_bridges_reject_incompatible_keys() {
-    let bridge = |lines: &str| format!("[[network]]\nname = \"n\"\ndriver = \"bridge\"\n{lines}\n");
     let ipvlan = |driver, lines: &str| with_parent("n", driver, &format!("ipvlan = true\n{lines}"));
     for (text, key) in [
-        (bridge("ipvlan = true"), "ipvlan"),
+        (bridge("n", "ipvlan = true"), "ipvlan"),
         (ipvlan("vlan", "trunk = [10]"), "ipvlan"),
         (ipvlan("bridge", "io = \"af_xdp\""), "io"),
         (ipvlan("bridge", "anti_spoof = false"), "anti_spoof"),
-        (bridge("bridge = \"brnet\"\nparent = \"eth1\""), "parent"),
+        (bridge("n", "bridge = \"brnet\"\nparent = \"eth1\""), "parent"),
         (with_parent("n", "vlan", "vlan = 10\nbridge = \"brnet\""), "bridge"),
     ] {
         expected(&text, &format!("network[0].{key}"));

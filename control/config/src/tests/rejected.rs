@@ -21,10 +21,7 @@ pub(super) fn problems(text: &str) -> Vec<(usize, usize, String, Kind)> {
 /// Puts `lines` into the first network of an otherwise good configuration, as its fourth line
 /// and on.
 fn network(lines: &str) -> String {
-    format!(
-        "[[network]]\nname = \"web\"\ndriver = \"bridge\"\n{lines}\n\
-         [[network]]\nname = \"other\"\ndriver = \"bridge\"\nsubnets = [\"10.7.0.0/24\"]\n"
-    )
+    bridge("web", lines) + &bridge("other", "subnets = [\"10.7.0.0/24\"]")
 }
 
 /// Puts `lines` into a port of a good network, as its ninth line and on.
@@ -106,8 +103,7 @@ fn wrong_types_units_and_ranges_are_rejected() {
     reject("ageing = \"0s\"", 10, "ageing", Kind::BadValue);
     reject("mac_limit = 0", 13, "mac_limit", Kind::BadValue);
     reject("multicast_snooping = 1", 22, "multicast_snooping", Kind::WrongType);
-    let snooping_keys = "parent = \"eth1\"\nmulticast_snooping = true";
-    let text = format!("[[network]]\nname = \"n\"\ndriver = \"bridge\"\n{snooping_keys}");
+    let text = bridge("n", "parent = \"eth1\"\nmulticast_snooping = true");
     assert_rejected(&text, 5, 22, "network[0].multicast_snooping", Kind::Conflict);
     reject("reserved = [\"10.0.0.1\"]", 12, "reserved", Kind::WrongType);
     let problem = reject("ageing = \"300\"", 10, "ageing", Kind::BadValue);
@@ -150,14 +146,9 @@ fn invalid_port_values_are_rejected() {
     let assert_invalid = |line: &str, column, key: &str, kind| {
         assert_rejected(&memory(line), 10, column, &format!("port[0].{key}"), kind)
     };
-    let address = |value: &str| {
+    let ipv4 = ["10.0.8.1", "10.0.9.1/24", "10.0.9.0", "10.0.9.255", "10.0.9.9", "10.0.9.7/25"];
+    for value in ipv4.into_iter().chain(["fd00:9::", "fd00:9::1/64", "fd00:8::2"]) {
         assert_invalid(&format!("address = \"{value}\""), 11, "address", Kind::Conflict);
-    };
-    for value in ["10.0.8.1", "10.0.9.1/24", "10.0.9.0", "10.0.9.255", "10.0.9.9", "10.0.9.7/25"] {
-        address(value);
-    }
-    for value in ["fd00:9::", "fd00:9::1/64", "fd00:8::2"] {
-        address(value);
     }
     assert_invalid("address = \"10.0.9\"", 11, "address", Kind::BadValue);
     let duplicates = "address = [\"10.0.9.2\", \"10.0.9.2/24\"]";
@@ -169,21 +160,13 @@ fn invalid_port_values_are_rejected() {
     assert_invalid("acl = \"deny from a to b\"", 7, "acl", Kind::Conflict);
     assert_invalid("dscp = 64", 8, "dscp", Kind::BadValue);
     assert_invalid("mirror_to = 67", 13, "mirror_to", Kind::WrongType);
-    assert_invalid(
-        "mirror_to = { port = \"a\", filter = \"prot 80\" }",
-        36,
-        "mirror_to.filter",
-        Kind::BadValue,
-    );
+    let bad_filter = "mirror_to = { port = \"a\", filter = \"prot 80\" }";
+    assert_invalid(bad_filter, 36, "mirror_to.filter", Kind::BadValue);
     assert_invalid("limits = { storm = \"0pps\" }", 20, "limits.storm", Kind::BadValue);
     assert_invalid("limits = { rate = \"7999bps\" }", 19, "limits.rate", Kind::BadValue);
     assert_invalid("limits = { rate = \"1GiB\" }", 19, "limits.rate", Kind::BadValue);
-    assert_invalid(
-        "limits = { egress = { burst = 67 } }",
-        31,
-        "limits.egress.burst",
-        Kind::WrongType,
-    );
+    let without_unit = "limits = { egress = { burst = 67 } }";
+    assert_invalid(without_unit, 31, "limits.egress.burst", Kind::WrongType);
     let duplicates = "limits = { rate = [\"1Gbps\", \"67kpps\", \"2Gbps\"] }";
     assert_invalid(duplicates, 39, "limits.rate[2]", Kind::Conflict);
     let problem = assert_rejected(&port("kind = \"tap\""), 6, 1, "port[0].netns", Kind::MissingKey);
@@ -206,8 +189,7 @@ fn duplicate_names_addresses_and_devices_are_rejected() {
     // Without a `device` key, the error points at the port's table.
     assert_eq!(keys, ["port[1].device", "port[1].name", "port[1].address", "port[1].mac"]);
     assert!(errors.iter().all(|(.., kind)| *kind == Kind::Conflict));
-    let same_name = "[[network]]\nname = \"n\"\ndriver = \"bridge\"\n".repeat(2);
-    assert_rejected(&same_name, 5, 8, "network[1].name", Kind::Conflict);
+    assert_rejected(&WEB.repeat(2), 6, 8, "network[1].name", Kind::Conflict);
 }
 
 #[test]

@@ -21,24 +21,15 @@ pub(super) fn mutation() -> impl Strategy<Value = Mutation> {
     let position = || 0..FULL.chars().count();
     let line = || 0..FULL.lines().count();
     let fragment = prop_oneof![
-        "[\\[\\]{}=\"',.#\n\u{0}é0-9a-z]{1,8}",
-        Just("[[network]]\n".to_owned()),
-        Just("[[port]]\n".to_owned()),
-        Just("[[peer]]\n".to_owned()),
-        Just("[[remote]]\n".to_owned()),
-        Just("\"\"\"".to_owned()),
+        1 => "[\\[\\]{}=\"',.#\n\u{0}é0-9a-z]{1,8}",
+        5 => "\\[\\[(network|port|peer|remote)\\]\\]\n|\"\"\"",
     ];
+    let others = ["[]", "[[], {}]", "{ a.b = 1 }", "1979-05-27", "true"].map(str::to_owned);
     let value = prop_oneof![
-        any::<i64>().prop_map(|number| number.to_string()),
-        any::<f64>().prop_map(|number| number.to_string()),
-        "\"[ -~]{0,40}\"",
-        "\"[0-9a-f:./]{0,24}\"",
-        "\"[0-9]{1,20}(s|ms|KiB|pps|h1m)?\"",
-        Just("[]".to_owned()),
-        Just("[[], {}]".to_owned()),
-        Just("{ a.b = 1 }".to_owned()),
-        Just("1979-05-27".to_owned()),
-        Just("true".to_owned()),
+        1 => any::<i64>().prop_map(|number| number.to_string()),
+        1 => any::<f64>().prop_map(|number| number.to_string()),
+        3 => "\"([ -~]{0,40}|[0-9a-f:./]{0,24}|[0-9]{1,20}(s|ms|KiB|pps|h1m)?)\"",
+        5 => prop::sample::select(others.to_vec()),
     ];
     prop_oneof![
         (position(), fragment).prop_map(|(position, text)| Mutation::Insert(position, text)),
@@ -49,20 +40,14 @@ pub(super) fn mutation() -> impl Strategy<Value = Mutation> {
 }
 
 pub(super) fn mutate(text: &str, mutation: &Mutation) -> String {
+    let splice = |position: usize, count: usize, new: &str| {
+        let (before, after) = (text.chars().take(position), text.chars().skip(position + count));
+        before.chain(new.chars()).chain(after).collect()
+    };
     let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
     match mutation {
-        Mutation::Insert(position, fragment) => {
-            let (before, after): (String, String) =
-                (text.chars().take(*position).collect(), text.chars().skip(*position).collect());
-            return before + fragment + &after;
-        }
-        Mutation::Remove(position, count) => {
-            let kept_chars = text
-                .chars()
-                .enumerate()
-                .filter(|(i, _)| !(*position..position + count).contains(i));
-            return kept_chars.map(|(_, c)| c).collect();
-        }
+        Mutation::Insert(position, fragment) => return splice(*position, 0, fragment),
+        Mutation::Remove(position, count) => return splice(*position, *count, ""),
         Mutation::Copy(from, to) => {
             let line = lines.get(*from).cloned().unwrap_or_default();
             lines.insert((*to).min(lines.len()), line);
@@ -103,6 +88,12 @@ fn parse_and_check(text: &str) -> Result<(), TestCaseError> {
         }
     }
     Ok(())
+}
+
+#[test]
+fn networks_and_ports_round_trip_through_json() {
+    assert!(parse(FULL).is_ok());
+    parse_and_check(FULL).unwrap();
 }
 
 proptest! {

@@ -140,31 +140,26 @@ fn problems(document: &Value) -> Vec<(String, Kind, String)> {
 }
 
 /// Collects all known keys that `document` has.
-fn collect_keys(
-    keys: &'static [KeySpec],
-    document: &Value,
-    pointer: &str,
-    locations: &mut Vec<KeyLocation>,
-) {
+fn collect_keys(keys: &'static [KeySpec], document: &Value, pointer: &str) -> Vec<KeyLocation> {
+    let mut locations = Vec::new();
     for key in keys {
         let Some(value) = document.get(key.name) else { continue };
         let pointer = format!("{pointer}/{}", key.name);
         match key.shape {
-            Shape::Table(schema) => collect_keys(schema.keys, value, &pointer, locations),
+            Shape::Table(schema) => locations.extend(collect_keys(schema.keys, value, &pointer)),
             Shape::Tables(schema) => {
                 for (index, table) in value.as_array().unwrap().iter().enumerate() {
-                    collect_keys(schema.keys, table, &format!("{pointer}/{index}"), locations);
+                    locations.extend(collect_keys(
+                        schema.keys,
+                        table,
+                        &format!("{pointer}/{index}"),
+                    ));
                 }
             }
             _ => {}
         }
         locations.push((key, pointer));
     }
-}
-
-fn keys_in(document: &Value) -> Vec<KeyLocation> {
-    let mut locations = Vec::new();
-    collect_keys(ROOT.keys, document, "", &mut locations);
     locations
 }
 
@@ -196,7 +191,7 @@ fn examples_have_every_key_and_are_valid() {
         assert_eq!(problems(&example), []);
         let errors: Vec<String> = validator.iter_errors(&example).map(|e| e.to_string()).collect();
         assert_eq!(errors, [""; 0]);
-        let example_keys = keys_in(&example);
+        let example_keys = collect_keys(ROOT.keys, &example, "");
         missing_keys.retain(|markdown| {
             !example_keys.iter().any(|(key, _)| std::ptr::eq(key.markdown, *markdown))
         });
@@ -209,29 +204,23 @@ fn examples_have_every_key_and_are_valid() {
 #[test]
 fn the_reader_and_the_schema_agree_on_each_key() {
     let validator = validator();
-    let types = [
-        json!(1.5),
-        json!(null),
-        json!(true),
-        json!(-1),
-        json!("\u{1}"),
-        json!([[]]),
-        json!({ "\u{1}": 1.5 }),
-    ];
+    let types = json!([1.5, null, true, -1, "\u{1}", [[]], { "\u{1}": 1.5 }]);
     for example in examples() {
-        for (key, pointer) in keys_in(&example) {
+        for (key, pointer) in collect_keys(ROOT.keys, &example, "") {
             let mut rejections = 0;
-            for value in &types {
+            for value in types.as_array().unwrap() {
                 let document = with_value(&example, &pointer, value.clone());
                 let is_wrong = |kind: &Kind| matches!(kind, Kind::WrongType | Kind::UnknownKey);
-                let reader_rejects = problems(&document).iter().any(|(_, kind, _)| is_wrong(kind));
+                let (problems, schema_accepts) =
+                    (problems(&document), validator.is_valid(&document));
+                let reader_rejects = problems.iter().any(|(_, kind, _)| is_wrong(kind));
                 assert!(
-                    !reader_rejects || !validator.is_valid(&document),
-                    "{pointer} = {value}: only the reader refuses"
+                    !reader_rejects || !schema_accepts,
+                    "only the reader refuses {pointer} = {value}"
                 );
                 assert!(
-                    validator.is_valid(&document) || !problems(&document).is_empty(),
-                    "{pointer} = {value}: only the schema refuses"
+                    schema_accepts || !problems.is_empty(),
+                    "only the schema refuses {pointer} = {value}"
                 );
                 rejections += usize::from(reader_rejects);
             }
@@ -243,29 +232,22 @@ fn the_reader_and_the_schema_agree_on_each_key() {
 
 fn agree_on_values(example: &Value, shape: Shape, pointer: &str) {
     let value_error = |value: Value| {
-        let key_path = pointer.trim_start_matches('/').replace('/', ".");
         let is_bad = |kind: &Kind| matches!(kind, Kind::BadValue | Kind::WrongType);
-        let problem = problems(&with_value(example, pointer, value))
-            .into_iter()
-            .find(|(_, kind, _)| is_bad(kind));
-        problem.map(|(_, _, expected)| (key_path, expected))
+        let mut problems = problems(&with_value(example, pointer, value)).into_iter();
+        problems.find(|(_, kind, _)| is_bad(kind)).map(|(_, _, expected)| expected)
     };
     match shape {
         Shape::Keywords(keywords) => {
             for word in keywords {
                 assert_eq!(value_error(json!(word)), None, "{word}");
             }
-            let (_, expected) = value_error(json!("no such word")).unwrap();
+            let expected = value_error(json!("no such word")).unwrap();
             if let Some(listed) = expected.strip_prefix("one of ") {
                 assert_eq!(listed, keywords.join(", "), "{pointer}");
             }
         }
         Shape::Integer(first, last) => {
-            assert_eq!(
-                (value_error(json!(first)), value_error(json!(last))),
-                (None, None),
-                "{pointer}"
-            );
+            assert_eq!([first, last].map(|n| value_error(json!(n))), [None, None], "{pointer}");
             assert!(value_error(json!(last + 1)).is_some(), "{pointer}");
             assert!(first == 0 || value_error(json!(first - 1)).is_some(), "{pointer}");
         }
@@ -291,7 +273,7 @@ fn omitted_keys_equal_their_documented_defaults() {
     let mut mismatches: Vec<&KeySpec> = Vec::new();
     let mut matches_default = Vec::new();
     for example in examples() {
-        for (key, pointer) in keys_in(&example) {
+        for (key, pointer) in collect_keys(ROOT.keys, &example, "") {
             let Some(default) = key.default else { continue };
             let with_default = config(&with_value(&example, &pointer, default()));
             let without_value = config(&without_key(&example, &pointer));

@@ -8,11 +8,8 @@ use crate::service::{Backend, BackendTarget, Listener, Published, State};
 use crate::units::Interval;
 use crate::{Affinity, Balance, BalancingPolicy, Check, Idle};
 
-const NETWORK: &str =
-    "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
-
 fn service(extra: &str) -> String {
-    format!("{NETWORK}[[service]]\nname = \"a\"\nnetwork = \"web\"\n{extra}\n")
+    format!("{WEB}[[service]]\nname = \"a\"\nnetwork = \"web\"\n{extra}\n")
 }
 
 const PORTS: &str = "ports = [{ target = 80 }]";
@@ -66,7 +63,7 @@ fn service_vip_network_and_name_are_validated() {
     let unknown_network = text.replace("network = \"web\"", "network = \"lan\"");
     assert_rejected(&unknown_network, 7, 11, "service[0].network", Kind::Conflict);
     let duplicate_name =
-        format!("{text}{}", &service(&format!("vip = \"10.0.9.3\"\n{PORTS}"))[NETWORK.len()..]);
+        format!("{text}{}", &service(&format!("vip = \"10.0.9.3\"\n{PORTS}"))[WEB.len()..]);
     assert_rejected(&duplicate_name, 11, 8, "service[1].name", Kind::Conflict);
 }
 
@@ -92,13 +89,8 @@ fn a_round_robin_service_needs_a_port_only_for_its_health_check() {
         assert!(service.ports.is_empty() && !service.is_container_port());
         assert_eq!(Service::from_stored(service.to_json()).unwrap(), *service);
     }
-    assert_rejected(
-        &text("health = { check = \"tcp\" }"),
-        5,
-        1,
-        "service[0].ports",
-        Kind::MissingKey,
-    );
+    let without_port = text("health = { check = \"tcp\" }");
+    assert_rejected(&without_port, 5, 1, "service[0].ports", Kind::MissingKey);
 }
 
 #[test]
@@ -121,17 +113,6 @@ fn vip_is_allocated_except_with_dnsrr_or_on_overlays() {
 }
 
 #[test]
-fn services_round_trip_through_json() {
-    let text = service(
-        "vip = \"10.0.9.2\"\nports = [{ target = 53, protocol = \"udp\" }]\n\
-         backends = [{ endpoint = \"b\", weight = 2, state = \"down\" }, { address = \"[fd00::1]:80\" }]\n\
-         health = { check = \"http\", path = \"/up\", port = 81 }",
-    );
-    let service = parse(&text).unwrap().services.remove(0);
-    assert_eq!(Service::from_json(service.to_json()).unwrap(), *service);
-}
-
-#[test]
 fn health_check_keys_have_defaults_and_reject_invalid_values() {
     let toml = |health: &str| service(&format!("{PORTS}\nhealth = {{ {health} }}"));
     let health = |text: &str| parse(&toml(text)).unwrap().services[0].health.clone().unwrap();
@@ -148,12 +129,8 @@ fn health_check_keys_have_defaults_and_reject_invalid_values() {
         ("check = \"tcp\", timeout = \"3s\"", "timeout", Kind::Conflict),
         ("check = \"tcp\", fall = 0", "fall", Kind::BadValue),
     ] {
-        let report = parse(&toml(text)).unwrap_err();
-        let [problem] = &report.problems[..] else { panic!("{report}") };
-        assert_eq!(
-            (problem.key.to_string(), problem.kind),
-            (format!("service[0].health.{key}"), kind)
-        );
+        let (found_key, found_kind, _) = only_problem(&toml(text));
+        assert_eq!((found_key, found_kind), (format!("service[0].health.{key}"), kind));
     }
 }
 
@@ -164,36 +141,26 @@ fn published_ports_need_no_underlay_and_belong_to_one_service() {
         format!("[[service]]\n{keys}\n")
     };
     let port = "target = 80, published = 8080";
-    let text = format!("[underlay]\ndevice = \"eth0\"\n{NETWORK}{}", published("a", port));
-    let listener = parse(&text).unwrap().services[0].ports[0];
-    assert_eq!(
-        listener.published,
-        Some(Published { port: Some(8080), is_local: false, is_swarm: false, address: None })
-    );
-    let assert_error = |text: &str, expected: &str| {
-        let problems = parse(text).unwrap_err();
-        assert!(problems.to_string().contains(expected), "{problems}");
-    };
+    let text = format!("[underlay]\ndevice = \"eth0\"\n{WEB}{}", published("a", port));
+    let published_of =
+        |text: &str| parse(text).unwrap().services.last().unwrap().ports[0].published;
+    let ingress = |port| Some(Published { port, is_local: false, is_swarm: false, address: None });
+    assert_eq!(published_of(&text), ingress(Some(8080)));
     parse(&text.replace("[underlay]\ndevice = \"eth0\"\n", "")).unwrap();
     parse(&text.replace("\"eth0\"", "\"eth0\"\nio = \"udp\"")).unwrap();
-    assert_error(&format!("{text}{}", published("b", port)), "not used by service `a`");
+    assert_reported(&format!("{text}{}", published("b", port)), "not used by service `a`");
     let udp = published("b", "target = 80, published = 8080, protocol = \"udp\", mode = \"host\"");
-    assert!(
-        parse(&format!("{text}{udp}")).unwrap().services[1].ports[0].published.unwrap().is_local
-    );
-    assert_error(&service("ports = [{ target = 80, mode = \"host\" }]"), "`mode`");
+    assert!(published_of(&format!("{text}{udp}")).unwrap().is_local);
+    assert_reported(&service("ports = [{ target = 80, mode = \"host\" }]"), "`mode`");
     let auto_port = text.replace("8080", "\"auto\"");
     let service = &parse(&auto_port).unwrap().services[0];
-    assert_eq!(
-        service.ports[0].published,
-        Some(Published { port: None, is_local: false, is_swarm: false, address: None })
-    );
+    assert_eq!(published_of(&auto_port), ingress(None));
     assert_eq!(Service::from_json(service.to_json()).unwrap(), **service);
     parse(&auto_port.replace("[underlay]\ndevice = \"eth0\"\n", "")).unwrap();
     // Each host would allocate a different port, which is acceptable only in host mode.
     let overlay =
         auto_port.replace("bridge", "overlay").replace("\nports", "\nvip = \"10.0.9.2\"\nports");
-    assert_error(&overlay, "the same on every host");
+    assert_reported(&overlay, "the same on every host");
     assert!(parse(&overlay.replace("\"auto\"", "\"auto\", mode = \"host\"")).is_ok());
 }
 
@@ -205,13 +172,8 @@ fn parses_balance_affinity_and_idle_timeouts() {
     let service = parse(&text).unwrap().services.remove(0);
     let tcp = Some(Interval::from_secs(3 * 3600));
     let affinity = Affinity(Some(Interval::from_secs(600)));
-    let expected = BalancingPolicy {
-        balance: Balance::LocalFirst,
-        affinity,
-        idle: Idle { tcp, udp: None },
-        masquerade: false,
-    };
-    assert_eq!(service.sharing, expected);
+    let (balance, idle) = (Balance::LocalFirst, Idle { tcp, udp: None });
+    assert_eq!(service.sharing, BalancingPolicy { balance, affinity, idle, masquerade: false });
     assert_eq!(Service::from_json(service.to_json()).unwrap(), *service);
     for (key, value) in
         [("balance", "\"random\""), ("affinity", "\"cookie\""), ("idle", "{ udp = \"1s\" }")]

@@ -30,38 +30,16 @@ fn stored_service_json_round_trips_with_every_key() {
 
 #[test]
 fn service_json_omits_unset_keys() {
-    let second = units::Interval::from_secs(1);
-    let mut service = Service {
-        name: "web".into(),
-        host: None,
-        network: "front".into(),
-        mode: crate::service::Mode::Dnsrr,
-        vips: Vec::new(),
-        ports: Vec::new(),
-        backends: Vec::new(),
-        drain: second,
-        health: None,
-        sharing: BalancingPolicy::default(),
-    };
     let mut body = json!({
         "name": "web", "network": "front", "mode": "dnsrr", "ports": [], "backends": [],
         "drain": "1s", "balance": "maglev", "affinity": "none", "masquerade": false,
     });
-    assert_eq!(service.to_json(), body);
-
-    service.sharing.idle.udp = Some(second);
-    service.health = Some(Health {
-        check: Check::Tcp,
-        interval: second,
-        timeout: second,
-        rise: 2,
-        fall: 3,
-        port: None,
-    });
-    body["idle"] = json!({ "udp": "1s" });
+    assert_eq!(Service::from_json(body.clone()).unwrap().to_json(), body);
+    body["idle"] = json!({ "udp": "4s" });
+    body["ports"] = json!([{ "target": 80, "protocol": "tcp" }]);
     body["health"] =
         json!({ "check": "tcp", "interval": "1s", "timeout": "1s", "rise": 2, "fall": 3 });
-    assert_eq!(service.to_json(), body);
+    assert_eq!(Service::from_json(body.clone()).unwrap().to_json(), body);
 }
 
 #[test]

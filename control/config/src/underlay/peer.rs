@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
+use base::secret_string::SecretString;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use thiserror::Error;
@@ -86,18 +87,12 @@ impl FromStr for Fingerprint {
     type Err = BadFingerprint;
 
     fn from_str(text: &str) -> Result<Self, BadFingerprint> {
-        let error = || BadFingerprint(text.chars().take(80).collect());
-        let hex = text.strip_prefix("sha256:").ok_or_else(error)?.as_bytes();
-        if hex.len() != 64 {
-            return Err(error());
-        }
-        let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|d| u8::try_from(d).ok());
-        let mut octets = [0; 32];
-        for (octet, pair) in octets.iter_mut().zip(hex.chunks_exact(2)) {
-            let [high, low] = [pair[0], pair[1]].map(digit);
-            *octet = high.zip(low).map(|(high, low)| high << 4 | low).ok_or_else(error)?;
-        }
-        Ok(Self(octets))
+        // `octets` would accept a sign.
+        let hex = text.strip_prefix("sha256:").filter(|hex| !hex.contains('+'));
+        let octets = hex.and_then(|hex| SecretString(hex.to_owned()).octets());
+        octets
+            .map(|octets| Self(*octets))
+            .ok_or_else(|| BadFingerprint(text.chars().take(80).collect()))
     }
 }
 

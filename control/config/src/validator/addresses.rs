@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use dataplane::ids::MacAddr;
 
+use super::problems::conflict;
 use crate::document::Path;
 use crate::document::report::{Kind, Problem};
 use crate::network::Network;
@@ -42,15 +43,18 @@ impl AddressOwners {
         mac.map(|mac| owners.macs.remove(&mac));
     }
 
-    pub(super) fn mac_conflict(&self, network: &str, mac: MacAddr) -> Option<Problem> {
-        let owner = self.0.get(network)?.macs.get(&mac)?;
-        let expected = format!("a MAC address not used by {owner}");
-        let path = Path::default().key("mac");
-        Some(Problem::new(Kind::Conflict, path, mac.to_string(), expected, ""))
+    pub(super) fn mac_conflict(
+        &self,
+        network: &Network,
+        mac: MacAddr,
+        key: &str,
+    ) -> Option<Problem> {
+        let owner = self.0.get(&network.name)?.macs.get(&mac)?;
+        Some(conflict(key, mac, format!("a MAC address not used by {owner}")))
     }
 
     /// Validates the addresses under `key` of a port, remote or service.
-    pub(super) fn address_conflicts(
+    pub(super) fn conflicts(
         &self,
         addresses: &[Address],
         network: &Network,
@@ -79,8 +83,7 @@ impl AddressOwners {
     fn check_address(&self, address: &Address, network: &Network) -> Option<String> {
         let ip = address.ip;
         let Some(subnet) = network.subnet_of(ip) else {
-            let subnets: Vec<String> =
-                network.subnets.iter().map(|s| s.prefix.to_string()).collect();
+            let subnets = crate::text::list(network.subnets.iter().map(|subnet| subnet.prefix));
             let subnets = if subnets.is_empty() { "none".to_owned() } else { subnets.join(", ") };
             return Some(format!("an address in a subnet of `{}` ({subnets})", network.name));
         };

@@ -5,7 +5,6 @@
 //! API's object.
 
 mod addresses;
-mod parent_macs;
 mod parents;
 pub(crate) mod problems;
 mod services;
@@ -18,15 +17,15 @@ use dataplane::ids::MacAddr;
 
 use self::addresses::AddressOwners;
 use self::parents::Parents;
-use self::problems::{MAX_OBJECTS, duplicate_name, name_conflict, too_many, unknown_reference};
+use self::problems::{admission, conflict, name_conflict, require_none, unknown_reference};
 use self::step::Step;
 use self::tunnels::Tunnels;
 use crate::device::Io;
 use crate::device::Netns;
-use crate::document::Path;
-use crate::document::report::{Kind, Problem};
+use crate::document::report::Problem;
 use crate::network::Network;
 use crate::network::driver::Driver;
+use crate::network::mac::gateway_mac;
 use crate::network::parent::{Parent, ParentKind};
 use crate::port::remote::Remote;
 use crate::port::{Address, Port};
@@ -72,16 +71,10 @@ impl ObjectValidator {
     /// Validates a peer against the other objects, and adds it.
     pub fn add_peer(&mut self, peer: &Peer) -> Result<(), Vec<Problem>> {
         let mut problems = self.tunnels.peer_conflicts(peer);
-        let name_in_use = if self.ports.contains(&peer.name) {
-            Some(format!("a name not used by port `{}`", peer.name))
-        } else {
-            let network = self.parents.network_on(&peer.name);
-            network.map(|network| format!("a name not used by the parent of network `{network}`"))
-        };
-        problems.extend(name_in_use.map(|expected| name_conflict("name", &peer.name, expected)));
-        if !problems.is_empty() {
-            return Err(problems);
-        }
+        let port = self.ports.get(&peer.name).map(|port| format!("port `{port}`"));
+        let owner = port.or_else(|| self.parent_named(&peer.name));
+        problems.extend(owner.map(|owner| name_in_use(&peer.name, &owner)));
+        require_none(problems)?;
         self.tunnels.insert_peer(peer);
         Ok(())
     }
@@ -94,32 +87,23 @@ impl ObjectValidator {
     /// Validates a static SA against the other objects, and adds it.
     pub fn add_sa(&mut self, sa: &Sa) -> Result<(), Vec<Problem>> {
         let mut problems = self.tunnels.sa_conflicts(sa);
-        if !self.tunnels.is_peer(&sa.peer) {
-            problems.push(unknown_reference(&sa.peer, "peer", self.tunnels.peers()));
-        }
-        if !problems.is_empty() {
-            return Err(problems);
-        }
+        problems.extend(self.tunnels.unknown_peer(&sa.peer));
+        require_none(problems)?;
         self.tunnels.insert_sa(sa);
         Ok(())
     }
 
     /// Validates a network against the other objects, and adds it.
     pub fn add_network(&mut self, network: &Network) -> Result<(), Vec<Problem>> {
-        let mut problems = Vec::new();
-        if self.networks.contains_key(&network.name) {
-            problems.push(duplicate_name(&network.name, "network"));
-        } else if self.networks.len() >= MAX_OBJECTS {
-            problems.push(too_many("networks"));
-        }
+        let is_taken = self.networks.contains_key(&network.name);
+        let mut problems =
+            Vec::from_iter(admission("network", &network.name, is_taken, self.networks.len()));
         if let Some(parent) = &network.parent {
             problems.extend(self.parents.network_conflict(network, parent));
             problems.extend(self.parent_device_conflict(parent));
         }
         problems.extend(self.tunnels.overlay_conflicts(network));
-        if !problems.is_empty() {
-            return Err(problems);
-        }
+        require_none(problems)?;
         if let Some(parent) = &network.parent {
             self.parents.insert_network(network, parent);
         }
@@ -135,51 +119,35 @@ impl ObjectValidator {
 
     /// Validates a port against the other objects, and adds it.
     pub fn add_port(&mut self, port: &Port) -> Result<(), Vec<Problem>> {
-        let mut problems = Vec::new();
-        if self.ports.contains(&port.name) {
-            problems.push(duplicate_name(&port.name, "port"));
-        } else if self.ports.len() >= MAX_OBJECTS {
-            problems.push(too_many("ports"));
-        } else if let Some(network) = self.parents.network_on(&port.name) {
-            let expected = format!("a name not used by the parent of network `{network}`");
-            problems.push(name_conflict("name", &port.name, expected));
-        } else if let Some(owner) = self.tunnels.name_owner(&port.name) {
-            let expected = format!("a name not used by {owner}");
-            problems.push(name_conflict("name", &port.name, expected));
-        }
-        self.check_device(port, &mut problems);
+        let name = &port.name;
+        let name_problem = admission("port", name, self.ports.contains(name), self.ports.len());
+        let name_problem = name_problem.or_else(|| {
+            let owner = self.parent_named(name).or_else(|| self.tunnels.name_owner(name))?;
+            Some(name_in_use(name, &owner))
+        });
+        let mut problems =
+            Vec::from_iter(name_problem.into_iter().chain(self.device_conflict(port)));
         match self.networks.get(&port.network) {
             None => problems.push(self.unknown_network(&port.network)),
             Some(None) => {}
             Some(Some(network)) => {
                 let parent = network.parent.as_ref();
                 problems.extend(parent.and_then(|p| self.parents.port_conflict(network, p)));
-                problems.extend(
-                    port.mac.and_then(|mac| self.addresses.mac_conflict(&network.name, mac)),
-                );
-                problems.extend(self.addresses.address_conflicts(
-                    &port.addresses,
-                    network,
-                    "address",
-                    "port",
-                ));
+                let owners = &self.addresses;
+                problems.extend(port.mac.and_then(|mac| owners.mac_conflict(network, mac, "mac")));
+                problems.extend(owners.conflicts(&port.addresses, network, "address", "port"));
             }
         }
-        if !problems.is_empty() {
-            return Err(problems);
-        }
+        require_none(problems)?;
         self.insert_port(port);
         Ok(())
     }
 
     /// Validates a service against the other objects, and adds it. Its backends need not exist yet.
     pub fn add_service(&mut self, service: &Service) -> Result<(), Vec<Problem>> {
-        let mut problems = Vec::new();
-        if self.services.contains(&service.name) {
-            problems.push(duplicate_name(&service.name, "service"));
-        } else if self.services.len() >= MAX_OBJECTS {
-            problems.push(too_many("services"));
-        }
+        let is_taken = self.services.contains(&service.name);
+        let mut problems =
+            Vec::from_iter(admission("service", &service.name, is_taken, self.services.len()));
         problems.extend(self.published_port_conflict(service));
         match self.networks.get(&service.network) {
             None => problems.push(self.unknown_network(&service.network)),
@@ -187,12 +155,10 @@ impl ObjectValidator {
             Some(Some(network)) => {
                 problems.extend(service.conflicts(network));
                 let vips = vips(service);
-                problems.extend(self.addresses.address_conflicts(&vips, network, "vip", "service"));
+                problems.extend(self.addresses.conflicts(&vips, network, "vip", "service"));
             }
         }
-        if !problems.is_empty() {
-            return Err(problems);
-        }
+        require_none(problems)?;
         self.insert_service(service);
         Ok(())
     }
@@ -204,17 +170,13 @@ impl ObjectValidator {
             let expected = format!("at most {MAX_REMOTES} remotes");
             problems.push(name_conflict("network", &remote.network, expected));
         }
-        if !self.tunnels.is_peer(&remote.peer) {
-            problems.push(unknown_reference(&remote.peer, "peer", self.tunnels.peers()));
-        }
+        problems.extend(self.tunnels.unknown_peer(&remote.peer));
         match self.networks.get(&remote.network) {
             None => problems.push(self.unknown_network(&remote.network)),
             Some(None) => {}
             Some(Some(network)) => problems.extend(self.remote_conflicts(remote, network)),
         }
-        if !problems.is_empty() {
-            return Err(problems);
-        }
+        require_none(problems)?;
         self.insert_remote(remote);
         Ok(())
     }
@@ -252,26 +214,20 @@ impl ObjectValidator {
 
     fn remote_conflicts(&self, remote: &Remote, network: &Network) -> Vec<Problem> {
         if network.driver != Driver::Overlay {
-            let path = Path::default().key("network");
             let found = format!("`{}`, whose driver is \"{}\"", network.name, network.driver);
-            let expected = "an overlay network";
-            return vec![Problem::new(Kind::Conflict, path, found, expected, "")];
+            return vec![conflict("network", found, "an overlay network")];
         }
         let mut problems =
-            self.addresses.address_conflicts(&remote.addresses, network, "address", "remote");
+            self.addresses.conflicts(&remote.addresses, network, "address", "remote");
         problems.extend(self.tunnels.missing_keys(&remote.peer, network));
         // A default MAC address is derived from the IP address, so it would repeat that conflict.
         if remote.mac.is_some() || problems.is_empty() {
             let mac = remote.station(network);
-            let conflict = if mac == crate::network::mac::gateway_mac(network) {
-                let expected = "a MAC address other than the gateway's".to_owned();
-                Some(Problem::new(Kind::Conflict, Path::default(), mac.to_string(), expected, ""))
-            } else {
-                self.addresses.mac_conflict(&network.name, mac)
-            };
             let key = if remote.mac.is_some() { "mac" } else { "address" };
-            let path = Path::default().key(key);
-            problems.extend(conflict.map(|problem| Problem { key: path, ..problem }));
+            problems.extend(match mac == gateway_mac(network) {
+                true => Some(conflict(key, mac, "a MAC address other than the gateway's")),
+                false => self.addresses.mac_conflict(network, mac, key),
+            });
         }
         problems
     }
@@ -345,6 +301,11 @@ impl ObjectValidator {
         self.addresses.remove(&port.network, &port.addresses, port.mac);
     }
 
+    /// Describes the parent device of this name, if there is one.
+    fn parent_named(&self, name: &str) -> Option<String> {
+        self.parents.network_on(name).map(|network| format!("the parent of network `{network}`"))
+    }
+
     fn unknown_network(&self, name: &str) -> Problem {
         unknown_reference(name, "network", self.networks.keys().map(String::as_str))
     }
@@ -363,17 +324,16 @@ impl ObjectValidator {
             "a device that is not the underlay's device".to_owned()
         } else if self.tunnels.is_underlay_device(device) && parent.io == Io::AfXdp {
             let expected = "`auto` or `af_packet` on the underlay's device";
-            return Some(problems::conflict("io", "`af_xdp`", expected, ""));
+            return Some(conflict("io", "`af_xdp`", expected));
         } else {
             return None;
         };
         let key = if parent.kind == ParentKind::Bridge { "bridge" } else { "parent" };
-        let path = Path::default().key(key);
-        Some(Problem::new(Kind::Conflict, path, format!("`{device}`"), expected, ""))
+        Some(name_conflict(key, device, expected))
     }
 
-    fn check_device(&self, port: &Port, problems: &mut Vec<Problem>) {
-        let Some(key) = device_key(port) else { return };
+    fn device_conflict(&self, port: &Port) -> Option<Problem> {
+        let key = device_key(port)?;
         let (netns, name) = &key;
         let expected = if let Some(owner) = self.devices.get(&key) {
             let netns = netns.as_ref().map_or("heddle's namespace".to_owned(), Netns::to_string);
@@ -383,11 +343,14 @@ impl ObjectValidator {
         } else if self.tunnels.is_underlay_device(name) && netns.is_none() {
             "a device that is not the underlay's".to_owned()
         } else {
-            return;
+            return None;
         };
-        let path = Path::default().key("device");
-        problems.push(Problem::new(Kind::Conflict, path, format!("`{name}`"), expected, ""));
+        Some(name_conflict("device", name, expected))
     }
+}
+
+fn name_in_use(name: &str, owner: &str) -> Problem {
+    name_conflict("name", name, format!("a name not used by {owner}"))
 }
 
 fn vips(service: &Service) -> Vec<Address> {

@@ -1,14 +1,20 @@
-//! Validation of networks that share a parent device: conflicting VLANs and I/O backends.
+//! Validation of networks that share a parent device: conflicting VLANs and I/O backends, and the
+//! MAC addresses that AF_XDP can serve. Its XDP program redirects only frames for known ones.
 
 use std::collections::BTreeMap;
 
 use dataplane::wire::vlan::Vid;
+use netdev::xdp::MAX_MACS;
 
-use super::parent_macs::ParentMacs;
+use super::problems::{conflict, name_conflict};
 use crate::device::Io;
 use crate::document::report::Problem;
 use crate::network::Network;
 use crate::network::parent::{Lan, Parent};
+
+const AF_XDP_ADVICE: &str = "AF_XDP receives only frames for known MAC addresses (at most 4096) and \
+                             leaves the rest to the host; af_packet has no such limit";
+const _: () = assert!(MAX_MACS == 4096);
 
 /// The usage of each parent, by device name.
 #[derive(Debug, Clone, Default)]
@@ -21,7 +27,10 @@ struct ParentUsage {
     user: String,
     /// The explicit I/O backend, and the network that sets it.
     io: Option<(Io, String)>,
-    macs: ParentMacs,
+    /// The number of MAC addresses: one gateway per network, and one per port.
+    mac_count: usize,
+    /// A network without anti-spoofing, on which any MAC address may appear.
+    unrestricted_network: Option<String>,
     /// The network that owns the untagged frames.
     untagged: Option<String>,
     /// The native VLAN, and the trunk that sets it.
@@ -42,52 +51,45 @@ impl Parents {
         let unused = ParentUsage::default();
         let usage = self.0.get(&parent.device).unwrap_or(&unused);
         let (device, io) = (&parent.device, parent.io);
-        let conflict = |key: &str, found: String, expected: String| {
-            super::problems::conflict(key, found, expected, "")
-        };
         if let Some((other, network)) = &usage.io
             && ![Io::Auto, *other].contains(&io)
         {
             let expected = format!("`{other}`, which network `{network}` sets for {device}");
-            return Some(conflict("io", format!("`{io}`"), expected));
+            return Some(name_conflict("io", io.keyword(), expected));
         }
-        let mac_conflict = usage.macs.network_conflict(network, parent, usage.af_xdp_network());
-        if mac_conflict.is_some() {
-            return mac_conflict;
+        if let Some(problem) = usage.af_xdp_conflict(network, parent) {
+            return Some(problem.advise(AF_XDP_ADVICE));
         }
         match &parent.lan {
             Lan::Untagged => {
-                let expected = usage.untagged_conflict(device)?;
-                Some(conflict("parent", format!("`{device}`"), expected))
+                Some(name_conflict("parent", device, usage.untagged_conflict(device)?))
             }
-            Lan::Vlan(vid) => {
-                let expected = usage.vlan_conflict(*vid, device)?;
-                Some(conflict("vlan", vid.to_string(), expected))
-            }
+            Lan::Vlan(vid) => Some(conflict("vlan", vid, usage.vlan_conflict(*vid, device)?)),
             Lan::Trunk(trunk) => {
                 let native = trunk.native?;
-                let expected = usage.native_conflict(native, device)?;
-                Some(conflict("native", native.to_string(), expected))
+                Some(conflict("native", native, usage.native_conflict(native, device)?))
             }
         }
     }
 
     /// Checks a new port of a network with this parent. The error's path is relative to the port.
     pub(crate) fn port_conflict(&self, network: &Network, parent: &Parent) -> Option<Problem> {
-        let usage = self.0.get(&parent.device)?;
-        usage.af_xdp_network()?;
-        usage.macs.port_conflict(network, &parent.device)
+        let device = &parent.device;
+        self.0.get(device).filter(|usage| usage.mac_count >= MAX_MACS)?.af_xdp_network()?;
+        let found = format!("`{}`, with one more MAC address", network.name);
+        let expected = format!("at most {MAX_MACS} MAC addresses on {device}, which uses af_xdp");
+        Some(conflict("network", found, expected).advise(AF_XDP_ADVICE))
     }
 
     pub(crate) fn insert_port(&mut self, parent: &Parent) {
         if let Some(usage) = self.0.get_mut(&parent.device) {
-            usage.macs.insert_port();
+            usage.mac_count += 1;
         }
     }
 
     pub(crate) fn remove_port(&mut self, parent: &Parent) {
         if let Some(usage) = self.0.get_mut(&parent.device) {
-            usage.macs.remove_port();
+            usage.mac_count -= 1;
         }
     }
 
@@ -95,7 +97,10 @@ impl Parents {
         let usage = self.0.entry(parent.device.clone()).or_default();
         let name = || network.name.clone();
         usage.user = name();
-        usage.macs.insert_network(network);
+        usage.mac_count += 1;
+        if !network.anti_spoof {
+            usage.unrestricted_network = Some(name());
+        }
         if parent.io != Io::Auto {
             usage.io.get_or_insert_with(|| (parent.io, name()));
         }
@@ -116,6 +121,36 @@ impl ParentUsage {
     fn af_xdp_network(&self) -> Option<&str> {
         let (_, network) = self.io.as_ref().filter(|(io, _)| *io == Io::AfXdp)?;
         Some(network)
+    }
+
+    /// Checks that AF_XDP, if a network selects it, can serve the parent with this network added.
+    fn af_xdp_conflict(&self, network: &Network, parent: &Parent) -> Option<Problem> {
+        let device = &parent.device;
+        let reason = if !network.anti_spoof {
+            "any MAC address may appear on this network".to_owned()
+        } else if let Some(unrestricted_network) = &self.unrestricted_network {
+            format!("any MAC address may appear on network `{unrestricted_network}`")
+        } else if self.mac_count >= MAX_MACS {
+            format!("{device} has {} MAC addresses", self.mac_count + 1)
+        } else {
+            return None;
+        };
+        if parent.io == Io::AfXdp {
+            return Some(conflict(
+                "io",
+                "`af_xdp`",
+                format!("`af_packet` or `auto`, since {reason}"),
+            ));
+        }
+        let owner = self.af_xdp_network()?;
+        let expected =
+            format!("known MAC addresses only, since network `{owner}` uses af_xdp on {device}");
+        let key = match network.anti_spoof {
+            true => "parent",
+            false if parent.is_trunk() => "trunk",
+            false => "anti_spoof",
+        };
+        Some(conflict(key, reason, expected))
     }
 
     /// The "expected" text of the error if the untagged frames are already in use.

@@ -10,19 +10,19 @@ pub const MAX_OBJECTS: usize = 65_000;
 /// Maximum number of known names searched for a "did you mean" suggestion.
 const MAX_SUGGESTION_CANDIDATES: usize = 256;
 
+/// Fails if there is a problem.
+pub(super) fn require_none(problems: Vec<Problem>) -> Result<(), Vec<Problem>> {
+    if problems.is_empty() { Ok(()) } else { Err(problems) }
+}
+
 /// The value of `key` conflicts with another object.
-pub(super) fn conflict(
-    key: &str,
-    found: impl Into<String>,
-    expected: impl Into<String>,
-    advice: &str,
-) -> Problem {
-    Problem::new(Kind::Conflict, Path::default().key(key), found, expected, advice)
+pub(super) fn conflict(key: &str, found: impl ToString, expected: impl Into<String>) -> Problem {
+    Problem::new(Kind::Conflict, Path::default().key(key), found.to_string(), expected, "")
 }
 
 /// The name under `key` conflicts with another object.
-pub(super) fn name_conflict(key: &str, name: &str, expected: String) -> Problem {
-    conflict(key, format!("`{name}`"), expected, "")
+pub(super) fn name_conflict(key: &str, name: &str, expected: impl Into<String>) -> Problem {
+    conflict(key, format!("`{name}`"), expected)
 }
 
 /// No object of this `kind` has this name. Suggests the closest of the `known` names.
@@ -35,16 +35,16 @@ pub(super) fn unknown_reference<'n>(
         Some(nearest) => format!("did you mean `{nearest}`?"),
         None => format!("add a {kind} called `{name}`"),
     };
-    conflict(kind, format!("`{name}`"), format!("the name of a {kind}"), &advice)
+    name_conflict(kind, name, format!("the name of a {kind}")).advise(advice)
 }
 
-/// Another object of this `kind` has this name.
-pub(super) fn duplicate_name(name: &str, kind: &str) -> Problem {
-    let expected = format!("a name that no other {kind} has");
-    conflict("name", format!("`{name}` again"), expected, &format!("give this {kind} another name"))
-}
-
-/// There are already [`MAX_OBJECTS`] objects of this `kind`.
-pub(super) fn too_many(kind: &str) -> Problem {
-    conflict("name", "one more", format!("at most {MAX_OBJECTS} {kind}"), "")
+/// The problem of a new object of this `kind`, if its name is taken or if `count` of them are the limit.
+pub(super) fn admission(kind: &str, name: &str, is_taken: bool, count: usize) -> Option<Problem> {
+    if is_taken {
+        let expected = format!("a name that no other {kind} has");
+        let problem = conflict("name", format!("`{name}` again"), expected);
+        return Some(problem.advise(format!("give this {kind} another name")));
+    }
+    (count >= MAX_OBJECTS)
+        .then(|| conflict("name", "one more", format!("at most {MAX_OBJECTS} {kind}s")))
 }

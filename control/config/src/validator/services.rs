@@ -5,32 +5,28 @@ use dataplane::wire::protocol;
 use super::problems::conflict;
 use crate::document::report::Problem;
 use crate::network::Network;
-use crate::service::{Backend, BackendTarget, Listener, Mode, Service};
+use crate::service::{Backend, Listener, Mode, Service};
 
 impl Service {
     /// The service's conflicts with itself and its network, with paths relative to the service.
     pub(super) fn conflicts(&self, network: &Network) -> Vec<Problem> {
-        let conflict =
-            |key: &str, found: String, expected: &str| conflict(key, found, expected, "");
         let mut problems = Vec::new();
         if let Some(listener) = self.repeated_listener() {
-            problems.push(conflict("ports", listener.to_string(), "each port once"));
+            problems.push(conflict("ports", listener, "each port once"));
         }
         problems.extend(self.backend_port_overflow());
         let target = |index: usize| &self.backends[index].place;
         let is_duplicate = |index: usize| (0..index).any(|other| target(other) == target(index));
         if let Some(index) = (0..self.backends.len()).find(|&index| is_duplicate(index)) {
-            problems.push(conflict("backends", target(index).to_string(), "each backend once"));
+            problems.push(conflict("backends", target(index), "each backend once"));
         }
         let sctp = self.ports.iter().find(|port| port.protocol == protocol::SCTP);
         let overrides_port = |backend: &&Backend| {
-            let first_port = |port: &Listener| Some(port.port);
-            matches!(backend.place, BackendTarget::Address(_, Some(backend_port)) if sctp.and_then(first_port) != Some(backend_port))
+            sctp.zip(backend.place.port()).is_some_and(|(listener, port)| listener.port != port)
         };
-        if let Some(backend) = self.backends.iter().find(overrides_port).filter(|_| sctp.is_some())
-        {
+        if let Some(backend) = self.backends.iter().find(overrides_port) {
             let expected = "the service's own port: sctp ports can't be translated";
-            problems.push(conflict("backends", backend.place.to_string(), expected));
+            problems.push(conflict("backends", &backend.place, expected));
         }
         let network_name = || format!("`{}`", network.name);
         if network.is_on_lan() || network.isolated && !self.is_container_port() {
@@ -42,14 +38,12 @@ impl Service {
         } else if self.is_allocated() && network.overlay.is_some() {
             // Each host would allocate a different address.
             let expected = "an address, the same on every host of the overlay network";
-            problems.push(conflict("vip", "nothing".to_owned(), expected));
+            problems.push(conflict("vip", "nothing", expected));
         }
         let is_auto_ingress_port = |port: &&Listener| {
             port.published.is_some_and(|published| published.port.is_none() && !published.is_local)
         };
-        if let Some(port) =
-            self.ports.iter().find(is_auto_ingress_port).filter(|_| network.overlay.is_some())
-        {
+        if let Some(port) = network.overlay.and(self.ports.iter().find(is_auto_ingress_port)) {
             // Each host would allocate a different port.
             let expected = "an explicit published port, the same on every host of the overlay \
                 network, or mode = \"host\"";
@@ -58,7 +52,7 @@ impl Service {
         for &vip in &self.vips {
             if network.subnet_of(vip).is_some_and(|subnet| subnet.gateway.is_none()) {
                 let expected = "an address in a subnet with a gateway";
-                problems.push(conflict("vip", vip.to_string(), expected));
+                problems.push(conflict("vip", vip, expected));
             }
         }
         problems
@@ -79,10 +73,8 @@ impl Service {
         let count = self.ports.iter().map(|listener| listener.count).max()?;
         let max_port = u16::MAX - count.saturating_sub(1);
         let mut targets = self.backends.iter().map(|backend| &backend.place);
-        let target = targets.find(
-            |target| matches!(target, BackendTarget::Address(_, Some(backend_port)) if *backend_port > max_port),
-        )?;
+        let target = targets.find(|target| target.port().is_some_and(|port| port > max_port))?;
         let expected = format!("a port of at most {max_port}, so that {count} ports end by 65535");
-        Some(conflict("backends", target.to_string(), expected, ""))
+        Some(conflict("backends", target, expected))
     }
 }

@@ -5,14 +5,15 @@ use std::net::IpAddr;
 
 use dataplane::ids::{Spi, Vni};
 
-use super::problems::{MAX_OBJECTS, conflict};
+use super::problems::{admission, conflict, name_conflict, unknown_reference};
 use crate::document::report::Problem;
 use crate::network::Network;
-use crate::network::driver::Driver;
 use crate::network::overlay::overlay_mtu;
 use crate::underlay::peer::{Fingerprint, Peer};
 use crate::underlay::sa::{Direction, FIRST_FOREIGN_SPI, Sa};
 use crate::underlay::{self, Transport, Underlay};
+
+const ADD_UNDERLAY: &str = "add [underlay] with the `device` that reaches the peers";
 
 /// The underlay, peers, static SAs and explicit VNIs.
 #[derive(Debug, Clone, Default)]
@@ -49,17 +50,16 @@ impl Tunnels {
         self.peers.contains_key(name)
     }
 
-    pub(crate) fn peers(&self) -> impl Iterator<Item = &str> {
-        self.peers.keys().map(String::as_str)
+    /// The problem of a reference to a peer, if there is none of this name.
+    pub(crate) fn unknown_peer(&self, name: &str) -> Option<Problem> {
+        let known = self.peers.keys().map(String::as_str);
+        (!self.is_peer(name)).then(|| unknown_reference(name, "peer", known))
     }
 
     /// Describes the object that has this name, which ports and parents must then not use.
-    pub(crate) fn name_owner(&self, name: &str) -> Option<&'static str> {
-        if self.is_peer(name) {
-            Some("a peer")
-        } else {
-            self.is_underlay_device(name).then_some("the underlay's device")
-        }
+    pub(crate) fn name_owner(&self, name: &str) -> Option<String> {
+        let underlay = self.is_underlay_device(name).then_some("the underlay's device");
+        self.is_peer(name).then_some("a peer").or(underlay).map(str::to_owned)
     }
 
     /// Validates an overlay network. Error paths are relative to the network.
@@ -67,14 +67,12 @@ impl Tunnels {
         let Some(overlay) = &network.overlay else { return Vec::new() };
         let mut problems = Vec::new();
         if self.underlay.is_none() {
-            let found = format!("\"{}\" without [underlay]", Driver::Overlay);
-            let (expected, advice) =
-                ("an [underlay] for it", "add [underlay] with the `device` that reaches the peers");
-            problems.push(conflict("driver", found, expected, advice));
+            let found = "\"overlay\" without [underlay]";
+            problems.push(conflict("driver", found, "an [underlay] for it").advise(ADD_UNDERLAY));
         }
         if let Some((vni, owner)) = overlay.vni.and_then(|vni| Some((vni, self.vnis.get(&vni)?))) {
             let expected = format!("a VNI not used by network `{owner}`");
-            problems.push(conflict("vni", vni.to_string(), expected, ""));
+            problems.push(conflict("vni", vni, expected));
         }
         problems.extend(self.mtu_conflict(network));
         problems
@@ -84,11 +82,7 @@ impl Tunnels {
     /// with static SAs does not negotiate keys, so it needs both directions.
     pub(crate) fn missing_keys(&self, peer: &str, network: &Network) -> Option<Problem> {
         let spec = self.peers.get(peer)?.as_ref().filter(|_| network.is_encrypted())?;
-        let has_sa = |direction| {
-            self.sas
-                .iter()
-                .any(|(sa_direction, sa_peer, _)| (*sa_direction, &**sa_peer) == (direction, peer))
-        };
+        let has_sa = |direction| self.sas.iter().any(|sa| (sa.0, &*sa.1) == (direction, peer));
         let can_encrypt = match (has_sa(Direction::In), has_sa(Direction::Out)) {
             (false, false) => spec.fingerprint.is_some(),
             (inbound, outbound) => inbound && outbound,
@@ -100,7 +94,7 @@ impl Tunnels {
                 network.name
             );
             let advice = "add the `fingerprint` that `heddle show keys` prints on that peer";
-            conflict("peer", found, expected, advice)
+            conflict("peer", found, expected).advise(advice)
         })
     }
 
@@ -115,18 +109,18 @@ impl Tunnels {
         if let Some((_, peer, _)) = self.sas.iter().find(is_duplicate) {
             let expected =
                 format!("an SPI not used by another `[[sa]]`: one for peer `{peer}` uses it");
-            problems.push(conflict("spi", sa.spi.to_string(), expected, ""));
+            problems.push(conflict("spi", sa.spi, expected));
         }
         if sa.direction == Direction::In && sa.spi.to_u32() >= FIRST_FOREIGN_SPI {
             let expected =
                 "an inbound SPI below 0x80000000: higher ones are left to the host's IPsec";
-            problems.push(conflict("spi", sa.spi.to_string(), expected.to_owned(), ""));
+            problems.push(conflict("spi", sa.spi, expected));
         }
         let uses_sockets = self.underlay.iter().flatten().any(|u| u.io != Transport::AfXdp);
         if uses_sockets && sa.udp_encap == Some(false) {
             let expected =
                 "true, unless the underlay's io is \"af_xdp\": UDP sockets can't send raw ESP";
-            problems.push(conflict("udp_encap", "false".to_owned(), expected.to_owned(), ""));
+            problems.push(conflict("udp_encap", "false", expected));
         }
         problems
     }
@@ -143,58 +137,46 @@ impl Tunnels {
         let max_mtu = overlay_mtu(outer, ipv6, overlay.encrypted).map_or(0, |mtu| mtu.bytes());
         (!overlay.derives_mtu && network.mtu.bytes() > max_mtu).then(|| {
             let expected = format!("at most {max_mtu}, the limit for an underlay mtu of {outer}");
-            conflict(
-                "mtu",
-                network.mtu.to_string(),
-                expected,
-                "write mtu = \"auto\" for the maximum",
-            )
+            conflict("mtu", network.mtu, expected).advise("write mtu = \"auto\" for the maximum")
         })
     }
 
     /// Validates a peer. Error paths are relative to the peer.
     pub(crate) fn peer_conflicts(&self, peer: &Peer) -> Vec<Problem> {
-        let mut problems = Vec::new();
         let name = &peer.name;
-        if self.is_peer(name) {
-            let expected = "a name that no other peer has";
-            problems.push(conflict("name", format!("`{name}` again"), expected, ""));
-        } else if self.peers.len() >= MAX_OBJECTS {
-            let expected = format!("at most {MAX_OBJECTS} peers");
-            problems.push(conflict("name", "one more", expected, ""));
-        } else if self.is_underlay_device(name) {
+        let name_problem = admission("peer", name, self.is_peer(name), self.peers.len());
+        let name_problem = name_problem.map(|problem| problem.advise("")).or_else(|| {
             let expected = "a name not used by the underlay's device";
-            problems.push(conflict("name", format!("`{name}`"), expected, ""));
-        }
-        let address_conflict =
-            |expected: String| conflict("address", peer.address.to_string(), expected, "");
-        let local = self.underlay.iter().flatten();
-        let mut local =
-            local.flat_map(|underlay| underlay.address.into_iter().chain(underlay.other));
+            self.is_underlay_device(name).then(|| name_conflict("name", name, expected))
+        });
+        let mut problems = Vec::from_iter(name_problem);
         if self.underlay.is_none() {
-            let advice = "add [underlay] with the `device` that reaches the peers";
-            let found = format!("`{name}` without [underlay]");
-            problems.push(conflict("name", found, "an [underlay] to reach it through", advice));
-        } else if local.any(|local| peer.addresses().any(|address| address == local)) {
-            problems.push(address_conflict(
-                "an address other than this host's own on the underlay".to_owned(),
-            ));
-        } else if let Some(owner) = peer.addresses().find_map(|local| self.addresses.get(&local)) {
-            problems.push(address_conflict(format!("an address not used by peer `{owner}`")));
-        } else if let Some((other, owner)) =
-            self.family_reference().filter(|(other, _)| other.is_ipv4() != peer.address.is_ipv4())
-        {
-            problems.push(address_conflict(format!(
-                "an {} address, to match {owner}",
-                underlay::family_name(other)
-            )));
+            let (found, expected) =
+                (format!("`{name}` without [underlay]"), "an [underlay] to reach it through");
+            problems.push(conflict("name", found, expected).advise(ADD_UNDERLAY));
+        } else if let Some(expected) = self.address_conflict(peer) {
+            problems.push(conflict("address", peer.address, expected));
         }
         let clash = peer.fingerprint.and_then(|hash| Some((hash, self.fingerprints.get(&hash)?)));
         if let Some((fingerprint, owner)) = clash {
             let expected = format!("a fingerprint not used by peer `{owner}`");
-            problems.push(conflict("fingerprint", fingerprint.to_string(), expected, ""));
+            problems.push(conflict("fingerprint", fingerprint, expected));
         }
         problems
+    }
+
+    /// The "expected" text of the error if the peer can't have its addresses.
+    fn address_conflict(&self, peer: &Peer) -> Option<String> {
+        let local = self.underlay.iter().flatten().flat_map(|own| [own.address, own.other]);
+        if local.flatten().any(|local| peer.addresses().any(|address| address == local)) {
+            return Some("an address other than this host's own on the underlay".to_owned());
+        }
+        if let Some(owner) = peer.addresses().find_map(|address| self.addresses.get(&address)) {
+            return Some(format!("an address not used by peer `{owner}`"));
+        }
+        let (other, owner) = self.family_reference()?;
+        let expected = || format!("an {} address, to match {owner}", underlay::family_name(other));
+        (other.is_ipv4() != peer.address.is_ipv4()).then(expected)
     }
 
     /// An address that determines the underlay's IP version, and a description of its owner.
