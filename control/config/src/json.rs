@@ -1,7 +1,7 @@
 //! Reads single objects from JSON: API bodies, stored objects and records of other hosts.
 //! A reader returns all errors in the object itself, and does not check conflicts with other objects.
 
-use crate::document::fields::Fields;
+use crate::document::fields::{Fields, unknown_key};
 use crate::document::report::Problem;
 use crate::document::{Node, Path};
 use crate::network::Network;
@@ -59,6 +59,16 @@ impl Service {
     pub fn from_other(mut json: serde_json::Value) -> Result<Self, Vec<Problem>> {
         SERVICE.remove_unknown_keys(&mut json);
         Self::from_json(json)
+    }
+}
+
+impl Schema {
+    /// The keys of a JSON object that this table does not have. The readers of peers, remotes and
+    /// services ignore them.
+    pub fn unknown_keys(&'static self, json: &serde_json::Value) -> Vec<Problem> {
+        let keys = json.as_object().into_iter().flat_map(serde_json::Map::keys);
+        let problem = |key: &String| unknown_key(self, Path::default().key(key), key);
+        keys.filter(|key| !self.has(key)).map(problem).collect()
     }
 }
 

@@ -160,8 +160,10 @@ impl Daemon {
 }
 
 impl Kind {
-    /// Validates a body without regard to other objects, and reports all of its errors.
+    /// Validates a body without regard to other objects, and reports all of its errors. Unknown keys of
+    /// peers, remotes and services get a warning, because earlier versions accepted them.
     pub(crate) fn check(self, body: &Value) -> Result<(), Error> {
+        let unknown_keys = self.schema().unknown_keys(body);
         let body = body.clone();
         let check_rules = |acl: Option<Vec<config::Rule>>| {
             let problems = config::malformed_addresses(acl.as_deref());
@@ -176,7 +178,11 @@ impl Kind {
             Self::Remote => config::Remote::from_json(body).map(drop),
             Self::Service => config::Service::from_json(body).map(drop),
         };
-        parsed.map_err(|problems| Error::Invalid { kind: self, problems })
+        parsed.map_err(|problems| Error::Invalid { kind: self, problems })?;
+        for problem in unknown_keys {
+            tracing::warn!(kind = %self, "a key is ignored: {problem}");
+        }
+        Ok(())
     }
 }
 

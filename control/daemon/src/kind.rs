@@ -26,6 +26,17 @@ pub enum Kind {
 }
 
 impl Kind {
+    /// The keys of an object of this kind.
+    pub fn schema(self) -> &'static config::Schema {
+        match self {
+            Self::Peer => &config::PEER,
+            Self::Network => &config::NETWORK,
+            Self::Endpoint => &config::PORT,
+            Self::Remote => &config::REMOTE,
+            Self::Service => &config::SERVICE,
+        }
+    }
+
     /// An applied object as JSON. `None` for remotes, whose names are not unique.
     pub(crate) fn inspect(self, model: &Model, name: &str) -> Option<Value> {
         match self {

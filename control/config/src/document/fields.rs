@@ -242,7 +242,7 @@ impl<'a> Fields<'a> {
     }
 }
 
-fn unknown_key(schema: &'static Schema, path: Path, key: &str) -> Problem {
+pub(crate) fn unknown_key(schema: &'static Schema, path: Path, key: &str) -> Problem {
     let title = schema.title;
     let found: String = key.chars().take(60).collect();
     if schema.reserved.contains(&key) {
