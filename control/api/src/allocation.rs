@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use cluster::GrantError;
 use cluster::ipam::allocator::{AllocError, AllocRequest, Grant};
 use daemon::{Kind, publish};
-use hyper::{Method, StatusCode};
-use serde_json::{Value, json};
+use hyper::StatusCode;
+use serde_json::Value;
 use tokio::time::sleep;
 
 use super::Api;
@@ -23,31 +23,6 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 const LEAVE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Api {
-    /// Creates or removes a cluster network through the managers, or gets the addresses of an
-    /// endpoint or service from them. Returns the response if no local part remains.
-    pub(crate) async fn prepare_in_cluster(
-        &self,
-        method: &Method,
-        kind: Kind,
-        name: Option<&str>,
-        body: &mut Value,
-    ) -> Result<Option<ApiResponse>, ApiResponse> {
-        match (method, kind, name) {
-            (&Method::POST, Kind::Network, None) => self.create_cluster_network(body).await,
-            (&Method::DELETE, Kind::Network, Some(name)) => self.remove_cluster_network(name).await,
-            (&Method::PATCH, Kind::Network, Some(name)) => self.update_network(name, body).await,
-            (&Method::POST, _, None) => self.allocate_for(kind, body).await.map(|()| None),
-            (&Method::PATCH, Kind::Endpoint | Kind::Service, Some(name)) => {
-                let patched = self.daemon.borrow().patched(kind, name, body);
-                if let Some(mut patched) = patched {
-                    self.allocate_for(kind, &mut patched).await?;
-                }
-                Ok(None)
-            }
-            _ => Ok(None),
-        }
-    }
-
     pub(crate) async fn allocate_for(
         &self,
         kind: Kind,
@@ -75,20 +50,10 @@ impl Api {
         Ok(())
     }
 
-    async fn create_cluster_network(
-        &self,
-        body: &Value,
-    ) -> Result<Option<ApiResponse>, ApiResponse> {
-        let request = self.daemon.borrow().needs(Kind::Network, body);
-        let Some(request) = request else { return Ok(None) };
-        let Grant::Network(network) = self.require_grant(request).await? else { return Ok(None) };
-        let json = self.daemon.borrow().inspect(Kind::Network, &network.name)?;
-        Ok(Some(ApiResponse::with(StatusCode::CREATED, json)))
-    }
-
-    async fn remove_cluster_network(&self, name: &str) -> Result<Option<ApiResponse>, ApiResponse> {
+    /// Returns false if the network does not belong to the cluster.
+    pub(crate) async fn remove_cluster_network(&self, name: &str) -> Result<bool, ApiResponse> {
         let local_blocks = self.daemon.borrow_mut().give_up(name)?;
-        let Some(local_blocks) = local_blocks else { return Ok(None) };
+        let Some(local_blocks) = local_blocks else { return Ok(false) };
         for block in local_blocks {
             let request = self.daemon.borrow_mut().give_back(block);
             self.require_grant(request).await?;
@@ -103,10 +68,10 @@ impl Api {
             }
             sleep(LEAVE_RETRY_INTERVAL).await;
         }
-        Ok(Some(ApiResponse::ok(json!({}))))
+        Ok(true)
     }
 
-    async fn require_grant(&self, request: AllocRequest) -> Result<Grant, ApiResponse> {
+    pub(crate) async fn require_grant(&self, request: AllocRequest) -> Result<Grant, ApiResponse> {
         self.request_grant(request).await.map_err(|error| self.grant_error(&error))
     }
 
@@ -123,9 +88,7 @@ impl Api {
 
     pub(crate) fn grant_error(&self, error: &GrantError) -> ApiResponse {
         match error {
-            GrantError::Refused(error) => {
-                ApiResponse::error(StatusCode::CONFLICT, self.daemon.borrow().reason(error))
-            }
+            GrantError::Refused(error) => ApiResponse::conflict(self.daemon.borrow().reason(error)),
             GrantError::Unanswered(reason) => {
                 ApiResponse::error(StatusCode::SERVICE_UNAVAILABLE, reason)
             }

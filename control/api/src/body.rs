@@ -28,22 +28,17 @@ where
             let message = format!("request body exceeds {limit_bytes} bytes");
             return Err(ApiResponse::error(StatusCode::PAYLOAD_TOO_LARGE, message));
         }
-        Ok(Err(error)) => {
-            return Err(ApiResponse::error(StatusCode::BAD_REQUEST, error.to_string()));
-        }
+        Ok(Err(error)) => return Err(ApiResponse::bad_request(error)),
         Ok(Ok(collected)) => collected.to_bytes(),
     };
     if bytes.trim_ascii().is_empty() {
         return Ok(Value::Object(serde_json::Map::new()));
     }
-    serde_json::from_slice(&bytes).map_err(|error| {
-        let message = format!("the body is not JSON: {error}");
-        ApiResponse::error(StatusCode::BAD_REQUEST, message)
-    })
+    serde_json::from_slice(&bytes)
+        .map_err(|error| ApiResponse::bad_request(format!("the body is not JSON: {error}")))
 }
 
 /// Converts a body to the request's type; a mismatch is status 400.
 pub(crate) fn parse<T: DeserializeOwned>(body: Value) -> Result<T, ApiResponse> {
-    serde_json::from_value(body)
-        .map_err(|error| ApiResponse::error(StatusCode::BAD_REQUEST, error.to_string()))
+    serde_json::from_value(body).map_err(ApiResponse::bad_request)
 }

@@ -11,11 +11,10 @@ use daemon::Daemon;
 use diagnostics::capture::{Capture, DEFAULT_BUFFER_BYTES, Error, FULL_SNAPLEN, Request};
 use hyper::StatusCode;
 use hyper::body::Bytes;
-use serde_json::json;
 use tokio::sync::mpsc::{Sender, channel};
 use tokio::time::timeout;
 
-use super::response::ApiResponse;
+use super::response::{ApiResponse, Reply};
 use super::{Api, CLIENT_TIMEOUT, query};
 
 /// The state of the API's single capture.
@@ -54,11 +53,11 @@ struct ActiveCapture {
 
 impl Api {
     /// Starts the capture that the query describes.
-    pub(crate) fn capture(&self, query_string: Option<&str>) -> Result<ApiResponse, ApiResponse> {
+    pub(crate) fn capture(&self, query_string: Option<&str>) -> Reply {
         let request = parse_request(query_string)?;
         if self.capture_state.get() != CaptureState::Off {
             let error = "a capture is already running; only one can run at a time";
-            return Err(ApiResponse::error(StatusCode::CONFLICT, error));
+            return Err(ApiResponse::conflict(error));
         }
         let capture = Capture::start(self.daemon.borrow().switch(), &request)?;
         self.capture_state.set(CaptureState::On);
@@ -69,12 +68,12 @@ impl Api {
         Ok(ApiResponse::pcapng(client))
     }
 
-    pub(crate) fn end_capture(&self) -> Result<ApiResponse, ApiResponse> {
+    pub(crate) fn end_capture(&self) -> Reply {
         if self.capture_state.get() == CaptureState::Off {
             return Err(ApiResponse::error(StatusCode::NOT_FOUND, "no capture is running"));
         }
         self.capture_state.set(self.capture_state.get().ending());
-        Ok(ApiResponse::ok(json!({})))
+        Ok(ApiResponse::empty())
     }
 }
 
@@ -150,6 +149,6 @@ impl From<Error> for ApiResponse {
             Error::Filter(_) | Error::Buffer { .. } => StatusCode::BAD_REQUEST,
             Error::Worker(_) | Error::Write(_) => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        Self::error(status, error.to_string())
+        Self::error(status, error)
     }
 }

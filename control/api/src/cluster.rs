@@ -12,8 +12,8 @@ use hyper::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::response::ApiResponse;
-use super::{Api, body};
+use super::response::{ApiResponse, Reply};
+use super::{Api, body, wait_while};
 
 /// How long a response waits for a change of membership to reach the daemon.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -76,7 +76,7 @@ impl Api {
         action: &str,
         body: Value,
         role: Role,
-    ) -> Result<ApiResponse, ApiResponse> {
+    ) -> Reply {
         let command = match (method, action) {
             (&Method::GET, "health") => return self.cluster_health().await,
             (&Method::POST, "backup") => return self.back_up_cluster().await,
@@ -107,7 +107,7 @@ impl Api {
                 if is_join {
                     self.wait_for_vote(start + JOIN_TIMEOUT).await?;
                 }
-                Ok(ApiResponse::ok(json!({})))
+                Ok(ApiResponse::empty())
             }
             Ok(AdminReply::Usage(usage)) => Ok(ApiResponse::ok(json!({ "usage": usage }))),
             Ok(AdminReply::Token(token)) => {
@@ -119,30 +119,23 @@ impl Api {
                     Error::System(..) | Error::Ended => StatusCode::INTERNAL_SERVER_ERROR,
                     _ => StatusCode::CONFLICT,
                 };
-                Err(ApiResponse::error(status, error.to_string()))
+                Err(ApiResponse::error(status, error))
             }
         }
     }
 
-    async fn cluster_health(&self) -> Result<ApiResponse, ApiResponse> {
+    async fn cluster_health(&self) -> Reply {
         // Each request connects to other members.
         let _guard = self.doctor_lock.lock().await;
         let health = self.daemon.borrow().cluster().health();
-        let health = health.await.map_err(|_| {
-            ApiResponse::error(StatusCode::INTERNAL_SERVER_ERROR, Error::Ended.to_string())
-        })?;
+        let health = health.await.map_err(|_| ApiResponse::internal(Error::Ended))?;
         Ok(ApiResponse::ok(doctor::Node::new(self.daemon.borrow().host(), Some(health))))
     }
 
     /// Waits until the daemon has the new membership. It is committed, so a timeout is no failure.
     pub(crate) async fn wait_for_membership(&self, is_member: bool) {
         let is_pending = || self.daemon.borrow().known_of_cluster().members.is_empty() == is_member;
-        let wait = async {
-            while is_pending() {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        };
-        let _ = tokio::time::timeout(MEMBERSHIP_TIMEOUT, wait).await;
+        wait_while(MEMBERSHIP_TIMEOUT, is_pending).await;
     }
 
     /// Waits until this host is a Raft voter, if it is a manager.
@@ -156,21 +149,17 @@ impl Api {
                     && !view.deciding.contains(host)
             })
         };
-        while is_pending() {
-            if Instant::now() >= deadline {
-                let message = "this host has joined as a manager, but cannot vote yet: it will \
-                                when the leader reaches its cluster port";
-                return Err(ApiResponse::error(StatusCode::CONFLICT, message));
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-        Ok(())
+        let message = "this host has joined as a manager, but cannot vote yet: it will when the \
+                       leader reaches its cluster port";
+        let is_voter =
+            wait_while(deadline.saturating_duration_since(Instant::now()), is_pending).await;
+        is_voter.then_some(()).ok_or_else(|| ApiResponse::conflict(message))
     }
 
     pub(crate) fn node_info(&self) -> Result<NodeInfo, ApiResponse> {
         let message = "a cluster needs an [underlay] with an address that other hosts can reach";
         let node_info = self.daemon.borrow().introduction();
-        node_info.ok_or_else(|| ApiResponse::error(StatusCode::CONFLICT, message))
+        node_info.ok_or_else(|| ApiResponse::conflict(message))
     }
 
     fn parse_command(
@@ -183,17 +172,14 @@ impl Api {
             (&Method::POST, "init") => AdminCommand::Found(self.node_info()?),
             (&Method::POST, "join") => {
                 let Join { token, manager } = body::parse(body)?;
-                let token = token.parse();
-                let bad_request = |error: cluster::pki::token::BadToken| {
-                    ApiResponse::error(StatusCode::BAD_REQUEST, error.to_string())
-                };
+                let token = token.parse().map_err(ApiResponse::bad_request);
                 let settings = self.daemon.borrow().config().cluster.clone();
                 let seeds = manager.map_or(settings.join.clone(), |seed| settings.seeds_for(seed));
                 if seeds.is_empty() {
                     let message = "no manager given: name one, or set `join` in [cluster]";
-                    return Err(ApiResponse::error(StatusCode::BAD_REQUEST, message));
+                    return Err(ApiResponse::bad_request(message));
                 }
-                AdminCommand::Join(self.node_info()?, token.map_err(bad_request)?, seeds)
+                AdminCommand::Join(self.node_info()?, token?, seeds)
             }
             (&Method::POST, "leave") => AdminCommand::Leave(body::parse::<Leave>(body)?.force),
             (&Method::POST, "token") => {
@@ -208,9 +194,7 @@ impl Api {
             (&Method::POST, "rotate-keys") => AdminCommand::RotateKeys,
             (&Method::GET, "pools") => AdminCommand::Usage,
             (&Method::POST, "pools") => AdminCommand::Configure(body::parse::<Pools>(body)?.pools),
-            (method, _) => {
-                return Err(ApiResponse::method_not_allowed(method));
-            }
+            _ => return Err(ApiResponse::method_not_allowed(method)),
         })
     }
 }

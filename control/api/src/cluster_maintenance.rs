@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::oneshot;
 
-use super::response::ApiResponse;
+use super::response::{ApiResponse, Reply};
 use super::{Api, body};
 
 /// Maximum size of the body of `recover`. A backup is at most as large as a cluster RPC response.
@@ -21,17 +21,17 @@ pub(crate) struct Recover {
 }
 
 impl Api {
-    pub(crate) async fn back_up_cluster(&self) -> Result<ApiResponse, ApiResponse> {
+    pub(crate) async fn back_up_cluster(&self) -> Reply {
         let outcome = self.daemon.borrow().cluster().backup();
         respond(outcome).await
     }
 
-    pub(crate) async fn rotate_ca(&self) -> Result<ApiResponse, ApiResponse> {
+    pub(crate) async fn rotate_ca(&self) -> Reply {
         let outcome = self.daemon.borrow().cluster().rotate_ca();
         respond(outcome).await
     }
 
-    pub(crate) async fn recover_cluster(&self, body: Value) -> Result<ApiResponse, ApiResponse> {
+    pub(crate) async fn recover_cluster(&self, body: Value) -> Reply {
         let Recover { backup } = body::parse(body)?;
         let (node_info, seeds) = (self.node_info()?, self.daemon.borrow().seeds().to_vec());
         let outcome = self.daemon.borrow().cluster().recover(node_info, seeds, backup);
@@ -41,9 +41,7 @@ impl Api {
     }
 }
 
-async fn respond(
-    outcome: oneshot::Receiver<Result<impl Serialize, MaintenanceError>>,
-) -> Result<ApiResponse, ApiResponse> {
+async fn respond(outcome: oneshot::Receiver<Result<impl Serialize, MaintenanceError>>) -> Reply {
     outcome.await.unwrap_or(Err(Error::Ended.into())).map(ApiResponse::ok).map_err(|error| {
         let status = match error {
             MaintenanceError::Damaged(_) => StatusCode::BAD_REQUEST,
@@ -51,6 +49,6 @@ async fn respond(
             | MaintenanceError::Log(_) => StatusCode::INTERNAL_SERVER_ERROR,
             _ => StatusCode::CONFLICT,
         };
-        ApiResponse::error(status, error.to_string())
+        ApiResponse::error(status, error)
     })
 }

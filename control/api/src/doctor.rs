@@ -6,13 +6,12 @@ use cluster::Liveness;
 use config::Config;
 use daemon::Daemon;
 use doctor::{Device, Setup, SpoofingEndpoint};
-use hyper::StatusCode;
 use protocols::path_probe::{PathResult, TICK};
 use protocols::pmtu::State;
 use serde::{Deserialize, Serialize};
 
 use super::Api;
-use super::response::ApiResponse;
+use super::response::{ApiResponse, Reply};
 use crate::show;
 
 /// The body of the response to `GET /v1/doctor`.
@@ -36,7 +35,7 @@ pub struct ProbedPaths {
 
 impl Api {
     /// Describes what the daemon needs from its host.
-    pub(crate) async fn setup(&self) -> Result<ApiResponse, ApiResponse> {
+    pub(crate) async fn setup(&self) -> Reply {
         let mut setup = setup(&self.daemon.borrow());
         let spoofing = self.daemon.borrow().switch().spoofing.findings().map(Into::into).collect();
         let netns = self.daemon.borrow().host().netns.clone();
@@ -46,9 +45,7 @@ impl Api {
             doctor::find_conflicts(&mut setup.ports, &netns);
             DoctorInput { setup, spoofing }
         });
-        task.await.map(ApiResponse::ok).map_err(|error| {
-            ApiResponse::error(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
-        })
+        task.await.map(ApiResponse::ok).map_err(ApiResponse::internal)
     }
 
     /// Probes the paths to all peers, which takes up to three seconds.

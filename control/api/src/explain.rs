@@ -6,22 +6,20 @@ use diagnostics::explain::{Error, Question, Simulator};
 use hyper::StatusCode;
 use serde_json::Value;
 
-use super::response::ApiResponse;
+use super::response::{ApiResponse, Reply};
 use super::{Api, body};
 
 impl Api {
-    pub(crate) async fn explain(&self, body: Value) -> Result<ApiResponse, ApiResponse> {
+    pub(crate) async fn explain(&self, body: Value) -> Reply {
         let query: Question = body::parse(body)?;
         let simulator = Simulator::of(self.daemon.borrow().switch());
         let result = tokio::task::spawn_blocking(move || simulator.explain(&query)).await;
-        let internal_error =
-            |error: String| ApiResponse::error(StatusCode::INTERNAL_SERVER_ERROR, error);
-        match result.map_err(|error| internal_error(error.to_string()))? {
+        match result.map_err(ApiResponse::internal)? {
             Ok(explanation) => Ok(ApiResponse::ok(explanation)),
             Err(Error::Refused(reason)) => {
-                Err(ApiResponse::error(StatusCode::UNPROCESSABLE_ENTITY, reason.to_string()))
+                Err(ApiResponse::error(StatusCode::UNPROCESSABLE_ENTITY, reason))
             }
-            Err(error) => Err(internal_error(error.to_string())),
+            Err(error) => Err(ApiResponse::internal(error)),
         }
     }
 }

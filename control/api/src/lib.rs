@@ -5,7 +5,7 @@
 //! | `route` | the list of routes, their handlers and the roles that they require |
 //! | `body`, [`query`], `response` | request parsing; responses and error statuses |
 //! | `allocation` | gets the addresses and ports that an object needs from the cluster's managers before it is created |
-//! | `catalog`, `swarm` | changes of objects that belong to the cluster; what the swarm watcher reports |
+//! | `objects`, `swarm` | changes of objects, through the managers if they belong to the cluster; what the swarm watcher reports |
 //! | `cluster`, `upgrade`, [`secrets`] | cluster administration, hot restart, SA keys |
 //! | `trace`, `capture`, `explain` | serve the tools of the `diagnostics` crate |
 //! | `records` | plugin data |
@@ -26,12 +26,12 @@
 mod allocation;
 mod body;
 mod capture;
-mod catalog;
 mod cluster;
 mod cluster_maintenance;
 mod doctor;
 mod explain;
 pub mod metrics;
+mod objects;
 mod openapi;
 pub mod query;
 mod records;
@@ -77,6 +77,9 @@ const MAX_CLIENTS: usize = 128;
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Retry interval after a failed accept, as when file descriptors run out.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Polling interval of a response that waits for the cluster.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The API server.
 pub struct Api {
@@ -190,4 +193,14 @@ impl Api {
             }
         }
     }
+}
+
+/// Waits while `is_pending`, for at most `limit`. Returns false on a timeout.
+async fn wait_while(limit: Duration, is_pending: impl Fn() -> bool) -> bool {
+    let poll = async {
+        while is_pending() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    tokio::time::timeout(limit, poll).await.is_ok()
 }

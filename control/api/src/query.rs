@@ -2,7 +2,6 @@
 
 use std::str::FromStr;
 
-use hyper::StatusCode;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 use super::response::ApiResponse;
@@ -30,9 +29,9 @@ pub(crate) fn value(query: Option<&str>, key: &str) -> Option<String> {
 /// The numeric value of `key`, if it is present. Any other value is status 400.
 pub(crate) fn number<T: FromStr>(query: Option<&str>, key: &str) -> Result<Option<T>, ApiResponse> {
     let Some(text) = value(query, key) else { return Ok(None) };
-    text.parse().map(Some).map_err(|_| {
-        ApiResponse::error(StatusCode::BAD_REQUEST, format!("{key}={text:?}: expected a number"))
-    })
+    text.parse()
+        .map(Some)
+        .map_err(|_| ApiResponse::bad_request(format!("{key}={text:?}: expected a number")))
 }
 
 #[cfg(test)]

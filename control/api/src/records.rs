@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc::{Sender, channel};
 use tokio::time::{sleep, timeout};
 
-use super::response::ApiResponse;
+use super::response::{ApiResponse, Reply};
 use super::{Api, CLIENT_TIMEOUT, body, query};
 
 /// Maximum number of watchers. Each occupies an API connection, so it is below the client limit.
@@ -90,7 +90,7 @@ impl Api {
         RecordPath { network, table, key }: RecordPath<'_>,
         query_string: Option<&str>,
         body: Value,
-    ) -> Result<ApiResponse, ApiResponse> {
+    ) -> Reply {
         let id =
             |key: &str| DataKey { network: network.into(), table: table.into(), key: key.into() };
         match (method, key, query::value(query_string, "watch").as_deref()) {
@@ -102,7 +102,7 @@ impl Api {
             (&Method::GET, None, Some("true")) => return self.watch(network, table),
             (&Method::GET, None, Some(_)) => {
                 let error = "watch: expected true or false";
-                return Err(ApiResponse::error(StatusCode::BAD_REQUEST, error));
+                return Err(ApiResponse::bad_request(error));
             }
             (&Method::PUT, Some(key), _) => {
                 let Put { value } = body::parse(body)?;
@@ -111,14 +111,14 @@ impl Api {
             (&Method::DELETE, Some(key), _) => self.daemon.borrow_mut().delete_record(&id(key))?,
             _ => return Err(ApiResponse::method_not_allowed(method)),
         }
-        Ok(ApiResponse::ok(json!({})))
+        Ok(ApiResponse::empty())
     }
 
-    fn watch(&self, network: &str, table: &str) -> Result<ApiResponse, ApiResponse> {
+    fn watch(&self, network: &str, table: &str) -> Reply {
         self.daemon.borrow().table(network, table)?;
         let permit = Arc::clone(&self.watcher_slots).try_acquire_owned().map_err(|_| {
             let error = format!("at most {MAX_WATCHERS} clients can watch records");
-            ApiResponse::error(StatusCode::CONFLICT, error)
+            ApiResponse::conflict(error)
         })?;
         let (lines, client) = channel(QUEUE_LEN);
         let (daemon, network, table) = (Rc::downgrade(&self.daemon), network.into(), table.into());
@@ -184,6 +184,6 @@ impl From<DataError> for ApiResponse {
             DataError::Full => StatusCode::CONFLICT,
             DataError::NoRecord(_) | DataError::NoNetwork(_) => StatusCode::NOT_FOUND,
         };
-        Self::error(status, error.to_string())
+        Self::error(status, error)
     }
 }

@@ -1,6 +1,7 @@
 //! API responses: a status with JSON or a stream, and the mapping of daemon errors to statuses.
 
 use std::convert::Infallible;
+use std::fmt::Display;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -14,6 +15,9 @@ use hyper::{Method, Response, StatusCode};
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::sync::mpsc::Receiver;
+
+/// The result of a handler. An error is a response too.
+pub(crate) type Reply = Result<ApiResponse, ApiResponse>;
 
 /// The response to an API request.
 pub(crate) struct ApiResponse {
@@ -36,13 +40,15 @@ impl ApiResponse {
         Self::with(StatusCode::OK, body)
     }
 
+    /// Status 200 with an empty object.
+    pub(crate) fn empty() -> Self {
+        Self::ok(json!({}))
+    }
+
     pub(crate) fn with(status: StatusCode, body: impl Serialize) -> Self {
         match serde_json::to_value(body) {
             Ok(body) => Self { status, contents: Contents::Json(body) },
-            Err(error) => Self::error(
-                StatusCode::INTERNAL_SERVER_ERROR,
-                format!("cannot encode response: {error}"),
-            ),
+            Err(error) => Self::internal(format!("cannot encode response: {error}")),
         }
     }
 
@@ -59,8 +65,20 @@ impl ApiResponse {
     }
 
     /// An error status with its message.
-    pub(crate) fn error(status: StatusCode, error: impl Into<String>) -> Self {
-        Self::problems(status, error.into(), &[])
+    pub(crate) fn error(status: StatusCode, error: impl Display) -> Self {
+        Self::problems(status, error.to_string(), &[])
+    }
+
+    pub(crate) fn bad_request(error: impl Display) -> Self {
+        Self::error(StatusCode::BAD_REQUEST, error)
+    }
+
+    pub(crate) fn conflict(error: impl Display) -> Self {
+        Self::error(StatusCode::CONFLICT, error)
+    }
+
+    pub(crate) fn internal(error: impl Display) -> Self {
+        Self::error(StatusCode::INTERNAL_SERVER_ERROR, error)
     }
 
     /// Status 405.

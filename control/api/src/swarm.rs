@@ -7,12 +7,12 @@ use cluster::ipam::allocator::AllocError;
 use cluster::state::catalog::{CatalogChange, SwarmObject};
 use cluster::{GrantError, HostId};
 use daemon::{SwarmServices, SwarmTask};
-use hyper::{Method, StatusCode};
+use hyper::Method;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use super::response::ApiResponse;
+use super::response::{ApiResponse, Reply};
 use super::{Api, body};
 
 /// The most services that one request changes, so that it ends within the client's timeout.
@@ -59,7 +59,7 @@ impl Api {
         method: &Method,
         resource: Option<&str>,
         body: Value,
-    ) -> Result<ApiResponse, ApiResponse> {
+    ) -> Reply {
         match (method, resource) {
             (&Method::GET, None) => {
                 return Ok(ApiResponse::ok(self.daemon.borrow().swarm_status()));
@@ -79,7 +79,7 @@ impl Api {
                 self.request_grant(request).await.map_err(|error| match error {
                     GrantError::Refused(AllocError::NotHeld) => {
                         let error = "only a manager can bind a member of the cluster to a node";
-                        ApiResponse::error(StatusCode::CONFLICT, error)
+                        ApiResponse::conflict(error)
                     }
                     other => self.grant_error(&other),
                 })?;
@@ -88,15 +88,15 @@ impl Api {
                 let Address { address } = body::parse(body)?;
                 self.daemon.borrow_mut().set_swarm_address(address).map_err(|error| {
                     let error = format!("cannot store the swarm's address: {error}");
-                    ApiResponse::error(StatusCode::INTERNAL_SERVER_ERROR, error)
+                    ApiResponse::internal(error)
                 })?;
             }
             _ => return Err(ApiResponse::method_not_allowed(method)),
         }
-        Ok(ApiResponse::ok(json!({})))
+        Ok(ApiResponse::empty())
     }
 
-    async fn submit(&self, services: &SwarmServices) -> Result<ApiResponse, ApiResponse> {
+    async fn submit(&self, services: &SwarmServices) -> Reply {
         let plan = self.daemon.borrow().swarm_changes(services);
         let errors = plan.errors.iter().map(|(name, error)| (name.clone(), error.to_string()));
         let mut response = Submitted { complete: !plan.is_stale, errors: errors.collect() };

@@ -22,7 +22,7 @@ const FILE: &str = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = 
 /// Runs a daemon with its API server for the duration of `client`.
 pub(crate) fn with_server<F: Future<Output = ()>>(
     file: &str,
-    client: impl FnOnce(PathBuf, Rc<RefCell<Daemon>>) -> F,
+    client: impl FnOnce(Client, Rc<RefCell<Daemon>>) -> F,
 ) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let TestDaemon { daemon, directory } = {
@@ -36,119 +36,133 @@ pub(crate) fn with_server<F: Future<Output = ()>>(
         let socket = Socket::bind(&path, None).unwrap();
         let api = Api::new(Rc::clone(&daemon));
         let server = tokio::task::spawn_local(api.serve(socket, Rc::clone(&end)));
-        client(path.clone(), daemon).await;
+        client(Client(path.clone()), daemon).await;
         end.notify_one();
         drop(server.await.unwrap());
         assert!(!path.exists());
     });
 }
 
-/// Sends raw bytes, and returns the response's status and body.
-async fn send(socket: &PathBuf, bytes: &[u8]) -> (u16, Value) {
-    let mut stream = UnixStream::connect(socket).await.unwrap();
-    stream.write_all(bytes).await.unwrap();
-    let mut response = Vec::new();
-    stream.read_to_end(&mut response).await.unwrap();
-    // A capture's body is not UTF-8.
-    let response = String::from_utf8_lossy(&response);
-    let status = response.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap_or(0);
-    let body = response.split_once("\r\n\r\n").map_or("", |(_, body)| body);
-    (status, serde_json::from_str(body).unwrap_or(Value::Null))
-}
+/// A client of the API socket at this path.
+pub(crate) struct Client(PathBuf);
 
-pub(crate) async fn http_request(
-    socket: &PathBuf,
-    method: &str,
-    path: &str,
-    body: &str,
-) -> (u16, Value) {
-    let length = body.len();
-    let head = format!("{method} {path} HTTP/1.1\r\nhost: heddle\r\ncontent-length: {length}\r\n");
-    send(socket, format!("{head}\r\n{body}").as_bytes()).await
+impl Client {
+    /// Sends raw bytes on a new connection.
+    async fn connect(&self, bytes: &[u8]) -> UnixStream {
+        let mut stream = UnixStream::connect(&self.0).await.unwrap();
+        stream.write_all(bytes).await.unwrap();
+        stream
+    }
+
+    /// Sends raw bytes, and returns the response's status and body.
+    async fn send(&self, bytes: &[u8]) -> (u16, Value) {
+        let mut response = Vec::new();
+        self.connect(bytes).await.read_to_end(&mut response).await.unwrap();
+        // A capture's body is not UTF-8.
+        let response = String::from_utf8_lossy(&response);
+        let status = response.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap_or(0);
+        let body = response.split_once("\r\n\r\n").map_or("", |(_, body)| body);
+        (status, serde_json::from_str(body).unwrap_or(Value::Null))
+    }
+
+    /// Sends a request such as `GET /v1/ports`.
+    pub(crate) async fn call(&self, request: &str, body: &str) -> (u16, Value) {
+        let head = format!("{request} HTTP/1.1\r\nhost: heddle\r\ncontent-length: {}", body.len());
+        self.send(format!("{head}\r\n\r\n{body}").as_bytes()).await
+    }
+
+    /// Starts a trace or a capture, and returns the connection and the status.
+    async fn stream(&self, path: &str) -> (UnixStream, u16) {
+        let request = format!("GET {path} HTTP/1.1\r\nhost: heddle\r\n\r\n");
+        let (mut stream, mut status) = (self.connect(request.as_bytes()).await, [0; 12]);
+        stream.read_exact(&mut status).await.unwrap();
+        (stream, String::from_utf8_lossy(&status[9..]).parse().unwrap())
+    }
+
+    async fn is_capturing(&self) -> bool {
+        let (_, workers) = self.call("GET /v1/workers", "").await;
+        workers["workers"].as_array().unwrap().iter().all(|worker| worker["capturing"] == true)
+    }
 }
 
 #[test]
 fn every_show_topic_is_served_and_can_be_formatted() {
-    with_server(FILE, async |socket, _| {
+    with_server(FILE, async |client, _| {
         for topic in Topic::ALL {
-            let (status, body) =
-                http_request(&socket, "GET", &format!("/v1/{}", topic.name()), "").await;
+            let (status, body) = client.call(&format!("GET /v1/{}", topic.name()), "").await;
             assert_eq!(status, 200, "{body}");
             assert!(!topic.shown(body).unwrap().to_string().is_empty());
         }
-        let (_, ports) = http_request(&socket, "GET", "/v1/ports", "").await;
+        let (_, ports) = client.call("GET /v1/ports", "").await;
         assert_eq!(ports["ports"][0]["addresses"], json!(["10.0.9.2/24"]));
-        let (_, fdb) = http_request(&socket, "GET", "/v1/fdb?limit=0", "").await;
+        let (_, fdb) = client.call("GET /v1/fdb?limit=0", "").await;
         assert_eq!((&fdb["fdb"], &fdb["omitted"]), (&json!([]), &json!(1)));
     });
 }
 
 #[test]
 fn endpoints_can_be_created_updated_and_deleted() {
-    with_server(FILE, async |socket, _| {
+    with_server(FILE, async |client, _| {
         let endpoint = r#"{"network": "web", "name": "x", "kind": "memory"}"#;
-        let (status, created_body) = http_request(&socket, "POST", "/v1/endpoints", endpoint).await;
+        let (status, created_body) = client.call("POST /v1/endpoints", endpoint).await;
         assert_eq!((status, &created_body["origin"]), (201, &json!("api")));
-        assert_eq!(http_request(&socket, "POST", "/v1/endpoints", endpoint).await.0, 409);
+        assert_eq!(client.call("POST /v1/endpoints", endpoint).await.0, 409);
         let patch = r#"{"aliases": ["db"]}"#;
-        let (status, patched_body) = http_request(&socket, "PATCH", "/v1/endpoints/x", patch).await;
+        let (status, patched_body) = client.call("PATCH /v1/endpoints/x", patch).await;
         assert_eq!((status, &patched_body["aliases"]), (200, &json!(["db"])));
-        assert_eq!(http_request(&socket, "GET", "/v1/endpoints/x", "").await.1, patched_body);
-        assert_eq!(http_request(&socket, "DELETE", "/v1/endpoints/x", "").await.0, 200);
-        assert_eq!(http_request(&socket, "GET", "/v1/endpoints/x", "").await.0, 404);
-        assert_eq!(http_request(&socket, "DELETE", "/v1/endpoints/web-1", "").await.0, 409);
-        assert_eq!(http_request(&socket, "POST", "/v1/reload", "").await.0, 200);
+        assert_eq!(client.call("GET /v1/endpoints/x", "").await.1, patched_body);
+        assert_eq!(client.call("DELETE /v1/endpoints/x", "").await.0, 200);
+        assert_eq!(client.call("GET /v1/endpoints/x", "").await.0, 404);
+        assert_eq!(client.call("DELETE /v1/endpoints/web-1", "").await.0, 409);
+        assert_eq!(client.call("POST /v1/reload", "").await.0, 200);
     });
 }
 
 #[test]
 fn invalid_requests_get_specific_statuses_and_problems() {
-    with_server(FILE, async |socket, _| {
-        let (status, body) =
-            http_request(&socket, "POST", "/v1/networks", r#"{"nane": "db"}"#).await;
+    with_server(FILE, async |client, _| {
+        let (status, body) = client.call("POST /v1/networks", r#"{"nane": "db"}"#).await;
         assert_eq!(status, 422);
         let problem = &body["problems"][0];
         assert_eq!((&problem["key"], &problem["kind"]), (&json!("nane"), &json!("unknown_key")));
         assert_eq!(problem["advice"], "did you mean `name`?");
-        assert_eq!(http_request(&socket, "POST", "/v1/networks", "{").await.0, 400);
-        assert_eq!(http_request(&socket, "POST", "/v1/ports", "").await.0, 405);
-        assert_eq!(http_request(&socket, "GET", "/v1/nothing", "").await.0, 404);
-        assert_eq!(http_request(&socket, "GET", "/v1/fdb?limit=all", "").await.0, 400);
-        assert_eq!(http_request(&socket, "POST", "/v1/stop", r#"{"dettach": true}"#).await.0, 400);
+        assert_eq!(client.call("POST /v1/networks", "{").await.0, 400);
+        assert_eq!(client.call("POST /v1/ports", "").await.0, 405);
+        assert_eq!(client.call("GET /v1/nothing", "").await.0, 404);
+        assert_eq!(client.call("GET /v1/fdb?limit=all", "").await.0, 400);
+        assert_eq!(client.call("POST /v1/stop", r#"{"dettach": true}"#).await.0, 400);
         let oversized = " ".repeat(body::MAX_BODY_BYTES + 1);
-        assert_eq!(http_request(&socket, "POST", "/v1/networks", &oversized).await.0, 413);
+        assert_eq!(client.call("POST /v1/networks", &oversized).await.0, 413);
     });
 }
 
 #[test]
 fn slow_clients_do_not_block_other_requests() {
-    with_server(FILE, async |socket, _| {
+    with_server(FILE, async |client, _| {
+        let head = b"POST /v1/networks HTTP/1.1\r\nhost: heddle\r\ncontent-length: 99\r\n\r\n{";
         let mut slow_clients = Vec::new();
         for _ in 0..67 {
-            let mut stream = UnixStream::connect(&socket).await.unwrap();
-            let head = b"POST /v1/networks HTTP/1.1\r\nhost: heddle\r\ncontent-length: 99\r\n\r\n{";
-            stream.write_all(head).await.unwrap();
-            slow_clients.push(stream);
+            slow_clients.push(client.connect(head).await);
         }
-        assert_eq!(http_request(&socket, "GET", "/v1/ports", "").await.0, 200);
+        assert_eq!(client.call("GET /v1/ports", "").await.0, 200);
     });
 }
 
 #[test]
 fn malformed_http_gets_400_and_the_server_continues() {
-    with_server(FILE, async |socket, _| {
+    with_server(FILE, async |client, _| {
         for garbage in [&b"\0\xff\xfe\r\n\r\n"[..], b"GET\r\n\r\n", b"GET / HTTP/9.9\r\n\r\n"] {
-            assert_eq!(send(&socket, garbage).await.0, 400);
+            assert_eq!(client.send(garbage).await.0, 400);
         }
-        assert_eq!(http_request(&socket, "GET", "/v1/workers", "").await.0, 200);
+        assert_eq!(client.call("GET /v1/workers", "").await.0, 200);
     });
 }
 
 #[test]
 fn stop_request_triggers_shutdown() {
-    with_server(FILE, async |socket, daemon| {
+    with_server(FILE, async |client, daemon| {
         let ending = daemon.borrow().ending();
-        let (status, body) = http_request(&socket, "POST", "/v1/stop", r#"{"detach": true}"#).await;
+        let (status, body) = client.call("POST /v1/stop", r#"{"detach": true}"#).await;
         assert_eq!((status, body), (202, json!({ "detach": true })));
         assert_eq!(ending.wished().await, ShutdownMode::Detach);
     });
@@ -156,46 +170,22 @@ fn stop_request_triggers_shutdown() {
 
 #[test]
 fn only_one_trace_runs_at_a_time() {
-    with_server(FILE, async |socket, _| {
-        let start_trace = async || {
-            let mut stream = UnixStream::connect(&socket).await.unwrap();
-            let request = b"GET /v1/trace?filter=tcp HTTP/1.1\r\nhost: heddle\r\n\r\n";
-            stream.write_all(request).await.unwrap();
-            let mut status = [0; 12];
-            stream.read_exact(&mut status).await.unwrap();
-            (stream, status.ends_with(b"200"))
-        };
-        let (stream, is_accepted) = start_trace().await;
-        assert!(is_accepted);
-        assert_eq!(http_request(&socket, "GET", "/v1/trace", "").await.0, 409);
-        assert_eq!(http_request(&socket, "GET", "/v1/trace?filter=nonsense", "").await.0, 400);
-        assert_eq!(http_request(&socket, "GET", "/v1/ports", "").await.0, 200);
+    with_server(FILE, async |client, _| {
+        let (stream, status) = client.stream("/v1/trace?filter=tcp").await;
+        assert_eq!(status, 200);
+        assert_eq!(client.call("GET /v1/trace", "").await.0, 409);
+        assert_eq!(client.call("GET /v1/trace?filter=nonsense", "").await.0, 400);
+        assert_eq!(client.call("GET /v1/ports", "").await.0, 200);
         drop(stream);
-        let retry = async { while !start_trace().await.1 {} };
+        let retry = async { while client.stream("/v1/trace?filter=tcp").await.1 != 200 {} };
         tokio::time::timeout(CLIENT_TIMEOUT, retry).await.expect("the trace slot was not released");
     });
 }
 
-/// Starts a capture, and returns the connection and the status.
-async fn capture(socket: &PathBuf, query: &str) -> (UnixStream, u16) {
-    let mut stream = UnixStream::connect(socket).await.unwrap();
-    let request = format!("GET /v1/capture?{query} HTTP/1.1\r\nhost: heddle\r\n\r\n");
-    stream.write_all(request.as_bytes()).await.unwrap();
-    let mut status = [0; 12];
-    stream.read_exact(&mut status).await.unwrap();
-    (stream, String::from_utf8_lossy(&status[9..]).parse().unwrap())
-}
-
-async fn is_capturing(socket: &PathBuf) -> bool {
-    let (_, workers) = http_request(socket, "GET", "/v1/workers", "").await;
-    let is_active = |worker: &Value| worker["capturing"] == true;
-    workers["workers"].as_array().unwrap().iter().all(is_active)
-}
-
 #[test]
 fn only_one_capture_runs_at_a_time_and_it_stops_on_disconnect() {
-    with_server(FILE, async |socket, _| {
-        assert_eq!(http_request(&socket, "DELETE", "/v1/capture", "").await.0, 404);
+    with_server(FILE, async |client, _| {
+        assert_eq!(client.call("DELETE /v1/capture", "").await.0, 404);
         for (query, expected) in [
             ("port=web-9", "web-9"),
             ("", "``"),
@@ -204,22 +194,21 @@ fn only_one_capture_runs_at_a_time_and_it_stops_on_disconnect() {
             ("port=all&snaplen=-1", "snaplen"),
             ("port=all&buffer=4096", "131072"),
         ] {
-            let (status, body) =
-                http_request(&socket, "GET", &format!("/v1/capture?{query}"), "").await;
+            let (status, body) = client.call(&format!("GET /v1/capture?{query}"), "").await;
             assert_eq!(status, 400, "{query}: {body}");
             assert!(body["error"].as_str().unwrap().contains(expected), "{query}: {body}");
         }
-        assert!(!is_capturing(&socket).await);
-        let (stream, status) = capture(&socket, "port=web-1&buffer=131072").await;
+        assert!(!client.is_capturing().await);
+        let (stream, status) = client.stream("/v1/capture?port=web-1&buffer=131072").await;
         assert_eq!(status, 200);
-        assert_eq!(capture(&socket, "port=all").await.1, 409);
-        assert!(is_capturing(&socket).await);
+        assert_eq!(client.stream("/v1/capture?port=all").await.1, 409);
+        assert!(client.is_capturing().await);
         drop(stream);
-        let stop = async { while is_capturing(&socket).await {} };
+        let stop = async { while client.is_capturing().await {} };
         tokio::time::timeout(CLIENT_TIMEOUT, stop).await.expect("the capture outlived its client");
-        let (mut stream, status) = capture(&socket, "port=all&buffer=131072").await;
+        let (mut stream, status) = client.stream("/v1/capture?port=all&buffer=131072").await;
         assert_eq!(status, 200);
-        assert_eq!(http_request(&socket, "DELETE", "/v1/capture", "").await.0, 200);
+        assert_eq!(client.call("DELETE /v1/capture", "").await.0, 200);
         let mut bytes = Vec::new();
         stream.read_to_end(&mut bytes).await.unwrap();
         let contains = |text: &str| bytes.windows(text.len()).any(|bytes| bytes == text.as_bytes());
@@ -227,19 +216,19 @@ fn only_one_capture_runs_at_a_time_and_it_stops_on_disconnect() {
             contains("application/x-pcapng") && contains("web-1") && contains("gateway of web")
         );
         assert!(bytes.ends_with(b"0\r\n\r\n"), "the chunked body is not terminated");
-        assert!(!is_capturing(&socket).await);
+        assert!(!client.is_capturing().await);
     });
 }
 
 #[test]
 fn removing_a_port_ends_its_capture() {
-    with_server(FILE, async |socket, _| {
+    with_server(FILE, async |client, _| {
         let endpoint = r#"{"network": "web", "name": "x", "kind": "memory"}"#;
-        assert_eq!(http_request(&socket, "POST", "/v1/endpoints", endpoint).await.0, 201);
-        let (mut stream, status) = capture(&socket, "port=x&buffer=131072").await;
+        assert_eq!(client.call("POST /v1/endpoints", endpoint).await.0, 201);
+        let (mut stream, status) = client.stream("/v1/capture?port=x&buffer=131072").await;
         assert_eq!(status, 200);
-        assert_eq!(http_request(&socket, "DELETE", "/v1/endpoints/x", "").await.0, 200);
-        assert_eq!(http_request(&socket, "POST", "/v1/endpoints", endpoint).await.0, 201);
+        assert_eq!(client.call("DELETE /v1/endpoints/x", "").await.0, 200);
+        assert_eq!(client.call("POST /v1/endpoints", endpoint).await.0, 201);
         let mut response = Vec::new();
         let read_all = stream.read_to_end(&mut response);
         tokio::time::timeout(CLIENT_TIMEOUT, read_all)
@@ -271,21 +260,30 @@ fn value() -> impl Strategy<Value = Value> {
     })
 }
 
-#[test]
-fn arbitrary_request_bodies_cause_no_server_error() {
-    let TestDaemon { daemon, directory: _directory } = TestDaemon::new(FILE);
+/// Returns a function that handles a request of a role without a socket, and returns its status.
+fn handler() -> impl Fn(&Method, &str, String, Role) -> StatusCode {
+    let TestDaemon { daemon, directory } = TestDaemon::new(FILE);
     let api = Api::new(Rc::new(RefCell::new(daemon)));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    move |method, path, body, role| {
+        let _state = &directory;
+        let request = Request::builder().method(method).uri(format!("/v1/{path}"));
+        let request = request.body(Full::new(Bytes::from(body))).unwrap();
+        LocalSet::new().block_on(&runtime, api.handle(request, role)).into_response().status()
+    }
+}
+
+#[test]
+fn arbitrary_request_bodies_cause_no_server_error() {
+    let status = handler();
     let methods = [Method::GET, Method::POST, Method::PATCH, Method::DELETE, Method::PUT];
     let paths = ["networks", "endpoints", "networks/x", "endpoints/x", "networks/web", "stop"];
     let requests =
         (prop::sample::select(methods.to_vec()), prop::sample::select(paths.to_vec()), value());
     let mut runner = TestRunner::new(Config::with_cases(257));
     let result = runner.run(&requests, |(method, path, body)| {
-        let request = Request::builder().method(method).uri(format!("/v1/{path}"));
-        let request = request.body(Full::new(Bytes::from(body.to_string()))).unwrap();
-        let response = runtime.block_on(api.handle(request, Role::Root)).into_response();
-        prop_assert_ne!(response.status(), StatusCode::INTERNAL_SERVER_ERROR);
+        let status = status(&method, path, body.to_string(), Role::Root);
+        prop_assert_ne!(status, StatusCode::INTERNAL_SERVER_ERROR);
         Ok(())
     });
     result.unwrap();
@@ -293,15 +291,7 @@ fn arbitrary_request_bodies_cause_no_server_error() {
 
 #[test]
 fn each_route_requires_its_minimum_role() {
-    let TestDaemon { daemon, directory: _directory } = TestDaemon::new(FILE);
-    let api = Api::new(Rc::new(RefCell::new(daemon)));
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let is_forbidden = |method: &Method, path: &str, role| {
-        let request = Request::builder().method(method).uri(format!("/v1/{path}"));
-        let request = request.body(Full::new(Bytes::new())).unwrap();
-        let response = LocalSet::new().block_on(&runtime, api.handle(request, role));
-        response.into_response().status() == StatusCode::FORBIDDEN
-    };
+    let status = handler();
     for (method, path, minimum_role) in [
         (Method::GET, "ports", Role::Viewer),
         (Method::GET, "cluster", Role::Viewer),
@@ -321,11 +311,8 @@ fn each_route_requires_its_minimum_role() {
         (Method::POST, "cluster/rotate-ca", Role::Root),
     ] {
         for role in [Role::Stranger, Role::Viewer, Role::Admin, Role::Root] {
-            assert_eq!(
-                is_forbidden(&method, path, role),
-                role < minimum_role,
-                "{method} {path}: {role:?}"
-            );
+            let is_forbidden = status(&method, path, String::new(), role) == StatusCode::FORBIDDEN;
+            assert_eq!(is_forbidden, role < minimum_role, "{method} {path}: {role:?}");
         }
     }
 }

@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 
 use daemon::Daemon;
 use diagnostics::trace::{Names, TraceLine, parse_filter};
-use hyper::StatusCode;
 use hyper::body::Bytes;
 use pipelines::observe::filter::Filter;
 use pipelines::observe::trace::{TraceEvent, Tracer};
@@ -19,7 +18,7 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc::{Sender, channel};
 use tokio::time::timeout;
 
-use super::response::ApiResponse;
+use super::response::{ApiResponse, Reply};
 use super::{Api, CLIENT_TIMEOUT, query};
 
 /// Capacity of each worker's ring, in records.
@@ -54,22 +53,18 @@ struct Trace {
 
 impl Api {
     /// Traces the packets that match `?filter`, at most `?count` of them.
-    pub(crate) fn trace(&self, query_string: Option<&str>) -> Result<ApiResponse, ApiResponse> {
-        let bad_request = |error: String| ApiResponse::error(StatusCode::BAD_REQUEST, error);
+    pub(crate) fn trace(&self, query_string: Option<&str>) -> Reply {
         let filter_text = query::value(query_string, "filter").unwrap_or_default();
         let remaining = match query::value(query_string, "count").map(|count| count.parse()) {
             None => None,
             Some(Ok(count)) => Some(count),
-            Some(Err(_)) => return Err(bad_request("count: expected a number".to_owned())),
+            Some(Err(_)) => return Err(ApiResponse::bad_request("count: expected a number")),
         };
-        let filter = {
-            let daemon = self.daemon.borrow();
-            let model = daemon.switch().inventory.model();
-            parse_filter(&[filter_text], model).map_err(|error| bad_request(error.to_string()))?
-        };
+        let filter = parse_filter(&[filter_text], self.daemon.borrow().switch().inventory.model());
+        let filter = filter.map_err(ApiResponse::bad_request)?;
         if self.is_tracing.replace(true) {
             let error = "a trace is already running; only one can run at a time";
-            return Err(ApiResponse::error(StatusCode::CONFLICT, error));
+            return Err(ApiResponse::conflict(error));
         }
         let guard = TraceGuard(Rc::clone(&self.is_tracing));
         let readers = install_tracers(&self.daemon.borrow(), filter)?;
@@ -88,7 +83,7 @@ fn install_tracers(daemon: &Daemon, filter: Filter) -> Result<Vec<RingReader>, A
         let tracer = Tracer::new(filter, producer);
         worker
             .ask(move |worker| worker.engine().pipeline().follow(Some(tracer)))
-            .map_err(|e| ApiResponse::error(StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))?;
+            .map_err(ApiResponse::internal)?;
         Ok(RingReader { worker: worker.id().0, ring, pending: Vec::new() })
     });
     readers.collect()

@@ -3,12 +3,11 @@
 use std::path::PathBuf;
 
 use daemon::hot_restart::UpgradeRequest;
-use hyper::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::sync::oneshot;
 
-use super::response::ApiResponse;
+use super::response::{ApiResponse, Reply};
 use super::{Api, body};
 
 /// The body of `/v1/upgrade`.
@@ -22,23 +21,13 @@ pub(crate) struct Upgrade {
 impl Api {
     /// Performs the upgrade, and responds with its report or with the reason why this process
     /// continues. Choosing the executable is equivalent to root access.
-    pub(crate) async fn upgrade(
-        &self,
-        method: &Method,
-        body: Value,
-    ) -> Result<ApiResponse, ApiResponse> {
-        if method != Method::POST {
-            return Err(ApiResponse::method_not_allowed(method));
-        }
+    pub(crate) async fn upgrade(&self, body: Value) -> Reply {
         let Upgrade { binary } = body::parse(body)?;
         let (answer, outcome) = oneshot::channel();
         // Without an event loop the request is dropped, which fails the wait below.
         let upgrades = self.upgrades.as_ref();
         let _ = upgrades.map(|upgrades| upgrades.send(UpgradeRequest { binary, answer }));
-        match outcome.await {
-            Ok(Ok(report)) => Ok(ApiResponse::ok(report)),
-            Ok(Err(error)) => Err(ApiResponse::error(StatusCode::CONFLICT, error.to_string())),
-            Err(_) => Err(ApiResponse::error(StatusCode::CONFLICT, "heddle is shutting down")),
-        }
+        let result = outcome.await.map_err(|_| ApiResponse::conflict("heddle is shutting down"))?;
+        result.map(ApiResponse::ok).map_err(ApiResponse::conflict)
     }
 }

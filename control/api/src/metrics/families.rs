@@ -7,34 +7,10 @@ use super::page::{Label, NONE, Page};
 use super::ports::Row;
 use super::snapshot::MetricsSnapshot;
 use crate::show::cluster::View;
-use crate::show::counters::Counts;
+use crate::show::counters::{Counts, PORT_COUNTERS};
 use crate::show::descriptions;
 use crate::show::dns::Questions;
 use crate::show::workers::Worker;
-
-/// A port or tunnel counter: the family name after `port_` or `peer_`, the name in `show counters`,
-/// and an accessor for the value, if there is one.
-type PortCounter = (&'static str, &'static str, fn(&Counts) -> Option<u64>);
-
-const PORT_COUNTERS: [PortCounter; 17] = [
-    ("received_packets_total", "rx_packets", |c| Some(c.rx_packets)),
-    ("received_bytes_total", "rx_bytes", |c| Some(c.rx_bytes)),
-    ("transmitted_packets_total", "tx_packets", |c| Some(c.tx_packets)),
-    ("transmitted_bytes_total", "tx_bytes", |c| Some(c.tx_bytes)),
-    ("flood_copies_total", "copies", |c| Some(c.copies)),
-    ("segments_total", "segments", |c| Some(c.segments)),
-    ("punted_packets_total", "punted", |c| Some(c.punted)),
-    ("xdp_taken_packets_total", "xdp.taken", |c| c.xdp.map(|x| x.taken)),
-    ("xdp_passed_packets_total", "xdp.passed", |c| c.xdp.map(|x| x.passed)),
-    ("xdp_unserved_packets_total", "xdp.unserved", |c| c.xdp.map(|x| x.unserved)),
-    ("xdp_malformed_packets_total", "xdp.malformed", |c| c.xdp.map(|x| x.malformed)),
-    ("xdp_fragments_total", "xdp.fragments", |c| c.xdp.map(|x| x.fragments)),
-    ("xdp_unknown_vni_packets_total", "xdp.unknown_vni", |c| c.xdp.map(|x| x.unknown_vni)),
-    ("af_xdp_empty_total", "af_xdp.fill_ring_empty", |c| c.af_xdp.map(|x| x.fill_ring_empty)),
-    ("af_xdp_invalid_packets_total", "af_xdp.tx_invalid", |c| c.af_xdp.map(|x| x.tx_invalid)),
-    ("af_xdp_foreign_frames_total", "af_xdp.foreign", |c| c.af_xdp.map(|x| x.foreign)),
-    ("af_xdp_quarantined_frames_total", "af_xdp.quarantined", |c| c.af_xdp.map(|x| x.quarantined)),
-];
 
 const DROPS_HELP: &str = "Dropped frames by reason; `heddle show drops` explains each reason.";
 

@@ -8,12 +8,12 @@ use diagnostics::explain::{Explanation, Question};
 use serde_json::json;
 
 use super::operation::Operation;
-use super::schemas::{KINDS, collection, component, object, patch, request, response, unsigned};
+use super::schemas::{component, object, patch, request, response, unsigned};
 use crate::cluster::{Appoint, Dismiss, Join, Leave, Pools, Token};
 use crate::cluster_maintenance::Recover;
 use crate::doctor::{DoctorInput, ProbedPaths};
 use crate::records::{Event, Put, Records};
-use crate::route::Stop;
+use crate::route::{KINDS, Stop, collection};
 use crate::secrets::Secrets;
 use crate::show::Topic;
 use crate::swarm::{Address, Binding, Submitted, SwarmNetwork, Tasks};
@@ -51,10 +51,10 @@ fn show_route(topic: Topic, path: &str) -> Operation {
 }
 
 fn object_routes(kind: Kind) -> Vec<Operation> {
-    let (segment, keys) = collection(kind);
+    let (segment, topic) = collection(kind);
     let (list_path, item_path) = (format!("/v1/{segment}"), format!("/v1/{segment}/{{name}}"));
     let object = || component(&kind.to_string());
-    let mut new_object = keys.to_json();
+    let mut new_object = kind.schema().to_json();
     // In the API, a remote needs a name for its path.
     if let (Kind::Remote, Some(required)) = (kind, new_object["required"].as_array_mut()) {
         required.push("name".into());
@@ -69,17 +69,15 @@ fn object_routes(kind: Kind) -> Vec<Operation> {
             .returns(object())
             .errors(&[404]),
         Operation::new("patch", &item_path, &format!("Update one {kind} (RFC 7396)."))
-            .body(patch(kind, keys))
+            .body(patch(kind))
             .returns(object())
             .errors(&[404, 409, 422, 500, 503]),
         Operation::new("delete", &item_path, &format!("Remove one {kind}."))
             .errors(&[404, 409, 500, 503]),
     ];
     // The other kinds are listed by the topic of the same name.
-    match kind {
-        Kind::Endpoint => operations.push(show_route(Topic::Ports, &list_path)),
-        Kind::Remote => operations.push(show_route(Topic::Neighbors, &list_path)),
-        _ => {}
+    if topic.name() != segment {
+        operations.push(show_route(topic, &list_path));
     }
     operations
 }

@@ -6,33 +6,19 @@ use schemars::JsonSchema;
 use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value, json};
 
+use crate::route::KINDS;
 use crate::show::{self, Topic};
-
-pub(super) const KINDS: [Kind; 5] =
-    [Kind::Network, Kind::Endpoint, Kind::Peer, Kind::Remote, Kind::Service];
 
 /// The schemas that several operations share, by name.
 pub(super) fn components() -> Map<String, Value> {
     let topics = Topic::ALL.map(|topic| (capitalise(topic.name()), view_schema(topic)));
-    let kinds =
-        KINDS.map(|kind| (capitalise(&kind.to_string()), object_schema(collection(kind).1)));
+    let kinds = KINDS.map(|kind| (capitalise(&kind.to_string()), object_schema(kind.schema())));
     topics.into_iter().chain(kinds).chain([("Refusal".to_owned(), error_body())]).collect()
 }
 
 /// A reference to the component of a topic or a kind of object.
 pub(super) fn component(name: &str) -> Value {
     json!({ "$ref": format!("#/components/schemas/{}", capitalise(name)) })
-}
-
-/// The path segment and the keys of a kind of object.
-pub(super) fn collection(kind: Kind) -> (&'static str, &'static Schema) {
-    match kind {
-        Kind::Network => ("networks", &config::NETWORK),
-        Kind::Endpoint => ("endpoints", &config::PORT),
-        Kind::Peer => ("peers", &config::PEER),
-        Kind::Remote => ("remotes", &config::REMOTE),
-        Kind::Service => ("services", &config::SERVICE),
-    }
 }
 
 /// The schema of a response body, in which keys with defaults are always present.
@@ -53,8 +39,8 @@ pub(super) fn unsigned() -> Value {
 }
 
 /// A merge patch of an object: every key is optional, and `null` restores its default.
-pub(super) fn patch(kind: Kind, table: &Schema) -> Value {
-    let mut json = table.to_json();
+pub(super) fn patch(kind: Kind) -> Value {
+    let mut json = kind.schema().to_json();
     json["required"] = json!([]);
     for value in json["properties"].as_object_mut().into_iter().flat_map(Map::values_mut) {
         *value = json!({ "anyOf": [value.take(), { "type": "null" }] });

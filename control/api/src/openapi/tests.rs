@@ -1,11 +1,10 @@
 //! Makes every API call and validates the response against the OpenAPI document.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 
 use serde_json::{Value, json};
 
-use super::super::tests::{http_request, with_server};
+use super::super::tests::{Client, with_server};
 use super::document;
 
 const FILE: &str = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n\
@@ -120,14 +119,14 @@ const FAILING_CALLS: &[(&str, &str, &str, u16)] = &[
 fn every_route_matches_the_openapi_document() {
     let document = document();
     let mut tested = BTreeSet::new();
-    with_server(FILE, async |socket, _| {
+    with_server(FILE, async |client, _| {
         for &(method, path, name_or_query, body) in SUCCESSFUL_CALLS {
-            let status = call(&document, &socket, method, path, name_or_query, body).await;
+            let status = call(&document, &client, method, path, name_or_query, body).await;
             assert!((200..300).contains(&status), "{method} {path}: {status}");
             tested.insert((path, method));
         }
         for &(method, path, body, expected) in FAILING_CALLS {
-            let status = call(&document, &socket, method, path, "", body).await;
+            let status = call(&document, &client, method, path, "", body).await;
             assert_eq!(status, expected, "{method} {path}");
             tested.insert((path, method));
         }
@@ -141,7 +140,7 @@ fn every_route_matches_the_openapi_document() {
                 if !tested.contains(&(path, method)) {
                     let path = path.replace(['{', '}'], "");
                     let (status, body) =
-                        http_request(&socket, &method.to_uppercase(), &path, "").await;
+                        client.call(&format!("{} {path}", method.to_uppercase()), "").await;
                     assert_eq!(status, 405, "{method} {path} is not described: {body}");
                 }
             }
@@ -152,7 +151,7 @@ fn every_route_matches_the_openapi_document() {
 /// Makes a call, and validates its request and response against the document.
 async fn call(
     document: &Value,
-    socket: &PathBuf,
+    client: &Client,
     method: &str,
     path: &str,
     name_or_query: &str,
@@ -167,7 +166,8 @@ async fn call(
         true => path.replace("{name}", name_or_query).replace(['{', '}'], ""),
         false => format!("{path}{name_or_query}"),
     };
-    let (status, response_body) = http_request(socket, &method.to_uppercase(), &target, body).await;
+    let (status, response_body) =
+        client.call(&format!("{} {target}", method.to_uppercase()), body).await;
     let response = &operation["responses"][status.to_string()];
     assert!(response.is_object(), "{method} {path}: {status} {response_body}");
     let schema = match response.get("$ref") {

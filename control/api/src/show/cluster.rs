@@ -8,7 +8,7 @@ use config::Fingerprint;
 use daemon::Daemon;
 use serde::{Deserialize, Serialize};
 
-use super::table::{Align, Table};
+use super::table::Table;
 
 /// The body of `/v1/cluster`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -120,34 +120,28 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn table(&self) -> Table {
-        let columns = ["host", "name", "role", "state", "address", "fingerprint"];
-        let columns = columns.map(|column| (column, Align::Left));
-        let mut table = Table::new(&columns, "this host is not in a cluster");
         let is_dead = |member: &Member| member.state == Liveness::Dead;
         let voters = self.members.iter().filter(|member| member.decides);
         let (dead, live): (Vec<_>, Vec<_>) = voters.partition(|member| is_dead(member));
         let has_quorum = live.len() > dead.len();
-        for member in &self.members {
-            let marker = if self.host == Some(member.host) { " (this host)" } else { "" };
-            let role = match (member.role, member.decides, member.leads) {
-                (Role::Worker, false, _) => "worker",
-                (Role::Worker, true, _) => "worker (demoting)",
-                (Role::Manager, false, _) => "manager (promoting)",
-                (Role::Manager, true, _) if !has_quorum && !is_dead(member) => "manager, no quorum",
-                (Role::Manager, true, false) => "manager",
-                (Role::Manager, true, true) => "manager, leader",
-            };
-            let duration = member.state_for.map_or(String::new(), |seconds| format!(" {seconds}s"));
-            table.row([
-                member.host.to_string(),
-                format!("{}{marker}", member.name),
-                role.to_owned(),
-                format!("{}{duration}", member.state.name()),
-                member.address.to_string(),
-                member.fingerprint.to_string(),
-            ]);
-        }
-        table
+        let role = |member: &Member| match (member.role, member.decides, member.leads) {
+            (Role::Worker, false, _) => "worker",
+            (Role::Worker, true, _) => "worker (demoting)",
+            (Role::Manager, false, _) => "manager (promoting)",
+            (Role::Manager, true, _) if !has_quorum && !is_dead(member) => "manager, no quorum",
+            (Role::Manager, true, false) => "manager",
+            (Role::Manager, true, true) => "manager, leader",
+        };
+        let marker = |host| if self.host == Some(host) { " (this host)" } else { "" };
+        let since = |time: Option<u64>| time.map_or(String::new(), |time| format!(" {time}s"));
+        Table::of(&self.members, "this host is not in a cluster")
+            .left("host", |member| member.host)
+            .left("name", |member| format!("{}{}", member.name, marker(member.host)))
+            .left("role", role)
+            .left("state", |member| format!("{}{}", member.state.name(), since(member.state_for)))
+            .left("address", |member| member.address)
+            .left("fingerprint", |member| member.fingerprint)
+            .build()
     }
 }
 
@@ -195,12 +189,6 @@ mod tests {
         assert!(text.contains("manager, no quorum  alive") && !text.contains("leader"), "{text}");
         let json = serde_json::to_value(&view).unwrap();
         assert_eq!(serde_json::from_value::<View>(json).unwrap(), view);
-        let standalone = View {
-            host: None,
-            members: Vec::new(),
-            refused: 0,
-            convergence: Convergence::default(),
-        };
-        assert_eq!(standalone.table().to_string(), "this host is not in a cluster\n");
+        assert_eq!(View::default().table().to_string(), "this host is not in a cluster\n");
     }
 }

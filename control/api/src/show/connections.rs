@@ -10,7 +10,7 @@ use pipelines::tables::maps::Neighbor;
 use serde::{Deserialize, Serialize};
 use switch::Switch;
 
-use super::table::{Align, Table};
+use super::table::Table;
 
 /// The body of `/v1/connections`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -103,18 +103,14 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn text(&self) -> String {
-        let columns = ["network", "protocol", "client", "service", "backend", "state"];
-        let mut table = Table::new(&columns.map(|name| (name, Align::Left)), "no connections");
-        for entry in &self.connections {
-            table.row([
-                entry.network.clone(),
-                entry.protocol.clone(),
-                entry.client.to_string(),
-                entry.service.to_string(),
-                entry.backend.to_string(),
-                entry.state.clone(),
-            ]);
-        }
+        let table = Table::of(&self.connections, "no connections")
+            .left("network", |entry| &entry.network)
+            .left("protocol", |entry| &entry.protocol)
+            .left("client", |entry| entry.client)
+            .left("service", |entry| entry.service)
+            .left("backend", |entry| entry.backend)
+            .left("state", |entry| &entry.state)
+            .build();
         let footer = match self.omitted {
             0 => String::new(),
             omitted => format!("and {omitted} more\n"),

@@ -14,6 +14,30 @@ use switch::plane::{Port, XskStats, sum};
 use super::descriptions;
 use super::table::{Align, Table};
 
+/// A port or tunnel counter: the metric's name after `port_` or `peer_`, the name in `show counters`,
+/// and an accessor for the value, if there is one.
+pub(crate) type PortCounter = (&'static str, &'static str, fn(&Counts) -> Option<u64>);
+
+pub(crate) const PORT_COUNTERS: [PortCounter; 17] = [
+    ("received_packets_total", "rx_packets", |c| Some(c.rx_packets)),
+    ("received_bytes_total", "rx_bytes", |c| Some(c.rx_bytes)),
+    ("transmitted_packets_total", "tx_packets", |c| Some(c.tx_packets)),
+    ("transmitted_bytes_total", "tx_bytes", |c| Some(c.tx_bytes)),
+    ("flood_copies_total", "copies", |c| Some(c.copies)),
+    ("segments_total", "segments", |c| Some(c.segments)),
+    ("punted_packets_total", "punted", |c| Some(c.punted)),
+    ("xdp_taken_packets_total", "xdp.taken", |c| c.xdp.map(|x| x.taken)),
+    ("xdp_passed_packets_total", "xdp.passed", |c| c.xdp.map(|x| x.passed)),
+    ("xdp_unserved_packets_total", "xdp.unserved", |c| c.xdp.map(|x| x.unserved)),
+    ("xdp_malformed_packets_total", "xdp.malformed", |c| c.xdp.map(|x| x.malformed)),
+    ("xdp_fragments_total", "xdp.fragments", |c| c.xdp.map(|x| x.fragments)),
+    ("xdp_unknown_vni_packets_total", "xdp.unknown_vni", |c| c.xdp.map(|x| x.unknown_vni)),
+    ("af_xdp_empty_total", "af_xdp.fill_ring_empty", |c| c.af_xdp.map(|x| x.fill_ring_empty)),
+    ("af_xdp_invalid_packets_total", "af_xdp.tx_invalid", |c| c.af_xdp.map(|x| x.tx_invalid)),
+    ("af_xdp_foreign_frames_total", "af_xdp.foreign", |c| c.af_xdp.map(|x| x.foreign)),
+    ("af_xdp_quarantined_frames_total", "af_xdp.quarantined", |c| c.af_xdp.map(|x| x.quarantined)),
+];
+
 /// The body of `/v1/counters`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct View {
@@ -171,45 +195,11 @@ impl View {
 
 impl Counts {
     fn named(&self) -> Vec<(String, u64)> {
-        let traffic = [
-            ("rx_packets", self.rx_packets),
-            ("rx_bytes", self.rx_bytes),
-            ("tx_packets", self.tx_packets),
-            ("tx_bytes", self.tx_bytes),
-            ("copies", self.copies),
-            ("segments", self.segments),
-            ("punted", self.punted),
-        ];
-        let xdp_counters = self.xdp.map(Xdp::named).into_iter().flatten();
-        let xdp_counters = xdp_counters.chain(self.af_xdp.map(AfXdp::named).into_iter().flatten());
-        let named =
-            traffic.into_iter().chain(xdp_counters).map(|(name, value)| (name.to_owned(), value));
+        let named = PORT_COUNTERS
+            .iter()
+            .filter_map(|(_, name, get)| Some(((*name).to_owned(), get(self)?)));
         let drops = self.drops.iter().map(|(reason, &value)| (format!("drops.{reason}"), value));
         named.chain(drops).collect()
-    }
-}
-
-impl Xdp {
-    fn named(self) -> [(&'static str, u64); 6] {
-        [
-            ("xdp.taken", self.taken),
-            ("xdp.passed", self.passed),
-            ("xdp.unserved", self.unserved),
-            ("xdp.malformed", self.malformed),
-            ("xdp.fragments", self.fragments),
-            ("xdp.unknown_vni", self.unknown_vni),
-        ]
-    }
-}
-
-impl AfXdp {
-    fn named(self) -> [(&'static str, u64); 4] {
-        [
-            ("af_xdp.fill_ring_empty", self.fill_ring_empty),
-            ("af_xdp.tx_invalid", self.tx_invalid),
-            ("af_xdp.foreign", self.foreign),
-            ("af_xdp.quarantined", self.quarantined),
-        ]
     }
 }
 

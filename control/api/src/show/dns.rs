@@ -6,7 +6,7 @@ use protocols::dns::{self, Counters};
 use serde::{Deserialize, Serialize};
 use switch::Switch;
 
-use super::table::{Align, Table};
+use super::table::Table;
 
 /// The body of `/v1/dns`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -78,12 +78,13 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn text(&self) -> String {
-        let columns = [("network", Align::Left), ("name", Align::Left), ("addresses", Align::Left)];
-        let mut table = Table::new(&columns, "no names");
-        for Name { network, name, addresses } in &self.names {
-            let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
-            table.row([network.clone(), name.clone(), addresses.join(" ")]);
-        }
+        let table = Table::of(&self.names, "no names")
+            .left("network", |row| &row.network)
+            .left("name", |row| &row.name)
+            .left("addresses", |row| {
+                Vec::from_iter(row.addresses.iter().map(IpAddr::to_string)).join(" ")
+            })
+            .build();
         let more = if self.more { "and more; raise --limit to show them\n" } else { "" };
         let Questions { received, own, cached, forwarded, failed, refused, crowded, lost, strange } =
             self.questions;

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use switch::Switch;
 use switch::plane::sum;
 
-use super::table::{Align, Table};
+use super::table::Table;
 
 /// The body of `/v1/drops`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -57,23 +57,13 @@ impl View {
 
     /// Formats the reasons with a non-zero count for the terminal.
     pub fn table(&self) -> Table {
-        let columns = [
-            ("reason", Align::Left),
-            ("count", Align::Count),
-            ("ports", Align::Left),
-            ("description", Align::Left),
-        ];
-        let mut table = Table::new(&columns, "nothing was dropped");
-        for drop in self.drops.iter().filter(|drop| drop.count > 0) {
-            let ports = drop.ports.iter().map(|entry| format!("{} ({})", entry.port, entry.count));
-            table.row([
-                drop.reason.clone(),
-                drop.count.to_string(),
-                ports.collect::<Vec<_>>().join(", "),
-                drop.sentence.clone(),
-            ]);
-        }
-        table
+        let at_port = |entry: &AtPort| format!("{} ({})", entry.port, entry.count);
+        Table::of(self.drops.iter().filter(|drop| drop.count > 0), "nothing was dropped")
+            .left("reason", |drop| &drop.reason)
+            .count("count", |drop| drop.count)
+            .left("ports", |drop| Vec::from_iter(drop.ports.iter().map(at_port)).join(", "))
+            .left("description", |drop| &drop.sentence)
+            .build()
     }
 }
 

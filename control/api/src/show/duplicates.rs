@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use switch::Switch;
 use switch::duplicates::Row;
 
-use super::table::{Align, Table};
+use super::table::{Table, or_dash, seconds};
 
 /// The body of `/v1/duplicates`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -68,35 +68,20 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn text(&self) -> String {
-        let columns = [
-            ("network", Align::Left),
-            ("mac", Align::Left),
-            ("home port", Align::Left),
-            ("seen on", Align::Left),
-            ("state", Align::Left),
-            ("count", Align::Right),
-            ("age", Align::Right),
-            ("hold-down", Align::Right),
-        ];
-        let mut table = Table::new(&columns, "no duplicate MAC addresses");
-        for duplicate in &self.duplicates {
-            let seconds = |seconds: u32| format!("{seconds}s");
-            let state = match duplicate.state {
+        let table = Table::of(&self.duplicates, "no duplicate MAC addresses")
+            .left("network", |row| &row.network)
+            .left("mac", |row| &row.mac)
+            .left("home port", |row| or_dash(row.belongs.as_ref()))
+            .left("seen on", |row| &row.seen_at)
+            .left("state", |row| match row.state {
                 State::Moved => "moved",
                 State::Damped => "damped",
                 State::Misplaced => "misplaced",
-            };
-            table.row([
-                duplicate.network.clone(),
-                duplicate.mac.clone(),
-                duplicate.belongs.clone().unwrap_or_else(|| "-".to_owned()),
-                duplicate.seen_at.clone(),
-                state.to_owned(),
-                duplicate.count.to_string(),
-                seconds(duplicate.age),
-                duplicate.held.map_or("-".to_owned(), seconds),
-            ]);
-        }
+            })
+            .right("count", |row| row.count)
+            .right("age", |row| seconds(Some(row.age)))
+            .right("hold-down", |row| seconds(row.held))
+            .build();
         match self.missed {
             0 => table.to_string(),
             missed => format!("{table}and {missed} events not recorded (too many at once)\n"),

@@ -2,11 +2,11 @@
 
 use std::collections::HashMap;
 
-use dataplane::ids::{PortId, SegmentId};
+use dataplane::ids::{MacAddr, PortId, SegmentId};
 use serde::{Deserialize, Serialize};
 use switch::Switch;
 
-use super::table::{Align, Table};
+use super::table::{Table, seconds};
 
 /// Default row limit.
 pub const LIMIT: usize = 10_000;
@@ -64,60 +64,37 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn text(&self) -> String {
-        let columns = [
-            ("network", Align::Left),
-            ("mac", Align::Left),
-            ("port", Align::Left),
-            ("kind", Align::Left),
-            ("age", Align::Right),
-        ];
-        let mut table = Table::new(&columns, "no MAC addresses");
-        for entry in &self.fdb {
-            let kind = match entry.kind {
-                Kind::Configured => "configured",
-                Kind::Learned => "learned",
-            };
-            table.row([
-                entry.network.clone(),
-                entry.mac.clone(),
-                entry.port.clone(),
-                kind.to_owned(),
-                entry.age.map_or("-".to_owned(), |age| format!("{age}s")),
-            ]);
-        }
-        table.text(self.omitted)
+        Table::of(&self.fdb, "no MAC addresses")
+            .left("network", |entry| &entry.network)
+            .left("mac", |entry| &entry.mac)
+            .left("port", |entry| &entry.port)
+            .left(
+                "kind",
+                |entry| if entry.kind == Kind::Learned { "learned" } else { "configured" },
+            )
+            .right("age", |entry| seconds(entry.age))
+            .build()
+            .text(self.omitted)
     }
 }
 
 /// The configured entries. Endpoints of trunks are left out, because their addresses are learned.
 /// A remote's port is its peer.
 fn configured_entries(switch: &Switch) -> impl Iterator<Item = Station> + '_ {
-    local_entries(switch).chain(remote_entries(switch))
-}
-
-fn remote_entries(switch: &Switch) -> impl Iterator<Item = Station> + '_ {
     let model = switch.inventory.model();
-    let peers: HashMap<PortId, &str> =
-        model.peers.values().map(|peer| (peer.id, &*peer.spec.name)).collect();
-    model.remotes.values().map(move |remote| Station {
-        network: remote.spec.network.clone(),
-        mac: remote.mac.to_string(),
-        port: peers.get(&remote.peer).copied().unwrap_or("-").to_owned(),
+    let entry = |network: &str, mac: MacAddr, port: &str| Station {
+        network: network.to_owned(),
+        mac: mac.to_string(),
+        port: port.to_owned(),
         kind: Kind::Configured,
         age: None,
-    })
-}
-
-fn local_entries(switch: &Switch) -> impl Iterator<Item = Station> + '_ {
-    let endpoints = switch.inventory.model().members();
-    let non_trunk = endpoints.filter(|endpoint| endpoint.segment != SegmentId::NONE);
-    non_trunk.map(|endpoint| Station {
-        network: endpoint.spec.network.clone(),
-        mac: endpoint.mac.to_string(),
-        port: endpoint.spec.name.clone(),
-        kind: Kind::Configured,
-        age: None,
-    })
+    };
+    let local = model.members().filter(|endpoint| endpoint.segment != SegmentId::NONE);
+    let local = local.map(move |local| entry(&local.spec.network, local.mac, &local.spec.name));
+    let remotes = model.remotes.values();
+    local.chain(
+        remotes.map(move |remote| entry(&remote.spec.network, remote.mac, &remote.spec.peer)),
+    )
 }
 
 /// The learned entries, except those of an earlier port generation, which await removal.

@@ -9,7 +9,7 @@ use dataplane::flows::{self, Decision, Entry, Fields};
 use serde::{Deserialize, Serialize};
 use switch::Switch;
 
-use super::table::{Align, Table};
+use super::table::Table;
 
 /// The body of `/v1/flows`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -78,24 +78,15 @@ impl View {
         if let Some(reason) = &self.unavailable {
             return format!("no flows are offloaded: {reason}\n");
         }
-        let columns =
-            ["from", "to", "protocol", "flow", "translated"].map(|name| (name, Align::Left));
-        let counts = ["packets", "bytes"].map(|name| (name, Align::Right));
-        let mut table = Table::new(&[&columns[..], &counts].concat(), "no flows");
-        for Flow { from, to, protocol, matched, translated, packets, bytes } in &self.flows {
-            let (flow, translated) =
-                (format_ends(*matched), translated.map(format_ends).unwrap_or_default());
-            let (packets, bytes) = (packets.to_string(), bytes.to_string());
-            table.row([
-                from.clone(),
-                to.clone(),
-                protocol.clone(),
-                flow,
-                translated,
-                packets,
-                bytes,
-            ]);
-        }
+        let table = Table::of(&self.flows, "no flows")
+            .left("from", |flow| &flow.from)
+            .left("to", |flow| &flow.to)
+            .left("protocol", |flow| &flow.protocol)
+            .left("flow", |flow| format_ends(flow.matched))
+            .left("translated", |flow| flow.translated.map(format_ends).unwrap_or_default())
+            .right("packets", |flow| flow.packets)
+            .right("bytes", |flow| flow.bytes)
+            .build();
         let hint = if self.total > self.flows.len() { "; raise --limit to show all" } else { "" };
         let (total, capacity, ports) = (self.total, self.capacity, self.ports.len());
         format!("{table}\n{total} of {capacity} flows, {ports} ports with offload{hint}\n")

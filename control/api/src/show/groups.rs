@@ -8,7 +8,7 @@ use protocols::snooping::{ForwardReason, Row};
 use serde::{Deserialize, Serialize};
 use switch::Switch;
 
-use super::table::{Align, Table};
+use super::table::{Table, seconds};
 
 /// The body of `/v1/groups`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -69,24 +69,14 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn text(&self) -> String {
-        let columns = [
-            ("network", Align::Left),
-            ("group", Align::Left),
-            ("port", Align::Left),
-            ("expires", Align::Right),
-            ("reason", Align::Left),
-        ];
-        let mut table = Table::new(&columns, "no listeners: no network uses multicast snooping");
-        for row in &self.groups {
-            table.row([
-                row.network.clone(),
-                row.group.clone().unwrap_or_else(|| "all".to_owned()),
-                row.port.clone(),
-                row.expires.map_or("-".to_owned(), |seconds| format!("{seconds}s")),
-                row.why.text().to_owned(),
-            ]);
-        }
-        table.text(self.omitted)
+        Table::of(&self.groups, "no listeners: no network uses multicast snooping")
+            .left("network", |row| &row.network)
+            .left("group", |row| row.group.as_deref().unwrap_or("all"))
+            .left("port", |row| &row.port)
+            .right("expires", |row| seconds(row.expires))
+            .left("reason", |row| row.why.text())
+            .build()
+            .text(self.omitted)
     }
 }
 

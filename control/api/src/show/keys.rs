@@ -8,7 +8,7 @@ use daemon::Daemon;
 use keys::{PeerId, Status};
 use serde::{Deserialize, Serialize};
 
-use super::table::{Align, Table, or_dash};
+use super::table::{Table, or_dash, seconds};
 
 /// The body of `/v1/keys`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -50,27 +50,14 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn text(&self) -> String {
-        let columns = [
-            ("peer", Align::Left),
-            ("cipher", Align::Left),
-            ("age", Align::Right),
-            ("rekey in", Align::Right),
-            ("expires in", Align::Right),
-            ("problem", Align::Left),
-        ];
-        let mut table = Table::new(&columns, "no keys negotiated with any peer");
-        for peer in &self.peers {
-            let seconds =
-                |time: Option<u64>| time.map_or("-".to_owned(), |seconds| format!("{seconds}s"));
-            table.row([
-                peer.name.clone(),
-                or_dash(peer.cipher.as_deref()),
-                seconds(peer.age),
-                seconds(peer.renewal),
-                seconds(peer.left),
-                or_dash(peer.failure.as_deref()),
-            ]);
-        }
+        let table = Table::of(&self.peers, "no keys negotiated with any peer")
+            .left("peer", |peer| &peer.name)
+            .left("cipher", |peer| or_dash(peer.cipher.as_ref()))
+            .right("age", |peer| seconds(peer.age))
+            .right("rekey in", |peer| seconds(peer.renewal))
+            .right("expires in", |peer| seconds(peer.left))
+            .left("problem", |peer| or_dash(peer.failure.as_ref()))
+            .build();
         format!("this host is {}\n{table}", self.fingerprint)
     }
 }

@@ -27,7 +27,7 @@ pub mod workers;
 
 use std::fmt;
 
-use serde::de::DeserializeOwned;
+use serde_json::from_value;
 
 pub use table::{Align, Table};
 
@@ -132,24 +132,24 @@ impl Topic {
     pub fn shown(self, body: serde_json::Value) -> Result<Shown, serde_json::Error> {
         use Shown::{Counts, Text};
         Ok(match self {
-            Self::Ports => Counts(read::<ports::View>(body)?.table()),
-            Self::Networks => Text(read::<networks::View>(body)?.table().to_string()),
-            Self::Fdb => Text(read::<fdb::View>(body)?.text()),
-            Self::Neighbors => Text(read::<neighbors::View>(body)?.text()),
-            Self::Groups => Text(read::<groups::View>(body)?.text()),
-            Self::Rules => Text(read::<rules::View>(body)?.text()),
-            Self::Peers => Counts(read::<peers::View>(body)?.table()),
-            Self::Sas => Counts(read::<sas::View>(body)?.table()),
-            Self::Keys => Text(read::<keys::View>(body)?.text()),
-            Self::Cluster => Text(read::<cluster::View>(body)?.table().to_string()),
-            Self::Services => Text(read::<services::View>(body)?.table().to_string()),
-            Self::Connections => Text(read::<connections::View>(body)?.text()),
-            Self::Duplicates => Text(read::<duplicates::View>(body)?.text()),
-            Self::Dns => Text(read::<dns::View>(body)?.text()),
-            Self::Drops => Counts(read::<drops::View>(body)?.table()),
-            Self::Counters => Counts(read::<counters::View>(body)?.table()),
-            Self::Workers => Counts(read::<workers::View>(body)?.table()),
-            Self::Flows => Text(read::<flows::View>(body)?.text()),
+            Self::Ports => Counts(from_value::<ports::View>(body)?.table()),
+            Self::Networks => Text(from_value::<networks::View>(body)?.table().to_string()),
+            Self::Fdb => Text(from_value::<fdb::View>(body)?.text()),
+            Self::Neighbors => Text(from_value::<neighbors::View>(body)?.text()),
+            Self::Groups => Text(from_value::<groups::View>(body)?.text()),
+            Self::Rules => Text(from_value::<rules::View>(body)?.text()),
+            Self::Peers => Counts(from_value::<peers::View>(body)?.table()),
+            Self::Sas => Counts(from_value::<sas::View>(body)?.table()),
+            Self::Keys => Text(from_value::<keys::View>(body)?.text()),
+            Self::Cluster => Text(from_value::<cluster::View>(body)?.table().to_string()),
+            Self::Services => Text(from_value::<services::View>(body)?.table().to_string()),
+            Self::Connections => Text(from_value::<connections::View>(body)?.text()),
+            Self::Duplicates => Text(from_value::<duplicates::View>(body)?.text()),
+            Self::Dns => Text(from_value::<dns::View>(body)?.text()),
+            Self::Drops => Counts(from_value::<drops::View>(body)?.table()),
+            Self::Counters => Counts(from_value::<counters::View>(body)?.table()),
+            Self::Workers => Counts(from_value::<workers::View>(body)?.table()),
+            Self::Flows => Text(from_value::<flows::View>(body)?.text()),
         })
     }
 }
@@ -170,8 +170,4 @@ impl fmt::Display for Shown {
             Self::Text(text) => text.fmt(f),
         }
     }
-}
-
-fn read<T: DeserializeOwned>(body: serde_json::Value) -> Result<T, serde_json::Error> {
-    serde_json::from_value(body)
 }

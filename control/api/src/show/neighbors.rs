@@ -1,15 +1,12 @@
 //! `show neighbors`: IP-to-MAC bindings in overlay networks, local and on peers. heddle answers ARP
 //! and neighbour discovery from them.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
-use dataplane::ids::PortId;
-use ipnet::IpNet;
-use model::{Endpoint, Model, Network, Remote};
+use model::{Endpoint, Model, Network};
 use serde::{Deserialize, Serialize};
 
-use super::table::{Align, Table};
+use super::table::Table;
 
 /// The body of `/v1/neighbors`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -49,19 +46,14 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn text(&self) -> String {
-        let columns = ["network", "address", "mac", "port", "location"];
-        let columns = columns.map(|heading| (heading, Align::Left));
-        let mut table = Table::new(&columns, "no neighbours: there is no overlay network");
-        for neighbor in &self.neighbors {
-            table.row([
-                neighbor.network.clone(),
-                neighbor.address.clone(),
-                neighbor.mac.clone(),
-                neighbor.port.clone(),
-                if neighbor.remote { "peer" } else { "here" }.to_owned(),
-            ]);
-        }
-        table.text(self.omitted)
+        Table::of(&self.neighbors, "no neighbours: there is no overlay network")
+            .left("network", |neighbor| &neighbor.network)
+            .left("address", |neighbor| &neighbor.address)
+            .left("mac", |neighbor| &neighbor.mac)
+            .left("port", |neighbor| &neighbor.port)
+            .left("location", |neighbor| if neighbor.remote { "peer" } else { "here" })
+            .build()
+            .text(self.omitted)
     }
 }
 
@@ -83,20 +75,15 @@ fn local_neighbors(model: &Model) -> impl Iterator<Item = Neighbor> + '_ {
 }
 
 fn remote_neighbors(model: &Model) -> impl Iterator<Item = Neighbor> + '_ {
-    let peers: HashMap<PortId, &str> =
-        model.peers.values().map(|peer| (peer.id, &*peer.spec.name)).collect();
-    let neighbor = move |remote: &Remote, address: &IpNet| Neighbor {
-        network: remote.spec.network.clone(),
-        address: address.addr().to_string(),
-        mac: remote.mac.to_string(),
-        port: peers.get(&remote.peer).copied().unwrap_or("-").to_owned(),
-        remote: true,
-    };
-    let pairs = model
-        .remotes
-        .values()
-        .flat_map(|remote| remote.addresses.iter().map(move |address| (remote, address)));
-    pairs.map(move |(remote, address)| neighbor(remote, address))
+    model.remotes.values().flat_map(|remote| {
+        remote.addresses.iter().map(|address| Neighbor {
+            network: remote.spec.network.clone(),
+            address: address.addr().to_string(),
+            mac: remote.mac.to_string(),
+            port: remote.spec.peer.clone(),
+            remote: true,
+        })
+    })
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use model::Origin;
 use serde::{Deserialize, Serialize};
 
 use super::ports::origin;
-use super::table::{Align, Table, or_dash};
+use super::table::{Table, or_dash};
 
 /// The origin of a network that the cluster manages.
 const CLUSTER: &str = "cluster";
@@ -116,36 +116,20 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn table(&self) -> Table {
-        use Align::{Left, Right};
-        let columns = [
-            ("network", Left),
-            ("origin", Left),
-            ("driver", Left),
-            ("parent", Left),
-            ("subnets", Left),
-            ("gateways", Left),
-            ("mtu", Right),
-            ("endpoints", Right),
-            ("flags", Left),
-        ];
-        let mut table = Table::new(&columns, "no networks");
-        for network in &self.networks {
-            let join = |field: fn(&Subnet) -> Option<&str>| {
-                network.subnets.iter().filter_map(field).collect::<Vec<_>>().join(" ")
-            };
-            table.row([
-                network.name.clone(),
-                network.origin.clone(),
-                network.driver.clone(),
-                or_dash(network.parent_cell().as_deref()),
-                or_dash(Some(&join(|subnet| Some(&subnet.prefix)))),
-                or_dash(Some(&join(|subnet| subnet.gateway.as_deref()))),
-                network.mtu.to_string(),
-                network.endpoints.to_string(),
-                or_dash(Some(&network.flags_cell())),
-            ]);
-        }
-        table
+        let join = |network: &Network, field: fn(&Subnet) -> Option<&str>| {
+            or_dash(Some(Vec::from_iter(network.subnets.iter().filter_map(field)).join(" ")))
+        };
+        Table::of(&self.networks, "no networks")
+            .left("network", |network| &network.name)
+            .left("origin", |network| &network.origin)
+            .left("driver", |network| &network.driver)
+            .left("parent", |network| or_dash(network.parent_cell()))
+            .left("subnets", |network| join(network, |subnet| Some(&subnet.prefix)))
+            .left("gateways", |network| join(network, |subnet| subnet.gateway.as_deref()))
+            .right("mtu", |network| network.mtu)
+            .right("endpoints", |network| network.endpoints)
+            .left("flags", |network| or_dash(Some(network.flags_cell())))
+            .build()
     }
 }
 

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use switch::Switch;
 use switch::plane::{Device, sum};
 
-use super::table::{Align, Table};
+use super::table::{Table, or_dash};
 
 /// The body of `/v1/peers`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -69,38 +69,20 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn table(&self) -> Table {
-        let columns = [
-            ("peer", Align::Left),
-            ("address", Align::Left),
-            ("networks", Align::Left),
-            ("endpoints", Align::Right),
-            ("mtu", Align::Right),
-            ("path mtu", Align::Right),
-            ("path", Align::Left),
-            ("rx packets", Align::Count),
-            ("rx bytes", Align::Count),
-            ("tx packets", Align::Count),
-            ("tx bytes", Align::Count),
-            ("drops", Align::Count),
-        ];
-        let mut table = Table::new(&columns, "no peers");
-        for peer in &self.peers {
-            table.row([
-                peer.name.clone(),
-                peer.address.clone(),
-                peer.networks.join(" "),
-                peer.endpoints.to_string(),
-                peer.mtu.to_string(),
-                peer.path.map_or("-".to_owned(), |path| path.mtu.to_string()),
-                peer.state(),
-                peer.rx_packets.to_string(),
-                peer.rx_bytes.to_string(),
-                peer.tx_packets.to_string(),
-                peer.tx_bytes.to_string(),
-                peer.drops.to_string(),
-            ]);
-        }
-        table
+        Table::of(&self.peers, "no peers")
+            .left("peer", |peer| &peer.name)
+            .left("address", |peer| &peer.address)
+            .left("networks", |peer| peer.networks.join(" "))
+            .right("endpoints", |peer| peer.endpoints)
+            .right("mtu", |peer| peer.mtu)
+            .right("path mtu", |peer| or_dash(peer.path.map(|path| path.mtu)))
+            .left("path", Peer::state)
+            .count("rx packets", |peer| peer.rx_packets)
+            .count("rx bytes", |peer| peer.rx_bytes)
+            .count("tx packets", |peer| peer.tx_packets)
+            .count("tx bytes", |peer| peer.tx_bytes)
+            .count("drops", |peer| peer.drops)
+            .build()
     }
 }
 
@@ -163,14 +145,11 @@ mod tests {
             networks: vec!["db".to_owned(), "web".to_owned()],
             endpoints: 67,
             mtu: 1450,
-            path: None,
-            next_hops: None,
-            reason: None,
             rx_packets: 1,
             rx_bytes: 98,
             tx_packets: 12,
             tx_bytes: 3456,
-            drops: 0,
+            ..Peer::default()
         };
         let expected = "\
 PEER    ADDRESS     NETWORKS  ENDPOINTS   MTU  PATH MTU  PATH  RX PACKETS  RX BYTES  TX PACKETS  TX BYTES  DROPS

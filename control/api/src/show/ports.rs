@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use switch::Switch;
 use switch::plane::{Device, Owner, sum};
 
-use super::table::{Align, Table, or_dash};
+use super::table::{Table, or_dash};
 
 /// The body of `/v1/ports`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -76,39 +76,20 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn table(&self) -> Table {
-        use Align::{Count, Left};
-        let columns = [
-            ("port", Left),
-            ("network", Left),
-            ("origin", Left),
-            ("device", Left),
-            ("mac", Left),
-            ("addresses", Left),
-            ("rx packets", Count),
-            ("rx bytes", Count),
-            ("tx packets", Count),
-            ("tx bytes", Count),
-            ("drops", Count),
-            ("state", Left),
-        ];
-        let mut table = Table::new(&columns, "no ports");
-        for port in &self.ports {
-            table.row([
-                port.name.clone(),
-                port.network.clone(),
-                port.origin.clone(),
-                port.device_cell(),
-                port.mac.clone(),
-                or_dash(Some(&port.addresses.join(" "))),
-                port.rx_packets.to_string(),
-                port.rx_bytes.to_string(),
-                port.tx_packets.to_string(),
-                port.tx_bytes.to_string(),
-                port.drops.to_string(),
-                port.state_cell(),
-            ]);
-        }
-        table
+        Table::of(&self.ports, "no ports")
+            .left("port", |port| &port.name)
+            .left("network", |port| &port.network)
+            .left("origin", |port| &port.origin)
+            .left("device", Port::device_cell)
+            .left("mac", |port| &port.mac)
+            .left("addresses", |port| or_dash(Some(port.addresses.join(" "))))
+            .count("rx packets", |port| port.rx_packets)
+            .count("rx bytes", |port| port.rx_bytes)
+            .count("tx packets", |port| port.tx_packets)
+            .count("tx bytes", |port| port.tx_bytes)
+            .count("drops", |port| port.drops)
+            .left("state", Port::state_cell)
+            .build()
     }
 }
 

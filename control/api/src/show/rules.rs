@@ -4,7 +4,7 @@ use model::check::unknown_names;
 use serde::{Deserialize, Serialize};
 use switch::Switch;
 
-use super::table::{Align, Table};
+use super::table::Table;
 
 /// The body of `/v1/rules`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -76,23 +76,13 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn text(&self) -> String {
-        let columns = [
-            ("network", Align::Left),
-            ("endpoint", Align::Left),
-            ("number", Align::Right),
-            ("rule", Align::Left),
-            ("hits", Align::Right),
-        ];
-        let mut table = Table::new(&columns, "no access rules: everything is allowed");
-        for row in &self.rules {
-            table.row([
-                row.network.clone(),
-                row.endpoint.clone().unwrap_or_else(|| "all".to_owned()),
-                row.number.to_string(),
-                row.annotated(),
-                row.hits.to_string(),
-            ]);
-        }
-        table.text(self.omitted)
+        Table::of(&self.rules, "no access rules: everything is allowed")
+            .left("network", |row| &row.network)
+            .left("endpoint", |row| row.endpoint.as_deref().unwrap_or("all"))
+            .right("number", |row| row.number)
+            .left("rule", Row::annotated)
+            .right("hits", |row| row.hits)
+            .build()
+            .text(self.omitted)
     }
 }

@@ -5,7 +5,7 @@ use pipelines::tables::sa::{Inbound, Outbound};
 use serde::{Deserialize, Serialize};
 use switch::Switch;
 
-use super::table::{Align, Table, or_dash};
+use super::table::{Table, or_dash};
 
 /// The body of `/v1/sas`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -44,30 +44,18 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn table(&self) -> Table {
-        let columns = [
-            ("peer", Align::Left),
-            ("direction", Align::Left),
-            ("spi", Align::Left),
-            ("cipher", Align::Left),
-            ("udp encap", Align::Left),
-            ("packets", Align::Count),
-            ("bytes", Align::Count),
-            ("sequence number", Align::Right),
-        ];
-        let mut table = Table::new(&columns, "no security associations");
-        for sa in &self.sas {
-            table.row([
-                sa.peer.clone(),
-                sa.direction.clone(),
-                sa.spi.clone(),
-                sa.cipher.clone(),
-                or_dash(sa.udp_encap.map(|is_in_udp| if is_in_udp { "yes" } else { "no" })),
-                sa.packets.to_string(),
-                sa.bytes.to_string(),
-                sa.sequence_number.to_string(),
-            ]);
-        }
-        table
+        Table::of(&self.sas, "no security associations")
+            .left("peer", |sa| &sa.peer)
+            .left("direction", |sa| &sa.direction)
+            .left("spi", |sa| &sa.spi)
+            .left("cipher", |sa| &sa.cipher)
+            .left("udp encap", |sa| {
+                or_dash(sa.udp_encap.map(|is_on| if is_on { "yes" } else { "no" }))
+            })
+            .count("packets", |sa| sa.packets)
+            .count("bytes", |sa| sa.bytes)
+            .right("sequence number", |sa| sa.sequence_number)
+            .build()
     }
 }
 

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use switch::{Health, Switch};
 
 use super::ports::origin;
-use super::table::{Align, Table, or_dash};
+use super::table::{Table, or_dash};
 
 /// The most ports of a range that are checked for a local program.
 const MAX_CHECKED_PORTS: usize = 128;
@@ -148,56 +148,26 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn table(&self) -> Table {
-        let columns = [
-            ("network", Align::Left),
-            ("service", Align::Left),
-            ("origin", Align::Left),
-            ("address", Align::Left),
-            ("protocol", Align::Left),
-            ("backend", Align::Left),
-            ("target", Align::Left),
-            ("weight", Align::Right),
-            ("state", Align::Left),
-            ("health", Align::Left),
-            ("connections", Align::Right),
-        ];
-        let mut table = Table::new(&columns, "no services");
-        for listener in &self.services {
-            let mode = match (&listener.published, &listener.taken_by) {
-                (Some(_), Some(program)) => format!(" (in use by {program})"),
-                (Some(mode), None) => format!(" {mode}"),
-                (None, _) => String::new(),
-            };
-            let address =
-                listener.address.map(|address| format!("{}{mode}", listener.with_range(address)));
-            let row = |[backend, target, weight, state, health, connections]: [String; 6]| {
-                let (network, service) = (listener.network.clone(), listener.service.clone());
-                let host = listener.host.as_ref().map_or(String::new(), |host| format!(": {host}"));
-                let (origin_cell, protocol) =
-                    (format!("{}{host}", listener.origin), listener.protocol.clone());
-                let address = or_dash(address.as_deref());
-                [
-                    network,
-                    service,
-                    origin_cell,
-                    address,
-                    protocol,
-                    backend,
-                    target,
-                    weight,
-                    state,
-                    health,
-                    connections,
-                ]
-            };
-            if listener.backends.is_empty() {
-                table.row(row(["none", "-", "-", "-", "-", "-"].map(str::to_owned)));
-            }
-            for backend in &listener.backends {
-                table.row(row(backend.cells(listener)));
-            }
-        }
-        table
+        let rows = self.services.iter().flat_map(|listener| {
+            let placeholder = listener.backends.is_empty().then_some(None);
+            let backends = listener.backends.iter().map(Some).chain(placeholder);
+            backends.map(move |backend| (listener, backend))
+        });
+        Table::of(rows, "no services")
+            .left("network", |(listener, _)| &listener.network)
+            .left("service", |(listener, _)| &listener.service)
+            .left("origin", |(listener, _)| listener.origin_cell())
+            .left("address", |(listener, _)| or_dash(listener.address_cell()))
+            .left("protocol", |(listener, _)| &listener.protocol)
+            .left("backend", |(_, backend)| backend.map_or("none", |backend| &backend.backend))
+            .left("target", |(listener, backend)| {
+                or_dash(backend.and_then(|b| b.address).map(|first| listener.with_range(first)))
+            })
+            .right("weight", |(_, backend)| or_dash(backend.map(|b| b.weight)))
+            .left("state", |(_, backend)| or_dash(backend.map(Backend::state_cell)))
+            .left("health", |(_, backend)| or_dash(backend.and_then(|b| b.health.as_ref())))
+            .right("connections", |(_, backend)| or_dash(backend.map(|b| b.connections)))
+            .build()
     }
 }
 
@@ -211,6 +181,19 @@ impl Listener {
         }
     }
 
+    fn origin_cell(&self) -> String {
+        self.host.as_ref().map_or(self.origin.clone(), |host| format!("{}: {host}", self.origin))
+    }
+
+    fn address_cell(&self) -> Option<String> {
+        let address = self.with_range(self.address?);
+        Some(match (&self.published, &self.taken_by) {
+            (Some(_), Some(program)) => format!("{address} (in use by {program})"),
+            (Some(mode), None) => format!("{address} {mode}"),
+            (None, _) => address,
+        })
+    }
+
     fn last_port(&self, first: SocketAddr) -> u16 {
         first.port().saturating_add(self.port_count.unwrap_or(1).saturating_sub(1))
     }
@@ -222,15 +205,9 @@ impl Backend {
         self.state == "active" && self.weight > 0 && self.health.as_ref().is_none_or(|h| h.is_up)
     }
 
-    /// The table cells for name, address, weight, state, health and connections.
-    fn cells(&self, listener: &Listener) -> [String; 6] {
-        let target = self.address.map(|address| listener.with_range(address));
+    fn state_cell(&self) -> String {
         let since = self.draining_for.map_or(String::new(), |seconds| format!(" {seconds}s"));
-        let (weight, connections) = (self.weight.to_string(), self.connections.to_string());
-        let state = format!("{}{since}", self.state);
-        let health = self.health.as_ref().map(ToString::to_string);
-        let (target, health) = (or_dash(target.as_deref()), or_dash(health.as_deref()));
-        [self.backend.clone(), target, weight, state, health, connections]
+        format!("{}{since}", self.state)
     }
 }
 

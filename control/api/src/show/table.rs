@@ -26,7 +26,54 @@ pub struct Table {
     empty: &'static str,
 }
 
+/// Builds a table column by column: each method takes a heading, and the cell of an item.
+pub(super) struct TableBuilder<T> {
+    items: Vec<T>,
+    table: Table,
+}
+
+impl<T: Copy> TableBuilder<T> {
+    pub(super) fn left<C: ToString>(self, heading: &'static str, cell: impl Fn(T) -> C) -> Self {
+        self.column(heading, Align::Left, cell)
+    }
+
+    pub(super) fn right<C: ToString>(self, heading: &'static str, cell: impl Fn(T) -> C) -> Self {
+        self.column(heading, Align::Right, cell)
+    }
+
+    pub(super) fn count(self, heading: &'static str, cell: impl Fn(T) -> u64) -> Self {
+        self.column(heading, Align::Count, cell)
+    }
+
+    pub(super) fn build(self) -> Table {
+        self.table
+    }
+
+    fn column<C: ToString>(
+        mut self,
+        name: &'static str,
+        align: Align,
+        cell: impl Fn(T) -> C,
+    ) -> Self {
+        self.table.columns.push((name, align));
+        for (row, item) in self.table.rows.iter_mut().zip(&self.items) {
+            row.push(cell(*item).to_string());
+        }
+        self
+    }
+}
+
 impl Table {
+    /// Starts a table with a row for each item; `empty` is printed if there is none.
+    pub(super) fn of<T>(
+        items: impl IntoIterator<Item = T>,
+        empty: &'static str,
+    ) -> TableBuilder<T> {
+        let items = Vec::from_iter(items);
+        let table = Self { columns: Vec::new(), rows: vec![Vec::new(); items.len()], empty };
+        TableBuilder { items, table }
+    }
+
     /// A table without rows; `empty` is printed in place of an empty table.
     pub fn new(columns: &[(&'static str, Align)], empty: &'static str) -> Self {
         Self { columns: columns.to_vec(), rows: Vec::new(), empty }
@@ -97,8 +144,14 @@ fn rate(now: &str, before: &str, elapsed: Duration) -> Option<String> {
 }
 
 /// The text, or a dash if it is absent or empty.
-pub(super) fn or_dash(text: Option<&str>) -> String {
-    text.filter(|text| !text.is_empty()).unwrap_or("-").to_owned()
+pub(super) fn or_dash(text: Option<impl ToString>) -> String {
+    let text = text.map(|text| text.to_string());
+    text.filter(|text| !text.is_empty()).unwrap_or_else(|| "-".to_owned())
+}
+
+/// A time such as `5s`, or a dash.
+pub(super) fn seconds(time: Option<impl fmt::Display>) -> String {
+    or_dash(time.map(|seconds| format!("{seconds}s")))
 }
 
 #[cfg(test)]

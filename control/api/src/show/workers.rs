@@ -7,7 +7,7 @@ use dataplane::worker::WorkerError;
 use serde::{Deserialize, Serialize};
 use switch::Switch;
 
-use super::table::{Align, Table};
+use super::table::Table;
 
 /// The body of `/v1/workers`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -78,31 +78,16 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn table(&self) -> Table {
-        use Align::{Count, Right};
-        let columns = [
-            ("worker", Right),
-            ("core", Right),
-            ("batches", Count),
-            ("packets", Count),
-            ("per batch", Right),
-            ("sleeps", Count),
-            ("asleep", Right),
-            ("watched by", Align::Left),
-        ];
-        let mut table = Table::new(&columns, "no workers");
-        for worker in &self.workers {
-            table.row([
-                worker.worker.to_string(),
-                worker.core.map_or("any".to_owned(), |core| core.to_string()),
-                worker.batches.to_string(),
-                worker.packets.to_string(),
-                format!("{:.1}", worker.packets_per_batch),
-                worker.sleeps.to_string(),
-                format!("{:.1}%", worker.asleep_share * 100.0),
-                worker.watched_by().to_owned(),
-            ]);
-        }
-        table
+        Table::of(&self.workers, "no workers")
+            .right("worker", |worker| worker.worker)
+            .right("core", |worker| worker.core.map_or("any".to_owned(), |core| core.to_string()))
+            .count("batches", |worker| worker.batches)
+            .count("packets", |worker| worker.packets)
+            .right("per batch", |worker| format!("{:.1}", worker.packets_per_batch))
+            .count("sleeps", |worker| worker.sleeps)
+            .right("asleep", |worker| format!("{:.1}%", worker.asleep_share * 100.0))
+            .left("watched by", Worker::watched_by)
+            .build()
     }
 }
 

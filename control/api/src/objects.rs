@@ -1,0 +1,142 @@
+//! Creates, changes and removes objects. An object that belongs to the cluster is changed by the
+//! managers, and the response waits until the change is in force on this host.
+
+use std::time::Duration;
+
+use cluster::GrantError;
+use cluster::ipam::allocator::{AllocError, Grant};
+use cluster::state::catalog::CatalogChange;
+use daemon::Kind;
+use hyper::StatusCode;
+use serde_json::Value;
+
+use super::response::{ApiResponse, Reply};
+use super::{Api, wait_while};
+
+/// How often a change is computed again because another host changed the object first.
+const MAX_ATTEMPTS: usize = 8;
+/// How long a response waits for a committed change to reach this host.
+const VIEW_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Api {
+    pub(crate) fn inspect(&self, status: StatusCode, kind: Kind, name: &str) -> Reply {
+        Ok(ApiResponse::with(status, self.daemon.borrow().inspect(kind, name)?))
+    }
+
+    pub(crate) async fn create(&self, kind: Kind, mut body: Value) -> Reply {
+        if kind == Kind::Network {
+            let request = self.daemon.borrow().needs(kind, &body);
+            if let Some(request) = request
+                && let Grant::Network(network) = self.require_grant(request).await?
+            {
+                return self.inspect(StatusCode::CREATED, kind, &network.name);
+            }
+        } else {
+            self.allocate_for(kind, &mut body).await?;
+        }
+        let name = self.daemon.borrow_mut().create(kind, body)?;
+        if let Err(error) = self.transfer_to_cluster(kind, &name).await {
+            self.daemon.borrow_mut().remove(kind, &name)?;
+            return Err(self.grant_error(&error));
+        }
+        self.inspect(StatusCode::CREATED, kind, &name)
+    }
+
+    pub(crate) async fn update(&self, kind: Kind, name: &str, patch: Value) -> Reply {
+        let change = async |revision| match kind {
+            Kind::Network => Ok(self.daemon.borrow().network_update(name, &patch)?),
+            Kind::Service => {
+                let body = self.daemon.borrow().patch_defined_service(name, &patch)?;
+                let Some(mut body) = body else { return Ok(None) };
+                self.allocate_for(kind, &mut body).await?;
+                Ok(Some(self.daemon.borrow_mut().service_update(body, revision)?))
+            }
+            _ => Ok(None),
+        };
+        if !self.change_catalog(kind, name, change).await? {
+            self.update_local(kind, name, patch).await?;
+        }
+        self.inspect(StatusCode::OK, kind, name)
+    }
+
+    pub(crate) async fn remove(&self, kind: Kind, name: &str) -> Reply {
+        let was_in_cluster = match kind {
+            Kind::Network => self.remove_cluster_network(name).await?,
+            Kind::Service => {
+                let removal = async |_| Ok(self.daemon.borrow().service_removal(name));
+                self.change_catalog(kind, name, removal).await?
+            }
+            _ => false,
+        };
+        if !was_in_cluster {
+            self.daemon.borrow_mut().remove(kind, name)?;
+        }
+        Ok(ApiResponse::empty())
+    }
+
+    async fn update_local(&self, kind: Kind, name: &str, patch: Value) -> Result<(), ApiResponse> {
+        let patched = self.daemon.borrow().patched(kind, name, &patch);
+        if let (Kind::Endpoint | Kind::Service, Some(mut patched)) = (kind, patched) {
+            self.allocate_for(kind, &mut patched).await?;
+        }
+        self.daemon.borrow_mut().update(kind, name, patch)?;
+        if let Err(error) = self.transfer_to_cluster(kind, name).await {
+            tracing::warn!(name, %error, "the service still belongs to this host");
+        }
+        Ok(())
+    }
+
+    /// Commits the change that `compute` returns for the object's current revision. Returns false if
+    /// there is none, because the object does not belong to the cluster.
+    async fn change_catalog(
+        &self,
+        kind: Kind,
+        name: &str,
+        compute: impl AsyncFn(Option<u64>) -> Result<Option<CatalogChange>, ApiResponse>,
+    ) -> Result<bool, ApiResponse> {
+        for _ in 0..MAX_ATTEMPTS {
+            let revision = self.daemon.borrow().catalog_revision(kind, name);
+            let Some(change) = compute(revision).await? else { return Ok(false) };
+            if self.commit(&change, kind, name, revision).await.map_err(|e| self.grant_error(&e))? {
+                return Ok(true);
+            }
+        }
+        let error = format!("other hosts keep changing the {kind} `{name}`: try again");
+        Err(ApiResponse::conflict(error))
+    }
+
+    /// Hands a service of this host over to the cluster, if it belongs there. Without a quorum it
+    /// works as this host's own, and the request stays queued.
+    async fn transfer_to_cluster(&self, kind: Kind, name: &str) -> Result<(), GrantError> {
+        let change = (kind == Kind::Service).then(|| self.daemon.borrow().service_handover(name));
+        let Some(change) = change.flatten() else { return Ok(()) };
+        match self.commit(&change, kind, name, None).await {
+            Err(GrantError::Unanswered(error)) => {
+                tracing::warn!(name, error, "the service still belongs to this host");
+                Ok(())
+            }
+            // If another host created it first, this host's service is replaced or takes precedence here.
+            result => result.map(drop),
+        }
+    }
+
+    /// Asks the managers to apply a change to an object with this `revision`. Returns false if the
+    /// object had another revision. Either way, this host then has the object's new revision.
+    async fn commit(
+        &self,
+        change: &CatalogChange,
+        kind: Kind,
+        name: &str,
+        revision: Option<u64>,
+    ) -> Result<bool, GrantError> {
+        let is_applied = match self.request_grant(change.to_request()).await {
+            Ok(_) => true,
+            Err(GrantError::Refused(AllocError::NotHeld)) => false,
+            Err(error) => return Err(error),
+        };
+        let is_pending = || self.daemon.borrow().catalog_revision(kind, name) == revision;
+        // The change is committed, so a timeout is no failure.
+        wait_while(VIEW_TIMEOUT, is_pending).await;
+        Ok(is_applied)
+    }
+}
