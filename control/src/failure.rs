@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::io::IsTerminal;
+use std::path::Path;
 use std::process::ExitCode;
 
 use config::Report;
@@ -38,6 +39,16 @@ impl Failure {
     /// An early exit with code 0, because the reader closed the output.
     pub fn enough() -> Self {
         Self { message: String::new(), code: EXIT_SUCCESS }
+    }
+
+    /// A failed operation with this error as its message.
+    pub(crate) fn of(error: impl fmt::Display) -> Self {
+        Self::failed(error.to_string())
+    }
+
+    /// A failed operation on a file.
+    pub(crate) fn of_file(path: &Path, error: impl fmt::Display) -> Self {
+        Self::failed(format!("{}: {error}", path.display()))
     }
 
     /// A response that this version cannot parse.

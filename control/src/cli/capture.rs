@@ -2,7 +2,7 @@
 //! frame.
 
 use std::fs::File;
-use std::io::{self, ErrorKind, IsTerminal, Write};
+use std::io::{self, IsTerminal, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,6 +17,7 @@ use pcap_file::pcapng::blocks::interface_statistics::InterfaceStatisticsOption;
 use pcap_file::pcapng::{Block, PcapNgParser};
 
 use super::args::Capture;
+use super::output::stdout_error;
 use super::{Failure, print};
 
 /// Snap length when printing one line per frame.
@@ -64,8 +65,8 @@ fn write_keys(client: &Client, path: &Path) -> Result<(), Failure> {
     let secrets: Secrets = serde_json::from_value(secrets).map_err(Failure::version_mismatch)?;
     // `create_new`: other users may have an existing file open.
     let file = File::options().write(true).create_new(true).mode(0o600).open(path);
-    let mut file = file.map_err(|error| file_error(path, &error))?;
-    file.write_all(secrets.to_string().as_bytes()).map_err(|error| file_error(path, &error))
+    let result = file.and_then(|mut file| file.write_all(secrets.to_string().as_bytes()));
+    result.map_err(|error| Failure::of_file(path, error))
 }
 
 fn query_string(arguments: &Capture) -> String {
@@ -94,13 +95,13 @@ enum Sink {
 impl Sink {
     fn write(&mut self, block: &[u8]) -> Result<(), Failure> {
         if let Self::NewFile(path) = self {
-            let file = File::create(&*path).map_err(|error| file_error(path, &error))?;
+            let file = File::create(&*path).map_err(|error| Failure::of_file(path, error))?;
             *self = Self::File(std::mem::take(path), file);
         }
         match self {
             Self::Summaries | Self::NewFile(_) => Ok(()),
             Self::Stdout => io::stdout().lock().write_all(block).map_err(|e| stdout_error(&e)),
-            Self::File(path, file) => file.write_all(block).map_err(|e| file_error(path, &e)),
+            Self::File(path, file) => file.write_all(block).map_err(|e| Failure::of_file(path, e)),
         }
     }
 
@@ -110,17 +111,6 @@ impl Sink {
             Self::Stdout => io::stdout().lock().flush().map_err(|e| stdout_error(&e)),
             _ => Ok(()),
         }
-    }
-}
-
-fn file_error(path: &Path, error: &io::Error) -> Failure {
-    Failure::failed(format!("{}: {error}", path.display()))
-}
-
-fn stdout_error(error: &io::Error) -> Failure {
-    match error.kind() {
-        ErrorKind::BrokenPipe => Failure::enough(),
-        _ => Failure::failed(format!("standard output: {error}")),
     }
 }
 

@@ -10,8 +10,8 @@ use config::Seed;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use super::show::{pretty, text};
-use super::{Failure, cluster_maintenance, print};
+use super::show::print_topic;
+use super::{Failure, cluster_maintenance, print, print_json};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Cluster {
@@ -91,7 +91,8 @@ pub(super) enum Cluster {
     },
 }
 
-#[derive(Debug, Clone, Copy, ValueEnum)]
+#[derive(Debug, Clone, Copy, ValueEnum, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
 pub(super) enum Role {
     /// Forwards traffic.
     Worker,
@@ -99,51 +100,34 @@ pub(super) enum Role {
     Manager,
 }
 
-impl Role {
-    fn name(self) -> &'static str {
-        match self {
-            Self::Worker => "worker",
-            Self::Manager => "manager",
-        }
-    }
-}
-
 pub(super) fn run(client: &Client, command: Cluster) -> Result<(), Failure> {
-    let post = |action: &str, body: Value| {
-        client
-            .call(Method::POST, &format!("/v1/cluster/{action}"), Some(&body))
-            .map_err(Failure::from)
+    let call = |action: &str, body: Value| {
+        client.call(Method::POST, &format!("/v1/cluster/{action}"), Some(&body))
     };
+    let post = |action, body| call(action, body).map(drop).map_err(Failure::from);
     match command {
-        Cluster::Init => post("init", json!({})).map(drop),
+        Cluster::Init => post("init", json!({})),
         Cluster::Token { role, rotate } => {
-            let body = post("token", json!({ "role": role.name(), "rotate": rotate }))?;
+            let body = call("token", json!({ "role": role, "rotate": rotate }))?;
             print(body["token"].as_str().unwrap_or_default())
         }
         Cluster::Join { token, manager } => {
-            post("join", json!({ "token": token, "manager": manager })).map(drop)
+            post("join", json!({ "token": token, "manager": manager }))
         }
-        Cluster::Leave { force } => post("leave", json!({ "force": force })).map(drop),
-        Cluster::Promote { host } => {
-            post("appoint", json!({ "host": host, "role": "manager" })).map(drop)
-        }
-        Cluster::Demote { host } => {
-            post("appoint", json!({ "host": host, "role": "worker" })).map(drop)
-        }
+        Cluster::Leave { force } => post("leave", json!({ "force": force })),
+        Cluster::Promote { host } => post("appoint", json!({ "host": host, "role": "manager" })),
+        Cluster::Demote { host } => post("appoint", json!({ "host": host, "role": "worker" })),
         Cluster::Pools { set, json } if set.is_empty() => {
             let body = client.fetch("/v1/cluster/pools")?;
-            print(if json { pretty(&body)? } else { usage_table(&body).to_string() })
+            if json { print_json(&body) } else { print(usage_table(&body)) }
         }
-        Cluster::Pools { set, .. } => post("pools", json!({ "pools": set })).map(drop),
-        Cluster::Rm { host } => post("dismiss", json!({ "host": host })).map(drop),
-        Cluster::RotateKeys => post("rotate-keys", json!({})).map(drop),
+        Cluster::Pools { set, .. } => post("pools", json!({ "pools": set })),
+        Cluster::Rm { host } => post("dismiss", json!({ "host": host })),
+        Cluster::RotateKeys => post("rotate-keys", json!({})),
         Cluster::RotateCa => cluster_maintenance::rotate_ca(client),
         Cluster::Backup { file } => cluster_maintenance::backup(client, &file),
         Cluster::Recover { from } => cluster_maintenance::recover(client, from.as_deref()),
-        Cluster::Status { json } => {
-            let body = client.fetch("/v1/cluster")?;
-            print(if json { pretty(&body)? } else { text(Topic::Cluster, body)? })
-        }
+        Cluster::Status { json } => print_topic(Topic::Cluster, client.fetch("/v1/cluster")?, json),
     }
 }
 

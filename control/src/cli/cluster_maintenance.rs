@@ -13,15 +13,16 @@ use super::{Failure, print};
 
 pub(super) fn backup(client: &Client, file: &Path) -> Result<(), Failure> {
     let name = file.file_name().and_then(|name| name.to_str());
-    let name = name.ok_or_else(|| file_error(file, "not a valid file name"))?;
+    let name = name.ok_or_else(|| Failure::of_file(file, "not a valid file name"))?;
     // The file is replaced by a rename, which must not hit a device such as /dev/stdout.
     if fs::symlink_metadata(file).is_ok_and(|metadata| !metadata.is_file()) {
-        return Err(file_error(file, "exists and is not a regular file"));
+        return Err(Failure::of_file(file, "exists and is not a regular file"));
     }
     let directory =
         file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let backup = client.call(Method::POST, "/v1/cluster/backup", None)?;
-    write_private(directory, name, &backup.to_string()).map_err(|error| file_error(file, error))
+    write_private(directory, name, &backup.to_string())
+        .map_err(|error| Failure::of_file(file, error))
 }
 
 pub(super) fn recover(client: &Client, from: Option<&Path>) -> Result<(), Failure> {
@@ -54,11 +55,8 @@ pub(super) fn rotate_ca(client: &Client) -> Result<(), Failure> {
 }
 
 fn read(file: &Path) -> Result<Backup, Failure> {
-    let text = fs::read(file).map_err(|error| file_error(file, error))?;
-    let bad_json = |error| file_error(file, format!("not a backup of a heddle cluster: {error}"));
+    let text = fs::read(file).map_err(|error| Failure::of_file(file, error))?;
+    let bad_json =
+        |error| Failure::of_file(file, format!("not a backup of a heddle cluster: {error}"));
     serde_json::from_slice(&text).map_err(bad_json)
-}
-
-fn file_error(file: &Path, reason: impl std::fmt::Display) -> Failure {
-    Failure::failed(format!("{}: {reason}", file.display()))
 }

@@ -7,8 +7,7 @@ use clap_complete::Shell;
 use serde_json::Value;
 
 use super::args::Arguments;
-use super::show::pretty;
-use super::{Failure, print};
+use super::{Failure, print, print_json};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Contract {
@@ -44,14 +43,15 @@ pub(super) enum Schema {
 
 pub(super) fn run(contract: &Contract) -> Result<(), Failure> {
     match contract {
-        Contract::Schema { of } => print(pretty(&of.document())?),
+        Contract::Schema { of } => print_json(&of.document()),
         Contract::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(*shell, &mut Arguments::command(), "heddle", &mut script);
             print(String::from_utf8_lossy(&script))
         }
-        Contract::Man { directory } => write_pages(directory)
-            .map_err(|error| Failure::failed(format!("{}: {error}", directory.display()))),
+        Contract::Man { directory } => {
+            write_pages(directory).map_err(|error| Failure::of_file(directory, error))
+        }
     }
 }
 
@@ -85,7 +85,7 @@ mod tests {
             (Schema::Doctor, "doctor", "doctor.schema.json"),
         ] {
             let checked_in = std::fs::read_to_string(format!("{directory}/{file}")).unwrap();
-            let generated = pretty(&of.document()).unwrap();
+            let generated = format!("{:#}", of.document());
             let command = format!("cargo run -- schema {argument} > control/contracts/{file}");
             assert!(generated.trim_end() == checked_in.trim_end(), "run `{command}`");
         }

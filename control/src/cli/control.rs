@@ -9,13 +9,12 @@ use daemon::hot_restart::Report;
 use hyper::Method;
 use serde_json::json;
 
-use super::show::pretty;
-use super::{Failure, print};
+use super::{Failure, print, print_json};
 
 pub(super) fn reload(client: &Client, json: bool) -> Result<(), Failure> {
     let body = client.call(Method::POST, "/v1/reload", None)?;
     if json {
-        return print(pretty(&body)?);
+        return print_json(&body);
     }
     let reloaded: Reloaded = serde_json::from_value(body).map_err(Failure::version_mismatch)?;
     print(reload_summary(&reloaded))
@@ -32,7 +31,7 @@ pub(super) fn upgrade(client: &Client, binary: Option<PathBuf>, json: bool) -> R
     let binary = binary.map_err(|error| Failure::wrong(format!("--binary: {error}")))?;
     let body = client.call(Method::POST, "/v1/upgrade", Some(&json!({ "binary": binary })))?;
     if json {
-        return print(pretty(&body)?);
+        return print_json(&body);
     }
     let report: Report = serde_json::from_value(body).map_err(Failure::version_mismatch)?;
     print(upgrade_summary(&report))

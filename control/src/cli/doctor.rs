@@ -13,8 +13,7 @@ use protocols::path_probe::{self, PathResult};
 use serde_json::json;
 
 use super::args::{CONFIG, Doctor};
-use super::show::pretty;
-use super::{Failure, print};
+use super::{Failure, print, print_json};
 
 pub(super) fn run(api: &Path, options: &Doctor) -> Result<(), Failure> {
     let mut checks = Vec::new();
@@ -23,7 +22,7 @@ pub(super) fn run(api: &Path, options: &Doctor) -> Result<(), Failure> {
         checks.extend(results.map_err(|error| Failure::failed(format!("cannot check: {error}")))?);
     }
     let report = Report { checks };
-    let print_result = if options.json { print(pretty(&json!(report))?) } else { print(&report) };
+    let print_result = if options.json { print_json(&json!(report)) } else { print(&report) };
     // A reader that closes the output early does not turn a failure into a success.
     match print_result {
         Err(error) if error != Failure::enough() => Err(error),
@@ -78,7 +77,7 @@ fn gather_input(
         false => Daemon::Inaccessible,
     };
     let setup = Setup::predicted(&config, &model, is_assumed);
-    Ok(Some((setup.map_err(|error| Failure::failed(error.to_string()))?, daemon)))
+    Ok(Some((setup.map_err(Failure::of)?, daemon)))
 }
 
 /// Gets the setup and the results of path probes from the daemon at `api`.

@@ -11,8 +11,7 @@ use hyper::Method;
 use serde_json::json;
 
 use super::args::Explain;
-use super::show::pretty;
-use super::{Failure, print};
+use super::{Failure, print, print_json};
 
 /// Explains a packet in the daemon, or offline from a configuration file, which needs no
 /// connection.
@@ -26,7 +25,7 @@ pub(super) fn run(
         Some(file) => Simulator::planned(&file)?.explain(&request)?,
         None => explain_in_daemon(&connect()?, &request)?,
     };
-    if json { print(pretty(&json!(explanation))?) } else { print(explanation.text) }
+    if json { print_json(&json!(explanation)) } else { print(explanation.text) }
 }
 
 fn explain_in_daemon(client: &Client, request: &Question) -> Result<Explanation, Failure> {
@@ -50,18 +49,16 @@ fn build_request(arguments: Explain) -> Result<Question, Failure> {
 
 /// Frame `number` of a capture, counted from one, in hex.
 fn read_frame(path: &Path, number: u64) -> Result<String, Failure> {
-    let file_error =
-        |error: &dyn std::fmt::Display| Failure::failed(format!("{}: {error}", path.display()));
-    let file = File::open(path).map_err(|error| file_error(&error))?;
-    let mut reader = Reader::new(file).map_err(|error| file_error(&error))?;
+    let file = File::open(path).map_err(|error| Failure::of_file(path, error))?;
+    let mut reader = Reader::new(file).map_err(|error| Failure::of_file(path, error))?;
     let mut count = 0;
-    while let Some(record) = reader.record().map_err(|error| file_error(&error))? {
+    while let Some(record) = reader.record().map_err(|error| Failure::of_file(path, error))? {
         count += 1;
         if count == number {
             return Ok(record.bytes.iter().map(|byte| format!("{byte:02x}")).collect());
         }
     }
-    Err(file_error(&format!("no frame {number}: the capture has {count} frames")))
+    Err(Failure::of_file(path, format!("no frame {number}: the capture has {count} frames")))
 }
 
 impl From<Error> for Failure {
@@ -69,7 +66,7 @@ impl From<Error> for Failure {
         match error {
             Error::Config(report) => report.into(),
             Error::Refused(refusal) => Self::wrong(refusal.to_string()),
-            other => Self::failed(other.to_string()),
+            other => Self::of(other),
         }
     }
 }

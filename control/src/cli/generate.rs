@@ -35,8 +35,8 @@ pub(super) struct Generate {
     #[command(flatten)]
     stream: StreamArgs,
     /// The rate, in frames or frame bits: 100kpps, 1Gbps. Default: as fast as possible.
-    #[arg(long, value_name = "RATE")]
-    rate: Option<RateArg>,
+    #[arg(long, value_name = "RATE", value_parser = parse_rate)]
+    rate: Option<Rate>,
     /// Frames per burst. Bursts are evenly spaced.
     #[arg(long, value_name = "N", default_value_t = 1)]
     burst: u64,
@@ -131,8 +131,8 @@ pub(super) struct StreamArgs {
     #[arg(long, value_name = "N", default_value_t = 1)]
     flows: u32,
     /// Flow selection: round-robin, uniform, or zipf with an optional exponent, as in zipf:1.2.
-    #[arg(long, value_name = "ORDER", default_value = "round-robin")]
-    order: OrderArg,
+    #[arg(long, value_name = "ORDER", default_value = "round-robin", value_parser = parse_order)]
+    order: Order,
     /// Frames per TCP connection, from SYN to FIN. The flow then opens a new connection.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(2..))]
     connection: Option<u32>,
@@ -184,8 +184,7 @@ fn run_id() -> u16 {
 }
 
 pub(super) fn run(arguments: &Generate) -> Result<(), Failure> {
-    let cancel = Cancel::new();
-    cancel_on_signals(&cancel)?;
+    let cancel = cancel_on_signals()?;
     let Generate { devices, stream, rate, burst, output, .. } = arguments;
     let amount = match (arguments.count, arguments.time) {
         (Some(count), _) => Amount::Frames(count),
@@ -198,7 +197,7 @@ pub(super) fn run(arguments: &Generate) -> Result<(), Failure> {
         Some(path) => Source::Replay(replay(path, arguments.speed)?),
         None => Source::Stream(Box::new(stream.stream(devices)?)),
     };
-    let rate = rate.and_then(|RateArg(rate)| rate.packets_per_second(source.mean_len()));
+    let rate = rate.and_then(|rate| rate.packets_per_second(source.mean_len()));
     let plan = Plan { rate, burst: *burst, amount };
     let run = devices.send(source, &plan, &cancel)?;
     let mut document = Document::new(std::env::args().skip(1));
@@ -218,12 +217,12 @@ fn run_pktgen(arguments: &Generate, amount: Amount) -> Result<(), Failure> {
     let Generate { devices, stream, rate, .. } = arguments;
     let device = devices.to.as_deref().unwrap_or_default();
     let spec = stream.spec(devices)?;
-    let rate = rate.and_then(|RateArg(rate)| rate.packets_per_second(spec.sizes[0].0.into()));
+    let rate = rate.and_then(|rate| rate.packets_per_second(spec.sizes[0].0.into()));
     let netns = netns(devices.to_netns.as_ref())?;
     let core = devices.core()?;
     let totals =
         netns.run(|| pktgen::run(pktgen::ROOT.as_ref(), (device, core), &spec, rate, amount));
-    let totals = totals.map_err(failed)?.map_err(failed)?;
+    let totals = totals.map_err(Failure::of)?.map_err(Failure::of)?;
     print(format!("{} frames sent, {} rejected by the device", totals.frames, totals.errors))
 }
 
@@ -235,25 +234,23 @@ impl DeviceArgs {
         plan: &Plan,
         cancel: &Cancel,
     ) -> Result<Run, Failure> {
-        let mut run = None;
         self.with_bench(source, |bench| {
             if self.from.is_some() || self.engine == EngineName::Memory {
                 bench.set_drain_timeout(DRAIN_TIMEOUT);
             }
-            run = Some(bench.run(plan, cancel));
-        })?;
-        run.ok_or_else(|| Failure::failed("nothing was sent"))
+            bench.run(plan, cancel)
+        })
     }
 
     /// Runs `work` with open ports, on the generator's core.
-    pub(super) fn with_bench(
+    pub(super) fn with_bench<T>(
         &self,
         source: Source,
-        work: impl FnOnce(&mut Bench),
-    ) -> Result<(), Failure> {
-        let [core, worker_core] = measure::pair(self.core()?).map_err(failed)?;
+        work: impl FnOnce(&mut Bench) -> T,
+    ) -> Result<T, Failure> {
+        let [core, worker_core] = measure::pair(self.core()?).map_err(Failure::of)?;
         let pins = format!("generator-{}", std::process::id());
-        let pins = Pins::open(MOUNT_POINT, &pins).map_err(failed)?;
+        let pins = Pins::open(MOUNT_POINT, &pins).map_err(Failure::of)?;
         let mut bench = match &self.to {
             Some(device) if self.engine != EngineName::Memory => {
                 let backend = if self.engine == EngineName::AfPacket {
@@ -268,16 +265,16 @@ impl DeviceArgs {
             }
             _ => Bench::in_memory(worker_core, source),
         }
-        .map_err(failed)?;
-        measure::pin(core).map_err(failed)?;
-        work(&mut bench);
-        bench.close().map_err(failed)?;
-        pins.close().map_err(failed)
+        .map_err(Failure::of)?;
+        measure::pin(core).map_err(Failure::of)?;
+        let result = work(&mut bench);
+        bench.close().map_err(Failure::of)?;
+        pins.close().map(|()| result).map_err(Failure::of)
     }
 
     fn core(&self) -> Result<usize, Failure> {
         let last_core = || thread::available_parallelism().map(|cores| cores.get() - 1);
-        self.core.map_or_else(last_core, Ok).map_err(failed)
+        self.core.map_or_else(last_core, Ok).map_err(Failure::of)
     }
 
     /// The MAC addresses of the transmit and receive devices.
@@ -285,7 +282,7 @@ impl DeviceArgs {
         let mac_of = |device: Option<&String>, netns_path: Option<&PathBuf>| {
             let Some(device) = device else { return Ok::<_, Failure>(None) };
             let link = netns(netns_path)?.run(|| Netlink::open()?.link(device));
-            let link = link.map_err(failed)?.map_err(failed)?;
+            let link = link.map_err(Failure::of)?.map_err(Failure::of)?;
             let link = link.ok_or_else(|| Failure::wrong(format!("no device `{device}`")))?;
             Ok(Some(link.mac))
         };
@@ -297,11 +294,7 @@ impl DeviceArgs {
 }
 
 fn netns(netns_path: Option<&PathBuf>) -> Result<Netns, Failure> {
-    netns_path.map_or_else(Netns::current, Netns::open).map_err(failed)
-}
-
-fn failed(error: impl fmt::Display) -> Failure {
-    Failure::failed(error.to_string())
+    netns_path.map_or_else(Netns::current, Netns::open).map_err(Failure::of)
 }
 
 impl StreamArgs {
@@ -336,7 +329,7 @@ impl StreamArgs {
                 ),
                 port: self.port,
                 count: self.flows,
-                order: self.order.0,
+                order: self.order,
                 connection: self.connection,
             },
             transport: self.protocol.into(),
@@ -394,20 +387,12 @@ impl From<Protocol> for Transport {
     }
 }
 
-/// A rate in frames or in bits.
-#[derive(Debug, Clone, Copy)]
-struct RateArg(Rate);
-
-impl FromStr for RateArg {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let frames =
-            text.parse().map(|rate: PacketRate| Rate::Packets(rate.packets_per_second() as f64));
-        let bits = || text.parse().map(|rate: BitRate| Rate::Bits(rate.bits_per_second() as f64));
-        let rate = frames.or_else(|_| bits());
-        rate.map(Self).map_err(|_| "expected a rate such as 100kpps or 1Gbps".to_owned())
-    }
+/// Parses a rate in frames or in bits.
+fn parse_rate(text: &str) -> Result<Rate, &'static str> {
+    let frames =
+        text.parse().map(|rate: PacketRate| Rate::Packets(rate.packets_per_second() as f64));
+    let bits = |_| text.parse().map(|rate: BitRate| Rate::Bits(rate.bits_per_second() as f64));
+    frames.or_else(bits).map_err(|_| "expected a rate such as 100kpps or 1Gbps")
 }
 
 /// Sizes of frames and their weights.
@@ -431,23 +416,14 @@ impl FromStr for Sizes {
     }
 }
 
-/// How the next flow is chosen.
-#[derive(Debug, Clone, Copy)]
-struct OrderArg(Order);
-
-impl FromStr for OrderArg {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let order = match text.split_once(':') {
-            None if text == "round-robin" => Some(Order::RoundRobin),
-            None if text == "uniform" => Some(Order::Uniform),
-            None if text == "zipf" => Some(Order::Zipf(1.0)),
-            Some(("zipf", exponent)) => exponent.parse().ok().map(Order::Zipf),
-            _ => None,
-        };
-        order.map(Self).ok_or_else(|| "expected round-robin, uniform, zipf or zipf:1.2".to_owned())
-    }
+fn parse_order(text: &str) -> Result<Order, &'static str> {
+    let order = match text {
+        "round-robin" => Some(Order::RoundRobin),
+        "uniform" => Some(Order::Uniform),
+        "zipf" => Some(Order::Zipf(1.0)),
+        _ => text.strip_prefix("zipf:").and_then(|exponent| exponent.parse().ok()).map(Order::Zipf),
+    };
+    order.ok_or("expected round-robin, uniform, zipf or zipf:1.2")
 }
 
 #[cfg(test)]
@@ -456,16 +432,14 @@ mod tests {
 
     #[test]
     fn rate_size_and_order_arguments_are_parsed() {
-        let rate = |text: &str| text.parse::<RateArg>().map(|RateArg(rate)| rate);
-        assert_eq!(rate("100kpps"), Ok(Rate::Packets(1e5)));
-        assert_eq!(rate("2Gbps"), Ok(Rate::Bits(2e9)));
-        assert!(rate("7 per minute").is_err());
+        assert_eq!(parse_rate("100kpps"), Ok(Rate::Packets(1e5)));
+        assert_eq!(parse_rate("2Gbps"), Ok(Rate::Bits(2e9)));
+        assert!(parse_rate("7 per minute").is_err());
         let sizes = |text: &str| text.parse::<Sizes>().map(|Sizes(sizes)| sizes);
         assert_eq!(sizes("67"), Ok(vec![(67, 1.0)]));
         assert_eq!(sizes("imix").unwrap().len(), 3);
         assert!(sizes("67:-1").is_err() && sizes("").is_err() && sizes("70000").is_err());
-        let order = |text: &str| text.parse::<OrderArg>().map(|OrderArg(order)| order);
-        assert_eq!(order("zipf:1.2"), Ok(Order::Zipf(1.2)));
-        assert!(order("random").is_err());
+        assert_eq!(parse_order("zipf:1.2"), Ok(Order::Zipf(1.2)));
+        assert!(parse_order("random").is_err());
     }
 }

@@ -6,10 +6,10 @@ use super::Failure;
 use api::show::Topic;
 use clap::{Args, Subcommand};
 use client::Client;
-use client::service_flags::{given, some_list};
-use serde_json::{Map, Value, json};
+use serde::Serialize;
+use serde_json::{Map, Value};
 
-use super::objects::{self, Keys, Object};
+use super::objects::{self, Keys, Object, keys_of};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Remotes {
@@ -24,7 +24,7 @@ pub(super) enum Remotes {
     },
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Args, Serialize)]
 pub(super) struct PeerKeys {
     /// The peer's underlay address.
     #[arg(long)]
@@ -34,7 +34,7 @@ pub(super) struct PeerKeys {
     pub(super) fingerprint: Option<String>,
 }
 
-#[derive(Debug, Default, Args)]
+#[derive(Debug, Default, Args, Serialize)]
 pub(super) struct RemoteKeys {
     /// The name of the remote's overlay network.
     #[arg(long)]
@@ -50,6 +50,7 @@ pub(super) struct RemoteKeys {
     pub(super) mac: Option<String>,
     /// An additional DNS name; repeatable.
     #[arg(long, value_name = "NAME")]
+    #[serde(rename = "aliases")]
     pub(super) alias: Vec<String>,
 }
 
@@ -68,10 +69,7 @@ impl Keys for PeerKeys {
     const LIST: Topic = Topic::Peers;
 
     fn json(&self) -> Map<String, Value> {
-        given([
-            ("address", self.address.map(|address| json!(address))),
-            ("fingerprint", self.fingerprint.as_ref().map(|fingerprint| json!(fingerprint))),
-        ])
+        keys_of(self)
     }
 }
 
@@ -80,13 +78,7 @@ impl Keys for RemoteKeys {
     const LIST: Topic = Topic::Neighbors;
 
     fn json(&self) -> Map<String, Value> {
-        given([
-            ("network", self.network.as_ref().map(|network| json!(network))),
-            ("peer", self.peer.as_ref().map(|peer| json!(peer))),
-            ("address", some_list(&self.address)),
-            ("mac", self.mac.as_ref().map(|mac| json!(mac))),
-            ("aliases", some_list(&self.alias)),
-        ])
+        keys_of(self)
     }
 }
 

@@ -8,17 +8,18 @@ use client::Signals;
 use perf::lab::{self, Cancel, Error, Options, Report};
 
 use super::args::Lab;
-use super::{Failure, print};
+use super::{Failure, print, print_json};
 
 /// Runs a scenario with this executable on each host and prints the report.
 pub(super) fn run(arguments: Lab) -> Result<(), Failure> {
     let heddle = executable_path()?;
-    let cancel = Cancel::new();
-    cancel_on_signals(&cancel)?;
+    let cancel = cancel_on_signals()?;
     let Lab { scenario, plain_underlay, keep, json } = arguments;
     let options = Options { scenario, heddle, plain_underlay, keep };
     let mut print_result = Ok(());
-    let report = match lab::run(&options, &cancel, |report| print_result = show(report, json)) {
+    let show =
+        |report: &Report| print_result = if json { print_json(report) } else { print(report) };
+    let report = match lab::run(&options, &cancel, show) {
         Err(Error::NeedsRoot) => return Err(exec_with_sudo(&options.heddle)),
         result => result?,
     };
@@ -43,37 +44,30 @@ pub(super) fn executable_path() -> Result<PathBuf, Failure> {
         .map_err(|error| Failure::failed(format!("cannot locate the heddle executable: {error}")))
 }
 
-fn show(report: &Report, json: bool) -> Result<(), Failure> {
-    if !json {
-        return print(report);
-    }
-    let text = serde_json::to_string_pretty(report);
-    print(text.map_err(|error| Failure::failed(error.to_string()))?)
-}
-
-/// Cancels the run on Ctrl-C or SIGTERM, so that it can clean up.
-pub(super) fn cancel_on_signals(cancel: &Cancel) -> Result<(), Failure> {
+/// A flag that Ctrl-C or SIGTERM sets, so that the run can clean up.
+pub(super) fn cancel_on_signals() -> Result<Cancel, Failure> {
     let signal_error = |error| Failure::failed(format!("cannot install signal handlers: {error}"));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(signal_error)?;
-    let cancel = cancel.clone();
+    let cancel = Cancel::new();
+    let flag = cancel.clone();
     let listen = move || {
         runtime.block_on(async {
             if let Ok(mut signals) = Signals::listen() {
                 signals.next().await;
-                cancel.cancel();
+                flag.cancel();
             }
         });
     };
     std::thread::Builder::new().name("signals".to_owned()).spawn(listen).map_err(signal_error)?;
-    Ok(())
+    Ok(cancel)
 }
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         match error {
             Error::UnknownScenario(_) => Self::wrong(error.to_string()),
-            _ => Self::failed(error.to_string()),
+            _ => Self::of(error),
         }
     }
 }

@@ -38,7 +38,7 @@ use plugins::docker::{self, Scope};
 
 pub use crate::failure::Failure;
 use args::{Arguments, Command};
-use output::{print, print_reply};
+use output::{print, print_json, print_reply};
 use perf::Perf;
 
 /// Parses the command line, runs the command and returns its exit code.

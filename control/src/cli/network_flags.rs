@@ -3,12 +3,12 @@
 
 use api::show::Topic;
 use clap::Args;
-use client::service_flags::{given, some_list};
+use serde::Serialize;
 use serde_json::{Map, Value, json};
 
-use super::objects::Keys;
+use super::objects::{Keys, keys_of};
 
-#[derive(Debug, Args)]
+#[derive(Debug, Args, Serialize)]
 pub(super) struct NetworkKeys {
     /// The network driver: bridge (default), vlan or overlay.
     #[arg(long)]
@@ -46,6 +46,7 @@ pub(super) struct NetworkKeys {
     /// A subnet such as 10.0.9.0/24 or fd00:9::/64; repeatable. In a cluster, an overlay without a
     /// subnet gets one from the cluster's pools.
     #[arg(long, value_name = "PREFIX")]
+    #[serde(rename = "subnets")]
     subnet: Vec<String>,
     /// heddle's gateway address in each IPv4 subnet. Default: the first address, or none if the
     /// network has a parent.
@@ -59,6 +60,7 @@ pub(super) struct NetworkKeys {
     ip_range: Vec<String>,
     /// A named address that is never allocated; repeatable.
     #[arg(long, value_name = "NAME=ADDRESS", value_parser = parse_reservation)]
+    #[serde(skip)]
     reserved: Vec<(String, String)>,
     /// No external connectivity: endpoints get no default route.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
@@ -96,7 +98,7 @@ pub(super) struct NetworkKeys {
     acl: Vec<String>,
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Args, Serialize)]
 pub(super) struct EndpointKeys {
     /// The name of the endpoint's network.
     #[arg(long)]
@@ -121,6 +123,7 @@ pub(super) struct EndpointKeys {
     mac: Option<String>,
     /// An additional DNS name; repeatable.
     #[arg(long, value_name = "NAME")]
+    #[serde(rename = "aliases")]
     alias: Vec<String>,
     /// Storm control: limit on the broadcast, multicast and unknown unicast frames that the
     /// endpoint sends, such as 1000pps.
@@ -153,37 +156,9 @@ impl Keys for NetworkKeys {
     const DEFAULT_KEY: Option<(&'static str, &'static str)> = Some(("driver", "bridge"));
 
     fn json(&self) -> Map<String, Value> {
-        let reserved = self.reserved.iter().map(|(name, address)| (name.clone(), json!(address)));
-        let reserved: Map<String, Value> = reserved.collect();
-        given([
-            ("driver", self.driver.as_ref().map(|driver| json!(driver))),
-            ("parent", self.parent.as_ref().map(|parent| json!(parent))),
-            ("ipvlan", self.ipvlan.map(Value::Bool)),
-            ("bridge", self.bridge.as_ref().map(|bridge| json!(bridge))),
-            ("io", self.io.as_ref().map(|io| json!(io))),
-            ("vlan", self.vlan.map(|vlan| json!(vlan))),
-            ("trunk", some_list(&self.trunk)),
-            ("native", self.native.map(|native| json!(native))),
-            ("vni", self.vni.map(|vni| json!(vni))),
-            ("unknown_neighbor", self.unknown_neighbor.as_ref().map(|word| json!(word))),
-            ("encrypted", self.encrypted.map(Value::Bool)),
-            ("subnets", some_list(&self.subnet)),
-            ("gateway", some_list(&self.gateway)),
-            ("gateway6", some_list(&self.gateway6)),
-            ("ip_range", some_list(&self.ip_range)),
-            ("reserved", (!reserved.is_empty()).then_some(Value::Object(reserved))),
-            ("internal", self.internal.map(Value::Bool)),
-            ("isolated", self.isolated.map(Value::Bool)),
-            ("gateway_mode", self.gateway_mode.as_ref().map(|mode| json!(mode))),
-            ("gateway_mode6", self.gateway_mode6.as_ref().map(|mode| json!(mode))),
-            ("masquerade", self.masquerade.map(Value::Bool)),
-            ("snat", some_list(&self.snat)),
-            ("anti_spoof", self.anti_spoof.map(Value::Bool)),
-            ("mtu", self.mtu.map(|mtu| json!(mtu))),
-            ("ageing", self.ageing.as_ref().map(|ageing| json!(ageing))),
-            ("mac_limit", self.mac_limit.map(|limit| json!(limit))),
-            ("acl", some_list(&self.acl)),
-        ])
+        let mut keys = json!(self);
+        keys["reserved"] = self.reserved.iter().cloned().collect();
+        keys_of(&keys)
     }
 }
 
@@ -193,27 +168,13 @@ impl Keys for EndpointKeys {
     const DEFAULT_KEY: Option<(&'static str, &'static str)> = Some(("kind", "tap"));
 
     fn json(&self) -> Map<String, Value> {
-        let limits = given([
-            ("storm", self.storm.as_ref().map(|storm| json!(storm))),
-            ("rate", some_list(&self.rate)),
-            ("burst", self.burst.as_ref().map(|burst| json!(burst))),
-        ]);
-        given([
-            ("network", self.network.as_ref().map(|network| json!(network))),
-            ("kind", self.kind.as_ref().map(|kind| json!(kind))),
-            ("io", self.io.as_ref().map(|io| json!(io))),
-            ("netns", self.netns.as_ref().map(|netns| json!(netns))),
-            ("device", self.device.as_ref().map(|device| json!(device))),
-            ("address", some_list(&self.address)),
-            ("mac", self.mac.as_ref().map(|mac| json!(mac))),
-            ("aliases", some_list(&self.alias)),
-            ("limits", (!limits.is_empty()).then_some(Value::Object(limits))),
-            ("acl", some_list(&self.acl)),
-            (
-                "dscp",
-                self.dscp.as_ref().map(|dscp| dscp.parse::<u8>().map_or(json!(dscp), |n| json!(n))),
-            ),
-        ])
+        let mut keys = keys_of(self);
+        let limits = ["storm", "rate", "burst"].map(|key| keys.remove_entry(key));
+        keys.insert("limits".to_owned(), limits.into_iter().flatten().collect());
+        if let Some(Ok(number)) = self.dscp.as_deref().map(str::parse::<u8>) {
+            keys.insert("dscp".to_owned(), number.into());
+        }
+        keys_of(&keys)
     }
 }
 
@@ -221,36 +182,38 @@ impl Keys for EndpointKeys {
 mod tests {
     use clap::Parser;
 
+    use super::*;
     use crate::cli::args::{Arguments, Command};
     use crate::cli::objects::Object;
 
     #[test]
-    fn network_flags_are_parsed_into_keys() {
-        let command_line =
-            "heddle network create db --subnet 10.1.0.0/24 --internal --anti-spoof=false";
-        let Command::Network(Object::Create { name, keys }) =
-            Arguments::parse_from(command_line.split(' ')).command
-        else {
-            panic!("unexpected subcommand");
-        };
-        assert_eq!((&*name, &*keys.subnet), ("db", &["10.1.0.0/24".to_owned()][..]));
-        assert_eq!((keys.internal, keys.anti_spoof), (Some(true), Some(false)));
-        assert_eq!(keys.isolated, None);
-        let command_line =
-            "heddle network create all --driver vlan --parent eth1 --trunk 10 --trunk 20";
-        let Command::Network(Object::Create { keys, .. }) =
-            Arguments::parse_from(command_line.split(' ')).command
-        else {
-            panic!("unexpected subcommand");
-        };
-        assert_eq!((keys.parent.as_deref(), &*keys.trunk), (Some("eth1"), &[10, 20][..]));
-        let command_line =
-            "heddle network create far --driver overlay --vni 5000 --unknown-neighbor drop";
-        let Command::Network(Object::Create { keys, .. }) =
-            Arguments::parse_from(command_line.split(' ')).command
-        else {
-            panic!("unexpected subcommand");
-        };
-        assert_eq!((keys.vni, keys.unknown_neighbor.as_deref()), (Some(5000), Some("drop")));
+    fn flags_become_api_keys() {
+        for (command_line, expected) in [
+            (
+                "network create db --subnet 10.1.0.0/24 --internal --anti-spoof=false",
+                json!({ "subnets": ["10.1.0.0/24"], "internal": true, "anti_spoof": false }),
+            ),
+            (
+                "network create all --parent eth1 --trunk 10 --trunk 20 --reserved a=::1",
+                json!({ "parent": "eth1", "trunk": [10, 20], "reserved": { "a": "::1" } }),
+            ),
+            (
+                "network create far --driver overlay --vni 5000 --unknown-neighbor drop",
+                json!({ "driver": "overlay", "vni": 5000, "unknown_neighbor": "drop" }),
+            ),
+            (
+                "endpoint create a --alias b --rate 1Gbps --dscp 46",
+                json!({ "aliases": ["b"], "limits": { "rate": ["1Gbps"] }, "dscp": 46 }),
+            ),
+            ("endpoint create a --dscp ef", json!({ "dscp": "ef" })),
+        ] {
+            let keys =
+                match Arguments::parse_from(format!("heddle {command_line}").split(' ')).command {
+                    Command::Network(Object::Create { keys, .. }) => keys.json(),
+                    Command::Endpoint(Object::Create { keys, .. }) => keys.json(),
+                    other => panic!("{other:?}"),
+                };
+            assert_eq!(Value::from(keys), expected);
+        }
     }
 }

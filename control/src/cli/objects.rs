@@ -6,10 +6,11 @@ use api::show::{Topic, rules};
 use clap::{Args, Subcommand};
 use client::Client;
 use hyper::Method;
-use serde_json::{Map, Value};
+use serde::Serialize;
+use serde_json::{Map, Value, json};
 
-use super::show::{pretty, text};
-use super::{Failure, print};
+use super::show::print_topic;
+use super::{Failure, print, print_json};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Object<K: Args> {
@@ -64,6 +65,13 @@ pub(super) trait Keys {
     fn json(&self) -> Map<String, Value>;
 }
 
+/// The flags that were given, under their serialised names.
+pub(super) fn keys_of(flags: &impl Serialize) -> Map<String, Value> {
+    let Value::Object(mut keys) = json!(flags) else { return Map::new() };
+    keys.retain(|_, value| ![json!(null), json!([]), json!({})].contains(value));
+    keys
+}
+
 pub(super) fn run<K: Keys + Args>(client: &Client, command: Object<K>) -> Result<(), Failure> {
     let path = |name: &str| format!("/v1/{}/{name}", K::PATH);
     match command {
@@ -85,10 +93,9 @@ pub(super) fn run<K: Keys + Args>(client: &Client, command: Object<K>) -> Result
             .try_for_each(|name| client.call(Method::DELETE, &path(name), None).map(drop))
             .map_err(Failure::from),
         Object::Ls { json } => {
-            let body = client.fetch(&format!("/v1/{}", K::LIST.name()))?;
-            print(if json { pretty(&body)? } else { text(K::LIST, body)? })
+            print_topic(K::LIST, client.fetch(&format!("/v1/{}", K::LIST.name()))?, json)
         }
-        Object::Inspect { name } => print(pretty(&client.fetch(&path(&name))?)?),
+        Object::Inspect { name } => print_json(&client.fetch(&path(&name))?),
     }
 }
 
@@ -103,11 +110,8 @@ fn submit(
     let has_rules = body.contains_key("acl");
     let verb = if method == Method::POST { "created" } else { "updated" };
     let object = client.call(method, path, Some(&Value::Object(body)))?;
-    print(if std::io::stdout().is_terminal() {
-        summary(verb, name, &object)
-    } else {
-        pretty(&object)?
-    })?;
+    let is_terminal = std::io::stdout().is_terminal();
+    if is_terminal { print(summary(verb, name, &object)) } else { print_json(&object) }?;
     if has_rules {
         let rules = client.fetch(&format!("/v1/{}", Topic::Rules.name()))?;
         let view: rules::View = serde_json::from_value(rules).map_err(Failure::version_mismatch)?;
@@ -136,7 +140,8 @@ mod tests {
 
     #[test]
     fn summary_line_lists_the_subnets() {
-        let body = serde_json::json!({ "name": "web", "driver": "bridge", "subnets": ["10.0.9.0/24", "fd00:9::/64"] });
+        let body =
+            json!({ "name": "web", "driver": "bridge", "subnets": ["10.0.9.0/24", "fd00:9::/64"] });
         let network = config::Network::from_json(body).unwrap().to_json();
         assert_eq!(summary("created", "web", &network), "created web 10.0.9.0/24 fd00:9::/64");
     }

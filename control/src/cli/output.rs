@@ -2,6 +2,7 @@
 
 use dataplane::columns::{LAYOUT, escape_controls};
 use plugins::cni::Reply;
+use serde::Serialize;
 use serde_json::Value;
 
 use super::Failure;
@@ -16,10 +17,19 @@ pub(crate) fn print(text: impl std::fmt::Display) -> Result<(), Failure> {
 pub(super) fn print_raw(text: &str) -> Result<(), Failure> {
     use std::io::Write;
     let mut out = std::io::stdout().lock();
-    match writeln!(out, "{}", text.trim_end()).and_then(|()| out.flush()) {
-        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Err(Failure::enough()),
-        result => result.map_err(|error| Failure::failed(format!("standard output: {error}"))),
+    writeln!(out, "{}", text.trim_end()).and_then(|()| out.flush()).map_err(|e| stdout_error(&e))
+}
+
+pub(super) fn stdout_error(error: &std::io::Error) -> Failure {
+    match error.kind() {
+        std::io::ErrorKind::BrokenPipe => Failure::enough(),
+        _ => Failure::failed(format!("standard output: {error}")),
     }
+}
+
+/// Prints indented JSON.
+pub(super) fn print_json(value: &impl Serialize) -> Result<(), Failure> {
+    print(serde_json::to_string_pretty(value).map_err(Failure::of)?)
 }
 
 /// Prints what a CNI or netavark plug-in returns. Its caller reads errors from standard output too.

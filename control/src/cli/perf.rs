@@ -21,7 +21,7 @@ use switch::adjacency::PeerPaths;
 use super::generate::Generate;
 use super::lab::{cancel_on_signals, executable_path};
 use super::search::SearchArgs;
-use super::{Failure, print};
+use super::{Failure, print, print_json};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Perf {
@@ -243,8 +243,7 @@ fn measure<T>(
     options: &compare::Options,
     output: &Output,
 ) -> Result<T, Failure> {
-    let cancel = Cancel::new();
-    cancel_on_signals(&cancel)?;
+    let cancel = cancel_on_signals()?;
     let (started, mut document) = (Instant::now(), Document::new(std::env::args().skip(1)));
     let outcome = benchmark(options, &cancel, &mut document)?;
     document.seconds = started.elapsed().as_secs_f64();
@@ -256,12 +255,7 @@ fn measure<T>(
 pub(super) fn diff(arguments: &DiffArgs) -> Result<(), Failure> {
     let load = |path| Document::read(path).map_err(|error| Failure::wrong(error.to_string()));
     let diff = Diff::between(&load(&arguments.old)?, &load(&arguments.new)?);
-    if arguments.json {
-        let text = serde_json::to_string_pretty(&diff);
-        print(text.map_err(|error| Failure::failed(error.to_string()))?)?;
-    } else {
-        print(&diff)?;
-    }
+    if arguments.json { print_json(&diff) } else { print(&diff) }?;
     if diff.is_worse() { Err(Failure::shown()) } else { Ok(()) }
 }
 
@@ -282,7 +276,7 @@ impl Output {
 
 impl From<document::Error> for Failure {
     fn from(error: document::Error) -> Self {
-        Self::failed(error.to_string())
+        Self::of(error)
     }
 }
 
@@ -313,7 +307,7 @@ impl From<Error> for Failure {
             Error::UnknownWorkload(_) | Error::BadBatch(_) | Error::NoRepeats => {
                 Self::wrong(error.to_string())
             }
-            _ => Self::failed(error.to_string()),
+            _ => Self::of(error),
         }
     }
 }

@@ -5,7 +5,6 @@ use std::time::Duration;
 use super::Failure;
 use ::perf::document::{Better, Document, Figure, HEDDLE, Key};
 use ::perf::generator::{Source, Trials};
-use ::perf::lab::Cancel;
 use ::perf::search::{Error, Goal, Search, Throughput};
 use clap::Args;
 use config::units::{Interval, PacketRate};
@@ -50,24 +49,21 @@ pub(super) struct SearchArgs {
 }
 
 pub(super) fn run(arguments: &SearchArgs) -> Result<(), Failure> {
-    let cancel = Cancel::new();
-    cancel_on_signals(&cancel)?;
+    let cancel = cancel_on_signals()?;
     let search = arguments.search();
     let mut document = Document::new(std::env::args().skip(1));
     let source = Source::Stream(Box::new(arguments.stream.stream(&arguments.devices)?));
-    let mut result = None;
-    arguments.devices.with_bench(source, |bench| {
+    let (result, conditions) = arguments.devices.with_bench(source, |bench| {
         let (worker, burst) = (None, arguments.burst);
         let mut trials = Trials { bench, worker, burst, cancel: &cancel, conditions: None };
-        result = Some((search.run(&mut trials), trials.conditions));
+        (search.run(&mut trials), trials.conditions)
     })?;
-    let Some((result, conditions)) = result else { return Err(Failure::shown()) };
     if cancel.is_cancelled() {
         return Err(Failure::failed("cancelled"));
     }
     let result = result.map_err(|error| match error {
         Error::BadLoads { .. } | Error::BadGoal(_) => Failure::wrong(error.to_string()),
-        _ => Failure::failed(error.to_string()),
+        _ => Failure::of(error),
     })?;
     for (goal, throughput) in search.goals.iter().zip(result) {
         let figures = figures(goal.loss_ratio, throughput);

@@ -10,7 +10,7 @@ use std::{fs, io};
 use base::files::write_private;
 use config::{Config, Host, Outside};
 use ipnet::IpNet;
-use netdev::netlink::{self, Netlink};
+use netdev::netlink::Netlink;
 use plugins::docker::NodeSetup;
 use tokio::time::timeout;
 
@@ -97,7 +97,7 @@ fn wait_for_docker(engine: &Path) -> Result<(), Failure> {
 }
 
 fn generate_config() -> Result<String, Failure> {
-    let routes = hostnet::routes::foreign(&Outside::default().device).map_err(netlink_failure)?;
+    let routes = hostnet::routes::foreign(&Outside::default().device).map_err(Failure::of)?;
     let network = free_subnet(&routes).map_or_else(String::new, |subnet| {
         format!(
             "\n[[network]]\nname    = \"default\"\ndriver  = \"bridge\"\nsubnets = [\"{subnet}\"]\n"
@@ -118,11 +118,11 @@ fn generate_config() -> Result<String, Failure> {
 
 /// The `[underlay]` table for the device of the default route; empty without one.
 fn underlay_table() -> Result<String, Failure> {
-    let mut netlink = Netlink::open().map_err(netlink_failure)?;
+    let mut netlink = Netlink::open().map_err(Failure::of)?;
     for address in DEFAULT_ROUTE_PROBES {
-        let route = netlink.route(address, None).map_err(netlink_failure)?.unwrap_or_default();
+        let route = netlink.route(address, None).map_err(Failure::of)?.unwrap_or_default();
         let Some(hop) = route.hops.first() else { continue };
-        if let Some(link) = netlink.link_at(hop.device).map_err(netlink_failure)? {
+        if let Some(link) = netlink.link_at(hop.device).map_err(Failure::of)? {
             let name = serde_json::Value::from(link.name);
             return Ok(format!("\n[underlay]\ndevice     = {name}\nvxlan_port = 4790\n"));
         }
@@ -140,12 +140,7 @@ fn free_subnet(routes: &[IpNet]) -> Option<IpNet> {
 }
 
 fn file_error(path: &Path) -> impl FnOnce(io::Error) -> Failure {
-    move |error| Failure::failed(format!("{}: {error}", path.display()))
-}
-
-#[expect(clippy::needless_pass_by_value, reason = "an argument of `map_err`")]
-fn netlink_failure(error: netlink::Error) -> Failure {
-    Failure::failed(error.to_string())
+    move |error| Failure::of_file(path, error)
 }
 
 #[cfg(test)]

@@ -4,7 +4,8 @@ use std::io::IsTerminal;
 use std::time::Instant;
 
 use api::show::{Shown, Table, Topic};
-use clap::{Args, ValueEnum};
+use clap::Args;
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use client::Client;
 use config::units::Interval;
 use dataplane::columns::{LAYOUT, escape_controls};
@@ -12,12 +13,13 @@ use ratatui::crossterm::terminal;
 use serde_json::Value;
 
 use super::output::print_raw;
-use super::{Failure, print};
+use super::{Failure, print, print_json};
 
 #[derive(Debug, Args)]
 pub(super) struct Show {
     /// The topic to show.
-    topic: TopicName,
+    #[arg(value_parser = topic_parser())]
+    topic: Topic,
     /// Print the API response, whose keys are stable; with --watch, one line per refresh.
     #[arg(long)]
     json: bool,
@@ -31,69 +33,33 @@ pub(super) struct Show {
     limit: Option<usize>,
 }
 
-#[derive(Debug, Clone, Copy, ValueEnum)]
-pub(super) enum TopicName {
-    /// Ports: device, addresses, state, packets and drops.
-    Ports,
-    /// Networks: subnets, gateways and origin.
-    Networks,
-    /// The forwarding database: configured and learned MAC addresses, and their ports.
-    Fdb,
-    /// IP-to-MAC bindings in overlay networks, local and on peers.
-    Neighbors,
-    /// Multicast group memberships by port.
-    Groups,
-    /// Access rules and their hit counts.
-    Rules,
-    /// Other hosts: addresses, networks, MTU, packets and drops.
-    Peers,
-    /// Security associations (SAs) with peers, and their counters.
-    Sas,
-    /// This host's certificate fingerprint and the state of key negotiation with each peer.
-    Keys,
-    /// Cluster members, their roles and their liveness.
-    Cluster,
-    /// Services: virtual IP addresses, ports and backends.
-    Services,
-    /// Tracked connections (conntrack).
-    Connections,
-    /// MAC addresses seen on more than one port, and the action taken.
-    Duplicates,
-    /// DNS names of all networks, and query counters.
-    Dns,
-    /// Flows that the kernel forwards without the workers.
-    Flows,
-    /// Dropped frames by reason and port.
-    Drops,
-    /// All counters.
-    Counters,
-    /// Load of the worker threads.
-    Workers,
-}
+const TOPIC_HELP: [(Topic, &str); Topic::ALL.len()] = [
+    (Topic::Ports, "Ports: device, addresses, state, packets and drops"),
+    (Topic::Networks, "Networks: subnets, gateways and origin"),
+    (Topic::Fdb, "The forwarding database: configured and learned MAC addresses, and their ports"),
+    (Topic::Neighbors, "IP-to-MAC bindings in overlay networks, local and on peers"),
+    (Topic::Groups, "Multicast group memberships by port"),
+    (Topic::Rules, "Access rules and their hit counts"),
+    (Topic::Peers, "Other hosts: addresses, networks, MTU, packets and drops"),
+    (Topic::Sas, "Security associations (SAs) with peers, and their counters"),
+    (
+        Topic::Keys,
+        "This host's certificate fingerprint and the state of key negotiation with each peer",
+    ),
+    (Topic::Cluster, "Cluster members, their roles and their liveness"),
+    (Topic::Services, "Services: virtual IP addresses, ports and backends"),
+    (Topic::Connections, "Tracked connections (conntrack)"),
+    (Topic::Duplicates, "MAC addresses seen on more than one port, and the action taken"),
+    (Topic::Dns, "DNS names of all networks, and query counters"),
+    (Topic::Flows, "Flows that the kernel forwards without the workers"),
+    (Topic::Drops, "Dropped frames by reason and port"),
+    (Topic::Counters, "All counters"),
+    (Topic::Workers, "Load of the worker threads"),
+];
 
-impl From<TopicName> for Topic {
-    fn from(name: TopicName) -> Self {
-        match name {
-            TopicName::Ports => Self::Ports,
-            TopicName::Networks => Self::Networks,
-            TopicName::Fdb => Self::Fdb,
-            TopicName::Neighbors => Self::Neighbors,
-            TopicName::Groups => Self::Groups,
-            TopicName::Rules => Self::Rules,
-            TopicName::Peers => Self::Peers,
-            TopicName::Sas => Self::Sas,
-            TopicName::Keys => Self::Keys,
-            TopicName::Cluster => Self::Cluster,
-            TopicName::Services => Self::Services,
-            TopicName::Connections => Self::Connections,
-            TopicName::Duplicates => Self::Duplicates,
-            TopicName::Dns => Self::Dns,
-            TopicName::Flows => Self::Flows,
-            TopicName::Drops => Self::Drops,
-            TopicName::Counters => Self::Counters,
-            TopicName::Workers => Self::Workers,
-        }
-    }
+fn topic_parser() -> impl TypedValueParser<Value = Topic> {
+    let values = TOPIC_HELP.map(|(topic, help)| PossibleValue::new(topic.name()).help(help));
+    PossibleValuesParser::new(values).try_map(|name| Topic::named(&name).ok_or("unknown topic"))
 }
 
 /// ANSI escape that moves the cursor to the top left corner.
@@ -103,14 +69,13 @@ const ERASE: (&str, &str) = ("\x1b[K", "\x1b[J");
 const MIN_WATCH_INTERVAL: Interval = Interval::from_millis(100);
 
 pub(super) fn run(client: &Client, arguments: &Show) -> Result<(), Failure> {
-    let topic = Topic::from(arguments.topic);
+    let topic = arguments.topic;
     let mut path = format!("/v1/{}", topic.name());
     if let Some(limit) = arguments.limit {
         path.push_str(&format!("?limit={limit}"));
     }
     match (arguments.watch, arguments.json) {
-        (None, false) => print(text(topic, client.fetch(&path)?)?),
-        (None, true) => print(pretty(&client.fetch(&path)?)?),
+        (None, json) => print_topic(topic, client.fetch(&path)?, json),
         (Some(interval), json) if interval < MIN_WATCH_INTERVAL => {
             let flag = if json { "--json --watch" } else { "--watch" };
             Err(Failure::wrong(format!(
@@ -171,16 +136,12 @@ fn page(title: &str, text: &str, width: usize, height: usize) -> String {
 }
 
 /// Renders an API response as text or as a table.
-pub(super) fn render(topic: Topic, body: Value) -> Result<Shown, Failure> {
+fn render(topic: Topic, body: Value) -> Result<Shown, Failure> {
     topic.shown(body).map_err(Failure::version_mismatch)
 }
 
-pub(super) fn text(topic: Topic, body: Value) -> Result<String, Failure> {
-    Ok(render(topic, body)?.to_string())
-}
-
-pub(super) fn pretty(body: &Value) -> Result<String, Failure> {
-    serde_json::to_string_pretty(body).map_err(|error| Failure::failed(error.to_string()))
+pub(super) fn print_topic(topic: Topic, body: Value, json: bool) -> Result<(), Failure> {
+    if json { print_json(&body) } else { print(render(topic, body)?) }
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! Renders the `heddle top` screen from its state, with ratatui.
 
+use clap::ValueEnum;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Modifier, Style};
@@ -32,7 +33,7 @@ pub(super) fn draw(state: &State, frame: &mut Frame<'_>) {
 }
 
 fn view_tabs(current: View) -> Line<'static> {
-    let views = (1..).zip(View::ALL).map(|(number, view)| {
+    let views = (1..).zip(View::value_variants()).map(|(number, &view)| {
         let style = if view == current { Modifier::REVERSED } else { Modifier::empty() };
         Span::styled(format!(" {number} {} ", view.name()), style)
     });

@@ -2,6 +2,7 @@
 
 use std::collections::{HashMap, VecDeque};
 
+use clap::ValueEnum;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 use serde_json::Value;
 
@@ -10,7 +11,7 @@ use crate::failure::Failure;
 
 const MAX_TRACE_LINES: usize = 500;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct State {
     pub(super) view: View,
     /// Each view's sort column, and whether the order is reversed.
@@ -53,16 +54,7 @@ pub(super) enum KeyAction {
 
 impl State {
     pub(super) fn new(view: View) -> Self {
-        Self {
-            view,
-            sorting: HashMap::new(),
-            samples: None,
-            filter: String::new(),
-            selected: 0,
-            prompt: None,
-            error: None,
-            trace: None,
-        }
+        Self { view, ..Self::default() }
     }
 
     /// The current view's sort column, and whether the order is reversed.
@@ -142,8 +134,9 @@ impl State {
 
     fn command(&mut self, key: KeyCode) -> KeyAction {
         self.error = None;
-        let index = View::ALL.iter().position(|view| *view == self.view).unwrap_or_default();
-        let count = View::ALL.len();
+        let index =
+            View::value_variants().iter().position(|view| *view == self.view).unwrap_or_default();
+        let count = View::value_variants().len();
         match key {
             KeyCode::Char('q') | KeyCode::Esc => return KeyAction::Quit,
             KeyCode::Tab => return self.select_view((index + 1) % count),
@@ -174,7 +167,7 @@ impl State {
     }
 
     fn select_view(&mut self, index: usize) -> KeyAction {
-        (self.view, self.samples, self.selected) = (View::ALL[index], None, 0);
+        (self.view, self.samples, self.selected) = (View::value_variants()[index], None, 0);
         KeyAction::ChangeView
     }
 

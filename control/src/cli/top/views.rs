@@ -6,13 +6,16 @@ use std::hash::Hash;
 
 use api::show::connections::Connection;
 use api::show::{connections, drops, peers, ports, sas, services, workers};
+use clap::ValueEnum;
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-/// A view of `heddle top`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, clap::ValueEnum)]
+/// A view of `heddle top`, in the order of the number keys.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, ValueEnum)]
 pub(in crate::cli) enum View {
     /// Rates and drops of every port.
+    #[default]
     Ports,
     /// Dropped frames by reason.
     Drops,
@@ -52,27 +55,8 @@ pub(super) struct Cell {
 const MAX_CONNECTIONS: usize = 1000;
 
 impl View {
-    /// All views, in the order of their number keys.
-    pub(super) const ALL: [Self; 7] = [
-        Self::Ports,
-        Self::Drops,
-        Self::Workers,
-        Self::Peers,
-        Self::Sas,
-        Self::Services,
-        Self::Connections,
-    ];
-
-    pub(super) const fn name(self) -> &'static str {
-        match self {
-            Self::Ports => "ports",
-            Self::Drops => "drops",
-            Self::Workers => "workers",
-            Self::Peers => "peers",
-            Self::Sas => "sas",
-            Self::Services => "services",
-            Self::Connections => "connections",
-        }
+    pub(super) fn name(self) -> String {
+        self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
 
     /// The API path of the view's data.
@@ -86,9 +70,8 @@ impl View {
     /// The initial sort column: the drop rate, or else a measure of load.
     pub(super) const fn default_sort_column(self) -> usize {
         match self {
-            Self::Ports | Self::Peers => 2,
+            Self::Ports | Self::Peers | Self::Workers => 2,
             Self::Drops => 1,
-            Self::Workers => 2,
             Self::Sas => 4,
             Self::Services | Self::Connections => 0,
         }
@@ -108,8 +91,8 @@ impl View {
             Self::Workers => Samples::read(latest, previous).map(|samples| workers_table(&samples)),
             Self::Peers => Samples::read(latest, previous).map(|samples| peers_table(&samples)),
             Self::Sas => Samples::read(latest, previous).map(|samples| sas_table(&samples)),
-            Self::Services => read(latest).map(|view| services_table(&view)),
-            Self::Connections => read(latest).map(connections_table),
+            Self::Services => Deserialize::deserialize(latest).map(|view| services_table(&view)),
+            Self::Connections => Deserialize::deserialize(latest).map(connections_table),
         }
     }
 }
@@ -144,10 +127,6 @@ impl ViewTable {
     }
 }
 
-fn read<V: DeserializeOwned>(body: &Value) -> Result<V, serde_json::Error> {
-    V::deserialize(body)
-}
-
 /// The current and the previous response for a topic.
 struct Samples<V> {
     latest: V,
@@ -158,8 +137,9 @@ struct Samples<V> {
 impl<V: DeserializeOwned> Samples<V> {
     fn read(latest: &Value, previous: Option<(&Value, f64)>) -> Result<Self, serde_json::Error> {
         let (previous, seconds) = previous.unzip();
-        let previous = previous.map(read).transpose()?;
-        Ok(Self { latest: read(latest)?, previous, seconds: seconds.unwrap_or(1.0).max(1e-3) })
+        let previous = previous.map(V::deserialize).transpose()?;
+        let seconds = seconds.unwrap_or(1.0).max(1e-3);
+        Ok(Self { latest: V::deserialize(latest)?, previous, seconds })
     }
 
     /// The objects of the previous response, indexed by `name`.
