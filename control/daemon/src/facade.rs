@@ -133,7 +133,7 @@ impl Daemon {
     }
 
     pub(crate) fn state_transfer(&mut self) -> StateTransfer<'_> {
-        StateTransfer::new(&mut self.local, &mut self.cluster)
+        StateTransfer { local: &mut self.local, cluster: &mut self.cluster }
     }
 }
 

@@ -73,10 +73,24 @@ impl TestDaemon {
     fn endpoint(&self, name: &str) -> Value {
         self.daemon.inspect(Kind::Endpoint, name).unwrap()
     }
+
+    #[track_caller]
+    fn add(&mut self, kind: Kind, body: Value) {
+        self.daemon.create(kind, body).unwrap();
+    }
+
+    #[track_caller]
+    fn patch(&mut self, kind: Kind, name: &str, patch: Value) {
+        self.daemon.update(kind, name, patch).unwrap();
+    }
 }
 
 fn port(name: &str) -> String {
     format!("[[port]]\nnetwork = \"web\"\nname = \"{name}\"\nkind = \"memory\"\n")
+}
+
+fn db_network() -> Value {
+    json!({ "name": "db", "driver": "bridge", "subnets": ["10.1.0.0/24"] })
 }
 
 fn endpoint(name: &str) -> Value {
@@ -86,11 +100,10 @@ fn endpoint(name: &str) -> Value {
 #[test]
 fn created_objects_and_quarantine_survive_a_crash() {
     let mut node = TestDaemon::new(WEB);
-    let network = json!({ "name": "db", "driver": "bridge", "subnets": ["10.1.0.0/24"] });
-    node.daemon.create(Kind::Network, network).unwrap();
+    node.add(Kind::Network, db_network());
     let body = json!({ "name": "x", "network": "db", "kind": "memory" });
     assert_eq!(node.daemon.create(Kind::Endpoint, body).unwrap(), "x");
-    node.daemon.create(Kind::Endpoint, endpoint("gone")).unwrap();
+    node.add(Kind::Endpoint, endpoint("gone"));
     let quarantined = node.endpoint("gone")["address"][0].clone();
     node.daemon.remove(Kind::Endpoint, "gone").unwrap();
 
@@ -98,7 +111,7 @@ fn created_objects_and_quarantine_survive_a_crash() {
     assert_eq!(restarted.objects(), node.objects());
     assert_eq!(restarted.endpoint("x")["origin"], "api");
     assert_eq!(restarted.endpoint("x")["address"], json!(["10.1.0.2/24"]));
-    restarted.daemon.create(Kind::Endpoint, endpoint("new")).unwrap();
+    restarted.add(Kind::Endpoint, endpoint("new"));
     assert_ne!(
         restarted.endpoint("new")["address"][0],
         quarantined,
@@ -112,21 +125,21 @@ fn vlan_networks_are_created_changed_and_removed_at_run_time() {
     let parent = "heddle-none0";
     let mut node = TestDaemon::new(WEB);
     let vlan = json!({ "name": "ten", "driver": "vlan", "parent": parent, "vlan": 10 });
-    node.daemon.create(Kind::Network, vlan).unwrap();
+    node.add(Kind::Network, vlan);
     let trunk = json!({ "name": "all", "driver": "vlan", "parent": parent, "trunk": [10, 20], "native": 1 });
-    node.daemon.create(Kind::Network, trunk).unwrap();
+    node.add(Kind::Network, trunk);
     let endpoint = json!({ "name": "vm", "network": "all", "kind": "memory" });
-    node.daemon.create(Kind::Endpoint, endpoint).unwrap();
+    node.add(Kind::Endpoint, endpoint);
     let duplicate = json!({ "name": "again", "driver": "vlan", "parent": parent, "vlan": 10 });
     let error = node.daemon.create(Kind::Network, duplicate).unwrap_err().to_string();
     assert!(error.contains("not used by network `ten`"), "{error}");
 
-    node.daemon.update(Kind::Network, "ten", json!({ "vlan": 11 })).unwrap();
+    node.patch(Kind::Network, "ten", json!({ "vlan": 11 }));
     let io_patch = |io: &str| json!({ "native": null, "io": io });
     let error =
         node.daemon.update(Kind::Network, "all", io_patch("af_xdp")).unwrap_err().to_string();
     assert!(error.contains("any MAC address may appear on this network"), "{error}");
-    node.daemon.update(Kind::Network, "all", io_patch("af_packet")).unwrap();
+    node.patch(Kind::Network, "all", io_patch("af_packet"));
     let json = node.daemon.inspect(Kind::Network, "all").unwrap();
     assert_eq!(
         (&json["trunk"], &json["native"], &json["io"]),
@@ -157,7 +170,7 @@ fn file_objects_are_read_only_and_override_api_objects() {
     let error = daemon.create(Kind::Endpoint, endpoint("a")).unwrap_err();
     assert!(matches!(error, Error::Exists { origin: Origin::File, .. }));
 
-    node.daemon.create(Kind::Endpoint, endpoint("b")).unwrap();
+    node.add(Kind::Endpoint, endpoint("b"));
     node.configure(&format!("{WEB}{}{}", port("a"), port("b")));
     let reloaded = node.daemon.reload().unwrap();
     assert_eq!(reloaded.left_out.len(), 1, "{reloaded:?}");
@@ -171,11 +184,10 @@ fn file_objects_are_read_only_and_override_api_objects() {
 #[test]
 fn refused_request_changes_neither_model_nor_store() {
     let mut node = TestDaemon::new(WEB);
-    let network = json!({ "name": "db", "driver": "bridge", "subnets": ["10.1.0.0/24"] });
-    node.daemon.create(Kind::Network, network).unwrap();
+    node.add(Kind::Network, db_network());
     let static_body =
         json!({ "name": "x", "network": "db", "kind": "memory", "address": "10.1.0.9" });
-    node.daemon.create(Kind::Endpoint, static_body).unwrap();
+    node.add(Kind::Endpoint, static_body);
     let objects = node.objects();
 
     let daemon = &mut node.daemon;
@@ -235,7 +247,7 @@ fn reload_reports_missing_devices_and_unresolved_names() {
 #[test]
 fn static_address_in_file_wins_over_stored_leases() {
     let mut node = TestDaemon::new(WEB);
-    node.daemon.create(Kind::Endpoint, endpoint("x")).unwrap();
+    node.add(Kind::Endpoint, endpoint("x"));
     let address = node.endpoint("x")["address"][0].as_str().unwrap().to_owned();
     // While heddle is down, the file is changed to use the address.
     let conflicting = format!("{WEB}{}address = \"{address}\"\n", port("a"));
@@ -252,13 +264,12 @@ fn static_address_in_file_wins_over_stored_leases() {
 fn endpoint_without_free_address_is_skipped_and_blocks_no_changes() {
     let web = |prefix: u8| WEB.replace("/24", &format!("/{prefix}"));
     let mut node = TestDaemon::new(&web(30));
-    node.daemon.create(Kind::Endpoint, endpoint("x")).unwrap();
+    node.add(Kind::Endpoint, endpoint("x"));
     let file = format!("{}{}address = \"10.0.9.2\"\n", web(30), port("a"));
     let mut restarted = node.after_crash(&file).unwrap();
     assert!(restarted.daemon.inspect(Kind::Endpoint, "x").is_err(), "two have one address");
 
-    let network = json!({ "name": "db", "driver": "bridge", "subnets": ["10.1.0.0/24"] });
-    restarted.daemon.create(Kind::Network, network).unwrap();
+    restarted.add(Kind::Network, db_network());
     let left_out = restarted.daemon.reload().unwrap().left_out;
     assert!(matches!(&left_out[..], [line] if line.contains("`x`") && line.contains("address")));
     let error =
@@ -275,10 +286,10 @@ fn device_stays_in_store_until_it_is_removed_and_not_recreated() {
     let mut node = TestDaemon::new(WEB);
     let tap = json!({ "name": "t", "network": "web", "kind": "tap", "netns": "heddle-nowhere" });
     let stored_devices = |node: &TestDaemon| node.stored_state().sites.len();
-    node.daemon.create(Kind::Endpoint, tap.clone()).unwrap();
+    node.add(Kind::Endpoint, tap.clone());
     assert_eq!(stored_devices(&node), 1);
     node.daemon.remove(Kind::Endpoint, "t").unwrap();
-    node.daemon.create(Kind::Endpoint, tap).unwrap();
+    node.add(Kind::Endpoint, tap);
     node.daemon.expire().unwrap();
     assert_eq!(stored_devices(&node), 1, "the device was recreated before it expired");
     node.daemon.remove(Kind::Endpoint, "t").unwrap();
@@ -304,25 +315,25 @@ fn peer_in_encrypted_network_cannot_lose_its_fingerprint() {
         let fingerprint = format!("sha256:{}", number.to_string().repeat(32));
         let address = format!("192.0.2.{number}");
         let peer = json!({ "name": name, "address": address, "fingerprint": fingerprint });
-        node.daemon.create(Kind::Peer, peer).unwrap();
+        node.add(Kind::Peer, peer);
     }
     let remote = json!({ "name": "r", "network": "far", "peer": "b", "address": "10.9.0.7" });
-    node.daemon.create(Kind::Remote, remote).unwrap();
+    node.add(Kind::Remote, remote);
     let patch = || json!({ "fingerprint": null });
     let error = node.daemon.update(Kind::Peer, "b", patch()).unwrap_err();
     assert!(matches!(&error, Error::Clash { .. }), "{error}");
-    node.daemon.update(Kind::Peer, "c", patch()).unwrap();
-    node.daemon.update(Kind::Peer, "b", json!({ "address": "192.0.2.99" })).unwrap();
+    node.patch(Kind::Peer, "c", patch());
+    node.patch(Kind::Peer, "b", json!({ "address": "192.0.2.99" }));
 }
 
 #[test]
 fn peers_and_remotes_are_created_updated_and_removed() {
     let mut node = TestDaemon::new(FAR);
     for (name, address) in [("b", "192.0.2.12"), ("c", "192.0.2.13")] {
-        node.daemon.create(Kind::Peer, json!({ "name": name, "address": address })).unwrap();
+        node.add(Kind::Peer, json!({ "name": name, "address": address }));
     }
     let remote = json!({ "name": "r", "network": "far", "peer": "b", "address": "10.9.0.7" });
-    node.daemon.create(Kind::Remote, remote.clone()).unwrap();
+    node.add(Kind::Remote, remote.clone());
     let nameless = json!({ "network": "far", "peer": "b", "address": "10.9.0.8" });
     let error = node.daemon.create(Kind::Remote, nameless).unwrap_err();
     assert!(matches!(error, Error::Invalid { .. }), "{error}");
@@ -330,7 +341,7 @@ fn peers_and_remotes_are_created_updated_and_removed() {
     let duplicate = json!({ "name": "s", "network": "far", "peer": "c", "address": "10.9.0.7" });
     assert!(matches!(node.daemon.create(Kind::Remote, duplicate), Err(Error::Clash { .. })));
 
-    node.daemon.update(Kind::Remote, "r", json!({ "peer": "c" })).unwrap();
+    node.patch(Kind::Remote, "r", json!({ "peer": "c" }));
     let inspected = node.daemon.inspect(Kind::Remote, "r").unwrap();
     assert_eq!((&inspected["peer"], &inspected["mac"]), (&json!("c"), &json!("02:42:0a:09:00:07")));
     assert_eq!(inspected["address"], json!(["10.9.0.7/24"]));
@@ -339,7 +350,7 @@ fn peers_and_remotes_are_created_updated_and_removed() {
     assert_eq!(peer(&node, "c")["networks"], json!(["far"]));
     let error = node.daemon.remove(Kind::Peer, "c").unwrap_err();
     assert!(matches!(error, Error::InUse { users, .. } if users == ["`r` on `c`"]));
-    node.daemon.update(Kind::Peer, "c", json!({ "address": "192.0.2.99" })).unwrap();
+    node.patch(Kind::Peer, "c", json!({ "address": "192.0.2.99" }));
     assert_eq!(peer(&node, "c")["address"], "192.0.2.99");
     let error =
         node.daemon.update(Kind::Peer, "c", json!({ "address": "192.0.2.11" })).unwrap_err();
@@ -357,12 +368,12 @@ fn service_keeps_its_vip_across_update_reload_and_crash() {
     let mut node = TestDaemon::new(&format!("{WEB}{}", port("a")));
     let ports = json!([{ "target": 80 }]);
     let service = json!({ "name": "s", "network": "web", "ports": ports });
-    node.daemon.create(Kind::Service, service.clone()).unwrap();
+    node.add(Kind::Service, service.clone());
     let inspected = |node: &TestDaemon| node.daemon.inspect(Kind::Service, "s").unwrap();
     let vip = inspected(&node)["vip"].clone();
     assert_eq!(vip, json!(["10.0.9.3"]), "the one after that of `a`");
     let backends = json!({ "backends": [{ "endpoint": "a", "weight": 2, "state": "draining" }] });
-    node.daemon.update(Kind::Service, "s", backends.clone()).unwrap();
+    node.patch(Kind::Service, "s", backends.clone());
     node.daemon.reload().unwrap();
     let mut restarted = node.after_crash(&format!("{WEB}{}", port("a"))).unwrap();
     assert_eq!(
@@ -381,7 +392,7 @@ fn service_keeps_its_vip_across_update_reload_and_crash() {
     assert!(error.contains("is quarantined"), "{error}");
 
     // The file's service overrides the stored one.
-    restarted.daemon.create(Kind::Service, service).unwrap();
+    restarted.add(Kind::Service, service);
     let file = "[[service]]\nname = \"s\"\nnetwork = \"web\"\nports = [{ target = 81 }]\n";
     restarted.configure(&format!("{WEB}{file}"));
     let left_out = restarted.daemon.reload().unwrap().left_out;
@@ -396,7 +407,7 @@ fn failing_backends_are_removed_from_the_tables() {
         "name": "s", "network": "web", "ports": [{ "target": 80 }], "health": { "check": "tcp" },
         "backends": [{ "endpoint": "a" }, { "endpoint": "b", "weight": 2 }],
     });
-    node.daemon.create(Kind::Service, service).unwrap();
+    node.add(Kind::Service, service);
     let weights = |node: &TestDaemon| {
         let tables = node.daemon.switch().plane.tables();
         let services = tables.segments.iter().find_map(|row| row.services.clone()).unwrap();
@@ -412,88 +423,63 @@ fn failing_backends_are_removed_from_the_tables() {
     assert_eq!(weights(&node), [1, 2]);
     report_health(&mut node, false);
     assert_eq!(weights(&node), [2]);
-    node.daemon.update(Kind::Service, "s", json!({ "drain": "5s" })).unwrap();
-    node.daemon.create(Kind::Endpoint, endpoint("c")).unwrap();
+    node.patch(Kind::Service, "s", json!({ "drain": "5s" }));
+    node.add(Kind::Endpoint, endpoint("c"));
     assert_eq!(weights(&node), [2], "it still fails");
     report_health(&mut node, true);
     assert_eq!(weights(&node), [1, 2]);
     report_health(&mut node, false);
-    node.daemon.update(Kind::Service, "s", json!({ "health": null })).unwrap();
+    node.patch(Kind::Service, "s", json!({ "health": null }));
     assert_eq!(weights(&node), [1, 2], "the health check was removed");
 }
 
-#[derive(Debug, Clone)]
-enum Step {
-    Create(Kind, u8, u8),
-    Update(Kind, u8, u8),
-    Remove(Kind, u8),
+#[derive(Debug, Clone, Copy)]
+enum Action {
+    Create,
+    Update,
+    Remove,
 }
+
+/// An action with the arguments of [`request`].
+type Step = (Action, Kind, u8, u8);
 
 fn step() -> impl Strategy<Value = Step> {
     let kinds = [Kind::Network, Kind::Endpoint, Kind::Peer, Kind::Remote, Kind::Service];
-    let kind = move || prop::sample::select(kinds.to_vec());
-    let (name, number) = (|| 0..4_u8, || 0..4_u8);
-    prop_oneof![
-        3 => (kind(), name(), number()).prop_map(|(k, n, x)| Step::Create(k, n, x)),
-        1 => (kind(), name(), number()).prop_map(|(k, n, x)| Step::Update(k, n, x)),
-        1 => (kind(), name()).prop_map(|(k, n)| Step::Remove(k, n)),
-    ]
+    let action = prop_oneof![3 => Just(Action::Create), 1 => Just(Action::Update), 1 => Just(Action::Remove)];
+    (action, prop::sample::select(kinds.to_vec()), 0..4_u8, 0..4_u8)
 }
 
-fn apply_step(daemon: &mut Daemon, step: &Step) {
-    let subnets = |x: u8| json!([format!("10.{x}.0.0/29"), format!("fd00:{x}::/64")]);
+/// An object's name and keys, and a patch. `x` selects a subnet, an address or another object.
+fn request(kind: Kind, number: u8, x: u8) -> (String, Value, Value) {
+    let network = json!({ "network": format!("n{x}") });
+    let (keys, patch) = match kind {
+        Kind::Network => {
+            let subnets = [format!("10.{x}.0.0/29"), format!("fd00:{x}::/64")];
+            (json!({ "driver": "bridge" }), json!({ "subnets": subnets }))
+        }
+        Kind::Endpoint => (json!({ "kind": "memory" }), network),
+        Kind::Peer => (json!({}), json!({ "address": format!("192.0.2.{}", 12 + x) })),
+        Kind::Remote => {
+            let address = format!("10.9.0.{}", 2 + number);
+            (json!({ "network": "far", "address": address }), json!({ "peer": format!("p{x}") }))
+        }
+        Kind::Service => {
+            let backends = json!([{ "endpoint": format!("e{number}") }]);
+            (json!({ "ports": [{ "target": 80 }], "backends": backends }), network)
+        }
+    };
+    (format!("{}{number}", &kind.to_string()[..1]), keys, patch)
+}
+
+fn apply_step(daemon: &mut Daemon, (action, kind, number, x): Step) {
+    let (name, mut body, patch) = request(kind, number, x);
+    body["name"] = json!(name);
+    merge_patch::merge(&mut body, patch.clone());
     // Many steps are refused, and those must leave no trace either.
-    let _ = match step.clone() {
-        Step::Create(Kind::Network, n, x) => {
-            let body =
-                json!({ "name": format!("n{n}"), "driver": "bridge", "subnets": subnets(x) });
-            daemon.create(Kind::Network, body).map(drop)
-        }
-        Step::Create(Kind::Endpoint, n, x) => {
-            let (name, network) = (format!("e{n}"), format!("n{x}"));
-            let body = json!({ "name": name, "network": network, "kind": "memory" });
-            daemon.create(Kind::Endpoint, body).map(drop)
-        }
-        Step::Create(Kind::Peer, n, x) => {
-            let body = json!({ "name": format!("p{n}"), "address": format!("192.0.2.{}", 12 + x) });
-            daemon.create(Kind::Peer, body).map(drop)
-        }
-        Step::Create(Kind::Remote, n, x) => {
-            let address = format!("10.9.0.{}", 2 + n);
-            let body = json!({
-                "name": format!("r{n}"), "network": "far", "peer": format!("p{x}"), "address": address,
-            });
-            daemon.create(Kind::Remote, body).map(drop)
-        }
-        Step::Create(Kind::Service, n, x) => {
-            let body = json!({
-                "name": format!("s{n}"), "network": format!("n{x}"), "ports": [{ "target": 80 }],
-                "backends": [{ "endpoint": format!("e{n}") }],
-            });
-            daemon.create(Kind::Service, body).map(drop)
-        }
-        Step::Update(Kind::Service, n, x) => {
-            let patch = json!({ "network": format!("n{x}") });
-            daemon.update(Kind::Service, &format!("s{n}"), patch)
-        }
-        Step::Update(Kind::Peer, n, x) => {
-            let patch = json!({ "address": format!("192.0.2.{}", 12 + x) });
-            daemon.update(Kind::Peer, &format!("p{n}"), patch)
-        }
-        Step::Update(Kind::Remote, n, x) => {
-            daemon.update(Kind::Remote, &format!("r{n}"), json!({ "peer": format!("p{x}") }))
-        }
-        Step::Update(Kind::Network, n, x) => {
-            daemon.update(Kind::Network, &format!("n{n}"), json!({ "subnets": subnets(x) }))
-        }
-        Step::Update(Kind::Endpoint, n, x) => {
-            let patch = json!({ "network": format!("n{x}") });
-            daemon.update(Kind::Endpoint, &format!("e{n}"), patch)
-        }
-        Step::Remove(kind, n) => {
-            let letter = &kind.to_string()[..1];
-            daemon.remove(kind, &format!("{letter}{n}"))
-        }
+    let _ = match action {
+        Action::Create => daemon.create(kind, body).map(drop),
+        Action::Update => daemon.update(kind, &name, patch),
+        Action::Remove => daemon.remove(kind, &name),
     };
 }
 
@@ -503,7 +489,7 @@ proptest! {
     #[test]
     fn crash_after_any_request_sequence_loses_nothing(steps in prop::collection::vec(step(), 1..17)) {
         let mut node = TestDaemon::new(FAR);
-        for step in &steps {
+        for step in steps {
             apply_step(&mut node.daemon, step);
         }
         let restarted = node.after_crash(FAR).unwrap();

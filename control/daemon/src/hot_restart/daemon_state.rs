@@ -20,15 +20,11 @@ use crate::reconcile::LocalState;
 
 /// Moves state out of, or into, the two owners that a hot restart affects.
 pub(crate) struct StateTransfer<'a> {
-    local: &'a mut LocalState,
-    cluster: &'a mut ClusterSync,
+    pub(crate) local: &'a mut LocalState,
+    pub(crate) cluster: &'a mut ClusterSync,
 }
 
-impl<'a> StateTransfer<'a> {
-    pub(crate) fn new(local: &'a mut LocalState, cluster: &'a mut ClusterSync) -> Self {
-        Self { local, cluster }
-    }
-
+impl StateTransfer<'_> {
     pub(crate) fn export(
         self,
         sa_batches: &mut UnboundedReceiver<Batch>,

@@ -43,36 +43,25 @@ pub fn hand_over(
     let started = Instant::now();
     let mut new_process = NewProcess::start(binary)?;
     let version = new_process.receive_hello()?;
-    tracing::info!(
-        version,
-        pid = new_process.pid(),
-        "hot restart: handing over to the new process"
-    );
-    let (api, docker) = sockets;
-    let result = transfer_state(daemon, sa_batches, api, docker, &mut new_process);
-    match result {
-        Ok((reinitialized, pause)) => {
-            let pid = new_process.release();
-            let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-            let (pause_us, took_ms) = (micros(pause), micros(started.elapsed()) / 1000);
-            tracing::info!(
-                version,
-                pid,
-                pause_us,
-                took_ms,
-                "hot restart: the new process has taken over"
-            );
-            Ok(Report { version, pid, pause_us, took_ms, anew: reinitialized })
-        }
+    let pid = new_process.pid();
+    tracing::info!(version, pid, "hot restart: handing over to the new process");
+    let (reinitialized, pause) = match transfer_state(daemon, sa_batches, sockets, &mut new_process)
+    {
+        Ok(outcome) => outcome,
         Err(error) => {
             // Kill the new process first: it holds the exclusive resources.
             drop(new_process);
             if let Err(error) = daemon.stay() {
                 tracing::error!(%error, "hot restart rollback failed: restart heddle");
             }
-            Err(error)
+            return Err(error);
         }
-    }
+    };
+    let pid = new_process.release();
+    let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
+    let (pause_us, took_ms) = (micros(pause), micros(started.elapsed()) / 1000);
+    tracing::info!(version, pid, pause_us, took_ms, "hot restart: the new process has taken over");
+    Ok(Report { version, pid, pause_us, took_ms, anew: reinitialized })
 }
 
 /// Transfers all state to the new process. Returns what it had to reinitialize, and how long
@@ -80,8 +69,7 @@ pub fn hand_over(
 fn transfer_state(
     daemon: &mut Daemon,
     sa_batches: &mut UnboundedReceiver<Batch>,
-    api: BorrowedFd<'_>,
-    docker: Option<&Socket>,
+    (api, docker): (BorrowedFd<'_>, Option<&Socket>),
     new_process: &mut NewProcess,
 ) -> Result<(Vec<String>, Duration), Error> {
     let mut files = FdList::default();
