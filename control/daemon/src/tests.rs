@@ -364,6 +364,27 @@ fn peers_and_remotes_are_created_updated_and_removed() {
 }
 
 #[test]
+fn unknown_keys_of_peers_remotes_and_services_are_reported_but_accepted() {
+    let mut node = TestDaemon::new(&format!("{FAR}{WEB}"));
+    for kind in [Kind::Peer, Kind::Remote, Kind::Service] {
+        let (name, mut body, patch) = request(kind, 0, 0);
+        merge_patch::merge(&mut body, patch);
+        body["name"] = json!(name);
+        if kind == Kind::Service {
+            body["network"] = json!("web");
+        }
+        assert_eq!(kind.schema().unknown_keys(&body), []);
+        body["nane"] = json!(1);
+        let warnings = error::list(&kind.schema().unknown_keys(&body));
+        assert!(
+            warnings.starts_with("nane: ") && warnings.ends_with("did you mean `name`?"),
+            "{warnings}"
+        );
+        node.add(kind, body);
+    }
+}
+
+#[test]
 fn service_keeps_its_vip_across_update_reload_and_crash() {
     let mut node = TestDaemon::new(&format!("{WEB}{}", port("a")));
     let ports = json!([{ "target": 80 }]);
