@@ -68,8 +68,10 @@ impl Api {
             }
             _ => false,
         };
-        if !was_in_cluster {
-            self.daemon.borrow_mut().remove(kind, name)?;
+        match kind {
+            _ if was_in_cluster => {}
+            Kind::Service => self.remove_local_service(name).await?,
+            _ => self.daemon.borrow_mut().remove(kind, name)?,
         }
         Ok(ApiResponse::empty())
     }

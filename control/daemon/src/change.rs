@@ -7,6 +7,7 @@ use cluster::AddressBlock;
 use config::Problem;
 use model::{Model, Origin, Remote};
 use serde_json::Value;
+use switch::AbortedConnections;
 use switch::plane::Port;
 
 use crate::error::MAX_LISTED_USERS;
@@ -125,6 +126,19 @@ impl Daemon {
         self.local.set_object(&mut self.cluster, kind, name, None)?;
         tracing::info!(%kind, name, "removed");
         Ok(())
+    }
+
+    /// [`Switch::close_service`](switch::Switch::close_service), for a service that the API may remove.
+    pub fn close_service(&mut self, name: &str) -> Result<AbortedConnections, Error> {
+        self.editable_body(Kind::Service, name)?;
+        let result = self.switch_mut().close_service(name);
+        self.local.exit_on_error(result)
+    }
+
+    /// Ends [`close_service`](Self::close_service), whether or not the service has been removed.
+    pub fn reopen_service(&mut self, name: &str) -> Result<(), Error> {
+        let result = self.switch_mut().reopen_service(name);
+        self.local.exit_on_error(result)
     }
 
     /// Removes a cluster network from this host. Returns the address blocks to release, or `None`

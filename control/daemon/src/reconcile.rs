@@ -173,7 +173,7 @@ impl LocalState {
 
     /// Requests a shutdown if a worker is gone or stuck. The store is correct, so the next start
     /// applies the change.
-    pub(crate) fn exit_on_error(&self, result: Result<(), SwitchError>) -> Result<(), Error> {
+    pub(crate) fn exit_on_error<T>(&self, result: Result<T, SwitchError>) -> Result<T, Error> {
         result.map_err(|error| {
             self.shutdown.wish(ShutdownMode::Failed);
             Error::Switch(error)

@@ -26,6 +26,8 @@ pub(crate) struct BackendHealth {
     remote_failures: BTreeMap<String, BTreeSet<(String, BackendTarget)>>,
     /// The host stack's port that runs each service's checks.
     watched: BTreeMap<String, PortId>,
+    /// The services that are about to be removed, whose backends stay out.
+    pub(crate) closed: BTreeSet<String>,
 }
 
 impl Switch {
@@ -131,7 +133,8 @@ impl BackendHealth {
         // A backend without a local check is up, unless its own host reports a failure.
         let is_failing = |service: &str, backend: &BackendTarget| {
             let is_checked = is_checked(&service.to_owned(), backend);
-            (!is_checked).then(|| self.has_remote_failure(inventory.model(), service, backend))
+            (!is_checked && !self.closed.contains(service))
+                .then(|| self.has_remote_failure(inventory.model(), service, backend))
         };
         inventory.judge(services, is_failing)
     }

@@ -10,6 +10,7 @@
 //! | [`plane`], `cores` | packet memory, workers and their CPUs, devices, XDP attach |
 //! | [`adjacency`], `peers`, `next_hops`, `path_mtu`, [`sa`] | per-peer state outside the model: next hops, path MTUs, ESP SAs |
 //! | `backends`, `health`, `conntrack_usage` | health and connection counts of service backends |
+//! | `service_removal` | resets a service's connections ahead of its removal |
 //! | `multicast` | IGMP and MLD snooping |
 //! | [`host_network`], `host_routes` | routes, NAT and published ports in the host's kernel |
 //! | `parents` | Linux bridges, and ipvlan on parents |
@@ -38,11 +39,13 @@ mod peers;
 pub mod plane;
 mod reconcile;
 pub mod sa;
+mod service_removal;
 pub mod spoofing;
 pub mod underlay_link;
 
 pub use error::SwitchError;
 pub use health::Health;
+pub use service_removal::AbortedConnections;
 
 use std::rc::Rc;
 use std::sync::Arc;

@@ -70,6 +70,7 @@ mod rolling;
 mod scale;
 mod secure;
 mod service_objects;
+mod service_removal;
 mod service_resets;
 mod services;
 mod shared_nic;

@@ -97,6 +97,14 @@ impl Inventory {
         })
     }
 
+    /// Plans to take all backends of a service out, also those that drain; `None` if none is left.
+    pub fn close_service(&self, name: &str) -> Option<Plan> {
+        self.change_status(&BTreeSet::from([name.to_owned()]), |service| {
+            service.standings.iter_mut().for_each(|status| status.is_failing = true);
+            service.removed.clear();
+        })
+    }
+
     /// Plans `change` to the backend status of these services.
     fn change_status(
         &self,

@@ -16,7 +16,7 @@ use protocols::snooping::Outgoing;
 use super::conntrack_tables::ConntrackTables;
 use super::offload::FlowOffload;
 use super::workers::Workers;
-use super::{PlaneError, direct_egress};
+use super::{Plane, PlaneError, direct_egress};
 
 /// The maximum number of probes per batch. The ends of other connections are reset when they next
 /// send.
@@ -24,9 +24,9 @@ const MAX_PROBES: usize = 32_768;
 /// The delay before the probes of a removed service are repeated. Linux ignores a probe for 500 ms
 /// after it has answered another invalid segment, such as a reordered ACK
 /// (`net.ipv4.tcp_invalid_ratelimit`).
-const RETRY_DELAY: Duration = Duration::from_millis(520);
+pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(520);
 /// How long the service stays in the tables after that, so that workers reset the challenge ACKs.
-const RESET_TIMEOUT: Duration = Duration::from_millis(100);
+pub(crate) const RESET_TIMEOUT: Duration = Duration::from_millis(100);
 /// The longest time between two scans for expired entries, in seconds.
 const MAX_EXPIRY_INTERVAL: u32 = 60;
 
@@ -236,6 +236,22 @@ impl Connections {
         let count = frames.len();
         datapath.host.send(frames);
         count
+    }
+}
+
+impl Plane {
+    /// Aborts the connections that `next` does not serve. Returns those whose ends need a probe.
+    pub(crate) fn abort_connections(&mut self, next: &Tables) -> Vec<(Connection, Phase)> {
+        let (connections, datapath) = self.split();
+        connections.abort(&datapath.tables, next, datapath.now())
+    }
+
+    /// Sends the probes of aborted connections. Returns whether there were any.
+    pub(crate) fn send_probes(&mut self, aborted: &[(Connection, Phase)]) -> bool {
+        let (connections, datapath) = self.split();
+        let count = connections.send_probes(&datapath, aborted);
+        datapath.host.flush();
+        count > 0
     }
 }
 

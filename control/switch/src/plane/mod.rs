@@ -22,7 +22,7 @@
 
 mod bindings;
 mod carrier;
-mod connections;
+pub(crate) mod connections;
 mod conntrack_tables;
 mod derive_spec;
 mod device;
