@@ -122,9 +122,8 @@ pub trait Pipeline {
         Emitted::of(packets, |packet| self.emit::<Untraced>(egress, packet))
     }
 
-    /// Completes the tunnel packets that were emitted since the last call, in order. It is called
-    /// only for the underlay port, before transmission and before the next [`begin`](Self::begin).
-    /// It is for work that would stall on bytes that `emit` has just stored.
+    /// Gets a tunnel's packets after they were emitted, before transmission. heddle's own pipeline
+    /// has nothing left to do then.
     fn complete(&mut self, _packets: &mut [Packet]) {}
 
     /// Called when all pending packets have been handed to their ports.

@@ -224,7 +224,6 @@ impl<P: Pipeline> Engine<P> {
     /// Transmits the pending packets of every port, and wakes the host stack if it got packets.
     #[inline]
     pub fn flush(&mut self) {
-        self.complete();
         while let Some(port) = self.dirty.pop() {
             if let Some(Some(Slot { counters, placement: Target::Queue(queue) })) =
                 self.slots.get_mut(port.index())
@@ -243,18 +242,6 @@ impl<P: Pipeline> Engine<P> {
             return self.run_traced(batch);
         }
         self.run_untraced(batch);
-        self.complete();
-    }
-
-    /// Runs [`Pipeline::complete`] on pending tunnel packets, before the tables can change.
-    #[inline(always)]
-    fn complete(&mut self) {
-        if let Some(underlay) = self.underlay
-            && let Some(Some(Slot { placement: Target::Queue(queue), .. })) =
-                self.slots.get_mut(underlay.index())
-        {
-            queue.complete(&mut self.pipeline);
-        }
     }
 
     /// Not inlined, so that the pipeline does not compete with its caller for registers.
@@ -344,6 +331,9 @@ impl<P: Pipeline> Engine<P> {
         let run = &mut packets.rest()[..count.min(BATCH - queue.transmit.len())];
         let count = run.iter().take_while(|packet| accepted.contains(packet.offload)).count();
         let emitted = self.pipeline.emit_run(egress, &mut run[..count]);
+        if tunnel.is_some() {
+            self.pipeline.complete(&mut run[..emitted.packets]);
+        }
         queue.bytes += total_bytes(&run[..emitted.packets]);
         if emitted.packets > 0 {
             queue.mark_dirty(port, &mut self.dirty);
@@ -436,12 +426,14 @@ impl<P: Pipeline> Engine<P> {
             // The device's offloads do not reach the inner packet.
             Target::Queue(queue) if Accepted::NO_OFFLOADS.contains(packet.offload) => {
                 if queue.transmit.len() == BATCH {
-                    queue.complete(&mut self.pipeline);
                     queue.flush(&mut self.pool, &slot.counters);
                 }
                 let inner_len = packet.len() as u64;
                 let packet = queue.push(packet, underlay, &mut self.dirty);
                 let step = self.pipeline.emit::<T>(egress, packet);
+                if step.is_continue() {
+                    self.pipeline.complete(std::slice::from_mut(packet));
+                }
                 queue.bytes += packet.len() as u64;
                 match step {
                     ControlFlow::Break(verdict) => self.retract(underlay, verdict),

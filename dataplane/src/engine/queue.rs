@@ -8,7 +8,6 @@ use crate::counters::PortCounters;
 use crate::ids::{PortId, WorkerId};
 use crate::memory::{Packet, Pool};
 use crate::offload::{Capabilities, Checksum, Gso, Offload};
-use crate::pipeline::Pipeline;
 use crate::port::Port;
 
 /// A port's placement and counters.
@@ -43,8 +42,6 @@ pub(super) struct Queue {
     /// The capabilities as a bit table, for the per-packet test.
     pub(super) accepted: Accepted,
     pub(super) transmit: Vec<Packet>,
-    /// The number of leading packets in `transmit` that the pipeline has completed.
-    complete: usize,
     /// Bytes in `transmit`.
     pub(super) bytes: u64,
     pub(super) dirty: bool,
@@ -59,7 +56,6 @@ impl Queue {
             capabilities,
             accepted: Accepted::new(capabilities),
             transmit: Vec::with_capacity(BATCH),
-            complete: 0,
             bytes: 0,
             dirty: false,
             mirror: None,
@@ -85,23 +81,12 @@ impl Queue {
         }
     }
 
-    /// Runs [`Pipeline::complete`] on the packets that were queued since the last call.
-    #[inline(always)]
-    pub(super) fn complete(&mut self, pipeline: &mut impl Pipeline) {
-        if self.complete < self.transmit.len() {
-            pipeline.complete(&mut self.transmit[self.complete..]);
-            self.complete = self.transmit.len();
-        }
-    }
-
     pub(super) fn flush(&mut self, pool: &mut Pool, counters: &PortCounters) {
-        debug_assert!(self.transmit.iter().all(|packet| !packet.layers.unsealed));
         if let Some(mirror) = &mut self.mirror {
             mirror.copy_matching(&self.transmit, pool, counters);
         }
         let (packets, bytes) = (self.transmit.len() as u64, std::mem::take(&mut self.bytes));
         self.port.transmit(pool, &mut self.transmit).count(packets, bytes, counters);
-        self.complete = 0;
     }
 }
 

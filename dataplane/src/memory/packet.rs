@@ -51,7 +51,7 @@ pub struct Layers {
     pub marking: Marking,
     /// Bytes of outer headers that are in front of the frame; zero for none.
     pub outer: u8,
-    /// Whether encryption is still pending, so that the packet must not be transmitted or copied.
+    /// Unused: packets are encrypted when they are emitted.
     pub unsealed: bool,
 }
 
