@@ -4,8 +4,9 @@ use std::ops::ControlFlow;
 
 use crate::drops::Reason;
 use crate::ids::{PortId, SegmentId, WorkerId};
-use crate::memory::Packet;
+use crate::memory::{Packet, Pool};
 use crate::time::Nanos;
+use crate::wire::gso::Segmentation;
 
 /// The egress port and segment of one packet. Aligned, so that it is compared as one word.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -102,11 +103,28 @@ impl Trace for Traced {
 /// The forwarding logic of a switch, one instance per worker. No method blocks, allocates or reads
 /// a clock.
 pub trait Pipeline {
+    /// Whether it implements [`open_batches`](Self::open_batches).
+    const OPENS_BATCHES: bool = false;
+
     /// Starts a batch at `now`, and adopts newer tables.
     fn begin(&mut self, now: Nanos);
 
     /// Whether batches must be processed with [`Traced`].
     fn tracing(&self) -> bool;
+
+    /// Moves untraced packets from the underlay to `opened`, in order, and replaces each
+    /// [batch](crate::port::udp::Batch) by its datagrams. It may decrypt packets and merge TCP
+    /// segments; the results have their peer as the ingress port. It frees each datagram that it
+    /// reports to `dropped`.
+    fn open_batches(
+        &mut self,
+        received: &mut Vec<Packet>,
+        opened: &mut Vec<Packet>,
+        _pool: &mut Pool,
+        _dropped: impl FnMut(Reason),
+    ) {
+        opened.append(received);
+    }
 
     /// Appends one verdict for each packet of `part`, which fits the L1 cache. GSO packets are
     /// decided unsegmented. A first pass parses, hashes and prefetches table rows; a second one
@@ -120,6 +138,20 @@ pub trait Pipeline {
     /// [`emit`](Self::emit) for untraced packets with the same egress.
     fn emit_run(&mut self, egress: Egress, packets: &mut [Packet]) -> Emitted {
         Emitted::of(packets, |packet| self.emit::<Untraced>(egress, packet))
+    }
+
+    /// Emits the segments of an untraced GSO packet for a tunnel, from number `first` on, as the
+    /// datagrams of one [batch](crate::port::udp::Batch) in the empty packet `batch`. The remaining
+    /// ones are offered again, and take [`emit`](Self::emit) if none was emitted.
+    fn emit_segments(
+        &mut self,
+        _egress: Egress,
+        _packet: &Packet,
+        _plan: &Segmentation,
+        _first: usize,
+        _batch: &mut Packet,
+    ) -> usize {
+        0
     }
 
     /// Gets a tunnel's packets after they were emitted, before transmission. heddle's own pipeline

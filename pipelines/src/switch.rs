@@ -6,11 +6,12 @@ use std::ops::ControlFlow;
 use dataplane::drops::Reason;
 use dataplane::engine::BATCH;
 use dataplane::ids::{PortId, SegmentId};
-use dataplane::memory::Packet;
+use dataplane::memory::{Packet, Pool};
 use dataplane::pipeline::{Egress, Emitted, List, Pipeline, Step, Trace, Untraced, Verdict};
 use dataplane::publish::Subscriber;
 use dataplane::sync::Arc;
 use dataplane::time::Nanos;
+use dataplane::wire::gso::Segmentation;
 
 use crate::context::classify;
 use crate::context::origin::Origin;
@@ -291,6 +292,8 @@ fn walk_each<'t, T: Trace, const CACHED: bool>(
 }
 
 impl Pipeline for Switch {
+    const OPENS_BATCHES: bool = true;
+
     #[inline(always)]
     fn begin(&mut self, now: Nanos) {
         self.tables.refresh();
@@ -309,6 +312,17 @@ impl Pipeline for Switch {
     #[inline(always)]
     fn tracing(&self) -> bool {
         self.state.watch.is_some()
+    }
+
+    fn open_batches(
+        &mut self,
+        received: &mut Vec<Packet>,
+        opened: &mut Vec<Packet>,
+        pool: &mut Pool,
+        mut dropped: impl FnMut(Reason),
+    ) {
+        let tables = self.tables.current();
+        ipsec::open_batches(&mut self.state, tables, received, opened, pool, &mut dropped);
     }
 
     #[inline(always)]
@@ -348,6 +362,19 @@ impl Pipeline for Switch {
                 Emitted::of(packets, |packet| walk::emit::<Untraced>(state, tables, egress, packet))
             }
         }
+    }
+
+    fn emit_segments(
+        &mut self,
+        egress: Egress,
+        packet: &Packet,
+        plan: &Segmentation,
+        first: usize,
+        batch: &mut Packet,
+    ) -> usize {
+        let port = self.tables.current().port(egress.port);
+        let segments = ipsec::Segments { frame: packet.data(), plan, first };
+        overlay::encap::batch(&self.state, port, egress, packet, segments, batch).unwrap_or(0)
     }
 
     #[inline(always)]

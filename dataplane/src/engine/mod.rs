@@ -8,6 +8,7 @@
 //! host stack sends counts as received. A drop is counted at the ingress port. Drops by a port itself
 //! (`port_full`, `oversized`) are counted, but not traced or captured.
 
+mod batches;
 mod mirror;
 mod queue;
 mod restart;
@@ -64,6 +65,8 @@ pub struct Engine<P> {
     verdicts: Vec<Verdict>,
     /// Scratch space for the segments of a GSO packet.
     segments: Vec<Packet>,
+    /// Scratch space for the packets in received batches of datagrams.
+    opened: Vec<Packet>,
 }
 
 impl<P: Pipeline> Engine<P> {
@@ -79,6 +82,7 @@ impl<P: Pipeline> Engine<P> {
             underlay: None,
             verdicts: Vec::with_capacity(BATCH),
             segments: Vec::with_capacity(transmit::SEGMENT_GROUP),
+            opened: Vec::with_capacity(2 * BATCH),
         }
     }
 
@@ -241,13 +245,16 @@ impl<P: Pipeline> Engine<P> {
         if self.pipeline.tracing() {
             return self.run_traced(batch);
         }
-        self.run_untraced(batch);
+        self.run_untraced(batch, false);
     }
 
     /// Not inlined, so that the pipeline does not compete with its caller for registers.
     #[inline(never)]
-    fn run_untraced(&mut self, batch: &mut Vec<Packet>) {
+    fn run_untraced(&mut self, batch: &mut Vec<Packet>, is_decrypted: bool) {
         self.decide::<Untraced>(batch);
+        if is_decrypted {
+            self.count_tunnel_rx(batch);
+        }
         self.dispatch_batch(batch);
     }
 

@@ -42,8 +42,10 @@ pub(super) struct Queue {
     /// The capabilities as a bit table, for the per-packet test.
     pub(super) accepted: Accepted,
     pub(super) transmit: Vec<Packet>,
-    /// Bytes in `transmit`.
+    /// Bytes in `transmit`, with the headers of each datagram of a batch.
     pub(super) bytes: u64,
+    /// The datagrams of the batches in `transmit`, except the first of each.
+    pub(super) extra_datagrams: u64,
     pub(super) dirty: bool,
     pub(super) mirror: Option<Box<QueueMirror>>,
 }
@@ -57,6 +59,7 @@ impl Queue {
             accepted: Accepted::new(capabilities),
             transmit: Vec::with_capacity(BATCH),
             bytes: 0,
+            extra_datagrams: 0,
             dirty: false,
             mirror: None,
         }
@@ -85,7 +88,8 @@ impl Queue {
         if let Some(mirror) = &mut self.mirror {
             mirror.copy_matching(&self.transmit, pool, counters);
         }
-        let (packets, bytes) = (self.transmit.len() as u64, std::mem::take(&mut self.bytes));
+        let packets = self.transmit.len() as u64 + std::mem::take(&mut self.extra_datagrams);
+        let bytes = std::mem::take(&mut self.bytes);
         self.port.transmit(pool, &mut self.transmit).count(packets, bytes, counters);
     }
 }

@@ -45,8 +45,9 @@ impl<P: Pipeline> Engine<P> {
         if let Some(counters) = self.counters(packet.in_port) {
             counters.segments.add(count.saturating_sub(1) as u64);
         }
+        let sent = if T::ON { 0 } else { self.send_batches(egress, &packet, &plan) };
         let mut group = std::mem::take(&mut self.segments);
-        for index in 0..count {
+        for index in sent..count {
             let (small, runs) = self.pool.free();
             if group.len() == SEGMENT_GROUP || small.min(runs) == 0 {
                 self.send_all::<T>(egress, &mut group);

@@ -47,16 +47,14 @@ impl Bundle {
         let diversion = Some((selects, Vec::with_capacity(BATCH)));
         Self { diversion, capabilities: Capabilities::default(), ..self }
     }
-}
 
-impl Port for Bundle {
-    fn receive(
+    /// Receives from each queue in turn, with the budget that is left.
+    #[inline(always)]
+    fn receive_with(
         &mut self,
-        pool: &mut Pool,
         batch: &mut Vec<Packet>,
         budget: usize,
-        now: Nanos,
-        counters: &PortCounters,
+        mut receive: impl FnMut(&mut dyn Port, &mut Vec<Packet>, usize) -> ReceiveStatus,
     ) -> ReceiveStatus {
         let (old_len, start, count) = (batch.len(), self.next, self.queues.len());
         self.next = (start + 1) % count;
@@ -68,7 +66,7 @@ impl Port for Bundle {
                 return ReceiveStatus::More;
             }
             let batch_len = batch.len();
-            let queue_status = self.queues[index].receive(pool, batch, room, now, counters);
+            let queue_status = receive(&mut *self.queues[index], batch, room);
             if batch.len() > batch_len {
                 self.last_active = index;
             }
@@ -84,6 +82,38 @@ impl Port for Bundle {
             self.next = self.last_active;
         }
         status
+    }
+}
+
+impl Port for Bundle {
+    fn receive(
+        &mut self,
+        pool: &mut Pool,
+        batch: &mut Vec<Packet>,
+        budget: usize,
+        now: Nanos,
+        counters: &PortCounters,
+    ) -> ReceiveStatus {
+        self.receive_with(batch, budget, |queue, batch, room| {
+            queue.receive(pool, batch, room, now, counters)
+        })
+    }
+
+    fn receive_batches(
+        &mut self,
+        pool: &mut Pool,
+        batch: &mut Vec<Packet>,
+        budget: usize,
+        now: Nanos,
+        counters: &PortCounters,
+    ) -> ReceiveStatus {
+        self.receive_with(batch, budget, |queue, batch, room| {
+            queue.receive_batches(pool, batch, room, now, counters)
+        })
+    }
+
+    fn sends_batches(&self) -> bool {
+        self.queues.iter().all(|queue| queue.sends_batches())
     }
 
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {

@@ -19,6 +19,7 @@ use crate::time::Nanos;
 pub struct Memory {
     port: PortId,
     capabilities: Capabilities,
+    sends_batches: bool,
     rx: Consumer<Packet>,
     tx: Producer<Packet>,
 }
@@ -38,7 +39,14 @@ impl Memory {
     pub fn pair(port: PortId, depth: usize, capabilities: Capabilities) -> (Self, FarEnd) {
         let (to_switch, rx) = RingBuffer::new(depth);
         let (tx, from_switch) = RingBuffer::new(depth);
-        (Self { port, capabilities, rx, tx }, FarEnd { tx: to_switch, rx: from_switch })
+        let memory = Self { port, capabilities, sends_batches: false, rx, tx };
+        (memory, FarEnd { tx: to_switch, rx: from_switch })
+    }
+
+    /// Makes it accept batches of datagrams, as UDP sockets do. A refused one counts as one packet.
+    #[must_use]
+    pub fn sending_batches(self) -> Self {
+        Self { sends_batches: true, ..self }
     }
 }
 
@@ -72,6 +80,10 @@ impl Port for Memory {
             }
         }
         refused
+    }
+
+    fn sends_batches(&self) -> bool {
+        self.sends_batches
     }
 
     fn capabilities(&self) -> Capabilities {

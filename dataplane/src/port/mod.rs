@@ -51,6 +51,25 @@ pub trait Port: Send {
         counters: &PortCounters,
     ) -> ReceiveStatus;
 
+    /// Like [`receive`](Self::receive), but ESP datagrams that the kernel has coalesced may stay
+    /// together as a [batch](udp::Batch).
+    fn receive_batches(
+        &mut self,
+        pool: &mut Pool,
+        batch: &mut Vec<Packet>,
+        budget: usize,
+        now: Nanos,
+        counters: &PortCounters,
+    ) -> ReceiveStatus {
+        self.receive(pool, batch, budget, now, counters)
+    }
+
+    /// Whether [`transmit`](Self::transmit) accepts [batches](udp::Batch). It then counts each
+    /// refused datagram.
+    fn sends_batches(&self) -> bool {
+        false
+    }
+
     /// Passes all of `packets` to the device in order, and frees completed frames. Afterwards
     /// `packets` is empty. Returns the counts of packets that were not transmitted.
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused;

@@ -222,12 +222,12 @@ impl<P: Pipeline> Worker<P> {
 
     /// Receives and processes one batch from a port. Returns whether more may be queued.
     fn poll_port(&mut self, port: PortId, budget: usize, now: Nanos) -> bool {
-        let status = self.engine.receive(port, &mut self.batch, budget, now);
+        let status = self.engine.receive_batches(port, &mut self.batch, budget, now);
         if !self.batch.is_empty() {
             self.polling.received(port, now);
             self.counters.batches.add(1);
             self.counters.packets.add(self.batch.len() as u64);
-            self.engine.process(port, &mut self.batch, now);
+            self.engine.process_batches(port, &mut self.batch, now);
             self.engine.flush();
         }
         status == ReceiveStatus::More

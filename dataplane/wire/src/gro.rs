@@ -103,6 +103,38 @@ impl Run {
     /// without the Ethernet padding of a short one. Otherwise the run is as it was.
     #[inline]
     pub fn accept(&mut self, frame: &[u8], offload: Offload) -> Option<Range<usize>> {
+        self.accept_if(frame, offload, |next| is_right(frame, &next.layers, offload))
+    }
+
+    /// Extends a TCP run by `frame`, if it is the next segment and its payload fits into `merged`,
+    /// which has the run's [bytes so far](Self::frame_len). The checksum is verified while the
+    /// payload is copied there.
+    #[inline]
+    pub fn append(&mut self, frame: &[u8], merged: &mut [u8]) -> bool {
+        let room = merged.get_mut(self.frame_len()..).unwrap_or_default();
+        let copy_and_verify = |next: &Segment| {
+            let Layers { l4, end, protocol, .. } = next.layers;
+            let (header, payload) = (&frame[l4..next.payload], &frame[next.payload..end]);
+            let sum = checksum::pseudo(frame, &next.layers, to_u16(end - l4));
+            protocol == protocol::TCP
+                && payload.len() <= room.len()
+                && has_valid_ip_header(frame, &next.layers)
+                && sum
+                    .combine(Sum::of(header))
+                    .combine(checksum::copy_and_sum(payload, room))
+                    .is_right()
+        };
+        self.accept_if(frame, Offload::PLAIN, copy_and_verify).is_some()
+    }
+
+    /// `is_valid` is called only for a segment that continues the run.
+    #[inline(always)]
+    fn accept_if(
+        &mut self,
+        frame: &[u8],
+        offload: Offload,
+        is_valid: impl FnOnce(&Segment) -> bool,
+    ) -> Option<Range<usize>> {
         if self.ended {
             return None;
         }
@@ -115,7 +147,7 @@ impl Run {
             && (next.gso != Gso::Udp || bytes <= self.head.segment_size * MAX_DATAGRAMS)
             && self.same_flow(frame);
         let identifications = self.identifications.followed_by(frame, &next)?;
-        if !fits || !is_right(frame, &next.layers, offload) {
+        if !fits || !is_valid(&next) {
             return None;
         }
         self.identifications = identifications;
@@ -318,11 +350,15 @@ impl Identifications {
 /// packet's new one would hide an error.
 #[inline(always)]
 fn is_right(frame: &[u8], layers: &Layers, offload: Offload) -> bool {
+    has_valid_ip_header(frame, layers)
+        && (offload.checksum != Checksum::Unverified || checksum::verify(frame, layers))
+}
+
+#[inline(always)]
+fn has_valid_ip_header(frame: &[u8], layers: &Layers) -> bool {
     // Without options, so that the length is known and the sum unrolled.
     let header = || frame.get(layers.l3..)?.first_chunk::<{ ipv4::HEADER_LEN }>();
-    let is_ip_valid =
-        layers.version == Version::V6 || header().is_some_and(|header| Sum::of(header).is_right());
-    is_ip_valid && (offload.checksum != Checksum::Unverified || checksum::verify(frame, layers))
+    layers.version == Version::V6 || header().is_some_and(|header| Sum::of(header).is_right())
 }
 
 /// Whether two headers, including options, are equal except for the fields that `blank` zeroes.

@@ -6,6 +6,9 @@ use dataplane::wire::checksum::{self, Sum};
 use dataplane::wire::{ethernet, ipv4, ipv6, protocol};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
+/// The length of the UDP and VXLAN headers at the start of the plaintext.
+pub(super) const TUNNEL_LEN: u16 = 16;
+
 /// Ethernet and IP headers, which give the length and protocol of the payload.
 pub(crate) trait OuterHeaders:
     Copy + FromBytes + IntoBytes + KnownLayout + Immutable + Unaligned
@@ -23,6 +26,9 @@ pub(crate) trait OuterHeaders:
     /// Sets the protocol and length of the IP payload, and keeps the header checksum valid. `None` if the length
     /// exceeds an IP packet's.
     fn set_payload(&mut self, protocol: u8, payload_len: usize) -> Option<()>;
+
+    /// The traffic class, with its ECN bits.
+    fn class(&self) -> u8;
 
     /// The sum of the pseudo-header for a UDP datagram of this length.
     fn pseudo(&self, datagram: u16) -> Sum;
@@ -75,6 +81,10 @@ impl OuterHeaders for V4 {
         Some(())
     }
 
+    fn class(&self) -> u8 {
+        self.ip.type_of_service
+    }
+
     fn pseudo(&self, datagram: u16) -> Sum {
         let (source, destination) = (self.ip.source_address, self.ip.destination_address);
         checksum::pseudo_v4(source, destination, protocol::UDP, datagram)
@@ -100,6 +110,10 @@ impl OuterHeaders for V6 {
         self.ip.payload_length = u16::try_from(payload_len).ok()?.into();
         self.ip.next_header = protocol;
         Some(())
+    }
+
+    fn class(&self) -> u8 {
+        self.ip.class()
     }
 
     fn pseudo(&self, datagram: u16) -> Sum {

@@ -6,6 +6,9 @@
 //! The walk therefore sees one packet format. A decrypted packet is recognised by its ingress port: the peer's, which
 //! a cleartext packet gets only after decapsulation.
 //!
+//! With UDP sockets, bulk TCP stays in one buffer per GSO packet: `seal_batch` and `open_batch` do the same for a batch
+//! of datagrams, with the same bytes on the wire.
+//!
 //! Deviation: padding bytes are not inspected, since the ICV covers them (RFC 4303, 2.4 asks for it
 //! where nothing else detects cut-and-paste attacks).
 //!
@@ -16,10 +19,14 @@
 
 mod carrier;
 mod open;
+mod open_batch;
 mod seal;
+mod seal_batch;
 #[cfg(all(test, not(loom)))]
 mod tests;
 
 pub(crate) use open::is_esp;
 pub use open::open;
+pub(crate) use open_batch::open_batches;
 pub use seal::{encrypt, wrap};
+pub(crate) use seal_batch::{Segments, seal_batch};

@@ -19,6 +19,10 @@ use crate::packet::parse::parse;
 use crate::tables::sa::{Aad, Inbound};
 use crate::tables::{Role, Tables};
 
+/// The offload state of a decrypted packet. Its UDP checksum may cover addresses that a NAT has changed since
+/// (RFC 3948, 3.1.2), and the ICV is the stronger check.
+pub(super) const DECRYPTED: Offload = Offload { checksum: Checksum::Verified, ..Offload::PLAIN };
+
 /// Decrypts an ESP packet from the underlay in place, and sets its ingress port to the SA's peer, which marks it as
 /// authenticated. Packets that are not ESP for this host are left unchanged.
 ///
@@ -45,7 +49,6 @@ pub fn open<T: Trace>(state: &mut WorkerState, tables: &Tables, packet: &mut Pac
     }
 }
 
-#[cold]
 pub(crate) fn is_esp(address: IpAddr, packet: &Packet) -> bool {
     locate(address, packet).is_some()
 }
@@ -100,25 +103,26 @@ fn open_at(
     let esp_bytes = packet.data_mut().get_mut(offsets.sealed.clone()).ok_or(malformed)?;
     let sa = find_sa(tables, esp_bytes).map_err(Verdict::Drop)?;
     sa.claim(worker).map_err(Verdict::Handoff)?;
-    let datagram = decrypt(sa, esp_bytes).map_err(|reason| {
-        sa.release_if_unauthenticated();
-        Verdict::Drop(reason)
-    })?;
+    let datagram = decrypt_claimed(sa, esp_bytes).map_err(Verdict::Drop)?;
     unwrap(packet, offsets, datagram).ok_or(malformed)?;
     packet.in_port = sa.peer;
-    // The inner UDP checksum may cover addresses that a NAT has changed since (RFC 3948, 3.1.2), and the ICV is the
-    // stronger check.
-    packet.offload = Offload { checksum: Checksum::Verified, ..Offload::PLAIN };
+    packet.offload = DECRYPTED;
     Ok(sa.peer)
 }
 
 #[inline(always)]
-fn find_sa<'t>(tables: &'t Tables, esp_bytes: &[u8]) -> Result<&'t Inbound, Reason> {
+pub(super) fn find_sa<'t>(tables: &'t Tables, esp_bytes: &[u8]) -> Result<&'t Inbound, Reason> {
     let (header, _) = esp::Header::ref_from_prefix(esp_bytes).map_err(|_| drops::MALFORMED_ESP)?;
     let sa = Spi::new(header.spi.get()).and_then(|spi| tables.inbound.find(spi));
     // A removed peer's port may be vacant or reused.
     let has_peer = |sa: &&Inbound| matches!(tables.port(sa.peer).role, Role::Tunnel(_));
     sa.map(|sa| &**sa).filter(has_peer).ok_or(drops::UNKNOWN_SPI)
+}
+
+/// [`decrypt`] for an SA that this worker has claimed, which a forged packet must not make permanent.
+#[inline(always)]
+pub(super) fn decrypt_claimed(sa: &Inbound, esp_bytes: &mut [u8]) -> Result<Range<usize>, Reason> {
+    decrypt(sa, esp_bytes).inspect_err(|_| sa.release_if_unauthenticated())
 }
 
 /// Authenticates and decrypts an ESP packet. Returns the range of its UDP datagram after the ESP header. In tunnel

@@ -69,13 +69,34 @@ impl Outbound {
 fn wrap_in<C: OuterHeaders>(sa: &Outbound, packet: &mut Packet) -> Result<(), Reason> {
     let start = usize::from(C::LEN + sa.header_len());
     let payload_len = packet.len().checked_sub(start).ok_or(BAD_OFFLOAD)?;
-    let text_len = payload_len + esp::padding(payload_len) + esp::TRAILER_LEN;
     // There is always tailroom, so only a bad length can fail.
-    packet.set_len(start + text_len + esp::ICV_LEN).then_some(()).ok_or(BAD_OFFLOAD)?;
+    packet.set_len(start + sealed_len(payload_len)).then_some(()).ok_or(BAD_OFFLOAD)?;
     let frame = packet.data_mut();
     if sa.tunnel {
         copy_ip_header::<C>(frame, start).ok_or(BAD_OFFLOAD)?;
     }
+    let next_header = if sa.tunnel { C::IP } else { protocol::UDP };
+    wrap_payload(sa, frame, start, payload_len, next_header)?;
+    set_payload::<C>(sa.in_udp, frame).ok_or(BAD_OFFLOAD)
+}
+
+/// The length of a payload with its padding, the trailer and the ICV.
+#[inline(always)]
+pub(super) fn sealed_len(payload_len: usize) -> usize {
+    payload_len + esp::padding(payload_len) + esp::TRAILER_LEN + esp::ICV_LEN
+}
+
+/// Takes the next sequence number for the payload at `start`, and writes the ESP header and trailer around it.
+/// `frame` ends with the room for the ICV.
+#[inline(always)]
+pub(super) fn wrap_payload(
+    sa: &Outbound,
+    frame: &mut [u8],
+    start: usize,
+    payload_len: usize,
+    next_header: u8,
+) -> Result<(), Reason> {
+    let text_len = sealed_len(payload_len) - esp::ICV_LEN;
     let (number, iv) = sa.take_number(text_len).ok_or(drops::SEQUENCE_EXHAUSTED)?;
     let header = esp::Header {
         spi: sa.spi.to_u32().into(),
@@ -86,10 +107,7 @@ fn wrap_in<C: OuterHeaders>(sa: &Outbound, packet: &mut Packet) -> Result<(), Re
         sequence_number: (number as u32).into(),
         initialization_vector: iv.into(),
     };
-    let next_header = if sa.tunnel { C::IP } else { protocol::UDP };
-    write_header_and_trailer(frame, start, header, payload_len, next_header)
-        .and_then(|()| set_payload::<C>(sa.in_udp, frame))
-        .ok_or(BAD_OFFLOAD)
+    write_header_and_trailer(frame, start, header, payload_len, next_header).ok_or(BAD_OFFLOAD)
 }
 
 /// Copies the outer IP header to `start`, as the inner header of tunnel mode.
@@ -123,7 +141,10 @@ fn write_header_and_trailer(
 
 /// Sets the IP header's protocol and length, and writes the UDP header if ESP is encapsulated.
 #[inline(always)]
-fn set_payload<C: OuterHeaders>(in_udp: Option<UdpEncap>, frame: &mut [u8]) -> Option<()> {
+pub(super) fn set_payload<C: OuterHeaders>(
+    in_udp: Option<UdpEncap>,
+    frame: &mut [u8],
+) -> Option<()> {
     let (headers, rest) = C::mut_from_prefix(frame).ok()?;
     let Some(ports) = in_udp else { return headers.set_payload(protocol::ESP, rest.len()) };
     headers.set_payload(protocol::UDP, rest.len())?;
@@ -142,7 +163,19 @@ fn encrypt_in<C: OuterHeaders>(sa: &Outbound, packet: &mut Packet, checksum: boo
     let in_udp = sa.in_udp.is_some();
     let (headers, rest) = C::mut_from_prefix(packet.data_mut()).ok()?;
     let udp = if in_udp { udp::HEADER_LEN } else { 0 };
-    let (header, sealed) = esp::Header::mut_from_prefix(rest.get_mut(udp..)?).ok()?;
+    encrypt_payload(sa, rest.get_mut(udp..)?)?;
+    if in_udp && checksum {
+        let (udp, sealed) = udp::Header::mut_from_prefix(rest).ok()?;
+        let sum = headers.pseudo(udp.length.get()).combine(Sum::of(udp.as_bytes()));
+        udp.checksum = sum.combine(Sum::of(sealed)).udp_checksum();
+    }
+    Some(())
+}
+
+/// The only place that encrypts. `esp_bytes` range from the ESP header, which has the nonce, to the end of the ICV.
+#[inline(always)]
+pub(super) fn encrypt_payload(sa: &Outbound, esp_bytes: &mut [u8]) -> Option<()> {
+    let (header, sealed) = esp::Header::mut_from_prefix(esp_bytes).ok()?;
     let (text, icv) = sealed.split_last_chunk_mut()?;
     if header.spi != sa.spi.to_u32() {
         return None;
@@ -150,10 +183,5 @@ fn encrypt_in<C: OuterHeaders>(sa: &Outbound, packet: &mut Packet, checksum: boo
     let iv = header.initialization_vector;
     let aad = sa.aad(iv.get());
     *icv = sa.key().seal(iv.to_bytes(), aad.bytes(), text);
-    if in_udp && checksum {
-        let (udp, sealed) = udp::Header::mut_from_prefix(rest).ok()?;
-        let sum = headers.pseudo(udp.length.get()).combine(Sum::of(udp.as_bytes()));
-        udp.checksum = sum.combine(Sum::of(sealed)).udp_checksum();
-    }
     Some(())
 }

@@ -102,7 +102,27 @@ fn encrypted_run(
     encrypt::<Untraced>(state, tunnel, network, egress, packets, check_mtu)
 }
 
-/// The only place that encrypts: writes the VXLAN and ESP headers of a group of packets, then encrypts the group. The
+/// Encrypts segments of the GSO packet `packet` into a batch of datagrams, and returns their number. `None` if they
+/// have to be emitted singly, which also reports why one is dropped.
+#[inline(never)]
+pub(crate) fn batch(
+    state: &WorkerState,
+    port: &Port,
+    egress: Egress,
+    packet: &Packet,
+    segments: ipsec::Segments<'_>,
+    batch: &mut Packet,
+) -> Option<usize> {
+    let Role::Tunnel(tunnel) = &port.role else { return None };
+    let network = tunnel.network(egress.segment).filter(|network| network.sealed)?;
+    let (sa, underlay) = (tunnel.association(state.worker)?, &*tunnel.underlay);
+    egress::fit(port, egress, packet).continue_value()?;
+    let (hop, fields) = headers(tunnel, network, packet).continue_value()?;
+    hop.write(batch, fields, sa.gap(underlay))?;
+    ipsec::seal_batch(sa, underlay, segments, batch)
+}
+
+/// Writes the VXLAN and ESP headers of a group of packets, then encrypts the group. The
 /// cache misses of each group overlap with the encryption of the one before. It is inlined so that the loops
 /// disappear for a single packet.
 #[inline(always)]

@@ -4,9 +4,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use dataplane::alloc::allocations;
 use dataplane::counters::PortCounters;
 use dataplane::drops::Reason;
-use dataplane::engine::{Engine, Placement, Punted, RingSender, Rings};
+use dataplane::engine::{BATCH, Engine, Placement, Punted, RingSender, Rings};
 use dataplane::ids::{MacAddr, Mtu, PortId, SegmentId};
 use dataplane::memory::{Arena, Geometry, Packet};
 use dataplane::offload::{Capabilities, Offload};
@@ -223,6 +224,29 @@ impl Bench {
     pub(crate) fn replace(&mut self, port: PortId, capabilities: Capabilities) {
         self.engine.close(port);
         self.ports[port.index()] = attach_as(&mut self.engine, port, capabilities);
+    }
+
+    /// Replaces a port's device with one that sends batches of datagrams.
+    pub(crate) fn send_batches_on(&mut self, port: PortId) {
+        self.engine.close(port);
+        let (memory, far_end) = Memory::pair(port, 128, Capabilities::default());
+        let (end, counters) = &mut self.ports[port.index()];
+        let placement = Placement::Here(Box::new(memory.sending_batches()));
+        self.engine.attach(port, placement, Arc::clone(counters));
+        *end = far_end;
+    }
+
+    /// Sends packets from the underlay that may be batches of datagrams, and asserts that they cause no allocation.
+    pub(crate) fn send_datagram_batches(&mut self, frames: &[(Vec<u8>, Offload)]) -> Outcome {
+        let (old_drops, mut packets) = (self.drops(), Vec::with_capacity(BATCH));
+        for (frame, offload) in frames {
+            let packet = Packet::holding(self.engine.pool(), UNDERLAY, frame).unwrap();
+            packets.push_mut(packet).offload = *offload;
+        }
+        let before = allocations();
+        self.engine.process_batches(UNDERLAY, &mut packets, self.now);
+        assert_eq!(allocations(), before);
+        self.outcome(old_drops)
     }
 
     pub(crate) fn wait(&mut self, time: Duration) {

@@ -113,7 +113,7 @@ fn local() -> Bench {
 }
 
 /// A peer's switch: endpoint 70 or 71 is local to it, at port 0, and endpoints 0 and 1 are remote.
-fn remote(peer: u8, ends: (&str, [&str; 2]), in_udp: bool) -> Bench {
+pub(crate) fn remote(peer: u8, ends: (&str, [&str; 2]), in_udp: bool) -> Bench {
     Bench::with(|tables| {
         let (local, remote) = ends;
         let unused_peer = if local.contains(':') { "2001:db8::99" } else { "192.0.2.99" };

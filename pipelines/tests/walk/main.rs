@@ -10,6 +10,7 @@ mod drops;
 mod duplicates;
 mod egress_nat;
 mod esp;
+mod esp_batches;
 mod fast_path;
 mod forwarding;
 mod frames;

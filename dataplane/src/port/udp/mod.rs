@@ -14,6 +14,7 @@
 //! read from a TAP what the device's program has not forwarded. Those packets have their outer
 //! headers, and may be GSO packets.
 
+mod batch;
 mod outer;
 mod receive;
 pub mod socket;
@@ -36,6 +37,7 @@ use crate::memory::{Frame, Packet, Pool};
 use crate::offload::Capabilities;
 use crate::time::Nanos;
 use crate::wire::{esp, partial};
+pub use batch::Batch;
 use outer::Address;
 use receive::ReceiveBuffers;
 use socket::Sockets;
@@ -115,15 +117,50 @@ impl Queue {
         Self { lost, ..queue }
     }
 
-    /// The next buffered datagram, with its outer headers.
+    /// Receives until `budget` datagrams have arrived. The last batch may exceed that.
+    fn receive_up_to(
+        &mut self,
+        budget: usize,
+        keeps_batches: bool,
+        pool: &mut Pool,
+        batch: &mut Vec<Packet>,
+        counters: &PortCounters,
+    ) -> ReceiveStatus {
+        if let Some(port) = self.tap {
+            return tap::receive(self.receiving.as_fd(), port, pool, batch, budget, counters);
+        }
+        let (mut room, mut bytes) = (budget, 0);
+        while room > 0 && bytes < BATCH_BYTES {
+            match self.next(keeps_batches, pool) {
+                Some(Ok(packet)) => {
+                    bytes += packet.len();
+                    let datagrams = packet.len().checked_div(packet.offload.gso_size.into());
+                    room = room.saturating_sub(datagrams.unwrap_or(1));
+                    batch.push(packet);
+                }
+                Some(Err(reason)) => counters.count_lost(reason, 1),
+                None => match self.fill(room, pool, counters) {
+                    Ok(()) => {}
+                    Err(Errno::AGAIN) => return ReceiveStatus::Empty,
+                    // The pool is empty, or the socket reported a pending error.
+                    Err(_) => return ReceiveStatus::More,
+                },
+            }
+        }
+        ReceiveStatus::More
+    }
+
+    /// The next buffered datagram or batch, with its outer headers.
     #[inline]
-    fn next(&mut self, pool: &mut Pool) -> Option<Result<Packet, Reason>> {
-        let (mut packet, message) = match self.buffers.next(pool)? {
+    fn next(&mut self, keeps_batches: bool, pool: &mut Pool) -> Option<Result<Packet, Reason>> {
+        let (mut packet, message) = match self.buffers.next(keeps_batches, pool)? {
             Ok(datagram) => datagram,
             Err(reason) => return Some(Err(reason)),
         };
         if outer::prepend(self.local, &mut packet, message).is_some() {
-            if let Some(offload) = partial::recognise_in_tunnel(packet.data()) {
+            if !packet.offload.is_super()
+                && let Some(offload) = partial::recognise_in_tunnel(packet.data())
+            {
                 packet.offload = offload;
             }
             return Some(Ok(packet));
@@ -159,27 +196,22 @@ impl Port for Queue {
         _now: Nanos,
         counters: &PortCounters,
     ) -> ReceiveStatus {
-        if let Some(port) = self.tap {
-            return tap::receive(self.receiving.as_fd(), port, pool, batch, budget, counters);
-        }
-        let (mut room, mut bytes) = (budget, 0);
-        while room > 0 && bytes < BATCH_BYTES {
-            match self.next(pool) {
-                Some(Ok(packet)) => {
-                    bytes += packet.len();
-                    room -= 1;
-                    batch.push(packet);
-                }
-                Some(Err(reason)) => counters.count_lost(reason, 1),
-                None => match self.fill(room, pool, counters) {
-                    Ok(()) => {}
-                    Err(Errno::AGAIN) => return ReceiveStatus::Empty,
-                    // The pool is empty, or the socket reported a pending error.
-                    Err(_) => return ReceiveStatus::More,
-                },
-            }
-        }
-        ReceiveStatus::More
+        self.receive_up_to(budget, false, pool, batch, counters)
+    }
+
+    fn receive_batches(
+        &mut self,
+        pool: &mut Pool,
+        batch: &mut Vec<Packet>,
+        budget: usize,
+        _now: Nanos,
+        counters: &PortCounters,
+    ) -> ReceiveStatus {
+        self.receive_up_to(budget, self.local.port() == esp::UDP_PORT, pool, batch, counters)
+    }
+
+    fn sends_batches(&self) -> bool {
+        true
     }
 
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
@@ -202,7 +234,7 @@ impl Port for Queue {
         counters: &PortCounters,
     ) {
         for _ in 0..budget {
-            match self.next(pool) {
+            match self.next(false, pool) {
                 Some(Ok(packet)) => batch.push(packet),
                 Some(Err(reason)) => counters.count_lost(reason, 1),
                 None => return,

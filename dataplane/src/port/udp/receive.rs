@@ -4,6 +4,9 @@
 //! up to 64 KiB. It is scattered over slots sized like the datagrams of recent batches: while that
 //! prediction holds, each datagram is received into its own slot and never copied. Bytes beyond
 //! these slots go into a run and are copied from there. Batches of another size are copied once.
+//!
+//! A caller that takes whole batches gets the run instead. While it does, one slot is predicted, and
+//! only that slot's bytes are copied.
 
 use std::io::IoSliceMut;
 use std::mem;
@@ -13,6 +16,7 @@ use std::os::fd::BorrowedFd;
 use arrayvec::ArrayVec;
 use rustix::io::Errno;
 
+use super::Batch;
 use super::system::{self, MESSAGES, Received};
 use crate::drops::{self, Reason};
 use crate::ids::PortId;
@@ -42,7 +46,8 @@ pub(super) struct ReceiveBuffers {
     depth: usize,
     /// For each message, the predicted number of slots of the predicted size.
     slots: Vec<Packet>,
-    /// For each message, a large slot for the bytes beyond the prediction.
+    /// For each message, a large slot for the bytes beyond the prediction, which are at their offset
+    /// in the message.
     runs: Vec<Packet>,
     arrived: [Received; MESSAGES],
     /// The numbers of messages received, and already split.
@@ -50,6 +55,8 @@ pub(super) struct ReceiveBuffers {
     split: usize,
     /// The byte offset in the first message that is not completely split.
     at: usize,
+    /// Whether one of these messages was taken whole.
+    took_batch: bool,
 }
 
 /// The predicted layout of a message.
@@ -63,7 +70,7 @@ impl ReceiveBuffers {
     pub(super) fn new(port: PortId) -> Self {
         Self {
             port,
-            prediction: Prediction { size: SMALL_CAPACITY, count: 1 },
+            prediction: Prediction::ONE_SLOT,
             depth: 1,
             slots: Vec::with_capacity(MAX_VECTORS),
             runs: Vec::with_capacity(MESSAGES),
@@ -71,14 +78,23 @@ impl ReceiveBuffers {
             count: 0,
             split: 0,
             at: 0,
+            took_batch: false,
         }
     }
 
-    /// The next buffered datagram, without outer headers, and its message; or the drop reason.
+    /// The next buffered datagram or batch, without outer headers, and its message; or the drop
+    /// reason.
     #[inline]
-    pub(super) fn next(&mut self, pool: &mut Pool) -> Option<Result<(Packet, &Received), Reason>> {
+    pub(super) fn next(
+        &mut self,
+        keeps_batches: bool,
+        pool: &mut Pool,
+    ) -> Option<Result<(Packet, &Received), Reason>> {
         let number = self.split;
         let message = *self.arrived[..self.count].get(number)?;
+        if keeps_batches && let Some(batch) = self.take_batch(&message, pool) {
+            return Some(Ok((batch, &self.arrived[number])));
+        }
         let size = if message.segment == 0 { message.len } else { message.segment };
         let range = self.at..message.len.min(self.at + size);
         self.at = range.end;
@@ -113,9 +129,10 @@ impl ReceiveBuffers {
         let mut vectors = ArrayVec::<_, MAX_VECTORS>::new();
         let targets =
             self.slots.chunks_exact_mut(self.prediction.count).zip(&mut self.runs).take(requested);
+        let predicted_len = MAX_MESSAGE_LEN.min(self.prediction.count * self.prediction.size);
         for (slots, run) in targets {
-            let buffers = slots.iter_mut().chain([run]);
-            vectors.extend(buffers.map(|buffer| IoSliceMut::new(buffer.data_mut())));
+            vectors.extend(slots.iter_mut().map(|slot| IoSliceMut::new(slot.data_mut())));
+            vectors.push(IoSliceMut::new(&mut run.data_mut()[predicted_len..]));
         }
         self.count =
             system::receive(socket, &mut vectors, self.prediction.count + 1, &mut self.arrived)?;
@@ -140,7 +157,11 @@ impl ReceiveBuffers {
 
     /// Updates the prediction from the last messages.
     fn update_prediction(&mut self, pool: &mut Pool) {
-        let prediction = self.prediction.after(&self.arrived[..self.count]);
+        let prediction = if mem::take(&mut self.took_batch) {
+            Prediction::ONE_SLOT
+        } else {
+            self.prediction.after(&self.arrived[..self.count])
+        };
         if prediction.class() != self.prediction.class() {
             self.slots.drain(..).for_each(|slot| pool.give(slot.into_frame()));
         }
@@ -192,6 +213,29 @@ impl ReceiveBuffers {
         Ok(packet)
     }
 
+    /// Takes the next message whole, and replaces its run. `None` if it is not a batch of long
+    /// datagrams, is partly split, or no run is free.
+    fn take_batch(&mut self, message: &Received, pool: &mut Pool) -> Option<Packet> {
+        let is_batch = (MIN_SCATTER_LEN..message.len).contains(&message.segment);
+        if !is_batch || message.truncated || self.at > 0 {
+            return None;
+        }
+        let offload = Batch::offload(u16::try_from(message.segment).ok()?);
+        let new_run = allocate(pool, self.port, Size::Run, MAX_MESSAGE_LEN)?;
+        let mut batch = mem::replace(&mut self.runs[self.split], new_run);
+        let fits = batch.set_len(message.len);
+        debug_assert!(fits, "no longer than before");
+        batch.offload = offload;
+        let Prediction { size, count } = self.prediction;
+        let slots = &self.slots[self.split * count..][..count];
+        for (target, slot) in batch.data_mut().chunks_mut(size).zip(slots) {
+            target.copy_from_slice(&slot.data()[..target.len()]);
+        }
+        self.depth = self.depth.min(BATCH_BYTES / message.len);
+        (self.split, self.took_batch) = (self.split + 1, true);
+        Some(batch)
+    }
+
     /// Copies a byte range of a message into a new packet.
     fn copy(&self, message: usize, range: Range<usize>, pool: &mut Pool) -> Result<Packet, Reason> {
         let mut packet = Packet::with_room(pool, self.port, range.len())?;
@@ -216,12 +260,14 @@ impl ReceiveBuffers {
         if number < count {
             &self.slots[message * count + number].data()[from..]
         } else {
-            &self.runs[message].data()[offset - count * size..]
+            &self.runs[message].data()[offset..]
         }
     }
 }
 
 impl Prediction {
+    const ONE_SLOT: Self = Self { size: SMALL_CAPACITY, count: 1 };
+
     /// The maximum number of messages per call.
     fn depth(self) -> usize {
         let by_vectors = MAX_VECTORS / (self.count + 1);
@@ -298,7 +344,7 @@ mod tests {
 
     #[test]
     fn size_prediction_follows_gro_batches_and_ignores_short_messages() {
-        let initial = Prediction { size: SMALL_CAPACITY, count: 1 };
+        let initial = Prediction::ONE_SLOT;
         let batch = initial.after(&messages(&[(100, 0), (44 * 1472 + 3, 1472), (1472, 0)]));
         assert_eq!(batch, Prediction { size: 1472, count: 45 });
         assert_eq!(
@@ -326,11 +372,11 @@ mod tests {
             Received { len: 6000, segment: 1000, truncated: true, ..Received::default() };
         buffers.arrived[1] = Received { len: 7, ..Received::default() };
         buffers.count = 2;
-        assert_eq!(buffers.next(&mut pool).unwrap().unwrap_err(), drops::OVERSIZED);
-        let (packet, _) = buffers.next(&mut pool).unwrap().unwrap();
+        assert_eq!(buffers.next(false, &mut pool).unwrap().unwrap_err(), drops::OVERSIZED);
+        let (packet, _) = buffers.next(false, &mut pool).unwrap().unwrap();
         assert_eq!(packet.len(), 7);
         pool.give(packet.into_frame());
-        assert!(buffers.next(&mut pool).is_none());
+        assert!(buffers.next(false, &mut pool).is_none());
         let mut frames = Vec::new();
         buffers.close(&mut frames);
         frames.into_iter().for_each(|frame| pool.give(frame));

@@ -86,8 +86,26 @@ pub(super) struct Message<'a> {
     pub(super) traffic_class: u8,
     /// The length of each packet's outer headers, for drop accounting.
     pub(super) headers: usize,
-    /// The payloads. All except the last have the same length.
+    /// The length of each datagram's payload but the last.
+    pub(super) size: usize,
+    /// The payloads. Each slice has one or more whole ones.
     pub(super) payloads: &'a [IoSlice<'a>],
+}
+
+impl Message<'_> {
+    /// Whether it has several datagrams.
+    #[inline(always)]
+    pub(super) fn is_batch(&self) -> bool {
+        !matches!(self.payloads, [only] if only.len() <= self.size)
+    }
+
+    /// The payload of each datagram.
+    pub(super) fn datagrams(&self) -> impl Iterator<Item = &[u8]> {
+        self.payloads.iter().flat_map(|slice| {
+            let empty = slice.is_empty().then_some(&**slice);
+            slice.chunks(self.size.max(1)).chain(empty)
+        })
+    }
 }
 
 /// Receives one message into every `count` vectors without blocking, and returns their number. A
@@ -247,9 +265,9 @@ impl Control {
     #[inline(always)]
     fn write_for(&mut self, message: &Message<'_>) -> usize {
         let mut used_len = 0;
-        if let [first, _, ..] = message.payloads {
+        if message.is_batch() {
             #[expect(clippy::cast_possible_truncation, reason = "a datagram is below 64 KiB")]
-            let size = first.len() as u16;
+            let size = message.size as u16;
             used_len += self.put(used_len, libc::SOL_UDP, libc::UDP_SEGMENT, &size.to_ne_bytes());
         }
         if message.traffic_class != 0 {

@@ -1,12 +1,12 @@
-//! UDP transmit path, with GSO: datagrams of one flow and size are sent in place as one message, a
-//! *batch*, which the kernel or the device segments (`UDP_SEGMENT`).
+//! UDP transmit path, with GSO: datagrams of one flow and size are sent in place as one message,
+//! which the kernel or the device segments (`UDP_SEGMENT`).
 //!
-//! Flows arrive interleaved. A packet joins the last batch of its flow if it fits, and otherwise
-//! starts one. Batches are sent in the order in which they started, so a flow keeps its order.
+//! Flows arrive interleaved. A datagram joins the last message of its flow if it fits, and otherwise
+//! starts one. Messages are sent in the order in which they started, so a flow keeps its order. The
+//! datagrams of a [batch](super::Batch) are one slice of a message, and may span several messages.
 
 use std::io::IoSlice;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::slice;
 
 use arrayvec::ArrayVec;
 use rustix::io::Errno;
@@ -17,8 +17,8 @@ use crate::memory::{Packet, Pool};
 use crate::port::Refused;
 use crate::port::coalesce::{Counts, count_failure};
 
-/// The maximum number of packets that are grouped at once.
-const MAX_PLANNED: usize = 256;
+/// The maximum number of slices that are grouped at once.
+const MAX_SLICES: usize = 256;
 
 /// The maximum number of datagrams per message. Later kernels allow twice as many, but only small
 /// datagrams would then fit [`MAX_BATCH_BYTES`].
@@ -61,27 +61,47 @@ impl Sender {
     /// Sends all of `packets`, in order within each flow, and frees their frames.
     pub(super) fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
         let mut refused = Refused::default();
-        let mut remaining = packets.as_slice();
-        while !remaining.is_empty() {
-            let mut plan = Plan::default();
-            plan.assign(remaining, self, &mut refused);
-            let (planned, rest) = remaining.split_at(plan.batch_of.len());
-            self.send_plan(&plan, planned, &mut refused);
-            remaining = rest;
+        let mut plan = Plan::default();
+        for packet in &*packets {
+            let Some(address) = Address::of(packet.data()) else {
+                refused.failed(packet);
+                continue;
+            };
+            let socket = self.socket_for(address.source_port);
+            let mut rest = &packet.data()[address.len..];
+            let size =
+                if packet.offload.is_super() { packet.offload.gso_size.into() } else { rest.len() };
+            loop {
+                if plan.is_full() {
+                    self.send_plan(&mut plan, &mut refused);
+                }
+                rest = plan.add(socket, &address, size.max(1), rest, self.has_gso);
+                if rest.is_empty() {
+                    break;
+                }
+            }
         }
+        self.send_plan(&mut plan, &mut refused);
+        drop(plan);
         packets.drain(..).for_each(|packet| pool.give(packet.into_frame()));
         refused
     }
 
-    fn send_plan(&mut self, plan: &Plan, packets: &[Packet], refused: &mut Refused) {
+    /// Sends and empties the plan.
+    fn send_plan(&mut self, plan: &mut Plan<'_>, refused: &mut Refused) {
+        if plan.messages.is_empty() {
+            return;
+        }
         let mut payloads = ArrayVec::new();
-        plan.gather(packets, &mut payloads);
+        plan.gather(&mut payloads);
         for socket in 0..self.sockets.len() {
             let mut messages = ArrayVec::<_, MESSAGES>::new();
-            let batches = plan.batches.iter().filter(|batch| batch.socket == socket);
-            messages.extend(batches.map(|batch| batch.message(&payloads)));
+            let planned = plan.messages.iter().filter(|planned| planned.socket == socket);
+            messages.extend(planned.map(|planned| planned.message(&payloads)));
             self.send(socket, &messages, refused);
         }
+        plan.messages.clear();
+        plan.slices.clear();
     }
 
     fn send(&mut self, socket: usize, messages: &[Message<'_>], refused: &mut Refused) {
@@ -109,11 +129,11 @@ impl Sender {
         refused: &mut Refused,
     ) {
         let lacks_gso = matches!(error, Errno::INVAL | Errno::IO);
-        if message.payloads.len() == 1 || !(lacks_gso || error == Errno::MSGSIZE) {
+        if !message.is_batch() || !(lacks_gso || error == Errno::MSGSIZE) {
             return count_failure(refused, counts(message), error);
         }
-        for payload in message.payloads {
-            let datagram = Message { payloads: slice::from_ref(payload), ..*message };
+        for payload in message.datagrams() {
+            let datagram = Message { payloads: &[IoSlice::new(payload)], ..*message };
             match system::send(self.sockets[socket].as_fd(), &[datagram]) {
                 Ok(_) => self.has_gso &= !lacks_gso,
                 Err(error) => count_failure(refused, counts(&datagram), error),
@@ -131,124 +151,106 @@ impl Sender {
 }
 
 fn counts(message: &Message<'_>) -> Counts {
-    let bytes = message.payloads.iter().map(|payload| payload.len() + message.headers);
-    Counts { packets: message.payloads.len() as u64, bytes: bytes.sum::<usize>() as u64 }
+    let bytes = message.datagrams().map(|payload| payload.len() + message.headers);
+    Counts { packets: message.datagrams().count() as u64, bytes: bytes.sum::<usize>() as u64 }
 }
 
-/// The assignment of packets to GSO batches.
+/// The assignment of payloads to messages.
 #[derive(Default)]
-struct Plan {
-    /// The batches, in the order in which they started.
-    batches: ArrayVec<Batch, MESSAGES>,
-    /// Each packet's batch index; [`NO_BATCH`] for one that cannot be sent.
-    batch_of: ArrayVec<u8, MAX_PLANNED>,
+struct Plan<'a> {
+    /// The messages, in the order in which they started.
+    messages: ArrayVec<PlannedMessage, MESSAGES>,
+    /// Slices of one or more payloads, each with the index of its message.
+    slices: ArrayVec<(usize, &'a [u8]), MAX_SLICES>,
 }
 
-/// An invalid batch index.
-const NO_BATCH: u8 = u8::MAX;
-const _: () = assert!(MESSAGES < NO_BATCH as usize);
-
-/// Packets for one socket and destination that are sent as one message.
+/// Datagrams for one socket and destination that are sent together.
 #[derive(Clone, Copy)]
-struct Batch {
+struct PlannedMessage {
     socket: usize,
     address: Address,
     /// Bytes of each payload but the last.
     size: usize,
-    bytes: usize,
-    packets: usize,
-    /// The index of its first payload among those of all batches.
+    /// The number of payload bytes that may still be added.
+    room: usize,
+    slices: usize,
+    /// The index of its first slice among those of all messages.
     first: usize,
-    /// Whether a shorter payload has ended the batch.
-    complete: bool,
 }
 
-impl Plan {
-    /// Assigns leading packets to batches, until the plan is full.
-    fn assign(&mut self, packets: &[Packet], sender: &Sender, refused: &mut Refused) {
-        for packet in packets.iter().take(MAX_PLANNED) {
-            let Some(address) = Address::of(packet.data()) else {
-                refused.failed(packet);
-                self.batch_of.push(NO_BATCH);
-                continue;
-            };
-            let (socket, size) =
-                (sender.socket_for(address.source_port), packet.len() - address.len);
-            let Some(batch) = self.batch_for(socket, &address, size, sender.has_gso) else { break };
-            self.batch_of.push(batch);
-        }
-        self.number_payloads();
+impl<'a> Plan<'a> {
+    fn is_full(&self) -> bool {
+        self.messages.is_full() || self.slices.is_full()
     }
 
-    /// The batch that a payload joins or starts; `None` if the plan is full.
+    /// Adds one or more of `payloads`, which have `size` bytes each, and returns the others. The
+    /// plan must not be full.
     #[inline(always)]
-    fn batch_for(
+    fn add(
         &mut self,
         socket: usize,
         address: &Address,
         size: usize,
+        payloads: &'a [u8],
         has_gso: bool,
-    ) -> Option<u8> {
-        let batches = &mut self.batches;
-        // Only the flow's last batch is considered, so that a change of traffic class cannot
+    ) -> &'a [u8] {
+        let (messages, size) = (&mut self.messages, size.min(payloads.len()));
+        // Only the flow's last message is considered, so that a change of traffic class cannot
         // reorder packets.
-        let last_batch = batches.iter().rposition(|batch| batch.has_destination(socket, address));
-        if let Some(number) = last_batch.filter(|_| has_gso)
-            && batches[number].accept(address.traffic_class, size)
-        {
-            return u8::try_from(number).ok();
-        }
-        batches.try_push(Batch::begin(socket, *address, size)).ok()?;
-        u8::try_from(batches.len() - 1).ok()
+        let last = messages.iter().rposition(|message| message.has_destination(socket, address));
+        let index = last.filter(|&last| messages[last].accepts(address.traffic_class, size));
+        let index = index.unwrap_or_else(|| {
+            let limit = if has_gso { MAX_BATCH_BYTES.min(MAX_BATCH * size) } else { 0 };
+            let (address, room) = (*address, limit.max(size));
+            messages.push(PlannedMessage { socket, address, size, room, slices: 0, first: 0 });
+            messages.len() - 1
+        });
+        let (added, rest) = payloads.split_at(messages[index].add(size, payloads.len()));
+        self.slices.push((index, added));
+        rest
     }
 
-    fn number_payloads(&mut self) {
-        let mut first_index = 0;
-        for batch in &mut self.batches {
-            batch.first = first_index;
-            first_index += batch.packets;
+    /// Arranges the slices contiguously by message.
+    fn gather(&mut self, payloads: &mut ArrayVec<IoSlice<'a>, MAX_SLICES>) {
+        let mut end = 0;
+        for message in &mut self.messages {
+            end += message.slices;
+            message.first = end;
         }
-    }
-
-    /// Arranges the payloads contiguously by batch.
-    fn gather<'a>(&self, packets: &'a [Packet], payloads: &mut ArrayVec<IoSlice<'a>, MAX_PLANNED>) {
-        payloads.extend(packets.iter().map(|_| IoSlice::new(&[])));
-        let mut cursors: ArrayVec<_, MESSAGES> =
-            self.batches.iter().map(|batch| batch.first).collect();
-        for (packet, &number) in packets.iter().zip(&self.batch_of) {
-            let number = usize::from(number);
-            if let Some(batch) = self.batches.get(number) {
-                let payload = &packet.data()[batch.address.len..];
-                payloads[cursors[number]] = IoSlice::new(payload);
-                cursors[number] += 1;
-            }
+        payloads.extend(self.slices.iter().map(|_| IoSlice::new(&[])));
+        for &(index, slice) in self.slices.iter().rev() {
+            self.messages[index].first -= 1;
+            payloads[self.messages[index].first] = IoSlice::new(slice);
         }
     }
 }
 
-impl Batch {
-    fn begin(socket: usize, address: Address, size: usize) -> Self {
-        Self { socket, address, size, bytes: size, packets: 1, first: 0, complete: size == 0 }
-    }
-
-    /// Whether packets with these headers have the batch's socket and destination.
+impl PlannedMessage {
+    /// Whether packets with these headers have the message's socket and destination.
     #[inline(always)]
     fn has_destination(&self, socket: usize, address: &Address) -> bool {
         self.socket == socket && self.address.to == address.to
     }
 
-    /// Adds a payload of this size, or returns false.
     #[inline(always)]
-    fn accept(&mut self, traffic_class: u8, size: usize) -> bool {
-        let fits = size > 0 && size <= self.size && self.bytes + size <= MAX_BATCH_BYTES;
-        let is_full = self.complete || self.packets == MAX_BATCH;
-        if is_full || !fits || traffic_class != self.address.traffic_class {
-            return false;
-        }
-        self.bytes += size;
-        self.packets += 1;
-        self.complete = size < self.size;
-        true
+    fn accepts(&self, traffic_class: u8, size: usize) -> bool {
+        (1..=self.size.min(self.room)).contains(&size)
+            && traffic_class == self.address.traffic_class
+    }
+
+    /// Adds as many payloads of `size` bytes as fit, out of `available` bytes, and returns their
+    /// length. A payload that is shorter than the first ends the message.
+    #[inline(always)]
+    fn add(&mut self, size: usize, available: usize) -> usize {
+        let is_last = size < self.size;
+        let len = if is_last || size == available {
+            size
+        } else {
+            available.min(self.room) / size * size
+        };
+        self.room = if is_last { 0 } else { self.room - len };
+        self.slices += 1;
+        len
     }
 
     #[inline(always)]
@@ -257,7 +259,8 @@ impl Batch {
             to: &self.address.to,
             traffic_class: self.address.traffic_class,
             headers: self.address.len,
-            payloads: &payloads[self.first..][..self.packets],
+            size: self.size,
+            payloads: &payloads[self.first..][..self.slices],
         }
     }
 }
@@ -276,16 +279,17 @@ mod tests {
         let local = socket.local_addr().unwrap();
         let mut sender = Sender::new(vec![socket.try_clone().unwrap().into()]);
         // More segments than any kernel accepts, which gives EINVAL.
-        let payloads = [IoSlice::new(&[7; 10]); 167];
+        let payloads = [IoSlice::new(&[7; 1660]), IoSlice::new(&[7; 10])];
         let to = SockAddr::from(local);
-        let message = Message { to: &to, payloads: &payloads, headers: 42, traffic_class: 0 };
+        let message =
+            Message { to: &to, payloads: &payloads, size: 10, headers: 42, traffic_class: 0 };
         let mut refused = Refused::default();
         sender.send(0, &[message], &mut refused);
         assert_eq!(refused, Refused::default());
         assert!(!sender.has_gso);
         socket.set_nonblocking(true).unwrap();
         let mut bytes = [0; 100];
-        for _ in payloads {
+        for _ in 0..167 {
             assert_eq!(socket.recv(&mut bytes).unwrap(), 10);
         }
         assert!(socket.recv(&mut bytes).is_err());

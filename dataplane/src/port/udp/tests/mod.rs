@@ -1,5 +1,6 @@
 //! UDP sockets against a real kernel, in namespaces of their own. Needs root.
 
+mod batches;
 mod opening;
 mod receiving;
 mod sending;

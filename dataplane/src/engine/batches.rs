@@ -1,0 +1,111 @@
+//! [Batches](Batch) of datagrams on the underlay, which keep an encrypted GSO packet in one buffer
+//! between the sockets and the cipher.
+//!
+//! Traces, captures and mirrors show single datagrams, so no batches are used while one is active.
+
+use super::queue::{Slot, Target};
+use super::{BATCH, Engine, total_bytes};
+use crate::ids::PortId;
+use crate::memory::{Packet, Pool, Size};
+use crate::pipeline::{Egress, Pipeline};
+use crate::port::ReceiveStatus;
+use crate::port::udp::Batch;
+use crate::time::Nanos;
+use crate::wire::gso::Segmentation;
+
+impl<P: Pipeline> Engine<P> {
+    /// Like [`Engine::receive`], for [`Engine::process_batches`].
+    pub fn receive_batches(
+        &mut self,
+        port: PortId,
+        packets: &mut Vec<Packet>,
+        budget: usize,
+        now: Nanos,
+    ) -> ReceiveStatus {
+        if self.opens_batches(port)
+            && let Some(Some(Slot { counters, placement: Target::Queue(queue) })) =
+                self.slots.get_mut(port.index())
+            && queue.mirror.is_none()
+        {
+            return queue.port.receive_batches(&mut self.pool, packets, budget, now, counters);
+        }
+        self.receive(port, packets, budget, now)
+    }
+
+    /// Like [`Engine::process`], for packets that may be batches. Segments that the pipeline merges
+    /// count as one received packet, like any GSO packet.
+    #[inline]
+    pub fn process_batches(&mut self, port: PortId, packets: &mut Vec<Packet>, now: Nanos) {
+        let is_batch = |packet| Batch::received(packet).is_some();
+        if !(self.opens_batches(port) && packets.iter().any(is_batch)) {
+            return self.process(port, packets, now);
+        }
+        self.pipeline.begin(now);
+        let mut opened = std::mem::take(&mut self.opened);
+        if let Some(Some(Slot { counters, .. })) = self.slots.get(port.index()) {
+            counters.rx_bytes.add(total_bytes(packets));
+            let dropped = |reason| counters.count_lost(reason, 1);
+            self.pipeline.open_batches(packets, &mut opened, &mut self.pool, dropped);
+            counters.rx_packets.add(opened.len() as u64);
+        }
+        // The pipeline takes decrypted packets apart from those that still have the underlay's port.
+        while let Some(from) = opened.first().map(|first| first.in_port) {
+            let count = opened.iter().take(BATCH).take_while(|next| next.in_port == from).count();
+            packets.extend(opened.drain(..count));
+            self.run_untraced(packets, from != port);
+        }
+        self.opened = opened;
+    }
+
+    fn opens_batches(&self, port: PortId) -> bool {
+        P::OPENS_BATCHES && Some(port) == self.underlay && !self.pipeline.tracing()
+    }
+
+    /// Sends the leading segments of a GSO packet in batches, if the pipeline and the port of a
+    /// tunnel support that. Returns their number. Each counts as a transmitted packet.
+    pub(super) fn send_batches(
+        &mut self,
+        egress: Egress,
+        packet: &Packet,
+        plan: &Segmentation,
+    ) -> usize {
+        let Some(Some(Slot { placement: Target::Through(underlay), .. })) =
+            self.slots.get(egress.port.index())
+        else {
+            return 0;
+        };
+        let underlay = *underlay;
+        let Some(Some(Slot { counters, placement: Target::Queue(queue) })) =
+            self.slots.get_mut(underlay.index())
+        else {
+            return 0;
+        };
+        if queue.mirror.is_some() || !queue.port.sends_batches() {
+            return 0;
+        }
+        let mut sent = 0;
+        while sent < plan.count()
+            && let Some(mut batch) = empty_run(&mut self.pool, packet.in_port)
+        {
+            let count = self.pipeline.emit_segments(egress, packet, plan, sent, &mut batch);
+            if count == 0 {
+                self.pool.give(batch.into_frame());
+                break;
+            }
+            if queue.transmit.len() == BATCH {
+                queue.flush(&mut self.pool, counters);
+            }
+            queue.extra_datagrams += count as u64 - 1;
+            queue.bytes += (batch.len() + (count - 1) * Batch::headers_len(&batch)) as u64;
+            queue.push(batch, underlay, &mut self.dirty);
+            sent += count;
+        }
+        let bytes = if sent == plan.count() { plan.total_len() } else { sent * plan.segment_len() };
+        self.count_tunnel_tx(egress.port, sent as u64, bytes as u64);
+        sent
+    }
+}
+
+fn empty_run(pool: &mut Pool, in_port: PortId) -> Option<Packet> {
+    pool.take(Size::Run).map(|frame| Packet::new(frame, in_port))
+}

@@ -1,0 +1,43 @@
+//! Several UDP datagrams in one packet, as the kernel segments and coalesces them.
+
+use super::outer::Address;
+use crate::memory::Packet;
+use crate::offload::{Checksum, Gso, Offload};
+use crate::wire::esp;
+
+/// The layout of a packet that has the payloads of several datagrams behind one set of Ethernet, IP
+/// and UDP headers. All payloads but the last have one length. The lengths in the headers are not
+/// used.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Batch {
+    /// The length of the headers, in bytes.
+    pub headers_len: usize,
+    /// The length of each payload but the last, in bytes; not zero.
+    pub payload_len: usize,
+}
+
+impl Batch {
+    /// The offload state that marks a batch with payloads of this length.
+    pub const fn offload(payload_len: u16) -> Offload {
+        let (checksum, gso) = (Checksum::Verified, Gso::Udp);
+        Offload { checksum, gso, gso_size: payload_len, ..Offload::PLAIN }
+    }
+
+    /// The length of a packet's Ethernet, IP and UDP headers; zero if it has others.
+    pub(crate) fn headers_len(packet: &Packet) -> usize {
+        Address::of(packet.data()).map_or(0, |address| address.len)
+    }
+
+    /// The layout of a received packet, if it is a batch for ESP's port. Another GSO packet on the
+    /// underlay is from a VXLAN device, and its inner packet is the one to be segmented.
+    #[inline]
+    pub fn received(packet: &Packet) -> Option<Self> {
+        let size = packet.offload.gso_size;
+        if size == 0 || packet.offload != Self::offload(size) {
+            return None;
+        }
+        let address = Address::of(packet.data()).filter(|outer| outer.to.port == esp::UDP_PORT)?;
+        Some(Self { headers_len: address.len, payload_len: size.into() })
+    }
+}

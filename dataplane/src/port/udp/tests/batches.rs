@@ -1,0 +1,97 @@
+//! Batches of datagrams in one packet, in both directions.
+
+use super::super::Batch;
+use super::*;
+use crate::wire::esp;
+
+impl Host {
+    /// Transmits each group of payloads as one batch.
+    fn transmit_batches(&mut self, groups: &[&[Vec<u8>]]) -> Refused {
+        let to_packet = |payloads: &&[Vec<u8>]| {
+            let frame = [frame(self.local, 50_000, 0, &[]), payloads.concat()].concat();
+            let mut packet = Packet::holding(&mut self.pool, PortId(3), &frame).unwrap();
+            packet.offload = Batch::offload(payloads[0].len().try_into().unwrap());
+            packet
+        };
+        let mut packets = groups.iter().map(to_packet).collect();
+        self.queue.as_mut().unwrap().transmit(&mut self.pool, &mut packets)
+    }
+
+    /// Receives all queued payloads, grouped by packet.
+    fn batches(&mut self) -> Vec<Vec<Vec<u8>>> {
+        let (queue, mut packets) = (self.queue.as_mut().unwrap(), Vec::new());
+        while queue.receive_batches(&mut self.pool, &mut packets, BUDGET, Nanos(0), &self.counters)
+            == ReceiveStatus::More
+        {}
+        let split = |packet: Packet| {
+            let size = Batch::received(&packet).map_or(packet.len(), |batch| batch.payload_len);
+            let payloads = packet.data()[Batch::headers_len(&packet)..].chunks(size);
+            let payloads = payloads.map(<[u8]>::to_vec).collect();
+            self.pool.give(packet.into_frame());
+            payloads
+        };
+        packets.into_iter().map(split).collect()
+    }
+}
+
+/// `count` payloads of `size` bytes, of which the last has `last_len`.
+fn payloads(count: usize, size: usize, last_len: usize) -> Vec<Vec<u8>> {
+    (1..=count).map(|n| payload(1, n, if n == count { last_len } else { size })).collect()
+}
+
+#[test]
+fn batches_are_split_and_joined_into_full_messages() {
+    let guard = Guard::new();
+    let mut host = Host::with(&guard, &Options::on(LOOPBACK[0], esp::UDP_PORT));
+    let sent = payloads(100, 1472, 67);
+    let refused = host.transmit_batches(&[&sent[..46], &sent[46..48], &sent[48..94], &sent[94..]]);
+    assert_eq!(refused, Refused::default());
+    assert!(host.batches() == [&sent[..44], &sent[44..88], &sent[88..]]);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(32))]
+    /// For any sizes, and whether or not the previous call took whole batches.
+    #[test]
+    fn batches_arrive_intact(
+        rounds in prop::collection::vec(
+            (prop::collection::vec((0usize..6, 1usize..130, 1usize..=4), 1..40), any::<bool>()),
+            1..5,
+        ),
+        v6 in any::<bool>(),
+    ) {
+        let guard = Guard::new();
+        let mut host = Host::with(&guard, &Options::on(LOOPBACK[usize::from(v6)], esp::UDP_PORT));
+        for (shapes, takes_batches) in rounds {
+            let group = |(size, count, quarters): (usize, usize, usize)| {
+                let size = [68, 508, 512, 1472, 2756, 8972][size];
+                payloads(count.min(68_000 / size), size, size * quarters / 4)
+            };
+            let groups: Vec<_> = shapes.into_iter().map(group).collect();
+            let refused = host.transmit_batches(&Vec::from_iter(groups.iter().map(Vec::as_slice)));
+            prop_assert_eq!(refused, Refused::default());
+            let received = if takes_batches { host.batches().concat() } else { host.payloads() };
+            prop_assert!(received == groups.concat());
+        }
+    }
+}
+
+#[test]
+fn only_the_port_of_esp_receives_batches() {
+    let guard = Guard::new();
+    let mut host = Host::on_loopback(&guard, LOOPBACK[0]);
+    let sent = payloads(7, 1400, 1400);
+    host.transmit_batches(&[&sent]);
+    assert!(host.batches().into_iter().eq(sent.chunks(1)));
+}
+
+#[test]
+fn each_datagram_of_a_refused_batch_is_counted() {
+    let guard = Guard::new();
+    guard.netns.run(|| Netlink::open().unwrap().set_mtu(1, 1500).unwrap()).unwrap();
+    let mut host = Host::on_loopback(&guard, LOOPBACK[0]);
+    let sent = payloads(7, 1476, 67);
+    let refused = host.transmit_batches(&[&sent]);
+    assert_eq!(refused, Refused { failed: 6, bytes: 6 * (1476 + 42), ..Refused::default() });
+    assert!(host.payloads() == sent[6..]);
+}

@@ -1,0 +1,229 @@
+//! ESP receive path for [batches](Batch) of datagrams: decrypts each in place, and merges the TCP segments in them
+//! into GSO packets, which the walk then decides once.
+//!
+//! Inner checksums are verified although the ICV covers them. The ICV shows only that the peer sent these bytes, and
+//! the merged packet has a partial checksum, which would make a corrupt segment valid. The sum is taken while the
+//! payload is copied out of the first-level cache.
+
+use std::ops::ControlFlow::Break;
+
+use dataplane::drops::Reason;
+use dataplane::ids::PortId;
+use dataplane::memory::{Packet, Pool, Size, drain_each};
+use dataplane::offload::Offload;
+use dataplane::pipeline::{Untraced, Verdict};
+use dataplane::port::udp::Batch;
+use dataplane::wire::gro::Run;
+use dataplane::wire::layers::Layers;
+use dataplane::wire::{esp, ipv4, protocol, udp};
+use zerocopy::FromBytes;
+
+use super::carrier::{OuterHeaders, TUNNEL_LEN, V4, V6};
+use super::open::{DECRYPTED, decrypt_claimed, find_sa, is_esp, open};
+use crate::context::state::WorkerState;
+use crate::drops;
+use crate::tables::{Role, Tables};
+
+/// The longest merged frame that fits into the outer IP packet.
+const MAX_MERGED_LEN: usize = u16::MAX as usize - ipv4::HEADER_LEN - TUNNEL_LEN as usize;
+
+/// Implements [`Pipeline::open_batches`](dataplane::pipeline::Pipeline::open_batches). Single packets are decrypted
+/// too, since the anti-replay window could pass them otherwise.
+#[inline(never)]
+pub(crate) fn open_batches(
+    state: &mut WorkerState,
+    tables: &Tables,
+    received: &mut Vec<Packet>,
+    opened: &mut Vec<Packet>,
+    pool: &mut Pool,
+    dropped: &mut dyn FnMut(Reason),
+) {
+    let mut output = Output { opened, pool, merge: None };
+    drain_each(received, |mut packet| {
+        match Batch::received(&packet) {
+            Some(batch) if batch.headers_len == usize::from(V4::LEN) + udp::HEADER_LEN => {
+                open_batch::<V4>(state, tables, batch, &mut packet, &mut output, dropped);
+            }
+            Some(batch) => {
+                open_batch::<V6>(state, tables, batch, &mut packet, &mut output, dropped)
+            }
+            None => match open::<Untraced>(state, tables, &mut packet) {
+                Break(Verdict::Drop(reason)) => dropped(reason),
+                _ => return output.push(packet),
+            },
+        }
+        output.pool.give(packet.into_frame());
+    });
+    output.finish_merge();
+}
+
+/// Outputs the datagrams of one batch. Those without an SA of this worker stay encrypted, so that [`open`] drops them
+/// or hands them off.
+fn open_batch<C: OuterHeaders>(
+    state: &WorkerState,
+    tables: &Tables,
+    batch: Batch,
+    packet: &mut Packet,
+    output: &mut Output<'_>,
+    dropped: &mut dyn FnMut(Reason),
+) {
+    let in_port = packet.in_port;
+    let is_for_this_host = match &tables.port(in_port).role {
+        Role::Underlay(underlay) => is_esp(underlay.address, packet),
+        _ => false,
+    };
+    let (headers, payloads) = packet.data_mut().split_at_mut(batch.headers_len);
+    let Ok((outer, udp)) = C::read_from_prefix(headers) else {
+        return dropped(drops::MALFORMED_ESP);
+    };
+    for esp_bytes in payloads.chunks_mut(batch.payload_len) {
+        let sa = find_sa(tables, esp_bytes).ok();
+        let result = match sa.filter(|sa| is_for_this_host && sa.claim(state.worker).is_ok()) {
+            Some(sa) => decrypt_claimed(sa, esp_bytes).and_then(|datagram| {
+                output.add_decrypted(sa.peer, outer, &esp_bytes[esp::HEADER_LEN..][datagram])
+            }),
+            None => output.add_encrypted(in_port, outer, udp, esp_bytes),
+        };
+        result.unwrap_or_else(&mut *dropped);
+    }
+}
+
+/// The packets so far, and the one that is still growing.
+struct Output<'o> {
+    opened: &'o mut Vec<Packet>,
+    pool: &'o mut Pool,
+    merge: Option<Merge>,
+}
+
+/// A VXLAN packet to whose TCP segment further ones may be appended.
+struct Merge {
+    packet: Packet,
+    /// The length of the outer headers.
+    outer_len: u16,
+    tunnel: TunnelKey,
+    run: Run,
+}
+
+/// What must be equal outside the inner frames of merged segments.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct TunnelKey {
+    peer: PortId,
+    class: u8,
+    /// The UDP ports and the VXLAN header.
+    headers: ([u8; 4], [u8; 8]),
+}
+
+impl Output<'_> {
+    fn push(&mut self, packet: Packet) {
+        self.finish_merge();
+        self.opened.push(packet);
+    }
+
+    #[cold]
+    fn add_encrypted<C: OuterHeaders>(
+        &mut self,
+        in_port: PortId,
+        outer: C,
+        udp: &[u8],
+        esp_bytes: &[u8],
+    ) -> Result<(), Reason> {
+        let len = usize::from(C::LEN) + udp.len() + esp_bytes.len();
+        let mut packet = Packet::with_room(self.pool, in_port, len)?;
+        fill(&mut packet, outer, &[udp, esp_bytes]);
+        set_outer_lengths::<C>(&mut packet);
+        self.push(packet);
+        Ok(())
+    }
+
+    /// Appends a UDP datagram from `peer` to the current merge, or starts a packet with it.
+    #[inline(always)]
+    fn add_decrypted<C: OuterHeaders>(
+        &mut self,
+        peer: PortId,
+        outer: C,
+        datagram: &[u8],
+    ) -> Result<(), Reason> {
+        let parts = split_tunnel(peer, outer.class(), datagram);
+        if let (Some(merge), Some((tunnel, frame))) = (&mut self.merge, parts)
+            && merge.tunnel == tunnel
+            && merge
+                .run
+                .append(frame, &mut merge.packet.room()[merge.outer_len.into()..][..MAX_MERGED_LEN])
+        {
+            return Ok(());
+        }
+        self.finish_merge();
+        let start = parts.and_then(|(tunnel, frame)| {
+            Some((tunnel, start_tcp_run(frame)?, self.pool.take(Size::Run)?))
+        });
+        let (mut packet, run) = match start {
+            Some((tunnel, run, slot)) => (Packet::new(slot, peer), Some((tunnel, run))),
+            None => {
+                (Packet::with_room(self.pool, peer, usize::from(C::LEN) + datagram.len())?, None)
+            }
+        };
+        fill(&mut packet, outer, &[datagram]);
+        packet.offload = DECRYPTED;
+        let outer_len = C::LEN + TUNNEL_LEN;
+        match run {
+            Some((tunnel, run)) => self.merge = Some(Merge { packet, outer_len, tunnel, run }),
+            None => self.opened.push(packet),
+        }
+        Ok(())
+    }
+
+    /// Outputs the current merge as a VXLAN device delivers one: with the offload state of its inner packet.
+    fn finish_merge(&mut self) {
+        let Some(Merge { mut packet, outer_len, run, .. }) = self.merge.take() else { return };
+        let inner = usize::from(outer_len);
+        let fits = packet.set_len(inner + run.frame_len());
+        debug_assert!(fits, "the payloads were copied there");
+        let offload = run.finish(&mut packet.data_mut()[inner..]);
+        if offload.is_super() {
+            match outer_len - TUNNEL_LEN {
+                V4::LEN => set_outer_lengths::<V4>(&mut packet),
+                _ => set_outer_lengths::<V6>(&mut packet),
+            };
+            packet.offload = Offload { csum_start: offload.csum_start + outer_len, ..offload };
+        } else if let Ok(small) = self.pool.duplicate(&packet) {
+            // A single segment must not occupy a large slot.
+            self.pool.give(std::mem::replace(&mut packet, small).into_frame());
+        }
+        self.opened.push(packet);
+    }
+}
+
+/// The key and the inner frame of a VXLAN datagram; `None` if its UDP length differs from its own.
+#[inline(always)]
+fn split_tunnel(peer: PortId, class: u8, datagram: &[u8]) -> Option<(TunnelKey, &[u8])> {
+    let (udp, rest) = udp::Header::ref_from_prefix(datagram).ok()?;
+    let (vxlan, frame) = rest.split_first_chunk()?;
+    let key = TunnelKey { peer, class, headers: (*datagram.first_chunk()?, *vxlan) };
+    (usize::from(udp.length.get()) == datagram.len()).then_some((key, frame))
+}
+
+/// UDP is not merged, since the later stages count and limit its datagrams singly.
+fn start_tcp_run(frame: &[u8]) -> Option<Run> {
+    Layers::of(frame).filter(|layers| layers.protocol == protocol::TCP)?;
+    Run::start(frame, Offload::PLAIN)
+}
+
+/// Writes the outer headers and the parts of a UDP datagram to an empty packet that has room for them.
+fn fill<C: OuterHeaders>(packet: &mut Packet, mut outer: C, parts: &[&[u8]]) {
+    let is_valid = outer.set_payload(protocol::UDP, parts.iter().map(|part| part.len()).sum());
+    debug_assert!(is_valid.is_some(), "it was part of an IP packet");
+    for part in [outer.as_bytes()].iter().chain(parts) {
+        let len = packet.len();
+        packet.room()[len..][..part.len()].copy_from_slice(part);
+        let fits = packet.set_len(len + part.len());
+        debug_assert!(fits, "the bytes were copied there");
+    }
+}
+
+/// Sets the lengths in the outer IP and UDP headers to the packet's.
+fn set_outer_lengths<C: OuterHeaders>(packet: &mut Packet) -> Option<()> {
+    let (outer, datagram) = C::mut_from_prefix(packet.data_mut()).ok()?;
+    let length = u16::try_from(datagram.len()).ok()?;
+    udp::Header::mut_from_prefix(datagram).ok()?.0.length = length.into();
+    outer.set_payload(protocol::UDP, length.into())
+}

@@ -1,0 +1,91 @@
+//! ESP transmit path for GSO packets: segments and encrypts into one [batch](Batch) of datagrams.
+//!
+//! A segment is copied before it is encrypted, rather than encrypted straight from the GSO packet. Its checksum is at
+//! the start of the plaintext, so the payload has to be read first anyway, and that pass makes the copy.
+
+use std::net::IpAddr;
+
+use dataplane::memory::Packet;
+use dataplane::port::udp::Batch;
+use dataplane::wire::gso::{Finish, Segmentation};
+use dataplane::wire::{esp, protocol, udp};
+use zerocopy::FromBytes;
+
+use super::carrier::{self, V4, V6};
+use super::seal::{encrypt_payload, sealed_len, set_payload, wrap_payload};
+use crate::tables::sa::Outbound;
+use crate::tables::tunnels::Underlay;
+
+/// Segments that are written before any of them is encrypted. The cipher then does not wait for those stores, and
+/// still finds them in the first-level cache.
+const GROUP_LEN: usize = 4;
+
+const TUNNEL_LEN: usize = carrier::TUNNEL_LEN as usize;
+
+/// The segments of a GSO packet from number `first` on.
+#[derive(Clone, Copy)]
+pub(crate) struct Segments<'p> {
+    pub(crate) frame: &'p [u8],
+    pub(crate) plan: &'p Segmentation,
+    pub(crate) first: usize,
+}
+
+/// Encrypts as many segments as fit into `batch`, and returns their number. `batch` has the outer headers of an empty
+/// frame, with the SA's [gap](Outbound::gap).
+///
+/// `None` unless the SA uses UDP in transport mode and a socket computes the checksum. `batch` must not be sent then.
+pub(crate) fn seal_batch(
+    sa: &Outbound,
+    underlay: &Underlay,
+    segments: Segments<'_>,
+    batch: &mut Packet,
+) -> Option<usize> {
+    if sa.in_udp.is_none() || sa.tunnel || underlay.checksum {
+        return None;
+    }
+    let tunnel = *batch.data().last_chunk()?;
+    let start = batch.len().checked_sub(esp::HEADER_LEN + TUNNEL_LEN)?;
+    let stride = esp::HEADER_LEN + sealed_len(TUNNEL_LEN + segments.plan.segment_len());
+    batch.offload = Batch::offload(u16::try_from(stride).ok()?);
+    let (headers, room) = batch.room().split_at_mut_checked(start)?;
+    match underlay.address {
+        IpAddr::V4(_) => set_payload::<V4>(sa.in_udp, headers)?,
+        IpAddr::V6(_) => set_payload::<V6>(sa.in_udp, headers)?,
+    }
+    let (mut count, mut len) = (0, 0);
+    loop {
+        let group_start = len;
+        for _ in 0..GROUP_LEN {
+            let Some(written) = wrap_segment(sa, &tunnel, segments, count, &mut room[len..]) else {
+                break;
+            };
+            (count, len) = (count + 1, len + written);
+        }
+        for datagram in room[group_start..len].chunks_mut(stride) {
+            encrypt_payload(sa, datagram)?;
+        }
+        if len - group_start < GROUP_LEN * stride {
+            return batch.set_len(start + len).then_some(count);
+        }
+    }
+}
+
+/// Writes a segment as an unencrypted ESP packet to the start of `room`, and returns its length. `None` if there is
+/// no such segment, no room or no sequence number.
+#[inline(always)]
+fn wrap_segment(
+    sa: &Outbound,
+    tunnel: &[u8; TUNNEL_LEN],
+    Segments { frame, plan, first }: Segments<'_>,
+    index: usize,
+    room: &mut [u8],
+) -> Option<usize> {
+    let (headers, inner) = room.get_mut(esp::HEADER_LEN..)?.split_first_chunk_mut()?;
+    let (inner_len, _) = plan.write(first + index, frame, inner, Finish::Complete).ok()?;
+    let payload_len = TUNNEL_LEN + inner_len;
+    *headers = *tunnel;
+    udp::Header::mut_from_prefix(headers).ok()?.0.length = u16::try_from(payload_len).ok()?.into();
+    let esp_bytes = room.get_mut(..esp::HEADER_LEN + sealed_len(payload_len))?;
+    wrap_payload(sa, esp_bytes, esp::HEADER_LEN, payload_len, protocol::UDP).ok()?;
+    Some(esp_bytes.len())
+}
