@@ -17,7 +17,7 @@
 //! | `flows/table.rs` | maps the flow table, which is all atomics | a BPF array keeps its size, and is mapped until drop |
 //! | `port/tap/device.rs` | ioctls of `/dev/net/tun` | the arguments outlive the call |
 //! | `port/af_xdp/socket.rs` | maps a socket's rings; one socket option | offsets are checked against the mapping, which outlives its views |
-//! | `port/af_packet/system.rs`, `port/udp/system.rs` | socket options, addresses and messages | the arguments outlive the call, and have their stated lengths |
+//! | `port/mmsg.rs`, `port/af_packet/system.rs`, `port/udp/system.rs` | socket options, addresses and messages | the arguments outlive the call, and have their stated lengths |
 //! | `aead/vaes.rs` | AES-GCM with VAES instructions | a key exists only if the processor has them |
 //! | `cpu.rs` | prefetch, time-stamp counter, scheduling policy | no memory access; the arguments outlive the call |
 //! | `socket_activation.rs` | borrows systemd's descriptors | they stay open |

@@ -7,13 +7,11 @@ use arrayvec::ArrayVec;
 use rustix::io::Errno;
 use zerocopy::IntoBytes;
 
+use super::mmsg::MESSAGES;
 use super::{Refused, uso};
 use crate::memory::{Packet, Pool};
 use crate::wire::gro::Run;
 use crate::wire::vnet::{HEADER_LEN, Header};
-
-/// The maximum number of messages per call to the device.
-pub(super) const MESSAGES: usize = 32;
 
 /// The maximum number of packets that are coalesced into one message.
 const MAX_RUN: usize = 48;

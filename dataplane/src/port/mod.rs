@@ -9,6 +9,7 @@ pub mod impaired;
 #[cfg(not(loom))]
 pub mod limited;
 pub mod memory;
+mod mmsg;
 pub mod pcap;
 mod scatter;
 pub mod shared;

@@ -12,12 +12,13 @@ use std::os::fd::BorrowedFd;
 
 use rustix::io::Errno;
 
-use super::system::{self, MESSAGES, Received};
+use super::system::{self, Received};
 use crate::drops::{self, Reason};
 use crate::ids::PortId;
 use crate::memory::vlan;
 use crate::memory::{Packet, Pool};
 use crate::offload::Offload;
+use crate::port::mmsg::MESSAGES;
 use crate::port::scatter::{BATCH_BYTES, ScatterBuffer};
 use crate::wire::big_tcp::{self, BigPacket, Part};
 

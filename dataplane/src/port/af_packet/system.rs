@@ -6,15 +6,13 @@ use std::io::{IoSlice, IoSliceMut};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
 use libc::sockaddr_ll;
-use netdev::sockopt::{EMPTY_MMSGHDR, check_result, get, last_error, length_of, set};
+use netdev::sockopt::{check_result, get, length_of, set};
 use rustix::io::Errno;
+use zerocopy::FromBytes;
 
-use crate::port::coalesce;
+use crate::port::mmsg::{self, Control, Incoming, MESSAGES, Outgoing};
 use crate::wire::ethernet;
 use crate::wire::vlan::Tag;
-
-/// The maximum number of frames per system call.
-pub(super) const MESSAGES: usize = coalesce::MESSAGES;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Received {
@@ -24,8 +22,7 @@ pub(super) struct Received {
     pub(super) tag: Option<Tag>,
 }
 
-/// Receives one frame into each set of vectors without blocking, and returns their number. A short
-/// count means that the socket is empty, or that the next call returns an error.
+/// Receives one frame into each set of vectors: see [`mmsg::receive`].
 ///
 /// # Errors
 /// The kernel's error; `EINVAL` if the virtio-net header can't describe a frame, which is lost
@@ -36,89 +33,43 @@ pub(super) fn receive(
     vectors: &mut [[IoSliceMut<'_>; 3]],
     received: &mut [Received; MESSAGES],
 ) -> Result<usize, Errno> {
-    let mut controls = [const { Control::EMPTY }; MESSAGES];
-    let mut messages = [const { EMPTY_MMSGHDR }; MESSAGES];
-    let vlen = vectors.len().min(MESSAGES);
-    for ((message, vectors), control) in messages.iter_mut().zip(vectors).zip(&mut controls) {
-        message.msg_hdr.msg_iov = vectors.as_mut_ptr().cast();
-        message.msg_hdr.msg_iovlen = vectors.len();
-        message.msg_hdr.msg_control = (&raw mut *control).cast();
-        message.msg_hdr.msg_controllen = size_of::<Control>();
-    }
-    let flags = libc::MSG_DONTWAIT | libc::MSG_TRUNC;
-    let (fd, timeout) = (socket.as_raw_fd(), std::ptr::null_mut());
-    #[expect(clippy::cast_possible_truncation, reason = "at most `MESSAGES`")]
-    let vlen = vlen as u32;
-    // SAFETY: an `IoSliceMut` is an `iovec` whose bytes are writable; each control buffer is
-    // as long as its stated length; all outlive the call.
-    let count = unsafe { libc::recvmmsg(fd, messages.as_mut_ptr(), vlen, flags, timeout) };
-    let count = usize::try_from(count).map_err(|_| last_error())?;
-    for ((received, message), control) in
-        received.iter_mut().zip(&messages).zip(&controls).take(count)
-    {
-        *received = Received { len: message.msg_len as usize, tag: control.tag() };
-    }
-    Ok(count)
+    let vectors = vectors.iter_mut().map(|vectors| &mut vectors[..]);
+    mmsg::receive(socket, vectors, libc::MSG_TRUNC, received, |message: Incoming<'_, ()>| {
+        let auxdata = message.control.find(libc::SOL_PACKET, libc::PACKET_AUXDATA);
+        Received { len: message.len, tag: auxdata.and_then(Auxdata::tag) }
+    })
 }
 
-/// Sends messages without blocking, and returns the number sent before the first failure.
-///
-/// # Errors
-/// The kernel's error, if the first message fails.
+/// Sends frames: see [`mmsg::send`].
 #[inline]
-pub(super) fn send(socket: BorrowedFd<'_>, slices: &[&[IoSlice<'_>]]) -> Result<usize, Errno> {
-    let mut messages = [const { EMPTY_MMSGHDR }; MESSAGES];
-    let vlen = slices.len().min(MESSAGES);
-    for (message, slices) in messages.iter_mut().zip(slices) {
-        // The kernel only reads these buffers.
-        message.msg_hdr.msg_iov = slices.as_ptr().cast_mut().cast();
-        message.msg_hdr.msg_iovlen = slices.len();
-    }
-    #[expect(clippy::cast_possible_truncation, reason = "at most `MESSAGES`")]
-    let vlen = vlen as u32;
-    // SAFETY: an `IoSlice` is an `iovec` whose bytes may be read; all outlive the call.
-    let count = unsafe {
-        libc::sendmmsg(socket.as_raw_fd(), messages.as_mut_ptr(), vlen, libc::MSG_DONTWAIT)
-    };
-    usize::try_from(count).map_err(|_| last_error())
+pub(super) fn send(socket: BorrowedFd<'_>, messages: &[&[IoSlice<'_>]]) -> Result<usize, Errno> {
+    let messages = messages.iter();
+    mmsg::send(
+        socket,
+        messages.map(|slices| Outgoing { destination: &[], control: Control::EMPTY, slices }),
+    )
 }
 
-/// The one control message of a frame: `struct cmsghdr`, then what `PACKET_AUXDATA` gives.
+/// `struct tpacket_auxdata`.
+#[derive(FromBytes)]
 #[repr(C)]
-struct Control {
-    len: usize,
-    level: c_int,
-    kind: c_int,
-    data: libc::tpacket_auxdata,
+struct Auxdata {
+    status: u32,
+    lengths_and_offsets: [u32; 3],
+    vlan_tci: u16,
+    vlan_tpid: u16,
 }
 
-impl Control {
-    const EMPTY: Self = Self {
-        len: 0,
-        level: 0,
-        kind: 0,
-        data: libc::tpacket_auxdata {
-            tp_status: 0,
-            tp_len: 0,
-            tp_snaplen: 0,
-            tp_mac: 0,
-            tp_net: 0,
-            tp_vlan_tci: 0,
-            tp_vlan_tpid: 0,
-        },
-    };
+const _: () = assert!(size_of::<Auxdata>() == size_of::<libc::tpacket_auxdata>());
 
+impl Auxdata {
     /// The stripped VLAN tag, if any. Older kernels do not report the TPID; 802.1Q is assumed then.
     #[inline(always)]
-    fn tag(&self) -> Option<Tag> {
-        let libc::tpacket_auxdata { tp_status, tp_vlan_tci, tp_vlan_tpid, .. } = self.data;
-        let is_auxdata = self.level == libc::SOL_PACKET && self.kind == libc::PACKET_AUXDATA;
-        if !is_auxdata || tp_status & libc::TP_STATUS_VLAN_VALID == 0 {
-            return None;
-        }
-        let has_tpid = tp_status & libc::TP_STATUS_VLAN_TPID_VALID != 0;
-        let protocol = if has_tpid { tp_vlan_tpid } else { ethernet::VLAN };
-        Some(Tag { protocol, control: tp_vlan_tci })
+    fn tag(self) -> Option<Tag> {
+        let has_tpid = self.status & libc::TP_STATUS_VLAN_TPID_VALID != 0;
+        let protocol = if has_tpid { self.vlan_tpid } else { ethernet::VLAN };
+        let tag = Tag { protocol, control: self.vlan_tci };
+        (self.status & libc::TP_STATUS_VLAN_VALID != 0).then_some(tag)
     }
 }
 

@@ -17,10 +17,11 @@ use arrayvec::ArrayVec;
 use rustix::io::Errno;
 
 use super::Batch;
-use super::system::{self, MESSAGES, Received};
+use super::system::{self, Received};
 use crate::drops::{self, Reason};
 use crate::ids::PortId;
 use crate::memory::{Frame, Packet, Pool, Size};
+use crate::port::mmsg::MESSAGES;
 use crate::port::scatter::BATCH_BYTES;
 
 /// The maximum number of I/O vectors per call.

@@ -4,18 +4,14 @@
 use std::ffi::c_int;
 use std::io::{IoSlice, IoSliceMut};
 use std::net::SocketAddr;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 
-use arrayvec::ArrayVec;
-use libc::socklen_t;
+use netdev::sockopt::{get, set};
 use rustix::io::Errno;
 use zerocopy::byteorder::network_endian::U16;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-use netdev::sockopt::{EMPTY_MMSGHDR, get, last_error, set};
-
-/// The maximum number of messages per system call.
-pub(super) const MESSAGES: usize = 32;
+use crate::port::mmsg::{self, Control, Incoming, MESSAGES, Outgoing};
 
 /// A socket address: `struct sockaddr_in6`, or the shorter `struct sockaddr_in` (`linux/in.h`,
 /// `linux/in6.h`).
@@ -48,8 +44,8 @@ impl SockAddr {
     }
 
     #[inline(always)]
-    fn len(&self) -> socklen_t {
-        if self.family == FAMILIES[0] { V4_SOCKADDR_LEN } else { SOCKADDR_LEN }
+    const fn is_v4(&self) -> bool {
+        self.family == FAMILIES[0]
     }
 }
 
@@ -108,8 +104,7 @@ impl Message<'_> {
     }
 }
 
-/// Receives one message into every `count` vectors without blocking, and returns their number. A
-/// short count means that the socket is empty, or that the next call returns an error.
+/// Receives one message into every `count` vectors: see [`mmsg::receive`].
 #[inline]
 pub(super) fn receive(
     socket: BorrowedFd<'_>,
@@ -117,86 +112,49 @@ pub(super) fn receive(
     count: usize,
     received: &mut [Received; MESSAGES],
 ) -> Result<usize, Errno> {
-    let vectors = vectors.chunks_exact_mut(count.max(1)).take(MESSAGES);
-    let mut metadata = ArrayVec::<_, MESSAGES>::new();
-    metadata.extend((0..vectors.len()).map(|_| (SockAddr::default(), Control::EMPTY)));
-    let mut messages = ArrayVec::<_, MESSAGES>::new();
-    messages.extend(metadata.iter().map(|_| EMPTY_MMSGHDR));
-    let mut vlen = 0;
-    for ((message, vectors), (name, control)) in messages.iter_mut().zip(vectors).zip(&mut metadata)
-    {
-        let header = &mut message.msg_hdr;
-        (header.msg_iov, header.msg_iovlen) = (vectors.as_mut_ptr().cast(), vectors.len());
-        (header.msg_name, header.msg_namelen) = ((&raw mut *name).cast(), SOCKADDR_LEN);
-        header.msg_control = control.0.as_mut_ptr().cast();
-        header.msg_controllen = size_of::<Control>();
-        vlen += 1;
-    }
-    let (fd, timeout) = (socket.as_raw_fd(), std::ptr::null_mut());
-    // SAFETY: an `IoSliceMut` is an `iovec` whose bytes are writable; names and control
-    // buffers have their stated lengths; `vlen` messages are filled in; all outlive the call.
-    let count =
-        unsafe { libc::recvmmsg(fd, messages.as_mut_ptr(), vlen, libc::MSG_DONTWAIT, timeout) };
-    let count = usize::try_from(count).map_err(|_| last_error())?;
-    let parts = messages.iter().zip(&metadata).take(count);
-    for (received, (message, (name, control))) in received.iter_mut().zip(parts) {
-        *received = describe(message, control, name);
-    }
-    Ok(count)
+    mmsg::receive(socket, vectors.chunks_exact_mut(count.max(1)), 0, received, describe)
 }
 
-/// Extracts a message's metadata from its header and control messages.
 #[inline(always)]
-fn describe(message: &libc::mmsghdr, control: &Control, name: &SockAddr) -> Received {
-    let mut received = Received {
-        len: message.msg_len as usize,
-        truncated: message.msg_hdr.msg_flags & libc::MSG_TRUNC != 0,
-        source: *name,
-        ..Received::default()
+fn describe(Incoming { len, is_truncated, source, control }: Incoming<'_, SockAddr>) -> Received {
+    let int = |level, kind| control.find::<c_int>(level, kind).unwrap_or(0);
+    let traffic_class = if source.is_v4() {
+        control.find(libc::IPPROTO_IP, libc::IP_TOS)
+    } else {
+        u8::try_from(int(libc::IPPROTO_IPV6, libc::IPV6_TCLASS)).ok()
     };
-    control.each(message.msg_hdr.msg_controllen, |level, kind, data| match (level, kind) {
-        (libc::SOL_UDP, libc::UDP_GRO) => {
-            let size = c_int::read_from_prefix(data).map_or(0, |(size, _)| size);
-            received.segment = usize::try_from(size).unwrap_or(0);
-        }
-        (libc::IPPROTO_IP, libc::IP_TOS) => received.traffic_class = *data.first().unwrap_or(&0),
-        (libc::IPPROTO_IPV6, libc::IPV6_TCLASS) => {
-            let class = c_int::read_from_prefix(data).map_or(0, |(class, _)| class);
-            received.traffic_class = u8::try_from(class).unwrap_or(0);
-        }
-        _ => {}
-    });
-    received
+    Received {
+        len,
+        segment: usize::try_from(int(libc::SOL_UDP, libc::UDP_GRO)).unwrap_or(0),
+        truncated: is_truncated,
+        traffic_class: traffic_class.unwrap_or(0),
+        source: *source,
+    }
 }
 
-/// Sends messages without blocking, and returns the number sent before the first failure.
-///
-/// # Errors
-/// The kernel's error, if the first message fails.
+/// Sends messages: see [`mmsg::send`].
 #[inline]
 pub(super) fn send(socket: BorrowedFd<'_>, messages: &[Message<'_>]) -> Result<usize, Errno> {
-    let mut controls = ArrayVec::<_, MESSAGES>::new();
-    controls.extend(messages.iter().take(MESSAGES).map(|_| Control::EMPTY));
-    let mut headers = ArrayVec::<_, MESSAGES>::new();
-    headers.extend(controls.iter().map(|_| EMPTY_MMSGHDR));
-    let mut vlen = 0;
-    for ((header, control), message) in headers.iter_mut().zip(&mut controls).zip(messages) {
-        let used_len = control.write_for(message);
-        let header = &mut header.msg_hdr;
-        // The kernel only reads these buffers.
-        header.msg_name = (&raw const *message.to).cast_mut().cast();
-        header.msg_namelen = message.to.len();
-        header.msg_iov = message.payloads.as_ptr().cast_mut().cast();
-        header.msg_iovlen = message.payloads.len();
-        header.msg_control = control.0.as_mut_ptr().cast();
-        header.msg_controllen = used_len;
-        vlen += 1;
+    mmsg::send(socket, messages.iter().map(outgoing))
+}
+
+#[inline(always)]
+fn outgoing<'a>(message: &Message<'a>) -> Outgoing<'a> {
+    let mut control = Control::EMPTY;
+    if message.is_batch() {
+        #[expect(clippy::cast_possible_truncation, reason = "a datagram is below 64 KiB")]
+        control.push(libc::SOL_UDP, libc::UDP_SEGMENT, (message.size as u16).as_bytes());
     }
-    let fd = socket.as_raw_fd();
-    // SAFETY: an `IoSlice` is an `iovec` whose bytes may be read; names and control messages have
-    // their stated lengths; `vlen` messages are filled in; all outlive the call.
-    let count = unsafe { libc::sendmmsg(fd, headers.as_mut_ptr(), vlen, libc::MSG_DONTWAIT) };
-    usize::try_from(count).map_err(|_| last_error())
+    let (address_len, level, kind) = if message.to.is_v4() {
+        (size_of::<libc::sockaddr_in>(), libc::IPPROTO_IP, libc::IP_TOS)
+    } else {
+        (size_of::<libc::sockaddr_in6>(), libc::IPPROTO_IPV6, libc::IPV6_TCLASS)
+    };
+    if message.traffic_class != 0 {
+        control.push(level, kind, c_int::from(message.traffic_class).as_bytes());
+    }
+    let destination = &message.to.as_bytes()[..address_len];
+    Outgoing { destination, control, slices: message.payloads }
 }
 
 /// Enables `UDP_GRO`.
@@ -224,73 +182,7 @@ pub(super) fn drops(socket: BorrowedFd<'_>) -> Result<u32, Errno> {
 /// `SK_MEMINFO_DROPS`).
 const MEMINFO_VALUES: usize = 9;
 
-const SOCKADDR_LEN: socklen_t = 28;
-const V4_SOCKADDR_LEN: socklen_t = 16;
-const _: () = assert!(SOCKADDR_LEN as usize == size_of::<SockAddr>());
-const _: () = assert!(SOCKADDR_LEN as usize == size_of::<libc::sockaddr_in6>());
-const _: () = assert!(V4_SOCKADDR_LEN as usize == size_of::<libc::sockaddr_in>());
-
-/// Room for two control messages, each `struct cmsghdr` and a value of up to 8 bytes.
-#[repr(C, align(8))]
-struct Control([u8; 2 * CONTROL_LEN]);
-
-/// `struct cmsghdr` (`linux/socket.h`).
-#[derive(FromBytes, IntoBytes, KnownLayout, Immutable)]
-#[repr(C)]
-struct ControlHeader {
-    /// Bytes of header and value.
-    len: usize,
-    level: c_int,
-    kind: c_int,
-}
-
-const HEADER_LEN: usize = size_of::<ControlHeader>();
-const CONTROL_LEN: usize = HEADER_LEN + 8;
-
-impl Control {
-    const EMPTY: Self = Self([0; 2 * CONTROL_LEN]);
-
-    /// Hands level, kind and value of each message within the first `used_len` bytes to `visit`.
-    #[inline(always)]
-    fn each(&self, used_len: usize, mut visit: impl FnMut(c_int, c_int, &[u8])) {
-        let mut rest = self.0.get(..used_len).unwrap_or_default();
-        while let Ok((header, _)) = ControlHeader::read_from_prefix(rest) {
-            let Some(value) = rest.get(HEADER_LEN..header.len) else { return };
-            visit(header.level, header.kind, value);
-            rest = rest.get(header.len.next_multiple_of(size_of::<usize>())..).unwrap_or_default();
-        }
-    }
-
-    /// Writes the control messages for segment size and traffic class, and returns their length.
-    #[inline(always)]
-    fn write_for(&mut self, message: &Message<'_>) -> usize {
-        let mut used_len = 0;
-        if message.is_batch() {
-            #[expect(clippy::cast_possible_truncation, reason = "a datagram is below 64 KiB")]
-            let size = message.size as u16;
-            used_len += self.put(used_len, libc::SOL_UDP, libc::UDP_SEGMENT, &size.to_ne_bytes());
-        }
-        if message.traffic_class != 0 {
-            let class = c_int::from(message.traffic_class).to_ne_bytes();
-            let (level, kind) = if message.to.family == FAMILIES[0] {
-                (libc::IPPROTO_IP, libc::IP_TOS)
-            } else {
-                (libc::IPPROTO_IPV6, libc::IPV6_TCLASS)
-            };
-            used_len += self.put(used_len, level, kind, &class);
-        }
-        used_len
-    }
-
-    #[inline(always)]
-    fn put(&mut self, offset: usize, level: c_int, kind: c_int, value: &[u8]) -> usize {
-        let header = ControlHeader { len: HEADER_LEN + value.len(), level, kind };
-        let target = &mut self.0[offset..][..CONTROL_LEN];
-        target[..HEADER_LEN].copy_from_slice(header.as_bytes());
-        target[HEADER_LEN..][..value.len()].copy_from_slice(value);
-        CONTROL_LEN
-    }
-}
+const _: () = assert!(size_of::<SockAddr>() == size_of::<libc::sockaddr_in6>());
 
 #[cfg(test)]
 mod tests {

@@ -12,10 +12,11 @@ use arrayvec::ArrayVec;
 use rustix::io::Errno;
 
 use super::outer::Address;
-use super::system::{self, MESSAGES, Message};
+use super::system::{self, Message};
 use crate::memory::{Packet, Pool};
 use crate::port::Refused;
 use crate::port::coalesce::{Counts, count_failure};
+use crate::port::mmsg::MESSAGES;
 
 /// The maximum number of slices that are grouped at once.
 const MAX_SLICES: usize = 256;

@@ -1,0 +1,152 @@
+//! recvmmsg(2) and sendmmsg(2) with control messages (cmsg(3)). Neither call blocks.
+#![allow(unsafe_code)]
+
+use std::ffi::c_int;
+use std::io::{IoSlice, IoSliceMut};
+use std::os::fd::{AsRawFd, BorrowedFd};
+
+use arrayvec::ArrayVec;
+use libc::socklen_t;
+use netdev::sockopt::{EMPTY_MMSGHDR, last_error, length_of};
+use rustix::io::Errno;
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
+
+/// The maximum number of messages per system call.
+pub(super) const MESSAGES: usize = 32;
+
+/// What the kernel reports of a received message.
+pub(super) struct Incoming<'a, Name> {
+    pub(super) len: usize,
+    pub(super) is_truncated: bool,
+    pub(super) source: &'a Name,
+    pub(super) control: &'a Control,
+}
+
+/// A message to send.
+pub(super) struct Outgoing<'a> {
+    /// The socket address; empty for a bound packet socket.
+    pub(super) destination: &'a [u8],
+    pub(super) control: Control,
+    pub(super) slices: &'a [IoSlice<'a>],
+}
+
+/// Receives one message into each set of vectors, stores what `describe` makes of it, and returns
+/// their number. A short count means that the socket is empty, or that the next call returns an
+/// error. `Name` is the socket address, or `()`.
+#[inline(always)]
+pub(super) fn receive<'v, 'b: 'v, Name: FromBytes, T>(
+    socket: BorrowedFd<'_>,
+    vectors: impl ExactSizeIterator<Item = &'v mut [IoSliceMut<'b>]>,
+    flags: c_int,
+    received: &mut [T; MESSAGES],
+    describe: impl Fn(Incoming<'_, Name>) -> T,
+) -> Result<usize, Errno> {
+    let mut metadata = ArrayVec::<_, MESSAGES>::new();
+    metadata.extend((0..vectors.len().min(MESSAGES)).map(|_| (Name::new_zeroed(), Control::EMPTY)));
+    let (mut messages, mut vlen) = (ArrayVec::<_, MESSAGES>::new(), 0);
+    for ((name, control), vectors) in metadata.iter_mut().zip(vectors) {
+        let mut message = EMPTY_MMSGHDR;
+        let header = &mut message.msg_hdr;
+        (header.msg_iov, header.msg_iovlen) = (vectors.as_mut_ptr().cast(), vectors.len());
+        if size_of::<Name>() > 0 {
+            (header.msg_namelen, header.msg_name) = (length_of(name), (&raw mut *name).cast());
+        }
+        header.msg_control = control.bytes.as_mut_ptr().cast();
+        header.msg_controllen = control.bytes.len();
+        messages.push(message);
+        vlen += 1;
+    }
+    let (fd, flags) = (socket.as_raw_fd(), flags | libc::MSG_DONTWAIT);
+    // SAFETY: an `IoSliceMut` is an `iovec` whose bytes are writable; names and control buffers
+    // have their stated lengths and take any bytes; `vlen` messages are filled in; all outlive the
+    // call.
+    let count =
+        unsafe { libc::recvmmsg(fd, messages.as_mut_ptr(), vlen, flags, std::ptr::null_mut()) };
+    let count = usize::try_from(count).map_err(|_| last_error())?;
+    let parts = messages.iter().zip(&mut metadata).take(count);
+    for (received, (message, (source, control))) in received.iter_mut().zip(parts) {
+        control.len = message.msg_hdr.msg_controllen;
+        let is_truncated = message.msg_hdr.msg_flags & libc::MSG_TRUNC != 0;
+        let len = message.msg_len as usize;
+        *received = describe(Incoming { len, is_truncated, source, control });
+    }
+    Ok(count)
+}
+
+/// Sends the first [`MESSAGES`] messages, and returns the number sent before the first failure.
+///
+/// # Errors
+/// The kernel's error, if the first message fails.
+#[inline(always)]
+pub(super) fn send<'a>(
+    socket: BorrowedFd<'_>,
+    messages: impl Iterator<Item = Outgoing<'a>>,
+) -> Result<usize, Errno> {
+    let mut outgoing = ArrayVec::<_, MESSAGES>::new();
+    outgoing.extend(messages.take(MESSAGES));
+    let (mut messages, mut vlen) = (ArrayVec::<_, MESSAGES>::new(), 0);
+    for Outgoing { destination, control, slices } in &outgoing {
+        let mut message = EMPTY_MMSGHDR;
+        let header = &mut message.msg_hdr;
+        // The kernel only reads these buffers, and ignores the pointers of empty ones.
+        header.msg_name = destination.as_ptr().cast_mut().cast();
+        header.msg_namelen = socklen_t::try_from(destination.len()).map_err(|_| Errno::INVAL)?;
+        (header.msg_iov, header.msg_iovlen) = (slices.as_ptr().cast_mut().cast(), slices.len());
+        header.msg_control = control.bytes.as_ptr().cast_mut().cast();
+        header.msg_controllen = control.len;
+        messages.push(message);
+        vlen += 1;
+    }
+    let fd = socket.as_raw_fd();
+    // SAFETY: an `IoSlice` is an `iovec` whose bytes may be read; names and control messages have
+    // their stated lengths; `vlen` messages are filled in; all outlive the call.
+    let count = unsafe { libc::sendmmsg(fd, messages.as_mut_ptr(), vlen, libc::MSG_DONTWAIT) };
+    usize::try_from(count).map_err(|_| last_error())
+}
+
+/// Control messages: two with values of up to 8 bytes, or one with up to 32.
+#[repr(C, align(8))]
+pub(super) struct Control {
+    bytes: [u8; 2 * (HEADER_LEN + 8)],
+    len: usize,
+}
+
+/// `struct cmsghdr` (`linux/socket.h`).
+#[derive(FromBytes, IntoBytes, KnownLayout, Immutable)]
+#[repr(C)]
+struct ControlHeader {
+    /// Bytes of header and value.
+    len: usize,
+    level: c_int,
+    kind: c_int,
+}
+
+const HEADER_LEN: usize = size_of::<ControlHeader>();
+
+impl Control {
+    pub(super) const EMPTY: Self = Self { bytes: [0; _], len: 0 };
+
+    /// The value of the message with this level and type.
+    #[inline(always)]
+    pub(super) fn find<T: FromBytes>(&self, level: c_int, kind: c_int) -> Option<T> {
+        let mut rest = self.bytes.get(..self.len)?;
+        loop {
+            let (header, _) = ControlHeader::read_from_prefix(rest).ok()?;
+            let value = rest.get(HEADER_LEN..header.len)?;
+            if (header.level, header.kind) == (level, kind) {
+                return T::read_from_prefix(value).ok().map(|(value, _)| value);
+            }
+            rest = rest.get(header.len.next_multiple_of(size_of::<usize>())..)?;
+        }
+    }
+
+    /// Appends a message, for which there must be room.
+    #[inline(always)]
+    pub(super) fn push(&mut self, level: c_int, kind: c_int, value: &[u8]) {
+        let header = ControlHeader { len: HEADER_LEN + value.len(), level, kind };
+        let target = &mut self.bytes[self.len..][..header.len];
+        target[..HEADER_LEN].copy_from_slice(header.as_bytes());
+        target[HEADER_LEN..].copy_from_slice(value);
+        self.len += header.len.next_multiple_of(size_of::<usize>());
+    }
+}
