@@ -37,6 +37,7 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
             engine: Engine::new(pipeline, pool, rings),
             policy,
             polling: super::Polling::new(policy.linger),
+            idle_time: super::IdleTime::open(),
             poll,
             bell: Arc::clone(&bell),
             commands: receiver,

@@ -9,6 +9,7 @@
 //! by the control thread, because the kernel waits 7 to 19 ms per queue for a grace period of its own.
 
 mod handle;
+mod idle_time;
 mod polling;
 
 use std::io;
@@ -31,6 +32,7 @@ use crate::port::{Port, ReceiveStatus};
 pub use crate::released::worker::*;
 use crate::sleep::{Bell, Doorbell};
 use crate::time::Nanos;
+use idle_time::IdleTime;
 use polling::Polling;
 
 /// A worker's scheduling settings.
@@ -121,6 +123,7 @@ pub struct Worker<P> {
     engine: Engine<P>,
     policy: Policy,
     polling: Polling,
+    idle_time: IdleTime,
     poll: Poll,
     bell: Arc<Bell>,
     commands: Receiver<Command<P>>,
@@ -178,6 +181,7 @@ impl<P: Pipeline> Worker<P> {
             }
             let was_busy = self.iterate(now);
             was_drained = self.hot.is_empty();
+            self.polling.renew_suspension(now, || self.idle_time.read());
             if self.polling.should_sleep(was_busy, now) {
                 self.sleep(&mut events);
                 continue;
@@ -196,7 +200,7 @@ impl<P: Pipeline> Worker<P> {
         let start = self.now();
         if self.polling.should_yield(start) {
             std::thread::yield_now();
-            self.polling.yielded(start, self.now());
+            self.polling.yielded(start, self.now(), || self.idle_time.read());
         }
     }
 

@@ -6,7 +6,11 @@
 //!
 //! With alternating ports it also yields its core between polls, since the receiver may be waiting for it. A
 //! CPU-bound thread keeps a yielded core for a whole time slice, but is preempted by a worker that wakes up.
-//! So a long yield suspends polling.
+//! So a long yield suspends polling, and it stays suspended while the host has no idle time. Further long yields
+//! would not show that: in a cgroup with a high weight they are rare, although polling still delays the receiver.
+//!
+//! Beside CPU-bound threads, a 100 µs time slice (sched_setattr(2)) and a lower nice value made no measurable
+//! difference. `SCHED_FIFO` did no better than the service's `CPUWeight`, and could starve the host.
 
 use std::time::Duration;
 
@@ -22,10 +26,12 @@ const MAX_BACKOFF: u32 = 1024;
 /// A longer yield, in nanoseconds, has given a time slice to a CPU-bound thread.
 const LONG_YIELD_NS: u64 = 500_000;
 /// The nanoseconds without polling after a long yield. They grow while the next one follows within
-/// [`RECURRENCE_NS`].
-const MIN_SUSPENSION: u64 = 1_000_000;
-const MAX_SUSPENSION: u64 = 256 * MIN_SUSPENSION;
-const RECURRENCE_NS: u64 = 10 * MIN_SUSPENSION;
+/// [`RECURRENCE_NS`]. The minimum exceeds the resolution of the idle time, 10 ms.
+const MIN_SUSPENSION: u64 = 16_000_000;
+const MAX_SUSPENSION: u64 = 16 * MIN_SUSPENSION;
+const RECURRENCE_NS: u64 = 10_000_000;
+/// The host is saturated if its cores together were idle for less than this fraction of the time.
+const IDLE_DIVISOR: u64 = 8;
 
 #[derive(Debug)]
 pub(super) struct Polling {
@@ -44,6 +50,8 @@ pub(super) struct Polling {
     /// The length and the end of the last period without polling.
     suspension: u64,
     suspended_until: Nanos,
+    /// When the current suspension began or was renewed, and the host's idle time then.
+    idle_sample: Option<(Nanos, Nanos)>,
 }
 
 impl Polling {
@@ -60,6 +68,7 @@ impl Polling {
             skips_left: 0,
             suspension: 0,
             suspended_until: Nanos(0),
+            idle_sample: None,
         }
     }
 
@@ -88,11 +97,34 @@ impl Polling {
         self.alternates && now >= self.suspended_until
     }
 
-    pub(super) fn yielded(&mut self, start: Nanos, end: Nanos) {
+    /// Records a yield. `idle_time` reads the idle time of all cores together.
+    pub(super) fn yielded(
+        &mut self,
+        start: Nanos,
+        end: Nanos,
+        idle_time: impl FnOnce() -> Option<Nanos>,
+    ) {
         if end.since(start).0 > LONG_YIELD_NS {
             let factor = if start.since(self.suspended_until).0 < RECURRENCE_NS { 4 } else { 0 };
             self.suspension = (factor * self.suspension).clamp(MIN_SUSPENSION, MAX_SUSPENSION);
             self.suspended_until = Nanos(end.0 + self.suspension);
+            self.idle_sample = idle_time().map(|idle| (end, idle));
+        }
+    }
+
+    /// Renews a suspension that has ended, if the host was saturated during it.
+    pub(super) fn renew_suspension(
+        &mut self,
+        now: Nanos,
+        idle_time: impl FnOnce() -> Option<Nanos>,
+    ) {
+        if let Some((start, idle_at_start)) =
+            self.idle_sample.take_if(|_| now >= self.suspended_until)
+            && let Some(idle) = idle_time()
+            && idle.since(idle_at_start).0 < now.since(start).0 / IDLE_DIVISOR
+        {
+            self.suspended_until = Nanos(now.0 + MIN_SUSPENSION);
+            self.idle_sample = Some((now, idle));
         }
     }
 
@@ -158,7 +190,7 @@ mod tests {
         // The milliseconds without polling after a pause and a yield of so many microseconds.
         let mut suspension = |pause, length| {
             now += pause + length;
-            polling.yielded(micros(now - length), micros(now));
+            polling.yielded(micros(now - length), micros(now), || None);
             let millis =
                 (0..1000).find(|ms| polling.should_yield(micros(now + ms * 1000))).unwrap();
             assert!(!polling.should_sleep(true, micros(now)));
@@ -167,7 +199,26 @@ mod tests {
             millis
         };
         assert_eq!(suspension(0, 67), 0);
-        assert_eq!([(); 6].map(|()| suspension(67, 3000)), [1, 4, 16, 64, 256, 256]);
-        assert_eq!(suspension(67_000, 3000), 1);
+        assert_eq!([(); 4].map(|()| suspension(67, 3000)), [16, 64, 256, 256]);
+        assert_eq!(suspension(67_000, 3000), 16);
+    }
+
+    #[test]
+    fn polling_stays_suspended_until_the_host_has_idle_time() {
+        let millis = |count| micros(count * 1000);
+        let mut polling = Polling::new(Duration::from_micros(20));
+        polling.received(PortId(1), millis(0));
+        polling.yielded(millis(0), millis(3), || Some(millis(670)));
+        let mut reads = 0;
+        // The host is saturated for a second, and then one core is idle.
+        let resumed = (3..2000).find(|&now: &u64| {
+            polling.renew_suspension(millis(now), || {
+                reads += 1;
+                Some(millis(670 + now.saturating_sub(1000) / 10 * 10))
+            });
+            polling.should_yield(millis(now))
+        });
+        assert_eq!((resumed, reads), (Some(1011), 63));
+        polling.renew_suspension(millis(2000), || panic!("read without a suspension"));
     }
 }
