@@ -239,6 +239,14 @@ impl Tester {
             sent += self.send(batch_len);
             self.receive();
         }
+        // If this thread is descheduled at the end, the last frames are sent late, as after any other stall. A
+        // backlog of more than a batch means that the load was not offered, and counts as lost.
+        let overdue = plan.planned().saturating_sub(intended);
+        if overdue <= BATCH as u64 && !cancel.is_cancelled() {
+            let batch_len = self.build_batch(&mut pacer, last, overdue);
+            intended += batch_len;
+            sent += self.send(batch_len);
+        }
         let seconds = duration(last.0 - start.0).as_secs_f64();
         let conditions = meter.stop(longest_gap);
         self.drain(sent);

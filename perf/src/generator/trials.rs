@@ -100,15 +100,31 @@ mod tests {
     use crate::generator::{AddressRange, Source, Stream, StreamSpec};
     use crate::search::{Goal, Search};
 
-    /// The tester shares its core with the worker, so the test only checks that some load passes.
-    #[test]
-    fn search_finds_a_rate_for_the_in_memory_pipeline() {
+    fn bench() -> Bench {
         let host_range =
             |host| AddressRange::one(MacAddr([2, 0, 0, 0, 0, host]), [10, 0, 9, host].into());
         let spec = StreamSpec::udp(host_range(1), host_range(2), 67, 60);
-        let source = Source::Stream(Box::new(Stream::new(spec, 67).unwrap()));
-        let mut bench = Bench::in_memory(0, source).unwrap();
-        let cancel = Cancel::new();
+        Bench::in_memory(0, Source::Stream(Box::new(Stream::new(spec, 67).unwrap()))).unwrap()
+    }
+
+    /// The run's time is over before its first frame is built, as if the tester had been descheduled.
+    #[test]
+    fn frames_overdue_at_the_end_are_sent_unless_they_exceed_a_batch() {
+        let mut bench = bench();
+        let mut run = |frames: f64| {
+            let amount = Amount::Time(Duration::from_nanos(1));
+            let run =
+                bench.run(&Plan { rate: Some(frames * 1e9), burst: 1, amount }, &Cancel::new());
+            (run.intended, run.sent)
+        };
+        assert_eq!(run(20.5), (20, 20));
+        assert_eq!(run(257.5), (257, 0));
+    }
+
+    /// The tester shares its core with the worker, so the test only checks that some load passes.
+    #[test]
+    fn search_finds_a_rate_for_the_in_memory_pipeline() {
+        let (mut bench, cancel) = (bench(), Cancel::new());
         let mut trials =
             Trials { bench: &mut bench, worker: None, burst: 1, cancel: &cancel, conditions: None };
         let trial = Duration::from_millis(20);
