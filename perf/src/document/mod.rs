@@ -13,6 +13,7 @@ mod number;
 mod origin;
 mod pair;
 mod plot;
+mod ratios;
 mod text;
 
 use serde::{Deserialize, Serialize};

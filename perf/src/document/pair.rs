@@ -54,7 +54,7 @@ impl<'a> Pair<'a> {
         Spread::of(self.ratios()?)
     }
 
-    fn ratios(self) -> Option<Vec<f64>> {
+    pub(super) fn ratios(self) -> Option<Vec<f64>> {
         let (heddle, peer) = (self.heddle?, self.peer?);
         let is_interleaved = heddle.values.len() == peer.values.len();
         if !is_interleaved || heddle.disturbed.is_some() || peer.disturbed.is_some() {

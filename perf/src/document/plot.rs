@@ -113,20 +113,20 @@ impl Plot<'_> {
 }
 
 /// A linear mapping from data coordinates to SVG coordinates.
-struct Scale {
+pub(super) struct Scale {
     from: [f64; 2],
     to: [f64; 2],
 }
 
 impl Scale {
-    fn new(positions: impl Iterator<Item = f64>, to: [f64; 2]) -> Self {
+    pub(super) fn new(positions: impl Iterator<Item = f64>, to: [f64; 2]) -> Self {
         let range =
             Spread::of(positions).map_or([0.0, 1.0], |positions| [positions.low, positions.high]);
         Self { from: range, to }
     }
 
     /// Maps a coordinate. A range with only one value maps to the centre.
-    fn at(&self, position: f64) -> f64 {
+    pub(super) fn at(&self, position: f64) -> f64 {
         let ([low, high], [begin, end]) = (self.from, self.to);
         let share = if high > low { (position - low) / (high - low) } else { 0.5 };
         begin + share * (end - begin)
@@ -135,7 +135,7 @@ impl Scale {
 
 /// Round tick values that enclose `low` and `high`: 1, 2, 5, 10, or only powers of ten if those would be too
 /// many.
-fn ticks(low: f64, high: f64) -> Vec<f64> {
+pub(super) fn ticks(low: f64, high: f64) -> Vec<f64> {
     let with_steps = |steps: &'static [f64]| {
         let lowest_decade = 10f64.powf(low.log10().floor());
         let decades = iter::successors(Some(lowest_decade), |decade| Some(decade * 10.0));
@@ -168,7 +168,7 @@ fn non_overlapping(positions: &[f64], x: impl Fn(f64) -> f64) -> Vec<f64> {
 }
 
 /// Rounds a coordinate to a tenth of a pixel.
-fn px(coordinate: f64) -> f64 {
+pub(super) fn px(coordinate: f64) -> f64 {
     (coordinate * 10.0).round() / 10.0
 }
 

@@ -28,7 +28,7 @@ impl fmt::Display for Document {
 }
 
 /// The terminal shows only the median and p99 of a latency distribution. The HTML page has the whole curve.
-fn is_shown(pair: &Pair<'_>) -> bool {
+pub(super) fn is_shown(pair: &Pair<'_>) -> bool {
     let percentile = pair.any().and_then(|figure| figure.key.at.as_ref());
     percentile.is_none_or(|at| at.axis != PERCENTILE || SHOWN_PERCENTILES.contains(&at.value))
 }

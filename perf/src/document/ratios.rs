@@ -1,0 +1,212 @@
+//! A stand-alone SVG chart of heddle's ratios to its baselines, with their confidence intervals.
+//!
+//! Each table is a grid of panels with a common logarithmic axis. A workload named `PANEL: ROW` is drawn in that
+//! panel and row. Any other is a row in the panel of its baseline.
+
+use maud::{Markup, PreEscaped, html};
+
+use super::number::label;
+use super::plot::{Scale, px, ticks};
+use super::text::is_shown;
+use super::{Better, Document, Pair};
+use crate::spread::{Spread, median_interval};
+
+/// The chart has its own background, because a page's theme need not be the system's.
+const STYLE: &str = include_str!("ratios.css");
+
+const LEGEND: &str = "heddle's speed divided by the baseline's; above 1 heddle is faster. \
+                      Median and 95 % confidence interval, or range of fewer than six pairs.";
+
+/// The geometry, in pixels.
+const MARGIN: f64 = 18.0;
+const ROW_HEIGHT: f64 = 24.0;
+const PANEL_WIDTH: f64 = 220.0;
+/// The right part of a panel, which has the medians as text.
+const VALUE_WIDTH: f64 = 62.0;
+/// An upper estimate of a character's mean width.
+const CHARACTER_WIDTH: f64 = 7.0;
+const MIN_WIDTH: f64 = 800.0;
+
+/// The range that the axis always covers, so that a difference of a few percent looks small.
+const MIN_RANGE: [f64; 2] = [0.5, 2.0];
+
+/// One ratio.
+struct Mark {
+    panel: String,
+    row: String,
+    /// The median, and the ends of the interval.
+    ratio: Spread,
+}
+
+/// The marks of one table.
+struct Grid<'a> {
+    title: &'a str,
+    marks: Vec<Mark>,
+}
+
+impl Document {
+    /// Draws every ratio of heddle to a baseline as an SVG image; `None` if the report has none.
+    pub fn ratio_chart(&self) -> Option<String> {
+        let grid = |title| {
+            let pairs = self.pairs(title).into_iter().filter(is_shown);
+            Grid { title, marks: pairs.filter_map(Mark::of).collect() }
+        };
+        let grids: Vec<_> =
+            self.tables().into_iter().map(grid).filter(|grid| !grid.marks.is_empty()).collect();
+        let width = grids.iter().map(Grid::width).reduce(f64::max)?.max(MIN_WIDTH);
+        let (mut bottom, mut drawings) = (MARGIN, Vec::new());
+        for grid in &grids {
+            drawings.push(html! { g transform={ "translate(0 " (bottom) ")" } { (grid.draw()) } });
+            bottom += grid.height();
+        }
+        let (height, machine) = (bottom + 2.0 * MARGIN + 4.0, &self.origin.machine);
+        let svg = html! {
+            svg xmlns="http://www.w3.org/2000/svg" width=(width) height=(height)
+                viewBox={ "0 0 " (width) " " (height) } role="img" {
+                title { "heddle " (self.command.join(" ")) }
+                style { (PreEscaped(STYLE)) }
+                rect.paper width=(width) height=(height) rx="8" {}
+                @for drawing in drawings { (drawing) }
+                text.note x=(MARGIN) y=(bottom + 4.0) { (LEGEND) }
+                text.note x=(MARGIN) y=(bottom + 4.0 + MARGIN) {
+                    (self.origin.processor) ", " (machine.cores) " cores, Linux " (machine.kernel)
+                    ", heddle " (self.origin.commit)
+                }
+            }
+        };
+        Some(svg.into_string())
+    }
+}
+
+impl Mark {
+    /// `None` unless the pair has a positive ratio, which a logarithmic axis needs.
+    fn of(pair: Pair<'_>) -> Option<Self> {
+        let (heddle, baseline, mut ratios) = (pair.heddle?, pair.peer?, pair.ratios()?);
+        if heddle.better? == Better::Lower {
+            ratios.iter_mut().for_each(|ratio| *ratio = ratio.recip());
+        }
+        let range = Spread::of(ratios.iter().copied())?;
+        let (low, high) = median_interval(ratios).unwrap_or((range.low, range.high));
+        let workload = heddle.key.workload_label();
+        let (panel, row) = match workload.split_once(": ") {
+            Some((panel, row)) => (panel.to_owned(), row.to_owned()),
+            None => (baseline.key.subject.clone(), format!("{workload}: {}", heddle.key.quantity)),
+        };
+        let ratio = Spread { low, high, ..range };
+        (low > 0.0 && high.is_finite()).then_some(Self { panel, row, ratio })
+    }
+}
+
+impl Grid<'_> {
+    fn panels(&self) -> Vec<&str> {
+        merge_in_order(self.marks.iter().map(|mark| &*mark.panel))
+    }
+
+    fn rows(&self) -> Vec<&str> {
+        merge_in_order(self.marks.iter().map(|mark| &*mark.row))
+    }
+
+    /// Where the first panel begins.
+    fn left(&self) -> f64 {
+        let longest = self.marks.iter().map(|mark| mark.row.chars().count()).max();
+        2.0 * MARGIN + longest.unwrap_or_default() as f64 * CHARACTER_WIDTH
+    }
+
+    fn width(&self) -> f64 {
+        self.left() + self.panels().len() as f64 * PANEL_WIDTH
+    }
+
+    /// The height of the title, the panels' headings, the rows and the axis.
+    fn height(&self) -> f64 {
+        (self.rows().len() as f64 + 3.5) * ROW_HEIGHT
+    }
+
+    fn draw(&self) -> Markup {
+        let rows = self.rows();
+        let y = |index: usize| (index as f64 + 2.5) * ROW_HEIGHT;
+        let (top, bottom) = (2.0 * ROW_HEIGHT, y(rows.len()) - ROW_HEIGHT / 2.0);
+        let ends = self.marks.iter().flat_map(|mark| [mark.ratio.low, mark.ratio.high]);
+        let ends: Vec<f64> = ends.chain(MIN_RANGE).collect();
+        let scale = Scale::new(ends.iter().map(|end| end.ln()), [0.0, PANEL_WIDTH - VALUE_WIDTH]);
+        let x = |ratio: f64| px(scale.at(ratio.ln()));
+        let ticks =
+            Spread::of(ends.iter().copied()).map_or(Vec::new(), |Spread { low, high, .. }| {
+                ticks(low, high).into_iter().filter(|tick| (low..=high).contains(tick)).collect()
+            });
+        html! {
+            text.title x=(MARGIN) y="12" { (self.title) }
+            @for (index, row) in rows.iter().enumerate() {
+                @if index % 2 == 0 {
+                    rect.stripe x=(MARGIN / 2.0) y=(y(index) - ROW_HEIGHT / 2.0)
+                        width=(self.width() - MARGIN) height=(ROW_HEIGHT) {}
+                }
+                text x=(MARGIN) y=(y(index) + 4.5) { (row) }
+            }
+            @for (column, panel) in self.panels().into_iter().enumerate() {
+                g transform={ "translate(" (self.left() + column as f64 * PANEL_WIDTH) ")" } {
+                    text.panel x=(x(1.0)) y=(top - 8.0) { (panel) }
+                    @for &tick in &ticks {
+                        line.grid.parity[tick == 1.0] x1=(x(tick)) x2=(x(tick)) y1=(top) y2=(bottom) {}
+                        text.tick x=(x(tick)) y=(bottom + 15.0) { (label(tick)) }
+                    }
+                    @for mark in self.marks.iter().filter(|mark| mark.panel == panel) {
+                        @let y = y(rows.iter().take_while(|row| **row != mark.row).count());
+                        @let Spread { median, low, high } = mark.ratio;
+                        g.ratio.slower[high < 1.0] {
+                            line.bar x1=(x(1.0)) x2=(x(median)) y1=(y) y2=(y) {}
+                            line.interval x1=(x(low)) x2=(x(high)) y1=(y) y2=(y) {}
+                            circle cx=(x(median)) cy=(y) r="3" {}
+                            text x=(PANEL_WIDTH - VALUE_WIDTH + 8.0) y=(y + 4.5) { (format!("{median:.2}")) }
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// The distinct names. A new one goes behind its predecessor, so that a row which the first panel lacks keeps
+/// its place.
+fn merge_in_order<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
+    let (mut merged, mut next) = (Vec::new(), 0);
+    for name in names {
+        if !merged.contains(&name) {
+            merged.insert(next, name);
+        }
+        next = 1 + merged.iter().take_while(|other| **other != name).count();
+    }
+    merged
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::{document, figure};
+    use super::super::{Figure, HEDDLE};
+    use super::*;
+
+    #[test]
+    fn a_mark_has_the_confidence_interval_and_is_inverted_where_lower_is_better() {
+        let values: Vec<f64> = (1..=20).map(f64::from).collect();
+        let (heddle, baseline) = (figure(HEDDLE, &values), figure("bridge", &[1.0; 20]));
+        let mark = |heddle: &Figure| Mark::of(Pair { heddle: Some(heddle), peer: Some(&baseline) });
+        assert_eq!(mark(&heddle).unwrap().ratio, Spread { median: 10.5, low: 6.0, high: 15.0 });
+        let latency = Figure { better: Some(Better::Lower), ..figure(HEDDLE, &[4.0; 20]) };
+        assert_eq!(mark(&latency).unwrap().ratio, Spread { median: 0.25, low: 0.25, high: 0.25 });
+        assert!(mark(&figure(HEDDLE, &[0.0; 20])).is_none());
+    }
+
+    #[test]
+    fn a_row_that_the_first_panel_lacks_keeps_its_place() {
+        assert_eq!(merge_in_order(["a", "c", "a", "b", "c"].into_iter()), ["a", "b", "c"]);
+    }
+
+    #[test]
+    fn chart_has_a_mark_per_shown_ratio_and_escapes_text() {
+        let svg = document().ratio_chart().unwrap();
+        // Two baselines of the throughput, and p50 and p99 of the latency.
+        assert_eq!(svg.matches("<circle").count(), 4, "{svg}");
+        assert!(svg.contains("&lt;b&gt;OVS") && !svg.contains("NaN"), "{svg}");
+        let without_baseline = Document { figures: vec![figure(HEDDLE, &[1.0])], ..document() };
+        assert_eq!(without_baseline.ratio_chart(), None);
+    }
+}
