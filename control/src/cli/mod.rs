@@ -120,6 +120,7 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::Perf(Perf::Compare(options)) => perf::compare(options),
         Command::Perf(Perf::Limits(options)) => perf::limits(options),
         Command::Perf(Perf::Deadlines(options)) => perf::deadlines(options),
+        Command::Perf(Perf::Chart { report }) => perf::chart(&report),
         Command::Perf(Perf::Diff(options)) => perf::diff(&options),
         Command::Perf(Perf::Gen(options)) => generate::run(&options),
         Command::Contract(contract) => contracts::run(&contract),

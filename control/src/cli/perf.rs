@@ -1,7 +1,7 @@
 //! `heddle perf`: options and output of the benchmarks, which the `perf` crate implements.
 
 use std::num::NonZeroUsize;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
@@ -67,12 +67,18 @@ pub(super) enum Perf {
     /// Exit codes: 0 no regression, 1 regression, 2 a file is not a report that this version can
     /// read.
     Diff(DiffArgs),
+    /// Print an SVG chart of a report's ratios to the baselines, with their confidence intervals.
+    Chart {
+        /// The report.json of `heddle perf compare`.
+        #[arg(value_name = "REPORT.json")]
+        report: PathBuf,
+    },
 }
 
 #[derive(Debug, Args)]
 pub(super) struct Compare {
-    /// Tables to measure: packets, tcp, services, published, egress, parent, hosts, encrypted, changes,
-    /// vpp, pipeline. Default: all.
+    /// Tables to measure: packets, tcp, services, published, egress, parent, hosts, encrypted, apps,
+    /// changes, vpp, pipeline. Default: all.
     #[arg(value_parser = parse_table_name)]
     pub(super) tables: Vec<String>,
     /// Measure this heddle executable, such as an earlier release, instead of the running one. The
@@ -82,10 +88,13 @@ pub(super) struct Compare {
     /// Measure briefly and once, as a smoke test: the figures are not reliable.
     #[arg(long)]
     pub(super) quick: bool,
-    /// In the tables of TCP, compare only heddle's default settings with the main baseline, in N pairs of 50 ms.
+    /// In the tables of TCP and in apps, compare only heddle's default settings with the main baseline, in N pairs of 50 ms.
     /// 200 pairs give a confidence interval of about 2 % on each side.
     #[arg(long, value_name = "N", conflicts_with = "quick")]
     pub(super) pairs: Option<NonZeroUsize>,
+    /// In the table apps, measure only the rows whose name contains TEXT, such as `encrypted` or `Redis`; repeatable.
+    #[arg(long, value_name = "TEXT", value_parser = parse_row_filter)]
+    pub(super) rows: Vec<String>,
     #[command(flatten)]
     pub(super) output: Output,
 }
@@ -115,6 +124,14 @@ fn parse_table_name(name: &str) -> Result<String, String> {
     let exists = compare::tables().any(|exists| exists == name);
     let names = || compare::tables().collect::<Vec<_>>().join(", ");
     if exists { Ok(name.to_owned()) } else { Err(format!("expected one of {}", names())) }
+}
+
+fn parse_row_filter(text: &str) -> Result<String, String> {
+    if compare::app_rows().any(|row| row.contains(text)) {
+        return Ok(text.to_owned());
+    }
+    let names: Vec<_> = compare::app_rows().collect();
+    Err(format!("expected a part of one of these names:\n  {}", names.join("\n  ")))
 }
 
 #[derive(Debug, Args)]
@@ -198,11 +215,13 @@ pub(super) fn pipeline(arguments: Pipeline) -> Result<(), Failure> {
 /// Compares heddle with the baselines and prints the report.
 pub(super) fn compare(arguments: Compare) -> Result<(), Failure> {
     pipeline::set_compiler(compile_tables);
-    let Compare { tables, binary, quick, pairs, output } = arguments;
+    let Compare { tables, binary, quick, pairs, rows, output } = arguments;
     let options =
         compare::Options { heddle: binary.map_or_else(executable_path, Ok)?, tables, quick };
+    let mut selection = compare::Selection::default();
+    (selection.pairs, selection.rows) = (pairs, rows);
     let run = |options: &_, cancel: &_, document: &mut _| {
-        compare::run_pairs(options, pairs, cancel, document)
+        compare::run_selection(options, selection, cancel, document)
     };
     measure(run, &options, &output)
 }
@@ -251,10 +270,20 @@ fn measure<T>(
     Ok(outcome)
 }
 
+fn read_report(path: &Path) -> Result<Document, Failure> {
+    Document::read(path).map_err(|error| Failure::wrong(error.to_string()))
+}
+
+/// Prints the chart of a report's ratios.
+pub(super) fn chart(report: &Path) -> Result<(), Failure> {
+    let no_ratio =
+        || Failure::wrong(format!("{}: no figure has a ratio to a baseline", report.display()));
+    print(read_report(report)?.ratio_chart().ok_or_else(no_ratio)?)
+}
+
 /// Prints the differences between two reports, and fails on a regression.
 pub(super) fn diff(arguments: &DiffArgs) -> Result<(), Failure> {
-    let load = |path| Document::read(path).map_err(|error| Failure::wrong(error.to_string()));
-    let diff = Diff::between(&load(&arguments.old)?, &load(&arguments.new)?);
+    let diff = Diff::between(&read_report(&arguments.old)?, &read_report(&arguments.new)?);
     if arguments.json { print_json(&diff) } else { print(&diff) }?;
     if diff.is_worse() { Err(Failure::shown()) } else { Ok(()) }
 }

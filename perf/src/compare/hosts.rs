@@ -3,9 +3,9 @@
 
 use super::Comparison;
 use super::table::Table;
-use super::tcp::{SocketWorkload, THROUGHPUT};
+use super::tcp::{NO_TRAFFIC, SocketWorkload, THROUGHPUT};
 use crate::document::HEDDLE;
-use crate::lab::overlay::{Encryption, Family, HostKind, Plan, Topology};
+use crate::lab::overlay::{Encryption, Family, HostKind, Kind, Plan, Topology};
 use crate::lab::peers::{Subject, Variant};
 use crate::lab::underlay::Underlay;
 use crate::lab::{Error, esp};
@@ -26,20 +26,20 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
     );
     let (heddle, veth, no_offload) = (HostKind::Heddle, Variant::Default, Variant::OffloadOff);
     let subjects = [
-        (HEDDLE, "default", (heddle, veth), None),
-        (no_offload.name(), "off", (heddle, no_offload), None),
-        (Variant::Taps.name(), "taps", (heddle, Variant::Taps), None),
-        (KERNEL, "kernel", (HostKind::Kernel, veth), None),
-        (HEDDLE_ENCRYPTED, "encrypted", (heddle, Variant::Taps), Some(Encryption::Agreed)),
+        (HEDDLE, (heddle, veth), None),
+        (no_offload.name(), (heddle, no_offload), None),
+        (Variant::Taps.name(), (heddle, Variant::Taps), None),
+        (KERNEL, (HostKind::Kernel, veth), None),
+        (HEDDLE_ENCRYPTED, (heddle, veth), Some(Encryption::Agreed)),
     ];
     let mut topologies = Vec::new();
-    for (subject, name, kind, encryption) in subjects {
+    for (subject, kind, encryption) in subjects {
         if context.includes(subject, KERNEL) {
-            topologies.push((subject, start(context, name, kind, encryption)?));
+            topologies.push((subject, start(context, Underlay::default(), kind, encryption)?));
         }
     }
     if context.includes(KERNEL_ESP, KERNEL) {
-        let with_esp = start(context, "kernel-esp", (HostKind::Kernel, veth), None)?;
+        let with_esp = start(context, Underlay::default(), (HostKind::Kernel, veth), None)?;
         match esp::enable(&with_esp) {
             Ok(()) => topologies.push((KERNEL_ESP, with_esp)),
             Err(error) => {
@@ -51,25 +51,37 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
         for index in context.interleaved(topologies.len()) {
             let (name, topology) = &topologies[index];
             let family = if workload.is_v6() { Family::V6 } else { Family::V4 };
-            workload.measure(&topology.pair(0, 1, family), name, table, context)?;
+            workload.measure(&topology.pair(0, 1, family), &[], name, table, context)?;
         }
     }
+    add_idle_cpu(context, table, &mut topologies[0].1)?;
     for (workload, ratio) in TARGETS {
         table.target(workload, THROUGHPUT, KERNEL, ratio);
     }
     Ok(())
 }
 
+pub(super) fn add_idle_cpu(
+    context: &Comparison<'_>,
+    table: &mut Table<'_>,
+    heddle: &mut Topology,
+) -> Result<(), Error> {
+    let pids: Vec<_> = heddle.switches().map(|switch| switch.pid()).collect();
+    table.add(NO_TRAFFIC, HEDDLE, context.idle_cpu(&pids)?);
+    Ok(())
+}
+
+/// Starts two hosts with a container each.
 pub(super) fn start(
     context: &Comparison<'_>,
-    name: &str,
+    underlay: Underlay,
     (host_kind, variant): (HostKind, Variant),
     encryption: Option<Encryption>,
 ) -> Result<Topology, Error> {
-    context.show_progress(&format!("building two hosts: {name}"));
-    let underlay = Underlay { family: Family::V4, ..Underlay::default() };
-    let mut plan = Plan::pair(&format!("{name}-"), underlay, [host_kind; 2]);
-    (plan.kind, plan.encryption) = (variant.kind(), encryption);
+    context.show_progress("building two hosts");
+    let mut plan = Plan::pair(&(context.name("hosts") + "-"), underlay, [host_kind; 2]);
+    plan.kind = if encryption.is_some() { Kind::of_containers(true) } else { variant.kind() };
+    plan.encryption = encryption;
     plan.settings.host = variant.setting().to_owned();
     Topology::start(context.lab, &context.options.heddle, plan)
 }

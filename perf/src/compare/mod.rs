@@ -1,6 +1,7 @@
 //! `heddle perf compare`, `limits` and `deadlines`: run the same topology and traffic through heddle
 //! and through each available baseline, with interleaved repeats.
 
+mod apps;
 mod changes;
 mod deadlines;
 mod encrypted;
@@ -23,10 +24,10 @@ use indicatif::ProgressBar;
 use crate::document::{Better, Document, Figure, HEDDLE, Key};
 use crate::lab::host::Lab;
 use crate::lab::peers::{Connection, Subject, Testbed};
-use crate::lab::{Cancel, Error};
+use crate::lab::{Cancel, Error, cpu};
 use crate::pipeline::{self, measure};
 use crate::search::{Goal, Search};
-use table::Table;
+use table::{Reading, Table};
 
 /// The options of a comparison run.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -45,11 +46,28 @@ impl Options {
     }
 }
 
+/// Further choices of `heddle perf compare`.
+#[derive(Clone, Default, Debug)]
+#[non_exhaustive]
+pub struct Selection {
+    /// The number of short pairs of measurements in the tables of TCP and in `apps`. They then compare only
+    /// heddle's default with their main baseline.
+    pub pairs: Option<NonZeroUsize>,
+    /// Parts of the names of the [rows](app_rows) of `apps` to measure; empty for all.
+    pub rows: Vec<String>,
+}
+
+impl Selection {
+    fn has_row(&self, name: &str) -> bool {
+        self.rows.is_empty() || self.rows.iter().any(|part| name.contains(part))
+    }
+}
+
 /// The function that measures one table.
 type Measure = fn(&Comparison<'_>, &mut Table<'_>) -> Result<(), Error>;
 
-/// All tables: the name on the command line, the heading, and the measuring function.
-const TABLES: [(&str, &str, Measure); 10] = [
+/// All tables: the name on the command line, which neighbours may share, the heading, and the measuring function.
+const TABLES: [(&str, &str, Measure); 12] = [
     ("packets", "small packets, container to container", packets::measure),
     ("tcp", "TCP and UDP by the kernel, container to container", tcp::measure),
     ("services", "TCP through a virtual IP", tcp::services),
@@ -57,14 +75,21 @@ const TABLES: [(&str, &str, Measure); 10] = [
     ("egress", "TCP from a container to the outside", tcp::egress),
     ("parent", "TCP and UDP from a container to the LAN", tcp::parent),
     ("hosts", "TCP and UDP by the kernel, across hosts", hosts::measure),
-    ("encrypted", "TCP and UDP over an encrypted overlay", encrypted::measure),
+    ("encrypted", "TCP and UDP over an encrypted overlay", encrypted::without_offloads),
+    ("encrypted", "TCP and UDP, encrypted, with the wire's offloads", encrypted::with_offloads),
+    ("apps", "nginx and Redis behind three replicas, against the kernel", apps::measure),
     ("changes", "changes, starts and memory", changes::measure),
     ("vpp", "the pipeline beside VPP", vpp::measure),
 ];
 
 /// The names of all tables.
 pub fn tables() -> impl Iterator<Item = &'static str> {
-    TABLES.iter().map(|(name, ..)| *name).chain([PIPELINE])
+    TABLES.chunk_by(|table, next| table.0 == next.0).map(|tables| tables[0].0).chain([PIPELINE])
+}
+
+/// The names of the rows of the table `apps`.
+pub fn app_rows() -> impl Iterator<Item = String> {
+    apps::row_names()
 }
 
 /// Measures the tables that the options name, and adds them to `document`.
@@ -73,19 +98,18 @@ pub fn tables() -> impl Iterator<Item = &'static str> {
 /// If the lab cannot be built, heddle fails, or `cancel` was set. An unavailable baseline is only noted in the
 /// document.
 pub fn run(options: &Options, cancel: &Cancel, document: &mut Document) -> Result<(), Error> {
-    run_pairs(options, None, cancel, document)
+    run_selection(options, Selection::default(), cancel, document)
 }
 
-/// As [`run`]. With `pairs`, the tables of TCP compare only heddle's default with their main baseline, in that many
-/// short pairs of measurements.
-pub fn run_pairs(
+/// As [`run`], with further choices.
+pub fn run_selection(
     options: &Options,
-    pairs: Option<NonZeroUsize>,
+    selection: Selection,
     cancel: &Cancel,
     document: &mut Document,
 ) -> Result<(), Error> {
     let lab = Lab::new(cancel.clone())?;
-    let context = Comparison { pairs, ..Comparison::new(&lab, options)? };
+    let context = Comparison { selection, ..Comparison::new(&lab, options)? };
     for (name, heading, measure) in TABLES.into_iter().filter(|(name, ..)| options.selects(name)) {
         measure(&context, &mut Table::new(heading, document))?;
         cancel.check()?;
@@ -166,6 +190,9 @@ const PIPELINE: &str = "pipeline";
 /// The duration of a paired measurement. It is short, because the speed of a virtual machine changes within seconds.
 const PAIRED_DURATION: Duration = Duration::from_millis(50);
 
+/// How long idle CPU is measured. It begins right after the traffic, so it includes any polling that follows.
+const IDLE_WINDOW: Duration = Duration::from_secs(1);
+
 /// The number and duration of measurements.
 #[derive(Clone, Copy, Debug)]
 struct RunLength {
@@ -236,8 +263,7 @@ struct Comparison<'a> {
     lab: &'a Lab,
     options: &'a Options,
     length: RunLength,
-    /// See [`run_pairs`].
-    pairs: Option<NonZeroUsize>,
+    selection: Selection,
     cancel: &'a Cancel,
     /// The cores of the tester and of the system under test; the same on a single-core machine.
     cores: [usize; 2],
@@ -253,7 +279,7 @@ impl<'a> Comparison<'a> {
             lab,
             options,
             length: if options.quick { RunLength::QUICK } else { RunLength::FULL },
-            pairs: None,
+            selection: Selection::default(),
             cancel: lab.cancel(),
             cores: measure::pair(last_core)?,
             bar: crate::progress::spinner("{spinner} {elapsed} {msg}"),
@@ -263,13 +289,13 @@ impl<'a> Comparison<'a> {
 
     /// Whether a table of TCP with this main baseline measures a subject.
     fn includes(&self, subject: &str, baseline: &str) -> bool {
-        self.pairs.is_none() || [HEDDLE, baseline].contains(&subject)
+        self.selection.pairs.is_none() || [HEDDLE, baseline].contains(&subject)
     }
 
     /// The indices of the subjects in the order of their measurements. Every second repeat is reversed, so that a
     /// drift of the machine's speed favours none.
     fn interleaved(&self, subjects: usize) -> impl Iterator<Item = usize> + use<> {
-        let repeats = self.pairs.map_or(self.length.repeats, NonZeroUsize::get);
+        let repeats = self.selection.pairs.map_or(self.length.repeats, NonZeroUsize::get);
         (0..repeats).flat_map(move |repeat| {
             (0..subjects)
                 .map(move |index| if repeat % 2 == 0 { index } else { subjects - 1 - index })
@@ -278,7 +304,15 @@ impl<'a> Comparison<'a> {
 
     /// The duration of one measurement of TCP.
     fn time(&self) -> Duration {
-        self.pairs.map_or(self.length.time, |_| PAIRED_DURATION)
+        self.selection.pairs.map_or(self.length.time, |_| PAIRED_DURATION)
+    }
+
+    /// The CPU use of the busiest of these heddles without traffic. A switch could buy low latency with it.
+    fn idle_cpu(&self, pids: &[u32]) -> Result<Reading, Error> {
+        let window = if self.options.quick { self.length.time } else { IDLE_WINDOW };
+        let highest =
+            cpu::percent_of_core(pids, window, self.cancel)?.into_iter().fold(0.0, f64::max);
+        Ok(Reading::new("idle CPU", "% of a core", Better::Lower, highest))
     }
 
     /// Returns a unique testbed name.

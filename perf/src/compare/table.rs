@@ -64,10 +64,27 @@ impl<'a> Table<'a> {
 
     /// Sets a figure's target: a value for heddle's own figure, and heddle's ratio to it for a baseline's.
     pub(super) fn target(&mut self, workload: &str, quantity: &str, subject: &str, ratio: f64) {
-        let key = Key::new(self.name, workload, quantity, subject);
-        for figure in self.document.figures.iter_mut().filter(|figure| figure.key == key) {
+        if let Some(figure) = self.figure(workload, quantity, subject) {
             figure.target = Some(ratio);
         }
+    }
+
+    /// Marks a figure's values as unreliable.
+    pub(super) fn mark_disturbed(
+        &mut self,
+        workload: &str,
+        quantity: &str,
+        subject: &str,
+        reason: &str,
+    ) {
+        if let Some(figure) = self.figure(workload, quantity, subject) {
+            figure.disturbed = Some(reason.to_owned());
+        }
+    }
+
+    fn figure(&mut self, workload: &str, quantity: &str, subject: &str) -> Option<&mut Figure> {
+        let key = Key::new(self.name, workload, quantity, subject);
+        self.document.figures.iter_mut().find(|figure| figure.key == key)
     }
 
     /// Records a subject that cannot be measured.

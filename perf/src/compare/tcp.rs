@@ -3,9 +3,10 @@
 
 use super::Comparison;
 use super::table::{Reading, Table};
-use crate::document::{Better, Cost, PERCENTILE, Point};
+use crate::document::{Better, Cost, HEDDLE, PERCENTILE, Point};
 use crate::lab::Error;
 use crate::lab::cpu::{self, Meter};
+use crate::lab::host::Container;
 use crate::lab::peers::{
     BareVeth, BigTcpBridge, Direction, DockerBridge, HostNat, Interface, LinuxBridge, OpenVSwitch,
     Parent, Service, ServiceWithAffinity, Subject, Variant, VirtualIp,
@@ -48,6 +49,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
 
 /// Measures traffic to a virtual IP.
 pub(super) fn services(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+    table.note("The virtual IP has three backends.");
     let systems: [&dyn Subject; 5] = [
         &VirtualIp::Heddle,
         &ServiceWithAffinity,
@@ -127,14 +129,27 @@ fn run_interleaved(
             connection.rest(false)?;
             let pair = testbed.pair(workload.is_v6());
             let address = connection.address().unwrap_or(pair.address);
-            workload.measure(&Pair { address, ..pair }, name, table, context)?;
+            workload.measure(
+                &Pair { address, ..pair },
+                connection.replicas(),
+                name,
+                table,
+                context,
+            )?;
             connection.rest(true)?;
         }
+    }
+    let heddle = subjects.iter().find(|(name, ..)| *name == HEDDLE);
+    if let Some(worker) = heddle.and_then(|(.., connection)| connection.worker())
+        && workloads.contains(&SocketWorkload::RoundTrips)
+    {
+        table.add(NO_TRAFFIC, HEDDLE, context.idle_cpu(&[worker.pid])?);
     }
     Ok(())
 }
 
 pub(super) const THROUGHPUT: &str = "throughput";
+pub(super) const NO_TRAFFIC: &str = "no traffic";
 const CONNECTIONS: &str = "connections";
 
 /// The traffic between two containers.
@@ -170,10 +185,12 @@ impl SocketWorkload {
         matches!(self, Self::Bulk { v6: true, .. })
     }
 
-    /// Runs the workload once, and adds its readings to the table.
+    /// Runs the workload once, and adds its readings to the table. `replicas` are further servers behind the
+    /// pair's address.
     pub(super) fn measure(
         self,
         pair: &Pair<'_>,
+        replicas: &[Container],
         subject: &str,
         table: &mut Table<'_>,
         context: &Comparison<'_>,
@@ -184,7 +201,8 @@ impl SocketWorkload {
         match self {
             Self::Bulk { streams, .. } => {
                 let meter = Meter::start(None);
-                let transfer = tcp::bulk(pair, &Bulk::throughput(streams, time), cancel)?;
+                let transfer =
+                    tcp::replicated_bulk(pair, replicas, &Bulk::throughput(streams, time), cancel)?;
                 let seconds = cpu::per_gigabit(meter.read().busy_seconds, transfer.bytes);
                 let value = transfer.bits_per_second() / 1e9;
                 add(Reading {
@@ -193,11 +211,11 @@ impl SocketWorkload {
                 });
             }
             Self::Connections => {
-                let connections = tcp::connections(pair, time, cancel)?;
+                let connections = tcp::replicated_connections(pair, replicas, time, cancel)?;
                 add(Reading::new(CONNECTIONS, "/s", Better::Higher, connections.per_second()));
             }
             Self::RoundTrips => {
-                let stats = udp::round_trips(pair, 64, time, cancel)?;
+                let stats = udp::replicated_round_trips(pair, replicas, 64, time, cancel)?;
                 for (percentile, value) in
                     [(50.0, stats.p50_us), (99.0, stats.p99_us), (99.9, stats.p999_us)]
                 {

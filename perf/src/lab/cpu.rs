@@ -1,11 +1,14 @@
 //! CPU accounting around a measurement, for the whole machine and for one process.
 
 use std::fs;
-use std::time::Duration;
+use std::path::Path;
+use std::time::{Duration, Instant};
 
 use dataplane::procfs;
 use serde::Serialize;
 
+use super::{Cancel, Error};
+use crate::cancel::CANCEL_POLL_INTERVAL;
 #[doc(hidden)]
 pub use crate::released::lab::cpu::*;
 
@@ -49,6 +52,34 @@ impl Meter {
 /// CPU seconds per gigabit (10^9 bits) of payload.
 pub fn per_gigabit(cpu_seconds: f64, bytes: u64) -> f64 {
     cpu_seconds / (bytes as f64 * 8e-9)
+}
+
+/// Waits for `window`, and returns the percentage of a core that each process has used in that time.
+pub(crate) fn percent_of_core(
+    pids: &[u32],
+    window: Duration,
+    cancel: &Cancel,
+) -> Result<Vec<f64>, Error> {
+    let times = || pids.iter().copied().map(thread_times).collect::<Result<Vec<_>, _>>();
+    let (started, before) = (Instant::now(), times()?);
+    let mut is_over = || Ok(started.elapsed() >= window);
+    let elapsed =
+        cancel.poll("the end of the window", CANCEL_POLL_INTERVAL, Duration::MAX, &mut is_over)?;
+    let used = times()?.into_iter().zip(before).map(|(after, before)| after.saturating_sub(before));
+    Ok(used.map(|time| time.div_duration_f64(elapsed) * 100.0).collect())
+}
+
+/// The CPU time of a process's current threads, from `schedstat`, which is more precise than clock ticks.
+fn thread_times(pid: u32) -> Result<Duration, Error> {
+    let path = format!("/proc/{pid}/task");
+    let threads = fs::read_dir(&path).map_err(|e| Error::file("list", Path::new(&path), e))?;
+    let schedstats =
+        threads.flatten().flat_map(|task| fs::read_to_string(task.path().join("schedstat")));
+    let times = schedstats.filter_map(|text| text.split(' ').next()?.parse::<u64>().ok());
+    match times.sum() {
+        0 => Err(Error::Unavailable("the kernel has no /proc/PID/schedstat".to_owned())),
+        ns => Ok(Duration::from_nanos(ns)),
+    }
 }
 
 /// The first line of `/proc/stat` (proc_stat(5)): time of all cores since the machine's start.

@@ -1,4 +1,4 @@
-//! A baseline's daemon in a namespace of the lab.
+//! A program that runs in the background, in a namespace of the lab.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -42,26 +42,43 @@ impl Daemon {
         self.child.id()
     }
 
-    /// Sends SIGTERM, and waits a limited time for the exit.
+    /// Sends a signal until the program exits, for a limited time. The signal is repeated because wrk exits only
+    /// when its main thread gets it.
+    pub(crate) fn stop(&mut self, signal: Signal) {
+        let (pid, started) = (Pid::from_child(&self.child), Instant::now());
+        while self.check().is_ok() && started.elapsed() < START_TIMEOUT {
+            let _ = kill_process(pid, signal);
+            thread::sleep(Duration::from_millis(5));
+        }
+    }
+
+    /// Sends SIGTERM once, and waits a limited time for the exit.
     pub(crate) fn terminate(&mut self) {
         let (pid, started) = (Pid::from_child(&self.child), Instant::now());
-        let mut is_running = || matches!(self.child.try_wait(), Ok(None));
-        if is_running() && kill_process(pid, Signal::TERM).is_ok() {
-            while is_running() && started.elapsed() < START_TIMEOUT {
+        if self.check().is_ok() && kill_process(pid, Signal::TERM).is_ok() {
+            while self.check().is_ok() && started.elapsed() < START_TIMEOUT {
                 thread::sleep(Duration::from_millis(5));
             }
         }
+    }
+
+    /// The program's standard output and error so far.
+    pub(crate) fn output(&self) -> String {
+        fs::read_to_string(&self.log).unwrap_or_default()
+    }
+
+    /// Fails with the program's last line if it has exited.
+    pub(crate) fn check(&mut self) -> Result<(), Error> {
+        let Ok(Some(status)) = self.child.try_wait() else { return Ok(()) };
+        let message = format!("{status}: {}", self.output().lines().last().unwrap_or_default());
+        Err(Error::Command { command: self.program.clone(), said: message })
     }
 
     /// Waits until the daemon has created a file. If it exits first, the error has its last line.
     pub(crate) fn wait_for(&mut self, path: &Path) -> Result<(), Error> {
         let started = Instant::now();
         while !path.exists() {
-            if let Ok(Some(status)) = self.child.try_wait() {
-                let log = fs::read_to_string(&self.log).unwrap_or_default();
-                let message = format!("{status}: {}", log.lines().last().unwrap_or_default());
-                return Err(Error::Command { command: self.program.clone(), said: message });
-            }
+            self.check()?;
             if started.elapsed() > START_TIMEOUT {
                 return Err(Error::file("wait for", path, io::ErrorKind::TimedOut.into()));
             }

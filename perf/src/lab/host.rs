@@ -7,6 +7,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
@@ -16,7 +17,7 @@ use netdev::xdp;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::Error;
-use super::process::Identity;
+use super::process::{self, Identity};
 use crate::cancel::Cancel;
 
 const PREFIX: &str = "hdl";
@@ -154,6 +155,11 @@ impl Container {
         self.netns.run(|| super::write_file(&Path::new("/proc/sys/net").join(key), value))?
     }
 
+    /// Loads nftables rules in the container.
+    pub(crate) fn nft(&self, rules: &str) -> Result<(), Error> {
+        self.netns.run(|| process::run(Command::new("nft").arg(rules)))?
+    }
+
     /// Disables IPv6 on devices that are created later, so that they send no packets of their own.
     pub(crate) fn disable_ipv6(&self) -> Result<(), Error> {
         self.set_sysctl("ipv6/conf/default/disable_ipv6", "1")
@@ -236,7 +242,7 @@ fn names_in(directory: &Path) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::process::{Command, Stdio};
+    use std::process::Stdio;
 
     #[test]
     fn dropping_a_lab_removes_its_namespaces_and_files() {

@@ -39,7 +39,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::str::FromStr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use dataplane::memory::ArenaError;
@@ -180,9 +180,33 @@ impl Cancel {
     pub fn check(&self) -> Result<(), Error> {
         if self.is_cancelled() { Err(Error::Cancelled) } else { Ok(()) }
     }
+
+    /// Tests `condition` every `interval` until it holds, and returns the elapsed time. The error after `timeout`
+    /// names `what`.
+    pub(crate) fn poll(
+        &self,
+        what: &str,
+        interval: Duration,
+        timeout: Duration,
+        condition: &mut dyn FnMut() -> Result<bool, Error>,
+    ) -> Result<Duration, Error> {
+        let started = Instant::now();
+        while !condition()? {
+            self.check()?;
+            if started.elapsed() > timeout {
+                return Err(Error::timed_out(what, timeout));
+            }
+            thread::sleep(interval);
+        }
+        Ok(started.elapsed())
+    }
 }
 
 impl Error {
+    pub(crate) fn timed_out(what: &str, timeout: Duration) -> Self {
+        Self::Shown(format!("timed out after {timeout:?} waiting for {what}"))
+    }
+
     pub(crate) fn file(operation: &'static str, path: &Path, source: io::Error) -> Self {
         Self::File { operation, path: path.to_owned(), source }
     }
@@ -319,7 +343,6 @@ impl RunningScenario {
 #[cfg(test)]
 mod tests {
     use std::fs;
-    use std::time::Instant;
 
     use super::*;
 

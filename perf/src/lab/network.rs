@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use client::objects::EndpointKind;
 use ipnet::IpNet;
 
 use super::host::{Container, Lab};
@@ -69,6 +70,17 @@ impl Network {
 }
 
 impl Kind {
+    /// The kind that Docker and the CNI plug-in give a container.
+    pub(crate) fn of_containers(is_encrypted: bool) -> Self {
+        let mut network = client::objects::Network::default();
+        network.encrypted = is_encrypted;
+        if network.endpoint_kind() == EndpointKind::Tap {
+            Self::Tap
+        } else {
+            Self::VethByPacketSockets
+        }
+    }
+
     /// The keys that select this kind in a `[[port]]` table.
     fn keys(self) -> &'static str {
         match self {

@@ -33,7 +33,7 @@ pub use plan::{Encryption, HostKind, Plan, Settings};
 /// The VNI of the overlay network.
 pub const VNI: Vni = Vni::new(4097).unwrap();
 
-const WEB: Network = Network { name: "web", number: 1, kinds: [Kind::Tap; 2] };
+pub(crate) const WEB: Network = Network { name: "web", number: 1, kinds: [Kind::Tap; 2] };
 
 /// The optional second, unencrypted network, and its VNI.
 const OPEN: Network = Network { name: "open", number: 2, kinds: [Kind::Tap; 2] };
@@ -242,6 +242,11 @@ impl Topology {
             })?;
         }
         Ok(())
+    }
+
+    /// The containers of the overlay network, and the running heddles.
+    pub(crate) fn into_parts(self) -> (Vec<Container>, Vec<Switch>) {
+        (self.containers, self.nodes.into_iter().filter_map(|node| node.switch).collect())
     }
 
     /// Converts the topology into the resources that stay until the lab ends.

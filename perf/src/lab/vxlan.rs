@@ -37,6 +37,7 @@ pub(super) fn set_up(
     tunnels: &Tunnels,
 ) -> Result<(), Error> {
     host.disable_ipv6()?;
+    bridge::set_netfilter(host, false)?;
     bridge::attach(lab, host, tunnels.mtu, members)?;
     host.netlink(|netlink| {
         netlink.add_vxlan(DEVICE, tunnels.vni, tunnels.local, tunnels.port)?;

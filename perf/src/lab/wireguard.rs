@@ -43,10 +43,10 @@ pub(crate) struct Tunnel {
 }
 
 impl Tunnel {
-    pub(crate) fn start(lab: &Lab, underlay: Underlay) -> Result<Self, Error> {
+    pub(crate) fn start(lab: &Lab, name: &str, underlay: Underlay) -> Result<Self, Error> {
         daemon::require(PROGRAM)?;
-        let hosts = [lab.container("wireguard-1")?, lab.container("wireguard-2")?];
-        Fabric::join(lab, "wireguard-", underlay, &hosts.each_ref())?;
+        let hosts = [lab.container(&format!("{name}-1"))?, lab.container(&format!("{name}-2"))?];
+        Fabric::join(lab, name, underlay, &hosts.each_ref())?;
         let mut tunnel = Self { hosts, ends: Vec::new() };
         (0..2).try_for_each(|host| tunnel.start_end(lab, underlay, host))?;
         Ok(tunnel)

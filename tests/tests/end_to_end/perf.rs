@@ -130,7 +130,9 @@ fn compare_writes_a_report_with_all_available_baselines() {
         [HEDDLE, "heddle, TAP ports", "heddle, encrypted", "heddle, offload off", "kernel VXLAN"];
     assert_eq!(subjects("across hosts"), hosts, "{report}");
     // wireguard-go is listed only if it is installed.
-    assert!(subjects("encrypted overlay").starts_with(&[HEDDLE, "kernel VXLAN"]), "{report}");
+    for table in ["encrypted overlay", "encrypted, with the wire's offloads"] {
+        assert!(subjects(table).starts_with(&[HEDDLE, "kernel VXLAN"]), "{report}");
+    }
     assert!(subjects("to the LAN").contains(&HEDDLE), "{report}");
     assert!(subjects("virtual IP").contains(&"nftables DNAT"), "{report}");
     for table in ["published port", "to the outside"] {
@@ -150,6 +152,34 @@ fn pairs_compare_only_with_the_main_baseline() {
     assert_eq!(subjects, [HEDDLE, "Linux bridge, nftables"].repeat(3), "{report}");
     assert!(report.figures.iter().all(|figure| figure.values.len() == 6), "{report}");
     assert!(report.to_string().contains("95 % CI"), "{report}");
+}
+
+#[test]
+fn selected_application_rows_are_measured_in_pairs_and_charted() {
+    let _lock = TestLock::acquire();
+    let directory = tempfile::tempdir().unwrap();
+    let rows =
+        ["one host: HTTP, new", "overlay: busy, one Redis", "encrypted: 1 MB files, offloads on"];
+    let mut arguments = vec!["compare", "apps", "--pairs", "6", "--json"];
+    arguments.extend(["--report", directory.path().to_str().unwrap()]);
+    arguments.extend(rows.iter().flat_map(|row| ["--rows", row]));
+    let report = document(&arguments[..]);
+    // Each row has heddle's and the kernel's figure, and each arrangement of hosts its idle CPU.
+    assert_eq!(report.figures.len(), 3 * rows.len(), "{report}");
+    for (figures, row) in report.figures.chunks(3).zip(rows) {
+        for figure in &figures[..2] {
+            assert!(figure.key.workload.starts_with(row) && figure.disturbed.is_none(), "{report}");
+            assert!(figure.values.len() == 6 && figure.spread().unwrap().high > 0.0, "{report}");
+        }
+        assert_eq!(figures[2].key.quantity, "idle CPU", "{report}");
+    }
+    // Under load a turn can pass without a request, and then has no ratio.
+    let mut steady = report.clone();
+    steady.figures.iter_mut().for_each(|figure| figure.values.fill(67.0));
+    steady.write(directory.path()).unwrap();
+    let path = directory.path().join("report.json");
+    let chart = stdout_of(Command::new(heddle()).args(["perf", "chart"]).arg(path));
+    assert_eq!(chart.matches("<circle").count(), rows.len(), "{chart}");
 }
 
 #[test]

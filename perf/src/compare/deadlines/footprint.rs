@@ -1,8 +1,7 @@
-//! The CPU time and memory of a process, from `/proc`.
+//! The memory of a process, from `/proc`.
 
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
 
 use crate::lab::Error;
 
@@ -13,19 +12,6 @@ pub(super) struct Memory {
     pub(super) resident: f64,
     /// The anonymous part of `resident`.
     pub(super) anonymous: f64,
-}
-
-/// The CPU time of the process's current threads, from `schedstat`, which is more precise than clock ticks.
-pub(super) fn cpu_time(pid: u32) -> Result<Duration, Error> {
-    let path = format!("/proc/{pid}/task");
-    let threads = fs::read_dir(&path).map_err(|e| Error::file("list", Path::new(&path), e))?;
-    let schedstats =
-        threads.flatten().flat_map(|task| fs::read_to_string(task.path().join("schedstat")));
-    let times = schedstats.filter_map(|text| text.split(' ').next()?.parse::<u64>().ok());
-    match times.sum() {
-        0 => Err(Error::Unavailable("the kernel has no /proc/PID/schedstat".to_owned())),
-        ns => Ok(Duration::from_nanos(ns)),
-    }
 }
 
 pub(super) fn memory(pid: u32) -> Result<Memory, Error> {

@@ -6,7 +6,7 @@ use std::panic::resume_unwind;
 use std::path::Path;
 use std::process::Command;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use netdev::netns::Netns;
 use serde_json::Value;
@@ -47,7 +47,7 @@ impl Rig<'_> {
         what: &str,
         condition: &mut dyn FnMut() -> Result<bool, Error>,
     ) -> Result<Duration, Error> {
-        self.poll(what, Duration::from_millis(2), TIMEOUT, condition)
+        self.lab.cancel().poll(what, Duration::from_millis(2), TIMEOUT, condition)
     }
 
     /// As [`Self::wait`], with a longer interval and timeout, for a slow step or a costly condition.
@@ -56,25 +56,7 @@ impl Rig<'_> {
         what: &str,
         condition: &mut dyn FnMut() -> Result<bool, Error>,
     ) -> Result<Duration, Error> {
-        self.poll(what, Duration::from_millis(250), 4 * TIMEOUT, condition)
-    }
-
-    fn poll(
-        &self,
-        what: &str,
-        interval: Duration,
-        timeout: Duration,
-        condition: &mut dyn FnMut() -> Result<bool, Error>,
-    ) -> Result<Duration, Error> {
-        let started = Instant::now();
-        while !condition()? {
-            self.lab.cancel().check()?;
-            if started.elapsed() > timeout {
-                return Err(timed_out(what, timeout));
-            }
-            thread::sleep(interval);
-        }
-        Ok(started.elapsed())
+        self.lab.cancel().poll(what, Duration::from_millis(250), 4 * TIMEOUT, condition)
     }
 
     /// The time until the text of `heddle show TOPIC --json` contains `text`.
@@ -90,7 +72,7 @@ impl Rig<'_> {
     /// The time until an echo request is answered.
     pub(super) fn reach(&self, pair: &Pair<'_>) -> Result<Duration, Error> {
         let time = until_answered(pair.client, pair.address, TIMEOUT, self.lab.cancel())?;
-        time.ok_or_else(|| timed_out("an echo reply", TIMEOUT))
+        time.ok_or_else(|| Error::timed_out("an echo reply", TIMEOUT))
     }
 
     /// Runs `heddle upgrade`, and returns the pause in forwarding that it reports.
@@ -105,10 +87,6 @@ impl Rig<'_> {
         switch.follow(&self.lab, report.pid)?;
         Ok(Duration::from_micros(report.pause_us))
     }
-}
-
-fn timed_out(what: &str, timeout: Duration) -> Error {
-    Error::Shown(format!("timed out after {timeout:?} waiting for {what}"))
 }
 
 /// Runs `ip` in a namespace, once for each part of `commands` between "; ".

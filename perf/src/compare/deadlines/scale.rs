@@ -12,7 +12,7 @@ use super::lan::{self, Lan};
 use super::rig::{Rig, concurrently, longest, with_sockets};
 use super::{Figures, footprint};
 use crate::lab::switch::Switch;
-use crate::lab::{Error, network};
+use crate::lab::{Error, cpu, network};
 
 const HOSTS: usize = 100;
 const QUICK_HOSTS: usize = 20;
@@ -127,25 +127,15 @@ impl<'a> Cluster<'a> {
     }
 
     fn measure_idle(&self, figures: &mut Figures<'_, '_>) -> Result<(), Error> {
-        let pids = self.switches.iter().map(Switch::pid);
-        let times = || pids.clone().map(footprint::cpu_time).collect::<Result<Vec<_>, _>>();
-        let (started, start_times) = (Instant::now(), times()?);
-        while started.elapsed() < IDLE_TIME {
-            self.rig.lab.cancel().check()?;
-            thread::sleep(Duration::from_secs(1));
-        }
-        let (window, end_times) = (started.elapsed(), times()?);
-        let share = |(end_times, start_times): (&Duration, Duration)| {
-            end_times.saturating_sub(start_times).div_duration_f64(window) * 100.0
-        };
-        let mut shares: Vec<_> = end_times.iter().zip(start_times).map(share).collect();
+        let pids: Vec<_> = self.switches.iter().map(Switch::pid).collect();
+        let mut shares = cpu::percent_of_core(&pids, IDLE_TIME, self.rig.lab.cancel())?;
         let (managers, workers) = shares.split_at_mut(MANAGERS);
         workers.sort_by(f64::total_cmp);
         let cpu = ("CPU", "% of a core");
         figures.add("idle worker, median", cpu, workers[workers.len() / 2], None);
         figures.add("idle worker, highest", cpu, highest(workers.iter().copied()), Some(0.5));
         figures.add("idle manager, highest", cpu, highest(managers.iter().copied()), Some(0.5));
-        let memory = pids.map(footprint::memory).collect::<Result<Vec<_>, _>>()?;
+        let memory = pids.into_iter().map(footprint::memory).collect::<Result<Vec<_>, _>>()?;
         let (hosts, mib) = (memory.iter(), ("memory", "MiB"));
         figures.add(
             "resident, highest",

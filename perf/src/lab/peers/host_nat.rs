@@ -73,7 +73,7 @@ impl Subject for HostNat {
         };
         testbed.wait()?;
         wait_until_reachable(testbed, address)?;
-        Ok(Box::new(Translated { address, _heddle: running }))
+        Ok(Box::new(Translated { address, replicas: Vec::new(), heddle: running }))
     }
 }
 

@@ -31,7 +31,7 @@ pub use heddle::Heddle;
 pub(crate) use heddle::Variant;
 pub(crate) use host_nat::{Direction, HostNat};
 pub use nat::VirtualIp;
-pub(crate) use nat::{Service, ServiceWithAffinity};
+pub(crate) use nat::{Service, ServiceWithAffinity, dnat_rules};
 pub use ovs::{Interface, OpenVSwitch};
 pub(crate) use parent::Parent;
 pub use tester::AttachedTester;
@@ -60,6 +60,11 @@ pub trait Connection: Send {
     /// The address that clients connect to, if it is not the second container's own.
     fn address(&self) -> Option<IpAddr> {
         None
+    }
+
+    /// Further servers behind that address, besides the second container.
+    fn replicas(&self) -> &[Container] {
+        &[]
     }
 
     /// Pauses or resumes the system, so that a busy-polling one takes no CPU time from the others.

@@ -1,16 +1,18 @@
 //! Virtual IP implementations to compare: a heddle service, and nftables DNAT and IPVS on a host
-//! that routes to the backend.
+//! that routes to the backends. There are three: a testbed's second container and two replicas.
 
 use std::net::IpAddr;
 use std::path::Path;
 use std::process::Command;
 
+use netdev::netlink;
+
 use super::heddle::{Running, Variant};
-use super::{Connection, MTU, NETWORK, Subject, Testbed};
+use super::{Connection, MTU, NETWORK, Subject, Testbed, Worker};
 use crate::document::HEDDLE;
 use crate::lab::bridge::{self, Member};
 use crate::lab::host::Container;
-use crate::lab::network::{DEVICE, Kind, Network};
+use crate::lab::network::{self, DEVICE, Network};
 use crate::lab::{Error, daemon, process};
 
 /// An implementation of a virtual IP.
@@ -24,8 +26,8 @@ pub enum VirtualIp {
     Ipvs,
 }
 
-/// The backend's network.
-const BACKEND_NETWORK: Network = Network { name: "behind", number: 8, kinds: [Kind::Tap; 2] };
+/// The index of the first replica in a network, after a testbed's two containers.
+const FIRST_REPLICA: u8 = 2;
 
 /// The virtual IP, which no device has.
 const VIP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(198, 51, 100, 1));
@@ -61,47 +63,67 @@ impl Subject for VirtualIp {
         if *self == Self::Heddle {
             return Service(Variant::Default).connect(testbed);
         }
-        let host = testbed.host()?;
-        for (network, (container, member)) in
-            [NETWORK, BACKEND_NETWORK].iter().zip(testbed.containers.iter().zip(0..))
-        {
-            route(&host, container, network, member)?;
+        let (host, replicas) = (testbed.host()?, create_replicas(testbed)?);
+        // Each container has its own subnet.
+        let network = |member| Network { number: NETWORK.number + member, ..NETWORK };
+        for (container, member) in testbed.containers.iter().chain(&replicas).zip(0..) {
+            route(&host, container, &network(member), member)?;
         }
         host.set_sysctl("ipv4/ip_forward", "1")?;
-        let server = BACKEND_NETWORK.member_ips(1)[0];
-        let run = |program: &str, arguments: &str| {
-            let words = arguments.split_whitespace();
-            host.netns().run(|| process::run(Command::new(program).args(words)))?
-        };
-        match self {
-            Self::Heddle => {}
-            Self::Nftables => run(
-                "nft",
-                &format!(
-                    "add table ip nat ; add chain ip nat before {{ type nat hook prerouting priority dstnat ; }} ; \
-                 add rule ip nat before ip daddr {VIP} dnat to {server}"
-                ),
-            )?,
-            Self::Ipvs => {
-                run(
-                    "nft",
-                    &format!(
-                        "add table ip mark ; add chain ip mark before {{ type filter hook prerouting priority mangle ; }} ; \
-                     add rule ip mark before ip daddr {VIP} meta mark set {FIREWALL_MARK}"
-                    ),
-                )?;
-                // IPVS sees only packets that are delivered locally.
-                host.netlink(|netlink| netlink.add_address(1, (VIP, 32)))?;
-                run("ipvsadm", &format!("-A -f {FIREWALL_MARK} -s rr"))?;
-                run("ipvsadm", &format!("-a -f {FIREWALL_MARK} -r {server} -m"))?;
-            }
+        let backends = [1, 2, 3].map(|member| network(member).member_ips(member)[0]);
+        if *self == Self::Ipvs {
+            start_ipvs(&host, &backends)?;
+        } else {
+            host.nft(&dnat_rules("prerouting", VIP, &backends))?;
         }
-        testbed.wait()?;
-        Ok(Box::new(Translated { address: VIP, _heddle: None }))
+        Translated::wait(testbed, VIP, replicas, None)
     }
 }
 
-/// heddle with a service whose backend is the second container.
+fn create_replicas(testbed: &Testbed<'_>) -> Result<Vec<Container>, Error> {
+    [3, 4]
+        .iter()
+        .map(|number| testbed.lab.container(&format!("{}-{number}", testbed.name)))
+        .collect()
+}
+
+/// The nftables rules that give the connections to `vip` to each backend in turn, at a netfilter hook.
+pub(crate) fn dnat_rules(hook: &str, vip: IpAddr, backends: &[IpAddr]) -> String {
+    let entry = |(index, backend)| format!("{index} : {backend}");
+    let entries: Vec<_> = backends.iter().enumerate().map(entry).collect();
+    format!(
+        "table ip nat {{
+            chain balance {{
+                type nat hook {hook} priority -100
+                ip daddr {vip} dnat to numgen inc mod {} map {{ {} }}
+            }}
+        }}",
+        backends.len(),
+        entries.join(", ")
+    )
+}
+
+fn start_ipvs(host: &Container, backends: &[IpAddr]) -> Result<(), Error> {
+    host.nft(&format!(
+        "table ip marks {{
+            chain before {{
+                type filter hook prerouting priority mangle
+                ip daddr {VIP} meta mark set {FIREWALL_MARK}
+            }}
+        }}"
+    ))?;
+    // IPVS sees only packets that are delivered locally.
+    host.netlink(|netlink| netlink.add_address(1, (VIP, 32)))?;
+    let ipvsadm = |line: String| {
+        host.netns().run(|| process::run(Command::new("ipvsadm").args(line.split(' '))))?
+    };
+    ipvsadm(format!("-A -f {FIREWALL_MARK} -s rr"))?;
+    backends
+        .iter()
+        .try_for_each(|backend| ipvsadm(format!("-a -f {FIREWALL_MARK} -r {backend} -m")))
+}
+
+/// heddle with a service.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Service(pub(crate) Variant);
 
@@ -115,7 +137,7 @@ impl Subject for Service {
     }
 }
 
-/// A service with session affinity, so that a worker handles every SYN, as with several backends.
+/// A service with session affinity.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ServiceWithAffinity;
 
@@ -137,27 +159,56 @@ fn serve(
 ) -> Result<Box<dyn Connection>, Error> {
     let (first, last) = (BACKEND_PORTS.start(), BACKEND_PORTS.end());
     testbed.containers[1].set_sysctl("ipv4/ip_local_port_range", &format!("{first} {last}"))?;
-    let (address, backend) = (NETWORK.member_ips(198)[0], testbed.containers[1].name());
+    let (address, replicas) = (NETWORK.member_ips(198)[0], create_replicas(testbed)?);
+    let port = |(replica, member)| network::port(&NETWORK, variant.kind(), member, replica);
+    let replica_ports: String = replicas.iter().zip(FIRST_REPLICA..).map(port).collect();
+    let backend = |container: &Container| format!("{{ endpoint = \"{}\" }}", container.name());
+    let backends: Vec<_> = testbed.containers[1..].iter().chain(&replicas).map(backend).collect();
     let tcp_and_udp =
         |port| format!("{{ target = {port} }}, {{ target = {port}, protocol = \"udp\" }}");
     let (network, ports) =
         (NETWORK.name, BACKEND_PORTS.map(tcp_and_udp).collect::<Vec<_>>().join(", "));
     let service = format!(
-        "\n[[service]]\nname = \"virtual\"\nnetwork = \"{network}\"\nvip = \"{address}\"\n\
-         ports = [{ports}]\nbackends = [{{ endpoint = \"{backend}\" }}]\n{keys}"
+        "{replica_ports}\n[[service]]\nname = \"virtual\"\nnetwork = \"{network}\"\nvip = \"{address}\"\n\
+         ports = [{ports}]\nbackends = [{}]\n{keys}",
+        backends.join(", ")
     );
-    Ok(Box::new(Translated { address, _heddle: Some(variant.start_bridge(testbed, &service)?) }))
+    Translated::wait(testbed, address, replicas, Some(variant.start_bridge(testbed, &service)?))
 }
 
 /// A server that clients reach at a translated address, through heddle or the kernel.
 pub(super) struct Translated {
     pub(super) address: IpAddr,
-    pub(super) _heddle: Option<Running>,
+    pub(super) replicas: Vec<Container>,
+    pub(super) heddle: Option<Running>,
+}
+
+impl Translated {
+    /// Waits until the devices of all containers are running.
+    fn wait(
+        testbed: &Testbed<'_>,
+        address: IpAddr,
+        replicas: Vec<Container>,
+        heddle: Option<Running>,
+    ) -> Result<Box<dyn Connection>, Error> {
+        for container in testbed.containers.iter().chain(&replicas) {
+            container.wait_until_running(DEVICE, netlink::TIMEOUT, testbed.cancel())?;
+        }
+        Ok(Box::new(Self { address, replicas, heddle }))
+    }
 }
 
 impl Connection for Translated {
     fn address(&self) -> Option<IpAddr> {
         Some(self.address)
+    }
+
+    fn replicas(&self) -> &[Container] {
+        &self.replicas
+    }
+
+    fn worker(&self) -> Option<Worker> {
+        self.heddle.as_ref()?.worker()
     }
 }
 

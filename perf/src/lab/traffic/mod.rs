@@ -18,6 +18,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{self, ScopedJoinHandle};
 use std::time::Duration;
 
 use netdev::netns::{self, Netns};
@@ -145,12 +146,41 @@ fn socket_error(
 }
 
 /// Sets a stop flag on drop, so that the server thread also exits after an error or a panic.
-pub(super) struct StopOnDrop<'a>(pub(super) &'a AtomicBool);
+pub(crate) struct StopOnDrop<'a>(pub(crate) &'a AtomicBool);
 
 impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
+}
+
+/// Runs `serve` on a thread for each server socket until `client` is done. Returns the results of both.
+fn with_servers<Socket: Sync, C, S: Send>(
+    (sockets, address): (&[Socket], SocketAddr),
+    serve: impl Fn(&Socket, &AtomicBool) -> io::Result<S> + Sync,
+    client: impl FnOnce() -> Result<C, Error>,
+) -> Result<(C, Vec<S>), Error> {
+    let stop = AtomicBool::new(false);
+    thread::scope(|scope| {
+        let threads: Vec<_> =
+            sockets.iter().map(|socket| scope.spawn(|| serve(socket, &stop))).collect();
+        let outcome = {
+            let _stop = StopOnDrop(&stop);
+            client()
+        };
+        let served: io::Result<Vec<S>> = threads.into_iter().map(join).collect();
+        Ok((outcome?, served.map_err(socket_error("serve", address))?))
+    })
+}
+
+/// Waits for a thread, and passes on its panic.
+pub(crate) fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
+    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+/// The wildcard address of `address`'s family, with this port.
+fn wildcard(address: IpAddr, port: u16) -> SocketAddr {
+    SocketAddr::new(if address.is_ipv4() { [0; 4].into() } else { [0; 16].into() }, port)
 }
 
 /// Makes every receive and accept on a socket return after [`CANCEL_POLL_INTERVAL`], with or without success.

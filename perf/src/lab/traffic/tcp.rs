@@ -1,19 +1,24 @@
 //! TCP tests: bulk transfer, connection rate and reachability.
 
+use std::fmt;
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, ScopedJoinHandle};
 use std::time::{Duration, Instant};
-use std::{fmt, panic};
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt::set_socket_linger;
 use serde::Serialize;
 
 use super::counters::Counters;
 use super::pattern::Pattern;
-use super::{CONNECT, Error, Pair, STALL, StopOnDrop, is_timeout, set_poll_timeouts, socket_error};
+use super::{
+    CONNECT, Error, Pair, STALL, is_timeout, join, set_poll_timeouts, socket_error, wildcard,
+    with_servers,
+};
 use crate::cancel::Cancel;
+use crate::lab::host::Container;
 
 /// Bytes per read and write.
 const CHUNK_LEN: usize = 128 << 10;
@@ -88,7 +93,18 @@ impl Transfer {
 
 /// Runs a bulk transfer, which fails unless all sent data arrives.
 pub fn bulk(pair: &Pair<'_>, plan: &Bulk, cancel: &Cancel) -> Result<Transfer, Error> {
-    watched_bulk(pair, plan, cancel, &AtomicBool::new(false), &|_, _| {})
+    replicated_bulk(pair, &[], plan, cancel)
+}
+
+/// As [`bulk`], with further servers behind the pair's address. Their counters are not read.
+pub(crate) fn replicated_bulk(
+    pair: &Pair<'_>,
+    replicas: &[Container],
+    plan: &Bulk,
+    cancel: &Cancel,
+) -> Result<Transfer, Error> {
+    let watch = Watch { is_enough: &AtomicBool::new(false), received: &|_, _| {}, stall: STALL };
+    transfer(pair, replicas, plan, cancel, watch)
 }
 
 /// As [`bulk`], and calls `received` after every read with the stream's number and its received bytes. Sending
@@ -126,9 +142,22 @@ pub fn bulk_with(
     pair: &Pair<'_>,
     plan: &Bulk,
     cancel: &Cancel,
+    watch: Watch<'_>,
+) -> Result<Transfer, Error> {
+    transfer(pair, &[], plan, cancel, watch)
+}
+
+fn transfer(
+    pair: &Pair<'_>,
+    replicas: &[Container],
+    plan: &Bulk,
+    cancel: &Cancel,
     Watch { is_enough, received, stall }: Watch<'_>,
 ) -> Result<Transfer, Error> {
-    let (address, connections) = connect_all(pair, plan.streams)?;
+    let (listeners, address) = listen(pair, replicas)?;
+    let connect_all = || (0..plan.streams).map(|_| connect(&listeners, address)).collect();
+    let connections = pair.client.run::<Result<Vec<_>, _>>(connect_all)??;
+    drop(listeners);
     let read = || Ok::<_, Error>([Counters::of(pair.client)?, Counters::of(pair.server)?]);
     let before = read()?;
     let started = Instant::now();
@@ -181,19 +210,19 @@ impl Connections {
 /// # Errors
 /// [`Error::Socket`] if one of them fails, [`Error::Cancelled`].
 pub fn connections(pair: &Pair<'_>, time: Duration, cancel: &Cancel) -> Result<Connections, Error> {
-    let (listener, address) = listen(pair)?;
-    let stop = AtomicBool::new(false);
-    thread::scope(|scope| {
-        let server = scope.spawn(|| serve_connections(&listener, &stop));
-        let client = {
-            let _stop = StopOnDrop(&stop);
-            pair.client.run(|| connect_repeatedly(address, time, cancel))
-        };
-        let server_result = join(server);
-        let connections = client??;
-        server_result.map_err(socket_error("accept at", address))?;
-        Ok(connections)
-    })
+    replicated_connections(pair, &[], time, cancel)
+}
+
+/// As [`connections`], with further servers behind the pair's address.
+pub(crate) fn replicated_connections(
+    pair: &Pair<'_>,
+    replicas: &[Container],
+    time: Duration,
+    cancel: &Cancel,
+) -> Result<Connections, Error> {
+    let (listeners, address) = listen(pair, replicas)?;
+    let client = || pair.client.run(|| connect_repeatedly(address, time, cancel))?;
+    Ok(with_servers((&listeners, address), serve_connections, client)?.0)
 }
 
 /// Whether the client can connect to the server within `time`. A refusal or an unreachable network gives
@@ -202,7 +231,7 @@ pub fn connections(pair: &Pair<'_>, time: Duration, cancel: &Cancel) -> Result<C
 /// # Errors
 /// [`Error::Socket`] if the server can't listen; [`Error::Netns`].
 pub fn reaches(pair: &Pair<'_>, time: Duration) -> Result<bool, Error> {
-    let (_listener, address) = listen(pair)?;
+    let (_listeners, address) = listen(pair, &[])?;
     Ok(pair.client.run(|| TcpStream::connect_timeout(&address, time).is_ok())?)
 }
 
@@ -328,50 +357,47 @@ fn join_stream(
     }
 }
 
-fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
-    thread.join().unwrap_or_else(|panic| panic::resume_unwind(panic))
+/// Opens a listener on a free port in the server's namespace, and on the same port in each replica. Also returns
+/// the address for the client, which may be a NAT address.
+fn listen(
+    pair: &Pair<'_>,
+    replicas: &[Container],
+) -> Result<(Vec<TcpListener>, SocketAddr), Error> {
+    let (mut listeners, mut address) = (Vec::new(), SocketAddr::new(pair.address, 0));
+    for server in [pair.server].into_iter().chain(replicas.iter().map(Container::netns)) {
+        let open = || {
+            let listener = TcpListener::bind(wildcard(address.ip(), address.port()))?;
+            set_poll_timeouts(&listener)?;
+            Ok((listener.local_addr()?.port(), listener))
+        };
+        let (port, listener) = server.run(open)?.map_err(socket_error("listen at", address))?;
+        address.set_port(port);
+        listeners.push(listener);
+    }
+    Ok((listeners, address))
 }
 
-/// Opens a listener on a free port in the server's namespace. Also returns the address for the client, which
-/// may be a NAT address.
-fn listen(pair: &Pair<'_>) -> Result<(TcpListener, SocketAddr), Error> {
-    let wildcard = if pair.address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-    let address = SocketAddr::new(pair.address, 0);
-    let open = || {
-        let listener = TcpListener::bind(wildcard)?;
-        set_poll_timeouts(&listener)?;
-        let port = listener.local_addr()?.port();
-        Ok((listener, SocketAddr::new(pair.address, port)))
-    };
-    pair.server.run(open)?.map_err(socket_error("listen at", address))
-}
-
-type Connection = (TcpStream, TcpStream);
-
-/// Opens `count` connections, and returns the server's address and both sockets of each.
-fn connect_all(pair: &Pair<'_>, count: usize) -> Result<(SocketAddr, Vec<Connection>), Error> {
-    let (listener, address) = listen(pair)?;
-    let connections = pair
-        .client
-        .run(|| (0..count).map(|_| connect(&listener, address)).collect::<Result<Vec<_>, _>>())??;
-    Ok((address, connections))
-}
-
-/// Opens one connection. The kernel completes the handshake before `accept`, so one thread can do both ends.
-fn connect(listener: &TcpListener, address: SocketAddr) -> Result<Connection, Error> {
+/// Opens one connection, and returns the client's and the server's socket. The kernel completes the handshake
+/// before `accept`, so one thread can do both ends.
+fn connect(
+    listeners: &[TcpListener],
+    address: SocketAddr,
+) -> Result<(TcpStream, TcpStream), Error> {
     let client = TcpStream::connect_timeout(&address, CONNECT)
         .map_err(socket_error("connect to", address))?;
-    let deadline = Instant::now() + CONNECT;
-    let (server, _) = loop {
-        match listener.accept() {
-            Err(error) if is_timeout(&error) && Instant::now() < deadline => {}
-            other => break other.map_err(socket_error("accept at", address))?,
-        }
-    };
+    let server = accept_any(listeners).map_err(socket_error("accept at", address))?;
     for socket in [&client, &server] {
         set_poll_timeouts(socket).map_err(socket_error("prepare", address))?;
     }
     Ok((client, server))
+}
+
+fn accept_any(listeners: &[TcpListener]) -> io::Result<TcpStream> {
+    let mut fds: Vec<_> = listeners.iter().map(|fd| PollFd::new(fd, PollFlags::IN)).collect();
+    let timeout = Timespec::try_from(CONNECT).map_err(io::Error::other)?;
+    rustix::io::retry_on_intr(|| poll(&mut fds, Some(&timeout)))?;
+    let ready = fds.iter().position(|fd| !fd.revents().is_empty());
+    Ok(listeners[ready.ok_or(io::ErrorKind::TimedOut)?].accept()?.0)
 }
 
 fn serve_connections(listener: &TcpListener, stop: &AtomicBool) -> io::Result<()> {

@@ -3,12 +3,15 @@
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use std::{io, panic, thread};
+use std::{io, thread};
 
 use serde::Serialize;
 
-use super::{Error, Pair, RoundTrips, StopOnDrop, is_timeout, set_poll_timeouts, socket_error};
+use super::{
+    Error, Pair, RoundTrips, is_timeout, set_poll_timeouts, socket_error, wildcard, with_servers,
+};
 use crate::cancel::Cancel;
+use crate::lab::host::Container;
 
 /// How long to wait for a reply, or for the last datagram of a flow.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(200);
@@ -28,29 +31,36 @@ pub fn round_trips(
     time: Duration,
     cancel: &Cancel,
 ) -> Result<RoundTrips, Error> {
-    let (server, client, address) = open(pair)?;
-    with_server(
-        address,
-        |stop| echo(&server, stop),
-        || {
-            let started = Instant::now();
-            let mut request = vec![0x5a; payload.max(SEQUENCE_LEN)];
-            let mut times = Vec::new();
-            let mut sent = 0_u64;
-            while started.elapsed() < time {
-                if cancel.is_cancelled() {
-                    return Err(Error::Cancelled);
-                }
-                request[..SEQUENCE_LEN].copy_from_slice(&sent.to_be_bytes());
-                sent += 1;
-                times.extend(
-                    round_trip(&client, &request)
-                        .map_err(socket_error("send a request to", address))?,
-                );
+    replicated_round_trips(pair, &[], payload, time, cancel)
+}
+
+/// As [`round_trips`], with further servers behind the pair's address.
+pub(crate) fn replicated_round_trips(
+    pair: &Pair<'_>,
+    replicas: &[Container],
+    payload: usize,
+    time: Duration,
+    cancel: &Cancel,
+) -> Result<RoundTrips, Error> {
+    let (servers, client, address) = open(pair, replicas)?;
+    with_servers((&servers, address), echo, || {
+        let started = Instant::now();
+        let mut request = vec![0x5a; payload.max(SEQUENCE_LEN)];
+        let mut times = Vec::new();
+        let mut sent = 0_u64;
+        while started.elapsed() < time {
+            if cancel.is_cancelled() {
+                return Err(Error::Cancelled);
             }
-            Ok(RoundTrips::new(sent, times))
-        },
-    )
+            request[..SEQUENCE_LEN].copy_from_slice(&sent.to_be_bytes());
+            sent += 1;
+            times.extend(
+                round_trip(&client, &request)
+                    .map_err(socket_error("send a request to", address))?,
+            );
+        }
+        Ok(RoundTrips::new(sent, times))
+    })
     .map(|(trips, _)| trips)
 }
 
@@ -81,63 +91,40 @@ pub struct Arrivals {
 /// Sends a paced flow from client to server.
 /// Loss is not an error.
 pub fn flow(pair: &Pair<'_>, flow: &Flow, cancel: &Cancel) -> Result<Arrivals, Error> {
-    let (server, client, address) = open(pair)?;
-    let (sent, mut arrivals) = with_server(
-        address,
-        |stop| collect(&server, stop),
-        || {
-            let sent = send_paced(&client, flow, cancel);
-            sent.map_err(socket_error("send to", address))
-        },
-    )?;
+    let (servers, client, address) = open(pair, &[])?;
+    let send = || send_paced(&client, flow, cancel).map_err(socket_error("send to", address));
+    let (sent, arrivals) = with_servers((&servers, address), collect, send)?;
     if cancel.is_cancelled() {
         return Err(Error::Cancelled);
     }
-    arrivals.sent = sent;
-    Ok(arrivals)
+    Ok(Arrivals { sent, ..arrivals[0] })
 }
 
-/// Runs the server's side on a thread until the client's side is done.
-fn with_server<C: Send, S: Send>(
-    address: SocketAddr,
-    server: impl FnOnce(&AtomicBool) -> io::Result<S> + Send,
-    client: impl FnOnce() -> Result<C, Error>,
-) -> Result<(C, S), Error> {
-    let stop = AtomicBool::new(false);
-    thread::scope(|scope| {
-        let thread = scope.spawn(|| server(&stop));
-        let outcome = {
-            let _stop = StopOnDrop(&stop);
-            client()
+/// Sockets on one port in the server and in each replica, a connected one in the client, and the address.
+fn open(
+    pair: &Pair<'_>,
+    replicas: &[Container],
+) -> Result<(Vec<UdpSocket>, UdpSocket, SocketAddr), Error> {
+    let (mut servers, mut address) = (Vec::new(), SocketAddr::new(pair.address, 0));
+    for server in [pair.server].into_iter().chain(replicas.iter().map(Container::netns)) {
+        let bind = || {
+            // Fall back to the wildcard address, because a server does not own a virtual IP.
+            let socket = UdpSocket::bind(&[address, wildcard(address.ip(), address.port())][..])?;
+            set_poll_timeouts(&socket)?;
+            Ok((socket.local_addr()?.port(), socket))
         };
-        let server_result = thread.join().unwrap_or_else(|panic| panic::resume_unwind(panic));
-        Ok((outcome?, server_result.map_err(socket_error("serve", address))?))
-    })
-}
-
-/// A bound socket on the server's side, a connected one on the client's, and the address.
-fn open(pair: &Pair<'_>) -> Result<(UdpSocket, UdpSocket, SocketAddr), Error> {
-    let target = SocketAddr::new(pair.address, 0);
-    let bind = |local| {
-        let socket = UdpSocket::bind(local)?;
-        set_poll_timeouts(&socket)?;
-        Ok(socket)
-    };
-    let wildcard =
-        SocketAddr::new(if target.is_ipv4() { [0; 4].into() } else { [0; 16].into() }, 0);
-    // Fall back to the wildcard address, because the server does not own a virtual IP.
-    let server = pair.server.run(|| bind(target).or_else(|_: io::Error| bind(wildcard)))?;
-    let server = server.map_err(socket_error("listen at", target))?;
-    let port = server.local_addr().map_err(socket_error("listen at", target))?.port();
-    let address = SocketAddr::new(pair.address, port);
+        let (port, socket) = server.run(bind)?.map_err(socket_error("listen at", address))?;
+        address.set_port(port);
+        servers.push(socket);
+    }
     let connect = || {
-        let socket = UdpSocket::bind(wildcard)?;
+        let socket = UdpSocket::bind(wildcard(address.ip(), 0))?;
         socket.connect(address)?;
         socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
         Ok(socket)
     };
     let client = pair.client.run(connect)?.map_err(socket_error("connect to", address))?;
-    Ok((server, client, address))
+    Ok((servers, client, address))
 }
 
 /// Sends a request and waits for its reply. Late replies to earlier requests are ignored.

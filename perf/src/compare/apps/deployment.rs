@@ -1,0 +1,128 @@
+//! A client and three replicas behind a virtual IP, connected by heddle or by the kernel.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use netdev::netlink;
+
+use super::programs::{PORTS, Service};
+use crate::compare::Comparison;
+use crate::lab::Error;
+use crate::lab::bridge::{self, Member};
+use crate::lab::host::Container;
+use crate::lab::network::{self, DEVICE, Kind};
+use crate::lab::overlay::{Encryption, HostKind, Plan, Topology, WEB};
+use crate::lab::peers::dnat_rules;
+use crate::lab::switch::Switch;
+use crate::lab::underlay::Underlay;
+
+const VIP: Ipv4Addr = Ipv4Addr::new(10, 200, 1, 200);
+
+/// The indices of the client and of the replicas in the network.
+const MEMBERS: [u8; 4] = [0, 1, 2, 3];
+
+/// Where the client and the replicas run.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Hosts {
+    One,
+    /// The replicas are on a second host.
+    Overlay,
+    /// As `Overlay`, and heddle encrypts.
+    Encrypted,
+}
+
+impl Hosts {
+    pub(super) const ALL: [Self; 3] = [Self::One, Self::Overlay, Self::Encrypted];
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::One => "one host",
+            Self::Overlay => "overlay",
+            Self::Encrypted => "encrypted",
+        }
+    }
+}
+
+pub(super) struct Deployment {
+    /// The client, and then the replicas.
+    containers: Vec<Container>,
+    switches: Vec<Switch>,
+}
+
+impl Deployment {
+    pub(super) fn start(
+        context: &Comparison<'_>,
+        kind: HostKind,
+        hosts: Hosts,
+        has_wire_offloads: bool,
+    ) -> Result<Self, Error> {
+        let name = context.name("apps");
+        let deployment = if hosts == Hosts::One {
+            Self::on_one_host(context, &name, kind)?
+        } else {
+            let underlay = Underlay { plain: has_wire_offloads, ..Underlay::default() };
+            let mut plan = Plan::new(&format!("{name}-"), underlay).host(kind, 1).host(kind, 3);
+            let is_encrypted = hosts == Hosts::Encrypted && kind == HostKind::Heddle;
+            plan.encryption = is_encrypted.then_some(Encryption::Agreed);
+            plan.kind = Kind::of_containers(is_encrypted);
+            plan.settings.more = service_table();
+            let topology = Topology::start(context.lab, &context.options.heddle, plan)?;
+            let (containers, switches) = topology.into_parts();
+            Self { containers, switches }
+        };
+        if kind == HostKind::Kernel {
+            deployment.containers[0].nft(&dnat_rules(
+                "output",
+                VIP.into(),
+                &replica_addresses(),
+            ))?;
+        }
+        Ok(deployment)
+    }
+
+    fn on_one_host(context: &Comparison<'_>, name: &str, kind: HostKind) -> Result<Self, Error> {
+        let lab = context.lab;
+        let containers = MEMBERS.iter().map(|member| lab.container(&format!("{name}-{member}")));
+        let containers = containers.collect::<Result<Vec<_>, _>>()?;
+        if kind == HostKind::Kernel {
+            let addresses = MEMBERS.map(|member| WEB.addresses(member));
+            bridge::connect(lab, name, 1500, &Member::all(&containers, DEVICE, &addresses))?;
+            return Ok(Self { containers, switches: Vec::new() });
+        }
+        let host = lab.container(name)?;
+        let mut config = network::host_table(lab, &host, &[]) + &WEB.tables(&[]);
+        for (member, container) in MEMBERS.into_iter().zip(&containers) {
+            config += &network::port(&WEB, Kind::of_containers(false), member, container);
+        }
+        let switch =
+            Switch::start(lab, &host, &context.options.heddle, &(config + &service_table()))?;
+        for container in &containers {
+            container.wait_until_running(DEVICE, netlink::TIMEOUT, context.cancel)?;
+        }
+        Ok(Self { containers, switches: vec![switch] })
+    }
+
+    pub(super) fn service(&self) -> Service<'_> {
+        let replicas = self.containers[1..].iter().zip(replica_addresses()).collect();
+        Service { client: &self.containers[0], address: VIP.into(), replicas }
+    }
+
+    /// The process IDs of the heddles.
+    pub(super) fn pids(&self) -> Vec<u32> {
+        self.switches.iter().map(Switch::pid).collect()
+    }
+}
+
+fn replica_addresses() -> Vec<IpAddr> {
+    MEMBERS[1..].iter().map(|&member| WEB.member_ips(member)[0]).collect()
+}
+
+fn service_table() -> String {
+    let backend = |address| format!("{{ address = \"{address}\" }}");
+    let backends: Vec<_> = replica_addresses().into_iter().map(backend).collect();
+    format!(
+        "\n[[service]]\nname = \"front\"\nnetwork = \"{}\"\nvip = \"{VIP}\"\nports = {PORTS:?}\n\
+         backends = [{}]\n",
+        WEB.name,
+        backends.join(", ")
+    )
+}

@@ -1,0 +1,161 @@
+//! Real programs behind a service with three replicas: nginx with wrk, and Redis with its benchmark client.
+
+mod deployment;
+mod programs;
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+
+use super::Comparison;
+use super::table::{Reading, Table};
+use crate::document::{Better, Cost, HEDDLE};
+use crate::lab::Error;
+use crate::lab::overlay::HostKind;
+use crate::lab::traffic::StopOnDrop;
+use deployment::{Deployment, Hosts};
+use programs::{Load, Program};
+
+const KERNEL: &str = "kernel, nftables DNAT";
+
+struct Workload {
+    name: &'static str,
+    program: Program,
+    /// Whether a thread spins on every core.
+    is_busy: bool,
+    /// Whether the wire between the hosts segments and checksums for free, as a server's card does.
+    has_wire_offloads: bool,
+    /// The target ratios to the kernel, in the order of [`Hosts::ALL`].
+    targets: [f64; 3],
+}
+
+const WORKLOADS: [Workload; 7] = {
+    use Program::{KeepAlive, LargeFiles, NewConnections, Redis};
+    [
+        Workload::new("HTTP, keep-alive", KeepAlive, [1.2, 1.1, 1.0]),
+        Workload::new("HTTP, new connections", NewConnections(32), [1.1, 1.1, 1.0]),
+        Workload::new("1 MB files, offloads off", LargeFiles, [1.2, 1.0, 1.0]),
+        Workload::new("1 MB files, offloads on", LargeFiles, [1.2, 1.0, 0.5]).with_wire_offloads(),
+        Workload::new("one Redis client", Redis, [1.0, 1.0, 0.7]),
+        Workload::new("busy, new connections", NewConnections(1), [1.0, 1.0, 0.7]).busy(),
+        Workload::new("busy, one Redis client", Redis, [1.0, 1.0, 0.7]).busy(),
+    ]
+};
+
+impl Workload {
+    const fn new(name: &'static str, program: Program, targets: [f64; 3]) -> Self {
+        Self { name, program, is_busy: false, has_wire_offloads: false, targets }
+    }
+
+    const fn busy(self) -> Self {
+        Self { is_busy: true, ..self }
+    }
+
+    const fn with_wire_offloads(self) -> Self {
+        Self { has_wire_offloads: true, ..self }
+    }
+}
+
+/// A workload on one arrangement of hosts.
+struct Row {
+    name: String,
+    hosts: Hosts,
+    workload: &'static Workload,
+    target: f64,
+}
+
+/// All rows, in the report's order. One host has no wire, and so no row with the wire's offloads.
+fn rows() -> impl Iterator<Item = Row> {
+    let rows = Hosts::ALL.into_iter().enumerate().flat_map(|(column, hosts)| {
+        WORKLOADS.iter().map(move |workload| {
+            let name = format!("{}: {}", hosts.name(), workload.name);
+            Row { name, hosts, workload, target: workload.targets[column] }
+        })
+    });
+    rows.filter(|row| row.hosts != Hosts::One || !row.workload.has_wire_offloads)
+}
+
+pub(super) fn row_names() -> impl Iterator<Item = String> {
+    rows().map(|row| row.name)
+}
+
+pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+    table.note(
+        "A client reaches three replicas through a virtual IP; on an overlay they are on another \
+         host. The kernel has a bridge, VXLAN between hosts, and DNAT in the client's namespace, \
+         and never encrypts. The wire is a veth, without offloads unless the row says otherwise. \
+         Busy: a thread spins on every core. A row with a failed request has no value.",
+    );
+    let mut selected = Vec::new();
+    for row in rows().filter(|row| context.selection.has_row(&row.name)) {
+        selected.extend(table.available(&row.name, row.workload.program.require())?.map(|()| row));
+    }
+    for rows in selected.chunk_by(|row, next| row.hosts == next.hosts) {
+        let hosts = rows[0].hosts;
+        // The deployments of heddle and of the kernel, without and with the wire's offloads.
+        let mut deployments = [None, None];
+        for row in rows {
+            let has_offloads = row.workload.has_wire_offloads;
+            let start = |kind| Deployment::start(context, kind, hosts, has_offloads);
+            let sides = match &mut deployments[usize::from(has_offloads)] {
+                Some(sides) => sides,
+                empty => empty.insert([start(HostKind::Heddle)?, start(HostKind::Kernel)?]),
+            };
+            measure_row(context, table, row, sides)?;
+        }
+        if let Some([heddle, _]) = deployments.iter().flatten().next() {
+            let workload = format!("{}: no traffic", hosts.name());
+            table.add(&workload, HEDDLE, context.idle_cpu(&heddle.pids())?);
+        }
+    }
+    Ok(())
+}
+
+fn measure_row(
+    context: &Comparison<'_>,
+    table: &mut Table<'_>,
+    row: &Row,
+    [heddle, kernel]: &[Deployment; 2],
+) -> Result<(), Error> {
+    context.show_progress(&row.name);
+    let Workload { program, is_busy, .. } = *row.workload;
+    let start = |side: &Deployment| Load::start(context.lab, program, &side.service());
+    let loads = [(HEDDLE, start(heddle)?), (KERNEL, start(kernel)?)];
+    let (quantity, unit, cost_unit, cost_scale) = match program {
+        Program::LargeFiles => ("throughput", "Gbit/s", "Gbit", 1.0),
+        _ => ("requests", "/s", "million requests", 1e6),
+    };
+    with_spinners(is_busy, || {
+        context.interleaved(loads.len()).try_for_each(|index| {
+            let (subject, load) = &loads[index];
+            let turn = load.run(context.time(), context.cancel)?;
+            let seconds = turn.cpu_seconds / turn.work * cost_scale;
+            let cpu = (!is_busy && seconds.is_finite())
+                .then(|| Cost { seconds, per: cost_unit.to_owned() });
+            let reading = Reading::new(quantity, unit, Better::Higher, turn.work / turn.seconds);
+            table.add(&row.name, subject, Reading { cpu, ..reading });
+            Ok::<_, Error>(())
+        })
+    })?;
+    for (subject, load) in loads {
+        if let Some(failures) = load.finish() {
+            table.mark_disturbed(&row.name, quantity, subject, &failures);
+        }
+    }
+    table.target(&row.name, quantity, KERNEL, row.target);
+    Ok(())
+}
+
+/// Runs `work`, if `is_busy` beside one spinning thread per core. The scheduler treats threads as it does
+/// processes, and they cannot outlive the benchmark.
+fn with_spinners<T>(is_busy: bool, work: impl FnOnce() -> T) -> T {
+    let count = if is_busy { thread::available_parallelism().map_or(1, usize::from) } else { 0 };
+    let stop = AtomicBool::new(false);
+    thread::scope(|scope| {
+        let _stop = StopOnDrop(&stop);
+        for _ in 0..count {
+            // No spin hint: a hypervisor would take it as a reason to yield the core.
+            scope.spawn(|| while !std::hint::black_box(&stop).load(Ordering::Relaxed) {});
+        }
+        work()
+    })
+}
