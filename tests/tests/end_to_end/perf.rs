@@ -169,14 +169,10 @@ fn selected_application_rows_are_measured_in_pairs_and_charted() {
     for (figures, row) in report.figures.chunks(3).zip(rows) {
         for figure in &figures[..2] {
             assert!(figure.key.workload.starts_with(row) && figure.disturbed.is_none(), "{report}");
-            assert!(figure.values.len() == 6 && figure.spread().unwrap().high > 0.0, "{report}");
+            assert!(figure.values.len() == 6 && figure.spread().unwrap().low > 0.0, "{report}");
         }
         assert_eq!(figures[2].key.quantity, "idle CPU", "{report}");
     }
-    // Under load a turn can pass without a request, and then has no ratio.
-    let mut steady = report.clone();
-    steady.figures.iter_mut().for_each(|figure| figure.values.fill(67.0));
-    steady.write(directory.path()).unwrap();
     let path = directory.path().join("report.json");
     let chart = stdout_of(Command::new(heddle()).args(["perf", "chart"]).arg(path));
     assert_eq!(chart.matches("<circle").count(), rows.len(), "{chart}");

@@ -23,6 +23,9 @@ pub(super) const PORTS: [u16; 2] = [80, 6379];
 /// The unmeasured start of a turn, in which the client reads the responses that arrived while it was stopped.
 const WARM_UP: Duration = Duration::from_millis(10);
 
+/// How long a turn waits for its first request: longer than the retransmission of a SYN.
+const MAX_STALL: Duration = Duration::from_millis(1500);
+
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -169,6 +172,11 @@ impl Load {
         let meter = Meter::start(None);
         let (work_before, started) = (self.work(), Instant::now());
         thread::sleep(time);
+        // A turn without progress would have no ratio. Extend it, so that the stall counts with its length.
+        while self.work() <= work_before && started.elapsed() < MAX_STALL {
+            cancel.check()?;
+            thread::sleep(POLL_INTERVAL);
+        }
         let (work, seconds) = (self.work() - work_before, started.elapsed().as_secs_f64());
         let cpu_seconds = meter.read().busy_seconds;
         self.pause(cancel)?;
