@@ -9,9 +9,9 @@ use super::table::{Reading, Table};
 use crate::document::{Better, HEDDLE};
 use crate::generator::{Amount, Plan, SendBackend};
 use crate::lab::network::{self, Kind};
-use crate::lab::peers::{Heddle, NETWORK, Testbed};
+use crate::lab::peers::{Heddle, NETWORK};
 use crate::lab::switch::Switch;
-use crate::lab::traffic::ping;
+use crate::lab::traffic::{join, ping};
 use crate::lab::{Error, process};
 use crate::pipeline::measure::on_core;
 
@@ -43,9 +43,8 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
 }
 
 fn reload_stall(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    let [tester_core, worker_core] = context.cores;
-    let testbed =
-        Testbed::new(context.lab, &context.options.heddle, &context.name("changes"), worker_core)?;
+    let [tester_core, _] = context.cores;
+    let testbed = context.testbed("changes")?;
     let heddle = Heddle { kind: Kind::VethByAfXdp, pinned: true };
     let mut running = heddle.start(&testbed)?;
     let mut tester = testbed.wire(64, SendBackend::AfXdp)?;
@@ -62,8 +61,7 @@ fn reload_stall(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), E
             running.switch.reload()?;
             thread::sleep(RELOAD_INTERVAL);
         }
-        let run = run.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        Ok::<_, Error>(run?)
+        Ok::<_, Error>(join(run)?)
     })?;
     let microseconds = run.lost() as f64 / FRAME_RATE * 1e6;
     table.add(
@@ -81,12 +79,7 @@ fn reload_stall(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), E
 
 /// Restarts heddle with existing devices, and measures the time to the first echo reply.
 fn restart_time(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    let testbed = Testbed::new(
-        context.lab,
-        &context.options.heddle,
-        &context.name("starts"),
-        context.cores[1],
-    )?;
+    let testbed = context.testbed("starts")?;
     let heddle = Heddle { kind: Kind::Tap, pinned: false }.start(&testbed)?;
     heddle.switch.stop()?;
     let started = Instant::now();

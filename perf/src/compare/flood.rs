@@ -21,7 +21,7 @@ use crate::lab::host::Container;
 use crate::lab::network::{self, DEVICE, Kind};
 use crate::lab::peers::{Heddle, NETWORK, Testbed};
 use crate::lab::traffic::inject::Injector;
-use crate::lab::traffic::ping::until_answered;
+use crate::lab::traffic::join;
 use crate::lab::traffic::tcp::{self, Bulk};
 use crate::pipeline::traffic::Random;
 use crate::spread::Spread;
@@ -50,12 +50,11 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
          loopback device. Nothing is pinned.",
     );
     for (label, limits) in [("unlimited", ""), ("limited to 20 kpps", LIMITS)] {
-        let name = context.name("flood");
-        let testbed = Testbed::new(context.lab, &context.options.heddle, &name, context.cores[1])?;
-        let attacker = context.lab.container(&format!("{name}-3"))?;
+        let testbed = context.testbed("flood")?;
+        let attacker = context.lab.container(&format!("{}-3", testbed.name))?;
         let port = network::port(&NETWORK, Kind::Tap, FLOODER_INDEX, &attacker) + limits;
         let running = Heddle { kind: Kind::Tap, pinned: false }.start_with(&testbed, &port)?;
-        attacker.wait_until_running(DEVICE, netlink::TIMEOUT, context.cancel)?;
+        context.lab.wait_until_running(DEVICE, [&attacker])?;
         for (flood, frames) in floods(context, &testbed, &attacker)? {
             let workload = format!("{flood}, {label}");
             context.show_progress(&workload);
@@ -110,7 +109,7 @@ fn loss(
             while !transfer.is_finished() {
                 frames.iter().for_each(|frame| injector.send(frame));
             }
-            transfer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            join(transfer)
         });
         Ok::<_, Error>(transfer?.bits_per_second())
     };
@@ -145,7 +144,7 @@ fn resolve(
     address: IpAddr,
 ) -> Result<HostAddresses, Error> {
     let timeout = netlink::TIMEOUT;
-    until_answered(container.netns(), address, timeout, context.cancel)?;
+    container.reach(address, timeout, context.cancel)?;
     let mac = container.arp_entry(address)?.and_then(|mac| mac.parse().ok());
     match (mac, address) {
         (Some(mac), IpAddr::V4(address)) if mac != MacAddr([0; 6]) => Ok((mac, address)),

@@ -31,8 +31,7 @@ const DURATION: Duration = Duration::from_secs(3);
 pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     table.note("Payload of two TCP streams while both send. Limits also count headers.");
     for (kind, limits) in CASES {
-        let name = context.name("limits");
-        let testbed = Testbed::new(context.lab, &context.options.heddle, &name, context.cores[1])?;
+        let testbed = context.testbed("limits")?;
         // The configuration ends with the table of the server's port, so this key belongs to it.
         let limit_keys = limits.map_or(String::new(), |[egress, ingress]| {
             format!(

@@ -24,6 +24,7 @@ use indicatif::ProgressBar;
 use crate::document::{Better, Document, Figure, HEDDLE, Key};
 use crate::lab::host::Lab;
 use crate::lab::peers::{Connection, Subject, Testbed};
+use crate::lab::traffic::join;
 use crate::lab::{Cancel, Error, cpu};
 use crate::pipeline::{self, measure};
 use crate::search::{Goal, Search};
@@ -119,8 +120,7 @@ pub fn run_selection(
         context.show_progress("in-memory pipeline");
         // The benchmark pins its thread, so it gets a separate one.
         let options = context.length.pipeline(context.cores[1]);
-        let report = thread::scope(|scope| scope.spawn(|| pipeline::run(&options)).join());
-        let report = report.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        let report = thread::scope(|scope| join(scope.spawn(|| pipeline::run(&options))))?;
         let Document { figures, notes, .. } = report.document([PIPELINE]);
         document.figures.extend(figures);
         document.notes.extend(notes);
@@ -324,6 +324,11 @@ impl<'a> Comparison<'a> {
         self.bar.set_message(what.to_owned());
     }
 
+    /// Creates two unconnected containers.
+    fn testbed(&self, kind: &str) -> Result<Testbed<'_>, Error> {
+        Testbed::new(self.lab, &self.options.heddle, &self.name(kind), self.cores[1])
+    }
+
     /// Creates two containers and connects them through `subject`.
     fn connect(
         &self,
@@ -334,8 +339,7 @@ impl<'a> Comparison<'a> {
         if let Some(reason) = subject.lacks() {
             return Err(Error::Unavailable(reason));
         }
-        let testbed =
-            Testbed::new(self.lab, &self.options.heddle, &self.name(kind), self.cores[1])?;
+        let testbed = self.testbed(kind)?;
         let connection = subject.connect(&testbed)?;
         Ok((testbed, connection))
     }

@@ -7,15 +7,20 @@ use crate::document::{Better, Cost, HEDDLE, PERCENTILE, Point};
 use crate::lab::Error;
 use crate::lab::cpu::{self, Meter};
 use crate::lab::host::Container;
+use crate::lab::peers::host_nat::{
+    self,
+    Direction::{Egress, Published},
+};
 use crate::lab::peers::{
-    BareVeth, BigTcpBridge, Direction, DockerBridge, HostNat, Interface, LinuxBridge, OpenVSwitch,
-    Parent, Service, ServiceWithAffinity, Subject, Variant, VirtualIp,
+    Interface, LinuxBridge, OpenVSwitch, Setup, Subject, Variant, VirtualIp, bridge, nat, parent,
 };
 use crate::lab::traffic::tcp::{self, Bulk};
 use crate::lab::traffic::{Pair, udp};
 
 /// Target ratios of heddle's throughput to the Linux bridge's.
 const TARGETS: [(&str, f64); 2] = [("TCP v4, 1 stream", 1.0), ("TCP v4, 8 streams", 1.0)];
+
+const NFTABLES: &str = "Linux bridge, nftables";
 
 const NAT_WORKLOADS: [SocketWorkload; 3] = [
     SocketWorkload::Bulk { streams: 1, v6: false },
@@ -35,9 +40,9 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
         &Variant::Taps,
         &Variant::BigTcp,
         &LinuxBridge,
-        &BigTcpBridge,
-        &BareVeth,
-        &DockerBridge,
+        &Setup("Linux bridge, BIG TCP", bridge::with_big_tcp),
+        &Setup("one veth, no switch", bridge::bare_veth),
+        &Setup("Linux bridge, Docker's rules", bridge::with_docker_rules),
         &OpenVSwitch(Interface::System),
     ];
     run_interleaved(context, table, &systems, LinuxBridge.name(), &SocketWorkload::ALL)?;
@@ -49,11 +54,12 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
 
 /// Measures traffic to a virtual IP.
 pub(super) fn services(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+    const AFFINITY: &str = "affinity = \"client_ip\"\n";
     table.note("The virtual IP has three backends.");
     let systems: [&dyn Subject; 5] = [
         &VirtualIp::Heddle,
-        &ServiceWithAffinity,
-        &Service(Variant::OffloadOff),
+        &Setup("heddle, affinity", |bed| nat::service(bed, Variant::Default, AFFINITY)),
+        &Setup(Variant::OffloadOff.name(), |bed| nat::service(bed, Variant::OffloadOff, "")),
         &VirtualIp::Nftables,
         &VirtualIp::Ipvs,
     ];
@@ -65,37 +71,56 @@ pub(super) fn services(context: &Comparison<'_>, table: &mut Table<'_>) -> Resul
 
 /// Measures traffic to a published port.
 pub(super) fn published(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    run_host_nat(context, table, Direction::Published)
+    run_host_nat(
+        context,
+        table,
+        [
+            &Setup(HEDDLE, |bed| host_nat::connect(bed, Some(Variant::Default), Published)),
+            &Setup(Variant::Taps.name(), |bed| {
+                host_nat::connect(bed, Some(Variant::Taps), Published)
+            }),
+            &Setup(NFTABLES, |bed| host_nat::connect(bed, None, Published)),
+        ],
+    )
 }
 
 /// Measures traffic from a container to a server outside its host.
 pub(super) fn egress(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    run_host_nat(context, table, Direction::Egress)
+    run_host_nat(
+        context,
+        table,
+        [
+            &Setup(HEDDLE, |bed| host_nat::connect(bed, Some(Variant::Default), Egress)),
+            &Setup(Variant::Taps.name(), |bed| host_nat::connect(bed, Some(Variant::Taps), Egress)),
+            &Setup(NFTABLES, |bed| host_nat::connect(bed, None, Egress)),
+        ],
+    )
 }
 
 /// Measures traffic from a container on a network with a parent to a machine on the LAN.
 pub(super) fn parent(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     table.note("The parent is a veth with its default offloads. The container sends.");
-    let [veths, taps] = [Variant::Default, Variant::Taps].map(Parent::Sockets);
     let workloads = [&NAT_WORKLOADS[..], &[SocketWorkload::RoundTrips]].concat();
-    let systems: [&dyn Subject; 4] = [&veths, &taps, &Parent::AfXdp, &Parent::Macvlan];
-    run_interleaved(context, table, &systems, Parent::Macvlan.name(), &workloads)
+    let systems: [&dyn Subject; 4] = [
+        &Setup(HEDDLE, |bed| parent::heddle(bed, Variant::Default, "af_packet")),
+        &Setup(Variant::Taps.name(), |bed| parent::heddle(bed, Variant::Taps, "af_packet")),
+        &Setup("heddle, AF_XDP parent", |bed| parent::heddle(bed, Variant::Taps, "af_xdp")),
+        &Setup("macvlan", parent::macvlan),
+    ];
+    run_interleaved(context, table, &systems, "macvlan", &workloads)
 }
 
 fn run_host_nat(
     context: &Comparison<'_>,
     table: &mut Table<'_>,
-    direction: Direction,
+    systems: [&dyn Subject; 3],
 ) -> Result<(), Error> {
     table.note(
         "The outside is a namespace behind a veth with its default offloads. The client sends. \
          CPU seconds cover the whole machine.",
     );
-    let baseline = HostNat::Nftables(direction);
-    let [veths, taps] =
-        [Variant::Default, Variant::Taps].map(|variant| HostNat::Heddle(variant, direction));
-    run_interleaved(context, table, &[&veths, &taps, &baseline], baseline.name(), &NAT_WORKLOADS)?;
-    set_targets(table, baseline.name());
+    run_interleaved(context, table, &systems, NFTABLES, &NAT_WORKLOADS)?;
+    set_targets(table, NFTABLES);
     Ok(())
 }
 

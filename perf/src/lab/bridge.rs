@@ -39,6 +39,16 @@ impl<'a> Member<'a> {
             .map(|(container, nets)| Self { container, device, addresses: nets.as_ref() })
             .collect()
     }
+
+    /// Gives the device its MTU and addresses, and sets it up.
+    pub(crate) fn configure(&self, mtu: u32) -> Result<(), Error> {
+        self.container.with_device(self.device, |netlink, index| {
+            netlink.set_mtu(index, mtu)?;
+            netlink.set_up(index)?;
+            let add = |net: &IpNet| netlink.add_address(index, (net.addr(), net.prefix_len()));
+            self.addresses.iter().try_for_each(add)
+        })
+    }
 }
 
 /// Attaches containers to a new bridge by veths, and waits until the links are up. Returns the bridge's
@@ -88,13 +98,11 @@ pub(super) fn attach(
         }
         netlink.set_up(bridge)
     })?;
-    for member in members {
-        member.container.netlink(|netlink| address(netlink, member, mtu))?;
-    }
+    members.iter().try_for_each(|member| member.configure(mtu))?;
     // Both ends: the bridge forwards only to ports that are running.
     for (number, member) in members.iter().enumerate() {
-        member.container.wait_until_running(member.device, netlink::TIMEOUT, lab.cancel())?;
-        host.wait_until_running(&port_name(number), netlink::TIMEOUT, lab.cancel())?;
+        lab.wait_until_running(member.device, [member.container])?;
+        lab.wait_until_running(&port_name(number), [host])?;
     }
     Ok(())
 }
@@ -103,7 +111,8 @@ pub(super) fn attach(
 pub(crate) fn partition(netlink: &mut Netlink, members: &[usize]) -> Result<(), netlink::Error> {
     if netlink.link(PARTITION_BRIDGE)?.is_none() {
         netlink.add_bridge(PARTITION_BRIDGE)?;
-        set_up(netlink, PARTITION_BRIDGE)?;
+        let index = index_of(netlink, PARTITION_BRIDGE)?;
+        netlink.set_up(index)?;
     }
     let (main_bridge, second_bridge) =
         (index_of(netlink, BRIDGE)?, index_of(netlink, PARTITION_BRIDGE)?);
@@ -115,35 +124,12 @@ pub(crate) fn partition(netlink: &mut Netlink, members: &[usize]) -> Result<(), 
     Ok(())
 }
 
-/// Gives a container's device its MTU and addresses, and sets it up.
-pub(crate) fn address(
-    netlink: &mut Netlink,
-    member: &Member<'_>,
-    mtu: u32,
-) -> Result<(), netlink::Error> {
-    let index = index_of(netlink, member.device)?;
-    netlink.set_mtu(index, mtu)?;
-    netlink.set_up(index)?;
-    for address in member.addresses {
-        netlink.add_address(index, (address.addr(), address.prefix_len()))?;
-    }
-    Ok(())
-}
-
-pub(crate) fn set_up(netlink: &mut Netlink, device: &str) -> Result<(), netlink::Error> {
-    let index = index_of(netlink, device)?;
-    netlink.set_up(index)
-}
-
 pub(super) fn add_default_route(
     container: &Container,
     device: &str,
     gateway: std::net::IpAddr,
 ) -> Result<(), Error> {
-    container.netlink(|netlink| {
-        let index = index_of(netlink, device)?;
-        netlink.add_default_route(gateway, index)
-    })
+    container.with_device(device, |netlink, index| netlink.add_default_route(gateway, index))
 }
 
 fn port_name(number: usize) -> String {
@@ -179,7 +165,7 @@ mod tests {
     impl BridgedPair {
         fn new(mtu: u32) -> Self {
             let lab = Lab::new(Cancel::new()).unwrap();
-            let containers = [lab.container("a").unwrap(), lab.container("b").unwrap()];
+            let containers = lab.two_containers("end").unwrap();
             let addresses: [[IpNet; 2]; 2] = [
                 ["192.0.2.11/24", "2001:db8::11/64"].map(|a| a.parse().unwrap()),
                 ["192.0.2.12/24", "2001:db8::12/64"].map(|a| a.parse().unwrap()),
@@ -196,8 +182,7 @@ mod tests {
     }
 
     fn take_down(container: &Container) {
-        let down = |nl: &mut Netlink| nl.link("eth0").and_then(|l| nl.set_down(l.unwrap().index));
-        container.netlink(down).unwrap();
+        container.with_device("eth0", Netlink::set_down).unwrap();
     }
 
     const SERVER_ADDRESSES: [&str; 2] = ["192.0.2.12", "2001:db8::12"];

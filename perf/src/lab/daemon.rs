@@ -4,7 +4,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
-use std::{env, fs, io, thread};
+use std::{fs, io, thread};
 
 use netdev::netns::Netns;
 use rustix::process::{Pid, Signal, kill_process};
@@ -52,16 +52,6 @@ impl Daemon {
         }
     }
 
-    /// Sends SIGTERM once, and waits a limited time for the exit.
-    pub(crate) fn terminate(&mut self) {
-        let (pid, started) = (Pid::from_child(&self.child), Instant::now());
-        if self.check().is_ok() && kill_process(pid, Signal::TERM).is_ok() {
-            while self.check().is_ok() && started.elapsed() < START_TIMEOUT {
-                thread::sleep(Duration::from_millis(5));
-            }
-        }
-    }
-
     /// The program's standard output and error so far.
     pub(crate) fn output(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default()
@@ -94,13 +84,4 @@ impl Drop for Daemon {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
-}
-
-/// Fails with [`Error::Unavailable`] unless a program of this name is in `PATH`.
-pub(crate) fn require(program: &str) -> Result<(), Error> {
-    let path = env::var_os("PATH").unwrap_or_default();
-    if env::split_paths(&path).any(|directory| directory.join(program).is_file()) {
-        return Ok(());
-    }
-    Err(Error::Unavailable(format!("`{program}` is not installed, or not in PATH")))
 }

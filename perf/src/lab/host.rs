@@ -6,6 +6,7 @@
 //! one.
 
 use std::fs;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -18,6 +19,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::Error;
 use super::process::{self, Identity};
+use super::traffic::ping::until_answered;
 use crate::cancel::Cancel;
 
 const PREFIX: &str = "hdl";
@@ -62,6 +64,28 @@ impl Lab {
     pub(crate) fn container_in(&self, name: &str, netns: &str) -> Result<Container, Error> {
         let netns_name = format!("{}-{netns}", self.prefix);
         Ok(Container { name: name.to_owned(), netns: Netns::create(&netns_name)?, netns_name })
+    }
+
+    /// Creates the containers `NAME-1`, `NAME-2` and so on.
+    pub(crate) fn containers(&self, name: &str, count: usize) -> Result<Vec<Container>, Error> {
+        (1..=count).map(|number| self.container(&format!("{name}-{number}"))).collect()
+    }
+
+    /// Creates the containers `NAME-1` and `NAME-2`.
+    pub(crate) fn two_containers(&self, name: &str) -> Result<[Container; 2], Error> {
+        Ok([self.container(&format!("{name}-1"))?, self.container(&format!("{name}-2"))?])
+    }
+
+    /// Waits until this device is running in each container.
+    pub(crate) fn wait_until_running<'a>(
+        &self,
+        device: &str,
+        containers: impl IntoIterator<Item = &'a Container>,
+    ) -> Result<(), Error> {
+        let wait = |container: &Container| {
+            container.wait_until_running(device, netlink::TIMEOUT, &self.cancel)
+        };
+        containers.into_iter().try_for_each(|container| wait(container).map(drop))
     }
 
     /// A directory for files of the lab.
@@ -124,6 +148,25 @@ impl Container {
         Ok(self.netns.run(|| work(&mut Netlink::open()?))??)
     }
 
+    /// Runs `work` with an rtnetlink socket and the index of a device. For a missing device that is zero, so that
+    /// the request fails with the kernel's error.
+    pub(crate) fn with_device(
+        &self,
+        device: &str,
+        work: impl FnOnce(&mut Netlink, u32) -> Result<(), netlink::Error> + Send,
+    ) -> Result<(), Error> {
+        self.netlink(|netlink| {
+            let index = netlink.link(device)?.map_or(0, |link| link.index);
+            work(netlink, index)
+        })
+    }
+
+    /// Runs a program in the container, once for each part of `lines` between "; ". Spaces separate the arguments.
+    pub(crate) fn run(&self, program: &str, lines: &str) -> Result<(), Error> {
+        let run = |line: &str| process::run(Command::new(program).args(line.split(' ')));
+        self.netns.run(|| lines.split("; ").try_for_each(run))?
+    }
+
     /// Waits until a device in the container is running and has carrier.
     ///
     /// # Errors
@@ -157,6 +200,7 @@ impl Container {
 
     /// Loads nftables rules in the container.
     pub(crate) fn nft(&self, rules: &str) -> Result<(), Error> {
+        process::require("nft")?;
         self.netns.run(|| process::run(Command::new("nft").arg(rules)))?
     }
 
@@ -165,8 +209,19 @@ impl Container {
         self.set_sysctl("ipv6/conf/default/disable_ipv6", "1")
     }
 
+    /// The time until an echo request to `address` is answered.
+    pub(crate) fn reach(
+        &self,
+        address: IpAddr,
+        within: Duration,
+        cancel: &Cancel,
+    ) -> Result<Duration, Error> {
+        let time = until_answered(&self.netns, address, within, cancel)?;
+        time.ok_or_else(|| Error::Unreachable { host: self.name.clone(), address, within })
+    }
+
     /// The MAC address of `address` in the container's ARP table, as the kernel prints it.
-    pub(crate) fn arp_entry(&self, address: std::net::IpAddr) -> Result<Option<String>, Error> {
+    pub(crate) fn arp_entry(&self, address: IpAddr) -> Result<Option<String>, Error> {
         let read = || std::fs::read_to_string("/proc/thread-self/net/arp").unwrap_or_default();
         let (table, address) = (self.netns().run(read)?, address.to_string());
         let entry = table.lines().find(|line| line.split(' ').next() == Some(&address));

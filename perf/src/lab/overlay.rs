@@ -11,10 +11,9 @@ mod plan;
 use std::path::{Path, PathBuf};
 
 use dataplane::ids::Vni;
-use netdev::netlink;
 use netdev::netns::Netns;
 
-use super::bridge::{Member, index_of};
+use super::bridge::Member;
 use super::host::{Container, Lab};
 use super::keys::{self, Keys};
 use super::network::{self, Network};
@@ -79,9 +78,7 @@ impl Topology {
             &Vec::from_iter(nodes.iter().map(|node| &node.host)),
         )?;
         let members = |network: &Network| {
-            let name = |number: usize| format!("{}{}-{number}", plan.name, network.name);
-            let containers = (1..=plan.places.len()).map(|number| lab.container(&name(number)));
-            containers.collect::<Result<Vec<_>, Error>>()
+            lab.containers(&format!("{}{}", plan.name, network.name), plan.places.len())
         };
         let containers = members(&WEB)?;
         let open = if plan.has_open { members(&OPEN)? } else { Vec::new() };
@@ -100,9 +97,7 @@ impl Topology {
         if topology.plan.encryption == Some(Encryption::Agreed) {
             topology.exchange_fingerprints(heddle)?;
         }
-        for container in topology.containers.iter().chain(&topology.open) {
-            container.wait_until_running(DEVICE, netlink::TIMEOUT, lab.cancel())?;
-        }
+        lab.wait_until_running(DEVICE, topology.containers.iter().chain(&topology.open))?;
         Ok(topology)
     }
 
@@ -202,10 +197,7 @@ impl Topology {
         let old = &self.containers[member];
         let name = old.name().to_owned();
         // The old namespace lives while heddle holds its device, and its kernel would still reply.
-        old.netlink(|netlink| {
-            let index = index_of(netlink, DEVICE)?;
-            netlink.set_down(index)
-        })?;
+        old.with_device(DEVICE, |netlink, index| netlink.set_down(index))?;
         Netns::remove(old.netns_name())?;
         // All hosts of a lab see the same namespaces. Under the old name, the previous host could
         // create its device in the new one before it reloads, and the next host would have to wait.
@@ -236,8 +228,7 @@ impl Topology {
         };
         vxlan::set_up(lab, &self.nodes[host].host, &members, &tunnels)?;
         for member in local_members {
-            self.containers[member].netlink(|netlink| {
-                let index = index_of(netlink, DEVICE)?;
+            self.containers[member].with_device(DEVICE, |netlink, index| {
                 netlink.set_mac(index, self.plan.mac(member))
             })?;
         }

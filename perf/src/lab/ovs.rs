@@ -4,6 +4,8 @@
 use std::path::PathBuf;
 use std::process::Command;
 
+use netdev::netlink::Netlink;
+
 use super::Error;
 use super::daemon::Daemon;
 use super::host::{Container, Lab};
@@ -30,22 +32,16 @@ impl Ovs {
         std::fs::create_dir(&directory).map_err(|e| Error::file("create", &directory, e))?;
         let mut ovs = Self { directory, daemons: Vec::new() };
         ovs.run("ovsdb-tool", &["create", &ovs.file("conf.db"), SCHEMA])?;
-        let (remote, control) = (format!("--remote=p{}", ovs.database()), ovs.control("db"));
-        let database = ovs.file("conf.db");
-        let arguments = [&*database, &remote, &control];
-        let server =
-            Daemon::spawn(lab, container.netns(), ovs.command("ovsdb-server", &arguments))?;
+        let (remote, file) = (format!("--remote=p{}", ovs.database()), ovs.file("conf.db"));
+        let spawn = |command| Daemon::spawn(lab, container.netns(), command);
+        let server = spawn(ovs.command("ovsdb-server", &[&file, &remote, &ovs.control("db")]))?;
         ovs.daemons.push_mut(server).wait_for(&ovs.directory.join("db.sock"))?;
         ovs.configure(&["--no-wait", "init"])?;
         let enable_tso = "other_config:userspace-tso-enable=true";
         ovs.configure(&[&["--no-wait", "set", "Open_vSwitch", ".", enable_tso], columns].concat())?;
         let (database, control) = (ovs.database(), ovs.control("switch"));
         let arguments = [&*database, &control, "--disable-system"];
-        ovs.daemons.push(Daemon::spawn(
-            lab,
-            container.netns(),
-            ovs.command("ovs-vswitchd", &arguments),
-        )?);
+        ovs.daemons.push(spawn(ovs.command("ovs-vswitchd", &arguments))?);
         ovs.configure(&["add-br", "br0", "--", "set", "bridge", "br0", "datapath_type=netdev"])?;
         Ok(ovs)
     }
@@ -85,7 +81,7 @@ impl Ovs {
     ) -> Result<(), Error> {
         container.netlink(|netlink| netlink.add_veth(port, DEVICE, 1, Some(endpoint.netns())))?;
         for (container, device) in [(container, port), (endpoint, DEVICE)] {
-            container.netlink(|netlink| super::bridge::set_up(netlink, device))?;
+            container.with_device(device, Netlink::set_up)?;
         }
         self.plug(port, columns)
     }

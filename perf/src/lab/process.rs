@@ -1,5 +1,6 @@
 //! Process identity, CPU time and memory use from `/proc`, and a helper that runs a command.
 
+use std::env;
 use std::process::Command;
 
 use dataplane::procfs;
@@ -33,6 +34,15 @@ impl Identity {
     pub fn is_alive(self) -> bool {
         Self::of(self.pid) == Some(self)
     }
+}
+
+/// Fails with [`Error::Unavailable`] unless a program of this name is in `PATH`.
+pub(crate) fn require(program: &str) -> Result<(), Error> {
+    let path = env::var_os("PATH").unwrap_or_default();
+    if env::split_paths(&path).any(|directory| directory.join(program).is_file()) {
+        return Ok(());
+    }
+    Err(Error::Unavailable(format!("`{program}` is not installed, or not in PATH")))
 }
 
 /// Runs a program and waits for it to exit.

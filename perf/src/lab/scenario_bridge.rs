@@ -5,8 +5,6 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use netdev::netlink;
-
 use super::bridge::{self, Member};
 use super::checks::{Checks, FAMILIES, Sample, failed, streams_text};
 use super::host::{Container, Lab};
@@ -53,14 +51,11 @@ pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario), Error>
 impl Topology {
     fn start(lab: &Lab, heddle: &Path) -> Result<Self, Error> {
         let host = lab.container("host")?;
-        let web = [lab.container("web-1")?, lab.container("web-2")?];
-        let db = [lab.container("db-1")?, lab.container("db-2")?];
-        let bridged = [lab.container("bridged-1")?, lab.container("bridged-2")?];
+        let [web, db, bridged] = ["web", "db", "bridged"].map(|name| lab.two_containers(name));
+        let (web, db, bridged) = (web?, db?, bridged?);
         let configuration = network::configuration(lab, &host, &[], &[(WEB, &web), (DB, &db)]);
         let switch = Switch::start(lab, &host, heddle, &configuration)?;
-        for container in web.iter().chain(&db) {
-            container.wait_until_running(DEVICE, netlink::TIMEOUT, lab.cancel())?;
-        }
+        lab.wait_until_running(DEVICE, web.iter().chain(&db))?;
         let addresses = [0, 1].map(|member| WEB.addresses(member));
         bridge::connect(lab, "bridge", MTU, &Member::all(&bridged, DEVICE, &addresses))?;
         Ok(Self { switch, web, db, bridged })

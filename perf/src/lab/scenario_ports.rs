@@ -4,8 +4,6 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use netdev::netlink;
-
 use super::bridge::{self, Member};
 use super::checks::{Checks, FAMILIES, streams_text};
 use super::host::{Container, Lab};
@@ -59,19 +57,18 @@ pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario), Error>
 struct Topology {
     switch: Switch,
     api: PathBuf,
-    containers: [[Container; 2]; 4],
+    containers: Vec<[Container; 2]>,
 }
 
 impl Topology {
     fn start(lab: &Lab, heddle: &Path) -> Result<Self, Error> {
         let host = lab.container("host")?;
-        let containers = containers(lab)?;
+        let containers = NETWORKS.iter().map(|network| lab.two_containers(network.name));
+        let containers = containers.collect::<Result<Vec<_>, _>>()?;
         let networks: Vec<_> = NETWORKS.into_iter().zip(&containers).collect();
         let configuration = network::configuration(lab, &host, &[], &networks);
         let switch = Switch::start(lab, &host, heddle, &configuration)?;
-        for container in containers.iter().flatten() {
-            container.wait_until_running(DEVICE, netlink::TIMEOUT, lab.cancel())?;
-        }
+        lab.wait_until_running(DEVICE, containers.iter().flatten())?;
         let addresses: Vec<_> = (0..8).map(|member| BRIDGE.addresses(member)).collect();
         let members = Member::all(containers.iter().flatten(), BRIDGE_DEVICE, &addresses);
         bridge::connect(lab, "bridge", MTU, &members)?;
@@ -92,14 +89,6 @@ impl Topology {
     fn into_running(self) -> RunningScenario {
         RunningScenario::new(self.containers.iter().flatten(), vec![self.switch])
     }
-}
-
-fn containers(lab: &Lab) -> Result<[[Container; 2]; 4], Error> {
-    let pair = |network: &Network| -> Result<_, Error> {
-        let container = |number| lab.container(&format!("{}-{number}", network.name));
-        Ok([container(1)?, container(2)?])
-    };
-    Ok([pair(&NETWORKS[0])?, pair(&NETWORKS[1])?, pair(&NETWORKS[2])?, pair(&NETWORKS[3])?])
 }
 
 struct Ports {

@@ -5,16 +5,14 @@
 //! has its offloads disabled and gets a qdisc, and the receiving side has GRO enabled.
 
 use std::net::{IpAddr, Ipv6Addr};
-use std::time::Instant;
 
 use ipnet::IpNet;
 use netdev::ethtool;
 use netdev::netlink;
 
 use super::Error;
-use super::bridge::{self, Member, index_of};
+use super::bridge::{self, Member};
 use super::host::{Container, Lab};
-use super::traffic::ping::ping;
 #[doc(hidden)]
 pub use crate::released::lab::underlay::*;
 
@@ -140,10 +138,7 @@ impl Underlay {
             ethtool::switch(device, &[GRO_FEATURE], true)
         };
         container.netns().run(set_offloads)??;
-        container.netlink(|netlink| {
-            let index = index_of(netlink, device)?;
-            netlink.add_queue(index)
-        })
+        container.with_device(device, |netlink, index| netlink.add_queue(index))
     }
 }
 
@@ -204,10 +199,7 @@ impl Fabric {
     /// # Panics
     /// If the underlay has no routers.
     pub fn set_path_mtu(&self, host: usize, mtu: u32) -> Result<(), Error> {
-        self.routers[host].netlink(|netlink| {
-            let index = index_of(netlink, CORE_DEVICE)?;
-            netlink.set_mtu(index, mtu)
-        })
+        self.routers[host].with_device(CORE_DEVICE, |netlink, index| netlink.set_mtu(index, mtu))
     }
 
     /// Partitions the underlay into these hosts and all others. An empty list heals the partition.
@@ -231,16 +223,9 @@ impl Fabric {
 
     /// Pings between all hosts, because a running device does not prove that the bridges and routers forward.
     fn wait_until_reachable(&self, lab: &Lab, hosts: &[&Container]) -> Result<(), Error> {
-        let deadline = Instant::now() + netlink::TIMEOUT;
         for (number, host) in hosts.iter().enumerate() {
             for peer in (0..hosts.len()).filter(|&peer| peer != number) {
-                let address = self.underlay.address(peer);
-                while ping(host.netns(), address, 1, 0, lab.cancel())?.received == 0 {
-                    if Instant::now() > deadline {
-                        let (host, timeout) = (host.name().to_owned(), netlink::TIMEOUT);
-                        return Err(Error::Unreachable { host, address, within: timeout });
-                    }
-                }
+                host.reach(self.underlay.address(peer), netlink::TIMEOUT, lab.cancel())?;
             }
         }
         Ok(())
@@ -251,14 +236,11 @@ impl Fabric {
         let [(left, name, _), (right, peer, _)] = ends;
         left.netlink(|netlink| netlink.add_veth(name, peer, 1, Some(right.netns())))?;
         for (container, device, address) in ends {
-            let member = Member { container, device, addresses: &[address] };
-            container.netlink(|netlink| bridge::address(netlink, &member, self.underlay.mtu))?;
+            Member { container, device, addresses: &[address] }.configure(self.underlay.mtu)?;
             self.underlay.emulate_hardware(container, device)?;
         }
-        for (container, device, _) in ends {
-            container.wait_until_running(device, netlink::TIMEOUT, lab.cancel())?;
-        }
-        Ok(())
+        ends.into_iter()
+            .try_for_each(|(container, device, _)| lab.wait_until_running(device, [container]))
     }
 
     fn add_bridge(
@@ -290,8 +272,7 @@ impl Fabric {
             router.set_sysctl("ipv6/conf/all/forwarding", "1")?;
             for peer in (0..hosts.len()).filter(|&peer| peer != number) {
                 let (link, via) = (underlay.near(peer).trunc(), underlay.core(peer).addr());
-                router.netlink(|netlink| {
-                    let index = index_of(netlink, CORE_DEVICE)?;
+                router.with_device(CORE_DEVICE, |netlink, index| {
                     netlink.add_route((link.addr(), link.prefix_len()), Some(via), index)
                 })?;
             }

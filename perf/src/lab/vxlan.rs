@@ -4,7 +4,6 @@
 use std::net::IpAddr;
 
 use dataplane::ids::{MacAddr, Vni};
-use netdev::netlink;
 
 use super::Error;
 use super::bridge::{self, BRIDGE, Member, index_of};
@@ -53,5 +52,5 @@ pub(super) fn set_up(
         }
         netlink.set_up(index)
     })?;
-    host.wait_until_running(DEVICE, netlink::TIMEOUT, lab.cancel()).map(drop)
+    lab.wait_until_running(DEVICE, [host])
 }

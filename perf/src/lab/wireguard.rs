@@ -10,10 +10,11 @@ use std::process::Command;
 use std::{fs, io};
 
 use super::Error;
-use super::bridge::{self, Member};
-use super::daemon::{self, Daemon};
+use super::bridge::Member;
+use super::daemon::Daemon;
 use super::host::{Container, Lab};
 use super::peers::NETWORK;
+use super::process;
 use super::traffic::Pair;
 use super::underlay::{Fabric, Underlay};
 
@@ -44,8 +45,8 @@ pub(crate) struct Tunnel {
 
 impl Tunnel {
     pub(crate) fn start(lab: &Lab, name: &str, underlay: Underlay) -> Result<Self, Error> {
-        daemon::require(PROGRAM)?;
-        let hosts = [lab.container(&format!("{name}-1"))?, lab.container(&format!("{name}-2"))?];
+        process::require(PROGRAM)?;
+        let hosts = lab.two_containers(name)?;
         Fabric::join(lab, name, underlay, &hosts.each_ref())?;
         let mut tunnel = Self { hosts, ends: Vec::new() };
         (0..2).try_for_each(|host| tunnel.start_end(lab, underlay, host))?;
@@ -76,9 +77,8 @@ impl Tunnel {
         );
         let result = UnixStream::connect(&*socket).and_then(|stream| set(stream, &request));
         result.map_err(|e| Error::file("configure", socket, e))?;
-        let member =
-            Member { container: host, device: &device, addresses: &NETWORK.addresses(number) };
-        host.netlink(|netlink| bridge::address(netlink, &member, MTU))
+        Member { container: host, device: &device, addresses: &NETWORK.addresses(number) }
+            .configure(MTU)
     }
 }
 

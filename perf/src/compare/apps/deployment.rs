@@ -2,8 +2,6 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use netdev::netlink;
-
 use super::programs::{PORTS, Service};
 use crate::compare::Comparison;
 use crate::lab::Error;
@@ -11,7 +9,7 @@ use crate::lab::bridge::{self, Member};
 use crate::lab::host::Container;
 use crate::lab::network::{self, DEVICE, Kind};
 use crate::lab::overlay::{Encryption, HostKind, Plan, Topology, WEB};
-use crate::lab::peers::dnat_rules;
+use crate::lab::peers::nat::dnat_rules;
 use crate::lab::switch::Switch;
 use crate::lab::underlay::Underlay;
 
@@ -81,8 +79,7 @@ impl Deployment {
 
     fn on_one_host(context: &Comparison<'_>, name: &str, kind: HostKind) -> Result<Self, Error> {
         let lab = context.lab;
-        let containers = MEMBERS.iter().map(|member| lab.container(&format!("{name}-{member}")));
-        let containers = containers.collect::<Result<Vec<_>, _>>()?;
+        let containers = lab.containers(name, MEMBERS.len())?;
         if kind == HostKind::Kernel {
             let addresses = MEMBERS.map(|member| WEB.addresses(member));
             bridge::connect(lab, name, 1500, &Member::all(&containers, DEVICE, &addresses))?;
@@ -95,9 +92,7 @@ impl Deployment {
         }
         let switch =
             Switch::start(lab, &host, &context.options.heddle, &(config + &service_table()))?;
-        for container in &containers {
-            container.wait_until_running(DEVICE, netlink::TIMEOUT, context.cancel)?;
-        }
+        lab.wait_until_running(DEVICE, &containers)?;
         Ok(Self { containers, switches: vec![switch] })
     }
 

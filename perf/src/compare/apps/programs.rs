@@ -12,9 +12,10 @@ use std::{fs, thread};
 use rustix::process::Signal;
 
 use crate::lab::cpu::Meter;
-use crate::lab::daemon::{Daemon, require};
+use crate::lab::daemon::Daemon;
 use crate::lab::host::{Container, Lab};
 use crate::lab::peers::set_paused;
+use crate::lab::process::require;
 use crate::lab::{Cancel, Error, write_file};
 
 /// The ports of nginx and of Redis.

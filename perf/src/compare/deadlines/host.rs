@@ -7,7 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::probe::Probe;
-use super::rig::{Rig, SHUTDOWNS, Shutdown, TIMEOUT, ip, longest, percentile, with_sockets};
+use super::rig::{Rig, SHUTDOWNS, Shutdown, TIMEOUT, longest, percentile, with_sockets};
 use crate::lab::Error;
 use crate::lab::host::Container;
 use crate::lab::network::{self, DEVICE, Kind, Network};
@@ -82,7 +82,7 @@ pub(super) fn shared_parent(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> 
     let mut host = Host::new(rig)?;
     host.add_veth(1)?;
     let [host_address, _] = NETWORK.addresses(9);
-    ip(&host.host, &format!("address add {host_address} dev near1"))?;
+    host.host.run("ip", &format!("address add {host_address} dev near1"))?;
     let [container, lan] = &host.testbed.containers;
     let port = network::port(&NETWORK, Kind::VethByPacketSockets, 0, container);
     host.config += &format!("{}parent = \"near1\"\nio = \"{io}\"\n{port}", NETWORK.tables(&[]));
@@ -149,9 +149,9 @@ pub(super) fn gateway_reset(rig: &Rig<'_>, settings: &str) -> Result<Duration, E
 /// The time from a missing device's return to the first echo reply through it.
 pub(super) fn device_reappears(rig: &Rig<'_>, io: &'static str) -> Result<Duration, Error> {
     let host = Host::start(rig, Port::Existing(io), "")?;
-    ip(&host.host, "link set near1 name renamed")?;
+    host.host.run("ip", "link set near1 name renamed")?;
     rig.wait_until_shown(&host.api, "ports", "there is no device")?;
-    ip(&host.host, "link set renamed name near1")?;
+    host.host.run("ip", "link set renamed name near1")?;
     rig.reach(&host.testbed.pair(false))
 }
 
@@ -202,10 +202,10 @@ impl<'a> Host<'a> {
         let container = &self.testbed.containers[usize::from(member)];
         let (mac, netns) = (format!("02:67:00:00:00:{member:02x}"), container.netns_name());
         let peer = format!("peer name {DEVICE} address {mac} netns {netns}");
-        ip(&self.host, &format!("link add near{member} up type veth {peer}"))?;
+        self.host.run("ip", &format!("link add near{member} up type veth {peer}"))?;
         let [ipv4, ipv6] =
             NETWORK.addresses(member).map(|net| format!("address add {net} dev {DEVICE}"));
-        ip(container, &format!("link set {DEVICE} up; {ipv4}; {ipv6} nodad"))?;
+        container.run("ip", &format!("link set {DEVICE} up; {ipv4}; {ipv6} nodad"))?;
         Ok(mac)
     }
 

@@ -1,14 +1,13 @@
 //! Many hosts on one bridge.
 
-use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::IpNet;
 
-use super::rig::{Rig, ip};
-use crate::lab::Error;
+use super::rig::Rig;
 use crate::lab::bridge::{self, Member};
 use crate::lab::host::Container;
+use crate::lab::{Error, write_file};
 
 pub(super) const DEVICE: &str = "eth0";
 
@@ -34,8 +33,8 @@ impl Lan {
                 let (address, mac) = (address(peer), mac(peer));
                 commands += &format!("neighbour replace {address} lladdr {mac} dev {DEVICE}\n");
             }
-            fs::write(&batch, commands).map_err(|e| Error::file("write", &batch, e))?;
-            ip(host, &format!("-batch {}", batch.display()))?;
+            write_file(&batch, &commands)?;
+            host.run("ip", &format!("-batch {}", batch.display()))?;
         }
         Ok(Self { hosts, bridge })
     }

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use super::probe::Probe;
-use super::rig::{Rig, SHUTDOWNS, Shutdown, ip, longest, with_sockets};
+use super::rig::{Rig, SHUTDOWNS, Shutdown, longest, with_sockets};
 use crate::lab::Error;
 use crate::lab::overlay::{Encryption, Family, HostKind, Plan, Topology};
 use crate::lab::switch::Switch;
@@ -20,7 +20,7 @@ pub(super) fn restart(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
     longest(cases, |(shutdown, has_new_mac)| {
         hosts.take(1).map_or(Ok(()), shutdown)?;
         if has_new_mac {
-            ip(hosts.host(1), &format!("link set {DEVICE} address 02:00:00:00:02:67"))?;
+            hosts.host(1).run("ip", &format!("link set {DEVICE} address 02:00:00:00:02:67"))?;
         }
         hosts.launch(&rig.lab, rig.heddle, 1)?;
         let ready = Instant::now();
@@ -76,7 +76,7 @@ pub(super) fn renumber(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
     let mut plan = plan(io);
     let mut hosts = start(rig, plan.clone())?;
     let address = plan.underlay.address(6);
-    ip(hosts.host(1), &format!("address add {address}/24 dev {DEVICE}"))?;
+    hosts.host(1).run("ip", &format!("address add {address}/24 dev {DEVICE}"))?;
     rig.reach(&Pair { address, ..host_pair(&hosts) })?;
     plan.renumbered.insert(1, address);
     hosts.replan(plan)?;
@@ -91,11 +91,11 @@ pub(super) fn address_restored(rig: &Rig<'_>, io: &str) -> Result<Duration, Erro
     let (address, hosts) = (plan.host_address(0), start(rig, plan)?);
     let probe = Probe::start(rig, &hosts.pair(0, 1, Family::V4))?;
     longest([false, true], |is_noticed| {
-        ip(hosts.host(0), &format!("address flush dev {DEVICE}"))?;
+        hosts.host(0).run("ip", &format!("address flush dev {DEVICE}"))?;
         if is_noticed {
             rig.wait_until_shown(hosts.api(0), "ports", "no address")?;
         }
-        ip(hosts.host(0), &format!("address add {address}/24 dev {DEVICE}"))?;
+        hosts.host(0).run("ip", &format!("address add {address}/24 dev {DEVICE}"))?;
         probe.first_after(rig, Instant::now())
     })
 }

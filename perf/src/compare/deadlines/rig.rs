@@ -2,7 +2,6 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::panic::resume_unwind;
 use std::path::Path;
 use std::process::Command;
 use std::thread;
@@ -11,7 +10,7 @@ use std::time::Duration;
 use netdev::netns::Netns;
 use serde_json::Value;
 
-use crate::lab::host::{Container, Lab};
+use crate::lab::host::Lab;
 use crate::lab::switch::Switch;
 use crate::lab::traffic::ping::until_answered;
 use crate::lab::traffic::{self, Pair};
@@ -89,12 +88,6 @@ impl Rig<'_> {
     }
 }
 
-/// Runs `ip` in a namespace, once for each part of `commands` between "; ".
-pub(super) fn ip(container: &Container, commands: &str) -> Result<(), Error> {
-    let run = |command: &str| process::run(Command::new("ip").args(command.split(' ')));
-    container.netns().run(|| commands.split("; ").try_for_each(run))?
-}
-
 /// Runs socket calls that concern `address` in a namespace.
 pub(super) fn with_sockets<T: Send>(
     netns: &Netns,
@@ -113,10 +106,7 @@ pub(super) fn concurrently<T: Send, R: Send>(
 ) -> Result<Vec<R>, Error> {
     thread::scope(|scope| {
         let threads: Vec<_> = items.into_iter().map(|item| scope.spawn(|| work(item))).collect();
-        threads
-            .into_iter()
-            .map(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
-            .collect()
+        threads.into_iter().map(traffic::join).collect()
     })
 }
 

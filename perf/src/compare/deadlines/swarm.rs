@@ -3,17 +3,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use std::{env, thread};
 
 use serde_json::Value;
 
 use super::Figures;
+use super::docker::{retry, start_machine};
 use super::lan::{self, Lan};
 use super::requests::{self, Request, Requests};
-use super::rig::{Rig, concurrently, ip, longest};
+use super::rig::{Rig, concurrently, longest};
 use crate::lab::Error;
-use crate::lab::daemon::require;
 use crate::lab::machine::Machine;
 
 const NODES: usize = 4;
@@ -35,7 +35,6 @@ struct Swarm<'a> {
 }
 
 pub(super) fn measure(rig: &Rig<'_>, figures: &mut Figures<'_, '_>) -> Result<(), Error> {
-    ["dockerd", "docker", "busybox", "tar"].into_iter().try_for_each(require)?;
     let swarm = Swarm::start(rig)?;
     let requests = Requests::start(swarm.lan.hosts[NODES].netns(), (0..NODES).map(port).collect())?;
     for role in ["worker", "leader", "other manager"] {
@@ -55,17 +54,9 @@ pub(super) fn measure(rig: &Rig<'_>, figures: &mut Figures<'_, '_>) -> Result<()
 
 impl<'a> Swarm<'a> {
     fn start(rig: &'a Rig<'a>) -> Result<Self, Error> {
-        let (lan, path) = (Lan::build(rig, NODES + 1)?, env::var("PATH").unwrap_or_default());
+        let lan = Lan::build(rig, NODES + 1)?;
         let machines = concurrently(&lan.hosts[..NODES], |host| {
-            ip(host, &format!("route add default via {}", lan::address(NODES)))?;
-            let machine =
-                Machine::boot(host, &rig.lab.directory().join(host.name()), rig.heddle, &path)?;
-            machine.run("heddle setup")?;
-            machine.spawn("heddle", "heddle run")?;
-            retry(rig, &machine, "heddle show ports")?;
-            machine.spawn_docker()?;
-            retry(rig, &machine, "docker plugin ls | grep true")?;
-            machine.import_image().map(|()| machine)
+            start_machine(rig, host, lan::address(NODES))
         })?;
         let swarm = Self { rig, machines, lan };
         let manager = &swarm.machines[0];
@@ -200,14 +191,4 @@ impl Drop for Swarm<'_> {
 
 fn port(node: usize) -> SocketAddr {
     SocketAddr::new(lan::address(node), 8080)
-}
-
-/// Repeats a command line until it succeeds, and returns its output.
-fn retry(rig: &Rig<'_>, machine: &Machine, line: &str) -> Result<String, Error> {
-    let mut output = None;
-    rig.wait_long(line, &mut || {
-        output = machine.run(line).ok();
-        Ok(output.is_some())
-    })?;
-    Ok(output.unwrap_or_default())
 }

@@ -7,7 +7,8 @@ mod scenario;
 use super::Comparison;
 use super::table::{Reading, Table};
 use crate::document::{Better, HEDDLE};
-use crate::lab::{Error, daemon};
+use crate::lab::Error;
+use crate::lab::process::require;
 use crate::pipeline::harness::Harness;
 use crate::pipeline::measure::{self, SampleCounts, Sweep};
 use crate::pipeline::report::Cache;
@@ -43,7 +44,7 @@ const TARGET_RATIO: f64 = 0.8;
 const PACKETS: usize = 1 << 19;
 
 pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    let availability = process::PROGRAMS.into_iter().try_for_each(daemon::require);
+    let availability = process::PROGRAMS.into_iter().try_for_each(require);
     if table.available(VPP, availability)?.is_none() {
         return Ok(());
     }

@@ -6,13 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 
 use dataplane::forwarder::Forwarder;
-use netdev::netlink;
+use netdev::netlink::Netlink;
 use netdev::xdp::{MOUNT_POINT, Pins};
 
-use super::bridge::configure;
 use super::{Connection, Subject, Testbed, Worker};
 use crate::lab::Error;
-use crate::lab::bridge::set_up;
 use crate::lab::host::Container;
 use crate::lab::network::DEVICE;
 use crate::pipeline::measure;
@@ -36,12 +34,10 @@ impl Subject for BareForwarder {
         host.disable_ipv6()?;
         for ((veth, container), member) in HOST_VETHS.into_iter().zip(&testbed.containers).zip(0..)
         {
-            host.netlink(|netlink| {
-                netlink.add_veth(veth, DEVICE, 1, Some(container.netns()))?;
-                set_up(netlink, veth)
-            })?;
-            configure(testbed, member)?;
-            host.wait_until_running(veth, netlink::TIMEOUT, testbed.cancel())?;
+            host.netlink(|netlink| netlink.add_veth(veth, DEVICE, 1, Some(container.netns())))?;
+            host.with_device(veth, Netlink::set_up)?;
+            testbed.configure(member)?;
+            testbed.lab.wait_until_running(veth, [&host])?;
         }
         let pins = Pins::open(MOUNT_POINT, host.netns_name())?;
         let forwarder = host.netns().run(|| Forwarder::open(&pins, HOST_VETHS))??;

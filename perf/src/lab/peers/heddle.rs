@@ -61,19 +61,13 @@ impl Variant {
         host: Container,
         tables: &str,
     ) -> Result<Running, Error> {
-        let setting = self.setting();
-        let configuration = network::host_table(testbed.lab, &host, &[]) + setting + tables;
-        let switch = Switch::start(testbed.lab, &host, testbed.heddle, &configuration)?;
-        Ok(Running { host, configuration, switch })
+        Running::start(testbed, host, &[], &(self.setting().to_owned() + tables))
     }
 
     /// Connects both containers of a testbed, with `extra` appended to the configuration.
     pub(super) fn start_bridge(self, testbed: &Testbed<'_>, extra: &str) -> Result<Running, Error> {
         let network = Network { kinds: [self.kind(); 2], ..NETWORK };
-        let running =
-            self.start(testbed, testbed.host()?, &(network.tables(&testbed.containers) + extra))?;
-        testbed.wait()?;
-        Ok(running)
+        self.start(testbed, testbed.host()?, &(network.tables(&testbed.containers) + extra))
     }
 }
 
@@ -107,14 +101,29 @@ impl Heddle {
 
     /// As [`Self::start`], with `extra` appended to the configuration.
     pub(crate) fn start_with(self, testbed: &Testbed<'_>, extra: &str) -> Result<Running, Error> {
-        let host = testbed.host()?;
         let network = Network { kinds: [self.kind; 2], ..NETWORK };
         let cores = if self.pinned { &[testbed.core][..] } else { &[] };
-        let networks = [(network, &testbed.containers)];
-        let configuration = network::configuration(testbed.lab, &host, cores, &networks) + extra;
+        Running::start(
+            testbed,
+            testbed.host()?,
+            cores,
+            &(network.tables(&testbed.containers) + extra),
+        )
+    }
+}
+
+impl Running {
+    /// Starts heddle with `text` behind the keys of `[host]`, and waits for the containers' devices.
+    fn start(
+        testbed: &Testbed<'_>,
+        host: Container,
+        cores: &[usize],
+        text: &str,
+    ) -> Result<Self, Error> {
+        let configuration = network::host_table(testbed.lab, &host, cores) + text;
         let switch = Switch::start(testbed.lab, &host, testbed.heddle, &configuration)?;
         testbed.wait()?;
-        Ok(Running { host, configuration, switch })
+        Ok(Self { host, configuration, switch })
     }
 }
 

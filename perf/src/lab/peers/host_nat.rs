@@ -1,27 +1,17 @@
 //! Connects a container and a machine outside its host: by heddle, or by a Linux bridge with
 //! nftables DNAT and masquerading.
 
-use std::net::IpAddr;
-use std::process::Command;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::heddle::Variant;
-use super::nat::{BACKEND_PORTS, Translated, route};
-use super::{Connection, MTU, NETWORK, Subject, Testbed, VirtualIp};
+use super::nat::{BACKEND_PORTS, Translated, restrict_ports, route};
+use super::{Connected, MTU, NETWORK, Testbed};
 use crate::cancel::CANCEL_POLL_INTERVAL;
+use crate::lab::Error;
 use crate::lab::bridge::{self, BRIDGE, Member};
 use crate::lab::host::Container;
 use crate::lab::network::{DEVICE, Kind, Network};
 use crate::lab::traffic::{CONNECT, Pair, tcp};
-use crate::lab::{Error, process};
-
-/// A host that translates addresses between the client and the server of a testbed.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum HostNat {
-    Heddle(Variant, Direction),
-    Nftables(Direction),
-}
 
 /// The direction of new connections.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -32,49 +22,33 @@ pub(crate) enum Direction {
     Egress,
 }
 
-impl Subject for HostNat {
-    fn name(&self) -> &'static str {
-        match self {
-            Self::Heddle(variant, _) => variant.name(),
-            Self::Nftables(_) => "Linux bridge, nftables",
-        }
+/// Connects a testbed through a host that translates addresses: with this variant of heddle, or else with nftables.
+pub(crate) fn connect(
+    testbed: &Testbed<'_>,
+    variant: Option<Variant>,
+    direction: Direction,
+) -> Connected {
+    let [client, server] = &testbed.containers;
+    let (inside, outside, address) = match direction {
+        Direction::Published => (server, client, OUTSIDE.gateways()[0]),
+        Direction::Egress => (client, server, OUTSIDE.member_ips(0)[0]),
+    };
+    if direction == Direction::Published {
+        restrict_ports(server)?;
     }
-
-    fn lacks(&self) -> Option<String> {
-        match self {
-            Self::Heddle(..) => None,
-            Self::Nftables(_) => VirtualIp::Nftables.lacks(),
+    let host = testbed.host()?;
+    route(&host, outside, &OUTSIDE, 0)?;
+    let heddle = match variant {
+        Some(variant) => {
+            Some(variant.start(testbed, host, &tables(inside, variant.kind(), direction))?)
         }
-    }
-
-    fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
-        let (Self::Heddle(_, direction) | Self::Nftables(direction)) = *self;
-        let [client, server] = &testbed.containers;
-        let (inside, outside, address) = match direction {
-            Direction::Published => (server, client, OUTSIDE.gateways()[0]),
-            Direction::Egress => (client, server, OUTSIDE.member_ips(0)[0]),
-        };
-        if direction == Direction::Published {
-            server.set_sysctl(
-                "ipv4/ip_local_port_range",
-                &format!("{} {}", BACKEND_PORTS.start(), BACKEND_PORTS.end()),
-            )?;
-        }
-        let host = testbed.host()?;
-        route(&host, outside, &OUTSIDE, 0)?;
-        let running = match self {
-            Self::Heddle(variant, _) => {
-                Some(variant.start(testbed, host, &tables(inside, variant.kind(), direction))?)
-            }
-            Self::Nftables(_) => {
-                start_bridge(testbed, &host, inside)?;
-                None
-            }
-        };
-        testbed.wait()?;
-        wait_until_reachable(testbed, address)?;
-        Ok(Box::new(Translated { address, replicas: Vec::new(), heddle: running }))
-    }
+        None => start_bridge(testbed, &host, inside).map(|()| None)?,
+    };
+    let (pair, what) =
+        (Pair { address, ..testbed.pair(false) }, format!("a TCP connection to {address}"));
+    let mut is_reachable = || Ok(tcp::reaches(&pair, CONNECT)?);
+    testbed.lab.cancel().poll(&what, CANCEL_POLL_INTERVAL, READY_TIMEOUT, &mut is_reachable)?;
+    Translated::wait(testbed, address, Vec::new(), heddle)
 }
 
 /// heddle's configuration, with the service that `docker run -p` creates.
@@ -104,15 +78,14 @@ fn start_bridge(
     let ([gateway, _], addresses) = (NETWORK.gateways(), NETWORK.addresses(0));
     let member = Member { container, device: DEVICE, addresses: &addresses };
     bridge::attach(testbed.lab, host, MTU, &[member])?;
-    host.netlink(|netlink| {
-        let index = bridge::index_of(netlink, BRIDGE)?;
+    host.with_device(BRIDGE, |netlink, index| {
         netlink.add_address(index, (gateway, addresses[0].prefix_len()))
     })?;
     bridge::add_default_route(container, DEVICE, gateway)?;
     host.set_sysctl("ipv4/ip_forward", "1")?;
     let (backend, subnet) = (addresses[0].addr(), addresses[0].trunc());
     let (first, last) = (BACKEND_PORTS.start(), BACKEND_PORTS.end());
-    let rules = format!(
+    host.nft(&format!(
         "table ip nat {{
             chain prerouting {{
                 type nat hook prerouting priority dstnat
@@ -123,22 +96,7 @@ fn start_bridge(
                 ip saddr {subnet} oifname != {BRIDGE} masquerade
             }}
         }}"
-    );
-    host.netns().run(|| process::run(Command::new("nft").arg(rules)))?
-}
-
-fn wait_until_reachable(testbed: &Testbed<'_>, address: IpAddr) -> Result<(), Error> {
-    let (pair, deadline) =
-        (Pair { address, ..testbed.pair(false) }, Instant::now() + READY_TIMEOUT);
-    while !tcp::reaches(&pair, CONNECT)? {
-        testbed.cancel().check()?;
-        if Instant::now() > deadline {
-            let reason = format!("no TCP connection to {address} within {READY_TIMEOUT:?}");
-            return Err(Error::Unavailable(reason));
-        }
-        thread::sleep(CANCEL_POLL_INTERVAL);
-    }
-    Ok(())
+    ))
 }
 
 /// The link between the host, which has the gateway's address, and the machine outside.

@@ -1,39 +1,35 @@
 //! The systems under test that connect two containers on one host: heddle and its baselines.
 //!
-//! To add a baseline, implement [`Subject`] in a new file and list it in the relevant tables of
+//! To add a baseline, write a function that connects a [`Testbed`], and list it in the relevant tables of
 //! [`compare`](crate::compare).
 
-mod bridge;
+pub(crate) mod bridge;
 mod forwarder;
 mod heddle;
-mod host_nat;
-mod nat;
+pub(crate) mod host_nat;
+pub(crate) mod nat;
 mod ovs;
-mod parent;
+pub(crate) mod parent;
 mod tester;
 
 use std::net::IpAddr;
 use std::path::Path;
 
-use netdev::netlink;
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::lab::Error;
+use crate::lab::bridge::Member;
 use crate::lab::host::{Container, Lab};
 use crate::lab::network::{DEVICE, Kind, Network};
 use crate::lab::traffic::Pair;
-use crate::lab::{Cancel, Error};
 use crate::machine::Worker;
 
 pub use bridge::LinuxBridge;
-pub(crate) use bridge::{BareVeth, BigTcpBridge, DockerBridge};
 pub use forwarder::BareForwarder;
 pub use heddle::Heddle;
 pub(crate) use heddle::Variant;
-pub(crate) use host_nat::{Direction, HostNat};
 pub use nat::VirtualIp;
-pub(crate) use nat::{Service, ServiceWithAffinity, dnat_rules};
 pub use ovs::{Interface, OpenVSwitch};
-pub(crate) use parent::Parent;
 pub use tester::AttachedTester;
 
 /// A system under test: something that connects two containers.
@@ -48,6 +44,21 @@ pub trait Subject {
 
     /// Connects both containers of a testbed, each by its [`DEVICE`] and with the testbed's addresses.
     fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>, Error>;
+}
+
+/// A subject that is only a name and a function. A missing prerequisite is an error of the function.
+pub(crate) struct Setup(pub(crate) &'static str, pub(crate) fn(&Testbed<'_>) -> Connected);
+
+pub(crate) type Connected = Result<Box<dyn Connection>, Error>;
+
+impl Subject for Setup {
+    fn name(&self) -> &'static str {
+        self.0
+    }
+
+    fn connect(&self, testbed: &Testbed<'_>) -> Connected {
+        self.1(testbed)
+    }
 }
 
 /// A running system under test. Dropping it stops the system.
@@ -95,9 +106,7 @@ const MTU: u32 = 1500;
 impl<'a> Testbed<'a> {
     /// Creates two unconnected containers.
     pub fn new(lab: &'a Lab, heddle: &'a Path, name: &str, core: usize) -> Result<Self, Error> {
-        let containers =
-            [lab.container(&format!("{name}-1"))?, lab.container(&format!("{name}-2"))?];
-        Ok(Self { lab, heddle, name: name.to_owned(), containers, core })
+        Ok(Self { lab, heddle, name: name.to_owned(), containers: lab.two_containers(name)?, core })
     }
 
     /// The first container as client and the second as server.
@@ -113,14 +122,13 @@ impl<'a> Testbed<'a> {
 
     /// Waits until both containers' devices are running.
     pub fn wait(&self) -> Result<(), Error> {
-        for container in &self.containers {
-            container.wait_until_running(DEVICE, netlink::TIMEOUT, self.cancel())?;
-        }
-        Ok(())
+        self.lab.wait_until_running(DEVICE, &self.containers)
     }
 
-    fn cancel(&self) -> &Cancel {
-        self.lab.cancel()
+    /// Gives a container's device its addresses, and sets it up.
+    fn configure(&self, member: u8) -> Result<(), Error> {
+        let container = &self.containers[usize::from(member)];
+        Member { container, device: DEVICE, addresses: &NETWORK.addresses(member) }.configure(MTU)
     }
 
     fn host(&self) -> Result<Container, Error> {

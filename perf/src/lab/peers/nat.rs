@@ -3,17 +3,14 @@
 
 use std::net::IpAddr;
 use std::path::Path;
-use std::process::Command;
-
-use netdev::netlink;
 
 use super::heddle::{Running, Variant};
-use super::{Connection, MTU, NETWORK, Subject, Testbed, Worker};
+use super::{Connected, Connection, MTU, NETWORK, Subject, Testbed, Worker};
 use crate::document::HEDDLE;
 use crate::lab::bridge::{self, Member};
 use crate::lab::host::Container;
 use crate::lab::network::{self, DEVICE, Network};
-use crate::lab::{Error, daemon, process};
+use crate::lab::{Error, process};
 
 /// An implementation of a virtual IP.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -48,7 +45,7 @@ impl Subject for VirtualIp {
     }
 
     fn lacks(&self) -> Option<String> {
-        let program = |name| daemon::require(name).err().map(|error| error.to_string());
+        let program = |name| process::require(name).err().map(|error| error.to_string());
         match self {
             Self::Heddle => None,
             Self::Nftables => program("nft"),
@@ -59,9 +56,9 @@ impl Subject for VirtualIp {
         }
     }
 
-    fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
+    fn connect(&self, testbed: &Testbed<'_>) -> Connected {
         if *self == Self::Heddle {
-            return Service(Variant::Default).connect(testbed);
+            return service(testbed, Variant::Default, "");
         }
         let (host, replicas) = (testbed.host()?, create_replicas(testbed)?);
         // Each container has its own subnet.
@@ -114,51 +111,20 @@ fn start_ipvs(host: &Container, backends: &[IpAddr]) -> Result<(), Error> {
     ))?;
     // IPVS sees only packets that are delivered locally.
     host.netlink(|netlink| netlink.add_address(1, (VIP, 32)))?;
-    let ipvsadm = |line: String| {
-        host.netns().run(|| process::run(Command::new("ipvsadm").args(line.split(' '))))?
-    };
-    ipvsadm(format!("-A -f {FIREWALL_MARK} -s rr"))?;
-    backends
-        .iter()
-        .try_for_each(|backend| ipvsadm(format!("-a -f {FIREWALL_MARK} -r {backend} -m")))
+    host.run("ipvsadm", &format!("-A -f {FIREWALL_MARK} -s rr"))?;
+    let add = |backend| host.run("ipvsadm", &format!("-a -f {FIREWALL_MARK} -r {backend} -m"));
+    backends.iter().try_for_each(add)
 }
 
-/// heddle with a service.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Service(pub(crate) Variant);
-
-impl Subject for Service {
-    fn name(&self) -> &'static str {
-        self.0.name()
-    }
-
-    fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
-        serve(testbed, self.0, "")
-    }
-}
-
-/// A service with session affinity.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ServiceWithAffinity;
-
-impl Subject for ServiceWithAffinity {
-    fn name(&self) -> &'static str {
-        "heddle, affinity"
-    }
-
-    fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
-        serve(testbed, Variant::Default, "affinity = \"client_ip\"\n")
-    }
+/// Makes a server choose its listening port from [`BACKEND_PORTS`].
+pub(super) fn restrict_ports(server: &Container) -> Result<(), Error> {
+    let (first, last) = BACKEND_PORTS.into_inner();
+    server.set_sysctl("ipv4/ip_local_port_range", &format!("{first} {last}"))
 }
 
 /// Starts heddle with a service that has these further `keys`.
-fn serve(
-    testbed: &Testbed<'_>,
-    variant: Variant,
-    keys: &str,
-) -> Result<Box<dyn Connection>, Error> {
-    let (first, last) = (BACKEND_PORTS.start(), BACKEND_PORTS.end());
-    testbed.containers[1].set_sysctl("ipv4/ip_local_port_range", &format!("{first} {last}"))?;
+pub(crate) fn service(testbed: &Testbed<'_>, variant: Variant, keys: &str) -> Connected {
+    restrict_ports(&testbed.containers[1])?;
     let (address, replicas) = (NETWORK.member_ips(198)[0], create_replicas(testbed)?);
     let port = |(replica, member)| network::port(&NETWORK, variant.kind(), member, replica);
     let replica_ports: String = replicas.iter().zip(FIRST_REPLICA..).map(port).collect();
@@ -178,22 +144,20 @@ fn serve(
 
 /// A server that clients reach at a translated address, through heddle or the kernel.
 pub(super) struct Translated {
-    pub(super) address: IpAddr,
-    pub(super) replicas: Vec<Container>,
-    pub(super) heddle: Option<Running>,
+    address: IpAddr,
+    replicas: Vec<Container>,
+    heddle: Option<Running>,
 }
 
 impl Translated {
     /// Waits until the devices of all containers are running.
-    fn wait(
+    pub(super) fn wait(
         testbed: &Testbed<'_>,
         address: IpAddr,
         replicas: Vec<Container>,
         heddle: Option<Running>,
-    ) -> Result<Box<dyn Connection>, Error> {
-        for container in testbed.containers.iter().chain(&replicas) {
-            container.wait_until_running(DEVICE, netlink::TIMEOUT, testbed.cancel())?;
-        }
+    ) -> Connected {
+        testbed.lab.wait_until_running(DEVICE, testbed.containers.iter().chain(&replicas))?;
         Ok(Box::new(Self { address, replicas, heddle }))
     }
 }
@@ -228,7 +192,6 @@ pub(super) fn route(
         netlink.set_up(index)?;
         netlink.add_address(index, (gateway, 24))
     })?;
-    let member = Member { container, device: DEVICE, addresses: &addresses };
-    container.netlink(|netlink| bridge::address(netlink, &member, MTU))?;
+    Member { container, device: DEVICE, addresses: &addresses }.configure(MTU)?;
     bridge::add_default_route(container, DEVICE, gateway)
 }

@@ -2,7 +2,6 @@
 
 use std::path::Path;
 
-use super::bridge::configure;
 use super::{Connection, Subject, Testbed, Worker, set_paused};
 use crate::lab::Error;
 use crate::lab::ovs::{Ovs, SCHEMA};
@@ -44,7 +43,7 @@ impl Subject for OpenVSwitch {
                 Interface::AfXdp => &["--", "set", "interface", &port, "type=afxdp"],
             };
             ovs.connect(&host, container, &port, columns)?;
-            configure(testbed, member)?;
+            testbed.configure(member)?;
         }
         testbed.wait()?;
         Ok(Box::new(Running { ovs, interface: self.0 }))

@@ -1,59 +1,38 @@
 //! Connects a container to a machine on its host's LAN: by a heddle network with a parent, or by macvlan.
 
-use std::process::Command;
+use netdev::netlink::Netlink;
 
-use super::bridge::{BridgeConnection, configure};
+use super::bridge::KernelConnection;
 use super::heddle::Variant;
-use super::{Connection, NETWORK, Subject, Testbed};
+use super::{Connected, NETWORK, Testbed};
+use crate::lab::Error;
+use crate::lab::host::Container;
 use crate::lab::network::{self, DEVICE};
-use crate::lab::{Error, bridge, process};
-
-/// The way in which the client is attached to the host's device. The server is behind that device.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Parent {
-    /// heddle with packet sockets on the parent.
-    Sockets(Variant),
-    /// heddle with AF_XDP on the parent, and a TAP.
-    AfXdp,
-    Macvlan,
-}
 
 const PARENT: &str = "lan0";
 
-impl Subject for Parent {
-    fn name(&self) -> &'static str {
-        match self {
-            Self::Sockets(variant) => variant.name(),
-            Self::AfXdp => "heddle, AF_XDP parent",
-            Self::Macvlan => "macvlan",
-        }
-    }
+/// heddle, with this `io` on the parent.
+pub(crate) fn heddle(testbed: &Testbed<'_>, variant: Variant, io: &str) -> Connected {
+    let port = network::port(&NETWORK, variant.kind(), 0, &testbed.containers[0]);
+    let tables = format!("{}parent = \"{PARENT}\"\nio = \"{io}\"\n{port}", NETWORK.tables(&[]));
+    Ok(Box::new(variant.start(testbed, host_on_lan(testbed)?, &tables)?))
+}
 
-    fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
-        let (host, [client, server]) = (testbed.host()?, &testbed.containers);
-        host.netlink(|netlink| {
-            netlink.add_veth(PARENT, DEVICE, 1, Some(server.netns()))?;
-            bridge::set_up(netlink, PARENT)
-        })?;
-        configure(testbed, 1)?;
-        let (variant, io) = match *self {
-            Self::Sockets(variant) => (variant, "af_packet"),
-            Self::AfXdp => (Variant::Taps, "af_xdp"),
-            Self::Macvlan => {
-                let netns = client.netns().path().display();
-                let add = format!(
-                    "link add link {PARENT} name {DEVICE} netns {netns} type macvlan mode bridge"
-                );
-                host.netns().run(|| process::run(Command::new("ip").args(add.split(' '))))??;
-                configure(testbed, 0)?;
-                testbed.wait()?;
-                return Ok(Box::new(BridgeConnection));
-            }
-        };
-        let port = network::port(&NETWORK, variant.kind(), 0, client);
-        let tables = format!("{}parent = \"{PARENT}\"\nio = \"{io}\"\n{port}", NETWORK.tables(&[]));
-        let running = variant.start(testbed, host, &tables)?;
-        testbed.wait()?;
-        Ok(Box::new(running))
-    }
+pub(crate) fn macvlan(testbed: &Testbed<'_>) -> Connected {
+    let netns = testbed.containers[0].netns_name();
+    let add =
+        format!("link add link {PARENT} name {DEVICE} netns {netns} type macvlan mode bridge");
+    host_on_lan(testbed)?.run("ip", &add)?;
+    testbed.configure(0)?;
+    testbed.wait()?;
+    Ok(Box::new(KernelConnection))
+}
+
+/// Creates the client's host, with the server behind its device [`PARENT`].
+fn host_on_lan(testbed: &Testbed<'_>) -> Result<Container, Error> {
+    let (host, server) = (testbed.host()?, testbed.containers[1].netns());
+    host.netlink(|netlink| netlink.add_veth(PARENT, DEVICE, 1, Some(server)))?;
+    host.with_device(PARENT, Netlink::set_up)?;
+    testbed.configure(1)?;
+    Ok(host)
 }
