@@ -1,6 +1,7 @@
 //! Runs and records the checks of a scenario, including interleaved comparisons with a baseline.
 
-use std::time::Instant;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
 
@@ -9,7 +10,7 @@ use super::cpu::{self, Meter};
 use super::report::{Figure, Machine, Report, Row, Unit};
 use super::switch::Switch;
 use super::traffic::tcp::{self, Amount, Bulk, Direction};
-use super::traffic::{Pair, RoundTrips, ping};
+use super::traffic::{Pair, RoundTrips, ping, udp};
 use crate::cancel::Cancel;
 use crate::spread::Spread;
 
@@ -21,6 +22,8 @@ const INTACT_BYTES: u64 = 48 << 20;
 /// Extra bytes, so that no stream ends on a page boundary.
 const ODD_BYTES: u64 = 67;
 const PINGS: u16 = 5;
+/// How long no request may fail after a change. Longer than the client timeout.
+pub(super) const STABLE_PERIOD: Duration = Duration::from_millis(1200);
 
 /// The rows of the completed checks, and the progress spinner.
 pub(super) struct Checks {
@@ -37,6 +40,12 @@ pub(super) struct Sample {
     pub(super) value: f64,
     pub(super) bytes: u64,
     pub(super) retransmissions: u64,
+}
+
+impl Sample {
+    pub(super) fn of(value: f64) -> Self {
+        Self { value, ..Self::default() }
+    }
 }
 
 impl Checks {
@@ -115,20 +124,58 @@ impl Checks {
         }
     }
 
-    /// Compares TCP throughput. `sides` has heddle's pair first.
+    /// Compares the throughput of one and of eight TCP streams. `sides` has heddle's pair first.
     pub(super) fn throughput(
+        &self,
+        label: &str,
+        repeats: usize,
+        time: Duration,
+        mut sides: [Pair<'_>; 2],
+    ) -> Result<[Row; 2], Error> {
+        let mut compare = |streams| {
+            let check = format!("{label}, {}", streams_text(streams));
+            self.compare(&check, repeats, Unit::GigabitsPerSecond, &mut sides, |pair| {
+                let transfer = tcp::bulk(pair, &Bulk::throughput(streams, time), &self.cancel)?;
+                let retransmissions = transfer.retransmissions();
+                let value = transfer.bits_per_second() / 1e9;
+                Ok(Sample { value, bytes: transfer.bytes, retransmissions })
+            })
+        };
+        Ok([compare(1)?, compare(8)?])
+    }
+
+    /// Compares the median time of UDP round trips.
+    pub(super) fn round_trips(
         &self,
         check: &str,
         repeats: usize,
-        plan: &Bulk,
+        time: Duration,
         mut sides: [Pair<'_>; 2],
     ) -> Result<Row, Error> {
-        self.compare(check, repeats, Unit::GigabitsPerSecond, &mut sides, |pair| {
-            let transfer = tcp::bulk(pair, plan, &self.cancel)?;
-            let retransmissions = transfer.retransmissions();
-            let value = transfer.bits_per_second() / 1e9;
-            Ok(Sample { value, bytes: transfer.bytes, retransmissions })
+        self.compare(check, repeats, Unit::Microseconds, &mut sides, |pair| {
+            Ok(Sample::of(udp::round_trips(pair, 64, time, &self.cancel)?.p50_us))
         })
+    }
+
+    /// Waits until a count of events has stayed the same for [`STABLE_PERIOD`], or until `timeout` after
+    /// `started`. Returns the time from `started` to its last change.
+    pub(super) fn wait_until_stable(
+        &self,
+        started: Instant,
+        timeout: Duration,
+        mut previous: u64,
+        count: impl Fn() -> u64,
+    ) -> Result<Duration, Error> {
+        let mut last_event = started;
+        while last_event.elapsed() < STABLE_PERIOD && started.elapsed() < timeout {
+            self.cancel.check()?;
+            thread::sleep(Duration::from_millis(5));
+            let current = count();
+            if current > previous {
+                (last_event, previous) = (Instant::now(), current);
+            }
+        }
+        Ok(last_event - started)
     }
 
     /// Measures heddle, the first of `sides`, and the baseline alternately, so that a disturbance affects both.
@@ -210,9 +257,7 @@ impl Series {
     fn note(&self, peer: &Self) -> String {
         match (self.retransmissions(), peer.retransmissions()) {
             (0, 0) => String::new(),
-            (heddle, baseline) => {
-                format!("{heddle} / {baseline} retransmissions")
-            }
+            (heddle, baseline) => format!("{heddle} / {baseline} retransmissions"),
         }
     }
 }
@@ -265,7 +310,7 @@ mod tests {
         let mut order = Vec::new();
         let [heddle, baseline] = measure_interleaved(2, &mut [3.0, 2.0], |&mut value| {
             order.push(value);
-            Ok(Sample { value, ..Sample::default() })
+            Ok(Sample::of(value))
         })
         .unwrap();
         assert_eq!(order, [3.0, 2.0, 3.0, 2.0]);

@@ -78,7 +78,7 @@ impl<'a> ForwarderUnderTest<'a> {
         lab.cancel().check()?;
         let value = run.received_per_second() / 1e6;
         self.runs.push(run);
-        Ok(Sample { value, ..Sample::default() })
+        Ok(Sample::of(value))
     }
 }
 

@@ -8,6 +8,7 @@
 
 pub mod bridge;
 mod checks;
+pub(crate) mod cluster;
 pub mod cpu;
 pub(crate) mod daemon;
 pub(crate) mod esp;

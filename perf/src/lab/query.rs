@@ -8,36 +8,23 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::Error;
+use super::{Error, process};
 
-/// Runs `heddle show TOPIC --json` and parses its output.
-///
-/// # Errors
-/// [`Error::File`] if heddle cannot be run, [`Error::Shown`] if the output is not JSON.
-pub(crate) fn topic(heddle: &Path, api: &Path, topic: &str) -> Result<Value, Error> {
-    let mut command = Command::new(heddle);
-    command.arg("--api").arg(api).args(["show", topic, "--json"]);
-    let output = command.output().map_err(|e| Error::file("run", heddle, e))?;
-    let text = String::from_utf8_lossy(&output.stdout);
-    let parse_error = || Error::Shown(format!("{text}{}", String::from_utf8_lossy(&output.stderr)));
-    serde_json::from_str(&text).map_err(|_| parse_error())
+/// Runs a heddle command, whose arguments have no spaces, and returns its output.
+pub(crate) fn run(heddle: &Path, api: &Path, arguments: &str) -> Result<String, Error> {
+    process::output(Command::new(heddle).arg("--api").arg(api).args(arguments.split(' ')))
 }
 
-/// Sends a POST request to the API, and returns the HTTP status code and the body of the response.
+/// Runs `heddle show TOPIC --json` and parses its output.
+pub(crate) fn topic(heddle: &Path, api: &Path, topic: &str) -> Result<Value, Error> {
+    let text = run(heddle, api, &format!("show {topic} --json"))?;
+    serde_json::from_str(&text).map_err(|_| Error::Shown(text))
+}
+
+/// Sends a request to the API, and returns the HTTP status code and the body of the response.
 ///
 /// # Errors
 /// [`Error::File`] if the socket fails or times out, [`Error::Shown`] if the response is malformed.
-pub(super) fn post(
-    api: &Path,
-    path: &str,
-    body: &Value,
-    timeout: Duration,
-) -> Result<(u16, Value), Error> {
-    let (status, text) = request(api, "POST", path, &body.to_string(), timeout)?;
-    Ok((status, serde_json::from_str(&text).map_err(|_| Error::Shown(text.clone()))?))
-}
-
-/// As [`post`], with any method and with both bodies as text.
 pub(crate) fn request(
     api: &Path,
     method: &str,
@@ -74,6 +61,11 @@ pub(super) fn mode(report: &Value, key: &str, value: &str) -> String {
     };
     let mode = ["reason", "io", "kind"].iter().find_map(|&key| port[key].as_str());
     mode.unwrap_or_default().to_owned()
+}
+
+/// The modes of two ports as one note.
+pub(super) fn describe_modes([first, second]: &[String; 2]) -> String {
+    if first == second { first.clone() } else { format!("{first}; {second}") }
 }
 
 #[cfg(test)]

@@ -1,18 +1,16 @@
 //! Scenario `bridge`: two networks on one host with two containers each. The same traffic runs over
 //! a Linux bridge, interleaved, as the baseline.
 
-use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
 use super::bridge::{self, Member};
-use super::checks::{Checks, FAMILIES, Sample, failed, streams_text};
+use super::checks::{Checks, FAMILIES, Sample, failed};
 use super::host::{Container, Lab};
 use super::network::{self, DEVICE, Kind, Network};
 use super::report::{BRIDGE, Report, Row, Unit};
 use super::switch::Switch;
-use super::traffic::tcp::{self, Bulk};
-use super::traffic::{self, Pair, ping, udp};
+use super::traffic::{self, Pair, ping, tcp};
 use super::{Error, RunningScenario};
 
 /// Repeats of each measurement, for heddle and for the bridge.
@@ -26,84 +24,63 @@ const MTU: u32 = 1500;
 const WEB: Network = Network { name: "web", number: 1, kinds: [Kind::VethByPacketSockets; 2] };
 const DB: Network = Network { name: "db", number: 2, kinds: [Kind::VethByPacketSockets; 2] };
 
-/// The scenario's namespaces and its heddle process.
-struct Topology {
-    switch: Switch,
-    web: [Container; 2],
-    db: [Container; 2],
-    bridged: [Container; 2],
-}
-
 /// Builds the scenario and runs its checks.
 ///
 /// # Errors
 /// If it cannot be built, heddle exits, or the lab is cancelled. A failed check is only a row of the report.
 pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario), Error> {
     let checks = Checks::new(lab.cancel());
-    let mut scenario = Bridge { topology: Topology::start(lab, heddle)?, checks };
+    let host = lab.container("host")?;
+    let [web, db, bridged] = ["web", "db", "bridged"].map(|name| lab.two_containers(name));
+    let (web, db, bridged) = (web?, db?, bridged?);
+    let configuration = network::configuration(lab, &host, &[], &[(WEB, &web), (DB, &db)]);
+    let switch = Switch::start(lab, &host, heddle, &configuration)?;
+    lab.wait_until_running(DEVICE, web.iter().chain(&db))?;
+    let addresses = [0, 1].map(|member| WEB.addresses(member));
+    bridge::connect(lab, "bridge", MTU, &Member::all(&bridged, DEVICE, &addresses))?;
+    let mut scenario = Bridge { checks, switch, web, db, bridged };
     scenario.neighbours()?;
     scenario.tcp_integrity()?;
     scenario.performance()?;
     scenario.isolation()?;
-    Ok((scenario.checks.finish("bridge", BRIDGE), scenario.topology.into_running()))
-}
-
-impl Topology {
-    fn start(lab: &Lab, heddle: &Path) -> Result<Self, Error> {
-        let host = lab.container("host")?;
-        let [web, db, bridged] = ["web", "db", "bridged"].map(|name| lab.two_containers(name));
-        let (web, db, bridged) = (web?, db?, bridged?);
-        let configuration = network::configuration(lab, &host, &[], &[(WEB, &web), (DB, &db)]);
-        let switch = Switch::start(lab, &host, heddle, &configuration)?;
-        lab.wait_until_running(DEVICE, web.iter().chain(&db))?;
-        let addresses = [0, 1].map(|member| WEB.addresses(member));
-        bridge::connect(lab, "bridge", MTU, &Member::all(&bridged, DEVICE, &addresses))?;
-        Ok(Self { switch, web, db, bridged })
-    }
-
-    fn into_running(self) -> RunningScenario {
-        let containers = self.web.iter().chain(&self.db).chain(&self.bridged);
-        RunningScenario::new(containers, vec![self.switch])
-    }
+    let Bridge { checks, switch, web, db, bridged } = scenario;
+    let running = RunningScenario::new(web.iter().chain(&db).chain(&bridged), vec![switch]);
+    Ok((checks.finish("bridge", BRIDGE), running))
 }
 
 struct Bridge {
-    topology: Topology,
     checks: Checks,
+    switch: Switch,
+    web: [Container; 2],
+    db: [Container; 2],
+    bridged: [Container; 2],
 }
 
 impl Bridge {
     /// Pings a neighbour in each network and the gateway, which also exercises ARP and ND.
     fn neighbours(&mut self) -> Result<(), Error> {
         for (family, name) in FAMILIES.iter().enumerate() {
-            let check = format!("ping {name} to a neighbour");
-            self.ping(check, WEB.member_ips(1)[family], |t| &t.web[0], Some(|t| &t.bridged[0]))?;
-            let check = format!("ping {name} to the gateway");
-            self.ping(check, WEB.gateways()[family], |t| &t.web[0], None)?;
-            let check = format!("ping {name} on the other network");
-            self.ping(check, DB.member_ips(1)[family], |t| &t.db[0], None)?;
+            let [web, bridged] = self.sides(family);
+            let gateway = Pair { address: WEB.gateways()[family], ..web };
+            let db = Pair { address: DB.member_ips(1)[family], ..pair(&self.db, family) };
+            let rows = [
+                self.checks.ping(
+                    format!("ping {name} to a neighbour"),
+                    56,
+                    &web,
+                    Some(&bridged),
+                )?,
+                self.checks.ping(format!("ping {name} to the gateway"), 56, &gateway, None)?,
+                self.checks.ping(format!("ping {name} on the other network"), 56, &db, None)?,
+            ];
+            rows.into_iter().try_for_each(|row| self.record(row))?;
         }
         self.arp()
     }
 
-    fn ping(
-        &mut self,
-        check: String,
-        address: IpAddr,
-        heddle: fn(&Topology) -> &Container,
-        bridge: Option<fn(&Topology) -> &Container>,
-    ) -> Result<(), Error> {
-        let pair = |select: fn(&Topology) -> &Container| {
-            let client = select(&self.topology).netns();
-            Pair { client, server: client, address }
-        };
-        let row = self.checks.ping(check, 56, &pair(heddle), bridge.map(pair).as_ref())?;
-        self.record(row)
-    }
-
     /// Checks that ARP resolved the neighbour's address to its device's MAC address.
     fn arp(&mut self) -> Result<(), Error> {
-        let [client, server] = &self.topology.web;
+        let [client, server] = &self.web;
         let device = server.netlink(|netlink| netlink.link(DEVICE))?;
         let device_mac = device.map_or(String::new(), |link| link.mac.to_string());
         let address = WEB.member_ips(1)[0];
@@ -115,7 +92,7 @@ impl Bridge {
     fn tcp_integrity(&mut self) -> Result<(), Error> {
         for (family, name) in FAMILIES.iter().enumerate() {
             let check = format!("TCP {name} data intact, both directions");
-            let row = self.checks.tcp_integrity(check, 3, &pair(&self.topology.web, family))?;
+            let row = self.checks.tcp_integrity(check, 3, &pair(&self.web, family))?;
             self.record(row)?;
         }
         Ok(())
@@ -123,24 +100,25 @@ impl Bridge {
 
     /// Compares latency, connection rate and throughput with the bridge.
     fn performance(&mut self) -> Result<(), Error> {
-        let cancel = self.checks.cancel.clone();
-        self.compare("UDP round trip, p50", Unit::Microseconds, |pair| {
-            let trips = udp::round_trips(pair, 64, ROUND_TRIP_TIME, &cancel)?;
-            Ok(Sample { value: trips.p50_us, ..Sample::default() })
-        })?;
-        self.compare("TCP connections", Unit::PerSecond, |pair| {
-            let connections = tcp::connections(pair, ROUND_TRIP_TIME, &cancel)?;
-            Ok(Sample { value: connections.per_second(), ..Sample::default() })
-        })?;
+        let (checks, mut sides) = (&self.checks, self.sides(0));
+        let mut rows =
+            vec![checks.round_trips("UDP round trip, p50", REPEATS, ROUND_TRIP_TIME, sides)?];
+        rows.push(checks.compare(
+            "TCP connections",
+            REPEATS,
+            Unit::PerSecond,
+            &mut sides,
+            |pair| {
+                Ok(Sample::of(
+                    tcp::connections(pair, ROUND_TRIP_TIME, &checks.cancel)?.per_second(),
+                ))
+            },
+        )?);
         for (family, name) in FAMILIES.iter().enumerate() {
-            for streams in [1, 8] {
-                let check = format!("TCP {name}, {}", streams_text(streams));
-                let plan = Bulk::throughput(streams, THROUGHPUT_TIME);
-                let row = self.checks.throughput(&check, REPEATS, &plan, self.sides(family))?;
-                self.record(row)?;
-            }
+            let label = format!("TCP {name}");
+            rows.extend(checks.throughput(&label, REPEATS, THROUGHPUT_TIME, self.sides(family))?);
         }
-        Ok(())
+        rows.into_iter().try_for_each(|row| self.record(row))
     }
 
     /// Checks that no traffic passes between the two networks.
@@ -148,7 +126,7 @@ impl Bridge {
         for (family, name) in FAMILIES.iter().enumerate() {
             let check = format!("web and db are isolated, {name}");
             self.checks.begin(&check);
-            let (web, db) = (&self.topology.web[0], &self.topology.db[0]);
+            let (web, db) = (&self.web[0], &self.db[0]);
             let address = DB.member_ips(0)[family];
             let outbound = Pair { client: web.netns(), server: db.netns(), address };
             let address = WEB.member_ips(0)[family];
@@ -168,24 +146,13 @@ impl Bridge {
         Ok(())
     }
 
-    fn compare(
-        &mut self,
-        check: &str,
-        unit: Unit,
-        measure: impl Fn(&Pair<'_>) -> Result<Sample, Error>,
-    ) -> Result<(), Error> {
-        let row =
-            self.checks.compare(check, REPEATS, unit, &mut self.sides(0), |pair| measure(pair))?;
-        self.record(row)
-    }
-
     /// The client and server pairs through heddle and through the bridge.
     fn sides(&self, family: usize) -> [Pair<'_>; 2] {
-        [&self.topology.web, &self.topology.bridged].map(|containers| pair(containers, family))
+        [&self.web, &self.bridged].map(|containers| pair(containers, family))
     }
 
     fn record(&mut self, row: Row) -> Result<(), Error> {
-        self.checks.record(row, [&mut self.topology.switch])
+        self.checks.record(row, [&mut self.switch])
     }
 }
 

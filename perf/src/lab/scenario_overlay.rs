@@ -2,19 +2,15 @@
 //! interoperation with kernel VXLAN, and TCP throughput against two kernel VXLAN hosts,
 //! interleaved.
 
-use std::fmt::Display;
-use std::path::Path;
 use std::time::Duration;
 
-use super::checks::{Checks, FAMILIES, Sample, failed, streams_text};
+use super::checks::{Checks, FAMILIES, failed, streams_text};
 use super::host::Lab;
 use super::network::Kind;
 use super::overlay::{DEVICE, Family, HostKind, Plan, Topology};
-use super::report::{Report, Row, Unit};
+use super::report::{Report, Row};
 use super::traffic::listen::Listener;
 use super::traffic::multicast::{self, GroupMember};
-use super::traffic::tcp::Bulk;
-use super::traffic::udp;
 use super::tunnelled::Tunnelled;
 use super::underlay::Underlay;
 use super::{Error, Options, RunningScenario, query};
@@ -99,32 +95,17 @@ impl Overlay<'_> {
 
     /// Checks the underlay's I/O mode and the containers' MTU.
     fn underlay(&mut self, topologies: &mut Topologies) -> Result<(), Error> {
-        let heddle: &Path = &self.options.heddle;
-        let modes = [0, 1].map(|host| {
-            let shown = query::topic(heddle, topologies.heddle.api(host), "ports")?;
-            Ok::<_, Error>(query::mode(&shown, "kind", "underlay"))
-        });
-        let [first_mode, second_mode] = modes;
-        let (first_mode, second_mode) = (first_mode?, second_mode?);
-        let is_supported =
-            |mode: &str| ["udp", "af_xdp"].iter().any(|prefix| mode.starts_with(prefix));
-        let passed = is_supported(&first_mode) && is_supported(&second_mode);
-        let mode = if first_mode == second_mode {
-            first_mode
-        } else {
-            format!("{first_mode}; {second_mode}")
+        let mode = |host| {
+            let ports = query::topic(&self.options.heddle, topologies.heddle.api(host), "ports");
+            ports.map(|ports| query::mode(&ports, "kind", "underlay"))
         };
-        let offloads = if self.options.plain_underlay {
-            "veth with offloads"
-        } else {
-            "veth without offloads"
-        };
+        let modes = [mode(0)?, mode(1)?];
+        let passed = modes.iter().all(|mode| mode.starts_with("udp") || mode.starts_with("af_xdp"));
+        let offloads = if self.options.plain_underlay { "with" } else { "without" };
+        let (modes, mtu) = (query::describe_modes(&modes), topologies.heddle.plan().underlay.mtu);
         let check = format!("over {}: underlay I/O mode", name_of(topologies.family));
-        let mtu = topologies.heddle.plan().underlay.mtu;
-        self.record(
-            Row::plain(check, passed, format!("{mode}; {offloads}, mtu {mtu}")),
-            &mut topologies.heddle,
-        )?;
+        let note = format!("{modes}; veth {offloads} offloads, mtu {mtu}");
+        self.record(Row::plain(check, passed, note), &mut topologies.heddle)?;
         self.mtu(topologies)
     }
 
@@ -250,12 +231,9 @@ impl Overlay<'_> {
             Family::V6 => &[Family::V4],
         };
         for family in families {
-            for streams in [1, 8] {
-                let (outer, name) = (name_of(topologies.family), name_of(*family));
-                let check = format!("over {outer}: TCP {name}, {}", streams_text(streams));
-                let plan = Bulk::throughput(streams, THROUGHPUT_TIME);
-                let row =
-                    self.checks.throughput(&check, REPEATS, &plan, topologies.sides(*family))?;
+            let label = format!("over {}: TCP {}", name_of(topologies.family), name_of(*family));
+            let sides = topologies.sides(*family);
+            for row in self.checks.throughput(&label, REPEATS, THROUGHPUT_TIME, sides)? {
                 self.record(row, &mut topologies.heddle)?;
             }
         }
@@ -264,13 +242,12 @@ impl Overlay<'_> {
 
     fn round_trips(&mut self, topologies: &mut Topologies) -> Result<(), Error> {
         let check = format!("over {}: UDP round trip, p50", name_of(topologies.family));
-        let cancel = self.checks.cancel.clone();
-        let measure = |pair: &mut _| {
-            let trips = udp::round_trips(pair, 64, ROUND_TRIP_TIME, &cancel)?;
-            Ok(Sample { value: trips.p50_us, ..Sample::default() })
-        };
-        let mut sides = topologies.sides(Family::V4);
-        let row = self.checks.compare(&check, REPEATS, Unit::Microseconds, &mut sides, measure)?;
+        let row = self.checks.round_trips(
+            &check,
+            REPEATS,
+            ROUND_TRIP_TIME,
+            topologies.sides(Family::V4),
+        )?;
         self.record(row, &mut topologies.heddle)
     }
 
@@ -308,9 +285,6 @@ fn group_member(
     Ok(GroupMember { netns: container.netns(), device, address })
 }
 
-fn name_of(family: Family) -> impl Display + Copy {
-    match family {
-        Family::V4 => FAMILIES[0],
-        Family::V6 => FAMILIES[1],
-    }
+fn name_of(family: Family) -> &'static str {
+    FAMILIES[usize::from(family == Family::V6)]
 }

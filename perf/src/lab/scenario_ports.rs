@@ -1,18 +1,19 @@
 //! Scenario `ports`: one network per kind of port, with TCP through heddle and through a Linux
 //! bridge between the same namespaces, and small AF_XDP packets against a bare forwarder.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
+use serde_json::Value;
+
 use super::bridge::{self, Member};
-use super::checks::{Checks, FAMILIES, streams_text};
+use super::checks::{Checks, FAMILIES};
 use super::host::{Container, Lab};
 use super::network::Kind::{Tap, VethByAfXdp, VethByPacketSockets};
-use super::network::{self, DEVICE, Kind, Network};
+use super::network::{self, DEVICE, Network};
 use super::report::{self, Report, Row};
 use super::switch::Switch;
 use super::traffic::Pair;
-use super::traffic::tcp::Bulk;
 use super::{Error, RunningScenario, forwarding, query};
 
 const REPEATS: usize = 3;
@@ -42,99 +43,54 @@ const BRIDGE: Network = Network { name: "bridge", number: 5, kinds: [Tap; 2] };
 pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario), Error> {
     let mut checks = Checks::new(lab.cancel());
     let af_xdp = forwarding::compare(lab, heddle, &mut checks)?;
-    let topology = Topology::start(lab, heddle)?;
-    let mut scenario = Ports { topology, checks };
-    scenario.modes(heddle)?;
-    for (index, network) in NETWORKS.iter().enumerate() {
-        scenario.tcp_integrity(index, network)?;
-        scenario.measure_throughput(index, network)?;
+    let host = lab.container("host")?;
+    let containers = NETWORKS.iter().map(|network| lab.two_containers(network.name));
+    let containers = containers.collect::<Result<Vec<_>, _>>()?;
+    let networks: Vec<_> = NETWORKS.into_iter().zip(&containers).collect();
+    let mut switch =
+        Switch::start(lab, &host, heddle, &network::configuration(lab, &host, &[], &networks))?;
+    lab.wait_until_running(DEVICE, containers.iter().flatten())?;
+    let addresses: Vec<_> = (0..8).map(|member| BRIDGE.addresses(member)).collect();
+    let members = Member::all(containers.iter().flatten(), BRIDGE_DEVICE, &addresses);
+    bridge::connect(lab, "bridge", MTU, &members)?;
+    let ports = query::topic(heddle, &network::api(lab, &host), "ports")?;
+    for (network, containers) in &networks {
+        checks.record(check_modes(&ports, network, containers), [&mut switch])?;
     }
-    let Ports { topology, checks } = scenario;
-    Ok((checks.finish("ports", report::BRIDGE), af_xdp.merge(topology.into_running())))
-}
-
-/// The scenario's namespaces and its heddle process.
-struct Topology {
-    switch: Switch,
-    api: PathBuf,
-    containers: Vec<[Container; 2]>,
-}
-
-impl Topology {
-    fn start(lab: &Lab, heddle: &Path) -> Result<Self, Error> {
-        let host = lab.container("host")?;
-        let containers = NETWORKS.iter().map(|network| lab.two_containers(network.name));
-        let containers = containers.collect::<Result<Vec<_>, _>>()?;
-        let networks: Vec<_> = NETWORKS.into_iter().zip(&containers).collect();
-        let configuration = network::configuration(lab, &host, &[], &networks);
-        let switch = Switch::start(lab, &host, heddle, &configuration)?;
-        lab.wait_until_running(DEVICE, containers.iter().flatten())?;
-        let addresses: Vec<_> = (0..8).map(|member| BRIDGE.addresses(member)).collect();
-        let members = Member::all(containers.iter().flatten(), BRIDGE_DEVICE, &addresses);
-        bridge::connect(lab, "bridge", MTU, &members)?;
-        Ok(Self { switch, api: network::api(lab, &host), containers })
-    }
-
-    /// A network's two containers as a pair through heddle, and as a pair through the bridge.
-    fn sides(&self, index: usize, family: usize) -> [Pair<'_>; 2] {
-        let [client, server] = self.containers[index].each_ref().map(Container::netns);
-        let member = u8::try_from(2 * index + 1).unwrap_or(u8::MAX);
-        [NETWORKS[index].member_ips(1), BRIDGE.member_ips(member)].map(|addresses| Pair {
-            client,
-            server,
-            address: addresses[family],
-        })
-    }
-
-    fn into_running(self) -> RunningScenario {
-        RunningScenario::new(self.containers.iter().flatten(), vec![self.switch])
-    }
-}
-
-struct Ports {
-    topology: Topology,
-    checks: Checks,
-}
-
-impl Ports {
-    /// Checks that `heddle show ports` reports the requested I/O mode for every port.
-    fn modes(&mut self, heddle: &Path) -> Result<(), Error> {
-        let report = query::topic(heddle, &self.topology.api, "ports")?;
-        for (network, containers) in NETWORKS.iter().zip(&self.topology.containers) {
-            let [first_mode, second_mode] =
-                containers.each_ref().map(|port| query::mode(&report, "name", port.name()));
-            let has_mode = |kind: Kind, mode: &str| mode.starts_with(kind.mode());
-            let passed =
-                has_mode(network.kinds[0], &first_mode) && has_mode(network.kinds[1], &second_mode);
-            let note = if first_mode == second_mode {
-                first_mode
-            } else {
-                format!("{first_mode}; {second_mode}")
-            };
-            let row = Row::plain(format!("{}: I/O mode", network.name), passed, note);
-            self.checks.record(row, [&mut self.topology.switch])?;
+    for ((network, containers), index) in networks.iter().zip(0..) {
+        for row in check_tcp(&checks, network, containers, index)? {
+            checks.record(row, [&mut switch])?;
         }
-        Ok(())
     }
+    let running = RunningScenario::new(containers.iter().flatten(), vec![switch]);
+    Ok((checks.finish("ports", report::BRIDGE), af_xdp.merge(running)))
+}
 
-    fn tcp_integrity(&mut self, index: usize, network: &Network) -> Result<(), Error> {
-        let check = format!("{}: TCP v4 data intact, both directions", network.name);
-        let [heddle, _] = self.topology.sides(index, 0);
-        let row = self.checks.tcp_integrity(check, 3, &heddle)?;
-        self.checks.record(row, [&mut self.topology.switch])
-    }
+/// Checks that `heddle show ports` reports the requested I/O mode for a network's ports.
+fn check_modes(ports: &Value, network: &Network, containers: &[Container; 2]) -> Row {
+    let modes = containers.each_ref().map(|port| query::mode(ports, "name", port.name()));
+    let passed = modes.iter().zip(network.kinds).all(|(mode, kind)| mode.starts_with(kind.mode()));
+    Row::plain(format!("{}: I/O mode", network.name), passed, query::describe_modes(&modes))
+}
 
-    fn measure_throughput(&mut self, index: usize, network: &Network) -> Result<(), Error> {
-        let families = if network.name == DUAL_STACK_NETWORK { 2 } else { 1 };
-        for (family, name) in FAMILIES.iter().enumerate().take(families) {
-            for streams in [1, 8] {
-                let check = format!("{}: TCP {name}, {}", network.name, streams_text(streams));
-                let plan = Bulk::throughput(streams, THROUGHPUT_TIME);
-                let sides = self.topology.sides(index, family);
-                let row = self.checks.throughput(&check, REPEATS, &plan, sides)?;
-                self.checks.record(row, [&mut self.topology.switch])?;
-            }
-        }
-        Ok(())
+/// Checks the integrity of TCP in the network with this index, and compares its throughput with the bridge's.
+fn check_tcp(
+    checks: &Checks,
+    network: &Network,
+    containers: &[Container; 2],
+    index: u8,
+) -> Result<Vec<Row>, Error> {
+    let [client, server] = containers.each_ref().map(Container::netns);
+    let sides = |family: usize| {
+        let addresses = [network.member_ips(1), BRIDGE.member_ips(2 * index + 1)];
+        addresses.map(|addresses| Pair { client, server, address: addresses[family] })
+    };
+    let check = format!("{}: TCP v4 data intact, both directions", network.name);
+    let mut rows = vec![checks.tcp_integrity(check, 3, &sides(0)[0])?];
+    let families = if network.name == DUAL_STACK_NETWORK { 2 } else { 1 };
+    for (family, name) in FAMILIES.iter().enumerate().take(families) {
+        let label = format!("{}: TCP {name}", network.name);
+        rows.extend(checks.throughput(&label, REPEATS, THROUGHPUT_TIME, sides(family))?);
     }
+    Ok(rows)
 }

@@ -8,13 +8,12 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::bridge::BRIDGE;
-use super::checks::{Checks, FAMILIES, streams_text};
+use super::checks::{Checks, FAMILIES};
 use super::host::{Container, Lab};
 use super::overlay::{Encryption, Family, HostKind, Plan, Topology, VNI};
 use super::report::{Report, Row};
 use super::traffic::inject::Injector;
 use super::traffic::listen::Listener;
-use super::traffic::tcp::Bulk;
 use super::tunnelled::Tunnelled;
 use super::underlay::Underlay;
 use super::{Error, Options, RunningScenario, query};
@@ -124,12 +123,8 @@ impl Secure<'_> {
             encrypted.len(),
             clear.len()
         );
-        let row = Row::plain(
-            check,
-            visible_encrypted == 0 && !encrypted.is_empty() && visible_clear > 0,
-            note,
-        );
-        self.record(row)?;
+        let passed = visible_encrypted == 0 && !encrypted.is_empty() && visible_clear > 0;
+        self.record(Row::plain(check, passed, note))?;
 
         // A new sequence number passes the replay check, so that the ICV is verified.
         let alter = |mut frame: Vec<u8>| {
@@ -195,13 +190,9 @@ impl Secure<'_> {
 
     /// Compares encrypted with unencrypted TCP throughput.
     fn measure_throughput(&mut self) -> Result<(), Error> {
-        for streams in [1, 8] {
-            let check = format!("TCP v4, {}", streams_text(streams));
-            let plan = Bulk::throughput(streams, THROUGHPUT_TIME);
-            let row = self.checks.throughput(&check, REPEATS, &plan, self.sides(Family::V4))?;
-            self.record(row)?;
-        }
-        Ok(())
+        let rows =
+            self.checks.throughput("TCP v4", REPEATS, THROUGHPUT_TIME, self.sides(Family::V4))?;
+        rows.into_iter().try_for_each(|row| self.record(row))
     }
 }
 

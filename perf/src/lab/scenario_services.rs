@@ -1,12 +1,12 @@
 //! Scenario `services`: a service with four backends on three hosts. Internal and external clients
 //! send requests while backends are drained, killed, and lost with their host.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::checks::{Checks, FAMILIES, Sample, failed};
+use super::checks::{Checks, FAMILIES, STABLE_PERIOD, Sample, failed};
 use super::host::Lab;
 use super::overlay::{HostKind, Plan, Topology};
 use super::report::{Report, Row, Unit};
@@ -24,7 +24,8 @@ const HOSTS: [usize; 3] = [0, 1, 2];
 const OUTSIDE_HOST: usize = 3;
 
 /// The service's addresses, its port, and the one that is published.
-const VIPS: [&str; 2] = ["10.200.1.200", "fd00:200:1::200"];
+const VIPS: (Ipv4Addr, Ipv6Addr) =
+    (Ipv4Addr::new(10, 200, 1, 200), Ipv6Addr::new(0xfd00, 0x200, 1, 0, 0, 0, 0, 0x200));
 const SERVICE_PORT: u16 = 80;
 const PUBLISHED_PORT: u16 = 8080;
 
@@ -34,8 +35,6 @@ const CONCURRENT_CLIENTS: usize = 2;
 const MIN_REQUESTS: u64 = 257;
 /// How long clients run before a change.
 const LEAD_TIME: Duration = Duration::from_millis(100);
-/// How long no request may fail after a change. Longer than the client timeout.
-const STABLE_PERIOD: Duration = Duration::from_millis(1200);
 /// Time allowed until requests stop failing.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -50,15 +49,10 @@ pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Er
     let checks = Checks::new(lab.cancel());
     checks.begin("building three hosts");
     let underlay = Underlay { plain: options.plain_underlay, ..Underlay::default() };
-    let plan = [
-        (HostKind::Heddle, 2),
-        (HostKind::Heddle, 2),
-        (HostKind::Heddle, 1),
-        (HostKind::Kernel, 0),
-    ];
-    let mut plan = plan
-        .into_iter()
-        .fold(Plan::new("", underlay), |plan, (kind, containers)| plan.host(kind, containers));
+    let hosts = [2, 2, 1].into_iter();
+    let plan =
+        hosts.fold(Plan::new("", underlay), |plan, count| plan.host(HostKind::Heddle, count));
+    let mut plan = plan.host(HostKind::Kernel, 0);
     plan.settings.more = service(&plan, |_| "active");
     let topology = Topology::start(lab, &options.heddle, plan)?;
     let server = |member: &usize| {
@@ -88,7 +82,7 @@ fn service(plan: &Plan, state: impl Fn(usize) -> &'static str) -> String {
             backends += &format!("  {{ address = \"{address}\", state = \"{state}\" }},\n");
         }
     }
-    let [ipv4, ipv6] = VIPS;
+    let (ipv4, ipv6) = VIPS;
     format!(
         "\n[[service]]\nname = \"frontend\"\nnetwork = \"web\"\nvip = [\"{ipv4}\", \"{ipv6}\"]\n\
          ports = [{{ target = {SERVICE_PORT}, published = {PUBLISHED_PORT} }}]\nbackends = [\n{backends}]\n"
@@ -142,7 +136,7 @@ impl Services {
 
     fn check_internal(&mut self) -> Result<(), Error> {
         for (family, name) in FAMILIES.iter().enumerate() {
-            let clients = self.internal_clients(family, vip(family)?)?;
+            let clients = self.internal_clients(family, vip(family))?;
             let check =
                 format!("a container reaches all backends over {name}, source address preserved");
             self.reach(check, &clients)?;
@@ -180,16 +174,15 @@ impl Services {
     /// Compares the request rate through the VIP with that to one backend.
     fn request_rate(&mut self) -> Result<(), Error> {
         let backend_ip = self.topology.plan().addresses(BACKENDS[1])[0];
-        let mut sides = [vip(0)?, SocketAddr::new(backend_ip, SERVICE_PORT)];
+        let mut sides = [vip(0), SocketAddr::new(backend_ip, SERVICE_PORT)];
         let check = "request rate of 2 clients, one connection per request";
         let measure = |server: &mut SocketAddr| {
             let clients = self.internal_clients(0, *server)?;
             let started = Instant::now();
             thread::sleep(RATE_TIME);
             let served = clients.outcome().served.values().sum::<u64>();
-            #[expect(clippy::cast_precision_loss, reason = "a few thousands")]
             let value = served as f64 / started.elapsed().as_secs_f64();
-            Ok(Sample { value, ..Sample::default() })
+            Ok(Sample::of(value))
         };
         let row = self.checks.compare(check, REPEATS, Unit::PerSecond, &mut sides, measure)?;
         self.record(row)
@@ -206,7 +199,7 @@ impl Services {
     /// Starts the clients that run during a change: one in the network, and external ones through two hosts.
     fn start_load(&self) -> Result<Vec<Clients>, Error> {
         Ok(vec![
-            self.internal_clients(0, vip(0)?)?,
+            self.internal_clients(0, vip(0))?,
             self.external_clients(0)?,
             self.external_clients(1)?,
         ])
@@ -216,19 +209,11 @@ impl Services {
     /// one that did.
     fn wait_until_stable(&self, clients: &[Clients], backend: usize) -> Result<Duration, Error> {
         let name = name(BACKENDS[backend]);
-        let started = Instant::now();
-        let (mut last_event, mut previous) = (started, sum(clients));
-        while last_event.elapsed() < STABLE_PERIOD && started.elapsed() < RECOVERY_TIMEOUT {
-            self.checks.cancel.check()?;
-            thread::sleep(Duration::from_millis(5));
+        let events = || {
             let totals = sum(clients);
-            if totals.failed > previous.failed
-                || totals.served.get(&name) > previous.served.get(&name)
-            {
-                (last_event, previous) = (Instant::now(), totals);
-            }
-        }
-        Ok(last_event - started)
+            totals.failed + totals.served.get(&name).unwrap_or(&0)
+        };
+        self.checks.wait_until_stable(Instant::now(), RECOVERY_TIMEOUT, events(), events)
     }
 
     /// Applies a change under load, and checks that `backend` is taken out with at most `max_failed` failed
@@ -286,10 +271,8 @@ impl Services {
     }
 }
 
-fn vip(family: usize) -> Result<SocketAddr, Error> {
-    let address: Result<IpAddr, _> = VIPS[family].parse();
-    let address = address.map_err(|error| Error::Unavailable(error.to_string()))?;
-    Ok(SocketAddr::new(address, SERVICE_PORT))
+fn vip(family: usize) -> SocketAddr {
+    SocketAddr::new([VIPS.0.into(), VIPS.1.into()][family], SERVICE_PORT)
 }
 
 fn sum(clients: &[Clients]) -> Outcome {

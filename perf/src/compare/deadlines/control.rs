@@ -2,6 +2,7 @@
 
 use std::io::{self, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::host::{Host, Port};
@@ -38,11 +39,7 @@ pub(super) fn change(rig: &Rig<'_>, percent: usize) -> Result<Duration, Error> {
         percentile(percent, 31, &mut |number| {
             let [path, body] =
                 [path, body].map(|text| text.replace('%', &(number + 1).to_string()));
-            let started = Instant::now();
-            match query::request(hosts.api(0), method, &format!("/v1/{path}"), &body, TIMEOUT)? {
-                (200..300, _) => Ok(started.elapsed()),
-                (_, error) => Err(Error::Shown(error)),
-            }
+            time_request(hosts.api(0), method, &format!("/v1/{path}"), &body)
         })
     })
 }
@@ -80,8 +77,13 @@ pub(super) fn publish(rig: &Rig<'_>) -> Result<Duration, Error> {
     const SERVICE: &str = r#"{"name": "range", "network": "site", "mode": "dnsrr",
         "ports": ["20000-29999:10000-19999"], "backends": [{"endpoint": "p0"}]}"#;
     let host = Host::start(rig, Port::Existing("af_packet"), "")?;
+    time_request(&host.api, "POST", "/v1/services", SERVICE)
+}
+
+/// The time of an API request, which has to succeed.
+fn time_request(api: &Path, method: &str, path: &str, body: &str) -> Result<Duration, Error> {
     let started = Instant::now();
-    match query::request(&host.api, "POST", "/v1/services", SERVICE, TIMEOUT)? {
+    match query::request(api, method, path, body, TIMEOUT)? {
         (200..300, _) => Ok(started.elapsed()),
         (_, error) => Err(Error::Shown(error)),
     }

@@ -126,25 +126,21 @@ pub(super) fn measure(
     context: &Comparison<'_>,
     table: &mut Table<'_>,
 ) -> Result<Vec<String>, Error> {
-    let mut failures = Vec::new();
-    for (group, workload, target, measure) in
+    let (mut failures, is_quick) = (Vec::new(), context.options.quick);
+    for &(group, workload, target, measure) in
         ROWS.iter().filter(|row| context.options.selects(row.0))
     {
-        let figures = &mut Figures { group, is_quick: context.options.quick, table };
-        failures.extend(repeat(
-            context,
-            &format!("{group}: {workload}"),
-            usize::MAX,
-            figures,
-            &|rig, figures| {
-                measure(rig).map(|time| figures.add_time(workload, time, Some(f64::from(*target))))
-            },
-        )?);
+        let add_time = |rig: &Rig<'_>, figures: &mut Figures<'_, '_>| {
+            measure(rig).map(|time| figures.add_time(workload, time, Some(target.into())))
+        };
+        let (name, figures) =
+            (format!("{group}: {workload}"), &mut Figures { group, is_quick, table });
+        failures.extend(repeat(context, &name, usize::MAX, figures, &add_time)?);
     }
     for (group, repeats, measure) in
-        SCENARIOS.into_iter().filter(|scenario| context.options.selects(scenario.0))
+        SCENARIOS.into_iter().filter(|row| context.options.selects(row.0))
     {
-        let figures = &mut Figures { group, is_quick: context.options.quick, table };
+        let figures = &mut Figures { group, is_quick, table };
         failures.extend(repeat(context, group, repeats, figures, &measure)?);
     }
     Ok(failures)

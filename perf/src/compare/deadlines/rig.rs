@@ -3,8 +3,6 @@
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::process::Command;
-use std::thread;
 use std::time::Duration;
 
 use netdev::netns::Netns;
@@ -14,7 +12,7 @@ use crate::lab::host::Lab;
 use crate::lab::switch::Switch;
 use crate::lab::traffic::ping::until_answered;
 use crate::lab::traffic::{self, Pair};
-use crate::lab::{Error, process, query};
+use crate::lab::{Error, query};
 
 /// The limit of every wait. It is far above all targets.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
@@ -31,9 +29,8 @@ pub(super) struct Rig<'a> {
 }
 
 impl Rig<'_> {
-    /// Runs a heddle command, whose arguments have no spaces, and returns its output.
     pub(super) fn run(&self, api: &Path, arguments: &str) -> Result<String, Error> {
-        process::output(Command::new(self.heddle).arg("--api").arg(api).args(arguments.split(' ')))
+        query::run(self.heddle, api, arguments)
     }
 
     pub(super) fn show(&self, api: &Path, topic: &str) -> Result<Value, Error> {
@@ -97,17 +94,6 @@ pub(super) fn with_sockets<T: Send>(
     let to_error =
         |source| traffic::Error::Socket { operation: "use a socket for", address, source };
     Ok(netns.run(work)?.map_err(to_error)?)
-}
-
-/// Runs `work` on one thread per item, and returns the results in the items' order.
-pub(super) fn concurrently<T: Send, R: Send>(
-    items: impl IntoIterator<Item = T>,
-    work: impl Fn(T) -> Result<R, Error> + Sync,
-) -> Result<Vec<R>, Error> {
-    thread::scope(|scope| {
-        let threads: Vec<_> = items.into_iter().map(|item| scope.spawn(|| work(item))).collect();
-        threads.into_iter().map(traffic::join).collect()
-    })
 }
 
 /// The longest of the times that `measure` returns for some cases.

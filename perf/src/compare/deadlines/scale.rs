@@ -1,18 +1,20 @@
 //! A hundred heddle processes with default settings, three of them managers. Each has a container in
 //! one encrypted network, which is a backend of a service with a published port.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
-use std::path::PathBuf;
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use serde_json::Value;
 
+use super::Figures;
+use super::footprint::{self, Memory};
 use super::lan::{self, Lan};
-use super::rig::{Rig, concurrently, longest, with_sockets};
-use super::{Figures, footprint};
+use super::rig::{Rig, longest, with_sockets};
+use crate::lab::cluster::Cluster;
 use crate::lab::switch::Switch;
-use crate::lab::{Error, cpu, network};
+use crate::lab::traffic::concurrently;
+use crate::lab::{Error, cpu};
 
 const HOSTS: usize = 100;
 const QUICK_HOSTS: usize = 20;
@@ -27,10 +29,10 @@ const IDLE_TIME: Duration = Duration::from_secs(60);
 const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 const PORT: u16 = 7;
 
-struct Cluster<'a> {
+struct Scale<'a> {
     rig: &'a Rig<'a>,
-    switches: Vec<Switch>,
-    apis: Vec<PathBuf>,
+    cluster: Cluster<'a>,
+    hosts: usize,
 }
 
 /// A container's socket, and its address.
@@ -38,73 +40,40 @@ type Endpoint = (UdpSocket, SocketAddr);
 
 pub(super) fn measure(rig: &Rig<'_>, figures: &mut Figures<'_, '_>) -> Result<(), Error> {
     let hosts = if figures.is_quick { QUICK_HOSTS } else { HOSTS };
-    let mut cluster = Cluster::start(rig, &Lan::build(rig, hosts)?)?;
-    let started = Instant::now();
-    cluster.join()?;
+    let cluster = Cluster::start(&rig.lab, rig.heddle, Lan::build(rig, hosts)?.hosts, lan::DEVICE)?;
+    let (mut scale, started) = (Scale { rig, cluster, hosts }, Instant::now());
+    scale.cluster.form(lan::address(0), MANAGERS, BATCH)?;
+    let is_alive = |member: &Value| member["state"] == "alive";
+    (0..hosts)
+        .try_for_each(|host| scale.wait_for(host, ["cluster", "members"], hosts, is_alive))?;
     figures.add_time(&format!("{hosts} hosts join"), started.elapsed(), None);
     let started = Instant::now();
-    let endpoints = cluster.attach()?;
+    let endpoints = scale.attach()?;
     figures.add_time("all attach and have keys", started.elapsed(), None);
-    cluster.create_service()?;
+    scale.create_service()?;
     thread::sleep(SETTLING_TIME);
-    cluster.measure_idle(figures)?;
-    let slowest_change = longest(0..CHANGES, |number| cluster.change(number, &endpoints))?;
+    scale.measure_idle(figures)?;
+    let slowest_change = longest(0..CHANGES, |number| scale.change(number, &endpoints))?;
     figures.add_time("a new container reaches all, slowest", slowest_change, Some(2000.0));
     for (workload, message) in [
         ("hosts declared dead", "cluster host is dead"),
         ("failed key exchanges", "key exchange with a peer failed"),
     ] {
-        figures.add(
-            workload,
-            ("log lines", "lines"),
-            cluster.count_logged(message)? as f64,
-            Some(1.0),
-        );
+        let count = scale.count_logged(message)? as f64;
+        figures.add(workload, ("log lines", "lines"), count, Some(1.0));
     }
-    cluster.switches.iter_mut().try_for_each(Switch::check)
+    scale.cluster.switches.iter_mut().flatten().try_for_each(Switch::check)
 }
 
-impl<'a> Cluster<'a> {
-    fn start(rig: &'a Rig<'a>, lan: &Lan) -> Result<Self, Error> {
-        let switches = lan.hosts.iter().map(|host| {
-            let host_table = network::host_table(&rig.lab, host, &[]);
-            let text = format!("{host_table}\n[underlay]\ndevice = \"{}\"\n", lan::DEVICE);
-            Switch::start(&rig.lab, host, rig.heddle, &text)
-        });
-        let apis = lan.hosts.iter().map(|host| network::api(&rig.lab, host)).collect();
-        Ok(Self { rig, switches: switches.collect::<Result<_, _>>()?, apis })
-    }
-
-    /// Forms the cluster, and waits until every host reports all members as alive.
-    fn join(&self) -> Result<(), Error> {
-        let (founder, joiners) = (&self.apis[0], &self.apis[1..]);
-        self.rig.run(founder, "cluster init")?;
-        for (role, apis) in
-            [("manager", &joiners[..MANAGERS - 1]), ("worker", &joiners[MANAGERS - 1..])]
-        {
-            let token = self.rig.run(founder, &format!("cluster token {role}"))?;
-            let join = format!("cluster join {token} {}", lan::address(0));
-            for batch in apis.chunks(BATCH) {
-                concurrently(batch, |api| self.rig.run(api, &join))?;
-            }
-        }
-        let is_alive = |member: &Value| member["state"] == "alive";
-        (0..self.apis.len()).try_for_each(|host| {
-            self.wait_for(host, ["cluster", "members"], self.apis.len(), is_alive)
-        })
-    }
-
+impl Scale<'_> {
     /// Gives each host a container, and waits for the keys of all pairs.
     fn attach(&self) -> Result<Vec<Endpoint>, Error> {
-        self.rig.run(
-            &self.apis[0],
-            "network create web --driver overlay --encrypted --subnet 10.0.0.0/16",
-        )?;
-        let (hosts, mut endpoints): (Vec<_>, _) = ((0..self.apis.len()).collect(), Vec::new());
+        self.cluster
+            .run(0, "network create web --driver overlay --encrypted --subnet 10.0.0.0/16")?;
+        let (hosts, mut endpoints): (Vec<_>, _) = ((0..self.hosts).collect(), Vec::new());
         for batch in hosts.chunks(BATCH) {
             endpoints.extend(concurrently(batch, |&host| {
-                let mut is_known =
-                    || Ok(self.rig.run(&self.apis[host], "network ls")?.contains("web"));
+                let mut is_known = || Ok(self.cluster.run(host, "network ls")?.contains("web"));
                 self.rig.wait_long("the network", &mut is_known)?;
                 self.add_container(host, &format!("web-{host}"))
             })?);
@@ -118,16 +87,16 @@ impl<'a> Cluster<'a> {
 
     fn create_service(&self) -> Result<(), Error> {
         let backends: Vec<_> =
-            (0..self.apis.len()).map(|host| format!("--backend web-{host}")).collect();
+            (0..self.hosts).map(|host| format!("--backend web-{host}")).collect();
         let create =
             format!("service create front --network web --port 8080:80 {}", backends.join(" "));
-        self.rig.run(&self.apis[0], &create)?;
-        (0..self.apis.len())
+        self.cluster.run(0, &create)?;
+        (0..self.hosts)
             .try_for_each(|host| self.wait_for(host, ["services", "services"], 1, |_| true))
     }
 
     fn measure_idle(&self, figures: &mut Figures<'_, '_>) -> Result<(), Error> {
-        let pids: Vec<_> = self.switches.iter().map(Switch::pid).collect();
+        let pids: Vec<_> = self.cluster.switches.iter().flatten().map(Switch::pid).collect();
         let mut shares = cpu::percent_of_core(&pids, IDLE_TIME, self.rig.lab.cancel())?;
         let (managers, workers) = shares.split_at_mut(MANAGERS);
         workers.sort_by(f64::total_cmp);
@@ -136,14 +105,11 @@ impl<'a> Cluster<'a> {
         figures.add("idle worker, highest", cpu, highest(workers.iter().copied()), Some(0.5));
         figures.add("idle manager, highest", cpu, highest(managers.iter().copied()), Some(0.5));
         let memory = pids.into_iter().map(footprint::memory).collect::<Result<Vec<_>, _>>()?;
-        let (hosts, mib) = (memory.iter(), ("memory", "MiB"));
-        figures.add(
-            "resident, highest",
-            mib,
-            highest(hosts.clone().map(|host| host.resident)),
-            Some(64.0),
-        );
-        figures.add("of that anonymous", mib, highest(hosts.map(|host| host.anonymous)), None);
+        let mut add = |workload, part: fn(&Memory) -> f64, target| {
+            figures.add(workload, ("memory", "MiB"), highest(memory.iter().map(part)), target);
+        };
+        add("resident, highest", |host| host.resident, Some(64.0));
+        add("of that anonymous", |host| host.anonymous, None);
         Ok(())
     }
 
@@ -173,13 +139,7 @@ impl<'a> Cluster<'a> {
         let container = self.rig.lab.container(name)?;
         // As Docker does on a network without IPv6. Router solicitations would be flooded to all hosts.
         container.disable_ipv6()?;
-        let create =
-            format!("endpoint create {name} --network web --netns {}", container.netns_name());
-        let text = self.rig.run(&self.apis[host], &create)?;
-        let endpoint: Value = serde_json::from_str(&text).unwrap_or_default();
-        let address =
-            endpoint["address"][0].as_str().and_then(|net| net.split('/').next()?.parse().ok());
-        let address: IpAddr = address.ok_or(Error::Shown(text))?;
+        let address = self.cluster.attach(host, &container, "web")?;
         let wildcard = SocketAddr::from((Ipv4Addr::UNSPECIFIED, PORT));
         let socket = with_sockets(container.netns(), wildcard, &|| {
             let socket = UdpSocket::bind(wildcard)?;
@@ -196,14 +156,9 @@ impl<'a> Cluster<'a> {
         count: usize,
         is_match: impl Fn(&Value) -> bool,
     ) -> Result<(), Error> {
-        let mut is_complete = || {
-            let report = self.rig.show(&self.apis[host], topic)?;
-            Ok(report[list].as_array().into_iter().flatten().filter(|item| is_match(item)).count()
-                >= count)
-        };
-        self.rig
-            .wait_long(&format!("{count} {list} on {}", lan::name(host)), &mut is_complete)
-            .map(drop)
+        let what = format!("{count} {list} on {}", lan::name(host));
+        let mut is_complete = || Ok(self.cluster.count(host, [topic, list], &is_match)? >= count);
+        self.rig.wait_long(&what, &mut is_complete).map(drop)
     }
 
     fn count_logged(&self, message: &str) -> Result<usize, Error> {
@@ -212,7 +167,7 @@ impl<'a> Cluster<'a> {
             let text = fs::read_to_string(&log).map_err(|e| Error::file("read", &log, e))?;
             Ok(text.matches(message).count())
         };
-        (0..self.apis.len()).map(count).sum()
+        (0..self.hosts).map(count).sum()
     }
 }
 

@@ -12,9 +12,10 @@ use super::Figures;
 use super::docker::{retry, start_machine};
 use super::lan::{self, Lan};
 use super::requests::{self, Request, Requests};
-use super::rig::{Rig, concurrently, longest};
+use super::rig::{Rig, longest};
 use crate::lab::Error;
 use crate::lab::machine::Machine;
+use crate::lab::traffic::concurrently;
 
 const NODES: usize = 4;
 const WORKER: usize = 3;
@@ -101,12 +102,8 @@ impl<'a> Swarm<'a> {
             .map(|request| request.start)
             .max();
         self.lan.isolate(&[])?;
-        Ok([
-            last_failure
-                .and_then(|last_failure| last_failure.duration_since(failed_at).ok())
-                .unwrap_or_default(),
-            task_delay,
-        ])
+        let failure_time = last_failure.and_then(|start| start.duration_since(failed_at).ok());
+        Ok([failure_time.unwrap_or_default(), task_delay])
     }
 
     /// Waits for a node's first task to become healthy after a moment. Returns its ID and that time.
@@ -184,7 +181,7 @@ impl Drop for Swarm<'_> {
     fn drop(&mut self) {
         let _ = concurrently(&self.machines, |machine| {
             machine.remove_containers();
-            Ok(())
+            Ok::<_, Error>(())
         });
     }
 }

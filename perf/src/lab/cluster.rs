@@ -1,0 +1,111 @@
+//! Hosts whose heddles start with only an underlay, and are then driven by the command line.
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use serde_json::Value;
+
+use super::host::{Container, Lab};
+use super::switch::Switch;
+use super::traffic::concurrently;
+use super::{Error, network, query};
+
+pub(crate) struct Cluster<'a> {
+    lab: &'a Lab,
+    heddle: &'a Path,
+    /// The name of every host's underlay device.
+    device: &'static str,
+    pub(crate) hosts: Vec<Container>,
+    /// The heddle process of each host; `None` while it is down.
+    pub(crate) switches: Vec<Option<Switch>>,
+}
+
+impl<'a> Cluster<'a> {
+    /// Starts heddle on every host.
+    pub(crate) fn start(
+        lab: &'a Lab,
+        heddle: &'a Path,
+        hosts: Vec<Container>,
+        device: &'static str,
+    ) -> Result<Self, Error> {
+        let switches = hosts.iter().map(|_| None).collect();
+        let mut cluster = Self { lab, heddle, device, hosts, switches };
+        (0..cluster.hosts.len()).try_for_each(|host| cluster.launch(host))?;
+        Ok(cluster)
+    }
+
+    pub(crate) fn launch(&mut self, host: usize) -> Result<(), Error> {
+        let host_table = network::host_table(self.lab, &self.hosts[host], &[]);
+        let text = format!("{host_table}\n[underlay]\ndevice = \"{}\"\n", self.device);
+        self.switches[host] = Some(Switch::start(self.lab, &self.hosts[host], self.heddle, &text)?);
+        Ok(())
+    }
+
+    /// Creates the cluster on the first host, which has `address`. The others join `batch` at a time, the first
+    /// ones as managers.
+    pub(crate) fn form(&self, address: IpAddr, managers: usize, batch: usize) -> Result<(), Error> {
+        self.run(0, "cluster init")?;
+        let hosts = Vec::from_iter(0..self.hosts.len());
+        for (role, hosts) in [("manager", &hosts[1..managers]), ("worker", &hosts[managers..])] {
+            let token = self.run(0, &format!("cluster token {role}"))?;
+            for hosts in hosts.chunks(batch) {
+                concurrently(hosts, |&host| {
+                    self.run(host, &format!("cluster join {token} {address}"))
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn api(&self, host: usize) -> PathBuf {
+        network::api(self.lab, &self.hosts[host])
+    }
+
+    /// As [`query::run`], on a host.
+    pub(crate) fn run(&self, host: usize, arguments: &str) -> Result<String, Error> {
+        query::run(self.heddle, &self.api(host), arguments)
+    }
+
+    pub(crate) fn show(&self, host: usize, topic: &str) -> Result<Value, Error> {
+        query::topic(self.heddle, &self.api(host), topic)
+    }
+
+    /// How many items of a list in `heddle show TOPIC` satisfy `is_match`.
+    pub(crate) fn count(
+        &self,
+        host: usize,
+        [topic, list]: [&str; 2],
+        is_match: impl Fn(&Value) -> bool,
+    ) -> Result<usize, Error> {
+        let report = self.show(host, topic)?;
+        Ok(report[list].as_array().into_iter().flatten().filter(|item| is_match(item)).count())
+    }
+
+    /// Runs a command that prints an object, and returns the first address under `key`.
+    pub(crate) fn address_from(
+        &self,
+        host: usize,
+        arguments: &str,
+        key: &str,
+    ) -> Result<IpAddr, Error> {
+        let text = self.run(host, arguments)?;
+        let object: Value = serde_json::from_str(&text).unwrap_or_default();
+        let address = object[key][0].as_str().and_then(|net| net.split('/').next()?.parse().ok());
+        address.ok_or(Error::Shown(text))
+    }
+
+    /// Gives a container an endpoint on a host, and returns its address.
+    pub(crate) fn attach(
+        &self,
+        host: usize,
+        container: &Container,
+        network: &str,
+    ) -> Result<IpAddr, Error> {
+        let (name, netns) = (container.name(), container.netns_name());
+        self.address_from(
+            host,
+            &format!("endpoint create {name} --network {network} --netns {netns}"),
+            "address",
+        )
+    }
+}
