@@ -1,8 +1,10 @@
 //! Builds Ethernet, IP and UDP headers around a payload, for generated frames.
 
+use std::net::{IpAddr, SocketAddr};
+
 use dataplane::ids::MacAddr;
 use dataplane::wire::vlan::Tag;
-use dataplane::wire::{ethernet, ipv4, ipv6, udp};
+use dataplane::wire::{ethernet, ipv4, ipv6, protocol, udp};
 use zerocopy::network_endian::U16;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -23,6 +25,35 @@ pub(crate) fn over_ethernet(
     }
     frame.extend_from_slice(payload);
     frame
+}
+
+/// A frame with a UDP datagram, which has no checksum.
+///
+/// # Panics
+/// If the addresses are of different families.
+pub(crate) fn udp_frame(
+    macs: [MacAddr; 2],
+    tags: &[Tag],
+    [from, to]: [SocketAddr; 2],
+    payload: &[u8],
+) -> Vec<u8> {
+    let datagram = over_udp(from.port(), to.port(), payload);
+    match (from.ip(), to.ip()) {
+        (IpAddr::V4(from), IpAddr::V4(to)) => {
+            let mut packet = over_ipv4(protocol::UDP, &datagram);
+            let header: &mut ipv4::Header = at(&mut packet, 0);
+            (header.source_address, header.destination_address) = (from.octets(), to.octets());
+            ipv4::fill_checksum(&mut packet[..ipv4::HEADER_LEN]);
+            over_ethernet(macs, tags, ethernet::IPV4, &packet)
+        }
+        (IpAddr::V6(from), IpAddr::V6(to)) => {
+            let mut packet = over_ipv6(protocol::UDP, &datagram);
+            let header: &mut ipv6::Header = at(&mut packet, 0);
+            (header.source_address, header.destination_address) = (from.octets(), to.octets());
+            over_ethernet(macs, tags, ethernet::IPV6, &packet)
+        }
+        _ => unreachable!("callers check the address families"),
+    }
 }
 
 /// Builds an IPv4 packet with zero addresses and no checksum.

@@ -26,6 +26,7 @@ mod progress;
 mod released;
 pub mod search;
 pub mod spread;
+mod threads;
 
 #[doc(hidden)]
 pub use crate::released::peers;

@@ -11,9 +11,10 @@ use crate::generator::{Amount, Plan, SendBackend};
 use crate::lab::network::{self, Kind};
 use crate::lab::peers::{Heddle, NETWORK};
 use crate::lab::switch::Switch;
-use crate::lab::traffic::{join, ping};
+use crate::lab::traffic::ping;
 use crate::lab::{Error, process};
 use crate::pipeline::measure::on_core;
+use crate::threads::join;
 
 /// Frames per second during table changes: one every 10 µs, so that a pause of that length causes loss.
 const FRAME_RATE: f64 = 100_000.0;

@@ -9,22 +9,21 @@ use std::thread;
 use std::time::Duration;
 
 use dataplane::ids::MacAddr;
-use dataplane::wire::{ethernet, ipv4, protocol};
 use netdev::netlink;
 
 use super::Comparison;
 use super::table::{Reading, Table};
 use crate::document::{Better, HEDDLE};
-use crate::headers::{over_ethernet, over_ipv4, over_udp};
+use crate::headers::udp_frame;
 use crate::lab::Error;
 use crate::lab::host::Container;
 use crate::lab::network::{self, DEVICE, Kind};
 use crate::lab::peers::{Heddle, NETWORK, Testbed};
 use crate::lab::traffic::inject::Injector;
-use crate::lab::traffic::join;
 use crate::lab::traffic::tcp::{self, Bulk};
 use crate::pipeline::traffic::Random;
 use crate::spread::Spread;
+use crate::threads::join;
 
 /// The maximum throughput loss of the other containers while the flooding one has [`LIMITS`], in percent.
 const MAX_LOSS_PERCENT: f64 = 25.0;
@@ -127,6 +126,9 @@ fn floods(
     let gateway = resolve(context, attacker, NETWORK.gateways()[0])?;
     let broadcast = (MacAddr::BROADCAST, Ipv4Addr::BROADCAST);
     let query = b"\0\x43\x01\0\0\x01\0\0\0\0\0\0\x04none\x04test\0\0\x01\0\x01";
+    let datagram = |from: HostAddresses, to: HostAddresses, port, payload: &[u8]| {
+        udp_frame([from.0, to.0], &[], [(from.1, 4000).into(), (to.1, port).into()], payload)
+    };
     let small = |source, destination| datagram(source, destination, 9, &[0; 18]);
     Ok([
         ("small datagrams", vec![small(flooder, victim)]),
@@ -152,19 +154,6 @@ fn resolve(
             Err(Error::Unreachable { host: container.name().to_owned(), address, within: timeout })
         }
     }
-}
-
-fn datagram(
-    source: HostAddresses,
-    destination: HostAddresses,
-    port: u16,
-    payload: &[u8],
-) -> Vec<u8> {
-    let mut packet = over_ipv4(protocol::UDP, &over_udp(4000, port, payload));
-    packet[12..16].copy_from_slice(&source.1.octets());
-    packet[16..20].copy_from_slice(&destination.1.octets());
-    ipv4::fill_checksum(&mut packet[..ipv4::HEADER_LEN]);
-    over_ethernet([source.0, destination.0], &[], ethernet::IPV4, &packet)
 }
 
 /// 1,000 copies of a frame, each with up to three random bytes; the same ones in every run.

@@ -24,10 +24,10 @@ use indicatif::ProgressBar;
 use crate::document::{Better, Document, Figure, HEDDLE, Key};
 use crate::lab::host::Lab;
 use crate::lab::peers::{Connection, Subject, Testbed};
-use crate::lab::traffic::join;
 use crate::lab::{Cancel, Error, cpu};
 use crate::pipeline::{self, measure};
 use crate::search::{Goal, Search};
+use crate::threads::join;
 use table::{Reading, Table};
 
 /// The options of a comparison run.

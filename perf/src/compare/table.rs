@@ -50,10 +50,7 @@ impl<'a> Table<'a> {
         let figures = &mut self.document.figures;
         let figure = match figures.iter().rposition(|figure| figure.key == key) {
             Some(index) => &mut figures[index],
-            None => {
-                figures.push(Figure::new(key, unit, better, []));
-                figures.last_mut().unwrap_or_else(|| unreachable!("it was just added"))
-            }
+            None => figures.push_mut(Figure::new(key, unit, better, [])),
         };
         figure.cpu = mean(figure.cpu.take(), figure.values.len(), cpu);
         figure.values.push(value);

@@ -3,7 +3,7 @@
 use maud::{Markup, html};
 
 use super::number::number;
-use super::{Better, Document, Figure, HEDDLE};
+use super::{Better, Document, Figure, HEDDLE, group_by};
 
 /// The bars of one quantity, which share a scale.
 pub(super) struct Bars<'a> {
@@ -15,31 +15,14 @@ pub(super) struct Bars<'a> {
 impl<'a> Bars<'a> {
     /// The bar charts of a table: throughput, and every figure with a baseline, target or reference.
     pub(super) fn of(document: &'a Document, table: &str) -> Vec<Self> {
-        let mut charts: Vec<Self> = Vec::new();
-        for figure in &document.figures {
-            if figure.key.table != table || figure.key.at.is_some() {
-                continue;
-            }
-            let is_same_chart = |bars: &&mut Self| {
-                bars.first.key.quantity == figure.key.quantity && bars.first.unit == figure.unit
-            };
-            match charts.iter_mut().find(is_same_chart) {
-                Some(bars) => bars.add(figure),
-                None => charts.push(Self { first: figure, workloads: vec![vec![figure]] }),
-            }
-        }
-        for bars in &mut charts {
-            bars.workloads.retain(|figures| needs_chart(figures));
-        }
-        charts.retain(|bars| !bars.workloads.is_empty());
-        charts
-    }
-
-    fn add(&mut self, figure: &'a Figure) {
-        match self.workloads.iter_mut().find(|figures| figures[0].key.is_beside(&figure.key)) {
-            Some(figures) => figures.push(figure),
-            None => self.workloads.push(vec![figure]),
-        }
+        let figures = document.figures_of(table).filter(|figure| figure.key.at.is_none());
+        let chart = |figures: Vec<&'a Figure>| {
+            let mut workloads = group_by(figures.iter().copied(), |figure| &figure.key.workload);
+            workloads.retain(|figures| needs_chart(figures));
+            (!workloads.is_empty()).then_some(Self { first: figures[0], workloads })
+        };
+        let quantities = group_by(figures, |figure| (&figure.key.quantity, &figure.unit));
+        quantities.into_iter().filter_map(chart).collect()
     }
 
     /// Renders the chart. `class` returns the CSS class of a subject's colour.

@@ -6,7 +6,7 @@ use super::bars::Bars;
 use super::pair::{HEADINGS, Pair};
 use super::plot::{Line, Plot};
 use super::text::LEGEND;
-use super::{Document, Figure, HEDDLE};
+use super::{Document, Figure, HEDDLE, group_by};
 
 const STYLE: &str = include_str!("page.css");
 
@@ -56,15 +56,10 @@ impl Document {
 
     /// The figures of a table that lie on curves, by curve.
     fn curves(&self, table: &str) -> Vec<Vec<&Figure>> {
-        let mut curves: Vec<Vec<&Figure>> = Vec::new();
-        let figures = self.figures.iter().filter(|figure| figure.key.table == table);
-        for figure in figures.filter(|figure| figure.key.at.is_some()) {
-            match curves.iter_mut().find(|curve| is_same_plot(curve[0], figure)) {
-                Some(curve) => curve.push(figure),
-                None => curves.push(vec![figure]),
-            }
-        }
-        curves
+        let figures = self.figures_of(table).filter(|figure| figure.key.at.is_some());
+        group_by(figures, |Figure { key, unit, .. }| {
+            (&key.workload, &key.quantity, unit, key.at.as_ref().map(|at| &at.axis))
+        })
     }
 
     fn missing(&self) -> Markup {
@@ -79,14 +74,6 @@ impl Document {
             }
         }
     }
-}
-
-fn is_same_plot(left: &Figure, right: &Figure) -> bool {
-    let axis = |figure: &Figure| figure.key.at.as_ref().map(|at| at.axis.clone());
-    left.key.workload == right.key.workload
-        && left.key.quantity == right.key.quantity
-        && left.unit == right.unit
-        && axis(left) == axis(right)
 }
 
 fn draw(curve: &[&Figure], subjects: &Subjects<'_>) -> Markup {

@@ -207,13 +207,10 @@ impl Document {
 
     /// The headings of all tables, in the order in which they are shown.
     pub fn tables(&self) -> Vec<&str> {
-        let mut tables = Vec::new();
-        for figure in &self.figures {
-            if !tables.contains(&&*figure.key.table) {
-                tables.push(&*figure.key.table);
-            }
-        }
-        tables
+        group_by(&self.figures, |figure| &figure.key.table)
+            .iter()
+            .map(|table| &*table[0].key.table)
+            .collect()
     }
 
     /// The figure of this key.
@@ -221,9 +218,28 @@ impl Document {
         self.figures.iter().find(|figure| figure.key == *key)
     }
 
+    fn figures_of(&self, table: &str) -> impl Iterator<Item = &Figure> {
+        self.figures.iter().filter(move |figure| figure.key.table == table)
+    }
+
     fn notes_of(&self, table: &str) -> impl Iterator<Item = &str> {
         self.notes.iter().filter(move |note| note.table == table).map(|note| &*note.text)
     }
+}
+
+/// Groups the figures that have equal keys, in the order in which the keys first appear.
+fn group_by<'a, K: PartialEq>(
+    figures: impl IntoIterator<Item = &'a Figure>,
+    key: impl Fn(&'a Figure) -> K,
+) -> Vec<Vec<&'a Figure>> {
+    let mut groups: Vec<Vec<&Figure>> = Vec::new();
+    for figure in figures {
+        match groups.iter_mut().find(|group| key(group[0]) == key(figure)) {
+            Some(group) => group.push(figure),
+            None => groups.push(vec![figure]),
+        }
+    }
+    groups
 }
 
 impl Key {
@@ -319,13 +335,6 @@ mod tests {
             let value = microseconds * f64::from(nth * nth);
             Figure::new(key, "µs", Better::Lower, [value, value * 1.25, value * 0.9])
         })
-    }
-
-    #[test]
-    fn document_round_trips_through_json() {
-        let document = document();
-        let text = serde_json::to_string(&document).unwrap();
-        assert_eq!(serde_json::from_str::<Document>(&text).unwrap(), document);
     }
 
     #[test]

@@ -19,31 +19,20 @@ impl Document {
     /// Pairs each of heddle's figures in a table with each baseline's. A figure without a counterpart stands
     /// alone.
     pub fn pairs(&self, table: &str) -> Vec<Pair<'_>> {
-        let figures: Vec<&Figure> =
-            self.figures.iter().filter(|figure| figure.key.table == table).collect();
-        let counterparts = |figure: &Figure, is_heddle: bool| {
-            let is_counterpart = |other: &&&Figure| {
-                (other.key.subject == HEDDLE) == is_heddle && other.key.is_beside(&figure.key)
-            };
-            figures.iter().filter(is_counterpart).copied().collect::<Vec<_>>()
-        };
-        let pairs = figures.iter().flat_map(|&figure| {
-            let is_heddle = figure.key.subject == HEDDLE;
-            match (is_heddle, counterparts(figure, !is_heddle)) {
-                (true, peers) if peers.is_empty() => {
-                    vec![Pair { heddle: Some(figure), peer: None }]
-                }
-                (true, peers) => {
-                    let pair = |peer| Pair { heddle: Some(figure), peer: Some(peer) };
-                    peers.into_iter().map(pair).collect()
-                }
-                (false, heddle) if heddle.is_empty() => {
-                    vec![Pair { heddle: None, peer: Some(figure) }]
-                }
-                (false, _) => Vec::new(),
+        let (own, baselines): (Vec<_>, Vec<_>) =
+            self.figures_of(table).partition(|figure| figure.key.subject == HEDDLE);
+        let mut pairs = Vec::new();
+        for figure in self.figures_of(table) {
+            let is_counterpart = |other: &&Figure| other.key.is_beside(&figure.key);
+            if figure.key.subject == HEDDLE {
+                let mut peers = baselines.iter().copied().filter(is_counterpart);
+                pairs.push(Pair { heddle: Some(figure), peer: peers.next() });
+                pairs.extend(peers.map(|peer| Pair { heddle: Some(figure), peer: Some(peer) }));
+            } else if !own.iter().any(is_counterpart) {
+                pairs.push(Pair { heddle: None, peer: Some(figure) });
             }
-        });
-        pairs.collect()
+        }
+        pairs
     }
 }
 

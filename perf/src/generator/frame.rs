@@ -12,7 +12,7 @@ use zerocopy::IntoBytes;
 use super::flows::{FlowAddresses, Flows};
 use super::stamp::STAMP_LEN;
 use super::stream::{StreamSpec, StreamSpecError};
-use crate::headers::{at, length, over_ethernet, over_ipv4, over_ipv6, over_udp};
+use crate::headers::{at, length, over_ethernet, over_ipv4, over_ipv6, over_udp, udp_frame};
 use crate::pipeline::traffic::Random;
 
 /// The transport protocol of generated frames.
@@ -198,24 +198,8 @@ impl Tunnel {
     /// Builds the outer headers for an inner frame, without the per-packet fields.
     fn headers(&self, frame: &[u8]) -> Vec<u8> {
         let udp_payload = [vxlan::Header::new(self.vni).as_bytes(), frame].concat();
-        let datagram = over_udp(0, self.port, &udp_payload);
-        let (ethertype, packet) = match self.addresses {
-            [IpAddr::V4(from), IpAddr::V4(to)] => {
-                let mut packet = over_ipv4(protocol::UDP, &datagram);
-                let header: &mut ipv4::Header = at(&mut packet, 0);
-                (header.source_address, header.destination_address) = (from.octets(), to.octets());
-                ipv4::fill_checksum(&mut packet[..ipv4::HEADER_LEN]);
-                (ethernet::IPV4, packet)
-            }
-            [IpAddr::V6(from), IpAddr::V6(to)] => {
-                let mut packet = over_ipv6(protocol::UDP, &datagram);
-                let header: &mut ipv6::Header = at(&mut packet, 0);
-                (header.source_address, header.destination_address) = (from.octets(), to.octets());
-                (ethernet::IPV6, packet)
-            }
-            _ => unreachable!("Stream::new checked the address families"),
-        };
-        let mut headers = over_ethernet(self.macs, &self.tags, ethertype, &packet);
+        let sockets = [(self.addresses[0], 0).into(), (self.addresses[1], self.port).into()];
+        let mut headers = udp_frame(self.macs, &self.tags, sockets, &udp_payload);
         headers.truncate(headers.len() - frame.len());
         headers
     }

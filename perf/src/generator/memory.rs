@@ -3,11 +3,10 @@
 
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
-use std::time;
 
 use dataplane::counters::PortCounters;
-use dataplane::engine::{Placement, Rings};
-use dataplane::ids::{MacAddr, PortId, WorkerId};
+use dataplane::engine::Placement;
+use dataplane::ids::{MacAddr, PortId};
 use dataplane::memory::{Arena, Frame, Geometry, Packet, Pool};
 use dataplane::offload::Capabilities;
 use dataplane::port::memory::{FarEnd, Memory};
@@ -15,15 +14,15 @@ use dataplane::port::{Port, ReceiveStatus, Refused};
 use dataplane::publish::Publication;
 use dataplane::sleep::Bell;
 use dataplane::time::Nanos;
-use dataplane::worker::{Handle, Policy, WorkerSlot};
-use pipelines::context::state::WorkerState;
+use dataplane::worker::Handle;
 use pipelines::switch::Switch;
 use pipelines::tables::Tables;
 use pipelines::tables::fdb::Key;
 
 use super::tester::TesterIo;
 use crate::pipeline::Error;
-use crate::pipeline::workload::{Network, SEGMENT, empty_fdb};
+use crate::pipeline::harness::start_worker;
+use crate::pipeline::workload::{Network, SEGMENT};
 #[doc(hidden)]
 pub use crate::released::generator::memory::*;
 
@@ -53,11 +52,7 @@ pub fn open(core: usize, destinations: Vec<MacAddr>) -> Result<(MemoryWorker, Te
     let publication = Arc::new(Publication::new(Arc::new(tables(destinations)), 1));
     let mut pools = Arena::create(GEOMETRY)?;
     let (tester_pool, worker) = (pools.remove(1), pools.remove(0));
-    let fdb = Arc::new(empty_fdb(FDB_LINES)?);
-    let switch = Switch::new(WorkerState::new(fdb), publication.subscribe(WorkerId(0))?);
-    let policy = Policy { core: Some(core), ..Policy::default() };
-    let (slot, origin) = (WorkerSlot::new(WorkerId(0))?, time::Instant::now());
-    let handle = pipelines::worker::start(slot, switch, worker, Rings::default(), policy, origin)?;
+    let handle = start_worker(core, &publication, worker, FDB_LINES)?;
     let counters = <[Arc<PortCounters>; 2]>::default();
     let mut ports: Vec<Box<dyn Port>> = Vec::new();
     for (number, counters) in [PortId(0), PortId(1)].into_iter().zip(&counters) {

@@ -7,8 +7,8 @@ use serde_json::Value;
 
 use super::host::{Container, Lab};
 use super::switch::Switch;
-use super::traffic::concurrently;
 use super::{Error, network, query};
+use crate::threads::concurrently;
 
 pub(crate) struct Cluster<'a> {
     lab: &'a Lab,

@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
+use std::time::Instant;
 
 use dataplane::counters::PortCounters;
 use dataplane::engine::{Engine, Placement, Rings};
@@ -14,18 +15,20 @@ use dataplane::offload::Capabilities;
 use dataplane::port::{Port, ReceiveStatus, Refused};
 use dataplane::publish::Publication;
 use dataplane::time::Nanos;
+use dataplane::worker::{Handle, Policy, WorkerSlot};
 use pipelines::context::state::WorkerState;
 use pipelines::observe::filter::Filter;
 use pipelines::observe::trace::{TraceEvent, Tracer};
 use pipelines::offload::{Device, Devices, Installer, Prober};
 use pipelines::switch::Switch;
+use pipelines::tables::Tables;
 use rtrb::RingBuffer;
 
 use super::Error;
 use super::overlay::PeerEncapsulator;
 use super::topology::Topology;
 use super::traffic::Traffic;
-use super::workload::{Frames, Network, SEEDS, Variant, Workload};
+use super::workload::{Frames, Network, SEEDS, Variant, Workload, empty_fdb};
 
 /// The number of buffers that frames cycle through, so that none is reused while it is still cached.
 pub const SLOTS: usize = 16_384;
@@ -54,7 +57,7 @@ pub struct Harness {
     counters: Vec<Arc<PortCounters>>,
     now: Nanos,
     /// Keeps the tables published.
-    _publication: Arc<Publication<pipelines::tables::Tables>>,
+    _publication: Arc<Publication<Tables>>,
 }
 
 /// The sum of all ports' counters.
@@ -72,7 +75,7 @@ pub struct Totals {
 
 /// The tables and packet memory that several workers share.
 pub struct SharedTables {
-    publication: Arc<Publication<pipelines::tables::Tables>>,
+    publication: Arc<Publication<Tables>>,
     fdb: Arc<pipelines::tables::fdb::Table>,
     connections: Option<Arc<pipelines::tables::conntrack::Table>>,
     pools: Vec<Pool>,
@@ -256,6 +259,20 @@ impl Harness {
         }
         self.slots.pop_front()
     }
+}
+
+/// Starts a real worker thread on `core`, with a learned FDB of `fdb_lines` cache lines.
+pub(crate) fn start_worker(
+    core: usize,
+    publication: &Arc<Publication<Tables>>,
+    pool: Pool,
+    fdb_lines: usize,
+) -> Result<Handle<Switch>, Error> {
+    let state = WorkerState::new(Arc::new(empty_fdb(fdb_lines)?));
+    let switch = Switch::new(state, publication.subscribe(WorkerId(0))?);
+    let (slot, policy) =
+        (WorkerSlot::new(WorkerId(0))?, Policy { core: Some(core), ..Policy::default() });
+    Ok(pipelines::worker::start(slot, switch, pool, Rings::default(), policy, Instant::now())?)
 }
 
 /// The measured function: both the cycle counter and callgrind count only this. Callgrind selects it by name.

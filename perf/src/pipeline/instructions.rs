@@ -113,16 +113,13 @@ pub fn count(
         let instructions = per_packet(workload, run(workload)?);
         let allocations = per_packet(workload, allocations(workload)?);
         let name = workload.name;
+        let committed = |counts: &BTreeMap<String, f64>| counts.get(name).copied();
         counts.push(Counted {
             workload: name,
             instructions,
-            committed: baseline.instructions_per_packet.get(name).copied(),
+            committed: committed(&baseline.instructions_per_packet),
             allocations,
-            committed_allocations: baseline
-                .allocations_per_packet
-                .get(name)
-                .copied()
-                .unwrap_or(0.0),
+            committed_allocations: committed(&baseline.allocations_per_packet).unwrap_or(0.0),
             blessed: *bless,
         });
         baseline.instructions_per_packet.insert(name.to_owned(), instructions);

@@ -17,6 +17,7 @@ use crate::document::Conditions;
 #[doc(hidden)]
 pub use crate::released::pipeline::measure::*;
 use crate::spread::Repeats;
+use crate::threads::join;
 
 /// The number of repeats and packets to measure.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -51,10 +52,7 @@ pub fn on_core<T: Send>(core: usize, work: impl FnOnce() -> T + Send) -> Result<
         pin(core)?;
         Ok(work())
     };
-    thread::scope(|scope| {
-        let result = scope.spawn(run_pinned).join();
-        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-    })
+    thread::scope(|scope| join(scope.spawn(run_pinned)))
 }
 
 /// Returns `core` and another core that this thread may use, or `core` twice if there is no other.

@@ -1,8 +1,8 @@
 //! Throughput of two workers against one. Each has its own core and memory; they share ports,
 //! tables and the learned FDB.
 
-use std::sync::{Arc, Barrier};
-use std::{fmt, thread};
+use std::fmt;
+use std::sync::Barrier;
 
 use dataplane::cpu::{tsc, tsc_frequency};
 
@@ -12,6 +12,7 @@ use super::workload::Workload;
 use super::{Error, Options};
 use crate::document::{Conditions, MIN_CPU_SHARE};
 use crate::spread::Repeats;
+use crate::threads::concurrently;
 
 /// The throughput gain from a second worker.
 #[derive(Clone, PartialEq, Debug)]
@@ -86,21 +87,11 @@ fn run_concurrently(
     cores: [usize; 2],
     packets: usize,
 ) -> Result<Vec<Run>, Error> {
-    let barrier = Arc::new(Barrier::new(harnesses.len()));
-    thread::scope(|scope| {
-        let threads: Vec<_> = harnesses
-            .iter_mut()
-            .zip(cores)
-            .map(|(harness, core)| {
-                let barrier = Arc::clone(&barrier);
-                scope.spawn(move || {
-                    let pin_result = measure::pin(core);
-                    barrier.wait();
-                    pin_result.map(|()| drive(harness, packets))
-                })
-            })
-            .collect();
-        threads.into_iter().map(|thread| thread.join().unwrap_or(Err(Error::ThreadEnded))).collect()
+    let barrier = Barrier::new(harnesses.len());
+    concurrently(harnesses.iter_mut().zip(cores), |(harness, core)| {
+        let pin_result = measure::pin(core);
+        barrier.wait();
+        pin_result.map(|()| drive(harness, packets))
     })
 }
 

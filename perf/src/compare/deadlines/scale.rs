@@ -13,8 +13,8 @@ use super::lan::{self, Lan};
 use super::rig::{Rig, longest, with_sockets};
 use crate::lab::cluster::Cluster;
 use crate::lab::switch::Switch;
-use crate::lab::traffic::concurrently;
 use crate::lab::{Error, cpu};
+use crate::threads::concurrently;
 
 const HOSTS: usize = 100;
 const QUICK_HOSTS: usize = 20;

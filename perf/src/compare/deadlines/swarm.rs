@@ -15,7 +15,7 @@ use super::requests::{self, Request, Requests};
 use super::rig::{Rig, longest};
 use crate::lab::Error;
 use crate::lab::machine::Machine;
-use crate::lab::traffic::concurrently;
+use crate::threads::concurrently;
 
 const NODES: usize = 4;
 const WORKER: usize = 3;

@@ -12,10 +12,10 @@ use pcap_file::pcap::{PcapPacket, PcapWriter};
 use super::runtime::Runtime;
 use super::scenario::{Scenario, Stream};
 use crate::cancel::Cancel;
-use crate::lab::Error;
 use crate::lab::daemon::Daemon;
 use crate::lab::host::Lab;
 use crate::lab::peers::set_paused;
+use crate::lab::{Error, write_file};
 
 pub(super) const PROGRAMS: [&str; 2] = ["vpp", "vppctl"];
 
@@ -45,8 +45,7 @@ impl Vpp {
         let directory = lab.directory().join(host.name());
         fs::create_dir(&directory).map_err(|e| Error::file("create", &directory, e))?;
         let file = directory.join("startup.conf");
-        let text = startup(&directory, cores, scenario.plugin);
-        fs::write(&file, text).map_err(|e| Error::file("write", &file, e))?;
+        write_file(&file, &startup(&directory, cores, scenario.plugin))?;
         let mut command = Command::new(PROGRAMS[0]);
         command.arg("-c").arg(&file);
         let mut daemon = Daemon::spawn(lab, host.netns(), command)?;

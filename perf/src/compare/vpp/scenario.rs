@@ -4,9 +4,9 @@
 
 use dataplane::ids::PortId;
 use dataplane::memory::{Arena, Geometry, Packet};
-use dataplane::wire::{ethernet, ipv4, protocol};
+use dataplane::wire::ethernet;
 
-use crate::headers::{at, over_ethernet, over_ipv4, over_udp};
+use crate::headers::{at, udp_frame};
 use crate::lab::Error;
 use crate::pipeline::overlay::{self, LOCAL_VTEP, MACS, PeerEncapsulator, SALT, TUNNEL, VNI};
 use crate::pipeline::traffic::{FRAME_LEN, Traffic};
@@ -142,15 +142,9 @@ fn learning_stream(workload: &Workload, interface: u16) -> Result<Stream, Error>
 /// Datagrams from `count` clients to the service, in a scattered order.
 fn datagrams(count: u32) -> Stream {
     let frame = |number: u32| {
-        let (address, port) = clients::client((number.wrapping_mul(0x9e37_79b1) >> 8) % count);
-        let packet =
-            over_ipv4(protocol::UDP, &over_udp(port, clients::VIP.1, &[0; FRAME_LEN - 42]));
-        let mut frame =
-            over_ethernet([workload::mac(0), GATEWAY_MAC], &[], ethernet::IPV4, &packet);
-        let ip: &mut ipv4::Header = at(&mut frame, ethernet::HEADER_LEN);
-        (ip.source_address, ip.destination_address) = (address.octets(), clients::VIP.0.octets());
-        ipv4::fill_checksum(&mut frame[ethernet::HEADER_LEN..][..ipv4::HEADER_LEN]);
-        frame
+        let client = clients::client((number.wrapping_mul(0x9e37_79b1) >> 8) % count);
+        let sockets = [client.into(), clients::VIP.into()];
+        udp_frame([workload::mac(0), GATEWAY_MAC], &[], sockets, &[0; FRAME_LEN - 42])
     };
     Stream { interface: 0, frames: (0..stream_length(count)).map(frame).collect() }
 }

@@ -18,7 +18,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::{self, ScopedJoinHandle};
+use std::thread;
 use std::time::Duration;
 
 use netdev::netns::{self, Netns};
@@ -27,6 +27,7 @@ use serde::Serialize;
 use thiserror::Error;
 
 use crate::cancel::CANCEL_POLL_INTERVAL;
+use crate::threads::join;
 
 /// How long traffic may make no progress at all before it counts as stalled.
 pub const STALL: Duration = Duration::from_secs(3);
@@ -170,22 +171,6 @@ fn with_servers<Socket: Sync, C, S: Send>(
         };
         let served: io::Result<Vec<S>> = threads.into_iter().map(join).collect();
         Ok((outcome?, served.map_err(socket_error("serve", address))?))
-    })
-}
-
-/// Waits for a thread, and passes on its panic.
-pub(crate) fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
-    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-}
-
-/// Runs `work` on one thread per item, and returns the results in the items' order.
-pub(crate) fn concurrently<T: Send, R: Send, E: Send>(
-    items: impl IntoIterator<Item = T>,
-    work: impl Fn(T) -> Result<R, E> + Sync,
-) -> Result<Vec<R>, E> {
-    thread::scope(|scope| {
-        let threads: Vec<_> = items.into_iter().map(|item| scope.spawn(|| work(item))).collect();
-        threads.into_iter().map(join).collect()
     })
 }
 

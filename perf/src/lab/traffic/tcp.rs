@@ -14,11 +14,12 @@ use serde::Serialize;
 use super::counters::Counters;
 use super::pattern::Pattern;
 use super::{
-    CONNECT, Error, Pair, STALL, is_timeout, join, set_poll_timeouts, socket_error, wildcard,
+    CONNECT, Error, Pair, STALL, is_timeout, set_poll_timeouts, socket_error, wildcard,
     with_servers,
 };
 use crate::cancel::Cancel;
 use crate::lab::host::Container;
+use crate::threads::join;
 
 /// Bytes per read and write.
 const CHUNK_LEN: usize = 128 << 10;

@@ -4,25 +4,24 @@
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dataplane::counters::PortCounters;
 use dataplane::cpu::{tsc, tsc_frequency};
-use dataplane::engine::{Placement, Rings};
-use dataplane::ids::{PortId, WorkerId};
+use dataplane::engine::Placement;
+use dataplane::ids::PortId;
 use dataplane::memory::{Arena, Frame, Geometry, Packet, Pool};
 use dataplane::offload::Capabilities;
 use dataplane::port::{Port, ReceiveStatus, Refused};
 use dataplane::publish::Publication;
 use dataplane::time::Nanos;
-use dataplane::worker::{Handle, Policy, WorkerSlot};
-use pipelines::context::state::WorkerState;
+use dataplane::worker::Handle;
 use pipelines::switch::Switch;
 use pipelines::tables::Tables;
 use rustix::event::{EventfdFlags, eventfd};
 
 use super::super::Error;
-use super::super::harness::Sink;
+use super::super::harness::{Sink, start_worker};
 use super::super::measure::thread_time;
 use super::super::traffic::Traffic;
 use super::super::workload::{Frames, Network};
@@ -59,12 +58,7 @@ impl BusyWorker {
     ) -> Result<Self, Error> {
         let publication = Arc::new(Publication::new(Arc::new(tables), 1));
         let pool = Arena::create(Geometry { owners: 1, small: 4096, runs: 1 })?.remove(0);
-        let fdb = Arc::new(super::super::workload::empty_fdb(1024)?);
-        let switch = Switch::new(WorkerState::new(fdb), publication.subscribe(WorkerId(0))?);
-        let policy = Policy { core: Some(core), ..Policy::default() };
-        let rings = Rings::default();
-        let (slot, origin) = (WorkerSlot::new(WorkerId(0))?, Instant::now());
-        let handle = pipelines::worker::start(slot, switch, pool, rings, policy, origin)?;
+        let handle = start_worker(core, &publication, pool, 1024)?;
         let (results, result) = channel();
         let mut worker = Self { publication, handle, result, counters: Vec::new() };
         worker.attach(1, Box::new(Sink))?;

@@ -70,11 +70,8 @@ impl fmt::Display for Curves {
         writeln!(f, "{}\n", ports::DESCRIPTION)?;
         columns::write_compact(f, macs::HEADINGS, self.macs.iter().map(macs::Point::cells))?;
         writeln!(f, "{}\n", macs::DESCRIPTION)?;
-        columns::write_compact(
-            f,
-            changes::HEADINGS,
-            self.changes.iter().map(changes::Point::cells),
-        )?;
+        let changes = self.changes.iter().map(changes::Point::cells);
+        columns::write_compact(f, changes::HEADINGS, changes)?;
         writeln!(f, "{}\n", changes::DESCRIPTION)?;
         columns::write_compact(f, vteps::HEADINGS, self.vteps.iter().map(vteps::Point::cells))?;
         writeln!(f, "{}", vteps::DESCRIPTION)

@@ -1,0 +1,19 @@
+//! Scoped threads that pass their panics on.
+
+use std::thread::{self, ScopedJoinHandle};
+
+/// Waits for a thread, and passes on its panic.
+pub(crate) fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
+    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+/// Runs `work` on one thread per item, and returns the results in the items' order.
+pub(crate) fn concurrently<T: Send, R: Send, E: Send>(
+    items: impl IntoIterator<Item = T>,
+    work: impl Fn(T) -> Result<R, E> + Sync,
+) -> Result<Vec<R>, E> {
+    thread::scope(|scope| {
+        let threads: Vec<_> = items.into_iter().map(|item| scope.spawn(|| work(item))).collect();
+        threads.into_iter().map(join).collect()
+    })
+}
