@@ -14,8 +14,8 @@ use crate::spread::{Spread, median_interval};
 /// The chart has its own background, because a page's theme need not be the system's.
 const STYLE: &str = include_str!("ratios.css");
 
-const LEGEND: &str = "heddle's speed divided by the baseline's; above 1 heddle is faster. \
-                      Median and 95 % confidence interval, or range of fewer than six pairs.";
+const LEGEND: &str = "heddle's speed over the baseline's: median and 95 % confidence interval \
+                      (range, below six pairs). Orange: the whole interval is below 1.";
 
 /// The geometry, in pixels.
 const MARGIN: f64 = 18.0;
@@ -60,6 +60,7 @@ impl Document {
             bottom += grid.height();
         }
         let (height, machine) = (bottom + 2.0 * MARGIN + 4.0, &self.origin.machine);
+        let disturbed = self.figures.iter().filter(|figure| figure.disturbed.is_some()).count();
         let svg = html! {
             svg xmlns="http://www.w3.org/2000/svg" width=(width) height=(height)
                 viewBox={ "0 0 " (width) " " (height) } role="img" {
@@ -71,6 +72,7 @@ impl Document {
                 text.note x=(MARGIN) y=(bottom + 4.0 + MARGIN) {
                     (self.origin.processor) ", " (machine.cores) " cores, Linux " (machine.kernel)
                     ", heddle " (self.origin.commit)
+                    @if disturbed > 0 { ". Disturbed figures that are left out: " (disturbed) }
                 }
             }
         };
@@ -206,6 +208,7 @@ mod tests {
         // Two baselines of the throughput, and p50 and p99 of the latency.
         assert_eq!(svg.matches("<circle").count(), 4, "{svg}");
         assert!(svg.contains("&lt;b&gt;OVS") && !svg.contains("NaN"), "{svg}");
+        assert!(svg.contains("left out: 1<"), "{svg}");
         let without_baseline = Document { figures: vec![figure(HEDDLE, &[1.0])], ..document() };
         assert_eq!(without_baseline.ratio_chart(), None);
     }
