@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 use base::unix_socket::access::Role;
 use cluster::Role::Manager;
 use cluster::ipam::allocator::Pool;
+use cluster::pki::token::BadToken;
+use cluster::state::catalog::SwarmObject;
 use cluster::{AdminCommand, AdminReply, Error, NodeInfo};
 use config::Seed;
 use hyper::{Method, StatusCode};
@@ -44,6 +46,8 @@ pub(crate) struct Token {
     role: cluster::Role,
     #[serde(default)]
     rotate: bool,
+    /// The swarm node that a host is bound to if it joins with this token.
+    node: Option<SwarmObject>,
 }
 
 /// The body of `appoint`.
@@ -77,11 +81,17 @@ impl Api {
         body: Value,
         role: Role,
     ) -> Reply {
+        let mut node = None;
         let command = match (method, action) {
             (&Method::GET, "health") => return self.cluster_health().await,
             (&Method::POST, "backup") => return self.back_up_cluster().await,
             (&Method::POST, "rotate-ca") => return self.rotate_ca().await,
             (&Method::POST, "recover") => return self.recover_cluster(body).await,
+            (&Method::POST, "token") => {
+                let request: Token = body::parse(body)?;
+                node = request.node;
+                AdminCommand::Token(request.role, request.rotate)
+            }
             _ => self.parse_command(method, action, body)?,
         };
         // A manager has all of the cluster's secrets.
@@ -111,6 +121,11 @@ impl Api {
             }
             Ok(AdminReply::Usage(usage)) => Ok(ApiResponse::ok(json!({ "usage": usage }))),
             Ok(AdminReply::Token(token)) => {
+                let token = node.map_or(Ok(token.clone()), |node| token.for_node(&node));
+                let token = token.map_err(|BadToken| {
+                    let message = "the IDs in `node` must have 1 to 64 letters or digits";
+                    ApiResponse::bad_request(message)
+                })?;
                 Ok(ApiResponse::ok(json!({ "token": token.to_string() })))
             }
             Err(error) => {
@@ -182,10 +197,6 @@ impl Api {
                 AdminCommand::Join(self.node_info()?, token?, seeds)
             }
             (&Method::POST, "leave") => AdminCommand::Leave(body::parse::<Leave>(body)?.force),
-            (&Method::POST, "token") => {
-                let Token { role, rotate } = body::parse(body)?;
-                AdminCommand::Token(role, rotate)
-            }
             (&Method::POST, "appoint") => {
                 let Appoint { host, role } = body::parse(body)?;
                 AdminCommand::Appoint(host, role)

@@ -19,12 +19,14 @@ use crate::ipam::allocator::{
     AllocError, AllocRequest, Allocations, Grant, NetworkDefinition, Settings,
 };
 pub use crate::ipam::catalog;
-use catalog::{Catalog, CatalogChange};
+use catalog::{Catalog, CatalogChange, SwarmObject};
 use gossip_keys::GossipKeyring;
 use members::{Change, MemberTable};
 use network_members::NetworkMembers;
 
 const MAX_OPERATIONS_PER_REQUEST: usize = 64;
+/// The `host` of a request that the leader makes itself. No member has this ID.
+const LEADER: HostId = HostId(0);
 
 /// An entry of the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -136,6 +138,12 @@ struct LastReply {
 }
 
 impl Request {
+    /// The leader's request that binds a host to the swarm node with whose token it has joined.
+    pub(crate) fn bind_admitted(host: HostId, node: SwarmObject) -> Self {
+        let asks = vec![CatalogChange::BindNode { host, node }.to_request()];
+        Self { host: LEADER, session: Session { generation: 0, start: 0 }, serial: 0, asks }
+    }
+
     /// How many of the first operations fit into one request, which may have only one
     /// [long](AllocRequest::is_long) operation.
     pub(crate) fn batch_length<'a>(asks: impl Iterator<Item = &'a AllocRequest>) -> usize {
@@ -231,6 +239,14 @@ impl State {
     /// Applies a request, unless it is a duplicate or stale.
     fn serve(&mut self, request: Request, now: Duration) -> Reply {
         let Request { host, session, serial, asks } = request;
+        if host == LEADER
+            && let Some(binding @ CatalogChange::BindNode { .. }) =
+                asks.first().and_then(CatalogChange::of)
+        {
+            self.revision += 1;
+            let answer = self.change_catalog(host, binding, now).map(|()| Grant::Done);
+            return Reply::Done { serial, answers: vec![answer] };
+        }
         if let Some(last) = self.last.get(&host) {
             let generation = last.session.generation;
             let is_next = if last.session == session {
@@ -301,7 +317,7 @@ impl State {
         let role = |host| self.roster.members().get(&host).map(|member| member.role);
         // A member's node determines its role.
         if let CatalogChange::BindNode { host, .. } = change
-            && (role(caller) != Some(Role::Manager) || role(host).is_none())
+            && (caller != LEADER && role(caller) != Some(Role::Manager) || role(host).is_none())
         {
             return Err(AllocError::NotHeld);
         }

@@ -114,7 +114,7 @@ impl SwarmObject {
         Self { swarm, id }
     }
 
-    fn is_bounded(&self) -> bool {
+    pub(crate) fn is_bounded(&self) -> bool {
         self.swarm.len().max(self.id.len()) <= MAX_ID_BYTES
     }
 }

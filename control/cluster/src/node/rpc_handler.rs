@@ -23,6 +23,7 @@ use super::rollback::RollbackDetector;
 use super::status::{LocalStatus, Prober, Status, StatusRequest};
 use crate::epoch::Epoch;
 use crate::pki::certificate::{self, Authority, HostClaims, der, epoch_of, issued};
+use crate::pki::token::node_of;
 use crate::pki::trust::{Authenticated, ClusterTrust};
 use crate::raft::manager::Manager;
 use crate::raft::transport::HostAddresses;
@@ -193,7 +194,7 @@ impl Manager {
                  one";
             RpcError::Refused(message.to_owned())
         })?;
-        let JoinRequest { name, address, underlay, version, .. } = request;
+        let JoinRequest { secret, name, address, underlay, version } = request;
         let fingerprint = fingerprint(&caller.certificate);
         let member = Member { name, role, address, underlay, fingerprint, version };
         validate_member(&member)?;
@@ -215,6 +216,10 @@ impl Manager {
             }
         }
         let host = self.change(Change::Admit(member)).await?;
+        // A host that is not bound gets no certificate.
+        if let Some(node) = node_of(&secret) {
+            self.command(RaftOperation::Serve(Request::bind_admitted(host, node))).await?;
+        }
         self.issue(&caller.certificate, host)
     }
 

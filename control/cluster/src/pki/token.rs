@@ -1,14 +1,23 @@
 //! The join token: the fingerprint of the cluster's CA certificate, and a secret.
+//!
+//! The token for a swarm node has the secret `MAC-SWARM-NODE`, where the MAC of the two IDs is keyed with
+//! the secret of the node's role. A host that joins with it is bound to that node, whatever name and
+//! address it reports. It cannot derive any other token.
 
 use std::fmt;
 use std::str::FromStr;
 
+use aws_lc_rs::hmac;
 use base::secret_string::SecretString;
 use config::Fingerprint;
 use thiserror::Error;
 
+use crate::ipam::catalog::SwarmObject;
+
 /// The start of every token. The number is the version of the format.
 const TOKEN_PREFIX: &str = "heddle-1-";
+/// The hexadecimal digits of a secret or a MAC.
+const SECRET_DIGITS: usize = 32;
 
 /// A join token. Its secret determines the role.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,6 +32,15 @@ pub struct Token {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("this is not a token as `heddle cluster token` prints it")]
 pub struct BadToken;
+
+impl Token {
+    /// The token with which a swarm node joins in this token's role. The IDs must be alphanumeric.
+    pub fn for_node(&self, node: &SwarmObject) -> Result<Self, BadToken> {
+        let secret = node_secret(&self.secret, node);
+        let is_valid = node_of(&secret).as_ref() == Some(node);
+        is_valid.then_some(Self { authority: self.authority, secret }).ok_or(BadToken)
+    }
+}
 
 impl fmt::Display for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -42,11 +60,29 @@ impl FromStr for Token {
             .and_then(|rest| rest.split_once('-'))
             .ok_or(BadToken)?;
         let authority = format!("sha256:{authority}").parse().map_err(|_| BadToken)?;
-        let is_secret = secret.len() == 32 && secret.bytes().all(|byte| byte.is_ascii_hexdigit());
-        is_secret
-            .then(|| Self { authority, secret: SecretString(secret.to_owned()) })
-            .ok_or(BadToken)
+        let secret = SecretString(secret.to_owned());
+        let (digits, ids) = secret.0.split_at_checked(SECRET_DIGITS).ok_or(BadToken)?;
+        let is_secret = digits.bytes().all(|byte| byte.is_ascii_hexdigit())
+            && (ids.is_empty() || node_of(&secret).is_some());
+        is_secret.then_some(Self { authority, secret }).ok_or(BadToken)
     }
+}
+
+/// The secret of a swarm node's token.
+pub(crate) fn node_secret(role_secret: &SecretString, node: &SwarmObject) -> SecretString {
+    let ids = format!("-{}-{}", node.swarm, node.id);
+    let key = hmac::Key::new(hmac::HMAC_SHA256, role_secret.0.as_bytes());
+    let mac = hmac::sign(&key, ids.as_bytes());
+    let digits = mac.as_ref()[..SECRET_DIGITS / 2].iter().map(|octet| format!("{octet:02x}"));
+    SecretString(digits.chain([ids]).collect())
+}
+
+/// The swarm node that a secret names. This does not verify the secret.
+pub(crate) fn node_of(secret: &SecretString) -> Option<SwarmObject> {
+    let (swarm, id) = secret.0.get(SECRET_DIGITS..)?.strip_prefix('-')?.split_once('-')?;
+    let is_id = |id: &str| !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_alphanumeric());
+    let node = SwarmObject::new(swarm.to_owned(), id.to_owned());
+    (is_id(swarm) && is_id(id) && node.is_bounded()).then_some(node)
 }
 
 #[cfg(test)]
@@ -65,5 +101,12 @@ mod tests {
             assert_eq!(bad.parse::<Token>(), Err(BadToken), "{bad}");
         }
         assert!(!format!("{token:?}").contains("0f0f"));
+
+        let node = |id: &str| token.for_node(&SwarmObject::new("s1".to_owned(), id.to_owned()));
+        assert_eq!(node("n1").unwrap().to_string().parse(), node("n1"));
+        for bad in ["", "n-1", "é", &"n".repeat(65)] {
+            assert_eq!(node(bad), Err(BadToken), "{bad}");
+            assert_eq!(format!("{text}-s1-{bad}").parse::<Token>(), Err(BadToken), "{bad}");
+        }
     }
 }

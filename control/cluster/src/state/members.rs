@@ -14,6 +14,7 @@ use super::version::CA_ROTATION;
 use crate::epoch::Epoch;
 use crate::ipam::allocator::Pool;
 use crate::pki::certificate::Authority;
+use crate::pki::token::{node_of, node_secret};
 use crate::{HostId, Role};
 
 /// A member of the cluster.
@@ -173,10 +174,16 @@ impl MemberTable {
         self.secrets.get(&role)
     }
 
-    /// The role that a join secret grants.
+    /// The role that a join secret grants, also if it is that of a swarm node.
     pub fn role_for(&self, secret: &SecretString) -> Option<Role> {
+        let node = node_of(secret);
         let is_same = |known: &SecretString| {
-            verify_slices_are_equal(known.0.as_bytes(), secret.0.as_bytes()).is_ok()
+            let derived = node.as_ref().map(|node| node_secret(known, node));
+            verify_slices_are_equal(
+                derived.as_ref().unwrap_or(known).0.as_bytes(),
+                secret.0.as_bytes(),
+            )
+            .is_ok()
         };
         self.secrets.iter().find(|(_, known)| is_same(known)).map(|(role, _)| *role)
     }

@@ -1,7 +1,8 @@
 //! Makes the cluster's members and their roles follow the nodes of a swarm.
 //!
-//! A manager first binds a member to its node, by address or else by host name. The cluster stores
-//! that binding, so the member is removed with its node. A host that is in no swarm is never touched.
+//! The cluster stores the node of each member, so the member is removed with its node. An enrolled
+//! host is bound by its join token. A manager binds any other by address, or else by host name. A host
+//! that is in no swarm is never touched.
 //!
 //! A node counts as a manager while it has that role and is in the swarm's Raft group.
 //! `docker swarm init --force-new-cluster` takes the other managers out of the group, but leaves their role.
@@ -127,7 +128,8 @@ fn promotion<'m>(member: &'m Member, manager: &Manager) -> Option<Action<'m>> {
 }
 
 /// Pairs live members that have no ready node with ready nodes that have no member. A host that has
-/// left the swarm and joined it again is a new node at the same address.
+/// left the swarm and joined it again is a new node at the same address. The swarm must confirm that
+/// address for the old node too, or a member could evade its removal by reporting another node's.
 fn bindings<'m, 'n>(
     members: &'m [Member],
     swarm: &str,
@@ -139,8 +141,18 @@ fn bindings<'m, 'n>(
         ready().filter(|node| !members.iter().any(|member| is_bound(member, node))).collect();
     let mut free_members: Vec<_> = members.iter().filter(|member| member.alive).collect();
     free_members.retain(|member| !ready().any(|node| is_bound(member, node)));
+    let has_address = |member: &Member, node: &Node| {
+        let was_at = |address: &IpAddr| {
+            let mut old_nodes = nodes.iter().filter(|old| is_bound(member, old));
+            old_nodes.any(|old| addresses(old).any(|old_address| old_address == *address))
+        };
+        addresses(node).any(|address| {
+            member.addresses.contains(&address)
+                && (member.node_in(swarm).is_none() || was_at(&address))
+        })
+    };
     let mut pairs = Vec::new();
-    for matches in [has_address, has_name] {
+    for matches in [&has_address as &dyn Fn(&Member, &Node) -> bool, &has_name] {
         free_members.retain(|member| {
             let mut candidates =
                 (0..free_nodes.len()).filter(|&index| matches(member, free_nodes[index]));
@@ -152,10 +164,10 @@ fn bindings<'m, 'n>(
     pairs
 }
 
-fn has_address(member: &Member, node: &Node) -> bool {
+fn addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
     let manager = node.manager_status.as_ref().and_then(Manager::address);
     let addresses = [node.status.addr.parse::<IpAddr>().ok(), manager];
-    addresses.iter().flatten().any(|address| member.addresses.contains(address))
+    addresses.into_iter().flatten().filter(|address| !address.is_unspecified())
 }
 
 fn has_name(member: &Member, node: &Node) -> bool {
@@ -255,6 +267,17 @@ mod tests {
     }
 
     #[test]
+    fn a_member_cannot_take_over_another_node_by_reporting_its_address() {
+        let members = [member(2, "worker", Some(("s", "own")))];
+        let nodes = [
+            node("new", "worker", ("host-2", 2), "ready"),
+            node("own", "worker", ("", 67), "down"),
+        ];
+        assert_eq!(plan(&members, "s", &nodes), []);
+        assert_eq!(plan(&members, "s", &nodes[..1]), [Action::Remove(&members[0])]);
+    }
+
+    #[test]
     fn a_member_is_bound_by_its_address_before_its_name() {
         let members = [
             member(1, "worker", None),
@@ -267,6 +290,7 @@ mod tests {
             node("b", "worker", ("host-1", 67), "ready"),
             node("c", "worker", ("host-3", 3), "ready"),
             node("d", "worker", ("host-4", 4), "down"),
+            node("left", "worker", ("host-3", 3), "down"),
         ];
         let expected = [bind(&members[1], "a"), bind(&members[2], "c"), bind(&members[0], "b")];
         assert_eq!(plan(&members, "s", &nodes), expected);

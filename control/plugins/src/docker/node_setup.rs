@@ -24,7 +24,7 @@ use super::engine_objects::{Info, Manager, Node, NodeState, PluginState, Swarm, 
 use super::enrolment::{self, Credentials, EnrolmentError, Invitation};
 use super::membership::Action;
 use super::swarm::ENROLMENT_ERROR_FILE;
-use super::swarm_api::Member;
+use super::swarm_api::{Member, SwarmObject};
 use super::{managed, membership, swarm_api, tasks};
 
 /// The managed plug-in. With the tag `latest`, it would hide the local driver `heddle`.
@@ -293,8 +293,8 @@ impl NodeSetup {
         Ok(action.apply(&self.apis.client).await?)
     }
 
-    /// Checks that a member is the swarm manager at an address. It was bound to that node by what it
-    /// reports of itself.
+    /// Checks that a member is the swarm manager at an address. It may have been bound to that node by
+    /// what it reports of itself.
     async fn confirm(&self, member: &Member, address: IpAddr) -> Result<(), SetupError> {
         let info: Info = self.apis.engine.fetch("/info").await?;
         let credentials = Credentials::read(&self.apis.engine, &info.docker_root_dir).await?;
@@ -416,7 +416,14 @@ impl LocalApis {
         // The engine also finds a node by its host name.
         let member = member.filter(|_| node.id == id);
         let member = member.ok_or_else(|| SetupError::UnknownNode(id.to_owned()))?;
-        let token = self.client.join_token(node.spec.role).await?;
+        // Protocol version 1 has no bindings.
+        let token = if swarm_api::status(&self.client).await?.revision.is_some() {
+            let swarm: Swarm = self.engine.fetch("/swarm").await?;
+            let binding = SwarmObject { swarm: swarm.id, id: node.id };
+            swarm_api::node_token(&self.client, node.spec.role, &binding).await?
+        } else {
+            self.client.join_token(node.spec.role).await?
+        };
         Ok(Invitation { token, manager: member.address })
     }
 }

@@ -132,6 +132,17 @@ pub(super) async fn remove(client: &AsyncClient, host: &str) -> Result<()> {
     administer(client, "dismiss", &json!({ "host": host })).await
 }
 
+/// A join token that binds its user to a swarm node.
+pub(super) async fn node_token(
+    client: &AsyncClient,
+    role: ClusterRole,
+    node: &SwarmObject,
+) -> Result<String> {
+    let body = json!({ "role": role, "node": node });
+    let mut reply = client.call(Method::POST, "/v1/cluster/token", Some(&body)).await?;
+    Ok(serde_json::from_value(reply["token"].take())?)
+}
+
 pub(super) async fn rotate_token(client: &AsyncClient, role: ClusterRole) -> Result<()> {
     administer(client, "token", &json!({ "role": role, "rotate": true })).await
 }

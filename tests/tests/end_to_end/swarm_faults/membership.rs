@@ -139,6 +139,25 @@ fn a_member_is_not_promoted_in_place_of_a_swarm_manager() {
 }
 
 #[test]
+#[ignore = "it starts three engines: tests/run swarm-faults"]
+fn a_member_with_another_name_and_address_is_removed_with_its_node() {
+    let swarm = Swarm::install();
+    let [first, second, _] = HOSTS.map(|host| swarm.host(host));
+    second.signal("heddle", "TERM");
+    second.run(
+        r#"ip address add 192.0.2.67/24 dev eth0 && sed -i -e '/^address/d' \
+           -e '/^\[host\]/a name = "other"' -e '/^\[underlay\]/a address = "192.0.2.67"' \
+           /etc/heddle/heddle.toml"#,
+    );
+    second.start_heddle();
+    first.run("docker swarm init");
+    swarm.join(1, "worker", 0);
+    first.retry("heddle cluster status | grep 'other .*192.0.2.67'");
+    first.run("docker node rm --force host-1");
+    swarm.wait_for_cluster(0, 1, 1);
+}
+
+#[test]
 #[ignore = "it deploys a service five times: tests/run swarm-faults"]
 fn addresses_that_the_swarm_reuses_work_at_once() {
     let swarm = Swarm::start("worker");

@@ -17,6 +17,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::HostId;
 use crate::ipam::allocator::AllocError;
+use crate::ipam::catalog::{CatalogEntry, SwarmObject};
 use crate::node::status::Prober;
 use crate::records::{EndpointRecord, Item};
 use crate::testing::create_network as create;
@@ -196,6 +197,26 @@ fn join_requires_a_current_token_of_this_cluster() {
     let (late, started) = (Host::start(4), Instant::now());
     let error = error_text(late.join(2, first.token(Role::Worker), &guest));
     assert!(error.contains("is a worker") && started.elapsed() < TEST_TIMEOUT / 6, "{error}");
+}
+
+#[test]
+fn token_of_a_swarm_node_binds_the_host_to_that_node_only() {
+    let [mut first, guest] = [1, 2].map(Host::start);
+    first.init(41);
+    let node = SwarmObject::new("swarm".to_owned(), "node2".to_owned());
+    let token = first.token(Role::Worker).for_node(&node).unwrap();
+    for (from, to) in [("node2", "node3"), ("-swarm-node2", "")] {
+        let altered = token.to_string().replace(from, to).parse().unwrap();
+        let error = guest.join(41, altered, &first).unwrap_err().to_string();
+        assert!(error.contains("invalid join token"), "{error}");
+    }
+    guest.join(41, token.clone(), &first).unwrap();
+    let binding = CatalogEntry::Node(HostId(2), node).to_envelope();
+    first.wait_for_view("the binding", |view| view.networks.contains(&binding));
+    assert_eq!(first.view.members[&HostId(2)].role, Role::Worker);
+    first.execute(AdminCommand::Token(Role::Worker, true)).unwrap();
+    let error = Host::start(3).join(41, token, &first).unwrap_err().to_string();
+    assert!(error.contains("invalid join token"), "{error}");
 }
 
 #[test]
