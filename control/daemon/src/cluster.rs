@@ -27,6 +27,7 @@ mod services;
 pub(crate) mod swarm;
 mod swarm_node;
 pub(crate) mod tasks;
+mod tunnels;
 mod unreachable;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,12 +40,12 @@ use cluster::records::{Item, Records, RemoteRecords};
 use cluster::{ClusterEvent, HostId, Liveness, NodeInfo, Thread};
 use config::Host;
 use dataplane::ids::{MacAddr, Vni};
+use dataplane::wire::greeting::Greeting;
 use ipnet::IpNet;
 use keys::Identity;
 use model::{Change, Inventory, Model, Stored};
 use protocols::host_stack::ProbeEvent;
 use serde_json::Value;
-use switch::Switch;
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use crate::Error;
@@ -60,6 +61,7 @@ use members::peer_specs;
 use record_cache::RecordCache;
 use services::RemoteServices;
 use swarm_node::SwarmNode;
+use tunnels::TunnelMonitor;
 use unreachable::{GraceReason, Reachability};
 
 /// Keeps the [`LocalState`] in step with the cluster, and publishes this host's records.
@@ -71,6 +73,7 @@ pub(crate) struct ClusterSync {
     record_cache: RecordCache,
     swarm: SwarmNode,
     reachability: Reachability,
+    tunnels: TunnelMonitor,
     /// The peers created for cluster members, with the bodies that were applied.
     applied_peers: BTreeMap<String, Value>,
     /// The peers that conflict with local objects.
@@ -133,6 +136,7 @@ impl ClusterSync {
             record_cache: RecordCache::default(),
             swarm: SwarmNode::load(host),
             reachability: Reachability::default(),
+            tunnels: TunnelMonitor::default(),
             rejected_peers: BTreeMap::new(),
             rejected_datagrams: 0,
             remote_records: BTreeMap::new(),
@@ -157,20 +161,35 @@ impl ClusterSync {
         &self.probes
     }
 
-    /// Runs the convergence probes, and returns the replies that belong to none of them.
+    /// Handles the received probes and answers, and sends the convergence probes that are due.
+    /// Returns the answers to other probes than its own.
     pub(crate) fn poll_probes(
         &mut self,
-        switch: &mut Switch,
+        local: &mut LocalState,
         now: Instant,
     ) -> Vec<(ProbeEvent, MacAddr)> {
-        let received = switch.plane.greeted();
-        let (view, rejected_endpoints) = (&self.shared.view, &self.rejected_endpoints);
-        self.probes.poll(
-            &ProbeContext { switch, view, rejected_endpoints },
-            received,
-            &mut self.warnings,
-            now,
-        )
+        let received = local.switch_mut().plane.greeted();
+        let (switch, rejected_endpoints) = (local.switch(), &self.rejected_endpoints);
+        let context = ProbeContext { switch, view: &self.shared.view, rejected_endpoints };
+        let (mut frames, mut unmatched, mut has_answers) = (Vec::new(), Vec::new(), false);
+        for event in received {
+            match event.greeting {
+                Greeting::Hello { to } => frames.extend(self.probes.reply(&context, &event, to)),
+                Greeting::Answer { of, age } => {
+                    let is_convergence = self.probes.on_reply(&context, &event, of, age).is_some();
+                    if !self.tunnels.on_answer(switch, &event, now) && !is_convergence {
+                        unmatched.push((event, of));
+                    }
+                    has_answers = true;
+                }
+            }
+        }
+        self.probes.send_due(&context, &mut self.warnings, now, &mut frames);
+        self.tunnels.send(switch, frames);
+        if has_answers {
+            self.avoid_unreachable(local, now);
+        }
+        unmatched
     }
 }
 
@@ -194,6 +213,7 @@ impl ClusterHooks for ClusterSync {
     }
 
     fn on_changes(&mut self, changes: &[Change], started: Instant) {
+        self.tunnels.invalidate();
         for change in changes {
             let is_local = !is_remote_change(change);
             self.local_model_changed |= is_local;
@@ -356,6 +376,7 @@ impl ClusterSync {
 
     pub(crate) fn tick(&mut self, local: &mut LocalState) {
         let now = Instant::now();
+        self.tunnels.tick(local.switch(), &self.shared.view, &self.reachability, now);
         self.expire_grace(local, now);
         self.reconcile_allocations(local);
         self.apply_records(local);

@@ -98,7 +98,8 @@ impl Daemon {
 
     /// Starts probing the paths to all peers, in place of an earlier run.
     pub fn start_path_probes(&mut self) {
-        self.path_probes = PathProbes::start(self.switch());
+        self.path_probes =
+            PathProbes::start(self.switch(), |peer| self.cluster.owns_peer(&peer.spec.name));
     }
 
     /// Sends the path probes that are due, and returns the results at the end of the run. Call it
@@ -161,7 +162,7 @@ impl Daemon {
 
     /// Handles received convergence and path probes, and sends the convergence probes that are due.
     pub fn greet(&mut self, now: Instant) {
-        for (reply, mac) in self.cluster.poll_probes(self.local.switch_mut(), now) {
+        for (reply, mac) in self.cluster.poll_probes(&mut self.local, now) {
             self.path_probes.on_reply(self.local.switch(), &reply, mac);
         }
     }
@@ -209,8 +210,8 @@ impl Daemon {
         self.greet(Instant::now());
     }
 
-    /// Periodic cluster work: expires grace periods, reconciles networks and allocations, and
-    /// retries rejected records. Once a second is enough, because events trigger it too.
+    /// Periodic cluster work: probes tunnels, expires grace periods, reconciles networks and
+    /// allocations, and retries rejected records. Call it once a second.
     pub fn fit_in(&mut self) {
         self.cluster.tick(&mut self.local)
     }

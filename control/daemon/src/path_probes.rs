@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use dataplane::ids::{MacAddr, PortId};
 use dataplane::pipeline::Egress;
+use model::Peer;
 use pipelines::tables::Role;
 use protocols::host_stack::ProbeEvent;
 use protocols::path_probe::{Outcome, Path, PathResult, Probes};
@@ -19,8 +20,8 @@ pub(crate) struct PathProbes {
 }
 
 impl PathProbes {
-    pub(crate) fn start(switch: &Switch) -> Self {
-        let paths = Path::all(switch.inventory.model());
+    pub(crate) fn start(switch: &Switch, is_member: impl Fn(&Peer) -> bool) -> Self {
+        let paths = Path::select(switch.inventory.model(), |_| true, is_member);
         let peers = paths.iter().map(|path| path.peer.id);
         let received = peers.map(|peer| (peer, received(switch, peer))).collect();
         Self { probes: Probes::new(paths), received }
@@ -50,7 +51,7 @@ impl PathProbes {
 }
 
 /// The tunnel of a path, if it can transmit.
-fn egress(switch: &Switch, path: &Path) -> Result<Egress, Outcome> {
+pub(crate) fn egress(switch: &Switch, path: &Path) -> Result<Egress, Outcome> {
     match &switch.plane.tables().port(path.peer.id).role {
         Role::Tunnel(tunnel) if path.network.spec.is_encrypted() && tunnel.sealing.is_none() => {
             Err(Outcome::NoSa)

@@ -18,6 +18,13 @@ pub enum Avoidance {
     IfPossible,
     /// Unconditionally.
     Always,
+    /// Like [`Self::IfPossible`], but only in the networks whose tunnel to the peer is blocked.
+    Tunnels {
+        /// Whether the cleartext tunnel is blocked.
+        vxlan: bool,
+        /// Whether the encrypted tunnel is blocked.
+        esp: bool,
+    },
 }
 
 impl Model {
@@ -43,11 +50,22 @@ impl Model {
         })
     }
 
+    /// When the backends on a peer are avoided; `None` if they are not.
+    pub fn avoidance_of(&self, peer: &str) -> Option<Avoidance> {
+        self.avoided.get(peer).copied()
+    }
+
     fn avoidance(&self, service: &Service, backend: &BackendTarget) -> Option<Avoidance> {
         if self.avoided.is_empty() {
             return None;
         }
-        self.avoided.get(self.host(service.segment, backend)?).copied()
+        match self.avoidance_of(self.host(service.segment, backend)?)? {
+            Avoidance::Tunnels { vxlan, esp } => {
+                let is_encrypted = self.networks.get(&service.spec.network)?.spec.is_encrypted();
+                (if is_encrypted { esp } else { vxlan }).then_some(Avoidance::IfPossible)
+            }
+            avoidance => Some(avoidance),
+        }
     }
 }
 

@@ -16,7 +16,7 @@ use std::time::Duration;
 use dataplane::ids::{MacAddr, PortId, SegmentId};
 use dataplane::wire::greeting::Greeting;
 use dataplane::wire::{arp, ethernet};
-use model::{Model, Network, Origin, Peer, Remote};
+use model::{Model, Network, Peer, Remote};
 use pipelines::bridge::multicast::SNOOPING_MAC;
 use serde::{Deserialize, Serialize};
 use zerocopy::IntoBytes;
@@ -43,7 +43,7 @@ pub struct Path {
     /// The shared network with the largest MTU.
     pub network: Arc<Network>,
     /// The MAC address of a local endpoint.
-    local: MacAddr,
+    local: Option<MacAddr>,
     /// Not empty.
     remotes: Vec<Arc<Remote>>,
 }
@@ -102,6 +102,28 @@ impl Path {
     /// The paths that can be probed. A peer accepts frames only in a network in which both hosts have
     /// endpoints, and passes probes to its control plane only if the network has a gateway.
     pub fn all(model: &Model) -> Vec<Self> {
+        Self::select(model, |_| true, |_| false)
+    }
+
+    /// Like [`Path::all`], in the wanted networks. A member of the cluster has the same services as this
+    /// host, so it also accepts frames in a network that has a published port and no local endpoint.
+    pub fn select(
+        model: &Model,
+        is_wanted: impl Fn(&Network) -> bool,
+        is_member: impl Fn(&Peer) -> bool,
+    ) -> Vec<Self> {
+        let with_local_mac = |network: &Arc<Network>| {
+            network.spec.subnets.iter().find(|subnet| subnet.gateway.is_some())?;
+            let first_key = (network.id, MacAddr::default());
+            let first = model.residents.from(&first_key).next();
+            let local =
+                first.and_then(|(&(segment, mac), _)| (segment == network.id).then_some(mac));
+            is_wanted(network).then(|| (network.id, (Arc::clone(network), local)))
+        };
+        let networks: BTreeMap<_, _> = model.networks.values().filter_map(with_local_mac).collect();
+        if networks.is_empty() {
+            return Vec::new();
+        }
         let mut remotes: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for remote in model.remotes.values() {
             let candidates = remotes.entry((remote.peer, remote.segment)).or_default();
@@ -109,15 +131,10 @@ impl Path {
                 candidates.push(Arc::clone(remote));
             }
         }
-        let with_local_mac = |network: &Arc<Network>| {
-            network.spec.subnets.iter().find(|subnet| subnet.gateway.is_some())?;
-            let first_key = (network.id, MacAddr::default());
-            let (&(segment, local), _) = model.residents.from(&first_key).next()?;
-            (segment == network.id).then(|| (segment, (Arc::clone(network), local)))
-        };
-        let networks: BTreeMap<_, _> = model.networks.values().filter_map(with_local_mac).collect();
         let best_path = |peer: &Arc<Peer>, encrypted: bool| {
             let options = peer.segments.iter().filter_map(|segment| networks.get(segment));
+            let options = options
+                .filter(|(network, local)| local.is_some() || network.publishes && is_member(peer));
             let options = options.filter(|(network, _)| network.spec.is_encrypted() == encrypted);
             let (network, local) = options.max_by_key(|(network, _)| network.spec.mtu)?.clone();
             let remotes = remotes.get(&(peer.id, network.id))?.clone();
@@ -127,8 +144,14 @@ impl Path {
         model.peers.values().flat_map(both_paths).flatten().collect()
     }
 
+    /// An endless sequence of unpadded probes, for the peer's endpoints in turn.
+    pub fn short_probes(&self) -> impl Iterator<Item = Vec<u8>> {
+        let probes = self.remotes.iter().map(|remote| Greeting::Hello { to: remote.mac });
+        probes.cycle().map(|probe| probe.frame(SNOOPING_MAC))
+    }
+
     fn is_known_heddle(&self) -> bool {
-        self.peer.origin == Origin::Cluster || self.peer.spec.fingerprint.is_some()
+        self.peer.spec.fingerprint.is_some()
     }
 
     /// The source is a local endpoint, whose MAC address the peer accepts and can reply to.
@@ -137,15 +160,15 @@ impl Path {
             IpAddr::V4(address) => Some(address),
             IpAddr::V6(_) => None,
         })?;
-        let ethertype = ethernet::ARP.into();
-        let header = ethernet::Header { destination: remote.mac, source: self.local, ethertype };
+        let (source, ethertype) = (self.local?, ethernet::ARP.into());
+        let header = ethernet::Header { destination: remote.mac, source, ethertype };
         let request = arp::Packet {
             hardware_type: 1.into(),
             protocol_type: ethernet::IPV4.into(),
             hardware_length: 6,
             protocol_length: 4,
             operation: arp::REQUEST.into(),
-            sender_hardware_address: self.local,
+            sender_hardware_address: source,
             sender_protocol_address: Ipv4Addr::UNSPECIFIED.octets(),
             target_hardware_address: MacAddr::default(),
             target_protocol_address: target.octets(),

@@ -197,9 +197,9 @@ fn do_housekeeping(daemon: &mut Daemon, is_idle: bool) -> Result<(), SwitchError
     if let Err(error) = daemon.expire() {
         tracing::error!(%error, "expired addresses could not be stored");
     }
+    daemon.switch_mut().tend()?;
     daemon.fit_in();
     daemon.introduce();
-    daemon.switch_mut().tend()?;
     if daemon.switch().has_sent_to_peers() {
         daemon.report_usage();
     }

@@ -1,6 +1,7 @@
 //! Services and networks that belong to a cluster, while its hosts fail.
 
 use std::collections::BTreeSet;
+use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -23,23 +24,14 @@ struct Cluster {
 
 impl Cluster {
     fn start() -> Self {
-        let plan = overlay_hosts(&[1, 1, 1]).host(HostKind::Kernel, 0);
-        let bed = start_cluster(plan.clone(), without_objects);
-        let cluster = Self { bed, plan };
-        for line in [
-            "cluster promote host-2",
-            "cluster promote host-3",
-            "network create app --driver overlay",
-        ] {
-            cluster.run(0, line);
-        }
-        for host in 0..3 {
-            wait_for_network(&cluster.bed, host, "app");
-            add_endpoint(&cluster.bed, host, host, "app");
-            serve(cluster.bed.container(host).netns(), 80, host);
-        }
-        let backends = "--backend app-0 --backend app-1 --backend app-2";
-        cluster.run(0, &format!("service create web --network app --port 8080:80 {backends}"));
+        Self::with_network("")
+    }
+
+    fn with_network(options: &str) -> Self {
+        let cluster = Self::form();
+        cluster.run(0, "cluster promote host-2");
+        cluster.run(0, "cluster promote host-3");
+        cluster.deploy(options, 3);
         (0..3).for_each(|host| cluster.wait_for_backends(host, &[0, 1, 2]));
         within("all three vote", ELECTION_TIMEOUT, || {
             let voters =
@@ -47,6 +39,25 @@ impl Cluster {
             (voters == 3).then_some(())
         });
         cluster
+    }
+
+    /// One manager and two workers, without a network.
+    fn form() -> Self {
+        let plan = overlay_hosts(&[1, 1, 1]).host(HostKind::Kernel, 0);
+        Self { bed: start_cluster(plan.clone(), without_objects), plan }
+    }
+
+    /// Creates the network, and the service with a backend on each of the first `hosts`.
+    fn deploy(&self, network_options: &str, hosts: usize) {
+        self.run(0, &format!("network create app --driver overlay {network_options}"));
+        let mut create = "service create web --network app --port 8080:80".to_owned();
+        for host in 0..hosts {
+            wait_for_network(&self.bed, host, "app");
+            add_endpoint(&self.bed, host, host, "app");
+            serve(self.bed.container(host).netns(), 80, host);
+            create = format!("{create} --backend app-{host}");
+        }
+        self.run(0, &create);
     }
 
     fn run(&self, host: usize, line: &str) -> String {
@@ -82,6 +93,28 @@ impl Cluster {
         for host in hosts {
             bridge.exec(&format!("bridge link set dev port{host} isolated {state}"));
         }
+    }
+
+    /// Drops the packets from one host to another that match an nftables expression.
+    fn block(&self, from: usize, to: usize, matching: &str) {
+        self.bed.host(to).sh(&format!(
+            "nft 'table inet fault {{ chain in {{ type filter hook input priority 0; \
+             ip saddr {} {matching} drop; }}; }}'",
+            self.plan.host_address(from)
+        ));
+    }
+
+    /// The `reason` that `show peers` gives for a peer.
+    fn peer_problem(&self, host: usize, peer: usize) -> Value {
+        let peers = self.bed.on(host).show("peers")["peers"].take();
+        let name = format!("host-{}", peer + 1);
+        peers
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|row| row["name"] == name)
+            .map(|row| row["reason"].clone())
+            .unwrap_or_default()
     }
 
     fn wait_for_state(&self, host: usize, member: usize, expected: &str) {
@@ -165,6 +198,74 @@ fn hosts_avoid_backends_behind_a_partial_partition() {
     cluster.isolate(&[1, 2], "off");
     round_trip(&mut stream);
     [1, 2].into_iter().for_each(|host| cluster.wait_for_backends(host, &[0, 1, 2]));
+}
+
+#[test]
+fn hosts_avoid_backends_behind_blocked_vxlan() {
+    assert_avoids_blocked_tunnel(&Cluster::start(), "VXLAN", "udp dport 4789");
+}
+
+#[test]
+fn hosts_avoid_backends_behind_blocked_esp() {
+    assert_avoids_blocked_tunnel(&Cluster::with_network("--encrypted"), "ESP", "udp dport 4500");
+}
+
+/// Blocks one direction of the tunnel between the last two hosts.
+fn assert_avoids_blocked_tunnel(cluster: &Cluster, protocol: &str, matching: &str) {
+    cluster.run(0, "service create only --network app --port 80 --backend app-2");
+    let to_last = || cluster.connect(1).filter(|(_, backend)| *backend == 2);
+    let from_last = || cluster.connect(2).filter(|(_, backend)| *backend == 1);
+    let mut streams = [eventually("a connection", to_last).0, eventually("another", from_last).0];
+
+    cluster.block(1, 2, matching);
+    streams.iter_mut().for_each(|stream| stream.write_all(b"?").unwrap());
+    let reason = format!("no answer over {protocol}: backends avoided");
+    for (host, peer) in [(1, 2), (2, 1)] {
+        wait_until(&reason, || cluster.peer_problem(host, peer) == reason);
+        assert_eq!(cluster.backends(host), Some([0, host].into()));
+        assert_eq!(member_state(&cluster.bed, host, peer), "alive");
+        let log = cluster.bed.log_of(cluster.bed.host(host));
+        assert!(log.contains(&format!("{protocol} tunnel does not answer probes")), "{log}");
+    }
+    cluster.wait_for_backends(0, &[0, 1, 2]);
+    let services = cluster.bed.on(1).show("services")["services"].take();
+    let only = services.as_array().unwrap().iter().find(|row| row["service"] == "only").unwrap();
+    assert_eq!(only["backends"][0]["weight"], 1, "a service keeps its last backend");
+
+    cluster.bed.host(2).exec("nft delete table inet fault");
+    for (host, peer) in [(1, 2), (2, 1)] {
+        wait_until("the tunnel works again", || cluster.peer_problem(host, peer).is_null());
+        cluster.wait_for_backends(host, &[0, 1, 2]);
+    }
+    for stream in &mut streams {
+        stream.set_read_timeout(Some(ELECTION_TIMEOUT)).unwrap();
+        stream.read_exact(&mut [0]).unwrap();
+        round_trip(stream);
+    }
+}
+
+#[test]
+fn a_host_without_endpoints_avoids_a_tunnel_that_never_worked() {
+    let cluster = Cluster::form();
+    cluster.block(1, 2, "udp dport 4789");
+    cluster.deploy("", 2);
+
+    // No client has used the tunnel.
+    wait_until("the tunnel is blocked", || cluster.peer_problem(2, 1).is_string());
+    assert_eq!(cluster.backends(2), Some([0].into()));
+    assert!(cluster.peer_problem(2, 0).is_null());
+    let probed = cluster.bed.on(2).request("POST", "/v1/doctor", "").unwrap();
+    let outcomes = [0, 1].map(|peer| &probed["paths"][peer]["outcome"]);
+    assert_eq!(outcomes, ["full_size", "lost"], "the probes of `heddle doctor`");
+    cluster.bed.host(2).exec("nft delete table inet fault");
+    cluster.wait_for_backends(2, &[0, 1]);
+
+    // Probes and their answers cause no further probes.
+    within("the tunnels are idle", ELECTION_TIMEOUT, || {
+        let before = cluster.run(2, "show peers");
+        sleep(Duration::from_secs(3));
+        (cluster.run(2, "show peers") == before).then_some(())
+    });
 }
 
 fn assert_survives_short_partition(cluster: &Cluster) {

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use dataplane::ids::PortId;
-use model::Peer as ModelPeer;
+use model::{Avoidance, Peer as ModelPeer};
 use protocols::pmtu::{State, Status as Path};
 use serde::{Deserialize, Serialize};
 use switch::Switch;
@@ -59,10 +59,14 @@ impl View {
         }
         let endpoints = |peer: &ModelPeer| endpoints.get(&peer.id).copied().unwrap_or_default();
         let names = model.segments();
-        let row = |peer: &ModelPeer| Peer {
-            networks: peer.segments.iter().filter_map(|s| names.get(s).cloned()).collect(),
-            endpoints: endpoints(peer),
-            ..with_counters(switch, peer)
+        let row = |peer: &ModelPeer| {
+            let row = with_counters(switch, peer);
+            Peer {
+                networks: peer.segments.iter().filter_map(|s| names.get(s).cloned()).collect(),
+                endpoints: endpoints(peer),
+                reason: row.reason.or_else(|| blocked_tunnels(model.avoidance_of(&row.name)?)),
+                ..row
+            }
         };
         Self { peers: model.peers.values().map(|peer| row(peer)).collect() }
     }
@@ -99,6 +103,17 @@ impl Peer {
         };
         self.reason.clone().unwrap_or_else(|| path.to_owned())
     }
+}
+
+/// The reason why a peer's backends are avoided, if that is one of its tunnels.
+fn blocked_tunnels(avoidance: Avoidance) -> Option<String> {
+    let tunnels = match avoidance {
+        Avoidance::Tunnels { vxlan: true, esp: true } => "VXLAN or ESP",
+        Avoidance::Tunnels { vxlan: true, .. } => "VXLAN",
+        Avoidance::Tunnels { .. } => "ESP",
+        _ => return None,
+    };
+    Some(format!("no answer over {tunnels}: backends avoided"))
 }
 
 /// The reason why the underlay is not ready, if any.

@@ -111,41 +111,17 @@ impl ConvergenceProbes {
         }
     }
 
-    /// Answers the `received` probes, records replies and sends the probes that are due. Returns the
-    /// replies that match no pending probe, each with its endpoint's MAC address.
-    pub(super) fn poll(
-        &mut self,
-        context: &ProbeContext<'_>,
-        received: Vec<ProbeEvent>,
-        warnings: &mut WarnOnce,
-        now: Instant,
-    ) -> Vec<(ProbeEvent, MacAddr)> {
-        let (mut frames, mut unmatched) = (Vec::new(), Vec::new());
-        for event in received {
-            match event.greeting {
-                Greeting::Hello { to } => frames.extend(self.reply(context, &event, to)),
-                Greeting::Answer { of, age } => {
-                    if self.on_reply(context, &event, of, age).is_none() {
-                        unmatched.push((event, of));
-                    }
-                }
-            }
-        }
-        if self.next_send.is_some_and(|due| due <= now) {
-            self.send_due(context, warnings, now, &mut frames);
-        }
-        context.switch.plane.say(frames);
-        unmatched
-    }
-
     /// Sends each due probe if its tunnel is ready, and drops the obsolete and expired ones.
-    fn send_due(
+    pub(super) fn send_due(
         &mut self,
         context: &ProbeContext<'_>,
         warnings: &mut WarnOnce,
         now: Instant,
         frames: &mut Vec<Outgoing>,
     ) {
+        if self.next_send.is_none_or(|due| due > now) {
+            return;
+        }
         let model = context.switch.inventory.model();
         self.pending.retain(|&(host, vni), probe| {
             if probe.next_send > now {
@@ -184,7 +160,7 @@ impl ConvergenceProbes {
         self.next_send = self.pending.values().map(|probe| probe.next_send).min();
     }
 
-    fn reply(
+    pub(super) fn reply(
         &self,
         context: &ProbeContext<'_>,
         probe: &ProbeEvent,
@@ -201,7 +177,7 @@ impl ConvergenceProbes {
     }
 
     /// Returns `None` if the reply matches no pending probe.
-    fn on_reply(
+    pub(super) fn on_reply(
         &mut self,
         context: &ProbeContext<'_>,
         reply: &ProbeEvent,

@@ -24,6 +24,7 @@ impl ClusterSync {
             self.remote_records.extract_if(.., |host, _| !is_near(host)).collect();
         self.services.retain_hosts(is_near);
         self.reachability.retain_members(&view);
+        self.tunnels.invalidate();
         self.swarm.retain_networks(&view);
         let has_left_swarm = view.members.is_empty() && self.is_swarm_node(local);
         self.shared.catalog.update(&view);
@@ -143,6 +144,7 @@ impl ClusterSync {
             _ => return,
         }
         self.requeue_endpoints(local, vec![host]);
+        self.tunnels.invalidate();
         // The host's tasks and health checks no longer apply, or apply again.
         self.services.invalidate();
     }

@@ -138,7 +138,9 @@ impl ClusterSync {
         let hosts = self.reachability.hosts_to_avoid(now);
         let peers = hosts
             .filter_map(|(host, avoidance)| Some((members.get(&host)?.name.clone(), avoidance)));
-        let Some(plan) = local.switch_mut().inventory.avoid(peers.collect()) else { return };
+        // A later entry for a peer replaces an earlier one.
+        let peers = self.tunnels.peers_to_avoid().chain(peers).collect();
+        let Some(plan) = local.switch_mut().inventory.avoid(peers) else { return };
         let result = local.switch_mut().carry_out(plan);
         if let Err(error) = local.exit_on_error(result) {
             tracing::error!(%error, "cannot avoid the backends of unreachable hosts");

@@ -296,6 +296,24 @@ fn lasting_suspect_host_is_avoided_while_other_backends_exist() {
     assert_eq!(settle(&mut third), ["1 10.9.0.20"]);
 }
 
+/// The test's underlay has no device, so every probe is lost.
+#[test]
+fn blocked_tunnel_is_avoided_unless_the_peer_has_protocol_version_1() {
+    let [mut first, _] = with_service_in_file();
+    let after_ticks = |node: &mut TestDaemon| {
+        (0..4).for_each(|_| node.daemon.fit_in());
+        backends(node)
+    };
+    assert_eq!(after_ticks(&mut first), ["1 10.9.0.10", "1 10.9.0.20"]);
+    let mut view = first.daemon.known_of_cluster().clone();
+    view.members.get_mut(&HostId(2)).unwrap().version = 2;
+    first.daemon.follow_cluster([ClusterEvent::Cluster(view.clone())]);
+    assert_eq!(after_ticks(&mut first), ["1 10.9.0.10", "0 10.9.0.20"]);
+    view.members.get_mut(&HostId(2)).unwrap().version = 1;
+    first.daemon.follow_cluster([ClusterEvent::Cluster(view)]);
+    assert_eq!(after_ticks(&mut first), ["1 10.9.0.10", "1 10.9.0.20"]);
+}
+
 #[test]
 fn service_conflicts_resolve_the_same_in_any_arrival_order() {
     let frontend = |vip| body("frontend", vip, 8080);

@@ -1,0 +1,239 @@
+//! Finds the tunnels to other members that do not work while gossip does, as behind a firewall that
+//! drops VXLAN or ESP. Services avoid the backends behind them.
+//!
+//! A tunnel is probed until its first answer, while it carries traffic, and while its probes are
+//! lost, so an idle one costs nothing. Received traffic does not replace a probe: it proves only one
+//! direction, and a peer's counters add up its cleartext and its encrypted tunnel.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use cluster::raft::view::View;
+use dataplane::ids::PortId;
+use dataplane::pipeline::Egress;
+use model::{Avoidance, Model, Network, Peer};
+use pipelines::tables::Role;
+use protocols::host_stack::ProbeEvent;
+use protocols::path_probe::Path;
+use protocols::snooping::Outgoing;
+use switch::Switch;
+use switch::plane::sum;
+
+use super::unreachable::Reachability;
+use crate::path_probes::egress;
+
+/// The protocol version of the members that answer probes in every case. Others are not probed.
+const MIN_PEER_VERSION: u32 = 2;
+/// A tunnel is blocked when the probes of this many consecutive ticks are lost.
+const MAX_LOST_ROUNDS: u32 = 3;
+/// Probes per tick after a loss, each for another endpoint if the peer has that many.
+const PROBES_PER_RETRY: usize = 3;
+/// How long an answer is valid: a tunnel in use is probed at every second tick.
+const ANSWER_LIFETIME: Duration = Duration::from_millis(1500);
+/// A tunnel is in use if it has sent in two ticks that are at most this far apart. A retransmitted
+/// SYN does that, and a periodic multicast report does not.
+const TRAFFIC_WINDOW: Duration = Duration::from_secs(5);
+
+/// The tunnels to live members in the networks that have services.
+#[derive(Debug, Default)]
+pub(super) struct TunnelMonitor {
+    /// By the peer's port, and whether the tunnel is encrypted.
+    tunnels: BTreeMap<(PortId, bool), (Path, ProbeState)>,
+    /// Whether `tunnels` has to be derived from the model again.
+    is_outdated: bool,
+    /// Whether the last tick has sent probes.
+    is_probing: bool,
+}
+
+/// The probe schedule of one tunnel. It does no I/O.
+#[derive(Debug, Default)]
+struct ProbeState {
+    /// The peer's transmit counter at the last tick, plus the probes and answers sent since.
+    expected_packets: u64,
+    last_traffic: Option<Instant>,
+    answered_at: Option<Instant>,
+    /// The ticks with probes since the last answer, including the latest.
+    open_rounds: u32,
+    /// The probes of the latest tick that have no answer yet.
+    open_probes: usize,
+}
+
+impl TunnelMonitor {
+    /// Must be called when the model, the members or their liveness change.
+    pub(super) fn invalidate(&mut self) {
+        self.is_outdated = true;
+    }
+
+    /// Sends the probes that are due. Call it once a second.
+    pub(super) fn tick(
+        &mut self,
+        switch: &Switch,
+        view: &View,
+        reachability: &Reachability,
+        now: Instant,
+    ) {
+        if std::mem::take(&mut self.is_outdated) {
+            self.set_paths(monitored_paths(switch.inventory.model(), view, reachability));
+        } else if !self.is_probing && !switch.has_sent_to_peers() {
+            return;
+        }
+        self.is_probing = false;
+        let mut frames = Vec::new();
+        for (path, state) in self.tunnels.values_mut() {
+            let counters = switch.plane.tunnel_counters(path.peer.id);
+            let sent =
+                counters.map_or(0, |workers| sum(workers, |worker| worker.tx_packets.read()));
+            let (was_blocked, count) = (state.is_blocked(), state.tick(sent, now));
+            self.is_probing |= count > 0;
+            if state.is_blocked() && !was_blocked {
+                log_blocked(path);
+            }
+            // Without a next hop or an SA, the probes count as lost.
+            if let Ok(egress) = egress(switch, path) {
+                let (host, to) = (path.network.host, Some(egress));
+                let probes = path.short_probes().take(count);
+                frames.extend(probes.map(|frame| Outgoing { host, to, frame: frame.into() }));
+            }
+        }
+        self.send(switch, frames);
+    }
+
+    /// Sends probes or answers, which must not count as traffic: two hosts would probe each other
+    /// forever.
+    pub(super) fn send(&mut self, switch: &Switch, frames: Vec<Outgoing>) {
+        for Egress { port, .. } in frames.iter().filter_map(|frame| frame.to) {
+            let tunnels = self.tunnels.range_mut((port, false)..=(port, true));
+            tunnels.for_each(|(_, (_, state))| state.expected_packets += 1);
+        }
+        if !frames.is_empty() {
+            switch.plane.say(frames);
+        }
+    }
+
+    /// Records a peer's answer to any probe. Returns whether a probe of the monitor was waiting for it.
+    pub(super) fn on_answer(&mut self, switch: &Switch, answer: &ProbeEvent, now: Instant) -> bool {
+        let tables = switch.plane.tables();
+        let Role::Tunnel(tunnel) = &tables.port(answer.from).role else { return false };
+        let network = tunnel.network(tables.port(answer.host).role.segment());
+        let key = network.map(|network| (answer.from, network.sealed));
+        let Some((path, state)) = key.and_then(|key| self.tunnels.get_mut(&key)) else {
+            return false;
+        };
+        if state.is_blocked() {
+            tracing::info!(name = path.peer.spec.name, "{} tunnel works again", protocol(path));
+        }
+        state.on_answer(now)
+    }
+
+    /// The peers with a blocked tunnel, by name.
+    pub(super) fn peers_to_avoid(&self) -> impl Iterator<Item = (String, Avoidance)> {
+        let is_blocked = |key| self.tunnels.get(&key).is_some_and(|(_, state)| state.is_blocked());
+        // A blocked tunnel is probed at every tick.
+        let tunnels = self.tunnels.values().take_while(|_| self.is_probing);
+        tunnels.filter(|(_, state)| state.is_blocked()).map(move |(Path { peer, .. }, _)| {
+            let (vxlan, esp) = (is_blocked((peer.id, false)), is_blocked((peer.id, true)));
+            (peer.spec.name.clone(), Avoidance::Tunnels { vxlan, esp })
+        })
+    }
+
+    fn set_paths(&mut self, paths: Vec<Path>) {
+        let mut old_tunnels = std::mem::take(&mut self.tunnels);
+        for path in paths {
+            let key = (path.peer.id, path.network.spec.is_encrypted());
+            let old = old_tunnels.remove(&key).filter(|(old, _)| old.peer.spec == path.peer.spec);
+            self.tunnels.insert(key, (path, old.map(|(_, state)| state).unwrap_or_default()));
+        }
+    }
+}
+
+impl ProbeState {
+    /// Returns the number of probes to send. `sent_packets` is the peer's transmit counter.
+    fn tick(&mut self, sent_packets: u64, now: Instant) -> usize {
+        let has_traffic =
+            sent_packets > std::mem::replace(&mut self.expected_packets, sent_packets);
+        let is_in_use = has_traffic
+            && self.last_traffic.replace(now).is_some_and(|last| now - last <= TRAFFIC_WINDOW);
+        self.open_probes = match self.answered_at {
+            _ if self.open_rounds > 0 => PROBES_PER_RETRY,
+            Some(answered_at) => usize::from(is_in_use && now - answered_at >= ANSWER_LIFETIME),
+            None => 1,
+        };
+        self.open_rounds = self.open_rounds.saturating_add((self.open_probes > 0).into());
+        self.open_probes
+    }
+
+    /// Returns whether a probe was waiting for the answer.
+    fn on_answer(&mut self, now: Instant) -> bool {
+        let was_awaited = self.open_probes > 0;
+        self.open_probes -= usize::from(was_awaited);
+        (self.open_rounds, self.answered_at) = (0, Some(now));
+        was_awaited
+    }
+
+    fn is_blocked(&self) -> bool {
+        self.open_rounds > MAX_LOST_ROUNDS
+    }
+}
+
+fn monitored_paths(model: &Model, view: &View, reachability: &Reachability) -> Vec<Path> {
+    let members: BTreeMap<_, _> = view.members.iter().map(|entry| (&entry.1.name, entry)).collect();
+    let is_monitored = |peer: &Peer| {
+        members.get(&peer.spec.name).is_some_and(|(host, member)| {
+            member.version >= MIN_PEER_VERSION && !reachability.is_dead(**host)
+        })
+    };
+    let has_service = |network: &Network| model.services_of(network.id).next().is_some();
+    let mut paths = Path::select(model, has_service, is_monitored);
+    paths.retain(|path| is_monitored(&path.peer));
+    paths
+}
+
+fn log_blocked(path: &Path) {
+    let (name, address) = (&path.peer.spec.name, path.peer.spec.address);
+    tracing::warn!(
+        name, %address,
+        "{} tunnel does not answer probes, so the backends behind it are avoided: run `heddle doctor`",
+        protocol(path)
+    );
+}
+
+fn protocol(path: &Path) -> &'static str {
+    if path.network.spec.is_encrypted() { "ESP" } else { "VXLAN" }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs one tick per character of `traffic`, in which `t` sends packets. The peer answers in the
+    /// ticks in which `path` has a `+`. Returns the probes of each tick, or `B` while blocked.
+    fn run(traffic: &str, path: &str) -> String {
+        let (mut state, mut sent, start) = (ProbeState::default(), 0, Instant::now());
+        let tick = |(second, (traffic, path))| {
+            let now = start + Duration::from_secs(second);
+            sent += u64::from(traffic == 't');
+            let count = state.tick(sent, now);
+            sent += count as u64;
+            state.expected_packets += count as u64;
+            if path == '+' {
+                (0..count).for_each(|_| assert!(state.on_answer(now)));
+            }
+            if state.is_blocked() { "B".to_owned() } else { count.to_string() }
+        };
+        (0..).zip(traffic.chars().zip(path.chars())).map(tick).collect()
+    }
+
+    #[test]
+    fn working_tunnel_is_probed_once_and_then_only_while_in_use() {
+        assert_eq!(run("...........", "+++++++++++"), "10000000000");
+        assert_eq!(run("..t......t.", "+++++++++++"), "10000000000");
+        assert_eq!(run("..tttttt...", "+++++++++++"), "10010101000");
+    }
+
+    #[test]
+    fn tunnel_is_blocked_after_three_lost_rounds_and_recovers_without_traffic() {
+        assert_eq!(run("...........", "------+++++"), "133BBB30000");
+        assert_eq!(run("..t.t......", "+--------++"), "1000133BB30");
+        assert_eq!(run("ttttttttttt", "+---+++++++"), "10133010101");
+    }
+}
