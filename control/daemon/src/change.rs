@@ -72,7 +72,7 @@ impl Daemon {
             return Err(Error::Exists { kind, name, origin });
         }
         check_ports(self.local.model(), &object)?;
-        self.local.set_object(&mut self.cluster, kind, &name, Some(object))?;
+        self.local.set_object(&mut self.cluster.state, kind, &name, Some(object))?;
         tracing::info!(%kind, name, "created");
         warn_of_rules(self.local.model(), kind, &name);
         Ok(name)
@@ -101,7 +101,7 @@ impl Daemon {
             return Err(Error::Renamed { kind, name: name.to_owned(), found });
         }
         check_ports(self.local.model(), &object)?;
-        self.local.set_object(&mut self.cluster, kind, name, Some(object))?;
+        self.local.set_object(&mut self.cluster.state, kind, name, Some(object))?;
         tracing::info!(%kind, name, "changed");
         warn_of_rules(self.local.model(), kind, name);
         Ok(())
@@ -123,7 +123,7 @@ impl Daemon {
         if kind == Kind::Network {
             self.cluster.clear_network(&mut self.local, name);
         }
-        self.local.set_object(&mut self.cluster, kind, name, None)?;
+        self.local.set_object(&mut self.cluster.state, kind, name, None)?;
         tracing::info!(%kind, name, "removed");
         Ok(())
     }
@@ -150,7 +150,7 @@ impl Daemon {
         if self.local.model().networks.contains_key(name) {
             self.remove(Kind::Network, name)?;
         }
-        let blocks = self.cluster.address_blocks().into_iter();
+        let blocks = self.cluster.state.address_blocks().into_iter();
         Ok(Some(blocks.filter(|block| block.network == name).collect()))
     }
 

@@ -16,6 +16,7 @@ mod convergence;
 mod defined_services;
 mod endpoints;
 mod handoff;
+mod hosts;
 pub(crate) mod ingress_ports;
 mod local_records;
 mod members;
@@ -24,97 +25,48 @@ mod networks;
 mod objects;
 mod record_cache;
 mod services;
+pub(crate) mod state;
 pub(crate) mod swarm;
 mod swarm_node;
 pub(crate) mod tasks;
 mod tunnels;
-mod unreachable;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
-use base64::prelude::{BASE64_STANDARD, Engine};
 use cluster::raft::view::View;
 use cluster::records::{Item, Records, RemoteRecords};
-use cluster::{ClusterEvent, HostId, Liveness, NodeInfo, Thread};
+use cluster::state::members::Member;
+use cluster::{ClusterEvent, HostId, Liveness, Thread};
 use config::Host;
-use dataplane::ids::{MacAddr, Vni};
-use dataplane::wire::greeting::Greeting;
-use ipnet::IpNet;
+use dataplane::ids::MacAddr;
 use keys::Identity;
-use model::{Change, Inventory, Model, Stored};
 use protocols::host_stack::ProbeEvent;
-use serde_json::Value;
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use crate::Error;
-use crate::kind::is_remote_change;
-use crate::reconcile::records::{TASK_TABLE, Table};
+use crate::reconcile::records::TASK_TABLE;
 use crate::reconcile::{ClusterHooks, LocalState};
-use allocations::AllocationState;
-use catalog::Catalog;
-use convergence::{ConvergenceProbes, ProbeContext};
-use endpoints::EndpointKey;
+use allocations::AllocationRequests;
+use endpoints::Topology;
+use hosts::GraceReason;
 use local_records::PublishedRecords;
 use members::peer_specs;
 use record_cache::RecordCache;
 use services::RemoteServices;
-use swarm_node::SwarmNode;
-use tunnels::TunnelMonitor;
-use unreachable::{GraceReason, Reachability};
+use state::{ClusterState, SharedState, WarnOnce};
 
-/// Keeps the [`LocalState`] in step with the cluster, and publishes this host's records.
+/// Keeps the [`LocalState`] in step with the cluster. It passes each event to the owners that it affects.
 pub(crate) struct ClusterSync {
-    thread: Thread,
+    pub(crate) state: ClusterState,
     /// `None` once the event loop has taken the receiver.
-    events: Option<UnboundedReceiver<ClusterEvent>>,
-    shared: SharedState,
-    record_cache: RecordCache,
-    swarm: SwarmNode,
-    reachability: Reachability,
-    tunnels: TunnelMonitor,
-    /// The peers created for cluster members, with the bodies that were applied.
-    applied_peers: BTreeMap<String, Value>,
-    /// The peers that conflict with local objects.
-    rejected_peers: BTreeMap<String, Value>,
-    /// Gossip datagrams that failed authentication or parsing.
-    rejected_datagrams: u64,
-    remote_records: BTreeMap<HostId, Records>,
-    /// Remote endpoints whose records have changed and are not applied yet.
-    pending_endpoints: BTreeSet<EndpointKey>,
-    /// Remote endpoints in conflict, such as one that has moved while its old host still lists it.
-    rejected_endpoints: BTreeMap<EndpointKey, Option<Stored>>,
+    pub(crate) events: Option<UnboundedReceiver<ClusterEvent>>,
+    topology: Topology,
     services: RemoteServices,
-    /// `None` outside a cluster.
-    published: Option<PublishedRecords>,
-    allocations: AllocationState,
-    probes: ConvergenceProbes,
-    warnings: WarnOnce,
-    /// Whether a change may have resolved the conflict of a rejected peer, endpoint or service.
-    should_retry: bool,
-    /// Whether this host's networks have changed since the remote records were last applied.
-    networks_changed: bool,
-    /// Whether the local model has changed since the allocations were last reconciled.
-    local_model_changed: bool,
-}
-
-/// This host's copy of the state that the managers agree on. It is empty outside a cluster.
-pub(crate) struct SharedState {
-    view: View,
-    catalog: Catalog,
-}
-
-/// Logs each distinct warning once per cluster view.
-#[derive(Default)]
-struct WarnOnce(BTreeSet<String>);
-
-impl WarnOnce {
-    fn warn(&mut self, text: String) {
-        if self.0.insert(text.clone()) {
-            tracing::warn!("{text}");
-        }
-    }
+    allocations: AllocationRequests,
+    record_cache: RecordCache,
+    /// When each idle cluster network lost its last local endpoint or service.
+    idle_networks: BTreeMap<String, Instant>,
 }
 
 impl ClusterSync {
@@ -128,180 +80,23 @@ impl ClusterSync {
         let fingerprint = identity.fingerprint();
         let (thread, events, stored) = Thread::start(identity, host.state.clone())?;
         let view = stored.map(|stored| inherited.unwrap_or(stored)).unwrap_or_default();
-        Ok(Self {
-            thread,
-            events: Some(events),
-            applied_peers: peer_specs(&view, fingerprint),
-            shared: SharedState { catalog: Catalog::from_view(&view), view },
-            record_cache: RecordCache::default(),
-            swarm: SwarmNode::load(host),
-            reachability: Reachability::default(),
-            tunnels: TunnelMonitor::default(),
-            rejected_peers: BTreeMap::new(),
-            rejected_datagrams: 0,
-            remote_records: BTreeMap::new(),
-            pending_endpoints: BTreeSet::new(),
-            rejected_endpoints: BTreeMap::new(),
-            services: RemoteServices::default(),
-            published: None,
-            allocations: AllocationState::default(),
-            probes: ConvergenceProbes::default(),
-            warnings: WarnOnce::default(),
-            should_retry: true,
-            networks_changed: false,
-            local_model_changed: true,
-        })
+        let topology =
+            Topology { applied_peers: peer_specs(&view, fingerprint), ..Topology::default() };
+        let (state, events) = (ClusterState::new(thread, view, host), Some(events));
+        let (services, allocations, record_cache, idle_networks) = Default::default();
+        Ok(Self { state, events, topology, services, allocations, record_cache, idle_networks })
     }
 
     pub(crate) fn shared(&self) -> &SharedState {
-        &self.shared
+        &self.state.shared
     }
 
-    pub(crate) fn probes(&self) -> &ConvergenceProbes {
-        &self.probes
-    }
-
-    /// Handles the received probes and answers, and sends the convergence probes that are due.
-    /// Returns the answers to other probes than its own.
     pub(crate) fn poll_probes(
         &mut self,
         local: &mut LocalState,
         now: Instant,
     ) -> Vec<(ProbeEvent, MacAddr)> {
-        let received = local.switch_mut().plane.greeted();
-        let (switch, rejected_endpoints) = (local.switch(), &self.rejected_endpoints);
-        let context = ProbeContext { switch, view: &self.shared.view, rejected_endpoints };
-        let (mut frames, mut unmatched, mut has_answers) = (Vec::new(), Vec::new(), false);
-        for event in received {
-            match event.greeting {
-                Greeting::Hello { to } => frames.extend(self.probes.reply(&context, &event, to)),
-                Greeting::Answer { of, age } => {
-                    let is_convergence = self.probes.on_reply(&context, &event, of, age).is_some();
-                    if !self.tunnels.on_answer(switch, &event, now) && !is_convergence {
-                        unmatched.push((event, of));
-                    }
-                    has_answers = true;
-                }
-            }
-        }
-        self.probes.send_due(&context, &mut self.warnings, now, &mut frames);
-        self.tunnels.send(switch, frames);
-        if has_answers {
-            self.avoid_unreachable(local, now);
-        }
-        unmatched
-    }
-}
-
-impl ClusterHooks for ClusterSync {
-    fn assigned_vnis(&self) -> BTreeMap<&str, (Vni, &[IpNet])> {
-        let networks = self.shared.view.networks.iter();
-        networks
-            .filter_map(|network| {
-                Some((&*network.name, (Vni::new(network.vni)?, &*network.subnets)))
-            })
-            .collect()
-    }
-
-    fn advertised_address(&self) -> Option<IpAddr> {
-        self.swarm.advertised_address()
-    }
-
-    fn assign_address_blocks(&mut self, inventory: &mut Inventory) {
-        let held = self.thread.held().slices;
-        inventory.choose_from(self.allocations.releases.choice(&held, Instant::now()));
-    }
-
-    fn on_changes(&mut self, changes: &[Change], started: Instant) {
-        self.tunnels.invalidate();
-        for change in changes {
-            let is_local = !is_remote_change(change);
-            self.local_model_changed |= is_local;
-            match change {
-                // A new local service can displace an excluded one that kept a third from being applied.
-                Change::ServiceAdded(_) if is_local => {}
-                // These free no name, address or port.
-                Change::EndpointAdded(_) | Change::RemoteAdded(_) | Change::ServiceAdded(_) => {
-                    continue;
-                }
-                Change::NetworkAdded(_)
-                | Change::NetworkChanged { .. }
-                | Change::NetworkRemoved(_) => self.networks_changed = true,
-                Change::ServiceRemoved(old) | Change::ServiceChanged { old, .. } if is_local => {
-                    self.services.on_local_change(&old.spec.name);
-                }
-                _ => {}
-            }
-            self.should_retry = true;
-        }
-        if self.published.is_some() {
-            self.probes.on_changes(changes, started);
-        }
-    }
-
-    fn publish_records(&mut self, local: &LocalState) {
-        if self.shared.view.members.is_empty() {
-            (self.published, self.probes) = Default::default();
-            return;
-        }
-        let is_first = self.published.is_none();
-        let published = self.published.get_or_insert_default();
-        if published.update(local.model(), local.plugin_data().records()) || is_first {
-            self.thread.tell(published.current.clone());
-            self.probes.set_networks(&published.current.networks);
-        }
-    }
-}
-
-impl SharedState {
-    pub(crate) fn view(&self) -> &View {
-        &self.view
-    }
-}
-
-impl ClusterSync {
-    pub(crate) fn thread(&self) -> &Thread {
-        &self.thread
-    }
-
-    pub(crate) fn liveness(&self, host: HostId) -> Option<(Liveness, Instant)> {
-        self.reachability.liveness(host)
-    }
-
-    pub(crate) fn rejected_datagrams(&self) -> u64 {
-        self.rejected_datagrams
-    }
-
-    pub(crate) fn take_events(&mut self) -> Option<UnboundedReceiver<ClusterEvent>> {
-        self.events.take()
-    }
-
-    pub(crate) fn report_node_info(&self, local: &LocalState) {
-        if !self.shared.view.members.is_empty()
-            && let Some(info) = node_info(local)
-        {
-            self.thread.introduce(info, local.config().cluster.join.clone());
-        }
-    }
-
-    /// The plugin data that live hosts have in a table.
-    pub(crate) fn remote_plugin_data(&self, model: &Model, network: &str, table: &str) -> Table {
-        let network = model.networks.get(network);
-        let vni = network.and_then(|network| network.vni).map(Vni::to_u32);
-        let mut values = Table::new();
-        for (host, records) in
-            self.remote_records.iter().filter(|(host, _)| !self.reachability.is_dead(**host))
-        {
-            let Some(member) = self.shared.view.members.get(host) else { continue };
-            values.extend(records.data(table).filter(|record| Some(record.vni) == vni).filter_map(
-                |record| {
-                    let value =
-                        String::from_utf8(BASE64_STANDARD.decode(&record.value).ok()?).ok()?;
-                    Some(((record.key.clone(), member.name.clone()), value))
-                },
-            ));
-        }
-        values
+        self.state.poll_probes(local, &self.topology.rejected_endpoints, now)
     }
 
     pub(crate) fn apply_events(
@@ -317,11 +112,11 @@ impl ClusterSync {
             match event {
                 ClusterEvent::Cluster(view) => {
                     self.apply_view(local, view);
-                    (self.should_retry, has_new_view) = (true, true);
+                    (self.state.should_retry, has_new_view) = (true, true);
                 }
                 ClusterEvent::Said(host, RemoteRecords { records, awaited, is_cut, hold }) => {
                     if is_cut {
-                        self.warnings.warn(format!(
+                        self.state.warnings.warn(format!(
                             "the records of cluster host {host} exceed the size limit: some are \
                              ignored"
                         ));
@@ -335,7 +130,7 @@ impl ClusterSync {
                 ClusterEvent::Liveness(host, liveness) => {
                     self.apply_liveness(local, host, liveness)
                 }
-                ClusterEvent::Refused(count) => self.rejected_datagrams = count,
+                ClusterEvent::Refused(count) => self.state.rejected_datagrams = count,
             }
         }
         if has_new_view {
@@ -347,20 +142,108 @@ impl ClusterSync {
         drop(holds);
     }
 
+    pub(crate) fn tick(&mut self, local: &mut LocalState) {
+        let (now, state) = (Instant::now(), &mut self.state);
+        state.tunnels.tick(local.switch(), &state.shared.view, &state.hosts, now);
+        self.expire_grace(local, now);
+        self.reconcile_allocations(local);
+        self.apply_records(local);
+        if self.state.published.as_ref().is_some_and(PublishedRecords::has_handed_over) {
+            self.state.publish_records(local);
+        }
+        self.record_cache.store(local, &mut self.state, &self.services, now);
+    }
+
+    /// Reapplies the view and all remote records, after a start or a reload.
+    pub(crate) fn resync(&mut self, local: &mut LocalState) {
+        self.apply_view(local, self.state.shared.view.clone());
+        self.state.networks_changed = true;
+        self.apply_records(local);
+    }
+
+    fn apply_view(&mut self, local: &mut LocalState, view: View) {
+        let state = &mut self.state;
+        let is_near = |host: &HostId| view.members.contains_key(host) && view.is_near(*host);
+        let departed = state.hosts.records.extract_if(.., |host, _| !is_near(host));
+        let departed = departed.map(|(host, _)| host).collect();
+        self.services.retain_hosts(is_near);
+        state.hosts.retain_members(&view);
+        state.tunnels.invalidate();
+        state.swarm.retain_networks(&view);
+        let has_left_swarm = view.members.is_empty() && state.is_swarm_node(local);
+        state.shared.catalog.update(&view);
+        let old_view = std::mem::replace(&mut state.shared.view, view);
+        (state.warnings, state.local_model_changed) = (WarnOnce::default(), true);
+        self.leave_deleted_networks(local, &old_view, has_left_swarm);
+        self.topology.apply_members(local, &mut self.state, &old_view, departed);
+        self.state.publish_records(local);
+    }
+
+    /// Applies a change of liveness. A dead host's records are kept until it returns.
+    fn apply_liveness(&mut self, local: &LocalState, host: HostId, liveness: Liveness) {
+        let Some(Member { name, address, .. }) = self.state.shared.view.members.get(&host) else {
+            return;
+        };
+        let was_dead = self.state.hosts.is_dead(host);
+        // A failure detector that has just started reports every host as suspect.
+        if was_dead && liveness == Liveness::Suspect {
+            return;
+        }
+        self.state.hosts.set_liveness(host, liveness);
+        match liveness {
+            Liveness::Dead => {
+                tracing::warn!(name, %address, "cluster host is dead: no response to UDP probes");
+                if !was_dead {
+                    self.state.hosts.begin_grace(host, GraceReason::Dead);
+                }
+            }
+            _ if was_dead => {
+                tracing::info!(name, "cluster host is alive again");
+                self.end_grace(local, host, GraceReason::Dead);
+            }
+            _ => return,
+        }
+        self.topology.requeue_endpoints(local, &self.state, [host]);
+        self.state.tunnels.invalidate();
+        // The host's tasks and health checks no longer apply, or apply again.
+        self.services.invalidate();
+    }
+
+    /// Ends a host's grace period, if it began for `reason`.
+    fn end_grace(&mut self, local: &LocalState, host: HostId, reason: GraceReason) {
+        if self.state.hosts.end_grace(host, reason) {
+            self.services.invalidate();
+            self.topology.requeue_endpoints(local, &self.state, [host]);
+        }
+    }
+
+    /// Ends the grace periods that are over. Of cached records, only the services remain.
+    fn expire_grace(&mut self, local: &LocalState, now: Instant) {
+        for (host, reason) in self.state.hosts.expired_grace_periods(now) {
+            self.end_grace(local, host, reason);
+            if reason == GraceReason::Unconfirmed {
+                let cached =
+                    self.state.hosts.records.get(&host).into_iter().flat_map(Records::iter);
+                let services = cached.filter(|item| matches!(item, Item::Service(_))).cloned();
+                self.store_records(host, services.collect(), &BTreeSet::new());
+            }
+        }
+    }
+
     /// Stores a host's records and queues the changed ones. In the `awaited` networks, which are
     /// not synchronised yet, the previous records stay.
     fn store_records(&mut self, host: HostId, mut records: Records, awaited: &BTreeSet<u32>) {
-        let Self { remote_records, pending_endpoints, services, probes, .. } = self;
-        let old_records = remote_records.remove(&host).unwrap_or_default();
+        let Self { state, topology, services, .. } = self;
+        let old_records = state.hosts.records.remove(&host).unwrap_or_default();
         records.keep(&old_records, awaited);
-        remote_records.extend((!records.is_empty()).then(|| (host, records.clone())));
+        state.hosts.records.extend((!records.is_empty()).then(|| (host, records.clone())));
         let mut health_changed = false;
         for (item, is_present) in records.changes(&old_records) {
             match item {
                 Item::Endpoint(record) => {
-                    pending_endpoints.insert((host, record.name.clone()));
+                    topology.pending_endpoints.insert((host, record.name.clone()));
                     if old_records.endpoints_called(&record.name).next().is_none() {
-                        probes.start(host, record);
+                        state.probes.start(host, record);
                     }
                 }
                 Item::Service(service) => services.on_record(host, service, is_present),
@@ -374,64 +257,50 @@ impl ClusterSync {
         }
     }
 
-    pub(crate) fn tick(&mut self, local: &mut LocalState) {
-        let now = Instant::now();
-        self.tunnels.tick(local.switch(), &self.shared.view, &self.reachability, now);
-        self.expire_grace(local, now);
-        self.reconcile_allocations(local);
-        self.apply_records(local);
-        if self.published.as_ref().is_some_and(PublishedRecords::has_handed_over) {
-            self.publish_records(local);
-        }
-        self.store_record_cache(local, now);
-    }
-
-    /// Reapplies the view and all remote records, after a start or a reload.
-    pub(crate) fn resync(&mut self, local: &mut LocalState) {
-        self.apply_view(local, self.shared.view.clone());
-        self.networks_changed = true;
-        self.apply_records(local);
-    }
-
     /// Applies the pending remote records, then retries the rejected ones if a conflict may be
     /// gone.
     fn apply_records(&mut self, local: &mut LocalState) {
-        self.avoid_unreachable(local, Instant::now());
-        if std::mem::take(&mut self.networks_changed) {
-            self.requeue_endpoints(local, self.remote_records.keys().copied().collect());
-            self.services.invalidate();
+        let Self { state, topology, services, .. } = self;
+        state.avoid_unreachable(local, Instant::now());
+        if std::mem::take(&mut state.networks_changed) {
+            topology.requeue_endpoints(local, state, state.hosts.records.keys().copied());
+            services.invalidate();
         }
         self.apply_pending(local);
-        if std::mem::take(&mut self.should_retry) {
-            if !self.rejected_peers.is_empty() {
-                self.apply_view(local, self.shared.view.clone());
+        if std::mem::take(&mut self.state.should_retry) {
+            if !self.topology.rejected_peers.is_empty() {
+                self.apply_view(local, self.state.shared.view.clone());
             }
-            self.pending_endpoints.extend(self.rejected_endpoints.keys().cloned());
+            self.topology
+                .pending_endpoints
+                .extend(self.topology.rejected_endpoints.keys().cloned());
             self.services.retry_excluded();
             self.apply_pending(local);
         }
     }
 
     fn apply_pending(&mut self, local: &mut LocalState) {
-        let pending = std::mem::take(&mut self.pending_endpoints);
-        self.apply_endpoints(local, pending);
-        self.apply_services(local);
+        let pending = std::mem::take(&mut self.topology.pending_endpoints);
+        self.topology.apply_endpoints(local, &mut self.state, pending);
+        self.services.apply(local, &mut self.state);
     }
-}
 
-pub(crate) fn node_info(local: &LocalState) -> Option<NodeInfo> {
-    let underlay = local.model().underlay.as_ref();
-    let underlay = underlay.filter(|underlay| !underlay.address.is_unspecified())?;
-    let advertised =
-        underlay.spec.advertise.filter(|ip| ip.is_ipv4() == underlay.address.is_ipv4());
-    let advertised = advertised.unwrap_or(underlay.address);
-    let listen = local.config().cluster.address(underlay.address);
-    // `advertise` replaces only the underlay's address, not a separate listen address.
-    let listens_on_underlay = listen.ip() == underlay.address;
-    let address =
-        SocketAddr::new(if listens_on_underlay { advertised } else { listen.ip() }, listen.port());
-    let underlay = [advertised].into_iter().chain(underlay.other).collect();
-    Some(NodeInfo { name: local.host_name()?, listen, address, underlay })
+    /// Reconciles this host's networks and allocations, if they or the view may have changed.
+    fn reconcile_allocations(&mut self, local: &mut LocalState) {
+        let is_changed = std::mem::take(&mut self.state.local_model_changed);
+        self.state.assign_address_blocks(&mut local.switch_mut().inventory);
+        if self.state.shared.view.members.is_empty() {
+            return;
+        }
+        self.leave_idle_networks(local);
+        let has_replies = self.allocations.poll_replies(local, &mut self.state);
+        if is_changed || has_replies || self.allocations.has_retry() {
+            self.state.apply_assigned_vnis(local);
+            self.state.apply_network_updates(local);
+            self.join_ingress_networks(local);
+            self.allocations.send(local, &mut self.state);
+        }
+    }
 }
 
 #[cfg(test)]

@@ -63,7 +63,7 @@ impl Daemon {
     /// Reconciles the switch with the host's devices, including the underlay's address and MTU.
     /// It fails when a worker is gone or stuck.
     pub fn look_after(&mut self) -> Result<(), SwitchError> {
-        self.local.reconcile_devices(&mut self.cluster)
+        self.local.reconcile_devices(&mut self.cluster.state)
     }
 
     /// A channel that is signalled when any plugin data table may have changed.
@@ -147,17 +147,17 @@ impl Daemon {
 
     /// The convergence times of other hosts' latest endpoints, newest first.
     pub fn delays_of_cluster(&self) -> impl Iterator<Item = Duration> {
-        self.cluster.probes().delays()
+        self.cluster.state.probes.delays()
     }
 
     /// The number of convergence probes that timed out although their host was alive.
     pub fn unreached_in_cluster(&self) -> u64 {
-        self.cluster.probes().unanswered()
+        self.cluster.state.probes.unanswered()
     }
 
     /// When [`greet`](Self::greet) next has a convergence probe to send.
     pub fn next_greeting(&self) -> Option<Instant> {
-        self.cluster.probes().next_send()
+        self.cluster.state.probes.next_send()
     }
 
     /// Handles received convergence and path probes, and sends the convergence probes that are due.
@@ -169,7 +169,7 @@ impl Daemon {
 
     /// The handle of the cluster thread.
     pub fn cluster(&self) -> &Thread {
-        self.cluster.thread()
+        &self.cluster.state.thread
     }
 
     /// The managers' latest view; empty outside a cluster.
@@ -180,28 +180,28 @@ impl Daemon {
     /// The liveness of another member and the time of its last change; `None` before the first
     /// probe.
     pub fn liveness(&self, host: HostId) -> Option<(Liveness, Instant)> {
-        self.cluster.liveness(host)
+        self.cluster.state.hosts.liveness(host)
     }
 
     /// The number of gossip datagrams that failed authentication or parsing.
     pub fn refused_by_cluster(&self) -> u64 {
-        self.cluster.rejected_datagrams()
+        self.cluster.state.rejected_datagrams
     }
 
     /// Takes the receiver of the events for [`follow_cluster`](Self::follow_cluster). Later calls
     /// return `None`.
     pub fn news_of_cluster(&mut self) -> Option<UnboundedReceiver<ClusterEvent>> {
-        self.cluster.take_events()
+        self.cluster.events.take()
     }
 
     /// Reports this host's current address and protocol version to the managers.
     pub fn introduce(&self) {
-        self.cluster.report_node_info(&self.local)
+        self.cluster.state.report_node_info(&self.local)
     }
 
     /// This host's name and addresses for the cluster; `None` without an underlay address.
     pub fn introduction(&self) -> Option<NodeInfo> {
-        cluster::node_info(&self.local)
+        cluster::state::node_info(&self.local)
     }
 
     /// Applies cluster events. A batch of events causes one table update.
@@ -219,7 +219,7 @@ impl Daemon {
     /// Applies the local health check results, and publishes them to other hosts.
     /// It fails when a worker is gone or stuck.
     pub fn examine(&mut self) -> Result<(), SwitchError> {
-        self.cluster.apply_local_health(&mut self.local)
+        self.cluster.state.apply_local_health(&mut self.local)
     }
 
     /// A port for `published = "auto"`: the one that the managers have `chosen`, unless it is
@@ -230,7 +230,7 @@ impl Daemon {
 
     /// The latest service revision, and the members with their swarm nodes.
     pub fn swarm_status(&self) -> SwarmStatus {
-        self.cluster.swarm_status(&self.local)
+        self.cluster.state.swarm_status(&self.local)
     }
 
     /// The changes that make the catalog match a swarm's services.
@@ -255,23 +255,23 @@ impl Daemon {
         name: &str,
         patch: &Value,
     ) -> Result<Option<CatalogChange>, Error> {
-        self.cluster.network_update(&self.local, name, patch)
+        self.cluster.state.network_update(&self.local, name, patch)
     }
 
     /// The allocation that the managers must grant before the object in `body` can be created, if
     /// any.
     pub fn needs(&self, kind: Kind, body: &Value) -> Option<AllocRequest> {
-        self.cluster.missing_allocation(&self.local, kind, body)
+        self.cluster.state.missing_allocation(&self.local, kind, body)
     }
 
     /// Registers an allocation request that is about to be sent to the managers.
     pub fn wait(&self) -> PendingGrant {
-        self.cluster.begin_request()
+        self.cluster.state.begin_request()
     }
 
     /// Applies a grant from the managers, so that the next change can use it.
     pub fn take(&mut self, grant: Grant, pending: &PendingGrant) {
-        self.cluster.apply_grant(&mut self.local, grant, pending)
+        self.cluster.state.apply_grant(&mut self.local, grant, pending)
     }
 
     /// The message for a refused allocation, with host names in place of IDs.
@@ -281,7 +281,7 @@ impl Daemon {
 
     /// Stops allocating from an address block, and returns the request that releases it.
     pub fn give_back(&mut self, block: AddressBlock) -> AllocRequest {
-        self.cluster.release_block(block)
+        self.cluster.state.release_block(block)
     }
 
     /// The managers' definition of a cluster network.
@@ -323,11 +323,11 @@ impl Daemon {
     /// Sets the address behind NAT that the swarm advertises for this host. It is the default of
     /// `underlay.advertise`.
     pub fn set_swarm_address(&mut self, address: Option<IpAddr>) -> io::Result<()> {
-        self.cluster.set_swarm_address(&mut self.local, address)
+        self.cluster.state.set_swarm_address(&mut self.local, address)
     }
 
     /// Notes that a swarm assigns a network's addresses. Only a network of the cluster is affected.
     pub fn note_swarm_network(&mut self, name: String) {
-        self.cluster.note_swarm_network(self.local.model(), name)
+        self.cluster.state.note_swarm_network(self.local.model(), name)
     }
 }

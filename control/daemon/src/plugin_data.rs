@@ -73,13 +73,13 @@ impl Daemon {
             self.local.plugin_data().in_network(network).filter(|(id, _)| id.table == table);
         let local = local.map(|(id, value)| ((id.key.clone(), host.clone()), value.clone()));
         Ok(local
-            .chain(self.cluster.remote_plugin_data(self.local.model(), network, table))
+            .chain(self.cluster.state.remote_plugin_data(self.local.model(), network, table))
             .collect())
     }
 
     fn set_record(&mut self, id: DataKey, value: Option<String>) -> Result<(), DataError> {
         self.local.edit_records(vec![(id, value)])?;
-        self.cluster.publish_records(&self.local);
+        self.cluster.state.publish_records(&self.local);
         self.local.plugin_data().notify_watchers();
         Ok(())
     }

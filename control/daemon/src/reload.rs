@@ -44,7 +44,8 @@ impl Daemon {
         let (config, routings) = Config::load_with_routing(&self.path)?;
         let Self { local, cluster, .. } = self;
         let objects = cluster.objects_for(local, &config);
-        let (changes, skipped) = local.apply_config(cluster, config, routings, objects)?;
+        let (changes, skipped) =
+            local.apply_config(&mut cluster.state, config, routings, objects)?;
         let reloaded = Reloaded {
             left_out: skipped.iter().map(ToString::to_string).collect(),
             needs_restart: local.host().keys_needing_restart(&local.config().host),

@@ -79,7 +79,7 @@ impl Daemon {
         if is_cold_start {
             cluster.load_record_cache(&mut local);
         }
-        local.restore(&mut cluster, stored, inherited.ids)?;
+        local.restore(&mut cluster.state, stored, inherited.ids)?;
         cluster.on_objects_replaced(&local);
         local.switch_mut().forget_vectors();
         local.switch_mut().keep_out(&inherited.failing).map_err(Error::Switch)?;

@@ -9,7 +9,7 @@ use std::time::Instant;
 use base::clock::since_epoch;
 use cluster::ipam::allocator::{AllocError, AllocRequest, Grant};
 use cluster::ipam_client::local_pool::{
-    self, PendingGrant, PendingReleases, REFUSAL_RETRY_INTERVAL, release_request,
+    self, PendingGrant, REFUSAL_RETRY_INTERVAL, release_request,
 };
 use cluster::{AddressBlock, GrantError, HostId, PortGrant};
 use config::Driver;
@@ -23,7 +23,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 use super::ingress_ports::to_allocate;
 use super::networks::create_request;
 use super::services::resolved_spec;
-use super::{ClusterSync, SharedState};
+use super::state::{ClusterState, SharedState};
 use crate::Kind;
 use crate::reconcile::{ClusterHooks, LocalState};
 
@@ -31,12 +31,9 @@ type GrantReceiver = oneshot::Receiver<Result<Grant, GrantError>>;
 
 /// The state of the requests that the daemon sends to the managers on its own.
 #[derive(Default)]
-pub(super) struct AllocationState {
+pub(super) struct AllocationRequests {
     in_flight: Vec<(AllocRequest, PendingGrant, GrantReceiver)>,
     refused: Vec<(AllocRequest, Instant)>,
-    pub(super) releases: PendingReleases,
-    /// When each idle cluster network lost its last local endpoint or service.
-    pub(super) idle_since: BTreeMap<String, Instant>,
 }
 
 impl SharedState {
@@ -85,7 +82,7 @@ impl SharedState {
     }
 }
 
-impl ClusterSync {
+impl ClusterState {
     pub(crate) fn missing_allocation(
         &self,
         local: &LocalState,
@@ -134,7 +131,7 @@ impl ClusterSync {
     }
 
     pub(crate) fn begin_request(&self) -> PendingGrant {
-        self.allocations.releases.wait(Instant::now())
+        self.releases.wait(Instant::now())
     }
 
     pub(crate) fn apply_grant(
@@ -150,7 +147,7 @@ impl ClusterSync {
                 self.shared.view.networks.push(definition);
             }
             Grant::Addresses { network, first, last } => {
-                self.allocations.releases.take(&AddressBlock { network, first, last }, pending);
+                self.releases.take(&AddressBlock { network, first, last }, pending);
             }
             _ => {}
         }
@@ -159,56 +156,63 @@ impl ClusterSync {
 
     /// This host's address blocks, except those that it is releasing.
     pub(crate) fn address_blocks(&self) -> Vec<AddressBlock> {
-        self.allocations.releases.left_of(self.thread.held().slices)
+        self.releases.left_of(self.thread.held().slices)
     }
 
-    /// Requests the allocations that this host uses, and releases its surplus.
-    pub(super) fn reconcile_allocations(&mut self, local: &mut LocalState) {
-        let is_changed = std::mem::take(&mut self.local_model_changed);
-        self.assign_address_blocks(&mut local.switch_mut().inventory);
-        if self.shared.view.members.is_empty() {
+    pub(crate) fn release_block(&mut self, block: AddressBlock) -> AllocRequest {
+        self.releases.put(block, Instant::now())
+    }
+}
+
+impl AllocationRequests {
+    /// Whether a refused request may be sent again.
+    pub(super) fn has_retry(&self) -> bool {
+        self.refused.iter().any(|(_, since)| since.elapsed() >= REFUSAL_RETRY_INTERVAL)
+    }
+
+    /// Requests the allocations that this host uses and releases its surplus, unless requests are pending.
+    pub(super) fn send(&mut self, local: &mut LocalState, state: &mut ClusterState) {
+        if !self.in_flight.is_empty() {
             return;
         }
-        self.leave_idle_networks(local);
-        let has_replies = self.poll_replies(local);
-        let is_expired = |(_, since): &(_, Instant)| since.elapsed() >= REFUSAL_RETRY_INTERVAL;
-        if !(is_changed || has_replies || self.allocations.refused.iter().any(is_expired)) {
-            return;
+        for request in self.requests(local, state) {
+            let (pending, reply) = (state.begin_request(), state.thread.ask(request.clone()));
+            self.in_flight.push((request, pending, reply));
         }
-        self.apply_assigned_vnis(local);
-        self.apply_network_updates(local);
-        self.join_ingress_networks(local);
-        if !self.allocations.in_flight.is_empty() {
-            return;
-        }
-        for request in self.allocation_requests(local) {
-            let (pending, reply) = (self.begin_request(), self.thread.ask(request.clone()));
-            self.allocations.in_flight.push((request, pending, reply));
-        }
-        self.assign_address_blocks(&mut local.switch_mut().inventory);
+        state.assign_address_blocks(&mut local.switch_mut().inventory);
     }
 
     /// Handles the managers' replies. Returns whether any request has finished.
-    fn poll_replies(&mut self, local: &mut LocalState) -> bool {
-        let in_flight = std::mem::take(&mut self.allocations.in_flight);
+    pub(super) fn poll_replies(
+        &mut self,
+        local: &mut LocalState,
+        state: &mut ClusterState,
+    ) -> bool {
+        let in_flight = std::mem::take(&mut self.in_flight);
         let old_count = in_flight.len();
         for (request, pending, mut reply) in in_flight {
             match reply.try_recv() {
                 Err(TryRecvError::Empty) => {
-                    self.allocations.in_flight.push((request, pending, reply));
+                    self.in_flight.push((request, pending, reply));
                 }
-                Ok(Err(denied)) => self.on_denied(local, request, &denied),
+                Ok(Err(denied)) => self.on_denied(local, state, request, &denied),
                 Ok(Ok(grant)) => {
-                    self.allocations.refused.retain(|(refused, _)| *refused != request);
-                    self.apply_grant(local, grant, &pending);
+                    self.refused.retain(|(refused, _)| *refused != request);
+                    state.apply_grant(local, grant, &pending);
                 }
                 Err(TryRecvError::Closed) => {}
             }
         }
-        self.allocations.in_flight.len() < old_count
+        self.in_flight.len() < old_count
     }
 
-    fn on_denied(&mut self, local: &mut LocalState, request: AllocRequest, denied: &GrantError) {
+    fn on_denied(
+        &mut self,
+        local: &mut LocalState,
+        state: &mut ClusterState,
+        request: AllocRequest,
+        denied: &GrantError,
+    ) {
         match (&request, denied) {
             // Another host has created the network first, which is equivalent.
             (AllocRequest::CreateNetwork { .. }, GrantError::Refused(AllocError::Exists(_))) => {}
@@ -220,43 +224,46 @@ impl ClusterSync {
             ) if is_auto_allocated(local.model(), network, *address) => {
                 tracing::warn!(
                     "address conflict, choosing another address: {}",
-                    self.shared.refusal_message(refusal)
+                    state.shared.refusal_message(refusal)
                 );
                 local.switch_mut().inventory.yield_address(network, *address);
-                if let Err(error) = local.replan(self) {
-                    self.warnings
+                if let Err(error) = local.replan(state) {
+                    state
+                        .warnings
                         .warn(format!("no address is available to replace {address}: {error}"));
                 }
             }
             (_, GrantError::Refused(refusal)) => {
-                let reason = self.shared.refusal_message(refusal);
-                self.warnings
+                let reason = state.shared.refusal_message(refusal);
+                state
+                    .warnings
                     .warn(format!("managers refused an allocation that this host needs: {reason}"));
             }
             (_, GrantError::Unanswered(reason)) => {
-                self.warnings
+                state
+                    .warnings
                     .warn(format!("an allocation that this host needs is still pending: {reason}"));
             }
         }
-        self.allocations.refused.push((request, Instant::now()));
+        self.refused.push((request, Instant::now()));
     }
 
     /// The allocation and release requests to send, except those that were refused recently.
-    fn allocation_requests(&mut self, local: &LocalState) -> Vec<AllocRequest> {
+    fn requests(&mut self, local: &LocalState, state: &mut ClusterState) -> Vec<AllocRequest> {
         let mut blocks: BTreeMap<String, Vec<AddressBlock>> = BTreeMap::new();
-        for block in self.address_blocks() {
+        for block in state.address_blocks() {
             blocks.entry(block.network.clone()).or_default().push(block);
         }
         let model = local.model();
         let (mut requests, mut idle, mut mismatched) = (Vec::new(), Vec::new(), Vec::new());
         for network in model.networks.values().filter(|n| n.spec.driver == Driver::Overlay) {
             let network_blocks = blocks.remove(&network.spec.name).unwrap_or_default();
-            if self.shared.shared_network(local.model(), &network.spec.name).is_some() {
+            if state.shared.shared_network(local.model(), &network.spec.name).is_some() {
                 let ipam = local.switch().inventory.ipam();
                 // A block would collide with the addresses that a swarm gives to other hosts.
                 let may_lease = network_blocks.iter().any(|block| block.first != block.last)
                     || allocates_in(model, &network.spec.name);
-                let (mut missing, surplus) = if self.shared.is_needed(local.model(), network) {
+                let (mut missing, surplus) = if state.shared.is_needed(local.model(), network) {
                     local_pool::rebalance(ipam, &network.spec.name, &network_blocks, since_epoch())
                 } else {
                     (Vec::new(), network_blocks)
@@ -267,13 +274,14 @@ impl ClusterSync {
                         let owner =
                             model.resident(network.id, &BackendTarget::Address(*address, None));
                         let endpoint = owner.and_then(|owner| owner.endpoint);
-                        !endpoint.is_some_and(|endpoint| self.is_addressed_by_swarm(&endpoint.spec))
+                        !endpoint
+                            .is_some_and(|endpoint| state.is_addressed_by_swarm(&endpoint.spec))
                     }
                     _ => true,
                 });
                 requests.extend(missing);
                 idle.extend(surplus);
-            } else if self.shared.network_definition(&network.spec.name).is_none() {
+            } else if state.shared.network_definition(&network.spec.name).is_none() {
                 requests.push(create_request(
                     &network.spec,
                     model.routing(&network.spec.name),
@@ -284,11 +292,11 @@ impl ClusterSync {
                 idle.extend(network_blocks);
             }
         }
-        let is_awaited = self.allocations.releases.is_awaited();
-        let held = self.thread.held().ports;
+        let is_awaited = state.releases.is_awaited();
+        let held = state.thread.held().ports;
         let (mut ports, mut unpublished) = (held.clone(), Vec::new());
         for service in model.services.values().filter_map(|service| resolved_spec(service)) {
-            unpublished.extend(self.shared.missing_port_grants(local.model(), &service, &held));
+            unpublished.extend(state.shared.missing_port_grants(local.model(), &service, &held));
             let in_use =
                 to_allocate(&service).filter_map(|(protocol, port)| Some((protocol, port?)));
             let in_use: Vec<_> = in_use.collect();
@@ -305,23 +313,19 @@ impl ClusterSync {
         requests.extend(unpublished);
         idle.extend(blocks.into_values().flatten());
         for name in mismatched {
-            self.warnings.warn(format!(
+            state.warnings.warn(format!(
                 "the cluster has a network `{name}` with different subnets: this host's network of \
                  that name stays local"
             ));
         }
-        let refused = &mut self.allocations.refused;
+        let refused = &mut self.refused;
         refused.retain(|(_, since)| since.elapsed() < REFUSAL_RETRY_INTERVAL);
         let is_new =
             |request: &AllocRequest| !refused.iter().any(|(refused, _)| refused == request);
         requests.retain(is_new);
         idle.retain(|block| !is_awaited && is_new(&release_request(block)));
-        requests.extend(idle.into_iter().map(|block| self.release_block(block)));
+        requests.extend(idle.into_iter().map(|block| state.release_block(block)));
         requests
-    }
-
-    pub(crate) fn release_block(&mut self, block: AddressBlock) -> AllocRequest {
-        self.allocations.releases.put(block, Instant::now())
     }
 }
 

@@ -8,7 +8,7 @@ use cluster::raft::view::View;
 use cluster::state::catalog::{CATALOG_VERSION, CatalogEntry, ServiceDefinition, SwarmObject};
 use serde_json::Value;
 
-use super::SharedState;
+use super::state::SharedState;
 use crate::Kind;
 use crate::error::list;
 

@@ -24,8 +24,8 @@ use protocols::host_stack::ProbeEvent;
 use protocols::snooping::Outgoing;
 use switch::Switch;
 
-use super::WarnOnce;
 use super::endpoints::EndpointKey;
+use super::state::WarnOnce;
 use crate::kind::network_with_vni;
 
 const MAX_SAMPLES: usize = 256;

@@ -11,10 +11,11 @@ use model::store::Edit;
 use model::{Model, Origin, Stored};
 use serde_json::Value;
 
+use super::ClusterSync;
 use super::catalog::{CLUSTER_OWNER, DefinedService};
 use super::ingress_ports::to_allocate;
-use super::services::{resolved_spec, storage_key};
-use super::{ClusterSync, SharedState};
+use super::services::{RemoteServices, resolved_spec, storage_key};
+use super::state::{ClusterState, SharedState};
 use crate::merge_patch::merge;
 use crate::reconcile::LocalState;
 use crate::{Error, Kind, backends};
@@ -81,24 +82,27 @@ impl ClusterSync {
         expected: Option<u64>,
     ) -> Result<CatalogChange, Error> {
         self.join_network(local, &body)?;
-        self.shared.allocate_vip(local, &mut body)?;
+        self.state.shared.allocate_vip(local, &mut body)?;
         let spec = parse(&body)?;
         crate::port_conflicts::check_ports(local.model(), &Stored::Service(body.clone()))?;
         let mut service = definition(&spec, &body);
         service.swarm = self
+            .state
             .shared
             .defined_service(local.model(), &spec.name)
             .and_then(|old| old.definition.swarm.clone());
         let cluster_spec = config::Service { host: Some(CLUSTER_OWNER.to_owned()), ..spec };
         local.check_plan(
-            self,
+            &self.state,
             Kind::Service,
             &storage_key(&cluster_spec.name),
             Stored::Service(cluster_spec.to_json()),
         )?;
         Ok(CatalogChange::PutService { service, expected })
     }
+}
 
+impl ClusterState {
     /// The cluster's services in this host's networks, with their current backends.
     pub(super) fn joined_services(
         &self,
@@ -106,7 +110,7 @@ impl ClusterSync {
     ) -> Vec<(&String, Result<config::Service, String>)> {
         let (services, model) = (&self.shared.catalog.services, local.model());
         let has_swarm = services.values().any(|service| service.definition.swarm.is_some());
-        let tasks = if has_swarm { self.announced_tasks(local) } else { Default::default() };
+        let tasks = if has_swarm { self.hosts.announced_tasks(local) } else { Default::default() };
         let with_backends = |DefinedService { definition, spec }: &DefinedService| {
             model.networks.get(&definition.network)?;
             let vni = self.shared.shared_network(local.model(), &definition.network)?.vni;
@@ -123,10 +127,12 @@ impl ClusterSync {
             .filter_map(|(name, service)| Some((name, with_backends(service)?)))
             .collect()
     }
+}
 
+impl RemoteServices {
     /// Replaces the services that this host has handed over by the cluster's. That takes one plan, so
     /// their connections continue.
-    pub(super) fn complete_handovers(&mut self, local: &mut LocalState) {
+    pub(super) fn complete_handovers(&mut self, local: &mut LocalState, state: &mut ClusterState) {
         let services = &local.model().services;
         let local_spec = |name: &String| {
             services
@@ -134,11 +140,11 @@ impl ClusterSync {
                 .filter(|service| service.origin == Origin::Api)
                 .and_then(|service| resolved_spec(service))
         };
-        if !self.shared.catalog.services.keys().any(|name| local_spec(name).is_some()) {
+        if !state.shared.catalog.services.keys().any(|name| local_spec(name).is_some()) {
             return;
         }
         let (mut stored, mut edits) = (local.objects().clone(), Vec::new());
-        for (name, spec) in self.joined_services(local) {
+        for (name, spec) in state.joined_services(local) {
             let is_local_copy = |spec: &_| {
                 local_spec(name).is_some_and(|local_spec| is_same_service(&local_spec, spec))
             };
@@ -150,10 +156,10 @@ impl ClusterSync {
         if edits.is_empty() {
             return;
         }
-        match local.replace_objects(self, stored, &edits) {
-            Ok(()) => self.services.reload_applied(local.objects()),
+        match local.replace_objects(state, stored, &edits) {
+            Ok(()) => self.reload_applied(local.objects()),
             Err(error) => {
-                self.warnings.warn(format!("cannot hand services to the cluster: {error}"))
+                state.warnings.warn(format!("cannot hand services to the cluster: {error}"))
             }
         }
     }

@@ -8,7 +8,7 @@ use cluster::records::EndpointRecord;
 use model::{Desired, Model, Origin, PlanError, Stored};
 use serde_json::{Value, json};
 
-use super::ClusterSync;
+use super::state::ClusterState;
 use crate::kind::{CLUSTER_KEY_SEPARATOR, is_cluster_key, network_with_vni};
 use crate::reconcile::LocalState;
 use crate::{Error, Kind};
@@ -24,21 +24,41 @@ pub(super) type EndpointKey = (HostId, String);
 /// A storage key and its new remote, or `None` to remove it.
 type RemoteUpdate = (String, Option<Stored>);
 
-impl ClusterSync {
+/// The peers and remotes that stand for other members and their endpoints.
+#[derive(Debug, Default)]
+pub(super) struct Topology {
+    /// The peers created for cluster members, with the bodies that were applied.
+    pub(super) applied_peers: BTreeMap<String, Value>,
+    /// The peers that conflict with local objects.
+    pub(super) rejected_peers: BTreeMap<String, Value>,
+    /// Remote endpoints whose records have changed and are not applied yet.
+    pub(super) pending_endpoints: BTreeSet<EndpointKey>,
+    /// Remote endpoints in conflict, such as one that has moved while its old host still lists it.
+    pub(super) rejected_endpoints: BTreeMap<EndpointKey, Option<Stored>>,
+}
+
+impl Topology {
     /// Applies the current records of these endpoints as remotes: many with one full plan, few
     /// incrementally. Either way the tables change once, unless there is a conflict.
-    pub(super) fn apply_endpoints(&mut self, local: &mut LocalState, keys: BTreeSet<EndpointKey>) {
-        let mut entries: Vec<_> =
-            keys.into_iter().map(|key| (self.remote_update(local.model(), &key), key)).collect();
+    pub(super) fn apply_endpoints(
+        &mut self,
+        local: &mut LocalState,
+        state: &mut ClusterState,
+        keys: BTreeSet<EndpointKey>,
+    ) {
+        let mut entries: Vec<_> = keys
+            .into_iter()
+            .map(|key| (self.remote_update(local.model(), state, &key), key))
+            .collect();
         // Removals go first, so that a moved endpoint does not conflict with its old remote.
         entries.sort_by_key(|((_, object), _)| object.is_some());
         let updates = entries.iter().map(|(update, _)| update);
         let changed: Vec<_> =
             updates.filter(|update| !is_applied(local, update)).cloned().collect();
         if changed.len() > MIN_FULL_PLAN_STEPS.max(local.objects().len() / OBJECTS_PER_STEP) {
-            self.apply_remotes_in_bulk(local, changed);
+            Self::apply_remotes_in_bulk(local, state, changed);
         } else {
-            local.set_remotes(self, changed);
+            local.set_remotes(state, changed);
         }
         for (update, endpoint_key) in entries {
             let was_rejected = self.rejected_endpoints.remove(&endpoint_key);
@@ -46,7 +66,7 @@ impl ClusterSync {
                 continue;
             }
             let (key, object) = update;
-            let Err(error) = local.set_object(self, Kind::Remote, &key, object.clone()) else {
+            let Err(error) = local.set_object(state, Kind::Remote, &key, object.clone()) else {
                 continue;
             };
             if was_rejected.as_ref() != Some(&object) {
@@ -55,14 +75,18 @@ impl ClusterSync {
             self.rejected_endpoints.insert(endpoint_key, object);
             // The previous version of the remote is outdated.
             if !is_applied(local, &(key.clone(), None)) {
-                let _ = local.set_object(self, Kind::Remote, &key, None);
+                let _ = local.set_object(state, Kind::Remote, &key, None);
             }
         }
     }
 
     /// Applies the remotes that have no conflict, with one full plan. Existing objects keep their
     /// addresses.
-    fn apply_remotes_in_bulk(&mut self, local: &mut LocalState, updates: Vec<RemoteUpdate>) {
+    fn apply_remotes_in_bulk(
+        local: &mut LocalState,
+        state: &mut ClusterState,
+        updates: Vec<RemoteUpdate>,
+    ) {
         let mut stored = local.objects().clone();
         updates.iter().for_each(|(key, _)| _ = stored.remove(&(Kind::Remote, key.clone())));
         let objects: Vec<_> = stored.values().cloned().collect();
@@ -77,7 +101,7 @@ impl ClusterSync {
             }
         }
         // Drop the remotes whose addresses are allocated to local endpoints.
-        while let Err(Error::Plan(errors)) = local.replace_objects(self, stored.clone(), &[]) {
+        while let Err(Error::Plan(errors)) = local.replace_objects(state, stored.clone(), &[]) {
             let conflicts = errors.iter().filter_map(|error| match error {
                 PlanError::RemoteAddress { remote, .. } => keys_by_label.remove(remote),
                 _ => None,
@@ -90,12 +114,18 @@ impl ClusterSync {
 
     /// The update for an endpoint's current record, which is a removal if there is no usable
     /// record.
-    fn remote_update(&self, model: &Model, (host, name): &EndpointKey) -> RemoteUpdate {
+    fn remote_update(
+        &self,
+        model: &Model,
+        state: &ClusterState,
+        (host, name): &EndpointKey,
+    ) -> RemoteUpdate {
         let body = || {
-            let member = self.shared.view.members.get(host)?;
+            let member = state.shared.view.members.get(host)?;
             let is_peer = !self.rejected_peers.contains_key(&member.name);
-            let records = self.remote_records.get(host).filter(|_| is_peer)?.endpoints_called(name);
-            let mut records = records.filter(|record| self.is_reachable(model, *host, record));
+            let records = state.hosts.records.get(host).filter(|_| is_peer)?.endpoints_called(name);
+            let mut records =
+                records.filter(|record| state.hosts.is_reachable(model, *host, record));
             records.find_map(|EndpointRecord { vni, name, aliases, addresses, mac }| {
                 let network = &network_with_vni(model, *vni)?.spec.name;
                 let mut body =
@@ -111,9 +141,14 @@ impl ClusterSync {
     }
 
     /// The endpoints in a host's records, and those of its endpoints that are still applied.
-    pub(super) fn endpoints_of(&self, local: &LocalState, host: HostId) -> BTreeSet<EndpointKey> {
-        let advertised = self
-            .remote_records
+    pub(super) fn endpoints_of(
+        local: &LocalState,
+        state: &ClusterState,
+        host: HostId,
+    ) -> BTreeSet<EndpointKey> {
+        let advertised = state
+            .hosts
+            .records
             .get(&host)
             .into_iter()
             .flat_map(|advertised| advertised.endpoints());
@@ -128,22 +163,15 @@ impl ClusterSync {
     }
 
     /// Queues all endpoints of these hosts to be applied again.
-    pub(super) fn requeue_endpoints(&mut self, local: &LocalState, hosts: Vec<HostId>) {
+    pub(super) fn requeue_endpoints(
+        &mut self,
+        local: &LocalState,
+        state: &ClusterState,
+        hosts: impl IntoIterator<Item = HostId>,
+    ) {
         for host in hosts {
-            self.pending_endpoints.extend(self.endpoints_of(local, host));
+            self.pending_endpoints.extend(Self::endpoints_of(local, state, host));
         }
-    }
-
-    /// Removes the cluster's remotes and services from a network that is about to be removed. They
-    /// are applied again if the removal fails.
-    pub(crate) fn clear_network(&mut self, local: &mut LocalState, network: &str) {
-        self.remove_services_in(local, network);
-        let in_network = cluster_remotes(local).filter(|(_, body)| body["network"] == network);
-        for key in in_network.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
-            // A remote that remains makes the network's removal fail, which reports the error.
-            let _ = local.set_object(self, Kind::Remote, &key, None);
-        }
-        self.networks_changed = true;
     }
 }
 

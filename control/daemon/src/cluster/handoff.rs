@@ -16,11 +16,6 @@ use crate::reconcile::LocalState;
 use crate::{Error, Kind};
 
 impl ClusterSync {
-    /// Stops the cluster thread, so that the new process can start its own.
-    pub(crate) fn stop_thread(&mut self) {
-        self.thread.end();
-    }
-
     /// Starts a new cluster thread after a failed hot restart.
     pub(crate) fn restart_thread(
         &mut self,
@@ -28,21 +23,21 @@ impl ClusterSync {
         identity: Identity,
     ) -> Result<(), Error> {
         let (thread, events, stored) = Thread::start(identity, local.host().state.clone())?;
-        (self.thread, self.events, self.published) = (thread, Some(events), None);
-        (self.local_model_changed, self.probes) = (true, ConvergenceProbes::default());
+        (self.state.thread, self.events, self.state.published) = (thread, Some(events), None);
+        (self.state.local_model_changed, self.state.probes) = (true, ConvergenceProbes::default());
         // The managers send a newer view again, but not to a host that was removed meanwhile.
-        let view = stored.map(|_| self.shared.view.clone());
+        let view = stored.map(|_| self.state.shared.view.clone());
         self.apply_events(local, [ClusterEvent::Cluster(view.unwrap_or_default())]);
-        self.report_node_info(local);
+        self.state.report_node_info(local);
         Ok(())
     }
 
     /// Returns other hosts' records, and the bodies of the remote services that are applied.
     pub(crate) fn export_records(&self, local: &LocalState) -> (Vec<HandoffRecords>, Vec<Value>) {
-        let hosts = self.remote_records.iter().map(|(&host, records)| {
+        let hosts = self.state.hosts.records.iter().map(|(&host, records)| {
             let mut exported = HandoffRecords::new(host, records);
             (exported.remotes, exported.is_dead) =
-                (remotes_of(local, host), self.reachability.is_dead(host));
+                (remotes_of(local, host), self.state.hosts.is_dead(host));
             exported
         });
         (hosts.collect(), self.services.applied_bodies())
@@ -59,7 +54,7 @@ impl ClusterSync {
         for imported in hosts {
             self.store_records(imported.host, imported.records(), &BTreeSet::new());
             if imported.is_dead {
-                self.reachability.set_liveness(imported.host, Liveness::Dead);
+                self.state.hosts.set_liveness(imported.host, Liveness::Dead);
             }
             for (key, body) in imported.remotes {
                 objects.insert((Kind::Remote, key), Stored::Remote(body));
@@ -69,7 +64,7 @@ impl ClusterSync {
             objects.insert((Kind::Service, storage_key(service.name())), service);
         }
         // Imported endpoints are not new, so they are not probed.
-        self.probes = ConvergenceProbes::default();
+        self.state.probes = ConvergenceProbes::default();
         self.services.reload_applied(&objects);
         local.preload_objects(objects);
     }

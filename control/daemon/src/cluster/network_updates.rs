@@ -4,13 +4,13 @@ use cluster::state::catalog::CatalogChange;
 use model::Stored;
 use serde_json::Value;
 
-use super::ClusterSync;
 use super::networks::network_body;
+use super::state::ClusterState;
 use crate::merge_patch::merge;
 use crate::reconcile::LocalState;
 use crate::{Error, Kind};
 
-impl ClusterSync {
+impl ClusterState {
     pub(crate) fn network_update(
         &self,
         local: &LocalState,

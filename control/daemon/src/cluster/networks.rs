@@ -13,7 +13,9 @@ use dataplane::ids::Vni;
 use model::{Model, Network, Origin, Stored};
 use serde_json::{Value, json};
 
-use super::{ClusterSync, SharedState};
+use super::ClusterSync;
+use super::endpoints::cluster_remotes;
+use super::state::{ClusterState, SharedState};
 use crate::error::MAX_LISTED_USERS;
 use crate::reconcile::LocalState;
 use crate::{Error, Kind};
@@ -89,7 +91,7 @@ impl SharedState {
     }
 }
 
-impl ClusterSync {
+impl ClusterState {
     /// Switches networks without a configured VNI to the one that the cluster assigned.
     pub(super) fn apply_assigned_vnis(&mut self, local: &mut LocalState) {
         let networks = &local.model().networks;
@@ -113,7 +115,9 @@ impl ClusterSync {
             )),
         }
     }
+}
 
+impl ClusterSync {
     /// Creates the cluster network that `object` refers to, unless this host already has it.
     pub(crate) fn join_network(
         &mut self,
@@ -124,14 +128,14 @@ impl ClusterSync {
         if local.model().networks.contains_key(name) {
             return Ok(());
         }
-        let (name, definition) = (name.to_owned(), self.shared.network_definition(name));
+        let (name, definition) = (name.to_owned(), self.state.shared.network_definition(name));
         let Some(body) = definition.map(network_body) else { return Ok(()) };
         Kind::Network.check(&body)?;
-        local.set_object(self, Kind::Network, &name, Some(Stored::Network(body)))?;
+        local.set_object(&mut self.state, Kind::Network, &name, Some(Stored::Network(body)))?;
         tracing::info!(name, "cluster network created on this host");
         // The addresses of the cluster's services are reserved before anything else can get them.
         self.services.invalidate();
-        self.apply_services(local);
+        self.services.apply(local, &mut self.state);
         Ok(())
     }
 
@@ -144,14 +148,13 @@ impl ClusterSync {
         old_view: &View,
         has_left_swarm: bool,
     ) {
-        self.warnings = super::WarnOnce::default();
-        if self.shared.view.members.is_empty() && !has_left_swarm {
+        if self.state.shared.view.members.is_empty() && !has_left_swarm {
             return;
         }
         let joined = &local.model().networks;
         let was_deleted = |old: &&NetworkDefinition| {
             joined.get(&old.name).is_some_and(|joined| matches_definition(&joined.spec, old))
-                && self.shared.network_definition(&old.name).is_none()
+                && self.state.shared.network_definition(&old.name).is_none()
         };
         let deleted = old_view.networks.iter().filter(was_deleted).map(|old| old.name.clone());
         deleted.collect::<Vec<_>>().iter().for_each(|name| self.leave_network(local, name));
@@ -159,9 +162,9 @@ impl ClusterSync {
 
     /// Joins the networks that have services with ingress ports, which every host forwards.
     pub(super) fn join_ingress_networks(&mut self, local: &mut LocalState) {
-        for network in self.shared.view.publishing.clone() {
+        for network in self.state.shared.view.publishing.clone() {
             if let Err(error) = self.join_network(local, &json!({ "network": network })) {
-                self.warnings.warn(format!(
+                self.state.warnings.warn(format!(
                     "this host cannot forward published ports to services in `{network}`: {error}"
                 ));
             }
@@ -173,26 +176,37 @@ impl ClusterSync {
         let model = local.model();
         let is_idle = |name: &String| {
             let is_stored = local.objects().contains_key(&(Kind::Network, name.clone()));
-            let network = model
-                .networks
-                .get(name)
-                .filter(|_| is_stored && self.shared.shared_network(local.model(), name).is_some());
-            network.is_some_and(|network| !self.shared.is_needed(local.model(), network))
+            let network = model.networks.get(name).filter(|_| {
+                is_stored && self.state.shared.shared_network(local.model(), name).is_some()
+            });
+            network.is_some_and(|network| !self.state.shared.is_needed(local.model(), network))
                 && local.plugin_data().in_network(name).next().is_none()
         };
         let networks =
-            self.shared.view.networks.iter().filter(|network| !CatalogEntry::is_in(network));
+            self.state.shared.view.networks.iter().filter(|network| !CatalogEntry::is_in(network));
         let names = networks.map(|network| &network.name);
-        let names = names.filter(|&name| !self.shared.view.publishing.contains(name));
+        let names = names.filter(|&name| !self.state.shared.view.publishing.contains(name));
         let idle: Vec<_> = names.filter(|name| is_idle(name)).cloned().collect();
         let now = Instant::now();
-        self.allocations.idle_since.retain(|name, _| idle.contains(name));
+        self.idle_networks.retain(|name, _| idle.contains(name));
         for name in idle {
-            let since = *self.allocations.idle_since.entry(name.clone()).or_insert(now);
+            let since = *self.idle_networks.entry(name.clone()).or_insert(now);
             if now.duration_since(since) >= IDLE_NETWORK_TIMEOUT {
                 self.leave_network(local, &name);
             }
         }
+    }
+
+    /// Removes the cluster's remotes and services from a network that is about to be removed. They
+    /// are applied again if the removal fails.
+    pub(crate) fn clear_network(&mut self, local: &mut LocalState, network: &str) {
+        self.services.remove_in(local, &mut self.state, network);
+        let in_network = cluster_remotes(local).filter(|(_, body)| body["network"] == network);
+        for key in in_network.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+            // A remote that remains makes the network's removal fail, which reports the error.
+            let _ = local.set_object(&mut self.state, Kind::Remote, &key, None);
+        }
+        self.state.networks_changed = true;
     }
 
     fn leave_network(&mut self, local: &mut LocalState, name: &str) {
@@ -202,7 +216,7 @@ impl ClusterSync {
         let network = network.filter(|network| !is_used(model, network));
         if network.is_some() && local.objects().contains_key(&(Kind::Network, name.to_owned())) {
             self.clear_network(local, name);
-            if let Err(error) = local.set_object(self, Kind::Network, name, None) {
+            if let Err(error) = local.set_object(&mut self.state, Kind::Network, name, None) {
                 tracing::warn!(name, %error,
                     "cannot remove an unused cluster network from this host");
             }

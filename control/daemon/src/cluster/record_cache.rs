@@ -11,7 +11,9 @@ use serde_json::Value;
 
 use super::ClusterSync;
 use super::endpoints::remotes_of;
-use super::unreachable::GraceReason;
+use super::hosts::GraceReason;
+use super::services::RemoteServices;
+use super::state::ClusterState;
 use crate::handoff::HandoffRecords;
 use crate::reconcile::LocalState;
 use crate::reconcile::records::TASK_TABLE;
@@ -27,6 +29,26 @@ impl RecordCache {
     pub(super) fn invalidate(&mut self) {
         self.is_outdated = true;
     }
+
+    /// Writes the file if it is outdated, and was not written recently.
+    pub(super) fn store(
+        &mut self,
+        local: &LocalState,
+        state: &mut ClusterState,
+        services: &RemoteServices,
+        now: Instant,
+    ) {
+        if !self.is_outdated || self.not_before.is_some_and(|earliest| now < earliest) {
+            return;
+        }
+        let started = Instant::now();
+        let result = write(local, state, services);
+        let not_before = Some(now + MIN_INTERVAL.max(started.elapsed() * INTERVAL_FACTOR));
+        *self = Self { is_outdated: result.is_err(), not_before };
+        if let Err(error) = result {
+            state.warnings.warn(format!("cannot write {FILE_NAME}: {error}"));
+        }
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -40,57 +62,43 @@ impl ClusterSync {
     /// Adds the cached records to the objects of the first plan.
     pub(crate) fn load_record_cache(&mut self, local: &mut LocalState) {
         self.record_cache.is_outdated = true;
-        if self.shared.view.members.is_empty() {
+        if self.state.shared.view.members.is_empty() {
             return;
         }
         let text = fs::read(local.host().state.join(FILE_NAME));
         match text.and_then(|text| Ok(serde_json::from_slice(&text)?)) {
             Ok(CacheFile { hosts, services }) => {
-                hosts
-                    .iter()
-                    .for_each(|cached| self.begin_grace(cached.host, GraceReason::Unconfirmed));
+                for cached in &hosts {
+                    self.state.hosts.begin_grace(cached.host, GraceReason::Unconfirmed);
+                }
+                self.services.invalidate();
                 self.import_records(local, hosts, services);
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => tracing::warn!(%error, "ignoring {FILE_NAME}, which cannot be read"),
         }
     }
+}
 
-    /// Writes the file if it is outdated, and was not written recently.
-    pub(super) fn store_record_cache(&mut self, local: &LocalState, now: Instant) {
-        let cache = &mut self.record_cache;
-        if !cache.is_outdated || cache.not_before.is_some_and(|earliest| now < earliest) {
-            return;
-        }
-        let started = Instant::now();
-        let result = self.write_record_cache(local);
-        let not_before = Some(now + MIN_INTERVAL.max(started.elapsed() * INTERVAL_FACTOR));
-        self.record_cache = RecordCache { is_outdated: result.is_err(), not_before };
-        if let Err(error) = result {
-            self.warnings.warn(format!("cannot write {FILE_NAME}: {error}"));
-        }
+fn write(local: &LocalState, state: &ClusterState, services: &RemoteServices) -> io::Result<()> {
+    if state.hosts.records.is_empty() && state.shared.catalog.services.is_empty() {
+        return match fs::remove_file(local.host().state.join(FILE_NAME)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        };
     }
-
-    fn write_record_cache(&self, local: &LocalState) -> io::Result<()> {
-        if self.remote_records.is_empty() && self.shared.catalog.services.is_empty() {
-            return match fs::remove_file(local.host().state.join(FILE_NAME)) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-                removed => removed,
-            };
-        }
-        // Plugin data is only valid while its host is alive.
-        let is_cached =
-            |item: &&Item| !matches!(item, Item::Data(record) if record.table != TASK_TABLE);
-        let hosts = self.remote_records.iter().map(|(&host, records)| {
-            let records: Records = records.iter().filter(is_cached).cloned().collect();
-            let mut cached = HandoffRecords::new(host, &records);
-            cached.remotes = remotes_of(local, host);
-            cached
-        });
-        let services = self.services.applied_bodies();
-        let text = serde_json::to_string(&CacheFile { hosts: hosts.collect(), services })?;
-        write_private(&local.host().state, FILE_NAME, &text)
-    }
+    // Plugin data is only valid while its host is alive.
+    let is_cached =
+        |item: &&Item| !matches!(item, Item::Data(record) if record.table != TASK_TABLE);
+    let hosts = state.hosts.records.iter().map(|(&host, records)| {
+        let records: Records = records.iter().filter(is_cached).cloned().collect();
+        let mut cached = HandoffRecords::new(host, &records);
+        cached.remotes = remotes_of(local, host);
+        cached
+    });
+    let services = services.applied_bodies();
+    let text = serde_json::to_string(&CacheFile { hosts: hosts.collect(), services })?;
+    write_private(&local.host().state, FILE_NAME, &text)
 }
 
 const FILE_NAME: &str = "cluster-records.json";

@@ -17,13 +17,11 @@ use config::service::{BackendTarget, PortClaims, protocol_name};
 use config::{Config, Problem};
 use model::{Desired, Model, Origin, Service, Stored};
 use serde_json::{Value, json};
-use switch::SwitchError;
 
 use super::catalog::{CLUSTER_OWNER, is_defined};
 use super::defined_services::is_same_service;
-use super::{ClusterSync, SharedState};
+use super::state::{ClusterState, SharedState};
 use crate::kind::{CLUSTER_KEY_SEPARATOR, is_cluster_key, network_with_vni};
-use crate::reconcile::ClusterHooks;
 use crate::reconcile::{LocalState, ObjectMap};
 use crate::{Error, Kind};
 
@@ -113,11 +111,6 @@ impl RemoteServices {
             .map(|failure| (failure.service.clone(), BackendTarget::named(&failure.backend)));
         self.failing.insert(host, failing.collect());
         self.health_changed = true;
-    }
-
-    /// When a local service changes or is removed, another host's duplicate may replace it.
-    pub(super) fn on_local_change(&mut self, name: &str) {
-        self.needs_full_resolution |= self.duplicates.contains(name);
     }
 
     /// Forces a full conflict resolution.
@@ -216,22 +209,23 @@ impl SharedState {
     }
 }
 
-impl ClusterSync {
+impl RemoteServices {
     /// Applies the changed remote services that have no conflict, and other hosts' health checks.
-    pub(super) fn apply_services(&mut self, local: &mut LocalState) {
-        let services = &mut self.services;
-        let pending = std::mem::take(&mut services.pending);
+    pub(super) fn apply(&mut self, local: &mut LocalState, state: &mut ClusterState) {
+        self.needs_full_resolution |=
+            state.changed_services.drain(..).any(|name| self.duplicates.contains(&name));
+        let pending = std::mem::take(&mut self.pending);
         let is_incremental = pending.len() <= MAX_INCREMENTAL_CHANGES
-            && !std::mem::take(&mut services.needs_full_resolution);
+            && !std::mem::take(&mut self.needs_full_resolution);
         if !(is_incremental
             && pending
                 .iter()
-                .all(|(host, name)| self.apply_one_service(local, *host, name).is_some()))
+                .all(|(host, name)| self.apply_one_service(local, state, *host, name).is_some()))
         {
-            self.apply_all_services(local);
+            self.apply_all_services(local, state);
         }
-        if std::mem::take(&mut self.services.health_changed) {
-            self.apply_remote_health(local);
+        if std::mem::take(&mut self.health_changed) {
+            self.apply_remote_health(local, state);
         }
     }
 
@@ -239,11 +233,12 @@ impl ClusterSync {
     fn apply_one_service(
         &mut self,
         local: &mut LocalState,
+        state: &mut ClusterState,
         host: HostId,
         name: &str,
     ) -> Option<()> {
-        let RemoteServices { advertised, excluded, duplicates, .. } = &self.services;
-        let (advertised, member) = (advertised.get(&host)?, self.shared.view.members.get(&host)?);
+        let RemoteServices { advertised, excluded, duplicates, .. } = &*self;
+        let (advertised, member) = (advertised.get(&host)?, state.shared.view.members.get(&host)?);
         let applied = local.model().services.get(name);
         let is_same_owner =
             applied.is_none_or(|applied| applied.spec.host.as_ref() == Some(&member.name));
@@ -257,76 +252,73 @@ impl ClusterSync {
         let advertised: Vec<_> =
             advertised.range((name.to_owned(), 0)..=(name.to_owned(), u32::MAX)).collect();
         match advertised[..] {
-            [] => self.remove_service(local, name),
+            [] => self.remove_service(local, state, name),
             [((_, vni), Ok(service))] => self
-                .put_service(local, localized(local.model(), service, &member.name, *vni)?)
+                .put_service(local, state, localized(local.model(), service, &member.name, *vni)?)
                 .ok()?,
             _ => return None,
         }
         Some(())
     }
 
-    fn apply_all_services(&mut self, local: &mut LocalState) {
-        self.complete_handovers(local);
+    fn apply_all_services(&mut self, local: &mut LocalState, state: &mut ClusterState) {
+        self.complete_handovers(local, state);
         let services = local.model().services.values();
         let local_services = services.filter_map(|service| resolved_spec(service)).collect();
         let ConflictResolution { wanted, mut excluded, duplicates } =
-            self.resolve_conflicts(local, local_services);
-        if self.services.differences(&wanted) > MAX_INCREMENTAL_CHANGES {
-            self.apply_services_in_bulk(local);
+            self.resolve_conflicts(local, state, local_services);
+        if self.differences(&wanted) > MAX_INCREMENTAL_CHANGES {
+            // Each incremental step takes longer the more services there are. The steps below apply what
+            // this full plan leaves out, and report its errors.
+            let objects = self.objects_for(local, state, local.config());
+            if local.replace_objects(state, objects, &[]).is_ok() {
+                self.reload_applied(local.objects());
+            }
         }
-        let withdrawn = self.services.applied.keys().filter(|&name| !wanted.contains_key(name));
+        let withdrawn = self.applied.keys().filter(|&name| !wanted.contains_key(name));
         for name in withdrawn.cloned().collect::<Vec<_>>() {
-            self.remove_service(local, &name);
+            self.remove_service(local, state, &name);
         }
         for (name, service) in wanted {
             let title = service.title();
-            let Err(error) = self.put_service(local, service) else { continue };
+            let Err(error) = self.put_service(local, state, service) else { continue };
             // The previous version of the service is outdated.
-            self.remove_service(local, &name);
+            self.remove_service(local, state, &name);
             let reason = match error {
                 Error::Clash { problem, .. } => problem.to_string(),
                 other => other.to_string(),
             };
             excluded.insert(title, reason);
         }
-        self.services.set_excluded(excluded);
-        (self.services.duplicates, self.services.needs_full_resolution) = (duplicates, false);
+        self.set_excluded(excluded);
+        state.changed_services.clear();
+        (self.duplicates, self.needs_full_resolution) = (duplicates, false);
     }
 
     fn put_service(
         &mut self,
         local: &mut LocalState,
+        state: &mut ClusterState,
         service: config::Service,
     ) -> Result<(), Error> {
-        if self.services.applied.get(&service.name) != Some(&service) {
+        if self.applied.get(&service.name) != Some(&service) {
             local.set_object(
-                self,
+                state,
                 Kind::Service,
                 &storage_key(&service.name),
                 Some(Stored::Service(service.to_json())),
             )?;
-            self.services.applied.insert(service.name.clone(), service);
+            self.applied.insert(service.name.clone(), service);
         }
         Ok(())
     }
 
-    /// Applies all services without a conflict in one full plan, because each incremental step
-    /// takes longer the more services there are. The rest is left to incremental steps, which
-    /// report errors.
-    fn apply_services_in_bulk(&mut self, local: &mut LocalState) {
-        let objects = self.objects_for(local, local.config());
-        if local.replace_objects(self, objects, &[]).is_ok() {
-            self.on_objects_replaced(local);
-        }
-    }
-
-    fn remove_service(&mut self, local: &mut LocalState, name: &str) {
-        if !self.services.applied.contains_key(name) {
+    fn remove_service(&mut self, local: &mut LocalState, state: &mut ClusterState, name: &str) {
+        if !self.applied.contains_key(name) {
             return;
         }
-        match local.set_object(self, Kind::Service, &storage_key(name), None) {
-            Ok(()) => _ = self.services.applied.remove(name),
+        match local.set_object(state, Kind::Service, &storage_key(name), None) {
+            Ok(()) => _ = self.applied.remove(name),
             Err(error) => {
                 tracing::error!(name, %error, "cannot remove a service that another host withdrew")
             }
@@ -334,10 +326,10 @@ impl ClusterSync {
     }
 
     /// Applies the health check results of the live hosts.
-    fn apply_remote_health(&mut self, local: &mut LocalState) {
-        let members = &self.shared.view.members;
-        let failing = self.services.failing.iter().filter(|(_, failing)| !failing.is_empty());
-        let failing = failing.filter(|(host, _)| !self.reachability.is_dead(**host));
+    fn apply_remote_health(&mut self, local: &mut LocalState, state: &mut ClusterState) {
+        let members = &state.shared.view.members;
+        let failing = self.failing.iter().filter(|(_, failing)| !failing.is_empty());
+        let failing = failing.filter(|(host, _)| !state.hosts.is_dead(**host));
         let failing = failing
             .filter_map(|(host, failing)| Some((members.get(host)?.name.clone(), failing.clone())));
         let result = local.switch_mut().hear_of_failing(failing.collect());
@@ -351,9 +343,10 @@ impl ClusterSync {
     fn resolve_conflicts(
         &self,
         local: &LocalState,
+        state: &ClusterState,
         local_services: Vec<config::Service>,
     ) -> ConflictResolution {
-        let members = &self.shared.view.members;
+        let members = &state.shared.view.members;
         let local_host = members.values().find(|member| member.fingerprint == local.fingerprint());
         let local_host = local_host.map_or("this one", |member| &*member.name);
         let mut claims = Claims::default();
@@ -362,10 +355,10 @@ impl ClusterSync {
             let _ = claims.claim(config::Service { host: Some(local_host.to_owned()), ..service });
         }
         let mut resolution = ConflictResolution::default();
-        for (name, service) in self.joined_services(local) {
+        for (name, service) in state.joined_services(local) {
             resolution.add(&mut claims, name, CLUSTER_OWNER, service);
         }
-        for (host, advertised) in &self.services.advertised {
+        for (host, advertised) in &self.advertised {
             let Some(Member { name: host, .. }) = members.get(host) else { continue };
             if advertised.len() > MAX_SERVICES_PER_HOST {
                 resolution.excluded.insert(
@@ -385,20 +378,32 @@ impl ClusterSync {
         resolution
     }
 
-    /// Adds the remote services that conflict neither with `stored` nor with the file.
-    pub(super) fn with_services(
+    /// The run-time objects to plan with `config`: without the cluster's remotes in networks that
+    /// will not exist, and without its services that would conflict.
+    pub(super) fn objects_for(
         &self,
         local: &LocalState,
+        state: &ClusterState,
         config: &Config,
-        mut stored: ObjectMap,
     ) -> ObjectMap {
-        if self.services.advertised.is_empty() && self.shared.catalog.services.is_empty() {
+        let will_exist = |network: &str| {
+            config.networks.iter().any(|other| other.name == network)
+                || local.objects().contains_key(&(Kind::Network, network.to_owned()))
+        };
+        let is_kept = |((kind, key), object): &(&(Kind, String), &Stored)| {
+            let network = object.body()["network"].as_str();
+            !is_cluster_key(key) || (*kind != Kind::Service && network.is_some_and(will_exist))
+        };
+        let objects = local.objects().iter().filter(is_kept);
+        let mut stored: ObjectMap =
+            objects.map(|(key, object)| (key.clone(), object.clone())).collect();
+        if self.advertised.is_empty() && state.shared.catalog.services.is_empty() {
             return stored;
         }
         let objects: Vec<_> = stored.values().cloned().collect();
         let (mut desired, _) = Desired::new(config, &objects);
         for (name, service) in
-            self.resolve_conflicts(local, desired.services().cloned().collect()).wanted
+            self.resolve_conflicts(local, state, desired.services().cloned().collect()).wanted
         {
             let object = Stored::Service(service.to_json());
             if desired.add_service(Origin::Cluster, Arc::new(service)).is_ok() {
@@ -409,19 +414,17 @@ impl ClusterSync {
     }
 
     /// Removes the remote services of a network that is about to be removed.
-    pub(super) fn remove_services_in(&mut self, local: &mut LocalState, network: &str) {
-        let applied = self.services.applied.iter();
+    pub(super) fn remove_in(
+        &mut self,
+        local: &mut LocalState,
+        state: &mut ClusterState,
+        network: &str,
+    ) {
+        let applied = self.applied.iter();
         let in_network = applied.filter(|(_, service)| service.network == network);
         for name in in_network.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
-            self.remove_service(local, &name);
+            self.remove_service(local, state, &name);
         }
-    }
-
-    pub(crate) fn apply_local_health(&mut self, local: &mut LocalState) -> Result<(), SwitchError> {
-        if local.switch_mut().examine()? {
-            self.publish_records(local);
-        }
-        Ok(())
     }
 }
 

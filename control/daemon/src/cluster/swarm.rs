@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::defined_services::{definition, is_same_service, parse};
+use super::state::{ClusterState, SharedState};
 use super::swarm_node::SwarmMember;
-use super::{ClusterSync, SharedState};
 use crate::reconcile::LocalState;
 use crate::{Error, Kind};
 
@@ -122,7 +122,7 @@ impl SharedState {
     }
 }
 
-impl ClusterSync {
+impl ClusterState {
     pub(crate) fn swarm_status(&self, local: &LocalState) -> SwarmStatus {
         let revisions =
             self.shared.catalog.services.values().map(|service| service.definition.revision);

@@ -13,7 +13,7 @@ use config::{Fingerprint, Host};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::ClusterSync;
+use super::state::ClusterState;
 use crate::reconcile::LocalState;
 use model::Model;
 
@@ -70,7 +70,7 @@ pub(super) struct SwarmMember {
     node: Option<SwarmObject>,
 }
 
-impl ClusterSync {
+impl ClusterState {
     pub(crate) fn set_swarm_address(
         &mut self,
         local: &mut LocalState,
@@ -105,8 +105,7 @@ impl ClusterSync {
                 votes: self.shared.view.deciding.contains(&host),
                 fingerprint: member.fingerprint,
                 own: is_local,
-                alive: is_local
-                    || matches!(self.reachability.liveness(host), Some((Liveness::Alive, _))),
+                alive: is_local || matches!(self.hosts.liveness(host), Some((Liveness::Alive, _))),
                 addresses: member.underlay.iter().copied().chain([member.address.ip()]).collect(),
                 node: self.shared.catalog.nodes.get(&host).cloned(),
             }

@@ -13,6 +13,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::ClusterSync;
+use super::hosts::RemoteHosts;
 use crate::Error;
 use crate::reconcile::records::TASK_TABLE;
 use crate::reconcile::{ClusterHooks, LocalState};
@@ -69,7 +70,7 @@ impl ClusterSync {
         tasks: Vec<SwarmTask>,
     ) -> Result<(), Error> {
         let endpoints = &local.model().endpoints;
-        let services = self.shared.catalog.services.values();
+        let services = self.state.shared.catalog.services.values();
         let max_revision =
             services.map(|service| service.definition.revision).max().unwrap_or_default();
         let record = |SwarmTask { endpoint: key, service, state }| {
@@ -98,19 +99,19 @@ impl ClusterSync {
         // Apply before publishing: this host refuses clients that others send to an unknown
         // backend.
         self.services.invalidate();
-        self.apply_services(local);
-        self.publish_records(local);
+        self.services.apply(local, &mut self.state);
+        self.state.publish_records(local);
         Ok(())
     }
+}
 
+impl RemoteHosts {
     pub(super) fn announced_tasks(&self, local: &LocalState) -> AnnouncedTasks {
         let mut tasks = AnnouncedTasks::default();
         // For an address that was reused, the later announcement replaces the earlier one.
-        let mut hosts: Vec<_> = self.remote_records.iter().collect();
-        hosts.retain(|(host, _)| {
-            !self.reachability.is_dead(**host) || self.reachability.is_in_grace(**host)
-        });
-        hosts.sort_by_key(|(host, _)| !self.reachability.is_in_grace(**host));
+        let mut hosts: Vec<_> = self.records.iter().collect();
+        hosts.retain(|(host, _)| !self.is_dead(**host) || self.is_in_grace(**host));
+        hosts.sort_by_key(|(host, _)| !self.is_in_grace(**host));
         for (_, records) in hosts {
             for record in records.data(TASK_TABLE) {
                 tasks

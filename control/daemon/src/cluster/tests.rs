@@ -16,7 +16,7 @@ use crate::testing::TestDaemon;
 
 impl super::ClusterSync {
     pub(crate) fn set_view_for_test(&mut self, view: View) {
-        self.shared.view = view;
+        self.state.shared.view = view;
     }
 }
 
@@ -357,7 +357,7 @@ fn records_of_an_awaited_network_stay_until_it_is_synchronised() {
         )]);
         assert_eq!(remotes(&node).len(), count);
     }
-    assert!(node.daemon.cluster.remote_records.is_empty());
+    assert!(node.daemon.cluster.state.hosts.records.is_empty());
 }
 
 #[test]
@@ -386,11 +386,11 @@ fn yielded_address_is_replaced_by_a_stable_new_one() {
     };
     let (old_address, static_address) = (address(&node, "x"), address(&node, "own"));
     node.daemon.switch_mut().inventory.yield_address("far", old_address);
-    node.daemon.local.replan(&mut node.daemon.cluster).unwrap();
+    node.daemon.local.replan(&mut node.daemon.cluster.state).unwrap();
     let new_address = address(&node, "x");
     assert_ne!(new_address, old_address);
     assert_eq!(address(&node, "own"), static_address);
-    node.daemon.local.replan(&mut node.daemon.cluster).unwrap();
+    node.daemon.local.replan(&mut node.daemon.cluster.state).unwrap();
     assert_eq!(address(&node, "x"), new_address);
 }
 
@@ -444,9 +444,11 @@ fn thousands_of_remote_endpoints_are_added_and_removed_at_once() {
     let per_host = usize::from(ENDPOINTS) - 2;
     assert_eq!(count(&node), 2 * per_host - 1, "this host has the address of one");
     let is_rejected = |node: &TestDaemon, name: &str| {
-        node.daemon.cluster.rejected_endpoints.contains_key(&(HostId(2), name.to_owned()))
+        node.daemon.cluster.topology.rejected_endpoints.contains_key(&(HostId(2), name.to_owned()))
     };
-    assert!(is_rejected(&node, "web-9") && node.daemon.cluster.rejected_endpoints.len() == 1);
+    assert!(
+        is_rejected(&node, "web-9") && node.daemon.cluster.topology.rejected_endpoints.len() == 1
+    );
     node.daemon.follow_cluster([ClusterEvent::Liveness(HostId(3), Liveness::Dead)]);
     assert_eq!(count(&node), per_host - 1);
     node.daemon.follow_cluster([ClusterEvent::Liveness(HostId(3), Liveness::Alive), records(2, 9)]);
@@ -468,7 +470,9 @@ fn thousands_of_remote_endpoints_are_added_and_removed_at_once() {
     println!("figure: many changes take {bulk_time:.2?}, and one alone {single_time:.2?}");
     assert!(single_time < bulk_time / 4, "a single change must not need a full plan");
     // Only planning detects the conflict with the local endpoint.
-    assert!(is_rejected(&node, "web-9") && node.daemon.cluster.rejected_endpoints.len() == 1);
+    assert!(
+        is_rejected(&node, "web-9") && node.daemon.cluster.topology.rejected_endpoints.len() == 1
+    );
 }
 
 #[test]
@@ -497,8 +501,13 @@ fn rejected_peer_is_not_retried_without_a_change() {
         TestDaemon::new(&format!("{FAR}[[peer]]\nname = \"old\"\naddress = \"192.0.2.2\"\n"));
     let members = view(&node, &[1, 2, 3]);
     node.daemon.follow_cluster([members, records_event(2, records(5000, &[("web-1", 20)]))]);
-    assert_eq!(node.daemon.cluster.rejected_peers.len(), 1);
-    assert!(remotes(&node).is_empty() && node.daemon.cluster.rejected_endpoints.is_empty());
+    assert_eq!(node.daemon.cluster.topology.rejected_peers.len(), 1);
+    assert!(
+        remotes(&node).is_empty() && node.daemon.cluster.topology.rejected_endpoints.is_empty()
+    );
     node.daemon.fit_in();
-    assert!(!node.daemon.cluster.should_retry, "nothing is tried again before something changes");
+    assert!(
+        !node.daemon.cluster.state.should_retry,
+        "nothing is tried again before something changes"
+    );
 }

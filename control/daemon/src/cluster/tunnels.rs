@@ -19,7 +19,7 @@ use protocols::snooping::Outgoing;
 use switch::Switch;
 use switch::plane::sum;
 
-use super::unreachable::Reachability;
+use super::hosts::RemoteHosts;
 use crate::path_probes::egress;
 
 /// The protocol version of the members that answer probes in every case. Others are not probed.
@@ -65,15 +65,9 @@ impl TunnelMonitor {
     }
 
     /// Sends the probes that are due. Call it once a second.
-    pub(super) fn tick(
-        &mut self,
-        switch: &Switch,
-        view: &View,
-        reachability: &Reachability,
-        now: Instant,
-    ) {
+    pub(super) fn tick(&mut self, switch: &Switch, view: &View, hosts: &RemoteHosts, now: Instant) {
         if std::mem::take(&mut self.is_outdated) {
-            self.set_paths(monitored_paths(switch.inventory.model(), view, reachability));
+            self.set_paths(monitored_paths(switch.inventory.model(), view, hosts));
         } else if !self.is_probing && !switch.has_sent_to_peers() {
             return;
         }
@@ -175,11 +169,11 @@ impl ProbeState {
     }
 }
 
-fn monitored_paths(model: &Model, view: &View, reachability: &Reachability) -> Vec<Path> {
+fn monitored_paths(model: &Model, view: &View, hosts: &RemoteHosts) -> Vec<Path> {
     let members: BTreeMap<_, _> = view.members.iter().map(|entry| (&entry.1.name, entry)).collect();
     let is_monitored = |peer: &Peer| {
         members.get(&peer.spec.name).is_some_and(|(host, member)| {
-            member.version >= MIN_PEER_VERSION && !reachability.is_dead(**host)
+            member.version >= MIN_PEER_VERSION && !hosts.is_dead(**host)
         })
     };
     let has_service = |network: &Network| model.services_of(network.id).next().is_some();

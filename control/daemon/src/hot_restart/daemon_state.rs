@@ -35,7 +35,8 @@ impl StateTransfer<'_> {
         // The key exchange has stopped, so these are its last SAs.
         let queued = iter::from_fn(|| sa_batches.try_recv().ok()).collect();
         local.switch_mut().agree(queued).map_err(Error::Switch)?;
-        cluster.stop_thread();
+        // The new process starts its own cluster thread.
+        cluster.state.thread.end();
         local.close_store();
         let switch = local.switch();
         let associations = switch.ways().ends().map(|(peer, is_static, sa, end)| {

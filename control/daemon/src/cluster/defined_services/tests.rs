@@ -12,8 +12,8 @@ use cluster::{ClusterEvent, HostId, Liveness};
 use serde_json::{from_value, json};
 
 use super::*;
+use crate::cluster::hosts::GRACE_PERIOD;
 use crate::cluster::tests::{FAR, member};
-use crate::cluster::unreachable::GRACE_PERIOD;
 use crate::reconcile::records::TASK_TABLE;
 use crate::testing::TestDaemon;
 
@@ -117,7 +117,7 @@ fn dead_host_backends_have_zero_weight_until_grace_period_ends() {
         assert_eq!((remotes(&node), actual_weight), (count, weight));
     }
     node.daemon.cluster.expire_grace(&node.daemon.local, Instant::now() + GRACE_PERIOD);
-    node.daemon.cluster.avoid_unreachable(&mut node.daemon.local, Instant::now());
+    node.daemon.cluster.state.avoid_unreachable(&mut node.daemon.local, Instant::now());
     let model = node.daemon.switch().inventory.model();
     let weights = model.weighted_backends(&model.services["web"]).map(|(.., weight)| weight);
     assert_eq!(weights.collect::<Vec<_>>(), [0], "until the remote is removed");
@@ -151,7 +151,7 @@ fn handover_to_cluster_keeps_service_and_its_record() {
         panic!("the service was not handed over");
     };
     let is_advertised = |node: &TestDaemon| {
-        let records = &node.daemon.cluster.published.as_ref().unwrap().current.records;
+        let records = &node.daemon.cluster.state.published.as_ref().unwrap().current.records;
         records.iter().any(|record| matches!(record, Item::Service(_)))
     };
     apply_view(&mut node, &[service]);

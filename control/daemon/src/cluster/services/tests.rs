@@ -17,9 +17,9 @@ use switch::compile::compile_all;
 use switch::compile::testing::{SEED, print_tables};
 
 use super::*;
+use crate::cluster::hosts::{GRACE_PERIOD, SUSPICION_DELAY};
 use crate::cluster::local_records::PublishedRecords;
 use crate::cluster::tests::FAR;
-use crate::cluster::unreachable::{GRACE_PERIOD, SUSPICION_DELAY};
 use crate::testing::TestDaemon;
 
 /// The configuration of a host with an endpoint `web-NUMBER` at 10.9.0.NUMBER0.
@@ -67,7 +67,7 @@ fn replicate(node: &mut TestDaemon, number: u64, other: &TestDaemon) {
 fn published_records(node: &TestDaemon) -> &Records {
     let mut fresh = PublishedRecords::default();
     fresh.update(model(node), &Default::default());
-    let current = &node.daemon.cluster.published.as_ref().unwrap().current;
+    let current = &node.daemon.cluster.state.published.as_ref().unwrap().current;
     assert_eq!(*current, fresh.current);
     &current.records
 }
@@ -258,7 +258,7 @@ fn file_service_keeps_dead_host_backends_for_the_grace_period() {
     let [mut first, mut second] = with_service_in_file();
     let advertised = published_records(&first).clone();
     set_liveness(&mut first, 2, Liveness::Dead);
-    first.daemon.local.replan(&mut first.daemon.cluster).unwrap();
+    first.daemon.local.replan(&mut first.daemon.cluster.state).unwrap();
     assert_eq!(backends(&first), ["1 10.9.0.10", "0 10.9.0.20"]);
     assert_eq!(*published_records(&first), advertised, "other hosts may reach it");
     set_liveness(&mut first, 2, Liveness::Alive);
@@ -277,6 +277,7 @@ fn lasting_suspect_host_is_avoided_while_other_backends_exist() {
     let settle = |node: &mut TestDaemon| {
         node.daemon
             .cluster
+            .state
             .avoid_unreachable(&mut node.daemon.local, Instant::now() + SUSPICION_DELAY);
         backends(node)
     };

@@ -1,0 +1,118 @@
+//! The records and the liveness of other hosts. Services avoid the backends of an unreachable host but
+//! keep them, so established connections survive a short fault.
+//!
+//! A host that has just been declared dead, or that has sent no records since this host started from
+//! its cache, is kept for a grace period. One that stays suspect is kept for as long as that lasts.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use cluster::raft::view::View;
+use cluster::records::{EndpointRecord, Records};
+use cluster::{HostId, Liveness};
+use config::service::BackendTarget;
+use model::{Avoidance, Model};
+
+use crate::kind::network_with_vni;
+
+pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(15);
+/// A host is avoided when it has been suspect for this long. Most suspicions are refuted sooner.
+pub(super) const SUSPICION_DELAY: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum GraceReason {
+    Dead,
+    /// The host's records come from the cache.
+    Unconfirmed,
+}
+
+/// The records of other members, and their liveness and grace periods, each with its start time.
+#[derive(Debug, Default)]
+pub(crate) struct RemoteHosts {
+    pub(super) records: BTreeMap<HostId, Records>,
+    liveness: BTreeMap<HostId, (Liveness, Instant)>,
+    grace_periods: BTreeMap<HostId, (GraceReason, Instant)>,
+    /// Excludes hosts that were never alive: only their UDP probes may be blocked.
+    suspect_since: BTreeMap<HostId, Instant>,
+}
+
+impl RemoteHosts {
+    pub(crate) fn liveness(&self, host: HostId) -> Option<(Liveness, Instant)> {
+        self.liveness.get(&host).copied()
+    }
+
+    pub(super) fn is_dead(&self, host: HostId) -> bool {
+        matches!(self.liveness(host), Some((Liveness::Dead, _)))
+    }
+
+    pub(super) fn is_in_grace(&self, host: HostId) -> bool {
+        self.grace_periods.contains_key(&host)
+    }
+
+    pub(super) fn set_liveness(&mut self, host: HostId, liveness: Liveness) {
+        let now = Instant::now();
+        match (self.liveness.insert(host, (liveness, now)), liveness) {
+            (Some((Liveness::Alive, _)), Liveness::Suspect) => {
+                _ = self.suspect_since.insert(host, now)
+            }
+            (_, Liveness::Suspect) => {}
+            _ => _ = self.suspect_since.remove(&host),
+        }
+    }
+
+    pub(super) fn retain_members(&mut self, view: &View) {
+        self.liveness.retain(|host, _| view.members.contains_key(host));
+        self.suspect_since.retain(|host, _| view.members.contains_key(host));
+        self.grace_periods.retain(|host, _| view.members.contains_key(host) && view.is_near(*host));
+    }
+
+    pub(super) fn begin_grace(&mut self, host: HostId, reason: GraceReason) {
+        self.grace_periods.entry(host).or_insert((reason, Instant::now()));
+    }
+
+    /// Ends a host's grace period if it began for `reason`. Returns whether it did.
+    pub(super) fn end_grace(&mut self, host: HostId, reason: GraceReason) -> bool {
+        let has_reason = self.grace_periods.get(&host).is_some_and(|(cause, _)| *cause == reason);
+        has_reason && self.grace_periods.remove(&host).is_some()
+    }
+
+    pub(super) fn expired_grace_periods(&self, now: Instant) -> Vec<(HostId, GraceReason)> {
+        let periods = self.grace_periods.iter();
+        let expired =
+            periods.filter(|(_, (_, since))| now.saturating_duration_since(*since) >= GRACE_PERIOD);
+        expired.map(|(host, (reason, _))| (*host, *reason)).collect()
+    }
+
+    /// Whether an endpoint gets a remote. A dead host's do only if they are backends, and only
+    /// during its grace period.
+    pub(super) fn is_reachable(
+        &self,
+        model: &Model,
+        host: HostId,
+        endpoint: &EndpointRecord,
+    ) -> bool {
+        if !self.is_in_grace(host) {
+            return !self.is_dead(host);
+        }
+        let is_endpoint = |target: &BackendTarget| match target {
+            BackendTarget::Endpoint(name) => *name == endpoint.name,
+            BackendTarget::Address(ip, _) => endpoint.addresses.iter().any(|net| net.addr() == *ip),
+        };
+        let network = network_with_vni(model, endpoint.vni);
+        let services = network.into_iter().flat_map(|network| model.services_of(network.id));
+        !self.is_dead(host) || services.flat_map(|service| service.targets()).any(is_endpoint)
+    }
+
+    /// Backends on a dead host get no new connections. Those on a suspect host, and those from the
+    /// cache, get some only if no other backend can.
+    pub(super) fn hosts_to_avoid(&self, now: Instant) -> impl Iterator<Item = (HostId, Avoidance)> {
+        let is_lasting = move |since| now.saturating_duration_since(since) >= SUSPICION_DELAY;
+        let suspect = self.suspect_since.iter().filter(move |(_, since)| is_lasting(**since));
+        // A dead host's remotes outlast its grace period by one plan.
+        let dead = self.liveness.keys().filter(|host| self.is_dead(**host));
+        let hosts = suspect.map(|(host, _)| host).chain(self.grace_periods.keys()).chain(dead);
+        hosts.map(|&host| {
+            (host, if self.is_dead(host) { Avoidance::Always } else { Avoidance::IfPossible })
+        })
+    }
+}

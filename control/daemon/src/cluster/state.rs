@@ -1,0 +1,255 @@
+//! What this host knows of its cluster, and what it publishes there. Planning calls back into it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Instant;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use cluster::ipam_client::local_pool::PendingReleases;
+use cluster::raft::view::View;
+use cluster::{NodeInfo, Thread};
+use config::Host;
+use dataplane::ids::{MacAddr, Vni};
+use dataplane::wire::greeting::Greeting;
+use ipnet::IpNet;
+use model::{Change, Inventory, Model, Stored};
+use protocols::host_stack::ProbeEvent;
+
+use super::catalog::Catalog;
+use super::convergence::{ConvergenceProbes, ProbeContext};
+use super::endpoints::EndpointKey;
+use super::hosts::RemoteHosts;
+use super::local_records::PublishedRecords;
+use super::swarm_node::SwarmNode;
+use super::tunnels::TunnelMonitor;
+use crate::kind::is_remote_change;
+use crate::reconcile::records::Table;
+use crate::reconcile::{ClusterHooks, LocalState};
+
+/// The input of the owners that apply the cluster's objects, and the receiver of their effects.
+pub(crate) struct ClusterState {
+    pub(crate) thread: Thread,
+    pub(crate) hosts: RemoteHosts,
+    pub(crate) probes: ConvergenceProbes,
+    /// Gossip datagrams that failed authentication or parsing.
+    pub(crate) rejected_datagrams: u64,
+    pub(super) shared: SharedState,
+    pub(super) swarm: SwarmNode,
+    pub(super) tunnels: TunnelMonitor,
+    /// `None` outside a cluster.
+    pub(super) published: Option<PublishedRecords>,
+    pub(super) releases: PendingReleases,
+    pub(super) warnings: WarnOnce,
+    /// Whether a change may have resolved the conflict of a rejected peer, endpoint or service.
+    pub(super) should_retry: bool,
+    /// Whether this host's networks have changed since the remote records were last applied.
+    pub(super) networks_changed: bool,
+    /// Whether the local model has changed since the allocations were last reconciled.
+    pub(super) local_model_changed: bool,
+    /// The local services that were changed or removed, and that another host's duplicate may replace.
+    pub(super) changed_services: Vec<String>,
+}
+
+/// This host's copy of the state that the managers agree on. It is empty outside a cluster.
+pub(crate) struct SharedState {
+    pub(super) view: View,
+    pub(super) catalog: Catalog,
+}
+
+/// Logs each distinct warning once per cluster view.
+#[derive(Default)]
+pub(super) struct WarnOnce(BTreeSet<String>);
+
+impl WarnOnce {
+    pub(super) fn warn(&mut self, text: String) {
+        if self.0.insert(text.clone()) {
+            tracing::warn!("{text}");
+        }
+    }
+}
+
+impl SharedState {
+    pub(crate) fn view(&self) -> &View {
+        &self.view
+    }
+}
+
+impl ClusterState {
+    pub(super) fn new(thread: Thread, view: View, host: &Host) -> Self {
+        Self {
+            thread,
+            hosts: RemoteHosts::default(),
+            probes: ConvergenceProbes::default(),
+            rejected_datagrams: 0,
+            shared: SharedState { catalog: Catalog::from_view(&view), view },
+            swarm: SwarmNode::load(host),
+            tunnels: TunnelMonitor::default(),
+            published: None,
+            releases: PendingReleases::default(),
+            warnings: WarnOnce::default(),
+            should_retry: true,
+            networks_changed: false,
+            local_model_changed: true,
+            changed_services: Vec::new(),
+        }
+    }
+
+    pub(crate) fn report_node_info(&self, local: &LocalState) {
+        if !self.shared.view.members.is_empty()
+            && let Some(info) = node_info(local)
+        {
+            self.thread.introduce(info, local.config().cluster.join.clone());
+        }
+    }
+
+    /// The plugin data that live hosts have in a table.
+    pub(crate) fn remote_plugin_data(&self, model: &Model, network: &str, table: &str) -> Table {
+        let network = model.networks.get(network);
+        let vni = network.and_then(|network| network.vni).map(Vni::to_u32);
+        let mut values = Table::new();
+        for (host, records) in
+            self.hosts.records.iter().filter(|(host, _)| !self.hosts.is_dead(**host))
+        {
+            let Some(member) = self.shared.view.members.get(host) else { continue };
+            values.extend(records.data(table).filter(|record| Some(record.vni) == vni).filter_map(
+                |record| {
+                    let value =
+                        String::from_utf8(BASE64_STANDARD.decode(&record.value).ok()?).ok()?;
+                    Some(((record.key.clone(), member.name.clone()), value))
+                },
+            ));
+        }
+        values
+    }
+
+    pub(crate) fn apply_local_health(
+        &mut self,
+        local: &mut LocalState,
+    ) -> Result<(), switch::SwitchError> {
+        if local.switch_mut().examine()? {
+            self.publish_records(local);
+        }
+        Ok(())
+    }
+
+    /// Handles the received probes and answers, and sends the convergence probes that are due.
+    /// Returns the answers to other probes than its own.
+    pub(super) fn poll_probes(
+        &mut self,
+        local: &mut LocalState,
+        rejected_endpoints: &BTreeMap<EndpointKey, Option<Stored>>,
+        now: Instant,
+    ) -> Vec<(ProbeEvent, MacAddr)> {
+        let received = local.switch_mut().plane.greeted();
+        let switch = local.switch();
+        let context = ProbeContext { switch, view: &self.shared.view, rejected_endpoints };
+        let (mut frames, mut unmatched, mut has_answers) = (Vec::new(), Vec::new(), false);
+        for event in received {
+            match event.greeting {
+                Greeting::Hello { to } => frames.extend(self.probes.reply(&context, &event, to)),
+                Greeting::Answer { of, age } => {
+                    let is_convergence = self.probes.on_reply(&context, &event, of, age).is_some();
+                    if !self.tunnels.on_answer(switch, &event, now) && !is_convergence {
+                        unmatched.push((event, of));
+                    }
+                    has_answers = true;
+                }
+            }
+        }
+        self.probes.send_due(&context, &mut self.warnings, now, &mut frames);
+        self.tunnels.send(switch, frames);
+        if has_answers {
+            self.avoid_unreachable(local, now);
+        }
+        unmatched
+    }
+
+    pub(super) fn avoid_unreachable(&mut self, local: &mut LocalState, now: Instant) {
+        let members = &self.shared.view.members;
+        let hosts = self.hosts.hosts_to_avoid(now);
+        let peers = hosts
+            .filter_map(|(host, avoidance)| Some((members.get(&host)?.name.clone(), avoidance)));
+        // A later entry for a peer replaces an earlier one.
+        let peers = self.tunnels.peers_to_avoid().chain(peers).collect();
+        let Some(plan) = local.switch_mut().inventory.avoid(peers) else { return };
+        let result = local.switch_mut().carry_out(plan);
+        if let Err(error) = local.exit_on_error(result) {
+            tracing::error!(%error, "cannot avoid the backends of unreachable hosts");
+        }
+    }
+}
+
+impl ClusterHooks for ClusterState {
+    fn assigned_vnis(&self) -> BTreeMap<&str, (Vni, &[IpNet])> {
+        let networks = self.shared.view.networks.iter();
+        networks
+            .filter_map(|network| {
+                Some((&*network.name, (Vni::new(network.vni)?, &*network.subnets)))
+            })
+            .collect()
+    }
+
+    fn advertised_address(&self) -> Option<IpAddr> {
+        self.swarm.advertised_address()
+    }
+
+    fn assign_address_blocks(&mut self, inventory: &mut Inventory) {
+        let held = self.thread.held().slices;
+        inventory.choose_from(self.releases.choice(&held, Instant::now()));
+    }
+
+    fn on_changes(&mut self, changes: &[Change], started: Instant) {
+        self.tunnels.invalidate();
+        for change in changes {
+            let is_local = !is_remote_change(change);
+            self.local_model_changed |= is_local;
+            match change {
+                // A new local service can displace an excluded one that kept a third from being applied.
+                Change::ServiceAdded(_) if is_local => {}
+                // These free no name, address or port.
+                Change::EndpointAdded(_) | Change::RemoteAdded(_) | Change::ServiceAdded(_) => {
+                    continue;
+                }
+                Change::NetworkAdded(_)
+                | Change::NetworkChanged { .. }
+                | Change::NetworkRemoved(_) => self.networks_changed = true,
+                Change::ServiceRemoved(old) | Change::ServiceChanged { old, .. } if is_local => {
+                    self.changed_services.push(old.spec.name.clone());
+                }
+                _ => {}
+            }
+            self.should_retry = true;
+        }
+        if self.published.is_some() {
+            self.probes.on_changes(changes, started);
+        }
+    }
+
+    fn publish_records(&mut self, local: &LocalState) {
+        if self.shared.view.members.is_empty() {
+            (self.published, self.probes) = Default::default();
+            return;
+        }
+        let is_first = self.published.is_none();
+        let published = self.published.get_or_insert_default();
+        if published.update(local.model(), local.plugin_data().records()) || is_first {
+            self.thread.tell(published.current.clone());
+            self.probes.set_networks(&published.current.networks);
+        }
+    }
+}
+
+pub(crate) fn node_info(local: &LocalState) -> Option<NodeInfo> {
+    let underlay = local.model().underlay.as_ref();
+    let underlay = underlay.filter(|underlay| !underlay.address.is_unspecified())?;
+    let advertised =
+        underlay.spec.advertise.filter(|ip| ip.is_ipv4() == underlay.address.is_ipv4());
+    let advertised = advertised.unwrap_or(underlay.address);
+    let listen = local.config().cluster.address(underlay.address);
+    // `advertise` replaces only the underlay's address, not a separate listen address.
+    let listens_on_underlay = listen.ip() == underlay.address;
+    let address =
+        SocketAddr::new(if listens_on_underlay { advertised } else { listen.ip() }, listen.port());
+    let underlay = [advertised].into_iter().chain(underlay.other).collect();
+    Some(NodeInfo { name: local.host_name()?, listen, address, underlay })
+}
