@@ -23,7 +23,6 @@ use super::HostId;
 use super::fuzz::signer_for;
 use super::node::lifecycle::NodeEvent;
 use super::node::record_sync::SyncTasks;
-use super::pki::certificate::Authority;
 use super::raft::types::{self, Random};
 use super::records::relays::{RELAY_THRESHOLD, sources};
 use super::records::replica::{ReplicaStore, SyncRequest, SyncResponse, SyncTransport};
@@ -32,8 +31,9 @@ use super::records::{
 };
 use super::simulation::{SeedReporter, for_each_seed, seeds};
 use super::state::network_members::NetworkMembers;
+use super::testing::AUTHORITY;
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 struct Size {
     hosts: u64,
     networks: u32,
@@ -95,8 +95,8 @@ type Endpoints = BTreeMap<(u32, String), (u32, Instant)>;
 /// A former endpoint: its host, name and MAC address.
 type RemovedEndpoint = (HostId, String, String);
 
+#[derive(Default)]
 struct World {
-    authority: Authority,
     daemons: RefCell<BTreeMap<HostId, Daemon>>,
     endpoints: RefCell<BTreeMap<HostId, Endpoints>>,
     networks: RefCell<BTreeMap<HostId, BTreeSet<u32>>>,
@@ -196,38 +196,18 @@ fn encoded_len(message: &impl Serialize) -> usize {
 }
 
 fn record((vni, name): &(u32, String), number: u32) -> EndpointRecord {
-    let [_, a, b, c] = number.to_be_bytes();
-    let addresses = vec![format!("10.{a}.{b}.{c}/8").parse().unwrap()];
-    EndpointRecord {
-        vni: *vni,
-        name: name.clone(),
-        aliases: Vec::new(),
-        addresses,
-        mac: format!("02:42:0a:{a:02x}:{b:02x}:{c:02x}"),
-    }
+    crate::testing::record(*vni, name, number)
 }
 
 impl World {
     fn new(size: Size) -> Self {
         let hosts = || (1..=size.hosts).map(HostId);
-
         Self {
-            authority: Authority::new().unwrap(),
-            daemons: RefCell::default(),
             endpoints: RefCell::new(hosts().map(|host| (host, Endpoints::new())).collect()),
             networks: RefCell::new(hosts().map(|host| (host, some_networks(size))).collect()),
-            presence: RefCell::default(),
-            known: RefCell::default(),
-            seen_removed: RefCell::default(),
-            owners: RefCell::default(),
-            violations: RefCell::default(),
-            partitioned: RefCell::default(),
-            networks_changed_at: RefCell::default(),
-            delays: RefCell::default(),
-            sent: Cell::new(0),
             faults_per_thousand: Cell::new(FAULTS_PER_THOUSAND),
-            starts: Cell::new(0),
             size,
+            ..Self::default()
         }
     }
 
@@ -236,7 +216,7 @@ impl World {
             daemon.end.notify_waiters();
         }
         self.known.borrow_mut().retain(|(local, _), _| *local != host);
-        let (authority, signer) = signer_for(&self.authority, host).unwrap();
+        let (authority, signer) = signer_for(&AUTHORITY, host).unwrap();
         self.starts.set(self.starts.get() + 1);
         let replica = Rc::new(ReplicaStore::new(host, authority, signer, self.starts.get()));
         // The membership epochs survive a restart on disk.
@@ -348,16 +328,16 @@ impl World {
         while started.elapsed() < time {
             sleep(Duration::from_secs(1) / u32::try_from(size.changes_per_second).unwrap()).await;
             if Random.gen_range(0..100) < size.network_change_percent {
-                self.change_networks(size)
+                self.change_networks()
             } else {
-                self.change(size)
+                self.change()
             }
         }
     }
 
     /// Adds, changes or removes an endpoint of a random host.
-    fn change(self: &Rc<Self>, size: Size) {
-        let host = HostId(Random.gen_range(1..=size.hosts));
+    fn change(self: &Rc<Self>) {
+        let host = HostId(Random.gen_range(1..=self.size.hosts));
         let mut endpoints = self.endpoints.borrow_mut();
         let host_endpoints = endpoints.get_mut(&host).unwrap();
         let networks: Vec<_> = self.networks.borrow()[&host].iter().copied().collect();
@@ -380,14 +360,11 @@ impl World {
     }
 
     /// Moves a random host to other networks, and sometimes restarts it.
-    fn change_networks(self: &Rc<Self>, size: Size) {
-        let host = HostId(Random.gen_range(1..=size.hosts));
-        let networks = some_networks(size);
-        self.endpoints
-            .borrow_mut()
-            .get_mut(&host)
-            .unwrap()
-            .retain(|(vni, _), _| networks.contains(vni));
+    fn change_networks(self: &Rc<Self>) {
+        let host = HostId(Random.gen_range(1..=self.size.hosts));
+        let networks = some_networks(self.size);
+        let is_kept = |(vni, _): &(u32, String), _: &mut _| networks.contains(vni);
+        self.endpoints.borrow_mut().get_mut(&host).unwrap().retain(is_kept);
         self.networks.borrow_mut().insert(host, networks);
         self.networks_changed_at.borrow_mut().insert(host, Instant::now());
         self.seen_removed.borrow_mut().remove(&host);
@@ -471,8 +448,8 @@ fn simulate(seed: u64, size: Size) -> (Duration, usize) {
         sleep(SETTLE_TIME).await;
         world.check();
         sleep(size.idle_time).await;
-        (0..10).for_each(|_| world.change(size));
-        world.change_networks(size);
+        (0..10).for_each(|_| world.change());
+        world.change_networks();
         sleep(SETTLE_TIME).await;
         world.check();
         (delays.get(delays.len() * 99 / 100).copied().unwrap_or_default(), sent)
@@ -500,8 +477,8 @@ fn hosts_converge_on_the_records_of_their_networks() {
 fn removed_endpoints_never_reappear_under_faults() {
     let (seeds, active_runs) = (seeds(50), AtomicUsize::new(0));
     for_each_seed(&seeds, |seed| {
-        _ = active_runs
-            .fetch_add(usize::from(simulate(seed, BRIEF).0 > Duration::ZERO), Ordering::Relaxed)
+        let is_active = simulate(seed, BRIEF).0 > Duration::ZERO;
+        active_runs.fetch_add(is_active.into(), Ordering::Relaxed);
     });
     println!("figure: {} histories of records", seeds.clone().count());
     assert!(2 * active_runs.into_inner() >= seeds.count(), "hardly anything happens");

@@ -304,4 +304,6 @@ impl ClusterSync {
 }
 
 #[cfg(test)]
+mod testing;
+#[cfg(test)]
 mod tests;

@@ -52,13 +52,16 @@ impl PathProbes {
 
 /// The tunnel of a path, if it can transmit.
 pub(crate) fn egress(switch: &Switch, path: &Path) -> Result<Egress, Outcome> {
-    match &switch.plane.tables().port(path.peer.id).role {
-        Role::Tunnel(tunnel) if path.network.spec.is_encrypted() && tunnel.sealing.is_none() => {
-            Err(Outcome::NoSa)
-        }
-        Role::Tunnel(tunnel) if !tunnel.hops.is_empty() => {
-            Ok(Egress { port: path.peer.id, segment: path.network.id })
-        }
+    check_tunnel(switch, Egress { port: path.peer.id, segment: path.network.id })
+}
+
+/// Checks that a tunnel has a next hop, and an outbound SA if the network is encrypted.
+pub(crate) fn check_tunnel(switch: &Switch, egress: Egress) -> Result<Egress, Outcome> {
+    let tables = switch.plane.tables();
+    let Role::Tunnel(tunnel) = &tables.port(egress.port).role else { return Err(Outcome::NoRoute) };
+    match tunnel.network(egress.segment) {
+        Some(network) if network.sealed && tunnel.sealing.is_none() => Err(Outcome::NoSa),
+        Some(_) if !tunnel.hops.is_empty() => Ok(egress),
         _ => Err(Outcome::NoRoute),
     }
 }

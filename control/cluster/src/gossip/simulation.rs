@@ -17,6 +17,7 @@ const SOCKET_QUEUE_LENGTH: usize = 128;
 
 const SECOND: Duration = Duration::from_secs(1);
 
+#[derive(Default)]
 struct World {
     now: Duration,
     hosts: BTreeMap<HostId, SimulatedHost>,
@@ -46,12 +47,10 @@ enum Event {
 }
 
 impl World {
-    /// A cluster of hosts that all consider each other alive.
-    fn new(host_count: u64, loss: u32) -> Self {
-        let (events, partitioned, broken, observed) = Default::default();
-        let (now, hosts) = (Duration::ZERO, BTreeMap::new());
-        let mut world =
-            Self { now, hosts, events, serial: 0, loss, partitioned, broken, observed, sent: 0 };
+    /// A cluster of hosts that all consider each other alive. `run` is the seed.
+    fn new(run: u64, host_count: u64, loss: u32) -> Self {
+        seed(run);
+        let mut world = Self { loss, ..Self::default() };
         let ids: BTreeSet<_> = (1..=host_count).map(HostId).collect();
         for &id in &ids {
             // The hosts start at different times.
@@ -175,8 +174,7 @@ impl World {
 fn death_detection_times(host_count: u64, dead_count: u64, seeds: Range<u64>) -> Vec<Duration> {
     let mut times = Vec::new();
     for run in seeds {
-        seed(run);
-        let mut world = World::new(host_count, 10);
+        let mut world = World::new(run, host_count, 10);
         world.advance(SECOND);
         let deaths = (1..=dead_count).map(HostId).map(|id| {
             world.advance(Duration::from_micros(Random.gen_range(0..400_000)));
@@ -233,8 +231,7 @@ fn two_second_stall_causes_no_false_death() {
     let mut suspected = 0;
     for hosts in [2, 3, 12] {
         for run in 0..100 {
-            seed(run);
-            let mut world = World::new(hosts, 10);
+            let mut world = World::new(run, hosts, 10);
             world.advance(SECOND + Duration::from_micros(Random.gen_range(0..400_000)));
             world.stop(HostId(1), 2 * SECOND);
             world.advance(8 * SECOND);
@@ -250,8 +247,7 @@ fn two_second_stall_causes_no_false_death() {
 fn two_second_partition_causes_no_false_death() {
     for hosts in [2, 3, 12] {
         for run in 0..100 {
-            seed(run);
-            let mut world = World::new(hosts, 10);
+            let mut world = World::new(run, hosts, 10);
             world.advance(SECOND + Duration::from_micros(Random.gen_range(0..400_000)));
             world.partitioned.insert(HostId(1));
             world.advance(2 * SECOND);
@@ -269,8 +265,7 @@ fn only_the_ends_of_a_broken_path_keep_suspecting_each_other() {
     for (hosts, loss) in [(3, 0), (12, 10)] {
         let round = PROBE_INTERVAL * u32::try_from(hosts).unwrap();
         for run in 0..20 {
-            seed(run);
-            let mut world = World::new(hosts, loss);
+            let mut world = World::new(run, hosts, loss);
             world.hosts.get_mut(&HostId(1)).unwrap().detector.set_slow_probing(hosts > 3);
             let liveness = |world: &World| {
                 let seen_by = |host, other| {
@@ -297,8 +292,7 @@ fn only_the_ends_of_a_broken_path_keep_suspecting_each_other() {
 #[test]
 fn cpu_starvation_causes_no_false_death() {
     for run in 0..20 {
-        seed(run);
-        let mut world = World::new(12, 10);
+        let mut world = World::new(run, 12, 10);
         // Two hosts are starved of CPU, and the others stall occasionally.
         for _ in 0..600 {
             world.advance(Duration::from_millis(100));
@@ -317,8 +311,7 @@ fn twenty_percent_loss_causes_no_false_death() {
     for (hosts, seeds) in [(2, 0..20), (3, 0..20), (12, 0..20)] {
         let (mut suspected, minutes) = (0, seeds.end);
         for run in seeds {
-            seed(run);
-            let mut world = World::new(hosts, 200);
+            let mut world = World::new(run, hosts, 200);
             world.advance(60 * SECOND);
             assert!(world.has_no_false_deaths(), "{hosts} hosts, seed {run}");
             suspected += world.count(Liveness::Suspect);
@@ -333,16 +326,13 @@ fn twenty_percent_loss_causes_no_false_death() {
 fn restarted_host_is_seen_alive_within_a_second() {
     let mut times = Vec::new();
     for run in 0..50 {
-        seed(run);
-        let mut world = World::new(12, 10);
+        let mut world = World::new(run, 12, 10);
         world.stop(HostId(1), Duration::MAX);
         world.advance(10 * SECOND);
         let restarted_at = world.now;
         // With a clock that was set back, the others know a later boot epoch.
-        world.start(
-            HostId(1),
-            [0, FIRST_BOOT_EPOCH, 2 * FIRST_BOOT_EPOCH][usize::try_from(run % 3).unwrap()],
-        );
+        let boot_epoch = run % 3 * FIRST_BOOT_EPOCH;
+        world.start(HostId(1), boot_epoch);
         world.advance(3 * SECOND);
         let times_seen = world.detection_times(HostId(1), Liveness::Alive, restarted_at);
         assert_eq!(times_seen.len(), 11, "seed {run}");
@@ -350,17 +340,15 @@ fn restarted_host_is_seen_alive_within_a_second() {
         assert_eq!(world.hosts[&HostId(1)].detector.alive(), 11, "seed {run}");
     }
     times.sort();
-    assert!(
-        print_percentiles("a host that starts again is alive for each other one", &times) < SECOND
-    );
+    let p99 = print_percentiles("a host that starts again is alive for each other one", &times);
+    assert!(p99 < SECOND);
 }
 
 #[test]
 fn hosts_are_seen_alive_after_a_partition_heals() {
     let mut times = Vec::new();
     for run in 0..20 {
-        seed(run);
-        let mut world = World::new(12, 10);
+        let mut world = World::new(run, 12, 10);
         world.partitioned = (1..=5).map(HostId).collect();
         world.advance(10 * SECOND);
         for (id, host) in &world.hosts {
@@ -376,8 +364,6 @@ fn hosts_are_seen_alive_after_a_partition_heals() {
         );
     }
     times.sort();
-    assert!(
-        print_percentiles("after a partition, a host is alive for each other one", &times)
-            < 3 * SECOND
-    );
+    let p99 = print_percentiles("after a partition, a host is alive for each other one", &times);
+    assert!(p99 < 3 * SECOND);
 }

@@ -54,9 +54,12 @@ fn a_stable_cluster_needs_one_timer_per_probe() {
 }
 
 fn timers_in_ten_seconds(probes_slowly: bool) -> usize {
-    let (mut local, mut peer) = (detector(LOCAL, BOOT_EPOCH), detector(PEER, BOOT_EPOCH));
+    let [mut local, mut peer] = [LOCAL, PEER].map(|host| detector(host, BOOT_EPOCH));
     local.set_slow_probing(probes_slowly);
     exchange(&mut local, &mut peer, Duration::ZERO, 10 * SECOND);
+    let deliver = |from: &mut Detector, to: &mut Detector, now| {
+        from.take_outgoing().iter().for_each(|(_, message)| to.receive(message, now).unwrap());
+    };
     let mut timers = 0;
     while local.due() < 20 * SECOND {
         let now = local.due().min(peer.due());
@@ -65,13 +68,8 @@ fn timers_in_ten_seconds(probes_slowly: bool) -> usize {
         for _ in 0..2 {
             local.handle_timeout(now);
             peer.handle_timeout(now);
-            local
-                .take_outgoing()
-                .iter()
-                .for_each(|(_, message)| peer.receive(message, now).unwrap());
-            peer.take_outgoing()
-                .iter()
-                .for_each(|(_, message)| local.receive(message, now).unwrap());
+            deliver(&mut local, &mut peer, now);
+            deliver(&mut peer, &mut local, now);
         }
     }
     assert_eq!((local.alive(), local.stalled), (1, Duration::ZERO));
@@ -80,7 +78,7 @@ fn timers_in_ten_seconds(probes_slowly: bool) -> usize {
 
 #[test]
 fn replayed_messages_do_not_revive_a_dead_host() {
-    let (mut local, mut peer) = (detector(LOCAL, BOOT_EPOCH), detector(PEER, BOOT_EPOCH));
+    let [mut local, mut peer] = [LOCAL, PEER].map(|host| detector(host, BOOT_EPOCH));
     // Long enough to capture a reply for every probe number.
     let captured = exchange(&mut local, &mut peer, Duration::ZERO, 60 * SECOND);
     assert_eq!((local.alive(), peer.alive()), (1, 1));
@@ -108,7 +106,7 @@ fn replayed_messages_do_not_revive_a_dead_host() {
 
 #[test]
 fn local_stall_does_not_count_against_the_suspicion_timeout() {
-    let (mut local, mut peer) = (detector(LOCAL, BOOT_EPOCH), detector(PEER, BOOT_EPOCH));
+    let [mut local, mut peer] = [LOCAL, PEER].map(|host| detector(host, BOOT_EPOCH));
     exchange(&mut local, &mut peer, Duration::ZERO, SECOND);
     local.changes();
     while local.changes().is_empty() {
@@ -140,7 +138,7 @@ fn silent_host_stays_suspect_until_it_is_removed() {
 
 #[test]
 fn malformed_messages_and_unknown_senders_are_rejected() {
-    let (mut local, mut peer) = (detector(LOCAL, BOOT_EPOCH), detector(PEER, BOOT_EPOCH));
+    let [mut local, mut peer] = [LOCAL, PEER].map(|host| detector(host, BOOT_EPOCH));
     let captured = exchange(&mut local, &mut peer, Duration::ZERO, SECOND);
     let longest = captured.iter().max_by_key(|message| message.len()).unwrap();
     for length in 0..longest.len() {
@@ -158,7 +156,7 @@ fn malformed_messages_and_unknown_senders_are_rejected() {
 
 #[test]
 fn gossip_about_non_members_is_ignored() {
-    let (mut local, mut peer) = (detector(LOCAL, BOOT_EPOCH), detector(PEER, BOOT_EPOCH));
+    let [mut local, mut peer] = [LOCAL, PEER].map(|host| detector(host, BOOT_EPOCH));
     let non_member = HostId(3);
     peer.set_members(&BTreeSet::from([LOCAL, PEER, non_member]), Duration::ZERO);
     let members = iter::once(Member::alive(GossipId::new(non_member, 1)));

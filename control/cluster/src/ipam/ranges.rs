@@ -122,7 +122,7 @@ impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
     }
 
     /// Gives a range to a holder, and drops all blocks that overlap it.
-    pub(crate) fn seize(&mut self, range: Range, holder: Holder) {
+    pub(crate) fn reassign(&mut self, range: Range, holder: Holder) {
         while let Some((first, _)) = self.last_within(range) {
             self.forget(first);
         }

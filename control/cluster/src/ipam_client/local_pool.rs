@@ -31,7 +31,7 @@ pub struct PendingReleases {
 #[derive(Debug)]
 pub struct PendingGrant {
     since: Instant,
-    _own: Rc<()>,
+    _registration: Rc<()>,
 }
 
 impl PendingReleases {
@@ -44,7 +44,7 @@ impl PendingReleases {
 
     /// Registers a caller that is about to request a grant.
     pub fn wait(&self, now: Instant) -> PendingGrant {
-        PendingGrant { since: now, _own: Rc::clone(&self.waiting) }
+        PendingGrant { since: now, _registration: Rc::clone(&self.waiting) }
     }
 
     /// Whether a seemingly idle block may have been granted to a caller that has not seen the reply yet.

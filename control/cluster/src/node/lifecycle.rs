@@ -271,15 +271,12 @@ impl LocalNode {
     /// may never be answered.
     pub(crate) fn apply_liveness(&mut self, change: gossip::Change) -> Result<(), Error> {
         let gossip::Change { host, liveness, has_returned } = change;
-        for (hosts, belongs) in [
-            (&mut self.alive, liveness == Liveness::Alive),
-            (&mut self.dead, liveness == Liveness::Dead),
-        ] {
-            if belongs {
-                hosts.insert(host)
-            } else {
-                hosts.remove(&host)
-            };
+        self.alive.remove(&host);
+        self.dead.remove(&host);
+        match liveness {
+            Liveness::Alive => _ = self.alive.insert(host),
+            Liveness::Dead => _ = self.dead.insert(host),
+            Liveness::Suspect => {}
         }
         if liveness != Liveness::Suspect {
             self.replica.set_dead(host, liveness == Liveness::Dead);

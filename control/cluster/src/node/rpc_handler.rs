@@ -459,12 +459,13 @@ mod tests {
     use crate::ipam_client::grants::GrantStore;
     use crate::node::lifecycle::{certified, self_signed_certificate};
     use crate::pki::verifiers::{AcceptAnyClient, CaVerifier};
+    use crate::records::LocalRecords;
     use crate::records::relays::{RELAY_THRESHOLD, RecordScope, Subscriptions};
     use crate::records::replica::sync_from;
-    use crate::records::{EndpointRecord, LocalRecords};
     use crate::rpc::client::RpcClient;
     use crate::rpc::server::serve;
     use crate::rpc::transport::PROTOCOL;
+    use crate::testing::record;
 
     const HOSTS: usize = RELAY_THRESHOLD;
     const IDLE: Duration = Duration::from_secs(60);
@@ -477,15 +478,8 @@ mod tests {
         }
     }
 
-    fn local_records(endpoints: u8) -> LocalRecords {
-        let record = |number: u8| EndpointRecord {
-            vni: 5000,
-            name: format!("web-{number}"),
-            aliases: Vec::new(),
-            addresses: vec![format!("10.0.0.{number}/24").parse().unwrap()],
-            mac: format!("02:42:0a:00:00:{number:02x}"),
-        };
-        let records = (0..endpoints).map(record).collect();
+    fn local_records(endpoints: u32) -> LocalRecords {
+        let records = (0..endpoints).map(|n| record(5000, format!("web-{n}"), n)).collect();
         LocalRecords { records, networks: [5000].into() }
     }
 

@@ -25,7 +25,7 @@ use crate::HostId;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay of a pre-vote after the leader's lease ends, and between two pre-votes.
 const PRE_VOTE_DELAY: Range<Duration> = Duration::from_millis(50)..Duration::from_millis(400);
-const OBJECTION_TIMEOUT: Duration = Duration::from_millis(300);
+const REFUSAL_TIMEOUT: Duration = Duration::from_millis(300);
 /// After this long, a follower starts an election without a pre-vote. Managers of the first release
 /// answer none.
 const FALLBACK_TIMEOUT: Range<Duration> = Duration::from_secs(9)..Duration::from_secs(12);
@@ -100,7 +100,7 @@ impl Manager {
             let mut groups = membership.get_joint_config().iter();
             let is_majority =
                 groups.all(|group| 2 * group.intersection(&agreed).count() > group.len());
-            let deadline = started + if is_majority { OBJECTION_TIMEOUT } else { VOTE_TIMEOUT };
+            let deadline = started + if is_majority { REFUSAL_TIMEOUT } else { VOTE_TIMEOUT };
             match timeout_at(deadline, responses.join_next()).await {
                 Ok(Some(Ok((voter, Some(true))))) => _ = agreed.insert(voter),
                 Ok(Some(Ok((voter, Some(false))))) if Some(voter) == leader => return false,

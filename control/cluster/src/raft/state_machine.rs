@@ -269,15 +269,17 @@ mod tests {
     use crate::raft::types::{self, Random};
     use crate::state::members::Change;
     use crate::state::network_members::NetworkPeers;
-    use crate::state::{Command, RaftOperation, Request, Session};
+    use crate::state::{Command, RaftOperation};
     use crate::testing::{self, create_network as create};
 
     const HOSTS: u16 = 300;
 
-    fn join_network(host: HostId) -> RaftOperation {
-        let session = Session { generation: 1, start: 0 };
-        let asks = vec![AllocRequest::Attend { networks: [5000].into() }];
-        RaftOperation::Serve(Request { host, session, serial: 1, asks })
+    fn new_machine() -> StateMachine {
+        StateMachine::new(LogStore::open_on(InMemoryBackend::new()).unwrap()).unwrap()
+    }
+
+    fn admit(number: u16) -> RaftOperation {
+        RaftOperation::Change(Change::Admit(testing::member(number, crate::Role::Worker)))
     }
 
     async fn apply(machine: &StateMachine, index: u64, operation: RaftOperation) {
@@ -290,19 +292,10 @@ mod tests {
     #[test]
     fn incremental_view_updates_stay_small_in_a_large_cluster() {
         testing::run_paused(async {
-            let machine =
-                StateMachine::new(LogStore::open_on(InMemoryBackend::new()).unwrap()).unwrap();
-            let ask = |serial, ask| {
-                let session = Session { generation: 1, start: 0 };
-                RaftOperation::Serve(Request { host: HostId(1), session, serial, asks: vec![ask] })
-            };
+            let machine = new_machine();
+            let ask = |serial, op| testing::serve(HostId(1), serial, op);
             let remove = || AllocRequest::RemoveNetwork { name: "b".to_owned() };
-            let admissions = (1..=HOSTS).map(|number| {
-                vec![RaftOperation::Change(Change::Admit(testing::member(
-                    number,
-                    crate::Role::Worker,
-                )))]
-            });
+            let admissions = (1..=HOSTS).map(|number| vec![admit(number)]);
             let changes = [
                 vec![ask(1, create("b")), ask(2, create("c")), ask(3, create("a"))],
                 vec![ask(4, remove()), ask(5, create("b"))],
@@ -331,18 +324,9 @@ mod tests {
     fn view_updates_are_batched_when_many_hosts_join_a_network() {
         types::seed(67);
         testing::run_paused(async {
-            let machine =
-                StateMachine::new(LogStore::open_on(InMemoryBackend::new()).unwrap()).unwrap();
+            let machine = new_machine();
             for number in 1..=HOSTS {
-                apply(
-                    &machine,
-                    number.into(),
-                    RaftOperation::Change(Change::Admit(testing::member(
-                        number,
-                        crate::Role::Worker,
-                    ))),
-                )
-                .await;
+                apply(&machine, number.into(), admit(number)).await;
             }
             let (bytes, updates) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
             let listen = |host| {
@@ -350,12 +334,10 @@ mod tests {
                     (machine.clone(), Rc::clone(&bytes), Rc::clone(&updates));
                 spawn_local(async move {
                     let mut view = View::default();
-                    while view
-                        .present
-                        .iter()
-                        .flat_map(NetworkPeers::values)
-                        .all(|peers| peers.len() < usize::from(HOSTS) - 1)
-                    {
+                    let peer_count = |view: &View| {
+                        view.present.iter().flat_map(NetworkPeers::values).flatten().count()
+                    };
+                    while peer_count(&view) < usize::from(HOSTS) - 1 {
                         let update = machine.next(host, view.edition()).await;
                         bytes.set(bytes.get() + serde_json::to_vec(&update).unwrap().len());
                         updates.set(updates.get() + 1);
@@ -367,8 +349,9 @@ mod tests {
                 (1..=HOSTS).map(|number| listen(HostId(number.into()))).collect();
             for number in 1..=HOSTS {
                 sleep(Duration::from_millis(Random.gen_range(0..10))).await;
-                apply(&machine, u64::from(HOSTS + number), join_network(HostId(number.into())))
-                    .await;
+                let join = AllocRequest::Attend { networks: [5000].into() };
+                let join = testing::serve(HostId(number.into()), 1, join);
+                apply(&machine, u64::from(HOSTS + number), join).await;
             }
             for listener in listeners {
                 listener.await.unwrap();

@@ -37,14 +37,8 @@ pub(crate) struct RpcClient {
 
 impl RpcClient {
     pub(crate) fn new(to: SocketAddr, tls: Arc<ClientConfig>) -> Self {
-        Self {
-            to,
-            tls,
-            connection: None,
-            is_fresh: false,
-            keepalive: None,
-            handshake_timeout: CONNECT_TIMEOUT,
-        }
+        let handshake_timeout = CONNECT_TIMEOUT;
+        Self { to, tls, connection: None, is_fresh: false, keepalive: None, handshake_timeout }
     }
 
     pub(crate) fn with_handshake_timeout(self, handshake_timeout: Duration) -> Self {

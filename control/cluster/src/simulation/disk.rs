@@ -81,24 +81,18 @@ impl Disk {
             last if last == pending_count => content.small_files.clone(),
             earlier => content.before.swap_remove(earlier),
         };
-        let (current, writes_left) = (file.clone(), content.writes_left);
-        let content =
-            Content { current, synced: file, small_files, writes_left, ..Content::default() };
-        Self(Arc::new(Mutex::new(content)))
+        Self::synced(file, small_files, content.writes_left)
     }
 
     pub(super) fn kill_processes(&self) -> Self {
         let content = self.content();
-        let (current, small_files, writes_left) =
-            (content.current.clone(), content.small_files.clone(), content.writes_left);
-        let synced = current.clone();
-        Self(Arc::new(Mutex::new(Content {
-            current,
-            synced,
-            small_files,
-            writes_left,
-            ..Content::default()
-        })))
+        Self::synced(content.current.clone(), content.small_files.clone(), content.writes_left)
+    }
+
+    fn synced(synced: Vec<u8>, small_files: SmallFiles, writes_left: Option<u32>) -> Self {
+        let current = synced.clone();
+        let content = Content { current, synced, small_files, writes_left, ..Content::default() };
+        Self(Arc::new(Mutex::new(content)))
     }
 
     /// Makes the disk full after a few more writes, or frees its space.

@@ -161,49 +161,44 @@ impl Daemon {
 
     async fn run_workload(&self) {
         while !self.is_over() {
-            let network = NETWORKS.choose(&mut Random).unwrap().to_string();
-            let (protocol, service) = (6, "web".to_owned());
-            match Random.gen_range(0..20) {
-                0 => {
-                    let prefix = "10.0.9.0/26".parse().unwrap();
-                    let subnet = SubnetRequest::Given { prefix, range: None, kept: Vec::new() };
-                    let subnets =
-                        Some(vec![if network == "db" { subnet } else { SubnetRequest::V4 }]);
-                    let (vni, settings) = (None, String::new());
-                    let _ = self
-                        .request_grant(AllocRequest::CreateNetwork {
-                            name: network,
-                            subnets,
-                            vni,
-                            settings,
-                        })
-                        .await;
-                }
-                1 => self.remove(network).await,
-                2 => {
-                    let address = IpAddr::from([10, 0, 9, Random.gen_range(0..64)]);
-                    self.start("db", Some(address)).await;
-                }
-                3..=9 => self.start(&network, None).await,
-                10..=16 => self.stop(),
-                17 => {
-                    let port = Random.r#gen::<bool>().then(|| Random.gen_range(8_000..8_003));
-                    let network = "web".to_owned();
-                    let _ = self
-                        .request_grant(AllocRequest::Publish { protocol, port, service, network })
-                        .await;
-                }
-                _ => {
-                    let port = self.held.borrow().ports.choose(&mut Random).map(|grant| grant.port);
-                    if let Some(port) = port {
-                        let _ = self
-                            .request_grant(AllocRequest::Unpublish { protocol, port, service })
-                            .await;
-                    }
-                }
+            if let Some(op) = self.random_step().await {
+                let _ = self.request_grant(op).await;
             }
             sleep(Duration::from_millis(Random.gen_range(0..500))).await;
         }
+    }
+
+    /// Starts or stops a container, removes a network, or returns a request to send.
+    async fn random_step(&self) -> Option<AllocRequest> {
+        let name = NETWORKS.choose(&mut Random)?.to_string();
+        let (protocol, service) = (6, "web".to_owned());
+        match Random.gen_range(0..20) {
+            0 => {
+                let prefix = "10.0.9.0/26".parse().unwrap();
+                let subnet = SubnetRequest::Given { prefix, range: None, kept: Vec::new() };
+                let subnets = Some(vec![if name == "db" { subnet } else { SubnetRequest::V4 }]);
+                let (vni, settings) = (None, String::new());
+                return Some(AllocRequest::CreateNetwork { name, subnets, vni, settings });
+            }
+            1 => self.remove(name).await,
+            2 => self.start("db", Some([10, 0, 9, Random.gen_range(0..64)].into())).await,
+            3..=9 => self.start(&name, None).await,
+            10..=16 => self.stop(),
+            17 => {
+                let port = Random.r#gen::<bool>().then(|| Random.gen_range(8_000..8_003));
+                return Some(AllocRequest::Publish {
+                    protocol,
+                    port,
+                    service,
+                    network: "web".into(),
+                });
+            }
+            _ => {
+                let port = self.held.borrow().ports.choose(&mut Random)?.port;
+                return Some(AllocRequest::Unpublish { protocol, port, service });
+            }
+        }
+        None
     }
 
     async fn maintain_pool(&self) {

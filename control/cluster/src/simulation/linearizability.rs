@@ -177,7 +177,7 @@ impl Call {
                 })
             }
             Outcome::Review(later) => {
-                self.asks.iter().for_each(|op| model.presume(self, op, later));
+                self.asks.iter().for_each(|op| model.infer_result(self, op, later));
                 true
             }
             Outcome::Pending => false,

@@ -119,7 +119,7 @@ async fn init_cluster(world: &Rc<World>) {
 fn simulate(seed: u64) -> History {
     types::seed(seed);
     testing::run_paused(async {
-        let world = Rc::new(World::new());
+        let world = Rc::new(World::default());
         let checker = Rc::new(InvariantChecker::new(Rc::clone(&world)));
         let calls = Rc::new(Calls::new(Rc::clone(&world)));
         init_cluster(&world).await;
@@ -210,7 +210,7 @@ fn with_voters(seed: u64, scenario: impl AsyncFnOnce(&World)) {
     let _reporter = SeedReporter(seed);
     types::seed(seed);
     testing::run_paused(async {
-        let world = Rc::new(World::new());
+        let world = Rc::new(World::default());
         init_cluster(&world).await;
         for id in (2..=MANAGERS).map(HostId) {
             world.start(id).await;

@@ -143,7 +143,7 @@ impl Model {
 
     /// Applies an operation whose reply was lost, by inferring its result from the grants that the host
     /// had `later`.
-    pub(super) fn presume(&mut self, call: &Call, op: &AllocRequest, later: &[Grant]) {
+    pub(super) fn infer_result(&mut self, call: &Call, op: &AllocRequest, later: &[Grant]) {
         let held = self.held_by(call.host);
         let mut new_grants = later.iter().filter(|grant| !held.contains(grant));
         let grant = match op {

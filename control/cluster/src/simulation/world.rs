@@ -31,8 +31,18 @@ use crate::{HostId, Role};
 
 const SNAPSHOT_INTERVAL: u64 = 24;
 
+/// The time at which a simulation began.
+struct Start(Instant);
+
+impl Default for Start {
+    fn default() -> Self {
+        Self(Instant::now())
+    }
+}
+
+#[derive(Default)]
 pub(super) struct World {
-    started: Instant,
+    started: Start,
     disks: RefCell<BTreeMap<HostId, Disk>>,
     running: RefCell<BTreeMap<HostId, Running>>,
     /// The hosts without power.
@@ -62,30 +72,15 @@ pub(super) struct Lost;
 type Submitted = Result<(u64, Reply), Option<HostId>>;
 
 impl World {
-    pub(super) fn new() -> Self {
-        let (disks, running, down, known, cuts, loss, duplicates, clocks) = Default::default();
-        Self {
-            started: Instant::now(),
-            disks,
-            running,
-            down,
-            known,
-            cuts,
-            loss,
-            duplicates,
-            clocks,
-        }
-    }
-
     pub(super) fn elapsed(&self) -> Duration {
-        self.started.elapsed()
+        self.started.0.elapsed()
     }
 
     /// Starts a manager on its disk, unless the disk is full.
     pub(super) async fn start(self: &Rc<Self>, id: HostId) {
         let disk = self.disk(id);
         let (sender, started) = tokio::sync::oneshot::channel();
-        let transport = SimulatedTransport { from: id, world: Rc::clone(self) };
+        let transport = SimulatedTransport { link: (id, id), world: Rc::clone(self) };
         let world = Rc::clone(self);
         let pre_vote = move |to, _, request| {
             let world = Rc::clone(&world);
@@ -230,7 +225,7 @@ impl World {
     }
 
     /// Delivers a message after a random delay, or loses it.
-    async fn carry(&self, from: HostId, to: HostId) -> Result<(), Lost> {
+    async fn deliver(&self, from: HostId, to: HostId) -> Result<(), Lost> {
         sleep(Duration::from_micros(Random.gen_range(100..20_000))).await;
         let is_lost = Random.gen_range(0..1_000) < self.loss.get();
         if is_lost || self.cuts.borrow().contains(&(from, to)) { Err(Lost) } else { Ok(()) }
@@ -241,9 +236,9 @@ impl World {
         (from, to): (HostId, HostId),
         work: impl AsyncFnOnce(Manager) -> T,
     ) -> Result<T, Lost> {
-        self.carry(from, to).await?;
+        self.deliver(from, to).await?;
         let answer = work(self.manager(to).ok_or(Lost)?).await;
-        self.carry(to, from).await?;
+        self.deliver(to, from).await?;
         Ok(answer)
     }
 
@@ -253,7 +248,7 @@ impl World {
         operation: RaftOperation,
     ) -> Result<Submitted, Lost> {
         let start = self.clocks.borrow().get(&link.1).copied().unwrap_or_default();
-        let command = Command { time: start + self.started.elapsed(), wish: operation };
+        let command = Command { time: start + self.started.0.elapsed(), wish: operation };
         let call = self.call(link, async |manager| manager.raft.client_write(command).await);
         Ok(match call.await? {
             Ok(response) => Ok((response.log_id.index, response.data)),
@@ -263,24 +258,19 @@ impl World {
 }
 
 pub(super) struct SimulatedTransport {
-    from: HostId,
-    world: Rc<World>,
-}
-
-pub(super) struct SimulatedConnection {
     link: (HostId, HostId),
     world: Rc<World>,
 }
 
 impl RaftNetworkFactory<RaftTypes> for SimulatedTransport {
-    type Network = SimulatedConnection;
+    type Network = Self;
 
-    async fn new_client(&mut self, to: HostId, _: &BasicNode) -> SimulatedConnection {
-        SimulatedConnection { link: (self.from, to), world: Rc::clone(&self.world) }
+    async fn new_client(&mut self, to: HostId, _: &BasicNode) -> Self {
+        Self { link: (self.link.0, to), world: Rc::clone(&self.world) }
     }
 }
 
-impl SimulatedConnection {
+impl SimulatedTransport {
     /// Sends a request, and possibly a delayed duplicate whose response is discarded.
     async fn send<T>(
         &self,
@@ -299,14 +289,14 @@ impl SimulatedConnection {
 
 type RaftRpcError = RPCError<HostId, BasicNode, RaftError<HostId>>;
 
-impl RaftNetwork<RaftTypes> for SimulatedConnection {
+impl RaftNetwork<RaftTypes> for SimulatedTransport {
     async fn append_entries(
         &mut self,
         entries: AppendEntriesRequest<RaftTypes>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<HostId>, RaftRpcError> {
         let answer = self.send(async move |manager| manager.raft.append_entries(entries).await);
-        received(answer.await).map_err(failed)
+        Ok(received(answer.await)?)
     }
 
     async fn vote(
@@ -315,7 +305,7 @@ impl RaftNetwork<RaftTypes> for SimulatedConnection {
         _: RPCOption,
     ) -> Result<VoteResponse<HostId>, RaftRpcError> {
         let answer = self.send(async move |manager| manager.raft.vote(request).await);
-        received(answer.await).map_err(failed)
+        Ok(received(answer.await)?)
     }
 
     async fn full_snapshot(
@@ -327,17 +317,11 @@ impl RaftNetwork<RaftTypes> for SimulatedConnection {
     ) -> Result<SnapshotResponse<HostId>, StreamingError<RaftTypes, Fatal<HostId>>> {
         let install =
             async |manager: Manager| manager.raft.install_full_snapshot(vote, snapshot).await;
-        let answer = self.world.call(self.link, install).await;
-        let answer = answer.map_err(|lost| StreamingError::Unreachable(Unreachable::new(&lost)))?;
-        answer.map_err(|_| StreamingError::Unreachable(Unreachable::new(&Lost)))
+        Ok(received(self.world.call(self.link, install).await)?)
     }
 }
 
 /// A failed manager sends no response.
-fn received<T>(answer: Result<Result<T, RaftError<HostId>>, Lost>) -> Result<T, Lost> {
-    answer?.map_err(|_| Lost)
-}
-
-fn failed(lost: Lost) -> RaftRpcError {
-    RPCError::Unreachable(Unreachable::new(&lost))
+fn received<T, E>(answer: Result<Result<T, E>, Lost>) -> Result<T, Unreachable> {
+    answer.ok().and_then(Result::ok).ok_or_else(|| Unreachable::new(&Lost))
 }

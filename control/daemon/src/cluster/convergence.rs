@@ -19,7 +19,6 @@ use dataplane::pipeline::Egress;
 use dataplane::wire::greeting::Greeting;
 use model::{Change, Network, Stored};
 use pipelines::bridge::multicast::SNOOPING_MAC;
-use pipelines::tables::Role;
 use protocols::host_stack::ProbeEvent;
 use protocols::snooping::Outgoing;
 use switch::Switch;
@@ -27,6 +26,7 @@ use switch::Switch;
 use super::endpoints::EndpointKey;
 use super::state::WarnOnce;
 use crate::kind::network_with_vni;
+use crate::path_probes::check_tunnel;
 
 const MAX_SAMPLES: usize = 256;
 /// A probe is repeated after a quarter of the time elapsed so far, but no sooner than this.
@@ -150,7 +150,7 @@ impl ConvergenceProbes {
                 return false;
             }
             let egress = remote.map(|remote| Egress { port: remote.peer, segment: network.id });
-            if egress.is_some_and(|egress| context.is_tunnel_ready(egress)) {
+            if egress.is_some_and(|egress| check_tunnel(context.switch, egress).is_ok()) {
                 let frame = Greeting::Hello { to: probe.mac }.frame(SNOOPING_MAC).into();
                 frames.push(Outgoing { host: network.host, to: None, frame });
             }
@@ -173,7 +173,7 @@ impl ConvergenceProbes {
         let frame = Greeting::Answer { of: mac, age }.frame(SNOOPING_MAC).into();
         let egress = Egress { port: probe.from, segment };
         let reply = Outgoing { host: probe.host, to: Some(egress), frame };
-        context.is_tunnel_ready(egress).then_some(reply)
+        check_tunnel(context.switch, egress).is_ok().then_some(reply)
     }
 
     /// Returns `None` if the reply matches no pending probe.
@@ -214,13 +214,5 @@ impl ProbeContext<'_> {
         let peers = &self.switch.inventory.model().peers;
         let peer = self.view.members.get(&host).and_then(|member| peers.get(&member.name));
         peer.is_some_and(|peer| peer.id == port)
-    }
-
-    /// Whether a tunnel has a next hop, and an outbound SA if the network is encrypted.
-    fn is_tunnel_ready(&self, egress: Egress) -> bool {
-        let tables = self.switch.plane.tables();
-        let Role::Tunnel(tunnel) = &tables.port(egress.port).role else { return false };
-        let network = tunnel.network(egress.segment).filter(|_| !tunnel.hops.is_empty());
-        network.is_some_and(|network| !network.sealed || tunnel.sealing.is_some())
     }
 }

@@ -3,14 +3,13 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use cluster::ipam::allocator::{AllocRequest, NetworkDefinition};
+use cluster::ipam::allocator::AllocRequest;
 use cluster::raft::view::View;
-use cluster::records::{EndpointRecord, RemoteRecords};
-use cluster::state::members::Member;
-use cluster::{ClusterEvent, HostId, Liveness, NodeInfo, Role};
-use config::{CLUSTER_PORT, Fingerprint};
+use cluster::records::{Item, RemoteRecords};
+use cluster::{ClusterEvent, HostId, Liveness, NodeInfo};
 use serde_json::json;
 
+use super::testing::{FAR, endpoint};
 use crate::Kind;
 use crate::testing::TestDaemon;
 
@@ -20,134 +19,79 @@ impl super::ClusterSync {
     }
 }
 
-/// An underlay that waits for its device, a network over it, and an endpoint.
-pub(super) const FAR: &str = "[underlay]\ndevice = \"nowhere\"\naddress = \"192.0.2.1\"\n\
-                   [[network]]\nname = \"far\"\ndriver = \"overlay\"\nvni = 5000\n\
-                   subnets = [\"10.9.0.0/24\"]\n\
-                   [[port]]\nnetwork = \"far\"\nname = \"own\"\nkind = \"memory\"\n\
-                   address = \"10.9.0.9/24\"\n";
-
-/// The member `host-NUMBER` at 192.0.2.NUMBER, with protocol version 1.
-pub(super) fn member(node: &TestDaemon, number: u8, is_local: bool) -> (HostId, Member) {
-    let (name, ip) = (format!("host-{number}"), IpAddr::from([192, 0, 2, number]));
-    let fingerprint = if is_local { node.daemon.fingerprint() } else { Fingerprint([number; 32]) };
-    let (role, address, underlay) = (Role::Worker, (ip, CLUSTER_PORT).into(), vec![ip]);
-    (HostId(number.into()), Member { name, role, address, underlay, fingerprint, version: 1 })
-}
-
-/// A view with these members. The local host is host 1.
-fn view(node: &TestDaemon, hosts: &[u8]) -> ClusterEvent {
-    let member = |&number: &u8| member(node, number, number == 1);
-    ClusterEvent::Cluster(View { members: hosts.iter().map(member).collect(), ..View::default() })
-}
-
-/// Adds cluster networks to a view.
-fn with_networks(view: ClusterEvent, networks: &[(&str, u32, &str)]) -> ClusterEvent {
-    let ClusterEvent::Cluster(view) = view else { panic!("{view:?}") };
-    let network = |&(name, vni, subnet): &(&str, u32, &str)| NetworkDefinition {
-        name: name.to_owned(),
-        vni,
-        subnets: vec![subnet.parse().unwrap()],
-        settings: json!({ "internal": true }).to_string(),
-    };
-    ClusterEvent::Cluster(View { networks: networks.iter().map(network).collect(), ..view })
-}
-
-/// An event that replaces a host's records by these endpoints.
-fn records_event(host: u64, records: Vec<EndpointRecord>) -> ClusterEvent {
-    ClusterEvent::Said(
-        HostId(host),
-        RemoteRecords { records: records.into_iter().collect(), ..RemoteRecords::default() },
-    )
-}
-
 /// One endpoint record for each name and last address octet.
-fn records(vni: u32, endpoints: &[(&str, u8)]) -> Vec<EndpointRecord> {
-    let record = |&(name, last_octet): &(&str, u8)| EndpointRecord {
-        vni,
-        name: name.to_owned(),
-        aliases: vec![format!("also-{name}")],
-        addresses: vec![format!("10.9.0.{last_octet}/24").parse().unwrap()],
-        mac: format!("02:42:0a:09:00:{last_octet:02x}"),
-    };
-    endpoints.iter().map(record).collect()
+fn records(vni: u32, endpoints: &[(&str, u8)]) -> Vec<Item> {
+    endpoints.iter().map(|&(name, last_octet)| endpoint(vni, name, [0, last_octet], 24)).collect()
+}
+
+fn move_member(view: &mut View, host: u64, last_octet: u8) {
+    view.members.get_mut(&HostId(host)).unwrap().underlay = vec![[192, 0, 2, last_octet].into()];
 }
 
 /// The name, peer and address of each remote.
 fn remotes(node: &TestDaemon) -> Vec<String> {
-    let model = node.daemon.switch().inventory.model();
     let describe = |remote: &model::Remote| format!("{} {}", remote.spec, remote.addresses[0]);
-    let mut lines: Vec<_> = model.remotes.values().map(|remote| describe(remote)).collect();
+    let mut lines: Vec<_> =
+        node.applied().remotes.values().map(|remote| describe(remote)).collect();
     lines.sort();
     lines
 }
 
 fn peers(node: &TestDaemon) -> Vec<String> {
-    node.daemon.switch().inventory.model().peers.keys().cloned().collect()
+    node.applied().peers.keys().cloned().collect()
 }
 
 #[test]
 fn members_become_peers_and_their_endpoints_remotes() {
     let mut node = TestDaemon::new(FAR);
-    let members = view(&node, &[1, 2, 3]);
     // Records may arrive before the view that has their host.
-    node.daemon.follow_cluster([records_event(2, records(5000, &[("web", 20), ("db", 21)]))]);
+    node.set_records(2, records(5000, &[("web", 20), ("db", 21)]));
     assert!(remotes(&node).is_empty());
-    node.daemon.follow_cluster([members]);
+    node.set_view(node.view(&[1, 2, 3]));
     assert_eq!(peers(&node), ["host-2", "host-3"]);
     let error = node.daemon.remove(Kind::Peer, "host-2").unwrap_err().to_string();
     assert!(error.contains("`heddle cluster rm`"), "{error}");
-    node.daemon.follow_cluster([records_event(3, records(5000, &[("web", 30), ("own", 9)]))]);
+    node.set_records(3, records(5000, &[("web", 30), ("own", 9)]));
     let expected = [
         "`db` on `host-2` 10.9.0.21/24",
         "`web` on `host-2` 10.9.0.20/24",
         "`web` on `host-3` 10.9.0.30/24",
     ];
     assert_eq!(remotes(&node), expected, "a remote with a local address is rejected");
-    node.daemon.follow_cluster([records_event(2, records(5000, &[("web", 22)]))]);
+    node.set_records(2, records(5000, &[("web", 22)]));
     assert_eq!(remotes(&node), ["`web` on `host-2` 10.9.0.22/24", expected[2]]);
 
     let restarted = node.after_crash(FAR).unwrap();
     assert_eq!((peers(&restarted), remotes(&restarted).len()), (peers(&node), 0));
-    node.daemon.follow_cluster([view(&node, &[1, 3])]);
+    node.set_view(node.view(&[1, 3]));
     assert_eq!(
         (peers(&node), remotes(&node)),
         (vec!["host-3".to_owned()], vec![expected[2].to_owned()])
     );
-    node.daemon.follow_cluster([ClusterEvent::Cluster(View::default())]);
+    node.set_view(View::default());
     assert!(peers(&node).is_empty() && remotes(&node).is_empty());
 }
 
 /// A daemon that has a view of these hosts, and the endpoint `web` of host 2.
 fn with_remote_endpoint(hosts: &[u8]) -> TestDaemon {
-    let mut node = TestDaemon::new(FAR);
-    let endpoint = records_event(2, records(5000, &[("web", 20)]));
-    node.daemon.follow_cluster([view(&node, hosts), endpoint]);
+    let mut node = TestDaemon::member_of(hosts, FAR);
+    node.set_records(2, records(5000, &[("web", 20)]));
     node
 }
 
 #[test]
 fn member_with_new_address_keeps_its_peer_and_remotes() {
     let mut node = with_remote_endpoint(&[1, 2]);
-    let ClusterEvent::Cluster(mut new_view) = view(&node, &[1, 2]) else { panic!("no view") };
-    let member = new_view.members.get_mut(&HostId(2)).unwrap();
-    member.underlay = vec![[192, 0, 2, 67].into()];
-    node.daemon.follow_cluster([ClusterEvent::Cluster(new_view)]);
-    let model = node.daemon.switch().inventory.model();
-    assert_eq!(model.peers["host-2"].spec.address, IpAddr::from([192, 0, 2, 67]));
+    node.edit_view(|view| move_member(view, 2, 67));
+    assert_eq!(node.applied().peers["host-2"].spec.address, IpAddr::from([192, 0, 2, 67]));
     assert_eq!(remotes(&node), ["`web` on `host-2` 10.9.0.20/24"]);
 }
 
 #[test]
 fn members_can_swap_underlay_addresses() {
     let mut node = with_remote_endpoint(&[1, 2, 3]);
-    let ClusterEvent::Cluster(mut new_view) = view(&node, &[1, 2, 3]) else { panic!("no view") };
-    for (host, last_octet) in [(2, 3), (3, 2)] {
-        new_view.members.get_mut(&HostId(host)).unwrap().underlay =
-            vec![[192, 0, 2, last_octet].into()];
-    }
-    node.daemon.follow_cluster([ClusterEvent::Cluster(new_view)]);
-    let peers = node.daemon.switch().inventory.model().peers.values();
+    node.edit_view(|view| [(2, 3), (3, 2)].into_iter().for_each(|(a, b)| move_member(view, a, b)));
+    let peers = node.applied().peers.values();
     assert!(peers.map(|peer| peer.spec.address.to_string()).eq(["192.0.2.3", "192.0.2.2"]));
     assert_eq!(remotes(&node), ["`web` on `host-2` 10.9.0.20/24"]);
 }
@@ -155,11 +99,11 @@ fn members_can_swap_underlay_addresses() {
 #[test]
 fn dead_host_stays_dead_across_hot_restart_until_it_is_alive() {
     let mut node = with_remote_endpoint(&[1, 2]);
-    node.daemon.follow_cluster([ClusterEvent::Liveness(HostId(2), Liveness::Dead)]);
+    node.set_liveness(2, Liveness::Dead);
     let mut restarted = node.after_hot_restart(FAR);
     restarted.daemon.cluster.resync(&mut restarted.daemon.local);
     for (liveness, count) in [(Liveness::Suspect, 0), (Liveness::Alive, 1)] {
-        restarted.daemon.follow_cluster([ClusterEvent::Liveness(HostId(2), liveness)]);
+        restarted.set_liveness(2, liveness);
         assert_eq!(remotes(&restarted).len(), count);
     }
 }
@@ -195,21 +139,17 @@ fn node_info_has_listen_and_advertised_addresses() {
 
 #[test]
 fn moved_endpoint_is_applied_once_its_old_host_withdraws_it() {
-    let mut node = TestDaemon::new(FAR);
-    node.daemon.follow_cluster([view(&node, &[1, 2, 3])]);
-    let advertise = |node: &mut TestDaemon, host, endpoints: &[(&str, u8)]| {
-        node.daemon.follow_cluster([records_event(host, records(5000, endpoints))]);
-    };
-    advertise(&mut node, 2, &[("web", 20)]);
-    advertise(&mut node, 3, &[("web", 20), ("db", 21)]);
+    let mut node = TestDaemon::member_of(&[1, 2, 3], FAR);
+    node.set_records(2, records(5000, &[("web", 20)]));
+    node.set_records(3, records(5000, &[("web", 20), ("db", 21)]));
     assert_eq!(remotes(&node)[1], "`web` on `host-2` 10.9.0.20/24");
-    advertise(&mut node, 2, &[]);
+    node.set_records(2, records(5000, &[]));
     assert_eq!(remotes(&node)[1], "`web` on `host-3` 10.9.0.20/24");
     let endpoint = json!({
         "network": "far", "name": "here", "kind": "memory", "address": "10.9.0.30/24",
     });
     node.daemon.create(Kind::Endpoint, endpoint).unwrap();
-    advertise(&mut node, 2, &[("here", 30)]);
+    node.set_records(2, records(5000, &[("here", 30)]));
     assert_eq!(remotes(&node).len(), 2);
     node.daemon.remove(Kind::Endpoint, "here").unwrap();
     node.daemon.fit_in();
@@ -218,14 +158,13 @@ fn moved_endpoint_is_applied_once_its_old_host_withdraws_it() {
 
 #[test]
 fn removing_a_network_removes_its_cluster_remotes() {
-    let mut node = TestDaemon::new(FAR);
-    node.daemon.follow_cluster([view(&node, &[1, 2])]);
+    let mut node = TestDaemon::member_of(&[1, 2], FAR);
     let network = json!({
         "name": "db", "driver": "overlay", "vni": 6000, "subnets": ["10.9.0.0/24"],
     });
     node.daemon.create(Kind::Network, network).unwrap();
     let endpoints = [records(5000, &[("web", 20)]), records(6000, &[("db", 21)])].concat();
-    node.daemon.follow_cluster([records_event(2, endpoints)]);
+    node.set_records(2, endpoints);
     assert_eq!(remotes(&node).len(), 2);
     let endpoint = json!({ "network": "db", "name": "on-it", "kind": "memory" });
     node.daemon.create(Kind::Endpoint, endpoint).unwrap();
@@ -244,9 +183,9 @@ fn removing_a_network_removes_its_cluster_remotes() {
 
 #[test]
 fn cluster_network_is_created_locally_for_its_first_endpoint() {
-    let mut node = TestDaemon::new(FAR);
+    let mut node = TestDaemon::member_of(&[1, 2], FAR);
     let networks = [("db", 7000, "10.8.0.0/24")];
-    node.daemon.follow_cluster([with_networks(view(&node, &[1, 2]), &networks)]);
+    node.set_networks(&networks);
     let inspected = node.daemon.inspect(Kind::Network, "db").unwrap();
     assert_eq!((&inspected["origin"], &inspected["vni"]), (&json!("cluster"), &json!(7000)));
     let endpoint = json!({ "network": "db", "name": "x", "kind": "memory" });
@@ -262,33 +201,31 @@ fn cluster_network_is_created_locally_for_its_first_endpoint() {
 
     node.daemon.create(Kind::Endpoint, endpoint).unwrap();
     let network = |node: &TestDaemon| {
-        let model = node.daemon.switch().inventory.model();
-        model
+        node.applied()
             .networks
             .get("db")
             .map(|network| (network.vni.unwrap().to_u32(), network.spec.internal))
     };
     assert_eq!(network(&node), Some((7000, true)));
-    node.daemon.follow_cluster([records_event(2, records(7000, &[("web", 20)]))]);
+    node.set_records(2, records(7000, &[("web", 20)]));
     assert_eq!(remotes(&node), ["`web` on `host-2` 10.9.0.20/24"; 0], "it is in no subnet");
-    node.daemon.follow_cluster([view(&node, &[1, 2])]);
+    node.set_networks(&[]);
     assert!(network(&node).is_some(), "an endpoint is on it");
-    node.daemon.follow_cluster([with_networks(view(&node, &[1, 2]), &networks)]);
+    node.set_networks(&networks);
     node.daemon.remove(Kind::Endpoint, "x").unwrap();
-    node.daemon.follow_cluster([view(&node, &[1, 2])]);
+    node.set_networks(&[]);
     assert_eq!(network(&node), None);
 }
 
 #[test]
 fn file_network_without_vni_takes_the_cluster_assigned_vni() {
     let config = FAR.replace("vni = 5000\n", "");
-    let mut node = TestDaemon::new(&config);
-    let vni = |node: &TestDaemon| node.daemon.switch().inventory.model().networks["far"].vni;
+    let mut node = TestDaemon::member_of(&[1, 2], &config);
+    let vni = |node: &TestDaemon| node.applied().networks["far"].vni;
     assert_eq!(vni(&node).unwrap().to_u32(), 4096);
-    node.daemon
-        .follow_cluster([with_networks(view(&node, &[1, 2]), &[("far", 7000, "10.9.0.0/24")])]);
+    node.set_networks(&[("far", 7000, "10.9.0.0/24")]);
     assert_eq!(vni(&node).unwrap().to_u32(), 7000);
-    node.daemon.follow_cluster([records_event(2, records(7000, &[("web", 20)]))]);
+    node.set_records(2, records(7000, &[("web", 20)]));
     assert_eq!(remotes(&node), ["`web` on `host-2` 10.9.0.20/24"]);
     node.configure(FAR);
     node.daemon.reload().unwrap();
@@ -297,13 +234,12 @@ fn file_network_without_vni_takes_the_cluster_assigned_vni() {
 
 #[test]
 fn dead_host_remotes_are_removed_until_it_returns() {
-    let mut node = TestDaemon::new(FAR);
-    node.daemon.follow_cluster([view(&node, &[1, 2, 3])]);
-    node.daemon.follow_cluster([records_event(2, records(5000, &[("web", 20)]))]);
-    node.daemon.follow_cluster([records_event(3, records(5000, &[("db", 21), ("web", 20)]))]);
+    let mut node = TestDaemon::member_of(&[1, 2, 3], FAR);
+    node.set_records(2, records(5000, &[("web", 20)]));
+    node.set_records(3, records(5000, &[("db", 21), ("web", 20)]));
     let initial = ["`db` on `host-3` 10.9.0.21/24", "`web` on `host-2` 10.9.0.20/24"];
     let mut set_liveness = |liveness| {
-        node.daemon.follow_cluster([ClusterEvent::Liveness(HostId(2), liveness)]);
+        node.set_liveness(2, liveness);
         assert_eq!(peers(&node), ["host-2", "host-3"]);
         remotes(&node)
     };
@@ -311,24 +247,20 @@ fn dead_host_remotes_are_removed_until_it_returns() {
     assert_eq!(set_liveness(Liveness::Dead), [initial[0], "`web` on `host-3` 10.9.0.20/24"]);
     // The moved endpoint stays on its new host until that host withdraws it.
     assert_eq!(set_liveness(Liveness::Alive).len(), 2);
-    node.daemon.follow_cluster([ClusterEvent::Liveness(HostId(3), Liveness::Dead)]);
+    node.set_liveness(3, Liveness::Dead);
     assert_eq!(remotes(&node), [initial[1]]);
-    node.daemon.follow_cluster([ClusterEvent::Liveness(HostId(3), Liveness::Alive)]);
+    node.set_liveness(3, Liveness::Alive);
     assert_eq!(remotes(&node), initial);
 }
 
 #[test]
 fn probe_counts_as_unanswered_only_for_existing_endpoint_on_live_host() {
-    let mut node = TestDaemon::new(FAR);
-    let members = view(&node, &[1, 2, 3, 4]);
-    let records_of = |host: u8| {
-        records_event(host.into(), records(5000, &[("web", 10 * host), ("db", 10 * host + 1)]))
-    };
-    node.daemon.follow_cluster([members, records_of(2), records_of(3), records_of(4)]);
-    node.daemon.follow_cluster([
-        records_event(2, Vec::new()),
-        ClusterEvent::Liveness(HostId(3), Liveness::Dead),
-    ]);
+    let mut node = TestDaemon::member_of(&[1, 2, 3, 4], FAR);
+    for host in 2..=4 {
+        node.set_records(host.into(), records(5000, &[("web", 10 * host), ("db", 10 * host + 1)]));
+    }
+    node.set_records(2, []);
+    node.set_liveness(3, Liveness::Dead);
     let started = Instant::now();
     let attempts =
         std::iter::from_fn(|| node.daemon.next_greeting().inspect(|due| node.daemon.greet(*due)));
@@ -342,7 +274,7 @@ fn probe_counts_as_unanswered_only_for_existing_endpoint_on_live_host() {
         (node.daemon.unreached_in_cluster(), node.daemon.delays_of_cluster().count()),
         (1, 0)
     );
-    node.daemon.follow_cluster([ClusterEvent::Liveness(HostId(3), Liveness::Alive)]);
+    node.set_liveness(3, Liveness::Alive);
     assert_eq!(node.daemon.next_greeting(), None, "a returning host's endpoints are not probed");
 }
 
@@ -351,10 +283,8 @@ fn probe_counts_as_unanswered_only_for_existing_endpoint_on_live_host() {
 fn records_of_an_awaited_network_stay_until_it_is_synchronised() {
     let mut node = with_remote_endpoint(&[1, 2]);
     for (awaited, count) in [([5000].into(), 1), ([6000].into(), 0)] {
-        node.daemon.follow_cluster([ClusterEvent::Said(
-            HostId(2),
-            RemoteRecords { awaited, ..RemoteRecords::default() },
-        )]);
+        let update = RemoteRecords { awaited, ..RemoteRecords::default() };
+        node.daemon.follow_cluster([ClusterEvent::Said(HostId(2), update)]);
         assert_eq!(remotes(&node).len(), count);
     }
     assert!(node.daemon.cluster.state.hosts.records.is_empty());
@@ -362,16 +292,11 @@ fn records_of_an_awaited_network_stay_until_it_is_synchronised() {
 
 #[test]
 fn records_of_a_rejected_peer_apply_once_it_is_accepted() {
-    let mut node = TestDaemon::new(FAR);
-    node.daemon.follow_cluster([view(&node, &[1, 2, 3])]);
-    let ClusterEvent::Cluster(mut new_view) = view(&node, &[1, 2, 3]) else { panic!("no view") };
-    new_view.members.get_mut(&HostId(2)).unwrap().underlay = vec![[192, 0, 2, 3].into()];
-    node.daemon.follow_cluster([
-        ClusterEvent::Cluster(new_view),
-        records_event(2, records(5000, &[("web", 20)])),
-    ]);
+    let mut node = TestDaemon::member_of(&[1, 2, 3], FAR);
+    node.edit_view(|view| move_member(view, 2, 3));
+    node.set_records(2, records(5000, &[("web", 20)]));
     assert!(remotes(&node).is_empty());
-    node.daemon.follow_cluster([view(&node, &[1, 2, 3])]);
+    node.set_view(node.view(&[1, 2, 3]));
     assert_eq!(remotes(&node), ["`web` on `host-2` 10.9.0.20/24"]);
 }
 
@@ -380,10 +305,7 @@ fn yielded_address_is_replaced_by_a_stable_new_one() {
     let mut node = TestDaemon::new(FAR);
     let endpoint = json!({ "network": "far", "name": "x", "kind": "memory" });
     node.daemon.create(Kind::Endpoint, endpoint).unwrap();
-    let address = |node: &TestDaemon, name| {
-        let model = node.daemon.switch().inventory.model();
-        model.endpoints[name].addresses[0].addr()
-    };
+    let address = |node: &TestDaemon, name| node.applied().endpoints[name].addresses[0].addr();
     let (old_address, static_address) = (address(&node, "x"), address(&node, "own"));
     node.daemon.switch_mut().inventory.yield_address("far", old_address);
     node.daemon.local.replan(&mut node.daemon.cluster.state).unwrap();
@@ -396,22 +318,22 @@ fn yielded_address_is_replaced_by_a_stable_new_one() {
 
 #[test]
 fn local_network_with_a_cluster_network_name_stays_local() {
-    let mut node = TestDaemon::new(FAR);
+    let mut node = TestDaemon::member_of(&[1, 2], FAR);
     let bridge = json!({ "name": "db", "driver": "bridge", "subnets": ["10.8.0.0/24"] });
     node.daemon.create(Kind::Network, bridge).unwrap();
-    node.daemon.follow_cluster([with_networks(
-        view(&node, &[1, 2]),
-        &[("db", 7000, "10.8.0.0/24"), ("far", 7001, "10.7.0.0/24"), ("app", 7002, "10.6.0.0/24")],
-    )]);
+    node.set_networks(&[
+        ("db", 7000, "10.8.0.0/24"),
+        ("far", 7001, "10.7.0.0/24"),
+        ("app", 7002, "10.6.0.0/24"),
+    ]);
     for network in ["db", "far"] {
         let endpoint = json!({ "network": network, "name": "x", "kind": "memory" });
         assert_eq!(node.daemon.needs(Kind::Endpoint, &endpoint), None);
         assert_eq!(node.daemon.give_up(network).unwrap(), None);
     }
-    node.daemon.follow_cluster([view(&node, &[1, 2])]);
-    assert!(node.daemon.switch().inventory.model().networks.contains_key("db"));
-    node.daemon
-        .follow_cluster([with_networks(view(&node, &[1, 2]), &[("app", 7002, "10.6.0.0/24")])]);
+    node.set_networks(&[]);
+    assert!(node.applied().networks.contains_key("db"));
+    node.set_networks(&[("app", 7002, "10.6.0.0/24")]);
     let duplicate = json!({ "name": "app", "driver": "bridge" });
     let error = node.daemon.create(Kind::Network, duplicate).unwrap_err().to_string();
     assert!(error.contains("network `app` is already defined by the cluster"), "{error}");
@@ -421,26 +343,19 @@ fn local_network_with_a_cluster_network_name_stays_local() {
 fn thousands_of_remote_endpoints_are_added_and_removed_at_once() {
     const ENDPOINTS: u16 = 3_000;
     let config = FAR.replace("10.9.0.0/24", "10.9.0.0/16").replace("10.9.0.9/24", "10.9.0.9");
-    let mut node = TestDaemon::new(&config);
-    let members = view(&node, &[1, 2, 3]);
-    let endpoint = |host: u64, number: u16| {
-        let [high, low] = number.to_be_bytes();
-        let address = format!("10.9.{}.{low}/16", 16 * (host - 2) + u64::from(high));
-        EndpointRecord {
-            vni: 5000,
-            name: format!("web-{number}"),
-            aliases: Vec::new(),
-            addresses: vec![address.parse().unwrap()],
-            mac: format!("02:42:0a:{host:02x}:{high:02x}:{low:02x}"),
-        }
+    let mut node = TestDaemon::member_of(&[1, 2, 3], &config);
+    let record = |host: u16, number: u16| {
+        endpoint(5000, &format!("web-{number}"), (0x1000 * (host - 2) + number).to_be_bytes(), 16)
     };
     // The lowest addresses belong to the network, the gateway and a local endpoint.
-    let records =
-        |host, end: u16| records_event(host, (2..end).map(|n| endpoint(host, n)).collect());
+    let event = |host: u16, end| {
+        let records = (2..end).map(|number| record(host, number)).collect();
+        ClusterEvent::Said(HostId(host.into()), RemoteRecords { records, ..Default::default() })
+    };
     let started = Instant::now();
-    node.daemon.follow_cluster([members, records(2, ENDPOINTS), records(3, ENDPOINTS)]);
+    node.daemon.follow_cluster([event(2, ENDPOINTS), event(3, ENDPOINTS)]);
     println!("figure: {} endpoints of other hosts in {:.2?}", 2 * ENDPOINTS, started.elapsed());
-    let count = |node: &TestDaemon| node.daemon.switch().inventory.model().remotes.len();
+    let count = |node: &TestDaemon| node.applied().remotes.len();
     let per_host = usize::from(ENDPOINTS) - 2;
     assert_eq!(count(&node), 2 * per_host - 1, "this host has the address of one");
     let is_rejected = |node: &TestDaemon, name: &str| {
@@ -449,21 +364,21 @@ fn thousands_of_remote_endpoints_are_added_and_removed_at_once() {
     assert!(
         is_rejected(&node, "web-9") && node.daemon.cluster.topology.rejected_endpoints.len() == 1
     );
-    node.daemon.follow_cluster([ClusterEvent::Liveness(HostId(3), Liveness::Dead)]);
+    node.set_liveness(3, Liveness::Dead);
     assert_eq!(count(&node), per_host - 1);
-    node.daemon.follow_cluster([ClusterEvent::Liveness(HostId(3), Liveness::Alive), records(2, 9)]);
+    node.daemon.follow_cluster([ClusterEvent::Liveness(HostId(3), Liveness::Alive), event(2, 9)]);
     assert_eq!(count(&node), per_host + 7);
-    let time = |node: &mut TestDaemon, event: ClusterEvent| {
+    let time = |node: &mut TestDaemon, change: ClusterEvent| {
         let started = Instant::now();
-        node.daemon.follow_cluster([event]);
+        node.daemon.follow_cluster([change]);
         started.elapsed()
     };
-    let bulk_time = time(&mut node, records(2, 200));
+    let bulk_time = time(&mut node, event(2, 200));
     assert_eq!(count(&node), per_host + 198 - 1);
     // The fastest of several: on a busy machine, preemption can lengthen any of them.
     let removal = |_| {
-        node.daemon.follow_cluster([records(2, 200)]);
-        time(&mut node, records(2, 199))
+        node.daemon.follow_cluster([event(2, 200)]);
+        time(&mut node, event(2, 199))
     };
     let single_time = (0..5).map(removal).min().unwrap();
     assert_eq!(count(&node), per_host + 197 - 1);
@@ -477,8 +392,7 @@ fn thousands_of_remote_endpoints_are_added_and_removed_at_once() {
 
 #[test]
 fn applied_remotes_keep_their_addresses_in_a_bulk_update() {
-    let mut node = TestDaemon::new(FAR);
-    let members = view(&node, &[1, 2, 3]);
+    let mut node = TestDaemon::member_of(&[1, 2, 3], FAR);
     let names: Vec<String> = (0..30).map(|number| format!("web-{number}")).collect();
     let endpoints = |count| -> Vec<(&str, u8)> {
         names.iter().zip(20..).take(count).map(|(name, last_octet)| (&**name, last_octet)).collect()
@@ -486,21 +400,22 @@ fn applied_remotes_keep_their_addresses_in_a_bulk_update() {
     let count_on = |node: &TestDaemon, host: &str| {
         remotes(node).iter().filter(|remote| remote.contains(host)).count()
     };
-    node.daemon.follow_cluster([members, records_event(2, records(5000, &endpoints(20)))]);
-    node.daemon.follow_cluster([ClusterEvent::Liveness(HostId(2), Liveness::Dead)]);
-    node.daemon.follow_cluster([records_event(3, records(5000, &endpoints(20)))]);
-    node.daemon.follow_cluster([ClusterEvent::Liveness(HostId(2), Liveness::Alive)]);
+    node.set_records(2, records(5000, &endpoints(20)));
+    node.set_liveness(2, Liveness::Dead);
+    node.set_records(3, records(5000, &endpoints(20)));
+    node.set_liveness(2, Liveness::Alive);
     assert_eq!((count_on(&node, "host-2"), count_on(&node, "host-3")), (0, 20));
-    node.daemon.follow_cluster([records_event(3, records(5000, &endpoints(21)))]);
+    node.set_records(3, records(5000, &endpoints(21)));
     assert_eq!((count_on(&node, "host-2"), count_on(&node, "host-3")), (0, 21));
 }
 
 #[test]
 fn rejected_peer_is_not_retried_without_a_change() {
-    let mut node =
-        TestDaemon::new(&format!("{FAR}[[peer]]\nname = \"old\"\naddress = \"192.0.2.2\"\n"));
-    let members = view(&node, &[1, 2, 3]);
-    node.daemon.follow_cluster([members, records_event(2, records(5000, &[("web-1", 20)]))]);
+    let mut node = TestDaemon::member_of(
+        &[1, 2, 3],
+        &format!("{FAR}[[peer]]\nname = \"old\"\naddress = \"192.0.2.2\"\n"),
+    );
+    node.set_records(2, records(5000, &[("web-1", 20)]));
     assert_eq!(node.daemon.cluster.topology.rejected_peers.len(), 1);
     assert!(
         remotes(&node).is_empty() && node.daemon.cluster.topology.rejected_endpoints.is_empty()

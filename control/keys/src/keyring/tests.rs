@@ -77,6 +77,22 @@ impl Fixture {
         }
     }
 
+    /// Completes the handshake of an incoming connection from the peer with this fingerprint.
+    fn accept(&mut self, fingerprint: u8) -> ConnectionId {
+        let conn = self.keyring.next_connection_id();
+        self.keyring.accepted(conn, Fingerprint([fingerprint; 32]), secret(1), self.now);
+        conn
+    }
+
+    fn set_policy(&mut self, policy: KeyPolicy) {
+        self.keyring.configure(&KeyingSpec { policy, ..spec(&[peer(9)]) }, self.now);
+    }
+
+    fn report(&mut self, usage: Usage) -> Vec<Action> {
+        self.keyring.report_usage(usage, self.now);
+        self.actions()
+    }
+
     fn receive(&mut self, conn: ConnectionId, message: Message) -> Vec<Action> {
         self.keyring.received(conn, message, self.now);
         self.actions()
@@ -178,12 +194,10 @@ fn initiator_installs_inbound_sas_first_and_outbound_sas_last() {
 #[test]
 fn responder_installs_both_directions_before_replying() {
     let mut test = Fixture::new(&[]);
-    let conn = test.keyring.next_connection_id();
-    test.keyring.accepted(conn, Fingerprint([9; 32]), secret(1), test.now);
+    test.accept(9);
     assert_eq!(describe(&test.actions()), ["close"], "the peer is not configured");
     test.keyring.configure(&spec(&[peer(9)]), test.now);
-    let conn = test.keyring.next_connection_id();
-    test.keyring.accepted(conn, Fingerprint([9; 32]), secret(1), test.now);
+    let conn = test.accept(9);
     assert!(test.actions().is_empty(), "it does not connect as well");
     let accept = r#"{"accept":{"terms":{"cipher":"aes-128-gcm","workers":2,"lifetime_ms":86400000,"udp_encap":false},"sending":null}}"#;
     assert_eq!(describe(&test.receive(conn, Message::Propose(params()))), [accept]);
@@ -305,9 +319,7 @@ fn lower_fingerprint_wins_simultaneous_exchanges() {
     for (fingerprint, ours_wins) in [(9, true), (1, false)] {
         let mut test = Fixture::new(&[peer(fingerprint)]);
         let outgoing = test.propose();
-        let incoming = test.keyring.next_connection_id();
-        let from = Fingerprint([fingerprint; 32]);
-        test.keyring.accepted(incoming, from, secret(2), test.now);
+        let incoming = test.accept(fingerprint);
         let closed = if ours_wins { incoming } else { outgoing };
         assert!(matches!(test.actions()[..], [Action::Close(conn)] if conn == closed));
         let has_replied = !test.receive(incoming, Message::Propose(params())).is_empty();
@@ -320,8 +332,7 @@ fn lower_fingerprint_wins_simultaneous_exchanges() {
 fn inbound_sas_per_peer_are_bounded() {
     let mut test = Fixture::new(&[peer(1)]);
     for number in 0..257 {
-        let conn = test.keyring.next_connection_id();
-        test.keyring.accepted(conn, Fingerprint([1; 32]), secret(0), test.now);
+        let conn = test.accept(1);
         test.receive(conn, Message::Propose(params()));
         let spis = vec![spi(2000 + number), spi(3000 + number)];
         test.receive(conn, Message::Installed { spis, sending: None });
@@ -370,8 +381,7 @@ proptest! {
         test.keyring.connected(conn, secret(0), test.now);
         for (reconnects, message) in messages {
             if reconnects {
-                conn = test.keyring.next_connection_id();
-                test.keyring.accepted(conn, Fingerprint([1; 32]), secret(0), test.now);
+                conn = test.accept(1);
             }
             test.receive(conn, message);
             test.apply(conn);

@@ -15,6 +15,8 @@ use super::*;
 
 /// Long enough for a busy machine.
 const DEADLINE: Duration = Duration::from_secs(30);
+/// A rekeying interval that does not end during a test.
+const HOUR: Duration = Duration::from_secs(3600);
 const PEER: PeerId = PeerId { port: PortId(7), generation: PortGeneration::FIRST };
 const WORKERS: [u8; 2] = [2, 3];
 
@@ -54,11 +56,6 @@ impl TestHost {
 
     fn follow(&self, peer: Peer, time: Duration) {
         self.configure(peer, KeyPolicy { time, ..KeyPolicy::default() });
-    }
-
-    /// Changes the cipher, which triggers immediate rekeying.
-    fn change_cipher(&self, peer: Peer) {
-        self.configure(peer, KeyPolicy { cipher: Cipher::Aes256Gcm, ..KeyPolicy::default() });
     }
 
     fn configure(&self, peer: Peer, policy: KeyPolicy) {
@@ -150,6 +147,14 @@ impl HostPair {
         })
     }
 
+    /// Changes the second host's cipher, which triggers immediate rekeying, and waits for the new SAs.
+    async fn rekey(&mut self) {
+        let policy = KeyPolicy { cipher: Cipher::Aes256Gcm, ..KeyPolicy::default() };
+        self.hosts[1].configure(self.hosts[0].peer(), policy);
+        let old_count = self.used.len();
+        self.run_until(|pair| pair.sas_match() && pair.used.len() >= old_count + 5).await;
+    }
+
     fn restart(&mut self, host: usize, time: Duration) {
         let TestHost { identity, workers, address, .. } = &self.hosts[host];
         let (identity, workers, address) = (identity.clone(), *workers, *address);
@@ -179,15 +184,13 @@ async fn two_hosts_rotate_their_keys_and_survive_restarts() {
 /// The SAs last for hours, so no timer is involved.
 #[tokio::test]
 async fn sas_are_negotiated_and_removed_when_the_spec_changes() {
-    let mut pair = HostPair::new(2, Duration::from_secs(3600));
+    let mut pair = HostPair::new(2, HOUR);
     pair.run_until(HostPair::sas_match).await;
     let status = pair.hosts[0].thread.status();
     let sending = status[0].sending.as_ref().unwrap();
     assert_eq!(sending.spis[0], pair.hosts[0].outbound[&0].0);
     assert_eq!((status[0].peer, status[0].failure.clone()), (PEER, None));
-    pair.hosts[1].change_cipher(pair.hosts[0].peer());
-    let old_count = pair.used.len();
-    pair.run_until(|pair| pair.sas_match() && pair.used.len() >= old_count + 5).await;
+    pair.rekey().await;
     pair.hosts.iter().for_each(|node| node.thread.follow(KeyingSpec::default()));
     let has_sas = |pair: &HostPair| {
         pair.hosts.iter().any(|s| !s.inbound.is_empty() || !s.outbound.is_empty())
@@ -199,50 +202,48 @@ async fn sas_are_negotiated_and_removed_when_the_spec_changes() {
 
 #[tokio::test]
 async fn wrong_fingerprint_is_reported_on_both_hosts() {
-    let mut pair = HostPair::new(3, Duration::from_secs(3600));
+    let mut pair = HostPair::new(3, HOUR);
     let [host_a, host_b] = &pair.hosts;
     let wrong = Peer { fingerprint: Fingerprint([7; 32]), ..host_b.peer() };
-    host_a.follow(wrong, Duration::from_secs(3600));
+    host_a.follow(wrong, HOUR);
     host_a.wait_for_failure(KeyExchangeError::Stranger(host_b.identity.fingerprint())).await;
     host_b.wait_for_failure(KeyExchangeError::Refused).await;
     assert_eq!(host_a.thread.status()[0].sending, None);
-    host_a.follow(host_b.peer(), Duration::from_secs(3600));
+    host_a.follow(host_b.peer(), HOUR);
 
     pair.run_until(HostPair::sas_match).await;
 }
 
 #[tokio::test]
 async fn closed_port_is_reported_as_unreachable() {
-    let pair = HostPair::new(4, Duration::from_secs(3600));
+    let pair = HostPair::new(4, HOUR);
     let [host_a, host_b] = &pair.hosts;
-    host_a.follow(Peer { address: address(4, 3), ..host_b.peer() }, Duration::from_secs(3600));
+    host_a.follow(Peer { address: address(4, 3), ..host_b.peer() }, HOUR);
     host_a.wait_for_failure(KeyExchangeError::Unreachable(ErrorKind::ConnectionRefused)).await;
 }
 
 #[tokio::test]
 async fn a_peer_that_does_not_know_this_hosts_address_refuses_the_exchange() {
-    let pair = HostPair::new(67, Duration::from_secs(3600));
+    let pair = HostPair::new(67, HOUR);
     let [host_a, host_b] = &pair.hosts;
-    host_b.follow(Peer { address: address(67, 3), ..host_a.peer() }, Duration::from_secs(3600));
+    host_b.follow(Peer { address: address(67, 3), ..host_a.peer() }, HOUR);
     host_a.wait_for_failure(KeyExchangeError::Refused).await;
 }
 
 #[tokio::test]
 async fn a_connection_that_breaks_during_the_handshake_is_not_a_refusal() {
-    let pair = HostPair::new(6, Duration::from_secs(3600));
+    let pair = HostPair::new(6, HOUR);
     let [host_a, host_b] = &pair.hosts;
     let listener = listener(SocketAddr::new(address(6, 3), KEY_EXCHANGE_PORT)).unwrap();
-    host_a.follow(Peer { address: address(6, 3), ..host_b.peer() }, Duration::from_secs(3600));
+    host_a.follow(Peer { address: address(6, 3), ..host_b.peer() }, HOUR);
     drop(listener.accept().await.unwrap());
     host_a.wait_for_failure(KeyExchangeError::Broken).await;
 }
 
 async fn time_until_closed(mut stream: TcpStream) -> Duration {
     let started = Instant::now();
-    match timeout(DEADLINE, stream.read_to_end(&mut Vec::new()))
-        .await
-        .expect("the connection is closed")
-    {
+    let result = timeout(DEADLINE, stream.read_to_end(&mut Vec::new())).await;
+    match result.expect("the connection is closed") {
         Ok(length) if length <= tls::REFUSAL_ALERT.len() => {}
         Err(error) if error.kind() == ErrorKind::ConnectionReset => {}
         other => panic!("{other:?}"),
@@ -252,7 +253,7 @@ async fn time_until_closed(mut stream: TcpStream) -> Duration {
 
 #[tokio::test]
 async fn idle_unauthenticated_connections_are_limited_and_time_out() {
-    let mut pair = HostPair::new(5, Duration::from_secs(3600));
+    let mut pair = HostPair::new(5, HOUR);
     pair.run_until(HostPair::sas_match).await;
     let to = SocketAddr::new(pair.hosts[0].address, KEY_EXCHANGE_PORT);
     // Connections from an unknown address are all closed at once.
@@ -272,7 +273,5 @@ async fn idle_unauthenticated_connections_are_limited_and_time_out() {
     }
     assert!((1..=MAX_HANDSHAKES_PER_ADDRESS).contains(&kept_open), "{kept_open} were kept open");
     assert!(started.elapsed() < 2 * HANDSHAKE_TIMEOUT);
-    pair.hosts[1].change_cipher(pair.hosts[0].peer());
-    let old_count = pair.used.len();
-    pair.run_until(|pair| pair.sas_match() && pair.used.len() >= old_count + 5).await;
+    pair.rekey().await;
 }

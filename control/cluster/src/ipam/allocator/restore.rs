@@ -24,7 +24,7 @@ impl Allocations {
                 Some(old) => old.subnets,
                 None => subnets.iter().map(|prefix| subnet(*prefix, settings, now)).collect(),
             };
-            self.vnis.seize(((*vni).into(), (*vni).into()), name.clone());
+            self.vnis.reassign(((*vni).into(), (*vni).into()), name.clone());
             let network = Network { vni: *vni, subnets, settings: settings.clone() };
             self.networks.insert(name.clone(), network);
         }
@@ -38,12 +38,12 @@ impl Allocations {
                 first <= last && subnet.prefix.contains(first) && subnet.prefix.contains(last)
             };
             if let Ok(subnet) = self.subnet(network, has_block, String::new) {
-                subnet.blocks.seize((number(*first), number(*last)), host);
+                subnet.blocks.reassign((number(*first), number(*last)), host);
             }
         }
         for PortGrant { protocol, port, service, network } in grants.ports.iter().cloned() {
             let key = port_key(protocol, port);
-            self.ports.seize((key, key), Publisher { host, service, network });
+            self.ports.reassign((key, key), Publisher { host, service, network });
         }
     }
 }

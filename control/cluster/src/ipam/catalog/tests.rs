@@ -3,7 +3,7 @@ use crate::ipam::allocator::Grant;
 use crate::state::members::{Change, Member};
 use crate::state::version::required_version;
 use crate::state::view::View;
-use crate::state::{Command, RaftOperation, Reply, Request, Session, State};
+use crate::state::{Command, RaftOperation, Reply, State};
 use crate::{Role, testing};
 
 const MANAGER: HostId = HostId(1);
@@ -33,12 +33,15 @@ impl Cluster {
     fn allocate(&mut self, host: HostId, op: AllocRequest) -> Result<Grant, AllocError> {
         assert!(op.is_bounded());
         self.serial += 1;
-        let session = Session { generation: 1, start: 0 };
-        let request = Request { host, session, serial: self.serial, asks: vec![op] };
-        match self.apply(RaftOperation::Serve(request)) {
+        match self.apply(testing::serve(host, self.serial, op)) {
             Reply::Done { mut answers, .. } => answers.remove(0),
             other => panic!("{other:?}"),
         }
+    }
+
+    fn remove_service(&mut self, name: &str) {
+        let removal = CatalogChange::RemoveService { name: name.into(), expected: self.revision() };
+        self.allocate(MANAGER, removal.to_request()).unwrap();
     }
 
     fn entries(&self) -> Vec<CatalogEntry> {
@@ -76,10 +79,7 @@ fn a_service_and_its_port_outlive_the_host_that_created_them() {
     let remove = || AllocRequest::RemoveNetwork { name: "web".to_owned() };
     assert!(matches!(cluster.allocate(MANAGER, remove()), Err(AllocError::InUse { .. })));
 
-    let (name, expected) = ("front".to_owned(), cluster.revision());
-    cluster
-        .allocate(MANAGER, CatalogChange::RemoveService { name, expected }.to_request())
-        .unwrap();
+    cluster.remove_service("front");
     assert!(cluster.entries().is_empty() && cluster.state.allocations.publishing().is_empty());
     cluster.allocate(MANAGER, remove()).unwrap();
 }
@@ -89,10 +89,7 @@ fn a_recovery_keeps_the_services_that_changed_after_the_backup() {
     let mut cluster = Cluster::new();
     cluster.allocate(MANAGER, put("old", &[8080, 8081], None)).unwrap();
     let backup = cluster.state.clone();
-    let (name, expected) = ("old".to_owned(), cluster.revision());
-    cluster
-        .allocate(MANAGER, CatalogChange::RemoveService { name, expected }.to_request())
-        .unwrap();
+    cluster.remove_service("old");
     cluster.allocate(WORKER, put("new", &[9090], None)).unwrap();
     let (networks, revision) = (cluster.state.definitions(), cluster.revision());
     let members = cluster.state.roster.members().clone();
@@ -141,9 +138,7 @@ fn only_a_manager_binds_a_member_to_a_node() {
 
 #[test]
 fn a_change_needs_protocol_2() {
-    let session = Session { generation: 1, start: 0 };
-    let request = Request { host: WORKER, session, serial: 1, asks: vec![put("a", &[], None)] };
-    assert_eq!(required_version(&RaftOperation::Serve(request)), 2);
+    assert_eq!(required_version(&testing::serve(WORKER, 1, put("a", &[], None))), 2);
 }
 
 #[test]

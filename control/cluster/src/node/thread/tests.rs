@@ -51,8 +51,7 @@ impl Host {
     }
 
     fn restart(self) -> Self {
-        drop(self.thread);
-        Self::start_in(self.number, self.directory)
+        Self::start_in(self.number, self.stop())
     }
 
     /// The host's name and loopback address in the test cluster with this number.
@@ -83,6 +82,22 @@ impl Host {
         self.execute(AdminCommand::Join(self.node_info(cluster), token, vec![manager]))
     }
 
+    /// Stops the cluster thread, and returns the state directory.
+    fn stop(self) -> TempDir {
+        self.directory
+    }
+
+    fn wait_for_members(&mut self, count: usize) {
+        self.wait_for_view(&format!("{count} members"), |view| view.members.len() == count);
+    }
+
+    /// Waits until this host has exactly these endpoints of another.
+    fn wait_for_records(&mut self, of: u64, expected: &[EndpointRecord]) {
+        let has_them =
+            |host: &Self| host.records.get(&HostId(of)).is_some_and(|all| all == expected);
+        self.wait_until(&format!("{} records of host {of}", expected.len()), has_them);
+    }
+
     fn wait_for_view(&mut self, description: &str, condition: impl Fn(&View) -> bool) {
         self.wait_until(description, |host| condition(&host.view));
     }
@@ -90,12 +105,8 @@ impl Host {
     fn wait_until(&mut self, description: &str, condition: impl Fn(&Self) -> bool) {
         let started = Instant::now();
         while !condition(self) {
-            assert!(
-                started.elapsed() < TEST_TIMEOUT,
-                "{description}: {:#?} {:?}",
-                self.view,
-                self.records
-            );
+            let Self { view, records, .. } = &self;
+            assert!(started.elapsed() < TEST_TIMEOUT, "{description}: {view:#?} {records:?}");
             match self.events.try_recv() {
                 Ok(ClusterEvent::Cluster(view)) => self.view = view,
                 Ok(ClusterEvent::Said(host, remote)) => {
@@ -112,6 +123,17 @@ impl Host {
             }
         }
     }
+}
+
+/// A new test cluster with this number: a manager, and workers.
+fn form_cluster<const N: usize>(cluster: u8) -> [Host; N] {
+    let hosts: [Host; N] =
+        std::array::from_fn(|index| Host::start(u8::try_from(index + 1).unwrap()));
+    hosts[0].init(cluster);
+    for worker in &hosts[1..] {
+        worker.join(cluster, hosts[0].token(Role::Worker), &hosts[0]).unwrap();
+    }
+    hosts
 }
 
 /// Sends a request to a manager, with the credentials in a stopped host's state directory.
@@ -165,7 +187,7 @@ fn cluster_survives_the_loss_and_removal_of_its_first_manager() {
     second.execute(AdminCommand::Appoint("host-1".to_owned(), Role::Worker)).unwrap();
     first.wait_for_view("two managers", has_voters(&[2, 3]));
     first.execute(AdminCommand::Leave(false)).unwrap();
-    first.wait_for_view("an empty view", |view| view.members.is_empty());
+    first.wait_for_members(0);
     second.wait_for_view("three hosts", |view| {
         names(view) == BTreeSet::from(["host-2", "host-3", "host-4"])
     });
@@ -221,31 +243,21 @@ fn token_of_a_swarm_node_binds_the_host_to_that_node_only() {
 
 #[test]
 fn removed_host_leaves_the_cluster() {
-    let [mut first, mut second] = [1, 2].map(Host::start);
-    first.init(4);
-    second.join(4, first.token(Role::Worker), &first).unwrap();
-    second.wait_for_view("both", |view| view.members.len() == 2);
-    first.wait_for_view("both", |view| view.members.len() == 2);
+    let [mut first, mut second] = form_cluster(4);
+    second.wait_for_members(2);
+    first.wait_for_members(2);
     first.execute(AdminCommand::Dismiss("host-2".to_owned())).unwrap();
-    second.wait_for_view("an empty view", |view| view.members.is_empty());
+    second.wait_for_members(0);
     assert!(matches!(second.execute(AdminCommand::Leave(false)), Err(Error::Alone)));
-    first.wait_for_view("a single member", |view| view.members.len() == 1);
-    assert!(matches!(
-        first.execute(AdminCommand::Dismiss("host-2".to_owned())),
-        Err(Error::NoHost(_))
-    ));
+    first.wait_for_members(1);
+    let result = first.execute(AdminCommand::Dismiss("host-2".to_owned()));
+    assert!(matches!(result, Err(Error::NoHost(_))));
     first.execute(AdminCommand::Leave(false)).unwrap();
     first.init(4);
 }
 
-fn records(vni: u32, count: u8) -> Vec<EndpointRecord> {
-    let record = |number: u8| EndpointRecord {
-        vni,
-        name: format!("{vni}-{number}"),
-        aliases: Vec::new(),
-        addresses: vec![format!("10.0.{}.{number}/24", vni % 256).parse().unwrap()],
-        mac: format!("02:42:0a:00:00:{number:02x}"),
-    };
+fn records(vni: u32, count: u32) -> Vec<EndpointRecord> {
+    let record = |number| crate::testing::record(vni, format!("{vni}-{number}"), number);
     let mut endpoints: Vec<_> = (0..count).map(record).collect();
     endpoints.sort_by(|a, b| a.name.cmp(&b.name));
     endpoints
@@ -282,23 +294,20 @@ fn hosts_receive_records_only_for_their_own_networks() {
     for host in [&mut second, &mut third] {
         host.join(5, token.clone(), &first).unwrap();
     }
-    let of_first = |host: &Host| host.records.get(&HostId(1)).cloned();
-    second.wait_until("its network", |host| of_first(host) == Some(records(5000, 67)));
+    second.wait_for_records(1, &records(5000, 67));
     second.wait_until("services there", |host| {
         host.services.get(&HostId(1)) == Some(&service_records(&[5000]))
     });
-    third.wait_for_view("all members", |view| view.members.len() == 3);
+    third.wait_for_members(3);
     assert!(third.records.is_empty() && third.services.is_empty(), "they share no network");
     first.thread.tell(local_records(&[5000, 6000], records(6000, 1)));
-    second.wait_until("the removal of the endpoints", |host| of_first(host) == Some(Vec::new()));
+    second.wait_for_records(1, &[]);
     third.thread.tell(local_records(&[7000, 6000], records(6000, 1)));
-    third.wait_until("a new network", |host| of_first(host) == Some(records(6000, 1)));
+    third.wait_for_records(1, &records(6000, 1));
     let mut first = first.restart();
     first.thread.tell(local_records(&[6000], records(6000, 2)));
-    third.wait_until("the records after the restart", |host| {
-        of_first(host) == Some(records(6000, 2))
-    });
-    first.wait_until("others", |host| host.records.get(&HostId(3)) == Some(&records(6000, 1)));
+    third.wait_for_records(1, &records(6000, 2));
+    first.wait_for_records(3, &records(6000, 1));
 }
 
 fn lease() -> AllocRequest {
@@ -343,10 +352,8 @@ fn managers_grant_each_address_to_one_host() {
     first.init(8);
     second.join(8, first.token(Role::Worker), &first).unwrap();
     let Ok(Grant::Network(created)) = second.allocate(create("web")) else { panic!("no network") };
-    assert!(matches!(
-        first.allocate(create("web")),
-        Err(GrantError::Refused(AllocError::Exists(_)))
-    ));
+    let result = first.allocate(create("web"));
+    assert!(matches!(result, Err(GrantError::Refused(AllocError::Exists(_)))));
     for host in [&mut first, &mut second] {
         host.wait_for_view("the network", |view| view.networks == [created.clone()]);
         host.allocate(lease()).unwrap();
@@ -369,7 +376,7 @@ fn managers_grant_each_address_to_one_host() {
     let error = second.allocate(lease()).unwrap_err().to_string();
     assert!(error.contains("cannot connect"), "{error}");
     second.execute(AdminCommand::Leave(true)).unwrap();
-    second.wait_for_view("an empty view", |view| view.members.is_empty());
+    second.wait_for_members(0);
     assert!(second.thread.held().slices.is_empty());
 }
 
@@ -391,9 +398,8 @@ fn stopped_host_is_declared_dead_and_resyncs_after_restart() {
     first.execute(AdminCommand::RotateKeys).unwrap();
     second.wait_until("its records", |host| host.records.contains_key(&HostId(3)));
     second.records.clear();
-    let Host { directory, thread, .. } = third;
     let stopped = Instant::now();
-    drop(thread);
+    let directory = third.stop();
     for host in [&mut first, &mut second] {
         host.wait_until("that it is dead", has_liveness(Liveness::Dead));
         println!("figure: known to be dead after {:.2?}", stopped.elapsed());
@@ -405,8 +411,7 @@ fn stopped_host_is_declared_dead_and_resyncs_after_restart() {
         host.wait_until("that it is back", has_liveness(Liveness::Alive));
         println!("figure: known to be back after {:.2?}", restarted.elapsed());
     }
-    let expected = Some(records(5000, 2));
-    second.wait_until("its new records", |host| host.records.get(&HostId(3)).cloned() == expected);
+    second.wait_for_records(3, &records(5000, 2));
     third.wait_until("the others", |host| host.liveness.values().eq([&Liveness::Alive; 2]));
     // Unauthenticated datagrams are rejected. Those that arrived before this host had the keys count too.
     let refused_before = third.refused;

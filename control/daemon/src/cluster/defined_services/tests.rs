@@ -3,34 +3,24 @@
 use std::time::Instant;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use cluster::ipam::allocator::NetworkDefinition;
-use cluster::raft::view::View;
-use cluster::records::{DataRecord, EndpointRecord, Item, RemoteRecords};
+use cluster::Liveness;
+use cluster::records::{DataRecord, Item};
 use cluster::state::catalog::{CatalogEntry, SwarmObject};
-use cluster::state::members::Member;
-use cluster::{ClusterEvent, HostId, Liveness};
 use serde_json::{from_value, json};
 
 use super::*;
 use crate::cluster::hosts::GRACE_PERIOD;
-use crate::cluster::tests::{FAR, member};
+use crate::cluster::testing::{FAR, endpoint, network};
 use crate::reconcile::records::TASK_TABLE;
 use crate::testing::TestDaemon;
 
 /// Applies a view of two hosts with these services, on the first host.
 fn apply_view(node: &mut TestDaemon, services: &[ServiceDefinition]) {
-    let members = [member(node, 1, true), member(node, 2, false)];
-    let members = members.map(|(host, member)| (host, Member { version: 2, ..member })).into();
-    let (name, subnets) = ("far".to_owned(), vec!["10.9.0.0/24".parse().unwrap()]);
-    let network = NetworkDefinition { name, vni: 5000, subnets, settings: String::new() };
-    let services =
-        services.iter().map(|service| CatalogEntry::Service(service.clone()).to_envelope());
-    let networks = services.chain([network]).collect();
-    node.daemon.follow_cluster([ClusterEvent::Cluster(View {
-        members,
-        networks,
-        ..View::default()
-    })]);
+    let mut view = node.view(&[1, 2]);
+    view.members.values_mut().for_each(|member| member.version = 2);
+    let entries = services.iter().map(|spec| CatalogEntry::Service(spec.clone()).to_envelope());
+    view.networks = entries.chain([network(&("far", 5000, "10.9.0.0/24"))]).collect();
+    node.set_view(view);
 }
 
 fn body(backends: &[(u8, &str)]) -> Value {
@@ -57,18 +47,15 @@ fn announce(node: &mut TestDaemon, tasks: &[(u8, &str, &str)]) {
             (5000, format!("task-{last_octet}"), format!("10.9.0.{last_octet}"));
         let value = json!({ "service": service, "address": address, "state": state }).to_string();
         let (table, value) = (TASK_TABLE.to_owned(), BASE64_STANDARD.encode(value));
-        let addresses = vec![format!("{address}/24").parse().unwrap()];
-        let mac = format!("02:42:0a:09:00:{last_octet:02x}");
-        let announcement = Item::Data(DataRecord { vni, table, key: name.clone(), value });
-        let endpoint = EndpointRecord { vni, name, aliases: Vec::new(), addresses, mac };
-        (*state != EXITED).then_some(announcement).into_iter().chain([Item::Endpoint(endpoint)])
+        let endpoint = endpoint(vni, &name, [0, *last_octet], 24);
+        let announcement = Item::Data(DataRecord { vni, table, key: name, value });
+        (*state != EXITED).then_some(announcement).into_iter().chain([endpoint])
     });
-    let update = RemoteRecords { records: records.collect(), ..RemoteRecords::default() };
-    node.daemon.follow_cluster([ClusterEvent::Said(HostId(2), update)]);
+    node.set_records(2, records);
 }
 
 fn backends(node: &TestDaemon) -> Vec<String> {
-    let backends = node.daemon.switch().inventory.model().services["web"].spec.backends.iter();
+    let backends = node.applied().services["web"].spec.backends.iter();
     backends.map(|backend| format!("{} {}", backend.place, backend.state.name())).collect()
 }
 
@@ -107,18 +94,18 @@ fn dead_host_backends_have_zero_weight_until_grace_period_ends() {
     let mut node = TestDaemon::new(FAR);
     apply_view(&mut node, &[swarm_service(1, &[])]);
     announce(&mut node, &[(20, "s1", "ready"), (21, "other", "ready")]);
-    let remotes = |node: &TestDaemon| node.daemon.switch().inventory.model().remotes.len();
+    let remotes = |node: &TestDaemon| node.applied().remotes.len();
     for (liveness, count, weight) in
         [(Liveness::Dead, 1, 0), (Liveness::Alive, 2, 1), (Liveness::Dead, 1, 0)]
     {
-        node.daemon.follow_cluster([ClusterEvent::Liveness(HostId(2), liveness)]);
-        let model = node.daemon.switch().inventory.model();
+        node.set_liveness(2, liveness);
+        let model = node.applied();
         let (.., actual_weight) = model.weighted_backends(&model.services["web"]).next().unwrap();
         assert_eq!((remotes(&node), actual_weight), (count, weight));
     }
     node.daemon.cluster.expire_grace(&node.daemon.local, Instant::now() + GRACE_PERIOD);
     node.daemon.cluster.state.avoid_unreachable(&mut node.daemon.local, Instant::now());
-    let model = node.daemon.switch().inventory.model();
+    let model = node.applied();
     let weights = model.weighted_backends(&model.services["web"]).map(|(.., weight)| weight);
     assert_eq!(weights.collect::<Vec<_>>(), [0], "until the remote is removed");
     node.daemon.cluster.apply_records(&mut node.daemon.local);

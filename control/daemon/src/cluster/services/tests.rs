@@ -4,10 +4,8 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use cluster::raft::view::View;
-use cluster::records::{EndpointRecord, Item, Records};
-use cluster::state::members::Member;
-use cluster::{ClusterEvent, Liveness, Role};
-use config::{CLUSTER_PORT, Fingerprint};
+use cluster::records::{Item, Records};
+use cluster::{ClusterEvent, Liveness};
 use dataplane::alloc::allocations;
 use model::Model;
 use pipelines::tables::Tables;
@@ -19,7 +17,7 @@ use switch::compile::testing::{SEED, print_tables};
 use super::*;
 use crate::cluster::hosts::{GRACE_PERIOD, SUSPICION_DELAY};
 use crate::cluster::local_records::PublishedRecords;
-use crate::cluster::tests::FAR;
+use crate::cluster::testing::{FAR, endpoint};
 use crate::testing::TestDaemon;
 
 /// The configuration of a host with an endpoint `web-NUMBER` at 10.9.0.NUMBER0.
@@ -36,51 +34,37 @@ fn host(number: u8) -> TestDaemon {
 /// Starts host `number` of a cluster of four.
 fn member(number: u8, file: &str) -> TestDaemon {
     let mut node = TestDaemon::new(file);
-    let member = |other: u8| {
-        let address = IpAddr::from([192, 0, 2, 10 + other]);
-        let fingerprint = node.daemon.fingerprint();
-        let member = Member {
-            name: format!("host-{other}"),
-            role: Role::Worker,
-            address: (address, CLUSTER_PORT).into(),
-            underlay: vec![address],
-            fingerprint: if other == number { fingerprint } else { Fingerprint([other; 32]) },
-            version: 1,
-        };
-        (HostId(other.into()), member)
-    };
-    let members = (1..=4).map(member).collect();
-    node.daemon.follow_cluster([ClusterEvent::Cluster(View { members, ..View::default() })]);
+    let mut view = node.view(&[number, 1, 2, 3, 4]);
+    // Every test daemon has the first host's usual address, which no peer may have.
+    view.members.get_mut(&HostId(1)).unwrap().underlay = vec![[192, 0, 2, 11].into()];
+    node.set_view(view);
     node
-}
-
-fn model(node: &TestDaemon) -> &Model {
-    node.daemon.switch().inventory.model()
 }
 
 /// Gives `node` all records of the host `other`, whose ID is `number`.
 fn replicate(node: &mut TestDaemon, number: u64, other: &TestDaemon) {
-    send_records(node, number, published_records(other).clone());
+    node.set_records(number, published_records(other).iter().cloned());
 }
 
 /// A host's published records, checked against records derived from scratch.
 fn published_records(node: &TestDaemon) -> &Records {
     let mut fresh = PublishedRecords::default();
-    fresh.update(model(node), &Default::default());
+    fresh.update(node.applied(), &Default::default());
     let current = &node.daemon.cluster.state.published.as_ref().unwrap().current;
     assert_eq!(*current, fresh.current);
     &current.records
 }
 
-fn send_records(node: &mut TestDaemon, number: u64, records: Records) {
-    let remote_records = records::RemoteRecords { records, ..records::RemoteRecords::default() };
-    node.daemon.follow_cluster([ClusterEvent::Said(HostId(number), remote_records)]);
+/// An event whose records share their structure with `records`, as those of a replica do.
+fn records_event(host: u64, records: &Records) -> ClusterEvent {
+    let update = records::RemoteRecords { records: records.clone(), ..Default::default() };
+    ClusterEvent::Said(HostId(host), update)
 }
 
 /// Replaces the records of host `number` by these services in the network with `vni`.
 fn advertise_in(node: &mut TestDaemon, vni: u32, number: u64, bodies: &[Value]) {
     let services = bodies.iter().map(|body| records::Service { vni, body: body.clone() });
-    send_records(node, number, services.map(Item::Service).collect());
+    node.set_records(number, services.map(Item::Service));
 }
 
 fn advertise(node: &mut TestDaemon, number: u64, bodies: &[Value]) {
@@ -97,7 +81,7 @@ fn body(name: &str, vip: u8, port: u16) -> Value {
 /// Each applied service with its host and first VIP.
 fn services(node: &TestDaemon) -> Vec<String> {
     let host = |service: &Service| service.spec.host.clone().unwrap_or("here".to_owned());
-    let services = model(node).services.values();
+    let services = node.applied().services.values();
     services
         .map(|service| format!("{} {} {}", service.spec.name, host(service), service.vips[0]))
         .collect()
@@ -114,6 +98,12 @@ fn backends(node: &TestDaemon) -> Vec<String> {
         .collect()
 }
 
+/// Why a service of another host is not applied.
+fn exclusion(node: &TestDaemon, service: &str, host: u8) -> String {
+    node.daemon.cluster.services.excluded[&format!("service `{service}` of host `host-{host}`")]
+        .clone()
+}
+
 fn error_text<T: std::fmt::Debug>(result: Result<T, Error>) -> String {
     result.unwrap_err().to_string()
 }
@@ -127,15 +117,11 @@ fn service_is_replicated_to_all_hosts_and_owned_by_one() {
         "health": { "check": "tcp" },
     });
     first.daemon.create(Kind::Service, service.clone()).unwrap();
-    let vip = model(&first).services["frontend"].vips[0];
+    let vip = first.applied().services["frontend"].vips[0];
     replicate(&mut second, 1, &first);
     replicate(&mut first, 2, &second);
     assert_eq!(services(&second), [format!("frontend host-1 {vip}")]);
-    let expected = ["1 10.9.0.10", "2 10.9.0.20"];
-    assert_eq!(
-        (backends(&first), backends(&second)),
-        (expected.map(str::to_owned).into(), expected.map(str::to_owned).into())
-    );
+    assert_eq!([backends(&first), backends(&second)], [["1 10.9.0.10", "2 10.9.0.20"]; 2]);
     let inspected = second.daemon.inspect(Kind::Service, "frontend").unwrap();
     assert_eq!((&inspected["origin"], &inspected["host"]), (&json!("cluster"), &json!("host-1")));
 
@@ -176,7 +162,7 @@ fn hot_restart_keeps_remote_services_unless_the_file_conflicts() {
     });
     first.daemon.create(Kind::Service, service).unwrap();
     replicate(&mut second, 1, &first);
-    let remotes = |node: &TestDaemon| model(node).remotes.len();
+    let remotes = |node: &TestDaemon| node.applied().remotes.len();
     let mut restarted = second.after_hot_restart(&file(2));
     for _ in 0..2 {
         assert_eq!((services(&restarted), remotes(&restarted)), (services(&second), 1));
@@ -186,10 +172,8 @@ fn hot_restart_keeps_remote_services_unless_the_file_conflicts() {
                ports = [{ target = 80 }]\n";
     let mut restarted = second.after_hot_restart(&(file(2) + file_service));
     for _ in 0..2 {
-        assert_eq!(
-            (services(&restarted), remotes(&restarted)),
-            (vec!["frontend here 10.9.0.77".into()], 1)
-        );
+        assert_eq!(services(&restarted), ["frontend here 10.9.0.77"]);
+        assert_eq!(remotes(&restarted), 1);
         restarted.daemon.cluster.resync(&mut restarted.daemon.local);
     }
     assert_eq!(services(&restarted), ["frontend here 10.9.0.77"]);
@@ -213,11 +197,8 @@ fn backend_failing_on_its_host_is_removed_on_all_hosts() {
     };
     assert_eq!(report_health(&mut second, "web-2", false), 1, "others are told at once");
     replicate(&mut first, 2, &second);
-    assert_eq!(
-        (backends(&first), backends(&second)),
-        (vec!["1 10.9.0.10".to_owned()], vec!["1 10.9.0.10".to_owned()])
-    );
-    let (service, web_2) = (&model(&first).services["frontend"], BackendTarget::named("web-2"));
+    assert_eq!([backends(&first), backends(&second)], [["1 10.9.0.10"]; 2]);
+    let (service, web_2) = (&first.applied().services["frontend"], BackendTarget::named("web-2"));
     let health =
         first.daemon.switch().backend_health(service, &web_2, service.standings[1]).unwrap();
     assert_eq!(health.to_string(), "down (reported by host-2)");
@@ -227,7 +208,7 @@ fn backend_failing_on_its_host_is_removed_on_all_hosts() {
     // A host's report about another host's backend is ignored.
     let forged =
         FailingBackend { vni: 5000, service: "frontend".to_owned(), backend: "web-1".to_owned() };
-    send_records(&mut first, 3, [Item::Failing(forged)].into_iter().collect());
+    first.set_records(3, [Item::Failing(forged)]);
     assert_eq!(backends(&first), ["1 10.9.0.10"]);
     assert_eq!(report_health(&mut second, "web-2", true), 0);
     replicate(&mut first, 2, &second);
@@ -249,22 +230,18 @@ fn with_service_in_file() -> [TestDaemon; 2] {
     [first, second]
 }
 
-fn set_liveness(node: &mut TestDaemon, host: u64, liveness: Liveness) {
-    node.daemon.follow_cluster([ClusterEvent::Liveness(HostId(host), liveness)]);
-}
-
 #[test]
 fn file_service_keeps_dead_host_backends_for_the_grace_period() {
     let [mut first, mut second] = with_service_in_file();
     let advertised = published_records(&first).clone();
-    set_liveness(&mut first, 2, Liveness::Dead);
+    first.set_liveness(2, Liveness::Dead);
     first.daemon.local.replan(&mut first.daemon.cluster.state).unwrap();
     assert_eq!(backends(&first), ["1 10.9.0.10", "0 10.9.0.20"]);
     assert_eq!(*published_records(&first), advertised, "other hosts may reach it");
-    set_liveness(&mut first, 2, Liveness::Alive);
+    first.set_liveness(2, Liveness::Alive);
     assert_eq!(backends(&first), ["1 10.9.0.10", "1 10.9.0.20"]);
 
-    set_liveness(&mut second, 1, Liveness::Dead);
+    second.set_liveness(1, Liveness::Dead);
     assert_eq!(backends(&second), ["0 10.9.0.10", "1 10.9.0.20"]);
     second.daemon.cluster.expire_grace(&second.daemon.local, Instant::now() + GRACE_PERIOD);
     second.daemon.cluster.apply_records(&mut second.daemon.local);
@@ -281,10 +258,10 @@ fn lasting_suspect_host_is_avoided_while_other_backends_exist() {
             .avoid_unreachable(&mut node.daemon.local, Instant::now() + SUSPICION_DELAY);
         backends(node)
     };
-    set_liveness(&mut first, 2, Liveness::Suspect);
+    first.set_liveness(2, Liveness::Suspect);
     assert_eq!(settle(&mut first), ["1 10.9.0.10", "1 10.9.0.20"], "the host was never alive");
-    set_liveness(&mut first, 2, Liveness::Alive);
-    set_liveness(&mut first, 2, Liveness::Suspect);
+    first.set_liveness(2, Liveness::Alive);
+    first.set_liveness(2, Liveness::Suspect);
     assert_eq!(settle(&mut first), ["1 10.9.0.10", "0 10.9.0.20"]);
 
     let mut third = host(3);
@@ -292,8 +269,8 @@ fn lasting_suspect_host_is_avoided_while_other_backends_exist() {
     let mut service = body("only", 201, 8080);
     service["backends"] = json!([{ "endpoint": "web-2" }, { "endpoint": "missing" }]);
     advertise(&mut third, 4, &[service]);
-    set_liveness(&mut third, 2, Liveness::Alive);
-    set_liveness(&mut third, 2, Liveness::Suspect);
+    third.set_liveness(2, Liveness::Alive);
+    third.set_liveness(2, Liveness::Suspect);
     assert_eq!(settle(&mut third), ["1 10.9.0.20"]);
 }
 
@@ -306,13 +283,10 @@ fn blocked_tunnel_is_avoided_unless_the_peer_has_protocol_version_1() {
         backends(node)
     };
     assert_eq!(after_ticks(&mut first), ["1 10.9.0.10", "1 10.9.0.20"]);
-    let mut view = first.daemon.known_of_cluster().clone();
-    view.members.get_mut(&HostId(2)).unwrap().version = 2;
-    first.daemon.follow_cluster([ClusterEvent::Cluster(view.clone())]);
-    assert_eq!(after_ticks(&mut first), ["1 10.9.0.10", "0 10.9.0.20"]);
-    view.members.get_mut(&HostId(2)).unwrap().version = 1;
-    first.daemon.follow_cluster([ClusterEvent::Cluster(view)]);
-    assert_eq!(after_ticks(&mut first), ["1 10.9.0.10", "1 10.9.0.20"]);
+    for (version, remote_backend) in [(2, "0 10.9.0.20"), (1, "1 10.9.0.20")] {
+        first.edit_view(|view| view.members.get_mut(&HostId(2)).unwrap().version = version);
+        assert_eq!(after_ticks(&mut first), ["1 10.9.0.10", remote_backend]);
+    }
 }
 
 #[test]
@@ -346,17 +320,10 @@ fn service_conflicts_resolve_the_same_in_any_arrival_order() {
         &[frontend(200), body("a", 201, 1), body("b", 202, 8081), body("c", 10, 2)],
     );
     assert_eq!(services(&node), ["db host-2 10.9.0.201", "frontend host-2 10.9.0.200"]);
-    let cause = |name: &str| {
-        &node.daemon.cluster.services.excluded[&format!("service `{name}` of host `host-3`")]
-    };
-    assert_eq!(
-        cause("a"),
-        "its address 10.9.0.201 is already used by service `db` of host `host-2`"
-    );
-    assert_eq!(
-        cause("b"),
-        "its published port tcp 8081 is already used by service `db` of host `host-2`"
-    );
+    let cause = |name| exclusion(&node, name, 3);
+    let used_by_db = |what| format!("its {what} is already used by service `db` of host `host-2`");
+    assert_eq!(cause("a"), used_by_db("address 10.9.0.201"));
+    assert_eq!(cause("b"), used_by_db("published port tcp 8081"));
     assert!(cause("c").contains("port `web-1`"), "{}", cause("c"));
 
     // The file's service wins, and the remote one returns when it is removed.
@@ -367,13 +334,13 @@ fn service_conflicts_resolve_the_same_in_any_arrival_order() {
     assert_eq!(node.daemon.reload().unwrap().left_out, [""; 0]);
     assert_eq!(services(&node), ["db host-2 10.9.0.201", "frontend here 10.9.0.210"]);
     node.daemon.fit_in();
-    let cause = &node.daemon.cluster.services.excluded["service `frontend` of host `host-2`"];
+    let cause = exclusion(&node, "frontend", 2);
     assert_eq!(cause, "its name is already used by service `frontend` of host `host-1`");
     node.configure(objects);
     node.daemon.reload().unwrap();
     assert_eq!(services(&node)[1], "frontend host-2 10.9.0.200");
     // Remote services are removed with their hosts.
-    node.daemon.follow_cluster([ClusterEvent::Cluster(View::default())]);
+    node.set_view(View::default());
     assert!(services(&node).is_empty());
 }
 
@@ -431,7 +398,7 @@ fn remote_port_range_excludes_overlapping_services() {
     advertise(&mut node, 3, &[body("inside", 201, 8090), body("outside", 202, 8091), newer_body]);
     assert_eq!(services(&node), ["outside host-3 10.9.0.202", "range host-2 10.9.0.200"]);
     assert_eq!(
-        node.daemon.cluster.services.excluded["service `inside` of host `host-3`"],
+        exclusion(&node, "inside", 3),
         "its published port tcp 8090 is already used by service `range` of host `host-2`"
     );
 }
@@ -441,7 +408,7 @@ fn many_remote_services_are_added_and_removed_at_once() {
     let mut node = host(1);
     let endpoint = json!({ "name": "x", "network": "far", "kind": "memory" });
     node.daemon.create(Kind::Endpoint, endpoint).unwrap();
-    let allocated = model(&node).endpoints["x"].addresses[0].addr();
+    let allocated = node.applied().endpoints["x"].addresses[0].addr();
     let services_with = |extra: Value| {
         let bodies = (0..67)
             .map(|number| body(&format!("s{number}"), 100 + number, 8000 + u16::from(number)));
@@ -456,17 +423,11 @@ fn many_remote_services_are_added_and_removed_at_once() {
         clashing["vip"] = json!(address);
         advertise(&mut node, 2, &services_with(clashing.clone()));
         assert_eq!(services(&node).len(), 67);
-        let reason = &node.daemon.cluster.services.excluded["service `taken` of host `host-2`"];
+        let reason = exclusion(&node, "taken", 2);
         assert!(reason.contains(owner), "{reason}");
         advertise(&mut node, 2, &[]);
         assert!(services(&node).is_empty());
     }
-}
-
-fn endpoint(name: String, [high, low]: [u8; 2]) -> Item {
-    let addresses = vec![format!("10.9.{high}.{low}/16").parse().unwrap()];
-    let mac = format!("02:42:0a:09:{high:02x}:{low:02x}");
-    Item::Endpoint(EndpointRecord { vni: 5000, name, aliases: Vec::new(), addresses, mac })
 }
 
 fn host_with_large_subnet() -> TestDaemon {
@@ -515,7 +476,7 @@ fn apply_event(node: &mut TestDaemon, remote_records: &mut BTreeMap<u64, Records
             let (name, low) = (format!("end-{name}"), address.unwrap_or_default());
             let body =
                 json!({ "name": name, "kind": "memory", "address": format!("10.9.0.{low}") });
-            (host, Kind::Endpoint, body, endpoint(name, [0, low]), address.is_some())
+            (host, Kind::Endpoint, body, endpoint(5000, &name, [0, low], 16), address.is_some())
         }
     };
     if host == 1 {
@@ -539,19 +500,15 @@ proptest! {
         let (mut node, mut remote_records) = (host_with_large_subnet(), BTreeMap::new());
         for events in batches {
             events.into_iter().for_each(|event| apply_event(&mut node, &mut remote_records, event));
-            let events = remote_records.iter().map(|(host, records)| {
-                let remote_records = records::RemoteRecords { records: records.clone(), ..records::RemoteRecords::default() };
-                ClusterEvent::Said(HostId(*host), remote_records)
-            });
-            node.daemon.follow_cluster(events);
+            node.daemon.follow_cluster(remote_records.iter().map(|(host, records)| records_event(*host, records)));
             // Removals may have resolved conflicts.
-            (0..2).for_each(|_| node.daemon.cluster.apply_records(&mut node.daemon.local, ));
+            (0..2).for_each(|_| node.daemon.cluster.apply_records(&mut node.daemon.local));
             published_records(&node);
-            let old_model = model(&node).clone();
-            node.daemon.cluster.resync(&mut node.daemon.local, );
-            prop_assert_eq!(Model::diff(&old_model, model(&node)), []);
+            let old_model = node.applied().clone();
+            node.daemon.cluster.resync(&mut node.daemon.local);
+            prop_assert_eq!(Model::diff(&old_model, node.applied()), []);
             let switch = node.daemon.switch();
-            let compiled = compile_all(model(&node), switch.ways(), SEED);
+            let compiled = compile_all(node.applied(), switch.ways(), SEED);
             prop_assert_eq!(table_rows(&switch.plane.tables()), table_rows(&compiled));
         }
     }
@@ -575,10 +532,10 @@ fn allocation_counts(count: u16) -> [u64; 4] {
         Item::Service(records::Service { vni: 5000, body })
     };
     let remote_endpoint =
-        |number: u16| endpoint(format!("end-{number}"), (0x1000 + number).to_be_bytes());
+        |number: u16| endpoint(5000, &format!("end-{number}"), (0x1000 + number).to_be_bytes(), 16);
     let services = (0..count / 10).map(|number| service(number, 5 * number));
     let mut records: Records = (1..count).map(remote_endpoint).chain(services).collect();
-    send_records(&mut node, 2, records.clone());
+    node.daemon.follow_cluster([records_event(2, &records)]);
     node.daemon.cluster.apply_records(&mut node.daemon.local);
     let cost = |work: &mut dyn FnMut()| {
         let baseline = allocations();
@@ -589,19 +546,19 @@ fn allocation_counts(count: u16) -> [u64; 4] {
         .map(|item| {
             records.put(item);
             let tables = node.daemon.switch().plane.tables();
-            let cost = cost(&mut || send_records(&mut node, 2, records.clone()));
+            let cost = cost(&mut || node.daemon.follow_cluster([records_event(2, &records)]));
             assert_ne!(print_tables(&node.daemon.switch().plane.tables()), print_tables(&tables));
             cost
         });
     let mut published = PublishedRecords::default();
-    published.update(model(&node), &Default::default());
+    published.update(node.applied(), &Default::default());
     let body = json!({ "network": "far", "name": "new", "kind": "memory" });
     node.daemon.create(Kind::Endpoint, body).unwrap();
     [
         remote,
         backend,
         service,
-        cost(&mut || assert!(published.update(model(&node), &Default::default()))),
+        cost(&mut || assert!(published.update(node.applied(), &Default::default()))),
     ]
 }
 
@@ -621,16 +578,16 @@ fn allocations_per_change_do_not_grow_with_the_model() {
 fn batch_of_remote_endpoints_causes_one_table_update() {
     let mut node = host_with_large_subnet();
     let endpoints = |lows: std::ops::Range<u8>| {
-        lows.map(|low| endpoint(format!("end-{low}"), [1, low])).collect()
+        lows.map(|low| endpoint(5000, &format!("end-{low}"), [1, low], 16))
     };
     let backends: Vec<_> =
         (0..12).map(|low| json!({ "address": format!("10.9.1.{low}") })).collect();
     let mut service = body("all", 200, 8080);
     service["backends"] = backends.into();
     advertise(&mut node, 3, &[service]);
-    send_records(&mut node, 2, endpoints(0..5));
+    node.set_records(2, endpoints(0..5));
     let changes = |node: &TestDaemon| node.daemon.switch().plane.tables().served;
     let old_count = changes(&node);
-    send_records(&mut node, 2, endpoints(5..12));
+    node.set_records(2, endpoints(5..12));
     assert_eq!((self::backends(&node).len(), changes(&node)), (7, old_count + 1));
 }

@@ -6,32 +6,20 @@ use super::*;
 fn volume_limits_trigger_rekeying_and_then_remove_the_sas() {
     let policy = KeyPolicy::default();
     let usage = |packets, bytes| Usage { peer: PEER, spi: spi(2001), packets, bytes, received: 1 };
-    for (soft_limit, hard_limit) in [
-        (usage(policy.packets, 0), usage(2 * policy.packets, 0)),
-        (usage(0, policy.bytes), usage(0, 2 * policy.bytes)),
-    ] {
+    for (packets, bytes) in [(policy.packets, 0), (0, policy.bytes)] {
+        let (soft_limit, hard_limit) = (usage(packets, bytes), usage(2 * packets, 2 * bytes));
         let mut test = Fixture::new(&[peer(9)]);
         test.exchange(2000);
         test.now += Duration::from_secs(4);
-        test.keyring.report_usage(
-            usage(soft_limit.packets.saturating_sub(1), soft_limit.bytes.saturating_sub(1)),
-            test.now,
-        );
-        test.keyring.report_usage(Usage { spi: spi(2002), ..hard_limit }, test.now);
-        assert!(test.actions().is_empty(), "below the limit, or an old SA");
-        test.keyring.report_usage(soft_limit, test.now);
-        let [Action::Connect { conn, .. }] = test.actions()[..] else { panic!("no exchange") };
+        assert!(test.report(usage(packets.saturating_sub(1), bytes.saturating_sub(1))).is_empty());
+        assert!(test.report(Usage { spi: spi(2002), ..hard_limit }).is_empty(), "an old SA");
+        let [Action::Connect { conn, .. }] = test.report(soft_limit)[..] else { panic!("idle") };
         test.keyring.closed(conn, KeyExchangeError::Broken, test.now);
-        test.keyring.report_usage(soft_limit, test.now);
-        assert_eq!(describe(&test.actions()), ["close"], "the retry waits for its backoff");
-        let three_quarters = |limit: u64| limit / 4 * 3;
-        test.keyring.report_usage(
-            usage(three_quarters(hard_limit.packets), three_quarters(hard_limit.bytes)),
-            test.now,
-        );
-        assert_eq!(describe(&test.actions()), ["alarm"]);
-        test.keyring.report_usage(hard_limit, test.now);
-        assert_eq!(describe(&test.actions()), ["remove Outbound 0 2000", "remove Outbound 1 2001"]);
+        assert_eq!(describe(&test.report(soft_limit)), ["close"], "the retry has a backoff");
+        let three_quarters = usage(hard_limit.packets / 4 * 3, hard_limit.bytes / 4 * 3);
+        assert_eq!(describe(&test.report(three_quarters)), ["alarm"]);
+        let removals = ["remove Outbound 0 2000", "remove Outbound 1 2001"];
+        assert_eq!(describe(&test.report(hard_limit)), removals);
         assert_eq!(
             (test.status().sending, test.status().failure),
             (None, Some(KeyExchangeError::Broken))
@@ -46,8 +34,7 @@ fn rekeying_by_volume_is_rate_limited() {
     test.exchange(2000);
     let (packets, bytes, received) = (u64::MAX, u64::MAX, 1);
     let usage = Usage { peer: PEER, spi: spi(2001), packets, bytes, received };
-    test.keyring.report_usage(usage, test.now);
-    assert!(test.actions().is_empty(), "the SAs stay in use");
+    assert!(test.report(usage).is_empty(), "the SAs stay in use");
     test.now += Duration::from_secs(4);
     assert_eq!(describe(&test.actions()), ["connect"]);
 }
@@ -56,8 +43,7 @@ fn rekeying_by_volume_is_rate_limited() {
 fn udp_encapsulation_is_used_if_either_host_requests_it() {
     for (local_udp, peer_udp) in [(None, false), (Some(true), false), (Some(false), true)] {
         let mut test = Fixture::new(&[]);
-        let policy = KeyPolicy { udp_encap: local_udp, ..KeyPolicy::default() };
-        test.keyring.configure(&KeyingSpec { policy, ..spec(&[peer(9)]) }, test.now);
+        test.set_policy(KeyPolicy { udp_encap: local_udp, ..KeyPolicy::default() });
         let conn = test.propose();
         let mut params = params();
         params.udp_encap = peer_udp;
@@ -78,16 +64,13 @@ fn unanswered_plain_esp_falls_back_to_udp() {
         [(None, 0, true), (None, 1, false), (Some(false), 0, false)]
     {
         let mut test = Fixture::new(&[peer(9)]);
-        let policy = KeyPolicy { udp_encap, ..KeyPolicy::default() };
-        test.keyring.configure(&KeyingSpec { policy, ..spec(&[peer(9)]) }, test.now);
+        test.set_policy(KeyPolicy { udp_encap, ..KeyPolicy::default() });
         test.now += Duration::from_millis(10);
         test.exchange(2000);
         let usage = Usage { received, ..silence };
-        test.keyring.report_usage(usage, test.now);
-        assert!(test.actions().is_empty(), "an answer takes time");
+        assert!(test.report(usage).is_empty(), "an answer takes time");
         test.now += Duration::from_secs(2);
-        test.keyring.report_usage(usage, test.now);
-        let actions = test.actions();
+        let actions = test.report(usage);
         assert_eq!(
             describe(&actions),
             if falls_back { vec!["udp fallback", "connect"] } else { vec![] }
@@ -103,8 +86,7 @@ fn unanswered_plain_esp_falls_back_to_udp() {
 fn cipher_change_triggers_immediate_rekeying() {
     let mut test = Fixture::new(&[peer(9)]);
     test.exchange(2000);
-    let policy = KeyPolicy { cipher: Cipher::Aes256Gcm, ..KeyPolicy::default() };
-    test.keyring.configure(&KeyingSpec { policy, ..spec(&[peer(9)]) }, test.now);
+    test.set_policy(KeyPolicy { cipher: Cipher::Aes256Gcm, ..KeyPolicy::default() });
     test.now += Duration::from_millis(10);
     assert_eq!(describe(&test.actions()), ["connect"]);
 }

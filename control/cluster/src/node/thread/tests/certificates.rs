@@ -57,23 +57,15 @@ fn certificate_is_renewed_after_half_its_lifetime() {
 #[test]
 fn managers_reject_oversized_allocation_requests() {
     let (mut manager, directory) = manager_and_worker(22);
+    let address = manager.node_info(22).address;
     let ask = |asks| {
         let session = Session { generation: 67, start: 0 };
         let request =
             Request { host: load_credentials(&directory).admission.host, session, serial: 1, asks };
-        call_as_member::<Reply>(
-            directory.path(),
-            manager.node_info(22).address,
-            ALLOCATE_PATH,
-            &request,
-        )
+        call_as_member::<Reply>(directory.path(), address, ALLOCATE_PATH, &request)
     };
-    let publish = |network| AllocRequest::Publish {
-        protocol: 6,
-        port: None,
-        service: "web".to_owned(),
-        network,
-    };
+    let publish =
+        |network| AllocRequest::Publish { protocol: 6, port: None, service: "web".into(), network };
     for asks in [
         vec![publish("x".repeat(1 << 20))],
         vec![AllocRequest::Attend { networks: (0..100_000).collect() }],

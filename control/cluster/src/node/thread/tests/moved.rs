@@ -16,9 +16,12 @@ fn by_name(port: u16) -> Seed {
     Seed::Name("localhost".to_owned(), port)
 }
 
+fn localhost(port: u16) -> SocketAddr {
+    (Ipv4Addr::LOCALHOST, port).into()
+}
+
 fn on_localhost(host: &Host, port: u16) -> NodeInfo {
-    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    NodeInfo { listen: address, address, ..host.node_info(9) }
+    NodeInfo { listen: localhost(port), address: localhost(port), ..host.node_info(9) }
 }
 
 fn has_address(host: u64, address: SocketAddr) -> impl Fn(&View) -> bool {
@@ -37,7 +40,7 @@ fn host_joins_by_a_managers_dns_name() {
     assert!(matches!(error, Error::Nowhere(_)), "{error}");
     assert!(error.to_string().contains("nowhere.invalid"), "{error}");
     join(vec![by_name(port)]).unwrap();
-    second.wait_for_view("both", |view| view.members.len() == 2);
+    second.wait_for_members(2);
 }
 
 #[test]
@@ -47,7 +50,7 @@ fn a_host_that_has_moved_stays_a_member() {
     second.thread.tell(local_records(&[5000], records(5000, 1)));
     first.init(10);
     second.join(10, first.token(Role::Worker), &first).unwrap();
-    first.wait_until("its records", |host| host.records.get(&HostId(2)) == Some(&records(5000, 1)));
+    first.wait_for_records(2, &records(5000, 1));
     let moved = NodeInfo { name: "renamed".to_owned(), ..second.node_info(11) };
     let (underlay, address) = (moved.underlay.clone(), moved.address);
     second.thread.introduce(moved, Vec::new());
@@ -57,9 +60,7 @@ fn a_host_that_has_moved_stays_a_member() {
         assert_eq!((&member.underlay, &*member.name), (&underlay, "host-2"));
     }
     second.thread.tell(local_records(&[5000], records(5000, 2)));
-    first.wait_until("its records from the new address", |host| {
-        host.records.get(&HostId(2)) == Some(&records(5000, 2))
-    });
+    first.wait_for_records(2, &records(5000, 2));
     // An address of another host is refused.
     let conflicting = NodeInfo { underlay: first.node_info(10).underlay, ..second.node_info(12) };
     let final_info = second.node_info(13);
@@ -83,8 +84,7 @@ fn managers_that_have_all_moved_are_found_by_dns_name() {
     let seeds: Vec<_> = free_ports.into_iter().map(by_name).collect();
     let [first, second, third, offline] = hosts;
     // The worker is offline during the move.
-    let Host { directory, thread, .. } = offline;
-    drop(thread);
+    let directory = offline.stop();
     let moved_at = Instant::now();
     let mut managers = [first, second, third].map(Host::restart);
     for (host, port) in managers.iter().zip(free_ports) {
@@ -92,32 +92,23 @@ fn managers_that_have_all_moved_are_found_by_dns_name() {
     }
     for host in &mut managers {
         for (number, port) in (1..).zip(free_ports) {
-            host.wait_for_view(
-                "where all are",
-                has_address(number, (Ipv4Addr::LOCALHOST, port).into()),
-            );
+            host.wait_for_view("the new address", has_address(number, localhost(port)));
         }
     }
     println!("figure: managers that have all moved agree on it after {:.2?}", moved_at.elapsed());
     let (restarted, mut offline) = (Instant::now(), Host::start_in(4, directory));
     offline.thread.introduce(offline.node_info(14), seeds);
-    offline.wait_for_view(
-        "where managers are",
-        has_address(1, (Ipv4Addr::LOCALHOST, free_ports[0]).into()),
-    );
+    offline.wait_for_view("the new address", has_address(1, localhost(free_ports[0])));
     println!("figure: a host that was away finds them after {:.2?}", restarted.elapsed());
     offline.allocate(create("web")).unwrap();
 }
 
 #[test]
 fn host_reports_its_protocol_version_after_an_upgrade() {
-    let [mut first, second] = [1, 2].map(Host::start);
-    first.init(15);
-    second.join(15, first.token(Role::Worker), &first).unwrap();
-    first.wait_for_view("both", |view| view.members.len() == 2);
+    let [mut first, second] = form_cluster(15);
+    first.wait_for_members(2);
     let has_version = |version| move |view: &View| view.members[&HostId(2)].version == version;
-    let Host { directory, thread, .. } = second;
-    drop(thread);
+    let directory = second.stop();
     let newer = Member { version: VERSION + 1, ..first.view.members[&HostId(2)].clone() };
     call_as_member::<HostId>(directory.path(), first.node_info(15).address, NODE_INFO_PATH, &newer)
         .unwrap();

@@ -1,0 +1,90 @@
+//! Fixtures for tests that hand views and records directly to a daemon.
+
+use std::net::IpAddr;
+
+use cluster::ipam::allocator::NetworkDefinition;
+use cluster::raft::view::View;
+use cluster::records::{EndpointRecord, Item, RemoteRecords};
+use cluster::state::members::Member;
+use cluster::{ClusterEvent, HostId, Liveness, Role};
+use config::{CLUSTER_PORT, Fingerprint};
+use model::Model;
+use serde_json::json;
+
+use crate::testing::TestDaemon;
+
+/// An underlay that waits for its device, a network over it, and an endpoint.
+pub(super) const FAR: &str = "[underlay]\ndevice = \"nowhere\"\naddress = \"192.0.2.1\"\n\
+                   [[network]]\nname = \"far\"\ndriver = \"overlay\"\nvni = 5000\n\
+                   subnets = [\"10.9.0.0/24\"]\n\
+                   [[port]]\nnetwork = \"far\"\nname = \"own\"\nkind = \"memory\"\n\
+                   address = \"10.9.0.9/24\"\n";
+
+impl TestDaemon {
+    /// Starts host 1 of a cluster with these members.
+    pub(super) fn member_of(hosts: &[u8], objects: &str) -> Self {
+        let mut node = Self::new(objects);
+        node.set_view(node.view(hosts));
+        node
+    }
+
+    /// A view of the members `host-N` at 192.0.2.N, with protocol version 1. This is the first of them.
+    pub(super) fn view(&self, hosts: &[u8]) -> View {
+        let member = |&number: &u8| {
+            let (name, ip) = (format!("host-{number}"), IpAddr::from([192, 0, 2, number]));
+            let fingerprint = if number == hosts[0] {
+                self.daemon.fingerprint()
+            } else {
+                Fingerprint([number; 32])
+            };
+            let (role, address, underlay) = (Role::Worker, (ip, CLUSTER_PORT).into(), vec![ip]);
+            (
+                HostId(number.into()),
+                Member { name, role, address, underlay, fingerprint, version: 1 },
+            )
+        };
+        View { members: hosts.iter().map(member).collect(), ..View::default() }
+    }
+
+    pub(super) fn set_view(&mut self, view: View) {
+        self.daemon.follow_cluster([ClusterEvent::Cluster(view)]);
+    }
+
+    /// Changes the current view.
+    pub(super) fn edit_view(&mut self, edit: impl FnOnce(&mut View)) {
+        let mut view = self.daemon.known_of_cluster().clone();
+        edit(&mut view);
+        self.set_view(view);
+    }
+
+    /// Replaces the cluster's networks. Each has a name, a VNI and a subnet.
+    pub(super) fn set_networks(&mut self, networks: &[(&str, u32, &str)]) {
+        self.edit_view(|view| view.networks = networks.iter().map(network).collect());
+    }
+
+    pub(super) fn set_records(&mut self, host: u64, items: impl IntoIterator<Item = Item>) {
+        let update = RemoteRecords { records: items.into_iter().collect(), ..Default::default() };
+        self.daemon.follow_cluster([ClusterEvent::Said(HostId(host), update)]);
+    }
+
+    pub(super) fn set_liveness(&mut self, host: u64, liveness: Liveness) {
+        self.daemon.follow_cluster([ClusterEvent::Liveness(HostId(host), liveness)]);
+    }
+
+    pub(super) fn applied(&self) -> &Model {
+        self.daemon.local.model()
+    }
+}
+
+pub(super) fn network(&(name, vni, subnet): &(&str, u32, &str)) -> NetworkDefinition {
+    let (subnets, settings) = (vec![subnet.parse().unwrap()], json!({ "internal": true }));
+    NetworkDefinition { name: name.to_owned(), vni, subnets, settings: settings.to_string() }
+}
+
+/// The record of an endpoint at 10.9.HIGH.LOW.
+pub(super) fn endpoint(vni: u32, name: &str, [high, low]: [u8; 2], prefix_length: u8) -> Item {
+    let addresses = vec![format!("10.9.{high}.{low}/{prefix_length}").parse().unwrap()];
+    let (aliases, mac) =
+        (vec![format!("also-{name}")], format!("02:42:0a:09:{high:02x}:{low:02x}"));
+    Item::Endpoint(EndpointRecord { vni, name: name.to_owned(), aliases, addresses, mac })
+}
