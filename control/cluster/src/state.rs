@@ -8,7 +8,7 @@ pub(crate) mod recovery;
 pub mod version;
 pub mod view;
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use base::secret_string::SecretString;
@@ -195,6 +195,13 @@ impl State {
             self.catalog.envelopes().chain(self.allocations.networks()).collect();
         definitions.sort_by(|a, b| a.name.cmp(&b.name));
         definitions
+    }
+
+    /// The members that are bound to a swarm node, with their addresses.
+    pub(crate) fn members_of(&self, node: &SwarmObject) -> Vec<(HostId, SocketAddr)> {
+        let members = self.roster.members().iter();
+        let bound = members.filter(|(host, _)| self.catalog.is_bound(**host, node));
+        bound.map(|(host, member)| (*host, member.address)).collect()
     }
 
     /// The gossip keys.

@@ -241,6 +241,10 @@ impl Catalog {
         services.chain(nodes).chain(networks).map(|entry| entry.to_envelope())
     }
 
+    pub(crate) fn is_bound(&self, host: HostId, node: &SwarmObject) -> bool {
+        self.nodes.get(&host) == Some(node)
+    }
+
     pub(crate) fn has_services_in(&self, network: &str) -> bool {
         self.services.values().any(|service| service.network == network)
     }

@@ -22,6 +22,7 @@ use super::maintenance::Backup;
 use super::rollback::RollbackDetector;
 use super::status::{LocalStatus, Prober, Status, StatusRequest};
 use crate::epoch::Epoch;
+use crate::ipam::catalog::SwarmObject;
 use crate::pki::certificate::{self, Authority, HostClaims, der, epoch_of, issued};
 use crate::pki::token::node_of;
 use crate::pki::trust::{Authenticated, ClusterTrust};
@@ -215,12 +216,33 @@ impl Manager {
                 return Err(RpcError::Refused(duplicate::explanation(original.1)));
             }
         }
+        let node = node_of(&secret);
+        if let Some(node) = node.as_ref().filter(|_| known_host.is_none()) {
+            self.remove_silent_members(node, prober).await?;
+        }
         let host = self.change(Change::Admit(member)).await?;
         // A host that is not bound gets no certificate.
-        if let Some(node) = node_of(&secret) {
+        if let Some(node) = node {
             self.command(RaftOperation::Serve(Request::bind_admitted(host, node))).await?;
         }
         self.issue(&caller.certificate, host)
+    }
+
+    /// A node that has lost its state directory joins with a new identity. Its former member still has
+    /// its name and address.
+    async fn remove_silent_members(
+        &self,
+        node: &SwarmObject,
+        prober: &Prober,
+    ) -> Result<(), RpcError> {
+        let members = self.machine().state().members_of(node);
+        let running = prober.statuses(members.clone(), StatusRequest::default()).await;
+        for (host, _) in members.into_iter().filter(|(host, _)| !running.contains_key(host)) {
+            self.protect_last_voter(&Change::Dismiss(host))?;
+            self.change(Change::Dismiss(host)).await?;
+            tracing::info!(%host, "cluster host removed: its swarm node joins with a new identity");
+        }
+        Ok(())
     }
 
     async fn change(&self, change: Change) -> Result<HostId, RpcError> {

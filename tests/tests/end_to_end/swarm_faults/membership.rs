@@ -140,7 +140,7 @@ fn a_member_is_not_promoted_in_place_of_a_swarm_manager() {
 
 #[test]
 #[ignore = "it starts three engines: tests/run swarm-faults"]
-fn a_member_with_another_name_and_address_is_removed_with_its_node() {
+fn a_member_with_another_name_and_address_is_replaced_and_removed_with_its_node() {
     let swarm = Swarm::install();
     let [first, second, _] = HOSTS.map(|host| swarm.host(host));
     second.signal("heddle", "TERM");
@@ -153,6 +153,10 @@ fn a_member_with_another_name_and_address_is_removed_with_its_node() {
     first.run("docker swarm init");
     swarm.join(1, "worker", 0);
     first.retry("heddle cluster status | grep 'other .*192.0.2.67'");
+    second.signal("heddle", "TERM");
+    second.run("cd /var/lib/heddle && find . -maxdepth 1 -type f -delete");
+    second.start_heddle();
+    first.retry("heddle cluster status | grep '^ *3 .*other .*192.0.2.67'");
     first.run("docker node rm --force host-1");
     swarm.wait_for_cluster(0, 1, 1);
 }

@@ -60,6 +60,18 @@ fn a_service_survives_every_fault_in_random_order() {
     }
 }
 
+#[test]
+#[ignore = "it takes minutes: tests/run swarm-faults"]
+fn promoted_workers_take_over_from_the_first_manager() {
+    let mut scenario = Scenario::deploy(Swarm::start("worker"));
+    scenario.wait_for_service(&HOSTS);
+    scenario.swarm.host(0).run("docker node promote host-1 host-2");
+    scenario.swarm.wait_for_cluster(0, 3, 3);
+    for fault in [Fault::RoleChange, Fault::EngineStop, Fault::PowerLoss] {
+        scenario.inject(fault, 0);
+    }
+}
+
 fn random() -> Random {
     let seed = env_number("HEDDLE_SEED", 67);
     println!("HEDDLE_SEED={seed}");

@@ -242,6 +242,23 @@ fn token_of_a_swarm_node_binds_the_host_to_that_node_only() {
 }
 
 #[test]
+fn reinstalled_swarm_node_replaces_its_member_unless_that_is_running() {
+    let [mut first, mut old, new] = [1, 2, 2].map(Host::start);
+    first.init(42);
+    let node = SwarmObject::new("swarm".to_owned(), "node2".to_owned());
+    let token = first.token(Role::Worker).for_node(&node).unwrap();
+    old.join(42, token.clone(), &first).unwrap();
+    first.wait_until("it is alive", |host| host.liveness.get(&HostId(2)) == Some(&Liveness::Alive));
+    old.wait_for_members(2);
+    let seeds = vec![Seed::Address(first.node_info(42).address)];
+    let result = new.execute(AdminCommand::Join(new.node_info(43), token.clone(), seeds));
+    assert!(result.unwrap_err().to_string().contains("already named"));
+    old.stop();
+    new.join(42, token, &first).unwrap();
+    first.wait_for_view("the new member", |view| view.members.keys().eq(&[HostId(1), HostId(3)]));
+}
+
+#[test]
 fn removed_host_leaves_the_cluster() {
     let [mut first, mut second] = form_cluster(4);
     second.wait_for_members(2);
