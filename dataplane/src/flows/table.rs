@@ -134,6 +134,7 @@ pub struct FlowHash {
 /// A slot that holds a flow, live or retired.
 #[derive(Clone, Copy)]
 pub struct Entry<'t> {
+    index: usize,
     tag: &'t AtomicU64,
     tag_value: u64,
     slot: &'t Slot,
@@ -168,6 +169,11 @@ impl Table {
     /// Lets the programs use the table until this time of `CLOCK_MONOTONIC`.
     pub fn lease(&self, until: Nanos) {
         self.shared().lease_ns.store(until.0, Release);
+    }
+
+    /// The time that was last passed to [`Table::lease`], by any process.
+    pub fn leased_until(&self) -> Nanos {
+        Nanos(self.shared().lease_ns.load(Relaxed))
     }
 
     /// Sets the device indices of the transit veth's ends in heddle's namespace and in the host's.
@@ -295,7 +301,8 @@ impl Table {
     #[inline]
     fn entry(&self, index: usize) -> Entry<'_> {
         let Shared { tags, slots, .. } = self.shared();
-        Entry { tag: &tags[index], tag_value: tags[index].load(Acquire), slot: &slots[index] }
+        let tag = &tags[index];
+        Entry { index, tag, tag_value: tag.load(Acquire), slot: &slots[index] }
     }
 
     #[inline]
@@ -314,6 +321,16 @@ impl Drop for Table {
 }
 
 impl<'t> Entry<'t> {
+    /// The number of its slot, below [`SLOTS`].
+    pub const fn index(&self) -> usize {
+        self.index
+    }
+
+    /// The position of its slot in its bucket, which fills from the front.
+    pub const fn way(&self) -> usize {
+        self.index % BUCKET_SLOTS
+    }
+
     /// The flow's forwarding action.
     pub fn decision(&self) -> Decision {
         Decision::decode(self.slot.decision.each_ref().map(|word| word.load(Relaxed)))
@@ -322,6 +339,13 @@ impl<'t> Entry<'t> {
     /// Whether the flow was active, rather than retired, when it was looked up.
     pub const fn is_live(&self) -> bool {
         self.tag_value & STATE_MASK == TAG_LIVE
+    }
+
+    /// Whether it has neither counts nor events to take.
+    #[inline]
+    pub fn is_unused(&self) -> bool {
+        self.slot.packets.load(Relaxed) == 0
+            && self.slot.events.load(Relaxed) & (NEW_DATA | NEW_FIN) == 0
     }
 
     /// Returns the packets and bytes since the last call, and adds them to the notes.

@@ -21,6 +21,7 @@ use crate::drops;
 
 use crate::observe::trace::TraceEvent;
 use crate::packet::parse::MacAddresses;
+use crate::tables::conntrack::probe;
 use crate::tables::duplicates::{DuplicateEvent, Outcome};
 use crate::tables::fdb::{Entry, Key, Learned, View};
 use crate::tables::{Port, Role, Tables};
@@ -59,6 +60,9 @@ fn learn_slow<T: Trace>(
     if let Some((_, owner)) = owner(tables, from, key.mac().to_u64()) {
         state.note(misplaced(key, from, Some(owner)));
         return Break(Verdict::Drop(drops::MISPLACED));
+    }
+    if probe::is_forecasting() {
+        return Continue(());
     }
     let learned = state.fdb.learn(key, entry, state.tick, from.port.mac_limit);
     count(&state.learning, learned);

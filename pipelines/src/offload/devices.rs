@@ -1,5 +1,6 @@
 //! The ports whose devices have an offload program, and each one's share of the flow table.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
@@ -84,6 +85,10 @@ impl Devices {
     #[must_use]
     pub fn with_checksum_validation(self, validates_checksums: bool) -> Self {
         Self { validates_checksums, ..self }
+    }
+
+    pub(super) fn validates_checksums(&self) -> bool {
+        self.validates_checksums
     }
 
     /// All devices, sorted by port.
@@ -189,6 +194,12 @@ impl Devices {
         }
     }
 
+    /// Whether the end of a flow is a parent, or the host port of a Linux bridge.
+    pub(super) fn learns(&self, tables: &Tables, end: &Fields) -> bool {
+        end.device.is_parent()
+            || self.find(end.device).is_some_and(|device| tables.port(device.port).learns)
+    }
+
     /// The row of a device.
     pub fn find(&self, id: DeviceId) -> Option<&Device> {
         self.position(id).map(|index| &self.rows[index])
@@ -208,13 +219,19 @@ impl Devices {
         }
     }
 
-    /// Replaces the counts of slots: `slots` has one for each row.
-    pub(super) fn set_slots(&self, slots: &[usize], total: usize) {
-        self.slots.iter().zip(slots).for_each(|(counter, count)| counter.store(*count, Relaxed));
-        self.total.store(total, Relaxed);
+    pub(super) fn used_slots(&self) -> usize {
+        self.total.load(Relaxed)
     }
 
-    pub(super) fn position(&self, id: DeviceId) -> Option<usize> {
+    /// Replaces the counts of slots.
+    pub(super) fn set_slots(&self, counts: &BTreeMap<DeviceId, usize>) {
+        for (row, slots) in self.rows.iter().zip(&self.slots) {
+            slots.store(counts.get(&row.id).copied().unwrap_or(0), Relaxed);
+        }
+        self.total.store(counts.values().sum(), Relaxed);
+    }
+
+    fn position(&self, id: DeviceId) -> Option<usize> {
         let position = self.by_id.binary_search_by_key(&id, |index| self.rows[*index].id).ok()?;
         Some(self.by_id[position])
     }

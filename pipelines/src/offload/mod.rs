@@ -6,8 +6,8 @@
 //!
 //! - A worker probes the flow of a packet that the kernel has missed, and installs the result
 //!   ([`Installer`]).
-//! - The control thread probes installed flows again, and revokes those that new tables decide
-//!   differently ([`Sweeper`]).
+//! - The control thread probes the flows in a change's [`Scope`] again, and revokes those that the new tables
+//!   decide differently ([`Sweeper`]).
 //! - The programs record the [`Events`] of a connection's flow, which a probe *replays* to conntrack. The
 //!   sweeper does that regularly, and a worker before it walks another packet of the connection. SYNs and
 //!   resets always go to a worker, so the order of the recorded events does not matter.
@@ -16,15 +16,18 @@
 //! [`Events`]: dataplane::flows::Events
 
 mod devices;
+mod index;
 mod install;
 mod migrate;
 mod observed;
 mod probe;
+mod scope;
 mod sweep;
 
 pub use devices::{Device, Devices, Obstacle};
 pub use install::Installer;
 pub use probe::Prober;
+pub use scope::Scope;
 pub use sweep::Sweeper;
 
 /// Flags in a flow's [notes](dataplane::flows::Notes::flags). Commit 713f164 uses 2, 8 and 16.

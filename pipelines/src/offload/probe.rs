@@ -44,6 +44,25 @@ impl Prober {
         self.decide(state, tables, devices, decision.matched).as_ref() == Some(decision)
     }
 
+    /// Whether a decision is still the pipeline's for a packet after `seconds` without any. Conntrack may evict the
+    /// entry of a connection that is not established, so that has no forecast. Nothing changes.
+    pub(super) fn forecasts(
+        &mut self,
+        state: &mut WorkerState,
+        tables: &Tables,
+        devices: &Devices,
+        decision: &Decision,
+        seconds: u32,
+    ) -> bool {
+        // Only the tables' clock advances: rate limiters would remember a later `state.now`.
+        let (now, counters) = (state.tick, std::mem::take(&mut state.balancing));
+        state.tick = now.after(seconds);
+        let forecast =
+            self.walk(state, tables, devices, decision.matched, tcp::ACK, Mode::Forecast);
+        (state.tick, state.balancing) = (now, counters);
+        forecast.as_ref() == Some(decision) && probe::saw_only_established()
+    }
+
     /// Updates conntrack for the packets that the kernel has forwarded. Returns whether its decision is still the pipeline's.
     pub(super) fn replay(
         &mut self,

@@ -1,19 +1,22 @@
 //! The control thread's part of flow offload: counts, expires and revalidates the installed flows.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use dataplane::counters::PortCounters;
-use dataplane::flows::{Decision, Entry, Events, Fields, Table};
+use dataplane::flows::{Decision, Entry, Events, Fields, SLOTS, Table};
 use dataplane::ids::PortId;
 use dataplane::time::Nanos;
 use dataplane::wire::ethernet::TAG_LEN;
 
 use super::devices::Devices;
 use super::flags::{SUPERSEDED, SWEPT};
+use super::index::Index;
 use super::migrate;
 use super::probe::Prober;
+use super::scope::Scope;
 use crate::context::state::WorkerState;
 use crate::packet::outer::{V4_LEN, V6_LEN};
 use crate::tables::fdb::Key;
@@ -22,11 +25,15 @@ use crate::tables::{Tables, conntrack};
 const SECOND: u64 = Nanos::SECOND.0;
 /// How long the kernel keeps forwarding offloaded flows without a sweep.
 const LEASE_NS: u64 = 30 * SECOND;
-/// The idle timeout of a connection's flow. It is below the shortest one of conntrack, whose entry
-/// therefore outlasts the flow.
+/// How long any connection's flow may be idle. It is below the shortest timeout of conntrack, whose entry
+/// therefore outlasts the flow. After that, the flow needs a [forecast](Prober::forecasts).
 const CONNECTION_IDLE_NS: u64 = 3 * SECOND;
-/// The idle timeout of a flow for any ports.
-const PAIR_IDLE_NS: u64 = 60 * SECOND;
+/// The longest forecast. The other direction's FIN or SYN-ACK can cut an entry's timeout to a minute.
+const MAX_FORECAST_NS: u64 = 48 * SECOND;
+/// The idle timeout of a flow for any ports, and of one whose MAC addresses each sweep has to look up.
+const LONG_IDLE_NS: u64 = 60 * SECOND;
+/// Above this many flows, idle ones leave. Up to here no port has used its share, and one bucket in a thousand is full.
+const CROWDED: usize = SLOTS / 4;
 /// How long a flow stays after a FIN without a packet, and a retired slot stays untouched for
 /// programs that are still reading it.
 const LINGER_NS: u64 = SECOND / 10;
@@ -41,6 +48,7 @@ pub struct Sweeper {
     prober: Prober,
     /// A worker state for probes, which shares the workers' conntrack tables.
     state: WorkerState,
+    index: Index,
     backlogs: Vec<u64>,
     next_write_off: Nanos,
 }
@@ -50,6 +58,8 @@ struct Pass<'t> {
     tables: &'t Tables,
     /// The time of `CLOCK_MONOTONIC`.
     clock: Nanos,
+    /// The time of the last pass, by any process; zero if there was none.
+    previous_ns: u64,
     /// Whether the tables or the devices have changed.
     has_changed: bool,
 }
@@ -59,7 +69,8 @@ impl Sweeper {
     pub fn new(table: Arc<Table>, prober: Prober, state: WorkerState) -> Self {
         table.recover();
         let (devices, peers, backlogs) = Default::default();
-        Self { table, devices, peers, prober, state, backlogs, next_write_off: Nanos(0) }
+        let index = Index::new();
+        Self { table, devices, peers, prober, state, index, backlogs, next_write_off: Nanos(0) }
     }
 
     /// The flow table.
@@ -92,18 +103,18 @@ impl Sweeper {
         migrate::adopt(&self.table, &self.state.connections, tables, &self.devices, now.tick());
     }
 
-    /// Updates conntrack for the packets that the kernel has forwarded. Call it before these tables are replaced.
-    pub fn replay(&mut self, tables: &Tables, now: Nanos) {
+    /// Updates conntrack for the packets that the kernel has forwarded in the flows of a change's scope. Call it
+    /// before these tables are replaced.
+    pub fn replay(&mut self, scope: &Scope, tables: &Tables, now: Nanos) {
         self.set_time(now);
-        for entry in self.table.entries() {
-            if let Some(events) = take_events(entry)
-                && !self.prober.replay(
-                    &mut self.state,
-                    tables,
-                    &self.devices,
-                    &entry.decision(),
-                    events,
-                )
+        let Self { table, devices, prober, state, index, .. } = self;
+        for entry in table.entries() {
+            if !index.knows(entry) {
+                index.record(entry, tables, devices);
+            }
+            if index.is_in(scope, entry)
+                && let Some(events) = take_events(entry)
+                && !prober.replay(state, tables, devices, &entry.decision(), events)
             {
                 entry.retire();
             }
@@ -113,77 +124,147 @@ impl Sweeper {
     /// Brings counters and connection state up to date, removes idle flows, and renews the lease.
     /// Call it several times a second. `clock` is the time of `CLOCK_MONOTONIC`.
     pub fn sweep(&mut self, tables: &Tables, now: Nanos, clock: Nanos) {
-        self.run(Pass { tables, clock, has_changed: false }, now);
+        let (pass, table) = (self.begin(tables, now, clock), Arc::clone(&self.table));
+        if self.devices.used_slots() > CROWDED {
+            self.evict_idle(clock);
+        }
+        for entry in table.entries() {
+            if !self.index.knows(entry) {
+                self.index.record(entry, tables, &self.devices);
+            }
+            if !entry.is_live()
+                || !entry.is_unused()
+                || self.index.has_learning_end(entry)
+                || clock.0 >= self.index.deadline_ns(entry)
+            {
+                self.visit(pass, entry);
+            }
+        }
+        self.finish(clock);
     }
 
     /// As [`Sweeper::sweep`], and revokes every flow that these tables decide differently. All workers must have
     /// switched to them.
     pub fn revalidate(&mut self, tables: &Tables, now: Nanos, clock: Nanos) {
-        self.run(Pass { tables, clock, has_changed: true }, now);
+        self.revalidate_in(&Scope::ALL, tables, now, clock);
     }
 
-    fn run(&mut self, pass: Pass<'_>, now: Nanos) {
-        self.set_time(now);
-        let (table, mut total) = (Arc::clone(&self.table), 0);
-        let mut slots = vec![0; self.devices.rows().len()];
-        for entry in table.entries() {
-            let decision = entry.decision();
-            if self.visit(pass, entry, &decision) {
-                total += 1;
-                self.devices.position(decision.matched.device).inspect(|row| slots[*row] += 1);
-            } else {
-                entry.free();
+    /// As [`Sweeper::revalidate`], for the flows in the scope of what has changed since the last call.
+    pub fn revalidate_in(&mut self, scope: &Scope, tables: &Tables, now: Nanos, clock: Nanos) {
+        let pass = Pass { has_changed: true, ..self.begin(tables, now, clock) };
+        for entry in Arc::clone(&self.table).entries() {
+            if self.index.is_in(scope, entry) {
+                self.index.record(entry, tables, &self.devices);
+                self.visit(pass, entry);
             }
         }
-        self.devices.set_slots(&slots, total);
-        if pass.clock >= self.next_write_off {
-            table.write_off(&mut self.backlogs);
-            self.next_write_off = Nanos(pass.clock.0 + WRITE_OFF_NS);
-        }
-        table.lease(Nanos(pass.clock.0 + LEASE_NS));
+        self.finish(clock);
     }
 
-    /// Counts, expires and revalidates one flow. Returns whether its slot is still needed.
-    fn visit(&mut self, pass: Pass<'_>, entry: Entry<'_>, decision: &Decision) -> bool {
-        let (notes, is_used) = (entry.notes(), self.count(pass.tables, entry, decision));
-        let previous_ns = notes.changed_ns.load(Relaxed);
-        if is_used || previous_ns == 0 {
+    fn begin<'t>(&mut self, tables: &'t Tables, now: Nanos, clock: Nanos) -> Pass<'t> {
+        self.set_time(now);
+        let previous_ns = self.table.leased_until().0.saturating_sub(LEASE_NS);
+        Pass { tables, clock, previous_ns, has_changed: false }
+    }
+
+    /// Retires the flows that have been idle longest, until the table is not crowded or none is idle.
+    fn evict_idle(&self, clock: Nanos) {
+        let live = || self.table.entries().filter(Entry::is_live);
+        let excess = live().count().saturating_sub(CROWDED);
+        let with_idle_time =
+            live().filter(Entry::is_unused).map(|entry| (idle_ns(entry, clock), entry));
+        let mut idle: Vec<_> = with_idle_time.filter(|(ns, _)| *ns >= CONNECTION_IDLE_NS).collect();
+        if excess < idle.len() {
+            // Of equally old flows, those in the fullest buckets leave first.
+            idle.select_nth_unstable_by_key(excess, |(ns, entry)| Reverse((*ns, entry.way())));
+        }
+        idle.iter().take(excess).for_each(|(_, entry)| entry.retire());
+    }
+
+    fn finish(&mut self, clock: Nanos) {
+        self.devices.set_slots(self.index.slot_counts());
+        if clock >= self.next_write_off {
+            self.table.write_off(&mut self.backlogs);
+            self.next_write_off = Nanos(clock.0 + WRITE_OFF_NS);
+        }
+        self.table.lease(Nanos(clock.0 + LEASE_NS));
+    }
+
+    /// Counts, expires and revalidates one flow, and frees its slot once no program can be reading it.
+    fn visit(&mut self, pass: Pass<'_>, entry: Entry<'_>) {
+        let (notes, decision) = (entry.notes(), &entry.decision());
+        let is_used = self.count(pass.tables, entry, decision);
+        if is_used || notes.changed_ns.load(Relaxed) == 0 {
             notes.changed_ns.store(pass.clock.0, Relaxed);
         }
-        let idle_ns = pass.clock.0.saturating_sub(notes.changed_ns.load(Relaxed));
-        let is_valid = if !self.has_same_mac_ports(pass.tables, decision) {
-            false
-        } else if decision.matched.has_ports() {
-            let is_current = match take_events(entry) {
-                Some(events) => self.replay_since(pass, decision, events, previous_ns),
-                // Revoking idle flows keeps a change quick.
-                None => {
-                    !pass.has_changed
-                        || idle_ns < SECOND && entry.is_live() && self.holds(pass, decision)
-                }
-            };
-            is_current && idle_ns < if entry.ending() == 0 { CONNECTION_IDLE_NS } else { LINGER_NS }
-        } else {
-            // A probe from a port that learns keeps its source in the FDB.
-            let is_probed =
-                pass.has_changed || is_used && self.learns(pass.tables, &decision.matched);
-            idle_ns < PAIR_IDLE_NS && (!is_probed || self.holds(pass, decision))
-        };
-        if is_valid && entry.is_live() {
-            return true;
+        let idle_ns = idle_ns(entry, pass.clock);
+        if self.is_current(pass, entry, decision, idle_ns)
+            && entry.is_live()
+            && let Some(deadline_ns) = self.deadline_ns(pass, entry, decision, idle_ns)
+        {
+            return self.index.set_deadline(entry, deadline_ns);
         }
         entry.retire();
-        let is_newly_retired = notes.flags.fetch_or(SWEPT, Relaxed) & SWEPT == 0;
-        if is_newly_retired {
+        if notes.flags.fetch_or(SWEPT, Relaxed) & SWEPT == 0 {
             notes.changed_ns.store(pass.clock.0, Relaxed);
+        } else if idle_ns >= LINGER_NS {
+            self.index.free(entry);
         }
-        is_newly_retired || idle_ns < LINGER_NS
     }
 
-    /// Whether the end of a flow is a parent, or the host port of a Linux bridge.
-    fn learns(&self, tables: &Tables, end: &Fields) -> bool {
-        end.device.is_parent()
-            || self.devices.find(end.device).is_some_and(|device| tables.port(device.port).learns)
+    /// Whether a flow's decision is still the pipeline's. Updates conntrack and the FDB for its new packets.
+    fn is_current(
+        &mut self,
+        pass: Pass<'_>,
+        entry: Entry<'_>,
+        decision: &Decision,
+        idle_ns: u64,
+    ) -> bool {
+        if !self.has_same_mac_ports(pass.tables, decision) {
+            return false;
+        }
+        if !decision.matched.has_ports() {
+            // A probe from a port that learns keeps its source in the FDB.
+            let is_refreshed = idle_ns == 0 && self.devices.learns(pass.tables, &decision.matched);
+            return !(pass.has_changed || is_refreshed) || self.holds(pass, decision);
+        }
+        match take_events(entry) {
+            Some(events) => self.replay_since_last_pass(pass, decision, events),
+            // Revoking idle flows keeps a large change quick.
+            None if pass.has_changed => {
+                idle_ns < SECOND && entry.is_live() && self.holds(pass, decision)
+            }
+            None => true,
+        }
+    }
+
+    /// Until when a flow stays without a packet; `None` if it has to leave now.
+    fn deadline_ns(
+        &mut self,
+        Pass { tables, clock, .. }: Pass<'_>,
+        entry: Entry<'_>,
+        decision: &Decision,
+        idle_ns: u64,
+    ) -> Option<u64> {
+        let timeout =
+            |timeout_ns: u64| (idle_ns < timeout_ns).then(|| clock.0 + timeout_ns - idle_ns);
+        if !decision.matched.has_ports() {
+            return timeout(LONG_IDLE_NS);
+        } else if entry.ending() != 0 {
+            return timeout(LINGER_NS);
+        } else if idle_ns < CONNECTION_IDLE_NS {
+            return timeout(CONNECTION_IDLE_NS);
+        } else if self.index.has_learning_end(entry) && idle_ns >= LONG_IDLE_NS {
+            return None;
+        } else if clock.0 < self.index.deadline_ns(entry) {
+            return Some(self.index.deadline_ns(entry));
+        }
+        // Forecasts grow with the pause, so that a short timeout is used too. The entry has to outlast the flow.
+        let extension_ns = (3 * idle_ns).min(MAX_FORECAST_NS);
+        let seconds = Nanos(extension_ns + CONNECTION_IDLE_NS).tick().0;
+        let is_kept =
+            self.prober.forecasts(&mut self.state, tables, &self.devices, decision, seconds);
+        is_kept.then_some(clock.0 + extension_ns)
     }
 
     /// Whether the FDB still has the MAC address of each learning end on the same port.
@@ -199,20 +280,20 @@ impl Sweeper {
             Some(tables.stations.find(key).or_else(learned_port)? == port)
         };
         let ends = [(matched, matched.stations()[0]), (result, result.stations()[1])];
-        ends.into_iter()
-            .all(|(end, mac)| !self.learns(tables, end) || is_on_same_port(end, mac) == Some(true))
+        ends.into_iter().all(|(end, mac)| {
+            !self.devices.learns(tables, end) || is_on_same_port(end, mac) == Some(true)
+        })
     }
 
-    /// Replays a flow's events. If sweeps have been missed since `previous_ns`, as without a daemon, the packets
+    /// Replays a flow's events. If sweeps have been missed, as without a daemon, the packets
     /// may have passed at any time of the lease. They are replayed throughout, so that no short timeout expires.
-    fn replay_since(
+    fn replay_since_last_pass(
         &mut self,
         pass: Pass<'_>,
         decision: &Decision,
         events: Events,
-        previous_ns: u64,
     ) -> bool {
-        let now = self.state.now;
+        let (now, previous_ns) = (self.state.now, pass.previous_ns);
         let gap_ns = if previous_ns == 0 { 0 } else { pass.clock.0.saturating_sub(previous_ns) };
         let steps =
             (1..=gap_ns.min(LEASE_NS) / CONNECTION_IDLE_NS).map(|step| step * CONNECTION_IDLE_NS);
@@ -263,6 +344,14 @@ impl Sweeper {
     /// Probes a flow, and returns whether its decision is still the pipeline's.
     fn holds(&mut self, pass: Pass<'_>, decision: &Decision) -> bool {
         self.prober.confirms(&mut self.state, pass.tables, &self.devices, decision)
+    }
+}
+
+/// The time since a pass has first seen the flow, or a packet of it, or its retirement.
+fn idle_ns(entry: Entry<'_>, clock: Nanos) -> u64 {
+    match entry.notes().changed_ns.load(Relaxed) {
+        0 => 0,
+        changed_ns => clock.0.saturating_sub(changed_ns),
     }
 }
 

@@ -171,6 +171,16 @@ impl<K: Key, V: Value, const WAYS: usize> Map<K, V, WAYS> {
         self.buckets.iter().flat_map(Bucket::entries)
     }
 
+    /// The entries that `other` lacks, or has with another value. Shared pages are not read.
+    pub(crate) fn difference<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = (K, V)>
+    where
+        V: PartialEq,
+    {
+        let entries =
+            self.buckets.unshared(&other.buckets).flat_map(|(_, bucket)| bucket.entries());
+        entries.filter(|(key, value)| other.find(*key) != Some(*value))
+    }
+
     fn locate(&self, key: K) -> Option<(usize, usize)> {
         let mut index = self.bucket(key);
         // Visit each bucket at most once, even if all have overflowed.

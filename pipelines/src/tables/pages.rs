@@ -45,6 +45,14 @@ impl<T: Clone + Default> Pages<T> {
         self.pages.iter().flat_map(|page| page.iter())
     }
 
+    /// The rows of the pages that `other` does not share, with their indices.
+    pub(crate) fn unshared<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = (usize, &'a T)> {
+        let pages = self.pages.iter().enumerate().filter(|(number, page)| {
+            other.pages.get(*number).is_none_or(|other| !Arc::ptr_eq(page, other))
+        });
+        pages.flat_map(|(number, page)| (number * ROWS..).zip(page.iter()))
+    }
+
     /// How many pages both tables share.
     pub fn shared_with(&self, other: &Self) -> usize {
         self.pages.iter().zip(&other.pages).filter(|(a, b)| Arc::ptr_eq(a, b)).count()

@@ -1,5 +1,7 @@
 //! The services of a network: their VIPs, backends and load-balancing method.
 
+mod difference;
+
 use std::fmt;
 use std::ops::RangeInclusive;
 use std::sync::Arc;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use dataplane::time::Tick;
 use model::Change;
 use pipelines::nat::abort::{self, Probe};
+use pipelines::offload::Scope;
 use pipelines::tables::Tables;
 use pipelines::tables::conntrack::{Connection, Phase};
 use protocols::host_stack::Host;
@@ -98,23 +99,29 @@ impl Connections {
         &mut self,
         datapath: &Datapath<'_>,
         next: &Tables,
+        scope: &Scope,
     ) -> Result<(), PlaneError> {
         self.prepare_tables(datapath, next)?;
         if let Some(offload) = datapath.offload {
-            offload.sweeper_mut().replay(&datapath.tables, datapath.workers.now());
+            offload.sweeper_mut().replay(scope, &datapath.tables, datapath.workers.now());
         }
-        self.close_services(datapath, next);
+        self.close_services(datapath, next, scope);
         Ok(())
     }
 
     /// Resets the connections whose backends are gone, and revokes outdated offloaded flows.
-    pub(super) fn after_publish(&mut self, datapath: &Datapath<'_>, previous: &Tables) {
+    pub(super) fn after_publish(
+        &mut self,
+        datapath: &Datapath<'_>,
+        previous: &Tables,
+        scope: &Scope,
+    ) {
         // During a hot restart, the old process may still serve the connections.
         if datapath.tables.served != self.checked_revision && !datapath.is_taking_over {
             self.checked_revision = datapath.tables.served;
-            self.reset_unserved(datapath, previous);
+            self.reset_unserved(datapath, previous, scope);
         } else {
-            datapath.revalidate_flows();
+            datapath.revalidate_flows(scope);
         }
     }
 
@@ -123,7 +130,7 @@ impl Connections {
     pub(super) fn maintain(&mut self, datapath: &Datapath<'_>) -> Result<(), PlaneError> {
         let now = datapath.now();
         if self.adoption_deadline.take_if(|deadline| now.age(*deadline) == 0).is_some() {
-            self.reset_unserved(datapath, &datapath.tables);
+            self.reset_unserved(datapath, &datapath.tables, &Scope::ALL);
         }
         let nat = self.tables.nat();
         if nat.tracking_generation() == 0 || nat.memory().is_persistent() {
@@ -152,7 +159,7 @@ impl Connections {
     /// Pins the tables and checks the inherited connections, after the old process has exited.
     pub(super) fn finish_takeover(&mut self, datapath: &Datapath<'_>) {
         self.tables.pin();
-        self.reset_unserved(datapath, &datapath.tables);
+        self.reset_unserved(datapath, &datapath.tables, &Scope::ALL);
     }
 
     /// Moves the conntrack tables that `next` needs to pinned memory, with any inherited entries.
@@ -199,13 +206,13 @@ impl Connections {
     }
 
     /// Resets the connections of services that `next` removes, while the published tables have them.
-    fn close_services(&self, datapath: &Datapath<'_>, next: &Tables) {
+    fn close_services(&self, datapath: &Datapath<'_>, next: &Tables, scope: &Scope) {
         if datapath.is_taking_over || !datapath.tables.has_services_beyond(next) {
             return;
         }
         let aborted = self.abort(&datapath.tables, next, datapath.now());
         if !aborted.is_empty() {
-            datapath.revalidate_flows();
+            datapath.revalidate_flows(scope);
         }
         // The reset counter cannot show that every end has answered: other segments are reset too.
         if self.send_probes(datapath, &aborted) > 0 {
@@ -218,9 +225,9 @@ impl Connections {
     }
 
     /// Resets the connections that the published tables do not serve, and revokes their flows.
-    fn reset_unserved(&self, datapath: &Datapath<'_>, previous: &Tables) {
+    fn reset_unserved(&self, datapath: &Datapath<'_>, previous: &Tables, scope: &Scope) {
         let aborted = self.abort(previous, &datapath.tables, datapath.now());
-        datapath.revalidate_flows();
+        datapath.revalidate_flows(scope);
         self.send_probes(datapath, &aborted);
     }
 
@@ -260,9 +267,9 @@ impl Datapath<'_> {
         self.workers.now().tick()
     }
 
-    fn revalidate_flows(&self) {
+    fn revalidate_flows(&self, scope: &Scope) {
         if let Some(offload) = self.offload {
-            offload.revalidate(&self.tables, self.workers.now());
+            offload.revalidate(scope, &self.tables, self.workers.now());
         }
     }
 }

@@ -70,7 +70,7 @@ use dataplane::time::Nanos;
 use dataplane::worker::{Handle, WorkerError};
 use model::Model;
 use pipelines::context::state::{Balancing, Learning};
-use pipelines::offload::Sweeper;
+use pipelines::offload::{Scope, Sweeper};
 use pipelines::switch::Switch;
 use pipelines::tables::duplicates::DuplicateLog;
 use pipelines::tables::{Tables, conntrack, fdb};
@@ -207,12 +207,13 @@ impl Plane {
     /// [`PlaneError::Stuck`] if a worker does not switch in time.
     pub fn publish(&mut self, tables: Tables) -> Result<(), PlaneError> {
         let (connections, datapath) = self.split();
-        connections.before_publish(&datapath, &tables)?;
+        let scope = Scope::between(&datapath.tables, &tables);
+        connections.before_publish(&datapath, &tables, &scope)?;
         let previous = datapath.tables;
         let generation = self.tables.publish(Arc::new(tables));
         workers::quiesce(&self.tables, generation)?;
         let (connections, datapath) = self.split();
-        connections.after_publish(&datapath, &previous);
+        connections.after_publish(&datapath, &previous, &scope);
         Ok(())
     }
 

@@ -17,7 +17,7 @@ use dataplane::worker::WorkerError;
 use model::Model;
 use netdev::netlink::{Link, Netlink};
 use pipelines::context::state::WorkerState;
-use pipelines::offload::{self, Devices, Installer, Prober, Sweeper};
+use pipelines::offload::{self, Devices, Installer, Prober, Scope, Sweeper};
 use pipelines::tables::Tables;
 
 use super::port::Port;
@@ -102,9 +102,9 @@ impl FlowOffload {
         self.sweeper_mut().sweep(tables, now, monotonic().into());
     }
 
-    /// Revokes the flows that `tables` forward differently.
-    pub(super) fn revalidate(&self, tables: &Tables, now: Nanos) {
-        self.sweeper_mut().revalidate(tables, now, monotonic().into());
+    /// Revokes the flows in `scope` that `tables` forward differently.
+    pub(super) fn revalidate(&self, scope: &Scope, tables: &Tables, now: Nanos) {
+        self.sweeper_mut().revalidate_in(scope, tables, now, monotonic().into());
     }
 
     /// Attaches missing programs, and tells the sweeper and the workers which devices have one.
@@ -140,6 +140,7 @@ impl FlowOffload {
         let devices = Arc::new(
             Devices::new(devices).with_checksum_validation(programs.validates_checksums()),
         );
+        let scope = Scope::between_devices(sweeper.devices(), &devices);
         sweeper.set_devices(Arc::clone(&devices));
         if is_first {
             sweeper.restore_connections(tables, workers.now());
@@ -153,7 +154,7 @@ impl FlowOffload {
                     .for_each(|installer| installer.set_devices(Arc::clone(&devices)));
             })?;
         }
-        self.revalidate(tables, workers.now());
+        self.revalidate(&scope, tables, workers.now());
         let parents = devices.rows().iter().filter_map(|device| device.id.parent_index());
         parent::release_others(resources.offload(), &Vec::from_iter(parents));
         Ok(())

@@ -35,11 +35,22 @@ pub(super) fn change(rig: &Rig<'_>, percent: usize) -> Result<Duration, Error> {
     let mut plan = overlay::plan("udp");
     plan.settings.more = large_network("overlay", 2) + &peers_and_remotes();
     let hosts = overlay::start(rig, plan)?;
-    longest(CHANGES, |(method, path, body)| {
+    slowest_change(hosts.api(0), &CHANGES, percent, &mut || Ok(()))
+}
+
+/// A percentile of the time of the slowest of these requests. `prepare` runs before each kind's repeats.
+pub(super) fn slowest_change(
+    api: &Path,
+    changes: &[(&str, &str, &str)],
+    percent: usize,
+    prepare: &mut dyn FnMut() -> Result<(), Error>,
+) -> Result<Duration, Error> {
+    longest(changes, |(method, path, body)| {
+        prepare()?;
         percentile(percent, 31, &mut |number| {
             let [path, body] =
                 [path, body].map(|text| text.replace('%', &(number + 1).to_string()));
-            time_request(hosts.api(0), method, &format!("/v1/{path}"), &body)
+            time_request(api, method, &format!("/v1/{path}"), &body)
         })
     })
 }

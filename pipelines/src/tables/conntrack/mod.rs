@@ -129,7 +129,10 @@ impl Found<'_> {
             if state.phase().is_over() && probe::is_running() {
                 return probe::record_closed();
             }
-            if next == state || probe::is_inspecting() {
+            if probe::is_inspecting() {
+                return probe::record_phase(state.phase());
+            }
+            if next == state {
                 return;
             }
             let (success, failure) = (Ordering::Relaxed, Ordering::Relaxed);

@@ -7,12 +7,15 @@ use std::ops::ControlFlow::{Break, Continue};
 
 use dataplane::pipeline::{Step, Verdict};
 
+use super::Phase;
 use crate::drops;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Mode {
     /// A probe changes nothing.
     Inspect,
+    /// As `Inspect`, for a packet that has not been sent yet. It does not refresh the FDB either.
+    Forecast,
     /// A probe updates the phase and expiry of existing entries, on behalf of packets that the kernel has forwarded.
     Replay,
 }
@@ -20,11 +23,13 @@ pub(crate) enum Mode {
 thread_local! {
     static MODE: Cell<Option<Mode>> = const { Cell::new(None) };
     static SAW_CLOSED: Cell<bool> = const { Cell::new(false) };
+    static SAW_UNESTABLISHED: Cell<bool> = const { Cell::new(false) };
 }
 
 pub(crate) fn run<R>(mode: Mode, walk: impl FnOnce() -> R) -> R {
     MODE.set(Some(mode));
     SAW_CLOSED.set(false);
+    SAW_UNESTABLISHED.set(false);
     let result = walk();
     MODE.set(None);
     result
@@ -44,7 +49,21 @@ pub(crate) fn is_running() -> bool {
 /// Whether this thread walks a probe that changes nothing.
 #[inline]
 pub(crate) fn is_inspecting() -> bool {
-    MODE.get() == Some(Mode::Inspect)
+    matches!(MODE.get(), Some(Mode::Inspect | Mode::Forecast))
+}
+
+pub(crate) fn is_forecasting() -> bool {
+    MODE.get() == Some(Mode::Forecast)
+}
+
+/// Records the phase of an entry that the running probe has found.
+pub(super) fn record_phase(phase: Phase) {
+    SAW_UNESTABLISHED.set(SAW_UNESTABLISHED.get() || phase != Phase::Open);
+}
+
+/// Whether each entry that this thread's last inspecting probe has found was in [`Phase::Open`].
+pub(crate) fn saw_only_established() -> bool {
+    !SAW_UNESTABLISHED.get() && !saw_closed()
 }
 
 /// Records that the running probe belongs to a closed or reset connection.

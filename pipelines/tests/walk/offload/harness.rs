@@ -10,7 +10,7 @@ use dataplane::memory::{Arena, Geometry};
 use dataplane::shm::SharedLines;
 use dataplane::time::Nanos;
 use pipelines::context::state::WorkerState;
-use pipelines::offload::{Device, Devices, Installer, Prober, Sweeper};
+use pipelines::offload::{Device, Devices, Installer, Prober, Scope, Sweeper};
 use pipelines::tables::conntrack::{self, Phase};
 use pipelines::tables::{Role, Tables};
 
@@ -72,15 +72,22 @@ impl Offloaded {
 
     /// Publishes changed tables as the control thread does.
     pub(super) fn change(&mut self, change: impl FnOnce(&mut Tables)) {
-        self.change_without_revocation(change);
-        self.revalidate();
+        let scope = self.publish(change);
+        self.revalidate_in(&scope);
     }
 
     pub(super) fn change_without_revocation(&mut self, change: impl FnOnce(&mut Tables)) {
-        self.sweeper.replay(&self.bench.tables(), self.bench.now());
+        self.publish(change);
+    }
+
+    fn publish(&mut self, change: impl FnOnce(&mut Tables)) -> Scope {
+        let previous = self.bench.tables();
         self.bench.change(change);
+        let scope = Scope::between(&previous, &self.bench.tables());
+        self.sweeper.replay(&scope, &previous, self.bench.now());
         let (tables, now) = (self.bench.tables(), self.bench.now().tick());
         self.bench.switch().state().connections.abort(now, |connection| tables.serves(connection));
+        scope
     }
 
     /// Continues as a new process does: with the flows in the kernel, and copies of the conntrack tables.
@@ -99,6 +106,14 @@ impl Offloaded {
         self.revalidate();
     }
 
+    /// Replaces the empty conntrack tables with ones for this many connections.
+    pub(super) fn grow_conntrack(&mut self, capacity: usize) {
+        let lines = || SharedLines::heap(conntrack::lines_for(capacity));
+        let tables = [67, 257].map(|seed| Arc::new(conntrack::Table::new(lines(), seed)));
+        self.bench.switch().set_conntrack(tables.clone());
+        self.sweeper.set_conntrack(tables);
+    }
+
     /// Continues as on a kernel whose programs cannot validate partial checksums.
     pub(super) fn disable_checksum_validation(&mut self) {
         self.sweeper.set_devices(Arc::new(Devices::new(self.sweeper.devices().rows().to_vec())));
@@ -107,15 +122,16 @@ impl Offloaded {
 
     /// Opens or closes port 1 to offload, as a rate limit does.
     pub(super) fn set_open(&mut self, is_open: bool) {
-        self.sweeper.replay(&self.bench.tables(), self.bench.now());
+        self.sweeper.replay(&Scope::ALL, &self.bench.tables(), self.bench.now());
         let mut rows = self.sweeper.devices().rows().to_vec();
         rows[1].is_open = is_open;
         let devices =
             Devices::new(rows).with_checksum_validation(self.programs.validates_checksums());
         let devices = Arc::new(devices);
         self.bench.switch().installer().as_mut().unwrap().set_devices(Arc::clone(&devices));
+        let scope = Scope::between_devices(self.sweeper.devices(), &devices);
         self.sweeper.set_devices(devices);
-        self.revalidate();
+        self.revalidate_in(&scope);
     }
 
     pub(super) fn sweep_after(&mut self, time: Duration) {
@@ -143,9 +159,13 @@ impl Offloaded {
         self.bench.switch().state().connections.iter(now).map(|(_, phase)| phase).collect()
     }
 
-    fn revalidate(&mut self) {
+    pub(super) fn revalidate(&mut self) {
+        self.revalidate_in(&Scope::ALL);
+    }
+
+    fn revalidate_in(&mut self, scope: &Scope) {
         let now = self.bench.now();
-        self.sweeper.revalidate(&self.bench.tables(), now, Nanos(CLOCK + now.0));
+        self.sweeper.revalidate_in(scope, &self.bench.tables(), now, Nanos(CLOCK + now.0));
     }
 }
 

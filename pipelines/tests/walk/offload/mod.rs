@@ -2,7 +2,9 @@
 
 pub(crate) mod differential;
 mod harness;
+mod idle;
 mod parents;
+mod scope;
 mod sequences;
 mod tunnels;
 
@@ -102,7 +104,7 @@ fn forged_rst_and_second_syn_ack_act_as_without_offload() {
 fn table_change_does_not_establish_a_half_open_connection() {
     let mut offloaded = Offloaded::new(with_backends(&[(1, 1)]));
     assert!(!offloaded.send(0, &request(SYN)) && !offloaded.send(1, &reply(SYN | ACK)));
-    offloaded.change(|_| ());
+    offloaded.revalidate();
     assert_eq!(offloaded.phases(), [Phase::Answered]);
 }
 

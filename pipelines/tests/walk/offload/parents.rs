@@ -8,6 +8,7 @@ use pipelines::tables::trunk::Tagging;
 use super::harness::Offloaded;
 use super::{SWEEP_INTERVAL, segment};
 use crate::bench::{AGEING, Bench, SECURED, mac};
+use crate::policy::{ANY, set_acl};
 use crate::services::ip_of;
 use crate::vlan::{add_trunk_port, trunk};
 
@@ -39,6 +40,20 @@ fn offloaded_packets_refresh_the_fdb_and_flows_end_with_the_entry() {
     assert_eq!(offloaded.bench.send(0, &outbound).ports(), [1]);
     offloaded.sweep_after(Duration::from_secs(AGEING + 2));
     assert_eq!(offloaded.flows(), 0);
+}
+
+#[test]
+fn an_idle_connection_does_not_refresh_the_fdb() {
+    let (mut offloaded, inbound, outbound) = connected();
+    offloaded.change(|tables| set_acl(tables, 0, &[ANY]));
+    for (port, frame) in [(0, &outbound), (1, &inbound)].repeat(3) {
+        offloaded.send(port, frame);
+    }
+    (0..AGEING - 2).for_each(|_| offloaded.sweep_after(Duration::from_secs(1)));
+    assert_eq!(offloaded.flows(), 1, "the flow from the learned host");
+    (0..4).for_each(|_| offloaded.sweep_after(Duration::from_secs(1)));
+    assert_eq!(offloaded.flows(), 0);
+    assert!(offloaded.bench.send(0, &outbound).ports().len() > 1, "the frame is flooded");
 }
 
 #[test]

@@ -106,10 +106,12 @@ impl Pair {
                 self.plain.change(|tables| change.apply(tables, &self.initial_tables[1]));
                 let (tables, now) = (self.plain.tables(), self.plain.now().tick());
                 self.plain.switch().state().connections.abort(now, |entry| tables.serves(entry));
+                // The flows that the change does not affect keep their events until the next sweep.
+                self.offloaded.sweep_after(Duration::ZERO);
             }
             Step::Pause(time) => {
                 self.offloaded.sweep_after(Duration::ZERO);
-                // No flow of a connection outlasts 20 sweeps without a packet.
+                // After 20 sweeps without a packet, a connection's flow has ended or has a forecast.
                 let mut remaining = time;
                 for sweep in 0..=20 {
                     let interval =
@@ -176,7 +178,7 @@ fn request(connection: usize, flags: u8) -> Vec<u8> {
     segment([mac(0), dst_mac], [client, server], is_tcp.then_some(flags), 7)
 }
 
-fn reply(request: &[u8], flags: u8) -> Vec<u8> {
+pub(super) fn reply(request: &[u8], flags: u8) -> Vec<u8> {
     let packet = SlicedPacket::from_ethernet(request).unwrap();
     let (Some(LinkSlice::Ethernet2(link)), Some(NetSlice::Ipv4(ip))) = (packet.link, packet.net)
     else {

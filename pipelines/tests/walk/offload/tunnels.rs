@@ -39,7 +39,7 @@ fn encryption_a_removed_peer_and_a_new_vni_revoke_both_directions() {
     ];
     for change in changes {
         let mut offloaded = with_both_directions(|_| ());
-        offloaded.change(|_| ());
+        offloaded.revalidate();
         assert_eq!(offloaded.flows(), 2);
         offloaded.change(change);
         assert_eq!((offloaded.flows(), offloaded.run(0, &frame([0, 70], 0))), (0, None));

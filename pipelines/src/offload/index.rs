@@ -1,0 +1,81 @@
+//! The sweeper's own record of each slot of the flow table. It lets a pass skip a flow without reading it.
+//!
+//! Only the sweeper frees slots, so a record is valid from its first sight of a flow until then.
+
+use std::collections::BTreeMap;
+
+use dataplane::flows::{DeviceId, Entry, SLOTS};
+
+use super::devices::Devices;
+use super::scope::{Dependencies, Scope, dependencies};
+use crate::tables::Tables;
+
+/// The vectors are indexed by slot. They start as zero pages, so they take memory only as flows use them.
+pub(super) struct Index {
+    is_known: Vec<bool>,
+    dependencies: Vec<Dependencies>,
+    has_learning_end: Vec<bool>,
+    /// Until when a flow stays without a packet, in nanoseconds of `CLOCK_MONOTONIC`.
+    deadlines: Vec<u64>,
+    /// The slots in use, by ingress device.
+    slot_counts: BTreeMap<DeviceId, usize>,
+}
+
+impl Index {
+    pub(super) fn new() -> Self {
+        Self {
+            is_known: vec![false; SLOTS],
+            dependencies: vec![Dependencies::default(); SLOTS],
+            has_learning_end: vec![false; SLOTS],
+            deadlines: vec![0; SLOTS],
+            slot_counts: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn knows(&self, entry: Entry<'_>) -> bool {
+        self.is_known[entry.index()]
+    }
+
+    /// Records a new flow, or what a known one depends on after a change.
+    pub(super) fn record(&mut self, entry: Entry<'_>, tables: &Tables, devices: &Devices) {
+        let (slot, decision) = (entry.index(), entry.decision());
+        if !std::mem::replace(&mut self.is_known[slot], true) {
+            *self.slot_counts.entry(decision.matched.device).or_default() += 1;
+        }
+        self.dependencies[slot] = dependencies(tables, devices, &decision);
+        self.has_learning_end[slot] =
+            devices.learns(tables, &decision.matched) || devices.learns(tables, &decision.result);
+        self.deadlines[slot] = 0;
+    }
+
+    /// Frees the slot of a known flow.
+    pub(super) fn free(&mut self, entry: Entry<'_>) {
+        let device = entry.decision().matched.device;
+        if let Some(count @ 2..) = self.slot_counts.remove(&device) {
+            self.slot_counts.insert(device, count - 1);
+        }
+        self.is_known[entry.index()] = false;
+        entry.free();
+    }
+
+    /// Whether a change can affect a flow. An unknown flow may have been installed under either snapshot.
+    pub(super) fn is_in(&self, scope: &Scope, entry: Entry<'_>) -> bool {
+        !self.knows(entry) || scope.includes(&self.dependencies[entry.index()])
+    }
+
+    pub(super) fn has_learning_end(&self, entry: Entry<'_>) -> bool {
+        self.has_learning_end[entry.index()]
+    }
+
+    pub(super) fn deadline_ns(&self, entry: Entry<'_>) -> u64 {
+        self.deadlines[entry.index()]
+    }
+
+    pub(super) fn set_deadline(&mut self, entry: Entry<'_>, deadline_ns: u64) {
+        self.deadlines[entry.index()] = deadline_ns;
+    }
+
+    pub(super) fn slot_counts(&self) -> &BTreeMap<DeviceId, usize> {
+        &self.slot_counts
+    }
+}

@@ -1,0 +1,294 @@
+//! Which flows a change can affect, so that only those are probed again.
+//!
+//! The walk of a unicast packet selects table rows by the packet's ports, networks, IP addresses and MAC addresses,
+//! before or after translation, and by the endpoints that own those addresses. Those are a flow's [`Dependencies`]. A [`Scope`] has the keys of the rows that differ
+//! between two snapshots, and any other difference includes all flows. Keys are hashed, so a scope can include more
+//! flows than necessary, but not fewer.
+//!
+//! Every table and row is destructured here, so a new field does not compile until it has a rule.
+
+use std::sync::Arc;
+
+use dataplane::flows::{Decision, Fields};
+use dataplane::ids::{MacAddr, PortId, SegmentId};
+
+use super::devices::{Device, Devices};
+use crate::packet::address::Address;
+use crate::tables::fdb;
+use crate::tables::host::HostLink;
+use crate::tables::maglev::mix;
+use crate::tables::maps::Neighbor;
+use crate::tables::published::Published;
+use crate::tables::services::Services;
+use crate::tables::{Identity, Port, Role, Segment, Tables};
+
+/// The flows that a change may forward differently.
+#[derive(Debug, Clone)]
+pub struct Scope {
+    /// A bit for each hash of a [`Key`]; `None` for all flows.
+    keys: Option<Box<[u64; HASHES / 64]>>,
+}
+
+/// The hashed keys of each end of a flow.
+pub(super) type Dependencies = [[u16; 11]; 2];
+
+#[derive(Clone, Copy)]
+enum Key {
+    Port(PortId),
+    Segment(SegmentId),
+    Address(Address),
+    Mac(MacAddr),
+}
+
+const HASHES: usize = 1 << u16::BITS;
+
+impl Scope {
+    /// Every flow.
+    pub const ALL: Self = Self { keys: None };
+
+    /// The flows that `new` may forward differently from `old`, or whose connections it ends. The cost follows the
+    /// pages that the two do not share.
+    pub fn between(old: &Tables, new: &Tables) -> Self {
+        let mut scope = Self::empty();
+        scope.add_tables(old, new);
+        scope.add_tables(new, old);
+        scope
+    }
+
+    /// The flows of the devices that were added, removed, opened or closed.
+    pub fn between_devices(old: &Devices, new: &Devices) -> Self {
+        if old.validates_checksums() != new.validates_checksums() {
+            return Self::ALL;
+        }
+        let mut scope = Self::empty();
+        for (devices, other) in [(old, new), (new, old)] {
+            let is_changed = |device: &&Device| other.of(device.port) != Some(device);
+            for device in devices.rows().iter().filter(is_changed) {
+                scope.add(Key::Port(device.port));
+            }
+        }
+        scope
+    }
+
+    pub(super) fn includes(&self, dependencies: &Dependencies) -> bool {
+        self.keys.as_ref().is_none_or(|keys| {
+            let bit = |hash: &u16| keys[usize::from(*hash) / 64] >> (hash % 64);
+            dependencies.as_flattened().iter().fold(0, |bits, hash| bits | bit(hash)) & 1 != 0
+        })
+    }
+
+    fn empty() -> Self {
+        Self { keys: Some(Box::new([0; _])) }
+    }
+
+    fn add(&mut self, key: Key) {
+        if let Some(keys) = &mut self.keys {
+            let hash = key.hash();
+            keys[usize::from(hash) / 64] |= 1 << (hash % 64);
+        }
+    }
+
+    /// Adds what `tables` has and `other` lacks.
+    fn add_tables(&mut self, tables: &Tables, other: &Tables) {
+        let Tables {
+            ports,
+            segments,
+            stations,
+            neighbors,
+            peers,
+            aliases,
+            vnis,
+            rules,
+            published,
+            exit,
+            host,
+            direct,
+            // Multicast, ESP and packets that need a new conntrack entry have no flows.
+            groups: _,
+            inbound: _,
+            crowding: _,
+            talkative: _,
+            served: _,
+        } = tables;
+        if (exit, direct) != (&other.exit, &other.direct)
+            || published.as_deref().map(entry_of) != other.published.as_deref().map(entry_of)
+        {
+            *self = Self::ALL;
+            return;
+        }
+        self.add_host_link(tables, host, &other.host);
+        for (id, port) in ports.unshared(&other.ports).filter_map(numbered(PortId)) {
+            self.add_port(id, port, other.port(id));
+        }
+        let vacant = Segment::default();
+        for (id, segment) in segments.unshared(&other.segments).filter_map(numbered(SegmentId)) {
+            self.add_segment(id, segment, other.segment(id).unwrap_or(&vacant));
+        }
+        for (id, acl) in rules.unshared(&other.rules).filter_map(numbered(SegmentId)) {
+            if acl != other.rules.row_or(id.index(), &None) {
+                self.add(Key::Segment(id));
+            }
+        }
+        for (key, _) in stations.difference(&other.stations) {
+            let gateway = tables.segment(key.segment()).and_then(|row| row.gateway.as_ref());
+            let is_host_port = gateway.is_some_and(|gateway| gateway.mac == key.mac());
+            self.add(if is_host_port { Key::Segment(key.segment()) } else { Key::Mac(key.mac()) });
+        }
+        for (neighbor, _) in neighbors.difference(&other.neighbors) {
+            self.add(Key::Address(neighbor.address));
+        }
+        for (address, port) in
+            peers.difference(&other.peers).chain(aliases.difference(&other.aliases))
+        {
+            self.add(Key::Address(address));
+            self.add(Key::Port(port));
+        }
+        vnis.difference(&other.vnis).for_each(|(_, segment)| self.add(Key::Segment(segment)));
+    }
+
+    /// A route matters to its own network, and to packets from the shared link.
+    fn add_host_link(&mut self, tables: &Tables, link: &HostLink, other: &HostLink) {
+        let HostLink { routes, entries, takes_all_replies } = link;
+        if (entries, takes_all_replies) != (&other.entries, &other.takes_all_replies) {
+            *self = Self::ALL;
+        } else if *routes != other.routes {
+            for route @ (subnet, segment) in routes.iter() {
+                if other.route(subnet.first()) != Some(route) {
+                    self.add(Key::Segment(*segment));
+                }
+            }
+            tables.exit.iter().for_each(|exit| self.add(Key::Segment(exit.segment)));
+        }
+    }
+
+    fn add_port(&mut self, id: PortId, port: &Port, other: &Port) {
+        fn unicast_fields(port: &Port) -> impl PartialEq {
+            let Port {
+                role,
+                generation,
+                mtu,
+                vlan,
+                identity,
+                learns,
+                bars,
+                mac_limit,
+                policy,
+                storm: _,
+                messages: _,
+            } = port;
+            (role, generation, mtu, vlan, identity, learns, bars, mac_limit, policy)
+        }
+        if unicast_fields(port) == unicast_fields(other) {
+            return;
+        }
+        match port.role {
+            // SNAT refuses packets to the tunnels' UDP port.
+            Role::Underlay(_) => *self = Self::ALL,
+            _ => self.add(Key::Port(id)),
+        }
+    }
+
+    fn add_segment(&mut self, id: SegmentId, segment: &Segment, other: &Segment) {
+        fn unicast_fields(segment: &Segment) -> impl PartialEq {
+            let Segment {
+                gateway,
+                ageing,
+                host,
+                guarded,
+                services,
+                routes,
+                // Only floods, ARP and ND read these.
+                members: _,
+                unknown_neighbor: _,
+                snooping: _,
+            } = segment;
+            // Clients are SNATed to the gateway's first addresses.
+            let gateway = gateway.as_ref().map(|own| (own.mac, own.first(true), own.first(false)));
+            let host_stack = host.as_ref().map(|host| host.port);
+            (gateway, ageing, host_stack, guarded, services.is_some(), routes)
+        }
+        if unicast_fields(segment) != unicast_fields(other) {
+            return self.add(Key::Segment(id));
+        }
+        if let Some((gateway, other)) = unshared(&segment.gateway, &other.gateway) {
+            let mut kept: Vec<_> = addresses(other).collect();
+            kept.sort_unstable();
+            let removed = addresses(gateway).filter(|address| kept.binary_search(address).is_err());
+            removed.for_each(|address| self.add(Key::Address(address)));
+        }
+        if let Some((services, other)) = unshared(&segment.services, &other.services) {
+            Services::visit_changed(services, other, |address| self.add(Key::Address(address)));
+        }
+    }
+}
+
+/// The keys of the table rows that a flow's walk can read.
+pub(super) fn dependencies(
+    tables: &Tables,
+    devices: &Devices,
+    decision: &Decision,
+) -> Dependencies {
+    let keys_of = |end: &Fields| {
+        let device = devices.find(end.device).map_or(PortId(u16::MAX), |device| device.port);
+        let (port, segment) = devices.end(tables, end).unwrap_or((device, SegmentId::NONE));
+        let [source, destination] = end.sockets().map(|socket| Address::from(socket.ip()));
+        let [source_mac, destination_mac] = end.stations();
+        // The MAC address and the port of an address's owner need not be the flow's.
+        let owner = |address| {
+            let mac = tables.neighbors.find(Neighbor { segment, address });
+            let port = mac.and_then(|mac| tables.stations.find(fdb::Key::new(segment, mac)?));
+            [mac.map(Key::Mac), port.map(Key::Port)].map(|key| key.unwrap_or(Key::Address(address)))
+        };
+        let [[source_owner, source_port], [destination_owner, destination_port]] =
+            [source, destination].map(owner);
+        [
+            Key::Port(device),
+            Key::Port(port),
+            Key::Segment(segment),
+            Key::Address(source),
+            Key::Address(destination),
+            Key::Mac(source_mac),
+            Key::Mac(destination_mac),
+            source_owner,
+            source_port,
+            destination_owner,
+            destination_port,
+        ]
+    };
+    [&decision.matched, &decision.result].map(|end| keys_of(end).map(Key::hash))
+}
+
+impl Key {
+    fn hash(self) -> u16 {
+        let (kind, word) = match self {
+            Self::Port(port) => (1, port.0.into()),
+            Self::Segment(segment) => (2, segment.0.into()),
+            Self::Mac(mac) => (3, mac.to_u64()),
+            Self::Address(Address { high, low }) => (4, mix(high) ^ low),
+        };
+        (mix(word ^ kind << 56) >> 48) as u16
+    }
+}
+
+/// How published ports reach this host. The network of each port changes only with that network's services.
+fn entry_of(published: &Published) -> impl PartialEq {
+    let Published { underlay, station, addresses, entrances: _ } = published;
+    (underlay, station, addresses)
+}
+
+fn addresses(identity: &Identity) -> impl Iterator<Item = Address> {
+    let v4 = identity.v4.iter().map(|address| Address::v4(address.octets()));
+    v4.chain(identity.v6.iter().map(|address| Address::v6(address.octets())))
+}
+
+fn numbered<Id, Row>(id: fn(u16) -> Id) -> impl Fn((usize, Row)) -> Option<(Id, Row)> {
+    move |(index, row)| Some((id(index.try_into().ok()?), row))
+}
+
+fn unshared<'a, T>(
+    first: &'a Option<Arc<T>>,
+    second: &'a Option<Arc<T>>,
+) -> Option<(&'a T, &'a T)> {
+    let (first, second) = first.as_ref().zip(second.as_ref())?;
+    (!Arc::ptr_eq(first, second)).then_some((first, second))
+}

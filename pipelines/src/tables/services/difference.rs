@@ -1,0 +1,59 @@
+//! Compares two versions of a network's services, for the connections that already exist.
+
+use std::sync::Arc;
+
+use super::{Backend, Service, Services};
+use crate::packet::address::Address;
+
+impl Services {
+    /// Visits the VIPs and backends that `other` lacks, or whose established connections it treats differently.
+    /// Weights and the other backends of a service matter only to new connections.
+    pub(crate) fn visit_changed(&self, other: &Self, mut visit: impl FnMut(Address)) {
+        for (listener, service) in changed_range(&self.listeners, &other.listeners, is_same) {
+            let vip = Some(listener.socket.address);
+            service.visit_changed(other.find(*listener), vip, &mut visit);
+        }
+        for (frontend, service) in changed_range(&self.published, &other.published, is_same) {
+            let vip = self.vip_of(*frontend).map(|vip| vip.address);
+            service.visit_changed(other.published(*frontend), vip, &mut visit);
+        }
+        changed_range(&self.frontends, &other.frontends, PartialEq::eq)
+            .iter()
+            .filter(|pair| other.frontends.binary_search(pair).is_err())
+            .for_each(|(listener, _)| visit(listener.socket.address));
+    }
+}
+
+impl Service {
+    fn visit_changed(
+        &self,
+        other: Option<&Arc<Self>>,
+        vip: Option<Address>,
+        visit: &mut impl FnMut(Address),
+    ) {
+        let frontend = |service: &Self| {
+            (service.settings, service.first, service.extra_ports, service.backends.is_empty())
+        };
+        let other = other.filter(|other| frontend(other) == frontend(self));
+        let location = |backend: &Backend| (backend.socket, backend.station);
+        let mut kept: Vec<_> =
+            other.iter().flat_map(|other| &other.backends).map(location).collect();
+        kept.sort_unstable();
+        let removed =
+            self.backends.iter().filter(|old| kept.binary_search(&location(old)).is_err());
+        let vip = vip.filter(|_| other.is_none());
+        removed.map(|backend| backend.socket.address).chain(vip).for_each(visit);
+    }
+}
+
+fn is_same<K: Eq>(first: &(K, Arc<Service>), second: &(K, Arc<Service>)) -> bool {
+    first.0 == second.0 && Arc::ptr_eq(&first.1, &second.1)
+}
+
+/// `list` without the prefix and the suffix that it shares with `other`.
+fn changed_range<'l, T>(list: &'l [T], other: &[T], is_same: impl Fn(&T, &T) -> bool) -> &'l [T] {
+    let prefix = list.iter().zip(other).take_while(|(a, b)| is_same(a, b)).count();
+    let (list, other) = (&list[prefix..], &other[prefix..]);
+    let pairs = list.iter().rev().zip(other.iter().rev());
+    &list[..list.len() - pairs.take_while(|(a, b)| is_same(a, b)).count()]
+}

@@ -1,0 +1,68 @@
+//! How long flows stay without packets.
+
+use std::time::Duration;
+
+use dataplane::flows::SLOTS;
+use dataplane::wire::tcp::{ACK, SYN};
+use pipelines::tables::conntrack::{IdleTimeout, Phase};
+
+use super::harness::Offloaded;
+use super::{SWEEP_INTERVAL, connected, reply, request, segment, with_backends};
+use crate::bench::{Bench, mac};
+use crate::policy::{ANY, set_acl};
+use crate::services::ip_of;
+
+#[test]
+fn an_idle_connection_stays_offloaded_until_shortly_before_its_entry_expires() {
+    let mut offloaded = connected();
+    pause(&mut offloaded, 120);
+    assert!(offloaded.send(0, &request(ACK)) && offloaded.send(1, &reply(ACK)));
+    let mut seconds = IdleTimeout::TCP.seconds() - 100;
+    offloaded.sweep_after(SWEEP_INTERVAL);
+    offloaded.sweep_after(Duration::from_secs(seconds.into()));
+    while offloaded.flows() > 0 {
+        offloaded.sweep_after(Duration::from_secs(3));
+        assert_eq!(offloaded.phases(), [Phase::Open], "after {seconds} s");
+        seconds += 3;
+    }
+    assert!(seconds >= IdleTimeout::TCP.seconds() - 60, "{seconds}");
+    pause(&mut offloaded, 60);
+    assert_eq!((offloaded.phases().len(), offloaded.programs.table().entries().count()), (0, 0));
+}
+
+#[test]
+fn a_half_open_connection_leaves_after_three_seconds() {
+    let mut offloaded = Offloaded::new(with_backends(&[(1, 1)]));
+    assert!(!offloaded.send(0, &request(SYN)) && !offloaded.send(1, &reply(SYN | ACK)));
+    pause(&mut offloaded, 3);
+    assert_eq!(offloaded.flows(), 2);
+    pause(&mut offloaded, 1);
+    assert_eq!((offloaded.flows(), offloaded.phases()), (0, vec![Phase::Answered]));
+}
+
+#[test]
+fn idle_flows_make_room_for_new_ones() {
+    let mut offloaded = Offloaded::new(Bench::with(|tables| set_acl(tables, 1, &[ANY])));
+    offloaded.grow_conntrack(4 * SLOTS);
+    let segments = |port| {
+        let ends = [(ip_of(0, false), port), (ip_of(1, false), 443)];
+        let request = segment([mac(0), mac(1)], ends, Some(ACK), 0);
+        [(0, request), (1, segment([mac(1), mac(0)], [ends[1], ends[0]], Some(ACK), 0))]
+    };
+    // Returns whether the connection is offloaded.
+    let connect = |offloaded: &mut Offloaded, port| {
+        let hits =
+            segments(port).map(|(from, frame)| [(); 3].map(|()| offloaded.send(from, &frame)));
+        offloaded.send(0, &segments(port)[0].1) && hits[1][2]
+    };
+    (1000..20_000).for_each(|port| _ = connect(&mut offloaded, port));
+    assert!(!connect(&mut offloaded, 20_000), "both ports have used their shares");
+    pause(&mut offloaded, 4);
+    assert_eq!(offloaded.flows(), SLOTS / 4);
+    (0..2).for_each(|_| offloaded.sweep_after(SWEEP_INTERVAL));
+    assert!((21_000..22_000).filter(|port| connect(&mut offloaded, *port)).count() >= 990);
+}
+
+fn pause(offloaded: &mut Offloaded, seconds: u32) {
+    (0..seconds).for_each(|_| offloaded.sweep_after(Duration::from_secs(1)));
+}

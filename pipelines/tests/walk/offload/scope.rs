@@ -1,0 +1,247 @@
+//! Revalidating the scope of a change revokes the same flows as revalidating all of them.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dataplane::flows::Entry;
+use dataplane::ids::{MacAddr, Mtu, PortId, Vni};
+use dataplane::wire::protocol::TCP;
+use dataplane::wire::tcp::{ACK, SYN};
+use pipelines::tables::fdb::Key;
+use pipelines::tables::host::Entry as HostEntry;
+use pipelines::tables::maps::Neighbor;
+use pipelines::tables::policy::{Policy, Rule, Rules};
+use pipelines::tables::published::{Frontend, Published};
+use pipelines::tables::routes::Subnet;
+use pipelines::tables::services::{Service, Services, Settings};
+use pipelines::tables::snat::KernelEgress;
+use pipelines::tables::{Bars, Identity, Tables};
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::sample::select;
+use proptest::strategy::ValueTree;
+use proptest::test_runner::TestRunner;
+
+use super::harness::Offloaded;
+use super::sequences::reply;
+use super::{direct, segment, with_backends};
+use crate::bench::{Bench, GATEWAY, LEARNING, SECURED, TUNNELS, UNDERLAY, V4_GATEWAY, mac};
+use crate::overlay::{LOCAL, PEERS, VNI, change_tunnel, overlay_over_v4, vxlan_from};
+use crate::policy::{ANY, set_acl};
+use crate::published::CLIENT;
+use crate::routing::{ip, route};
+use crate::services::{VIPS, ip_of, service, set_services};
+
+const HOST_PORT: u8 = 2;
+/// Two local endpoints, and one on each peer.
+const ENDPOINTS: [u8; 4] = [0, 1, 70, 71];
+
+/// A change of one row, often one that the control plane would not make alone. The number is an endpoint.
+type Change = (&'static str, fn(&mut Tables, u8));
+
+const CHANGES: &[Change] = &[
+    ("MTU", |tables, at| tables.ports.row_mut(port_of(at).index()).mtu = Mtu::new(1300).unwrap()),
+    ("isolation", |tables, at| tables.ports.row_mut((at % 2).into()).bars = Bars::ISOLATED),
+    ("port removed", |tables, at| *tables.ports.row_mut(port_of(at).index()) = Default::default()),
+    ("ACL", |tables, at| set_acl(tables, at % 2, &[ANY])),
+    ("network ACL", |tables, _| {
+        let rules = Rules::new(vec![Rule { allows: false, ports: Some(443..=443), ..ANY }, ANY]);
+        *tables.rules.row_mut(SECURED.index()) = Some(Arc::new(rules));
+    }),
+    ("policy", |tables, at| {
+        tables.ports.row_mut((at % 2).into()).policy = Some(Arc::new(Policy::default()));
+    }),
+    ("MAC removed", |tables, at| _ = tables.stations.remove(key(mac(at)))),
+    ("MAC moved", |tables, at| tables.stations.insert(key(mac(at)), TUNNELS[1])),
+    ("host port removed", |tables, _| _ = tables.stations.remove(key(GATEWAY))),
+    ("address removed", |tables, at| _ = tables.neighbors.remove(neighbor(ip_of(at, false)))),
+    ("address moved", |tables, at| tables.neighbors.insert(neighbor(ip_of(at, false)), mac(1))),
+    ("address added", |tables, at| tables.neighbors.insert(neighbor(CLIENT.0), mac(at))),
+    ("peer removed", |tables, at| _ = tables.peers.remove(ip(PEERS[usize::from(at % 2)]).into())),
+    ("peer added", |tables, _| tables.peers.insert(CLIENT.0.into(), TUNNELS[0])),
+    ("VNI removed", |tables, _| _ = tables.vnis.remove(Vni::new(VNI))),
+    ("encryption", |tables, at| {
+        if tables.port(port_of(70 + at % 2)).bars == Bars::PEER {
+            change_tunnel(tables, port_of(70 + at % 2), |tunnel| tunnel.networks[0].sealed = true);
+        }
+    }),
+    ("backend", |tables, at| serve(tables, &[(at, 1)], false, true)),
+    ("weights", |tables, _| serve(tables, &[(1, 0), (70, 2)], false, true)),
+    ("masquerade", |tables, _| serve(tables, &[(1, 1), (70, 1)], true, true)),
+    ("unpublished", |tables, _| serve(tables, &[(1, 1), (70, 1)], false, false)),
+    ("no services", |tables, _| tables.segments.row_mut(SECURED.index()).services = None),
+    ("gateway address", |tables, _| {
+        let gateway = tables.segments.row_mut(SECURED.index()).gateway.as_mut().unwrap();
+        let IpAddr::V4(address) = CLIENT.0 else { unreachable!() };
+        Arc::make_mut(gateway).v4.push(address);
+    }),
+    ("internal", |tables, _| {
+        let routes = tables.segments.row_mut(SECURED.index()).routes.as_mut().unwrap();
+        Arc::make_mut(routes).lead_out = false;
+    }),
+    ("no host route", |tables, _| Arc::make_mut(&mut tables.host).routes = Arc::default()),
+    ("no entry", |tables, _| Arc::make_mut(&mut tables.host).entries.clear()),
+    ("no egress", |tables, _| tables.exit = None),
+];
+
+#[test]
+fn a_scope_has_every_flow_that_a_change_revokes() {
+    let singles: Vec<_> =
+        CHANGES.iter().flat_map(|change| ENDPOINTS.map(|at| (change, at))).collect();
+    let (strategy, mut runner) = (vec(select(singles.clone()), 2..4), TestRunner::deterministic());
+    let random = (0..67).map(|_| strategy.new_tree(&mut runner).unwrap().current());
+    let mut offloaded = Offloaded::new(Bench::with(configure));
+    offloaded.grow_conntrack(1 << 12);
+    let (baseline, mut effective) = (offloaded.bench.tables(), BTreeSet::new());
+    for (round, sequence) in (0..).zip(singles.iter().map(|single| vec![*single]).chain(random)) {
+        let mut history = Vec::new();
+        for ((name, change), at) in sequence {
+            history.push((name, at));
+            if revokes(&mut offloaded, round, |tables| change(tables, at), &history) {
+                effective.insert(*name);
+            }
+        }
+        history.push((&"undone", 0));
+        revokes(&mut offloaded, round, |tables| *tables = (*baseline).clone(), &history);
+        // This frees the slots of revoked flows, and lets the other connections expire.
+        (0..2).for_each(|_| offloaded.sweep_after(Duration::from_secs(20_000)));
+    }
+    // Weights alone revoke nothing, and every other kind of change must have been put to the test.
+    let mut names = CHANGES.iter().map(|(name, _)| *name).filter(|name| *name != "weights");
+    assert_eq!(names.find(|name| !effective.contains(name)), None);
+}
+
+/// A flow that is idle for a second is revoked by any change whose scope includes it.
+#[test]
+fn a_change_leaves_the_flows_of_other_endpoints_alone() {
+    let mut offloaded = Offloaded::new(with_backends(&[(2, 1)]));
+    offloaded.change(|tables| set_acl(tables, 0, &[ANY]));
+    (0..3).for_each(|_| _ = offloaded.send(0, &direct(0, 40_000, ACK)));
+    (0..2).for_each(|_| offloaded.sweep_after(Duration::from_secs(2)));
+    let changes: [fn(&mut Tables); 4] = [
+        |tables| set_acl(tables, 2, &[ANY]),
+        |tables| set_services(tables, [service(VIPS[2], TCP, &[(2, 1), (70, 1)])]),
+        |tables| tables.stations.insert(key(mac(70)), TUNNELS[0]),
+        |tables| tables.neighbors.insert(neighbor(ip_of(70, false)), mac(70)),
+    ];
+    changes.into_iter().for_each(|change| offloaded.change(change));
+    assert_eq!(offloaded.flows(), 1);
+    offloaded.change(|tables| set_acl(tables, 1, &[ANY]));
+    assert_eq!(offloaded.flows(), 0);
+}
+
+/// Opens connections, makes a change, and checks its scope. Returns whether it has revoked a flow.
+fn revokes(
+    offloaded: &mut Offloaded,
+    round: u16,
+    change: impl FnOnce(&mut Tables),
+    history: &[(&&str, u8)],
+) -> bool {
+    let flows = |offloaded: &Offloaded| {
+        let live = offloaded.programs.table().entries().filter(Entry::is_live);
+        live.map(|entry| entry.decision()).collect::<Vec<_>>()
+    };
+    connect(&mut offloaded.bench, 40_000 + round);
+    offloaded.revalidate();
+    let before = offloaded.flows();
+    offloaded.change(change);
+    let mut kept = flows(offloaded);
+    let has_revoked = kept.len() < before;
+    offloaded.revalidate();
+    let valid = flows(offloaded);
+    kept.retain(|decision| !valid.contains(decision));
+    assert!(kept.is_empty(), "after {history:?}, these are outdated: {kept:?}");
+    has_revoked
+}
+
+/// Opens connections between endpoints, to a VIP, to and from the host, and to a published port.
+fn connect(bench: &mut Bench, client_port: u16) {
+    let (vip, at) = ((ip(VIPS[0]), 80), |endpoint, port| (ip_of(endpoint, false), port));
+    let mut requests = vec![
+        (0, [mac(0), GATEWAY], [at(0, client_port), vip]),
+        (0, [mac(0), GATEWAY], [at(0, client_port), (CLIENT.0, 443)]),
+        (1, [mac(1), GATEWAY], [at(1, client_port), (V4_GATEWAY.into(), 443)]),
+        (HOST_PORT, [GATEWAY, GATEWAY], [(CLIENT.0, client_port), vip]),
+        (HOST_PORT, [GATEWAY, mac(1)], [(CLIENT.0, client_port), at(1, 443)]),
+        (HOST_PORT, [GATEWAY, mac(0)], [at(71, client_port), at(0, 444)]),
+    ];
+    // A return path keeps endpoint 0 from having flows for any ports.
+    if client_port % 2 == 1 {
+        requests.push((HOST_PORT, [GATEWAY, mac(1)], [at(0, client_port), at(1, 444)]));
+    }
+    for (from, to) in [(0, 1), (1, 0), (0, 70), (71, 1)] {
+        for (dst_mac, port) in [(mac(to), 443), (mac(to), 8080), (GATEWAY, 445)] {
+            requests.push((
+                from,
+                [mac(from), dst_mac],
+                [at(from, client_port + 1000), at(to, port)],
+            ));
+        }
+    }
+    for (from, macs, ends) in requests {
+        for flags in [SYN, ACK] {
+            let request = segment(macs, ends, Some(flags), 0);
+            let outcome = match from {
+                70.. => {
+                    bench.send(UNDERLAY.0, &vxlan_from(PEERS[usize::from(from - 70)], &request))
+                }
+                _ => bench.send(from.into(), &request),
+            };
+            match &outcome.out[..] {
+                [(port @ 0..=2, frame, _)] if frame[23] == TCP => {
+                    bench.send(*port, &reply(frame, flags));
+                }
+                _ => {}
+            }
+        }
+    }
+}
+
+/// An overlay with a host port, egress and a published service.
+fn configure(tables: &mut Tables) {
+    route(tables);
+    overlay_over_v4(tables);
+    tables.ports.row_mut(1).policy = Some(Arc::default());
+    let row = tables.ports.row_mut(HOST_PORT.into());
+    (row.identity, row.bars) = (None, Bars::HOST_PORT);
+    tables.stations.insert(key(GATEWAY), PortId(HOST_PORT.into()));
+    let (segment, port, addresses) = (LEARNING, PortId(4), vec![ip("169.254.0.2")]);
+    let exit =
+        KernelEgress { segment, port, next_hop: mac(4), station: GATEWAY, addresses, host: vec![] };
+    tables.exit = Some(Arc::new(exit));
+    let (link, local) = (Arc::make_mut(&mut tables.host), ip(LOCAL).into());
+    let subnet = Subnet::new((ip("10.0.9.0"), 24), Some(V4_GATEWAY.into())).on_link();
+    link.routes = Arc::new(vec![(subnet, SECURED)]);
+    link.entries = vec![HostEntry { target: Frontend::target(0, true, local), address: local }];
+    let (underlay, entrances) = (UNDERLAY, vec![(FRONTEND, SECURED)]);
+    let published = Published { underlay, station: mac(8), addresses: vec![local], entrances };
+    tables.published = Some(Arc::new(published));
+    let gateway = Identity::new(GATEWAY, [V4_GATEWAY.into(), ip(VIPS[0])]);
+    tables.segments.row_mut(SECURED.index()).gateway = Some(Arc::new(gateway));
+    serve(tables, &[(1, 1), (70, 1)], false, true);
+}
+
+const FRONTEND: Frontend = Frontend { protocol: TCP, is_v4: true, slot: 0, port: 8000 };
+
+fn serve(tables: &mut Tables, backends: &[(u8, u16)], masquerade: bool, is_published: bool) {
+    let (listener, at_vip) = service(VIPS[0], TCP, backends);
+    let settings = Settings { masquerade, ..at_vip.settings() };
+    let published = (FRONTEND, Arc::new(Service::new(at_vip.backends().to_vec(), settings)));
+    let services = Services::new([(listener, at_vip)], [published])
+        .with_frontends(is_published.then_some((listener, FRONTEND)));
+    tables.segments.row_mut(SECURED.index()).services = Some(Arc::new(services));
+}
+
+fn port_of(endpoint: u8) -> PortId {
+    endpoint.checked_sub(70).map_or(PortId(endpoint.into()), |peer| TUNNELS[usize::from(peer)])
+}
+
+fn key(mac: MacAddr) -> Key {
+    Key::new(SECURED, mac).unwrap()
+}
+
+fn neighbor(address: IpAddr) -> Neighbor {
+    Neighbor { segment: SECURED, address: address.into() }
+}
