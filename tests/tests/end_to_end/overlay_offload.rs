@@ -68,6 +68,20 @@ fn offloaded_overlay_traffic_appears_in_peer_counters() {
     }
 }
 
+#[test]
+fn big_tcp_reaches_peers_with_and_without_encryption() {
+    for (peer, encryption) in
+        [(HostKind::Kernel, None), (HostKind::Heddle, Some(Encryption::Given))]
+    {
+        let mut plan = Plan { encryption, ..plan(Family::V4, peer) };
+        plan.settings.host += "big_tcp = true\n";
+        let bed = start(plan);
+        assert!(bed.container(0).sh("ip -details link show").contains("gso_max_size 196608"));
+        Family::BOTH.into_iter().for_each(|family| bed.transfer(family));
+        assert_eq!(["oversized", "bad_offload"].map(|reason| bed.on(0).drops(reason)), [0, 0]);
+    }
+}
+
 /// Two connected UDP sockets, in the containers of the first host and of the second.
 struct Datagrams([UdpSocket; 2]);
 

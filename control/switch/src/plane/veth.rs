@@ -236,6 +236,14 @@ pub(super) fn restrict_features(netns: &Netns, name: &str) -> Result<(), DeviceE
     Ok(netns.run(restrict)??)
 }
 
+/// This is not the default, because the limit belongs to the device: Linux has none per route or socket, and a tc
+/// program cannot split a packet. One stream, relative to 64 KiB packets, over a veth as the card:
+///
+/// | who splits a large packet | egress | parent | peer |
+/// |---|---|---|---|
+/// | the kernel, into segments of the MTU | 0.38 | 0.32 | 0.18 |
+/// | a worker, into GSO packets of 64 KiB | 0.90 | 0.87 | |
+/// | nothing: the card has BIG TCP too | 1.45 | 1.45 | |
 fn enable_big_tcp(netns: &Netns, config: &DeviceConfig) {
     let result = connect(netns).and_then(|mut netlink| {
         let far = link(&mut netlink, &config.name)?;
