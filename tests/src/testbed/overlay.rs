@@ -11,7 +11,7 @@ use perf::lab::underlay::Underlay;
 use serde_json::{Value, json};
 
 use super::{Exit, Testbed, TopologyPlan, track_upgrade};
-use crate::plan::{defaults_to_taps, offload_line, offload_setting};
+use crate::plan::{defaults_to_taps, offload_line};
 use crate::{
     Client, Family, Namespace, Paced, eventually, heddle, service_table, stdout_of,
     transfer_both_ways, wait_until,
@@ -91,14 +91,12 @@ pub fn published_service(backend: IpAddr, target: u16, published: u16) -> String
 }
 
 /// In place of the plan's TAPs, containers get the device that a container engine would give them: a
-/// veth, unless the network is encrypted. With `HEDDLE_OFFLOAD` it is always a veth.
+/// veth.
 impl TopologyPlan for Plan {
     type Topology = Overlay;
 
     fn build(self, bed: Testbed<()>) -> Testbed<Overlay> {
-        let has_veths =
-            (self.encryption.is_none() || offload_setting().is_some()) && !defaults_to_taps();
-        let kind = if has_veths { Kind::VethByPacketSockets } else { Kind::Tap };
+        let kind = if defaults_to_taps() { Kind::Tap } else { Kind::VethByPacketSockets };
         let overlay = Overlay::start(&bed.lab, &heddle(), with_defaults(self, kind)).unwrap();
         bed.with_topology(overlay)
     }

@@ -198,6 +198,8 @@ fn engines_on_two_hosts_share_an_encrypted_network() {
         engines[host].address_of(&name)
     });
     assert_ne!(addresses[0], addresses[1]);
+    let offloaded = bed.on(0).show("flows")["ports"].clone();
+    assert!(offloaded.as_array().is_some_and(|ports| !ports.is_empty()), "containers get veths");
     let sum = engines[0].run("exec server-0 sha256sum /bin/busybox");
     for (from, to) in [(0, 1), (1, 0)] {
         let script = format!("nc -w 5 {} 80 </dev/null | sha256sum", addresses[to]);

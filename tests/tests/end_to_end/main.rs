@@ -31,6 +31,7 @@ mod docker_options;
 mod docker_restarts;
 mod doctor;
 mod egress_nat;
+mod encrypted_offload;
 mod explain;
 mod firewalls;
 mod gateway;

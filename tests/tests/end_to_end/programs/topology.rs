@@ -66,7 +66,7 @@ impl Topology {
         };
         let topology = Self { path, driver, hosts };
         if driver != Driver::Kernel {
-            let has_offload = driver == Driver::Default && path != Path::EncryptedOverlay;
+            let has_offload = driver == Driver::Default;
             wait_until(&format!("offload is in use: {has_offload}"), || {
                 let views: Vec<flows::View> = topology.show("flows");
                 views.iter().all(|view| view.ports.is_empty() != has_offload)
@@ -146,7 +146,7 @@ fn start_overlay(path: Path, driver: Driver) -> Testbed<Overlay> {
     let host = if driver == Driver::Kernel { HostKind::Kernel } else { HostKind::Heddle };
     let is_encrypted = path == Path::EncryptedOverlay && host == HostKind::Heddle;
     let mut plan = Plan::pair("", Underlay::default(), [host; 2]);
-    plan.kind = if is_encrypted { Kind::Tap } else { Kind::VethByPacketSockets };
+    plan.kind = Kind::VethByPacketSockets;
     plan.encryption = is_encrypted.then_some(Encryption::Agreed);
     let bed = Testbed::start(plan.with_host(driver.settings()));
     wait_for_overlay(&bed, is_encrypted);

@@ -1,0 +1,133 @@
+//! An encrypted network's local flows are offloaded, and none of its packets reaches the wire in clear.
+
+use std::net::UdpSocket;
+use std::time::Duration;
+
+use perf::lab::overlay::{Encryption, Kind, Plan};
+use perf::lab::traffic::listen::Listener;
+use tests::{Exit, Namespace, Overlay, Testbed, echo, overlay_hosts, wait_until};
+
+const PORT: u16 = 7001;
+const SECRET: &[u8] = b"this must not be on the wire";
+const EXCHANGES: u64 = 67;
+
+/// Containers 0 and 1 are on the first host, and 2 on the second. A cleartext network gives both a VXLAN device.
+fn start() -> Testbed<Overlay> {
+    let (kind, encryption) = (Kind::VethByPacketSockets, Some(Encryption::Agreed));
+    Testbed::start(Plan { kind, encryption, has_open: true, ..overlay_hosts(&[2, 1]) })
+}
+
+#[test]
+fn local_traffic_and_egress_of_an_encrypted_network_are_offloaded() {
+    let bed = start();
+    echo::serve(bed.container(1).netns(), PORT, 0);
+    echo::serve(bed.host(1).netns(), PORT, 0);
+    for address in
+        [bed.plan().addresses(1)[0], bed.plan().addresses(1)[1], bed.plan().host_address(1)]
+    {
+        let mut stream = echo::open(bed.container(0).netns(), (&address.to_string(), PORT));
+        wait_until_offloaded(&bed, || echo::round_trip(&mut stream));
+    }
+}
+
+#[test]
+fn offloaded_flows_end_when_their_network_is_encrypted() {
+    let conversions: [fn(&mut Testbed<Overlay>); 3] = [
+        |bed| reload(bed, 0, |text| text),
+        |bed| bed.restart(0, Exit::Killed),
+        |bed| {
+            bed.configure(0, |text| text);
+            bed.upgrade(0);
+            // The new process checks the inherited flows before it answers.
+            bed.on(0).show("flows");
+        },
+    ];
+    for convert in conversions {
+        let mut bed = start();
+        for host in [0, 1] {
+            reload(&mut bed, host, |text| text.replace("encrypted = true\n", ""));
+        }
+        let (sender, receiver, wire) = (sender(&bed, 2), receiver(&bed, 2), listen(&bed));
+        wait_until_offloaded(&bed, || _ = arrives(&sender, &receiver));
+        assert!(has_secret(&wire), "the capture shows cleartext");
+        convert(&mut bed);
+        (0..EXCHANGES).for_each(|_| _ = sender.send(SECRET));
+        reload(&mut bed, 1, |text| text);
+        wait_until("an encrypted datagram arrives", || arrives(&sender, &receiver));
+        assert!(!has_secret(&wire));
+    }
+}
+
+#[test]
+fn an_offloaded_local_flow_is_encrypted_after_its_receiver_moves() {
+    let moves: [fn(&mut Testbed<Overlay>, &UdpSocket); 3] = [
+        |bed, _| bed.relocate(1, 1),
+        |bed, _| {
+            bed.upgrade(0);
+            bed.relocate(1, 1);
+        },
+        |bed, sender| {
+            bed.stop(0, Exit::Killed);
+            bed.relocate(1, 1);
+            (0..EXCHANGES).for_each(|_| _ = sender.send(SECRET));
+            bed.launch(0);
+        },
+    ];
+    for relocate in moves {
+        let mut bed = start();
+        let (sender, local, wire) = (sender(&bed, 1), receiver(&bed, 1), listen(&bed));
+        wait_until_offloaded(&bed, || _ = arrives(&sender, &local));
+        relocate(&mut bed, &sender);
+        let remote = receiver(&bed, 1);
+        wait_until("the moved container is reached", || arrives(&sender, &remote));
+        (0..EXCHANGES).for_each(|_| _ = sender.send(SECRET));
+        assert!(!has_secret(&wire));
+    }
+}
+
+/// Returns once the host has acknowledged the change.
+fn reload(bed: &mut Testbed<Overlay>, host: usize, edit: impl FnOnce(String) -> String) {
+    bed.configure(host, edit);
+    bed.on(host).run("reload");
+}
+
+fn wait_until_offloaded(bed: &Testbed<Overlay>, mut exchange: impl FnMut()) {
+    let packets = || ["workers", "flows"].map(|topic| bed.on(0).total(topic, "packets"));
+    wait_until("the flow is offloaded", || {
+        let [workers, flows] = packets();
+        (0..EXCHANGES).for_each(|_| exchange());
+        let after = packets();
+        after[0] < workers + EXCHANGES / 2 && after[1] >= flows + EXCHANGES
+    });
+}
+
+/// A socket of container 0 that sends to another container.
+fn sender(bed: &Testbed<Overlay>, to: usize) -> UdpSocket {
+    let socket = bed.container(0).bind_udp("0.0.0.0:0");
+    socket.connect((bed.plan().addresses(to)[0], PORT)).unwrap();
+    socket
+}
+
+fn receiver(bed: &Testbed<Overlay>, container: usize) -> UdpSocket {
+    let socket = bed.container(container).bind_udp(("0.0.0.0", PORT));
+    socket.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
+    socket
+}
+
+fn arrives(sender: &UdpSocket, receiver: &UdpSocket) -> bool {
+    sender.send(SECRET).is_ok() && receiver.recv(&mut [0; 64]).is_ok()
+}
+
+/// Captures every device of the second host, whose containers are in other namespaces.
+fn listen(bed: &Testbed<Overlay>) -> Listener {
+    let listener = Listener::open(bed.host(1).netns()).unwrap();
+    listener.set_buffer_size(16 << 20).unwrap();
+    listener
+}
+
+/// Whether the secret was in a frame since the last call.
+fn has_secret(wire: &Listener) -> bool {
+    let frames = wire.frames().unwrap();
+    assert!(!frames.is_empty());
+    frames.iter().any(|frame| frame.windows(SECRET.len()).any(|bytes| bytes == SECRET))
+}
