@@ -205,7 +205,7 @@ impl HostUpdater<'_> {
             }
         }
         // The old process of a hot restart uses the shared link until it exits.
-        let has_moved = !self.plane.is_heir() && self.review_shared(model, false);
+        let has_moved = !self.plane.is_heir() && self.moves_off_shared_link(model, false);
         if has_moved || changes.iter().any(concerns_routes) {
             self.choose_routes(model);
         }
@@ -216,7 +216,7 @@ impl HostUpdater<'_> {
             if changes.iter().any(|change| matches!(change, Change::NetworkRemoved(_))) {
                 self.host_network.host.withdraw(&forwards);
             }
-            self.ports.reserved.hold(forwards);
+            self.ports.reserved.set_forwards(forwards);
             self.choose_bypassed(model);
         }
     }
@@ -251,7 +251,7 @@ impl HostUpdater<'_> {
         let devices @ HostDevices { has_link: has_devices, uses_xdp, .. } = self.host_devices();
         let desired = self.host_network.desired(model, |port| self.has_device(port));
         let setup = desired.map(|(mut setup, networks)| {
-            setup.exempt = self.ports.reserved.exempt();
+            setup.exempt = self.ports.reserved.conflicting_sockets();
             setup.redirected = self.ports.reserved.redirected();
             if uses_xdp {
                 let port = |&(protocol, port): &PublishedPort| (protocol, port..=port);
@@ -291,13 +291,13 @@ impl HostUpdater<'_> {
         self.host_network.host.begin_handover();
         self.plane.publish(tables)?;
         self.host_network.end_handover();
-        self.ports.reserved.hold(networks::forwards(model, self.host_network.routes()));
+        self.ports.reserved.set_forwards(networks::forwards(model, self.host_network.routes()));
         Ok(())
     }
 
     fn leave_shared_link(&mut self, is_requested: bool) -> Result<(), SwitchError> {
         let model = self.model;
-        if self.review_shared(model, is_requested) {
+        if self.moves_off_shared_link(model, is_requested) {
             self.choose_routes(model);
             // The rules for the new devices must be in place before their first packet.
             self.apply();
@@ -307,7 +307,7 @@ impl HostUpdater<'_> {
         Ok(())
     }
 
-    fn review_shared(&mut self, model: &Model, is_requested: bool) -> bool {
+    fn moves_off_shared_link(&mut self, model: &Model, is_requested: bool) -> bool {
         let HostNetwork { host, settings, is_reviewed, .. } = &mut self.host_network;
         (!std::mem::replace(is_reviewed, true) || is_requested)
             && host.review_shared(settings, &networks::mapped_ports(model), is_requested)
@@ -334,7 +334,7 @@ impl HostUpdater<'_> {
         // These ports bypass the host's firewall, which only direct server return needs.
         let is_needed = model.underlay.as_ref().is_some_and(|underlay| underlay.spec.direct_return);
         let candidates: BTreeSet<_> =
-            self.ports.reserved.held_everywhere().filter(|_| is_needed).collect();
+            self.ports.reserved.wildcard_ports().filter(|_| is_needed).collect();
         let new_ports = candidates.difference(&self.ports.bypassed);
         let new_ports: Vec<_> =
             new_ports.map(|&(protocol, port)| (protocol, port..=port)).collect();

@@ -186,7 +186,7 @@ impl Switch {
     /// Removes all of heddle's devices and its state in the kernel.
     pub fn remove_devices(&mut self) -> Result<(), SwitchError> {
         self.host_network.close();
-        self.ports.reserved.hold(Vec::new());
+        self.ports.reserved.set_forwards(Vec::new());
         let port_ids: Vec<_> = self.ports.iter().map(|(id, _)| *id).collect();
         for port in port_ids {
             self.ports.detach(&self.plane, port)?;

@@ -21,7 +21,7 @@ pub(crate) struct NextHopTracker {
     /// The latest route of each peer.
     routes: BTreeMap<PortId, PeerRoute>,
     /// The peers that only the kernel can reach, with the reason.
-    detours: BTreeMap<PortId, NextHopError>,
+    xdp_unreachable: BTreeMap<PortId, NextHopError>,
 }
 
 /// The underlay's device, and this host's address on it.
@@ -38,7 +38,8 @@ impl NextHopTracker {
     ) -> Rerouted {
         // UDP sockets also accept packets with resolved next hops, so those are used during a
         // switch.
-        let is_needed = |port: &&Port| port.is_raw() || port.is_behind() || port.has_detour();
+        let is_needed =
+            |port: &&Port| port.is_raw() || port.is_behind() || port.has_xdp_unreachable_peer();
         let underlay = model.underlay.as_ref();
         let port = underlay.and_then(|underlay| ports.port(underlay.id)).filter(is_needed);
         let Some((underlay, port)) = underlay.zip(port) else {
@@ -52,7 +53,7 @@ impl NextHopTracker {
             (false, Vec::new())
         });
         changes.iter().for_each(|(peer, route)| self.record(*peer, route));
-        if !port.is_raw() && self.detour(model).is_some() {
+        if !port.is_raw() && self.xdp_unreachable_peer(model).is_some() {
             return leave_to_sockets(paths);
         }
         if let Err(error) = self.update_external_hops(underlay, paths) {
@@ -72,9 +73,9 @@ impl NextHopTracker {
     }
 
     /// A peer that UDP sockets reach and AF_XDP does not, with the reason. Only for `io = "auto"`.
-    pub(crate) fn detour(&self, model: &Model) -> Option<String> {
+    pub(crate) fn xdp_unreachable_peer(&self, model: &Model) -> Option<String> {
         model.underlay.as_ref().filter(|underlay| underlay.spec.io == Transport::Auto)?;
-        let (id, reason) = self.detours.first_key_value()?;
+        let (id, reason) = self.xdp_unreachable.first_key_value()?;
         let name =
             model.peers.values().find(|peer| peer.id == *id).map_or("", |peer| &peer.spec.name);
         Some(format!("{name}: {reason}"))
@@ -83,9 +84,9 @@ impl NextHopTracker {
     fn record(&mut self, peer: PortId, route: &PeerRoute) {
         match route {
             Err(reason @ (NextHopError::OtherDevice(_) | NextHopError::Encapsulated)) => {
-                self.detours.insert(peer, reason.clone())
+                self.xdp_unreachable.insert(peer, reason.clone())
             }
-            _ => self.detours.remove(&peer),
+            _ => self.xdp_unreachable.remove(&peer),
         };
         self.routes.insert(peer, route.clone());
     }
@@ -100,7 +101,7 @@ impl NextHopTracker {
 
     pub(crate) fn remove(&mut self, peer: PortId) {
         self.routes.remove(&peer);
-        self.detours.remove(&peer);
+        self.xdp_unreachable.remove(&peer);
         if let Some((_, monitor)) = &mut self.monitor {
             monitor.remove(peer);
         }
@@ -108,7 +109,7 @@ impl NextHopTracker {
 
     /// Stops monitoring, and returns the neighbour entries to the kernel.
     pub(crate) fn close(&mut self) {
-        (self.routes, self.detours) = Default::default();
+        (self.routes, self.xdp_unreachable) = Default::default();
         let result = self.monitor.take().map(|(_, monitor)| monitor.close());
         if let Some(Err(error)) = result {
             tracing::warn!(%error, "cannot release the neighbour entries of next hops");

@@ -152,7 +152,11 @@ impl PeerTracker {
         model: &Model,
     ) -> Result<(), SwitchError> {
         let Some(underlay) = &model.underlay else { return Ok(()) };
-        ports.set_detour(plane, underlay.id, self.next_hops.detour(model));
+        ports.set_xdp_unreachable_peer(
+            plane,
+            underlay.id,
+            self.next_hops.xdp_unreachable_peer(model),
+        );
         if ports.take_in_published(plane, underlay.id)? {
             self.update_next_hops(plane, ports, model)?;
         }

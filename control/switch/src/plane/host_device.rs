@@ -54,7 +54,7 @@ impl HostDevice {
     }
 
     pub(super) fn link_events<'e>(&self, events: &'e PortLinkEvents) -> &'e LinkEvents {
-        if self.netns_path().is_some() { &events.elsewhere } else { &events.host }
+        if self.netns_path().is_some() { &events.other_netns } else { &events.host }
     }
 
     pub(super) fn mtu_mismatch(&self, device_mtu: u32) -> Option<MtuMismatch> {

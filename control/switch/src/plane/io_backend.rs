@@ -6,8 +6,8 @@ mod error;
 mod inherit;
 mod predict;
 mod program;
+mod queue_owners;
 mod receiver;
-mod spread;
 mod stack;
 mod state;
 mod xdp_backend;
@@ -114,13 +114,13 @@ pub(super) fn open(request: &OpenRequest<'_>) -> Result<Opened, IoBackendError> 
 }
 
 /// Opens kernel sockets on an underlay that uses AF_XDP, because AF_XDP cannot reach a peer
-/// (`detour`) or no port is published any more.
+/// (`xdp_unreachable_peer`) or no port is published any more.
 pub(super) fn reopen_sockets(
     request: &OpenRequest<'_>,
-    detour: Option<&IoBackendError>,
+    xdp_unreachable_peer: Option<&IoBackendError>,
 ) -> Result<Opened, IoBackendError> {
-    let why = match detour {
-        Some(detour) => BackendReason::NoXdp(detour.to_string()),
+    let why = match xdp_unreachable_peer {
+        Some(xdp_unreachable_peer) => BackendReason::NoXdp(xdp_unreachable_peer.to_string()),
         // With zero-copy, AF_XDP would have been chosen without published ports.
         None => choose(&request.frame_match, request.link, || Ok(false))?.1,
     };

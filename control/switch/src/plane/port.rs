@@ -49,7 +49,7 @@ pub struct Port {
     limits: RateLimits,
     closed_stats: Option<XskStats>,
     /// For an underlay: a peer whose route AF_XDP cannot follow, with the reason.
-    detour: Option<String>,
+    xdp_unreachable_peer: Option<String>,
 }
 
 /// The model object that a port belongs to.
@@ -143,7 +143,7 @@ impl Port {
             open_count: 0,
             spec,
             closed_stats: None,
-            detour: None,
+            xdp_unreachable_peer: None,
             offload: PortOffload::default(),
         }
     }
@@ -243,8 +243,8 @@ impl Port {
     }
 
     /// Whether the route to a peer keeps an underlay from using AF_XDP.
-    pub(crate) fn has_detour(&self) -> bool {
-        self.detour.is_some()
+    pub(crate) fn has_xdp_unreachable_peer(&self) -> bool {
+        self.xdp_unreachable_peer.is_some()
     }
 
     /// Whether the port is closed, or has a device whose changes the host's netlink events may not show.

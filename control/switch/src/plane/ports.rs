@@ -194,10 +194,15 @@ impl Ports {
     }
 
     /// Records a peer whose route AF_XDP on the underlay cannot follow, with the reason, or that there is none.
-    pub(crate) fn set_detour(&mut self, plane: &Plane, underlay: PortId, detour: Option<String>) {
+    pub(crate) fn set_xdp_unreachable_peer(
+        &mut self,
+        plane: &Plane,
+        underlay: PortId,
+        xdp_unreachable_peer: Option<String>,
+    ) {
         let port = self.ports.get_mut(&underlay);
         if let Some(mut port) = port.and_then(|port| UnderlayPort::of(port, plane)) {
-            port.set_detour(detour);
+            port.set_xdp_unreachable_peer(xdp_unreachable_peer);
         }
     }
 

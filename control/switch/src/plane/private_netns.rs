@@ -44,7 +44,7 @@ pub(super) struct PortLinkEvents {
     /// Events in the host's namespace.
     pub host: LinkEvents,
     /// Other namespaces are not monitored, so any link there may have changed.
-    pub elsewhere: LinkEvents,
+    pub other_netns: LinkEvents,
 }
 
 /// Why a shared resource cannot be created.
@@ -167,7 +167,7 @@ impl PortResources {
             None => LinkEvents::Of(BTreeSet::new()),
         };
         let host = poll_monitor(&self.host_monitor, || Ok(Monitor::open()?));
-        PortLinkEvents { private, host, elsewhere: LinkEvents::OfAny }
+        PortLinkEvents { private, host, other_netns: LinkEvents::OfAny }
     }
 
     /// Removes the pins and devices that previous runs left and that are no longer configured. Call

@@ -94,7 +94,7 @@ struct Conflict {
 impl PortReservations {
     /// Reserves these ports, and releases all others. New sockets accept nothing until
     /// [`PortReservations::open`].
-    pub(crate) fn hold(&mut self, forwards: Vec<Forward>) {
+    pub(crate) fn set_forwards(&mut self, forwards: Vec<Forward>) {
         if forwards == self.forwards {
             return;
         }
@@ -172,7 +172,7 @@ impl PortReservations {
     }
 
     /// The sockets of local programs at published ports.
-    pub(crate) fn exempt(&self) -> Vec<(u8, SocketAddr)> {
+    pub(crate) fn conflicting_sockets(&self) -> Vec<(u8, SocketAddr)> {
         self.conflicts
             .iter()
             .map(|conflict| (conflict.listener.protocol, conflict.listener.address))
@@ -192,7 +192,7 @@ impl PortReservations {
     }
 
     /// The ports that heddle holds at every address.
-    pub(crate) fn held_everywhere(&self) -> impl Iterator<Item = PublishedPort> {
+    pub(crate) fn wildcard_ports(&self) -> impl Iterator<Item = PublishedPort> {
         let held = self.held.iter().map(|(reservation, held)| (reservation, &held.config));
         held.filter(|(reservation, config)| reservation.is_dual_stack && config.range.is_none())
             .map(|(reservation, _)| (reservation.protocol, reservation.address.port()))
@@ -384,9 +384,10 @@ mod tests {
                 TcpListener::bind((address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), 0)).unwrap();
             let socket = program.local_addr().unwrap();
             let mut reserved = PortReservations::default();
-            reserved.hold(published(socket.port()..=socket.port(), address, &[TARGET]));
-            let exempt =
-                |reserved: &PortReservations| reserved.exempt().contains(&(protocol::TCP, socket));
+            reserved.set_forwards(published(socket.port()..=socket.port(), address, &[TARGET]));
+            let exempt = |reserved: &PortReservations| {
+                reserved.conflicting_sockets().contains(&(protocol::TCP, socket))
+            };
             assert!(exempt(&reserved));
             let owner = reserved.owner((protocol::TCP, socket.port())).unwrap();
             assert!(owner.contains(&std::process::id().to_string()), "{owner}");
@@ -395,7 +396,7 @@ mod tests {
             assert!(reserved.retry(Instant::now()));
             assert!(!exempt(&reserved));
             assert!(TcpListener::bind(socket).is_err(), "heddle has reserved the port");
-            reserved.hold(Vec::new());
+            reserved.set_forwards(Vec::new());
             TcpListener::bind(socket).unwrap();
         }
     }
@@ -406,7 +407,11 @@ mod tests {
         let backend = TcpListener::bind((TARGET, 0)).unwrap();
         let socket = SocketAddr::new(PUBLISHED_ADDRESS, backend.local_addr().unwrap().port());
         let mut reserved = PortReservations::default();
-        reserved.hold(published(socket.port()..=socket.port(), Some(PUBLISHED_ADDRESS), &[TARGET]));
+        reserved.set_forwards(published(
+            socket.port()..=socket.port(),
+            Some(PUBLISHED_ADDRESS),
+            &[TARGET],
+        ));
         let error = TcpStream::connect_timeout(&socket, Duration::from_millis(100)).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut, "the SYN is dropped, not refused");
         reserved.open();
@@ -419,13 +424,17 @@ mod tests {
         let program = TcpListener::bind((PUBLISHED_ADDRESS, 0)).unwrap();
         let socket = program.local_addr().unwrap();
         let mut reserved = PortReservations::default();
-        reserved.hold(published(socket.port()..=socket.port(), None, &[TARGET]));
-        assert!(reserved.exempt().contains(&(protocol::TCP, socket)));
+        reserved.set_forwards(published(socket.port()..=socket.port(), None, &[TARGET]));
+        assert!(reserved.conflicting_sockets().contains(&(protocol::TCP, socket)));
         assert_eq!(reserved.owner((protocol::TCP, socket.port())), None);
         // A program that binds later is not exempt, although heddle could not bind the port.
         let late_listener = TcpListener::bind((TARGET, socket.port())).unwrap();
         reserved.retry(Instant::now() + SCAN_INTERVAL);
-        assert!(!reserved.exempt().contains(&(protocol::TCP, late_listener.local_addr().unwrap())));
+        assert!(
+            !reserved
+                .conflicting_sockets()
+                .contains(&(protocol::TCP, late_listener.local_addr().unwrap()))
+        );
     }
 
     #[test]
@@ -433,9 +442,9 @@ mod tests {
         let program = TcpListener::bind((PUBLISHED_ADDRESS, 0)).unwrap();
         let socket = program.local_addr().unwrap();
         let mut reserved = PortReservations::default();
-        reserved.hold(published(1024..=u16::MAX, Some(PUBLISHED_ADDRESS), &[TARGET]));
+        reserved.set_forwards(published(1024..=u16::MAX, Some(PUBLISHED_ADDRESS), &[TARGET]));
         assert_eq!(reserved.duplicate_sockets().count(), 2);
         assert!(reserved.redirected().iter().eq(reserved.publications()));
-        assert!(reserved.exempt().contains(&(protocol::TCP, socket)));
+        assert!(reserved.conflicting_sockets().contains(&(protocol::TCP, socket)));
     }
 }

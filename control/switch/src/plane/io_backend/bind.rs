@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use dataplane::port::af_xdp::{self, AfXdp, Binding, Mode, Peer};
 use netdev::netlink::Link;
 
-use super::spread::Sockets;
+use super::queue_owners::Sockets;
 use super::{IoBackendError, OpenRequest};
 
 /// How long the kernel may take to release a queue after its socket was closed.
@@ -98,7 +98,7 @@ impl Binder<'_> {
         let OpenRequest { resources, netns, workers, .. } = self.request;
         let previous = resources.bindings().replace(netns.identity()?, queue, &socket);
         let ledger = Arc::clone(resources.ledger());
-        sockets.queues.push(workers[sockets.spread.owner(sockets.queues.len())].ask(
+        sockets.queues.push(workers[sockets.owners.owner(sockets.queues.len())].ask(
             move |worker| {
                 let pool = worker.engine().pool();
                 AfXdp::reclaim(&ledger, &previous, |frame| pool.give(frame));

@@ -64,7 +64,7 @@ pub enum IoBackendError {
     Mtu { device: String, mtu: u32 },
     /// AF_XDP transmits only through the underlay's device.
     #[error("AF_XDP would not reach peer {0}")]
-    Detour(String),
+    UnreachablePeer(String),
 }
 
 impl IoBackendError {

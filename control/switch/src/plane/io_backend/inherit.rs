@@ -14,8 +14,8 @@ use netdev::sockopt;
 
 use super::bind::settings;
 use super::program::Attached;
+use super::queue_owners::{QueueOwners, Sockets};
 use super::receiver::{Receiver, queues};
-use super::spread::{Sockets, Spread};
 use super::stack::Stack;
 use super::xdp_backend::receivers;
 use super::{
@@ -91,14 +91,15 @@ fn restore_sockets(
     counts: &[Queues],
     workers: &mut [Queue<OwnedFd>],
 ) -> Result<Option<Sockets>, IoBackendError> {
-    let mut sockets = Sockets { spread: Spread { owners: workers.len() }, ..Sockets::default() };
+    let mut sockets =
+        Sockets { owners: QueueOwners { count: workers.len() }, ..Sockets::default() };
     if stack.is_lower {
         let take = |worker_queue| take_packet_socket(request, worker_queue, Frames::Nothing);
         sockets.senders.extend(workers.iter_mut().filter_map(take));
     }
     for (link, queue_counts) in stack.devices.iter().zip(counts) {
         for number in 0..queue_counts.receive.max(1) {
-            let owner = &mut workers[sockets.spread.owner(sockets.queues.len())];
+            let owner = &mut workers[sockets.owners.owner(sockets.queues.len())];
             let files = take_front(&mut owner.files, AfXdp::DESCRIPTORS);
             let parameters = take_front(&mut owner.parameters, AfXdp::PARAMETERS);
             let Some((files, parameters)) = files.zip(parameters) else { return Ok(None) };

@@ -10,8 +10,8 @@ use netdev::xdp::{self, InheritedPins};
 
 use super::bind::Binder;
 use super::program::{Attached, activate};
+use super::queue_owners::{QueueOwners, Sockets};
 use super::receiver::{Receiver, queues};
-use super::spread::{Sockets, Spread};
 use super::stack::Stack;
 use super::{
     BackendReason, IoBackend, IoBackendError, OpenRequest, Opened, packet_queues, vxlan_queues,
@@ -26,7 +26,7 @@ pub(in crate::plane) fn open_xdp(
 ) -> Result<Opened, IoBackendError> {
     let (Stack { devices, vlan, is_lower }, workers) = (receivers(request)?, request.workers.len());
     // Open the kernel sockets first, since a failure here needs no cleanup.
-    let mut sockets = Sockets { spread: Spread { owners: workers }, ..Sockets::default() };
+    let mut sockets = Sockets { owners: QueueOwners { count: workers }, ..Sockets::default() };
     if is_lower {
         sockets.senders = packet_queues(request, Frames::Nothing, workers)?;
     }
@@ -114,16 +114,16 @@ fn check_offloads(link: &Link) -> Result<(), IoBackendError> {
     fixed_feature.map_or(Ok(()), |feature| Err(IoBackendError::Merges { device, feature }))
 }
 
-fn direct_spread(
+fn direct_queue_owners(
     request: &OpenRequest<'_>,
     link: &Link,
     queue_counts: Queues,
-) -> Result<Spread, IoBackendError> {
+) -> Result<QueueOwners, IoBackendError> {
     let is_hardware = link.kind.is_none();
     let tx_queues = is_hardware.then(|| request.netns.run(|| sysfs::transmit_queues(&link.name)));
     // Without sysfs, the first queue is the only one that is certain to transmit.
     let send_count = tx_queues.transpose()?.map_or(queue_counts.send, |count| count.unwrap_or(1));
-    Ok(Spread::direct(Queues { send: send_count, ..queue_counts }, request.workers.len()))
+    Ok(QueueOwners::direct(Queues { send: send_count, ..queue_counts }, request.workers.len()))
 }
 
 /// Attaches the program to one device, and adds its queues to `sockets`.
@@ -147,7 +147,7 @@ fn open_device(
     // Count queues after attaching, which makes virtio-net use more of them.
     let result = queues(request.netns, link).and_then(|queue_counts| {
         if sockets.senders.is_empty() {
-            sockets.spread = direct_spread(request, link, queue_counts)?;
+            sockets.owners = direct_queue_owners(request, link, queue_counts)?;
         }
         let fill = request.resources.fill(queue_counts.receive)?;
         let binder = Binder { request, link, queues: queue_counts.receive, depth: fill.depth() };

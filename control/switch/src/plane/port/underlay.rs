@@ -52,13 +52,16 @@ impl<'a> UnderlayPort<'a> {
     }
 
     /// Records a peer whose route AF_XDP cannot follow, with the reason, or that there is none.
-    pub(in crate::plane) fn set_detour(&mut self, detour: Option<String>) {
-        if self.port.detour != detour
+    pub(in crate::plane) fn set_xdp_unreachable_peer(
+        &mut self,
+        xdp_unreachable_peer: Option<String>,
+    ) {
+        if self.port.xdp_unreachable_peer != xdp_unreachable_peer
             && let Some(failure) = self.xdp_failure()
         {
             *failure = None;
         }
-        self.port.detour = detour;
+        self.port.xdp_unreachable_peer = xdp_unreachable_peer;
     }
 
     /// Switches to the backend that published ports need, and opens ESP sockets if they are needed.
@@ -127,16 +130,20 @@ impl<'a> UnderlayPort<'a> {
 
     /// If AF_XDP fails, the underlay stays on UDP sockets and retries with a backoff.
     fn switch_backend(&mut self) -> Result<(), WorkerError> {
-        let (publishes, detour) =
-            (publishes(self.port), self.port.detour.clone().map(IoBackendError::Detour));
+        let (publishes, xdp_unreachable_peer) = (
+            publishes(self.port),
+            self.port.xdp_unreachable_peer.clone().map(IoBackendError::UnreachablePeer),
+        );
         if self.port.is_raw() && needs_switch(self.port) {
-            self.replace_backend(|request| io_backend::reopen_sockets(request, detour.as_ref()))?;
+            self.replace_backend(|request| {
+                io_backend::reopen_sockets(request, xdp_unreachable_peer.as_ref())
+            })?;
         }
         let Some(failure) = self.xdp_failure() else { return Ok(()) };
-        match (&*failure, detour) {
+        match (&*failure, xdp_unreachable_peer) {
             _ if !publishes => *failure = None,
             (Some(XdpUnavailable { tried, backoff, .. }), _) if tried.elapsed() < *backoff => {}
-            (_, Some(detour)) => self.record_xdp_failure(&detour),
+            (_, Some(xdp_unreachable_peer)) => self.record_xdp_failure(&xdp_unreachable_peer),
             (_, None) => self.replace_backend(|request| {
                 io_backend::open_xdp(request, BackendReason::Published)
             })?,
@@ -200,7 +207,7 @@ pub(super) fn needs_switch(port: &Port) -> bool {
             publishes(port) && refused.is_none()
         }
         // While the link is down, as it is after attaching XDP, any route may use another device.
-        Device::Driven { link, .. } if port.detour.is_some() => link.running,
+        Device::Driven { link, .. } if port.xdp_unreachable_peer.is_some() => link.running,
         Device::Driven { drive, .. } => {
             *drive.why() == BackendReason::Published && !publishes(port)
         }

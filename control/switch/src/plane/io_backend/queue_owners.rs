@@ -13,15 +13,15 @@ use netdev::ethtool::Queues;
 
 use super::{BackendReason, IoBackend, OpenRequest, Opened};
 
-/// How many workers serve queues: queue `n` belongs to worker `n % owners`.
+/// How many workers serve queues: queue `n` belongs to worker `n % count`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Spread {
-    pub(super) owners: usize,
+pub(super) struct QueueOwners {
+    pub(super) count: usize,
 }
 
 #[derive(Default)]
 pub(super) struct Sockets {
-    pub(super) spread: Spread,
+    pub(super) owners: QueueOwners,
     /// The AF_XDP queues of all the port's devices, in order.
     pub(super) queues: Vec<AfXdp>,
     /// One packet socket per worker for transmitting, if the queues are on lower devices: the
@@ -34,17 +34,17 @@ pub(super) struct Sockets {
     pub(super) vxlan_queues: Vec<Box<dyn Port>>,
 }
 
-impl Spread {
+impl QueueOwners {
     /// The assignment for a device whose AF_XDP sockets also transmit. A socket transmits on the
     /// queue with its receive queue's number, so each owner's first queue must exist in both
     /// directions.
     pub(super) fn direct(queues: Queues, workers: usize) -> Self {
         let duplex_queues = usize::try_from(queues.receive.min(queues.send)).unwrap_or(usize::MAX);
-        Self { owners: duplex_queues.min(workers).max(1) }
+        Self { count: duplex_queues.min(workers).max(1) }
     }
 
     pub(super) fn owner(self, queue: usize) -> usize {
-        queue % self.owners
+        queue % self.count
     }
 }
 
@@ -52,7 +52,7 @@ impl Sockets {
     /// Closes the queues from index `first` on, which are not attached to a worker yet.
     pub(super) fn close_from(&mut self, first: usize, request: &OpenRequest<'_>) {
         for (number, queue) in (first..).zip(self.queues.split_off(first)) {
-            request.workers[self.spread.owner(number)].close(Box::new(queue));
+            request.workers[self.owners.owner(number)].close(Box::new(queue));
         }
     }
 
@@ -64,7 +64,7 @@ impl Sockets {
         mut devices: Vec<IoBackend>,
         why: BackendReason,
     ) -> Opened {
-        let Self { spread, queues, senders, mut groups, vxlan_queues } = self;
+        let Self { owners, queues, senders, mut groups, vxlan_queues } = self;
         let backend =
             if senders.is_empty() { devices.remove(0) } else { IoBackend::Lower { devices, why } };
         let mut members: Vec<Vec<Box<dyn Port>>> = (0..workers).map(|_| Vec::new()).collect();
@@ -72,14 +72,14 @@ impl Sockets {
             sockets.push(Box::new(sender));
         }
         for (number, queue) in queues.into_iter().enumerate() {
-            members[spread.owner(number)].push(Box::new(queue));
+            members[owners.owner(number)].push(Box::new(queue));
         }
         let mut vxlan_queues = vxlan_queues.into_iter();
         let placement = |(worker, mut sockets): (usize, Vec<Box<dyn Port>>)| {
             let xdp_port = match (sockets.len(), groups.take()) {
                 (0, _) => {
                     return Placement::At(WorkerId(
-                        u8::try_from(spread.owner(worker)).unwrap_or(0),
+                        u8::try_from(owners.owner(worker)).unwrap_or(0),
                     ));
                 }
                 (1, None) => sockets.remove(0),
@@ -104,8 +104,8 @@ mod tests {
             (4, 2, 4, vec![0, 1, 0, 1]),
             (3, 1, 2, vec![0, 0, 0]),
         ] {
-            let spread = Spread::direct(Queues { receive, send }, workers);
-            assert_eq!((0..owners.len()).map(|n| spread.owner(n)).collect::<Vec<_>>(), owners);
+            let assignment = QueueOwners::direct(Queues { receive, send }, workers);
+            assert_eq!((0..owners.len()).map(|n| assignment.owner(n)).collect::<Vec<_>>(), owners);
         }
     }
 }
