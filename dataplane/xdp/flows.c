@@ -44,15 +44,30 @@ INLINE u64 address_bits(const struct skb *skb)
     return shifted >> 8 & ADDRESS_BITS;
 }
 
+/* Records a connection's first SYN-ACK in the client's flow, whose later events depend on it. Earlier data has no effect on
+ * conntrack, but an earlier FIN has. */
+INLINE int record_syn_ack(struct table *table, const struct flow *reply)
+{
+    u32 slot = reply->request_slot;
+    if (table->tags[mask_index(SLOTS, slot)] != reply->request_tag || (reply->request_tag & STATE_MASK) != LIVE)
+        return 0;
+    u64 *events = &flow_at(table, slot)->events, old = *(volatile u64 *)events;
+    return !(old & FIN) && __sync_val_compare_and_swap(events, old, NEW_SYN_ACK) == old;
+}
+
 /* Whether the packet may use its matching flow. If so, updates the flow's counters and events. */
-INLINE int admit(struct flow *flow, const struct backlog *backlog, const struct packet *packet, u32 length)
+INLINE int admit(struct table *table, struct flow *flow, const struct backlog *backlog, const struct packet *packet, u32 length)
 {
     u32 flags = packet->tcp_flags;
     if (!fits(flow, packet))
         return 0;
-    /* Workers track the handshakes and the resets of connections. */
-    if (flow->match.ports && flags & (SYN | RST))
+    if (flow->admission == WITH_SYN_ACK) {
+        if ((flags & (SYN | ACK | RST | FIN)) != (SYN | ACK) || !record_syn_ack(table, flow))
+            return 0;
+    } else if (flow->match.ports && flags & (SYN | RST)) {
+        /* The effect of these on conntrack depends on their order. */
         return 0;
+    }
     if (flow->admission != AT_ONCE) {
         /* It would overtake packets that wait for a worker. */
         if (flow->admission == AFTER_BACKLOG && (long long)(backlog->missed - backlog->forwarded) > 0)
@@ -87,7 +102,7 @@ INLINE u32 classify(struct skb *skb, struct table *table, u32 device, const stru
         packet.key.ports = packet.ports, own = of_exact;
         slot = find(table, &packet.key, exact);
     }
-    if (slot != MISS && admit(flow_at(table, slot), own, &packet, skb->len))
+    if (slot != MISS && admit(table, flow_at(table, slot), own, &packet, skb->len))
         return slot;
     __sync_fetch_and_add(&of_pair->missed, packet.parts);
     __sync_fetch_and_add(&of_exact->missed, packet.parts);

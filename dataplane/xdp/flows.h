@@ -5,7 +5,7 @@
 enum { SLOTS = 1 << 16, WAYS = 8, BACKLOG_ROWS = 128, BACKLOG_COLUMNS = 256, PARENTS = 64, WORDS = 10 };
 
 /* A tag is a hash, the slot's way in its bucket, and a state. */
-enum { STATE_BITS = 2, LIVE = 2, WAY_MASK = (WAYS - 1) << STATE_BITS };
+enum { STATE_BITS = 2, STATE_MASK = 3, LIVE = 2, WAY_MASK = (WAYS - 1) << STATE_BITS };
 enum { HASH_SHIFT = 8 };
 
 /* Added to the index of a device in the host's namespace. Other devices are in heddle's own. */
@@ -32,10 +32,10 @@ union fields {
 
 enum { REWRITES = 1, TRANSLATES = 2, DECREMENTS_TTL = 4 };
 
-enum { AFTER_BACKLOG, AT_ONCE };
+enum { AFTER_BACKLOG, AT_ONCE, WITH_SYN_ACK };
 
-/* The packets that conntrack has not seen yet: any without FIN, and any with it. */
-enum { NEW_DATA = 1 << 8, NEW_FIN = 1 << 9 };
+/* The packets that conntrack has not seen yet: any without FIN, any with it, and the SYN-ACK of the other direction. */
+enum { NEW_DATA = 1 << 8, NEW_FIN = 1 << 9, NEW_SYN_ACK = 1 << 10 };
 
 struct flow {
     union fields match, result;
@@ -45,9 +45,11 @@ struct flow {
     /* The amounts that NAT adds to the ones' complement sums of the addresses and of the ports. */
     u32 address_sum, port_sum;
     u64 packets, bytes, admission;
-    /* For a connection's flow: NEW_DATA and NEW_FIN, and FIN once a TCP FIN has passed. */
+    /* For a connection's flow: the NEW_ bits, and FIN once a TCP FIN has passed. */
     u64 events;
-    u64 notes[3], user_flags, unused[2];
+    u64 notes[3], user_flags;
+    /* For WITH_SYN_ACK: the flow of the client's packets. */
+    u64 request_slot, request_tag;
 };
 
 struct backlog {

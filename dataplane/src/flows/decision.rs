@@ -152,7 +152,7 @@ impl Fields {
 
     /// These fields without a DSCP.
     #[must_use]
-    pub(super) const fn unmarked(self) -> Self {
+    pub const fn unmarked(self) -> Self {
         Self { dscp: 0, ..self }
     }
 

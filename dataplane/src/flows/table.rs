@@ -43,6 +43,8 @@ const STATE_MASK: u64 = 3;
 /// The bits of a slot's `events` word: see [`Events`].
 const NEW_DATA: u64 = 1 << 8;
 const NEW_FIN: u64 = 1 << 9;
+const NEW_SYN_ACK: u64 = 1 << 10;
+const NEW_EVENTS: u64 = NEW_DATA | NEW_FIN | NEW_SYN_ACK;
 
 /// The mapped table.
 #[derive(Debug)]
@@ -81,7 +83,8 @@ struct Slot {
     admission: AtomicU64,
     events: AtomicU64,
     notes: Notes,
-    _unused: [AtomicU64; 2],
+    /// For [`Admission::WithSynAck`]: the index and the tag of the client's flow.
+    request: [AtomicU64; 2],
 }
 
 /// Userspace metadata of a flow. It survives a restart.
@@ -105,7 +108,7 @@ pub enum Admission {
     AfterBacklog,
     /// Immediately, even if earlier packets wait for a worker.
     AtOnce,
-    /// The same as [`Admission::AtOnce`].
+    /// With a SYN-ACK: see [`Table::insert_reply`].
     WithSynAck,
     /// The same as [`Admission::AtOnce`].
     Template,
@@ -121,6 +124,8 @@ pub struct Events {
     pub has_data: bool,
     /// Whether a packet with FIN has passed.
     pub has_fin: bool,
+    /// Whether the connection's first SYN-ACK has passed in the other direction, before those packets.
+    pub follows_syn_ack: bool,
 }
 
 /// The hashes of a packet's flow, with wildcard ports and with its own.
@@ -225,6 +230,27 @@ impl Table {
 
     /// Adds a flow with these [flags](Notes::flags), unless its bucket is full.
     pub fn insert(&self, decision: &Decision, admission: Admission, flags: u64) -> bool {
+        self.insert_with(decision, admission, flags, [0; 2])
+    }
+
+    /// Adds the flow of the replies to a SYN that has not been sent yet. It takes no packet before a SYN-ACK, which
+    /// becomes an [event](Events::follows_syn_ack) of the `request` flow.
+    pub fn insert_reply(&self, decision: &Decision, request: Entry<'_>, flags: u64) -> bool {
+        self.insert_with(
+            decision,
+            Admission::WithSynAck,
+            flags,
+            [request.index as u64, request.tag_value],
+        )
+    }
+
+    fn insert_with(
+        &self,
+        decision: &Decision,
+        admission: Admission,
+        flags: u64,
+        request: [u64; 2],
+    ) -> bool {
         let hash = self.bucket_hash(&decision.matched);
         let Shared { tags, slots, .. } = self.shared();
         let claim = |index: &usize| {
@@ -238,6 +264,7 @@ impl Table {
         state.into_iter().for_each(|word| word.store(0, Relaxed));
         slots[index].admission.store(admission as u64, Relaxed);
         let words = slots[index].decision.iter().zip(decision.encode());
+        let words = words.chain(slots[index].request.iter().zip(request));
         words.for_each(|(word, value)| word.store(value, Relaxed));
         tags[index].store(hash << 8 | ((index % BUCKET_SLOTS) as u64) << 2 | TAG_LIVE, Release);
         true
@@ -344,8 +371,7 @@ impl<'t> Entry<'t> {
     /// Whether it has neither counts nor events to take.
     #[inline]
     pub fn is_unused(&self) -> bool {
-        self.slot.packets.load(Relaxed) == 0
-            && self.slot.events.load(Relaxed) & (NEW_DATA | NEW_FIN) == 0
+        self.slot.packets.load(Relaxed) == 0 && self.slot.events.load(Relaxed) & NEW_EVENTS == 0
     }
 
     /// Returns the packets and bytes since the last call, and adds them to the notes.
@@ -364,12 +390,25 @@ impl<'t> Entry<'t> {
         self.slot.events.load(Relaxed).to_le_bytes()[0]
     }
 
-    /// Takes the events since the last call, if there are any. Of concurrent callers, one gets each event.
+    /// Whether the flow is still waiting for its SYN-ACK.
+    pub fn awaits_syn_ack(&self) -> bool {
+        self.slot.admission.load(Relaxed) == Admission::WithSynAck as u64
+    }
+
+    /// Passes the events since the last call to `replay`, if there are any. Of concurrent callers, one gets each event.
+    /// All get the SYN-ACK until one has replayed it, since it must not be overtaken.
     #[inline]
-    pub fn take_events(&self) -> Option<Events> {
-        (self.slot.events.load(Relaxed) & (NEW_DATA | NEW_FIN) != 0).then_some(())?;
-        let events = self.slot.events.fetch_and(!(NEW_DATA | NEW_FIN), Relaxed);
-        Some(Events { has_data: events & NEW_DATA != 0, has_fin: events & NEW_FIN != 0 })
+    pub fn take_events<R>(&self, replay: impl FnOnce(Events) -> R) -> Option<R> {
+        let word = &self.slot.events;
+        (word.load(Acquire) & NEW_EVENTS != 0).then_some(())?;
+        let events = word.fetch_and(!(NEW_DATA | NEW_FIN), Acquire);
+        let [has_data, has_fin, follows_syn_ack] =
+            [NEW_DATA, NEW_FIN, NEW_SYN_ACK].map(|bit| events & bit != 0);
+        let result = replay(Events { has_data, has_fin, follows_syn_ack });
+        if follows_syn_ack {
+            word.fetch_and(!NEW_SYN_ACK, Release);
+        }
+        Some(result)
     }
 
     /// The flow's userspace metadata.

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use dataplane::engine::BATCH;
 use dataplane::flows::Admission::{AfterBacklog, AtOnce};
-use dataplane::flows::{Entry, Fields, FlowHash, Segment, Table};
+use dataplane::flows::{Decision, Entry, Fields, FlowHash, Segment, Table};
 use dataplane::ids::PortId;
 use dataplane::memory::Packet;
 use dataplane::pipeline::{Egress, Step, Untraced, Verdict};
@@ -157,18 +157,20 @@ impl Installer {
         self.is_undecided = decision.is_none();
         let result = decision.map(|decision| decision.result).filter(Fields::has_ports);
         let reverse_flow = result.and_then(|result| self.table.of_connection(&result.reversed()));
+        let ends_connection = tcp_flags & RST != 0 || tcp_flags & (SYN | ACK) == SYN;
+        // After this packet, a SYN-ACK may no longer be the first reply.
+        let is_outdated = |entry: &Entry<'_>| ends_connection || entry.awaits_syn_ack();
+        let is_replaced =
+            |entry: &Entry<'_>| is_outdated(entry) || entry.decision().matched != fields;
+        let outdated = [forward_flow.filter(is_replaced), reverse_flow.filter(is_outdated)];
+        // Retired first, so that they record no further events.
+        outdated.iter().flatten().for_each(Entry::retire);
         for entry in [forward_flow, reverse_flow].into_iter().flatten() {
-            entry.take_events().map(|events| {
+            entry.take_events(|events| {
                 self.prober.replay(state, tables, devices, &entry.decision(), events)
             });
         }
-        let ends_connection = tcp_flags & RST != 0 || tcp_flags & (SYN | ACK) == SYN;
-        let is_replaced = |entry: &Entry<'_>| ends_connection || entry.decision().matched != fields;
-        forward_flow
-            .filter(is_replaced)
-            .into_iter()
-            .chain(reverse_flow.filter(|_| ends_connection))
-            .for_each(supersede);
+        outdated.into_iter().flatten().for_each(supersede);
     }
 
     /// Installs the flow of a missed packet.
@@ -237,15 +239,11 @@ impl Installer {
         let devices = &*self.devices;
         for entry in self.table.entries().filter(Entry::is_live) {
             let decision = entry.decision();
-            if state
-                .watch
-                .as_ref()
-                .is_some_and(|observers| is_selected(observers, tables, devices, &decision))
-            {
+            if is_observed(state, tables, devices, &decision) {
                 entry.retire();
-                entry
-                    .take_events()
-                    .map(|events| self.prober.replay(state, tables, devices, &decision, events));
+                entry.take_events(|events| {
+                    self.prober.replay(state, tables, devices, &decision, events)
+                });
             }
         }
     }
@@ -260,7 +258,7 @@ impl Installer {
         };
         let reply_flow = self.table.of_connection(&sent.reversed());
         // Discard events from before the conntrack entry existed: they are not replies to it.
-        reply_flow.filter(|_| self.is_undecided).map(|entry| entry.take_events());
+        reply_flow.filter(|_| self.is_undecided).map(|entry| entry.take_events(drop));
         reply_flow.filter(|entry| differs(entry, arrived)).into_iter().for_each(supersede);
         // A new backend's flow for any ports is in the table until the revalidation.
         let wildcard_flow = self.table.get(&sent.any_ports().reversed());
@@ -281,22 +279,49 @@ impl Installer {
         // A worker has to see the packet that proves a reset to be forged.
         let decision =
             self.prober.decide(state, tables, devices, fields).filter(|_| !probe::saw_closed())?;
-        if state
-            .watch
-            .as_ref()
-            .is_some_and(|observers| is_selected(observers, tables, devices, &decision))
-        {
+        if is_observed(state, tables, devices, &decision) {
             return None;
         }
         // Packets after a SYN are sent only once it has arrived. Other connections of an address pair may have
         // packets queued.
-        let admission = if tcp_flags & SYN != 0 && decision.matched.has_ports() {
-            AtOnce
-        } else {
-            AfterBacklog
-        };
-        self.table.insert(&decision, admission, TRACKED).then(|| self.devices.take_slot(from))
+        let is_handshake = tcp_flags & SYN != 0 && decision.matched.has_ports();
+        let admission = if is_handshake { AtOnce } else { AfterBacklog };
+        self.table.insert(&decision, admission, TRACKED).then(|| self.devices.take_slot(from))?;
+        if is_handshake && tcp_flags & ACK == 0 {
+            self.install_reply(state, tables, &decision);
+        }
+        Some(())
     }
+
+    /// Installs the flow of the replies to a SYN, so that its SYN-ACK needs no worker.
+    fn install_reply(
+        &mut self,
+        state: &mut WorkerState,
+        tables: &Tables,
+        request: &Decision,
+    ) -> Option<()> {
+        let (devices, fields) = (&*self.devices, request.result.reversed());
+        let from = devices.find(fields.device)?.port;
+        let is_offloaded =
+            self.table.of_connection(&fields).or_else(|| self.table.get(&fields.any_ports()));
+        (is_offloaded.is_none() && devices.has_room(from)).then_some(())?;
+        let decision = self.prober.decide_reply(state, tables, devices, fields)?;
+        // A worker finds the client's flow, and so the SYN-ACK's event, by reversing the result.
+        let is_symmetric = decision.result.reversed() == request.matched.unmarked();
+        (is_symmetric && !is_observed(state, tables, devices, &decision)).then_some(())?;
+        let request = self.table.get(&request.matched)?;
+        self.table.insert_reply(&decision, request, TRACKED).then(|| devices.take_slot(from))
+    }
+}
+
+/// Whether a trace or a capture selects a flow.
+fn is_observed(
+    state: &WorkerState,
+    tables: &Tables,
+    devices: &Devices,
+    decision: &Decision,
+) -> bool {
+    state.watch.as_ref().is_some_and(|observers| is_selected(observers, tables, devices, decision))
 }
 
 fn supersede(entry: Entry<'_>) {

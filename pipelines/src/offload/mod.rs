@@ -10,7 +10,8 @@
 //!   decide differently ([`Sweeper`]).
 //! - The programs record the [`Events`] of a connection's flow, which a probe *replays* to conntrack. The
 //!   sweeper does that regularly, and a worker before it walks another packet of the connection. SYNs and
-//!   resets always go to a worker, so the order of the recorded events does not matter.
+//!   resets go to a worker, so the order of the recorded events does not matter. The exception is a connection's first
+//!   SYN-ACK, which is replayed before the client's events.
 //!
 //! [`Decision`]: dataplane::flows::Decision
 //! [`Events`]: dataplane::flows::Events

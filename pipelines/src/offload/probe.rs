@@ -72,6 +72,10 @@ impl Prober {
         decision: &Decision,
         events: Events,
     ) -> bool {
+        if events.follows_syn_ack {
+            // To an unanswered entry this is the same as a SYN-ACK, and unlike one it can be repeated.
+            self.walk(state, tables, devices, decision.result.reversed(), tcp::ACK, Mode::Replay);
+        }
         let packets = [(events.has_data, tcp::ACK), (events.has_fin, tcp::FIN | tcp::ACK)];
         packets.into_iter().filter(|(has_passed, _)| *has_passed).all(|(_, flags)| {
             self.walk(state, tables, devices, decision.matched, flags, Mode::Replay).as_ref()
@@ -89,6 +93,19 @@ impl Prober {
         fields: Fields,
     ) -> Option<Decision> {
         self.walk(state, tables, devices, fields, tcp::ACK, Mode::Inspect)
+    }
+
+    /// The decision for the replies to a SYN, if it also holds for the SYN-ACK and that would be conntrack's first reply.
+    pub(super) fn decide_reply(
+        &mut self,
+        state: &mut WorkerState,
+        tables: &Tables,
+        devices: &Devices,
+        fields: Fields,
+    ) -> Option<Decision> {
+        let mut forecast = |flags| self.walk(state, tables, devices, fields, flags, Mode::Forecast);
+        let decision = forecast(tcp::SYN | tcp::ACK).filter(|_| probe::was_first_syn_ack())?;
+        (decision.matched.has_ports() && forecast(tcp::ACK) == Some(decision)).then_some(decision)
     }
 
     fn walk(

@@ -113,8 +113,9 @@ impl Sweeper {
                 index.record(entry, tables, devices);
             }
             if index.is_in(scope, entry)
-                && let Some(events) = take_events(entry)
-                && !prober.replay(state, tables, devices, &entry.decision(), events)
+                && take_events(entry, |events| {
+                    prober.replay(state, tables, devices, &entry.decision(), events)
+                }) == Some(false)
             {
                 entry.retire();
             }
@@ -228,8 +229,8 @@ impl Sweeper {
             let is_refreshed = idle_ns == 0 && self.devices.learns(pass.tables, &decision.matched);
             return !(pass.has_changed || is_refreshed) || self.holds(pass, decision);
         }
-        match take_events(entry) {
-            Some(events) => self.replay_since_last_pass(pass, decision, events),
+        match take_events(entry, |events| self.replay_since_last_pass(pass, decision, events)) {
+            Some(is_current) => is_current,
             // Revoking idle flows keeps a large change quick.
             None if pass.has_changed => {
                 idle_ns < SECOND && entry.is_live() && self.holds(pass, decision)
@@ -355,7 +356,8 @@ fn idle_ns(entry: Entry<'_>, clock: Nanos) -> u64 {
     }
 }
 
-/// The events of a flow that conntrack still needs.
-fn take_events(entry: Entry<'_>) -> Option<Events> {
-    entry.take_events().filter(|_| entry.notes().flags.load(Relaxed) & SUPERSEDED == 0)
+/// Replays the events of a flow, if conntrack still needs them.
+fn take_events(entry: Entry<'_>, replay: impl FnOnce(Events) -> bool) -> Option<bool> {
+    let is_needed = || entry.notes().flags.load(Relaxed) & SUPERSEDED == 0;
+    entry.take_events(|events| is_needed().then(|| replay(events)))?
 }

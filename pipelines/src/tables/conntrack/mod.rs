@@ -130,7 +130,7 @@ impl Found<'_> {
                 return probe::record_closed();
             }
             if probe::is_inspecting() {
-                return probe::record_phase(state.phase());
+                return probe::record_phase(state.phase(), event);
             }
             if next == state {
                 return;

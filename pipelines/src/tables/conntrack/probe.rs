@@ -7,7 +7,7 @@ use std::ops::ControlFlow::{Break, Continue};
 
 use dataplane::pipeline::{Step, Verdict};
 
-use super::Phase;
+use super::{Event, Phase};
 use crate::drops;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -24,12 +24,14 @@ thread_local! {
     static MODE: Cell<Option<Mode>> = const { Cell::new(None) };
     static SAW_CLOSED: Cell<bool> = const { Cell::new(false) };
     static SAW_UNESTABLISHED: Cell<bool> = const { Cell::new(false) };
+    static IS_FIRST_SYN_ACK: Cell<bool> = const { Cell::new(true) };
 }
 
 pub(crate) fn run<R>(mode: Mode, walk: impl FnOnce() -> R) -> R {
     MODE.set(Some(mode));
     SAW_CLOSED.set(false);
     SAW_UNESTABLISHED.set(false);
+    IS_FIRST_SYN_ACK.set(true);
     let result = walk();
     MODE.set(None);
     result
@@ -56,14 +58,21 @@ pub(crate) fn is_forecasting() -> bool {
     MODE.get() == Some(Mode::Forecast)
 }
 
-/// Records the phase of an entry that the running probe has found.
-pub(super) fn record_phase(phase: Phase) {
+/// Records the phase of an entry that the running probe has found, and the probe's event.
+pub(super) fn record_phase(phase: Phase, event: Event) {
+    IS_FIRST_SYN_ACK
+        .set(IS_FIRST_SYN_ACK.get() && (phase, event) == (Phase::Opening, Event::Accepted));
     SAW_UNESTABLISHED.set(SAW_UNESTABLISHED.get() || phase != Phase::Open);
 }
 
 /// Whether each entry that this thread's last inspecting probe has found was in [`Phase::Open`].
 pub(crate) fn saw_only_established() -> bool {
     !SAW_UNESTABLISHED.get() && !saw_closed()
+}
+
+/// Whether this thread's last inspecting probe, a SYN-ACK, was the first reply in each entry that it has found.
+pub(crate) fn was_first_syn_ack() -> bool {
+    IS_FIRST_SYN_ACK.get() && !saw_closed()
 }
 
 /// Records that the running probe belongs to a closed or reset connection.

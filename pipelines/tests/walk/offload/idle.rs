@@ -33,7 +33,7 @@ fn an_idle_connection_stays_offloaded_until_shortly_before_its_entry_expires() {
 #[test]
 fn a_half_open_connection_leaves_after_three_seconds() {
     let mut offloaded = Offloaded::new(with_backends(&[(1, 1)]));
-    assert!(!offloaded.send(0, &request(SYN)) && !offloaded.send(1, &reply(SYN | ACK)));
+    assert!(!offloaded.send(0, &request(SYN)) && offloaded.send(1, &reply(SYN | ACK)));
     pause(&mut offloaded, 3);
     assert_eq!(offloaded.flows(), 2);
     pause(&mut offloaded, 1);

@@ -46,7 +46,7 @@ fn one_offloaded_flow_covers_all_connections_between_plain_endpoints() {
 #[test]
 fn conntrack_follows_an_offloaded_connection() {
     let mut offloaded = connected();
-    assert_eq!(offloaded.phases(), [Phase::Answered]);
+    assert_eq!(offloaded.phases(), [Phase::Opening]);
     offloaded.sweep_after(SWEEP_INTERVAL);
     assert_eq!(offloaded.phases(), [Phase::Open]);
     assert!(offloaded.send(0, &request(FIN | ACK)) && offloaded.send(1, &reply(FIN | ACK)));
@@ -76,9 +76,9 @@ fn new_backends_reply_is_translated_before_revalidation() {
         set_services(tables, [service(VIPS[0], TCP, &[(1, 1)])])
     });
     assert!(!offloaded.send(0, &request(SYN)));
-    assert!(!offloaded.send(1, &reply(SYN | ACK)));
-    let kernel_frame = offloaded.run(1, &reply(ACK)).unwrap();
-    assert_eq!(offloaded.bench.send(1, &reply(ACK)).only(0), kernel_frame);
+    let replies = [reply(SYN | ACK), reply(ACK)];
+    let kernel_frames = replies.each_ref().map(|frame| offloaded.run(1, frame).unwrap());
+    assert_eq!(replies.map(|frame| offloaded.bench.send(1, &frame).only(0)), kernel_frames);
 }
 
 #[test]
@@ -101,9 +101,35 @@ fn forged_rst_and_second_syn_ack_act_as_without_offload() {
 }
 
 #[test]
+fn every_order_of_handshake_packets_gives_the_phase_that_workers_would() {
+    let packets = [(0, request(SYN)), (0, request(ACK)), (0, request(FIN | ACK))];
+    let replies = [(1, reply(SYN | ACK)), (1, reply(ACK)), (1, reply(FIN | ACK))];
+    let (packets, mut offloaded) = ([packets, replies].concat(), connected());
+    let mut plain = with_backends(&[(1, 1)]);
+    // Each digit of the number selects a packet.
+    for number in 0..packets.len().pow(3) {
+        let now = plain.now().tick();
+        plain.switch().state().connections.retain(now, |_| false);
+        offloaded.bench.switch().state().connections.retain(now, |_| false);
+        offloaded.programs.table().entries().for_each(|entry| entry.retire());
+        (0..2).for_each(|_| offloaded.sweep_after(SWEEP_INTERVAL));
+        plain.wait(2 * SWEEP_INTERVAL);
+        let sequence = [0, number % 6, number / 6 % 6, number / 36].map(|digit| &packets[digit]);
+        for (port, frame) in sequence {
+            offloaded.send(*port, frame);
+            plain.send(*port, frame);
+        }
+        offloaded.revalidate();
+        let expected: Vec<_> =
+            plain.switch().state().connections.iter(now).map(|(_, phase)| phase).collect();
+        assert_eq!(offloaded.phases(), expected, "sequence {number}");
+    }
+}
+
+#[test]
 fn table_change_does_not_establish_a_half_open_connection() {
     let mut offloaded = Offloaded::new(with_backends(&[(1, 1)]));
-    assert!(!offloaded.send(0, &request(SYN)) && !offloaded.send(1, &reply(SYN | ACK)));
+    assert!(!offloaded.send(0, &request(SYN)) && offloaded.send(1, &reply(SYN | ACK)));
     offloaded.revalidate();
     assert_eq!(offloaded.phases(), [Phase::Answered]);
 }
@@ -243,7 +269,7 @@ fn a_bad_header_checksum_does_not_reach_a_backend() {
 /// A connection to a service, after its handshake.
 fn connected() -> Offloaded {
     let mut offloaded = Offloaded::new(with_backends(&[(1, 1)]));
-    assert!(!offloaded.send(0, &request(SYN)) && !offloaded.send(1, &reply(SYN | ACK)));
+    assert!(!offloaded.send(0, &request(SYN)) && offloaded.send(1, &reply(SYN | ACK)));
     assert!(offloaded.send(0, &request(ACK)));
     offloaded
 }
