@@ -161,6 +161,11 @@ pub trait Pipeline {
     /// Called when all pending packets have been handed to their ports.
     fn flushed(&mut self) {}
 
+    /// Whether a packet since the last call gets a reply that bypasses the workers.
+    fn take_bypassed_reply(&mut self) -> bool {
+        false
+    }
+
     /// When deferred packets (handed off to the same worker) are due for another pass.
     fn held_until(&self) -> Nanos {
         Nanos(0)

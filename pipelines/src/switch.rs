@@ -384,6 +384,10 @@ impl Pipeline for Switch {
         }
     }
 
+    fn take_bypassed_reply(&mut self) -> bool {
+        self.installer.as_mut().is_some_and(|installer| installer.take_bypassed_reply())
+    }
+
     fn held_until(&self) -> Nanos {
         self.state.fragments.due()
     }

@@ -233,6 +233,10 @@ impl<P: Pipeline> Worker<P> {
             self.counters.packets.add(self.batch.len() as u64);
             self.engine.process_batches(port, &mut self.batch, now);
             self.engine.flush();
+            // It is request/response traffic all the same. Without polling, each new connection would need a wake-up.
+            if self.engine.pipeline().take_bypassed_reply() {
+                self.polling.received(PortId(u16::MAX), now);
+            }
         }
         status == ReceiveStatus::More
     }

@@ -31,6 +31,8 @@ pub struct Installer {
     unsent: Vec<FlowHash>,
     /// Whether the packet that is being walked has no decision so far, as when it needs a new conntrack entry.
     is_undecided: bool,
+    /// Whether the replies to a SYN have been offloaded since [`Installer::take_bypassed_reply`].
+    has_bypassed_reply: bool,
     /// The [generation](crate::tables::conntrack::Table::tracking_generation) for which flows were last revoked.
     tracking_generation: u64,
 }
@@ -44,6 +46,7 @@ impl Installer {
             prober,
             unsent: Vec::with_capacity(BATCH),
             is_undecided: false,
+            has_bypassed_reply: false,
             tracking_generation: 0,
         }
     }
@@ -212,6 +215,10 @@ impl Installer {
         self.unsent.drain(..).for_each(|hash| self.table.settle(hash));
     }
 
+    pub(crate) fn take_bypassed_reply(&mut self) -> bool {
+        std::mem::take(&mut self.has_bypassed_reply)
+    }
+
     /// Revokes the flows for any ports that would take the replies of a newly tracked connection. Call it before
     /// that connection's first packet is sent.
     #[inline(always)]
@@ -288,7 +295,7 @@ impl Installer {
         let admission = if is_handshake { AtOnce } else { AfterBacklog };
         self.table.insert(&decision, admission, TRACKED).then(|| self.devices.take_slot(from))?;
         if is_handshake && tcp_flags & ACK == 0 {
-            self.install_reply(state, tables, &decision);
+            self.has_bypassed_reply |= self.install_reply(state, tables, &decision).is_some();
         }
         Some(())
     }
