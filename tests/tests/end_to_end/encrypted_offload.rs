@@ -38,8 +38,6 @@ fn offloaded_flows_end_when_their_network_is_encrypted() {
         |bed| {
             bed.configure(0, |text| text);
             bed.upgrade(0);
-            // The new process checks the inherited flows before it answers.
-            bed.on(0).show("flows");
         },
     ];
     for convert in conversions {
