@@ -102,9 +102,7 @@ impl Connections {
         scope: &Scope,
     ) -> Result<(), PlaneError> {
         self.prepare_tables(datapath, next)?;
-        if let Some(offload) = datapath.offload {
-            offload.sweeper_mut().replay(scope, &datapath.tables, datapath.workers.now());
-        }
+        datapath.replay_flows(scope);
         self.close_services(datapath, next, scope);
         Ok(())
     }
@@ -205,15 +203,26 @@ impl Connections {
             .abort(now, |entry| next.serves(entry) || is_adopting && !previous.serves(entry))
     }
 
+    /// Aborts the entries that `next` will not serve, and revokes their flows.
+    fn abort_before_publish(
+        &self,
+        datapath: &Datapath<'_>,
+        next: &Tables,
+        scope: &Scope,
+    ) -> Vec<(Connection, Phase)> {
+        let aborted = self.abort(&datapath.tables, next, datapath.now());
+        if !aborted.is_empty() {
+            datapath.revalidate_flows(scope);
+        }
+        aborted
+    }
+
     /// Resets the connections of services that `next` removes, while the published tables have them.
     fn close_services(&self, datapath: &Datapath<'_>, next: &Tables, scope: &Scope) {
         if datapath.is_taking_over || !datapath.tables.has_services_beyond(next) {
             return;
         }
-        let aborted = self.abort(&datapath.tables, next, datapath.now());
-        if !aborted.is_empty() {
-            datapath.revalidate_flows(scope);
-        }
+        let aborted = self.abort_before_publish(datapath, next, scope);
         // The reset counter cannot show that every end has answered: other segments are reset too.
         if self.send_probes(datapath, &aborted) > 0 {
             datapath.host.flush();
@@ -250,7 +259,9 @@ impl Plane {
     /// Aborts the connections that `next` does not serve. Returns those whose ends need a probe.
     pub(crate) fn abort_connections(&mut self, next: &Tables) -> Vec<(Connection, Phase)> {
         let (connections, datapath) = self.split();
-        connections.abort(&datapath.tables, next, datapath.now())
+        let scope = Scope::between(&datapath.tables, next);
+        datapath.replay_flows(&scope);
+        connections.abort_before_publish(&datapath, next, &scope)
     }
 
     /// Sends the probes of aborted connections. Returns whether there were any.
@@ -265,6 +276,12 @@ impl Plane {
 impl Datapath<'_> {
     fn now(&self) -> Tick {
         self.workers.now().tick()
+    }
+
+    fn replay_flows(&self, scope: &Scope) {
+        if let Some(offload) = self.offload {
+            offload.sweeper_mut().replay(scope, &self.tables, self.workers.now());
+        }
     }
 
     fn revalidate_flows(&self, scope: &Scope) {
