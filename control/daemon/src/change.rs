@@ -62,7 +62,7 @@ impl Daemon {
         if kind == Kind::Service {
             shared.allocate_vip(&self.local, &mut body)?;
         }
-        let object = kind.stored(body);
+        let object = kind.stored(without_owner(kind, body));
         let name = object.name().to_owned();
         shared.check_not_remote(self.local.model(), kind, &name)?;
         let in_cluster = kind == Kind::Network && shared.network_definition(&name).is_some();
@@ -95,7 +95,7 @@ impl Daemon {
         if kind == Kind::Service {
             self.cluster.shared().allocate_vip(&self.local, &mut body)?;
         }
-        let object = kind.stored(body);
+        let object = kind.stored(without_owner(kind, body));
         if object.name() != name {
             let found = format!("`{}`", object.name());
             return Err(Error::Renamed { kind, name: name.to_owned(), found });
@@ -198,6 +198,14 @@ impl Kind {
         }
         Ok(())
     }
+}
+
+/// In a stored service, `host` names the other host that owns it. In a request it is an unknown key.
+fn without_owner(kind: Kind, mut body: Value) -> Value {
+    if let (Kind::Service, Some(keys)) = (kind, body.as_object_mut()) {
+        keys.remove("host");
+    }
+    body
 }
 
 /// The owner of an object. The names of the file's remotes belong to their own hosts, and do not

@@ -385,6 +385,15 @@ fn unknown_keys_of_peers_remotes_and_services_are_reported_but_accepted() {
 }
 
 #[test]
+fn host_key_in_a_request_does_not_give_the_service_to_another_host() {
+    let mut node = TestDaemon::new(WEB);
+    let ports = json!([{ "target": 80 }]);
+    node.add(Kind::Service, json!({ "name": "s", "network": "web", "ports": ports, "host": "b" }));
+    node.patch(Kind::Service, "s", json!({ "host": "c" }));
+    assert_eq!(node.daemon.inspect(Kind::Service, "s").unwrap()["origin"], "api");
+}
+
+#[test]
 fn service_keeps_its_vip_across_update_reload_and_crash() {
     let mut node = TestDaemon::new(&format!("{WEB}{}", port("a")));
     let ports = json!([{ "target": 80 }]);
