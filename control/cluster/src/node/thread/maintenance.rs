@@ -138,7 +138,6 @@ impl EventLoop {
         };
         credentials.into_iter().for_each(|credentials| self.resume(credentials));
         self.introduce(info, seeds).await;
-        self.reconcile().await;
         self.repeat_view();
         outcome
     }
