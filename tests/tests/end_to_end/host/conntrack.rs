@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
+use std::process::Stdio;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -58,8 +59,13 @@ fn idle_connections_keep_their_backend_through_a_stop_a_crash_and_an_upgrade() {
                 to.read_exact(&mut [0]).unwrap_or_else(|error| panic!("after {after}: {error}"));
             }
         }
-        let is_empty = || (setup.bed.show("flows")["total"] == 0).then_some(());
-        within("idle flows leave the kernel", 2 * TIMEOUT, is_empty);
+        // Offloaded flows would hide a lost entry. A trace revokes them.
+        let mut trace = setup.bed.command("trace").stdout(Stdio::null()).spawn().unwrap();
+        setup.bed.wait_for_workers("tracing", true);
+        wait_until("the flows leave the kernel", || setup.bed.show("flows")["total"] == 0);
+        trace.kill().unwrap();
+        trace.wait().unwrap();
+        setup.bed.wait_for_workers("tracing", false);
     };
     check(&setup, "the start");
     setup.bed.stop(Exit::Stopped);
