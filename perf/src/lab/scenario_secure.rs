@@ -73,9 +73,9 @@ impl Secure<'_> {
     fn keys(&mut self) -> Result<(), Error> {
         let started = Instant::now();
         let cipher = loop {
-            let keys = self.show(0, "keys")?;
-            match keys["peers"][0]["cipher"].as_str() {
-                Some(cipher) => break Some(cipher.to_owned()),
+            // One host can send before the other can reply.
+            match self.cipher_in_use(0)?.and(self.cipher_in_use(1)?) {
+                Some(cipher) => break Some(cipher),
                 None if started.elapsed() > STEP_TIMEOUT => break None,
                 None => thread::sleep(Duration::from_millis(5)),
             }
@@ -83,6 +83,13 @@ impl Secure<'_> {
         let check = "the hosts negotiate keys".to_owned();
         let note = cipher.as_deref().unwrap_or("no keys were negotiated").to_owned();
         self.record(Row::plain(check, cipher.is_some(), note))
+    }
+
+    /// The cipher of a host's outbound key, once the SAs of both directions are installed.
+    fn cipher_in_use(&self, host: usize) -> Result<Option<String>, Error> {
+        let cipher = self.show(host, "keys")?["peers"][0]["cipher"].as_str().map(str::to_owned);
+        let sa_count = self.show(host, "sas")?["sas"].as_array().map_or(0, Vec::len);
+        Ok(cipher.filter(|_| sa_count >= 2))
     }
 
     /// Checks that ping and TCP work through the encrypted network.
