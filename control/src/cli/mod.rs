@@ -22,6 +22,7 @@ mod replay;
 mod search;
 mod services;
 mod setup;
+mod setup_podman;
 mod show;
 mod top;
 mod trace;

@@ -72,6 +72,7 @@ pub(super) fn run() -> Result<(), Failure> {
     if config.underlay.is_none() {
         print("this host has no default route: for overlays, add [underlay] with a `device`")?;
     }
+    super::setup_podman::run()?;
     if !Path::new(SYSTEMD_DIRECTORY).exists() {
         return print("systemd is not running: start the daemon with `heddle run`");
     }
