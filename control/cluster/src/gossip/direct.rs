@@ -36,6 +36,10 @@ impl PathChecks {
         self.0.remove(&host).is_some_and(|check| check.has_failed())
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub(super) fn is_broken(&self, host: HostId) -> bool {
         self.0.get(&host).is_some_and(Check::has_failed)
     }

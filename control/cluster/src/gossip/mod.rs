@@ -46,6 +46,10 @@ use message::{GossipCodec, GossipId, MemberState, MessageHeader, Update};
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval for a host that [probes slowly](Detector::set_slow_probing).
 const SLOW_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// Among this many other hosts, all alive, a probe waits up to [`PROBE_SLACK`] for an incoming one, so that
+/// both share a wake-up. That halves the wake-ups, and delays a detection by 0.15 s on average.
+const LARGE_CLUSTER: usize = 16;
+const PROBE_SLACK: Duration = Duration::from_millis(200);
 const DIRECT_PROBE_TIMEOUT: Duration = Duration::from_millis(60);
 /// How many hosts probe indirectly, and how many receive each round of gossip.
 const FANOUT: NonZeroUsize = NonZeroUsize::new(5).expect("it is not zero");
@@ -264,14 +268,20 @@ impl Detector {
     /// When [`handle_timeout`](Self::handle_timeout) must be called. A timer that would have no effect
     /// waits for the next call.
     pub(crate) fn due(&self) -> Duration {
-        let has_effect = |timer: &Timer<GossipId>| match timer {
-            Timer::PeriodicGossip(_) => self.foca.updates_backlog() > 0,
-            Timer::SendIndirectProbe { probed_id, .. } => self.acked != Some(*probed_id),
-            _ => true,
-        };
-        let due = match self.effects.timers.iter().find(|(_, timer)| has_effect(timer)) {
-            Some(((deadline, _), _)) if self.is_stable => *deadline,
-            Some(((deadline, _), _)) => self.next_hello.min(*deadline),
+        let is_idle = self.is_stable && self.acked.is_some() && self.effects.paths.is_empty();
+        let has_slack = is_idle && self.hosts.len() >= LARGE_CLUSTER;
+        let mut deadlines =
+            self.effects.timers.iter().filter_map(|(&(at, _), timer)| match timer {
+                Timer::PeriodicGossip(_) if self.foca.updates_backlog() == 0 => None,
+                Timer::SendIndirectProbe { probed_id, .. } if self.acked == Some(*probed_id) => {
+                    None
+                }
+                Timer::ProbeRandomMember(_) if has_slack => Some(at + PROBE_SLACK),
+                _ => Some(at),
+            });
+        let due = match if has_slack { deadlines.min() } else { deadlines.next() } {
+            Some(deadline) if self.is_stable => deadline,
+            Some(deadline) => self.next_hello.min(deadline),
             None => self.next_hello,
         };
         // A timer that was deliberately deferred does not count as a stall.

@@ -32,6 +32,7 @@ struct World {
     /// Each liveness change, with its time and the host that observed it.
     observed: Vec<(Duration, HostId, Change)>,
     sent: u64,
+    wakeups: u64,
 }
 
 struct SimulatedHost {
@@ -124,6 +125,7 @@ impl World {
         } else if host.waiting.is_empty() && host.detector.due() > now {
             return;
         }
+        self.wakeups += 1;
         for message in host.waiting.drain(..) {
             let _ = host.detector.receive(&message, now);
         }
@@ -227,10 +229,23 @@ fn dead_host_is_detected_within_five_seconds_in_a_large_cluster() {
 }
 
 #[test]
+fn idle_hosts_wake_half_as_often_in_a_large_cluster() {
+    let [small, large] = [12, 33].map(|hosts| {
+        let mut world = World::new(0, hosts, 0);
+        world.advance(10 * SECOND);
+        world.wakeups = 0;
+        world.advance(10 * SECOND);
+        world.wakeups / hosts
+    });
+    println!("figure: wake-ups in 10 s: {small} with 12 hosts, {large} with 33");
+    assert!(2 * large <= small, "{small}, {large}");
+}
+
+#[test]
 fn two_second_stall_causes_no_false_death() {
     let mut suspected = 0;
-    for hosts in [2, 3, 12] {
-        for run in 0..100 {
+    for (hosts, runs) in [(2, 100), (3, 100), (12, 90), (19, 10)] {
+        for run in 0..runs {
             let mut world = World::new(run, hosts, 10);
             world.advance(SECOND + Duration::from_micros(Random.gen_range(0..400_000)));
             world.stop(HostId(1), 2 * SECOND);
