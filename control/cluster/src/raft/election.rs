@@ -53,8 +53,8 @@ impl Manager {
         let mut fallback = Random.gen_range(FALLBACK_TIMEOUT);
         while let Some(Leadership { is_leader, leader, silence }) = self.leadership().await {
             let pause = if is_leader {
-                let _ = self.raft.trigger().heartbeat().await;
-                self.until_next(HEARTBEAT_INTERVAL)
+                self.send_heartbeats().await;
+                Duration::ZERO
             } else if silence <= LEADER_LEASE {
                 // Short enough to send the first heartbeats after winning an election.
                 let remaining = LEADER_LEASE - silence + Random.gen_range(PRE_VOTE_DELAY);
@@ -69,6 +69,16 @@ impl Manager {
                 Random.gen_range(PRE_VOTE_DELAY)
             };
             sleep(pause).await;
+        }
+    }
+
+    /// Returns when this manager is no longer the leader. Reading the metrics costs less than a query of Raft.
+    async fn send_heartbeats(&self) {
+        while self.raft.trigger().heartbeat().await.is_ok() {
+            sleep(self.until_next(HEARTBEAT_INTERVAL)).await;
+            if !self.raft.server_metrics().borrow().state.is_leader() {
+                return;
+            }
         }
     }
 

@@ -176,33 +176,38 @@ impl Manager {
 
     /// On the leader, keeps the Raft voters equal to the managers. It never returns.
     pub(crate) async fn reconcile_voters(self) {
+        let (mut views, mut role) = (self.machine.subscribe(), self.raft.server_metrics());
         loop {
-            self.step_membership().await;
-            self.next_tick().await;
+            let has_snapshot = self.machine.is_kept();
+            if !has_snapshot && self.machine.state().roster.authority().is_some() {
+                // With a snapshot, the CA is available at startup, which managers with expired certificates need.
+                let _ = self.raft.trigger().snapshot().await;
+            }
+            let is_settled = self.step_membership().await;
+            // openraft needs its tick only for a leader that has removed itself to step down.
+            self.raft.runtime_config().tick(!is_settled);
+            if is_settled && has_snapshot {
+                // An error means that Raft has stopped.
+                tokio::select! {
+                    biased;
+                    _ = views.changed() => {}
+                    _ = role.changed() => {}
+                }
+            }
+            sleep(self.until_next(TICK)).await;
         }
     }
 
-    /// On the leader, rotates the gossip keys when that is due. It never returns.
+    /// On the leader, rotates the gossip keys when that is due, until Raft stops.
     pub(crate) async fn rotate_gossip_keys_when_due(self) {
-        loop {
-            let is_leader = self.raft.metrics().borrow().current_leader == Some(self.host_id);
-            if is_leader && self.machine.state().is_key_rotation_due(since_epoch()) {
+        let mut role = self.raft.server_metrics();
+        while role.wait_for(|role| role.current_leader == Some(self.host_id)).await.is_ok() {
+            if self.machine.state().is_key_rotation_due(since_epoch()) {
                 // Without a quorum, the next tick retries.
                 let _ = self.rotate_gossip_keys(false).await;
             }
-            self.next_tick().await;
+            sleep(self.until_next(TICK)).await;
         }
-    }
-
-    /// Waits for the next periodic check. A follower with a snapshot has nothing to check, so it sleeps until
-    /// it becomes the leader.
-    async fn next_tick(&self) {
-        if self.machine.is_kept() {
-            let mut metrics = self.raft.server_metrics();
-            // An error means that Raft has stopped.
-            let _ = metrics.wait_for(|server| server.current_leader == Some(self.host_id)).await;
-        }
-        sleep(self.until_next(TICK)).await;
     }
 
     /// The time until the next multiple of `period`, so that periodic tasks share their wake-ups.
@@ -221,19 +226,16 @@ impl Manager {
         self.command(RaftOperation::Turn { secret, is_wished: force }).await
     }
 
-    async fn step_membership(&self) {
-        if !self.machine.is_kept() && self.machine.state().roster.authority().is_some() {
-            // With a snapshot, the CA is available at startup, which managers with expired certificates need.
-            let _ = self.raft.trigger().snapshot().await;
-        }
-        if self.raft.metrics().borrow().current_leader != Some(self.host_id) {
-            return;
-        }
+    /// Makes the next change of the Raft membership. Returns whether this manager has none left to make.
+    async fn step_membership(&self) -> bool {
         let metrics = self.raft.metrics().borrow().clone();
+        if metrics.current_leader != Some(self.host_id) {
+            return !metrics.state.is_leader();
+        }
         let desired: BTreeMap<_, _> = {
             let state = self.machine.state();
             if state.roster.members().is_empty() {
-                return;
+                return false;
             }
             let managers =
                 state.roster.members().iter().filter(|(_, member)| member.role == Role::Manager);
@@ -242,14 +244,14 @@ impl Manager {
         let membership = metrics.membership_config.membership();
         if membership.get_node(&self.host_id).is_none() {
             // This manager has removed itself, and steps down at Raft's next tick.
-            return;
+            return false;
         }
         let voters: BTreeSet<_> = membership.voter_ids().collect();
         let outdated = desired.iter().find(|(host, node)| membership.get_node(host) != Some(*node));
         if let Some((host, node)) = outdated {
             // A new manager starts as a learner. One whose address has changed keeps its role.
             self.change_membership(ChangeMembers::SetNodes([(*host, node.clone())].into())).await;
-            return;
+            return false;
         }
         // Only a learner that has caught up becomes a voter, or commits could stall.
         let last = metrics.last_log_index.unwrap_or_default();
@@ -264,14 +266,16 @@ impl Manager {
         };
         if !hosts.is_empty() && *membership.get_joint_config() != [hosts.clone()] {
             self.change_membership(ChangeMembers::ReplaceAllVoters(hosts)).await;
-            return;
+            return false;
         }
         let removed = membership.nodes().map(|(host, _)| *host);
         let removed = removed.filter(|host| !desired.contains_key(host) && !voters.contains(host));
         let removed: BTreeSet<_> = removed.collect();
         if !removed.is_empty() {
             self.change_membership(ChangeMembers::RemoveNodes(removed)).await;
+            return false;
         }
+        desired.keys().eq(&voters)
     }
 
     /// Changes the voters or learners. A removed voter does not become a learner.

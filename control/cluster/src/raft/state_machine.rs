@@ -121,6 +121,11 @@ impl StateMachine {
         }
     }
 
+    /// Notifies of each change of the view from now on.
+    pub(super) fn subscribe(&self) -> watch::Receiver<ViewCounters> {
+        self.counters.subscribe()
+    }
+
     /// The applied state.
     pub fn state(&self) -> Ref<'_, State> {
         Ref::map(self.applied.borrow(), |applied| &applied.state)

@@ -47,6 +47,7 @@ pub fn config(entries: u64) -> Config {
     Config {
         cluster_name: "heddle".to_owned(),
         // Without its timers (see `election`), openraft uses the three times only in these roles.
+        enable_tick: false,
         enable_heartbeat: false,
         enable_elect: false,
         heartbeat_interval: millis(RPC_TIMEOUT),
