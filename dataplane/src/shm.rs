@@ -1,5 +1,5 @@
 //! Tables in shared memory: cache lines of atomic words on a memfd, which the new process maps
-//! again in a hot restart, or in a tmpfs file, which outlives the process.
+//! again in a hot restart, or in a tmpfs file or a pinned BPF array, which outlive the process.
 //!
 //! The first page is a header that describes the contents. The lines follow, initially zero, and
 //! cost memory only once read or written. They hold indices, never pointers. A memfd is sealed against

@@ -1,4 +1,4 @@
-//! The memfd or tmpfs file behind [`SharedLines`]: its header, mapping and seals.
+//! The memfd, tmpfs file or BPF array behind [`SharedLines`]: its header, mapping and seals.
 
 use std::ffi::{c_int, c_void};
 use std::io;
@@ -7,6 +7,7 @@ use std::path::Path;
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use netdev::bpf;
 use rustix::fs::{
     MemfdFlags, Mode, OFlags, SealFlags, fcntl_add_seals, fcntl_get_seals, fstat, ftruncate,
     memfd_create, open,
@@ -23,6 +24,10 @@ const HEADER_VERSION: u64 = 1;
 
 /// Linux 6.1 and later (`asm-generic/mman-common.h`).
 const MADV_COLLAPSE: c_int = 25;
+
+/// `BPF_MAP_TYPE_ARRAY` and `BPF_F_MMAPABLE` (`linux/bpf.h`).
+const ARRAY_MAP: u32 = 2;
+const MMAPABLE: u32 = 1 << 10;
 
 /// The seals that fix a file's size, and the seals themselves.
 const SEALS: SealFlags = SealFlags::SHRINK.union(SealFlags::GROW).union(SealFlags::SEAL);
@@ -129,18 +134,35 @@ impl SharedLines {
         Ok(Self::initialize(Mapping::new(file, bytes)?, layout, count))
     }
 
-    /// Maps the lines that [`SharedLines::create_file`] has created at a path.
+    /// `count` zeroed lines in a new BPF array, which is pinned at `path`. All of them are resident, in small pages.
+    ///
+    /// # Errors
+    /// As [`SharedLines::create`].
+    pub fn create_array(path: &Path, layout: Layout, count: usize) -> Result<Self, SharedError> {
+        let bytes = file_bytes(count).ok_or(SharedError::TooLarge(count))?;
+        let refused = |call| move |source| system(call, bytes, source);
+        let entries = u32::try_from(bytes / 64).map_err(|_| SharedError::TooLarge(count))?;
+        let array = bpf::create_map("heddle_lines", [ARRAY_MAP, 4, 64, entries, MMAPABLE])
+            .map_err(refused("BPF_MAP_CREATE"))?;
+        bpf::pin(array.as_fd(), path).map_err(refused("BPF_OBJ_PIN"))?;
+        Ok(Self::initialize(Mapping::new(array, bytes)?, layout, count))
+    }
+
+    /// Maps the lines that [`SharedLines::create_file`] or [`SharedLines::create_array`] has created at a path.
     ///
     /// # Errors
     /// As [`SharedLines::map`].
     pub fn open_file(path: &Path, layout: Layout) -> Result<Self, SharedError> {
-        let file = open(path, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty());
+        let file = bpf::open_pinned(path)
+            .or_else(|_| open(path, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty()));
         Self::map(file.map_err(|source| system("open", 0, source))?, layout)
     }
 
-    /// Whether the lines are from [`SharedLines::create_file`].
+    /// Whether the lines are in a file with a name, or in a BPF array.
     pub fn is_persistent(&self) -> bool {
-        self.fd().and_then(|file| fstat(file).ok()).is_some_and(|file| is_private(file.st_mode))
+        self.fd().is_some_and(|file| {
+            array_size(file).is_some() || fstat(file).is_ok_and(|file| is_private(file.st_mode))
+        })
     }
 
     /// Maps lines that were created with the same layout, by this or another process.
@@ -149,7 +171,7 @@ impl SharedLines {
     /// The variant of [`SharedError`] for the first mismatch with what [`SharedLines::create`]
     /// writes.
     pub fn map(file: OwnedFd, layout: Layout) -> Result<Self, SharedError> {
-        let size = fixed_size(&file)?;
+        let size = array_size(file.as_fd()).map_or_else(|| fixed_size(&file), Ok)?;
         let bytes = usize::try_from(size).ok().filter(|&bytes| bytes >= HEADER_BYTES);
         let mapping = Mapping::new(file, bytes.ok_or(SharedError::Short(size))?)?;
         let lines = mapping.header().check(layout)?;
@@ -223,6 +245,12 @@ impl Mapping {
         // shrink and lives as long as `self`; any bytes are a valid `Header` of atomics.
         unsafe { self.base.cast().as_ref() }
     }
+}
+
+/// The size of a BPF array that can be mapped.
+fn array_size(file: BorrowedFd<'_>) -> Option<u64> {
+    let Ok([ARRAY_MAP, _, value, entries, MMAPABLE]) = bpf::shape_of(file) else { return None };
+    Some(u64::from(value) * u64::from(entries))
 }
 
 /// Whether only its owner can open a file. The mode of a memfd allows everyone.

@@ -252,7 +252,8 @@ fn remove(prefix: &str, directory: &Path) {
     {
         let _ = Netns::remove(name);
     }
-    for pins in [&Path::new(xdp::MOUNT_POINT).join(xdp::OURS), Path::new(xdp::TABLES)] {
+    let [files, arrays] = [xdp::TABLES, xdp::PINNED_TABLES].map(Path::new);
+    for pins in [&Path::new(xdp::MOUNT_POINT).join(xdp::OURS), files, arrays] {
         for name in names_in(pins).iter().filter(|name| name.starts_with(&name_prefix)) {
             let _ = fs::remove_dir_all(pins.join(name));
         }

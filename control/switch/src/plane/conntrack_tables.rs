@@ -1,7 +1,7 @@
 //! The two conntrack tables, and how they outlive the process.
 //!
 //! A table starts as an untouched memfd. Before the first tables that can create entries in it are published,
-//! a tmpfs file replaces it. For return paths, which few hosts have, that happens after the first entry.
+//! a tmpfs file or a BPF array replaces it. For return paths, which few hosts have, that happens after the first entry.
 //! The file is *pinned* when it gets the name that the next start looks for. That start copies it into a new
 //! one, since numbers and the size may differ. A hot restart maps the same file.
 
@@ -19,7 +19,7 @@ use base::hash::fnv1a;
 use dataplane::shm::{SharedError, SharedLines};
 use dataplane::time::{Nanos, Tick};
 use model::Change;
-use netdev::xdp::{Pins, TABLES};
+use netdev::xdp::{PINNED_TABLES, Pins};
 use pipelines::tables::conntrack::{self, LAYOUT, LAYOUT_2, OWNER_LINES};
 
 use super::handoff::NOT_RECEIVED;
@@ -40,7 +40,9 @@ pub(super) struct ConntrackTables {
 
 /// The directory of the tables' files.
 struct Directory {
-    /// The name of heddle's directory in [`TABLES`], and of this one in it.
+    /// See [`Pins::tables_base`].
+    base: &'static str,
+    /// The name of heddle's directory in `base`, and of this one in it.
     owner: String,
     name: String,
     /// See [`Pins::share`].
@@ -103,7 +105,12 @@ impl ConntrackTables {
             owners: BTreeMap::new(),
         };
         let name = format!("conntrack-{}-{:016x}", LAYOUT.version, fnv1a(instance.bytes()));
-        let directory = Directory { owner: owner.to_owned(), name, lock: None };
+        let mut directory =
+            Directory { base: PINNED_TABLES, owner: owner.to_owned(), name, lock: None };
+        // Pinned arrays stay in use, even if a tmpfs has become available.
+        if !directory.path().exists() {
+            directory.base = Pins::tables_base();
+        }
         let tables = [table("nat", nat), table("acl", acl)];
         Self { tables, directory, origin }
     }
@@ -253,12 +260,12 @@ impl ConntrackTables {
 
 impl Directory {
     fn path(&self) -> PathBuf {
-        Path::new(TABLES).join(&self.owner).join(&self.name)
+        Path::new(self.base).join(&self.owner).join(&self.name)
     }
 
     /// Creates and locks the directory, and returns its path.
     fn open(&mut self) -> Result<PathBuf, Box<dyn Error>> {
-        self.lock = Some(Pins::open_tables(&self.owner)?.share(&self.name)?);
+        self.lock = Some(Pins::open_tables(self.base, &self.owner)?.share(&self.name)?);
         Ok(self.path())
     }
 
@@ -268,8 +275,8 @@ impl Directory {
             if self.path().exists() {
                 self.open()?;
             }
-            if Path::new(TABLES).join(&self.owner).exists() {
-                let pins = Pins::open_tables(&self.owner)?;
+            if Path::new(self.base).join(&self.owner).exists() {
+                let pins = Pins::open_tables(self.base, &self.owner)?;
                 pins.sweep()?;
                 pins.close()?;
             }
@@ -311,10 +318,14 @@ impl Table {
         origin: Duration,
     ) -> Result<(), Box<dyn Error>> {
         (self.is_unused, self.is_inherited) = (false, self.source.is_some());
-        let path = directory.open()?.join(self.name).with_extension("new");
+        let path = directory.open()?.join(format!("{}-new", self.name));
         // A failed hot restart leaves this file.
         let _ = fs::remove_file(&path);
-        let lines = SharedLines::create_file(&path, LAYOUT, self.current.lines() + OWNER_LINES)?;
+        let create = match directory.base {
+            PINNED_TABLES => SharedLines::create_array,
+            _ => SharedLines::create_file,
+        };
+        let lines = create(&path, LAYOUT, self.current.lines() + OWNER_LINES)?;
         lines.notes().0[ORIGIN_NOTE].store(Nanos::from(origin).0, Relaxed);
         let table = conntrack::Table::with_owners(lines, RandomState::new().hash_one(0));
         self.owners.iter().for_each(|(number, owner)| table.set_owner(*number, *owner));

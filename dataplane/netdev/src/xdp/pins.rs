@@ -23,6 +23,9 @@ pub const MOUNT_POINT: &str = "/sys/fs/bpf";
 /// only for the pages that are used.
 pub const TABLES: &str = "/run/heddle-tables";
 
+/// The directory for those tables, as pinned BPF arrays, where a new mount would not outlive the process.
+pub const PINNED_TABLES: &str = "/sys/fs/bpf/heddle-tables";
+
 /// The subdirectory of the mount point for all heddle instances.
 pub const OURS: &str = "heddle";
 
@@ -54,16 +57,36 @@ impl Pins {
         Ok(Self { root })
     }
 
-    /// Opens or creates the directory of the instance `owner` under [`TABLES`]. Mounts a tmpfs there if there is none.
+    /// Opens or creates the directory of the instance `owner` under `base`, which is [`TABLES`] or [`PINNED_TABLES`].
+    /// Mounts its file system if there is none.
     ///
     /// # Errors
     /// [`Error::Pins`] without `CAP_SYS_ADMIN`.
-    pub fn open_tables(owner: &str) -> Result<Self, Error> {
-        let mount_point = Path::new(TABLES);
-        mount_tmpfs_if_missing(mount_point).map_err(refused("mount a tmpfs at", mount_point))?;
-        let root = mount_point.join(owner);
+    pub fn open_tables(base: &str, owner: &str) -> Result<Self, Error> {
+        let mounted = match base {
+            TABLES => mount_tmpfs_if_missing(base.as_ref()),
+            _ => mount_if_missing(MOUNT_POINT.as_ref()),
+        };
+        mounted.map_err(refused("mount a file system for", base.as_ref()))?;
+        let root = Path::new(base).join(owner);
         create_directory(&root).map_err(refused("create", &root))?;
         Ok(Self { root })
+    }
+
+    /// The base directory for new tables: [`TABLES`] if it is mounted, or if a new mount lasts until the next boot. In a container
+    /// or under `ip netns exec`, that mount would end with the mount namespace, while the BPF file system can be the host's.
+    pub fn tables_base() -> &'static str {
+        /// `PROC_PID_INIT_INO` (`linux/proc_ns.h`).
+        const INITIAL_PID_NAMESPACE: u64 = 0xefff_fffc;
+        // A mount's ID is unique among all namespaces.
+        let first_mount = |pid| {
+            let mounts = fs::read_to_string(format!("/proc/{pid}/mountinfo")).ok()?;
+            mounts.split(' ').next().map(str::to_owned)
+        };
+        let is_on_host = fs::metadata("/proc/self/ns/pid")
+            .is_ok_and(|namespace| namespace.ino() == INITIAL_PID_NAMESPACE)
+            && first_mount("1") == first_mount("self");
+        if is_on_host || is_mount_point(TABLES.as_ref()) { TABLES } else { PINNED_TABLES }
     }
 
     /// The directory of this heddle's pins.
@@ -207,11 +230,16 @@ fn mount_tmpfs_if_missing(mount_point: &Path) -> io::Result<()> {
     // Of two processes that start together, one must not cover the other's mount.
     let lock = fs::File::open(mount_point)?;
     flock(&lock, FlockOperation::LockExclusive)?;
-    if fs::metadata(mount_point)?.dev() != fs::metadata(mount_point.join(".."))?.dev() {
+    if is_mount_point(mount_point) {
         return Ok(());
     }
     let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
     Ok(mount("heddle", mount_point, "tmpfs", flags, c"mode=0700,size=0")?)
+}
+
+fn is_mount_point(path: &Path) -> bool {
+    let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
+    device(path) != device(&path.join(".."))
 }
 
 fn create_directory(path: &Path) -> io::Result<()> {

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use netdev::xdp::{PINNED_TABLES, TABLES};
 use tests::prelude::*;
 
 use super::setup::{HOST, HostSetup, address};
@@ -44,6 +45,19 @@ fn paths() -> [(&'static str, SocketAddr); 2] {
 
 #[test]
 fn idle_connections_keep_their_backend_through_a_stop_a_crash_and_an_upgrade() {
+    restart_with_idle_connections();
+}
+
+/// As in a container, the test's process has its own mount namespace, with which a new tmpfs would end.
+#[test]
+fn conntrack_is_pinned_where_a_tmpfs_would_not_outlive_the_process() {
+    assert!(Command::new("umount").args(["--lazy", TABLES]).status().unwrap().success());
+    let _setup = restart_with_idle_connections();
+    let entries = |path| std::fs::read_dir(path).unwrap().count();
+    assert_eq!([entries(TABLES), entries(PINNED_TABLES)], [0, 1]);
+}
+
+fn restart_with_idle_connections() -> HostSetup {
     let mut setup = HostSetup::start(plan("", &["b"], ""));
     let listener = setup.netns("b").listen(("::", ECHO_PORT));
     let open = |(client, to): (&str, SocketAddr)| {
@@ -75,6 +89,7 @@ fn idle_connections_keep_their_backend_through_a_stop_a_crash_and_an_upgrade() {
     setup.bed.stop(Exit::Killed);
     setup.bed.launch_with(plan("", &["b", "c"], "").host("offload = \"off\""));
     check(&setup, "an upgrade and a crash");
+    setup
 }
 
 #[test]
