@@ -9,8 +9,8 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::path::Path;
 
 use aya_obj::ProgramSection;
-use aya_obj::generated::bpf_attach_type::{BPF_SK_LOOKUP, BPF_XDP};
-use aya_obj::generated::{BPF_F_XDP_HAS_FRAGS, bpf_attr, bpf_cmd, bpf_prog_type};
+use aya_obj::generated::bpf_attach_type::{BPF_SK_LOOKUP, BPF_TCX_INGRESS, BPF_XDP};
+use aya_obj::generated::{BPF_F_REPLACE, BPF_F_XDP_HAS_FRAGS, bpf_attr, bpf_cmd, bpf_prog_type};
 use rustix::io::Errno;
 use rustix::path::Arg;
 use zerocopy::{Immutable, IntoBytes};
@@ -204,6 +204,36 @@ pub(crate) fn link_sk_lookup(
     attributes.link_create.attach_type = BPF_SK_LOOKUP as u32;
     // SAFETY: the attributes hold no address, and the call returns a new descriptor.
     unsafe { create(bpf_cmd::BPF_LINK_CREATE, &mut attributes) }
+}
+
+/// Makes a tc program the only tcx program at the ingress of a device in this thread's namespace. It stays until the device is
+/// deleted. A first attachment waits for an RCU grace period.
+///
+/// # Errors
+/// `EINVAL` before Linux 6.6, and `ENOSPC` if the device has several such programs.
+pub fn set_tcx_ingress(index: u32, program: BorrowedFd<'_>) -> Result<(), Errno> {
+    let (mut attributes, mut id) = (NO_ATTRIBUTES, 0_u32);
+    attributes.query.__bindgen_anon_1.target_ifindex = index;
+    attributes.query.attach_type = BPF_TCX_INGRESS as u32;
+    (attributes.query.prog_ids, attributes.query.__bindgen_anon_2.count) =
+        (address(&raw mut id), 1);
+    // SAFETY: the kernel writes at most one ID.
+    unsafe { call(bpf_cmd::BPF_PROG_QUERY, &mut attributes) }?;
+    attributes = NO_ATTRIBUTES;
+    attributes.__bindgen_anon_6.__bindgen_anon_1.prog_id = id;
+    // SAFETY: the attributes hold no address, and the call returns a new descriptor.
+    let open = || unsafe { create(bpf_cmd::BPF_PROG_GET_FD_BY_ID, &mut attributes) };
+    let old = (id != 0).then(open).transpose()?;
+    attributes = NO_ATTRIBUTES;
+    // SAFETY: all zeroes are valid for every member of the union.
+    let attach = unsafe { &mut attributes.__bindgen_anon_5 };
+    attach.__bindgen_anon_1.target_ifindex = index;
+    (attach.attach_bpf_fd, attach.attach_type) = (raw_fd(program), BPF_TCX_INGRESS as u32);
+    if let Some(old) = &old {
+        (attach.attach_flags, attach.replace_bpf_fd) = (BPF_F_REPLACE, raw_fd(old.as_fd()));
+    }
+    // SAFETY: the attributes hold no address.
+    unsafe { call(bpf_cmd::BPF_PROG_ATTACH, &mut attributes) }.map(drop)
 }
 
 /// Runs a tc program on a frame that it does not lengthen. Returns its result and the frame.

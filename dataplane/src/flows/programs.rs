@@ -167,6 +167,22 @@ impl Programs {
         Ok(netlink.set_last_classifier((index, is_ingress), 1, program, hook.program())?)
     }
 
+    /// As [`Programs::attach`], for an end of the transit veth in this thread's namespace. It uses tcx where the kernel has it,
+    /// which saves 1 to 2 % of a published connection. Other devices keep `cls_bpf`: an administrator's filters must run first on those of
+    /// the host, and the RCU grace period of an attachment would delay each container's start.
+    pub fn attach_transit(
+        &self,
+        netlink: &mut Netlink,
+        index: u32,
+        hook: Hook,
+    ) -> Result<(), Error> {
+        match bpf::set_tcx_ingress(index, self.program(hook.program())?) {
+            // `EEXIST`: this program is already attached.
+            Ok(()) | Err(Errno::EXIST) => Ok(()),
+            Err(_) => self.attach(netlink, index, hook),
+        }
+    }
+
     /// Runs a hook's program on a frame, as if the loopback device had it (`BPF_PROG_TEST_RUN`).
     /// Returns the frame if the program redirects it.
     ///

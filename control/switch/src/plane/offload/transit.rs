@@ -28,14 +28,13 @@ fn try_ensure_veth(resources: &PortResources, programs: &Programs) -> Result<(),
     }
     let start_end = |netlink: &mut Netlink, hook| {
         let Link { index, up, .. } = netlink.link(&name)?.ok_or(AttachError::Gone)?;
-        programs.attach(netlink, index, hook)?;
+        programs.attach_transit(netlink, index, hook)?;
         if !up {
             netlink.set_up(index)?;
         }
         Ok::<_, AttachError>(index)
     };
-    let ends =
-        [start_end(&mut private, Hook::TransitInner)?, start_end(&mut host, Hook::TransitOuter)?];
-    programs.table().set_transit(ends);
+    let inner = netns.run(|| start_end(&mut private, Hook::TransitInner))??;
+    programs.table().set_transit([inner, start_end(&mut host, Hook::TransitOuter)?]);
     Ok(())
 }
