@@ -122,8 +122,13 @@ impl Sweeper {
         }
     }
 
+    /// Whether the last sweep has left a slot in use.
+    pub fn has_flows(&self) -> bool {
+        self.devices.used_slots() > 0
+    }
+
     /// Brings counters and connection state up to date, removes idle flows, and renews the lease.
-    /// Call it several times a second. `clock` is the time of `CLOCK_MONOTONIC`.
+    /// Call it several times a second while there are flows, and otherwise once. `clock` is the time of `CLOCK_MONOTONIC`.
     pub fn sweep(&mut self, tables: &Tables, now: Nanos, clock: Nanos) {
         let (pass, table) = (self.begin(tables, now, clock), Arc::clone(&self.table));
         if self.devices.used_slots() > CROWDED {

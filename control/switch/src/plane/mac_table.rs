@@ -48,13 +48,14 @@ impl MacTable {
         now: Tick,
         is_taking_over: bool,
     ) -> Result<(), PlaneError> {
-        if self.table.len() >= HUGE_FDB_ENTRIES {
+        let entries = self.table.len();
+        if entries >= HUGE_FDB_ENTRIES {
             // Collapse only a few pages per call, to keep it short.
             self.table.collapse(4);
         }
         let lost_ports = self.lost_ports.take();
         // The old process's workers also read the table, and cannot be waited for.
-        if self.table.is_empty() || is_taking_over {
+        if entries == 0 || is_taking_over {
             return Ok(());
         }
         let snapshot = tables.current();

@@ -247,10 +247,13 @@ impl Port {
         self.xdp_unreachable_peer.is_some()
     }
 
-    /// Whether the port is closed, or has a device whose changes the host's netlink events may not show.
+    /// Whether the port must be reconciled more than once a second: it is closed, uses AF_XDP, or has a foreign device.
     pub(crate) fn needs_polling(&self) -> bool {
         match (&self.device, &self.spec) {
             (Device::Tap { .. } | Device::Memory(_), _) => false,
+            (Device::Driven { drive, .. }, PortSpec::Veth(_) | PortSpec::Engine(_)) => {
+                drive.is_xdp()
+            }
             (Device::Driven { drive, .. }, spec) if spec.tunnels().is_some() => drive.is_xdp(),
             _ => true,
         }
