@@ -6,11 +6,15 @@ use super::table::Table;
 use super::tcp::{NO_TRAFFIC, SocketWorkload, THROUGHPUT};
 use crate::document::HEDDLE;
 use crate::lab::overlay::{Encryption, Family, HostKind, Kind, Plan, Topology};
+use crate::lab::peers::bridge::add_docker_rules;
 use crate::lab::peers::{Subject, Variant};
 use crate::lab::underlay::Underlay;
 use crate::lab::{Error, esp};
 
 pub(super) const KERNEL: &str = "kernel VXLAN";
+
+/// Its hosts track connections and masquerade egress, as heddle's and Docker's do.
+pub(super) const KERNEL_WITH_RULES: &str = "kernel VXLAN, Docker's rules";
 
 const KERNEL_ESP: &str = "kernel VXLAN in ESP";
 
@@ -38,13 +42,15 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
             topologies.push((subject, start(context, Underlay::default(), kind, encryption)?));
         }
     }
-    if context.includes(KERNEL_ESP, KERNEL) {
-        let with_esp = start(context, Underlay::default(), (HostKind::Kernel, veth), None)?;
-        match esp::enable(&with_esp) {
-            Ok(()) => topologies.push((KERNEL_ESP, with_esp)),
-            Err(error) => {
-                table.add_unavailable(KERNEL_ESP, format!("cannot configure kernel ESP: {error}"))
-            }
+    let additions: [(_, fn(&Topology) -> _); 2] = [
+        (KERNEL_WITH_RULES, |hosts| (0..2).try_for_each(|host| add_docker_rules(hosts.host(host)))),
+        (KERNEL_ESP, esp::enable),
+    ];
+    for (subject, add) in additions.into_iter().filter(|(name, _)| context.includes(name, KERNEL)) {
+        let topology = start(context, Underlay::default(), (HostKind::Kernel, veth), None)?;
+        match add(&topology) {
+            Ok(()) => topologies.push((subject, topology)),
+            Err(error) => table.add_unavailable(subject, format!("cannot set it up: {error}")),
         }
     }
     for workload in SocketWorkload::ALL {

@@ -289,7 +289,8 @@ impl<'a> Comparison<'a> {
 
     /// Whether a table of TCP with this main baseline measures a subject.
     fn includes(&self, subject: &str, baseline: &str) -> bool {
-        self.selection.pairs.is_none() || [HEDDLE, baseline].contains(&subject)
+        let paired = [HEDDLE, baseline, tcp::SOURCE_ROUTE, hosts::KERNEL_WITH_RULES];
+        self.selection.pairs.is_none() || paired.contains(&subject)
     }
 
     /// The indices of the subjects in the order of their measurements. Every second repeat is reversed, so that a

@@ -10,6 +10,7 @@ use crate::lab::host::Container;
 use crate::lab::peers::host_nat::{
     self,
     Direction::{Egress, Published},
+    Driver,
 };
 use crate::lab::peers::{
     Interface, LinuxBridge, OpenVSwitch, Setup, Subject, Variant, VirtualIp, bridge, nat, parent,
@@ -20,6 +21,8 @@ use crate::lab::traffic::{Pair, udp};
 /// Target ratios of heddle's throughput to the Linux bridge's.
 const TARGETS: [(&str, f64); 2] = [("TCP v4, 1 stream", 1.0), ("TCP v4, 8 streams", 1.0)];
 
+pub(super) const SOURCE_ROUTE: &str = "heddle, source route";
+const TAPS: Driver = Driver::Heddle(Variant::Taps);
 const NFTABLES: &str = "Linux bridge, nftables";
 
 const NAT_WORKLOADS: [SocketWorkload; 3] = [
@@ -71,30 +74,24 @@ pub(super) fn services(context: &Comparison<'_>, table: &mut Table<'_>) -> Resul
 
 /// Measures traffic to a published port.
 pub(super) fn published(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    run_host_nat(
-        context,
-        table,
-        [
-            &Setup(HEDDLE, |bed| host_nat::connect(bed, Some(Variant::Default), Published)),
-            &Setup(Variant::Taps.name(), |bed| {
-                host_nat::connect(bed, Some(Variant::Taps), Published)
-            }),
-            &Setup(NFTABLES, |bed| host_nat::connect(bed, None, Published)),
-        ],
-    )
+    const CNI: Driver = Driver::Heddle(Variant::Default);
+    let systems: [&dyn Subject; 4] = [
+        &Setup(HEDDLE, |bed| host_nat::connect(bed, Driver::Handover, Published)),
+        &Setup(SOURCE_ROUTE, |bed| host_nat::connect(bed, CNI, Published)),
+        &Setup(Variant::Taps.name(), |bed| host_nat::connect(bed, TAPS, Published)),
+        &Setup(NFTABLES, |bed| host_nat::connect(bed, Driver::Bridge, Published)),
+    ];
+    run_host_nat(context, table, &systems)
 }
 
 /// Measures traffic from a container to a server outside its host.
 pub(super) fn egress(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    run_host_nat(
-        context,
-        table,
-        [
-            &Setup(HEDDLE, |bed| host_nat::connect(bed, Some(Variant::Default), Egress)),
-            &Setup(Variant::Taps.name(), |bed| host_nat::connect(bed, Some(Variant::Taps), Egress)),
-            &Setup(NFTABLES, |bed| host_nat::connect(bed, None, Egress)),
-        ],
-    )
+    let systems: [&dyn Subject; 3] = [
+        &Setup(HEDDLE, |bed| host_nat::connect(bed, Driver::Heddle(Variant::Default), Egress)),
+        &Setup(Variant::Taps.name(), |bed| host_nat::connect(bed, TAPS, Egress)),
+        &Setup(NFTABLES, |bed| host_nat::connect(bed, Driver::Bridge, Egress)),
+    ];
+    run_host_nat(context, table, &systems)
 }
 
 /// Measures traffic from a container on a network with a parent to a machine on the LAN.
@@ -113,13 +110,13 @@ pub(super) fn parent(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<
 fn run_host_nat(
     context: &Comparison<'_>,
     table: &mut Table<'_>,
-    systems: [&dyn Subject; 3],
+    systems: &[&dyn Subject],
 ) -> Result<(), Error> {
     table.note(
         "The outside is a namespace behind a veth with its default offloads. The client sends. \
          CPU seconds cover the whole machine.",
     );
-    run_interleaved(context, table, &systems, NFTABLES, &NAT_WORKLOADS)?;
+    run_interleaved(context, table, systems, NFTABLES, &NAT_WORKLOADS)?;
     set_targets(table, NFTABLES);
     Ok(())
 }

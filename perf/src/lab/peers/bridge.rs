@@ -44,11 +44,17 @@ pub(crate) fn bare_veth(testbed: &Testbed<'_>) -> Connected {
 
 /// A Linux bridge with `br_netfilter`, conntrack, and the rules of a Docker bridge network.
 pub(crate) fn with_docker_rules(testbed: &Testbed<'_>) -> Connected {
+    add_docker_rules(&create_bridge(testbed)?)?;
+    Ok(Box::new(KernelConnection))
+}
+
+/// Turns on `br_netfilter`, and adds the forward filter and the masquerading that Docker has for a bridge.
+pub(crate) fn add_docker_rules(host: &Container) -> Result<(), Error> {
     if !bridge::has_netfilter() {
         return Err(Error::Unavailable("the module `br_netfilter` is not loaded".to_owned()));
     }
-    let (host, [v4, v6]) = (create_bridge(testbed)?, NETWORK.addresses(0).map(|own| own.trunc()));
-    bridge::set_netfilter(&host, true)?;
+    let [v4, v6] = NETWORK.addresses(0).map(|own| own.trunc());
+    bridge::set_netfilter(host, true)?;
     host.nft(&format!(
         "table inet docker {{
             chain forward {{
@@ -62,8 +68,7 @@ pub(crate) fn with_docker_rules(testbed: &Testbed<'_>) -> Connected {
                 ip6 saddr {v6} oifname != {BRIDGE} masquerade
             }}
         }}"
-    ))?;
-    Ok(Box::new(KernelConnection))
+    ))
 }
 
 /// Attaches both containers to a new bridge, and returns the bridge's namespace.

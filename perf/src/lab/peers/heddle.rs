@@ -120,9 +120,19 @@ impl Running {
         cores: &[usize],
         text: &str,
     ) -> Result<Self, Error> {
+        let running = Self::spawn(testbed, host, cores, text)?;
+        testbed.wait().map(|()| running)
+    }
+
+    /// As [`Self::start`], without waiting for devices.
+    pub(super) fn spawn(
+        testbed: &Testbed<'_>,
+        host: Container,
+        cores: &[usize],
+        text: &str,
+    ) -> Result<Self, Error> {
         let configuration = network::host_table(testbed.lab, &host, cores) + text;
         let switch = Switch::start(testbed.lab, &host, testbed.heddle, &configuration)?;
-        testbed.wait()?;
         Ok(Self { host, configuration, switch })
     }
 }

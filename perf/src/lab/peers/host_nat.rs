@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::heddle::Variant;
+use super::heddle::{Running, Variant};
 use super::nat::{BACKEND_PORTS, Translated, restrict_ports, route};
 use super::{Connected, MTU, NETWORK, Testbed};
 use crate::cancel::CANCEL_POLL_INTERVAL;
@@ -22,12 +22,19 @@ pub(crate) enum Direction {
     Egress,
 }
 
-/// Connects a testbed through a host that translates addresses: with this variant of heddle, or else with nftables.
-pub(crate) fn connect(
-    testbed: &Testbed<'_>,
-    variant: Option<Variant>,
-    direction: Direction,
-) -> Connected {
+/// What connects the container to its host.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Driver {
+    /// heddle, which hands its veth over as to Docker.
+    Handover,
+    /// heddle, which configures the container itself, as for CNI. With published ports, that includes a source route.
+    Heddle(Variant),
+    /// A Linux bridge with nftables.
+    Bridge,
+}
+
+/// Connects a testbed through a host that translates addresses.
+pub(crate) fn connect(testbed: &Testbed<'_>, driver: Driver, direction: Direction) -> Connected {
     let [client, server] = &testbed.containers;
     let (inside, outside, address) = match direction {
         Direction::Published => (server, client, OUTSIDE.gateways()[0]),
@@ -38,11 +45,12 @@ pub(crate) fn connect(
     }
     let host = testbed.host()?;
     route(&host, outside, &OUTSIDE, 0)?;
-    let heddle = match variant {
-        Some(variant) => {
+    let heddle = match driver {
+        Driver::Handover => Some(start_with_handover(testbed, host, inside, direction)?),
+        Driver::Heddle(variant) => {
             Some(variant.start(testbed, host, &tables(inside, variant.kind(), direction))?)
         }
-        None => start_bridge(testbed, &host, inside).map(|()| None)?,
+        Driver::Bridge => start_bridge(testbed, &host, inside).map(|()| None)?,
     };
     let (pair, what) =
         (Pair { address, ..testbed.pair(false) }, format!("a TCP connection to {address}"));
@@ -68,6 +76,22 @@ fn tables(container: &Container, kind: Kind, direction: Direction) -> String {
         );
     }
     tables
+}
+
+/// Starts heddle, and does the engine's part: it moves the device into the container and configures it.
+fn start_with_handover(
+    testbed: &Testbed<'_>,
+    host: Container,
+    container: &Container,
+    direction: Direction,
+) -> Result<Running, Error> {
+    let tables = tables(container, Kind::VethByPacketSockets, direction);
+    let tables = tables.replace("kind = \"veth\"", "kind = \"handover\"");
+    let heddle = Running::spawn(testbed, host, &[], &tables)?;
+    heddle.host.with_device(DEVICE, |netlink, index| netlink.move_to(index, container.netns()))?;
+    Member { container, device: DEVICE, addresses: &NETWORK.addresses(0) }.configure(MTU)?;
+    bridge::add_default_route(container, DEVICE, NETWORK.gateways()[0])?;
+    Ok(heddle)
 }
 
 fn start_bridge(
