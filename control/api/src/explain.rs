@@ -2,7 +2,8 @@
 //!
 //! The control thread only takes a snapshot of the state; the simulation runs on a blocking thread.
 
-use diagnostics::explain::{Error, Question, Simulator};
+use diagnostics::containers::Labels;
+use diagnostics::explain::{Error, Explanation, Question, Simulator};
 use hyper::StatusCode;
 use serde_json::Value;
 
@@ -13,10 +14,15 @@ impl Api {
     pub(crate) async fn explain(&self, body: Value) -> Reply {
         let query: Question = body::parse(body)?;
         let simulator = Simulator::of(self.daemon.borrow().switch());
+        let labels = Labels::of(self.daemon.borrow().switch().inventory.model());
         let result = tokio::task::spawn_blocking(move || simulator.explain(&query)).await;
         match result.map_err(ApiResponse::internal)? {
-            Ok(explanation) => Ok(ApiResponse::ok(explanation)),
+            Ok(explanation) => Ok(ApiResponse::ok(Explanation {
+                text: labels.replace(&explanation.text),
+                ..explanation
+            })),
             Err(Error::Refused(reason)) => {
+                let reason = labels.replace(&reason.to_string());
                 Err(ApiResponse::error(StatusCode::UNPROCESSABLE_ENTITY, reason))
             }
             Err(error) => Err(ApiResponse::internal(error)),

@@ -106,6 +106,25 @@ impl ApiResponse {
         Self::with(status, json!({ "error": error, "problems": problems }))
     }
 
+    /// Changes every string of a JSON body, including its keys.
+    pub(crate) fn map_strings(mut self, change: impl Fn(&str) -> String) -> Self {
+        let Contents::Json(body) = &mut self.contents else { return self };
+        let mut values = vec![body];
+        while let Some(value) = values.pop() {
+            match value {
+                Value::String(text) => *text = change(text),
+                Value::Array(items) => values.extend(items),
+                Value::Object(fields) => {
+                    let old_fields = std::mem::take(fields).into_iter();
+                    fields.extend(old_fields.map(|(key, value)| (change(&key), value)));
+                    values.extend(fields.values_mut());
+                }
+                _ => {}
+            }
+        }
+        self
+    }
+
     pub(crate) fn is_stream(&self) -> bool {
         matches!(self.contents, Contents::Stream(..))
     }

@@ -4,6 +4,7 @@
 
 use base::unix_socket::access::Role;
 use daemon::{Daemon, Kind, ShutdownMode};
+use diagnostics::containers::Labels;
 use hyper::body::Body;
 use hyper::{Method, Request, StatusCode};
 use serde::Deserialize;
@@ -186,7 +187,20 @@ impl<'a> Target<'a> {
     }
 }
 
+/// A topic; with `?names=containers`, with the names of containers in place of their endpoints'.
 fn show(daemon: &Daemon, topic: Topic, query: Option<&str>) -> Reply {
+    let (response, model) = (view(daemon, topic, query)?, daemon.switch().inventory.model());
+    let labels = match (query::value(query, "names").as_deref(), topic) {
+        // DNS has records for both names.
+        (Some("containers"), Topic::Dns) => return Ok(response),
+        (Some("containers"), Topic::Services) => Labels::with_remotes(model),
+        (Some("containers"), _) => Labels::of(model),
+        _ => return Ok(response),
+    };
+    Ok(response.map_strings(|text| labels.replace(text)))
+}
+
+fn view(daemon: &Daemon, topic: Topic, query: Option<&str>) -> Reply {
     let switch = daemon.switch();
     let limit = || query::number(query, "limit").map(|limit| limit.unwrap_or(show::fdb::LIMIT));
     switch.plane.sweep_flows();

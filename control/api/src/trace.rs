@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use daemon::Daemon;
+use diagnostics::containers::Labels;
 use diagnostics::trace::{Names, TraceLine, parse_filter};
 use hyper::body::Bytes;
 use pipelines::observe::filter::Filter;
@@ -93,17 +94,19 @@ impl Trace {
     /// Streams traces until the client disconnects or the count is reached. The workers stop
     /// tracing when their rings lose their reader.
     async fn run(mut self) {
-        let mut names = Names::default();
+        let (mut names, mut labels) = Default::default();
         let mut names_updated: Option<Instant> = None;
         while self.remaining != Some(0) {
             if timeout(POLL_INTERVAL, self.lines.closed()).await.is_ok() {
                 return;
             }
             if names_updated.is_none_or(|time| time.elapsed() > NAMES_TTL) {
-                names = Names::of(self.daemon.borrow().switch().inventory.model());
+                let daemon = self.daemon.borrow();
+                let model = daemon.switch().inventory.model();
+                (names, labels) = (Names::of(model), Labels::of(model));
                 names_updated = Some(Instant::now());
             }
-            for packet in self.poll(&names) {
+            for packet in self.poll(&names, &labels) {
                 if !self.send(packet).await {
                     return;
                 }
@@ -111,11 +114,12 @@ impl Trace {
         }
     }
 
-    fn poll(&mut self, names: &Names) -> Vec<Value> {
+    fn poll(&mut self, names: &Names, labels: &Labels) -> Vec<Value> {
         let mut packets = Vec::new();
         for reader in &mut self.readers {
             let worker = reader.worker;
-            packets.extend(reader.poll().iter().map(|packet| to_json(worker, packet, names)));
+            packets
+                .extend(reader.poll().iter().map(|packet| to_json(worker, packet, names, labels)));
         }
         packets
     }
@@ -159,11 +163,11 @@ impl Drop for TraceGuard {
 }
 
 /// One packet's trace, as structured steps and as text.
-fn to_json(worker: u8, packet: &[TraceEvent], names: &Names) -> Value {
+fn to_json(worker: u8, packet: &[TraceEvent], names: &Names, labels: &Labels) -> Value {
     let lines = || packet.iter().map(|event| TraceLine { told: event, names });
     let text: Vec<String> = lines().map(|line| line.to_string()).collect();
     let steps: Vec<Value> = lines().map(|line| line.to_json()).collect();
-    json!({ "worker": worker, "steps": steps, "text": text.join("\n") })
+    json!({ "worker": worker, "steps": steps, "text": labels.replace(&text.join("\n")) })
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@
 //! | `schema` | the untyped description of tables and keys |
 //! | `document` | the tree, the `keys!` macro, readers for tables and values, and error reports |
 //! | `device`, `network`, `port`, [`service`], `underlay`, `host` | the typed objects and their keys |
+//! | [`container`] | the names of containers, as aliases of their endpoints |
 //! | `validator` | validation across objects |
 //! | `file`, `json`, `mistakes` | the entry points: [`Config::load`] and each object's `from_json` |
 //! | `reference` | the JSON schema and the man page |
@@ -26,6 +27,7 @@
 //! positions, and keys don't match fields (one list of subnets is four keys).
 #![forbid(unsafe_code)]
 
+pub mod container;
 mod device;
 mod document;
 mod file;

@@ -2,6 +2,7 @@
 //!
 //! | module | contents | run by |
 //! |---|---|---|
+//! | [`containers`] | shows and finds endpoints by the names of their containers | the API |
 //! | [`trace`] | formats the workers' trace records as text and JSON | the API, while a client reads |
 //! | [`capture`] | collects the workers' frames as pcapng | the API, while a client reads |
 //! | [`replay`] | an offline engine with the real pipeline and host stack, fed from captures | the command line |
@@ -13,6 +14,7 @@
 
 mod addresses;
 pub mod capture;
+pub mod containers;
 pub mod explain;
 pub mod replay;
 pub mod trace;

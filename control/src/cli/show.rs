@@ -70,10 +70,13 @@ const MIN_WATCH_INTERVAL: Interval = Interval::from_millis(100);
 
 pub(super) fn run(client: &Client, arguments: &Show) -> Result<(), Failure> {
     let topic = arguments.topic;
-    let mut path = format!("/v1/{}", topic.name());
-    if let Some(limit) = arguments.limit {
-        path.push_str(&format!("?limit={limit}"));
-    }
+    let limit = arguments.limit.map(|limit| format!("limit={limit}"));
+    let names = (!arguments.json).then(|| "names=containers".to_owned());
+    let path = format!(
+        "/v1/{}?{}",
+        topic.name(),
+        Vec::from_iter(limit.into_iter().chain(names)).join("&")
+    );
     match (arguments.watch, arguments.json) {
         (None, json) => print_topic(topic, client.fetch(&path)?, json),
         (Some(interval), json) if interval < MIN_WATCH_INTERVAL => {

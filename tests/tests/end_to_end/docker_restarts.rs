@@ -13,7 +13,7 @@ const CREATE_CONTAINERS: &str = "
 /// Both containers serve their published ports, and heddle has no other endpoint of Docker's.
 const HEALTH_CHECK: &str =
     "timeout 2 busybox wget -qO- 127.0.0.1:8080 && timeout 2 busybox wget -qO- 127.0.0.1:8081 &&
-    docker ps -q | wc -l | grep -x 2 && heddle show ports | grep -c '^docker-' | grep -x 2";
+    docker ps -q | wc -l | grep -x 2 && heddle show ports --json | grep -c 'name.: .docker-' | grep -x 2";
 
 #[derive(Debug, Clone, Copy)]
 enum Stop {

@@ -19,6 +19,7 @@ mod cluster_services;
 mod cni;
 mod cni_hosts;
 mod cni_specification;
+mod container_names;
 mod corpus;
 mod cycles;
 mod devices;

@@ -34,7 +34,10 @@ pub(super) fn all() -> impl Iterator<Item = Operation> {
 
 fn show_route(topic: Topic, path: &str) -> Operation {
     let summary = format!("Get the data of `heddle show {}`.", topic.name());
-    let operation = Operation::new("get", path, &summary).returns(component(topic.name()));
+    let names = "Show the names of containers in place of those of their endpoints.";
+    let operation = Operation::new("get", path, &summary)
+        .query("names", names, json!({ "enum": ["containers"] }))
+        .returns(component(topic.name()));
     match topic {
         Topic::Fdb
         | Topic::Neighbors

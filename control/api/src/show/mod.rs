@@ -132,7 +132,7 @@ impl Topic {
     pub fn shown(self, body: serde_json::Value) -> Result<Shown, serde_json::Error> {
         use Shown::{Counts, Text};
         Ok(match self {
-            Self::Ports => Counts(from_value::<ports::View>(body)?.table()),
+            Self::Ports => Counts(from_value::<ports::View>(body)?.sorted().table()),
             Self::Networks => Text(from_value::<networks::View>(body)?.table().to_string()),
             Self::Fdb => Text(from_value::<fdb::View>(body)?.text()),
             Self::Neighbors => Text(from_value::<neighbors::View>(body)?.text()),

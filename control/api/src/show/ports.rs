@@ -69,9 +69,12 @@ pub enum State {
 impl View {
     /// Builds the view from the switch's current state.
     pub fn of(switch: &Switch) -> Self {
-        let mut ports: Vec<Port> = switch.ports.iter().map(|(_, port)| row(switch, port)).collect();
-        ports.sort_by(|a, b| (&a.network, &a.name).cmp(&(&b.network, &b.name)));
-        Self { ports }
+        Self { ports: switch.ports.iter().map(|(_, port)| row(switch, port)).collect() }.sorted()
+    }
+
+    pub(super) fn sorted(mut self) -> Self {
+        self.ports.sort_by(|a, b| (&a.network, &a.name).cmp(&(&b.network, &b.name)));
+        self
     }
 
     /// Formats the view for the terminal.

@@ -121,12 +121,15 @@ impl Mismatch {
     }
 }
 
+/// The maximum length of an object name.
+pub(crate) const MAX_NAME_LEN: usize = 63;
+
 /// Whether `text` is a valid object name: at most 63 letters, digits, `_`, `.` and `-`, starting
 /// with a letter or digit.
 pub fn is_name(text: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
     text.starts_with(|c: char| c.is_ascii_alphanumeric())
-        && text.len() <= 63
+        && text.len() <= MAX_NAME_LEN
         && text.bytes().all(is_allowed)
 }
 

@@ -138,6 +138,7 @@ impl Simulator {
 
     /// Simulates a packet, and explains the result.
     pub fn explain(&self, request: &Question) -> Result<Explanation, Error> {
+        let request = &request.with_endpoints(&self.model);
         let (mut arrival, step) = self.build_arrival(request, true)?;
         let live = self.live.as_ref();
         let copy_table = |table| self.copy_conntrack(table, &arrival);

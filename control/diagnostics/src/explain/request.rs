@@ -4,8 +4,12 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
+use config::service::BackendTarget;
+use model::Model;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
+
+use crate::containers;
 
 /// The packet to explain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -77,7 +81,7 @@ pub struct End {
 pub enum Host {
     /// An IP address.
     Address(IpAddr),
-    /// The name of an endpoint or a service.
+    /// The name of an endpoint, a container or a service.
     Name(String),
 }
 
@@ -88,6 +92,46 @@ pub enum Host {
      10.0.9.65:80, [fd00:9::65]:80, web-1:80"
 )]
 pub struct BadEnd(String);
+
+impl Question {
+    /// The question with endpoints in place of containers. Of a container's several endpoints, that
+    /// in the network of the flow's other end is chosen.
+    pub(super) fn with_endpoints(&self, model: &Model) -> Self {
+        let resolve = |name: &mut String, other_end: Option<&Host>| {
+            let is_shared = |network| other_end.is_some_and(|host| host.is_in(model, network));
+            let attachments = containers::find(model, name);
+            if let Some(best) = attachments.iter().min_by_key(|own| !is_shared(own.network)) {
+                *name = best.endpoint.to_owned();
+            }
+        };
+        let mut question = self.clone();
+        let mut source = None;
+        if let Packet::Flow(flow) = &mut question.packet {
+            if let Host::Name(name) = &mut flow.source.host {
+                resolve(name, Some(&flow.destination.host));
+            }
+            if let Host::Name(name) = &mut flow.destination.host {
+                resolve(name, Some(&flow.source.host));
+            }
+            source = Some(&flow.source.host);
+        }
+        question.from.iter_mut().for_each(|name| resolve(name, source));
+        question
+    }
+}
+
+impl Host {
+    fn is_in(&self, model: &Model, network: &str) -> bool {
+        model.networks.get(network).is_some_and(|own| match self {
+            Self::Address(address) => own.spec.subnet_of(*address).is_some(),
+            Self::Name(name) => {
+                model.resident(own.id, &BackendTarget::Endpoint(name.clone())).is_some()
+                    || model.listening.contains_key(&(own.id, name.clone()))
+                    || containers::find(model, name).iter().any(|other| other.network == network)
+            }
+        })
+    }
+}
 
 impl FromStr for End {
     type Err = BadEnd;
@@ -104,8 +148,8 @@ impl FromStr for End {
             Some((name, port)) => (name, Some(port.parse().map_err(|_| syntax_error())?)),
             None => (text, None),
         };
-        let is_name = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
-        let is_address = name.chars().all(|c| c.is_ascii_digit() || c == '.');
+        let is_name = |c: char| c.is_ascii_alphanumeric() || "_.-/".contains(c);
+        let is_address = name.chars().all(|c| c.is_ascii_digit() || "./".contains(c));
         if is_address || !name.chars().all(is_name) {
             return Err(syntax_error());
         }
@@ -153,7 +197,7 @@ mod tests {
     #[test]
     fn source_and_destination_syntax_round_trips() {
         for text in
-            ["10.0.9.65:40000", "10.0.9.65", "[fd00:9::65]:80", "fd00:9::65", "web-1", "a.b:80"]
+            ["10.0.9.65:40000", "10.0.9.65", "[fd00:9::65]:80", "fd00:9::65", "web-1", "a/b.c:80"]
         {
             let end: End = text.parse().unwrap();
             assert_eq!(end.to_string(), text);
@@ -163,9 +207,17 @@ mod tests {
                 (Some(text), Some(end))
             );
         }
-        for text in
-            ["", "10.0.9", "10.0.9.256:80", "web-1:", "web-1:65536", "web 1", "fd00::1:x", "a:b:1"]
-        {
+        for text in [
+            "",
+            "10.0.9/8",
+            "10.0.9",
+            "10.0.9.256:80",
+            "web-1:",
+            "web-1:65536",
+            "web 1",
+            "fd00::1:x",
+            "a:b:1",
+        ] {
             assert!(text.parse::<End>().is_err(), "{text}");
         }
     }

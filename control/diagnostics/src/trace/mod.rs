@@ -23,6 +23,8 @@ use pipelines::tables::fdb::Learned;
 use pipelines::tables::trunk::Tagging;
 pub use summary::FrameSummary;
 
+use crate::containers;
+
 /// The current names of ports and networks, by number.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Names {
@@ -129,9 +131,14 @@ fn kind_name(kind: Kind) -> &'static str {
     }
 }
 
-/// Parses a packet filter whose `port` conditions name ports of `model`.
+/// Parses a packet filter whose `port` conditions name ports of `model`, or containers that have one.
 pub fn parse_filter<S: AsRef<str>>(words: &[S], model: &Model) -> Result<Filter, FilterError> {
-    config::parse_filter(words, &|name| model.port(name))
+    let of_container = |name: &str| {
+        let attachments = containers::find(model, name);
+        let mut ports = attachments.iter().filter_map(|attachment| model.port(attachment.endpoint));
+        ports.next().filter(|_| ports.next().is_none())
+    };
+    config::parse_filter(words, &|name| model.port(name).or_else(|| of_container(name)))
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! The CNI commands: ADD, DEL, CHECK, GC and STATUS.
 
 use client::objects::{EndpointSpec, Keys};
+use config::container::pod_alias;
 use ipnet::IpNet;
 use serde_json::Value;
 
@@ -135,6 +136,9 @@ fn attach(
         Some(_) => allocation.ips.iter().map(|ip| ip.address.to_string()).collect(),
         None => static_addresses.ips,
     };
+    let argument = |key| arguments.split(';').find_map(|pair| pair.strip_prefix(key));
+    let pod = argument("K8S_POD_NAMESPACE=").zip(argument("K8S_POD_NAME="));
+    let pod = pod.and_then(|(namespace, name)| pod_alias(namespace, name));
     let name = request.endpoint()?;
     let spec = EndpointSpec {
         name: &name,
@@ -144,7 +148,9 @@ fn attach(
         device: Some(&sandbox.device),
         address: Some(addresses),
         mac: static_addresses.mac.as_deref(),
-        aliases: Some(options.aliases.iter().flatten().map(String::as_str).collect()),
+        aliases: Some(
+            pod.iter().chain(options.aliases.iter().flatten()).map(String::as_str).collect(),
+        ),
         limits: options.bandwidth.as_ref().map(Bandwidth::limits).unwrap_or_default(),
         reuse: true,
         ..EndpointSpec::default()

@@ -62,8 +62,10 @@ impl View {
     /// The API path of the view's data.
     pub(super) fn path(self) -> String {
         match self {
-            Self::Connections => format!("/v1/connections?limit={MAX_CONNECTIONS}"),
-            other => format!("/v1/{}", other.name()),
+            Self::Connections => {
+                format!("/v1/connections?names=containers&limit={MAX_CONNECTIONS}")
+            }
+            other => format!("/v1/{}?names=containers", other.name()),
         }
     }
 

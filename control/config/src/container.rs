@@ -1,0 +1,58 @@
+//! Container names. The plug-ins name an endpoint after an ID, and give it its container's name as
+//! the first alias, so that the name is stored and replicated with the endpoint.
+
+use crate::document::values::{MAX_NAME_LEN, is_name};
+
+/// The prefix of the names of Podman's endpoints.
+pub const PODMAN_PREFIX: &str = "podman-";
+const PREFIXES: [&str; 3] = ["cni-", "docker-", PODMAN_PREFIX];
+/// A generated name ends in at least this many hexadecimal digits.
+const ID_LEN: usize = 12;
+/// Marks the alias of a pod, which therefore shadows no public domain.
+const POD_SUFFIX: &str = ".pod";
+/// The end of a pod's name that is never cut, because it distinguishes replicas.
+const POD_TAIL_LEN: usize = 8;
+
+/// The alias of a pod: `NAME.NAMESPACE.pod`. One that would be too long loses the middle of the name,
+/// and the end of a long namespace.
+pub fn pod_alias(namespace: &str, name: &str) -> Option<String> {
+    let mut alias = format!("{name}.{namespace}{POD_SUFFIX}");
+    if alias.len() > MAX_NAME_LEN {
+        let namespace = namespace.get(..MAX_NAME_LEN / 2).unwrap_or(namespace);
+        let (head, tail) = name.split_at_checked(name.len().saturating_sub(POD_TAIL_LEN))?;
+        let end = format!("{tail}.{namespace}{POD_SUFFIX}");
+        let head = head.get(..MAX_NAME_LEN.checked_sub(end.len())?).unwrap_or(head);
+        alias = format!("{head}{end}");
+    }
+    Some(alias).filter(|alias| is_name(alias))
+}
+
+/// The name of an endpoint's container, or `NAMESPACE/NAME` for a pod. `None` if no plug-in has
+/// named the endpoint.
+pub fn name(endpoint: &str, aliases: &[String]) -> Option<String> {
+    let id = endpoint.rsplit('-').next()?;
+    let is_generated = PREFIXES.iter().any(|prefix| endpoint.starts_with(prefix))
+        && id.len() >= ID_LEN
+        && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let alias = aliases.first().filter(|_| is_generated)?;
+    let pod = alias.strip_suffix(POD_SUFFIX).and_then(|pod| pod.rsplit_once('.'));
+    Some(pod.map_or_else(|| alias.clone(), |(name, namespace)| format!("{namespace}/{name}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pod_keeps_its_namespace_and_both_ends_of_its_name() {
+        let shown = |namespace, pod| name("cni-a-0123456789abcdef", &[pod_alias(namespace, pod)?]);
+        assert_eq!(shown("shop", "web.v2-0").unwrap(), "shop/web.v2-0");
+        let long = "kube-prometheus-stack-kube-state-metrics-7b6f9c8d4f-x2x9z";
+        let expected = "monitoring/kube-prometheus-stack-kube-state-metrics4f-x2x9z";
+        assert_eq!(shown("monitoring", long).unwrap(), expected);
+        let namespace = "n".repeat(63);
+        assert_eq!(shown(&namespace, "db").unwrap(), format!("{}/db", &namespace[..31]));
+        assert_eq!(shown("shop", &"é".repeat(67)), None);
+        assert_eq!(name("docker-registry", &["registry".to_owned()]), None);
+    }
+}

@@ -1,0 +1,102 @@
+//! Shows and finds the endpoints of containers by their containers' names.
+
+use std::collections::HashMap;
+
+use config::container;
+use model::Model;
+
+/// An endpoint that a plug-in has named.
+#[derive(Debug)]
+pub(crate) struct Attachment<'m> {
+    pub(crate) endpoint: &'m str,
+    pub(crate) network: &'m str,
+    container: String,
+}
+
+/// A unique label for each endpoint of a container: its name, or else `NAME.NETWORK`. An endpoint
+/// for which both are ambiguous has none.
+#[derive(Debug, Default)]
+pub struct Labels {
+    by_endpoint: HashMap<String, String>,
+}
+
+impl Labels {
+    /// The labels of this host's endpoints.
+    pub fn of(model: &Model) -> Self {
+        Self::assign(model, local(model).collect())
+    }
+
+    /// The labels of the endpoints of all hosts.
+    pub fn with_remotes(model: &Model) -> Self {
+        let mut labels = Self::assign(model, local(model).chain(remote(model)).collect());
+        // A local endpoint has the same label in every view.
+        labels.by_endpoint.extend(Self::of(model).by_endpoint);
+        labels
+    }
+
+    /// Replaces the names of endpoints in a text, also in those of their published ports'
+    /// services, `ENDPOINT-INDEX`.
+    pub fn replace(&self, text: &str) -> String {
+        let is_separator = |letter: char| !letter.is_ascii_alphanumeric() && letter != '-';
+        let mut result = String::with_capacity(text.len());
+        for piece in text.split_inclusive(is_separator) {
+            let word = piece.trim_end_matches(is_separator);
+            let candidates = [Some(word), word.rsplit_once('-').map(|(endpoint, _)| endpoint)];
+            match candidates.iter().find_map(|name| self.by_endpoint.get_key_value((*name)?)) {
+                Some((endpoint, label)) => result.extend([label, &piece[endpoint.len()..]]),
+                None => result.push_str(piece),
+            }
+        }
+        result
+    }
+
+    fn assign(model: &Model, attachments: Vec<Attachment<'_>>) -> Self {
+        let mut counts = HashMap::<String, usize>::new();
+        for name in attachments.iter().flat_map(Attachment::names) {
+            *counts.entry(name).or_default() += 1;
+        }
+        let is_unique = |name: &String| counts[name] == 1 && !is_object(model, name);
+        let label = |attachment: &Attachment<'_>| {
+            Some((attachment.endpoint.to_owned(), attachment.names().into_iter().find(is_unique)?))
+        };
+        Self { by_endpoint: attachments.iter().filter_map(label).collect() }
+    }
+}
+
+impl<'m> Attachment<'m> {
+    fn new(endpoint: &'m str, network: &'m str, aliases: &[String]) -> Option<Self> {
+        Some(Self { endpoint, network, container: container::name(endpoint, aliases)? })
+    }
+
+    fn names(&self) -> [String; 2] {
+        [self.container.clone(), format!("{}.{}", self.container, self.network)]
+    }
+}
+
+/// The endpoints of the container `name`, the local ones first. heddle's own objects take precedence.
+pub(crate) fn find<'m>(model: &'m Model, name: &str) -> Vec<Attachment<'m>> {
+    if is_object(model, name) {
+        return Vec::new();
+    }
+    // A pod's name may have been shortened.
+    let alias = name.split_once('/').and_then(|(space, pod)| container::pod_alias(space, pod));
+    let matches = |attachment: &Attachment<'_>| {
+        let pod = container::name(attachment.endpoint, alias.as_slice());
+        attachment.names().iter().any(|own| own == name || Some(own) == pod.as_ref())
+    };
+    local(model).chain(remote(model)).filter(matches).collect()
+}
+
+fn is_object(model: &Model, name: &str) -> bool {
+    model.port(name).is_some() || model.services.contains_key(name)
+}
+
+fn local(model: &Model) -> impl Iterator<Item = Attachment<'_>> {
+    let specs = model.members().map(|endpoint| &endpoint.spec);
+    specs.filter_map(|spec| Attachment::new(&spec.name, &spec.network, &spec.aliases))
+}
+
+fn remote(model: &Model) -> impl Iterator<Item = Attachment<'_>> {
+    let specs = model.remotes.values().map(|remote| &remote.spec);
+    specs.filter_map(|spec| Attachment::new(spec.name.as_ref()?, &spec.network, &spec.aliases))
+}
