@@ -49,6 +49,46 @@ impl AsyncClient {
         self.delete(&format!("/v1/networks/{name}")).await
     }
 
+    /// The value of a record in a network's plugin data.
+    pub async fn record(
+        &self,
+        network: &str,
+        (table, key): (&str, &str),
+    ) -> Result<Option<String>, Error> {
+        #[derive(Deserialize)]
+        struct List {
+            records: Vec<Record>,
+        }
+        #[derive(Deserialize)]
+        struct Record {
+            key: String,
+            value: String,
+        }
+        let list = self.find::<List>(&format!("/v1/networks/{network}/records/{table}")).await?;
+        let mut records = list.into_iter().flat_map(|list| list.records);
+        Ok(records.find(|record| record.key == key).map(|record| record.value))
+    }
+
+    /// Stores a record of this host.
+    pub async fn put_record(
+        &self,
+        network: &str,
+        (table, key): (&str, &str),
+        value: &str,
+    ) -> Result<(), Error> {
+        let path = format!("/v1/networks/{network}/records/{table}/{key}");
+        self.call(Method::PUT, &path, Some(&json!({ "value": value }))).await.map(drop)
+    }
+
+    /// Deletes a record of this host.
+    pub async fn delete_record(
+        &self,
+        network: &str,
+        (table, key): (&str, &str),
+    ) -> Result<(), Error> {
+        self.delete(&format!("/v1/networks/{network}/records/{table}/{key}")).await
+    }
+
     /// Lists the run-time state of all endpoints.
     pub async fn ports(&self) -> Result<Vec<Port>, Error> {
         #[derive(Deserialize)]

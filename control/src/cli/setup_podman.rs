@@ -5,6 +5,8 @@ use std::path::Path;
 use std::process::Command;
 use std::{env, fs};
 
+use plugins::cni::netavark::NETWORK_DIRECTORY;
+
 use super::{Failure, print};
 
 const DROP_IN: &str = "/etc/containers/containers.conf.d/50-heddle.conf";
@@ -32,6 +34,9 @@ pub(super) fn run() -> Result<(), Failure> {
          # Otherwise Podman binds the ports that heddle is to publish.\n\
          enable_port_reservation = false\n"
     );
+    // The daemon watches it from its start.
+    fs::create_dir_all(NETWORK_DIRECTORY)
+        .map_err(|error| Failure::of_file(Path::new(NETWORK_DIRECTORY), error))?;
     let path = Path::new(DROP_IN);
     let directory = path.parent().map_or(Ok(()), fs::create_dir_all);
     directory.and_then(|()| fs::write(path, text)).map_err(|e| Failure::of_file(path, e))?;

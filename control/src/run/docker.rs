@@ -1,10 +1,12 @@
-//! Starts the daemon's built-in Docker Engine driver and swarm watcher on the control thread.
+//! Starts the daemon's built-in Docker Engine driver, and its watchers of swarms and of Podman's
+//! networks, on the control thread.
 
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
 use base::unix_socket::Socket;
 use config::Host;
+use plugins::cni::netavark;
 use plugins::docker::{NodeSetup, Plugin, Scope, Watcher};
 use tokio::task::JoinSet;
 
@@ -30,6 +32,7 @@ impl DockerTasks {
         inherited: Option<(PathBuf, OwnedFd)>,
     ) -> Result<Self, RunError> {
         let mut docker = Self::default();
+        docker.tasks.spawn_local(netavark::watch_removals(host.api.clone()));
         let inherited =
             inherited.map(|(path, socket)| Socket::taken_over(&path, socket)).transpose()?;
         if let Some(path) = &host.docker {

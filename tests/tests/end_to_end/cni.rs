@@ -280,9 +280,6 @@ fn the_netavark_plugin_creates_networks_and_attaches_containers() {
     expected["ipam_options"]["driver"] = "none".into();
     expected["dns_enabled"] = false.into();
     assert_eq!(runtime.run_with(&["create"], &network), Ok(expected.clone()));
-    // `create` returns the subnets of an existing network.
-    let without_subnets = merged(network.clone(), json!({ "subnets": null }));
-    assert_eq!(runtime.run_with(&["create"], &without_subnets), Ok(expected));
 
     let container = |name: &str, extra_keys: Value| {
         let container = json!({
@@ -312,12 +309,16 @@ fn the_netavark_plugin_creates_networks_and_attaches_containers() {
         "mac_address": "aa:bb:cc:dd:aa:00",
         "subnets": [{ "ipnet": "10.69.0.50/24", "gateway": "10.69.0.254" }],
     });
-    let expected = json!({
+    let expected_status = json!({
         "dns_server_ips": ["10.69.0.254"],
-        "dns_search_domains": [],
+        "dns_search_domains": status["dns_search_domains"],
         "interfaces": { "eth0": eth0 },
     });
-    assert_eq!(status, expected);
+    assert_eq!(status, expected_status);
+    assert_eq!(status["dns_search_domains"][0], "dns.podman");
+    // `create` returns the subnets of a network that is in use.
+    let without_subnets = merged(network.clone(), json!({ "subnets": null }));
+    assert_eq!(runtime.run_with(&["create"], &without_subnets), Ok(expected));
     assert!(server.exec("ip route get 198.51.100.1").contains("via 10.69.0.9"));
     let client_request = container("client", json!({}));
     runtime.run_with(&["setup", client.path()], &client_request).unwrap();
@@ -377,7 +378,7 @@ fn podmans_ipv6_flag_generates_a_subnet_or_a_warning() {
         let (container, _) = podman_container(&bed, &created);
         let addresses = container.exec("ip address show eth0");
         assert_eq!(addresses.contains("inet6 fd"), has_ipv6, "{name}: {addresses}");
-        assert!(subnet.is_none() || addresses.contains("inet 10."), "{name}: {addresses}");
+        assert!(addresses.contains("inet 10."), "{name}: {addresses}");
     }
 }
 

@@ -61,6 +61,7 @@ mod ovs;
 mod parent_offload;
 mod perf;
 mod plugin_data;
+mod podman;
 mod policy;
 mod privileges;
 mod programs;

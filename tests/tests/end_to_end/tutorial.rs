@@ -14,7 +14,7 @@ const HOST_LETTERS: &str = "abcde";
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Makes `heddle setup` start the daemon.
-const SYSTEMD: &str = r#"
+pub(super) const SYSTEMD: &str = r#"
     mkdir -p /run/systemd/system
     cat > /usr/local/bin/systemctl <<'END'
 #!/bin/sh

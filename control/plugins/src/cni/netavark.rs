@@ -1,12 +1,17 @@
 //! The netavark plug-in, for Podman (netavark, `plugin-API.md`, 1.0.0).
 
+mod networks;
+mod ports;
+
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::digest::{SHA256, digest};
 use clap::Subcommand;
 use client::objects::{EndpointSpec, HostPort, Keys};
+use config::container::PODMAN_PREFIX;
 use config::is_name;
 use ipnet::IpNet;
 use serde::Deserialize;
@@ -21,6 +26,8 @@ use super::result::{self, Attached};
 use super::sandbox::Sandbox;
 use super::static_routes::{self, StaticRoute};
 use crate::network::security_keys;
+
+pub use networks::{NETWORK_DIRECTORY, watch_removals};
 
 /// A netavark plug-in command.
 #[derive(Debug, Subcommand)]
@@ -65,6 +72,7 @@ struct Network {
     ipv6_enabled: bool,
     subnets: Option<Vec<Subnet>>,
     routes: Option<Vec<StaticRoute>>,
+    ipam_options: Option<BTreeMap<String, String>>,
     /// The user's `-o` options.
     options: Option<BTreeMap<String, String>>,
 }
@@ -97,8 +105,8 @@ struct NetworkOptions {
 
 /// The maximum number of published ports or ranges per container; each is a service.
 const MAX_PORTS: usize = 4_096;
-/// The prefix of the names of Podman's endpoints.
-const NAME_PREFIX: &str = "podman";
+/// The domain under which Podman's own networks have their names.
+const SEARCH_DOMAIN: &str = "dns.podman";
 
 /// Runs a netavark command against the daemon at `api`, unless the network's option `api` names
 /// another socket.
@@ -149,8 +157,14 @@ fn create(api: &Path, mut network: Value) -> Result<Value> {
     let spec = Network::deserialize(&network).map_err(|error| Code::Decode.error(error))?;
     let (api, requested_keys) = spec.requested(api)?;
     let client = Attachments::at(&api)?;
-    let keys = with_default_driver(requested_keys.clone());
-    let find_or_create = |keys: &Keys| client.network(name(&requested_keys), keys, &requested_keys);
+    networks::prune_conflicts(&client, &spec.name, &spec.prefixes())?;
+    let mut keys = with_default_driver(requested_keys.clone());
+    let exists = client.call(async |api| api.network(name(&keys)).await)?.is_some();
+    if !exists && spec.wants_addresses() && is_local(&keys) && !keys.contains_key("subnets") {
+        keys.insert("subnets".to_owned(), json!([networks::free_subnet(&client)?]));
+    }
+    let find_or_create =
+        |keys: &Keys| networks::find_or_create(&client, &spec.name, keys, &requested_keys);
     let actual_network = match spec.with_ipv6_subnet(&keys) {
         // Other settings may rule out IPv6, such as an MTU below 1280.
         Some(extended) => find_or_create(&extended).or_else(|_| find_or_create(&keys))?,
@@ -161,6 +175,12 @@ fn create(api: &Path, mut network: Value) -> Result<Value> {
         tracing::warn!(
             network = actual_network.name,
             "ignoring --ipv6: this network needs an IPv6 --subnet when it is first created"
+        );
+    }
+    if spec.wants_addresses() && actual_network.subnets.is_empty() {
+        tracing::warn!(
+            network = actual_network.name,
+            "containers get no addresses: this network needs a --subnet when it is first created"
         );
     }
     network["ipv6_enabled"] = has_ipv6.into();
@@ -178,11 +198,11 @@ fn setup(api: &Path, netns: &str, container: &Container) -> Result<Value> {
     let client = Attachments::at(&api)?;
     let keys = with_default_driver(requested_keys.clone());
     let required = security_keys(requested_keys.clone());
-    let network = client.network(name(&requested_keys), &keys, &required)?;
-    client.remove_stale(&format!("{NAME_PREFIX}-"))?;
-    let container_name = Some(&container.container_name).filter(|name| is_name(name));
-    let aliases = options.aliases.iter().flatten().chain(container_name);
-    let aliases: BTreeSet<&str> = aliases.map(String::as_str).collect();
+    let network = networks::find_or_create(&client, &container.network.name, &keys, &required)?;
+    client.remove_stale(PODMAN_PREFIX)?;
+    let host_ports = container.ports()?;
+    // `podman network reload` repeats the addresses of `--ip`.
+    let addresses = BTreeSet::from_iter(options.static_ips.iter().flatten());
     let name = container.endpoint();
     let spec = EndpointSpec {
         name: &name,
@@ -190,13 +210,18 @@ fn setup(api: &Path, netns: &str, container: &Container) -> Result<Value> {
         kind: network.endpoint_kind(),
         netns: Some(netns),
         device: Some(&options.interface_name),
-        address: Some(options.static_ips.iter().flatten().map(ToString::to_string).collect()),
+        address: Some(addresses.into_iter().map(ToString::to_string).collect()),
         mac: options.static_mac.as_deref(),
-        aliases: Some(aliases.into_iter().collect()),
+        aliases: Some(container.aliases()),
         reuse: true,
         ..EndpointSpec::default()
     };
-    let endpoint = client.attach(&spec, container.ports()?)?;
+    let endpoint = client.attach(&spec, Vec::new())?;
+    if !host_ports.is_empty() {
+        let netns = ports::netns_of(&client, &name)?.unwrap_or_default();
+        ports::publish(&client, &netns, host_ports)
+            .inspect_err(|_| _ = teardown(&api, container))?;
+    }
     let sandbox = Sandbox { netns: netns.to_owned(), device: options.interface_name.clone() };
     static_routes::install(&sandbox, container.network.routes.as_deref().unwrap_or_default());
     let settings = Attached::new(&endpoint, &network, &IpamResult::default());
@@ -205,20 +230,48 @@ fn setup(api: &Path, netns: &str, container: &Container) -> Result<Value> {
     let device = json!({ "mac_address": settings.mac, "subnets": subnets.collect::<Vec<_>>() });
     Ok(json!({
         "dns_server_ips": settings.gateways,
-        "dns_search_domains": [],
+        "dns_search_domains": if settings.gateways.is_empty() { Vec::new() } else { search_domains() },
         "interfaces": { &options.interface_name: device },
     }))
 }
 
 fn teardown(api: &Path, container: &Container) -> Result<Value> {
     let (api, _) = container.network.requested(api)?;
-    Attachments::at(&api)?.detach(&container.endpoint())?;
+    let (client, name) = (Attachments::at(&api)?, container.endpoint());
+    let host_ports = container.ports().unwrap_or_default();
+    let netns = if host_ports.is_empty() { None } else { ports::netns_of(&client, &name)? };
+    client.detach(&name)?;
+    if let Some(Err(error)) = netns.map(|netns| ports::publish(&client, &netns, host_ports)) {
+        tracing::warn!(%error, "cannot publish the container's ports in its other networks");
+    }
     Ok(Value::Null)
 }
 
+/// Podman's domain, and those of the host, which Podman omits if a network names any.
+fn search_domains() -> Vec<String> {
+    let text = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
+    let host_domains = text.lines().rev().find_map(|line| line.strip_prefix("search"));
+    let host_domains = host_domains.unwrap_or_default().split_whitespace();
+    // Podman takes `.` as a request for no domains at all.
+    let domains = [SEARCH_DOMAIN].into_iter().chain(host_domains.filter(|domain| *domain != "."));
+    domains.map(str::to_owned).collect()
+}
+
 impl Container {
+    /// Its DNS names. The first is that of the container or pod.
+    fn aliases(&self) -> Vec<&str> {
+        let mut others = BTreeSet::from_iter(self.network_options.aliases.iter().flatten());
+        others.remove(&self.container_name);
+        let name = Some(&self.container_name).filter(|name| is_name(name));
+        name.into_iter().chain(others).map(String::as_str).collect()
+    }
+
     fn endpoint(&self) -> String {
-        attachments::name(NAME_PREFIX, &self.container_id, &self.network_options.interface_name)
+        attachments::name(
+            PODMAN_PREFIX.trim_end_matches('-'),
+            &self.container_id,
+            &self.network_options.interface_name,
+        )
     }
 
     fn ports(&self) -> Result<Vec<HostPort>> {
@@ -238,13 +291,21 @@ impl Container {
 }
 
 impl Network {
-    /// `keys` with a generated subnet, if `--ipv6` lacks one. `None` also for a network that extends
-    /// beyond this host, whose subnets have to match those of a LAN or of other hosts.
+    fn prefixes(&self) -> Vec<IpNet> {
+        self.subnets.iter().flatten().map(|subnet| subnet.subnet).collect()
+    }
+
+    /// False with `--ipam-driver none` or `dhcp`.
+    fn wants_addresses(&self) -> bool {
+        let driver = self.ipam_options.as_ref().and_then(|options| options.get("driver"));
+        driver.is_none_or(|driver| ["", "host-local"].contains(&driver.as_str()))
+    }
+
+    /// `keys` with a generated subnet, if `--ipv6` lacks one and the network is local.
     fn with_ipv6_subnet(&self, keys: &Keys) -> Option<Keys> {
-        let is_local = keys["driver"] == "bridge" && !keys.contains_key("parent");
         let subnets = keys.get("subnets").map(Vec::<IpNet>::deserialize);
         let mut subnets = subnets.transpose().ok()?.unwrap_or_default();
-        if !self.ipv6_enabled || !is_local || has_ipv6(&subnets) {
+        if !self.ipv6_enabled || !is_local(keys) || has_ipv6(&subnets) {
             return None;
         }
         subnets.push(self.unique_local_subnet());
@@ -284,6 +345,11 @@ impl Network {
         let api = api_option.as_ref().and_then(Value::as_str).map_or(api, Path::new).to_owned();
         Ok((api, keys))
     }
+}
+
+/// Whether a network ends at this host. Otherwise its subnets have to match those of a LAN or of other hosts.
+fn is_local(keys: &Keys) -> bool {
+    keys["driver"] == "bridge" && !keys.contains_key("parent")
 }
 
 fn has_ipv6(subnets: &[IpNet]) -> bool {

@@ -15,6 +15,8 @@ use super::zone::{NameMatch, Zones};
 pub const TTL: u32 = 5;
 /// The maximum number of SRV records in one response. Address records have no such limit.
 const MAX_SRV_RECORDS: usize = 256;
+/// Podman's containers also know each other under this domain.
+const PODMAN_DOMAIN: &str = ".dns.podman";
 
 /// A source of unpredictable numbers.
 pub(super) type Random<'r> = &'r mut dyn FnMut() -> u16;
@@ -29,6 +31,12 @@ pub fn answer(
     let name = lowercase(&question.name)?;
     if let Some(name_match) = zones.find(scope, &name) {
         return Some(address_response(&name_match, question, random));
+    }
+    if let Some(name) = name.strip_suffix(PODMAN_DOMAIN) {
+        let response = zones.find(scope, name).map(|own| address_response(&own, question, random));
+        // Of the upstreams, only a configured one can be Podman's own server.
+        let is_final = zones.upstreams(scope).flatten().is_none();
+        return response.or_else(|| is_final.then(|| nxdomain(&question.name)));
     }
     if let Some((port, protocol, service)) = parse_srv_name(&name)
         && let Some(name_match) = zones.find(scope, service)

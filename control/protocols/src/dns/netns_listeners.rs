@@ -2,9 +2,12 @@
 //! opens and closes them as containers come and go.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use base::privileges::PrivilegedHelper;
+use config::container::PODMAN_PREFIX;
+use config::service::BackendTarget;
 use dataplane::ids::SegmentId;
 use mio::Registry;
 use model::{Change, Endpoint};
@@ -70,6 +73,27 @@ impl NetnsListeners {
 
     pub(super) fn find(&self, number: usize) -> Option<&NetnsListener> {
         self.open.get(&number)
+    }
+
+    /// The networks whose names a gateway's client can resolve: the gateway's, and for a container
+    /// of Podman its other ones, because its resolver takes the first gateway's NXDOMAIN as final.
+    /// Without anti-spoofing, the address does not identify the container.
+    pub(super) fn gateway_scope(
+        &self,
+        zones: &Zones,
+        segment: SegmentId,
+        client: IpAddr,
+    ) -> Vec<SegmentId> {
+        let siblings = || {
+            zones.network(segment).filter(|network| network.spec.anti_spoof)?;
+            let resident =
+                zones.model().resident(segment, &BackendTarget::Address(client, None))?;
+            let spec =
+                &resident.endpoint.filter(|own| own.spec.name.starts_with(PODMAN_PREFIX))?.spec;
+            self.endpoints_by_netns.get(&spec.device.netns()?.to_string())
+        };
+        let others = siblings().into_iter().flat_map(BTreeMap::values).copied();
+        [segment].into_iter().chain(others.filter(|other| *other != segment)).collect()
     }
 
     /// Opens listeners in new containers, and closes those of removed ones, since a socket keeps

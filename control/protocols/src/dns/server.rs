@@ -162,7 +162,8 @@ impl Server {
             busy = true;
             if let Some(segment) = self.zones.segment(visitor.host) {
                 let client = ClientKey::Address(segment, visitor.client.ip());
-                self.handle_query(&message, &[segment], client, Recipient::Gateway(visitor), now);
+                let scope = self.listeners.gateway_scope(&self.zones, segment, visitor.client.ip());
+                self.handle_query(&message, &scope, client, Recipient::Gateway(visitor), now);
             }
         }
         self.dns_channel.answers.ring();

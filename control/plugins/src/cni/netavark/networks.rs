@@ -1,0 +1,145 @@
+//! The life cycle of the networks that heddle creates for Podman.
+//!
+//! Podman tells no plug-in that it has removed a network. heddle marks the networks that it creates,
+//! and deletes one when Podman deletes its file, or when Podman needs its name or subnet again. The
+//! daemon refuses that while the network has endpoints or services.
+
+use std::mem::MaybeUninit;
+use std::net::Ipv4Addr;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, io};
+
+use client::AsyncClient;
+use client::objects::{Keys, Network, NetworkSummary};
+use config::container::PODMAN_PREFIX;
+use ipnet::IpNet;
+use netdev::netlink::Netlink;
+use rustix::fs::inotify;
+use tokio::io::unix::AsyncFd;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use super::super::attachments::Attachments;
+use super::super::error::{Code, Result};
+
+/// Where Podman keeps a file `NAME.json` for each network, unless `network_config_dir` is set.
+pub const NETWORK_DIRECTORY: &str = "/etc/containers/networks";
+/// The table and key of the record that marks a network. Its value is Podman's name for the network.
+const MARK: (&str, &str) = ("heddle.podman", "network");
+/// How often the watcher looks for a directory that does not exist yet.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Deletes the networks that Podman removes, through the API at `api`. Never returns, unless inotify fails.
+pub async fn watch_removals(api: PathBuf) {
+    if let Err(error) = watch(&api).await {
+        tracing::warn!(%error, "cannot watch {NETWORK_DIRECTORY} for removed Podman networks");
+    }
+}
+
+async fn watch(api: &Path) -> io::Result<()> {
+    while !Path::new(NETWORK_DIRECTORY).exists() {
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+    let flags = inotify::CreateFlags::CLOEXEC | inotify::CreateFlags::NONBLOCK;
+    #[expect(deprecated, reason = "it is sound for an owned descriptor; its successor is unsafe")]
+    let events = AsyncFd::new(inotify::init(flags)?)?;
+    loop {
+        // The directory may have been deleted, or replaced.
+        _ = inotify::add_watch(&events, NETWORK_DIRECTORY, inotify::WatchFlags::DELETE);
+        let Ok(readiness) = timeout(RETRY_INTERVAL, events.readable()).await else { continue };
+        readiness?.clear_ready();
+        let (api, names) = (api.to_owned(), deleted_networks(events.get_ref()));
+        let is_removed = move |name: &str, _: &_| names.iter().any(|deleted| deleted == name);
+        if let Err(error) =
+            spawn_blocking(move || prune(&Attachments::at(&api)?, is_removed)).await?
+        {
+            tracing::warn!(%error, "cannot delete a network that Podman has removed");
+        }
+    }
+}
+
+fn deleted_networks(events: &OwnedFd) -> Vec<String> {
+    let (mut buffer, mut names) = ([MaybeUninit::uninit(); 4096], Vec::new());
+    let mut reader = inotify::Reader::new(events, &mut buffer);
+    while let Ok(event) = reader.next() {
+        let name = event.file_name().and_then(|file| file.to_str().ok()?.strip_suffix(".json"));
+        names.extend(name.filter(|name| !has_file(name)).map(str::to_owned));
+    }
+    names
+}
+
+/// Deletes removed networks that are in the way of a new one. Podman creates no network whose name it has.
+pub(super) fn prune_conflicts(client: &Attachments, name: &str, subnets: &[IpNet]) -> Result<()> {
+    prune(client, |other, network| {
+        other == name || subnets.iter().any(|subnet| network.overlaps(subnet)) && !has_file(other)
+    })
+}
+
+fn prune(client: &Attachments, is_removed: impl Fn(&str, &NetworkSummary) -> bool) -> Result<()> {
+    client.remove_stale(PODMAN_PREFIX)?;
+    for network in client.call(AsyncClient::networks)? {
+        let mark = client.call(async |api| api.record(&network.name, MARK).await)?;
+        if mark.is_some_and(|name| is_removed(&name, &network))
+            && let Err(error) = client.call(async |api| api.delete_network(&network.name).await)
+        {
+            tracing::warn!(%error, "keeping a network that Podman has removed");
+        }
+    }
+    Ok(())
+}
+
+/// As [`Attachments::network`], for Podman's network `owner`. It marks only a network of its own:
+/// an overlay belongs to other hosts too, and one that `-o name` selects to other networks.
+pub(super) fn find_or_create(
+    client: &Attachments,
+    owner: &str,
+    keys: &Keys,
+    required: &Keys,
+) -> Result<Network> {
+    let name = super::name(keys);
+    let is_new = client.call(async |api| api.network(name).await)?.is_none();
+    let network = client.network(name, keys, required)?;
+    if name != owner {
+        client.call(async |api| api.delete_record(name, MARK).await)?;
+    } else if is_new
+        && network.driver != "overlay"
+        && let Err(error) = client.call(async |api| api.put_record(name, MARK, owner).await)
+    {
+        tracing::warn!(%error, "`podman network rm` will not remove heddle's network `{name}`");
+    }
+    Ok(network)
+}
+
+/// The first /24 of Podman's default pools, or else of 172.16.0.0/16, that overlaps no network of
+/// heddle or Podman and no route of the host.
+pub(super) fn free_subnet(client: &Attachments) -> Result<IpNet> {
+    let networks = client.call(AsyncClient::networks)?;
+    let routes = Netlink::open().and_then(|mut netlink| netlink.destinations());
+    let routes = routes.map_err(|error| Code::Io.error(error))?.into_iter();
+    // Shorter prefixes are default routes, or the halves of one that a VPN installs.
+    let routes = routes.filter(|(_, length)| *length >= 8);
+    let routes = routes.filter_map(|(address, length)| IpNet::new(address, length).ok());
+    let used: Vec<IpNet> = routes.chain(podman_subnets()).collect();
+    let is_free = |subnet: &IpNet| {
+        !networks.iter().any(|network| network.overlaps(subnet))
+            && !used.iter().any(|other| other.contains(subnet) || subnet.contains(other))
+    };
+    let pools = (89..=255).map(|second| (10, second)).chain([(172, 16)]);
+    let addresses = pools.flat_map(|(a, b)| (0..=255).map(move |c| Ipv4Addr::new(a, b, c, 0)));
+    let subnet = addresses.map(|address| IpNet::new_assert(address.into(), 24)).find(is_free);
+    subnet.ok_or_else(|| Code::InvalidConfig.error("no subnet is free; name one with --subnet"))
+}
+
+/// The subnets of all of Podman's networks. A bridge without containers has no route.
+fn podman_subnets() -> impl Iterator<Item = IpNet> {
+    let files = fs::read_dir(NETWORK_DIRECTORY).into_iter().flatten().flatten();
+    let texts = files.filter_map(|file| fs::read_to_string(file.path()).ok());
+    let networks = texts.filter_map(|text| super::read::<super::Network>(&text).ok());
+    networks.flat_map(|network| network.prefixes())
+}
+
+fn has_file(name: &str) -> bool {
+    Path::new(&format!("{NETWORK_DIRECTORY}/{name}.json")).exists()
+}

@@ -1,0 +1,212 @@
+//! Real Podman and netavark. The scenarios also run with Podman's bridge driver, which is the
+//! expected behaviour.
+
+use std::env;
+
+use tests::prelude::*;
+
+use super::tutorial::{SYSTEMD, run_blocks};
+
+/// Installs Podman from `$root`, and imports an image that replies with its host name.
+const INSTALL: &str = r#"
+    set -e
+    ln -s "$root/usr/bin/podman" /usr/local/bin
+    # Podman's locks.
+    mount -t tmpfs tmpfs /dev/shm
+    rm -rf /etc/containers && mkdir /etc/containers && cd /etc/containers
+    echo '{"default": [{"type": "insecureAcceptAnything"}]}' > policy.json
+    printf '[storage]\ndriver = "vfs"\nrunroot = "/run/containers"\ngraphroot = "/var/lib/containers"\n' > storage.conf
+    cat > containers.conf <<END
+[containers]
+default_ulimits = ["nofile=1024:1024", "nproc=1024:1024"]
+pids_limit = 0
+[engine]
+helper_binaries_dir = ["$root/usr/lib/podman", "/usr/libexec/podman"]
+cgroup_manager = "cgroupfs"
+events_logger = "none"
+runtime = "runc"
+END
+    mkdir -p /tmp/image/{bin,www/cgi-bin} && cd /tmp/image
+    cp /bin/busybox bin
+    for tool in sh httpd hostname wget; do ln -s busybox bin/$tool; done
+    printf '#!/bin/sh\necho\nhostname\n' > www/cgi-bin/index.cgi
+    printf '#!/bin/sh\ntrap exit TERM\nhttpd -f -p 80 -h /www & wait\n' > serve
+    chmod +x www/cgi-bin/index.cgi serve
+    tar -c . | podman import --change 'CMD ["/serve"]' - busybox
+    podman tag busybox nginx
+"#;
+
+/// A host with Podman, and a client on its LAN.
+struct Podman {
+    bed: Testbed<Lan<2>>,
+    driver: &'static str,
+}
+
+impl Podman {
+    fn install(driver: &'static str) -> Self {
+        let root = env::var("HEDDLE_PODMAN").expect("`tests/run podman` unpacks Podman");
+        let podman = Self { bed: Testbed::lan(), driver };
+        podman.run(&format!("root='{root}'\n{INSTALL}"));
+        // netavark would ask the stand-in for systemd to start its DNS server.
+        if driver == "heddle" {
+            podman.run(SYSTEMD);
+        }
+        podman
+    }
+
+    fn start(driver: &'static str) -> Self {
+        let podman = Self::install(driver);
+        if driver == "heddle" {
+            podman.run("heddle setup");
+        }
+        podman
+    }
+
+    fn host(&self) -> &Machine {
+        &self.bed.hosts[0]
+    }
+
+    fn run(&self, line: &str) -> String {
+        self.host().run(line)
+    }
+
+    /// Creates a network, and returns its subnets.
+    fn network(&self, name: &str, flags: &str) -> String {
+        self.run(&format!("podman network create -d {} {flags} {name}", self.driver));
+        let format = "{{range .Subnets}}{{.Subnet}} {{end}}";
+        self.run(&format!("podman network inspect -f '{format}' {name}"))
+    }
+
+    fn container(&self, name: &str, flags: &str) {
+        self.run(&format!("podman run -d --name {name} --hostname {name} {flags} busybox"));
+    }
+
+    /// The reply of the server that a container reaches at `address`.
+    fn fetch(&self, container: &str, address: &str) -> String {
+        self.host().retry(&format!("timeout 10 podman exec {container} wget -qO- {address}"))
+    }
+
+    fn assert_unknown(&self, container: &str, name: &str) {
+        let line = format!("podman exec {container} wget -qO- {name}.dns.podman.");
+        self.host()
+            .retry(&format!("! timeout 10 {line} 2> /tmp/error && grep 'bad address' /tmp/error"));
+    }
+
+    fn fetch_from_lan(&self, port: u16) -> String {
+        self.bed.hosts[1].retry(&format!("curl -sf -m 3 192.0.2.11:{port}"))
+    }
+}
+
+impl Drop for Podman {
+    /// The containers' cgroups would outlive the host.
+    fn drop(&mut self) {
+        self.host().try_run("podman pod rm -aft 0; podman rm -aft 0");
+    }
+}
+
+#[test]
+fn the_commands_of_the_manual_work() {
+    let podman = Podman::install("heddle");
+    assert_eq!(run_blocks(&podman.bed.hosts, include_str!("../../../docs/podman.md")), [10]);
+}
+
+test_cases! {
+    #[ignore = "slow"] heddle_serves_containers_in_two_networks: two_networks("heddle"),
+    #[ignore = "slow"] the_bridge_serves_containers_in_two_networks: two_networks("bridge"),
+    #[ignore = "slow"] heddle_serves_pods: pods("heddle"),
+    #[ignore = "slow"] the_bridge_serves_pods: pods("bridge"),
+    #[ignore = "slow"] heddle_assigns_and_reuses_subnets: subnets("heddle"),
+    #[ignore = "slow"] the_bridge_assigns_and_reuses_subnets: subnets("bridge"),
+}
+
+fn two_networks(driver: &'static str) {
+    let podman = Podman::start(driver);
+    podman.network("front", "");
+    podman.network("back", "--subnet 10.67.0.0/24");
+    podman.network("vault", "--internal");
+    podman.container("proxy", "--network front");
+    podman.container("db", "--network back --network-alias sql");
+    podman.container("app", "--network front --network back:ip=10.67.0.67 -p 8080:80");
+    let assert_is_in_both = || {
+        for (name, reply) in [("proxy", "proxy"), ("db.dns.podman", "db"), ("sql", "db")] {
+            assert_eq!(podman.fetch("app", name), reply);
+        }
+        assert_eq!(podman.fetch("db", "app"), "app");
+        assert_eq!(podman.fetch_from_lan(8080), "app");
+    };
+    assert_is_in_both();
+    podman.assert_unknown("proxy", "db");
+
+    let format = "{{range .NetworkSettings.Networks}}{{.IPAddress}} {{.MacAddress}} {{end}}";
+    let addresses = || podman.run(&format!("podman inspect -f '{format}' app"));
+    let before = addresses();
+    podman.run("podman network reload app");
+    assert_eq!(addresses(), before);
+    assert_is_in_both();
+
+    for (network, lost, kept) in [("front", "proxy", "db"), ("back", "db", "proxy")] {
+        podman.run(&format!("podman network disconnect {network} app"));
+        podman.assert_unknown("app", lost);
+        assert_eq!(podman.fetch("app", kept), kept);
+        assert_eq!(podman.fetch_from_lan(8080), "app");
+        podman.run(&format!("podman network connect {network} app"));
+        assert_is_in_both();
+    }
+
+    podman.run("podman rm -f app");
+    podman.container("next", "--network vault -p 8080:80");
+    podman.run("podman network connect front next");
+    assert_eq!(podman.fetch_from_lan(8080), "next");
+    assert_eq!(podman.fetch("next", "proxy"), "proxy");
+}
+
+fn pods(driver: &'static str) {
+    let podman = Podman::start(driver);
+    podman.network("front", "");
+    podman.run("podman pod create --name shop --network front -p 8080:80");
+    podman.run("podman run -d --pod shop --name server busybox");
+    podman.container("client", "--network front");
+    for _ in 0..2 {
+        assert_eq!(podman.fetch("client", "shop"), "shop");
+        assert_eq!(podman.fetch("server", "client.dns.podman"), "client");
+        assert_eq!(podman.fetch_from_lan(8080), "shop");
+        podman.run("podman pod restart shop");
+    }
+}
+
+fn subnets(driver: &'static str) {
+    let podman = Podman::start(driver);
+    podman.run("ip address add 10.89.0.1/24 dev eth0 && podman network create -d bridge idle");
+    assert_eq!(podman.network("first", ""), "10.89.2.0/24");
+    assert_eq!(podman.network("second", ""), "10.89.3.0/24");
+    let assert_works = |network: &str| {
+        podman.container("web", &format!("--network {network} -p 8080:80"));
+        assert_eq!(podman.fetch_from_lan(8080), "web");
+        let address = podman.run("podman exec web hostname -i");
+        assert_eq!(podman.host().retry(&format!("curl -sf -m 3 {address}")), "web");
+    };
+    assert_works("first");
+    podman.run("podman network rm -f first second");
+    assert_eq!(podman.network("first", "--subnet 10.66.0.0/24"), "10.66.0.0/24");
+    podman.network("third", "--subnet 10.89.2.0/24");
+    assert_works("third");
+    podman.host().retry("podman network create -d bridge --subnet 10.89.3.0/24 fourth");
+}
+
+#[test]
+#[ignore = "slow"]
+fn networks_that_were_removed_while_heddle_was_stopped_are_replaced() {
+    let podman = Podman::start("heddle");
+    podman.run("heddle network create --subnet 10.68.0.0/24 own");
+    podman.network("own", "");
+    podman.network("kept", "--subnet 10.65.0.0/24");
+    podman.network("name", "--subnet 10.66.0.0/24");
+    podman.network("subnet", "--subnet 10.67.0.0/24");
+    podman.run("heddle stop && podman network rm own name subnet");
+    podman.host().retry("! pidof heddle");
+    podman.run("systemctl restart heddle.service");
+    assert_eq!(podman.network("name", "--subnet 10.64.0.0/14"), "10.64.0.0/14");
+    assert_eq!(podman.network("own", ""), "10.68.0.0/24");
+    let names = podman.run("heddle show networks | awk '$2 == \"api\" { print $1 }'");
+    assert_eq!(names, "kept\nname\nown");
+}
