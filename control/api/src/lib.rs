@@ -89,8 +89,8 @@ pub struct Api {
     viewer_slots: Semaphore,
     /// Limits the clients that watch plugin data.
     watcher_slots: Arc<Semaphore>,
-    /// Whether a trace is running.
-    is_tracing: Rc<Cell<bool>>,
+    /// Held by the running trace.
+    trace_slot: Arc<Semaphore>,
     capture_state: Rc<Cell<capture::CaptureState>>,
     /// Serialises the port conflict search and the cluster health check.
     doctor_lock: Mutex<()>,
@@ -109,7 +109,7 @@ impl Api {
             daemon,
             viewer_slots: Semaphore::new(MAX_CLIENTS / 2),
             watcher_slots: Arc::new(Semaphore::new(records::MAX_WATCHERS)),
-            is_tracing: Rc::default(),
+            trace_slot: Arc::new(Semaphore::new(1)),
             capture_state: Rc::default(),
             doctor_lock: Mutex::default(),
             probe_lock: Mutex::default(),

@@ -4,8 +4,9 @@
 //! Each worker writes to its own bounded ring and never blocks: records that do not fit are lost.
 //! The rings are drained on a timer, and only while there is a client.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use daemon::Daemon;
@@ -16,6 +17,7 @@ use pipelines::observe::filter::Filter;
 use pipelines::observe::trace::{TraceEvent, Tracer};
 use rtrb::{Consumer, RingBuffer};
 use serde_json::{Value, json};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::mpsc::{Sender, channel};
 use tokio::time::timeout;
 
@@ -30,9 +32,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const QUEUE_LEN: usize = 64;
 /// How long port and network names are cached.
 const NAMES_TTL: Duration = Duration::from_secs(1);
-
-/// Marks a trace as active until it is dropped.
-struct TraceGuard(Rc<Cell<bool>>);
 
 /// The consumer of one worker's trace ring.
 struct RingReader {
@@ -49,7 +48,7 @@ struct Trace {
     /// The number of packets still to report; `None` is unlimited.
     remaining: Option<u64>,
     lines: Sender<Bytes>,
-    _guard: TraceGuard,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Api {
@@ -63,15 +62,13 @@ impl Api {
         };
         let filter = parse_filter(&[filter_text], self.daemon.borrow().switch().inventory.model());
         let filter = filter.map_err(ApiResponse::bad_request)?;
-        if self.is_tracing.replace(true) {
-            let error = "a trace is already running; only one can run at a time";
-            return Err(ApiResponse::conflict(error));
-        }
-        let guard = TraceGuard(Rc::clone(&self.is_tracing));
+        let permit = Arc::clone(&self.trace_slot).try_acquire_owned().map_err(|_| {
+            ApiResponse::conflict("a trace is already running; only one can run at a time")
+        })?;
         let readers = install_tracers(&self.daemon.borrow(), filter)?;
         let (lines, client) = channel(QUEUE_LEN);
         let daemon = Rc::clone(&self.daemon);
-        let trace = Trace { daemon, readers, remaining, lines, _guard: guard };
+        let trace = Trace { daemon, readers, remaining, lines, _permit: permit };
         tokio::task::spawn_local(trace.run());
         Ok(ApiResponse::lines(client))
     }
@@ -153,12 +150,6 @@ impl RingReader {
             self.pending.push(event);
         }
         packets
-    }
-}
-
-impl Drop for TraceGuard {
-    fn drop(&mut self) {
-        self.0.set(false);
     }
 }
 

@@ -1,6 +1,6 @@
 //! The snapshot of all counters that the control thread takes for a scrape.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -18,7 +18,7 @@ use super::ports::{self, Sums};
 use crate::show::counters::{self, Balanced, Counts, Learned};
 use crate::show::dns::Questions;
 use crate::show::workers::Worker;
-use crate::show::{cluster, connections, keys, peers, sas, services, workers};
+use crate::show::{cluster, connections, keys, networks, peers, sas, services, workers};
 
 /// Maximum number of objects of one kind that get their own series.
 pub(super) const MAX_OBJECTS_PER_KIND: usize = 2000;
@@ -115,11 +115,7 @@ impl MetricsSnapshot {
     fn read_objects(&mut self, daemon: &Daemon) {
         let switch = daemon.switch();
         let model = switch.inventory.model();
-        let mut endpoints: HashMap<&str, usize> = HashMap::new();
-        for endpoint in model.members() {
-            *endpoints.entry(&endpoint.spec.network).or_default() += 1;
-        }
-        let count = |name: &str| endpoints.get(name).copied().unwrap_or_default();
+        let count = networks::endpoint_counts(model);
         let network =
             |object: &Arc<model::Network>| network(switch, object, count(&object.spec.name));
         self.networks = self.limited_rows("networks", model.networks.values(), network);

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::super::tests::{Client, with_server};
 use super::document;
+use crate::show::Topic;
 
 const FILE: &str = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n\
                     [[port]]\nnetwork = \"web\"\nname = \"web-1\"\nkind = \"memory\"\n\
@@ -13,106 +14,73 @@ const FILE: &str = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = 
                     [[network]]\nname = \"far\"\ndriver = \"overlay\"\nsubnets = [\"10.7.0.0/24\"]\n\
                     [cluster]\nlisten = \"127.0.0.67:46768\"\n";
 
-/// Every call, in an order in which all succeed: the method, the documented path, the object's name
-/// or the query, and the body.
-const SUCCESSFUL_CALLS: &[(&str, &str, &str, &str)] = &[
-    ("post", "/v1/networks", "", r#"{"name": "n", "driver": "bridge", "subnets": "10.8.0.0/24"}"#),
-    ("get", "/v1/networks/{name}", "n", ""),
-    ("patch", "/v1/networks/{name}", "n", r#"{"isolated": false, "mtu": null}"#),
-    ("put", "/v1/networks/{name}/records/{table}/{key}", "n", r#"{"value": "v"}"#),
-    ("get", "/v1/networks/{name}/records/{table}", "n", ""),
-    ("delete", "/v1/networks/{name}/records/{table}/{key}", "n", ""),
-    ("post", "/v1/endpoints", "", r#"{"name": "e", "network": "n", "kind": "memory"}"#),
-    ("get", "/v1/endpoints/{name}", "e", ""),
-    ("patch", "/v1/endpoints/{name}", "e", r#"{"aliases": ["db"]}"#),
-    ("post", "/v1/peers", "", r#"{"name": "p", "address": "127.0.0.68"}"#),
-    ("get", "/v1/peers/{name}", "p", ""),
-    ("patch", "/v1/peers/{name}", "p", r#"{"address": "127.0.0.69"}"#),
-    (
-        "post",
-        "/v1/remotes",
-        "",
-        r#"{"name": "r", "network": "far", "peer": "p", "address": "10.7.0.9"}"#,
-    ),
-    ("get", "/v1/remotes/{name}", "r", ""),
-    ("patch", "/v1/remotes/{name}", "r", r#"{"aliases": "db"}"#),
-    (
-        "post",
-        "/v1/services",
-        "",
-        r#"{"name": "s", "network": "n", "ports": [{"target": 80}], "backends": [{"endpoint": "e"}]}"#,
-    ),
-    ("get", "/v1/services/{name}", "s", ""),
-    ("patch", "/v1/services/{name}", "s", r#"{"backends": {"e": {"weight": 2}}}"#),
-    ("get", "/v1/ports", "", ""),
-    ("get", "/v1/networks", "", ""),
-    ("get", "/v1/endpoints", "", ""),
-    ("get", "/v1/remotes", "?limit=7", ""),
-    ("get", "/v1/fdb", "?limit=1", ""),
-    ("get", "/v1/neighbors", "", ""),
-    ("get", "/v1/groups", "", ""),
-    ("get", "/v1/rules", "", ""),
-    ("get", "/v1/peers", "", ""),
-    ("get", "/v1/sas", "", ""),
-    ("get", "/v1/keys", "", ""),
-    ("get", "/v1/services", "", ""),
-    ("get", "/v1/connections", "", ""),
-    ("get", "/v1/duplicates", "", ""),
-    ("get", "/v1/dns", "", ""),
-    ("get", "/v1/flows", "?limit=7", ""),
-    ("get", "/v1/drops", "", ""),
-    ("get", "/v1/counters", "", ""),
-    ("get", "/v1/workers", "", ""),
-    ("get", "/v1/secrets", "", ""),
-    ("get", "/v1/doctor", "", ""),
-    ("post", "/v1/doctor", "", ""),
-    (
-        "post",
-        "/v1/explain",
-        "",
-        r#"{"packet": {"flow": {"protocol": "tcp", "source": "e:67", "destination": "10.8.0.1:80"}}}"#,
-    ),
-    ("delete", "/v1/services/{name}", "s", ""),
-    ("delete", "/v1/remotes/{name}", "r", ""),
-    ("delete", "/v1/peers/{name}", "p", ""),
-    ("delete", "/v1/endpoints/{name}", "e", ""),
-    ("delete", "/v1/networks/{name}", "n", ""),
-    ("get", "/v1/trace", "?count=0", ""),
-    ("get", "/v1/capture", "?port=all&count=0", ""),
-    ("post", "/v1/reload", "", ""),
-    ("post", "/v1/cluster/init", "", ""),
-    ("get", "/v1/cluster", "", ""),
-    ("post", "/v1/cluster/token", "", r#"{"role": "worker", "rotate": true}"#),
-    ("get", "/v1/cluster/pools", "", ""),
-    ("post", "/v1/cluster/pools", "", r#"{"pools": [{"base": "10.64.0.0/10", "length": 24}]}"#),
-    ("post", "/v1/cluster/rotate-keys", "", ""),
-    ("get", "/v1/cluster/health", "", ""),
-    ("post", "/v1/cluster/rotate-ca", "", ""),
-    ("post", "/v1/cluster/backup", "", ""),
-    ("put", "/v1/swarm/nodes", "", r#"{"host": 1, "node": {"swarm": "s", "id": "n"}}"#),
-    ("put", "/v1/swarm/address", "", r#"{"address": null}"#),
-    ("put", "/v1/swarm/network", "", r#"{"name": "far"}"#),
-    ("get", "/v1/swarm", "", ""),
-    ("put", "/v1/swarm/services", "", r#"{"swarm": "s", "revision": 0, "services": {"a": null}}"#),
-    (
-        "put",
-        "/v1/swarm/tasks",
-        "",
-        r#"{"tasks": [{"endpoint": "e", "service": "a", "state": "ready"}]}"#,
-    ),
-    ("post", "/v1/cluster/leave", "", r#"{"force": true}"#),
-    ("post", "/v1/stop", "", r#"{"detach": false}"#),
+/// Calls that create an object of each kind. A call is a method, a path below `/v1/` and a body. An
+/// object's name is in braces.
+const CREATING_CALLS: &[&str] = &[
+    r#"post networks {"name": "n", "driver": "bridge", "subnets": "10.8.0.0/24"}"#,
+    "get networks/{n}",
+    r#"patch networks/{n} {"isolated": false, "mtu": null}"#,
+    r#"put networks/{n}/records/{table}/{key} {"value": "v"}"#,
+    "get networks/{n}/records/{table}",
+    "delete networks/{n}/records/{table}/{key}",
+    r#"post endpoints {"name": "e", "network": "n", "kind": "memory"}"#,
+    "get endpoints/{e}",
+    r#"patch endpoints/{e} {"aliases": ["db"]}"#,
+    r#"post peers {"name": "p", "address": "127.0.0.68"}"#,
+    "get peers/{p}",
+    r#"patch peers/{p} {"address": "127.0.0.69"}"#,
+    r#"post remotes {"name": "r", "network": "far", "peer": "p", "address": "10.7.0.9"}"#,
+    "get remotes/{r}",
+    r#"patch remotes/{r} {"aliases": "db"}"#,
+    r#"post services {"name": "s", "network": "n", "ports": [{"target": 80}], "backends": [{"endpoint": "e"}]}"#,
+    "get services/{s}",
+    r#"patch services/{s} {"backends": {"e": {"weight": 2}}}"#,
+];
+
+/// The other calls, except those of topics, in an order in which all succeed.
+const SUCCESSFUL_CALLS: &[&str] = &[
+    "get endpoints",
+    "get remotes?limit=7",
+    "get secrets",
+    "get doctor",
+    "post doctor",
+    r#"post explain {"packet": {"flow": {"protocol": "tcp", "source": "e:67", "destination": "10.8.0.1:80"}}}"#,
+    "delete services/{s}",
+    "delete remotes/{r}",
+    "delete peers/{p}",
+    "delete endpoints/{e}",
+    "delete networks/{n}",
+    "get trace?count=0",
+    "get capture?port=all&count=0",
+    "post reload",
+    "post cluster/init",
+    "get cluster",
+    r#"post cluster/token {"role": "worker", "rotate": true}"#,
+    "get cluster/pools",
+    r#"post cluster/pools {"pools": [{"base": "10.64.0.0/10", "length": 24}]}"#,
+    "post cluster/rotate-keys",
+    "get cluster/health",
+    "post cluster/rotate-ca",
+    "post cluster/backup",
+    r#"put swarm/nodes {"host": 1, "node": {"swarm": "s", "id": "n"}}"#,
+    r#"put swarm/address {"address": null}"#,
+    r#"put swarm/network {"name": "far"}"#,
+    "get swarm",
+    r#"put swarm/services {"swarm": "s", "revision": 0, "services": {"a": null}}"#,
+    r#"put swarm/tasks {"tasks": [{"endpoint": "e", "service": "a", "state": "ready"}]}"#,
+    r#"post cluster/leave {"force": true}"#,
+    r#"post stop {"detach": false}"#,
 ];
 
 /// Calls that need another host or a running capture to succeed, with their expected error
 /// statuses.
-const FAILING_CALLS: &[(&str, &str, &str, u16)] = &[
-    ("post", "/v1/cluster/join", r#"{"token": "heddle", "manager": "127.0.0.68"}"#, 400),
-    ("post", "/v1/cluster/appoint", r#"{"host": "x", "role": "worker"}"#, 409),
-    ("post", "/v1/cluster/dismiss", r#"{"host": "x"}"#, 409),
-    ("post", "/v1/cluster/recover", "{}", 409),
-    ("delete", "/v1/capture", "", 404),
-    ("post", "/v1/upgrade", "{}", 409),
+const FAILING_CALLS: &[(&str, u16)] = &[
+    (r#"post cluster/join {"token": "heddle", "manager": "127.0.0.68"}"#, 400),
+    (r#"post cluster/appoint {"host": "x", "role": "worker"}"#, 409),
+    (r#"post cluster/dismiss {"host": "x"}"#, 409),
+    ("post cluster/recover {}", 409),
+    ("delete capture", 404),
+    ("post upgrade {}", 409),
 ];
 
 #[test]
@@ -120,24 +88,25 @@ fn every_route_matches_the_openapi_document() {
     let document = document();
     let mut tested = BTreeSet::new();
     with_server(FILE, async |client, _| {
-        for &(method, path, name_or_query, body) in SUCCESSFUL_CALLS {
-            let status = call(&document, &client, method, path, name_or_query, body).await;
-            assert!((200..300).contains(&status), "{method} {path}: {status}");
-            tested.insert((path, method));
+        let topics =
+            Topic::ALL.map(|topic| format!("get {}?limit=1&names=containers", topic.name()));
+        for line in
+            [CREATING_CALLS, &topics.each_ref().map(String::as_str), SUCCESSFUL_CALLS].concat()
+        {
+            let status = call(&document, &client, line, &mut tested).await;
+            assert!((200..300).contains(&status), "{line}: {status}");
         }
-        for &(method, path, body, expected) in FAILING_CALLS {
-            let status = call(&document, &client, method, path, "", body).await;
-            assert_eq!(status, expected, "{method} {path}");
-            tested.insert((path, method));
+        for &(line, expected) in FAILING_CALLS {
+            assert_eq!(call(&document, &client, line, &mut tested).await, expected, "{line}");
         }
         let documented = document["paths"].as_object().unwrap().iter();
         let documented = documented.flat_map(|(path, item)| {
-            item.as_object().unwrap().keys().map(|method| (path.as_str(), method.as_str()))
+            item.as_object().unwrap().keys().map(|method| (path.clone(), method.clone()))
         });
         assert_eq!(documented.collect::<BTreeSet<_>>(), tested);
-        for &(path, _) in &tested {
+        for (path, _) in &tested {
             for method in ["get", "post", "patch", "delete", "put"] {
-                if !tested.contains(&(path, method)) {
+                if !tested.contains(&(path.clone(), method.to_owned())) {
                     let path = path.replace(['{', '}'], "");
                     let (status, body) =
                         client.call(&format!("{} {path}", method.to_uppercase()), "").await;
@@ -148,24 +117,27 @@ fn every_route_matches_the_openapi_document() {
     });
 }
 
-/// Makes a call, and validates its request and response against the document.
+/// Makes a call, validates its request and response against the document, and records its route.
 async fn call(
     document: &Value,
     client: &Client,
-    method: &str,
-    path: &str,
-    name_or_query: &str,
-    body: &str,
+    line: &str,
+    tested: &mut BTreeSet<(String, String)>,
 ) -> u16 {
+    let mut words = line.splitn(3, ' ');
+    let [method, target, body] = [(); 3].map(|()| words.next().unwrap_or_default());
+    // The first braces hold the object's name.
+    let path = &match target.split_once('{').zip(target.split_once('}')) {
+        Some(((before, _), (_, after))) => format!("/v1/{before}{{name}}{after}"),
+        None => format!("/v1/{}", target.split('?').next().unwrap()),
+    };
+    tested.insert((path.clone(), method.to_owned()));
     let operation = &document["paths"][path][method];
     if !body.is_empty() {
         let schema = &operation["requestBody"]["content"]["application/json"]["schema"];
         assert_valid(document, schema, &serde_json::from_str(body).unwrap(), path);
     }
-    let target = match path.contains("{name}") {
-        true => path.replace("{name}", name_or_query).replace(['{', '}'], ""),
-        false => format!("{path}{name_or_query}"),
-    };
+    let target = format!("/v1/{}", target.replace(['{', '}'], ""));
     let (status, response_body) =
         client.call(&format!("{} {target}", method.to_uppercase()), body).await;
     let response = &operation["responses"][status.to_string()];

@@ -150,45 +150,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_and_their_roles_are_shown() {
-        let member = |number: u8, role, decides| Member {
-            host: HostId(number.into()),
-            name: format!("host-{number}"),
-            role,
-            decides,
-            leads: number == 1,
-            state: if number == 3 { Liveness::Dead } else { Liveness::Alive },
-            state_for: (number != 2).then_some(67),
-            address: SocketAddr::from(([192, 0, 2, number], 7946)),
-            underlay: vec![IpAddr::from([192, 0, 2, number])],
-            fingerprint: Fingerprint([number; 32]),
-            version: 1,
-        };
-        let members = vec![
-            member(1, Role::Manager, true),
-            member(2, Role::Manager, false),
-            member(3, Role::Worker, false),
-        ];
+    fn convergence_has_the_median_and_the_maximum() {
         let convergence = Convergence::of([3, 1, 2].map(Duration::from_millis).into_iter(), 0);
         assert_eq!((convergence.median_us, convergence.slowest_us), (2_000, 3_000));
-        let view = View { host: Some(HostId(2)), members, refused: 0, convergence };
-        let text = view.table().to_string();
-        let lines: Vec<_> =
-            text.lines().map(|line| line.split("  sha256").next().unwrap()).collect();
-        let expected = [
-            "HOST  NAME                ROLE                 STATE      ADDRESS         FINGERPRINT",
-            "1     host-1              manager, leader      alive 67s  192.0.2.1:7946",
-            "2     host-2 (this host)  manager (promoting)  alive      192.0.2.2:7946",
-            "3     host-3              worker               dead 67s   192.0.2.3:7946",
-        ];
-        assert_eq!(lines, expected);
-        let mut partitioned = view.clone();
-        partitioned.members[1].decides = true;
-        partitioned.members[1].state = Liveness::Dead;
-        let text = partitioned.table().to_string();
-        assert!(text.contains("manager, no quorum  alive") && !text.contains("leader"), "{text}");
-        let json = serde_json::to_value(&view).unwrap();
-        assert_eq!(serde_json::from_value::<View>(json).unwrap(), view);
-        assert_eq!(View::default().table().to_string(), "this host is not in a cluster\n");
     }
 }

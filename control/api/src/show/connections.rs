@@ -143,36 +143,3 @@ pub(crate) const fn state_label(phase: Phase) -> &'static str {
         Phase::Closing | Phase::ClientGone | Phase::BackendGone => "closing",
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn connections_are_shown_in_columns() {
-        let connection = Connection {
-            network: "web".to_owned(),
-            protocol: "tcp".to_owned(),
-            client: "10.0.9.65:40000".parse().unwrap(),
-            service: "10.0.9.2:80".parse().unwrap(),
-            backend: "10.0.9.66:8080".parse().unwrap(),
-            state: "open".to_owned(),
-        };
-        let expected = "\
-NETWORK  PROTOCOL  CLIENT           SERVICE      BACKEND         STATE
-web      tcp       10.0.9.65:40000  10.0.9.2:80  10.0.9.66:8080  open
-and 3 more
-top clients:
-  3  10.0.9.65 in web
-  1  10.0.9.67 in web
-";
-        let client = |(address, connections): (&str, usize)| Client {
-            network: "web".to_owned(),
-            address: address.parse().unwrap(),
-            connections,
-        };
-        let clients = [("10.0.9.65", 3), ("10.0.9.67", 1)].map(client).to_vec();
-        let view = View { connections: vec![connection], omitted: 3, capacity: 67, clients };
-        assert_eq!(view.text(), expected);
-    }
-}

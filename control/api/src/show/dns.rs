@@ -113,31 +113,3 @@ impl From<&Counters> for Questions {
         }
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn dns_names_are_listed_above_the_query_counters() {
-        let name = |name: &str, addresses: &[&str]| Name {
-            network: "web".to_owned(),
-            name: name.to_owned(),
-            addresses: addresses.iter().map(|address| address.parse().unwrap()).collect(),
-        };
-        let names = vec![name("db", &["10.0.9.2", "fd00:9::2"]), name("idle", &[])];
-        let questions = Questions { received: 67, own: 60, forwarded: 7, ..Questions::default() };
-        let view = View { names, more: true, questions, cached: 5, under_way: 1, containers: 2 };
-        let expected = "\
-NETWORK  NAME  ADDRESSES
-web      db    10.0.9.2 fd00:9::2
-web      idle
-and more; raise --limit to show them
-
-67 queries: 60 answered by heddle, 0 from the cache, 7 forwarded
-0 failed, 0 refused, 0 over the limit, 0 responses lost, 0 mismatched responses
-5 responses cached, 1 queries in flight, 127.0.0.11 in 2 containers
-";
-        assert_eq!(view.text(), expected);
-    }
-}

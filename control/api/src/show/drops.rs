@@ -87,25 +87,3 @@ fn count_by_port(switch: &Switch, reason: Reason) -> (u64, Vec<AtPort>) {
     let top_ports = ports.into_iter().take(MAX_PORTS_PER_REASON);
     (total, top_ports.map(|(count, port)| AtPort { port, count }).collect())
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn drop(reason: &str, count: u64) -> Drop {
-        let ports = vec![AtPort { port: "web-1".to_owned(), count }];
-        Drop { reason: reason.to_owned(), count, ports, sentence: "It was.".to_owned() }
-    }
-
-    #[test]
-    fn table_omits_reasons_without_drops() {
-        let view = View { drops: vec![drop("spoofed_mac", 67), drop("runt", 0)] };
-        let expected = "\
-REASON       COUNT  PORTS       DESCRIPTION
-spoofed_mac     67  web-1 (67)  It was.
-";
-        assert_eq!(view.table().to_string(), expected);
-        let no_drops = View { drops: vec![drop("runt", 0)] };
-        assert_eq!(no_drops.table().to_string(), "nothing was dropped\n");
-    }
-}

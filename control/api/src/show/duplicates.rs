@@ -108,33 +108,3 @@ impl Duplicate {
         }
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn duplicates_show_the_home_port_and_the_other_port() {
-        let duplicate = |mac: &str, state, belongs: Option<&str>, held| Duplicate {
-            network: "web".to_owned(),
-            mac: mac.to_owned(),
-            belongs: belongs.map(str::to_owned),
-            seen_at: "host-c".to_owned(),
-            state,
-            count: 67,
-            age: 5,
-            held,
-        };
-        let duplicates = vec![
-            duplicate("02:42:0a:00:09:41", State::Damped, Some("web-1"), Some(25)),
-            duplicate("02:42:0a:00:09:42", State::Misplaced, None, None),
-        ];
-        let expected = "\
-NETWORK  MAC                HOME PORT  SEEN ON  STATE      COUNT  AGE  HOLD-DOWN
-web      02:42:0a:00:09:41  web-1      host-c   damped        67   5s        25s
-web      02:42:0a:00:09:42  -          host-c   misplaced     67   5s          -
-and 3 events not recorded (too many at once)
-";
-        assert_eq!(View { duplicates, missed: 3 }.text(), expected);
-    }
-}

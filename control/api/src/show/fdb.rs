@@ -52,10 +52,8 @@ pub enum Kind {
 impl View {
     /// Builds the view, with at most `limit` entries.
     pub fn of(switch: &Switch, limit: usize) -> Self {
-        let networks = switch.inventory.model().segments();
-        let ports: HashMap<PortId, &str> = switch.inventory.model().ports().collect();
         let mut fdb: Vec<Station> = configured_entries(switch).take(limit).collect();
-        let mut learned = learned_entries(switch, &networks, &ports);
+        let mut learned = learned_entries(switch);
         fdb.extend(learned.by_ref().take(limit - fdb.len()));
         let omitted = configured_entries(switch).count().saturating_sub(limit) + learned.count();
         fdb.sort();
@@ -98,11 +96,9 @@ fn configured_entries(switch: &Switch) -> impl Iterator<Item = Station> + '_ {
 }
 
 /// The learned entries, except those of an earlier port generation, which await removal.
-fn learned_entries<'a>(
-    switch: &'a Switch,
-    networks: &'a HashMap<SegmentId, String>,
-    ports: &'a HashMap<PortId, &str>,
-) -> impl Iterator<Item = Station> + 'a {
+fn learned_entries(switch: &Switch) -> impl Iterator<Item = Station> + '_ {
+    let networks = switch.inventory.model().segments();
+    let ports: HashMap<PortId, &str> = switch.inventory.model().ports().collect();
     let (now, tables) = (switch.plane.now().tick(), switch.plane.tables());
     switch.plane.fdb().iter().filter_map(move |row| {
         let port = *ports.get(&row.entry.port)?;
@@ -114,31 +110,4 @@ fn learned_entries<'a>(
             age: Some(row.seen.age(now)),
         })
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn learned_entries_are_shown_with_their_age() {
-        let entry = |mac: &str, kind, age| Station {
-            network: "web".to_owned(),
-            mac: mac.to_owned(),
-            port: "web-1".to_owned(),
-            kind,
-            age,
-        };
-        let fdb = vec![
-            entry("02:42:0a:00:09:41", Kind::Configured, None),
-            entry("02:42:0a:00:09:42", Kind::Learned, Some(257)),
-        ];
-        let expected = "\
-NETWORK  MAC                PORT   KIND         AGE
-web      02:42:0a:00:09:41  web-1  configured     -
-web      02:42:0a:00:09:42  web-1  learned     257s
-and 3 more; raise --limit to show them
-";
-        assert_eq!(View { fdb, omitted: 3 }.text(), expected);
-    }
 }

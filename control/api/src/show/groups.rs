@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use dataplane::ids::{PortId, SegmentId};
+use dataplane::ids::PortId;
 use protocols::snooping::{ForwardReason, Row};
 use serde::{Deserialize, Serialize};
 use switch::Switch;
@@ -59,8 +59,20 @@ impl View {
     pub fn of(switch: &Switch, limit: usize) -> Self {
         let networks = switch.inventory.model().segments();
         let ports: HashMap<PortId, &str> = switch.inventory.model().ports().collect();
-        let (rows, now) = (|| switch.snooper().rows(), switch.plane.now().into());
-        let row = |row| listener(&networks, &ports, now, row);
+        let (rows, now) = (|| switch.snooper().rows(), Duration::from(switch.plane.now()));
+        let row = |row: Row| Listener {
+            network: networks.get(&row.segment).cloned().unwrap_or_default(),
+            group: row.group.map(|group| group.to_string()),
+            port: ports.get(&row.port).copied().unwrap_or("-").to_owned(),
+            expires: row.until.map(|until| until.saturating_sub(now).as_secs()),
+            why: match row.why {
+                ForwardReason::Member => Reason::Member,
+                ForwardReason::Leaving => Reason::Leaving,
+                ForwardReason::Router => Reason::Router,
+                ForwardReason::Unknown => Reason::NotYetKnown,
+                ForwardReason::TooMany => Reason::TooManyGroups,
+            },
+        };
         let mut groups: Vec<_> = rows().take(limit).map(row).collect();
         let omitted = rows().count() - groups.len();
         groups.sort();
@@ -89,52 +101,5 @@ impl Reason {
             Self::NotYetKnown => "not yet known",
             Self::TooManyGroups => "too many groups",
         }
-    }
-}
-
-fn listener(
-    networks: &HashMap<SegmentId, String>,
-    ports: &HashMap<PortId, &str>,
-    now: Duration,
-    row: Row,
-) -> Listener {
-    Listener {
-        network: networks.get(&row.segment).cloned().unwrap_or_default(),
-        group: row.group.map(|group| group.to_string()),
-        port: ports.get(&row.port).copied().unwrap_or("-").to_owned(),
-        expires: row.until.map(|until| until.saturating_sub(now).as_secs()),
-        why: match row.why {
-            ForwardReason::Member => Reason::Member,
-            ForwardReason::Leaving => Reason::Leaving,
-            ForwardReason::Router => Reason::Router,
-            ForwardReason::Unknown => Reason::NotYetKnown,
-            ForwardReason::TooMany => Reason::TooManyGroups,
-        },
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn wildcard_group_is_shown_as_all() {
-        let row = |group: Option<&str>, expires, why| Listener {
-            network: "web".to_owned(),
-            group: group.map(str::to_owned),
-            port: "web-1".to_owned(),
-            expires,
-            why,
-        };
-        let groups = vec![
-            row(None, None, Reason::NotYetKnown),
-            row(Some("239.1.2.3"), Some(257), Reason::Member),
-        ];
-        let expected = "\
-NETWORK  GROUP      PORT   EXPIRES  REASON
-web      all        web-1        -  not yet known
-web      239.1.2.3  web-1     257s  member
-";
-        assert_eq!(View { groups, omitted: 0 }.text(), expected);
     }
 }

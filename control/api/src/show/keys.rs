@@ -73,38 +73,3 @@ fn row(name: String, status: &Status) -> Peer {
         failure: status.failure.as_ref().map(ToString::to_string),
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn keys_are_shown_with_their_age_or_negotiation_error() {
-        let keyed = Peer {
-            name: "host-b".to_owned(),
-            cipher: Some("aes-128-gcm".to_owned()),
-            age: Some(67),
-            renewal: Some(41_000),
-            left: Some(86_333),
-            failure: None,
-        };
-        let failing = Peer {
-            name: "host-c".to_owned(),
-            cipher: None,
-            age: None,
-            renewal: Some(30),
-            left: None,
-            failure: Some("no answer".to_owned()),
-        };
-        let view = View { fingerprint: "sha256:0f".to_owned(), peers: vec![keyed, failing] };
-        let expected = "\
-this host is sha256:0f
-PEER    CIPHER       AGE  REKEY IN  EXPIRES IN  PROBLEM
-host-b  aes-128-gcm  67s    41000s      86333s  -
-host-c  -              -       30s           -  no answer
-";
-        assert_eq!(view.text(), expected);
-        let no_peers = View { peers: vec![], ..view };
-        assert_eq!(no_peers.text(), "this host is sha256:0f\nno keys negotiated with any peer\n");
-    }
-}

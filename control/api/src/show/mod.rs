@@ -23,6 +23,8 @@ pub mod rules;
 pub mod sas;
 pub mod services;
 mod table;
+#[cfg(test)]
+mod tests;
 pub mod workers;
 
 use std::fmt;

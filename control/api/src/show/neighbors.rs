@@ -1,9 +1,7 @@
 //! `show neighbors`: IP-to-MAC bindings in overlay networks, local and on peers. heddle answers ARP
 //! and neighbour discovery from them.
 
-use std::sync::Arc;
-
-use model::{Endpoint, Model, Network};
+use model::Model;
 use serde::{Deserialize, Serialize};
 
 use super::table::Table;
@@ -37,9 +35,8 @@ pub struct Neighbor {
 impl View {
     /// At most `limit` neighbours of the model.
     pub fn of(model: &Model, limit: usize) -> Self {
-        let bindings = || local_neighbors(model).chain(remote_neighbors(model));
-        let mut neighbors: Vec<_> = bindings().take(limit).collect();
-        let omitted = bindings().count() - neighbors.len();
+        let mut neighbors: Vec<_> = bindings(model).take(limit).collect();
+        let omitted = bindings(model).count() - neighbors.len();
         neighbors.sort();
         Self { neighbors, omitted }
     }
@@ -57,31 +54,21 @@ impl View {
     }
 }
 
-fn local_neighbors(model: &Model) -> impl Iterator<Item = Neighbor> + '_ {
-    let is_on_overlay = |endpoint: &&Arc<Endpoint>| {
-        let network = model.networks.get(&endpoint.spec.network);
-        network.is_some_and(|network: &Arc<Network>| network.spec.overlay.is_some())
-    };
-    let endpoints = model.endpoints.values().filter(is_on_overlay);
-    endpoints.flat_map(|endpoint| {
-        endpoint.addresses.iter().map(|address| Neighbor {
-            network: endpoint.spec.network.clone(),
+fn bindings(model: &Model) -> impl Iterator<Item = Neighbor> + '_ {
+    let is_overlay = |name| model.networks.get(name).is_some_and(|own| own.spec.overlay.is_some());
+    let local = model.endpoints.values().filter(move |local| is_overlay(&local.spec.network));
+    let local =
+        local.map(|own| (&own.spec.network, &own.addresses, own.mac, &own.spec.name, false));
+    let remotes = model.remotes.values();
+    let remotes =
+        remotes.map(|far| (&far.spec.network, &far.addresses, far.mac, &far.spec.peer, true));
+    local.chain(remotes).flat_map(|(network, addresses, mac, port, remote)| {
+        addresses.iter().map(move |address| Neighbor {
+            network: network.clone(),
             address: address.addr().to_string(),
-            mac: endpoint.mac.to_string(),
-            port: endpoint.spec.name.clone(),
-            remote: false,
-        })
-    })
-}
-
-fn remote_neighbors(model: &Model) -> impl Iterator<Item = Neighbor> + '_ {
-    model.remotes.values().flat_map(|remote| {
-        remote.addresses.iter().map(|address| Neighbor {
-            network: remote.spec.network.clone(),
-            address: address.addr().to_string(),
-            mac: remote.mac.to_string(),
-            port: remote.spec.peer.clone(),
-            remote: true,
+            mac: mac.to_string(),
+            port: port.clone(),
+            remote,
         })
     })
 }

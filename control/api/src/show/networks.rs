@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use config::{Lan, Parent, Trunk, gateway_mac, overlay_mtu};
 use daemon::Daemon;
 use dataplane::wire::vlan::Vid;
-use model::Origin;
+use model::{Model, Origin};
 use serde::{Deserialize, Serialize};
 
 use super::ports::origin;
@@ -81,11 +81,7 @@ impl View {
     /// Builds the view, including the cluster's networks that this host has not joined.
     pub fn of(daemon: &Daemon) -> Self {
         let model = daemon.switch().inventory.model();
-        let mut endpoints: HashMap<&str, usize> = HashMap::new();
-        for endpoint in model.members() {
-            *endpoints.entry(&endpoint.spec.network).or_default() += 1;
-        }
-        let count = |name: &str| endpoints.get(name).copied().unwrap_or(0);
+        let count = endpoint_counts(model);
         let networks = model.networks.iter().map(|(name, network)| {
             let is_cluster_managed =
                 network.origin == Origin::Api && daemon.definition(name).is_some();
@@ -162,6 +158,13 @@ impl Network {
     }
 }
 
+/// A function that returns the number of endpoints in a network.
+pub(crate) fn endpoint_counts(model: &Model) -> impl Fn(&str) -> usize {
+    let mut counts: HashMap<&str, usize> = HashMap::new();
+    model.members().for_each(|endpoint| *counts.entry(&endpoint.spec.network).or_default() += 1);
+    move |network| counts.get(network).copied().unwrap_or_default()
+}
+
 fn vlans(parent: Option<&Parent>) -> Vec<Vlan> {
     let vlan = |tagged: bool| move |vid: &Vid| Vlan { id: vid.number(), tagged };
     match parent.map(|parent| &parent.lan) {
@@ -194,75 +197,5 @@ fn row(spec: &config::Network, origin: String, endpoints: usize) -> Network {
         isolated: spec.isolated,
         anti_spoof: spec.anti_spoof,
         endpoints,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn networks_are_shown_in_columns() {
-        let subnet = |prefix: &str, gateway: Option<&str>| Subnet {
-            prefix: prefix.to_owned(),
-            gateway: gateway.map(str::to_owned),
-            range: prefix.to_owned(),
-            host_route: None,
-        };
-        let plain = Network {
-            name: "plain".to_owned(),
-            origin: "api".to_owned(),
-            driver: "bridge".to_owned(),
-            parent: None,
-            vlans: vec![],
-            subnets: vec![],
-            gateway_mac: "02:00:00:00:00:01".to_owned(),
-            mtu: 9000,
-            encrypted: false,
-            internal: true,
-            isolated: true,
-            anti_spoof: false,
-            endpoints: 0,
-        };
-        let web = Network {
-            name: "web".to_owned(),
-            origin: "file".to_owned(),
-            subnets: vec![
-                subnet("10.0.9.0/24", Some("10.0.9.1")),
-                subnet("fd00:9::/64", Some("fd00:9::1")),
-            ],
-            mtu: 1500,
-            internal: false,
-            isolated: false,
-            anti_spoof: true,
-            endpoints: 257,
-            ..plain.clone()
-        };
-        let lan = Network {
-            name: "lan10".to_owned(),
-            driver: "vlan".to_owned(),
-            parent: Some("eth1".to_owned()),
-            vlans: vec![Vlan { id: 10, tagged: false }],
-            subnets: vec![subnet("10.0.8.0/24", None)],
-            ..web.clone()
-        };
-        let trunk = Network {
-            name: "all".to_owned(),
-            vlans: [(10, true), (20, true), (1, false)]
-                .map(|(id, tagged)| Vlan { id, tagged })
-                .to_vec(),
-            subnets: vec![],
-            anti_spoof: false,
-            ..lan.clone()
-        };
-        let expected = "\
-NETWORK  ORIGIN  DRIVER  PARENT                     SUBNETS                  GATEWAYS             MTU  ENDPOINTS  FLAGS
-plain    api     bridge  -                          -                        -                   9000          0  internal, isolated, any source
-web      file    bridge  -                          10.0.9.0/24 fd00:9::/64  10.0.9.1 fd00:9::1  1500        257  -
-lan10    file    vlan    eth1 vlan 10               10.0.8.0/24              -                   1500        257  -
-all      file    vlan    eth1 vlans 10 20 native 1  -                        -                   1500        257  any source
-";
-        let networks = vec![plain, web, lan, trunk];
-        assert_eq!(View { networks }.table().to_string(), expected);
     }
 }

@@ -147,30 +147,3 @@ pub(crate) fn with_counters(switch: &Switch, peer: &ModelPeer) -> Peer {
         ..Peer::default()
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn peers_are_shown_in_columns() {
-        let peer = Peer {
-            name: "host-b".to_owned(),
-            address: "192.0.2.12".to_owned(),
-            networks: vec!["db".to_owned(), "web".to_owned()],
-            endpoints: 67,
-            mtu: 1450,
-            rx_packets: 1,
-            rx_bytes: 98,
-            tx_packets: 12,
-            tx_bytes: 3456,
-            ..Peer::default()
-        };
-        let expected = "\
-PEER    ADDRESS     NETWORKS  ENDPOINTS   MTU  PATH MTU  PATH  RX PACKETS  RX BYTES  TX PACKETS  TX BYTES  DROPS
-host-b  192.0.2.12  db web           67  1450         -  -              1        98          12      3456      0
-";
-        assert_eq!(View { peers: vec![peer] }.table().to_string(), expected);
-        assert_eq!(View { peers: vec![] }.table().to_string(), "no peers\n");
-    }
-}

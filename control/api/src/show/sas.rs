@@ -95,28 +95,3 @@ fn outbound_row(peer: &str, sa: &Outbound) -> Sa {
         sequence_number: sa.packets(),
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn associations_are_shown_in_columns() {
-        let sa = Sa {
-            peer: "host-b".to_owned(),
-            direction: "out".to_owned(),
-            spi: "0x00001001".to_owned(),
-            cipher: "aes-128-gcm".to_owned(),
-            udp_encap: Some(true),
-            packets: 67,
-            bytes: 89012,
-            sequence_number: 67,
-        };
-        let expected = "\
-PEER    DIRECTION  SPI         CIPHER       UDP ENCAP  PACKETS  BYTES  SEQUENCE NUMBER
-host-b  out        0x00001001  aes-128-gcm  yes             67  89012               67
-";
-        assert_eq!(View { sas: vec![sa] }.table().to_string(), expected);
-        assert_eq!(View { sas: vec![] }.table().to_string(), "no security associations\n");
-    }
-}

@@ -369,46 +369,4 @@ mod tests {
         assert!(table.contains("0.0.0.0:6000-6099 host"), "{table}");
         assert_eq!(table.matches("10.0.9.65:5000-5099").count(), 2, "{table}");
     }
-
-    #[test]
-    fn services_are_shown_with_their_backends() {
-        let backend = |name: &str, address: Option<&str>, weight| {
-            let address = address.map(|address| address.parse().unwrap());
-            Backend {
-                backend: name.to_owned(),
-                address,
-                weight,
-                state: if weight > 0 { "active" } else { "draining" }.to_owned(),
-                draining_for: (weight == 0).then_some(12),
-                health: (weight > 0).then(|| Health { is_up: true, last: "refused".to_owned() }),
-                connections: weight.into(),
-            }
-        };
-        let listener = |service: &str, address: Option<&str>, backends| Listener {
-            network: "web".to_owned(),
-            conntrack_key: Default::default(),
-            service: service.to_owned(),
-            origin: "file".to_owned(),
-            host: None,
-            address: address.map(|address| address.parse().unwrap()),
-            port_count: None,
-            published: None,
-            taken_by: None,
-            protocol: "tcp".to_owned(),
-            backends,
-        };
-        let backends =
-            vec![backend("10.0.9.65:8080", Some("10.0.9.65:8080"), 2), backend("web-2", None, 0)];
-        let services = vec![
-            listener("frontend", Some("10.0.9.2:80"), backends),
-            listener("names", None, vec![]),
-        ];
-        let expected = "\
-NETWORK  SERVICE   ORIGIN  ADDRESS      PROTOCOL  BACKEND         TARGET          WEIGHT  STATE         HEALTH        CONNECTIONS
-web      frontend  file    10.0.9.2:80  tcp       10.0.9.65:8080  10.0.9.65:8080       2  active        up (refused)            2
-web      frontend  file    10.0.9.2:80  tcp       web-2           -                    0  draining 12s  -                       0
-web      names     file    -            tcp       none            -                    -  -             -                       -
-";
-        assert_eq!(View { services }.table().to_string(), expected);
-    }
 }
