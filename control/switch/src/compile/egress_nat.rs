@@ -61,46 +61,30 @@ fn kernel_egress(model: &Model) -> Option<KernelEgress> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
-    use config::Config;
-    use model::ipam::Ipam;
-    use model::{Desired, Inventory};
-
     use super::*;
-    use crate::adjacency::PeerPaths;
-    use crate::compile::compile_all;
-    use crate::compile::testing::SEED;
-    use crate::compile::tests::apply_desired;
-
-    const WEB: &str =
-        "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
+    use crate::compile::tests::{Incremental, WEB, tables_of};
 
     #[test]
     fn kernel_egress_exists_only_while_a_network_uses_the_host() {
-        let mut inventory = Inventory::new(Ipam::new(Duration::ZERO));
-        let mut tables = compile_all(inventory.model(), &PeerPaths::default(), SEED);
+        let mut switch = Incremental::new(0);
         let internal = format!("{WEB}internal = true\n");
         let no_nat = format!("{WEB}[outside]\nmasquerade = false\n");
         let steps = [(WEB, true), (&internal, true), (WEB, true), (&no_nat, false), ("", false)];
         for (step, (text, has_egress)) in (1..).zip(steps) {
-            let config = Config::parse(text, "test").unwrap();
-            let (mut desired, mut skipped) = Desired::new(&config, &[]);
+            let config = config::Config::parse(text, "test").unwrap();
+            let (mut desired, mut skipped) = model::Desired::new(&config, &[]);
             desired.lead_out(&config.outside, &mut skipped);
             assert!(skipped.is_empty(), "{skipped:?}");
-            let old_revision = tables.served;
-            (inventory, tables) =
-                apply_desired(&inventory, &tables, &desired, Duration::from_secs(step)).unwrap();
-            let oracle = compile_all(inventory.model(), &PeerPaths::default(), SEED);
+            let old_revision = switch.tables.served;
+            switch.set(&desired, step);
+            let (tables, oracle) = (&switch.tables, tables_of(switch.inventory.model()));
             assert_eq!((&tables.exit, tables.exit.is_some()), (&oracle.exit, has_egress), "{text}");
             let routes = |tables: &Tables| -> Vec<_> {
                 tables.segments.iter().filter_map(|row| row.routes.clone()).collect()
             };
-            assert_eq!(routes(&tables), routes(&oracle));
-            assert!(
-                text == WEB || step == 5 || tables.served > old_revision,
-                "conntrack must be revalidated"
-            );
+            assert_eq!(routes(tables), routes(&oracle));
+            let is_revalidated = tables.served > old_revision;
+            assert!(text == WEB || step == 5 || is_revalidated, "conntrack must be revalidated");
         }
     }
 }

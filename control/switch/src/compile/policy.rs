@@ -9,7 +9,7 @@ use config::{Rule, RuleTarget};
 use dataplane::wire::ipv6;
 use ipnet::IpNet;
 use model::{Change, Endpoint, Model, Network};
-use pipelines::tables::policy::{Direction, Policy, Ranges, Rules};
+use pipelines::tables::policy::{self, Direction, Policy, Ranges, Rules};
 use pipelines::tables::{Role, Tables};
 
 /// An endpoint's ACL and DSCP policy. Unchanged rules are shared with the previous tables, with
@@ -88,10 +88,7 @@ fn names(change: &Change) -> Vec<&str> {
     }
 }
 
-fn reuse_or_create(
-    old_rules: Option<&Arc<Rules>>,
-    rules: Vec<pipelines::tables::policy::Rule>,
-) -> Arc<Rules> {
+fn reuse_or_create(old_rules: Option<&Arc<Rules>>, rules: Vec<policy::Rule>) -> Arc<Rules> {
     let unchanged_rules = old_rules.filter(|old| old.iter().map(|(rule, _)| rule).eq(&rules));
     unchanged_rules.cloned().unwrap_or_else(|| {
         let rules = Rules::new(rules);
@@ -101,21 +98,21 @@ fn reuse_or_create(
 }
 
 /// The endpoint is the side that its rule leaves out, which gives the direction.
-fn of_endpoint(model: &Model, network: &Network, rule: &Rule) -> pipelines::tables::policy::Rule {
+fn of_endpoint(model: &Model, network: &Network, rule: &Rule) -> policy::Rule {
     let direction = match (&rule.from, &rule.to) {
         (None, Some(_)) => Some(Direction::Sent),
         (Some(_), None) => Some(Direction::Received),
         _ => None,
     };
-    pipelines::tables::policy::Rule { direction, ..of_network(model, network, rule) }
+    policy::Rule { direction, ..of_network(model, network, rule) }
 }
 
-fn of_network(model: &Model, network: &Network, rule: &Rule) -> pipelines::tables::policy::Rule {
+fn of_network(model: &Model, network: &Network, rule: &Rule) -> policy::Rule {
     let resolve_target = |target: &Option<RuleTarget>| {
         let target = target.as_ref().filter(|target| **target != RuleTarget::Any)?;
         Some(resolve_addresses(model, network, target))
     };
-    pipelines::tables::policy::Rule {
+    policy::Rule {
         allows: rule.allows,
         direction: None,
         protocol: rule.protocol,
@@ -152,26 +149,14 @@ fn resolve_addresses(model: &Model, network: &Network, target: &RuleTarget) -> R
 
 #[cfg(test)]
 mod tests {
-    use std::net::IpAddr;
-    use std::time::Duration;
-
-    use config::Config;
     use dataplane::wire::protocol;
-    use model::ipam::Ipam;
-    use model::{Desired, Inventory};
     use pipelines::packet::address::Socket;
     use pipelines::packet::rewrite::Ends;
-    use pipelines::tables::Tables;
     use pipelines::tables::policy::Flow;
+    use std::net::IpAddr;
 
     use super::*;
-    use crate::adjacency::PeerPaths;
-    use crate::compile::compile_all;
-    use crate::compile::testing::SEED;
-    use crate::compile::tests::apply_desired;
-
-    const WEB: &str =
-        "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
+    use crate::compile::tests::{Incremental, WEB, desired_of};
 
     fn port(name: &str, extra_keys: &str) -> String {
         format!("[[port]]\nnetwork = \"web\"\nname = \"{name}\"\nkind = \"memory\"\n{extra_keys}\n")
@@ -179,8 +164,7 @@ mod tests {
 
     /// For the ACLs of `a` and of the network: the allocation's address, and the last rule's
     /// destination.
-    fn rules(tables: &Tables, inventory: &Inventory) -> [Option<(usize, Option<Ranges>)>; 2] {
-        let model = inventory.model();
+    fn rules(tables: &Tables, model: &Model) -> [Option<(usize, Option<Ranges>)>; 2] {
         let endpoint = tables.port(model.endpoints["a"].id).policy.clone();
         let endpoint = endpoint.and_then(|policy| policy.rules.clone());
         let network_rules = tables.rules.row(model.networks["web"].id.index()).cloned().flatten();
@@ -205,15 +189,13 @@ mod tests {
             (format!("{web}{port_a}{service}"), Some(200)),
             (format!("{web}{port_a}"), None),
         ];
-        let mut inventory = Inventory::new(Ipam::new(Duration::ZERO));
-        let mut tables = compile_all(inventory.model(), &PeerPaths::default(), SEED);
+        let mut switch = Incremental::new(0);
         let (mut old_rules, mut hits) = ([None, None], 0);
         for (step, (text, expected)) in (1..).zip(steps) {
-            let desired = Desired::new(&Config::parse(&text, "test").unwrap(), &[]).0;
-            (inventory, tables) =
-                apply_desired(&inventory, &tables, &desired, Duration::from_secs(step)).unwrap();
-            let new_rules = rules(&tables, &inventory);
-            let endpoint = inventory.model().endpoints.get("b");
+            switch.set(&desired_of(&text), step);
+            let (tables, model) = (&switch.tables, switch.inventory.model());
+            let new_rules = rules(tables, model);
+            let endpoint = model.endpoints.get("b");
             let addresses = endpoint.map(|port_b| (ipv6::link_local(port_b.mac).into(), 128));
             let addresses =
                 expected.map(|host| ([10, 0, 9, host].into(), 32)).into_iter().chain(addresses);
@@ -226,15 +208,12 @@ mod tests {
             }
             old_rules = new_rules;
             // `a` sends the same flow in each step, and the hit counter persists.
-            let policy = tables.port(inventory.model().endpoints["a"].id).policy.clone().unwrap();
+            let policy = tables.port(model.endpoints["a"].id).policy.clone().unwrap();
             let rules = policy.rules.as_ref().unwrap();
             let socket = Socket { address: IpAddr::from([10, 0, 9, 66]).into(), port: 80 };
-            let matched_rule = rules.judge(&Flow::new(
-                Direction::Sent,
-                protocol::TCP,
-                &Ends { source: socket, destination: socket },
-            ));
-            hits += u64::from(matched_rule.is_some());
+            let ends = Ends { source: socket, destination: socket };
+            let flow = Flow::new(Direction::Sent, protocol::TCP, &ends);
+            hits += u64::from(rules.judge(&flow).is_some());
             assert_eq!(rules.iter().last().unwrap().1, hits, "step {step}");
         }
     }

@@ -63,10 +63,8 @@ pub fn apply(tables: &Tables, updates: &GroupUpdates) -> Tables {
     for (&(segment, group), ports) in removed_groups.into_iter().chain(active_groups) {
         let group = Neighbor { segment, address: group.into() };
         if !tables.groups.set(group, ports) {
-            tracing::warn!(
-                group = %std::net::IpAddr::from(group.address),
-                "multicast group table is full"
-            );
+            let group = std::net::IpAddr::from(group.address);
+            tracing::warn!(%group, "multicast group table is full");
         }
     }
     tables
@@ -74,7 +72,6 @@ pub fn apply(tables: &Tables, updates: &GroupUpdates) -> Tables {
 
 #[cfg(test)]
 mod tests {
-    use std::fmt::Write;
     use std::net::IpAddr;
 
     use dataplane::ids::SegmentId;
@@ -82,10 +79,8 @@ mod tests {
     use pipelines::tables::groups::MAX_LISTS;
 
     use super::*;
-    use crate::adjacency::PeerPaths;
-    use crate::compile::compile_all;
     use crate::compile::testing::SEED;
-    use crate::compile::tests::inventory_of;
+    use crate::compile::tests::{inventory_of, tables_of};
 
     /// A peer sends two queries and its reports in every network at the same moment.
     #[test]
@@ -95,18 +90,15 @@ mod tests {
                         [[peer]]\nname = \"b\"\naddress = \"192.0.2.12\"\n"
             .to_owned();
         for network in 0..NETWORKS {
-            write!(
-                text,
+            text += &format!(
                 "[[network]]\nname = \"n{network}\"\ndriver = \"overlay\"\n\
                  subnets = [\"10.0.{network}.0/24\"]\n\
                  [[remote]]\nnetwork = \"n{network}\"\npeer = \"b\"\naddress = \"10.0.{network}.2\"\n"
-            )
-            .unwrap();
+            );
         }
         let inventory = inventory_of(&text);
         let model = inventory.model();
-        let tables = compile_all(model, &PeerPaths::default(), SEED);
-        let limit = tables.port(model.peers["b"].id).messages.clone().unwrap();
+        let limit = tables_of(model).port(model.peers["b"].id).messages.clone().unwrap();
         let admitted_count = (0..10_000).filter(|_| limit.admits(Nanos::SECOND)).count();
         assert_eq!(admitted_count, 50 * NETWORKS);
     }

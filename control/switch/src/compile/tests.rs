@@ -13,8 +13,8 @@ use config::Config;
 use dataplane::time::Nanos;
 use model::ipam::Ipam;
 use model::{Desired, Inventory, Plan};
+use pipelines::tables::tunnels::Tunnel;
 use proptest::prelude::*;
-use proptest::test_runner::TestCaseError;
 use serde_json::{Value, json};
 
 use super::*;
@@ -128,58 +128,77 @@ proptest! {
     /// Incremental compilation, in the switch's two steps, gives the same rows as a full one.
     #[test]
     fn apply_agrees_with_compile_all(scenarios in prop::collection::vec(scenario(), 1..7)) {
-        let mut inventory = Inventory::new(Ipam::new(Duration::from_secs(60)));
-        let mut tables = compile_all(inventory.model(), &PeerPaths::default(), SEED);
-        for (second, scenario) in (0u64..).zip(&scenarios) {
-            let now = Duration::from_secs(second * 100);
-            (inventory, tables) = apply_desired(&inventory, &tables, &desired(scenario), now)?;
+        let mut switch = Incremental::new(60);
+        for (step, scenario) in (0..).zip(&scenarios) {
+            switch.set(&desired(scenario), step * 100);
         }
     }
 }
 
+pub(super) const WEB: &str =
+    "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
+
+pub(super) fn desired_of(text: &str) -> Desired {
+    let (desired, skipped) = Desired::new(&Config::parse(text, "test").unwrap(), &[]);
+    assert!(skipped.is_empty(), "{skipped:?}");
+    desired
+}
+
 pub(crate) fn inventory_of(text: &str) -> Inventory {
-    let (desired, _) = Desired::new(&Config::parse(text, "test").unwrap(), &[]);
-    Inventory::default().plan(&desired, Duration::ZERO).unwrap().next
+    Inventory::default().plan(&desired_of(text), Duration::ZERO).unwrap().next
 }
 
-/// Plans and compiles `desired` as the switch does, and checks the rows.
-pub(super) fn apply_desired(
-    inventory: &Inventory,
-    tables: &Tables,
-    desired: &Desired,
-    now: Duration,
-) -> Result<(Inventory, Tables), TestCaseError> {
-    apply_plan(inventory.plan(desired, now).unwrap(), tables)
+pub(super) fn tables_of(model: &Model) -> Tables {
+    compile_all(model, &PeerPaths::default(), SEED)
 }
 
-/// Compiles a plan as the switch does, and checks the rows against a full compilation.
-pub(crate) fn apply_plan(
-    plan: Plan,
-    tables: &Tables,
-) -> Result<(Inventory, Tables), TestCaseError> {
-    let paths = PeerPaths::default();
-    let model = plan.next.model();
-    let (removals, additions): (Vec<_>, Vec<_>) =
-        plan.changes.iter().cloned().partition(Change::is_removal);
-    let tables = apply(&apply(tables, &removals, model, &paths), &additions, model, &paths);
-    prop_assert_eq!(print_tables(&tables), print_tables(&compile_all(model, &paths, SEED)));
-    check_members(&tables)?;
-    let mut next = plan.next;
-    next.release(&plan.retired).unwrap();
-    Ok((next, tables))
+fn tunnel(tables: &Tables, peer: PortId) -> &Tunnel {
+    let Role::Tunnel(tunnel) = &tables.port(peer).role else { panic!("a peer's row") };
+    tunnel
+}
+
+/// An inventory and its tables, which are compiled incrementally as the switch does.
+pub(super) struct Incremental {
+    pub inventory: Inventory,
+    pub tables: Tables,
+}
+
+impl Incremental {
+    /// An empty model, whose released addresses are reusable after `quarantine_secs`.
+    pub(super) fn new(quarantine_secs: u64) -> Self {
+        let inventory = Inventory::new(Ipam::new(Duration::from_secs(quarantine_secs)));
+        Self { tables: tables_of(inventory.model()), inventory }
+    }
+
+    pub(super) fn set(&mut self, desired: &Desired, now_secs: u64) {
+        self.apply(self.inventory.plan(desired, Duration::from_secs(now_secs)).unwrap());
+    }
+
+    /// Compiles a plan, and checks the rows against a full compilation.
+    fn apply(&mut self, plan: Plan) {
+        let (model, paths) = (plan.next.model(), PeerPaths::default());
+        let (removals, additions): (Vec<_>, _) =
+            plan.changes.into_iter().partition(Change::is_removal);
+        for changes in [removals, additions] {
+            self.tables = apply(&self.tables, &changes, model, &paths);
+        }
+        assert_eq!(print_tables(&self.tables), print_tables(&tables_of(model)));
+        check_members(&self.tables);
+        self.inventory = plan.next;
+        self.inventory.release(&plan.retired).unwrap();
+    }
 }
 
 /// A segment's flood list has exactly the ports that carry it.
-fn check_members(tables: &Tables) -> Result<(), TestCaseError> {
+fn check_members(tables: &Tables) {
     for (number, row) in (0u16..).zip(tables.segments.iter()) {
         let ports = (0u16..).map(PortId).zip(tables.ports.iter());
         let member_ports = ports.filter(|(_, port)| {
             port.role.carries(SegmentId(number)) && !matches!(port.role, Role::Host(_))
         });
         let member_ports: Vec<PortId> = member_ports.map(|(id, _)| id).collect();
-        prop_assert_eq!(&member_ports, &*row.members, "segment {}", number);
+        assert_eq!(member_ports, *row.members, "segment {number}");
     }
-    Ok(())
 }
 
 #[test]
@@ -188,13 +207,7 @@ fn bridge_with_two_endpoints_compiles_to_expected_rows() {
                 subnets = [\"10.0.9.0/24\", \"fd00:9::/64\"]\n\
                 [[port]]\nnetwork = \"web\"\nname = \"a\"\nkind = \"memory\"\n\
                 [[port]]\nnetwork = \"web\"\nname = \"b\"\nkind = \"memory\"\n";
-    let desired = Desired::new(&Config::parse(text, "test").unwrap(), &[]).0;
-    let inventory = Inventory::new(Ipam::new(Duration::from_secs(60)));
-    let plan = inventory.plan(&desired, Duration::ZERO).unwrap();
-    assert_eq!(
-        print_tables(&compile_all(plan.next.model(), &PeerPaths::default(), SEED)),
-        BRIDGE_ROWS
-    );
+    assert_eq!(print_tables(&tables_of(inventory_of(text).model())), BRIDGE_ROWS);
 }
 
 #[test]
@@ -206,11 +219,7 @@ fn parent_with_three_networks_compiles_to_expected_rows() {
                 trunk = [10, 20]\nnative = 1\nmac_limit = 7\n\
                 [[port]]\nnetwork = \"lan10\"\nname = \"a\"\nkind = \"memory\"\n\
                 [[port]]\nnetwork = \"all\"\nname = \"vm\"\nkind = \"memory\"\n";
-    let inventory = inventory_of(text);
-    assert_eq!(
-        print_tables(&compile_all(inventory.model(), &PeerPaths::default(), SEED)),
-        PARENT_ROWS
-    );
+    assert_eq!(print_tables(&tables_of(inventory_of(text).model())), PARENT_ROWS);
 }
 
 /// Flooding costs a copy for every peer.
@@ -225,7 +234,7 @@ fn overlay_endpoints_have_a_default_storm_limit() {
                 [[port]]\nnetwork = \"near\"\nname = \"c\"\nkind = \"memory\"\n";
     let inventory = inventory_of(text);
     let model = inventory.model();
-    let tables = compile_all(model, &PeerPaths::default(), SEED);
+    let tables = tables_of(model);
     let burst = |name: &str| {
         let storm = tables.port(model.endpoints[name].id).storm.as_ref()?;
         Some((0..10_000).filter(|_| storm.admits(Nanos::SECOND)).count())

@@ -1,15 +1,6 @@
 //! Property test: endpoints move between hosts thousands of times and leave no stale row.
 
-use std::time::Duration;
-
-use config::Config;
-use model::ipam::Ipam;
-use model::{Desired, Inventory};
-use proptest::prelude::*;
-
-use super::apply_desired;
-use crate::compile::testing::SEED;
-use crate::compile::*;
+use super::*;
 
 /// Where an endpoint is: absent, on this host, or on one of three peers.
 #[derive(Debug, Clone, Copy)]
@@ -87,13 +78,9 @@ proptest! {
     #[test]
     fn moving_endpoints_leave_no_stale_rows(scenarios in prop::collection::vec(scenario(), 1..33)) {
         // Addresses are reusable at once.
-        let mut inventory = Inventory::new(Ipam::new(Duration::ZERO));
-        let mut tables = compile_all(inventory.model(), &PeerPaths::default(), SEED);
-        for (step, scenario) in (1u64..).zip(&scenarios) {
-            let (desired, skipped) = Desired::new(&Config::parse(&text(scenario), "test").unwrap(), &[]);
-            prop_assert!(skipped.is_empty());
-            let now = Duration::from_secs(step * 100);
-            (inventory, tables) = apply_desired(&inventory, &tables, &desired, now)?;
+        let mut switch = Incremental::new(0);
+        for (step, scenario) in (1..).zip(&scenarios) {
+            switch.set(&desired_of(&text(scenario)), step * 100);
         }
     }
 }

@@ -1,14 +1,6 @@
 //! Tests of service tables as backends are added, moved and removed.
 
-use std::time::Duration;
-
-use config::Config;
-use model::ipam::Ipam;
-use model::{Desired, Inventory};
-
-use super::apply_desired;
-use crate::compile::testing::SEED;
-use crate::compile::*;
+use super::*;
 
 const WEB: &str = "\
 [underlay]
@@ -51,13 +43,11 @@ fn service_tables_track_added_moved_and_removed_backends() {
         (format!("{no_service}{REMOTE}"), [0, 0]),
         (format!("{WEB}{LOCAL}{REMOTE}"), [3, 1]),
     ];
-    let mut inventory = Inventory::new(Ipam::new(Duration::ZERO));
-    let mut tables = compile_all(inventory.model(), &PeerPaths::default(), SEED);
+    let mut switch = Incremental::new(0);
     for (step, (text, expected)) in (1..).zip(states) {
-        let desired = Desired::new(&Config::parse(&text, "test").unwrap(), &[]).0;
-        let old_state = (ring(&tables), tables.served);
-        (inventory, tables) =
-            apply_desired(&inventory, &tables, &desired, Duration::from_secs(step)).unwrap();
+        let (old_ring, old_revision) = (ring(&switch.tables), switch.tables.served);
+        switch.set(&desired_of(&text), step);
+        let Incremental { inventory, tables } = &switch;
         let segment = inventory.model().networks["web"].id;
         let services = tables.segment(segment).unwrap().services.clone().unwrap_or_default();
         let backend_counts: Vec<_> =
@@ -66,17 +56,11 @@ fn service_tables_track_added_moved_and_removed_backends() {
         let expected_counts =
             if text.contains("[[service]]") { vec![v4, v6, v4, v6] } else { vec![] };
         assert_eq!(backend_counts, expected_counts, "{text}");
-        match step {
-            4 => assert_eq!(
-                old_state,
-                (ring(&tables), tables.served),
-                "an unaffected service is shared"
-            ),
-            6 => {
-                assert_ne!(old_state.0, ring(&tables), "a new weight rebuilds the ring");
-                assert!(old_state.1 < tables.served, "conntrack must be revalidated");
-            }
-            _ => {}
+        if step == 4 {
+            assert_eq!((old_ring, old_revision), (ring(tables), tables.served), "it is unaffected");
+        } else if step == 6 {
+            assert_ne!(old_ring, ring(tables), "a new weight rebuilds the ring");
+            assert!(old_revision < tables.served, "conntrack must be revalidated");
         }
     }
 }
@@ -87,8 +71,7 @@ fn draining_backends_get_new_connections_only_without_active_ones() {
         let text = WEB.replace("weight = 2", &format!("weight = 2, state = \"{first}\""));
         let text = text.replace("8000\"", &format!("8000\", state = \"{second}\""));
         let text = text.replace("{ endpoint = \"two\" }", "").replace("}, ]", "}]");
-        let inventory = super::inventory_of(&format!("{text}{LOCAL}{REMOTE}"));
-        let tables = compile_all(inventory.model(), &PeerPaths::default(), SEED);
+        let tables = tables_of(inventory_of(&format!("{text}{LOCAL}{REMOTE}")).model());
         let services = tables.segments.iter().find_map(|row| row.services.clone()).unwrap();
         let (_, service) = services.all().next().unwrap();
         service.backends().iter().map(|backend| backend.weight).collect::<Vec<_>>()

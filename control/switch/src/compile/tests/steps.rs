@@ -2,20 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use config::{Config, ObjectValidator, Step};
-use model::ipam::Ipam;
-use model::{Change, Inventory, Plan, ipam};
-use model::{Desired, Model, Stored};
-use proptest::prelude::*;
+use config::{ObjectValidator, Step};
+use model::{Stored, ipam};
 use protocols::dns::Zones;
-use serde_json::{Value, json};
-use std::sync::Arc;
-use std::time::Duration;
 
-use crate::adjacency::PeerPaths;
-use crate::compile;
-use crate::compile::testing::SEED;
-use crate::compile::tests::apply_plan;
+use super::*;
 
 const FILE: &str = "[underlay]\ndevice = \"eth0\"\naddress = \"192.0.2.11\"\n\
                     [[peer]]\nname = \"file\"\naddress = \"192.0.2.9\"\n\
@@ -174,14 +165,13 @@ proptest! {
     fn incremental_plans_equal_full_plans(edits in prop::collection::vec(edit(), 1..40)) {
         let mut objects = Objects::new();
         let desired = full_desired(&objects, (Kind::Peer, 0)).unwrap();
-        let plan = Inventory::new(Ipam::new(Duration::from_secs(3))).plan(&desired, Duration::ZERO);
-        let mut inventory = plan.unwrap().next;
-        let mut tables = compile::compile_all(inventory.model(), &PeerPaths::default(), SEED);
-        let mut zones = Zones::of(inventory.model());
+        let mut switch = Incremental::new(3);
+        switch.set(&desired, 0);
+        let mut zones = Zones::of(switch.inventory.model());
         let mut validator: ObjectValidator = desired.into_census();
         for (second, (kind, number, parameters)) in (1u64..).zip(edits) {
             let (now, key) = (Duration::from_secs(second), (kind, number));
-            let old = objects.get(&key).cloned();
+            let (inventory, old) = (&switch.inventory, objects.get(&key).cloned());
             let new = parameters.map(|parameters| body(kind, number, parameters));
             if old.is_none() && new.is_none() {
                 continue;
@@ -221,7 +211,7 @@ proptest! {
                     let model = plan.next.model();
                     zones.follow(plan.changes.clone(), model.clone());
                     prop_assert_eq!(zones.print(), Zones::of(model).print());
-                    (inventory, tables) = apply_plan(plan, &tables)?;
+                    switch.apply(plan);
                     objects = new_objects;
                 }
                 Err(_) => validator.step(&step.inverse()).unwrap(),
@@ -232,38 +222,31 @@ proptest! {
 
 #[test]
 fn single_object_changes_are_planned_incrementally() {
-    let desired = full_desired(&Objects::new(), (Kind::Peer, 0)).unwrap();
-    let mut inventory = Inventory::default().plan(&desired, Duration::ZERO).unwrap().next;
-    let mut step_changes = |kind, old: Option<Value>, new: Option<Value>| {
-        let plan = inventory.step(&step_of(kind, old, new), Duration::ZERO).unwrap();
-        let plan = plan.expect("an incremental plan");
-        inventory = plan.next;
-        plan.changes.len()
-    };
-    let peer = |number| body(Kind::Peer, number, (number, 0, false));
-    let remote = |peer_number| body(Kind::Remote, 0, (peer_number, 6, false));
-    let endpoint = || body(Kind::Endpoint, 0, (0, 0, false));
-    assert_eq!(step_changes(Kind::Peer, None, Some(peer(1))), 1);
-    assert_eq!(step_changes(Kind::Peer, None, Some(peer(3))), 1);
-    assert_eq!(
-        step_changes(Kind::Remote, None, Some(remote(1))),
-        2,
-        "the first remote also changes the peer"
-    );
-    assert_eq!(
-        step_changes(Kind::Remote, Some(remote(1)), Some(remote(3))),
-        3,
-        "a move also changes both peers"
-    );
-    assert_eq!(step_changes(Kind::Remote, Some(remote(3)), None), 2);
-    assert_eq!(step_changes(Kind::Endpoint, None, Some(endpoint())), 1);
-    assert_eq!(step_changes(Kind::Endpoint, Some(endpoint()), None), 1);
+    let mut inventory = inventory_of(FILE);
+    let peer = |number| Some(body(Kind::Peer, number, (number, 0, false)));
+    let remote = |peer_number| Some(body(Kind::Remote, 0, (peer_number, 6, false)));
+    let endpoint = || Some(body(Kind::Endpoint, 0, (0, 0, false)));
     let service = |address| Some(body(Kind::Service, 0, (2, address, false)));
-    assert_eq!(step_changes(Kind::Service, None, service(1)), 1);
-    assert_eq!(step_changes(Kind::Service, service(1), service(2)), 1);
-    assert_eq!(step_changes(Kind::Service, service(2), service(2)), 0);
-    assert_eq!(step_changes(Kind::Service, service(2), None), 1);
-    let moved_peer = json!({ "name": "h3", "address": "192.0.2.99" });
-    assert_eq!(step_changes(Kind::Peer, Some(peer(3)), Some(moved_peer.clone())), 1);
-    assert_eq!(step_changes(Kind::Peer, Some(moved_peer), None), 1);
+    let moved_peer = || Some(json!({ "name": "h3", "address": "192.0.2.99" }));
+    for (kind, old, new, change_count) in [
+        (Kind::Peer, None, peer(1), 1),
+        (Kind::Peer, None, peer(3), 1),
+        // The first remote also changes its peer, and a move changes both peers.
+        (Kind::Remote, None, remote(1), 2),
+        (Kind::Remote, remote(1), remote(3), 3),
+        (Kind::Remote, remote(3), None, 2),
+        (Kind::Endpoint, None, endpoint(), 1),
+        (Kind::Endpoint, endpoint(), None, 1),
+        (Kind::Service, None, service(1), 1),
+        (Kind::Service, service(1), service(2), 1),
+        (Kind::Service, service(2), service(2), 0),
+        (Kind::Service, service(2), None, 1),
+        (Kind::Peer, peer(3), moved_peer(), 1),
+        (Kind::Peer, moved_peer(), None, 1),
+    ] {
+        let step = step_of(kind, old, new);
+        let plan = inventory.step(&step, Duration::ZERO).unwrap().expect("an incremental plan");
+        assert_eq!(plan.changes.len(), change_count, "{step:?}");
+        inventory = plan.next;
+    }
 }
