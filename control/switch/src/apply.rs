@@ -1,17 +1,15 @@
 //! Applies a plan to devices and tables. Removals update the tables first, additions the devices.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use base::clock::since_epoch;
 use dataplane::ids::PortId;
 use dataplane::worker::WorkerError;
-use model::{Change, Endpoint, Model, Plan, Service};
+use model::{Change, Endpoint, Model, Plan};
 
-use crate::SwitchError;
-use crate::host_network::concerns_host;
-use crate::plane::{Device, Plane, Ports};
-use crate::{Switch, backends, compile};
+use crate::host_network::{concerns_host, publishes_locally};
+use crate::plane::{Plane, Ports};
+use crate::{Switch, SwitchError, backends, compile};
 
 impl Switch {
     /// Applies a plan whose records have been stored. Removed objects leave the tables before their
@@ -25,8 +23,7 @@ impl Switch {
             services.extend(self.health.services_with_remote_failures());
         }
         let all_changes = changes.clone();
-        let affects_ports =
-            changes.iter().any(|change| !change.is_of_remote() && !change.is_of_service());
+        let affects_ports = concerns_ports(&changes);
         let concerns_host = concerns_host(&changes, next.model());
         self.host_updater().begin_change(&changes, next.model());
         let (removals, additions): (Vec<_>, Vec<_>) =
@@ -46,7 +43,7 @@ impl Switch {
         if affects_ports {
             self.plane.follow_ports(&mut self.ports, false)?;
         }
-        self.host_network.end_handover();
+        self.host_network.host.end_handover();
         if concerns_host {
             self.host_updater().apply();
         }
@@ -71,11 +68,12 @@ impl Switch {
         if changes.is_empty() {
             return Ok(());
         }
-        if changes.iter().any(|change| !change.is_of_remote() && !change.is_of_service()) {
+        if concerns_ports(changes) {
             self.plane.host.flush();
         }
         let tables = compile::apply(&self.plane.tables(), changes, model, &self.peers.paths);
-        let tables = self.multicast.remove_stale(&tables, model, &self.plane);
+        self.update_snooped_networks(model);
+        let tables = compile::listen(&tables, &self.snooper.news());
         self.host_updater().begin_handover(&[]);
         self.plane.publish(tables)?;
         // Stop mirroring to removed ports before their numbers are reused.
@@ -91,7 +89,7 @@ impl Switch {
                 }
                 Change::UnderlayRemoved(underlay) => {
                     self.ports.detach(&self.plane, underlay.id)?;
-                    self.peers.update_prober(model);
+                    self.peers.pmtu.update(model);
                 }
                 _ => {}
             }
@@ -115,13 +113,11 @@ impl Switch {
         update_shared_devices(&mut self.ports, &self.plane, changes, model)?;
         self.peers.apply_changes(changes, model);
         self.host_updater().begin_handover(changes);
-        let rerouted = self.peers.resolve_next_hops(&self.ports, model);
+        let rerouted = self.peers.next_hops.resolve(&self.ports, model, &mut self.peers.paths);
         let rerouted = rerouted.and(self.peers.paths.secure(model, &self.manual, since_epoch()));
         let tables = compile::apply(&self.plane.tables(), changes, model, &self.peers.paths);
         self.plane.publish(compile::reroute(&tables, &rerouted, model, &self.peers.paths))?;
-        // Remotes and services do not affect ports. A peer's first or last remote also changes the
-        // peer.
-        if changes.iter().all(|change| change.is_of_remote() || change.is_of_service()) {
+        if !concerns_ports(changes) {
             return Ok(());
         }
         let added_ports: Vec<_> = changes
@@ -133,7 +129,8 @@ impl Switch {
             .collect();
         self.ports.aim(&self.plane, model)?;
         self.ports.raise(&self.plane, &added_ports);
-        self.multicast.update_networks(&mut self.plane, &self.ports, model)
+        self.update_snooped_networks(model);
+        self.update_snooped_ports(model.underlay.as_ref().map(|underlay| underlay.id))
     }
 
     fn prepare_device(&mut self, change: &Change, model: &Model) -> Result<(), SwitchError> {
@@ -193,6 +190,11 @@ impl Switch {
     }
 }
 
+/// Remotes and services do not affect ports. A peer's first or last remote also changes the peer.
+fn concerns_ports(changes: &[Change]) -> bool {
+    changes.iter().any(|change| !change.is_of_remote() && !change.is_of_service())
+}
+
 /// Updates the MAC addresses that uplinks match, and the networks on the underlay.
 fn update_shared_devices(
     ports: &mut Ports,
@@ -223,7 +225,7 @@ fn update_shared_devices(
 
 fn warn_if_waiting(ports: &Ports, port: PortId) {
     if let Some(port) = ports.port(port)
-        && let Device::Waiting { reason, .. } = &port.device
+        && let Some(reason) = port.reason()
     {
         tracing::warn!(port = port.name(), reason, "waiting for its device");
     }
@@ -231,17 +233,10 @@ fn warn_if_waiting(ports: &Ports, port: PortId) {
 
 /// Whether the set of networks and services that use the underlay may have changed.
 fn concerns_underlay(changes: &[Change], model: &Model) -> bool {
-    let is_local = |service: &Arc<Service>| {
-        service
-            .spec
-            .ports
-            .iter()
-            .any(|port| port.published.is_some_and(|published| published.is_local))
-    };
     let is_relevant = |change: &Change| match change {
         Change::NetworkAdded(_) | Change::NetworkRemoved(_) | Change::NetworkChanged { .. } => true,
         Change::EndpointAdded(_) | Change::EndpointRemoved(_) | Change::EndpointChanged { .. } => {
-            model.services.values().any(is_local)
+            model.services.values().any(|service| publishes_locally(service))
         }
         change => change.is_of_service(),
     };

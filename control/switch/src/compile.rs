@@ -17,7 +17,7 @@ pub mod testing;
 use std::sync::Arc;
 
 use config::units::Interval;
-use config::{OUTSIDE, Outside, Overlay, UnknownNeighbor};
+use config::{OUTSIDE, Outside, UnknownNeighbor};
 use dataplane::ids::{PortId, SegmentId};
 use model::{Change, Endpoint, Model, Network, Uplink};
 use pipelines::tables::fdb::Key;
@@ -101,9 +101,7 @@ pub fn apply(tables: &Tables, changes: &[Change], model: &Model, paths: &PeerPat
                 overlay::remove_remote(&mut tables, model, old);
                 overlay::add_remote(&mut tables, new);
             }
-            Change::RemoteRemoved(remote) => {
-                overlay::remove_remote(&mut tables, model, remote);
-            }
+            Change::RemoteRemoved(remote) => overlay::remove_remote(&mut tables, model, remote),
             // Services are compiled below, after their backends.
             Change::ServiceAdded(_) | Change::ServiceChanged { .. } | Change::ServiceRemoved(_) => {
             }
@@ -198,18 +196,14 @@ fn put_network(tables: &mut Tables, network: &Network) {
     }
     snooping::put(row, network);
     if let Some(overlay) = &network.spec.overlay {
-        row.unknown_neighbor = Some(unknown_neighbor_action(overlay));
+        row.unknown_neighbor = Some(match overlay.unknown_neighbor {
+            UnknownNeighbor::Flood => Unknown::Flood,
+            UnknownNeighbor::Drop => Unknown::Drop,
+        });
         row.guarded = network.spec.anti_spoof;
         tables.vnis.insert(network.vni, network.id);
     }
     *tables.ports.row_mut(network.host.index()) = host_row(network);
-}
-
-fn unknown_neighbor_action(overlay: &Overlay) -> Unknown {
-    match overlay.unknown_neighbor {
-        UnknownNeighbor::Flood => Unknown::Flood,
-        UnknownNeighbor::Drop => Unknown::Drop,
-    }
 }
 
 /// A VLAN segment stays, since its parent and other networks still use it.
@@ -317,7 +311,7 @@ fn add_endpoint(tables: &mut Tables, model: &Model, endpoint: &Endpoint) {
     put_endpoint(tables, model, network, endpoint);
     if let Some(key) = endpoint.station().and_then(|(segment, mac)| Key::new(segment, mac)) {
         tables.stations.insert(key, endpoint.id);
-        overlay::add_neighbors(tables, &overlay::NeighborOwner::of(endpoint));
+        overlay::add_neighbors(tables, (endpoint.segment, endpoint.mac), &endpoint.addresses);
     }
 }
 
@@ -330,14 +324,12 @@ fn put_endpoint(tables: &mut Tables, model: &Model, network: &Network, endpoint:
             ..port_row(network, endpoint)
         },
     };
-    relocate(tables, endpoint.id, &row.role);
-    *tables.ports.row_mut(endpoint.id.index()) = row;
+    set_port(tables, endpoint.id, row);
 }
 
 fn remove_endpoint(tables: &mut Tables, model: &Model, endpoint: &Endpoint) {
-    leave(tables, endpoint.id);
-    *tables.ports.row_mut(endpoint.id.index()) = Port::default();
-    overlay::remove_neighbors(tables, &overlay::NeighborOwner::of(endpoint));
+    set_port(tables, endpoint.id, Port::default());
+    overlay::remove_neighbors(tables, (endpoint.segment, endpoint.mac), &endpoint.addresses);
     let Some(key) = Key::new(endpoint.segment, endpoint.mac) else { return };
     match tables.stations.find(key) {
         Some(port) if port == endpoint.id => _ = tables.stations.remove(key),
@@ -397,31 +389,24 @@ fn join(tables: &mut Tables, segment: SegmentId, port: PortId) {
     }
 }
 
-/// Makes a port a member of exactly the segments of its new role. Unchanged memberships keep their
-/// snooping state.
-fn relocate(tables: &mut Tables, port: PortId, role: &Role) {
-    if tables.port(port).role == *role {
-        return;
-    }
-    let (old_ids, new_ids) = (segments(&tables.port(port).role), segments(role));
-    leave_segments(tables, port, old_ids.into_iter().filter(|segment| !new_ids.contains(segment)));
-    for segment in &new_ids {
-        join(tables, *segment, port);
-    }
-}
-
-fn leave(tables: &mut Tables, port: PortId) {
-    let port_segments = segments(&tables.port(port).role);
-    leave_segments(tables, port, port_segments.into_iter());
-}
-
-fn leave_segments(tables: &mut Tables, port: PortId, segments: impl Iterator<Item = SegmentId>) {
-    for segment in segments {
-        let row = tables.segments.row_mut(segment.index());
-        if let Ok(index) = row.members.binary_search(&port) {
-            Arc::make_mut(&mut row.members).remove(index);
-            snooping::open(row, port, false);
+/// Writes a port's row, and makes the port a member of exactly the segments of its new role.
+/// Unchanged memberships keep their snooping state.
+fn set_port(tables: &mut Tables, port: PortId, row: Port) {
+    if tables.port(port).role != row.role {
+        let (old_ids, new_ids) = (segments(&tables.port(port).role), segments(&row.role));
+        for segment in old_ids.into_iter().filter(|segment| !new_ids.contains(segment)) {
+            leave(tables, segment, port);
         }
+        new_ids.into_iter().for_each(|segment| join(tables, segment, port));
+    }
+    *tables.ports.row_mut(port.index()) = row;
+}
+
+fn leave(tables: &mut Tables, segment: SegmentId, port: PortId) {
+    let row = tables.segments.row_mut(segment.index());
+    if let Ok(index) = row.members.binary_search(&port) {
+        Arc::make_mut(&mut row.members).remove(index);
+        snooping::open(row, port, false);
     }
 }
 

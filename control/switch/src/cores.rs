@@ -89,12 +89,9 @@ mod tests {
         // Two nodes of four cores; CPUs n and n + 8 are the threads of one core.
         let sysfs = tempfile::tempdir().unwrap();
         for cpu in 0..16 {
-            let (directory, core) =
-                (sysfs.path().join(format!("devices/system/cpu/cpu{cpu}")), cpu % 8);
-            write(
-                &directory.join("topology/thread_siblings_list"),
-                &format!("{core},{}", core + 8),
-            );
+            let directory = sysfs.path().join(format!("devices/system/cpu/cpu{cpu}"));
+            let (core, siblings) = (cpu % 8, directory.join("topology/thread_siblings_list"));
+            write(&siblings, &format!("{core},{}", core + 8));
             write(&directory.join(format!("node{}", core / 4)), "");
         }
         let all_cpus: Vec<_> = (0..16).collect();

@@ -4,6 +4,7 @@
 //! At most 1,024 rows are kept. Warnings are limited to ten per minute, and one per minute for each
 //! address.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, HashMap};
 
 use dataplane::ids::{PortId, SegmentId};
@@ -22,8 +23,8 @@ const MAX_WARNINGS: u32 = 10;
 #[derive(Debug, Default)]
 pub struct Duplicates {
     rows: BTreeMap<(u64, PortId), Row>,
-    /// The last record read from each slot of each worker's log.
-    read: HashMap<(usize, usize), SlotState>,
+    /// The address, port and count last read from each slot of each worker's log.
+    read: HashMap<(usize, usize), ((Key, PortId), u64)>,
     warnings: Warnings,
 }
 
@@ -61,14 +62,6 @@ pub enum MacLocation {
     Gone,
 }
 
-/// The state of a log slot when it was last read.
-#[derive(Debug, Clone, Copy)]
-struct SlotState {
-    key: Key,
-    seen_at: PortId,
-    count: u64,
-}
-
 #[derive(Debug, Default)]
 struct Warnings {
     last_warned: HashMap<Key, Tick>,
@@ -91,11 +84,11 @@ impl Duplicates {
         model: &Model,
         now: Tick,
     ) {
-        let mut names = Names::of(model);
+        let names = LazyCell::new(|| Names::of(model));
         for (worker, log) in logs.enumerate() {
             for (slot, record) in log.iter() {
                 if let Some(new_events) = self.new_events_since((worker, slot), &record) {
-                    self.add(&record, new_events, &mut names, now);
+                    self.add(&record, new_events, &names, now);
                 }
             }
         }
@@ -105,19 +98,16 @@ impl Duplicates {
 
     /// The number of events added to a record since it was last read; `None` for none.
     fn new_events_since(&mut self, from: (usize, usize), record: &DuplicateRecord) -> Option<u64> {
-        let (key, seen_at) = (record.sighting.key, record.sighting.seen_at);
-        let old_state = self.read.insert(from, SlotState { key, seen_at, count: record.count });
-        let old_count = match old_state {
+        let key = (record.sighting.key, record.sighting.seen_at);
+        let old_count = match self.read.insert(from, (key, record.count)) {
             // A lower count means that the slot was reused in between.
-            Some(old) if (old.key, old.seen_at) == (key, seen_at) && old.count <= record.count => {
-                old.count
-            }
+            Some((old_key, count)) if old_key == key && count <= record.count => count,
             _ => 0,
         };
         (record.count > old_count).then(|| record.count - old_count)
     }
 
-    fn add(&mut self, record: &DuplicateRecord, new_events: u64, names: &mut Names<'_>, now: Tick) {
+    fn add(&mut self, record: &DuplicateRecord, new_events: u64, names: &Names, now: Tick) {
         let sighting = &record.sighting;
         let key = (sighting.key.word(), sighting.seen_at);
         let old_row = self.rows.get(&key).map(|row| (row.count, row.last));
@@ -131,7 +121,11 @@ impl Duplicates {
             return;
         }
         let row = Row {
-            network: names.network(sighting.key.segment()),
+            network: names
+                .segments
+                .get(&sighting.key.segment())
+                .map_or("-", |name| name)
+                .to_owned(),
             key: sighting.key,
             belongs: sighting.belongs.map(|port| names.location(port)),
             seen_at: names.location(sighting.seen_at),
@@ -224,36 +218,25 @@ impl std::fmt::Display for MacLocation {
     }
 }
 
-/// The names of ports and segments, built on first use.
-struct Names<'m> {
-    model: &'m Model,
-    maps: Option<(HashMap<PortId, MacLocation>, HashMap<SegmentId, String>)>,
+/// The names of ports and segments.
+struct Names {
+    ports: HashMap<PortId, MacLocation>,
+    segments: HashMap<SegmentId, String>,
 }
 
-impl<'m> Names<'m> {
-    fn of(model: &'m Model) -> Self {
-        Self { model, maps: None }
+impl Names {
+    fn of(model: &Model) -> Self {
+        let gateways = model.networks.values().map(|network| (network.host, MacLocation::Gateway));
+        let endpoints =
+            model.endpoints.iter().map(|(n, e)| (e.id, MacLocation::Endpoint(n.clone())));
+        let uplinks = model.uplinks.iter().map(|(n, u)| (u.id, MacLocation::Uplink(n.clone())));
+        let peers = model.peers.iter().map(|(n, peer)| (peer.id, MacLocation::Peer(n.clone())));
+        let ports = gateways.chain(endpoints).chain(uplinks).chain(peers).collect();
+        Self { ports, segments: model.segments() }
     }
 
-    fn maps(&mut self) -> &(HashMap<PortId, MacLocation>, HashMap<SegmentId, String>) {
-        let model = self.model;
-        self.maps.get_or_insert_with(|| {
-            let gateways =
-                model.networks.values().map(|network| (network.host, MacLocation::Gateway));
-            let endpoints =
-                model.endpoints.iter().map(|(n, e)| (e.id, MacLocation::Endpoint(n.clone())));
-            let uplinks = model.uplinks.iter().map(|(n, u)| (u.id, MacLocation::Uplink(n.clone())));
-            let peers = model.peers.iter().map(|(n, peer)| (peer.id, MacLocation::Peer(n.clone())));
-            (gateways.chain(endpoints).chain(uplinks).chain(peers).collect(), model.segments())
-        })
-    }
-
-    fn location(&mut self, port: PortId) -> MacLocation {
-        self.maps().0.get(&port).cloned().unwrap_or(MacLocation::Gone)
-    }
-
-    fn network(&mut self, segment: SegmentId) -> String {
-        self.maps().1.get(&segment).cloned().unwrap_or_else(|| "-".to_owned())
+    fn location(&self, port: PortId) -> MacLocation {
+        self.ports.get(&port).cloned().unwrap_or(MacLocation::Gone)
     }
 }
 

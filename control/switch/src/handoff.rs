@@ -5,10 +5,9 @@ use std::collections::BTreeMap;
 use dataplane::ids::PortId;
 use keys::{Direction, Sa};
 
-use crate::Switch;
-use crate::SwitchError;
 use crate::plane::{SavedCounters, saved_counters};
 use crate::sa::handoff::HandoffSa;
+use crate::{Switch, SwitchError};
 
 impl Switch {
     /// Restores the path MTUs and the IVs of static keys from the old process.

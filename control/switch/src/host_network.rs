@@ -16,7 +16,7 @@ use hostnet::routes::{self, Candidate, Conflict};
 use hostnet::{Host, Networks, Setup};
 use ipnet::IpNet;
 use model::device_location::DeviceLocation;
-use model::{Change, Endpoint, Model};
+use model::{Change, Endpoint, Model, Service};
 use netdev::netlink::Netlink;
 
 use crate::adjacency::PeerPaths;
@@ -32,7 +32,7 @@ const BYPASS_INTERVAL: Duration = Duration::from_secs(5);
 pub struct HostNetwork {
     /// The `[outside]` table. A new value takes effect with the next change.
     pub settings: Outside,
-    host: Host,
+    pub(crate) host: Host,
     /// The state of the devices at the last update.
     devices: HostDevices,
     /// Whether this process has decided which networks stay on the shared link.
@@ -110,10 +110,6 @@ impl HostNetwork {
         {
             self.host.clear(&device.name);
         }
-    }
-    /// Completes [`HostUpdater::begin_handover`] after the tables have changed.
-    pub(crate) fn end_handover(&mut self) {
-        self.host.end_handover();
     }
 
     /// Reports the addresses that lose their endpoint, and then those that get one.
@@ -290,7 +286,7 @@ impl HostUpdater<'_> {
         let tables = compile::update_host_routes(&self.plane.tables(), model, self.paths);
         self.host_network.host.begin_handover();
         self.plane.publish(tables)?;
-        self.host_network.end_handover();
+        self.host_network.host.end_handover();
         self.ports.reserved.set_forwards(networks::forwards(model, self.host_network.routes()));
         Ok(())
     }
@@ -358,9 +354,7 @@ impl HostUpdater<'_> {
     }
 
     fn has_device(&self, endpoint: &Endpoint) -> bool {
-        self.ports
-            .port(endpoint.id)
-            .is_some_and(|port| !matches!(port.device, Device::Waiting { .. }))
+        self.ports.port(endpoint.id).and_then(Port::served).is_some()
     }
 }
 
@@ -376,14 +370,9 @@ fn desired(
     Some((setup::of(model, settings, routes, publications)?, networks))
 }
 
-/// The setup that a model would get on a host without routes of its own. Its routes are added to
-/// `paths`.
-pub fn planned(model: &Model, paths: &mut PeerPaths) -> Option<Setup> {
-    planned_with_networks(model, paths).map(|(setup, _)| setup)
-}
-
-/// Like [`planned`], with the networks' devices.
-pub fn planned_with_networks(model: &Model, paths: &mut PeerPaths) -> Option<(Setup, Networks)> {
+/// The setup and the networks' devices that a model would get on a host without routes of its own.
+/// Its routes are added to `paths`.
+pub fn planned(model: &Model, paths: &mut PeerPaths) -> Option<(Setup, Networks)> {
     let routed =
         routes::choose(&setup::candidates(model), &BTreeMap::new(), &[], &peers(model)).routed;
     paths.host_routes = Arc::new(routed);
@@ -402,15 +391,8 @@ fn concerns_routes(change: &Change) -> bool {
 }
 
 pub(crate) fn concerns_host(changes: &[Change], model: &Model) -> bool {
-    let follows_backends = |service: &Arc<model::Service>| {
-        service
-            .spec
-            .ports
-            .iter()
-            .any(|port| port.published.is_some_and(|published| published.is_local))
-            || service.spec.is_container_port()
-    };
-    let is_published = |service: &Arc<model::Service>| service.spec.is_published();
+    let follows_backends =
+        |service: &Arc<Service>| publishes_locally(service) || service.spec.is_container_port();
     changes.is_empty()
         || changes.iter().any(|change| match change {
             Change::EndpointAdded(endpoint)
@@ -423,11 +405,18 @@ pub(crate) fn concerns_host(changes: &[Change], model: &Model) -> bool {
                     || model.services_of(endpoint.segment).any(follows_backends)
             }
             Change::ServiceAdded(service) | Change::ServiceRemoved(service) => {
-                is_published(service)
+                service.spec.is_published()
             }
-            Change::ServiceChanged { old, new } => is_published(old) || is_published(new),
+            Change::ServiceChanged { old, new } => {
+                old.spec.is_published() || new.spec.is_published()
+            }
             other => concerns_routes(other),
         })
+}
+
+/// Whether a service has a published port that only this host's backends serve.
+pub(crate) fn publishes_locally(service: &Service) -> bool {
+    service.spec.ports.iter().filter_map(|port| port.published).any(|published| published.is_local)
 }
 
 /// [`HostNetwork::clear`] without a state directory.

@@ -56,6 +56,7 @@ use base::descriptors::FdList;
 use config::{Config, Step};
 use model::{Desired, Inventory, Model, Plan, PlanError};
 use protocols::pmtu::Prober;
+use protocols::snooping::Snooper;
 
 use adjacency::PeerPaths;
 use backends::BackendHealth;
@@ -64,7 +65,6 @@ pub use conntrack_usage::recount_backends;
 pub use cores::worker_count;
 use duplicates::Duplicates;
 use host_network::HostNetwork;
-use multicast::Multicast;
 use parents::Parents;
 use peers::PeerTracker;
 use plane::{Plane, PlaneHandoff, Ports, Settings};
@@ -87,7 +87,7 @@ pub struct Switch {
     pub host_network: HostNetwork,
     parents: Parents,
     peers: PeerTracker,
-    multicast: Multicast,
+    snooper: Snooper,
     health: BackendHealth,
     duplicates: Duplicates,
     /// Endpoints whose packets anti-spoofing drops.
@@ -128,7 +128,7 @@ impl Switch {
             ports,
             manual: Vec::new(),
             peers: PeerTracker::default(),
-            multicast: Multicast::new(random()?),
+            snooper: Snooper::new(random()?),
             health: BackendHealth::default(),
             duplicates: Duplicates::default(),
             spoofing: Spoofing::default(),
@@ -180,7 +180,7 @@ impl Switch {
 
     /// The path MTU prober; `None` without an underlay.
     pub fn prober(&self) -> Option<&Rc<Prober>> {
-        self.peers.prober()
+        self.peers.pmtu.prober()
     }
 
     /// Removes all of heddle's devices and its state in the kernel.
@@ -192,8 +192,8 @@ impl Switch {
             self.ports.detach(&self.plane, port)?;
         }
         self.parents.apply(&Model::default(), &self.plane, &self.ports, false);
-        self.peers.close();
-        self.plane.conntrack.discard();
+        self.peers.next_hops.close();
+        self.plane.conntrack.tables.discard();
         if let Err(error) = self.plane.backstage_mut().remove() {
             tracing::warn!(%error, "cannot remove heddle's private namespace");
         }

@@ -2,14 +2,12 @@
 //! without a change to the model. SA rekeying reaches the workers here.
 
 use std::collections::BTreeSet;
-use std::rc::Rc;
-use std::time::Instant;
 
 use base::clock::since_epoch;
 use dataplane::ids::PortId;
 use keys::{Batch, PeerId};
 use model::{Change, Model};
-use protocols::pmtu::{PathChange, Prober};
+use protocols::pmtu::PathChange;
 
 use crate::adjacency::{PeerPaths, Rerouted};
 use crate::next_hops::NextHopTracker;
@@ -21,8 +19,8 @@ use crate::{Switch, SwitchError, compile};
 #[derive(Default)]
 pub(crate) struct PeerTracker {
     pub(crate) paths: PeerPaths,
-    next_hops: NextHopTracker,
-    pmtu: PmtuTracker,
+    pub(crate) next_hops: NextHopTracker,
+    pub(crate) pmtu: PmtuTracker,
     was_underlay_open: bool,
 }
 
@@ -70,27 +68,11 @@ impl Switch {
 }
 
 impl PeerTracker {
-    pub(crate) fn prober(&self) -> Option<&Rc<Prober>> {
-        self.pmtu.prober()
-    }
-
-    pub(crate) fn last_traffic(&self) -> Option<Instant> {
-        self.pmtu.last_traffic()
-    }
-
-    pub(crate) fn note_traffic(&mut self, model: &Model, plane: &Plane) {
-        self.pmtu.note_traffic(model, plane);
-    }
-
-    pub(crate) fn update_prober(&mut self, model: &Model) {
-        self.pmtu.update(model);
-    }
-
     /// Starts a missing prober when the underlay's port opens, since its address is usable then.
     pub(crate) fn retry_prober(&mut self, ports: &Ports, model: &Model) {
         let port = model.underlay.as_ref().and_then(|underlay| ports.port(underlay.id));
         let is_open = port.is_some_and(|port| matches!(port.device, Device::Driven { .. }));
-        if is_open && !self.was_underlay_open && self.prober().is_none() {
+        if is_open && !self.was_underlay_open && self.pmtu.prober().is_none() {
             self.pmtu.update(model);
         }
         self.was_underlay_open = is_open;
@@ -99,7 +81,7 @@ impl PeerTracker {
     /// Passes added and changed peers to the next-hop monitor and the prober.
     pub(crate) fn apply_changes(&mut self, changes: &[Change], model: &Model) {
         // A prober that failed to open its sockets may succeed now.
-        if self.prober().is_none() {
+        if self.pmtu.prober().is_none() {
             self.pmtu.update(model);
         }
         for change in changes {
@@ -110,7 +92,7 @@ impl PeerTracker {
                 }
                 Change::PeerAdded(peer) | Change::PeerChanged { new: peer, .. } => {
                     self.next_hops.add_peers([peer]);
-                    self.prober().inspect(|prober| prober.insert(peer.id, peer.spec.address));
+                    self.pmtu.prober().inspect(|prober| prober.insert(peer.id, peer.spec.address));
                 }
                 _ => {}
             }
@@ -119,16 +101,8 @@ impl PeerTracker {
 
     pub(crate) fn remove(&mut self, peer: PortId) {
         self.next_hops.remove(peer);
-        self.prober().inspect(|prober| prober.remove(peer));
+        self.pmtu.prober().inspect(|prober| prober.remove(peer));
         self.paths.remove(peer);
-    }
-
-    pub(crate) fn close(&mut self) {
-        self.next_hops.close();
-    }
-
-    pub(crate) fn resolve_next_hops(&mut self, ports: &Ports, model: &Model) -> Rerouted {
-        self.next_hops.resolve(ports, model, &mut self.paths)
     }
 
     /// Resolves the next hops of peers and external hosts, and publishes any changes.
@@ -138,7 +112,7 @@ impl PeerTracker {
         ports: &Ports,
         model: &Model,
     ) -> Result<(), SwitchError> {
-        let rerouted = self.resolve_next_hops(ports, model);
+        let rerouted = self.next_hops.resolve(ports, model, &mut self.paths);
         self.publish(plane, model, &rerouted)?;
         let tables = compile::update_direct_egress(&plane.tables(), model, &self.paths);
         tables.map_or(Ok(()), |tables| Ok(plane.publish(tables)?))
@@ -152,11 +126,8 @@ impl PeerTracker {
         model: &Model,
     ) -> Result<(), SwitchError> {
         let Some(underlay) = &model.underlay else { return Ok(()) };
-        ports.set_xdp_unreachable_peer(
-            plane,
-            underlay.id,
-            self.next_hops.xdp_unreachable_peer(model),
-        );
+        let peer = self.next_hops.xdp_unreachable_peer(model);
+        ports.set_xdp_unreachable_peer(plane, underlay.id, peer);
         if ports.take_in_published(plane, underlay.id)? {
             self.update_next_hops(plane, ports, model)?;
         }

@@ -6,9 +6,8 @@ use std::time::Duration;
 use base::clock::since_epoch;
 use tokio::sync::Notify;
 
-use crate::Switch;
-use crate::SwitchError;
 use crate::underlay_link::look_at;
+use crate::{Switch, SwitchError};
 
 impl Switch {
     /// Does the periodic maintenance. Call it about once a second.
@@ -18,7 +17,7 @@ impl Switch {
         self.carry_out_if_any(plan)?;
         let model = self.inventory.model();
         self.plane.maintain_connections(!model.services.is_empty())?;
-        self.peers.note_traffic(model, &self.plane);
+        self.peers.pmtu.note_traffic(model, &self.plane);
         self.conntrack_usage.recount(&self.plane, model);
         self.conntrack_usage.enforce_quotas(&mut self.plane, &self.ports)?;
         let now = self.plane.now().tick();
@@ -34,7 +33,7 @@ impl Switch {
 
     /// Whether any peer was sent a packet in the last five seconds, as far as [`Switch::tend`] has seen.
     pub fn has_sent_to_peers(&self) -> bool {
-        self.peers.last_traffic().is_some_and(|time| time.elapsed() < Duration::from_secs(5))
+        self.peers.pmtu.last_traffic().is_some_and(|time| time.elapsed() < Duration::from_secs(5))
     }
 
     /// Whether [`Switch::look_after`] is needed several times a second, even without a change of the
@@ -67,7 +66,7 @@ impl Switch {
             && device.is_some_and(|device| look_at(device) != *self.inventory.link());
         self.peers.update_next_hops(&mut self.plane, &self.ports, model)?;
         self.peers.update_underlay(&mut self.plane, &mut self.ports, model)?;
-        self.multicast.update_port_states(&mut self.plane, &self.ports, model)?;
+        self.update_snooped_ports(model.underlay.as_ref().map(|underlay| underlay.id))?;
         Ok(is_outdated)
     }
 }

@@ -2,8 +2,8 @@
 //! local-first balancing.
 
 use config::Balance;
-use model::{BackendEligibility, Model, Service};
-use pipelines::packet::address::Socket;
+use model::BackendEligibility::{All, Nothing, Old, Rest};
+use model::{Model, Service};
 use pipelines::tables::services::Backend;
 
 /// The backends for a service's `port` and IP version; only local ones if `is_local`.
@@ -18,44 +18,36 @@ pub(super) fn backends(
     port: u16,
     is_local: bool,
 ) -> Vec<Backend> {
-    let resolve =
-        |(backend, eligibility, weight): (&config::service::Backend, BackendEligibility, u16)| {
-            let (address, resident) =
-                model.backend(service.segment, &backend.place, (is_v4, port))?;
-            let (socket, is_on_this_host) = (Socket::from(address), resident.endpoint.is_some());
-            let backend = Backend { socket, station: resident.mac, weight };
-            (is_on_this_host || !is_local).then_some((eligibility, is_on_this_host, backend))
-        };
-    let candidates: Vec<_> = model.weighted_backends(service).filter_map(resolve).collect();
-    let takes_new = |(eligibility, _, backend): &(BackendEligibility, bool, Backend)| {
-        *eligibility == BackendEligibility::All && backend.weight > 0
+    let resolve = |target, weight| {
+        let (address, resident) = model.backend(service.segment, target, (is_v4, port))?;
+        let backend = Backend { socket: address.into(), station: resident.mac, weight };
+        let is_on_this_host = resident.endpoint.is_some();
+        (is_on_this_host || !is_local).then_some((backend, is_on_this_host))
     };
-    let has_active = candidates.iter().any(takes_new);
+    let candidates =
+        model.weighted_backends(service).filter_map(|(backend, eligibility, weight)| {
+            Some((eligibility, resolve(&backend.place, weight)?))
+        });
+    let candidates: Vec<_> = candidates.collect();
+    let mut active = candidates
+        .iter()
+        .filter(|(eligibility, (backend, _))| *eligibility == All && backend.weight > 0);
+    let has_active = active.clone().next().is_some();
     let prefers_local = service.spec.sharing.balance == Balance::LocalFirst
-        && candidates.iter().any(|candidate| candidate.1 && takes_new(candidate));
-    let with_weight =
-        |(eligibility, is_on_this_host, backend): (BackendEligibility, bool, Backend)| {
-            match eligibility {
-                BackendEligibility::All if prefers_local && !is_on_this_host => {
-                    Some(Backend { weight: 0, ..backend })
-                }
-                BackendEligibility::All => Some(backend),
-                BackendEligibility::Old | BackendEligibility::Rest if !has_active => Some(backend),
-                BackendEligibility::Old => Some(Backend { weight: 0, ..backend }),
-                BackendEligibility::Rest | BackendEligibility::Nothing => None,
-            }
-        };
+        && active.any(|(_, (_, is_on_this_host))| *is_on_this_host);
+    let with_weight = |(eligibility, (backend, is_on_this_host)): (_, (_, bool))| match eligibility
+    {
+        All if prefers_local && !is_on_this_host => Some(Backend { weight: 0, ..backend }),
+        All => Some(backend),
+        Old | Rest if !has_active => Some(backend),
+        Old => Some(Backend { weight: 0, ..backend }),
+        Rest | Nothing => None,
+    };
     let mut backends: Vec<_> = candidates.into_iter().filter_map(with_weight).collect();
-    for (target, _) in &service.removed {
-        let Some((address, resident)) = model.backend(service.segment, target, (is_v4, port))
-        else {
-            continue;
-        };
-        let socket = Socket::from(address);
+    for (removed, _) in service.removed.iter().filter_map(|(target, _)| resolve(target, 0)) {
         // The service may now list the same backend under another name.
-        let is_new = backends.iter().all(|backend| backend.socket != socket);
-        if is_new && (resident.endpoint.is_some() || !is_local) {
-            backends.push(Backend { socket, station: resident.mac, weight: 0 });
+        if backends.iter().all(|backend| backend.socket != removed.socket) {
+            backends.push(removed);
         }
     }
     backends

@@ -1,13 +1,14 @@
 //! Compiles the overlay tables: the underlay, peers' VXLAN tunnels, and the MAC and neighbour
 //! entries of endpoints.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use config::overlay_mtu;
-use dataplane::ids::{MacAddr, Mtu, PortId, SegmentId};
+use dataplane::ids::{Mtu, PortId, SegmentId};
 use dataplane::wire::ipv6;
-use model::{Endpoint, MacKey, Model, Network, Peer, Remote, Underlay};
+use ipnet::IpNet;
+use model::{MacKey, Model, Network, Peer, Remote, Underlay};
 use pipelines::packet::address::Address;
 use pipelines::packet::outer::{Ends, Template};
 use pipelines::tables::fdb::Key;
@@ -15,9 +16,9 @@ use pipelines::tables::host::alias;
 use pipelines::tables::maps::Neighbor;
 use pipelines::tables::rate_limit::RateLimiter;
 use pipelines::tables::sa::Inbound;
-use pipelines::tables::{Bars, Port, Role, Tables};
+use pipelines::tables::{Bars, Port, Role, Tables, tunnels};
 
-use super::{leave, relocate};
+use super::set_port;
 use crate::adjacency::PeerPaths;
 
 /// Broadcast, unknown-unicast and multicast (BUM) frames per second accepted from one peer, and
@@ -28,7 +29,7 @@ pub(super) const MAX_BUM_RATE: u64 = 50_000;
 pub(super) fn put_underlay(tables: &mut Tables, model: &Model, paths: &PeerPaths) {
     let Some(underlay) = &model.underlay else { return };
     *tables.ports.row_mut(underlay.id.index()) = Port {
-        role: Role::Underlay(Arc::new(local_endpoint(underlay, paths))),
+        role: Role::Underlay(local_endpoint(underlay, paths)),
         generation: underlay.generation,
         mtu: underlay.mtu,
         ..Port::default()
@@ -43,21 +44,17 @@ pub(super) fn remove_underlay(tables: &mut Tables, underlay: &Underlay) {
 }
 
 /// The local endpoint of all tunnels. Kernel sockets compute the UDP checksum themselves.
-fn local_endpoint(underlay: &Underlay, paths: &PeerPaths) -> pipelines::tables::tunnels::Underlay {
-    pipelines::tables::tunnels::Underlay {
-        id: underlay.id,
-        address: underlay.address,
-        port: underlay.spec.vxlan_port,
-        checksum: underlay.udp_checksum && !paths.are_of_sockets(),
-    }
+fn local_endpoint(underlay: &Underlay, paths: &PeerPaths) -> Arc<tunnels::Underlay> {
+    let (id, address, port) = (underlay.id, underlay.address, underlay.spec.vxlan_port);
+    let checksum = underlay.udp_checksum && !paths.are_of_sockets();
+    Arc::new(tunnels::Underlay { id, address, port, checksum })
 }
 
 /// Writes a peer's row, addresses and inbound SAs, and its segment membership for flooding.
 pub(super) fn put_peer(tables: &mut Tables, model: &Model, paths: &PeerPaths, peer: &Peer) {
     let Some(underlay) = &model.underlay else { return };
     let Some(row) = peer_row(model, paths, underlay, peer) else { return };
-    relocate(tables, peer.id, &row.role);
-    *tables.ports.row_mut(peer.id.index()) = row;
+    set_port(tables, peer.id, row);
     peer.spec.addresses().for_each(|address| tables.peers.insert(address.into(), peer.id));
     aliases(peer).for_each(|alias| tables.aliases.insert(alias, peer.id));
     paths.inbound(peer.id).for_each(|sa| tables.inbound.insert(Arc::clone(sa)));
@@ -74,7 +71,7 @@ pub(super) fn remove_stale_sas(tables: &mut Tables, paths: &PeerPaths) {
 fn peer_row(model: &Model, paths: &PeerPaths, underlay: &Underlay, peer: &Peer) -> Option<Port> {
     let tunnel_network = |network: &Arc<Network>| {
         let (segment, vni, sealed) = (network.id, network.vni?, network.spec.is_encrypted());
-        Some(pipelines::tables::tunnels::Network { segment, vni, sealed })
+        Some(tunnels::Network { segment, vni, sealed })
     };
     // External clients can reach a published port through any peer, so all peers share its network.
     let is_shared =
@@ -88,7 +85,6 @@ fn peer_row(model: &Model, paths: &PeerPaths, underlay: &Underlay, peer: &Peer) 
     };
     let hops = paths.macs(peer.id).into_iter().filter_map(template).collect();
     let message_limit = Some(super::snooping::limit(networks.len()));
-    let underlay_end = Arc::new(local_endpoint(underlay, paths));
     let is_encrypted = networks.iter().any(|network| network.sealed);
     let path_mtu = paths.mtu(peer.id);
     let is_tunnel =
@@ -99,21 +95,18 @@ fn peer_row(model: &Model, paths: &PeerPaths, underlay: &Underlay, peer: &Peer) 
         IpAddr::V4(_) => 20,
         IpAddr::V6(_) => 40,
     };
-    let tunnel = pipelines::tables::tunnels::Tunnel {
-        underlay: underlay_end,
+    let tunnel = tunnels::Tunnel {
+        underlay: local_endpoint(underlay, paths),
         networks,
         hops,
         sealing: paths.sealing(peer.id).cloned(),
         clear_mtu: inner_mtu(underlay, path_mtu, false).filter(|_| is_encrypted),
     };
+    let mtu = inner_mtu(underlay, path_mtu, is_encrypted)?.bytes();
     Some(Port {
         role: Role::Tunnel(Arc::new(tunnel)),
         generation: peer.generation,
-        mtu: Mtu::new(
-            inner_mtu(underlay, path_mtu, is_encrypted)?
-                .bytes()
-                .checked_sub(tunnel_header_bytes)?,
-        )?,
+        mtu: Mtu::new(mtu.checked_sub(tunnel_header_bytes)?)?,
         bars: Bars::PEER,
         storm: Some(Arc::new(RateLimiter::new(MAX_BUM_RATE))),
         messages: message_limit,
@@ -129,10 +122,9 @@ fn inner_mtu(underlay: &Underlay, path_mtu: Option<u16>, is_encrypted: bool) -> 
 }
 
 pub(super) fn remove_peer(tables: &mut Tables, paths: &PeerPaths, peer: &Peer) {
-    leave(tables, peer.id);
+    set_port(tables, peer.id, Port::default());
     paths.inbound(peer.id).for_each(|sa| _ = tables.inbound.remove(sa.spi));
     remove_addresses(tables, peer);
-    *tables.ports.row_mut(peer.id.index()) = Port::default();
 }
 
 /// Keeps addresses that another peer has taken over.
@@ -164,17 +156,15 @@ pub(super) fn add_remote(tables: &mut Tables, remote: &Remote) {
     if let Some(key) = Key::new(remote.segment, remote.mac) {
         tables.stations.insert(key, remote.peer);
     }
-    add_neighbors(tables, &NeighborOwner::from(remote));
+    add_neighbors(tables, (remote.segment, remote.mac), &remote.addresses);
 }
 
 /// Keeps MAC and IP addresses that another endpoint has taken over.
 pub(super) fn remove_remote(tables: &mut Tables, model: &Model, remote: &Remote) {
-    remove_neighbors(tables, &NeighborOwner::from(remote));
+    remove_neighbors(tables, (remote.segment, remote.mac), &remote.addresses);
     let Some(key) = Key::new(remote.segment, remote.mac) else { return };
     match tables.stations.find(key) {
-        Some(port) if port == remote.peer => {
-            tables.stations.remove(key);
-        }
+        Some(port) if port == remote.peer => _ = tables.stations.remove(key),
         Some(port) => restore_neighbors(tables, model, remote.station(), port),
         None => {}
     }
@@ -185,54 +175,26 @@ pub(super) fn remove_remote(tables: &mut Tables, model: &Model, remote: &Remote)
 pub(super) fn restore_neighbors(tables: &mut Tables, model: &Model, mac_key: MacKey, port: PortId) {
     let endpoint = model.residents.get(&mac_key).filter(|endpoint| endpoint.id == port);
     if let Some(endpoint) = endpoint {
-        add_neighbors(tables, &NeighborOwner::of(endpoint));
+        add_neighbors(tables, (endpoint.segment, endpoint.mac), &endpoint.addresses);
     }
 }
 
-/// The MAC and IP addresses of a local or remote endpoint in one network.
-pub(super) struct NeighborOwner {
-    segment: SegmentId,
-    mac: MacAddr,
-    addresses: Vec<IpAddr>,
-}
-
-impl NeighborOwner {
-    pub(super) fn of(endpoint: &Endpoint) -> Self {
-        let addresses = endpoint.addresses.iter().map(ipnet::IpNet::addr);
-        Self::new(endpoint.segment, endpoint.mac, addresses)
-    }
-
-    fn new(segment: SegmentId, mac: MacAddr, addresses: impl Iterator<Item = IpAddr>) -> Self {
-        let link_local: Ipv6Addr = ipv6::link_local(mac);
-        Self { segment, mac, addresses: addresses.chain([link_local.into()]).collect() }
-    }
-
-    /// Empty for a trunk endpoint, which has no single segment.
-    fn neighbors(&self) -> impl Iterator<Item = Neighbor> {
-        let segment = self.segment;
-        let addresses = self.addresses.iter().filter(move |_| segment != SegmentId::NONE);
-        addresses.map(move |&address| Neighbor { segment, address: address.into() })
-    }
-}
-
-impl From<&Remote> for NeighborOwner {
-    fn from(remote: &Remote) -> Self {
-        let addresses = remote.addresses.iter().map(ipnet::IpNet::addr);
-        Self::new(remote.segment, remote.mac, addresses)
-    }
-}
-
-pub(super) fn add_neighbors(tables: &mut Tables, owner: &NeighborOwner) {
-    for neighbor in owner.neighbors() {
-        tables.neighbors.insert(neighbor, owner.mac);
-    }
+pub(super) fn add_neighbors(tables: &mut Tables, owner: MacKey, addresses: &[IpNet]) {
+    neighbors(owner, addresses).for_each(|neighbor| tables.neighbors.insert(neighbor, owner.1));
 }
 
 /// Keeps entries that another MAC address has taken over.
-pub(super) fn remove_neighbors(tables: &mut Tables, owner: &NeighborOwner) {
-    for neighbor in owner.neighbors() {
-        if tables.neighbors.find(neighbor) == Some(owner.mac) {
+pub(super) fn remove_neighbors(tables: &mut Tables, owner: MacKey, addresses: &[IpNet]) {
+    for neighbor in neighbors(owner, addresses) {
+        if tables.neighbors.find(neighbor) == Some(owner.1) {
             tables.neighbors.remove(neighbor);
         }
     }
+}
+
+/// An endpoint's addresses and its link-local one; none on a trunk, which has no single segment.
+fn neighbors((segment, mac): MacKey, addresses: &[IpNet]) -> impl Iterator<Item = Neighbor> {
+    let addresses = addresses.iter().map(IpNet::addr).chain([ipv6::link_local(mac).into()]);
+    let addresses = addresses.filter(move |_| segment != SegmentId::NONE);
+    addresses.map(move |address| Neighbor { segment, address: address.into() })
 }

@@ -68,15 +68,12 @@ pub(super) fn publish(tables: &mut Tables, model: &Model) -> bool {
     let mut frontends: Vec<_> = frontends.collect();
     frontends.sort_unstable();
     let underlay = model.underlay.as_deref();
+    let addresses = underlay.iter().flat_map(|underlay| underlay.addresses());
     let published = (!frontends.is_empty()).then(|| {
         Arc::new(Published {
             underlay: underlay.map_or(PortId(u16::MAX), |underlay| underlay.id),
             station: underlay.map(|underlay| underlay.mac).unwrap_or_default(),
-            addresses: underlay
-                .iter()
-                .flat_map(|value| value.addresses())
-                .map(Address::from)
-                .collect(),
+            addresses: addresses.map(Address::from).collect(),
             entrances: frontends,
         })
     });
@@ -143,16 +140,11 @@ pub(super) fn put<'m>(
         let ports = ListenerConfig { port: first_port, ..*port }.ports();
         let mut rings = rings.borrow_mut();
         let siblings = rings.entry(&service.spec.name).or_default();
+        let others = || siblings.iter().map(|other| &**other);
         let previous = previous.filter(|previous| previous.is_made_of(&backends, settings, &ports));
-        let compiled = match previous
-            .filter(|previous| previous.has_ring_beside(siblings.iter().map(|other| &**other)))
-        {
+        let compiled = match previous.filter(|previous| previous.has_ring_beside(others())) {
             Some(previous) => Arc::clone(previous),
-            None => {
-                let compiled =
-                    Service::beside(siblings.iter().map(|other| &**other), backends, settings);
-                Arc::new(compiled.for_ports(&ports))
-            }
+            None => Arc::new(Service::beside(others(), backends, settings).for_ports(&ports)),
         };
         siblings.push(Arc::clone(&compiled));
         compiled

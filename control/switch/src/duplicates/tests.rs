@@ -6,7 +6,7 @@ use pipelines::tables::duplicates::DuplicateEvent;
 
 use super::*;
 
-fn model() -> Inventory {
+fn inventory() -> Inventory {
     let text = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n\
                 [[port]]\nnetwork = \"web\"\nname = \"a\"\nkind = \"memory\"\n\
                 [[port]]\nnetwork = \"web\"\nname = \"b\"\nkind = \"memory\"\n";
@@ -23,14 +23,10 @@ fn event(model: &Model, number: u32, outcome: Outcome) -> DuplicateEvent {
     DuplicateEvent { key: key(model, number), seen_at, belongs, outcome }
 }
 
-fn messages(duplicates: &Duplicates) -> Vec<String> {
-    duplicates.rows().map(Row::message).collect()
-}
-
 #[test]
 fn duplicate_mac_messages_name_ports_and_networks() {
     let (inventory, log, mut duplicates) =
-        (model(), DuplicateLog::default(), Duplicates::default());
+        (inventory(), DuplicateLog::default(), Duplicates::default());
     let model = inventory.model();
     log.note(event(model, 1, Outcome::Misplaced), Tick(5));
     log.note(DuplicateEvent { belongs: None, ..event(model, 2, Outcome::Misplaced) }, Tick(5));
@@ -49,13 +45,13 @@ fn duplicate_mac_messages_name_ports_and_networks() {
         "MAC 02:00:00:00:00:04 of the gateway (network `web`) was seen at endpoint `b`: dropped",
         "MAC 02:00:00:00:00:05 (network `web`) moved to a removed port",
     ];
-    assert_eq!(messages(&duplicates), expected);
+    assert_eq!(Vec::from_iter(duplicates.rows().map(Row::message)), expected);
     assert_eq!(duplicates.warnings.count, 4, "a plain move is not logged");
 }
 
 #[test]
 fn events_are_counted_once_across_workers_and_polls() {
-    let (inventory, mut duplicates) = (model(), Duplicates::default());
+    let (inventory, mut duplicates) = (inventory(), Duplicates::default());
     let model = inventory.model();
     let workers = [DuplicateLog::default(), DuplicateLog::default()];
     for round in 0..67 {
@@ -75,7 +71,7 @@ fn events_are_counted_once_across_workers_and_polls() {
 #[test]
 fn mac_flood_is_bounded_in_rows_and_warnings() {
     let (inventory, log, mut duplicates) =
-        (model(), DuplicateLog::default(), Duplicates::default());
+        (inventory(), DuplicateLog::default(), Duplicates::default());
     let model = inventory.model();
     let mut warning_count = 0;
     for second in 0..59 {
@@ -88,9 +84,7 @@ fn mac_flood_is_bounded_in_rows_and_warnings() {
         duplicates.follow([&log].into_iter(), model, now);
         warning_count += duplicates.warnings.count.saturating_sub(old_count);
         assert!(duplicates.rows().count() <= MAX_ROWS);
-        assert!(
-            duplicates.warnings.last_warned.len() <= 2 * usize::try_from(MAX_WARNINGS).unwrap()
-        );
+        assert!(duplicates.warnings.last_warned.len() <= 2 * MAX_WARNINGS as usize);
         assert!(duplicates.read.len() <= 256);
     }
     assert_eq!(duplicates.rows().count(), MAX_ROWS);

@@ -35,7 +35,7 @@ const MAX_EXPIRY_INTERVAL: u32 = 60;
 const ADOPTION_SECONDS: u32 = 30;
 
 pub(crate) struct Connections {
-    tables: ConntrackTables,
+    pub(crate) tables: ConntrackTables,
     /// When inherited connections are aborted unless the forwarding tables serve them by then.
     adoption_deadline: Option<Tick>,
     /// The addresses from which an earlier version may have had direct egress.
@@ -71,10 +71,6 @@ impl Connections {
         Self { tables, adoption_deadline, direct_egress, checked_revision, expiry }
     }
 
-    pub(super) fn tables(&self) -> &ConntrackTables {
-        &self.tables
-    }
-
     /// Records the numbers of new networks and endpoints in conntrack, and the addresses of an underlay
     /// whose inherited entries may be those of direct egress.
     pub(crate) fn record_owners(&mut self, changes: &[Change]) {
@@ -86,11 +82,6 @@ impl Connections {
                 self.direct_egress = underlay.addresses().collect();
             }
         }
-    }
-
-    /// Removes the tables' files.
-    pub(crate) fn discard(&mut self) {
-        self.tables.discard();
     }
 
     /// Prepares for the publication of `next`: provides the conntrack tables that it needs, and
@@ -183,13 +174,13 @@ impl Connections {
         if !datapath.is_taking_over {
             self.tables.pin();
         }
-        for worker in datapath.workers.handles() {
+        for worker in &datapath.workers.handles {
             let tables = self.tables.current();
             // The previous tables are unmapped on this thread, not on the worker.
             drop(worker.ask(|worker| worker.engine().pipeline().set_conntrack(tables))?);
         }
         if let Some(offload) = datapath.offload {
-            offload.sweeper_mut().set_conntrack(self.tables.current());
+            offload.sweeper.borrow_mut().set_conntrack(self.tables.current());
         }
         Ok(())
     }
@@ -280,7 +271,7 @@ impl Datapath<'_> {
 
     fn replay_flows(&self, scope: &Scope) {
         if let Some(offload) = self.offload {
-            offload.sweeper_mut().replay(scope, &self.tables, self.workers.now());
+            offload.sweeper.borrow_mut().replay(scope, &self.tables, self.workers.now());
         }
     }
 

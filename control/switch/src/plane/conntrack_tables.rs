@@ -31,11 +31,11 @@ const BYTES_PER_ENTRY: usize = 1024;
 const ORIGIN_NOTE: usize = 4;
 
 /// The NAT and ACL conntrack tables.
-pub(super) struct ConntrackTables {
+pub(crate) struct ConntrackTables {
     tables: [Table; 2],
     directory: Directory,
     /// The origin of the workers' time, by `CLOCK_MONOTONIC`.
-    origin: Duration,
+    pub(super) origin: Duration,
 }
 
 /// The directory of the tables' files.
@@ -148,10 +148,6 @@ impl ConntrackTables {
         errors.map(|(name, error)| format!("the {name} table is reset: {error}")).collect()
     }
 
-    pub(super) const fn origin(&self) -> Duration {
-        self.origin
-    }
-
     pub(super) const fn nat(&self) -> &Arc<conntrack::Table> {
         &self.tables[0].current
     }
@@ -226,10 +222,9 @@ impl ConntrackTables {
 
     /// Copies the entries of a hot restart's old process, whose workers are paused.
     pub(super) fn import_handed(&self, now: Tick) {
-        self.tables
-            .iter()
-            .filter(|table| !table.is_unused)
-            .for_each(|table| table.copy_entries(now));
+        for table in self.tables.iter().filter(|table| !table.is_unused) {
+            table.copy_entries(now);
+        }
         if self.tables[0].source.is_none() && self.tables[0].is_inherited {
             self.nat().recall_tracked(now);
         }
@@ -251,7 +246,7 @@ impl ConntrackTables {
     }
 
     /// Removes the files.
-    pub(super) fn discard(&mut self) {
+    pub(crate) fn discard(&mut self) {
         let _ = fs::remove_dir_all(self.directory.path());
         self.directory.lock = None;
         self.directory.remove_stale();
@@ -340,9 +335,8 @@ impl Table {
             Some(Source::HandedLayout2(lines)) => lines,
             _ => return,
         };
-        for line in
-            [source, self.current.memory()].into_iter().flat_map(|lines| lines.iter().step_by(64))
-        {
+        let both = [source, self.current.memory()];
+        for line in both.into_iter().flat_map(|lines| lines.iter().step_by(64)) {
             std::hint::black_box(line.0[0].load(Relaxed));
         }
     }
@@ -353,11 +347,8 @@ impl Table {
             Some(Source::Pinned(source)) => {
                 let numbers: HashMap<_, _> =
                     self.owners.iter().map(|(number, owner)| (*owner, *number)).collect();
-                self.current.import(
-                    source,
-                    &|number| numbers.get(&source.owner(number)).copied(),
-                    now,
-                )
+                let renumber = |number| numbers.get(&source.owner(number)).copied();
+                self.current.import(source, &renumber, now)
             }
             Some(Source::Handed(source)) => self.current.import(source, &Some, now),
             Some(Source::HandedLayout2(lines)) => self.current.import_layout_2(lines, now),

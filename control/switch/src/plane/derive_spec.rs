@@ -126,9 +126,10 @@ fn parent_macs(device: &str, model: &Model) -> MacSet {
     (macs.len() <= MAX_MACS).then_some(macs)
 }
 
-/// Pairs each address of an endpoint with the gateway for its replies to external clients.
+/// Pairs each address of an endpoint with the gateway for its replies to external clients, if the
+/// network has published ports.
 fn source_routes(endpoint: &Endpoint, network: &Network) -> Vec<(IpAddr, IpAddr)> {
-    let addresses = endpoint.addresses.iter().map(IpNet::addr);
+    let addresses = endpoint.addresses.iter().map(IpNet::addr).filter(|_| network.publishes);
     let gateway = |address: IpAddr| Some((address, network.spec.subnet_of(address)?.gateway?));
     addresses.filter_map(gateway).collect()
 }
@@ -154,11 +155,7 @@ fn device_config(
         mtu: network.spec.mtu,
         addresses: endpoint.addresses.clone(),
         gateways: first_of_each_family(network.spec.next_hops().filter(is_reachable)),
-        source_routes: if network.publishes {
-            source_routes(endpoint, network)
-        } else {
-            Vec::new()
-        },
+        source_routes: source_routes(endpoint, network),
     }
 }
 

@@ -7,17 +7,15 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use dataplane::time::Tick;
 use dataplane::wire::protocol::{TCP, UDP};
 use netdev::netlink::{self, conntrack::Conntrack};
 use pipelines::packet::address::Socket;
 use pipelines::tables::Tables;
 use pipelines::tables::conntrack::snat::{SNAT_PORTS, SnatAddress, SnatLookup};
-use pipelines::tables::conntrack::{Connection, Event, Inserted};
+use pipelines::tables::conntrack::{Connection, Event, Inserted, Table};
 use pipelines::tables::maps::Neighbor;
 use pipelines::tables::published::Frontend;
-
-use dataplane::time::Tick;
-use pipelines::tables::conntrack::Table;
 
 /// Replaces the inherited entries of direct egress from `addresses` by SNAT entries in the kernel's
 /// conntrack. No worker may forward their packets before that.

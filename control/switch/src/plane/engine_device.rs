@@ -3,7 +3,7 @@
 //! them up. heddle finds them again by alias, and serves TAPs through their open queues in any
 //! namespace.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use config::Io;
 use dataplane::port::tap::device;
@@ -53,7 +53,7 @@ impl DeviceKind for EngineDevice {
         if self.veth_io.is_some() {
             veth::set_near_mtu(resources, &self.config)?;
         }
-        let Some(Found { netns, link }) = self.find()? else { return Ok(()) };
+        let Some((netns, link)) = self.find()? else { return Ok(()) };
         Ok(connect(&netns)?.set_mtu(link.index, self.config.mtu.bytes().into())?)
     }
 
@@ -62,14 +62,14 @@ impl DeviceKind for EngineDevice {
     }
 
     fn container_device(&self) -> Option<(PathBuf, String)> {
-        let Found { netns, link } = self.find().ok()??;
+        let (netns, link) = self.find().ok()??;
         Some((netns.path().to_owned(), link.name))
     }
 }
 
 impl EngineDevice {
     pub(super) fn remove(&self) -> Result<(), DeviceError> {
-        let Some(Found { netns, link }) = self.find()? else { return Ok(()) };
+        let Some((netns, link)) = self.find()? else { return Ok(()) };
         Ok(connect(&netns)?.delete(link.index)?)
     }
 
@@ -81,8 +81,8 @@ impl EngineDevice {
 
     /// Adopts the TAP of a previous process, in whichever namespace it is, or creates one.
     fn open_tap(&self, queues: usize) -> Result<Opened, DeviceError> {
-        if let Some(device) = self.find()? {
-            let queues = device.netns.run(|| device::open(&device.link.name, queues))??;
+        if let Some((netns, link)) = self.find()? {
+            let queues = netns.run(|| device::open(&link.name, queues))??;
             return Ok(Opened { queues, adopted: true });
         }
         let config = &self.config;
@@ -111,26 +111,19 @@ impl EngineDevice {
     }
 
     /// Searches the container's namespace, then heddle's. The device is deleted with its container.
-    fn find(&self) -> Result<Option<Found>, DeviceError> {
-        let moved_to: Option<&Path> = self.moved_to.as_deref();
-        for result in [moved_to.map(Netns::open), Some(Netns::current())].into_iter().flatten() {
+    fn find(&self) -> Result<Option<(Netns, Link)>, DeviceError> {
+        for result in self.moved_to.iter().map(Netns::open).chain([Netns::current()]) {
             let netns = match result {
                 Err(error) if error.is_gone() => continue,
                 netns => netns?,
             };
             let mut links = connect(&netns)?.links()?.into_iter();
             if let Some(link) = links.find(|link| link.alias.as_ref() == Some(&self.config.alias)) {
-                return Ok(Some(Found { netns, link }));
+                return Ok(Some((netns, link)));
             }
         }
         Ok(None)
     }
-}
-
-/// A device and its current namespace.
-struct Found {
-    netns: Netns,
-    link: Link,
 }
 
 /// Deletes TAPs and veths in the current namespace whose alias is `prefix` followed by an unknown

@@ -106,12 +106,9 @@ impl PlaneHandoff {
 
     /// Returns an empty port set that holds the inherited sockets of published ports.
     pub(crate) fn ports(&mut self, files: &mut FdList) -> Ports {
-        let (sockets, mut ports) = (self.reserved_sockets.drain(..), Ports::default());
-        ports.reserved.inherit(
-            sockets
-                .filter_map(|(reservation, file)| Some((reservation, files.take(file)?)))
-                .collect(),
-        );
+        let take = |(reservation, file)| Some((reservation, files.take(file)?));
+        let mut ports = Ports::default();
+        ports.reserved.inherited = self.reserved_sockets.drain(..).filter_map(take).collect();
         ports
     }
 }
@@ -127,21 +124,22 @@ pub enum PlaneHandoffError {
     Descriptor(#[from] io::Error),
 }
 
-impl PlaneHandoff {
+impl Plane {
     /// Duplicates the descriptors and state that another process needs to take over the ports.
-    pub(super) fn of(
-        plane: &Plane,
+    /// An error leaves the data plane unchanged.
+    pub fn bequeath(
+        &self,
         ports: &Ports,
         cores: &[Option<usize>],
         files: &mut FdList,
-    ) -> Result<Self, PlaneHandoffError> {
+    ) -> Result<PlaneHandoff, PlaneHandoffError> {
         let [addresses, counts] =
-            [0, 1].map(|index| add_copy(files, plane.fdb().files().map(|fds| fds[index])));
+            [0, 1].map(|index| add_copy(files, self.fdb().files().map(|fds| fds[index])));
         let mac_table = [addresses?, counts?];
-        let connections = add_copy(files, plane.connections().file())?;
-        let flows = add_copy(files, plane.flows().file())?;
+        let connections = add_copy(files, self.connections().file())?;
+        let flows = add_copy(files, self.flows().file())?;
         let mut queues: BTreeMap<PortId, Vec<Queue<FdIndex>>> = BTreeMap::new();
-        for worker in plane.workers() {
+        for worker in self.workers() {
             for handoff in worker.ask(|worker| worker.engine().bequests())?? {
                 let QueueHandoff { port, files: copies, parameters } = handoff;
                 let copies = copies.into_iter().map(|copy| files.add(copy)).collect();
@@ -152,18 +150,15 @@ impl PlaneHandoff {
             Some((id.0, PortHandoff::of(port, queues.remove(id).unwrap_or_default())?))
         });
         let sockets = ports.reserved.duplicate_sockets().collect::<io::Result<Vec<_>>>()?;
-        Ok(Self {
-            origin: plane.conntrack.tables().origin(),
+        Ok(PlaneHandoff {
+            origin: self.conntrack.tables.origin,
             cores: cores.to_vec(),
             mac_table,
             connections,
             flows,
             ports: open_ports.collect(),
-            packets: Some(plane.resources.memory_handoff(files)?),
-            reserved_sockets: sockets
-                .into_iter()
-                .map(|(reservation, socket)| (reservation, files.add(socket)))
-                .collect(),
+            packets: Some(self.resources.memory_handoff(files)?),
+            reserved_sockets: sockets.into_iter().map(|(key, fd)| (key, files.add(fd))).collect(),
             warnings: Vec::new(),
         })
     }

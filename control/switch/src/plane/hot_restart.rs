@@ -1,28 +1,16 @@
-//! The data plane's steps of a hot restart, in both processes: hand over, pause, resume and finish.
+//! The data plane's steps of a hot restart, in both processes: pause, resume and finish.
 
 use std::iter::repeat;
 use std::sync::Arc;
 
-use base::descriptors::FdList;
 use dataplane::cpu::Scheduling;
 use dataplane::memory::Reclaim;
 use dataplane::worker::WorkerError;
 
+use super::Plane;
 use super::takeover::InheritedState;
-use super::{Plane, PlaneHandoff, PlaneHandoffError, Ports};
 
 impl Plane {
-    /// Duplicates the descriptors and state that another process needs to take over the ports.
-    /// An error leaves the data plane unchanged.
-    pub fn bequeath(
-        &self,
-        ports: &Ports,
-        cores: &[Option<usize>],
-        files: &mut FdList,
-    ) -> Result<PlaneHandoff, PlaneHandoffError> {
-        PlaneHandoff::of(self, ports, cores, files)
-    }
-
     /// Whether this is the new process of a hot restart, and the old one is still running.
     pub fn is_heir(&self) -> bool {
         self.inherited.is_some()
@@ -36,7 +24,7 @@ impl Plane {
     /// Pauses the workers and the host stack after draining their pending packets, and releases
     /// packet memory for another process.
     pub fn rest(&self) -> Result<(), WorkerError> {
-        let ledger = self.resources.ledger();
+        let ledger = &self.resources.ledger;
         self.workers.drain()?;
         // The host stack may still reply to the last packets that it received.
         self.host.rest(ledger);
@@ -67,11 +55,11 @@ impl Plane {
     /// after a failed upgrade.
     pub fn resume(&self) -> Result<(), WorkerError> {
         let reclaim = if self.is_heir() { Reclaim::Free } else { Reclaim::All };
-        self.conntrack.tables().import_handed(self.now().tick());
+        self.conntrack.tables.import_handed(self.now().tick());
         if self.is_heir() {
             self.conntrack.move_direct_egress(&self.tables(), self.now().tick());
         }
-        let ledger = self.resources.ledger();
+        let ledger = &self.resources.ledger;
         let kernel_frames = Arc::new(ledger.lent_by_all());
         self.workers()
             .iter()
@@ -83,7 +71,7 @@ impl Plane {
     /// Takes sole ownership after the old process has exited. `None` outside a hot restart.
     pub(super) fn finish_takeover(&mut self) -> Result<Option<InheritedState>, WorkerError> {
         let Some(inherited) = self.inherited.take() else { return Ok(None) };
-        inherited.reclaim_frames(self.workers(), &self.host, self.resources.ledger())?;
+        inherited.reclaim_frames(self.workers(), &self.host, &self.resources.ledger)?;
         let (connections, datapath) = self.split();
         connections.finish_takeover(&datapath);
         Ok(Some(inherited))

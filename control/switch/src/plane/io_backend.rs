@@ -94,7 +94,7 @@ impl Opened {
 
 /// Opens a device's queues, which receive frames from then on. After an error nothing stays open.
 pub(super) fn open(request: &OpenRequest<'_>) -> Result<Opened, IoBackendError> {
-    let (ledger, device) = (request.resources.ledger(), request.link.index);
+    let (ledger, device) = (&request.resources.ledger, request.link.index);
     let probe = || AfXdp::probe_zero_copy(ledger, af_xdp::Queue { device, number: 0 });
     let has_zero_copy = || netdev::zero_copy(device).map(|reported| reported.unwrap_or_else(probe));
     match choose(&request.frame_match, request.link, || Ok(request.netns.run(has_zero_copy)??))? {
@@ -120,7 +120,7 @@ pub(super) fn reopen_sockets(
     xdp_unreachable_peer: Option<&IoBackendError>,
 ) -> Result<Opened, IoBackendError> {
     let why = match xdp_unreachable_peer {
-        Some(xdp_unreachable_peer) => BackendReason::NoXdp(xdp_unreachable_peer.to_string()),
+        Some(error) => BackendReason::NoXdp(error.to_string()),
         // With zero-copy, AF_XDP would have been chosen without published ports.
         None => choose(&request.frame_match, request.link, || Ok(false))?.1,
     };
@@ -142,24 +142,17 @@ fn choose(
     link: &Link,
     has_zero_copy: impl FnOnce() -> Result<bool, IoBackendError>,
 ) -> Result<(BackendKind, BackendReason), IoBackendError> {
-    Ok(match (frame_match, link.kind.as_deref()) {
-        (frame_match, _) if frame_match.requires_xdp() => {
-            (BackendKind::Xdp, BackendReason::Configured)
-        }
-        (frame_match, _) if frame_match.excludes_xdp() => {
-            (BackendKind::Sockets, BackendReason::Configured)
-        }
-        (_, Some("veth")) => (BackendKind::Sockets, BackendReason::Veth),
-        (_, Some(_)) => (BackendKind::Sockets, BackendReason::Virtual),
-        (FrameMatch::Macs { macs: None, .. }, None) => {
-            (BackendKind::Sockets, BackendReason::AnyMac)
-        }
-        (FrameMatch::Macs { has_veths: true, .. }, None) => {
-            (BackendKind::Sockets, BackendReason::Offload)
-        }
-        (_, None) if !has_zero_copy()? => (BackendKind::Sockets, BackendReason::CopyMode),
-        (_, None) => (BackendKind::Xdp, BackendReason::Hardware),
-    })
+    let why = match (frame_match, link.kind.as_deref()) {
+        _ if frame_match.requires_xdp() || frame_match.excludes_xdp() => BackendReason::Configured,
+        (_, Some("veth")) => BackendReason::Veth,
+        (_, Some(_)) => BackendReason::Virtual,
+        (FrameMatch::Macs { macs: None, .. }, None) => BackendReason::AnyMac,
+        (FrameMatch::Macs { has_veths: true, .. }, None) => BackendReason::Offload,
+        (_, None) if !has_zero_copy()? => BackendReason::CopyMode,
+        (_, None) => BackendReason::Hardware,
+    };
+    let uses_xdp = frame_match.requires_xdp() || why == BackendReason::Hardware;
+    Ok((if uses_xdp { BackendKind::Xdp } else { BackendKind::Sockets }, why))
 }
 
 /// UDP sockets are not bound to the device, since the kernel routes their packets. ESP sockets that

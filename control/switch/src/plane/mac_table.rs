@@ -19,7 +19,7 @@ const HUGE_FDB_ENTRIES: usize = 256;
 const MAX_PORTS: usize = 1 << 16;
 
 pub(crate) struct MacTable {
-    table: Arc<fdb::Table>,
+    pub(super) table: Arc<fdb::Table>,
     sweeper: Sweeper,
     lost_ports: RefCell<BTreeSet<PortId>>,
 }
@@ -27,10 +27,6 @@ pub(crate) struct MacTable {
 impl MacTable {
     pub(super) fn new(table: Arc<fdb::Table>) -> Self {
         Self { sweeper: Sweeper::new(Arc::clone(&table)), table, lost_ports: RefCell::default() }
-    }
-
-    pub(super) fn table(&self) -> &Arc<fdb::Table> {
-        &self.table
     }
 
     /// Makes the next sweep remove the addresses learned on a port.

@@ -7,7 +7,6 @@ use dataplane::ids::SegmentId;
 use dataplane::pipeline::Egress;
 use dataplane::worker::WorkerError;
 use model::{Endpoint, Model};
-use pipelines::switch::Switch;
 
 use super::port::{Owner, Port};
 use super::{Plane, Ports};
@@ -51,9 +50,7 @@ pub(super) fn install(plane: &Plane, port: &Port) -> Result<(), WorkerError> {
     let id = port.id();
     plane.workers().iter().try_for_each(|worker| {
         let mirror = port.mirror.as_ref().map(MirrorTarget::mirror);
-        worker.ask(move |worker: &mut dataplane::worker::Worker<Switch>| {
-            worker.engine().mirror(id, mirror);
-        })
+        worker.ask(move |worker| worker.engine().mirror(id, mirror))
     })
 }
 

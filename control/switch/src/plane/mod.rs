@@ -14,7 +14,7 @@
 //! | `offload`, `offload_programs` | flows that the kernel forwards |
 //! | `hot_restart`, `handoff`, `takeover`, `saved_counters`, `direct_egress` | hot restart |
 //!
-//! A [`WorkerError`] means that a worker has exited.
+//! A [`WorkerError`](dataplane::worker::WorkerError) means that a worker has exited.
 //!
 //! The store records a device before it is created and until it is gone, so a leftover device is
 //! removed at the next start at the latest. A removed port's queues are closed here and not by the
@@ -67,8 +67,7 @@ use std::time::{Duration, Instant};
 use dataplane::counters::PortCounters;
 use dataplane::publish::Publication;
 use dataplane::time::Nanos;
-use dataplane::worker::{Handle, WorkerError};
-use model::Model;
+use dataplane::worker::Handle;
 use pipelines::context::state::{Balancing, Learning};
 use pipelines::offload::{Scope, Sweeper};
 use pipelines::switch::Switch;
@@ -130,7 +129,7 @@ pub struct Plane {
 impl Plane {
     /// The workers, by number.
     pub fn workers(&self) -> &[Handle<Switch>] {
-        self.workers.handles()
+        &self.workers.handles
     }
 
     /// The DNS server.
@@ -150,17 +149,17 @@ impl Plane {
 
     /// The MAC table.
     pub fn fdb(&self) -> &Arc<fdb::Table> {
-        self.mac_table.table()
+        &self.mac_table.table
     }
 
     /// The NAT conntrack table.
     pub fn connections(&self) -> &Arc<conntrack::Table> {
-        self.conntrack.tables().nat()
+        self.conntrack.tables.nat()
     }
 
     /// The table of flows that ACLs have allowed.
     pub fn flows(&self) -> &Arc<conntrack::Table> {
-        self.conntrack.tables().acl()
+        self.conntrack.tables.acl()
     }
 
     /// Upper bounds on the entries ever created in the NAT and ACL tables, by any process.
@@ -168,23 +167,23 @@ impl Plane {
         let total = |count: fn(&Balancing) -> u64| {
             self.balancing().iter().map(|worker| count(worker)).sum::<u64>()
         };
-        let [nat, acl] = self.conntrack.tables().inherited();
+        let [nat, acl] = self.conntrack.tables.inherited();
         [nat + total(|worker| worker.begun.read()), acl + total(|worker| worker.allowed.read())]
     }
 
     /// The MAC learning counters, by worker.
     pub fn learning(&self) -> &[Arc<Learning>] {
-        self.workers.learning()
+        &self.workers.learning
     }
 
     /// The counters of new connections: each worker's, and those of the offload sweeper.
     pub fn balancing(&self) -> &[Arc<Balancing>] {
-        self.workers.balancing()
+        &self.workers.balancing
     }
 
     /// The logs of duplicate MAC addresses, by worker.
     pub fn duplicates(&self) -> impl Iterator<Item = &DuplicateLog> {
-        self.workers.duplicates()
+        self.workers.duplicates.iter().map(|log| &**log)
     }
 
     /// The published forwarding tables.
@@ -225,13 +224,6 @@ impl Plane {
         self.mac_table.sweep(&mut self.tables, now, is_taking_over)
     }
 
-    /// Makes the underlay use a VXLAN device once an endpoint can benefit from it. If UDP sockets
-    /// already have the port, the underlay is reopened, which loses packets briefly. A hot restart
-    /// keeps the sockets.
-    pub fn prepare_tunnels(&self, ports: &mut Ports, model: &Model) -> Result<(), WorkerError> {
-        offload::enable_vxlan_device(self, ports, model)
-    }
-
     /// Attaches the offload programs to the current ports, and revokes the flows of all others.
     /// `has_link_events` is set if devices of the host have changed.
     pub fn follow_ports(
@@ -245,7 +237,7 @@ impl Plane {
         let offload = match &mut self.offload {
             Some(offload) => offload,
             none => {
-                let state = start::worker_state(self.mac_table.table(), self.conntrack.tables());
+                let state = start::worker_state(&self.mac_table.table, &self.conntrack.tables);
                 none.insert(FlowOffload::start(programs, &mut self.workers, state)?)
             }
         };
@@ -263,7 +255,7 @@ impl Plane {
 
     /// The sweeper of offloaded flows, if any port can have such flows.
     pub fn offloaded(&self) -> Option<Ref<'_, Sweeper>> {
-        self.offload.as_ref().map(FlowOffload::sweeper)
+        self.offload.as_ref().map(|offload| offload.sweeper.borrow())
     }
 
     /// Does the periodic work of conntrack. Call it about once a second.

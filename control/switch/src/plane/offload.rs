@@ -6,12 +6,11 @@ mod port;
 mod transit;
 pub(super) mod vxlan;
 
-use std::cell::{Ref, RefCell, RefMut};
+use std::cell::RefCell;
 use std::sync::Arc;
 
-use dataplane::flows::{self, Hook, Programs};
+use dataplane::flows::{Hook, Programs};
 use dataplane::memory::{Arena, Geometry};
-use dataplane::port::tap::device as tap_device;
 use dataplane::time::Nanos;
 use dataplane::worker::WorkerError;
 use model::Model;
@@ -21,15 +20,15 @@ use pipelines::offload::{self, Devices, Installer, Prober, Scope, Sweeper};
 use pipelines::tables::Tables;
 
 use super::port::Port;
-use super::private_netns::{PortResources, PortResourcesError};
-use super::virtual_ports::VirtualPorts;
+use super::private_netns::PortResources;
+use super::virtual_ports::{VirtualPorts, share_counters};
 use super::workers::Workers;
 use super::{Plane, PlaneError, Ports, monotonic};
 
 pub(super) use port::PortOffload;
 
 pub(super) struct FlowOffload {
-    sweeper: RefCell<Sweeper>,
+    pub sweeper: RefCell<Sweeper>,
     /// Present while the underlay has a VXLAN device.
     lost_misses: RefCell<Option<vxlan::LostMisses>>,
     /// Whether the transit veth is ready; `None` if that must be checked.
@@ -45,25 +44,10 @@ pub(super) struct OffloadContext<'a> {
     pub tables: &'a Tables,
 }
 
-#[derive(Debug, thiserror::Error)]
-pub(super) enum AttachError {
-    #[error(transparent)]
-    Program(#[from] flows::Error),
-    #[error(transparent)]
-    Namespace(#[from] PortResourcesError),
-    #[error(transparent)]
-    Netns(#[from] netdev::netns::Error),
-    #[error(transparent)]
-    Netlink(#[from] netdev::netlink::Error),
-    #[error(transparent)]
-    Tap(#[from] tap_device::TapError),
-    #[error(transparent)]
-    Io(#[from] std::io::Error),
-    #[error(transparent)]
-    Worker(#[from] WorkerError),
-    #[error("the device is gone")]
-    Gone,
-}
+/// Why a program is not attached. It is only logged, since workers forward those flows instead.
+type AttachError = Box<dyn std::error::Error + Send + Sync>;
+
+const DEVICE_GONE: &str = "the device is gone";
 
 impl FlowOffload {
     /// Creates the sweeper, which probes with `state`, and gives each worker a flow installer.
@@ -72,12 +56,12 @@ impl FlowOffload {
         workers: &mut Workers,
         state: WorkerState,
     ) -> Result<Self, PlaneError> {
-        let owners = u16::try_from(workers.handles().len() + 1).unwrap_or(u16::MAX);
+        let owners = u16::try_from(workers.handles.len() + 1).unwrap_or(u16::MAX);
         let pools = Arena::create(Geometry { owners, small: 1, runs: 1 })?;
         let mut probers: Vec<_> = pools.into_iter().map(Prober::new).collect();
-        workers.add_balancing(&state);
+        workers.balancing.push(Arc::clone(&state.balancing));
         let sweeper = Sweeper::new(Arc::clone(programs.table()), probers.remove(0), state);
-        for (worker, prober) in workers.handles().iter().zip(probers) {
+        for (worker, prober) in workers.handles.iter().zip(probers) {
             let installer = Box::new(Installer::new(Arc::clone(programs.table()), prober));
             worker.ask(move |worker| *worker.engine().pipeline().installer() = Some(installer))?;
         }
@@ -89,22 +73,14 @@ impl FlowOffload {
         })
     }
 
-    pub(super) fn sweeper(&self) -> Ref<'_, Sweeper> {
-        self.sweeper.borrow()
-    }
-
-    pub(super) fn sweeper_mut(&self) -> RefMut<'_, Sweeper> {
-        self.sweeper.borrow_mut()
-    }
-
     pub(super) fn sweep(&self, tables: &Tables, now: Nanos) {
         self.lost_misses.borrow_mut().iter_mut().for_each(vxlan::LostMisses::count);
-        self.sweeper_mut().sweep(tables, now, monotonic().into());
+        self.sweeper.borrow_mut().sweep(tables, now, monotonic().into());
     }
 
     /// Revokes the flows in `scope` that `tables` forward differently.
     pub(super) fn revalidate(&self, scope: &Scope, tables: &Tables, now: Nanos) {
-        self.sweeper_mut().revalidate_in(scope, tables, now, monotonic().into());
+        self.sweeper.borrow_mut().revalidate_in(scope, tables, now, monotonic().into());
     }
 
     /// Attaches missing programs, and tells the sweeper and the workers which devices have one.
@@ -130,28 +106,26 @@ impl FlowOffload {
             *self.lost_misses.get_mut() = tunnel.and_then(open_counter);
         }
         if tunnel.is_some() {
-            tunnels.share_counters(sweeper.peer_counters());
+            share_counters(tunnels, sweeper.peer_counters());
         } else if is_first {
             vxlan::remove(resources);
         }
         if is_unchanged && !is_first {
             return Ok(());
         }
-        let devices = Arc::new(
-            Devices::new(devices).with_checksum_validation(programs.validates_checksums()),
-        );
+        let validates_checksums = programs.validates_checksums();
+        let devices = Arc::new(Devices::new(devices).with_checksum_validation(validates_checksums));
         let scope = Scope::between_devices(sweeper.devices(), &devices);
         sweeper.set_devices(Arc::clone(&devices));
         if is_first {
             sweeper.restore_connections(tables, workers.now());
         }
-        for worker in workers.handles() {
+        for worker in &workers.handles {
             let devices = Arc::clone(&devices);
             worker.ask(move |worker| {
-                let installer = worker.engine().pipeline().installer();
-                installer
-                    .iter_mut()
-                    .for_each(|installer| installer.set_devices(Arc::clone(&devices)));
+                if let Some(installer) = worker.engine().pipeline().installer() {
+                    installer.set_devices(devices);
+                }
             })?;
         }
         self.revalidate(&scope, tables, workers.now());
@@ -179,25 +153,25 @@ impl FlowOffload {
     }
 }
 
-/// See [`Plane::prepare_tunnels`].
-pub(super) fn enable_vxlan_device(
-    plane: &Plane,
-    ports: &mut Ports,
-    model: &Model,
-) -> Result<(), WorkerError> {
-    let programs = plane.resources.offload();
-    if programs.has_tunnels.get() || !vxlan::is_wanted(model) {
-        return Ok(());
-    }
-    programs.has_tunnels.set(true);
-    let underlay = ports.ports.values_mut().find(|port| port::can_have_vxlan_device(port));
-    if let Some(port) = underlay.filter(|_| !plane.is_heir() && programs.load().is_some()) {
-        port.rebind(plane, "a VXLAN device takes its port, for flow offload")?;
-        if port.served().is_none() {
-            port.retry(plane)?;
+impl Plane {
+    /// Makes the underlay use a VXLAN device once an endpoint can benefit from it. If UDP sockets
+    /// already have the port, the underlay is reopened, which loses packets briefly. A hot restart
+    /// keeps the sockets.
+    pub fn prepare_tunnels(&self, ports: &mut Ports, model: &Model) -> Result<(), WorkerError> {
+        let programs = self.resources.offload();
+        if programs.has_tunnels.get() || !vxlan::is_wanted(model) {
+            return Ok(());
         }
+        programs.has_tunnels.set(true);
+        let underlay = ports.ports.values_mut().find(|port| port::can_have_vxlan_device(port));
+        if let Some(port) = underlay.filter(|_| !self.is_heir() && programs.load().is_some()) {
+            port.rebind(self, "a VXLAN device takes its port, for flow offload")?;
+            if port.served().is_none() {
+                port.retry(self)?;
+            }
+        }
+        Ok(())
     }
-    Ok(())
 }
 
 /// Attaches the program to a new veth's near end before that is up: a device drops outgoing packets

@@ -88,18 +88,13 @@ impl PortSpec {
 
     /// The local tunnel endpoint, if the port is the underlay.
     pub(super) fn tunnels(&self) -> Option<&Tunnels> {
-        if let Self::Host(HostDevice::Underlay { tunnels, .. }) = self {
-            Some(tunnels)
-        } else {
-            None
-        }
+        let Self::Host(HostDevice::Underlay { tunnels, .. }) = self else { return None };
+        Some(tunnels)
     }
 
     /// Whether a device that was opened with this spec must be reopened for `next`.
     pub(super) fn needs_reopening(&self, next: &Self) -> bool {
-        self.host_device()
-            .zip(next.host_device())
-            .is_some_and(|(old, new)| old.needs_reopening(new))
+        matches!((self, next), (Self::Host(old), Self::Host(new)) if old.needs_reopening(new))
     }
 }
 

@@ -14,7 +14,7 @@ use super::host_device::HostDevice;
 use super::port::{Owner, Port, UnderlayPort};
 use super::port_spec::PortSpec;
 use super::reserved::{PortReservations, PublishedPort};
-use super::{CountersByWorker, Plane, carrier};
+use super::{Plane, carrier};
 
 /// All ports with a device, by port number.
 #[derive(Default)]
@@ -37,10 +37,6 @@ impl Ports {
     /// The port with this number.
     pub fn port(&self, port: PortId) -> Option<&Port> {
         self.ports.get(&port)
-    }
-
-    pub(super) fn counters(&mut self, port: PortId) -> Option<&mut CountersByWorker> {
-        self.ports.get_mut(&port).map(|port| &mut port.counters)
     }
 
     /// Adds an endpoint's port: opens its device and gives every worker a queue. The carrier stays
@@ -198,11 +194,11 @@ impl Ports {
         &mut self,
         plane: &Plane,
         underlay: PortId,
-        xdp_unreachable_peer: Option<String>,
+        peer: Option<String>,
     ) {
         let port = self.ports.get_mut(&underlay);
         if let Some(mut port) = port.and_then(|port| UnderlayPort::of(port, plane)) {
-            port.set_xdp_unreachable_peer(xdp_unreachable_peer);
+            port.set_xdp_unreachable_peer(peer);
         }
     }
 

@@ -24,12 +24,11 @@ use super::offload_programs::OffloadPrograms;
 /// The private namespace and other resources shared by socket-backed ports, each created on first
 /// use.
 pub struct PortResources {
-    name: String,
-    ledger: Arc<Ledger>,
-    fill: Budget,
-    bindings: Bindings,
+    pub(super) ledger: Arc<Ledger>,
+    pub(super) fill: Budget,
+    pub(super) bindings: Bindings,
     netns: OnceCell<Netns>,
-    umem: OnceCell<Umem>,
+    pub(super) umem: OnceCell<Umem>,
     pins: OnceCell<Pins>,
     offload: OffloadPrograms,
     private_monitor: RefCell<Option<Monitor>>,
@@ -80,22 +79,11 @@ impl PortResources {
         workers: usize,
         offload: config::Offload,
     ) -> Self {
-        let offload = OffloadPrograms::new(name.clone(), offload);
+        let offload = OffloadPrograms::new(name, offload);
         let (bindings, netns, pins, private_monitor, host_monitor) = Default::default();
         let fill = Budget::new(ledger.arena().geometry().small * workers / 4 * 3, workers);
         let umem = umem.map(OnceCell::from).unwrap_or_default();
-        Self {
-            name,
-            ledger,
-            fill,
-            bindings,
-            netns,
-            umem,
-            pins,
-            offload,
-            private_monitor,
-            host_monitor,
-        }
+        Self { ledger, fill, bindings, netns, umem, pins, offload, private_monitor, host_monitor }
     }
 
     /// The programs of flow offload.
@@ -103,27 +91,15 @@ impl PortResources {
         &self.offload
     }
 
-    pub(super) fn ledger(&self) -> &Arc<Ledger> {
-        &self.ledger
-    }
-
-    pub(super) fn bindings(&self) -> &Bindings {
-        &self.bindings
-    }
-
-    pub(super) fn registered(&self) -> Option<&Umem> {
-        self.umem.get()
-    }
-
     /// The private namespace, which is opened or created on first use.
     pub(super) fn netns(&self) -> Result<&Netns, PortResourcesError> {
         get_or_try_init(&self.netns, || {
-            let netns = match Netns::open(&self.name) {
-                Err(error) if error.is_not_found() => Netns::create(&self.name)?,
+            let netns = match Netns::open(self.offload.owner()) {
+                Err(error) if error.is_not_found() => Netns::create(self.offload.owner())?,
                 // The bind mount disappeared with a previous process's mount namespace.
                 Err(netns::Error::NotNamespace(_)) => {
-                    Netns::remove(&self.name)?;
-                    Netns::create(&self.name)?
+                    Netns::remove(self.offload.owner())?;
+                    Netns::create(self.offload.owner())?
                 }
                 netns => netns?,
             };
@@ -143,14 +119,9 @@ impl PortResources {
         })
     }
 
-    /// Accounts for the fill ring frames of queues inherited in a hot restart.
-    pub(super) fn record_fill(&self, queues: u32, depth: u32) -> Grant {
-        self.fill.record(queues, depth)
-    }
-
     /// The BPF pins, which let programs and maps outlive the process.
     pub(super) fn pins(&self) -> Result<&Pins, PortResourcesError> {
-        get_or_try_init(&self.pins, || Ok(Pins::open(MOUNT_POINT, &self.name)?))
+        get_or_try_init(&self.pins, || Ok(Pins::open(MOUNT_POINT, self.offload.owner())?))
     }
 
     /// Reserves fill ring frames for a device's queues. All fill rings together get at most three
@@ -177,7 +148,7 @@ impl PortResources {
         if self.offload.loaded().is_none() {
             vxlan::remove(self);
         }
-        if pin_directory(&self.name).exists() {
+        if pin_directory(self.offload.owner()).exists() {
             self.pins()?.sweep()?;
         }
         if self.netns.get().is_none() {
@@ -201,13 +172,13 @@ impl PortResources {
     /// Removes the namespace if it is empty: another heddle instance may share it.
     fn remove_netns(&mut self) -> Result<(), PortResourcesError> {
         self.netns.take();
-        let netns = match Netns::open(&self.name) {
+        let netns = match Netns::open(self.offload.owner()) {
             Err(error) if error.is_not_found() => return Ok(()),
             netns => netns?,
         };
         // Only `lo` is left.
         if netns.run(|| Netlink::open()?.links())??.len() <= 1 {
-            Netns::remove(&self.name)?;
+            Netns::remove(self.offload.owner())?;
         }
         Ok(())
     }

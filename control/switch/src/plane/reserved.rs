@@ -42,8 +42,8 @@ pub(crate) struct PortReservations {
     conflicts: Vec<Conflict>,
     scanned: Option<Instant>,
     proxy: Option<Proxy>,
-    /// Sockets of the old process in a hot restart.
-    inherited: Vec<(Reservation, OwnedFd)>,
+    /// Sockets of the old process in a hot restart, for reuse by matching reservations.
+    pub(super) inherited: Vec<(Reservation, OwnedFd)>,
     /// Whether sockets were bound at the end of a hot restart, which the next retry reports.
     has_bound_after_takeover: bool,
 }
@@ -98,21 +98,7 @@ impl PortReservations {
         if forwards == self.forwards {
             return;
         }
-        let sockets =
-            forwards.iter().filter(|forward| !forward.sockets.is_empty()).flat_map(|forward| {
-                let publication = &forward.publication;
-                let count = if is_long_range(publication) { 1 } else { MAX_RESERVED_RANGE };
-                let ports = publication.ports.clone().take(count);
-                ports.zip(0..).map(move |(port, offset)| {
-                    let target = |first: &SocketAddr| {
-                        SocketAddr::new(first.ip(), first.port().saturating_add(offset))
-                    };
-                    let targets = forward.sockets.iter().map(target).collect();
-                    let range = is_long_range(publication).then(|| publication.ports.clone());
-                    (Reservation::of(publication, port), ProxyConfig { targets, range })
-                })
-            });
-        self.missing = sockets.collect();
+        self.missing = forwards.iter().flat_map(sockets_of).collect();
         self.held.retain(|reservation, _| self.missing.contains_key(reservation));
         for (reservation, held) in &mut self.held {
             // Keep the socket and its connections, and change only the targets.
@@ -132,14 +118,10 @@ impl PortReservations {
         let (old_list, new_list) = (&old_list[prefix_len..], &self.forwards[prefix_len..]);
         let suffix_len =
             old_list.iter().rev().zip(new_list.iter().rev()).take_while(|(a, b)| a == b).count();
-        let added_forwards = new_list[..new_list.len() - suffix_len]
-            .iter()
-            .filter(|forward| !old_list.contains(forward));
-        let publications: Vec<_> =
-            added_forwards.map(|forward| forward.publication.clone()).collect();
-        for Publication { ports, .. } in
-            publications.iter().filter(|publication| publication.targets.is_empty())
-        {
+        let changed = new_list[..new_list.len() - suffix_len].iter();
+        let added = changed.filter(|forward| !old_list.contains(forward));
+        let publications: Vec<_> = added.map(|forward| forward.publication.clone()).collect();
+        for Publication { ports, .. } in publications.iter().filter(|new| new.targets.is_empty()) {
             tracing::warn!(
                 ?ports,
                 "cannot publish: `outside.subnets` lacks the IP version of the service's backends"
@@ -173,22 +155,16 @@ impl PortReservations {
 
     /// The sockets of local programs at published ports.
     pub(crate) fn conflicting_sockets(&self) -> Vec<(u8, SocketAddr)> {
-        self.conflicts
-            .iter()
-            .map(|conflict| (conflict.listener.protocol, conflict.listener.address))
-            .collect()
+        let listeners = self.conflicts.iter().map(|conflict| &conflict.listener);
+        listeners.map(|listener| (listener.protocol, listener.address)).collect()
     }
 
     /// The name of the local program that has bound a published port.
     pub(super) fn owner(&self, port: PublishedPort) -> Option<&str> {
-        let is_at = |conflict: &&Conflict| {
-            (conflict.listener.protocol, conflict.listener.address.port()) == port
+        let is_owner = |Conflict { listener, is_loopback_only, .. }: &&Conflict| {
+            (listener.protocol, listener.address.port()) == port && !is_loopback_only
         };
-        self.conflicts
-            .iter()
-            .filter(is_at)
-            .find(|conflict| !conflict.is_loopback_only)
-            .map(|conflict| &*conflict.program)
+        self.conflicts.iter().find(is_owner).map(|conflict| &*conflict.program)
     }
 
     /// The ports that heddle holds at every address.
@@ -203,22 +179,14 @@ impl PortReservations {
         let is_held = |publication: &&Publication| {
             self.held.contains_key(&Reservation::of(publication, *publication.ports.start()))
         };
-        self.publications()
-            .filter(|publication| is_long_range(publication))
-            .filter(is_held)
-            .cloned()
-            .collect()
+        let long_ranges = self.publications().filter(|publication| is_long_range(publication));
+        long_ranges.filter(is_held).cloned().collect()
     }
 
     pub(super) fn duplicate_sockets(
         &self,
     ) -> impl Iterator<Item = io::Result<(Reservation, OwnedFd)>> {
         self.held.iter().map(|(reservation, held)| Ok((*reservation, held.socket.try_clone()?)))
-    }
-
-    /// Stores the old process's sockets, for reuse by matching reservations.
-    pub(super) fn inherit(&mut self, sockets: Vec<(Reservation, OwnedFd)>) {
-        self.inherited = sockets;
     }
 
     /// Closes the inherited sockets that were not reused, and binds the ports that they blocked.
@@ -256,16 +224,13 @@ impl PortReservations {
             let overlaps = |publication: &&Publication| {
                 publication.overlaps(listener.protocol, listener.address)
             };
-            let is_same = |old_conflict: &&Conflict| {
-                (old_conflict.listener.protocol, old_conflict.listener.address)
-                    == (listener.protocol, listener.address)
+            let key = |listener: &Listener| (listener.protocol, listener.address);
+            let old_conflict =
+                self.conflicts.iter().find(|old| key(&old.listener) == key(&listener));
+            let publication = match old_conflict {
+                Some(_) => self.publications().find(overlaps)?,
+                None => new.iter().find(overlaps)?,
             };
-            let old_conflict = self.conflicts.iter().find(is_same);
-            let publication = if old_conflict.is_some() {
-                self.publications().find(overlaps)
-            } else {
-                new.iter().find(overlaps)
-            }?;
             let ip = listener.address.ip();
             let is_loopback_only = ip.is_loopback() && publication.address != Some(ip);
             let old_conflict = old_conflict.filter(|old| old.listener == listener);
@@ -336,6 +301,19 @@ impl Reservation {
     }
 }
 
+/// The sockets that a published port or port range needs.
+fn sockets_of(forward: &Forward) -> impl Iterator<Item = (Reservation, ProxyConfig)> {
+    let Forward { publication, sockets, .. } = forward;
+    let count = if is_long_range(publication) { 1 } else { MAX_RESERVED_RANGE };
+    let ports = publication.ports.clone().take(count).filter(|_| !sockets.is_empty());
+    ports.zip(0..).map(move |(port, offset)| {
+        let target = |to: &SocketAddr| SocketAddr::new(to.ip(), to.port().saturating_add(offset));
+        let targets = sockets.iter().map(target).collect();
+        let range = is_long_range(publication).then(|| publication.ports.clone());
+        (Reservation::of(publication, port), ProxyConfig { targets, range })
+    })
+}
+
 /// The proxy's targets, with those of the socket's IP version first.
 fn ordered_targets(reservation: Reservation, config: &ProxyConfig) -> Vec<SocketAddr> {
     let mut targets = config.targets.clone();
@@ -363,18 +341,19 @@ mod tests {
     const PUBLISHED_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 67));
     const TARGET: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
-    fn published(
-        ports: RangeInclusive<u16>,
-        address: Option<IpAddr>,
-        targets: &[IpAddr],
-    ) -> Vec<Forward> {
-        let publication = |protocol| Publication {
-            protocol,
-            ports: ports.clone(),
-            address,
-            targets: targets.to_vec(),
+    /// Reservations for TCP and UDP.
+    fn reserve(ports: RangeInclusive<u16>, address: Option<IpAddr>) -> PortReservations {
+        let forward = |protocol| {
+            let (ports, targets) = (ports.clone(), vec![TARGET]);
+            Forward::to_placeholders(Publication { protocol, ports, address, targets })
         };
-        [protocol::TCP, protocol::UDP].map(publication).map(Forward::to_placeholders).into()
+        let mut reserved = PortReservations::default();
+        reserved.set_forwards([protocol::TCP, protocol::UDP].map(forward).into());
+        reserved
+    }
+
+    fn is_exempt(reserved: &PortReservations, socket: SocketAddr) -> bool {
+        reserved.conflicting_sockets().contains(&(protocol::TCP, socket))
     }
 
     #[test]
@@ -383,18 +362,14 @@ mod tests {
             let program =
                 TcpListener::bind((address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), 0)).unwrap();
             let socket = program.local_addr().unwrap();
-            let mut reserved = PortReservations::default();
-            reserved.set_forwards(published(socket.port()..=socket.port(), address, &[TARGET]));
-            let exempt = |reserved: &PortReservations| {
-                reserved.conflicting_sockets().contains(&(protocol::TCP, socket))
-            };
-            assert!(exempt(&reserved));
+            let mut reserved = reserve(socket.port()..=socket.port(), address);
+            assert!(is_exempt(&reserved, socket));
             let owner = reserved.owner((protocol::TCP, socket.port())).unwrap();
             assert!(owner.contains(&std::process::id().to_string()), "{owner}");
             assert!(!reserved.retry(Instant::now()));
             drop(program);
             assert!(reserved.retry(Instant::now()));
-            assert!(!exempt(&reserved));
+            assert!(!is_exempt(&reserved, socket));
             assert!(TcpListener::bind(socket).is_err(), "heddle has reserved the port");
             reserved.set_forwards(Vec::new());
             TcpListener::bind(socket).unwrap();
@@ -406,12 +381,7 @@ mod tests {
         // Without a backend, the proxy could reset the client before `connect` returns.
         let backend = TcpListener::bind((TARGET, 0)).unwrap();
         let socket = SocketAddr::new(PUBLISHED_ADDRESS, backend.local_addr().unwrap().port());
-        let mut reserved = PortReservations::default();
-        reserved.set_forwards(published(
-            socket.port()..=socket.port(),
-            Some(PUBLISHED_ADDRESS),
-            &[TARGET],
-        ));
+        let mut reserved = reserve(socket.port()..=socket.port(), Some(PUBLISHED_ADDRESS));
         let error = TcpStream::connect_timeout(&socket, Duration::from_millis(100)).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut, "the SYN is dropped, not refused");
         reserved.open();
@@ -423,28 +393,22 @@ mod tests {
     fn loopback_listener_is_exempt_without_owning_the_port() {
         let program = TcpListener::bind((PUBLISHED_ADDRESS, 0)).unwrap();
         let socket = program.local_addr().unwrap();
-        let mut reserved = PortReservations::default();
-        reserved.set_forwards(published(socket.port()..=socket.port(), None, &[TARGET]));
-        assert!(reserved.conflicting_sockets().contains(&(protocol::TCP, socket)));
+        let mut reserved = reserve(socket.port()..=socket.port(), None);
+        assert!(is_exempt(&reserved, socket));
         assert_eq!(reserved.owner((protocol::TCP, socket.port())), None);
         // A program that binds later is not exempt, although heddle could not bind the port.
         let late_listener = TcpListener::bind((TARGET, socket.port())).unwrap();
         reserved.retry(Instant::now() + SCAN_INTERVAL);
-        assert!(
-            !reserved
-                .conflicting_sockets()
-                .contains(&(protocol::TCP, late_listener.local_addr().unwrap()))
-        );
+        assert!(!is_exempt(&reserved, late_listener.local_addr().unwrap()));
     }
 
     #[test]
     fn long_range_uses_one_socket_per_protocol_and_exempts_local_programs() {
         let program = TcpListener::bind((PUBLISHED_ADDRESS, 0)).unwrap();
         let socket = program.local_addr().unwrap();
-        let mut reserved = PortReservations::default();
-        reserved.set_forwards(published(1024..=u16::MAX, Some(PUBLISHED_ADDRESS), &[TARGET]));
+        let reserved = reserve(1024..=u16::MAX, Some(PUBLISHED_ADDRESS));
         assert_eq!(reserved.duplicate_sockets().count(), 2);
         assert!(reserved.redirected().iter().eq(reserved.publications()));
-        assert!(reserved.conflicting_sockets().contains(&(protocol::TCP, socket)));
+        assert!(is_exempt(&reserved, socket));
     }
 }

@@ -22,9 +22,9 @@ pub(crate) fn save(plane: &Plane, ports: &Ports) -> SavedCounters {
 pub(crate) fn restore(plane: &mut Plane, ports: &mut Ports, saved: &SavedCounters) {
     for (port, counts) in saved {
         let port = PortId(*port);
-        let tunnel = plane.tunnels.counters_mut(port);
-        let port_counters = ports.counters(port).or(plane.gateways.counters_mut(port)).or(tunnel);
-        if let Some(by_worker) = port_counters {
+        let tunnel = plane.tunnels.get_mut(&port);
+        let device = ports.ports.get_mut(&port).map(|port| &mut port.counters);
+        if let Some(by_worker) = device.or(plane.gateways.get_mut(&port)).or(tunnel) {
             by_worker.push(restored(counts));
         }
     }

@@ -91,7 +91,7 @@ impl Plane {
         }
         let started = Instant::now();
         let origin =
-            started.checked_sub(monotonic().saturating_sub(conntrack.origin())).unwrap_or(started);
+            started.checked_sub(monotonic().saturating_sub(conntrack.origin)).unwrap_or(started);
         let tables = Publication::new(Arc::new(tables), worker_count);
         let mut workers = Workers::new(origin);
         for (((slot, pool), rings), &core) in

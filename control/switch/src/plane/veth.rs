@@ -225,13 +225,9 @@ pub(super) fn restrict_features(netns: &Netns, name: &str) -> Result<(), DeviceE
     };
     let restrict = || {
         let features = ethtool::features(name)?;
-        let extra_features = features
-            .iter()
-            .filter(|feature| feature.active && feature.changeable && !is_allowed(&feature.name));
-        ethtool::set_features(
-            name,
-            &extra_features.map(|feature| (&*feature.name, false)).collect::<Vec<_>>(),
-        )
+        let enabled = features.iter().filter(|feature| feature.active && feature.changeable);
+        let extra = enabled.map(|feature| &*feature.name).filter(|name| !is_allowed(name));
+        ethtool::set_features(name, &Vec::from_iter(extra.map(|name| (name, false))))
     };
     Ok(netns.run(restrict)??)
 }

@@ -26,12 +26,13 @@ const HANDOFF_RING_CAPACITY: usize = BATCH;
 const MAX_DRAIN_ROUNDS: usize = 67;
 
 pub(super) struct Workers {
-    handles: Vec<Handle<Switch>>,
-    learning: Vec<Arc<Learning>>,
-    balancing: Vec<Arc<Balancing>>,
-    duplicates: Vec<Arc<DuplicateLog>>,
+    pub handles: Vec<Handle<Switch>>,
+    pub learning: Vec<Arc<Learning>>,
+    /// Also has the counters of the offload sweeper.
+    pub balancing: Vec<Arc<Balancing>>,
+    pub duplicates: Vec<Arc<DuplicateLog>>,
     /// The zero of the workers' clock, which may be inherited from a previous process.
-    origin: Instant,
+    pub origin: Instant,
 }
 
 impl Workers {
@@ -52,37 +53,12 @@ impl Workers {
     ) -> Result<(), PlaneError> {
         self.learning.push(Arc::clone(&state.learning));
         self.duplicates.push(Arc::clone(&state.duplicates));
-        self.add_balancing(&state);
+        self.balancing.push(Arc::clone(&state.balancing));
         let switch = Switch::new(state, tables.subscribe(pool.owner())?);
         let worker = pipelines::worker::start(slot, switch, pool, rings, policy, self.origin)?;
         worker.ask(|_| confine(SandboxProfile::Packets))?;
         self.handles.push(worker);
         Ok(())
-    }
-
-    /// Includes the connection counters of `state` in [`Workers::balancing`].
-    pub(super) fn add_balancing(&mut self, state: &WorkerState) {
-        self.balancing.push(Arc::clone(&state.balancing));
-    }
-
-    pub(super) fn handles(&self) -> &[Handle<Switch>] {
-        &self.handles
-    }
-
-    pub(super) fn learning(&self) -> &[Arc<Learning>] {
-        &self.learning
-    }
-
-    pub(super) fn balancing(&self) -> &[Arc<Balancing>] {
-        &self.balancing
-    }
-
-    pub(super) fn duplicates(&self) -> impl Iterator<Item = &DuplicateLog> {
-        self.duplicates.iter().map(|log| &**log)
-    }
-
-    pub(super) fn origin(&self) -> Instant {
-        self.origin
     }
 
     pub(super) fn now(&self) -> Nanos {

@@ -60,15 +60,11 @@ impl StaticSas {
         let kept_by_worker: Vec<_> = (0..configured.len()).map(kept_sa).collect();
         let has_worker = |sa: &StaticSa| kept_by_worker.iter().flatten().any(|(old, _)| old == sa);
         let mut unassigned_sas = configured.iter().filter(|sa| !has_worker(sa));
-        let slots = kept_by_worker.iter().map(|kept_sa| kept_sa.cloned());
-        slots
-            .filter_map(|kept_sa| {
-                kept_sa.or_else(|| {
-                    let sa = unassigned_sas.next()?;
-                    reuse_or_create(&self.outbound, sa, || outbound_sa(sa, first_iv(sa)))
-                })
-            })
-            .collect()
+        let mut assign_next = || {
+            let sa = unassigned_sas.next()?;
+            reuse_or_create(&self.outbound, sa, || outbound_sa(sa, first_iv(sa)))
+        };
+        kept_by_worker.iter().filter_map(|kept| kept.cloned().or_else(&mut assign_next)).collect()
     }
 
     /// The keys of all SAs.
@@ -85,15 +81,10 @@ impl StaticSas {
             let material = KeyMaterial::of(cipher, sa.secret())?;
             Some(Sa { worker, spi, cipher, material, in_udp })
         };
-        let inbound = self.inbound.iter().enumerate();
-        let inbound = inbound.map(move |(worker, (spec, end))| {
-            Some((sa(worker, spec)?, SaEnd::Inbound(end.clone())))
-        });
-        let outbound = self.outbound.iter().enumerate();
-        let outbound = outbound.map(move |(worker, (spec, end))| {
-            Some((sa(worker, spec)?, SaEnd::Outbound(end.clone())))
-        });
-        inbound.chain(outbound).flatten()
+        let inbound = self.inbound.iter().map(|(spec, end)| (spec, SaEnd::Inbound(end.clone())));
+        let outbound = self.outbound.iter().map(|(spec, end)| (spec, SaEnd::Outbound(end.clone())));
+        let ends = inbound.enumerate().chain(outbound.enumerate());
+        ends.filter_map(move |(worker, (spec, end))| Some((sa(worker, spec)?, end)))
     }
 
     /// Whether these SAs were built from exactly this configuration.

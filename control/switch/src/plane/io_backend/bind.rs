@@ -39,7 +39,7 @@ impl Binder<'_> {
             }
             return self.bind_all(sockets, |settings| AfXdp::open(umem, settings)).map(|()| None);
         }
-        let (ledger, mut refusal) = (request.resources.ledger(), None);
+        let (ledger, mut refusal) = (&request.resources.ledger, None);
         let mut failure = mtu_error();
         for &binding in bindings {
             let result = if binding.carries(link.mtu) {
@@ -76,10 +76,9 @@ impl Binder<'_> {
             let settings = settings(self.request, self.link, number, self.depth);
             // A mutable reference is `Send`; the rings are not `Sync`.
             let sibling = sockets.queues.get_mut(first_index);
-            let bind = move || {
-                sibling
-                    .as_ref()
-                    .map_or_else(|| open(settings), |sibling| sibling.open_sibling(settings))
+            let bind = move || match &sibling {
+                Some(sibling) => sibling.open_sibling(settings),
+                None => open(settings),
             };
             let socket = self.request.netns.run(move || retry_while_busy(bind))??;
             self.fill(socket, settings.queue, sockets)
@@ -96,16 +95,15 @@ impl Binder<'_> {
         sockets: &mut Sockets,
     ) -> Result<(), IoBackendError> {
         let OpenRequest { resources, netns, workers, .. } = self.request;
-        let previous = resources.bindings().replace(netns.identity()?, queue, &socket);
-        let ledger = Arc::clone(resources.ledger());
-        sockets.queues.push(workers[sockets.owners.owner(sockets.queues.len())].ask(
-            move |worker| {
-                let pool = worker.engine().pool();
-                AfXdp::reclaim(&ledger, &previous, |frame| pool.give(frame));
-                socket.fill(pool);
-                socket
-            },
-        )?);
+        let previous = resources.bindings.replace(netns.identity()?, queue, &socket);
+        let ledger = Arc::clone(&resources.ledger);
+        let socket = workers[sockets.next_owner()].ask(move |worker| {
+            let pool = worker.engine().pool();
+            AfXdp::reclaim(&ledger, &previous, |frame| pool.give(frame));
+            socket.fill(pool);
+            socket
+        })?;
+        sockets.queues.push(socket);
         Ok(())
     }
 }

@@ -14,7 +14,7 @@ use netdev::sockopt;
 
 use super::bind::settings;
 use super::program::Attached;
-use super::queue_owners::{QueueOwners, Sockets};
+use super::queue_owners::Sockets;
 use super::receiver::{Receiver, queues};
 use super::stack::Stack;
 use super::xdp_backend::receivers;
@@ -41,10 +41,7 @@ pub(in crate::plane) fn take_over(
         (BackendKind::Sockets, why) => why,
     };
     let has_esp = inherited.handoff.has_esp;
-    let queues = inherited
-        .queues
-        .into_iter()
-        .map(|inherited_queue| queue(request, inherited_queue.files, has_esp));
+    let queues = inherited.queues.into_iter().map(|old| queue(request, old.files, has_esp));
     let queues =
         queues.collect::<Option<Vec<_>>>().filter(|queues| queues.len() == request.workers.len());
     Ok(queues.map(|queues| Opened::sockets(request, queues, has_esp, why)))
@@ -71,13 +68,13 @@ fn take_over_xdp(
             remaining_queues.split_at(queue_counts.receive.max(1) as usize);
         for (number, socket) in (0..).zip(device_sockets) {
             let queue = settings(request, &link, number, 0).queue;
-            request.resources.bindings().replace(netns, queue, socket);
+            request.resources.bindings.replace(netns, queue, socket);
         }
         let is_copy_mode = link.kind.is_none() && device_sockets[0].mode() == Mode::Copy;
         let mut receiver = Receiver::new(link, stack.vlan, !sockets.vxlan_queues.is_empty());
         (receiver.queues, receiver.refusal) =
             (queue_counts, is_copy_mode.then(|| inherited.refusal(backends.len())));
-        let fill = request.resources.record_fill(queue_counts.receive, device_sockets[0].depth());
+        let fill = request.resources.fill.record(queue_counts.receive, device_sockets[0].depth());
         backends.push(receiver.into_backend(device_sockets, fill, None, why.clone()));
     }
     Ok(Some(sockets.finish(request.workers.len(), backends, why)))
@@ -91,20 +88,19 @@ fn restore_sockets(
     counts: &[Queues],
     workers: &mut [Queue<OwnedFd>],
 ) -> Result<Option<Sockets>, IoBackendError> {
-    let mut sockets =
-        Sockets { owners: QueueOwners { count: workers.len() }, ..Sockets::default() };
+    let mut sockets = Sockets { owners: workers.len(), ..Sockets::default() };
     if stack.is_lower {
         let take = |worker_queue| take_packet_socket(request, worker_queue, Frames::Nothing);
         sockets.senders.extend(workers.iter_mut().filter_map(take));
     }
     for (link, queue_counts) in stack.devices.iter().zip(counts) {
         for number in 0..queue_counts.receive.max(1) {
-            let owner = &mut workers[sockets.owners.owner(sockets.queues.len())];
+            let owner = &mut workers[sockets.next_owner()];
             let files = take_front(&mut owner.files, AfXdp::DESCRIPTORS);
             let parameters = take_front(&mut owner.parameters, AfXdp::PARAMETERS);
             let Some((files, parameters)) = files.zip(parameters) else { return Ok(None) };
             let (ledger, settings) =
-                (request.resources.ledger(), settings(request, link, number, 0));
+                (&request.resources.ledger, settings(request, link, number, 0));
             sockets.queues.push(AfXdp::take_over(ledger, settings, files, &parameters)?);
         }
     }
@@ -115,15 +111,13 @@ fn restore_sockets(
             is_complete &= sockets.groups.is_some();
         }
         FrameMatch::Tunnels(..) => {
-            let files =
-                workers.iter_mut().map(|worker_queue| std::mem::take(&mut worker_queue.files));
+            let files = workers.iter_mut().map(|worker| std::mem::take(&mut worker.files));
             sockets.vxlan_queues.extend(files.filter_map(|files| queue(request, files, false)));
         }
         FrameMatch::All(_) => {}
     }
-    is_complete &= workers
-        .iter()
-        .all(|worker_queue| worker_queue.files.is_empty() && worker_queue.parameters.is_empty());
+    is_complete &=
+        workers.iter().all(|worker| worker.files.is_empty() && worker.parameters.is_empty());
     Ok(is_complete.then_some(sockets))
 }
 
@@ -194,18 +188,15 @@ fn queue(
             return queue(files, tunnels.port);
         }
         let esp_files = files.split_off(files.len() / 2);
-        return Some(Box::new(udp::both([
-            queue(files, tunnels.port)?,
-            queue(esp_files, UDP_PORT)?,
-        ])));
+        let pair = [queue(files, tunnels.port)?, queue(esp_files, UDP_PORT)?];
+        return Some(Box::new(udp::both(pair)));
     }
     let [socket] = <[OwnedFd; 1]>::try_from(files).ok()?;
     // The filter passes every frame while the device has no offloaded flows, so the old process is
     // not affected.
-    offload_filter(request)
-        .map(|filter| sockopt::attach_program(&socket, filter))
-        .transpose()
-        .ok()?;
+    if let Some(filter) = offload_filter(request) {
+        sockopt::attach_program(&socket, filter).ok()?;
+    }
     let socket = Socket::taken_over(socket, packet_frames(request));
     Some(Box::new(af_packet::Queue::new(request.port, socket)))
 }

@@ -13,15 +13,10 @@ use netdev::ethtool::Queues;
 
 use super::{BackendReason, IoBackend, OpenRequest, Opened};
 
-/// How many workers serve queues: queue `n` belongs to worker `n % count`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct QueueOwners {
-    pub(super) count: usize,
-}
-
 #[derive(Default)]
 pub(super) struct Sockets {
-    pub(super) owners: QueueOwners,
+    /// How many workers serve queues: queue `n` belongs to worker `n % owners`.
+    pub(super) owners: usize,
     /// The AF_XDP queues of all the port's devices, in order.
     pub(super) queues: Vec<AfXdp>,
     /// One packet socket per worker for transmitting, if the queues are on lower devices: the
@@ -34,25 +29,22 @@ pub(super) struct Sockets {
     pub(super) vxlan_queues: Vec<Box<dyn Port>>,
 }
 
-impl QueueOwners {
-    /// The assignment for a device whose AF_XDP sockets also transmit. A socket transmits on the
-    /// queue with its receive queue's number, so each owner's first queue must exist in both
-    /// directions.
-    pub(super) fn direct(queues: Queues, workers: usize) -> Self {
-        let duplex_queues = usize::try_from(queues.receive.min(queues.send)).unwrap_or(usize::MAX);
-        Self { count: duplex_queues.min(workers).max(1) }
-    }
-
-    pub(super) fn owner(self, queue: usize) -> usize {
-        queue % self.count
-    }
+/// How many workers serve a device whose AF_XDP sockets also transmit. A socket transmits on the
+/// queue with its receive queue's number, so each owner's first queue must exist in both directions.
+pub(super) fn duplex_owners(queues: Queues, workers: usize) -> usize {
+    (queues.receive.min(queues.send) as usize).min(workers).max(1)
 }
 
 impl Sockets {
+    /// The worker that serves the next queue.
+    pub(super) fn next_owner(&self) -> usize {
+        self.queues.len() % self.owners
+    }
+
     /// Closes the queues from index `first` on, which are not attached to a worker yet.
     pub(super) fn close_from(&mut self, first: usize, request: &OpenRequest<'_>) {
         for (number, queue) in (first..).zip(self.queues.split_off(first)) {
-            request.workers[self.owners.owner(number)].close(Box::new(queue));
+            request.workers[number % self.owners].close(Box::new(queue));
         }
     }
 
@@ -72,15 +64,13 @@ impl Sockets {
             sockets.push(Box::new(sender));
         }
         for (number, queue) in queues.into_iter().enumerate() {
-            members[owners.owner(number)].push(Box::new(queue));
+            members[number % owners].push(Box::new(queue));
         }
         let mut vxlan_queues = vxlan_queues.into_iter();
         let placement = |(worker, mut sockets): (usize, Vec<Box<dyn Port>>)| {
             let xdp_port = match (sockets.len(), groups.take()) {
                 (0, _) => {
-                    return Placement::At(WorkerId(
-                        u8::try_from(owners.owner(worker)).unwrap_or(0),
-                    ));
+                    return Placement::At(WorkerId(u8::try_from(worker % owners).unwrap_or(0)));
                 }
                 (1, None) => sockets.remove(0),
                 (_, None) => Box::new(Bundle::new(sockets)),
@@ -104,8 +94,8 @@ mod tests {
             (4, 2, 4, vec![0, 1, 0, 1]),
             (3, 1, 2, vec![0, 0, 0]),
         ] {
-            let assignment = QueueOwners::direct(Queues { receive, send }, workers);
-            assert_eq!((0..owners.len()).map(|n| assignment.owner(n)).collect::<Vec<_>>(), owners);
+            let count = duplex_owners(Queues { receive, send }, workers);
+            assert_eq!((0..owners.len()).map(|n| n % count).collect::<Vec<_>>(), owners);
         }
     }
 }

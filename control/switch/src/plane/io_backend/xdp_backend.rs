@@ -10,7 +10,7 @@ use netdev::xdp::{self, InheritedPins};
 
 use super::bind::Binder;
 use super::program::{Attached, activate};
-use super::queue_owners::{QueueOwners, Sockets};
+use super::queue_owners::{Sockets, duplex_owners};
 use super::receiver::{Receiver, queues};
 use super::stack::Stack;
 use super::{
@@ -26,7 +26,7 @@ pub(in crate::plane) fn open_xdp(
 ) -> Result<Opened, IoBackendError> {
     let (Stack { devices, vlan, is_lower }, workers) = (receivers(request)?, request.workers.len());
     // Open the kernel sockets first, since a failure here needs no cleanup.
-    let mut sockets = Sockets { owners: QueueOwners { count: workers }, ..Sockets::default() };
+    let mut sockets = Sockets { owners: workers, ..Sockets::default() };
     if is_lower {
         sockets.senders = packet_queues(request, Frames::Nothing, workers)?;
     }
@@ -81,7 +81,7 @@ pub(in crate::plane) fn receivers(request: &OpenRequest<'_>) -> Result<Stack, Io
     let (link, frame_match) = (request.link, request.frame_match);
     let stack =
         request.netns.run(|| usable_stack(link, &Netlink::open()?.links()?, &frame_match))??;
-    let (netns, bindings) = (request.netns.identity()?, request.resources.bindings());
+    let (netns, bindings) = (request.netns.identity()?, &request.resources.bindings);
     match stack.devices.iter().find(|device| bindings.is_in_use(netns, device.index)) {
         Some(device) => Err(IoBackendError::Shared(device.name.clone())),
         None => Ok(stack),
@@ -118,12 +118,12 @@ fn direct_queue_owners(
     request: &OpenRequest<'_>,
     link: &Link,
     queue_counts: Queues,
-) -> Result<QueueOwners, IoBackendError> {
+) -> Result<usize, IoBackendError> {
     let is_hardware = link.kind.is_none();
     let tx_queues = is_hardware.then(|| request.netns.run(|| sysfs::transmit_queues(&link.name)));
     // Without sysfs, the first queue is the only one that is certain to transmit.
     let send_count = tx_queues.transpose()?.map_or(queue_counts.send, |count| count.unwrap_or(1));
-    Ok(QueueOwners::direct(Queues { send: send_count, ..queue_counts }, request.workers.len()))
+    Ok(duplex_owners(Queues { send: send_count, ..queue_counts }, request.workers.len()))
 }
 
 /// Attaches the program to one device, and adds its queues to `sockets`.

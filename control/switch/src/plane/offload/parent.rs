@@ -37,7 +37,7 @@ pub(super) fn attach_parent(
         fs::create_dir_all(record.join(PROMISCUOUS_MARKER))?;
         netlink.set_promiscuous(link.index, true)?;
     }
-    for worker in context.workers.handles() {
+    for worker in &context.workers.handles {
         for socket in worker.ask(move |worker| worker.engine().descriptors(port))?? {
             sockopt::attach_program(socket, programs.parent_filter()?)
                 .map_err(std::io::Error::from)?;

@@ -10,7 +10,7 @@ use dataplane::port::tap::device as tap_device;
 use netdev::netlink::Netlink;
 use pipelines::offload;
 
-use super::{AttachError, OffloadContext, attach_to_veth, parent, vxlan};
+use super::{AttachError, DEVICE_GONE, OffloadContext, attach_to_veth, parent, vxlan};
 use crate::plane::host_device::HostDevice;
 use crate::plane::io_backend::{BackendReason, IoBackend};
 use crate::plane::port::{Device, Owner, Port};
@@ -107,12 +107,12 @@ fn attach_program(
             Ok(Some(DeviceId::private(link.index)))
         }
         Device::Tap { carrier, .. } => {
-            let name = tap_device::name(carrier.as_fd()).ok_or(AttachError::Gone)?;
+            let name = tap_device::name(carrier.as_fd()).ok_or(DEVICE_GONE)?;
             let mut netlink = Netlink::open()?;
-            let index = netlink.link(&name)?.ok_or(AttachError::Gone)?.index;
+            let index = netlink.link(&name)?.ok_or(DEVICE_GONE)?.index;
             programs.attach(&mut netlink, index, hook)?;
             Ok(Some(DeviceId::on_host(index)))
         }
-        Device::Memory(_) | Device::Waiting { .. } => Err(AttachError::Gone),
+        Device::Memory(_) | Device::Waiting { .. } => Err(DEVICE_GONE.into()),
     }
 }

@@ -4,7 +4,7 @@
 use dataplane::flows::{Hook, Programs};
 use netdev::netlink::{Link, Netlink};
 
-use super::AttachError;
+use super::{AttachError, DEVICE_GONE};
 use crate::plane::PortResources;
 
 /// Creates the veth or repairs it. Returns whether it is ready.
@@ -27,7 +27,7 @@ fn try_ensure_veth(resources: &PortResources, programs: &Programs) -> Result<(),
         let _ = std::fs::write(format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6"), "1");
     }
     let start_end = |netlink: &mut Netlink, hook| {
-        let Link { index, up, .. } = netlink.link(&name)?.ok_or(AttachError::Gone)?;
+        let Link { index, up, .. } = netlink.link(&name)?.ok_or(DEVICE_GONE)?;
         programs.attach_transit(netlink, index, hook)?;
         if !up {
             netlink.set_up(index)?;

@@ -16,7 +16,7 @@ use model::{Endpoint, Model};
 use netdev::netlink::{Link, Netlink};
 use netdev::netns::Netns;
 
-use super::AttachError;
+use super::{AttachError, DEVICE_GONE};
 use crate::plane::PortResources;
 use crate::plane::derive_spec::can_offload;
 use crate::plane::device::delete_links;
@@ -68,11 +68,8 @@ pub(super) fn attach(
     local: SocketAddr,
 ) -> Result<Option<DeviceId>, AttachError> {
     let mut netlink = resources.netns()?.run(Netlink::open)??;
-    let Some((device, miss_tap)) =
-        netlink.link(&name(local.port()))?.zip(netlink.link(MISS_TAP_NAME)?)
-    else {
-        return Ok(None);
-    };
+    let links = netlink.link(&name(local.port()))?.zip(netlink.link(MISS_TAP_NAME)?);
+    let Some((device, miss_tap)) = links else { return Ok(None) };
     programs.table().set_underlay(local, miss_tap.index);
     programs.attach(&mut netlink, device.index, Hook::Tunnel)?;
     Ok(Some(DeviceId::private(device.index)))
@@ -124,14 +121,14 @@ fn try_open(
         Netlink::open()?.add_external_vxlan(&name, local.port(), netns)?;
     }
     let queues = netns.run(|| tap::open_unsteered(MISS_TAP_NAME, queues))??;
-    let first_queue = queues.first().ok_or(AttachError::Gone)?;
-    tap::set_carrier(first_queue.as_fd(), true).map_err(|_| AttachError::Gone)?;
-    let miss_tap = netlink.link(MISS_TAP_NAME)?.ok_or(AttachError::Gone)?.index;
+    let first_queue = queues.first().ok_or(DEVICE_GONE)?;
+    tap::set_carrier(first_queue.as_fd(), true).map_err(|_| DEVICE_GONE)?;
+    let miss_tap = netlink.link(MISS_TAP_NAME)?.ok_or(DEVICE_GONE)?.index;
     netlink.remove_queue(miss_tap)?;
     netlink.set_queue_length(miss_tap, QUEUE_LENGTH)?;
     netlink.set_up(miss_tap)?;
     attach(resources, programs, local)?;
-    let device = netlink.link(&name)?.ok_or(AttachError::Gone)?.index;
+    let device = netlink.link(&name)?.ok_or(DEVICE_GONE)?.index;
     netlink.set_up(device)?;
     Ok(queues)
 }

@@ -49,7 +49,7 @@ impl RateLimits {
         let Some(limits) = self.0.clone() else { return Ok(None) };
         let timer =
             limited::Timer::new().map_err(|error| WorkerError::Watch(worker, port, error))?;
-        let origin = plane.workers.origin();
+        let origin = plane.workers.origin;
         Ok(Some(move |queue| Box::new(Limited::new(queue, limits, timer, origin)) as BoxedQueue))
     }
 }

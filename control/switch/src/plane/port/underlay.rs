@@ -52,16 +52,13 @@ impl<'a> UnderlayPort<'a> {
     }
 
     /// Records a peer whose route AF_XDP cannot follow, with the reason, or that there is none.
-    pub(in crate::plane) fn set_xdp_unreachable_peer(
-        &mut self,
-        xdp_unreachable_peer: Option<String>,
-    ) {
-        if self.port.xdp_unreachable_peer != xdp_unreachable_peer
+    pub(in crate::plane) fn set_xdp_unreachable_peer(&mut self, peer: Option<String>) {
+        if self.port.xdp_unreachable_peer != peer
             && let Some(failure) = self.xdp_failure()
         {
             *failure = None;
         }
-        self.port.xdp_unreachable_peer = xdp_unreachable_peer;
+        self.port.xdp_unreachable_peer = peer;
     }
 
     /// Switches to the backend that published ports need, and opens ESP sockets if they are needed.
@@ -130,20 +127,18 @@ impl<'a> UnderlayPort<'a> {
 
     /// If AF_XDP fails, the underlay stays on UDP sockets and retries with a backoff.
     fn switch_backend(&mut self) -> Result<(), WorkerError> {
-        let (publishes, xdp_unreachable_peer) = (
+        let (publishes, peer) = (
             publishes(self.port),
             self.port.xdp_unreachable_peer.clone().map(IoBackendError::UnreachablePeer),
         );
         if self.port.is_raw() && needs_switch(self.port) {
-            self.replace_backend(|request| {
-                io_backend::reopen_sockets(request, xdp_unreachable_peer.as_ref())
-            })?;
+            self.replace_backend(|request| io_backend::reopen_sockets(request, peer.as_ref()))?;
         }
         let Some(failure) = self.xdp_failure() else { return Ok(()) };
-        match (&*failure, xdp_unreachable_peer) {
+        match (&*failure, peer) {
             _ if !publishes => *failure = None,
             (Some(XdpUnavailable { tried, backoff, .. }), _) if tried.elapsed() < *backoff => {}
-            (_, Some(xdp_unreachable_peer)) => self.record_xdp_failure(&xdp_unreachable_peer),
+            (_, Some(peer)) => self.record_xdp_failure(&peer),
             (_, None) => self.replace_backend(|request| {
                 io_backend::open_xdp(request, BackendReason::Published)
             })?,

@@ -39,9 +39,9 @@ impl Backends {
             && ports.contains(&port)
         {
             let offset = port - ports.start();
-            targets
-                .iter_mut()
-                .for_each(|target| target.set_port(target.port().saturating_add(offset)));
+            for target in &mut targets {
+                target.set_port(target.port().saturating_add(offset));
+            }
         }
         targets
     }

@@ -44,12 +44,8 @@ pub(super) fn enable_packet_info(socket: &OwnedFd) -> io::Result<()> {
 
 pub(super) fn receive(socket: &OwnedFd, bytes: &mut [u8]) -> io::Result<(usize, Client)> {
     let (mut parts, mut control) = ([IoSliceMut::new(bytes)], nix::cmsg_space!(in6_pktinfo));
-    let message = recvmsg::<SockaddrStorage>(
-        socket.as_raw_fd(),
-        &mut parts,
-        Some(&mut control),
-        MsgFlags::empty(),
-    )?;
+    let (fd, flags) = (socket.as_raw_fd(), MsgFlags::empty());
+    let message = recvmsg::<SockaddrStorage>(fd, &mut parts, Some(&mut control), flags)?;
     let local = message.cmsgs()?.find_map(|control| match control {
         ControlMessageOwned::Ipv4PacketInfo(info) => Some(Local::V4(info.ipi_spec_dst.s_addr)),
         ControlMessageOwned::Ipv6PacketInfo(info) => Some(Local::V6(info.ipi6_addr.s6_addr)),
