@@ -286,7 +286,7 @@ fn decode_name(padded: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::Guard;
+    use crate::testing::TempNetns;
 
     fn active(device: &str, name: &str) -> bool {
         features(device).unwrap().iter().any(|f| f.name == name && f.active)
@@ -294,7 +294,7 @@ mod tests {
 
     #[test]
     fn offloads_can_be_disabled_and_enabled() {
-        Guard::new().with_netlink(|netlink| {
+        TempNetns::new().with_netlink(|netlink| {
             netlink.add_pair();
             let sample = ["tx-tcp-segmentation", "tx-udp-segmentation", "tx-checksum-ip-generic"];
             assert!(sample.iter().all(|name| active("a0", name)));
@@ -309,7 +309,7 @@ mod tests {
 
     #[test]
     fn vlan_offloads_can_be_disabled_on_one_veth_end() {
-        Guard::new().with_netlink(|netlink| {
+        TempNetns::new().with_netlink(|netlink| {
             netlink.add_pair();
             for names in [TAG_INSERTION, TAG_STRIPPING] {
                 assert!(names.iter().all(|name| active("a0", name)));
@@ -322,7 +322,7 @@ mod tests {
 
     #[test]
     fn active_queues_can_be_fewer_than_allocated_ones() {
-        Guard::new().with_netlink(|netlink| {
+        TempNetns::new().with_netlink(|netlink| {
             netlink.add_veth("a0", "b0", 3, None).unwrap();
             assert_eq!(queues("a0").unwrap(), Some(Queues { receive: 3, send: 3 }));
             let counts = Queues { receive: 2, send: 1 };

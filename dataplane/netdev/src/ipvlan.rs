@@ -66,13 +66,13 @@ impl Station {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::Guard;
+    use crate::testing::TempNetns;
 
     /// The object has a `.rodata` section, which must not be loaded as a map.
     #[test]
     fn ipvlan_tc_programs_load_and_attach() {
-        let guard = Guard::new();
-        let mut netlink = guard.netns.run(Netlink::open).unwrap().unwrap();
+        let namespace = TempNetns::new();
+        let mut netlink = namespace.netns.run(Netlink::open).unwrap().unwrap();
         netlink.add_pair();
         let parent = netlink.existing("a0");
         let addresses = vec![[192, 0, 2, 67].into()];

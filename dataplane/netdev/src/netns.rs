@@ -92,7 +92,7 @@ impl Netns {
     pub fn open(name_or_path: impl AsRef<Path>) -> Result<Self, Error> {
         let path = path_of(name_or_path);
         let file = fs::File::open(&path).map_err(refused("open", &path))?;
-        let kind = fstatfs(&file).map_err(|e| refused("inspect", &path)(e.into()))?;
+        let kind = fstatfs(&file).map_err(refused("inspect", &path))?;
         if u64::try_from(kind.f_type) != Ok(NSFS_MAGIC) {
             return Err(Error::NotNamespace(path));
         }
@@ -144,7 +144,7 @@ impl Netns {
 
     /// The namespace's identity, see [`identity_of`].
     pub fn identity(&self) -> Result<Identity, Error> {
-        let metadata = fstat(&self.fd).map_err(|e| refused("inspect", &self.path)(e.into()))?;
+        let metadata = fstat(&self.fd).map_err(refused("inspect", &self.path))?;
         Ok(Identity { device: metadata.st_dev, inode: metadata.st_ino })
     }
 
@@ -166,7 +166,7 @@ impl Netns {
     /// [`Error::Refused`] without `CAP_SYS_ADMIN`.
     pub fn enter(&self) -> Result<(), Error> {
         move_into_link_name_space(self.fd.as_fd(), Some(LinkNameSpaceType::Network))
-            .map_err(|e| refused("enter", &self.path)(e.into()))
+            .map_err(refused("enter", &self.path))
     }
 
     /// Brings up the namespace's `lo`.
@@ -186,7 +186,7 @@ impl Netns {
 /// [`Error::Refused`], with `NotFound` if the name is gone.
 pub fn identity_of(name_or_path: impl AsRef<Path>) -> Result<Identity, Error> {
     let path = path_of(name_or_path);
-    let metadata = stat(&path).map_err(|e| refused("inspect", &path)(e.into()))?;
+    let metadata = stat(&path).map_err(refused("inspect", &path))?;
     Ok(Identity { device: metadata.st_dev, inode: metadata.st_ino })
 }
 
@@ -196,8 +196,8 @@ fn path_of(name_or_path: impl AsRef<Path>) -> PathBuf {
     if path.components().count() > 1 { path.to_owned() } else { Path::new(RUN_DIR).join(path) }
 }
 
-fn refused(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error {
-    move |source| Error::Refused { operation, path: path.to_owned(), source }
+fn refused<E: Into<io::Error>>(operation: &'static str, path: &Path) -> impl FnOnce(E) -> Error {
+    move |source| Error::Refused { operation, path: path.to_owned(), source: source.into() }
 }
 
 /// Makes [`RUN_DIR`] a shared mount, so that removing a name propagates to copies of this mount
@@ -221,7 +221,7 @@ fn create_file(path: &Path) -> io::Result<()> {
 }
 
 fn bind_new_namespace(path: &Path) -> Result<(), Error> {
-    isolated(|| mount_bind(THREAD_NETNS, path))?.map_err(|e| refused("create", path)(e.into()))
+    isolated(|| mount_bind(THREAD_NETNS, path))?.map_err(refused("create", path))
 }
 
 /// Runs `work` on a thread in a new network namespace, which ends when nothing refers to it.
@@ -233,7 +233,7 @@ pub fn isolated<R: Send>(work: impl FnOnce() -> R + Send) -> Result<R, Error> {
         // SAFETY: the file table stays shared, only the network namespace of this thread
         // changes, and the thread ends with this closure.
         unsafe { unshare_unsafe(UnshareFlags::NEWNET) }
-            .map_err(|e| refused("create", Path::new(THREAD_NETNS))(e.into()))?;
+            .map_err(refused("create", Path::new(THREAD_NETNS)))?;
         Ok(work())
     })
 }
@@ -256,17 +256,18 @@ fn run_on_new_thread<R: Send>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::Guard;
+    use crate::testing::TempNetns;
 
     #[test]
     fn namespace_is_created_entered_and_removed() {
-        let guard = Guard::new();
-        let identity = guard.netns.run(|| Netns::current().unwrap().identity().unwrap()).unwrap();
-        assert_eq!(identity, guard.netns.identity().unwrap());
-        assert_eq!(identity, identity_of(guard.netns.path()).unwrap());
+        let namespace = TempNetns::new();
+        let identity =
+            namespace.netns.run(|| Netns::current().unwrap().identity().unwrap()).unwrap();
+        assert_eq!(identity, namespace.netns.identity().unwrap());
+        assert_eq!(identity, identity_of(namespace.netns.path()).unwrap());
         assert_ne!(identity, Netns::current().unwrap().identity().unwrap());
-        let path = guard.netns.path().to_owned();
-        drop(guard);
+        let path = namespace.netns.path().to_owned();
+        drop(namespace);
         assert!(Netns::open(&path).unwrap_err().is_not_found());
         assert!(identity_of(&path).unwrap_err().is_not_found());
         let file = tempfile::NamedTempFile::new().unwrap();
@@ -276,19 +277,19 @@ mod tests {
 
     #[test]
     fn recreated_namespace_has_a_new_identity() {
-        let guard = Guard::new();
-        Netns::remove(&guard.name).unwrap();
-        Netns::create(&guard.name).unwrap();
-        assert_ne!(guard.netns.identity().unwrap(), identity_of(&guard.name).unwrap());
+        let namespace = TempNetns::new();
+        Netns::remove(&namespace.name).unwrap();
+        Netns::create(&namespace.name).unwrap();
+        assert_ne!(namespace.netns.identity().unwrap(), identity_of(&namespace.name).unwrap());
     }
 
     #[test]
     fn new_namespace_has_loopback_up_and_isolates_sockets() {
-        let guard = Guard::new();
+        let namespace = TempNetns::new();
         let bind = || std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let listener = guard.netns.run(bind).unwrap();
+        let listener = namespace.netns.run(bind).unwrap();
         let address = listener.local_addr().unwrap();
-        guard.netns.run(|| std::net::TcpStream::connect(address).unwrap()).unwrap();
+        namespace.netns.run(|| std::net::TcpStream::connect(address).unwrap()).unwrap();
         assert!(std::net::TcpStream::connect(address).is_err());
     }
 
@@ -298,18 +299,18 @@ mod tests {
             assert!(matches!(Netns::create(name), Err(Error::BadName(_))), "{name:?}");
         }
         assert!(matches!(Netns::open("/proc/self/status"), Err(Error::NotNamespace(_))));
-        let guard = Guard::new();
-        let duplicate = Netns::create(&guard.name).unwrap_err();
+        let namespace = TempNetns::new();
+        let duplicate = Netns::create(&namespace.name).unwrap_err();
         assert!(matches!(duplicate, Error::Refused { source, .. }
             if source.kind() == io::ErrorKind::AlreadyExists));
-        assert_eq!(guard.netns.identity().unwrap(), identity_of(&guard.name).unwrap());
+        assert_eq!(namespace.netns.identity().unwrap(), identity_of(&namespace.name).unwrap());
     }
 
     #[test]
     fn panic_in_a_namespace_propagates_to_the_caller() {
-        let guard = Guard::new();
+        let namespace = TempNetns::new();
         let result = panic::catch_unwind(panic::AssertUnwindSafe(|| {
-            let _ = guard.netns.run(|| panic!("inside"));
+            let _ = namespace.netns.run(|| panic!("inside"));
         }));
         assert_eq!(result.unwrap_err().downcast_ref::<&str>(), Some(&"inside"));
     }

@@ -28,11 +28,11 @@ pub fn transmit_queues(device: &str) -> io::Result<u32> {
 mod tests {
     use super::*;
     use crate::ethtool::{self, Queues};
-    use crate::testing::Guard;
+    use crate::testing::TempNetns;
 
     #[test]
     fn the_queues_in_use_are_counted_in_the_namespace_of_the_thread() {
-        Guard::new().with_netlink(|netlink| {
+        TempNetns::new().with_netlink(|netlink| {
             netlink.add_veth("a0", "b0", 5, None).unwrap();
             ethtool::set_queues("a0", Queues { receive: 5, send: 3 }).unwrap();
             assert_eq!(transmit_queues("a0").unwrap(), 3);

@@ -10,12 +10,12 @@ use crate::netlink::{Link, Netlink};
 use crate::netns::Netns;
 
 /// A temporary namespace, removed on drop.
-pub(crate) struct Guard {
+pub(crate) struct TempNetns {
     pub(crate) netns: Netns,
     pub(crate) name: String,
 }
 
-impl Guard {
+impl TempNetns {
     pub(crate) fn new() -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let name = format!("hdltest-{}-{}", process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
@@ -34,7 +34,7 @@ impl Guard {
     }
 }
 
-impl Drop for Guard {
+impl Drop for TempNetns {
     fn drop(&mut self) {
         let _ = Netns::remove(&self.name);
     }
@@ -61,12 +61,12 @@ impl Netlink {
 }
 
 /// A namespace with a veth pair, whose end `a0` is on `192.0.2.0/24` and `2001:db8::/64`.
-pub(crate) fn host() -> (Guard, u32) {
-    let guard = Guard::new();
-    let index = guard.with_netlink(Netlink::add_running_pair);
-    guard.ip("address add 192.0.2.1/24 dev a0");
-    guard.ip("address add 2001:db8::1/64 dev a0 nodad");
-    (guard, index)
+pub(crate) fn host() -> (TempNetns, u32) {
+    let namespace = TempNetns::new();
+    let index = namespace.with_netlink(Netlink::add_running_pair);
+    namespace.ip("address add 192.0.2.1/24 dev a0");
+    namespace.ip("address add 2001:db8::1/64 dev a0 nodad");
+    (namespace, index)
 }
 
 pub(crate) fn parse_ip(text: &str) -> IpAddr {

@@ -4,7 +4,7 @@ use etherparse::{Icmpv4Type, Icmpv6Type, PacketBuilder, icmpv4};
 use proptest::prelude::*;
 
 use super::*;
-use crate::testing::{Guard, wait_until};
+use crate::testing::{TempNetns, wait_until};
 
 const LOOPBACK: [IpAddr; 2] =
     [IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), IpAddr::V6(std::net::Ipv6Addr::LOCALHOST)];
@@ -23,8 +23,8 @@ fn next_message(socket: &Socket) -> Result<Message, Ignored> {
 }
 
 /// Sockets on a namespace's loopback device, with an MTU of 1,500.
-fn sockets(guard: &Guard) -> [Socket; 2] {
-    guard.with_netlink(|netlink| {
+fn sockets(namespace: &TempNetns) -> [Socket; 2] {
+    namespace.with_netlink(|netlink| {
         netlink.set_mtu(1, 1500).unwrap();
         LOOPBACK.map(|address| Socket::open(address).unwrap())
     })
@@ -32,8 +32,8 @@ fn sockets(guard: &Guard) -> [Socket; 2] {
 
 #[test]
 fn probes_up_to_the_mtu_get_replies() {
-    let guard = Guard::new();
-    for socket in sockets(&guard) {
+    let namespace = TempNetns::new();
+    for socket in sockets(&namespace) {
         let to = socket.address();
         for (sequence, size) in (0..).zip([MIN_SIZE, 67, 257, 1280, 1499, 1500]) {
             let token = u64::MAX - u64::from(size);
@@ -48,8 +48,8 @@ fn probes_up_to_the_mtu_get_replies() {
 
 #[test]
 fn invalid_probe_sizes_and_foreign_addresses_are_rejected() {
-    let guard = Guard::new();
-    for socket in sockets(&guard) {
+    let namespace = TempNetns::new();
+    for socket in sockets(&namespace) {
         let probe = |size| Probe { size, identifier: 7, sequence: 1, token: 2 };
         let send = |size| socket.send(socket.address(), probe(size));
         assert_eq!(send(1501), Err(SendError::TooLong(1501)));
@@ -61,21 +61,21 @@ fn invalid_probe_sizes_and_foreign_addresses_are_rejected() {
         assert_eq!(send(min_size), Ok(()));
     }
     let foreign_ip = "192.0.2.1".parse().unwrap();
-    let error = guard.netns.run(|| Socket::open(foreign_ip)).unwrap().unwrap_err();
+    let error = namespace.netns.run(|| Socket::open(foreign_ip)).unwrap().unwrap_err();
     assert_eq!((error.step, error.source), ("bind", Errno::ADDRNOTAVAIL));
 }
 
 #[test]
 fn port_unreachable_quotes_the_datagram() {
-    let guard = Guard::new();
-    for socket in sockets(&guard) {
+    let namespace = TempNetns::new();
+    for socket in sockets(&namespace) {
         let local = socket.address();
         let send = || {
             let sender = std::net::UdpSocket::bind((local, 0)).unwrap();
             sender.send_to(&[0; 67], (local, 4789)).unwrap();
             sender.local_addr().unwrap().port()
         };
-        let source_port = guard.netns.run(send).unwrap();
+        let source_port = namespace.netns.run(send).unwrap();
         let quoted = Quoted::Datagram { source_port, destination_port: 4789 };
         let (code, ip) = if local.is_ipv4() { (icmp::PORT_UNREACHABLE, 20) } else { (4, 40) };
         let quote = Quote { source: local, destination: local, length: ip + 8 + 67, quoted };

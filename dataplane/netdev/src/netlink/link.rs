@@ -365,11 +365,11 @@ fn read_info(link: &mut Link, info: &LinkInfo) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::Guard;
+    use crate::testing::TempNetns;
 
     #[test]
     fn a_veth_across_namespaces_gets_carrier_when_both_ends_are_up() {
-        let (near, far) = (Guard::new(), Guard::new());
+        let (near, far) = (TempNetns::new(), TempNetns::new());
         let index = near.with_netlink(|nl| {
             nl.add_veth("a0", "b0", 3, Some(&far.netns)).unwrap();
             let link = nl.existing("a0");
@@ -396,7 +396,7 @@ mod tests {
 
     #[test]
     fn attributes_are_set_and_read_back() {
-        Guard::new().with_netlink(|nl| {
+        TempNetns::new().with_netlink(|nl| {
             nl.add_bridge("br0").unwrap();
             let (index, bridge) = (nl.add_pair(), nl.existing("br0"));
             let mac: MacAddr = "02:42:0a:00:09:41".parse().unwrap();
@@ -421,7 +421,7 @@ mod tests {
 
     #[test]
     fn alias_survives_a_move_to_another_namespace() {
-        let (from, to) = (Guard::new(), Guard::new());
+        let (from, to) = (TempNetns::new(), TempNetns::new());
         from.with_netlink(|nl| {
             let index = nl.add_pair();
             nl.set_alias(index, "kept").unwrap();
@@ -434,7 +434,7 @@ mod tests {
 
     #[test]
     fn errors_name_the_operation_and_the_device() {
-        Guard::new().with_netlink(|nl| {
+        TempNetns::new().with_netlink(|nl| {
             nl.add_bridge("br0").unwrap();
             let duplicate = nl.add_bridge("br0").unwrap_err();
             assert!(duplicate.is(Errno::EXIST));

@@ -98,11 +98,11 @@ impl Netlink {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{Guard, parse_ip, wait_until};
+    use crate::testing::{TempNetns, parse_ip, wait_until};
 
     #[test]
     fn added_changed_and_deleted_links_are_reported() {
-        Guard::new().with_netlink(|netlink| {
+        TempNetns::new().with_netlink(|netlink| {
             let mut monitor = Monitor::open().unwrap();
             assert!(monitor.take().is_empty());
             netlink.add_veth("a0", "a1", 3, None).unwrap();
@@ -121,7 +121,7 @@ mod tests {
 
     #[test]
     fn added_and_removed_addresses_are_reported() {
-        Guard::new().with_netlink(|netlink| {
+        TempNetns::new().with_netlink(|netlink| {
             let mut monitor = Monitor::open().unwrap();
             let index = netlink.add_pair();
             netlink.set_up(index).unwrap();
@@ -138,7 +138,7 @@ mod tests {
 
     #[test]
     fn event_overflow_reports_any_device_as_changed() {
-        Guard::new().with_netlink(|netlink| {
+        TempNetns::new().with_netlink(|netlink| {
             let mut monitor = Monitor::open().unwrap();
             let index = netlink.add_pair();
             for mtu in 1000..2000 {

@@ -243,11 +243,11 @@ mod tests {
     use std::net::UdpSocket;
 
     use super::*;
-    use crate::testing::{Guard, host, parse_ip, wait_until};
+    use crate::testing::{TempNetns, host, parse_ip, wait_until};
 
     #[test]
     fn only_unresolved_neighbours_are_flushed() {
-        let (near, far) = (Guard::new(), Guard::new());
+        let (near, far) = (TempNetns::new(), TempNetns::new());
         let addresses = |host: u8| {
             [format!("192.0.2.{host}"), format!("2001:db8::{host}")].map(|a| parse_ip(&a))
         };
@@ -277,9 +277,9 @@ mod tests {
 
     /// Two hosts on a veth pair: `192.0.2.1` on `a0`, which probes its neighbours several times a
     /// second, and `192.0.2.2`.
-    fn linked_hosts() -> (Guard, Guard, u32) {
+    fn linked_hosts() -> (TempNetns, TempNetns, u32) {
         let (near, index) = host();
-        let far = Guard::new();
+        let far = TempNetns::new();
         near.ip(&format!("link set b0 netns {}", far.name));
         far.ip("address add 192.0.2.2/24 dev b0");
         far.ip("link set b0 address 02:00:00:00:00:02");

@@ -63,11 +63,11 @@ mod tests {
     use netlink_packet_core::{NetlinkDeserializable, NetlinkHeader, NetlinkSerializable};
 
     use super::*;
-    use crate::testing::Guard;
+    use crate::testing::TempNetns;
 
     #[test]
     fn loopback_and_veth_have_no_zero_copy() {
-        let (loopback, veth, missing) = Guard::new().with_netlink(|netlink| {
+        let (loopback, veth, missing) = TempNetns::new().with_netlink(|netlink| {
             let index = netlink.add_pair();
             (has_zero_copy(1), has_zero_copy(index), has_zero_copy(index + 67))
         });

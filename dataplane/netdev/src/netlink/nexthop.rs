@@ -75,22 +75,22 @@ mod tests {
 
     #[test]
     fn route_lookup_resolves_next_hop_objects_and_groups() {
-        let (guard, index) = host();
+        let (namespace, index) = host();
         for words in [
             "id 1 via 192.0.2.2 dev a0",
             "id 2 via 2001:db8::2 dev a0",
             "id 3 group 1/2,67",
             "id 4 blackhole",
         ] {
-            guard.ip(&format!("nexthop add {words}"));
+            namespace.ip(&format!("nexthop add {words}"));
         }
-        guard.ip("route add 198.51.100.0/24 nhid 3");
-        guard.ip("route add 198.51.101.0/24 nhid 1");
+        namespace.ip("route add 198.51.100.0/24 nhid 3");
+        namespace.ip("route add 198.51.101.0/24 nhid 1");
         let hop = |gateway: &str, weight| {
             let gateway = Some(gateway.parse().unwrap());
             NextHop { device: index, gateway, weight, standing: NextHopState::Usable }
         };
-        guard.with_netlink(|nl| {
+        namespace.with_netlink(|nl| {
             for compatible in ["1", "0"] {
                 fs::write("/proc/sys/net/ipv4/nexthop_compat_mode", compatible).unwrap();
                 let mut hops =

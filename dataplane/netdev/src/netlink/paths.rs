@@ -146,8 +146,8 @@ mod tests {
 
     #[test]
     fn route_rule_neighbour_and_link_changes_are_reported() {
-        let (guard, index) = host();
-        let mut monitor = guard.netns.run(|| Monitor::open().unwrap()).unwrap();
+        let (namespace, index) = host();
+        let mut monitor = namespace.netns.run(|| Monitor::open().unwrap()).unwrap();
         for (words, prefix) in [
             ("route add 198.51.100.0/24 via 192.0.2.2", ("198.51.100.0", 24)),
             ("route del 198.51.100.0/24", ("198.51.100.0", 24)),
@@ -155,14 +155,14 @@ mod tests {
             ("-6 route add 2001:db8:1::/64 via 2001:db8::2", ("2001:db8:1::", 64)),
             ("-6 route add default via 2001:db8::2", ("::", 0)),
         ] {
-            guard.ip(words);
+            namespace.ip(words);
             let routes = changes(&mut monitor).routes;
             assert!(routes.contains(&(parse_ip(prefix.0), prefix.1)), "{words}: {routes:?}");
         }
-        guard.ip("neigh add 192.0.2.3 lladdr 02:00:00:00:00:03 dev a0");
+        namespace.ip("neigh add 192.0.2.3 lladdr 02:00:00:00:00:03 dev a0");
         let neighbor = (index, parse_ip("192.0.2.3"));
         assert!(changes(&mut monitor).neighbors.contains(&neighbor));
-        guard.ip("neigh del 192.0.2.3 dev a0");
+        namespace.ip("neigh del 192.0.2.3 dev a0");
         assert!(changes(&mut monitor).neighbors.contains(&neighbor));
         for words in [
             "rule add from 192.0.2.1 table 67",
@@ -171,19 +171,19 @@ mod tests {
             "nexthop del id 67",
             "address del 192.0.2.1/24 dev a0",
         ] {
-            guard.ip(words);
+            namespace.ip(words);
             assert!(changes(&mut monitor).any_route, "{words}");
         }
-        guard.ip("link set a0 mtu 9000");
+        namespace.ip("link set a0 mtu 9000");
         assert!(changes(&mut monitor).links.contains(&index));
-        guard.ip("link del a0");
+        namespace.ip("link del a0");
         assert!(changes(&mut monitor).links.contains(&index));
     }
 
     #[test]
     fn event_overflow_reports_everything_as_changed() {
-        let (guard, index) = host();
-        guard.with_netlink(|netlink| {
+        let (namespace, index) = host();
+        namespace.with_netlink(|netlink| {
             let mut monitor = Monitor::open().unwrap();
             for mtu in (1000..9000).cycle().take(16_000) {
                 netlink.set_mtu(index, mtu).unwrap();

@@ -154,11 +154,8 @@ impl Netlink {
         name: &str,
     ) -> Result<(), Error> {
         let (operation, index) = ("attach a tc program to", filters.index);
-        self.add_if_missing(
-            operation,
-            index,
-            RouteNetlinkMessage::NewQueueDiscipline(clsact(index)),
-        )?;
+        let qdisc = RouteNetlinkMessage::NewQueueDiscipline(clsact(index));
+        self.add_if_missing(operation, index, qdisc)?;
         let options = [
             TcFilterBpfOption::ProgFd(program.as_raw_fd().cast_unsigned()),
             TcFilterBpfOption::ProgName(name.to_owned()),
@@ -174,13 +171,13 @@ impl Netlink {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::Guard;
+    use crate::testing::TempNetns;
 
     #[test]
     fn tap_keeps_noqueue_across_a_link_flap() {
-        let guard = Guard::new();
-        guard.ip("tuntap add tap0 mode tap multi_queue");
-        guard.with_netlink(|netlink| {
+        let namespace = TempNetns::new();
+        namespace.ip("tuntap add tap0 mode tap multi_queue");
+        namespace.with_netlink(|netlink| {
             let index = netlink.existing("tap0").index;
             netlink.remove_queue(index).unwrap();
             netlink.set_up(index).unwrap();
@@ -195,7 +192,7 @@ mod tests {
 
     #[test]
     fn veth_gets_a_fifo_qdisc() {
-        Guard::new().with_netlink(|netlink| {
+        TempNetns::new().with_netlink(|netlink| {
             let index = netlink.add_running_pair();
             assert_eq!(netlink.existing("a0").discipline.as_deref(), Some(NO_QUEUE));
             netlink.add_queue(index).unwrap();

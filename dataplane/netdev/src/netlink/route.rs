@@ -301,10 +301,10 @@ pub(super) fn address(attribute: &RouteAddress) -> Option<IpAddr> {
 mod tests {
     use super::NextHopState::{Down, Usable};
     use super::*;
-    use crate::testing::{Guard, host, parse_ip, wait_until};
+    use crate::testing::{TempNetns, host, parse_ip, wait_until};
 
-    fn route(guard: &Guard, to: &str, from: Option<&str>) -> Result<Route, NoRoute> {
-        guard.with_netlink(|nl| nl.route(parse_ip(to), from.map(parse_ip)).unwrap())
+    fn route(namespace: &TempNetns, to: &str, from: Option<&str>) -> Result<Route, NoRoute> {
+        namespace.with_netlink(|nl| nl.route(parse_ip(to), from.map(parse_ip)).unwrap())
     }
 
     /// The gateway, weight and state of each next hop.
@@ -324,12 +324,12 @@ mod tests {
 
     #[test]
     fn the_matching_route_is_found_with_all_of_its_next_hops() {
-        let (guard, index) = host();
-        let on_link = route(&guard, "192.0.2.7", None).unwrap();
+        let (namespace, index) = host();
+        let on_link = route(&namespace, "192.0.2.7", None).unwrap();
         let hop = NextHop { device: index, gateway: None, weight: 1, standing: Usable };
         let source = Some(parse_ip("192.0.2.1"));
         assert_eq!(on_link, Route { hops: vec![hop], source, mtu: None });
-        assert_eq!(route(&guard, "2001:db8::7", None).unwrap().hops, [hop]);
+        assert_eq!(route(&namespace, "2001:db8::7", None).unwrap().hops, [hop]);
         for words in [
             "route add 198.51.100.0/24 via 192.0.2.2 mtu 1400",
             "route add 198.51.101.0/24 nexthop via 192.0.2.2 nexthop via 192.0.2.3 weight 67",
@@ -337,7 +337,7 @@ mod tests {
             "-6 route add 2001:db8:1::/64 nexthop via 2001:db8::2 nexthop via 2001:db8::3",
             "-6 route add 2001:db8:2::/64 via 2001:db8::2",
         ] {
-            guard.ip(words);
+            namespace.ip(words);
         }
         let cases = [
             ("198.51.100.1", &[("192.0.2.2", 1)][..]),
@@ -347,25 +347,25 @@ mod tests {
             ("2001:db8:2::1", &[("2001:db8::2", 1)]),
         ];
         for (to, gateways) in cases {
-            assert_eq!(hops(route(&guard, to, None)), via(gateways, Usable), "{to}");
+            assert_eq!(hops(route(&namespace, to, None)), via(gateways, Usable), "{to}");
         }
-        assert_eq!(route(&guard, "198.51.100.1", None).unwrap().mtu, Some(1400));
+        assert_eq!(route(&namespace, "198.51.100.1", None).unwrap().mtu, Some(1400));
         // Without carrier, all next hops are down.
-        guard.ip("link set b0 down");
-        wait_until("the link is down", || hops(route(&guard, "192.0.2.7", None))[0].2 == Down);
+        namespace.ip("link set b0 down");
+        wait_until("the link is down", || hops(route(&namespace, "192.0.2.7", None))[0].2 == Down);
         for (to, gateways) in cases {
-            assert_eq!(hops(route(&guard, to, None)), via(gateways, Down), "{to}");
+            assert_eq!(hops(route(&namespace, to, None)), via(gateways, Down), "{to}");
         }
     }
 
     #[test]
     fn routes_are_listed_only_without_policy_rules() {
-        let (guard, index) = host();
-        guard.ip("route add default via 192.0.2.2 metric 67");
-        guard.ip("-6 route add default via 2001:db8::2");
-        guard.ip("route add blackhole 198.51.100.0/24");
-        guard.ip("route add 203.0.113.0/24 via 192.0.2.3 table 67");
-        let list = || guard.with_netlink(|nl| nl.routes().unwrap());
+        let (namespace, index) = host();
+        namespace.ip("route add default via 192.0.2.2 metric 67");
+        namespace.ip("-6 route add default via 2001:db8::2");
+        namespace.ip("route add blackhole 198.51.100.0/24");
+        namespace.ip("route add 203.0.113.0/24 via 192.0.2.3 table 67");
+        let list = || namespace.with_netlink(|nl| nl.routes().unwrap());
         let entries = list().expect("there are no other rules");
         let find = |to: &str, length| {
             let has_prefix = |entry: &&Entry| entry.prefix == (parse_ip(to), length);
@@ -380,16 +380,16 @@ mod tests {
             assert_eq!(find(local, length).unwrap(), ((0, 0), Err(NoRoute::Local)));
         }
         assert_eq!(find("203.0.113.0", 24), None, "no default rule uses table 67");
-        guard.ip("rule add from 192.0.2.1 table 67");
+        namespace.ip("rule add from 192.0.2.1 table 67");
         assert_eq!(list(), None);
     }
 
     #[test]
     fn unusable_routes_report_their_type() {
-        let (guard, _) = host();
+        let (namespace, _) = host();
         for (kind, octet) in [("blackhole", 1), ("unreachable", 2), ("prohibit", 3)] {
-            guard.ip(&format!("route add {kind} 198.51.{octet}.0/24"));
-            guard.ip(&format!("-6 route add {kind} 2001:db8:{octet}::/64"));
+            namespace.ip(&format!("route add {kind} 198.51.{octet}.0/24"));
+            namespace.ip(&format!("-6 route add {kind} 2001:db8:{octet}::/64"));
         }
         for (to, reason) in [
             ("203.0.113.1", NoRoute::NoRoute),
@@ -404,17 +404,17 @@ mod tests {
             ("2001:db8::1", NoRoute::Local),
             ("192.0.2.255", NoRoute::Group),
         ] {
-            assert_eq!(route(&guard, to, None), Err(reason), "{to}");
+            assert_eq!(route(&namespace, to, None), Err(reason), "{to}");
         }
     }
 
     #[test]
     fn lookup_applies_source_based_rules() {
-        let (guard, _) = host();
-        guard.ip("route add default via 192.0.2.2 table 67");
-        guard.ip("rule add from 192.0.2.1 table 67");
-        assert_eq!(route(&guard, "203.0.113.1", None), Err(NoRoute::NoRoute));
-        let next_hops = hops(route(&guard, "203.0.113.1", Some("192.0.2.1")));
+        let (namespace, _) = host();
+        namespace.ip("route add default via 192.0.2.2 table 67");
+        namespace.ip("rule add from 192.0.2.1 table 67");
+        assert_eq!(route(&namespace, "203.0.113.1", None), Err(NoRoute::NoRoute));
+        let next_hops = hops(route(&namespace, "203.0.113.1", Some("192.0.2.1")));
         assert_eq!(next_hops, via(&[("192.0.2.2", 1)], Usable));
     }
 }

@@ -145,19 +145,19 @@ mod tests {
 
     #[test]
     fn source_routes_override_the_default_route() {
-        let (guard, index) = host();
+        let (namespace, index) = host();
         // A default route through another device.
-        guard.ip("link add c0 type veth peer name d0");
-        guard.ip("link set c0 up");
-        guard.ip("link set d0 up");
-        guard.ip("address add 198.51.100.1/24 dev c0");
-        guard.ip("route add default via 198.51.100.2");
+        namespace.ip("link add c0 type veth peer name d0");
+        namespace.ip("link set c0 up");
+        namespace.ip("link set d0 up");
+        namespace.ip("address add 198.51.100.1/24 dev c0");
+        namespace.ip("route add default via 198.51.100.2");
         let hop = |to: &str, from: Option<&str>| {
-            let route = guard.with_netlink(|nl| nl.route(parse_ip(to), from.map(parse_ip)));
+            let route = namespace.with_netlink(|nl| nl.route(parse_ip(to), from.map(parse_ip)));
             route.unwrap().ok()?.hops[0].gateway
         };
         let set = |routes: &[(IpAddr, IpAddr)]| {
-            guard.with_netlink(|nl| nl.set_source_routes(index, routes).unwrap());
+            namespace.with_netlink(|nl| nl.set_source_routes(index, routes).unwrap());
         };
         let pairs = [("192.0.2.1", "192.0.2.254"), ("2001:db8::1", "2001:db8::fe")];
         let routes = pairs.map(|(local, gateway)| (parse_ip(local), parse_ip(gateway)));
@@ -173,28 +173,28 @@ mod tests {
         set(&routes[1..]);
         assert_eq!(hop("203.0.113.1", Some(pairs[0].0)), default);
         assert_eq!(hop("2001:db8:9::1", Some(pairs[1].0)), Some(routes[1].1));
-        guard.with_netlink(|nl| nl.remove_source_routes(index).unwrap());
+        namespace.with_netlink(|nl| nl.remove_source_routes(index).unwrap());
         assert_eq!(hop("2001:db8:9::1", Some(pairs[1].0)), None);
     }
 
     #[test]
     fn local_addresses_stay_reachable_while_the_first_rule_is_added() {
         for _ in 0..8 {
-            let (guard, index) = host();
-            guard.ip("link set lo up");
+            let (namespace, index) = host();
+            namespace.ip("link set lo up");
             let local = SocketAddr::from(([192, 0, 2, 1], 9));
-            let socket = guard.netns.run(|| UdpSocket::bind(local)).unwrap().unwrap();
+            let socket = namespace.netns.run(|| UdpSocket::bind(local)).unwrap().unwrap();
             let routes = [(local.ip(), [192, 0, 2, 254].into())];
             socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
             let set = || Netlink::open().unwrap().set_source_routes(index, &routes).unwrap();
             thread::scope(|scope| {
-                let setter = scope.spawn(|| guard.netns.run(set).unwrap());
+                let setter = scope.spawn(|| namespace.netns.run(set).unwrap());
                 while !setter.is_finished() {
                     socket.send_to(&[1], local).unwrap();
                     socket.recv(&mut [0]).expect("the datagram arrives");
                 }
             });
-            let output = guard.netns.run(|| Command::new("ip").arg("route").output()).unwrap();
+            let output = namespace.netns.run(|| Command::new("ip").arg("route").output()).unwrap();
             assert!(!String::from_utf8(output.unwrap().stdout).unwrap().contains("local"));
         }
     }

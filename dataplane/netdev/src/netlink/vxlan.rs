@@ -94,12 +94,12 @@ impl Netlink {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::Guard;
+    use crate::testing::TempNetns;
     use rustix::io::Errno;
 
     #[test]
     fn vxlan_device_is_created_and_gets_fdb_entries() {
-        Guard::new().with_netlink(|nl| {
+        TempNetns::new().with_netlink(|nl| {
             for (name, number, local) in [("x4", 4097, "192.0.2.11"), ("x6", 257, "2001:db8::11")] {
                 let (vni, local): (_, IpAddr) = (Vni::new(number).unwrap(), local.parse().unwrap());
                 nl.add_vxlan(name, vni, local, 4789).unwrap();

@@ -162,13 +162,13 @@ impl LockedDir {
         let lock = fs::File::open(&path).map_err(refused("open", &path))?;
         match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
             Err(Errno::WOULDBLOCK) => return Ok(None),
-            result => result.map_err(|e| refused("lock", &path)(e.into()))?,
+            result => result.map_err(refused("lock", &path))?,
         }
         // The directory may have been removed before the lock was taken.
-        let inode = fstat(&lock).map_err(|e| refused("inspect", &path)(e.into()))?.st_ino;
+        let inode = fstat(&lock).map_err(refused("inspect", &path))?.st_ino;
         let metadata = fs::metadata(&path).map_err(refused("inspect", &path))?;
         if metadata.ino() != inode {
-            return Err(refused("lock", &path)(io::ErrorKind::NotFound.into()));
+            return Err(refused("lock", &path)(io::ErrorKind::NotFound));
         }
         Ok(Some(Self { path, _lock: lock, removed: false }))
     }
@@ -246,6 +246,6 @@ fn create_directory(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
-fn refused(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error {
-    move |source| Error::Pins { operation, path: path.to_owned(), source }
+fn refused<E: Into<io::Error>>(operation: &'static str, path: &Path) -> impl FnOnce(E) -> Error {
+    move |source| Error::Pins { operation, path: path.to_owned(), source: source.into() }
 }

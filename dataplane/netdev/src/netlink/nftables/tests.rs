@@ -39,7 +39,7 @@ fn table() -> Table {
 
 #[test]
 fn a_table_is_replaced_listed_and_removed() {
-    let (guard, _) = host();
+    let (namespace, _) = host();
     let test = || {
         let mut nftables = Nftables::open().unwrap();
         let generation = nftables.generation().unwrap();
@@ -76,5 +76,5 @@ fn a_table_is_replaced_listed_and_removed() {
         }
         assert_eq!(nftables.rules(Some("own")).unwrap(), []);
     };
-    guard.netns.run(test).unwrap();
+    namespace.netns.run(test).unwrap();
 }

@@ -237,29 +237,19 @@ fn any_spec() -> impl Strategy<Value = Spec> {
     let tags = prop_oneof![3 => Just(vec![]), 1 => vec(tag, 0..4)];
     let cut = prop_oneof![6 => Just(None), 1 => any::<Index>().prop_map(Some)];
     let flips = prop_oneof![6 => Just(vec![]), 1 => vec((any::<Index>(), any::<u8>()), 1..4)];
-    let spec = (destination, tags, any_network(), 0..20_usize, cut, flips);
-    spec.prop_map(|(destination, tags, network, padding, cut, flips)| Spec {
-        destination,
-        tags,
-        network,
-        padding,
-        cut,
-        flips,
+    (destination, tags, any_network(), 0..20_usize, cut, flips).prop_map(|parts| {
+        let (destination, tags, network, padding, cut, flips) = parts;
+        Spec { destination, tags, network, padding, cut, flips }
     })
 }
 
 fn any_network() -> impl Strategy<Value = Network> {
     // Unfragmented packets, and first, middle and last fragments.
     let fragment = select(vec![0, 0, 0, 0x4000, 0x2000, 0x2000, 0x2001, 0x0001, 0x00ff]);
-    let ipv4 = (1..3_u8, 0..11_u8, fragment, 0..3_u16, any_transport()).prop_map(
-        |(destination, option_words, fragment, id, transport)| Network::Ipv4 {
-            destination,
-            option_words,
-            fragment,
-            id,
-            transport,
-        },
-    );
+    let ipv4 = (1..3_u8, 0..11_u8, fragment, 0..3_u16, any_transport()).prop_map(|parts| {
+        let (destination, option_words, fragment, id, transport) = parts;
+        Network::Ipv4 { destination, option_words, fragment, id, transport }
+    });
     let extensions = prop_oneof![1 => Just(vec![]), 1 => vec(any_extension(), 0..9)];
     let ipv6 =
         (1..3_u8, extensions, any_transport()).prop_map(|(destination, extensions, transport)| {
@@ -287,15 +277,10 @@ fn any_transport() -> impl Strategy<Value = Transport> {
     let tcp = port().prop_map(|port| Transport::Tcp { port });
     let esp = any_spi().prop_map(|spi| Transport::Esp { spi });
     let error = (any::<bool>(), select(vec![1, 2, 3, 5, 8, 11, 12, 128, 133]), 1..3_u8, 0..2_u8);
-    let error = (error, select(vec![protocol::TCP, protocol::UDP, protocol::ICMP]), port())
-        .prop_map(|((is_v4, kind, source, fragment), protocol, port)| Transport::Error {
-            is_v4,
-            kind,
-            source,
-            fragment,
-            protocol,
-            port,
-        });
+    let quoted = (select(vec![protocol::TCP, protocol::UDP, protocol::ICMP]), port());
+    let error = (error, quoted).prop_map(|((is_v4, kind, source, fragment), (protocol, port))| {
+        Transport::Error { is_v4, kind, source, fragment, protocol, port }
+    });
     let other_protocol = select(vec![1, 51, 58, 59]).prop_map(Transport::Other);
     prop_oneof![6 => udp, 2 => tcp, 2 => esp, 4 => error, 1 => other_protocol]
 }

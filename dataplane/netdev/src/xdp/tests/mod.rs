@@ -13,18 +13,18 @@ use rustix::mount::{UnmountFlags, unmount};
 use super::{OURS, Pins};
 use crate::netlink::Netlink;
 use crate::netlink::xdp::AttachedProgram;
-use crate::testing::Guard;
+use crate::testing::TempNetns;
 
 /// A veth `a0` with its peer `b0` in a namespace, both up, and a BPF file system.
 struct Fixture {
-    netns: Guard,
+    netns: TempNetns,
     bpffs: PathBuf,
     index: u32,
 }
 
 impl Fixture {
     fn new() -> Self {
-        let netns = Guard::new();
+        let netns = TempNetns::new();
         let bpffs = env::temp_dir().join(format!("{}-bpf", netns.name));
         let index = netns.with_netlink(Netlink::add_running_pair);
         Self { netns, bpffs, index }

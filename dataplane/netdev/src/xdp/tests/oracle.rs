@@ -207,8 +207,8 @@ impl Oracle {
         let word1 = u32::from_be_bytes(take(&mut rest)?);
         let is_esp = port == 4500 && word0 != 0 && self.is_our_spi(destination, word0);
         let matches_vni = |rule: &Rule| match *rule {
-            Rule::Vxlan { address, port: rule_key, vni } => {
-                (address, rule_key, vni.to_u32()) == (destination, port, word1 / 256)
+            Rule::Vxlan { address, port: rule_port, vni } => {
+                (address, rule_port, vni.to_u32()) == (destination, port, word1 / 256)
             }
             _ => false,
         };
@@ -223,8 +223,10 @@ impl Oracle {
 
     fn has_port(&self, destination: IpAddr, (transport, port): (Transport, u16)) -> bool {
         self.rules.iter().any(|rule| match *rule {
-            Rule::Ports { address, transport: rule_key, ports } => {
-                address == destination && rule_key == transport && ports.ports().contains(&port)
+            Rule::Ports { address, transport: rule_transport, ports } => {
+                address == destination
+                    && rule_transport == transport
+                    && ports.ports().contains(&port)
             }
             _ => false,
         })
