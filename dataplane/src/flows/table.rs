@@ -183,22 +183,17 @@ impl Table {
 
     /// Sets the device indices of the transit veth's ends in heddle's namespace and in the host's.
     pub fn set_transit(&self, ends: [u32; 2]) {
-        self.shared()
-            .transit
-            .iter()
-            .zip(ends)
-            .for_each(|(field, end)| field.store(end.into(), Release));
+        for (field, end) in self.shared().transit.iter().zip(ends) {
+            field.store(end.into(), Release);
+        }
     }
 
     /// Sets the local tunnel endpoint, and the index of the TAP that receives tunnel misses.
     pub fn set_underlay(&self, local: SocketAddr, tap: u32) {
         let [high, low]: [u64; 2] = zerocopy::transmute!(mapped(local.ip()));
-        let words = [high, low, tap.into()];
-        self.shared()
-            .underlay
-            .iter()
-            .zip(words)
-            .for_each(|(field, word)| field.store(word, Release));
+        for (field, word) in self.shared().underlay.iter().zip([high, low, tap.into()]) {
+            field.store(word, Release);
+        }
         self.shared().port.store(local.port().to_be().into(), Release);
     }
 
@@ -236,12 +231,8 @@ impl Table {
     /// Adds the flow of the replies to a SYN that has not been sent yet. It takes no packet before a SYN-ACK, which
     /// becomes an [event](Events::follows_syn_ack) of the `request` flow.
     pub fn insert_reply(&self, decision: &Decision, request: Entry<'_>, flags: u64) -> bool {
-        self.insert_with(
-            decision,
-            Admission::WithSynAck,
-            flags,
-            [request.index as u64, request.tag_value],
-        )
+        let request_slot = [request.index as u64, request.tag_value];
+        self.insert_with(decision, Admission::WithSynAck, flags, request_slot)
     }
 
     fn insert_with(
@@ -418,12 +409,8 @@ impl<'t> Entry<'t> {
 
     /// Revokes the flow: further packets go to the workers.
     pub fn retire(&self) {
-        let _ = self.tag.compare_exchange(
-            self.tag_value,
-            self.tag_value | TAG_RETIRED,
-            Release,
-            Relaxed,
-        );
+        let retired = self.tag_value | TAG_RETIRED;
+        let _ = self.tag.compare_exchange(self.tag_value, retired, Release, Relaxed);
     }
 
     /// Frees the slot of a retired flow.

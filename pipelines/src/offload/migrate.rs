@@ -1,7 +1,6 @@
 //! Adopts the flows of commit 713f164. Its conntrack table ends with its process, and lacks the newest connections
 //! that its programs have created from templates. Balancing those again might choose another backend.
 
-use std::net::SocketAddr;
 use std::sync::atomic::Ordering::Relaxed;
 
 use dataplane::flows::{Decision, Entry, Table};
@@ -11,7 +10,7 @@ use super::devices::Devices;
 use super::flags::TRACKED;
 use crate::packet::address::Socket;
 use crate::tables::Tables;
-use crate::tables::conntrack::{self, Connection, Event, Inserted, Lookup, Target};
+use crate::tables::conntrack::{self, Connection, Event, Inserted};
 use crate::tables::published::Frontend;
 use crate::tables::services::Listener;
 
@@ -25,10 +24,8 @@ pub(super) fn adopt(
 ) {
     let is_inherited =
         |entry: &Entry<'_>| entry.is_live() && entry.notes().flags.load(Relaxed) & TRACKED == 0;
-    table
-        .entries()
-        .filter(|entry| entry.decision().matched.is_template())
-        .for_each(|entry| entry.retire());
+    let templates = table.entries().filter(|entry| entry.decision().matched.is_template());
+    templates.for_each(|entry| entry.retire());
     for entry in table.entries().filter(is_inherited).filter(|entry| entry.ending() == 0) {
         if let Some(connection) = balanced_connection(tables, devices, &entry.decision()) {
             insert_established(connections, connection, now);
@@ -38,11 +35,9 @@ pub(super) fn adopt(
 }
 
 fn insert_established(connections: &conntrack::Table, connection: Connection, now: Tick) {
-    let Connection { segment, protocol, client, service, .. } = connection;
-    let lookup = Lookup { segment, protocol, client, way: Target::ToService(service) };
     if matches!(connections.insert(&connection, now), Inserted::New(_)) {
         for event in [Event::Answered, Event::Spoken] {
-            connections.find(&lookup, now).inspect(|config| config.note(event, now));
+            connections.find(&connection.request(), now).inspect(|entry| entry.note(event, now));
         }
     }
 }
@@ -54,10 +49,10 @@ fn balanced_connection(
     Decision { matched, result, .. }: &Decision,
 ) -> Option<Connection> {
     let ([client, mut service], [_, backend]) =
-        (matched.sockets().map(socket), result.sockets().map(socket));
+        (matched.sockets().map(Socket::from), result.sockets().map(Socket::from));
     let segment = devices.end(tables, result)?.1;
     let (services, protocol) = (tables.segment(segment)?.services.as_deref()?, matched.protocol);
-    let (config, mac) = match Frontend::slot_of(service.address) {
+    let (frontend, station) = match Frontend::slot_of(service.address) {
         None => (services.find(Listener { protocol, socket: service })?, result.stations()[1]),
         // A published port: see `nat::via_kernel`.
         Some(slot) => {
@@ -67,12 +62,8 @@ fn balanced_connection(
             (services.published(Frontend::at(protocol, service))?, matched.stations()[0])
         }
     };
-    let (source, idle) = (client.port, config.settings().idle);
+    let (source, idle) = (client.port, frontend.settings().idle);
     let connection =
-        Connection { segment, protocol, client, source, service, backend, station: mac, idle };
+        Connection { segment, protocol, client, source, service, backend, station, idle };
     (!connection.is_direct() && tables.serves(&connection)).then_some(connection)
-}
-
-fn socket(socket: SocketAddr) -> Socket {
-    Socket { address: socket.ip().into(), port: socket.port() }
 }

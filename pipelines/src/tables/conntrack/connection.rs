@@ -59,7 +59,7 @@ impl Connection {
         self.service == self.backend
     }
 
-    pub(super) const fn request(&self) -> Lookup {
+    pub(crate) const fn request(&self) -> Lookup {
         let Self { segment, protocol, client, service, .. } = *self;
         Lookup { segment, protocol, client, way: Target::ToService(service) }
     }
