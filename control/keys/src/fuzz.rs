@@ -7,7 +7,7 @@ use dataplane::ids::PortId;
 use pipelines::tables::fdb::PortGeneration;
 use zeroize::Zeroizing;
 
-use super::keyring::{Action, ConnectionId, Host, Keyring};
+use super::keyring::{Action, ConnectionId, Event, Host, Keyring};
 use super::message::Message;
 use super::secret::Secret;
 use super::{KeyingSpec, Peer, PeerId};
@@ -34,12 +34,13 @@ pub fn listen(text: &str) {
         if line.starts_with(RECONNECT_MARK) || conn.is_none() {
             let accepted = keyring.next_connection_id();
             conn = Some(accepted);
-            keyring.accepted(accepted, peer.fingerprint, Secret(Zeroizing::new([7; 32])), now);
+            let secret = Secret(Zeroizing::new([7; 32]));
+            keyring.handle_event(accepted, Event::Accepted(peer.fingerprint, secret), now);
         }
         let message = Message::decode(line.trim_start_matches(RECONNECT_MARK));
-        conn.zip(message)
-            .into_iter()
-            .for_each(|(conn, message)| keyring.received(conn, message, now));
+        if let Some((conn, message)) = conn.zip(message) {
+            keyring.handle_event(conn, Event::Received(message), now);
+        }
         execute_actions(&mut keyring, &mut conn, now);
         now += Duration::from_secs(1);
         keyring.handle_timeout(now);
@@ -56,9 +57,12 @@ fn execute_actions(keyring: &mut Keyring, conn: &mut Option<ConnectionId>, now: 
         match action {
             Action::Connect { conn: outgoing, .. } => {
                 *conn = Some(outgoing);
-                keyring.connected(outgoing, Secret(Zeroizing::new([9; 32])), now);
+                let secret = Secret(Zeroizing::new([9; 32]));
+                keyring.handle_event(outgoing, Event::Connected(secret), now);
             }
-            Action::Apply { conn: Some(conn), .. } => keyring.applied(conn, now),
+            Action::Apply { conn: Some(conn), .. } => {
+                keyring.handle_event(conn, Event::Applied, now)
+            }
             Action::Close(closed) if *conn == Some(closed) => *conn = None,
             _ => {}
         }

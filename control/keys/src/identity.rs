@@ -134,6 +134,7 @@ fn generate() -> Result<Zeroizing<String>, rcgen::Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::new_identity;
 
     #[test]
     fn identity_is_created_once_with_mode_0600() {
@@ -144,8 +145,7 @@ mod tests {
         let path = directory.path().join(FILE_NAME);
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1, "nothing else is left");
-        let other_dir = tempfile::tempdir().unwrap();
-        assert_ne!(Identity::open(other_dir.path()).unwrap().fingerprint(), created.fingerprint());
+        assert_ne!(new_identity().fingerprint(), created.fingerprint());
     }
 
     /// `openssl x509 -fingerprint -sha256` prints the same digits.
@@ -170,9 +170,7 @@ mod tests {
         let result = Identity::open(directory.path());
         assert!(matches!(result, Err(Error::Exposed { mode: 0o640, .. })), "{result:?}");
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
-        let other_dir = tempfile::tempdir().unwrap();
-        Identity::open(other_dir.path()).unwrap();
-        let other_pem = fs::read_to_string(other_dir.path().join(FILE_NAME)).unwrap();
+        let other_pem = generate().unwrap();
         let key = text.find("-----BEGIN PRIVATE").unwrap();
         let other_key = &other_pem[other_pem.find("-----BEGIN PRIVATE").unwrap()..];
         let mixed = [&text[..key], other_key].concat();
@@ -186,8 +184,7 @@ mod tests {
 
     #[test]
     fn debug_output_omits_the_private_key() {
-        let directory = tempfile::tempdir().unwrap();
-        let identity = Identity::open(directory.path()).unwrap();
+        let identity = new_identity();
         assert_eq!(format!("{identity:?}"), format!("Identity({})", identity.fingerprint()));
     }
 }

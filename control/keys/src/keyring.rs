@@ -1,8 +1,8 @@
 //! The key exchange state machine for all peers, without I/O. It schedules SA rekeying and
 //! allocates SPIs. The key exchange thread drives it.
 
-pub(crate) mod epochs;
-pub(crate) mod peer_state;
+mod epochs;
+mod peer_state;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
@@ -15,6 +15,8 @@ use super::secret::Secret;
 use super::{Command, KeyExchangeError, KeyingSpec, Peer, PeerId, Status, Usage};
 use peer_state::PeerState;
 
+/// The timeout of a key exchange, from its first packet.
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval between first attempts when many peers appear at once. A handshake costs each host
 /// about a millisecond.
 const HANDSHAKE_SPACING: Duration = Duration::from_millis(2);
@@ -32,10 +34,23 @@ pub struct Saved {
     peers: Vec<(Fingerprint, peer_state::Saved)>,
 }
 
+/// What the key exchange thread reports about a connection.
+#[derive(Debug)]
+pub(crate) enum Event {
+    /// The handshake of an incoming connection has completed, with this pinned certificate.
+    Accepted(Fingerprint, Secret),
+    Connected(Secret),
+    Received(Message),
+    /// The connection was lost or could not be established.
+    Closed(KeyExchangeError),
+    /// All workers have executed the connection's [`Action::Apply`].
+    Applied,
+}
+
 /// An action for the key exchange thread. Actions are executed in order.
 #[derive(Debug)]
 pub(crate) enum Action {
-    /// Connect to a peer, and report [success](Keyring::connected) or [failure](Keyring::closed).
+    /// Connect to a peer, and report [success](Event::Connected) or [failure](Event::Closed).
     Connect {
         conn: ConnectionId,
         peer: Peer,
@@ -47,17 +62,14 @@ pub(crate) enum Action {
     /// Flush and close a connection, and ignore further messages on it.
     Close(ConnectionId),
     /// Pass commands to the data plane. If there is a connection, report when they are
-    /// [applied](Keyring::applied).
+    /// [applied](Event::Applied).
     Apply {
         peer: PeerId,
         commands: Vec<Command>,
         conn: Option<ConnectionId>,
     },
     /// Log that several key exchanges in a row have failed.
-    LogFailure {
-        peer: Peer,
-        failure: KeyExchangeError,
-    },
+    LogFailure(Peer, KeyExchangeError),
     /// Log that the SAs have reached three quarters of their time, packet or byte limit.
     LogExpiry(Peer),
     LogUdpFallback(Peer),
@@ -85,10 +97,13 @@ pub(crate) struct Keyring {
     next_start: Duration,
     /// State from the previous process, for peers that have not been configured yet.
     saved: HashMap<Fingerprint, peer_state::Saved>,
-    shared: Shared,
+    cx: Context,
 }
 
-struct Shared {
+/// The state that all peers share.
+struct Context {
+    /// The time of the current step.
+    now: Duration,
     host: Host,
     policy: KeyPolicy,
     /// The SPIs of all negotiated inbound SAs.
@@ -103,15 +118,10 @@ struct Shared {
     actions: VecDeque<Action>,
 }
 
-/// The time and the shared state, for one step of a [`PeerState`].
-pub(crate) struct Context<'a> {
-    pub(crate) now: Duration,
-    shared: &'a mut Shared,
-}
-
 impl Keyring {
     pub(crate) fn new(host: Host, random: Random) -> Self {
-        let shared = Shared {
+        let cx = Context {
+            now: Duration::ZERO,
             host,
             policy: KeyPolicy::default(),
             spis: HashSet::new(),
@@ -123,119 +133,77 @@ impl Keyring {
             actions: VecDeque::new(),
         };
         let (peers, by_fingerprint, timers, saved) = Default::default();
-        Self { peers, by_fingerprint, timers, next_start: Duration::ZERO, saved, shared }
+        Self { peers, by_fingerprint, timers, next_start: Duration::ZERO, saved, cx }
     }
 
     /// Takes over a previous process's state. Each peer's part applies once that peer is configured.
     pub(crate) fn restore(&mut self, saved: Saved) {
-        self.shared.last_connection = saved.last.0;
+        self.cx.last_connection = saved.last.0;
         self.saved = saved.peers.into_iter().collect();
     }
 
     /// Aborts running exchanges and returns the state for a hot restart. The caller must execute the
     /// remaining actions.
     pub(crate) fn save(&mut self, now: Duration) -> Saved {
-        let ids: Vec<PeerId> = self.peers.keys().copied().collect();
         let mut peers = Vec::new();
-        for id in ids {
-            self.step(id, now, |state, cx| {
-                peers.push((state.peer().fingerprint, state.save(cx)));
-            });
+        for id in self.select(|_| true) {
+            self.step(id, now, |state, cx| peers.push((state.peer.fingerprint, state.save(cx))));
         }
-        Saved { last: ConnectionId(self.shared.last_connection), peers }
+        Saved { last: ConnectionId(self.cx.last_connection), peers }
     }
 
     pub(crate) fn configure(&mut self, spec: &KeyingSpec, now: Duration) {
-        self.shared.foreign_spis = spec.taken.iter().copied().collect();
-        let was_online = std::mem::replace(&mut self.shared.online, spec.address.is_some());
-        let old_policy = std::mem::replace(&mut self.shared.policy, spec.policy);
+        self.cx.foreign_spis = spec.taken.iter().copied().collect();
+        let was_online = std::mem::replace(&mut self.cx.online, spec.address.is_some());
+        let old_policy = std::mem::replace(&mut self.cx.policy, spec.policy);
         let policy = spec.policy;
         let parameters_changed =
             (old_policy.cipher, old_policy.udp_encap) != (policy.cipher, policy.udp_encap);
         let desired: BTreeMap<PeerId, &Peer> = spec.peers.iter().map(|p| (p.id, p)).collect();
         let is_retained = |state: &PeerState| {
-            let peer = desired.get(&state.peer().id);
-            peer.is_some_and(|peer| peer.fingerprint == state.peer().fingerprint)
+            let peer = desired.get(&state.peer.id);
+            peer.is_some_and(|peer| peer.fingerprint == state.peer.fingerprint)
         };
-        let removed = self.peers.iter().filter(|(_, state)| !is_retained(state));
-        let removed: Vec<PeerId> = removed.map(|(id, _)| *id).collect();
-        removed.into_iter().for_each(|id| self.remove(id, now));
-        let needs_review = old_policy != policy || was_online != self.shared.online;
+        self.select(|state| !is_retained(state)).into_iter().for_each(|id| self.remove(id, now));
+        let needs_review = old_policy != policy || was_online != self.cx.online;
         for (id, peer) in desired {
-            match self.peers.get(&id).map(|state| state.peer().address) {
-                None => self.insert(*peer, now),
-                Some(address) => {
-                    let has_moved = address != peer.address;
-                    if has_moved {
-                        self.step(id, now, |state, cx| state.change_address(peer.address, cx));
-                    }
-                    if has_moved || needs_review {
-                        let start = self.reserve_start(now);
-                        self.step(id, now, |state, cx| {
-                            state.reschedule(start, parameters_changed, cx)
-                        });
-                    }
-                }
+            let Some(state) = self.peers.get(&id) else {
+                self.insert(*peer, now);
+                continue;
+            };
+            let has_moved = state.peer.address != peer.address;
+            if has_moved {
+                self.step(id, now, |state, cx| state.change_address(peer.address, cx));
+            }
+            if has_moved || needs_review {
+                self.reschedule(id, parameters_changed, now);
             }
         }
     }
 
     pub(crate) fn next_connection_id(&mut self) -> ConnectionId {
-        self.shared.last_connection += 1;
-        ConnectionId(self.shared.last_connection)
+        self.cx.next_connection_id()
     }
 
-    /// Handles an incoming connection with a pinned certificate.
-    pub(crate) fn accepted(
-        &mut self,
-        conn: ConnectionId,
-        from: Fingerprint,
-        secret: Secret,
-        now: Duration,
-    ) {
-        match self.by_fingerprint.get(&from) {
-            Some(&id) => {
-                self.shared.connections.insert(conn, id);
-                self.step(id, now, |state, cx| state.accepted(conn, secret, cx));
-            }
-            None => self.shared.actions.push_back(Action::Close(conn)),
+    /// Events of closed connections are ignored.
+    pub(crate) fn handle_event(&mut self, conn: ConnectionId, event: Event, now: Duration) {
+        if let Event::Accepted(from, _) = &event {
+            let Some(&id) = self.by_fingerprint.get(from) else { return self.cx.close(conn) };
+            self.cx.connections.insert(conn, id);
         }
-    }
-
-    pub(crate) fn connected(&mut self, conn: ConnectionId, secret: Secret, now: Duration) {
-        self.step_by_conn(conn, now, |state, cx| state.connected(conn, secret, cx));
-    }
-
-    pub(crate) fn received(&mut self, conn: ConnectionId, message: Message, now: Duration) {
-        self.step_by_conn(conn, now, |state, cx| state.received(conn, message, cx));
-    }
-
-    /// Handles a connection that was lost or could not be established.
-    pub(crate) fn closed(&mut self, conn: ConnectionId, failure: KeyExchangeError, now: Duration) {
-        self.step_by_conn(conn, now, |state, cx| state.closed(conn, failure, cx));
-    }
-
-    /// Handles the confirmation that all workers have executed this connection's [`Action::Apply`].
-    pub(crate) fn applied(&mut self, conn: ConnectionId, now: Duration) {
-        self.step_by_conn(conn, now, |state, cx| state.applied(conn, cx));
+        if let Some(&id) = self.cx.connections.get(&conn) {
+            self.step(id, now, |state, cx| state.handle_event(conn, event, cx));
+        }
     }
 
     pub(crate) fn report_usage(&mut self, usage: Usage, now: Duration) {
         self.step(usage.peer, now, |state, cx| state.report_usage(usage, cx));
     }
 
-    #[cfg(test)]
-    pub(crate) fn rekey_now(&mut self, peer: PeerId, now: Duration) {
-        self.step(peer, now, |state, cx| state.rekey_now(cx));
-    }
-
     /// Retries with all peers whose last exchange failed.
     pub(crate) fn retry(&mut self, now: Duration) {
-        let failed = self.peers.iter().filter(|(_, state)| state.has_failed());
-        let failed: Vec<PeerId> = failed.map(|(id, _)| *id).collect();
-        for id in failed {
-            let start = self.reserve_start(now);
-            self.step(id, now, |state, cx| state.reschedule(start, true, cx));
+        for id in self.select(PeerState::has_failed) {
+            self.reschedule(id, true, now);
         }
     }
 
@@ -253,7 +221,7 @@ impl Keyring {
     }
 
     pub(crate) fn next_action(&mut self) -> Option<Action> {
-        self.shared.actions.pop_front()
+        self.cx.actions.pop_front()
     }
 
     /// The status of each peer, sorted by ID.
@@ -261,11 +229,20 @@ impl Keyring {
         self.peers.values().map(|state| state.status(now)).collect()
     }
 
+    fn select(&self, is_selected: impl Fn(&PeerState) -> bool) -> Vec<PeerId> {
+        self.peers.values().filter(|state| is_selected(state)).map(|state| state.peer.id).collect()
+    }
+
+    fn reschedule(&mut self, id: PeerId, parameters_changed: bool, now: Duration) {
+        let start = self.reserve_start(now);
+        self.step(id, now, |state, cx| state.reschedule(start, parameters_changed, cx));
+    }
+
     fn insert(&mut self, peer: Peer, now: Duration) {
         let start = self.reserve_start(now);
-        let cx = &mut Context { now, shared: &mut self.shared };
+
         let state = match self.saved.remove(&peer.fingerprint) {
-            Some(saved) => PeerState::restored(peer, saved, cx),
+            Some(saved) => PeerState::restored(peer, saved, &mut self.cx),
             None => PeerState::new(peer, start),
         };
         self.timers.insert((state.next_timeout(), peer.id));
@@ -283,33 +260,17 @@ impl Keyring {
         self.step(id, now, PeerState::remove_all);
         let Some(state) = self.peers.remove(&id) else { return };
         self.timers.remove(&(state.next_timeout(), id));
-        let fingerprint = state.peer().fingerprint;
+        let fingerprint = state.peer.fingerprint;
         if self.by_fingerprint.get(&fingerprint) == Some(&id) {
             self.by_fingerprint.remove(&fingerprint);
         }
     }
 
-    /// Runs a step on a connection's peer, unless the connection is closed.
-    fn step_by_conn(
-        &mut self,
-        conn: ConnectionId,
-        now: Duration,
-        work: impl FnOnce(&mut PeerState, &mut Context<'_>),
-    ) {
-        if let Some(&id) = self.shared.connections.get(&conn) {
-            self.step(id, now, work);
-        }
-    }
-
-    fn step(
-        &mut self,
-        id: PeerId,
-        now: Duration,
-        work: impl FnOnce(&mut PeerState, &mut Context<'_>),
-    ) {
+    fn step(&mut self, id: PeerId, now: Duration, work: impl FnOnce(&mut PeerState, &mut Context)) {
         let Some(state) = self.peers.get_mut(&id) else { return };
         let old_timeout = state.next_timeout();
-        work(state, &mut Context { now, shared: &mut self.shared });
+        self.cx.now = now;
+        work(state, &mut self.cx);
         let new_timeout = state.next_timeout();
         if old_timeout != new_timeout {
             self.timers.remove(&(old_timeout, id));
@@ -318,46 +279,32 @@ impl Keyring {
     }
 }
 
-impl std::fmt::Debug for Keyring {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Keyring").field("peers", &self.peers).finish_non_exhaustive()
-    }
-}
-
-impl Context<'_> {
-    pub(crate) fn host(&self) -> Host {
-        self.shared.host
+impl Context {
+    fn push_action(&mut self, action: Action) {
+        self.actions.push_back(action);
     }
 
-    pub(crate) fn policy(&self) -> KeyPolicy {
-        self.shared.policy
+    fn next_connection_id(&mut self) -> ConnectionId {
+        self.last_connection += 1;
+        ConnectionId(self.last_connection)
     }
 
-    pub(crate) fn online(&self) -> bool {
-        self.shared.online
-    }
-
-    pub(crate) fn push_action(&mut self, action: Action) {
-        self.shared.actions.push_back(action);
-    }
-
-    pub(crate) fn connect(&mut self, peer: Peer) -> ConnectionId {
-        self.shared.last_connection += 1;
-        let conn = ConnectionId(self.shared.last_connection);
-        self.shared.connections.insert(conn, peer.id);
+    fn connect(&mut self, peer: Peer) -> ConnectionId {
+        let conn = self.next_connection_id();
+        self.connections.insert(conn, peer.id);
         self.push_action(Action::Connect { conn, peer });
         conn
     }
 
     /// Closes a connection. Later messages on it are ignored.
-    pub(crate) fn close(&mut self, conn: ConnectionId) {
-        self.shared.connections.remove(&conn);
+    fn close(&mut self, conn: ConnectionId) {
+        self.connections.remove(&conn);
         self.push_action(Action::Close(conn));
     }
 
     /// Allocates a random unused inbound SPI below [`FIRST_FOREIGN_SPI`].
-    pub(crate) fn allocate_spi(&mut self) -> Spi {
-        let Shared { spis, foreign_spis, random, .. } = &mut *self.shared;
+    fn allocate_spi(&mut self) -> Spi {
+        let Self { spis, foreign_spis, random, .. } = self;
         loop {
             let spi = Spi::new(random() % FIRST_FOREIGN_SPI);
             if let Some(spi) = spi.filter(|spi| !foreign_spis.contains(spi) && spis.insert(*spi)) {
@@ -366,17 +313,9 @@ impl Context<'_> {
         }
     }
 
-    pub(crate) fn reserve_spi(&mut self, spi: Spi) {
-        self.shared.spis.insert(spi);
-    }
-
-    pub(crate) fn free_spi(&mut self, spi: Spi) {
-        self.shared.spis.remove(&spi);
-    }
-
     /// Shortens `time` by a random share of up to `fraction`, so that timers do not synchronize.
-    pub(crate) fn jitter(&mut self, time: Duration, fraction: f64) -> Duration {
-        let random = f64::from((self.shared.random)()) / f64::from(u32::MAX);
+    fn jitter(&mut self, time: Duration, fraction: f64) -> Duration {
+        let random = f64::from((self.random)()) / f64::from(u32::MAX);
         time.mul_f64(1.0 - fraction * random)
     }
 }

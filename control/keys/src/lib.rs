@@ -51,6 +51,8 @@ pub mod identity;
 mod keyring;
 mod message;
 mod secret;
+#[cfg(test)]
+mod testing;
 mod thread;
 mod tls;
 
@@ -88,15 +90,8 @@ pub struct KeyingSpec {
 
 impl Default for KeyingSpec {
     fn default() -> Self {
-        let (hosts, peers, taken) = Default::default();
-        Self {
-            address: None,
-            port: KEY_EXCHANGE_PORT,
-            hosts,
-            peers,
-            policy: KeyPolicy::default(),
-            taken,
-        }
+        let (address, hosts, peers, policy, taken) = Default::default();
+        Self { address, port: KEY_EXCHANGE_PORT, hosts, peers, policy, taken }
     }
 }
 

@@ -86,10 +86,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-
-    fn spi(number: u32) -> Spi {
-        Spi::new(number).unwrap()
-    }
+    use crate::testing::spi;
 
     const DAY: Duration = Duration::from_secs(86_400);
 

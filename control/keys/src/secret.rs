@@ -137,13 +137,9 @@ mod tests {
         let spi = Spi::new(0x1234_5678).unwrap();
         let material = secret.material(Role::Responder, WorkerId(3), spi, Cipher::Aes128Gcm);
         let hex = |bytes: &[u8]| bytes.iter().map(|b| format!("{b:02x}")).collect::<String>();
-        assert_eq!(
-            (hex(material.key()).as_str(), hex(&material.salt()).as_str()),
-            EXPECTED_KEY_AND_SALT
-        );
+        assert_eq!(hex(material.key()), "c4923cdc4cf0fcb8471fb19408979c87");
+        assert_eq!(hex(&material.salt()), "55d0d35c");
     }
-
-    const EXPECTED_KEY_AND_SALT: (&str, &str) = ("c4923cdc4cf0fcb8471fb19408979c87", "55d0d35c");
 
     #[test]
     fn debug_output_omits_key_material() {

@@ -21,9 +21,9 @@ use std::time::Duration;
 use aws_lc_rs::rand;
 use base::privileges::{SandboxProfile, confine};
 use base::service_thread::ServiceThread;
-use config::{Fingerprint, KEY_EXCHANGE_PORT};
+use config::KEY_EXCHANGE_PORT;
 use rustix::time::{ClockId, clock_gettime};
-use rustls::pki_types::ServerName;
+
 use thiserror::Error;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -31,9 +31,9 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
-use super::keyring::{Action, ConnectionId, Host, Keyring, Saved};
+use super::keyring::{Action, ConnectionId, Event, Host, Keyring, Saved};
 use super::message::{MAX_BYTES_PER_CONNECTION, Message};
-use super::secret::Secret;
+
 use super::tls::{self, PinnedFingerprints, Tls};
 use super::{Command, Identity, KeyExchangeError, KeyingSpec, Peer, PeerId, Status, Usage};
 
@@ -67,7 +67,7 @@ pub struct Batch {
     pub peer: PeerId,
     /// The commands, in order.
     pub commands: Vec<Command>,
-    confirmation: Option<(ConnectionId, UnboundedSender<Event>)>,
+    confirmation: Option<(ConnectionId, EventSender)>,
 }
 
 #[derive(Debug)]
@@ -78,15 +78,10 @@ enum Request {
     Save(SyncSender<Saved>),
 }
 
-/// An event from a connection task or from the control thread.
-#[derive(Debug)]
-enum Event {
-    Accepted { conn: ConnectionId, from: Fingerprint, secret: Secret },
-    Connected { conn: ConnectionId, secret: Secret },
-    Received { conn: ConnectionId, message: Message },
-    Closed { conn: ConnectionId, failure: KeyExchangeError },
-    Applied(ConnectionId),
-}
+/// The channel for events from connection tasks and from the control thread.
+type EventSender = UnboundedSender<(ConnectionId, Event)>;
+/// An authenticated connection, and the event that reports it.
+type Established = Result<(TlsStream<TcpStream>, Event), KeyExchangeError>;
 
 impl Thread {
     /// Starts the thread in the caller's network namespace. It is idle until it gets a
@@ -146,7 +141,7 @@ impl Batch {
     /// Confirms that all workers use tables with these commands. The exchange continues only after this call.
     pub fn published(self) {
         if let Some((conn, events)) = self.confirmation {
-            let _ = events.send(Event::Applied(conn));
+            let _ = events.send((conn, Event::Applied));
         }
     }
 }
@@ -163,7 +158,7 @@ struct Exchanges {
     connections: HashMap<ConnectionId, UnboundedSender<Message>>,
     /// Incoming connections that are not authenticated yet, with their source addresses.
     handshakes: BTreeMap<ConnectionId, IpAddr>,
-    events: (UnboundedSender<Event>, UnboundedReceiver<Event>),
+    events: (EventSender, UnboundedReceiver<(ConnectionId, Event)>),
     commands: UnboundedSender<Batch>,
 }
 
@@ -209,7 +204,7 @@ impl Exchanges {
                     Some(request) => self.handle_request(request),
                     None => return,
                 },
-                Some(event) = self.events.1.recv() => self.handle_event(event),
+                Some((conn, event)) = self.events.1.recv() => self.handle_event(conn, event),
                 (stream, from) = accept(self.listener.as_ref()) => self.accept_handshake(stream, from),
                 () = sleep(due.min(max_sleep)) => {}
             }
@@ -244,21 +239,12 @@ impl Exchanges {
         self.keyring.configure(spec, now());
     }
 
-    fn handle_event(&mut self, event: Event) {
-        match event {
-            Event::Accepted { conn, from, secret } => {
-                self.handshakes.remove(&conn);
-                self.keyring.accepted(conn, from, secret, now());
-            }
-            Event::Connected { conn, secret } => self.keyring.connected(conn, secret, now()),
-            Event::Received { conn, message } => self.keyring.received(conn, message, now()),
-            Event::Closed { conn, failure } => {
-                self.handshakes.remove(&conn);
-                self.connections.remove(&conn);
-                self.keyring.closed(conn, failure, now());
-            }
-            Event::Applied(conn) => self.keyring.applied(conn, now()),
+    fn handle_event(&mut self, conn: ConnectionId, event: Event) {
+        self.handshakes.remove(&conn);
+        if let Event::Closed(_) = event {
+            self.connections.remove(&conn);
         }
+        self.keyring.handle_event(conn, event, now());
     }
 
     fn execute(&mut self, action: Action) {
@@ -275,13 +261,10 @@ impl Exchanges {
                 let _ = self.commands.send(Batch { peer, commands, confirmation });
             }
             // The peer has no endpoint in the network, or has not learned of this host yet.
-            Action::LogFailure {
-                peer: Peer { address, .. },
-                failure: failure @ KeyExchangeError::Refused,
-            } => {
+            Action::LogFailure(Peer { address, .. }, failure @ KeyExchangeError::Refused) => {
                 tracing::info!(%address, %failure, "peer refused the key exchange");
             }
-            Action::LogFailure { peer: Peer { address, .. }, failure } => {
+            Action::LogFailure(Peer { address, .. }, failure) => {
                 tracing::warn!(%address, %failure,
                     "key exchange with a peer failed; existing SAs stay in use until they expire");
             }
@@ -325,22 +308,16 @@ impl Exchanges {
     }
 
     fn connect(&mut self, conn: ConnectionId, peer: Peer) {
-        let (outbox, messages) = unbounded_channel();
-        let events = self.events.0.clone();
-        self.connections.insert(conn, outbox);
         let to = SocketAddr::new(peer.address, self.port);
         let (from, client) = (self.address, self.tls.client(peer.fingerprint));
-        tokio::spawn(run_connection(conn, messages, events.clone(), async move {
-            let client = client.map_err(|error| tls::failure(&error))?;
+        self.spawn_connection(conn, async move {
+            let connector = TlsConnector::from(client.map_err(|error| tls::failure(&error))?);
             let stream =
                 dial(from, to).await.map_err(|e| KeyExchangeError::Unreachable(e.kind()))?;
-            let name = ServerName::from(to.ip());
-            let stream =
-                TlsConnector::from(client).connect(name, stream).await.map_err(classify_error)?;
+            let stream = connector.connect(to.ip().into(), stream).await.map_err(classify_error)?;
             let secret = tls::secret(stream.get_ref().1).map_err(|error| tls::failure(&error))?;
-            let _ = events.send(Event::Connected { conn, secret });
-            Ok(TlsStream::from(stream))
-        }));
+            Ok((stream.into(), Event::Connected(secret)))
+        });
     }
 
     /// Starts the TLS handshake of an incoming connection, if it comes from a peer's address.
@@ -358,51 +335,48 @@ impl Exchanges {
             self.handshakes.remove(&oldest);
             self.connections.remove(&oldest);
         }
-        let conn = self.keyring.next_connection_id();
-        let (outbox, messages) = unbounded_channel();
-        let (events, server) = (self.events.0.clone(), self.tls.server());
-        self.connections.insert(conn, outbox);
+        let (conn, server) = (self.keyring.next_connection_id(), self.tls.server());
         self.handshakes.insert(conn, from);
-        tokio::spawn(run_connection(conn, messages, events.clone(), async move {
+        self.spawn_connection(conn, async move {
             let handshake = timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(server).accept(stream));
             let stream =
                 handshake.await.map_err(|_| KeyExchangeError::Silent)?.map_err(classify_error)?;
             let connection = stream.get_ref().1;
             let secret = tls::secret(connection).map_err(|error| tls::failure(&error))?;
             let from = tls::peer(connection).map_err(|error| tls::failure(&error))?;
-            let _ = events.send(Event::Accepted { conn, from, secret });
-            Ok(TlsStream::from(stream))
-        }));
+            Ok((stream.into(), Event::Accepted(from, secret)))
+        });
     }
-}
 
-/// Establishes a connection, then relays messages in both directions until `messages` is closed.
-async fn run_connection(
-    conn: ConnectionId,
-    mut messages: UnboundedReceiver<Message>,
-    events: UnboundedSender<Event>,
-    handshake: impl Future<Output = Result<TlsStream<TcpStream>, KeyExchangeError>>,
-) {
-    let stream = tokio::select! {
-        stream = handshake => stream,
-        // No message is sent before the handshake completes, so the channel was closed.
-        _ = messages.recv() => return,
-    };
-    let result = match stream {
-        Ok(stream) => relay_messages(conn, stream, messages, &events).await,
-        Err(failure) => Err(failure),
-    };
-    if let Err(failure) = result {
-        let _ = events.send(Event::Closed { conn, failure });
+    /// Establishes a connection, then relays messages in both directions until its outbox is dropped.
+    fn spawn_connection(
+        &mut self,
+        conn: ConnectionId,
+        handshake: impl Future<Output = Established> + Send + 'static,
+    ) {
+        let ((outbox, mut messages), events) = (unbounded_channel(), self.events.0.clone());
+        self.connections.insert(conn, outbox);
+        tokio::spawn(async move {
+            let report = |event| _ = events.send((conn, event));
+            let established = tokio::select! {
+                established = handshake => established,
+                // No message is sent before the handshake completes, so the channel was closed.
+                _ = messages.recv() => return,
+            };
+            if let Err(failure) = relay_messages(established, messages, report).await {
+                report(Event::Closed(failure));
+            }
+        });
     }
 }
 
 async fn relay_messages(
-    conn: ConnectionId,
-    stream: TlsStream<TcpStream>,
+    established: Established,
     mut messages: UnboundedReceiver<Message>,
-    events: &UnboundedSender<Event>,
+    report: impl Fn(Event),
 ) -> Result<(), KeyExchangeError> {
+    let (stream, event) = established?;
+    report(event);
     let (reader, mut writer) = tokio::io::split(stream);
     let mut lines = BufReader::new(reader.take(MAX_BYTES_PER_CONNECTION)).lines();
     loop {
@@ -418,8 +392,7 @@ async fn relay_messages(
             },
             line = lines.next_line() => {
                 let line = line.map_err(classify_error)?.ok_or(KeyExchangeError::Broken)?;
-                let message = Message::decode(&line).ok_or(KeyExchangeError::Confused)?;
-                let _ = events.send(Event::Received { conn, message });
+                report(Event::Received(Message::decode(&line).ok_or(KeyExchangeError::Confused)?));
             }
         }
     }

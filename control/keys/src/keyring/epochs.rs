@@ -7,28 +7,21 @@ use dataplane::aead::Cipher;
 use dataplane::ids::{Spi, WorkerId};
 use serde::{Deserialize, Serialize};
 
-use super::{Action, ConnectionId, Context};
+use super::{ConnectionId, Context, EXCHANGE_TIMEOUT};
 use crate::message::SaParameters;
 use crate::secret::{Role, Secret};
-use crate::{Command, Direction, OutboundStatus, PeerId, Sa};
+use crate::{Command, Direction, OutboundStatus, Sa};
 
 /// How long old SAs are kept for packets in flight and for workers that have not switched yet.
-pub(crate) const MAX_GRACE_PERIOD: Duration = Duration::from_secs(30);
+pub(super) const MAX_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// The grace period is also limited to the peer's SA lifetime divided by this.
 const GRACE_DIVISOR: u32 = 8;
 const MAX_INBOUND_EPOCHS: usize = 16;
 
-#[derive(Debug)]
-pub(crate) struct Epochs {
-    peer: PeerId,
+/// It has no secrets, and is passed on in a hot restart. Changes return their data plane commands.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct Epochs {
     /// Oldest first.
-    inbound: Vec<Inbound>,
-    outbound: Option<Outbound>,
-}
-
-/// [`Epochs`] as passed on in a hot restart. It has no secrets.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Saved {
     inbound: Vec<Inbound>,
     outbound: Option<Outbound>,
 }
@@ -58,31 +51,16 @@ struct Outbound {
 }
 
 impl Epochs {
-    pub(crate) fn new(peer: PeerId) -> Self {
-        Self { peer, inbound: Vec::new(), outbound: None }
-    }
-
-    /// Restores a previous process's SAs and reserves their SPIs, until [`expire`](Self::expire) frees them.
-    pub(crate) fn restored(peer: PeerId, saved: Saved, cx: &mut Context<'_>) -> Self {
-        let Saved { inbound, outbound } = saved;
-        inbound.iter().flat_map(|epoch| &epoch.spis).for_each(|spi| cx.reserve_spi(*spi));
-        Self { peer, inbound, outbound }
-    }
-
-    pub(crate) fn save(&self) -> Saved {
-        Saved { inbound: self.inbound.clone(), outbound: self.outbound.clone() }
-    }
-
     /// Creates an inbound SA for each of the peer's workers. The peer starts to use them within
-    /// `exchange_timeout`.
-    pub(crate) fn install_inbound(
+    /// [`EXCHANGE_TIMEOUT`].
+    pub(super) fn install_inbound(
         &mut self,
         conn: ConnectionId,
         secret: &Secret,
         sender: Role,
         params: SaParameters,
-        exchange_timeout: Duration,
-        cx: &mut Context<'_>,
+
+        cx: &mut Context,
     ) -> Vec<Command> {
         let cipher = params.cipher;
         let sa = |worker| {
@@ -93,19 +71,19 @@ impl Epochs {
         let sas: Vec<Sa> = params.workers().map(sa).collect();
         let spis = sas.iter().map(|sa| sa.spi).collect();
         let grace = MAX_GRACE_PERIOD.min(params.lifetime() / GRACE_DIVISOR);
-        let expires_at = cx.now + exchange_timeout + params.lifetime() + grace;
+        let expires_at = cx.now + EXCHANGE_TIMEOUT + params.lifetime() + grace;
         self.inbound.push(Inbound { conn, spis, expires_at, grace });
         sas.into_iter().map(Command::InstallInbound).collect()
     }
 
     /// Creates an outbound SA for each local worker. It consumes the secret, so that no key is derived twice.
-    pub(crate) fn install_outbound(
+    pub(super) fn install_outbound(
         &mut self,
         spis: Vec<Spi>,
         secret: Secret,
         sender: Role,
         params: SaParameters,
-        cx: &Context<'_>,
+        cx: &Context,
     ) -> Vec<Command> {
         let cipher = params.cipher;
         let sa = |(worker, &spi): (WorkerId, &Spi)| {
@@ -119,36 +97,36 @@ impl Epochs {
         commands
     }
 
-    pub(crate) fn sends_plain_esp(&self) -> bool {
+    pub(super) fn sends_plain_esp(&self) -> bool {
         self.outbound.as_ref().is_some_and(|outbound| !outbound.in_udp)
     }
 
     /// The SPI of the first worker's outbound SA.
-    pub(crate) fn outbound_spi(&self) -> Option<Spi> {
+    pub(super) fn outbound_spi(&self) -> Option<Spi> {
         self.outbound.as_ref().and_then(|outbound| outbound.spis.first().copied())
     }
 
-    pub(crate) fn installed_at(&self) -> Option<Duration> {
+    pub(super) fn installed_at(&self) -> Option<Duration> {
         self.outbound.as_ref().map(|outbound| outbound.installed_at)
     }
 
-    pub(crate) fn has_outbound_spi(&self, spi: Spi) -> bool {
+    pub(super) fn has_outbound_spi(&self, spi: Spi) -> bool {
         self.outbound.as_ref().is_some_and(|outbound| outbound.spis.contains(&spi))
     }
 
     /// The inbound SPIs that a connection has negotiated.
-    pub(crate) fn inbound_spis(&self, conn: ConnectionId) -> Vec<Spi> {
+    pub(super) fn inbound_spis(&self, conn: ConnectionId) -> Vec<Spi> {
         let epoch = self.inbound.iter().find(|epoch| epoch.conn == conn);
         epoch.map_or(Vec::new(), |epoch| epoch.spis.clone())
     }
 
-    pub(crate) fn is_full(&self) -> bool {
+    pub(super) fn is_full(&self) -> bool {
         self.inbound.len() >= MAX_INBOUND_EPOCHS
     }
 
     /// Starts the grace period of all inbound epochs except that of this connection and the one with
     /// `sending`, the SPI that the peer reports using.
-    pub(crate) fn retire(&mut self, conn: ConnectionId, sending: Option<Spi>, now: Duration) {
+    pub(super) fn retire(&mut self, conn: ConnectionId, sending: Option<Spi>, now: Duration) {
         for epoch in &mut self.inbound {
             let is_in_use = sending.is_some_and(|spi| epoch.spis.contains(&spi));
             if !is_in_use && epoch.conn != conn {
@@ -158,53 +136,40 @@ impl Epochs {
     }
 
     /// Removes a connection's inbound SAs, which were never announced to the peer.
-    pub(crate) fn withdraw(&mut self, conn: ConnectionId, cx: &mut Context<'_>) {
+    pub(super) fn withdraw(&mut self, conn: ConnectionId, cx: &mut Context) -> Vec<Command> {
         let epochs = self.inbound.iter_mut().filter(|epoch| epoch.conn == conn);
         epochs.for_each(|epoch| epoch.expires_at = cx.now);
-        self.expire(cx);
+        self.expire(cx.now, cx)
     }
 
-    pub(crate) fn expire(&mut self, cx: &mut Context<'_>) {
+    /// Removes the SAs that expire by `time`, and frees their SPIs.
+    pub(super) fn expire(&mut self, time: Duration, cx: &mut Context) -> Vec<Command> {
         let mut commands = Vec::new();
-        self.inbound.retain(|epoch| {
-            let is_valid = epoch.expires_at > cx.now;
-            if !is_valid {
-                epoch.spis.iter().for_each(|spi| cx.free_spi(*spi));
-                commands.extend(removals(Direction::Inbound, &epoch.spis));
-            }
-            is_valid
-        });
-        if !commands.is_empty() {
-            cx.push_action(Action::Apply { peer: self.peer, commands, conn: None });
+        for epoch in self.inbound.extract_if(.., |epoch| epoch.expires_at <= time) {
+            epoch.spis.iter().for_each(|spi| _ = cx.spis.remove(spi));
+            commands.extend(removals(Direction::Inbound, &epoch.spis));
         }
-        if self.outbound.as_ref().is_some_and(|outbound| outbound.expires_at <= cx.now) {
-            self.remove_outbound(cx);
+        if self.outbound.as_ref().is_some_and(|outbound| outbound.expires_at <= time) {
+            commands.extend(self.remove_outbound());
         }
+        commands
     }
 
-    pub(crate) fn remove_outbound(&mut self, cx: &mut Context<'_>) {
-        if let Some(outbound) = self.outbound.take() {
-            let commands = removals(Direction::Outbound, &outbound.spis).collect();
-            cx.push_action(Action::Apply { peer: self.peer, commands, conn: None });
-        }
+    pub(super) fn remove_outbound(&mut self) -> Vec<Command> {
+        let spis = self.outbound.take().map(|outbound| outbound.spis);
+        removals(Direction::Outbound, &spis.unwrap_or_default()).collect()
     }
 
-    pub(crate) fn clear(&mut self, cx: &mut Context<'_>) {
-        self.inbound.iter_mut().for_each(|epoch| epoch.expires_at = cx.now);
-        self.expire(cx);
-        self.remove_outbound(cx);
-    }
-
-    pub(crate) fn next_timeout(&self) -> Option<Duration> {
+    pub(super) fn next_timeout(&self) -> Option<Duration> {
         let inbound = self.inbound.iter().map(|epoch| epoch.expires_at);
         inbound.chain(self.outbound.iter().map(|outbound| outbound.expires_at)).min()
     }
 
-    pub(crate) fn inbound_count(&self) -> usize {
-        self.inbound.iter().map(|epoch| epoch.spis.len()).sum()
+    pub(super) fn all_inbound_spis(&self) -> impl Iterator<Item = Spi> {
+        self.inbound.iter().flat_map(|epoch| epoch.spis.iter().copied())
     }
 
-    pub(crate) fn outbound_status(&self, now: Duration) -> Option<OutboundStatus> {
+    pub(super) fn outbound_status(&self, now: Duration) -> Option<OutboundStatus> {
         self.outbound.as_ref().map(|outbound| OutboundStatus {
             spis: outbound.spis.clone(),
             cipher: outbound.cipher,

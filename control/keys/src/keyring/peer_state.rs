@@ -6,14 +6,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::epochs::{self, Epochs};
-use super::{Action, ConnectionId, Context};
+use super::epochs::Epochs;
+use super::{Action, ConnectionId, Context, EXCHANGE_TIMEOUT, Event};
 use crate::message::{Message, SaParameters};
 use crate::secret::{Role, Secret};
 use crate::{Command, KeyExchangeError, Peer, Status, Usage};
 
-/// The timeout of a key exchange, from its first packet.
-pub(crate) const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay after the first failure. It doubles with each further one, up to [`MAX_BACKOFF`].
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 /// The longest delay, which bounds how long a returning peer waits for new keys.
@@ -29,8 +27,8 @@ const UDP_FALLBACK_DELAY: Duration = Duration::from_secs(2);
 const MAX_UNLOGGED_FAILURES: u32 = 3;
 
 #[derive(Debug)]
-pub(crate) struct PeerState {
-    peer: Peer,
+pub(super) struct PeerState {
+    pub(super) peer: Peer,
     epochs: Epochs,
     exchange: Option<Exchange>,
     /// When the next exchange starts, if none is running.
@@ -47,8 +45,8 @@ pub(crate) struct PeerState {
 
 /// [`PeerState`] as passed on in a hot restart.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Saved {
-    epochs: epochs::Saved,
+pub(super) struct Saved {
+    epochs: Epochs,
     renewal: Duration,
     needs_udp: bool,
 }
@@ -58,7 +56,7 @@ struct Exchange {
     conn: ConnectionId,
     phase: Phase,
     /// The parameters of this host's outbound SAs.
-    ours: SaParameters,
+    local: SaParameters,
     expires_at: Duration,
 }
 
@@ -87,11 +85,10 @@ enum Phase {
 
 impl PeerState {
     /// A peer without SAs. The first exchange begins at `start`.
-    pub(crate) fn new(peer: Peer, start: Duration) -> Self {
-        let epochs = Epochs::new(peer.id);
+    pub(super) fn new(peer: Peer, start: Duration) -> Self {
         Self {
             peer,
-            epochs,
+            epochs: Epochs::default(),
             exchange: None,
             renewal: start,
             failures: 0,
@@ -102,178 +99,151 @@ impl PeerState {
         }
     }
 
-    pub(crate) fn restored(peer: Peer, saved: Saved, cx: &mut Context<'_>) -> Self {
+    pub(super) fn restored(peer: Peer, saved: Saved, cx: &mut Context) -> Self {
         let Saved { epochs, renewal, needs_udp } = saved;
-        let epochs = Epochs::restored(peer.id, epochs, cx);
+        cx.spis.extend(epochs.all_inbound_spis());
         Self { epochs, needs_udp, ..Self::new(peer, renewal) }
     }
 
     /// Aborts a running exchange and returns the state for a hot restart.
-    pub(crate) fn save(&mut self, cx: &mut Context<'_>) -> Saved {
+    pub(super) fn save(&mut self, cx: &mut Context) -> Saved {
         self.close_exchange(cx);
-        Saved { epochs: self.epochs.save(), renewal: self.renewal, needs_udp: self.needs_udp }
+        Saved { epochs: self.epochs.clone(), renewal: self.renewal, needs_udp: self.needs_udp }
     }
 
-    pub(crate) fn peer(&self) -> &Peer {
-        &self.peer
-    }
-
-    pub(crate) fn has_failed(&self) -> bool {
+    pub(super) fn has_failed(&self) -> bool {
         self.failures > 0
     }
 
-    pub(crate) fn next_timeout(&self) -> Duration {
+    pub(super) fn next_timeout(&self) -> Duration {
         let deadline = self.exchange.as_ref().map_or(self.renewal, |exchange| exchange.expires_at);
         self.epochs.next_timeout().map_or(deadline, |due| due.min(deadline))
     }
 
-    pub(crate) fn change_address(&mut self, address: IpAddr, cx: &mut Context<'_>) {
+    pub(super) fn change_address(&mut self, address: IpAddr, cx: &mut Context) {
         self.peer.address = address;
         self.close_exchange(cx);
     }
 
     /// Advances the next exchange to the time that the policy requires, but not before `start`. With
     /// changed SA parameters it begins at `start`.
-    pub(crate) fn reschedule(
+    pub(super) fn reschedule(
         &mut self,
         start: Duration,
         parameters_changed: bool,
-        cx: &mut Context<'_>,
+        cx: &mut Context,
     ) {
         let installed_at = self.epochs.installed_at().filter(|_| !parameters_changed);
         let deadline =
-            installed_at.map_or(start, |installed_at| start.max(installed_at + cx.policy().time));
+            installed_at.map_or(start, |installed_at| start.max(installed_at + cx.policy.time));
         self.renewal = self.renewal.min(deadline);
     }
 
     /// Closes the exchange and removes all SAs, because the hosts no longer share an encrypted network.
-    pub(crate) fn remove_all(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn remove_all(&mut self, cx: &mut Context) {
         self.close_exchange(cx);
-        self.epochs.clear(cx);
+        let removals = self.epochs.expire(Duration::MAX, cx);
+        self.apply(removals, None, cx);
     }
 
-    pub(crate) fn accepted(&mut self, conn: ConnectionId, secret: Secret, cx: &mut Context<'_>) {
-        if self.wins_collision(cx) || self.epochs.is_full() {
-            return cx.close(conn);
-        }
-        self.close_exchange(cx);
-        self.exchange = Some(self.new_exchange(conn, Phase::Authenticated(secret), cx));
-    }
-
-    pub(crate) fn connected(&mut self, conn: ConnectionId, secret: Secret, cx: &mut Context<'_>) {
-        let exchange =
-            self.exchange.as_mut().filter(|exchange| exchange.is_active_on(conn, cx.now));
-        if let Some(exchange) = exchange {
-            exchange.phase = Phase::Proposed(secret);
-            cx.push_action(Action::Send { conn, message: Message::Propose(exchange.ours) });
-        }
-    }
-
-    pub(crate) fn received(&mut self, conn: ConnectionId, message: Message, cx: &mut Context<'_>) {
-        // The exchange is stored again with its next phase.
-        let exchange = self.exchange.take_if(|exchange| exchange.is_active_on(conn, cx.now));
-        let Some(Exchange { phase, mut ours, expires_at, .. }) = exchange else { return };
-        let phase = match (phase, message) {
-            (Phase::Authenticated(secret), Message::Propose(theirs)) => {
-                let message = Message::Accept { params: ours, sending: self.epochs.outbound_spi() };
-                cx.push_action(Action::Send { conn, message });
-                ours.udp_encap |= theirs.udp_encap;
-                Phase::Accepted(secret, theirs)
+    pub(super) fn handle_event(&mut self, conn: ConnectionId, event: Event, cx: &mut Context) {
+        // After a suspend, buffered messages may be days old.
+        let is_active =
+            |exchange: &mut Exchange| exchange.conn == conn && cx.now < exchange.expires_at;
+        if let Event::Accepted(_, secret) = event {
+            if self.wins_collision(cx) || self.epochs.is_full() {
+                return cx.close(conn);
             }
-            (Phase::Proposed(secret), Message::Accept { params, sending }) => {
+            self.close_exchange(cx);
+            self.exchange = Some(self.new_exchange(conn, Phase::Authenticated(secret), cx));
+        } else if let Some(exchange) = self.exchange.take_if(is_active) {
+            self.advance(exchange, event, cx);
+        }
+    }
+
+    /// Stores the exchange again with its next phase, or ends it.
+    fn advance(&mut self, exchange: Exchange, event: Event, cx: &mut Context) {
+        use Event::{Applied, Connected, Received};
+        let Exchange { conn, phase, mut local, expires_at } = exchange;
+        let mut send = |message| cx.push_action(Action::Send { conn, message });
+        let sending = self.epochs.outbound_spi();
+        let installed = Message::Installed { spis: self.epochs.inbound_spis(conn), sending };
+        let phase = match (phase, event) {
+            (_, Connected(secret)) => {
+                send(Message::Propose(local));
+                Phase::Proposed(secret)
+            }
+            (Phase::Authenticated(secret), Received(Message::Propose(remote))) => {
+                send(Message::Accept { params: local, sending });
+                local.udp_encap |= remote.udp_encap;
+                Phase::Accepted(secret, remote)
+            }
+            (Phase::Proposed(secret), Received(Message::Accept { params, sending })) => {
                 self.epochs.retire(conn, sending, cx.now);
-                ours.udp_encap |= params.udp_encap;
-                let commands = self.epochs.install_inbound(
-                    conn,
-                    &secret,
-                    Role::Responder,
-                    params,
-                    EXCHANGE_TIMEOUT,
-                    cx,
-                );
-                cx.push_action(Action::Apply { peer: self.peer.id, commands, conn: Some(conn) });
+                local.udp_encap |= params.udp_encap;
+                let sas = self.epochs.install_inbound(conn, &secret, Role::Responder, params, cx);
+                self.apply(sas, Some(conn), cx);
                 Phase::Preparing(secret)
             }
-            (Phase::Accepted(secret, theirs), Message::Installed { spis, sending })
-                if ours.has_spi_per_worker(&spis) =>
+            (Phase::Preparing(secret), Applied) => {
+                send(installed);
+                Phase::Offered(secret)
+            }
+            (Phase::Accepted(secret, remote), Received(Message::Installed { spis, sending }))
+                if local.has_spi_per_worker(&spis) =>
             {
                 self.epochs.retire(conn, sending, cx.now);
-                let mut commands = self.epochs.install_inbound(
-                    conn,
-                    &secret,
-                    Role::Initiator,
-                    theirs,
-                    EXCHANGE_TIMEOUT,
-                    cx,
-                );
-                commands.extend(self.epochs.install_outbound(
-                    spis,
-                    secret,
-                    Role::Responder,
-                    ours,
-                    cx,
-                ));
-                self.succeed(commands, conn, cx);
+                let mut sas =
+                    self.epochs.install_inbound(conn, &secret, Role::Initiator, remote, cx);
+                sas.extend(self.epochs.install_outbound(spis, secret, Role::Responder, local, cx));
+                self.succeed(sas, conn, cx);
                 Phase::Completing
             }
-            (Phase::Offered(secret), Message::Installed { spis, sending })
-                if ours.has_spi_per_worker(&spis) =>
+            (Phase::Completing, Applied) => {
+                send(installed);
+                Phase::Completed
+            }
+            (Phase::Offered(secret), Received(Message::Installed { spis, sending }))
+                if local.has_spi_per_worker(&spis) =>
             {
                 self.epochs.retire(conn, sending, cx.now);
-                let commands =
-                    self.epochs.install_outbound(spis, secret, Role::Initiator, ours, cx);
-                self.succeed(commands, conn, cx);
+                let sas = self.epochs.install_outbound(spis, secret, Role::Initiator, local, cx);
+                self.succeed(sas, conn, cx);
                 Phase::Switching
             }
-            (Phase::Completed, Message::Sending(spi)) => {
+            (phase, Applied) => {
+                // The outbound SAs may have expired in the meantime.
+                if let (Phase::Switching, Some(spi)) = (phase, sending) {
+                    send(Message::Sending(spi));
+                }
+                return cx.close(conn);
+            }
+            (Phase::Completed, Received(Message::Sending(spi))) => {
                 self.epochs.retire(conn, Some(spi), cx.now);
                 return cx.close(conn);
             }
-            (phase, _) => {
-                self.exchange = Some(Exchange { conn, phase, ours, expires_at });
-                return self.fail(KeyExchangeError::Confused, cx);
+            (phase, event) => {
+                self.exchange = Some(Exchange { conn, phase, local, expires_at });
+                let Event::Closed(failure) = event else {
+                    return self.fail(KeyExchangeError::Confused, cx);
+                };
+                return self.fail(failure, cx);
             }
         };
-        self.exchange = Some(Exchange { conn, phase, ours, expires_at });
+        self.exchange = Some(Exchange { conn, phase, local, expires_at });
     }
 
-    /// Continues the exchange after the data plane has applied its commands.
-    pub(crate) fn applied(&mut self, conn: ConnectionId, cx: &mut Context<'_>) {
-        let exchange = self.exchange.take_if(|exchange| exchange.is_active_on(conn, cx.now));
-        let Some(mut exchange) = exchange else { return };
-        let sending = self.epochs.outbound_spi();
-        let installed = Message::Installed { spis: self.epochs.inbound_spis(conn), sending };
-        let (phase, message) = match (exchange.phase, sending) {
-            (Phase::Preparing(secret), _) => (Phase::Offered(secret), installed),
-            (Phase::Completing, _) => (Phase::Completed, installed),
-            (Phase::Switching, Some(spi)) => {
-                cx.push_action(Action::Send { conn, message: Message::Sending(spi) });
-                return cx.close(conn);
-            }
-            // The outbound SAs have expired in the meantime.
-            (_, _) => return cx.close(conn),
-        };
-        cx.push_action(Action::Send { conn, message });
-        exchange.phase = phase;
-        self.exchange = Some(exchange);
-    }
-
-    pub(crate) fn closed(
-        &mut self,
-        conn: ConnectionId,
-        failure: KeyExchangeError,
-        cx: &mut Context<'_>,
-    ) {
-        if self.exchange.as_ref().is_some_and(|exchange| exchange.is_active_on(conn, cx.now)) {
-            self.fail(failure, cx);
+    fn apply(&self, commands: Vec<Command>, conn: Option<ConnectionId>, cx: &mut Context) {
+        if !commands.is_empty() {
+            cx.push_action(Action::Apply { peer: self.peer.id, commands, conn });
         }
     }
 
-    pub(crate) fn report_usage(&mut self, usage: Usage, cx: &mut Context<'_>) {
+    pub(super) fn report_usage(&mut self, usage: Usage, cx: &mut Context) {
         if !self.epochs.has_outbound_spi(usage.spi) {
             return;
         }
-        let policy = cx.policy();
+        let policy = cx.policy;
         let installed_at = self.epochs.installed_at().unwrap_or_default();
         // Some networks silently drop everything but TCP and UDP.
         let is_silent = usage.packets >= UDP_FALLBACK_PACKETS && usage.received == 0;
@@ -293,30 +263,28 @@ impl PeerState {
                 self.renewal = self.renewal.min(cx.now.max(installed_at + MIN_REKEY_INTERVAL));
             }
         } else if has_reached_halves(4) {
-            self.epochs.remove_outbound(cx);
+            let removals = self.epochs.remove_outbound();
+            self.apply(removals, None, cx);
         } else if has_reached_halves(3) {
             self.warn_of_expiry(cx);
         }
     }
 
-    fn warn_of_expiry(&mut self, cx: &mut Context<'_>) {
+    fn warn_of_expiry(&mut self, cx: &mut Context) {
         if !std::mem::replace(&mut self.is_expiry_logged, true) {
             cx.push_action(Action::LogExpiry(self.peer));
         }
     }
 
-    pub(crate) fn rekey_now(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn rekey_now(&mut self, cx: &mut Context) {
         self.renewal = self.renewal.min(cx.now);
     }
 
-    pub(crate) fn handle_timeout(&mut self, cx: &mut Context<'_>) {
-        self.epochs.expire(cx);
+    pub(super) fn handle_timeout(&mut self, cx: &mut Context) {
+        let removals = self.epochs.expire(cx.now, cx);
+        self.apply(removals, None, cx);
         // If rekeying fails, the retries run this check often enough.
-        if self
-            .epochs
-            .installed_at()
-            .is_some_and(|installed_at| installed_at + cx.policy().time * 3 / 2 <= cx.now)
-        {
+        if self.epochs.installed_at().is_some_and(|time| time + cx.policy.time * 3 / 2 <= cx.now) {
             self.warn_of_expiry(cx);
         }
         match &self.exchange {
@@ -328,25 +296,25 @@ impl PeerState {
         }
     }
 
-    pub(crate) fn status(&self, now: Duration) -> Status {
+    pub(super) fn status(&self, now: Duration) -> Status {
         Status {
             peer: self.peer.id,
             sending: self.epochs.outbound_status(now),
-            inbound: self.epochs.inbound_count(),
+            inbound: self.epochs.all_inbound_spis().count(),
             renewal: self.exchange.is_none().then(|| self.renewal.saturating_sub(now)),
             failure: self.failure.clone(),
         }
     }
 
-    fn new_exchange(&self, conn: ConnectionId, phase: Phase, cx: &Context<'_>) -> Exchange {
-        let policy = cx.policy();
-        let mut params = SaParameters::new(policy.cipher, cx.host().workers, 2 * policy.time);
+    fn new_exchange(&self, conn: ConnectionId, phase: Phase, cx: &Context) -> Exchange {
+        let policy = cx.policy;
+        let mut params = SaParameters::new(policy.cipher, cx.host.workers, 2 * policy.time);
         params.udp_encap = policy.udp_encap.unwrap_or(self.needs_udp);
-        Exchange { conn, phase, ours: params, expires_at: cx.now + EXCHANGE_TIMEOUT }
+        Exchange { conn, phase, local: params, expires_at: cx.now + EXCHANGE_TIMEOUT }
     }
 
-    fn start_exchange(&mut self, cx: &mut Context<'_>) {
-        if !cx.online() {
+    fn start_exchange(&mut self, cx: &mut Context) {
+        if !cx.online {
             self.back_off(KeyExchangeError::Offline, cx);
         } else if self.epochs.is_full() {
             self.back_off(KeyExchangeError::Crowded, cx);
@@ -358,35 +326,36 @@ impl PeerState {
 
     /// Whether this host's exchange wins when the peer starts one too. It must already be connected, so
     /// that the peer sees it and decides by the same rule.
-    fn wins_collision(&self, cx: &Context<'_>) -> bool {
+    fn wins_collision(&self, cx: &Context) -> bool {
         let phase = self.exchange.as_ref().map(|exchange| &exchange.phase);
         let is_connected =
             phase.is_some_and(|phase| !phase.is_responder() && !matches!(phase, Phase::Connecting));
-        is_connected && cx.host().fingerprint.0 < self.peer.fingerprint.0
+        is_connected && cx.host.fingerprint.0 < self.peer.fingerprint.0
     }
 
     /// Installs the new outbound SAs and schedules the next rekeying.
-    fn succeed(&mut self, commands: Vec<Command>, conn: ConnectionId, cx: &mut Context<'_>) {
-        cx.push_action(Action::Apply { peer: self.peer.id, commands, conn: Some(conn) });
+    fn succeed(&mut self, commands: Vec<Command>, conn: ConnectionId, cx: &mut Context) {
+        self.apply(commands, Some(conn), cx);
         if self.failures > MAX_UNLOGGED_FAILURES {
             cx.push_action(Action::LogRecovery(self.peer));
         }
         (self.failures, self.failure, self.is_expiry_logged) = (0, None, false);
-        self.renewal = cx.now + cx.jitter(cx.policy().time, 0.1);
+        self.renewal = cx.now + cx.jitter(cx.policy.time, 0.1);
     }
 
     /// Closes the running exchange, complete or not, and returns its phase.
-    fn close_exchange(&mut self, cx: &mut Context<'_>) -> Option<Phase> {
+    fn close_exchange(&mut self, cx: &mut Context) -> Option<Phase> {
         let Exchange { conn, phase, .. } = self.exchange.take()?;
         cx.close(conn);
         if matches!(phase, Phase::Preparing(_) | Phase::Completing) {
-            self.epochs.withdraw(conn, cx);
+            let removals = self.epochs.withdraw(conn, cx);
+            self.apply(removals, None, cx);
         }
         Some(phase)
     }
 
     /// Aborts the exchange. The initiator retries, unless it already sends with the new SAs.
-    fn fail(&mut self, failure: KeyExchangeError, cx: &mut Context<'_>) {
+    fn fail(&mut self, failure: KeyExchangeError, cx: &mut Context) {
         match self.close_exchange(cx) {
             None | Some(Phase::Switching) => {}
             Some(phase) if phase.is_responder() => {
@@ -397,7 +366,7 @@ impl PeerState {
         }
     }
 
-    fn back_off(&mut self, failure: KeyExchangeError, cx: &mut Context<'_>) {
+    fn back_off(&mut self, failure: KeyExchangeError, cx: &mut Context) {
         let backoff = INITIAL_BACKOFF * (1 << self.failures.min(16));
         self.renewal = cx.now + cx.jitter(backoff.min(MAX_BACKOFF), 0.5);
         self.failures = self.failures.saturating_add(1);
@@ -406,31 +375,17 @@ impl PeerState {
         self.similar_failures =
             if is_similar { self.similar_failures.saturating_add(1) } else { 1 };
         if self.similar_failures == MAX_UNLOGGED_FAILURES + 1 {
-            cx.push_action(Action::LogFailure { peer: self.peer, failure: failure.clone() });
+            cx.push_action(Action::LogFailure(self.peer, failure.clone()));
         }
         self.failure = Some(failure);
     }
 }
 
-impl Exchange {
-    /// Whether the exchange uses this connection and has not timed out. After a suspend, buffered
-    /// messages may be days old.
-    fn is_active_on(&self, conn: ConnectionId, now: Duration) -> bool {
-        self.conn == conn && now < self.expires_at
-    }
-}
-
 impl Phase {
     fn is_responder(&self) -> bool {
-        match self {
-            Self::Authenticated(_) | Self::Accepted(..) | Self::Completing | Self::Completed => {
-                true
-            }
-            Self::Connecting
-            | Self::Proposed(_)
-            | Self::Preparing(_)
-            | Self::Offered(_)
-            | Self::Switching => false,
-        }
+        matches!(
+            self,
+            Self::Authenticated(_) | Self::Accepted(..) | Self::Completing | Self::Completed
+        )
     }
 }

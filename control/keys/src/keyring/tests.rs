@@ -6,19 +6,15 @@ mod world;
 
 use dataplane::aead::Cipher;
 use dataplane::ids::PortId;
-use pipelines::tables::fdb::PortGeneration;
 use proptest::prelude::*;
 use zeroize::Zeroizing;
 
-use super::super::message::SaParameters;
-use super::super::secret::Role;
-use super::super::{Direction, Sa};
 use super::epochs::MAX_GRACE_PERIOD;
-use super::peer_state::EXCHANGE_TIMEOUT;
 use super::*;
-
-const PEER: PeerId = PeerId { port: PortId(7), generation: PortGeneration::FIRST };
-const HOUR: Duration = Duration::from_secs(3600);
+use crate::Sa;
+use crate::message::SaParameters;
+use crate::secret::Role;
+use crate::testing::{HOUR, PEER, spi};
 
 struct Fixture {
     keyring: Keyring,
@@ -36,16 +32,21 @@ fn spec(peers: &[Peer]) -> KeyingSpec {
     KeyingSpec { address, peers: peers.to_vec(), ..KeyingSpec::default() }
 }
 
-fn secret(number: u8) -> Secret {
-    Secret(Zeroizing::new([number; 32]))
-}
-
-fn spi(number: u32) -> Spi {
-    Spi::new(number).unwrap()
+fn secret(number: u64) -> Secret {
+    Secret(Zeroizing::new([number.to_be_bytes(); 4].concat().try_into().unwrap()))
 }
 
 fn params() -> SaParameters {
     SaParameters::new(Cipher::Aes256Gcm, 3, 24 * HOUR)
+}
+
+fn accept(sending: Option<u32>) -> Message {
+    Message::Accept { params: params(), sending: sending.map(spi) }
+}
+
+/// The peer has installed two SAs, whose SPIs count from `first_spi`.
+fn installed(first_spi: u32, sending: Option<u32>) -> Message {
+    Message::Installed { spis: vec![spi(first_spi), spi(first_spi + 1)], sending: sending.map(spi) }
 }
 
 impl Fixture {
@@ -80,7 +81,8 @@ impl Fixture {
     /// Completes the handshake of an incoming connection from the peer with this fingerprint.
     fn accept(&mut self, fingerprint: u8) -> ConnectionId {
         let conn = self.keyring.next_connection_id();
-        self.keyring.accepted(conn, Fingerprint([fingerprint; 32]), secret(1), self.now);
+        let event = Event::Accepted(Fingerprint([fingerprint; 32]), secret(1));
+        self.keyring.handle_event(conn, event, self.now);
         conn
     }
 
@@ -93,35 +95,35 @@ impl Fixture {
         self.actions()
     }
 
-    fn receive(&mut self, conn: ConnectionId, message: Message) -> Vec<Action> {
-        self.keyring.received(conn, message, self.now);
+    fn handle(&mut self, conn: ConnectionId, event: Event) -> Vec<Action> {
+        self.keyring.handle_event(conn, event, self.now);
         self.actions()
     }
 
-    fn apply(&mut self, conn: ConnectionId) -> Vec<Action> {
-        self.keyring.applied(conn, self.now);
-        self.actions()
+    fn receive(&mut self, conn: ConnectionId, message: Message) -> Vec<Action> {
+        self.handle(conn, Event::Received(message))
     }
 
     /// Waits for the next outgoing connection, completes its handshake and discards `Propose`.
     fn propose(&mut self) -> ConnectionId {
         let conn = self.next_connection();
-        self.keyring.connected(conn, secret(1), self.now);
-        self.actions();
+        self.handle(conn, Event::Connected(secret(1)));
         conn
     }
 
-    /// Completes an exchange as the initiator. The peer's SPIs count from `first_spi`.
-    fn exchange(&mut self, first_spi: u32) -> Vec<Command> {
-        let conn = self.next_connection();
-        self.keyring.connected(conn, secret(1), self.now);
-        let mut actions = self.actions();
-        actions.extend(self.receive(conn, Message::Accept { params: params(), sending: None }));
-        actions.extend(self.apply(conn));
-        let (spis, sending) = (vec![spi(first_spi), spi(first_spi + 1)], Some(spi(first_spi + 99)));
-        actions.extend(self.receive(conn, Message::Installed { spis, sending }));
-        actions.extend(self.apply(conn));
-        commands(actions)
+    /// Completes an exchange as the initiator. The peer's SPIs are 2,000 and 2,001.
+    fn exchange(&mut self) -> Vec<Command> {
+        let conn = self.propose();
+        let messages = [accept(None), installed(2000, Some(2099))].map(Event::Received);
+        let events = messages.into_iter().flat_map(|message| [message, Event::Applied]);
+        commands(events.flat_map(|event| self.handle(conn, event)).collect())
+    }
+
+    /// A host that has completed an exchange with its peer.
+    fn with_sas() -> Self {
+        let mut test = Self::new(&[peer(9)]);
+        test.exchange();
+        test
     }
 
     fn status(&self) -> Status {
@@ -157,7 +159,7 @@ fn describe(actions: &[Action]) -> Vec<String> {
                 lines.push(String::from_utf8(message.encode()).unwrap().trim_end().to_owned());
             }
             Action::Apply { commands, .. } => lines.extend(commands.iter().map(command)),
-            Action::LogFailure { .. } => lines.push("warn".to_owned()),
+            Action::LogFailure(..) => lines.push("warn".to_owned()),
             Action::LogExpiry(_) => lines.push("alarm".to_owned()),
             Action::LogUdpFallback(_) => lines.push("udp fallback".to_owned()),
             Action::LogRecovery(_) => lines.push("recovered".to_owned()),
@@ -170,25 +172,15 @@ fn describe(actions: &[Action]) -> Vec<String> {
 fn initiator_installs_inbound_sas_first_and_outbound_sas_last() {
     let mut test = Fixture::new(&[peer(9)]);
     let conn = test.next_connection();
-    test.keyring.connected(conn, secret(1), test.now);
-    let parameters_json = |cipher, workers| {
-        format!(
-            r#"{{"cipher":"{cipher}","workers":{workers},"lifetime_ms":86400000,"udp_encap":false}}"#
-        )
-    };
-    let propose = format!(r#"{{"propose":{}}}"#, parameters_json("aes-128-gcm", 2));
-    assert_eq!(describe(&test.actions()), [propose]);
-    let accept = Message::Accept { params: params(), sending: None };
+    let propose = r#"{"propose":{"cipher":"aes-128-gcm","workers":2,"lifetime_ms":86400000,"udp_encap":false}}"#;
+    assert_eq!(describe(&test.handle(conn, Event::Connected(secret(1)))), [propose]);
     let inbound = ["in 0 1000 aes-256-gcm", "in 1 1001 aes-256-gcm", "in 2 1002 aes-256-gcm"];
-    assert_eq!(describe(&test.receive(conn, accept)), inbound);
-    let installed = r#"{"installed":{"spis":[1000,1001,1002],"sending":null}}"#;
-    assert_eq!(describe(&test.apply(conn)), [installed]);
-    let reply = Message::Installed { spis: vec![spi(2000), spi(2001)], sending: Some(spi(1000)) };
-    assert_eq!(
-        describe(&test.receive(conn, reply)),
-        ["out 0 2000 aes-128-gcm", "out 1 2001 aes-128-gcm"]
-    );
-    assert_eq!(describe(&test.apply(conn)), [r#"{"sending":2000}"#, "close"]);
+    assert_eq!(describe(&test.receive(conn, accept(None))), inbound);
+    let reply = r#"{"installed":{"spis":[1000,1001,1002],"sending":null}}"#;
+    assert_eq!(describe(&test.handle(conn, Event::Applied)), [reply]);
+    let outbound = ["out 0 2000 aes-128-gcm", "out 1 2001 aes-128-gcm"];
+    assert_eq!(describe(&test.receive(conn, installed(2000, Some(1000)))), outbound);
+    assert_eq!(describe(&test.handle(conn, Event::Applied)), [r#"{"sending":2000}"#, "close"]);
 }
 
 #[test]
@@ -201,7 +193,7 @@ fn responder_installs_both_directions_before_replying() {
     assert!(test.actions().is_empty(), "it does not connect as well");
     let accept = r#"{"accept":{"terms":{"cipher":"aes-128-gcm","workers":2,"lifetime_ms":86400000,"udp_encap":false},"sending":null}}"#;
     assert_eq!(describe(&test.receive(conn, Message::Propose(params()))), [accept]);
-    let reply = Message::Installed { spis: vec![spi(2000), spi(2001)], sending: None };
+
     let expected = [
         "in 0 1000 aes-256-gcm",
         "in 1 1001 aes-256-gcm",
@@ -209,16 +201,16 @@ fn responder_installs_both_directions_before_replying() {
         "out 0 2000 aes-128-gcm",
         "out 1 2001 aes-128-gcm",
     ];
-    assert_eq!(describe(&test.receive(conn, reply)), expected);
-    let installed = r#"{"installed":{"spis":[1000,1001,1002],"sending":2000}}"#;
-    assert_eq!(describe(&test.apply(conn)), [installed]);
+    assert_eq!(describe(&test.receive(conn, installed(2000, None))), expected);
+    let reply = r#"{"installed":{"spis":[1000,1001,1002],"sending":2000}}"#;
+    assert_eq!(describe(&test.handle(conn, Event::Applied)), [reply]);
     assert_eq!(describe(&test.receive(conn, Message::Sending(spi(1000)))), ["close"]);
 }
 
 #[test]
 fn both_hosts_derive_the_same_keys() {
     let mut test = Fixture::new(&[peer(9)]);
-    for command in test.exchange(2000) {
+    for command in test.exchange() {
         let (sa, sender) = match &command {
             Command::InstallInbound(sa) => (sa, Role::Responder),
             Command::InstallOutbound(sa) => (sa, Role::Initiator),
@@ -231,22 +223,19 @@ fn both_hosts_derive_the_same_keys() {
 
 #[test]
 fn sas_are_rekeyed_by_time_and_old_ones_removed_after_the_grace_period() {
-    let mut test = Fixture::new(&[peer(9)]);
-    test.exchange(2000);
+    let mut test = Fixture::with_sas();
     let started = test.now;
-    let conn = test.next_connection();
+    let conn = test.propose();
     let age = test.now - started;
     assert!((12 * HOUR * 9 / 10..=12 * HOUR).contains(&age), "{age:?}");
-    test.keyring.connected(conn, secret(2), test.now);
-    test.actions();
+
     // The peer still uses the old SAs, so they are kept.
-    test.receive(conn, Message::Accept { params: params(), sending: Some(spi(1001)) });
-    let sent = describe(&test.apply(conn));
+    test.receive(conn, accept(Some(1001)));
+    let sent = describe(&test.handle(conn, Event::Applied));
     assert_eq!(sent, [r#"{"installed":{"spis":[1004,1005,1006],"sending":2000}}"#]);
     assert_eq!(test.status().inbound, 6);
-    let (spis, sending) = (vec![spi(3000), spi(3001)], Some(spi(1004)));
-    test.receive(conn, Message::Installed { spis, sending });
-    test.apply(conn);
+    test.receive(conn, installed(3000, Some(1004)));
+    test.handle(conn, Event::Applied);
     assert_eq!(test.status().inbound, 6);
     test.now += MAX_GRACE_PERIOD;
     let removals = ["remove Inbound 0 1000", "remove Inbound 1 1001", "remove Inbound 2 1002"];
@@ -256,8 +245,7 @@ fn sas_are_rekeyed_by_time_and_old_ones_removed_after_the_grace_period() {
 /// Without rekeying, the SAs of both directions expire after a day.
 #[test]
 fn sas_expire_when_rekeying_keeps_failing() {
-    let mut test = Fixture::new(&[peer(9)]);
-    test.exchange(2000);
+    let mut test = Fixture::with_sas();
     let started = test.now;
     let (mut outbound, mut inbound, mut tries, mut alarms) = (None, None, 0, Vec::new());
     while inbound.is_none() {
@@ -274,18 +262,14 @@ fn sas_expire_when_rekeying_keeps_failing() {
     }
     assert_eq!(outbound, Some(24 * HOUR));
     assert_eq!(alarms, [18 * 60], "in minutes");
-    assert_eq!(
-        inbound,
-        Some(24 * HOUR + EXCHANGE_TIMEOUT + MAX_GRACE_PERIOD),
-        "the peer may have begun later"
-    );
+    // The peer may have begun to use its SAs later.
+    assert_eq!(inbound, Some(24 * HOUR + EXCHANGE_TIMEOUT + MAX_GRACE_PERIOD));
     assert!((12 * 3600 / 40..=13 * 3600 / 25).contains(&tries), "{tries} tries in 12 hours");
 }
 
 #[test]
 fn removing_a_peer_removes_its_sas_and_state() {
-    let mut test = Fixture::new(&[peer(9)]);
-    test.exchange(2000);
+    let mut test = Fixture::with_sas();
     let renewed = Peer { fingerprint: Fingerprint([8; 32]), ..peer(9) };
     for peers in [&[renewed][..], &[]] {
         test.now += Duration::from_secs(1);
@@ -296,7 +280,7 @@ fn removing_a_peer_removes_its_sas_and_state() {
         assert_eq!(lines.iter().any(|line| line == "connect"), !peers.is_empty());
     }
     assert_eq!((test.keyring.next_timeout(), test.keyring.status(test.now)), (None, vec![]));
-    assert!(test.keyring.shared.spis.is_empty() && test.keyring.by_fingerprint.is_empty());
+    assert!(test.keyring.cx.spis.is_empty() && test.keyring.by_fingerprint.is_empty());
 }
 
 #[test]
@@ -308,8 +292,7 @@ fn spi_allocation_skips_reserved_and_used_values() {
     let mut test = Fixture { keyring: Keyring::new(host, random), now: HOUR };
     test.keyring.configure(&KeyingSpec { taken: vec![spi(300)], ..spec(&[peer(9)]) }, test.now);
     let conn = test.propose();
-    let inbound =
-        describe(&test.receive(conn, Message::Accept { params: params(), sending: None }));
+    let inbound = describe(&test.receive(conn, accept(None)));
     let expected = ["in 0 256 aes-256-gcm", "in 1 257 aes-256-gcm", "in 2 258 aes-256-gcm"];
     assert_eq!(inbound, expected);
 }
@@ -334,9 +317,8 @@ fn inbound_sas_per_peer_are_bounded() {
     for number in 0..257 {
         let conn = test.accept(1);
         test.receive(conn, Message::Propose(params()));
-        let spis = vec![spi(2000 + number), spi(3000 + number)];
-        test.receive(conn, Message::Installed { spis, sending: None });
-        test.apply(conn);
+        test.receive(conn, installed(2000 + 2 * number, None));
+        test.handle(conn, Event::Applied);
     }
     assert_eq!(test.status().inbound, 3 * 16);
     test.now += MAX_GRACE_PERIOD;
@@ -377,18 +359,17 @@ proptest! {
         messages in prop::collection::vec((any::<bool>(), any_message()), 0..99),
     ) {
         let mut test = Fixture::new(&[peer(1)]);
-        let mut conn = test.next_connection();
-        test.keyring.connected(conn, secret(0), test.now);
+        let mut conn = test.propose();
         for (reconnects, message) in messages {
             if reconnects {
                 conn = test.accept(1);
             }
             test.receive(conn, message);
-            test.apply(conn);
+            test.handle(conn, Event::Applied);
             prop_assert!(test.status().inbound <= 16 * 255);
         }
         test.keyring.configure(&spec(&[]), test.now);
-        prop_assert!(test.keyring.shared.spis.is_empty() && test.keyring.shared.connections.is_empty());
+        prop_assert!(test.keyring.cx.spis.is_empty() && test.keyring.cx.connections.is_empty());
     }
 }
 
@@ -398,13 +379,11 @@ fn reply_after_the_exchange_timeout_is_ignored() {
     let mut test = Fixture::new(&[peer(9)]);
     let conn = test.propose();
     test.now += 48 * HOUR;
-    test.keyring.received(conn, Message::Accept { params: params(), sending: None }, test.now);
+    test.keyring.handle_event(conn, Event::Received(accept(None)), test.now);
     assert!(test.keyring.next_action().is_none());
     assert_eq!(describe(&test.actions()), ["close"]);
-    assert!(
-        test.keyring.next_timeout().unwrap() - test.now < Duration::from_secs(1),
-        "it tries again at once"
-    );
+    let retry_delay = test.keyring.next_timeout().unwrap() - test.now;
+    assert!(retry_delay < Duration::from_secs(1), "{retry_delay:?}");
 }
 
 #[test]

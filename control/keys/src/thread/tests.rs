@@ -1,40 +1,34 @@
 //! Tests with two real key exchange threads on loopback addresses. The tests play their data
 //! planes.
 
-use std::collections::BTreeMap;
 use std::io::ErrorKind;
 
-use config::KeyPolicy;
+use config::{Fingerprint, KeyPolicy};
 use dataplane::aead::Cipher;
-use dataplane::ids::{PortId, Spi};
-use pipelines::tables::fdb::PortGeneration;
 use tokio::time::Instant;
 
-use super::super::{Direction, Sa};
 use super::*;
+use crate::Direction;
+use crate::testing::{HOUR, Key, PEER, SaTable, WORKERS, new_identity};
 
 /// Long enough for a busy machine.
 const DEADLINE: Duration = Duration::from_secs(30);
-/// A rekeying interval that does not end during a test.
-const HOUR: Duration = Duration::from_secs(3600);
-const PEER: PeerId = PeerId { port: PortId(7), generation: PortGeneration::FIRST };
-const WORKERS: [u8; 2] = [2, 3];
 
 /// A host's key exchange thread, and the SAs that it has installed.
 struct TestHost {
     identity: Identity,
-    workers: u8,
     address: IpAddr,
     thread: Thread,
     batches: UnboundedReceiver<Batch>,
-    inbound: HashMap<Spi, Vec<u8>>,
-    outbound: BTreeMap<u8, (Spi, Vec<u8>)>,
+    sas: SaTable,
 }
 
 /// Two hosts, and every outbound key that either has installed.
 struct HostPair {
     hosts: [TestHost; 2],
-    used: HashSet<Vec<u8>>,
+    used: HashSet<Key>,
+    /// While SAs are torn down, a host may remove an inbound one before its peer removes the outbound one.
+    is_tearing_down: bool,
 }
 
 /// A loopback address that is unique to this test and process.
@@ -46,8 +40,7 @@ fn address(test: u8, host: u8) -> IpAddr {
 impl TestHost {
     fn new(identity: Identity, workers: u8, address: IpAddr) -> Self {
         let (thread, batches) = Thread::start(&identity, workers, Saved::default()).unwrap();
-        let (inbound, outbound) = Default::default();
-        Self { identity, workers, address, thread, batches, inbound, outbound }
+        Self { identity, address, thread, batches, sas: SaTable::default() }
     }
 
     fn peer(&self) -> Peer {
@@ -79,12 +72,10 @@ impl TestHost {
 impl HostPair {
     /// Two peers with `time` as their rekeying interval.
     fn new(test: u8, time: Duration) -> Self {
-        let node = |host: u8, workers| {
-            let directory = tempfile::tempdir().unwrap();
-            let identity = Identity::open(directory.path()).unwrap();
-            TestHost::new(identity, workers, address(test, host))
-        };
-        let pair = Self { hosts: [node(1, WORKERS[0]), node(2, WORKERS[1])], used: HashSet::new() };
+        let hosts = [0, 1].map(|host: u8| {
+            TestHost::new(new_identity(), WORKERS[usize::from(host)], address(test, host + 1))
+        });
+        let pair = Self { hosts, used: HashSet::new(), is_tearing_down: false };
         pair.follow(time);
         pair
     }
@@ -112,39 +103,27 @@ impl HostPair {
         assert!(timeout(DEADLINE, work).await.is_ok(), "it takes too long");
     }
 
+    /// Applies a command, and checks that every outbound SA has its inbound SA while both are in use.
     fn command(&mut self, host: usize, command: &Command) {
-        let [host_a, host_b] = &mut self.hosts;
-        let (local, remote) = if host == 0 { (host_a, host_b) } else { (host_b, host_a) };
-        let bytes = |sa: &Sa| [sa.material.key(), &sa.material.salt()].concat();
+        let peer = &self.hosts[1 - host].sas;
         match command {
-            Command::InstallInbound(sa) => {
-                assert_eq!(local.inbound.insert(sa.spi, bytes(sa)), None);
-            }
             Command::InstallOutbound(sa) => {
-                let material = bytes(sa);
-                assert_eq!(remote.inbound.get(&sa.spi), Some(&material), "no matching inbound SA");
-                assert!(self.used.insert(material.clone()), "a key was reused");
-                local.outbound.insert(sa.worker.0, (sa.spi, material));
+                assert_eq!(peer.inbound.get(&sa.spi).map(Key::as_ref), Some(sa.material.bytes()));
             }
-            Command::Remove { direction: Direction::Inbound, spi, .. } => {
-                let removed = local.inbound.remove(spi);
-                let mut sends = remote.outbound.values().map(|(_, material)| Some(material));
-                assert!(sends.all(|used| used != removed.as_ref()), "the peer still uses the SA");
+            Command::Remove { direction: Direction::Inbound, spi, .. } if !self.is_tearing_down => {
+                let key = self.hosts[host].sas.inbound.get(spi);
+                assert!(
+                    peer.outbound.values().all(|sa| Some(&sa.1) != key),
+                    "the peer still uses it"
+                );
             }
-            Command::Remove { direction: Direction::Outbound, worker, .. } => {
-                local.outbound.remove(&worker.0);
-            }
+            _ => {}
         }
+        self.hosts[host].sas.apply(command, &mut self.used);
     }
 
-    /// Whether every worker has an outbound SA, and its peer has the matching inbound SA.
     fn sas_match(&self) -> bool {
-        let [host_a, host_b] = &self.hosts;
-        [(host_a, host_b), (host_b, host_a)].iter().all(|(from, to)| {
-            let mut sent = from.outbound.values();
-            from.outbound.len() == usize::from(from.workers)
-                && sent.all(|(spi, material)| to.inbound.get(spi) == Some(material))
-        })
+        SaTable::are_matching(self.hosts.each_ref().map(|host| &host.sas))
     }
 
     /// Changes the second host's cipher, which triggers immediate rekeying, and waits for the new SAs.
@@ -156,10 +135,9 @@ impl HostPair {
     }
 
     fn restart(&mut self, host: usize, time: Duration) {
-        let TestHost { identity, workers, address, .. } = &self.hosts[host];
-        let (identity, workers, address) = (identity.clone(), *workers, *address);
+        let TestHost { identity, address, .. } = &self.hosts[host];
         // The new thread binds the port once the old one has exited.
-        self.hosts[host] = TestHost::new(identity, workers, address);
+        self.hosts[host] = TestHost::new(identity.clone(), WORKERS[host], *address);
         self.follow(time);
     }
 }
@@ -177,7 +155,7 @@ async fn two_hosts_rotate_their_keys_and_survive_restarts() {
         assert!(!pair.sas_match());
         pair.run_until(|pair| pair.sas_match() && epochs(pair) >= old_count + 3).await;
     }
-    let inbound = pair.hosts[0].inbound.len();
+    let inbound = pair.hosts[0].sas.inbound.len();
     assert!(inbound <= 5 * usize::from(WORKERS[1]), "{inbound} inbound SAs are left");
 }
 
@@ -188,16 +166,13 @@ async fn sas_are_negotiated_and_removed_when_the_spec_changes() {
     pair.run_until(HostPair::sas_match).await;
     let status = pair.hosts[0].thread.status();
     let sending = status[0].sending.as_ref().unwrap();
-    assert_eq!(sending.spis[0], pair.hosts[0].outbound[&0].0);
+    assert_eq!(sending.spis[0], pair.hosts[0].sas.outbound[&0].0);
     assert_eq!((status[0].peer, status[0].failure.clone()), (PEER, None));
     pair.rekey().await;
     pair.hosts.iter().for_each(|node| node.thread.follow(KeyingSpec::default()));
-    let has_sas = |pair: &HostPair| {
-        pair.hosts.iter().any(|s| !s.inbound.is_empty() || !s.outbound.is_empty())
-    };
-    // A host may remove an inbound SA before its peer removes the outbound one.
-    pair.hosts.iter_mut().for_each(|node| node.outbound.clear());
-    pair.run_until(|pair| !has_sas(pair)).await;
+    pair.is_tearing_down = true;
+    let has_no_sas = |host: &TestHost| host.sas.inbound.is_empty() && host.sas.outbound.is_empty();
+    pair.run_until(|pair| pair.hosts.iter().all(has_no_sas)).await;
 }
 
 #[tokio::test]

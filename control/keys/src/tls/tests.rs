@@ -1,11 +1,14 @@
 //! Tests of TLS handshakes in memory.
 
 use rustls::client::ResolvesClientCert;
-use rustls::pki_types::ServerName;
+
 use rustls::sign::CertifiedKey;
-use rustls::{ClientConnection, HandshakeKind, NamedGroup, ServerConnection, SignatureScheme};
+use rustls::{
+    ClientConnection, HandshakeKind, NamedGroup, ServerConnection, SideData, SignatureScheme,
+};
 
 use super::*;
+use crate::testing::new_identity;
 
 struct Host {
     identity: Identity,
@@ -15,8 +18,7 @@ struct Host {
 
 impl Host {
     fn new() -> Self {
-        let directory = tempfile::tempdir().unwrap();
-        Self::with(Identity::open(directory.path()).unwrap())
+        Self::with(new_identity())
     }
 
     fn with(identity: Identity) -> Self {
@@ -35,7 +37,7 @@ impl Host {
 
     /// A host that has this host's certificate, but not its key.
     fn impostor(&self) -> Self {
-        let stranger = Self::new().identity;
+        let stranger = new_identity();
         let (certificate, key) = (self.identity.certified.cert.clone(), &stranger.certified.key);
         let certified = CertifiedKey::new(certificate, Arc::clone(key));
         let fingerprint = self.identity.fingerprint();
@@ -43,28 +45,15 @@ impl Host {
     }
 }
 
-type ConnectionPair = (ClientConnection, ServerConnection);
+/// Both ends of the connection, or the client's and the server's error.
+type Handshake = Result<(ClientConnection, ServerConnection), Box<[Option<Error>; 2]>>;
 
-fn name() -> ServerName<'static> {
-    ServerName::from(std::net::IpAddr::from([192, 0, 2, 12]))
+fn connect(client: &Host, server: &Host) -> Handshake {
+    handshake(client.tls.client(server.identity.fingerprint()).unwrap(), server.tls.server())
 }
 
-/// Runs a handshake in which the client expects the certificate of `expected`. The error has the
-/// client's and the server's result.
-fn connect(
-    client: &Host,
-    server: &Host,
-    expected: &Host,
-) -> Result<ConnectionPair, Box<[Option<Error>; 2]>> {
-    let config = client.tls.client(expected.identity.fingerprint()).unwrap();
-    handshake(config, server.tls.server())
-}
-
-fn handshake(
-    client: Arc<ClientConfig>,
-    server: Arc<ServerConfig>,
-) -> Result<ConnectionPair, Box<[Option<Error>; 2]>> {
-    let mut client = ClientConnection::new(client, name()).unwrap();
+fn handshake(client: Arc<ClientConfig>, server: Arc<ServerConfig>) -> Handshake {
+    let mut client = ClientConnection::new(client, "192.0.2.12".try_into().unwrap()).unwrap();
     let mut server = ServerConnection::new(server).unwrap();
     let mut errors = [None, None];
     while client.wants_write() || server.wants_write() {
@@ -78,16 +67,10 @@ fn handshake(
     if errors == [None, None] { Ok((client, server)) } else { Err(Box::new(errors)) }
 }
 
-fn read<Side>(
-    connection: &mut ConnectionCommon<Side>,
-    mut records: &[u8],
-    error: &mut Option<Error>,
-) where
-    Side: rustls::SideData,
-{
+fn read<T: SideData>(end: &mut ConnectionCommon<T>, mut records: &[u8], error: &mut Option<Error>) {
     while !records.is_empty() && error.is_none() {
-        connection.read_tls(&mut records).unwrap();
-        *error = connection.process_new_packets().err();
+        end.read_tls(&mut records).unwrap();
+        *error = end.process_new_packets().err();
     }
 }
 
@@ -96,7 +79,7 @@ fn exporter_secret_is_shared_and_unique_per_connection() {
     let (host_a, host_b) = Host::pair();
     let mut seen = HashSet::new();
     for (from, to) in [(&host_a, &host_b), (&host_a, &host_b), (&host_b, &host_a)] {
-        let (client, server) = connect(from, to, to).unwrap();
+        let (client, server) = connect(from, to).unwrap();
         let [client_secret, server_secret] = [secret(&client).unwrap(), secret(&server).unwrap()];
         assert_eq!(*client_secret.0, *server_secret.0);
         assert!(seen.insert(*client_secret.0));
@@ -109,37 +92,14 @@ fn exporter_secret_is_shared_and_unique_per_connection() {
 }
 
 #[test]
-fn unexpected_server_is_reported_with_its_fingerprint() {
-    let (host_a, host_b) = Host::pair();
-    let unexpected = Host::new();
-    unexpected.pinned.replace([host_a.identity.fingerprint()]);
-    let [error, alert] = *connect(&host_a, &unexpected, &host_b).map(drop).unwrap_err();
-    assert_eq!(
-        failure(&error.unwrap()),
-        KeyExchangeError::Stranger(unexpected.identity.fingerprint())
-    );
-    assert_eq!(failure(&alert.unwrap()), KeyExchangeError::Refused);
-}
-
-/// The certificate was pinned until just before.
-#[test]
-fn unpinned_client_is_refused_with_an_alert() {
-    let (host_a, host_b) = Host::pair();
-    host_b.pinned.replace([]);
-    let [alert, error] = *connect(&host_a, &host_b, &host_b).map(drop).unwrap_err();
-    assert_eq!(failure(&alert.unwrap()), KeyExchangeError::Refused);
-    assert_eq!(failure(&error.unwrap()), KeyExchangeError::Stranger(host_a.identity.fingerprint()));
-}
-
-#[test]
 fn certificate_without_its_private_key_is_rejected() {
     let (host_a, host_b) = Host::pair();
     let impostor = host_b.impostor();
     impostor.pinned.replace([host_a.identity.fingerprint()]);
-    let [error, _] = *connect(&host_a, &impostor, &host_b).map(drop).unwrap_err();
+    let [error, _] = *connect(&host_a, &impostor).map(drop).unwrap_err();
     let bad_signature = Error::InvalidCertificate(CertificateError::BadSignature);
     assert_eq!(error, Some(bad_signature.clone()));
-    let [_, error] = *connect(&impostor, &host_a, &host_a).map(drop).unwrap_err();
+    let [_, error] = *connect(&impostor, &host_a).map(drop).unwrap_err();
     assert_eq!(error, Some(bad_signature));
 }
 

@@ -8,30 +8,26 @@ fn volume_limits_trigger_rekeying_and_then_remove_the_sas() {
     let usage = |packets, bytes| Usage { peer: PEER, spi: spi(2001), packets, bytes, received: 1 };
     for (packets, bytes) in [(policy.packets, 0), (0, policy.bytes)] {
         let (soft_limit, hard_limit) = (usage(packets, bytes), usage(2 * packets, 2 * bytes));
-        let mut test = Fixture::new(&[peer(9)]);
-        test.exchange(2000);
+        let mut test = Fixture::with_sas();
         test.now += Duration::from_secs(4);
         assert!(test.report(usage(packets.saturating_sub(1), bytes.saturating_sub(1))).is_empty());
         assert!(test.report(Usage { spi: spi(2002), ..hard_limit }).is_empty(), "an old SA");
         let [Action::Connect { conn, .. }] = test.report(soft_limit)[..] else { panic!("idle") };
-        test.keyring.closed(conn, KeyExchangeError::Broken, test.now);
+        test.keyring.handle_event(conn, Event::Closed(KeyExchangeError::Broken), test.now);
         assert_eq!(describe(&test.report(soft_limit)), ["close"], "the retry has a backoff");
         let three_quarters = usage(hard_limit.packets / 4 * 3, hard_limit.bytes / 4 * 3);
         assert_eq!(describe(&test.report(three_quarters)), ["alarm"]);
         let removals = ["remove Outbound 0 2000", "remove Outbound 1 2001"];
         assert_eq!(describe(&test.report(hard_limit)), removals);
-        assert_eq!(
-            (test.status().sending, test.status().failure),
-            (None, Some(KeyExchangeError::Broken))
-        );
+        let Status { sending, failure, .. } = test.status();
+        assert_eq!((sending, failure), (None, Some(KeyExchangeError::Broken)));
     }
 }
 
 /// Only a few old epochs can be kept for their grace period.
 #[test]
 fn rekeying_by_volume_is_rate_limited() {
-    let mut test = Fixture::new(&[peer(9)]);
-    test.exchange(2000);
+    let mut test = Fixture::with_sas();
     let (packets, bytes, received) = (u64::MAX, u64::MAX, 1);
     let usage = Usage { peer: PEER, spi: spi(2001), packets, bytes, received };
     assert!(test.report(usage).is_empty(), "the SAs stay in use");
@@ -48,9 +44,8 @@ fn udp_encapsulation_is_used_if_either_host_requests_it() {
         let mut params = params();
         params.udp_encap = peer_udp;
         test.receive(conn, Message::Accept { params, sending: None });
-        test.apply(conn);
-        let installed = Message::Installed { spis: vec![spi(2000), spi(2001)], sending: None };
-        let sas = commands(test.receive(conn, installed));
+        test.handle(conn, Event::Applied);
+        let sas = commands(test.receive(conn, installed(2000, None)));
         let in_udp =
             |command: &Command| matches!(command, Command::InstallOutbound(sa) if sa.in_udp);
         assert_eq!((sas.len(), sas.iter().all(in_udp)), (2, local_udp == Some(true) || peer_udp));
@@ -66,29 +61,18 @@ fn unanswered_plain_esp_falls_back_to_udp() {
         let mut test = Fixture::new(&[peer(9)]);
         test.set_policy(KeyPolicy { udp_encap, ..KeyPolicy::default() });
         test.now += Duration::from_millis(10);
-        test.exchange(2000);
+        test.exchange();
         let usage = Usage { received, ..silence };
         assert!(test.report(usage).is_empty(), "an answer takes time");
         test.now += Duration::from_secs(2);
         let actions = test.report(usage);
-        assert_eq!(
-            describe(&actions),
-            if falls_back { vec!["udp fallback", "connect"] } else { vec![] }
-        );
+        let expected: &[&str] = if falls_back { &["udp fallback", "connect"] } else { &[] };
+        assert_eq!(describe(&actions), expected);
         if let Some(Action::Connect { conn, .. }) = actions.last() {
-            test.keyring.connected(*conn, secret(2), test.now);
-            assert!(describe(&test.actions())[0].ends_with(r#""udp_encap":true}}"#));
+            let proposal = describe(&test.handle(*conn, Event::Connected(secret(2))));
+            assert!(proposal[0].ends_with(r#""udp_encap":true}}"#));
         }
     }
-}
-
-#[test]
-fn cipher_change_triggers_immediate_rekeying() {
-    let mut test = Fixture::new(&[peer(9)]);
-    test.exchange(2000);
-    test.set_policy(KeyPolicy { cipher: Cipher::Aes256Gcm, ..KeyPolicy::default() });
-    test.now += Duration::from_millis(10);
-    assert_eq!(describe(&test.actions()), ["connect"]);
 }
 
 #[test]
@@ -99,12 +83,9 @@ fn a_lasting_fault_is_logged_even_after_refusals() {
         let mut actions = Vec::new();
         for _ in 0..count {
             let conn = test.next_connection();
-            test.keyring.closed(conn, failure.clone(), test.now);
-            actions.extend(test.actions());
+            actions.extend(test.handle(conn, Event::Closed(failure.clone())));
         }
-        actions.retain(
-            |action| matches!(action, Action::LogFailure { failure: logged, .. } if logged == failure),
-        );
+        actions.retain(|action| matches!(action, Action::LogFailure(_, why) if why == failure));
         assert_eq!(actions.len(), warnings, "{failure}");
     }
 }

@@ -1,10 +1,9 @@
 //! A simulation of two hosts and an unreliable network between them.
 
-use std::collections::{HashMap, HashSet, VecDeque};
-
 use proptest::prelude::*;
 
 use super::*;
+use crate::testing::{Key, SaTable, WORKERS};
 
 /// Short, so that epochs change within minutes. The grace period is a quarter of it.
 const REKEY_INTERVAL: Duration = Duration::from_secs(20);
@@ -12,39 +11,24 @@ const REKEY_INTERVAL: Duration = Duration::from_secs(20);
 const MAX_APPLY_DELAY_MS: u64 = 300;
 const PACKET_LATENCY: Duration = Duration::from_millis(50);
 const PACKET_INTERVAL: Duration = Duration::from_millis(100);
-const WORKERS: [u8; 2] = [2, 3];
+const FINGERPRINTS: [Fingerprint; 2] = [Fingerprint([1; 32]), Fingerprint([9; 32])];
+const RESET: Event = Event::Closed(KeyExchangeError::Broken);
 
+/// A step of a history. The `usize` is a host.
 #[derive(Debug, Clone, Copy)]
-enum Event {
-    Advance {
-        ms: u64,
-    },
-    Renew {
-        both: bool,
-        host: usize,
-    },
-    /// All connections break, with or without a reset.
-    Cut {
-        silently: bool,
-    },
-    /// A host loses all its state, with or without resetting its connections.
-    Restart {
-        host: usize,
-        silently: bool,
-    },
-    /// Sets the maximum latency. Each connection stays in order.
-    Slow {
-        ms: u64,
-    },
+enum Step {
+    AdvanceMs(u64),
+    /// One host starts to rekey, or both.
+    Rekey(Option<usize>),
+    /// All connections break, with a reset if true.
+    Cut(bool),
+    /// A host loses all its state, and resets its connections if true.
+    Restart(usize, bool),
+    /// Each connection stays in order.
+    MaxLatencyMs(u64),
     /// New connections fail for this long.
-    Down {
-        ms: u64,
-    },
-    /// A host is suspended for this long.
-    Sleep {
-        host: usize,
-        seconds: u64,
-    },
+    OutageMs(u64),
+    SuspendSeconds(usize, u64),
 }
 
 struct World {
@@ -54,11 +38,9 @@ struct World {
     connections: Vec<Connection>,
     max_latency_ms: u64,
     down_until: Duration,
-    /// Assigns a number to each distinct key and salt.
-    materials: HashMap<Vec<u8>, usize>,
+    used_keys: HashSet<Key>,
     /// The boot count at which a host installed each inbound SA.
-    installed_in_boot: HashMap<(usize, Spi, usize), u32>,
-    nonces: HashSet<(usize, u64)>,
+    installed_in_boot: HashMap<(usize, Spi, Key), u32>,
     packets: VecDeque<Packet>,
     next_packets: Duration,
 }
@@ -67,55 +49,39 @@ struct Node {
     keyring: Keyring,
     boot: u32,
     asleep_until: Duration,
-    inbound: HashMap<Spi, usize>,
-    /// By worker.
-    outbound: HashMap<u8, Outbound>,
+    sas: SaTable,
     /// Commands that the data plane has not applied yet, with their due time.
     commands: VecDeque<(Duration, Vec<Command>, Option<ConnectionId>)>,
-}
-
-struct Outbound {
-    spi: Spi,
-    material: usize,
-    sequence_number: u64,
 }
 
 struct Packet {
     arrives: Duration,
     to: usize,
     spi: Spi,
-    material: usize,
+    key: Key,
 }
 
 /// A connection: each host's ID for it, and the events in flight to each host.
 struct Connection {
     cut: bool,
-    secret: u64,
-    ends: [Option<ConnectionId>; 2],
-    to: [VecDeque<(Duration, ConnectionEvent)>; 2],
-}
 
-enum ConnectionEvent {
-    Connected,
-    Accepted,
-    Message(Message),
-    Closed,
+    ends: [Option<ConnectionId>; 2],
+    to: [VecDeque<(Duration, Event)>; 2],
 }
 
 impl Node {
     fn new(host: usize, boot: u32, now: Duration) -> Self {
-        let fingerprints = [Fingerprint([1; 32]), Fingerprint([9; 32])];
         let mut state = (u64::from(boot) << 8 | host as u64) + 1;
         // Few distinct values, so that SPIs collide between hosts and over time.
         let random =
             Box::new(move || 4_300_000 * u32::try_from(xorshift(&mut state) % 997).unwrap());
         let mut keyring =
-            Keyring::new(Host { fingerprint: fingerprints[host], workers: WORKERS[host] }, random);
-        let peer = Peer { fingerprint: fingerprints[1 - host], ..peer(9) };
+            Keyring::new(Host { fingerprint: FINGERPRINTS[host], workers: WORKERS[host] }, random);
+        let peer = Peer { fingerprint: FINGERPRINTS[1 - host], ..peer(9) };
         let policy = KeyPolicy { time: REKEY_INTERVAL, ..KeyPolicy::default() };
         keyring.configure(&KeyingSpec { policy, ..spec(&[peer]) }, now);
-        let (inbound, outbound, commands) = Default::default();
-        Self { keyring, boot, asleep_until: Duration::ZERO, inbound, outbound, commands }
+        let (asleep_until, sas, commands) = Default::default();
+        Self { keyring, boot, asleep_until, sas, commands }
     }
 }
 
@@ -129,46 +95,41 @@ impl World {
             connections: Vec::new(),
             max_latency_ms: 10,
             down_until: Duration::ZERO,
-            materials: HashMap::new(),
+            used_keys: HashSet::new(),
             installed_in_boot: HashMap::new(),
-            nonces: HashSet::new(),
+
             packets: VecDeque::new(),
             next_packets: now,
         }
     }
 
-    fn inject(&mut self, event: Event) {
-        match event {
-            Event::Advance { ms } => self.advance(Duration::from_millis(ms)),
-            Event::Renew { both, host } => {
-                (0..2).filter(|&h| both || h == host).for_each(|h| {
-                    self.hosts[h].keyring.rekey_now(PEER, self.now);
-                });
+    fn inject(&mut self, step: Step) {
+        match step {
+            Step::AdvanceMs(ms) => self.advance(Duration::from_millis(ms)),
+            Step::Rekey(only) => {
+                for host in (0..2).filter(|host| only.is_none_or(|only| only == *host)) {
+                    self.hosts[host].keyring.step(PEER, self.now, PeerState::rekey_now);
+                }
             }
-            Event::Cut { silently } => {
+            Step::Cut(resets) => {
                 for tcp in &mut self.connections {
                     tcp.cut = true;
-                    tcp.to.iter_mut().for_each(VecDeque::clear);
-                    if !silently {
-                        tcp.to
-                            .iter_mut()
-                            .for_each(|to| to.push_back((self.now, ConnectionEvent::Closed)));
-                    }
+                    tcp.to =
+                        [(); 2].map(|()| resets.then_some((self.now, RESET)).into_iter().collect());
                 }
             }
-            Event::Restart { host, silently } => {
+            Step::Restart(host, resets) => {
                 for tcp in &mut self.connections {
                     tcp.to[host].clear();
-                    if tcp.ends[host].take().is_some() && !silently {
-                        tcp.to[1 - host].push_back((self.now, ConnectionEvent::Closed));
+                    if tcp.ends[host].take().is_some() && resets {
+                        tcp.to[1 - host].push_back((self.now, RESET));
                     }
                 }
-                let boot = self.hosts[host].boot + 1;
-                self.hosts[host] = Node::new(host, boot, self.now);
+                self.hosts[host] = Node::new(host, self.hosts[host].boot + 1, self.now);
             }
-            Event::Slow { ms } => self.max_latency_ms = ms,
-            Event::Down { ms } => self.down_until = self.now + Duration::from_millis(ms),
-            Event::Sleep { host, seconds } => {
+            Step::MaxLatencyMs(ms) => self.max_latency_ms = ms,
+            Step::OutageMs(ms) => self.down_until = self.now + Duration::from_millis(ms),
+            Step::SuspendSeconds(host, seconds) => {
                 self.hosts[host].asleep_until = self.now + Duration::from_secs(seconds);
             }
         }
@@ -187,7 +148,8 @@ impl World {
     }
 
     fn next(&self) -> Duration {
-        let is_sending = |host: &Node| host.asleep_until <= self.now && !host.outbound.is_empty();
+        let is_sending =
+            |host: &Node| host.asleep_until <= self.now && !host.sas.outbound.is_empty();
         let mut deadline = Duration::MAX;
         if self.hosts.iter().any(is_sending) {
             deadline = self.next_packets;
@@ -225,27 +187,13 @@ impl World {
         }
     }
 
-    fn deliver(&mut self, host: usize, tcp: usize, event: ConnectionEvent) {
-        let (now, keyring, tcp) =
-            (self.now, &mut self.hosts[host].keyring, &mut self.connections[tcp]);
-        let mut bytes = [0; 32];
-        bytes[..8].copy_from_slice(&tcp.secret.to_be_bytes());
-        let secret = Secret(Zeroizing::new(bytes));
-        if let ConnectionEvent::Accepted = event {
-            let conn = keyring.next_connection_id();
-            tcp.ends[host] = Some(conn);
-            let from = Fingerprint([if host == 0 { 9 } else { 1 }; 32]);
-            return keyring.accepted(conn, from, secret, now);
+    fn deliver(&mut self, host: usize, tcp: usize, event: Event) {
+        let (keyring, end) = (&mut self.hosts[host].keyring, &mut self.connections[tcp].ends[host]);
+        if let Event::Accepted(..) = event {
+            *end = Some(keyring.next_connection_id());
         }
-        let Some(conn) = tcp.ends[host] else { return };
-        match event {
-            ConnectionEvent::Connected => keyring.connected(conn, secret, now),
-            ConnectionEvent::Message(message) => keyring.received(conn, message, now),
-            ConnectionEvent::Closed => {
-                tcp.ends[host] = None;
-                keyring.closed(conn, KeyExchangeError::Broken, now);
-            }
-            ConnectionEvent::Accepted => {}
+        if let Some(conn) = if let Event::Closed(_) = event { end.take() } else { *end } {
+            keyring.handle_event(conn, event, self.now);
         }
     }
 
@@ -254,10 +202,10 @@ impl World {
             match action {
                 Action::Connect { conn, .. } => self.connect(host, conn),
                 Action::Send { conn, message } => {
-                    self.transmit(host, conn, ConnectionEvent::Message(message))
+                    self.transmit(host, conn, Event::Received(message))
                 }
                 Action::Close(conn) => {
-                    self.transmit(host, conn, ConnectionEvent::Closed);
+                    self.transmit(host, conn, RESET);
                     let ends = self.connections.iter_mut().map(|tcp| &mut tcp.ends[host]);
                     ends.filter(|end| **end == Some(conn)).for_each(|end| *end = None);
                 }
@@ -266,10 +214,7 @@ impl World {
                     let due = last.max(self.now + self.delay(MAX_APPLY_DELAY_MS));
                     self.hosts[host].commands.push_back((due, commands, conn));
                 }
-                Action::LogFailure { .. }
-                | Action::LogExpiry(_)
-                | Action::LogUdpFallback(_)
-                | Action::LogRecovery(_) => {}
+                _ => {}
             }
         }
     }
@@ -280,19 +225,18 @@ impl World {
         ends[host] = Some(conn);
         let reply_time = self.now + self.delay(self.max_latency_ms);
         if self.down_until > self.now {
-            to[host].push_back((reply_time, ConnectionEvent::Closed));
+            to[host].push_back((reply_time, RESET));
         } else if self.hosts[1 - host].asleep_until <= self.now {
-            to[host].push_back((reply_time, ConnectionEvent::Connected));
-            to[1 - host].push_back((
-                reply_time + self.delay(self.max_latency_ms),
-                ConnectionEvent::Accepted,
-            ));
+            let seed = xorshift(&mut self.random);
+            let accept_time = reply_time + self.delay(self.max_latency_ms);
+            to[host].push_back((reply_time, Event::Connected(secret(seed))));
+            to[1 - host]
+                .push_back((accept_time, Event::Accepted(FINGERPRINTS[host], secret(seed))));
         }
-        let secret = xorshift(&mut self.random);
-        self.connections.push(Connection { cut: false, secret, ends, to });
+        self.connections.push(Connection { cut: false, ends, to });
     }
 
-    fn transmit(&mut self, host: usize, conn: ConnectionId, event: ConnectionEvent) {
+    fn transmit(&mut self, host: usize, conn: ConnectionId, event: Event) {
         let arrival = self.now + self.delay(self.max_latency_ms);
         let tcp = self.connections.iter_mut().find(|tcp| tcp.ends[host] == Some(conn));
         if let Some(tcp) = tcp.filter(|tcp| !tcp.cut) {
@@ -305,68 +249,38 @@ impl World {
         while let Some((_, commands, conn)) =
             self.hosts[host].commands.pop_front_if(|(at, ..)| *at <= self.now)
         {
-            commands.into_iter().for_each(|command| self.command(host, command));
-            if let Some(conn) = conn {
-                self.hosts[host].keyring.applied(conn, self.now);
+            let Node { keyring, boot, sas, .. } = &mut self.hosts[host];
+            for command in &commands {
+                sas.apply(command, &mut self.used_keys);
+                if let Command::InstallInbound(Sa { spi, material, .. }) = command {
+                    self.installed_in_boot.insert((host, *spi, material.bytes().into()), *boot);
+                }
             }
+            conn.inspect(|conn| keyring.handle_event(*conn, Event::Applied, self.now));
             self.execute_actions(host);
         }
     }
 
-    fn command(&mut self, host: usize, command: Command) {
-        match command {
-            Command::InstallInbound(sa) => {
-                let material = self.material(&sa);
-                self.installed_in_boot.insert((host, sa.spi, material), self.hosts[host].boot);
-                let previous = self.hosts[host].inbound.insert(sa.spi, material);
-                assert_eq!(previous, None, "an SPI that is in use");
-            }
-            Command::InstallOutbound(sa) => {
-                let (spi, material, sequence_number) = (sa.spi, self.material(&sa), 0);
-                let outbound = Outbound { spi, material, sequence_number };
-                self.hosts[host].outbound.insert(sa.worker.0, outbound);
-            }
-            Command::Remove { direction: Direction::Inbound, spi, .. } => {
-                assert!(self.hosts[host].inbound.remove(&spi).is_some());
-            }
-            Command::Remove { direction: Direction::Outbound, worker, spi, .. } => {
-                let outbound = self.hosts[host].outbound.remove(&worker.0);
-                assert_eq!(outbound.map(|outbound| outbound.spi), Some(spi));
-            }
-        }
+    /// A host that resumes has a second to notice that its SAs have expired.
+    fn is_awake(&self, host: usize) -> bool {
+        self.hosts[host].asleep_until + Duration::from_secs(1) <= self.now
     }
 
-    fn material(&mut self, sa: &Sa) -> usize {
-        let number = self.materials.len();
-        let bytes = [sa.material.key(), &sa.material.salt()].concat();
-        *self.materials.entry(bytes).or_insert(number)
-    }
-
-    /// Sends a packet from each worker, and checks that no nonce repeats.
+    /// Sends a packet from each worker.
     fn send(&mut self, host: usize) {
-        // A host that resumes has a second to notice that its SAs have expired.
-        let is_awake = self.hosts[host].asleep_until + Duration::from_secs(1) <= self.now;
-        for outbound in self.hosts[host].outbound.values_mut().filter(|_| is_awake) {
-            outbound.sequence_number += 1;
-            let Outbound { spi, material, sequence_number } = *outbound;
-            assert!(self.nonces.insert((material, sequence_number)), "a nonce was reused");
-            let (arrives, to) = (self.now + PACKET_LATENCY, 1 - host);
-            self.packets.push_back(Packet { arrives, to, spi, material });
-        }
+        let (arrives, to, is_awake) = (self.now + PACKET_LATENCY, 1 - host, self.is_awake(host));
+        let sas = self.hosts[host].sas.outbound.values().filter(|_| is_awake).cloned();
+        self.packets.extend(sas.map(|(spi, key)| Packet { arrives, to, spi, key }));
     }
 
     /// Checks that each packet finds its SA, unless the receiver has restarted or is suspended.
     fn receive(&mut self) {
         while let Some(packet) = self.packets.pop_front_if(|packet| packet.arrives <= self.now) {
-            let Packet { to, spi, material, .. } = packet;
-            let host = &self.hosts[to];
-            let boot = self
-                .installed_in_boot
-                .get(&(to, spi, material))
-                .expect("the inbound SA was installed");
-            if *boot == host.boot && host.asleep_until + Duration::from_secs(1) <= self.now {
-                assert_eq!(host.inbound.get(&spi), Some(&material), "host {to} has removed {spi}");
-            }
+            let Packet { to, spi, key, .. } = packet;
+            let is_present = self.hosts[to].sas.inbound.get(&spi) == Some(&key);
+            let boot = self.installed_in_boot.get(&(to, spi, key)).expect("the SA was installed");
+            let is_required = *boot == self.hosts[to].boot && self.is_awake(to);
+            assert!(is_present || !is_required, "host {to} has removed {spi}");
         }
     }
 
@@ -374,20 +288,8 @@ impl World {
         Duration::from_micros(xorshift(&mut self.random) % (max_ms * 1000))
     }
 
-    /// Checks that every worker has an outbound SA, and that the peer has the matching inbound SA.
-    fn check_sas_match(&self) -> Result<(), String> {
-        for (index, host) in self.hosts.iter().enumerate() {
-            let peer = &self.hosts[1 - index];
-            if host.outbound.len() != usize::from(WORKERS[index]) {
-                return Err(format!("host {index} sends with {} SAs", host.outbound.len()));
-            }
-            for outbound in host.outbound.values() {
-                if peer.inbound.get(&outbound.spi) != Some(&outbound.material) {
-                    return Err(format!("host {index} sends with {}", outbound.spi));
-                }
-            }
-        }
-        Ok(())
+    fn sas_match(&self) -> bool {
+        SaTable::are_matching(self.hosts.each_ref().map(|host| &host.sas))
     }
 }
 
@@ -402,75 +304,66 @@ fn xorshift(state: &mut u64) -> u64 {
     *state
 }
 
-fn event() -> impl Strategy<Value = Event> {
-    let host = || 0..2usize;
+fn rekey() -> impl Strategy<Value = Step> {
+    prop::option::of(0..2usize).prop_map(Step::Rekey)
+}
+
+fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
-        6 => (1..3000u64).prop_map(|ms| Event::Advance { ms }),
-        2 => (10_000..30_000u64).prop_map(|ms| Event::Advance { ms }),
-        2 => (any::<bool>(), host()).prop_map(|(both, host)| Event::Renew { both, host }),
-        2 => prop_oneof![1..50u64, 1000..6000u64].prop_map(|ms| Event::Slow { ms }),
+        6 => (1..3000u64).prop_map(Step::AdvanceMs),
+        2 => (10_000..30_000u64).prop_map(Step::AdvanceMs),
+        2 => rekey(),
+        2 => prop_oneof![1..50u64, 1000..6000u64].prop_map(Step::MaxLatencyMs),
         6 => fault(),
     ]
 }
 
-fn fault() -> impl Strategy<Value = Event> {
-    let host = || 0..2usize;
+fn fault() -> impl Strategy<Value = Step> {
+    let seconds = prop_oneof![1..100u64, Just(600)];
     prop_oneof![
-        any::<bool>().prop_map(|silently| Event::Cut { silently }),
-        (host(), any::<bool>()).prop_map(|(host, silently)| Event::Restart { host, silently }),
-        (host(), prop_oneof![1..100u64, Just(600)])
-            .prop_map(|(host, seconds)| Event::Sleep { host, seconds }),
+        any::<bool>().prop_map(Step::Cut),
+        (0..2usize, any::<bool>()).prop_map(|(host, resets)| Step::Restart(host, resets)),
+        (0..2usize, seconds).prop_map(|(host, seconds)| Step::SuspendSeconds(host, seconds)),
     ]
 }
 
 /// A fault during a key exchange, followed by a period in which connections fail.
-fn interruption() -> impl Strategy<Value = Vec<Event>> {
-    (any::<bool>(), 0..2usize, 1..1000u64, fault(), 1..60_000u64).prop_map(
-        |(both, host, ms, fault, down)| {
-            vec![
-                Event::Renew { both, host },
-                Event::Advance { ms },
-                Event::Down { ms: down },
-                fault,
-                Event::Advance { ms: down },
-            ]
-        },
-    )
+fn interruption() -> impl Strategy<Value = Vec<Step>> {
+    (rekey(), 1..1000u64, fault(), 1..60_000u64).prop_map(|(rekey, ms, fault, outage)| {
+        vec![rekey, Step::AdvanceMs(ms), Step::OutageMs(outage), fault, Step::AdvanceMs(outage)]
+    })
 }
 
-fn history() -> impl Strategy<Value = Vec<Event>> {
-    let part = prop_oneof![event().prop_map(|event| vec![event]), interruption()];
+fn history() -> impl Strategy<Value = Vec<Step>> {
+    let part = prop_oneof![step().prop_map(|step| vec![step]), interruption()];
     prop::collection::vec(part, 0..20).prop_map(|parts| parts.concat())
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Until then no nonce repeats, and no packet arrives without its SA except after a restart.
+    /// Until then no key is reused, and no packet arrives without its SA except after a restart.
     #[test]
-    fn hosts_converge_on_matching_sas_after_any_faults(
-        seed: u64,
-        events in history(),
-    ) {
+    fn hosts_converge_on_matching_sas_after_any_faults(seed: u64, steps in history()) {
         let mut world = World::new(seed);
-        events.into_iter().for_each(|event| world.inject(event));
+        steps.into_iter().for_each(|step| world.inject(step));
         let resume_time = world.hosts.iter().map(|host| host.asleep_until).max().unwrap_or_default();
         // Waits until both hosts have resumed. The other host keeps sending.
         world.advance(resume_time.saturating_sub(world.now));
         world.max_latency_ms = 10;
         world.down_until = Duration::ZERO;
         world.advance(Duration::from_secs(60));
-        prop_assert_eq!(world.check_sas_match(), Ok(()));
+        prop_assert!(world.sas_match());
         // Rekeying continues, and old SAs do not accumulate.
         world.advance(5 * REKEY_INTERVAL);
-        prop_assert_eq!(world.check_sas_match(), Ok(()));
+        prop_assert!(world.sas_match());
         while world.hosts.iter().any(|host| !host.commands.is_empty()) {
             world.advance(Duration::from_millis(1));
         }
         for (index, host) in world.hosts.iter().enumerate() {
             let limit = 3 * usize::from(WORKERS[1 - index]);
-            prop_assert!(host.inbound.len() <= limit, "{} inbound SAs", host.inbound.len());
-            prop_assert_eq!(host.inbound.len(), host.keyring.status(world.now)[0].inbound);
+            prop_assert!(host.sas.inbound.len() <= limit, "{} inbound SAs", host.sas.inbound.len());
+            prop_assert_eq!(host.sas.inbound.len(), host.keyring.status(world.now)[0].inbound);
         }
     }
 }
@@ -479,12 +372,12 @@ proptest! {
 fn peer_suspended_for_days_rekeys_on_resume() {
     let mut world = World::new(67);
     world.advance(Duration::from_secs(5));
-    assert_eq!(world.check_sas_match(), Ok(()));
-    world.inject(Event::Sleep { host: 1, seconds: 3 * 86_400 });
+    assert!(world.sas_match());
+    world.inject(Step::SuspendSeconds(1, 3 * 86_400));
     world.advance(Duration::from_secs(3 * 86_400));
-    assert!(world.check_sas_match().is_err(), "the other host's SAs have expired");
+    assert!(!world.sas_match(), "the other host's SAs have expired");
     world.advance(Duration::from_secs(1));
-    assert_eq!(world.check_sas_match(), Ok(()));
+    assert!(world.sas_match());
 }
 
 /// The exchange does not wait for any timer of the other host.
@@ -493,8 +386,8 @@ fn restarted_host_negotiates_sas_immediately() {
     for host in [0, 1] {
         let mut world = World::new(257);
         world.advance(Duration::from_secs(5));
-        world.inject(Event::Restart { host, silently: true });
+        world.inject(Step::Restart(host, false));
         world.advance(Duration::from_millis(6 * 10 + 3 * MAX_APPLY_DELAY_MS));
-        assert_eq!(world.check_sas_match(), Ok(()));
+        assert!(world.sas_match());
     }
 }
