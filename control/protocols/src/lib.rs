@@ -14,6 +14,7 @@
 //! The `switch` crate starts them and compiles their results into the forwarding tables.
 #![forbid(unsafe_code)]
 
+mod deadlines;
 pub mod dns;
 pub mod health;
 pub mod host_stack;
@@ -21,4 +22,6 @@ pub mod nexthop;
 pub mod path_probe;
 pub mod pmtu;
 pub mod snooping;
+#[cfg(test)]
+mod testing;
 mod udp;

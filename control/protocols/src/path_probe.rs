@@ -162,17 +162,7 @@ impl Path {
         })?;
         let (source, ethertype) = (self.local?, ethernet::ARP.into());
         let header = ethernet::Header { destination: remote.mac, source, ethertype };
-        let request = arp::Packet {
-            hardware_type: 1.into(),
-            protocol_type: ethernet::IPV4.into(),
-            hardware_length: 6,
-            protocol_length: 4,
-            operation: arp::REQUEST.into(),
-            sender_hardware_address: source,
-            sender_protocol_address: Ipv4Addr::UNSPECIFIED.octets(),
-            target_hardware_address: MacAddr::default(),
-            target_protocol_address: target.octets(),
-        };
+        let request = arp::Packet::request(source, Ipv4Addr::UNSPECIFIED, target);
         Some([header.as_bytes(), request.as_bytes()].concat())
     }
 }
@@ -260,9 +250,6 @@ impl Progress {
 mod tests {
     use std::fmt::Write;
 
-    use config::Config;
-    use model::{Desired, Inventory};
-
     use super::*;
 
     const LOCAL: &str = "[[port]]\nnetwork = \"far\"\nname = \"a\"\nkind = \"memory\"\n";
@@ -278,8 +265,7 @@ mod tests {
             let remote = format!("peer = \"p{number}\"\naddress = \"10.7.{high}.{low}\"");
             writeln!(text, "[[peer]]\n{peer}\n[[remote]]\nnetwork = \"far\"\n{remote}").unwrap();
         }
-        let (desired, _) = Desired::new(&Config::parse(&text, "test").unwrap(), &[]);
-        Path::all(Inventory::default().plan(&desired, Duration::ZERO).unwrap().next.model())
+        Path::all(&crate::testing::model_of(&text))
     }
 
     /// Runs probes against peers that answer the greetings for which `passes` is true.

@@ -6,7 +6,7 @@
 //! the delay is short enough to reach all upstreams before the client times out, and a slow upstream
 //! can still answer after the next one has been queried.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::hash::Hash;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -16,6 +16,7 @@ use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode}
 use super::answer::Random;
 use super::cache::{Cache, Key};
 use super::message::{MAX_UDP_PAYLOAD, Request, Response};
+use crate::deadlines::Deadlines;
 
 const RETRANSMIT_INTERVAL: Duration = Duration::from_secs(1);
 /// Wait for an upstream before the next one is queried; it covers one retransmission.
@@ -37,7 +38,7 @@ pub struct Forwarder<C, W> {
     in_flight: HashMap<u64, InFlightQuery<C, W>>,
     by_key: HashMap<Key, u64>,
     /// The next timer of each query.
-    timers: BTreeSet<(Duration, u64)>,
+    timers: Deadlines<u64>,
     /// The number of pending queries of each client.
     clients: HashMap<C, usize>,
     waiting: usize,
@@ -57,7 +58,6 @@ struct InFlightQuery<C, W> {
     started: usize,
     waiting: Vec<(C, W)>,
     started_at: Duration,
-    due: Duration,
 }
 
 /// Transaction id and EDNS setting of a query to one upstream.
@@ -158,10 +158,8 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
             waiting: vec![(client, waiter)],
             started: 0,
             started_at: now,
-            due: now,
         };
-        query.advance(now);
-        self.timers.insert((query.due, self.last_number));
+        self.timers.set(self.last_number, Some(query.advance(now)));
         self.in_flight.insert(self.last_number, query);
         QueryOutcome::Begun(self.last_number)
     }
@@ -228,22 +226,18 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
 
     /// The time of the next timer.
     pub fn due(&self) -> Option<Duration> {
-        self.timers.first().map(|(due, _)| *due)
+        self.timers.earliest()
     }
 
     /// Returns the timers that have expired.
     pub fn tend(&mut self, now: Duration) -> Vec<QueryTimer<W>> {
         let mut expired = Vec::new();
-        while let Some(&(due, number)) = self.timers.first()
-            && due <= now
-        {
-            self.timers.pop_first();
+        while let Some(number) = self.timers.pop_expired(now) {
             let Some(query) = self.in_flight.get_mut(&number) else { continue };
             if now >= query.deadline() {
                 expired.push(QueryTimer::Over(number, self.finish(number)));
             } else {
-                query.advance(now);
-                self.timers.insert((query.due, number));
+                self.timers.set(number, Some(query.advance(now)));
                 expired.push(QueryTimer::Again(number));
             }
         }
@@ -253,7 +247,7 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
     fn finish(&mut self, number: u64) -> Vec<W> {
         let Some(query) = self.in_flight.remove(&number) else { return Vec::new() };
         self.by_key.remove(&query.key);
-        self.timers.remove(&(query.due, number));
+        self.timers.set(number, None);
         self.waiting -= query.waiting.len();
         let mut waiters = Vec::with_capacity(query.waiting.len());
         for (client, waiter) in query.waiting {
@@ -272,13 +266,13 @@ impl<C, W> InFlightQuery<C, W> {
         self.started_at.saturating_add(QUERY_TIMEOUT)
     }
 
-    /// Starts the upstreams that are due, and sets the next timer.
-    fn advance(&mut self, now: Duration) {
+    /// Starts the upstreams that are due, and returns the time of the next timer.
+    fn advance(&mut self, now: Duration) -> Duration {
         while self.next_start().is_some_and(|start| start <= now) {
             self.started += 1;
         }
         let due = now.saturating_add(RETRANSMIT_INTERVAL).min(self.deadline());
-        self.due = self.next_start().map_or(due, |start| start.min(due));
+        self.next_start().map_or(due, |start| start.min(due))
     }
 
     /// When the next upstream is started if no earlier one fails; `None` if all have been.

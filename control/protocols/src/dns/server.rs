@@ -97,6 +97,7 @@ impl Server {
         // Use at most an eighth of the descriptor limit; ports need the rest.
         let max_files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
         let max_in_flight = max_files.and_then(|files| usize::try_from(files / 8).ok());
+        let max_in_flight = max_in_flight.unwrap_or(MAX_IN_FLIGHT).clamp(16, MAX_IN_FLIGHT);
         Self {
             poll,
             commands,
@@ -105,9 +106,7 @@ impl Server {
             zones: Zones::default(),
             listeners: NetnsListeners::default(),
             connections: HashMap::new(),
-            forwarder: Forwarder::new(
-                max_in_flight.unwrap_or(MAX_IN_FLIGHT).clamp(16, MAX_IN_FLIGHT),
-            ),
+            forwarder: Forwarder::new(max_in_flight),
             sockets: Sockets::default(),
             system: SystemResolvers::default(),
             host_servers: HostServers::default(),
@@ -236,7 +235,7 @@ impl Server {
     ) {
         self.counters.questions.add(1);
         let transport = match to {
-            Recipient::Gateway(visitor) => visitor.route.carrier(),
+            Recipient::Gateway(client) => client.route.carrier(),
             Recipient::Datagram(..) => QueryTransport::Datagram(MAX_UDP_PAYLOAD),
             Recipient::Connection(_) => QueryTransport::Stream,
         };

@@ -70,11 +70,8 @@ impl Sockets {
             return Ok(());
         }
         let mut stream = TcpStream::connect(address)?;
-        registry.register(
-            &mut stream,
-            self.next_token(),
-            Interest::READABLE | Interest::WRITABLE,
-        )?;
+        let interest = Interest::READABLE | Interest::WRITABLE;
+        registry.register(&mut stream, self.next_token(), interest)?;
         let mut connection = DnsConnection::new(stream);
         connection.send(message)?;
         self.insert(key, Socket::Stream(connection));

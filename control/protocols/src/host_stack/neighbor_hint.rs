@@ -8,85 +8,39 @@
 use std::net::{IpAddr, Ipv6Addr};
 
 use dataplane::ids::MacAddr;
+use dataplane::wire::{arp, ethernet};
 use smoltcp::phy::ChecksumCapabilities;
 use smoltcp::wire::{
-    ArpOperation, ArpPacket, ArpRepr, EthernetAddress, EthernetFrame, EthernetProtocol,
-    Icmpv6Packet, Icmpv6Repr, IpProtocol, Ipv6Packet, Ipv6Repr, NdiscNeighborFlags, NdiscRepr,
+    EthernetAddress, Icmpv6Packet, Icmpv6Repr, IpProtocol, IpRepr, NdiscNeighborFlags, NdiscRepr,
 };
+use zerocopy::IntoBytes;
 
-/// Size of the larger frame: Ethernet, IPv6, and an advertisement with its option.
-const MAX_FRAME_LEN: usize = 14 + 40 + 32;
-
-/// A synthetic frame that announces a sender's MAC address.
-pub(super) struct NeighborHint {
-    bytes: [u8; MAX_FRAME_LEN],
-    len: usize,
-}
-
-impl NeighborHint {
-    /// A hint that `address` is at `mac`, addressed to the gateway at `local`; `None` if the IP
-    /// versions differ.
-    pub(super) fn new(
-        mac: EthernetAddress,
-        address: IpAddr,
-        local_mac: MacAddr,
-        local: IpAddr,
-    ) -> Option<Self> {
-        let mut hint = Self { bytes: [0; MAX_FRAME_LEN], len: 0 };
-        let local_mac = EthernetAddress(local_mac.0);
-        let mut frame = EthernetFrame::new_unchecked(&mut hint.bytes[..]);
-        frame.set_src_addr(mac);
-        frame.set_dst_addr(local_mac);
-        let payload_len = match (address, local) {
-            (IpAddr::V4(address), IpAddr::V4(local)) => {
-                frame.set_ethertype(EthernetProtocol::Arp);
-                let reply = ArpRepr::EthernetIpv4 {
-                    operation: ArpOperation::Reply,
-                    source_hardware_addr: mac,
-                    source_protocol_addr: address,
-                    target_hardware_addr: local_mac,
-                    target_protocol_addr: local,
-                };
-                reply.emit(&mut ArpPacket::new_unchecked(frame.payload_mut()));
-                reply.buffer_len()
-            }
-            (IpAddr::V6(address), IpAddr::V6(local)) => {
-                frame.set_ethertype(EthernetProtocol::Ipv6);
-                write_advertisement(frame.payload_mut(), mac, address, local)
-            }
-            _ => return None,
-        };
-        hint.len = EthernetFrame::<&[u8]>::header_len() + payload_len;
-        Some(hint)
-    }
-
-    pub(super) fn frame(&self) -> &[u8] {
-        &self.bytes[..self.len]
-    }
-}
-
-/// Writes a neighbour advertisement, and returns its length.
-fn write_advertisement(
-    bytes: &mut [u8],
-    mac: EthernetAddress,
-    address: Ipv6Addr,
-    local: Ipv6Addr,
-) -> usize {
-    let advertisement = Icmpv6Repr::Ndisc(NdiscRepr::NeighborAdvert {
-        flags: NdiscNeighborFlags::OVERRIDE,
-        target_addr: address,
-        lladdr: Some(mac.into()),
-    });
-    let ip = Ipv6Repr {
-        src_addr: address,
-        dst_addr: local,
-        next_header: IpProtocol::Icmpv6,
-        payload_len: advertisement.buffer_len(),
-        hop_limit: 255,
+/// A frame from a sender to the gateway that announces the sender's addresses; `None` if the IP versions
+/// differ.
+pub(super) fn neighbor_hint(
+    sender: (MacAddr, IpAddr),
+    gateway: (MacAddr, IpAddr),
+) -> Option<Vec<u8>> {
+    let (source, destination) = (sender.0, gateway.0);
+    let (ethertype, packet) = match (sender.1, gateway.1) {
+        (IpAddr::V4(from), IpAddr::V4(to)) => {
+            let reply = arp::Packet::request(destination, to, from).reply(source);
+            (ethernet::ARP, reply.as_bytes().to_vec())
+        }
+        (IpAddr::V6(from), IpAddr::V6(to)) => (ethernet::IPV6, advertisement(source, from, to)),
+        _ => return None,
     };
-    let mut packet = Ipv6Packet::new_unchecked(bytes);
-    ip.emit(&mut packet);
-    let mut icmp = Icmpv6Packet::new_unchecked(packet.payload_mut());
-    advertisement.emit(&address, &local, &mut icmp, &ChecksumCapabilities::default());
-    ip.buffer_len() + ip.payload_len
+    let header = ethernet::Header { destination, source, ethertype: ethertype.into() };
+    Some([header.as_bytes(), &packet].concat())
+}
+
+fn advertisement(mac: MacAddr, from: Ipv6Addr, to: Ipv6Addr) -> Vec<u8> {
+    let (flags, lladdr) = (NdiscNeighborFlags::OVERRIDE, Some(EthernetAddress(mac.0).into()));
+    let icmp = Icmpv6Repr::Ndisc(NdiscRepr::NeighborAdvert { flags, target_addr: from, lladdr });
+    let ip = IpRepr::new(from.into(), to.into(), IpProtocol::Icmpv6, icmp.buffer_len(), 255);
+    let (mut packet, checksums) = (vec![0; ip.buffer_len()], ChecksumCapabilities::default());
+    ip.emit(&mut packet[..], &checksums);
+    let mut message = Icmpv6Packet::new_unchecked(&mut packet[ip.header_len()..]);
+    icmp.emit(&from, &to, &mut message, &checksums);
+    packet
 }

@@ -1,7 +1,6 @@
 //! The host stack's state for one network: filters and rate-limits punted frames, then feeds them
 //! to a smoltcp interface. Runs on the host thread.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use dataplane::drops::{BAD_OFFLOAD, HANDOFF_FULL, Reason};
@@ -19,7 +18,7 @@ use smoltcp::wire::{EthernetAddress, IpCidr};
 
 use super::control_messages::ControlTap;
 use super::filter::{self, FrameInfo};
-use super::neighbor_hint::NeighborHint;
+use super::neighbor_hint::neighbor_hint;
 use super::phy::{Phy, StackOutput};
 use super::quota::{Class, Quotas};
 use super::{Counters, GatewayConfig};
@@ -28,11 +27,11 @@ mod dns_relay;
 mod dns_streams;
 mod probes;
 
-pub(super) use dns_relay::PORT as DNS_PORT;
 use dns_streams::Streams;
 pub use probes::HealthWatch;
 use probes::Probes;
 
+pub(super) const DNS_PORT: u16 = 53;
 /// Fragment reassembly timeout. It is short because senders are on-link and only a few datagrams
 /// can be pending.
 const REASSEMBLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -128,9 +127,9 @@ impl Network {
         if !self.quotas.admits(info.class, now) {
             return Err(drops::PUNT_LIMIT);
         }
-        let dns_address = self.dns_destination(&info, output);
-        if let Some(local) = dns_address.filter(|_| info.class == Class::DnsQuery)
-            && self.relay_udp_query(frame, local, output).is_some()
+        let dns_sockets = self.dns_sockets(&info, output);
+        if let Some(sockets) = dns_sockets.filter(|_| info.class == Class::DnsQuery)
+            && self.relay_udp_query(frame, &info, sockets, output).is_some()
         {
             return Ok(());
         }
@@ -140,10 +139,10 @@ impl Network {
         let ip_stack =
             self.ip_stack.get_or_insert_with(|| IpStack::new(&self.config, &mut phy, now));
         if let Some(hint) = &hint {
-            ip_stack.deliver(hint.frame(), &mut phy, now);
+            ip_stack.deliver(hint, &mut phy, now);
         }
-        if let Some(local) = dns_address {
-            self.streams.listen(local, &info, &mut ip_stack.sockets, phy.output, time.into());
+        if let Some(sockets) = dns_sockets {
+            self.streams.listen(sockets, &info, &mut ip_stack.sockets, phy.output, time.into());
         }
         ip_stack.deliver(frame, &mut phy, now);
         ip_stack.send(&mut phy, now);
@@ -178,11 +177,9 @@ impl Network {
         due.into_iter().chain(other_timers.map(Nanos::from)).min()
     }
 
-    fn neighbor_hint(&self, info: FrameInfo) -> Option<NeighborHint> {
-        let address = info.address?;
-        let mut local = self.config.addresses.iter().map(IpNet::addr);
-        let local = local.find(|local: &IpAddr| local.is_ipv4() == address.is_ipv4())?;
-        NeighborHint::new(info.mac, address, self.config.mac, local)
+    fn neighbor_hint(&self, info: FrameInfo<'_>) -> Option<Vec<u8>> {
+        let ([source, _], mut local) = (info.addresses?, self.config.addresses.iter());
+        local.find_map(|net| neighbor_hint((info.mac, source), (self.config.mac, net.addr())))
     }
 }
 

@@ -91,17 +91,9 @@ impl NextHopResolver {
     /// Creates a resolver for `device`, without peers. Routes are looked up from the address in
     /// `sources` that has the peer's IP version.
     pub fn new(device: String, sources: Vec<IpAddr>) -> Self {
-        Self {
-            device,
-            sources,
-            link: None,
-            links: BTreeMap::new(),
-            peers: BTreeMap::new(),
-            addresses: BTreeSet::new(),
-            gateways: BTreeMap::new(),
-            pending: PendingLookups { everything: true, ..PendingLookups::default() },
-            dirty: BTreeSet::new(),
-        }
+        let (link, links, peers, addresses, gateways, dirty) = Default::default();
+        let pending = PendingLookups { everything: true, ..PendingLookups::default() };
+        Self { device, sources, link, links, peers, addresses, gateways, pending, dirty }
     }
 
     /// Adds a peer or changes its address. A new address discards its previous route.

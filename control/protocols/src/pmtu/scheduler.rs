@@ -1,7 +1,7 @@
 //! Schedules the path MTU searches of all peers and dispatches received ICMP messages to them. No
 //! I/O; the prober drives it.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::mem::replace;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -11,7 +11,8 @@ use netdev::icmp::{self, Message, Quote, Quoted};
 
 use super::search::{Limits, QuotedPacket, Search};
 use super::status::{Ignored, Status};
-use super::{Options, PathChange};
+use super::{Options, PathChange, Probe};
+use crate::deadlines::Deadlines;
 
 /// Confirmation probes per second, for all peers together: with more peers, each gets fewer.
 const MAX_CONFIRMATION_RATE: u32 = 1000;
@@ -32,7 +33,7 @@ pub(super) struct PathScheduler {
     identifier: u16,
     paths: HashMap<PortId, Path>,
     addresses: HashMap<IpAddr, PortId>,
-    due: BTreeSet<(Instant, PortId)>,
+    deadlines: Deadlines<PortId, Instant>,
     changed: VecDeque<PortId>,
     /// The time of the next new peer's first probe.
     next_start: Instant,
@@ -44,8 +45,6 @@ pub(super) struct PathScheduler {
 struct Path {
     address: IpAddr,
     search: Search,
-    /// This path's entry in [`PathScheduler::due`].
-    due: Instant,
     reported: PathChange,
     sent_bytes: u64,
     is_idle: bool,
@@ -53,16 +52,18 @@ struct Path {
 
 impl PathScheduler {
     pub(super) fn new(options: Options, identifier: u16, now: Instant) -> Self {
+        let (paths, addresses, deadlines, changed, ignored) = Default::default();
+        let (next_start, origin) = (now, now);
         Self {
             options,
             identifier,
-            paths: HashMap::new(),
-            addresses: HashMap::new(),
-            due: BTreeSet::new(),
-            changed: VecDeque::new(),
-            next_start: now,
-            origin: now,
-            ignored: Ignored::default(),
+            paths,
+            addresses,
+            deadlines,
+            changed,
+            next_start,
+            origin,
+            ignored,
         }
     }
 
@@ -72,29 +73,21 @@ impl PathScheduler {
         }
         self.remove(peer);
         // An address that moves between peers belongs to the new one.
-        if let Some(previous_peer) = self.addresses.insert(address, peer) {
-            self.remove_path(previous_peer);
-        }
+        self.peer(address).into_iter().for_each(|previous_peer| self.remove(previous_peer));
+        self.addresses.insert(address, peer);
         let start = self.next_start.max(now);
         self.next_start = start + START_SPACING;
         let search = Search::new(self.limits(), self.options.timing, start);
         let reported = PathChange { peer, mtu: search.mtu(), state: search.state() };
-        let due = search.due();
-        self.due.insert((due, peer));
-        self.paths
-            .insert(peer, Path { address, search, due, reported, sent_bytes: 0, is_idle: false });
+        self.deadlines.set(peer, Some(search.due()));
+        self.paths.insert(peer, Path { address, search, reported, sent_bytes: 0, is_idle: false });
     }
 
     pub(super) fn remove(&mut self, peer: PortId) {
-        if let Some(address) = self.remove_path(peer) {
-            self.addresses.remove(&address);
+        if let Some(path) = self.paths.remove(&peer) {
+            self.deadlines.set(peer, None);
+            self.addresses.remove(&path.address);
         }
-    }
-
-    fn remove_path(&mut self, peer: PortId) -> Option<IpAddr> {
-        let path = self.paths.remove(&peer)?;
-        self.due.remove(&(path.due, peer));
-        Some(path.address)
     }
 
     pub(super) fn set_mtu(&mut self, mtu: u16, now: Instant) {
@@ -138,7 +131,7 @@ impl PathScheduler {
     }
 
     pub(super) fn due(&self) -> Option<Instant> {
-        self.due.first().map(|(due, _)| *due)
+        self.deadlines.earliest()
     }
 
     /// The probes for the next peer that is due, with its address.
@@ -147,7 +140,7 @@ impl PathScheduler {
         now: Instant,
         random: &mut impl FnMut() -> u64,
     ) -> Option<(PortId, IpAddr, Vec<icmp::Probe>)> {
-        let &(_, peer) = self.due.first().filter(|(due, _)| *due <= now)?;
+        let peer = self.deadlines.pop_expired(now)?;
         let &Path { address, is_idle, .. } = self.paths.get(&peer)?;
         let (interval, identifier, origin) =
             (self.confirm_interval(is_idle), self.identifier, self.origin);
@@ -159,10 +152,8 @@ impl PathScheduler {
             }
             probes
         })?;
-        let probe = |probe: super::Probe| {
-            let super::Probe { size, sequence, token } = probe;
-            icmp::Probe { size, identifier, sequence, token }
-        };
+        let probe =
+            |Probe { size, sequence, token }| icmp::Probe { size, identifier, sequence, token };
         Some((peer, address, probes.into_iter().map(probe).collect()))
     }
 
@@ -181,16 +172,10 @@ impl PathScheduler {
                 }
             }
             Ok(Message::TooBig { mtu, quote }) => {
-                let matched = self.match_quote(&quote).and_then(|(peer, quoted)| {
-                    self.with_search(peer, |search| search.too_big(quoted, mtu, now))
-                });
-                self.ignored.quotes += u64::from(matched.is_none());
+                self.on_error(&quote, |search, quoted| _ = search.too_big(quoted, mtu, now));
             }
             Ok(Message::Unreachable { quote, .. }) => {
-                let matched = self.match_quote(&quote);
-                let matched =
-                    matched.and_then(|(peer, _)| self.with_search(peer, Search::unreachable));
-                self.ignored.quotes += u64::from(matched.is_none());
+                self.on_error(&quote, |search, _| search.unreachable())
             }
             Err(icmp::Ignored::Quote) => self.ignored.quotes += 1,
             Err(_) => self.ignored.damaged += 1,
@@ -208,15 +193,22 @@ impl PathScheduler {
         None
     }
 
-    /// The peer and packet that an ICMP error quotes, if this host sent that packet.
-    fn match_quote(&self, quote: &Quote) -> Option<(PortId, QuotedPacket)> {
-        let peer = self.peer(quote.destination).filter(|_| quote.source == self.options.address)?;
-        match quote.quoted {
-            Quoted::Datagram { destination_port, .. } => (destination_port == self.options.port)
-                .then_some((peer, QuotedPacket::Datagram(quote.length))),
-            Quoted::Probe { identifier, sequence } => {
-                (identifier == self.identifier).then_some((peer, QuotedPacket::Probe(sequence)))
+    /// Passes an ICMP error to the search of the peer that it quotes, if this host sent that packet.
+    fn on_error(&mut self, quote: &Quote, handle: impl FnOnce(&mut Search, QuotedPacket)) {
+        let (is_own, quoted) = match quote.quoted {
+            Quoted::Datagram { destination_port, .. } => {
+                (destination_port == self.options.port, QuotedPacket::Datagram(quote.length))
             }
+            Quoted::Probe { identifier, sequence } => {
+                (identifier == self.identifier, QuotedPacket::Probe(sequence))
+            }
+        };
+        match self
+            .peer(quote.destination)
+            .filter(|_| is_own && quote.source == self.options.address)
+        {
+            Some(peer) => _ = self.with_search(peer, |search| handle(search, quoted)),
+            None => self.ignored.quotes += 1,
         }
     }
 
@@ -229,11 +221,7 @@ impl PathScheduler {
         let path = self.paths.get_mut(&peer)?;
         let old_state = (path.search.mtu(), path.search.state());
         let result = work(&mut path.search);
-        if path.due != path.search.due() {
-            self.due.remove(&(path.due, peer));
-            path.due = path.search.due();
-            self.due.insert((path.due, peer));
-        }
+        self.deadlines.set(peer, Some(path.search.due()));
         if old_state != (path.search.mtu(), path.search.state()) && !self.changed.contains(&peer) {
             self.changed.push_back(peer);
         }

@@ -72,14 +72,14 @@ pub struct Search {
     /// The reported MTU.
     mtu: u16,
     /// The smallest size known to fail; the device's MTU plus one if there is none.
-    high: u16,
-    /// The last value of `high` that was rechecked, or that needs no recheck.
-    settled: u16,
+    failing: u16,
+    /// The last value of `failing` that was rechecked, or that needs no recheck.
+    rechecked: u16,
     trial: Option<Trial>,
     due: Instant,
     raise_at: Instant,
     ignore_icmp_until: Option<Instant>,
-    /// Whether `high` comes only from an ICMP error about a datagram, which could be forged.
+    /// Whether `failing` comes only from an ICMP error about a datagram, which could be forged.
     is_unconfirmed: bool,
     confirmed: Option<Instant>,
     in_flight: ProbesInFlight,
@@ -93,8 +93,8 @@ impl Search {
             timing,
             state: State::Base,
             mtu: limits.most,
-            high: limits.most.saturating_add(1),
-            settled: 0,
+            failing: limits.most.saturating_add(1),
+            rechecked: 0,
             trial: None,
             due: now,
             raise_at: now + timing.raise,
@@ -186,7 +186,7 @@ impl Search {
             Some(trial) => {
                 trial.answered = trial.answered.max(size);
                 // The new round-trip time may shorten the timeout.
-                let due = self.due.min(trial.began + timeout);
+                let due = self.due.min(trial.sent_at + timeout);
                 self.due = if trial.is_answered() { now } else { due };
             }
             // A late reply from a peer that was considered down.
@@ -201,8 +201,8 @@ impl Search {
         let Some(trial) = &mut self.trial else { return };
         trial.refused = trial.refused.min(size);
         if trial.purpose == Purpose::Confirm && trial.rounds == 1 && size <= self.mtu {
-            self.high = self.high.min(size);
-            self.settled = self.high;
+            self.failing = self.failing.min(size);
+            self.rechecked = self.failing;
             // The probe was not sent, so there is no reply to wait for.
             self.due = now;
         } else if trial.is_answered() {
@@ -219,7 +219,7 @@ impl Search {
                 (self.in_flight.on_error(sequence).map_or(0, usize::from), true)
             }
         };
-        let upper_bound = if quotes_probe { self.high } else { self.mtu };
+        let upper_bound = if quotes_probe { self.failing } else { self.mtu };
         let plausible_mtu = u16::try_from(mtu)
             .ok()
             .filter(|&mtu| self.base() <= mtu && usize::from(mtu) < length && mtu < upper_bound);
@@ -249,7 +249,7 @@ impl Search {
             return;
         }
         self.limits.most = device_mtu;
-        (self.high, self.settled) = (device_mtu.saturating_add(1), 0);
+        (self.failing, self.rechecked) = (device_mtu.saturating_add(1), 0);
         // Until the peer has answered, the device's MTU is the best estimate.
         let is_optimistic = matches!(self.state, State::Base | State::Unanswered);
         self.mtu = if is_optimistic { device_mtu } else { self.mtu.clamp(self.base(), device_mtu) };
@@ -266,13 +266,13 @@ impl Search {
                 if is_raise_due {
                     // Forget an old ICMP error that no probe can confirm.
                     self.mtu = self.limits.most;
-                    self.high = self.limits.most.saturating_add(1);
+                    self.failing = self.limits.most.saturating_add(1);
                 }
                 self.start_trial(Purpose::Liveness, vec![MIN_SIZE], now);
             }
             State::Complete if is_raise_due && self.mtu < self.limits.most => {
-                self.high = self.limits.most.saturating_add(1);
-                self.settled = self.mtu + 1;
+                self.failing = self.limits.most.saturating_add(1);
+                self.rechecked = self.mtu + 1;
                 self.start_trial(Purpose::Raise, vec![self.mtu, self.mtu + 1], now);
             }
             _ => self.confirm(now),
@@ -301,7 +301,7 @@ impl Search {
             self.add_smaller();
         }
         let Some(trial) = &mut self.trial else { return Vec::new() };
-        (trial.rounds, trial.began) = (trial.rounds + 1, now);
+        (trial.rounds, trial.sent_at) = (trial.rounds + 1, now);
         let is_undecided = |size: &u16| trial.answered < *size && *size < trial.refused;
         let sizes: Vec<u16> = trial.sizes.iter().copied().filter(is_undecided).collect();
         self.due = now + self.in_flight.timeout(self.timing);
@@ -353,33 +353,33 @@ impl Search {
     }
 
     fn finish_recheck(&mut self, answered: u16, now: Instant, random: &mut impl FnMut() -> u64) {
-        self.settled = self.high;
+        self.rechecked = self.failing;
         let is_unconfirmed = std::mem::take(&mut self.is_unconfirmed);
-        if answered >= self.high {
+        if answered >= self.failing {
             self.mtu = answered;
-            self.high = self.limits.most.saturating_add(1);
+            self.failing = self.limits.most.saturating_add(1);
             self.ignore_icmp_until =
                 is_unconfirmed.then_some(now + DISTRUST_PERIOD).or(self.ignore_icmp_until);
         }
         self.advance(now, random);
     }
 
-    /// Lowers `high` to the smallest size that the trial lost above its largest answer.
+    /// Lowers `failing` to the smallest size that the trial lost above its largest answer.
     fn fail_above(&mut self, trial: &Trial) {
         let lost_size = trial.sizes.iter().copied().find(|&size| size > trial.answered);
         let high = lost_size.unwrap_or(u16::MAX).min(trial.refused);
-        if high < self.high {
-            (self.high, self.is_unconfirmed) = (high, false);
+        if high < self.failing {
+            (self.failing, self.is_unconfirmed) = (high, false);
         }
     }
 
     /// Searches above the reported MTU, which has just passed, or ends the search.
     fn advance(&mut self, now: Instant, random: &mut impl FnMut() -> u64) {
-        if self.high <= self.mtu {
-            self.high = self.limits.most.saturating_add(1);
+        if self.failing <= self.mtu {
+            self.failing = self.limits.most.saturating_add(1);
         }
-        let mut sizes = sizes::between(self.mtu, self.high);
-        let is_bound_known = self.high == self.settled || self.high > self.limits.most;
+        let mut sizes = sizes::between(self.mtu, self.failing);
+        let is_bound_known = self.failing == self.rechecked || self.failing > self.limits.most;
         if !sizes.is_empty() {
             sizes.insert(0, self.mtu);
             self.start_trial(Purpose::Raise, sizes, now);
@@ -391,7 +391,7 @@ impl Search {
             self.state = State::Complete;
             self.schedule_confirmation(now, random);
         } else {
-            self.start_trial(Purpose::Recheck, vec![self.mtu, self.high], now);
+            self.start_trial(Purpose::Recheck, vec![self.mtu, self.failing], now);
             self.state = State::Searching;
         }
     }
@@ -400,7 +400,7 @@ impl Search {
         (self.state, self.is_unconfirmed) = (state, false);
         if state == State::Error {
             self.mtu = self.base();
-            self.high = self.limits.most.saturating_add(1);
+            self.failing = self.limits.most.saturating_add(1);
         }
         self.schedule_confirmation(now, random);
     }
@@ -437,16 +437,16 @@ impl Search {
 
     /// Lowers the reported MTU at once, and starts a confirmation.
     fn lower_mtu(&mut self, mtu: u16, is_unconfirmed: bool, now: Instant) {
-        (self.mtu, self.high, self.is_unconfirmed) = (mtu, mtu + 1, is_unconfirmed);
+        (self.mtu, self.failing, self.is_unconfirmed) = (mtu, mtu + 1, is_unconfirmed);
         self.raise_at = now + self.timing.raise;
-        self.settled = if is_unconfirmed { 0 } else { self.high };
+        self.rechecked = if is_unconfirmed { 0 } else { self.failing };
         self.start_trial(Purpose::Confirm, vec![MIN_SIZE, mtu], now);
     }
 
     /// Probes exactly `mtu`, the link MTU from an ICMP error about a probe. It is at least the
     /// reported MTU.
     fn probe_link_mtu(&mut self, mtu: u16, now: Instant) {
-        (self.high, self.settled, self.is_unconfirmed) = (mtu + 1, mtu + 1, false);
+        (self.failing, self.rechecked, self.is_unconfirmed) = (mtu + 1, mtu + 1, false);
         self.start_trial(Purpose::Raise, vec![self.mtu, mtu], now);
     }
 }

@@ -12,7 +12,7 @@ pub(super) struct Trial {
     pub(super) sizes: Vec<u16>,
     pub(super) rounds: u8,
     /// When the last round was sent.
-    pub(super) began: Instant,
+    pub(super) sent_at: Instant,
     /// The largest size answered so far, or zero.
     pub(super) answered: u16,
     /// Sizes from this one on are known to fail.
@@ -28,13 +28,13 @@ pub(super) enum Purpose {
     Confirm,
     /// Finds the larger sizes that pass.
     Raise,
-    /// Checks whether `high` really fails, or only its probe was lost.
+    /// Checks whether the smallest failing size really fails, or only its probe was lost.
     Recheck,
 }
 
 impl Trial {
     pub(super) fn new(purpose: Purpose, sizes: Vec<u16>, now: Instant) -> Self {
-        Self { purpose, sizes, rounds: 0, began: now, answered: 0, refused: u16::MAX }
+        Self { purpose, sizes, rounds: 0, sent_at: now, answered: 0, refused: u16::MAX }
     }
 
     /// Whether the largest size that could be sent was answered, which implies that smaller ones

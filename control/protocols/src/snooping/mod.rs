@@ -21,7 +21,6 @@ mod network;
 mod port;
 #[cfg(test)]
 mod tests;
-mod timers;
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -31,9 +30,11 @@ use std::time::Duration;
 use dataplane::ids::{PortId, SegmentId};
 use dataplane::pipeline::Egress;
 use dataplane::wire::membership::ReceivedMessage;
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
 
+use crate::deadlines::Deadlines;
 use network::Network;
-use timers::{Timer, TimerQueue};
 
 /// The interval between general queries (RFC 3376, 8.2).
 const QUERY_INTERVAL: Duration = Duration::from_secs(125);
@@ -64,14 +65,10 @@ pub const MAX_GROUPS_PER_NETWORK: usize = 4096;
 #[derive(Debug, Default)]
 pub struct Snooper {
     networks: BTreeMap<SegmentId, Network>,
-    /// The number of groups in all networks.
-    groups: usize,
     /// The networks by their host stack port.
     hosts: HashMap<PortId, SegmentId>,
-    timers: TimerQueue,
     updates: GroupUpdates,
-    outbox: Vec<Outgoing>,
-    random: Random,
+    cx: Context,
     /// The underlay port's open count.
     underlay: Option<u32>,
 }
@@ -151,20 +148,31 @@ impl GroupUpdates {
     }
 }
 
-/// The snooper's shared state, as one network uses it for one step.
-struct Context<'a> {
+/// The state that all networks share.
+#[derive(Debug)]
+struct Context {
+    /// The time of the current step.
     now: Duration,
-    timers: &'a mut TimerQueue,
-    outbox: &'a mut Vec<Outgoing>,
-    random: &'a mut Random,
+    timers: Deadlines<(Timer, SegmentId)>,
+    outbox: Vec<Outgoing>,
+    random: SmallRng,
     /// The number of groups in all networks.
-    groups: &'a mut usize,
+    groups: usize,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum Timer {
+    Network,
+    Port(PortId),
+    /// A port's membership in a group.
+    Member(PortId, IpAddr),
 }
 
 impl Snooper {
     /// Creates a snooper without networks. `seed` randomises the delays of its reports.
     pub fn new(seed: u64) -> Self {
-        Self { random: Random(seed | 1), ..Self::default() }
+        let cx = Context { random: SmallRng::seed_from_u64(seed), ..Context::default() };
+        Self { cx, ..Self::default() }
     }
 
     /// Sets the networks and their ports.
@@ -215,23 +223,24 @@ impl Snooper {
     /// Whether a membership expires or is queried before `time`. General queries are less urgent, and
     /// with many peers one is always about to be sent.
     pub fn has_member_timer_before(&self, time: Duration) -> bool {
-        self.timers.before(time).any(|timer| matches!(timer, Timer::Member(..)))
+        let mut timers = self.cx.timers.iter().take_while(|(due, _)| *due < time);
+        timers.any(|(_, (timer, _))| matches!(timer, Timer::Member(..)))
     }
 
     /// Runs the expired timers.
     pub fn tend(&mut self, now: Duration) {
-        while let Some(timer) = self.timers.next(now) {
-            self.step(timer.segment(), now, |network, cx| match timer {
-                Timer::Network(_) => network.on_timer(cx),
-                Timer::Port(_, port) => network.on_port_timer(port, cx),
-                Timer::Member(_, port, group) => network.on_member_timer(port, group, cx),
+        while let Some((timer, segment)) = self.cx.timers.pop_expired(now) {
+            self.step(segment, now, |network, cx| match timer {
+                Timer::Network => network.on_timer(cx),
+                Timer::Port(port) => network.on_port_timer(port, cx),
+                Timer::Member(port, group) => network.on_member_timer(port, group, cx),
             });
         }
     }
 
     /// Takes the frames to send, in order.
     pub fn outgoing(&mut self) -> Vec<Outgoing> {
-        std::mem::take(&mut self.outbox)
+        std::mem::take(&mut self.cx.outbox)
     }
 
     /// Takes the pending table updates.
@@ -248,31 +257,25 @@ impl Snooper {
         &mut self,
         segment: SegmentId,
         now: Duration,
-        work: impl FnOnce(&mut Network, &mut Context<'_>),
+        work: impl FnOnce(&mut Network, &mut Context),
     ) {
-        let Self { networks, groups, timers, updates, outbox, random, .. } = self;
-        let Some(network) = networks.get_mut(&segment) else { return };
-        work(network, &mut Context { now, timers, outbox, random, groups });
-        network.take_updates(updates);
+        let Some(network) = self.networks.get_mut(&segment) else { return };
+        self.cx.now = now;
+        work(network, &mut self.cx);
+        network.take_updates(&mut self.updates);
     }
 }
 
-/// A generator for timer jitter (Marsaglia, *Xorshift RNGs*, 2003).
-#[derive(Debug)]
-struct Random(u64);
-
-impl Default for Random {
+impl Default for Context {
     fn default() -> Self {
-        Self(1)
+        let (now, timers, outbox, groups) = Default::default();
+        Self { now, timers, outbox, random: SmallRng::seed_from_u64(0), groups }
     }
 }
 
-impl Random {
-    fn below(&mut self, limit: Duration) -> Duration {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        let micros = u64::try_from(limit.as_micros()).unwrap_or(u64::MAX).max(1);
-        Duration::from_micros(self.0 % micros)
+impl Context {
+    /// A random time from now until `limit` later.
+    fn within(&mut self, limit: Duration) -> Duration {
+        self.now + self.random.gen_range(Duration::ZERO..=limit)
     }
 }

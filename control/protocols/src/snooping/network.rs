@@ -14,11 +14,11 @@ use pipelines::tables::groups::MAX_LISTS;
 
 use super::frames::{self, QuerierRole};
 use super::port::Port;
-use super::timers::Timer;
+
 use super::{
     Context, ForwardReason, GroupUpdates, LAST_MEMBER_INTERVAL, MAX_GROUPS_PER_NETWORK,
     MAX_GROUPS_PER_PORT, MEMBERSHIP_INTERVAL, MIN_REPORT_INTERVAL, OTHER_QUERIER_INTERVAL,
-    Outgoing, PortKind, QUERY_INTERVAL, QUERY_RESPONSE_INTERVAL, ROBUSTNESS, Row,
+    Outgoing, PortKind, QUERY_INTERVAL, QUERY_RESPONSE_INTERVAL, ROBUSTNESS, Row, Timer,
 };
 
 #[derive(Debug, Default)]
@@ -57,19 +57,19 @@ impl Network {
         Self { segment, host, has_open_ports_changed: true, ..Self::default() }
     }
 
-    pub(super) fn clear(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn clear(&mut self, cx: &mut Context) {
         self.set_ports(&BTreeMap::new(), cx);
-        cx.timers.set(Timer::Network(self.segment), None);
+        cx.timers.set((Timer::Network, self.segment), None);
     }
 
-    pub(super) fn set_ports(&mut self, ports: &BTreeMap<PortId, PortKind>, cx: &mut Context<'_>) {
+    pub(super) fn set_ports(&mut self, ports: &BTreeMap<PortId, PortKind>, cx: &mut Context) {
         let removed_id =
             |(id, port): (&PortId, &Port)| (ports.get(id) != Some(&port.kind)).then_some(*id);
         let removed_ports: Vec<PortId> = self.ports.iter().filter_map(removed_id).collect();
         for port in removed_ports {
             self.remove_memberships(port, cx);
             self.ports.remove(&port);
-            cx.timers.set(Timer::Port(self.segment, port), None);
+            cx.timers.set((Timer::Port(port), self.segment), None);
         }
         for (id, kind) in ports {
             self.ports.entry(*id).or_insert_with(|| Port::new(*kind));
@@ -88,7 +88,7 @@ impl Network {
         &mut self,
         is_underlay_reopened: bool,
         open_count: impl Fn(PortId, PortKind) -> Option<u32>,
-        cx: &mut Context<'_>,
+        cx: &mut Context,
     ) {
         let is_kept = |port: &Port| {
             port.kind == PortKind::Peer && port.open_count.is_some() && !is_underlay_reopened
@@ -109,12 +109,7 @@ impl Network {
         }
     }
 
-    pub(super) fn receive(
-        &mut self,
-        from: PortId,
-        message: &ReceivedMessage,
-        cx: &mut Context<'_>,
-    ) {
+    pub(super) fn receive(&mut self, from: PortId, message: &ReceivedMessage, cx: &mut Context) {
         if !self.ports.contains_key(&from) {
             return;
         }
@@ -133,7 +128,7 @@ impl Network {
     }
 
     /// Sends the general query and the state-change report when they are due.
-    pub(super) fn on_timer(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn on_timer(&mut self, cx: &mut Context) {
         if self.next_query <= cx.now {
             self.next_query = cx.now + QUERY_INTERVAL;
             for frame in frames::general(QUERY_RESPONSE_INTERVAL, QuerierRole::Switch) {
@@ -147,12 +142,12 @@ impl Network {
         self.schedule(cx);
     }
 
-    pub(super) fn on_port_timer(&mut self, id: PortId, cx: &mut Context<'_>) {
+    pub(super) fn on_port_timer(&mut self, id: PortId, cx: &mut Context) {
         let Some(port) = self.ports.get_mut(&id) else { return };
         let old_reason = port.open().map(|(why, _)| why);
         let actions = port.on_timer(cx.now);
         self.has_open_ports_changed |= old_reason != port.open().map(|(why, _)| why);
-        cx.timers.set(Timer::Port(self.segment, id), port.due());
+        cx.timers.set((Timer::Port(id), self.segment), port.due());
         if actions.send_query {
             self.send(id, frames::general(LAST_MEMBER_INTERVAL, QuerierRole::Switch), cx);
         }
@@ -162,7 +157,7 @@ impl Network {
         self.schedule(cx);
     }
 
-    pub(super) fn on_member_timer(&mut self, id: PortId, group: IpAddr, cx: &mut Context<'_>) {
+    pub(super) fn on_member_timer(&mut self, id: PortId, group: IpAddr, cx: &mut Context) {
         let member = self.groups.get_mut(&group).and_then(|members| members.get_mut(&id));
         let Some(member) = member else { return };
         if member.until <= cx.now {
@@ -209,7 +204,7 @@ impl Network {
     }
 
     /// Processes a query. Its port becomes a router port, unless the sender is a switch.
-    fn on_query(&mut self, from: PortId, source: IpAddr, query: Query, cx: &mut Context<'_>) {
+    fn on_query(&mut self, from: PortId, source: IpAddr, query: Query, cx: &mut Context) {
         let Some(port) = self.ports.get_mut(&from) else { return };
         if !frames::is_from_switch(source) {
             self.has_open_ports_changed |=
@@ -220,8 +215,7 @@ impl Network {
             // query, and the two hosts would loop.
             None if frames::is_for_router(source) => {}
             None => {
-                let due =
-                    cx.now + cx.random.below(query.patience.min(QUERY_RESPONSE_INTERVAL) * 3 / 4);
+                let due = cx.within(query.patience.min(QUERY_RESPONSE_INTERVAL) * 3 / 4);
                 port.report_due = Some(port.report_due.map_or(due, |before| before.min(due)));
             }
             Some(group) => {
@@ -234,12 +228,12 @@ impl Network {
         self.set_port_timer(from, cx);
     }
 
-    fn join(&mut self, from: PortId, group: IpAddr, cx: &mut Context<'_>) {
+    fn join(&mut self, from: PortId, group: IpAddr, cx: &mut Context) {
         let Some(port) = self.ports.get_mut(&from) else { return };
         let group_members = self.groups.get(&group);
         let is_new = group_members.is_none_or(|members| !members.contains_key(&from));
         let is_first = group_members.is_none();
-        let is_table_full = self.groups.len() >= MAX_GROUPS_PER_NETWORK || *cx.groups >= MAX_LISTS;
+        let is_table_full = self.groups.len() >= MAX_GROUPS_PER_NETWORK || cx.groups >= MAX_LISTS;
         let is_full = port.groups.len() >= MAX_GROUPS_PER_PORT || is_first && is_table_full;
         if is_new && is_full {
             self.has_open_ports_changed |=
@@ -247,7 +241,7 @@ impl Network {
             return self.set_port_timer(from, cx);
         }
         port.groups.insert(group);
-        *cx.groups += usize::from(is_first);
+        cx.groups += usize::from(is_first);
         let until = cx.now + MEMBERSHIP_INTERVAL;
         let member = Member { until, leaving: false, next_check: None };
         self.groups.entry(group).or_default().insert(from, member);
@@ -258,7 +252,7 @@ impl Network {
     }
 
     /// Processes a leave: queries the port for remaining listeners.
-    fn leave(&mut self, from: PortId, group: IpAddr, cx: &mut Context<'_>) {
+    fn leave(&mut self, from: PortId, group: IpAddr, cx: &mut Context) {
         let member = self.groups.get_mut(&group).and_then(|members| members.get_mut(&from));
         let Some(member) = member.filter(|member| !member.leaving) else { return };
         let deadline = cx.now + LAST_MEMBER_INTERVAL * u32::from(ROBUSTNESS);
@@ -267,8 +261,8 @@ impl Network {
         self.on_member_timer(from, group, cx);
     }
 
-    fn remove_member(&mut self, from: PortId, group: IpAddr, cx: &mut Context<'_>) {
-        cx.timers.set(Timer::Member(self.segment, from, group), None);
+    fn remove_member(&mut self, from: PortId, group: IpAddr, cx: &mut Context) {
+        cx.timers.set((Timer::Member(from, group), self.segment), None);
         if let Some(port) = self.ports.get_mut(&from) {
             port.groups.remove(&group);
         }
@@ -276,14 +270,14 @@ impl Network {
             members.remove(&from);
             if members.is_empty() {
                 self.groups.remove(&group);
-                *cx.groups -= 1;
+                cx.groups -= 1;
             }
         }
         self.on_members_changed(group, cx);
         self.schedule(cx);
     }
 
-    fn remove_memberships(&mut self, port: PortId, cx: &mut Context<'_>) {
+    fn remove_memberships(&mut self, port: PortId, cx: &mut Context) {
         let groups = self.ports.get(&port).map(|port| port.groups.clone());
         for group in groups.unwrap_or_default() {
             self.remove_member(port, group, cx);
@@ -291,7 +285,7 @@ impl Network {
     }
 
     /// Records that a group's members have changed, and schedules a report if needed.
-    fn on_members_changed(&mut self, group: IpAddr, cx: &mut Context<'_>) {
+    fn on_members_changed(&mut self, group: IpAddr, cx: &mut Context) {
         self.changed.insert(group);
         let is_wanted = self.is_wanted_here(group);
         let is_new_state = match is_wanted {
@@ -307,7 +301,7 @@ impl Network {
 
     /// Sends peers and router ports a state-change report. It has each group's current state, since
     /// that may have changed again.
-    fn send_state_changes(&mut self, cx: &mut Context<'_>) {
+    fn send_state_changes(&mut self, cx: &mut Context) {
         let groups: Vec<IpAddr> = self.pending_reports.keys().copied().collect();
         let record = |group, is_wanted| {
             let wish = if is_wanted { Interest::Wanted } else { Interest::Left };
@@ -336,17 +330,17 @@ impl Network {
     }
 
     /// Schedules current-state reports to all peers, whose memberships would otherwise expire.
-    fn refresh(&mut self, cx: &mut Context<'_>) {
+    fn refresh(&mut self, cx: &mut Context) {
         let peers = self.ports.iter_mut().filter(|(_, port)| port.kind == PortKind::Peer);
         let reachable_peers = peers.filter(|(_, port)| port.open_count.is_some());
         for (&id, port) in reachable_peers {
-            port.report_due = Some(cx.now + cx.random.below(LAST_MEMBER_INTERVAL));
-            cx.timers.set(Timer::Port(self.segment, id), port.due());
+            port.report_due = Some(cx.within(LAST_MEMBER_INTERVAL));
+            cx.timers.set((Timer::Port(id), self.segment), port.due());
         }
     }
 
     /// Sends a port a report of the groups that other ports want.
-    fn send_current_state(&self, to: PortId, cx: &mut Context<'_>) {
+    fn send_current_state(&self, to: PortId, cx: &mut Context) {
         let wanted_groups = self.groups.keys().filter(|group| self.is_wanted(**group, to));
         let records: Vec<Record> =
             wanted_groups.map(|&group| Record { group, wish: Interest::Wanted }).collect();
@@ -358,36 +352,31 @@ impl Network {
 
     /// Sets the network's timer. Once a local port needs every group, it asks peers to forward them
     /// all.
-    fn schedule(&mut self, cx: &mut Context<'_>) {
+    fn schedule(&mut self, cx: &mut Context) {
         let wants_all = self.wants_all();
         if wants_all && !self.is_requesting_all {
             self.refresh(cx);
         }
         self.is_requesting_all = wants_all;
         let due = self.next_report.map_or(self.next_query, |report| report.min(self.next_query));
-        cx.timers.set(Timer::Network(self.segment), Some(due));
+        cx.timers.set((Timer::Network, self.segment), Some(due));
     }
 
-    fn set_port_timer(&self, id: PortId, cx: &mut Context<'_>) {
+    fn set_port_timer(&self, id: PortId, cx: &mut Context) {
         let due = self.ports.get(&id).and_then(Port::due);
-        cx.timers.set(Timer::Port(self.segment, id), due);
+        cx.timers.set((Timer::Port(id), self.segment), due);
     }
 
-    fn set_member_timer(&self, id: PortId, group: IpAddr, cx: &mut Context<'_>) {
+    fn set_member_timer(&self, id: PortId, group: IpAddr, cx: &mut Context) {
         let member = self.groups.get(&group).and_then(|members| members.get(&id));
         let due = member.map(|member| match member.next_check {
             Some((due, _)) => due.min(member.until),
             None => member.until,
         });
-        cx.timers.set(Timer::Member(self.segment, id, group), due);
+        cx.timers.set((Timer::Member(id, group), self.segment), due);
     }
 
-    fn send(
-        &self,
-        port: PortId,
-        frames: impl IntoIterator<Item = Arc<[u8]>>,
-        cx: &mut Context<'_>,
-    ) {
+    fn send(&self, port: PortId, frames: impl IntoIterator<Item = Arc<[u8]>>, cx: &mut Context) {
         let to = Some(Egress { port, segment: self.segment });
         let outgoing = |frame| Outgoing { host: self.host, to, frame };
         cx.outbox.extend(frames.into_iter().map(outgoing));

@@ -106,12 +106,12 @@ impl Port {
         let send_query = match self.phase {
             Phase::Querying(sent, due) if is_due(&due) => {
                 let is_last = sent + 1 == ROBUSTNESS;
-                self.phase = match sent {
-                    ROBUSTNESS.. => Phase::Known,
-                    _ if is_last => {
-                        Phase::Querying(sent + 1, now + LAST_MEMBER_INTERVAL + TRANSIT_ALLOWANCE)
-                    }
-                    _ => Phase::Querying(sent + 1, now + LAST_MEMBER_INTERVAL),
+                let wait =
+                    LAST_MEMBER_INTERVAL + if is_last { TRANSIT_ALLOWANCE } else { Duration::ZERO };
+                self.phase = if sent < ROBUSTNESS {
+                    Phase::Querying(sent + 1, now + wait)
+                } else {
+                    Phase::Known
                 };
                 sent < ROBUSTNESS
             }

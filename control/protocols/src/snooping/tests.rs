@@ -191,7 +191,7 @@ fn membership_expires_without_reports() {
     assert!(rig.receives(LOCAL[0], group(2)));
     rig.advance(seconds(2));
     assert!(!rig.receives(LOCAL[0], group(2)));
-    assert_eq!(rig.snooper.timers.len(), 1, "only the general query timer remains");
+    assert_eq!(rig.snooper.cx.timers.iter().count(), 1, "only the general query timer remains");
 }
 
 #[test]
@@ -372,7 +372,7 @@ fn groups_across_all_networks_are_limited() {
     let expected = [13, 14, 15].map(|port| (SegmentId(15), PortId(port)));
     assert_eq!(overflowing_ports, expected, "they get every group");
     snooper.follow(&BTreeMap::new(), seconds(6));
-    assert_eq!(snooper.groups, 0);
+    assert_eq!(snooper.cx.groups, 0);
 }
 
 #[test]
@@ -391,57 +391,35 @@ fn removed_network_leaves_no_groups_or_timers() {
     rig.snooper.follow(&BTreeMap::new(), rig.now);
     let GroupUpdates { groups, open } = rig.snooper.news();
     assert_eq!(groups, BTreeMap::from([((SEGMENT, group(2)), Vec::new())]));
-    assert!(open.is_empty() && rig.snooper.timers.len() == 0);
-}
-
-/// A random event, by port index and group number.
-#[derive(Debug, Clone, Copy)]
-enum Event {
-    Join(usize, u16),
-    Leave(usize, u16),
-    Query(usize, bool),
-    SetPorts(u8),
-    Advance(u64),
-}
-
-fn event() -> impl Strategy<Value = Event> {
-    prop_oneof![
-        5 => (0usize..5, 0u16..9).prop_map(|(port, group)| Event::Join(port, group)),
-        3 => (0usize..5, 0u16..9).prop_map(|(port, group)| Event::Leave(port, group)),
-        1 => (0usize..5, any::<bool>()).prop_map(|(port, is_switch)| Event::Query(port, is_switch)),
-        1 => any::<u8>().prop_map(Event::SetPorts),
-        2 => (0u64..200).prop_map(Event::Advance),
-    ]
+    assert!(open.is_empty() && rig.snooper.cx.timers.iter().count() == 0);
 }
 
 proptest! {
     /// A join on an existing port creates a membership, all state expires eventually, and the rows
     /// match the table updates (see [`Rig::apply_updates`]).
     #[test]
-    fn joins_create_memberships_and_all_state_expires(events in prop::collection::vec(event(), 1..67)) {
+    fn joins_create_memberships_and_all_state_expires(
+        events in prop::collection::vec((0..12_u8, 0..5_usize, any::<u8>()), 1..67),
+    ) {
         let all_ports = [LOCAL[0], LOCAL[1], LOCAL[2], PEERS[0], PEERS[1]];
-        let mut rig = Rig::settled();
-        let mut port_mask = 0xff;
-        for event in events {
-            match event {
-                Event::Join(port, number) => {
-                    rig.join(all_ports[port], group(number));
-                    let exists = port_mask & 1 << port != 0;
-                    prop_assert_eq!(rig.groups.get(&group(number)).is_some_and(|members| {
-                        members.contains(&all_ports[port])
-                    }), exists);
+        let (mut rig, mut ports) = (Rig::settled(), all_ports.to_vec());
+        for (kind, port, value) in events {
+            let (port, group) = (all_ports[port], group(u16::from(value % 9)));
+            match kind {
+                0..5 => {
+                    rig.join(port, group);
+                    let is_member = rig.groups.get(&group).is_some_and(|all| all.contains(&port));
+                    prop_assert_eq!(is_member, ports.contains(&port));
                 }
-                Event::Leave(port, number) => rig.leave(all_ports[port], group(number)),
-                Event::Query(port, is_switch) => {
-                    rig.receive(all_ports[port], if is_switch { "0.0.0.0" } else { "10.0.9.7" }, query(None, 10));
-                }
-                Event::SetPorts(ports) => {
-                    port_mask = ports;
-                    let exists = |number: &usize| ports & 1 << number != 0;
-                    rig.set_ports((0..5).filter(exists).map(|number| all_ports[number]));
+                5..8 => rig.leave(port, group),
+                // From a switch, or from a router.
+                8 => rig.receive(port, ["0.0.0.0", "10.0.9.7"][usize::from(value % 2)], query(None, 10)),
+                9 => {
+                    ports = (0..5).filter(|bit| value & 1 << bit != 0).map(|bit| all_ports[bit]).collect();
+                    rig.set_ports(ports.clone());
                     rig.set_open_counts(|_| Some(1));
                 }
-                Event::Advance(tenths) => rig.advance(Duration::from_millis(100 * tenths)),
+                _ => rig.advance(Duration::from_millis(80) * value.into()),
             }
         }
         rig.advance(seconds(600));

@@ -1,9 +1,10 @@
 //! Tests of authoritative DNS responses.
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use hickory_proto::op::{MessageType, OpCode, ResponseCode};
-use hickory_proto::rr::rdata::A;
+use hickory_proto::rr::rdata::{A, CNAME, PTR};
 use hickory_proto::rr::{DNSClass, RData, Record};
 use proptest::prelude::*;
 
@@ -17,10 +18,7 @@ fn resolve(zones: &Zones, scope: &[SegmentId], name: &str, kind: RecordType) -> 
     };
     let answer = Message::from_vec(&request.respond(response)).unwrap();
     assert!(answer.metadata.authoritative && answer.metadata.recursion_available);
-    assert!(
-        answer.queries[0].name.eq_case(&request.question.name),
-        "the query's letter case is preserved"
-    );
+    assert!(answer.queries[0].name.eq_case(&request.question.name), "the letter case is kept");
     let all_records = answer.answers.iter().chain(&answer.authorities);
     all_records.for_each(|record| assert_eq!(record.ttl, TTL));
     let mut records: Vec<String> = answer.answers.iter().map(|r| r.data.to_string()).collect();
@@ -116,16 +114,12 @@ fn upstreams_come_from_the_first_non_internal_network() {
 fn address_records_are_shuffled() {
     let model = model_of(CONFIG);
     let (zones, scope) = (Zones::of(&model), segments(&model, &["web"]));
-    let (request, mut number) = (request("www.", RecordType::A), 0);
-    let first_record = |_| {
-        number += 1;
-        answer(&zones, &scope, &request.question, &mut || number).unwrap().answers[0]
-            .data
-            .to_string()
+    let request = request("www.", RecordType::A);
+    let first_record = |number: u16| {
+        let response = answer(&zones, &scope, &request.question, &mut || number).unwrap();
+        response.answers[0].data.to_string()
     };
-    let mut first_records: Vec<String> = (0..67).map(first_record).collect();
-    first_records.sort();
-    first_records.dedup();
+    let first_records: BTreeSet<_> = (0..67).map(first_record).collect();
     assert_eq!(first_records.len(), 2);
 }
 
@@ -191,11 +185,7 @@ proptest! {
         let transport = if is_stream { QueryTransport::Stream } else { QueryTransport::Datagram(path_limit) };
         let request = Request::read(&query.to_vec().unwrap(), transport).unwrap();
         let name = request.question.name.clone();
-        let address = |number: u16| {
-            let [high, low] = number.to_be_bytes();
-            let rdata = RData::A(A(Ipv4Addr::new(10, 0, high, low)));
-            Record::from_rdata(name.clone(), TTL, rdata)
-        };
+        let address = |number: u16| Record::from_rdata(name.clone(), TTL, RData::A(A(u32::from(number).into())));
         let answers: Vec<Record> = (0..count).map(address).collect();
         let bytes = request.respond(Response { answers: answers.clone(), ..Response::own() });
         let max_len = if is_stream { u16::MAX } else { payload.unwrap_or(512).min(path_limit).max(512) };
@@ -209,9 +199,7 @@ proptest! {
         // Each record takes at most 29 bytes.
         prop_assert!(is_complete || bytes.len() + 29 > usize::from(max_len), "{} of {max_len}", bytes.len());
     }
-}
 
-proptest! {
     /// Corrupted messages cause no panic, as queries or as upstream responses.
     #[test]
     fn corrupted_messages_do_not_panic(
@@ -226,7 +214,7 @@ proptest! {
         for number in 0..answers {
             message.metadata.message_type = MessageType::Response;
             let rdata = match number {
-                0 => RData::CNAME(hickory_proto::rr::rdata::CNAME(Name::from_ascii("b.c.").unwrap())),
+                0 => RData::CNAME(CNAME(Name::from_ascii("b.c.").unwrap())),
                 _ => RData::A(A(Ipv4Addr::new(10, 0, 9, 7))),
             };
             message.add_answer(Record::from_rdata(owner.clone(), 60, rdata));
@@ -242,12 +230,9 @@ proptest! {
 
 #[test]
 fn names_of_a_large_answer_are_compressed() {
-    use hickory_proto::rr::{RData, Record, rdata};
-
     let name = Name::from_ascii("a-rather-long-name.in-a-long-zone.example.").unwrap();
-    let address = |number: u32| RData::A(rdata::A(number.into()));
-    let pointer =
-        |number: u32| RData::PTR(rdata::PTR(name.prepend_label(format!("h{number}")).unwrap()));
+    let address = |number: u32| RData::A(A(number.into()));
+    let pointer = |number: u32| RData::PTR(PTR(name.prepend_label(format!("h{number}")).unwrap()));
     for rdata_of in [&address as &dyn Fn(u32) -> RData, &pointer] {
         let answers =
             (0..2_000).map(|number| Record::from_rdata(name.clone(), 60, rdata_of(number)));

@@ -1,20 +1,19 @@
 //! Helpers for DNS tests, which send queries and read responses in wire format.
 
 mod answers;
-mod failover;
 mod resolv;
 mod upstreams;
 
 use std::time::Duration;
 
-use config::Config;
 use dataplane::ids::SegmentId;
 use hickory_proto::op::{Edns, Message, Query};
 use hickory_proto::rr::{Name, RecordType};
-use model::{Desired, Inventory, Model};
+use model::Model;
 
 use super::message::MAX_UDP_PAYLOAD;
 use super::*;
+use crate::testing::model_of;
 
 /// Two networks, of which one is internal.
 const CONFIG: &str = r#"
@@ -88,13 +87,6 @@ mode = "dnsrr"
 ports = [{ target = 53, protocol = "udp" }]
 backends = [{ endpoint = "web-2" }, { endpoint = "far" }, { endpoint = "Web-1", state = "down" }]
 "#;
-
-fn model_of(text: &str) -> Model {
-    let config = Config::parse(text, "test").unwrap_or_else(|report| panic!("{report}"));
-    let (desired, skipped) = Desired::new(&config, &[]);
-    assert_eq!(skipped, []);
-    Inventory::default().plan(&desired, Duration::ZERO).unwrap().next.model().clone()
-}
 
 fn segments(model: &Model, names: &[&str]) -> Vec<SegmentId> {
     names.iter().map(|name| model.networks.get(*name).unwrap().id).collect()

@@ -1,9 +1,10 @@
-//! Tests of DNS forwarding and the DNS cache.
+//! Tests of DNS forwarding, of the order in which upstreams are queried, and of the DNS cache.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 
-use hickory_proto::op::ResponseCode;
+use hickory_proto::op::ResponseCode::{
+    self, FormErr, NXDomain, NoError, NotImp, Refused, ServFail,
+};
 use hickory_proto::rr::rdata::{A, SOA};
 use hickory_proto::rr::{RData, Record};
 
@@ -11,195 +12,256 @@ use super::*;
 use crate::dns::QueryOutcome::{Begun, Crowded, Known, Waits};
 use crate::dns::UpstreamOutcome::{Over, Simpler, Strange, Truncated, Useless};
 
-type TestForwarder = Forwarder<&'static str, u32>;
-
 const SECOND: Duration = Duration::from_secs(1);
+const NAME: &str = "a.example.";
 
-fn key(request: &Request) -> Key {
-    let upstreams = ["192.0.2.53:53", "192.0.2.54:53"].map(|text| text.parse().unwrap());
-    Key::new(Arc::<[SocketAddr]>::from(upstreams), request)
-}
-
-/// Submits a query. The transaction IDs for the two upstreams are 1 and 2.
-fn ask(
-    forwarder: &mut TestForwarder,
-    name: &str,
-    client: (&'static str, u32),
+/// A forwarder whose first query, for [`NAME`] and waiter 1 of client 1, began at time zero.
+struct Lookup {
+    forwarder: Forwarder<u32, u32>,
+    upstreams: u8,
     now: Duration,
-) -> QueryOutcome<u32> {
-    let (request, mut id) = (request(name, RecordType::A), 0);
-    let random = &mut || {
-        id += 1;
-        id
-    };
-    forwarder.ask(key(&request), &request, client, random, now)
 }
 
-fn answer(question: &[u8], ttl: u32) -> Message {
-    let mut answer = Message::from_vec(question).unwrap().into_response();
-    let rdata = RData::A(A([192, 0, 2, 80].into()));
-    answer.add_answer(Record::from_rdata(answer.queries[0].name.clone(), ttl, rdata));
-    answer
+impl Lookup {
+    fn new(upstreams: u8) -> Self {
+        Self::with_limit(upstreams, 4096)
+    }
+
+    fn with_limit(upstreams: u8, max_in_flight: usize) -> Self {
+        let mut lookup =
+            Self { forwarder: Forwarder::new(max_in_flight), upstreams, now: Duration::ZERO };
+        assert_eq!(lookup.ask(NAME, 1), Begun(1));
+        lookup
+    }
+
+    /// Submits a query, whose client is also its waiter. Each upstream gets another transaction ID.
+    fn ask(&mut self, name: &str, client: u32) -> QueryOutcome<u32> {
+        let (key, request, mut ids) =
+            (key(name, self.upstreams), request(name, RecordType::A), 1..);
+        self.forwarder.ask(key, &request, (client, client), &mut || ids.next().unwrap(), self.now)
+    }
+
+    /// The pending upstreams after all timers up to this time.
+    fn pending_at(&mut self, millis: u64) -> Vec<usize> {
+        self.now = Duration::from_millis(millis);
+        while let Some(due) = self.forwarder.due().filter(|due| *due <= self.now) {
+            self.forwarder.tend(due);
+        }
+        self.forwarder.messages(1).into_iter().map(|(upstream, ..)| upstream).collect()
+    }
+
+    /// The first query as it is sent to an upstream.
+    fn query(&self, upstream: usize) -> Message {
+        let query = self.forwarder.messages(1).into_iter().find(|query| query.0 == upstream);
+        let (_, address, bytes) = query.unwrap();
+        assert_eq!(address, key(NAME, self.upstreams).upstreams[upstream]);
+        Message::from_vec(&bytes).unwrap()
+    }
+
+    fn receive(&mut self, upstream: usize, message: &Message) -> UpstreamOutcome<u32> {
+        self.forwarder.hear(1, upstream, (&message.to_vec().unwrap(), false), self.now)
+    }
+
+    fn respond(&mut self, upstream: usize, code: ResponseCode) -> UpstreamOutcome<u32> {
+        self.receive(upstream, &response(self.query(upstream), code))
+    }
+
+    fn cached_seconds(&self) -> usize {
+        let key = key(NAME, self.upstreams);
+        (0..100)
+            .filter_map(|age| self.forwarder.cache().find(&key, self.now + age * SECOND))
+            .count()
+    }
 }
 
-/// Delivers a datagram from an upstream of the first query.
-fn receive(
-    forwarder: &mut TestForwarder,
-    upstream: usize,
-    message: &Message,
-    now: Duration,
-) -> UpstreamOutcome<u32> {
-    forwarder.hear(1, upstream, (&message.to_vec().unwrap(), false), now)
+fn key(name: &str, upstreams: u8) -> Key {
+    let addresses = (0..upstreams).map(|host| SocketAddr::from(([192, 0, 2, host], 53)));
+    Key::new(addresses.collect(), &request(name, RecordType::A))
+}
+
+/// A response with EDNS that may be cached for 67 s. `NoError` has an address, and others an SOA record.
+fn response(query: Message, code: ResponseCode) -> Message {
+    let (name, mut response) = (query.queries[0].name.clone(), query.into_response());
+    (response.metadata.response_code, response.edns) = (code, Some(Edns::new()));
+    if code == NoError {
+        response.add_answer(Record::from_rdata(name, 67, RData::A(A([192, 0, 2, 80].into()))));
+    } else {
+        let soa = SOA::new(name.clone(), name.clone(), 1, 1, 1, 1, 67);
+        response.add_authority(Record::from_rdata(name, 3600, RData::SOA(soa)));
+    }
+    response
 }
 
 #[test]
 fn first_valid_response_answers_all_waiters_and_is_cached() {
-    let (mut forwarder, start) = (TestForwarder::new(67), SECOND);
-    assert_eq!(ask(&mut forwarder, "a.example.", ("c", 1), start), Begun(1));
-    assert_eq!(ask(&mut forwarder, "A.Example.", ("d", 2), start), Waits);
-    let start = start + 2 * SECOND;
-    assert_eq!(forwarder.tend(start), [QueryTimer::Again(1)], "the first upstream is slow");
-    let [first, second] = &forwarder.messages(1)[..] else { panic!("two upstreams") };
-    assert_eq!((first.0, first.1.port(), second.0), (0, 53, 1));
-    let reply = answer(&second.2, 60);
+    let mut lookup = Lookup::new(2);
+    assert_eq!(lookup.ask("A.Example.", 2), Waits);
+    assert_eq!(lookup.pending_at(2000), [0, 1], "the first upstream is slow");
+    let reply = response(lookup.query(1), NoError);
+    let mut other_question = reply.clone();
+    other_question.queries = question("b.example.", RecordType::A).queries;
     // A wrong question, a wrong transaction ID, and a query instead of a response.
-    let mismatched_messages = [
-        answer(&question("b.example.", RecordType::A).to_vec().unwrap(), 60),
-        answer(&first.2, 60),
-        Message::from_vec(&second.2).unwrap(),
-    ];
-    for message in mismatched_messages {
-        assert_eq!(receive(&mut forwarder, 1, &message, start), Strange);
+    for message in [other_question, response(lookup.query(0), NoError), lookup.query(1)] {
+        assert_eq!(lookup.receive(1, &message), Strange);
     }
-    assert_eq!(forwarder.hear(1, 1, (&[7; 67], false), start), Strange);
-    let mut refusal = Message::from_vec(&first.2).unwrap().into_response();
-    refusal.metadata.response_code = ResponseCode::Refused;
+    assert_eq!(lookup.forwarder.hear(1, 1, (&[7; 67], false), lookup.now), Strange);
+    let mut refusal = response(lookup.query(0), Refused);
     refusal.queries.clear();
-    assert_eq!(receive(&mut forwarder, 0, &refusal, start), Useless);
-    assert_eq!(forwarder.messages(1).len(), 1);
+    assert_eq!(lookup.receive(0, &refusal), Useless);
+    assert_eq!(lookup.pending_at(2000), [1]);
 
-    let outcome = receive(&mut forwarder, 1, &reply, start);
-    let Over(waiting, response) = outcome else { panic!("{outcome:?}") };
-    assert_eq!((waiting, response.answers[0].ttl), (vec![1, 2], 60));
-    assert_eq!((forwarder.under_way(), forwarder.due()), (0, None));
-    assert_eq!(receive(&mut forwarder, 0, &reply, start), Strange);
+    let Over(waiting, answer) = lookup.receive(1, &reply) else { panic!("no answer") };
+    assert_eq!((waiting, answer.answers[0].ttl), (vec![1, 2], 67));
+    assert_eq!((lookup.forwarder.under_way(), lookup.forwarder.due()), (0, None));
+    assert_eq!(lookup.receive(0, &reply), Strange);
 
-    let cached_outcome = ask(&mut forwarder, "a.EXAMPLE.", ("c", 3), start + 59 * SECOND);
-    let Known(3, response) = cached_outcome else { panic!("{cached_outcome:?}") };
-    assert_eq!(response.answers[0].ttl, 1);
-    let expired_outcome = ask(&mut forwarder, "a.example.", ("c", 4), start + 60 * SECOND);
-    assert_eq!(expired_outcome, Begun(2));
+    lookup.now += 66 * SECOND;
+    let Known(3, answer) = lookup.ask("a.EXAMPLE.", 3) else { panic!("not cached") };
+    assert_eq!(answer.answers[0].ttl, 1);
+    lookup.now += SECOND;
+    assert_eq!(lookup.ask(NAME, 4), Begun(2));
 }
 
 #[test]
-fn negative_responses_are_cached_for_the_soa_minimum() {
-    let mut forwarder = TestForwarder::new(67);
-    for (minimum, after, is_cached) in
-        [(Some(30), 29, true), (Some(30), 30, false), (None, 0, false)]
-    {
-        let name = format!("none-{minimum:?}-{after}.example.").replace(['(', ')'], "");
-        let Begun(number) = ask(&mut forwarder, &name, ("c", 1), SECOND) else { panic!() };
-        let query = forwarder.messages(number).remove(0);
-        let mut nxdomain = Message::from_vec(&query.2).unwrap().into_response();
-        nxdomain.metadata.response_code = ResponseCode::NXDomain;
-        let zone = Name::from_ascii("example.").unwrap();
-        nxdomain.authorities.extend(minimum.map(|minimum| {
-            let soa = SOA::new(zone.clone(), zone.clone(), 1, 1, 1, 1, minimum);
-            Record::from_rdata(zone.clone(), 3600, RData::SOA(soa))
-        }));
-        let outcome = forwarder.hear(number, 0, (&nxdomain.to_vec().unwrap(), false), SECOND);
-        assert!(matches!(outcome, Over(..)));
-        let second_outcome = ask(&mut forwarder, &name, ("c", 1), SECOND + after * SECOND);
-        assert_eq!(matches!(second_outcome, Known(..)), is_cached, "{minimum:?} after {after} s");
+fn cache_ttl_is_the_records_or_the_soa_minimum_and_short_for_a_fallback_upstream() {
+    // The upstream that responds, whether the first has failed, the response, seconds in the cache.
+    for case @ (upstream, has_failed, code, seconds) in [
+        (0, false, NoError, 67),
+        (0, false, NXDomain, 67),
+        (1, true, NoError, 67),
+        (1, true, NXDomain, 30),
+        (1, false, NoError, 30),
+        (1, false, NXDomain, 0),
+    ] {
+        let mut lookup = Lookup::new(2);
+        lookup.pending_at(1500);
+        if has_failed {
+            lookup.forwarder.fail(1, 0);
+        }
+        assert!(matches!(lookup.respond(upstream, code), Over(..)));
+        assert_eq!(lookup.cached_seconds(), seconds, "{case:?}");
     }
+}
+
+#[test]
+fn negative_response_without_an_soa_record_is_not_cached() {
+    let mut lookup = Lookup::new(2);
+    let mut nxdomain = response(lookup.query(0), NXDomain);
+    nxdomain.authorities.clear();
+    assert!(matches!(lookup.receive(0, &nxdomain), Over(..)));
+    assert_eq!(lookup.cached_seconds(), 0);
 }
 
 #[test]
 fn truncated_response_is_retried_over_tcp() {
-    let mut forwarder = TestForwarder::new(67);
-    assert_eq!(ask(&mut forwarder, "long.example.", ("c", 1), SECOND), Begun(1));
-    let query = forwarder.messages(1).remove(0);
-    let mut truncated = answer(&query.2, 60);
-    truncated.metadata.truncation = true;
-    assert_eq!(receive(&mut forwarder, 0, &truncated, SECOND), Truncated);
-    let response = answer(&query.2, 60).to_vec().unwrap();
-    assert!(matches!(forwarder.hear(1, 0, (&response, true), SECOND), Over(..)));
+    let mut lookup = Lookup::new(2);
+    let mut reply = response(lookup.query(0), NoError);
+    let complete = reply.to_vec().unwrap();
+    reply.metadata.truncation = true;
+    assert_eq!(lookup.receive(0, &reply), Truncated);
+    assert!(matches!(lookup.forwarder.hear(1, 0, (&complete, true), SECOND), Over(..)));
 }
 
 /// The first error without EDNS triggers one retry; later responses count normally.
 #[test]
 fn upstream_without_edns_is_retried_without_it() {
-    for code in [ResponseCode::FormErr, ResponseCode::NotImp] {
-        let refuse = |question: &[u8], edns| {
-            let mut refusal = Message::from_vec(question).unwrap().into_response();
-            (refusal.metadata.response_code, refusal.edns) = (code, edns);
-            refusal
-        };
-        let mut forwarder = TestForwarder::new(67);
-        assert_eq!(ask(&mut forwarder, "a.example.", ("c", 1), SECOND), Begun(1));
-        let refusal = refuse(&forwarder.messages(1)[0].2, None);
-        assert_eq!(receive(&mut forwarder, 0, &refusal, SECOND), Simpler);
-        assert_eq!(receive(&mut forwarder, 0, &refusal, SECOND), Strange, "a duplicate is ignored");
-        forwarder.tend(3 * SECOND);
-        let [retry, second_query] = &forwarder.messages(1)[..] else { panic!("two upstreams") };
-        let has_edns = |bytes| Message::from_vec(bytes).unwrap().edns.is_some();
-        assert_eq!((has_edns(&retry.2), has_edns(&second_query.2)), (false, true));
-        // An error with an EDNS record is a real failure.
-        let edns_error = refuse(&second_query.2, Some(Edns::new()));
-        assert_eq!(receive(&mut forwarder, 1, &edns_error, SECOND), Useless);
-        assert!(matches!(receive(&mut forwarder, 0, &answer(&retry.2, 60), SECOND), Over(..)));
+    for code in [FormErr, NotImp] {
+        let mut lookup = Lookup::new(2);
+        let mut refusal = response(lookup.query(0), code);
+        refusal.edns = None;
+        assert_eq!(lookup.receive(0, &refusal), Simpler);
+        assert_eq!(lookup.receive(0, &refusal), Strange, "a duplicate is ignored");
+        lookup.pending_at(2000);
+        assert_eq!([0, 1].map(|upstream| lookup.query(upstream).edns.is_some()), [false, true]);
+        assert_eq!(lookup.respond(1, code), Useless, "an error with EDNS is a real failure");
+        assert!(matches!(lookup.respond(0, NoError), Over(..)));
     }
 }
 
 #[test]
 fn query_ends_on_timeout_or_when_all_upstreams_fail() {
-    let mut forwarder = TestForwarder::new(67);
-    assert_eq!(ask(&mut forwarder, "a.example.", ("c", 1), SECOND), Begun(1));
-    assert_eq!(forwarder.tend(SECOND), []);
-    for second in 2..=4 {
-        assert_eq!(forwarder.tend(second * SECOND), [QueryTimer::Again(1)]);
+    let mut lookup = Lookup::new(2);
+    assert_eq!(lookup.forwarder.tend(Duration::ZERO), []);
+    for second in 1..=3 {
+        assert_eq!(lookup.forwarder.tend(second * SECOND), [QueryTimer::Again(1)]);
     }
-    assert_eq!(forwarder.tend(5 * SECOND), [QueryTimer::Over(1, vec![1])]);
-    assert_eq!(ask(&mut forwarder, "a.example.", ("c", 2), 5 * SECOND), Begun(2));
-    assert_eq!(forwarder.fail(2, 1), Useless);
-    let failure = Response::of(ResponseCode::ServFail);
-    assert_eq!(forwarder.fail(2, 0), Over(vec![2], failure));
-    assert_eq!((forwarder.under_way(), forwarder.due()), (0, None));
+    assert_eq!(lookup.forwarder.tend(4 * SECOND), [QueryTimer::Over(1, vec![1])]);
+    assert_eq!(lookup.ask(NAME, 2), Begun(2));
+    assert_eq!(lookup.forwarder.fail(2, 1), Useless);
+    assert_eq!(lookup.forwarder.fail(2, 0), Over(vec![2], Response::of(ServFail)));
+    assert_eq!((lookup.forwarder.under_way(), lookup.forwarder.due()), (0, None));
+}
+
+#[test]
+fn a_slow_upstream_stays_pending_when_the_next_is_added() {
+    let mut lookup = Lookup::new(3);
+    assert_eq!(lookup.pending_at(1499), [0]);
+    assert_eq!(lookup.pending_at(1500), [0, 1]);
+    assert_eq!(lookup.pending_at(2999), [0, 1]);
+    assert_eq!(lookup.pending_at(3000), [0, 1, 2]);
+    assert!(matches!(lookup.respond(0, NoError), Over(..)));
+}
+
+#[test]
+fn every_upstream_is_queried_a_second_before_the_timeout() {
+    for count in 1..=8 {
+        assert_eq!(Lookup::new(count).pending_at(3000).len(), usize::from(count));
+    }
+}
+
+#[test]
+fn upstream_failure_starts_the_next_upstream_at_once() {
+    for code in [ServFail, Refused, NotImp] {
+        let mut lookup = Lookup::new(3);
+        assert_eq!((lookup.respond(0, code), lookup.pending_at(0)), (Useless, vec![1]));
+        assert_eq!((lookup.forwarder.fail(1, 0), lookup.pending_at(0)), (Useless, vec![1]));
+        assert_eq!((lookup.forwarder.fail(1, 1), lookup.pending_at(0)), (Useless, vec![2]));
+    }
+}
+
+#[test]
+fn an_empty_response_is_final_unless_it_is_a_referral() {
+    for (upstreams, is_recursive, is_final) in
+        [(2, false, false), (1, false, true), (2, true, true)]
+    {
+        let mut lookup = Lookup::new(upstreams);
+        let mut empty = lookup.query(0).into_response();
+        empty.metadata.recursion_available = is_recursive;
+        let outcome = lookup.receive(0, &empty);
+        assert!(if is_final { matches!(outcome, Over(..)) } else { outcome == Useless });
+    }
 }
 
 #[test]
 fn in_flight_queries_are_limited_per_client_and_in_total() {
-    let mut forwarder = TestForwarder::new(4096);
-    let names: Vec<String> = (0..=256).map(|number| format!("n{number}.example.")).collect();
-    for name in &names[..256] {
-        assert!(matches!(ask(&mut forwarder, name, ("greedy", 1), SECOND), Begun(_)));
+    let mut lookup = Lookup::new(2);
+    for number in 2..=256 {
+        assert_eq!(lookup.ask(&format!("n{number}.example."), 1), Begun(number));
     }
-    assert_eq!(ask(&mut forwarder, &names[256], ("greedy", 1), SECOND), Crowded(1));
-    assert!(matches!(ask(&mut forwarder, &names[256], ("c", 1), SECOND), Begun(_)));
-    assert_eq!(forwarder.tend(10 * SECOND).len(), 257);
-    assert!(matches!(ask(&mut forwarder, &names[0], ("greedy", 1), SECOND), Begun(_)));
+    assert_eq!([1, 2].map(|client| lookup.ask("b.example.", client)), [Crowded(1), Begun(257)]);
+    assert_eq!(lookup.forwarder.tend(10 * SECOND).len(), 257);
+    assert_eq!(lookup.ask(NAME, 1), Begun(258));
 
-    let mut small_forwarder = TestForwarder::new(1);
-    assert_eq!(ask(&mut small_forwarder, &names[0], ("c", 1), SECOND), Begun(1));
-    assert_eq!(ask(&mut small_forwarder, &names[1], ("d", 2), SECOND), Crowded(2));
-    assert_eq!(ask(&mut small_forwarder, &names[0], ("d", 2), SECOND), Waits);
+    let mut lookup = Lookup::with_limit(2, 1);
+    assert_eq!(["b.example.", NAME].map(|name| lookup.ask(name, 2)), [Crowded(2), Waits]);
 }
 
 #[test]
 fn cache_evicts_the_earliest_expiry_at_its_size_limit() {
     let mut cache = Cache::default();
-    let response = |ttl| Response {
-        answers: answer(&question("a.", RecordType::A).to_vec().unwrap(), ttl).answers,
-        ..Response::of(ResponseCode::NoError)
+    let with_ttl = |ttl| {
+        let mut answers = response(question(NAME, RecordType::A), NoError).answers;
+        answers[0].ttl = ttl;
+        Response { answers, ..Response::of(NoError) }
     };
-    let key = |number| key(&request(&format!("n{number}."), RecordType::A));
+    let key = |number| key(&format!("n{number}."), 2);
     for number in 0..257 {
-        cache.put(&key(number), &response(60 + number), 65_000, SECOND);
+        cache.put(&key(number), &with_ttl(60 + number), 65_000, SECOND);
     }
     assert!((100..200).contains(&cache.len()), "{}", cache.len());
     assert!(cache.find(&key(0), SECOND).is_none() && cache.find(&key(256), SECOND).is_some());
-    cache.put(&key(0), &response(0), 100, SECOND);
+    cache.put(&key(0), &with_ttl(0), 100, SECOND);
     assert!(cache.find(&key(0), SECOND).is_none());
-    cache.put(&key(0), &response(1), 100, 3600 * SECOND);
+    cache.put(&key(0), &with_ttl(1), 100, 3600 * SECOND);
     assert_eq!(cache.len(), 1);
 }

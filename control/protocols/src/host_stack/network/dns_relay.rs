@@ -2,65 +2,55 @@
 //! and responses return to the sender's MAC address; TCP connections are in
 //! [`dns_streams`](super::dns_streams).
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use dataplane::ids::MacAddr;
 use dataplane::time::Nanos;
 use dataplane::wire::ethernet;
 use smoltcp::phy::{Device, TxToken};
-use smoltcp::wire::{
-    EthernetAddress, EthernetFrame, EthernetProtocol, EthernetRepr, Ipv4Packet, Ipv6Packet,
-    UdpPacket,
-};
+use smoltcp::wire::{Ipv4Packet, UdpPacket};
+use zerocopy::IntoBytes;
 
-use super::super::filter::FrameInfo as Sender;
+use super::super::filter::FrameInfo;
 use super::super::phy::StackOutput;
-use super::{IpStack, Network, to_smoltcp_time};
+use super::{DNS_PORT, IpStack, Network, to_smoltcp_time};
 use crate::dns::gateway_channel::{GatewayClient, GatewayMessage, ReturnPath};
 use crate::udp;
 
-pub(in crate::host_stack) const PORT: u16 = 53;
-
 impl Network {
-    /// The gateway address that a frame is sent to, if its destination port is 53 and DNS is
-    /// served.
-    pub(super) fn dns_destination(
+    /// The client and the gateway address of a frame to port 53, if DNS is served.
+    pub(super) fn dns_sockets(
         &self,
-        sender: &Sender,
+        info: &FrameInfo<'_>,
         output: &StackOutput,
-    ) -> Option<SocketAddr> {
-        let local =
-            sender.local.filter(|local| local.port() == PORT && output.dns_channel.is_some())?;
-        self.config.addresses.iter().any(|net| net.addr() == local.ip()).then_some(local)
+    ) -> Option<[SocketAddr; 2]> {
+        let is_gateway =
+            |to: &SocketAddr| self.config.addresses.iter().any(|net| net.addr() == to.ip());
+        info.sockets().filter(|[_, to]| {
+            to.port() == DNS_PORT && output.dns_channel.is_some() && is_gateway(to)
+        })
     }
 
     /// Passes a UDP query to the DNS thread. Returns `None` for a corrupt datagram.
     pub(super) fn relay_udp_query(
         &self,
         frame: &[u8],
-        gateway: SocketAddr,
+        info: &FrameInfo<'_>,
+        [client, gateway]: [SocketAddr; 2],
         output: &mut StackOutput,
     ) -> Option<()> {
-        let ethernet = EthernetFrame::new_checked(frame).ok()?;
-        let (source, payload) = match ethernet.ethertype() {
-            EthernetProtocol::Ipv4 => {
-                let ip = Ipv4Packet::new_checked(ethernet.payload()).ok()?;
-                ip.verify_checksum().then(|| (IpAddr::from(ip.src_addr()), ip.payload()))?
-            }
-            _ => {
-                let ip = Ipv6Packet::new_checked(ethernet.payload()).ok()?;
-                (ip.src_addr().into(), ip.payload())
-            }
-        };
-        let udp = UdpPacket::new_checked(payload).ok()?;
-        if udp.src_port() == 0 || !udp.verify_checksum(&source.into(), &gateway.ip().into()) {
+        let udp = UdpPacket::new_checked(info.payload).ok()?;
+        let ipv4 = Ipv4Packet::new_unchecked(frame.get(ethernet::HEADER_LEN..)?);
+        let is_intact = (gateway.is_ipv6() || ipv4.verify_checksum())
+            && udp.verify_checksum(&client.ip().into(), &gateway.ip().into());
+        if client.port() == 0 || !is_intact {
             return None;
         }
         let headers_len = u16::try_from(udp::headers_len(gateway)).ok()?;
         let max_len = self.config.mtu.bytes().saturating_sub(headers_len);
-        let mac = MacAddr(ethernet.src_addr().0);
-        let route = ReturnPath::Datagram { mac, own: gateway, room: max_len };
-        let client = SocketAddr::new(source, udp.src_port());
+
+        let route = ReturnPath::Datagram { mac: info.mac, own: gateway, room: max_len };
+
         let visitor = GatewayClient { host: self.port, network: self.number, client, route };
         let message = udp.payload().to_vec();
         output.send_query(GatewayMessage { visitor, message }, &self.counters);
@@ -110,11 +100,11 @@ type Endpoint = (MacAddr, SocketAddr);
 
 fn send(token: impl TxToken, from: Endpoint, to: Endpoint, message: &[u8]) {
     token.consume(ethernet::HEADER_LEN + udp::headers_len(from.1) + message.len(), |frame| {
-        let is_ipv4 = from.1.is_ipv4();
-        let ethertype = if is_ipv4 { EthernetProtocol::Ipv4 } else { EthernetProtocol::Ipv6 };
-        let (src_addr, dst_addr) = (EthernetAddress(from.0.0), EthernetAddress(to.0.0));
-        let mut frame = EthernetFrame::new_unchecked(frame);
-        EthernetRepr { src_addr, dst_addr, ethertype }.emit(&mut frame);
-        udp::write_packet(frame.payload_mut(), from.1, to.1, message);
+        let ethertype = if from.1.is_ipv4() { ethernet::IPV4 } else { ethernet::IPV6 }.into();
+        let (header, packet) = frame.split_at_mut(ethernet::HEADER_LEN);
+        header.copy_from_slice(
+            ethernet::Header { destination: to.0, source: from.0, ethertype }.as_bytes(),
+        );
+        udp::write_packet(packet, from.1, to.1, message);
     });
 }

@@ -6,12 +6,14 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use dataplane::ids::MacAddr;
 use smoltcp::iface::{SocketHandle, SocketSet};
 use smoltcp::socket::tcp;
-use smoltcp::wire::{EthernetAddress, IpAddress};
+use smoltcp::wire::{IpAddress, TcpPacket};
 
 use super::super::filter::FrameInfo;
 use super::super::phy::{Phy, StackOutput};
+use super::super::quota::Class;
 use crate::dns::connection_limit::{ConnectionLimit, Usage};
 use crate::dns::gateway_channel::{GatewayClient, GatewayMessage, ReturnPath};
 use crate::dns::{FrameDecoder, framed};
@@ -39,7 +41,7 @@ pub(super) struct Streams {
 struct Stream {
     number: u64,
     socket: SocketHandle,
-    mac: EthernetAddress,
+    mac: MacAddr,
     client: SocketAddr,
     gateway: SocketAddr,
     decoder: FrameDecoder,
@@ -62,14 +64,16 @@ impl Streams {
     /// frame and then calls [`Streams::poll`], which removes evicted and unused sockets.
     pub(super) fn listen(
         &mut self,
-        gateway: SocketAddr,
-        frame: &FrameInfo,
+        [client, gateway]: [SocketAddr; 2],
+        frame: &FrameInfo<'_>,
         sockets: &mut SocketSet<'static>,
         output: &mut StackOutput,
         now: Duration,
     ) {
-        let Some(client) = frame.address.zip(frame.syn_port).map(SocketAddr::from) else { return };
-        if self.open.iter().any(|stream| (stream.client, stream.gateway) == (client, gateway)) {
+        let is_syn = frame.class == Class::Tcp
+            && TcpPacket::new_checked(frame.payload).is_ok_and(|tcp| tcp.syn() && !tcp.ack());
+        let is_same = |stream: &Stream| (stream.client, stream.gateway) == (client, gateway);
+        if !is_syn || self.open.iter().any(is_same) {
             return;
         }
         let usages = self.open.iter().map(|stream| (stream.socket, stream.usage()));
@@ -124,7 +128,7 @@ impl Stream {
         self.active_at.saturating_add(timeout)
     }
 
-    fn usage(&self) -> Usage<EthernetAddress> {
+    fn usage(&self) -> Usage<MacAddr> {
         Usage { client: self.mac, is_busy: self.pending > 0, active_at: self.active_at }
     }
 
@@ -143,9 +147,8 @@ impl Stream {
             && let Some(message) = self.next_query(socket)
         {
             self.active_at = now;
-            self.pending += usize::from(
-                phy.output.send_query(GatewayMessage { visitor, message }, phy.counters),
-            );
+            let query = GatewayMessage { visitor, message };
+            self.pending += usize::from(phy.output.send_query(query, phy.counters));
         }
         if let Ok(sent_len @ 1..) = socket.send_slice(&self.unsent) {
             self.unsent.drain(..sent_len);

@@ -12,10 +12,10 @@ use pipelines::drops::PUNT_LIMIT;
 use pipelines::tables::conntrack::snat::SNAT_PORTS;
 use smoltcp::iface::{SocketHandle, SocketSet};
 use smoltcp::socket::{icmp, tcp, udp};
-use smoltcp::wire::{EthernetAddress, IpAddress, IpListenEndpoint};
+use smoltcp::wire::{IpAddress, IpListenEndpoint};
 
 use super::super::Counters;
-use super::super::neighbor_hint::NeighborHint;
+use super::super::neighbor_hint::neighbor_hint;
 use super::super::phy::StackOutput;
 use super::{IpStack, Network, to_smoltcp_time};
 use crate::health::{CheckFailure, CheckResult, CheckResults, RiseFall, Target};
@@ -111,15 +111,15 @@ impl Network {
         let hint = |(backend, local): &(u32, IpAddr)| {
             let target = &probes.backends.get(backend)?.target;
             // A UDP backend need not reply, so it must at least answer ARP or ND: give it no hint.
-            let mac = (target.rule.check != Check::Udp).then_some(EthernetAddress(target.mac.0));
-            NeighborHint::new(mac?, target.at.ip(), self.config.mac, *local)
+            let mac = (target.rule.check != Check::Udp).then_some(target.mac);
+            neighbor_hint((mac?, target.at.ip()), (self.config.mac, *local))
         };
         let hints: Vec<_> = due_backends.iter().filter_map(hint).collect();
         let mut phy = output.phy(self.port, &self.config, &self.counters);
         let ip_stack =
             self.ip_stack.get_or_insert_with(|| IpStack::new(&self.config, &mut phy, instant));
         for hint in &hints {
-            ip_stack.deliver(hint.frame(), &mut phy, instant);
+            ip_stack.deliver(hint, &mut phy, instant);
         }
         for backend in due_backends {
             probes.start(backend, ip_stack, time, load);

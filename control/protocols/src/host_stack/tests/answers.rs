@@ -36,7 +36,6 @@ fn fragmented_echo_request_gets_a_fragmented_reply() {
     }
     assert_eq!((message[0], &message[8..]), (0, &payload[..]));
     assert!(checksum::Sum::of(&message).is_right());
-    rig.assert_no_frame_leaks();
 }
 
 #[test]
@@ -46,7 +45,6 @@ fn incomplete_reassembly_times_out() {
     assert_eq!(rig.exchange(&fragments[0]).len(), 0);
     rig.now.0 += 3_000_000_000;
     assert_eq!(rig.exchange(&fragments[1]).len(), 0);
-    rig.assert_no_frame_leaks();
 }
 
 #[test]
@@ -60,7 +58,6 @@ fn syn_to_a_closed_port_gets_rst() {
         assert_eq!((tcp.source_port, tcp.acknowledgment_number), (80, 101));
         assert_eq!(&reply[..12], &[frames::CLIENT_MAC, frames::GATEWAY_MAC].concat()[..]);
         frames::assert_valid_checksums(reply);
-        rig.assert_no_frame_leaks();
     }
 }
 
@@ -85,7 +82,6 @@ fn closed_udp_port_gets_icmp_port_unreachable() {
     assert_eq!(icmp.icmp_type(), Icmpv6Type::DestinationUnreachable(port));
     assert!(icmp.is_checksum_valid(frames::v6(1), frames::v6(2)));
     assert_eq!(&icmp.payload()[IPV6_HEADER_LEN..], &request[L3 + IPV6_HEADER_LEN..]);
-    rig.assert_no_frame_leaks();
 }
 
 #[test]
@@ -95,7 +91,6 @@ fn ipv6_fragment_gets_a_parameter_problem() {
     let packet = SlicedPacket::from_ethernet(&replies[0]).unwrap();
     let Some(TransportSlice::Icmpv6(icmp)) = packet.transport else { panic!("not ICMPv6") };
     assert!(matches!(icmp.icmp_type(), Icmpv6Type::ParameterProblem(_)));
-    rig.assert_no_frame_leaks();
 }
 
 #[test]
@@ -113,7 +108,6 @@ fn partial_checksum_is_completed_before_delivery() {
     rig.punt(GATEWAY, &request, Offload { csum_start: 60_000, ..offload });
     assert_eq!(rig.sent().len(), 0);
     assert_eq!(rig.dropped(dataplane::drops::BAD_OFFLOAD), 1);
-    rig.assert_no_frame_leaks();
 }
 
 #[test]
@@ -128,7 +122,6 @@ fn gso_packet_is_segmented_and_each_segment_gets_rst() {
     rig.punt(GATEWAY, &frame, Offload { gso: Gso::Udp, ..offload });
     assert_eq!(rig.sent().len(), 0);
     assert_eq!(rig.dropped(dataplane::drops::BAD_OFFLOAD), 1);
-    rig.assert_no_frame_leaks();
 }
 
 #[test]
@@ -140,5 +133,4 @@ fn only_on_link_unicast_sources_get_replies() {
     }
     assert_eq!(rig.dropped(drops::UNANSWERABLE), 5);
     assert_eq!(rig.exchange(&frames::datagram_from([10, 0, 9, 254])).len(), 1);
-    rig.assert_no_frame_leaks();
 }

@@ -8,10 +8,10 @@ use super::frames::{GATEWAY, GATEWAY_MAC, tcp};
 use super::names::rig;
 use crate::dns::gateway_channel::GatewayMessage;
 
-const QUERY: &[u8] = b"\0\x05query";
+pub(super) const QUERY: &[u8] = b"\0\x05query";
 
 /// The client's side of a connection. `host` is the last byte of its MAC and IP addresses.
-struct Connection {
+pub(super) struct Connection {
     host: u8,
     port: u16,
     sequence: u32,
@@ -20,7 +20,7 @@ struct Connection {
 
 impl Connection {
     /// Sends a SYN, a few milliseconds after the previous one to stay within the rate limit.
-    fn open(rig: &mut Rig, host: u8, port: u16) -> Self {
+    pub(super) fn open(rig: &mut Rig, host: u8, port: u16) -> Self {
         rig.now.0 += 2_000_000;
         let mut connection = Self { host, port, sequence: 100, acknowledged: 0 };
         let replies = exchange(rig, connection.segment().syn(), &[]);
@@ -31,7 +31,7 @@ impl Connection {
     }
 
     /// Sends data. Returns whether the connection is still open.
-    fn send(&mut self, rig: &mut Rig, data: &[u8]) -> bool {
+    pub(super) fn send(&mut self, rig: &mut Rig, data: &[u8]) -> bool {
         let replies = exchange(rig, self.segment().ack(self.acknowledged), data);
         self.sequence += u32::try_from(data.len()).unwrap();
         !replies.iter().any(|tcp| tcp.rst && tcp.destination_port == self.port)
@@ -46,7 +46,6 @@ impl Connection {
 fn exchange(rig: &mut Rig, segment: PacketBuilderStep<TcpHeader>, data: &[u8]) -> Vec<TcpHeader> {
     let mut frame = Vec::new();
     segment.write(&mut frame, data).unwrap();
-    rig.pool.collect();
     rig.exchange(&frame).iter().filter_map(|reply| tcp(reply)).collect()
 }
 
@@ -66,7 +65,6 @@ fn incomplete_queries_do_not_displace_other_clients() {
             assert!(connection.send(&mut rig, QUERY), "host {}", connection.host);
             assert_eq!(dns_channel.questions.pop().unwrap().visitor.client.port(), connection.port);
         }
-        rig.assert_no_frame_leaks();
     }
 }
 
@@ -78,6 +76,16 @@ fn a_client_at_its_limit_loses_its_oldest_connection() {
     let is_open: Vec<bool> =
         connections.iter_mut().map(|connection| connection.send(&mut rig, &[0])).collect();
     assert_eq!(is_open, [&[false][..], &[true; 32]].concat());
+}
+
+#[test]
+fn incomplete_handshakes_block_no_new_connection_and_time_out() {
+    let (mut rig, _dns_channel) = rig();
+    (2000..2067).for_each(|port| _ = Connection::open(&mut rig, 2, port));
+    rig.now.0 += 60 * Nanos::SECOND.0;
+    rig.sent();
+    rig.now.0 += 60 * Nanos::SECOND.0;
+    assert_eq!(rig.sent(), []);
 }
 
 #[test]

@@ -77,15 +77,6 @@ pub(super) fn datagram_to(version: u8, port: u16, payload: &[u8]) -> Vec<u8> {
     build(|frame| ip(version).udp(40_000, port).write(frame, payload))
 }
 
-pub(super) fn syn_to(from: u16, to: u16) -> Vec<u8> {
-    build(|frame| ip(4).tcp(from, to, 100, 65_535).syn().write(frame, &[]))
-}
-
-/// A data segment to port 53 with this acknowledgement number.
-pub(super) fn segment_from(from: u16, acknowledged: u32, payload: &[u8]) -> Vec<u8> {
-    build(|frame| ip(4).tcp(from, 53, 101, 65_535).ack(acknowledged).write(frame, payload))
-}
-
 pub(super) fn datagram_from(source: [u8; 4]) -> Vec<u8> {
     let builder = ethernet().ipv4(source, GATEWAY, 64).udp(40_000, 53);
     build(|frame| builder.write(frame, b"question"))

@@ -74,6 +74,7 @@ impl Rig {
     }
 
     fn punt(&mut self, port: PortId, frame: &[u8], offload: Offload) {
+        self.pool.collect();
         let mut packet = Packet::holding(&mut self.pool, port, frame).unwrap();
         packet.offload = offload;
         self.punt.push(Punted { from: FROM, packet }).unwrap();
@@ -101,8 +102,14 @@ impl Rig {
     fn dropped(&self, reason: dataplane::drops::Reason) -> u64 {
         self.counters.drops.of(reason).read()
     }
+}
 
-    fn assert_no_frame_leaks(mut self) {
+impl Drop for Rig {
+    /// Checks that no frame has leaked.
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            return;
+        }
         self.sent();
         self.stack.leave_all();
         self.stack.poll_once(self.now);
@@ -164,5 +171,4 @@ fn flush_completes_when_the_worker_has_taken_the_frames() {
     assert_eq!(rig.sent().len(), 1);
     rig.stack.poll_once(rig.now);
     assert_eq!(flush_receiver.try_recv(), Err(std::sync::mpsc::TryRecvError::Disconnected));
-    rig.assert_no_frame_leaks();
 }

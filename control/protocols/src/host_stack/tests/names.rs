@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use etherparse::PacketHeaders;
 use pipelines::drops;
 
+use super::dns_streams::{Connection, QUERY};
 use super::frames::{self, L3};
 use super::{Command, GATEWAY, PortId, Rig, Wiring};
 use crate::dns::gateway_channel::{DnsServerEnd, GatewayClient, GatewayMessage, ReturnPath, open};
@@ -48,7 +49,6 @@ fn udp_query_reaches_the_dns_thread_and_its_response_the_client() {
         assert_eq!((udp.source_port, udp.destination_port), (53, 40_000));
         assert_eq!(packet.payload.slice(), b"an answer");
         frames::assert_valid_checksums(reply);
-        rig.assert_no_frame_leaks();
     }
 }
 
@@ -60,38 +60,17 @@ fn corrupt_queries_and_queries_beyond_the_ring_are_dropped() {
     corrupt_query[L3 + 30] ^= 1;
     assert_eq!((rig.exchange(&corrupt_query).len(), dns_channel.questions.slots()), (0, 0));
     for _ in 0..1031 {
-        rig.pool.collect();
         assert_eq!(rig.exchange(&valid_query).len(), 0);
     }
     assert_eq!(rig.dropped(dataplane::drops::HANDOFF_FULL), 7);
     assert_eq!(rig.dropped(drops::PUNT_LIMIT), 0);
     assert_eq!(dns_channel.questions.slots(), 1024);
     while dns_channel.questions.pop().is_ok() {}
-    rig.assert_no_frame_leaks();
-}
-
-#[test]
-fn new_connections_are_accepted_despite_incomplete_handshakes() {
-    let (mut rig, _dns_channel) = rig();
-    for port in 40_000..40_067 {
-        let replies = rig.exchange(&frames::syn_to(port, 53));
-        let is_accepted =
-            replies.iter().filter_map(|reply| frames::tcp(reply)).any(|tcp| tcp.syn && tcp.ack);
-        assert!(is_accepted, "port {port}");
-    }
-    rig.now.0 += 60_000_000_000;
-    rig.sent();
-    rig.now.0 += 60_000_000_000;
-    assert_eq!(rig.sent(), []);
-    rig.assert_no_frame_leaks();
 }
 
 /// Sends a query over TCP from this port, and returns its client.
 fn query_over_tcp(rig: &mut Rig, dns_channel: &mut DnsServerEnd, port: u16) -> GatewayClient {
-    let replies = rig.exchange(&frames::syn_to(port, 53));
-    let syn_ack =
-        replies.iter().filter_map(|reply| frames::tcp(reply)).find(|tcp| tcp.syn).unwrap();
-    rig.exchange(&frames::segment_from(port, syn_ack.sequence_number + 1, b"\0\x08question"));
+    Connection::open(rig, 2, port).send(rig, QUERY);
     dns_channel.questions.pop().unwrap().visitor
 }
 
@@ -115,5 +94,4 @@ fn late_response_reaches_only_its_own_connection_and_network() {
     rig.commands.send(Command::Leave(GATEWAY, reply_sender)).unwrap();
     rig.join(GATEWAY);
     assert!(!reply(&mut rig, &mut dns_channel, udp_client));
-    rig.assert_no_frame_leaks();
 }

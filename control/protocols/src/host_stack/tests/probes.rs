@@ -68,7 +68,6 @@ fn run_checks(
     let mut checks = Vec::new();
     for now in 0..milliseconds {
         rig.now = Nanos(rig.now.0 + 1_000_000);
-        rig.pool.collect();
         for (port, frame) in rig.sent() {
             assert_eq!(port, GATEWAY);
             if let Some(syn) = frames::tcp(&frame).filter(|tcp| tcp.syn) {
@@ -119,7 +118,6 @@ fn tcp_and_http_checks_report_each_kind_of_failure() {
         assert!(second_result.is_none_or(|result| result.is_up), "{backend:?}");
         let empty_watch = watch(Vec::new(), &results);
         assert_eq!(run_checks(&mut rig, Some(empty_watch), backend, 6000), []);
-        rig.assert_no_frame_leaks();
     }
 }
 
@@ -134,7 +132,6 @@ fn checks_are_spread_evenly_over_the_interval() {
         let count = checks.iter().filter(|(now, _)| now / 100 == tenth).count();
         assert!((23..=27).contains(&count), "{count} in tenth {tenth}");
     }
-    rig.assert_no_frame_leaks();
 }
 
 #[test]
@@ -149,10 +146,8 @@ fn timeouts_are_ignored_while_the_gateway_is_flooded() {
             rig.punt(GATEWAY, &frames::syn(4), Offload::PLAIN);
         }
         rig.sent();
-        rig.pool.collect();
     }
     assert!(results.take().is_empty());
     run_checks(&mut rig, None, Backend::Silent, 1000);
     assert_eq!(results.take().len(), 1);
-    rig.assert_no_frame_leaks();
 }

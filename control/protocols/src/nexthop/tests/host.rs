@@ -1,15 +1,14 @@
 //! Tests of next-hop resolution against the kernel's routes and neighbours, in namespaces.
 
 use std::net::UdpSocket;
-use std::process::Command;
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{fs, process, thread};
 
 use netdev::netlink::Netlink;
-use netdev::netns::Netns;
 
 use super::super::{ExternalRoutes, FallbackReason, FibMonitor};
 use super::*;
+use crate::testing::Namespace;
 
 /// The timeout for the kernel, which probes neighbours a few times a second here.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,61 +24,43 @@ const TIMERS: [(&str, &str); 5] = [
 
 /// A host whose underlay `eth0` shares a link with two routers.
 struct Lan {
-    host: Netns,
-    routers: Netns,
+    host: Namespace,
+    routers: Namespace,
     monitor: FibMonitor,
     routes: BTreeMap<PortId, PeerRoute>,
 }
 
 impl Lan {
-    fn new(name: &str) -> Self {
-        let create_netns =
-            |role| Netns::create(&format!("hdlhops-{name}-{role}-{}", process::id())).unwrap();
-        let (host, routers) = (create_netns("h"), create_netns("r"));
-        let open = || FibMonitor::open("eth0".to_owned(), vec![ip("192.0.2.100")]).unwrap();
-        let monitor = host.run(open).unwrap();
+    fn new() -> Self {
+        let (host, routers) = (Namespace::new(), Namespace::new());
+        let monitor = open_monitor(&host, vec![ip("192.0.2.100")]);
         let lan = Self { host, routers, monitor, routes: BTreeMap::new() };
+        lan.routers.sysctl("ipv4/conf/all/arp_ignore", "1");
+        lan.routers.sysctl("ipv4/conf/all/arp_notify", "1");
         lan.create_device();
-        let configure_arp = || {
-            fs::write("/proc/sys/net/ipv4/conf/all/arp_ignore", "1").unwrap();
-            fs::write("/proc/sys/net/ipv4/conf/all/arp_notify", "1").unwrap();
-        };
-        lan.routers.run(configure_arp).unwrap();
-        lan.routers("link set dev wire up");
-        for number in [2, 3] {
-            lan.routers(&format!("link add r{number} link wire type macvlan mode bridge"));
-            lan.routers(&format!("link set r{number} address 02:00:00:00:01:0{number}"));
-            lan.routers(&format!("address add 192.0.2.{number}/24 dev r{number}"));
-            lan.routers(&format!("address add 2001:db8::{number}/64 dev r{number} nodad"));
-            lan.routers(&format!("link set r{number} up"));
-        }
+        (2..=3).for_each(|number| lan.add_router(number, number));
         lan
     }
 
     fn create_device(&self) {
-        let routers = self.routers.path().file_name().unwrap().to_str().unwrap();
-        self.host(&format!("link add eth0 type veth peer name wire netns {routers}"));
-        self.host("link set eth0 address 02:00:00:00:00:01");
-        let shorten_timers = || {
-            for family in ["ipv4", "ipv6"] {
-                for (timer, value) in TIMERS {
-                    let path = format!("/proc/sys/net/{family}/neigh/eth0/{timer}");
-                    fs::write(path, value).unwrap();
-                }
-            }
-        };
-        self.host.run(shorten_timers).unwrap();
-        self.host("address add 192.0.2.100/24 dev eth0");
-        self.host("address add 2001:db8::100/64 dev eth0 nodad");
-        self.host("link set eth0 up");
+        let peer = format!("peer name wire netns {}", self.routers.name);
+        self.host.ip(&format!("link add eth0 address 02:00:00:00:00:01 type veth {peer}"));
+        for (timer, value) in TIMERS {
+            self.host.sysctl(&format!("ipv4/neigh/eth0/{timer}"), value);
+            self.host.sysctl(&format!("ipv6/neigh/eth0/{timer}"), value);
+        }
+        self.host.ip("address add 192.0.2.100/24 dev eth0");
+        self.host.ip("address add 2001:db8::100/64 dev eth0 nodad; link set eth0 up");
+        self.routers.ip("link set dev wire up");
     }
 
-    fn host(&self, args: &str) {
-        run(&self.host, args);
-    }
-
-    fn routers(&self, args: &str) {
-        run(&self.routers, args);
+    /// Adds a router whose MAC address ends in `number`, and whose IP addresses end in `host`.
+    fn add_router(&self, number: u8, host: u8) {
+        self.routers.ip(&format!(
+            "link add r{number} link wire address 02:00:00:00:01:0{number} type macvlan mode bridge;
+             address add 192.0.2.{host}/24 dev r{number};
+             address add 2001:db8::{host}/64 dev r{number} nodad; link set r{number} up"
+        ));
     }
 
     fn set(&mut self, id: u16, address: &str) {
@@ -129,36 +110,29 @@ impl Lan {
         self.expect_external(|external| hosts.iter().all(|host| is_reached(external, host)));
     }
 
-    fn managed(&self) -> BTreeSet<IpAddr> {
-        let list_neighbors = || {
+    fn with_netlink<T: Send>(&self, work: impl FnOnce(&mut Netlink, u32) -> T + Send) -> T {
+        self.host.run(|| {
             let mut netlink = Netlink::open().unwrap();
             let index = netlink.link("eth0").unwrap().unwrap().index;
-            netlink.kept_neighbors(index).unwrap()
-        };
-        self.host.run(list_neighbors).unwrap().into_iter().collect()
+            work(&mut netlink, index)
+        })
+    }
+
+    fn managed(&self) -> BTreeSet<IpAddr> {
+        self.with_netlink(Netlink::kept_neighbors).unwrap().into_iter().collect()
     }
 }
 
-impl Drop for Lan {
-    fn drop(&mut self) {
-        for netns in [&self.host, &self.routers] {
-            let _ = Netns::remove(netns.path());
-        }
-    }
-}
-
-fn run(netns: &Netns, args: &str) {
-    let name = netns.path().file_name().unwrap();
-    let output = Command::new("ip").arg("-n").arg(name).args(args.split(' ')).output().unwrap();
-    assert!(output.status.success(), "ip {args}: {}", String::from_utf8_lossy(&output.stderr));
+fn open_monitor(host: &Namespace, sources: Vec<IpAddr>) -> FibMonitor {
+    host.run(|| FibMonitor::open("eth0".to_owned(), sources).unwrap())
 }
 
 #[test]
 fn peer_routes_follow_the_kernel_routing_table() {
-    let mut lan = Lan::new("routes");
-    lan.host("route add 198.51.100.0/24 nexthop via 192.0.2.3 nexthop via 192.0.2.2");
-    lan.host("-6 route add 2001:db8:1::/64 nexthop via 2001:db8::3 nexthop via 2001:db8::2");
-    lan.host("route add 203.0.113.0/24 via inet6 2001:db8::3");
+    let mut lan = Lan::new();
+    lan.host.ip("route add 198.51.100.0/24 nexthop via 192.0.2.3 nexthop via 192.0.2.2");
+    lan.host.ip("-6 route add 2001:db8:1::/64 nexthop via 2001:db8::3 nexthop via 2001:db8::2");
+    lan.host.ip("route add 203.0.113.0/24 via inet6 2001:db8::3");
     for (id, address, macs) in [
         (1, "192.0.2.2", &[2][..]),
         (2, "2001:db8::3", &[3]),
@@ -170,77 +144,73 @@ fn peer_routes_follow_the_kernel_routing_table() {
         lan.expect_via(id, macs);
     }
     // A more specific route, a blackhole, and no route.
-    lan.host("route add 198.51.100.0/25 via 192.0.2.2");
+    lan.host.ip("route add 198.51.100.0/25 via 192.0.2.2");
     lan.expect_via(3, &[2]);
-    lan.host("route del 198.51.100.0/25");
+    lan.host.ip("route del 198.51.100.0/25");
     lan.expect_via(3, &[2, 3]);
-    lan.host("route replace blackhole 198.51.100.0/24");
+    lan.host.ip("route replace blackhole 198.51.100.0/24");
     lan.expect_error(3, "its route is a blackhole");
-    lan.host("route del blackhole 198.51.100.0/24");
+    lan.host.ip("route del blackhole 198.51.100.0/24");
     lan.expect_error(3, "there is no route");
     // A policy rule for the underlay's source address.
-    lan.host("route add default via 192.0.2.3 table 67");
-    lan.host("rule add from 192.0.2.100 table 67");
+    lan.host.ip("route add default via 192.0.2.3 table 67");
+    lan.host.ip("rule add from 192.0.2.100 table 67");
     lan.expect_via(3, &[3]);
-    lan.host("rule del from 192.0.2.100 table 67");
+    lan.host.ip("rule del from 192.0.2.100 table 67");
     lan.expect_error(3, "there is no route");
     // Another device.
-    lan.host("link add eth1 type veth peer name eth2");
-    lan.host("link set eth2 up");
-    lan.host("link set eth1 up");
-    lan.host("route add 198.51.100.0/24 dev eth1");
+    lan.host.ip("link add eth1 type veth peer name eth2; link set eth2 up; link set eth1 up");
+    lan.host.ip("route add 198.51.100.0/24 dev eth1");
     lan.expect_error(3, "the route uses another device, eth1");
     // Setting the device down removes its route without a netlink event.
-    lan.host("route add default via 192.0.2.2");
-    lan.host("link set eth1 down");
+    lan.host.ip("route add default via 192.0.2.2");
+    lan.host.ip("link set eth1 down");
     lan.expect_via(3, &[2]);
 }
 
 #[test]
 fn nexthop_objects_resolve_with_and_without_compat_mode() {
-    let mut lan = Lan::new("objects");
-    for args in ["id 1 via 192.0.2.2 dev eth0", "id 2 via 192.0.2.3 dev eth0", "id 3 group 1/2"] {
-        lan.host(&format!("nexthop add {args}"));
-    }
-    lan.host("route add 198.51.100.0/24 nhid 3");
+    let mut lan = Lan::new();
+    lan.host.ip("nexthop add id 1 via 192.0.2.2 dev eth0; nexthop add id 2 via 192.0.2.3 dev eth0");
+    lan.host.ip("nexthop add id 3 group 1/2");
+    lan.host.ip("route add 198.51.100.0/24 nhid 3");
     lan.set(1, "198.51.100.1");
     lan.expect_via(1, &[2, 3]);
-    lan.host("nexthop replace id 3 group 1");
+    lan.host.ip("nexthop replace id 3 group 1");
     lan.expect_via(1, &[2]);
-    let disable_compat_mode = || fs::write("/proc/sys/net/ipv4/nexthop_compat_mode", "0").unwrap();
-    lan.host.run(disable_compat_mode).unwrap();
-    lan.host("nexthop replace id 1 via 192.0.2.3 dev eth0");
+    lan.host.sysctl("ipv4/nexthop_compat_mode", "0");
+    lan.host.ip("nexthop replace id 1 via 192.0.2.3 dev eth0");
     lan.expect_via(1, &[3]);
-    lan.host("nexthop replace id 3 group 1/2");
-    lan.host("nexthop replace id 1 via 192.0.2.2 dev eth0");
+    lan.host.ip("nexthop replace id 3 group 1/2");
+    lan.host.ip("nexthop replace id 1 via 192.0.2.2 dev eth0");
     lan.expect_via(1, &[2, 3]);
 }
 
 #[test]
 fn failed_or_changed_neighbours_are_detected_without_traffic() {
-    let mut lan = Lan::new("silent");
-    lan.host("route add 198.51.100.0/24 nexthop via 192.0.2.2 nexthop via 192.0.2.3");
+    let mut lan = Lan::new();
+    lan.host.ip("route add 198.51.100.0/24 nexthop via 192.0.2.2 nexthop via 192.0.2.3");
     lan.set(1, "198.51.100.1");
     lan.set(2, "192.0.2.2");
     lan.expect_via(1, &[2, 3]);
-    lan.routers("link set r2 down");
+    lan.routers.ip("link set r2 down");
     lan.expect_via(1, &[3]);
     lan.expect_error(2, "next hop 192.0.2.2 does not answer");
-    lan.routers("link set r2 address 02:00:00:00:01:43");
-    lan.routers("link set r2 up");
+    lan.routers.ip("link set r2 address 02:00:00:00:01:43");
+    lan.routers.ip("link set r2 up");
     lan.expect_via(2, &[0x43]);
     lan.expect_via(1, &[0x43, 3]);
     // The router announces its new MAC address.
-    lan.routers("link set r3 address 02:00:00:00:01:44");
+    lan.routers.ip("link set r3 address 02:00:00:00:01:44");
     lan.expect_via(1, &[0x43, 0x44]);
     // The neighbour table is flushed.
-    lan.host("neigh flush dev eth0");
+    lan.host.ip("neigh flush dev eth0");
     lan.expect(1, |route| *route == via(&[0x43, 0x44]));
     lan.set(3, "192.0.2.3");
     lan.expect_via(3, &[0x44]);
     assert_eq!(lan.managed(), ["192.0.2.2", "192.0.2.3"].map(ip).into());
     // A permanent entry is not managed by heddle.
-    lan.host("neigh replace 192.0.2.3 lladdr 02:00:00:00:01:77 dev eth0 nud permanent");
+    lan.host.ip("neigh replace 192.0.2.3 lladdr 02:00:00:00:01:77 dev eth0 nud permanent");
     lan.expect_via(3, &[0x77]);
     assert_eq!(lan.managed(), [ip("192.0.2.2")].into());
     for id in 1..=3 {
@@ -252,61 +222,52 @@ fn failed_or_changed_neighbours_are_detected_without_traffic() {
 
 #[test]
 fn peer_is_unreachable_while_the_device_is_down_or_missing() {
-    let mut lan = Lan::new("device");
+    let mut lan = Lan::new();
     lan.set(1, "192.0.2.2");
     lan.expect_via(1, &[2]);
-    lan.routers("link set wire down");
+    lan.routers.ip("link set wire down");
     lan.expect_error(1, "the route uses device eth0, which is down");
-    lan.routers("link set wire up");
+    lan.routers.ip("link set wire up");
     lan.expect_via(1, &[2]);
-    lan.host("link set eth0 down");
+    lan.host.ip("link set eth0 down");
     lan.expect(1, Result::is_err);
-    lan.host("link set eth0 up");
+    lan.host.ip("link set eth0 up");
     lan.expect_via(1, &[2]);
-    lan.host("link set eth0 address 02:00:00:00:00:99");
+    lan.host.ip("link set eth0 address 02:00:00:00:00:99");
     lan.expect(1, |route| route.iter().flatten().any(|hop| hop.source_mac.0[5] == 0x99));
-    lan.host("link del eth0");
+    lan.host.ip("link del eth0");
     lan.expect_error(1, "there is no device eth0");
     lan.create_device();
-    lan.routers("link set wire up");
-    lan.routers("link add r4 link wire type macvlan mode bridge");
-    lan.routers("link set r4 address 02:00:00:00:01:04");
-    lan.routers("address add 192.0.2.2/24 dev r4");
-    lan.routers("link set r4 up");
+    lan.add_router(4, 2);
     lan.expect_via(1, &[4]);
 }
 
 #[test]
 fn managed_neighbours_survive_a_restart_and_are_adopted() {
-    let mut lan = Lan::new("again");
+    let mut lan = Lan::new();
     lan.set(1, "192.0.2.2");
     lan.set(2, "192.0.2.3");
     lan.expect_via(1, &[2]);
     lan.expect_via(2, &[3]);
-    let open = || FibMonitor::open("eth0".to_owned(), vec![]).unwrap();
+
     // This drops the old monitor without closing it.
-    lan.monitor = lan.host.run(open).unwrap();
+    lan.monitor = open_monitor(&lan.host, Vec::new());
     lan.routes.clear();
     assert_eq!(lan.managed(), ["192.0.2.2", "192.0.2.3"].map(ip).into());
     lan.set(2, "192.0.2.3");
     lan.expect_via(2, &[3]);
     assert_eq!(lan.managed(), [ip("192.0.2.3")].into());
-    let monitor = std::mem::replace(&mut lan.monitor, lan.host.run(open).unwrap());
+    let monitor = std::mem::replace(&mut lan.monitor, open_monitor(&lan.host, Vec::new()));
     monitor.close().unwrap();
     assert!(lan.managed().is_empty());
 }
 
 #[test]
 fn external_hosts_resolve_only_through_single_next_hop_routes() {
-    let mut lan = Lan::new("beyond");
-    for args in [
-        "route add default via 192.0.2.2",
-        "-6 route add default via 2001:db8::3",
-        "route add 198.51.100.0/24 nexthop via 192.0.2.2 nexthop via 192.0.2.3",
-        "route add blackhole 198.51.101.0/24",
-    ] {
-        lan.host(args);
-    }
+    let mut lan = Lan::new();
+    lan.host.ip("route add default via 192.0.2.2; -6 route add default via 2001:db8::3");
+    lan.host.ip("route add 198.51.100.0/24 nexthop via 192.0.2.2 nexthop via 192.0.2.3");
+    lan.host.ip("route add blackhole 198.51.101.0/24");
     lan.expect_next_hops(&[
         ("203.0.113.1", Some(2)),
         ("2001:db8:1::1", Some(3)),
@@ -317,13 +278,13 @@ fn external_hosts_resolve_only_through_single_next_hop_routes() {
     ]);
     // Make the kernel resolve an on-link host.
     let send = || UdpSocket::bind("192.0.2.100:0").unwrap().send_to(b"67", "192.0.2.3:9").unwrap();
-    lan.host.run(send).unwrap();
+    lan.host.run(send);
     lan.expect_next_hops(&[("192.0.2.3", Some(3)), ("192.0.2.4", None), ("203.0.113.1", Some(2))]);
-    lan.host("route replace default via 192.0.2.3");
+    lan.host.ip("route replace default via 192.0.2.3");
     lan.expect_next_hops(&[("203.0.113.1", Some(3))]);
-    lan.host("rule add from 192.0.2.100 table 67");
+    lan.host.ip("rule add from 192.0.2.100 table 67");
     lan.expect_external(|external| matches!(external, Err(FallbackReason::Rules)));
-    lan.host("rule del from 192.0.2.100 table 67");
+    lan.host.ip("rule del from 192.0.2.100 table 67");
     lan.expect_next_hops(&[("203.0.113.1", Some(3))]);
     assert!(!lan.managed().is_empty());
     lan.monitor.look_away().unwrap();
@@ -332,16 +293,11 @@ fn external_hosts_resolve_only_through_single_next_hop_routes() {
 
 #[test]
 fn external_routes_release_a_neighbour_that_the_previous_process_marked_late() {
-    let mut lan = Lan::new("late");
+    let mut lan = Lan::new();
     lan.set(1, "192.0.2.3");
     lan.expect_via(1, &[3]);
-    let mark = || {
-        let mut netlink = Netlink::open().unwrap();
-        let index = netlink.link("eth0").unwrap().unwrap().index;
-        netlink.keep_neighbor(index, ip("192.0.2.2")).unwrap();
-    };
-    lan.host.run(mark).unwrap();
-    lan.host("route add default via 192.0.2.2");
+    lan.with_netlink(|netlink, index| netlink.keep_neighbor(index, ip("192.0.2.2"))).unwrap();
+    lan.host.ip("route add default via 192.0.2.2");
     lan.expect_next_hops(&[("203.0.113.1", Some(2)), ("192.0.2.3", Some(3))]);
     lan.monitor.look_away().unwrap();
     lan.expect_via(1, &[3]);

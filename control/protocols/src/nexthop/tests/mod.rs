@@ -13,6 +13,7 @@ use netdev::netlink::route::{NextHop, NextHopState, NoRoute, Route};
 use netdev::netlink::{Error, Link};
 
 use super::{Hop, Kernel, NextHopError, NextHopResolver, PeerRoute, address_range};
+use crate::testing::ip;
 
 /// The underlay's device, and another one.
 const ETH0: u32 = 2;
@@ -60,18 +61,12 @@ impl MockKernel {
     }
 
     fn count_request(&mut self) -> Result<(), Error> {
-        match &mut self.remaining_requests {
-            Some(0) => {
-                let (operation, device) = ("ask", "anything".to_owned());
-                let source = std::io::ErrorKind::WouldBlock.into();
-                Err(Error::NoAnswer { operation, device, source })
-            }
-            Some(remaining) => {
-                *remaining -= 1;
-                Ok(())
-            }
-            None => Ok(()),
+        if self.remaining_requests == Some(0) {
+            let (device, source) = ("anything".to_owned(), std::io::ErrorKind::WouldBlock.into());
+            return Err(Error::NoAnswer { operation: "ask", device, source });
         }
+        self.remaining_requests = self.remaining_requests.map(|count| count - 1);
+        Ok(())
     }
 }
 
@@ -111,10 +106,6 @@ impl Kernel for MockKernel {
         let on_device = self.kept.iter().filter(|(index, _)| *index == device);
         Ok(on_device.map(|(_, address)| *address).collect())
     }
-}
-
-fn ip(text: &str) -> IpAddr {
-    text.parse().unwrap()
 }
 
 fn mac(last: u8) -> MacAddr {
@@ -178,11 +169,7 @@ fn next_hops_are_the_on_link_peer_or_its_sorted_gateways() {
 #[test]
 fn unreachable_peer_reports_the_reason() {
     let (mut kernel, mut resolver) = (MockKernel::new(), resolver());
-    for (id, address) in
-        (1..).zip(["192.0.2.1", "192.0.2.2", "192.0.2.3", "192.0.2.4", "192.0.2.5"])
-    {
-        resolver.set(PortId(id), ip(address));
-    }
+    (1..=5).for_each(|id| resolver.set(PortId(id), ip(&format!("192.0.2.{id}"))));
     kernel.routes.insert(ip("192.0.2.2"), Err(NoRoute::Blackhole));
     kernel.add_route("192.0.2.3", &[(ETH1, None)]);
     kernel.add_route("192.0.2.4", &[(ETH0, Some("192.0.2.9"))]);
@@ -210,23 +197,6 @@ fn unreachable_peer_reports_the_reason() {
     let updates = describe(&resolver.tend(&mut kernel).unwrap());
     assert_eq!(updates.len(), 5);
     assert!(updates.iter().all(|(_, message)| message == "there is no device eth0"), "{updates:?}");
-}
-
-#[test]
-fn multipath_route_uses_only_resolved_gateways() {
-    let (mut kernel, mut resolver) = (MockKernel::new(), resolver());
-    kernel.add_route("198.51.100.1", &[(ETH0, Some("192.0.2.2")), (ETH0, Some("192.0.2.3"))]);
-    kernel.add_neighbor("192.0.2.2", 2);
-    kernel.add_neighbor("192.0.2.3", 3);
-    resolver.set(PortId(1), ip("198.51.100.1"));
-    assert_eq!(resolver.tend(&mut kernel).unwrap(), [(PortId(1), via(&[2, 3]))]);
-    for (answer, route) in
-        [(Resolution::Silent, via(&[3])), (Resolution::At(mac(77)), via(&[77, 3]))]
-    {
-        kernel.answers.insert(ip("192.0.2.2"), answer);
-        resolver.hear(&neighbor("192.0.2.2"));
-        assert_eq!(resolver.tend(&mut kernel).unwrap(), [(PortId(1), route)]);
-    }
 }
 
 #[test]

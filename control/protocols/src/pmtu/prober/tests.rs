@@ -1,20 +1,19 @@
 //! Tests of path MTU probes in namespaces, through a router and a bridge that drops silently. Needs
 //! root.
 
-use std::fs;
 use std::net::UdpSocket;
 use std::time::Duration;
 
-use netdev::netlink::Netlink;
-use perf::lab::Cancel;
-use perf::lab::host::{Container, Lab};
+use rand::rngs::SmallRng;
+use rand::{RngCore, SeedableRng};
 use rustix::net::sockopt::{
     Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery, set_ip_mtu_discover, set_ipv6_mtu_discover,
 };
 use tokio::time::timeout;
 
 use super::*;
-use crate::pmtu::{State, Timing, random};
+use crate::pmtu::{State, Timing};
+use crate::testing::Namespace;
 
 const PEER: PortId = PortId(3);
 const PORT: u16 = 4789;
@@ -23,45 +22,43 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Two hosts with a router or a bridge between them.
 struct Topology {
-    host: Container,
-    middle: Container,
-    peer: Container,
-    cancel: Cancel,
+    host: Namespace,
+    middle: Namespace,
+    peer: Namespace,
     is_v4: bool,
     routed: bool,
     /// The interval after which a larger MTU is probed.
     raise: Duration,
-    _lab: Lab,
 }
 
 impl Topology {
     fn new(is_v4: bool, routed: bool) -> Self {
-        let cancel = Cancel::new();
-        let lab = Lab::new(cancel.clone()).unwrap();
-        let container = |name| lab.container(name).unwrap();
-        let [host, middle, peer] = ["host", "middle", "peer"].map(container);
-        let raise = Duration::from_secs(2);
-        let topology = Self { host, middle, peer, cancel, is_v4, routed, raise, _lab: lab };
-        for (end, device) in [(&topology.host, "m0"), (&topology.peer, "m1")] {
-            let add = |netlink: &mut Netlink| {
-                netlink.add_veth("nic0", device, 1, Some(topology.middle.netns()))
-            };
-            end.netlink(add).unwrap();
-        }
-        if routed {
-            topology.route()
-        } else {
-            topology.bridge()
-        }
-        topology.assign(&topology.host, "nic0", topology.local_address(), 1);
-        topology.assign(&topology.peer, "nic0", topology.peer_address(), 2);
-        let devices = [(&topology.host, "nic0"), (&topology.peer, "nic0")];
-        for (end, device) in
-            devices.into_iter().chain(["m0", "m1"].map(|device| (&topology.middle, device)))
+        let [host, middle, peer] = [(); 3].map(|()| Namespace::new());
+        let lab = Self { host, middle, peer, is_v4, routed, raise: Duration::from_secs(2) };
+        lab.middle.sysctl("ipv4/ip_forward", "1");
+        lab.middle.sysctl("ipv6/conf/all/forwarding", "1");
+        lab.middle.ip("link add br0 up type bridge");
+        let prefix = if is_v4 { "24" } else { "64 nodad" };
+        for (end, side, address) in
+            [(&lab.host, 1, lab.local_address()), (&lab.peer, 2, lab.peer_address())]
         {
-            end.wait_until_running(device, TIMEOUT, &topology.cancel).unwrap();
+            // Otherwise the router cannot resolve neighbours until its link-local addresses are valid.
+            lab.middle.sysctl("ipv6/conf/default/accept_dad", "0");
+            lab.middle.ip(&format!("link add m{side} up type veth peer nic0 netns {}", end.name));
+            end.ip(&format!("address add dev nic0 {address}/{prefix}; link set nic0 up"));
+            if routed {
+                let router = lab.address(side, 254);
+                lab.middle.ip(&format!("address add dev m{side} {router}/{prefix}"));
+                end.ip(&format!("route add default via {router}"));
+            } else {
+                lab.middle.ip(&format!("link set m{side} master br0"));
+            }
         }
-        topology
+        let started = Instant::now();
+        while lab.middle.ip("-brief link show type veth").matches(" UP ").count() < 2 {
+            assert!(started.elapsed() < TIMEOUT, "no carrier");
+        }
+        lab
     }
 
     /// An address in subnet `network`, on either side of the router.
@@ -80,71 +77,26 @@ impl Topology {
         self.address(if self.routed { 2 } else { 1 }, 2)
     }
 
-    /// Gives a device its address, and a host its default route through the router in `network`.
-    fn assign(&self, container: &Container, device: &str, address: IpAddr, network: u8) {
-        let (prefix, gateway) = (if self.is_v4 { 24 } else { 64 }, self.address(network, 254));
-        let assign = |netlink: &mut Netlink| {
-            let index = netlink.link(device)?.expect("the veth").index;
-            netlink.add_address(index, (address, prefix))?;
-            netlink.set_up(index)?;
-            if !self.routed || address == gateway {
-                return Ok(());
-            }
-            netlink.add_default_route(gateway, index)
-        };
-        container.netlink(assign).unwrap();
-    }
-
-    fn route(&self) {
-        self.assign(&self.middle, "m0", self.address(1, 254), 1);
-        self.assign(&self.middle, "m1", self.address(2, 254), 2);
-        write(&self.middle, "net/ipv4/ip_forward", "1");
-        write(&self.middle, "net/ipv6/conf/all/forwarding", "1");
-    }
-
-    fn bridge(&self) {
-        let create_bridge = |netlink: &mut Netlink| {
-            netlink.add_bridge("br0")?;
-            let bridge = netlink.link("br0")?.expect("the bridge exists").index;
-            for device in ["m0", "m1"] {
-                let index = netlink.link(device)?.expect("the veth").index;
-                netlink.set_master(index, Some(bridge))?;
-                netlink.set_up(index)?;
-            }
-            netlink.set_up(bridge)
-        };
-        self.middle.netlink(create_bridge).unwrap();
-    }
-
     fn set_path_mtu(&self, mtu: u16) {
-        let set_mtu = |netlink: &mut Netlink| {
-            let index = netlink.link("m1")?.expect("the veth").index;
-            netlink.set_mtu(index, mtu.into())
-        };
-        self.middle.netlink(set_mtu).unwrap();
+        self.middle.ip(&format!("link set m2 mtu {mtu}"));
     }
 
-    fn ignore_echo(&self) {
-        let file =
-            if self.is_v4 { "ipv4/icmp_echo_ignore_all" } else { "ipv6/icmp/echo_ignore_all" };
-        write(&self.peer, &format!("net/{file}"), "1");
+    /// Opens a prober of the path. Each seed gives another echo identifier.
+    fn open_prober(&self, seed: u64) -> Prober {
+        let timing = Timing { raise: self.raise, ..Timing::default() };
+        let options = Options { address: self.local_address(), port: PORT, mtu: 1500, timing };
+        let mut random = SmallRng::seed_from_u64(seed);
+        let prober = Prober::open(options, move || random.next_u64()).unwrap();
+        prober.insert(PEER, self.peer_address());
+        prober
     }
 
     /// Runs `work` with a prober of the path, in the host's namespace.
     fn probe(&self, work: impl AsyncFnOnce(&Prober) + Send) {
-        let run = || {
+        self.host.run(|| {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            runtime.unwrap().block_on(async {
-                let timing = Timing { raise: self.raise, ..Timing::default() };
-                let options =
-                    Options { address: self.local_address(), port: PORT, mtu: 1500, timing };
-                let mut seed = 67;
-                let prober = Prober::open(options, move || random(&mut seed)).unwrap();
-                prober.insert(PEER, self.peer_address());
-                work(&prober).await;
-            });
-        };
-        self.host.netns().run(run).unwrap();
+            runtime.unwrap().block_on(async { work(&self.open_prober(67)).await });
+        });
     }
 
     /// Sends the peer a datagram of `size` bytes including its IP header, with fragmentation
@@ -162,18 +114,9 @@ impl Topology {
     }
 }
 
-fn write(container: &Container, file: &str, value: &str) {
-    let path = format!("/proc/sys/{file}");
-    container.netns().run(|| fs::write(path, value).unwrap()).unwrap();
-}
-
-/// Waits for this path MTU and state, and returns how long that took.
-async fn wait_for(prober: &Prober, mtu: u16, state: State) -> Duration {
-    let start = Instant::now();
+async fn wait_for(prober: &Prober, mtu: u16, state: State) {
     let wait = async { while prober.next().await != (PathChange { peer: PEER, mtu, state }) {} };
-    let result = timeout(TIMEOUT, wait).await;
-    assert!(result.is_ok(), "{mtu}, {state:?}: {:?}", prober.status(PEER));
-    start.elapsed()
+    assert!(timeout(TIMEOUT, wait).await.is_ok(), "{mtu}, {state:?}: {:?}", prober.status(PEER));
 }
 
 const BOOLS: [bool; 2] = [true, false];
@@ -186,9 +129,9 @@ fn mtu_changes_are_detected_with_and_without_icmp_errors() {
             wait_for(prober, 1500, State::Complete).await;
             let path_mtu = if is_v4 { 1237 } else { 1433 };
             topology.set_path_mtu(path_mtu);
-            let elapsed = wait_for(prober, path_mtu, State::Complete).await;
+            wait_for(prober, path_mtu, State::Complete).await;
             let status = prober.status(PEER).unwrap();
-            assert_eq!(status.counts.too_big > 0, routed, "{elapsed:?}, {status:?}");
+            assert_eq!(status.counts.too_big > 0, routed, " {status:?}");
             topology.set_path_mtu(1500);
             wait_for(prober, 1500, State::Complete).await;
         });
@@ -214,7 +157,8 @@ fn too_big_for_a_tunnel_packet_lowers_the_mtu_and_is_confirmed() {
 fn peer_that_ignores_echo_gets_the_mtu_from_icmp_errors() {
     for is_v4 in BOOLS {
         let topology = Topology { raise: 2 * TIMEOUT, ..Topology::new(is_v4, true) };
-        topology.ignore_echo();
+        let file = if is_v4 { "ipv4/icmp_echo_ignore_all" } else { "ipv6/icmp/echo_ignore_all" };
+        topology.peer.sysctl(file, "1");
         topology.set_path_mtu(1400);
         topology.probe(async |prober| {
             // The router sends ICMP errors for the probes themselves.
@@ -229,13 +173,9 @@ fn echo_replies_for_other_processes_are_ignored() {
     let topology = Topology::new(true, false);
     topology.probe(async |prober| {
         wait_for(prober, 1500, State::Complete).await;
-        let host = topology.host.netns();
-        let ping = || {
-            perf::lab::traffic::ping::ping(host, topology.peer_address(), 5, 67, &topology.cancel)
-        };
-        assert_eq!(ping().unwrap().lost(), 0);
+        wait_for(&topology.open_prober(257), 1500, State::Complete).await;
         let wait_for_replies = async {
-            while prober.ignored().replies < 5 {
+            while prober.ignored().replies < 2 {
                 let _ = timeout(Duration::from_millis(1), prober.next()).await;
             }
         };

@@ -2,8 +2,11 @@
 
 use std::net::Ipv4Addr;
 
+use rand::rngs::SmallRng;
+use rand::{RngCore, SeedableRng};
+
 use super::*;
-use crate::pmtu::{State, Timing, random};
+use crate::pmtu::{State, Timing};
 
 const LOCAL: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 11));
 const IDENTIFIER: u16 = 7;
@@ -16,7 +19,7 @@ fn address(peer: u16) -> IpAddr {
 struct Simulation {
     scheduler: PathScheduler,
     now: Instant,
-    seed: u64,
+    random: SmallRng,
     sent: u64,
 }
 
@@ -28,7 +31,7 @@ impl Simulation {
         for peer in 0..peers {
             scheduler.insert(PortId(peer), address(peer), now);
         }
-        Self { scheduler, now, seed: 0, sent: 0 }
+        Self { scheduler, now, random: SmallRng::seed_from_u64(0), sent: 0 }
     }
 
     /// Advances the clock. Every peer answers probes of at most `path_mtu` bytes.
@@ -42,10 +45,8 @@ impl Simulation {
     }
 
     fn poll(&mut self, path_mtu: u16) {
-        let (now, seed) = (self.now, &mut self.seed);
-        let Some((_, from, probes)) = self.scheduler.poll(now, &mut || random(seed)) else {
-            return;
-        };
+        let (now, random) = (self.now, &mut || self.random.next_u64());
+        let Some((_, from, probes)) = self.scheduler.poll(now, random) else { return };
         for icmp::Probe { size, identifier, sequence, token } in probes {
             self.sent += 1;
             if size <= path_mtu {

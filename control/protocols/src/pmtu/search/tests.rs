@@ -4,10 +4,11 @@ use std::collections::VecDeque;
 
 use proptest::prelude::*;
 use proptest::test_runner::TestCaseError;
+use rand::rngs::SmallRng;
+use rand::{RngCore as _, SeedableRng as _};
 
 use super::*;
 use crate::pmtu::in_flight::MAX_IN_FLIGHT;
-use crate::pmtu::random;
 
 const TIMING: Timing = Timing {
     confirm: Duration::from_millis(1500),
@@ -16,7 +17,6 @@ const TIMING: Timing = Timing {
     most: Duration::from_secs(1),
 };
 const LIMITS: Limits = Limits { base: 1200, most: 9216 };
-const ETHERNET_LIMITS: Limits = Limits { base: 1200, most: 1500 };
 
 /// The longest time that the reported MTU may be too large: the confirmation interval, four minimum
 /// timeouts and a round trip.
@@ -33,7 +33,7 @@ struct Simulation {
     loss: u64,
     /// Replies in transit, with their arrival times.
     replies: VecDeque<(Instant, Probe)>,
-    seed: u64,
+    random: SmallRng,
     /// Since when the reported MTU has exceeded the real one.
     excess: Option<Instant>,
     longest_excess: Duration,
@@ -51,11 +51,18 @@ impl Simulation {
             answers: true,
             loss: 0,
             replies: VecDeque::new(),
-            seed: 67,
+            random: SmallRng::seed_from_u64(67),
             excess: None,
             longest_excess: Duration::ZERO,
             round_trip: Duration::from_millis(1),
         }
+    }
+
+    /// A completed search on an Ethernet device.
+    fn completed(path_mtu: u16) -> Self {
+        let mut sim = Self::new(path_mtu, Limits { base: 1200, most: 1500 });
+        sim.run_to_completion();
+        sim
     }
 
     fn send(&mut self, probe: Probe) {
@@ -64,7 +71,7 @@ impl Simulation {
                 let quoted = QuotedPacket::Probe(probe.sequence);
                 self.search.too_big(quoted, self.path_mtu.into(), self.now);
             }
-        } else if self.answers && random(&mut self.seed) % 1000 >= self.loss {
+        } else if self.answers && self.random.next_u64() % 1000 >= self.loss {
             self.replies.push_back((self.now + self.round_trip, probe));
         }
     }
@@ -84,7 +91,7 @@ impl Simulation {
             let Probe { size, sequence, token } = probe;
             assert!(self.search.answered(sequence, token, size.into(), self.now));
         }
-        for probe in self.search.poll(self.now, &mut || random(&mut self.seed)) {
+        for probe in self.search.poll(self.now, &mut || self.random.next_u64()) {
             self.send(probe);
         }
         self.track_excess();
@@ -145,10 +152,8 @@ fn smaller_path_mtu_is_found_exactly() {
         [(1450, 1500), (1483, 1500), (1499, 1500), (1280, 9216), (8951, 9000)]
     {
         for sends_too_big in [false, true] {
-            let mut sim = Simulation {
-                sends_too_big,
-                ..Simulation::new(path_mtu, Limits { base: 1200, most: device_mtu })
-            };
+            let limits = Limits { most: device_mtu, ..LIMITS };
+            let mut sim = Simulation { sends_too_big, ..Simulation::new(path_mtu, limits) };
             let elapsed = sim.run_to_completion();
             assert_eq!(sim.reported(), (path_mtu, State::Complete));
             let (max_millis, max_probes) = if sends_too_big { (10, 30) } else { (7000, 250) };
@@ -161,8 +166,7 @@ fn smaller_path_mtu_is_found_exactly() {
 
 #[test]
 fn only_plausible_too_big_errors_lower_the_mtu() {
-    let mut sim = Simulation::new(1500, ETHERNET_LIMITS);
-    sim.run_to_completion();
+    let mut sim = Simulation::completed(1500);
     // Rejected: below the base, not below the current MTU, for a packet that fits, or above 64 KiB.
     for (length, mtu) in [(1500, 1199), (1500, 68), (1500, 0), (1500, 1500), (1400, 1400)] {
         assert!(!sim.datagram_was_too_big(length, mtu), "{length}, {mtu}");
@@ -180,8 +184,7 @@ fn only_plausible_too_big_errors_lower_the_mtu() {
 
 #[test]
 fn forged_too_big_is_detected_and_later_ones_are_distrusted() {
-    let mut sim = Simulation::new(1500, ETHERNET_LIMITS);
-    sim.run_to_completion();
+    let mut sim = Simulation::completed(1500);
     let sent_before = sim.search.counts().sent;
     assert!(sim.datagram_was_too_big(1500, 1300));
     assert_eq!(sim.search.mtu(), 1300);
@@ -202,8 +205,7 @@ fn forged_too_big_is_detected_and_later_ones_are_distrusted() {
 
 #[test]
 fn continuous_too_big_errors_do_not_stall_the_search() {
-    let mut sim = Simulation::new(1500, ETHERNET_LIMITS);
-    sim.run_to_completion();
+    let mut sim = Simulation::completed(1500);
     for mtu in (1210..1490).rev() {
         sim.datagram_was_too_big(1500, mtu);
         sim.run(Duration::from_micros(100));
@@ -239,8 +241,7 @@ fn unresponsive_peer_uses_the_device_mtu_and_icmp_errors() {
 
 #[test]
 fn peer_outage_keeps_the_last_path_mtu() {
-    let mut sim = Simulation::new(1450, ETHERNET_LIMITS);
-    sim.run_to_completion();
+    let mut sim = Simulation::completed(1450);
     sim.answers = false;
     sim.run(Duration::from_secs(30));
     assert_eq!(sim.reported(), (1450, State::Unanswered));
@@ -262,8 +263,7 @@ fn path_below_the_base_mtu_is_an_error_until_it_recovers() {
 
 #[test]
 fn larger_mtu_is_found_after_the_raise_timer() {
-    let mut sim = Simulation::new(1450, ETHERNET_LIMITS);
-    sim.run_to_completion();
+    let mut sim = Simulation::completed(1450);
     sim.path_mtu = 1500;
     sim.run(TIMING.raise - Duration::from_secs(2));
     assert_eq!(sim.search.mtu(), 1450);
@@ -282,7 +282,7 @@ fn larger_mtu_is_found_after_the_raise_timer() {
 #[test]
 fn replies_that_match_no_probe_are_ignored() {
     let mut sim = Simulation::new(9216, LIMITS);
-    let probes = sim.search.poll(sim.now, &mut || random(&mut sim.seed));
+    let probes = sim.search.poll(sim.now, &mut || sim.random.next_u64());
     let Probe { size, sequence, token } = *probes.last().unwrap();
     let now = sim.now;
     for (sequence, token, size) in [
@@ -295,10 +295,7 @@ fn replies_that_match_no_probe_are_ignored() {
     }
     assert_eq!((sim.search.counts().answered, sim.search.state()), (0, State::Base));
     assert!(sim.search.answered(sequence, token, size.into(), now));
-    assert!(
-        !sim.search.answered(sequence, token, size.into(), now),
-        "a duplicate reply is ignored"
-    );
+    assert!(!sim.search.answered(sequence, token, size.into(), now), "a duplicate");
 }
 
 #[test]
@@ -309,7 +306,7 @@ fn sizes_refused_by_the_device_fail_without_a_timeout() {
     let device_mtu = 1500;
     while sim.now < end {
         sim.now = sim.search.due().min(end);
-        let (now, mut random) = (sim.now, || random(&mut sim.seed));
+        let (now, mut random) = (sim.now, || sim.random.next_u64());
         for probe in sim.search.poll(now, &mut random) {
             if probe.size > device_mtu {
                 sim.search.refused(probe.size, now);
@@ -362,7 +359,7 @@ proptest! {
     fn any_path_mtu_is_found_exactly_and_overestimated_only_briefly(
         path_changes in path_changes(), seed in any::<u64>(),
     ) {
-        let mut sim = Simulation { seed, ..Simulation::new(9216, LIMITS) };
+        let mut sim = Simulation { random: SmallRng::seed_from_u64(seed), ..Simulation::new(9216, LIMITS) };
         check(&mut sim, &path_changes)?;
     }
 
@@ -370,7 +367,8 @@ proptest! {
     fn search_converges_despite_packet_loss(
         path_changes in path_changes(), seed in any::<u64>(), loss in 1..150u64,
     ) {
-        let mut sim = Simulation { seed, loss, ..Simulation::new(9216, LIMITS) };
+        let random = SmallRng::seed_from_u64(seed);
+        let mut sim = Simulation { random, loss, ..Simulation::new(9216, LIMITS) };
         check(&mut sim, &path_changes)?;
         // Losing all probes of a confirmation three times in a row is very rare.
         prop_assert!(sim.longest_excess <= 3 * MAX_EXCESS, "{:?}", sim.longest_excess);
