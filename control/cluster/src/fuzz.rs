@@ -94,7 +94,7 @@ pub fn serve(script: &str) {
             state.apply(Command { time, wish: RaftOperation::Change(change) });
         }
         if let Ok(SyncResponse { sets, .. }) = serde_json::from_str(line) {
-            let is_accepted = |set| matches!(replica.take(set), Ok(true));
+            let is_accepted = |set| matches!(replica.apply_delta(set), Ok(true));
             assert!(!sets.into_iter().any(is_accepted), "the input is not authenticated");
         }
         if let Ok(request) = serde_json::from_str(line) {

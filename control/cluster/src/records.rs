@@ -204,7 +204,7 @@ impl Records {
 
     /// The plugin data in the tables of one name, by key.
     pub fn data<'a>(&'a self, table: &'a str) -> impl Iterator<Item = &'a DataRecord> {
-        self.0.from(&(format!("{DATA_KEY}{table}/"), 0)).map_while(move |(_, item)| match &**item {
+        self.iter_from(format!("{DATA_KEY}{table}/")).map_while(move |item| match item {
             Item::Data(record) if record.table == table => Some(record),
             _ => None,
         })
@@ -225,24 +225,19 @@ impl Records {
         }
     }
 
-    fn endpoints_from<'a>(
-        &'a self,
-        name: &str,
-    ) -> impl Iterator<Item = &'a EndpointRecord> + use<'a> {
-        self.0.from(&(format!("{ENDPOINT_KEY}{name}"), 0)).map_while(|(_, item)| match &**item {
-            Item::Endpoint(record) => Some(record),
-            _ => None,
-        })
+    /// The records from a key on.
+    fn iter_from(&self, key: String) -> impl Iterator<Item = &Item> {
+        self.0.from(&(key, 0)).map(|(_, item)| &**item)
     }
 
-    fn failing_from<'a>(
-        &'a self,
-        prefix: &str,
-    ) -> impl Iterator<Item = &'a FailingBackend> + use<'a> {
-        self.0.from(&(format!("{FAILING_KEY}{prefix}"), 0)).map_while(|(_, item)| match &**item {
-            Item::Failing(failing) => Some(failing),
-            _ => None,
-        })
+    fn endpoints_from(&self, name: &str) -> impl Iterator<Item = &EndpointRecord> + use<'_> {
+        let items = self.iter_from(format!("{ENDPOINT_KEY}{name}"));
+        items.map_while(|item| if let Item::Endpoint(record) = item { Some(record) } else { None })
+    }
+
+    fn failing_from(&self, prefix: &str) -> impl Iterator<Item = &FailingBackend> + use<'_> {
+        let items = self.iter_from(format!("{FAILING_KEY}{prefix}"));
+        items.map_while(|item| if let Item::Failing(failing) = item { Some(failing) } else { None })
     }
 }
 

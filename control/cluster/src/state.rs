@@ -348,7 +348,7 @@ mod tests {
     use crate::testing::{self, member};
 
     fn request((generation, start): (u64, u64), serial: u64) -> Command {
-        let op = testing::publish_any_port();
+        let op = testing::publish(None, "web", "");
         let (host, session) = (HostId(1), Session { generation, start });
         let operation = RaftOperation::Serve(Request { host, session, serial, asks: vec![op] });
         Command { time: Duration::from_secs(7), wish: operation }

@@ -23,13 +23,13 @@ use super::HostId;
 use super::fuzz::signer_for;
 use super::node::lifecycle::NodeEvent;
 use super::node::record_sync::SyncTasks;
-use super::raft::types::{self, Random};
+use super::raft::types::Random;
 use super::records::relays::{RELAY_THRESHOLD, sources};
 use super::records::replica::{ReplicaStore, SyncRequest, SyncResponse, SyncTransport};
 use super::records::{
     EndpointRecord, Item, LocalRecords, LocalRecordsWatch, Records, RemoteRecords,
 };
-use super::simulation::{SeedReporter, for_each_seed, seeds};
+use super::simulation::{for_each_seed, run_seeded, seeds};
 use super::state::network_members::NetworkMembers;
 use super::testing::AUTHORITY;
 
@@ -415,9 +415,7 @@ fn some_networks(size: Size) -> BTreeSet<u32> {
 /// Runs one simulation. Returns the 99th percentile of the propagation delay, and the bytes per second
 /// that a host sent.
 fn simulate(seed: u64, size: Size) -> (Duration, usize) {
-    let _reporter = SeedReporter(seed);
-    types::seed(seed);
-    crate::testing::run_paused(async {
+    run_seeded(seed, async {
         let world = Rc::new(World::new(size));
         let hosts: Vec<_> = world.networks.borrow().keys().copied().collect();
         for number in 0..size.endpoints {

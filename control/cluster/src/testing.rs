@@ -2,15 +2,18 @@
 
 use std::net::IpAddr;
 use std::sync::LazyLock;
+use std::time::Duration;
 
 use config::{CLUSTER_PORT, Fingerprint};
+use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256};
+use rustls::pki_types::CertificateDer;
 use tokio::task::LocalSet;
 
-use crate::ipam::allocator::AllocRequest;
+use crate::ipam::allocator::{AllocRequest, SubnetRequest};
 use crate::pki::certificate::Authority;
 use crate::records::EndpointRecord;
 use crate::state::members::Member;
-use crate::state::{RaftOperation, Request, Session};
+use crate::state::{Command, RaftOperation, Reply, Request, Session, State};
 use crate::{HostId, Role};
 
 pub(crate) static AUTHORITY: LazyLock<Authority> = LazyLock::new(|| Authority::new().unwrap());
@@ -30,9 +33,27 @@ pub(crate) fn create_network(name: &str) -> AllocRequest {
     AllocRequest::CreateNetwork { name, subnets: None, vni: None, settings }
 }
 
-pub(crate) fn publish_any_port() -> AllocRequest {
-    let (service, network) = ("web".to_owned(), String::new());
-    AllocRequest::Publish { protocol: 6, port: None, service, network }
+pub(crate) fn create_network_in(name: &str, prefix: &str, settings: String) -> AllocRequest {
+    let subnets = Some(vec![subnet(prefix)]);
+    AllocRequest::CreateNetwork { name: name.to_owned(), subnets, vni: None, settings }
+}
+
+pub(crate) fn subnet(prefix: &str) -> SubnetRequest {
+    SubnetRequest::Given { prefix: prefix.parse().unwrap(), range: None, kept: Vec::new() }
+}
+
+pub(crate) fn publish(port: Option<u16>, service: &str, network: &str) -> AllocRequest {
+    AllocRequest::Publish { protocol: 6, port, service: service.into(), network: network.into() }
+}
+
+pub(crate) fn apply(state: &mut State, operation: RaftOperation) -> Reply {
+    state.apply(Command { time: Duration::from_secs(7), wish: operation })
+}
+
+/// A self-signed certificate for a new P-256 key.
+pub(crate) fn identity() -> CertificateDer<'static> {
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
+    CertificateParams::default().self_signed(&key).unwrap().der().clone()
 }
 
 /// A request with one operation, in a host's first session.

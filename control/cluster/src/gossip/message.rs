@@ -223,15 +223,8 @@ impl Codec<GossipId> for GossipCodec {
             // The other types are unused, because the managers decide membership.
             _ => (HELLO, 0, dst),
         };
-        encode(
-            &MessageHeader {
-                kind,
-                probe,
-                other: relayed,
-                ..MessageHeader::hello(src, src_incarnation, dst)
-            },
-            buffer,
-        )
+        let hello = MessageHeader::hello(src, src_incarnation, dst);
+        encode(&MessageHeader { kind, probe, other: relayed, ..hello }, buffer)
     }
 
     fn decode_header(&mut self, buffer: impl Buf) -> Result<Header<GossipId>, CodecError> {

@@ -196,16 +196,16 @@ fn death_detection_times(host_count: u64, dead_count: u64, seeds: Range<u64>) ->
         let mistakes = world.observed.iter().filter(is_false);
         assert_eq!(mistakes.filter(|(_, _, change)| change.liveness == Liveness::Dead).count(), 0);
     }
-    times.sort();
     times
 }
 
-/// Prints the percentiles of sorted times, and returns the 99th.
-fn print_percentiles(label: &str, times: &[Duration]) -> Duration {
+/// Prints the percentiles, and checks the 99th.
+fn assert_p99_below(limit: Duration, label: &str, mut times: Vec<Duration>) {
+    times.sort();
     let time_at = |percentile: usize| times[(times.len() * percentile / 100).min(times.len() - 1)];
     let (median, p99, max) = (time_at(50), time_at(99), time_at(100));
     println!("figure: {label}: half within {median:.2?}, 99 % {p99:.2?}, all {max:.2?}");
-    p99
+    assert!(p99 < limit, "{label}: {p99:?}");
 }
 
 #[test]
@@ -214,8 +214,7 @@ fn dead_host_is_detected_by_all_within_five_seconds() {
         [(2, 1, 0..300), (3, 1, 0..300), (12, 2, 0..200), (19, 2, 0..100), (67, 5, 0..8)]
     {
         let times = death_detection_times(hosts, dead, seeds);
-        let p99 = print_percentiles(&format!("a dead host of {hosts} is known to all"), &times);
-        assert!(p99 < 5 * SECOND, "{hosts} hosts: {p99:?}");
+        assert_p99_below(5 * SECOND, &format!("a dead host of {hosts} is known to all"), times);
     }
 }
 
@@ -224,21 +223,23 @@ fn dead_host_is_detected_by_all_within_five_seconds() {
 fn dead_host_is_detected_within_five_seconds_in_a_large_cluster() {
     let hosts = std::env::var("HEDDLE_HOSTS").map_or(257, |text| text.parse().unwrap());
     let times = death_detection_times(hosts, hosts / 20, 0..1);
-    let p99 = print_percentiles(&format!("a dead host of {hosts} is known to all"), &times);
-    assert!(p99 < 5 * SECOND, "{p99:?}");
+    assert_p99_below(5 * SECOND, &format!("a dead host of {hosts} is known to all"), times);
 }
 
+/// A probe wakes its sender twice and its receiver once. In a large cluster it may share the first wake-up.
 #[test]
-fn idle_hosts_wake_half_as_often_in_a_large_cluster() {
-    let [small, large] = [12, 33].map(|hosts| {
+fn idle_hosts_wake_only_for_probes() {
+    for (hosts, is_slow, expected) in
+        [(12, false, 147..=153), (12, true, 27..=33), (33, false, 60..=75)]
+    {
         let mut world = World::new(0, hosts, 0);
+        world.hosts.values_mut().for_each(|host| host.detector.set_slow_probing(is_slow));
         world.advance(10 * SECOND);
         world.wakeups = 0;
         world.advance(10 * SECOND);
-        world.wakeups / hosts
-    });
-    println!("figure: wake-ups in 10 s: {small} with 12 hosts, {large} with 33");
-    assert!(2 * large <= small, "{small}, {large}");
+        assert!(expected.contains(&(world.wakeups / hosts)), "{hosts} hosts: {}", world.wakeups);
+        assert!(world.hosts.values().all(|host| host.detector.stalled.is_zero()));
+    }
 }
 
 #[test]
@@ -354,9 +355,7 @@ fn restarted_host_is_seen_alive_within_a_second() {
         times.extend(times_seen);
         assert_eq!(world.hosts[&HostId(1)].detector.alive(), 11, "seed {run}");
     }
-    times.sort();
-    let p99 = print_percentiles("a host that starts again is alive for each other one", &times);
-    assert!(p99 < SECOND);
+    assert_p99_below(SECOND, "a host that starts again is alive for each other one", times);
 }
 
 #[test]
@@ -378,7 +377,5 @@ fn hosts_are_seen_alive_after_a_partition_heals() {
             (1..=12).flat_map(|id| world.detection_times(HostId(id), Liveness::Alive, healed)),
         );
     }
-    times.sort();
-    let p99 = print_percentiles("after a partition, a host is alive for each other one", &times);
-    assert!(p99 < 3 * SECOND);
+    assert_p99_below(3 * SECOND, "after a partition, a host is alive for each other one", times);
 }

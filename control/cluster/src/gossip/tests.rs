@@ -48,35 +48,6 @@ fn exchange(
 const SECOND: Duration = Duration::from_secs(1);
 
 #[test]
-fn a_stable_cluster_needs_one_timer_per_probe() {
-    let [normal, slow] = [false, true].map(timers_in_ten_seconds);
-    assert!((49..=52).contains(&normal) && (9..=12).contains(&slow), "{normal}, {slow}");
-}
-
-fn timers_in_ten_seconds(probes_slowly: bool) -> usize {
-    let [mut local, mut peer] = [LOCAL, PEER].map(|host| detector(host, BOOT_EPOCH));
-    local.set_slow_probing(probes_slowly);
-    exchange(&mut local, &mut peer, Duration::ZERO, 10 * SECOND);
-    let deliver = |from: &mut Detector, to: &mut Detector, now| {
-        from.take_outgoing().iter().for_each(|(_, message)| to.receive(message, now).unwrap());
-    };
-    let mut timers = 0;
-    while local.due() < 20 * SECOND {
-        let now = local.due().min(peer.due());
-        timers += usize::from(now == local.due());
-        // A probe and its reply.
-        for _ in 0..2 {
-            local.handle_timeout(now);
-            peer.handle_timeout(now);
-            deliver(&mut local, &mut peer, now);
-            deliver(&mut peer, &mut local, now);
-        }
-    }
-    assert_eq!((local.alive(), local.stalled), (1, Duration::ZERO));
-    timers
-}
-
-#[test]
 fn replayed_messages_do_not_revive_a_dead_host() {
     let [mut local, mut peer] = [LOCAL, PEER].map(|host| detector(host, BOOT_EPOCH));
     // Long enough to capture a reply for every probe number.
@@ -115,10 +86,8 @@ fn local_stall_does_not_count_against_the_suspicion_timeout() {
     }
     // Both hosts were suspended, as VMs on one hypervisor may be.
     exchange(&mut local, &mut peer, 60 * SECOND, SECOND);
-    assert_eq!(
-        local.changes(),
-        [Change { host: PEER, liveness: Liveness::Alive, has_returned: false }]
-    );
+    let alive = Change { host: PEER, liveness: Liveness::Alive, has_returned: false };
+    assert_eq!(local.changes(), [alive]);
 }
 
 #[test]

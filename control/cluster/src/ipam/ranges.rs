@@ -164,30 +164,6 @@ mod tests {
 
     const QUARANTINE: Duration = Duration::from_secs(5);
 
-    #[derive(Debug, Clone)]
-    enum Step {
-        Take { within: (u8, u8), from: u8, power: u32, holder: u8 },
-        Claim { first: u8, span: u8, holder: u8 },
-        Release { first: u8, holder: u8 },
-        Wait(u8),
-    }
-
-    fn step() -> impl Strategy<Value = Step> {
-        let holder = 0..3u8;
-        prop_oneof![
-            (any::<(u8, u8)>(), any::<u8>(), 0..5u32, holder.clone()).prop_map(
-                |(within, from, power, holder)| Step::Take { within, from, power, holder }
-            ),
-            (any::<u8>(), 0..9u8, holder.clone()).prop_map(|(first, span, holder)| Step::Claim {
-                first,
-                span,
-                holder
-            }),
-            (any::<u8>(), holder).prop_map(|(first, holder)| Step::Release { first, holder }),
-            (0..4u8).prop_map(Step::Wait),
-        ]
-    }
-
     /// For each number: the start of its block, its holder, and the end of its quarantine.
     type Model = BTreeMap<u128, (u128, u8, Option<Duration>)>;
 
@@ -210,17 +186,19 @@ mod tests {
     }
 
     proptest! {
-        /// Compares the allocator with a model that tracks each number.
+        /// Compares the allocator with a model that tracks each number. A step takes, claims, releases or waits.
         #[test]
-        fn no_number_is_allocated_twice(steps in prop::collection::vec(step(), 0..200)) {
+        fn no_number_is_allocated_twice(
+            steps in prop::collection::vec((0..4u8, 0..3u8, any::<[u8; 4]>()), 0..200),
+        ) {
             let (mut allocator, mut model) = (RangeAllocator::default(), Model::new());
             let mut now = Duration::ZERO;
-            for step in steps {
+            for (kind, holder, [a, b, c, d]) in steps {
                 model.retain(|_, (_, _, end)| end.is_none_or(|until| until > now));
-                match step {
-                    Step::Take { within: (a, b), from, power, holder } => {
+                match kind {
+                    0 => {
                         let within: Range = (a.min(b).into(), a.max(b).into());
-                        let (from, size) = (from.into(), 1 << power);
+                        let (from, size) = (c.into(), 1 << (d % 5));
                         let tail = (within.0.max(from), within.1);
                         let first = free(&model, tail, size).or_else(|| free(&model, within, size));
                         let block = allocator.take(within, from, size, holder, now);
@@ -228,8 +206,9 @@ mod tests {
                         let numbers = block.into_iter().flat_map(|(first, last)| first..=last);
                         model.extend(numbers.map(|number| (number, (first.unwrap(), holder, None))));
                     }
-                    Step::Claim { first, span, holder } => {
-                        let range = (u128::from(first), u128::from(first) + u128::from(span));
+                    1 => {
+                        let span = b % 9;
+                        let range = (u128::from(a), u128::from(a) + u128::from(span));
                         let overlapping = model.range(range.0..=range.1).next_back();
                         let block_len = |first| model.iter().filter(|(_, entry)| entry.0 == first).count();
                         let conflict = overlapping.filter(|(_, (start, owner, _))| {
@@ -241,14 +220,14 @@ mod tests {
                             model.extend((range.0..=range.1).map(|n| (n, (range.0, holder, None))));
                         }
                     }
-                    Step::Release { first, holder } => {
-                        let first = u128::from(first);
+                    2 => {
+                        let first = u128::from(a);
                         let is_own = model.get(&first) == Some(&(first, holder, None));
                         prop_assert_eq!(allocator.release(first, &holder, now + QUARANTINE), is_own);
                         let entries = model.values_mut().filter(|entry| is_own && entry.0 == first);
                         entries.for_each(|entry| entry.2 = Some(now + QUARANTINE));
                     }
-                    Step::Wait(seconds) => now += Duration::from_secs(seconds.into()),
+                    _ => now += Duration::from_secs((a % 4).into()),
                 }
                 prop_assert!(allocator.held().map(|(range, holder)| (range, *holder)).eq(blocks(&model)));
                 prop_assert!(allocator.resting.len() <= allocator.blocks.len());

@@ -8,16 +8,14 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::future::pending;
 use std::io;
-use std::net::SocketAddr;
+use std::mem::replace;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use rand::RngCore;
-use rustls::client::ClientConfig;
 use thiserror::Error;
 use tokio::sync::mpsc::UnboundedReceiver;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::grants::{FILE_NAME, GrantStore};
@@ -26,7 +24,7 @@ use crate::HostId;
 use crate::ipam::allocator::{AllocError, AllocRequest, Grant};
 use crate::raft::types::Random;
 use crate::records::LocalRecordsWatch;
-use crate::rpc::failover::{FAILOVER_DELAY, MANAGER_TIMEOUT, call_any};
+use crate::rpc::failover::{FAILOVER_DELAY, MANAGER_TIMEOUT, ManagerClient};
 use crate::rpc::paths::ALLOCATE_PATH;
 use crate::rpc::transport::{MAY_STILL_APPLY, RpcError};
 use crate::state::{Reply, Request};
@@ -53,14 +51,9 @@ pub(crate) trait AllocTransport {
     async fn request(&self, request: &Request) -> Result<Reply, RpcError>;
 }
 
-pub(crate) struct RpcAllocTransport {
-    pub(crate) client: Arc<ClientConfig>,
-    pub(crate) managers: watch::Receiver<Vec<SocketAddr>>,
-}
-
-impl AllocTransport for RpcAllocTransport {
+impl AllocTransport for ManagerClient {
     async fn request(&self, request: &Request) -> Result<Reply, RpcError> {
-        call_any(&self.client, &self.managers, ALLOCATE_PATH, request).await
+        self.call(ALLOCATE_PATH, request).await
     }
 }
 
@@ -182,10 +175,8 @@ impl<W: AllocTransport> AllocClient<W> {
             match result {
                 Ok(reply) => {
                     for (reply_to, result) in sequencer.reply(reply) {
-                        send_result(
-                            reply_to,
-                            result.map_err(GrantError::from).and_then(|g| self.store_grant(g)),
-                        );
+                        let grant = result.map_err(GrantError::from);
+                        send_result(reply_to, grant.and_then(|grant| self.store_grant(grant)));
                     }
                 }
                 Err(RpcError::Refused(why)) => {
@@ -197,12 +188,9 @@ impl<W: AllocTransport> AllocClient<W> {
                 Err(failure) => {
                     last_error = format!(": {failure}");
                     let why = format!("{last_error}; {MAY_STILL_APPLY}");
-                    sequencer.waiting().for_each(|sender| {
-                        send_result(
-                            std::mem::replace(sender, ignored_reply()),
-                            Err(no_quorum(&why)),
-                        );
-                    });
+                    for sender in sequencer.waiting() {
+                        send_result(replace(sender, ignored_reply()), Err(no_quorum(&why)));
+                    }
                     sleep(FAILOVER_DELAY).await;
                 }
             }
@@ -255,11 +243,13 @@ mod tests {
     use std::cell::RefCell;
 
     use tokio::sync::mpsc::unbounded_channel;
+    use tokio::sync::watch;
 
     use super::super::grants::{AddressBlock, HeldGrants};
     use super::*;
     use crate::rpc::failover::try_each;
-    use crate::state::{Command, RaftOperation, State};
+    use crate::state::{RaftOperation, State};
+    use crate::testing::{apply, publish, run_paused};
 
     #[test]
     fn grants_survive_a_restart() {
@@ -286,13 +276,10 @@ mod tests {
 
     impl AllocTransport for Unreachable {
         async fn request(&self, request: &Request) -> Result<Reply, RpcError> {
-            let managers = watch::Sender::new(vec!["192.0.2.1:7946".parse().unwrap()]).subscribe();
+            let managers = watch::Sender::new(vec!["192.0.2.1:7946".parse().unwrap()]);
             let op = async |address| match Instant::now() < self.0 {
                 true => Err(RpcError::Silent(address)),
-                false => {
-                    let operation = RaftOperation::Serve(request.clone());
-                    Ok(self.1.borrow_mut().apply(Command { time: Duration::ZERO, wish: operation }))
-                }
+                false => Ok(apply(&mut self.1.borrow_mut(), RaftOperation::Serve(request.clone()))),
             };
             Ok(try_each(&managers, op).await?.0)
         }
@@ -302,7 +289,7 @@ mod tests {
     fn queued_operation_gets_its_own_full_timeout() {
         let directory = tempfile::tempdir().unwrap();
         let grants = Rc::new(GrantStore::open(directory.path().to_owned()).unwrap());
-        crate::testing::run_paused(async {
+        run_paused(async {
             let started = Instant::now();
             let managers =
                 Unreachable(started + MANAGER_TIMEOUT + 2 * FAILOVER_DELAY, RefCell::default());
@@ -310,9 +297,7 @@ mod tests {
             let op = async |delay| {
                 sleep(delay).await;
                 let (reply_to, result) = oneshot::channel();
-                let (port, service, network) = (None, "web".to_owned(), "web".to_owned());
-                let op = AllocRequest::Publish { protocol: 6, port, service, network };
-                ops.send((op, reply_to)).unwrap();
+                ops.send((publish(None, "web", "web"), reply_to)).unwrap();
                 (result.await.unwrap(), started.elapsed())
             };
             let results =
@@ -322,10 +307,8 @@ mod tests {
                 results = results => results,
             };
             assert!(matches!(early.0, Err(GrantError::Unanswered(_))), "{early:?}");
-            assert!(
-                (MANAGER_TIMEOUT..=MANAGER_TIMEOUT + FAILOVER_DELAY).contains(&early.1),
-                "{early:?}"
-            );
+            let timeout = MANAGER_TIMEOUT..=MANAGER_TIMEOUT + FAILOVER_DELAY;
+            assert!(timeout.contains(&early.1), "{early:?}");
             assert!(matches!(late.0, Ok(Grant::Port { .. })), "{late:?}");
         });
     }

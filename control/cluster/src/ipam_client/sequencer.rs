@@ -76,23 +76,19 @@ impl<Context> RequestSequencer<Context> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::{Command, RaftOperation, State};
-    use crate::testing::publish_any_port as publish;
-
-    fn apply(state: &mut State, request: Request) -> Reply {
-        state
-            .apply(Command { time: std::time::Duration::ZERO, wish: RaftOperation::Serve(request) })
-    }
+    use crate::state::RaftOperation::Serve;
+    use crate::state::State;
+    use crate::testing::{apply, publish};
 
     #[test]
     fn each_operation_is_applied_once_despite_retries() {
         let (mut sequencer, mut state) = (RequestSequencer::new(HostId(1), 67), State::default());
-        (0..67).for_each(|number| sequencer.ask(number, publish()));
+        (0..67).for_each(|number| sequencer.ask(number, publish(None, "web", "")));
         let mut answered = Vec::new();
         while let Some(request) = sequencer.request() {
             assert_eq!(sequencer.request().as_ref(), Some(&request));
-            let reply = apply(&mut state, request.clone());
-            assert_eq!(apply(&mut state, request), reply);
+            let reply = apply(&mut state, Serve(request.clone()));
+            assert_eq!(apply(&mut state, Serve(request)), reply);
             answered.extend(sequencer.reply(reply.clone()).into_iter().map(|(number, _)| number));
             assert!(sequencer.reply(reply).is_empty());
         }
@@ -104,14 +100,12 @@ mod tests {
     fn refused_operation_does_not_block_the_others() {
         let mut sequencer = RequestSequencer::new(HostId(1), 67);
         sequencer.ask(1, AllocRequest::Review);
-        sequencer.ask(2, publish());
+        sequencer.ask(2, publish(None, "web", ""));
         let refused_request = sequencer.request().unwrap();
         assert_eq!(sequencer.withdraw(|op| *op == AllocRequest::Review), [2]);
         let retry = sequencer.request().unwrap();
-        assert_eq!(
-            (retry.serial, retry.asks),
-            (refused_request.serial + 1, vec![AllocRequest::Review])
-        );
+        assert_eq!(retry.serial, refused_request.serial + 1);
+        assert_eq!(retry.asks, [AllocRequest::Review]);
     }
 
     #[test]
@@ -119,10 +113,10 @@ mod tests {
         let mut state = State::default();
         for start in 1..=3 {
             let mut sequencer = RequestSequencer::new(HostId(1), start);
-            sequencer.ask((), publish());
+            sequencer.ask((), publish(None, "web", ""));
             let mut replies = 0;
             while let Some(request) = sequencer.request() {
-                sequencer.reply(apply(&mut state, request));
+                sequencer.reply(apply(&mut state, Serve(request)));
                 replies += 1;
             }
             assert_eq!(replies, if start == 1 { 1 } else { 2 });

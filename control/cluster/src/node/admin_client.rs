@@ -2,16 +2,10 @@
 //! on the cluster thread.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use base::secret_string::SecretString;
 use keys::identity::fingerprint;
-use rustls::client::ClientConfig;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::credentials::NodeCredentials;
@@ -20,13 +14,13 @@ use super::status::{Prober, StatusRequest};
 use super::thread::{AdminCommand, AdminReply, Error};
 use crate::pki::certificate::der;
 use crate::pki::token::Token;
-use crate::rpc::failover::{call_any, call_mutating};
+use crate::rpc::failover::ManagerClient;
 use crate::rpc::paths::{
     BACKUP_PATH, CHANGE_PATH, ROTATE_CA_PATH, ROTATE_KEYS_PATH, SECRET_PATH, USAGE_PATH,
 };
 use crate::rpc::transport::RpcError;
 use crate::state::Reply;
-use crate::state::members::Change;
+use crate::state::members::{Change, addresses};
 use crate::{HostId, Role};
 
 /// How long a CA rotation waits for members to follow, and how often it asks them.
@@ -38,8 +32,7 @@ const ROTATION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) struct AdminClient {
     pub(crate) credentials: NodeCredentials,
     pub(crate) prober: Prober,
-    pub(crate) managers: watch::Receiver<Vec<SocketAddr>>,
-    pub(crate) client: Arc<ClientConfig>,
+    pub(crate) managers: ManagerClient,
 }
 
 impl AdminClient {
@@ -54,10 +47,12 @@ impl AdminClient {
             AdminCommand::Dismiss(name) => {
                 self.change(Change::Dismiss(self.host_by_name(&name)?)).await?
             }
-            AdminCommand::Usage => return Ok(AdminReply::Usage(self.call(USAGE_PATH, &()).await?)),
+            AdminCommand::Usage => {
+                return Ok(AdminReply::Usage(self.managers.call(USAGE_PATH, &()).await?));
+            }
             AdminCommand::Configure(pools) => self.change(Change::Configure(pools)).await?,
             AdminCommand::RotateKeys => {
-                _ = self.call_mutating::<Reply>(ROTATE_KEYS_PATH, &()).await?
+                _ = self.managers.call_mutating::<Reply>(ROTATE_KEYS_PATH, &()).await?
             }
             // The cluster thread executes these itself.
             AdminCommand::Found(_) | AdminCommand::Join(..) | AdminCommand::Leave(_) => {
@@ -68,24 +63,23 @@ impl AdminClient {
     }
 
     pub(crate) async fn backup(self) -> Result<Backup, MaintenanceError> {
-        Ok(self.call(BACKUP_PATH, &()).await.map_err(Error::from)?)
+        Ok(self.managers.call(BACKUP_PATH, &()).await.map_err(Error::from)?)
     }
 
     /// Asks the leader to replace the CA, and waits for the members to adopt it.
     pub(crate) async fn rotate_authority(self) -> Result<Rotated, MaintenanceError> {
-        let authority = self.call_mutating(ROTATE_CA_PATH, &()).await.map_err(Error::from)?;
+        let (authority, _) =
+            self.managers.call_mutating(ROTATE_CA_PATH, &()).await.map_err(Error::from)?;
         let (id, deadline) = (self.credentials.admission.host, Instant::now() + ROTATION_TIMEOUT);
         let mut pending = self.credentials.view.members;
         pending.entry(id).and_modify(|member| member.address = self.credentials.listen);
-        let mut targets: Vec<_> =
-            pending.iter().map(|(host, member)| (*host, member.address)).collect();
-        while !targets.is_empty() && Instant::now() < deadline {
+        while !pending.is_empty() && Instant::now() < deadline {
             sleep(ROTATION_POLL_INTERVAL).await;
-            let statuses = self.prober.statuses(targets.clone(), StatusRequest::default()).await;
+            let statuses =
+                self.prober.statuses(addresses(&pending), StatusRequest::default()).await;
             pending.retain(|host, _| {
                 statuses.get(host).is_none_or(|peer| peer.authority != authority)
             });
-            targets.retain(|(host, _)| pending.contains_key(host));
         }
         Ok(Rotated { authority, pending: pending.into_values().map(|peer| peer.name).collect() })
     }
@@ -97,15 +91,14 @@ impl AdminClient {
             self.change(Change::Rotate { role, secret: secret.clone() }).await?;
             Some(secret)
         } else {
-            self.call(SECRET_PATH, &role).await?
+            self.managers.call(SECRET_PATH, &role).await?
         };
-        let secret =
-            secret.ok_or_else(|| RpcError::Refused("the cluster has no token yet".to_owned()))?;
+        let secret = secret.ok_or_else(|| RpcError::refused("the cluster has no token yet"))?;
         Ok(Token { authority, secret })
     }
 
     pub(crate) async fn change(&self, change: Change) -> Result<(), Error> {
-        let _: HostId = self.call_mutating(CHANGE_PATH, &change).await?;
+        self.managers.call_mutating::<HostId>(CHANGE_PATH, &change).await?;
         Ok(())
     }
 
@@ -113,22 +106,6 @@ impl AdminClient {
         let mut members = self.credentials.view.members.iter();
         let entry = members.find(|(_, member)| member.name == name);
         entry.map(|(host, _)| *host).ok_or_else(|| Error::NoHost(name.to_owned()))
-    }
-
-    async fn call<T: DeserializeOwned>(
-        &self,
-        path: &str,
-        body: &impl Serialize,
-    ) -> Result<T, RpcError> {
-        call_any(&self.client, &self.managers, path, body).await
-    }
-
-    async fn call_mutating<T: DeserializeOwned>(
-        &self,
-        path: &str,
-        body: &impl Serialize,
-    ) -> Result<T, RpcError> {
-        Ok(call_mutating(&self.client, &self.managers, path, body).await?.0)
     }
 }
 

@@ -35,22 +35,22 @@ use super::thread::{Error, NodeInfo};
 use crate::epoch::Epoch;
 use crate::gossip::{self, Liveness};
 use crate::ipam::allocator::AllocRequest;
-use crate::ipam_client::client::{AllocClient, GrantSender, RpcAllocTransport};
+use crate::ipam_client::client::{AllocClient, GrantSender};
 use crate::ipam_client::grants::GrantStore;
 use crate::pki::certificate::{Authority, HostClaims};
 use crate::pki::token::Token;
-use crate::pki::verifiers::{AcceptAnyClient, CaVerifier, TokenVerifier};
+use crate::pki::verifiers::{AcceptAnyClient, TokenVerifier};
 use crate::raft::manager::Manager;
 use crate::raft::view::View;
 use crate::records::relays::{RELAY_THRESHOLD, sources};
 use crate::records::replica::{ReplicaStore, SYNC_KEEPALIVE};
 use crate::records::{self, LocalRecordsWatch};
 use crate::rpc::client::RpcClient;
-use crate::rpc::failover::{FAILOVER_DELAY, call_mutating};
+use crate::rpc::failover::{FAILOVER_DELAY, ManagerClient};
 use crate::rpc::paths::JOIN_PATH;
 use crate::rpc::server::serve;
 use crate::rpc::transport::PROTOCOL;
-use crate::state::members::{Change, Member};
+use crate::state::members::{Change, addresses};
 use crate::state::network_members::NetworkPeers;
 use crate::state::version::VERSION;
 use crate::{HostId, Role};
@@ -129,19 +129,12 @@ impl LocalNode {
         NodeResources { identity, directory, local_records, grants }: NodeResources,
     ) -> Result<Self, Error> {
         let prober = credentials.prober(&identity)?;
-        let trust = prober.trust.clone();
-        let client =
-            prober.tls.client(Arc::new(CaVerifier { trust: trust.clone(), host: None }))?;
-        let managers = watch::Sender::new(credentials.managers());
+        let managers = ManagerClient::new(prober.tls_for(None)?, credentials.managers());
         let seeds = watch::Sender::new(credentials.seeds.clone());
-        let session = ManagerSession { client, managers, seeds, warned_at: Rc::default() };
+        let session = ManagerSession { managers, seeds, warned_at: Rc::default() };
         let signer = renewal::signer(&credentials.admission, &identity)?;
-        let replica = Rc::new(ReplicaStore::new(
-            credentials.admission.host,
-            trust,
-            signer,
-            credentials.start,
-        ));
+        let (host, trust) = (credentials.admission.host, prober.trust.clone());
+        let replica = Rc::new(ReplicaStore::new(host, trust, signer, credentials.start));
         let local = LocalStatus::new(identity.fingerprint(), credentials.start, Rc::clone(&grants));
         let handler = Rc::new(ClusterRpcHandler::new(prober.clone(), Rc::clone(&replica), local));
         let duplicates = DuplicateCheck::new(prober.clone(), &credentials, &identity);
@@ -198,9 +191,7 @@ impl LocalNode {
         // A log may remain from a cluster that this host left, or from a failed `init`.
         Manager::forget(&node.directory);
         let manager = node.start_raft().await?;
-        let NodeInfo { name, address, underlay, .. } = info;
-        let fingerprint = node.identity.fingerprint();
-        let member = Member { name, role, address, underlay, fingerprint, version: VERSION };
+        let (address, member) = (info.address, info.into_manager(&node.identity));
         let change = Change::Found { authority, member, secrets: secrets() };
         manager.initialize(address, change).await?;
         node.store()?;
@@ -215,14 +206,14 @@ impl LocalNode {
         resources: NodeResources,
     ) -> Result<Self, Error> {
         let tls = TlsEndpoint::new(resources.identity.certified.as_ref().clone(), PROTOCOL);
-        let client = tls.client(Arc::new(TokenVerifier(token.authority)))?;
+        let tls = tls.client(Arc::new(TokenVerifier(token.authority)))?;
         let NodeInfo { name, listen, address, underlay } = info;
         // Checks that the port is free before the cluster counts on this host.
         drop(listener(listen).await?);
         let request =
             JoinRequest { secret: token.secret, name, address, underlay, version: VERSION };
-        let managers = watch::Sender::new(resolve_seeds(&seeds).await?).subscribe();
-        let (admission, sponsor) = call_mutating(&client, &managers, JOIN_PATH, &request).await?;
+        let managers = ManagerClient::new(tls, resolve_seeds(&seeds).await?);
+        let (admission, sponsor) = managers.call_mutating(JOIN_PATH, &request).await?;
         // A log may remain from a failed `init`.
         Manager::forget(&resources.directory);
         let credentials =
@@ -237,7 +228,7 @@ impl LocalNode {
     }
 
     pub(crate) fn apply_view(&mut self, view: View) -> Result<(), Error> {
-        self.handler.set_members(view.members.iter().map(|(host, m)| (*host, m.address)).collect());
+        self.handler.set_members(addresses(&view.members).collect());
         let changed_hosts = self.replica.set_peers(view.present.clone(), view.stays.clone());
         send_records(&self.replica, changed_hosts, &self.event_sender);
         self.prober.trust.set_members(view.identities());
@@ -248,7 +239,7 @@ impl LocalNode {
         let hosts = self.other_addresses();
         self.dead.retain(|host| hosts.contains_key(host));
         self.gossip.iter().for_each(|gossip| gossip.ask(self.gossip_config()));
-        self.session.managers.send_replace(self.managers());
+        self.update_managers();
         self.update_sync_tasks()
     }
 
@@ -259,12 +250,15 @@ impl LocalNode {
         GossipConfig { hosts: self.other_addresses(), keyring: ring.clone(), probes_slowly }
     }
 
-    /// The managers' addresses, with this host and live managers first.
-    fn managers(&self) -> Vec<SocketAddr> {
+    /// Updates the managers' addresses, with this host and live managers first.
+    fn update_managers(&self) {
         let (mut managers, peers) = (self.credentials.managers(), self.other_addresses());
         let alive: Vec<_> = self.alive.iter().filter_map(|host| peers.get(host)).collect();
         managers.sort_by_key(|addr| *addr != self.credentials.listen && !alive.contains(&addr));
-        self.announced.into_iter().chain(managers).collect()
+        self.session
+            .managers
+            .addresses
+            .send_replace(self.announced.into_iter().chain(managers).collect());
     }
 
     /// Applies a liveness change. Sync with a restarted host reconnects, because its pending request
@@ -284,28 +278,25 @@ impl LocalNode {
         if has_returned {
             self.sync_tasks.restart(host);
         }
-        self.session.managers.send_replace(self.managers());
+        self.update_managers();
         self.update_sync_tasks()
     }
 
     fn other_addresses(&self) -> BTreeMap<HostId, SocketAddr> {
         let NodeCredentials { admission, view, .. } = &self.credentials;
-        let peers = view.members.iter().filter(|(host, _)| **host != admission.host);
-        peers.map(|(host, member)| (*host, member.address)).collect()
+        addresses(&view.members).filter(|(host, _)| *host != admission.host).collect()
     }
 
     /// Starts and stops sync tasks, so that this host gets all records of its networks.
     pub(crate) fn update_sync_tasks(&mut self) -> Result<(), Error> {
-        let addresses = self.other_addresses();
-        let present = self.network_peers(&addresses);
+        let peers = self.other_addresses();
+        let present = self.network_peers(&peers);
         let subscriptions = sources(self.host_id(), &present, &self.dead, RELAY_THRESHOLD);
         let host_sources = subscriptions
             .into_iter()
-            .map(|(host, subscriptions)| (host, (addresses[&host], subscriptions)));
-        let Prober { tls, trust, .. } = &self.prober;
+            .map(|(host, subscriptions)| (host, (peers[&host], subscriptions)));
         self.sync_tasks.set_sources(host_sources.collect(), |host, address| {
-            let verifier = CaVerifier { trust: trust.clone(), host: Some(host) };
-            Ok(RpcClient::new(address, tls.client(Arc::new(verifier))?).keepalive(SYNC_KEEPALIVE))
+            Ok(RpcClient::new(address, self.prober.tls_for(Some(host))?).keepalive(SYNC_KEEPALIVE))
         })
     }
 
@@ -338,12 +329,8 @@ impl LocalNode {
         }
         self.problem = problem;
         if self.is_dirty {
-            match self.store() {
-                Ok(()) => self.is_dirty = false,
-                Err(error) => {
-                    tracing::error!(%error, "cannot store the cluster state")
-                }
-            }
+            let log = |error: &Error| tracing::error!(%error, "cannot store the cluster state");
+            self.is_dirty = self.store().inspect_err(log).is_err();
         }
     }
 
@@ -383,16 +370,9 @@ impl LocalNode {
     }
 
     fn start_alloc_client(&mut self) {
-        let (client, managers) =
-            (Arc::clone(&self.session.client), self.session.managers.subscribe());
+        let (grants, records) = (Rc::clone(&self.grants), Rc::clone(&self.local_records));
         let (alloc_requests, requests) = unbounded_channel();
-        let transport = RpcAllocTransport { client, managers };
-        let client = AllocClient::new(
-            transport,
-            Rc::clone(&self.grants),
-            Rc::clone(&self.local_records),
-            requests,
-        );
+        let client = AllocClient::new(self.session.managers.clone(), grants, records, requests);
         (self.alloc_requests, self.alloc_task) = (alloc_requests, JoinSet::new());
         self.alloc_task.spawn_local(client.run(self.host_id()));
     }
@@ -430,7 +410,7 @@ impl LocalNode {
         entry.map_or(admission.role, |member| member.role) == Role::Manager
     }
 
-    pub(crate) async fn introduce(
+    pub(crate) async fn set_node_info(
         &mut self,
         info: NodeInfo,
         seeds: Vec<Seed>,
@@ -446,7 +426,7 @@ impl LocalNode {
         self.gossip = None;
         self.credentials.listen = listen;
         self.is_dirty = true;
-        self.session.managers.send_replace(self.managers());
+        self.update_managers();
         // Connections from the old address get no more responses.
         self.restart_view_polling();
         self.sync_tasks.clear();
@@ -473,12 +453,8 @@ impl LocalNode {
     }
 
     pub(crate) fn admin_client(&self) -> AdminClient {
-        AdminClient {
-            credentials: self.credentials.clone(),
-            prober: self.prober.clone(),
-            managers: self.session.managers.subscribe(),
-            client: Arc::clone(&self.session.client),
-        }
+        let (credentials, prober) = (self.credentials.clone(), self.prober.clone());
+        AdminClient { credentials, prober, managers: self.session.managers.clone() }
     }
 
     pub(crate) fn allocate(&self, request: AllocRequest, reply_to: GrantSender) {

@@ -5,7 +5,7 @@
 //! from the new manager's certificate.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+
 use std::path::Path;
 
 use base::clock::since_epoch;
@@ -26,9 +26,9 @@ use crate::raft::restart;
 use crate::raft::view::View;
 use crate::rpc::paths::{HOLDINGS_PATH, KNOWN_VIEW_PATH};
 use crate::state::State;
-use crate::state::members::Member;
+use crate::state::members::{Member, addresses};
 use crate::state::recovery::Holdings;
-use crate::state::version::VERSION;
+
 use crate::{HostId, Role};
 
 /// The new epoch's log in the state directory, until it replaces the old one.
@@ -58,9 +58,7 @@ impl StagedEpoch {
         let survey = Survey::new(&state, &info, previous.as_ref(), identity)?;
         let holdings = survey.complete(&mut state, previous.as_ref()).await?;
         let epoch = survey.prober.trust.epoch().next(since_epoch());
-        let NodeInfo { name, listen, address, underlay } = info;
-        let (role, fingerprint) = (Role::Manager, identity.fingerprint());
-        let member = Member { name, role, address, underlay, fingerprint, version: VERSION };
+        let (listen, address, member) = (info.listen, info.address, info.into_manager(identity));
         let host = state.begin_epoch(epoch, member, &holdings)?;
 
         // A staged log may remain from a failed attempt.
@@ -120,10 +118,8 @@ impl Survey {
         }
         let mut credentials = NodeCredentials::new(admission, info.listen, info.listen);
         credentials.view.members = state.roster.members().clone();
-        credentials
-            .view
-            .members
-            .extend(previous.into_iter().flat_map(|old| old.credentials.view.members.clone()));
+        let known = previous.into_iter().flat_map(|old| old.credentials.view.members.clone());
+        credentials.view.members.extend(known);
         let prober = credentials.prober(identity)?;
         let mut hosts = credentials.view.members;
         // Behind NAT, a host may not reach its own advertised address.
@@ -165,10 +161,6 @@ impl Survey {
         let view = self.prober.call(host, self.hosts[&host].address, KNOWN_VIEW_PATH, &()).await;
         Ok(view.map_err(Error::from)?)
     }
-}
-
-fn addresses(members: &BTreeMap<HostId, Member>) -> impl Iterator<Item = (HostId, SocketAddr)> {
-    members.iter().map(|(host, member)| (*host, member.address))
 }
 
 /// A manager's certificate for this host, from the CA in `state`.

@@ -47,6 +47,9 @@ const MIN_VIEW_POLL_WAIT: Duration = Duration::from_secs(5);
 /// How long a leader has to confirm its quorum for a status request.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 
+const INVALID_TOKEN: &str =
+    "invalid join token: run `heddle cluster token` on a manager to get the current one";
+
 /// What a joining host sends: the token's secret, and its name, addresses and version.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct JoinRequest {
@@ -189,12 +192,7 @@ impl Manager {
         prober: &Prober,
     ) -> Result<Admission, RpcError> {
         let role = self.machine().state().roster.role_for(&request.secret);
-        let role = role.ok_or_else(|| {
-            let message =
-                "invalid join token: run `heddle cluster token` on a manager to get the current \
-                 one";
-            RpcError::Refused(message.to_owned())
-        })?;
+        let role = role.ok_or_else(|| RpcError::refused(INVALID_TOKEN))?;
         let JoinRequest { secret, name, address, underlay, version } = request;
         let fingerprint = fingerprint(&caller.certificate);
         let member = Member { name, role, address, underlay, fingerprint, version };
@@ -207,14 +205,15 @@ impl Manager {
             );
             return Err(RpcError::Refused(message));
         }
-        let registered = known_host.and_then(|host| {
-            Some((host, self.machine().state().roster.members().get(&host)?.address))
-        });
-        if let Some(original) = registered.filter(|(_, known_address)| *known_address != address) {
-            let request = StatusRequest::default();
-            if prober.call::<Status>(original.0, original.1, STATUS_PATH, &request).await.is_ok() {
-                return Err(RpcError::Refused(duplicate::explanation(original.1)));
-            }
+        if let Some(host) = known_host
+            && let Member { address: original, .. } = self.member(host)?
+            && original != address
+            && prober
+                .call::<Status>(host, original, STATUS_PATH, &StatusRequest::default())
+                .await
+                .is_ok()
+        {
+            return Err(RpcError::Refused(duplicate::explanation(original)));
         }
         let node = node_of(&secret);
         if let Some(node) = node.as_ref().filter(|_| known_host.is_none()) {
@@ -245,12 +244,16 @@ impl Manager {
         Ok(())
     }
 
+    fn member(&self, host: HostId) -> Result<Member, RpcError> {
+        let member = self.machine().state().roster.members().get(&host).cloned();
+        member
+            .ok_or_else(|| RpcError::refused(format!("host {host} is not a member of the cluster")))
+    }
+
     async fn change(&self, change: Change) -> Result<HostId, RpcError> {
         match self.command(RaftOperation::Change(change)).await? {
-            Reply::Changed(changed) => {
-                changed.map_err(|error| RpcError::Refused(error.to_string()))
-            }
-            _ => Err(RpcError::Refused("unexpected reply from the managers".to_owned())),
+            Reply::Changed(changed) => changed.map_err(RpcError::refused),
+            _ => Err(RpcError::refused("unexpected reply from the managers")),
         }
     }
 
@@ -261,25 +264,19 @@ impl Manager {
         host: HostId,
     ) -> Result<Admission, RpcError> {
         let state = self.machine().state();
-        let member = state.roster.members().get(&host);
-        let role = member
-            .map(|member| member.role)
-            .ok_or_else(|| RpcError::Refused(not_a_member(host)))?;
+        let role = self.member(host)?.role;
         let authority = state.roster.authority();
-        let authority = authority
-            .ok_or_else(|| RpcError::Refused("the cluster is not initialized yet".to_owned()))?;
-        let issued =
-            Admission::new(authority, state.roster.epoch, presented, HostClaims { host, role });
-        issued.map_err(|error| RpcError::Refused(error.to_string()))
+        let authority =
+            authority.ok_or_else(|| RpcError::refused("the cluster is not initialized yet"))?;
+        let claims = HostClaims { host, role };
+        Admission::new(authority, state.roster.epoch, presented, claims).map_err(RpcError::refused)
     }
 
     /// Replaces the CA and the join secrets, both of which every former manager knows.
     async fn rotate_authority(&self, host: HostId) -> Result<Fingerprint, RpcError> {
-        let to_refusal = |error: certificate::Error| RpcError::Refused(error.to_string());
-        let authority = Authority::new().map_err(to_refusal)?;
-        let new_fingerprint = fingerprint(&der(&authority.certificate).map_err(to_refusal)?);
-        let member = self.machine().state().roster.members().get(&host).cloned();
-        let member = member.ok_or_else(|| RpcError::Refused(not_a_member(host)))?;
+        let authority = Authority::new().map_err(RpcError::refused)?;
+        let new_fingerprint = fingerprint(&der(&authority.certificate).map_err(RpcError::refused)?);
+        let member = self.member(host)?;
         self.change(Change::Found { authority, member, secrets: secrets() }).await?;
         Ok(new_fingerprint)
     }
@@ -317,13 +314,10 @@ impl Manager {
             let request = serde_json::from_slice(body)?;
             return encode_response(&self.admit(caller, request, &handler.prober).await?);
         }
-        let refuse = |why: &str| Err(RpcError::Refused(why.to_owned()));
-        let Authenticated { claims: HostClaims { host, role }, epoch } = match &caller.peer {
-            Ok(peer) => *peer,
-            Err(why) => {
-                return refuse(&format!("only cluster members may make this request: {why}"));
-            }
-        };
+        let peer = caller.peer.clone().map_err(|why| {
+            RpcError::Refused(format!("only cluster members may make this request: {why}"))
+        });
+        let Authenticated { claims: HostClaims { host, role }, epoch } = peer?;
         // A removed manager learns of its removal only after it has left the Raft membership.
         if self.machine().state().roster.was_dismissed(host) && !self.is_raft_member(host) {
             return Err(RpcError::Dismissed);
@@ -334,9 +328,20 @@ impl Manager {
         {
             return response;
         }
+        self.serve_member(handler, caller, host, path, body).await
+    }
+
+    async fn serve_member(
+        &self,
+        handler: &ClusterRpcHandler,
+        caller: &Caller,
+        host: HostId,
+        path: &str,
+        body: &[u8],
+    ) -> Result<Vec<u8>, RpcError> {
         // The role in the certificate may be outdated.
-        let role = self.machine().state().roster.members().get(&host).map(|member| member.role);
-        let Some(role) = role else { return refuse(&not_a_member(host)) };
+        let is_manager = self.member(host)?.role == Role::Manager;
+        let refuse = |why: &str| Err(RpcError::refused(why));
         match path {
             VIEW_PATH => {
                 let revision: Revision = serde_json::from_slice(body)?;
@@ -365,21 +370,21 @@ impl Manager {
             }
             CHANGE_PATH => {
                 let change: Change = serde_json::from_slice(body)?;
-                if role != Role::Manager && change != Change::Dismiss(host) {
+                if !is_manager && change != Change::Dismiss(host) {
                     return refuse("only managers may change the cluster's membership or settings");
                 }
                 self.protect_last_voter(&change)?;
                 encode_response(&self.change(change).await?)
             }
-            ROTATE_KEYS_PATH if role != Role::Manager => {
+            ROTATE_KEYS_PATH if !is_manager => {
                 refuse("only managers may rotate the cluster's keys")
             }
             ROTATE_KEYS_PATH => encode_response(&self.rotate_gossip_keys(true).await?),
-            ROTATE_CA_PATH if role != Role::Manager => refuse("only managers may rotate the CA"),
+            ROTATE_CA_PATH if !is_manager => refuse("only managers may rotate the CA"),
             ROTATE_CA_PATH => encode_response(&self.rotate_authority(host).await?),
-            BACKUP_PATH if role != Role::Manager => refuse("only managers may back up the cluster"),
+            BACKUP_PATH if !is_manager => refuse("only managers may back up the cluster"),
             BACKUP_PATH => encode_response(&Backup::of(&self.machine().state())?),
-            SECRET_PATH if role != Role::Manager => {
+            SECRET_PATH if !is_manager => {
                 refuse("only managers may read the cluster's join tokens")
             }
             SECRET_PATH => {
@@ -400,19 +405,18 @@ impl RpcHandler for ClusterRpcHandler {
         self.revocation.notified().await;
     }
 
-    fn expects(&self, from: IpAddr) -> bool {
+    fn is_member_address(&self, from: IpAddr) -> bool {
         self.members.borrow().values().any(|address| address.ip() == from.to_canonical())
     }
 
     async fn handle(&self, caller: &Caller, path: &str, body: &[u8]) -> Result<Vec<u8>, RpcError> {
         if path == RECORDS_PATH {
-            let is_known = |host: &HostId| self.members.borrow().contains_key(host);
-            let requester = caller.claims().map(|claims| claims.host).filter(is_known);
-            let not_member =
-                || RpcError::Refused("the caller is not a known cluster member".to_owned());
-            let (requester, request) =
-                (requester.ok_or_else(not_member)?, serde_json::from_slice(body)?);
-            return encode_response(&self.replica.long_poll(requester, &request).await);
+            let is_known = |claims: &HostClaims| self.members.borrow().contains_key(&claims.host);
+            let Some(HostClaims { host, .. }) = caller.claims().filter(is_known) else {
+                return Err(RpcError::refused("the caller is not a known cluster member"));
+            };
+            let request = serde_json::from_slice(body)?;
+            return encode_response(&self.replica.long_poll(host, &request).await);
         }
         if let Ok(peer) = caller.peer
             && let Some(report) = self.report(caller, peer, path, body).await?
@@ -427,14 +431,14 @@ impl RpcHandler for ClusterRpcHandler {
             let Member { address, .. } = serde_json::from_slice(body)?;
             self.addresses.borrow_mut().insert(host, address);
         }
-        let Some(manager) = self.serving_manager() else {
+        match self.serving_manager() {
+            Some(manager) => manager.serve(self, caller, path, body).await,
             // A joining host does not retry with other managers.
-            let not_manager = || {
-                RpcError::Refused("the contacted host is not a manager of its cluster".to_owned())
-            };
-            return Err(if path == JOIN_PATH { not_manager() } else { RpcError::Elsewhere(None) });
-        };
-        manager.serve(self, caller, path, body).await
+            None if path == JOIN_PATH => {
+                Err(RpcError::refused("the contacted host is not a manager of its cluster"))
+            }
+            None => Err(RpcError::Elsewhere(None)),
+        }
     }
 }
 
@@ -456,10 +460,6 @@ pub(crate) fn validate_member(member: &Member) -> Result<(), RpcError> {
         let problems: Vec<_> = problems.iter().map(ToString::to_string).collect();
         RpcError::Refused(format!("the host is not valid as a peer: {}", problems.join("; ")))
     })
-}
-
-fn not_a_member(host: HostId) -> String {
-    format!("host {host} is not a member of the cluster")
 }
 
 #[cfg(test)]
@@ -493,7 +493,7 @@ mod tests {
     const IDLE: Duration = Duration::from_secs(60);
 
     #[test]
-    fn view_polls_expire_together_and_never_at_once() {
+    fn view_polls_expire_together_after_a_minimum_wait() {
         let time = |millis: u64| 1_000 * VIEW_POLL_PERIOD + Duration::from_millis(millis);
         for (start, end) in [(0, 25_000), (67, 25_000), (19_999, 25_000), (24_999, 50_000)] {
             assert_eq!(time(start) + view_poll_timeout(time(start)), time(end));
@@ -511,8 +511,7 @@ mod tests {
     }
 
     fn cpu_time() -> Duration {
-        let time = clock_gettime(ClockId::ProcessCPUTime);
-        Duration::new(time.tv_sec.try_into().unwrap(), time.tv_nsec.try_into().unwrap())
+        clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap()
     }
 
     /// Measures the cost of sync in the largest network without relays. Run it alone: `cargo test
@@ -529,14 +528,9 @@ mod tests {
             let issuer = Authority::new().unwrap();
             let authority = der(&issuer.certificate).unwrap();
             let tls = |host| {
-                let role = Role::Worker;
-                let certificate = issuer.issue(
-                    self_signed_certificate(&identity),
-                    HostClaims { host, role },
-                    since_epoch(),
-                );
-                let (authority, certificate) = (issuer.certificate.clone(), certificate.unwrap());
-                let admission = Admission { host, role, authority, certificate };
+                let claims = HostClaims { host, role: Role::Worker };
+                let presented = self_signed_certificate(&identity);
+                let admission = Admission::new(&issuer, Epoch(0), presented, claims).unwrap();
                 TlsEndpoint::new(certified(&admission, &identity).unwrap(), PROTOCOL)
             };
             let new_replica = |host| {
@@ -555,11 +549,8 @@ mod tests {
             let address = listener.local_addr().unwrap();
             let peers: Vec<_> = (2..).map(HostId).take(HOSTS).collect();
             handler.set_members(peers.iter().chain([&host]).map(|host| (*host, address)).collect());
-            spawn_local(serve(
-                listener,
-                tls(host).server(Arc::new(AcceptAnyClient)).unwrap(),
-                handler,
-            ));
+            let config = tls(host).server(Arc::new(AcceptAnyClient)).unwrap();
+            spawn_local(serve(listener, config, handler));
             let verifier = Arc::new(CaVerifier { trust, host: Some(host) });
             let (baseline, started, updates) =
                 (resident_bytes(), Instant::now(), Rc::new(Cell::new(0)));
@@ -583,21 +574,16 @@ mod tests {
             };
             wait_for_updates(1).await;
             println!("figure: {HOSTS} hosts have synced after {:.2?}", started.elapsed());
-            println!(
-                "figure: both ends of a connection take {} B",
-                (resident_bytes() - baseline) / HOSTS
-            );
+            let bytes = (resident_bytes() - baseline) / HOSTS;
+            println!("figure: both ends of a connection take {bytes} B");
             let baseline = cpu_time();
             sleep(IDLE).await;
             println!("figure: idling for {IDLE:?} takes {:.2?} of CPU", cpu_time() - baseline);
             let (baseline, started) = (cpu_time(), Instant::now());
             server.publish(local_records(101));
             wait_for_updates(2).await;
-            println!(
-                "figure: a change reaches all after {:.2?}, for {:.2?} of CPU",
-                started.elapsed(),
-                cpu_time() - baseline
-            );
+            let (time, cpu) = (started.elapsed(), cpu_time() - baseline);
+            println!("figure: a change reaches all after {time:.2?}, for {cpu:.2?} of CPU");
         }));
     }
 }

@@ -3,9 +3,8 @@
 //! this host's address or protocol version.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::future::pending;
 use std::net::SocketAddr;
@@ -14,7 +13,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use config::Seed;
-use rustls::client::ClientConfig;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -27,7 +25,7 @@ use super::thread::NodeInfo;
 use crate::HostId;
 use crate::raft::view::{Update, View};
 use crate::rpc::client::RpcClient;
-use crate::rpc::failover::{FAILOVER_DELAY, MANAGER_TIMEOUT};
+use crate::rpc::failover::{FAILOVER_DELAY, MANAGER_TIMEOUT, ManagerClient};
 use crate::rpc::paths::{NODE_INFO_PATH, VIEW_PATH};
 use crate::rpc::transport::{KEEPALIVE, RpcError};
 use crate::state::members::Member;
@@ -38,13 +36,10 @@ const MIN_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_REPORT_INTERVAL: Duration = Duration::from_secs(16);
 const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The managers' addresses and the TLS configuration to reach them. Clones share them.
+/// The ways to reach the managers. Clones share them.
 #[derive(Clone)]
 pub(crate) struct ManagerSession {
-    /// For connections to any manager.
-    pub(crate) client: Arc<ClientConfig>,
-    /// The addresses of the known managers. The list is never empty.
-    pub(crate) managers: watch::Sender<Vec<SocketAddr>>,
+    pub(crate) managers: ManagerClient,
     pub(crate) seeds: watch::Sender<Vec<Seed>>,
     pub(crate) warned_at: Rc<Cell<Option<Instant>>>,
 }
@@ -57,7 +52,7 @@ impl ManagerSession {
         // Connections stay open between their turns, which spares managers a handshake for each poll.
         let (mut failures, mut clients) = (0, BTreeMap::new());
         for attempt in 0.. {
-            let managers = self.managers.borrow().clone();
+            let managers = self.managers.addresses.borrow().clone();
             let to = managers[attempt % managers.len()];
             let mut client = clients.remove(&to).unwrap_or_else(|| self.client_for(to));
             let has_responded = tokio::select! {
@@ -78,7 +73,7 @@ impl ManagerSession {
     async fn search(&self, view: &mut View, events: &UnboundedSender<NodeEvent>) {
         let mut candidates = self.seeds.borrow().clone();
         candidates.extend(view.members.values().map(|member| Seed::Address(member.address)));
-        let managers = self.managers.borrow().clone();
+        let managers = self.managers.addresses.borrow().clone();
         candidates.retain(|seed| !managers.iter().any(|address| *seed == Seed::Address(*address)));
         for seed in candidates {
             for to in seed.resolve().await.unwrap_or_default() {
@@ -113,14 +108,12 @@ impl ManagerSession {
                     pending().await
                 }
                 // An idle manager may be cut off from the leader, so the next one is polled.
+                Ok(Ok(None)) => return true,
                 result => {
                     if let Ok(Err(error @ (RpcError::Untrusted(..) | RpcError::Refused(_)))) =
-                        &result
+                        result
                     {
-                        self.warn(error);
-                    }
-                    if matches!(result, Ok(Ok(None))) {
-                        return true;
+                        self.warn(&error);
                     }
                     // The manager may accept this host's certificate in a new handshake.
                     client.close();
@@ -138,7 +131,7 @@ impl ManagerSession {
         clients: &mut BTreeMap<SocketAddr, RpcClient>,
         current: SocketAddr,
     ) -> Infallible {
-        let mut changes = self.managers.subscribe();
+        let mut changes = self.managers.addresses.subscribe();
         loop {
             let managers = changes.borrow_and_update().clone();
             clients.retain(|address, _| managers.contains(address));
@@ -154,7 +147,7 @@ impl ManagerSession {
     }
 
     fn client_for(&self, to: SocketAddr) -> RpcClient {
-        RpcClient::new(to, Arc::clone(&self.client)).keepalive(KEEPALIVE)
+        RpcClient::new(to, Arc::clone(&self.managers.tls)).keepalive(KEEPALIVE)
     }
 
     fn warn(&self, error: &RpcError) {
@@ -190,25 +183,21 @@ impl NodeInfoReporter {
             Member { address, underlay, version: VERSION, ..entry.clone() }
         });
         let update = update.filter(|update| Some(update) != entry);
-        if update.as_ref() != self.running.as_ref().map(|(reported, _)| reported) {
-            self.running = update.map(|info| {
-                let registered = entry
-                    .map(|entry| entry.address)
-                    .filter(|old_address| *old_address != info.address);
-                let (duplicates, events) = (self.duplicates.clone(), self.events.clone());
-                let (report, mut task) =
-                    (report_node_info(session.clone(), info.clone()), JoinSet::new());
-                task.spawn_local(async move {
-                    match registered {
-                        Some(old_address) if duplicates.is_at(old_address).await => {
-                            let _ = events.send(NodeEvent::Duplicate(old_address));
-                        }
-                        _ => report.await,
-                    }
-                });
-                (info, task)
-            });
+        if update.as_ref() == self.running.as_ref().map(|(reported, _)| reported) {
+            return;
         }
+        self.running = update.zip(entry).map(|(update, &Member { address: registered, .. })| {
+            let (duplicates, events) = (self.duplicates.clone(), self.events.clone());
+            let (session, member, mut task) = (session.clone(), update.clone(), JoinSet::new());
+            task.spawn_local(async move {
+                if registered != member.address && duplicates.is_at(registered).await {
+                    let _ = events.send(NodeEvent::Duplicate(registered));
+                } else {
+                    report_node_info(session, member).await;
+                }
+            });
+            (update, task)
+        });
     }
 }
 
@@ -217,13 +206,14 @@ async fn report_node_info(session: ManagerSession, member: Member) {
     let (mut pause, mut last_refusal) = (MIN_REPORT_INTERVAL, String::new());
     loop {
         // Reports to all managers, because there may be no leader while they cannot reach each other.
-        let (managers, seeds) = (session.managers.borrow().clone(), session.seeds.borrow().clone());
+        let (managers, seeds) =
+            (session.managers.addresses.borrow().clone(), session.seeds.borrow().clone());
         let (mut contacted, mut requests) = (BTreeSet::new(), JoinSet::new());
         for seed in managers.into_iter().map(Seed::Address).chain(seeds) {
             let addresses = seed.resolve().await.unwrap_or_default();
             for to in addresses.into_iter().filter(|to| contacted.insert(*to)) {
                 let (mut client, member) =
-                    (RpcClient::new(to, Arc::clone(&session.client)), member.clone());
+                    (RpcClient::new(to, Arc::clone(&session.managers.tls)), member.clone());
                 let request = async move { client.call::<HostId>(NODE_INFO_PATH, &member).await };
                 requests.spawn_local(timeout(MANAGER_TIMEOUT, request));
             }

@@ -12,6 +12,7 @@ use std::time::Duration;
 use base::clock::since_epoch;
 use base::tls::TlsEndpoint;
 use config::Fingerprint;
+use rustls::client::ClientConfig;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
@@ -95,6 +96,11 @@ pub(crate) struct Prober {
 }
 
 impl Prober {
+    /// The TLS configuration that accepts only one host, or any manager.
+    pub(crate) fn tls_for(&self, host: Option<HostId>) -> Result<Arc<ClientConfig>, rustls::Error> {
+        self.tls.client(Arc::new(CaVerifier { trust: self.trust.clone(), host }))
+    }
+
     /// Sends a request to one host, or to any manager, on a new connection.
     pub(crate) async fn call<T: DeserializeOwned>(
         &self,
@@ -103,9 +109,7 @@ impl Prober {
         path: &str,
         body: &impl Serialize,
     ) -> Result<T, RpcError> {
-        let verifier = CaVerifier { trust: self.trust.clone(), host: host.into() };
-        let tls = self.tls.client(Arc::new(verifier));
-        let tls = tls.map_err(|error| RpcError::Refused(error.to_string()))?;
+        let tls = self.tls_for(host.into()).map_err(RpcError::refused)?;
         let response = timeout(self.timeout, RpcClient::new(address, tls).call(path, body)).await;
         response.unwrap_or(Err(RpcError::Silent(address)))
     }

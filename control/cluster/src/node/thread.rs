@@ -10,29 +10,30 @@
 
 mod maintenance;
 
-use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use base::privileges::{SandboxProfile, confine};
 use base::service_thread::ServiceThread;
 use config::{Seed, UnresolvedSeeds};
 use keys::Identity;
 use thiserror::Error;
-
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinSet, LocalSet};
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{Instant, sleep_until};
 
+use super::admin_client::AdminClient;
 use super::credentials::NodeCredentials;
 use super::duplicate::{self, find_original};
 use super::lifecycle::{self, LocalNode, NodeEvent, NodeResources};
 use crate::gossip::Liveness;
 use crate::ipam::allocator::{AllocRequest, Grant, Pool, Usage};
-use crate::ipam_client::client::{GrantError, GrantSender};
+use crate::ipam_client::client::GrantError;
 use crate::ipam_client::grants::{GrantStore, HeldGrants};
 use crate::pki::certificate;
 use crate::pki::token::Token;
@@ -40,8 +41,9 @@ use crate::raft::manager;
 use crate::raft::view::View;
 use crate::records::{self, LocalRecordsWatch};
 use crate::rpc::transport::RpcError;
+use crate::state::members::Member;
+use crate::state::version::VERSION;
 use crate::{HostId, Role};
-use maintenance::Maintenance;
 
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -56,6 +58,14 @@ pub struct NodeInfo {
     pub address: SocketAddr,
     /// The host's underlay addresses. The first one is the tunnel endpoint.
     pub underlay: Vec<IpAddr>,
+}
+
+impl NodeInfo {
+    /// This host's entry as the manager of a new or recovered cluster.
+    pub(super) fn into_manager(self, identity: &Identity) -> Member {
+        let (Self { name, address, underlay, .. }, fingerprint) = (self, identity.fingerprint());
+        Member { name, role: Role::Manager, address, underlay, fingerprint, version: VERSION }
+    }
 }
 
 /// An operator's command to the cluster.
@@ -152,21 +162,19 @@ pub enum ClusterEvent {
     Refused(u64),
 }
 
-type AdminReplySender = oneshot::Sender<Result<AdminReply, Error>>;
+/// Work for the event loop, which runs one job at a time and in order.
+type Job = Box<dyn FnOnce(&mut EventLoop) -> Pin<Box<dyn Future<Output = ()> + '_>> + Send>;
 
-/// A request from the control thread that is processed in order.
-#[derive(Debug)]
-enum QueuedRequest {
-    Admin(AdminCommand, AdminReplySender),
-    Allocate(AllocRequest, GrantSender),
-    SetNodeInfo(NodeInfo, Vec<Seed>),
-    Maintain(Maintenance),
+enum Request {
+    Run(Job),
+    /// Local records do not wait for jobs.
+    Publish(records::LocalRecords),
 }
 
-#[derive(Debug)]
-enum Request {
-    Queued(QueuedRequest),
-    Publish(records::LocalRecords),
+impl fmt::Debug for Request {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Request(..)")
+    }
 }
 
 /// The control thread's handle of the cluster thread. Dropping it ends the thread; the host stays a member.
@@ -215,7 +223,7 @@ impl Thread {
                 let forward_requests = async {
                     while let Some(request) = requests.recv().await {
                         match request {
-                            Request::Queued(request) => _ = queue.send(request),
+                            Request::Run(job) => _ = queue.send(job),
                             Request::Publish(records) => local_records.put(records),
                         }
                     }
@@ -240,22 +248,32 @@ impl Thread {
 
     /// Queues an admin command, and returns the channel for its result.
     pub fn order(&self, command: AdminCommand) -> oneshot::Receiver<Result<AdminReply, Error>> {
-        let (reply_to, outcome) = oneshot::channel();
-        self.queue(QueuedRequest::Admin(command, reply_to));
-        outcome
+        self.queue(async |event_loop, reply_to| match command {
+            AdminCommand::Found(_) | AdminCommand::Join(..) | AdminCommand::Leave(_) => {
+                _ = reply_to.send(event_loop.change_membership(command).await);
+            }
+            _ => event_loop.delegate(reply_to, async |client| client.run(command).await),
+        })
     }
 
     /// Sends an allocation request to the managers. A grant is in [`Self::held`] before its result is
     /// delivered.
     pub fn ask(&self, request: AllocRequest) -> oneshot::Receiver<Result<Grant, GrantError>> {
-        let (reply_to, reply) = oneshot::channel();
-        self.queue(QueuedRequest::Allocate(request, reply_to));
-        reply
+        self.queue(async |event_loop, reply_to| match &event_loop.member {
+            Some(member) => member.allocate(request, reply_to),
+            None => _ = reply_to.send(Err(GrantError::Unanswered(Error::Alone.to_string()))),
+        })
     }
 
     /// Sets this host's current addresses and configured seeds. It has no effect outside a cluster.
     pub fn introduce(&self, info: NodeInfo, seeds: Vec<Seed>) {
-        self.queue(QueuedRequest::SetNodeInfo(info, seeds));
+        self.queue::<()>(async |event_loop, _| {
+            event_loop.set_node_info(info, seeds).await;
+            // These come once a second, and then replace the timer's wake-ups.
+            if event_loop.member.is_some() {
+                event_loop.next_reconcile += RECONCILE_INTERVAL;
+            }
+        });
     }
 
     /// The grants that this host holds.
@@ -268,8 +286,15 @@ impl Thread {
         self.service_thread.ask(Request::Publish(records));
     }
 
-    fn queue(&self, request: QueuedRequest) {
-        self.service_thread.ask(Request::Queued(request));
+    /// Queues a job, and returns the channel for its result. The caller may drop that.
+    fn queue<T: Send + 'static>(
+        &self,
+        job: impl AsyncFnOnce(&mut EventLoop, oneshot::Sender<T>) + Send + 'static,
+    ) -> oneshot::Receiver<T> {
+        let (reply_to, reply) = oneshot::channel();
+        let job: Job = Box::new(move |event_loop| Box::pin(job(event_loop, reply_to)));
+        self.service_thread.ask(Request::Run(job));
+        reply
     }
 }
 
@@ -280,18 +305,16 @@ struct EventLoop {
     admin_tasks: JoinSet<()>,
     /// The host that this one was found to be a clone of.
     original: Option<SocketAddr>,
+    next_reconcile: Instant,
 }
 
 impl EventLoop {
     fn new(resources: NodeResources, events: UnboundedSender<ClusterEvent>) -> Self {
-        Self { resources, events, member: None, admin_tasks: JoinSet::new(), original: None }
+        let (admin_tasks, next_reconcile) = (JoinSet::new(), Instant::now());
+        Self { resources, events, member: None, admin_tasks, original: None, next_reconcile }
     }
 
-    async fn run(
-        mut self,
-        credentials: Option<NodeCredentials>,
-        mut queue: UnboundedReceiver<QueuedRequest>,
-    ) {
+    async fn run(mut self, credentials: Option<NodeCredentials>, mut jobs: UnboundedReceiver<Job>) {
         if let Some(credentials) = credentials {
             match find_original(&credentials, &self.resources.identity).await {
                 Some(original) => {
@@ -302,24 +325,12 @@ impl EventLoop {
                 None => self.resume(credentials),
             }
         }
-        let mut tick = interval(RECONCILE_INTERVAL);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                queued = queue.recv() => match queued {
-                    Some(QueuedRequest::Admin(command, reply_to)) => self.execute(command, reply_to).await,
-                    Some(QueuedRequest::Allocate(request, reply_to)) => self.allocate(request, reply_to),
-                    Some(QueuedRequest::SetNodeInfo(info, seeds)) => {
-                        // These come once a second, and then replace the timer's wake-ups.
-                        self.introduce(info, seeds).await;
-                        tick.reset_after(2 * RECONCILE_INTERVAL);
-                    }
-                    Some(QueuedRequest::Maintain(request)) => self.maintain(request).await,
-                    None => break,
-                },
+                Some(job) = jobs.recv() => job(&mut self).await,
                 event = next_event(self.member.as_mut()) => self.handle_event(event).await,
                 Some(_) = self.admin_tasks.join_next() => {}
-                _ = tick.tick(), if self.member.is_some() => self.reconcile().await,
+                () = sleep_until(self.next_reconcile), if self.member.is_some() => self.reconcile().await,
             }
         }
     }
@@ -338,28 +349,20 @@ impl EventLoop {
         self.forget().await;
     }
 
-    /// Executes an admin command. Requests to the managers run as separate tasks. The caller may have gone.
-    async fn execute(&mut self, command: AdminCommand, reply_to: AdminReplySender) {
-        if matches!(
-            command,
-            AdminCommand::Found(_) | AdminCommand::Join(..) | AdminCommand::Leave(_)
-        ) {
-            let _ = reply_to.send(self.change_membership(command).await);
-            return;
-        }
-        match self.member.as_ref().ok_or(Error::Alone).map(LocalNode::admin_client) {
-            Ok(client) => {
-                _ = self.admin_tasks.spawn_local(async move {
-                    let _ = reply_to.send(client.run(command).await);
-                })
-            }
-            Err(error) => _ = reply_to.send(Err(error)),
-        }
+    /// Runs requests to the managers as a task of their own.
+    fn delegate<T: 'static, E: From<Error> + 'static>(
+        &mut self,
+        reply_to: oneshot::Sender<Result<T, E>>,
+        work: impl AsyncFnOnce(AdminClient) -> Result<T, E> + 'static,
+    ) {
+        let client = self.member.as_ref().map(LocalNode::admin_client).ok_or(Error::Alone);
+        let result = async { work(client?).await };
+        self.admin_tasks.spawn_local(async { _ = reply_to.send(result.await) });
     }
 
-    async fn introduce(&mut self, info: NodeInfo, seeds: Vec<Seed>) {
+    async fn set_node_info(&mut self, info: NodeInfo, seeds: Vec<Seed>) {
         if let Some(member) = &mut self.member
-            && let Err(error) = member.introduce(info, seeds).await
+            && let Err(error) = member.set_node_info(info, seeds).await
         {
             tracing::error!(%error, "cannot sync records with other hosts");
         }
@@ -369,13 +372,7 @@ impl EventLoop {
     async fn reconcile(&mut self) {
         if let Some(member) = &mut self.member {
             member.reconcile().await;
-        }
-    }
-
-    fn allocate(&self, request: AllocRequest, reply_to: GrantSender) {
-        match &self.member {
-            Some(member) => member.allocate(request, reply_to),
-            None => _ = reply_to.send(Err(GrantError::Unanswered(Error::Alone.to_string()))),
+            self.next_reconcile = Instant::now() + RECONCILE_INTERVAL;
         }
     }
 
@@ -436,7 +433,7 @@ impl EventLoop {
                 self.forget().await;
             }
             NodeEvent::Duplicate(original) => self.leave_as_duplicate(original).await,
-            NodeEvent::Reviewed => self.repeat_view(),
+            NodeEvent::Reviewed => self.emit_view_again(),
         }
     }
 
@@ -448,7 +445,7 @@ impl EventLoop {
     }
 
     /// Makes the control thread reconcile its objects with the view and the grants again.
-    fn repeat_view(&self) {
+    fn emit_view_again(&self) {
         if let Some(member) = &self.member {
             self.emit(ClusterEvent::Cluster(member.membership().credentials.view.clone()));
         }

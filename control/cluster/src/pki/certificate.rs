@@ -207,20 +207,15 @@ impl PublicKeyData for Point {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::identity;
 
     const NOW: Duration = Duration::from_secs(1_800_000_000);
     const CLAIMS: HostClaims = HostClaims { host: HostId(67), role: Role::Manager };
 
-    /// A host's self-signed certificate.
-    fn presented(algorithm: &'static SignatureAlgorithm) -> CertificateDer<'static> {
-        let key = KeyPair::generate_for(algorithm).unwrap();
-        CertificateParams::default().self_signed(&key).unwrap().der().clone()
-    }
-
     #[test]
     fn certificate_is_valid_only_under_its_ca_and_within_its_lifetime() {
         let (ca, other_ca) = (Authority::new().unwrap(), Authority::new().unwrap());
-        let presented = presented(&PKCS_ECDSA_P256_SHA256);
+        let presented = identity();
         let issued = der(&ca.issue(&presented, CLAIMS, NOW).unwrap()).unwrap();
         let verify = |authority: &Authority, now| {
             HostClaims::of(&issued, &der(&authority.certificate).unwrap(), now)
@@ -245,14 +240,16 @@ mod tests {
         let issued = authority.issue(&self_signed, CLAIMS, NOW).unwrap();
         let fake_ca =
             Authority { certificate: issued.clone(), key: SecretString(key.serialize_pem()) };
-        let forged = fake_ca.issue(&presented(&PKCS_ECDSA_P256_SHA256), CLAIMS, NOW).unwrap();
+        let forged = fake_ca.issue(&identity(), CLAIMS, NOW).unwrap();
         let anchor = der(&authority.certificate).unwrap();
         assert!(HostClaims::of(&der(&forged).unwrap(), &anchor, NOW).is_err());
     }
 
     #[test]
     fn only_p256_keys_get_a_certificate() {
-        let issued = Authority::new().unwrap().issue(&presented(&rcgen::PKCS_ED25519), CLAIMS, NOW);
+        let key = KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
+        let presented = CertificateParams::default().self_signed(&key).unwrap();
+        let issued = Authority::new().unwrap().issue(presented.der(), CLAIMS, NOW);
         assert!(matches!(issued, Err(Error::OtherKey)), "{issued:?}");
     }
 

@@ -132,31 +132,23 @@ impl Anchors {
 
 #[cfg(test)]
 mod tests {
-    use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256};
-
     use super::*;
     use crate::HostId;
     use crate::pki::certificate::{Authority, LIFETIME};
     use crate::state::members::Member;
     use crate::state::view::View;
+    use crate::testing::{identity, member};
 
     const NOW: Duration = Duration::from_secs(1_800_000_000);
     const WORKER: HostClaims = HostClaims { host: HostId(67), role: Role::Worker };
     const MANAGER: HostClaims = HostClaims { host: HostId(1), role: Role::Manager };
 
-    fn identity() -> CertificateDer<'static> {
-        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
-        CertificateParams::default().self_signed(&key).unwrap().der().clone()
-    }
-
     /// Trusts a CA, and one worker by its identity.
     fn trust(authority: &Authority, worker: &CertificateDer<'_>) -> ClusterTrust {
-        let member =
-            Member { fingerprint: fingerprint(worker), ..crate::testing::member(67, Role::Worker) };
+        let member = Member { fingerprint: fingerprint(worker), ..member(67, Role::Worker) };
         let trust = ClusterTrust::from(der(&authority.certificate).unwrap());
-        trust.set_members(
-            View { members: [(WORKER.host, member)].into(), ..View::default() }.identities(),
-        );
+        let view = View { members: [(WORKER.host, member)].into(), ..View::default() };
+        trust.set_members(view.identities());
         trust
     }
 

@@ -7,17 +7,17 @@
 //! follower disrupts nothing.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::ops::Range;
 use std::time::Duration;
 
-use openraft::ServerState;
+use openraft::{BasicNode, ServerState};
 use rand::Rng;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::manager::Manager;
+use super::transport::{PRE_VOTE, RaftLink};
 use super::types::{LEADER_LEASE, LogId, RPC_TIMEOUT, Random, VOTE_TIMEOUT};
 use crate::HostId;
 
@@ -44,12 +44,8 @@ struct Leadership {
 }
 
 impl Manager {
-    /// Sends heartbeats as the leader, and starts elections as a follower, until Raft fails. `send_pre_vote` sends a
-    /// pre-vote to a manager: `None` if there is no response, and `false` for a refusal.
-    pub(crate) async fn run_timers<F: Future<Output = Option<bool>> + 'static>(
-        self,
-        send_pre_vote: impl Fn(HostId, SocketAddr, PreVote) -> F,
-    ) {
+    /// Sends heartbeats as the leader, and starts elections as a follower, until Raft fails.
+    pub(crate) async fn run_timers<L: RaftLink>(self, connect: impl Fn(HostId, &BasicNode) -> L) {
         let mut fallback = Random.gen_range(FALLBACK_TIMEOUT);
         while let Some(Leadership { is_leader, leader, silence }) = self.leadership().await {
             let pause = if is_leader {
@@ -60,7 +56,7 @@ impl Manager {
                 let remaining = LEADER_LEASE - silence + Random.gen_range(PRE_VOTE_DELAY);
                 if leader.is_some() { remaining } else { remaining.min(RPC_TIMEOUT) }
             } else {
-                let is_agreed = silence > fallback || self.pre_vote(leader, &send_pre_vote).await;
+                let is_agreed = silence > fallback || self.pre_vote(leader, &connect).await;
                 // A heartbeat may have arrived during the pre-vote.
                 if is_agreed && self.leadership().await.is_some_and(|now| now.silence >= silence) {
                     let _ = self.raft.trigger().elect().await;
@@ -89,10 +85,10 @@ impl Manager {
     }
 
     /// Whether this manager is a voter, a majority would vote for it, and `leader` does not object.
-    async fn pre_vote<F: Future<Output = Option<bool>> + 'static>(
+    async fn pre_vote<L: RaftLink>(
         &self,
         leader: Option<HostId>,
-        send_pre_vote: impl Fn(HostId, SocketAddr, PreVote) -> F,
+        connect: impl Fn(HostId, &BasicNode) -> L,
     ) -> bool {
         let membership = self.raft.metrics().borrow().membership_config.membership().clone();
         if !membership.voter_ids().any(|voter| voter == self.host_id) {
@@ -100,10 +96,13 @@ impl Manager {
         }
         let (started, mut responses) = (Instant::now(), JoinSet::new());
         for voter in membership.voter_ids().filter(|voter| *voter != self.host_id) {
-            if let Some(address) = membership.get_node(&voter).and_then(|at| at.addr.parse().ok()) {
-                let response = send_pre_vote(voter, address, PreVote { last_log: self.last_log() });
-                responses.spawn_local(async move { (voter, response.await) });
-            }
+            let Some(node) = membership.get_node(&voter) else { continue };
+            let (mut link, request) = (connect(voter, node), PreVote { last_log: self.last_log() });
+            responses.spawn_local(async move {
+                // A manager that does not know the request refuses.
+                let response = link.call(PRE_VOTE, &request).await;
+                (voter, response.unwrap_or_else(|error| (!error.is_transient()).then_some(false)))
+            });
         }
         let mut agreed = BTreeSet::from([self.host_id]);
         loop {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use base::clock::since_epoch;
 use base::secret_string::SecretString;
 use openraft::error::{CheckIsLeaderError, ClientWriteError, Fatal, ForwardToLeader, RaftError};
-use openraft::{BasicNode, ChangeMembers, Raft, RaftMetrics, RaftNetworkFactory, Snapshot};
+use openraft::{BasicNode, ChangeMembers, Raft, RaftMetrics, Snapshot};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
@@ -20,7 +20,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::log_store::{self, LogStore};
 use super::state_machine::StateMachine;
-use super::transport::{APPEND, PRE_VOTE, SNAPSHOT, SnapshotMessage, VOTE};
+use super::transport::{
+    APPEND, PRE_VOTE, RaftLink, RaftTransport, SNAPSHOT, SnapshotMessage, VOTE,
+};
 use super::types::{RaftTypes, config};
 use crate::rpc::transport::RpcError;
 use crate::state::members::Change;
@@ -80,18 +82,18 @@ impl Manager {
     }
 
     /// Starts Raft on a log, with a snapshot every `interval` entries.
-    pub(crate) async fn start(
+    pub(crate) async fn start<L: RaftLink>(
         host_id: HostId,
         log: LogStore,
-        transport: impl RaftNetworkFactory<RaftTypes>,
+        connect: impl Fn(HostId, &BasicNode) -> L + 'static,
         interval: u64,
     ) -> Result<Self, Error> {
         let machine = StateMachine::new(log.clone())?;
         let is_sole_voter = log.is_sole_voter(host_id);
         log.resign(host_id)?;
+        let (config, transport) = (Arc::new(config(interval)), RaftTransport(connect));
         let raft =
-            Raft::new(host_id, Arc::new(config(interval)), transport, log, machine.clone()).await;
-        let raft = raft.map_err(Box::new)?;
+            Raft::new(host_id, config, transport, log, machine.clone()).await.map_err(Box::new)?;
         if is_sole_voter {
             raft.trigger().elect().await.map_err(Box::new)?;
         }
@@ -114,11 +116,8 @@ impl Manager {
         let result = self.raft.initialize(nodes).await;
         result.map_err(|error| Error::Used(error.to_string()))?;
         let is_leader = |metrics: &RaftMetrics<_, _>| metrics.current_leader == Some(self.host_id);
-        let election = self
-            .raft
-            .wait(Some(COMMIT_TIMEOUT))
-            .metrics(is_leader, "this manager is the leader")
-            .await;
+        let wait = self.raft.wait(Some(COMMIT_TIMEOUT));
+        let election = wait.metrics(is_leader, "this manager is the leader").await;
         election.map_err(|error| Error::Used(error.to_string()))?;
         match self.command(RaftOperation::Change(first)).await {
             Ok(Reply::Changed(Ok(_))) => Ok(()),
@@ -143,11 +142,12 @@ impl Manager {
 
     /// Commits an operation, if all members support it.
     pub(crate) async fn command(&self, operation: RaftOperation) -> Result<Reply, RpcError> {
-        let laggard = || self.machine.state().roster.lacks(required_version(&operation)).cloned();
-        if laggard().is_some() {
+        let outdated_member =
+            || self.machine.state().roster.lacks(required_version(&operation)).cloned();
+        if outdated_member().is_some() {
             self.catch_up().await?;
         }
-        if let Some(old) = laggard() {
+        if let Some(old) = outdated_member() {
             let message = format!(
                 "`{}` runs an older heddle, which does not support this operation: upgrade it \
                  first",
@@ -296,35 +296,32 @@ impl Manager {
         path: &str,
         body: &[u8],
     ) -> Option<Result<Vec<u8>, RpcError>> {
+        let raft = &self.raft;
         Some(match path {
-            APPEND => {
-                self.dispatch(body, async |request| self.raft.append_entries(request).await).await
-            }
-            VOTE => self.dispatch(body, async |vote| self.raft.vote(vote).await).await,
+            APPEND => dispatch(body, async |entries| raft.append_entries(entries).await).await,
+            VOTE => dispatch(body, async |vote| raft.vote(vote).await).await,
             PRE_VOTE => {
                 let answer = async |request| Ok::<_, Infallible>(self.would_vote(request).await);
-                self.dispatch(body, answer).await
+                dispatch(body, answer).await
             }
             SNAPSHOT => {
                 let install = async |SnapshotMessage { vote, meta, state }| {
                     let snapshot = Box::new(state.get().as_bytes().to_vec());
-                    self.raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await
+                    raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await
                 };
-                self.dispatch(body, install).await
+                dispatch(body, install).await
             }
             _ => return None,
         })
     }
+}
 
-    async fn dispatch<A: DeserializeOwned, T: Serialize, E: std::error::Error>(
-        &self,
-        body: &[u8],
-        work: impl AsyncFnOnce(A) -> Result<T, E>,
-    ) -> Result<Vec<u8>, RpcError> {
-        let response = work(serde_json::from_slice(body)?).await;
-        let response = response.map_err(|error| RpcError::Refused(error.to_string()))?;
-        Ok(serde_json::to_vec(&response)?)
-    }
+async fn dispatch<A: DeserializeOwned, T: Serialize, E: std::error::Error>(
+    body: &[u8],
+    work: impl AsyncFnOnce(A) -> Result<T, E>,
+) -> Result<Vec<u8>, RpcError> {
+    let response = work(serde_json::from_slice(body)?).await;
+    Ok(serde_json::to_vec(&response.map_err(RpcError::refused)?)?)
 }
 
 fn address(to: ForwardToLeader<HostId, BasicNode>) -> Option<SocketAddr> {

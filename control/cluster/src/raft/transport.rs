@@ -1,10 +1,9 @@
-//! The Raft transport: openraft's network traits over the cluster's RPC client.
+//! The Raft transport: openraft's network traits over the cluster's RPC client, or over a simulated link.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::rc::Rc;
-use std::sync::Arc;
 
 use openraft::error::{Fatal, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
@@ -12,20 +11,18 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
 };
 use openraft::{BasicNode, RaftNetwork, RaftNetworkFactory, Snapshot, SnapshotMeta};
-use rustls::client::ClientConfig;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tokio::time::timeout;
 
-use super::election::PreVote;
 use super::types::{RaftTypes, Vote};
 use crate::HostId;
 use crate::rpc::client::RpcClient;
 use crate::rpc::transport::RpcError;
 
-pub(super) const APPEND: &str = "/v1/managers/append";
-pub(super) const VOTE: &str = "/v1/managers/vote";
+pub(crate) const APPEND: &str = "/v1/managers/append";
+pub(crate) const VOTE: &str = "/v1/managers/vote";
 pub(super) const PRE_VOTE: &str = "/v1/managers/pre-vote";
 pub(super) const SNAPSHOT: &str = "/v1/managers/snapshot";
 
@@ -36,78 +33,72 @@ pub(crate) struct SnapshotMessage {
     pub(super) state: Box<RawValue>,
 }
 
-/// Builds a TLS configuration that accepts only the given host.
-pub(crate) type TlsClientFactory = Rc<dyn Fn(HostId) -> Option<Arc<ClientConfig>>>;
-
 /// The address of each host. One that a host reported itself applies until the managers commit a
 /// new one.
 pub(crate) type HostAddresses = Rc<RefCell<BTreeMap<HostId, SocketAddr>>>;
 
-#[derive(Clone)]
-pub(crate) struct RaftTransport {
-    pub(crate) client: TlsClientFactory,
-    pub(crate) addresses: HostAddresses,
+/// Carries RPCs to one other manager.
+pub(crate) trait RaftLink: 'static {
+    async fn call<T: DeserializeOwned>(
+        &mut self,
+        path: &'static str,
+        body: &impl Serialize,
+    ) -> Result<T, RpcError>;
 }
 
-pub(crate) struct RaftConnection {
-    to: HostId,
-    addresses: HostAddresses,
+pub(crate) struct RpcLink {
+    pub(crate) to: HostId,
+    pub(crate) addresses: HostAddresses,
     /// `None` if the manager's address cannot be parsed.
-    client: Option<RpcClient>,
+    pub(crate) client: Option<RpcClient>,
+}
+
+impl RaftLink for RpcLink {
+    async fn call<T: DeserializeOwned>(
+        &mut self,
+        path: &'static str,
+        body: &impl Serialize,
+    ) -> Result<T, RpcError> {
+        let client = self.client.as_mut().ok_or(RpcError::Elsewhere(None))?;
+        self.addresses.borrow().get(&self.to).inspect(|address| client.set_address(**address));
+        client.call(path, body).await
+    }
+}
+
+/// A function that creates the link to a manager.
+pub(super) struct RaftTransport<F>(pub(super) F);
+
+pub(super) struct RaftConnection<L> {
+    to: HostId,
+    link: L,
     /// The index up to which it has acknowledged entries.
     acknowledged: Option<u64>,
 }
 
-impl RaftTransport {
-    /// Sends a pre-vote on a new connection. A manager that does not know the request refuses.
-    pub(crate) async fn pre_vote(
-        self,
-        to: HostId,
-        address: SocketAddr,
-        request: PreVote,
-    ) -> Option<bool> {
-        let address = self.addresses.borrow().get(&to).copied().unwrap_or(address);
-        match RpcClient::new(address, (self.client)(to)?).call(PRE_VOTE, &request).await {
-            Ok(agrees) => agrees,
-            Err(error) => (!error.is_transient()).then_some(false),
-        }
+impl<L: RaftLink, F: Fn(HostId, &BasicNode) -> L + 'static> RaftNetworkFactory<RaftTypes>
+    for RaftTransport<F>
+{
+    type Network = RaftConnection<L>;
+
+    async fn new_client(&mut self, to: HostId, node: &BasicNode) -> RaftConnection<L> {
+        RaftConnection { to, link: self.0(to, node), acknowledged: None }
     }
 }
 
-impl RaftNetworkFactory<RaftTypes> for RaftTransport {
-    type Network = RaftConnection;
-
-    async fn new_client(&mut self, to: HostId, node: &BasicNode) -> RaftConnection {
-        let target = node.addr.parse().ok().zip((self.client)(to));
-        let client = target.map(|(address, client)| RpcClient::new(address, client));
-        RaftConnection { to, addresses: Rc::clone(&self.addresses), client, acknowledged: None }
-    }
+/// Every failure is reported as `Unreachable`, which makes openraft back off.
+fn unreachable(error: impl std::error::Error + 'static) -> Unreachable {
+    Unreachable::new(&error)
 }
 
-impl RaftConnection {
-    /// Every failure is reported as `Unreachable`, which makes openraft back off.
-    async fn call<T: DeserializeOwned>(
-        &mut self,
-        path: &str,
-        body: &impl Serialize,
-    ) -> Result<T, Unreachable> {
-        let no_address = || RpcError::Elsewhere(None);
-        let client = self.client.as_mut().ok_or_else(|| Unreachable::new(&no_address()))?;
-        let address = self.addresses.borrow().get(&self.to).copied();
-        address.into_iter().for_each(|address| client.set_address(address));
-        client.call(path, body).await.map_err(|failure| Unreachable::new(&failure))
-    }
-}
+type RaftRpcError = RPCError<HostId, BasicNode, RaftError<HostId>>;
 
-pub(super) type RaftRpcError = RPCError<HostId, BasicNode, RaftError<HostId>>;
-
-impl RaftNetwork<RaftTypes> for RaftConnection {
+impl<L: RaftLink> RaftNetwork<RaftTypes> for RaftConnection<L> {
     async fn append_entries(
         &mut self,
         entries: AppendEntriesRequest<RaftTypes>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<HostId>, RaftRpcError> {
-        let response = self.call(APPEND, &entries).await?;
+        let response = self.link.call(APPEND, &entries).await.map_err(unreachable)?;
         let previous = entries.prev_log_id.map(|id| id.index);
         match response {
             AppendEntriesResponse::Success => {
@@ -131,7 +122,7 @@ impl RaftNetwork<RaftTypes> for RaftConnection {
         request: VoteRequest<HostId>,
         _: RPCOption,
     ) -> Result<VoteResponse<HostId>, RaftRpcError> {
-        Ok(self.call(VOTE, &request).await?)
+        Ok(self.link.call(VOTE, &request).await.map_err(unreachable)?)
     }
 
     async fn full_snapshot(
@@ -141,9 +132,9 @@ impl RaftNetwork<RaftTypes> for RaftConnection {
         _: impl Future<Output = ReplicationClosed> + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<HostId>, StreamingError<RaftTypes, Fatal<HostId>>> {
-        let state = serde_json::from_slice(&snapshot).map_err(|error| Unreachable::new(&error))?;
+        let state = serde_json::from_slice(&snapshot).map_err(unreachable)?;
         let message = SnapshotMessage { vote, meta, state };
-        let response = timeout(option.hard_ttl(), self.call(SNAPSHOT, &message)).await;
-        Ok(response.map_err(|elapsed| Unreachable::new(&elapsed))??)
+        let response = timeout(option.hard_ttl(), self.link.call(SNAPSHOT, &message)).await;
+        Ok(response.map_err(unreachable)?.map_err(unreachable)?)
     }
 }

@@ -208,7 +208,7 @@ impl ReplicaStore {
         let (state, mut decoded) = (self.state.borrow(), self.decoded.borrow_mut());
         let DecodedRecords { sets: old_sets, mut records, .. } =
             decoded.remove(&host).unwrap_or_default();
-        let sets = state.of(host).filter(|(_, stored)| stored.is_active);
+        let sets = state.sets_of(host).filter(|(_, stored)| stored.is_active);
         let sets: BTreeMap<_, _> =
             sets.map(|(source, stored)| (source.vni, stored.set.clone())).collect();
         let empty_set = RecordSet::default();
@@ -262,8 +262,8 @@ impl ReplicaStore {
     }
 
     /// Applies an update of a set. Returns whether the set has changed.
-    pub(crate) fn take(&self, delta: SetDelta) -> Result<bool, RecordSetError> {
-        let is_new = self.state.borrow_mut().take(&self.trust, delta)?;
+    pub(crate) fn apply_delta(&self, delta: SetDelta) -> Result<bool, RecordSetError> {
+        let is_new = self.state.borrow_mut().apply_delta(&self.trust, delta)?;
         if is_new {
             self.any_changed.notify_waiters();
         }
@@ -325,7 +325,7 @@ fn sources_of(host: HostId) -> std::ops::RangeInclusive<Source> {
 }
 
 impl StoreState {
-    fn of(&self, host: HostId) -> impl Iterator<Item = (&Source, &StoredSet)> {
+    fn sets_of(&self, host: HostId) -> impl Iterator<Item = (&Source, &StoredSet)> {
         self.sets.range(sources_of(host))
     }
 
@@ -360,7 +360,8 @@ impl StoreState {
         for (vni, items) in self.pending_changes()? {
             let source = Source { host, vni };
             let set = self.sets.get(&source).map_or(&empty_set, |stored| &stored.set);
-            let set = set.next(source, next_version, items, &self.signer, self.scope.stays.own)?;
+            let set =
+                set.sign_changes(source, next_version, items, &self.signer, self.scope.stays.own)?;
             sets.extend(set.map(|set| (source, set)));
         }
         self.written = self.scope.local.records.clone();
@@ -374,7 +375,8 @@ impl StoreState {
     /// The changes that each local set lacks. Every set has an entry, which may be empty.
     fn pending_changes(&self) -> Result<BTreeMap<u32, Items>, RecordSetError> {
         let LocalRecords { records, networks } = &*self.scope.local;
-        let existing: BTreeSet<_> = self.of(self.scope.own).map(|(source, _)| source.vni).collect();
+        let existing: BTreeSet<_> =
+            self.sets_of(self.scope.own).map(|(source, _)| source.vni).collect();
         let mut pending: BTreeMap<_, _> =
             networks.union(&existing).map(|vni| (*vni, Items::new())).collect();
         let changes = records.changes(&self.written);
@@ -395,12 +397,8 @@ impl StoreState {
         let (size, epoch, updated_at) = (set.size(), set.epoch(), Instant::now());
         let is_active = self.scope.is_current(source, epoch);
         // The set was not relayed while it was inactive.
-        let history = self
-            .sets
-            .remove(&source)
-            .filter(|stored| stored.is_active)
-            .map(|stored| stored.history);
-        let mut history = history.unwrap_or_default();
+        let active = self.sets.remove(&source).filter(|stored| stored.is_active);
+        let mut history = active.map(|stored| stored.history).unwrap_or_default();
         history.truncate(VERSION_HISTORY - 1);
         history.push_front((self.version.number, set.version));
         self.sets.insert(source, StoredSet { set, size, epoch, history, is_active, updated_at });
@@ -445,7 +443,7 @@ impl StoreState {
                 response.version = None;
                 break;
             }
-            let delta = stored.set.delta(*source, known_version);
+            let delta = stored.set.delta_since(*source, known_version);
             bytes += delta.size();
             response.sets.push(delta);
         }
@@ -453,14 +451,18 @@ impl StoreState {
     }
 
     /// Verifies and applies an update of a set. Returns whether the set has changed.
-    fn take(&mut self, trust: &ClusterTrust, delta: SetDelta) -> Result<bool, RecordSetError> {
+    fn apply_delta(
+        &mut self,
+        trust: &ClusterTrust,
+        delta: SetDelta,
+    ) -> Result<bool, RecordSetError> {
         let (source, empty_set) = (delta.source, RecordSet::default());
         let old_set = self.sets.get(&source).map_or(&empty_set, |stored| &stored.set);
         let is_subscribed = self.scope.local.networks.contains(&source.vni);
         if source.host == self.scope.own || !is_subscribed || old_set.version >= delta.version {
             return Ok(false);
         }
-        let set = old_set.with(delta, trust, since_epoch())?;
+        let set = old_set.apply_delta(delta, trust, since_epoch())?;
         let is_active = self.scope.is_current(source, set.epoch());
         if !is_active {
             self.sets.retain(|_, stored| {
@@ -471,7 +473,7 @@ impl StoreState {
             if *other == source { 0 } else { stored.size }
         };
         let other_bytes: usize = if is_active {
-            self.of(source.host).map(size).sum()
+            self.sets_of(source.host).map(size).sum()
         } else {
             // All inactive sets together get the limit of one host.
             self.sets.iter().filter(|(_, stored)| !stored.is_active).map(size).sum()

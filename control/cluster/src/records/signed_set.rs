@@ -145,7 +145,7 @@ impl fmt::Debug for RecordSigner {
 impl RecordSet {
     /// Applies changes and signs the result as `version`, which must be the highest yet. `None` if
     /// nothing changes.
-    pub(crate) fn next(
+    pub(crate) fn sign_changes(
         &self,
         source: Source,
         version: SetVersion,
@@ -153,10 +153,8 @@ impl RecordSet {
         signer: &RecordSigner,
         epoch: u64,
     ) -> Result<Option<Self>, RecordSetError> {
-        items.insert(
-            MEMBERSHIP_EPOCH_KEY.to_owned(),
-            (epoch > 0).then(|| to_raw_value(&epoch)).transpose()?,
-        );
+        let epoch = (epoch > 0).then(|| to_raw_value(&epoch)).transpose()?;
+        items.insert(MEMBERSHIP_EPOCH_KEY.to_owned(), epoch);
         items.insert(CERTIFICATE_KEY.to_owned(), Some(to_raw_value(&signer.certificate)?));
         items.retain(|key, item| item.as_deref().map(RawValue::get) != self.text_of(key));
         if items.is_empty() {
@@ -183,7 +181,7 @@ impl RecordSet {
     }
 
     /// The update for a host that has the `known` version, or no version.
-    pub(crate) fn delta(&self, source: Source, known: Option<SetVersion>) -> SetDelta {
+    pub(crate) fn delta_since(&self, source: Source, known: Option<SetVersion>) -> SetDelta {
         let Self { version, oldest, ref signature, .. } = *self;
         let is_usable =
             |known: &SetVersion| known.start == version.start && known.number >= self.oldest;
@@ -198,7 +196,7 @@ impl RecordSet {
     }
 
     /// Applies a newer delta, and verifies the signature of the result.
-    pub(crate) fn with(
+    pub(crate) fn apply_delta(
         &self,
         delta: SetDelta,
         trust: &ClusterTrust,
@@ -275,10 +273,8 @@ impl RecordSet {
         for (index, leaf) in self.leaves.clone().iter().filter(|(_, leaf)| leaf.tombstones > 0) {
             let is_kept = |entry: &Entry| entry.item.is_some() || entry.changed_in > oldest;
             let entries = leaf.entries.iter().filter(|(_, entry)| is_kept(entry));
-            self.set_leaf(
-                *index,
-                entries.map(|(key, entry)| (key.clone(), entry.clone())).collect(),
-            )?;
+            let entries = entries.map(|(key, entry)| (key.clone(), entry.clone()));
+            self.set_leaf(*index, entries.collect())?;
         }
         Ok(())
     }

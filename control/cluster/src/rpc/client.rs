@@ -78,7 +78,7 @@ impl RpcClient {
         let is_fresh = std::mem::take(&mut self.is_fresh);
         let body = Full::new(Bytes::from(serde_json::to_vec(body)?));
         let request = Request::post(path).header(HOST, "heddle").body(body);
-        let request = request.map_err(|error| RpcError::Refused(error.to_string()))?;
+        let request = request.map_err(RpcError::refused)?;
         let is_usable = |connection: &SendRequest<_>| {
             connection.is_ready() || is_fresh && !connection.is_closed()
         };
@@ -90,7 +90,7 @@ impl RpcClient {
         let response = connection.send_request(request).await.map_err(connection_lost)?;
         let status = response.status();
         let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
-        let body = body.map_err(|error| RpcError::Refused(error.to_string()))?.to_bytes();
+        let body = body.map_err(RpcError::refused)?.to_bytes();
         self.connection = Some(connection);
         if status.is_success() {
             return Ok(serde_json::from_slice(&body)?);

@@ -24,53 +24,66 @@ pub(crate) const FAILOVER_DELAY: Duration = Duration::from_millis(300);
 /// little beyond the election.
 const FIRST_HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Tries the managers in turn until one responds. The list of managers may change meanwhile.
-pub(crate) async fn call_any<T: DeserializeOwned>(
-    client: &Arc<ClientConfig>,
-    managers: &watch::Receiver<Vec<SocketAddr>>,
-    path: &str,
-    body: &impl Serialize,
-) -> Result<T, RpcError> {
-    let started = Instant::now();
-    Ok(try_each(managers, async |to| connect(to, client, started).call(path, body).await).await?.0)
+/// The client for requests to any manager. Clones share the addresses.
+#[derive(Clone)]
+pub(crate) struct ManagerClient {
+    pub(crate) tls: Arc<ClientConfig>,
+    /// The known managers. The list is never empty, and may change during a request.
+    pub(crate) addresses: watch::Sender<Vec<SocketAddr>>,
 }
 
-/// [`call_any`] for a change. Its error says whether the change may still be applied. Also returns the
-/// address of the manager that responded.
-pub(crate) async fn call_mutating<T: DeserializeOwned>(
-    client: &Arc<ClientConfig>,
-    managers: &watch::Receiver<Vec<SocketAddr>>,
-    path: &str,
-    body: &impl Serialize,
-) -> Result<(T, SocketAddr), RpcError> {
-    let (started, may_have_arrived) = (Instant::now(), Cell::new(false));
-    let attempt = async |to| {
-        let mut client = connect(to, client, started);
-        client.open().await?;
-        // The request may time out here.
-        let had_arrived = may_have_arrived.replace(true);
-        let response = client.call(path, body).await;
-        may_have_arrived
-            .set(had_arrived || response.as_ref().is_err_and(RpcError::may_have_arrived));
-        response
-    };
-    try_each(managers, attempt).await.map_err(|error| {
-        match error.is_transient() && may_have_arrived.get() {
-            true => RpcError::Uncertain(Box::new(error)),
-            false => error,
+impl ManagerClient {
+    pub(crate) fn new(tls: Arc<ClientConfig>, addresses: Vec<SocketAddr>) -> Self {
+        Self { tls, addresses: watch::Sender::new(addresses) }
+    }
+
+    /// Tries the managers in turn until one responds.
+    pub(crate) async fn call<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<T, RpcError> {
+        let started = Instant::now();
+        let attempt = async |to| self.connect(to, started).call(path, body).await;
+        Ok(try_each(&self.addresses, attempt).await?.0)
+    }
+
+    /// [`Self::call`] for a change. Its error says whether the change may still be applied. Also returns
+    /// the address of the manager that responded.
+    pub(crate) async fn call_mutating<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<(T, SocketAddr), RpcError> {
+        let (started, may_have_arrived) = (Instant::now(), Cell::new(false));
+        let attempt = async |to| {
+            let mut client = self.connect(to, started);
+            client.open().await?;
+            // The request may time out here.
+            let had_arrived = may_have_arrived.replace(true);
+            let response = client.call(path, body).await;
+            may_have_arrived
+                .set(had_arrived || response.as_ref().is_err_and(RpcError::may_have_arrived));
+            response
+        };
+        match try_each(&self.addresses, attempt).await {
+            Err(error) if error.is_transient() && may_have_arrived.get() => {
+                Err(RpcError::Uncertain(Box::new(error)))
+            }
+            result => result,
         }
-    })
-}
+    }
 
-fn connect(to: SocketAddr, client: &Arc<ClientConfig>, started: Instant) -> RpcClient {
-    let is_early = started.elapsed() < CONNECT_TIMEOUT;
-    let handshake = if is_early { FIRST_HANDSHAKE_TIMEOUT } else { CONNECT_TIMEOUT };
-    RpcClient::new(to, Arc::clone(client)).with_handshake_timeout(handshake)
+    fn connect(&self, to: SocketAddr, started: Instant) -> RpcClient {
+        let is_early = started.elapsed() < CONNECT_TIMEOUT;
+        let handshake = if is_early { FIRST_HANDSHAKE_TIMEOUT } else { CONNECT_TIMEOUT };
+        RpcClient::new(to, Arc::clone(&self.tls)).with_handshake_timeout(handshake)
+    }
 }
 
 /// The failover loop, independent of the transport.
 pub(crate) async fn try_each<T>(
-    managers: &watch::Receiver<Vec<SocketAddr>>,
+    managers: &watch::Sender<Vec<SocketAddr>>,
     attempt: impl AsyncFn(SocketAddr) -> Result<T, RpcError>,
 ) -> Result<(T, SocketAddr), RpcError> {
     let mut last_error = RpcError::Elsewhere(None);

@@ -68,8 +68,7 @@ pub(crate) trait RpcHandler: 'static {
     /// Completes when all callers have to authenticate again.
     async fn revoked(&self);
 
-    /// Whether a member is at an address.
-    fn expects(&self, from: IpAddr) -> bool;
+    fn is_member_address(&self, from: IpAddr) -> bool;
 
     async fn handle(&self, caller: &Caller, path: &str, body: &[u8]) -> Result<Vec<u8>, RpcError>;
 }
@@ -122,7 +121,7 @@ pub(crate) async fn serve(
                 }
             }
         };
-        let is_rate_limited = !handler.expects(from);
+        let is_rate_limited = !handler.is_member_address(from);
         if is_rate_limited && !limiter.borrow_mut().admit(from, Instant::now()) {
             drop(stream);
             if number % REJECT_BACKOFF.0 == 0 {

@@ -1,5 +1,6 @@
 //! What the RPC client and server share: the ALPN name, timeouts, TCP keepalive and errors.
 
+use std::fmt::Display;
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -58,6 +59,10 @@ pub enum RpcError {
 }
 
 impl RpcError {
+    pub(crate) fn refused(why: impl Display) -> Self {
+        Self::Refused(why.to_string())
+    }
+
     /// Whether this host has rejected the other one's certificate, which a retry does not change.
     pub(crate) fn is_rejection(&self) -> bool {
         matches!(self, Self::Worker(_) | Self::Untrusted(..))
@@ -70,15 +75,8 @@ impl RpcError {
 
     /// Whether a retry, later or with another manager, may succeed.
     pub(crate) fn is_transient(&self) -> bool {
-        matches!(
-            self,
-            Self::Unreachable(..)
-                | Self::Worker(_)
-                | Self::Untrusted(..)
-                | Self::Silent(_)
-                | Self::Broken(..)
-                | Self::Elsewhere(_)
-        )
+        let is_network_fault = matches!(self, Self::Unreachable(..) | Self::Silent(_));
+        is_network_fault || self.is_rejection() || self.may_have_arrived()
     }
 }
 

@@ -33,6 +33,7 @@ use crate::raft::view::View;
 use crate::rpc::failover::try_each;
 use crate::rpc::transport::RpcError;
 use crate::state::{RaftOperation, Reply, Request};
+use crate::testing::{publish, subnet};
 
 /// The interval between refills of the local pool.
 const TICK: Duration = Duration::from_secs(1);
@@ -96,8 +97,8 @@ impl Host {
                     continue;
                 }
             };
-            let (asks, receiver) = unbounded_channel();
-            let daemon = Daemon::new(self.clone(), store, grants.watch(), asks);
+            let (requests, receiver) = unbounded_channel();
+            let daemon = Daemon::new(self.clone(), store, grants.watch(), requests);
             let transport = SimulatedAllocTransport::new(self.clone());
             let client = AllocClient::new(transport, grants, Rc::default(), receiver);
             tokio::select! {
@@ -114,7 +115,7 @@ struct Daemon {
     host: Host,
     store: RefCell<Store>,
     held: watch::Receiver<HeldGrants>,
-    asks: UnboundedSender<(AllocRequest, GrantSender)>,
+    requests: UnboundedSender<(AllocRequest, GrantSender)>,
     ipam: RefCell<Ipam>,
     releases: RefCell<PendingReleases>,
     has_failed: Cell<bool>,
@@ -125,7 +126,7 @@ impl Daemon {
         host: Host,
         store: Store,
         held: watch::Receiver<HeldGrants>,
-        asks: UnboundedSender<(AllocRequest, GrantSender)>,
+        requests: UnboundedSender<(AllocRequest, GrantSender)>,
     ) -> Self {
         let leases = store.load().expect("what was synced is there").leases;
         host.checker.start(host.id, held.clone(), &leases);
@@ -135,7 +136,7 @@ impl Daemon {
         }
         let (store, ipam) = (RefCell::new(store), RefCell::new(ipam));
         let (releases, has_failed) = Default::default();
-        Self { host, store, held, asks, ipam, releases, has_failed }
+        Self { host, store, held, requests, ipam, releases, has_failed }
     }
 
     /// Returns true once it has converged with the managers, and false after a failed write.
@@ -174,9 +175,8 @@ impl Daemon {
         let (protocol, service) = (6, "web".to_owned());
         match Random.gen_range(0..20) {
             0 => {
-                let prefix = "10.0.9.0/26".parse().unwrap();
-                let subnet = SubnetRequest::Given { prefix, range: None, kept: Vec::new() };
-                let subnets = Some(vec![if name == "db" { subnet } else { SubnetRequest::V4 }]);
+                let request = if name == "db" { subnet("10.0.9.0/26") } else { SubnetRequest::V4 };
+                let subnets = Some(vec![request]);
                 let (vni, settings) = (None, String::new());
                 return Some(AllocRequest::CreateNetwork { name, subnets, vni, settings });
             }
@@ -186,12 +186,7 @@ impl Daemon {
             10..=16 => self.stop(),
             17 => {
                 let port = Random.r#gen::<bool>().then(|| Random.gen_range(8_000..8_003));
-                return Some(AllocRequest::Publish {
-                    protocol,
-                    port,
-                    service,
-                    network: "web".into(),
-                });
+                return Some(publish(port, "web", "web"));
             }
             _ => {
                 let port = self.held.borrow().ports.choose(&mut Random)?.port;
@@ -204,7 +199,8 @@ impl Daemon {
     async fn maintain_pool(&self) {
         while !self.is_over() {
             let operations = self.rebalance().into_iter();
-            let answers: Vec<_> = operations.map(|op| (self.wait(), self.send(op))).collect();
+            let answers: Vec<_> =
+                operations.map(|op| (self.register_waiter(), self.send(op))).collect();
             for (waiting, answer) in answers {
                 let _ = self.await_grant(waiting, answer).await;
             }
@@ -255,18 +251,18 @@ impl Daemon {
 
     /// The requests that rebalance the local pool, as in the daemon.
     fn rebalance(&self) -> Vec<AllocRequest> {
-        self.choose();
+        self.update_assignable_blocks();
         let (ipam, mut releases) = (self.ipam.borrow(), self.releases.borrow_mut());
         let mut by_network: BTreeMap<String, Vec<AddressBlock>> = BTreeMap::new();
         for block in releases.left_of(self.held.borrow().slices.clone()) {
             by_network.entry(block.network.clone()).or_default().push(block);
         }
-        let (mut asks, mut idle) = (Vec::new(), Vec::new());
+        let (mut requests, mut idle) = (Vec::new(), Vec::new());
         for (name, blocks) in by_network {
             if ipam.leases_of(&name).any(|(_, lease)| lease.rests_until.is_none()) {
                 let (missing, surplus) =
                     local_pool::rebalance(&ipam, &name, &blocks, self.host.world.elapsed());
-                asks.extend(missing);
+                requests.extend(missing);
                 idle.extend(surplus);
             } else {
                 idle.extend(blocks);
@@ -274,11 +270,11 @@ impl Daemon {
         }
         idle.retain(|_| !releases.is_awaited());
         let now = Instant::now().into_std();
-        asks.extend(idle.into_iter().map(|block| releases.put(block, now)));
-        asks
+        requests.extend(idle.into_iter().map(|block| releases.put(block, now)));
+        requests
     }
 
-    fn choose(&self) {
+    fn update_assignable_blocks(&self) {
         let held = self.held.borrow();
         let choice = self.releases.borrow_mut().choice(&held.slices, Instant::now().into_std());
         self.ipam.borrow_mut().choose_from(choice);
@@ -287,7 +283,7 @@ impl Daemon {
     async fn start(&self, network: &str, requested: Option<IpAddr>) {
         let static_addresses: Vec<_> = requested.into_iter().collect();
         for _ in 0..MAX_REQUESTS_PER_CONTAINER {
-            self.choose();
+            self.update_assignable_blocks();
             let Some(definition) = self.host.known.borrow().networks.get(network).cloned() else {
                 return;
             };
@@ -355,16 +351,16 @@ impl Daemon {
 
     fn send(&self, op: AllocRequest) -> oneshot::Receiver<Result<Grant, GrantError>> {
         let (reply_to, answer) = oneshot::channel();
-        self.asks.send((op, reply_to)).unwrap();
+        self.requests.send((op, reply_to)).unwrap();
         answer
     }
 
-    fn wait(&self) -> PendingGrant {
+    fn register_waiter(&self) -> PendingGrant {
         self.releases.borrow().wait(Instant::now().into_std())
     }
 
     async fn request_grant(&self, op: AllocRequest) -> Result<(), GrantError> {
-        self.await_grant(self.wait(), self.send(op)).await
+        self.await_grant(self.register_waiter(), self.send(op)).await
     }
 
     async fn await_grant(
@@ -396,14 +392,14 @@ fn settings(NetworkDefinition { name, vni, subnets, .. }: &NetworkDefinition) ->
 struct SimulatedAllocTransport {
     host: Host,
     /// The managers' addresses, in random order.
-    managers: watch::Receiver<Vec<SocketAddr>>,
+    managers: watch::Sender<Vec<SocketAddr>>,
 }
 
 impl SimulatedAllocTransport {
     fn new(host: Host) -> Self {
         let mut managers: Vec<_> = (1..=MANAGERS).map(|id| member(id).address).collect();
         managers.shuffle(&mut Random);
-        Self { host, managers: watch::Sender::new(managers).subscribe() }
+        Self { host, managers: watch::Sender::new(managers) }
     }
 
     /// Submits a request to one manager, and returns its log index with the reply.

@@ -27,7 +27,7 @@ pub(super) struct Call {
     /// When the host got the reply, or the list of its grants after a restart.
     pub(super) end: Duration,
     /// Whether no clock had been stepped by then.
-    pub(super) are_clocks_right: bool,
+    pub(super) are_clocks_synced: bool,
     outcome: Outcome,
 }
 
@@ -63,15 +63,15 @@ impl Calls {
         let (host, key, asks, begin) = (*host, (session.start, *serial), asks.clone(), self.now());
         let mut calls = self.all.borrow_mut();
         if !calls.iter().any(|call| (call.host, call.key) == (host, key)) {
-            let (end, are_clocks_right, outcome) = (Duration::MAX, false, Outcome::Pending);
-            calls.push(Call { host, key, asks, begin, end, are_clocks_right, outcome });
+            let (end, are_clocks_synced, outcome) = (Duration::MAX, false, Outcome::Pending);
+            calls.push(Call { host, key, asks, begin, end, are_clocks_synced, outcome });
         }
     }
 
     /// Records a reply, with its log index.
     pub(super) fn end(&self, request: &Request, index: u64, reply: &Reply) {
         let Reply::Done { serial, answers } = reply else { return };
-        let (end, are_clocks_right) = (self.now(), self.world.clocks.borrow().is_empty());
+        let (end, are_clocks_synced) = (self.now(), self.world.clocks.borrow().is_empty());
         let key = (request.session.start, *serial);
         let review = answers.iter().find_map(|answer| match answer {
             Ok(Grant::All(held)) => Some(held),
@@ -85,7 +85,7 @@ impl Calls {
                 Some(held) => Outcome::Review(held.clone()),
                 None => panic!("{call:?} is open, and {request:?} is answered"),
             };
-            (call.end, call.are_clocks_right) = (end, are_clocks_right);
+            (call.end, call.are_clocks_synced) = (end, are_clocks_synced);
         }
     }
 
@@ -102,7 +102,7 @@ impl Calls {
 
 struct Search<'a> {
     calls: &'a [Call],
-    tried: Vec<usize>,
+    search_order: Vec<usize>,
     /// The memoized dead ends: the applied calls, and the resulting model.
     dead_ends: HashSet<(Vec<bool>, Model)>,
     /// The length of the longest order so far, and its candidates for the next call.
@@ -111,13 +111,14 @@ struct Search<'a> {
 
 /// Finds a linearization, or returns the candidates at the end of the longest partial one.
 fn linearize(calls: &[Call]) -> Result<(), Vec<Call>> {
-    let mut tried: Vec<_> = (0..calls.len()).collect();
+    let mut search_order: Vec<_> = (0..calls.len()).collect();
     // A call without a reply is applied only if nothing else explains the other replies.
-    tried.sort_by_key(|&call| match calls[call].outcome {
+    search_order.sort_by_key(|&call| match calls[call].outcome {
         Outcome::Answers(index, _) => index,
         _ => u64::MAX,
     });
-    let mut search = Search { calls, tried, dead_ends: HashSet::new(), longest: (0, Vec::new()) };
+    let mut search =
+        Search { calls, search_order, dead_ends: HashSet::new(), longest: (0, Vec::new()) };
     if search.extend(&mut vec![false; calls.len()], &Model::default(), Duration::ZERO) {
         return Ok(());
     }
@@ -142,7 +143,7 @@ impl Search<'_> {
         let is_next = |&call: &usize| {
             !applied[call] && calls[call].begin < earliest_end && calls[call].end > latest
         };
-        let candidates: Vec<_> = self.tried.iter().copied().filter(is_next).collect();
+        let candidates: Vec<_> = self.search_order.iter().copied().filter(is_next).collect();
         let count = applied.iter().filter(|applied| **applied).count();
         if count >= self.longest.0 {
             self.longest = (count, candidates.clone());
@@ -191,8 +192,8 @@ mod tests {
 
     fn call(host: u64, (begin, end): (u64, u64), op: AllocRequest, outcome: Outcome) -> Call {
         let [begin, end] = [begin, end].map(Duration::from_secs);
-        let (host, asks, are_clocks_right) = (HostId(host), vec![op], true);
-        Call { host, key: (host.0, begin.as_secs()), asks, begin, end, are_clocks_right, outcome }
+        let (host, asks, are_clocks_synced) = (HostId(host), vec![op], true);
+        Call { host, key: (host.0, begin.as_secs()), asks, begin, end, are_clocks_synced, outcome }
     }
 
     fn answer(answer: Result<Grant, AllocError>) -> Outcome {
@@ -200,8 +201,7 @@ mod tests {
     }
 
     fn publish() -> AllocRequest {
-        let (service, network) = ("web".to_owned(), "web".to_owned());
-        AllocRequest::Publish { protocol: 6, port: Some(80), service, network }
+        crate::testing::publish(Some(80), "web", "web")
     }
 
     fn unpublish() -> AllocRequest {

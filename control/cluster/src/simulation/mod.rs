@@ -16,6 +16,7 @@ mod world;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -117,8 +118,7 @@ async fn init_cluster(world: &Rc<World>) {
 }
 
 fn simulate(seed: u64) -> History {
-    types::seed(seed);
-    testing::run_paused(async {
+    run_seeded(seed, async {
         let world = Rc::new(World::default());
         let checker = Rc::new(InvariantChecker::new(Rc::clone(&world)));
         let calls = Rc::new(Calls::new(Rc::clone(&world)));
@@ -169,16 +169,13 @@ pub(crate) fn seeds(count: u64) -> Range<u64> {
     first.parse().unwrap()..end.parse().unwrap()
 }
 
-/// Prints the seed that reproduces a failure.
-pub(crate) struct SeedReporter(pub(crate) u64);
-
-impl Drop for SeedReporter {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            let seed = self.0;
-            eprintln!("seed {seed}: it fails again with HEDDLE_SEEDS={seed}..{}", seed + 1);
-        }
-    }
+/// Runs a simulation in virtual time, and prints the seed that reproduces a failure.
+pub(crate) fn run_seeded<T>(seed: u64, simulation: impl Future<Output = T>) -> T {
+    types::seed(seed);
+    catch_unwind(AssertUnwindSafe(|| testing::run_paused(simulation))).unwrap_or_else(|panic| {
+        eprintln!("seed {seed}: it fails again with HEDDLE_SEEDS={seed}..{}", seed + 1);
+        resume_unwind(panic)
+    })
 }
 
 /// Runs a simulation for each seed, on all cores.
@@ -194,7 +191,6 @@ pub(crate) fn for_each_seed(seeds: &Range<u64>, run: impl Fn(u64) + Sync) {
 fn allocations_stay_unique_and_linearizable_under_faults() {
     let (seeds, replies, containers) = (seeds(100), AtomicUsize::new(0), AtomicUsize::new(0));
     for_each_seed(&seeds, |seed| {
-        let _reporter = SeedReporter(seed);
         let history = simulate(seed);
         replies.fetch_add(history.replies.len(), Ordering::Relaxed);
         containers.fetch_add(history.containers, Ordering::Relaxed);
@@ -207,9 +203,7 @@ fn allocations_stay_unique_and_linearizable_under_faults() {
 
 /// Runs a scenario with managers that all vote, of which the first one leads.
 fn with_voters(seed: u64, scenario: impl AsyncFnOnce(&World)) {
-    let _reporter = SeedReporter(seed);
-    types::seed(seed);
-    testing::run_paused(async {
+    run_seeded(seed, async {
         let world = Rc::new(World::default());
         init_cluster(&world).await;
         for id in (2..=MANAGERS).map(HostId) {
@@ -252,6 +246,21 @@ fn losses_and_an_isolated_follower_cause_no_election() {
             sleep(Duration::from_secs(60)).await;
             assert_eq!(leader_and_term(world, HostId(2)), initial);
         });
+    });
+}
+
+#[test]
+fn a_demoted_leader_steps_down() {
+    with_voters(67, async |world| {
+        let demotion = Change::Appoint { host: HostId(1), role: Role::Worker };
+        world
+            .submit((HostId(1), HostId(1)), RaftOperation::Change(demotion))
+            .await
+            .unwrap()
+            .unwrap();
+        sleep(Duration::from_secs(8)).await;
+        assert!(!world.manager(HostId(1)).unwrap().raft.metrics().borrow().state.is_leader());
+        assert!(leader_and_term(world, HostId(2)).0.is_some_and(|leader| leader != HostId(1)));
     });
 }
 

@@ -245,7 +245,7 @@ impl Network {
         self.blocks.retain(|start, block| {
             let is_disjoint = block.last < first || *start > last;
             let is_out_of_quarantine = block.released_at.is_some_and(|since| {
-                !call.are_clocks_right || call.end.saturating_sub(since) >= QUARANTINE
+                !call.are_clocks_synced || call.end.saturating_sub(since) >= QUARANTINE
             });
             is_free &= is_disjoint || is_out_of_quarantine;
             is_disjoint

@@ -11,9 +11,9 @@ use rand::Rng;
 
 use super::super::HostId;
 use super::super::state::{Command, RaftOperation, Reply, Request, Session, State};
-use super::{SeedReporter, seeds};
+use super::{run_seeded, seeds};
 use crate::ipam::allocator::{AllocRequest, Grant, Pool, Settings};
-use crate::raft::types::{self, Random};
+use crate::raft::types::Random;
 use crate::testing::create_network;
 
 const HOSTS: u64 = 1_000;
@@ -59,43 +59,38 @@ impl ScaleSimulation {
 
 #[test]
 fn no_address_is_allocated_twice_among_a_thousand_hosts() {
-    for seed in seeds(1) {
-        let _reporter = SeedReporter(seed);
-        types::seed(seed);
-        let mut simulation = ScaleSimulation::default();
-        let pools = vec![Pool { base: "10.0.0.0/8".parse().unwrap(), length: 21 }];
-        simulation.state.allocations.configure(Settings { pools, ..Settings::default() });
-        for number in 0..NETWORKS {
-            simulation.allocate(HostId(1), create_network(&format!("net-{number}")));
-        }
-        let mut blocks = Vec::new();
-        while simulation.holders.len() < ADDRESSES {
-            let host = HostId(Random.gen_range(1..=HOSTS));
-            let network = format!(
-                "net-{}",
-                (host.0 + 40 * Random.gen_range(0..NETWORKS_PER_HOST)) % NETWORKS
-            );
-            let grant = simulation.allocate(host, AllocRequest::Lease { network, v6: false });
-            let Grant::Addresses { network, first: IpAddr::V4(first), last: IpAddr::V4(last) } =
-                grant
-            else {
-                panic!("{grant:?}")
-            };
-            for address in Ipv4AddrRange::new(first, last) {
-                assert_eq!(simulation.holders.insert(address.into(), host), None, "{address}");
-            }
-            blocks.push((host, network, first, last));
-            if Random.gen_range(0..2) == 0 {
-                let (host, network, first, last) =
-                    blocks.swap_remove(Random.gen_range(0..blocks.len()));
-                Ipv4AddrRange::new(first, last)
-                    .for_each(|address| _ = simulation.holders.remove(&address.into()));
-                simulation.allocate(host, AllocRequest::Return { network, first: first.into() });
-            }
-        }
-        println!(
-            "figure: {HOSTS} hosts have {ADDRESSES} addresses after {} requests",
-            simulation.requests.len()
-        );
+    seeds(1).for_each(|seed| run_seeded(seed, async { simulate() }));
+}
+
+fn simulate() {
+    let mut simulation = ScaleSimulation::default();
+    let pools = vec![Pool { base: "10.0.0.0/8".parse().unwrap(), length: 21 }];
+    simulation.state.allocations.configure(Settings { pools, ..Settings::default() });
+    for number in 0..NETWORKS {
+        simulation.allocate(HostId(1), create_network(&format!("net-{number}")));
     }
+    let mut blocks = Vec::new();
+    while simulation.holders.len() < ADDRESSES {
+        let host = HostId(Random.gen_range(1..=HOSTS));
+        let number = (host.0 + 40 * Random.gen_range(0..NETWORKS_PER_HOST)) % NETWORKS;
+        let network = format!("net-{number}");
+        let grant = simulation.allocate(host, AllocRequest::Lease { network, v6: false });
+        let Grant::Addresses { network, first: IpAddr::V4(first), last: IpAddr::V4(last) } = grant
+        else {
+            panic!("{grant:?}")
+        };
+        for address in Ipv4AddrRange::new(first, last) {
+            assert_eq!(simulation.holders.insert(address.into(), host), None, "{address}");
+        }
+        blocks.push((host, network, first, last));
+        if Random.gen_range(0..2) == 0 {
+            let (host, network, first, last) =
+                blocks.swap_remove(Random.gen_range(0..blocks.len()));
+            Ipv4AddrRange::new(first, last)
+                .for_each(|address| _ = simulation.holders.remove(&address.into()));
+            simulation.allocate(host, AllocRequest::Return { network, first: first.into() });
+        }
+    }
+    let requests = simulation.requests.len();
+    println!("figure: {HOSTS} hosts have {ADDRESSES} addresses after {requests} requests");
 }

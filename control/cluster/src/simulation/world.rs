@@ -1,20 +1,17 @@
 //! Simulated managers on one thread, with machine failures and a network that loses, delays and
 //! duplicates messages.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use openraft::error::{Fatal, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable};
-use openraft::network::RPCOption;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
-};
-use openraft::{BasicNode, RaftNetwork, RaftNetworkFactory, Snapshot};
+use openraft::BasicNode;
+use openraft::error::Fatal;
 use rand::Rng;
 use rand::seq::SliceRandom;
-use thiserror::Error;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::task::{JoinHandle, LocalSet, spawn_local};
 use tokio::time::{Instant, sleep};
 
@@ -24,25 +21,18 @@ use crate::ipam::allocator::Grant;
 use crate::ipam_client::grants::HeldGrants;
 use crate::raft::log_store::LogStore;
 use crate::raft::manager::Manager;
-use crate::raft::types::{RaftTypes, Random, Vote};
+use crate::raft::transport::{APPEND, RaftLink, VOTE};
+use crate::raft::types::Random;
 use crate::raft::view::View;
+use crate::rpc::transport::RpcError;
 use crate::state::{Command, RaftOperation, Reply};
 use crate::{HostId, Role};
 
 const SNAPSHOT_INTERVAL: u64 = 24;
 
-/// The time at which a simulation began.
-struct Start(Instant);
-
-impl Default for Start {
-    fn default() -> Self {
-        Self(Instant::now())
-    }
-}
-
 #[derive(Default)]
 pub(super) struct World {
-    started: Start,
+    started: OnceCell<Instant>,
     disks: RefCell<BTreeMap<HostId, Disk>>,
     running: RefCell<BTreeMap<HostId, Running>>,
     /// The hosts without power.
@@ -64,43 +54,35 @@ struct Running {
     task: JoinHandle<()>,
 }
 
-#[derive(Debug, Error)]
-#[error("message lost")]
+#[derive(Debug)]
 pub(super) struct Lost;
 
 /// The log index and reply, or else the leader if one is known.
 type Submitted = Result<(u64, Reply), Option<HostId>>;
 
 impl World {
+    /// The time since the first call.
     pub(super) fn elapsed(&self) -> Duration {
-        self.started.0.elapsed()
+        self.started.get_or_init(Instant::now).elapsed()
     }
 
     /// Starts a manager on its disk, unless the disk is full.
     pub(super) async fn start(self: &Rc<Self>, id: HostId) {
         let disk = self.disk(id);
         let (sender, started) = tokio::sync::oneshot::channel();
-        let transport = SimulatedTransport { link: (id, id), world: Rc::clone(self) };
         let world = Rc::clone(self);
-        let pre_vote = move |to, _, request| {
-            let world = Rc::clone(&world);
-            async move {
-                world
-                    .call((id, to), async |manager| manager.would_vote(request).await)
-                    .await
-                    .ok()?
-            }
-        };
+        let connect =
+            move |to, _: &BasicNode| SimulatedLink { link: (id, to), world: Rc::clone(&world) };
         // The manager has its own `LocalSet`, so that aborting it ends all its tasks.
         let work = async move {
             let start_manager = async {
-                Manager::start(id, LogStore::open_on(disk.clone())?, transport, SNAPSHOT_INTERVAL)
-                    .await
+                let log = LogStore::open_on(disk.clone())?;
+                Manager::start(id, log, connect.clone(), SNAPSHOT_INTERVAL).await
             };
             match start_manager.await {
                 Ok(manager) => {
                     let _ = sender.send(manager.clone());
-                    spawn_local(manager.clone().run_timers(pre_vote));
+                    spawn_local(manager.clone().run_timers(connect));
                     manager.reconcile_voters().await;
                 }
                 Err(error) => assert!(disk.is_full(), "what was synced is there: {error}"),
@@ -248,7 +230,7 @@ impl World {
         operation: RaftOperation,
     ) -> Result<Submitted, Lost> {
         let start = self.clocks.borrow().get(&link.1).copied().unwrap_or_default();
-        let command = Command { time: start + self.started.0.elapsed(), wish: operation };
+        let command = Command { time: start + self.elapsed(), wish: operation };
         let call = self.call(link, async |manager| manager.raft.client_write(command).await);
         Ok(match call.await? {
             Ok(response) => Ok((response.log_id.index, response.data)),
@@ -257,71 +239,29 @@ impl World {
     }
 }
 
-pub(super) struct SimulatedTransport {
+struct SimulatedLink {
     link: (HostId, HostId),
     world: Rc<World>,
 }
 
-impl RaftNetworkFactory<RaftTypes> for SimulatedTransport {
-    type Network = Self;
-
-    async fn new_client(&mut self, to: HostId, _: &BasicNode) -> Self {
-        Self { link: (self.link.0, to), world: Rc::clone(&self.world) }
-    }
-}
-
-impl SimulatedTransport {
+impl RaftLink for SimulatedLink {
     /// Sends a request, and possibly a delayed duplicate whose response is discarded.
-    async fn send<T>(
-        &self,
-        work: impl AsyncFnOnce(Manager) -> T + Clone + 'static,
-    ) -> Result<T, Lost> {
-        if Random.gen_range(0..1_000) < self.world.duplicates.get() {
-            let (world, link, work) = (Rc::clone(&self.world), self.link, work.clone());
+    async fn call<T: DeserializeOwned>(
+        &mut self,
+        path: &'static str,
+        body: &impl Serialize,
+    ) -> Result<T, RpcError> {
+        let (world, link, body) = (Rc::clone(&self.world), self.link, serde_json::to_vec(body)?);
+        let handle = async move |manager: Manager| manager.handle_rpc(path, &body).await.unwrap();
+        if [APPEND, VOTE].contains(&path) && Random.gen_range(0..1_000) < world.duplicates.get() {
+            let handle = handle.clone();
             spawn_local(async move {
                 sleep(Duration::from_millis(Random.gen_range(0..3_000))).await;
-                let _ = world.call(link, work).await;
+                let _ = world.call(link, handle).await;
             });
         }
-        self.world.call(self.link, work).await
+        let response =
+            self.world.call(link, handle).await.map_err(|Lost| RpcError::Elsewhere(None));
+        Ok(serde_json::from_slice(&response??)?)
     }
-}
-
-type RaftRpcError = RPCError<HostId, BasicNode, RaftError<HostId>>;
-
-impl RaftNetwork<RaftTypes> for SimulatedTransport {
-    async fn append_entries(
-        &mut self,
-        entries: AppendEntriesRequest<RaftTypes>,
-        _: RPCOption,
-    ) -> Result<AppendEntriesResponse<HostId>, RaftRpcError> {
-        let answer = self.send(async move |manager| manager.raft.append_entries(entries).await);
-        Ok(received(answer.await)?)
-    }
-
-    async fn vote(
-        &mut self,
-        request: VoteRequest<HostId>,
-        _: RPCOption,
-    ) -> Result<VoteResponse<HostId>, RaftRpcError> {
-        let answer = self.send(async move |manager| manager.raft.vote(request).await);
-        Ok(received(answer.await)?)
-    }
-
-    async fn full_snapshot(
-        &mut self,
-        vote: Vote,
-        snapshot: Snapshot<RaftTypes>,
-        _: impl Future<Output = ReplicationClosed> + 'static,
-        _: RPCOption,
-    ) -> Result<SnapshotResponse<HostId>, StreamingError<RaftTypes, Fatal<HostId>>> {
-        let install =
-            async |manager: Manager| manager.raft.install_full_snapshot(vote, snapshot).await;
-        Ok(received(self.world.call(self.link, install).await)?)
-    }
-}
-
-/// A failed manager sends no response.
-fn received<T, E>(answer: Result<Result<T, E>, Lost>) -> Result<T, Unreachable> {
-    answer.ok().and_then(Result::ok).ok_or_else(|| Unreachable::new(&Lost))
 }

@@ -39,6 +39,12 @@ pub(crate) fn default_version() -> u32 {
     1
 }
 
+pub(crate) fn addresses(
+    members: &BTreeMap<HostId, Member>,
+) -> impl Iterator<Item = (HostId, SocketAddr)> {
+    members.iter().map(|(host, member)| (*host, member.address))
+}
+
 impl Member {
     /// The member as a peer, with the keys of `[[peer]]`.
     pub fn as_peer(&self) -> Value {
@@ -179,11 +185,8 @@ impl MemberTable {
         let node = node_of(secret);
         let is_same = |known: &SecretString| {
             let derived = node.as_ref().map(|node| node_secret(known, node));
-            verify_slices_are_equal(
-                derived.as_ref().unwrap_or(known).0.as_bytes(),
-                secret.0.as_bytes(),
-            )
-            .is_ok()
+            let expected = derived.as_ref().unwrap_or(known);
+            verify_slices_are_equal(expected.0.as_bytes(), secret.0.as_bytes()).is_ok()
         };
         self.secrets.iter().find(|(_, known)| is_same(known)).map(|(role, _)| *role)
     }
@@ -337,6 +340,11 @@ mod tests {
         assert_eq!((table.authority(), table.members().len()), (Some(&authority), 1));
     }
 
+    fn address_taken() -> Result<HostId, MembershipError> {
+        let address = member(1, Role::Worker).underlay[0];
+        Err(MembershipError::AddressTaken { address, host: HostId(1) })
+    }
+
     fn initialized() -> MemberTable {
         let mut table = MemberTable::default();
         let (authority, member) = (Authority::new().unwrap(), member(1, Role::Manager));
@@ -354,11 +362,8 @@ mod tests {
         let moved = Member { name: "moved".to_owned(), ..second.clone() };
         assert_eq!(table.apply(Change::Admit(moved)), Ok(HostId(2)));
         assert_eq!(table.members()[&HostId(2)].name, "moved");
-        assert_eq!(table.apply(Change::Dismiss(HostId(2))), Ok(HostId(2)));
-        assert_eq!(
-            table.apply(Change::Dismiss(HostId(2))),
-            Err(MembershipError::NoHost(HostId(2)))
-        );
+        let removals = [(); 2].map(|()| table.apply(Change::Dismiss(HostId(2))));
+        assert_eq!(removals, [Ok(HostId(2)), Err(MembershipError::NoHost(HostId(2)))]);
         assert_eq!(table.apply(Change::Admit(second)), Ok(HostId(3)));
     }
 
@@ -373,11 +378,7 @@ mod tests {
         let Member { address, underlay, version, .. } = reported.clone();
         let expected = Member { address, underlay, version, ..member(2, Role::Worker) };
         assert_eq!(table.members()[&HostId(2)], expected);
-        let result = table.apply(update(2, member(1, Role::Worker)));
-        assert!(
-            matches!(result, Err(MembershipError::AddressTaken { host: HostId(1), .. })),
-            "{result:?}"
-        );
+        assert_eq!(table.apply(update(2, member(1, Role::Worker))), address_taken());
         assert_eq!(table.members()[&HostId(2)], expected);
         table.apply(Change::Dismiss(HostId(2))).unwrap();
         assert_eq!(table.apply(update(2, reported)), Err(MembershipError::NoHost(HostId(2))));
@@ -391,11 +392,7 @@ mod tests {
         assert_eq!(table.apply(Change::Admit(same_name)), Err(error));
         let same_address =
             Member { underlay: member(1, Role::Worker).underlay, ..member(2, Role::Worker) };
-        let result = table.apply(Change::Admit(same_address));
-        assert!(
-            matches!(result, Err(MembershipError::AddressTaken { host: HostId(1), .. })),
-            "{result:?}"
-        );
+        assert_eq!(table.apply(Change::Admit(same_address)), address_taken());
     }
 
     #[test]

@@ -89,18 +89,12 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::ipam::allocator::{AllocRequest, Grant, SubnetRequest};
+    use crate::ipam::allocator::{AllocRequest, Grant};
     use crate::node::maintenance::Backup;
-    use crate::testing::member;
+    use crate::testing::{create_network_in, member, publish};
 
     fn grant(state: &mut State, host: u64, request: AllocRequest) -> Grant {
         state.allocations.apply(HostId(host), request, &[], Duration::ZERO).unwrap()
-    }
-
-    fn create(name: &str, prefix: &str) -> AllocRequest {
-        let (prefix, range, kept) = (prefix.parse().unwrap(), None, Vec::new());
-        let subnets = Some(vec![SubnetRequest::Given { prefix, range, kept }]);
-        AllocRequest::CreateNetwork { name: name.into(), subnets, vni: None, settings: "".into() }
     }
 
     fn lease(network: &str) -> AllocRequest {
@@ -113,16 +107,14 @@ mod tests {
         for number in 1..=3 {
             state.roster.apply(Change::Admit(member(number, Role::Manager))).unwrap();
         }
-        grant(&mut state, 1, create("old", "fd00:1::/64"));
+        grant(&mut state, 1, create_network_in("old", "fd00:1::/64", String::new()));
         let unreachable = grant(&mut state, 3, lease("old"));
         let backup = Backup::of(&state).unwrap();
         assert_eq!(backup.state().unwrap(), state);
 
-        grant(&mut state, 1, create("new", "fd00:2::/64"));
-        let (service, network) = ("web".to_owned(), "new".to_owned());
-        let publish = AllocRequest::Publish { protocol: 6, port: None, service, network };
+        grant(&mut state, 1, create_network_in("new", "fd00:2::/64", String::new()));
         let mut grants = HeldGrants::default();
-        for request in [lease("old"), lease("new"), publish] {
+        for request in [lease("old"), lease("new"), publish(None, "web", "new")] {
             grants.put(&grant(&mut state, 2, request));
         }
         let (members, networks) = (state.roster.members().clone(), state.allocations.networks());

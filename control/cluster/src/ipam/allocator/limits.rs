@@ -100,6 +100,7 @@ mod tests {
     use crate::HostId;
     use crate::ipam::allocator::{AllocError, Grant, address};
     use crate::rpc::limits::MAX_RESPONSE_BYTES;
+    use crate::testing::create_network_in;
 
     fn apply(
         allocations: &mut Allocations,
@@ -118,18 +119,13 @@ mod tests {
         granted_count as usize
     }
 
-    fn create(name: String, settings: String) -> AllocRequest {
-        let prefix = "fd00::/64".parse().unwrap();
-        let subnets = Some(vec![SubnetRequest::Given { prefix, range: None, kept: Vec::new() }]);
-        AllocRequest::CreateNetwork { name, subnets, vni: None, settings }
-    }
-
     #[test]
     fn view_at_the_allocation_limits_fits_an_rpc_response() {
         let mut allocations = Allocations::default();
         let name = |number| format!("{number:063}");
-        let networks =
-            fill(&mut allocations, |number| create(name(number), "\"".repeat(MAX_SETTINGS_BYTES)));
+        let settings = "\"".repeat(MAX_SETTINGS_BYTES);
+        let create = |number| create_network_in(&name(number), "fd00::/64", settings.clone());
+        let networks = fill(&mut allocations, create);
         assert_eq!(networks, MAX_TOTAL_SETTINGS_BYTES / MAX_SETTINGS_BYTES);
         let ports = fill(&mut allocations, |number| {
             let [_, protocol, high, low] = number.to_be_bytes();
@@ -137,10 +133,8 @@ mod tests {
             AllocRequest::Publish { protocol, port, service: name(number), network: name(number) }
         });
         assert_eq!(ports, MAX_PUBLISHED_PORTS);
-        let json = serde_json::to_vec(&(
-            allocations.networks().collect::<Vec<_>>(),
-            allocations.publishing(),
-        ));
+        let networks: Vec<_> = allocations.networks().collect();
+        let json = serde_json::to_vec(&(networks, allocations.publishing()));
         // The remainder is for more subnets and for the member list.
         assert!(json.unwrap().len() < MAX_RESPONSE_BYTES * 2 / 3);
     }
@@ -148,16 +142,12 @@ mod tests {
     #[test]
     fn blocks_count_against_the_limit_until_their_quarantine_ends() {
         let mut allocations = Allocations::default();
-        apply(&mut allocations, create("web".to_owned(), String::new()), 0).unwrap();
+        apply(&mut allocations, create_network_in("web", "fd00::/64", String::new()), 0).unwrap();
         let ip = |number| address((0xfd << 120) + 2 + u128::from(number));
         let claim = |number| AllocRequest::Claim { network: "web".to_owned(), address: ip(number) };
         assert_eq!(fill(&mut allocations, claim), MAX_BLOCKS - 2, "two are reserved");
-        apply(
-            &mut allocations,
-            AllocRequest::Return { network: "web".to_owned(), first: ip(67) },
-            0,
-        )
-        .unwrap();
+        let release = AllocRequest::Return { network: "web".to_owned(), first: ip(67) };
+        apply(&mut allocations, release, 0).unwrap();
         assert_eq!(apply(&mut allocations, claim(u32::MAX), 59), Err(AllocError::TooMuch));
         apply(&mut allocations, claim(u32::MAX), 60).unwrap();
     }

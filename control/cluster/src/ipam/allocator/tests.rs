@@ -3,6 +3,7 @@
 use dataplane::wire::protocol;
 
 use super::*;
+use crate::testing::{self, subnet};
 
 const NOW: Duration = Duration::from_secs(1_000);
 const UNDERLAY: [IpAddr; 1] = [IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 1, 12))];
@@ -22,14 +23,6 @@ fn apply(
 fn create(name: &str, subnets: Vec<SubnetRequest>, vni: Option<u32>) -> AllocRequest {
     let subnets = (!subnets.is_empty()).then_some(subnets);
     AllocRequest::CreateNetwork { name: name.to_owned(), subnets, vni, settings: String::new() }
-}
-
-fn publish_in(protocol: u8, port: Option<u16>, service: &str, network: &str) -> AllocRequest {
-    AllocRequest::Publish { protocol, port, service: service.into(), network: network.into() }
-}
-
-fn given(prefix: &str) -> SubnetRequest {
-    SubnetRequest::Given { prefix: prefix.parse().unwrap(), range: None, kept: Vec::new() }
 }
 
 fn network(ipam: &mut Allocations, name: &str, subnets: Vec<SubnetRequest>) -> (u32, Vec<String>) {
@@ -56,7 +49,7 @@ fn lease(ipam: &mut Allocations, host: u64, now: Duration) -> Result<Grant, Allo
 fn networks_get_distinct_subnets_and_vnis() {
     let mut ipam = Allocations::default();
     assert_eq!(network(&mut ipam, "web", Vec::new()), (4096, vec!["10.0.0.0/24".to_owned()]));
-    let subnets = vec![given("10.0.2.0/23"), given("fd00:9::/64")];
+    let subnets = vec![subnet("10.0.2.0/23"), subnet("fd00:9::/64")];
     assert_eq!(network(&mut ipam, "db", subnets).0, 4097);
     // The second subnet contains an underlay address, and the next two belong to `db`.
     assert_eq!(network(&mut ipam, "cache", Vec::new()).1, ["10.0.4.0/24"]);
@@ -102,7 +95,7 @@ fn pools_are_used_up_to_their_last_subnet() {
 #[test]
 fn blocks_are_leased_until_exhaustion_and_quarantined_after_release() {
     let mut ipam = Allocations::default();
-    network(&mut ipam, "web", vec![given("10.0.9.0/24")]);
+    network(&mut ipam, "web", vec![subnet("10.0.9.0/24")]);
     let mut count = 0;
     let error = loop {
         match lease(&mut ipam, count % 7 + 1, NOW) {
@@ -143,7 +136,7 @@ fn blocks_are_leased_until_exhaustion_and_quarantined_after_release() {
 #[test]
 fn claimed_or_reserved_address_is_refused_to_other_hosts() {
     let mut ipam = Allocations::default();
-    network(&mut ipam, "web", vec![given("10.0.9.0/24"), given("fd00:9::/64")]);
+    network(&mut ipam, "web", vec![subnet("10.0.9.0/24"), subnet("fd00:9::/64")]);
     let mut claim = |host, address: &str| {
         let op =
             AllocRequest::Claim { network: "web".to_owned(), address: address.parse().unwrap() };
@@ -168,8 +161,7 @@ fn claimed_or_reserved_address_is_refused_to_other_hosts() {
 #[test]
 fn published_port_belongs_to_one_service() {
     let mut ipam = Allocations::default();
-    let publish =
-        |port, service: &str| publish_in(protocol::TCP, port, service, &format!("{service}-net"));
+    let publish = |port, service: &str| testing::publish(port, service, &format!("{service}-net"));
     let port = |result| match result {
         Ok(Grant::Port { port, .. }) => port,
         other => panic!("{other:?}"),
@@ -177,13 +169,14 @@ fn published_port_belongs_to_one_service() {
     assert_eq!(port(apply(&mut ipam, 1, publish(Some(8080), "web"), NOW)), 8080);
     assert_eq!(port(apply(&mut ipam, 1, publish(None, "web"), NOW)), 30_000);
     assert!(ipam.publishing().into_iter().eq(["web-net"]));
-    let moved = publish_in(protocol::TCP, Some(8080), "web", "other");
+    let moved = testing::publish(Some(8080), "web", "other");
     assert_eq!(port(apply(&mut ipam, 1, moved, NOW)), 8080);
     assert!(ipam.publishing().into_iter().eq(["other", "web-net"]));
     assert_eq!(port(apply(&mut ipam, 2, publish(None, "db"), NOW)), 30_001);
     let error = apply(&mut ipam, 2, publish(Some(8080), "db"), NOW).unwrap_err();
     assert_eq!(error.to_string(), "port 8080 is already published for the service `web` of host 1");
-    let udp = publish_in(protocol::UDP, Some(8080), "db", "db-net");
+    let (service, network) = ("db".to_owned(), "db-net".to_owned());
+    let udp = AllocRequest::Publish { protocol: protocol::UDP, port: Some(8080), service, network };
     assert_eq!(port(apply(&mut ipam, 2, udp, NOW)), 8080);
     let release =
         AllocRequest::Unpublish { protocol: protocol::TCP, port: 8080, service: "web".to_owned() };

@@ -1,10 +1,11 @@
 use super::*;
+use crate::Role;
 use crate::ipam::allocator::Grant;
 use crate::state::members::{Change, Member};
 use crate::state::version::required_version;
 use crate::state::view::View;
-use crate::state::{Command, RaftOperation, Reply, State};
-use crate::{Role, testing};
+use crate::state::{RaftOperation, Reply, State};
+use crate::testing::{self, apply, publish};
 
 const MANAGER: HostId = HostId(1);
 const WORKER: HostId = HostId(2);
@@ -20,20 +21,16 @@ impl Cluster {
         let mut cluster = Self { state: State::default(), serial: 0 };
         for (number, role) in [(1, Role::Manager), (2, Role::Worker)] {
             let member = Member { version: CATALOG_VERSION, ..testing::member(number, role) };
-            cluster.apply(RaftOperation::Change(Change::Admit(member)));
+            apply(&mut cluster.state, RaftOperation::Change(Change::Admit(member)));
         }
         cluster.allocate(MANAGER, testing::create_network("web")).unwrap();
         cluster
     }
 
-    fn apply(&mut self, operation: RaftOperation) -> Reply {
-        self.state.apply(Command { time: Duration::from_secs(7), wish: operation })
-    }
-
     fn allocate(&mut self, host: HostId, op: AllocRequest) -> Result<Grant, AllocError> {
         assert!(op.is_bounded());
         self.serial += 1;
-        match self.apply(testing::serve(host, self.serial, op)) {
+        match apply(&mut self.state, testing::serve(host, self.serial, op)) {
             Reply::Done { mut answers, .. } => answers.remove(0),
             other => panic!("{other:?}"),
         }
@@ -63,18 +60,13 @@ fn put(name: &str, ports: &[u16], expected: Option<u64>) -> AllocRequest {
     CatalogChange::PutService { service, expected }.to_request()
 }
 
-fn publish(service: &str, port: u16) -> AllocRequest {
-    let (service, network) = (service.to_owned(), "web".to_owned());
-    AllocRequest::Publish { protocol: 6, port: Some(port), service, network }
-}
-
 #[test]
 fn a_service_and_its_port_outlive_the_host_that_created_them() {
     let mut cluster = Cluster::new();
-    cluster.allocate(WORKER, publish("front", 8080)).unwrap();
+    cluster.allocate(WORKER, publish(Some(8080), "front", "web")).unwrap();
     cluster.allocate(WORKER, put("front", &[8080], None)).unwrap();
-    cluster.apply(RaftOperation::Change(Change::Dismiss(WORKER)));
-    let result = cluster.allocate(MANAGER, publish("other", 8080));
+    apply(&mut cluster.state, RaftOperation::Change(Change::Dismiss(WORKER)));
+    let result = cluster.allocate(MANAGER, publish(Some(8080), "other", "web"));
     assert!(matches!(result, Err(AllocError::PortTaken { .. })), "{result:?}");
     let remove = || AllocRequest::RemoveNetwork { name: "web".to_owned() };
     assert!(matches!(cluster.allocate(MANAGER, remove()), Err(AllocError::InUse { .. })));
@@ -98,9 +90,9 @@ fn a_recovery_keeps_the_services_that_changed_after_the_backup() {
     cluster.state = backup;
     cluster.state.catch_up_with(&view);
     assert_eq!(cluster.state.definitions(), view.networks);
-    let result = cluster.allocate(WORKER, publish("other", 9090));
+    let result = cluster.allocate(WORKER, publish(Some(9090), "other", "web"));
     assert!(matches!(result, Err(AllocError::PortTaken { .. })), "{result:?}");
-    cluster.allocate(WORKER, publish("other", 8081)).unwrap();
+    cluster.allocate(WORKER, publish(Some(8081), "other", "web")).unwrap();
     cluster.allocate(MANAGER, put("new", &[9090], Some(revision))).unwrap();
     assert!(cluster.revision() > revision);
 }
@@ -108,7 +100,7 @@ fn a_recovery_keeps_the_services_that_changed_after_the_backup() {
 #[test]
 fn a_refused_change_has_no_effect() {
     let mut cluster = Cluster::new();
-    cluster.allocate(WORKER, publish("other", 9090)).unwrap();
+    cluster.allocate(WORKER, publish(Some(9090), "other", "web")).unwrap();
     cluster.allocate(MANAGER, put("front", &[8080], None)).unwrap();
     let (initial, before) = (cluster.revision(), cluster.state.allocations.clone());
     assert_eq!(cluster.allocate(WORKER, put("front", &[], None)), Err(AllocError::NotHeld));
@@ -120,7 +112,7 @@ fn a_refused_change_has_no_effect() {
         cluster.allocate(MANAGER, put("front", &[], Some(initial))),
         Err(AllocError::NotHeld)
     );
-    cluster.allocate(WORKER, publish("other", 8080)).unwrap();
+    cluster.allocate(WORKER, publish(Some(8080), "other", "web")).unwrap();
 }
 
 #[test]
@@ -132,12 +124,12 @@ fn only_a_manager_binds_a_member_to_a_node() {
     assert!(cluster.allocate(MANAGER, bind(HostId(67))).is_err());
     cluster.allocate(MANAGER, bind(WORKER)).unwrap();
     assert_eq!(cluster.entries(), [CatalogEntry::Node(WORKER, node.clone())]);
-    cluster.apply(RaftOperation::Change(Change::Dismiss(WORKER)));
+    apply(&mut cluster.state, RaftOperation::Change(Change::Dismiss(WORKER)));
     assert_eq!(cluster.entries(), []);
 }
 
 #[test]
-fn a_change_needs_protocol_2() {
+fn catalog_change_requires_protocol_version_2() {
     assert_eq!(required_version(&testing::serve(WORKER, 1, put("a", &[], None))), 2);
 }
 

@@ -2,11 +2,10 @@
 //! require.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
+use openraft::BasicNode;
 use tokio::time::sleep;
 
 use super::LocalNode;
@@ -15,13 +14,14 @@ use crate::node::maintenance::MaintenanceError;
 use crate::node::rollback::{self, newest_revision};
 use crate::node::status::{Prober, StatusRequest};
 use crate::node::thread::Error;
-use crate::pki::verifiers::CaVerifier;
 use crate::raft::log_store::LogStore;
 use crate::raft::manager::{self, FILE_NAME, Manager, SNAPSHOT_INTERVAL};
 use crate::raft::restart::replay;
-use crate::raft::transport::RaftTransport;
+use crate::raft::transport::RpcLink;
+use crate::rpc::client::RpcClient;
 use crate::rpc::transport::RpcError;
 use crate::state::State;
+use crate::state::members::addresses;
 use crate::{HostId, Role};
 
 /// The interval between announcements of an epoch to the members that have not followed it.
@@ -70,7 +70,7 @@ impl LocalNode {
                 view.deciding.remove(&host);
                 view.keeping.remove(&host);
             }
-            self.session.managers.send_replace(self.managers());
+            self.update_managers();
             self.restart_view_polling();
             self.review_grants();
         }
@@ -78,7 +78,7 @@ impl LocalNode {
             && self.credentials.view.revision < epoch.first_index()
         {
             self.announced = Some(manager);
-            self.session.managers.send_replace(self.managers());
+            self.update_managers();
             self.restart_view_polling();
         }
     }
@@ -97,19 +97,18 @@ impl LocalNode {
     pub(super) async fn start_raft(&mut self) -> Result<Manager, Error> {
         let host = self.host_id();
         let log = self.open_log().await?;
-        let Prober { tls, trust, .. } = self.prober.clone();
-        let client = move |host| {
-            tls.client(Arc::new(CaVerifier { trust: trust.clone(), host: Some(host) })).ok()
+        let (prober, addresses) = (self.prober.clone(), self.handler.addresses());
+        let connect = move |to, node: &BasicNode| {
+            let target = node.addr.parse().ok().zip(prober.tls_for(Some(to)).ok());
+            let client = target.map(|(address, tls)| RpcClient::new(address, tls));
+            RpcLink { to, addresses: Rc::clone(&addresses), client }
         };
-        let transport =
-            RaftTransport { client: Rc::new(client), addresses: self.handler.addresses() };
-        let manager = Manager::start(host, log, transport.clone(), SNAPSHOT_INTERVAL).await?;
+        let manager = Manager::start(host, log, connect.clone(), SNAPSHOT_INTERVAL).await?;
         // A recovery writes the log before the credentials.
         self.credentials.epoch = self.credentials.epoch.max(manager.machine().state().roster.epoch);
         self.prober.trust.note_epoch(self.credentials.epoch);
         self.handler.set_manager(manager.clone(), self.credentials.epoch);
-        let pre_vote = move |to, address, request| transport.clone().pre_vote(to, address, request);
-        self.manager_tasks.spawn_local(manager.clone().run_timers(pre_vote));
+        self.manager_tasks.spawn_local(manager.clone().run_timers(connect));
         self.manager_tasks.spawn_local(manager.clone().reconcile_voters());
         self.manager_tasks.spawn_local(manager.clone().rotate_gossip_keys_when_due());
         if self.credentials.epoch > Epoch::default() {
@@ -173,8 +172,8 @@ async fn announce(manager: Manager, prober: Prober, id: HostId) {
         let (first_index, manager, peers) = {
             let roster = &manager.machine().state().roster;
             followers.retain(|host| *host == id || roster.members().contains_key(host));
-            let peers = roster.members().iter().filter(|(host, _)| !followers.contains(host));
-            let peers: Vec<(HostId, SocketAddr)> = peers.map(|(h, m)| (*h, m.address)).collect();
+            let peers: Vec<_> =
+                addresses(roster.members()).filter(|(host, _)| !followers.contains(host)).collect();
             (roster.epoch.first_index(), roster.members().get(&id).map(|m| m.address), peers)
         };
         let request = StatusRequest { manager, ..StatusRequest::default() };

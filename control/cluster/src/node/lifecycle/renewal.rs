@@ -15,7 +15,6 @@ use crate::node::rpc_handler::Admission;
 use crate::node::thread::Error;
 use crate::pki::certificate::{LIFETIME, MAX_CLOCK_SKEW, der, pem};
 use crate::records::signed_set::RecordSigner;
-use crate::rpc::failover::call_any;
 use crate::rpc::paths::RENEW_PATH;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
@@ -56,11 +55,9 @@ impl LocalNode {
         }
         while self.renewal_task.try_join_next().is_some() {}
         if self.renewal_task.is_empty() {
-            let (client, managers) =
-                (Arc::clone(&self.session.client), self.session.managers.subscribe());
-            let events = self.event_sender.clone();
+            let (managers, events) = (self.session.managers.clone(), self.event_sender.clone());
             self.renewal_task.spawn_local(async move {
-                match call_any(&client, &managers, RENEW_PATH, &()).await {
+                match managers.call(RENEW_PATH, &()).await {
                     Ok(admission) => _ = events.send(NodeEvent::Renewed(admission)),
                     Err(error) => {
                         tracing::warn!(%error, "cannot renew the cluster certificate");

@@ -4,40 +4,42 @@
 use config::Seed;
 use tokio::sync::oneshot;
 
-use super::{ClusterEvent, Error, EventLoop, NodeInfo, QueuedRequest, Thread};
+use super::{ClusterEvent, EventLoop, NodeInfo, Thread};
 use crate::Liveness;
 use crate::node::admin_client::AdminClient;
 use crate::node::duplicate;
 use crate::node::health::Health;
-use crate::node::lifecycle::LocalNode;
+use crate::node::lifecycle::{LocalNode, NodeResources};
 use crate::node::maintenance::{Backup, MaintenanceError, Recovered, Rotated};
 use crate::node::recovery::StagedEpoch;
 
-type ResultSender<T> = oneshot::Sender<Result<T, MaintenanceError>>;
 type ResultReceiver<T> = oneshot::Receiver<Result<T, MaintenanceError>>;
-
-#[derive(Debug)]
-pub(super) enum Maintenance {
-    Health(oneshot::Sender<Health>),
-    Backup(ResultSender<Backup>),
-    RotateCa(ResultSender<Rotated>),
-    Recover(NodeInfo, Vec<Seed>, Option<Backup>, ResultSender<Recovered>),
-}
 
 impl Thread {
     /// Examines this host's membership, which takes up to three seconds.
     pub fn health(&self) -> oneshot::Receiver<Health> {
-        self.maintain(Maintenance::Health)
+        self.queue(async |event_loop, reply_to| match &event_loop.member {
+            Some(member) => {
+                let health = member.health();
+                event_loop.admin_tasks.spawn_local(async { _ = reply_to.send(health.await) });
+            }
+            None => {
+                let problem = event_loop.original.map(duplicate::explanation);
+                let _ = reply_to.send(Health { problem, ..Health::default() });
+            }
+        })
     }
 
     /// Gets the replicated state from the leader. This host must be a manager.
     pub fn backup(&self) -> ResultReceiver<Backup> {
-        self.maintain(Maintenance::Backup)
+        self.queue(async |event_loop, reply_to| event_loop.delegate(reply_to, AdminClient::backup))
     }
 
     /// Replaces the cluster's CA and join tokens. This host must be a manager.
     pub fn rotate_ca(&self) -> ResultReceiver<Rotated> {
-        self.maintain(Maintenance::RotateCa)
+        self.queue(async |event_loop, reply_to| {
+            event_loop.delegate(reply_to, AdminClient::rotate_authority)
+        })
     }
 
     /// Makes this host the only manager of a cluster that has lost its quorum, with the state of a
@@ -48,55 +50,13 @@ impl Thread {
         seeds: Vec<Seed>,
         backup: Option<Backup>,
     ) -> ResultReceiver<Recovered> {
-        self.maintain(|reply_to| Maintenance::Recover(info, seeds, backup, reply_to))
-    }
-
-    fn maintain<T>(
-        &self,
-        request: impl FnOnce(oneshot::Sender<T>) -> Maintenance,
-    ) -> oneshot::Receiver<T> {
-        let (reply_to, outcome) = oneshot::channel();
-        self.queue(QueuedRequest::Maintain(request(reply_to)));
-        outcome
+        self.queue(async |event_loop, reply_to| {
+            _ = reply_to.send(event_loop.recover(info, seeds, backup).await)
+        })
     }
 }
 
 impl EventLoop {
-    pub(super) async fn maintain(&mut self, request: Maintenance) {
-        match request {
-            Maintenance::Health(reply_to) => match self.member.as_ref().map(LocalNode::health) {
-                Some(health) => {
-                    _ = self.admin_tasks.spawn_local(async { _ = reply_to.send(health.await) })
-                }
-                None => {
-                    let problem = self.original.map(duplicate::explanation);
-                    let _ = reply_to.send(Health { problem, ..Health::default() });
-                }
-            },
-            Maintenance::Backup(reply_to) => self.delegate(reply_to, AdminClient::backup),
-            Maintenance::RotateCa(reply_to) => {
-                self.delegate(reply_to, AdminClient::rotate_authority)
-            }
-            Maintenance::Recover(info, seeds, backup, reply_to) => {
-                let _ = reply_to.send(self.recover(info, seeds, backup).await);
-            }
-        }
-    }
-
-    /// Runs a request to the managers as a task of its own.
-    fn delegate<T: 'static>(
-        &mut self,
-        reply_to: ResultSender<T>,
-        work: impl AsyncFnOnce(AdminClient) -> Result<T, MaintenanceError> + 'static,
-    ) {
-        match self.member.as_ref().map(LocalNode::admin_client) {
-            Some(client) => {
-                _ = self.admin_tasks.spawn_local(async { _ = reply_to.send(work(client).await) })
-            }
-            None => _ = reply_to.send(Err(Error::Alone.into())),
-        }
-    }
-
     async fn recover(
         &mut self,
         info: NodeInfo,
@@ -110,14 +70,9 @@ impl EventLoop {
         };
         self.clear_stale_grants()?;
         let membership = self.member.as_ref().map(LocalNode::membership);
-        let staged = StagedEpoch::prepare(
-            state,
-            info.clone(),
-            membership,
-            &self.resources.identity,
-            &self.resources.directory,
-        )
-        .await?;
+        let NodeResources { identity, directory, .. } = &self.resources;
+        let staged =
+            StagedEpoch::prepare(state, info.clone(), membership, identity, directory).await?;
         // A new failure detector never declares a host dead that has not answered it once.
         for host in staged.unreachable.keys() {
             self.emit(ClusterEvent::Liveness(*host, Liveness::Dead));
@@ -137,8 +92,8 @@ impl EventLoop {
             Err(error) => (old_credentials, Err(error.into())),
         };
         credentials.into_iter().for_each(|credentials| self.resume(credentials));
-        self.introduce(info, seeds).await;
-        self.repeat_view();
+        self.set_node_info(info, seeds).await;
+        self.emit_view_again();
         outcome
     }
 }

@@ -20,7 +20,7 @@ use crate::ipam::allocator::AllocError;
 use crate::ipam::catalog::{CatalogEntry, SwarmObject};
 use crate::node::status::Prober;
 use crate::records::{EndpointRecord, Item};
-use crate::testing::create_network as create;
+use crate::testing::{create_network as create, publish};
 
 /// The timeout of any step. It allows for an election.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -223,8 +223,7 @@ fn join_requires_a_current_token_of_this_cluster() {
 
 #[test]
 fn token_of_a_swarm_node_binds_the_host_to_that_node_only() {
-    let [mut first, guest] = [1, 2].map(Host::start);
-    first.init(41);
+    let ([mut first], guest) = (form_cluster(41), Host::start(2));
     let node = SwarmObject::new("swarm".to_owned(), "node2".to_owned());
     let token = first.token(Role::Worker).for_node(&node).unwrap();
     for (from, to) in [("node2", "node3"), ("-swarm-node2", "")] {
@@ -339,8 +338,7 @@ impl Host {
 
 #[test]
 fn pool_usage_is_reported_and_exhaustion_names_the_pool() {
-    let first = Host::start(1);
-    first.init(18);
+    let [first] = form_cluster(18);
     let pool = Pool { base: "172.30.0.0/23".parse().unwrap(), length: 24 };
     first.execute(AdminCommand::Configure(vec![pool])).unwrap();
     let used = || {
@@ -351,8 +349,7 @@ fn pool_usage_is_reported_and_exhaustion_names_the_pool() {
     };
     let Ok(Grant::Network(created)) = first.allocate(create("web")) else { panic!("no network") };
     assert!(pool.base.contains(&created.subnets[0]));
-    let (service, network) = ("web".to_owned(), created.name);
-    first.allocate(AllocRequest::Publish { protocol: 6, port: None, service, network }).unwrap();
+    first.allocate(publish(None, "web", &created.name)).unwrap();
     assert_eq!(used(), [(1, 2), (1, (1 << 24) - 4096), (1, 2768), (0, 2768)]);
     first.allocate(create("db")).unwrap();
     let error = first.allocate(create("more")).unwrap_err().to_string();
@@ -361,13 +358,9 @@ fn pool_usage_is_reported_and_exhaustion_names_the_pool() {
 
 #[test]
 fn managers_grant_each_address_to_one_host() {
-    let [mut first, mut second] = [1, 2].map(Host::start);
-    assert!(
-        matches!(first.allocate(lease()), Err(GrantError::Unanswered(_))),
-        "it is in no cluster"
-    );
-    first.init(8);
-    second.join(8, first.token(Role::Worker), &first).unwrap();
+    let standalone = Host::start(3).allocate(lease());
+    assert!(matches!(standalone, Err(GrantError::Unanswered(_))));
+    let [mut first, mut second] = form_cluster(8);
     let Ok(Grant::Network(created)) = second.allocate(create("web")) else { panic!("no network") };
     let result = first.allocate(create("web"));
     assert!(matches!(result, Err(GrantError::Refused(AllocError::Exists(_)))));
@@ -399,14 +392,10 @@ fn managers_grant_each_address_to_one_host() {
 
 #[test]
 fn stopped_host_is_declared_dead_and_resyncs_after_restart() {
-    let [mut first, mut second, third] = [1, 2, 3].map(Host::start);
+    let [mut first, mut second, third] = form_cluster(6);
     let networks: &[u32] = &[5000];
     second.thread.tell(local_records(networks, Vec::new()));
     third.thread.tell(local_records(networks, records(5000, 3)));
-    first.init(6);
-    for host in [&second, &third] {
-        host.join(6, first.token(Role::Worker), &first).unwrap();
-    }
     let has_liveness =
         |liveness| move |host: &Host| host.liveness.get(&HostId(3)) == Some(&liveness);
     for host in [&mut first, &mut second] {

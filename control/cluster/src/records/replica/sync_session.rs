@@ -82,7 +82,7 @@ impl SyncSession {
     }
 
     /// Applies a response, and calls `on_change` at once for each host whose records have changed.
-    pub(super) async fn take(
+    pub(super) async fn apply(
         &mut self,
         replica: &ReplicaStore,
         response: SyncResponse,
@@ -99,7 +99,7 @@ impl SyncSession {
             }
             let started = Instant::now();
             self.rejected.remove(&source);
-            match replica.take(delta) {
+            match replica.apply_delta(delta) {
                 Ok(true) => on_change(source.host),
                 Ok(false) => {}
                 Err(error) => {
@@ -168,7 +168,7 @@ pub(crate) async fn sync_from(
             on_records(host, RemoteRecords { hold: Some(hold), ..replica.records_of(host) });
             holds.push(applied);
         };
-        session.take(replica, response, on_change).await;
+        session.apply(replica, response, on_change).await;
         for applied in holds {
             // The sender is only ever dropped.
             let _ = applied.await;

@@ -78,7 +78,7 @@ async fn sync(
     for round in 0.. {
         let Some(response) = round_trip(requester, responder, scope, session) else { return };
         assert!(round < 5, "{response:?} once more");
-        session.take(requester, response, drop).await;
+        session.apply(requester, response, drop).await;
     }
 }
 
@@ -193,15 +193,15 @@ async fn relay_cannot_tamper_with_or_replay_a_record_set() {
     for change in changes {
         let mut delta = delta.clone();
         change(&mut delta);
-        last.take(delta).unwrap_err();
+        last.apply_delta(delta).unwrap_err();
         assert_eq!(endpoints_of_first(&last), []);
     }
-    assert!(last.take(delta.clone()).unwrap());
+    assert!(last.apply_delta(delta.clone()).unwrap());
     assert_eq!(endpoints_of_first(&last).len(), 2);
     publish(&first, []);
     sync_once(&relay, &first, RecordScope::Own).await;
     sync_once(&last, &relay, RecordScope::All).await;
-    assert!(!last.take(delta.clone()).unwrap(), "a superseded version is ignored");
+    assert!(!last.apply_delta(delta.clone()).unwrap(), "a superseded version is ignored");
     assert_eq!(endpoints_of_first(&last), []);
 }
 
@@ -219,7 +219,7 @@ async fn corrupted_set_is_rejected_and_fetched_again() {
         if let Some(delta) = response.sets.iter_mut().find(is_target) {
             delta.version.number += 1;
         }
-        session.take(&last, response, drop).await;
+        session.apply(&last, response, drop).await;
     }
     assert_eq!(endpoints_of_first(&last), [record(VNI, "b", 2)]);
     sync_once(&last, &relay, RecordScope::All).await;
@@ -281,7 +281,7 @@ async fn network_is_awaited_until_its_set_arrives_or_the_host_leaves() {
     response.sets.pop();
     let mut awaited = Vec::new();
     SyncSession::default()
-        .take(&receiver, response, |host| awaited.push(receiver.records_of(host).awaited))
+        .apply(&receiver, response, |host| awaited.push(receiver.records_of(host).awaited))
         .await;
     assert_eq!(awaited, [[2, VNI].into(), [VNI].into()]);
     let mut peers = present(&[FIRST]).unwrap();

@@ -5,21 +5,11 @@ use std::cell::OnceCell;
 use base::clock::since_epoch;
 
 use super::*;
-use crate::node::credentials::NodeCredentials;
 use crate::pki::certificate::{Authority, HostClaims, LIFETIME, der};
 use crate::raft::log_store::LogStore;
 use crate::raft::state_machine::StateMachine;
 use crate::rpc::paths::ALLOCATE_PATH;
-use crate::rpc::transport::RpcError;
 use crate::state::{Reply, Request, Session};
-
-/// A running manager, and the state directory of a stopped worker.
-fn manager_and_worker(cluster: u8) -> (Host, TempDir) {
-    let [manager, worker] = [1, 2].map(Host::start);
-    manager.init(cluster);
-    worker.join(cluster, manager.token(Role::Worker), &manager).unwrap();
-    (manager, worker.directory)
-}
 
 fn load_credentials(directory: &TempDir) -> NodeCredentials {
     NodeCredentials::load(directory.path()).unwrap().unwrap()
@@ -35,7 +25,8 @@ fn authority(manager: &Host) -> Option<Authority> {
 /// The worker's own clock at the time of joining does not matter.
 #[test]
 fn certificate_is_renewed_after_half_its_lifetime() {
-    let (mut manager, directory) = manager_and_worker(21);
+    let [mut manager, worker] = form_cluster(21);
+    let directory = worker.stop();
     let issuer = OnceCell::new();
     manager
         .wait_until("a snapshot", |host| authority(host).is_some_and(|ca| issuer.set(ca).is_ok()));
@@ -56,7 +47,8 @@ fn certificate_is_renewed_after_half_its_lifetime() {
 
 #[test]
 fn managers_reject_oversized_allocation_requests() {
-    let (mut manager, directory) = manager_and_worker(22);
+    let [mut manager, worker] = form_cluster(22);
+    let directory = worker.stop();
     let address = manager.node_info(22).address;
     let ask = |asks| {
         let session = Session { generation: 67, start: 0 };
@@ -64,20 +56,17 @@ fn managers_reject_oversized_allocation_requests() {
             Request { host: load_credentials(&directory).admission.host, session, serial: 1, asks };
         call_as_member::<Reply>(directory.path(), address, ALLOCATE_PATH, &request)
     };
-    let publish =
-        |network| AllocRequest::Publish { protocol: 6, port: None, service: "web".into(), network };
     for asks in [
-        vec![publish("x".repeat(1 << 20))],
+        vec![publish(None, "web", &"x".repeat(1 << 20))],
         vec![AllocRequest::Attend { networks: (0..100_000).collect() }],
         vec![AllocRequest::Review; 2],
         vec![lease(); 67],
     ] {
-        assert!(
-            matches!(ask(asks), Err(RpcError::Refused(why)) if why.contains("cluster's limits"))
-        );
+        let result = ask(asks);
+        assert!(matches!(result, Err(RpcError::Refused(why)) if why.contains("cluster's limits")));
     }
-    ask(vec![publish("web".to_owned())]).unwrap();
+    ask(vec![publish(None, "web", "web")]).unwrap();
     manager.wait_for_view("only the valid request", |view| view.publishing.iter().eq(["web"]));
-    let result = manager.allocate(publish("x".repeat(67)));
+    let result = manager.allocate(publish(None, "web", &"x".repeat(67)));
     assert!(matches!(result, Err(GrantError::Refused(AllocError::TooMuch))), "{result:?}");
 }

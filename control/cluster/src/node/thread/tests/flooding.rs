@@ -28,14 +28,10 @@ fn handshake_flood_is_rate_limited_and_does_not_block_joins() {
     let [first, second] = [1, 2].map(Host::start);
     first.init(17);
     let to = first.node_info(17).address;
-    let directory = tempfile::tempdir().unwrap();
-    let tls = TlsEndpoint::new(
-        Identity::open(directory.path()).unwrap().certified.as_ref().clone(),
-        PROTOCOL,
-    );
-    let mut client =
-        ClientConnection::new(tls.client(Arc::new(AcceptAnyClient)).unwrap(), to.ip().into())
-            .unwrap();
+    let identity = Identity::open(second.directory.path()).unwrap();
+    let tls = TlsEndpoint::new(identity.certified.as_ref().clone(), PROTOCOL);
+    let config = tls.client(Arc::new(AcceptAnyClient)).unwrap();
+    let mut client = ClientConnection::new(config, to.ip().into()).unwrap();
     let mut hello = Vec::new();
     client.write_tls(&mut hello).unwrap();
     let is_answered = || {

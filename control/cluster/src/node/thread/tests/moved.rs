@@ -4,8 +4,6 @@ use std::net::{Ipv4Addr, TcpListener};
 
 use super::*;
 use crate::rpc::paths::NODE_INFO_PATH;
-use crate::state::members::Member;
-use crate::state::version::VERSION;
 
 fn free_ports<const N: usize>() -> [u16; N] {
     let listeners = [(); N].map(|()| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap());
@@ -45,11 +43,9 @@ fn host_joins_by_a_managers_dns_name() {
 
 #[test]
 fn a_host_that_has_moved_stays_a_member() {
-    let [mut first, mut second] = [1, 2].map(Host::start);
+    let [mut first, mut second] = form_cluster(10);
     first.thread.tell(local_records(&[5000], Vec::new()));
     second.thread.tell(local_records(&[5000], records(5000, 1)));
-    first.init(10);
-    second.join(10, first.token(Role::Worker), &first).unwrap();
     first.wait_for_records(2, &records(5000, 1));
     let moved = NodeInfo { name: "renamed".to_owned(), ..second.node_info(11) };
     let (underlay, address) = (moved.underlay.clone(), moved.address);

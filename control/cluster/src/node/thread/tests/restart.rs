@@ -10,8 +10,7 @@ use crate::raft::state_machine::StateMachine;
 
 #[test]
 fn a_manager_resumes_its_committed_state_but_not_its_leadership() {
-    let mut manager = Host::start(1);
-    manager.init(31);
+    let [mut manager] = form_cluster(31);
     let path = manager.directory.path().join(FILE_NAME);
     let copy_path = manager.directory.path().join("copy");
     manager.wait_until("a snapshot", |_| {
@@ -31,10 +30,7 @@ fn a_manager_resumes_its_committed_state_but_not_its_leadership() {
         let leader_vote = log.read_vote().await.unwrap().unwrap();
         log.resign(HostId(1)).unwrap();
         let vote = log.read_vote().await.unwrap().unwrap();
-        assert!(
-            leader_vote.is_committed()
-                && !vote.is_committed()
-                && vote.leader_id == leader_vote.leader_id
-        );
+        assert!(leader_vote.is_committed() && !vote.is_committed());
+        assert_eq!(vote.leader_id, leader_vote.leader_id);
     });
 }
