@@ -12,11 +12,11 @@ use ipnet::IpNet;
 
 use super::{Endpoint, MacKey, Model, Remote};
 
-/// Maps IP addresses, and the names of remotes, to MAC addresses.
+/// Maps IP addresses, aliases and the names of remotes to MAC addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AddressIndex {
     addresses: Map<(SegmentId, IpAddr), MacAddr>,
-    /// The remotes, by a hash of the name and by MAC address, because names may repeat across hosts.
+    /// By a hash of the name or alias and by MAC address, because both may repeat.
     names: Map<(SegmentId, u64, MacAddr), ()>,
 }
 
@@ -36,28 +36,49 @@ impl AddressIndex {
         let addresses = remotes.values().flat_map(|remote| {
             remote.addresses.iter().map(|net| ((remote.segment, net.addr()), remote.mac))
         });
-        let names = remotes.values().filter_map(|remote| Some((name_key(remote)?, ())));
+        let names = remotes.values().flat_map(|remote| name_keys(remote)).map(|key| (key, ()));
         Self { addresses: addresses.collect(), names: names.collect() }
     }
 
     pub(crate) fn add_remote(&mut self, remote: &Remote) {
         self.add(remote.segment, remote.mac, &remote.addresses);
-        name_key(remote).map(|name| self.names.insert(name, ()));
+        name_keys(remote).for_each(|key| _ = self.names.insert(key, ()));
     }
 
     pub(crate) fn remove_remote(&mut self, remote: &Remote) {
         self.remove(remote.segment, remote.mac, &remote.addresses);
-        name_key(remote).map(|name| self.names.remove(&name));
+        name_keys(remote).for_each(|key| _ = self.names.remove(&key));
     }
 
-    pub(crate) fn add(&mut self, segment: SegmentId, mac: MacAddr, addresses: &[IpNet]) {
+    pub(crate) fn add_endpoint(&mut self, (segment, mac): MacKey, endpoint: &Endpoint) {
+        self.add(segment, mac, &endpoint.addresses);
+        for alias in &endpoint.spec.aliases {
+            self.names.insert(hashed_key(segment, alias, mac), ());
+        }
+    }
+
+    pub(crate) fn remove_endpoint(&mut self, (segment, mac): MacKey, endpoint: &Endpoint) {
+        self.remove(segment, mac, &endpoint.addresses);
+        for alias in &endpoint.spec.aliases {
+            self.names.remove(&hashed_key(segment, alias, mac));
+        }
+    }
+
+    /// The endpoints and remotes that may have this name or alias.
+    fn candidates(&self, segment: SegmentId, name: &str) -> impl Iterator<Item = MacKey> {
+        let first = hashed_key(segment, name, MacAddr::default());
+        let keys = self.names.from(&first).map(|(key, ())| *key);
+        keys.take_while(move |key| (key.0, key.1) == (segment, first.1)).map(|key| (key.0, key.2))
+    }
+
+    fn add(&mut self, segment: SegmentId, mac: MacAddr, addresses: &[IpNet]) {
         for net in addresses {
             self.addresses.insert((segment, net.addr()), mac);
         }
     }
 
     /// Removes the addresses, except those that have since been assigned to another MAC address.
-    pub(crate) fn remove(&mut self, segment: SegmentId, mac: MacAddr, addresses: &[IpNet]) {
+    fn remove(&mut self, segment: SegmentId, mac: MacAddr, addresses: &[IpNet]) {
         for entry in addresses.iter().map(|net| (segment, net.addr())) {
             if self.addresses.get(&entry) == Some(&mac) {
                 self.addresses.remove(&entry);
@@ -115,12 +136,23 @@ impl Model {
         Some(&self.remotes.get(&(segment, remote.mac))?.spec.peer)
     }
 
+    /// The names of the endpoints and remotes that have the alias `target`, each with the position of
+    /// that alias among its own.
+    pub fn with_alias(&self, segment: SegmentId, target: &BackendTarget) -> Vec<(&String, usize)> {
+        let BackendTarget::Endpoint(alias) = target else { return Vec::new() };
+        let with_position = |key: MacKey| {
+            let (name, aliases) = match (self.residents.get(&key), self.remotes.get(&key)) {
+                (Some(endpoint), _) => (&endpoint.spec.name, &endpoint.spec.aliases),
+                (None, remote) => (remote?.spec.name.as_ref()?, &remote?.spec.aliases),
+            };
+            Some((name, aliases.iter().position(|other| other == alias)?))
+        };
+        self.whereabouts.candidates(segment, alias).filter_map(with_position).collect()
+    }
+
     fn remote_by_name(&self, segment: SegmentId, name: &str) -> Option<EndpointRef<'_>> {
-        let (_, hash, _) = hashed_key(segment, name, MacAddr::default());
-        let same_hash = self.whereabouts.names.from(&(segment, hash, MacAddr::default()));
-        let same_hash =
-            same_hash.map(|(key, ())| *key).take_while(|key| (key.0, key.1) == (segment, hash));
-        let mut remotes = same_hash.filter_map(|(_, _, mac)| self.remotes.get(&(segment, mac)));
+        let candidates = self.whereabouts.candidates(segment, name);
+        let mut remotes = candidates.filter_map(|key| self.remotes.get(&key));
         let remote = remotes.find(|remote| remote.spec.name.as_deref() == Some(name))?;
         Some(EndpointRef::from(&**remote))
     }
@@ -138,8 +170,9 @@ impl<'m> From<&'m Remote> for EndpointRef<'m> {
     }
 }
 
-fn name_key(remote: &Remote) -> Option<(SegmentId, u64, MacAddr)> {
-    Some(hashed_key(remote.segment, remote.spec.name.as_deref()?, remote.mac))
+fn name_keys(remote: &Remote) -> impl Iterator<Item = (SegmentId, u64, MacAddr)> {
+    let names = remote.spec.name.iter().chain(&remote.spec.aliases);
+    names.map(|name| hashed_key(remote.segment, name, remote.mac))
 }
 
 fn hashed_key(segment: SegmentId, name: &str, mac: MacAddr) -> (SegmentId, u64, MacAddr) {

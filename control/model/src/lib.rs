@@ -147,7 +147,7 @@ impl Model {
     /// Adds an endpoint, or replaces one that has the same MAC address.
     pub(crate) fn insert_endpoint(&mut self, endpoint: Arc<Endpoint>) {
         if let Some((segment, mac)) = endpoint.station() {
-            self.whereabouts.add(segment, mac, &endpoint.addresses);
+            self.whereabouts.add_endpoint((segment, mac), &endpoint);
             self.residents.insert((segment, mac), Arc::clone(&endpoint));
         }
         for reference in acl_references(&endpoint) {
@@ -159,7 +159,7 @@ impl Model {
     pub(crate) fn remove_endpoint(&mut self, name: &str) -> Option<Arc<Endpoint>> {
         let endpoint = self.endpoints.remove(name)?;
         if let Some((segment, mac)) = endpoint.station() {
-            self.whereabouts.remove(segment, mac, &endpoint.addresses);
+            self.whereabouts.remove_endpoint((segment, mac), &endpoint);
             self.residents.remove(&(segment, mac));
         }
         for reference in acl_references(&endpoint) {

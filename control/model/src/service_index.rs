@@ -1,8 +1,9 @@
 //! The model's indexes of services: by segment, and by the endpoints that are their backends.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use config::service::BackendTarget;
+use config::service::{Backend, BackendTarget};
 use dataplane::ids::SegmentId;
 use ipnet::IpNet;
 
@@ -11,6 +12,9 @@ use crate::{Change, Endpoint, Model, Remote};
 
 /// A backend without its port, and its segment.
 type Target = (SegmentId, BackendTarget);
+
+/// The limit of `[[service]]`.
+const MAX_BACKENDS: usize = 1000;
 
 impl Model {
     /// The services of a segment, by name.
@@ -40,6 +44,39 @@ impl Model {
     pub fn backed_here(&self, endpoint: &Endpoint) -> impl Iterator<Item = &Arc<Service>> {
         let targets = targets(endpoint.segment, Some(&endpoint.spec.name), &endpoint.addresses);
         targets.into_iter().flat_map(|target| self.services_with_backend(target))
+    }
+
+    /// Whether a service of the network lists one of these aliases as a backend.
+    pub(crate) fn selects_any(&self, network: &str, aliases: &[String]) -> bool {
+        let Some(network) = self.networks.get(network) else { return false };
+        let target = |alias: &String| (network.id, BackendTarget::Endpoint(alias.clone()));
+        aliases.iter().any(|alias| self.services_with_backend(target(alias)).next().is_some())
+    }
+
+    /// A service with a further backend for each endpoint or remote whose alias it lists. That has
+    /// the weight and state of the alias, or of the endpoint's first alias if several are listed.
+    pub(crate) fn with_selected_backends(
+        &self,
+        segment: SegmentId,
+        spec: &Arc<config::Service>,
+    ) -> Arc<config::Service> {
+        let mut selected = BTreeMap::new();
+        for backend in &spec.backends {
+            for (name, position) in self.with_alias(segment, &backend.place) {
+                let place = BackendTarget::Endpoint(name.clone());
+                let first = selected.entry(place).or_insert((position, backend));
+                if position < first.0 {
+                    *first = (position, backend);
+                }
+            }
+        }
+        spec.backends.iter().for_each(|backend| _ = selected.remove(&backend.place));
+        if selected.is_empty() {
+            return Arc::clone(spec);
+        }
+        let added = selected.into_iter().map(|(place, (_, alias))| Backend { place, ..*alias });
+        let backends = spec.backends.iter().cloned().chain(added).take(MAX_BACKENDS).collect();
+        Arc::new(config::Service { backends, ..(**spec).clone() })
     }
 
     fn services_with_backend(

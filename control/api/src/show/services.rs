@@ -305,6 +305,10 @@ impl ViewBuilder<'_> {
             if target.is_none() && self.model.resident(segment, &backend.place).is_some() {
                 return None;
             }
+            // An alias is represented by the endpoints that it selects.
+            if target.is_none() && !self.model.with_alias(segment, &backend.place).is_empty() {
+                return None;
+            }
             let since = status.drains_since.map(|since| self.now.saturating_sub(since).as_secs());
             Some(Backend {
                 backend: backend.place.to_string(),

@@ -97,9 +97,9 @@ impl Inventory {
         })
     }
 
-    /// Plans to take all backends of a service out, also those that drain; `None` if none is left.
-    pub fn close_service(&self, name: &str) -> Option<Plan> {
-        self.change_status(&BTreeSet::from([name.to_owned()]), |service| {
+    /// Plans to take all backends of these services out, also those that drain; `None` if none is left.
+    pub fn close_services(&self, names: &BTreeSet<String>) -> Option<Plan> {
+        self.change_status(names, |service| {
             service.standings.iter_mut().for_each(|status| status.is_failing = true);
             service.removed.clear();
         })
@@ -155,6 +155,7 @@ impl Planner<'_> {
         old: Option<&Arc<Service>>,
     ) -> Option<Arc<Service>> {
         let network = self.next.model.networks.get(&spec.network)?;
+        let spec = &self.next.model.with_selected_backends(network.id, spec);
         let nets = self.addresses.remove(&owner(&spec.name)).unwrap_or_default();
         let vips = match spec.host {
             Some(_) => spec.vips.clone(),

@@ -29,13 +29,29 @@ impl Inventory {
             Step::Service { old, new } => planner.step_service(old.as_ref(), new.as_ref()),
             // Only a full plan can reassign fallback MAC addresses, which a removal may free.
             _ if self.has_fallback_mac => None,
+            _ if self.affects_selected_backends(step) => None,
             Step::Remote { old, new } => planner.step_remote(old.as_ref(), new.as_ref()),
             Step::Endpoint { old: None, new: Some(new) } => planner.add_endpoint(new),
             Step::Endpoint { old: Some(old), new: None } => planner.remove_endpoint(old),
-            Step::Endpoint { old: Some(old), new: Some(new) } => planner.move_device(old, new),
+            Step::Endpoint { old: Some(old), new: Some(new) } => planner.change_endpoint(old, new),
             Step::Endpoint { .. } => None,
         };
         planner.finish().map(|plan| result.map(|()| plan))
+    }
+
+    /// Whether a service selects the step's endpoint or remote by an alias.
+    fn affects_selected_backends(&self, step: &Step) -> bool {
+        match step {
+            Step::Endpoint { old, new } => old
+                .iter()
+                .chain(new)
+                .any(|spec| self.model.selects_any(&spec.network, &spec.aliases)),
+            Step::Remote { old, new } => old
+                .iter()
+                .chain(new)
+                .any(|spec| self.model.selects_any(&spec.network, &spec.aliases)),
+            _ => false,
+        }
     }
 }
 
@@ -216,10 +232,12 @@ impl Planner<'_> {
         Some(())
     }
 
-    /// Handles a container engine moving the endpoint's device. Any other change needs a full plan.
-    fn move_device(&mut self, old: &config::Port, new: &config::Port) -> Option<()> {
-        let with_old_device = config::Port { device: old.device.clone(), ..new.clone() };
-        if with_old_device != *old || !old.device.is_as_good_as(&new.device) {
+    /// Handles new aliases, and a container engine moving the endpoint's device. Any other change
+    /// needs a full plan.
+    fn change_endpoint(&mut self, old: &config::Port, new: &config::Port) -> Option<()> {
+        let (device, aliases) = (old.device.clone(), old.aliases.clone());
+        let other_keys = config::Port { device, aliases, ..new.clone() };
+        if other_keys != *old || !old.device.is_as_good_as(&new.device) {
             return None;
         }
         if old == new {

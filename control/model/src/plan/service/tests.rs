@@ -117,3 +117,24 @@ fn a_removed_backend_drains_across_a_restart() {
     assert!(restarted.pass(secs(129)).is_none());
     assert_eq!(restarted.pass(secs(130)).unwrap().next.model.services["s"].removed, []);
 }
+
+#[test]
+fn an_alias_selects_its_endpoints_and_the_first_listed_alias_sets_their_state() {
+    use crate::testing::{inventory_of, port};
+
+    let service = "[[service]]\nname = \"s\"\nnetwork = \"web\"\nports = [{ target = 80 }]\n\
+        backends = [{ endpoint = \"app\", weight = 2 }, { endpoint = \"app-2\", state = \"down\" }]\n";
+    let ports = [("a", r#"["app-1", "app"]"#), ("b", r#"["app-2", "app"]"#), ("c", r#"["db"]"#)];
+    let ports = ports.map(|(name, aliases)| port("web", name, &format!("aliases = {aliases}")));
+    let inventory = inventory_of(&format!("{WEB}{}{service}", ports.concat()));
+    let backends = inventory.model().services["s"].spec.backends[2..].iter();
+    let backends: Vec<_> = backends.map(|b| (b.place.to_string(), b.weight, b.state)).collect();
+    assert_eq!(backends, [("a".into(), 2, State::Active), ("b".into(), 1, State::Down)]);
+
+    let old = Arc::new(inventory.model().endpoints["c"].spec.clone());
+    for (alias, is_incremental) in [("sql", true), ("app", false)] {
+        let new = Arc::new(config::Port { aliases: vec![alias.into()], ..(*old).clone() });
+        let step = config::Step::Endpoint { old: Some(Arc::clone(&old)), new: Some(new) };
+        assert_eq!(inventory.step(&step, secs(0)).unwrap().is_some(), is_incremental, "{alias}");
+    }
+}
