@@ -52,6 +52,8 @@ pub struct HandoffState {
     pub(crate) remote_records: Vec<HandoffRecords>,
     /// The applied remote services, with the keys of `[[service]]`.
     pub(crate) services: Vec<Value>,
+    /// Whether the old process sends a commit, and waits for the adoption of its flows.
+    pub(crate) sends_commit: bool,
 }
 
 /// Settings of `[host]` that a hot restart preserves: new values need a full restart.

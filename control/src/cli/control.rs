@@ -30,8 +30,7 @@ pub(super) fn upgrade(client: &Client, binary: Option<PathBuf>, json: bool) -> R
     let binary = binary.map(absolute).transpose();
     let binary = binary.map_err(|error| Failure::wrong(format!("--binary: {error}")))?;
     let body = client.call(Method::POST, "/v1/upgrade", Some(&json!({ "binary": binary })))?;
-    // The new process answers once it has revoked the flows that its configuration forwards differently. Before that,
-    // a newly encrypted network could still send cleartext.
+    // Only for upgrades from 713f164, which responds before the new process has revoked outdated flows.
     client.call(Method::GET, "/v1/workers", None)?;
     if json {
         return print_json(&body);

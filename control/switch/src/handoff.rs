@@ -37,6 +37,12 @@ impl Switch {
         saved_counters::restore(&mut self.plane, &mut self.ports, counted);
     }
 
+    /// Takes over the offloaded flows once the old process has stopped its sweeper for good, and
+    /// revokes those that this process forwards differently.
+    pub fn adopt_flows(&mut self) -> Result<(), SwitchError> {
+        Ok(self.plane.update_offload(&mut self.ports, false)?)
+    }
+
     /// Completes a hot restart after the old process has exited.
     pub fn settle_in(&mut self) -> Result<(), SwitchError> {
         self.ports.settle_in(&mut self.plane)?;

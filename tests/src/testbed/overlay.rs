@@ -156,6 +156,12 @@ impl Testbed<Overlay> {
         track_upgrade(&self.lab, self.topology.switch(host), &report)
     }
 
+    /// As [`Testbed::upgrade`], but returns as soon as the API has responded.
+    pub fn upgrade_by_api(&mut self, host: usize) {
+        let report = self.on(host).request("POST", "/v1/upgrade", "{}").unwrap();
+        track_upgrade(&self.lab, self.topology.switch(host), &report.to_string());
+    }
+
     /// Upgrades a host from another build to the binary under test, with that build's command line.
     pub fn upgrade_from(&mut self, host: usize, binary: &Path) {
         let mut upgrade = self.on(host).command_of(binary, "upgrade --json --binary");

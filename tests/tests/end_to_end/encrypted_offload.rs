@@ -37,7 +37,7 @@ fn offloaded_flows_end_when_their_network_is_encrypted() {
         |bed| bed.restart(0, Exit::Killed),
         |bed| {
             bed.configure(0, |text| text);
-            bed.upgrade(0);
+            bed.upgrade_by_api(0);
         },
     ];
     for convert in conversions {

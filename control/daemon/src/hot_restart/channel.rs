@@ -32,7 +32,13 @@ const MAX_MESSAGE_BYTES: u64 = 1 << 30;
 pub(super) enum HandoffMessage {
     /// The new process has loaded its configuration.
     #[serde(rename = "here")]
-    Hello { version: String, pid: u32 },
+    Hello {
+        version: String,
+        pid: u32,
+        /// Whether it answers a commit with `FlowsAdopted`. The releases do not.
+        #[serde(default)]
+        adopts_flows: bool,
+    },
     /// The new process has imported the state, and its workers are paused.
     Ready {
         /// One message for each piece of state that was reinitialized instead.
@@ -42,6 +48,8 @@ pub(super) enum HandoffMessage {
     /// The new process forwards packets, after a pause of this length.
     #[serde(rename = "forwards")]
     Forwarding { pause_ns: u64 },
+    /// The new process has revoked the offloaded flows that it forwards differently.
+    FlowsAdopted,
     /// The new process cannot take over, for this reason.
     #[serde(rename = "refuses")]
     Refused(String),

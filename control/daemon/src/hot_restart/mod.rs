@@ -14,6 +14,8 @@
 //!     SA sequence numbers ─────────────────▶   workers start
 //!                   ◀───────────────────────   Forwarding
 //!     port counters ───────────────────────▶
+//!     commit: no more rollback ────────────▶   revokes outdated offloaded flows
+//!                   ◀───────────────────────   FlowsAdopted
 //! responds to the API request and exits        acquires the exclusive resources
 //! ```
 //!

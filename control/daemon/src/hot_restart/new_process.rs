@@ -57,7 +57,7 @@ impl OldProcess {
         // Validate the configuration before the old process releases anything.
         Config::load(path).map_err(crate::Error::from)?;
         let (version, pid) = (env!("CARGO_PKG_VERSION").to_owned(), std::process::id());
-        self.0.send_message(&HandoffMessage::Hello { version, pid })?;
+        self.0.send_message(&HandoffMessage::Hello { version, pid, adopts_flows: true })?;
         let (text, mut files) = self.0.receive()?;
         let mut state: HandoffState = serde_json::from_slice(&text).map_err(|_| Error::Confused)?;
         let (secrets, _) = self.0.receive()?;
@@ -66,6 +66,7 @@ impl OldProcess {
         let api = state.api.and_then(|api| files.take(api));
         let docker = state.docker.take();
         let docker = docker.and_then(|(path, docker)| Some((path, files.take(docker)?)));
+        let expects_commit = state.sends_commit;
         let (mut daemon, sa_ends) = Daemon::succeed(path, state, &mut files)?;
         let reinitialized = daemon.switch().plane.anew();
         for message in &reinitialized {
@@ -74,7 +75,7 @@ impl OldProcess {
         let plane = &daemon.switch().plane;
         let pause = plane.urgently(|| self.start_forwarding(plane, &sa_ends, reinitialized))??;
         tracing::info!(?pause, "hot restart: taken over from the old process");
-        self.finish(&mut daemon);
+        self.finish(&mut daemon, expects_commit);
         Ok(TakenOver { daemon, api, docker })
     }
 
@@ -108,13 +109,19 @@ impl OldProcess {
     }
 
     /// Waits for the old process to exit, then acquires its exclusive resources.
-    fn finish(&mut self, daemon: &mut Daemon) {
+    fn finish(&mut self, daemon: &mut Daemon, expects_commit: bool) {
         let _ = self.0.set_timeout(EXIT_TIMEOUT);
         let port_counters = self.0.receive().ok();
         if let Some(port_counters) =
             port_counters.and_then(|(text, _)| serde_json::from_slice(&text).ok())
         {
             daemon.switch_mut().count_on(&port_counters);
+        }
+        if expects_commit && self.0.receive().is_ok() {
+            if let Err(error) = daemon.switch_mut().adopt_flows() {
+                tracing::error!(%error, "cannot adopt the offloaded flows");
+            }
+            let _ = self.0.send_message(&HandoffMessage::FlowsAdopted);
         }
         if !self.0.wait_for_exit() {
             tracing::warn!("the old process did not exit within {EXIT_TIMEOUT:?}: killing it");

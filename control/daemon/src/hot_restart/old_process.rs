@@ -57,7 +57,8 @@ pub fn hand_over(
             return Err(error);
         }
     };
-    let pid = new_process.release();
+    daemon.has_handed_over = true;
+    let pid = new_process.commit();
     let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
     let (pause_us, took_ms) = (micros(pause), micros(started.elapsed()) / 1000);
     tracing::info!(version, pid, pause_us, took_ms, "hot restart: the new process has taken over");
@@ -74,6 +75,7 @@ fn transfer_state(
 ) -> Result<(Vec<String>, Duration), Error> {
     let mut files = FdList::default();
     let (mut state, sa_ends) = daemon.bequeath(sa_batches, &mut files)?;
+    state.sends_commit = new_process.adopts_flows;
     state.api = Some(files.add(api.try_clone_to_owned()?));
     if let Some(docker) = docker {
         state.docker = Some((docker.path().to_owned(), files.add(docker.copy()?)));
@@ -128,10 +130,11 @@ fn roll_back(plane: &Plane, sa_ends: &[SaEnd], sa_counters: &SaCounters) -> Resu
     Ok(plane.resume()?)
 }
 
-/// The new process. It is killed on drop, unless it was [released](NewProcess::release).
+/// The new process. It is killed on drop, unless the upgrade was [committed](NewProcess::commit).
 struct NewProcess {
     child: Child,
     channel: HandoffChannel,
+    adopts_flows: bool,
 }
 
 impl NewProcess {
@@ -146,7 +149,7 @@ impl NewProcess {
             .arg(PROTOCOL.to_string())
             .stdin(Stdio::from(OwnedFd::from(child_end)));
         let child = command.spawn().map_err(|source| Error::Start { path, source })?;
-        Ok(Self { child, channel: HandoffChannel::new(channel) })
+        Ok(Self { child, channel: HandoffChannel::new(channel), adopts_flows: false })
     }
 
     fn pid(&self) -> u32 {
@@ -158,7 +161,10 @@ impl NewProcess {
         match self.receive_message(HELLO_TIMEOUT)? {
             // A rollback can kill only a direct child.
             HandoffMessage::Hello { pid, .. } if pid != self.pid() => Err(Error::Indirect(pid)),
-            HandoffMessage::Hello { version, .. } => Ok(version),
+            HandoffMessage::Hello { version, adopts_flows, .. } => {
+                self.adopts_flows = adopts_flows;
+                Ok(version)
+            }
             _ => Err(Error::Confused),
         }
     }
@@ -208,9 +214,17 @@ impl NewProcess {
         let _ = self.child.wait();
     }
 
-    /// Lets the process continue. The socket stays open until this process exits, which the new
-    /// process waits for.
-    fn release(self) -> u32 {
+    /// Lets the process continue, and waits until it has checked the offloaded flows: before that, a
+    /// newly encrypted network could still send cleartext. The socket stays open until this process
+    /// exits, which the new process waits for.
+    fn commit(mut self) -> u32 {
+        if self.adopts_flows {
+            // A failure shows in the reply.
+            let _ = self.channel.send(&[], &FdList::default());
+            if let Err(error) = self.receive_message(READY_TIMEOUT) {
+                tracing::warn!(%error, "hot restart: the new process has not confirmed its flows");
+            }
+        }
         let pid = self.pid();
         std::mem::forget(self);
         pid

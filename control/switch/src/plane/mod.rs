@@ -232,8 +232,15 @@ impl Plane {
         has_link_events: bool,
     ) -> Result<(), PlaneError> {
         // The old process of a hot restart still runs its own sweeper.
-        let programs = self.resources.offload().loaded().filter(|_| !self.is_heir());
-        let Some(programs) = programs else { return Ok(()) };
+        if self.is_heir() { Ok(()) } else { self.update_offload(ports, has_link_events) }
+    }
+
+    pub(crate) fn update_offload(
+        &mut self,
+        ports: &mut Ports,
+        has_link_events: bool,
+    ) -> Result<(), PlaneError> {
+        let Some(programs) = self.resources.offload().loaded() else { return Ok(()) };
         let offload = match &mut self.offload {
             Some(offload) => offload,
             none => {
