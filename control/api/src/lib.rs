@@ -5,7 +5,7 @@
 //! | `route` | the list of routes, their handlers and the roles that they require |
 //! | `body`, [`query`], `response` | request parsing; responses and error statuses |
 //! | `allocation` | gets the addresses and ports that an object needs from the cluster's managers before it is created |
-//! | `objects`, `service_removal`, `swarm` | changes of objects, through the managers if they belong to the cluster; what the swarm watcher reports |
+//! | `objects`, `swarm` | changes of objects, through the managers if they belong to the cluster; what the swarm watcher reports |
 //! | `cluster`, `upgrade`, [`secrets`] | cluster administration, hot restart, SA keys |
 //! | `trace`, `capture`, `explain` | serve the tools of the `diagnostics` crate |
 //! | `records` | plugin data |
@@ -38,7 +38,6 @@ mod records;
 mod response;
 mod route;
 pub mod secrets;
-mod service_removal;
 pub mod show;
 mod swarm;
 #[cfg(test)]
@@ -96,8 +95,6 @@ pub struct Api {
     doctor_lock: Mutex<()>,
     /// Serialises path probes.
     probe_lock: Mutex<()>,
-    /// Serialises service removals, so that none cuts the resets of another short.
-    service_removal_lock: Arc<Mutex<()>>,
     /// Passes upgrade requests to the event loop.
     upgrades: Option<UnboundedSender<UpgradeRequest>>,
 }
@@ -113,7 +110,6 @@ impl Api {
             capture_state: Rc::default(),
             doctor_lock: Mutex::default(),
             probe_lock: Mutex::default(),
-            service_removal_lock: Arc::default(),
             upgrades: None,
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use cluster::GrantError;
 use cluster::ipam::allocator::{AllocError, Grant};
 use cluster::state::catalog::CatalogChange;
-use daemon::Kind;
+use daemon::{Kind, graceful};
 use hyper::StatusCode;
 use serde_json::Value;
 
@@ -34,7 +34,17 @@ impl Api {
         } else {
             self.allocate_for(kind, &mut body).await?;
         }
-        let name = self.daemon.borrow_mut().create(kind, body)?;
+        let is_removing = self.daemon.borrow().next_service_removal().is_some();
+        let retry = is_removing.then(|| body.clone());
+        let result = self.daemon.borrow_mut().create(kind, body);
+        let name = match (result, retry) {
+            // A service that the cluster has removed keeps its name, addresses and ports for a moment.
+            (Err(_), Some(body)) => {
+                self.wait_for_service_removals().await;
+                self.daemon.borrow_mut().create(kind, body)?
+            }
+            (result, _) => result?,
+        };
         if let Err(error) = self.transfer_to_cluster(kind, &name).await {
             self.daemon.borrow_mut().remove(kind, &name)?;
             return Err(self.grant_error(&error));
@@ -69,11 +79,16 @@ impl Api {
             _ => false,
         };
         match kind {
+            Kind::Service if was_in_cluster => self.wait_for_service_removals().await,
             _ if was_in_cluster => {}
-            Kind::Service => self.remove_local_service(name).await?,
+            Kind::Service => outcome(graceful::remove_service(&self.daemon, name)).await?,
             _ => self.daemon.borrow_mut().remove(kind, name)?,
         }
         Ok(ApiResponse::empty())
+    }
+
+    async fn wait_for_service_removals(&self) {
+        wait_while(VIEW_TIMEOUT, || self.daemon.borrow().next_service_removal().is_some()).await;
     }
 
     async fn update_local(&self, kind: Kind, name: &str, patch: Value) -> Result<(), ApiResponse> {
@@ -141,4 +156,9 @@ impl Api {
         wait_while(VIEW_TIMEOUT, is_pending).await;
         Ok(is_applied)
     }
+}
+
+pub(crate) async fn outcome<T>(change: graceful::Pending<T>) -> Result<T, ApiResponse> {
+    let result = change.await.map_err(ApiResponse::internal)?;
+    Ok(result.ok_or_else(|| ApiResponse::conflict("heddle is shutting down"))??)
 }

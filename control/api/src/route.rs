@@ -119,9 +119,9 @@ impl Api {
             (&Method::GET, Target::Secrets) => {
                 Ok(ApiResponse::ok(Secrets::of(self.daemon.borrow().switch().ways())))
             }
-            (&Method::POST, Target::Reload) => {
-                Ok(ApiResponse::ok(daemon::reload::reload(&mut self.daemon.borrow_mut())?))
-            }
+            (&Method::POST, Target::Reload) => Ok(ApiResponse::ok(
+                crate::objects::outcome(daemon::graceful::reload(&self.daemon)).await?,
+            )),
             (&Method::POST, Target::Stop) => stop(&self.daemon.borrow(), body),
             (&Method::POST, Target::Upgrade) => self.upgrade(body).await,
             _ => Err(ApiResponse::method_not_allowed(method)),

@@ -7,7 +7,6 @@ use cluster::AddressBlock;
 use config::Problem;
 use model::{Model, Origin, Remote};
 use serde_json::Value;
-use switch::AbortedConnections;
 use switch::plane::Port;
 
 use crate::error::MAX_LISTED_USERS;
@@ -56,13 +55,13 @@ impl Daemon {
     /// Creates and stores an object. Returns its name.
     /// Except after [`Error::Switch`], an error means that nothing was created.
     pub fn create(&mut self, kind: Kind, mut body: Value) -> Result<String, Error> {
-        kind.check(&body)?;
+        kind.check(&mut body)?;
         self.cluster.join_network(&mut self.local, &body)?;
         let shared = self.cluster.shared();
         if kind == Kind::Service {
             shared.allocate_vip(&self.local, &mut body)?;
         }
-        let object = kind.stored(without_owner(kind, body));
+        let object = kind.stored(body);
         let name = object.name().to_owned();
         shared.check_not_remote(self.local.model(), kind, &name)?;
         let in_cluster = kind == Kind::Network && shared.network_definition(&name).is_some();
@@ -91,11 +90,11 @@ impl Daemon {
                 .map_err(|backend| Error::NoBackend { service: name.to_owned(), backend })?;
         }
         merge(&mut body, patch);
-        kind.check(&body)?;
+        kind.check(&mut body)?;
         if kind == Kind::Service {
             self.cluster.shared().allocate_vip(&self.local, &mut body)?;
         }
-        let object = kind.stored(without_owner(kind, body));
+        let object = kind.stored(body);
         if object.name() != name {
             let found = format!("`{}`", object.name());
             return Err(Error::Renamed { kind, name: name.to_owned(), found });
@@ -128,19 +127,6 @@ impl Daemon {
         Ok(())
     }
 
-    /// [`Switch::close_service`](switch::Switch::close_service), for a service that the API may remove.
-    pub fn close_service(&mut self, name: &str) -> Result<AbortedConnections, Error> {
-        self.editable_body(Kind::Service, name)?;
-        let result = self.switch_mut().close_service(name);
-        self.local.exit_on_error(result)
-    }
-
-    /// Ends [`close_service`](Self::close_service), whether or not the service has been removed.
-    pub fn reopen_service(&mut self, name: &str) -> Result<(), Error> {
-        let result = self.switch_mut().reopen_service(name);
-        self.local.exit_on_error(result)
-    }
-
     /// Removes a cluster network from this host. Returns the address blocks to release, or `None`
     /// for a local network. Like [`remove`](Self::remove), it fails if the network is in use.
     pub fn give_up(&mut self, name: &str) -> Result<Option<Vec<AddressBlock>>, Error> {
@@ -155,7 +141,7 @@ impl Daemon {
     }
 
     /// The body of a run-time object, or the reason that the API cannot change it.
-    fn editable_body(&self, kind: Kind, name: &str) -> Result<&Value, Error> {
+    pub(crate) fn editable_body(&self, kind: Kind, name: &str) -> Result<&Value, Error> {
         if kind == Kind::Peer && self.cluster.owns_peer(name) {
             return Err(Error::OwnedByCluster(name.to_owned()));
         }
@@ -175,10 +161,10 @@ impl Daemon {
 
 impl Kind {
     /// Validates a body without regard to other objects, and reports all of its errors. Unknown keys of
-    /// peers, remotes and services get a warning, because earlier versions accepted them.
-    pub(crate) fn check(self, body: &Value) -> Result<(), Error> {
-        let unknown_keys = self.schema().unknown_keys(body);
-        let body = body.clone();
+    /// peers, remotes and services get a warning, because earlier versions accepted them. They are
+    /// removed, so that a request cannot store what only the daemon may, such as a service's owner.
+    pub(crate) fn check(self, request: &mut Value) -> Result<(), Error> {
+        let (schema, body) = (self.schema(), request.clone());
         let check_rules = |acl: Option<Vec<config::Rule>>| {
             let problems = config::malformed_addresses(acl.as_deref());
             if problems.is_empty() { Ok(()) } else { Err(problems) }
@@ -193,19 +179,14 @@ impl Kind {
             Self::Service => config::Service::from_json(body).map(drop),
         };
         parsed.map_err(|problems| Error::Invalid { kind: self, problems })?;
-        for problem in unknown_keys {
+        for problem in schema.unknown_keys(request) {
             tracing::warn!(kind = %self, "a key is ignored: {problem}");
+        }
+        if let Value::Object(keys) = request {
+            keys.retain(|key, _| schema.has(key));
         }
         Ok(())
     }
-}
-
-/// In a stored service, `host` names the other host that owns it. In a request it is an unknown key.
-fn without_owner(kind: Kind, mut body: Value) -> Value {
-    if let (Kind::Service, Some(keys)) = (kind, body.as_object_mut()) {
-        keys.remove("host");
-    }
-    body
 }
 
 /// The owner of an object. The names of the file's remotes belong to their own hosts, and do not

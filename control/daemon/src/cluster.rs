@@ -91,6 +91,10 @@ impl ClusterSync {
         &self.state.shared
     }
 
+    pub(crate) fn next_service_removal(&self) -> Option<Instant> {
+        self.services.closing.values().min().copied()
+    }
+
     pub(crate) fn poll_probes(
         &mut self,
         local: &mut LocalState,

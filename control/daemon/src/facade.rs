@@ -210,6 +210,12 @@ impl Daemon {
         self.greet(Instant::now());
     }
 
+    /// When [`follow_cluster`](Self::follow_cluster) can continue the removal of services that the
+    /// cluster has withdrawn; `None` if none is in progress.
+    pub fn next_service_removal(&self) -> Option<Instant> {
+        self.cluster.next_service_removal()
+    }
+
     /// Periodic cluster work: probes tunnels, expires grace periods, reconciles networks and
     /// allocations, and retries rejected records. Call it once a second.
     pub fn fit_in(&mut self) {

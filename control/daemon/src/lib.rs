@@ -21,6 +21,7 @@
 //! | `path_probes` | `PathProbes`: probes the paths to peers for `heddle doctor` |
 //! | `start`, [`reload`], `shutdown` | the life cycle |
 //! | `change`, `kind`, `merge_patch`, `backends` | create, inspect, update and remove for the API |
+//! | [`graceful`] | removals and reloads that wait for the resets of a service's connections |
 //! | [`plugin_data`] | the records that API clients share within a network |
 //! | `facade` | the methods of [`Daemon`] that only delegate |
 #![forbid(unsafe_code)]
@@ -30,6 +31,7 @@ mod change;
 mod cluster;
 mod error;
 mod facade;
+pub mod graceful;
 mod handoff;
 pub mod hot_restart;
 mod keys;
@@ -63,6 +65,8 @@ pub struct Daemon {
     local: reconcile::LocalState,
     cluster: cluster::ClusterSync,
     path_probes: path_probes::PathProbes,
+    /// Whether a new process has taken over, so that this one must change nothing more.
+    has_handed_over: bool,
 }
 
 /// Tests count the allocations of a change.

@@ -4,11 +4,12 @@
 //! back into it only through [`ClusterHooks`].
 
 mod apply;
+mod closing;
 mod objects;
 pub(crate) mod records;
 mod restore;
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Instant;
@@ -67,6 +68,8 @@ pub(crate) struct LocalState {
     stored_devices: HashSet<DeviceLocation>,
     /// The stored devices whose records are deleted once the devices are gone.
     departing_devices: Vec<DeviceLocation>,
+    /// The services whose connections are being reset.
+    closed: Vec<closing::ClosedServices>,
     keys: KeyExchange,
     plugin_data: PluginData,
     shutdown: Rc<ShutdownSignal>,
@@ -143,6 +146,20 @@ impl LocalState {
         Ok(())
     }
 
+    /// The services that [`apply_config`](Self::apply_config) would remove; `None` if it would fail.
+    pub(crate) fn services_removed_by(
+        &self,
+        cluster: &impl ClusterHooks,
+        config: &Config,
+        routings: &Routings,
+        objects: &ObjectMap,
+    ) -> Option<BTreeSet<String>> {
+        StaticSa::load(config, self.switch.cores().len()).ok()?;
+        let next = self.plan_config(cluster, config, routings, objects).ok()?.plan.next;
+        let names = self.model().services.keys();
+        Some(names.filter(|name| !next.model().services.contains_key(*name)).cloned().collect())
+    }
+
     /// Applies a reloaded file together with `objects`. Returns the changes and the skipped objects.
     pub(crate) fn apply_config(
         &mut self,
@@ -152,9 +169,7 @@ impl LocalState {
         objects: ObjectMap,
     ) -> Result<(Vec<Change>, Vec<Skipped>), Error> {
         let static_sas = StaticSa::load(&config, self.switch.cores().len())?;
-        let (list, is_skipped) =
-            (objects.values().cloned().collect(), |object: &_| self.is_unplaced(object));
-        let full_plan = self.plan_with(cluster, &config, &routings, list, is_skipped)?;
+        let full_plan = self.plan_config(cluster, &config, &routings, &objects)?;
         let changes = full_plan.plan.changes.clone();
         let old_static_sas = std::mem::replace(&mut self.switch.manual, static_sas);
         self.switch.host_network.settings = config.outside.clone();

@@ -83,6 +83,12 @@ impl Daemon {
         cluster.on_objects_replaced(&local);
         local.switch_mut().forget_vectors();
         local.switch_mut().keep_out(&inherited.failing).map_err(Error::Switch)?;
-        Ok(Self { path: path.to_owned(), local, cluster, path_probes: Default::default() })
+        Ok(Self {
+            path: path.to_owned(),
+            local,
+            cluster,
+            path_probes: Default::default(),
+            has_handed_over: false,
+        })
     }
 }

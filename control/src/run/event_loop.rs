@@ -11,7 +11,7 @@ use base::systemd::tell_systemd;
 use base::unix_socket::Socket;
 use cluster::ClusterEvent;
 use daemon::hot_restart::{self, UpgradeRequest};
-use daemon::{Daemon, ShutdownMode};
+use daemon::{Daemon, Reloaded, ShutdownMode, graceful};
 use keys::Batch;
 use protocols::pmtu::{PathChange, Prober};
 use sd_notify::NotifyState;
@@ -19,6 +19,7 @@ use switch::SwitchError;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::Notify;
 use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::task::spawn_local;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep_until, timeout_at};
 
 use super::api_server::ApiServer;
@@ -100,11 +101,12 @@ impl EventLoop {
             // An underlay change replaces the prober; the next iteration picks that up.
             let prober = daemon.borrow().switch().prober().cloned();
             let probe_due = daemon.borrow().next_greeting();
+            let removal_due = daemon.borrow().next_service_removal().map(Instant::from_std);
             tokio::select! {
                 mode = shutdown.wished() => return Ok(mode),
                 _ = self.signals.terminate.recv() => return Ok(ShutdownMode::Leave),
                 _ = self.signals.interrupt.recv() => return Ok(ShutdownMode::Leave),
-                _ = self.signals.hangup.recv() => reload(&mut daemon.borrow_mut()),
+                _ = self.signals.hangup.recv() => drop(spawn_local(log_failure(graceful::reload(&daemon)))),
                 () = pacing.changed() => pacing.note_change(),
                 _ = reconcile.tick(), if !is_idle => daemon.borrow_mut().look_after()?,
                 _ = housekeeping.tick() => do_housekeeping(&mut daemon.borrow_mut(), is_idle)?,
@@ -114,6 +116,9 @@ impl EventLoop {
                 }
                 Some(first) = self.cluster_events.recv() => {
                     daemon.borrow_mut().follow_cluster(with_queued(first, &mut self.cluster_events));
+                }
+                () = sleep_until(removal_due.unwrap_or(snooped_at)), if removal_due.is_some() => {
+                    daemon.borrow_mut().follow_cluster([]);
                 }
                 Some(scrape) = self.metrics.wish() => self.metrics.fulfil(scrape, &daemon.borrow()),
                 Some(request) = self.api.upgrades.recv() => {
@@ -163,8 +168,8 @@ fn with_queued<T>(first: T, channel: &mut UnboundedReceiver<T>) -> impl Iterator
     iter::once(first).chain(iter::from_fn(|| channel.try_recv().ok()))
 }
 
-fn reload(daemon: &mut Daemon) {
-    if let Err(error) = daemon::reload::reload(daemon) {
+async fn log_failure(reload: graceful::Pending<Reloaded>) {
+    if let Ok(Some(Err(error))) = reload.await {
         tracing::error!("reload failed, configuration unchanged: {error}");
     }
 }

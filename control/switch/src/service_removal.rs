@@ -9,7 +9,7 @@ use pipelines::tables::conntrack::{Connection, Phase};
 use crate::plane::connections::{RESET_TIMEOUT, RETRY_DELAY};
 use crate::{Switch, SwitchError, compile};
 
-/// The TCP connections of a closed service.
+/// The TCP connections of closed services.
 #[derive(Debug)]
 pub struct AbortedConnections(Vec<(Connection, Phase)>);
 
@@ -19,17 +19,20 @@ impl AbortedConnections {
 }
 
 impl Switch {
-    /// Aborts a service's connections. If any of them needs a reset, the service refuses new ones
-    /// until [`Switch::reopen_service`].
-    pub fn close_service(&mut self, name: &str) -> Result<AbortedConnections, SwitchError> {
-        let Some(plan) = self.inventory.close_service(name) else {
+    /// Aborts the connections of services. If any of them needs a reset, the services refuse new ones
+    /// until [`Switch::reopen_services`].
+    pub fn close_services(
+        &mut self,
+        names: &BTreeSet<String>,
+    ) -> Result<AbortedConnections, SwitchError> {
+        let Some(plan) = self.inventory.close_services(names) else {
             return Ok(AbortedConnections(Vec::new()));
         };
         let next =
             compile::apply(&self.plane.tables(), &plan.changes, plan.next.model(), self.ways());
         let aborted = self.plane.abort_connections(&next);
         if !aborted.is_empty() {
-            self.health.closed.insert(name.to_owned());
+            self.health.closed.extend(names.iter().cloned());
             self.carry_out(plan)?;
         }
         Ok(AbortedConnections(aborted))
@@ -40,12 +43,11 @@ impl Switch {
         !aborted.0.is_empty() && self.plane.send_probes(&aborted.0)
     }
 
-    /// Ends [`Switch::close_service`]. If the service still exists, its backends serve again.
-    pub fn reopen_service(&mut self, name: &str) -> Result<(), SwitchError> {
-        if !self.health.closed.remove(name) {
-            return Ok(());
-        }
-        let plan = self.inventory.judge(&BTreeSet::from([name.to_owned()]), |_, _| Some(false));
+    /// Ends [`Switch::close_services`]. The backends of those that still exist serve again.
+    pub fn reopen_services(&mut self, names: &BTreeSet<String>) -> Result<(), SwitchError> {
+        let closed =
+            names.iter().filter(|name| self.health.closed.remove(*name)).cloned().collect();
+        let plan = self.inventory.judge(&closed, |_, _| Some(false));
         self.carry_out_if_any(plan)
     }
 }

@@ -1,32 +1,58 @@
-//! The API stays available while it removes a service that has connections.
+//! The API stays available while a service that has connections is removed.
 
 use std::io::{ErrorKind, Read};
 use std::thread;
 
-use serde_json::json;
-use tests::echo::connect;
-use tests::{Namespace, TIMEOUT, Testbed, eventually, overlay_hosts};
+use tests::prelude::*;
+
+use super::cluster::{add_endpoint, start_cluster, wait_for_network, without_objects};
 
 const VIP: &str = "10.200.1.200";
 /// The test can miss a removal if its thread is not scheduled for the whole of it.
 const ATTEMPTS: usize = 5;
 
 #[test]
-fn requests_are_answered_while_a_removed_service_resets_its_connections() {
-    let plan = overlay_hosts(&[2, 1]);
-    let backend = plan.addresses(1)[0];
-    let bed = Testbed::start(plan);
-    let (heddle, listener) = (bed.on(0), bed.container(1).listen(("::", 80)));
-    let connect = || connect(bed.container(0).netns(), (VIP, 80));
-    let service = json!({
-        "name": "front", "network": "web", "vip": VIP, "ports": [{ "target": 80 }],
-        "backends": [{ "address": backend }],
-    });
+fn requests_are_answered_during_a_removal_by_the_api() {
+    let mut bed = Testbed::start(overlay_hosts(&[2, 1]));
+    let backend = bed.plan().addresses(1)[0];
+    let create =
+        format!("service create front --network web --vip {VIP} --port 80 --backend {backend}");
+    check_removal(&mut bed, |bed| _ = bed.on(0).run(&create), "service rm front");
+}
+
+#[test]
+fn requests_are_answered_during_a_removal_by_a_reload() {
+    let mut bed = Testbed::start(overlay_hosts(&[2, 1]));
+    let backends = [json!({ "address": bed.plan().addresses(1)[0] })];
+    let keys = json!({ "vip": [VIP], "ports": [{ "target": 80 }], "backends": backends });
+    let create = |bed: &mut Testbed<Overlay>| {
+        bed.configure(0, |text| text + &service_table("front", keys.clone()));
+        bed.on(0).run("reload");
+        bed.configure(0, |text| text);
+    };
+    check_removal(&mut bed, create, "reload");
+}
+
+#[test]
+fn requests_are_answered_during_a_removal_by_the_cluster() {
+    let mut bed = start_cluster(overlay_hosts(&[2, 1]), without_objects);
+    bed.on(0).run("network create app --driver overlay --subnet 10.200.1.0/24");
+    wait_for_network(&bed, 0, "app");
+    [0, 1].into_iter().for_each(|container| _ = add_endpoint(&bed, 0, container, "app"));
+    let create =
+        format!("service create front --network app --vip {VIP} --port 80 --backend app-1");
+    check_removal(&mut bed, |bed| _ = bed.on(0).run(&create), "service rm front");
+}
+
+/// `create` defines a service with the backend container 1, and the command `remove` removes it.
+fn check_removal(bed: &mut Testbed<Overlay>, create: impl Fn(&mut Testbed<Overlay>), remove: &str) {
+    let listener = bed.container(1).listen(("::", 80));
     let is_answered_during_removal = |_| {
-        heddle.create("services", &service).unwrap();
+        create(bed);
+        let (heddle, connect) = (bed.on(0), || connect(bed.container(0).netns(), (VIP, 80)));
         let ends = [eventually("the service", || connect().ok()), listener.accept().unwrap().0];
         let is_answered = thread::scope(|scope| {
-            scope.spawn(|| heddle.remove("services", "front").unwrap());
+            scope.spawn(|| heddle.run(remove));
             for mut end in ends {
                 end.set_read_timeout(Some(TIMEOUT)).unwrap();
                 assert_eq!(end.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);

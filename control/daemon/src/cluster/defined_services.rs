@@ -46,7 +46,7 @@ impl SharedState {
         backends::patch(&mut body, &mut patch)
             .map_err(|backend| Error::NoBackend { service: name.to_owned(), backend })?;
         merge(&mut body, patch);
-        kind.check(&body)?;
+        kind.check(&mut body)?;
         match body["name"].as_str().unwrap_or_default() {
             same if same == name => Ok(Some(body)),
             new => Err(Error::Renamed { kind, name: name.to_owned(), found: format!("`{new}`") }),

@@ -25,7 +25,7 @@ impl ClusterState {
         let Some(old) = definition.map(network_body) else { return Ok(None) };
         let mut new = old.clone();
         merge(&mut new, patch.clone());
-        kind.check(&new)?;
+        kind.check(&mut new)?;
         let [old_spec, new_spec] =
             [&old, &new].map(|body| config::Network::from_json(body.clone()).ok());
         if !self.shared.has_catalog() || old_spec.map(fixed_part) != new_spec.map(fixed_part) {

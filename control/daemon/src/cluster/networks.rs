@@ -129,8 +129,8 @@ impl ClusterSync {
             return Ok(());
         }
         let (name, definition) = (name.to_owned(), self.state.shared.network_definition(name));
-        let Some(body) = definition.map(network_body) else { return Ok(()) };
-        Kind::Network.check(&body)?;
+        let Some(mut body) = definition.map(network_body) else { return Ok(()) };
+        Kind::Network.check(&mut body)?;
         local.set_object(&mut self.state, Kind::Network, &name, Some(Stored::Network(body)))?;
         tracing::info!(name, "cluster network created on this host");
         // The addresses of the cluster's services are reserved before anything else can get them.

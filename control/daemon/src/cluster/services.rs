@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Instant;
 
 use base::clock::since_epoch;
 use cluster::HostId;
@@ -48,6 +49,10 @@ pub(super) struct RemoteServices {
     duplicates: BTreeSet<String>,
     /// The services whose records have changed and are not applied yet.
     pending: BTreeSet<(HostId, String)>,
+    /// The services that were last closed for their removal.
+    closed: BTreeSet<String>,
+    /// Those of them whose connections are being reset, with the time of the next step.
+    pub(super) closing: BTreeMap<String, Instant>,
     /// Whether conflicts must be resolved among all services, instead of incrementally.
     needs_full_resolution: bool,
     /// Whether other hosts' health check results must be applied again.
@@ -215,6 +220,9 @@ impl RemoteServices {
         self.needs_full_resolution |=
             state.changed_services.drain(..).any(|name| self.duplicates.contains(&name));
         let pending = std::mem::take(&mut self.pending);
+        let now = Instant::now();
+        self.needs_full_resolution |=
+            self.closing.values().any(|due| *due <= now || !pending.is_empty());
         let is_incremental = pending.len() <= MAX_INCREMENTAL_CHANGES
             && !std::mem::take(&mut self.needs_full_resolution);
         if !(is_incremental
@@ -252,7 +260,12 @@ impl RemoteServices {
         let advertised: Vec<_> =
             advertised.range((name.to_owned(), 0)..=(name.to_owned(), u32::MAX)).collect();
         match advertised[..] {
-            [] => self.remove_service(local, state, name),
+            [] => {
+                let withdrawn = self.applied.contains_key(name).then(|| name.to_owned());
+                self.withdraw(local, state, withdrawn.into_iter().collect());
+                // A full resolution takes care of other changes while the service stays.
+                return self.closing.is_empty().then_some(());
+            }
             [((_, vni), Ok(service))] => self
                 .put_service(local, state, localized(local.model(), service, &member.name, *vni)?)
                 .ok()?,
@@ -267,7 +280,13 @@ impl RemoteServices {
         let local_services = services.filter_map(|service| resolved_spec(service)).collect();
         let ConflictResolution { wanted, mut excluded, duplicates } =
             self.resolve_conflicts(local, state, local_services);
+        let withdrawn: BTreeSet<_> =
+            self.applied.keys().filter(|&name| !wanted.contains_key(name)).cloned().collect();
         if self.differences(&wanted) > MAX_INCREMENTAL_CHANGES {
+            self.close(local, &withdrawn);
+            if !self.closing.is_empty() {
+                return;
+            }
             // Each incremental step takes longer the more services there are. The steps below apply what
             // this full plan leaves out, and report its errors.
             let objects = self.objects_for(local, state, local.config());
@@ -275,13 +294,14 @@ impl RemoteServices {
                 self.reload_applied(local.objects());
             }
         }
-        let withdrawn = self.applied.keys().filter(|&name| !wanted.contains_key(name));
-        for name in withdrawn.cloned().collect::<Vec<_>>() {
-            self.remove_service(local, state, &name);
-        }
+        self.withdraw(local, state, withdrawn);
         for (name, service) in wanted {
             let title = service.title();
             let Err(error) = self.put_service(local, state, service) else { continue };
+            if !self.closing.is_empty() {
+                // A withdrawn service may still have its address or port.
+                continue;
+            }
             // The previous version of the service is outdated.
             self.remove_service(local, state, &name);
             let reason = match error {
@@ -293,6 +313,26 @@ impl RemoteServices {
         self.set_excluded(excluded);
         state.changed_services.clear();
         (self.duplicates, self.needs_full_resolution) = (duplicates, false);
+    }
+
+    /// Removes those of the `withdrawn` services whose connections have been reset.
+    fn withdraw(
+        &mut self,
+        local: &mut LocalState,
+        state: &mut ClusterState,
+        mut withdrawn: BTreeSet<String>,
+    ) {
+        self.close(local, &withdrawn);
+        withdrawn.retain(|name| !self.closing.contains_key(name));
+        withdrawn.iter().for_each(|name| self.remove_service(local, state, name));
+        local.reopen_services(&withdrawn);
+        self.closed = &self.closed - &withdrawn;
+    }
+
+    /// Resets the connections of the `withdrawn` services, and reopens those that have returned.
+    fn close(&mut self, local: &mut LocalState, withdrawn: &BTreeSet<String>) {
+        local.reopen_services(&(&self.closed - withdrawn));
+        (self.closed, self.closing) = (withdrawn.clone(), local.close_services(withdrawn));
     }
 
     fn put_service(

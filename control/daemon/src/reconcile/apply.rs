@@ -10,7 +10,7 @@ use model::{Change, Desired, DrainRecord, Origin, Plan, Skipped, Stored, ipam};
 use switch::SwitchError;
 use switch::plane::site;
 
-use super::{ClusterHooks, LocalState};
+use super::{ClusterHooks, LocalState, ObjectMap};
 use crate::{Error, kind};
 
 /// A plan of all objects, with their uniqueness index and the objects that it leaves out.
@@ -35,6 +35,18 @@ impl LocalState {
         self.plan_with(cluster, &self.config, &self.routings, objects, |object| {
             self.is_unplaced(object)
         })
+    }
+
+    /// As [`plan_all`](Self::plan_all), with another file.
+    pub(super) fn plan_config(
+        &self,
+        cluster: &impl ClusterHooks,
+        config: &Config,
+        routings: &Routings,
+        objects: &ObjectMap,
+    ) -> Result<FullPlan, Error> {
+        let objects = objects.values().cloned().collect();
+        self.plan_with(cluster, config, routings, objects, |object| self.is_unplaced(object))
     }
 
     /// Plans a file and `objects`. An object that cannot get its resources is skipped if `may_skip`

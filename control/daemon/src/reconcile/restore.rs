@@ -43,6 +43,7 @@ impl LocalState {
             switch,
             stored_devices: stored.sites.drain(..).collect(),
             departing_devices: Vec::new(),
+            closed: Vec::new(),
             keys,
             plugin_data: PluginData { records, ..PluginData::default() },
             shutdown: Rc::default(),

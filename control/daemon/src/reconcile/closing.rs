@@ -1,0 +1,58 @@
+//! Resets the connections of services ahead of their removal, without blocking the control thread.
+//! The API, a reload and the cluster all call [`LocalState::close_services`] until nothing waits, then
+//! remove the services, and then call [`LocalState::reopen_services`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use switch::AbortedConnections;
+
+use super::LocalState;
+
+/// Services that were closed together.
+pub(super) struct ClosedServices {
+    names: BTreeSet<String>,
+    aborted: AbortedConnections,
+    /// The number of rounds of probes that have been sent.
+    rounds: usize,
+    /// The end of the current round; `None` after the last one.
+    due: Option<Instant>,
+}
+
+impl LocalState {
+    /// Closes those of the services that are open, and sends the reset probes that are due. Returns
+    /// the services that cannot be removed yet, each with the time to call this again.
+    pub(crate) fn close_services(&mut self, names: &BTreeSet<String>) -> BTreeMap<String, Instant> {
+        let is_open =
+            |name: &&String| !self.closed.iter().any(|closed| closed.names.contains(*name));
+        let open = names.iter().filter(is_open).cloned().collect();
+        let result = self.switch.close_services(&open);
+        let now = Instant::now();
+        // After an error, the removal fails too.
+        if let Ok(aborted) = self.exit_on_error(result) {
+            self.closed.push(ClosedServices { names: open, aborted, rounds: 0, due: Some(now) });
+        }
+        let mut waiting = BTreeMap::new();
+        for closed in &mut self.closed {
+            if closed.due.is_some_and(|due| due <= now) {
+                let delay = AbortedConnections::PROBE_DELAYS.get(closed.rounds);
+                let delay = delay.filter(|_| self.switch.probe_aborted(&closed.aborted));
+                closed.due = delay.map(|delay| Instant::now() + *delay);
+                closed.rounds += 1;
+            }
+            let Some(due) = closed.due else { continue };
+            waiting.extend(closed.names.intersection(names).map(|name| (name.clone(), due)));
+        }
+        waiting
+    }
+
+    /// Ends [`close_services`](Self::close_services), whether or not the services have been removed.
+    pub(crate) fn reopen_services(&mut self, names: &BTreeSet<String>) {
+        self.closed.iter_mut().for_each(|closed| closed.names.retain(|name| !names.contains(name)));
+        self.closed.retain(|closed| !closed.names.is_empty());
+        let result = self.switch.reopen_services(names);
+        if let Err(error) = self.exit_on_error(result) {
+            tracing::error!(%error, "cannot reopen a service that was not removed");
+        }
+    }
+}
