@@ -64,7 +64,7 @@ impl Engine {
     pub fn start_with_proxy(bed: &Testbed<Overlay>, host: usize) -> Self {
         let mut engine = Self::new(host);
         let plugin = engine.directory.path().join(PLUGIN_SOCKET);
-        engine.proxy = Some(PluginProxy::start(&engine.discovery_socket(), &plugin));
+        engine.proxy = Some(PluginProxy::start(&engine.discovery_socket(), &plugin).unwrap());
         engine.launch_plugin(bed);
         engine.launch_with_image(bed)
     }
@@ -110,7 +110,7 @@ impl Engine {
     pub fn launch_plugin(&mut self, bed: &Testbed<Overlay>) {
         let mut command = bed.on(self.host).command("docker-plugin");
         command.arg("--socket").arg(self.plugin_socket());
-        command.arg("--state").arg(self.directory.path());
+        command.arg("--state").arg(self.directory.path()).env("DOCKER_HOST", self.address());
         self.plugin = Some(command.spawn().unwrap());
         within("the plugin listens", ENGINE_TIMEOUT, || self.plugin_listens().then_some(()));
     }

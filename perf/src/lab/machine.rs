@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -105,6 +105,11 @@ impl Machine {
         command.args(["bash", "-o", "pipefail", "-c", line]);
         command.env_clear().env("PATH", &self.search_path).env("HOME", "/tmp");
         command
+    }
+
+    /// The path by which this process reaches a file of the host.
+    pub(crate) fn path(&self, path: &str) -> PathBuf {
+        format!("/proc/{}/root{path}", self.init.id()).into()
     }
 
     /// Runs a command line and returns its output.

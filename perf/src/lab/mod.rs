@@ -20,6 +20,7 @@ pub(crate) mod network;
 pub mod overlay;
 pub mod ovs;
 pub mod peers;
+pub mod plugin_proxy;
 pub mod process;
 pub(crate) mod query;
 pub mod report;

@@ -4,6 +4,8 @@
 //! namespace.
 
 use std::path::PathBuf;
+use std::thread;
+use std::time::Duration;
 
 use config::Io;
 use dataplane::port::tap::device;
@@ -20,6 +22,8 @@ use super::port_spec::{DeviceKind, current_netns};
 use super::private_netns::PortResources;
 use super::tap::{self, Opened};
 use super::veth;
+
+const REMOVAL_POLL_INTERVAL: Duration = Duration::from_micros(500);
 
 /// A TAP or one end of a veth that a container engine moves and configures.
 #[derive(Clone, PartialEq, Eq)]
@@ -68,9 +72,24 @@ impl DeviceKind for EngineDevice {
 }
 
 impl EngineDevice {
+    /// Returns when the device is gone. The kernel acknowledges a deletion only after `rcu_barrier`
+    /// (`netdev_run_todo` in Linux's `net/core/dev.c`), about 20 ms later, so a thread waits for that.
     pub(super) fn remove(&self) -> Result<(), DeviceError> {
         let Some((netns, link)) = self.find()? else { return Ok(()) };
-        Ok(connect(&netns)?.delete(link.index)?)
+        let (mut netlink, mut deleter) = (connect(&netns)?, connect(&netns)?);
+        let index = link.index;
+        if let Ok(deletion) = thread::Builder::new().spawn(move || deleter.delete(index)) {
+            while !deletion.is_finished() {
+                thread::sleep(REMOVAL_POLL_INTERVAL);
+                if netlink.link_at(index)?.is_none() {
+                    return Ok(());
+                }
+            }
+            if let Ok(result) = deletion.join() {
+                return Ok(result?);
+            }
+        }
+        Ok(netlink.delete(index)?)
     }
 
     /// Whether the device is in heddle's namespace: the engine has not moved it, or has returned it.

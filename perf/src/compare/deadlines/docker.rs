@@ -1,14 +1,16 @@
-//! Container run time on a heddle network and on Docker's bridge, with a private Docker Engine.
+//! Container run time on a heddle network and on Docker's bridge, and the driver's response times, with a private Docker Engine.
 
 use std::env;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use super::Figures;
 use super::lan::{self, Lan};
 use super::rig::{Rig, percentile};
 use crate::lab::Error;
 use crate::lab::host::Container;
 use crate::lab::machine::Machine;
+use crate::lab::plugin_proxy::{Call, PluginProxy};
 use crate::lab::process::require;
 
 /// The median by which `docker run --rm` takes longer with heddle, or zero.
@@ -23,6 +25,40 @@ pub(super) fn overhead(rig: &Rig<'_>) -> Result<Duration, Error> {
             .map(|_| started.elapsed())
     };
     percentile(50, 9, &mut |_| Ok(run("heddle")?.saturating_sub(run("baseline")?)))
+}
+
+/// The response times of the driver, while containers with a published port start and are removed.
+pub(super) fn driver_calls(rig: &Rig<'_>, figures: &mut Figures<'_, '_>) -> Result<(), Error> {
+    let lan = Lan::build(rig, 2)?;
+    let machine = start_machine(rig, &lan.hosts[0], lan::address(1))?;
+    let [timed, plugin] =
+        ["timed", "heddle"].map(|name| machine.path(&format!("/run/docker/plugins/{name}.sock")));
+    let proxy = PluginProxy::start(&timed, &plugin).map_err(|e| Error::file("bind", &timed, e))?;
+    machine.run("docker network create --driver timed timed")?;
+    let containers = if figures.is_quick { 20 } else { 50 };
+    for (workload, concurrency) in [("one container at a time", 1), ("4 containers at a time", 4)] {
+        proxy.take_completed();
+        let each = format!("seq {containers} | xargs -P {concurrency} -I N docker");
+        machine.run(&format!(
+            "{each} run --detach --name cN --network timed --publish 80 web sleep 600"
+        ))?;
+        machine.run(&format!("{each} rm --force cN"))?;
+        let calls = proxy.take_completed();
+        let p99 =
+            |calls: Vec<&Call>| percentile(99, calls.len(), &mut |index| Ok(calls[index].duration));
+        let deletions = calls.iter().filter(|call| call.method.ends_with("DeleteEndpoint"));
+        figures.add_time(
+            &format!("driver calls, p99, {workload}"),
+            p99(calls.iter().collect())?,
+            Some(50.0),
+        );
+        figures.add_time(
+            &format!("DeleteEndpoint, p99, {workload}"),
+            p99(deletions.collect())?,
+            None,
+        );
+    }
+    Ok(())
 }
 
 /// Boots a host with heddle, Docker Engine and the image `web`.

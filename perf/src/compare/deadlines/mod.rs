@@ -86,7 +86,11 @@ const QUANTITY: &str = "time";
 /// A group with a slow setup and several figures: its name, its maximum number of repeats, and its measurement.
 type Scenario = (&'static str, usize, fn(&Rig<'_>, &mut Figures<'_, '_>) -> Result<(), Error>);
 
-const SCENARIOS: [Scenario; 2] = [("swarm", 3, swarm::measure), ("scale", 1, scale::measure)];
+const SCENARIOS: [Scenario; 3] = [
+    ("docker", 3, docker::driver_calls),
+    ("swarm", 3, swarm::measure),
+    ("scale", 1, scale::measure),
+];
 
 /// Collects a scenario's figures. Lower is better for all of them.
 struct Figures<'a, 'b> {
@@ -117,9 +121,9 @@ impl Figures<'_, '_> {
 
 /// The names of the groups of rows.
 pub(super) fn groups() -> impl Iterator<Item = &'static str> {
-    ROWS.chunk_by(|row, next| row.0 == next.0)
-        .map(|rows| rows[0].0)
-        .chain(SCENARIOS.map(|row| row.0))
+    let groups = ROWS.chunk_by(|row, next| row.0 == next.0).map(|rows| rows[0].0);
+    let has_no_rows = |group: &&str| ROWS.iter().all(|row| row.0 != *group);
+    groups.chain(SCENARIOS.map(|row| row.0).into_iter().filter(has_no_rows))
 }
 
 /// Measures the selected rows, each repeat in a new lab. Returns a line for each row that failed.

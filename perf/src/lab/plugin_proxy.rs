@@ -3,7 +3,7 @@
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fs, mem, thread};
 
@@ -54,10 +54,10 @@ const READ_ONLY_METHOD: &str = "NetworkDriver.EndpointOperInfo";
 
 impl PluginProxy {
     /// Listens at the socket `engine`, and relays each connection to the socket `plugin`.
-    pub fn start(engine: &Path, plugin: &Path) -> Self {
-        fs::create_dir_all(engine.parent().unwrap()).unwrap();
+    pub fn start(engine: &Path, plugin: &Path) -> io::Result<Self> {
+        engine.parent().map_or(Ok(()), fs::create_dir_all)?;
         _ = fs::remove_file(engine);
-        let listener = UnixListener::bind(engine).unwrap();
+        let listener = UnixListener::bind(engine)?;
         let state = Arc::<Mutex<State>>::default();
         let proxy = Self { socket: engine.to_owned(), state: Arc::clone(&state) };
         let plugin = plugin.to_owned();
@@ -68,22 +68,22 @@ impl PluginProxy {
                 thread::spawn(move || relay(engine?, plugin?, &state));
             }
         });
-        proxy
+        Ok(proxy)
     }
 
     /// Kills the engine during a call, once `calls` others have completed. Read-only calls do not count.
     pub fn schedule_kill(&self, engine: Pid, calls: usize, point: KillPoint) {
-        self.state.lock().unwrap().pending_kill = Some(PendingKill { engine, calls, point });
+        lock(&self.state).pending_kill = Some(PendingKill { engine, calls, point });
     }
 
     /// Cancels a scheduled kill. Returns false if it has already happened.
     pub fn cancel_kill(&self) -> bool {
-        self.state.lock().unwrap().pending_kill.take().is_some()
+        lock(&self.state).pending_kill.take().is_some()
     }
 
     /// Returns the calls that have completed since this was last called.
     pub fn take_completed(&self) -> Vec<Call> {
-        mem::take(&mut self.state.lock().unwrap().completed)
+        mem::take(&mut lock(&self.state).completed)
     }
 }
 
@@ -105,13 +105,17 @@ impl State {
     }
 }
 
+fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
+    state.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 /// Relays requests and responses until either side disconnects.
 fn relay(mut engine: UnixStream, mut plugin: UnixStream, state: &Mutex<State>) -> io::Result<()> {
     loop {
         let request = read_message(&mut engine)?;
         let head = String::from_utf8_lossy(&request);
         let method = head.split([' ', '/']).nth(2).unwrap_or_default().to_owned();
-        let due_kill = state.lock().unwrap().kill_for(&method);
+        let due_kill = lock(state).kill_for(&method);
         let is_due = |moment| due_kill.filter(|(_, point)| *point == moment);
         if let Some((engine, _)) = is_due(KillPoint::Before) {
             return kill(engine);
@@ -127,7 +131,7 @@ fn relay(mut engine: UnixStream, mut plugin: UnixStream, state: &Mutex<State>) -
         }
         let duration = started.elapsed();
         engine.write_all(&response)?;
-        state.lock().unwrap().completed.push(Call { duration, method });
+        lock(state).completed.push(Call { duration, method });
     }
 }
 
@@ -158,5 +162,5 @@ fn read_message(from: &mut UnixStream) -> io::Result<Vec<u8>> {
 fn content_length(head: &[u8]) -> usize {
     let head = String::from_utf8_lossy(head).to_lowercase();
     let length = head.lines().find_map(|line| line.strip_prefix("content-length:"));
-    length.map_or(0, |length| length.trim().parse().unwrap())
+    length.and_then(|length| length.trim().parse().ok()).unwrap_or(0)
 }
