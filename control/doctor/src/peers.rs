@@ -77,8 +77,7 @@ async fn paths(setup: &Setup, daemon: &Daemon) -> Result<Vec<PathResult>, String
     let local = SocketAddr::new(address, setup.vxlan_port);
     probes::vxlan(local, paths).await.map_err(|error| {
         let is_taken = error.kind() == std::io::ErrorKind::AddrInUse;
-        let hint =
-            if is_taken { "; if a stopped heddle's VXLAN device has it, start heddle" } else { "" };
+        let hint = if is_taken { "; run as root, or start heddle" } else { "" };
         format!("cannot probe from {local}: {error}{hint}")
     })
 }

@@ -12,6 +12,7 @@ use netdev::icmp::{self, Message, Probe};
 use protocols::path_probe::{Outcome, Path, PathResult, Probes, TICK};
 use rustix::io::Errno;
 use rustix::net::sockopt::{self, Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery};
+use rustix::net::{self, AddressFamily, SocketType, ipproto};
 use tokio::net::TcpSocket;
 use tokio::time::{sleep, timeout};
 use zerocopy::{FromBytes, IntoBytes};
@@ -36,8 +37,7 @@ pub(crate) async fn connect(source: Option<IpAddr>, to: SocketAddr) -> io::Resul
 
 /// Probes cleartext `paths` as the daemon would, from its address and VXLAN port `local`.
 pub(crate) async fn vxlan(local: SocketAddr, paths: Vec<Path>) -> io::Result<Vec<PathResult>> {
-    let receiver = UdpSocket::bind(local)?;
-    receiver.set_nonblocking(true)?;
+    let receiver = Receiver::open(local)?;
     let (mut senders, mut by_address) = (HashMap::new(), HashMap::new());
     for path in &paths {
         senders.insert(path.peer.id, sender(local.ip())?);
@@ -54,13 +54,14 @@ pub(crate) async fn vxlan(local: SocketAddr, paths: Vec<Path>) -> io::Result<Vec
         }
     };
     let (mut probes, mut rx_counts) = (Probes::new(paths), HashMap::<PortId, u64>::new());
-    let mut buffer = [0; 64];
+    let mut buffer = [0; 160];
     while probes.tick(send) {
         sleep(TICK).await;
         for _ in 0..MAX_READS_PER_TICK {
-            let Ok((length, from)) = receiver.recv_from(&mut buffer) else { break };
+            let Ok((length, from)) = receiver.socket.recv_from(&mut buffer) else { break };
             let Some(&(peer, segment)) = by_address.get(&from.ip()) else { continue };
-            let Ok((_, frame)) = vxlan::Header::ref_from_prefix(&buffer[..length]) else {
+            let payload = receiver.payload(&buffer[..length]).unwrap_or_default();
+            let Ok((_, frame)) = vxlan::Header::ref_from_prefix(payload) else {
                 continue;
             };
             *rx_counts.entry(peer).or_default() += 1;
@@ -70,6 +71,42 @@ pub(crate) async fn vxlan(local: SocketAddr, paths: Vec<Path>) -> io::Result<Vec
         }
     }
     Ok(probes.results(|peer| rx_counts.get(&peer).copied().unwrap_or_default()))
+}
+
+/// Receives the datagrams for a UDP port. If the VXLAN device of a stopped heddle has the port, a raw
+/// socket gets copies of them (raw(7)).
+struct Receiver {
+    socket: UdpSocket,
+    local: SocketAddr,
+    is_raw: bool,
+}
+
+impl Receiver {
+    fn open(local: SocketAddr) -> io::Result<Self> {
+        let open_raw = || {
+            let family = if local.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+            let socket = net::socket(family, SocketType::RAW, Some(ipproto::UDP))?;
+            net::bind(&socket, &SocketAddr::new(local.ip(), 0)).map(|()| UdpSocket::from(socket))
+        };
+        let (socket, is_raw) = match UdpSocket::bind(local) {
+            Err(error) if error.kind() == ErrorKind::AddrInUse => {
+                (open_raw().or(Err(error))?, true)
+            }
+            socket => (socket?, false),
+        };
+        socket.set_nonblocking(true)?;
+        Ok(Self { socket, local, is_raw })
+    }
+
+    /// A raw socket also receives the UDP header, the IPv4 header, and datagrams for other ports.
+    fn payload<'p>(&self, packet: &'p [u8]) -> Option<&'p [u8]> {
+        if !self.is_raw {
+            return Some(packet);
+        }
+        let ip_header_len = if self.local.is_ipv4() { (packet.first()? & 0xf) * 4 } else { 0 };
+        let (udp, payload) = packet.get(ip_header_len.into()..)?.split_first_chunk::<8>()?;
+        (udp[2..4] == self.local.port().to_be_bytes()).then_some(payload)
+    }
 }
 
 /// A socket that never fragments, like the daemon's.

@@ -142,8 +142,7 @@ fn encrypted_pair() -> Plan {
 
 #[test]
 fn a_healthy_host_passes_with_and_without_a_daemon_and_is_not_changed() {
-    // With offload, the VXLAN device of a stopped heddle has the port that the probes need.
-    let mut setup = DoctorSetup::start(encrypted_pair().with_host("offload = \"off\"\n"));
+    let mut setup = DoctorSetup::start(encrypted_pair());
     let common_checks = [
         "kernel tun",
         "kernel veth",
