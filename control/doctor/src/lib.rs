@@ -9,12 +9,13 @@
 //! | `host` | devices, IP forwarding and subnets |
 //! | `firewall`, `ports`, `resolvers` | foreign firewall rules, port conflicts, upstream DNS servers |
 //! | `peers`, `probes` | the paths to peers; the probes that need no daemon |
-//! | `spoofing` | endpoints whose packets anti-spoofing drops |
+//! | `spoofing`, `docker_networks` | endpoints whose packets anti-spoofing drops; separate Docker networks with one subnet |
 //! | `node` | the input of `disk`, `docker` and `membership`: free space, the engine and its swarm, the cluster |
 #![forbid(unsafe_code)]
 
 mod disk;
 mod docker;
+mod docker_networks;
 mod firewall;
 mod host;
 mod kernel;
@@ -34,6 +35,7 @@ use std::time::Duration;
 use protocols::path_probe::{Path, PathResult};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+pub use docker_networks::check_docker_networks;
 pub use node::Node;
 pub use ports::{Port, Purpose, find_conflicts};
 pub use report::{Check, Report, Status};

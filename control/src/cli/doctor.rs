@@ -94,6 +94,7 @@ fn query_daemon(
     checks.push(check.ok("running; its objects are checked in place of the file"));
     checks.extend(spoofing.iter().map(SpoofingEndpoint::check));
     checks.extend(check_node(fetch_node(&client)));
+    checks.extend(doctor::check_docker_networks(&client)?);
     let paths = probe_paths(&client).map_err(|error| format!("cannot send probes: {error}"));
     Ok(Some((setup, Daemon::Running(paths))))
 }

@@ -42,9 +42,8 @@ impl DockerTasks {
             let fd = fd.map_err(|e| RunError::System("duplicating the Docker socket", e))?;
             let duplicate = Socket::taken_over(Path::new(""), fd)?;
             let plugin = Plugin::open(&host.api, duplicate, &host.state, Scope::Local);
-            docker
-                .tasks
-                .spawn_local(plugin.map_err(|error| RunError::Docker(error.into()))?.serve());
+            let plugin = plugin.map_err(|error| RunError::Docker(error.into()))?;
+            docker.tasks.spawn_local(plugin.with_engine(host.swarm.as_deref()).serve());
             docker.docker = Some(socket);
         }
         if let Some(engine) = &host.swarm {

@@ -330,8 +330,7 @@ fn names_services_and_published_ports_are_the_same_on_all_hosts() {
     let gateway = subnet.replace(".0/24", ".1");
     let addresses = [0, 1].map(|host| {
         let name = format!("server-{host}");
-        let network = format!("name=web,driver-opt=aliases={name}");
-        engines[host].container(&name, &network, &["--dns", &gateway], &SLEEP);
+        engines[host].container(&name, "web", &["--dns", &gateway], &SLEEP);
         serve(&engines[host].netns(&name), 80, host);
         engines[host].address_of(&name).parse::<IpAddr>().unwrap()
     });
@@ -349,7 +348,7 @@ fn names_services_and_published_ports_are_the_same_on_all_hosts() {
     }
 
     // The service is created on the first host and replicated to the second.
-    let backends = format!("--backend {} --backend {}", addresses[0], addresses[1]);
+    let backends = format!("--backend {} --backend server-1", addresses[0]);
     bed.on(0).run(&format!("service create front --network web --port 8080:80 {backends}"));
     let outside = bed.host(2).netns();
     for (host, own_ip) in addresses.iter().enumerate() {

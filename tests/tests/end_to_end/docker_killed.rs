@@ -103,6 +103,30 @@ fn kill_during_each_call(
 }
 
 #[test]
+fn a_network_that_a_killed_engine_has_not_stored_is_removed() {
+    let bed = Testbed::start(overlay_hosts(&[1]));
+    let mut engine = Engine::start_with_proxy(&bed, 0);
+    engine.create_network("--subnet 10.65.0.0/24 kept");
+    let before = docker_objects(&bed);
+    for step in CREATE_NETWORKS.chunks(1) {
+        // The second run has no handshake.
+        let [_, earlier_calls] = [(); 2].map(|()| {
+            engine.proxy().take_completed();
+            run_step(&engine, step);
+            run_step(&engine, REMOVE_NETWORKS);
+            let calls = engine.proxy().take_completed();
+            calls.iter().position(|call| call.method.ends_with("CreateNetwork")).unwrap()
+        });
+        engine.schedule_kill(earlier_calls, KillPoint::After);
+        run_step(&engine, step);
+        assert!(!engine.proxy().cancel_kill());
+        assert_ne!(docker_objects(&bed), before);
+        engine.launch(&bed);
+        wait_for_eq("the network is removed", &before, || docker_objects(&bed));
+    }
+}
+
+#[test]
 fn state_stays_consistent_if_docker_is_killed_during_any_plugin_call() {
     let bed = Testbed::start(overlay_hosts(&[1]));
     let mut engine = Engine::start_with_proxy(&bed, 0);

@@ -27,6 +27,7 @@ mod dns;
 mod docker;
 mod docker_bridge;
 mod docker_commands;
+mod docker_hosts;
 mod docker_killed;
 mod docker_options;
 mod docker_restarts;

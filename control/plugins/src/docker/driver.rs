@@ -1,14 +1,15 @@
 //! The Docker driver's state, the dispatch of plug-in methods, and the creation and deletion of local networks.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use client::AsyncClient;
 use client::objects::Keys;
 use serde_json::{Value, from_value, json};
-use tokio::sync::{Mutex, Notify};
+use tokio::sync::{Mutex, Notify, RwLock};
 
+use super::engine::Engine;
 use super::error::{DriverError, Result};
 use super::ipam::{ADDRESS_SPACES, Pools};
 use super::message::{CreateNetwork, EndpointRequest, NetworkRequest};
@@ -21,6 +22,8 @@ use crate::network::prefer_offload;
 #[derive(Debug)]
 pub(super) struct Driver {
     client: AsyncClient,
+    /// The engine that is asked for the names of networks and containers, if it is known.
+    pub(super) engine: OnceCell<Engine>,
     pub(super) scope: Scope,
     pub(super) state: StateFile,
     pub(super) pools: Pools,
@@ -32,6 +35,11 @@ pub(super) struct Driver {
     pub(super) cleanup_lock: Mutex<()>,
     /// The IDs of the networks that the running engine has created.
     pub(super) created_networks: RefCell<BTreeSet<String>>,
+    /// When each unconfirmed network was created, while its engine stays connected.
+    pub(super) creation_times: RefCell<BTreeMap<String, Instant>>,
+    pub(super) network_created: Notify,
+    /// Shared by the [`NETWORK_METHODS`], and exclusive while a network is confirmed.
+    pub(super) network_lock: RwLock<()>,
     /// The requested device names, by endpoint name. Docker does not repeat them in `Join`.
     pub(super) ifnames: RefCell<BTreeMap<String, String>>,
     pub(super) cleanup_needed: Notify,
@@ -54,6 +62,8 @@ const HANDSHAKE_METHODS: [&str; 5] = [
     "IpamDriver.GetCapabilities",
     "IpamDriver.GetDefaultAddressSpaces",
 ];
+const NETWORK_METHODS: [&str; 3] =
+    ["IpamDriver.RequestPool", "NetworkDriver.CreateNetwork", "NetworkDriver.DeleteNetwork"];
 const SHORT_ID_LEN: usize = 12;
 
 /// heddle's name for a Docker network or endpoint.
@@ -65,6 +75,7 @@ impl Driver {
     pub(super) fn new(client: AsyncClient, state: StateFile, scope: Scope) -> Self {
         Self {
             client,
+            engine: OnceCell::new(),
             scope,
             state,
             pools: Pools::default(),
@@ -73,6 +84,9 @@ impl Driver {
             needs_orphan_cleanup: Cell::new(scope == Scope::Swarm),
             cleanup_lock: Mutex::default(),
             created_networks: RefCell::default(),
+            creation_times: RefCell::default(),
+            network_created: Notify::new(),
+            network_lock: RwLock::default(),
             ifnames: RefCell::default(),
             cleanup_needed: Notify::new(),
             daemon_is_down: Cell::new(false),
@@ -84,6 +98,10 @@ impl Driver {
         if !HANDSHAKE_METHODS.contains(&method) {
             self.clean_up_once().await?;
         }
+        let _guard = match NETWORK_METHODS.contains(&method) {
+            true => Some(self.network_lock.read().await),
+            false => None,
+        };
         let endpoint =
             |body| from_value(body).map(|request: EndpointRequest| object_name(&request.endpoint));
         let reply = match method {
@@ -144,12 +162,16 @@ impl Driver {
         if options::has_veths(request, true)? {
             prefer_offload(self.api().await, &mut network.keys).await?;
         }
-        let entry = Entry { is_owned: true, ..options::entry(request, &network)? };
+        let shared_keys = match self.engine.get() {
+            Some(_) => self.shareable_keys(&request.network, &network).await?,
+            None => None,
+        };
+        let entry = Entry { is_owned: true, shared_keys, ..options::entry(request, &network)? };
         self.remove_conflicting_networks(&request.network, &network.subnets).await?;
         match self.api().await.network(&network.name).await? {
             None => self.create_owned(&request.network, entry, &network.keys).await,
             // Docker repeats a request whose reply it missed.
-            Some(_) if self.state.find(&request.network).as_ref() == Some(&entry) => Ok(()),
+            Some(_) if self.state.owner(&entry.name).as_ref() == Some(&request.network) => Ok(()),
             Some(_) => Err(DriverError::NetworkExists(network.name)),
         }
     }
@@ -157,7 +179,7 @@ impl Driver {
     /// Creates a network for the Docker network `id`. The entry is written first, so that a crash
     /// leaves no network without an owner.
     pub(super) async fn create_owned(&self, id: &str, entry: Entry, keys: &Keys) -> Result<()> {
-        self.state.write(id, Some(entry))?;
+        self.add_entry(id, entry)?;
         if let Err(error) = self.api().await.create_network(keys).await {
             self.state.write(id, None)?;
             return Err(error.into());
@@ -165,8 +187,20 @@ impl Driver {
         Ok(())
     }
 
+    /// Records a Docker network that the engine has not stored yet.
+    pub(super) fn add_entry(&self, id: &str, entry: Entry) -> Result<()> {
+        let is_unconfirmed = self.engine.get().is_some();
+        self.state.write(id, Some(Entry { is_unconfirmed, ..entry }))?;
+        if is_unconfirmed {
+            self.creation_times.borrow_mut().insert(id.to_owned(), Instant::now());
+            self.network_created.notify_one();
+        }
+        Ok(())
+    }
+
     async fn delete_network(&self, request: &NetworkRequest) -> Result<()> {
-        let Some(Entry { name, is_owned, .. }) = self.state.find(&request.network) else {
+        let Some(Entry { name, is_owned, shared_keys, .. }) = self.state.find(&request.network)
+        else {
             return Ok(());
         };
         if is_owned || self.scope == Scope::Swarm {
@@ -177,8 +211,14 @@ impl Driver {
             }
         }
         if is_owned {
-            self.api().await.delete_network(&name).await?;
+            match self.api().await.delete_network(&name).await {
+                Err(client::Error::Rejected { message, .. }) if shared_keys.is_some() => {
+                    tracing::info!(name, "the shared network stays in the cluster: {message}");
+                }
+                result => result?,
+            }
         }
+        self.creation_times.borrow_mut().remove(&request.network);
         Ok(self.state.write(&request.network, None)?)
     }
 

@@ -28,6 +28,7 @@ impl Driver {
             request.interface.as_ref().unwrap_or(&no_interface);
         let nets = [address, address_v6].into_iter().filter_map(|text| text.parse().ok());
         let nets: Vec<IpNet> = nets.collect();
+        self.prepare_network(&request.network).await?;
         let entry = match self.state.find(&request.network) {
             None => self.recover_network(&request.network, &nets)?,
             entry => entry,

@@ -1,5 +1,5 @@
-//! Client for the Docker Engine API, used by the swarm watcher and the node set-up. It must never be called while Docker
-//! waits for a reply from the plug-in.
+//! Client for the Docker Engine API. The engine holds locks while it waits for the plug-in, so a handler
+//! may call only [`Engine::network`], with a timeout.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,12 +14,12 @@ use hyper_util::rt::TokioIo;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Value, json};
 use thiserror::Error;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use super::engine_objects::{Event, Info, NodeState};
+use super::engine_objects::{Event, Info, NetworkDetails, NodeState};
 
 type Result<T, E = EngineError> = std::result::Result<T, E>;
 
@@ -72,6 +72,11 @@ impl Engine {
         filters: &Value,
     ) -> Result<Vec<T>> {
         self.fetch(&filtered(path, filters)).await.map(decode_each)
+    }
+
+    /// Looks up a network. Unlike an inspection, the list does not query the network's driver.
+    pub(super) async fn network(&self, id: &str) -> Result<Option<NetworkDetails>> {
+        Ok(self.fetch::<Vec<_>>(&filtered("/networks", &json!({ "id": [id] }))).await?.pop())
     }
 
     /// Subscribes to the events that pass Docker's `filters`.

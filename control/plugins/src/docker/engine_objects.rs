@@ -186,6 +186,34 @@ pub(super) struct Network {
 }
 
 #[derive(Debug, Deserialize)]
+pub(super) struct NetworkDetails {
+    #[serde(rename = "Name")]
+    pub(super) name: String,
+    #[serde(rename = "IPAM")]
+    ipam: Ipam,
+}
+
+impl NetworkDetails {
+    /// Whether each of its subnets has an `--ip-range`.
+    pub(super) fn has_ranges(&self) -> bool {
+        let pools = self.ipam.pools.as_deref().unwrap_or_default();
+        !pools.is_empty() && pools.iter().all(|pool| !pool.range.is_empty())
+    }
+}
+
+#[derive(Debug, Deserialize)]
+struct Ipam {
+    #[serde(rename = "Config")]
+    pools: Option<Vec<IpamPool>>,
+}
+
+#[derive(Debug, Deserialize)]
+struct IpamPool {
+    #[serde(rename = "IPRange", default)]
+    range: String,
+}
+
+#[derive(Debug, Deserialize)]
 pub(super) struct NetworkOptions {
     /// The name of heddle's network, as returned by `AllocateNetwork`.
     pub(super) name: Option<String>,
@@ -242,10 +270,25 @@ pub(super) struct NetworkSettings {
     pub(super) networks: BTreeMap<String, ContainerEndpoint>,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
 pub(super) struct ContainerEndpoint {
     #[serde(rename = "EndpointID")]
     pub(super) id: String,
+    #[serde(rename = "NetworkID")]
+    pub(super) network: String,
+    /// Missing in the list of containers.
+    pub(super) aliases: Option<Vec<String>>,
+    pub(super) driver_opts: Option<BTreeMap<String, String>>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct ContainerDetails {
+    /// With a leading slash.
+    pub(super) name: String,
+    pub(super) config: Spec,
+    pub(super) network_settings: NetworkSettings,
 }
 
 #[derive(Debug, Deserialize)]

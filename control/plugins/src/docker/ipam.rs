@@ -41,6 +41,16 @@ pub(super) struct Pools {
     pub(super) offered: RefCell<BTreeSet<String>>,
 }
 
+impl Pools {
+    /// Whether the engine is creating a Docker network on this network.
+    pub(super) fn has_offer(&self, network: &str) -> bool {
+        self.offered
+            .borrow()
+            .iter()
+            .any(|id| parse_pool_id(id).is_ok_and(|(name, _)| name == network))
+    }
+}
+
 impl Driver {
     /// Returns a subnet of the named network, which is created if it does not exist.
     pub(super) async fn request_pool(&self, request: &RequestPool) -> Result<Pool> {
@@ -158,7 +168,7 @@ impl Driver {
         }
         let is_other = |pool: &String| parse_pool_id(pool).is_ok_and(|(other, _)| other != name);
         self.pools.offered.borrow_mut().retain(is_other);
-        Ok(self.state.write(&request.network, Some(entry))?)
+        self.add_entry(&request.network, entry)
     }
 
     pub(super) async fn request_address(&self, request: &AddressRequest) -> Result<Address> {

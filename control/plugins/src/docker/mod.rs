@@ -1,11 +1,13 @@
 //! The Docker network and IPAM plug-in: an HTTP server that translates Docker's requests into API requests.
 //!
 //! Docker posts JSON to a Unix socket (moby, `libnetwork/drivers/remote/api`) and holds its own locks until
-//! the reply arrives. Handlers are therefore fast and idempotent, and never call Docker. Docker announces
-//! each network only once, so the networks are kept in a state file.
+//! the reply arrives. Handlers are therefore fast and idempotent. Docker announces each network only once,
+//! so the networks are kept in a state file. `confirmation` and `aliases` ask the engine for the rest.
 
+mod aliases;
 mod autolock;
 mod builtin_options;
+mod confirmation;
 mod container_names;
 mod driver;
 mod endpoints;
@@ -85,6 +87,16 @@ impl Plugin {
         Ok(Self { driver, socket })
     }
 
+    /// Makes a local driver ask the engine at the API socket `engine` for the names of its networks
+    /// and containers.
+    #[must_use]
+    pub fn with_engine(self, engine: Option<&Path>) -> Self {
+        if let Some(socket) = engine.filter(|_| self.driver.scope == Scope::Local) {
+            self.driver.engine.get_or_init(|| engine::Engine::at(socket));
+        }
+        self
+    }
+
     /// Serves Docker until the future is dropped. It must run in a [`LocalSet`].
     pub async fn serve(self) {
         let Self { driver, socket } = self;
@@ -99,10 +111,22 @@ impl Plugin {
                 tokio::time::sleep(CLEANUP_INTERVAL).await;
             }
         });
+        let task_driver = Rc::clone(&driver);
+        cleanups.spawn_local(async move {
+            let Some(engine) = task_driver.engine.get() else { return };
+            let follow = async || task_driver.follow_containers(engine).await;
+            let aliases = tasks::follow_engine("read the names of containers", follow);
+            tokio::join!(aliases, task_driver.confirm_networks());
+        });
         let mut was_connected = false;
         loop {
             tokio::select! {
-                Some(_) = connections.join_next() => was_connected = true,
+                Some(_) = connections.join_next() => {
+                    was_connected = true;
+                    if connections.is_empty() {
+                        driver.creation_times.take();
+                    }
+                }
                 Some(_) = cleanups.join_next() => {}
                 () = driver.cleanup_needed.notified() => {
                     let task_driver = Rc::clone(&driver);
@@ -127,7 +151,7 @@ impl Plugin {
     }
 }
 
-/// Runs the plug-in as its own process, until SIGINT or SIGTERM.
+/// Runs the plug-in as its own process, until SIGINT or SIGTERM. `DOCKER_HOST` names its engine.
 pub fn run(api: &Path, socket: &Path, state: &Path, scope: Scope) -> Result<(), Error> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime =
@@ -137,7 +161,9 @@ pub fn run(api: &Path, socket: &Path, state: &Path, scope: Scope) -> Result<(), 
         let mut terminate = signal(SignalKind::terminate()).map_err(signal_error)?;
         let mut interrupt = signal(SignalKind::interrupt()).map_err(signal_error)?;
         let socket = Socket::open(socket)?;
-        let plugin = Plugin::open(api, socket, state, scope)?;
+        let engine = std::env::var("DOCKER_HOST").unwrap_or_default();
+        let engine = engine.strip_prefix("unix://").map(Path::new);
+        let plugin = Plugin::open(api, socket, state, scope)?.with_engine(engine);
         tell_systemd(&[NotifyState::Ready]);
         tracing::info!("ready");
         tokio::select! {

@@ -59,7 +59,7 @@ const PORT_OPTION: &str = "port";
 /// Docker's name for the option `mtu`.
 const MTU_KEY: &str = "com.docker.network.driver.mtu";
 /// The only driver option that a container can have.
-const ALIASES_OPTION: &str = "aliases";
+pub(super) const ALIASES_OPTION: &str = "aliases";
 /// The prefix of Docker's own options.
 const DOCKER_PREFIX: &str = "com.docker.";
 
@@ -191,12 +191,12 @@ pub(super) fn entry(request: &CreateNetwork, network: &Network) -> Result<Entry,
     let host_address = option(HOST_ADDRESS).map(parse).transpose()?;
     Ok(Entry {
         name: network.name.clone(),
-        is_owned: false,
         has_veths: has_veths(request, network.has_offload())?,
         // To Docker, 0.0.0.0 here is the default: all addresses of both versions.
         host_address: host_address
             .filter(|address| !(address.is_ipv4() && address.is_unspecified())),
         device_prefix: device_prefix.filter(|prefix| !prefix.is_empty()),
+        ..Entry::default()
     })
 }
 
@@ -277,7 +277,7 @@ fn text(value: &Value) -> Cow<'_, str> {
     value.as_str().map_or_else(|| value.to_string().into(), Cow::from)
 }
 
-/// A container's cluster-wide DNS aliases. Docker does not pass on the names that it knows.
+/// The aliases that a container has from its start.
 pub(super) fn aliases(others: &BTreeMap<String, Value>) -> Result<Vec<&str>, OptionError> {
     let mut generic_options = others.iter().filter(|(key, _)| !key.starts_with(DOCKER_PREFIX));
     if let Some((key, _)) = generic_options.find(|(key, _)| *key != ALIASES_OPTION) {

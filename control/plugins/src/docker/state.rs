@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use base::files::write_private;
+use client::objects::Keys;
 use serde::{Deserialize, Serialize};
 
 use super::error::WriteError;
@@ -29,6 +30,12 @@ pub(super) struct Entry {
     /// The prefix that replaces `eth` in the names of containers' devices.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) device_prefix: Option<String>,
+    /// Whether the engine has yet to confirm that it has stored the network.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_unconfirmed: bool,
+    /// The keys of a network that other hosts' engines share, or may share once it is confirmed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) shared_keys: Option<Keys>,
 }
 
 /// Entries by Docker network ID, or by [`pool_key`] for networks created by the IPAM driver.
@@ -78,17 +85,22 @@ impl StateFile {
 
     /// The Docker networks that share this existing network.
     pub(super) fn shared_by(&self, name: &str) -> Vec<String> {
-        let networks = self.networks.borrow();
-        let entries = networks.iter().filter(|(_, entry)| entry.name == name && !entry.is_owned);
-        entries.map(|(id, _)| id.clone()).collect()
+        self.keys_where(|entry| entry.name == name && !entry.is_owned)
     }
 
     /// The Docker network for which this network was created.
     pub(super) fn owner(&self, name: &str) -> Option<String> {
+        let keys = self.keys_where(|entry| entry.name == name && entry.is_owned);
+        keys.into_iter().find(|key| *key != pool_key(name))
+    }
+
+    pub(super) fn unconfirmed(&self) -> Vec<String> {
+        self.keys_where(|entry| entry.is_unconfirmed)
+    }
+
+    fn keys_where(&self, matches: impl Fn(&Entry) -> bool) -> Vec<String> {
         let networks = self.networks.borrow();
-        let mut owned_entries =
-            networks.iter().filter(|(id, entry)| entry.is_owned && **id != pool_key(name));
-        owned_entries.find(|(_, entry)| entry.name == name).map(|(id, _)| id.clone())
+        networks.iter().filter(|(_, entry)| matches(entry)).map(|(key, _)| key.clone()).collect()
     }
 
     /// Networks created by the IPAM driver that no Docker network uses.

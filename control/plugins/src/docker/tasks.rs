@@ -24,14 +24,24 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until the future is dropped.
 pub(super) async fn announce(engine: Engine, client: AsyncClient) {
-    let (mut stopping, mut last_error) = (BTreeSet::new(), String::new());
+    let mut stopping = BTreeSet::new();
+    let follow = async || announce_on_events(&engine, &client, &mut stopping).await;
+    follow_engine("announce this node's swarm tasks", follow).await;
+}
+
+/// Repeats `follow`, which ends with the engine's event stream. Logs each distinct error once.
+pub(super) async fn follow_engine(
+    purpose: &str,
+    mut follow: impl AsyncFnMut() -> Result<(), SyncError>,
+) {
+    let mut last_error = String::new();
     loop {
-        match announce_on_events(&engine, &client, &mut stopping).await {
+        match follow().await {
             // Docker is stopping, or may be installed later.
             Ok(()) | Err(SyncError::Engine(EngineError::Unreachable { .. })) => {}
             Err(error) if error.to_string() == last_error => {}
             Err(error) => {
-                tracing::warn!(%error, "cannot announce this node's swarm tasks; retrying");
+                tracing::warn!(%error, "cannot {purpose}; retrying");
                 last_error = error.to_string();
             }
         }

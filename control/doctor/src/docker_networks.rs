@@ -1,0 +1,50 @@
+//! Docker networks on different hosts that have one subnet, but are separate networks of the cluster.
+
+use std::collections::BTreeMap;
+
+use client::Client;
+use ipnet::IpNet;
+use serde::Deserialize;
+
+use crate::Check;
+
+#[derive(Deserialize)]
+struct List {
+    networks: Vec<Network>,
+}
+
+#[derive(Deserialize)]
+struct Network {
+    name: String,
+    origin: String,
+    subnets: Vec<Subnet>,
+}
+
+#[derive(Deserialize)]
+struct Subnet {
+    prefix: IpNet,
+}
+
+/// Warns of each subnet that several Docker networks of the cluster have.
+pub fn check_docker_networks(client: &Client) -> Result<Vec<Check>, client::Error> {
+    let List { networks } = serde_json::from_value(client.fetch("/v1/networks")?)?;
+    let mut by_subnet = BTreeMap::<_, Vec<_>>::new();
+    for Network { name, origin, subnets } in &networks {
+        if origin == "cluster" && name.starts_with("docker-") {
+            subnets
+                .iter()
+                .for_each(|subnet| by_subnet.entry(subnet.prefix).or_default().push(&**name));
+        }
+    }
+    by_subnet.retain(|_, names| names.len() > 1);
+    let warn = |(subnet, names): (IpNet, Vec<&str>)| {
+        Check::new("docker", subnet).warn(
+            format!("{} are separate networks, so no traffic passes between them", names.join(" and ")),
+            format!(
+                "for one network, create it again on each host, with equal names and options and with \
+                 disjoint ranges: `docker network create -d heddle --subnet {subnet} --ip-range RANGE …`"
+            ),
+        )
+    };
+    Ok(by_subnet.into_iter().map(warn).collect())
+}

@@ -1,0 +1,85 @@
+//! Gives each endpoint the names of its container as aliases, which the cluster replicates. Docker
+//! does not pass them to a driver, so they come from the engine's events.
+
+use std::collections::BTreeSet;
+
+use hyper::Method;
+use serde::Deserialize;
+use serde_json::json;
+
+use super::driver::{Driver, object_name};
+use super::engine::{Engine, EngineError};
+use super::engine_objects::{Container, ContainerDetails, ContainerEndpoint, Event};
+use super::options::ALIASES_OPTION;
+use super::services::SyncError;
+
+/// The label of a container with further aliases, separated by commas.
+const ALIASES_LABEL: &str = "heddle.aliases";
+
+#[derive(Deserialize)]
+struct Aliases {
+    aliases: Vec<String>,
+}
+
+impl Driver {
+    /// Updates the aliases of all containers, and then of each one that is connected or renamed,
+    /// until the engine ends the stream.
+    pub(super) async fn follow_containers(&self, engine: &Engine) -> Result<(), SyncError> {
+        let filters = json!({ "type": ["container", "network"], "event": ["connect", "rename"] });
+        let mut events = engine.events(&filters).await?;
+        let mut containers: Vec<Container> = engine.list("/containers/json", &json!({})).await?;
+        let is_known = |network: &str| self.state.find(network).is_some();
+        containers.retain(|container| {
+            container.network_settings.networks.values().any(|endpoint| is_known(&endpoint.network))
+        });
+        let mut ids: BTreeSet<_> = containers.into_iter().map(|container| container.id).collect();
+        loop {
+            for id in &ids {
+                let container: ContainerDetails =
+                    match engine.fetch(&format!("/containers/{id}/json")).await {
+                        // The container has been removed.
+                        Err(EngineError::Rejected(_)) => continue,
+                        container => container?,
+                    };
+                let endpoints = container.network_settings.networks.values();
+                for endpoint in endpoints.filter(|endpoint| is_known(&endpoint.network)) {
+                    let name = object_name(&endpoint.id);
+                    match self.set_aliases(&name, &aliases(&container, endpoint)).await {
+                        Err(error) if error.is_not_found() => {}
+                        Err(client::Error::Rejected { message, .. }) => {
+                            tracing::warn!(name, "cannot set a container's aliases: {message}");
+                        }
+                        result => result?,
+                    }
+                }
+            }
+            let container_id = |Event { action, mut actor }| match &*action {
+                "connect" => actor.attributes.remove("container").filter(|_| is_known(&actor.id)),
+                _ => Some(actor.id),
+            };
+            let Some(batch) = events.next().await? else { return Ok(()) };
+            ids = batch.into_iter().filter_map(container_id).collect();
+        }
+    }
+
+    async fn set_aliases(&self, endpoint: &str, aliases: &[&str]) -> Result<(), client::Error> {
+        let (api, path) = (self.api().await, format!("/v1/endpoints/{endpoint}"));
+        let current: Aliases = serde_json::from_value(api.call(Method::GET, &path, None).await?)?;
+        if current.aliases != aliases {
+            api.call(Method::PATCH, &path, Some(&json!({ "aliases": aliases }))).await?;
+        }
+        Ok(())
+    }
+}
+
+/// The container's name comes first. Names that heddle does not allow are left out.
+fn aliases<'c>(container: &'c ContainerDetails, endpoint: &'c ContainerEndpoint) -> Vec<&'c str> {
+    let option = endpoint.driver_opts.as_ref().and_then(|options| options.get(ALIASES_OPTION));
+    let label = container.config.labels.as_ref().and_then(|labels| labels.get(ALIASES_LABEL));
+    let lists = option.into_iter().chain(label).flat_map(|list| list.split(',')).map(str::trim);
+    let network_aliases = endpoint.aliases.iter().flatten().map(String::as_str);
+    let names =
+        [container.name.trim_start_matches('/')].into_iter().chain(network_aliases).chain(lists);
+    let mut seen = BTreeSet::new();
+    names.filter(|name| config::is_name(name) && seen.insert(*name)).collect()
+}

@@ -1,0 +1,89 @@
+//! Docker Engines on two clustered hosts, without a swarm.
+
+use tests::prelude::*;
+
+use super::tutorial::{run_section, section};
+
+const HEADING: &str = "With Compose";
+const INSTALL_COMPOSE: &str = "mkdir -p ~/.docker/cli-plugins && \
+    { ! command -v docker-compose || ln -s $(command -v docker-compose) ~/.docker/cli-plugins; }";
+const CREATE: &str = "docker network create -d heddle --opt encrypted";
+
+#[test]
+fn two_engines_share_networks_names_and_services() {
+    let bed = Testbed::<Lan<2>>::lan();
+    let file = section(HEADING).split("```yaml\n").nth(1).and_then(|rest| rest.split("```").next());
+    concurrently(&bed.hosts, |host| {
+        host.start_docker();
+        host.run(&format!("docker tag web busybox && {INSTALL_COMPOSE}"));
+        host.run(&format!("cat > /tmp/shop.yaml <<'END'\n{}END", file.unwrap()));
+    });
+    let commands: usize = run_section(&bed.hosts, HEADING).iter().sum();
+    assert!(commands > 10, "{commands}");
+    check_shared_network(&bed.hosts);
+    check_separate_networks(&bed.hosts);
+    check_docker_port(&bed.hosts[0]);
+}
+
+fn check_shared_network([first, second]: &[Machine; 2]) {
+    let create = |host: &Machine, range| {
+        host.run(&format!("{CREATE} --subnet 10.72.0.0/24 --ip-range 10.72.0.{range}/25 net"))
+    };
+    let run = "docker run -d --network net --dns 10.72.0.1";
+    create(first, 0);
+    first.run(&format!("{run} --name one --label heddle.aliases=blue web"));
+    create(second, 128);
+    second.run(&format!("{run} --name two web"));
+    assert!(second.retry("docker exec two wget -qO- one").ends_with(" 10.72.0.129"));
+    first.run("docker rename one uno");
+    second.retry("docker exec two wget -qO- uno && ! docker exec two wget -qO- one");
+
+    let network = first.run("heddle network ls | grep 10.72.0.0 | cut -d ' ' -f 1");
+    assert!(network.starts_with("docker-net-") && !network.contains('\n'), "{network}");
+    let backends = "--backend blue --backend two";
+    first.run(&format!(
+        "heddle service create front --network {network} --vip 10.72.0.254 --port 80 {backends}"
+    ));
+    let servers = "for i in $(seq 20); do docker exec two wget -qO- front; done | cut -d ' ' -f 1";
+    second.retry(&format!("{servers} | sort -u | wc -l | grep -x 2"));
+    first.run("! heddle show services | grep missing && heddle service rm front");
+
+    // The other engine can still use a network that one has removed.
+    second.run("docker rm --force two");
+    first.run("docker rm --force uno && docker network rm net");
+    second.retry("! heddle network ls | grep 10.72.0.0");
+    second.run("docker run --rm --network net web true && docker network rm net");
+    first.retry("! heddle network ls | grep 10.72.0.0");
+}
+
+/// Networks with different names, and networks without ranges.
+fn check_separate_networks(hosts: &[Machine; 2]) {
+    for (number, host) in hosts.iter().enumerate() {
+        let range = format!("--ip-range 10.73.0.{}/25", number * 128);
+        host.run(&format!("{CREATE} --subnet 10.73.0.0/24 {range} net-{number}"));
+        host.run(&format!("{CREATE} --subnet 10.74.0.0/24 whole"));
+    }
+    for subnet in ["10.73.0.0/24", "10.74.0.0/24"] {
+        let advice = format!("'docker network create -d heddle --subnet {subnet} --ip-range'");
+        hosts[1].retry(&format!("grep {advice} /var/log/heddle"));
+        hosts[1].run(&format!("heddle network ls | grep -c {subnet} | grep -x 2"));
+    }
+    let report = hosts[1].try_run("heddle doctor").stdout;
+    assert_contains(&String::from_utf8_lossy(&report), "--subnet 10.74.0.0/24 --ip-range");
+}
+
+/// The workaround that the README gives. It needs Engine 28.
+fn check_docker_port(host: &Machine) {
+    if !host.try_run("docker network connect --help | grep gw-priority").status.success() {
+        return;
+    }
+    host.run("docker network create -d heddle web && docker network create ports");
+    host.run("docker run -d --name plain --network web -p 80 web");
+    assert_eq!(host.run("docker port plain"), "");
+    host.run(
+        "docker run -d --name both --network web --network name=ports,gw-priority=1 -p 80 web",
+    );
+    host.retry("busybox wget -qO- 127.0.0.1:$(docker port both 80 | sed -n '1s/.*://p')");
+    host.run("docker exec both wget -qO- plain");
+    host.remove_containers();
+}
