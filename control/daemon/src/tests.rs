@@ -75,14 +75,25 @@ impl TestDaemon {
     }
 
     #[track_caller]
-    fn add(&mut self, kind: Kind, body: Value) {
+    pub(crate) fn add(&mut self, kind: Kind, body: Value) {
         self.daemon.create(kind, body).unwrap();
     }
 
     #[track_caller]
-    fn patch(&mut self, kind: Kind, name: &str, patch: Value) {
+    pub(crate) fn patch(&mut self, kind: Kind, name: &str, patch: Value) {
         self.daemon.update(kind, name, patch).unwrap();
     }
+
+    pub(crate) fn resync(&mut self) {
+        self.daemon.cluster.resync(&mut self.daemon.local);
+    }
+}
+
+/// Asserts that a request is refused with a message that contains `text`.
+#[track_caller]
+pub(crate) fn assert_refused<T: std::fmt::Debug>(result: Result<T, Error>, text: &str) {
+    let error = result.unwrap_err().to_string();
+    assert!(error.contains(text), "{error}");
 }
 
 fn port(name: &str) -> String {
@@ -131,14 +142,14 @@ fn vlan_networks_are_created_changed_and_removed_at_run_time() {
     let endpoint = json!({ "name": "vm", "network": "all", "kind": "memory" });
     node.add(Kind::Endpoint, endpoint);
     let duplicate = json!({ "name": "again", "driver": "vlan", "parent": parent, "vlan": 10 });
-    let error = node.daemon.create(Kind::Network, duplicate).unwrap_err().to_string();
-    assert!(error.contains("not used by network `ten`"), "{error}");
+    assert_refused(node.daemon.create(Kind::Network, duplicate), "not used by network `ten`");
 
     node.patch(Kind::Network, "ten", json!({ "vlan": 11 }));
     let io_patch = |io: &str| json!({ "native": null, "io": io });
-    let error =
-        node.daemon.update(Kind::Network, "all", io_patch("af_xdp")).unwrap_err().to_string();
-    assert!(error.contains("any MAC address may appear on this network"), "{error}");
+    assert_refused(
+        node.daemon.update(Kind::Network, "all", io_patch("af_xdp")),
+        "any MAC address may appear on this network",
+    );
     node.patch(Kind::Network, "all", io_patch("af_packet"));
     let json = node.daemon.inspect(Kind::Network, "all").unwrap();
     assert_eq!(
@@ -163,12 +174,18 @@ fn file_objects_are_read_only_and_override_api_objects() {
     let mut node = TestDaemon::new(&format!("{WEB}{}", port("a")));
     let daemon = &mut node.daemon;
     let patch = json!({ "mtu": 9000 });
-    let error = daemon.update(Kind::Network, "web", patch).unwrap_err();
-    assert!(matches!(error, Error::OwnedByFile { kind: Kind::Network, .. }));
-    let error = daemon.remove(Kind::Endpoint, "a").unwrap_err();
-    assert!(matches!(error, Error::OwnedByFile { kind: Kind::Endpoint, .. }));
-    let error = daemon.create(Kind::Endpoint, endpoint("a")).unwrap_err();
-    assert!(matches!(error, Error::Exists { origin: Origin::File, .. }));
+    assert!(matches!(
+        daemon.update(Kind::Network, "web", patch),
+        Err(Error::OwnedByFile { kind: Kind::Network, .. })
+    ));
+    assert!(matches!(
+        daemon.remove(Kind::Endpoint, "a"),
+        Err(Error::OwnedByFile { kind: Kind::Endpoint, .. })
+    ));
+    assert!(matches!(
+        daemon.create(Kind::Endpoint, endpoint("a")),
+        Err(Error::Exists { origin: Origin::File, .. })
+    ));
 
     node.add(Kind::Endpoint, endpoint("b"));
     node.configure(&format!("{WEB}{}{}", port("a"), port("b")));
@@ -191,20 +208,27 @@ fn refused_request_changes_neither_model_nor_store() {
     let objects = node.objects();
 
     let daemon = &mut node.daemon;
-    let error = daemon.remove(Kind::Network, "db").unwrap_err();
-    assert!(matches!(error, Error::InUse { users, .. } if users == ["x"]));
+    assert!(
+        matches!(daemon.remove(Kind::Network, "db"), Err(Error::InUse { users, .. }) if users == ["x"])
+    );
     let patch = json!({ "subnets": ["10.2.0.0/24"] });
-    let error = daemon.update(Kind::Network, "db", patch).unwrap_err();
-    assert!(matches!(error, Error::Clash { name, .. } if name == "x"));
-    let error = daemon.update(Kind::Endpoint, "x", json!({ "name": "y" })).unwrap_err();
-    assert!(matches!(error, Error::Renamed { .. }));
-    let error = daemon.create(Kind::Endpoint, json!({ "colour": "red" })).unwrap_err();
-    assert!(matches!(error, Error::Invalid { problems, .. } if problems.len() > 2));
+    assert!(
+        matches!(daemon.update(Kind::Network, "db", patch), Err(Error::Clash { name, .. }) if name == "x")
+    );
+    assert!(matches!(
+        daemon.update(Kind::Endpoint, "x", json!({ "name": "y" })),
+        Err(Error::Renamed { .. })
+    ));
+    assert!(
+        matches!(daemon.create(Kind::Endpoint, json!({ "colour": "red" })), Err(Error::Invalid { problems, .. }) if problems.len() > 2)
+    );
     let duplicate =
         json!({ "name": "y", "network": "db", "kind": "memory", "address": "10.1.0.9" });
     assert!(daemon.create(Kind::Endpoint, duplicate).is_err());
-    let error = daemon.update(Kind::Endpoint, "nobody", json!({})).unwrap_err();
-    assert!(matches!(error, Error::NotFound { .. }));
+    assert!(matches!(
+        daemon.update(Kind::Endpoint, "nobody", json!({})),
+        Err(Error::NotFound { .. })
+    ));
 
     assert_eq!(node.objects(), objects);
     assert_eq!(node.after_crash(WEB).unwrap().objects(), objects);
@@ -320,8 +344,7 @@ fn peer_in_encrypted_network_cannot_lose_its_fingerprint() {
     let remote = json!({ "name": "r", "network": "far", "peer": "b", "address": "10.9.0.7" });
     node.add(Kind::Remote, remote);
     let patch = || json!({ "fingerprint": null });
-    let error = node.daemon.update(Kind::Peer, "b", patch()).unwrap_err();
-    assert!(matches!(&error, Error::Clash { .. }), "{error}");
+    assert!(matches!(node.daemon.update(Kind::Peer, "b", patch()), Err(Error::Clash { .. })));
     node.patch(Kind::Peer, "c", patch());
     node.patch(Kind::Peer, "b", json!({ "address": "192.0.2.99" }));
 }
@@ -335,8 +358,7 @@ fn peers_and_remotes_are_created_updated_and_removed() {
     let remote = json!({ "name": "r", "network": "far", "peer": "b", "address": "10.9.0.7" });
     node.add(Kind::Remote, remote.clone());
     let nameless = json!({ "network": "far", "peer": "b", "address": "10.9.0.8" });
-    let error = node.daemon.create(Kind::Remote, nameless).unwrap_err();
-    assert!(matches!(error, Error::Invalid { .. }), "{error}");
+    assert!(matches!(node.daemon.create(Kind::Remote, nameless), Err(Error::Invalid { .. })));
     assert!(matches!(node.daemon.create(Kind::Remote, remote), Err(Error::Exists { .. })));
     let duplicate = json!({ "name": "s", "network": "far", "peer": "c", "address": "10.9.0.7" });
     assert!(matches!(node.daemon.create(Kind::Remote, duplicate), Err(Error::Clash { .. })));
@@ -348,13 +370,15 @@ fn peers_and_remotes_are_created_updated_and_removed() {
     let peer = |node: &TestDaemon, name| node.daemon.inspect(Kind::Peer, name).unwrap();
     assert_eq!(peer(&node, "b")["networks"], json!([]));
     assert_eq!(peer(&node, "c")["networks"], json!(["far"]));
-    let error = node.daemon.remove(Kind::Peer, "c").unwrap_err();
-    assert!(matches!(error, Error::InUse { users, .. } if users == ["`r` on `c`"]));
+    assert!(
+        matches!(node.daemon.remove(Kind::Peer, "c"), Err(Error::InUse { users, .. }) if users == ["`r` on `c`"])
+    );
     node.patch(Kind::Peer, "c", json!({ "address": "192.0.2.99" }));
     assert_eq!(peer(&node, "c")["address"], "192.0.2.99");
-    let error =
-        node.daemon.update(Kind::Peer, "c", json!({ "address": "192.0.2.11" })).unwrap_err();
-    assert!(matches!(error, Error::Clash { .. }), "{error}");
+    assert!(matches!(
+        node.daemon.update(Kind::Peer, "c", json!({ "address": "192.0.2.11" })),
+        Err(Error::Clash { .. })
+    ));
 
     let mut restarted = node.after_crash(FAR).unwrap();
     assert_eq!(restarted.objects(), node.objects());
@@ -412,14 +436,16 @@ fn service_keeps_its_vip_across_update_reload_and_crash() {
     );
 
     let conflicting = json!({ "name": "x", "network": "web", "kind": "memory", "address": vip[0] });
-    let error =
-        restarted.daemon.create(Kind::Endpoint, conflicting.clone()).unwrap_err().to_string();
-    assert!(error.contains("belongs to `service s`"), "{error}");
-    let error = restarted.daemon.remove(Kind::Network, "web").unwrap_err();
-    assert!(matches!(error, Error::OwnedByFile { .. }));
+    assert_refused(
+        restarted.daemon.create(Kind::Endpoint, conflicting.clone()),
+        "belongs to `service s`",
+    );
+    assert!(matches!(
+        restarted.daemon.remove(Kind::Network, "web"),
+        Err(Error::OwnedByFile { .. })
+    ));
     restarted.daemon.remove(Kind::Service, "s").unwrap();
-    let error = restarted.daemon.create(Kind::Endpoint, conflicting).unwrap_err().to_string();
-    assert!(error.contains("is quarantined"), "{error}");
+    assert_refused(restarted.daemon.create(Kind::Endpoint, conflicting), "is quarantined");
 
     // The file's service overrides the stored one.
     restarted.add(Kind::Service, service);

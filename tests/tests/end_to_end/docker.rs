@@ -8,6 +8,7 @@ use perf::lab::overlay::Plan;
 use tests::prelude::*;
 
 use super::cluster::{start_cluster, without_objects};
+use super::swarm::check_downloads;
 
 /// Downloads a file in `client` from the container named `server`, and compares the checksums.
 fn get(engine: &Engine, client: &str, server: &str) {
@@ -192,23 +193,16 @@ fn cluster_with_engines(plan: Plan) -> (Testbed<Overlay>, [Engine; 2], String) {
 #[test]
 fn engines_on_two_hosts_share_an_encrypted_network() {
     let (bed, engines, subnet) = cluster_with_engines(overlay_hosts(&[1, 1]));
-    let addresses = [0, 1].map(|host| {
+    let servers = [0, 1].map(|host| {
         let name = format!("server-{host}");
         engines[host].container(&name, "web", &[], &FILE_SERVER);
-        engines[host].address_of(&name)
+        (name.clone(), engines[host].address_of(&name))
     });
-    assert_ne!(addresses[0], addresses[1]);
+    assert_ne!(servers[0].1, servers[1].1);
     let offloaded = bed.on(0).show("flows")["ports"].clone();
     assert!(offloaded.as_array().is_some_and(|ports| !ports.is_empty()), "containers get veths");
-    let sum = engines[0].run("exec server-0 sha256sum /bin/busybox");
-    for (from, to) in [(0, 1), (1, 0)] {
-        let script = format!("nc -w 5 {} 80 </dev/null | sha256sum", addresses[to]);
-        let download = ["exec", &format!("server-{from}"), "sh", "-c", &script];
-        wait_until("the containers reach each other", || {
-            engines[from].run(&download).split(' ').next() == sum.split(' ').next()
-        });
-    }
-    assert_ne!(bed.on(0).show("sas")["sas"], serde_json::json!([]), "the hosts have SAs");
+    check_downloads(&engines, &servers);
+    assert_ne!(bed.on(0).show("sas")["sas"], json!([]), "the hosts have SAs");
     // A container with a static address can restart at once.
     let static_ip = ["--ip", &subnet.replace(".0/24", ".200")];
     engines[1].container("fixed", "web", &static_ip, &FILE_SERVER);

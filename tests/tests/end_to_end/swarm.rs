@@ -56,8 +56,8 @@ fn wait_for_tasks(engines: &[Engine; 2]) -> [(String, String); 2] {
     within("each host has a task", CONVERGENCE_TIMEOUT, both_tasks)
 }
 
-/// Checks that every task can download a file from every task.
-fn check_downloads(engines: &[Engine; 2], tasks: &[(String, String); 2]) {
+/// Checks that each engine's container, given with its address, can download a file from both.
+pub(super) fn check_downloads(engines: &[Engine; 2], tasks: &[(String, String); 2]) {
     let sum = Command::new("sha256sum").arg("/bin/busybox").output().unwrap().stdout;
     let sum = String::from_utf8(sum).unwrap();
     for (engine, (task, _)) in engines.iter().zip(tasks) {

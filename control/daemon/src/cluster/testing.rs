@@ -1,6 +1,7 @@
 //! Fixtures for tests that hand views and records directly to a daemon.
 
 use std::net::IpAddr;
+use std::time::{Duration, Instant};
 
 use cluster::ipam::allocator::NetworkDefinition;
 use cluster::raft::view::View;
@@ -69,6 +70,11 @@ impl TestDaemon {
 
     pub(super) fn set_liveness(&mut self, host: u64, liveness: Liveness) {
         self.daemon.follow_cluster([ClusterEvent::Liveness(HostId(host), liveness)]);
+    }
+
+    /// Avoids the hosts that count as unreachable after `delay`.
+    pub(super) fn avoid_unreachable(&mut self, delay: Duration) {
+        self.daemon.cluster.state.avoid_unreachable(&mut self.daemon.local, Instant::now() + delay);
     }
 
     pub(super) fn applied(&self) -> &Model {

@@ -12,6 +12,7 @@ use serde_json::json;
 use super::testing::{FAR, endpoint};
 use crate::Kind;
 use crate::testing::TestDaemon;
+use crate::tests::assert_refused;
 
 impl super::ClusterSync {
     pub(crate) fn set_view_for_test(&mut self, view: View) {
@@ -49,8 +50,7 @@ fn members_become_peers_and_their_endpoints_remotes() {
     assert!(remotes(&node).is_empty());
     node.set_view(node.view(&[1, 2, 3]));
     assert_eq!(peers(&node), ["host-2", "host-3"]);
-    let error = node.daemon.remove(Kind::Peer, "host-2").unwrap_err().to_string();
-    assert!(error.contains("`heddle cluster rm`"), "{error}");
+    assert_refused(node.daemon.remove(Kind::Peer, "host-2"), "`heddle cluster rm`");
     node.set_records(3, records(5000, &[("web", 30), ("own", 9)]));
     let expected = [
         "`db` on `host-2` 10.9.0.21/24",
@@ -101,7 +101,7 @@ fn dead_host_stays_dead_across_hot_restart_until_it_is_alive() {
     let mut node = with_remote_endpoint(&[1, 2]);
     node.set_liveness(2, Liveness::Dead);
     let mut restarted = node.after_hot_restart(FAR);
-    restarted.daemon.cluster.resync(&mut restarted.daemon.local);
+    restarted.resync();
     for (liveness, count) in [(Liveness::Suspect, 0), (Liveness::Alive, 1)] {
         restarted.set_liveness(2, liveness);
         assert_eq!(remotes(&restarted).len(), count);
@@ -110,31 +110,19 @@ fn dead_host_stays_dead_across_hot_restart_until_it_is_alive() {
 
 #[test]
 fn node_info_has_listen_and_advertised_addresses() {
-    let node_addresses = |cluster: &str, advertise: &str| {
-        let underlay = format!("[underlay]\n{advertise}");
-        let node = TestDaemon::new(&format!("{cluster}\n{}", FAR.replace("[underlay]", &underlay)));
+    let nat = "advertise = \"198.51.100.7\"";
+    for (listen, advertise, expected) in [
+        (None, "", "192.0.2.1:7946 192.0.2.1:7946 [192.0.2.1]"),
+        (None, nat, "192.0.2.1:7946 198.51.100.7:7946 [198.51.100.7]"),
+        (Some("192.0.2.1:7000"), nat, "192.0.2.1:7000 198.51.100.7:7000 [198.51.100.7]"),
+        (Some("203.0.113.5"), nat, "203.0.113.5:7946 203.0.113.5:7946 [198.51.100.7]"),
+    ] {
+        let cluster = listen.map(|listen| format!("[cluster]\nlisten = {listen:?}\n"));
+        let tables = format!("{}[underlay]\n{advertise}", cluster.unwrap_or_default());
+        let node = TestDaemon::new(&FAR.replace("[underlay]", &tables));
         let NodeInfo { listen, address, underlay, .. } = node.daemon.introduction().unwrap();
-        assert_eq!(underlay.len(), 1);
-        [listen.to_string(), address.to_string(), underlay[0].to_string()]
-    };
-    let (local, nat) = ("192.0.2.1", "198.51.100.7");
-    let with_default_port = |ip: &str| format!("{ip}:7946");
-    assert_eq!(
-        node_addresses("", ""),
-        [with_default_port(local), with_default_port(local), local.to_owned()]
-    );
-    let advertise = format!("advertise = \"{nat}\"");
-    assert_eq!(
-        node_addresses("", &advertise),
-        [with_default_port(local), with_default_port(nat), nat.to_owned()]
-    );
-    let port = "[cluster]\nlisten = \"192.0.2.1:7000\"";
-    let with_port = [format!("{local}:7000"), format!("{nat}:7000"), nat.to_owned()];
-    assert_eq!(node_addresses(port, &advertise), with_port);
-    let separate_listen = "[cluster]\nlisten = \"203.0.113.5\"";
-    let with_separate_listen =
-        [with_default_port("203.0.113.5"), with_default_port("203.0.113.5"), nat.to_owned()];
-    assert_eq!(node_addresses(separate_listen, &advertise), with_separate_listen);
+        assert_eq!(format!("{listen} {address} {underlay:?}"), expected);
+    }
 }
 
 #[test]
@@ -148,7 +136,7 @@ fn moved_endpoint_is_applied_once_its_old_host_withdraws_it() {
     let endpoint = json!({
         "network": "far", "name": "here", "kind": "memory", "address": "10.9.0.30/24",
     });
-    node.daemon.create(Kind::Endpoint, endpoint).unwrap();
+    node.add(Kind::Endpoint, endpoint);
     node.set_records(2, records(5000, &[("here", 30)]));
     assert_eq!(remotes(&node).len(), 2);
     node.daemon.remove(Kind::Endpoint, "here").unwrap();
@@ -162,12 +150,12 @@ fn removing_a_network_removes_its_cluster_remotes() {
     let network = json!({
         "name": "db", "driver": "overlay", "vni": 6000, "subnets": ["10.9.0.0/24"],
     });
-    node.daemon.create(Kind::Network, network).unwrap();
+    node.add(Kind::Network, network);
     let endpoints = [records(5000, &[("web", 20)]), records(6000, &[("db", 21)])].concat();
     node.set_records(2, endpoints);
     assert_eq!(remotes(&node).len(), 2);
     let endpoint = json!({ "network": "db", "name": "on-it", "kind": "memory" });
-    node.daemon.create(Kind::Endpoint, endpoint).unwrap();
+    node.add(Kind::Endpoint, endpoint);
     let error = node.daemon.remove(Kind::Network, "db").unwrap_err().to_string();
     assert!(error.contains("(on-it)") && remotes(&node).len() == 2, "{error}");
     node.daemon.remove(Kind::Endpoint, "on-it").unwrap();
@@ -199,7 +187,7 @@ fn cluster_network_is_created_locally_for_its_first_endpoint() {
     let unknown_network = json!({ "network": "nowhere", "name": "x", "kind": "memory" });
     assert_eq!(node.daemon.needs(Kind::Endpoint, &unknown_network), None);
 
-    node.daemon.create(Kind::Endpoint, endpoint).unwrap();
+    node.add(Kind::Endpoint, endpoint);
     let network = |node: &TestDaemon| {
         node.applied()
             .networks
@@ -304,7 +292,7 @@ fn records_of_a_rejected_peer_apply_once_it_is_accepted() {
 fn yielded_address_is_replaced_by_a_stable_new_one() {
     let mut node = TestDaemon::new(FAR);
     let endpoint = json!({ "network": "far", "name": "x", "kind": "memory" });
-    node.daemon.create(Kind::Endpoint, endpoint).unwrap();
+    node.add(Kind::Endpoint, endpoint);
     let address = |node: &TestDaemon, name| node.applied().endpoints[name].addresses[0].addr();
     let (old_address, static_address) = (address(&node, "x"), address(&node, "own"));
     node.daemon.switch_mut().inventory.yield_address("far", old_address);
@@ -320,7 +308,7 @@ fn yielded_address_is_replaced_by_a_stable_new_one() {
 fn local_network_with_a_cluster_network_name_stays_local() {
     let mut node = TestDaemon::member_of(&[1, 2], FAR);
     let bridge = json!({ "name": "db", "driver": "bridge", "subnets": ["10.8.0.0/24"] });
-    node.daemon.create(Kind::Network, bridge).unwrap();
+    node.add(Kind::Network, bridge);
     node.set_networks(&[
         ("db", 7000, "10.8.0.0/24"),
         ("far", 7001, "10.7.0.0/24"),
@@ -335,8 +323,10 @@ fn local_network_with_a_cluster_network_name_stays_local() {
     assert!(node.applied().networks.contains_key("db"));
     node.set_networks(&[("app", 7002, "10.6.0.0/24")]);
     let duplicate = json!({ "name": "app", "driver": "bridge" });
-    let error = node.daemon.create(Kind::Network, duplicate).unwrap_err().to_string();
-    assert!(error.contains("network `app` is already defined by the cluster"), "{error}");
+    assert_refused(
+        node.daemon.create(Kind::Network, duplicate),
+        "network `app` is already defined by the cluster",
+    );
 }
 
 #[test]
@@ -358,12 +348,11 @@ fn thousands_of_remote_endpoints_are_added_and_removed_at_once() {
     let count = |node: &TestDaemon| node.applied().remotes.len();
     let per_host = usize::from(ENDPOINTS) - 2;
     assert_eq!(count(&node), 2 * per_host - 1, "this host has the address of one");
-    let is_rejected = |node: &TestDaemon, name: &str| {
-        node.daemon.cluster.topology.rejected_endpoints.contains_key(&(HostId(2), name.to_owned()))
+    let assert_one_rejected = |node: &TestDaemon| {
+        let rejected = node.daemon.cluster.topology.rejected_endpoints.keys();
+        assert!(rejected.eq([&(HostId(2), "web-9".to_owned())]));
     };
-    assert!(
-        is_rejected(&node, "web-9") && node.daemon.cluster.topology.rejected_endpoints.len() == 1
-    );
+    assert_one_rejected(&node);
     node.set_liveness(3, Liveness::Dead);
     assert_eq!(count(&node), per_host - 1);
     node.daemon.follow_cluster([ClusterEvent::Liveness(HostId(3), Liveness::Alive), event(2, 9)]);
@@ -385,9 +374,7 @@ fn thousands_of_remote_endpoints_are_added_and_removed_at_once() {
     println!("figure: many changes take {bulk_time:.2?}, and one alone {single_time:.2?}");
     assert!(single_time < bulk_time / 4, "a single change must not need a full plan");
     // Only planning detects the conflict with the local endpoint.
-    assert!(
-        is_rejected(&node, "web-9") && node.daemon.cluster.topology.rejected_endpoints.len() == 1
-    );
+    assert_one_rejected(&node);
 }
 
 #[test]

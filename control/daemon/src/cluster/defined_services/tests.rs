@@ -1,6 +1,6 @@
 //! Tests of the cluster's services, with a daemon that is handed views and records directly.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use cluster::Liveness;
@@ -104,7 +104,7 @@ fn dead_host_backends_have_zero_weight_until_grace_period_ends() {
         assert_eq!((remotes(&node), actual_weight), (count, weight));
     }
     node.daemon.cluster.expire_grace(&node.daemon.local, Instant::now() + GRACE_PERIOD);
-    node.daemon.cluster.state.avoid_unreachable(&mut node.daemon.local, Instant::now());
+    node.avoid_unreachable(Duration::ZERO);
     let model = node.applied();
     let weights = model.weighted_backends(&model.services["web"]).map(|(.., weight)| weight);
     assert_eq!(weights.collect::<Vec<_>>(), [0], "until the remote is removed");
@@ -132,7 +132,7 @@ fn new_task_does_not_inherit_draining_from_reused_address() {
 fn handover_to_cluster_keeps_service_and_its_record() {
     let mut node = TestDaemon::new(FAR);
     apply_view(&mut node, &[]);
-    node.daemon.create(Kind::Service, body(&[(9, "active")])).unwrap();
+    node.add(Kind::Service, body(&[(9, "active")]));
     let Some(CatalogChange::PutService { service, .. }) = node.daemon.service_handover("web")
     else {
         panic!("the service was not handed over");

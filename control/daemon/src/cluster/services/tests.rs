@@ -19,6 +19,7 @@ use crate::cluster::hosts::{GRACE_PERIOD, SUSPICION_DELAY};
 use crate::cluster::local_records::PublishedRecords;
 use crate::cluster::testing::{FAR, endpoint};
 use crate::testing::TestDaemon;
+use crate::tests::assert_refused;
 
 /// The configuration of a host with an endpoint `web-NUMBER` at 10.9.0.NUMBER0.
 fn file(number: u8) -> String {
@@ -104,10 +105,6 @@ fn exclusion(node: &TestDaemon, service: &str, host: u8) -> String {
         .clone()
 }
 
-fn error_text<T: std::fmt::Debug>(result: Result<T, Error>) -> String {
-    result.unwrap_err().to_string()
-}
-
 #[test]
 fn service_is_replicated_to_all_hosts_and_owned_by_one() {
     let [mut first, mut second] = [1, 2].map(host);
@@ -116,7 +113,7 @@ fn service_is_replicated_to_all_hosts_and_owned_by_one() {
         "backends": [{ "endpoint": "web-1" }, { "endpoint": "web-2", "weight": 2 }],
         "health": { "check": "tcp" },
     });
-    first.daemon.create(Kind::Service, service.clone()).unwrap();
+    first.add(Kind::Service, service.clone());
     let vip = first.applied().services["frontend"].vips[0];
     replicate(&mut second, 1, &first);
     replicate(&mut first, 2, &second);
@@ -126,18 +123,17 @@ fn service_is_replicated_to_all_hosts_and_owned_by_one() {
     assert_eq!((&inspected["origin"], &inspected["host"]), (&json!("cluster"), &json!("host-1")));
 
     // Other hosts can neither change the service nor store it.
-    for message in [
-        error_text(second.daemon.create(Kind::Service, service)),
-        error_text(second.daemon.update(Kind::Service, "frontend", json!({ "drain": "5s" }))),
-        error_text(second.daemon.remove(Kind::Service, "frontend")),
-    ] {
-        assert!(message.contains("belongs to host `host-1`"), "{message}");
-    }
+    let (daemon, reason) = (&mut second.daemon, "belongs to host `host-1`");
+    assert_refused(daemon.create(Kind::Service, service), reason);
+    assert_refused(daemon.update(Kind::Service, "frontend", json!({ "drain": "5s" })), reason);
+    assert_refused(daemon.remove(Kind::Service, "frontend"), reason);
     let endpoint = json!({ "name": "x", "network": "far", "kind": "memory", "address": vip });
-    let error = error_text(second.daemon.create(Kind::Endpoint, endpoint));
-    assert!(error.contains("service `frontend` of host `host-1`"), "{error}");
+    assert_refused(
+        second.daemon.create(Kind::Endpoint, endpoint),
+        "service `frontend` of host `host-1`",
+    );
     let draining = json!({ "backends": { "web-1": { "state": "draining" } } });
-    first.daemon.update(Kind::Service, "frontend", draining).unwrap();
+    first.patch(Kind::Service, "frontend", draining);
     replicate(&mut second, 1, &first);
     assert_eq!(backends(&second), ["0 10.9.0.10", "2 10.9.0.20"]);
     let stored = second.stored_state();
@@ -160,13 +156,13 @@ fn hot_restart_keeps_remote_services_unless_the_file_conflicts() {
     let service = json!({
         "name": "frontend", "network": "far", "ports": [{ "target": 80, "published": 8080 }],
     });
-    first.daemon.create(Kind::Service, service).unwrap();
+    first.add(Kind::Service, service);
     replicate(&mut second, 1, &first);
     let remotes = |node: &TestDaemon| node.applied().remotes.len();
     let mut restarted = second.after_hot_restart(&file(2));
     for _ in 0..2 {
         assert_eq!((services(&restarted), remotes(&restarted)), (services(&second), 1));
-        restarted.daemon.cluster.resync(&mut restarted.daemon.local);
+        restarted.resync();
     }
     let file_service = "[[service]]\nname = \"frontend\"\nnetwork = \"far\"\nvip = \"10.9.0.77\"\n\
                ports = [{ target = 80 }]\n";
@@ -174,7 +170,7 @@ fn hot_restart_keeps_remote_services_unless_the_file_conflicts() {
     for _ in 0..2 {
         assert_eq!(services(&restarted), ["frontend here 10.9.0.77"]);
         assert_eq!(remotes(&restarted), 1);
-        restarted.daemon.cluster.resync(&mut restarted.daemon.local);
+        restarted.resync();
     }
     assert_eq!(services(&restarted), ["frontend here 10.9.0.77"]);
 }
@@ -186,7 +182,7 @@ fn backend_failing_on_its_host_is_removed_on_all_hosts() {
         "name": "frontend", "network": "far", "ports": [{ "target": 80 }], "vip": "10.9.0.200",
         "backends": [{ "endpoint": "web-1" }, { "endpoint": "web-2" }], "health": { "check": "tcp" },
     });
-    first.daemon.create(Kind::Service, service).unwrap();
+    first.add(Kind::Service, service);
     replicate(&mut second, 1, &first);
     replicate(&mut first, 2, &second);
     let report_health = |node: &mut TestDaemon, backend: &str, is_up: bool| {
@@ -203,7 +199,7 @@ fn backend_failing_on_its_host_is_removed_on_all_hosts() {
         first.daemon.switch().backend_health(service, &web_2, service.standings[1]).unwrap();
     assert_eq!(health.to_string(), "down (reported by host-2)");
     // An unrelated update keeps the health check result.
-    first.daemon.update(Kind::Service, "frontend", json!({ "drain": "5s" })).unwrap();
+    first.patch(Kind::Service, "frontend", json!({ "drain": "5s" }));
     assert_eq!(backends(&first).len(), 1);
     // A host's report about another host's backend is ignored.
     let forged =
@@ -252,10 +248,7 @@ fn file_service_keeps_dead_host_backends_for_the_grace_period() {
 fn lasting_suspect_host_is_avoided_while_other_backends_exist() {
     let [mut first, _] = with_service_in_file();
     let settle = |node: &mut TestDaemon| {
-        node.daemon
-            .cluster
-            .state
-            .avoid_unreachable(&mut node.daemon.local, Instant::now() + SUSPICION_DELAY);
+        node.avoid_unreachable(SUSPICION_DELAY);
         backends(node)
     };
     first.set_liveness(2, Liveness::Suspect);
@@ -379,7 +372,7 @@ fn invalid_remote_services_are_excluded_and_unknown_keys_ignored() {
     // Removing a network removes its remote services.
     let network =
         json!({ "name": "db", "driver": "overlay", "vni": 6000, "subnets": ["10.9.0.0/24"] });
-    node.daemon.create(Kind::Network, network).unwrap();
+    node.add(Kind::Network, network);
     advertise_in(&mut node, 6000, 2, &[body("db", 200, 8080)]);
     assert_eq!(services(&node), ["db host-2 10.9.0.200"]);
     node.daemon.remove(Kind::Network, "db").unwrap();
@@ -407,7 +400,7 @@ fn remote_port_range_excludes_overlapping_services() {
 fn many_remote_services_are_added_and_removed_at_once() {
     let mut node = host(1);
     let endpoint = json!({ "name": "x", "network": "far", "kind": "memory" });
-    node.daemon.create(Kind::Endpoint, endpoint).unwrap();
+    node.add(Kind::Endpoint, endpoint);
     let allocated = node.applied().endpoints["x"].addresses[0].addr();
     let services_with = |extra: Value| {
         let bodies = (0..67)
@@ -505,7 +498,7 @@ proptest! {
             (0..2).for_each(|_| node.daemon.cluster.apply_records(&mut node.daemon.local));
             published_records(&node);
             let old_model = node.applied().clone();
-            node.daemon.cluster.resync(&mut node.daemon.local);
+            node.resync();
             prop_assert_eq!(Model::diff(&old_model, node.applied()), []);
             let switch = node.daemon.switch();
             let compiled = compile_all(node.applied(), switch.ways(), SEED);
@@ -553,7 +546,7 @@ fn allocation_counts(count: u16) -> [u64; 4] {
     let mut published = PublishedRecords::default();
     published.update(node.applied(), &Default::default());
     let body = json!({ "network": "far", "name": "new", "kind": "memory" });
-    node.daemon.create(Kind::Endpoint, body).unwrap();
+    node.add(Kind::Endpoint, body);
     [
         remote,
         backend,
