@@ -80,25 +80,16 @@ impl Daemon {
     /// Applies a merge patch (RFC 7396), in which `null` resets a key to its default. A service's
     /// `backends` may also be a table of patches for single backends.
     /// Except after [`Error::Switch`], an error means that nothing was changed.
-    pub fn update(&mut self, kind: Kind, name: &str, mut patch: Value) -> Result<(), Error> {
+    pub fn update(&mut self, kind: Kind, name: &str, patch: Value) -> Result<(), Error> {
         if kind == Kind::Network && self.cluster.shared().owns_network(self.local.model(), name) {
             return Err(Error::SharedNetwork(name.to_owned()));
         }
         let mut body = self.editable_body(kind, name)?.clone();
-        if kind == Kind::Service {
-            backends::patch(&mut body, &mut patch)
-                .map_err(|backend| Error::NoBackend { service: name.to_owned(), backend })?;
-        }
-        merge(&mut body, patch);
-        kind.check(&mut body)?;
+        kind.patch(&mut body, patch)?;
         if kind == Kind::Service {
             self.cluster.shared().allocate_vip(&self.local, &mut body)?;
         }
         let object = kind.stored(body);
-        if object.name() != name {
-            let found = format!("`{}`", object.name());
-            return Err(Error::Renamed { kind, name: name.to_owned(), found });
-        }
         check_ports(self.local.model(), &object)?;
         self.local.set_object(&mut self.cluster.state, kind, name, Some(object))?;
         tracing::info!(%kind, name, "changed");
@@ -160,6 +151,21 @@ impl Daemon {
 }
 
 impl Kind {
+    /// Applies a merge patch to an object's body, and [checks](Self::check) the result.
+    pub(crate) fn patch(self, body: &mut Value, mut patch: Value) -> Result<(), Error> {
+        let name = body["name"].as_str().unwrap_or_default().to_owned();
+        if self == Self::Service {
+            backends::patch(body, &mut patch)
+                .map_err(|backend| Error::NoBackend { service: name.clone(), backend })?;
+        }
+        merge(body, patch);
+        self.check(body)?;
+        match body["name"].as_str().unwrap_or_default() {
+            new if new == name => Ok(()),
+            new => Err(Error::Renamed { kind: self, name, found: format!("`{new}`") }),
+        }
+    }
+
     /// Validates a body without regard to other objects, and reports all of its errors. Unknown keys of
     /// peers, remotes and services get a warning, because earlier versions accepted them. They are
     /// removed, so that a request cannot store what only the daemon may, such as a service's owner.

@@ -155,7 +155,8 @@ impl LocalState {
         objects: &ObjectMap,
     ) -> Option<BTreeSet<String>> {
         StaticSa::load(config, self.switch.cores().len()).ok()?;
-        let next = self.plan_config(cluster, config, routings, objects).ok()?.plan.next;
+        let objects = objects.values().cloned().collect();
+        let next = self.plan_all(cluster, Some((config, routings)), objects).ok()?.plan.next;
         let names = self.model().services.keys();
         Some(names.filter(|name| !next.model().services.contains_key(*name)).cloned().collect())
     }
@@ -169,7 +170,8 @@ impl LocalState {
         objects: ObjectMap,
     ) -> Result<(Vec<Change>, Vec<Skipped>), Error> {
         let static_sas = StaticSa::load(&config, self.switch.cores().len())?;
-        let full_plan = self.plan_config(cluster, &config, &routings, &objects)?;
+        let list = objects.values().cloned().collect();
+        let full_plan = self.plan_all(cluster, Some((&config, &routings)), list)?;
         let changes = full_plan.plan.changes.clone();
         let old_static_sas = std::mem::replace(&mut self.switch.manual, static_sas);
         self.switch.host_network.settings = config.outside.clone();

@@ -96,21 +96,15 @@ impl ClusterState {
                 if self.is_addressed_by_swarm(&port) {
                     return None;
                 }
-                let needs_allocation = port.takes_more();
-                (
-                    port.network,
-                    port.addresses.iter().map(|a| a.ip).collect::<Vec<_>>(),
-                    needs_allocation,
-                )
+                let addresses = Vec::from_iter(port.addresses.iter().map(|address| address.ip));
+                (port.network.clone(), addresses, port.takes_more())
             }
             Kind::Service => {
                 let service = config::Service::from_json(body.clone()).ok()?;
-                if let Some(request) = self
-                    .shared
-                    .missing_port_grants(local.model(), &service, &self.thread.held().ports)
-                    .next()
-                {
-                    return Some(request);
+                let held = self.thread.held().ports;
+                let grant = self.shared.missing_port_grants(local.model(), &service, &held).next();
+                if grant.is_some() {
+                    return grant;
                 }
                 let (needs_allocation, mut vips) = (service.is_allocated(), service.vips);
                 let old = self.shared.catalog.services.get(&service.name);
@@ -122,12 +116,8 @@ impl ClusterState {
         };
         let definition = self.shared.shared_network(local.model(), &network)?;
         let (ipam, blocks) = (local.switch().inventory.ipam(), self.address_blocks());
-        local_pool::missing(
-            ipam,
-            (definition, &blocks),
-            (&static_addresses, needs_allocation),
-            since_epoch(),
-        )
+        let request = (&*static_addresses, needs_allocation);
+        local_pool::missing(ipam, (definition, &blocks), request, since_epoch())
     }
 
     pub(crate) fn begin_request(&self) -> PendingGrant {
@@ -213,119 +203,112 @@ impl AllocationRequests {
         request: AllocRequest,
         denied: &GrantError,
     ) {
-        match (&request, denied) {
+        let warning = match (&request, denied) {
             // Another host has created the network first, which is equivalent.
-            (AllocRequest::CreateNetwork { .. }, GrantError::Refused(AllocError::Exists(_))) => {}
+            (AllocRequest::CreateNetwork { .. }, GrantError::Refused(AllocError::Exists(_))) => {
+                None
+            }
             // The port went to the cluster with its service.
             (AllocRequest::Unpublish { .. }, GrantError::Refused(AllocError::NotHeld)) => return,
             (
                 AllocRequest::Claim { network, address },
                 GrantError::Refused(refusal @ AllocError::Taken { .. }),
             ) if is_auto_allocated(local.model(), network, *address) => {
-                tracing::warn!(
-                    "address conflict, choosing another address: {}",
-                    state.shared.refusal_message(refusal)
-                );
+                let reason = state.shared.refusal_message(refusal);
+                tracing::warn!("address conflict, choosing another address: {reason}");
                 local.switch_mut().inventory.yield_address(network, *address);
-                if let Err(error) = local.replan(state) {
-                    state
-                        .warnings
-                        .warn(format!("no address is available to replace {address}: {error}"));
-                }
+                let error = local.replan(state).err();
+                error.map(|error| format!("no address is available to replace {address}: {error}"))
             }
             (_, GrantError::Refused(refusal)) => {
                 let reason = state.shared.refusal_message(refusal);
-                state
-                    .warnings
-                    .warn(format!("managers refused an allocation that this host needs: {reason}"));
+                Some(format!("managers refused an allocation that this host needs: {reason}"))
             }
             (_, GrantError::Unanswered(reason)) => {
-                state
-                    .warnings
-                    .warn(format!("an allocation that this host needs is still pending: {reason}"));
+                Some(format!("an allocation that this host needs is still pending: {reason}"))
             }
-        }
+        };
+        warning.into_iter().for_each(|text| state.warnings.warn(text));
         self.refused.push((request, Instant::now()));
     }
 
     /// The allocation and release requests to send, except those that were refused recently.
     fn requests(&mut self, local: &LocalState, state: &mut ClusterState) -> Vec<AllocRequest> {
+        let (mut requests, mut idle) = state.network_requests(local);
+        requests.extend(state.port_requests(local.model()));
+        self.refused.retain(|(_, since)| since.elapsed() < REFUSAL_RETRY_INTERVAL);
+        let is_new = |request: &AllocRequest| self.refused.iter().all(|(old, _)| old != request);
+        requests.retain(is_new);
+        idle.retain(|block| !state.releases.is_awaited() && is_new(&release_request(block)));
+        requests.extend(idle.into_iter().map(|block| state.release_block(block)));
+        requests
+    }
+}
+
+impl ClusterState {
+    /// The requests for the overlays and addresses that this host uses, and its idle address blocks.
+    fn network_requests(&mut self, local: &LocalState) -> (Vec<AllocRequest>, Vec<AddressBlock>) {
+        let (model, ipam) = (local.model(), local.switch().inventory.ipam());
+        let (mut requests, mut idle) = (Vec::new(), Vec::new());
         let mut blocks: BTreeMap<String, Vec<AddressBlock>> = BTreeMap::new();
-        for block in state.address_blocks() {
+        for block in self.address_blocks() {
             blocks.entry(block.network.clone()).or_default().push(block);
         }
-        let model = local.model();
-        let (mut requests, mut idle, mut mismatched) = (Vec::new(), Vec::new(), Vec::new());
         for network in model.networks.values().filter(|n| n.spec.driver == Driver::Overlay) {
-            let network_blocks = blocks.remove(&network.spec.name).unwrap_or_default();
-            if state.shared.shared_network(local.model(), &network.spec.name).is_some() {
-                let ipam = local.switch().inventory.ipam();
+            let name = &network.spec.name;
+            let blocks = blocks.remove(name).unwrap_or_default();
+            if self.shared.network_definition(name).is_none() {
+                requests.push(create_request(&network.spec, model.routing(name), true));
+            } else if self.shared.shared_network(model, name).is_none() {
+                self.warnings.warn(format!(
+                    "the cluster has a network `{name}` with different subnets: this host's network of \
+                     that name stays local"
+                ));
+                idle.extend(blocks);
+            } else if !self.shared.is_needed(model, network) {
+                idle.extend(blocks);
+            } else {
                 // A block would collide with the addresses that a swarm gives to other hosts.
-                let may_lease = network_blocks.iter().any(|block| block.first != block.last)
-                    || allocates_in(model, &network.spec.name);
-                let (mut missing, surplus) = if state.shared.is_needed(local.model(), network) {
-                    local_pool::rebalance(ipam, &network.spec.name, &network_blocks, since_epoch())
-                } else {
-                    (Vec::new(), network_blocks)
-                };
-                missing.retain(|request| match request {
+                let may_lease = blocks.iter().any(|block| block.first != block.last)
+                    || allocates_in(model, name);
+                let (missing, surplus) = local_pool::rebalance(ipam, name, &blocks, since_epoch());
+                requests.extend(missing.into_iter().filter(|request| match request {
                     AllocRequest::Lease { .. } => may_lease,
                     AllocRequest::Claim { address, .. } => {
                         let owner =
                             model.resident(network.id, &BackendTarget::Address(*address, None));
                         let endpoint = owner.and_then(|owner| owner.endpoint);
-                        !endpoint
-                            .is_some_and(|endpoint| state.is_addressed_by_swarm(&endpoint.spec))
+                        !endpoint.is_some_and(|endpoint| self.is_addressed_by_swarm(&endpoint.spec))
                     }
                     _ => true,
-                });
-                requests.extend(missing);
+                }));
                 idle.extend(surplus);
-            } else if state.shared.network_definition(&network.spec.name).is_none() {
-                requests.push(create_request(
-                    &network.spec,
-                    model.routing(&network.spec.name),
-                    true,
-                ));
-            } else {
-                mismatched.push(network.spec.name.clone());
-                idle.extend(network_blocks);
             }
         }
-        let is_awaited = state.releases.is_awaited();
-        let held = state.thread.held().ports;
-        let (mut ports, mut unpublished) = (held.clone(), Vec::new());
+        idle.extend(blocks.into_values().flatten());
+        (requests, idle)
+    }
+
+    /// The requests for this host's published ports. Releases go first, because another service may
+    /// need a released port.
+    fn port_requests(&self, model: &Model) -> Vec<AllocRequest> {
+        let held = self.thread.held().ports;
+        // A port may have been granted for a service that is about to be created.
+        let mut unused = if self.releases.is_awaited() { Vec::new() } else { held.clone() };
+        let mut missing = Vec::new();
         for service in model.services.values().filter_map(|service| resolved_spec(service)) {
-            unpublished.extend(state.shared.missing_port_grants(local.model(), &service, &held));
-            let in_use =
-                to_allocate(&service).filter_map(|(protocol, port)| Some((protocol, port?)));
-            let in_use: Vec<_> = in_use.collect();
-            ports.retain(|grant| {
-                grant.service != service.name || !in_use.contains(&(grant.protocol, grant.port))
+            missing.extend(self.shared.missing_port_grants(model, &service, &held));
+            unused.retain(|grant| {
+                grant.service != service.name
+                    || to_allocate(&service).all(|port| port != (grant.protocol, Some(grant.port)))
             });
         }
-        // A port may have been granted for a service that is about to be created.
-        ports.retain(|_| !is_awaited);
-        // Releases go first, because another service may need a released port.
-        requests.extend(ports.into_iter().map(|PortGrant { protocol, port, service, .. }| {
-            AllocRequest::Unpublish { protocol, port, service }
-        }));
-        requests.extend(unpublished);
-        idle.extend(blocks.into_values().flatten());
-        for name in mismatched {
-            state.warnings.warn(format!(
-                "the cluster has a network `{name}` with different subnets: this host's network of \
-                 that name stays local"
-            ));
-        }
-        let refused = &mut self.refused;
-        refused.retain(|(_, since)| since.elapsed() < REFUSAL_RETRY_INTERVAL);
-        let is_new =
-            |request: &AllocRequest| !refused.iter().any(|(refused, _)| refused == request);
-        requests.retain(is_new);
-        idle.retain(|block| !is_awaited && is_new(&release_request(block)));
-        requests.extend(idle.into_iter().map(|block| state.release_block(block)));
-        requests
+        let release = |PortGrant { protocol, port, service, .. }| AllocRequest::Unpublish {
+            protocol,
+            port,
+            service,
+        };
+        unused.into_iter().map(release).chain(missing).collect()
     }
 }
 

@@ -16,9 +16,8 @@ use super::catalog::{CLUSTER_OWNER, DefinedService};
 use super::ingress_ports::to_allocate;
 use super::services::{RemoteServices, resolved_spec, storage_key};
 use super::state::{ClusterState, SharedState};
-use crate::merge_patch::merge;
 use crate::reconcile::LocalState;
-use crate::{Error, Kind, backends};
+use crate::{Error, Kind};
 
 impl SharedState {
     pub(crate) fn service_handover(&self, local: &LocalState, name: &str) -> Option<CatalogChange> {
@@ -42,15 +41,8 @@ impl SharedState {
         patch: &Value,
     ) -> Result<Option<Value>, Error> {
         let Some(defined) = self.defined_service(model, name) else { return Ok(None) };
-        let (mut body, mut patch, kind) = (defined.body(), patch.clone(), Kind::Service);
-        backends::patch(&mut body, &mut patch)
-            .map_err(|backend| Error::NoBackend { service: name.to_owned(), backend })?;
-        merge(&mut body, patch);
-        kind.check(&mut body)?;
-        match body["name"].as_str().unwrap_or_default() {
-            same if same == name => Ok(Some(body)),
-            new => Err(Error::Renamed { kind, name: name.to_owned(), found: format!("`{new}`") }),
-        }
+        let mut body = defined.body();
+        Kind::Service.patch(&mut body, patch.clone()).map(|()| Some(body))
     }
 
     pub(crate) fn service_removal(&self, model: &Model, name: &str) -> Option<CatalogChange> {
@@ -86,18 +78,12 @@ impl ClusterSync {
         let spec = parse(&body)?;
         crate::port_conflicts::check_ports(local.model(), &Stored::Service(body.clone()))?;
         let mut service = definition(&spec, &body);
-        service.swarm = self
-            .state
-            .shared
-            .defined_service(local.model(), &spec.name)
-            .and_then(|old| old.definition.swarm.clone());
+        let old = self.state.shared.defined_service(local.model(), &spec.name);
+        service.swarm = old.and_then(|old| old.definition.swarm.clone());
         let cluster_spec = config::Service { host: Some(CLUSTER_OWNER.to_owned()), ..spec };
-        local.check_plan(
-            &self.state,
-            Kind::Service,
-            &storage_key(&cluster_spec.name),
-            Stored::Service(cluster_spec.to_json()),
-        )?;
+        let (key, object) =
+            (storage_key(&cluster_spec.name), Stored::Service(cluster_spec.to_json()));
+        local.check_plan(&self.state, Kind::Service, &key, object)?;
         Ok(CatalogChange::PutService { service, expected })
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use cluster::HostId;
-use cluster::records::EndpointRecord;
+use cluster::records::{EndpointRecord, Records};
 use model::{Desired, Model, Origin, PlanError, Stored};
 use serde_json::{Value, json};
 
@@ -146,20 +146,12 @@ impl Topology {
         state: &ClusterState,
         host: HostId,
     ) -> BTreeSet<EndpointKey> {
-        let advertised = state
-            .hosts
-            .records
-            .get(&host)
-            .into_iter()
-            .flat_map(|advertised| advertised.endpoints());
+        let advertised = state.hosts.records.get(&host).into_iter().flat_map(Records::endpoints);
         let applied = remotes_of(local, host).into_keys();
         let applied =
             applied.filter_map(|key| Some(key.split_once(CLUSTER_KEY_SEPARATOR)?.1.to_owned()));
-        advertised
-            .map(|record| record.name.clone())
-            .chain(applied)
-            .map(|name| (host, name))
-            .collect()
+        let names = advertised.map(|record| record.name.clone()).chain(applied);
+        names.map(|name| (host, name)).collect()
     }
 
     /// Queues all endpoints of these hosts to be applied again.

@@ -83,9 +83,8 @@ impl PublishedRecords {
         }
         for (id, old, new) in data.changes(&self.data) {
             old.and_then(|old| data_record(model, id, old)).inspect(|old| records.remove(old));
-            new.and_then(|new| data_record(model, id, new))
-                .into_iter()
-                .for_each(|new| records.put(new));
+            let new = new.and_then(|new| data_record(model, id, new));
+            new.into_iter().for_each(|new| records.put(new));
         }
         self.data = data.clone();
         let Model { networks, endpoints, services, .. } = model.clone();

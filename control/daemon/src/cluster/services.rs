@@ -342,12 +342,8 @@ impl RemoteServices {
         service: config::Service,
     ) -> Result<(), Error> {
         if self.applied.get(&service.name) != Some(&service) {
-            local.set_object(
-                state,
-                Kind::Service,
-                &storage_key(&service.name),
-                Some(Stored::Service(service.to_json())),
-            )?;
+            let object = Some(Stored::Service(service.to_json()));
+            local.set_object(state, Kind::Service, &storage_key(&service.name), object)?;
             self.applied.insert(service.name.clone(), service);
         }
         Ok(())

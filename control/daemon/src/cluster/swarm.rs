@@ -70,9 +70,8 @@ impl SharedState {
                 && !submitted.services.contains_key(name)
             {
                 let (name, expected) = (name.clone(), old.definition.revision);
-                result
-                    .changes
-                    .push((name.clone(), CatalogChange::RemoveService { name, expected }));
+                let removal = CatalogChange::RemoveService { name: name.clone(), expected };
+                result.changes.push((name, removal));
             }
         }
         for (name, service) in &submitted.services {

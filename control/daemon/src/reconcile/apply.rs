@@ -10,7 +10,7 @@ use model::{Change, Desired, DrainRecord, Origin, Plan, Skipped, Stored, ipam};
 use switch::SwitchError;
 use switch::plane::site;
 
-use super::{ClusterHooks, LocalState, ObjectMap};
+use super::{ClusterHooks, LocalState};
 use crate::{Error, kind};
 
 /// A plan of all objects, with their uniqueness index and the objects that it leaves out.
@@ -26,26 +26,15 @@ impl LocalState {
         self.write(&records, Vec::new())
     }
 
-    /// Plans the current file and `objects`. Only objects that are already skipped may be skipped.
+    /// Plans a file, by default the current one, and `objects`. Only objects that are already
+    /// skipped may be skipped.
     pub(super) fn plan_all(
         &self,
         cluster: &impl ClusterHooks,
+        file: Option<(&Config, &Routings)>,
         objects: Vec<Stored>,
     ) -> Result<FullPlan, Error> {
-        self.plan_with(cluster, &self.config, &self.routings, objects, |object| {
-            self.is_unplaced(object)
-        })
-    }
-
-    /// As [`plan_all`](Self::plan_all), with another file.
-    pub(super) fn plan_config(
-        &self,
-        cluster: &impl ClusterHooks,
-        config: &Config,
-        routings: &Routings,
-        objects: &ObjectMap,
-    ) -> Result<FullPlan, Error> {
-        let objects = objects.values().cloned().collect();
+        let (config, routings) = file.unwrap_or((&self.config, &self.routings));
         self.plan_with(cluster, config, routings, objects, |object| self.is_unplaced(object))
     }
 

@@ -78,7 +78,7 @@ impl LocalState {
         edits: &[Edit],
     ) -> Result<(), Error> {
         let FullPlan { plan, validator, skipped } =
-            self.plan_all(cluster, objects.values().cloned().collect())?;
+            self.plan_all(cluster, None, objects.values().cloned().collect())?;
         self.commit(cluster, plan, edits)?;
         (self.objects, self.validator, self.skipped) = (objects, validator, skipped);
         Ok(())
@@ -130,8 +130,11 @@ impl LocalState {
         let remaining =
             self.objects.iter().filter(|(other, _)| (other.0, &*other.1) != (kind, key));
         // The new object comes last, so that it loses any conflict.
-        let full = self
-            .plan_all(cluster, remaining.map(|(_, object)| object.clone()).chain(new).collect())?;
+        let full = self.plan_all(
+            cluster,
+            None,
+            remaining.map(|(_, object)| object.clone()).chain(new).collect(),
+        )?;
         full.skipped.iter().find_map(|skipped| self.new_conflict(skipped)).map_or(Ok(full), Err)
     }
 

@@ -6,6 +6,7 @@ use std::ops::Range;
 use client::objects::{Endpoint, EndpointKind, EndpointSpec, HostPort, Port, PortState};
 use config::service::{HostPorts, PortRange};
 use ipnet::IpNet;
+use serde_json::json;
 
 use super::driver::{Driver, NAME_PREFIX, device_name, object_name};
 use super::error::{DriverError, Result};
@@ -44,8 +45,12 @@ impl Driver {
                 }
                 // An older daemon lacks the request, and claims the addresses in its cluster.
                 if self.scope == Scope::Swarm
-                    && let Err(error) =
-                        swarm_api::report_network(self.api().await, &entry.name).await
+                    && let Err(error) = swarm_api::report(
+                        self.api().await,
+                        "network",
+                        &json!({ "name": entry.name }),
+                    )
+                    .await
                 {
                     tracing::debug!(%error, "cannot report a swarm network");
                 }

@@ -11,9 +11,10 @@ use std::net::IpAddr;
 
 use client::objects::ClusterRole;
 use client::{AsyncClient, Error};
+use serde_json::json;
 
 use super::engine_objects::{Manager, Node};
-use super::swarm_api::{self, Member, SwarmObject};
+use super::swarm_api::{self, Member, SwarmObject, administer, report};
 
 #[derive(Debug, PartialEq)]
 pub(super) enum Action<'m> {
@@ -26,24 +27,24 @@ pub(super) enum Action<'m> {
 
 impl Action<'_> {
     pub(super) async fn apply(&self, client: &AsyncClient) -> Result<(), Error> {
-        let (member, change) = match self {
-            Self::Bind(member, node) => return swarm_api::bind(client, member.host, node).await,
-            Self::Promote(member, _) => {
-                swarm_api::set_role(client, &member.name, ClusterRole::Manager).await?;
-                (member, "promoted")
+        let (member, role, change) = match self {
+            Self::Bind(member, node) => {
+                return report(client, "nodes", &json!({ "host": member.host, "node": node }))
+                    .await;
             }
-            Self::Demote(member) => {
-                swarm_api::set_role(client, &member.name, ClusterRole::Worker).await?;
-                (member, "demoted")
-            }
-            Self::Remove(member) => {
-                // The node may have kept a token. The removal comes last, so a failure repeats both.
-                swarm_api::rotate_token(client, ClusterRole::Worker).await?;
-                swarm_api::rotate_token(client, ClusterRole::Manager).await?;
-                swarm_api::remove(client, &member.name).await?;
-                (member, "removed")
-            }
+            Self::Promote(member, _) => (member, Some(ClusterRole::Manager), "promoted"),
+            Self::Demote(member) => (member, Some(ClusterRole::Worker), "demoted"),
+            Self::Remove(member) => (member, None, "removed"),
         };
+        if let Some(role) = role {
+            administer(client, "appoint", &json!({ "host": member.name, "role": role })).await?;
+        } else {
+            // The node may have kept a token. The removal comes last, so a failure repeats both.
+            for role in [ClusterRole::Worker, ClusterRole::Manager] {
+                administer(client, "token", &json!({ "role": role, "rotate": true })).await?;
+            }
+            administer(client, "dismiss", &json!({ "host": member.name })).await?;
+        }
         tracing::info!(name = member.name, "cluster host {change}, as in the swarm");
         Ok(())
     }
@@ -57,13 +58,15 @@ pub(super) async fn leave(client: &AsyncClient) -> Result<(), Error> {
     };
     // A manager keeps voting until the others have agreed to its removal.
     if this_host.role == ClusterRole::Manager {
-        let is_removed = swarm_api::remove(client, &this_host.name).await.is_ok();
+        let is_removed =
+            administer(client, "dismiss", &json!({ "host": this_host.name })).await.is_ok();
         // Hosts outside the swarm may depend on it.
         if is_removed || status.members.iter().any(|member| member.node.is_none()) {
             return Ok(());
         }
     }
-    swarm_api::leave(client).await?;
+    // With `force`, it leaves also if no manager responds.
+    administer(client, "leave", &json!({ "force": true })).await?;
     tracing::info!("left the cluster of the swarm");
     Ok(())
 }
@@ -176,7 +179,7 @@ fn has_name(member: &Member, node: &Node) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json};
+    use serde_json::from_value;
 
     use super::*;
 

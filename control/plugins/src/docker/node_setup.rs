@@ -264,7 +264,7 @@ impl NodeSetup {
                     self.quorum_lost_polls = quorum_lost_polls + 1;
                     return Ok(());
                 }
-                match swarm_api::recover(client).await {
+                match swarm_api::administer(client, "recover", &json!({})).await {
                     Ok(()) => {
                         tracing::warn!(
                             "recovered the cluster: the swarm has dropped its lost managers"
@@ -389,11 +389,8 @@ impl LocalApis {
             let Ok((stream, _)) = listener.accept().await else { continue };
             while clients.try_join_next().is_some() {}
             if clients.len() < MAX_CLIENTS {
-                clients.spawn_local(Rc::clone(&self).respond(
-                    stream,
-                    Rc::clone(&root),
-                    fingerprint,
-                ));
+                let (apis, root) = (Rc::clone(&self), Rc::clone(&root));
+                clients.spawn_local(apis.respond(stream, root, fingerprint));
             }
         }
     }

@@ -7,7 +7,6 @@ use client::objects::{ClusterRole, ServiceSpec};
 use client::{AsyncClient, Error};
 use config::Fingerprint;
 use hyper::Method;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -104,32 +103,11 @@ pub(super) async fn submit_services(
     services: &Services,
 ) -> Result<Submitted> {
     let body = json!({ "swarm": swarm, "revision": revision, "services": services });
-    put(client, "services", &body).await
-}
-
-pub(super) async fn announce_tasks(client: &AsyncClient, tasks: &[Task]) -> Result<()> {
-    put::<Value>(client, "tasks", &json!({ "tasks": tasks })).await.map(drop)
+    Ok(serde_json::from_value(client.call(Method::PUT, "/v1/swarm/services", Some(&body)).await?)?)
 }
 
 pub(super) async fn set_address(client: &AsyncClient, address: Option<IpAddr>) -> Result<()> {
-    put::<Value>(client, "address", &json!({ "address": address })).await.map(drop)
-}
-
-/// Reports that the swarm assigns a network's addresses.
-pub(super) async fn report_network(client: &AsyncClient, name: &str) -> Result<()> {
-    put::<Value>(client, "network", &json!({ "name": name })).await.map(drop)
-}
-
-pub(super) async fn bind(client: &AsyncClient, host: u64, node: &SwarmObject) -> Result<()> {
-    put::<Value>(client, "nodes", &json!({ "host": host, "node": node })).await.map(drop)
-}
-
-pub(super) async fn set_role(client: &AsyncClient, host: &str, role: ClusterRole) -> Result<()> {
-    administer(client, "appoint", &json!({ "host": host, "role": role })).await
-}
-
-pub(super) async fn remove(client: &AsyncClient, host: &str) -> Result<()> {
-    administer(client, "dismiss", &json!({ "host": host })).await
+    report(client, "address", &json!({ "address": address })).await
 }
 
 /// A join token that binds its user to a swarm node.
@@ -143,25 +121,12 @@ pub(super) async fn node_token(
     Ok(serde_json::from_value(reply["token"].take())?)
 }
 
-pub(super) async fn rotate_token(client: &AsyncClient, role: ClusterRole) -> Result<()> {
-    administer(client, "token", &json!({ "role": role, "rotate": true })).await
-}
-
-/// Leaves the cluster, also if no manager responds.
-pub(super) async fn leave(client: &AsyncClient) -> Result<()> {
-    administer(client, "leave", &json!({ "force": true })).await
-}
-
-/// Makes this host the only manager, unless it reaches a leader that has a quorum.
-pub(super) async fn recover(client: &AsyncClient) -> Result<()> {
-    administer(client, "recover", &json!({})).await
-}
-
-async fn administer(client: &AsyncClient, action: &str, body: &Value) -> Result<()> {
+/// Posts to `/v1/cluster/ACTION`.
+pub(super) async fn administer(client: &AsyncClient, action: &str, body: &Value) -> Result<()> {
     client.call(Method::POST, &format!("/v1/cluster/{action}"), Some(body)).await.map(drop)
 }
 
-async fn put<T: DeserializeOwned>(client: &AsyncClient, part: &str, body: &Value) -> Result<T> {
-    let path = format!("/v1/swarm/{part}");
-    Ok(serde_json::from_value(client.call(Method::PUT, &path, Some(body)).await?)?)
+/// Puts `/v1/swarm/PART`.
+pub(super) async fn report(client: &AsyncClient, part: &str, body: &Value) -> Result<()> {
+    client.call(Method::PUT, &format!("/v1/swarm/{part}"), Some(body)).await.map(drop)
 }

@@ -66,7 +66,7 @@ async fn announce_on_events(
         let tasks: Vec<_> =
             containers.iter().flat_map(|container| tasks(container, stopping)).collect();
         if last_tasks.as_ref() != Some(&tasks) {
-            swarm_api::announce_tasks(client, &tasks).await?;
+            swarm_api::report(client, "tasks", &json!({ "tasks": tasks })).await?;
             last_tasks = Some(tasks);
         }
         if let Ok(batch) = timeout(RESYNC_INTERVAL, events.next()).await {
