@@ -6,7 +6,7 @@
  *                                                                                                        └── parent ── heddle_lan, heddle_parent
  *
  * No redirect crosses from heddle's namespace into the host's except by a veth, so packets of the host and of parents
- * take the transit veth, with their target in the mark. */
+ * take the transit veth, with their target in the mark. A peer does not fit there, so its packets carry their flow's slot. */
 #include "checksum.h"
 #include "vxlan.h"
 
@@ -116,6 +116,25 @@ INLINE int to_container(struct skb *skb, u32 device)
     return redirect_peer(device, 0);
 }
 
+/* From heddle's namespace to a container, or by the transit veth to a device of the host. */
+INLINE int deliver(struct skb *skb, const struct table *table, u32 device)
+{
+    if (!(device & ON_HOST))
+        return to_container(skb, device);
+    skb->mark = device;
+    return redirect_peer(table->transit_inner, 0);
+}
+
+/* Marks a flow's slot. No device has PARENT without ON_HOST. */
+#define IS_SLOT PARENT
+
+/* The mark of a slot, with bits of its flow's hash: the slot may be reused while a packet waits in a backlog. */
+INLINE u32 slot_mark(const struct table *table, u32 slot)
+{
+    u32 hash = table->tags[mask_index(SLOTS, slot)] >> HASH_SHIFT;
+    return IS_SLOT | ((hash * SLOTS | slot % SLOTS) & (IS_SLOT - 1));
+}
+
 INLINE u64 *bypassed(struct table *table, u32 parent)
 {
     return &table->bypassed[mask_index(PARENTS, parent)];
@@ -175,16 +194,12 @@ SECTION("classifier") int heddle_veth(struct skb *skb)
     const struct flow *flow = flow_at(flows, slot);
     if (flow->flags & REWRITES && rewrite(skb, flow))
         return TC_DROP;
-    u32 device = flow->result.device;
     if (flow->result.vni)
         return to_device(skb, &flows->underlay, &flow->result);
-    if (!(device & ON_HOST))
-        return to_container(skb, device);
     u32 tag = flow->result.tag;
     if (tag && vlan_push(skb, tag, __builtin_bswap16(tag >> 16)))
         return TC_DROP;
-    skb->mark = device;
-    return redirect_peer(flows->transit_inner, 0);
+    return deliver(skb, flows, flow->result.device);
 }
 
 /* Ingress of a parent. */
@@ -220,7 +235,7 @@ SECTION("classifier") int heddle_tunnel(struct skb *skb)
     if (slot == MISS)
         return restore_outer(skb, &flows->underlay, &key) ? TC_DROP : redirect(flows->underlay.tap, 0);
     const struct flow *flow = flow_at(flows, slot);
-    return flow->flags & REWRITES && rewrite(skb, flow) ? TC_DROP : to_container(skb, flow->result.device);
+    return flow->flags & REWRITES && rewrite(skb, flow) ? TC_DROP : deliver(skb, flows, flow->result.device);
 }
 
 /* Egress of the host's TAP. */
@@ -233,7 +248,7 @@ SECTION("classifier") int heddle_host(struct skb *skb)
     const struct flow *flow = flow_at(flows, slot);
     if (flow->flags & REWRITES && rewrite(skb, flow))
         return TC_DROP;
-    skb->mark = flow->result.device;
+    skb->mark = flow->result.vni ? slot_mark(flows, slot) : flow->result.device;
     return redirect(flows->transit_outer, REDIRECT_INGRESS);
 }
 
@@ -256,5 +271,10 @@ SECTION("classifier") int heddle_inner(struct skb *skb)
 {
     u32 target = skb->mark;
     skb->mark = 0;
-    return target ? to_container(skb, target) : TC_DROP;
+    if (!(target & IS_SLOT))
+        return target ? to_container(skb, target) : TC_DROP;
+    struct table *flows = single_entry(&table);
+    if (!flows || target != slot_mark(flows, target))
+        return TC_DROP;
+    return to_device(skb, &flows->underlay, &flow_at(flows, target)->result);
 }

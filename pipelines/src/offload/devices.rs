@@ -7,11 +7,12 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use dataplane::counters::PortCounters;
 use dataplane::flows::{DeviceId, Fields, SLOTS, Segment};
-use dataplane::ids::{PortId, SegmentId};
+use dataplane::ids::{MacAddr, PortId, SegmentId};
 use dataplane::offload::Offload;
 use dataplane::pipeline::Egress;
 use dataplane::wire::vlan::Tag;
 
+use crate::nat::published::RELAY_MAC;
 use crate::packet::outer::Decap;
 use crate::tables::fdb::PortGeneration;
 use crate::tables::{Role, Tables};
@@ -152,6 +153,34 @@ impl Devices {
         } else {
             Ok(())
         }
+    }
+
+    /// Whether the flow of a packet that has `arrived` and leaves as `frame` can be offloaded.
+    ///
+    /// Beyond [`Self::check_path`], those are the connections of a local endpoint that the host's kernel has translated
+    /// to an endpoint of a peer. The kernel's own connections stay [relayed](Obstacle::Relayed): their replies come to
+    /// [`RELAY_MAC`], so the flow of one direction would not find the other.
+    pub(super) fn carries(
+        &self,
+        tables: &Tables,
+        (from, arrived): (PortId, &Fields),
+        (egress, frame): (Egress, &[u8]),
+    ) -> bool {
+        let (host_port, local_mac) = match self.check_path(tables, from, egress) {
+            Err(Obstacle::Relayed) if arrived.tunnel().is_some() => {
+                (egress.port, Some(arrived.stations()[1]))
+            }
+            Err(Obstacle::Relayed) if matches!(tables.port(egress.port).role, Role::Tunnel(_)) => {
+                (from, frame.get(6..).and_then(<[u8]>::first_chunk).copied().map(MacAddr))
+            }
+            result => return result.is_ok(),
+        };
+        let gateway = tables.segment(egress.segment).and_then(|row| row.gateway.as_deref());
+        tables.host_port(egress.segment) == Some(host_port)
+            && !tables.port(host_port).learns
+            && local_mac
+                .zip(gateway)
+                .is_some_and(|(mac, gateway)| ![gateway.mac, RELAY_MAC].contains(&mac))
     }
 
     /// Parses a received frame as the port's offload program saw it.

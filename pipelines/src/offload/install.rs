@@ -191,7 +191,7 @@ impl Installer {
         let Verdict::Forward(egress) = verdict else { return };
         self.check_reply(tables, fields, egress, packet);
         if tcp_flags & (FIN | RST) == 0
-            && self.devices.check_path(tables, packet.in_port, egress).is_ok()
+            && self.devices.carries(tables, (packet.in_port, &fields), (egress, packet.data()))
             && self.table.find(&fields, hash).is_none()
         {
             self.install(state, tables, fields, tcp_flags);

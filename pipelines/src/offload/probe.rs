@@ -182,7 +182,9 @@ fn observe(
     let (Continue(verdict) | Break(verdict)) =
         walk::walk::<Untraced, true>(state, tables, &origin, addresses, packet);
     let Verdict::Forward(egress) = verdict else { return None };
-    devices.check_path(tables, packet.in_port, egress).ok()?;
+    devices
+        .carries(tables, (packet.in_port, &probe.fields), (egress, packet.data()))
+        .then_some(())?;
     let ports @ [from, to] = [packet.in_port, egress.port].map(|port| tables.port(port));
     let [is_from_peer, is_to_peer] = ports.map(|port| matches!(port.role, Role::Tunnel(_)));
     // The kernel writes the outer headers.

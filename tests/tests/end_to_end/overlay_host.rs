@@ -102,6 +102,13 @@ fn dnat_to_a_container_on_another_host_keeps_the_clients_address() {
             let mut streams = [service, &to].map(|server| reach(netns, server, &source));
             bulk_echo(netns, (service, PORT));
             streams.iter_mut().for_each(round_trip);
+            if encryption.is_none() && bed.on(0).show("flows")["ports"] != json!([]) {
+                wait_until("the translated connection is offloaded", || {
+                    let before = bed.on(0).total("workers", "packets");
+                    (0..200).for_each(|_| round_trip(&mut streams[0]));
+                    bed.on(0).total("workers", "packets") - before < 50
+                });
+            }
         }
     }
 }
