@@ -46,6 +46,18 @@ fn upgrades_lose_no_packet_between_containers() {
 }
 
 #[test]
+fn process_1_of_a_container_refuses_an_upgrade() {
+    let bed = Testbed::<Lan<1>>::lan();
+    let [host] = &bed.hosts;
+    host.spawn("heddle", "unshare --pid --fork --mount-proc heddle run");
+    host.retry("heddle show ports");
+    let output = host.try_run("heddle upgrade");
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    assert_contains(&String::from_utf8_lossy(&output.stderr), "process 1");
+    host.run("heddle show ports");
+}
+
+#[test]
 fn a_failed_upgrade_leaves_the_old_process_running() {
     let mut bed = Testbed::start(Plan::pair("").all_of(Kind::Tap));
     let flow = flow(&bed, ["a", "b"], Family::V4);

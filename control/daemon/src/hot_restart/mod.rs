@@ -63,6 +63,10 @@ pub use old_process::hand_over;
 /// The hot restart protocol version. It increases when the meaning of a message changes.
 pub const PROTOCOL: u32 = 1;
 
+/// Why the init process of a PID namespace cannot be replaced: the kernel kills all others when it exits.
+const INIT_PROCESS_REFUSAL: &str = "the running heddle is process 1, so its exit would end the new \
+                                    process too: restart the container instead";
+
 /// A request for a hot restart, with the channel for its result.
 #[derive(Debug)]
 pub struct UpgradeRequest {

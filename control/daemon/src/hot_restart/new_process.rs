@@ -13,7 +13,7 @@ use switch::plane::{Plane, monotonic};
 use switch::sa::end::SaEnd;
 
 use super::channel::{HandoffChannel, HandoffMessage, decode_sa_counters};
-use super::{Error, HandoffState, PROTOCOL};
+use super::{Error, HandoffState, INIT_PROCESS_REFUSAL, PROTOCOL};
 use crate::Daemon;
 
 /// How long to wait for a message from the old process, which may be busy.
@@ -47,6 +47,11 @@ impl OldProcess {
             let error = Error::Protocol(protocol);
             old_process.refuse(&error);
             return Err(error);
+        }
+        // Releases up to 0.2.0 do not check this themselves.
+        if std::os::unix::process::parent_id() == 1 {
+            old_process.refuse(&INIT_PROCESS_REFUSAL);
+            return Err(Error::Refused(INIT_PROCESS_REFUSAL.to_owned()));
         }
         Ok(old_process)
     }

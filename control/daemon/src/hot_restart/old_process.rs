@@ -16,7 +16,7 @@ use switch::sa::end::SaEnd;
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::channel::{HandoffChannel, HandoffMessage, encode_sa_counters};
-use super::{Error, PROTOCOL, Report};
+use super::{Error, INIT_PROCESS_REFUSAL, PROTOCOL, Report};
 use crate::Daemon;
 
 /// Time allowed for the new process to read its configuration.
@@ -141,6 +141,9 @@ impl NewProcess {
     /// Starts an executable with this process's arguments.
     fn start(binary: Option<PathBuf>) -> Result<Self, Error> {
         let path = binary.map_or_else(own_binary, Ok)?;
+        if std::process::id() == 1 {
+            return Err(Error::Start { path, source: io::Error::other(INIT_PROCESS_REFUSAL) });
+        }
         let (channel, child_end) = UnixStream::pair()?;
         let mut command = Command::new(&path);
         command.args(env::args_os().skip(1).take_while(|argument| argument != TAKE_OVER_FLAG));
