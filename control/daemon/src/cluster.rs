@@ -23,6 +23,7 @@ mod members;
 mod network_updates;
 mod networks;
 mod objects;
+pub(crate) mod readiness;
 mod record_cache;
 mod services;
 pub(crate) mod state;

@@ -51,6 +51,7 @@ pub(crate) mod tests;
 
 pub use cluster::allocations::publish;
 pub use cluster::catalog::CLUSTER_OWNER;
+pub use cluster::readiness::Unready;
 pub use cluster::swarm::{SwarmChanges, SwarmServices, SwarmStatus};
 pub use cluster::tasks::SwarmTask;
 pub use error::Error;

@@ -160,15 +160,18 @@ impl ConvergenceProbes {
         self.next_send = self.pending.values().map(|probe| probe.next_send).min();
     }
 
+    /// The reply to a probe for a local endpoint, or with `is_host` for this host's own record.
     pub(super) fn reply(
         &self,
         context: &ProbeContext<'_>,
         probe: &ProbeEvent,
         mac: MacAddr,
+        is_host: bool,
     ) -> Option<Outgoing> {
         let segment = context.switch.plane.tables().port(probe.host).role.segment();
-        let endpoint = context.switch.inventory.model().residents.get(&(segment, mac))?;
-        let created_at = self.created_at.get(&endpoint.spec.name);
+        let endpoint = context.switch.inventory.model().residents.get(&(segment, mac));
+        (is_host || endpoint.is_some()).then_some(())?;
+        let created_at = endpoint.and_then(|endpoint| self.created_at.get(&endpoint.spec.name));
         let age = created_at.map(|created_at| probe.came.saturating_duration_since(*created_at));
         let frame = Greeting::Answer { of: mac, age }.frame(SNOOPING_MAC).into();
         let egress = Egress { port: probe.from, segment };

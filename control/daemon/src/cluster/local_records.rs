@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 use base::cow_map::Map;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use cluster::records::{self, DataRecord, EndpointRecord, FailingBackend, Item, LocalRecords};
+use config::Fingerprint;
+use dataplane::ids::MacAddr;
 use model::store::DataKey;
 use model::{Endpoint, Model, Network, Service};
 
@@ -16,6 +18,28 @@ use super::services::resolved_spec;
 /// How long the record of a service stays after its handover to the cluster. Other hosts would reset
 /// its connections if the record were withdrawn before the definition has reached them.
 const HANDOVER_OVERLAP: Duration = Duration::from_secs(10);
+
+/// An endpoint record without addresses that stands for this host's kernel. Peers exchange packets and keys only with
+/// hosts that have an endpoint in the network.
+#[derive(Debug)]
+pub(super) struct HostRecord {
+    network: String,
+    pub(super) mac: MacAddr,
+}
+
+impl HostRecord {
+    pub(super) fn new(network: &str, Fingerprint([a, b, c, d, e, ..]): Fingerprint) -> Self {
+        // Locally administered, and unlike the default addresses of endpoints.
+        Self { network: network.to_owned(), mac: MacAddr([0x06, a, b, c, d, e]) }
+    }
+
+    pub(super) fn item(&self, model: &Model) -> Option<Item> {
+        let (vni, mac) = (vni(model, &self.network)?, self.mac.to_string());
+        let (name, (aliases, addresses)) =
+            (format!("host-{}", mac.replace(':', "")), Default::default());
+        Some(Item::Endpoint(EndpointRecord { vni, name, aliases, addresses, mac }))
+    }
+}
 
 /// The records last published, and the model objects that they were derived from.
 #[derive(Debug, Default)]

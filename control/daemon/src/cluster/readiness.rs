@@ -1,0 +1,52 @@
+//! Whether a new endpoint of an overlay would reach this host and the cluster's other hosts.
+
+use config::Subnet;
+use ipnet::IpNet;
+use thiserror::Error;
+
+use super::networks::network_body;
+use super::state::SharedState;
+use crate::reconcile::LocalState;
+
+/// Why an overlay does not connect this host to the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[non_exhaustive]
+pub enum Unready {
+    /// This host is not a member.
+    #[error("this host is in no cluster: run `heddle cluster init` or `heddle cluster join`")]
+    NoCluster,
+    /// This host lacks the network.
+    #[error("the configuration file has no such network")]
+    Undefined,
+    /// The managers have not stored the network yet, or this host has not applied its VNI.
+    #[error("the cluster has not allocated its VNI yet")]
+    Pending,
+    /// The hosts disagree about this key.
+    #[error("its `{0}` differs from the cluster's: correct the configuration file and restart")]
+    Differs(&'static str),
+    /// The host's own programs would not reach the endpoints.
+    #[error("the host has no route to {0}: see `heddle show networks`")]
+    NoRoute(IpNet),
+}
+
+impl SharedState {
+    pub(crate) fn check_readiness(&self, local: &LocalState, name: &str) -> Result<(), Unready> {
+        if self.view.members.is_empty() {
+            return Err(Unready::NoCluster);
+        }
+        let network = local.model().networks.get(name).ok_or(Unready::Undefined)?;
+        self.network_definition(name).ok_or(Unready::Pending)?;
+        let shared = self.shared_network(local.model(), name).ok_or(Unready::Differs("subnets"))?;
+        let shared_spec = config::Network::from_json(network_body(shared));
+        if shared_spec.is_ok_and(|spec| spec.is_encrypted() != network.spec.is_encrypted()) {
+            return Err(Unready::Differs("encrypted"));
+        }
+        if network.vni.map(|vni| vni.to_u32()) != Some(shared.vni) {
+            return Err(Unready::Pending);
+        }
+        let lacks_route =
+            |subnet: &&Subnet| !local.switch().host_network.has_route(name, subnet.prefix);
+        let unrouted = network.spec.subnets.iter().find(lacks_route);
+        unrouted.map_or(Ok(()), |subnet| Err(Unready::NoRoute(subnet.prefix)))
+    }
+}
