@@ -54,7 +54,7 @@ pub(super) enum Command {
     /// The underlay is the device of the default route. heddle serves Docker Engine, installs its
     /// plug-in for swarm mode, avoids the swarm's ports, and forms its cluster from the swarm's nodes.
     /// There is a bridge network `default`. A file with settings of its own is not changed.
-    Setup,
+    Setup(super::setup_pods::PodNetwork),
     /// Validate a configuration file and print a summary of it.
     ///
     /// Each error is reported with its line, the value found and the value expected.

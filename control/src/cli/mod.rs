@@ -23,6 +23,7 @@ mod search;
 mod services;
 mod setup;
 mod setup_podman;
+mod setup_pods;
 mod show;
 mod top;
 mod trace;
@@ -63,8 +64,8 @@ fn argv() -> Vec<OsString> {
     let is_flag = |argument: &OsString| argument.as_encoded_bytes().starts_with(b"-");
     match argv.get(1) {
         None if env::var_os(cni::COMMAND).is_some() => argv.push("cni".into()),
-        // netavark's `setup` has a namespace as its argument.
-        Some(argument) if argument == "setup" && argv[2..].iter().all(is_flag) => {}
+        // netavark's `setup` has a namespace as its first argument.
+        Some(argument) if argument == "setup" && argv.get(2).is_none_or(is_flag) => {}
         Some(argument) if Netavark::NAMES.iter().any(|name| argument == name) => {
             argv.insert(1, "netavark".into());
         }
@@ -81,7 +82,7 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
             let config = config.map_or_else(setup::default_file, Ok)?;
             Ok(crate::run::run(&config, take_over)?)
         }
-        Command::Setup => setup::run(),
+        Command::Setup(pods) => setup::run(&pods),
         Command::Check { config } => check::run(&config),
         Command::Doctor(options) => doctor::run(&arguments.api, &options),
         Command::Lab(options) => lab::run(options),

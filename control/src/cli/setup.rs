@@ -15,6 +15,7 @@ use plugins::docker::NodeSetup;
 use tokio::time::timeout;
 
 use super::args::CONFIG;
+use super::setup_pods::PodNetwork;
 use super::{Failure, print};
 
 /// The file in the state directory that `heddle run` generates.
@@ -42,7 +43,7 @@ pub(super) fn default_file() -> Result<PathBuf, Failure> {
     let text = match path.exists().then(|| Config::load(&path)).transpose()? {
         Some(Config { underlay: Some(_), .. }) => None,
         Some(_) => Some(fs::read_to_string(&path).map_err(file_error(&path))? + &underlay_table()?),
-        None => Some(generate_config()?),
+        None => Some(generate_config(&[])?),
     };
     if let Some(text) = text {
         let result =
@@ -53,22 +54,9 @@ pub(super) fn default_file() -> Result<PathBuf, Failure> {
     Ok(path)
 }
 
-pub(super) fn run() -> Result<(), Failure> {
-    let path = Path::new(CONFIG);
-    let existing = path.exists().then(|| Config::load(path)).transpose()?.unwrap_or_default();
-    if existing == Config::default() {
-        let generated_file = fs::read_to_string(Host::default().state.join(GENERATED_FILE));
-        let text = generated_file.or_else(|_| generate_config())?;
-        path.parent().map_or(Ok(()), fs::create_dir_all).map_err(file_error(path))?;
-        fs::write(path, &text).map_err(file_error(path))?;
-        print(format!("wrote {CONFIG}; {OPEN_PORTS_ADVICE}"))?;
-    } else if !existing.host.swarm_setup {
-        let text = generate_config()?;
-        let message =
-            format!("{CONFIG} has settings of its own; add what it lacks of these:\n\n{text}");
-        return Err(Failure::failed(message));
-    }
-    let config = Config::load(path)?;
+pub(super) fn run(pods: &PodNetwork) -> Result<(), Failure> {
+    let config = write_config(pods)?;
+    pods.install()?;
     if config.underlay.is_none() {
         print("this host has no default route: for overlays, add [underlay] with a `device`")?;
     }
@@ -86,6 +74,34 @@ pub(super) fn run() -> Result<(), Failure> {
     config.host.swarm.as_deref().map_or(Ok(()), wait_for_docker)
 }
 
+/// Writes the configuration file if it has no settings, and adds the pod network to one that this command wrote.
+fn write_config(pods: &PodNetwork) -> Result<Config, Failure> {
+    let path = Path::new(CONFIG);
+    let existing = path.exists().then(|| Config::load(path)).transpose()?.unwrap_or_default();
+    let text = if existing == Config::default() {
+        let generated_file = fs::read_to_string(Host::default().state.join(GENERATED_FILE));
+        generated_file.or_else(|_| generate_config(&pods.subnets))?
+    } else {
+        let table = pods.missing_table(&existing)?;
+        let has_pods = table.is_empty() && !pods.subnets.is_empty();
+        if !existing.host.swarm_setup && !has_pods {
+            let text = if table.is_empty() { generate_config(&[])? } else { table };
+            let message =
+                format!("{CONFIG} has settings of its own; add what it lacks of these:\n\n{text}");
+            return Err(Failure::failed(message));
+        } else if table.is_empty() {
+            return Ok(existing);
+        }
+        fs::read_to_string(path).map_err(file_error(path))?
+    };
+    let text = format!("{text}{}", pods.missing_table(&Config::parse(&text, CONFIG)?)?);
+    let config = Config::parse(&text, CONFIG)?;
+    path.parent().map_or(Ok(()), fs::create_dir_all).map_err(file_error(path))?;
+    fs::write(path, &text).map_err(file_error(path))?;
+    print(format!("wrote {CONFIG}; {OPEN_PORTS_ADVICE}"))?;
+    Ok(config)
+}
+
 /// Waits for the daemon to install the plug-in, so that the next command can use it.
 fn wait_for_docker(engine: &Path) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -97,9 +113,10 @@ fn wait_for_docker(engine: &Path) -> Result<(), Failure> {
     }
 }
 
-fn generate_config() -> Result<String, Failure> {
+/// The default configuration, whose network avoids the host's routes and the `reserved` subnets.
+fn generate_config(reserved: &[IpNet]) -> Result<String, Failure> {
     let routes = hostnet::routes::foreign(&Outside::default().device).map_err(Failure::of)?;
-    let network = free_subnet(&routes).map_or_else(String::new, |subnet| {
+    let network = free_subnet(&[&routes, reserved].concat()).map_or_else(String::new, |subnet| {
         format!(
             "\n[[network]]\nname    = \"default\"\ndriver  = \"bridge\"\nsubnets = [\"{subnet}\"]\n"
         )

@@ -23,6 +23,7 @@ use tokio::task::spawn_local;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep_until, timeout_at};
 
 use super::api_server::ApiServer;
+use super::cni::{self, CniConfig};
 use super::docker::DockerTasks;
 use super::pacing::{Pacing, RECONCILE_INTERVAL};
 use super::{RunError, spoofing};
@@ -53,6 +54,7 @@ impl Signals {
 pub(super) struct EventLoop {
     metrics: Metrics,
     docker: DockerTasks,
+    cni: Option<CniConfig>,
     api: ApiServer,
     signals: Signals,
     sa_batches: UnboundedReceiver<Batch>,
@@ -63,13 +65,14 @@ impl EventLoop {
     pub(super) fn start(
         api: ApiServer,
         docker: DockerTasks,
+        cni: Option<CniConfig>,
         signals: Signals,
     ) -> Result<Self, RunError> {
         let metrics = Metrics::start(api.daemon.borrow().host().metrics);
         let metrics = metrics.map_err(|error| RunError::System("serving metrics", error))?;
         let sa_batches = api.daemon.borrow_mut().agreements().ok_or(RunError::Failed)?;
         let cluster_events = api.daemon.borrow_mut().news_of_cluster().ok_or(RunError::Failed)?;
-        Ok(Self { metrics, docker, api, signals, sa_batches, cluster_events })
+        Ok(Self { metrics, docker, cni, api, signals, sa_batches, cluster_events })
     }
 
     /// Handles events until a shutdown, then stops the API and the daemon.
@@ -82,6 +85,12 @@ impl EventLoop {
             self.docker.docker.take().into_iter().for_each(Socket::leave);
         } else {
             tell_systemd(&[NotifyState::Stopping]);
+        }
+        if mode == ShutdownMode::Detach
+            && self.cni.is_some()
+            && let Err(error) = cni::withdraw()
+        {
+            tracing::error!(%error, "cannot remove the CNI configuration");
         }
         self.api.close(mode).await
     }
@@ -109,7 +118,10 @@ impl EventLoop {
                 _ = self.signals.hangup.recv() => drop(spawn_local(log_failure(graceful::reload(&daemon)))),
                 () = pacing.changed() => pacing.note_change(),
                 _ = reconcile.tick(), if !is_idle => daemon.borrow_mut().look_after()?,
-                _ = housekeeping.tick() => do_housekeeping(&mut daemon.borrow_mut(), is_idle)?,
+                _ = housekeeping.tick() => {
+                    do_housekeeping(&mut daemon.borrow_mut(), is_idle)?;
+                    self.cni.iter_mut().for_each(|cni| cni.reconcile(&daemon.borrow()));
+                }
                 change = next_path_change(prober) => daemon.borrow_mut().switch_mut().resize(change)?,
                 Some(first) = self.sa_batches.recv() => {
                     daemon.borrow_mut().agree(with_queued(first, &mut self.sa_batches).collect())?;

@@ -1,6 +1,7 @@
 //! `heddle run`: starts the daemon, its API and its Docker driver, and runs the event loop.
 
 mod api_server;
+pub(crate) mod cni;
 mod docker;
 mod event_loop;
 mod pacing;
@@ -21,6 +22,7 @@ use tokio::task::LocalSet;
 
 use crate::failure::Failure;
 use api_server::ApiServer;
+use cni::CniConfig;
 use docker::DockerTasks;
 use event_loop::{EventLoop, Signals};
 
@@ -83,10 +85,11 @@ async fn serve(path: &Path, old_process: Option<&mut OldProcess>) -> Result<(), 
     let file_limit = raise_open_files();
     // Forwarding starts first: containers may be waiting for it.
     let is_hot_restart = old_process.is_some();
-    let TakenOver { daemon, api, docker } = match old_process {
+    let TakenOver { mut daemon, api, docker } = match old_process {
         Some(old_process) => old_process.succeed(path)?,
         None => TakenOver { daemon: Daemon::start(path)?, api: None, docker: None },
     };
+    let cni = CniConfig::open(path, &mut daemon);
     warn_of_file_limit(daemon.switch(), file_limit);
     let api = ApiServer::start(daemon, api)?;
     let docker = match DockerTasks::open(api.daemon.borrow().host(), docker) {
@@ -97,7 +100,7 @@ async fn serve(path: &Path, old_process: Option<&mut OldProcess>) -> Result<(), 
         }
         docker => docker?,
     };
-    EventLoop::start(api, docker, signals)?.run().await
+    EventLoop::start(api, docker, cni, signals)?.run().await
 }
 
 /// Raises the open file limit to the hard limit: every port needs descriptors, and the usual soft

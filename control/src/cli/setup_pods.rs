@@ -1,0 +1,107 @@
+//! The part of `heddle setup` that makes heddle the pod network of a Kubernetes node.
+
+use std::os::unix::fs::symlink;
+use std::path::Path;
+use std::{env, fs, io};
+
+use config::Config;
+use ipnet::IpNet;
+use serde_json::json;
+
+use super::args::CONFIG;
+use super::{Failure, print};
+use crate::run::cni;
+
+const NETWORK: &str = "pods";
+const PLUGIN: &str = "/opt/cni/bin/heddle";
+
+#[derive(Debug, clap::Args)]
+pub(super) struct PodNetwork {
+    /// Become the pod network of a Kubernetes node, with these subnets for the pods of all nodes:
+    /// kube-proxy's `clusterCIDR`. It must be the same on every node.
+    #[arg(long = "pod-range", value_name = "CIDR", value_delimiter = ',')]
+    pub(super) subnets: Vec<IpNet>,
+    /// Encrypt the pods' traffic between nodes. It must be the same on every node.
+    #[arg(long, requires = "subnets")]
+    encrypted: bool,
+}
+
+impl PodNetwork {
+    /// The table that a configuration lacks; empty if it has the network, or if none is requested.
+    pub(super) fn missing_table(&self, config: &Config) -> Result<String, Failure> {
+        if self.subnets.is_empty() {
+            return Ok(String::new());
+        }
+        for network in &config.networks {
+            let (name, prefixes) = (&network.name, network.subnets.iter().map(|net| net.prefix));
+            if name == NETWORK {
+                let is_same = network.overlay.is_some()
+                    && network.is_encrypted() == self.encrypted
+                    && prefixes.eq(self.subnets.iter().copied());
+                let message = format!("{CONFIG} has a network `{NETWORK}` with other settings");
+                return if is_same { Ok(String::new()) } else { Err(Failure::wrong(message)) };
+            }
+            if let Some(prefix) = prefixes.into_iter().find(|prefix| self.overlaps(prefix)) {
+                let message =
+                    format!("the pod range overlaps {prefix} of network `{name}` in {CONFIG}");
+                return Err(Failure::wrong(message));
+            }
+        }
+        Ok(format!(
+            "\n[[network]]\nname      = \"{NETWORK}\"\ndriver    = \"overlay\"\nsubnets   = {}\n\
+             encrypted = {}\n",
+            json!(self.subnets),
+            self.encrypted
+        ))
+    }
+
+    fn overlaps(&self, other: &IpNet) -> bool {
+        self.subnets.iter().any(|subnet| subnet.contains(other) || other.contains(subnet))
+    }
+
+    /// Installs the CNI plug-in, and the configuration list that the daemon passes to the runtime.
+    pub(super) fn install(&self) -> Result<(), Failure> {
+        if self.subnets.is_empty() {
+            return Ok(());
+        }
+        let plugin = Path::new(PLUGIN);
+        link_binary(plugin).map_err(|error| Failure::of_file(plugin, error))?;
+        let source = cni::source_path(Path::new(CONFIG));
+        if !source.exists() {
+            // containerd 1.6 knows no later version. heddle's own port mappings are services, and with
+            // those it keeps gateway ports that kube-proxy's masquerading picks too.
+            let list = json!({
+                "cniVersion": "1.0.0",
+                "name": NETWORK,
+                "plugins": [
+                    { "type": "heddle", "driver": "overlay", "capabilities": { "bandwidth": true } },
+                    { "type": "portmap", "capabilities": { "portMappings": true } },
+                ],
+            });
+            let result = fs::write(&source, format!("{list:#}\n"));
+            result.map_err(|error| Failure::of_file(&source, error))?;
+        }
+        print(format!(
+            "installed {PLUGIN}; the node serves pods after `heddle cluster init` or `join`"
+        ))?;
+        for file in fs::read_dir(cni::DIRECTORY).into_iter().flatten().flatten() {
+            let path = file.path();
+            let has_extension = |name| path.extension().is_some_and(|found| found == name);
+            if file.file_name().as_os_str() < cni::FILE
+                && ["conf", "conflist", "json"].into_iter().any(has_extension)
+            {
+                print(format!("remove {}, or the runtime keeps using it", path.display()))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn link_binary(link: &Path) -> io::Result<()> {
+    let binary = env::current_exe()?;
+    link.parent().map_or(Ok(()), fs::create_dir_all)?;
+    if link != binary && link.symlink_metadata().is_ok() {
+        fs::remove_file(link)?;
+    }
+    symlink(binary, link)
+}

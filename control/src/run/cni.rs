@@ -1,0 +1,82 @@
+//! Gives the container runtime its CNI configuration once this host can serve pods. A kubelet reports its node as
+//! ready as soon as that file exists.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use base::files::write_private;
+use daemon::{Daemon, Unready};
+use serde::Deserialize;
+
+/// Where container runtimes look. They use the first file in lexical order.
+pub(crate) const DIRECTORY: &str = "/etc/cni/net.d";
+pub(crate) const FILE: &str = "10-heddle.conflist";
+
+/// The configuration list that belongs to a configuration file of heddle.
+pub(crate) fn source_path(config: &Path) -> PathBuf {
+    config.with_extension("conflist")
+}
+
+/// A configuration list that waits for its network.
+pub(super) struct CniConfig {
+    text: String,
+    network: String,
+    /// The state that has been logged and applied.
+    applied: Option<Result<(), Unready>>,
+    has_failed: bool,
+}
+
+impl CniConfig {
+    /// Reads the list beside a configuration file, if there is one, and makes the host a member of its network: a node
+    /// without pods has to reach those of the others.
+    pub(super) fn open(config: &Path, daemon: &mut Daemon) -> Option<Self> {
+        #[derive(Deserialize)]
+        struct List {
+            name: String,
+        }
+
+        let path = Some(source_path(config)).filter(|path| path.exists())?;
+        let result = fs::read_to_string(&path).and_then(|text| {
+            let List { name } = serde_json::from_str(&text)?;
+            daemon.announce_host(&name);
+            Ok(Self { text, network: name, applied: None, has_failed: false })
+        });
+        result.inspect_err(|error| tracing::error!(%error, "cannot use {}", path.display())).ok()
+    }
+
+    /// Follows the state of the network. Only leaving the cluster withdraws the file, because a runtime needs it to
+    /// remove pods too.
+    pub(super) fn reconcile(&mut self, daemon: &Daemon) {
+        let state = daemon.check_readiness(&self.network);
+        if self.applied.as_ref() == Some(&state) {
+            return;
+        }
+        let result = match state {
+            Ok(()) => self.install(),
+            Err(Unready::NoCluster) => withdraw(),
+            Err(_) => Ok(()),
+        };
+        let (network, had_failed) = (&self.network, self.has_failed);
+        self.has_failed = result.is_err();
+        match (result, &state) {
+            (Err(_), _) if had_failed => {}
+            (Err(error), _) => {
+                tracing::error!(%error, "cannot update {DIRECTORY}/{FILE}; retrying")
+            }
+            (_, Ok(())) => tracing::info!(network, "ready for pods; wrote {DIRECTORY}/{FILE}"),
+            (_, Err(reason)) => tracing::warn!(network, "not ready for pods: {reason}"),
+        }
+        self.applied = (!self.has_failed).then_some(state);
+    }
+
+    fn install(&self) -> io::Result<()> {
+        fs::create_dir_all(DIRECTORY)?;
+        write_private(DIRECTORY, FILE, &self.text)
+    }
+}
+
+/// Removes the runtime's configuration, if it exists.
+pub(super) fn withdraw() -> io::Result<()> {
+    let path = Path::new(DIRECTORY).join(FILE);
+    if path.exists() { fs::remove_file(path) } else { Ok(()) }
+}
