@@ -9,6 +9,7 @@ mod flood;
 mod hosts;
 mod limits;
 mod packets;
+mod pods;
 mod table;
 mod tcp;
 mod vpp;
@@ -68,7 +69,7 @@ impl Selection {
 type Measure = fn(&Comparison<'_>, &mut Table<'_>) -> Result<(), Error>;
 
 /// All tables: the name on the command line, which neighbours may share, the heading, and the measuring function.
-const TABLES: [(&str, &str, Measure); 12] = [
+const TABLES: [(&str, &str, Measure); 13] = [
     ("packets", "small packets, container to container", packets::measure),
     ("tcp", "TCP and UDP by the kernel, container to container", tcp::measure),
     ("services", "TCP through a virtual IP", tcp::services),
@@ -78,6 +79,7 @@ const TABLES: [(&str, &str, Measure); 12] = [
     ("hosts", "TCP and UDP by the kernel, across hosts", hosts::measure),
     ("encrypted", "TCP and UDP over an encrypted overlay", encrypted::without_offloads),
     ("encrypted", "TCP and UDP, encrypted, with the wire's offloads", encrypted::with_offloads),
+    ("pods", "Kubernetes pods beside kube-proxy's rules", pods::measure),
     ("apps", "nginx and Redis behind three replicas, against the kernel", apps::measure),
     ("changes", "changes, starts and memory", changes::measure),
     ("vpp", "the pipeline beside VPP", vpp::measure),

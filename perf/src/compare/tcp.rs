@@ -218,8 +218,20 @@ impl SocketWorkload {
         context: &Comparison<'_>,
     ) -> Result<(), Error> {
         context.show_progress(&format!("{}: {subject}", self.name()));
-        let (time, cancel) = (context.time(), context.cancel);
-        let mut add = |reading| table.add(self.name(), subject, reading);
+        let readings = self.run(pair, replicas, context)?;
+        readings.into_iter().for_each(|reading| table.add(self.name(), subject, reading));
+        Ok(())
+    }
+
+    /// Runs the workload once.
+    pub(super) fn run(
+        self,
+        pair: &Pair<'_>,
+        replicas: &[Container],
+        context: &Comparison<'_>,
+    ) -> Result<Vec<Reading>, Error> {
+        let (time, cancel, mut readings) = (context.time(), context.cancel, Vec::new());
+        let mut add = |reading| readings.push(reading);
         match self {
             Self::Bulk { streams, .. } => {
                 let meter = Meter::start(None);
@@ -246,6 +258,6 @@ impl SocketWorkload {
                 }
             }
         }
-        Ok(())
+        Ok(readings)
     }
 }

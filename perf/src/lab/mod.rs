@@ -12,6 +12,7 @@ pub(crate) mod cluster;
 pub mod cpu;
 pub(crate) mod daemon;
 pub(crate) mod esp;
+pub mod flannel;
 mod forwarding;
 pub mod host;
 pub mod keys;

@@ -1,0 +1,198 @@
+//! Kubernetes benchmark: heddle against the kernel's [pod network](flannel). No kubelet runs: the real CNI plug-ins
+//! attach the pods, and the nodes have kube-proxy's rules.
+
+use std::fs::File;
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Instant;
+
+use ipnet::IpNet;
+use netdev::netlink::TIMEOUT;
+use serde_json::{Value, json};
+
+use super::Comparison;
+use super::table::{Reading, Table};
+use super::tcp::{SocketWorkload, THROUGHPUT};
+use crate::document::{Better, HEDDLE};
+use crate::lab::cluster::Cluster;
+use crate::lab::flannel::{self, POD_RANGE};
+use crate::lab::host::Container;
+use crate::lab::traffic::Pair;
+use crate::lab::underlay::{DEVICE, Fabric, Underlay};
+use crate::lab::{self, Error, process};
+
+const KERNEL: &str = "bridge plug-in, kernel VXLAN";
+/// Where Debian and Kubernetes install the reference plug-ins.
+const CNI_PATH: [&str; 2] = ["/usr/lib/cni", "/opt/cni/bin"];
+
+const ONE_STREAM: SocketWorkload = SocketWorkload::Bulk { streams: 1, v6: false };
+const WORKLOADS: [SocketWorkload; 2] = [ONE_STREAM, SocketWorkload::Connections];
+/// The name of each path, the server's node, and whether the client uses a ClusterIP. Direct paths come first,
+/// because heddle tracks all connections of a pod that has used a ClusterIP.
+const PATHS: [(&str, usize, bool); 4] = [
+    ("pod to pod, one node", 0, false),
+    ("pod to pod, two nodes", 1, false),
+    ("ClusterIP, one node", 0, true),
+    ("ClusterIP, two nodes", 1, true),
+];
+const TARGET: f64 = 0.95;
+
+pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+    table.note(
+        "Two nodes as namespaces, joined by a veth with its offloads, with the nftables rules of \
+         kube-proxy. A new pod is ready when a pod of the other node has answered its ping.",
+    );
+    let nodes = two_nodes(context)?;
+    let cluster = Cluster::start(context.lab, &context.options.heddle, nodes, DEVICE)?;
+    let heddle = PodNetwork::of_heddle(context, &cluster)?;
+    let kernel_nodes = two_nodes(context)?;
+    let kernel = table.available(KERNEL, PodNetwork::of_kernel(context, &kernel_nodes))?;
+    let mut subjects = Vec::new();
+    for (name, network) in [(HEDDLE, Some(heddle)), (KERNEL, kernel)] {
+        let Some(network) = network else { continue };
+        let pods = [network.add(0)?, network.add(0)?, network.add(1)?];
+        let rules = kube_proxy_rules([pods[1].address, pods[2].address]);
+        network.nodes.iter().try_for_each(|node| node.nft(&rules))?;
+        pods[0].container.reach(pods[2].address, TIMEOUT, context.cancel)?;
+        subjects.push((name, network, pods));
+    }
+    for (path, node, is_service) in PATHS {
+        for workload in WORKLOADS {
+            let row = format!("{path}: {}", workload.name());
+            for index in context.interleaved(subjects.len()) {
+                let (name, _, [client, servers @ ..]) = &subjects[index];
+                let address = if is_service { cluster_ip(node) } else { servers[node].address };
+                let [client, server] = [client, &servers[node]].map(|pod| pod.container.netns());
+                let readings = workload.run(&Pair { client, server, address }, &[], context)?;
+                readings.into_iter().for_each(|reading| table.add(&row, name, reading));
+            }
+            table.target(&row, THROUGHPUT, KERNEL, TARGET);
+        }
+    }
+    for index in context.interleaved(subjects.len()) {
+        let (name, network, [.., remote]) = &subjects[index];
+        let container = context.lab.container(&context.name("pod"))?;
+        let started = Instant::now();
+        network.call("ADD", 0, &container)?;
+        container.reach(remote.address, TIMEOUT, context.cancel)?;
+        let time = started.elapsed().as_secs_f64() * 1e3;
+        table.add("a new pod", name, Reading::new("ready after", "ms", Better::Lower, time));
+        network.call("DEL", 0, &container)?;
+    }
+    table.target("a new pod", "ready after", KERNEL, 1.0);
+    Ok(())
+}
+
+/// Two nodes, each with the configuration of its CNI plug-in.
+struct PodNetwork<'a> {
+    context: &'a Comparison<'a>,
+    nodes: &'a [Container],
+    plugin: PathBuf,
+    configs: [Value; 2],
+}
+
+struct Pod {
+    container: Container,
+    address: IpAddr,
+}
+
+impl<'a> PodNetwork<'a> {
+    fn of_heddle(context: &'a Comparison<'a>, cluster: &'a Cluster<'_>) -> Result<Self, Error> {
+        cluster.form(Underlay::default().address(0), 1, 1)?;
+        let configs = [0, 1].map(|node| {
+            let api = cluster.api(node);
+            json!({ "type": "heddle", "api": api, "driver": "overlay", "subnets": [POD_RANGE[0]] })
+        });
+        Ok(Self { context, nodes: &cluster.hosts, plugin: context.options.heddle.clone(), configs })
+    }
+
+    fn of_kernel(context: &'a Comparison<'a>, nodes: &'a [Container]) -> Result<Self, Error> {
+        let paths = CNI_PATH.map(|directory| Path::new(directory).join("bridge"));
+        let plugin = paths.into_iter().find(|path| path.exists());
+        let plugin = plugin
+            .ok_or_else(|| Error::Unavailable("the CNI plug-ins are not installed".into()))?;
+        for (number, node) in nodes.iter().enumerate() {
+            let script = flannel::commands(number, DEVICE);
+            node.netns().run(|| process::run(Command::new("sh").args(["-ec", &script])))??;
+        }
+        let configs = [0, 1].map(|node| {
+            let mut config = flannel::bridge_plugin(node, 1);
+            config["ipam"]["dataDir"] = json!(context.lab.directory().join(nodes[node].name()));
+            config
+        });
+        Ok(Self { context, nodes, plugin, configs })
+    }
+
+    fn add(&self, node: usize) -> Result<Pod, Error> {
+        let container = self.context.lab.container(&self.context.name("pod"))?;
+        let text = self.call("ADD", node, &container)?;
+        let result: Value = serde_json::from_str(&text).unwrap_or_default();
+        let prefix = result["ips"][0]["address"].as_str().and_then(|net| net.parse::<IpNet>().ok());
+        Ok(Pod { container, address: prefix.ok_or(Error::Shown(text))?.addr() })
+    }
+
+    /// Runs a node's plug-in as a container runtime does, and returns its output.
+    fn call(&self, command: &str, node: usize, pod: &Container) -> Result<String, Error> {
+        let mut config = self.configs[node].clone();
+        (config["cniVersion"], config["name"]) = ("1.0.0".into(), "pods".into());
+        let path = self.context.lab.directory().join("cni.json");
+        lab::write_file(&path, &config.to_string())?;
+        let mut plugin = Command::new(&self.plugin);
+        plugin.stdin(File::open(&path).map_err(|error| Error::file("open", &path, error))?);
+        plugin.env("CNI_COMMAND", command).env("CNI_PATH", CNI_PATH.join(":"));
+        plugin.env("CNI_CONTAINERID", pod.name()).env("CNI_NETNS", pod.netns().path());
+        self.nodes[node].netns().run(|| process::output(plugin.env("CNI_IFNAME", "eth0")))?
+    }
+}
+
+fn two_nodes(context: &Comparison<'_>) -> Result<Vec<Container>, Error> {
+    let (name, underlay) = (context.name("node"), Underlay { plain: true, ..Underlay::default() });
+    let nodes = context.lab.containers(&name, 2)?;
+    Fabric::join(context.lab, &name, underlay, &[&nodes[0], &nodes[1]])?;
+    Ok(nodes)
+}
+
+/// The address of the service whose backend is on this node.
+fn cluster_ip(node: usize) -> IpAddr {
+    Ipv4Addr::new(10, 96, 0, if node == 0 { 10 } else { 11 }).into()
+}
+
+/// The chains of kube-proxy 1.34 that the packets of a ClusterIP pass. The services have all ports, because the
+/// servers choose theirs.
+fn kube_proxy_rules(backends: [IpAddr; 2]) -> String {
+    let (range, [near, far]) = (POD_RANGE[0], [0, 1].map(cluster_ip));
+    let services = backends.iter().enumerate().map(|(number, backend)| {
+        format!(
+            "chain endpoint-{number} {{ ip saddr {backend} jump mark-for-masquerade; dnat to {backend}; }}
+             chain service-{number} {{
+                 ip saddr != {range} jump mark-for-masquerade
+                 numgen random mod 1 vmap {{ 0 : goto endpoint-{number} }}
+             }}\n"
+        )
+    });
+    let services: String = services.collect();
+    format!(
+        "table ip kube-proxy {{
+             chain mark-for-masquerade {{ meta mark set meta mark | 0x4000; }}
+             {services}
+             map service-ips {{
+                 type ipv4_addr . inet_proto : verdict
+                 elements = {{ {near} . tcp : goto service-0, {far} . tcp : goto service-1 }}
+             }}
+             map no-endpoint-services {{ type ipv4_addr . inet_proto . inet_service : verdict; }}
+             chain filter-forward {{
+                 type filter hook forward priority -110
+                 ct state new ip daddr . meta l4proto . th dport vmap @no-endpoint-services
+             }}
+             chain nat-prerouting {{
+                 type nat hook prerouting priority -100
+                 ip daddr . meta l4proto vmap @service-ips
+             }}
+             chain nat-postrouting {{
+                 type nat hook postrouting priority 100
+                 meta mark & 0x4000 != 0 meta mark set meta mark ^ 0x4000 masquerade fully-random
+             }}
+         }}"
+    )
+}
