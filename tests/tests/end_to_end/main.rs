@@ -45,6 +45,7 @@ mod interop;
 mod iperf3;
 mod ipvlan;
 mod kinds;
+mod kubernetes;
 mod lab;
 mod lab_sudo;
 mod limits;

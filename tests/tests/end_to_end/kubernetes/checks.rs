@@ -1,0 +1,209 @@
+//! What Kubernetes expects of a pod network. The kernel's bridge with VXLAN passes the same checks.
+
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use tests::prelude::*;
+
+use super::nodes::{converge, lan_address};
+use super::workload::Pod::{Client, Far, HostNetwork, Leaving, Near, Probed};
+use super::workload::{EXTERNAL, HOST_PORT, NODE_PORTS, PORTS, Pod, SECOND_PORT, Workload};
+
+/// So many connections miss one of two backends once in 2^31 times.
+const SAMPLES: usize = 32;
+
+/// Checks everything that changes no object.
+pub(super) fn check_paths(workload: &Workload) {
+    for &family in workload.nodes.settings.families {
+        pods_and_nodes(workload, family);
+        cluster_ips(workload, family);
+        backend_selection(workload, family);
+        external_clients(workload, family);
+    }
+    let api = workload.cluster_ip("kubernetes", Family::V4);
+    for client in [workload.pod(Client), workload.pod(Far), workload.pod(HostNetwork)] {
+        assert_eq!(http_status(client, &format!("https://{api}/version")), "200");
+    }
+}
+
+fn pods_and_nodes(workload: &Workload, family: Family) {
+    let (client, own_address) = (workload.pod(Client), workload.address(Client, family));
+    let at = |pod| (workload.address(pod, family), PORTS[0]);
+    for pod in [Near, Far] {
+        assert_eq!(greeting(client, at(pod)), (pod as usize, own_address));
+        workload.nodes.namespaces.iter().for_each(|node| assert_reaches(node, at(pod), pod));
+    }
+    let stream = echo::open(client, at(Far));
+    send_verified(&stream, &stream, (1 << 20) + 257);
+    for server in [at(Far), (workload.cluster_ip("far", family), 53)] {
+        let socket = client.connect_udp(server.into(), TIMEOUT);
+        socket.send(&[0; 4000]).unwrap();
+        socket.recv(&mut [0; 67]).expect("the reply to a fragmented datagram");
+    }
+    for pod in [Client, Far] {
+        assert_eq!(tcp_greeting(workload.pod(pod), at(HostNetwork)).0, HostNetwork as usize);
+    }
+    let listener = workload.nodes.outside.listen((lan_address(1, family), 0));
+    let _stream = client.connect_tcp(listener.local_addr().unwrap(), TIMEOUT).unwrap();
+    assert_eq!(listener.accept().unwrap().1.ip(), lan_address(11, family), "egress is masqueraded");
+}
+
+fn cluster_ips(workload: &Workload, family: Family) {
+    let (client, node) = (workload.pod(Client), workload.nodes.namespaces[0].netns());
+    let at = |service| (workload.cluster_ip(service, family), 80);
+    for (service, pod) in [("near", Near), ("far", Far)] {
+        let expected = (pod as usize, workload.address(Client, family));
+        assert_eq!(tcp_greeting(client, at(service)), expected);
+        assert_eq!(udp_greeting(client, (at(service).0, 53)), expected);
+        let stream = echo::open(client, at(service));
+        send_verified(&stream, &stream, (1 << 20) + 257);
+    }
+    for client in [client, workload.pod(Far), node] {
+        assert_eq!(tcp_greeting(client, at("host")).0, HostNetwork as usize);
+    }
+    assert_eq!(tcp_greeting(workload.pod(Near), at("near")).0, Near as usize, "hairpin");
+    assert_eq!(backends(node, at("both")), numbers([Near, Far]));
+    let over_udp = (0..SAMPLES).map(|_| udp_greeting(client, (at("both").0, 53)).0);
+    assert_eq!(over_udp.collect::<BTreeSet<_>>(), numbers([Near, Far]));
+    assert_eq!(connect(client, at("empty")).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+}
+
+fn backend_selection(workload: &Workload, family: Family) {
+    let (client, remote_client) = (workload.pod(Client), workload.pod(Probed));
+    let at = |service| (workload.cluster_ip(service, family), 80);
+    assert_eq!(backends(client, at("both")), numbers([Near, Far]));
+    assert_eq!(backends(client, at("named")), [Near as usize, Far as usize + SECOND_PORT].into());
+    assert_eq!(backends(client, (at("named").0, 81)), numbers([Near, Far]));
+    assert_eq!(backends(client, at("ready")), numbers([Near]));
+    for (client, local_backend) in [(client, Near), (remote_client, Far)] {
+        assert_eq!(backends(client, at("sticky")).len(), 1);
+        assert_eq!(backends(client, at("internal")), numbers([local_backend]));
+    }
+}
+
+fn external_clients(workload: &Workload, family: Family) {
+    let (outside, [far, local, health]) = (workload.nodes.outside.netns(), NODE_PORTS);
+    let [first, second] = [11, 12].map(|number| lan_address(number, family));
+    for (client, node) in [(outside, second), (outside, first), (workload.pod(Client), first)] {
+        assert_reaches(client, (node, far), Far);
+    }
+    for server in [(second, local), (EXTERNAL[family as usize].parse().unwrap(), 80)] {
+        assert_eq!(tcp_greeting(outside, server), (Far as usize, lan_address(1, family)));
+    }
+    assert!(!outside.can_connect((first, local), Duration::from_millis(300)), "it has no backend");
+    let health_of = |node| {
+        http_status(outside, &format!("http://{}/healthz", std::net::SocketAddr::new(node, health)))
+    };
+    assert_eq!([first, second].map(health_of), ["503", "200"]);
+    for client in [outside, workload.pod(HostNetwork), workload.pod(Client), workload.pod(Probed)] {
+        assert_eq!(tcp_greeting(client, (second, HOST_PORT)).0, Far as usize + SECOND_PORT);
+    }
+}
+
+/// A UDP flow leaves a removed backend, a TCP connection stays, and a terminating backend is the last resort.
+pub(super) fn check_changes(workload: &mut Workload) {
+    let families = workload.nodes.settings.families;
+    workload.select("moving", Far);
+    let open = |family: &Family| {
+        let (client, ip) = (workload.pod(Client), workload.cluster_ip("moving", *family));
+        (echo::open(client, (ip, 80)), client.connect_udp((ip, 53).into(), Duration::from_secs(1)))
+    };
+    let mut connections: Vec<_> = families.iter().map(open).collect();
+    for backend in [Far, Near] {
+        if backend == Near {
+            workload.select("moving", Near);
+        }
+        for (stream, socket) in &mut connections {
+            // kube-proxy deletes conntrack entries after it has changed its rules.
+            converge(&format!("the UDP flow reaches {backend:?}"), || {
+                let mut reply = [0; 67];
+                let length = socket.send(b"?").and_then(|_| socket.recv(&mut reply)).ok()?;
+                (parse_greeting(&reply[..length]).0 == backend as usize).then_some(())
+            });
+            round_trip(stream);
+        }
+    }
+    workload.nodes.kubectl("delete pod leaving --wait=false");
+    converge("the backend is terminating", || {
+        let endpoints = workload.endpoints("leaving");
+        let terminating = endpoints.iter().filter(|endpoint| endpoint.conditions["terminating"]);
+        (terminating.count() == families.len()).then_some(())
+    });
+    workload.wait_for_proxies();
+    for &family in families {
+        let server = (workload.cluster_ip("leaving", family), 80);
+        assert_eq!(tcp_greeting(workload.pod(Client), server).0, Leaving as usize);
+    }
+}
+
+/// `heddle upgrade` on each node loses no datagram, breaks no connection and refuses no new one.
+pub(super) fn check_upgrades(workload: &Workload) {
+    let (client, outside) = (workload.pod(Client), workload.nodes.outside.netns());
+    let (mut flows, mut loads) = (Vec::new(), Vec::new());
+    for &family in workload.nodes.settings.families {
+        let address = workload.address(Far, family);
+        let pair = Pair { client, server: workload.pod(Far), address };
+        flows.push(Paced::start(&pair, Duration::from_millis(1)));
+        let paths = [
+            (client, (address, PORTS[0])),
+            (client, (workload.cluster_ip("near", family), 80)),
+            (client, (workload.cluster_ip("far", family), 80)),
+            (outside, (lan_address(11, family), NODE_PORTS[0])),
+        ];
+        loads.extend(paths.map(|(client, server)| {
+            let (mut stream, client) = (echo::open(client, server), client.reopen());
+            Repeater::start(move || {
+                round_trip(&mut stream);
+                round_trip(&mut echo::open(&client, server));
+                std::thread::sleep(Duration::from_millis(10));
+            })
+        }));
+    }
+    for machine in &workload.nodes.machines {
+        let report: Value = serde_json::from_str(&machine.run("heddle upgrade --json")).unwrap();
+        assert_eq!(report["anew"], json!([]));
+        machine.run("heddle show ports && test -e /etc/cni/net.d/10-heddle.conflist");
+        flows.iter().for_each(Paced::wait_for_arrival);
+    }
+    flows.into_iter().for_each(|flow| flow.stop().assert_no_loss());
+    loads.into_iter().for_each(|load| assert!(!load.stop().is_empty()));
+}
+
+/// The greeting of a new connection. A failure names the server and the check.
+#[track_caller]
+fn tcp_greeting(client: &impl Namespace, server: (IpAddr, u16)) -> Greeting {
+    match connect(client, server) {
+        Ok(mut stream) => read_greeting(&mut stream),
+        Err(error) => panic!("{server:?}: {error}"),
+    }
+}
+
+/// The greeting, which is the same over TCP and UDP.
+#[track_caller]
+fn greeting(client: &impl Namespace, server: (IpAddr, u16)) -> Greeting {
+    let greeting = tcp_greeting(client, server);
+    assert_eq!(udp_greeting(client, server), greeting, "{server:?}");
+    greeting
+}
+
+#[track_caller]
+fn assert_reaches(client: &impl Namespace, server: (IpAddr, u16), pod: Pod) {
+    assert_eq!(greeting(client, server).0, pod as usize, "{server:?}");
+}
+
+/// The servers that answer many connections.
+fn backends(client: &Netns, server: (IpAddr, u16)) -> BTreeSet<usize> {
+    (0..SAMPLES).map(|_| tcp_greeting(client, server).0).collect()
+}
+
+fn numbers<const N: usize>(pods: [Pod; N]) -> BTreeSet<usize> {
+    pods.map(|pod| pod as usize).into()
+}
+
+fn http_status(client: &Netns, url: &str) -> String {
+    let options =
+        "-sk --noproxy * --max-time 120 --oauth2-bearer test -o /dev/null -w %{http_code}";
+    client.exec(&format!("curl {options} {url}"))
+}

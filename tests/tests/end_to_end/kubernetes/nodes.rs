@@ -1,0 +1,191 @@
+//! Two Kubernetes nodes on a LAN: the API server, etcd and the EndpointSlice controller on the first, and containerd,
+//! a kubelet and kube-proxy on each. Pods name their nodes, so there is no scheduler.
+
+use std::net::IpAddr;
+use std::process::Command;
+use std::time::Duration;
+use std::{env, fs, thread};
+
+use perf::lab::flannel::{self, POD_RANGE};
+use serde::de::DeserializeOwned;
+use tests::prelude::*;
+
+use crate::tutorial::{SYSTEMD, run_blocks};
+
+const PAGE: &str = include_str!("../../../../docs/kubernetes.md");
+pub(super) const NAMES: [&str; 2] = ["host-a", "host-b"];
+const SERVICE_RANGE: [&str; 2] = ["10.96.0.0/16", "fd00:10:96::/112"];
+
+/// The time for Kubernetes to act on a change, on a busy machine.
+const KUBERNETES_TIMEOUT: Duration = Duration::from_secs(300);
+
+const CREATE_CERTIFICATE: &str = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes \
+    -subj /CN=test -addext subjectAltName=IP:192.0.2.11 -keyout key.pem -out cert.pem";
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum PodNetwork {
+    /// The expected value.
+    Kernel,
+    Cleartext,
+    Encrypted,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Settings {
+    pub(super) network: PodNetwork,
+    pub(super) proxy_mode: &'static str,
+    /// IPv4, and with dual stack IPv6.
+    pub(super) families: &'static [Family],
+}
+
+pub(super) struct Nodes {
+    pub(super) settings: Settings,
+    // Fields are dropped in this order.
+    pub(super) machines: Vec<Machine>,
+    cgroup: Cgroup,
+    pub(super) namespaces: Vec<Container>,
+    /// The nodes' default router, which forwards nothing.
+    pub(super) outside: Container,
+    boots: usize,
+    bed: Testbed<()>,
+}
+
+/// An address on the LAN: the router has number 1, and the nodes 11 and 12.
+pub(super) fn lan_address(number: usize, family: Family) -> IpAddr {
+    let prefix = if family == Family::V4 { "192.0.2." } else { "2001:db8::" };
+    format!("{prefix}{number}").parse().unwrap()
+}
+
+/// Polls slowly, since an attempt costs the API server's time.
+#[track_caller]
+pub(super) fn converge<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
+    within(what, KUBERNETES_TIMEOUT, || {
+        attempt().or_else(|| {
+            thread::sleep(Duration::from_millis(500));
+            None
+        })
+    })
+}
+
+impl Nodes {
+    /// Starts Kubernetes, and then sets up the pod network as the manual does.
+    pub(super) fn start(settings: Settings) -> Self {
+        let bed = Testbed::empty();
+        let outside = bed.add_namespace("outside");
+        outside.sh("sysctl -qw net.ipv4.ip_forward=0 && ip link add lan up type bridge
+            ip address add 192.0.2.1/24 dev lan && ip address add 2001:db8::1/64 dev lan nodad");
+        stdout_of(Command::new("sh").args(["-c", CREATE_CERTIFICATE]).current_dir(bed.directory()));
+        let cgroup = Cgroup(format!("heddle-{}", read("/proc/sys/kernel/random/uuid").trim()));
+        let (machines, namespaces) = Default::default();
+        let mut nodes = Self { settings, machines, cgroup, namespaces, outside, boots: 0, bed };
+        (0..2).for_each(|node| nodes.boot(node));
+        converge("the nodes register", || {
+            (nodes.list::<Value>("/api/v1/nodes").len() == 2).then_some(())
+        });
+        if settings.network == PodNetwork::Kernel {
+            (0..2).for_each(|node| nodes.set_up_kernel_network(node));
+        } else {
+            let flag = if settings.network == PodNetwork::Encrypted { " --encrypted" } else { "" };
+            let page = PAGE.replace(&POD_RANGE.join(","), &nodes.of_families(POD_RANGE));
+            nodes.machines.iter().for_each(|machine| _ = machine.run(SYSTEMD));
+            assert_eq!(run_blocks(&nodes.machines, &page.replace(" --encrypted", flag)), [7]);
+        }
+        nodes
+    }
+
+    /// Cuts the power of the second node, and starts it again with its disk.
+    pub(super) fn reboot_worker(&mut self) {
+        self.outside.exec(&format!("ip link delete {}", NAMES[1]));
+        drop((self.machines.pop(), self.namespaces.pop()));
+        self.boot(1);
+        self.machines[1].start_heddle();
+    }
+
+    /// Runs an idempotent command, once more if a busy API server has timed out.
+    pub(super) fn kubectl(&self, arguments: &str) {
+        self.machines[0].run(&format!("kubectl {arguments} || kubectl {arguments}"));
+    }
+
+    /// Creates or replaces objects.
+    pub(super) fn apply(&self, items: &[Value]) {
+        let list = json!({ "apiVersion": "v1", "kind": "List", "items": items });
+        self.kubectl(&format!("apply --server-side --validate=false --filename - <<< '{list}'"));
+    }
+
+    /// The objects at a path of the API; none while it is unavailable. curl needs less CPU time than kubectl.
+    pub(super) fn list<T: DeserializeOwned>(&self, path: &str) -> Vec<T> {
+        let request = format!("curl -sfk --oauth2-bearer test https://192.0.2.11:6443{path}");
+        let list = serde_json::from_slice(&self.machines[0].try_run(&request).stdout);
+        list.map_or(Vec::new(), |mut list: Value| {
+            serde_json::from_value(list["items"].take()).unwrap()
+        })
+    }
+
+    fn boot(&mut self, node: usize) {
+        self.boots += 1;
+        let name = NAMES[node];
+        let namespace = self.bed.add_namespace(&format!("boot-{}", self.boots));
+        let peer = format!("eth0 address 02:00:00:00:02:1{node} netns {}", namespace.netns_name());
+        self.outside.exec(&format!("ip link add {name} up master lan type veth peer name {peer}"));
+        let disk = self.bed.directory().join(name);
+        let machine = Machine::boot(&namespace, &disk);
+        let files = disk.join("etc/kubernetes");
+        fs::create_dir_all(&files).unwrap();
+        for file in ["key.pem", "cert.pem"] {
+            fs::copy(self.bed.directory().join(file), files.join(file)).unwrap();
+        }
+        fs::write(files.join("node.sh"), include_str!("node.sh")).unwrap();
+        let programs = env::var("HEDDLE_KUBERNETES_PATH").expect("the environment of tests/run");
+        let addresses = Family::BOTH.map(|family| lan_address(11 + node, family).to_string());
+        let [ipv4, ipv6] = addresses.each_ref().map(String::as_str);
+        machine.run(&format!(
+            "set -e; hostname {name}; chmod +x /etc/kubernetes/node.sh
+             ls {programs}/kubelet || {{ echo run tests/run kubernetes-tools; exit 1; }}
+             ln -s {programs}/{{etcd,kube*}} /usr/local/bin
+             [ {boots} -gt 2 ] || rm -rf /etc/cni
+             ip link set eth0 up
+             ip address add {ipv4}/24 dev eth0; ip route add default via 192.0.2.1
+             ip address add {ipv6}/64 dev eth0 nodad; ip route add default via 2001:db8::1",
+            boots = self.boots
+        ));
+        let ranges = [[ipv4, ipv6], POD_RANGE, SERVICE_RANGE].map(|pair| self.of_families(pair));
+        let (ranges, mode, cgroup) = (ranges.join(" "), self.settings.proxy_mode, &self.cgroup.0);
+        machine.spawn("node", &format!("/etc/kubernetes/node.sh {ranges} {mode} {cgroup}"));
+        // From then on, /opt is the node's own.
+        machine.retry("test -e /etc/kubernetes/containerd.toml -a -e /tmp/.kube/config");
+        self.machines.push(machine);
+        self.namespaces.push(namespace);
+    }
+
+    fn set_up_kernel_network(&self, node: usize) {
+        let bridge = flannel::bridge_plugin(node, self.settings.families.len());
+        let portmap = json!({ "type": "portmap", "capabilities": { "portMappings": true } });
+        let list = json!({ "cniVersion": "1.0.0", "name": "pods", "plugins": [bridge, portmap] });
+        self.machines[node].run(&format!(
+            "set -e; {}
+             mkdir -p /etc/cni/net.d; echo '{list}' > /etc/cni/net.d/10-kernel.conflist",
+            flannel::commands(node, "eth0")
+        ));
+    }
+
+    /// An IPv4 and an IPv6 value, as a flag of Kubernetes has them.
+    fn of_families(&self, values: [&str; 2]) -> String {
+        values[..self.settings.families.len()].join(",")
+    }
+}
+
+fn read(path: &str) -> String {
+    fs::read_to_string(path).unwrap()
+}
+
+/// The name of the nodes' cgroup below that of the test. Dropping it removes the cgroup.
+struct Cgroup(String);
+
+impl Drop for Cgroup {
+    fn drop(&mut self) {
+        let script = "mount -t cgroup2 cgroup2 /mnt && find /mnt/$0 -depth -type d -delete";
+        _ = Command::new("unshare")
+            .args(["--cgroup", "--mount", "sh", "-c", script, &self.0])
+            .status();
+    }
+}
