@@ -196,7 +196,7 @@ pub(super) struct Pipeline {
     pub(super) scaling: bool,
     #[command(flatten)]
     pub(super) output: Output,
-    /// Run a fixed amount of one workload, when this process runs under callgrind.
+    /// Run a fixed amount of these workloads, when this process runs under callgrind.
     #[arg(long, hide = true, value_name = "WORKLOAD", exclusive = true)]
     pub(super) under_callgrind: Option<String>,
 }

@@ -1,13 +1,15 @@
 //! Instructions (counted by callgrind) and allocations per packet. Both are deterministic, so they
 //! show small regressions in CI, where cycle counts are too noisy.
 //!
-//! The binary runs itself under callgrind once per workload. Callgrind counts only the function
-//! that the cycle measurement also times.
+//! The binary runs itself under callgrind, once for all workloads, because valgrind takes seconds to start. It
+//! builds each workload's tables with instrumentation off, and counts only the function that the cycle
+//! measurement also times.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::{env, fs};
+use std::process::{self, Command, Stdio};
+use std::time::Duration;
+use std::{env, fs, io, thread};
 
 use dataplane::alloc;
 use serde::{Deserialize, Serialize};
@@ -25,8 +27,8 @@ pub struct Instructions {
     pub bless: bool,
 }
 
-/// The arguments with which the binary runs itself, followed by the workload's name. It must then call
-/// [`under_callgrind`].
+/// The arguments with which the binary runs itself, followed by the workloads' names with commas between
+/// them. It must then call [`under_callgrind`].
 pub const ARGUMENTS: [&str; 3] = ["perf", "pipeline", "--under-callgrind"];
 
 /// The relative increase over the committed count above which a result is a regression.
@@ -109,8 +111,8 @@ pub fn count(
     let Instructions { baseline: path, bless } = instructions;
     let mut baseline = read(path, *bless)?;
     let mut counts = Vec::new();
-    for workload in workloads {
-        let instructions = per_packet(workload, run(workload)?);
+    for (workload, total) in workloads.iter().zip(run(workloads)?) {
+        let instructions = per_packet(workload, total);
         let allocations = per_packet(workload, allocations(workload)?);
         let name = workload.name;
         let committed = |counts: &BTreeMap<String, f64>| counts.get(name).copied();
@@ -136,17 +138,41 @@ fn per_packet(workload: &Workload, count: u64) -> f64 {
     (count as f64 / packets(workload) as f64 * 10.0).round() / 10.0
 }
 
-/// Runs a fixed number of a workload's packets, for the callgrind that runs this process.
-pub fn under_callgrind(name: &str) -> Result<(), Error> {
-    let workload = Workload::named(name)?;
-    let mut harness = Harness::new(workload)?;
-    if matches!(workload.network, Network::Clients(_) | Network::Ruled(_))
-        || workload.variant() == Variant::Mixed
-    {
-        harness.warm_up(WARM_UP_BATCHES, BATCH);
+/// Runs a fixed number of packets of each workload, for the callgrind that runs this process. `names` are
+/// separated by commas. Each workload ends with a dump of callgrind's counts.
+pub fn under_callgrind(names: &str) -> Result<(), Error> {
+    for name in names.split(',') {
+        let workload = Workload::named(name)?;
+        let mut harness = Harness::new(workload)?;
+        if matches!(workload.network, Network::Clients(_) | Network::Ruled(_))
+            || workload.variant() == Variant::Mixed
+        {
+            harness.warm_up(WARM_UP_BATCHES, BATCH);
+        }
+        control_callgrind(&["instrumentation on"])?;
+        process_packets(&mut harness, workload);
+        control_callgrind(&["dump", "instrumentation off"])?;
     }
-    process_packets(&mut harness, workload);
     Ok(())
+}
+
+/// Sends monitor commands to the callgrind that [`run`] has started this process under, if there is one.
+fn control_callgrind(commands: &[&str]) -> Result<(), Error> {
+    if env::var_os(HAS_MONITOR).is_none() {
+        return Ok(());
+    }
+    let mut vgdb = Command::new("vgdb");
+    // Without ptrace, which a child may not use on its parent, valgrind reads commands only while this process runs.
+    vgdb.args([&format!("--pid={}", process::id()), "--max-invoke-ms=0"]).stderr(Stdio::null());
+    vgdb.args(commands.iter().flat_map(|command| ["-c", command]));
+    let result = vgdb.spawn().and_then(|mut child| {
+        while child.try_wait()?.is_none() {
+            thread::sleep(Duration::from_micros(200));
+        }
+        let status = child.wait()?;
+        if status.success() { Ok(()) } else { Err(io::Error::other(status.to_string())) }
+    });
+    result.map_err(|source| Error::System { call: "vgdb", source })
 }
 
 /// Processes the workload's packets, and returns the number of allocations in the measured function.
@@ -177,6 +203,9 @@ fn allocations(workload: &'static Workload) -> Result<u64, Error> {
     }
 }
 
+/// The environment variable by which [`run`] tells its child that callgrind awaits commands.
+const HAS_MONITOR: &str = "HEDDLE_CALLGRIND_MONITOR";
+
 const BATCH: usize = 256;
 /// Enough batches for the flow cache to fill, or to pause.
 const WARM_UP_BATCHES: usize = 96;
@@ -185,25 +214,32 @@ fn packets(workload: &Workload) -> usize {
     if workload.frames == Frames::Super { BATCH } else { 8 * BATCH }
 }
 
-/// Runs a workload under callgrind, and returns the instructions in the measured function.
-fn run(workload: &'static Workload) -> Result<u64, Error> {
-    let to_error = |log: String| Error::Callgrind { workload: workload.name, log };
-    let binary = env::current_exe().map_err(|error| to_error(error.to_string()))?;
-    let output_path = env::temp_dir().join(format!("heddle-callgrind-{}", std::process::id()));
+/// Runs the workloads under callgrind, and returns the instructions of each in the measured function.
+fn run(workloads: &[&'static Workload]) -> Result<Vec<u64>, Error> {
+    let binary = env::current_exe().map_err(|source| Error::System { call: "readlink", source })?;
+    let prefix = env::temp_dir().join(format!("heddle-callgrind-{}", process::id()));
     let output = Command::new("valgrind")
-        .arg("--tool=callgrind")
+        .args(["--tool=callgrind", "--instr-atstart=no"])
         .arg("--toggle-collect=*heddle_measured_batch*")
-        .arg(format!("--callgrind-out-file={}", output_path.display()))
+        .arg(format!("--callgrind-out-file={}", prefix.display()))
         .arg(binary)
         .args(ARGUMENTS)
-        .arg(workload.name)
-        .output()
-        .map_err(|error| to_error(format!("valgrind: {error}")))?;
-    let counts = fs::read_to_string(&output_path);
-    let _ = fs::remove_file(&output_path);
-    let log = String::from_utf8_lossy(&output.stderr);
-    let total = counts.ok().filter(|_| output.status.success()).and_then(|text| total(&text));
-    total.filter(|&total| total > 0).ok_or_else(|| to_error(last_lines(&log)))
+        .arg(Vec::from_iter(workloads.iter().map(|workload| workload.name)).join(","))
+        .env(HAS_MONITOR, "1")
+        .output();
+    let log = match output {
+        Ok(output) => last_lines(&String::from_utf8_lossy(&output.stderr)),
+        Err(error) => format!("valgrind: {error}"),
+    };
+    let _ = fs::remove_file(&prefix);
+    let take_dump = |(workload, number): (&&'static Workload, usize)| {
+        let path = prefix.with_extension(number.to_string());
+        let total = fs::read_to_string(&path).ok().and_then(|text| total(&text));
+        let _ = fs::remove_file(&path);
+        let to_error = || Error::Callgrind { workload: workload.name, log: log.clone() };
+        total.filter(|&total| total > 0).ok_or_else(to_error)
+    };
+    workloads.iter().zip(1..).map(take_dump).collect()
 }
 
 /// Parses the line `totals:` or `summary:` of callgrind's output.
