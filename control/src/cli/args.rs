@@ -236,6 +236,9 @@ pub(super) struct Lab {
     /// Keep the topology for inspection after the run, until Ctrl-C.
     #[arg(long)]
     pub(super) keep: bool,
+    /// Make all checks, but measure only once and briefly. The figures are then unreliable.
+    #[arg(long)]
+    pub(super) quick: bool,
     /// Print the report as JSON.
     #[arg(long)]
     pub(super) json: bool,

@@ -14,12 +14,12 @@ use super::{Failure, print, print_json};
 pub(super) fn run(arguments: Lab) -> Result<(), Failure> {
     let heddle = executable_path()?;
     let cancel = cancel_on_signals()?;
-    let Lab { scenario, plain_underlay, keep, json } = arguments;
+    let Lab { scenario, plain_underlay, keep, quick, json } = arguments;
     let options = Options { scenario, heddle, plain_underlay, keep };
     let mut print_result = Ok(());
     let show =
         |report: &Report| print_result = if json { print_json(report) } else { print(report) };
-    let report = match lab::run(&options, &cancel, show) {
+    let report = match lab::run_with(&options, quick, &cancel, show) {
         Err(Error::NeedsRoot) => return Err(exec_with_sudo(&options.heddle)),
         result => result?,
     };

@@ -7,6 +7,7 @@ use indicatif::ProgressBar;
 
 use super::Error;
 use super::cpu::{self, Meter};
+use super::host::Lab;
 use super::report::{Figure, Machine, Report, Row, Unit};
 use super::switch::Switch;
 use super::traffic::tcp::{self, Amount, Bulk, Direction};
@@ -21,6 +22,8 @@ pub(super) const FAMILIES: [&str; 2] = ["v4", "v6"];
 const INTACT_BYTES: u64 = 48 << 20;
 /// Extra bytes, so that no stream ends on a page boundary.
 const ODD_BYTES: u64 = 67;
+/// The factor by which a quick lab shortens its transfers.
+const QUICK_DIVISOR: u32 = 4;
 const PINGS: u16 = 5;
 /// How long no request may fail after a change. Longer than the client timeout.
 pub(super) const STABLE_PERIOD: Duration = Duration::from_millis(1200);
@@ -29,6 +32,7 @@ pub(super) const STABLE_PERIOD: Duration = Duration::from_millis(1200);
 pub(super) struct Checks {
     pub(super) cancel: Cancel,
     pub(super) rows: Vec<Row>,
+    is_quick: bool,
     machine: Machine,
     started: Instant,
     bar: ProgressBar,
@@ -49,10 +53,11 @@ impl Sample {
 }
 
 impl Checks {
-    pub(super) fn new(cancel: &Cancel) -> Self {
+    pub(super) fn new(lab: &Lab) -> Self {
         let bar = crate::progress::spinner("{spinner} {elapsed} {pos} checks done: {msg}");
         let (machine, started) = (Machine::current(), Instant::now());
-        Self { cancel: cancel.clone(), rows: Vec::new(), machine, started, bar }
+        let (cancel, is_quick) = (lab.cancel().clone(), lab.is_quick);
+        Self { cancel, rows: Vec::new(), is_quick, machine, started, bar }
     }
 
     /// Builds the scenario's report from the recorded rows.
@@ -112,8 +117,9 @@ impl Checks {
         pair: &Pair<'_>,
     ) -> Result<Row, Error> {
         self.begin(&check);
+        let bytes = INTACT_BYTES / if self.is_quick { QUICK_DIVISOR.into() } else { 1 };
         let results = [Direction::ClientSends, Direction::ServerSends].map(|direction| {
-            let amount = Amount::BytesPerStream(INTACT_BYTES / streams as u64 + ODD_BYTES);
+            let amount = Amount::BytesPerStream(bytes / streams as u64 + ODD_BYTES);
             let plan = Bulk { streams, amount, direction, verify: Some(7) };
             Ok(tcp::bulk(pair, &plan, &self.cancel)?.checksum_errors())
         });
@@ -132,6 +138,7 @@ impl Checks {
         time: Duration,
         mut sides: [Pair<'_>; 2],
     ) -> Result<[Row; 2], Error> {
+        let time = if self.is_quick { time / QUICK_DIVISOR } else { time };
         let mut compare = |streams| {
             let check = format!("{label}, {}", streams_text(streams));
             self.compare(&check, repeats, Unit::GigabitsPerSecond, &mut sides, |pair| {
@@ -188,7 +195,7 @@ impl Checks {
         measure: impl FnMut(&mut Side) -> Result<Sample, Error>,
     ) -> Result<Row, Error> {
         self.begin(check);
-        match measure_interleaved(repeats, sides, measure) {
+        match measure_interleaved(if self.is_quick { 1 } else { repeats }, sides, measure) {
             Ok([heddle, peer]) => {
                 let row = Row::plain(check, true, heddle.note(&peer));
                 Ok(heddle.compared_with(&peer, unit, row))

@@ -31,6 +31,8 @@ pub struct Lab {
     prefix: String,
     directory: PathBuf,
     cancel: Cancel,
+    /// Whether scenarios measure only once, and briefly.
+    pub(super) is_quick: bool,
 }
 
 impl Lab {
@@ -49,7 +51,7 @@ impl Lab {
         let prefix = format!("{PREFIX}-{}-{}-{number}", owner.pid, owner.start);
         let directory = std::env::temp_dir().join(&prefix);
         fs::create_dir(&directory).map_err(|e| Error::file("create", &directory, e))?;
-        Ok(Self { prefix, directory, cancel })
+        Ok(Self { prefix, directory, cancel, is_quick: false })
     }
 
     /// Creates a container. Its namespace's name is the lab's prefix and `name`.

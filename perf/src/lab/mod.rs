@@ -286,12 +286,20 @@ pub struct Options {
 /// # Errors
 /// If the lab could not be built, heddle exited, or `cancel` was set before the report was complete. The lab is
 /// removed in every case.
-pub fn run(
+pub fn run(options: &Options, cancel: &Cancel, show: impl FnMut(&Report)) -> Result<Report, Error> {
+    run_with(options, false, cancel, show)
+}
+
+/// As [`run`]. With `is_quick` it makes all checks, but measures only once and briefly, so the figures are
+/// unreliable.
+pub fn run_with(
     options: &Options,
+    is_quick: bool,
     cancel: &Cancel,
     mut show: impl FnMut(&Report),
 ) -> Result<Report, Error> {
-    let lab = host::Lab::new(cancel.clone())?;
+    let mut lab = host::Lab::new(cancel.clone())?;
+    lab.is_quick = is_quick;
     let (mut report, running) = match options.scenario {
         Scenario::Bridge => scenario_bridge::run(&lab, &options.heddle)?,
         Scenario::Ports => scenario_ports::run(&lab, &options.heddle)?,

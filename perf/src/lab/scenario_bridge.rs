@@ -29,7 +29,7 @@ const DB: Network = Network { name: "db", number: 2, kinds: [Kind::VethByPacketS
 /// # Errors
 /// If it cannot be built, heddle exits, or the lab is cancelled. A failed check is only a row of the report.
 pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario), Error> {
-    let checks = Checks::new(lab.cancel());
+    let checks = Checks::new(lab);
     let host = lab.container("host")?;
     let [web, db, bridged] = ["web", "db", "bridged"].map(|name| lab.two_containers(name));
     let (web, db, bridged) = (web?, db?, bridged?);

@@ -45,7 +45,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// # Errors
 /// If it cannot be built, a heddle exits, or the lab is cancelled. A failed check is only a row of the report.
 pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Error> {
-    let checks = Checks::new(lab.cancel());
+    let checks = Checks::new(lab);
     checks.begin("building five hosts");
     let hosts = lab.containers("host", HOSTS)?;
     let underlay = Underlay { plain: options.plain_underlay, ..Underlay::default() };

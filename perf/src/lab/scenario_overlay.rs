@@ -33,7 +33,7 @@ const ECHO_HEADERS: [u32; 2] = [20 + 8, 40 + 8];
 /// # Errors
 /// If it cannot be built, a heddle exits, or the lab is cancelled. A failed check is only a row of the report.
 pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Error> {
-    let mut overlay = Overlay { lab, options, checks: Checks::new(lab.cancel()) };
+    let mut overlay = Overlay { lab, options, checks: Checks::new(lab) };
     let (over_v4, over_v6) = (overlay.compare_over(Family::V4)?, overlay.compare_over(Family::V6)?);
     let mut running = over_v4.standing().merge(over_v6.standing());
     for family in Family::BOTH {

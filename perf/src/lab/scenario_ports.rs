@@ -41,7 +41,7 @@ const BRIDGE: Network = Network { name: "bridge", number: 5, kinds: [Tap; 2] };
 /// # Errors
 /// If it cannot be built, heddle exits, or the lab is cancelled. A failed check is only a row of the report.
 pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario), Error> {
-    let mut checks = Checks::new(lab.cancel());
+    let mut checks = Checks::new(lab);
     let af_xdp = forwarding::compare(lab, heddle, &mut checks)?;
     let host = lab.container("host")?;
     let containers = NETWORKS.iter().map(|network| lab.two_containers(network.name));

@@ -37,7 +37,7 @@ const SEQUENCE_OFFSET: usize = 14 + 20 + 8 + 4;
 /// # Errors
 /// If it cannot be built, a heddle exits, or the lab is cancelled. A failed check is only a row of the report.
 pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Error> {
-    let checks = Checks::new(lab.cancel());
+    let checks = Checks::new(lab);
     checks.begin("building two hosts");
     let underlay = Underlay { tapped: true, plain: options.plain_underlay, ..Underlay::default() };
     let plan = Plan {

@@ -46,7 +46,7 @@ const RATE_TIME: Duration = Duration::from_millis(250);
 /// # Errors
 /// If it cannot be built, a heddle exits, or the lab is cancelled. A failed check is only a row of the report.
 pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Error> {
-    let checks = Checks::new(lab.cancel());
+    let checks = Checks::new(lab);
     checks.begin("building three hosts");
     let underlay = Underlay { plain: options.plain_underlay, ..Underlay::default() };
     let hosts = [2, 2, 1].into_iter();
