@@ -99,9 +99,9 @@ impl Client {
         serde_json::from_str(&self.run(arguments)).unwrap()
     }
 
-    /// The output of `heddle show TOPIC --json`.
+    /// What `heddle show TOPIC --json` prints, from the API.
     pub fn show(&self, topic: &str) -> Value {
-        self.json(&["show", topic, "--json"])
+        self.request("GET", &format!("/v1/{topic}"), "").unwrap()
     }
 
     /// The output of `heddle show TOPIC`, as the API's type for that topic.

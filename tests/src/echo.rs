@@ -5,7 +5,7 @@ use std::io::{self, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::thread;
 
-use crate::{Namespace, TIMEOUT, eventually, serve_tcp, serve_udp};
+use crate::{Namespace, TIMEOUT, eventually, serve_tcp, serve_udp, short_or_full};
 
 /// The number of the server, and the client's address as the server sees it.
 pub type Greeting = (usize, IpAddr);
@@ -56,17 +56,18 @@ pub fn udp_greeting(client: &impl Namespace, server: impl Into<SocketAddr>) -> G
     parse_greeting(&reply[..length])
 }
 
-/// Sends 4 MiB on each of four new connections, and verifies the echo.
+/// Sends 4 MiB (1 MiB in the short form) on each of four new connections, and verifies the echo.
 pub fn bulk_echo(client: &impl Namespace, server: (impl Display, u16)) {
     for _ in 0..4 {
         let stream = open(client, (&server.0, server.1));
-        send_verified(&stream, &stream, (4 << 20) + 257);
+        send_verified(&stream, &stream, short_or_full(1 << 20, 4 << 20) + 257);
     }
 }
 
 /// Writes `length` bytes to one stream, and verifies that they can be read from the other.
 pub fn send_verified(from: &TcpStream, mut to: &TcpStream, length: usize) {
-    let sent: Vec<u8> = (0..=250).cycle().take(length).collect();
+    let mut sent = Vec::from_iter(0..=250_u8).repeat(length.div_ceil(251));
+    sent.truncate(length);
     let (mut writer, bytes) = (from.try_clone().unwrap(), sent.clone());
     let sender = thread::spawn(move || writer.write_all(&bytes));
     let mut received = vec![0; length];

@@ -97,6 +97,11 @@ pub fn env_number<T: std::str::FromStr>(name: &str, default: T) -> T {
     std::env::var(name).map_or(default, parse)
 }
 
+/// `short` in a default `tests/run`, which sets `HEDDLE_SHORT_FORMS`, and otherwise `full`.
+pub fn short_or_full<T>(short: T, full: T) -> T {
+    if std::env::var_os("HEDDLE_SHORT_FORMS").is_some() { short } else { full }
+}
+
 /// Asserts that a text contains `part`.
 #[track_caller]
 pub fn assert_contains(text: &str, part: &str) {
@@ -124,25 +129,32 @@ pub fn eventually<T>(what: &str, attempt: impl FnMut() -> Option<T>) -> T {
 /// Like [`eventually`], with another timeout.
 #[track_caller]
 pub fn within<T>(what: &str, timeout: Duration, mut attempt: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + timeout;
+    let started = Instant::now();
     loop {
         if let Some(value) = attempt() {
             return value;
         }
-        assert!(Instant::now() < deadline, "{what}: not within {timeout:?}");
-        thread::sleep(Duration::from_millis(2));
+        assert!(started.elapsed() < timeout, "{what}: not within {timeout:?}");
+        pause_polling(started);
     }
 }
 
 /// Polls until a sample equals `expected`. After [`TIMEOUT`], panics with the last one.
 #[track_caller]
 pub fn wait_for_eq<T: PartialEq + Debug>(what: &str, expected: &T, mut sample: impl FnMut() -> T) {
-    let (deadline, mut actual) = (Instant::now() + TIMEOUT, sample());
-    while actual != *expected && Instant::now() < deadline {
-        thread::sleep(Duration::from_millis(20));
+    let (started, mut actual) = (Instant::now(), sample());
+    while actual != *expected && started.elapsed() < TIMEOUT {
+        pause_polling(started);
         actual = sample();
     }
     assert_eq!(actual, *expected, "{what}");
+}
+
+/// Sleeps longer as a wait goes on: an attempt often starts a process, and takes CPU time from what it waits for.
+fn pause_polling(started: Instant) {
+    thread::sleep(
+        (started.elapsed() / 4).clamp(Duration::from_millis(2), Duration::from_millis(250)),
+    );
 }
 
 /// A file lock that serialises the tests that share a temporary directory, and so `/run`. Under

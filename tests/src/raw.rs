@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 use std::thread;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use dataplane::counters::PortCounters;
 use dataplane::ids::{MacAddr, PortId};
@@ -82,7 +82,7 @@ impl Raw {
         let (mut frames, deadline) = (Vec::new(), Instant::now() + TIMEOUT);
         while !is_complete(&frames) && Instant::now() < deadline {
             frames.extend(self.take(from));
-            thread::yield_now();
+            thread::sleep(Duration::from_micros(200));
         }
         frames
     }

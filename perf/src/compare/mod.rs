@@ -224,9 +224,9 @@ impl RunLength {
     const QUICK: Self = Self {
         repeats: 1,
         attempts: 1,
-        time: Duration::from_millis(150),
+        time: Duration::from_millis(50),
         sizes: 1,
-        trials: [Duration::from_millis(30), Duration::from_millis(60), Duration::from_millis(180)],
+        trials: [Duration::from_millis(10), Duration::from_millis(20), Duration::from_millis(60)],
         width: 0.1,
     };
 

@@ -1,12 +1,12 @@
 //! The test harness: a switch on in-memory ports, driven one frame at a time.
 
+use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use dataplane::alloc::allocations;
 use dataplane::counters::PortCounters;
-use dataplane::drops::Reason;
 use dataplane::engine::{BATCH, Engine, Placement, Punted, RingSender, Rings};
 use dataplane::ids::{MacAddr, Mtu, PortId, SegmentId};
 use dataplane::memory::{Arena, Geometry, Packet};
@@ -152,6 +152,9 @@ pub(crate) struct Bench {
     pub(crate) tunnels: [Arc<PortCounters>; 2],
     host: Consumer<Punted>,
     now: Nanos,
+    /// The drops at the last call of [`Bench::new_drops`]: in all, and by symbol.
+    drop_total: u64,
+    drop_counts: HashMap<&'static str, u64>,
     pub(crate) learning: Arc<Learning>,
     pub(crate) balancing: Arc<Balancing>,
     pub(crate) duplicates: Arc<DuplicateLog>,
@@ -197,8 +200,20 @@ impl Bench {
             engine.attach(tunnel, Placement::Through(UNDERLAY), Arc::clone(&counters));
             counters
         });
-        let now = Nanos::SECOND;
-        Self { engine, tables, ports, tunnels, host, now, learning, balancing, duplicates }
+        let (now, drop_total, drop_counts) = (Nanos::SECOND, 0, HashMap::new());
+        Self {
+            engine,
+            tables,
+            ports,
+            tunnels,
+            host,
+            now,
+            drop_total,
+            drop_counts,
+            learning,
+            balancing,
+            duplicates,
+        }
     }
 
     /// Publishes changed tables.
@@ -238,7 +253,8 @@ impl Bench {
 
     /// Sends packets from the underlay that may be batches of datagrams, and asserts that they cause no allocation.
     pub(crate) fn send_datagram_batches(&mut self, frames: &[(Vec<u8>, Offload)]) -> Outcome {
-        let (old_drops, mut packets) = (self.drops(), Vec::with_capacity(BATCH));
+        self.new_drops();
+        let mut packets = Vec::with_capacity(BATCH);
         for (frame, offload) in frames {
             let packet = Packet::holding(self.engine.pool(), UNDERLAY, frame).unwrap();
             packets.push_mut(packet).offload = *offload;
@@ -246,7 +262,7 @@ impl Bench {
         let before = allocations();
         self.engine.process_batches(UNDERLAY, &mut packets, self.now);
         assert_eq!(allocations(), before);
-        self.outcome(old_drops)
+        self.outcome()
     }
 
     pub(crate) fn wait(&mut self, time: Duration) {
@@ -302,12 +318,11 @@ impl Bench {
 
     /// Every port's RX and TX packets, bytes and drops, and the number of learned addresses.
     pub(crate) fn counters(&self) -> (Vec<([u64; 4], u64)>, u64) {
-        let ports = self.ports.iter().map(|(_, counters)| counters).chain(&self.tunnels);
         let read_port = |port: &Arc<PortCounters>| {
             let traffic = [&port.rx_packets, &port.rx_bytes, &port.tx_packets, &port.tx_bytes];
             (traffic.map(|counter| counter.read()), port.drops.total())
         };
-        (ports.map(read_port).collect(), self.learning.learned.read())
+        (self.all_counters().map(read_port).collect(), self.learning.learned.read())
     }
 
     pub(crate) fn is_traced(&mut self) -> bool {
@@ -316,14 +331,14 @@ impl Bench {
 
     /// Sends frames from one port, with a pause after each.
     pub(crate) fn send_spaced(&mut self, port: u16, frames: &[Vec<u8>], gap: Duration) -> Outcome {
-        let old_drops = self.drops();
+        self.new_drops();
         for frame in frames {
             let packet = self.packet(port, frame, Offload::PLAIN);
             self.engine.process(PortId(port), &mut vec![packet], self.now);
             self.wait(gap);
             self.engine.run_errands(&mut Vec::new(), self.now);
         }
-        self.outcome(old_drops)
+        self.outcome()
     }
 
     fn packet(&mut self, port: u16, frame: &[u8], offload: Offload) -> Packet {
@@ -333,12 +348,12 @@ impl Bench {
     }
 
     fn process(&mut self, mut batch: Vec<Packet>) -> Outcome {
-        let old_drops = self.drops();
+        self.new_drops();
         self.engine.process(batch[0].in_port, &mut batch, self.now);
-        self.outcome(old_drops)
+        self.outcome()
     }
 
-    fn outcome(&mut self, old_drops: Vec<(&'static str, u64)>) -> Outcome {
+    fn outcome(&mut self) -> Outcome {
         // Retry the fragments that wait for a first fragment, until none is left.
         while let Some(due) = self.engine.held_until() {
             self.now = self.now.max(due);
@@ -357,10 +372,7 @@ impl Bench {
             assert_eq!(packet.in_port, HOST_STACK, "the ingress port identifies the network");
             self.engine.pool().give(packet.into_frame());
         }
-        let new_drops = self.drops();
-        let pairs = old_drops.into_iter().zip(new_drops);
-        outcome.dropped =
-            pairs.filter(|(old, new)| old != new).map(|((name, _), _)| name).collect();
+        outcome.dropped = self.new_drops();
         assert_eq!(self.engine.pool().free(), (MEMORY.small, MEMORY.runs), "a buffer has leaked");
         outcome
     }
@@ -396,12 +408,26 @@ impl Bench {
         }
     }
 
-    fn drops(&self) -> Vec<(&'static str, u64)> {
-        let total = |reason: Reason| -> u64 {
-            let ports = self.ports.iter().map(|(_, counters)| counters);
-            ports.chain(&self.tunnels).map(|counters| counters.drops.of(reason).read()).sum()
-        };
-        drops::explanations().map(|drop| (drop.symbol, total(drop.reason))).collect()
+    /// The counters of all ports, and of the tunnels.
+    fn all_counters(&self) -> impl Iterator<Item = &Arc<PortCounters>> {
+        self.ports.iter().map(|(_, counters)| counters).chain(&self.tunnels)
+    }
+
+    /// The symbols of the drop reasons that were counted since the last call.
+    fn new_drops(&mut self) -> Vec<&'static str> {
+        let mut symbols = Vec::new();
+        // Most frames cause no drop, and the loop below is slow without optimisation.
+        let total = self.all_counters().map(|counters| counters.drops.total()).sum();
+        if std::mem::replace(&mut self.drop_total, total) == total {
+            return symbols;
+        }
+        for drop in drops::explanations() {
+            let count = self.all_counters().map(|port| port.drops.of(drop.reason).read()).sum();
+            if self.drop_counts.insert(drop.symbol, count).unwrap_or(0) != count {
+                symbols.push(drop.symbol);
+            }
+        }
+        symbols
     }
 }
 

@@ -62,7 +62,14 @@ pub trait OverlayPlan: Sized {
 
     /// Adds settings to `[underlay]`.
     fn with_underlay(self, settings: &str) -> Self {
-        self.with(|plan| plan.settings.underlay += settings)
+        self.with(|plan| {
+            plan.settings.underlay += settings;
+            // AF_XDP pins all packet memory, which takes a second of CPU time at the default size.
+            let may_use_xdp = settings.contains("af_xdp") || settings.contains("direct_return");
+            if may_use_xdp && !plan.settings.host.contains("memory") {
+                plan.settings.host += "memory = \"128MiB\"\n";
+            }
+        })
     }
 
     /// Adds settings to the network.

@@ -10,15 +10,14 @@ use pipelines::drops;
 use tests::hostile::{Generator, TestSwitch};
 use tests::prelude::*;
 
-const FRAMES: usize = 10_000_000;
-
 const FRAMES_PER_CHECK: usize = 4_099;
 
 #[test]
 fn malformed_frames_cause_no_panic_leak_or_uncounted_drop() {
     let (mut generator, mut switch) = (Generator::new(67), TestSwitch::new());
-    let (total, mut frame_count) = (env_number("HOSTILE_FRAMES", FRAMES), 0);
-    let mut inputs = Vec::new();
+    // One million frames would not fill the connection table.
+    let total = env_number("HOSTILE_FRAMES", short_or_full(3_000_000, 10_000_000));
+    let (mut inputs, mut frame_count) = (Vec::new(), 0);
     while frame_count < total {
         let round = FRAMES_PER_CHECK.min(total - frame_count);
         for _ in 0..round {

@@ -13,20 +13,12 @@ test_cases! {
 }
 
 fn check_all_pairs(mtu: u32, offloads: bool) {
-    for (index, kind_a) in Kind::ALL.into_iter().enumerate() {
-        for kind_b in Kind::ALL.into_iter().skip(index) {
-            check_pair(kind_a, kind_b, mtu, offloads);
-        }
-    }
-}
-
-fn check_pair(kind_a: Kind, kind_b: Kind, mtu: u32, offloads: bool) {
+    let ports =
+        ["a", "b"].map(|side| Kind::ALL.map(|kind| (format!("{side}-{}", kind as u8), kind)));
     let plan = Plan::new().network("web", &format!("mtu = {mtu}"));
-    let bed = Testbed::start(plan.port("a", "").of(kind_a).port("b", "").of(kind_b));
-    let case = format!("{kind_a:?} and {kind_b:?}");
-    // During the start, frames can be flooded to a port that is not up yet.
-    let failed_at_start = bed.drops("port_failed");
-    for (port, kind) in [("a", kind_a), ("b", kind_b)] {
+    let add = |plan: Plan, (port, kind): &(String, Kind)| plan.port(port, "").of(*kind);
+    let bed = Testbed::start(ports.as_flattened().iter().fold(plan, add));
+    for (port, kind) in ports.as_flattened() {
         if kind.is_existing() {
             bed.set_mtu(port, mtu);
         }
@@ -35,15 +27,20 @@ fn check_pair(kind_a: Kind, kind_b: Kind, mtu: u32, offloads: bool) {
             bed.set_offloads(port, offloads);
         }
     }
-    // A kernel may drop packets while a device's offloads change, but not afterwards.
-    wait_until("the offloads are changed", || bed.can_ping("b", "a", Family::V6));
-    assert_eq!(bed.ping("a", "b", Family::V6).lost(), 0, "{case}");
-    transfer_in_every_way(&bed, 4 << 20, |transfer, _, count| {
-        println!("figure: {case}, {transfer}: {count} retransmissions")
-    });
-    assert_eq!(bed.drops("port_failed"), failed_at_start, "{case}");
-    bed.assert_no_drops(&["no_memory", "bad_offload", "too_big"]);
-    // With AF_XDP, TCP finds the available rate through queue drops. Other kinds must not drop.
-    let has_xdp = kind_a.is_xdp() || kind_b.is_xdp();
-    assert!(has_xdp || bed.drops("queue_full") == 0, "{case}: queue_full");
+    // Frames can be flooded to a port that is not up yet, and a kernel may drop packets while a device changes.
+    ports[0].iter().zip(&ports[1]).for_each(|((a, _), (b, _))| bed.wait_for_pings(b, a));
+    let failed_at_start = bed.drops("port_failed");
+    let pairs = (0..Kind::ALL.len()).flat_map(|b| (0..=b).map(move |a| (a, b)));
+    let mut pairs = Vec::from_iter(pairs.map(|(a, b)| (&ports[0][a], &ports[1][b])));
+    // With AF_XDP, TCP finds the available rate through queue drops. Other kinds must not drop, so they come first.
+    pairs.sort_by_key(|((_, a), (_, b))| a.is_xdp() || b.is_xdp());
+    for ((a, kind_a), (b, kind_b)) in pairs {
+        let case = format!("{kind_a:?} and {kind_b:?}");
+        println!("{case}");
+        assert_eq!(bed.ping(a, b, Family::V6).lost(), 0, "{case}");
+        transfer_in_every_way(&bed, [a, b], short_or_full(1 << 20, 4 << 20), |_, _, _| ());
+        assert_eq!(bed.drops("port_failed"), failed_at_start, "{case}");
+        bed.assert_no_drops(&["no_memory", "bad_offload", "too_big"]);
+        assert!(kind_a.is_xdp() || kind_b.is_xdp() || bed.drops("queue_full") == 0, "{case}");
+    }
 }

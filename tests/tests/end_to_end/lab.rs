@@ -74,6 +74,7 @@ impl Lab {
     fn start(scenario: &str) -> Self {
         let mut command = Command::new(heddle());
         command.args(["lab", scenario, "--json"]).stdout(Stdio::piped()).stderr(Stdio::null());
+        command.args(short_or_full(Some("--quick"), None));
         let child = command.spawn().unwrap();
         let prefix = format!("hdl-{}-", child.id());
         Self { child, prefix }

@@ -4,16 +4,13 @@ use std::time::Duration;
 
 use tests::prelude::*;
 
-/// How often a network and its ports are added and removed.
-const ROUNDS: usize = 25;
-
 #[test]
 fn reloads_lose_no_packet_on_unchanged_ports() {
     let mut bed = Testbed::start(background_plan());
     let flows = Family::BOTH
         .map(|family| Paced::start(&bed.pair("a", "b", family), Duration::from_millis(1)));
     let load = tcp_load(&bed, "c", "d");
-    for round in 0..ROUNDS {
+    for round in 0..short_or_full(9, 25) {
         bed.reload(background_plan().network("more", "").port("x", "").port("y", ""));
         if round % 8 == 0 {
             assert_eq!(bed.ping("x", "y", Family::V4).lost(), 0, "round {round}");

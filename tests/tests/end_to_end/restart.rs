@@ -107,7 +107,7 @@ fn tcp_survives(exit: Exit, kind: Kind) {
     let mut bed = Testbed::start(Plan::pair("").all_of(kind));
     let before = ["a", "b"].map(|port| identity(&bed, port));
     let transfers = Family::BOTH.map(|family| Streams::start(&bed, family));
-    for _ in 0..2 {
+    for _ in 0..short_or_full(1, 2) {
         transfers.iter().for_each(Streams::wait_for_each);
         bed.restart(exit);
         bed.wait_until_running();
@@ -165,7 +165,7 @@ fn traffic_resumes(exit: Exit, kind: Kind) {
     let mut bed = Testbed::start(Plan::pair("").all_of(kind));
     let flows = Family::BOTH
         .map(|family| Paced::start(&bed.pair("a", "b", family), Duration::from_millis(1)));
-    for _ in 0..3 {
+    for _ in 0..short_or_full(2, 3) {
         bed.stop(exit);
         // Loss of carrier flushes the container's neighbour cache, which is the worst case for a start.
         wait_until("the devices lose their carrier", || {

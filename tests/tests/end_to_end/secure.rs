@@ -46,8 +46,8 @@ fn peers_with_fingerprints_negotiate_keys() {
 /// Keys rotate every second, under up to 10,000 packets per second in each direction.
 #[test]
 fn rekeying_loses_and_reorders_no_packet() {
-    let seconds = env_number("HEDDLE_REKEY_SECONDS", 60);
-    for (io, seconds, interval) in [("udp", seconds, 100), ("af_xdp", 10, 500)] {
+    for (io, seconds, interval) in [("udp", 60, 100), ("af_xdp", 10, 500)] {
+        let seconds = short_or_full(4, seconds);
         let bed = start_rotating(Family::V4, io, "1s");
         let flows = bed.paced_both_ways(Duration::from_micros(interval));
         let mut epochs = BTreeSet::new();

@@ -12,7 +12,6 @@ use api::show::drops;
 use perf::lab::overlay::Plan;
 use tests::prelude::*;
 
-const SOAK_SECONDS: u64 = 20;
 /// The interval between the datagrams of a flow.
 const INTERVAL: Duration = Duration::from_millis(2);
 const CONNECTION_INTERVAL: Duration = Duration::from_millis(10);
@@ -29,7 +28,7 @@ const GUEST_MAC: MacAddr = MacAddr([0x02, 0x42, 10, 200, 1, 101]);
 
 #[test]
 fn continuous_changes_lose_no_packet_and_leak_no_memory() {
-    let duration = Duration::from_secs(env_number("HEDDLE_SOAK", SOAK_SECONDS));
+    let duration = Duration::from_secs(env_number("HEDDLE_SOAK", short_or_full(10, 20)));
     let mut bed = Testbed::start(plan(duration));
     for member in [1, 2] {
         serve(bed.container(member).netns(), PORT, member);

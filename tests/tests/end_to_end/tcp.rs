@@ -26,7 +26,7 @@ fn check_transfers(mtu: u32, offloads: [bool; 2]) {
     // After the first reply the devices are up, so no further packet may be lost.
     assert_eq!(bed.ping("a", "b", Family::V6).lost(), 0);
     let before = ["a", "b"].map(|port| bed.device_counters(port));
-    transfer_in_every_way(&bed, 16 << 20, |case, streams, count| {
+    transfer_in_every_way(&bed, ["a", "b"], 16 << 20, |case, streams, count| {
         assert!(count <= streams, "{case}: {count} retransmissions")
     });
     assert_eq!(bed.drops("port_failed"), failed_at_start);
@@ -40,20 +40,22 @@ fn check_transfers(mtu: u32, offloads: [bool; 2]) {
     }
 }
 
-/// Sends about `bytes` between `a` and `b` over IPv4 and IPv6, with one and with eight streams, in both directions.
+/// Sends about `bytes` between two ports over IPv4 and IPv6, with one and with eight streams, in both directions.
 /// `check` gets each transfer's description, streams and retransmissions.
-pub(super) fn transfer_in_every_way(bed: &Testbed, bytes: u64, check: impl Fn(&str, u64, u64)) {
-    for (family, streams) in Family::BOTH.into_iter().flat_map(|family| [(family, 1), (family, 8)])
-    {
-        for direction in [Direction::ClientSends, Direction::ServerSends] {
-            // Each stream adds an odd remainder.
-            let result =
-                transfer(&bed.pair("a", "b", family), streams, bytes / streams + 67, direction);
-            check(
-                &format!("{family:?}, {streams} streams, {direction:?}"),
-                streams,
-                result.retransmissions(),
-            );
+pub(super) fn transfer_in_every_way(
+    bed: &Testbed,
+    [a, b]: [&str; 2],
+    bytes: u64,
+    check: impl Fn(&str, u64, u64),
+) {
+    for pair in Family::BOTH.map(|family| bed.pair(a, b, family)) {
+        for streams in [1, 8] {
+            for direction in [Direction::ClientSends, Direction::ServerSends] {
+                // Each stream adds an odd remainder.
+                let result = transfer(&pair, streams, bytes / streams + 67, direction);
+                let case = format!("{}, {streams} streams, {direction:?}", pair.address);
+                check(&case, streams, result.retransmissions());
+            }
         }
     }
 }

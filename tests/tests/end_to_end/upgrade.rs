@@ -187,7 +187,8 @@ fn upgrade_under_load(start: StartFlow, rate: impl FnOnce(&Testbed<Overlay>) -> 
     within("the connection table is filled", TIMEOUT * 8, || {
         let sources = bed.plan().addresses(0);
         for (service, source) in [81, 82].into_iter().flat_map(|port| services(port).zip(sources)) {
-            bed.container(0).netns().run(|| open_udp_flows(source, service)).unwrap();
+            let open = || open_udp_flows(source, service, MIN_CONNECTIONS);
+            bed.container(0).netns().run(open).unwrap();
         }
         (count(&bed.on(0).show("connections")) >= MIN_CONNECTIONS).then_some(())
     });
@@ -253,7 +254,7 @@ fn assert_unique_nonces(capture: Repeater<Vec<Vec<u8>>>) {
     assert!(nonces.len() > 1000 && reused == 0, "{reused} of {}", nonces.len());
 }
 
-/// There are 100,000 connections, some of which are open TCP streams.
+/// There are 100,000 connections in the long form, some of which are open TCP streams.
 #[test]
 fn connections_to_a_service_survive_an_upgrade() {
     let plan = Plan::new().network("web", "").port("server", "").port("x", "").port("y", "");
@@ -266,14 +267,15 @@ fn connections_to_a_service_survive_an_upgrade() {
     bed.create("services", &service).unwrap();
     serve(bed.netns("server"), 80, 1);
     let mut streams = streams(bed.netns("x"));
+    let minimum = short_or_full(10_000, MIN_CONNECTIONS);
     within("the connection table is filled", TIMEOUT * 8, || {
         for client in ["x", "y"] {
             for (service, family) in services(81).zip(Family::BOTH) {
                 let source = bed.address(client, family);
-                bed.netns(client).run(|| open_udp_flows(source, service)).unwrap();
+                bed.netns(client).run(|| open_udp_flows(source, service, minimum)).unwrap();
             }
         }
-        (count(&bed.show("connections")) >= MIN_CONNECTIONS).then_some(())
+        (count(&bed.show("connections")) >= minimum).then_some(())
     });
     // A reply follows the datagrams that are still queued.
     for client in ["x", "y"] {
@@ -360,9 +362,9 @@ fn nonce(frame: &[u8]) -> Option<([u8; 4], [u8; 8])> {
     Some((esp[..4].try_into().ok()?, esp[8..].try_into().ok()?))
 }
 
-/// Sends one datagram to a service from each of 32,768 source ports, slowly enough not to overflow a queue.
-fn open_udp_flows(source: IpAddr, service: SocketAddr) {
-    for port in 1 << 14..3 << 14 {
+/// Opens a third of `total` flows to a service, so that four calls suffice. It is slow enough not to overflow a queue.
+fn open_udp_flows(source: IpAddr, service: SocketAddr, total: u64) {
+    for port in (1 << 14..).take(usize::try_from(total / 3).unwrap()) {
         let Ok(socket) = UdpSocket::bind((source, port)) else { continue };
         socket.send_to(b"hello", service).unwrap();
         if port % 256 == 0 {

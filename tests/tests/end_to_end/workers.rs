@@ -30,7 +30,8 @@ fn tcp_is_intact_over_two_queues() {
 /// A flow's datagrams are not reordered, whichever queues they use.
 #[test]
 fn flows_keep_their_order_over_two_queues() {
-    let (interval, time) = (Duration::from_micros(20), Duration::from_millis(300));
+    let (interval, time) =
+        (Duration::from_micros(20), Duration::from_millis(short_or_full(75, 300)));
     let flow = udp::Flow { interval, payload: 67, time };
     for kind in Kind::ALL {
         let bed = Testbed::start(plan(kind, "[0, 1]"));

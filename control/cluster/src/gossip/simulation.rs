@@ -9,6 +9,7 @@ use rand::Rng;
 
 use super::*;
 use crate::raft::types::{Random, seed};
+use crate::simulation::seeds;
 
 const LATENCY_US: Range<u64> = 100..5_000;
 const FIRST_BOOT_EPOCH: u64 = 1_000;
@@ -210,10 +211,8 @@ fn assert_p99_below(limit: Duration, label: &str, mut times: Vec<Duration>) {
 
 #[test]
 fn dead_host_is_detected_by_all_within_five_seconds() {
-    for (hosts, dead, seeds) in
-        [(2, 1, 0..300), (3, 1, 0..300), (12, 2, 0..200), (19, 2, 0..100), (67, 5, 0..8)]
-    {
-        let times = death_detection_times(hosts, dead, seeds);
+    for (hosts, dead, runs) in [(2, 1, 300), (3, 1, 300), (12, 2, 200), (19, 2, 100), (67, 5, 8)] {
+        let times = death_detection_times(hosts, dead, seeds(runs));
         assert_p99_below(5 * SECOND, &format!("a dead host of {hosts} is known to all"), times);
     }
 }
@@ -262,7 +261,7 @@ fn two_second_stall_causes_no_false_death() {
 #[test]
 fn two_second_partition_causes_no_false_death() {
     for hosts in [2, 3, 12] {
-        for run in 0..100 {
+        for run in seeds(100) {
             let mut world = World::new(run, hosts, 10);
             world.advance(SECOND + Duration::from_micros(Random.gen_range(0..400_000)));
             world.partitioned.insert(HostId(1));
@@ -307,7 +306,7 @@ fn only_the_ends_of_a_broken_path_keep_suspecting_each_other() {
 
 #[test]
 fn cpu_starvation_causes_no_false_death() {
-    for run in 0..20 {
+    for run in seeds(20) {
         let mut world = World::new(run, 12, 10);
         // Two hosts are starved of CPU, and the others stall occasionally.
         for _ in 0..600 {
@@ -324,9 +323,9 @@ fn cpu_starvation_causes_no_false_death() {
 
 #[test]
 fn twenty_percent_loss_causes_no_false_death() {
-    for (hosts, seeds) in [(2, 0..20), (3, 0..20), (12, 0..20)] {
-        let (mut suspected, minutes) = (0, seeds.end);
-        for run in seeds {
+    for hosts in [2, 3, 12] {
+        let (mut suspected, minutes) = (0, seeds(20).count());
+        for run in seeds(20) {
             let mut world = World::new(run, hosts, 200);
             world.advance(60 * SECOND);
             assert!(world.has_no_false_deaths(), "{hosts} hosts, seed {run}");

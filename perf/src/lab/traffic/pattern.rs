@@ -23,10 +23,12 @@ impl Pattern {
             head.copy_from_slice(&word[word_offset..word_offset + head.len()]);
             index += 1;
         }
-        for chunk in rest.chunks_mut(8) {
-            chunk.copy_from_slice(&self.word(index).to_le_bytes()[..chunk.len()]);
+        let (words, tail) = rest.as_chunks_mut::<8>();
+        for word in words {
+            *word = self.word(index).to_le_bytes();
             index += 1;
         }
+        tail.copy_from_slice(&self.word(index).to_le_bytes()[..tail.len()]);
     }
 
     /// The index of the first wrong byte in `found`, which should be the pattern from `offset` on. `scratch` is

@@ -72,7 +72,8 @@ fn conflicting_addresses_of_a_joining_host_are_reassigned_once() {
         });
     }
     let address = |bed: &Testbed<Overlay>, member: usize| {
-        let endpoint = bed.on(member / 2).json(&format!("endpoint inspect app-{member}"));
+        let endpoint =
+            bed.on(member / 2).request("GET", &format!("/v1/endpoints/app-{member}"), "").unwrap();
         endpoint["address"][0].as_str().unwrap().split('/').next().unwrap().to_owned()
     };
     assert_eq!(address(&bed, 0), address(&bed, 2));
@@ -83,6 +84,7 @@ fn conflicting_addresses_of_a_joining_host_are_reassigned_once() {
             for (addresses, member) in history.iter_mut().zip([2, 3]) {
                 addresses.insert(address(&bed, member));
             }
+            std::thread::sleep(Duration::from_millis(10));
         }
         assert!(history.iter().all(|history| history.len() <= 2), "{history:?}");
         for ends in [[0, 2], [2, 0], [1, 3], [3, 1]] {

@@ -61,7 +61,7 @@ fn join(bed: &Testbed<Overlay>, host: usize) {
 }
 
 fn status(bed: &Testbed<Overlay>, host: usize) -> View {
-    serde_json::from_value(bed.on(host).json("cluster status --json")).unwrap()
+    bed.on(host).view("cluster")
 }
 
 fn member_count(bed: &Testbed<Overlay>, host: usize) -> usize {
@@ -70,8 +70,7 @@ fn member_count(bed: &Testbed<Overlay>, host: usize) -> usize {
 
 /// The state of `member` in the failure detector of `host`.
 pub(super) fn member_state(bed: &Testbed<Overlay>, host: usize, member: usize) -> String {
-    let status = bed.on(host).json("cluster status --json");
-    status["members"][member]["state"].as_str().unwrap().to_owned()
+    bed.on(host).show("cluster")["members"][member]["state"].as_str().unwrap().to_owned()
 }
 
 /// Creates the endpoint `app-N` for container N, with the alias `all`. Returns its address.

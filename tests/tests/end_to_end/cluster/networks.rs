@@ -55,9 +55,8 @@ fn convergence_time_of_a_new_endpoint_is_measured() {
         bed.on(0).run(&[&["network", "create", "app", "--driver", "overlay"], kind].concat());
         add_endpoint(&bed, 0, 0, "app");
         wait_for_network(&bed, 1, "app");
-        let statistic = |host, key: &str| {
-            bed.on(host).json("cluster status --json")["convergence"][key].as_u64().unwrap()
-        };
+        let statistic =
+            |host, key: &str| bed.on(host).show("cluster")["convergence"][key].as_u64().unwrap();
         let router = bed.wire().router(0).unwrap().netns();
         // The first endpoint waits for peers and keys, and the third for the router to unblock.
         for member in 1..=3 {
