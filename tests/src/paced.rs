@@ -121,12 +121,6 @@ impl Arrivals {
         let overlapping = gaps.filter(|&(before, after)| before < to && after > from);
         overlapping.map(|(before, after)| after - before).max()
     }
-
-    /// The time from a moment to the next arrival after it.
-    pub fn first_after(&self, moment: Instant) -> Option<Duration> {
-        let mut times = self.received.iter().map(|&(_, time)| time);
-        times.find(|time| *time > moment).map(|time| time - moment)
-    }
 }
 
 /// The state that the sender and the receiver share.

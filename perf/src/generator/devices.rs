@@ -1,6 +1,8 @@
 //! Opens the devices on which the generator sends and receives, with AF_XDP or packet sockets.
 
 use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use dataplane::ids::PortId;
 use dataplane::memory::{Arena, ArenaError, Geometry, Ledger};
@@ -62,6 +64,9 @@ pub enum DeviceError {
     Claim(#[from] ClaimError),
 }
 
+/// How long a queue may stay bound to an earlier socket.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Holds the receiving device and the UMEM while the tester runs.
 #[derive(Debug)]
 pub struct OpenDevices {
@@ -84,7 +89,8 @@ pub fn open(
     let mut receiver_claim = None;
     if let Some(DeviceRef { netns, device }) = receiver {
         let settings = (PortId(1), RX_BUFFERS);
-        let (claim, queues) = netns.run(|| Claim::take(&umem, pins, device, settings))??;
+        let take = || Ok(Claim::take(&umem, pins, device, settings)?);
+        let (claim, queues) = netns.run(|| retry_while_busy(take))??;
         ports.extend(queues.into_iter().map(|port| Box::new(port) as Box<dyn Port>));
         receiver_claim = Some((Netns::open(netns.path())?, claim));
     }
@@ -94,10 +100,26 @@ pub fn open(
         Ok::<_, netns::Error>(is_same_netns && receiver.device == sender.device)
     };
     if !receiver.map(is_also_sender).transpose()?.unwrap_or(false) {
-        let port = sender.netns.run(|| open_sender(&umem, sender.device, backend))??;
-        ports.insert(0, port);
+        let open = || open_sender(&umem, sender.device, backend);
+        ports.insert(0, sender.netns.run(|| retry_while_busy(open))??);
     }
     Ok((OpenDevices { receiver: receiver_claim, _umem: umem }, TesterIo { pool, ports }))
+}
+
+/// Repeats `open` while a queue is busy. The kernel frees the queue of a closed AF_XDP socket from a work queue
+/// (`xp_put_pool`), so that of the previous run may still be bound.
+fn retry_while_busy<T>(open: impl Fn() -> Result<T, DeviceError>) -> Result<T, DeviceError> {
+    let started = Instant::now();
+    loop {
+        match open() {
+            Err(DeviceError::Socket(error) | DeviceError::Claim(ClaimError::Socket(error)))
+                if error.is_busy() && started.elapsed() < BUSY_TIMEOUT =>
+            {
+                thread::sleep(Duration::from_millis(20));
+            }
+            result => return result,
+        }
+    }
 }
 
 /// Opens the sending port without an XDP program, so the kernel still gets what the device receives.

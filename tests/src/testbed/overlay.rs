@@ -202,11 +202,14 @@ impl Testbed<Overlay> {
         self.switch(host).reload().unwrap();
     }
 
-    /// Waits until the first two hosts have negotiated keys.
+    /// Waits until the first two hosts have negotiated keys, and installed the SAs of both directions.
     pub fn wait_for_keys(&self) {
-        for host in [0, 1] {
-            let age = || self.on(host).show("keys")["peers"][0]["age"].as_u64();
+        for client in [0, 1].map(|host| self.on(host)) {
+            let age = || client.show("keys")["peers"][0]["age"].as_u64();
             eventually("the hosts have negotiated keys", age);
+            for direction in ["in", "out"] {
+                eventually("the SAs are installed", || client.row("sas", "direction", direction));
+            }
         }
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use netdev::xdp::{MOUNT_POINT, Pins, Program};
 use perf::lab::overlay::Plan;
@@ -131,25 +131,22 @@ fn check_publishing_under_load(plan: Plan) {
     if encryption.is_some() {
         bed.wait_for_keys();
     }
-    bed.assert_pings_both_ways();
-    let mut interrupt = |what: &str, change: &mut dyn FnMut(&mut Testbed<Overlay>, usize)| {
-        let (started, flows) = (Instant::now(), bed.paced_both_ways(INTERVAL));
-        (0..2).for_each(|host| change(&mut bed, host));
-        for flow in flows.map(Paced::stop) {
-            let (sent, gap) = (flow.sent, flow.longest_gap(started, Instant::now()).unwrap());
-            println!("figure: {what}, {encryption:?}: the longest gap of {sent} is {gap:?}");
-            let counters = || [0, 1].map(|host| bed.on(host).show("counters").to_string());
-            assert!(flow.lost().is_empty(), "lost {:?}: {:#?}", flow.lost(), counters());
+    bed.wait_for_ping([0, 1]);
+    for (tables, io) in [(&*service, "\"af_xdp"), ("", "\"udp (")] {
+        let flows = bed.paced_both_ways(INTERVAL);
+        for host in [0, 1] {
+            flows.iter().for_each(Paced::wait_for_arrival);
+            bed.reconfigure(host, |text| text + tables);
+            bed.on(host).wait_for_text("ports", io);
+            if !tables.is_empty() {
+                wait_for_server(&client, (bed.host_address(host), PORT));
+            }
         }
-    };
-    interrupt("the first port", &mut |bed, host| {
-        bed.reconfigure(host, |text| text + &service);
-        wait_for_server(&client, (bed.host_address(host), PORT));
-    });
-    interrupt("the last port", &mut |bed, host| {
-        bed.reconfigure(host, |text| text.replace(&service, ""));
-        bed.on(host).wait_for_text("ports", "\"udp (");
-    });
+        for flow in flows.map(Paced::stop) {
+            let (lost, counters) = (flow.lost(), [0, 1].map(|host| bed.on(host).show("counters")));
+            assert!(lost.is_empty(), "{io}, {encryption:?}: lost {lost:?}: {}", json!(counters));
+        }
+    }
 }
 
 /// Another XDP program is attached to the device, as with other switches.

@@ -26,11 +26,6 @@ fn wait_for_keys(bed: &Testbed<Overlay>) {
     bed.assert_pings_both_ways();
 }
 
-/// The age of a host's keys for its peer, and the number of its SAs.
-fn keys(bed: &Testbed<Overlay>, host: usize) -> (Option<u64>, usize) {
-    (bed.on(host).show("keys")["peers"][0]["age"].as_u64(), bed.on(host).rows("sas").len())
-}
-
 #[test]
 fn peers_with_fingerprints_negotiate_keys() {
     for family in Family::BOTH {
@@ -54,9 +49,7 @@ fn rekeying_loses_and_reorders_no_packet() {
         let deadline = Instant::now() + TIMEOUT + Duration::from_secs(4 * seconds as u64);
         while epochs.len() <= seconds {
             assert!(Instant::now() < deadline, "{io}: only {epochs:?}");
-            let sas = bed.on(0).rows("sas");
-            let outbound_sas = sas.iter().filter(|sa| sa["direction"] == "out");
-            epochs.extend(outbound_sas.filter_map(|sa| sa["spi"].as_str().map(ToOwned::to_owned)));
+            epochs.extend(outbound_spis(&bed, 0));
             std::thread::sleep(Duration::from_millis(200));
         }
         flows.map(Paced::stop).iter().for_each(Arrivals::assert_in_order);
@@ -134,35 +127,38 @@ fn peers_behind_nat_are_identified_by_their_keys() {
     assert!(count > 5, "{count}");
 }
 
+/// No rotation is due for hours, so the restart itself has to cause the key exchange. `heddle perf deadlines` bounds
+/// the time.
 #[test]
-fn encrypted_traffic_resumes_promptly_after_a_peer_restarts() {
+fn encrypted_traffic_resumes_with_new_keys_after_a_peer_restarts() {
     let mut bed = start_rotating(Family::V4, "udp", "12h");
     for (host, exit) in [(0, Exit::Killed), (1, Exit::Stopped)] {
         let flow = Paced::start(&bed.pair(0, 1, Family::V4), Duration::from_millis(1));
-        bed.stop(host, exit);
-        let started = Instant::now();
-        bed.launch(host);
-        let start_time = started.elapsed();
-        wait_for_keys(&bed);
+        let old_spis = [0, 1].map(|host| outbound_spis(&bed, host));
+        bed.restart(host, exit);
+        // The other host keeps its old keys until the exchange is complete.
+        wait_until("both hosts have new keys", || {
+            (0..2).all(|host| !outbound_spis(&bed, host).is_subset(&old_spis[host]))
+        });
         bed.wait_for_ping([0, 1]);
-        let outage = flow.stop().first_after(started + Duration::from_millis(5)).unwrap();
-        println!(
-            "figure: host {host} {exit:?}: ready after {start_time:?}, encrypted traffic after {outage:?}"
-        );
-        assert!(outage < Duration::from_secs(5), "{outage:?}");
-        for host in [0, 1] {
-            assert!(keys(&bed, host).0.is_some_and(|age| age < 10));
-        }
+        bed.assert_pings_both_ways();
+        flow.wait_for_arrival();
     }
+}
+
+fn outbound_spis(bed: &Testbed<Overlay>, host: usize) -> BTreeSet<String> {
+    let outbound_sas = bed.on(host).rows("sas").into_iter().filter(|sa| sa["direction"] == "out");
+    outbound_sas.map(|sa| sa["spi"].as_str().unwrap().to_owned()).collect()
 }
 
 #[test]
 fn sas_are_removed_with_the_peers_last_endpoint() {
     let mut bed = start_rotating(Family::V4, "udp", "12h");
-    assert!(keys(&bed, 0).1 > 0);
+    assert!(!bed.on(0).rows("sas").is_empty());
     let plan = bed.plan().clone();
     bed.reload(Plan { places: vec![0, 0], ..plan });
-    let is_empty = || bed.on(0).show("keys")["peers"] == json!([]) && keys(&bed, 0).1 == 0;
+    let is_empty =
+        || bed.on(0).show("keys")["peers"] == json!([]) && bed.on(0).rows("sas").is_empty();
     wait_until("the keys and SAs are removed", is_empty);
 }
 

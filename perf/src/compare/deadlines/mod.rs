@@ -40,6 +40,7 @@ const ROWS: &[Row] = &[
     ("restart", "first packet, device, af_xdp", 1000, |rig| host::restart(rig, Existing("af_xdp"))),
     ("restart", "first packet, overlay, udp", 1000, |rig| overlay::restart(rig, "udp")),
     ("restart", "first packet, overlay, af_xdp", 1000, |rig| overlay::restart(rig, "af_xdp")),
+    ("restart", "first packet, overlay, encrypted", 5000, overlay::encrypted_restart),
     ("restart", "first multicast packet", 3000, host::multicast_restart),
     ("restart", "multicast gap while relearning", 200, host::multicast_gap),
     ("restart", "host's gap, parent, af_packet", 150, |rig| host::shared_parent(rig, "af_packet")),

@@ -28,6 +28,17 @@ pub(super) fn restart(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
     })
 }
 
+/// The time from process start to the first packet with new keys, after a crash of one host and a stop of the other.
+pub(super) fn encrypted_restart(rig: &Rig<'_>) -> Result<Duration, Error> {
+    let mut hosts = start(rig, Plan { encryption: Some(Encryption::Agreed), ..plan("udp") })?;
+    longest(SHUTDOWNS.into_iter().enumerate(), |(host, shutdown)| {
+        hosts.take(host).map_or(Ok(()), shutdown)?;
+        let started = Instant::now();
+        hosts.launch(&rig.lab, rig.heddle, host)?;
+        rig.reach(&hosts.pair(0, 1, Family::V4)).map(|_| started.elapsed())
+    })
+}
+
 /// The longest gap in the host's own traffic on an AF_XDP underlay, while heddle crashes, stops and starts.
 pub(super) fn shared_underlay(rig: &Rig<'_>) -> Result<Duration, Error> {
     let mut hosts = start(rig, plan("af_xdp"))?;
