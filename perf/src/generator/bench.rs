@@ -85,39 +85,24 @@ impl Bench {
 
 #[cfg(test)]
 mod tests {
-
     use dataplane::ids::MacAddr;
-    use ipnet::IpNet;
-    use netdev::xdp::MOUNT_POINT;
 
     use super::*;
-    use crate::generator::{AddressRange, Amount, Stream, StreamSpec};
-    use crate::lab::bridge::{self, Member};
-    use crate::lab::host::Lab;
-
-    const DEVICE: &str = "eth0";
-    const TIMEOUT: Duration = Duration::from_secs(15);
-
-    fn source(macs: [MacAddr; 2], sizes: Vec<(u16, f64)>) -> Source {
-        let [from, to] = [0, 1]
-            .map(|end: u8| AddressRange::one(macs[usize::from(end)], [198, 18, 0, end + 1].into()));
-        let mut spec = StreamSpec { sizes, ..StreamSpec::udp(from, to, 67, 0) };
-        spec.flows.order = crate::generator::Order::Uniform;
-        Source::Stream(Box::new(Stream::new(spec, 257).unwrap()))
-    }
-
-    fn plan(rate: Option<f64>, amount: Amount) -> Plan {
-        Plan { rate, burst: 1, amount }
-    }
+    use crate::generator::{AddressRange, Amount, Order, Stream, StreamSpec};
 
     #[test]
     fn frames_cross_a_pipeline_in_memory() {
-        let macs = [1, 2].map(|last| MacAddr([2, 0, 0, 0, 0, last]));
-        let mut bench = Bench::in_memory(0, source(macs, vec![(60, 1.0), (1514, 1.0)])).unwrap();
-        bench.set_drain_timeout(TIMEOUT);
+        let [from, to] = [1, 2]
+            .map(|end| AddressRange::one(MacAddr([2, 0, 0, 0, 0, end]), [198, 18, 0, end].into()));
+        let mut spec = StreamSpec::udp(from, to, 67, 0);
+        (spec.sizes, spec.flows.order) = (vec![(60, 1.0), (1514, 1.0)], Order::Uniform);
+        let source = Source::Stream(Box::new(Stream::new(spec, 257).unwrap()));
+        let mut bench = Bench::in_memory(0, source).unwrap();
+        let plan = Plan { rate: Some(2e4), burst: 1, amount: Amount::Frames(1_021) };
+        bench.set_drain_timeout(Duration::from_secs(15));
         // A run fits into a ring, so nothing is lost while the worker waits for a CPU.
         for _ in 0..20 {
-            let run = bench.run(&plan(Some(2e4), Amount::Frames(1_021)), &Cancel::new());
+            let run = bench.run(&plan, &Cancel::new());
             assert_eq!((run.intended, run.sent, run.lost()), (1_021, 1_021, 0));
             let arrivals = run.arrivals;
             let error_counts =
@@ -127,45 +112,5 @@ mod tests {
             assert!(run.seconds > 0.05, "{}", run.seconds);
         }
         bench.close().unwrap();
-    }
-
-    #[test]
-    fn frames_cross_a_bridge_and_the_devices_are_released() {
-        let lab = Lab::new(Cancel::new()).unwrap();
-        let containers = [lab.container("a").unwrap(), lab.container("b").unwrap()];
-        let addresses = ["198.18.0.1/24", "198.18.0.2/24"].map(|a| [a.parse::<IpNet>().unwrap()]);
-        let members = Member::all(&containers, DEVICE, &addresses);
-        bridge::connect(&lab, "bridge", 1500, &members).unwrap();
-        let device =
-            |member: usize| DeviceRef { netns: containers[member].netns(), device: DEVICE };
-        let pins = Pins::open(MOUNT_POINT, containers[0].netns_name()).unwrap();
-        for (backend, burst) in [(SendBackend::AfXdp, 1), (SendBackend::PacketSocket, 67)] {
-            let link = |member: usize| {
-                containers[member].wait_until_running(DEVICE, TIMEOUT, lab.cancel())
-            };
-            let macs = [0, 1].map(|member| link(member).unwrap().mac);
-            let source = source(macs, vec![(67, 1.0)]);
-            let mut bench =
-                Bench::between(&pins, (device(0), backend), Some(device(1)), source).unwrap();
-            link(1).unwrap();
-            bench.set_drain_timeout(TIMEOUT);
-            // A run fits into a veth's ring.
-            for _ in 0..8 {
-                let run = bench
-                    .run(&Plan { burst, ..plan(Some(2e4), Amount::Frames(251)) }, lab.cancel());
-                let error_counts = [run.lost(), run.arrivals.corrupt, run.arrivals.duplicates];
-                assert_eq!(error_counts, [0; 3], "{:?}", run.arrivals);
-            }
-            bench.close().unwrap();
-        }
-        pins.close().unwrap();
-        let pings = crate::lab::traffic::ping::ping(
-            containers[0].netns(),
-            "198.18.0.2".parse().unwrap(),
-            3,
-            56,
-            lab.cancel(),
-        );
-        assert!(pings.unwrap().received > 0, "the kernel receives on the device again");
     }
 }

@@ -103,30 +103,20 @@ impl Replay {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
+    use std::time::Duration;
 
-    use dataplane::ids::PortId;
-    use dataplane::memory::{Arena, Geometry, Packet};
-    use dataplane::port::Port;
-    use dataplane::port::pcap::{Capture, ReplayClock};
-    use dataplane::time::Nanos;
+    use pcap_file::pcap::{PcapPacket, PcapWriter};
 
     use super::*;
 
     /// A capture of 67-byte frames with these timestamps, in microseconds.
     fn capture(times: &[u64]) -> Vec<u8> {
-        let path = tempfile::NamedTempFile::new().unwrap();
-        let clock = Arc::new(ReplayClock::default());
-        let file = path.reopen().unwrap();
-        let mut port = Box::new(Capture::new(PortId(0), file, Arc::clone(&clock)).unwrap());
-        let mut pool = Arena::create(Geometry { owners: 1, small: 4, runs: 1 }).unwrap().remove(0);
-        for (time, mark) in times.iter().zip(0u8..) {
-            clock.set(Nanos(time * 1000));
-            let frame = Packet::holding(&mut pool, PortId(0), &[mark; 67]).unwrap();
-            port.transmit(&mut pool, &mut vec![frame]);
+        let mut writer = PcapWriter::new(Vec::new()).unwrap();
+        for (&time, mark) in times.iter().zip(0..) {
+            let time = Duration::from_micros(time);
+            writer.write_packet(&PcapPacket::new(time, 67, &[mark; 67])).unwrap();
         }
-        port.close(&mut Vec::new());
-        std::fs::read(path.path()).unwrap()
+        writer.into_writer()
     }
 
     #[test]

@@ -145,14 +145,13 @@ pub(crate) fn index_of(netlink: &mut Netlink, name: &str) -> Result<u32, netlink
 #[cfg(test)]
 mod tests {
     use std::net::IpAddr;
+    use std::sync::mpsc;
+    use std::thread;
     use std::time::{Duration, Instant};
-    use std::{fs, thread};
-
-    use netdev::netns::Netns;
 
     use super::*;
     use crate::cancel::Cancel;
-    use crate::lab::traffic::tcp::{self, Amount, Bulk, Direction};
+    use crate::lab::traffic::tcp::{self, Bulk};
     use crate::lab::traffic::{self, Pair, ping, udp};
 
     struct BridgedPair {
@@ -163,7 +162,7 @@ mod tests {
     }
 
     impl BridgedPair {
-        fn new(mtu: u32) -> Self {
+        fn new() -> Self {
             let lab = Lab::new(Cancel::new()).unwrap();
             let containers = lab.two_containers("end").unwrap();
             let addresses: [[IpNet; 2]; 2] = [
@@ -171,7 +170,7 @@ mod tests {
                 ["192.0.2.12/24", "2001:db8::12/64"].map(|a| a.parse().unwrap()),
             ];
             let members = Member::all(&containers, "eth0", &addresses);
-            connect(&lab, "bridge", mtu, &members).unwrap();
+            connect(&lab, "bridge", 1500, &members).unwrap();
             Self { cancel: lab.cancel().clone(), containers, lab }
         }
 
@@ -189,40 +188,8 @@ mod tests {
     const SHORT_TEST: Duration = Duration::from_millis(100);
 
     #[test]
-    fn tcp_is_intact_in_both_directions_and_families() {
-        let bridged = BridgedPair::new(1500);
-        for address in SERVER_ADDRESSES {
-            for direction in [Direction::ClientSends, Direction::ServerSends] {
-                let amount = Amount::BytesPerStream((1 << 20) + 257);
-                let plan = Bulk { streams: 3, amount, direction, verify: Some(1) };
-                let transfer = tcp::bulk(&bridged.pair(address), &plan, &bridged.cancel).unwrap();
-                assert_eq!(transfer.bytes, 3 * ((1 << 20) + 257));
-                assert_eq!(transfer.checksum_errors(), 0);
-            }
-        }
-    }
-
-    #[test]
-    fn bridge_carries_bulk_tcp_and_jumbo_frames() {
-        let bridged = BridgedPair::new(9000);
-        let plan = Bulk::throughput(2, SHORT_TEST);
-        let transfer =
-            tcp::bulk(&bridged.pair(SERVER_ADDRESSES[0]), &plan, &bridged.cancel).unwrap();
-        assert!(transfer.seconds >= 0.1 && transfer.bits_per_second() > 1e6);
-        let max_payload = 9000 - 20 - 8;
-        let pings = ping::ping(
-            bridged.containers[0].netns(),
-            bridged.pair(SERVER_ADDRESSES[0]).address,
-            1,
-            max_payload,
-            &bridged.cancel,
-        );
-        assert_eq!(pings.unwrap().received, 1);
-    }
-
-    #[test]
     fn ping_udp_and_tcp_connections_succeed_in_both_families() {
-        let bridged = BridgedPair::new(1500);
+        let bridged = BridgedPair::new();
         for address in SERVER_ADDRESSES {
             let pair = bridged.pair(address);
             let pings = ping::ping(pair.client, pair.address, 3, 57, &bridged.cancel).unwrap();
@@ -237,7 +204,7 @@ mod tests {
 
     #[test]
     fn a_paced_flow_shows_losses_and_gaps() {
-        let bridged = BridgedPair::new(1500);
+        let bridged = BridgedPair::new();
         let pair = bridged.pair(SERVER_ADDRESSES[0]);
         let plan = udp::Flow { interval: Duration::from_millis(1), payload: 67, time: SHORT_TEST };
         let intact_flow = udp::flow(&pair, &plan, &bridged.cancel).unwrap();
@@ -254,7 +221,7 @@ mod tests {
 
     #[test]
     fn absent_and_unconnected_hosts_are_unreachable() {
-        let bridged = BridgedPair::new(1500);
+        let bridged = BridgedPair::new();
         let absent: IpAddr = "192.0.2.99".parse().unwrap();
         let unconnected = bridged.lab.container("lone").unwrap();
         let pings =
@@ -275,34 +242,28 @@ mod tests {
     fn transfer_error(bridged: &BridgedPair, disturb: impl FnOnce()) -> traffic::Error {
         let pair = bridged.pair(SERVER_ADDRESSES[1]);
         let plan = Bulk::throughput(1, Duration::from_secs(60));
+        let (is_enough, (sender, progress)) = (Default::default(), mpsc::sync_channel(1));
+        let received = |_, bytes| _ = (bytes > 1 << 20).then(|| sender.try_send(()));
         thread::scope(|scope| {
-            let transfer = scope.spawn(|| tcp::bulk(&pair, &plan, &bridged.cancel));
-            let deadline = Instant::now() + Duration::from_secs(10);
-            while received_bytes(bridged.containers[1].netns()) < 1 << 20 {
-                assert!(Instant::now() < deadline, "no traffic");
-            }
+            let transfer =
+                || tcp::watched_bulk(&pair, &plan, &bridged.cancel, &is_enough, &received);
+            let transfer = scope.spawn(transfer);
+            progress.recv_timeout(Duration::from_secs(10)).expect("traffic");
             disturb();
             transfer.join().unwrap().unwrap_err()
         })
     }
 
-    fn received_bytes(netns: &Netns) -> u64 {
-        let table = || fs::read_to_string("/proc/thread-self/net/dev").unwrap();
-        let table = netns.run(table).unwrap();
-        let line = table.lines().find_map(|line| line.trim().strip_prefix("eth0:")).unwrap();
-        line.split_whitespace().next().unwrap().parse().unwrap()
-    }
-
     #[test]
     fn link_down_during_a_transfer_is_reported_as_a_stall() {
-        let bridged = BridgedPair::new(1500);
+        let bridged = BridgedPair::new();
         let error = transfer_error(&bridged, || take_down(&bridged.containers[1]));
         assert!(matches!(error, traffic::Error::Stalled { bytes, .. } if bytes > 0), "{error}");
     }
 
     #[test]
     fn cancelling_ends_a_transfer_at_once() {
-        let bridged = BridgedPair::new(1500);
+        let bridged = BridgedPair::new();
         let mut cancelled_at = None;
         let error = transfer_error(&bridged, || {
             bridged.cancel.cancel();

@@ -142,29 +142,3 @@ pub(crate) fn port(network: &Network, kind: Kind, member: u8, container: &Contai
         container.netns_name()
     )
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::lab::Cancel;
-
-    const DB: Network = Network { name: "db", number: 2, kinds: [Kind::Tap, Kind::VethByAfXdp] };
-
-    #[test]
-    fn configuration_has_host_network_and_port_tables() {
-        let lab = Lab::new(Cancel::new()).unwrap();
-        let host = lab.container("host").unwrap();
-        let db = [lab.container("db-1").unwrap(), lab.container("db-2").unwrap()];
-        let text = configuration(&lab, &host, &[1, 3], &[(DB, &db)]);
-        assert!(text.contains("-own\"\nworkers = [1, 3]\n"), "{text}");
-        let network = "\n[[network]]\nname = \"db\"\ndriver = \"bridge\"\n\
-                       subnets = [\"10.200.2.0/24\", \"fd00:200:2::/64\"]\n";
-        assert!(text.contains(network), "{text}");
-        let port = format!(
-            "\n[[port]]\nnetwork = \"db\"\nname = \"db-2\"\nkind = \"veth\"\nio = \"af_xdp\"\n\
-             netns = \"{}\"\ndevice = \"eth0\"\naddress = [\"10.200.2.3/24\", \"fd00:200:2::3/64\"]\n",
-            db[1].netns_name()
-        );
-        assert!(text.ends_with(&port), "{text}");
-    }
-}

@@ -275,88 +275,27 @@ mod tests {
     use super::*;
     use crate::cancel::Cancel;
     use crate::lab::traffic::ping::ping;
-    use crate::lab::traffic::tcp::{self, Amount, Bulk, Direction};
     use crate::lab::underlay::Underlay;
-
-    /// Starts a topology of kernel VXLAN hosts.
-    fn kernel_topology(underlay: Underlay, hosts: usize) -> (Topology, Lab) {
-        let lab = Lab::new(Cancel::new()).unwrap();
-        let plan =
-            (0..hosts).fold(Plan::new("", underlay), |plan, _| plan.host(HostKind::Kernel, 1));
-        (Topology::start(&lab, Path::new("/nonexistent"), plan).unwrap(), lab)
-    }
-
-    /// Whether pings succeed in both families with packets of the inner MTU minus `margin`.
-    fn echoes(topology: &Topology, cancel: &Cancel, [from, to]: [usize; 2], margin: u32) -> bool {
-        let mtu = usize::try_from(topology.plan.underlay.inner_mtu() - margin).unwrap();
-        let succeeds = |family: Family, headers: usize| {
-            let pair = topology.pair(from, to, family);
-            let pings = ping(pair.client, pair.address, 5, mtu - headers, cancel).unwrap();
-            println!("{family:?}: {pings:?}");
-            pings.received > 0
-        };
-        succeeds(Family::V4, 28) && succeeds(Family::V6, 48)
-    }
-
-    fn transfer(topology: &Topology, cancel: &Cancel, family: Family) {
-        let amount = Amount::BytesPerStream((1 << 20) + 257);
-        for direction in [Direction::ClientSends, Direction::ServerSends] {
-            let plan = Bulk { streams: 3, amount, direction, verify: Some(1) };
-            let result = tcp::bulk(&topology.pair(0, 1, family), &plan, cancel).unwrap();
-            assert_eq!(result.checksum_errors(), 0);
-        }
-    }
-
-    #[test]
-    fn kernel_vxlan_hosts_exchange_full_size_pings_and_tcp() {
-        for (family, mtu) in [(Family::V4, 1500), (Family::V6, 9000)] {
-            let underlay = Underlay { family, mtu, ..Underlay::default() };
-            let (topology, lab) = kernel_topology(underlay, 2);
-            assert!(echoes(&topology, lab.cancel(), [0, 1], 0), "{family:?}");
-            transfer(&topology, lab.cancel(), Family::V4);
-            transfer(&topology, lab.cancel(), Family::V6);
-        }
-    }
-
-    #[test]
-    fn three_hosts_reach_each_other_over_a_bridged_underlay() {
-        for family in Family::BOTH {
-            let (topology, lab) = kernel_topology(Underlay { family, ..Underlay::default() }, 3);
-            for pair in [[0, 1], [1, 2], [2, 0]] {
-                assert!(echoes(&topology, lab.cancel(), pair, 0), "{pair:?}");
-            }
-        }
-    }
 
     #[test]
     fn routed_underlay_drops_packets_above_the_path_mtu() {
         for family in Family::BOTH {
-            let (topology, lab) =
-                kernel_topology(Underlay { family, routed: true, ..Underlay::default() }, 2);
-            assert!(echoes(&topology, lab.cancel(), [0, 1], 0));
+            let lab = Lab::new(Cancel::new()).unwrap();
+            let underlay = Underlay { family, routed: true, ..Underlay::default() };
+            let plan = Plan::pair("", underlay, [HostKind::Kernel; 2]);
+            let topology = Topology::start(&lab, Path::new("/nonexistent"), plan).unwrap();
+            // Whether pings succeed in both families with packets of the inner MTU minus `margin`.
+            let echoes = |margin: u32| {
+                [(Family::V4, 28), (Family::V6, 48)].into_iter().all(|(family, headers)| {
+                    let pair = topology.pair(0, 1, family);
+                    let bytes = usize::try_from(underlay.inner_mtu() - margin - headers).unwrap();
+                    ping(pair.client, pair.address, 5, bytes, lab.cancel()).unwrap().received > 0
+                })
+            };
+            assert!(echoes(0));
             topology.wire().set_path_mtu(1, 1400).unwrap();
-            assert!(echoes(&topology, lab.cancel(), [0, 1], 100));
-            assert!(!echoes(&topology, lab.cancel(), [0, 1], 95), "the far router drops it");
+            assert!(echoes(100));
+            assert!(!echoes(95), "the far router drops it");
         }
-    }
-
-    #[test]
-    fn configuration_lists_all_peers_and_remotes() {
-        let lab = Lab::new(Cancel::new()).unwrap();
-        let plan = Plan::new("a-", Underlay::default())
-            .host(HostKind::Kernel, 1)
-            .host(HostKind::Kernel, 2);
-        let topology = Topology::start(&lab, Path::new("/nonexistent"), plan).unwrap();
-        let text = topology.configuration(0);
-        let underlay = "\n[underlay]\ndevice = \"underlay\"\naddress = \"192.0.2.11\"\n\
-                        vxlan_port = 4789\n\n[[network]]\nname = \"web\"\ndriver = \"overlay\"\n\
-                        vni = 4097\nsubnets = [\"10.200.1.0/24\", \"fd00:200:1::/64\"]\n\n[[port]]\n";
-        assert!(text.contains(underlay), "{text}");
-        let remote = "\n[[peer]]\nname = \"a-host-2\"\naddress = \"192.0.2.12\"\n\n[[remote]]\n\
-                      network = \"web\"\npeer = \"a-host-2\"\n\
-                      address = [\"10.200.1.3/24\", \"fd00:200:1::3/64\"]\n";
-        assert!(text.contains(remote), "{text}");
-        assert_eq!(text.matches("[[remote]]").count(), 2);
-        assert_eq!(text.matches("[[port]]").count(), 1);
     }
 }

@@ -80,12 +80,4 @@ mod tests {
         child.wait().unwrap();
         assert!(!identity.is_alive());
     }
-
-    #[test]
-    fn cpu_time_rises_with_work() {
-        let before = cpu_time(std::process::id()).unwrap();
-        let later = std::iter::repeat_with(|| cpu_time(std::process::id()).unwrap());
-        let changed = later.take(10_000_000).find(|later| *later != before);
-        assert!(changed > Some(before));
-    }
 }

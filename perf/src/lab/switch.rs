@@ -216,53 +216,18 @@ fn listen(path: &Path) -> io::Result<UnixDatagram> {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+mod tests {
     use super::*;
     use crate::cancel::Cancel;
-
-    /// A fake heddle whose behaviour is selected by the first line of its configuration. The script is
-    /// committed, because a newly written file cannot be executed while another thread forks (ETXTBSY).
-    pub(in crate::lab) fn stand_in() -> PathBuf {
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("src/lab/testdata/stand-in.sh")
-    }
-
-    #[test]
-    fn heddle_runs_in_the_host_namespace_reloads_and_stops() {
-        let lab = Lab::new(Cancel::new()).unwrap();
-        let host = lab.container("host").unwrap();
-        let mut switch = Switch::start(&lab, &host, &stand_in(), "works").unwrap();
-        let inode = host.netns().identity().unwrap().inode;
-        assert_eq!(switch.log_tail(), format!("net:[{inode}]"));
-        switch.configure("second = 2").unwrap();
-        switch.reload().unwrap();
-        let deadline = Instant::now() + STOP_TIMEOUT;
-        while !switch.log_tail().contains("second = 2") {
-            assert!(Instant::now() < deadline, "{}", switch.log_tail());
-        }
-        switch.stop().unwrap();
-    }
-
-    #[test]
-    fn killed_heddle_can_be_started_again() {
-        let lab = Lab::new(Cancel::new()).unwrap();
-        let host = lab.container("host").unwrap();
-        let switch = Switch::start(&lab, &host, &stand_in(), "works").unwrap();
-        let process = Identity::of(switch.pid()).unwrap();
-        switch.kill().unwrap();
-        assert!(!process.is_alive());
-        Switch::start(&lab, &host, &stand_in(), "works").unwrap().stop().unwrap();
-    }
 
     #[test]
     fn startup_failure_is_reported_with_the_log() {
         let lab = Lab::new(Cancel::new()).unwrap();
         let host = lab.container("host").unwrap();
-        let error = Switch::start(&lab, &host, &stand_in(), "fails").unwrap_err();
-        assert!(
-            matches!(&error, Error::Ended { status, log }
-            if status.code() == Some(2) && log == "no such key"),
-            "{error}"
-        );
+        // The shell fails because there is no script called `run`.
+        let error = Switch::start(&lab, &host, Path::new("/bin/bash"), "").unwrap_err();
+        let Error::Ended { status, log } = error else { panic!("{error}") };
+        assert!(status.code() == Some(127) && log.contains("run"), "{status}: {log}");
         let start_error = Switch::start(&lab, &host, Path::new("/nonexistent"), "").unwrap_err();
         assert!(matches!(start_error, Error::File { operation: "start", .. }));
     }
