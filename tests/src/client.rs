@@ -1,6 +1,7 @@
 //! A client of a running heddle, through its command line or directly through its API.
 
 use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -9,7 +10,7 @@ use api::show::{drops, ports};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::{TIMEOUT, heddle, result_of, stdout_of, wait_until};
+use crate::{TIMEOUT, echo, heddle, result_of, stdout_of, wait_until};
 
 /// The arguments of a command: a list, or one string that is split at white space.
 pub trait Args {
@@ -122,6 +123,20 @@ impl Client {
     /// The sum of a column of a topic's table.
     pub fn total(&self, topic: &str, column: &str) -> u64 {
         self.rows(topic).iter().filter_map(|row| row[column].as_u64()).sum()
+    }
+
+    /// The number of packets that the workers handle during `count` round trips with an echo server.
+    pub fn worker_packets(&self, stream: &mut TcpStream, count: u64) -> u64 {
+        let before = self.total("workers", "packets");
+        (0..count).for_each(|_| echo::round_trip(stream));
+        self.total("workers", "packets") - before
+    }
+
+    /// Waits until both directions of a connection to an echo server bypass the workers.
+    #[track_caller]
+    pub fn wait_until_offloaded(&self, mut stream: TcpStream) -> TcpStream {
+        wait_until("the connection is offloaded", || self.worker_packets(&mut stream, 200) < 50);
+        stream
     }
 
     /// The rows of `heddle show ports`.

@@ -58,7 +58,7 @@ pub use resources::{BpfObjects, Memory, Resources};
 pub use runtime::Runtime;
 pub use server::{serve_tcp, serve_udp};
 pub use session::Session;
-pub use tcp::{tcp_load, transfer, transfer_both_ways, wait_for_tcp};
+pub use tcp::{Streams, tcp_load, transfer, transfer_both_ways, wait_for_tcp};
 pub use testbed::{
     Exit, Lan, Overlay, OverlayPlan, SingleHost, Testbed, TopologyPlan, overlay_hosts,
     overlay_pair, published_service,

@@ -74,6 +74,22 @@ pub trait Namespace {
         self.sh(&format!("nft -f - <<'END'\n{rules}\nEND"));
     }
 
+    /// Silently drops the packets that match at a netfilter hook, in place of those of an earlier call.
+    #[track_caller]
+    fn block(&self, hook: &str, matching: &str) {
+        let chain =
+            format!("chain drops {{ type filter hook {hook} priority 0; {matching} drop; }}");
+        self.nft(&format!(
+            "add table inet fault; delete table inet fault; table inet fault {{ {chain}; }}"
+        ));
+    }
+
+    /// Ends the effect of [`Namespace::block`].
+    #[track_caller]
+    fn unblock(&self) {
+        self.nft("delete table inet fault");
+    }
+
     /// Reads a file of the namespace's `/proc/net`.
     fn proc_net(&self, file: &str) -> String {
         let read = || fs::read_to_string(format!("/proc/thread-self/net/{file}"));

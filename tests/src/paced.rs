@@ -1,7 +1,8 @@
-//! A background UDP flow at a constant rate, which records every loss and gap.
+//! A background UDP flow at a constant rate, which records every loss.
 //!
 //! The sender limits the datagrams in flight, so no queue overflows while a worker waits for a CPU.
 
+use std::collections::HashSet;
 use std::io;
 use std::net::UdpSocket;
 use std::sync::Arc;
@@ -35,7 +36,7 @@ const BURST: u32 = 128;
 pub struct Paced {
     progress: StopOnDrop,
     sender: JoinHandle<()>,
-    receiver: JoinHandle<Vec<(u64, Instant)>>,
+    receiver: JoinHandle<Vec<u64>>,
 }
 
 /// The result of a flow.
@@ -43,8 +44,8 @@ pub struct Paced {
 pub struct Arrivals {
     /// Datagrams sent.
     pub sent: u64,
-    /// The sequence number and time of each received datagram, in the order of arrival.
-    pub received: Vec<(u64, Instant)>,
+    /// The sequence number of each received datagram, in the order of arrival.
+    pub received: Vec<u64>,
 }
 
 impl Paced {
@@ -95,11 +96,8 @@ impl Paced {
 impl Arrivals {
     /// The sequence numbers of the datagrams that never arrived.
     pub fn lost(&self) -> Vec<u64> {
-        let mut arrived = vec![false; usize::try_from(self.sent).unwrap()];
-        for &(number, _) in &self.received {
-            arrived[usize::try_from(number).unwrap()] = true;
-        }
-        (0..).zip(arrived).filter(|(_, arrived)| !arrived).map(|(number, _)| number).collect()
+        let arrived = HashSet::<&u64>::from_iter(&self.received);
+        (0..self.sent).filter(|number| !arrived.contains(number)).collect()
     }
 
     /// Asserts that every datagram has arrived.
@@ -112,14 +110,7 @@ impl Arrivals {
     #[track_caller]
     pub fn assert_in_order(&self) {
         self.assert_no_loss();
-        assert_eq!(self.received.windows(2).find(|pair| pair[0].0 > pair[1].0), None);
-    }
-
-    /// The longest gap between two arrivals that overlaps the period from `from` to `to`.
-    pub fn longest_gap(&self, from: Instant, to: Instant) -> Option<Duration> {
-        let gaps = self.received.windows(2).map(|pair| (pair[0].1, pair[1].1));
-        let overlapping = gaps.filter(|&(before, after)| before < to && after > from);
-        overlapping.map(|(before, after)| after - before).max()
+        assert_eq!(self.received.windows(2).find(|pair| pair[0] > pair[1]), None);
     }
 }
 
@@ -172,7 +163,7 @@ fn send(client: &UdpSocket, interval: Duration, window: u64, progress: &Progress
     progress.has_stopped.store(true, SeqCst);
 }
 
-fn receive(server: &UdpSocket, progress: &Progress) -> Vec<(u64, Instant)> {
+fn receive(server: &UdpSocket, progress: &Progress) -> Vec<u64> {
     let mut received = Vec::new();
     let mut quiet_since = Instant::now();
     loop {
@@ -186,7 +177,7 @@ fn receive(server: &UdpSocket, progress: &Progress) -> Vec<(u64, Instant)> {
             Ok(8) => {
                 let number = u64::from_be_bytes(number);
                 quiet_since = Instant::now();
-                received.push((number, quiet_since));
+                received.push(number);
                 progress.delivered.fetch_max(number + 1, SeqCst);
             }
             Ok(length) => panic!("a datagram of {length} bytes"),

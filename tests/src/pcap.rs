@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use pcap_file::pcap::{PcapPacket, PcapReader, PcapWriter};
 
-/// Writes Ethernet frames, a microsecond apart.
+/// Writes Ethernet frames, 100 ms apart.
 pub fn write(path: &Path, frames: &[Vec<u8>]) {
     let mut writer = PcapWriter::new(File::create(path).unwrap()).unwrap();
     for (number, frame) in (0..).zip(frames) {
         let length = u32::try_from(frame.len()).unwrap();
-        let packet = PcapPacket::new(Duration::from_micros(number), length, frame);
+        let packet = PcapPacket::new(Duration::from_millis(100 * number), length, frame);
         writer.write_packet(&packet).unwrap();
     }
 }

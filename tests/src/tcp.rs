@@ -1,12 +1,16 @@
 //! TCP transfers whose every byte is verified.
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use perf::lab::Cancel;
 use perf::lab::traffic::Pair;
-use perf::lab::traffic::tcp::{self, Amount, Bulk, Direction, Transfer};
+use perf::lab::traffic::tcp::{self, Amount, Bulk, Direction, Transfer, Watch};
 
-use crate::{Family, Namespace, Repeater, Testbed, wait_until};
+use crate::{Family, Namespace, Repeater, TIMEOUT, Testbed, wait_until};
 
 /// Sends `bytes` on each of `streams` connections. All must arrive, without a checksum error.
 #[track_caller]
@@ -43,4 +47,50 @@ pub fn tcp_load(bed: &Testbed, client: &str, server: &str) -> Repeater<u64> {
         let pair = Pair { client: &client, server: &server, address };
         transfer(&pair, 2, 256 << 10, Direction::ClientSends).bytes
     })
+}
+
+/// Three verified TCP streams that run in the background until [`Streams::stop`].
+#[derive(Debug)]
+pub struct Streams {
+    /// The bytes that each stream has received.
+    received: Arc<[AtomicU64; 3]>,
+    is_stopping: Arc<AtomicBool>,
+    thread: JoinHandle<Transfer>,
+}
+
+impl Streams {
+    /// Starts to send from client to server.
+    pub fn start(pair: &Pair<'_>) -> Self {
+        let (received, is_stopping) = <(Arc<[AtomicU64; 3]>, Arc<AtomicBool>)>::default();
+        let (counters, stop) = (Arc::clone(&received), Arc::clone(&is_stopping));
+        let (client, server, address) = (pair.client.reopen(), pair.server.reopen(), pair.address);
+        let thread = thread::spawn(move || {
+            let pair = Pair { client: &client, server: &server, address };
+            // The time limit only ends the streams of a failed test.
+            let (amount, direction) = (Amount::Time(8 * TIMEOUT), Direction::ClientSends);
+            let plan = Bulk { streams: counters.len(), amount, direction, verify: Some(67) };
+            let record = |stream: usize, bytes| counters[stream].store(bytes, Relaxed);
+            // An outage of a second, and one retransmission that the other streams push out of a full
+            // receive queue, silence a stream for over 3 s.
+            let watch = Watch { is_enough: &stop, received: &record, stall: TIMEOUT };
+            tcp::bulk_with(&pair, &plan, &Cancel::new(), watch).unwrap()
+        });
+        Self { received, is_stopping, thread }
+    }
+
+    /// Waits until each stream has received another 128 KiB. Without that progress, TCP would double its
+    /// retransmission timeout at each outage.
+    pub fn wait_for_each(&self) {
+        let read = || self.received.each_ref().map(|stream| stream.load(Relaxed));
+        let before = read();
+        wait_until("every stream makes progress", || {
+            read().into_iter().zip(before).all(|(now, before)| now > before + (1 << 17))
+        });
+    }
+
+    /// Ends the streams. All that was sent must arrive, without a checksum error.
+    pub fn stop(self) {
+        self.is_stopping.store(true, Relaxed);
+        assert_eq!(self.thread.join().unwrap().checksum_errors(), 0);
+    }
 }

@@ -53,14 +53,6 @@ fn an_endpoint_from_the_config_file_cannot_be_removed() {
 }
 
 #[test]
-fn reloading_an_invalid_config_reports_the_unknown_key() {
-    let mut bed = Testbed::start(Plan::pair(""));
-    bed.switch().configure("[[network]]\nnmae = \"web\"\n").unwrap();
-    assert_contains_all(&bed.error_of("reload"), &["nmae", "name"]);
-    assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
-}
-
-#[test]
 fn stopping_with_detach_removes_the_devices() {
     let bed = Testbed::start(Plan::pair(""));
     bed.run("stop --detach");

@@ -4,17 +4,15 @@
 
 use std::os::unix::net::UnixStream;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use perf::lab::traffic::inject::Injector;
-use perf::lab::traffic::tcp::{self, Amount, Bulk};
 use tests::hostile::Generator;
 use tests::prelude::*;
 use tests::raw::udp_frame;
 
 use super::bridge::arp_entry;
 
-const MEASUREMENT_TIME: Duration = Duration::from_millis(300);
 /// The rate limit of the flooding container. It is low enough for a busy machine to exceed it.
 const LIMIT_PPS: f64 = 500.0;
 /// Packets that a limit admits at once: the minimum burst, and one more.
@@ -34,9 +32,7 @@ fn a_flood_is_dropped_at_the_limit_while_others_communicate() {
         let flood = || frames.iter().for_each(|frame| injector.send(frame));
         run_during(flood, || {
             wait_until("the limit drops frames", || bed.drops("over_limit") > dropped + 1000);
-            let (amount, direction) = (Amount::BytesPerStream(4 << 20), Direction::ClientSends);
-            let plan = Bulk { streams: 1, amount, direction, verify: Some(67) };
-            tcp::bulk(&bed.pair("a", "b", Family::V4), &plan, bed.cancel()).unwrap();
+            transfer(&bed.pair("a", "b", Family::V4), 1, 4 << 20, Direction::ClientSends);
             assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0, "{name}");
         });
         let admitted = (bed.port("x").rx_packets - admitted) as f64;
@@ -53,12 +49,10 @@ fn invalid_api_requests_block_neither_clients_nor_traffic() {
 
     let _idle_connections: Vec<_> =
         (0..100).map(|_| UnixStream::connect(bed.socket()).unwrap()).collect();
-    let baseline = throughput(&bed);
     let invalid_body = serde_json::json!({ "network": [67], "name": "\u{0}" });
     let send_invalid = || _ = bed.create("endpoints", &invalid_body).unwrap_err();
     run_during(send_invalid, || {
-        let ratio = throughput(&bed) / baseline;
-        println!("figure: TCP during invalid API requests: {ratio:.2} of the baseline");
+        transfer(&bed.pair("a", "b", Family::V4), 1, 16 << 20, Direction::ClientSends);
         assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
         assert!(bed.run("show ports").contains('b'));
     });
@@ -99,10 +93,4 @@ fn floods(bed: &Testbed) -> Vec<(&'static str, Frames)> {
         ("malformed frames", (0..1000).map(|_| generator.next_frame().frame).collect()),
         ("DNS queries", datagram(sender, router, 53, query)),
     ]
-}
-
-/// The throughput of one TCP stream, in bits per second.
-fn throughput(bed: &Testbed) -> f64 {
-    let (pair, plan) = (bed.pair("a", "b", Family::V4), Bulk::throughput(1, MEASUREMENT_TIME));
-    tcp::bulk(&pair, &plan, bed.cancel()).unwrap().bits_per_second()
 }

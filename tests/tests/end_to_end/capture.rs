@@ -4,7 +4,7 @@ use std::io::Read;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use perf::lab::underlay;
 use rustix::process::Signal;
@@ -114,10 +114,8 @@ fn since_epoch() -> f64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs_f64()
 }
 
-fn timed_transfer(bed: &Testbed, bytes: u64) -> Duration {
-    let started = Instant::now();
+fn send_tcp(bed: &Testbed, bytes: u64) {
     transfer(&bed.pair("a", "b", Family::V4), 1, bytes, Direction::ClientSends);
-    started.elapsed()
 }
 
 #[test]
@@ -128,7 +126,7 @@ fn traffic_is_captured_in_both_directions_at_both_ports() {
     let start = since_epoch();
     let capture = Capture::start(&bed, ALL_PORTS);
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
-    timed_transfer(&bed, BYTES);
+    send_tcp(&bed, BYTES);
     let (stderr, frames) = capture.finish();
     assert_eq!(stderr.trim(), format!("{} frames", frames.len()), "no frame is missed");
     for (port, outbound, kind) in
@@ -214,13 +212,11 @@ fn a_stalled_capture_misses_frames_but_does_not_affect_traffic() {
     const BYTES: u64 = (16 << 20) + 67;
     let bed = Testbed::start(Plan::pair("").host("workers = [0, 1]"));
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
-    let baseline = timed_transfer(&bed, BYTES);
     let capture = Capture::start(&bed, &["all", "--buffer", "128KiB"]);
     capture.signal(Signal::STOP);
     let flow = Paced::start(&bed.pair("b", "a", Family::V4), Duration::from_millis(1));
-    let stalled = timed_transfer(&bed, BYTES);
+    send_tcp(&bed, BYTES);
     flow.stop().assert_no_loss();
-    println!("figure: TCP of 16 MiB in {baseline:?}, and {stalled:?} beside a stalled capture");
     capture.signal(Signal::CONT);
     let (stderr, frames) = capture.finish();
     let missed = stderr.split(", ").nth(1).and_then(|rest| rest.split(' ').next());

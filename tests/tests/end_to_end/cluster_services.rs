@@ -6,20 +6,16 @@ use std::net::TcpStream;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use perf::lab::overlay::{HostKind, Plan};
-use serde_json::Value;
-use tests::echo::{connect, read_greeting, round_trip, serve};
-use tests::{Exit, Namespace, Overlay, Testbed, eventually, overlay_hosts, wait_until, within};
+use tests::prelude::*;
 
 use super::cluster::{
-    ELECTION_TIMEOUT, add_endpoint, member_state, resolve, start_cluster, wait_for_network,
-    without_objects,
+    ELECTION_TIMEOUT, add_endpoint, member_state, promote_all, resolve, start_cluster,
+    wait_for_network, without_objects,
 };
 
 /// Three managers with a backend each, and an external client. The first manager has created the service.
 struct Cluster {
     bed: Testbed<Overlay>,
-    plan: Plan,
 }
 
 impl Cluster {
@@ -29,22 +25,15 @@ impl Cluster {
 
     fn with_network(options: &str) -> Self {
         let cluster = Self::form();
-        cluster.run(0, "cluster promote host-2");
-        cluster.run(0, "cluster promote host-3");
+        promote_all(&cluster.bed);
         cluster.deploy(options, 3);
         (0..3).for_each(|host| cluster.wait_for_backends(host, &[0, 1, 2]));
-        within("all three vote", ELECTION_TIMEOUT, || {
-            let voters =
-                cluster.run(0, "cluster status --json").matches("\"decides\": true").count();
-            (voters == 3).then_some(())
-        });
         cluster
     }
 
     /// One manager and two workers, without a network.
     fn form() -> Self {
-        let plan = overlay_hosts(&[1, 1, 1]).host(HostKind::Kernel, 0);
-        Self { bed: start_cluster(plan.clone(), without_objects), plan }
+        Self { bed: start_cluster(overlay_hosts(&[1, 1, 1]).kernel_host(0), without_objects) }
     }
 
     /// Creates the network, and the service with a backend on each of the first `hosts`.
@@ -70,8 +59,7 @@ impl Cluster {
 
     /// A connection to a host's published port, and its backend.
     fn connect(&self, host: usize) -> Option<(TcpStream, usize)> {
-        let (outside, host_ip) = (self.bed.host(3).netns(), self.plan.host_address(host));
-        let mut stream = connect(outside, (&host_ip.to_string(), 8080)).ok()?;
+        let mut stream = connect(self.bed.host(3), (self.bed.host_address(host), 8080)).ok()?;
         let (backend, _) = read_greeting(&mut stream);
         Some((stream, backend))
     }
@@ -97,24 +85,14 @@ impl Cluster {
 
     /// Drops the packets from one host to another that match an nftables expression.
     fn block(&self, from: usize, to: usize, matching: &str) {
-        self.bed.host(to).sh(&format!(
-            "nft 'table inet fault {{ chain in {{ type filter hook input priority 0; \
-             ip saddr {} {matching} drop; }}; }}'",
-            self.plan.host_address(from)
-        ));
+        let source = self.bed.host_address(from);
+        self.bed.host(to).block("input", &format!("ip saddr {source} {matching}"));
     }
 
     /// The `reason` that `show peers` gives for a peer.
     fn peer_problem(&self, host: usize, peer: usize) -> Value {
-        let peers = self.bed.on(host).show("peers")["peers"].take();
-        let name = format!("host-{}", peer + 1);
-        peers
-            .as_array()
-            .unwrap()
-            .iter()
-            .find(|row| row["name"] == name)
-            .map(|row| row["reason"].clone())
-            .unwrap_or_default()
+        let row = self.bed.on(host).row("peers", "name", &self.bed.plan().host_name(peer));
+        row.unwrap_or_default()["reason"].clone()
     }
 
     fn wait_for_state(&self, host: usize, member: usize, expected: &str) {
@@ -228,11 +206,10 @@ fn assert_avoids_blocked_tunnel(cluster: &Cluster, protocol: &str, matching: &st
         assert!(log.contains(&format!("{protocol} tunnel does not answer probes")), "{log}");
     }
     cluster.wait_for_backends(0, &[0, 1, 2]);
-    let services = cluster.bed.on(1).show("services")["services"].take();
-    let only = services.as_array().unwrap().iter().find(|row| row["service"] == "only").unwrap();
+    let only = cluster.bed.on(1).row("services", "service", "only").unwrap();
     assert_eq!(only["backends"][0]["weight"], 1, "a service keeps its last backend");
 
-    cluster.bed.host(2).exec("nft delete table inet fault");
+    cluster.bed.host(2).unblock();
     for (host, peer) in [(1, 2), (2, 1)] {
         wait_until("the tunnel works again", || cluster.peer_problem(host, peer).is_null());
         cluster.wait_for_backends(host, &[0, 1, 2]);
@@ -257,7 +234,7 @@ fn a_host_without_endpoints_avoids_a_tunnel_that_never_worked() {
     let probed = cluster.bed.on(2).request("POST", "/v1/doctor", "").unwrap();
     let outcomes = [0, 1].map(|peer| &probed["paths"][peer]["outcome"]);
     assert_eq!(outcomes, ["full_size", "lost"], "the probes of `heddle doctor`");
-    cluster.bed.host(2).exec("nft delete table inet fault");
+    cluster.bed.host(2).unblock();
     cluster.wait_for_backends(2, &[0, 1]);
 
     // Probes and their answers cause no further probes.

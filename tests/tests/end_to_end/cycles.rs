@@ -4,12 +4,10 @@
 
 use std::net::IpAddr;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use model::store::Store;
 use tests::prelude::*;
-
-const CYCLES: usize = 10;
 
 /// Cycles before the baseline is taken, in which one-time allocations happen.
 const WARM_UP_CYCLES: usize = 2;
@@ -19,14 +17,13 @@ const MAX_GROWTH_BYTES: u64 = 2 << 20;
 
 #[test]
 fn adding_and_removing_ports_leaks_nothing_and_loses_no_packet() {
-    let cycles = env_number("HEDDLE_CYCLES", CYCLES);
+    let cycles = env_number("HEDDLE_CYCLES", 10);
     let mut bed = Testbed::start(background_plan());
     let flow = Paced::start(&bed.pair("a", "b", Family::V4), Duration::from_millis(1));
     let load = tcp_load(&bed, "c", "d");
     let kinds = Kind::ALL.into_iter().zip(101..);
     let transients = Vec::from_iter(kinds.map(|(kind, host)| TransientPort::new(&bed, kind, host)));
-    let mut times = vec![RequestTimes::default(); transients.len()];
-    add_and_remove(&bed, &transients, WARM_UP_CYCLES, &mut times, || {});
+    add_and_remove(&bed, &transients, WARM_UP_CYCLES, || {});
     let containers: Vec<&str> =
         transients.iter().map(|transient| transient.container.netns_name()).collect();
     let pid = bed.switch().pid();
@@ -35,8 +32,7 @@ fn adding_and_removing_ports_leaks_nothing_and_loses_no_packet() {
     bpf.record(pid);
     let (programs, maps) = bpf.remaining();
     let memory = Memory::of(pid);
-    times.fill(RequestTimes::default());
-    add_and_remove(&bed, &transients, cycles, &mut times, || bpf.record(pid));
+    add_and_remove(&bed, &transients, cycles, || bpf.record(pid));
     assert!(bpf.programs.len() > programs && bpf.maps.len() > maps, "{bpf:?}");
     let growth = Memory::of(pid).anonymous.saturating_sub(memory.anonymous);
     println!("figure: heddle's own memory grew by {} KiB of {memory:?}", growth >> 10);
@@ -49,9 +45,6 @@ fn adding_and_removing_ports_leaks_nothing_and_loses_no_packet() {
         counts.0 <= programs && counts.1 <= maps
     });
     let (arrivals, tcp_bytes) = (flow.stop(), load.stop().iter().sum::<u64>());
-    for (transient, times) in transients.iter().zip(&times) {
-        println!("figure: {:?}, {cycles} times: {}", transient.kind, times.summary(&arrivals));
-    }
     println!("figure: {} datagrams passed while {} MB of TCP did", arrivals.sent, tcp_bytes >> 20);
     arrivals.assert_no_loss();
     assert!(tcp_bytes > 1 << 20);
@@ -101,52 +94,20 @@ impl TransientPort {
     }
 }
 
-/// The start and end of each API request.
-#[derive(Clone, Debug, Default)]
-struct RequestTimes {
-    added: Vec<(Instant, Instant)>,
-    removed: Vec<(Instant, Instant)>,
-}
-
-impl RequestTimes {
-    /// The durations of the requests, and the longest gaps in the background flow during removals.
-    fn summary(&self, flow: &Arrivals) -> String {
-        let durations =
-            |times: &[(Instant, Instant)]| times.iter().map(|(from, to)| *to - *from).collect();
-        let gaps = self.removed.iter().filter_map(|&(from, to)| flow.longest_gap(from, to));
-        let series: [(_, Vec<Duration>); 3] = [
-            ("added in", durations(&self.added)),
-            ("removed in", durations(&self.removed)),
-            ("longest gap then", gaps.collect()),
-        ];
-        let summary = series.map(|(what, mut times)| {
-            times.sort_unstable();
-            let (median, maximum) = (times[times.len() / 2], times[times.len() - 1]);
-            format!("{what} {median:.1?} (p50), {maximum:.1?} (max)")
-        });
-        summary.join("; ")
-    }
-}
-
 /// Calls `inspect` whenever a port has been added.
 fn add_and_remove(
     bed: &Testbed,
     transients: &[TransientPort],
     cycles: usize,
-    times: &mut [RequestTimes],
     mut inspect: impl FnMut(),
 ) {
     for cycle in 0..cycles {
-        for (transient, times) in transients.iter().zip(times.iter_mut()) {
-            let started = Instant::now();
+        for transient in transients {
             bed.create("endpoints", &transient.body()).unwrap();
-            times.added.push((started, Instant::now()));
             transient.container.wait_until_running(DEVICE, TIMEOUT, bed.cancel()).unwrap();
             assert!(bed.netns("a").can_ping(transient.address), "{:?}, {cycle}", transient.kind);
             inspect();
-            let started = Instant::now();
             bed.remove("endpoints", &transient.name).unwrap();
-            times.removed.push((started, Instant::now()));
         }
     }
 }

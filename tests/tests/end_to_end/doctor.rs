@@ -124,15 +124,6 @@ impl DoctorSetup {
     fn detach(&self) {
         self.bed.on(0).run("stop --detach");
     }
-
-    /// Makes a host's firewall silently drop the received packets that match, and no others.
-    fn drop_input(&self, host: usize, matching: &str) {
-        let host = self.bed.host(host);
-        host.exec("nft add table inet fault");
-        host.exec("nft add chain inet fault in { type filter hook input priority 0 ; }");
-        host.exec("nft flush chain inet fault in");
-        host.exec(&format!("nft add rule inet fault in {matching} drop"));
-    }
 }
 
 /// A plan with an encrypted and a cleartext network.
@@ -190,10 +181,10 @@ fn privileged_checks_are_reported_as_skipped_for_a_viewer() {
 #[test]
 fn blocked_vxlan_in_either_direction_is_reported() {
     let setup = DoctorSetup::start(overlay_hosts(&[1, 1]));
-    setup.drop_input(0, "udp dport 4789");
+    setup.bed.host(0).block("input", "udp dport 4789");
     setup.wait_for(&[("vxlan host-2", Failed), ("firewall udp/4789", Failed)]);
-    setup.bed.host(0).exec("nft delete table inet fault");
-    setup.drop_input(1, "udp dport 4789");
+    setup.bed.host(0).unblock();
+    setup.bed.host(1).block("input", "udp dport 4789");
     setup.detach();
     setup.wait_for(&[("vxlan host-2", Failed), ("mtu host-2", Passed)]);
 }
@@ -202,7 +193,7 @@ fn blocked_vxlan_in_either_direction_is_reported() {
 fn blocked_esp_and_key_exchange_are_reported_while_vxlan_passes() {
     let setup = DoctorSetup::start(encrypted_pair());
     setup.bed.wait_for_keys();
-    setup.drop_input(1, "th dport { 4500 , 7947 }");
+    setup.bed.host(1).block("input", "th dport { 4500 , 7947 }");
     setup.wait_for(&[("esp host-2", Failed), ("keys host-2", Failed), ("vxlan host-2", Passed)]);
 }
 
@@ -217,7 +208,7 @@ fn a_blocked_cluster_port_is_reported() {
     form_cluster(&setup.bed);
     let passing_checks = [("gossip host-2", Passed), ("vxlan host-2", Passed)];
     setup.wait_for(&[("cluster host-2", Passed), passing_checks[0], passing_checks[1]]);
-    setup.drop_input(1, "tcp dport 7946 tcp flags syn");
+    setup.bed.host(1).block("input", "tcp dport 7946 tcp flags syn");
     setup.wait_for(&[("cluster host-2", Failed), passing_checks[0], passing_checks[1]]);
 }
 
@@ -225,11 +216,7 @@ fn a_blocked_cluster_port_is_reported() {
 fn a_path_mtu_black_hole_is_reported() {
     let setup = DoctorSetup::start(overlay_hosts(&[1, 1]).routed());
     // A black hole: one byte too small, and no ICMP error reports it.
-    let router = setup.bed.wire().router(1).unwrap();
-    router.nft(
-        "add table inet fault; add chain inet fault f { type filter hook forward priority 0; }; \
-         add rule inet fault f meta length > 1499 drop",
-    );
+    setup.bed.wire().router(1).unwrap().block("forward", "meta length > 1499");
     let expected = [("mtu host-2", Failed), ("vxlan host-2", Passed)];
     setup.wait_for(&expected);
     setup.detach();
@@ -302,7 +289,7 @@ fn host_misconfigurations_are_reported_with_and_without_a_daemon() {
     setup.bed.stop(0, Exit::Stopped);
     setup.write("resolv.conf", &format!("{RESOLVER}nameserver 127.0.0.54\n"));
     setup.bed.host(0).exec("ip address del 10.200.1.193/32 dev underlay");
-    setup.drop_input(0, "tcp dport { 8080 , 49151 }");
+    setup.bed.host(0).block("input", "tcp dport { 8080 , 49151 }");
     let file = setup.bed.configuration(0);
     let configure =
         |settings| setup.write("heddle.toml", &file.replace("firewall = \"own\"", settings));

@@ -1,13 +1,11 @@
 //! Egress NAT, and routing between the subnets of one network.
 
 use std::net::IpAddr;
-use std::time::Duration;
 
 use perf::lab::Cancel;
 use perf::lab::host::Lab;
 use perf::lab::switch::Switch;
 use perf::lab::traffic::http::{Clients, Server};
-use perf::lab::traffic::tcp::{Bulk, bulk};
 use tests::prelude::*;
 
 /// The addresses on the link between the host and the outside host, which has no route to any container network.
@@ -66,10 +64,7 @@ fn egress_traffic_is_masqueraded_to_the_host_address() {
             assert_eq!(echo::udp_greeting(container, (ip(address), PORT)), (67, ip(host_ip)));
         }
         let pair = Pair { client: bed.netns("a"), server: remote.netns(), address: ip(address) };
-        let plan = Bulk::throughput(2, Duration::from_secs(1));
-        let transfer = bulk(&pair, &plan, bed.cancel()).unwrap();
-        println!("{address}: {:.2} Gbit/s", transfer.bits_per_second() / 1e9);
-        assert_eq!(transfer.checksum_errors(), 0);
+        transfer(&pair, 2, 16 << 20, Direction::ClientSends);
     }
     // The outside host cannot open a flow to a container.
     assert!(remote.ping(ip(&twin_ips[0]), 1, 56).lost() > 0);

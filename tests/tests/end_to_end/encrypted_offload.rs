@@ -3,9 +3,8 @@
 use std::net::UdpSocket;
 use std::time::Duration;
 
-use perf::lab::overlay::{Encryption, Kind, Plan};
-use perf::lab::traffic::listen::Listener;
-use tests::{Exit, Namespace, Overlay, Testbed, echo, overlay_hosts, wait_until};
+use perf::lab::overlay::{Kind, Plan};
+use tests::prelude::*;
 
 const PORT: u16 = 7001;
 const SECRET: &[u8] = b"this must not be on the wire";

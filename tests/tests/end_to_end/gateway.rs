@@ -1,8 +1,7 @@
 //! The gateway's IP stack: fragments, closed ports and floods.
 
-use std::io::{self, ErrorKind};
-use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::time::Duration;
+use std::io::ErrorKind;
+use std::net::{IpAddr, SocketAddr};
 
 use tests::prelude::*;
 
@@ -34,7 +33,11 @@ fn a_datagram_to_a_closed_port_is_refused() {
     let bed = Testbed::start(two_networks());
     for family in Family::BOTH {
         let target = SocketAddr::new(bed.plan().gateway(1, family), 67);
-        let error = eventually("a refusal", || bed.netns("a").run(|| udp_error(target)).unwrap());
+        // The container's IPv6 address is tentative at first.
+        wait_until("the gateway answers", || bed.netns("a").can_ping(target.ip()));
+        let socket = bed.netns("a").connect_udp(target, TIMEOUT);
+        socket.send(b"question").unwrap();
+        let error = socket.recv(&mut [0; 64]).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "{target}: {error}");
     }
 }
@@ -82,15 +85,4 @@ fn assert_every_syn_is_reset(bed: &Testbed, port: &str, gateway: IpAddr) {
 fn assert_refused(bed: &Testbed, port: &str, gateway: IpAddr) {
     let error = bed.netns(port).connect_tcp((gateway, 80), TIMEOUT).expect_err("nothing listens");
     assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "{gateway}: {error}");
-}
-
-/// The error that a connected UDP socket reports after one datagram. It is `None` if sending fails or no error arrives.
-fn udp_error(to: SocketAddr) -> Option<io::Error> {
-    let wildcard = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-    let socket = UdpSocket::bind(wildcard).ok()?;
-    socket.set_read_timeout(Some(Duration::from_millis(200))).ok()?;
-    socket.connect(to).ok()?;
-    socket.send(b"question").ok()?;
-    let error = socket.recv(&mut [0; 64]).err()?;
-    (error.kind() != ErrorKind::WouldBlock).then_some(error)
 }

@@ -5,8 +5,6 @@
 
 use std::time::Duration;
 
-use perf::lab::Cancel;
-use perf::lab::traffic::tcp::{self, Amount, Bulk};
 use tests::prelude::*;
 
 /// Two ports, of which `a` has these egress and ingress limits, in Mbit/s.
@@ -19,9 +17,9 @@ fn plan(kind: Kind, [egress, ingress]: [u32; 2]) -> Plan {
 
 /// Transfers and verifies this many megabits over two streams, and returns the time from the first byte to the last.
 fn timed_transfer(pair: &Pair<'_>, direction: Direction, megabits: u32) -> Duration {
-    let amount = Amount::BytesPerStream(u64::from(megabits) * 1_000_000 / 8 / 2);
-    let plan = Bulk { streams: 2, amount, direction, verify: Some(67) };
-    Duration::from_secs_f64(tcp::bulk(pair, &plan, &Cancel::new()).unwrap().seconds)
+    Duration::from_secs_f64(
+        transfer(pair, 2, u64::from(megabits) * 1_000_000 / 8 / 2, direction).seconds,
+    )
 }
 
 /// Transfers two seconds' worth of a limit in Mbit/s, and checks that the rate is at most 5 % above it, which allows for

@@ -1,6 +1,6 @@
 //! Detection of a bridging loop behind two ports, and of a real MAC move.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use perf::lab::traffic::ping::ping;
 use pipelines::tables::fdb::HOLD;
@@ -29,7 +29,7 @@ fn a_bridging_loop_is_damped_and_reported() {
     bed.netns("m").exec(&format!("ip link set {DEVICE} netns {netns_l} name {LOOP_DEVICE}"));
     bridge(bed.container("l"), &[DEVICE, LOOP_DEVICE], 1500);
     eventually("the guest's MAC is damped", || {
-        let _ = ping(guest.netns(), UNUSED_ADDRESS.parse().unwrap(), 1, 56, bed.cancel());
+        guest.can_ping(UNUSED_ADDRESS.parse().unwrap());
         find_duplicate(&bed, GUEST_MAC, "damped")
     });
     let damped = find_duplicate(&bed, GUEST_MAC, "damped").unwrap();
@@ -38,7 +38,7 @@ fn a_bridging_loop_is_damped_and_reported() {
     assert!((1..=u64::from(HOLD)).contains(&damped["held"].as_u64().unwrap()), "{damped}");
     let mac_of_b = bed.link("b").unwrap().mac;
     eventually("the MAC of b is reported as misplaced", || {
-        let _ = ping(bed.netns("b"), UNUSED_ADDRESS.parse().unwrap(), 1, 56, bed.cancel());
+        bed.netns("b").can_ping(UNUSED_ADDRESS.parse().unwrap());
         find_duplicate(&bed, mac_of_b, "misplaced").filter(|row| row["belongs"] == "b")
     });
     for message in [
@@ -47,14 +47,10 @@ fn a_bridging_loop_is_damped_and_reported() {
     ] {
         bed.wait_for_log(&message);
     }
-    let mut last_sample = (Instant::now(), bed.port("l").rx_packets);
-    eventually("frames stop looping", || {
-        let (now, received) = (Instant::now(), bed.port("l").rx_packets);
-        if now - last_sample.0 < Duration::from_millis(200) {
-            return None;
-        }
-        let before = std::mem::replace(&mut last_sample, (now, received));
-        (received - before.1 < 67).then_some(())
+    wait_until("frames stop looping", || {
+        let before = bed.port("l").rx_packets;
+        std::thread::sleep(Duration::from_millis(200));
+        bed.port("l").rx_packets - before < 67
     });
     assert!(bed.drops("damped") > 0 && bed.drops("misplaced") > 0);
     assert!(reaches_b(&bed, &guest), "while there is a loop");

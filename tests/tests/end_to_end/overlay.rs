@@ -2,14 +2,12 @@
 //! restarts.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use etherparse::icmpv4::DestUnreachableHeader;
 use etherparse::{Icmpv4Type, Icmpv6Type, NetSlice, SlicedPacket, TransportSlice};
 use perf::lab::overlay::VNI;
 use perf::lab::traffic::multicast::{self, GroupMember};
-use perf::lab::traffic::tcp::{self, Amount, Bulk};
 use perf::lab::tunnelled::Tunnelled;
 use perf::lab::underlay;
 use perf::lab::vxlan;
@@ -275,29 +273,17 @@ fn tcp_continues_when_the_path_mtu_drops() {
         wait_until("the path MTU is known", || path(host)["path"]["state"] == "complete");
         assert_eq!(path(host)["path"]["mtu"], 1500);
     }
-    let is_stopping = AtomicBool::new(false);
-    std::thread::scope(|scope| {
-        let transfer = scope.spawn(|| {
-            // The time limit only ends the transfer if the test fails.
-            let (amount, direction) = (Amount::Time(3 * TIMEOUT), Direction::ClientSends);
-            let plan = Bulk { streams: 2, amount, direction, verify: Some(67) };
-            let pair = bed.pair(0, 1, Family::V4);
-            tcp::watched_bulk(&pair, &plan, bed.cancel(), &is_stopping, &|_, _| {}).unwrap()
-        });
-        let sent = || path(0)["tx_bytes"].as_u64().unwrap();
-        wait_until("TCP is under way", || sent() > 1 << 20);
-        for host in [0, 1] {
-            bed.wire().set_path_mtu(host, 1400).unwrap();
-        }
-        wait_until("the new path MTU is known", || {
-            path(0)["path"]["mtu"] == 1400 && path(1)["path"]["mtu"] == 1400
-        });
-        let before = sent();
-        wait_until("TCP continues", || sent() > before + (1 << 20));
-        assert_eq!(path(0)["mtu"], 1350);
-        is_stopping.store(true, Ordering::Relaxed);
-        assert_eq!(transfer.join().unwrap().checksum_errors(), 0);
+    let streams = Streams::start(&bed.pair(0, 1, Family::V4));
+    let sent = || path(0)["tx_bytes"].as_u64().unwrap();
+    wait_until("TCP is under way", || sent() > 1 << 20);
+    (0..2).for_each(|host| bed.wire().set_path_mtu(host, 1400).unwrap());
+    wait_until("the new path MTU is known", || {
+        (0..2).all(|host| path(host)["path"]["mtu"] == 1400)
     });
+    let before = sent();
+    wait_until("TCP continues", || sent() > before + (1 << 20));
+    assert_eq!(path(0)["mtu"], 1350);
+    streams.stop();
 }
 
 test_cases! {

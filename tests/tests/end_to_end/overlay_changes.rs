@@ -3,7 +3,6 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use perf::lab::traffic::ping::until_answered;
 use perf::lab::underlay;
 use tests::prelude::*;
 
@@ -90,11 +89,7 @@ fn paced(bed: &Testbed<Overlay>, [from, to]: [usize; 2], family: Family) -> Pace
 
 /// Waits until one container can ping another over both IP versions.
 fn wait_for_replies(bed: &Testbed<Overlay>, pair: [usize; 2]) {
-    for family in Family::BOTH {
-        let Pair { client, address, .. } = bed.pair(pair[0], pair[1], family);
-        let first_reply = until_answered(client, address, TIMEOUT, bed.cancel()).unwrap();
-        assert!(first_reply.is_some(), "{pair:?}, {family:?}");
-    }
+    wait_until(&format!("{pair:?} reach each other"), || lost(bed, pair) == 0);
 }
 
 /// Sends one echo request per IP version, and returns how many get no reply.

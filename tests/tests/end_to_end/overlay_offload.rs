@@ -3,12 +3,9 @@
 use std::net::{TcpStream, UdpSocket};
 use std::time::Duration;
 
-use perf::lab::overlay::{Encryption, HostKind, Kind, Plan};
-use perf::lab::traffic::listen::Listener;
+use perf::lab::overlay::{Kind, Plan};
 use perf::lab::tunnelled::Tunnelled;
-use perf::lab::underlay::Underlay;
-use serde_json::{Value, json};
-use tests::{Exit, Family, Namespace, Overlay, Paced, TIMEOUT, Testbed, echo, wait_until};
+use tests::prelude::*;
 
 const ECHO_PORT: u16 = 7001;
 const EXCHANGES: u64 = 200;
@@ -29,18 +26,9 @@ fn connect(bed: &Testbed<Overlay>, family: Family) -> TcpStream {
     echo::open(pair.client, (&pair.address.to_string(), ECHO_PORT))
 }
 
-/// The number of packets that the first host's workers handle during [`EXCHANGES`] round trips.
-fn worker_packets(bed: &Testbed<Overlay>, stream: &mut TcpStream) -> u64 {
-    let before = bed.on(0).total("workers", "packets");
-    (0..EXCHANGES).for_each(|_| echo::round_trip(stream));
-    bed.on(0).total("workers", "packets") - before
-}
-
 /// Opens a connection, and waits until the first host has offloaded both directions.
 fn open_offloaded(bed: &Testbed<Overlay>, family: Family) -> TcpStream {
-    let mut stream = connect(bed, family);
-    wait_until("the connection is offloaded", || worker_packets(bed, &mut stream) < EXCHANGES / 4);
-    stream
+    bed.on(0).wait_until_offloaded(connect(bed, family))
 }
 
 fn output(bed: &Testbed<Overlay>, arguments: &[&str]) -> String {
@@ -49,18 +37,14 @@ fn output(bed: &Testbed<Overlay>, arguments: &[&str]) -> String {
 
 #[test]
 fn offloaded_overlay_traffic_appears_in_peer_counters() {
-    for (outer, peer_kind) in [
-        (Family::V4, HostKind::Heddle),
-        (Family::V6, HostKind::Heddle),
-        (Family::V4, HostKind::Kernel),
-        (Family::V6, HostKind::Kernel),
-    ] {
+    let peers = [HostKind::Heddle, HostKind::Kernel];
+    for (outer, peer_kind) in peers.into_iter().flat_map(|kind| Family::BOTH.map(|f| (f, kind))) {
         let bed = start(plan(outer, peer_kind));
         for family in Family::BOTH {
             let mut stream = open_offloaded(&bed, family);
             let packets = || ["rx_packets", "tx_packets"].map(|key| bed.on(0).total("peers", key));
             let before = packets();
-            worker_packets(&bed, &mut stream);
+            bed.on(0).worker_packets(&mut stream, EXCHANGES);
             assert!(packets().iter().zip(before).all(|(now, before)| now - before >= EXCHANGES));
             bed.transfer(family);
         }
@@ -184,7 +168,7 @@ fn a_port_without_offload_receives_through_the_kernel_vxlan_device() {
         let limit = "device = \"eth0\"\nlimits = { egress = { rate = \"100Gbps\" } }\naddress = [";
         bed.reconfigure(0, |text| text.replace("device = \"eth0\"\naddress = [", limit));
         wait_until("the port is limited", || {
-            worker_packets(&bed, &mut connect(&bed, outer)) >= 2 * EXCHANGES
+            bed.on(0).worker_packets(&mut connect(&bed, outer), EXCHANGES) >= 2 * EXCHANGES
         });
         Family::BOTH.into_iter().for_each(|family| bed.transfer(family));
         let reasons = ["bad_offload", "too_big", "malformed"];
@@ -196,12 +180,10 @@ fn a_port_without_offload_receives_through_the_kernel_vxlan_device() {
 fn a_flow_between_hosts_loses_nothing_in_restarts() {
     let mut bed = start(plan(Family::V4, HostKind::Heddle));
     let mut stream = open_offloaded(&bed, Family::V4);
-    let pairs = [[0, 1], [1, 0]].map(|[from, to]| bed.pair(from, to, Family::V4));
-    let flows = pairs.map(|pair| Paced::start(&pair, Duration::from_millis(1)));
+    let flows = bed.paced_both_ways(Duration::from_millis(1));
     wait_until("the datagrams are offloaded", || {
-        let report = bed.on(0).show("flows");
         let is_used = |flow: &&Value| flow["protocol"] == "udp" && flow["packets"] != 0;
-        report["flows"].as_array().unwrap().iter().filter(is_used).count() == 2
+        bed.on(0).rows("flows").iter().filter(is_used).count() == 2
     });
     for exit in [Exit::Killed, Exit::Stopped] {
         bed.stop(0, exit);
@@ -217,7 +199,7 @@ fn a_flow_between_hosts_loses_nothing_in_restarts() {
 fn the_vxlan_port_moves_between_udp_sockets_and_the_kernel_device() {
     let with_veths = plan(Family::V4, HostKind::Kernel);
     let mut bed = start(Plan { kind: Kind::VethByAfXdp, ..with_veths.clone() });
-    assert!(worker_packets(&bed, &mut connect(&bed, Family::V4)) >= 2 * EXCHANGES);
+    assert!(bed.on(0).worker_packets(&mut connect(&bed, Family::V4), EXCHANGES) >= 2 * EXCHANGES);
     bed.reload(with_veths.clone());
     wait_until("the port is offloaded", || {
         bed.on(0).show("flows")["ports"].as_array().unwrap().len() >= 2
@@ -233,7 +215,7 @@ fn the_vxlan_port_moves_between_udp_sockets_and_the_kernel_device() {
     bed.stop(0, Exit::Killed);
     bed.reload(no_offload);
     bed.launch(0);
-    assert!(worker_packets(&bed, &mut stream) >= 2 * EXCHANGES);
+    assert!(bed.on(0).worker_packets(&mut stream, EXCHANGES) >= 2 * EXCHANGES);
 }
 
 #[test]
@@ -241,7 +223,7 @@ fn an_encrypted_network_is_not_offloaded_while_a_cleartext_one_is() {
     let encryption = Some(Encryption::Given);
     let bed = start(Plan { encryption, has_open: true, ..plan(Family::V4, HostKind::Heddle) });
     let listener = Listener::open(bed.host(1).netns()).unwrap();
-    assert!(worker_packets(&bed, &mut connect(&bed, Family::V4)) >= 2 * EXCHANGES);
+    assert!(bed.on(0).worker_packets(&mut connect(&bed, Family::V4), EXCHANGES) >= 2 * EXCHANGES);
     let encrypted_mac = bed.plan().mac(0).0;
     let is_leak = |frame: &&Vec<u8>| {
         Tunnelled::parse(frame).is_some() && frame.windows(6).any(|bytes| bytes == encrypted_mac)

@@ -25,18 +25,12 @@ fn start() -> (Testbed, Container) {
     (bed, outside)
 }
 
-/// The number of packets that workers handle during [`EXCHANGES`] round trips.
-fn worker_packets(bed: &Testbed, stream: &mut TcpStream) -> u64 {
-    let before = bed.total("workers", "packets");
-    (0..EXCHANGES).for_each(|_| echo::round_trip(stream));
-    bed.total("workers", "packets") - before
-}
-
 /// Opens a connection from `a` to the LAN, and waits until both directions are offloaded.
 fn open_offloaded(bed: &Testbed, family: Family) -> TcpStream {
-    let mut stream = echo::open(bed.netns("a"), (Plan::address_of(1, 100, family), ECHO_PORT));
-    wait_until("the connection is offloaded", || worker_packets(bed, &mut stream) < EXCHANGES / 4);
-    stream
+    bed.wait_until_offloaded(echo::open(
+        bed.netns("a"),
+        (Plan::address_of(1, 100, family), ECHO_PORT),
+    ))
 }
 
 #[test]
@@ -45,7 +39,7 @@ fn the_kernel_forwards_to_and_from_the_lan_and_the_parent_is_restored() {
     for family in Family::BOTH {
         let mut stream = open_offloaded(&bed, family);
         let before = bed.total("ports", "rx_packets");
-        worker_packets(&bed, &mut stream);
+        bed.worker_packets(&mut stream, EXCHANGES);
         assert!(bed.total("ports", "rx_packets") - before >= 2 * EXCHANGES);
         echo::bulk_echo(bed.netns("a"), (&Plan::address_of(1, 100, family).to_string(), ECHO_PORT));
     }
@@ -64,7 +58,7 @@ fn workers_take_over_when_the_tc_program_of_the_parent_is_removed() {
     let (bed, _outside) = start();
     let mut stream = open_offloaded(&bed, Family::V4);
     bed.host().sh(&format!("tc qdisc delete dev {NIC} clsact"));
-    assert!(worker_packets(&bed, &mut stream) >= EXCHANGES);
+    assert!(bed.worker_packets(&mut stream, EXCHANGES) >= EXCHANGES);
 }
 
 #[test]

@@ -1,15 +1,7 @@
 //! `heddle perf`: the traffic generator on real devices, and the comparison reports.
 
-use std::fs::File;
-use std::path::Path;
 use std::process::Command;
-use std::sync::Arc;
 
-use dataplane::ids::PortId;
-use dataplane::memory::{Arena, Geometry, Packet};
-use dataplane::port::Port;
-use dataplane::port::pcap::{Capture, ReplayClock};
-use dataplane::time::Nanos;
 use perf::document::{Document, HEDDLE};
 use tests::prelude::*;
 use tests::raw::udp_frame;
@@ -76,27 +68,13 @@ fn a_capture_is_replayed_with_its_original_timing() {
     let generator = Generator::new(Kind::Tap);
     let path = generator.bed.directory().join("frames.pcap");
     let [from, to] = ["a", "b"].map(|port| generator.bed.mac_and_ip(port, Family::V4));
-    write_capture(&path, &udp_frame(from, to, [4097, 9], &[0x5a; 67]));
+    pcap::write(&path, &vec![udp_frame(from, to, [4097, 9], &[0x5a; 67]); 4]);
     for speed in [0.5, 1.0, 4.0] {
         let report =
             generator.send(&["--replay", path.to_str().unwrap(), "--speed", &speed.to_string()]);
         assert!(value(&report, "lost").abs() < 0.5, "{report}");
         assert!(report.seconds >= 0.3 / speed, "{report}");
     }
-}
-
-/// Writes a capture with the same frame four times, 100 ms apart.
-fn write_capture(path: &Path, frame: &[u8]) {
-    let clock = Arc::new(ReplayClock::default());
-    let file = File::create(path).unwrap();
-    let mut port = Box::new(Capture::new(PortId(0), file, Arc::clone(&clock)).unwrap());
-    let mut pool = Arena::create(Geometry { owners: 1, small: 4, runs: 1 }).unwrap().remove(0);
-    for tenth in 0..4 {
-        clock.set(Nanos(tenth * 100_000_000));
-        let packet = Packet::holding(&mut pool, PortId(0), frame).unwrap();
-        port.transmit(&mut pool, &mut vec![packet]);
-    }
-    port.close(&mut Vec::new());
 }
 
 #[test]

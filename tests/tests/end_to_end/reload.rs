@@ -29,11 +29,12 @@ fn reloads_lose_no_packet_on_unchanged_ports() {
 }
 
 #[test]
-fn an_invalid_config_file_is_logged_and_not_applied() {
+fn an_invalid_config_file_is_reported_and_not_applied() {
     let mut bed = Testbed::start(background_plan());
     bed.switch().configure("[[network]]\nnmae = \"web\"\n").unwrap();
     bed.switch().reload().unwrap();
     bed.wait_for_log("nmae");
+    assert_contains_all(&bed.error_of("reload"), &["nmae", "name"]);
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
     bed.switch().check().unwrap();
 }

@@ -3,17 +3,9 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use perf::lab::traffic;
-use perf::lab::traffic::tcp::{self, Amount, Bulk, Watch};
 use tests::prelude::*;
-
-/// The test stops its streams itself. This limit only ends those of a failed test.
-const MAX_TRANSFER_TIME: Duration = Duration::from_secs(120);
 
 test_cases! {
     tcp_survives_a_crash: for_each_kind(tcp_survives, Exit::Killed),
@@ -100,65 +92,24 @@ fn a_device_name_conflict_is_logged() {
 }
 
 fn for_each_kind(check: fn(Exit, Kind), exit: Exit) {
-    Kind::ALL.into_iter().for_each(|kind| check(exit, kind));
+    for kind in Kind::ALL {
+        println!("{kind:?}");
+        check(exit, kind);
+    }
 }
 
 fn tcp_survives(exit: Exit, kind: Kind) {
     let mut bed = Testbed::start(Plan::pair("").all_of(kind));
     let before = ["a", "b"].map(|port| identity(&bed, port));
-    let transfers = Family::BOTH.map(|family| Streams::start(&bed, family));
+    let transfers = Family::BOTH.map(|family| Streams::start(&bed.pair("a", "b", family)));
     for _ in 0..short_or_full(1, 2) {
         transfers.iter().for_each(Streams::wait_for_each);
         bed.restart(exit);
         bed.wait_until_running();
     }
     transfers.iter().for_each(Streams::wait_for_each);
-    for transfer in transfers {
-        transfer.is_stopping.store(true, Ordering::Relaxed);
-        let result = transfer.thread.join().unwrap();
-        assert_eq!(result.unwrap_or_else(|error| panic!("{kind:?}: {error}")).checksum_errors(), 0);
-    }
+    transfers.into_iter().for_each(Streams::stop);
     assert_eq!(["a", "b"].map(|port| identity(&bed, port)), before, "{kind:?}");
-}
-
-/// TCP streams from `a` to `b`, with the bytes that each has received.
-struct Streams {
-    received: Arc<[AtomicU64; 3]>,
-    is_stopping: Arc<AtomicBool>,
-    thread: JoinHandle<Result<tcp::Transfer, traffic::Error>>,
-}
-
-impl Streams {
-    fn start(bed: &Testbed, family: Family) -> Self {
-        let is_stopping = Arc::<AtomicBool>::default();
-        let received = Arc::<[AtomicU64; 3]>::default();
-        let [client, server] = ["a", "b"].map(|port| bed.netns(port).reopen());
-        let address = bed.address("b", family);
-        let (cancel, counters, stop) =
-            (bed.cancel().clone(), received.clone(), is_stopping.clone());
-        let thread = thread::spawn(move || {
-            let pair = Pair { client: &client, server: &server, address };
-            let (amount, direction) = (Amount::Time(MAX_TRANSFER_TIME), Direction::ClientSends);
-            let plan = Bulk { streams: counters.len(), amount, direction, verify: Some(67) };
-            let record = |stream: usize, bytes| counters[stream].store(bytes, Ordering::Relaxed);
-            // An outage of a second, and one retransmission that the other streams push out of a full
-            // receive queue, silence a stream for over 3 s.
-            let watch = Watch { is_enough: &stop, received: &record, stall: TIMEOUT };
-            tcp::bulk_with(&pair, &plan, &cancel, watch)
-        });
-        Self { received, is_stopping, thread }
-    }
-
-    /// Waits until each stream has received another 128 KiB. Without that progress, TCP would double its retransmission
-    /// timeout at each restart.
-    fn wait_for_each(&self) {
-        let read = || self.received.each_ref().map(|stream| stream.load(Ordering::Relaxed));
-        let before = read();
-        wait_until("every stream makes progress", || {
-            let has_progressed = |(now, before)| now > before + (1 << 17);
-            read().into_iter().zip(before).all(has_progressed)
-        });
-    }
 }
 
 fn traffic_resumes(exit: Exit, kind: Kind) {

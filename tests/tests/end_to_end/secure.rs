@@ -64,9 +64,7 @@ fn filtered_esp_falls_back_to_udp_encapsulation() {
     let in_udp =
         |bed: &Testbed<Overlay>| bed.on(0).row("sas", "direction", "out")?["udp_encap"].as_bool();
     assert_eq!(in_udp(&bed), Some(false));
-    let rules = "add table inet filter; add chain inet filter f { type filter hook forward priority 0; }; \
-                 add rule inet filter f meta l4proto esp drop";
-    bed.wire().router(0).unwrap().nft(rules);
+    bed.wire().router(0).unwrap().block("forward", "meta l4proto esp");
     // A peer from which ESP has already arrived is not probed again, so both hosts restart.
     for host in [0, 1] {
         bed.restart(host, Exit::Stopped);

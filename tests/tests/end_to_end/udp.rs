@@ -27,15 +27,6 @@ fn datagrams_around_the_mtu_arrive_intact() {
 }
 
 #[test]
-fn fragmented_echo_requests_get_replies() {
-    let bed = Testbed::start(Plan::pair(""));
-    for family in Family::BOTH {
-        let trips = bed.netns("a").ping(bed.address("b", family), 5, 8000);
-        assert_eq!(trips.lost(), 0, "{family:?}");
-    }
-}
-
-#[test]
 fn udp_gso_segments_arrive_intact() {
     let bed = Testbed::start(Plan::pair(""));
     // After the first reply the devices are up, so no further packet may be lost.

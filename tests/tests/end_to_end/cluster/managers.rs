@@ -9,8 +9,8 @@ use std::time::Instant;
 use tests::prelude::*;
 
 use super::{
-    ELECTION_TIMEOUT, member_state, start_cluster, status, wait_for_network, without_objects,
-    without_peers,
+    ELECTION_TIMEOUT, member_state, promote_all, start_cluster, status, wait_for_network,
+    without_objects, without_peers,
 };
 
 #[test]
@@ -72,12 +72,7 @@ fn a_manager_with_a_full_disk_keeps_every_acknowledged_change() {
 
 pub(super) fn three_managers() -> Testbed<Overlay> {
     let bed = start_cluster(overlay_hosts(&[1, 1, 1]), without_peers);
-    for name in ["host-2", "host-3"] {
-        bed.on(0).run(&["cluster", "promote", name]);
-    }
-    within("all three are voters", ELECTION_TIMEOUT, || {
-        status(&bed, 0).members.iter().all(|member| member.decides).then_some(())
-    });
+    promote_all(&bed);
     bed
 }
 

@@ -50,6 +50,16 @@ pub(super) fn form_cluster(bed: &Testbed<Overlay>) {
     }
 }
 
+/// Makes the second and the third host managers too.
+pub(super) fn promote_all(bed: &Testbed<Overlay>) {
+    for name in ["host-2", "host-3"] {
+        bed.on(0).run(&["cluster", "promote", name]);
+    }
+    within("all three are voters", ELECTION_TIMEOUT, || {
+        status(bed, 0).members.iter().all(|member| member.decides).then_some(())
+    });
+}
+
 /// The number of hosts with heddle, which come first in a plan.
 fn heddle_hosts(bed: &Testbed<Overlay>) -> usize {
     bed.plan().hosts.iter().take_while(|kind| **kind == HostKind::Heddle).count()

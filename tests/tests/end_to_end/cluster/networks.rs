@@ -58,15 +58,18 @@ fn convergence_time_of_a_new_endpoint_is_measured() {
         let statistic =
             |host, key: &str| bed.on(host).show("cluster")["convergence"][key].as_u64().unwrap();
         let router = bed.wire().router(0).unwrap().netns();
+        // Cluster traffic still passes.
+        let block_tunnels =
+            || router.block("forward", "udp dport { 4789, 4500 } drop; meta l4proto esp");
         // The first endpoint waits for peers and keys, and the third for the router to unblock.
         for member in 1..=3 {
             let (started, is_blocked) = (Instant::now(), member == 3);
-            is_blocked.then(|| block_tunnels(router, true));
+            is_blocked.then(block_tunnels);
             let address = add_endpoint(&bed, 1, member, "app");
             if is_blocked {
                 std::thread::sleep(BLOCKED);
                 assert_eq!(statistic(0, "changes"), 2, "the blocked endpoint has not converged");
-                block_tunnels(router, false);
+                router.unblock();
             }
             wait_until("the convergence is measured", || statistic(0, "changes") == member as u64);
             let elapsed = started.elapsed();
@@ -85,19 +88,11 @@ fn convergence_time_of_a_new_endpoint_is_measured() {
             [(0, 0); 2]
         );
         if kind.is_empty() {
-            block_tunnels(router, true);
+            block_tunnels();
             add_endpoint(&bed, 1, 4, "app");
             within("a blocked endpoint is counted as unreached", ELECTION_TIMEOUT, || {
                 (statistic(0, "unreached") == 1).then_some(())
             });
         }
     }
-}
-
-/// Makes a router drop VXLAN and ESP, or stops that. Cluster traffic still passes.
-fn block_tunnels(router: &Netns, is_blocked: bool) {
-    let rules = "add table inet filter; add chain inet filter f { type filter hook forward priority 0; }; \
-                 add rule inet filter f udp dport { 4789, 4500 } drop; add rule inet filter f meta l4proto esp drop";
-    let rules = if is_blocked { rules } else { "delete table inet filter" };
-    router.nft(rules);
 }

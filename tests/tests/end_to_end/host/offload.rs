@@ -57,15 +57,13 @@ fn offloaded_streams(setup: &HostSetup) -> Vec<TcpStream> {
 fn the_kernel_forwards_on_every_local_path_and_ports_count_it() {
     const EXCHANGES: u64 = 500;
     let setup = start(plan(""));
-    let worker_packets = || setup.bed.total("workers", "packets");
     let received = || setup.bed.total("ports", "rx_packets");
     for path @ (client, address, port) in &paths() {
         echo::bulk_echo(setup.netns(client), (address, *port));
-        let mut stream = connect(&setup, path);
-        let before = (worker_packets(), received());
-        (0..EXCHANGES).for_each(|_| echo::round_trip(&mut stream));
-        assert!(worker_packets() - before.0 < EXCHANGES, "{path:?}: {}", setup.bed.show("flows"));
-        assert!(received() - before.1 >= 2 * EXCHANGES, "{path:?}");
+        let (mut stream, before) = (connect(&setup, path), received());
+        let worker_packets = setup.bed.worker_packets(&mut stream, EXCHANGES);
+        assert!(worker_packets < EXCHANGES, "{path:?}: {}", setup.bed.show("flows"));
+        assert!(received() - before >= 2 * EXCHANGES, "{path:?}");
     }
     let _streams = offloaded_streams(&setup);
     assert!(setup.bed.run("show flows").contains(&format!("{}:{ECHO_PORT}", VIPS[0])));
@@ -149,11 +147,9 @@ fn a_new_acl_is_in_force_when_it_is_acknowledged() {
 fn flows_that_an_acl_allows_are_offloaded_on_every_path() {
     const EXCHANGES: u64 = 200;
     let setup = start(plan("acl = [\"allow any\"]"));
-    let worker_packets = || setup.bed.total("workers", "packets");
     for path in paths().into_iter().chain(OUTSIDE.map(|to| ("b", to.to_string(), ECHO_PORT))) {
-        let (mut stream, before) = (connect(&setup, &path), worker_packets());
-        (0..EXCHANGES).for_each(|_| echo::round_trip(&mut stream));
-        assert!(worker_packets() - before < EXCHANGES, "{path:?}");
+        let mut stream = connect(&setup, &path);
+        assert!(setup.bed.worker_packets(&mut stream, EXCHANGES) < EXCHANGES, "{path:?}");
     }
 }
 

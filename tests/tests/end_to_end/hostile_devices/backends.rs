@@ -98,8 +98,12 @@ impl Backend for Tap {
     }
 
     fn kernel_counters(&self) -> KernelCounters {
-        let [received, sent, dropped_early] = counters(SWITCH_DEVICE);
-        KernelCounters { accepted: received, queued: sent, dropped_early }
+        let tap = counters(SWITCH_DEVICE);
+        KernelCounters {
+            accepted: tap.rx_packets,
+            queued: tap.tx_packets,
+            dropped_early: tap.tx_lost,
+        }
     }
 }
 
@@ -194,16 +198,10 @@ fn set_up(name: &str, mtu: u32) -> u32 {
 
 /// A veth's peer receives each frame, or else the sender counts it as dropped.
 fn veth_counters() -> KernelCounters {
-    let ([queued, accepted, _], [_, _, dropped_early]) =
-        (counters(SWITCH_DEVICE), counters(KERNEL_DEVICE));
-    KernelCounters { accepted, queued, dropped_early }
+    let [own, peer] = [SWITCH_DEVICE, KERNEL_DEVICE].map(counters);
+    KernelCounters { accepted: own.tx_packets, queued: own.rx_packets, dropped_early: peer.tx_lost }
 }
 
-/// A device's received, transmitted and transmit-dropped packets, from `/proc/net/dev` of this thread's namespace.
-fn counters(device: &str) -> [u64; 3] {
-    let table = fs::read_to_string("/proc/thread-self/net/dev").unwrap();
-    let mut lines = table.lines().filter_map(|line| line.trim().split_once(':'));
-    let (_, line) = lines.find(|(name, _)| *name == device).expect("the device");
-    let columns: Vec<u64> = line.split_whitespace().map(|n| n.parse().unwrap()).collect();
-    [columns[1], columns[9], columns[11]]
+fn counters(device: &str) -> tests::DeviceCounters {
+    tests::DeviceCounters::of(&netdev::netns::Netns::current().unwrap(), device)
 }
