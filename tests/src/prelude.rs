@@ -1,4 +1,12 @@
-//! The fixture, and the types of other crates that its methods take and return.
+//! The fixture, the types of other crates that its methods take and return, and those that most tests use.
+
+pub use std::collections::{BTreeMap, BTreeSet};
+pub use std::io::{ErrorKind, Read, Write};
+pub use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+pub use std::path::{Path, PathBuf};
+pub use std::process::{Command, Stdio};
+pub use std::time::{Duration, Instant};
+pub use std::{fs, thread};
 
 pub use dataplane::ids::MacAddr;
 pub use dataplane::offload::Offload;

@@ -3,8 +3,6 @@
 //! `heddle perf limits` measures how much throughput the others lose.
 
 use std::os::unix::net::UnixStream;
-use std::thread;
-use std::time::Instant;
 
 use perf::lab::traffic::inject::Injector;
 use tests::hostile::Generator;

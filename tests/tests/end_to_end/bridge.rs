@@ -1,8 +1,7 @@
 //! Bridge networks: reachability, broadcast and multicast, isolation and anti-spoofing.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV6, UdpSocket};
-use std::time::{Duration, Instant};
+use std::net::SocketAddrV6;
 
 use dataplane::offload::Checksum;
 use perf::lab::traffic::tcp;

@@ -1,10 +1,6 @@
 //! Captures of a running heddle, read back by Wireshark's tshark.
 
-use std::io::Read;
-use std::net::IpAddr;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use perf::lab::underlay;
 use rustix::process::Signal;
@@ -271,7 +267,7 @@ fn capture_prints_a_line_per_frame_or_pcapng_to_stdout() {
     }
     let bytes = run("capture b icmp --count 2 --snaplen 34 -w -");
     let file = bed.directory().join("piped.pcapng");
-    std::fs::write(&file, bytes).unwrap();
+    fs::write(&file, bytes).unwrap();
     let sizes: Vec<_> =
         read_with_tshark(&file).iter().map(|frame| (frame.length, frame.captured)).collect();
     assert_eq!(sizes, [(98, 34); 2]);

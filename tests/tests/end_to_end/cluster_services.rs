@@ -1,10 +1,6 @@
 //! Services and networks that belong to a cluster, while its hosts fail.
 
-use std::collections::BTreeSet;
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::thread::sleep;
-use std::time::{Duration, Instant};
 
 use tests::prelude::*;
 

@@ -1,9 +1,7 @@
 //! The fuzz targets without libFuzzer: their corpora, and seeded mutations of those.
 
-use std::fs;
 use std::ops::Range;
 use std::panic::{RefUnwindSafe, catch_unwind};
-use std::path::PathBuf;
 
 use tests::hostile::{
     Random, run_cluster_requests, run_config, run_dns, run_frames, run_gossip, run_key_exchange,

@@ -2,10 +2,6 @@
 //!
 //! `HEDDLE_CYCLES` sets the number of cycles. The default takes a few seconds.
 
-use std::net::IpAddr;
-use std::thread;
-use std::time::Duration;
-
 use model::store::Store;
 use tests::prelude::*;
 

@@ -1,9 +1,6 @@
 //! A port's device is set down, changed, renamed or deleted. heddle detects it, recovers, and is idle afterwards.
 
-use std::net::IpAddr;
 use std::sync::Arc;
-use std::thread;
-use std::time::Duration;
 
 use api::show::ports::State;
 use dataplane::ids::PortId;

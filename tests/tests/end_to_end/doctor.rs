@@ -1,9 +1,7 @@
 //! `heddle doctor` on healthy hosts, and on hosts with one fault after another.
 
-use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
-use std::process::{Command, Output};
+use std::process::Output;
 
 use perf::lab::overlay::Plan;
 use serde::Deserialize;

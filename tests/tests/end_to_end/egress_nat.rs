@@ -1,7 +1,5 @@
 //! Egress NAT, and routing between the subnets of one network.
 
-use std::net::IpAddr;
-
 use perf::lab::Cancel;
 use perf::lab::host::Lab;
 use perf::lab::switch::Switch;

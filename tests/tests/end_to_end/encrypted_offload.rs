@@ -1,8 +1,5 @@
 //! An encrypted network's local flows are offloaded, and none of its packets reaches the wire in clear.
 
-use std::net::UdpSocket;
-use std::time::Duration;
-
 use perf::lab::overlay::{Kind, Plan};
 use tests::prelude::*;
 

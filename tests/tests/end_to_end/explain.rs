@@ -1,7 +1,5 @@
 //! `heddle explain` against a running heddle and its learned state.
 
-use std::net::SocketAddr;
-
 use tests::prelude::*;
 
 #[test]

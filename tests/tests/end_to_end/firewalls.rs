@@ -1,8 +1,5 @@
 //! heddle beside other programs' firewalls: iptables, ufw, firewalld, nftables and Docker.
 
-use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
-
 use tests::prelude::*;
 
 const HOST: &str = "198.51.100.1";

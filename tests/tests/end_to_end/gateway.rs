@@ -1,8 +1,5 @@
 //! The gateway's IP stack: fragments, closed ports and floods.
 
-use std::io::ErrorKind;
-use std::net::{IpAddr, SocketAddr};
-
 use tests::prelude::*;
 
 fn two_networks() -> Plan {

@@ -1,8 +1,5 @@
 //! A switch without traffic uses almost no CPU, and wakes for the next packet.
 
-use std::thread;
-use std::time::Duration;
-
 use perf::lab::process::cpu_time;
 use tests::prelude::*;
 

@@ -3,8 +3,6 @@
 use std::fmt::Write as _;
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use tests::prelude::*;
 use tests::raw::udp_frame;
@@ -98,10 +96,10 @@ impl Case {
     }
 
     fn write_files(&self) {
-        std::fs::create_dir(&self.directory).unwrap();
-        std::fs::write(self.directory.join("heddle.toml"), self.configuration()).unwrap();
+        fs::create_dir(&self.directory).unwrap();
+        fs::write(self.directory.join("heddle.toml"), self.configuration()).unwrap();
         for direction in ["in", "out"] {
-            let mut options = std::fs::File::options();
+            let mut options = fs::File::options();
             let file = options.write(true).create_new(true).mode(0o600);
             let file = file.open(self.key_file(direction));
             file.unwrap().write_all(self.key(direction).as_bytes()).unwrap();

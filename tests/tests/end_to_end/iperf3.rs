@@ -1,6 +1,6 @@
 //! Traffic from iperf3, as a check that is independent of heddle's own traffic tools.
 
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Child, Output};
 
 use tests::prelude::*;
 
@@ -23,7 +23,7 @@ fn iperf3_loses_no_udp_datagram_at_20_mbps() {
     let bed = Testbed::start(Plan::pair(""));
     // The server's socket holds the whole run, if the kernel allows such a buffer.
     let limit = |name| -> u32 {
-        let text = std::fs::read_to_string(format!("/proc/sys/net/core/{name}"));
+        let text = fs::read_to_string(format!("/proc/sys/net/core/{name}"));
         text.unwrap().trim().parse().unwrap()
     };
     let buffer = limit("rmem_max").min(limit("wmem_max")).min(2 << 20).to_string();

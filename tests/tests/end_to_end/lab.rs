@@ -1,8 +1,6 @@
 //! `heddle lab` passes its scenarios, and cleans up however it exits.
 
-use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Child, Output};
 
 use netdev::netns::RUN_DIR;
 use netdev::xdp::{MOUNT_POINT, OURS, TABLES};

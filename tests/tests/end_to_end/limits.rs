@@ -3,8 +3,6 @@
 //! A busy machine only lowers a rate, so these tests check that limits are not exceeded. `heddle perf limits` measures how
 //! much of a limit TCP reaches.
 
-use std::time::Duration;
-
 use tests::prelude::*;
 
 /// Two ports, of which `a` has these egress and ingress limits, in Mbit/s.

@@ -1,7 +1,5 @@
 //! Detection of a bridging loop behind two ports, and of a real MAC move.
 
-use std::time::Duration;
-
 use perf::lab::traffic::ping::ping;
 use pipelines::tables::fdb::HOLD;
 use tests::prelude::*;
@@ -49,7 +47,7 @@ fn a_bridging_loop_is_damped_and_reported() {
     }
     wait_until("frames stop looping", || {
         let before = bed.port("l").rx_packets;
-        std::thread::sleep(Duration::from_millis(200));
+        thread::sleep(Duration::from_millis(200));
         bed.port("l").rx_packets - before < 67
     });
     assert!(bed.drops("damped") > 0 && bed.drops("misplaced") > 0);

@@ -1,7 +1,5 @@
 //! The host's macvlan devices reach heddle's endpoints on the same parent, as they reach other macvlan devices.
 
-use std::time::Duration;
-
 use tests::prelude::*;
 
 const SHIM: &str = "shim";

@@ -2,11 +2,7 @@
 //!
 //! `HEDDLE_PORTS` sets the number of ports. The default takes a few seconds.
 
-use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::fs;
-use std::thread;
-use std::time::{Duration, Instant};
 
 use perf::lab::process::cpu_time;
 use perf::lab::switch::Switch;

@@ -1,8 +1,5 @@
 //! The Prometheus endpoint of a running heddle.
 
-use std::io::{Read, Write};
-use std::process::Command;
-
 use tests::prelude::*;
 
 const ADDRESS: (&str, u16) = ("127.0.0.1", 9477);

@@ -1,8 +1,6 @@
 //! IGMP and MLD snooping: on one host, across hosts, and with a Linux bridge and VXLAN as the peer.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket};
-use std::thread;
-use std::time::Duration;
+use std::net::SocketAddrV6;
 
 use perf::lab::underlay;
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;

@@ -1,14 +1,9 @@
 //! DNS with real clients: `dig` over UDP and TCP at the gateways and at 127.0.0.11, and glibc's resolver. heddle
 //! forwards unknown names to an upstream on the host.
 
-use std::fs;
-use std::io::{Read, Write};
 use std::net::Shutdown;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::thread;
-use std::time::{Duration, Instant};
 
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::rdata::{A, SOA, TXT};

@@ -1,9 +1,6 @@
 //! Overlay networks: interoperability with kernel VXLAN, MTU limits, forged packets, path MTU changes and peer
 //! restarts.
 
-use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::time::Duration;
-
 use etherparse::icmpv4::DestUnreachableHeader;
 use etherparse::{Icmpv4Type, Icmpv6Type, NetSlice, SlicedPacket, TransportSlice};
 use perf::lab::overlay::VNI;

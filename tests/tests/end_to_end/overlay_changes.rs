@@ -1,8 +1,5 @@
 //! Changes to an overlay: containers move between hosts, hosts change their addresses, and several workers forward.
 
-use std::net::IpAddr;
-use std::time::Duration;
-
 use perf::lab::underlay;
 use tests::prelude::*;
 

@@ -1,8 +1,5 @@
 //! A host as a member of an overlay: its programs and its kernel reach containers on other hosts.
 
-use std::net::{IpAddr, TcpStream};
-use std::time::Duration;
-
 use perf::lab::underlay::DEVICE;
 use tests::prelude::*;
 

@@ -1,8 +1,5 @@
 //! Flow offload between hosts: through a kernel VXLAN device, and never for an encrypted network.
 
-use std::net::{TcpStream, UdpSocket};
-use std::time::Duration;
-
 use perf::lab::overlay::{Kind, Plan};
 use perf::lab::tunnelled::Tunnelled;
 use tests::prelude::*;

@@ -1,8 +1,5 @@
 //! Flow offload between containers and the LAN behind a parent.
 
-use std::net::TcpStream;
-use std::time::Duration;
-
 use etherparse::PacketBuilder;
 use tests::prelude::*;
 use tests::raw::{CUSTOMER, SERVICE, Tag, tagged};
@@ -82,7 +79,7 @@ fn offloaded_lan_flows_survive_a_crash_and_an_upgrade() {
 fn offloaded_flows_pop_and_push_vlan_tags() {
     let (bed, outside) = start();
     let (endpoint_mac, lan_mac) = (bed.link("b").unwrap().mac.0, [2, 0, 0, 0, 0, 0x67]);
-    let std::net::IpAddr::V4(address) = bed.address("b", Family::V4) else { panic!() };
+    let IpAddr::V4(address) = bed.address("b", Family::V4) else { panic!() };
     let frame = |is_inbound: bool, tags: &[Tag]| {
         let mut ends = [(endpoint_mac, address.octets()), (lan_mac, [192, 0, 2, 67])];
         ends.rotate_left(is_inbound.into());

@@ -1,7 +1,5 @@
 //! `heddle perf`: the traffic generator on real devices, and the comparison reports.
 
-use std::process::Command;
-
 use perf::document::{Document, HEDDLE};
 use tests::prelude::*;
 use tests::raw::udp_frame;
@@ -118,7 +116,7 @@ fn compare_writes_a_report_with_all_available_baselines() {
         assert_eq!(subjects(table), expected_subjects, "{report}");
     }
     assert!(report.figures.iter().all(|figure| !figure.values.is_empty()));
-    let page = std::fs::read_to_string(directory.path().join("report.html")).unwrap();
+    let page = fs::read_to_string(directory.path().join("report.html")).unwrap();
     assert!(page.contains("bare forwarder") && page.contains("<svg"));
 }
 

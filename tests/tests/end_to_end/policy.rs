@@ -1,8 +1,5 @@
 //! ACLs, port mirroring and DSCP marking, with the kernel's TCP and ping.
 
-use std::net::{IpAddr, TcpStream};
-use std::time::Duration;
-
 use tests::prelude::*;
 use tests::raw::Frame;
 

@@ -1,11 +1,7 @@
 //! heddle's capabilities and seccomp filters, and access control for its API.
 
-use std::fs;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::path::PathBuf;
-use std::process::Command;
-use std::time::Instant;
 
 use perf::lab::Error;
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
@@ -120,7 +116,7 @@ fn viewers_have_read_only_api_access() {
         set_thread_uid(Uid::from_raw(NOBODY)).unwrap();
         (0..257).map(|_| UnixStream::connect(&socket).unwrap()).collect::<Vec<_>>()
     };
-    let (_connections, started) = (std::thread::spawn(hold).join().unwrap(), Instant::now());
+    let (_connections, started) = (thread::spawn(hold).join().unwrap(), Instant::now());
     bed.run("show ports");
     assert!(started.elapsed() < TIMEOUT);
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);

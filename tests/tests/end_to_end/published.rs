@@ -1,12 +1,6 @@
 //! Published ports: an external client reaches backends on any host through each host's address, and the backends see
 //! its address.
 
-use std::collections::BTreeSet;
-use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
-use std::process::Command;
-use std::time::Duration;
-
 use netdev::xdp::{MOUNT_POINT, Pins, Program};
 use perf::lab::overlay::Plan;
 use perf::lab::underlay::DEVICE;

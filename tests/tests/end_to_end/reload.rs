@@ -1,7 +1,5 @@
 //! Networks and ports are added and removed under load, without loss for the other ports.
 
-use std::time::Duration;
-
 use tests::prelude::*;
 
 #[test]

@@ -1,10 +1,6 @@
 //! heddle crashes or stops under load and restarts. Containers keep their configuration, and traffic resumes.
 //! Containers are also created and deleted while it runs.
 
-use std::collections::BTreeSet;
-use std::fs;
-use std::time::Duration;
-
 use tests::prelude::*;
 
 test_cases! {

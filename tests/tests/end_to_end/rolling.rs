@@ -1,10 +1,6 @@
 //! A rolling update: each backend of a service in turn is drained and replaced by a new container, while clients keep
 //! connecting.
 
-use std::net::{IpAddr, SocketAddr, UdpSocket};
-use std::thread;
-use std::time::{Duration, Instant};
-
 use perf::lab::traffic::http::{Clients, Server};
 use tests::prelude::*;
 

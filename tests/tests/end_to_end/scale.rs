@@ -3,8 +3,6 @@
 //! `HEDDLE_PEERS` and `HEDDLE_REMOTES` set the sizes, and `HEDDLE_CHANGES` the number of changes of each kind. The
 //! defaults take a few seconds.
 
-use std::time::{Duration, Instant};
-
 use tests::prelude::*;
 
 const PEERS: usize = 67;
@@ -42,7 +40,7 @@ fn changes_with_thousands_of_remotes_lose_no_packet() {
     let flow = Paced::start(&pair, INTERVAL);
     time_changes(&bed.client(), peers, env_number("HEDDLE_CHANGES", CHANGES));
 
-    let text = std::fs::read_to_string(bed.directory().join("host.toml")).unwrap();
+    let text = fs::read_to_string(bed.directory().join("host.toml")).unwrap();
     let text = text.replacen("peer = \"host-0\"\naddress", "peer = \"host-1\"\naddress", 1);
     switch.configure(&text).unwrap();
     let started = Instant::now();

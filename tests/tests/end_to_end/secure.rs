@@ -1,11 +1,6 @@
 //! Encrypted overlay networks: key exchange, rekeying, NAT traversal, and the traffic on the wire.
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
-use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
 use perf::lab::overlay::Plan;
 use perf::lab::tunnelled::Tunnelled;
@@ -50,7 +45,7 @@ fn rekeying_loses_and_reorders_no_packet() {
         while epochs.len() <= seconds {
             assert!(Instant::now() < deadline, "{io}: only {epochs:?}");
             epochs.extend(outbound_spis(&bed, 0));
-            std::thread::sleep(Duration::from_millis(200));
+            thread::sleep(Duration::from_millis(200));
         }
         flows.map(Paced::stop).iter().for_each(Arrivals::assert_in_order);
     }
@@ -198,7 +193,7 @@ fn check_decryption_needs_keys(bed: &Testbed<Overlay>) {
         bed.pings_lost([0, 1], Family::V4, 56);
         capture.try_wait().unwrap()
     });
-    assert_eq!(std::fs::metadata(&keys).unwrap().permissions().mode() & 0o777, 0o600);
+    assert_eq!(fs::metadata(&keys).unwrap().permissions().mode() & 0o777, 0o600);
     // Three echo requests and three replies for each IP version.
     assert_eq!(decrypted_echoes(bed, &file, directory.path()), 12);
     exchange(bed, 0);

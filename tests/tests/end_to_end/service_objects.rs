@@ -1,9 +1,6 @@
 //! Services that are created at run time: VIP allocation, draining, health checks and recovery after a crash.
 
-use std::io::{self, ErrorKind, Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpStream};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::io;
 
 use tests::prelude::*;
 

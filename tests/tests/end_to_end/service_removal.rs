@@ -1,8 +1,5 @@
 //! The API stays available while a service that has connections is removed.
 
-use std::io::{ErrorKind, Read};
-use std::thread;
-
 use tests::prelude::*;
 
 use super::cluster::{add_endpoint, start_cluster, wait_for_network, without_objects};

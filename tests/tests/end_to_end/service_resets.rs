@@ -1,9 +1,5 @@
 //! How connections to a service end: removed backends drain, and then both idle ends get a reset.
 
-use std::io::{ErrorKind, Read, Write};
-use std::net::{IpAddr, TcpListener, TcpStream};
-use std::time::Duration;
-
 use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepidle};
 use tests::prelude::*;
 

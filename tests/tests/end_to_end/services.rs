@@ -1,9 +1,5 @@
 //! Services at virtual IP addresses, with real connections: one client, and a backend on either host.
 
-use std::collections::BTreeMap;
-use std::io::{ErrorKind, Read, Write};
-use std::net::{IpAddr, SocketAddr};
-
 use perf::lab::overlay::Plan;
 use tests::prelude::*;
 

@@ -1,8 +1,6 @@
 //! A NIC that heddle shares with the host, modelled by a veth to an outside namespace. The host's own traffic continues
 //! across heddle's starts and stops, while containers use the same link.
 
-use std::net::IpAddr;
-
 use tests::prelude::*;
 
 /// The last address bytes of the host and of the outside namespace.

@@ -1,9 +1,6 @@
 //! Three hosts share a subnet on one LAN, each with its own address range. Their containers reach each other, the
 //! hosts, and a network behind an external router. Each address gets exactly one ARP reply.
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
-
 use etherparse::ArpOperation;
 use tests::prelude::*;
 use tests::raw::{Frame, arp_frame};

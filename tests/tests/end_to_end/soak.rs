@@ -3,11 +3,6 @@
 //!
 //! `HEDDLE_SOAK` sets the duration in seconds. The default is for CI.
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::thread;
-use std::time::{Duration, Instant};
-
 use api::show::drops;
 use perf::lab::overlay::Plan;
 use tests::prelude::*;

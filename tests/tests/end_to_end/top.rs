@@ -1,8 +1,6 @@
 //! `heddle top` and `heddle show --watch` in a tmux terminal.
 
 use std::io::{BufRead, BufReader};
-use std::path::PathBuf;
-use std::process::{Command, Stdio};
 
 use tests::prelude::*;
 

@@ -1,7 +1,5 @@
 //! `heddle trace` of a running heddle.
 
-use std::process::Stdio;
-
 use tests::prelude::*;
 
 #[test]

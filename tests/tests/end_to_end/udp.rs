@@ -1,7 +1,5 @@
 //! UDP: datagrams at the edge of the MTU, fragments, and segmentation by the kernel (USO).
 
-use std::net::UdpSocket;
-
 use nix::sys::socket::{setsockopt, sockopt};
 use perf::lab::traffic::pattern::Pattern;
 use tests::prelude::*;

@@ -1,7 +1,5 @@
 //! heddle follows the underlay device: it may appear late, lose and regain its address, or change its MTU.
 
-use std::time::Duration;
-
 use api::show::ports::{Port, State};
 use perf::lab::underlay::DEVICE;
 use tests::prelude::*;

@@ -2,8 +2,6 @@
 //! stays with the host, including that of a kernel VXLAN device on the same UDP port. The peer is another heddle or the
 //! kernel.
 
-use std::net::{IpAddr, Ipv4Addr};
-
 use dataplane::ids::Vni;
 use perf::lab::overlay::{Plan, VNI};
 use perf::lab::underlay;

@@ -1,12 +1,7 @@
 //! Hot restart with `heddle upgrade`: no packet is lost or reordered, and a failed upgrade changes nothing.
 
 use std::collections::{HashMap, HashSet};
-use std::fs;
 use std::iter::successors;
-use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
-use std::path::Path;
-use std::thread;
-use std::time::Duration;
 
 use tests::prelude::*;
 

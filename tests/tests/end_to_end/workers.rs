@@ -1,9 +1,7 @@
 //! Several workers, each with a queue of every device.
 
 use std::collections::HashMap;
-use std::net::IpAddr;
 use std::os::fd::{AsFd, OwnedFd};
-use std::time::Duration;
 
 use dataplane::port::tap::device;
 use perf::lab::Cancel;

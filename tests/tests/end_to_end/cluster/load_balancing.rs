@@ -1,7 +1,5 @@
 //! Services and published ports that span a cluster.
 
-use std::collections::BTreeSet;
-
 use tests::prelude::*;
 
 use super::{

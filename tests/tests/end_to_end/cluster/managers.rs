@@ -1,10 +1,6 @@
 //! Managers that fail: leader elections, and a full disk.
 
 use std::fs::File;
-use std::io::Write;
-use std::path::PathBuf;
-use std::process::Command;
-use std::time::Instant;
 
 use tests::prelude::*;
 

@@ -1,8 +1,5 @@
 //! Hosts that join a cluster, restart, change their address and leave.
 
-use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
-
 use perf::lab::underlay::DEVICE;
 use tests::prelude::*;
 
@@ -84,7 +81,7 @@ fn conflicting_addresses_of_a_joining_host_are_reassigned_once() {
             for (addresses, member) in history.iter_mut().zip([2, 3]) {
                 addresses.insert(address(&bed, member));
             }
-            std::thread::sleep(Duration::from_millis(10));
+            thread::sleep(Duration::from_millis(10));
         }
         assert!(history.iter().all(|history| history.len() <= 2), "{history:?}");
         for ends in [[0, 2], [2, 0], [1, 3], [3, 1]] {

@@ -6,10 +6,6 @@ mod membership;
 mod networks;
 mod upgrades;
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
-use std::time::Duration;
-
 use api::show::cluster::View;
 use perf::lab::overlay::Plan;
 use tests::prelude::*;

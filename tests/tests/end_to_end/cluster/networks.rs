@@ -1,8 +1,5 @@
 //! Networks that span a cluster.
 
-use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
-
 use tests::prelude::*;
 
 use super::{
@@ -67,7 +64,7 @@ fn convergence_time_of_a_new_endpoint_is_measured() {
             is_blocked.then(block_tunnels);
             let address = add_endpoint(&bed, 1, member, "app");
             if is_blocked {
-                std::thread::sleep(BLOCKED);
+                thread::sleep(BLOCKED);
                 assert_eq!(statistic(0, "changes"), 2, "the blocked endpoint has not converged");
                 router.unblock();
             }

@@ -1,7 +1,5 @@
 //! Upgrades of the hosts of a cluster.
 
-use std::time::Duration;
-
 use perf::lab::overlay::Plan;
 use tests::prelude::*;
 
@@ -61,7 +59,7 @@ fn a_hot_restart_loses_no_packet_in_any_cluster_network() {
         wait_until("the other host is marked alive", || {
             member_state(&bed, host, 1 - host) == "alive"
         });
-        std::thread::sleep(Duration::from_secs(1));
+        thread::sleep(Duration::from_secs(1));
     }
     assert_eq!(flows.map(|flow| flow.stop().lost().len()), [0, 0]);
 }

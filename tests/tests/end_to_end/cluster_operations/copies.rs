@@ -1,7 +1,5 @@
 //! State directories that were rolled back to an older copy, or cloned to another host.
 
-use std::process::Command;
-
 use tests::prelude::*;
 
 use super::{

@@ -7,8 +7,6 @@ mod page;
 mod recovery;
 mod rotation;
 
-use std::time::Duration;
-
 use api::show::cluster::View;
 use tests::prelude::*;
 

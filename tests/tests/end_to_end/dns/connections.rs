@@ -1,8 +1,5 @@
 //! Containers that hold many TCP connections do not keep others from using DNS over TCP.
 
-use std::io::Write;
-use std::net::{SocketAddr, TcpStream};
-
 use tests::prelude::*;
 
 use super::{LOOPBACK, connect, resolve_tcp, wait_until_served};

@@ -1,8 +1,5 @@
 //! A name server that the host runs at a gateway's address.
 
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
-use std::time::Duration;
-
 use hickory_proto::op::ResponseCode;
 use tests::prelude::*;
 

@@ -1,7 +1,5 @@
 //! 127.0.0.11:53 and a container's own use of port 53.
 
-use std::io::{ErrorKind, Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::fd::{AsFd, OwnedFd};
 
 use netdev::sk_lookup::Redirect;
@@ -33,7 +31,7 @@ impl Server {
     }
 
     /// Checks that the next datagram and connection that arrive are those from `client` to `ip`.
-    fn assert_reached(&self, bed: &Testbed, client: &str, ip: std::net::IpAddr) {
+    fn assert_reached(&self, bed: &Testbed, client: &str, ip: IpAddr) {
         let (netns, address) = (bed.netns(client), SocketAddr::new(ip, 53));
         let socket = netns.bind_udp("0.0.0.0:0");
         socket.send_to(client.as_bytes(), address).unwrap();
@@ -44,7 +42,7 @@ impl Server {
         let (connection, from) = self.1.accept().unwrap();
         assert_eq!(from.port(), stream.local_addr().unwrap().port());
         // Leaves no TIME_WAIT on port 53.
-        sockopt::set_socket_linger(&connection, Some(std::time::Duration::ZERO)).unwrap();
+        sockopt::set_socket_linger(&connection, Some(Duration::ZERO)).unwrap();
     }
 
     fn assert_coexists(&self, bed: &Testbed) {

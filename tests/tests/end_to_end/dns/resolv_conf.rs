@@ -1,13 +1,7 @@
 //! A container gets the same answers from the host's `resolv.conf` as glibc on the host.
 
-use std::fs;
-use std::net::{Ipv4Addr, UdpSocket};
-use std::path::PathBuf;
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::thread;
-use std::time::Duration;
 
 use hickory_proto::op::ResponseCode;
 use tests::prelude::*;

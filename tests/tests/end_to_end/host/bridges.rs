@@ -1,7 +1,5 @@
 //! The reference: Linux bridges and the kernel's NAT, configured as Docker Engine does.
 
-use std::net::SocketAddr;
-
 use netdev::netlink::conntrack::Conntrack;
 use tests::prelude::*;
 

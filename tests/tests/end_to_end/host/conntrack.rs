@@ -1,12 +1,5 @@
 //! The conntrack tables across restarts, and under many short connections.
 
-use std::collections::BTreeMap;
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream, UdpSocket};
-use std::process::{Command, Stdio};
-use std::thread;
-use std::time::{Duration, Instant};
-
 use netdev::xdp::{PINNED_TABLES, TABLES};
 use tests::prelude::*;
 

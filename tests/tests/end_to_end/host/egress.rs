@@ -1,7 +1,5 @@
 //! Connections from containers to the outside.
 
-use std::net::IpAddr;
-
 use api::show::ports::State;
 use tests::prelude::*;
 

@@ -1,7 +1,5 @@
 //! NAT rules of the administrator and of other programs.
 
-use std::net::SocketAddr;
-
 use tests::prelude::*;
 
 use super::probe::Source::Address;

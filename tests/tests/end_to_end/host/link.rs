@@ -1,7 +1,5 @@
 //! The host's device in a network behaves as a Linux bridge's.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-
 use tests::prelude::*;
 
 use super::probe::Source::Address;

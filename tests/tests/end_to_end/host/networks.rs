@@ -1,7 +1,5 @@
 //! The host as a member of its networks, and the isolation of those networks.
 
-use std::net::UdpSocket;
-
 use rustix::net::{AddressFamily, SocketType, ipproto};
 use tests::prelude::*;
 

@@ -1,9 +1,5 @@
 //! Flow offload between containers, through a service, and to and from the host.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
-use std::time::Duration;
-
 use dataplane::offload::Checksum;
 use tests::prelude::*;
 use tests::raw::ip_builder;

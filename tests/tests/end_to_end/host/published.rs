@@ -1,11 +1,7 @@
 //! Published ports on a single host, without an underlay.
 
-use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixDatagram;
-use std::process::Command;
-use std::thread;
-use std::time::{Duration, Instant};
 
 use perf::lab::process::Identity;
 use tests::Family::{V4, V6};

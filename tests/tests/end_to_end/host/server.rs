@@ -1,7 +1,5 @@
 //! Servers that reply with their name and the client's address, and record what they receive.
 
-use std::io::Write;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::num::NonZeroU32;
 use std::sync::{Arc, Mutex};
 

@@ -9,8 +9,6 @@
 //! Every namespace runs a server at [`PORT`]. The neighbour's default routes lead to the host, so only
 //! the host's rules keep it from the containers.
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::ops::RangeInclusive;
 
 use ipnet::IpNet;

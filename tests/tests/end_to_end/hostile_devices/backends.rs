@@ -1,9 +1,7 @@
 //! The port backends under test, and the kernel's counters for their devices.
 
 use std::cell::Cell;
-use std::fs;
 use std::os::fd::{AsFd, OwnedFd};
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use dataplane::memory::Ledger;

@@ -1,8 +1,5 @@
 //! Runs cases on the kernel and on heddle, and compares the outcomes.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::thread;
-
 use super::outcome::Outcome;
 use super::process::{Client, Files, Server};
 use super::program::Program;

@@ -8,8 +8,6 @@
 //!
 //! `lan` has no route to the containers, so it exchanges packets with them only through NAT.
 
-use std::net::{IpAddr, Ipv4Addr};
-
 use tests::prelude::*;
 
 use super::program::Program;

@@ -9,14 +9,10 @@
 //!
 //! Clients run in the directory of [`Files`], and each server in an empty subdirectory.
 
-use std::collections::BTreeSet;
-use std::fs;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::io::{BufRead, BufReader, PipeReader, Read, Write};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
-use std::{io, thread};
+use std::io;
+use std::io::{BufRead, BufReader, PipeReader};
+use std::process::Child;
 
 use perf::lab::host::Lab;
 use perf::lab::{Cancel, process};

@@ -1,9 +1,6 @@
 //! The paths from a client to its servers. Each has a topology of its own, because a service changes
 //! how heddle forwards the other traffic of its backends.
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
-
 use api::show::{drops, flows};
 use perf::lab::overlay::{Kind, Plan};
 use serde::de::DeserializeOwned;

@@ -1,8 +1,6 @@
 //! The traffic patterns of the clients.
 
-use std::io::{ErrorKind, Read};
-use std::time::{Duration, Instant};
-use std::{fmt, thread};
+use std::fmt;
 
 use tests::prelude::*;
 

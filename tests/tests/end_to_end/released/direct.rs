@@ -1,8 +1,5 @@
 //! `heddle upgrade` keeps the connections that a release carried by AF_XDP, and that now go through the kernel.
 
-use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::path::Path;
-
 use perf::lab::overlay::Plan;
 use perf::lab::underlay::DEVICE;
 use pipelines::tables::conntrack::snat::SNAT_PORTS;

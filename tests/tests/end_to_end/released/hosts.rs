@@ -1,13 +1,8 @@
 //! Two hosts on one link, each with any version of heddle, and the objects that the fixtures hold.
 
-use std::collections::BTreeMap;
 use std::fs::File;
-use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::thread::sleep;
-use std::time::{Duration, Instant};
 
 use perf::lab::switch::Switch;
 use serde::Deserialize;

@@ -1,10 +1,6 @@
 //! Turns help texts, schemas and a metrics page into sets of names, so that two versions can be compared.
 //! Descriptions are left out, because they may change.
 
-use std::collections::BTreeSet;
-use std::path::Path;
-use std::process::Command;
-
 use tests::prelude::*;
 
 pub(crate) type Names = BTreeSet<String>;

@@ -1,7 +1,5 @@
 //! A released binary and today's in one cluster, and `heddle upgrade` from the one to the other.
 
-use std::path::Path;
-
 use tests::prelude::*;
 
 use super::check_objects;

@@ -28,9 +28,6 @@ mod release;
 mod shared_link;
 mod state;
 
-use std::fs;
-use std::process::Command;
-
 use tests::prelude::*;
 
 use interface::Names;

@@ -1,11 +1,5 @@
 //! A release: its folder in `tests/released`, and its binary.
 
-use std::collections::BTreeMap;
-use std::fs;
-use std::io::Write;
-use std::path::{Path, PathBuf};
-use std::process::Command;
-
 use serde::Deserialize;
 use tests::prelude::*;
 

@@ -1,9 +1,5 @@
 //! `heddle upgrade` from a release whose networks all use `heddle-out`.
 
-use std::net::TcpStream;
-use std::path::Path;
-use std::time::Duration;
-
 use perf::lab::overlay::Kind;
 use tests::prelude::*;
 

@@ -1,11 +1,6 @@
 //! Today's binary starts from state directories that the releases wrote.
 
-use std::collections::BTreeMap;
-use std::fs;
-use std::path::Path;
-use std::process::Command;
 use std::thread::sleep;
-use std::time::Duration;
 
 use redb::{
     Database, ReadOnlyDatabase, ReadableDatabase, ReadableTableMetadata, TableDefinition,
