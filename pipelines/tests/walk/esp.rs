@@ -1,30 +1,15 @@
 //! Encrypted overlay networks: two switches on a link where an attacker can read and inject.
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
-use std::sync::Arc;
-
 use dataplane::aead::{Cipher, Key};
 use dataplane::alloc::allocations;
-use dataplane::ids::{Mtu, PortId, SegmentId, Spi, Vni};
+use dataplane::ids::Spi;
 
-use dataplane::wire::checksum::Sum;
-use etherparse::ArpOperation;
-use pipelines::observe::capture::{CaptureSpec, Event};
-use pipelines::observe::filter::Filter;
-use pipelines::observe::trace::TraceEvent;
-use pipelines::tables::maps::Neighbor;
+use pipelines::observe::capture::Event;
 use pipelines::tables::sa::{DEFAULT_SIZE, Inbound, Outbound, OutboundSet, UdpEncap};
 use pipelines::tables::tunnels::Network;
-use pipelines::tables::{Identity, Tables, fdb};
 
-use crate::bench::{Bench, LEARNING, SECURED, TUNNELS, UNDERLAY, mac, v4, v6};
-use crate::frames::{arp, tcp, tcp4_gso, udp, udp6};
-use crate::overlay::{
-    LOCAL, LOCAL6, PEERS, PEERS6, VNI, change_tunnel, from_70, overlay, overlay_over_v4, records,
-    vxlan, vxlan_from,
-};
-use crate::too_big;
+use crate::overlay::{change_tunnel, from_70, records, vxlan};
+use crate::prelude::*;
 
 /// The drop reasons that are tested here. The last needs 2^32 packets, and is tested in `ipsec`.
 pub(crate) const REASONS: [&str; 8] = [
@@ -125,14 +110,10 @@ pub(crate) fn remote(peer: u8, ends: (&str, [&str; 2]), in_udp: bool) -> Bench {
         });
         tables.inbound.insert(SaDirection::Out(peer.into()).inbound(TUNNELS[0]));
         let endpoint = 70 + peer;
-        let identity = Identity::new(mac(endpoint), [v4(endpoint).into(), v6(endpoint).into()]);
-        tables.ports.row_mut(0).identity = Some(Arc::new(identity));
-        for (endpoint_number, port) in [(endpoint, PortId(0)), (0, TUNNELS[0]), (1, TUNNELS[0])] {
-            tables.stations.insert(fdb::Key::new(SECURED, mac(endpoint_number)).unwrap(), port);
-            for address in [IpAddr::from(v4(endpoint_number)), v6(endpoint_number).into()] {
-                let neighbor = Neighbor { segment: SECURED, address: address.into() };
-                tables.neighbors.insert(neighbor, mac(endpoint_number));
-            }
+        tables.set_identity(0, mac(endpoint), &[v4(endpoint).into(), v6(endpoint).into()]);
+        for (number, port) in [(endpoint, PortId(0)), (0, TUNNELS[0]), (1, TUNNELS[0])] {
+            tables.add_mac(SECURED, mac(number), port);
+            tables.add_neighbors(SECURED, mac(number), &[v4(number).into(), v6(number).into()]);
         }
     })
 }
@@ -185,9 +166,7 @@ fn encrypted_network_neither_sends_nor_accepts_cleartext() {
     });
     assert_eq!(bench.send(UNDERLAY.0, &clear).dropped, ["cleartext"]);
     bench.send(0, &udp(mac(0), mac(70), v4(0), 67)).assert_dropped("no_sa");
-    let request = arp(ArpOperation::REQUEST, mac(0), (mac(0), v4(0)), v4(99));
-    let outcome = bench.send(0, &request);
-    assert_eq!((outcome.ports(), &outcome.dropped[..]), (vec![1, 2], &["no_sa"][..]));
+    bench.send(0, &arp_request(0, v4(99))).assert_ports(&[1, 2], &["no_sa"]);
     // A worker without its own SA sends nothing.
     bench.change(|tables| {
         let sa_set = Arc::new(OutboundSet::new(None::<Outbound>));
@@ -203,10 +182,7 @@ fn sa_authorizes_only_the_endpoints_of_its_peer() {
     let valid = from_peer(&mut peer_b, 1, 67);
     assert_eq!(bench.send(UNDERLAY.0, &valid).ports(), [0]);
     // The second peer claims the first peer's endpoint.
-    peer_b.change(|tables| {
-        let identity = Identity::new(mac(70), [v4(70).into()]);
-        tables.ports.row_mut(0).identity = Some(Arc::new(identity));
-    });
+    peer_b.change(|tables| tables.set_identity(0, mac(70), &[v4(70).into()]));
     let mut forged = from_peer(&mut peer_b, 0, 67);
     assert_eq!(bench.send(UNDERLAY.0, &forged).dropped, ["spoofed_remote"]);
     // Forging the unauthenticated outer source address does not help.
@@ -254,7 +230,7 @@ fn replayed_forged_and_corrupt_packets_are_dropped() {
 fn join_clear(tables: &mut Tables) {
     let vni = Vni::new(CLEAR_VNI).unwrap();
     tables.vnis.insert(Some(vni), LEARNING);
-    tables.stations.insert(fdb::Key::new(LEARNING, mac(80)).unwrap(), TUNNELS[0]);
+    tables.add_mac(LEARNING, mac(80), TUNNELS[0]);
     change_tunnel(tables, TUNNELS[0], |tunnel| {
         tunnel.networks.push(Network { segment: LEARNING, vni, sealed: false })
     });
@@ -319,8 +295,7 @@ fn esp_without_any_sa_has_an_unknown_spi() {
 #[test]
 fn each_flooded_copy_is_encrypted_for_one_peer() {
     let mut bench = local();
-    let request = arp(ArpOperation::REQUEST, mac(0), (mac(0), v4(0)), v4(99));
-    let outcome = bench.send(0, &request);
+    let outcome = bench.send(0, &arp_request(0, v4(99)));
     assert_eq!(outcome.ports(), [1, 2, UNDERLAY.0, UNDERLAY.0]);
     for (number, (_, sealed, _)) in (0..).zip(&outcome.out[2..]) {
         assert_eq!(peer(number).send(UNDERLAY.0, sealed).ports(), [0, 1, 2]);
@@ -331,9 +306,7 @@ fn each_flooded_copy_is_encrypted_for_one_peer() {
 #[test]
 fn gso_packet_leaves_as_encrypted_segments() {
     let (mut bench, mut peer_a) = (local(), peer(0));
-    let mut frame = tcp(1, 70, 4 * 1_300 + 67);
-    let pseudo = Sum::of(&frame[26..34]).combine(Sum::word(6)).combine(Sum::word(5_287));
-    frame[50..52].copy_from_slice(&pseudo.fold().to_bytes());
+    let (frame, _) = with_partial_checksum(tcp(1, 70, 4 * 1_300 + 67), 16);
     let offload = tcp4_gso(1_300, 34);
     let outcome = bench.send_with(1, &frame, offload);
     assert_eq!(outcome.ports(), [UNDERLAY.0; 5]);

@@ -1,17 +1,13 @@
 //! Batches of ESP datagrams: they must have the same effect as the single datagrams.
 
 use dataplane::ids::WorkerId;
-use dataplane::offload::{Gso, Offload};
 use dataplane::port::udp::Batch;
 use dataplane::wire::checksum;
 use dataplane::wire::gso::{Finish, Segmentation};
-use etherparse::PacketBuilder;
-use pipelines::tables::Role;
 
-use crate::bench::{Bench, Outcome, TUNNELS, UNDERLAY, mac, v4};
 use crate::esp::{add_encryption, remote};
-use crate::frames::{tcp4_gso, udp};
-use crate::overlay::{LOCAL, LOCAL6, PEERS, PEERS6, change_tunnel, overlay};
+use crate::overlay::change_tunnel;
+use crate::prelude::*;
 
 const MSS: u16 = 1_300;
 

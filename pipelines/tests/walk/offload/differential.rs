@@ -1,25 +1,16 @@
 //! Random tables, changes and packets: whatever the kernel forwards, the pipeline must forward with
 //! the same bytes to the same port, and the counters must agree.
 
-use std::sync::Arc;
-use std::time::Duration;
-
-use dataplane::ids::{MacAddr, Mtu};
-use dataplane::wire::protocol::{TCP, UDP};
-use dataplane::wire::tcp::{ACK, FIN, RST, SYN};
 use pipelines::packet::class::Codepoint;
-use pipelines::tables::policy::{Direction, Policy, Rule};
-use pipelines::tables::{Bars, Identity, Tables};
+use pipelines::tables::policy::Policy;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 
 use super::harness::Offloaded;
 use super::segment;
-use crate::bench::{Bench, GATEWAY, mac};
-use crate::policy::{ANY, set_acl};
-use crate::routing::{address, route};
-use crate::services::{VIPS, service, set_services};
+use crate::prelude::*;
+use crate::services::service;
 
 #[derive(Debug, Clone)]
 enum Step {

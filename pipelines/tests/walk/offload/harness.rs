@@ -1,20 +1,14 @@
 //! The test bench with the real tc programs in front of it (`BPF_PROG_TEST_RUN`).
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
 
 use dataplane::flows::{DeviceId, Entry, Hook, Programs};
-use dataplane::ids::PortId;
-use dataplane::memory::{Arena, Geometry};
-use dataplane::shm::SharedLines;
 use dataplane::time::Nanos;
 use pipelines::context::state::WorkerState;
 use pipelines::offload::{Device, Devices, Installer, Prober, Scope, Sweeper};
-use pipelines::tables::conntrack::{self, Phase};
-use pipelines::tables::{Role, Tables};
+use pipelines::tables::conntrack;
 
-use crate::bench::{Bench, UNDERLAY};
+use crate::prelude::*;
 
 /// A test run has the loopback device, whose index is 1. So each program stands for one port.
 const HOOKS: [Hook; 2] = [Hook::Veth, Hook::HostLink];

@@ -1,16 +1,10 @@
 //! How long flows stay without packets.
 
-use std::time::Duration;
-
 use dataplane::flows::SLOTS;
-use dataplane::wire::tcp::{ACK, SYN};
-use pipelines::tables::conntrack::{IdleTimeout, Phase};
 
 use super::harness::Offloaded;
 use super::{SWEEP_INTERVAL, connected, reply, request, segment, with_backends};
-use crate::bench::{Bench, mac};
-use crate::policy::{ANY, set_acl};
-use crate::services::ip_of;
+use crate::prelude::*;
 
 #[test]
 fn an_idle_connection_stays_offloaded_until_shortly_before_its_entry_expires() {

@@ -8,26 +8,14 @@ mod scope;
 mod sequences;
 mod tunnels;
 
-use std::net::{IpAddr, Ipv4Addr};
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
 
 use dataplane::flows::SLOTS;
-use dataplane::ids::MacAddr;
 use dataplane::time::Nanos;
-use dataplane::wire::protocol::TCP;
-use dataplane::wire::tcp::{ACK, FIN, RST, SYN};
 
-use pipelines::observe::filter::Filter;
-use pipelines::tables::conntrack::Phase;
-use pipelines::tables::policy::{Direction, Rule};
-
-use crate::bench::{Bench, GATEWAY, mac};
-use crate::frames::ip_headers;
 use crate::overlay::set_class;
-use crate::policy::{ANY, set_acl};
-use crate::routing::{address, route};
-use crate::services::{VIPS, ip_of, service, set_services};
+use crate::prelude::*;
+use crate::services::service;
 use harness::Offloaded;
 
 const SWEEP_INTERVAL: Duration = Duration::from_millis(200);

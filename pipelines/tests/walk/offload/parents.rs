@@ -1,15 +1,10 @@
 //! Flows to and from a host that the FDB has learned behind a parent.
 
-use std::time::Duration;
-
-use dataplane::wire::tcp::ACK;
 use pipelines::tables::trunk::Tagging;
 
 use super::harness::Offloaded;
 use super::{SWEEP_INTERVAL, segment};
-use crate::bench::{AGEING, Bench, SECURED, mac};
-use crate::policy::{ANY, set_acl};
-use crate::services::ip_of;
+use crate::prelude::*;
 use crate::vlan::{add_trunk_port, trunk};
 
 const LEARNED_HOST: u8 = 67;

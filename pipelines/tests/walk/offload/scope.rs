@@ -1,23 +1,12 @@
 //! Revalidating the scope of a change revokes the same flows as revalidating all of them.
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
-use std::sync::Arc;
-use std::time::Duration;
-
 use dataplane::flows::Entry;
-use dataplane::ids::{MacAddr, Mtu, PortId, Vni};
-use dataplane::wire::protocol::TCP;
-use dataplane::wire::tcp::{ACK, SYN};
 use pipelines::tables::fdb::Key;
 use pipelines::tables::host::Entry as HostEntry;
 use pipelines::tables::maps::Neighbor;
-use pipelines::tables::policy::{Policy, Rule, Rules};
-use pipelines::tables::published::{Frontend, Published};
-use pipelines::tables::routes::Subnet;
-use pipelines::tables::services::{Service, Services, Settings};
+use pipelines::tables::policy::{Policy, Rules};
+use pipelines::tables::published::Published;
 use pipelines::tables::snat::KernelEgress;
-use pipelines::tables::{Bars, Identity, Tables};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -27,12 +16,9 @@ use proptest::test_runner::TestRunner;
 use super::harness::Offloaded;
 use super::sequences::reply;
 use super::{direct, segment, with_backends};
-use crate::bench::{Bench, GATEWAY, LEARNING, SECURED, TUNNELS, UNDERLAY, V4_GATEWAY, mac};
-use crate::overlay::{LOCAL, PEERS, VNI, change_tunnel, overlay_over_v4, vxlan_from};
-use crate::policy::{ANY, set_acl};
-use crate::published::CLIENT;
-use crate::routing::{ip, route};
-use crate::services::{VIPS, ip_of, service, set_services};
+use crate::overlay::change_tunnel;
+use crate::prelude::*;
+use crate::services::service;
 
 const HOST_PORT: u8 = 2;
 /// Two local endpoints, and one on each peer.

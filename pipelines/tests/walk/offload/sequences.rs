@@ -1,16 +1,7 @@
 //! Two switches get the same random sequence of connections, changes, pauses and restarts, and only one has offload.
 //! Every packet must have the same outcome in both, and their conntrack tables must be equal.
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
-use std::sync::Arc;
-use std::time::Duration;
-
-use dataplane::ids::MacAddr;
-use dataplane::shm::SharedLines;
-use dataplane::wire::tcp::{ACK, FIN, RST, SYN};
-use etherparse::{LinkSlice, NetSlice, SlicedPacket, TransportSlice};
-use pipelines::tables::Tables;
+use etherparse::LinkSlice;
 use pipelines::tables::conntrack::{Table, lines_for};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
@@ -19,11 +10,9 @@ use proptest::test_runner::TestRunner;
 use super::differential::{Change, changes};
 use super::harness::Offloaded;
 use super::{SWEEP_INTERVAL, segment};
-use crate::bench::{Bench, GATEWAY, Outcome, mac};
 use crate::cache::hits;
 use crate::overlay::set_class;
-use crate::routing::{address, route};
-use crate::services::VIPS;
+use crate::prelude::*;
 
 const STEPS: usize = 20_000;
 /// Few connections, so that their tuples are reused.

@@ -1,15 +1,11 @@
 //! Flows to and from peers. A test run has no tunnel key, so those from peers are read from the table.
 
 use dataplane::flows::Entry;
-use dataplane::ids::Vni;
-use dataplane::wire::tcp::ACK;
-use pipelines::tables::Tables;
 
 use super::harness::Offloaded;
 use super::segment;
-use crate::bench::{Bench, TUNNELS, UNDERLAY, mac, v4};
-use crate::overlay::{PEERS, VNI, change_tunnel, overlay_over_v4, vxlan_from};
-use crate::policy::{ANY, set_acl};
+use crate::overlay::change_tunnel;
+use crate::prelude::*;
 
 #[test]
 fn tunnel_flow_has_its_peer_and_vni_and_keeps_the_inner_frame() {
