@@ -262,6 +262,6 @@ pub(crate) fn until<R>(mut condition: impl FnMut() -> Option<R>) -> R {
             return value;
         }
         assert!(Instant::now() < deadline, "nothing happened for {TIMEOUT:?}");
-        std::thread::yield_now();
+        std::thread::sleep(Duration::from_millis(1));
     }
 }

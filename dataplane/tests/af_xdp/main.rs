@@ -17,7 +17,7 @@ use rustix::io::Errno;
 use fixture::{ALL_FRAMES, Fixture, Namespace, TIMEOUT, until, v4, v6};
 
 /// The length of one stream: many windows, and an odd number of bytes.
-const STREAM_LEN: usize = (24 << 20) + 67;
+const STREAM_LEN: usize = 251 * 100_263;
 
 /// Sends `STREAM_LEN` known bytes from the first container to the second, and checks the echo.
 fn stream(fixture: &Fixture, to: IpAddr) {
@@ -61,7 +61,7 @@ fn check_echo(reader: &mut TcpStream) {
 }
 
 fn test_data() -> Vec<u8> {
-    (0..STREAM_LEN).map(|n| u8::try_from(n % 251).unwrap()).collect()
+    Vec::from_iter(0..=250).repeat(STREAM_LEN / 251)
 }
 
 /// Frames in = frames out + counted drops, at the worker's side of the ports.

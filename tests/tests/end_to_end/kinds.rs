@@ -38,7 +38,13 @@ fn check_all_pairs(mtu: u32, offloads: bool) {
         let case = format!("{kind_a:?} and {kind_b:?}");
         println!("{case}");
         assert_eq!(bed.ping(a, b, Family::V6).lost(), 0, "{case}");
+        let before = bed.port(a);
         transfer_in_every_way(&bed, [a, b], short_or_full(1 << 20, 4 << 20), |_, _, _| ());
+        if *kind_a == Kind::DevicePacket && *kind_b == Kind::DevicePacket {
+            let after = bed.port(a);
+            let size = (after.rx_bytes - before.rx_bytes) / (after.rx_packets - before.rx_packets);
+            assert_eq!(size > u64::from(mtu), offloads, "GSO packets of {size} bytes on average");
+        }
         assert_eq!(bed.drops("port_failed"), failed_at_start, "{case}");
         bed.assert_no_drops(&["no_memory", "bad_offload", "too_big"]);
         assert!(kind_a.is_xdp() || kind_b.is_xdp() || bed.drops("queue_full") == 0, "{case}");

@@ -3,14 +3,11 @@
 mod fanout;
 mod frames;
 mod lifetime;
-mod tcp;
 mod xdp_gro;
 
-use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use netdev::netlink::Netlink;
-use netdev::netlink::address::Prefix;
 use netdev::netns::Netns;
 
 use super::Queue;
@@ -139,11 +136,6 @@ fn index_of(device: &str) -> u32 {
 
 fn is_running(index: u32) -> bool {
     Netlink::open().unwrap().link_at(index).unwrap().unwrap().running
-}
-
-fn prefix(address: IpAddr) -> Prefix {
-    let length = if address.is_ipv4() { 24 } else { 64 };
-    (address, length)
 }
 
 fn until(mut condition: impl FnMut() -> bool) {
