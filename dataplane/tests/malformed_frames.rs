@@ -31,7 +31,7 @@ proptest! {
             let header: vnet::Header = zerocopy::transmute!(header);
             offload = header.to_offload(frame.len()).unwrap_or(Offload { gso: Gso::Udp, ..offload });
         }
-        exercise(frame, offload);
+        run_all_parsers(frame, offload);
     }
 
     #[test]
@@ -45,14 +45,14 @@ proptest! {
         }
         for gso in [Gso::None, Gso::Tcp4, Gso::Tcp6, Gso::Udp] {
             for checksum in [Checksum::Unverified, Checksum::Verified] {
-                exercise(frame.clone(), Offload { checksum, gso, gso_size: 67, ..Offload::PLAIN });
+                run_all_parsers(frame.clone(), Offload { checksum, gso, gso_size: 67, ..Offload::PLAIN });
             }
         }
     }
 }
 
 /// Runs every parser and offload function on a frame.
-fn exercise(mut frame: Vec<u8>, mut offload: Offload) {
+fn run_all_parsers(mut frame: Vec<u8>, mut offload: Offload) {
     if let Some(layers) = Layers::of(&frame) {
         assert!(layers.l3 < layers.l4 && layers.l4 <= layers.end && layers.end <= frame.len());
         checksum::verify(&frame, &layers);

@@ -257,7 +257,7 @@ fn failed_segment_write_leaves_the_buffer_unchanged() {
 
 /// Whether the second of two segments is still accepted after this change to it, which leaves
 /// its checksums right.
-fn still_accepted(udp: bool, v6: bool, change: impl FnOnce(&mut Vec<u8>)) -> bool {
+fn is_coalesced_after(udp: bool, v6: bool, change: impl FnOnce(&mut Vec<u8>)) -> bool {
     let mut segments = bulk_segments(udp, v6);
     let offload_state = segments[1].1;
     change(&mut segments[1].0);
@@ -270,29 +270,41 @@ fn still_accepted(udp: bool, v6: bool, change: impl FnOnce(&mut Vec<u8>)) -> boo
 
 #[test]
 fn only_equal_headers_coalesce() {
-    assert!(still_accepted(false, false, |_| ()) && still_accepted(true, true, |_| ()));
+    assert!(is_coalesced_after(false, false, |_| ()) && is_coalesced_after(true, true, |_| ()));
     // Offsets into frames of Ethernet, IP without options, and layer 4.
     let link = [0, 6, 12];
     let ipv4 = [14 + 1, 14 + 4, 14 + 8, 14 + 12, 14 + 16];
     let ipv6 = [14, 14 + 3, 14 + 7, 14 + 8, 14 + 24];
     let tcp = [0, 2, 4, 8, 14, 18, 20];
     for byte in link.into_iter().chain(ipv4).chain(tcp.map(|byte| 34 + byte)) {
-        assert!(!still_accepted(false, false, |frame| frame[byte] ^= 1), "IPv4, TCP, byte {byte}");
+        assert!(
+            !is_coalesced_after(false, false, |frame| frame[byte] ^= 1),
+            "IPv4, TCP, byte {byte}"
+        );
     }
     for byte in link.into_iter().chain(ipv6).chain([54, 56]) {
-        assert!(!still_accepted(true, true, |frame| frame[byte] ^= 1), "IPv6, UDP, byte {byte}");
+        assert!(
+            !is_coalesced_after(true, true, |frame| frame[byte] ^= 1),
+            "IPv6, UDP, byte {byte}"
+        );
     }
-    assert!(!still_accepted(false, false, |frame| frame[14 + 6] ^= 0x40), "DF");
+    assert!(!is_coalesced_after(false, false, |frame| frame[14 + 6] ^= 0x40), "DF");
     for flag in [tcp::SYN, tcp::RST, tcp::URG, tcp::ECE, tcp::CWR, tcp::ACK] {
-        assert!(!still_accepted(false, true, |frame| frame[54 + 13] ^= flag), "flag {flag:#04x}");
+        assert!(
+            !is_coalesced_after(false, true, |frame| frame[54 + 13] ^= flag),
+            "flag {flag:#04x}"
+        );
     }
     for flag in [tcp::PSH, tcp::FIN] {
-        assert!(still_accepted(false, true, |frame| frame[54 + 13] ^= flag), "flag {flag:#04x}");
+        assert!(
+            is_coalesced_after(false, true, |frame| frame[54 + 13] ^= flag),
+            "flag {flag:#04x}"
+        );
     }
 }
 
 /// Whether the first of several segments still starts a run after this change to it.
-fn still_starts(udp: bool, change: impl FnOnce(&mut Vec<u8>, &mut Offload)) -> bool {
+fn starts_run_after(udp: bool, change: impl FnOnce(&mut Vec<u8>, &mut Offload)) -> bool {
     let (mut frame, mut offload_state) = bulk_segments(udp, false).swap_remove(0);
     change(&mut frame, &mut offload_state);
     ipv4::fill_checksum(&mut frame[14..34]);
@@ -301,26 +313,26 @@ fn still_starts(udp: bool, change: impl FnOnce(&mut Vec<u8>, &mut Offload)) -> b
 
 #[test]
 fn gro_skips_control_flags_fragments_and_mismatched_offloads() {
-    assert!(still_starts(false, |_, _| ()) && still_starts(true, |_, _| ()));
+    assert!(starts_run_after(false, |_, _| ()) && starts_run_after(true, |_, _| ()));
     for flag in [tcp::SYN, tcp::RST, tcp::URG, tcp::CWR, tcp::PSH, tcp::FIN, tcp::ACK] {
-        assert!(!still_starts(false, |frame, _| frame[34 + 13] ^= flag), "flag {flag:#04x}");
+        assert!(!starts_run_after(false, |frame, _| frame[34 + 13] ^= flag), "flag {flag:#04x}");
     }
-    assert!(!still_starts(true, |frame, _| frame[20] |= 0x20), "a fragment");
-    assert!(!still_starts(true, |frame, _| frame[40..42].fill(0)), "no UDP checksum");
+    assert!(!starts_run_after(true, |frame, _| frame[20] |= 0x20), "a fragment");
+    assert!(!starts_run_after(true, |frame, _| frame[40..42].fill(0)), "no UDP checksum");
     let misplaced = |_: &mut Vec<u8>, offload_state: &mut Offload| {
         (offload_state.checksum, offload_state.csum_start, offload_state.csum_offset) =
             (Checksum::Partial, 34, 6);
     };
-    assert!(still_starts(true, misplaced));
-    assert!(!still_starts(false, misplaced), "a partial checksum of another layer");
+    assert!(starts_run_after(true, misplaced));
+    assert!(!starts_run_after(false, misplaced), "a partial checksum of another layer");
     let unverified = |checksum| {
         move |_: &mut Vec<u8>, offload_state: &mut Offload| {
             (offload_state.checksum, offload_state.gso, offload_state.gso_size) =
                 (checksum, Gso::Tcp4, 724);
         }
     };
-    assert!(still_starts(false, unverified(Checksum::Verified)));
-    assert!(!still_starts(false, unverified(Checksum::Unverified)), "an unverified GSO packet");
+    assert!(starts_run_after(false, unverified(Checksum::Verified)));
+    assert!(!starts_run_after(false, unverified(Checksum::Unverified)), "an unverified GSO packet");
 }
 
 #[test]

@@ -139,7 +139,7 @@ impl Fixture {
             let (umem, switch) = (&self.umem, &self.switch);
             let try_open = || switch.run(|| open(umem, umem.ledger(), settings));
             // A queue is free again some time after its last socket was closed.
-            let queue = until(|| match try_open() {
+            let queue = wait_for(|| match try_open() {
                 Err(error) if error.source == Errno::BUSY => None,
                 try_open => Some(try_open.unwrap()),
             });
@@ -204,7 +204,7 @@ impl Drop for Fixture {
 
 impl Endpoint {
     /// The number of frames that the program has redirected to sockets.
-    pub(crate) fn taken(&self) -> u64 {
+    pub(crate) fn redirected(&self) -> u64 {
         self.program.as_ref().unwrap().counters().unwrap().taken
     }
 
@@ -234,7 +234,7 @@ impl Endpoint {
         });
         switch.run(|| {
             let mut netlink = Netlink::open().unwrap();
-            until(|| netlink.link_at(device).unwrap().filter(|link| link.running));
+            wait_for(|| netlink.link_at(device).unwrap().filter(|link| link.running));
         });
         let counters = Arc::default();
         Self { container, device, counters, meter: None, program: Some(program) }
@@ -255,7 +255,7 @@ pub(crate) fn v6(side: u8) -> IpAddr {
     IpAddr::V6(Ipv6Addr::new(0xfd00, 0, 0, 0x67, 0, 0, 0, side.into()))
 }
 
-pub(crate) fn until<R>(mut condition: impl FnMut() -> Option<R>) -> R {
+pub(crate) fn wait_for<R>(mut condition: impl FnMut() -> Option<R>) -> R {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         if let Some(value) = condition() {

@@ -14,7 +14,7 @@ use dataplane::port::af_xdp::{AfXdp, Queue, Settings};
 use netdev::netlink::Netlink;
 use rustix::io::Errno;
 
-use fixture::{ALL_FRAMES, Fixture, Namespace, TIMEOUT, until, v4, v6};
+use fixture::{ALL_FRAMES, Fixture, Namespace, TIMEOUT, v4, v6, wait_for};
 
 /// The length of one stream: many windows, and an odd number of bytes.
 const STREAM_LEN: usize = 251 * 100_263;
@@ -85,11 +85,11 @@ fn assert_all_frames_free(fixture: &Fixture) {
 /// Checks that every redirected frame was received by a port or counted as a kernel drop.
 fn assert_drops_counted(fixture: &Fixture) {
     for side in &fixture.sides {
-        until(|| {
+        wait_for(|| {
             // The port reads the kernel's drop counter only periodically.
             let counted = side.counters.drops.of(drops::QUEUE_FULL).read();
             let lost = side.meter.as_ref().unwrap().read().lost() - counted;
-            (side.taken() == side.counters.rx_packets.read() + lost).then_some(())
+            (side.redirected() == side.counters.rx_packets.read() + lost).then_some(())
         });
     }
 }
@@ -138,7 +138,7 @@ fn reopening_ports_under_traffic_leaks_no_frames() {
     for _ in 0..7 {
         fixture.open();
         let old_count = fixture.sides[1].counters.tx_packets.read();
-        until(|| (fixture.sides[1].counters.tx_packets.read() > old_count + 257).then_some(()));
+        wait_for(|| (fixture.sides[1].counters.tx_packets.read() > old_count + 257).then_some(()));
         fixture.close();
         assert_all_frames_free(&fixture);
     }
@@ -166,7 +166,7 @@ fn deleted_device_is_reported_gone_and_its_frames_are_reclaimed() {
     stream(&fixture, v6(2));
     let device = fixture.sides[0].device;
     fixture.switch.run(|| Netlink::open().unwrap().delete(device).unwrap());
-    until(|| (fixture.poll(0) == ReceiveStatus::Gone).then_some(()));
+    wait_for(|| (fixture.poll(0) == ReceiveStatus::Gone).then_some(()));
     fixture.close();
     assert_all_frames_free(&fixture);
 }

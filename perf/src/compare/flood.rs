@@ -61,7 +61,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
             let losses = if limits.is_empty() || context.options.quick {
                 (0..context.length.repeats).map(|_| sample()).collect()
             } else {
-                sample_until_clear(sample)
+                sample_until_significant(sample)
             };
             for loss in losses? {
                 table.add(&workload, HEDDLE, Reading::new(LOSS_QUANTITY, "%", Better::Lower, loss));
@@ -76,7 +76,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
 }
 
 /// Takes rounds of samples until their median is clearly below the bound, or the rounds are used up.
-fn sample_until_clear(sample: impl Fn() -> Result<f64, Error>) -> Result<Vec<f64>, Error> {
+fn sample_until_significant(sample: impl Fn() -> Result<f64, Error>) -> Result<Vec<f64>, Error> {
     let mut losses = Vec::new();
     for round in 1..=MAX_ROUNDS {
         for _ in 0..SAMPLES {

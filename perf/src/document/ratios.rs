@@ -109,13 +109,13 @@ impl Grid<'_> {
     }
 
     /// Where the first panel begins.
-    fn left(&self) -> f64 {
+    fn left_margin(&self) -> f64 {
         let longest = self.marks.iter().map(|mark| mark.row.chars().count()).max();
         2.0 * MARGIN + longest.unwrap_or_default() as f64 * CHARACTER_WIDTH
     }
 
     fn width(&self) -> f64 {
-        self.left() + self.panels().len() as f64 * PANEL_WIDTH
+        self.left_margin() + self.panels().len() as f64 * PANEL_WIDTH
     }
 
     /// The height of the title, the panels' headings, the rows and the axis.
@@ -145,7 +145,7 @@ impl Grid<'_> {
                 text x=(MARGIN) y=(y(index) + 4.5) { (row) }
             }
             @for (column, panel) in self.panels().into_iter().enumerate() {
-                g transform={ "translate(" (self.left() + column as f64 * PANEL_WIDTH) ")" } {
+                g transform={ "translate(" (self.left_margin() + column as f64 * PANEL_WIDTH) ")" } {
                     text.panel x=(x(1.0)) y=(top - 8.0) { (panel) }
                     @for &tick in &ticks {
                         line.grid.parity[tick == 1.0] x1=(x(tick)) x2=(x(tick)) y1=(top) y2=(bottom) {}

@@ -114,12 +114,12 @@ impl Underlay {
     }
 
     /// The address of a host's router on the side of the host.
-    fn near(&self, host: usize) -> IpNet {
+    fn edge_address(&self, host: usize) -> IpNet {
         self.on_link(host, 1)
     }
 
     /// The address of a host's router on the side of the other routers.
-    fn core(&self, host: usize) -> IpNet {
+    fn core_address(&self, host: usize) -> IpNet {
         let number = u8::try_from(host + 1).unwrap_or(u8::MAX);
         match self.family {
             Family::V4 => IpNet::new_assert([198, 51, 100, number].into(), 24),
@@ -175,7 +175,7 @@ impl Fabric {
                     lab,
                     [
                         (host, DEVICE, underlay.on_link(number, 11)),
-                        (&router, EDGE_DEVICE, underlay.near(number)),
+                        (&router, EDGE_DEVICE, underlay.edge_address(number)),
                     ],
                 )?;
                 fabric.routers.push(router);
@@ -263,15 +263,17 @@ impl Fabric {
     fn route(&mut self, lab: &Lab, name: &str, hosts: &[&Container]) -> Result<(), Error> {
         let underlay = self.underlay;
         let routers = std::mem::take(&mut self.routers);
-        let addresses: Vec<_> = (0..hosts.len()).map(|number| underlay.core(number)).collect();
+        let addresses: Vec<_> =
+            (0..hosts.len()).map(|number| underlay.core_address(number)).collect();
         self.add_bridge(lab, name, &routers.iter().collect::<Vec<_>>(), CORE_DEVICE, &addresses)?;
         for (number, (host, router)) in hosts.iter().zip(&routers).enumerate() {
-            let gateway = underlay.near(number).addr();
+            let gateway = underlay.edge_address(number).addr();
             bridge::add_default_route(host, DEVICE, gateway)?;
             router.set_sysctl("ipv4/ip_forward", "1")?;
             router.set_sysctl("ipv6/conf/all/forwarding", "1")?;
             for peer in (0..hosts.len()).filter(|&peer| peer != number) {
-                let (link, via) = (underlay.near(peer).trunc(), underlay.core(peer).addr());
+                let (link, via) =
+                    (underlay.edge_address(peer).trunc(), underlay.core_address(peer).addr());
                 router.with_device(CORE_DEVICE, |netlink, index| {
                     netlink.add_route((link.addr(), link.prefix_len()), Some(via), index)
                 })?;

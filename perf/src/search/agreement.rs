@@ -14,18 +14,19 @@ const VENV_VARIABLE: &str = "HEDDLE_MLRSEARCH";
 
 #[test]
 fn matches_mlrsearch_at_a_sharp_capacity() {
-    assert_agreement(&Simulated::sharp(1_234_567.0));
+    assert_agreement(&Simulated::with_hard_limit(1_234_567.0));
 }
 
 #[test]
 fn matches_mlrsearch_on_a_soft_knee() {
-    let [no_drop, partial] = assert_agreement(&Simulated { knee: 1e6, ..Simulated::sharp(8e6) });
+    let [no_drop, partial] =
+        assert_agreement(&Simulated { knee: 1e6, ..Simulated::with_hard_limit(8e6) });
     assert!(partial / no_drop > 7.9, "{no_drop} and {partial}");
 }
 
 #[test]
 fn matches_mlrsearch_on_a_noisy_device() {
-    assert_agreement(&Simulated { disturbed: 20, ..Simulated::sharp(2_345_678.0) });
+    assert_agreement(&Simulated { disturbed: 20, ..Simulated::with_hard_limit(2_345_678.0) });
 }
 
 /// Asserts that both searches find lower bounds within the goals' width of each other, and returns this

@@ -28,7 +28,7 @@ const NOISE_LOSS: f64 = 0.02;
 
 impl Simulated {
     /// A device that loses only the load above its capacity.
-    pub(super) fn sharp(capacity: f64) -> Self {
+    pub(super) fn with_hard_limit(capacity: f64) -> Self {
         Self {
             knee: capacity,
             capacity,

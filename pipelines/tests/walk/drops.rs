@@ -80,8 +80,8 @@ fn refused() -> Vec<Case> {
         ("reserved_group", 0, control_frame(0x0e)),
         ("no_route", 0, echo(mac(0), GATEWAY, (v4(0), [192, 0, 2, 1]), 67)),
         ("no_route", 0, [&GATEWAY.0[..], &mac(0).0, &[0x88, 0xb5, 7]].concat()),
-        ("too_big", 0, too_big::unknown(0, 1, 1_501)),
-        ("too_big", 0, tagged(&too_big::unknown(0, 1, 1_501), &[0x8100])),
+        ("too_big", 0, too_big::non_ip_frame(0, 1, 1_501)),
+        ("too_big", 0, tagged(&too_big::non_ip_frame(0, 1, 1_501), &[0x8100])),
     ]
 }
 

@@ -223,7 +223,7 @@ fn too_big_error_quotes_the_untranslated_packet() {
     });
     let ends = [(address(0, false), 67), (ip(REMOTE[0]), 257)];
     let segment = packet([mac(0), GATEWAY], ends, protocol::UDP, &[7; 1_373]);
-    assert_eq!(too_big::reported(&bench.send(0, &segment).only(0), &segment), 1_400);
+    assert_eq!(too_big::reported_mtu(&bench.send(0, &segment).only(0), &segment), 1_400);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use pipelines::observe::capture::Event;
 use pipelines::tables::sa::{DEFAULT_SIZE, Inbound, Outbound, OutboundSet, UdpEncap};
 use pipelines::tables::tunnels::Network;
 
-use crate::overlay::{change_tunnel, from_70, records, vxlan};
+use crate::overlay::{change_tunnel, records, remote_datagram, vxlan};
 use crate::prelude::*;
 
 /// The drop reasons that are tested here. The last needs 2^32 packets, and is tested in `ipsec`.
@@ -57,14 +57,14 @@ impl SaDirection {
     }
 }
 
-fn set_sealed(tables: &mut Tables, sealed: bool) {
+fn set_encrypted(tables: &mut Tables, sealed: bool) {
     for port in TUNNELS {
         change_tunnel(tables, port, |tunnel| tunnel.networks[0].sealed = sealed);
     }
 }
 
 pub(crate) fn add_encryption(tables: &mut Tables, in_udp: bool) {
-    set_sealed(tables, true);
+    set_encrypted(tables, true);
     for (port, peer) in TUNNELS.into_iter().zip(0..) {
         let sa_set = Arc::new(OutboundSet::new([SaDirection::Out(peer).outbound(in_udp)]));
         change_tunnel(tables, port, |tunnel| tunnel.sealing = Some(sa_set));
@@ -103,7 +103,7 @@ pub(crate) fn remote(peer: u8, ends: (&str, [&str; 2]), in_udp: bool) -> Bench {
         let (local, remote) = ends;
         let unused_peer = if local.contains(':') { "2001:db8::99" } else { "192.0.2.99" };
         overlay(tables, remote[usize::from(peer)], [local, unused_peer], local.contains(':'));
-        set_sealed(tables, true);
+        set_encrypted(tables, true);
         let sa = SaDirection::In(peer.into()).outbound(in_udp);
         change_tunnel(tables, TUNNELS[0], |tunnel| {
             tunnel.sealing = Some(Arc::new(OutboundSet::new([sa])))
@@ -157,12 +157,12 @@ fn frames_cross_the_underlay_encrypted() {
 #[test]
 fn encrypted_network_neither_sends_nor_accepts_cleartext() {
     let mut bench = local();
-    let clear = vxlan_from(PEERS[0], &from_70());
+    let clear = vxlan_from(PEERS[0], &remote_datagram());
     assert_eq!(bench.send(UNDERLAY.0, &clear).dropped, ["cleartext"]);
     // Cleartext is also dropped without any SA.
     let mut bench = Bench::with(|tables| {
         overlay_over_v4(tables);
-        set_sealed(tables, true);
+        set_encrypted(tables, true);
     });
     assert_eq!(bench.send(UNDERLAY.0, &clear).dropped, ["cleartext"]);
     bench.send(0, &udp(mac(0), mac(70), v4(0), 67)).assert_dropped("no_sa");
@@ -227,7 +227,7 @@ fn replayed_forged_and_corrupt_packets_are_dropped() {
 }
 
 /// Makes the learning network a cleartext overlay, with endpoint 80 on the first peer.
-fn join_clear(tables: &mut Tables) {
+fn add_cleartext_network(tables: &mut Tables) {
     let vni = Vni::new(CLEAR_VNI).unwrap();
     tables.vnis.insert(Some(vni), LEARNING);
     tables.add_mac(LEARNING, mac(80), TUNNELS[0]);
@@ -239,7 +239,7 @@ fn join_clear(tables: &mut Tables) {
 #[test]
 fn encrypted_and_cleartext_networks_share_a_peer() {
     let mut bench = local();
-    bench.change(join_clear);
+    bench.change(add_cleartext_network);
     let (peer_a, mut peer_b) = (&mut peer(0), peer(1));
     let inner_frame = udp(mac(80), mac(3), v4(80), 67);
     bench.send(3, &udp(mac(3), mac(80), v4(3), 67));
@@ -255,7 +255,7 @@ fn encrypted_and_cleartext_networks_share_a_peer() {
             0 => clear.clone(),
             1 | 2 => from_peer(peer_a, 0, number),
             3 => recorded.clone(),
-            4 => vxlan_from(PEERS[0], &from_70()),
+            4 => vxlan_from(PEERS[0], &remote_datagram()),
             5 => from_peer(&mut peer_b, 1, number),
             _ => vxlan("192.0.2.99", LOCAL, VNI, &inner_frame),
         })
@@ -272,7 +272,7 @@ fn encrypted_and_cleartext_networks_share_a_peer() {
     assert_eq!(lengths(3), [inner_frame.len(); 29]);
     assert_eq!(outcome.dropped, ["unknown_peer", "replayed", "cleartext"]);
     // Encrypted packets are accepted even if the network is not yet encrypted here.
-    bench.change(|tables| set_sealed(tables, false));
+    bench.change(|tables| set_encrypted(tables, false));
     assert_eq!(bench.send(UNDERLAY.0, &from_peer(peer_a, 0, 67)).ports(), [0]);
 }
 
@@ -336,7 +336,7 @@ fn segments_are_encrypted_before_an_early_flush() {
 fn encrypted_network_has_a_smaller_mtu_than_a_cleartext_one() {
     let mut bench = local();
     bench.change(|tables| {
-        join_clear(tables);
+        add_cleartext_network(tables);
         tables.ports.row_mut(TUNNELS[0].index()).mtu = Mtu::new(1_410).unwrap();
         change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.clear_mtu = Mtu::new(1_450));
     });
@@ -347,7 +347,7 @@ fn encrypted_network_has_a_smaller_mtu_than_a_cleartext_one() {
         assert!(outcome.out[0].1.len() <= 1_514, "{} bytes", outcome.out[0].1.len());
         let answer = bench.send(port.into(), &packet(max + 1)).only(port.into());
         assert_eq!(answer[40..42], u16::try_from(max).unwrap().to_be_bytes(), "the reported MTU");
-        let unknown = too_big::unknown(port, endpoint_number, max + 1);
+        let unknown = too_big::non_ip_frame(port, endpoint_number, max + 1);
         assert_eq!(bench.send(port.into(), &unknown).dropped, ["too_big"]);
     }
 }

@@ -83,7 +83,7 @@ fn delivered(outcome: Outcome) -> Vec<Vec<u8>> {
 }
 
 /// Nine full segments and a short one.
-fn ten_segments(to: u8) -> Vec<Vec<u8>> {
+fn bulk_segments(to: u8) -> Vec<Vec<u8>> {
     segments(&gso_packet(to, 9 * usize::from(MSS) + 67))
 }
 
@@ -141,7 +141,7 @@ fn received_segments_are_merged_across_batches() {
         assert!(outcome.out == [(WITH_GSO.into(), frame, offload)]);
         assert_eq!(link.local.tunnels[0].rx_packets.read(), 1);
 
-        let frames = ten_segments(WITHOUT_GSO);
+        let frames = bulk_segments(WITHOUT_GSO);
         let sealed = link.encrypt(&frames);
         let outcome = link.receive(&[&sealed[..3], &sealed[3..4], &sealed[4..]]);
         assert!(outcome.out.iter().map(|(_, frame, _)| frame).eq(&frames));
@@ -162,7 +162,7 @@ fn merged_packet_fits_into_its_outer_packet() {
 fn segment_with_a_bad_checksum_stays_invalid() {
     // The IPv4 header's checksum, and a byte of the payload.
     for (index, offset) in [0, 4, 9].into_iter().flat_map(|index| [(index, 24), (index, 100)]) {
-        let (mut link, mut frames) = (Link::new(false), ten_segments(WITH_GSO));
+        let (mut link, mut frames) = (Link::new(false), bulk_segments(WITH_GSO));
         frames[index][offset] ^= 1;
         let (sealed, mut singly) = (link.encrypt(&frames), Link::new(false).local);
         let expected: Vec<_> =
@@ -184,7 +184,7 @@ fn invalid_datagram_is_dropped_from_its_batch() {
         ("replayed", |sealed| sealed[4] = sealed[3].clone()),
     ];
     for (reason, damage) in cases {
-        let (mut link, mut frames) = (Link::new(false), ten_segments(WITH_GSO));
+        let (mut link, mut frames) = (Link::new(false), bulk_segments(WITH_GSO));
         let mut sealed = link.encrypt(&frames);
         damage(&mut sealed);
         let outcome = link.receive(&[&sealed]);
@@ -196,7 +196,7 @@ fn invalid_datagram_is_dropped_from_its_batch() {
 
 #[test]
 fn congestion_mark_applies_only_to_its_batch() {
-    let (mut link, frames) = (Link::new(false), ten_segments(WITH_GSO));
+    let (mut link, frames) = (Link::new(false), bulk_segments(WITH_GSO));
     let mut sealed = link.encrypt(&frames);
     sealed[5][15] |= 0b11;
     let outcome = link.receive(&[&sealed[..5], &sealed[5..]]);
@@ -208,7 +208,7 @@ fn congestion_mark_applies_only_to_its_batch() {
 fn udp_datagrams_and_other_flows_are_not_merged() {
     let mut link = Link::new(false);
     let datagram = udp(mac(70), mac(WITH_GSO), v4(70), usize::from(MSS) + 12);
-    let (first, second) = (ten_segments(WITH_GSO), ten_segments(WITHOUT_GSO));
+    let (first, second) = (bulk_segments(WITH_GSO), bulk_segments(WITHOUT_GSO));
     let frames = [&first[0], &second[1], &first[1], &datagram, &datagram].map(Vec::clone);
     let sealed = link.encrypt(&frames);
     let outcome = link.receive(&[&sealed]);

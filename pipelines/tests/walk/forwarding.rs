@@ -94,7 +94,7 @@ fn egress_port_mtu_is_enforced() {
             assert_eq!(bench.send(from.into(), &max_frame).only(to.into()), max_frame);
             let too_long = tagged(&udp(mac(from), mac(to), v4(from), mtu - 27), tags);
             let error = bench.send(from.into(), &too_long).only(from.into());
-            assert_eq!(usize::from(too_big::reported(&error, &too_long)), mtu);
+            assert_eq!(usize::from(too_big::reported_mtu(&error, &too_long)), mtu);
         }
     }
 }
@@ -111,7 +111,7 @@ fn gso_packet_stays_whole_for_a_port_with_offload() {
     assert_eq!(outcome.out, [(1, frame, offload)]);
     let (frame, offload) = gso_packet(0, 1, 60_000, 1_461);
     let error = bench.send_with(0, &frame, offload).only(0);
-    assert_eq!(too_big::reported(&error, &frame), 1_500, "its segments are too long");
+    assert_eq!(too_big::reported_mtu(&error, &frame), 1_500, "its segments are too long");
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn gso_packet_is_segmented_for_a_port_without_offload() {
     assert_eq!(payload, frame[54..]);
     let (frame, offload) = gso_packet(1, 2, 60_000, 1_461);
     let error = bench.send_with(1, &frame, offload).only(1);
-    assert_eq!(too_big::reported(&error, &frame), 1_500);
+    assert_eq!(too_big::reported_mtu(&error, &frame), 1_500);
 }
 
 #[test]

@@ -90,7 +90,7 @@ pub(crate) fn vxlan_from(peer: &str, inner: &[u8]) -> Vec<u8> {
 }
 
 /// A datagram of remote endpoint 70 for local endpoint 1.
-pub(crate) fn from_70() -> Vec<u8> {
+pub(crate) fn remote_datagram() -> Vec<u8> {
     udp(mac(70), mac(1), v4(70), 67)
 }
 
@@ -144,8 +144,8 @@ fn outer_udp_checksums_are_valid() {
             assert_eq!(inner(&output, local, peer[0]), frame);
             verified(&output);
             // A received packet with a checksum is accepted too.
-            let reply = vxlan(peer[0], local, VNI, &from_70());
-            assert_eq!(bench.send(UNDERLAY.0, &reply).only(1), from_70());
+            let reply = vxlan(peer[0], local, VNI, &remote_datagram());
+            assert_eq!(bench.send(UNDERLAY.0, &reply).only(1), remote_datagram());
         }
     }
 }
@@ -154,13 +154,13 @@ fn outer_udp_checksums_are_valid() {
 fn vxlan_packet_from_a_peer_reaches_the_endpoint() {
     for (local, peer) in [(LOCAL, PEERS), (LOCAL6, PEERS6)] {
         let mut bench = Bench::with(|tables| overlay(tables, local, peer, false));
-        let mut packet = vxlan(peer[0], local, VNI, &from_70());
-        assert_eq!(bench.send(UNDERLAY.0, &packet).only(1), from_70());
+        let mut packet = vxlan(peer[0], local, VNI, &remote_datagram());
+        assert_eq!(bench.send(UNDERLAY.0, &packet).only(1), remote_datagram());
         assert_eq!(bench.tunnels[0].rx_packets.read(), 1);
-        assert_eq!(bench.tunnels[0].rx_bytes.read(), from_70().len() as u64);
+        assert_eq!(bench.tunnels[0].rx_bytes.read(), remote_datagram().len() as u64);
         // Ethernet padding is ignored.
         packet.extend_from_slice(&[0; 67]);
-        assert_eq!(bench.send(UNDERLAY.0, &packet).only(1), from_70());
+        assert_eq!(bench.send(UNDERLAY.0, &packet).only(1), remote_datagram());
         let inner_frame = udp6(mac(71), mac(1), v6(71));
         let mut packet = vxlan(peer[1], local, VNI, &inner_frame);
         // Clear the checksum, which covers the reserved bits. The kernel's VXLAN device rejects them too.
@@ -181,19 +181,19 @@ fn forged_and_malformed_vxlan_packets_are_dropped() {
     let mut bench = Bench::with(overlay_over_v4);
     let mut assert_refused =
         |packet: &[u8], reason| bench.send(UNDERLAY.0, packet).assert_dropped(reason);
-    assert_refused(&vxlan("192.0.2.99", LOCAL, VNI, &from_70()), "unknown_peer");
-    assert_refused(&vxlan(PEERS[0], LOCAL, VNI + 1, &from_70()), "unknown_vni");
-    assert_refused(&vxlan_from(PEERS[1], &from_70()), "spoofed_remote");
+    assert_refused(&vxlan("192.0.2.99", LOCAL, VNI, &remote_datagram()), "unknown_peer");
+    assert_refused(&vxlan(PEERS[0], LOCAL, VNI + 1, &remote_datagram()), "unknown_vni");
+    assert_refused(&vxlan_from(PEERS[1], &remote_datagram()), "spoofed_remote");
     assert_refused(&vxlan_from(PEERS[0], &udp(mac(0), mac(1), v4(0), 67)), "spoofed_remote");
     assert_refused(&vxlan_from(PEERS[0], &udp(mac(70), mac(1), v4(0), 67)), "spoofed_remote");
     assert_refused(&vxlan_from(PEERS[0], &udp6(mac(70), mac(1), v6(71))), "spoofed_remote");
     let claim = arp(ArpOperation::REQUEST, mac(70), (mac(70), v4(71)), v4(1));
     assert_refused(&vxlan_from(PEERS[0], &claim), "spoofed_remote");
-    assert_refused(&vxlan(PEERS[0], "192.0.2.14", VNI, &from_70()), "not_tunneled");
-    assert_refused(&from_70(), "not_tunneled");
+    assert_refused(&vxlan(PEERS[0], "192.0.2.14", VNI, &remote_datagram()), "not_tunneled");
+    assert_refused(&remote_datagram(), "not_tunneled");
     assert_refused(&vxlan_from(PEERS[0], &[7; 13]), "runt");
     assert_refused(&vxlan_from(PEERS[0], &udp(mac(70), mac(71), v4(70), 67)), "split_horizon");
-    let valid_packet = vxlan_from(PEERS[0], &from_70());
+    let valid_packet = vxlan_from(PEERS[0], &remote_datagram());
     let mut without_network = valid_packet.clone();
     without_network[40..42].fill(0);
     without_network[42] = 0;
@@ -243,7 +243,7 @@ fn storm_control_is_per_peer() {
     for flooded in [broadcast(70), unknown] {
         bench.send(UNDERLAY.0, &vxlan_from(PEERS[0], &flooded)).assert_dropped("storm");
     }
-    assert_eq!(bench.send(UNDERLAY.0, &vxlan_from(PEERS[0], &from_70())).ports(), [1]);
+    assert_eq!(bench.send(UNDERLAY.0, &vxlan_from(PEERS[0], &remote_datagram())).ports(), [1]);
     let other = vxlan_from(PEERS[1], &broadcast(71));
     assert_eq!(bench.send(UNDERLAY.0, &other).ports(), [0, 1, 2]);
 }
@@ -297,7 +297,7 @@ fn ecn_is_propagated_on_decapsulation_and_encapsulation() {
     for (outer, inner_ecn) in (0..4_u8).flat_map(|outer| (0..4_u8).map(move |ecn| (outer, ecn))) {
         let ecn = results[usize::from(outer)][usize::from(inner_ecn)];
         let expected = ((outer, inner_ecn) != (3, 0)).then_some(ecn);
-        let mut inner_frame = from_70();
+        let mut inner_frame = remote_datagram();
         set_class(&mut inner_frame, 0xb8 | inner_ecn);
         let mut packet = vxlan_from(PEERS[0], &inner_frame);
         set_class(&mut packet, 0x28 | outer);
@@ -360,7 +360,7 @@ fn peer_without_a_next_hop_or_the_network_gets_nothing() {
     assert_eq!(bench.send(0, &frame).dropped, ["no_next_hop"]);
     bench.change(tunnel_change(|tunnel| tunnel.networks[0].segment = LEARNING));
     assert_eq!(bench.send(0, &frame).dropped, ["stale_egress"]);
-    let packet = vxlan_from(PEERS[0], &from_70());
+    let packet = vxlan_from(PEERS[0], &remote_datagram());
     assert_eq!(bench.send(UNDERLAY.0, &packet).dropped, ["unknown_vni"]);
 }
 
@@ -370,7 +370,7 @@ fn batch_with_packets_of_several_peers_is_demultiplexed() {
     let inner_frame = udp(mac(71), mac(2), v4(71), 257);
     let batch: Vec<_> = (0..67)
         .map(|number| match number % 3 {
-            0 => vxlan_from(PEERS[0], &from_70()),
+            0 => vxlan_from(PEERS[0], &remote_datagram()),
             1 => vxlan_from(PEERS[1], &inner_frame),
             _ => vxlan("192.0.2.99", LOCAL, VNI, &inner_frame),
         })
@@ -386,9 +386,9 @@ fn batch_with_packets_of_several_peers_is_demultiplexed() {
 #[test]
 fn trace_shows_decapsulation_and_encapsulation() {
     let mut bench = Bench::with(overlay_over_v4);
-    let trace = bench.trace(UNDERLAY.0, &vxlan_from(PEERS[0], &from_70()));
+    let trace = bench.trace(UNDERLAY.0, &vxlan_from(PEERS[0], &remote_datagram()));
     let Some(TraceEvent::Entered { port, len, .. }) = trace.first() else { panic!("{trace:?}") };
-    assert_eq!((*port, *len as usize), (UNDERLAY, from_70().len()));
+    assert_eq!((*port, *len as usize), (UNDERLAY, remote_datagram().len()));
     let (tunnel, vni, segment) = (TUNNELS[0], Vni::new(VNI).unwrap(), SECURED);
     assert!(trace.contains(&TraceEvent::Decapsulated { tunnel, vni, segment }), "{trace:?}");
     let trace = bench.trace(0, &udp(mac(0), mac(70), v4(0), 67));
@@ -399,7 +399,7 @@ fn trace_shows_decapsulation_and_encapsulation() {
 #[test]
 fn trace_filter_matches_the_peer_port_and_the_underlay_port() {
     let mut bench = Bench::with(overlay_over_v4);
-    let packet = vxlan_from(PEERS[0], &from_70());
+    let packet = vxlan_from(PEERS[0], &remote_datagram());
     let [peer, other] = TUNNELS;
     for (port, is_traced) in [(UNDERLAY, true), (peer, true), (other, false), (PortId(1), false)] {
         let filter = Filter { port: Some(port), ..Filter::ANY };
@@ -414,13 +414,13 @@ fn capture_shows_inner_frames_at_the_peer_and_outer_ones_at_the_underlay() {
     let host = Some(IpAddr::from(v4(70)));
     let filter = Filter { host, ..Filter::ANY };
     let mut recording = bench.capture(CaptureSpec { port: None, filter, snaplen: 2_048 });
-    let packet = vxlan_from(PEERS[0], &from_70());
+    let packet = vxlan_from(PEERS[0], &remote_datagram());
     bench.send(UNDERLAY.0, &packet);
     let captured = records(&mut recording);
     let expected = [
         (UNDERLAY, Event::Received, packet),
-        (TUNNELS[0], Event::Received, from_70()),
-        (PortId(1), Event::Sent, from_70()),
+        (TUNNELS[0], Event::Received, remote_datagram()),
+        (PortId(1), Event::Sent, remote_datagram()),
     ];
     assert_eq!(captured, expected);
     let mut frame = udp(mac(0), mac(70), v4(0), 67);

@@ -69,7 +69,7 @@ fn fragmented_datagram_via_the_kernel_reaches_a_remote_backend() {
 }
 
 #[test]
-fn icmp_errors_quote_the_addresses_that_their_receiver_knows() {
+fn packet_quoted_in_an_icmp_error_is_translated() {
     let backend = (IpAddr::from(v4(1)), TARGET);
     let entry_socket = (target(0), PUBLISHED);
     let mut bench = bench(1);

@@ -124,7 +124,7 @@ fn mtu_anti_spoofing_and_isolation_apply_to_routed_packets() {
     });
     let ends = [(address(0, false), 67), (address(2, false), 257)];
     let oversized = packet([mac(0), GATEWAY], ends, protocol::UDP, &[7; 1_373]);
-    assert_eq!(too_big::reported(&bench.send(0, &oversized).only(0), &oversized), 1_400);
+    assert_eq!(too_big::reported_mtu(&bench.send(0, &oversized).only(0), &oversized), 1_400);
     let forged = packet([mac(0), GATEWAY], [(address(1, false), 67), ends[1]], protocol::UDP, b"I");
     assert_eq!(bench.send(0, &forged).dropped, ["spoofed_ip"]);
     bench.change(|tables| {

@@ -337,7 +337,7 @@ fn new_syn_on_the_same_port_leaves_a_draining_backend() {
 }
 
 #[test]
-fn repeated_syn_leaves_an_unanswering_backend_once_it_is_avoided() {
+fn retransmitted_syn_moves_from_an_unresponsive_backend_once_it_is_avoided() {
     let mut bench = bench();
     let first_backend = backend_of(&mut bench, 1_000, b"");
     assert_eq!(backend_of(&mut bench, 1_000, b""), first_backend);

@@ -81,7 +81,7 @@ fn vlan_tag_does_not_count_against_the_mtu() {
         assert_eq!(bench.send(3, &max_frame).only(UPLINK), tagged(&max_frame, 67));
         let too_long = tags(&udp(mac(72), mac(70), v4(3), 258 - 28), inner);
         let error = bench.send(3, &too_long).only(3);
-        assert_eq!(too_big::reported(&error, &too_long), 257);
+        assert_eq!(too_big::reported_mtu(&error, &too_long), 257);
         // A non-IP frame is measured by its frame length.
         let mut non_ip = [&mac(70).0[..], &mac(72).0, &[0x88, 0xb5]].concat();
         non_ip.resize(14 + 257, 7);

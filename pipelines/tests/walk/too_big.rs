@@ -5,13 +5,13 @@ use etherparse::{IpFragOffset, IpNumber, Ipv4Header, Ipv6FragmentHeader};
 use crate::prelude::*;
 
 /// A frame with an experimental ethertype and `len` bytes of payload.
-pub(crate) fn unknown(from: u8, to: u8, len: usize) -> Vec<u8> {
+pub(crate) fn non_ip_frame(from: u8, to: u8, len: usize) -> Vec<u8> {
     [&mac(to).0[..], &mac(from).0, &[0x88, 0xb5], &counting(len)].concat()
 }
 
 /// Checks the ICMP error about `original`, and returns its MTU. Its source must be the gateway or, without one, the
 /// original destination.
-pub(crate) fn reported(error: &[u8], original: &[u8]) -> u16 {
+pub(crate) fn reported_mtu(error: &[u8], original: &[u8]) -> u16 {
     assert_eq!((&error[..6], &error[6..12]), (&original[6..12], &original[..6]));
     let l3 = 14 + 4 * SlicedPacket::from_ethernet(error).unwrap().vlan_ids().len();
     assert_eq!(error[12..l3], original[12..l3], "tags stay");
@@ -54,7 +54,7 @@ fn ipv4_sender_gets_an_error_with_or_without_df() {
         };
         assert_eq!(bench.send(0, &frame(1_450)).only(2), frame(1_450));
         let error = bench.send(0, &frame(1_451)).only(0);
-        assert_eq!(reported(&error, &frame(1_451)), 1_450);
+        assert_eq!(reported_mtu(&error, &frame(1_451)), 1_450);
         assert_eq!((error.len(), &error[26..30]), (14 + 576, &V4_GATEWAY[..]));
     }
 }
@@ -68,7 +68,7 @@ fn ipv6_sender_gets_packet_too_big() {
         assert_eq!(bench.send(0, &ipv6_datagram(0, 2, source, 1_450)).ports(), [2]);
         let frame = ipv6_datagram(0, 2, source, 1_451);
         let error = bench.send(0, &frame).only(0);
-        assert_eq!(reported(&error, &frame), 1_450);
+        assert_eq!(reported_mtu(&error, &frame), 1_450);
         assert_eq!((error.len(), &error[22..38]), (14 + 1_280, &gateway[..]));
     }
 }
@@ -81,10 +81,10 @@ fn error_comes_from_the_destination_without_a_gateway() {
     });
     let frame = udp(mac(0), mac(2), v4(0), 1_450);
     let error = bench.send(0, &frame).only(0);
-    assert_eq!((reported(&error, &frame), &error[26..30]), (1_450, &frame[30..34]));
+    assert_eq!((reported_mtu(&error, &frame), &error[26..30]), (1_450, &frame[30..34]));
     let frame = ipv6_datagram(0, 2, v6(0), 1_451);
     let error = bench.send(0, &frame).only(0);
-    assert_eq!((reported(&error, &frame), &error[22..38]), (1_450, &v6(2)[..]));
+    assert_eq!((reported_mtu(&error, &frame), &error[22..38]), (1_450, &v6(2)[..]));
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn error_keeps_the_senders_vlan_tags() {
             assert_eq!(bench.send(0, &tagged(&max_frame, tags)).ports(), [2]);
             let too_long = tagged(&too_long, tags);
             let error = bench.send(0, &too_long).only(0);
-            assert_eq!(reported(&error, &too_long), 1_450);
+            assert_eq!(reported_mtu(&error, &too_long), 1_450);
         }
     }
 }
@@ -112,7 +112,7 @@ fn gso_packet_is_quoted_unsegmented() {
     let outcome = bench.send_with(1, &frame, offload(1_411));
     assert_eq!(outcome.out[0].2, Offload { checksum: Checksum::Verified, ..Offload::PLAIN });
     let error = outcome.only(1);
-    assert_eq!(reported(&error, &frame), 1_450);
+    assert_eq!(reported_mtu(&error, &frame), 1_450);
     assert_eq!(bytes(&error, 14 + 28 + 2), 60_040_u16.to_be_bytes(), "the GSO packet's length");
 }
 
@@ -124,7 +124,7 @@ fn error_fits_the_mtu_of_the_ingress_port() {
     });
     for frame in [udp(mac(0), mac(2), v4(0), 1_450), ipv6_datagram(0, 2, v6(0), 1_451)] {
         let error = bench.send(0, &frame).only(0);
-        assert_eq!((reported(&error, &frame), error.len()), (1_450, 14 + 257));
+        assert_eq!((reported_mtu(&error, &frame), error.len()), (1_450, 14 + 257));
     }
 }
 
@@ -137,7 +137,7 @@ fn packet_above_the_tunnel_mtu_gets_a_local_error() {
     ] {
         assert_eq!(bench.send(0, &max_frame).only(UNDERLAY.0).len(), 14 + 1_450 + 50);
         let error = bench.send(0, &too_long).only(0);
-        assert_eq!(reported(&error, &too_long), 1_450);
+        assert_eq!(reported_mtu(&error, &too_long), 1_450);
     }
 }
 
@@ -153,7 +153,7 @@ fn vlan_tags_count_against_the_tunnel_mtu() {
             let error = bench.send(0, &too_long).only(0);
             assert_eq!(error[12..12 + 4 * tags.len()], too_long[12..12 + 4 * tags.len()]);
             let untagged = |frame: &[u8]| [&frame[..12], &frame[12 + 4 * tags.len()..]].concat();
-            assert_eq!(usize::from(reported(&untagged(&error), &untagged(&too_long))), max);
+            assert_eq!(usize::from(reported_mtu(&untagged(&error), &untagged(&too_long))), max);
         }
     }
     // A GSO packet is measured by its segments.
@@ -173,7 +173,7 @@ fn error_for_a_remote_sender_comes_from_the_destination() {
     let frame = udp(mac(70), mac(1), v4(70), 1_400);
     let out = bench.relay(&vxlan_from(PEERS[0], &frame));
     let error = &out[50..];
-    assert_eq!((reported(error, &frame), &error[26..30]), (1_400, &v4(1)[..]));
+    assert_eq!((reported_mtu(error, &frame), &error[26..30]), (1_400, &v4(1)[..]));
 }
 
 /// An IPv4 packet of 1,460 bytes from endpoint 3, after `change` to its header.
@@ -227,7 +227,7 @@ fn packets_that_may_get_no_icmp_error_are_dropped() {
     unanswered.push(ipv6(v6(3), group, 17, &[]));
     unanswered.push(ipv6(v6(3), v6(4), 44, &fragment(181, IpNumber::UDP)));
     unanswered.push(ipv6(v6(3), v6(4), 44, &in_fragment(1)));
-    unanswered.push(unknown(3, 4, 1_451));
+    unanswered.push(non_ip_frame(3, 4, 1_451));
     // A short packet in a long frame.
     unanswered.push([udp(mac(3), mac(4), v4(3), 67), vec![0; 1_500]].concat());
     for frame in unanswered {
@@ -243,7 +243,7 @@ fn packets_that_may_get_no_icmp_error_are_dropped() {
     answered.push(echo(mac(3), mac(4), (v4(3), v4(4)), 1_432));
     for frame in answered {
         let error = bench.send(3, &frame).only(3);
-        assert_eq!(reported(&error, &frame), 1_450);
+        assert_eq!(reported_mtu(&error, &frame), 1_450);
     }
 }
 

@@ -19,10 +19,10 @@ const AVAILABLE_MESSAGE: &str = "device is available";
 fn traffic_resumes_after_a_link_flap() {
     for kind in Kind::ALL {
         let mut bed = Testbed::start(plan(kind));
-        down_and_up(&bed, bed.netns("b"), DEVICE);
+        flap_link(&bed, bed.netns("b"), DEVICE);
         if kind != Kind::Tap {
             let (netns, switch_end) = switch_end(&bed, kind);
-            down_and_up(&bed, &netns, &switch_end.name);
+            flap_link(&bed, &netns, &switch_end.name);
         }
         assert_idle(&mut bed, kind, 0);
     }
@@ -261,7 +261,7 @@ fn reason(bed: &Testbed) -> String {
     bed.port("b").reason.unwrap_or_default()
 }
 
-fn down_and_up(bed: &Testbed, netns: &Netns, name: &str) {
+fn flap_link(bed: &Testbed, netns: &Netns, name: &str) {
     netns.change_link(name, Netlink::set_down);
     assert!(!bed.can_ping("a", "b", Family::V4));
     netns.change_link(name, Netlink::set_up);

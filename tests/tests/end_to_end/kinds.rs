@@ -3,7 +3,7 @@
 
 use tests::prelude::*;
 
-use super::tcp::transfer_in_every_way;
+use super::tcp::transfer_matrix;
 
 test_cases! {
     all_port_kinds_carry_tcp_with_offloads_at_mtu_1500: check_all_pairs(1500, true),
@@ -39,7 +39,7 @@ fn check_all_pairs(mtu: u32, offloads: bool) {
         println!("{case}");
         assert_eq!(bed.ping(a, b, Family::V6).lost(), 0, "{case}");
         let before = bed.port(a);
-        transfer_in_every_way(&bed, [a, b], short_or_full(1 << 20, 4 << 20), |_, _, _| ());
+        transfer_matrix(&bed, [a, b], short_or_full(1 << 20, 4 << 20), |_, _, _| ());
         if *kind_a == Kind::DevicePacket && *kind_b == Kind::DevicePacket {
             let after = bed.port(a);
             let size = (after.rx_bytes - before.rx_bytes) / (after.rx_packets - before.rx_packets);

@@ -18,7 +18,7 @@ fn a_container_moves_from_host_to_host() {
                 wait_for_replies(&bed, [from, migrant]);
             }
             for from in [0, 4] {
-                assert_eq!(lost(&bed, [from, migrant]), 0, "from {from}");
+                assert_eq!(lost_pings(&bed, [from, migrant]), 0, "from {from}");
             }
             for (flow, pair) in flows.into_iter().zip(bystanders) {
                 assert_eq!(flow.stop().lost(), [0u64; 0], "{pair:?}");
@@ -72,7 +72,7 @@ fn several_workers_carry_an_overlay() {
             let plan = overlay_hosts(&[3, 2]).kernel_host(1).with_host("workers = [0, 1]\n");
             let bed = Testbed::start(plan.over(outer).with_underlay(&format!("io = \"{io}\"\n")));
             for pair in [[0, 3], [4, 1], [2, 5], [5, 3], [0, 2]] {
-                assert_eq!(lost(&bed, pair), 0, "{pair:?}, {io} over {outer:?}");
+                assert_eq!(lost_pings(&bed, pair), 0, "{pair:?}, {io} over {outer:?}");
                 check_tcp(&bed, pair);
             }
         }
@@ -86,11 +86,11 @@ fn paced(bed: &Testbed<Overlay>, [from, to]: [usize; 2], family: Family) -> Pace
 
 /// Waits until one container can ping another over both IP versions.
 fn wait_for_replies(bed: &Testbed<Overlay>, pair: [usize; 2]) {
-    wait_until(&format!("{pair:?} reach each other"), || lost(bed, pair) == 0);
+    wait_until(&format!("{pair:?} reach each other"), || lost_pings(bed, pair) == 0);
 }
 
 /// Sends one echo request per IP version, and returns how many get no reply.
-fn lost(bed: &Testbed<Overlay>, pair: [usize; 2]) -> usize {
+fn lost_pings(bed: &Testbed<Overlay>, pair: [usize; 2]) -> usize {
     let pairs = Family::BOTH.map(|family| bed.pair(pair[0], pair[1], family));
     pairs.iter().filter(|pair| !pair.client.can_ping(pair.address)).count()
 }

@@ -34,9 +34,9 @@ fn xdp_counts_redirected_and_passed_frames() {
     check_host(&bed, &outside);
     let reach = |to| outside.ping(to, TRIPS, 56);
     let count = |to| {
-        let before = taken_and_passed(&bed);
+        let before = xdp_counters(&bed);
         assert_eq!(reach(to).lost(), 0, "{to}");
-        let after = taken_and_passed(&bed);
+        let after = xdp_counters(&bed);
         [after[0] - before[0], after[1] - before[1]]
     };
     let inside = bed.address("a", Family::V4);
@@ -56,7 +56,7 @@ fn xdp_counts_redirected_and_passed_frames() {
 }
 
 /// The counters of the parent's XDP program.
-fn taken_and_passed(bed: &Testbed) -> [u64; 2] {
+fn xdp_counters(bed: &Testbed) -> [u64; 2] {
     let counters = bed.show("counters");
     let program = &counters["ports"][NIC]["xdp"];
     ["taken", "passed"].map(|name| program[name].as_u64().unwrap_or_else(|| panic!("{counters:#}")))

@@ -18,8 +18,8 @@ const GATEWAY_BYTE: u8 = 3;
 const UNUSED_BYTE: u8 = 250;
 
 test_cases! {
-    three_hosts_share_a_subnet_by_packet_sockets: check_shared_subnet("af_packet"),
-    three_hosts_share_a_subnet_by_af_xdp: check_shared_subnet("af_xdp"),
+    three_hosts_share_a_subnet_with_af_packet: check_shared_subnet("af_packet"),
+    three_hosts_share_a_subnet_with_af_xdp: check_shared_subnet("af_xdp"),
 }
 
 const MTU: u32 = 9000;
@@ -40,7 +40,7 @@ fn check_shared_subnet(io: &str) {
         bed.launch_with_parent();
     }
     let endpoints = endpoints(&beds);
-    check_reach(&beds, &router, &endpoints);
+    check_reachability(&beds, &router, &endpoints);
     check_tcp(&beds, &endpoints);
     check_arp_replies(&beds, &router, &arp_client, &endpoints);
 }
@@ -113,7 +113,7 @@ fn is_global(address: IpAddr) -> bool {
 
 /// Every container reaches all others, the router, the addresses behind it and the other hosts. Every host reaches the
 /// other hosts and the router.
-fn check_reach(beds: &[Testbed], router: &Container, endpoints: &[Endpoint]) {
+fn check_reachability(beds: &[Testbed], router: &Container, endpoints: &[Endpoint]) {
     for (version, family) in Family::BOTH.into_iter().enumerate() {
         let outside = [Plan::address_of(1, 1, family), BEHIND_ROUTER[version].parse().unwrap()];
         for from in endpoints {
@@ -121,15 +121,15 @@ fn check_reach(beds: &[Testbed], router: &Container, endpoints: &[Endpoint]) {
             let hosts = (0..3).filter(|number| usize::from(*number) != from.bed);
             let hosts = hosts.map(|number| host(number, family));
             for to in others.chain(hosts).chain(outside) {
-                reaches(beds[from.bed].container(from.port), to);
+                wait_for_reply(beds[from.bed].container(from.port), to);
             }
         }
         for (number, bed) in (0..).zip(beds) {
             let hosts = (0..3).filter(|other| *other != number).map(|number| host(number, family));
             for to in hosts.chain([outside[0]]) {
-                reaches(bed.host(), to);
+                wait_for_reply(bed.host(), to);
             }
-            reaches(router, host(number, family));
+            wait_for_reply(router, host(number, family));
         }
     }
     // A container cannot reach its own host: frames that heddle sends on the NIC do not return to the host's stack.
@@ -138,7 +138,7 @@ fn check_reach(beds: &[Testbed], router: &Container, endpoints: &[Endpoint]) {
     assert_eq!(container.ping(to, 1, 67).lost(), 1);
 }
 
-fn reaches(from: &Container, to: IpAddr) {
+fn wait_for_reply(from: &Container, to: IpAddr) {
     wait_until(&format!("{} reaches {to}", from.name()), || from.ping(to, 1, 8000).lost() == 0);
 }
 

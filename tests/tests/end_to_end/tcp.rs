@@ -26,7 +26,7 @@ fn check_transfers(mtu: u32, offloads: [bool; 2]) {
     // After the first reply the devices are up, so no further packet may be lost.
     assert_eq!(bed.ping("a", "b", Family::V6).lost(), 0);
     let before = ["a", "b"].map(|port| bed.device_counters(port));
-    transfer_in_every_way(&bed, ["a", "b"], 16 << 20, |case, streams, count| {
+    transfer_matrix(&bed, ["a", "b"], 16 << 20, |case, streams, count| {
         assert!(count <= streams, "{case}: {count} retransmissions")
     });
     assert_eq!(bed.drops("port_failed"), failed_at_start);
@@ -42,7 +42,7 @@ fn check_transfers(mtu: u32, offloads: [bool; 2]) {
 
 /// Sends about `bytes` between two ports over IPv4 and IPv6, with one and with eight streams, in both directions.
 /// `check` gets each transfer's description, streams and retransmissions.
-pub(super) fn transfer_in_every_way(
+pub(super) fn transfer_matrix(
     bed: &Testbed,
     [a, b]: [&str; 2],
     bytes: u64,

@@ -28,7 +28,7 @@ fn upgrades_lose_no_packet_between_containers() {
             assert_eq!(report["anew"], json!([]), "{kind:?}");
             round_trip(&mut stream);
         }
-        let sent: u64 = flows.map(finish).iter().sum();
+        let sent: u64 = flows.map(stop_without_loss).iter().sum();
         let received_after = bed.port("b").tx_packets;
         assert!(received_after >= received_before + sent, "counters continue across upgrades");
         // The new process handles API requests, traffic, reloads and SIGTERM.
@@ -84,7 +84,7 @@ fn a_failed_upgrade_leaves_the_old_process_running() {
     bed.create("networks", &json!({ "name": "more", "driver": "bridge" })).unwrap();
     bed.upgrade(&[]).unwrap();
     assert!(bed.run("network ls").contains("more"));
-    finish(flow);
+    stop_without_loss(flow);
 }
 
 /// The old process has to resume forwarding.
@@ -96,7 +96,7 @@ fn an_upgrade_rolls_back_if_the_new_process_crashes_at_once() {
     bed.assert_pings("a", "b");
     let flow = flow(&bed, ["a", "b"], Family::V4);
     bed.upgrade(&[]).unwrap();
-    finish(flow);
+    stop_without_loss(flow);
 }
 
 /// A script that runs heddle and kills it as soon as it has taken over. Its priority keeps the kill within the rollback
@@ -121,7 +121,7 @@ fn a_failed_upgrade_reuses_no_esp_nonce() {
     assert_contains(&bed.on(0).error_of("upgrade"), "/nowhere");
     bed.configure(0, |text| text);
     (0..3).for_each(|_| upgrade_keeping_keys(&mut bed, 0));
-    _ = flows.map(finish);
+    _ = flows.map(stop_without_loss);
 
     // The packets in the killed process are lost, so only the nonces are checked.
     let flows = bed.paced_both_ways(INTERVAL * 5);
@@ -142,7 +142,7 @@ fn upgrades_of_an_encrypted_overlay_lose_no_packet_and_reuse_no_nonce() {
         for host in [0, 1, 0, 1] {
             upgrade_keeping_keys(&mut bed, host);
         }
-        _ = flows.map(finish);
+        _ = flows.map(stop_without_loss);
         assert_unique_nonces(capture);
     }
 }
@@ -185,21 +185,21 @@ fn upgrade_under_load(start: StartFlow, rate: impl FnOnce(&Testbed<Overlay>) -> 
             let open = || open_udp_flows(source, service, MIN_CONNECTIONS);
             bed.container(0).netns().run(open).unwrap();
         }
-        (count(&bed.on(0).show("connections")) >= MIN_CONNECTIONS).then_some(())
+        (connection_count(&bed.on(0).show("connections")) >= MIN_CONNECTIONS).then_some(())
     });
     // The reply follows the datagrams that are still queued.
     bed.wait_for_ping([0, 1]);
     let rate = rate(&bed);
-    let connections = count(&bed.on(0).show("connections"));
+    let connections = connection_count(&bed.on(0).show("connections"));
     let capture = capture_underlay(&bed);
     let flows = both_ways(&bed, start, Duration::from_secs(1) / rate);
     for host in [0, 1, 0, 1] {
         upgrade_keeping_keys(&mut bed, host);
         streams.iter_mut().for_each(round_trip);
     }
-    _ = flows.map(finish);
+    _ = flows.map(stop_without_loss);
     assert_unique_nonces(capture);
-    assert_eq!(count(&bed.on(0).show("connections")), connections);
+    assert_eq!(connection_count(&bed.on(0).show("connections")), connections);
     println!("figure: {connections} connections, {rate} packets a second each way");
 }
 
@@ -270,21 +270,21 @@ fn connections_to_a_service_survive_an_upgrade() {
                 bed.netns(client).run(|| open_udp_flows(source, service, minimum)).unwrap();
             }
         }
-        (count(&bed.show("connections")) >= minimum).then_some(())
+        (connection_count(&bed.show("connections")) >= minimum).then_some(())
     });
     // A reply follows the datagrams that are still queued.
     for client in ["x", "y"] {
         wait_until("the queues drain", || bed.can_ping(client, "server", Family::V4));
         assert_eq!(bed.ping(client, "server", Family::V4).lost(), 0);
     }
-    let before = count(&bed.show("connections"));
+    let before = connection_count(&bed.show("connections"));
 
     let flow = flow(&bed, ["x", "server"], Family::V4);
     let report = bed.upgrade(&[]).unwrap();
     print_pause(format!("{before} connections"), &report);
-    assert_eq!(count(&bed.show("connections")), before);
+    assert_eq!(connection_count(&bed.show("connections")), before);
     streams.iter_mut().for_each(round_trip);
-    finish(flow);
+    stop_without_loss(flow);
 }
 
 /// A port that cannot be handed over is reopened, and listed in the report.
@@ -300,7 +300,7 @@ fn an_upgrade_reports_the_ports_that_it_reopens() {
     let report = bed.upgrade(&[]).unwrap();
     let reopened = report["anew"].as_array().unwrap();
     assert!(reopened.len() == 1 && reopened[0].as_str().unwrap().contains("`x`"), "{reopened:?}");
-    finish(flow);
+    stop_without_loss(flow);
     wait_until("the reopened port is reachable", || bed.can_ping("a", "x", Family::V4));
     reopened_flow.wait_for_arrival();
 }
@@ -325,12 +325,12 @@ fn services(port: u16) -> impl Iterator<Item = SocketAddr> {
 }
 
 /// The total number of connections in the output of `show connections`.
-fn count(report: &Value) -> u64 {
+fn connection_count(report: &Value) -> u64 {
     report["omitted"].as_u64().unwrap() + report["connections"].as_array().unwrap().len() as u64
 }
 
 /// Stops a flow once it has sent 1,000 datagrams, and asserts that none was lost or reordered. Returns their number.
-fn finish(flow: Paced) -> u64 {
+fn stop_without_loss(flow: Paced) -> u64 {
     let arrivals = flow.stop_after(1000);
     arrivals.assert_in_order();
     arrivals.sent

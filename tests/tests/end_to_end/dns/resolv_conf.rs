@@ -76,7 +76,7 @@ impl Host {
     }
 
     #[track_caller]
-    fn assert_both_find(&self, expected: Option<Ipv4Addr>) {
+    fn assert_same_answer_as_glibc(&self, expected: Option<Ipv4Addr>) {
         let expected = expected.map(|address| address.to_string());
         assert_eq!(self.glibc_result(), expected, "glibc");
         assert_eq!(self.container_result(), expected, "heddle");
@@ -92,7 +92,7 @@ fn the_first_server_wins_over_a_faster_one() {
         let host = Host::start("nameserver 127.0.0.2\nnameserver 127.0.0.3\n");
         host.serve("127.0.0.2:53", Duration::from_millis(67), result);
         let fallback = host.serve("127.0.0.3:53", Duration::ZERO, Ok(PUBLIC_IP));
-        host.assert_both_find(result.ok());
+        host.assert_same_answer_as_glibc(result.ok());
         assert_eq!(fallback.load(Ordering::Relaxed), 0, "the fallback received a query");
     }
 }
@@ -106,7 +106,7 @@ fn unreachable_and_failing_servers_are_skipped() {
         ));
         host.serve("127.0.0.3:53", Duration::ZERO, Err(ResponseCode::ServFail));
         host.serve("127.0.0.4:53", Duration::ZERO, Ok(PUBLIC_IP));
-        host.assert_both_find(Some(PUBLIC_IP));
+        host.assert_same_answer_as_glibc(Some(PUBLIC_IP));
     }
 }
 
@@ -115,7 +115,7 @@ fn a_silent_server_is_skipped() {
     let host = Host::start("options timeout:1\nnameserver 127.0.0.2\nnameserver 127.0.0.3\n");
     let _silent = host.bind("127.0.0.2:53");
     host.serve("127.0.0.3:53", Duration::ZERO, Ok(PUBLIC_IP));
-    host.assert_both_find(Some(PUBLIC_IP));
+    host.assert_same_answer_as_glibc(Some(PUBLIC_IP));
 }
 
 #[test]
@@ -123,19 +123,19 @@ fn a_fourth_server_is_not_used() {
     let host =
         Host::start(&[2, 3, 4, 5].map(|host| format!("nameserver 127.0.0.{host}\n")).concat());
     host.serve("127.0.0.5:53", Duration::ZERO, Ok(PUBLIC_IP));
-    host.assert_both_find(None);
+    host.assert_same_answer_as_glibc(None);
 }
 
 #[test]
 fn a_link_local_server_is_used_once_its_interface_exists() {
     let host = Host::start("nameserver fe80::53%lan0 # the router\n");
-    host.assert_both_find(None);
+    host.assert_same_answer_as_glibc(None);
     let script = "ip link add lan0 index 67 type veth peer name lan1 && ip link set lan0 up \
                   && ip link set lan1 up && ip address add fe80::53/64 dev lan0 nodad";
     host.run(Command::new("sh").args(["-c", script]));
     host.serve("[fe80::53%67]:53", Duration::ZERO, Ok(PRIVATE_IP));
     eventually("the zone is found", || host.container_result());
-    host.assert_both_find(Some(PRIVATE_IP));
+    host.assert_same_answer_as_glibc(Some(PRIVATE_IP));
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn unusable_lines_are_logged_once_and_the_default_applies() {
     let mut host = Host::start(bad_lines);
     host.serve("127.0.0.1:53", Duration::ZERO, Ok(PRIVATE_IP));
     host.serve("127.0.0.2:53", Duration::ZERO, Ok(PUBLIC_IP));
-    host.assert_both_find(Some(PRIVATE_IP));
+    host.assert_same_answer_as_glibc(Some(PRIVATE_IP));
 
     fs::write(&host.file, format!("{bad_lines}nameserver 127.0.0.2\n")).unwrap();
     eventually("the file is read again", || {

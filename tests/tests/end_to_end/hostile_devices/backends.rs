@@ -28,7 +28,7 @@ pub(crate) struct KernelCounters {
     /// Frames that the kernel queued for heddle.
     pub(crate) queued: u64,
     /// Frames for heddle that the kernel dropped before queueing them.
-    pub(crate) dropped_early: u64,
+    pub(crate) dropped_before_queue: u64,
 }
 
 /// A device type with an I/O mode.
@@ -48,7 +48,7 @@ pub(crate) trait Backend: Sized {
     fn kernel_counters(&self) -> KernelCounters;
 
     /// Frames that the kernel dropped after the device had counted them as received.
-    fn dropped_late(&self) -> u64 {
+    fn dropped_after_queue(&self) -> u64 {
         0
     }
 
@@ -100,7 +100,7 @@ impl Backend for Tap {
         KernelCounters {
             accepted: tap.rx_packets,
             queued: tap.tx_packets,
-            dropped_early: tap.tx_lost,
+            dropped_before_queue: tap.tx_lost,
         }
     }
 }
@@ -166,7 +166,7 @@ impl Backend for VethXdp {
         veth_counters()
     }
 
-    fn dropped_late(&self) -> u64 {
+    fn dropped_after_queue(&self) -> u64 {
         self.meter.read().lost()
     }
 }
@@ -197,7 +197,11 @@ fn set_up(name: &str, mtu: u32) -> u32 {
 /// A veth's peer receives each frame, or else the sender counts it as dropped.
 fn veth_counters() -> KernelCounters {
     let [own, peer] = [SWITCH_DEVICE, KERNEL_DEVICE].map(counters);
-    KernelCounters { accepted: own.tx_packets, queued: own.rx_packets, dropped_early: peer.tx_lost }
+    KernelCounters {
+        accepted: own.tx_packets,
+        queued: own.rx_packets,
+        dropped_before_queue: peer.tx_lost,
+    }
 }
 
 fn counters(device: &str) -> tests::DeviceCounters {

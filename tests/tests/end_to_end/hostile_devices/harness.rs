@@ -82,7 +82,9 @@ impl<E: Backend> Harness<E> {
     /// Polls until heddle has read every frame that the kernel queued for it.
     fn read_all(&mut self) {
         let deadline = Instant::now() + DELIVERY_TIMEOUT;
-        while self.kernel().queued != self.read() + self.backend.dropped_late() + self.uncounted {
+        while self.kernel().queued
+            != self.read() + self.backend.dropped_after_queue() + self.uncounted
+        {
             assert!(Instant::now() < deadline, "{:?}, {} read", self.kernel(), self.read());
             self.backend.flush(&self.socket);
             self.switch.poll();
@@ -93,7 +95,7 @@ impl<E: Backend> Harness<E> {
     pub(crate) fn assert_all_counted(&self, written: u64) {
         let kernel = self.kernel();
         let sent_frames = written + self.backend.flushed();
-        assert_eq!(kernel.queued + kernel.dropped_early, sent_frames, "{kernel:?}");
+        assert_eq!(kernel.queued + kernel.dropped_before_queue, sent_frames, "{kernel:?}");
     }
 
     /// Closes the device and checks all counters.
@@ -103,7 +105,7 @@ impl<E: Backend> Harness<E> {
         self.switch.detach_device();
         assert_eq!(self.switch.check_accounting(), Ok(()));
         let transmitted = self.switch.counters(PORT).tx_packets.read();
-        assert!(kernel.queued + kernel.dropped_early >= written, "{kernel:?} of {written}");
+        assert!(kernel.queued + kernel.dropped_before_queue >= written, "{kernel:?} of {written}");
         // The port merges packets of one flow by GRO, so the kernel counts fewer.
         assert!(
             kernel.accepted <= transmitted || E::SEGMENTS_GSO,
@@ -119,8 +121,8 @@ impl<E: Backend> Harness<E> {
     }
 
     /// Frames that the kernel dropped after it had counted them as queued.
-    pub(crate) fn dropped_late(&self) -> u64 {
-        self.backend.dropped_late()
+    pub(crate) fn dropped_after_queue(&self) -> u64 {
+        self.backend.dropped_after_queue()
     }
 
     fn kernel(&self) -> KernelCounters {
@@ -131,7 +133,7 @@ impl<E: Backend> Harness<E> {
     fn read(&self) -> u64 {
         let counters = self.switch.counters(PORT);
         let overflows =
-            counters.drops.of(drops::QUEUE_FULL).read().min(self.backend.dropped_late());
+            counters.drops.of(drops::QUEUE_FULL).read().min(self.backend.dropped_after_queue());
         counters.rx_packets.read() - overflows
     }
 }

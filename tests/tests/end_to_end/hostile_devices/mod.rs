@@ -36,7 +36,7 @@ fn malformed_frames_on_af_packet_are_all_accounted_for() {
 #[test]
 fn malformed_frames_on_af_xdp_are_all_accounted_for() {
     check_backend::<VethXdp>(|harness| {
-        assert!(harness.dropped_late() > 0, "bursts are longer than the ring");
+        assert!(harness.dropped_after_queue() > 0, "bursts are longer than the ring");
     });
 }
 
@@ -49,12 +49,17 @@ fn check_backend<E: Backend>(check_coverage: impl FnOnce(&Harness<E>) + Send + '
         let without_gso = harness.write(frames, |header| header.gso_type = 0);
         harness.assert_all_counted(without_gso.sent);
         let with_gso = harness.write(frames, |_| ());
-        let (kernel, dropped_late) =
-            (harness.check_accounting(without_gso.sent + with_gso.sent), harness.dropped_late());
-        assert!(kernel.queued - dropped_late > 10_000, "{kernel:?}, {dropped_late} dropped late");
+        let (kernel, dropped_after_queue) = (
+            harness.check_accounting(without_gso.sent + with_gso.sent),
+            harness.dropped_after_queue(),
+        );
+        assert!(
+            kernel.queued - dropped_after_queue > 10_000,
+            "{kernel:?}, {dropped_after_queue} dropped late"
+        );
         println!(
             "figure: hostile frames over a {}: {without_gso:?} without GSO, {with_gso:?} with GSO; \
-             {kernel:?}, {dropped_late} dropped late",
+             {kernel:?}, {dropped_after_queue} dropped late",
             E::NAME
         );
         assert!(without_gso.refused > 0 && without_gso.sent > 1_000 && with_gso.sent > 1_000);

@@ -50,7 +50,7 @@ fn run(topology: &mut Topology, files: &Files, cases: &[Case]) -> BTreeMap<Case,
     let pools = concurrently(pool_cases, |case| (case, Pool::open(client(case))));
     if !pools.is_empty() {
         thread::sleep(IDLE_TIME);
-        topology.restart_in_every_way();
+        topology.stop_kill_and_upgrade();
     }
     let mut exchanges = concurrently(pools, |(case, pool)| (case, pool.resume()));
     exchanges.extend(other_cases.into_iter().map(|case| (case, case.workload.run(client(case)))));

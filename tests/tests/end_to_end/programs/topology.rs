@@ -83,7 +83,7 @@ impl Topology {
     }
 
     /// Stops, kills and upgrades each heddle.
-    pub(super) fn restart_in_every_way(&mut self) {
+    pub(super) fn stop_kill_and_upgrade(&mut self) {
         let exits = [Exit::Stopped, Exit::Killed];
         match &mut self.hosts {
             _ if self.driver == Driver::Kernel => {}
