@@ -33,6 +33,8 @@ const PUBLISHED_PORT: u16 = 8080;
 const CONCURRENT_CLIENTS: usize = 2;
 /// The minimum number of requests in a reachability check.
 const MIN_REQUESTS: u64 = 257;
+/// Time allowed for these requests. The check does not judge their rate.
+const REACH_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long clients run before a change.
 const LEAD_TIME: Duration = Duration::from_millis(100);
 /// Time allowed until requests stop failing.
@@ -123,7 +125,10 @@ impl Services {
         self.checks.begin(&check);
         let started = Instant::now();
         let mut outcome = clients.outcome();
-        while outcome.sent() < MIN_REQUESTS && started.elapsed() < RECOVERY_TIMEOUT {
+        while outcome.sent() < MIN_REQUESTS
+            && outcome.failed == 0
+            && started.elapsed() < REACH_TIMEOUT
+        {
             self.checks.cancel.check()?;
             thread::sleep(Duration::from_millis(5));
             outcome = clients.outcome();

@@ -51,7 +51,8 @@ fn continuous_changes_lose_no_packet_and_leak_no_memory() {
     let mut memory: Vec<[u64; 2]> = Vec::new();
     let mut keys = BTreeMap::new();
     let mut probes = ArpProbes::watch(&bed);
-    // The first capture allocates its buffers, so it must precede the memory baseline on a slow machine too.
+    // Memory grows by the buffers of each of the first two captures, so they must precede the baseline.
+    (0..2).for_each(|_| capture_and_trace(&bed));
     while started.elapsed() < duration || rounds < 2 * RELOAD_PERIOD {
         run_round(&mut bed, &guest, rounds);
         rounds += 1;
