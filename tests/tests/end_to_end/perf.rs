@@ -66,7 +66,9 @@ fn a_capture_is_replayed_with_its_original_timing() {
     let generator = Generator::new(Kind::Tap);
     let path = generator.bed.directory().join("frames.pcap");
     let [from, to] = ["a", "b"].map(|port| generator.bed.mac_and_ip(port, Family::V4));
-    pcap::write(&path, &vec![udp_frame(from, to, [4097, 9], &[0x5a; 67]); 4]);
+    // Separate flows: after a stall, GRO would merge the datagrams of one flow, and the generator would count one frame.
+    let frames = [4097, 4098, 4099, 4100].map(|port| udp_frame(from, to, [port, 9], &[0x5a; 67]));
+    pcap::write(&path, &frames);
     for speed in [0.5, 1.0, 4.0] {
         let report =
             generator.send(&["--replay", path.to_str().unwrap(), "--speed", &speed.to_string()]);
