@@ -205,7 +205,8 @@ impl Scope {
             // Clients are SNATed to the gateway's first addresses.
             let gateway = gateway.as_ref().map(|own| (own.mac, own.first(true), own.first(false)));
             let host_stack = host.as_ref().map(|host| host.port);
-            (gateway, ageing, host_stack, guarded, services.is_some(), routes)
+            let services = services.as_ref().map(|services| services.is_unchecked);
+            (gateway, ageing, host_stack, guarded, services, routes)
         }
         if unicast_fields(segment) != unicast_fields(other) {
             return self.add(Key::Segment(id));

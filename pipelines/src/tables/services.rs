@@ -29,6 +29,8 @@ pub struct Services {
     ranges: Vec<(Listener, u16)>,
     /// Whether any service SNATs external clients to the gateway's address.
     pub(crate) masquerade: bool,
+    /// Whether no service has a health check. The gateway's high ports are then the host's.
+    pub(crate) is_unchecked: bool,
     /// The published listeners, each with its first published port.
     frontends: Vec<(Listener, Frontend)>,
     /// The same pairs, sorted by published port.
@@ -142,8 +144,24 @@ impl Services {
                 .for_each(|offset| ports.insert(first.socket.port.wrapping_add(offset)));
         }
         let masquerade = published.iter().any(|(_, service)| service.settings.masquerade);
-        let (frontends, vips) = Default::default();
-        Self { listeners, published, backends, ports, ranges, masquerade, frontends, vips }
+        let (is_unchecked, frontends, vips) = Default::default();
+        Self {
+            listeners,
+            published,
+            backends,
+            ports,
+            ranges,
+            masquerade,
+            is_unchecked,
+            frontends,
+            vips,
+        }
+    }
+
+    /// Sets whether any service has a health check, whose replies the gateway must receive. By default one has.
+    #[must_use]
+    pub fn with_health_checks(self, has_checks: bool) -> Self {
+        Self { is_unchecked: !has_checks, ..self }
     }
 
     /// Sets the published ports, or ranges, that the kernel translates to each listener.
@@ -226,6 +244,7 @@ impl Services {
         self.listeners.iter().map(listener).eq(other.listeners.iter().map(listener))
             && self.published.iter().map(frontend).eq(other.published.iter().map(frontend))
             && self.frontends == other.frontends
+            && self.is_unchecked == other.is_unchecked
     }
 
     /// Whether it has a listener or a published port that `other` lacks.

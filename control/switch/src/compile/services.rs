@@ -174,7 +174,9 @@ pub(super) fn put<'m>(
             Some((Listener { protocol: port.protocol, socket }, frontend))
         })
     });
-    let services = Services::new(listeners, published).with_frontends(frontends);
+    let services = Services::new(listeners, published)
+        .with_frontends(frontends)
+        .with_health_checks(all_services().any(|service| service.spec.health.is_some()));
     let has_services = all_services().next().is_some();
     if had_services == has_services && old_table.is_same(&services) {
         return;

@@ -109,6 +109,15 @@ fn an_acl_admits_replies_after_a_restart_until_heddle_is_detached() {
     assert!(!arrives(&server, Duration::from_millis(100)));
 }
 
+/// Another program's masquerade, such as kube-proxy's, can choose any source port.
+#[test]
+fn the_gateways_high_ports_are_the_hosts_without_health_checks() {
+    const PORT: u16 = 62_000;
+    let setup = HostSetup::start(plan("", &["b"], ""));
+    let _listener = setup.bed.host().listen(("::", PORT));
+    setup.netns("a").connect_tcp((address(1, 1)[0], PORT), TIMEOUT).unwrap();
+}
+
 /// A packet socket's header cannot describe these offloads, so such packets would be lost.
 #[test]
 fn tunnel_and_sctp_offloads_are_disabled_in_containers() {
