@@ -295,11 +295,6 @@ impl Daemon {
         self.cluster.shared().network_definition(name)
     }
 
-    /// Makes the other hosts of an overlay accept this host's traffic even while it has no endpoint there.
-    pub fn announce_host(&mut self, network: &str) {
-        self.cluster.state.announce_host(&self.local, network)
-    }
-
     /// Checks that a new endpoint of a network would reach this host and the cluster's other hosts.
     pub fn check_readiness(&self, network: &str) -> Result<(), crate::Unready> {
         self.cluster.shared().check_readiness(&self.local, network)

@@ -27,9 +27,8 @@ pub(super) struct CniConfig {
 }
 
 impl CniConfig {
-    /// Reads the list beside a configuration file, if there is one, and makes the host a member of its network: a node
-    /// without pods has to reach those of the others.
-    pub(super) fn open(config: &Path, daemon: &mut Daemon) -> Option<Self> {
+    /// Reads the list beside a configuration file, if there is one.
+    pub(super) fn open(config: &Path) -> Option<Self> {
         #[derive(Deserialize)]
         struct List {
             name: String,
@@ -38,7 +37,6 @@ impl CniConfig {
         let path = Some(source_path(config)).filter(|path| path.exists())?;
         let result = fs::read_to_string(&path).and_then(|text| {
             let List { name } = serde_json::from_str(&text)?;
-            daemon.announce_host(&name);
             Ok(Self { text, network: name, applied: None, has_failed: false })
         });
         result.inspect_err(|error| tracing::error!(%error, "cannot use {}", path.display())).ok()

@@ -85,11 +85,11 @@ async fn serve(path: &Path, old_process: Option<&mut OldProcess>) -> Result<(), 
     let file_limit = raise_open_files();
     // Forwarding starts first: containers may be waiting for it.
     let is_hot_restart = old_process.is_some();
-    let TakenOver { mut daemon, api, docker } = match old_process {
+    let TakenOver { daemon, api, docker } = match old_process {
         Some(old_process) => old_process.succeed(path)?,
         None => TakenOver { daemon: Daemon::start(path)?, api: None, docker: None },
     };
-    let cni = CniConfig::open(path, &mut daemon);
+    let cni = CniConfig::open(path);
     warn_of_file_limit(daemon.switch(), file_limit);
     let api = ApiServer::start(daemon, api)?;
     let docker = match DockerTasks::open(api.daemon.borrow().host(), docker) {

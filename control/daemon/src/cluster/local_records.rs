@@ -10,7 +10,7 @@ use cluster::records::{self, DataRecord, EndpointRecord, FailingBackend, Item, L
 use config::Fingerprint;
 use dataplane::ids::MacAddr;
 use model::store::DataKey;
-use model::{Endpoint, Model, Network, Service};
+use model::{Endpoint, Model, Network, Origin, Service};
 
 use super::catalog::is_defined;
 use super::services::resolved_spec;
@@ -19,26 +19,25 @@ use super::services::resolved_spec;
 /// its connections if the record were withdrawn before the definition has reached them.
 const HANDOVER_OVERLAP: Duration = Duration::from_secs(10);
 
-/// An endpoint record without addresses that stands for this host's kernel. Peers exchange packets and keys only with
-/// hosts that have an endpoint in the network.
-#[derive(Debug)]
-pub(super) struct HostRecord {
-    network: String,
-    pub(super) mac: MacAddr,
+/// The MAC address in this host's [`host_records`]: locally administered, and unlike the default addresses of endpoints.
+pub(super) fn host_mac(Fingerprint([a, b, c, d, e, ..]): Fingerprint) -> MacAddr {
+    MacAddr([0x06, a, b, c, d, e])
 }
 
-impl HostRecord {
-    pub(super) fn new(network: &str, Fingerprint([a, b, c, d, e, ..]): Fingerprint) -> Self {
-        // Locally administered, and unlike the default addresses of endpoints.
-        Self { network: network.to_owned(), mac: MacAddr([0x06, a, b, c, d, e]) }
-    }
-
-    pub(super) fn item(&self, model: &Model) -> Option<Item> {
-        let (vni, mac) = (vni(model, &self.network)?, self.mac.to_string());
+/// Endpoint records without addresses that stand for this host's kernel, in the file's overlays that have no local endpoint.
+/// Peers exchange packets and keys only with hosts that have an endpoint in the network.
+pub(super) fn host_records(model: &Model, mac: MacAddr) -> impl Iterator<Item = Item> {
+    let networks = model.networks.values().filter(|network| {
+        network.origin == Origin::File
+            && !network.spec.internal
+            && model.endpoints_of(&network.spec.name).next().is_none()
+    });
+    networks.filter_map(move |network| {
+        let (vni, mac) = (network.vni?.to_u32(), mac.to_string());
         let (name, (aliases, addresses)) =
-            (format!("host-{}", mac.replace(':', "")), Default::default());
+            (format!("host-{}-{vni}", mac.replace(':', "")), Default::default());
         Some(Item::Endpoint(EndpointRecord { vni, name, aliases, addresses, mac }))
-    }
+    })
 }
 
 /// The records last published, and the model objects that they were derived from.

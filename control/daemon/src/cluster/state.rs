@@ -19,7 +19,7 @@ use super::catalog::Catalog;
 use super::convergence::{ConvergenceProbes, ProbeContext};
 use super::endpoints::EndpointKey;
 use super::hosts::RemoteHosts;
-use super::local_records::{HostRecord, PublishedRecords};
+use super::local_records::{PublishedRecords, host_mac, host_records};
 use super::swarm_node::SwarmNode;
 use super::tunnels::TunnelMonitor;
 use crate::kind::is_remote_change;
@@ -38,7 +38,6 @@ pub(crate) struct ClusterState {
     pub(super) tunnels: TunnelMonitor,
     /// `None` outside a cluster.
     pub(super) published: Option<PublishedRecords>,
-    pub(super) host_record: Option<HostRecord>,
     pub(super) releases: PendingReleases,
     pub(super) warnings: WarnOnce,
     /// Whether a change may have resolved the conflict of a rejected peer, endpoint or service.
@@ -86,7 +85,6 @@ impl ClusterState {
             swarm: SwarmNode::load(host),
             tunnels: TunnelMonitor::default(),
             published: None,
-            host_record: None,
             releases: PendingReleases::default(),
             warnings: WarnOnce::default(),
             should_retry: true,
@@ -94,12 +92,6 @@ impl ClusterState {
             local_model_changed: true,
             changed_services: Vec::new(),
         }
-    }
-
-    pub(crate) fn announce_host(&mut self, local: &LocalState, network: &str) {
-        self.host_record = Some(HostRecord::new(network, local.fingerprint()));
-        self.published = None;
-        self.publish_records(local);
     }
 
     pub(crate) fn report_node_info(&self, local: &LocalState) {
@@ -155,7 +147,7 @@ impl ClusterState {
         for event in received {
             match event.greeting {
                 Greeting::Hello { to } => {
-                    let is_host = self.host_record.as_ref().is_some_and(|host| host.mac == to);
+                    let is_host = to == host_mac(local.fingerprint());
                     frames.extend(self.probes.reply(&context, &event, to, is_host));
                 }
                 Greeting::Answer { of, age } => {
@@ -245,10 +237,8 @@ impl ClusterHooks for ClusterState {
         let published = self.published.get_or_insert_default();
         if published.update(local.model(), local.plugin_data().records()) || is_first {
             let mut current = published.current.clone();
-            if let Some(item) = self.host_record.as_ref().and_then(|host| host.item(local.model()))
-            {
-                current.records.put(item);
-            }
+            let hosts = host_records(local.model(), host_mac(local.fingerprint()));
+            hosts.for_each(|item| current.records.put(item));
             self.thread.tell(current);
             self.probes.set_networks(&published.current.networks);
         }

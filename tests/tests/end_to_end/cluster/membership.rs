@@ -4,8 +4,8 @@ use perf::lab::underlay::DEVICE;
 use tests::prelude::*;
 
 use super::{
-    form_cluster, join, member_count, member_state, start_cluster, status, without_objects,
-    without_peers,
+    add_endpoint, form_cluster, join, member_count, member_state, start_cluster, status,
+    without_objects, without_peers,
 };
 
 #[test]
@@ -91,6 +91,16 @@ fn conflicting_addresses_of_a_joining_host_are_reassigned_once() {
         bed.on(1).run("cluster leave");
         join(&bed, 1);
     }
+}
+
+#[test]
+fn a_host_without_endpoints_reaches_the_overlay_that_its_file_defines() {
+    let mut bed = Testbed::start(overlay_hosts(&[1, 1]));
+    let network = "[[network]]\nname = 'app'\ndriver = 'overlay'\nencrypted = true\nsubnets = ['10.50.0.0/24']";
+    (0..2).for_each(|host| bed.reconfigure(host, |text| without_objects(&text) + "\n" + network));
+    form_cluster(&bed);
+    let server = add_endpoint(&bed, 1, 1, "app");
+    wait_until("the first host gets replies", || bed.host(0).ping(server, 3, 56).lost() == 0);
 }
 
 #[test]
