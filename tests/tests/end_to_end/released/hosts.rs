@@ -193,11 +193,12 @@ impl HostPair {
         let _local = open_stream(&self.web, FRONT_SERVICE);
         let probes = [
             (&self.db, "10.68.0.1:25"),              // dropped at a port, by its ACL
-            (&self.db, "10.68.0.1:9"),               // dropped by the host stack
             (self.client.netns(), "10.66.0.200:25"), // dropped at a peer, by the ACL of `web`
         ]
         .map(|(netns, to)| (netns.bind_udp("0.0.0.0:0"), to));
         retry("the metrics", || {
+            // The host stack drops this malformed IGMP message.
+            self.db.sh("echo malformed | socat -u - IP4-SENDTO:224.0.0.22:2");
             for (socket, destination) in &probes {
                 let _ = socket.send_to(b"probe", destination);
             }
