@@ -370,9 +370,14 @@ fn desired(
     Some((setup::of(model, settings, routes, publications)?, networks))
 }
 
-/// The setup and the networks' devices that a model would get on a host without routes of its own.
-/// Its routes are added to `paths`.
-pub fn planned(model: &Model, paths: &mut PeerPaths) -> Option<(Setup, Networks)> {
+/// The setup that a model would get on a host without routes of its own. Its routes are added to
+/// `paths`.
+pub fn planned(model: &Model, paths: &mut PeerPaths) -> Option<Setup> {
+    planned_with_networks(model, paths).map(|(setup, _)| setup)
+}
+
+/// Like [`planned`], with the networks' devices.
+pub fn planned_with_networks(model: &Model, paths: &mut PeerPaths) -> Option<(Setup, Networks)> {
     let routed =
         routes::choose(&setup::candidates(model), &BTreeMap::new(), &[], &peers(model)).routed;
     paths.host_routes = Arc::new(routed);

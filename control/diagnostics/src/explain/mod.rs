@@ -132,7 +132,7 @@ impl Simulator {
         let active_ports =
             model.ports().map(|(id, _)| id).filter(|id| !peers.contains(id)).collect();
         let mut paths = PeerPaths::planned(&model);
-        let host = host_network::planned(&model, &mut paths);
+        let host = host_network::planned_with_networks(&model, &mut paths);
         Ok(Self { model, paths, host, active_ports, now: Nanos::SECOND, live: None })
     }
 
