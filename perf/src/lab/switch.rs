@@ -16,6 +16,7 @@ use super::Error;
 use super::host::{Container, Lab};
 use super::process::Identity;
 use crate::cancel::CANCEL_POLL_INTERVAL;
+use crate::cancel::Cancel;
 
 /// The startup timeout, which allows for hundreds of ports.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -110,6 +111,20 @@ impl Switch {
         self.check()?;
         self.signal(Signal::HUP);
         Ok(())
+    }
+
+    /// Like [`Switch::reload`], and waits until the log has the result.
+    pub fn reload_and_wait(&mut self) -> Result<(), Error> {
+        let results = |log: &Path| {
+            let text = String::from_utf8_lossy(&fs::read(log).unwrap_or_default()).into_owned();
+            text.matches(": reloaded ").count() + text.matches("reload failed").count()
+        };
+        let before = results(&self.log);
+        self.reload()?;
+        let mut has_result = || self.check().map(|()| results(&self.log) > before);
+        Cancel::new()
+            .poll("a reload", Duration::from_millis(5), READY_TIMEOUT, &mut has_result)
+            .map(drop)
     }
 
     /// Writes another configuration for [`Switch::reload`].
@@ -218,7 +233,6 @@ fn listen(path: &Path) -> io::Result<UnixDatagram> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cancel::Cancel;
 
     #[test]
     fn startup_failure_is_reported_with_the_log() {

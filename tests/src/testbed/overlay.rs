@@ -177,7 +177,12 @@ impl Testbed<Overlay> {
 
     /// Reloads every heddle with another plan.
     pub fn reload(&mut self, plan: Plan) {
-        self.topology.replan(with_defaults(plan, self.plan().kind)).unwrap();
+        self.topology.set_plan(with_defaults(plan, self.plan().kind));
+        for host in 0..self.plan().hosts.len() {
+            if self.topology.switch(host).is_some() {
+                self.reconfigure(host, |text| text);
+            }
+        }
     }
 
     /// Removes a container, and creates it again on another host.
@@ -199,7 +204,7 @@ impl Testbed<Overlay> {
     /// Like [`Self::configure`], followed by a reload.
     pub fn reconfigure(&mut self, host: usize, edit: impl FnOnce(String) -> String) {
         self.configure(host, edit);
-        self.switch(host).reload().unwrap();
+        self.switch(host).reload_and_wait().unwrap();
     }
 
     /// Waits until the first two hosts have negotiated keys, and installed the SAs of both directions.

@@ -203,17 +203,11 @@ impl Testbed {
         self.create_containers();
         let text = self.configuration();
         self.switch().configure(&text).unwrap();
-        self.switch().reload().unwrap();
+        self.switch().reload_and_wait().unwrap();
         self.wait_until_running();
         for port in previous.ports().filter(|old| !self.plan().ports().any(|port| port == *old)) {
             wait_until(&format!("the device of {port} is removed"), || self.link(port).is_none());
         }
-    }
-
-    /// Like [`Testbed::reload`], and also waits until the plan is in force, which SIGHUP does not tell.
-    pub fn apply(&mut self, plan: Plan) {
-        self.reload(plan);
-        self.run("reload");
     }
 
     /// Waits until the device of every container is up and has a carrier.

@@ -41,7 +41,7 @@ fn tcp_does_not_exceed_a_limit_and_follows_a_change() {
         };
         check(&bed, [100, 50]);
         if kind == Kind::Tap {
-            bed.apply(plan(kind, [20, 200]));
+            bed.reload(plan(kind, [20, 200]));
             check(&bed, [20, 200]);
         }
     }
@@ -52,8 +52,8 @@ fn a_limit_that_is_raised_or_removed_no_longer_applies() {
     let slow_plan = || plan(Kind::Tap, [1, 1]);
     let mut bed = Testbed::start(slow_plan());
     for fast_plan in [plan(Kind::Tap, [200, 200]), Plan::pair("")] {
-        bed.apply(slow_plan());
-        bed.apply(fast_plan);
+        bed.reload(slow_plan());
+        bed.reload(fast_plan);
         for direction in [Direction::ClientSends, Direction::ServerSends] {
             // The old limit would need a minute.
             let elapsed = timed_transfer(&bed.pair("a", "b", Family::V4), direction, 60);

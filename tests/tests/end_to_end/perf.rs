@@ -104,19 +104,25 @@ fn compare_writes_a_report_with_all_available_baselines() {
     let packets =
         ["Linux bridge", "Open vSwitch, afxdp", "Open vSwitch, system", "bare forwarder", HEDDLE];
     assert_eq!(subjects("small packets"), packets, "{report}");
-    let hosts =
-        [HEDDLE, "heddle, TAP ports", "heddle, encrypted", "heddle, offload off", "kernel VXLAN"];
-    assert_eq!(subjects("across hosts"), hosts, "{report}");
+    let hosts = [
+        HEDDLE,
+        "heddle, TAP ports",
+        "heddle, encrypted",
+        "heddle, offload off",
+        "kernel VXLAN",
+        "kernel VXLAN, Docker's rules",
+    ];
+    let has_netfilter = fs::exists("/proc/sys/net/bridge").unwrap();
+    assert_eq!(subjects("across hosts"), hosts[..5 + usize::from(has_netfilter)], "{report}");
     // wireguard-go is listed only if it is installed.
     for table in ["encrypted overlay", "encrypted, with the wire's offloads"] {
         assert!(subjects(table).starts_with(&[HEDDLE, "kernel VXLAN"]), "{report}");
     }
     assert!(subjects("to the LAN").contains(&HEDDLE), "{report}");
     assert!(subjects("virtual IP").contains(&"nftables DNAT"), "{report}");
-    for table in ["published port", "to the outside"] {
-        let expected_subjects = ["Linux bridge, nftables", HEDDLE, "heddle, TAP ports"];
-        assert_eq!(subjects(table), expected_subjects, "{report}");
-    }
+    let published = ["Linux bridge, nftables", HEDDLE, "heddle, TAP ports", "heddle, source route"];
+    assert_eq!(subjects("published port"), published, "{report}");
+    assert_eq!(subjects("to the outside"), published[..3], "{report}");
     assert!(report.figures.iter().all(|figure| !figure.values.is_empty()));
     let page = fs::read_to_string(directory.path().join("report.html")).unwrap();
     assert!(page.contains("bare forwarder") && page.contains("<svg"));

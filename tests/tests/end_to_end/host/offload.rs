@@ -83,7 +83,7 @@ fn explain_says_whether_a_flow_is_offloaded() {
     let explain = |setup: &HostSetup, protocol, to| setup.bed.run(&["explain", protocol, "a", to]);
     assert!(explain(&setup, "tcp", "b:80").contains("offload  yes"));
     assert!(explain(&setup, "icmp", "b").contains("offload  no: it is not a whole"));
-    setup.bed.apply(plan("limits = { egress = { rate = \"100Mbps\" } }"));
+    setup.bed.reload(plan("limits = { egress = { rate = \"100Mbps\" } }"));
     assert!(explain(&setup, "tcp", "b:80").contains("offload  no: b is rate-limited"));
 }
 
@@ -127,7 +127,7 @@ fn an_offloaded_flow_is_neither_lost_nor_reordered_by_restarts() {
 fn a_new_acl_is_in_force_when_it_is_acknowledged() {
     let mut setup = start(plan(""));
     let mut streams = offloaded_streams(&setup);
-    setup.bed.apply(plan("acl = [\"deny any\"]"));
+    setup.bed.reload(plan("acl = [\"deny any\"]"));
     for (stream, path) in streams.iter_mut().zip(paths()) {
         if OUTSIDE.iter().any(|outside| outside.to_string() == path.1) {
             echo::round_trip(stream);
@@ -192,11 +192,11 @@ fn a_rate_limited_or_mirrored_port_is_not_offloaded() {
     for settings in ["limits = { egress = { rate = \"100Mbps\" } }", "mirror_to = { port = \"a\" }"]
     {
         let mut streams = offloaded_streams(&setup);
-        setup.bed.apply(plan(settings));
+        setup.bed.reload(plan(settings));
         streams.iter_mut().for_each(echo::round_trip);
         let report = setup.bed.show("flows");
         assert!(!report.to_string().contains("\"b\""), "{settings}: {report}");
-        setup.bed.apply(plan(""));
+        setup.bed.reload(plan(""));
     }
 }
 
