@@ -72,7 +72,8 @@ impl Nodes {
     pub(super) fn start(settings: Settings) -> Self {
         let bed = Testbed::empty();
         let outside = bed.add_namespace("outside");
-        outside.sh("sysctl -qw net.ipv4.ip_forward=0 && ip link add lan up type bridge
+        // Without an address of its own, a bridge takes that of a port, which changes when a node reboots.
+        outside.sh("sysctl -qw net.ipv4.ip_forward=0 && ip link add lan up address 02:00:00:00:00:01 type bridge
             ip address add 192.0.2.1/24 dev lan && ip address add 2001:db8::1/64 dev lan nodad");
         stdout_of(Command::new("sh").args(["-c", CREATE_CERTIFICATE]).current_dir(bed.directory()));
         let cgroup = Cgroup(format!("heddle-{}", read("/proc/sys/kernel/random/uuid").trim()));
