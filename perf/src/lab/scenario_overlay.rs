@@ -11,6 +11,7 @@ use super::overlay::{DEVICE, Family, HostKind, Plan, Topology};
 use super::report::{Report, Row};
 use super::traffic::listen::Listener;
 use super::traffic::multicast::{self, GroupMember};
+use super::traffic::{Pair, ping};
 use super::tunnelled::Tunnelled;
 use super::underlay::Underlay;
 use super::{Error, Options, RunningScenario, query};
@@ -27,6 +28,8 @@ const DATAGRAMS: u16 = 67;
 
 /// The length of the IP and ICMP headers of an echo request, for IPv4 and IPv6.
 const ECHO_HEADERS: [u32; 2] = [20 + 8, 40 + 8];
+
+const FIRST_REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Builds the scenario and runs its checks.
 ///
@@ -75,6 +78,10 @@ impl Overlay<'_> {
         let mut topology =
             self.start(&format!("{name}-mixed"), family, [HostKind::Heddle, HostKind::Kernel])?;
         let label = format!("with kernel VXLAN over {name}");
+        // The kernel activates an IPv6 address in a work queue, and a lost solicitation is repeated after a second.
+        for Pair { client, address, .. } in Family::BOTH.map(|inner| topology.pair(0, 1, inner)) {
+            ping::until_answered(client, address, FIRST_REPLY_TIMEOUT, self.lab.cancel())?;
+        }
         self.full_size_pings(&label, &mut topology, None)?;
         self.tcp_integrity(&label, &mut topology, &[3])?;
         Ok(topology)
