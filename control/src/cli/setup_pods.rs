@@ -68,8 +68,7 @@ impl PodNetwork {
         link_binary(plugin).map_err(|error| Failure::of_file(plugin, error))?;
         let source = cni::source_path(Path::new(CONFIG));
         if !source.exists() {
-            // containerd 1.6 knows no later version. heddle's own port mappings are services, and with
-            // those it keeps gateway ports that kube-proxy's masquerading picks too.
+            // containerd 1.6 knows no later version. `portmap`'s rules work with those of kube-proxy, as with flannel.
             let list = json!({
                 "cniVersion": "1.0.0",
                 "name": NETWORK,
