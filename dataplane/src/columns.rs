@@ -76,22 +76,11 @@ pub fn write_compact<const N: usize>(
 mod tests {
     use super::*;
 
-    struct Sample;
-
-    impl fmt::Display for Sample {
-        fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            let row = |cells: [&str; 3]| cells.map(str::to_owned);
-            write_compact(
-                f,
-                ["name", "nothing", "µs"],
-                [row(["a", "", "67"]), row(["longer", "", "5"])],
-            )
-        }
-    }
-
     #[test]
     fn columns_are_aligned_and_empty_ones_omitted() {
-        assert_eq!(Sample.to_string(), "name    µs\na       67\nlonger  5\n");
+        let rows = || [["a", "", "67"], ["longer", "", "5"]].map(|row| row.map(str::to_owned));
+        let table = fmt::from_fn(|f| write_compact(f, ["name", "nothing", "µs"], rows()));
+        assert_eq!(table.to_string(), "name    µs\na       67\nlonger  5\n");
     }
 
     #[test]

@@ -48,6 +48,8 @@ pub mod socket_activation;
 pub mod sync;
 #[cfg(test)]
 mod test_netns;
+#[cfg(test)]
+mod test_packets;
 pub mod time;
 pub mod worker;
 

@@ -24,17 +24,15 @@ fn key((backend, cipher): (Backend, Cipher)) -> Key {
     Key::by(backend, cipher, &[7; 32][..cipher.key_length()], [1, 2, 3, 4]).unwrap()
 }
 
-#[cfg(target_arch = "x86_64")]
-fn has_vaes() -> bool {
-    is_x86_feature_detected!("avx2") && is_x86_feature_detected!("vaes")
-}
-
 /// heddle's own code must pass the self-test wherever the processor supports it.
 #[test]
 fn every_back_end_is_usable() {
     assert!(BACKENDS.contains(&Backend::AwsLc));
     #[cfg(target_arch = "x86_64")]
-    assert_eq!(BACKENDS.contains(&Backend::Vaes), has_vaes());
+    assert_eq!(
+        BACKENDS.contains(&Backend::Vaes),
+        is_x86_feature_detected!("avx2") && is_x86_feature_detected!("vaes")
+    );
 }
 
 #[test]
@@ -78,21 +76,7 @@ fn check_vector(cipher: Cipher, test: &Test) {
 
 proptest! {
     #[test]
-    fn encrypted_text_decrypts_to_the_original(
-        case in select(all_cases()),
-        iv: [u8; 8],
-        aad in vec(any::<u8>(), 0..20),
-        text in vec(any::<u8>(), 0..2000),
-    ) {
-        let key = key(case);
-        let mut ciphertext = text.clone();
-        let icv = key.seal(iv, &aad, &mut ciphertext);
-        prop_assert_eq!(key.open(iv, &aad, &mut ciphertext, &icv), Ok(()));
-        prop_assert_eq!(ciphertext, text);
-    }
-
-    #[test]
-    fn back_ends_decrypt_each_others_ciphertext(
+    fn back_ends_decrypt_their_own_and_each_others_ciphertext(
         cipher in select(Cipher::ALL.to_vec()),
         secret: [u8; 32],
         salt: [u8; 4],
@@ -102,7 +86,7 @@ proptest! {
     ) {
         let expand = |&backend| Key::by(backend, cipher, &secret[..cipher.key_length()], salt).unwrap();
         let keys: Vec<Key> = BACKENDS.iter().map(expand).collect();
-        for (sealer, opener) in keys.iter().zip(keys.iter().cycle().skip(1)) {
+        for (sealer, opener) in keys.iter().flat_map(|sealer| keys.iter().map(move |opener| (sealer, opener))) {
             let mut ciphertext = text.clone();
             let icv = sealer.seal(iv, &aad, &mut ciphertext);
             prop_assert_eq!(opener.open(iv, &aad, &mut ciphertext, &icv), Ok(()));

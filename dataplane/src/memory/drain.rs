@@ -59,13 +59,13 @@ impl<'b> Drain<'b> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Arena, Geometry, Size};
     use super::*;
     use crate::ids::PortId;
+    use crate::memory::Size;
 
     #[test]
     fn a_batch_is_emptied_in_order() {
-        let mut pool = Arena::create(Geometry { owners: 1, small: 8, runs: 1 }).unwrap().remove(0);
+        let mut pool = crate::test_packets::pool(8, 1);
         let packet = |port| Packet::new(pool.take(Size::Small).unwrap(), PortId(port));
         let (mut batch, mut moved) = ((1..8).map(packet).collect(), Vec::new());
         let mut drain = Drain::new(&mut batch);

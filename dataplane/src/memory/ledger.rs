@@ -399,17 +399,12 @@ mod tests {
         in_use.bytes_mut()[0] = 67;
 
         let dup_fd = |file: BorrowedFd<'_>| file.try_clone_to_owned().unwrap();
-        let arena = dup_fd(old_pools[0].arena().memfd());
-        assert!(matches!(
-            Arena::take_over(
-                dup_fd(old_pools[0].arena().memfd()),
-                Geometry { small: 5000, ..GEOMETRY }
-            ),
-            Err(crate::memory::ArenaError::Short { .. })
-        ));
-        let mut pools = Arena::take_over(arena, GEOMETRY).unwrap();
-        let ledger2 = Arc::clone(pools[0].arena());
-        let ledger2 = Ledger::take_over(ledger2, dup_fd(ledger.file().unwrap())).unwrap();
+        let map_arena = |geometry| Arena::take_over(dup_fd(ledger.arena().memfd()), geometry);
+        let too_large = map_arena(Geometry { small: 5000, ..GEOMETRY });
+        assert!(matches!(too_large, Err(crate::memory::ArenaError::Short { .. })));
+        let mut pools = map_arena(GEOMETRY).unwrap();
+        let (arena, file) = (Arc::clone(pools[0].arena()), dup_fd(ledger.file().unwrap()));
+        let ledger2 = Ledger::take_over(arena, file).unwrap();
         pools.iter_mut().for_each(|pool| pool.take_over(&ledger2, Reclaim::Free));
         assert_eq!(free_slots(&mut pools), 0, "nothing is free yet");
         old_pools.iter_mut().for_each(|pool| pool.leave(&ledger));
@@ -431,9 +426,8 @@ mod tests {
         let _ = in_use;
         pools.iter_mut().for_each(|pool| pool.take_over(&ledger2, Reclaim::All));
         assert_eq!(free_slots(&mut pools), SLOTS - 1);
-        let has_marker = std::iter::from_fn(|| pools[1].take(Size::Run))
-            .any(|has_marker| has_marker.bytes()[0] == 67);
-        assert!(has_marker, "the same memory");
+        let mut runs = std::iter::from_fn(|| pools[1].take(Size::Run));
+        assert!(runs.any(|frame| frame.bytes()[0] == 67), "the same memory");
     }
 
     proptest! {

@@ -284,19 +284,17 @@ const _: () = assert!(HEADROOM + COLOURS * CACHE_LINE + TAILROOM + 2048 < SMALL_
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Arena, Geometry, Size};
     use super::*;
 
-    fn packet() -> (super::super::Pool, Packet) {
-        let geometry = Geometry { owners: 1, small: 8, runs: 1 };
-        let mut pool = Arena::create(geometry).unwrap().remove(0);
-        let packet = Packet::new(pool.take(Size::Small).unwrap(), PortId(3));
+    fn packet(bytes: &[u8]) -> (Pool, Packet) {
+        let mut pool = crate::test_packets::pool(8, 1);
+        let packet = Packet::holding(&mut pool, PortId(3), bytes).unwrap();
         (pool, packet)
     }
 
     #[test]
     fn length_stays_inside_the_slot() {
-        let (mut pool, mut packet) = packet();
+        let (mut pool, mut packet) = packet(b"");
         assert!(packet.set_len(packet.capacity()));
         assert!(!packet.set_len(packet.capacity() + 1));
         assert_eq!(packet.len(), packet.capacity());
@@ -306,9 +304,7 @@ mod tests {
 
     #[test]
     fn headers_are_pushed_and_pulled() {
-        let (mut pool, mut packet) = packet();
-        assert!(packet.set_len(4));
-        packet.data_mut().copy_from_slice(b"body");
+        let (mut pool, mut packet) = packet(b"body");
         packet.push_front(3).unwrap();
         packet.data_mut()[..3].copy_from_slice(b"the");
         assert_eq!(packet.data(), b"thebody");
@@ -322,9 +318,7 @@ mod tests {
 
     #[test]
     fn duplicate_is_independent_of_the_original() {
-        let (mut pool, mut packet) = packet();
-        assert!(packet.set_len(5));
-        packet.data_mut().copy_from_slice(b"hello");
+        let (mut pool, mut packet) = packet(b"hello");
         packet.layers.l3 = 14;
         let copy = pool.duplicate(&packet).unwrap();
         packet.data_mut()[0] = b'j';

@@ -88,13 +88,13 @@ mod tests {
 
     use super::*;
     use crate::ids::PortId;
-    use crate::memory::{Arena, Geometry, Kind};
+    use crate::memory::Kind;
     use crate::offload::Gso;
+    use crate::test_packets::{partial, pool};
 
     /// Runs `test` on a packet with these bytes.
     fn with_packet<R>(frame: &[u8], test: impl FnOnce(&mut Packet) -> R) -> R {
-        let geometry = Geometry { owners: 1, small: 1, runs: 1 };
-        let mut pool = Arena::create(geometry).unwrap().remove(0);
+        let mut pool = pool(1, 1);
         let mut packet = Packet::holding(&mut pool, PortId(3), frame).unwrap();
         let result = test(&mut packet);
         pool.give(packet.into_frame());
@@ -106,10 +106,6 @@ mod tests {
         let builder = PacketBuilder::ethernet2([2; 6], [4; 6]).ipv4([1; 4], [2; 4], 9).udp(67, 257);
         builder.write(&mut frame, b"odd").unwrap();
         frame
-    }
-
-    fn partial(csum_start: u16) -> Offload {
-        Offload { checksum: Checksum::Partial, csum_start, csum_offset: 6, ..Offload::PLAIN }
     }
 
     #[test]
@@ -144,18 +140,18 @@ mod tests {
             });
         };
         assert_fails(&udp()[..13], Offload::PLAIN, |packet, tag| push(packet, tag).is_some());
-        assert_fails(&udp(), partial(u16::MAX - 3), |packet, tag| push(packet, tag).is_some());
+        assert_fails(&udp(), partial(u16::MAX - 3, 6), |packet, tag| push(packet, tag).is_some());
         for (frame, offload) in [
             (udp(), Offload::PLAIN),
             (truncated, Offload::PLAIN),
-            (tagged.clone(), partial(17)),
+            (tagged.clone(), partial(17, 6)),
             (tagged[..13].to_vec(), Offload::PLAIN),
             (Vec::new(), Offload::PLAIN),
         ] {
             assert_fails(&frame, offload, |packet, _| pull(packet).is_some());
         }
         with_packet(&tagged, |packet| {
-            packet.offload = partial(18);
+            packet.offload = partial(18, 6);
             assert_eq!((pull(packet), packet.offload.csum_start), (Some(tag), 14));
         });
     }
@@ -189,12 +185,11 @@ mod tests {
             prop::sample::select(vec![Checksum::Unverified, Checksum::Verified, Checksum::Partial]);
         let gso = prop::sample::select(vec![Gso::None, Gso::Tcp4, Gso::Tcp6, Gso::Udp]);
         (checksum, gso, any::<u16>(), 14..u16::MAX - 4, any::<u16>()).prop_map(
-            |(checksum, gso, gso_size, csum_start, csum_offset)| Offload {
+            |(checksum, gso, gso_size, start, offset)| Offload {
                 checksum,
                 gso,
                 gso_size,
-                csum_start,
-                csum_offset,
+                ..partial(start, offset)
             },
         )
     }

@@ -171,12 +171,11 @@ impl Port for Bundle {
 mod tests {
     use super::*;
     use crate::ids::PortId;
-    use crate::memory::{Arena, Geometry};
     use crate::port::memory::Memory;
 
     #[test]
     fn queues_are_polled_round_robin_and_the_first_transmits() {
-        let mut pool = Arena::create(Geometry { owners: 1, small: 67, runs: 1 }).unwrap().remove(0);
+        let mut pool = crate::test_packets::pool(67, 1);
         let pairs = (0..3).map(|_| Memory::pair(PortId(0), 16, Capabilities::default()));
         let (queues, mut ends): (Vec<Box<dyn Port>>, Vec<_>) =
             pairs.map(|(queue, end)| (Box::new(queue) as _, end)).unzip();

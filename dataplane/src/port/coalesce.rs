@@ -168,7 +168,6 @@ fn with_header(packet: &mut Packet) -> Result<&[u8], Errno> {
 mod tests {
     use super::*;
     use crate::ids::PortId;
-    use crate::memory::{Arena, Geometry};
 
     const PACKETS: u8 = 67;
 
@@ -176,8 +175,7 @@ mod tests {
     /// freed.
     #[test]
     fn each_packet_is_sent_or_counted_as_dropped_once() {
-        let geometry = Geometry { owners: 1, small: 67, runs: 1 };
-        let mut pool = Arena::create(geometry).unwrap().remove(0);
+        let mut pool = crate::test_packets::pool(67, 1);
         let packet = |mark| Packet::holding(&mut pool, PortId(3), &[mark; 60]).unwrap();
         let mut packets: Vec<Packet> = (0..PACKETS).map(packet).collect();
         let (mut sent, mut calls) = (Vec::new(), 0);

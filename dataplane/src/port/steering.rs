@@ -29,14 +29,3 @@ pub(super) fn load(layer: Layer) -> Result<OwnedFd, Errno> {
     let name = if layer == Layer::Ethernet { "heddle_steer" } else { "heddle_fanout" };
     Object::open(OBJECT, None)?.load(name, &[]).map_err(|error| error.source)
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn steering_programs_pass_the_verifier() {
-        load(Layer::Ethernet).unwrap();
-        load(Layer::Network).unwrap();
-    }
-}

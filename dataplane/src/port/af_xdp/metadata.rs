@@ -34,20 +34,14 @@ pub(super) fn request(packet: &mut Packet, first_len: usize) -> bool {
 mod tests {
     use super::*;
     use crate::ids::PortId;
-    use crate::memory::{Arena, Geometry};
-    use crate::offload::Offload;
+    use crate::test_packets::{partial, pool};
 
     #[test]
     fn checksum_request_is_written_into_the_headroom() {
-        let mut pool = Arena::create(Geometry { owners: 1, small: 1, runs: 1 }).unwrap().remove(0);
+        let mut pool = pool(1, 1);
         let mut packet = Packet::holding(&mut pool, PortId(0), &[7; 67]).unwrap();
         assert!(!request(&mut packet, 67), "the checksum is not partial");
-        packet.offload = Offload {
-            checksum: Checksum::Partial,
-            csum_start: 34,
-            csum_offset: 16,
-            ..Offload::PLAIN
-        };
+        packet.offload = partial(34, 16);
         assert!(!request(&mut packet, 51) && request(&mut packet, 52));
         let bytes = packet.data_behind(METADATA_LEN).unwrap();
         let expected = [2u64.to_ne_bytes(), [34, 0, 16, 0, 0, 0, 0, 0], [0; 8]].concat();

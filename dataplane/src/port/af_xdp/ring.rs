@@ -233,13 +233,10 @@ mod heap {
 
         pub(super) fn starting_at(size: usize, index: u32) -> (Producer<Self>, Consumer<Self>) {
             let heap = Self::new(size);
-            heap.0.0.store(index, Ordering::Relaxed);
-            heap.0.1.store(index, Ordering::Relaxed);
-            let mut producer = Producer::new(heap.clone());
-            (producer.next, producer.limit) = (index, index);
-            let mut consumer = Consumer::new(heap);
-            (consumer.next, consumer.limit) = (index, index);
-            (producer, consumer)
+            heap.ring().producer.store(index, Ordering::Relaxed);
+            heap.ring().consumer.store(index, Ordering::Relaxed);
+            let producer = Producer { backing: heap.clone(), next: index, limit: index };
+            (producer, Consumer { backing: heap, next: index, limit: index })
         }
     }
 
@@ -292,18 +289,13 @@ mod tests {
         fn producer_and_consumer_resume_from_the_shared_indices(
             (written, read, extra) in (0u64..=64, 0u64..=64, 0u64..=64), start in any::<u32>(),
         ) {
-            let heap = Heap::starting_at(64, start);
-            let (mut producer, mut consumer) = heap;
+            let (mut producer, mut consumer) = Heap::starting_at(64, start);
             let read = read.min(written);
-            (0..written).for_each(|n| {
-                assert!(producer.free(1) > 0);
-                producer.push(|slot| slot.store(n, Ordering::Relaxed));
-            });
+            prop_assert!(producer.free(64) == 64);
+            (0..written).for_each(|n| producer.push(|slot| slot.store(n, Ordering::Relaxed)));
             producer.publish();
-            (0..read).for_each(|_| {
-                assert!(consumer.ready(1) > 0);
-                consumer.pop(|_| ());
-            });
+            prop_assert!(u64::from(consumer.ready(64)) == written);
+            (0..read).for_each(|_| consumer.pop(|_| ()));
             consumer.release();
             let mut sides = (Producer::new(producer.backing), Consumer::new(consumer.backing));
             sides.0.resync();

@@ -1,11 +1,9 @@
 //! Tests of traffic shaping.
 
 use super::*;
-use crate::counters::PortCounters;
 use crate::ids::PortId;
-use crate::memory::{Arena, Geometry};
-use crate::offload::{Checksum, Gso, Offload};
 use crate::port::memory::{FarEnd, Memory};
+use crate::test_packets::{gso_packet, pool};
 
 /// 1 kB per millisecond, with a burst of 2 kB.
 const RATES: Rates = Rates {
@@ -22,20 +20,34 @@ struct Fixture {
 
 impl Fixture {
     fn new(set_limits: impl Fn(&Limits)) -> Self {
-        let pool = Arena::create(Geometry { owners: 1, small: 2048, runs: 2 }).unwrap().remove(0);
         let (port, far) = Memory::pair(PortId(3), 2048, Capabilities::default());
         let limits = Arc::new(Limits::default());
         set_limits(&limits);
         // An origin in the past, so that a full burst is available.
         let origin = Instant::now().checked_sub(Duration::from_secs(1)).unwrap();
         let port = Limited::new(Box::new(port), limits, Timer::new().unwrap(), origin);
-        Self { pool, port, far, counters: PortCounters::default() }
+        Self { pool: pool(2048, 2), port, far, counters: PortCounters::default() }
     }
 
     fn packet(&mut self, number: u16) -> Packet {
         let mut bytes = [0; 1_000];
         bytes[..2].copy_from_slice(&number.to_be_bytes());
         Packet::holding(&mut self.pool, PortId(3), &bytes).unwrap()
+    }
+
+    /// Queues numbered packets for the port to receive.
+    fn inject(&mut self, numbers: std::ops::Range<u16>) {
+        for number in numbers {
+            let packet = self.packet(number);
+            self.far.tx.push(packet).unwrap();
+        }
+    }
+
+    fn transmit(&mut self, numbers: std::ops::Range<u16>) -> Refused {
+        let mut packets = numbers.map(|number| self.packet(number)).collect();
+        let refused = self.port.transmit(&mut self.pool, &mut packets);
+        assert!(packets.is_empty());
+        refused
     }
 
     fn receive(&mut self, now: Nanos) -> Vec<u16> {
@@ -54,16 +66,11 @@ impl Fixture {
 #[test]
 fn received_packets_above_the_rate_are_delayed_in_order() {
     let mut fixture = Fixture::new(|limits| limits.received.set(RATES));
-    for number in 0..600 {
-        let packet = fixture.packet(number);
-        fixture.far.tx.push(packet).unwrap();
-    }
+    fixture.inject(0..600);
     let start = 5_000_000_000;
-    let mut received = Vec::new();
     // Steps of 257 µs.
-    for step in 0..389 {
-        received.extend(fixture.receive(Nanos(start + step * 257_000)));
-    }
+    let received: Vec<_> =
+        (0..389).flat_map(|step| fixture.receive(Nanos(start + step * 257_000))).collect();
     assert!(received.is_sorted(), "{received:?}");
     let dropped = fixture.counters.drops.of(drops::OVER_LIMIT).read();
     let held = u64::try_from(fixture.port.received.0.len()).unwrap();
@@ -74,9 +81,7 @@ fn received_packets_above_the_rate_are_delayed_in_order() {
 #[test]
 fn delayed_packets_are_counted_when_transmitted() {
     let mut fixture = Fixture::new(|limits| limits.transmitted.set(RATES));
-    let mut packets: Vec<_> = (0..8).map(|number| fixture.packet(number)).collect();
-    let refused = fixture.port.transmit(&mut fixture.pool, &mut packets);
-    assert!(packets.is_empty());
+    let refused = fixture.transmit(0..8);
     let undelayed = fixture.far.rx.slots() as u64;
     assert_eq!((refused.limited, refused.held), (0, 8 - undelayed));
     assert!((2..8).contains(&undelayed), "{undelayed}");
@@ -93,14 +98,10 @@ fn delayed_packets_are_counted_when_transmitted() {
 fn removing_the_limit_keeps_packet_order() {
     let mut fixture = Fixture::new(|limits| limits.received.set(RATES));
     let now = Nanos(5_000_000_000);
-    for number in 0..9 {
-        let packet = fixture.packet(number);
-        fixture.far.tx.push(packet).unwrap();
-    }
+    fixture.inject(0..9);
     let mut received = fixture.receive(now);
     fixture.port.limits.received.set(Rates::default());
-    let last_packet = fixture.packet(9);
-    fixture.far.tx.push(last_packet).unwrap();
+    fixture.inject(9..10);
     received.extend(fixture.receive(Nanos(now.0 + 1)));
     received.extend(fixture.receive(Nanos(now.0 + 50_000_000)));
     assert_eq!(received, (0..10).collect::<Vec<_>>());
@@ -108,40 +109,24 @@ fn removing_the_limit_keeps_packet_order() {
 
 #[test]
 fn gso_packet_is_charged_as_its_segments() {
-    let mut fixture = Fixture::new(|_| ());
-    let payload = 2 * 1_000 + 67;
-    let headers = 14 + 20 + 20;
-    let mut bytes = vec![0; headers + payload];
-    bytes[12..14].copy_from_slice(&[8, 0]);
-    bytes[14] = 0x45;
-    bytes[16..18].copy_from_slice(&u16::try_from(40 + payload).unwrap().to_be_bytes());
-    bytes[23] = 6;
-    bytes[14 + 20 + 12] = 0x50;
-    let mut packet = Packet::holding(&mut fixture.pool, PortId(3), &bytes).unwrap();
-    assert_eq!(wire_size(&packet), ((headers + payload) as u64, 1));
-    packet.offload = Offload {
-        checksum: Checksum::Partial,
-        csum_start: 34,
-        csum_offset: 16,
-        gso: Gso::Tcp4,
-        gso_size: 1_000,
-    };
-    assert_eq!(wire_size(&packet), ((3 * headers + payload) as u64, 3));
-    fixture.pool.give(packet.into_frame());
+    let (mut pool, (frame, offload)) = (pool(1, 1), gso_packet(2_067, 1_000));
+    let mut packet = Packet::holding(&mut pool, PortId(3), &frame).unwrap();
+    assert_eq!(wire_size(&packet), (54 + 2_067, 1));
+    packet.offload = offload;
+    assert_eq!(wire_size(&packet), (3 * 54 + 2_067, 3));
+    pool.give(packet.into_frame());
 }
 
 /// A busy worker may keep transmitting on the port before it sees the timer's readiness.
 #[test]
 fn transmit_does_not_rearm_an_expired_timer() {
     let mut fixture = Fixture::new(|limits| limits.transmitted.set(RATES));
-    let mut packets: Vec<_> = (0..67).map(|number| fixture.packet(number)).collect();
-    fixture.port.transmit(&mut fixture.pool, &mut packets);
+    fixture.transmit(0..67);
     while rustix::io::read(&fixture.port.timer.0, &mut [0; 8]).is_err() {
         assert!(fixture.port.origin.elapsed() < Duration::from_secs(15), "the timer is not set");
     }
     let deadline = fixture.port.deadline;
-    packets.push(fixture.packet(67));
-    fixture.port.transmit(&mut fixture.pool, &mut packets);
+    fixture.transmit(67..68);
     assert_eq!(fixture.port.deadline, deadline);
 }
 
@@ -150,8 +135,7 @@ fn packets_dropped_by_a_full_queue_consume_no_rate() {
     // All packets would take 19 ms; those that fit the queue take 5.12 ms.
     let bytes = Rate { per_second: 100_000_000, burst: 0 };
     let mut fixture = Fixture::new(|limits| limits.transmitted.set(Rates { bytes, ..RATES }));
-    let mut packets: Vec<_> = (0..1_900).map(|number| fixture.packet(number)).collect();
-    let refused = fixture.port.transmit(&mut fixture.pool, &mut packets);
+    let refused = fixture.transmit(0..1_900);
     assert_eq!((refused.held, refused.limited), (512, 1_900 - 513));
     let now = Nanos::from(fixture.port.origin.elapsed());
     let departure = fixture.port.limits.transmitted.reserve((1_000, 1), now).unwrap();

@@ -130,30 +130,7 @@ fn to_io_error(error: PcapError) -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::memory::{Arena, Geometry};
-
-    /// A writer that fails after `room` bytes.
-    struct LimitedWriter {
-        room: usize,
-    }
-
-    impl Write for LimitedWriter {
-        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            if bytes.len() > self.room {
-                return Err(io::ErrorKind::StorageFull.into());
-            }
-            self.room -= bytes.len();
-            Ok(bytes.len())
-        }
-
-        fn flush(&mut self) -> io::Result<()> {
-            Ok(())
-        }
-    }
-
-    fn pool() -> Pool {
-        Arena::create(Geometry { owners: 1, small: 8, runs: 2 }).unwrap().remove(0)
-    }
+    use crate::test_packets::pool;
 
     fn packets(pool: &mut Pool, lengths: &[usize]) -> Vec<Packet> {
         let bytes = vec![7; 66_000];
@@ -163,7 +140,8 @@ mod tests {
 
     #[test]
     fn written_records_are_read_back_with_their_time_stamps() {
-        let (mut pool, clock, mut file) = (pool(), Arc::new(ReplayClock::default()), Vec::new());
+        let (mut pool, clock, mut file) =
+            (pool(8, 2), Arc::new(ReplayClock::default()), Vec::new());
         let mut port = Capture::new(PortId(3), &mut file, Arc::clone(&clock)).unwrap();
         for (time, len) in [(67, 1), (1_000_000_257, 66_000)] {
             clock.set(Nanos(time));
@@ -183,16 +161,16 @@ mod tests {
 
     #[test]
     fn write_error_is_reported_with_its_port() {
-        let (mut pool, clock) = (pool(), Arc::new(ReplayClock::default()));
-        assert!(Capture::new(PortId(3), LimitedWriter { room: 3 }, Arc::clone(&clock)).is_err());
-        let writer = LimitedWriter { room: 24 + 16 + 67 };
-        let mut port = Capture::new(PortId(3), writer, Arc::clone(&clock)).unwrap();
+        let (mut pool, clock) = (pool(8, 2), Arc::new(ReplayClock::default()));
+        // Room for the file's header and one record.
+        let mut file = [0; 24 + 16 + 67];
+        assert!(Capture::new(PortId(3), &mut file[..3], Arc::clone(&clock)).is_err());
+        let mut port = Capture::new(PortId(3), &mut file[..], Arc::clone(&clock)).unwrap();
         let mut batch = packets(&mut pool, &[67, 67]);
         let refused = port.transmit(&mut pool, &mut batch);
         assert_eq!(refused, Refused { failed: 1, bytes: 67, ..Refused::default() });
-        assert!(
-            matches!(clock.failure(), Some((PortId(3), error)) if error.kind() == io::ErrorKind::StorageFull)
-        );
+        let (port, error) = clock.failure().unwrap();
+        assert_eq!((port, error.kind()), (PortId(3), io::ErrorKind::WriteZero));
         assert_eq!(pool.free(), (8, 2));
     }
 }

@@ -321,25 +321,22 @@ fn allocate(pool: &mut Pool, port: PortId, size: Size, len: usize) -> Option<Pac
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::memory::{Arena, Geometry};
+    use crate::test_packets::pool;
 
     /// Messages from `(length, segment size)` pairs.
     fn messages(sizes: &[(usize, usize)]) -> Vec<Received> {
-        sizes
-            .iter()
-            .map(|&(len, segment)| Received { len, segment, ..Received::default() })
-            .collect()
+        let message = |&(len, segment)| Received { len, segment, ..Received::default() };
+        sizes.iter().map(message).collect()
     }
 
     #[test]
     fn every_slot_fits_its_size_class_capacity() {
-        let geometry = Geometry { owners: 1, small: 67, runs: 1 };
-        let mut pool = Arena::create(geometry).unwrap().remove(0);
-        let slots =
-            [(Size::Small, SMALL_CAPACITY); 67].into_iter().chain([(Size::Run, MAX_MESSAGE_LEN)]);
-        let slots: Vec<_> =
-            slots.map(|(size, len)| allocate(&mut pool, PortId(3), size, len).unwrap()).collect();
-        assert!(slots.iter().all(|slot| [SMALL_CAPACITY, MAX_MESSAGE_LEN].contains(&slot.len())));
+        let (mut pool, small_slots) = (pool(67, 1), [(Size::Small, SMALL_CAPACITY); 67]);
+        let allocate_exactly = |(size, len)| {
+            allocate(&mut pool, PortId(3), size, len).filter(|slot| slot.len() == len).unwrap()
+        };
+        let sizes = small_slots.into_iter().chain([(Size::Run, MAX_MESSAGE_LEN)]);
+        let slots: Vec<_> = sizes.map(allocate_exactly).collect();
         slots.into_iter().for_each(|slot| pool.give(slot.into_frame()));
     }
 
@@ -365,9 +362,7 @@ mod tests {
 
     #[test]
     fn truncated_message_is_dropped_without_affecting_the_next() {
-        let geometry = Geometry { owners: 1, small: 8, runs: 8 };
-        let mut pool = Arena::create(geometry).unwrap().remove(0);
-        let mut buffers = ReceiveBuffers::new(PortId(3));
+        let (mut pool, mut buffers) = (pool(8, 8), ReceiveBuffers::new(PortId(3)));
         assert_eq!(buffers.reserve(2, &mut pool), Ok(2));
         buffers.arrived[0] =
             Received { len: 6000, segment: 1000, truncated: true, ..Received::default() };

@@ -5,75 +5,76 @@ mod frames;
 mod lifetime;
 mod xdp_gro;
 
-use std::time::{Duration, Instant};
-
-use netdev::netlink::Netlink;
-use netdev::netns::Netns;
+use zerocopy::IntoBytes;
 
 use super::Queue;
-use super::socket::{self, Options, Socket};
+use super::socket::{self, Options};
 use crate::counters::PortCounters;
-use crate::ids::PortId;
-use crate::memory::{Arena, Geometry, Packet, Pool};
+use crate::ids::{MacAddr, PortId};
+use crate::memory::{Packet, Pool};
 use crate::offload::Offload;
-use crate::port::{Port, ReceiveStatus};
-use crate::test_netns::Guard;
+use crate::port::{Port, ReceiveStatus, Refused};
+use crate::test_netns::Namespace;
+use crate::test_packets::{gso_packet, pool};
 use crate::time::Nanos;
 use crate::wire::vnet::Header;
 
-const TIMEOUT: Duration = Duration::from_secs(20);
+const UNICAST_MAC: MacAddr = MacAddr([0x02, 0x42, 0x0a, 0, 9, 0x41]);
 
-/// A veth pair: `near` is in the switch's namespace, and `far` in a container's.
+/// A veth pair with packet sockets: `near` is in the switch's namespace, and `far` in a container's.
 struct Veth {
-    switch: Guard,
-    container: Guard,
+    switch: Namespace,
+    container: Namespace,
     near: u32,
     far: u32,
+    queues: Vec<Queue>,
+    far_queue: Queue,
+    receiver: Receiver,
 }
 
 impl Veth {
-    /// A pair that is up, with IPv6 disabled so that the kernels send nothing.
-    fn quiet() -> Self {
-        let (switch, container) = (Guard::new(), Guard::new());
-        let near = switch.netns.run(|| add_veth("near", "far", &container.netns)).unwrap();
-        let far = container.netns.run(|| index_of("far")).unwrap();
-        let veth = Self { switch, container, near, far };
-        for (guard, name, index) in veth.ends() {
-            let bring_up = || {
-                let path = format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6");
-                std::fs::write(path, "1").unwrap();
-                Netlink::open().unwrap().set_up(index).unwrap();
-            };
-            guard.netns.run(bring_up).unwrap();
+    fn new() -> Self {
+        Self::with(Options::default())
+    }
+
+    /// `options` are those of the near end. IPv6 is disabled, so that the kernels send nothing.
+    fn with(options: Options) -> Self {
+        let (switch, container) = (Namespace::new(), Namespace::new());
+        let [near, far] = switch.add_veth("near", &container);
+        for (namespace, name, index) in [(&switch, "near", near), (&container, "eth0", far)] {
+            let path = format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6");
+            namespace.run(|| std::fs::write(path, "1")).unwrap();
+            namespace.netlink().set_up(index).unwrap();
         }
+        let queues = open_queues(&switch, near, options);
+        let far_queue = open_queues(&container, far, Options::default()).remove(0);
+        let receiver =
+            Receiver { pool: pool(4096, 67), counters: PortCounters::default(), batch: Vec::new() };
+        let veth = Self { switch, container, near, far, queues, far_queue, receiver };
         veth.wait_until_running();
         veth
     }
 
-    fn ends(&self) -> [(&Guard, &'static str, u32); 2] {
-        [(&self.switch, "near", self.near), (&self.container, "far", self.far)]
-    }
-
     fn wait_until_running(&self) {
-        for (guard, _, index) in self.ends() {
-            until(|| guard.netns.run(|| is_running(index)).unwrap());
-        }
+        self.switch.wait_until_running(self.near);
+        self.container.wait_until_running(self.far);
     }
 
-    /// Opens queues on the switch's end.
-    fn near(&self, options: Options) -> Vec<Queue> {
-        queues(&self.switch.netns, self.near, options)
+    /// Sends a frame from the far end.
+    fn send(&self, frame: &[u8], offload: Offload) {
+        send(&self.far_queue, frame, offload);
     }
 
-    /// A queue on the far end: it sends and receives as a container would.
-    fn far(&self) -> Queue {
-        queues(&self.container.netns, self.far, Options::default()).remove(0)
+    /// Transmits a frame by the near end's first queue.
+    fn transmit(&mut self, frame: &[u8], offload: Offload) -> Refused {
+        let mut packet = Packet::holding(&mut self.receiver.pool, PortId(3), frame).unwrap();
+        packet.offload = offload;
+        self.queues[0].transmit(&mut self.receiver.pool, &mut vec![packet])
     }
 
-    /// A raw socket on the container's end, for injecting frames.
-    fn sender(&self) -> Socket {
-        let open = || socket::open(self.far, &Options::default()).unwrap().remove(0);
-        self.container.netns.run(open).unwrap()
+    /// Receives the frames of all queues of the near end.
+    fn drain(&mut self) -> Vec<(Vec<u8>, Offload)> {
+        self.queues.iter_mut().flat_map(|queue| self.receiver.drain(queue)).collect()
     }
 }
 
@@ -84,25 +85,19 @@ struct Receiver {
 }
 
 impl Receiver {
-    fn new() -> Self {
-        let geometry = Geometry { owners: 1, small: 4096, runs: 67 };
-        let pool = Arena::create(geometry).unwrap().remove(0);
-        Self { pool, counters: PortCounters::default(), batch: Vec::new() }
-    }
-
+    /// Polls a queue until its status is not `More`, as a worker does.
     fn poll(&mut self, queue: &mut Queue) -> ReceiveStatus {
-        queue.receive(&mut self.pool, &mut self.batch, 67, Nanos(0), &self.counters)
+        let receive =
+            || queue.receive(&mut self.pool, &mut self.batch, 67, Nanos(0), &self.counters);
+        std::iter::repeat_with(receive).find(|status| *status != ReceiveStatus::More).unwrap()
     }
 
     fn drain(&mut self, queue: &mut Queue) -> Vec<(Vec<u8>, Offload)> {
-        while self.poll(queue) == ReceiveStatus::More {}
-        let Self { pool, batch, .. } = self;
-        let take = |packet: Packet| {
-            let contents = (packet.data().to_vec(), packet.offload);
-            pool.give(packet.into_frame());
-            contents
-        };
-        batch.drain(..).map(take).collect()
+        self.poll(queue);
+        let frames =
+            self.batch.iter().map(|packet| (packet.data().to_vec(), packet.offload)).collect();
+        self.batch.drain(..).for_each(|packet| self.pool.give(packet.into_frame()));
+        frames
     }
 }
 
@@ -112,36 +107,24 @@ impl Drop for Receiver {
     }
 }
 
-fn send(socket: &Socket, frame: &[u8], offload: Offload) {
-    use zerocopy::IntoBytes;
-    let header = Header::from_offload(offload, frame);
-    let bytes = [header.as_bytes(), frame].concat();
-    assert_eq!(rustix::io::write(socket, &bytes), Ok(bytes.len()));
+/// Writes to a queue's socket, without the port's transmit path.
+fn send(queue: &Queue, frame: &[u8], offload: Offload) {
+    let bytes = [Header::from_offload(offload, frame).as_bytes(), frame].concat();
+    assert_eq!(rustix::io::write(&queue.socket, &bytes), Ok(bytes.len()));
 }
 
-fn queues(netns: &Netns, index: u32, options: Options) -> Vec<Queue> {
-    let sockets = netns.run(|| socket::open(index, &options).unwrap()).unwrap();
+fn open_queues(namespace: &Namespace, index: u32, options: Options) -> Vec<Queue> {
+    let sockets = namespace.run(|| socket::open(index, &options)).unwrap();
     sockets.into_iter().map(|socket| Queue::new(PortId(3), socket)).collect()
 }
 
-/// Creates a veth pair, and returns the index of its local end.
-fn add_veth(near: &str, far: &str, container: &Netns) -> u32 {
-    Netlink::open().unwrap().add_veth(near, far, 1, Some(container)).unwrap();
-    index_of(near)
+/// A frame of 60 bytes that carries `mark`, with the ethertype for local experiments (IEEE 802, 9.2.4).
+fn frame(destination: MacAddr, mark: u8) -> Vec<u8> {
+    [&destination.0[..], &[2; 6], &[0x88, 0xb5], &[mark; 46]].concat()
 }
 
-fn index_of(device: &str) -> u32 {
-    Netlink::open().unwrap().link(device).unwrap().unwrap().index
-}
-
-fn is_running(index: u32) -> bool {
-    Netlink::open().unwrap().link_at(index).unwrap().unwrap().running
-}
-
-fn until(mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < deadline, "nothing happened for {TIMEOUT:?}");
-        std::thread::yield_now();
-    }
+/// Inserts VLAN tags, each an ethertype and a control word.
+fn with_tags(frame: &[u8], tags: &[(u16, u16)]) -> Vec<u8> {
+    let tags = tags.iter().flat_map(|&(ethertype, control)| [ethertype, control]);
+    [&frame[..12], &Vec::from_iter(tags.flat_map(u16::to_be_bytes)), &frame[12..]].concat()
 }

@@ -34,15 +34,9 @@ impl Host {
     }
 }
 
-/// `count` payloads of `size` bytes, of which the last has `last_len`.
-fn payloads(count: usize, size: usize, last_len: usize) -> Vec<Vec<u8>> {
-    (1..=count).map(|n| payload(1, n, if n == count { last_len } else { size })).collect()
-}
-
 #[test]
 fn batches_are_split_and_joined_into_full_messages() {
-    let guard = Guard::new();
-    let mut host = Host::with(&guard, &Options::on(LOOPBACK[0], esp::UDP_PORT));
+    let mut host = Host::with(&Namespace::new(), &Options::on(LOOPBACK[0], esp::UDP_PORT));
     let sent = payloads(100, 1472, 67);
     let refused = host.transmit_batches(&[&sent[..46], &sent[46..48], &sent[48..94], &sent[94..]]);
     assert_eq!(refused, Refused::default());
@@ -60,8 +54,8 @@ proptest! {
         ),
         v6 in any::<bool>(),
     ) {
-        let guard = Guard::new();
-        let mut host = Host::with(&guard, &Options::on(LOOPBACK[usize::from(v6)], esp::UDP_PORT));
+        let options = Options::on(LOOPBACK[usize::from(v6)], esp::UDP_PORT);
+        let mut host = Host::with(&Namespace::new(), &options);
         for (shapes, takes_batches) in rounds {
             let group = |(size, count, quarters): (usize, usize, usize)| {
                 let size = [68, 508, 512, 1472, 2756, 8972][size];
@@ -78,8 +72,7 @@ proptest! {
 
 #[test]
 fn only_the_port_of_esp_receives_batches() {
-    let guard = Guard::new();
-    let mut host = Host::on_loopback(&guard, LOOPBACK[0]);
+    let mut host = Host::on(LOOPBACK[0]);
     let sent = payloads(7, 1400, 1400);
     host.transmit_batches(&[&sent]);
     assert!(host.batches().into_iter().eq(sent.chunks(1)));
@@ -87,9 +80,7 @@ fn only_the_port_of_esp_receives_batches() {
 
 #[test]
 fn each_datagram_of_a_refused_batch_is_counted() {
-    let guard = Guard::new();
-    guard.netns.run(|| Netlink::open().unwrap().set_mtu(1, 1500).unwrap()).unwrap();
-    let mut host = Host::on_loopback(&guard, LOOPBACK[0]);
+    let mut host = Host::with_ethernet_mtu(LOOPBACK[0]);
     let sent = payloads(7, 1476, 67);
     let refused = host.transmit_batches(&[&sent]);
     assert_eq!(refused, Refused { failed: 6, bytes: 6 * (1476 + 42), ..Refused::default() });

@@ -7,10 +7,8 @@ mod sending;
 mod veth;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::time::Duration;
 
-use etherparse::{PacketBuilder, SlicedPacket};
-use netdev::netlink::Netlink;
+use etherparse::{IpHeaders, Ipv4Header, Ipv6Header, PacketBuilder, SlicedPacket, TransportSlice};
 use proptest::prelude::*;
 
 use super::Queue;
@@ -19,7 +17,7 @@ use crate::counters::PortCounters;
 use crate::ids::PortId;
 use crate::memory::{Arena, Geometry, Packet, Pool};
 use crate::port::{Port, ReceiveStatus, Refused};
-use crate::test_netns::Guard;
+use crate::test_netns::{Namespace, TIMEOUT, addresses};
 use crate::time::Nanos;
 
 const PORT: u16 = 4789;
@@ -27,8 +25,6 @@ const LOOPBACK: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6A
 const GEOMETRY: Geometry = Geometry { owners: 1, small: 2048, runs: 400 };
 
 const BUDGET: usize = 67;
-
-const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// One queue with its pool and counters, driven by the test instead of a worker.
 struct Host {
@@ -47,13 +43,20 @@ impl Host {
         Self { queue, local, pool, counters: PortCounters::default(), geometry }
     }
 
-    /// A host on an address of a namespace's loopback device.
-    fn on_loopback(guard: &Guard, address: IpAddr) -> Self {
-        Self::with(guard, &Options::on(address, PORT))
+    /// A host on a loopback address of a new namespace.
+    fn on(address: IpAddr) -> Self {
+        Self::with(&Namespace::new(), &Options::on(address, PORT))
     }
 
-    fn with(guard: &Guard, options: &Options) -> Self {
-        Self::new(open(guard, options).unwrap().remove(0), GEOMETRY)
+    /// Like [`Host::on`], with an MTU of 1,500.
+    fn with_ethernet_mtu(address: IpAddr) -> Self {
+        let namespace = Namespace::new();
+        namespace.netlink().set_mtu(1, 1500).unwrap();
+        Self::with(&namespace, &Options::on(address, PORT))
+    }
+
+    fn with(namespace: &Namespace, options: &Options) -> Self {
+        Self::new(open(namespace, options).unwrap().remove(0), GEOMETRY)
     }
 
     fn queue(&mut self) -> &mut Queue {
@@ -67,6 +70,19 @@ impl Host {
         let refused = self.queue.as_mut().unwrap().transmit(&mut self.pool, &mut packets);
         assert!(packets.is_empty());
         refused
+    }
+
+    /// Transmits payloads as one flow.
+    fn send(&mut self, to: SocketAddr, payloads: &[Vec<u8>]) -> Refused {
+        self.transmit(&Vec::from_iter(payloads.iter().map(|payload| frame(to, 50_000, 0, payload))))
+    }
+
+    /// Receives until the socket is empty, without freeing any packet meanwhile.
+    fn receive_all(&mut self, budget: usize) -> Vec<Packet> {
+        let (queue, mut batch) = (self.queue.as_mut().unwrap(), Vec::new());
+        let Self { pool, counters, .. } = self;
+        while queue.receive(pool, &mut batch, budget, Nanos(0), counters) != ReceiveStatus::Empty {}
+        batch
     }
 
     fn drain(&mut self) -> Vec<Vec<u8>> {
@@ -107,42 +123,43 @@ impl Drop for Host {
     }
 }
 
-fn open(guard: &Guard, options: &Options) -> Result<Vec<Sockets>, socket::Error> {
-    guard.netns.run(|| socket::open(options)).unwrap()
+fn open(namespace: &Namespace, options: &Options) -> Result<Vec<Sockets>, socket::Error> {
+    namespace.run(|| socket::open(options))
 }
 
-/// A frame as the pipeline emits it; the source port identifies its flow.
-fn frame(to: SocketAddr, source_port: u16, traffic_class: u8, payload: &[u8]) -> Vec<u8> {
-    frame_from(to, to, source_port, traffic_class, payload)
-}
-
-/// A frame with a given source address, and without a UDP checksum.
-fn frame_from(from: SocketAddr, to: SocketAddr, flow: u16, class: u8, payload: &[u8]) -> Vec<u8> {
+/// A frame as the pipeline emits it, without a UDP checksum. Both addresses are that of `to`, and the source
+/// port identifies the flow.
+fn frame(to: SocketAddr, flow: u16, class: u8, payload: &[u8]) -> Vec<u8> {
     let ethernet = PacketBuilder::ethernet2([0; 6], [0; 6]);
-    let ip = match (from.ip(), to.ip()) {
-        (IpAddr::V4(from), IpAddr::V4(to)) => {
-            let mut ip =
-                etherparse::Ipv4Header::new(0, 64, 17.into(), from.octets(), to.octets()).unwrap();
+    let ip = match to.ip() {
+        IpAddr::V4(ip) => {
+            let mut ip = Ipv4Header::new(0, 64, 17.into(), ip.octets(), ip.octets()).unwrap();
             (ip.dscp, ip.ecn) = ((class >> 2).try_into().unwrap(), (class & 3).try_into().unwrap());
-            ethernet.ip(etherparse::IpHeaders::Ipv4(ip, Default::default()))
+            ethernet.ip(IpHeaders::Ipv4(ip, Default::default()))
         }
-        (IpAddr::V6(from), IpAddr::V6(to)) => {
-            let ip = etherparse::Ipv6Header {
-                traffic_class: class,
-                hop_limit: 64,
-                source: from.octets(),
-                destination: to.octets(),
-                ..Default::default()
-            };
-            ethernet.ip(etherparse::IpHeaders::Ipv6(ip, Default::default()))
+        IpAddr::V6(ip) => {
+            let mut header =
+                Ipv6Header { traffic_class: class, hop_limit: 64, ..Default::default() };
+            (header.source, header.destination) = (ip.octets(), ip.octets());
+            ethernet.ip(IpHeaders::Ipv6(header, Default::default()))
         }
-        _ => panic!("two families"),
     };
     let mut frame = Vec::new();
     ip.udp(flow, to.port()).write(&mut frame, payload).unwrap();
     let checksum = frame.len() - payload.len() - 2;
     frame[checksum..][..2].fill(0);
     frame
+}
+
+fn source_port(frame: &[u8]) -> u16 {
+    let transport = SlicedPacket::from_ethernet(frame).unwrap().transport;
+    let Some(TransportSlice::Udp(udp)) = transport else { panic!("not UDP") };
+    udp.source_port()
+}
+
+/// `count` payloads of `size` bytes, of which the last has `last_len`.
+fn payloads(count: usize, size: usize, last_len: usize) -> Vec<Vec<u8>> {
+    (1..=count).map(|n| payload(1, n, if n == count { last_len } else { size })).collect()
 }
 
 /// A distinctive payload for a flow and a sequence number.

@@ -10,19 +10,17 @@ use rustix::net::RecvFlags;
 use super::socket::Error;
 use super::*;
 
-fn run(guard: &Guard, command: &str) {
-    let mut words = command.split(' ');
-    let program = words.next().unwrap();
-    let status = guard.netns.run(|| Command::new(program).args(words).status().unwrap()).unwrap();
-    assert!(status.success(), "{command}");
+fn ip(namespace: &Namespace, arguments: &str) {
+    let status = namespace.run(|| Command::new("ip").args(arguments.split(' ')).status());
+    assert!(status.unwrap().success(), "ip {arguments}");
 }
 
 /// Opens a port that was just closed. A forked child of another test may hold the socket until it
 /// calls exec.
-fn open_again(guard: &Guard, options: &Options) -> Vec<Sockets> {
+fn open_again(namespace: &Namespace, options: &Options) -> Vec<Sockets> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        match open(guard, options) {
+        match open(namespace, options) {
             Err(Error::Taken(_)) if Instant::now() < deadline => std::thread::yield_now(),
             result => return result.unwrap(),
         }
@@ -32,54 +30,54 @@ fn open_again(guard: &Guard, options: &Options) -> Vec<Sockets> {
 #[test]
 fn open_fails_if_a_kernel_vxlan_device_has_the_port() {
     for address in LOOPBACK {
-        let guard = Guard::new();
+        let namespace = Namespace::new();
         let options = Options::on(address, PORT);
-        run(&guard, &format!("ip link add vx type vxlan id 7 dstport 4789 local {address} dev lo"));
-        run(&guard, "ip link set vx up");
-        let error = open(&guard, &options).unwrap_err();
+        ip(&namespace, &format!("link add vx type vxlan id 7 dstport 4789 local {address} dev lo"));
+        ip(&namespace, "link set vx up");
+        let error = open(&namespace, &options).unwrap_err();
         assert_eq!(error, Error::Taken(SocketAddr::new(address, PORT)));
         let text = format!("UDP port 4789 of {address} is taken: by a VXLAN device of the kernel");
         assert!(error.to_string().starts_with(&text));
-        run(&guard, "ip link delete vx");
-        open_again(&guard, &options);
+        ip(&namespace, "link delete vx");
+        open_again(&namespace, &options);
     }
 }
 
 #[test]
 fn open_fails_if_the_port_is_bound_even_with_reuseport() {
-    let guard = Guard::new();
+    let namespace = Namespace::new();
     let options = Options { workers: 3, ..Options::on(LOOPBACK[0], PORT) };
     let expected = Error::Taken(SocketAddr::new(LOOPBACK[0], PORT));
-    let blocker = guard.netns.run(|| UdpSocket::bind(("0.0.0.0", PORT)).unwrap()).unwrap();
-    assert_eq!(open(&guard, &options).unwrap_err(), expected);
+    let blocker = namespace.run(|| UdpSocket::bind(("0.0.0.0", PORT))).unwrap();
+    assert_eq!(open(&namespace, &options).unwrap_err(), expected);
     drop(blocker);
-    let sockets = open_again(&guard, &options);
+    let sockets = open_again(&namespace, &options);
     assert_eq!((sockets.len(), sockets[0].sending.len()), (3, 8));
-    assert_eq!(open(&guard, &options).unwrap_err(), expected);
+    assert_eq!(open(&namespace, &options).unwrap_err(), expected);
     // The same port is free on another address, and in the other family.
-    open(&guard, &Options::on("127.0.0.2".parse().unwrap(), PORT)).unwrap();
-    open(&guard, &Options::on(LOOPBACK[1], PORT)).unwrap();
+    open(&namespace, &Options::on("127.0.0.2".parse().unwrap(), PORT)).unwrap();
+    open(&namespace, &Options::on(LOOPBACK[1], PORT)).unwrap();
     drop(sockets);
-    open_again(&guard, &options);
+    open_again(&namespace, &options);
 }
 
 #[test]
 fn open_rejects_a_foreign_address_and_zero_sockets() {
-    let guard = Guard::new();
+    let namespace = Namespace::new();
     for address in ["192.0.2.1", "2001:db8::1"] {
         let address: IpAddr = address.parse().unwrap();
-        let error = open(&guard, &Options::on(address, PORT)).unwrap_err();
+        let error = open(&namespace, &Options::on(address, PORT)).unwrap_err();
         assert_eq!(error, Error::NoAddress(address));
     }
     let no_senders = Options { sending: 0, ..Options::on(LOOPBACK[0], PORT) };
-    assert_eq!(open(&guard, &no_senders).unwrap_err(), Error::None { workers: 1, sending: 0 });
+    assert_eq!(open(&namespace, &no_senders).unwrap_err(), Error::None { workers: 1, sending: 0 });
 }
 
 #[test]
 fn transmit_sockets_receive_nothing() {
-    let guard = Guard::new();
-    let sockets = open(&guard, &Options::on(LOOPBACK[0], PORT)).unwrap().remove(0);
-    let peer = guard.netns.run(|| UdpSocket::bind((LOOPBACK[0], 0)).unwrap()).unwrap();
+    let namespace = Namespace::new();
+    let sockets = open(&namespace, &Options::on(LOOPBACK[0], PORT)).unwrap().remove(0);
+    let peer = namespace.run(|| UdpSocket::bind((LOOPBACK[0], 0))).unwrap();
     let receive = |socket| rustix::net::recv(socket, &mut [0; 8][..], RecvFlags::empty());
     for socket in &sockets.sending {
         let sender = UdpSocket::from(socket.try_clone().unwrap());

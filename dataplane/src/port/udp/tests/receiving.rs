@@ -11,20 +11,14 @@ const SIZES: [usize; 12] = [1, 67, 257, 511, 512, 1400, 1472, 2751, 2752, 2753, 
 #[test]
 fn received_datagram_gets_its_outer_headers() {
     for address in LOOPBACK {
-        let guard = Guard::new();
-        let mut host = Host::on_loopback(&guard, address);
-        let to = host.local;
+        let mut host = Host::on(address);
+        let (to, sent) = (host.local, payload(3, 1, 257));
         for class in [0, 1, 2, 0xb9, 0xff] {
-            let sent = payload(3, 1, 257);
             assert_eq!(host.transmit(&[frame(to, 50_000, class, &sent)]), Refused::default());
             let received = host.drain().remove(0);
-            let sliced = SlicedPacket::from_ethernet(&received).unwrap();
-            let Some(etherparse::TransportSlice::Udp(udp)) = sliced.transport else { panic!() };
-            let from = SocketAddr::new(address, 0);
-            let expected = frame_from(from, to, udp.source_port(), class, &sent);
             // The comparison includes the IPv4 header checksum.
-            assert_eq!(received, expected, "{address}");
-            assert_ne!(udp.source_port(), PORT);
+            assert_eq!(received, frame(to, source_port(&received), class, &sent), "{address}");
+            assert_ne!(source_port(&received), PORT);
         }
     }
 }
@@ -32,18 +26,13 @@ fn received_datagram_gets_its_outer_headers() {
 #[test]
 fn gro_batches_arrive_intact_for_any_sequence_of_sizes() {
     for address in LOOPBACK {
-        let guard = Guard::new();
-        let mut host = Host::on_loopback(&guard, address);
-        let to = host.local;
+        let mut host = Host::on(address);
         // Each round uses another order of the sizes.
         for (round, count) in [1, 2, 67, 257, 3].into_iter().enumerate() {
             let sizes = SIZES.iter().cycle().skip(round * 5).step_by(round * 2 + 1);
             for &size in sizes.take(SIZES.len()).filter(|&size| size * count < 3 << 20) {
-                let last_len = size.div_ceil(2);
-                let len = |n: usize| if n + 1 == count { last_len } else { size };
-                let sent: Vec<_> = (0..count).map(|n| payload(1, n, len(n))).collect();
-                let frames: Vec<_> = sent.iter().map(|p| frame(to, 50_000, 0, p)).collect();
-                assert_eq!(host.transmit(&frames), Refused::default(), "{count} of {size}");
+                let sent = payloads(count, size, size.div_ceil(2));
+                assert_eq!(host.send(host.local, &sent), Refused::default(), "{count} of {size}");
                 assert!(host.payloads() == sent, "{count} of {size} to {address}");
             }
         }
@@ -53,33 +42,25 @@ fn gro_batches_arrive_intact_for_any_sequence_of_sizes() {
 
 #[test]
 fn gro_batch_of_the_predicted_size_is_not_copied() {
-    let guard = Guard::new();
     for size in [1472, 8972] {
-        let mut host = Host::on_loopback(&guard, LOOPBACK[0]);
-        let (to, count) = (host.local, 64_000 / size);
-        let frames: Vec<_> =
-            (0..count).map(|n| frame(to, 50_000, 0, &payload(1, n, size))).collect();
-        host.transmit(&frames);
-        assert_eq!(host.drain().len(), count, "a wrong guess");
-        host.transmit(&frames);
-        let mut batch = Vec::new();
+        let (mut host, sent) = (Host::on(LOOPBACK[0]), payloads(64_000 / size, size, size));
+        host.send(host.local, &sent);
+        assert_eq!(host.drain().len(), sent.len(), "a wrong guess");
+        host.send(host.local, &sent);
         let slot_addresses = host.queue().buffers.addresses();
-        let Host { queue, pool, counters, .. } = &mut host;
-        let queue = queue.as_mut().unwrap();
-        while queue.receive(pool, &mut batch, 257, Nanos(0), counters) != ReceiveStatus::Empty {}
+        let batch = host.receive_all(257);
         let packet_addresses: Vec<_> = batch.iter().map(|p| p.frame().bytes().as_ptr()).collect();
-        assert_eq!(packet_addresses, slot_addresses[..count], "datagrams of {size} bytes");
-        batch.drain(..).for_each(|packet| pool.give(packet.into_frame()));
+        assert_eq!(packet_addresses, slot_addresses[..sent.len()], "datagrams of {size} bytes");
+        batch.into_iter().for_each(|packet| host.pool.give(packet.into_frame()));
     }
 }
 
 #[test]
 fn empty_and_maximum_size_datagrams_arrive() {
     for (address, max_len) in LOOPBACK.into_iter().zip([65_507, 65_527]) {
-        let guard = Guard::new();
-        let mut host = Host::on_loopback(&guard, address);
-        let bind = || UdpSocket::bind((address, 0)).unwrap();
-        let peer = guard.netns.run(bind).unwrap();
+        let namespace = Namespace::new();
+        let mut host = Host::with(&namespace, &Options::on(address, PORT));
+        let peer = namespace.run(|| UdpSocket::bind((address, 0))).unwrap();
         for size in [0, 1, 65_000, max_len, 0] {
             let sent = payload(2, 5, size);
             assert_eq!(peer.send_to(&sent, host.local).unwrap(), size);
@@ -90,36 +71,31 @@ fn empty_and_maximum_size_datagrams_arrive() {
 
 #[test]
 fn without_memory_datagrams_are_dropped_and_counted() {
-    let guard = Guard::new();
-    let sockets = open(&guard, &Options::on(LOOPBACK[0], PORT)).unwrap().remove(0);
-    let local = sockets.local;
-    let mut sender = Host::on_loopback(&guard, "127.0.0.2".parse().unwrap());
-    let mut host = Host::new(sockets, Geometry { owners: 1, small: 8, runs: 2 });
-    let (mut batch, mut lost) = (Vec::new(), 0);
+    let namespace = Namespace::new();
+    let sockets = open(&namespace, &Options::on(LOOPBACK[0], PORT)).unwrap().remove(0);
+    let mut sender = Host::with(&namespace, &Options::on([127, 0, 0, 2].into(), PORT));
+    let (mut host, mut lost) = (Host::new(sockets, Geometry { owners: 1, small: 8, runs: 2 }), 0);
     // GRO batches that each need more slots than the pool has, and single datagrams.
     for count in [44, 1, 67, 44, 2, 257, 1, 1] {
-        let frames: Vec<_> =
-            (0..count).map(|n| frame(local, 50_000, 0, &payload(1, n, 1400))).collect();
-        assert_eq!(sender.transmit(&frames), Refused::default());
-        let Host { queue, pool, counters, .. } = &mut host;
-        let queue = queue.as_mut().unwrap();
-        while queue.receive(pool, &mut batch, BUDGET, Nanos(0), counters) != ReceiveStatus::Empty {}
+        let sent = payloads(count, 1400, 1400);
+        assert_eq!(sender.send(host.local, &sent), Refused::default());
+        let batch = host.receive_all(BUDGET);
         lost += count - batch.len();
         assert!(batch.len() <= 8 && (count > 1 || batch.len() == 1), "{count}");
-        assert_eq!(counters.drops.of(drops::NO_MEMORY).read(), lost as u64, "{count}");
-        for (n, packet) in batch.drain(..).enumerate() {
-            assert!(packet.data()[42..] == payload(1, n, 1400));
-            pool.give(packet.into_frame());
+        assert_eq!(host.counters.drops.of(drops::NO_MEMORY).read(), lost as u64, "{count}");
+        for (packet, payload) in batch.into_iter().zip(sent) {
+            assert!(packet.data()[42..] == payload);
+            host.pool.give(packet.into_frame());
         }
     }
 }
 
 #[test]
 fn socket_buffer_overflows_are_counted() {
-    let guard = Guard::new();
+    let namespace = Namespace::new();
     let options = Options { receive_bytes: 128 << 10, ..Options::on(LOOPBACK[0], PORT) };
-    let mut host = Host::with(&guard, &options);
-    let peer = guard.netns.run(|| UdpSocket::bind((LOOPBACK[0], 0)).unwrap()).unwrap();
+    let mut host = Host::with(&namespace, &options);
+    let peer = namespace.run(|| UdpSocket::bind((LOOPBACK[0], 0))).unwrap();
     let count = 257;
     for round in 1..=3 {
         for n in 0..count {

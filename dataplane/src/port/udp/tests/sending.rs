@@ -12,11 +12,7 @@ fn by_flow(payloads: Vec<Vec<u8>>) -> HashMap<Option<u8>, Vec<Vec<u8>>> {
 }
 
 fn source_ports(host: &mut Host) -> HashSet<u16> {
-    let port = |frame: &Vec<u8>| match SlicedPacket::from_ethernet(frame).unwrap().transport {
-        Some(etherparse::TransportSlice::Udp(udp)) => udp.source_port(),
-        _ => panic!("not UDP"),
-    };
-    host.drain().iter().map(port).collect()
+    host.drain().iter().map(|frame| source_port(frame)).collect()
 }
 
 proptest! {
@@ -27,8 +23,7 @@ proptest! {
     fn flows_keep_their_order(
         packets in prop::collection::vec((0u8..5, 0usize..4, 0u8..2), 1..600), v6 in any::<bool>()
     ) {
-        let guard = Guard::new();
-        let mut host = Host::on_loopback(&guard, LOOPBACK[usize::from(v6)]);
+        let mut host = Host::on(LOOPBACK[usize::from(v6)]);
         let to = host.local;
         let sizes = [1400, 2000, 67, 1];
         let sent: Vec<_> = packets.iter().enumerate()
@@ -52,8 +47,7 @@ proptest! {
 
 #[test]
 fn flows_get_distinct_and_stable_source_ports() {
-    let guard = Guard::new();
-    let mut host = Host::on_loopback(&guard, LOOPBACK[0]);
+    let mut host = Host::on(LOOPBACK[0]);
     let to = host.local;
     let mut ports = HashSet::new();
     for flow in 0..8 {
@@ -69,10 +63,10 @@ fn flows_get_distinct_and_stable_source_ports() {
 
 #[test]
 fn each_flow_reaches_one_worker_and_all_workers_get_flows() {
-    let guard = Guard::new();
+    let namespace = Namespace::new();
     let options = Options { workers: 3, sending: 67, ..Options::on(LOOPBACK[1], PORT) };
     let mut hosts: Vec<_> =
-        open(&guard, &options).unwrap().into_iter().map(|s| Host::new(s, GEOMETRY)).collect();
+        open(&namespace, &options).unwrap().into_iter().map(|s| Host::new(s, GEOMETRY)).collect();
     let to = hosts[0].local;
     for _ in 0..2 {
         let frames: Vec<_> = (0..257).map(|n| frame(to, n, 0, &[1; 100])).collect();
@@ -86,18 +80,14 @@ fn each_flow_reaches_one_worker_and_all_workers_get_flows() {
 #[test]
 fn datagrams_above_the_mtu_fail_and_others_are_sent() {
     for address in LOOPBACK {
-        let guard = Guard::new();
-        guard.netns.run(|| Netlink::open().unwrap().set_mtu(1, 1500).unwrap()).unwrap();
-        let mut host = Host::on_loopback(&guard, address);
-        let to = host.local;
+        let mut host = Host::with_ethernet_mtu(address);
         let headers = if address.is_ipv4() { 42 } else { 62 };
         let max_len = 1500 - headers + 14;
         // A GSO batch of which only the last datagram fits, one that fits, and a single datagram
         // that does not.
         let sizes = [max_len + 1, max_len + 1, max_len, max_len - 1, max_len - 1, max_len + 67];
         let sent: Vec<_> = (0..).zip(sizes).map(|(n, size)| payload(1, n, size)).collect();
-        let frames: Vec<_> = sent.iter().map(|p| frame(to, 50_000, 0, p)).collect();
-        let refused = host.transmit(&frames);
+        let refused = host.send(host.local, &sent);
         let bytes = 2 * (max_len + 1) + max_len + 67 + 3 * headers;
         assert_eq!(refused, Refused { failed: 3, bytes: bytes as u64, ..Refused::default() });
         assert!(host.payloads() == sent[2..5]);
@@ -106,8 +96,7 @@ fn datagrams_above_the_mtu_fail_and_others_are_sent() {
 
 #[test]
 fn unroutable_and_malformed_packets_fail_and_others_are_sent() {
-    let guard = Guard::new();
-    let mut host = Host::on_loopback(&guard, LOOPBACK[0]);
+    let mut host = Host::on(LOOPBACK[0]);
     let (to, bytes) = (host.local, payload(1, 1, 100));
     let valid_frame = frame(to, 50_000, 0, &bytes);
     let unreachable = frame("203.0.113.1:4789".parse().unwrap(), 50_000, 0, &bytes);
@@ -123,7 +112,7 @@ fn unroutable_and_malformed_packets_fail_and_others_are_sent() {
     bad_frames.extend([41, 33, 13, 1, 0].map(|len| valid_frame[..len].to_vec()));
     let failed = bad_frames.len() as u64;
     let frames: Vec<_> =
-        bad_frames.into_iter().flat_map(|bad_frames| [valid_frame.clone(), bad_frames]).collect();
+        bad_frames.into_iter().flat_map(|bad_frame| [valid_frame.clone(), bad_frame]).collect();
     let refused = host.transmit(&frames);
     assert_eq!((refused.full, refused.failed), (0, failed));
     assert!(host.payloads() == vec![bytes; frames.len() / 2]);
@@ -131,22 +120,12 @@ fn unroutable_and_malformed_packets_fail_and_others_are_sent() {
 
 #[test]
 fn full_send_buffer_is_counted_as_port_full() {
-    let (guard, peer) = (Guard::new(), Guard::new());
-    let local = SocketAddr::from(([10, 0, 9, 1], PORT));
-    let set_up = || {
-        let mut netlink = Netlink::open().unwrap();
-        netlink.add_veth("near", "far", 1, Some(&peer.netns)).unwrap();
-        let near = netlink.link("near").unwrap().unwrap().index;
-        netlink.set_up(near).unwrap();
-        netlink.add_address(near, (local.ip(), 24)).unwrap();
-    };
-    guard.netns.run(set_up).unwrap();
-    let options = Options { send_bytes: 64 << 10, ..Options::on(local.ip(), PORT) };
-    let mut host = Host::with(&guard, &options);
+    let (namespace, peer) = (Namespace::new(), Namespace::new());
+    namespace.configure(namespace.add_veth("near", &peer)[0], 1);
+    let options = Options { send_bytes: 64 << 10, ..Options::on(addresses(1)[0], PORT) };
     // The datagrams stay in the kernel, waiting for ARP resolution of an absent neighbour.
-    let to = SocketAddr::from(([10, 0, 9, 2], PORT));
-    let frames: Vec<_> = (0..257).map(|n| frame(to, 50_000, 0, &payload(1, n, 1400))).collect();
-    let refused = host.transmit(&frames);
+    let to = SocketAddr::new(addresses(2)[0], PORT);
+    let refused = Host::with(&namespace, &options).send(to, &payloads(257, 1400, 1400));
     assert!(refused.full > 0 && refused.full < 257 && refused.failed == 0, "{refused:?}");
     assert_eq!(refused.bytes, refused.full * 1442);
 }

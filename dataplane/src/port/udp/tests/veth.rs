@@ -6,47 +6,21 @@ use netdev::ethtool;
 
 use super::*;
 
-const ADDRESSES: [[IpAddr; 2]; 2] = [
-    [IpAddr::V4(Ipv4Addr::new(10, 0, 9, 1)), IpAddr::V4(Ipv4Addr::new(10, 0, 9, 2))],
-    [
-        IpAddr::V6(Ipv6Addr::new(0xfd00, 9, 0, 0, 0, 0, 0, 1)),
-        IpAddr::V6(Ipv6Addr::new(0xfd00, 9, 0, 0, 0, 0, 0, 2)),
-    ],
-];
-
-fn set_up(device: &str, number: usize) {
-    ethtool::set_offloads(device, false).unwrap();
-    ethtool::switch(device, &["rx-gro"], true).unwrap();
-    let mut netlink = Netlink::open().unwrap();
-    let index = netlink.link(device).unwrap().unwrap().index;
-    for (addresses, length) in ADDRESSES.iter().zip([24, 64]) {
-        netlink.add_address(index, (addresses[number], length)).unwrap();
-    }
-    netlink.set_up(index).unwrap();
-}
-
-fn is_running(device: &str) -> bool {
-    Netlink::open().unwrap().link(device).unwrap().unwrap().running
-}
-
 /// Datagrams that are segmented (GSO) and coalesced (GRO) on the way arrive intact and in order.
 #[test]
 fn gso_batches_cross_a_link_without_offloads() {
-    let ends = [Guard::new(), Guard::new()];
-    let add_veth = || Netlink::open().unwrap().add_veth("wire0", "wire1", 1, Some(&ends[1].netns));
-    ends[0].netns.run(add_veth).unwrap().unwrap();
+    let ends = [Namespace::new(), Namespace::new()];
+    let indices = ends[0].add_veth("eth0", &ends[1]);
+    for (host, (end, index)) in (1..).zip(ends.iter().zip(indices)) {
+        end.run(|| ethtool::set_offloads("eth0", false)).unwrap();
+        end.run(|| ethtool::switch("eth0", &["rx-gro"], true)).unwrap();
+        end.configure(index, host);
+    }
+    ends.iter().zip(indices).for_each(|(end, index)| end.wait_until_running(index));
     let deadline = Instant::now() + TIMEOUT;
-    for (number, device) in ["wire0", "wire1"].into_iter().enumerate() {
-        ends[number].netns.run(|| set_up(device, number)).unwrap();
-    }
-    for (guard, device) in ends.iter().zip(["wire0", "wire1"]) {
-        while !guard.netns.run(|| is_running(device)).unwrap() {
-            assert!(Instant::now() < deadline, "no carrier");
-        }
-    }
-    for addresses in ADDRESSES {
-        let host = |number: usize| Host::on_loopback(&ends[number], addresses[number]);
-        let (mut near, mut far) = (host(0), host(1));
+    for (near_address, far_address) in addresses(1).into_iter().zip(addresses(2)) {
+        let mut near = Host::with(&ends[0], &Options::on(near_address, PORT));
+        let mut far = Host::with(&ends[1], &Options::on(far_address, PORT));
         // Repeats until GRO has coalesced some, which happens when the receiver is behind.
         for round in 0.. {
             let sent: Vec<_> = (0..67).map(|n| payload(1, n + round, 1400)).collect();
@@ -57,7 +31,7 @@ fn gso_batches_cross_a_link_without_offloads() {
                 received.extend(far.payloads());
                 assert!(Instant::now() < deadline, "{} in round {round}", received.len());
             }
-            assert!(received == sent, "round {round} to {}", addresses[1]);
+            assert!(received == sent, "round {round} to {far_address}");
             if far.queue().buffers.expected_size() == 1400 && round > 2 {
                 break;
             }

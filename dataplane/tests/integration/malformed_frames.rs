@@ -1,7 +1,5 @@
 //! Arbitrary input: nothing in `wire` panics, and every planned segmentation can be written.
 
-mod packets;
-
 use dataplane::offload::{Checksum, Gso, Offload};
 use dataplane::wire::gro::Run;
 use dataplane::wire::gso::{Finish, Segmentation};
@@ -9,7 +7,7 @@ use dataplane::wire::layers::Layers;
 use dataplane::wire::{checksum, vnet};
 use proptest::prelude::*;
 
-use packets::{GsoSpec, any_spec};
+use crate::packets::{GsoSpec, any_spec};
 
 proptest! {
     #[test]

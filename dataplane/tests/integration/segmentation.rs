@@ -1,8 +1,6 @@
 //! Property tests of GSO and GRO: an independent stack accepts the segments, and coalescing them
 //! restores the original packet.
 
-mod packets;
-
 use dataplane::offload::{Checksum, Gso, Offload};
 use dataplane::wire::gro::Run;
 use dataplane::wire::gso::{Finish, Segmentation, SegmentationError, WriteError};
@@ -11,46 +9,10 @@ use dataplane::wire::{checksum, ipv4, tcp};
 use etherparse::{LaxNetSlice, LaxSlicedPacket, TransportSlice};
 use proptest::prelude::*;
 
-use packets::{GsoSpec, any_spec, naive_sum};
+use crate::packets::{GsoSpec, any_spec, coalesce, naive_sum, segment_all};
 
 /// The maximum number of datagrams that are coalesced.
 const UDP_SEGMENTS: usize = 64;
-
-/// All segments of a GSO packet, with their offload states.
-fn segment_all(frame: &[u8], offload: Offload, finish: Finish) -> Vec<(Vec<u8>, Offload)> {
-    let plan = Segmentation::plan(frame, offload).unwrap();
-    let mut slot = vec![0xee; plan.segment_len()];
-    (0..plan.count())
-        .map(|index| {
-            let (length, offload) = plan.write(index, frame, &mut slot, finish).unwrap();
-            (slot[..length].to_vec(), offload)
-        })
-        .collect()
-}
-
-/// Coalesces all runs, and returns each packet with its offload state.
-fn coalesce(segments: &[(Vec<u8>, Offload)]) -> Vec<(Vec<u8>, Offload)> {
-    let mut packets = Vec::new();
-    let mut rest = segments.iter().peekable();
-    while let Some((frame, offload)) = rest.next() {
-        let mut packet = frame.clone();
-        let Some(mut run) = Run::start(frame, *offload) else {
-            packets.push((packet, *offload));
-            continue;
-        };
-        let mut payloads = Vec::new();
-        while let Some((next, offload)) = rest.peek() {
-            let Some(payload) = run.accept(next, *offload) else { break };
-            payloads.extend_from_slice(&next[payload]);
-            rest.next();
-        }
-        assert_eq!(run.frame_len(), packet.len() + payloads.len());
-        let offload = run.finish(&mut packet);
-        packet.extend_from_slice(&payloads);
-        packets.push((packet, offload));
-    }
-    packets
-}
 
 /// A segment as another stack reads it: identification, sequence number, flags and payload.
 /// Panics if a checksum or a length is wrong.
@@ -204,7 +166,7 @@ proptest! {
 #[test]
 fn inconsistent_gso_state_is_rejected() {
     let (frame, offload) = bulk_spec(false, false, 3).build();
-    let plan = |offload| Segmentation::plan(&frame, offload).map(|_| ()).unwrap_err();
+    let plan = |offload| Segmentation::plan(&frame, offload).unwrap_err();
     assert_eq!(plan(Offload { gso: Gso::None, ..offload }), SegmentationError::NotSuper);
     assert_eq!(plan(Offload { gso_size: 0, ..offload }), SegmentationError::NoSize);
     let mismatch = |gso| SegmentationError::Mismatch { gso, version: Version::V4, protocol: 6 };
@@ -214,8 +176,8 @@ fn inconsistent_gso_state_is_rejected() {
     assert_eq!(plan(Offload { csum_offset: 6, ..offload }), misplaced);
     let short = &frame[..frame.len() - 1];
     assert_eq!(
-        Segmentation::plan(short, offload).map(|_| ()),
-        Err(SegmentationError::NotIp(short.len()))
+        Segmentation::plan(short, offload).unwrap_err(),
+        SegmentationError::NotIp(short.len())
     );
 }
 
@@ -224,18 +186,14 @@ fn bad_headers_are_refused() {
     let error_with = |offset: usize, value: u8, udp| {
         let (mut frame, offload) = bulk_spec(udp, false, 3).build();
         frame[offset] = value;
-        Segmentation::plan(&frame, offload).map(|_| ()).unwrap_err()
+        Segmentation::plan(&frame, offload).unwrap_err()
     };
-    let layer4 = |udp| if udp { 8 + 1448 * 3 + 67 } else { 32 + 1448 * 3 + 67 };
+    let bad_header = |header_len: usize| SegmentationError::BadHeader(header_len + 1448 * 3 + 67);
     assert_eq!(error_with(20, 0x20, false), SegmentationError::Fragment);
-    assert_eq!(error_with(46, 0x40, false), SegmentationError::BadHeader(layer4(false)));
-    assert_eq!(
-        error_with(39, 9, true),
-        SegmentationError::BadHeader(layer4(true)),
-        "UDP's own length"
-    );
+    assert_eq!(error_with(46, 0x40, false), bad_header(32));
+    assert_eq!(error_with(39, 9, true), bad_header(8), "UDP's own length");
     let (frame, offload) = GsoSpec { payload: 0, ..bulk_spec(true, true, 0) }.build();
-    assert_eq!(Segmentation::plan(&frame, offload).map(|_| ()), Err(SegmentationError::Empty));
+    assert_eq!(Segmentation::plan(&frame, offload).unwrap_err(), SegmentationError::Empty);
 }
 
 #[test]
@@ -245,9 +203,8 @@ fn failed_segment_write_leaves_the_buffer_unchanged() {
     let needed = 14 + 40 + 32 + 1448;
     assert_eq!((plan.count(), plan.segment_len()), (4, needed));
     let mut slot = vec![0xee; needed - 1];
-    let mut write = |index, frame: &[u8]| {
-        plan.write(index, frame, &mut slot, Finish::Complete).map(|_| ()).unwrap_err()
-    };
+    let mut write =
+        |index, frame: &[u8]| plan.write(index, frame, &mut slot, Finish::Complete).unwrap_err();
     assert_eq!(write(4, &frame), WriteError::NoSegment { index: 4, count: 4 });
     let available = needed - 1;
     assert_eq!(write(0, &frame), WriteError::TooSmall { needed, available });
@@ -255,60 +212,53 @@ fn failed_segment_write_leaves_the_buffer_unchanged() {
     assert!(slot.iter().all(|byte| *byte == 0xee));
 }
 
-/// Whether the second of two segments is still accepted after this change to it, which leaves
-/// its checksums right.
-fn is_coalesced_after(udp: bool, v6: bool, change: impl FnOnce(&mut Vec<u8>)) -> bool {
+/// Whether the second of two segments is still accepted after these bits of one byte are flipped.
+fn joins_after_flip(udp: bool, v6: bool, byte: usize, bits: u8) -> bool {
     let mut segments = bulk_segments(udp, v6);
-    let offload_state = segments[1].1;
-    change(&mut segments[1].0);
+    segments[1].0[byte] ^= bits;
     if !v6 {
         ipv4::fill_checksum(&mut segments[1].0[14..34]);
     }
-    let mut run = Run::start(&segments[0].0, segments[0].1).unwrap();
-    run.accept(&segments[1].0, offload_state).is_some()
+    joins(&segments[0], &segments[1])
+}
+
+fn joins(head: &(Vec<u8>, Offload), next: &(Vec<u8>, Offload)) -> bool {
+    Run::start(&head.0, head.1).unwrap().accept(&next.0, next.1).is_some()
+}
+
+/// Sets the identification of an untagged IPv4 packet, and its header checksum.
+fn set_ip_id(frame: &mut [u8], id: u16) {
+    frame[18..20].copy_from_slice(&id.to_be_bytes());
+    ipv4::fill_checksum(&mut frame[14..34]);
 }
 
 #[test]
 fn only_equal_headers_coalesce() {
-    assert!(is_coalesced_after(false, false, |_| ()) && is_coalesced_after(true, true, |_| ()));
+    assert!(joins_after_flip(false, false, 0, 0) && joins_after_flip(true, true, 0, 0));
     // Offsets into frames of Ethernet, IP without options, and layer 4.
     let link = [0, 6, 12];
     let ipv4 = [14 + 1, 14 + 4, 14 + 8, 14 + 12, 14 + 16];
     let ipv6 = [14, 14 + 3, 14 + 7, 14 + 8, 14 + 24];
     let tcp = [0, 2, 4, 8, 14, 18, 20];
     for byte in link.into_iter().chain(ipv4).chain(tcp.map(|byte| 34 + byte)) {
-        assert!(
-            !is_coalesced_after(false, false, |frame| frame[byte] ^= 1),
-            "IPv4, TCP, byte {byte}"
-        );
+        assert!(!joins_after_flip(false, false, byte, 1), "IPv4, TCP, byte {byte}");
     }
     for byte in link.into_iter().chain(ipv6).chain([54, 56]) {
-        assert!(
-            !is_coalesced_after(true, true, |frame| frame[byte] ^= 1),
-            "IPv6, UDP, byte {byte}"
-        );
+        assert!(!joins_after_flip(true, true, byte, 1), "IPv6, UDP, byte {byte}");
     }
-    assert!(!is_coalesced_after(false, false, |frame| frame[14 + 6] ^= 0x40), "DF");
-    for flag in [tcp::SYN, tcp::RST, tcp::URG, tcp::ECE, tcp::CWR, tcp::ACK] {
-        assert!(
-            !is_coalesced_after(false, true, |frame| frame[54 + 13] ^= flag),
-            "flag {flag:#04x}"
-        );
-    }
-    for flag in [tcp::PSH, tcp::FIN] {
-        assert!(
-            is_coalesced_after(false, true, |frame| frame[54 + 13] ^= flag),
-            "flag {flag:#04x}"
-        );
+    assert!(!joins_after_flip(false, false, 14 + 6, 0x40), "DF");
+    for flag in (0..8).map(|bit| 1 << bit) {
+        let may_differ = [tcp::PSH, tcp::FIN].contains(&flag);
+        assert_eq!(joins_after_flip(false, true, 54 + 13, flag), may_differ, "flag {flag:#04x}");
     }
 }
 
 /// Whether the first of several segments still starts a run after this change to it.
 fn starts_run_after(udp: bool, change: impl FnOnce(&mut Vec<u8>, &mut Offload)) -> bool {
-    let (mut frame, mut offload_state) = bulk_segments(udp, false).swap_remove(0);
-    change(&mut frame, &mut offload_state);
+    let (mut frame, mut offload) = bulk_segments(udp, false).swap_remove(0);
+    change(&mut frame, &mut offload);
     ipv4::fill_checksum(&mut frame[14..34]);
-    Run::start(&frame, offload_state).is_some()
+    Run::start(&frame, offload).is_some()
 }
 
 #[test]
@@ -319,57 +269,38 @@ fn gro_skips_control_flags_fragments_and_mismatched_offloads() {
     }
     assert!(!starts_run_after(true, |frame, _| frame[20] |= 0x20), "a fragment");
     assert!(!starts_run_after(true, |frame, _| frame[40..42].fill(0)), "no UDP checksum");
-    let misplaced = |_: &mut Vec<u8>, offload_state: &mut Offload| {
-        (offload_state.checksum, offload_state.csum_start, offload_state.csum_offset) =
-            (Checksum::Partial, 34, 6);
-    };
-    assert!(starts_run_after(true, misplaced));
-    assert!(!starts_run_after(false, misplaced), "a partial checksum of another layer");
-    let unverified = |checksum| {
-        move |_: &mut Vec<u8>, offload_state: &mut Offload| {
-            (offload_state.checksum, offload_state.gso, offload_state.gso_size) =
-                (checksum, Gso::Tcp4, 724);
-        }
-    };
-    assert!(starts_run_after(false, unverified(Checksum::Verified)));
-    assert!(!starts_run_after(false, unverified(Checksum::Unverified)), "an unverified GSO packet");
+    let udp_partial =
+        Offload { checksum: Checksum::Partial, csum_start: 34, csum_offset: 6, ..Offload::PLAIN };
+    let gso = |checksum| Offload { checksum, gso: Gso::Tcp4, gso_size: 724, ..Offload::PLAIN };
+    let starts_with = |udp, state| starts_run_after(udp, |_, offload| *offload = state);
+    assert!(starts_with(true, udp_partial));
+    assert!(!starts_with(false, udp_partial), "a partial checksum of another layer");
+    assert!(starts_with(false, gso(Checksum::Verified)));
+    assert!(!starts_with(false, gso(Checksum::Unverified)), "an unverified GSO packet");
 }
 
 #[test]
 fn gso_packet_is_coalesced_only_with_the_same_segment_size() {
-    let joins = |gso_size, is_id_rising: bool| {
+    let joins_with = |gso_size, id| {
         let mut segments = bulk_segments(false, false);
-        let (mut next, mut offload_state) = segments.swap_remove(1);
-        if !is_id_rising {
-            next[18..20].copy_from_slice(&segments[0].0[18..20]);
-            ipv4::fill_checksum(&mut next[14..34]);
-        }
-        (offload_state.gso, offload_state.gso_size) = (Gso::Tcp4, gso_size);
-        let mut run = Run::start(&segments[0].0, segments[0].1).unwrap();
-        run.accept(&next, offload_state).is_some()
+        set_ip_id(&mut segments[1].0, id);
+        (segments[1].1.gso, segments[1].1.gso_size) = (Gso::Tcp4, gso_size);
+        joins(&segments[0], &segments[1])
     };
-    assert!(joins(1448, true) && joins(1448, false));
-    assert!(!joins(724, true), "smaller segments");
+    assert!(joins_with(1448, 0xffff) && joins_with(1448, 0xfffe), "a rising and a constant ID");
+    assert!(!joins_with(724, 0xffff), "smaller segments");
 }
 
 #[test]
 fn gso_packet_is_coalesced_only_with_an_increasing_ip_id() {
-    let (head, offload_state) =
-        GsoSpec { payload: 67, flags: tcp::ACK, ..bulk_spec(false, false, 0) }.build();
-    let offload_state = Offload { gso: Gso::None, gso_size: 0, ..offload_state };
-    let sequence_number = bulk_spec(false, false, 0).sequence_number.wrapping_add(67);
+    let spec = bulk_spec(false, false, 0);
+    let mut head = GsoSpec { flags: tcp::ACK, ..spec }.build();
+    (head.1.gso, head.1.gso_size) = (Gso::None, 0);
+    let sequence_number = spec.sequence_number.wrapping_add(67);
     let next = |identification| {
-        let spec = GsoSpec {
-            payload: 670,
-            gso_size: 67,
-            identification,
-            sequence_number,
-            ..bulk_spec(false, false, 0)
-        };
-        let (next, next_offload) = spec.build();
-        Run::start(&head, offload_state).unwrap().accept(&next, next_offload).is_some()
+        GsoSpec { payload: 670, gso_size: 67, identification, sequence_number, ..spec }.build()
     };
-    assert!(next(0xffff) && !next(0xfffe), "the head's is 0xfffe");
+    assert!(joins(&head, &next(0xffff)) && !joins(&head, &next(0xfffe)), "the head's is 0xfffe");
 }
 
 #[test]
@@ -399,9 +330,8 @@ fn ip_ids_must_increase_or_be_constant_with_df() {
     let packet_count = |ids: [u16; 4], dont_fragment| {
         let mut segments = bulk_segments(false, false);
         for ((frame, _), id) in segments.iter_mut().zip(ids) {
-            frame[18..20].copy_from_slice(&id.to_be_bytes());
             frame[20] = if dont_fragment { 0x40 } else { 0 };
-            ipv4::fill_checksum(&mut frame[14..34]);
+            set_ip_id(frame, id);
         }
         coalesce(&segments).len()
     };
@@ -418,18 +348,21 @@ fn psh_flag_and_short_segments_end_coalescing() {
     let mut segments = bulk_segments(false, true);
     segments[1].0[54 + 13] |= tcp::PSH;
     let packets = coalesce(&segments);
-    assert_eq!(
-        packets.iter().map(|(frame, _)| frame.len()).collect::<Vec<_>>(),
-        [86 + 2 * 1448, 86 + 1448 + 67]
-    );
+    let lengths = |packets: &[(Vec<u8>, Offload)]| {
+        Vec::from_iter(packets.iter().map(|(frame, _)| frame.len()))
+    };
+    assert_eq!(lengths(&packets), [86 + 2 * 1448, 86 + 1448 + 67]);
     assert_eq!(packets[0].0[54 + 13], tcp::ACK | tcp::PSH);
     let mut segments = bulk_segments(true, false);
     segments.swap(2, 3);
     assert_eq!(coalesce(&segments).len(), 3, "identifications out of order");
     let mut segments = bulk_segments(true, true);
     segments.swap(2, 3);
-    let lengths = coalesce(&segments).iter().map(|(frame, _)| frame.len()).collect::<Vec<_>>();
-    assert_eq!(lengths, [62 + 2 * 1448 + 67, 62 + 1448], "short in the middle");
+    assert_eq!(
+        lengths(&coalesce(&segments)),
+        [62 + 2 * 1448 + 67, 62 + 1448],
+        "short in the middle"
+    );
 }
 
 #[test]
@@ -437,23 +370,17 @@ fn coalesced_packet_never_exceeds_65535_bytes() {
     let (frame, offload) = GsoSpec { payload: 60_000, ..bulk_spec(false, false, 0) }.build();
     let segments = segment_all(&frame, offload, Finish::Complete);
     let mut run = Run::start(&segments[0].0, segments[0].1).unwrap();
-    let mut sequence = u32::from_be_bytes(segments[0].0[38..42].try_into().unwrap());
-    let mut identification = 0xfffe_u16;
-    let mut next = segments[1].0.clone();
-    let mut accepted = 1;
-    for _ in 0..67 {
-        sequence = sequence.wrapping_add(1448);
-        identification = identification.wrapping_add(1);
-        next[38..42].copy_from_slice(&sequence.to_be_bytes());
-        next[18..20].copy_from_slice(&identification.to_be_bytes());
-        ipv4::fill_checksum(&mut next[14..34]);
-        if run.accept(&next, segments[1].1).is_none() {
-            break;
-        }
-        accepted += 1;
-    }
-    assert_eq!(accepted, (65_535 - 66) / 1448);
-    assert_eq!(run.frame_len(), 66 + accepted * 1448);
+    let sequence = u32::from_be_bytes(segments[0].0[38..42].try_into().unwrap());
+    let (mut next, offload) = segments[1].clone();
+    let is_accepted = |index: &u16| {
+        next[38..42]
+            .copy_from_slice(&sequence.wrapping_add(1448 * u32::from(*index)).to_be_bytes());
+        set_ip_id(&mut next, index.wrapping_add(0xfffe));
+        run.accept(&next, offload).is_some()
+    };
+    let count = 1 + (1..=67).take_while(is_accepted).count();
+    assert_eq!(count, (65_535 - 66) / 1448);
+    assert_eq!(run.frame_len(), 66 + count * 1448);
 }
 
 #[test]
@@ -466,12 +393,10 @@ fn gso_packet_with_a_short_last_segment_is_not_extended_by_gro() {
 
 #[test]
 fn gro_omits_the_ethernet_padding_of_a_short_segment() {
-    let spec =
-        GsoSpec { payload: 48, gso_size: 40, vlan: None, options: 0, ..bulk_spec(true, false, 0) };
+    let spec = GsoSpec { payload: 48, gso_size: 40, options: 0, ..bulk_spec(true, false, 0) };
     let (frame, offload) = spec.build();
     let mut segments = segment_all(&frame, offload, Finish::Complete);
     segments[1].0.resize(60, 0xaa);
     assert_eq!(coalesce(&segments), [(frame, offload)]);
-    let (padded, offload_state) = (segments[1].0.clone(), segments[1].1);
-    assert!(Run::start(&padded, offload_state).is_none());
+    assert!(Run::start(&segments[1].0, segments[1].1).is_none());
 }

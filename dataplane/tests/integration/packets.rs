@@ -1,6 +1,8 @@
 //! GSO packets for tests, built by an independent stack (etherparse) and summed word by word.
 
 use dataplane::offload::{Checksum, Gso, Offload};
+use dataplane::wire::gro::Run;
+use dataplane::wire::gso::{Finish, Segmentation};
 use dataplane::wire::{ethernet, tcp};
 use etherparse::{IpNumber, Ipv4Header, Ipv6Header, TcpHeader, UdpHeader};
 use proptest::prelude::*;
@@ -33,89 +35,56 @@ pub(crate) fn any_spec() -> impl Strategy<Value = GsoSpec> {
     let ip = (any::<u16>(), any::<bool>());
     let lengths = prop_oneof![1usize..64, 1usize..3000, 1usize..65_000];
     let sizes = prop_oneof![1u16..64, Just(1448), 500u16..9000];
-    (layers, tcp, ip, lengths, any::<u64>(), sizes).prop_map(
-        |((v6, udp, vlan), (options, flags, sequence_number), ip, payload, seed, gso_size)| {
-            GsoSpec {
-                v6,
-                udp,
-                vlan,
-                options,
-                flags: tcp::ACK | flags.iter().sum::<u8>(),
-                identification: ip.0,
-                dont_fragment: ip.1,
-                sequence_number,
-                payload,
-                seed,
-                gso_size: gso_size.max(min_gso_size(payload, if udp { 128 } else { 300 })),
-            }
-        },
-    )
-}
-
-/// The size that makes at most `segments` of `payload` bytes.
-fn min_gso_size(payload: usize, segments: usize) -> u16 {
-    payload.div_ceil(segments).try_into().unwrap()
+    (layers, tcp, ip, lengths, any::<u64>(), sizes).prop_map(|parts| {
+        let ((v6, udp, vlan), (options, flags, sequence_number), ip, payload, seed, size) = parts;
+        let min_size = payload.div_ceil(if udp { 128 } else { 300 }).try_into().unwrap();
+        GsoSpec {
+            v6,
+            udp,
+            vlan,
+            options,
+            flags: tcp::ACK | flags.iter().sum::<u8>(),
+            identification: ip.0,
+            dont_fragment: ip.1,
+            sequence_number,
+            payload,
+            seed,
+            gso_size: size.max(min_size),
+        }
+    })
 }
 
 impl GsoSpec {
     /// Builds the frame with a partial checksum, and its offload state.
     pub(crate) fn build(&self) -> (Vec<u8>, Offload) {
-        let mut frame = self.link_header();
         let (mut layer4, csum_offset) = self.l4_header();
-        let length = layer4.len() + self.payload;
-        let (addresses, ip) = self.ip_header(length);
-        let (l3, l4) = (frame.len(), frame.len() + ip.len());
-        let protocol = if self.udp { IpNumber::UDP.0 } else { IpNumber::TCP.0 };
-        let length = u16::try_from(length).unwrap().to_be_bytes();
-        let seed = naive_sum(&[&addresses[..], &[0, protocol], &length].concat());
-        layer4[csum_offset..csum_offset + 2].copy_from_slice(&seed.to_be_bytes());
-        frame.extend_from_slice(&ip);
-        frame.extend_from_slice(&layer4);
-        frame.extend(random_bytes(self.seed).take(self.payload));
-        assert!(l3 < l4 && l4 < frame.len());
-        let offload = Offload {
-            checksum: Checksum::Partial,
-            gso: self.gso(),
-            gso_size: self.gso_size,
-            csum_start: u16::try_from(l4).unwrap(),
-            csum_offset: u16::try_from(csum_offset).unwrap(),
-        };
-        (frame, offload)
-    }
-
-    fn gso(&self) -> Gso {
-        match (self.udp, self.v6) {
-            (true, _) => Gso::Udp,
-            (false, false) => Gso::Tcp4,
-            (false, true) => Gso::Tcp6,
-        }
+        let protocol = if self.udp { IpNumber::UDP } else { IpNumber::TCP };
+        let length = u16::try_from(layer4.len() + self.payload).unwrap();
+        let (addresses, ip) = self.ip_header(protocol, length);
+        let seed = naive_sum(&[&addresses[..], &[0, protocol.0], &length.to_be_bytes()].concat());
+        layer4[csum_offset.into()..][..2].copy_from_slice(&seed.to_be_bytes());
+        let mut frame = [self.link_header(), ip].concat();
+        let csum_start = frame.len().try_into().unwrap();
+        frame.extend(layer4.into_iter().chain(random_bytes(self.seed).take(self.payload)));
+        let tcp_gso = if self.v6 { Gso::Tcp6 } else { Gso::Tcp4 };
+        let (gso, gso_size) = (if self.udp { Gso::Udp } else { tcp_gso }, self.gso_size);
+        (frame, Offload { checksum: Checksum::Partial, gso, gso_size, csum_start, csum_offset })
     }
 
     fn link_header(&self) -> Vec<u8> {
         let mut frame = [[0x02, 0x68, 0x65, 0x64, 0x64, 0x02], SOURCE_MAC].concat();
         let ethertype = if self.v6 { ethernet::IPV6 } else { ethernet::IPV4 };
-        if let Some(vid) = self.vlan {
-            frame.extend_from_slice(&ethernet::VLAN.to_be_bytes());
-            frame.extend_from_slice(&vid.to_be_bytes());
-        }
-        frame.extend_from_slice(&ethertype.to_be_bytes());
+        let tag = self.vlan.into_iter().flat_map(|vid| [ethernet::VLAN, vid]);
+        frame.extend(tag.chain([ethertype]).flat_map(u16::to_be_bytes));
         frame
     }
 
     /// The addresses, and the header for `length` bytes behind it.
-    fn ip_header(&self, length: usize) -> (Vec<u8>, Vec<u8>) {
-        let next = if self.udp { IpNumber::UDP } else { IpNumber::TCP };
-        let length = u16::try_from(length).unwrap();
+    fn ip_header(&self, next: IpNumber, length: u16) -> (Vec<u8>, Vec<u8>) {
         if self.v6 {
             let (source, destination) = ([0xfd; 16], [0xfc; 16]);
-            let header = Ipv6Header {
-                payload_length: length,
-                next_header: next,
-                hop_limit: 64,
-                source,
-                destination,
-                ..Default::default()
-            };
+            let mut header = Ipv6Header { source, destination, ..Default::default() };
+            (header.payload_length, header.next_header, header.hop_limit) = (length, next, 64);
             return ([source, destination].concat(), header.to_bytes().to_vec());
         }
         let (source, destination) = ([10, 0, 9, 65], [10, 0, 9, 66]);
@@ -127,7 +96,7 @@ impl GsoSpec {
     }
 
     /// The header, and where its checksum is.
-    fn l4_header(&self) -> (Vec<u8>, usize) {
+    fn l4_header(&self) -> (Vec<u8>, u16) {
         if self.udp {
             let length = u16::try_from(8 + self.payload).unwrap();
             let header = UdpHeader { source_port: 4097, destination_port: 53, length, checksum: 0 };
@@ -140,6 +109,41 @@ impl GsoSpec {
         bytes[13] = self.flags;
         (bytes, 16)
     }
+}
+
+/// All segments of a GSO packet, with their offload states.
+pub(crate) fn segment_all(
+    frame: &[u8],
+    offload: Offload,
+    finish: Finish,
+) -> Vec<(Vec<u8>, Offload)> {
+    let plan = Segmentation::plan(frame, offload).unwrap();
+    let mut slot = vec![0xee; plan.segment_len()];
+    let segment = |index| {
+        let (length, offload) = plan.write(index, frame, &mut slot, finish).unwrap();
+        (slot[..length].to_vec(), offload)
+    };
+    (0..plan.count()).map(segment).collect()
+}
+
+/// Coalesces all runs, and returns each packet with its offload state.
+pub(crate) fn coalesce(segments: &[(Vec<u8>, Offload)]) -> Vec<(Vec<u8>, Offload)> {
+    let (mut packets, mut rest) = (Vec::new(), segments.iter().peekable());
+    while let Some((frame, offload)) = rest.next() {
+        let (mut packet, mut offload) = (frame.clone(), *offload);
+        if let Some(mut run) = Run::start(frame, offload) {
+            while let Some((next, offload)) = rest.peek()
+                && let Some(payload) = run.accept(next, *offload)
+            {
+                packet.extend_from_slice(&next[payload]);
+                rest.next();
+            }
+            assert_eq!(run.frame_len(), packet.len());
+            offload = run.finish(&mut packet[..frame.len()]);
+        }
+        packets.push((packet, offload));
+    }
+    packets
 }
 
 /// The one's-complement sum of RFC 1071, 1, word by word.

@@ -2,22 +2,17 @@
 //! and passed ones do, across rule changes, exit, restart and detach. A namespace is the host, and
 //! frames come from its veth's peer. Needs root.
 
-mod wire_end;
-
-use std::fs;
-use std::net::{IpAddr, Ipv4Addr, SocketAddrV4, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::os::fd::OwnedFd;
-use std::path::PathBuf;
-use std::process;
-use std::time::{Duration, Instant};
 
 use dataplane::ids::{MacAddr, Vni};
 use dataplane::wire::vnet;
 use etherparse::PacketBuilder;
 use netdev::netlink::Netlink;
-use netdev::xdp::{Adoption, Mode, Pins, PortRange, Program, Rule, Transport};
-use rustix::mount::{UnmountFlags, unmount};
-use wire_end::{in_a_namespace, packet_socket};
+use netdev::xdp::{Adoption, Mode, PortRange, Program, Rule, Transport};
+
+use crate::test_netns::{Bpffs, TIMEOUT, wait_until};
+use crate::wire_end::{in_a_namespace, packet_socket};
 
 const HOST_IP: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 const PEER_IP: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 9);
@@ -25,9 +20,6 @@ const PEER_IP: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 9);
 /// The port of the host's own service, and of one that heddle publishes.
 const HOST_PORT: u16 = 7000;
 const PUBLISHED_PORT: u16 = 7001;
-
-/// The timeout for a frame to cross the veth.
-const TIMEOUT: Duration = Duration::from_secs(10);
 
 const DATAGRAMS: u64 = 67;
 
@@ -37,46 +29,42 @@ struct Host {
     mac: MacAddr,
     wire: OwnedFd,
     host_socket: UdpSocket,
-    published: UdpSocket,
-    bpffs: PathBuf,
+    published_socket: UdpSocket,
 }
 
 #[test]
 fn host_traffic_passes_across_rule_changes_restart_and_detach() {
     for mode in [Mode::Driver, Mode::Skb] {
         in_a_namespace(move || {
-            let host = Host::new();
-            host.expect_at_host_port(DATAGRAMS);
-            host.expect_at_published(DATAGRAMS);
-            let pins = Pins::open(&host.bpffs, "67").unwrap();
+            let (host, bpffs) = (Host::new(), Bpffs::new());
+            host.expect_arrivals(&host.host_socket);
+            host.expect_arrivals(&host.published_socket);
 
-            let mut old_program = Program::load_with_rules(&pins, host.index).unwrap();
+            let mut old_program = Program::load_with_rules(&bpffs.pins, host.index).unwrap();
             old_program.set_rules([port_rule(), vxlan(7)]).unwrap();
             assert_eq!(old_program.attach(Some(mode)).unwrap().adoption, Adoption::New);
             host.expect_only_host_traffic();
-            assert!(
-                old_program.counters().unwrap().unserved >= DATAGRAMS,
-                "heddle's, without a socket"
-            );
+            let unserved = old_program.counters().unwrap().unserved;
+            assert!(unserved >= DATAGRAMS, "heddle's, without a socket");
 
             // A reload changes the VNI, which does not affect the host.
             old_program.set_rules([port_rule(), vxlan(8)]).unwrap();
             host.expect_only_host_traffic();
             drop(old_program);
             host.expect_only_host_traffic();
-            let mut new_program = Program::load_with_rules(&pins, host.index).unwrap();
+            let mut new_program = Program::load_with_rules(&bpffs.pins, host.index).unwrap();
             assert_eq!(new_program.attach(None).unwrap().adoption, Adoption::Kept);
             new_program.set_rules([port_rule()]).unwrap();
             host.expect_only_host_traffic();
 
             // Unpublishes the port, and publishes it again.
             new_program.remove_rule(&port_rule()).unwrap();
-            host.expect_at_published(DATAGRAMS);
+            host.expect_arrivals(&host.published_socket);
             new_program.add_rule(port_rule()).unwrap();
             host.expect_only_host_traffic();
             new_program.detach().unwrap();
-            host.expect_at_host_port(DATAGRAMS);
-            host.expect_at_published(DATAGRAMS);
+            host.expect_arrivals(&host.host_socket);
+            host.expect_arrivals(&host.published_socket);
         });
     }
 }
@@ -84,16 +72,15 @@ fn host_traffic_passes_across_rule_changes_restart_and_detach() {
 #[test]
 fn frames_for_a_redirected_mac_do_not_reach_the_host() {
     in_a_namespace(|| {
-        let host = Host::new();
-        let pins = Pins::open(&host.bpffs, "67").unwrap();
-        let mut program = Program::load_with_rules(&pins, host.index).unwrap();
+        let (host, bpffs) = (Host::new(), Bpffs::new());
+        let mut program = Program::load_with_rules(&bpffs.pins, host.index).unwrap();
         // The rule has the host's own MAC address; the host would ignore any other anyway.
         program.set_rules([Rule::Station(host.mac)]).unwrap();
         program.attach(None).unwrap();
         let passed = program.counters().unwrap().passed;
         (0..DATAGRAMS).for_each(|_| host.send(host.mac, HOST_PORT));
         host.send(MacAddr::BROADCAST, HOST_PORT);
-        assert_eq!(host.arrived_at_host_port(1), 1, "the group frame, which was sent last");
+        assert_eq!(count_arrivals(&host.host_socket, 1), 1, "the group frame, which was sent last");
         let counters = program.counters().unwrap();
         assert!(counters.unserved >= DATAGRAMS && counters.passed > passed, "{counters:?}");
         program.detach().unwrap();
@@ -118,46 +105,24 @@ impl Host {
         netlink.set_up(near.index).unwrap();
         netlink.set_up(far.index).unwrap();
         // Frames are lost until both ends are running.
-        let deadline = Instant::now() + TIMEOUT;
-        while [near.index, far.index].map(|index| netlink.link_at(index).unwrap().unwrap().running)
-            != [true; 2]
-        {
-            assert!(Instant::now() < deadline, "the veth doesn't run");
-        }
-        let socket = |port| {
-            let socket = UdpSocket::bind(SocketAddrV4::new(HOST_IP, port)).unwrap();
-            socket.set_nonblocking(false).unwrap();
-            socket
-        };
-        Self {
-            index: near.index,
-            mac: near.mac,
-            wire: packet_socket("b0").unwrap(),
-            host_socket: socket(HOST_PORT),
-            published: socket(PUBLISHED_PORT),
-            bpffs: std::env::temp_dir().join(format!("hdltest-xdp-{}-{}", process::id(), near.mac)),
-        }
+        let mut is_running = |index| netlink.link_at(index).unwrap().unwrap().running;
+        wait_until(|| is_running(near.index) && is_running(far.index));
+        let [host_socket, published_socket] =
+            [HOST_PORT, PUBLISHED_PORT].map(|port| UdpSocket::bind((HOST_IP, port)).unwrap());
+        let wire = packet_socket("b0").unwrap();
+        Self { index: near.index, mac: near.mac, wire, host_socket, published_socket }
     }
 
     /// Sends heddle's datagrams first, so that none is in flight once the host's have arrived.
     fn expect_only_host_traffic(&self) {
         (0..DATAGRAMS).for_each(|_| self.send(self.mac, PUBLISHED_PORT));
-        self.expect_at_host_port(DATAGRAMS);
-        assert_eq!(count_arrivals(&self.published, 0), 0, "heddle's, at the host");
+        self.expect_arrivals(&self.host_socket);
+        assert_eq!(count_arrivals(&self.published_socket, 0), 0, "heddle's, at the host");
     }
 
-    fn expect_at_host_port(&self, count: u64) {
-        (0..count).for_each(|_| self.send(self.mac, HOST_PORT));
-        assert_eq!(self.arrived_at_host_port(count), count);
-    }
-
-    fn expect_at_published(&self, count: u64) {
-        (0..count).for_each(|_| self.send(self.mac, PUBLISHED_PORT));
-        assert_eq!(count_arrivals(&self.published, count), count);
-    }
-
-    fn arrived_at_host_port(&self, expected: u64) -> u64 {
-        count_arrivals(&self.host_socket, expected)
+    fn expect_arrivals(&self, socket: &UdpSocket) {
+        (0..DATAGRAMS).for_each(|_| self.send(self.mac, socket.local_addr().unwrap().port()));
+        assert_eq!(count_arrivals(socket, DATAGRAMS), DATAGRAMS);
     }
 
     fn send(&self, to: MacAddr, port: u16) {
@@ -167,30 +132,16 @@ impl Host {
         // A virtio-net header without offloads.
         let mut frame = vec![0; size_of::<vnet::Header>()];
         packet.write(&mut frame, &[7; 100]).unwrap();
-        let sent = rustix::net::send(&self.wire, &frame, rustix::net::SendFlags::empty()).unwrap();
-        assert_eq!(sent, frame.len());
+        assert_eq!(rustix::io::write(&self.wire, &frame), Ok(frame.len()));
     }
 }
 
 /// Waits for `expected` datagrams, and also counts any further ones that are queued.
 fn count_arrivals(socket: &UdpSocket, expected: u64) -> u64 {
-    let mut buffer = [0; 2048];
-    let mut count = 0;
-    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
-    while count < expected && socket.recv(&mut buffer).is_ok() {
-        count += 1;
-    }
-    socket.set_nonblocking(true).unwrap();
-    while socket.recv(&mut buffer).is_ok() {
-        count += 1;
-    }
+    let receive = || socket.recv(&mut [0; 2048]).ok();
     socket.set_nonblocking(false).unwrap();
-    count
-}
-
-impl Drop for Host {
-    fn drop(&mut self) {
-        let _ = unmount(&self.bpffs, UnmountFlags::DETACH);
-        let _ = fs::remove_dir(&self.bpffs);
-    }
+    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let awaited = (0..expected).map_while(|_| receive()).count();
+    socket.set_nonblocking(true).unwrap();
+    (awaited + std::iter::from_fn(receive).count()) as u64
 }

@@ -1,0 +1,196 @@
+//! Kernel traffic across two AF_XDP ports on veths.
+
+use std::net::UdpSocket;
+use std::sync::Arc;
+
+use dataplane::counters::PortCounters;
+use dataplane::drops;
+use dataplane::memory::Ledger;
+use dataplane::port::ReceiveStatus;
+use dataplane::port::af_xdp::{AfXdp, Error, Meter, Mode, Peer, Queue, Settings, Umem};
+use dataplane::time::Nanos;
+use dataplane::worker::{Handle, Worker};
+use netdev::xdp::Program;
+use rustix::io::Errno;
+
+use crate::fixture::{
+    ALL_FRAMES, CrossConnect, Endpoint, check_echo, free_frames, pool, start_worker,
+};
+use crate::test_netns::{Bpffs, Namespace, addresses, wait_until};
+
+/// Two endpoints with XDP programs, and a worker. The fields are in the order in which they must be dropped.
+struct Fixture {
+    worker: Handle<CrossConnect>,
+    programs: [Program; 2],
+    /// The meters of the ports that were opened last.
+    meters: Vec<Arc<Meter>>,
+    sides: [Endpoint; 2],
+    umem: Umem,
+    switch: Namespace,
+    _bpffs: Bpffs,
+}
+
+impl Fixture {
+    /// Creates both veths, up and with this MTU, but no ports yet.
+    fn new(mtu: u32) -> Self {
+        let (switch, bpffs, pool) = (Namespace::new(), Bpffs::new(), pool());
+        let sides = Endpoint::pair(&switch);
+        let programs = sides.each_ref().map(|side| {
+            let mut program = switch.run(|| Program::load(&bpffs.pins, side.device)).unwrap();
+            switch.run(|| program.attach(None)).unwrap();
+            side.set_up(&switch, mtu);
+            program
+        });
+        let ledger = Arc::new(Ledger::new(Arc::clone(pool.arena())));
+        let (umem, worker) = (switch.run(|| Umem::register(ledger)).unwrap(), start_worker(pool));
+        Self { worker, programs, meters: Vec::new(), sides, umem, switch, _bpffs: bpffs }
+    }
+
+    /// Gives the worker a port on each side.
+    fn open(&mut self, open: fn(&Umem, Settings) -> Result<AfXdp, Error>) {
+        self.meters.clear();
+        for (side, program) in self.sides.iter().zip(&mut self.programs) {
+            let mut queue = None;
+            // A queue is free again some time after its last socket was closed.
+            wait_until(|| {
+                let result = self.switch.run(|| open(&self.umem, settings(side)));
+                !queue.insert(result).as_ref().is_err_and(Error::is_busy)
+            });
+            let queue = queue.unwrap().unwrap();
+            assert_eq!(queue.mode(), Mode::Copy);
+            self.meters.push(Arc::clone(queue.meter()));
+            program.insert_socket(0, queue.socket()).unwrap();
+            side.attach(&self.worker, queue);
+        }
+    }
+
+    /// Polls the first port once, discards its frames, and returns its status.
+    fn poll(&self) -> ReceiveStatus {
+        let (port, mut batch) = (self.sides[0].port, Vec::new());
+        let command = move |worker: &mut Worker<CrossConnect>| {
+            let status = worker.engine().receive(port, &mut batch, 256, Nanos::default());
+            batch.into_iter().for_each(|packet| worker.engine().pool().give(packet.into_frame()));
+            status
+        };
+        self.worker.ask(command).unwrap()
+    }
+
+    /// Closes the ports. Checks that the kernel reported no invalid descriptors, and that all frames are free.
+    fn close(&self) {
+        self.sides.iter().for_each(|side| self.worker.detach(side.port).unwrap());
+        for stats in self.meters.iter().map(|meter| meter.read()) {
+            assert_eq!((stats.tx_invalid, stats.foreign, stats.quarantined), (0, 0, 0));
+        }
+        assert_eq!(free_frames(&self.worker), ALL_FRAMES);
+    }
+
+    /// Frames in = frames out + counted drops, at the worker's side of the ports.
+    fn assert_frames_conserved(&self) {
+        let total = |count: fn(&PortCounters) -> u64| {
+            count(&self.sides[0].counters) + count(&self.sides[1].counters)
+        };
+        let received = total(|port| port.rx_packets.read());
+        assert_eq!(received, total(|port| port.tx_packets.read() + port.drops.total()));
+        assert!(received > 0);
+    }
+}
+
+fn settings(side: &Endpoint) -> Settings {
+    let queue = Queue { device: side.device, number: 0 };
+    Settings { port: side.port, queue, frames: 257, peer: Peer::Veth }
+}
+
+fn check_tcp(mtu: u32, open: fn(&Umem, Settings) -> Result<AfXdp, Error>) {
+    let mut fixture = Fixture::new(mtu);
+    fixture.open(open);
+    addresses(2).into_iter().for_each(|to| check_echo(&fixture.sides, to));
+    // Every redirected frame was received by a port, or dropped by the kernel.
+    for (index, Endpoint { counters, .. }) in fixture.sides.iter().enumerate() {
+        wait_until(|| {
+            // The port reads the kernel's drop counter only periodically.
+            let counted = counters.drops.of(drops::QUEUE_FULL).read();
+            let lost = fixture.meters[index].read().lost() - counted;
+            fixture.programs[index].counters().unwrap().taken == counters.rx_packets.read() + lost
+        });
+    }
+    fixture.close();
+    fixture.assert_frames_conserved();
+}
+
+#[test]
+fn tcp_is_forwarded_at_mtu_1500() {
+    check_tcp(1500, AfXdp::open);
+}
+
+#[test]
+fn tcp_is_forwarded_in_jumbo_frames() {
+    check_tcp(9000, AfXdp::open);
+}
+
+/// A device's own UMEM registration has aligned chunks and no metadata.
+#[test]
+fn tcp_is_forwarded_with_a_per_device_umem_in_copy_mode() {
+    check_tcp(9000, |umem, settings| Ok(AfXdp::open_native(umem.ledger(), &[settings])?.remove(0)));
+}
+
+#[test]
+fn reopening_ports_under_traffic_leaks_no_frames() {
+    let mut fixture = Fixture::new(9000);
+    let socket = fixture.sides[0].container.run(|| UdpSocket::bind((addresses(1)[0], 0))).unwrap();
+    socket.set_broadcast(true).unwrap();
+    let reopen_ports = || {
+        for _ in 0..7 {
+            fixture.open(AfXdp::open);
+            let old_count = fixture.sides[1].counters.tx_packets.read();
+            wait_until(|| fixture.sides[1].counters.tx_packets.read() > old_count + 257);
+            fixture.close();
+        }
+    };
+    std::thread::scope(|scope| {
+        let thread = scope.spawn(reopen_ports);
+        // Frames of one and of three buffers.
+        for length in [67, 8900].into_iter().cycle().take_while(|_| !thread.is_finished()) {
+            // A full socket buffer is harmless here.
+            let _ = socket.send_to(&[7; 8900][..length], ("10.67.0.255", 9));
+        }
+    });
+    fixture.assert_frames_conserved();
+}
+
+#[test]
+fn port_recovers_after_its_device_was_down() {
+    let mut fixture = Fixture::new(1500);
+    fixture.open(AfXdp::open);
+    fixture.switch.netlink().set_down(fixture.sides[0].device).unwrap();
+    assert_eq!(fixture.poll(), ReceiveStatus::Empty);
+    fixture.switch.netlink().set_up(fixture.sides[0].device).unwrap();
+    check_echo(&fixture.sides, addresses(2)[0]);
+    fixture.close();
+}
+
+#[test]
+fn deleted_device_is_reported_gone_and_its_frames_are_reclaimed() {
+    let mut fixture = Fixture::new(1500);
+    fixture.open(AfXdp::open);
+    check_echo(&fixture.sides, addresses(2)[1]);
+    fixture.switch.netlink().delete(fixture.sides[0].device).unwrap();
+    wait_until(|| fixture.poll() == ReceiveStatus::Gone);
+    fixture.close();
+}
+
+#[test]
+fn binding_a_busy_or_missing_queue_fails() {
+    let mut fixture = Fixture::new(1500);
+    fixture.open(AfXdp::open);
+    let mut settings = settings(&fixture.sides[0]);
+    let error = fixture.switch.run(|| AfXdp::open(&fixture.umem, settings)).unwrap_err();
+    assert_eq!((error.source, error.step), (Errno::BUSY, "bind"));
+    settings.queue.number = 4711;
+    let error = fixture.switch.run(|| AfXdp::open(&fixture.umem, settings)).unwrap_err();
+    let (device, errno) = (settings.queue.device, error.source);
+    assert_eq!(
+        error.to_string(),
+        format!("AF_XDP on queue 4711 of device {device}: bind: {errno}")
+    );
+    fixture.close();
+}

@@ -1,0 +1,136 @@
+//! A worker that forwards everything between two ports, and containers that send TCP through it.
+
+use std::io::{self, Read, Write};
+use std::net::{IpAddr, Shutdown, TcpListener, TcpStream};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Instant;
+
+use dataplane::counters::PortCounters;
+use dataplane::engine::{Placement, Rings};
+use dataplane::ids::{PortId, SegmentId, WorkerId};
+use dataplane::memory::{Arena, Geometry, Packet, Pool};
+use dataplane::pipeline::{Egress, List, Pipeline, Step, Trace, Verdict};
+use dataplane::port::Port;
+use dataplane::time::Nanos;
+use dataplane::worker::{Handle, Policy, WorkerSlot};
+
+use crate::test_netns::{Namespace, TIMEOUT};
+
+/// The numbers of small frames and of runs in a [`pool`].
+pub(crate) const ALL_FRAMES: (usize, usize) = (4099, 257);
+
+/// Cross-connects the ports 0 and 1.
+#[derive(Default)]
+pub(crate) struct CrossConnect {
+    /// The worker to which all packets are handed off instead.
+    pub(crate) handoff: Option<WorkerId>,
+    /// If tracing is on, the number of traced packets at egress.
+    pub(crate) traced_packets: Option<usize>,
+}
+
+impl CrossConnect {
+    pub(crate) fn start(self, slot: WorkerSlot, pool: Pool, rings: Rings) -> Handle<Self> {
+        Handle::start(slot, self, pool, rings, Policy::default(), Instant::now()).unwrap()
+    }
+}
+
+impl Pipeline for CrossConnect {
+    fn begin(&mut self, _now: Nanos) {}
+
+    fn tracing(&self) -> bool {
+        self.traced_packets.is_some()
+    }
+
+    fn decide<T: Trace>(&mut self, part: &mut [Packet], verdicts: &mut Vec<Verdict>) {
+        for packet in part {
+            let egress = Egress { port: PortId(1 - packet.in_port.0), segment: SegmentId(1) };
+            verdicts.push(self.handoff.map_or(Verdict::Forward(egress), Verdict::Handoff));
+        }
+    }
+
+    fn emit<T: Trace>(&mut self, _egress: Egress, _packet: &mut Packet) -> Step {
+        self.traced_packets = self.traced_packets.map(|count| count + usize::from(T::ON));
+        ControlFlow::Continue(())
+    }
+
+    fn copies(&self, _flood: (SegmentId, List)) -> usize {
+        0
+    }
+
+    fn copy(&self, _flood: (SegmentId, List), _index: usize, _packet: &Packet) -> Option<Egress> {
+        None
+    }
+
+    fn offline<R>(&mut self, wait: impl FnOnce() -> R) -> R {
+        wait()
+    }
+}
+
+pub(crate) fn pool() -> Pool {
+    let (small, runs) = ALL_FRAMES;
+    Arena::create(Geometry { owners: 1, small, runs }).unwrap().remove(0)
+}
+
+pub(crate) fn start_worker(pool: Pool) -> Handle<CrossConnect> {
+    CrossConnect::default().start(WorkerSlot::new(WorkerId(0)).unwrap(), pool, Rings::default())
+}
+
+pub(crate) fn free_frames(worker: &Handle<CrossConnect>) -> (usize, usize) {
+    worker.ask(|worker| worker.engine().pool().free()).unwrap()
+}
+
+/// A container behind a veth, with the [addresses](crate::test_netns::addresses) of its port number plus one.
+pub(crate) struct Endpoint {
+    pub(crate) port: PortId,
+    pub(crate) container: Namespace,
+    /// The index of the veth's end in the switch's namespace.
+    pub(crate) device: u32,
+    container_device: u32,
+    pub(crate) counters: Arc<PortCounters>,
+}
+
+impl Endpoint {
+    /// Creates the endpoints of both ports. Only the switch's ends are up.
+    pub(crate) fn pair(switch: &Namespace) -> [Self; 2] {
+        [0, 1].map(PortId).map(|port| {
+            let container = Namespace::new();
+            let [device, container_device] = switch.add_veth(&format!("side{port}"), &container);
+            switch.netlink().set_up(device).unwrap();
+            Self { port, container, device, container_device, counters: Arc::default() }
+        })
+    }
+
+    pub(crate) fn set_up(&self, switch: &Namespace, mtu: u32) {
+        switch.netlink().set_mtu(self.device, mtu).unwrap();
+        self.container.netlink().set_mtu(self.container_device, mtu).unwrap();
+        self.container.configure(self.container_device, (self.port.0 + 1).try_into().unwrap());
+        switch.wait_until_running(self.device);
+        self.container.wait_until_running(self.container_device);
+    }
+
+    pub(crate) fn attach(&self, worker: &Handle<CrossConnect>, queue: impl Port + 'static) {
+        worker.attach(self.port, Placement::Here(Box::new(queue)), self.counters.clone()).unwrap();
+    }
+}
+
+/// Sends many windows and an odd number of bytes to the second container's address `to`, and checks the echo.
+pub(crate) fn check_echo([client, server]: &[Endpoint; 2], to: IpAddr) {
+    let with_timeouts = |stream: TcpStream| {
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        stream.set_write_timeout(Some(TIMEOUT)).unwrap();
+        stream
+    };
+    let listener = server.container.run(|| TcpListener::bind((to, 0))).unwrap();
+    let connect = || TcpStream::connect_timeout(&listener.local_addr().unwrap(), TIMEOUT);
+    let client = with_timeouts(client.container.run(connect).unwrap());
+    let server = with_timeouts(listener.accept().unwrap().0);
+    let (data, mut echo) = (Vec::from_iter(0..=250).repeat(100_263), Vec::new());
+    std::thread::scope(|scope| {
+        scope.spawn(move || io::copy(&mut &server, &mut &server).unwrap());
+        scope.spawn(|| (&client).read_to_end(&mut echo).unwrap());
+        (&client).write_all(&data).unwrap();
+        client.shutdown(Shutdown::Write).unwrap();
+    });
+    assert!(echo == data, "{} bytes came back, not as they were sent", echo.len());
+}

@@ -1,0 +1,15 @@
+//! Tests of the crate's public interface. Those with devices need root, and run in temporary namespaces.
+#![allow(unsafe_code)]
+
+mod af_xdp;
+mod fixture;
+mod kernel_segmentation;
+mod malformed_frames;
+mod packets;
+mod segmentation;
+#[path = "../../src/test_netns.rs"]
+mod test_netns;
+#[path = "../wire_end/mod.rs"]
+mod wire_end;
+mod worker;
+mod xdp_traffic;
