@@ -10,6 +10,7 @@ use std::os::fd::OwnedFd;
 use rustix::ioctl::{Opcode, Setter, ioctl};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 use thiserror::Error;
+use zerocopy::IntoBytes;
 
 /// The ethtool ioctl (`linux/sockios.h`).
 const SIOCETHTOOL: Opcode = 0x8946;
@@ -82,13 +83,6 @@ pub enum Error {
     UnknownFeature(String),
 }
 
-impl Error {
-    fn is_unsupported(&self) -> bool {
-        let unsupported = Some(rustix::io::Errno::OPNOTSUPP.raw_os_error());
-        matches!(self, Self::Refused { source, .. } if source.raw_os_error() == unsupported)
-    }
-}
-
 /// One feature of a device.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Feature {
@@ -159,17 +153,24 @@ pub fn set_offloads(device: &str, on: bool) -> Result<(), Error> {
 
 /// Enables or disables those of the named features that are changeable.
 pub fn switch(device: &str, names: &[&str], on: bool) -> Result<(), Error> {
-    let all_features = features(device)?;
-    let is_changeable = |name: &&str| all_features.iter().any(|f| f.name == **name && f.changeable);
-    let settings: Vec<_> = names.iter().filter(|n| is_changeable(n)).map(|n| (*n, on)).collect();
-    set_features(device, &settings)
+    let settings =
+        select(device, names, |feature| feature.changeable)?.into_iter().map(|name| (name, on));
+    set_features(device, &Vec::from_iter(settings))
 }
 
 /// The enabled features among `names`.
 pub fn active<'n>(device: &str, names: &[&'n str]) -> Result<Vec<&'n str>, Error> {
-    let all_features = features(device)?;
-    let active = |name: &&&str| all_features.iter().any(|f| f.name == **name && f.active);
-    Ok(names.iter().filter(active).copied().collect())
+    select(device, names, |feature| feature.active)
+}
+
+fn select<'n>(
+    device: &str,
+    names: &[&'n str],
+    filter: fn(&Feature) -> bool,
+) -> Result<Vec<&'n str>, Error> {
+    let features = features(device)?;
+    let is_selected = |name: &&str| features.iter().any(|f| f.name == *name && filter(f));
+    Ok(names.iter().copied().filter(is_selected).collect())
 }
 
 /// The active queues of a device in the calling thread's namespace, or `None` if its driver does
@@ -180,7 +181,9 @@ pub fn queues(device: &str) -> Result<Option<Queues>, Error> {
             receive: receive.saturating_add(combined),
             send: send.saturating_add(combined),
         })),
-        Err(error) if error.is_unsupported() => Ok(None),
+        Err(Error::Refused { source, .. }) if source.raw_os_error() == Some(libc::EOPNOTSUPP) => {
+            Ok(None)
+        }
         Err(error) => Err(error),
     }
 }
@@ -238,24 +241,16 @@ impl<'a> Request<'a> {
 
     /// The names of all features this kernel knows, by bit; some bits have an empty name.
     fn names(&self) -> Result<Vec<String>, Error> {
-        let count = self.feature_count()?;
-        let blocks = usize::try_from(count).unwrap_or(0);
-        // Command, string set, number of strings, strings.
-        let mut words = vec![0; 3 + blocks * (STRING_BYTES / 4)];
-        words[..3].copy_from_slice(&[ETHTOOL_GSTRINGS, ETH_SS_FEATURES, count]);
-        self.ioctl_command("read the feature names of", &mut words)?;
-        let bytes: Vec<u8> = words[3..].iter().flat_map(|word| word.to_ne_bytes()).collect();
-        Ok(bytes.chunks_exact(STRING_BYTES).map(decode_name).collect())
-    }
-
-    fn feature_count(&self) -> Result<u32, Error> {
         // Command, reserved, mask of string sets (u64, so its halves by byte order), count.
-        let mask = (1_u64 << ETH_SS_FEATURES).to_ne_bytes();
-        let [a, b, c, d, e, f, g, h] = mask;
-        let (word0, word1) = (u32::from_ne_bytes([a, b, c, d]), u32::from_ne_bytes([e, f, g, h]));
-        let mut words = [ETHTOOL_GSSET_INFO, 0, word0, word1, 0];
-        self.ioctl_command("count the features of", &mut words)?;
-        Ok(words[4].min(MAX_FEATURES))
+        let mask: [u32; 2] = zerocopy::transmute!(1_u64 << ETH_SS_FEATURES);
+        let mut info = [ETHTOOL_GSSET_INFO, 0, mask[0], mask[1], 0];
+        self.ioctl_command("count the features of", &mut info)?;
+        let feature_count = info[4].min(MAX_FEATURES);
+        // Command, string set, number of strings, strings.
+        let mut words = vec![0; 3 + feature_count as usize * (STRING_BYTES / 4)];
+        words[..3].copy_from_slice(&[ETHTOOL_GSTRINGS, ETH_SS_FEATURES, feature_count]);
+        self.ioctl_command("read the feature names of", &mut words)?;
+        Ok(words[3..].as_bytes().chunks_exact(STRING_BYTES).map(decode_name).collect())
     }
 
     /// Runs a command. The kernel writes its result into `words`.
@@ -288,22 +283,18 @@ mod tests {
     use super::*;
     use crate::testing::TempNetns;
 
-    fn active(device: &str, name: &str) -> bool {
-        features(device).unwrap().iter().any(|f| f.name == name && f.active)
-    }
-
     #[test]
     fn offloads_can_be_disabled_and_enabled() {
         TempNetns::new().with_netlink(|netlink| {
             netlink.add_pair();
             let sample = ["tx-tcp-segmentation", "tx-udp-segmentation", "tx-checksum-ip-generic"];
-            assert!(sample.iter().all(|name| active("a0", name)));
+            assert_eq!(active("a0", &sample).unwrap(), sample);
             set_offloads("a0", false).unwrap();
-            assert!(!OFFLOADS.iter().any(|name| active("a0", name)));
+            assert!(active("a0", &OFFLOADS).unwrap().is_empty());
             set_offloads("a0", true).unwrap();
-            assert!(sample.iter().all(|name| active("a0", name)));
+            assert_eq!(active("a0", &sample).unwrap(), sample);
             set_features("a0", &[("tx-tcp-segmentation", false)]).unwrap();
-            assert!(!active("a0", sample[0]) && active("a0", sample[1]));
+            assert_eq!(active("a0", &sample[..2]).unwrap(), [sample[1]]);
         });
     }
 
@@ -312,11 +303,11 @@ mod tests {
         TempNetns::new().with_netlink(|netlink| {
             netlink.add_pair();
             for names in [TAG_INSERTION, TAG_STRIPPING] {
-                assert!(names.iter().all(|name| active("a0", name)));
+                assert_eq!(active("a0", &names).unwrap(), names);
                 switch("a0", &names, false).unwrap();
-                assert!(!names.iter().any(|name| active("a0", name)));
+                assert!(active("a0", &names).unwrap().is_empty());
+                assert_eq!(active("b0", &names).unwrap(), names, "the peer is unchanged");
             }
-            assert!(active("b0", TAG_INSERTION[0]), "the peer is unchanged");
         });
     }
 

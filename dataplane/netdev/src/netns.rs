@@ -115,14 +115,20 @@ impl Netns {
         }
         let path = Path::new(RUN_DIR).join(name);
         share_run_dir().map_err(refused("prepare the directory of", &path))?;
-        create_file(&path).map_err(refused("create", &path))?;
-        let result = bind_new_namespace(&path).and_then(|()| Self::open(&path));
-        let result = result.and_then(|namespace| namespace.set_loopback_up().map(|()| namespace));
-        if result.is_err() {
-            // The clean-up is best effort; the first error is reported.
-            let _ = Self::remove(name);
-        }
-        result
+        let mut options = OpenOptions::new();
+        options
+            .write(true)
+            .create_new(true)
+            .mode(0o444)
+            .open(&path)
+            .map_err(refused("create", &path))?;
+        let bind = || {
+            isolated(|| mount_bind(THREAD_NETNS, &path))?.map_err(refused("create", &path))?;
+            let namespace = Self::open(&path)?;
+            namespace.set_loopback_up().map(|()| namespace)
+        };
+        // The clean-up is best effort; the first error is reported.
+        bind().inspect_err(|_| drop(Self::remove(name)))
     }
 
     /// Removes a namespace's name, as `ip netns delete` does. The namespace is destroyed when no
@@ -216,14 +222,6 @@ fn share_run_dir() -> io::Result<()> {
     Ok(())
 }
 
-fn create_file(path: &Path) -> io::Result<()> {
-    OpenOptions::new().write(true).create_new(true).mode(0o444).open(path).map(drop)
-}
-
-fn bind_new_namespace(path: &Path) -> Result<(), Error> {
-    isolated(|| mount_bind(THREAD_NETNS, path))?.map_err(refused("create", path))
-}
-
 /// Runs `work` on a thread in a new network namespace, which ends when nothing refers to it.
 ///
 /// # Errors
@@ -246,10 +244,8 @@ fn run_on_new_thread<R: Send>(
 ) -> Result<R, Error> {
     thread::scope(|scope| {
         let thread = thread::Builder::new().name("netns".to_owned()).spawn_scoped(scope, work);
-        match thread.map_err(refused("start a thread for", path))?.join() {
-            Ok(result) => result,
-            Err(panic) => panic::resume_unwind(panic),
-        }
+        let thread = thread.map_err(refused("start a thread for", path))?;
+        thread.join().unwrap_or_else(|panic| panic::resume_unwind(panic))
     })
 }
 

@@ -9,6 +9,7 @@ use crate::drops;
 use crate::ids::PortId;
 use crate::memory::{Ledger, Lent, Packet, Reclaim};
 use crate::pipeline::Pipeline;
+use crate::port::Port;
 use crate::time::Nanos;
 
 /// The state of a queue that the new process takes over in a hot restart.
@@ -49,21 +50,14 @@ impl<P: Pipeline> Engine<P> {
     /// # Errors
     /// If the process is out of file descriptors.
     pub fn bequests(&self) -> io::Result<Vec<QueueHandoff>> {
-        let ports = (0..=u16::MAX).map(PortId);
-        let queues =
-            ports.zip(&self.slots).filter_map(|(port, slot)| match &slot.as_ref()?.placement {
-                Target::Queue(queue) => Some((port, &queue.port)),
-                _ => None,
-            });
-        let handoffs = queues.map(|(port, queue)| {
-            let copies = queue.descriptors().into_iter().map(|fd| fd.try_clone_to_owned());
-            let (files, parameters) = (copies.collect::<io::Result<_>>()?, queue.parameters());
-            Ok(QueueHandoff { port, files, parameters })
-        });
-        let is_transferable = |handoff: &io::Result<QueueHandoff>| {
-            handoff.as_ref().map_or(true, |handoff| !handoff.files.is_empty())
-        };
-        handoffs.filter(is_transferable).collect()
+        let mut handoffs = Vec::new();
+        for port in (0..=u16::MAX).map(PortId).take(self.slots.len()) {
+            let files = self.descriptors(port)?;
+            if let Some(queue) = self.queue(port).filter(|_| !files.is_empty()) {
+                handoffs.push(QueueHandoff { port, files, parameters: queue.parameters() });
+            }
+        }
+        Ok(handoffs)
     }
 
     /// Duplicates the descriptors of this worker's queue of a port.
@@ -71,11 +65,8 @@ impl<P: Pipeline> Engine<P> {
     /// # Errors
     /// If the process is out of file descriptors.
     pub fn descriptors(&self, port: PortId) -> io::Result<Vec<OwnedFd>> {
-        let Some(Some(Slot { placement: Target::Queue(queue), .. })) = self.slots.get(port.index())
-        else {
-            return Ok(Vec::new());
-        };
-        queue.port.descriptors().iter().map(|fd| fd.try_clone_to_owned()).collect()
+        let descriptors = self.queue(port).map(Port::descriptors).unwrap_or_default();
+        descriptors.iter().map(|fd| fd.try_clone_to_owned()).collect()
     }
 
     /// Resumes with the queues and packet memory after another process has used them.

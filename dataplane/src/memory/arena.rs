@@ -106,7 +106,8 @@ impl Arena {
             return Err(ArenaError::Empty(geometry));
         }
         let arena = Arc::new(Self::map(geometry)?);
-        let frames = (0..geometry.owners).map(|owner| arena.create_frames(owner)).collect();
+        let owners = (0..=u8::MAX).map(WorkerId).take(geometry.owners.into());
+        let frames = owners.map(|owner| arena.create_frames(owner)).collect();
         Ok(Pool::for_all_owners(&arena, frames))
     }
 
@@ -249,29 +250,16 @@ impl Arena {
     }
 
     /// Creates the only token of each slot of `owner`: small slots and runs.
-    fn create_frames(&self, owner: u16) -> (Vec<Frame>, Vec<Frame>) {
-        let Geometry { owners, small, runs } = self.geometry;
-        #[expect(clippy::cast_possible_truncation, reason = "owners were checked against 256")]
-        let (owner, worker) = (usize::from(owner), WorkerId(owner as u8));
-        let runs_area = usize::from(owners) * small * SMALL_BYTES;
-        let new_frame = |offset: usize, size| {
-            // SAFETY: every (owner, class, index) names its own range inside the mapping, a memfd
-            // is zeroed, and `create_frames` runs once per owner.
-            unsafe { Frame::new(self.base.add(offset), size, worker) }
-        };
-        let small_frames =
-            (0..small).map(|i| new_frame((owner * small + i) * SMALL_BYTES, Size::Small)).collect();
-        let run_frames = (0..runs)
-            .map(|i| new_frame(runs_area + (owner * runs + i) * RUN_BYTES, Size::Run))
-            .collect();
-        (small_frames, run_frames)
+    fn create_frames(&self, owner: WorkerId) -> (Vec<Frame>, Vec<Frame>) {
+        // SAFETY: every slot has one owner, a memfd is zeroed, and `create_frames` runs once per owner.
+        let new_frame = |slot| unsafe { self.frame_of(slot, owner) };
+        self.slots_of(owner).map(|slots| slots.map(new_frame).collect()).into()
     }
 }
 
 impl Drop for Arena {
     fn drop(&mut self) {
-        let Geometry { owners, small, runs } = self.geometry;
-        if *self.retired.get_mut() == usize::from(owners) * (small + runs) {
+        if *self.retired.get_mut() == self.slots() {
             // SAFETY: every frame was free in a dropped pool, so no token for the range exists. An
             // error would only leave the range mapped.
             let _ = unsafe { rustix::mm::munmap(self.base.as_ptr().cast(), self.mapped) };

@@ -117,7 +117,7 @@ impl SharedLines {
         let file = memfd_create(name, flags).map_err(refused("memfd_create"))?;
         ftruncate(&file, bytes as u64).map_err(refused("ftruncate"))?;
         fcntl_add_seals(&file, SEALS).map_err(refused("fcntl(F_ADD_SEALS)"))?;
-        Ok(Self::initialize(Mapping::new(file, bytes)?, layout, count))
+        Self::initialize(file, bytes, layout, count)
     }
 
     /// `count` zeroed lines in a new file, which outlives the process. Its tmpfs must have no size limit, because
@@ -131,7 +131,7 @@ impl SharedLines {
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         let file = open(path, flags, Mode::RUSR | Mode::WUSR).map_err(refused("open"))?;
         ftruncate(&file, bytes as u64).map_err(refused("ftruncate"))?;
-        Ok(Self::initialize(Mapping::new(file, bytes)?, layout, count))
+        Self::initialize(file, bytes, layout, count)
     }
 
     /// `count` zeroed lines in a new BPF array, which is pinned at `path`. All of them are resident, in small pages.
@@ -145,7 +145,7 @@ impl SharedLines {
         let array = bpf::create_map("heddle_lines", [ARRAY_MAP, 4, 64, entries, MMAPABLE])
             .map_err(refused("BPF_MAP_CREATE"))?;
         bpf::pin(array.as_fd(), path).map_err(refused("BPF_OBJ_PIN"))?;
-        Ok(Self::initialize(Mapping::new(array, bytes)?, layout, count))
+        Self::initialize(array, bytes, layout, count)
     }
 
     /// Maps the lines that [`SharedLines::create_file`] or [`SharedLines::create_array`] has created at a path.
@@ -203,9 +203,15 @@ impl SharedLines {
         }
     }
 
-    fn initialize(mapping: Mapping, layout: Layout, count: usize) -> Self {
+    fn initialize(
+        file: OwnedFd,
+        bytes: usize,
+        layout: Layout,
+        count: usize,
+    ) -> Result<Self, SharedError> {
+        let mapping = Mapping::new(file, bytes)?;
         mapping.header().write(layout, count as u64);
-        Self::from_mapping(mapping, count)
+        Ok(Self::from_mapping(mapping, count))
     }
 
     fn from_mapping(mapping: Mapping, count: usize) -> Self {

@@ -117,10 +117,10 @@ fn verify_udp(frame: &[u8], layers: &Layers, layer4: &[u8], version: Version) ->
 
 #[cfg(test)]
 mod tests {
-    use etherparse::PacketBuilder;
     use proptest::prelude::*;
 
     use super::*;
+    use crate::testing::{frame, partial};
 
     /// The reference checksum: the sum of RFC 1071, 1, word by word.
     fn naive_sum(bytes: &[u8]) -> u16 {
@@ -160,12 +160,7 @@ mod tests {
         let mut frame = [7; 60];
         for (start, offset) in [(0, 59), (59, 0), (60, 0), (61, 0), (34, 25), (u16::MAX, u16::MAX)]
         {
-            let original = Offload {
-                checksum: Checksum::Partial,
-                csum_start: start,
-                csum_offset: offset,
-                ..Offload::PLAIN
-            };
+            let original = partial(start, offset);
             let mut offload = original;
             let error = OutOfFrame { start, offset, length: 60 };
             assert_eq!(complete(&mut frame, &mut offload), Err(error));
@@ -173,32 +168,14 @@ mod tests {
         }
     }
 
-    /// A frame built by etherparse, with a valid layer 4 checksum.
-    fn frame(v6: bool, protocol: u8, payload: &[u8]) -> Vec<u8> {
-        let ethernet = PacketBuilder::ethernet2([2; 6], [4; 6]);
-        let ip =
-            if v6 { ethernet.ipv6([1; 16], [2; 16], 9) } else { ethernet.ipv4([1; 4], [2; 4], 9) };
-        let mut bytes = Vec::new();
-        match protocol {
-            protocol::TCP => ip.tcp(1, 2, 3, 4).write(&mut bytes, payload),
-            protocol::UDP => ip.udp(1, 2).write(&mut bytes, payload),
-            protocol::ICMP => ip.icmpv4_echo_request(1, 2).write(&mut bytes, payload),
-            _ => ip.icmpv6_echo_request(1, 2).write(&mut bytes, payload),
-        }
-        .unwrap();
-        bytes
-    }
-
     #[test]
     fn a_udp_checksum_completes_to_all_ones_instead_of_zero() {
         // A header whose sum is 0xffff with this seed in its checksum field.
         let mut datagram = [0, 1, 0, 2, 0, 8, 0xff, 0xf4];
-        let partial =
-            |csum_offset| Offload { checksum: Checksum::Partial, csum_offset, ..Offload::PLAIN };
-        complete(&mut datagram, &mut partial(6)).unwrap();
+        complete(&mut datagram, &mut partial(0, 6)).unwrap();
         assert_eq!(datagram[6..], [0xff, 0xff]);
         let mut message = [0xff, 0xf4, 0, 1, 0, 2, 0, 8];
-        complete(&mut message, &mut partial(0)).unwrap();
+        complete(&mut message, &mut partial(0, 0)).unwrap();
         assert_eq!(message[..2], [0, 0], "another protocol keeps its zero");
     }
 
@@ -220,14 +197,15 @@ mod tests {
     }
 
     fn any_frame() -> impl Strategy<Value = Vec<u8>> {
-        let kinds = prop_oneof![
-            Just((false, protocol::TCP)),
-            Just((true, protocol::TCP)),
-            Just((false, protocol::UDP)),
-            Just((true, protocol::UDP)),
-            Just((false, protocol::ICMP)),
-            Just((true, protocol::ICMPV6)),
-        ];
+        use protocol::{ICMP, ICMPV6, TCP, UDP};
+        let kinds = prop::sample::select(vec![
+            (false, TCP),
+            (true, TCP),
+            (false, UDP),
+            (true, UDP),
+            (false, ICMP),
+            (true, ICMPV6),
+        ]);
         let payload = prop::collection::vec(any::<u8>(), 0..1500);
         (kinds, payload).prop_map(|((v6, protocol), payload)| frame(v6, protocol, &payload))
     }
@@ -280,25 +258,17 @@ mod tests {
         #[test]
         fn completed_checksum_matches_etherparse(frame in any_frame()) {
             let layers = Layers::of(&frame).unwrap();
-            let (csum_offset, seed) = match layers.protocol {
-                protocol::TCP => (16, true),
-                protocol::UDP => (6, true),
-                protocol::ICMP => (2, false),
-                _ => (2, true),
+            let csum_offset = match layers.protocol {
+                protocol::TCP => 16,
+                protocol::UDP => 6,
+                _ => 2,
             };
             let length = u16::try_from(layers.end - layers.l4).unwrap();
-            let seed = if seed { pseudo(&frame, &layers, length) } else { Sum::ZERO };
-            let field = layers.l4 + csum_offset;
-            let mut partial = frame.clone();
-            partial[field..field + 2].copy_from_slice(&seed.fold().to_bytes());
-            let mut offload = Offload {
-                checksum: Checksum::Partial,
-                csum_start: u16::try_from(layers.l4).unwrap(),
-                csum_offset: u16::try_from(csum_offset).unwrap(),
-                ..Offload::PLAIN
-            };
-            complete(&mut partial, &mut offload).unwrap();
-            prop_assert_eq!(&partial, &frame);
+            let seed = if layers.protocol == protocol::ICMP { Sum::ZERO } else { pseudo(&frame, &layers, length) };
+            let (mut completed, mut offload) = (frame.clone(), partial(layers.l4.try_into().unwrap(), csum_offset));
+            completed[layers.l4 + usize::from(csum_offset)..][..2].copy_from_slice(&seed.fold().to_bytes());
+            complete(&mut completed, &mut offload).unwrap();
+            prop_assert_eq!(&completed, &frame);
             prop_assert_eq!(offload, Offload { checksum: Checksum::Verified, ..Offload::PLAIN });
         }
     }

@@ -368,8 +368,8 @@ where
     H: FromBytes + zerocopy::KnownLayout + zerocopy::Immutable + zerocopy::Unaligned + PartialEq,
 {
     match (H::ref_from_prefix(head_bytes), H::ref_from_prefix(next_bytes)) {
-        (Ok((head_bytes, our_options)), Ok((next_bytes, other_options))) => {
-            blank(head_bytes) == blank(next_bytes) && our_options == other_options
+        (Ok((head, head_options)), Ok((next, next_options))) => {
+            blank(head) == blank(next) && head_options == next_options
         }
         _ => false,
     }
@@ -454,14 +454,14 @@ fn finish_udp(datagram: &mut [u8], length: u16, seed: U16) -> u16 {
 
 /// A length within a GSO packet: at most [`MAX_FRAME_LEN`].
 #[inline(always)]
-#[expect(clippy::cast_possible_truncation, reason = "at most MAX_FRAME, see above")]
+#[expect(clippy::cast_possible_truncation, reason = "at most MAX_FRAME_LEN")]
 const fn to_u16(value: usize) -> u16 {
     value as u16
 }
 
 /// Like [`to_u16`], in 32 bits.
 #[inline(always)]
-#[expect(clippy::cast_possible_truncation, reason = "at most MAX_FRAME, see above")]
+#[expect(clippy::cast_possible_truncation, reason = "at most MAX_FRAME_LEN")]
 const fn to_u32(value: usize) -> u32 {
     value as u32
 }

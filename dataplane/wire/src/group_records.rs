@@ -63,7 +63,7 @@ struct Report {
     kind: u8,
     reserved: u8,
     checksum: U16,
-    more: U16,
+    reserved2: U16,
     records: U16,
 }
 
@@ -101,9 +101,7 @@ pub(super) fn read_report<const OCTETS: usize>(
         let sources = record.sources.get();
         rest = tail.get(OCTETS * usize::from(sources) + 4 * usize::from(record.auxiliary)..)?;
         let group = group(record.group)?;
-        records.extend(
-            interest_of(record.kind, sources).map(|interest| Record { group, wish: interest }),
-        );
+        records.extend(interest_of(record.kind, sources).map(|wish| Record { group, wish }));
     }
     Some(records)
 }
@@ -121,8 +119,8 @@ pub(super) fn write_report<const OCTETS: usize>(
         body.extend_from_slice(record.as_bytes());
         count += 1;
     }
-    let (checksum, more, records) = (U16::ZERO, U16::ZERO, U16::new(count));
-    let report = Report { kind, reserved: 0, checksum, more, records };
+    let (checksum, reserved2, records) = (U16::ZERO, U16::ZERO, U16::new(count));
+    let report = Report { kind, reserved: 0, checksum, reserved2, records };
     [report.as_bytes(), &body].concat()
 }
 
@@ -172,14 +170,10 @@ mod tests {
 
     #[test]
     fn record_types_map_to_join_leave_or_nothing() {
-        assert_eq!(
-            [interest_of(1, 0), interest_of(5, 0), interest_of(6, 0), interest_of(9, 1)],
-            [None; 4]
-        );
-        assert_eq!(
-            [interest_of(1, 1), interest_of(3, 1), interest_of(5, 1), interest_of(2, 0)],
-            [Some(Interest::Wanted); 4]
-        );
+        let interests =
+            |records: [(u8, u16); 4]| records.map(|(kind, sources)| interest_of(kind, sources));
+        assert_eq!(interests([(1, 0), (5, 0), (6, 0), (9, 1)]), [None; 4]);
+        assert_eq!(interests([(1, 1), (3, 1), (5, 1), (2, 0)]), [Some(Interest::Wanted); 4]);
         assert_eq!([interest_of(3, 0), interest_of(6, 1)], [Some(Interest::Left); 2]);
     }
 

@@ -99,12 +99,12 @@ impl FromStr for MacAddr {
 }
 
 /// A port of the switch: its row in the port table. Reused after a grace period.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 #[repr(transparent)]
 pub struct PortId(pub u16);
 
 /// A layer 2 segment, one per network (and VLAN). Zero is no segment.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 #[repr(transparent)]
 pub struct SegmentId(pub u16);
 
@@ -114,7 +114,7 @@ impl SegmentId {
 }
 
 /// A worker thread, counted from zero. It also identifies the pool that owns a frame.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 #[repr(transparent)]
 pub struct WorkerId(pub u8);
 
@@ -133,19 +133,13 @@ macro_rules! plain_number {
                 self.0.fmt(f)
             }
         }
-
-        impl fmt::Debug for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                write!(f, concat!(stringify!($name), "({})"), self.0)
-            }
-        }
     )*};
 }
 
 plain_number!(PortId, SegmentId, WorkerId);
 
 /// A VXLAN network identifier of 24 bits (RFC 7348, 5).
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(transparent)]
 pub struct Vni(u32);
 
@@ -165,12 +159,6 @@ impl Vni {
 impl fmt::Display for Vni {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
-    }
-}
-
-impl fmt::Debug for Vni {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Vni({})", self.0)
     }
 }
 
@@ -229,7 +217,7 @@ impl fmt::Debug for Spi {
 }
 
 /// The largest layer 3 packet that a link carries, in bytes, from 68 (RFC 791, 3.2) to 65,535.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(transparent)]
 pub struct Mtu(u16);
 
@@ -258,12 +246,6 @@ impl fmt::Display for Mtu {
     }
 }
 
-impl fmt::Debug for Mtu {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Mtu({})", self.0)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -279,7 +261,18 @@ mod tests {
 
     #[test]
     fn bad_macs_are_refused() {
-        for text in ["", "02:42", "02:42:0a:00:09:4", "02:42:0a:00:09:41:00", "0g:42:0a:00:09:41"] {
+        for text in [
+            "",
+            "02:42",
+            "02:42:0a:00:09:4",
+            "02:42:0a:00:09:41:00",
+            "0g:42:0a:00:09:41",
+            "02:42:0a:00:09:+1",
+            "02:42-0a:00:09:41",
+            "242.0a00.0941",
+            "+2420a000941",
+            "2:42:a::9:41",
+        ] {
             assert_eq!(text.parse::<MacAddr>(), Err(BadMac(text.to_owned())));
         }
     }
@@ -306,15 +299,6 @@ mod tests {
     fn macs_are_read_in_all_common_notations() {
         for text in ["02:42:0A:00:09:41", "02-42-0a-00-09-41", "0242.0a00.0941", "02420a000941"] {
             assert_eq!(text.parse(), Ok(MacAddr([2, 0x42, 10, 0, 9, 0x41])), "{text}");
-        }
-        for text in [
-            "02:42:0a:00:09:+1",
-            "02:42-0a:00:09:41",
-            "242.0a00.0941",
-            "+2420a000941",
-            "2:42:a::9:41",
-        ] {
-            assert!(text.parse::<MacAddr>().is_err(), "{text}");
         }
     }
 }

@@ -125,17 +125,13 @@ impl fmt::Display for Header {
 
 #[cfg(test)]
 mod tests {
+    use etherparse::{IpNumber, Ipv4Header};
+
     use super::*;
 
     fn bytes() -> Vec<u8> {
-        let mut reference = etherparse::Ipv4Header::new(
-            1480,
-            64,
-            etherparse::IpNumber::TCP,
-            [10, 0, 9, 1],
-            [10, 0, 9, 65],
-        )
-        .unwrap();
+        let (source, destination) = ([10, 0, 9, 1], [10, 0, 9, 65]);
+        let mut reference = Ipv4Header::new(1480, 64, IpNumber::TCP, source, destination).unwrap();
         reference.dont_fragment = true;
         reference.header_checksum = reference.calc_header_checksum();
         reference.to_bytes().to_vec()

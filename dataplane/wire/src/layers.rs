@@ -96,16 +96,13 @@ fn skip_tags(frame: &[u8]) -> Option<(u16, usize)> {
 
 #[cfg(test)]
 mod tests {
-    use etherparse::PacketBuilder;
-
     use super::*;
     use crate::protocol;
+    use crate::testing::{frame, tagged};
 
     #[test]
     fn up_to_two_vlan_tags_are_skipped() {
-        let mut untagged = Vec::new();
-        let udp = PacketBuilder::ethernet2([2; 6], [4; 6]).ipv6([1; 16], [2; 16], 9).udp(1, 2);
-        udp.write(&mut untagged, b"odd").unwrap();
+        let untagged = frame(true, protocol::UDP, b"odd");
         let tag = |ethertype: u16| [&ethertype.to_be_bytes()[..], &[0, 7]].concat();
         let tags = [tag(ethernet::SERVICE_VLAN), tag(ethernet::VLAN), tag(ethernet::VLAN)];
         for count in 0..=3 {
@@ -125,9 +122,7 @@ mod tests {
 
     #[test]
     fn packet_end_excludes_ethernet_padding() {
-        let mut frame = Vec::new();
-        let tcp = PacketBuilder::ethernet2([2; 6], [4; 6]).ipv4([1; 4], [2; 4], 9).tcp(1, 2, 3, 4);
-        tcp.write(&mut frame, &[]).unwrap();
+        let mut frame = frame(false, protocol::TCP, &[]);
         frame.resize(60, 0);
         let layers = Layers::of(&frame).unwrap();
         assert_eq!((layers.l3, layers.l4, layers.end), (14, 34, 54));
@@ -136,15 +131,7 @@ mod tests {
     #[test]
     fn truncated_frame_is_rejected() {
         for v6 in [false, true] {
-            let mut frame = Vec::new();
-            let ethernet = PacketBuilder::ethernet2([2; 6], [4; 6])
-                .vlan(etherparse::VlanHeader::Single(etherparse::SingleVlanHeader::default()));
-            let ip = if v6 {
-                ethernet.ipv6([1; 16], [2; 16], 9)
-            } else {
-                ethernet.ipv4([1; 4], [2; 4], 9)
-            };
-            ip.udp(1, 2).write(&mut frame, &[7; 67]).unwrap();
+            let frame = tagged(&frame(v6, protocol::UDP, &[7; 67]));
             assert!(Layers::of(&frame).is_some());
             for length in 0..frame.len() {
                 assert_eq!(Layers::of(&frame[..length]), None, "of {length} bytes");
@@ -154,9 +141,7 @@ mod tests {
 
     #[test]
     fn lengths_that_contradict_each_other_are_refused() {
-        let mut frame = Vec::new();
-        let udp = PacketBuilder::ethernet2([2; 6], [4; 6]).ipv4([1; 4], [2; 4], 9).udp(1, 2);
-        udp.write(&mut frame, &[7; 67]).unwrap();
+        let frame = frame(false, protocol::UDP, &[7; 67]);
         for (offset, value) in [(14, 0x55), (14, 0x44), (17, 19), (16, 1)] {
             let mut frame = frame.clone();
             frame[offset] = value;

@@ -31,6 +31,8 @@ pub mod partial;
 pub mod protocol;
 mod sum;
 pub mod tcp;
+#[cfg(test)]
+mod testing;
 pub mod udp;
 pub mod vlan;
 pub mod vnet;

@@ -79,8 +79,8 @@ fn parse_v6(packet: &[u8], protocol: u8, payload: &[u8]) -> Option<ReceivedMessa
 mod tests {
     use std::net::Ipv4Addr;
 
+    use etherparse::{IpNumber, Ipv4Header};
     use proptest::prelude::*;
-    use zerocopy::IntoBytes;
 
     use super::*;
 
@@ -89,23 +89,11 @@ mod tests {
         let record =
             |n| Record { group: Ipv4Addr::new(239, 1, 2, n).into(), wish: Interest::Wanted };
         let message = igmp::report(&(0..groups).map(record).collect::<Vec<_>>(), true);
-        let length = u16::try_from(ipv4::HEADER_LEN + message.len()).unwrap();
-        let mut header = ipv4::Header {
-            version_ihl: 0x45,
-            type_of_service: 0,
-            total_length: length.into(),
-            identification: 0.into(),
-            flags_fragment_offset: 0.into(),
-            time_to_live: igmp::TIME_TO_LIVE,
-            protocol: protocol::IGMP,
-            header_checksum: 0.into(),
-            source_address: [10, 0, 9, 67],
-            destination_address: igmp::V3_ROUTERS.octets(),
-        }
-        .as_bytes()
-        .to_vec();
-        ipv4::fill_checksum(&mut header);
-        [&[1, 0, 0x5e, 0, 0, 22, 2, 0, 0, 0, 0, 1, 8, 0], &header[..], &message].concat()
+        let length = u16::try_from(message.len()).unwrap();
+        let (ttl, to) = (igmp::TIME_TO_LIVE, igmp::V3_ROUTERS.octets());
+        let mut ip = Ipv4Header::new(length, ttl, IpNumber::IGMP, [10, 0, 9, 67], to).unwrap();
+        ip.header_checksum = ip.calc_header_checksum();
+        [&[1, 0, 0x5e, 0, 0, 22, 2, 0, 0, 0, 0, 1, 8, 0], &ip.to_bytes()[..], &message].concat()
     }
 
     proptest! {

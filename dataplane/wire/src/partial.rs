@@ -139,11 +139,10 @@ fn checksum_field(frame: &[u8], layers: &Layers) -> Option<(u16, u16)> {
 
 #[cfg(test)]
 mod tests {
-    use etherparse::{PacketBuilder, SingleVlanHeader, VlanHeader};
     use proptest::prelude::*;
 
     use super::*;
-    use crate::checksum;
+    use crate::{checksum, testing};
 
     /// The description of a test frame, built by etherparse with a valid checksum.
     #[derive(Clone, Debug)]
@@ -156,21 +155,9 @@ mod tests {
 
     impl FrameSpec {
         fn complete(&self) -> Vec<u8> {
-            let ethernet = PacketBuilder::ethernet2([2; 6], [4; 6]);
-            let tag = VlanHeader::Single(SingleVlanHeader::default());
-            let ip = match (self.tagged, self.v6) {
-                (false, false) => ethernet.ipv4([10, 0, 9, 65], [10, 0, 9, 66], 9),
-                (false, true) => ethernet.ipv6([1; 16], [2; 16], 9),
-                (true, false) => ethernet.vlan(tag).ipv4([10, 0, 9, 65], [10, 0, 9, 66], 9),
-                (true, true) => ethernet.vlan(tag).ipv6([1; 16], [2; 16], 9),
-            };
-            let mut bytes = Vec::new();
-            if self.tcp {
-                ip.tcp(67, 257, 3, 4).write(&mut bytes, &self.payload).unwrap();
-            } else {
-                ip.udp(67, 257).write(&mut bytes, &self.payload).unwrap();
-            }
-            bytes
+            let protocol = if self.tcp { protocol::TCP } else { protocol::UDP };
+            let frame = testing::frame(self.v6, protocol, &self.payload);
+            if self.tagged { testing::tagged(&frame) } else { frame }
         }
 
         /// The frame with a partial checksum, as a kernel passes it to a device.
@@ -181,9 +168,7 @@ mod tests {
             let sum = pseudo(&frame, &layers, length).fold().to_bytes();
             let field_start = layers.l4 + usize::from(csum_offset);
             frame[field_start..field_start + 2].copy_from_slice(&sum);
-            let csum_start = u16::try_from(layers.l4).unwrap();
-            let checksum = Checksum::Partial;
-            (frame, Offload { checksum, csum_start, csum_offset, ..Offload::PLAIN })
+            (frame, testing::partial(layers.l4.try_into().unwrap(), csum_offset))
         }
     }
 
@@ -294,9 +279,8 @@ mod tests {
 
     #[test]
     fn partial_checksum_is_accepted_only_at_the_checksum_field() {
-        let accepts = |frame: &[u8], start: usize, csum_offset| {
-            let (checksum, csum_start) = (Checksum::Partial, u16::try_from(start).unwrap());
-            is_in_place(frame, Offload { checksum, csum_start, csum_offset, ..Offload::PLAIN })
+        let accepts = |frame: &[u8], start: usize, offset| {
+            is_in_place(frame, testing::partial(start.try_into().unwrap(), offset))
         };
         for bits in 0..8 {
             let [v6, tcp, tagged] = [1, 2, 4].map(|bit| bits & bit != 0);
@@ -313,10 +297,8 @@ mod tests {
         }
         // MPLS is not parsed, but ARP is.
         let non_ip_frame = |ethertype: [u8; 2]| [&[2; 12][..], &ethertype, &[0; 67]].concat();
-        assert!(
-            accepts(&non_ip_frame([0x88, 0x47]), 38, 16)
-                && !accepts(&non_ip_frame([0x88, 0x47]), 6, 0)
-        );
+        let mpls = non_ip_frame([0x88, 0x47]);
+        assert!(accepts(&mpls, 38, 16) && !accepts(&mpls, 6, 0));
         assert!(!accepts(&non_ip_frame([8, 6]), 28, 0));
     }
 }

@@ -39,13 +39,9 @@ mod tests {
 
     #[test]
     fn header_layout_matches_the_specification() {
-        let bytes = etherparse::UdpHeader {
-            source_port: 4097,
-            destination_port: 53,
-            length: 30,
-            checksum: 0xbeef,
-        }
-        .to_bytes();
+        let mut reference = etherparse::UdpHeader::without_ipv4_checksum(4097, 53, 22).unwrap();
+        reference.checksum = 0xbeef;
+        let bytes = reference.to_bytes();
         let header = Header::ref_from_bytes(&bytes).unwrap();
         assert_eq!(header.to_string(), "UDP 4097 > 53, length 30");
         let field = usize::from(CHECKSUM_OFFSET);

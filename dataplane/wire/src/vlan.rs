@@ -12,7 +12,7 @@ use super::ethernet;
 
 /// A valid VLAN ID, 1 to 4,094: 0 means no VLAN, and 4,095 is reserved (IEEE 802.1Q-2018, table
 /// 9-2).
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(transparent)]
 pub struct Vid(NonZeroU16);
 
@@ -97,12 +97,6 @@ const RESERVED_VID: u16 = 0x0fff;
 impl fmt::Display for Vid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
-    }
-}
-
-impl fmt::Debug for Vid {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Vid({})", self.0)
     }
 }
 

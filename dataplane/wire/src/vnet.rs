@@ -185,23 +185,12 @@ mod tests {
     use super::*;
 
     fn header(flags: u8, gso_type: u8, gso_size: u16, start: u16, offset: u16) -> Header {
-        Header {
-            flags,
-            gso_type,
-            hdr_len: U16::new(0),
-            gso_size: U16::new(gso_size),
-            csum_start: U16::new(start),
-            csum_offset: U16::new(offset),
-        }
+        let [gso_size, csum_start, csum_offset] = [gso_size, start, offset].map(U16::new);
+        Header { flags, gso_type, hdr_len: U16::ZERO, gso_size, csum_start, csum_offset }
     }
 
-    const TCP_GSO: Offload = Offload {
-        checksum: Checksum::Partial,
-        gso: Gso::Tcp4,
-        gso_size: 1448,
-        csum_start: 34,
-        csum_offset: 16,
-    };
+    const TCP_GSO: Offload =
+        Offload { gso: Gso::Tcp4, gso_size: 1448, ..crate::testing::partial(34, 16) };
 
     #[test]
     fn header_layout_matches_the_kernel() {

@@ -1,13 +1,14 @@
 //! Tests of the raw ICMP sockets.
 
+use std::net::{Ipv4Addr, Ipv6Addr};
+
 use etherparse::{Icmpv4Type, Icmpv6Type, PacketBuilder, icmpv4};
 use proptest::prelude::*;
 
 use super::*;
 use crate::testing::{TempNetns, wait_until};
 
-const LOOPBACK: [IpAddr; 2] =
-    [IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), IpAddr::V6(std::net::Ipv6Addr::LOCALHOST)];
+const LOOPBACK: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
 const LOCAL_IP: [u8; 4] = [192, 0, 2, 11];
 const PEER_IP: [u8; 4] = [192, 0, 2, 12];
 const ROUTER_IP: [u8; 4] = [192, 0, 2, 254];
@@ -85,26 +86,22 @@ fn port_unreachable_quotes_the_datagram() {
 
 /// A router's *fragmentation needed* error for a 1,500-byte datagram.
 fn too_big_v4(mtu: u16) -> Vec<u8> {
+    let (mut datagram, mut packet) = (Vec::new(), Vec::new());
     let quoted = PacketBuilder::ipv4(LOCAL_IP, PEER_IP, 60).udp(50_000, 4789);
-    let mut datagram = Vec::new();
     quoted.write(&mut datagram, &[0; 1472]).unwrap();
     let header = icmpv4::DestUnreachableHeader::FragmentationNeeded { next_hop_mtu: mtu };
-    let error = PacketBuilder::ipv4(ROUTER_IP, LOCAL_IP, 64);
-    let error = error.icmpv4(Icmpv4Type::DestinationUnreachable(header));
-    let mut packet = Vec::new();
-    error.write(&mut packet, &datagram[..28]).unwrap();
+    let (ip, kind) =
+        (PacketBuilder::ipv4(ROUTER_IP, LOCAL_IP, 64), Icmpv4Type::DestinationUnreachable(header));
+    ip.icmpv4(kind).write(&mut packet, &datagram[..28]).unwrap();
     packet
 }
 
 fn too_big_v6(mtu: u32) -> Vec<u8> {
-    let addresses = ([0xfd; 16], [0xfe; 16]);
-    let mut datagram = Vec::new();
-    let quoted = PacketBuilder::ipv6(addresses.0, addresses.1, 60).udp(50_000, 4789);
+    let (mut datagram, mut packet) = (Vec::new(), Vec::new());
+    let quoted = PacketBuilder::ipv6([0xfd; 16], [0xfe; 16], 60).udp(50_000, 4789);
     quoted.write(&mut datagram, &[0; 1452]).unwrap();
-    let mut packet = Vec::new();
-    let error =
-        PacketBuilder::ipv6([0xfc; 16], addresses.0, 64).icmpv6(Icmpv6Type::PacketTooBig { mtu });
-    error.write(&mut packet, &datagram[..48]).unwrap();
+    let ip = PacketBuilder::ipv6([0xfc; 16], [0xfd; 16], 64);
+    ip.icmpv6(Icmpv6Type::PacketTooBig { mtu }).write(&mut packet, &datagram[..48]).unwrap();
     packet.split_off(ipv6::HEADER_LEN)
 }
 

@@ -54,14 +54,13 @@ impl Netlink {
 
     /// Adds a default route via `gateway`: [`Netlink::add_route`] for the zero-length prefix.
     pub fn add_default_route(&mut self, gateway: IpAddr, index: u32) -> Result<(), Error> {
-        self.add_route((UNSPECIFIED[usize::from(gateway.is_ipv6())], 0), Some(gateway), index)
+        self.add_route(default_prefix(gateway.is_ipv6()), Some(gateway), index)
     }
 
     /// Adds a default route for a container that may have several devices. The metric grows with
     /// the device index, so the oldest device wins unless another route has a lower metric.
     pub fn offer_default_route(&mut self, gateway: IpAddr, index: u32) -> Result<(), Error> {
-        let mut route =
-            route((UNSPECIFIED[usize::from(gateway.is_ipv6())], 0), Some(gateway), index);
+        let mut route = route(default_prefix(gateway.is_ipv6()), Some(gateway), index);
         // IPv6 routes without a metric get 1,024 (`IP6_RT_PRIO_USER`, `include/net/ip6_fib.h`).
         route.attributes.push(RouteAttribute::Priority(BASE_METRIC.saturating_add(index)));
         let request = RouteNetlinkMessage::NewRoute(route);
@@ -71,7 +70,7 @@ impl Netlink {
     /// Removes the device's default route that [`Netlink::add_default_route`] or
     /// [`Netlink::offer_default_route`] added, if it exists.
     pub fn remove_default_route(&mut self, v6: bool, index: u32) -> Result<(), Error> {
-        let mut route = route((UNSPECIFIED[usize::from(v6)], 0), None, index);
+        let mut route = route(default_prefix(v6), None, index);
         // `NoWhere` matches any scope.
         (route.header.scope, route.header.kind) = (RouteScope::NoWhere, RouteType::Unspec);
         let request = RouteNetlinkMessage::DelRoute(route);
@@ -100,9 +99,10 @@ impl Netlink {
 /// The metric of the first offered default route.
 const BASE_METRIC: u32 = 1024;
 
-/// The prefix of length zero, v4 and v6.
-pub(super) const UNSPECIFIED: [IpAddr; 2] =
-    [IpAddr::V4(Ipv4Addr::UNSPECIFIED), IpAddr::V6(Ipv6Addr::UNSPECIFIED)];
+/// The prefix of length zero.
+pub(super) fn default_prefix(v6: bool) -> Prefix {
+    (if v6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() }, 0)
+}
 
 pub(super) fn route(destination: Prefix, via: Option<IpAddr>, index: u32) -> RouteMessage {
     let mut route = RouteMessage::default();
@@ -139,15 +139,15 @@ fn address_message(index: u32, (address, prefix_len): Prefix) -> AddressMessage 
 /// peer of a point-to-point link; IPv6 gives only `IFA_ADDRESS` unless there is a peer.
 fn parse(message: RouteNetlinkMessage) -> Option<(u32, Prefix)> {
     let RouteNetlinkMessage::NewAddress(message) = message else { return None };
-    let mut own = None;
+    let mut local = None;
     for attribute in message.attributes {
         match attribute {
-            AddressAttribute::Local(address) => own = Some(address),
-            AddressAttribute::Address(address) => own = own.or(Some(address)),
+            AddressAttribute::Local(address) => local = Some(address),
+            AddressAttribute::Address(address) => local = local.or(Some(address)),
             _ => {}
         }
     }
-    Some((message.header.index, (own?, message.header.prefix_len)))
+    Some((message.header.index, (local?, message.header.prefix_len)))
 }
 
 #[cfg(test)]

@@ -1,13 +1,15 @@
 //! Finds, lists, adds and deletes entries of the kernel's conntrack table (`linux/netfilter/nfnetlink_conntrack.h`).
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL};
 use rustix::io::Errno;
 use wire::protocol::TCP;
 
-use super::netfilter::{ANY_FAMILY, Attributes, IPV4, IPV6, Message, attribute, nested, number};
+use super::netfilter::{
+    ANY_FAMILY, Attributes, Message, attribute, family, nested, number, octets,
+};
 use super::{Context, Error, Netlink, ignore_errnos};
 
 /// `NFNL_SUBSYS_CTNETLINK` in the upper byte.
@@ -51,7 +53,8 @@ impl Conntrack {
     /// The connection whose replies have this source and destination, if there is one.
     pub fn find_by_reply(&mut self, protocol: u8, reply: [SocketAddr; 2]) -> Option<Entry> {
         let context = Context { operation: "search", device: "the conntrack table" };
-        let (family, tuple) = (family(reply[0]), encode_tuple(CTA_TUPLE_REPLY, protocol, reply));
+        let family = family(reply[0].is_ipv4());
+        let tuple = encode_tuple(CTA_TUPLE_REPLY, protocol, reply);
         let response = self.0.query(context, Message::new(CT_GET, family, tuple)).ok()??;
         parse_entry(Attributes(&response.attributes))
     }
@@ -78,7 +81,7 @@ impl Conntrack {
             number(CTA_TIMEOUT, u32::try_from(timeout.as_secs()).unwrap_or(u32::MAX)),
         ];
         attributes.extend((protocol == TCP).then(established_tcp));
-        let message = Message::new(CT_NEW, family(source), attributes.concat());
+        let message = Message::new(CT_NEW, family(source.is_ipv4()), attributes.concat());
         self.0.change(context, message, NLM_F_CREATE | NLM_F_EXCL)
     }
 
@@ -112,15 +115,11 @@ fn deletion(entry: &Message) -> Message {
     Message::new(CT_DELETE, entry.family(), [tuple, copy(CTA_ID), copy(CTA_ZONE)].concat())
 }
 
-const fn family(endpoint: SocketAddr) -> u8 {
-    if endpoint.is_ipv4() { IPV4 } else { IPV6 }
-}
-
 /// The inverse of [`tuple`](fn@tuple), as an attribute of this kind.
 fn encode_tuple(kind: u16, protocol: u8, ends: [SocketAddr; 2]) -> Vec<u8> {
-    let address = |index: u16| match ends[usize::from(index)].ip() {
-        IpAddr::V4(v4) => attribute(1 + index, &v4.octets()),
-        IpAddr::V6(v6) => attribute(3 + index, &v6.octets()),
+    let address = |index: u16| {
+        let ip = ends[usize::from(index)].ip();
+        attribute(if ip.is_ipv4() { 1 + index } else { 3 + index }, &octets(ip))
     };
     let port = |index: u16| attribute(2 + index, &ends[usize::from(index)].port().to_be_bytes());
     let transport = nested(2, &[attribute(1, &[protocol]), port(0), port(1)]);
@@ -130,10 +129,7 @@ fn encode_tuple(kind: u16, protocol: u8, ends: [SocketAddr; 2]) -> Vec<u8> {
 /// `CTA_NAT_SRC` holds the lowest IPv4 address as 1, the lowest IPv6 address as 4, and the ports as 3.
 /// Without the highest ones, each range has one value.
 fn source_nat(to: SocketAddr) -> Vec<u8> {
-    let address = match to.ip() {
-        IpAddr::V4(v4) => attribute(1, &v4.octets()),
-        IpAddr::V6(v6) => attribute(4, &v6.octets()),
-    };
+    let address = attribute(if to.is_ipv4() { 1 } else { 4 }, &octets(to.ip()));
     nested(CTA_NAT_SRC, &[address, nested(3, &[attribute(1, &to.port().to_be_bytes())])])
 }
 

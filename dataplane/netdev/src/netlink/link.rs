@@ -57,12 +57,12 @@ pub struct Link {
 impl Netlink {
     /// The device called `name`, or `None` if the namespace has none.
     pub fn link(&mut self, name: &str) -> Result<Option<Link>, Error> {
-        Ok(missing_as_none(self.describe(0, Some(name)))?.map(parse))
+        self.find_link(0, Some(name))
     }
 
     /// The device with this index, or `None` if the namespace has none.
     pub fn link_at(&mut self, index: u32) -> Result<Option<Link>, Error> {
-        Ok(missing_as_none(self.describe(index, None))?.map(parse))
+        self.find_link(index, None)
     }
 
     /// The packets that a device has dropped instead of transmitting them.
@@ -214,6 +214,13 @@ impl Netlink {
         self.create("add bridge", name, InfoKind::Bridge, None, vec![])
     }
 
+    fn find_link(&mut self, index: u32, name: Option<&str>) -> Result<Option<Link>, Error> {
+        match self.describe(index, name) {
+            Err(error) if error.is(Errno::NODEV) => Ok(None),
+            result => result.map(parse).map(Some),
+        }
+    }
+
     /// Queries the link message of the device with this name, or else with this index.
     pub(super) fn describe(
         &mut self,
@@ -291,13 +298,6 @@ fn link_message(index: u32, attributes: Vec<LinkAttribute>) -> LinkMessage {
 
 fn queue_attributes(queues: u32) -> Vec<LinkAttribute> {
     vec![LinkAttribute::NumTxQueues(queues), LinkAttribute::NumRxQueues(queues)]
-}
-
-fn missing_as_none(result: Result<LinkMessage, Error>) -> Result<Option<LinkMessage>, Error> {
-    match result {
-        Err(error) if error.is(Errno::NODEV) => Ok(None),
-        result => result.map(Some),
-    }
 }
 
 fn parse(message: LinkMessage) -> Link {

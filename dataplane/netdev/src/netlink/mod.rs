@@ -156,10 +156,10 @@ impl Netlink {
     }
 
     /// Sends a request that changes something, and waits for its acknowledgement.
-    fn change<M: Message>(
+    fn change(
         &mut self,
         context: Context<'_>,
-        message: M,
+        message: impl Message,
         flags: u16,
     ) -> Result<(), Error> {
         self.request(context, message, NLM_F_ACK | flags, &mut drop).map(drop)

@@ -127,15 +127,16 @@ impl Netlink {
     /// Deletes a device's unresolved entries, so that the next packet triggers a solicitation at
     /// once instead of after `retrans_time_ms`, up to a second. Returns their number.
     pub fn forget_unresolved_neighbors(&mut self, index: u32) -> Result<usize, Error> {
-        let entries = self.neighbors(index)?;
-        let unresolved: Vec<_> = entries.into_iter().filter(is_unresolved).collect();
-        let count = unresolved.len();
-        for neighbor in unresolved {
-            let request = RouteNetlinkMessage::DelNeighbour(neighbor);
+        let mut entries = self.neighbors(index)?;
+        entries.retain(|entry| {
+            matches!(entry.header.state, NeighbourState::Incomplete | NeighbourState::Failed)
+        });
+        for entry in &entries {
+            let request = RouteNetlinkMessage::DelNeighbour(entry.clone());
             // The entry may have expired meanwhile.
             self.remove_if_present("delete a neighbour of", index, request, &[Errno::NOENT])?;
         }
-        Ok(count)
+        Ok(entries.len())
     }
 
     /// Adds a permanent entry, which the kernel keeps while the device has no carrier.
@@ -160,18 +161,14 @@ impl Netlink {
         let device = format!("device {index}");
         let context = Context { operation: "list the neighbours of", device: &device };
         let request = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
-        let entries = self.dump(context, &request)?.into_iter();
-        Ok(entries.filter_map(|message| on_device(index, message)).collect())
+        let on_device = |message| match message {
+            RouteNetlinkMessage::NewNeighbour(entry) if entry.header.ifindex == index => {
+                Some(entry)
+            }
+            _ => None,
+        };
+        Ok(self.dump(context, &request)?.into_iter().filter_map(on_device).collect())
     }
-}
-
-fn on_device(index: u32, message: RouteNetlinkMessage) -> Option<NeighbourMessage> {
-    let RouteNetlinkMessage::NewNeighbour(neighbor) = message else { return None };
-    (neighbor.header.ifindex == index).then_some(neighbor)
-}
-
-fn is_unresolved(neighbor: &NeighbourMessage) -> bool {
-    matches!(neighbor.header.state, NeighbourState::Incomplete | NeighbourState::Failed)
 }
 
 fn entry_message(index: u32, address: IpAddr) -> NeighbourMessage {

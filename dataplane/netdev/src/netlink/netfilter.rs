@@ -2,6 +2,8 @@
 //! [`nftables`](super::nftables) and [`conntrack`](super::conntrack). Numbers in attributes are in
 //! network byte order.
 
+use std::net::IpAddr;
+
 use rustix::net::netlink::NETFILTER;
 
 pub use super::raw::Attributes;
@@ -14,8 +16,8 @@ const NLA_F_NESTED: u16 = 1 << 15;
 /// `NFPROTO_*`.
 pub(super) const ANY_FAMILY: u8 = 0;
 pub(super) const INET: u8 = 1;
-pub(super) const IPV4: u8 = 2;
-pub(super) const IPV6: u8 = 10;
+const IPV4: u8 = 2;
+const IPV6: u8 = 10;
 
 /// A netfilter message. Its type has the subsystem in the upper byte and the operation in the
 /// lower. Its header is `struct nfgenmsg`: family, version, resource.
@@ -37,6 +39,10 @@ impl Netlink {
     }
 }
 
+pub(super) const fn family(is_v4: bool) -> u8 {
+    if is_v4 { IPV4 } else { IPV6 }
+}
+
 pub(super) fn nested(kind: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
     attribute(kind | NLA_F_NESTED, &attributes.concat())
 }
@@ -47,6 +53,13 @@ pub(super) fn number(kind: u16, value: u32) -> Vec<u8> {
 
 pub(super) fn text(kind: u16, value: &str) -> Vec<u8> {
     attribute(kind, &[value.as_bytes(), b"\0"].concat())
+}
+
+pub(super) fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => address.octets().into(),
+        IpAddr::V6(address) => address.octets().into(),
+    }
 }
 
 #[cfg(test)]

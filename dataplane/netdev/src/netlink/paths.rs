@@ -1,7 +1,7 @@
 //! Netlink events that can change a next hop: routes, rules, neighbours, devices, addresses.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd};
 
 use netlink_packet_core::NetlinkPayload;
@@ -9,7 +9,7 @@ use netlink_packet_route::route::{RouteAttribute, RouteMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 
-use super::address::Prefix;
+use super::address::{Prefix, default_prefix};
 use super::{Error, Netlink, decode, neighbor, route};
 #[doc(hidden)]
 pub use crate::released::netlink::paths::*;
@@ -123,8 +123,8 @@ pub(super) fn prefix(route: &RouteMessage) -> Option<Prefix> {
         _ => None,
     });
     match (destination, length, route.header.address_family) {
-        (None, 0, AddressFamily::Inet) => Some((Ipv4Addr::UNSPECIFIED.into(), 0)),
-        (None, 0, AddressFamily::Inet6) => Some((Ipv6Addr::UNSPECIFIED.into(), 0)),
+        (None, 0, AddressFamily::Inet) => Some(default_prefix(false)),
+        (None, 0, AddressFamily::Inet6) => Some(default_prefix(true)),
         (destination, length, _) => destination.map(|address| (address, length)),
     }
 }

@@ -11,7 +11,7 @@ use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::Errno;
 
-use super::address::{UNSPECIFIED, family, route};
+use super::address::{default_prefix, family, route};
 use super::{Context, Error, Netlink, ignore_errnos};
 
 /// A device's routing table ID is this base plus its index.
@@ -42,8 +42,7 @@ impl Netlink {
     fn add_source_routes(&mut self, index: u32, routes: &[(IpAddr, IpAddr)]) -> Result<(), Error> {
         let table = TABLE_BASE + index;
         for &(source, gateway) in routes {
-            let unspecified = UNSPECIFIED[usize::from(gateway.is_ipv6())];
-            let mut route = route((unspecified, 0), Some(gateway), index);
+            let mut route = route(default_prefix(gateway.is_ipv6()), Some(gateway), index);
             route.header.table = RouteHeader::RT_TABLE_UNSPEC;
             route.attributes.push(RouteAttribute::Table(table));
             let request = RouteNetlinkMessage::NewRoute(route);

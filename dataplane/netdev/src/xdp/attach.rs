@@ -66,8 +66,7 @@ impl Program {
     /// Detaches the program, and removes its maps and pins. Call it in the device's namespace. A
     /// deleted device is not an error.
     pub fn detach(mut self) -> Result<(), Error> {
-        let pinned_id = self.pinned_link()?.map(|(program, _)| program);
-        if let Some(program) = pinned_id {
+        if let Some(program) = self.pinned_link()?.map(|(program, _)| program) {
             self.detach_link(program)?;
         }
         self.pins.remove()
@@ -117,13 +116,12 @@ impl Program {
     }
 
     fn attach_new(&mut self, requested: Option<Mode>) -> Result<Attached, Error> {
-        let mode = requested.unwrap_or(Mode::Driver);
-        let mut attempt = (mode, self.attach_in(mode));
-        if requested.is_none() && attempt.1.is_err() {
-            attempt = (Mode::Skb, self.attach_in(Mode::Skb));
+        let mut mode = requested.unwrap_or(Mode::Driver);
+        let mut result = self.attach_in(mode);
+        if requested.is_none() && result.is_err() {
+            (mode, result) = (Mode::Skb, self.attach_in(Mode::Skb));
         }
-        let (mode, outcome) = attempt;
-        let Err(cause) = outcome else { return Ok(Attached { mode, adoption: Adoption::New }) };
+        let Err(cause) = result else { return Ok(Attached { mode, adoption: Adoption::New }) };
         // Another process may have attached a program first.
         match self.device.attached_program()? {
             Some(current) => Err(self.device.occupied(current)),

@@ -12,7 +12,6 @@
 mod attach;
 mod device;
 mod error;
-mod inherited;
 mod pins;
 mod rule;
 mod tables;
@@ -31,8 +30,7 @@ use rustix::io::Errno;
 
 pub use self::attach::{Adoption, Attached};
 pub use self::error::{Cause, Error};
-pub use self::inherited::InheritedPins;
-pub use self::pins::{MOUNT_POINT, OURS, PINNED_TABLES, Pins, TABLES};
+pub use self::pins::{InheritedPins, MOUNT_POINT, OURS, PINNED_TABLES, Pins, TABLES};
 pub use self::rule::{
     BadRules, MAX_ADDRESSES, MAX_BLOCKS, MAX_MACS, MAX_TUNNELS, PortRange, Rule, SpiPrefix,
     Transport,

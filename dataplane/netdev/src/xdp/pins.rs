@@ -52,9 +52,7 @@ impl Pins {
         create_directory(mount_point).map_err(refused("create", mount_point))?;
         mount_if_missing(mount_point)
             .map_err(refused("mount a BPF file system at", mount_point))?;
-        let root = mount_point.join(OURS).join(owner);
-        create_directory(&root).map_err(refused("create", &root))?;
-        Ok(Self { root })
+        Self::create(mount_point.join(OURS).join(owner))
     }
 
     /// Opens or creates the directory of the instance `owner` under `base`, which is [`TABLES`] or [`PINNED_TABLES`].
@@ -68,7 +66,10 @@ impl Pins {
             _ => mount_if_missing(MOUNT_POINT.as_ref()),
         };
         mounted.map_err(refused("mount a file system for", base.as_ref()))?;
-        let root = Path::new(base).join(owner);
+        Self::create(Path::new(base).join(owner))
+    }
+
+    fn create(root: PathBuf) -> Result<Self, Error> {
         create_directory(&root).map_err(refused("create", &root))?;
         Ok(Self { root })
     }
@@ -135,6 +136,27 @@ impl Pins {
         let path = self.root.join(format!("{}@{}", device.index, device.netns_inode));
         let in_use = || Error::InUse { device: device.name.clone(), path: path.clone() };
         LockedDir::create(path.clone())?.ok_or_else(in_use)
+    }
+}
+
+/// A lock on the pins that an earlier heddle left on a device, until a [`Program`](super::Program) can adopt them.
+/// Meanwhile heddle's frames are dropped, and [`Pins::sweep`] skips the pins. Dropping the lock
+/// leaves the program attached.
+#[derive(Debug)]
+pub struct InheritedPins(LockedDir);
+
+impl InheritedPins {
+    /// Locks the pins of a device in the calling thread's namespace; `None` if it has none. While
+    /// they are locked, no program can be loaded for the device.
+    pub fn hold(pins: &Pins, index: u32) -> Result<Option<Self>, Error> {
+        let directory = pins.hold(&Device::look_up(index)?)?;
+        // Dropping a directory without a link removes it.
+        Ok(directory.file(LINK).exists().then_some(Self(directory)))
+    }
+
+    /// Removes the program with its maps and pins. The kernel releases it some time later.
+    pub fn remove(mut self) -> Result<(), Error> {
+        self.0.remove()
     }
 }
 

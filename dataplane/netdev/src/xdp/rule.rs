@@ -205,7 +205,9 @@ impl Compiled {
         for rule in rules {
             match *rule {
                 Rule::Station(mac) if mac.is_group() => return Err(BadRules::GroupStation(mac)),
-                Rule::Station(mac) => compiled.add_mac(mac),
+                Rule::Station(MacAddr([a, b, c, d, e, f])) => {
+                    compiled.macs.insert([a, b, c, d, e, f, 0, 0], SET_MEMBER);
+                }
                 Rule::Ports { address, transport, ports } => {
                     locals.entry(mapped(address)).or_default().services |= SERVICE_PORTS;
                     compiled.add_ports(address, transport, ports);
@@ -237,12 +239,6 @@ impl Compiled {
         Ok(self)
     }
 
-    fn add_mac(&mut self, mac: MacAddr) {
-        let mut key = [0; 8];
-        key[..6].copy_from_slice(&mac.0);
-        self.macs.insert(key, SET_MEMBER);
-    }
-
     fn add_tunnel(&mut self, address: IpAddr, port: u16, vni: Vni) {
         for vni in [vni.to_u32() << 8, ANY_VNI] {
             let (address, vni, port) = (mapped(address), U32::new(vni), U16::new(port));
@@ -256,7 +252,7 @@ impl Compiled {
         for number in first / BLOCK_PORTS..=last / BLOCK_PORTS {
             let key = PortBlock {
                 address: mapped(address),
-                protocol: transport.number(),
+                protocol: if transport == Transport::Tcp { protocol::TCP } else { protocol::UDP },
                 number: number.to_le_bytes()[0],
                 zero: [0; 2],
             };
@@ -279,15 +275,6 @@ impl LocalAddress {
         self.services |= SERVICE_ESP;
         (self.spi_mask, self.spi_value) = (mask, value);
         Ok(())
-    }
-}
-
-impl Transport {
-    const fn number(self) -> u8 {
-        match self {
-            Self::Tcp => protocol::TCP,
-            Self::Udp => protocol::UDP,
-        }
     }
 }
 

@@ -156,7 +156,12 @@ fn open_bound(index: u32, options: &Options) -> Result<Socket, SocketError> {
     set_socket_send_buffer_size_force(&socket, send).map_err(failed("SO_SNDBUFFORCE"))?;
     sockopt::deafen(&socket).map_err(failed("SO_ATTACH_FILTER"))?;
     system::bind(&socket, index).map_err(failed("bind"))?;
-    join(&socket, index, options.membership).map_err(failed("PACKET_ADD_MEMBERSHIP"))?;
+    let membership = match options.membership {
+        Membership::None => return Ok(socket),
+        Membership::Promiscuous => libc::PACKET_MR_PROMISC,
+        Membership::AllMulticast => libc::PACKET_MR_ALLMULTI,
+    };
+    system::add_membership(&socket, index, membership).map_err(failed("PACKET_ADD_MEMBERSHIP"))?;
     Ok(socket)
 }
 
@@ -165,12 +170,4 @@ fn enable_metadata(socket: &Socket) -> Result<(), Errno> {
     const _: () = assert!(HEADER_LEN == 10, "what PACKET_VNET_HDR stands for");
     system::set_packet_option(socket, libc::PACKET_VNET_HDR, 1)?;
     system::set_packet_option(socket, libc::PACKET_AUXDATA, 1)
-}
-
-fn join(socket: &Socket, index: u32, membership: Membership) -> Result<(), Errno> {
-    match membership {
-        Membership::None => Ok(()),
-        Membership::Promiscuous => system::add_membership(socket, index, libc::PACKET_MR_PROMISC),
-        Membership::AllMulticast => system::add_membership(socket, index, libc::PACKET_MR_ALLMULTI),
-    }
 }

@@ -4,7 +4,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
 use rustix::io::Errno;
-use rustix::net::xdp::{SocketAddrXdpFlags, XdpUmemReg, XdpUmemRegFlags};
+use rustix::net::xdp::{XdpUmemReg, XdpUmemRegFlags};
 
 use super::metadata::METADATA_LEN;
 use super::{Binding, Error, Mode, Queue, socket};
@@ -54,31 +54,21 @@ impl Umem {
     /// Registers the arena of `ledger` by an anchor in the namespace of the calling thread. One
     /// namespace has one anchor at a time.
     pub fn register(ledger: Arc<Ledger>) -> Result<Self, Error> {
-        let flags = SocketAddrXdpFlags::XDP_COPY | SocketAddrXdpFlags::XDP_USE_NEED_WAKEUP;
-        let multi_buffer_flags = flags | SocketAddrXdpFlags::XDP_USE_SG;
         let all_features =
             Layout { chunk: SMALL_BYTES, unaligned: true, metadata: true, multi_buffer: true };
+        let no_metadata = Layout { metadata: false, ..all_features };
+        let register = |layout: Layout| {
+            let flags = Binding { mode: Mode::Copy, multi_buffer: layout.multi_buffer }.flags();
+            let anchor = socket::anchor(LOOPBACK_QUEUE, layout.registration(&ledger), flags)?;
+            Ok(Self { anchor, ledger: Arc::clone(&ledger), layout })
+        };
         // Kernels before 6.8 lack metadata, and those before 6.6 multi-buffer frames. Both give
         // EINVAL.
-        let no_metadata = Layout { metadata: false, ..all_features };
-        let single_buffer = Layout { multi_buffer: false, ..no_metadata };
-        let mut last_error = None;
-        for (layout, flags) in [
-            (all_features, multi_buffer_flags),
-            (no_metadata, multi_buffer_flags),
-            (single_buffer, flags),
-        ] {
-            match socket::anchor(LOOPBACK_QUEUE, layout.registration(&ledger), flags) {
-                Ok(anchor) => return Ok(Self { anchor, ledger, layout }),
-                Err(error) if error.source == Errno::INVAL => last_error = Some(error),
-                Err(error) => return Err(error),
-            }
-        }
-        Err(last_error.unwrap_or(Error {
-            queue: LOOPBACK_QUEUE,
-            step: "bind",
-            source: Errno::INVAL,
-        }))
+        let fallbacks = [no_metadata, Layout { multi_buffer: false, ..no_metadata }];
+        fallbacks.into_iter().fold(register(all_features), |result, layout| match result {
+            Err(Error { source: Errno::INVAL, .. }) => register(layout),
+            result => result,
+        })
     }
 
     /// Adopts another process's registration of the same memory, from its [`anchor`](Self::anchor)

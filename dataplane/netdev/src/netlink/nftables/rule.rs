@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use super::super::address::Prefix;
-use super::super::netfilter::{INET, IPV4, IPV6, attribute, nested, number, text};
+use super::super::netfilter::{INET, attribute, family, nested, number, octets, text};
 
 /// The bits of [`Match::State`].
 pub mod state {
@@ -315,15 +315,4 @@ fn data(kind: u16, value: &[u8]) -> Vec<u8> {
 /// A device's name or kind as the kernel loads it: 16 bytes.
 pub(super) fn device(name: &str) -> Vec<u8> {
     name.bytes().chain([0; 16]).take(16).collect()
-}
-
-const fn family(is_v4: bool) -> u8 {
-    if is_v4 { IPV4 } else { IPV6 }
-}
-
-pub(super) fn octets(address: IpAddr) -> Vec<u8> {
-    match address {
-        IpAddr::V4(address) => address.octets().into(),
-        IpAddr::V6(address) => address.octets().into(),
-    }
 }

@@ -4,8 +4,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
 use super::super::address::Prefix;
-use super::super::netfilter::{attribute, nested, number};
-use super::rule::{device, octets};
+use super::super::netfilter::{attribute, nested, number, octets};
+use super::rule::device;
 
 /// The contents of a set or map of a table.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -96,10 +96,8 @@ impl Spec {
 
     pub(super) fn bytes(&self) -> Vec<u8> {
         let mut frame = [self.destination.0, [2, 0, 0, 0, 0, 9]].concat();
-        for (ethertype, control) in &self.tags {
-            frame.extend(ethertype.to_be_bytes());
-            frame.extend(control.to_be_bytes());
-        }
+        let tags = self.tags.iter().flat_map(|&(ethertype, control)| [ethertype, control]);
+        frame.extend(tags.flat_map(u16::to_be_bytes));
         self.network.write(&mut frame);
         frame.extend(std::iter::repeat_n(0, self.padding));
         for (index, bits) in &self.flips {

@@ -5,8 +5,8 @@ mod frames;
 mod oracle;
 mod verdicts;
 
+use std::fs;
 use std::path::PathBuf;
-use std::{env, fs};
 
 use rustix::mount::{UnmountFlags, unmount};
 
@@ -18,16 +18,15 @@ use crate::testing::TempNetns;
 /// A veth `a0` with its peer `b0` in a namespace, both up, and a BPF file system.
 struct Fixture {
     netns: TempNetns,
-    bpffs: PathBuf,
+    bpffs: tempfile::TempDir,
     index: u32,
 }
 
 impl Fixture {
     fn new() -> Self {
         let netns = TempNetns::new();
-        let bpffs = env::temp_dir().join(format!("{}-bpf", netns.name));
         let index = netns.with_netlink(Netlink::add_running_pair);
-        Self { netns, bpffs, index }
+        Self { netns, bpffs: tempfile::tempdir().unwrap(), index }
     }
 
     fn pins(&self) -> Pins {
@@ -38,7 +37,7 @@ impl Fixture {
         let names = |path: PathBuf| -> Vec<PathBuf> {
             fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()).collect()
         };
-        let files = names(self.bpffs.join(OURS).join("67")).into_iter().flat_map(names);
+        let files = names(self.bpffs.path().join(OURS).join("67")).into_iter().flat_map(names);
         let mut files: Vec<_> =
             files.map(|file| file.file_name().unwrap().to_str().unwrap().to_owned()).collect();
         files.sort();
@@ -56,7 +55,6 @@ impl Fixture {
 
 impl Drop for Fixture {
     fn drop(&mut self) {
-        let _ = unmount(&self.bpffs, UnmountFlags::DETACH);
-        let _ = fs::remove_dir(&self.bpffs);
+        let _ = unmount(self.bpffs.path(), UnmountFlags::DETACH);
     }
 }

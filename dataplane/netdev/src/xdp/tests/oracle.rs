@@ -4,7 +4,7 @@
 use std::collections::HashSet;
 use std::net::IpAddr;
 
-use wire::ids::MacAddr;
+use wire::ids::{MacAddr, Vni};
 use wire::{ethernet, protocol};
 
 use super::super::{Rule, Transport};
@@ -80,8 +80,7 @@ impl Oracle {
         if version_length / 16 != 4 || length < 20 || total < length {
             return Err(Truncated);
         }
-        let address =
-            |i: usize| IpAddr::from([header[i], header[i + 1], header[i + 2], header[i + 3]]);
+        let address = |offset: usize| IpAddr::from(*header[offset..].first_chunk::<4>().unwrap());
         let identification = u32::from(u16::from_be_bytes([id_high, id_low]));
         let ip = IpHeader {
             packet: (address(12), address(16), identification, header[9]),
@@ -165,13 +164,12 @@ impl Oracle {
             }
             protocol::ICMP | protocol::ICMPV6 => {
                 let is_v4 = ip.protocol == protocol::ICMP;
-                let quoted = quoted_source(rest, is_v4).filter(|_| !ip.more);
                 let is_ours = |(source, protocol, port): (IpAddr, u8, u16)| {
-                    let port = transport(protocol).map(|transport| (transport, port));
                     source == destination
-                        && port.is_some_and(|port| self.has_port(destination, port))
+                        && transport(protocol)
+                            .is_some_and(|transport| self.has_port(source, transport, port))
                 };
-                return Ok(verdict(quoted.is_some_and(is_ours)));
+                return Ok(verdict(!ip.more && quoted_source(rest, is_v4).is_some_and(is_ours)));
             }
             protocol => match transport(protocol) {
                 Some(transport) => transport,
@@ -179,8 +177,9 @@ impl Oracle {
             },
         };
         let (_source, port) = (take_u16(&mut rest)?, take_u16(&mut rest)?);
-        if self.has_port(destination, (transport, port)) || transport == Transport::Tcp {
-            return Ok(verdict(self.has_port(destination, (transport, port))));
+        let has_port = self.has_port(destination, transport, port);
+        if has_port || transport == Transport::Tcp {
+            return Ok(verdict(has_port));
         }
         let length = usize::from(take_u16(&mut rest)?);
         take_u16(&mut rest)?;
@@ -206,27 +205,22 @@ impl Oracle {
         let word0 = u32::from_be_bytes(take(&mut rest)?);
         let word1 = u32::from_be_bytes(take(&mut rest)?);
         let is_esp = port == 4500 && word0 != 0 && self.is_our_spi(destination, word0);
-        let matches_vni = |rule: &Rule| match *rule {
-            Rule::Vxlan { address, port: rule_port, vni } => {
-                (address, rule_port, vni.to_u32()) == (destination, port, word1 / 256)
-            }
-            _ => false,
+        let matches_vni = |rule: &Rule| {
+            Vni::new(word1 / 256)
+                .is_some_and(|vni| *rule == Rule::Vxlan { address: destination, port, vni })
         };
         let is_vxlan = word0 & 0x0800_0000 != 0 && self.rules.iter().any(matches_vni);
         Ok(match (is_esp, is_vxlan) {
-            (true, _) => Redirected,
             (false, true) if ip.more => Fragmented,
-            (false, true) => Redirected,
             (false, false) => Passed,
+            _ => Redirected,
         })
     }
 
-    fn has_port(&self, destination: IpAddr, (transport, port): (Transport, u16)) -> bool {
+    fn has_port(&self, destination: IpAddr, protocol: Transport, port: u16) -> bool {
         self.rules.iter().any(|rule| match *rule {
-            Rule::Ports { address, transport: rule_transport, ports } => {
-                address == destination
-                    && rule_transport == transport
-                    && ports.ports().contains(&port)
+            Rule::Ports { address, transport, ports } => {
+                (address, transport) == (destination, protocol) && ports.ports().contains(&port)
             }
             _ => false,
         })
@@ -254,16 +248,14 @@ fn skip_headers(
     ip_len: &mut usize,
 ) -> Result<bool, Truncated> {
     for _ in 0..4 {
-        let kind = ip.protocol;
-        let [options, routing] = [
-            [protocol::HOP_BY_HOP, protocol::DESTINATION_OPTIONS].contains(&kind),
-            kind == protocol::ROUTING,
-        ];
-        if !options && !routing {
+        let is_routing = ip.protocol == protocol::ROUTING;
+        if !is_routing
+            && ![protocol::HOP_BY_HOP, protocol::DESTINATION_OPTIONS].contains(&ip.protocol)
+        {
             break;
         }
         let [next, length, _, segments, ..] = take::<8>(rest)?;
-        if routing && segments != 0 {
+        if is_routing && segments != 0 {
             return Ok(false);
         }
         ip.protocol = next;

@@ -237,10 +237,7 @@ fn ip_options_and_extension_headers_are_skipped() {
         xdp.redirects(&spec)
     };
     assert!(matches(vec![options(0), Extension::Routing { segments_left: 0 }, options(3)]));
-    assert!(
-        !matches(vec![Extension::Routing { segments_left: 1 }]),
-        "the host is not the final destination"
-    );
+    assert!(!matches(vec![Extension::Routing { segments_left: 1 }]), "not the final destination");
     assert!(matches(vec![Extension::Fragment { offset_more: 0, id: 1 }]), "an atomic fragment");
     assert!(matches((0..4).map(options).collect()) && !matches((0..5).map(options).collect()));
     let mut chain: Vec<_> = (0..4).map(options).collect();
@@ -295,11 +292,9 @@ fn fragment(mut spec: Spec, is_first: bool) -> Spec {
 #[test]
 fn multi_buffer_frame_is_classified_by_its_first_buffer() {
     let mut xdp = Classifier::with(&[vxlan(0, 4789, 7)]);
-    let jumbo_frame = |vni| {
+    for (vni, expected) in [(7, Outcome::Redirected), (8, Outcome::Passed)] {
         let mut frame = to_vni(0, vni).bytes();
         frame.resize(9014, 0);
-        frame
-    };
-    assert_eq!(xdp.classify(&jumbo_frame(7)), Outcome::Redirected);
-    assert_eq!(xdp.classify(&jumbo_frame(8)), Outcome::Passed);
+        assert_eq!(xdp.classify(&frame), expected);
+    }
 }
