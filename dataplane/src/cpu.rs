@@ -95,8 +95,8 @@ fn reported_frequency() -> Option<u64> {
         return None;
     }
     let leaf = __cpuid(TSC_LEAF);
-    let scaled = u64::from(leaf.ecx) * u64::from(leaf.ebx);
-    scaled.checked_div(u64::from(leaf.eax)).filter(|&hertz| hertz != 0)
+    let numerator = u64::from(leaf.ecx) * u64::from(leaf.ebx);
+    numerator.checked_div(u64::from(leaf.eax)).filter(|&hertz| hertz != 0)
 }
 
 #[cfg(not(target_arch = "x86_64"))]

@@ -93,7 +93,7 @@ struct Snapshots<T> {
     generation: u64,
     current: Arc<T>,
     retired: Vec<Arc<T>>,
-    subscribed: Box<[bool]>,
+    subscriptions: Box<[bool]>,
 }
 
 impl<T> Publication<T> {
@@ -104,7 +104,7 @@ impl<T> Publication<T> {
             generation: Generation::FIRST.0,
             current: first,
             retired: Vec::new(),
-            subscribed: vec![false; workers].into(),
+            subscriptions: vec![false; workers].into(),
         };
         Self {
             shared: Arc::new(Shared {
@@ -174,17 +174,21 @@ impl<T> Publication<T> {
     /// an earlier subscriber of the same worker lives.
     pub fn subscribe(&self, worker: WorkerId) -> Result<Subscriber<T>, SubscribeError> {
         let mut snapshots = self.shared.lock();
-        let workers = snapshots.subscribed.len();
+        let workers = snapshots.subscriptions.len();
         let error = SubscribeError::Unknown { worker, workers };
-        let is_subscribed = snapshots.subscribed.get_mut(worker.index()).ok_or(error)?;
+        let is_subscribed = snapshots.subscriptions.get_mut(worker.index()).ok_or(error)?;
         if std::mem::replace(is_subscribed, true) {
             return Err(SubscribeError::Taken(worker));
         }
         let current = snapshots.current.clone();
         let generation = snapshots.generation;
         drop(snapshots);
-        let mut subscriber =
-            Subscriber { shared: self.shared.clone(), worker, seen: generation, current };
+        let mut subscriber = Subscriber {
+            shared: self.shared.clone(),
+            worker,
+            adopted_generation: generation,
+            current,
+        };
         subscriber.rejoin();
         Ok(subscriber)
     }
@@ -207,7 +211,7 @@ impl<T> Shared<T> {
 pub struct Subscriber<T> {
     shared: Arc<Shared<T>>,
     worker: WorkerId,
-    seen: u64,
+    adopted_generation: u64,
     current: Arc<T>,
 }
 
@@ -237,13 +241,13 @@ impl<T> Subscriber<T> {
 
     /// The generation, as of the last refresh.
     pub fn generation(&self) -> Generation {
-        Generation(self.seen)
+        Generation(self.adopted_generation)
     }
 
     /// Whether a newer generation is available. Check it again before sleeping.
     #[inline(always)]
     pub fn is_stale(&self) -> bool {
-        self.shared.generation.load(Ordering::Acquire) != self.seen
+        self.shared.generation.load(Ordering::Acquire) != self.adopted_generation
     }
 
     /// Runs `sleep` offline, so that no grace period waits for this worker; afterwards it is up
@@ -261,15 +265,15 @@ impl<T> Subscriber<T> {
     fn adopt(&mut self) {
         let snapshots = self.shared.lock();
         self.current = snapshots.current.clone();
-        self.seen = snapshots.generation;
+        self.adopted_generation = snapshots.generation;
         drop(snapshots);
-        self.report(self.seen);
+        self.report(self.adopted_generation);
     }
 
     /// Goes online. The report of the last used generation comes first, so that either the control
     /// thread sees it or the refresh sees the new publication.
     fn rejoin(&mut self) {
-        self.report(self.seen);
+        self.report(self.adopted_generation);
         fence(Ordering::SeqCst);
         self.refresh();
     }
@@ -284,7 +288,7 @@ impl<T> Subscriber<T> {
 impl<T> Drop for Subscriber<T> {
     fn drop(&mut self) {
         self.report(OFFLINE);
-        if let Some(is_subscribed) = self.shared.lock().subscribed.get_mut(self.worker.index()) {
+        if let Some(is_subscribed) = self.shared.lock().subscriptions.get_mut(self.worker.index()) {
             *is_subscribed = false;
         }
     }

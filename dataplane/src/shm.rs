@@ -65,10 +65,10 @@ unsafe impl Sync for SharedLines {}
 impl SharedLines {
     /// `count` zeroed lines in this process's memory.
     pub fn heap(count: usize) -> Self {
-        let boxed: Box<[Line]> = (0..count).map(|_| Line::default()).collect();
-        let lines = NonNull::from(&*boxed).cast();
+        let heap_lines: Box<[Line]> = (0..count).map(|_| Line::default()).collect();
+        let lines = NonNull::from(&*heap_lines).cast();
         let (notes, summary) = Default::default();
-        Self { lines, count, backing: Backing::Heap { notes, summary, _lines: boxed } }
+        Self { lines, count, backing: Backing::Heap { notes, summary, _lines: heap_lines } }
     }
 
     /// Eight extra words in the header, for the table's parameters.

@@ -18,7 +18,7 @@ use zerocopy::{Immutable, IntoBytes};
 /// An object file whose programs refer to open maps. A damaged file, or an unknown name, gives `ENOEXEC`.
 #[derive(Debug)]
 pub struct Object {
-    parsed: aya_obj::Object,
+    elf: aya_obj::Object,
     /// The object's maps, by name.
     pub maps: HashMap<String, OwnedFd>,
 }
@@ -80,10 +80,10 @@ impl Object {
         bytes: &[u8],
         open: impl Fn(&str, Shape) -> Result<OwnedFd, Errno>,
     ) -> Result<Self, Errno> {
-        let mut parsed = aya_obj::Object::parse(bytes).map_err(|_| Errno::NOEXEC)?;
+        let mut elf = aya_obj::Object::parse(bytes).map_err(|_| Errno::NOEXEC)?;
         // clang leaves unused initialisers in `.rodata`. A program that reads global data fails to relocate.
-        parsed.maps.retain(|_, map| map.data().is_empty());
-        let (definitions, mut maps) = (std::mem::take(&mut parsed.maps), HashMap::new());
+        elf.maps.retain(|_, map| map.data().is_empty());
+        let (definitions, mut maps) = (std::mem::take(&mut elf.maps), HashMap::new());
         for (name, map) in &definitions {
             let shape = [
                 map.map_type(),
@@ -95,13 +95,13 @@ impl Object {
             maps.insert(name.clone(), open(name, shape)?);
         }
         let map_fds = definitions.iter().map(|(name, map)| (&**name, maps[name].as_raw_fd(), map));
-        parsed.relocate_maps(map_fds, &HashSet::new()).map_err(|_| Errno::NOEXEC)?;
-        Ok(Self { parsed, maps })
+        elf.relocate_maps(map_fds, &HashSet::new()).map_err(|_| Errno::NOEXEC)?;
+        Ok(Self { elf, maps })
     }
 
     /// The names of the object's programs.
     pub fn programs(&self) -> impl Iterator<Item = &String> {
-        self.parsed.programs.keys()
+        self.elf.programs.keys()
     }
 
     /// Loads a program with the type of its section. `replacements` patches constants that the
@@ -111,8 +111,8 @@ impl Object {
         /// The verifier's errors and totals, without a trace of the instructions.
         const BPF_LOG_STATS: u32 = 4;
         let not_found = || LoadError { source: Errno::NOEXEC, log: String::new() };
-        let program = self.parsed.programs.get(name).ok_or_else(not_found)?;
-        let mut code = self.parsed.functions[&program.function_key()].instructions.clone();
+        let program = self.elf.programs.get(name).ok_or_else(not_found)?;
+        let mut code = self.elf.functions[&program.function_key()].instructions.clone();
         for instruction in code.iter_mut().filter(|instruction| instruction.code == MOVE_CONSTANT) {
             instruction.imm = replacements
                 .iter()

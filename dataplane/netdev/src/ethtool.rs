@@ -235,7 +235,7 @@ impl<'a> Request<'a> {
         name[..bytes.len()].copy_from_slice(bytes);
         let flags = SocketFlags::CLOEXEC;
         let socket = socket_with(AddressFamily::INET, SocketType::DGRAM, flags, None)
-            .map_err(|e| refused("open a socket for", device, e.into()))?;
+            .map_err(|e| os_error("open a socket for", device, e.into()))?;
         Ok(Self { socket, device, name })
     }
 
@@ -265,11 +265,11 @@ impl<'a> Request<'a> {
             let command = Setter::<SIOCETHTOOL, InterfaceRequest>::new(request);
             ioctl(&self.socket, command)
         };
-        result.map_err(|errno| refused(operation, self.device, errno.into()))
+        result.map_err(|errno| os_error(operation, self.device, errno.into()))
     }
 }
 
-fn refused(operation: &'static str, device: &str, source: io::Error) -> Error {
+fn os_error(operation: &'static str, device: &str, source: io::Error) -> Error {
     Error::Refused { operation, device: device.to_owned(), source }
 }
 

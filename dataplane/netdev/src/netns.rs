@@ -91,8 +91,8 @@ impl Netns {
     /// kind of file.
     pub fn open(name_or_path: impl AsRef<Path>) -> Result<Self, Error> {
         let path = path_of(name_or_path);
-        let file = fs::File::open(&path).map_err(refused("open", &path))?;
-        let kind = fstatfs(&file).map_err(refused("inspect", &path))?;
+        let file = fs::File::open(&path).map_err(os_error("open", &path))?;
+        let kind = fstatfs(&file).map_err(os_error("inspect", &path))?;
         if u64::try_from(kind.f_type) != Ok(NSFS_MAGIC) {
             return Err(Error::NotNamespace(path));
         }
@@ -114,16 +114,16 @@ impl Netns {
             return Err(Error::BadName(name.to_owned()));
         }
         let path = Path::new(RUN_DIR).join(name);
-        share_run_dir().map_err(refused("prepare the directory of", &path))?;
+        share_run_dir().map_err(os_error("prepare the directory of", &path))?;
         let mut options = OpenOptions::new();
         options
             .write(true)
             .create_new(true)
             .mode(0o444)
             .open(&path)
-            .map_err(refused("create", &path))?;
+            .map_err(os_error("create", &path))?;
         let bind = || {
-            isolated(|| mount_bind(THREAD_NETNS, &path))?.map_err(refused("create", &path))?;
+            isolated(|| mount_bind(THREAD_NETNS, &path))?.map_err(os_error("create", &path))?;
             let namespace = Self::open(&path)?;
             namespace.set_loopback_up().map(|()| namespace)
         };
@@ -140,7 +140,7 @@ impl Netns {
         let path = path_of(name_or_path);
         // A file without a mount is a namespace whose creation or removal stopped halfway.
         let _ = unmount(&path, UnmountFlags::DETACH);
-        fs::remove_file(&path).map_err(refused("remove", &path))
+        fs::remove_file(&path).map_err(os_error("remove", &path))
     }
 
     /// The file by which the namespace was opened.
@@ -150,7 +150,7 @@ impl Netns {
 
     /// The namespace's identity, see [`identity_of`].
     pub fn identity(&self) -> Result<Identity, Error> {
-        let metadata = fstat(&self.fd).map_err(refused("inspect", &self.path))?;
+        let metadata = fstat(&self.fd).map_err(os_error("inspect", &self.path))?;
         Ok(Identity { device: metadata.st_dev, inode: metadata.st_ino })
     }
 
@@ -172,7 +172,7 @@ impl Netns {
     /// [`Error::Refused`] without `CAP_SYS_ADMIN`.
     pub fn enter(&self) -> Result<(), Error> {
         move_into_link_name_space(self.fd.as_fd(), Some(LinkNameSpaceType::Network))
-            .map_err(refused("enter", &self.path))
+            .map_err(os_error("enter", &self.path))
     }
 
     /// Brings up the namespace's `lo`.
@@ -192,7 +192,7 @@ impl Netns {
 /// [`Error::Refused`], with `NotFound` if the name is gone.
 pub fn identity_of(name_or_path: impl AsRef<Path>) -> Result<Identity, Error> {
     let path = path_of(name_or_path);
-    let metadata = stat(&path).map_err(refused("inspect", &path))?;
+    let metadata = stat(&path).map_err(os_error("inspect", &path))?;
     Ok(Identity { device: metadata.st_dev, inode: metadata.st_ino })
 }
 
@@ -202,7 +202,7 @@ fn path_of(name_or_path: impl AsRef<Path>) -> PathBuf {
     if path.components().count() > 1 { path.to_owned() } else { Path::new(RUN_DIR).join(path) }
 }
 
-fn refused<E: Into<io::Error>>(operation: &'static str, path: &Path) -> impl FnOnce(E) -> Error {
+fn os_error<E: Into<io::Error>>(operation: &'static str, path: &Path) -> impl FnOnce(E) -> Error {
     move |source| Error::Refused { operation, path: path.to_owned(), source: source.into() }
 }
 
@@ -231,7 +231,7 @@ pub fn isolated<R: Send>(work: impl FnOnce() -> R + Send) -> Result<R, Error> {
         // SAFETY: the file table stays shared, only the network namespace of this thread
         // changes, and the thread ends with this closure.
         unsafe { unshare_unsafe(UnshareFlags::NEWNET) }
-            .map_err(refused("create", Path::new(THREAD_NETNS)))?;
+            .map_err(os_error("create", Path::new(THREAD_NETNS)))?;
         Ok(work())
     })
 }
@@ -244,7 +244,7 @@ fn run_on_new_thread<R: Send>(
 ) -> Result<R, Error> {
     thread::scope(|scope| {
         let thread = thread::Builder::new().name("netns".to_owned()).spawn_scoped(scope, work);
-        let thread = thread.map_err(refused("start a thread for", path))?;
+        let thread = thread.map_err(os_error("start a thread for", path))?;
         thread.join().unwrap_or_else(|panic| panic::resume_unwind(panic))
     })
 }

@@ -27,10 +27,15 @@ impl TempNetns {
         self.netns.run(|| work(&mut Netlink::open().unwrap())).unwrap()
     }
 
-    pub(crate) fn ip(&self, words: &str) {
-        let output = Command::new("ip").args(["-n", &self.name]).args(words.split(' ')).output();
+    pub(crate) fn ip(&self, arguments: &str) {
+        let output =
+            Command::new("ip").args(["-n", &self.name]).args(arguments.split(' ')).output();
         let output = output.unwrap();
-        assert!(output.status.success(), "ip {words}: {}", String::from_utf8_lossy(&output.stderr));
+        assert!(
+            output.status.success(),
+            "ip {arguments}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
     }
 }
 

@@ -41,20 +41,21 @@ impl<P: Pipeline> Engine<P> {
             return self.process(port, packets, now);
         }
         self.pipeline.begin(now);
-        let mut opened = std::mem::take(&mut self.opened);
+        let mut opened_packets = std::mem::take(&mut self.opened_packets);
         if let Some(Some(Slot { counters, .. })) = self.slots.get(port.index()) {
             counters.rx_bytes.add(total_bytes(packets));
             let dropped = |reason| counters.count_lost(reason, 1);
-            self.pipeline.open_batches(packets, &mut opened, &mut self.pool, dropped);
-            counters.rx_packets.add(opened.len() as u64);
+            self.pipeline.open_batches(packets, &mut opened_packets, &mut self.pool, dropped);
+            counters.rx_packets.add(opened_packets.len() as u64);
         }
         // The pipeline takes decrypted packets apart from those that still have the underlay's port.
-        while let Some(from) = opened.first().map(|first| first.in_port) {
-            let count = opened.iter().take(BATCH).take_while(|next| next.in_port == from).count();
-            packets.extend(opened.drain(..count));
+        while let Some(from) = opened_packets.first().map(|first| first.in_port) {
+            let count =
+                opened_packets.iter().take(BATCH).take_while(|next| next.in_port == from).count();
+            packets.extend(opened_packets.drain(..count));
             self.run_untraced(packets, from != port);
         }
-        self.opened = opened;
+        self.opened_packets = opened_packets;
     }
 
     fn opens_batches(&self, port: PortId) -> bool {

@@ -31,7 +31,7 @@ use crate::time::Nanos;
 #[doc(hidden)]
 pub use crate::released::engine::*;
 pub use mirror::{Mirror, MirrorFilter};
-use queue::{Accepted, Queue, Slot, Target};
+use queue::{OffloadSet, Queue, Slot, Target};
 pub use restart::QueueHandoff;
 use rings::MAX_HELD;
 pub use rings::{Punted, RingSender, Rings, WorkerMessage};
@@ -66,7 +66,7 @@ pub struct Engine<P> {
     /// Scratch space for the segments of a GSO packet.
     segments: Vec<Packet>,
     /// Scratch space for the packets in received batches of datagrams.
-    opened: Vec<Packet>,
+    opened_packets: Vec<Packet>,
 }
 
 impl<P: Pipeline> Engine<P> {
@@ -82,7 +82,7 @@ impl<P: Pipeline> Engine<P> {
             underlay: None,
             verdicts: Vec::with_capacity(BATCH),
             segments: Vec::with_capacity(transmit::SEGMENT_GROUP),
-            opened: Vec::with_capacity(2 * BATCH),
+            opened_packets: Vec::with_capacity(2 * BATCH),
         }
     }
 
@@ -302,18 +302,18 @@ impl<P: Pipeline> Engine<P> {
         let mut packets = Drain::new(batch);
         let mut rest = verdicts.as_slice();
         while let [verdict, later @ ..] = rest {
-            let mut singles = 1;
+            let mut single_count = 1;
             if let Verdict::Forward(egress) = *verdict {
                 let count = 1 + later
                     .iter()
                     .position(|next| *next != Verdict::Forward(egress))
                     .unwrap_or(later.len());
                 if count > 1 {
-                    singles = count - self.send_run(egress, &mut packets, count);
+                    single_count = count - self.send_run(egress, &mut packets, count);
                     rest = &rest[count - 1..];
                 }
             }
-            packets.each(singles, |packet| self.dispatch::<Untraced>(*verdict, packet));
+            packets.each(single_count, |packet| self.dispatch::<Untraced>(*verdict, packet));
             rest = &rest[1..];
         }
         verdicts.clear();
@@ -334,9 +334,11 @@ impl<P: Pipeline> Engine<P> {
         else {
             return 0;
         };
-        let accepted = if tunnel.is_some() { Accepted::NO_OFFLOADS } else { queue.accepted };
+        let accepted_offloads =
+            if tunnel.is_some() { OffloadSet::NO_OFFLOADS } else { queue.accepted_offloads };
         let run = &mut packets.rest()[..count.min(BATCH - queue.transmit.len())];
-        let count = run.iter().take_while(|packet| accepted.contains(packet.offload)).count();
+        let count =
+            run.iter().take_while(|packet| accepted_offloads.contains(packet.offload)).count();
         let emitted = self.pipeline.emit_run(egress, &mut run[..count]);
         if tunnel.is_some() {
             self.pipeline.complete(&mut run[..emitted.packets]);
@@ -379,7 +381,7 @@ impl<P: Pipeline> Engine<P> {
     fn send<T: Trace>(&mut self, egress: Egress, packet: Packet) {
         if let Some(Some(Slot { counters, placement: Target::Queue(queue) })) =
             self.slots.get_mut(egress.port.index())
-            && queue.accepted.contains(packet.offload)
+            && queue.accepted_offloads.contains(packet.offload)
         {
             if queue.transmit.len() == BATCH {
                 queue.flush(&mut self.pool, counters);
@@ -431,7 +433,7 @@ impl<P: Pipeline> Engine<P> {
         };
         match &mut slot.placement {
             // The device's offloads do not reach the inner packet.
-            Target::Queue(queue) if Accepted::NO_OFFLOADS.contains(packet.offload) => {
+            Target::Queue(queue) if OffloadSet::NO_OFFLOADS.contains(packet.offload) => {
                 if queue.transmit.len() == BATCH {
                     queue.flush(&mut self.pool, &slot.counters);
                 }

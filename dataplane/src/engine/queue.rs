@@ -40,7 +40,7 @@ pub(super) struct Queue {
     pub(super) port: Box<dyn Port>,
     pub(super) capabilities: Capabilities,
     /// The capabilities as a bit table, for the per-packet test.
-    pub(super) accepted: Accepted,
+    pub(super) accepted_offloads: OffloadSet,
     pub(super) transmit: Vec<Packet>,
     /// Bytes in `transmit`, with the headers of each datagram of a batch.
     pub(super) bytes: u64,
@@ -56,7 +56,7 @@ impl Queue {
         Self {
             port,
             capabilities,
-            accepted: Accepted::new(capabilities),
+            accepted_offloads: OffloadSet::new(capabilities),
             transmit: Vec::with_capacity(BATCH),
             bytes: 0,
             extra_datagrams: 0,
@@ -96,9 +96,9 @@ impl Queue {
 
 /// [`Capabilities::takes`] as a table, with one bit for each pair of [`Gso`] and [`Checksum`].
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Accepted(u32);
+pub(super) struct OffloadSet(u32);
 
-impl Accepted {
+impl OffloadSet {
     /// Packets that need neither a checksum nor segmentation.
     pub(super) const NO_OFFLOADS: Self =
         Self(1 << Checksum::Unverified as u32 | 1 << Checksum::Verified as u32);

@@ -34,13 +34,13 @@ pub struct RingSender<T> {
     /// `None` if the consumer is polled, as in tests.
     bell: Option<Arc<Bell>>,
     /// Whether an item was pushed since the consumer was last woken.
-    pushed: bool,
+    has_new_items: bool,
 }
 
 impl<T> RingSender<T> {
     /// A sender on `ring` to a thread that `bell` wakes.
     pub fn new(ring: Producer<T>, bell: Option<Arc<Bell>>) -> Self {
-        Self { ring, bell, pushed: false }
+        Self { ring, bell, has_new_items: false }
     }
 
     /// Pushes an item.
@@ -48,7 +48,7 @@ impl<T> RingSender<T> {
     /// # Errors
     /// Returns the item if the ring is full.
     pub fn push(&mut self, item: T) -> Result<(), T> {
-        self.pushed = true;
+        self.has_new_items = true;
         self.ring.push(item).map_err(|PushError::Full(item)| item)
     }
 
@@ -60,7 +60,7 @@ impl<T> RingSender<T> {
     /// Wakes the consumer, if anything was pushed since the last call.
     #[inline]
     pub fn ring(&mut self) {
-        if std::mem::take(&mut self.pushed)
+        if std::mem::take(&mut self.has_new_items)
             && let Some(bell) = &self.bell
         {
             // If the wake-up fails, the items wait for the next one.

@@ -80,11 +80,11 @@ pub enum ArenaError {
 pub struct Arena {
     base: NonNull<u8>,
     /// The mapping's size in bytes, rounded up to whole pages.
-    mapped: usize,
+    mapped_bytes: usize,
     geometry: Geometry,
     memfd: OwnedFd,
     /// The number of free slots in pools that have been dropped.
-    retired: AtomicUsize,
+    retired_slots: AtomicUsize,
 }
 
 // SAFETY: the base pointer is only used to create frames and to unmap.
@@ -121,12 +121,13 @@ impl Arena {
             return Err(ArenaError::Owners(geometry.owners));
         }
         let wanted = geometry.bytes();
-        let system = |step| move |source| ArenaError::System { bytes: wanted, step, source };
-        let size = rustix::fs::fstat(&memfd).map_err(system("fstat"))?.st_size;
+        let to_error = |step| move |source| ArenaError::System { bytes: wanted, step, source };
+        let size = rustix::fs::fstat(&memfd).map_err(to_error("fstat"))?.st_size;
         let bytes = u64::try_from(size).unwrap_or_default();
-        let mapped = usize::try_from(bytes).ok().filter(|&mapped| mapped >= wanted);
-        let mapped = mapped.ok_or(ArenaError::Short { bytes, wanted })?;
-        let arena = Arc::new(Self::map_file(geometry, mapped, memfd)?);
+        let mapped_bytes =
+            usize::try_from(bytes).ok().filter(|&mapped_bytes| mapped_bytes >= wanted);
+        let mapped_bytes = mapped_bytes.ok_or(ArenaError::Short { bytes, wanted })?;
+        let arena = Arc::new(Self::map_file(geometry, mapped_bytes, memfd)?);
         Ok(Pool::for_all_owners(&arena, (0..geometry.owners).map(|_| Default::default()).collect()))
     }
 
@@ -216,7 +217,7 @@ impl Arena {
 
     /// Counts the free slots of a pool that is being dropped.
     pub(super) fn count_retired(&self, slots: usize) {
-        self.retired.fetch_add(slots, Ordering::AcqRel);
+        self.retired_slots.fetch_add(slots, Ordering::AcqRel);
     }
 
     fn map(geometry: Geometry) -> Result<Self, ArenaError> {
@@ -228,25 +229,25 @@ impl Arena {
 
     /// Maps pages of one size. Huge pages are reserved here, or the call fails.
     fn map_pages(geometry: Geometry, bytes: usize, kind: MemfdFlags) -> Result<Self, ArenaError> {
-        let failed = |step| move |source| ArenaError::System { bytes, step, source };
+        let to_error = |step| move |source| ArenaError::System { bytes, step, source };
         let memfd = rustix::fs::memfd_create("heddle-packets", MemfdFlags::CLOEXEC | kind)
-            .map_err(failed("memfd_create"))?;
-        rustix::fs::ftruncate(&memfd, bytes as u64).map_err(failed("ftruncate"))?;
+            .map_err(to_error("memfd_create"))?;
+        rustix::fs::ftruncate(&memfd, bytes as u64).map_err(to_error("ftruncate"))?;
         Self::map_file(geometry, bytes, memfd)
     }
 
     fn map_file(geometry: Geometry, bytes: usize, memfd: OwnedFd) -> Result<Self, ArenaError> {
-        let failed = |step| move |source| ArenaError::System { bytes, step, source };
+        let to_error = |step| move |source| ArenaError::System { bytes, step, source };
         let (protection, flags) = (ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED);
         // SAFETY: a new mapping at an address of the kernel's choice overlaps nothing.
         let base =
             unsafe { rustix::mm::mmap(std::ptr::null_mut(), bytes, protection, flags, &memfd, 0) }
-                .map_err(failed("mmap"))?;
+                .map_err(to_error("mmap"))?;
         // SAFETY: the range was mapped above. Where huge pages for shared memory are off this
         // does nothing, and nothing depends on it.
         let _ = unsafe { rustix::mm::madvise(base, bytes, Advice::LinuxHugepage) };
         let base = NonNull::new(base.cast()).ok_or(ArenaError::Empty(geometry))?;
-        Ok(Self { base, mapped: bytes, geometry, memfd, retired: AtomicUsize::new(0) })
+        Ok(Self { base, mapped_bytes: bytes, geometry, memfd, retired_slots: AtomicUsize::new(0) })
     }
 
     /// Creates the only token of each slot of `owner`: small slots and runs.
@@ -259,10 +260,10 @@ impl Arena {
 
 impl Drop for Arena {
     fn drop(&mut self) {
-        if *self.retired.get_mut() == self.slots() {
+        if *self.retired_slots.get_mut() == self.slots() {
             // SAFETY: every frame was free in a dropped pool, so no token for the range exists. An
             // error would only leave the range mapped.
-            let _ = unsafe { rustix::mm::munmap(self.base.as_ptr().cast(), self.mapped) };
+            let _ = unsafe { rustix::mm::munmap(self.base.as_ptr().cast(), self.mapped_bytes) };
         }
     }
 }

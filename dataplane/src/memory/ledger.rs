@@ -83,7 +83,7 @@ pub struct Ledger {
     /// The first header word holds the last allocated ID.
     lines: SharedLines,
     /// The entry value for a slot whose token is in this process.
-    held: u64,
+    held_entry: u64,
 }
 
 const ENTRIES_PER_LINE: usize = 8;
@@ -92,7 +92,7 @@ impl Ledger {
     /// An empty ledger in private memory.
     pub fn new(arena: Arc<Arena>) -> Self {
         let lines = SharedLines::heap(arena.slots().div_ceil(ENTRIES_PER_LINE));
-        Self { arena, lines, held: 0 }
+        Self { arena, lines, held_entry: 0 }
     }
 
     /// An empty ledger in shared memory, which another process can take over.
@@ -100,7 +100,7 @@ impl Ledger {
     pub fn create(arena: Arc<Arena>) -> Result<Self, SharedError> {
         let lines = arena.slots().div_ceil(ENTRIES_PER_LINE);
         let lines = SharedLines::create("heddle-packet-ledger", LEDGER_LAYOUT, lines)?;
-        Ok(Self { arena, lines, held: 0 })
+        Ok(Self { arena, lines, held_entry: 0 })
     }
 
     /// The ledger of an arena that was [taken over](Arena::take_over) with it.
@@ -109,8 +109,9 @@ impl Ledger {
     /// [`SharedError`] if the file is not a ledger.
     #[cfg(not(loom))]
     pub fn take_over(arena: Arc<Arena>, file: OwnedFd) -> Result<Self, SharedError> {
-        let mut ledger = Self { arena, lines: SharedLines::map(file, LEDGER_LAYOUT)?, held: 0 };
-        ledger.held = ledger.next_id() << ID_SHIFT;
+        let mut ledger =
+            Self { arena, lines: SharedLines::map(file, LEDGER_LAYOUT)?, held_entry: 0 };
+        ledger.held_entry = ledger.next_id() << ID_SHIFT;
         Ok(ledger)
     }
 
@@ -175,7 +176,7 @@ impl Ledger {
             entry.store(value - (1 << PARTS_SHIFT), Ordering::Relaxed);
             return Return::Part;
         }
-        entry.store(self.held, Ordering::Relaxed);
+        entry.store(self.held_entry, Ordering::Relaxed);
         Return::Frame(self.token(address, value))
     }
 
@@ -185,7 +186,7 @@ impl Ledger {
         for (slot, entry) in self.entries().enumerate() {
             let value = entry.load(Ordering::Relaxed);
             if value & OWNER_MASK == from.owner_bits(purpose) {
-                entry.store(self.held, Ordering::Relaxed);
+                entry.store(self.held_entry, Ordering::Relaxed);
                 give(self.token(self.arena.start_of(slot), value));
             }
         }
@@ -206,12 +207,12 @@ impl Ledger {
             let value = entry.load(Ordering::Relaxed);
             let is_reclaimable = match reclaim {
                 Reclaim::Free => value == FREE_ENTRY,
-                Reclaim::All => value & PARTS_MASK == 0 && value != self.held,
+                Reclaim::All => value & PARTS_MASK == 0 && value != self.held_entry,
             };
             if is_reclaimable {
-                entry.store(self.held, Ordering::Relaxed);
-                // SAFETY: if this process had a token for the slot, the entry would be `held` or
-                // lent. From now on it is `held`.
+                entry.store(self.held_entry, Ordering::Relaxed);
+                // SAFETY: if this process had a token for the slot, the entry would be `held_entry` or
+                // lent. From now on it is `held_entry`.
                 give(unsafe { self.arena.frame_of(slot, owner) });
             }
         }

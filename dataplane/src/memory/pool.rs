@@ -22,7 +22,7 @@ pub struct Pool {
     runs: Vec<Frame>,
     /// Return rings to the other owners, by worker number; this owner's entry is `None`.
     to_owners: Vec<Option<Producer<Frame>>>,
-    returned: Vec<Consumer<Frame>>,
+    return_rings: Vec<Consumer<Frame>>,
     arena: Arc<Arena>,
 }
 
@@ -40,7 +40,7 @@ impl Pool {
                 small,
                 runs,
                 to_owners: (0..owners).map(|_| None).collect(),
-                returned: Vec::new(),
+                return_rings: Vec::new(),
                 arena: Arc::clone(arena),
             })
             .collect();
@@ -49,7 +49,7 @@ impl Pool {
             for other in (0..owners).filter(|&other| other != home) {
                 let (producer, consumer) = RingBuffer::new(slots);
                 pools[other].to_owners[home] = Some(producer);
-                pools[home].returned.push(consumer);
+                pools[home].return_rings.push(consumer);
             }
         }
         pools
@@ -91,12 +91,12 @@ impl Pool {
     /// worker loop.
     #[inline]
     pub fn collect(&mut self) {
-        for index in 0..self.returned.len() {
-            let count = self.returned[index].slots();
+        for index in 0..self.return_rings.len() {
+            let count = self.return_rings[index].slots();
             if count == 0 {
                 continue;
             }
-            if let Ok(chunk) = self.returned[index].read_chunk(count) {
+            if let Ok(chunk) = self.return_rings[index].read_chunk(count) {
                 let (small, runs) = (&mut self.small, &mut self.runs);
                 chunk.into_iter().for_each(|frame| push_free(small, runs, frame));
             }

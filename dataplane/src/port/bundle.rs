@@ -117,13 +117,13 @@ impl Port for Bundle {
     }
 
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
-        let Some((selects, diverted)) = &mut self.diversion else {
+        let Some((selects, diverted_packets)) = &mut self.diversion else {
             return self.queues[0].transmit(pool, packets);
         };
-        diverted.extend(packets.extract_if(.., |packet| selects(packet)));
+        diverted_packets.extend(packets.extract_if(.., |packet| selects(packet)));
         let mut refused = self.queues[0].transmit(pool, packets);
         if let Some(last) = self.queues.last_mut() {
-            refused.add(last.transmit(pool, diverted));
+            refused.add(last.transmit(pool, diverted_packets));
         }
         refused
     }

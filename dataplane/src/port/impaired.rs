@@ -27,40 +27,40 @@ pub struct Impairment {
 pub struct Impaired<P> {
     port: P,
     impairment: Impairment,
-    random: u64,
+    rng_state: u64,
     /// Delayed frames, with their delivery times.
-    held: VecDeque<(Nanos, Packet)>,
+    delay_queue: VecDeque<(Nanos, Packet)>,
     /// The frame that the next one overtakes.
-    overtaken: Option<Packet>,
+    reordered_packet: Option<Packet>,
 }
 
 impl<P> Impaired<P> {
     /// Wraps `port`.
     pub fn new(port: P, impairment: Impairment) -> Self {
-        let random = impairment.seed;
-        Self { port, impairment, random, held: VecDeque::new(), overtaken: None }
+        let rng_state = impairment.seed;
+        Self { port, impairment, rng_state, delay_queue: VecDeque::new(), reordered_packet: None }
     }
 
     /// Returns true with a probability of `ppm` per million.
-    fn happens(&mut self, ppm: u32) -> bool {
+    fn draw_event(&mut self, ppm: u32) -> bool {
         // SplitMix64 (Steele, Lea, Flood 2014), which accepts any seed, including zero.
-        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.random;
+        self.rng_state = self.rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut z = self.rng_state;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         (z ^ (z >> 31)) % 1_000_000 < u64::from(ppm)
     }
 
     /// Drops, reorders or delays one frame.
-    fn pass(&mut self, pool: &mut Pool, packet: Packet, arrival: Nanos) {
-        if self.happens(self.impairment.loss_ppm) {
+    fn impair(&mut self, pool: &mut Pool, packet: Packet, arrival: Nanos) {
+        if self.draw_event(self.impairment.loss_ppm) {
             pool.give(packet.into_frame());
-        } else if self.overtaken.is_none() && self.happens(self.impairment.reorder_ppm) {
-            self.overtaken = Some(packet);
+        } else if self.reordered_packet.is_none() && self.draw_event(self.impairment.reorder_ppm) {
+            self.reordered_packet = Some(packet);
         } else {
-            self.held.push_back((arrival, packet));
-            let overtaken = self.overtaken.take();
-            self.held.extend(overtaken.map(|packet| (arrival, packet)));
+            self.delay_queue.push_back((arrival, packet));
+            let reordered_packet = self.reordered_packet.take();
+            self.delay_queue.extend(reordered_packet.map(|packet| (arrival, packet)));
         }
     }
 }
@@ -79,17 +79,17 @@ impl<P: Port> Port for Impaired<P> {
         let arrival = Nanos(now.0.saturating_add(self.impairment.delay.0));
         let packets: Vec<Packet> = batch.drain(old_len..).collect();
         let is_idle = packets.is_empty();
-        packets.into_iter().for_each(|packet| self.pass(pool, packet, arrival));
-        if is_idle && self.held.is_empty() {
+        packets.into_iter().for_each(|packet| self.impair(pool, packet, arrival));
+        if is_idle && self.delay_queue.is_empty() {
             // No later frame is queued that could overtake it.
-            self.held.extend(self.overtaken.take().map(|packet| (now, packet)));
+            self.delay_queue.extend(self.reordered_packet.take().map(|packet| (now, packet)));
         }
-        while self.held.front().is_some_and(|(due, _)| *due <= now)
+        while self.delay_queue.front().is_some_and(|(due, _)| *due <= now)
             && batch.len() - old_len < budget
         {
-            batch.extend(self.held.pop_front().map(|(_, packet)| packet));
+            batch.extend(self.delay_queue.pop_front().map(|(_, packet)| packet));
         }
-        if self.held.is_empty() { status } else { ReceiveStatus::More }
+        if self.delay_queue.is_empty() { status } else { ReceiveStatus::More }
     }
 
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
@@ -105,9 +105,9 @@ impl<P: Port> Port for Impaired<P> {
     }
 
     fn close(self: Box<Self>, frames: &mut Vec<Frame>) {
-        let Self { port, held, overtaken, .. } = *self;
-        let held = held.into_iter().map(|(_, packet)| packet);
-        frames.extend(held.chain(overtaken).map(Packet::into_frame));
+        let Self { port, delay_queue, reordered_packet, .. } = *self;
+        let delay_queue = delay_queue.into_iter().map(|(_, packet)| packet);
+        frames.extend(delay_queue.chain(reordered_packet).map(Packet::into_frame));
         Box::new(port).close(frames);
     }
 }

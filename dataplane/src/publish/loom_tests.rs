@@ -6,9 +6,9 @@ use super::*;
 
 /// State that workers read only under the old snapshot, and that the control thread then
 /// overwrites. loom reports any read that races with the write.
-struct Reused(UnsafeCell<()>);
+struct RetiredState(UnsafeCell<()>);
 
-impl Reused {
+impl RetiredState {
     fn read(&self) {
         self.0.with(|_| ());
     }
@@ -18,16 +18,16 @@ impl Reused {
     }
 }
 
-fn use_by_snapshot(worker: &Subscriber<bool>, reused: &Reused) {
+fn use_by_snapshot(worker: &Subscriber<bool>, retired_state: &RetiredState) {
     if **worker.current() {
-        reused.read();
+        retired_state.read();
     }
 }
 
-fn withdraw_and_reuse(publication: &Publication<bool>, reused: &Reused) {
+fn withdraw_and_reuse(publication: &Publication<bool>, retired_state: &RetiredState) {
     let generation = publication.publish(Arc::new(false));
     if publication.quiesced(generation) {
-        reused.write();
+        retired_state.write();
     }
 }
 
@@ -35,15 +35,15 @@ fn withdraw_and_reuse(publication: &Publication<bool>, reused: &Reused) {
 fn loom_retired_state_is_not_read_after_the_grace_period() {
     loom::model(|| {
         let publication = Publication::new(Arc::new(true), 1);
-        let reused = Arc::new(Reused(UnsafeCell::new(())));
+        let retired_state = Arc::new(RetiredState(UnsafeCell::new(())));
         let mut worker = publication.subscribe(WorkerId(0)).unwrap();
-        let shared = reused.clone();
+        let shared = retired_state.clone();
         let thread = thread::spawn(move || {
             use_by_snapshot(&worker, &shared);
             worker.refresh();
             use_by_snapshot(&worker, &shared);
         });
-        withdraw_and_reuse(&publication, &reused);
+        withdraw_and_reuse(&publication, &retired_state);
         thread.join().unwrap();
     });
 }
@@ -52,23 +52,23 @@ fn loom_retired_state_is_not_read_after_the_grace_period() {
 fn loom_offline_worker_rejoins_with_the_new_snapshot() {
     loom::model(|| {
         let publication = Publication::new(Arc::new(true), 1);
-        let reused = Arc::new(Reused(UnsafeCell::new(())));
+        let retired_state = Arc::new(RetiredState(UnsafeCell::new(())));
         let mut worker = publication.subscribe(WorkerId(0)).unwrap();
-        let shared = reused.clone();
+        let shared = retired_state.clone();
         let thread = thread::spawn(move || {
             use_by_snapshot(&worker, &shared);
             worker.offline(thread::yield_now);
             use_by_snapshot(&worker, &shared);
         });
-        withdraw_and_reuse(&publication, &reused);
+        withdraw_and_reuse(&publication, &retired_state);
         thread.join().unwrap();
     });
 }
 
 /// Panics if it is dropped on another thread than the control thread.
-struct Large(thread::ThreadId);
+struct ThreadBoundSnapshot(thread::ThreadId);
 
-impl Drop for Large {
+impl Drop for ThreadBoundSnapshot {
     fn drop(&mut self) {
         assert_eq!(thread::current().id(), self.0, "a worker freed a snapshot");
     }
@@ -78,12 +78,12 @@ impl Drop for Large {
 fn loom_no_worker_frees_a_snapshot() {
     loom::model(|| {
         let control = thread::current().id();
-        let publication = Publication::new(Arc::new(Large(control)), 1);
+        let publication = Publication::new(Arc::new(ThreadBoundSnapshot(control)), 1);
         let mut worker = publication.subscribe(WorkerId(0)).unwrap();
         let thread = thread::spawn(move || {
             worker.refresh();
         });
-        publication.publish(Arc::new(Large(control)));
+        publication.publish(Arc::new(ThreadBoundSnapshot(control)));
         publication.collect();
         thread.join().unwrap();
         assert_eq!(publication.collect(), 0);

@@ -90,7 +90,7 @@ pub(super) struct Mapping {
     base: NonNull<u8>,
     bytes: usize,
     /// Bytes from the start that [`SharedLines::collapse`] has tried.
-    collapsed: AtomicUsize,
+    collapsed_bytes: AtomicUsize,
 }
 
 /// The header's first lines, as they lie in the file.
@@ -112,11 +112,11 @@ impl SharedLines {
     /// kernel refuses.
     pub fn create(name: &str, layout: Layout, count: usize) -> Result<Self, SharedError> {
         let bytes = file_bytes(count).ok_or(SharedError::TooLarge(count))?;
-        let refused = |call| move |source| system(call, bytes, source);
+        let os_error = |call| move |source| system_error(call, bytes, source);
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
-        let file = memfd_create(name, flags).map_err(refused("memfd_create"))?;
-        ftruncate(&file, bytes as u64).map_err(refused("ftruncate"))?;
-        fcntl_add_seals(&file, SEALS).map_err(refused("fcntl(F_ADD_SEALS)"))?;
+        let file = memfd_create(name, flags).map_err(os_error("memfd_create"))?;
+        ftruncate(&file, bytes as u64).map_err(os_error("ftruncate"))?;
+        fcntl_add_seals(&file, SEALS).map_err(os_error("fcntl(F_ADD_SEALS)"))?;
         Self::initialize(file, bytes, layout, count)
     }
 
@@ -127,10 +127,10 @@ impl SharedLines {
     /// As [`SharedLines::create`].
     pub fn create_file(path: &Path, layout: Layout, count: usize) -> Result<Self, SharedError> {
         let bytes = file_bytes(count).ok_or(SharedError::TooLarge(count))?;
-        let refused = |call| move |source| system(call, bytes, source);
+        let os_error = |call| move |source| system_error(call, bytes, source);
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        let file = open(path, flags, Mode::RUSR | Mode::WUSR).map_err(refused("open"))?;
-        ftruncate(&file, bytes as u64).map_err(refused("ftruncate"))?;
+        let file = open(path, flags, Mode::RUSR | Mode::WUSR).map_err(os_error("open"))?;
+        ftruncate(&file, bytes as u64).map_err(os_error("ftruncate"))?;
         Self::initialize(file, bytes, layout, count)
     }
 
@@ -140,11 +140,11 @@ impl SharedLines {
     /// As [`SharedLines::create`].
     pub fn create_array(path: &Path, layout: Layout, count: usize) -> Result<Self, SharedError> {
         let bytes = file_bytes(count).ok_or(SharedError::TooLarge(count))?;
-        let refused = |call| move |source| system(call, bytes, source);
+        let os_error = |call| move |source| system_error(call, bytes, source);
         let entries = u32::try_from(bytes / 64).map_err(|_| SharedError::TooLarge(count))?;
         let array = bpf::create_map("heddle_lines", [ARRAY_MAP, 4, 64, entries, MMAPABLE])
-            .map_err(refused("BPF_MAP_CREATE"))?;
-        bpf::pin(array.as_fd(), path).map_err(refused("BPF_OBJ_PIN"))?;
+            .map_err(os_error("BPF_MAP_CREATE"))?;
+        bpf::pin(array.as_fd(), path).map_err(os_error("BPF_OBJ_PIN"))?;
         Self::initialize(array, bytes, layout, count)
     }
 
@@ -155,7 +155,7 @@ impl SharedLines {
     pub fn open_file(path: &Path, layout: Layout) -> Result<Self, SharedError> {
         let file = bpf::open_pinned(path)
             .or_else(|_| open(path, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty()));
-        Self::map(file.map_err(|source| system("open", 0, source))?, layout)
+        Self::map(file.map_err(|source| system_error("open", 0, source))?, layout)
     }
 
     /// Whether the lines are in a file with a name, or in a BPF array.
@@ -190,13 +190,15 @@ impl SharedLines {
     /// Collapses up to `huge_pages` more 2 MiB ranges into huge pages, unless `shmem_enabled` is
     /// `deny`. Each range becomes resident, and a thread that uses it waits while it is copied.
     pub fn collapse(&self, huge_pages: usize) {
-        let Backing::Mapped(Mapping { base, bytes, collapsed, .. }) = &self.backing else { return };
+        let Backing::Mapped(Mapping { base, bytes, collapsed_bytes, .. }) = &self.backing else {
+            return;
+        };
         for _ in 0..huge_pages {
-            let offset = collapsed.load(Ordering::Relaxed);
+            let offset = collapsed_bytes.load(Ordering::Relaxed);
             if bytes - offset < HUGE_PAGE {
                 return;
             }
-            collapsed.store(offset + HUGE_PAGE, Ordering::Relaxed);
+            collapsed_bytes.store(offset + HUGE_PAGE, Ordering::Relaxed);
             // SAFETY: the range is inside the mapping, and the advice changes no contents. If the
             // kernel refuses it, the small pages remain.
             unsafe { libc::madvise(base.add(offset).as_ptr().cast(), HUGE_PAGE, MADV_COLLAPSE) };
@@ -229,13 +231,13 @@ impl Mapping {
         let flags = MapFlags::SHARED | MapFlags::NORESERVE;
         // SAFETY: without `MAP_FIXED`, a new mapping overlaps nothing.
         let address = unsafe { mmap(aligned_hint(bytes), bytes, protection, flags, &file, 0) }
-            .map_err(|source| system("mmap", bytes, source))?;
+            .map_err(|source| system_error("mmap", bytes, source))?;
         // SAFETY: the range was just mapped, and the advice changes no contents. A kernel without
         // huge pages refuses it, which is harmless.
         let _ = unsafe { madvise(address, bytes, Advice::LinuxHugepage) };
         let base = NonNull::new(address.cast())
-            .ok_or_else(|| system("mmap", bytes, rustix::io::Errno::NOMEM))?;
-        Ok(Self { file, base, bytes, collapsed: AtomicUsize::new(0) })
+            .ok_or_else(|| system_error("mmap", bytes, rustix::io::Errno::NOMEM))?;
+        Ok(Self { file, base, bytes, collapsed_bytes: AtomicUsize::new(0) })
     }
 
     pub(super) fn notes(&self) -> &Line {
@@ -266,9 +268,9 @@ const fn is_private(mode: u32) -> bool {
 
 /// The size of a memfd that cannot shrink, or of a private file. A file with a name cannot be sealed.
 fn fixed_size(file: &OwnedFd) -> Result<u64, SharedError> {
-    let refused = |call| move |source| system(call, 0, source);
-    let seals = fcntl_get_seals(file).map_err(refused("fcntl(F_GET_SEALS)"))?;
-    let status = fstat(file).map_err(refused("fstat"))?;
+    let os_error = |call| move |source| system_error(call, 0, source);
+    let seals = fcntl_get_seals(file).map_err(os_error("fcntl(F_GET_SEALS)"))?;
+    let status = fstat(file).map_err(os_error("fstat"))?;
     if !seals.contains(SealFlags::SHRINK) && !is_private(status.st_mode) {
         return Err(SharedError::Unsealed { found: seals.bits() });
     }
@@ -334,6 +336,6 @@ fn file_bytes(count: usize) -> Option<usize> {
     isize::try_from(bytes).is_ok().then_some(bytes)
 }
 
-fn system(call: &'static str, bytes: usize, source: rustix::io::Errno) -> SharedError {
+fn system_error(call: &'static str, bytes: usize, source: rustix::io::Errno) -> SharedError {
     SharedError::System { call, bytes, source: source.into() }
 }

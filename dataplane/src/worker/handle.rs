@@ -28,7 +28,7 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         origin: Instant,
     ) -> Result<Self, WorkerError> {
         let worker = pool.owner();
-        let failed = |error| WorkerError::Start(worker, error);
+        let to_error = |error| WorkerError::Start(worker, error);
         let WorkerSlot { poll, bell } = worker_slot;
         let counters = Arc::new(WorkerCounters::default());
         let (commands, receiver) = channel();
@@ -42,17 +42,17 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
             bell: Arc::clone(&bell),
             commands: receiver,
             counters: Arc::clone(&counters),
-            hot: Vec::new(),
-            unwatched: Vec::new(),
+            hot_ports: Vec::new(),
+            unwatched_ports: Vec::new(),
             batch: Vec::with_capacity(BATCH),
             origin,
-            running: true,
+            is_running: true,
             pause: PauseState::Running,
         };
         let thread = std::thread::Builder::new()
             .name(format!("worker-{worker}"))
             .spawn(move || state.run())
-            .map_err(failed)?;
+            .map_err(to_error)?;
         Ok(Self { worker, bell, commands, counters, thread: Some(thread) })
     }
 
@@ -76,14 +76,14 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         &self,
         command: impl FnOnce(&mut Worker<P>) -> R + Send + 'static,
     ) -> Result<R, WorkerError> {
-        let ended = || WorkerError::Ended(self.worker);
+        let exit_error = || WorkerError::Ended(self.worker);
         let (reply, result) = channel();
         let command: Command<P> = Box::new(move |worker| {
             let _ = reply.send(command(worker));
         });
-        self.commands.send(command).map_err(|_| ended())?;
-        self.bell.ring().map_err(|_| ended())?;
-        result.recv().map_err(|_| ended())
+        self.commands.send(command).map_err(|_| exit_error())?;
+        self.bell.ring().map_err(|_| exit_error())?;
+        result.recv().map_err(|_| exit_error())
     }
 
     /// Attaches a port to this worker. An existing queue of the port is drained, replaced between
@@ -208,7 +208,7 @@ impl<P: Pipeline> Drop for DetachedQueue<P> {
 
 impl<P> Drop for Handle<P> {
     fn drop(&mut self) {
-        let _ = self.commands.send(Box::new(|worker| worker.running = false));
+        let _ = self.commands.send(Box::new(|worker| worker.is_running = false));
         let _ = self.bell.ring();
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();

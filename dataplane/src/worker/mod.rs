@@ -82,9 +82,9 @@ impl WorkerSlot {
     /// # Errors
     /// [`WorkerError::Start`] if the process is out of file descriptors.
     pub fn new(worker: WorkerId) -> Result<Self, WorkerError> {
-        let failed = |error| WorkerError::Start(worker, error);
-        let poll = Poll::new().map_err(failed)?;
-        let waker = Waker::new(poll.registry(), WAKER_TOKEN).map_err(failed)?;
+        let to_error = |error| WorkerError::Start(worker, error);
+        let poll = Poll::new().map_err(to_error)?;
+        let waker = Waker::new(poll.registry(), WAKER_TOKEN).map_err(to_error)?;
         Ok(Self { poll, bell: Arc::new(Doorbell::new(waker)) })
     }
 
@@ -129,13 +129,13 @@ pub struct Worker<P> {
     commands: Receiver<Command<P>>,
     counters: Arc<WorkerCounters>,
     /// Ports that had frames at their last poll.
-    hot: Vec<PortId>,
+    hot_ports: Vec<PortId>,
     /// Ports without a readiness descriptor, polled in every iteration. Their senders wake the
     /// worker.
-    unwatched: Vec<PortId>,
+    unwatched_ports: Vec<PortId>,
     batch: Vec<Packet>,
     origin: Instant,
-    running: bool,
+    is_running: bool,
     pause: PauseState,
 }
 
@@ -166,7 +166,7 @@ impl<P: Pipeline> Worker<P> {
         }
         let mut events = Events::with_capacity(BATCH);
         let mut was_drained = false;
-        while self.running {
+        while self.is_running {
             if self.pause != PauseState::Running {
                 self.wait_for_command();
                 continue;
@@ -174,13 +174,13 @@ impl<P: Pipeline> Worker<P> {
             let now = self.now();
             if was_drained
                 && self.polling.expects_response()
-                && let [port] = self.hot[..]
+                && let [port] = self.hot_ports[..]
             {
                 // Forward the response before the reads that only find the queues empty.
                 self.poll_port(port, 1, now);
             }
             let was_busy = self.iterate(now);
-            was_drained = self.hot.is_empty();
+            was_drained = self.hot_ports.is_empty();
             self.polling.renew_suspension(now, || self.idle_time.read());
             if self.polling.should_sleep(was_busy, now) {
                 self.sleep(&mut events);
@@ -206,17 +206,17 @@ impl<P: Pipeline> Worker<P> {
 
     /// Polls every hot port, and handles messages and commands. Returns whether there was any work.
     fn iterate(&mut self, now: Nanos) -> bool {
-        let mut busy = !self.hot.is_empty();
+        let mut busy = !self.hot_ports.is_empty();
         let mut index = 0;
-        while let Some(&port) = self.hot.get(index) {
+        while let Some(&port) = self.hot_ports.get(index) {
             if self.poll_port(port, BATCH, now) {
                 index += 1;
             } else {
-                self.hot.swap_remove(index);
+                self.hot_ports.swap_remove(index);
             }
         }
-        for index in 0..self.unwatched.len() {
-            busy |= self.poll_port(self.unwatched[index], BATCH, now);
+        for index in 0..self.unwatched_ports.len() {
+            busy |= self.poll_port(self.unwatched_ports[index], BATCH, now);
         }
         busy |= self.engine.run_errands(&mut self.batch, now);
         self.engine.flush();
@@ -284,7 +284,7 @@ impl<P: Pipeline> Worker<P> {
         match received {
             Ok(command) => command(self),
             Err(RecvTimeoutError::Timeout) => self.finish(),
-            Err(RecvTimeoutError::Disconnected) => self.running = false,
+            Err(RecvTimeoutError::Disconnected) => self.is_running = false,
         }
     }
 
@@ -302,7 +302,7 @@ impl<P: Pipeline> Worker<P> {
     fn mark_hot(&mut self, events: &Events, is_valid: bool) {
         for event in events.iter().filter(|_| is_valid) {
             if let Ok(port) = u16::try_from(event.token().0) {
-                mark_hot(&mut self.hot, PortId(port));
+                mark_hot(&mut self.hot_ports, PortId(port));
             }
         }
     }
@@ -324,9 +324,9 @@ impl<P: Pipeline> Worker<P> {
             result.map_err(|error| WorkerError::Watch(self.worker, port, error))?;
         }
         if devices.is_empty() {
-            self.unwatched.push(port);
+            self.unwatched_ports.push(port);
         } else {
-            mark_hot(&mut self.hot, port);
+            mark_hot(&mut self.hot_ports, port);
         }
         Ok(())
     }
@@ -339,8 +339,8 @@ impl<P: Pipeline> Worker<P> {
             // Explicitly, since another descriptor of the same queue would keep it registered.
             let _ = self.poll.registry().deregister(&mut SourceFd(&device.as_raw_fd()));
         }
-        self.hot.retain(|&other| other != port);
-        self.unwatched.retain(|&other| other != port);
+        self.hot_ports.retain(|&other| other != port);
+        self.unwatched_ports.retain(|&other| other != port);
         self.engine.detach(port)
     }
 
@@ -354,9 +354,9 @@ fn watch(poll: &Poll, device: BorrowedFd<'_>, port: PortId) -> io::Result<()> {
     poll.registry().register(&mut SourceFd(&device.as_raw_fd()), token, Interest::READABLE)
 }
 
-fn mark_hot(hot: &mut Vec<PortId>, port: PortId) {
-    if !hot.contains(&port) {
-        hot.push(port);
+fn mark_hot(hot_ports: &mut Vec<PortId>, port: PortId) {
+    if !hot_ports.contains(&port) {
+        hot_ports.push(port);
     }
 }
 

@@ -37,7 +37,7 @@ const IDLE_DIVISOR: u64 = 8;
 pub(super) struct Polling {
     linger: u64,
     /// Whether the last two batches came from different ports.
-    alternates: bool,
+    ports_alternate: bool,
     is_extended: bool,
     last_batch: (PortId, Nanos),
     idle_since: Option<Nanos>,
@@ -59,7 +59,7 @@ impl Polling {
         let (linger, last_batch) = (Nanos::from(linger).0, (PortId(0), Nanos(0)));
         Self {
             linger,
-            alternates: false,
+            ports_alternate: false,
             is_extended: false,
             last_batch,
             idle_since: None,
@@ -83,8 +83,8 @@ impl Polling {
         } else if self.is_extended && pause > self.linger {
             self.backoff = self.backoff * 3 / 4;
         }
-        self.alternates = port != last_port;
-        let is_response = self.alternates && is_short;
+        self.ports_alternate = port != last_port;
+        let is_response = self.ports_alternate && is_short;
         self.is_extended = is_response && self.skips_left == 0;
         self.skips_left = self.skips_left.saturating_sub(is_response.into());
     }
@@ -94,7 +94,7 @@ impl Polling {
     }
 
     pub(super) fn should_yield(&self, now: Nanos) -> bool {
-        self.alternates && now >= self.suspended_until
+        self.ports_alternate && now >= self.suspended_until
     }
 
     /// Records a yield. `idle_time` reads the idle time of all cores together.

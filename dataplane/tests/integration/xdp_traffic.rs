@@ -141,7 +141,7 @@ fn count_arrivals(socket: &UdpSocket, expected: u64) -> u64 {
     let receive = || socket.recv(&mut [0; 2048]).ok();
     socket.set_nonblocking(false).unwrap();
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
-    let awaited = (0..expected).map_while(|_| receive()).count();
+    let awaited_count = (0..expected).map_while(|_| receive()).count();
     socket.set_nonblocking(true).unwrap();
-    (awaited + std::iter::from_fn(receive).count()) as u64
+    (awaited_count + std::iter::from_fn(receive).count()) as u64
 }

@@ -68,9 +68,9 @@ pub fn complete(frame: &mut [u8], offload: &mut Offload) -> Result<(), OutOfFram
     }
     let Offload { csum_start: start, csum_offset: offset, .. } = *offload;
     let length = frame.len();
-    let summed = frame.get_mut(usize::from(start)..).unwrap_or_default();
-    let sum = Sum::of(summed);
-    let field = summed
+    let summed_bytes = frame.get_mut(usize::from(start)..).unwrap_or_default();
+    let sum = Sum::of(summed_bytes);
+    let field = summed_bytes
         .get_mut(usize::from(offset)..)
         .and_then(|rest| rest.first_chunk_mut())
         .ok_or(OutOfFrame { start, offset, length })?;

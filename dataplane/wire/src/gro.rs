@@ -43,7 +43,7 @@ pub struct Run {
     identifications: Identifications,
     /// PSH and FIN of the last segment.
     final_flags: u8,
-    ended: bool,
+    has_ended: bool,
 }
 
 /// A frame that may be part of a run.
@@ -64,9 +64,9 @@ struct Segment {
 /// The progression of a run's IPv4 identifications.
 #[derive(Clone, Copy, Debug)]
 struct Identifications {
-    last: u16,
+    last_id: u16,
     /// Whether they are constant; unknown before the second segment.
-    fixed: Option<bool>,
+    is_constant: Option<bool>,
 }
 
 impl Run {
@@ -80,7 +80,7 @@ impl Run {
         let is_unpadded = head.layers.end == frame.len();
         let is_open =
             head.flags & (tcp::PSH | tcp::FIN) == 0 && head.bytes() % head.segment_size == 0;
-        if !is_unpadded || !is_open || !is_right(frame, &head.layers, offload) {
+        if !is_unpadded || !is_open || !has_valid_checksums(frame, &head.layers, offload) {
             return None;
         }
         if offload.checksum == Checksum::Unverified {
@@ -95,7 +95,7 @@ impl Run {
             bytes: head.bytes(),
             identifications: Identifications::first(frame, &head),
             final_flags: 0,
-            ended: false,
+            has_ended: false,
         })
     }
 
@@ -103,7 +103,7 @@ impl Run {
     /// without the Ethernet padding of a short one. Otherwise the run is as it was.
     #[inline]
     pub fn accept(&mut self, frame: &[u8], offload: Offload) -> Option<Range<usize>> {
-        self.accept_if(frame, offload, |next| is_right(frame, &next.layers, offload))
+        self.accept_if(frame, offload, |next| has_valid_checksums(frame, &next.layers, offload))
     }
 
     /// Extends a TCP run by `frame`, if it is the next segment and its payload fits into `merged`,
@@ -135,14 +135,14 @@ impl Run {
         offload: Offload,
         is_valid: impl FnOnce(&Segment) -> bool,
     ) -> Option<Range<usize>> {
-        if self.ended {
+        if self.has_ended {
             return None;
         }
         let next = Segment::of(frame, offload)?;
         let bytes = self.bytes + next.bytes();
         let fits = next.layers.l4 == self.head.layers.l4
             && next.payload == self.head.payload
-            && self.follows(&next)
+            && self.is_next_segment(&next)
             && self.head.payload + bytes <= MAX_FRAME_LEN
             && (next.gso != Gso::Udp || bytes <= self.head.segment_size * MAX_DATAGRAMS)
             && self.same_flow(frame);
@@ -153,7 +153,7 @@ impl Run {
         self.identifications = identifications;
         self.bytes = bytes;
         self.final_flags = next.flags & (tcp::PSH | tcp::FIN);
-        self.ended = self.final_flags != 0 || next.bytes() % self.head.segment_size != 0;
+        self.has_ended = self.final_flags != 0 || next.bytes() % self.head.segment_size != 0;
         Some(next.payload..next.layers.end)
     }
 
@@ -166,7 +166,7 @@ impl Run {
     /// Whether another segment may still follow.
     #[inline(always)]
     pub const fn is_open(&self) -> bool {
-        !self.ended
+        !self.has_ended
     }
 
     /// Length of the GSO packet: the head and all payloads behind it, in bytes.
@@ -207,7 +207,7 @@ impl Run {
     /// Whether kind, size and sequence of `next` are those of the next segment. Its IP version is
     /// the same if its ethertype is, which is part of the flow.
     #[inline(always)]
-    fn follows(&self, next: &Segment) -> bool {
+    fn is_next_segment(&self, next: &Segment) -> bool {
         let is_gso = next.bytes() > next.segment_size;
         let next_sequence = match self.head.gso {
             Gso::Udp => 0,
@@ -326,7 +326,7 @@ impl Identifications {
     fn first(frame: &[u8], head: &Segment) -> Self {
         let segments = head.bytes().div_ceil(head.segment_size);
         let last_id = identification(frame, &head.layers).wrapping_add(to_u16(segments - 1));
-        Self { last: last_id, fixed: (segments > 1).then_some(false) }
+        Self { last_id, is_constant: (segments > 1).then_some(false) }
     }
 
     /// The progression after `next`; `None` if its identification does not fit.
@@ -338,18 +338,19 @@ impl Identifications {
         let segments = next.bytes().div_ceil(next.segment_size);
         let first_id = identification(frame, &next.layers);
         let last_id = first_id.wrapping_add(to_u16(segments - 1));
-        if self.fixed != Some(true) && first_id == self.last.wrapping_add(1) {
-            return Some(Self { last: last_id, fixed: Some(false) });
+        if self.is_constant != Some(true) && first_id == self.last_id.wrapping_add(1) {
+            return Some(Self { last_id, is_constant: Some(false) });
         }
-        let may_stay = self.fixed != Some(false) && segments == 1 && dont_fragment(frame, next);
-        (may_stay && first_id == self.last).then_some(Self { last: last_id, fixed: Some(true) })
+        let may_stay =
+            self.is_constant != Some(false) && segments == 1 && dont_fragment(frame, next);
+        (may_stay && first_id == self.last_id).then_some(Self { last_id, is_constant: Some(true) })
     }
 }
 
 /// Whether the checksums are valid or trusted. The IPv4 header's is always verified, since the GSO
 /// packet's new one would hide an error.
 #[inline(always)]
-fn is_right(frame: &[u8], layers: &Layers, offload: Offload) -> bool {
+fn has_valid_checksums(frame: &[u8], layers: &Layers, offload: Offload) -> bool {
     has_valid_ip_header(frame, layers)
         && (offload.checksum != Checksum::Unverified || checksum::verify(frame, layers))
 }

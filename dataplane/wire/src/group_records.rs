@@ -110,11 +110,11 @@ pub(super) fn read_report<const OCTETS: usize>(
 pub(super) fn write_report<const OCTETS: usize>(
     kind: u8,
     records: impl Iterator<Item = (Interest, [u8; OCTETS])>,
-    changed: bool,
+    is_change: bool,
 ) -> Vec<u8> {
     let (mut body, mut count) = (Vec::new(), 0);
     for (interest, group) in records {
-        let (kind, sources) = (record_kind(interest, changed), U16::ZERO);
+        let (kind, sources) = (record_kind(interest, is_change), U16::ZERO);
         let record = GroupRecord { kind, auxiliary: 0, sources, group };
         body.extend_from_slice(record.as_bytes());
         count += 1;
@@ -136,8 +136,8 @@ fn interest_of(kind: u8, sources: u16) -> Option<Interest> {
 }
 
 /// The record type for a join or a leave, as a state change or as the current state.
-const fn record_kind(interest: Interest, changed: bool) -> u8 {
-    match (interest, changed) {
+const fn record_kind(interest: Interest, is_change: bool) -> u8 {
+    match (interest, is_change) {
         (Interest::Wanted, false) => IS_EXCLUDE,
         (Interest::Wanted, true) => TO_EXCLUDE,
         (Interest::Left, false) => IS_INCLUDE,

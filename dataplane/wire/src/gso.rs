@@ -115,17 +115,17 @@ enum Network {
         /// The first segment's identification; it increases by one.
         identification: u16,
         /// The sum of the header without total length, identification and checksum.
-        rest: Sum,
+        common_sum: Sum,
     },
     V6,
 }
 
-/// The per-segment fields of the layer 4 header. `rest` is the sum of the pseudo-header and the
+/// The per-segment fields of the layer 4 header. `common_sum` is the sum of the pseudo-header and the
 /// header without those fields, both lengths and the checksum.
 #[derive(Clone, Copy, Debug)]
 enum Transport {
-    Tcp { sequence_number: u32, data_offset: u8, flags: u8, pseudo: Sum, rest: Sum },
-    Udp { pseudo: Sum, rest: Sum },
+    Tcp { sequence_number: u32, data_offset: u8, flags: u8, pseudo: Sum, common_sum: Sum },
+    Udp { pseudo: Sum, common_sum: Sum },
 }
 
 impl Segmentation {
@@ -236,7 +236,8 @@ impl Segmentation {
             return;
         };
         self.network.patch(network, index, l4_len);
-        let position = Position { index, last: index + 1 == self.count, gso_size: self.gso_size };
+        let position =
+            Position { index, is_last: index + 1 == self.count, gso_size: self.gso_size };
         self.transport.patch(transport, position, l4_len, payload);
     }
 
@@ -258,7 +259,7 @@ impl Segmentation {
 #[derive(Clone, Copy)]
 struct Position {
     index: usize,
-    last: bool,
+    is_last: bool,
     gso_size: usize,
 }
 
@@ -270,11 +271,11 @@ impl Network {
         let ip_bytes = frame.get(layers.l3..layers.l4).unwrap_or_default();
         let (header, _) = ipv4::Header::ref_from_prefix(ip_bytes)
             .map_err(|_| SegmentationError::NotIp(frame.len()))?;
-        let rest = Sum::of(ip_bytes)
+        let common_sum = Sum::of(ip_bytes)
             .without(Sum::word(header.total_length.get()))
             .without(Sum::word(header.identification.get()))
             .without(Sum::word(header.header_checksum.get()));
-        Ok(Self::V4 { identification: header.identification.get(), rest })
+        Ok(Self::V4 { identification: header.identification.get(), common_sum })
     }
 
     /// Patches the IP header, with its options or extensions, for `l4_len` bytes behind it.
@@ -282,10 +283,10 @@ impl Network {
     fn patch(&self, header: &mut [u8], index: usize, l4_len: u16) {
         let length = to_u16(header.len()).wrapping_add(l4_len);
         match *self {
-            Self::V4 { identification, rest } => {
+            Self::V4 { identification, common_sum } => {
                 let Ok((header, _)) = ipv4::Header::mut_from_prefix(header) else { return };
                 let id = identification.wrapping_add(to_u16(index));
-                let sum = rest.combine(Sum::word(length)).combine(Sum::word(id));
+                let sum = common_sum.combine(Sum::word(length)).combine(Sum::word(id));
                 header.total_length = U16::new(length);
                 header.identification = U16::new(id);
                 header.header_checksum = sum.checksum();
@@ -315,21 +316,21 @@ impl Transport {
         let length = header.length()?;
         let &tcp::Header { data_offset, flags, .. } = header;
         let sequence_number = header.sequence_number.get();
-        let rest = pseudo
+        let common_sum = pseudo
             .combine(Sum::of(layer4.get(..length)?))
             .without(Sum::long(sequence_number))
             .without(Sum::word(u16::from_be_bytes([data_offset, flags])))
             .without(Sum::word(header.checksum.get()));
-        Some((Self::Tcp { sequence_number, data_offset, flags, pseudo, rest }, length))
+        Some((Self::Tcp { sequence_number, data_offset, flags, pseudo, common_sum }, length))
     }
 
     fn plan_udp(layer4: &[u8], pseudo: Sum) -> Option<(Self, usize)> {
         let (header, _) = udp::Header::ref_from_prefix(layer4).ok()?;
-        let rest = pseudo
+        let common_sum = pseudo
             .combine(Sum::word(header.source_port.get()))
             .combine(Sum::word(header.destination_port.get()));
         let is_whole = usize::from(header.length.get()) == layer4.len();
-        is_whole.then_some((Self::Udp { pseudo, rest }, udp::HEADER_LEN))
+        is_whole.then_some((Self::Udp { pseudo, common_sum }, udp::HEADER_LEN))
     }
 
     #[inline(always)]
@@ -344,7 +345,7 @@ impl Transport {
     #[inline(always)]
     fn patch(&self, header: &mut [u8], position: Position, length: u16, payload: Option<Sum>) {
         match *self {
-            Self::Tcp { sequence_number, data_offset, flags, pseudo, rest } => {
+            Self::Tcp { sequence_number, data_offset, flags, pseudo, common_sum } => {
                 let Ok((header, _)) = tcp::Header::mut_from_prefix(header) else { return };
                 let sequence = sequence_number.wrapping_add(position.sequence_offset());
                 let flags = flags & position.flags();
@@ -352,7 +353,7 @@ impl Transport {
                 header.flags = flags;
                 header.checksum = match payload {
                     None => pseudo.combine(Sum::word(length)).fold(),
-                    Some(payload) => rest
+                    Some(payload) => common_sum
                         .combine(Sum::long(sequence))
                         .combine(Sum::word(u16::from_be_bytes([data_offset, flags])))
                         .combine(Sum::word(length))
@@ -360,16 +361,18 @@ impl Transport {
                         .checksum(),
                 };
             }
-            Self::Udp { pseudo, rest } => {
+            Self::Udp { pseudo, common_sum } => {
                 let Ok((header, _)) = udp::Header::mut_from_prefix(header) else { return };
                 // The length counts twice: in the pseudo-header and in the header.
                 let length_sum = Sum::word(length);
                 header.length = U16::new(length);
                 header.checksum = match payload {
                     None => pseudo.combine(length_sum).fold(),
-                    Some(payload) => {
-                        rest.combine(length_sum).combine(length_sum).combine(payload).udp_checksum()
-                    }
+                    Some(payload) => common_sum
+                        .combine(length_sum)
+                        .combine(length_sum)
+                        .combine(payload)
+                        .udp_checksum(),
                 };
             }
         }
@@ -389,7 +392,7 @@ impl Position {
     #[inline(always)]
     const fn flags(self) -> u8 {
         let cwr_mask = if self.index == 0 { 0xff } else { !tcp::CWR };
-        let fin_mask = if self.last { 0xff } else { !(tcp::FIN | tcp::PSH) };
+        let fin_mask = if self.is_last { 0xff } else { !(tcp::FIN | tcp::PSH) };
         cwr_mask & fin_mask
     }
 }

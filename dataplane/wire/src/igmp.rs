@@ -99,12 +99,12 @@ pub fn query(group: Option<Ipv4Addr>, max_response: Duration, interval: u8) -> V
 
 /// Builds a version 3 report, of state changes or of the current state. IPv6 groups and records
 /// beyond [`MAX_RECORDS`] are omitted.
-pub fn report(records: &[Record], changed: bool) -> Vec<u8> {
+pub fn report(records: &[Record], is_change: bool) -> Vec<u8> {
     let groups = records.iter().filter_map(|record| match record.group {
         IpAddr::V4(group) => Some((record.wish, group.octets())),
         IpAddr::V6(_) => None,
     });
-    with_checksum(write_report(REPORT_V3, groups.take(MAX_RECORDS), changed))
+    with_checksum(write_report(REPORT_V3, groups.take(MAX_RECORDS), is_change))
 }
 
 fn with_checksum(mut message: Vec<u8>) -> Vec<u8> {

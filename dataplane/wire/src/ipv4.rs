@@ -100,11 +100,11 @@ impl Header {
 /// A header shorter than [`HEADER_LEN`] is left alone.
 #[inline]
 pub fn fill_checksum(header: &mut [u8]) {
-    if let Ok((fixed, _)) = Header::mut_from_prefix(header) {
-        fixed.header_checksum = U16::ZERO;
+    if let Ok((fixed_part, _)) = Header::mut_from_prefix(header) {
+        fixed_part.header_checksum = U16::ZERO;
         let checksum = Sum::of(header).checksum();
-        if let Ok((fixed, _)) = Header::mut_from_prefix(header) {
-            fixed.header_checksum = checksum;
+        if let Ok((fixed_part, _)) = Header::mut_from_prefix(header) {
+            fixed_part.header_checksum = checksum;
         }
     }
 }

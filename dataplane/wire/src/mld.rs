@@ -109,12 +109,12 @@ pub fn query(group: Option<Ipv6Addr>, max_response: Duration, interval: u8) -> V
 
 /// Builds a version 2 report of state changes or of the current state, without its checksum. IPv4
 /// groups and records beyond [`MAX_RECORDS`] are omitted.
-pub fn report(records: &[Record], changed: bool) -> Vec<u8> {
+pub fn report(records: &[Record], is_change: bool) -> Vec<u8> {
     let groups = records.iter().filter_map(|record| match record.group {
         IpAddr::V6(group) => Some((record.wish, group.octets())),
         IpAddr::V4(_) => None,
     });
-    write_report(REPORT_V2, groups.take(MAX_RECORDS), changed)
+    write_report(REPORT_V2, groups.take(MAX_RECORDS), is_change)
 }
 
 #[cfg(test)]

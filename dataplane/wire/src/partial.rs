@@ -81,8 +81,8 @@ fn in_tunnel(frame: &[u8]) -> Option<(Layers, Offload)> {
 fn pseudo_header_only(frame: &[u8], offset: usize) -> Option<(Layers, Offload)> {
     let layers = Layers::of(frame).filter(|layers| !layers.fragment)?;
     let (csum_offset, length) = checksum_field(frame, &layers)?;
-    let stored = frame.get(layers.l4 + usize::from(csum_offset)..)?.first_chunk()?;
-    if *stored != pseudo(frame, &layers, length).fold().to_bytes() {
+    let checksum_bytes = frame.get(layers.l4 + usize::from(csum_offset)..)?.first_chunk()?;
+    if *checksum_bytes != pseudo(frame, &layers, length).fold().to_bytes() {
         return None;
     }
     let (checksum, csum_start) = (Checksum::Partial, u16::try_from(offset + layers.l4).ok()?);
@@ -99,18 +99,18 @@ pub fn is_in_place(frame: &[u8], offload: Offload) -> bool {
     if offload.checksum != Checksum::Partial {
         return true;
     }
-    let ethertype = |skipped: usize| {
-        let (header, _) = ethernet::Header::ref_from_prefix(frame.get(skipped..)?).ok()?;
-        Some((skipped, header.ethertype.get())).filter(|(_, kind)| !ethernet::is_tag(*kind))
+    let ethertype = |tags_len: usize| {
+        let (header, _) = ethernet::Header::ref_from_prefix(frame.get(tags_len..)?).ok()?;
+        Some((tags_len, header.ethertype.get())).filter(|(_, kind)| !ethernet::is_tag(*kind))
     };
     let mut ethertypes = (0..=MAX_TAGS).filter_map(|tags| ethertype(tags * ethernet::TAG_LEN));
-    let Some((skipped, ethertype)) = ethertypes.next() else { return false };
-    let (l4, protocol) = match (ethertype, Layers::of(&frame[skipped..])) {
+    let Some((tags_len, ethertype)) = ethertypes.next() else { return false };
+    let (l4, protocol) = match (ethertype, Layers::of(&frame[tags_len..])) {
         (_, Some(Layers { l4, protocol, fragment: false, .. })) => (l4, protocol),
         (ethernet::IPV4 | ethernet::IPV6 | ethernet::ARP, _) => return false,
         _ => (ethernet::HEADER_LEN, protocol::NO_NEXT_HEADER),
     };
-    let Some(start) = usize::from(offload.csum_start).checked_sub(skipped + l4) else {
+    let Some(start) = usize::from(offload.csum_start).checked_sub(tags_len + l4) else {
         return false;
     };
     let position = (start, offload.csum_offset);
@@ -214,13 +214,13 @@ mod tests {
         }
     }
 
-    /// `inner` in VXLAN, with the outer checksum that is right for `summed`, or with none.
-    fn tunnelled(inner: &[u8], summed: Option<&[u8]>, v6: bool) -> Vec<u8> {
-        let payload = [&[8, 0, 0, 0, 0, 0, 67, 0], summed.unwrap_or(inner)].concat();
+    /// `inner` in VXLAN, with the outer checksum that is right for `summed_bytes`, or with none.
+    fn tunnelled(inner: &[u8], summed_bytes: Option<&[u8]>, v6: bool) -> Vec<u8> {
+        let payload = [&[8, 0, 0, 0, 0, 0, 67, 0], summed_bytes.unwrap_or(inner)].concat();
         let mut frame = FrameSpec { v6, tcp: false, tagged: false, payload }.complete();
         let start = frame.len() - inner.len();
         frame[start..].copy_from_slice(inner);
-        if summed.is_none() {
+        if summed_bytes.is_none() {
             frame[start - 10..start - 8].fill(0);
         }
         frame
@@ -233,8 +233,8 @@ mod tests {
         ) {
             let (complete_frame, (partial, offload)) = (spec.complete(), spec.partial());
             prop_assume!(partial != complete_frame);
-            let summed = has_checksum.then_some(&*complete_frame);
-            let (mut frame, expected) = (tunnelled(&partial, summed, v6), tunnelled(&complete_frame, summed, v6));
+            let summed_bytes = has_checksum.then_some(&*complete_frame);
+            let (mut frame, expected) = (tunnelled(&partial, summed_bytes, v6), tunnelled(&complete_frame, summed_bytes, v6));
             let csum_start = offload.csum_start + if v6 { 70 } else { 50 };
             prop_assert_eq!(recognise_in_tunnel(&frame), Some(Offload { csum_start, ..offload }));
             prop_assert!(complete_in_tunnel(&mut frame));

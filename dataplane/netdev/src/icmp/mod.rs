@@ -86,21 +86,21 @@ impl Socket {
     /// [`OpenError`] names the step that the kernel refused: `bind` if the host has no such
     /// address.
     pub fn open(address: IpAddr) -> Result<Self, OpenError> {
-        let failed = |step| move |source| OpenError { address, step, source };
+        let to_error = |step| move |source| OpenError { address, step, source };
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let (family, protocol, allowed_types): (_, _, &[u8]) = match address {
             IpAddr::V4(_) => (AddressFamily::INET, ipproto::ICMP, &ALLOWED_TYPES_V4),
             IpAddr::V6(_) => (AddressFamily::INET6, ipproto::ICMPV6, &ALLOWED_TYPES_V6),
         };
         let fd = rustix::net::socket_with(family, SocketType::RAW, flags, Some(protocol))
-            .map_err(failed("socket"))?;
-        filter_icmp(&fd, address.is_ipv4(), allowed_types).map_err(failed("ICMP_FILTER"))?;
-        never_fragment(&fd, address.is_ipv4()).map_err(failed("IP_MTU_DISCOVER"))?;
+            .map_err(to_error("socket"))?;
+        filter_icmp(&fd, address.is_ipv4(), allowed_types).map_err(to_error("ICMP_FILTER"))?;
+        never_fragment(&fd, address.is_ipv4()).map_err(to_error("IP_MTU_DISCOVER"))?;
         sockopt::set_socket_recv_buffer_size_force(&fd, BUFFER_BYTES / 2)
-            .map_err(failed("SO_RCVBUFFORCE"))?;
+            .map_err(to_error("SO_RCVBUFFORCE"))?;
         sockopt::set_socket_send_buffer_size_force(&fd, BUFFER_BYTES / 2)
-            .map_err(failed("SO_SNDBUFFORCE"))?;
-        rustix::net::bind(&fd, &SocketAddr::new(address, 0)).map_err(failed("bind"))?;
+            .map_err(to_error("SO_SNDBUFFORCE"))?;
+        rustix::net::bind(&fd, &SocketAddr::new(address, 0)).map_err(to_error("bind"))?;
         Ok(Self { fd, address })
     }
 

@@ -76,13 +76,13 @@ mod tests {
     #[test]
     fn route_lookup_resolves_next_hop_objects_and_groups() {
         let (namespace, index) = host();
-        for words in [
+        for arguments in [
             "id 1 via 192.0.2.2 dev a0",
             "id 2 via 2001:db8::2 dev a0",
             "id 3 group 1/2,67",
             "id 4 blackhole",
         ] {
-            namespace.ip(&format!("nexthop add {words}"));
+            namespace.ip(&format!("nexthop add {arguments}"));
         }
         namespace.ip("route add 198.51.100.0/24 nhid 3");
         namespace.ip("route add 198.51.101.0/24 nhid 1");

@@ -148,31 +148,31 @@ mod tests {
     fn route_rule_neighbour_and_link_changes_are_reported() {
         let (namespace, index) = host();
         let mut monitor = namespace.netns.run(|| Monitor::open().unwrap()).unwrap();
-        for (words, prefix) in [
+        for (arguments, prefix) in [
             ("route add 198.51.100.0/24 via 192.0.2.2", ("198.51.100.0", 24)),
             ("route del 198.51.100.0/24", ("198.51.100.0", 24)),
             ("route add default via 192.0.2.2", ("0.0.0.0", 0)),
             ("-6 route add 2001:db8:1::/64 via 2001:db8::2", ("2001:db8:1::", 64)),
             ("-6 route add default via 2001:db8::2", ("::", 0)),
         ] {
-            namespace.ip(words);
+            namespace.ip(arguments);
             let routes = changes(&mut monitor).routes;
-            assert!(routes.contains(&(parse_ip(prefix.0), prefix.1)), "{words}: {routes:?}");
+            assert!(routes.contains(&(parse_ip(prefix.0), prefix.1)), "{arguments}: {routes:?}");
         }
         namespace.ip("neigh add 192.0.2.3 lladdr 02:00:00:00:00:03 dev a0");
         let neighbor = (index, parse_ip("192.0.2.3"));
         assert!(changes(&mut monitor).neighbors.contains(&neighbor));
         namespace.ip("neigh del 192.0.2.3 dev a0");
         assert!(changes(&mut monitor).neighbors.contains(&neighbor));
-        for words in [
+        for arguments in [
             "rule add from 192.0.2.1 table 67",
             "rule del from 192.0.2.1 table 67",
             "nexthop add id 67 via 192.0.2.2 dev a0",
             "nexthop del id 67",
             "address del 192.0.2.1/24 dev a0",
         ] {
-            namespace.ip(words);
-            assert!(changes(&mut monitor).any_route, "{words}");
+            namespace.ip(arguments);
+            assert!(changes(&mut monitor).any_route, "{arguments}");
         }
         namespace.ip("link set a0 mtu 9000");
         assert!(changes(&mut monitor).links.contains(&index));

@@ -273,19 +273,19 @@ fn hop(
     flags: RouteNextHopFlags,
     attributes: &[RouteAttribute],
 ) -> Option<NextHop> {
-    let (mut device, mut gateway, mut encapsulated) = (device, None, false);
+    let (mut device, mut gateway, mut is_encapsulated) = (device, None, false);
     for attribute in attributes {
         match attribute {
             RouteAttribute::Oif(index) => device = Some(*index),
             RouteAttribute::Gateway(via) => gateway = address(via),
             RouteAttribute::Via(RouteVia::Inet(via)) => gateway = Some((*via).into()),
             RouteAttribute::Via(RouteVia::Inet6(via)) => gateway = Some((*via).into()),
-            RouteAttribute::EncapType(_) | RouteAttribute::Encap(_) => encapsulated = true,
+            RouteAttribute::EncapType(_) | RouteAttribute::Encap(_) => is_encapsulated = true,
             _ => {}
         }
     }
     let is_down = flags.intersects(RouteNextHopFlags::Dead | RouteNextHopFlags::Linkdown);
-    let standing = NextHopState::of(is_down, encapsulated);
+    let standing = NextHopState::of(is_down, is_encapsulated);
     Some(NextHop { device: device?, gateway, weight: u16::from(extra_weight) + 1, standing })
 }
 
@@ -330,14 +330,14 @@ mod tests {
         let source = Some(parse_ip("192.0.2.1"));
         assert_eq!(on_link, Route { hops: vec![hop], source, mtu: None });
         assert_eq!(route(&namespace, "2001:db8::7", None).unwrap().hops, [hop]);
-        for words in [
+        for arguments in [
             "route add 198.51.100.0/24 via 192.0.2.2 mtu 1400",
             "route add 198.51.101.0/24 nexthop via 192.0.2.2 nexthop via 192.0.2.3 weight 67",
             "route add 198.51.102.0/24 via inet6 2001:db8::2",
             "-6 route add 2001:db8:1::/64 nexthop via 2001:db8::2 nexthop via 2001:db8::3",
             "-6 route add 2001:db8:2::/64 via 2001:db8::2",
         ] {
-            namespace.ip(words);
+            namespace.ip(arguments);
         }
         let cases = [
             ("198.51.100.1", &[("192.0.2.2", 1)][..]),

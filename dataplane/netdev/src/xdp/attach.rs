@@ -58,7 +58,7 @@ impl Program {
             }
         };
         // An attached program needs no descriptor. Pins of maps that it does not use are removed.
-        self.loaded = None;
+        self.loaded_program = None;
         self.pins.keep(&self.maps)?;
         Ok(attached)
     }

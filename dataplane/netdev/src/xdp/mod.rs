@@ -74,7 +74,7 @@ pub struct Program {
     maps: Vec<String>,
     pins: pins::LockedDir,
     /// The loaded program, until it is attached.
-    loaded: Option<Xdp>,
+    loaded_program: Option<Xdp>,
     sockets: XskMap<MapData>,
     counters: PerCpuArray<MapData, [u64; 6]>,
     tables: Option<Tables>,
@@ -114,11 +114,11 @@ impl Program {
             // `aya` takes a program of another loader only from a pin.
             pins.unpin(name)?;
             bpf::pin(object.load(name, &[])?.as_fd(), &pins.file(name))?;
-            let loaded = Xdp::from_pin(pins.file(name), XdpAttachType::Interface)?;
+            let loaded_program = Xdp::from_pin(pins.file(name), XdpAttachType::Interface)?;
             pins.unpin(name)?;
             Ok(Self {
                 maps: object.maps.keys().cloned().collect(),
-                loaded: Some(loaded),
+                loaded_program: Some(loaded_program),
                 sockets: take_map(&mut object, "sockets")?,
                 counters: take_map(&mut object, "counters")?,
                 tables: (name == RULES.1).then(|| Tables::take(&mut object)).transpose()?,
@@ -213,7 +213,7 @@ impl Program {
     }
 
     fn xdp(&mut self) -> Result<&mut Xdp, Cause> {
-        Ok(self.loaded.as_mut().ok_or(ProgramError::AlreadyAttached)?)
+        Ok(self.loaded_program.as_mut().ok_or(ProgramError::AlreadyAttached)?)
     }
 }
 

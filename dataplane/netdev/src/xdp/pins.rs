@@ -49,9 +49,9 @@ impl Pins {
     /// [`Error::Pins`] without `CAP_SYS_ADMIN`, or if the mount point isn't a directory.
     pub fn open(mount_point: impl AsRef<Path>, owner: &str) -> Result<Self, Error> {
         let mount_point = mount_point.as_ref();
-        create_directory(mount_point).map_err(refused("create", mount_point))?;
+        create_directory(mount_point).map_err(os_error("create", mount_point))?;
         mount_if_missing(mount_point)
-            .map_err(refused("mount a BPF file system at", mount_point))?;
+            .map_err(os_error("mount a BPF file system at", mount_point))?;
         Self::create(mount_point.join(OURS).join(owner))
     }
 
@@ -61,16 +61,16 @@ impl Pins {
     /// # Errors
     /// [`Error::Pins`] without `CAP_SYS_ADMIN`.
     pub fn open_tables(base: &str, owner: &str) -> Result<Self, Error> {
-        let mounted = match base {
+        let mount_result = match base {
             TABLES => mount_tmpfs_if_missing(base.as_ref()),
             _ => mount_if_missing(MOUNT_POINT.as_ref()),
         };
-        mounted.map_err(refused("mount a file system for", base.as_ref()))?;
+        mount_result.map_err(os_error("mount a file system for", base.as_ref()))?;
         Self::create(Path::new(base).join(owner))
     }
 
     fn create(root: PathBuf) -> Result<Self, Error> {
-        create_directory(&root).map_err(refused("create", &root))?;
+        create_directory(&root).map_err(os_error("create", &root))?;
         Ok(Self { root })
     }
 
@@ -108,8 +108,8 @@ impl Pins {
     /// and, after adoption at start, of devices that are no longer configured. Returns their names.
     pub fn sweep(&self) -> Result<Vec<String>, Error> {
         let mut names = Vec::new();
-        for entry in fs::read_dir(&self.root).map_err(refused("list", &self.root))? {
-            let entry = entry.map_err(refused("list", &self.root))?;
+        for entry in fs::read_dir(&self.root).map_err(os_error("list", &self.root))? {
+            let entry = entry.map_err(os_error("list", &self.root))?;
             match LockedDir::try_lock(entry.path()) {
                 Ok(None) => {}
                 // Another process has removed it.
@@ -127,7 +127,7 @@ impl Pins {
     pub fn close(self) -> Result<(), Error> {
         match fs::remove_dir(&self.root) {
             Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(()),
-            result => result.map_err(refused("remove", &self.root)),
+            result => result.map_err(os_error("remove", &self.root)),
         }
     }
 
@@ -165,13 +165,13 @@ impl InheritedPins {
 pub(super) struct LockedDir {
     pub(super) path: PathBuf,
     _lock: fs::File,
-    removed: bool,
+    is_removed: bool,
 }
 
 impl LockedDir {
     fn create(path: PathBuf) -> Result<Option<Self>, Error> {
         loop {
-            create_directory(&path).map_err(refused("create", &path))?;
+            create_directory(&path).map_err(os_error("create", &path))?;
             match Self::try_lock(path.clone()) {
                 // A concurrent sweep removed the directory.
                 Err(error) if error.is_not_found() => {}
@@ -181,18 +181,18 @@ impl LockedDir {
     }
 
     fn try_lock(path: PathBuf) -> Result<Option<Self>, Error> {
-        let lock = fs::File::open(&path).map_err(refused("open", &path))?;
+        let lock = fs::File::open(&path).map_err(os_error("open", &path))?;
         match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
             Err(Errno::WOULDBLOCK) => return Ok(None),
-            result => result.map_err(refused("lock", &path))?,
+            result => result.map_err(os_error("lock", &path))?,
         }
         // The directory may have been removed before the lock was taken.
-        let inode = fstat(&lock).map_err(refused("inspect", &path))?.st_ino;
-        let metadata = fs::metadata(&path).map_err(refused("inspect", &path))?;
+        let inode = fstat(&lock).map_err(os_error("inspect", &path))?.st_ino;
+        let metadata = fs::metadata(&path).map_err(os_error("inspect", &path))?;
         if metadata.ino() != inode {
-            return Err(refused("lock", &path)(io::ErrorKind::NotFound));
+            return Err(os_error("lock", &path)(io::ErrorKind::NotFound));
         }
-        Ok(Some(Self { path, _lock: lock, removed: false }))
+        Ok(Some(Self { path, _lock: lock, is_removed: false }))
     }
 
     pub(super) fn file(&self, name: &str) -> PathBuf {
@@ -204,14 +204,14 @@ impl LockedDir {
         let file = self.file(name);
         match fs::remove_file(&file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            result => result.map_err(refused("remove", &file)),
+            result => result.map_err(os_error("remove", &file)),
         }
     }
 
     /// Removes the pins of all maps but those that are named.
     pub(super) fn keep(&self, maps: &[String]) -> Result<(), Error> {
-        for entry in fs::read_dir(&self.path).map_err(refused("list", &self.path))? {
-            let name = entry.map_err(refused("list", &self.path))?.file_name();
+        for entry in fs::read_dir(&self.path).map_err(os_error("list", &self.path))? {
+            let name = entry.map_err(os_error("list", &self.path))?.file_name();
             if name != LINK && !maps.iter().any(|map| name == **map) {
                 self.unpin(&name.to_string_lossy())?;
             }
@@ -221,8 +221,8 @@ impl LockedDir {
 
     /// Removes the directory and its pins. Objects without other references are destroyed.
     pub(super) fn remove(&mut self) -> Result<(), Error> {
-        fs::remove_dir_all(&self.path).map_err(refused("remove", &self.path))?;
-        self.removed = true;
+        fs::remove_dir_all(&self.path).map_err(os_error("remove", &self.path))?;
+        self.is_removed = true;
         Ok(())
     }
 }
@@ -230,7 +230,7 @@ impl LockedDir {
 /// Removes a directory without a link pin, whose maps the next start cannot use.
 impl Drop for LockedDir {
     fn drop(&mut self) {
-        if !self.removed && !self.file(LINK).exists() {
+        if !self.is_removed && !self.file(LINK).exists() {
             // After a failure, a later sweep removes it.
             let _ = self.remove();
         }
@@ -268,6 +268,6 @@ fn create_directory(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
-fn refused<E: Into<io::Error>>(operation: &'static str, path: &Path) -> impl FnOnce(E) -> Error {
+fn os_error<E: Into<io::Error>>(operation: &'static str, path: &Path) -> impl FnOnce(E) -> Error {
     move |source| Error::Pins { operation, path: path.to_owned(), source: source.into() }
 }

@@ -99,18 +99,18 @@ pub fn open_filtered(
     options: &Options,
     program: Option<BorrowedFd<'_>>,
 ) -> Result<Vec<Socket>, SocketError> {
-    let failed = |step| move |source| SocketError { index, step, source };
+    let to_error = |step| move |source| SocketError { index, step, source };
     let sockets: Vec<Socket> =
         (0..options.sockets).map(|_| open_bound(index, options)).collect::<Result<_, _>>()?;
     if sockets.len() > 1 {
-        fanout::join(&sockets).map_err(failed("PACKET_FANOUT"))?;
+        fanout::join(&sockets).map_err(to_error("PACKET_FANOUT"))?;
     }
     for socket in &sockets {
         match program {
             Some(program) => sockopt::attach_program(socket, program),
             None => sockopt::attach_filter(socket, &filter::for_frames(options.frames)),
         }
-        .map_err(failed("attach a filter"))?;
+        .map_err(to_error("attach a filter"))?;
     }
     Ok(sockets)
 }
@@ -140,28 +140,29 @@ impl AsFd for Socket {
 
 /// A bound socket that drops everything for now.
 fn open_bound(index: u32, options: &Options) -> Result<Socket, SocketError> {
-    let failed = |step| move |source| SocketError { index, step, source };
+    let to_error = |step| move |source| SocketError { index, step, source };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     // Without a protocol, it receives nothing until it is bound.
     let fd = rustix::net::socket_with(AddressFamily::PACKET, SocketType::RAW, flags, None)
-        .map_err(failed("socket"))?;
+        .map_err(to_error("socket"))?;
     let socket = Socket { fd: Arc::new(fd), frames: options.frames };
-    enable_metadata(&socket).map_err(failed("PACKET_VNET_HDR"))?;
+    enable_metadata(&socket).map_err(to_error("PACKET_VNET_HDR"))?;
     system::set_packet_option(&socket, libc::PACKET_IGNORE_OUTGOING, 1)
-        .map_err(failed("PACKET_IGNORE_OUTGOING"))?;
+        .map_err(to_error("PACKET_IGNORE_OUTGOING"))?;
     // The kernel doubles the requested size, for its overhead.
     let [receive, send] =
         [options.receive_bytes, options.send_bytes].map(|bytes| bytes as usize / 2);
-    set_socket_recv_buffer_size_force(&socket, receive).map_err(failed("SO_RCVBUFFORCE"))?;
-    set_socket_send_buffer_size_force(&socket, send).map_err(failed("SO_SNDBUFFORCE"))?;
-    sockopt::deafen(&socket).map_err(failed("SO_ATTACH_FILTER"))?;
-    system::bind(&socket, index).map_err(failed("bind"))?;
+    set_socket_recv_buffer_size_force(&socket, receive).map_err(to_error("SO_RCVBUFFORCE"))?;
+    set_socket_send_buffer_size_force(&socket, send).map_err(to_error("SO_SNDBUFFORCE"))?;
+    sockopt::deafen(&socket).map_err(to_error("SO_ATTACH_FILTER"))?;
+    system::bind(&socket, index).map_err(to_error("bind"))?;
     let membership = match options.membership {
         Membership::None => return Ok(socket),
         Membership::Promiscuous => libc::PACKET_MR_PROMISC,
         Membership::AllMulticast => libc::PACKET_MR_ALLMULTI,
     };
-    system::add_membership(&socket, index, membership).map_err(failed("PACKET_ADD_MEMBERSHIP"))?;
+    system::add_membership(&socket, index, membership)
+        .map_err(to_error("PACKET_ADD_MEMBERSHIP"))?;
     Ok(socket)
 }
 

@@ -67,7 +67,7 @@ pub struct AfXdp {
     /// The target number of frames on the fill ring.
     depth: u32,
     /// The number of frames that the kernel holds for receiving.
-    filled: u32,
+    fill_count: u32,
     /// Transmitted packets that have not completed.
     in_flight: u32,
     /// A multi-buffer frame that is being reassembled.
@@ -75,7 +75,7 @@ pub struct AfXdp {
     /// Frames received since the kernel's drop counter was last read.
     since_drop_poll: usize,
     /// The kernel's drop counter at the last read.
-    lost: u64,
+    kernel_drops: u64,
     meter: Arc<Meter>,
     /// Whether another process has the rings and their frames.
     is_handed_off: bool,
@@ -120,9 +120,9 @@ impl AfXdp {
     /// Counts the frames that the kernel has dropped since the last call.
     fn poll_drops(&mut self, counters: &PortCounters) {
         let lost = meter::receive_statistics(&self.socket.sockets).lost();
-        let new_drops = lost.saturating_sub(self.lost);
+        let new_drops = lost.saturating_sub(self.kernel_drops);
         counters.count_lost(drops::QUEUE_FULL, new_drops);
-        (self.lost, self.since_drop_poll) = (self.lost.max(lost), 0);
+        (self.kernel_drops, self.since_drop_poll) = (self.kernel_drops.max(lost), 0);
     }
 
     /// Transmits pending descriptors and reclaims completions, for at most [`CLOSE_TIMEOUT`].
@@ -159,7 +159,7 @@ impl Port for AfXdp {
         }
         // A zero-copy queue without frames receives nothing, not even for the host, and never
         // becomes readable: it is polled until the pool has frames again.
-        let is_starved = self.socket.zero_copy && self.filled == 0;
+        let is_starved = self.socket.zero_copy && self.fill_count == 0;
         if has_frames || is_starved { ReceiveStatus::More } else { self.poll_status() }
     }
 
@@ -203,7 +203,7 @@ impl Port for AfXdp {
     fn resume(&mut self, pool: &mut Pool, lent: &Lent) {
         self.is_handed_off = false;
         self.socket.resync();
-        [self.filled, self.in_flight] = lent.of(&self.borrower);
+        [self.fill_count, self.in_flight] = lent.of(&self.borrower);
         // Transmits descriptors that the previous process left in the ring.
         self.kick(&mut { MAX_KICKS }, &mut |frame| pool.give(frame));
     }

@@ -83,18 +83,18 @@ impl AfXdp {
         files: Vec<OwnedFd>,
         parameters: &[u64],
     ) -> Result<Self, Error> {
-        let failed = |source| Error { queue: settings.queue, step: "taking over", source };
+        let to_error = |source| Error { queue: settings.queue, step: "taking over", source };
         let sockets = <[OwnedFd; 2]>::try_from(files).ok().zip(parameters.try_into().ok());
         let ([receive, send], [borrower, frames, rx_size, tx_size, layout]): (_, [u64; 5]) =
-            sockets.ok_or(failed(Errno::INVAL))?;
-        let number = |word| u32::try_from(word).map_err(|_| failed(Errno::INVAL));
+            sockets.ok_or(to_error(Errno::INVAL))?;
+        let number = |word| u32::try_from(word).map_err(|_| to_error(Errno::INVAL));
         let settings = Settings { frames: number(frames)?, ..settings };
         let sizes = RingSizes { receive: number(rx_size)?, transmit: number(tx_size)? };
-        let socket = Socket::take_over(SocketPair { receive, send }, sizes).map_err(failed)?;
-        let lost = meter::receive_statistics(&socket.sockets).lost();
+        let socket = Socket::take_over(SocketPair { receive, send }, sizes).map_err(to_error)?;
+        let kernel_drops = meter::receive_statistics(&socket.sockets).lost();
         let port = Self::from_socket(socket, Layout::from(layout), Arc::clone(ledger), settings);
         let borrower = ledger.borrower_again(borrower);
-        Ok(Self { borrower, sizes, lost, is_handed_off: true, ..port })
+        Ok(Self { borrower, sizes, kernel_drops, is_handed_off: true, ..port })
     }
 
     /// Reclaims the frames of another process's queues, given their [parameters](crate::port::Port::parameters),
@@ -136,11 +136,11 @@ impl AfXdp {
             peer: settings.peer,
             sizes: RingSizes::of(settings),
             depth: settings.frames.clamp(1, MAX_FILL_FRAMES),
-            filled: 0,
+            fill_count: 0,
             in_flight: 0,
             reassembly: None,
             since_drop_poll: 0,
-            lost: 0,
+            kernel_drops: 0,
             meter,
             is_handed_off: false,
         }

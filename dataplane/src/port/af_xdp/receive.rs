@@ -57,7 +57,7 @@ impl AfXdp {
 
     /// Tops up the fill ring to its target depth.
     pub(super) fn refill(&mut self, pool: &mut Pool) {
-        let missing = self.depth.saturating_sub(self.filled);
+        let missing = self.depth.saturating_sub(self.fill_count);
         let missing = missing.min(self.socket.fill.free(missing));
         let mut lent = 0;
         while lent < missing {
@@ -75,7 +75,7 @@ impl AfXdp {
             lent += 1;
         }
         if lent > 0 {
-            self.filled += lent;
+            self.fill_count += lent;
             self.socket.fill.publish();
         }
     }
@@ -101,7 +101,7 @@ impl AfXdp {
             (usize::try_from(offset).ok()?, usize::try_from(buffer.length).ok()?);
         match self.ledger.reclaim(&mut self.borrower, Purpose::Fill, offset) {
             Return::Frame(frame) => {
-                self.filled -= 1;
+                self.fill_count -= 1;
                 match Packet::received(frame, self.port, offset % SMALL_BYTES, length) {
                     Ok(packet) => return Some(packet),
                     Err(frame) => pool.give(frame),

@@ -75,21 +75,21 @@ pub(super) struct Socket {
 impl Socket {
     /// Sockets bound to `queue`, in the namespace of the calling thread.
     pub(super) fn bind(queue: Queue, sizes: RingSizes, memory: Memory<'_>) -> Result<Self, Error> {
-        let failed = |step| move |source| Error { queue, step, source };
+        let to_error = |step| move |source| Error { queue, step, source };
         let (fd, send) = (open(queue)?, open(queue)?);
         if let Memory::Own(registration, _) = memory {
-            sockopt::set_xdp_umem_reg(&fd, registration).map_err(failed("XDP_UMEM_REG"))?;
+            sockopt::set_xdp_umem_reg(&fd, registration).map_err(to_error("XDP_UMEM_REG"))?;
         }
-        sockopt::set_xdp_rx_ring_size(&fd, sizes.receive).map_err(failed("XDP_RX_RING"))?;
-        sockopt::set_xdp_tx_ring_size(&send, sizes.transmit).map_err(failed("XDP_TX_RING"))?;
-        set_umem_rings(&fd, sizes).map_err(failed("the rings of packet memory"))?;
+        sockopt::set_xdp_rx_ring_size(&fd, sizes.receive).map_err(to_error("XDP_RX_RING"))?;
+        sockopt::set_xdp_tx_ring_size(&send, sizes.transmit).map_err(to_error("XDP_TX_RING"))?;
+        set_umem_rings(&fd, sizes).map_err(to_error("the rings of packet memory"))?;
         let socket = Self::map(SocketPair { receive: fd, send }, sizes);
-        let socket = socket.map_err(failed("mapping a ring"))?;
+        let socket = socket.map_err(to_error("mapping a ring"))?;
         let SocketPair { receive, send } = &*socket.sockets;
-        bind(receive.as_fd(), queue, memory).map_err(failed("bind"))?;
+        bind(receive.as_fd(), queue, memory).map_err(to_error("bind"))?;
         let memory = Memory::Shared(receive.as_fd());
-        bind(send.as_fd(), queue, memory).map_err(failed("bind to send"))?;
-        socket.with_options().map_err(failed("XDP_OPTIONS"))
+        bind(send.as_fd(), queue, memory).map_err(to_error("bind to send"))?;
+        socket.with_options().map_err(to_error("XDP_OPTIONS"))
     }
 
     /// Adopts another process's sockets with these ring sizes. Call [`Socket::resync`] before
@@ -146,13 +146,13 @@ pub(super) fn anchor(
     registration: XdpUmemReg,
     flags: SocketAddrXdpFlags,
 ) -> Result<OwnedFd, Error> {
-    let failed = |step| move |source| Error { queue, step, source };
+    let to_error = |step| move |source| Error { queue, step, source };
     let fd = open(queue)?;
-    sockopt::set_xdp_umem_reg(&fd, registration).map_err(failed("XDP_UMEM_REG"))?;
-    sockopt::set_xdp_rx_ring_size(&fd, 1).map_err(failed("XDP_RX_RING"))?;
+    sockopt::set_xdp_umem_reg(&fd, registration).map_err(to_error("XDP_UMEM_REG"))?;
+    sockopt::set_xdp_rx_ring_size(&fd, 1).map_err(to_error("XDP_RX_RING"))?;
     set_umem_rings(&fd, RingSizes { receive: 1, transmit: 1 })
-        .map_err(failed("the rings of packet memory"))?;
-    bind(fd.as_fd(), queue, Memory::Own(registration, flags)).map_err(failed("bind"))?;
+        .map_err(to_error("the rings of packet memory"))?;
+    bind(fd.as_fd(), queue, Memory::Own(registration, flags)).map_err(to_error("bind"))?;
     Ok(fd)
 }
 

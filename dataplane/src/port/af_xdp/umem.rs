@@ -141,15 +141,15 @@ impl Layout {
     /// `(offset, length)`.
     #[inline(always)]
     pub(super) fn buffers(self, start: usize, length: usize) -> Buffers {
-        Buffers { layout: self, at: start, left: length }
+        Buffers { layout: self, offset: start, remaining_len: length }
     }
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct Buffers {
     layout: Layout,
-    at: usize,
-    left: usize,
+    offset: usize,
+    remaining_len: usize,
 }
 
 impl Iterator for Buffers {
@@ -158,11 +158,14 @@ impl Iterator for Buffers {
     #[inline(always)]
     fn next(&mut self) -> Option<(usize, usize)> {
         let Layout { chunk, unaligned, .. } = self.layout;
-        let limit =
-            if unaligned { chunk - self.layout.metadata_bytes() } else { chunk - self.at % chunk };
-        let buffer = (self.at, self.left.min(limit));
-        self.at += buffer.1;
-        self.left -= buffer.1;
+        let limit = if unaligned {
+            chunk - self.layout.metadata_bytes()
+        } else {
+            chunk - self.offset % chunk
+        };
+        let buffer = (self.offset, self.remaining_len.min(limit));
+        self.offset += buffer.1;
+        self.remaining_len -= buffer.1;
         (buffer.1 > 0).then_some(buffer)
     }
 }

@@ -39,9 +39,9 @@ const TWO_GSO_PACKETS: u64 = 2 << 16;
 impl Meter {
     /// Sets the rates. A change resets the meter's state.
     pub fn set(&self, rates: Rates) {
-        let changed =
+        let has_changed =
             [self.bytes.set(rates.bytes, TWO_GSO_PACKETS), self.packets.set(rates.packets, 2)];
-        if changed.contains(&true) {
+        if has_changed.contains(&true) {
             self.changes.fetch_add(1, Ordering::Release);
         }
     }

@@ -31,7 +31,7 @@ pub use reader::{CaptureError, Fault, Reader, Record};
 #[derive(Debug, Default)]
 pub struct ReplayClock {
     now: AtomicU64,
-    failed: Mutex<Option<(PortId, io::Error)>>,
+    first_error: Mutex<Option<(PortId, io::Error)>>,
 }
 
 impl ReplayClock {
@@ -42,11 +42,14 @@ impl ReplayClock {
 
     /// Takes the first write error since the last call, with its port.
     pub fn failure(&self) -> Option<(PortId, io::Error)> {
-        self.failed.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.first_error.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
     fn fail(&self, port: PortId, error: io::Error) {
-        self.failed.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert((port, error));
+        self.first_error
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get_or_insert((port, error));
     }
 }
 

@@ -93,8 +93,8 @@ impl<R: Read> Reader<R> {
     /// # Errors
     /// [`CaptureError`] of record 0 when it is not a capture, or not of a supported link type.
     pub fn new(source: R) -> Result<Self, CaptureError> {
-        let failed = |fault| CaptureError { record: 0, fault };
-        Ok(Self { format: Format::open(source).map_err(failed)?, records: 0 })
+        let to_error = |fault| CaptureError { record: 0, fault };
+        Ok(Self { format: Format::open(source).map_err(to_error)?, records: 0 })
     }
 
     /// The next record; `None` at the end of the file.

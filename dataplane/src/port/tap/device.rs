@@ -35,13 +35,13 @@ pub struct TapError {
 /// carrier yet. A new device is deleted with its queues unless it is [made
 /// persistent](set_persistent).
 pub fn open(name: &str, queues: usize) -> Result<Vec<OwnedFd>, TapError> {
-    let failed = |step| move |source| TapError { device: name.to_owned(), step, source };
+    let to_error = |step| move |source| TapError { device: name.to_owned(), step, source };
     let queues = open_unsteered(name, queues)?;
     if let Some(queue) = queues.first() {
         let program =
-            steering::load(Layer::Ethernet).map_err(failed("loading the steering program"))?;
+            steering::load(Layer::Ethernet).map_err(to_error("loading the steering program"))?;
         set_by_pointer(queue, libc::TUNSETSTEERINGEBPF, program.as_raw_fd())
-            .map_err(failed("TUNSETSTEERINGEBPF"))?;
+            .map_err(to_error("TUNSETSTEERINGEBPF"))?;
     }
     Ok(queues)
 }
@@ -49,9 +49,15 @@ pub fn open(name: &str, queues: usize) -> Result<Vec<OwnedFd>, TapError> {
 /// Like [`open`], but the kernel spreads packets by its own flow hash. That suits a device that is
 /// only read.
 pub fn open_unsteered(name: &str, queues: usize) -> Result<Vec<OwnedFd>, TapError> {
-    let failed = |source| TapError { device: name.to_owned(), step: "TUNSETOFFLOAD", source };
+    let to_error = |source| TapError { device: name.to_owned(), step: "TUNSETOFFLOAD", source };
     let queues: Vec<OwnedFd> = (0..queues).map(|_| open_queue(name)).collect::<Result<_, _>>()?;
-    queues.first().map(set_offloads).transpose().map_err(failed)?.into_iter().for_each(uso::record);
+    queues
+        .first()
+        .map(set_offloads)
+        .transpose()
+        .map_err(to_error)?
+        .into_iter()
+        .for_each(uso::record);
     Ok(queues)
 }
 
@@ -88,14 +94,14 @@ pub fn set_persistent(queue: BorrowedFd<'_>) -> Result<(), Errno> {
 }
 
 pub(in crate::port) fn open_queue(name: &str) -> Result<OwnedFd, TapError> {
-    let failed = |step| move |source| TapError { device: name.to_owned(), step, source };
+    let to_error = |step| move |source| TapError { device: name.to_owned(), step, source };
     let flags = OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let queue = rustix::fs::open("/dev/net/tun", flags, Mode::empty())
-        .map_err(failed("opening /dev/net/tun"))?;
-    attach(&queue, name).map_err(failed("TUNSETIFF"))?;
+        .map_err(to_error("opening /dev/net/tun"))?;
+    attach(&queue, name).map_err(to_error("TUNSETIFF"))?;
     #[expect(clippy::cast_possible_truncation, clippy::cast_possible_wrap, reason = "ten bytes")]
     set_by_pointer(&queue, libc::TUNSETVNETHDRSZ, HEADER_LEN as c_int)
-        .map_err(failed("TUNSETVNETHDRSZ"))?;
+        .map_err(to_error("TUNSETVNETHDRSZ"))?;
     Ok(queue)
 }
 

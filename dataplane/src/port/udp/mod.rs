@@ -69,8 +69,8 @@ pub fn beside(raw: Box<dyn Port>, clear: Box<dyn Port>) -> Box<dyn Port> {
 /// The underlay port on one worker's UDP sockets.
 #[derive(Debug)]
 pub struct Queue {
-    receiving: OwnedFd,
-    /// The port's number, if `receiving` is a queue of the TAP behind a VXLAN device.
+    receive_fd: OwnedFd,
+    /// The port's number, if `receive_fd` is a queue of the TAP behind a VXLAN device.
     tap: Option<PortId>,
     buffers: ReceiveBuffers,
     local: SocketAddr,
@@ -78,7 +78,7 @@ pub struct Queue {
     /// Messages received since the kernel's drop counter was last read.
     since_drop_poll: usize,
     /// The kernel's drop counter at the last read.
-    lost: u32,
+    kernel_drops: u32,
 }
 
 /// The port on one worker's sockets, new or taken over, whether it receives by a socket or a TAP.
@@ -89,23 +89,23 @@ pub fn port(id: PortId, sockets: Sockets) -> Box<dyn Port> {
 impl Queue {
     /// A port on one worker's sockets from [`socket::open`].
     pub fn new(port: PortId, sockets: Sockets) -> Self {
-        let Sockets { local, receiving, sending } = sockets;
+        let Sockets { local, receive_fd, sending } = sockets;
         let mut sender = Sender::new(sending);
-        let tap = tap::device::is_there(receiving.as_fd()).then_some(port);
+        let tap = tap::device::is_there(receive_fd.as_fd()).then_some(port);
         if tap.is_none()
             && local.port() == esp::UDP_PORT
-            && let Ok(socket) = receiving.try_clone()
+            && let Ok(socket) = receive_fd.try_clone()
         {
             sender.keep_port(local.port(), socket);
         }
         Self {
-            receiving,
+            receive_fd,
             tap,
             buffers: ReceiveBuffers::new(port),
             local,
             sender,
             since_drop_poll: 0,
-            lost: 0,
+            kernel_drops: 0,
         }
     }
 
@@ -113,8 +113,8 @@ impl Queue {
     pub fn taken_over(port: PortId, sockets: Sockets) -> Self {
         let queue = Self::new(port, sockets);
         // That process has counted the earlier drops.
-        let lost = system::drops(queue.receiving.as_fd()).unwrap_or(0);
-        Self { lost, ..queue }
+        let kernel_drops = system::drops(queue.receive_fd.as_fd()).unwrap_or(0);
+        Self { kernel_drops, ..queue }
     }
 
     /// Receives until `budget` datagrams have arrived. The last batch may exceed that.
@@ -127,7 +127,7 @@ impl Queue {
         counters: &PortCounters,
     ) -> ReceiveStatus {
         if let Some(port) = self.tap {
-            return tap::receive(self.receiving.as_fd(), port, pool, batch, budget, counters);
+            return tap::receive(self.receive_fd.as_fd(), port, pool, batch, budget, counters);
         }
         let (mut room, mut bytes) = (budget, 0);
         while room > 0 && bytes < BATCH_BYTES {
@@ -176,12 +176,12 @@ impl Queue {
         pool: &mut Pool,
         counters: &PortCounters,
     ) -> Result<(), Errno> {
-        self.since_drop_poll += self.buffers.fill(self.receiving.as_fd(), limit, pool)?;
+        self.since_drop_poll += self.buffers.fill(self.receive_fd.as_fd(), limit, pool)?;
         if self.since_drop_poll >= DROP_POLL_MESSAGES {
-            let lost = system::drops(self.receiving.as_fd()).unwrap_or(self.lost);
-            let new_drops = u64::from(lost.wrapping_sub(self.lost));
+            let kernel_drops = system::drops(self.receive_fd.as_fd()).unwrap_or(self.kernel_drops);
+            let new_drops = u64::from(kernel_drops.wrapping_sub(self.kernel_drops));
             counters.count_lost(drops::QUEUE_FULL, new_drops);
-            (self.since_drop_poll, self.lost) = (0, lost);
+            (self.since_drop_poll, self.kernel_drops) = (0, kernel_drops);
         }
         Ok(())
     }
@@ -223,7 +223,7 @@ impl Port for Queue {
     }
 
     fn readiness(&self) -> Vec<BorrowedFd<'_>> {
-        vec![self.receiving.as_fd()]
+        vec![self.receive_fd.as_fd()]
     }
 
     fn leftover(
@@ -244,7 +244,7 @@ impl Port for Queue {
 
     /// The receive socket, then the transmit sockets.
     fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
-        [self.receiving.as_fd()].into_iter().chain(self.sender.sockets()).collect()
+        [self.receive_fd.as_fd()].into_iter().chain(self.sender.sockets()).collect()
     }
 
     fn close(mut self: Box<Self>, frames: &mut Vec<Frame>) {

@@ -50,12 +50,12 @@ pub(super) struct ReceiveBuffers {
     /// For each message, a large slot for the bytes beyond the prediction, which are at their offset
     /// in the message.
     runs: Vec<Packet>,
-    arrived: [Received; MESSAGES],
+    metadata: [Received; MESSAGES],
     /// The numbers of messages received, and already split.
     count: usize,
-    split: usize,
+    split_count: usize,
     /// The byte offset in the first message that is not completely split.
-    at: usize,
+    split_offset: usize,
     /// Whether one of these messages was taken whole.
     took_batch: bool,
 }
@@ -75,10 +75,10 @@ impl ReceiveBuffers {
             depth: 1,
             slots: Vec::with_capacity(MAX_VECTORS),
             runs: Vec::with_capacity(MESSAGES),
-            arrived: [Received::default(); MESSAGES],
+            metadata: [Received::default(); MESSAGES],
             count: 0,
-            split: 0,
-            at: 0,
+            split_count: 0,
+            split_offset: 0,
             took_batch: false,
         }
     }
@@ -91,16 +91,16 @@ impl ReceiveBuffers {
         keeps_batches: bool,
         pool: &mut Pool,
     ) -> Option<Result<(Packet, &Received), Reason>> {
-        let number = self.split;
-        let message = *self.arrived[..self.count].get(number)?;
+        let number = self.split_count;
+        let message = *self.metadata[..self.count].get(number)?;
         if keeps_batches && let Some(batch) = self.take_batch(&message, pool) {
-            return Some(Ok((batch, &self.arrived[number])));
+            return Some(Ok((batch, &self.metadata[number])));
         }
         let size = if message.segment == 0 { message.len } else { message.segment };
-        let range = self.at..message.len.min(self.at + size);
-        self.at = range.end;
-        if self.at == message.len || message.truncated {
-            (self.at, self.split) = (0, number + 1);
+        let range = self.split_offset..message.len.min(self.split_offset + size);
+        self.split_offset = range.end;
+        if self.split_offset == message.len || message.truncated {
+            (self.split_offset, self.split_count) = (0, number + 1);
         }
         if message.truncated {
             return Some(Err(drops::OVERSIZED));
@@ -110,7 +110,7 @@ impl ReceiveBuffers {
             Some(slot) => self.take(slot, range.len(), pool),
             None => self.copy(number, range, pool),
         };
-        Some(packet.map(|packet| (packet, &self.arrived[number])))
+        Some(packet.map(|packet| (packet, &self.metadata[number])))
     }
 
     /// Receives up to `limit` messages. All earlier ones must have been split.
@@ -123,10 +123,10 @@ impl ReceiveBuffers {
         limit: usize,
         pool: &mut Pool,
     ) -> Result<usize, Errno> {
-        debug_assert!(self.split == self.count, "unsplit messages would be overwritten");
+        debug_assert!(self.split_count == self.count, "unsplit messages would be overwritten");
         self.update_prediction(pool);
         let requested = self.reserve(self.depth.min(limit).min(self.prediction.depth()), pool)?;
-        (self.count, self.split) = (0, 0);
+        (self.count, self.split_count) = (0, 0);
         let mut vectors = ArrayVec::<_, MAX_VECTORS>::new();
         let targets =
             self.slots.chunks_exact_mut(self.prediction.count).zip(&mut self.runs).take(requested);
@@ -136,7 +136,7 @@ impl ReceiveBuffers {
             vectors.push(IoSliceMut::new(&mut run.data_mut()[predicted_len..]));
         }
         self.count =
-            system::receive(socket, &mut vectors, self.prediction.count + 1, &mut self.arrived)?;
+            system::receive(socket, &mut vectors, self.prediction.count + 1, &mut self.metadata)?;
         self.depth = if self.count == requested { 2 * requested } else { self.count + 1 };
         Ok(self.count)
     }
@@ -152,7 +152,7 @@ impl ReceiveBuffers {
     }
 
     pub(super) fn close(&mut self, frames: &mut Vec<Frame>) {
-        (self.count, self.split) = (0, 0);
+        (self.count, self.split_count) = (0, 0);
         frames.extend(self.slots.drain(..).chain(self.runs.drain(..)).map(Packet::into_frame));
     }
 
@@ -161,7 +161,7 @@ impl ReceiveBuffers {
         let prediction = if mem::take(&mut self.took_batch) {
             Prediction::ONE_SLOT
         } else {
-            self.prediction.after(&self.arrived[..self.count])
+            self.prediction.after(&self.metadata[..self.count])
         };
         if prediction.class() != self.prediction.class() {
             self.slots.drain(..).for_each(|slot| pool.give(slot.into_frame()));
@@ -218,22 +218,22 @@ impl ReceiveBuffers {
     /// datagrams, is partly split, or no run is free.
     fn take_batch(&mut self, message: &Received, pool: &mut Pool) -> Option<Packet> {
         let is_batch = (MIN_SCATTER_LEN..message.len).contains(&message.segment);
-        if !is_batch || message.truncated || self.at > 0 {
+        if !is_batch || message.truncated || self.split_offset > 0 {
             return None;
         }
         let offload = Batch::offload(u16::try_from(message.segment).ok()?);
         let new_run = allocate(pool, self.port, Size::Run, MAX_MESSAGE_LEN)?;
-        let mut batch = mem::replace(&mut self.runs[self.split], new_run);
+        let mut batch = mem::replace(&mut self.runs[self.split_count], new_run);
         let fits = batch.set_len(message.len);
         debug_assert!(fits, "no longer than before");
         batch.offload = offload;
         let Prediction { size, count } = self.prediction;
-        let slots = &self.slots[self.split * count..][..count];
+        let slots = &self.slots[self.split_count * count..][..count];
         for (target, slot) in batch.data_mut().chunks_mut(size).zip(slots) {
             target.copy_from_slice(&slot.data()[..target.len()]);
         }
         self.depth = self.depth.min(BATCH_BYTES / message.len);
-        (self.split, self.took_batch) = (self.split + 1, true);
+        (self.split_count, self.took_batch) = (self.split_count + 1, true);
         Some(batch)
     }
 
@@ -364,9 +364,9 @@ mod tests {
     fn truncated_message_is_dropped_without_affecting_the_next() {
         let (mut pool, mut buffers) = (pool(8, 8), ReceiveBuffers::new(PortId(3)));
         assert_eq!(buffers.reserve(2, &mut pool), Ok(2));
-        buffers.arrived[0] =
+        buffers.metadata[0] =
             Received { len: 6000, segment: 1000, truncated: true, ..Received::default() };
-        buffers.arrived[1] = Received { len: 7, ..Received::default() };
+        buffers.metadata[1] = Received { len: 7, ..Received::default() };
         buffers.count = 2;
         assert_eq!(buffers.next(false, &mut pool).unwrap().unwrap_err(), drops::OVERSIZED);
         let (packet, _) = buffers.next(false, &mut pool).unwrap().unwrap();

@@ -73,7 +73,7 @@ pub enum Error {
 pub struct Sockets {
     /// The local address and port.
     pub(super) local: SocketAddr,
-    pub(super) receiving: OwnedFd,
+    pub(super) receive_fd: OwnedFd,
     pub(super) sending: Vec<OwnedFd>,
 }
 
@@ -82,8 +82,8 @@ impl Sockets {
     /// [`Port::descriptors`](crate::port::Port::descriptors); `None` if there are too few.
     pub fn taken_over(local: SocketAddr, sockets: Vec<OwnedFd>) -> Option<Self> {
         let mut sockets = sockets.into_iter();
-        let (receiving, sending) = (sockets.next()?, Vec::from_iter(sockets));
-        (!sending.is_empty()).then_some(Self { local, receiving, sending })
+        let (receive_fd, sending) = (sockets.next()?, Vec::from_iter(sockets));
+        (!sending.is_empty()).then_some(Self { local, receive_fd, sending })
     }
 }
 
@@ -103,7 +103,7 @@ pub fn open(options: &Options) -> Result<Vec<Sockets>, Error> {
     // The first socket binds exclusively, to detect conflicts, and only then lets the others join.
     let first_socket = open_receiver(options, false)?;
     let result = sockopt::set_socket_reuseport(&first_socket, true);
-    result.map_err(refused(options, "SO_REUSEPORT"))?;
+    result.map_err(os_error(options, "SO_REUSEPORT"))?;
     let siblings = (1..workers).map(|_| open_receiver(options, true));
     std::iter::once(Ok(first_socket))
         .chain(siblings)
@@ -111,24 +111,24 @@ pub fn open(options: &Options) -> Result<Vec<Sockets>, Error> {
         .collect()
 }
 
-/// Opens the sending sockets of a worker that receives by `receiving`: a socket, or a queue of the
+/// Opens the sending sockets of a worker that receives by `receive_fd`: a socket, or a queue of the
 /// TAP behind a VXLAN device.
-pub fn with_senders(options: &Options, receiving: OwnedFd) -> Result<Sockets, Error> {
+pub fn with_senders(options: &Options, receive_fd: OwnedFd) -> Result<Sockets, Error> {
     let sending = (0..options.sending).map(|_| open_sender(options)).collect::<Result<_, _>>()?;
-    Ok(Sockets { local: SocketAddr::new(options.address, options.port), receiving, sending })
+    Ok(Sockets { local: SocketAddr::new(options.address, options.port), receive_fd, sending })
 }
 
 fn open_receiver(options: &Options, reuse_port: bool) -> Result<OwnedFd, Error> {
     let socket = socket(options)?;
-    let failed = |step| refused(options, step);
-    sockopt::set_socket_reuseport(&socket, reuse_port).map_err(failed("SO_REUSEPORT"))?;
+    let to_error = |step| os_error(options, step);
+    sockopt::set_socket_reuseport(&socket, reuse_port).map_err(to_error("SO_REUSEPORT"))?;
     sockopt::set_socket_recv_buffer_size_force(&socket, options.receive_bytes / 2)
-        .map_err(failed("SO_RCVBUFFORCE"))?;
-    system::enable_gro(&socket).map_err(failed("UDP_GRO"))?;
+        .map_err(to_error("SO_RCVBUFFORCE"))?;
+    system::enable_gro(&socket).map_err(to_error("UDP_GRO"))?;
     if options.address.is_ipv4() {
-        sockopt::set_ip_recvtos(&socket, true).map_err(failed("IP_RECVTOS"))?;
+        sockopt::set_ip_recvtos(&socket, true).map_err(to_error("IP_RECVTOS"))?;
     } else {
-        sockopt::set_ipv6_recvtclass(&socket, true).map_err(failed("IPV6_RECVTCLASS"))?;
+        sockopt::set_ipv6_recvtclass(&socket, true).map_err(to_error("IPV6_RECVTCLASS"))?;
     }
     bind(&socket, SocketAddr::new(options.address, options.port))?;
     Ok(socket)
@@ -137,26 +137,26 @@ fn open_receiver(options: &Options, reuse_port: bool) -> Result<OwnedFd, Error> 
 /// Opens a transmit socket with its own source port, which drops everything that it receives.
 fn open_sender(options: &Options) -> Result<OwnedFd, Error> {
     let socket = socket(options)?;
-    let failed = |step| refused(options, step);
-    attach_filter(&socket, &DROP_ALL).map_err(failed("SO_ATTACH_FILTER"))?;
+    let to_error = |step| os_error(options, step);
+    attach_filter(&socket, &DROP_ALL).map_err(to_error("SO_ATTACH_FILTER"))?;
     bind(&socket, SocketAddr::new(options.address, 0))?;
     Ok(socket)
 }
 
 /// Creates a UDP socket with the options that receive and transmit sockets share.
 fn socket(options: &Options) -> Result<OwnedFd, Error> {
-    let failed = |step| refused(options, step);
+    let to_error = |step| os_error(options, step);
     let v4 = options.address.is_ipv4();
     let family = if v4 { AddressFamily::INET } else { AddressFamily::INET6 };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = rustix::net::socket_with(family, SocketType::DGRAM, flags, None)
-        .map_err(failed("socket"))?;
+        .map_err(to_error("socket"))?;
     if !v4 {
-        sockopt::set_ipv6_v6only(&socket, true).map_err(failed("IPV6_V6ONLY"))?;
+        sockopt::set_ipv6_v6only(&socket, true).map_err(to_error("IPV6_V6ONLY"))?;
     }
-    never_fragment(&socket, v4).map_err(failed("IP_MTU_DISCOVER"))?;
+    never_fragment(&socket, v4).map_err(to_error("IP_MTU_DISCOVER"))?;
     sockopt::set_socket_send_buffer_size_force(&socket, options.send_bytes / 2)
-        .map_err(failed("SO_SNDBUFFORCE"))?;
+        .map_err(to_error("SO_SNDBUFFORCE"))?;
     Ok(socket)
 }
 
@@ -168,7 +168,7 @@ fn bind(socket: &OwnedFd, address: SocketAddr) -> Result<(), Error> {
     })
 }
 
-fn refused(options: &Options, step: &'static str) -> impl Fn(Errno) -> Error {
+fn os_error(options: &Options, step: &'static str) -> impl Fn(Errno) -> Error {
     let address = SocketAddr::new(options.address, options.port);
     move |source| Error::System { address, step, source }
 }

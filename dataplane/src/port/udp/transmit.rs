@@ -36,27 +36,27 @@ const MAX_BATCH_BYTES: usize = 65_000;
 pub(super) struct Sender {
     sockets: Vec<OwnedFd>,
     /// The number of sockets that flows are spread over.
-    spread: usize,
+    flow_sockets: usize,
     /// The port of an additional socket, which sends only packets with this source port.
-    fixed: Option<u16>,
+    fixed_port: Option<u16>,
     /// Whether the kernel supports UDP GSO on this route.
     has_gso: bool,
 }
 
 impl Sender {
     pub(super) fn new(sockets: Vec<OwnedFd>) -> Self {
-        Self { spread: sockets.len(), sockets, fixed: None, has_gso: true }
+        Self { flow_sockets: sockets.len(), sockets, fixed_port: None, has_gso: true }
     }
 
     /// Sends packets with this source port on a socket that is bound to it.
     pub(super) fn keep_port(&mut self, port: u16, socket: OwnedFd) {
         self.sockets.push(socket);
-        self.fixed = Some(port);
+        self.fixed_port = Some(port);
     }
 
     /// The sockets given to [`Sender::new`], in order.
     pub(super) fn sockets(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
-        self.sockets[..self.spread].iter().map(AsFd::as_fd)
+        self.sockets[..self.flow_sockets].iter().map(AsFd::as_fd)
     }
 
     /// Sends all of `packets`, in order within each flow, and frees their frames.
@@ -144,10 +144,10 @@ impl Sender {
 
     #[inline(always)]
     fn socket_for(&self, source_port: u16) -> usize {
-        if Some(source_port) == self.fixed {
-            return self.spread;
+        if Some(source_port) == self.fixed_port {
+            return self.flow_sockets;
         }
-        usize::from(source_port) % self.spread.max(1)
+        usize::from(source_port) % self.flow_sockets.max(1)
     }
 }
 
@@ -206,8 +206,8 @@ impl<'a> Plan<'a> {
             messages.push(PlannedMessage { socket, address, size, room, slices: 0, first: 0 });
             messages.len() - 1
         });
-        let (added, rest) = payloads.split_at(messages[index].add(size, payloads.len()));
-        self.slices.push((index, added));
+        let (added_bytes, rest) = payloads.split_at(messages[index].add(size, payloads.len()));
+        self.slices.push((index, added_bytes));
         rest
     }
 

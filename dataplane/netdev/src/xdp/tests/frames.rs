@@ -29,7 +29,7 @@ pub(super) struct Spec {
     pub(super) tags: Vec<(u16, u16)>,
     pub(super) network: Network,
     pub(super) padding: usize,
-    pub(super) cut: Option<Index>,
+    pub(super) truncation: Option<Index>,
     pub(super) flips: Vec<(Index, u8)>,
 }
 
@@ -91,7 +91,14 @@ impl Spec {
             0 => Network::Ipv4 { destination: 1, option_words: 0, fragment: 0, id: 0, transport },
             _ => Network::Ipv6 { destination: 1, extensions: vec![], transport },
         };
-        Self { destination: HOST_MAC, tags: vec![], network, padding: 0, cut: None, flips: vec![] }
+        Self {
+            destination: HOST_MAC,
+            tags: vec![],
+            network,
+            padding: 0,
+            truncation: None,
+            flips: vec![],
+        }
     }
 
     pub(super) fn bytes(&self) -> Vec<u8> {
@@ -104,7 +111,8 @@ impl Spec {
             let index = index.index(frame.len());
             frame[index] ^= bits;
         }
-        let length = self.cut.map_or(frame.len(), |cut| cut.index(frame.len()));
+        let length =
+            self.truncation.map_or(frame.len(), |truncation| truncation.index(frame.len()));
         // BPF_PROG_TEST_RUN needs at least an Ethernet header.
         frame.truncate(length.max(ethernet::HEADER_LEN));
         frame
@@ -233,11 +241,11 @@ fn any_spec() -> impl Strategy<Value = Spec> {
     let destination = select(vec![HOST_MAC, HOST_MAC, HOST_MAC, ENDPOINT_MAC, MacAddr::BROADCAST]);
     let tag = (select(vec![ethernet::VLAN, ethernet::SERVICE_VLAN]), select(vec![0, 0xa000, 0x2a]));
     let tags = prop_oneof![3 => Just(vec![]), 1 => vec(tag, 0..4)];
-    let cut = prop_oneof![6 => Just(None), 1 => any::<Index>().prop_map(Some)];
+    let truncation = prop_oneof![6 => Just(None), 1 => any::<Index>().prop_map(Some)];
     let flips = prop_oneof![6 => Just(vec![]), 1 => vec((any::<Index>(), any::<u8>()), 1..4)];
-    (destination, tags, any_network(), 0..20_usize, cut, flips).prop_map(|parts| {
-        let (destination, tags, network, padding, cut, flips) = parts;
-        Spec { destination, tags, network, padding, cut, flips }
+    (destination, tags, any_network(), 0..20_usize, truncation, flips).prop_map(|parts| {
+        let (destination, tags, network, padding, truncation, flips) = parts;
+        Spec { destination, tags, network, padding, truncation, flips }
     })
 }
 

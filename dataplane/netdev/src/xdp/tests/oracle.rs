@@ -35,8 +35,8 @@ pub(super) struct Oracle {
 struct IpHeader {
     packet: Packet,
     protocol: u8,
-    first: bool,
-    more: bool,
+    is_first: bool,
+    more_fragments: bool,
 }
 
 impl Oracle {
@@ -85,8 +85,8 @@ impl Oracle {
         let ip = IpHeader {
             packet: (address(12), address(16), identification, header[9]),
             protocol: header[9],
-            first: high & 0x1f == 0 && low == 0,
-            more: high & 0x20 != 0,
+            is_first: high & 0x1f == 0 && low == 0,
+            more_fragments: high & 0x20 != 0,
         };
         let bytes = &packet[..total.min(packet.len())];
         self.packet(&ip, bytes.get(length..).unwrap_or_default(), total - length)
@@ -107,8 +107,8 @@ impl Oracle {
         let mut ip = IpHeader {
             packet: (source, destination, 0, 0),
             protocol: next,
-            first: true,
-            more: false,
+            is_first: true,
+            more_fragments: false,
         };
         rest = &rest[..length.min(rest.len())];
         // The remaining length according to the IP header.
@@ -120,10 +120,10 @@ impl Oracle {
             let [next, _, high, low] = take::<4>(&mut rest)?;
             ip.packet.2 = u32::from_le_bytes(take(&mut rest)?);
             ip.protocol = next;
-            ip.first = high == 0 && low & 0xf8 == 0;
-            ip.more = low & 1 != 0;
+            ip.is_first = high == 0 && low & 0xf8 == 0;
+            ip.more_fragments = low & 1 != 0;
             ip_len -= 8;
-            if ip.first && !skip_headers(&mut ip, &mut rest, &mut ip_len)? {
+            if ip.is_first && !skip_headers(&mut ip, &mut rest, &mut ip_len)? {
                 return Ok(Passed);
             }
         }
@@ -136,13 +136,13 @@ impl Oracle {
         if !self.is_local(destination) {
             return Ok(Passed);
         }
-        if !ip.first {
+        if !ip.is_first {
             return Ok(if self.first_fragments.contains(&ip.packet) { Redirected } else { Passed });
         }
         let outcome = self.transport(ip, destination, rest, ip_len).unwrap_or(Malformed);
-        if ip.more && outcome == Redirected {
+        if ip.more_fragments && outcome == Redirected {
             self.first_fragments.insert(ip.packet);
-        } else if ip.more {
+        } else if ip.more_fragments {
             self.first_fragments.remove(&ip.packet);
         }
         Ok(outcome)
@@ -169,7 +169,9 @@ impl Oracle {
                         && transport(protocol)
                             .is_some_and(|transport| self.has_port(source, transport, port))
                 };
-                return Ok(verdict(!ip.more && quoted_source(rest, is_v4).is_some_and(is_ours)));
+                return Ok(verdict(
+                    !ip.more_fragments && quoted_source(rest, is_v4).is_some_and(is_ours),
+                ));
             }
             protocol => match transport(protocol) {
                 Some(transport) => transport,
@@ -183,7 +185,7 @@ impl Oracle {
         }
         let length = usize::from(take_u16(&mut rest)?);
         take_u16(&mut rest)?;
-        if length < 8 || (length > ip_len && !ip.more) {
+        if length < 8 || (length > ip_len && !ip.more_fragments) {
             return Err(Truncated);
         }
         let ip_len = ip_len.min(length) - 8;
@@ -211,7 +213,7 @@ impl Oracle {
         };
         let is_vxlan = word0 & 0x0800_0000 != 0 && self.rules.iter().any(matches_vni);
         Ok(match (is_esp, is_vxlan) {
-            (false, true) if ip.more => Fragmented,
+            (false, true) if ip.more_fragments => Fragmented,
             (false, false) => Passed,
             _ => Redirected,
         })

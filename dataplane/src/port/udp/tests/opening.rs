@@ -85,5 +85,5 @@ fn transmit_sockets_receive_nothing() {
         assert_eq!(receive(socket).unwrap_err(), Errno::AGAIN);
     }
     peer.send_to(&[7], sockets.local).unwrap();
-    assert!(receive(&sockets.receiving).is_ok());
+    assert!(receive(&sockets.receive_fd).is_ok());
 }
