@@ -27,6 +27,8 @@ pub(crate) struct CrossConnect {
     pub(crate) handoff: Option<WorkerId>,
     /// If tracing is on, the number of traced packets at egress.
     pub(crate) traced_packets: Option<usize>,
+    /// The length of the longest packet at egress.
+    pub(crate) max_len: usize,
 }
 
 impl CrossConnect {
@@ -49,7 +51,8 @@ impl Pipeline for CrossConnect {
         }
     }
 
-    fn emit<T: Trace>(&mut self, _egress: Egress, _packet: &mut Packet) -> Step {
+    fn emit<T: Trace>(&mut self, _egress: Egress, packet: &mut Packet) -> Step {
+        self.max_len = self.max_len.max(packet.len());
         self.traced_packets = self.traced_packets.map(|count| count + usize::from(T::ON));
         ControlFlow::Continue(())
     }

@@ -1,6 +1,7 @@
 //! Tests of the crate's public interface. Those with devices need root, and run in temporary namespaces.
 #![allow(unsafe_code)]
 
+mod af_packet;
 mod af_xdp;
 mod fixture;
 mod kernel_segmentation;

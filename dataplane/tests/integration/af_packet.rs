@@ -1,0 +1,56 @@
+//! Kernel TCP across two packet sockets on veths.
+
+use dataplane::drops;
+use dataplane::port::af_packet::Queue;
+use dataplane::port::af_packet::socket::{self, Options};
+use netdev::ethtool;
+
+use crate::fixture::{Endpoint, check_echo, pool, start_worker};
+use crate::test_netns::{Namespace, addresses};
+
+#[test]
+fn tcp_is_forwarded_without_drops_bad_checksums_or_segmentation() {
+    for (mtu, offloads) in [(1500, true), (9000, true), (1500, false), (9000, false)] {
+        let switch = Namespace::new();
+        let (sides, worker) = (Endpoint::pair(&switch), start_worker(pool()));
+        for side in &sides {
+            side.container.run(|| ethtool::set_offloads("eth0", offloads)).unwrap();
+            side.set_up(&switch, mtu);
+            let mut sockets =
+                switch.run(|| socket::open(side.device, &Options::default())).unwrap();
+            side.attach(&worker, Queue::new(side.port, sockets.remove(0)));
+        }
+        // On a busy machine the kernel may drop frames, so those are left out.
+        let own_drops = |Endpoint { counters, .. }: &Endpoint| {
+            counters.drops.total() - counters.drops.of(drops::QUEUE_FULL).read()
+        };
+        // Frames that a container sent before the other port was attached.
+        let drops_at_start = sides.each_ref().map(own_drops);
+        for to in addresses(2) {
+            check_echo(&sides, to);
+            let max_len = worker
+                .ask(|worker| std::mem::take(&mut worker.engine().pipeline().max_len))
+                .unwrap();
+            assert_eq!(max_len > mtu as usize + 14, offloads, "{max_len} bytes to {to}, MTU {mtu}");
+        }
+        assert_eq!(
+            sides.each_ref().map(own_drops),
+            drops_at_start,
+            "MTU {mtu}, offloads {offloads}"
+        );
+        assert_eq!(
+            sides.each_ref().map(|side| side.container.run(bad_segments)),
+            [0, 0],
+            "MTU {mtu}"
+        );
+    }
+}
+
+/// TCP segments that the kernel rejected, for example for their checksum.
+fn bad_segments() -> u64 {
+    let table = std::fs::read_to_string("/proc/thread-self/net/snmp").unwrap();
+    let mut rows = table.lines().filter(|row| row.starts_with("Tcp:")).map(|row| row.split(' '));
+    let fields = rows.next().unwrap().zip(rows.next().unwrap());
+    let errors = fields.filter(|(name, _)| ["InErrs", "InCsumErrors"].contains(name));
+    errors.map(|(_, value)| value.parse::<u64>().unwrap()).sum()
+}
