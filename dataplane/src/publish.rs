@@ -183,12 +183,8 @@ impl<T> Publication<T> {
         let current = snapshots.current.clone();
         let generation = snapshots.generation;
         drop(snapshots);
-        let mut subscriber = Subscriber {
-            shared: self.shared.clone(),
-            worker,
-            adopted_generation: generation,
-            current,
-        };
+        let mut subscriber =
+            Subscriber { shared: self.shared.clone(), worker, generation, current };
         subscriber.rejoin();
         Ok(subscriber)
     }
@@ -211,7 +207,7 @@ impl<T> Shared<T> {
 pub struct Subscriber<T> {
     shared: Arc<Shared<T>>,
     worker: WorkerId,
-    adopted_generation: u64,
+    generation: u64,
     current: Arc<T>,
 }
 
@@ -241,13 +237,13 @@ impl<T> Subscriber<T> {
 
     /// The generation, as of the last refresh.
     pub fn generation(&self) -> Generation {
-        Generation(self.adopted_generation)
+        Generation(self.generation)
     }
 
     /// Whether a newer generation is available. Check it again before sleeping.
     #[inline(always)]
     pub fn is_stale(&self) -> bool {
-        self.shared.generation.load(Ordering::Acquire) != self.adopted_generation
+        self.shared.generation.load(Ordering::Acquire) != self.generation
     }
 
     /// Runs `sleep` offline, so that no grace period waits for this worker; afterwards it is up
@@ -265,15 +261,15 @@ impl<T> Subscriber<T> {
     fn adopt(&mut self) {
         let snapshots = self.shared.lock();
         self.current = snapshots.current.clone();
-        self.adopted_generation = snapshots.generation;
+        self.generation = snapshots.generation;
         drop(snapshots);
-        self.report(self.adopted_generation);
+        self.report(self.generation);
     }
 
     /// Goes online. The report of the last used generation comes first, so that either the control
     /// thread sees it or the refresh sees the new publication.
     fn rejoin(&mut self) {
-        self.report(self.adopted_generation);
+        self.report(self.generation);
         fence(Ordering::SeqCst);
         self.refresh();
     }

@@ -115,13 +115,8 @@ impl Netns {
         }
         let path = Path::new(RUN_DIR).join(name);
         share_run_dir().map_err(os_error("prepare the directory of", &path))?;
-        let mut options = OpenOptions::new();
-        options
-            .write(true)
-            .create_new(true)
-            .mode(0o444)
-            .open(&path)
-            .map_err(os_error("create", &path))?;
+        let mount_point = OpenOptions::new().write(true).create_new(true).mode(0o444).open(&path);
+        mount_point.map_err(os_error("create", &path))?;
         let bind = || {
             isolated(|| mount_bind(THREAD_NETNS, &path))?.map_err(os_error("create", &path))?;
             let namespace = Self::open(&path)?;

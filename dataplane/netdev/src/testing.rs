@@ -31,11 +31,8 @@ impl TempNetns {
         let output =
             Command::new("ip").args(["-n", &self.name]).args(arguments.split(' ')).output();
         let output = output.unwrap();
-        assert!(
-            output.status.success(),
-            "ip {arguments}: {}",
-            String::from_utf8_lossy(&output.stderr)
-        );
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "ip {arguments}: {stderr}");
     }
 }
 

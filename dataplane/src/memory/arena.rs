@@ -124,8 +124,7 @@ impl Arena {
         let to_error = |step| move |source| ArenaError::System { bytes: wanted, step, source };
         let size = rustix::fs::fstat(&memfd).map_err(to_error("fstat"))?.st_size;
         let bytes = u64::try_from(size).unwrap_or_default();
-        let mapped_bytes =
-            usize::try_from(bytes).ok().filter(|&mapped_bytes| mapped_bytes >= wanted);
+        let mapped_bytes = usize::try_from(bytes).ok().filter(|&bytes| bytes >= wanted);
         let mapped_bytes = mapped_bytes.ok_or(ArenaError::Short { bytes, wanted })?;
         let arena = Arc::new(Self::map_file(geometry, mapped_bytes, memfd)?);
         Ok(Pool::for_all_owners(&arena, (0..geometry.owners).map(|_| Default::default()).collect()))

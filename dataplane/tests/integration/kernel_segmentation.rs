@@ -17,7 +17,7 @@ use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::TestRunner;
 use zerocopy::IntoBytes;
 
-use crate::packets::{GsoSpec, SOURCE_MAC, any_spec, coalesce, segment_all};
+use crate::packets::{GsoSpec, OffloadedFrame, SOURCE_MAC, any_spec, coalesce, segment_all};
 use crate::test_netns::wait_until;
 use crate::wire_end::{in_a_namespace, packet_socket};
 
@@ -35,12 +35,8 @@ fn software_gso_matches_the_kernel() {
         let mut tap = SegmentingTap::new();
         for spec in kernel_specs() {
             let (frame, offload) = spec.build();
-            tap.assert_segments(
-                &frame,
-                offload,
-                &segment_all(&frame, offload, Finish::Complete),
-                &spec,
-            );
+            let segments = segment_all(&frame, offload, Finish::Complete);
+            tap.assert_segments(&frame, offload, &segments, &spec);
         }
     });
 }
@@ -80,12 +76,8 @@ fn kernel_specs() -> impl Iterator<Item = GsoSpec> {
 impl SegmentingTap {
     fn new() -> Self {
         let mut options = File::options();
-        let tap = options
-            .read(true)
-            .write(true)
-            .custom_flags(libc::O_NONBLOCK)
-            .open("/dev/net/tun")
-            .unwrap();
+        options.read(true).write(true).custom_flags(libc::O_NONBLOCK);
+        let tap = options.open("/dev/net/tun").unwrap();
         // SAFETY: all zeroes are valid for this plain C struct.
         let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
         request.ifr_name[..4]
@@ -104,7 +96,7 @@ impl SegmentingTap {
         &mut self,
         frame: &[u8],
         offload: Offload,
-        expected: &[(Vec<u8>, Offload)],
+        expected: &[OffloadedFrame],
         spec: &GsoSpec,
     ) {
         let bytes = [vnet::Header::from_offload(offload, frame).as_bytes(), frame].concat();

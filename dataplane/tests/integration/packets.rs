@@ -9,6 +9,9 @@ use proptest::prelude::*;
 
 pub(crate) const SOURCE_MAC: [u8; 6] = [0x02, 0x68, 0x65, 0x64, 0x64, 0x01];
 
+/// A frame's bytes with its offload metadata.
+pub(crate) type OffloadedFrame = (Vec<u8>, Offload);
+
 /// The description of a GSO packet.
 #[derive(Clone, Debug)]
 pub(crate) struct GsoSpec {
@@ -56,7 +59,7 @@ pub(crate) fn any_spec() -> impl Strategy<Value = GsoSpec> {
 
 impl GsoSpec {
     /// Builds the frame with a partial checksum, and its offload state.
-    pub(crate) fn build(&self) -> (Vec<u8>, Offload) {
+    pub(crate) fn build(&self) -> OffloadedFrame {
         let (mut layer4, csum_offset) = self.l4_header();
         let protocol = if self.udp { IpNumber::UDP } else { IpNumber::TCP };
         let length = u16::try_from(layer4.len() + self.payload).unwrap();
@@ -112,11 +115,7 @@ impl GsoSpec {
 }
 
 /// All segments of a GSO packet, with their offload states.
-pub(crate) fn segment_all(
-    frame: &[u8],
-    offload: Offload,
-    finish: Finish,
-) -> Vec<(Vec<u8>, Offload)> {
+pub(crate) fn segment_all(frame: &[u8], offload: Offload, finish: Finish) -> Vec<OffloadedFrame> {
     let plan = Segmentation::plan(frame, offload).unwrap();
     let mut slot = vec![0xee; plan.segment_len()];
     let segment = |index| {
@@ -127,7 +126,7 @@ pub(crate) fn segment_all(
 }
 
 /// Coalesces all runs, and returns each packet with its offload state.
-pub(crate) fn coalesce(segments: &[(Vec<u8>, Offload)]) -> Vec<(Vec<u8>, Offload)> {
+pub(crate) fn coalesce(segments: &[OffloadedFrame]) -> Vec<OffloadedFrame> {
     let (mut packets, mut rest) = (Vec::new(), segments.iter().peekable());
     while let Some((frame, offload)) = rest.next() {
         let (mut packet, mut offload) = (frame.clone(), *offload);

@@ -9,7 +9,7 @@ use dataplane::wire::{checksum, ipv4, tcp};
 use etherparse::{LaxNetSlice, LaxSlicedPacket, TransportSlice};
 use proptest::prelude::*;
 
-use crate::packets::{GsoSpec, any_spec, coalesce, naive_sum, segment_all};
+use crate::packets::{GsoSpec, OffloadedFrame, any_spec, coalesce, naive_sum, segment_all};
 
 /// The maximum number of datagrams that are coalesced.
 const UDP_SEGMENTS: usize = 64;
@@ -67,7 +67,7 @@ fn bulk_spec(udp: bool, v6: bool, segments: usize) -> GsoSpec {
     }
 }
 
-fn bulk_segments(udp: bool, v6: bool) -> Vec<(Vec<u8>, Offload)> {
+fn bulk_segments(udp: bool, v6: bool) -> Vec<OffloadedFrame> {
     let (frame, offload) = bulk_spec(udp, v6, 3).build();
     segment_all(&frame, offload, Finish::Complete)
 }
@@ -222,7 +222,7 @@ fn joins_after_flip(udp: bool, v6: bool, byte: usize, bits: u8) -> bool {
     joins(&segments[0], &segments[1])
 }
 
-fn joins(head: &(Vec<u8>, Offload), next: &(Vec<u8>, Offload)) -> bool {
+fn joins(head: &OffloadedFrame, next: &OffloadedFrame) -> bool {
     Run::start(&head.0, head.1).unwrap().accept(&next.0, next.1).is_some()
 }
 
@@ -348,9 +348,8 @@ fn psh_flag_and_short_segments_end_coalescing() {
     let mut segments = bulk_segments(false, true);
     segments[1].0[54 + 13] |= tcp::PSH;
     let packets = coalesce(&segments);
-    let lengths = |packets: &[(Vec<u8>, Offload)]| {
-        Vec::from_iter(packets.iter().map(|(frame, _)| frame.len()))
-    };
+    let lengths =
+        |packets: &[OffloadedFrame]| Vec::from_iter(packets.iter().map(|(frame, _)| frame.len()));
     assert_eq!(lengths(&packets), [86 + 2 * 1448, 86 + 1448 + 67]);
     assert_eq!(packets[0].0[54 + 13], tcp::ACK | tcp::PSH);
     let mut segments = bulk_segments(true, false);

@@ -197,17 +197,11 @@ mod tests {
     }
 
     fn any_frame() -> impl Strategy<Value = Vec<u8>> {
-        use protocol::{ICMP, ICMPV6, TCP, UDP};
-        let kinds = prop::sample::select(vec![
-            (false, TCP),
-            (true, TCP),
-            (false, UDP),
-            (true, UDP),
-            (false, ICMP),
-            (true, ICMPV6),
-        ]);
         let payload = prop::collection::vec(any::<u8>(), 0..1500);
-        (kinds, payload).prop_map(|((v6, protocol), payload)| frame(v6, protocol, &payload))
+        (any::<bool>(), 0..3_usize, payload).prop_map(|(v6, index, payload)| {
+            let icmp = if v6 { protocol::ICMPV6 } else { protocol::ICMP };
+            frame(v6, [protocol::TCP, protocol::UDP, icmp][index], &payload)
+        })
     }
 
     proptest! {

@@ -46,10 +46,8 @@ impl ReplayClock {
     }
 
     fn fail(&self, port: PortId, error: io::Error) {
-        self.first_error
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get_or_insert((port, error));
+        let mut first_error = self.first_error.lock().unwrap_or_else(PoisonError::into_inner);
+        first_error.get_or_insert((port, error));
     }
 }
 

@@ -51,13 +51,9 @@ pub fn open(name: &str, queues: usize) -> Result<Vec<OwnedFd>, TapError> {
 pub fn open_unsteered(name: &str, queues: usize) -> Result<Vec<OwnedFd>, TapError> {
     let to_error = |source| TapError { device: name.to_owned(), step: "TUNSETOFFLOAD", source };
     let queues: Vec<OwnedFd> = (0..queues).map(|_| open_queue(name)).collect::<Result<_, _>>()?;
-    queues
-        .first()
-        .map(set_offloads)
-        .transpose()
-        .map_err(to_error)?
-        .into_iter()
-        .for_each(uso::record);
+    if let Some(queue) = queues.first() {
+        uso::record(set_offloads(queue).map_err(to_error)?);
+    }
     Ok(queues)
 }
 

@@ -91,14 +91,8 @@ impl Spec {
             0 => Network::Ipv4 { destination: 1, option_words: 0, fragment: 0, id: 0, transport },
             _ => Network::Ipv6 { destination: 1, extensions: vec![], transport },
         };
-        Self {
-            destination: HOST_MAC,
-            tags: vec![],
-            network,
-            padding: 0,
-            truncation: None,
-            flips: vec![],
-        }
+        let (tags, flips) = (vec![], vec![]);
+        Self { destination: HOST_MAC, tags, network, padding: 0, truncation: None, flips }
     }
 
     pub(super) fn bytes(&self) -> Vec<u8> {
@@ -111,8 +105,7 @@ impl Spec {
             let index = index.index(frame.len());
             frame[index] ^= bits;
         }
-        let length =
-            self.truncation.map_or(frame.len(), |truncation| truncation.index(frame.len()));
+        let length = self.truncation.map_or(frame.len(), |end| end.index(frame.len()));
         // BPF_PROG_TEST_RUN needs at least an Ethernet header.
         frame.truncate(length.max(ethernet::HEADER_LEN));
         frame

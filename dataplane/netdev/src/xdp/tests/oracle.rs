@@ -169,9 +169,8 @@ impl Oracle {
                         && transport(protocol)
                             .is_some_and(|transport| self.has_port(source, transport, port))
                 };
-                return Ok(verdict(
-                    !ip.more_fragments && quoted_source(rest, is_v4).is_some_and(is_ours),
-                ));
+                let quotes_our_port = quoted_source(rest, is_v4).is_some_and(is_ours);
+                return Ok(verdict(quotes_our_port && !ip.more_fragments));
             }
             protocol => match transport(protocol) {
                 Some(transport) => transport,

@@ -100,7 +100,7 @@ fn to_vni(family: usize, vni: u32) -> Spec {
 fn vlan_rule_limits_matching_to_its_vlan_and_strips_the_tag() {
     let mut xdp = Classifier::with(&[vxlan(0, 4789, 7), Rule::Vlan(Vid::new(257).unwrap())]);
     let tagged = |frame: &[u8], tag: [u8; 4]| [&frame[..12], &tag, &frame[12..]].concat();
-    let (matching_frame, wrong_vni) = (to_vni(0, 7).bytes(), to_vni(0, 8).bytes());
+    let (right_vni, wrong_vni) = (to_vni(0, 7).bytes(), to_vni(0, 8).bytes());
     let mut run = |frame: &[u8]| {
         let mut out = vec![0; 2048];
         let (data_in, data_out) = (Some(frame), Some(&mut out[..]));
@@ -110,17 +110,10 @@ fn vlan_rule_limits_matching_to_its_vlan_and_strips_the_tag() {
         (result.return_value, out)
     };
     // With priority 5.
-    assert_eq!(
-        run(&tagged(&matching_frame, [0x81, 0, 0xa1, 1])),
-        (XDP_DROP, matching_frame.clone())
-    );
+    assert_eq!(run(&tagged(&right_vni, [0x81, 0, 0xa1, 1])), (XDP_DROP, right_vni.clone()));
     let (customer, service) = (|low| [0x81, 0, 1, low], [0x88, 0xa8, 1, 1]);
-    for frame in [
-        tagged(&wrong_vni, customer(1)),
-        tagged(&matching_frame, customer(2)),
-        tagged(&matching_frame, service),
-        matching_frame,
-    ] {
+    let wrong_tags = [customer(2), service].map(|tag| tagged(&right_vni, tag));
+    for frame in wrong_tags.into_iter().chain([tagged(&wrong_vni, customer(1)), right_vni]) {
         assert_eq!(run(&frame), (XDP_PASS, frame.clone()));
     }
 }
@@ -258,16 +251,15 @@ fn later_fragments_get_the_verdict_of_the_first() {
     let mut xdp = Classifier::with(&[udp(0), udp(1)]);
     let to_port = |family, port| Spec::udp(family, port, Payload::Vxlan { flags: 0, vni: 0 });
     for family in [0, 1] {
-        let [matching_frame, other_port] =
-            [67, 68].map(|port| fragment(to_port(family, port), true));
+        let [bound_port, other_port] = [67, 68].map(|port| fragment(to_port(family, port), true));
         // A later fragment's payload must not be read as a header.
         let later = [67, 68].map(|port| fragment(to_port(family, port), false));
         assert!(!later.iter().any(|later| xdp.redirects(later)), "the first fragment is unknown");
-        assert!(xdp.redirects(&matching_frame));
+        assert!(xdp.redirects(&bound_port));
         assert!(later.iter().all(|later| xdp.redirects(later)));
         xdp.age_fragments(31);
         assert!(!later.iter().any(|later| xdp.redirects(later)), "the first fragment has expired");
-        assert!(xdp.redirects(&matching_frame) && xdp.redirects(&later[0]));
+        assert!(xdp.redirects(&bound_port) && xdp.redirects(&later[0]));
         assert!(!xdp.redirects(&other_port), "a reused identification");
         assert!(!later.iter().any(|later| xdp.redirects(later)));
     }
