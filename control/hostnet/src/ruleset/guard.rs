@@ -5,7 +5,7 @@ use netdev::netlink::nftables::{
     Action, Chain, ChainKind, Hook, Key, Match, Rule, Set, Table, state, status,
 };
 
-use super::{ESTABLISHED, FILTER_PRIO, Rules, SNAT_PRIO};
+use super::{ESTABLISHED, FILTER_PRIO, Rules};
 use crate::Networks;
 
 pub(crate) fn guard_name(device: &str) -> String {
@@ -15,6 +15,9 @@ pub(crate) fn guard_name(device: &str) -> String {
 /// Container engines and VPN servers that start later find forwarding on, and add no default filter. Their connections
 /// are recognised by NAT, which for SNAT is known only after routing. `docker_bridges` are accepted by name, because Docker's
 /// routed networks have no NAT.
+///
+/// That second check is in a NAT chain, which costs nothing after a connection's first packet. Invalid packets skip such
+/// chains, so the forward chain decides about them.
 pub(crate) fn guard(
     device: &str,
     versions: &[bool],
@@ -29,6 +32,7 @@ pub(crate) fn guard(
     let sets = vec![
         ("networks".to_owned(), Set::Devices(devices)),
         ("bridges".to_owned(), Set::DevicePairs(bridges.collect())),
+        ("bridged".to_owned(), Set::DynamicDevicePairs),
     ];
     let accept = |condition| Rule::new([condition], Action::Accept);
     let accept_rules = |conditions: Vec<Match>| {
@@ -38,30 +42,25 @@ pub(crate) fn guard(
         conditions.into_iter().map(accept).chain(by_device)
     };
     let version = |is_v4: &bool| Match::IsIpv4(*is_v4);
+    let invalid = || Match::State(state::INVALID);
     let forward = accept_rules(vec![ESTABLISHED, Match::Status(status::DNAT)])
-        .chain(VIRTUAL_KINDS.map(Match::InputKind).map(accept))
+        .chain(VIRTUAL_KINDS.map(|kind| accept(Match::InputKind(kind)).unless(invalid())))
+        // With `br_netfilter`, the frames of a Linux bridge pass this hook too.
+        .chain([Rule::new([invalid(), Match::InputKind("bridge")], Action::Accept)
+            .if_same_device("bridged")])
         .chain(versions.iter().map(|is_v4| Rule::new([version(is_v4)], Action::Drop)));
-    let exemptions = vec![
-        Match::State(state::ESTABLISHED | state::RELATED | state::UNTRACKED),
-        Match::Status(status::DNAT | status::SNAT),
-        // Some of the host's own packets have an input device here, such as those of tunnels.
-        Match::FromLocal,
-    ];
+    // Some of the host's own packets have an input device here, such as those of tunnels.
+    let exemptions = vec![ESTABLISHED, Match::Status(status::DNAT), Match::FromLocal];
     let drop_rules = VIRTUAL_KINDS.into_iter().flat_map(|kind| {
         let conditions = move |is_v4| [Match::InputKind(kind), version(is_v4), Match::ToUnicast];
         versions.iter().map(move |is_v4| Rule::new(conditions(is_v4), Action::Drop))
     });
     let postrouting = accept_rules(exemptions).chain(drop_rules);
-    let chain = |name, hook, priority, rules| Chain {
-        name,
-        kind: ChainKind::Filter,
-        hook,
-        priority,
-        rules,
-    };
+    let chain = |name, kind, hook, priority, rules| Chain { name, kind, hook, priority, rules };
     let chains = vec![
-        chain("forward", Hook::Forward, FILTER_PRIO, forward.collect()),
-        chain("postrouting", Hook::Postrouting, SNAT_PRIO, postrouting.collect()),
+        chain("forward", ChainKind::Filter, Hook::Forward, FILTER_PRIO, forward.collect()),
+        // The last NAT chain runs only if no other has translated the source.
+        chain("postrouting", ChainKind::Nat, Hook::Postrouting, i32::MAX, postrouting.collect()),
     ];
     Rules { table: Table { name: guard_name(device), port_sets: Vec::new(), chains }, sets }
 }

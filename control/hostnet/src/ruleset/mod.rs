@@ -97,9 +97,10 @@ pub(crate) fn nat(setup: &Setup, networks: &Networks) -> Rules {
     // No later rule translates a connection from outside into a network.
     let rule = Rule::new([], Action::Accept).if_in(Key::Output, DEVICE_SET);
     let rule = rule.unless_in(Key::Input, DEVICE_SET).unless(Match::Input(setup.device.clone()));
-    postrouting.insert(0, rule.unless(Match::FromLocal));
+    let inbound = rule.unless(Match::FromLocal);
+    // The most frequent connections come first.
+    postrouting.splice(..0, [inbound].into_iter().chain(egress(setup, networks, &snat_sets)));
     postrouting.extend(shared_link_snat(setup));
-    postrouting.extend(egress(setup, networks, &snat_sets));
     // `route_localnet` would let endpoints reach the host's servers at 127.0.0.1.
     let loopback = [Match::Destination(LOOPBACK_V4), Match::Source(LOOPBACK_V4)];
     let loopback = loopback.map(|condition| {
@@ -212,10 +213,7 @@ fn shared_link_snat(setup: &Setup) -> Vec<Rule> {
 /// SNAT of connections to external hosts. `snat_sets` has the set of each IP version's subnets with SNAT.
 fn egress(setup: &Setup, networks: &Networks, snat_sets: &[(bool, String)]) -> Vec<Rule> {
     let (input, output) = shared_link_matches(setup);
-    let mut rules = vec![
-        Rule::new([], Action::Accept).if_in(Key::Output, DEVICE_SET),
-        Rule::new([output()], Action::Accept),
-    ];
+    let mut rules = Vec::new();
     for (device, is_v4) in networks.on_link().flat_map(|device| [(device, true), (device, false)]) {
         let Some(to) = device.routing.snat(is_v4).filter(|_| device.routing.translates(is_v4))
         else {
@@ -248,7 +246,7 @@ fn egress(setup: &Setup, networks: &Networks, snat_sets: &[(bool, String)]) -> V
         }
     }
     masquerade(&[], None);
-    rules
+    rules.into_iter().map(|rule| rule.unless_in(Key::Output, DEVICE_SET).unless(output())).collect()
 }
 
 /// The names of the on-link devices that `filter` accepts.

@@ -2,12 +2,13 @@
 //!
 //! The host has a second link to `inner`, whose default routes lead to the host as those of `outside` do.
 
+use rustix::net::{AddressFamily, SocketType, ipproto, socket};
 use tests::prelude::*;
 
 use super::bridges;
 use super::probe::Source::Address;
 use super::probe::{Probe, probe};
-use super::setup::{Addresses, HOST, HostSetup, OUTSIDE, PORT, address, on_link};
+use super::setup::{Addresses, HOST, HostSetup, OUTSIDE, PORT, address, gateway, on_link};
 
 #[test]
 fn the_host_does_not_become_a_router_and_detaching_restores_it() {
@@ -54,6 +55,35 @@ fn a_bridge_of_another_program_works_beside_heddle_and_after_it() {
     assert_eq!(setup.forwarding(), [true, true]);
     assert_eq!(has_tables(&setup, [GUARD_TABLE, "foreign", TABLE]), [true, true, false]);
     setup.check(&[guest, inward, outward]);
+}
+
+#[test]
+fn invalid_packets_pass_within_a_foreign_bridge_but_not_between_two() {
+    let mut setup = prepare_router(Plan::pair(""));
+    setup.launch();
+    setup.check(&[egress()]);
+    let guests = ["sender", "neighbor", "stranger"];
+    guests.iter().for_each(|guest| setup.add_namespace(guest));
+    bridges::add(&setup, "first", 8, &guests[..2]);
+    bridges::add(&setup, "second", 9, &guests[2..]);
+    let [sender, neighbor, stranger] = guests.map(|guest| {
+        let open = || socket(AddressFamily::INET, SocketType::RAW, Some(ipproto::ICMP));
+        UdpSocket::from(setup.netns(guest).run(open).unwrap().unwrap())
+    });
+    // For conntrack, an echo reply without a request is invalid.
+    let reaches = |receiver: &UdpSocket, [to, _]: Addresses| {
+        sender.send_to(&[0, 0, 0xff, 0xff, 0, 0, 0, 0], (to, 0)).unwrap();
+        receiver.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
+        receiver.recv(&mut [0; 64]).is_ok()
+    };
+    wait_until("the bridge forwards", || reaches(&neighbor, address(8, 3)));
+    let unmasqueraded = probe("sender", OUTSIDE, PORT).is_blocked();
+    setup.check(&[
+        probe("stranger", gateway(9), PORT).reaches("host", Address(address(9, 2))),
+        unmasqueraded,
+    ]);
+    assert!(!reaches(&stranger, address(9, 2)));
+    setup.nft(&setup.run("host", "echo flush ruleset; nft list ruleset"));
 }
 
 #[test]

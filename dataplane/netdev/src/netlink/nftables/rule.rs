@@ -153,6 +153,15 @@ impl Rule {
         self.with_lookup(key, set, false)
     }
 
+    /// Restricts the rule to packets whose output device is their input device. nftables cannot compare two
+    /// names, so the rule adds the input's name twice to a [dynamic set](super::Set::DynamicDevicePairs) first.
+    #[must_use]
+    pub fn if_same_device(mut self, set: &str) -> Self {
+        let add = expression("dynset", &[text(1, set), number(3, 0), number(4, REG_1)]);
+        self.conditions.extend([meta(REG_1, 6), meta(REG_2, 6), add]);
+        self.if_in(Key::InputAndOutput, set)
+    }
+
     fn with_lookup(mut self, key: Key, set: &str, must_match: bool) -> Self {
         self.conditions.extend(match key {
             Key::Input => vec![meta(REG_1, 6)],

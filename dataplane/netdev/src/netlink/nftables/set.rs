@@ -19,12 +19,15 @@ pub enum Set {
     Devices(Vec<String>),
     /// Each of these names twice, as the input and the output device.
     DevicePairs(Vec<String>),
+    /// Such pairs, which [a rule](super::Rule::if_same_device) adds.
+    DynamicDevicePairs,
     /// A map from distinct ports to sockets of one IP version, IPv4 if true.
     Sockets(bool, Vec<(u16, SocketAddr)>),
 }
 
 const NFT_SET_INTERVAL: u32 = 4;
 const NFT_SET_MAP: u32 = 8;
+const NFT_SET_EVAL: u32 = 0x20;
 const INTERVAL_END: u32 = 1;
 /// The data types by which `nft` prints elements. A concatenation has six bits for each.
 const PORT_TYPE: u32 = 13;
@@ -43,6 +46,7 @@ impl Set {
             Self::Prefixes(is_v4, _) => key(NFT_SET_INTERVAL, address(is_v4).0, address(is_v4).1),
             Self::Devices(_) => [key(0, DEVICE_TYPE, 16), host_order].concat(),
             Self::DevicePairs(_) => key(0, DEVICE_TYPE << 6 | DEVICE_TYPE, 32),
+            Self::DynamicDevicePairs => key(NFT_SET_EVAL, DEVICE_TYPE << 6 | DEVICE_TYPE, 32),
             Self::Sockets(is_v4, _) => {
                 let (kind, length) = address(is_v4);
                 let data = [number(6, kind << 6 | PORT_TYPE), number(7, length + 4)];
@@ -65,6 +69,7 @@ impl Set {
             Self::DevicePairs(names) => {
                 names.iter().map(|name| key_element(device(name).repeat(2))).collect()
             }
+            Self::DynamicDevicePairs => Vec::new(),
             Self::Sockets(_, pairs) => {
                 let pair = |(port, to): &(u16, SocketAddr)| {
                     let data = [&octets(to.ip())[..], &to.port().to_be_bytes(), &[0; 2]].concat();
