@@ -24,11 +24,12 @@ pub(super) fn host_mac(Fingerprint([a, b, c, d, e, ..]): Fingerprint) -> MacAddr
     MacAddr([0x06, a, b, c, d, e])
 }
 
-/// Endpoint records without addresses that stand for this host's kernel, in the file's overlays that have no local endpoint.
-/// Peers exchange packets and keys only with hosts that have an endpoint in the network.
-pub(super) fn host_records(model: &Model, mac: MacAddr) -> impl Iterator<Item = Item> {
+/// Endpoint records without addresses that stand for this host's kernel, in overlays that have no local endpoint.
+/// Unless a network publishes ports, peers exchange packets and keys only with hosts that have an endpoint in it.
+fn host_records(model: &Model, mac: MacAddr) -> impl Iterator<Item = Item> {
     let networks = model.networks.values().filter(|network| {
-        network.origin == Origin::File
+        let has_services = || model.services_of(network.id).next().is_some();
+        (network.origin == Origin::File || !network.publishes && has_services())
             && !network.spec.internal
             && model.endpoints_of(&network.spec.name).next().is_none()
     });
@@ -48,6 +49,7 @@ pub(super) struct PublishedRecords {
     endpoints: Map<String, Arc<Endpoint>>,
     services: Map<String, Arc<Service>>,
     data: Map<DataKey, String>,
+    hosts: Vec<Item>,
     /// The records of services that were handed over, and when that was.
     handed_over: BTreeMap<String, (Item, Instant)>,
 }
@@ -59,7 +61,12 @@ impl PublishedRecords {
     }
 
     /// Updates the records from the model and the plugin data. Returns whether they changed.
-    pub(super) fn update(&mut self, model: &Model, data: &Map<DataKey, String>) -> bool {
+    pub(super) fn update(
+        &mut self,
+        model: &Model,
+        data: &Map<DataKey, String>,
+        host: MacAddr,
+    ) -> bool {
         let previous = self.current.clone();
         // A network change may change the VNI of any record.
         if model.networks.changes(&self.networks).next().is_some() {
@@ -68,6 +75,11 @@ impl PublishedRecords {
                 model.networks.keys().filter_map(|name| vni(model, name)).collect();
         }
         let records = &mut self.current.records;
+        let old_hosts = std::mem::replace(&mut self.hosts, host_records(model, host).collect());
+        if old_hosts != self.hosts {
+            old_hosts.iter().for_each(|old| records.remove(old));
+            self.hosts.iter().for_each(|new| records.put(new.clone()));
+        }
         let mut affected_services = BTreeSet::new();
         for (_, old, new) in model.endpoints.changes(&self.endpoints) {
             old.and_then(|old| endpoint(model, old)).inspect(|old| records.remove(old));

@@ -19,7 +19,7 @@ use super::catalog::Catalog;
 use super::convergence::{ConvergenceProbes, ProbeContext};
 use super::endpoints::EndpointKey;
 use super::hosts::RemoteHosts;
-use super::local_records::{PublishedRecords, host_mac, host_records};
+use super::local_records::{PublishedRecords, host_mac};
 use super::swarm_node::SwarmNode;
 use super::tunnels::TunnelMonitor;
 use crate::kind::is_remote_change;
@@ -235,11 +235,9 @@ impl ClusterHooks for ClusterState {
         }
         let is_first = self.published.is_none();
         let published = self.published.get_or_insert_default();
-        if published.update(local.model(), local.plugin_data().records()) || is_first {
-            let mut current = published.current.clone();
-            let hosts = host_records(local.model(), host_mac(local.fingerprint()));
-            hosts.for_each(|item| current.records.put(item));
-            self.thread.tell(current);
+        let host = host_mac(local.fingerprint());
+        if published.update(local.model(), local.plugin_data().records(), host) || is_first {
+            self.thread.tell(published.current.clone());
             self.probes.set_networks(&published.current.networks);
         }
     }

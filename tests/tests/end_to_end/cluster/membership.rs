@@ -5,7 +5,7 @@ use tests::prelude::*;
 
 use super::{
     add_endpoint, form_cluster, join, member_count, member_state, start_cluster, status,
-    without_objects, without_peers,
+    wait_for_network, without_objects, without_peers,
 };
 
 #[test]
@@ -101,6 +101,19 @@ fn a_host_without_endpoints_reaches_the_overlay_that_its_file_defines() {
     form_cluster(&bed);
     let server = add_endpoint(&bed, 1, 1, "app");
     wait_until("the first host gets replies", || bed.host(0).ping(server, 3, 56).lost() == 0);
+}
+
+#[test]
+fn a_host_without_endpoints_reaches_the_overlays_of_its_services() {
+    let bed = start_cluster(overlay_hosts(&[0, 2]), without_objects);
+    for (container, (name, port)) in [("private", "80"), ("public", "8080:80")].iter().enumerate() {
+        bed.on(1).run(&format!("network create {name} --driver overlay --encrypted"));
+        let server = add_endpoint(&bed, 1, container, name);
+        wait_for_network(&bed, 0, name);
+        let options = format!("--network {name} --port {port} --backend app-{container}");
+        bed.on(0).run(&format!("service create {name}-service {options}"));
+        wait_until("the first host gets replies", || bed.host(0).ping(server, 3, 56).lost() == 0);
+    }
 }
 
 #[test]

@@ -50,7 +50,7 @@ fn replicate(node: &mut TestDaemon, number: u64, other: &TestDaemon) {
 /// A host's published records, checked against records derived from scratch.
 fn published_records(node: &TestDaemon) -> &Records {
     let mut fresh = PublishedRecords::default();
-    fresh.update(node.applied(), &Default::default());
+    fresh.update(node.applied(), &Default::default(), Default::default());
     let current = &node.daemon.cluster.state.published.as_ref().unwrap().current;
     assert_eq!(*current, fresh.current);
     &current.records
@@ -544,7 +544,7 @@ fn allocation_counts(count: u16) -> [u64; 4] {
             cost
         });
     let mut published = PublishedRecords::default();
-    published.update(node.applied(), &Default::default());
+    published.update(node.applied(), &Default::default(), Default::default());
     let body = json!({ "network": "far", "name": "new", "kind": "memory" });
     node.add(Kind::Endpoint, body);
     [
