@@ -18,7 +18,7 @@ use super::zone::Zones;
 
 /// How often namespaces are scanned while one is missing, and otherwise.
 const SCAN_INTERVAL: Duration = Duration::from_millis(250);
-const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(1);
+const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause after a scan is this multiple of the scan's duration, up to [`MAX_SCAN_PAUSE`].
 const SCAN_IDLE_FACTOR: u32 = 100;
 const MAX_SCAN_PAUSE: Duration = Duration::from_secs(2);

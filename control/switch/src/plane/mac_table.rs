@@ -22,11 +22,18 @@ pub(crate) struct MacTable {
     pub(super) table: Arc<fdb::Table>,
     sweeper: Sweeper,
     lost_ports: RefCell<BTreeSet<PortId>>,
+    /// Whether the last sweep found no entries. Only the current ports can have learned any since.
+    is_empty: bool,
 }
 
 impl MacTable {
     pub(super) fn new(table: Arc<fdb::Table>) -> Self {
-        Self { sweeper: Sweeper::new(Arc::clone(&table)), table, lost_ports: RefCell::default() }
+        Self {
+            sweeper: Sweeper::new(Arc::clone(&table)),
+            table,
+            lost_ports: RefCell::default(),
+            is_empty: false,
+        }
     }
 
     /// Makes the next sweep remove the addresses learned on a port.
@@ -44,12 +51,19 @@ impl MacTable {
         now: Tick,
         is_taking_over: bool,
     ) -> Result<(), PlaneError> {
+        let lost_ports = self.lost_ports.take();
+        if self.is_empty
+            && lost_ports.is_empty()
+            && self.table.len_below(tables.current().ports.iter().count()) == 0
+        {
+            return Ok(());
+        }
         let entries = self.table.len();
+        self.is_empty = entries == 0;
         if entries >= HUGE_FDB_ENTRIES {
             // Collapse only a few pages per call, to keep it short.
             self.table.collapse(4);
         }
-        let lost_ports = self.lost_ports.take();
         // The old process's workers also read the table, and cannot be waited for.
         if entries == 0 || is_taking_over {
             return Ok(());

@@ -361,7 +361,12 @@ impl Table {
 
     /// The number of entries, including outdated ones.
     pub fn len(&self) -> usize {
-        let counts = self.counts.iter().map(|count| count.load(Ordering::Relaxed));
+        self.len_below(usize::MAX)
+    }
+
+    /// The number of entries on the ports with numbers below `ports`. It takes time in proportion to those.
+    pub fn len_below(&self, ports: usize) -> usize {
+        let counts = self.counts.iter().take(ports).map(|count| count.load(Ordering::Relaxed));
         usize::try_from(counts.sum::<u64>()).unwrap_or(usize::MAX)
     }
 
