@@ -44,13 +44,14 @@ const STAGES: [Stage; 4] = [HOST, ACL, NAT, RETURN_PATH];
 const HOST: Stage = Stage {
     selection: |_, from| Selection::all_if(from.port.bars.is_host_port()),
     reads_packet: |_, _, _| true,
-    reads_pair: |_, tables, &Pair { ports: [_, to], segment, addresses: [_, destination], .. }| {
+    reads_pair: |_, tables, &Pair { ports: [from, to], segment, addresses, .. }| {
         let gateway = tables.segment(segment).and_then(|row| row.gateway.as_deref());
-        let has_reserved_ports = || {
-            gateway.is_some_and(|gateway| gateway.owns(destination.into()))
-                || tables.peers.find(destination).is_some()
-        };
-        tables.port(to).bars.is_host_port() && has_reserved_ports()
+        let is_gateway =
+            |address: Address| gateway.is_some_and(|gateway| gateway.owns(address.into()));
+        let ([source, destination], is_host) =
+            (addresses, |id| tables.port(id).bars.is_host_port());
+        is_host(from) && is_gateway(source)
+            || is_host(to) && (is_gateway(destination) || tables.peers.find(destination).is_some())
             || tables.exit.as_ref().is_some_and(|exit| exit.port == to)
     },
     is_witnessed: false,

@@ -149,6 +149,11 @@ impl<'t> Origin<'t> {
         self.has_policy
     }
 
+    /// Whether the network has health checks, which use the gateway's high ports.
+    pub(crate) fn has_health_checks(&self) -> bool {
+        self.services.is_some_and(|services| !services.is_unchecked)
+    }
+
     /// Updates the origin for the next packet. Returns whether all packets of its port share one origin; such packets
     /// have no outer headers.
     #[inline(always)]

@@ -156,10 +156,9 @@ pub fn takes(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> bool {
 /// Whether heddle's own stack handles a packet: DNS, the source ports of health checks, echo requests and neighbour
 /// discovery.
 fn is_for_own_stack(from: &Origin<'_>, packet: &Packet) -> bool {
-    let has_checks = || from.services.is_some_and(|services| !services.is_unchecked);
     let is_stack_port = |protocol, port| {
         matches!(protocol, protocol::TCP | protocol::UDP)
-            && (port == DNS_PORT || SNAT_PORTS.contains(&port) && has_checks())
+            && (port == DNS_PORT || SNAT_PORTS.contains(&port) && from.has_health_checks())
     };
     if let Some(headers) = Headers::of(packet) {
         let ends = Ends::read(packet.data(), &headers);

@@ -92,6 +92,10 @@ fn from_kernel<T: Trace>(
     } else if let Some(mac) = translated_client(tables, from, packet) {
         client = Some(mac);
         return_path::request::<T>(state, tables, from, Entry::Local, packet)?;
+    } else if is_from_gateway_to_local(tables, from, packet)
+        && return_path::shares_port(state, from, packet)
+    {
+        return_path::request::<T>(state, tables, from, Entry::Gateway, packet)?;
     }
     via_kernel::end_replaced(state, tables, from, packet);
     addresses = nat::translate::<T>(state, tables, from, addresses, packet)?;
@@ -130,6 +134,15 @@ fn translated_client(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> Opt
     let find = |address| locate(tables, Neighbor { segment: from.segment, address });
     let ((mac, port), _) = find(ends.source.address).zip(find(ends.destination.address))?;
     (!matches!(tables.port(port).role, Role::Tunnel(_))).then_some(mac)
+}
+
+fn is_from_gateway_to_local(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> bool {
+    Ends::of_addresses(packet).is_some_and(|Ends { source, destination }| {
+        let receiver = Neighbor { segment: from.segment, address: destination.address };
+        from.gateway.is_some_and(|gateway| gateway.owns(source.address.into()))
+            && locate(tables, receiver)
+                .is_some_and(|(_, port)| !matches!(tables.port(port).role, Role::Tunnel(_)))
+    })
 }
 
 fn answer_for_vip<T: Trace>(

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | from a local endpoint to another endpoint, after DNAT in the kernel | to the client, untranslated | the client's host |
 //! | from a peer's kernel to a local endpoint | to this host, which has the same gateway address | the backend's host |
+//! | from this host's kernel, at the gateway's address and outside its ephemeral ports | to a peer or a health check with that port | this host |
 //!
 //! The backend sees the request's source address. The source port is mapped below the ephemeral ports, so the reply
 //! cannot be confused with one to a direct connection from that address. In the conntrack table it is an SNAT
@@ -14,20 +15,20 @@ use std::ops::ControlFlow::{Break, Continue};
 use dataplane::ids::MacAddr;
 use dataplane::memory::Packet;
 use dataplane::pipeline::{Egress, Step, Trace, Verdict};
+use dataplane::wire::tcp::{ACK, SYN};
 
 use super::published::RELAY_MAC;
 use super::snat::{self, Adjacency, Classified};
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::drops;
-
 use crate::observe::trace::TraceEvent;
 use crate::packet::address::{Address, Socket};
 use crate::packet::icmp_error::IcmpError;
 use crate::packet::parse::MacAddresses;
 use crate::packet::rewrite::{Ends, rewrite};
 use crate::tables::conntrack::return_path::Entry;
-use crate::tables::conntrack::snat::{SnatAddress, SnatLookup};
+use crate::tables::conntrack::snat::{MAPPED_PORTS, SNAT_PORTS, SnatAddress, SnatLookup};
 use crate::tables::conntrack::{Connection, Event, IdleTimeout, Inserted, probe};
 use crate::tables::host::alias;
 use crate::tables::maps::Neighbor;
@@ -84,6 +85,20 @@ pub(crate) fn request<T: Trace>(
     state.tell::<T>(|| TraceEvent::Masqueraded { old: flow.ends, new: ends });
     rewrite(packet, &flow.headers, &flow.ends, &ends);
     Continue(())
+}
+
+/// Whether a packet from the gateway's address needs an entry. A masquerade with random ports, such as kube-proxy's, also
+/// chooses those of peers' connections and of health checks. The replies of the host's servers need none.
+pub(crate) fn shares_port(state: &WorkerState, from: &Origin<'_>, packet: &Packet) -> bool {
+    // An ICMP error may be about a connection with an entry.
+    let Classified::Flow(flow, _) = Classified::of(packet) else { return true };
+    let (Ends { source, destination: remote }, protocol) = (flow.ends, flow.headers.protocol);
+    let lookup = SnatLookup { segment: from.segment, protocol, own: source, remote };
+    let (connections, now) = (&state.connections, state.tick);
+    SNAT_PORTS.contains(&source.port) && from.has_health_checks()
+        || MAPPED_PORTS.contains(&source.port) && flow.flags & (SYN | ACK) == SYN
+        || connections.outward(&lookup, SnatAddress::Own, now).is_some()
+        || connections.inward(protocol, remote, (source, SnatAddress::Own), now).is_some()
 }
 
 fn insert(
@@ -202,7 +217,9 @@ fn reply_path(
     entry: Entry,
 ) -> Step<Adjacency> {
     let (port, mac) = match entry {
-        Entry::Local => (tables.host_port(from.segment), MacAddr::from_u64(from.gateway_mac)),
+        Entry::Local | Entry::Gateway => {
+            (tables.host_port(from.segment), MacAddr::from_u64(from.gateway_mac))
+        }
         Entry::Peer(alias) => (tables.peer_at(alias), RELAY_MAC),
     };
     let Some(port) = port else { return Break(Verdict::Drop(drops::NO_ROUTE)) };

@@ -9,8 +9,10 @@ use crate::tables::host::alias;
 /// The kernel by which a connection has entered the network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Entry {
-    /// This host's kernel.
+    /// This host's kernel, with the address of a local endpoint.
     Local,
+    /// This host's kernel, with the gateway's address.
+    Gateway,
     /// The kernel of the peer with this IPv4 [`alias`].
     Peer(Address),
 }
@@ -18,6 +20,7 @@ pub(crate) enum Entry {
 /// An [`Entry`] is stored in the connection's MAC address field. These values have the group bit, which no
 /// endpoint's address has.
 const LOCAL_MAC: u64 = 0x0368_6500_0000;
+const GATEWAY_MAC: u64 = LOCAL_MAC + 1;
 const PEER_MAC_PREFIX: u64 = 0x0368_6400_0000;
 const ALIAS_BITS: u64 = 0xff_ffff;
 
@@ -27,6 +30,7 @@ impl Entry {
     pub(crate) fn of(connection: &Connection) -> Option<Self> {
         match connection.station.to_u64() {
             LOCAL_MAC => Some(Self::Local),
+            GATEWAY_MAC => Some(Self::Gateway),
             mac if mac & !ALIAS_BITS == PEER_MAC_PREFIX => {
                 let [.., a, b, c] = mac.to_be_bytes();
                 Some(Self::Peer(alias(Address::v4([0, a, b, c]), true)))
@@ -38,6 +42,7 @@ impl Entry {
     pub(crate) fn to_mac(self) -> MacAddr {
         MacAddr::from_u64(match self {
             Self::Local => LOCAL_MAC,
+            Self::Gateway => GATEWAY_MAC,
             Self::Peer(alias) => PEER_MAC_PREFIX | alias.to_words()[1] & ALIAS_BITS,
         })
     }

@@ -19,6 +19,9 @@ use crate::packet::address::{Address, Socket};
 /// (Linux: 32,768 to 60,999). At heddle's own addresses they are reserved for its host stack.
 pub const SNAT_PORTS: std::ops::RangeInclusive<u16> = FIRST_SHARED_PORT..=u16::MAX;
 
+/// The ports that [`Table::insert_below_ephemeral`] chooses from.
+pub(crate) const MAPPED_PORTS: std::ops::Range<u16> = UNPRIVILEGED..FIRST_EPHEMERAL_PORT;
+
 const FIRST_SHARED_PORT: u16 = 0xf000;
 const FIRST_EPHEMERAL_PORT: u16 = 0x8000;
 

@@ -4,7 +4,7 @@ use tests::prelude::*;
 
 use super::probe::Source::Address;
 use super::probe::probe;
-use super::setup::{HOST, HostSetup, OUTSIDE, PORT, address, on_link, plan};
+use super::setup::{HOST, HostSetup, OUTSIDE, PORT, address, gateway, on_link, plan};
 
 #[test]
 fn an_administrators_snat_rule_wins() {
@@ -20,6 +20,32 @@ fn an_administrators_snat_rule_wins() {
         probe("a", OUTSIDE, PORT).reaches("outside", Address(snat_ips)),
         probe("c", OUTSIDE, PORT).reaches("outside", Address(HOST)),
     ]);
+}
+
+/// A masquerade with random ports can choose one that health checks use too.
+#[test]
+fn a_masquerade_to_the_ports_of_health_checks_gets_its_replies() {
+    for kind in [tests::Kind::Tap, tests::Kind::VethPacket] {
+        let mut setup = HostSetup::start(Plan::pair("").all_of(kind));
+        setup.bed.run(&format!(
+            "service create checked --network web --port {PORT} --backend a --health tcp"
+        ));
+        let [ipv4, ipv6] = address(1, 2);
+        setup.nft(&format!(
+            "table inet foreign {{
+                 chain prerouting {{
+                     type nat hook prerouting priority dstnat
+                     meta l4proto {{ tcp, udp }} th dport 80 dnat ip to {ipv4}:{PORT}
+                     meta l4proto {{ tcp, udp }} th dport 80 dnat ip6 to [{ipv6}]:{PORT}
+                 }}
+                 chain postrouting {{
+                     type nat hook postrouting priority srcnat
+                     ct status dnat meta l4proto {{ tcp, udp }} masquerade to :61440-65535
+                 }}
+             }}"
+        ));
+        setup.check(&[probe("outside", HOST, 80).reaches("a", Address(gateway(1)))]);
+    }
 }
 
 /// kube-proxy's rules for a ClusterIP are like these.
