@@ -20,10 +20,10 @@ use crate::context::state::WorkerState;
 use crate::packet::address::Address;
 use crate::packet::headers::split;
 use crate::packet::rewrite::{Ends, Headers, has_ports};
-use crate::tables::Tables;
 use crate::tables::conntrack::{Lookup, Target};
 use crate::tables::port_filter::{self, PortFilter};
 use crate::tables::services::Listener;
+use crate::tables::{Role, Tables};
 
 /// A stage's declaration of the packets that it reads.
 struct Stage {
@@ -108,10 +108,17 @@ const RETURN_PATH: Stage = Stage {
         false => Selection::None,
     },
     reads_packet: |state, _, flow| {
-        state.connections.is_tracked(flow.ends.destination.address, state.tick)
+        state.connections.has_return_path(flow.ends.destination.address, state.tick)
     },
-    reads_pair: |state, _, pair| {
-        pair.addresses.iter().any(|address| state.connections.is_tracked(*address, state.tick))
+    reads_pair: |state, tables, &Pair { ports: [from, _], addresses, .. }| {
+        let (connections, from) = (&state.connections, tables.port(from));
+        let [is_from_client, is_to_client] =
+            addresses.map(|address| connections.has_return_path(address, state.tick));
+        // Only a kernel sends requests, and this host's sends no replies.
+        let is_from_host = from.bars.is_host_port();
+        is_from_client && (is_from_host || matches!(from.role, Role::Tunnel(_)))
+            || is_to_client && !is_from_host
+            || addresses.iter().any(|address| connections.is_translated(*address, state.tick))
     },
     is_witnessed: false,
 };

@@ -165,7 +165,7 @@ fn send_back<T: Trace>(
     packet: &mut Packet,
 ) -> Step {
     let client = Ends::of_addresses(packet).map(|ends| ends.destination.address);
-    if !client.is_some_and(|client| state.connections.is_tracked(client, state.tick)) {
+    if !client.is_some_and(|client| state.connections.has_return_path(client, state.tick)) {
         return Continue(());
     }
     let class = Classified::of(packet);

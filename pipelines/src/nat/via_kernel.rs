@@ -128,7 +128,7 @@ pub(crate) fn end_replaced(
     let (flow, services) = Flow::of(packet).zip(from.services).filter(|_| !probe::is_running())?;
     let Ends { source: client, destination: socket } = flow.ends;
     let is_balanced = services.has_backend(Listener { protocol: flow.protocol(), socket });
-    if is_balanced || !state.connections.is_tracked(socket.address, state.tick) {
+    if is_balanced || !state.connections.is_translated(socket.address, state.tick) {
         return None;
     }
     let reply = flow.lookup(from.segment, client, Target::FromBackend(socket));

@@ -231,8 +231,11 @@ impl Installer {
 
     #[cold]
     fn revoke_tracked(&self, state: &WorkerState) {
-        let is_tracked =
-            |socket: &SocketAddr| state.connections.is_tracked(socket.ip().into(), state.tick);
+        let is_tracked = |socket: &SocketAddr| {
+            let (connections, address) = (&state.connections, socket.ip().into());
+            connections.has_return_path(address, state.tick)
+                || connections.is_translated(address, state.tick)
+        };
         for entry in self.table.entries().filter(Entry::is_live) {
             let matched = entry.decision().matched;
             if !matched.has_ports() && matched.sockets().iter().any(is_tracked) {
@@ -266,7 +269,12 @@ impl Installer {
         let reply_flow = self.table.of_connection(&sent.reversed());
         // Discard events from before the conntrack entry existed: they are not replies to it.
         reply_flow.filter(|_| self.is_undecided).map(|entry| entry.take_events(drop));
-        reply_flow.filter(|entry| differs(entry, arrived)).into_iter().for_each(supersede);
+        // A new return path can lead to another host with the same socket.
+        let is_diverted = |entry: &Entry<'_>| {
+            self.is_undecided && entry.decision().result.device != arrived.device
+        };
+        let outdated = reply_flow.filter(|entry| differs(entry, arrived) || is_diverted(entry));
+        outdated.into_iter().for_each(supersede);
         // A new backend's flow for any ports is in the table until the revalidation.
         let wildcard_flow = self.table.get(&sent.any_ports().reversed());
         wildcard_flow.filter(|entry| differs(entry, arrived.any_ports())).inspect(Entry::retire);

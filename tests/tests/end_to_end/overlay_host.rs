@@ -66,6 +66,22 @@ fn hosts_reach_containers_and_vips_on_any_host() {
     }
 }
 
+/// Every host has the gateway's address, and a masquerade may choose any port.
+#[test]
+fn two_hosts_reach_a_container_from_the_same_port() {
+    let bed = start(None, "");
+    let [server, _] = bed.plan().addresses(1).map(|ip| ip.to_string());
+    let mut streams = Vec::new();
+    for (port, hosts) in [(5000, [0, 1]), (5001, [1, 0])] {
+        for host in hosts.map(|number| bed.host(number)) {
+            let range = format!("sysctl -w net.ipv4.ip_local_port_range='{port} {port}'");
+            host.sh(&range);
+            streams.push(reach(host.netns(), &server, GATEWAYS[0]));
+        }
+    }
+    streams.iter_mut().for_each(round_trip);
+}
+
 #[test]
 fn acls_apply_to_other_hosts_and_an_internal_network_excludes_them() {
     let mut bed = start(None, "");

@@ -48,9 +48,10 @@ impl Default for Tracked {
 
 impl Tracked {
     #[inline(always)]
-    fn slot(&self, address: Address) -> &AtomicU32 {
+    fn slot(&self, address: Address, has_return_path: bool) -> &AtomicU32 {
         let [high, low] = address.to_words();
-        &self.until[(mix(high ^ low) >> (u64::BITS - SLOT_BITS)) as usize]
+        &self.until[(mix(high ^ low ^ u64::from(has_return_path) << 63) >> (u64::BITS - SLOT_BITS))
+            as usize]
     }
 
     /// Adds an entry's backend port. Call it before the entry becomes alive.
@@ -78,7 +79,7 @@ impl Tracked {
             extend(&self.between_endpoints);
         }
         let socket = if entry.is_some() { connection.service } else { connection.backend };
-        if extend(self.slot(socket.address)) {
+        if extend(self.slot(socket.address, entry.is_some())) {
             self.generation.fetch_add(1, Release);
         }
     }
@@ -91,10 +92,16 @@ impl Table {
         self.tracked.record(connection, now);
     }
 
-    /// Whether packets from or to an address may belong to a tracked connection.
+    /// Whether an address may be that of an endpoint with SNAT, or of a backend without a VIP.
     #[inline(always)]
-    pub(crate) fn is_tracked(&self, address: Address, now: Tick) -> bool {
-        self.tracked.slot(address).load(Relaxed) > now.0
+    pub(crate) fn is_translated(&self, address: Address, now: Tick) -> bool {
+        self.tracked.slot(address, false).load(Relaxed) > now.0
+    }
+
+    /// Whether an address may be the client of a return path.
+    #[inline(always)]
+    pub(crate) fn has_return_path(&self, address: Address, now: Tick) -> bool {
+        self.tracked.slot(address, true).load(Relaxed) > now.0
     }
 
     /// Whether a frame between two endpoints may be a reply that has to return through the host.
