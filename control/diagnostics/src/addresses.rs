@@ -10,7 +10,7 @@ use zerocopy::FromBytes;
 
 /// Fills in a missing destination MAC of an IP or ARP frame as its sender would, and a missing source
 /// MAC too. The sender is the endpoint at `port`, or else the one with the source address.
-pub(crate) fn complete(model: &Model, port: Option<PortId>, frame: &mut [u8]) {
+pub(crate) fn fill_missing_macs(model: &Model, port: Option<PortId>, frame: &mut [u8]) {
     let Ok((header, packet)) = ethernet::Header::mut_from_prefix(frame) else { return };
     let addresses =
         addresses(header.ethertype.get(), packet).filter(|_| header.destination.is_zero());

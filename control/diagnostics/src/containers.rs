@@ -23,12 +23,12 @@ pub struct Labels {
 impl Labels {
     /// The labels of this host's endpoints.
     pub fn of(model: &Model) -> Self {
-        Self::assign(model, local(model).collect())
+        Self::assign(model, local_attachments(model).collect())
     }
 
     /// The labels of the endpoints of all hosts.
     pub fn with_remotes(model: &Model) -> Self {
-        let mut labels = Self::assign(model, local(model).chain(remote(model)).collect());
+        let mut labels = Self::assign(model, all_attachments(model).collect());
         // A local endpoint has the same label in every view.
         labels.by_endpoint.extend(Self::of(model).by_endpoint);
         labels
@@ -79,24 +79,27 @@ pub(crate) fn find<'m>(model: &'m Model, name: &str) -> Vec<Attachment<'m>> {
         return Vec::new();
     }
     // A pod's name may have been shortened.
-    let alias = name.split_once('/').and_then(|(space, pod)| container::pod_alias(space, pod));
+    let alias =
+        name.split_once('/').and_then(|(namespace, pod)| container::pod_alias(namespace, pod));
     let matches = |attachment: &Attachment<'_>| {
         let pod = container::name(attachment.endpoint, alias.as_slice());
-        attachment.names().iter().any(|own| own == name || Some(own) == pod.as_ref())
+        attachment.names().iter().any(|label| label == name || Some(label) == pod.as_ref())
     };
-    local(model).chain(remote(model)).filter(matches).collect()
+    all_attachments(model).filter(matches).collect()
 }
 
 fn is_object(model: &Model, name: &str) -> bool {
     model.port(name).is_some() || model.services.contains_key(name)
 }
 
-fn local(model: &Model) -> impl Iterator<Item = Attachment<'_>> {
+fn local_attachments(model: &Model) -> impl Iterator<Item = Attachment<'_>> {
     let specs = model.members().map(|endpoint| &endpoint.spec);
     specs.filter_map(|spec| Attachment::new(&spec.name, &spec.network, &spec.aliases))
 }
 
-fn remote(model: &Model) -> impl Iterator<Item = Attachment<'_>> {
-    let specs = model.remotes.values().map(|remote| &remote.spec);
-    specs.filter_map(|spec| Attachment::new(spec.name.as_ref()?, &spec.network, &spec.aliases))
+fn all_attachments(model: &Model) -> impl Iterator<Item = Attachment<'_>> {
+    let remotes = model.remotes.values().map(|remote| &remote.spec);
+    let remotes = remotes
+        .filter_map(|spec| Attachment::new(spec.name.as_ref()?, &spec.network, &spec.aliases));
+    local_attachments(model).chain(remotes)
 }

@@ -22,7 +22,7 @@ use switch::Switch;
 use switch::plane::sum;
 use thiserror::Error;
 
-use crate::trace::{explain, parse_filter};
+use crate::trace::{describe_drop, parse_filter};
 use pcapng::{Pcapng, Statistics};
 
 /// The parameters of a capture.
@@ -77,7 +77,7 @@ pub struct Capture {
     file: Pcapng,
     interfaces: HashMap<PortId, Interface>,
     /// The table snapshot from which the interfaces were last named.
-    named_by: Option<Arc<Tables>>,
+    last_tables: Option<Arc<Tables>>,
     remaining: Option<u64>,
     start_time: Duration,
     /// A reusable buffer for the current frame.
@@ -120,7 +120,7 @@ impl Capture {
             recordings: Vec::new(),
             file: Pcapng::begin(origin, request.snaplen)?,
             interfaces: HashMap::new(),
-            named_by: None,
+            last_tables: None,
             remaining: request.count,
             start_time,
             frame: Vec::new(),
@@ -140,9 +140,9 @@ impl Capture {
 
     /// Returns the pcapng blocks that are ready, up to about `max_bytes` bytes.
     pub fn look(&mut self, switch: &Switch, max_bytes: usize) -> Vec<u8> {
-        let is_gone =
+        let is_removed =
             |port: &SelectedPort| find_port(switch, &port.name) != Some((port.id, port.generation));
-        if self.selected.as_ref().is_some_and(is_gone) {
+        if self.selected.as_ref().is_some_and(is_removed) {
             // Frames on the rings may belong to a new port with the same number.
             self.remaining = Some(0);
         }
@@ -181,13 +181,13 @@ impl Capture {
     /// Adds interfaces for new and renamed ports.
     fn name_interfaces(&mut self, switch: &Switch) {
         let tables = switch.plane.tables();
-        if self.named_by.as_ref().is_some_and(|named_by| Arc::ptr_eq(named_by, &tables)) {
+        if self.last_tables.as_ref().is_some_and(|last| Arc::ptr_eq(last, &tables)) {
             return;
         }
         let model = switch.inventory.model();
         let selected = self.selected.as_ref().map(|selected| selected.name.clone());
-        let is_wanted = |name: &str| selected.as_deref().is_none_or(|selected| selected == name);
-        for (port, name, description) in named_ports(model).filter(|(_, name, _)| is_wanted(name)) {
+        let is_selected = |name: &str| selected.as_deref().is_none_or(|selected| selected == name);
+        for (port, name, description) in named_ports(model).filter(|port| is_selected(port.1)) {
             self.name_interface(switch, port, name, &description);
         }
         // Without a gateway, the host stack still sends IGMP and MLD queries.
@@ -199,7 +199,7 @@ impl Capture {
             let name = format!("gateway of {}", network.spec.name);
             self.name_interface(switch, network.host, &name, "heddle's own host stack");
         }
-        self.named_by = Some(tables);
+        self.last_tables = Some(tables);
     }
 
     fn name_interface(&mut self, switch: &Switch, port: PortId, name: &str, description: &str) {
@@ -279,15 +279,12 @@ fn device_drops(switch: &Switch, port: PortId) -> DeviceDrops {
 
 /// The statistics comment for frames that were dropped inside the port.
 fn comment(before: DeviceDrops, after: DeviceDrops) -> Option<String> {
-    let deltas = PORT_DROP_REASONS.iter().zip(before).zip(after);
-    let deltas = deltas.map(|((reason, before), after)| (reason, after.saturating_sub(before)));
-    let parts: Vec<String> = deltas
-        .filter(|(_, count)| *count > 0)
-        .map(|(&reason, count)| {
-            let (symbol, sentence) = explain(reason);
-            format!("{symbol} ({count}): {sentence}")
-        })
-        .collect();
+    let describe = |((&reason, before), after): ((&Reason, u64), u64)| {
+        let (symbol, sentence) = describe_drop(reason);
+        (after > before).then(|| format!("{symbol} ({}): {sentence}", after - before))
+    };
+    let parts =
+        Vec::from_iter(PORT_DROP_REASONS.iter().zip(before).zip(after).filter_map(describe));
     (!parts.is_empty()).then(|| format!("dropped inside the port, {}", parts.join(" ")))
 }
 

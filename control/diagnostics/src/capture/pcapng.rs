@@ -4,7 +4,6 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use dataplane::drops::Reason;
 use dataplane::offload::{Checksum, Offload};
 use pcap_file::pcapng::blocks::enhanced_packet::{EnhancedPacketBlock, EnhancedPacketOption};
 use pcap_file::pcapng::blocks::interface_description::{
@@ -18,7 +17,7 @@ use pcap_file::pcapng::{PcapNgBlock, PcapNgWriter};
 use pcap_file::{DataLink, Endianness, PcapError};
 use pipelines::observe::capture::{Event, Record};
 
-use crate::trace::explain;
+use crate::trace::drop_text;
 
 /// A pcapng writer that buffers its blocks until they are taken.
 pub(super) struct Pcapng {
@@ -128,29 +127,21 @@ fn swap_halves(time: Duration) -> u64 {
 }
 
 fn drop_comment(event: Event) -> Option<String> {
-    let comment = |prefix: &str, reason: Reason| {
-        let (symbol, sentence) = explain(reason);
-        Some(format!("{prefix}, {symbol}: {sentence}"))
-    };
     match event {
         Event::Received | Event::Sent => None,
-        Event::Dropped(reason) => comment("dropped", reason),
-        Event::Lost(reason) => comment("dropped on egress", reason),
+        Event::Dropped(reason) => Some(format!("dropped, {}", drop_text(reason))),
+        Event::Lost(reason) => Some(format!("dropped on egress, {}", drop_text(reason))),
     }
 }
 
 /// The comment for pending offloads, which a reader would otherwise mistake for corruption.
 fn offload_comment(offload: Offload) -> Option<String> {
     let is_partial = offload.checksum == Checksum::Partial;
-    match (offload.is_super(), is_partial) {
-        (false, false) => None,
-        (false, true) => Some("checksum offloaded".to_owned()),
-        (true, _) => {
-            let size = offload.gso_size;
-            let checksums = if is_partial { ", checksums offloaded" } else { "" };
-            Some(format!("GSO packet with {size}-byte segments{checksums}"))
-        }
+    if !offload.is_super() {
+        return is_partial.then(|| "checksum offloaded".to_owned());
     }
+    let checksums = if is_partial { ", checksums offloaded" } else { "" };
+    Some(format!("GSO packet with {}-byte segments{checksums}", offload.gso_size))
 }
 
 #[cfg(test)]
@@ -186,67 +177,60 @@ mod tests {
         code | u32::try_from(length).unwrap() << 16
     }
 
+    /// A block of this type, with its length in front of and behind the body.
+    fn block(kind: u32, body: &[&[u32]]) -> Vec<u32> {
+        let body = body.concat();
+        let length = 4 * u32::try_from(body.len() + 3).unwrap();
+        [&[kind, length][..], &body, &[length]].concat()
+    }
+
+    fn file_with_interface() -> Pcapng {
+        let mut file = Pcapng::begin(ORIGIN, 65_549).unwrap();
+        file.interface("web-1", "network web");
+        file.take();
+        file
+    }
+
     #[test]
     fn section_and_interface_blocks_match_the_format() {
         let mut file = Pcapng::begin(ORIGIN, 65_549).unwrap();
         let application = concat!("heddle ", env!("CARGO_PKG_VERSION"));
-        let body = text(application);
-        let length = 4 * u32::try_from(7 + 1 + body.len() + 1).unwrap();
-        // Type, length, magic, version 1.0, unknown length of the section, shb_userappl, end.
-        let head = [0x0a0d_0d0a, length, 0x1a2b_3c4d, 1, u32::MAX, u32::MAX];
-        let expected = [&head[..], &[option(4, application.len())], &body, &[0, length]].concat();
-        assert_eq!(words(&file.take()), expected);
+        // Magic, version 1.0, unknown length of the section, shb_userappl.
+        let head = [0x1a2b_3c4d, 1, u32::MAX, u32::MAX, option(4, application.len())];
+        assert_eq!(words(&file.take()), block(0x0a0d_0d0a, &[&head, &text(application), &[0]]));
 
         assert_eq!(file.interface("web-1", "network web"), 0);
-        let options = [
-            &[option(2, 5)][..],
-            &text("web-1"),
-            &[option(3, 11)],
-            &text("network web"),
-            &[option(9, 1), 9, 0],
-        ]
-        .concat();
-        let length = 4 * u32::try_from(4 + options.len() + 1).unwrap();
-        // Type, length, link type 1 (Ethernet), snap length.
-        let expected = [&[1, length, 1, 65_549][..], &options, &[length]].concat();
+        let name = [&[option(2, 5)][..], &text("web-1")].concat();
+        let description = [&[option(3, 11)][..], &text("network web")].concat();
+        // Link type 1 (Ethernet), snap length, options.
+        let expected = block(1, &[&[1, 65_549], &name, &description, &[option(9, 1), 9, 0]]);
         assert_eq!(words(&file.take()), expected);
         assert_eq!(file.interface("web-2", "network web"), 1);
     }
 
     #[test]
     fn packet_block_matches_the_format() {
-        let mut file = Pcapng::begin(ORIGIN, 65_549).unwrap();
-        file.interface("web-1", "network web");
-        file.take();
+        let mut file = file_with_interface();
         for (event, direction) in [(Event::Received, 1), (Event::Sent, 2)] {
             file.frame(0, &record(event, Offload::PLAIN), &[1, 2, 3, 4, 5]);
             let time = 1_700_000_000_000_000_067_u64;
             let (high, low) = ((time >> 32) as u32, u32::try_from(time & 0xffff_ffff).unwrap());
             let frame = [0, high, low, 5, 257, 0x0403_0201, 5];
             let options = [option(2, 4), direction, 0];
-            let expected = [&[6, 52][..], &frame, &options, &[52]].concat();
-            assert_eq!(words(&file.take()), expected);
+            assert_eq!(words(&file.take()), block(6, &[&frame, &options]));
         }
     }
 
     #[test]
     fn statistics_block_matches_the_format() {
-        let mut file = Pcapng::begin(ORIGIN, 65_549).unwrap();
-        file.interface("web-1", "network web");
-        file.take();
+        let mut file = file_with_interface();
         let time = [Duration::from_nanos(1 << 32), Duration::from_nanos((7 << 32) + 9)];
         let comment = Some("seven".to_owned());
         file.statistics(0, &Statistics { time, written: 67, missed: 257, comment });
-        let options = [
-            &[option(2, 8), 1, 0, option(3, 8), 7, 9][..],
-            &[option(4, 8), 67 + 257, 0, option(5, 8), 257, 0, option(8, 8), 67, 0],
-            &[option(1, 5)],
-            &text("seven"),
-            &[0],
-        ]
-        .concat();
-        let length = 4 * u32::try_from(5 + options.len() + 1).unwrap();
-        let expected = [&[5, length, 0, 7, 9][..], &options, &[length]].concat();
+        let times = [option(2, 8), 1, 0, option(3, 8), 7, 9];
+        let counts = [option(4, 8), 67 + 257, 0, option(5, 8), 257, 0, option(8, 8), 67, 0];
+        let expected =
+            block(5, &[&[0, 7, 9], &times, &counts, &[option(1, 5)], &text("seven"), &[0]]);
         assert_eq!(words(&file.take()), expected);
     }
 
@@ -255,12 +239,8 @@ mod tests {
         let partial = Offload { checksum: Checksum::Partial, ..Offload::PLAIN };
         let gso = Offload { gso: Gso::Tcp4, gso_size: 1448, ..partial };
         let comments = [Offload::PLAIN, partial, gso].map(offload_comment);
-        let expected = [
-            None,
-            Some("checksum offloaded".to_owned()),
-            Some("GSO packet with 1448-byte segments, checksums offloaded".to_owned()),
-        ];
-        assert_eq!(comments, expected);
+        let gso_comment = "GSO packet with 1448-byte segments, checksums offloaded";
+        assert_eq!(comments, [None, Some("checksum offloaded".into()), Some(gso_comment.into())]);
         let reason = pipelines::drops::SPOOFED_MAC;
         let sentence = "The source MAC was not the endpoint's own.";
         for (event, prefix) in [

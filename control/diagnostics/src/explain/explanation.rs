@@ -14,7 +14,7 @@ use serde_json::Value;
 use super::host_kernel::KernelStep;
 use super::offload::FlowOffload;
 use crate::replay::engine::{FrameTrace, egress_ports};
-use crate::trace::{Names, TraceLine, explain};
+use crate::trace::{Names, TraceLine, describe_drop};
 
 /// The result of simulating a packet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -94,14 +94,12 @@ impl Explanation {
 
     fn text(&self, verdict: Option<Verdict>, trace_lines: Vec<String>) -> String {
         let to = self.to.join(", ");
-        let result_line = match verdict {
-            _ if !self.passes => "result: not delivered".to_owned(),
-            Some(Verdict::Reply(_)) => "result: answered by heddle".to_owned(),
-            Some(Verdict::Punt(_)) if to.is_empty() => {
-                "result: delivered to the host stack".to_owned()
-            }
-            Some(Verdict::Punt(_)) => format!("result: answered by the host stack via {to}"),
-            _ => format!("result: forwarded to {to}"),
+        let result = match verdict {
+            _ if !self.passes => "not delivered".to_owned(),
+            Some(Verdict::Reply(_)) => "answered by heddle".to_owned(),
+            Some(Verdict::Punt(_)) if to.is_empty() => "delivered to the host stack".to_owned(),
+            Some(Verdict::Punt(_)) => format!("answered by the host stack via {to}"),
+            _ => format!("forwarded to {to}"),
         };
         let note = self.note.iter().map(|note| format!("note: {note}"));
         let advice = self.drops.iter().flat_map(|Dropped { reason, sentence, remedy }| {
@@ -110,16 +108,13 @@ impl Explanation {
             let description = (!is_in_trace).then(|| format!("  {reason}: {sentence}"));
             description.into_iter().chain([format!("  to pass: {remedy}")])
         });
-        let advice: Vec<String> = advice.collect();
-        note.chain(trace_lines).chain([result_line]).chain(advice).collect::<Vec<_>>().join("\n")
+        let summary = Vec::from_iter([format!("result: {result}")].into_iter().chain(advice));
+        note.chain(trace_lines).chain(summary).collect::<Vec<_>>().join("\n")
     }
 }
 
 fn drop_of(event: &TraceEvent) -> Option<Dropped> {
-    let dropped = |symbol: &str, sentence: &str, remedy: &str| {
-        let [reason, sentence, remedy] = [symbol, sentence, remedy].map(str::to_owned);
-        Some(Dropped { reason, sentence, remedy })
-    };
+    let dropped = |symbol, sentence, remedy| Some(Dropped::new(symbol, sentence, remedy));
     match event {
         TraceEvent::Decided(Verdict::Drop(reason))
         | TraceEvent::Refused(_, Verdict::Drop(reason)) => Some((*reason).into()),
@@ -147,10 +142,15 @@ fn drop_of(event: &TraceEvent) -> Option<Dropped> {
     }
 }
 
+impl Dropped {
+    pub(super) fn new(reason: &str, sentence: &str, remedy: &str) -> Self {
+        Self { reason: reason.into(), sentence: sentence.into(), remedy: remedy.into() }
+    }
+}
+
 impl From<Reason> for Dropped {
     fn from(reason: Reason) -> Self {
-        let (symbol, sentence) = explain(reason);
-        let remedy = remedy(reason).to_owned();
-        Self { reason: symbol.to_owned(), sentence: sentence.to_owned(), remedy }
+        let (symbol, sentence) = describe_drop(reason);
+        Self::new(symbol, sentence, remedy(reason))
     }
 }

@@ -35,21 +35,18 @@ impl HostView<'_> {
         is_syn: bool,
     ) -> Result<Option<(Arrival, Option<KernelStep>)>, RequestError> {
         let (Packet::Flow(flow), None) = (&request.packet, &request.from) else { return Ok(None) };
-        let (Host::Address(source), Host::Address(destination)) =
-            (&flow.source.host, &flow.destination.host)
-        else {
-            return Ok(None);
-        };
+        let Host::Address(source) = &flow.source.host else { return Ok(None) };
+        let Host::Address(destination) = &flow.destination.host else { return Ok(None) };
         if self.is_endpoint(*source) {
             return Ok(None);
         }
         let [client, service] = sockets(flow, [*source, *destination])?;
-        let number = match flow.protocol {
+        let protocol = match flow.protocol {
             Protocol::Tcp => protocol::TCP,
             Protocol::Udp => protocol::UDP,
             Protocol::Sctp | Protocol::Icmp => 0,
         };
-        let target = self.target(number, service);
+        let target = self.dnat_target(protocol, service);
         let to = target.unwrap_or(service);
         let Some((port, macs, device)) = self.route_to(to.ip()) else { return Ok(None) };
         let is_gateway = |network: &Arc<model::Network>| {
@@ -63,29 +60,25 @@ impl HostView<'_> {
         let is_forwarded =
             target.is_some() && self.is_live && self.setup.firewall != config::Firewall::Off;
         let step = is_forwarded.then(|| {
+            let (source, destination) = (client.ip(), to.ip());
             let ports = Some((client.port(), to.port()));
-            let flow = firewall::Flow {
-                source: *source,
-                destination: to.ip(),
-                protocol: number,
-                ports,
-                is_new: true,
-            };
+            let flow = firewall::Flow { source, destination, protocol, ports, is_new: true };
             KernelStep::inbound(&flow, [&self.setup.device, device], service.ip())
         });
         let frame = frame(macs, None, &build_packet(flow, [client, to], is_syn)?);
-        Ok(Some((Arrival { port: port.id, frame, ends: Some([client, to]), note }, step)))
+        Ok(Some((Arrival { port: port.id, frame, sockets: Some([client, to]), note }, step)))
     }
 
     /// The port by which the kernel sends to an address, the frame's source and destination, and the device's name.
     fn route_to(&self, address: IpAddr) -> Option<(&Endpoint, [MacAddr; 2], &str)> {
         let model = self.model;
         let Some(device) = self.networks.device_of(address) else {
-            let is_behind = self.setup.subnets.iter().any(|entry| entry.prefix.contains(&address))
-                || self.setup.publications.iter().any(|entry| entry.targets.contains(&address));
+            let is_behind_shared_link =
+                self.setup.subnets.iter().any(|entry| entry.prefix.contains(&address))
+                    || self.setup.publications.iter().any(|entry| entry.targets.contains(&address));
             let (network, port) = model.networks.get(OUTSIDE).zip(model.endpoints.get(OUTSIDE))?;
             let macs = [port.mac, network.gateway_mac];
-            return is_behind.then_some((&**port, macs, &*self.setup.device));
+            return is_behind_shared_link.then_some((&**port, macs, &*self.setup.device));
         };
         let mut ports = model.endpoints.values().filter(|port| port.is_host_port());
         let port = ports.find(|port| device_of(model, port) == Some(&device.name))?;
@@ -100,7 +93,7 @@ impl HostView<'_> {
     }
 
     /// The DNAT target of a published port, unless AF_XDP takes it first.
-    fn target(&self, protocol: u8, to: SocketAddr) -> Option<SocketAddr> {
+    fn dnat_target(&self, protocol: u8, to: SocketAddr) -> Option<SocketAddr> {
         let underlay = self.model.underlay.as_deref();
         let is_underlay = underlay.is_some_and(|underlay| underlay.address == to.ip());
         let mut bypassed = self.setup.bypassed.iter();

@@ -37,8 +37,8 @@ impl HostCapture {
         let flow = flow(&frame).filter(|_| frame.starts_with(&mac.0))?;
         Some(match is_live.then(|| flow.onward_by(link, device)) {
             Some(Ok(onward)) => KernelStep::of(&onward, flow.is_new),
-            Some(Err(error)) => KernelStep::passing(&format!("its rules cannot be read: {error}")),
-            None => KernelStep::passing("its rules are not checked with --config"),
+            Some(Err(error)) => KernelStep::pass(&format!("its rules cannot be read: {error}")),
+            None => KernelStep::pass("its rules are not checked with --config"),
         })
     }
 }
@@ -58,8 +58,8 @@ impl KernelStep {
     pub(super) fn inbound(flow: &Flow, [link, device]: [&str; 2], original: IpAddr) -> Self {
         match flow.inbound_by(link, device, original) {
             Ok(Some(onward)) => Self::of(&onward, flow.is_new),
-            Ok(None) => Self::passing("its rules are not checked for the host's own packets"),
-            Err(error) => Self::passing(&format!("its rules cannot be read: {error}")),
+            Ok(None) => Self::pass("its rules are not checked for the host's own packets"),
+            Err(error) => Self::pass(&format!("its rules cannot be read: {error}")),
         }
     }
 
@@ -71,15 +71,15 @@ impl KernelStep {
                 let route = format!("its route is via {device}");
                 Self::filtered(&route, &outcomes[..=usize::from(has_reply)])
             }
-            Onward::NoRoute => Self::dropping(
+            Onward::NoRoute => Self::block(
                 "host_no_route",
                 "the host has no route to the destination",
-                "Add a route on the host.".to_owned(),
+                "Add a route on the host.",
             ),
-            Onward::NotForwarding(sysctl) => Self::dropping(
+            Onward::NotForwarding(sysctl) => Self::block(
                 "host_not_forwarding",
                 "IP forwarding is disabled on the host, for it or for its reply",
-                format!("Run `sysctl -w {}=1`.", shell_word(sysctl)),
+                &format!("Run `sysctl -w {}=1`.", shell_word(sysctl)),
             ),
         }
     }
@@ -94,7 +94,7 @@ impl KernelStep {
                         Some(command) => format!("Run `{command}`."),
                         None => "If that is not intended, change that rule.".to_owned(),
                     };
-                    return Self::dropping("host_firewall", &sentence, remedy);
+                    return Self::block("host_firewall", &sentence, &remedy);
                 }
                 Outcome::Unknown(blocker) => {
                     possible_blocker = possible_blocker.or(Some((packet, blocker)))
@@ -102,7 +102,7 @@ impl KernelStep {
                 Outcome::Passes => {}
             }
         }
-        Self::passing(&match possible_blocker {
+        Self::pass(&match possible_blocker {
             Some((packet, blocker)) => format!("{route}, and {blocker} may block {packet}"),
             None => format!(
                 "{route}, and no rule of another firewall blocks it in the IP filter chains"
@@ -110,25 +110,20 @@ impl KernelStep {
         })
     }
 
-    fn passing(detail: &str) -> Self {
+    fn pass(detail: &str) -> Self {
         Self { text: format!("the host's kernel routes and filters it; {detail}"), drop: None }
     }
 
-    fn dropping(reason: &str, sentence: &str, remedy: String) -> Self {
-        let drop = Dropped { reason: reason.to_owned(), sentence: sentence.to_owned(), remedy };
-        Self { drop: Some(drop), ..Self::passing(sentence) }
+    fn block(reason: &str, sentence: &str, remedy: &str) -> Self {
+        Self { drop: Some(Dropped::new(reason, sentence, remedy)), ..Self::pass(sentence) }
     }
 }
 
 fn flow(frame: &[u8]) -> Option<Flow> {
     let packet = SlicedPacket::from_ethernet(frame).ok()?;
-    let (source, destination, payload) = match packet.net.as_ref()? {
-        NetSlice::Ipv4(ip) => {
-            (ip.header().source_addr().into(), ip.header().destination_addr().into(), ip.payload())
-        }
-        NetSlice::Ipv6(ip) => {
-            (ip.header().source_addr().into(), ip.header().destination_addr().into(), ip.payload())
-        }
+    let (source, destination) = match packet.net.as_ref()? {
+        NetSlice::Ipv4(ip) => (ip.header().source().into(), ip.header().destination().into()),
+        NetSlice::Ipv6(ip) => (ip.header().source().into(), ip.header().destination().into()),
         NetSlice::Arp(_) => return None,
     };
     let (ports, is_new) = match &packet.transport {
@@ -138,5 +133,5 @@ fn flow(frame: &[u8]) -> Option<Flow> {
         Some(TransportSlice::Udp(udp)) => (Some((udp.source_port(), udp.destination_port())), true),
         _ => (None, true),
     };
-    Some(Flow { source, destination, protocol: payload.ip_number.0, ports, is_new })
+    Some(Flow { source, destination, protocol: packet.ip_payload()?.ip_number.0, ports, is_new })
 }

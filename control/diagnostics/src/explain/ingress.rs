@@ -6,8 +6,7 @@ use std::sync::Arc;
 
 use config::service::BackendTarget;
 use dataplane::ids::{MacAddr, PortId, SegmentId};
-
-use model::{Endpoint, EndpointRef, Model, Network, Peer, Underlay, Uplink};
+use model::{Endpoint, Model, Network, Peer, Underlay, Uplink};
 use pipelines::tables::trunk::{Tagging, Trunk};
 use thiserror::Error;
 
@@ -19,7 +18,7 @@ pub(super) struct Arrival {
     pub(super) port: PortId,
     pub(super) frame: Vec<u8>,
     /// The source and destination sockets, if the request is a flow.
-    pub(super) ends: Option<[SocketAddr; 2]>,
+    pub(super) sockets: Option<[SocketAddr; 2]>,
     /// A remark for the user about the frame.
     pub(super) note: Option<String>,
 }
@@ -79,21 +78,22 @@ impl<'m> IngressPort<'m> {
         endpoint.or_else(uplink).or_else(peer).or_else(|| underlay().map(Self::Underlay))
     }
 
-    fn id_and_name(self) -> (PortId, &'m str) {
+    fn id(self) -> PortId {
         match self {
-            Self::Endpoint(port) => (port.id, &port.spec.name),
-            Self::Peer(port) => (port.id, &port.spec.name),
-            Self::Uplink(port) => (port.id, &port.name),
-            Self::Underlay(port) => (port.id, &port.spec.device),
+            Self::Endpoint(port) => port.id,
+            Self::Peer(port) => port.id,
+            Self::Uplink(port) => port.id,
+            Self::Underlay(port) => port.id,
         }
     }
 
-    fn id(self) -> PortId {
-        self.id_and_name().0
-    }
-
     fn name(self) -> &'m str {
-        self.id_and_name().1
+        match self {
+            Self::Endpoint(port) => &port.spec.name,
+            Self::Peer(port) => &port.spec.name,
+            Self::Uplink(port) => &port.name,
+            Self::Underlay(port) => &port.spec.device,
+        }
     }
 
     fn is_in(self, network: &Network) -> bool {
@@ -119,19 +119,16 @@ pub(super) fn build_arrival(
     };
     let from = request.from.as_ref().map(named).transpose()?;
     match &request.packet {
-        Packet::Flow(flow) => {
-            let ingress = from.map_or_else(|| find_sender(model, flow), Ok)?;
-            match ingress {
-                IngressPort::Underlay(underlay) => from_outside(underlay, flow, is_syn),
-                ingress => InternalFlow::new(model, ingress, flow)?.build_arrival(flow, is_syn),
-            }
-        }
+        Packet::Flow(flow) => match from.map_or_else(|| find_sender(model, flow), Ok)? {
+            IngressPort::Underlay(underlay) => from_outside(underlay, flow, is_syn),
+            ingress => InternalFlow::new(model, ingress, flow)?.build_arrival(flow, is_syn),
+        },
         Packet::Frame(hex) => {
             let mut frame = decode_hex(hex).ok_or(RequestError::NotHex)?;
             let port = from.map(IngressPort::id);
-            crate::addresses::complete(model, port, &mut frame);
+            crate::addresses::fill_missing_macs(model, port, &mut frame);
             let port = port.map_or_else(|| port_of_source(model, &frame), Ok)?;
-            Ok(Arrival { port, frame, ends: None, note: None })
+            Ok(Arrival { port, frame, sockets: None, note: None })
         }
     }
 }
@@ -158,10 +155,9 @@ fn find_sender<'m>(model: &'m Model, flow: &Flow) -> Result<IngressPort<'m>, Req
         Host::Name(name) => BackendTarget::Endpoint(name.clone()),
     };
     let ingress = |network: &Arc<Network>| {
-        let resident = model.resident(network.id, &target)?;
-        let local = resident.endpoint.map(IngressPort::Endpoint);
-        local
-            .or_else(|| Some(IngressPort::Peer(model.peers.get(model.host(network.id, &target)?)?)))
+        let local_port = model.resident(network.id, &target)?.endpoint.map(IngressPort::Endpoint);
+        let peer = || model.peers.get(model.host(network.id, &target)?);
+        local_port.or_else(|| Some(IngressPort::Peer(peer()?)))
     };
     let mut candidates: Vec<_> = model.networks.values().filter_map(ingress).collect();
     if candidates.len() > 1 {
@@ -179,8 +175,8 @@ fn find_sender<'m>(model: &'m Model, flow: &Flow) -> Result<IngressPort<'m>, Req
 /// The ingress port of a source that is not an endpoint: the underlay for this host's own address, or else a parent.
 fn find_outside<'m>(model: &'m Model, source: IpAddr, to: &Host) -> Option<IngressPort<'m>> {
     let underlay = model.underlay.as_deref();
-    let is_own = |address: IpAddr| *to == Host::Address(address);
-    if let Some(underlay) = underlay.filter(|underlay| underlay.addresses().any(is_own)) {
+    let is_destination = |address: IpAddr| *to == Host::Address(address);
+    if let Some(underlay) = underlay.filter(|underlay| underlay.addresses().any(is_destination)) {
         return Some(IngressPort::Underlay(underlay));
     }
     let mut networks = model.networks.values();
@@ -188,23 +184,21 @@ fn find_outside<'m>(model: &'m Model, source: IpAddr, to: &Host) -> Option<Ingre
         network.spec.parent.is_some() && network.spec.subnet_of(source).is_some()
     })?;
     let uplink = model.uplinks.get(&network.spec.parent.as_ref()?.device);
-    let of_bridge = || model.host_port(&network.spec.name).map(|port| IngressPort::Endpoint(port));
-    uplink.map(|uplink| IngressPort::Uplink(uplink)).or_else(of_bridge)
+    let host_port = || model.host_port(&network.spec.name).map(|port| IngressPort::Endpoint(port));
+    uplink.map(|uplink| IngressPort::Uplink(uplink)).or_else(host_port)
 }
 
 fn from_outside(underlay: &Underlay, flow: &Flow, is_syn: bool) -> Result<Arrival, RequestError> {
-    let device = || underlay.spec.device.clone();
-    let source = match &flow.source.host {
-        Host::Address(address) => *address,
-        Host::Name(name) => return Err(RequestError::NoSender(name.clone())),
-    };
-    let destination = match &flow.destination.host {
-        Host::Address(address) => *address,
-        Host::Name(name) => return Err(RequestError::NoReceiver(name.clone(), device())),
+    let (source, destination) = match (&flow.source.host, &flow.destination.host) {
+        (Host::Address(source), Host::Address(destination)) => (*source, *destination),
+        (Host::Name(name), _) => return Err(RequestError::NoSender(name.clone())),
+        (_, Host::Name(name)) => {
+            return Err(RequestError::NoReceiver(name.clone(), underlay.spec.device.clone()));
+        }
     };
     let ends = sockets(flow, [source, destination])?;
     let frame = frame([EXTERNAL_MAC, underlay.mac], None, &build_packet(flow, ends, is_syn)?);
-    Ok(Arrival { port: underlay.id, frame, ends: Some(ends), note: None })
+    Ok(Arrival { port: underlay.id, frame, sockets: Some(ends), note: None })
 }
 
 /// Adds the flow's ports to its source and destination addresses.
@@ -254,7 +248,7 @@ impl<'m> InternalFlow<'m> {
         let target = BackendTarget::Address(ends[0], None);
         let mac = match ingress {
             IngressPort::Endpoint(endpoint) => endpoint.mac,
-            _ => model.resident(segment, &target).map_or(EXTERNAL_MAC, |resident| resident.mac),
+            _ => model.resident(segment, &target).map_or(EXTERNAL_MAC, |endpoint| endpoint.mac),
         };
         Ok(Self { model, ingress, network, segment, vlan, ends, mac })
     }
@@ -279,7 +273,7 @@ impl<'m> InternalFlow<'m> {
             IngressPort::Peer(peer) => self.encapsulate(peer, &frame)?,
             ingress => (ingress.id(), frame),
         };
-        Ok(Arrival { port, frame, ends: Some(ends), note })
+        Ok(Arrival { port, frame, sockets: Some(ends), note })
     }
 
     /// The frame's next hop: the destination if it is on the link, and otherwise the router.
@@ -305,8 +299,8 @@ impl<'m> InternalFlow<'m> {
         if is_gateway || is_service {
             return NextHop::Mac(self.network.gateway_mac);
         }
-        let resident = self.model.resident(self.segment, &BackendTarget::Address(next_hop, None));
-        resident.map_or(NextHop::Unknown(next_hop), |resident| NextHop::Mac(resident.mac))
+        let endpoint = self.model.resident(self.segment, &BackendTarget::Address(next_hop, None));
+        endpoint.map_or(NextHop::Unknown(next_hop), |endpoint| NextHop::Mac(endpoint.mac))
     }
 
     /// Encapsulates a frame as a peer sends it. An encrypted packet is simulated after decryption, at the peer's
@@ -316,7 +310,6 @@ impl<'m> InternalFlow<'m> {
         let underlay = self.model.underlay.as_ref().ok_or_else(no_network)?;
         let vni = self.network.vni.ok_or_else(no_network)?;
         let hosts = [peer.spec.address, underlay.address];
-
         let frame =
             tunneled([EXTERNAL_MAC, underlay.mac], hosts, vni, underlay.spec.vxlan_port, inner);
         let frame = frame.ok_or(RequestError::Versions(hosts[0], hosts[1]))?;
@@ -381,17 +374,15 @@ fn resolve_ends(
     ingress: IngressPort<'_>,
     flow: &Flow,
 ) -> Result<[IpAddr; 2], RequestError> {
-    let target = |name: &str| BackendTarget::Endpoint(name.to_owned());
-    let of_resident = |resident: EndpointRef<'_>| {
-        resident.addresses.iter().map(|address| address.addr()).collect::<Vec<_>>()
-    };
     let addresses = |host: &Host| match host {
         Host::Address(address) => vec![*address],
-        Host::Name(name) => {
-            let service = model.listening.get(&(segment, name.clone()));
-            let resident = model.resident(segment, &target(name)).map(of_resident);
-            resident.or_else(|| service.map(|service| service.vips.clone())).unwrap_or_default()
-        }
+        Host::Name(name) => match model.resident(segment, &BackendTarget::Endpoint(name.clone())) {
+            Some(endpoint) => endpoint.addresses.iter().map(|prefix| prefix.addr()).collect(),
+            None => {
+                let service = model.listening.get(&(segment, name.clone()));
+                service.map(|service| service.vips.clone()).unwrap_or_default()
+            }
+        },
     };
     let (from, to) = (addresses(&flow.source.host), addresses(&flow.destination.host));
     if to.is_empty() {

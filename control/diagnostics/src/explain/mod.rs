@@ -104,13 +104,13 @@ impl Simulator {
         let active_ports = switch.ports.iter();
         let active_ports =
             active_ports.filter(|(_, port)| !matches!(port.device, Device::Waiting { .. }));
-        let was_used = plane.entries_created()[0] > 0;
+        let has_nat_entries = plane.entries_created()[0] > 0;
         let has_rules = model.networks.values().any(|network| network.spec.acl.is_some())
             || model.endpoints.values().any(|endpoint| endpoint.spec.acl.is_some());
         let live = LiveState {
             tables: plane.tables(),
             fdb: Arc::clone(plane.fdb()),
-            connections: was_used.then(|| Arc::clone(plane.connections())),
+            connections: has_nat_entries.then(|| Arc::clone(plane.connections())),
             flows: has_rules.then(|| Arc::clone(plane.flows())),
             offload: OffloadState::of(plane),
         };
@@ -144,10 +144,10 @@ impl Simulator {
         let copy_table = |table| self.copy_conntrack(table, &arrival);
         let connections = copy_table(live.and_then(|live| live.connections.as_deref()))?;
         let flows = copy_table(live.and_then(|live| live.flows.as_deref()))?;
-        if let Some((copies, ends)) = connections.as_ref().zip(arrival.ends)
-            && copies
+        if let Some((table, sockets)) = connections.as_ref().zip(arrival.sockets)
+            && table
                 .iter(self.now.tick())
-                .any(|(connection, phase)| !phase.is_over() && has_sockets(&connection, ends))
+                .any(|(entry, phase)| !phase.is_over() && has_sockets(&entry, sockets))
         {
             arrival = self.build_arrival(request, false)?.0;
         }
@@ -166,7 +166,7 @@ impl Simulator {
         let mut trace = engine.walk(self.now, arrival.port, &arrival.frame);
         engine.close();
         // DNS queries are answered by the DNS thread, which the simulation lacks.
-        if arrival.ends.is_some_and(|[_, destination]| destination.port() == DNS_PORT) {
+        if arrival.sockets.is_some_and(|[_, destination]| destination.port() == DNS_PORT) {
             trace.answers.clear();
         }
         let ports = egress_ports(&trace.events);
@@ -174,7 +174,7 @@ impl Simulator {
             host_devices.iter().find(|(port, _)| ports.contains(port) && **port != arrival.port);
         let link = self.host.as_ref().map_or("", |(setup, _)| &setup.device);
         let kernel = kernel.and_then(|(port, device)| {
-            captures.get(port)?.step([link, device], self.gateway_mac(*port)?, live.is_some())
+            captures.get(port)?.step([link, device], self.host_mac(*port)?, live.is_some())
         });
         let names = Names::of(&self.model);
         let offload =
@@ -206,7 +206,7 @@ impl Simulator {
     }
 
     /// The kernel's MAC address on a port that leads to the host.
-    fn gateway_mac(&self, port: PortId) -> Option<MacAddr> {
+    fn host_mac(&self, port: PortId) -> Option<MacAddr> {
         Some(self.model.endpoints.values().find(|endpoint| endpoint.id == port)?.mac)
     }
 
@@ -247,13 +247,13 @@ impl Simulator {
     ) -> Result<Option<conntrack::Table>, SharedError> {
         let Some(table) = table else { return Ok(None) };
         let (v4, v6) = (windows::<4>(&arrival.frame), windows::<16>(&arrival.frame));
-        let is_named = |socket: Socket| match IpAddr::from(socket.address) {
+        let is_in_frame = |socket: Socket| match IpAddr::from(socket.address) {
             IpAddr::V4(address) => v4.contains(&address.octets()),
             IpAddr::V6(address) => v6.contains(&address.octets()),
         };
         let lines = SharedLines::create("heddle-explain", conntrack::LAYOUT, table.lines())?;
         Ok(Some(table.copy(lines, self.now.tick(), |connection| {
-            [connection.client, connection.backend, connection.service].into_iter().any(is_named)
+            [connection.client, connection.backend, connection.service].into_iter().any(is_in_frame)
         })))
     }
 }

@@ -1,9 +1,9 @@
 //! Builds the frames that `heddle explain` simulates: TCP, UDP, SCTP, ICMP, ARP, ND and VXLAN.
 
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 
 use dataplane::ids::{MacAddr, Vni};
-use dataplane::wire::{arp, ethernet, vxlan};
+use dataplane::wire::{arp, ethernet, ipv6, vxlan};
 use etherparse::icmpv6::TYPE_NEIGHBOR_SOLICITATION;
 use etherparse::{IpHeaders, IpNumber, PacketBuilder, PacketBuilderStep};
 use zerocopy::IntoBytes;
@@ -19,8 +19,7 @@ pub(super) fn frame(
     (ethertype, packet): &(u16, Vec<u8>),
 ) -> Vec<u8> {
     let [source, destination] = macs.map(|mac| mac.0);
-    let tag = vlan.map(|vid| [ethernet::VLAN.to_be_bytes(), vid.to_be_bytes()].concat());
-    let tag = tag.unwrap_or_default();
+    let tag = vlan.map_or(Vec::new(), |vid| [ethernet::VLAN, vid].map(u16::to_be_bytes).concat());
     [&destination[..], &source, &tag, &ethertype.to_be_bytes(), packet].concat()
 }
 
@@ -71,14 +70,12 @@ pub(super) fn neighbor_request(
         }
         [source @ IpAddr::V6(_), IpAddr::V6(target)] => {
             // To the solicited-node address (RFC 4291, 2.7.1), with the own MAC address (RFC 4861, 4.3).
-            let [.., a, b, c] = target.octets();
-            let group = [0xff02, 0, 0, 0, 0, 1, 0xff00 | u16::from(a), u16::from_be_bytes([b, c])];
-            let (ethertype, ip) = ip_builder(source, Ipv6Addr::from(group).into(), 255)?;
+            let group = ipv6::solicited_node(target);
+            let (ethertype, ip) = ip_builder(source, group.into(), 255)?;
             let body = [&target.octets()[..], &[1, 1], &mac.0].concat();
-            let (icmp, mut packet) =
-                (ip.icmpv6_raw(TYPE_NEIGHBOR_SOLICITATION, 0, [0; 4]), Vec::new());
-            icmp.write(&mut packet, &body).ok()?;
-            (MacAddr([0x33, 0x33, 0xff, a, b, c]), (ethertype, packet))
+            let mut packet = Vec::new();
+            ip.icmpv6_raw(TYPE_NEIGHBOR_SOLICITATION, 0, [0; 4]).write(&mut packet, &body).ok()?;
+            (ipv6::multicast_mac(group), (ethertype, packet))
         }
         _ => return None,
     };

@@ -100,7 +100,7 @@ impl Question {
         let resolve = |name: &mut String, other_end: Option<&Host>| {
             let is_shared = |network| other_end.is_some_and(|host| host.is_in(model, network));
             let attachments = containers::find(model, name);
-            if let Some(best) = attachments.iter().min_by_key(|own| !is_shared(own.network)) {
+            if let Some(best) = attachments.iter().min_by_key(|port| !is_shared(port.network)) {
                 *name = best.endpoint.to_owned();
             }
         };
@@ -121,13 +121,13 @@ impl Question {
 }
 
 impl Host {
-    fn is_in(&self, model: &Model, network: &str) -> bool {
-        model.networks.get(network).is_some_and(|own| match self {
-            Self::Address(address) => own.spec.subnet_of(*address).is_some(),
+    fn is_in(&self, model: &Model, network_name: &str) -> bool {
+        model.networks.get(network_name).is_some_and(|network| match self {
+            Self::Address(address) => network.spec.subnet_of(*address).is_some(),
             Self::Name(name) => {
-                model.resident(own.id, &BackendTarget::Endpoint(name.clone())).is_some()
-                    || model.listening.contains_key(&(own.id, name.clone()))
-                    || containers::find(model, name).iter().any(|other| other.network == network)
+                model.resident(network.id, &BackendTarget::Endpoint(name.clone())).is_some()
+                    || model.listening.contains_key(&(network.id, name.clone()))
+                    || containers::find(model, name).iter().any(|port| port.network == network_name)
             }
         })
     }
@@ -202,22 +202,12 @@ mod tests {
             let end: End = text.parse().unwrap();
             assert_eq!(end.to_string(), text);
             let json = serde_json::to_value(&end).unwrap();
-            assert_eq!(
-                (json.as_str(), serde_json::from_value(json.clone()).ok()),
-                (Some(text), Some(end))
-            );
+            assert_eq!(json, text);
+            assert_eq!(serde_json::from_value::<End>(json).unwrap(), end);
         }
-        for text in [
-            "",
-            "10.0.9/8",
-            "10.0.9",
-            "10.0.9.256:80",
-            "web-1:",
-            "web-1:65536",
-            "web 1",
-            "fd00::1:x",
-            "a:b:1",
-        ] {
+        let bad_addresses = ["10.0.9/8", "10.0.9", "10.0.9.256:80", "fd00::1:x"];
+        let bad_names = ["", "web-1:", "web-1:65536", "web 1", "a:b:1"];
+        for text in bad_addresses.into_iter().chain(bad_names) {
             assert!(text.parse::<End>().is_err(), "{text}");
         }
     }

@@ -89,6 +89,8 @@ fn run_explain(simulator: &Simulator, words: &str) -> Explanation {
 #[test]
 fn delivered_packets_show_their_steps_and_egress_port() {
     let simulator = simulator(CONFIG);
+    let balance_line = "  service  192.0.2.11:8080 to backend 10.0.9.66:80";
+    let dnat_line = "kernel DNATs 203.0.113.1:8080 to 10.0.9.2:80";
     for (words, to, line) in [
         ("tcp web-1 web-2:80", "web-2", "  locate   configured on web-2"),
         ("udp 10.0.9.65:67 10.0.9.66:257", "web-2", "udp 67 > 257"),
@@ -96,16 +98,8 @@ fn delivered_packets_show_their_steps_and_egress_port() {
         ("tcp web-1 web-3:80", "host-b", "  encap    vxlan 4096"),
         ("tcp web-3 web-1:80", "web-1", "  decap    vxlan 4096 from host-b: web"),
         ("tcp web-1 front:80", "web-2", "  service  10.0.9.2:80 to backend 10.0.9.66:80"),
-        (
-            "tcp 198.51.100.7:4000 192.0.2.11:8080",
-            "web-2",
-            "  service  192.0.2.11:8080 to backend 10.0.9.66:80",
-        ),
-        (
-            "tcp 198.51.100.7 203.0.113.1:8080",
-            "web-2",
-            "kernel DNATs 203.0.113.1:8080 to 10.0.9.2:80",
-        ),
+        ("tcp 198.51.100.7:4000 192.0.2.11:8080", "web-2", balance_line),
+        ("tcp 198.51.100.7 203.0.113.1:8080", "web-2", dnat_line),
         ("tcp 10.0.9.1 10.0.9.66:80", "web-2", "_host.web in web"),
         ("icmp web-1 10.0.9.1", "web-1", "  answer   gateway replies (ip)"),
         ("udp web-1 10.0.9.255:67", "web-2", "  verdict  flood web"),

@@ -77,11 +77,8 @@ impl OfflineEngine {
     pub(crate) fn new(model: &Model, paths: &PeerPaths, memory: usize) -> Result<Self, PlaneError> {
         let tables = compile::compile_all(model, paths, SEED);
         let [connections, flows] = plane::conntrack_tables(memory, SEED)?;
-        Self::with_tables(model, tables, memory, |fdb| WorkerState {
-            connections,
-            flows,
-            ..WorkerState::new(fdb)
-        })
+        let state = |fdb| WorkerState { connections, flows, ..WorkerState::new(fdb) };
+        Self::with_tables(model, tables, memory, state)
     }
 
     /// Creates an engine with these tables. `state` builds the worker's state from the new FDB.
@@ -112,9 +109,8 @@ impl OfflineEngine {
         let mut tunnels = Vec::new();
         if let Some(underlay) = &model.underlay {
             for peer in model.peers.values() {
-                let counters = Arc::new(PortCounters::default());
-                engine.attach(peer.id, Placement::Through(underlay.id), Arc::clone(&counters));
-                tunnels.push(counters);
+                let counters = Arc::clone(tunnels.push_mut(Arc::default()));
+                engine.attach(peer.id, Placement::Through(underlay.id), counters);
             }
         }
         Ok(Self {
@@ -138,7 +134,7 @@ impl OfflineEngine {
 
     /// Processes one frame, and transmits the results. Like the daemon, it recounts the backends' connections once
     /// per second.
-    pub(super) fn take(&mut self, model: &Model, frame: &Frame) -> FrameOutcome {
+    pub(super) fn process(&mut self, model: &Model, frame: &Frame) -> FrameOutcome {
         let tick = frame.time.tick();
         if self.last_sweep.is_some_and(|last_sweep| last_sweep != tick) {
             let connections = &self.engine.pipeline().state().connections;

@@ -43,13 +43,10 @@ struct Source {
 
 impl Merge {
     pub(super) fn add(&mut self, port: PortId, path: &Path, file: File) -> Result<(), Error> {
-        let path = path.to_owned();
-        let reader = match Reader::new(file) {
-            Ok(reader) => reader,
-            Err(source) => return Err(Error::Capture { file: path, source }),
-        };
+        let reader =
+            Reader::new(file).map_err(|source| Error::Capture { file: path.into(), source })?;
         let (time, bytes) = Default::default();
-        self.sources.push(Source { port, file: path, reader, time, bytes });
+        self.sources.push(Source { port, file: path.into(), reader, time, bytes });
         self.advance(self.sources.len() - 1)
     }
 

@@ -128,7 +128,7 @@ pub enum Error {
 /// After an error, output that was already written stays.
 pub fn run(options: &Options, lines: &mut dyn Write) -> Result<Summary, Error> {
     let model::check::Summary { config, model, .. } = model::check::check(&options.config)?;
-    let names = names(&model);
+    let names: Names = model.ports().map(|(port, name)| (port, name.to_owned())).collect();
     let mut merge = open_inputs(options, &model)?;
     let clock = Arc::new(ReplayClock::default());
     let memory = usize::try_from(config.host.memory.0).unwrap_or(usize::MAX);
@@ -137,22 +137,24 @@ pub fn run(options: &Options, lines: &mut dyn Write) -> Result<Summary, Error> {
     paths.secure(&model, &StaticSa::load(&config, 1)?, since_epoch());
     let mut engine = OfflineEngine::new(&model, &paths, memory)?;
     for (port, name) in captures(&model) {
-        let file = create_output(options, name)?;
-        let capture = Capture::new(port, BufWriter::new(file), Arc::clone(&clock));
-        let file_error = |source| Error::File { file: output_path(options, name), source };
-        engine.attach(port, Box::new(capture.map_err(file_error)?));
+        let path = output_path(options, name);
+        let capture = fs::create_dir_all(&options.out).and_then(|()| {
+            Capture::new(port, BufWriter::new(File::create(&path)?), Arc::clone(&clock))
+        });
+        let capture = capture.map_err(|source| Error::File { file: path, source })?;
+        engine.attach(port, Box::new(capture));
     }
     let mut summary = Summary::new(&names);
     let release = |engine: &mut OfflineEngine, summary: &mut Summary, limit| {
-        while let Some((out, dropped)) = engine.release(limit, |time| clock.set(time)) {
-            summary.count_results(&out, dropped);
+        while let Some((ports, drops)) = engine.release(limit, |time| clock.set(time)) {
+            summary.count_results(&ports, drops);
         }
     };
     while let Some(mut frame) = merge.next_frame()? {
         release(&mut engine, &mut summary, frame.time);
-        crate::addresses::complete(&model, Some(frame.port), &mut frame.bytes);
+        crate::addresses::fill_missing_macs(&model, Some(frame.port), &mut frame.bytes);
         clock.set(frame.time);
-        let outcome = engine.take(&model, &frame);
+        let outcome = engine.process(&model, &frame);
         check_written(options, &names, &clock)?;
         if options.json {
             Line::new(&names, &frame, &outcome).write_to(lines).map_err(Error::Lines)?;
@@ -168,10 +170,6 @@ pub fn run(options: &Options, lines: &mut dyn Write) -> Result<Summary, Error> {
 
 /// The names of all ports and peers, by number.
 type Names = BTreeMap<PortId, String>;
-
-fn names(model: &Model) -> Names {
-    model.ports().map(|(port, name)| (port, name.to_owned())).collect()
-}
 
 /// The ports that are backed by captures. The traffic of peers is in the underlay's.
 fn captures(model: &Model) -> impl Iterator<Item = (PortId, &str)> {
@@ -194,13 +192,6 @@ fn open_inputs(options: &Options, model: &Model) -> Result<Merge, Error> {
         merge.add(id, file, input)?;
     }
     Ok(merge)
-}
-
-fn create_output(options: &Options, port: &str) -> Result<File, Error> {
-    let file = output_path(options, port);
-    fs::create_dir_all(&options.out)
-        .and_then(|()| File::create(&file))
-        .map_err(|source| Error::File { file, source })
 }
 
 fn output_path(options: &Options, port: &str) -> PathBuf {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{self, Write};
+use std::time::Duration;
 
 use dataplane::columns::{self, Column};
 use dataplane::drops::Reason;
@@ -14,7 +15,7 @@ use serde::Serialize;
 use super::Names;
 use super::engine::FrameOutcome;
 use super::merge::Frame;
-use crate::trace::{explain, verdict_word};
+use crate::trace::{describe_drop, drop_text, verdict_word};
 
 /// The JSON line of one input frame.
 #[derive(Debug, Serialize)]
@@ -38,7 +39,7 @@ impl<'a> Line<'a> {
             port: name(names, frame.port),
             index: frame.index,
             verdict: verdict_word(outcome.verdict),
-            reason: outcome.reason.map(|reason| explain(reason).0),
+            reason: outcome.reason.map(|reason| describe_drop(reason).0),
             to: outcome.to.iter().map(|&port| name(names, port)).collect(),
         }
     }
@@ -107,8 +108,8 @@ impl Summary {
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (first, last) = self.span.unwrap_or_default();
-        let (seconds, nanos) = (last.since(first).0 / SECOND, last.since(first).0 % SECOND);
-        writeln!(f, "{seconds}.{nanos:09} s of frames")?;
+        let span = Duration::from(last.since(first));
+        writeln!(f, "{}.{:09} s of frames", span.as_secs(), span.subsec_nanos())?;
         // Padded headings give the counters a minimum width.
         let count = |name: &str| Column { heading: format!("{name:>10}"), right_aligned: true };
         let port = Column { heading: "PORT".to_owned(), right_aligned: false };
@@ -121,14 +122,11 @@ impl fmt::Display for Summary {
             writeln!(f, "{} punted to the host stack", self.punted)?;
         }
         for (&reason, count) in &self.dropped {
-            let (symbol, sentence) = explain(reason);
-            writeln!(f, "{count} dropped, {symbol}: {sentence}")?;
+            writeln!(f, "{count} dropped, {}", drop_text(reason))?;
         }
         Ok(())
     }
 }
-
-const SECOND: u64 = Nanos::SECOND.0;
 
 fn name(names: &Names, port: PortId) -> &str {
     names.get(&port).map_or("", String::as_str)

@@ -5,9 +5,11 @@ mod overlays;
 mod services;
 mod vlans;
 
+use std::fmt::Debug;
 use std::net::Ipv6Addr;
 use std::time::Duration;
 
+use dataplane::ids::MacAddr;
 use etherparse::icmpv6::TYPE_NEIGHBOR_SOLICITATION;
 use etherparse::{ArpHardwareId, ArpOperation, ArpPacket, EtherType, PacketBuilder};
 use pcap_file::TsResolution;
@@ -61,11 +63,11 @@ struct Replay {
 }
 
 impl Replay {
-    /// Writes the configuration, and one capture for each ingress port.
     fn new(frames_in: &[InputFrame]) -> Self {
         Self::with(&configuration(), frames_in)
     }
 
+    /// Writes the configuration, and one capture for each ingress port.
     fn with(configuration: &str, frames_in: &[InputFrame]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let config = dir.path().join("heddle.toml");
@@ -108,19 +110,25 @@ fn configuration() -> String {
     let mut text = CONFIG.to_owned();
     for (network, ports) in PORTS {
         for (number, port) in (1..).zip(ports) {
-            let (subnet, address) = match network {
-                "lan" => (7, String::new()),
-                "web" => (9, format!("address = [\"10.0.9.1{number}\", \"fd00:9::1{number}\"]")),
-                _ => (8, format!("address = [\"10.0.8.1{number}\"]")),
+            let (subnet, addresses) = match network {
+                "lan" => (7, vec![]),
+                "web" => (9, vec![format!("10.0.9.1{number}"), format!("fd00:9::1{number}")]),
+                _ => (8, vec![format!("10.0.8.1{number}")]),
             };
-            let mac = format!("02:00:00:00:0{subnet}:0{number}");
-            text += &format!(
-                "[[port]]\nnetwork = \"{network}\"\nname = \"{port}\"\nkind = \"memory\"\n\
-                 mac = \"{mac}\"\n{address}\n"
-            );
+            text += &memory_port(network, port, [2, 0, 0, 0, subnet, number], &addresses);
         }
     }
     text
+}
+
+/// The `[[port]]` table of an in-memory port.
+fn memory_port(network: &str, name: &str, mac: [u8; 6], addresses: &[impl Debug]) -> String {
+    let address =
+        if addresses.is_empty() { String::new() } else { format!("address = {addresses:?}") };
+    format!(
+        "[[port]]\nnetwork = \"{network}\"\nname = \"{name}\"\nkind = \"memory\"\nmac = \"{}\"\n{address}\n",
+        MacAddr(mac)
+    )
 }
 
 fn capture<'a>(frames_in: impl Iterator<Item = &'a InputFrame>) -> Vec<u8> {
@@ -285,7 +293,7 @@ fn transmitted_frames_are_written_to_captures() {
 
 #[test]
 fn two_runs_give_the_same_bytes() {
-    let mut runs = (0..2).map(|_| {
+    let [first, second] = [(); 2].map(|()| {
         let replay = Replay::new(&corpus());
         let (summary, lines) = replay.run();
         let read =
@@ -293,7 +301,6 @@ fn two_runs_give_the_same_bytes() {
         let captures: Vec<_> = PORTS.iter().flat_map(|(_, ports)| ports.iter().map(read)).collect();
         (summary, lines, captures)
     });
-    let (first, second) = (runs.next().unwrap(), runs.next().unwrap());
     assert!(first == second);
     assert_eq!(first.2.len(), 8);
 }

@@ -7,7 +7,10 @@ use pipelines::observe::trace::TraceEvent;
 use pipelines::packet::rewrite::Ends;
 use serde_json::{Value, json};
 
-use super::{FrameSummary, TraceLine, explain, kind_name, outcome, reason, tag, verdict_word};
+use super::{
+    FrameSummary, TraceLine, describe_drop, icmp_cause_name, kind_name, learn_outcome,
+    verdict_word, vlan_id,
+};
 
 impl TraceLine<'_> {
     /// The record as an object with a `step` and that step's fields.
@@ -44,8 +47,8 @@ impl TraceLine<'_> {
             TraceEvent::Followed => json!({ "step": "followed" }),
             TraceEvent::Learned(learned) => json!({
                 "step": "learned",
-                "outcome": outcome(learned).0,
-                "from": outcome(learned).1.map(|port| names.port(port)),
+                "outcome": learn_outcome(learned).0,
+                "from": learn_outcome(learned).1.map(|port| names.port(port)),
             }),
             TraceEvent::Station(port) => json!({ "step": "station", "port": names.port(port) }),
             TraceEvent::Heard(port) => json!({ "step": "heard", "port": names.port(port) }),
@@ -58,8 +61,7 @@ impl TraceLine<'_> {
                 json!({ "step": "resolved", "kind": kind_name(kind), "mac": mac.to_string() })
             }
             TraceEvent::Balanced { service, backend } => {
-                let [service, backend] =
-                    [service, backend].map(|end| SocketAddr::from(end).to_string());
+                let [service, backend] = [service, backend].map(SocketAddr::from);
                 json!({ "step": "balanced", "service": service, "backend": backend })
             }
             TraceEvent::TooBig { port, mtu } => {
@@ -67,21 +69,19 @@ impl TraceLine<'_> {
             }
             TraceEvent::Routed(mac) => json!({ "step": "routed", "mac": mac.to_string() }),
             TraceEvent::Masqueraded { old, new } => {
-                let text = |ends: Ends| {
-                    let Ends { source, destination } = ends;
-                    let [source, destination] =
-                        [source, destination].map(|end| SocketAddr::from(end).to_string());
+                let text = |Ends { source, destination }| {
+                    let [source, destination] = [source, destination].map(SocketAddr::from);
                     json!({ "source": source, "destination": destination })
                 };
                 json!({ "step": "masqueraded", "old": text(old), "new": text(new) })
             }
             TraceEvent::Returned(cause) => {
-                json!({ "step": "returned", "reason": reason(cause) })
+                json!({ "step": "returned", "reason": icmp_cause_name(cause) })
             }
             TraceEvent::Reset => json!({ "step": "reset" }),
             TraceEvent::Clamped(mss) => json!({ "step": "clamped", "mss": mss }),
-            TraceEvent::Decided(verdict) => self.decided("decided", verdict),
-            TraceEvent::Tagged(tagging) => json!({ "step": "tagged", "vlan": tag(tagging) }),
+            TraceEvent::Decided(verdict) => self.verdict_json("decided", verdict),
+            TraceEvent::Tagged(tagging) => json!({ "step": "tagged", "vlan": vlan_id(tagging) }),
             TraceEvent::Encapsulated { vni, source_port } => json!({
                 "step": "encapsulated",
                 "vni": vni.to_u32(),
@@ -94,14 +94,14 @@ impl TraceLine<'_> {
                 json!({ "step": "emitted", "port": names.port(egress.port) })
             }
             TraceEvent::Refused(egress, verdict) => {
-                let mut json = self.decided("refused", verdict);
+                let mut json = self.verdict_json("refused", verdict);
                 json["port"] = names.port(egress.port).into();
                 json
             }
         }
     }
 
-    fn decided(&self, step: &str, verdict: Verdict) -> Value {
+    fn verdict_json(&self, step: &str, verdict: Verdict) -> Value {
         let mut json = json!({ "step": step, "verdict": verdict_word(verdict) });
         match verdict {
             Verdict::Forward(egress) | Verdict::Reply(egress) => {
@@ -109,7 +109,7 @@ impl TraceLine<'_> {
             }
             Verdict::Flood(segment, _) => json["network"] = self.names.network(segment).into(),
             Verdict::Handoff(worker) => json["worker"] = worker.0.into(),
-            Verdict::Drop(reason) => json["reason"] = explain(reason).0.into(),
+            Verdict::Drop(reason) => json["reason"] = describe_drop(reason).0.into(),
             Verdict::Punt(_) => {}
         }
         json

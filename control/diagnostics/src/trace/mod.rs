@@ -72,7 +72,7 @@ pub struct TraceLine<'a> {
     pub names: &'a Names,
 }
 
-fn tag(tagging: Tagging) -> Option<u16> {
+fn vlan_id(tagging: Tagging) -> Option<u16> {
     match tagging {
         Tagging::Tagged(vid) => Some(vid.number()),
         Tagging::Native(_) => None,
@@ -80,7 +80,7 @@ fn tag(tagging: Tagging) -> Option<u16> {
 }
 
 /// The name of a MAC learning outcome, and the other port involved in it.
-fn outcome(learned: Learned) -> (&'static str, Option<PortId>) {
+fn learn_outcome(learned: Learned) -> (&'static str, Option<PortId>) {
     match learned {
         Learned::Known => ("known", None),
         Learned::Refreshed => ("refreshed", None),
@@ -106,12 +106,18 @@ pub(crate) fn verdict_word(verdict: Verdict) -> &'static str {
 }
 
 /// The symbol and the description of a drop reason, with a fallback for an unknown one.
-pub(crate) fn explain(reason: Reason) -> (&'static str, &'static str) {
+pub(crate) fn describe_drop(reason: Reason) -> (&'static str, &'static str) {
     let entry = drops::explanations().find(|entry| entry.reason == reason);
     entry.map_or(("unknown", "Not explained."), |entry| (entry.symbol, entry.sentence))
 }
 
-fn reason(cause: IcmpCause) -> &'static str {
+/// A drop reason as `SYMBOL: DESCRIPTION`.
+pub(crate) fn drop_text(reason: Reason) -> String {
+    let (symbol, sentence) = describe_drop(reason);
+    format!("{symbol}: {sentence}")
+}
+
+fn icmp_cause_name(cause: IcmpCause) -> &'static str {
     match cause {
         IcmpCause::TooBig(_) => "too big",
         IcmpCause::Expired => "time exceeded",
@@ -133,12 +139,12 @@ fn kind_name(kind: Kind) -> &'static str {
 
 /// Parses a packet filter whose `port` conditions name ports of `model`, or containers that have one.
 pub fn parse_filter<S: AsRef<str>>(words: &[S], model: &Model) -> Result<Filter, FilterError> {
-    let of_container = |name: &str| {
+    let container_port = |name: &str| {
         let attachments = containers::find(model, name);
         let mut ports = attachments.iter().filter_map(|attachment| model.port(attachment.endpoint));
         ports.next().filter(|_| ports.next().is_none())
     };
-    config::parse_filter(words, &|name| model.port(name).or_else(|| of_container(name)))
+    config::parse_filter(words, &|name| model.port(name).or_else(|| container_port(name)))
 }
 
 #[cfg(test)]
@@ -186,7 +192,9 @@ mod tests {
         let names = names();
         let mac = MacAddr([2, 0, 0, 0, 7, 7]);
         let (service, backend) = (end([10, 0, 9, 2], 80), end([10, 0, 9, 66], 8080));
-        let denied = Ruled { number: Some(1), of_network: true, allows: false };
+        let mac_move = Learned(fdb::Learned::Moved { from: PortId(9) });
+        let too_big = TooBig { port: PortId(2), mtu: Mtu::ETHERNET };
+        let denial = Ruled { number: Some(1), of_network: true, allows: false };
         let cases = [
             (
                 entered(),
@@ -196,24 +204,18 @@ mod tests {
             (Vlan { vid: 67, segment: SegmentId(1) }, "  vlan     67: web"),
             (Vlan { vid: 0, segment: SegmentId(1) }, "  vlan     none: web"),
             (Admitted, "  admit    source allowed"),
-            (denied, "  rules    rule 2 of the network denies it"),
+            (denial, "  rules    rule 2 of the network denies it"),
             (Followed, "  rules    part of an allowed flow"),
             (Tagged(Tagging::Tagged(Vid::new(67).unwrap())), "  tag      vlan 67"),
             (Tagged(Tagging::Native(None)), "  tag      none, the vlan is native"),
-            (
-                Learned(fdb::Learned::Moved { from: PortId(9) }),
-                "  learn    source moved from port 9",
-            ),
+            (mac_move, "  learn    source moved from port 9"),
             (Learned(fdb::Learned::New), "  learn    source new"),
             (Station(PortId(2)), "  locate   configured on web-2"),
             (Heard(PortId(2)), "  locate   learned on web-2"),
             (Unknown(mac), "  locate   unknown destination 02:00:00:00:07:07"),
             (Answered(Kind::Arp), "  answer   gateway replies (arp)"),
             (Balanced { service, backend }, "  service  10.0.9.2:80 to backend 10.0.9.66:8080"),
-            (
-                TooBig { port: PortId(2), mtu: Mtu::ETHERNET },
-                "  too big  icmp error: mtu 1500 on web-2",
-            ),
+            (too_big, "  too big  icmp error: mtu 1500 on web-2"),
             (Routed(MacAddr([2, 0, 0, 0, 9, 67])), "  route    to 02:00:00:00:09:43"),
             (Returned(IcmpCause::Expired), "  return   icmp error: time exceeded"),
             (Reset, "  reset    no backend for the connection"),
@@ -237,28 +239,23 @@ mod tests {
     fn records_convert_to_json() {
         let names = names();
         let mac = MacAddr([2, 0, 0, 0, 7, 7]);
-        let refused = TraceEvent::Refused(EGRESS, Verdict::Drop(drops::STALE_EGRESS));
+        let eviction = TraceEvent::Learned(Learned::Evicted { from: PortId(1) });
+        let vlan = TraceEvent::Vlan { vid: 67, segment: SegmentId(1) };
+        let reply = TraceEvent::Decided(Verdict::Reply(EGRESS));
+        let flood = TraceEvent::Decided(Verdict::Flood(SegmentId(7), List::ALL));
+        let refusal = TraceEvent::Refused(EGRESS, Verdict::Drop(drops::STALE_EGRESS));
         let cases = [
             (
-                TraceEvent::Learned(Learned::Evicted { from: PortId(1) }),
+                eviction,
                 json!({ "step": "learned", "outcome": "made_room_by_taking", "from": "web-1" }),
             ),
-            (
-                TraceEvent::Vlan { vid: 67, segment: SegmentId(1) },
-                json!({ "step": "vlan", "vlan": 67, "network": "web" }),
-            ),
+            (vlan, json!({ "step": "vlan", "vlan": 67, "network": "web" })),
             (TraceEvent::Tagged(Tagging::Native(None)), json!({ "step": "tagged", "vlan": null })),
             (TraceEvent::Unknown(mac), json!({ "step": "unknown", "mac": "02:00:00:00:07:07" })),
+            (reply, json!({ "step": "decided", "verdict": "reply", "port": "web-2" })),
+            (flood, json!({ "step": "decided", "verdict": "flood", "network": "network 7" })),
             (
-                TraceEvent::Decided(Verdict::Reply(EGRESS)),
-                json!({ "step": "decided", "verdict": "reply", "port": "web-2" }),
-            ),
-            (
-                TraceEvent::Decided(Verdict::Flood(SegmentId(7), List::ALL)),
-                json!({ "step": "decided", "verdict": "flood", "network": "network 7" }),
-            ),
-            (
-                refused,
+                refusal,
                 json!({ "step": "refused", "verdict": "drop", "reason": "stale_egress",
                 "port": "web-2" }),
             ),

@@ -52,9 +52,7 @@ impl FrameSummary<'_> {
         let (sender, target) = (arp.sender(), arp.target());
         match arp.operation.get() {
             arp::REQUEST => write!(f, " arp {sender} asks for {target}"),
-            arp::REPLY => {
-                write!(f, " arp {sender} is at {}", arp.sender_hardware_address)
-            }
+            arp::REPLY => write!(f, " arp {sender} is at {}", arp.sender_hardware_address),
             other => write!(f, " arp operation {other}"),
         }
     }

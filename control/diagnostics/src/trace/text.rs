@@ -9,7 +9,9 @@ use pipelines::observe::trace::TraceEvent;
 use pipelines::packet::rewrite::Ends;
 use pipelines::tables::fdb::Learned;
 
-use super::{FrameSummary, TraceLine, explain, kind_name, outcome, reason, tag};
+use super::{
+    FrameSummary, TraceLine, drop_text, icmp_cause_name, kind_name, learn_outcome, vlan_id,
+};
 
 impl TraceLine<'_> {
     pub(crate) fn without_timestamp(&self) -> String {
@@ -31,15 +33,12 @@ impl TraceLine<'_> {
             }
             Verdict::Punt(_) => write!(f, "punt to the host stack"),
             Verdict::Handoff(worker) => write!(f, "hand off to worker {worker}"),
-            Verdict::Drop(reason) => {
-                let (symbol, sentence) = explain(reason);
-                write!(f, "drop, {symbol}: {sentence}")
-            }
+            Verdict::Drop(reason) => write!(f, "drop, {}", drop_text(reason)),
         }
     }
 
     fn show_learned(&self, f: &mut fmt::Formatter<'_>, learned: Learned) -> fmt::Result {
-        let (outcome, from) = outcome(learned);
+        let (outcome, from) = learn_outcome(learned);
         let is_eviction = matches!(learned, Learned::Evicted { .. });
         let outcome = if is_eviction { "new, evicting a MAC address" } else { outcome };
         write!(f, "  learn    source {outcome}")?;
@@ -71,15 +70,11 @@ impl fmt::Display for TraceLine<'_> {
                 write!(f, "  decap    vxlan {vni} from {peer}: {network}")
             }
             TraceEvent::Admitted => write!(f, "  admit    source allowed"),
-            TraceEvent::Ruled { number, of_network, allows } => {
+            TraceEvent::Ruled { number: None, .. } => write!(f, "  rules    no rule allows it"),
+            TraceEvent::Ruled { number: Some(number), of_network, allows } => {
                 let verdict = if allows { "allows" } else { "denies" };
                 let owner = if of_network { "the network" } else { "the endpoint" };
-                match number {
-                    Some(number) => {
-                        write!(f, "  rules    rule {} of {owner} {verdict} it", number + 1)
-                    }
-                    None => write!(f, "  rules    no rule allows it"),
-                }
+                write!(f, "  rules    rule {} of {owner} {verdict} it", number + 1)
             }
             TraceEvent::Followed => write!(f, "  rules    part of an allowed flow"),
             TraceEvent::Learned(learned) => self.show_learned(f, learned),
@@ -87,9 +82,8 @@ impl fmt::Display for TraceLine<'_> {
             TraceEvent::Heard(port) => write!(f, "  locate   learned on {}", names.port(port)),
             TraceEvent::Unknown(mac) => write!(f, "  locate   unknown destination {mac}"),
             TraceEvent::Group { group, known } => {
-                let group = IpAddr::from(group);
-                write!(f, "  group    {}", if known { "" } else { "no listeners for " })?;
-                write!(f, "{group}")
+                let prefix = if known { "" } else { "no listeners for " };
+                write!(f, "  group    {prefix}{}", IpAddr::from(group))
             }
             TraceEvent::Answered(kind) => {
                 write!(f, "  answer   gateway replies ({})", kind_name(kind))
@@ -110,7 +104,7 @@ impl fmt::Display for TraceLine<'_> {
                 write!(f, "  nat      {source} to {destination}")
             }
             TraceEvent::Returned(cause) => {
-                write!(f, "  return   icmp error: {}", reason(cause))
+                write!(f, "  return   icmp error: {}", icmp_cause_name(cause))
             }
             TraceEvent::Reset => write!(f, "  reset    no backend for the connection"),
             TraceEvent::Clamped(mss) => write!(f, "  clamp    mss {mss}"),
@@ -118,7 +112,7 @@ impl fmt::Display for TraceLine<'_> {
                 write!(f, "  verdict  ")?;
                 self.show_verdict(f, verdict)
             }
-            TraceEvent::Tagged(tagging) => match tag(tagging) {
+            TraceEvent::Tagged(tagging) => match vlan_id(tagging) {
                 Some(vid) => write!(f, "  tag      vlan {vid}"),
                 None => write!(f, "  tag      none, the vlan is native"),
             },

@@ -20,13 +20,6 @@ driver  = "overlay"
 vni     = 4097
 subnets = ["10.0.9.0/24"]
 
-[[port]]
-network = "web"
-name    = "w1"
-kind    = "memory"
-address = "10.0.9.11"
-mac     = "02:00:00:00:09:01"
-
 [[remote]]
 network = "web"
 peer    = "host-b"
@@ -52,7 +45,8 @@ fn overlay_frames_enter_and_leave_by_the_underlay_capture() {
         ("eth0", 2, vxlan([192, 0, 2, 12], &inbound)),
         ("eth0", 3, vxlan([192, 0, 2, 13], &inbound)),
     ];
-    let replay = Replay::with(CONFIG, &frames_in);
+    let config = CONFIG.to_owned() + &memory_port("web", "w1", W1, &["10.0.9.11"]);
+    let replay = Replay::with(&config, &frames_in);
     let outcomes: [Expected; 4] = [
         ("w1", 0, "forward", None, &["host-b"]),
         ("w1", 1, "reply", None, &["w1"]),

@@ -12,9 +12,8 @@ fn with_service(balance: &str) -> String {
 
 /// A SYN or a RST from `w1`.
 fn segment(macs: [[u8; 6]; 2], to: [u8; 4], port: u16, is_reset: bool) -> Vec<u8> {
-    let tcp = PacketBuilder::ethernet2(macs[0], macs[1])
-        .ipv4([10, 0, 9, 11], to, 64)
-        .tcp(port, 80, 1, 67);
+    let ip = PacketBuilder::ethernet2(macs[0], macs[1]).ipv4([10, 0, 9, 11], to, 64);
+    let tcp = ip.tcp(port, 80, 1, 67);
     let mut frame = Vec::new();
     if is_reset { tcp.rst() } else { tcp.syn() }.write(&mut frame, &[]).unwrap();
     frame
@@ -39,9 +38,8 @@ fn closed_connections_no_longer_count_for_a_backend() {
     let warm_up = Replay::with(&configuration, &frames_in);
     warm_up.run();
     let source_port = |frame: &[u8]| u16::from_be_bytes([frame[34], frame[35]]);
-    frames_in.extend(
-        warm_up.output_of("w2").iter().map(|(_, frame)| to_vip(1, source_port(frame), true)),
-    );
+    let syns = warm_up.output_of("w2");
+    frames_in.extend(syns.iter().map(|(_, frame)| to_vip(1, source_port(frame), true)));
     frames_in.extend((2000..2006).map(|port| to_vip(2_000_000_000, port, false)));
     let replay = Replay::with(&configuration, &frames_in);
     replay.run();

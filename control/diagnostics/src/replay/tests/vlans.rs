@@ -29,27 +29,6 @@ trunk  = [10, 20]
 native = 1
 
 [[port]]
-network = "house"
-name    = "h"
-kind    = "memory"
-address = "192.168.57.70"
-mac     = "02:00:00:00:57:70"
-
-[[port]]
-network = "lan10"
-name    = "a"
-kind    = "memory"
-address = "10.0.10.2"
-mac     = "02:00:00:00:10:02"
-
-[[port]]
-network = "lan10"
-name    = "b"
-kind    = "memory"
-address = "10.0.10.3"
-mac     = "02:00:00:00:10:03"
-
-[[port]]
 network = "all"
 name    = "vm"
 kind    = "veth"
@@ -154,7 +133,12 @@ fn parent_vlans_are_demultiplexed_and_tagged_again() {
     let cases = (0..).zip(test_cases());
     let cases = cases.map(|(time_ns, (frame, outcome))| ((outcome.0, time_ns, frame), outcome));
     let (frames_in, outcomes): (Vec<_>, Vec<_>) = cases.unzip();
-    let replay = Replay::with(CONFIG, &frames_in);
+    let ports = [
+        memory_port("house", "h", H, &["192.168.57.70"]),
+        memory_port("lan10", "a", A, &["10.0.10.2"]),
+        memory_port("lan10", "b", [2, 0, 0, 0, 0x10, 3], &["10.0.10.3"]),
+    ];
+    let replay = Replay::with(&(ports.concat() + CONFIG), &frames_in);
     let (summary, lines) = replay.run();
     assert_outcomes(&frames_in, &outcomes, &lines);
     assert_eq!(summary.ports.values().find(|port| port.name == "eth1").unwrap().frames_in, 10);
