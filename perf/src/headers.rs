@@ -6,7 +6,7 @@ use dataplane::ids::MacAddr;
 use dataplane::wire::vlan::Tag;
 use dataplane::wire::{ethernet, ipv4, ipv6, protocol, udp};
 use zerocopy::network_endian::U16;
-use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
+use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 /// A frame from `source` to `destination` with these VLAN tags, the outermost first.
 pub(crate) fn over_ethernet(
@@ -15,16 +15,9 @@ pub(crate) fn over_ethernet(
     ethertype: u16,
     payload: &[u8],
 ) -> Vec<u8> {
-    let first = tags.first().map_or(ethertype, |tag| tag.protocol);
-    let header = ethernet::Header { destination, source, ethertype: first.into() };
-    let mut frame = header.as_bytes().to_vec();
-    for (tag, number) in tags.iter().zip(1..) {
-        let next = tags.get(number).map_or(ethertype, |tag| tag.protocol);
-        let tag = ethernet::Tag { control: tag.control.into(), ethertype: next.into() };
-        frame.extend_from_slice(tag.as_bytes());
-    }
-    frame.extend_from_slice(payload);
-    frame
+    let tags: Vec<_> =
+        tags.iter().flat_map(|tag| [tag.protocol, tag.control]).map(U16::new).collect();
+    [&destination.0, &source.0, tags.as_bytes(), &ethertype.to_be_bytes(), payload].concat()
 }
 
 /// A frame with a UDP datagram, which has no checksum.
@@ -60,15 +53,11 @@ pub(crate) fn udp_frame(
 pub(crate) fn over_ipv4(protocol: u8, payload: &[u8]) -> Vec<u8> {
     let header = ipv4::Header {
         version_ihl: 0x45,
-        type_of_service: 0,
         total_length: length(ipv4::HEADER_LEN + payload.len()),
-        identification: 0.into(),
         flags_fragment_offset: ipv4::DONT_FRAGMENT.into(),
         time_to_live: 64,
         protocol,
-        header_checksum: 0.into(),
-        source_address: [0; 4],
-        destination_address: [0; 4],
+        ..FromZeros::new_zeroed()
     };
     [header.as_bytes(), payload].concat()
 }
@@ -80,8 +69,7 @@ pub(crate) fn over_ipv6(next_header: u8, payload: &[u8]) -> Vec<u8> {
         payload_length: length(payload.len()),
         next_header,
         hop_limit: 64,
-        source_address: [0; 16],
-        destination_address: [0; 16],
+        ..FromZeros::new_zeroed()
     };
     [header.as_bytes(), payload].concat()
 }

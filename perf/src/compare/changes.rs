@@ -27,6 +27,7 @@ const ENDPOINTS: usize = 50;
 /// The number of services in the large configuration, and the daemon's memory target for them in MiB.
 const SERVICES: u16 = 10_000;
 const SERVICES_TARGET_MIB: f64 = 100.0;
+const MEMORY: &str = "own memory";
 
 pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     table.note(format!(
@@ -47,33 +48,27 @@ fn reload_stall(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), E
     let [tester_core, _] = context.cores;
     let testbed = context.testbed("changes")?;
     let heddle = Heddle { kind: Kind::VethByAfXdp, pinned: true };
-    let mut running = heddle.start(&testbed)?;
+    let mut running = heddle.start(&testbed, "")?;
     let mut tester = testbed.wire(64, SendBackend::AfXdp)?;
     let plan =
         Plan { rate: Some(FRAME_RATE), burst: 1, amount: Amount::Time(context.length.time * 5) };
-    let configs = [running.configuration.clone(), with_extra_endpoints(&running.configuration)];
+    let extra_port = |number| network::memory_port(NETWORK.name, &format!("more-{number}"));
+    let extra_ports: String = (0..ENDPOINTS).map(extra_port).collect();
+    let configs = ["", &extra_ports].map(|ports| running.configuration.clone() + ports);
     let run = thread::scope(|scope| {
         let run = scope.spawn(|| on_core(tester_core, || tester.bench.run(&plan, context.cancel)));
-        for text in configs.iter().cycle() {
-            if run.is_finished() {
-                break;
-            }
+        for text in configs.iter().cycle().take_while(|_| !run.is_finished()) {
             running.switch.configure(text)?;
             running.switch.reload()?;
             thread::sleep(RELOAD_INTERVAL);
         }
         Ok::<_, Error>(join(run)?)
     })?;
-    let microseconds = run.lost() as f64 / FRAME_RATE * 1e6;
-    table.add(
-        "tables change",
-        HEDDLE,
-        Reading {
-            // A run without loss is valid even if a thread was descheduled.
-            conditions: (run.lost() > 0).then_some(run.conditions),
-            ..Reading::new("blocked", "µs", Better::Lower, microseconds)
-        },
-    );
+    let reading =
+        Reading::new("blocked", "µs", Better::Lower, run.lost() as f64 / FRAME_RATE * 1e6);
+    // A run without loss is valid even if a thread was descheduled.
+    let conditions = (run.lost() > 0).then_some(run.conditions);
+    table.add("tables change", HEDDLE, Reading { conditions, ..reading });
     tester.close()?;
     running.switch.stop()
 }
@@ -81,7 +76,7 @@ fn reload_stall(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), E
 /// Restarts heddle with existing devices, and measures the time to the first echo reply.
 fn restart_time(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     let testbed = context.testbed("starts")?;
-    let heddle = Heddle { kind: Kind::Tap, pinned: false }.start(&testbed)?;
+    let heddle = Heddle { kind: Kind::Tap, pinned: false }.start(&testbed, "")?;
     heddle.switch.stop()?;
     let started = Instant::now();
     let switch = Switch::start(context.lab, &heddle.host, testbed.heddle, &heddle.configuration)?;
@@ -91,11 +86,8 @@ fn restart_time(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), E
         || ping::ping(pair.client, pair.address, 9, 56, context.cancel)?.received > 0;
     let milliseconds = started.elapsed().as_secs_f64() * 1e3;
     let disturbed = (!has_reply).then(|| "no ping reply".to_owned());
-    let reading = Reading {
-        disturbed,
-        ..Reading::new("time to first answer", "ms", Better::Lower, milliseconds)
-    };
-    table.add("start", HEDDLE, reading);
+    let reading = Reading::new("time to first answer", "ms", Better::Lower, milliseconds);
+    table.add("start", HEDDLE, Reading { disturbed, ..reading });
     table.add("2 endpoints", HEDDLE, own_memory(&switch));
     switch.stop()
 }
@@ -104,10 +96,8 @@ fn restart_time(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), E
 fn start_with_services(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     let host = context.lab.container(&context.name("services"))?;
     let mut config = network::host_table(context.lab, &host, &[]);
-    config += "[[network]]\nname = \"large\"\ndriver = \"bridge\"\nsubnets = [\"10.1.0.0/16\"]\n";
-    for name in ["a", "b"] {
-        config += &format!("[[port]]\nnetwork = \"large\"\nname = \"{name}\"\nkind = \"memory\"\n");
-    }
+    config += &network::table("large", "bridge", "[\"10.1.0.0/16\"]");
+    config.extend(["a", "b"].map(|name| network::memory_port("large", name)));
     for port in 1..=SERVICES {
         config += &format!(
             "[[service]]\nname = \"s{port}\"\nnetwork = \"large\"\nports = [{port}]\n\
@@ -118,25 +108,12 @@ fn start_with_services(context: &Comparison<'_>, table: &mut Table<'_>) -> Resul
     let switch = Switch::start(context.lab, &host, &context.options.heddle, &config)?;
     let (workload, seconds) = (format!("{SERVICES} services"), started.elapsed().as_secs_f64());
     table.add(&workload, HEDDLE, Reading::new("time until ready", "s", Better::Lower, seconds));
-    let memory = own_memory(&switch);
-    let quantity = memory.quantity;
-    table.add(&workload, HEDDLE, memory);
-    table.target(&workload, quantity, HEDDLE, SERVICES_TARGET_MIB);
+    table.add(&workload, HEDDLE, own_memory(&switch));
+    table.target(&workload, MEMORY, HEDDLE, SERVICES_TARGET_MIB);
     switch.stop()
 }
 
 fn own_memory(switch: &Switch) -> Reading {
     let memory = process::own_memory(switch.pid()).unwrap_or(0) as f64 / f64::from(1 << 20);
-    Reading::new("own memory", "MiB", Better::Lower, memory)
-}
-
-fn with_extra_endpoints(text: &str) -> String {
-    let mut text = text.to_owned();
-    for number in 0..ENDPOINTS {
-        text += &format!(
-            "\n[[port]]\nnetwork = \"{}\"\nname = \"more-{number}\"\nkind = \"memory\"\n",
-            NETWORK.name
-        );
-    }
-    text
+    Reading::new(MEMORY, "MiB", Better::Lower, memory)
 }

@@ -52,7 +52,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
         let testbed = context.testbed("flood")?;
         let attacker = context.lab.container(&format!("{}-3", testbed.name))?;
         let port = network::port(&NETWORK, Kind::Tap, FLOODER_INDEX, &attacker) + limits;
-        let running = Heddle { kind: Kind::Tap, pinned: false }.start_with(&testbed, &port)?;
+        let running = Heddle { kind: Kind::Tap, pinned: false }.start(&testbed, &port)?;
         context.lab.wait_until_running(DEVICE, [&attacker])?;
         for (flood, frames) in floods(context, &testbed, &attacker)? {
             let workload = format!("{flood}, {label}");
@@ -83,9 +83,8 @@ fn sample_until_significant(sample: impl Fn() -> Result<f64, Error>) -> Result<V
             losses.push(sample()?);
         }
         let margin = UNCERTAINTY / f64::from(round).sqrt();
-        if Spread::of(losses.iter().copied())
-            .is_some_and(|spread| spread.median + margin < MAX_LOSS_PERCENT)
-        {
+        let spread = Spread::of(losses.iter().copied());
+        if spread.is_some_and(|spread| spread.median + margin < MAX_LOSS_PERCENT) {
             break;
         }
     }
@@ -129,12 +128,12 @@ fn floods(
     let datagram = |from: HostAddresses, to: HostAddresses, port, payload: &[u8]| {
         udp_frame([from.0, to.0], &[], [(from.1, 4000).into(), (to.1, port).into()], payload)
     };
-    let small = |source, destination| datagram(source, destination, 9, &[0; 18]);
+    let small_datagram = |source, destination| datagram(source, destination, 9, &[0; 18]);
     Ok([
-        ("small datagrams", vec![small(flooder, victim)]),
-        ("spoofed source", vec![small(victim, gateway)]),
-        ("broadcast", vec![small(flooder, broadcast)]),
-        ("malformed frames", corrupted(&small(flooder, victim))),
+        ("small datagrams", vec![small_datagram(flooder, victim)]),
+        ("spoofed source", vec![small_datagram(victim, gateway)]),
+        ("broadcast", vec![small_datagram(flooder, broadcast)]),
+        ("malformed frames", corrupted(&small_datagram(flooder, victim))),
         ("DNS queries", vec![datagram(flooder, gateway, 53, query)]),
     ])
 }
@@ -148,11 +147,10 @@ fn resolve(
     let timeout = netlink::TIMEOUT;
     container.reach(address, timeout, context.cancel)?;
     let mac = container.arp_entry(address)?.and_then(|mac| mac.parse().ok());
+    let host = container.name().to_owned();
     match (mac, address) {
         (Some(mac), IpAddr::V4(address)) if mac != MacAddr([0; 6]) => Ok((mac, address)),
-        _ => {
-            Err(Error::Unreachable { host: container.name().to_owned(), address, within: timeout })
-        }
+        _ => Err(Error::Unreachable { host, address, within: timeout }),
     }
 }
 

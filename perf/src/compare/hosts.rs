@@ -1,17 +1,20 @@
-//! Cross-host benchmark: heddle's overlay against kernel VXLAN, with and without ESP, on an
-//! underlay without offloads.
+//! Cross-host benchmarks: heddle's overlay against kernel VXLAN with and without ESP, and its encrypted
+//! overlay against cleartext kernel VXLAN and wireguard-go.
 
 use super::Comparison;
-use super::table::Table;
-use super::tcp::{NO_TRAFFIC, SocketWorkload, THROUGHPUT};
+use super::table::{Reading, Table};
+use super::tcp::{
+    EIGHT_STREAMS, IPV4_WORKLOADS, NO_TRAFFIC, ONE_STREAM, SocketWorkload, set_targets,
+};
 use crate::document::HEDDLE;
 use crate::lab::overlay::{Encryption, Family, HostKind, Kind, Plan, Topology};
 use crate::lab::peers::bridge::add_docker_rules;
 use crate::lab::peers::{Subject, Variant};
 use crate::lab::underlay::Underlay;
-use crate::lab::{Error, esp};
+use crate::lab::wireguard::{self, Tunnel};
+use crate::lab::{Error, vxlan};
 
-pub(super) const KERNEL: &str = "kernel VXLAN";
+const KERNEL: &str = "kernel VXLAN";
 
 /// Its hosts track connections and masquerade egress, as heddle's and Docker's do.
 pub(super) const KERNEL_WITH_RULES: &str = "kernel VXLAN, Docker's rules";
@@ -19,9 +22,6 @@ pub(super) const KERNEL_WITH_RULES: &str = "kernel VXLAN, Docker's rules";
 const KERNEL_ESP: &str = "kernel VXLAN in ESP";
 
 const HEDDLE_ENCRYPTED: &str = "heddle, encrypted";
-
-/// Target ratios of heddle's throughput to kernel VXLAN's.
-const TARGETS: [(&str, f64); 2] = [("TCP v4, 1 stream", 1.1), ("TCP v4, 8 streams", 1.1)];
 
 pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     table.note(
@@ -44,7 +44,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
     }
     let additions: [(_, fn(&Topology) -> _); 2] = [
         (KERNEL_WITH_RULES, |hosts| (0..2).try_for_each(|host| add_docker_rules(hosts.host(host)))),
-        (KERNEL_ESP, esp::enable),
+        (KERNEL_ESP, vxlan::enable_esp),
     ];
     for (subject, add) in additions.into_iter().filter(|(name, _)| context.includes(name, KERNEL)) {
         let topology = start(context, Underlay::default(), (HostKind::Kernel, veth), None)?;
@@ -60,25 +60,17 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
             workload.measure(&topology.pair(0, 1, family), &[], name, table, context)?;
         }
     }
-    add_idle_cpu(context, table, &mut topologies[0].1)?;
-    for (workload, ratio) in TARGETS {
-        table.target(workload, THROUGHPUT, KERNEL, ratio);
-    }
+    table.add(NO_TRAFFIC, HEDDLE, idle_cpu(context, &mut topologies[0].1)?);
+    set_targets(table, KERNEL, &[ONE_STREAM, EIGHT_STREAMS], 1.1);
     Ok(())
 }
 
-pub(super) fn add_idle_cpu(
-    context: &Comparison<'_>,
-    table: &mut Table<'_>,
-    heddle: &mut Topology,
-) -> Result<(), Error> {
-    let pids: Vec<_> = heddle.switches().map(|switch| switch.pid()).collect();
-    table.add(NO_TRAFFIC, HEDDLE, context.idle_cpu(&pids)?);
-    Ok(())
+fn idle_cpu(context: &Comparison<'_>, heddle: &mut Topology) -> Result<Reading, Error> {
+    context.idle_cpu(&Vec::from_iter(heddle.switches().map(|switch| switch.pid())))
 }
 
 /// Starts two hosts with a container each.
-pub(super) fn start(
+fn start(
     context: &Comparison<'_>,
     underlay: Underlay,
     (host_kind, variant): (HostKind, Variant),
@@ -90,4 +82,50 @@ pub(super) fn start(
     plan.encryption = encryption;
     plan.settings.host = variant.setting().to_owned();
     Topology::start(context.lab, &context.options.heddle, plan)
+}
+
+pub(super) fn encrypted(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+    table.note(
+        "The veth between the hosts has no offloads, so software segmentation slows all subjects.",
+    );
+    measure_encrypted(context, table, Underlay::default(), [0.9, 2.0])
+}
+
+pub(super) fn encrypted_tso(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+    table.note(
+        "The veth between the hosts segments and checksums for free, as a server's card does.",
+    );
+    measure_encrypted(context, table, Underlay { plain: true, ..Underlay::default() }, [0.5, 3.0])
+}
+
+/// `targets` are the ratios of one stream to kernel VXLAN and to wireguard-go.
+fn measure_encrypted(
+    context: &Comparison<'_>,
+    table: &mut Table<'_>,
+    underlay: Underlay,
+    targets: [f64; 2],
+) -> Result<(), Error> {
+    table.note(
+        "Two hosts as namespaces. heddle's endpoints are those that containers get. Kernel VXLAN \
+         is not encrypted. wireguard-go's traffic starts and ends in the hosts' own namespaces.",
+    );
+    let mut heddle =
+        start(context, underlay, (HostKind::Heddle, Variant::Default), Some(Encryption::Agreed))?;
+    let kernel = start(context, underlay, (HostKind::Kernel, Variant::Default), None)?;
+    let tunnel = Tunnel::start(context.lab, &context.name("wireguard"), underlay);
+    let tunnel = table.available(wireguard::PROGRAM, tunnel)?;
+    let mut subjects =
+        vec![(HEDDLE, heddle.pair(0, 1, Family::V4)), (KERNEL, kernel.pair(0, 1, Family::V4))];
+    subjects.extend(tunnel.as_ref().map(|tunnel| (wireguard::PROGRAM, tunnel.pair())));
+    for workload in IPV4_WORKLOADS {
+        for index in context.interleaved(subjects.len()) {
+            let (name, pair) = &subjects[index];
+            workload.measure(pair, &[], name, table, context)?;
+        }
+    }
+    table.add(NO_TRAFFIC, HEDDLE, idle_cpu(context, &mut heddle)?);
+    for (baseline, target) in [KERNEL, wireguard::PROGRAM].into_iter().zip(targets) {
+        set_targets(table, baseline, &[ONE_STREAM], target);
+    }
+    Ok(())
 }

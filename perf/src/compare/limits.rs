@@ -38,7 +38,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
                 "limits.egress.rate = \"{egress}Mbps\"\nlimits.ingress.rate = \"{ingress}Mbps\"\n"
             )
         });
-        let running = Heddle { kind, pinned: false }.start_with(&testbed, &limit_keys)?;
+        let running = Heddle { kind, pinned: false }.start(&testbed, &limit_keys)?;
         let directions = [("egress", Direction::ServerSends), ("ingress", Direction::ClientSends)];
         for (index, (name, direction)) in directions.into_iter().enumerate() {
             let limit = limits.map(|limits| f64::from(limits[index]));
@@ -73,13 +73,8 @@ fn steady_rate(
             received[stream].store(bytes, Ordering::Relaxed);
         }
     };
-    tcp::watched_bulk(
-        &testbed.pair(false),
-        &plan,
-        context.cancel,
-        &AtomicBool::new(false),
-        &record,
-    )?;
+    let never_stop = AtomicBool::new(false);
+    tcp::watched_bulk(&testbed.pair(false), &plan, context.cancel, &never_stop, &record)?;
     let bytes: u64 = received.map(AtomicU64::into_inner).iter().sum();
     Ok(bytes as f64 * 8e-6 / time.as_secs_f64())
 }

@@ -4,7 +4,6 @@
 mod apps;
 mod changes;
 mod deadlines;
-mod encrypted;
 mod flood;
 mod hosts;
 mod limits;
@@ -77,8 +76,8 @@ const TABLES: [(&str, &str, Measure); 13] = [
     ("egress", "TCP from a container to the outside", tcp::egress),
     ("parent", "TCP and UDP from a container to the LAN", tcp::parent),
     ("hosts", "TCP and UDP by the kernel, across hosts", hosts::measure),
-    ("encrypted", "TCP and UDP over an encrypted overlay", encrypted::without_offloads),
-    ("encrypted", "TCP and UDP, encrypted, with the wire's offloads", encrypted::with_offloads),
+    ("encrypted", "TCP and UDP over an encrypted overlay", hosts::encrypted),
+    ("encrypted", "TCP and UDP, encrypted, with the wire's offloads", hosts::encrypted_tso),
     ("pods", "Kubernetes pods beside kube-proxy's rules", pods::measure),
     ("apps", "nginx and Redis behind three replicas, against the kernel", apps::measure),
     ("changes", "changes, starts and memory", changes::measure),
@@ -232,17 +231,11 @@ impl RunLength {
 
     /// The options of the pipeline benchmark: cycles per packet, cost curves and scaling.
     fn pipeline(&self, core: usize) -> pipeline::Options {
-        let defaults = pipeline::Options::default();
-        let batches = if self.repeats > 1 { defaults.batches.clone() } else { vec![256] };
-        let repeats = if self.repeats > 1 { defaults.repeats } else { 3 };
-        let is_full_run = self.repeats > 1;
-        pipeline::Options {
-            batches,
-            repeats,
-            core,
-            curves: is_full_run,
-            scaling: is_full_run,
-            ..defaults
+        let defaults = pipeline::Options { core, ..pipeline::Options::default() };
+        if self.repeats > 1 {
+            pipeline::Options { curves: true, scaling: true, ..defaults }
+        } else {
+            pipeline::Options { batches: vec![256], repeats: 3, ..defaults }
         }
     }
 
@@ -276,14 +269,13 @@ struct Comparison<'a> {
 
 impl<'a> Comparison<'a> {
     fn new(lab: &'a Lab, options: &'a Options) -> Result<Self, Error> {
-        let last_core = thread::available_parallelism().map_or(0, |cores| cores.get() - 1);
         Ok(Self {
             lab,
             options,
             length: if options.quick { RunLength::QUICK } else { RunLength::FULL },
             selection: Selection::default(),
             cancel: lab.cancel(),
-            cores: measure::pair(last_core)?,
+            cores: measure::default_cores()?,
             bar: crate::progress::spinner("{spinner} {elapsed} {msg}"),
             testbeds: AtomicU32::new(0),
         })
@@ -323,8 +315,8 @@ impl<'a> Comparison<'a> {
         format!("{kind}-{}", self.testbeds.fetch_add(1, Ordering::Relaxed))
     }
 
-    fn show_progress(&self, what: &str) {
-        self.bar.set_message(what.to_owned());
+    fn show_progress(&self, activity: &str) {
+        self.bar.set_message(activity.to_owned());
     }
 
     /// Creates two unconnected containers.

@@ -21,15 +21,13 @@ const BURST: u64 = 16;
 /// The fractions of the zero-loss rate at which latency is measured.
 const LOADS: [(&str, f64); 3] = [("10 %", 0.1), ("50 %", 0.5), ("90 %", 0.9)];
 
-fn systems_under_test() -> Vec<Box<dyn Subject>> {
-    vec![
-        Box::new(Heddle { kind: Kind::VethByAfXdp, pinned: true }),
-        Box::new(BareForwarder),
-        Box::new(LinuxBridge),
-        Box::new(OpenVSwitch(Interface::System)),
-        Box::new(OpenVSwitch(Interface::AfXdp)),
-    ]
-}
+const SYSTEMS: [&dyn Subject; 5] = [
+    &Heddle { kind: Kind::VethByAfXdp, pinned: true },
+    &BareForwarder,
+    &LinuxBridge,
+    &OpenVSwitch(Interface::System),
+    &OpenVSwitch(Interface::AfXdp),
+];
 
 pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     let [tester, worker] = context.cores;
@@ -40,10 +38,9 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
     ));
     for (workload, size) in SIZES.into_iter().take(context.length.sizes) {
         let mut subjects = Vec::new();
-        for system in systems_under_test() {
-            subjects.extend(
-                table.available(system.name(), SystemUnderTest::new(context, &*system, size))?,
-            );
+        for system in SYSTEMS {
+            let subject = SystemUnderTest::new(context, system, size);
+            subjects.extend(table.available(system.name(), subject)?);
         }
         on_core(tester, || {
             for _ in 0..context.length.repeats {
@@ -56,7 +53,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
             }
             Ok::<_, Error>(())
         })??;
-        subjects.into_iter().try_for_each(|subject| subject.attached.close())?;
+        subjects.into_iter().try_for_each(|subject| subject.tester.close())?;
         table.target(workload, ZERO_LOSS, BareForwarder.name(), 0.95);
     }
     Ok(())
@@ -69,16 +66,16 @@ const PARTIAL_LOSS: &str = "0.5 %-loss rate";
 struct SystemUnderTest<'a> {
     name: &'static str,
     connection: Box<dyn Connection>,
-    attached: AttachedTester,
+    tester: AttachedTester,
     _testbed: Testbed<'a>,
 }
 
 impl<'a> SystemUnderTest<'a> {
     fn new(context: &'a Comparison<'a>, system: &dyn Subject, size: u16) -> Result<Self, Error> {
         let (testbed, mut connection) = context.connect(system, "packets")?;
-        let attached = testbed.wire(size, SendBackend::PacketSocket)?;
+        let tester = testbed.wire(size, SendBackend::PacketSocket)?;
         connection.rest(true)?;
-        Ok(Self { name: system.name(), connection, attached, _testbed: testbed })
+        Ok(Self { name: system.name(), connection, tester, _testbed: testbed })
     }
 
     /// Measures one repeat, and retries it if a thread was descheduled.
@@ -102,7 +99,7 @@ impl<'a> SystemUnderTest<'a> {
     fn measure(&mut self, context: &Comparison<'_>, workload: &str) -> Result<Readings, Error> {
         let mut readings = Vec::new();
         let mut add = |workload: &str, reading| readings.push((workload.to_owned(), reading));
-        let mut trials = self.attached.trials(self.connection.worker(), BURST, context.cancel);
+        let mut trials = self.tester.trials(self.connection.worker(), BURST, context.cancel);
         let rates = throughputs(context, &mut trials)?;
         for (quantity, load) in [ZERO_LOSS, PARTIAL_LOSS].into_iter().zip(rates) {
             add(workload, Reading { conditions: trials.conditions, ..rate(quantity, load) });
@@ -130,9 +127,7 @@ fn throughputs(context: &Comparison<'_>, trials: &mut Trials<'_>) -> Result<[f64
     let results = context.length.search().run(trials);
     context.cancel.check()?;
     let results = results.map_err(|error| Error::Search(error.to_string()))?;
-    let load =
-        |goal: usize| results.get(goal).copied().flatten().map_or(0.0, |result| result.lower_bound);
-    Ok([load(0), load(1)])
+    Ok([0, 1].map(|goal| results[goal].map_or(0.0, |result| result.lower_bound)))
 }
 
 fn rate(quantity: &'static str, per_second: f64) -> Reading {

@@ -29,7 +29,7 @@ impl Reading {
     }
 
     pub(super) fn is_disturbed(&self) -> bool {
-        self.disturbed.is_some() || self.conditions.is_some_and(|c| !c.undisturbed())
+        self.disturbed.is_some() || self.conditions.is_some_and(|run| !run.undisturbed())
     }
 }
 
@@ -52,7 +52,7 @@ impl<'a> Table<'a> {
             Some(index) => &mut figures[index],
             None => figures.push_mut(Figure::new(key, unit, better, [])),
         };
-        figure.cpu = mean(figure.cpu.take(), figure.values.len(), cpu);
+        figure.cpu = running_mean(figure.cpu.take(), figure.values.len(), cpu);
         figure.values.push(value);
         figure.conditions = Conditions::worse(figure.conditions, conditions);
         let disturbed = disturbed.or_else(|| figure.conditions.and_then(Conditions::disturbance));
@@ -66,20 +66,12 @@ impl<'a> Table<'a> {
         }
     }
 
-    /// Marks a figure's values as unreliable.
-    pub(super) fn mark_disturbed(
+    pub(super) fn figure(
         &mut self,
         workload: &str,
         quantity: &str,
         subject: &str,
-        reason: &str,
-    ) {
-        if let Some(figure) = self.figure(workload, quantity, subject) {
-            figure.disturbed = Some(reason.to_owned());
-        }
-    }
-
-    fn figure(&mut self, workload: &str, quantity: &str, subject: &str) -> Option<&mut Figure> {
+    ) -> Option<&mut Figure> {
         let key = Key::new(self.name, workload, quantity, subject);
         self.document.figures.iter_mut().find(|figure| figure.key == key)
     }
@@ -112,7 +104,7 @@ impl<'a> Table<'a> {
 }
 
 /// Adds a repeat's CPU cost to the running mean of `repeats` earlier ones.
-fn mean(average: Option<Cost>, repeats: usize, cost: Option<Cost>) -> Option<Cost> {
+fn running_mean(average: Option<Cost>, repeats: usize, cost: Option<Cost>) -> Option<Cost> {
     let Some((average, cost)) = average.clone().zip(cost.clone()) else { return average.or(cost) };
     let seconds = average.seconds + (cost.seconds - average.seconds) / (repeats + 1) as f64;
     Some(Cost { seconds, per: cost.per })

@@ -18,18 +18,15 @@ use crate::lab::peers::{
 use crate::lab::traffic::tcp::{self, Bulk};
 use crate::lab::traffic::{Pair, udp};
 
-/// Target ratios of heddle's throughput to the Linux bridge's.
-const TARGETS: [(&str, f64); 2] = [("TCP v4, 1 stream", 1.0), ("TCP v4, 8 streams", 1.0)];
-
 pub(super) const SOURCE_ROUTE: &str = "heddle, source route";
 const TAPS: Driver = Driver::Heddle(Variant::Taps);
 const NFTABLES: &str = "Linux bridge, nftables";
 
-const NAT_WORKLOADS: [SocketWorkload; 3] = [
-    SocketWorkload::Bulk { streams: 1, v6: false },
-    SocketWorkload::Bulk { streams: 8, v6: false },
-    SocketWorkload::Connections,
-];
+pub(super) const ONE_STREAM: SocketWorkload = SocketWorkload::Bulk { streams: 1, v6: false };
+pub(super) const EIGHT_STREAMS: SocketWorkload = SocketWorkload::Bulk { streams: 8, v6: false };
+const NAT_WORKLOADS: [SocketWorkload; 3] = [ONE_STREAM, EIGHT_STREAMS, SocketWorkload::Connections];
+pub(super) const IPV4_WORKLOADS: [SocketWorkload; 4] =
+    [ONE_STREAM, EIGHT_STREAMS, SocketWorkload::Connections, SocketWorkload::RoundTrips];
 
 /// Measures TCP and UDP between two containers' own addresses.
 pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
@@ -49,9 +46,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
         &OpenVSwitch(Interface::System),
     ];
     run_interleaved(context, table, &systems, LinuxBridge.name(), &SocketWorkload::ALL)?;
-    for (workload, ratio) in TARGETS {
-        table.target(workload, THROUGHPUT, LinuxBridge.name(), ratio);
-    }
+    set_targets(table, LinuxBridge.name(), &[ONE_STREAM, EIGHT_STREAMS], 1.0);
     Ok(())
 }
 
@@ -66,9 +61,8 @@ pub(super) fn services(context: &Comparison<'_>, table: &mut Table<'_>) -> Resul
         &VirtualIp::Nftables,
         &VirtualIp::Ipvs,
     ];
-    let workloads = [&NAT_WORKLOADS[..], &[SocketWorkload::RoundTrips]].concat();
-    run_interleaved(context, table, &systems, VirtualIp::Nftables.name(), &workloads)?;
-    set_targets(table, VirtualIp::Nftables.name());
+    run_interleaved(context, table, &systems, VirtualIp::Nftables.name(), &IPV4_WORKLOADS)?;
+    set_targets(table, VirtualIp::Nftables.name(), &NAT_WORKLOADS, 1.0);
     Ok(())
 }
 
@@ -97,14 +91,13 @@ pub(super) fn egress(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<
 /// Measures traffic from a container on a network with a parent to a machine on the LAN.
 pub(super) fn parent(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     table.note("The parent is a veth with its default offloads. The container sends.");
-    let workloads = [&NAT_WORKLOADS[..], &[SocketWorkload::RoundTrips]].concat();
     let systems: [&dyn Subject; 4] = [
         &Setup(HEDDLE, |bed| parent::heddle(bed, Variant::Default, "af_packet")),
         &Setup(Variant::Taps.name(), |bed| parent::heddle(bed, Variant::Taps, "af_packet")),
         &Setup("heddle, AF_XDP parent", |bed| parent::heddle(bed, Variant::Taps, "af_xdp")),
         &Setup("macvlan", parent::macvlan),
     ];
-    run_interleaved(context, table, &systems, "macvlan", &workloads)
+    run_interleaved(context, table, &systems, "macvlan", &IPV4_WORKLOADS)
 }
 
 fn run_host_nat(
@@ -117,16 +110,21 @@ fn run_host_nat(
          CPU seconds cover the whole machine.",
     );
     run_interleaved(context, table, systems, NFTABLES, &NAT_WORKLOADS)?;
-    set_targets(table, NFTABLES);
+    set_targets(table, NFTABLES, &NAT_WORKLOADS, 1.0);
     Ok(())
 }
 
-/// The target of TCP through NAT is to equal `baseline`.
-fn set_targets(table: &mut Table<'_>, baseline: &str) {
-    for workload in NAT_WORKLOADS {
+/// Sets heddle's target ratio to `baseline` for some TCP workloads.
+pub(super) fn set_targets(
+    table: &mut Table<'_>,
+    baseline: &str,
+    workloads: &[SocketWorkload],
+    ratio: f64,
+) {
+    for workload in workloads {
         let quantity =
-            if workload == SocketWorkload::Connections { CONNECTIONS } else { THROUGHPUT };
-        table.target(workload.name(), quantity, baseline, 1.0);
+            if *workload == SocketWorkload::Connections { CONNECTIONS } else { THROUGHPUT };
+        table.target(workload.name(), quantity, baseline, ratio);
     }
 }
 
@@ -150,14 +148,8 @@ fn run_interleaved(
             let (name, testbed, connection) = &mut subjects[index];
             connection.rest(false)?;
             let pair = testbed.pair(workload.is_v6());
-            let address = connection.address().unwrap_or(pair.address);
-            workload.measure(
-                &Pair { address, ..pair },
-                connection.replicas(),
-                name,
-                table,
-                context,
-            )?;
+            let pair = Pair { address: connection.address().unwrap_or(pair.address), ..pair };
+            workload.measure(&pair, connection.replicas(), name, table, context)?;
             connection.rest(true)?;
         }
     }
@@ -184,8 +176,8 @@ pub(super) enum SocketWorkload {
 
 impl SocketWorkload {
     pub(super) const ALL: [Self; 6] = [
-        Self::Bulk { streams: 1, v6: false },
-        Self::Bulk { streams: 8, v6: false },
+        ONE_STREAM,
+        EIGHT_STREAMS,
         Self::Bulk { streams: 1, v6: true },
         Self::Bulk { streams: 8, v6: true },
         Self::Connections,
@@ -230,34 +222,29 @@ impl SocketWorkload {
         replicas: &[Container],
         context: &Comparison<'_>,
     ) -> Result<Vec<Reading>, Error> {
-        let (time, cancel, mut readings) = (context.time(), context.cancel, Vec::new());
-        let mut add = |reading| readings.push(reading);
-        match self {
+        let (time, cancel) = (context.time(), context.cancel);
+        Ok(match self {
             Self::Bulk { streams, .. } => {
-                let meter = Meter::start(None);
-                let transfer =
-                    tcp::replicated_bulk(pair, replicas, &Bulk::throughput(streams, time), cancel)?;
+                let (plan, meter) = (Bulk::throughput(streams, time), Meter::start(None));
+                let transfer = tcp::replicated_bulk(pair, replicas, &plan, cancel)?;
                 let seconds = cpu::per_gigabit(meter.read().busy_seconds, transfer.bytes);
+                let cpu = Some(Cost { seconds, per: "Gbit".to_owned() });
                 let value = transfer.bits_per_second() / 1e9;
-                add(Reading {
-                    cpu: Some(Cost { seconds, per: "Gbit".to_owned() }),
-                    ..Reading::new(THROUGHPUT, "Gbit/s", Better::Higher, value)
-                });
+                vec![Reading { cpu, ..Reading::new(THROUGHPUT, "Gbit/s", Better::Higher, value) }]
             }
             Self::Connections => {
                 let connections = tcp::replicated_connections(pair, replicas, time, cancel)?;
-                add(Reading::new(CONNECTIONS, "/s", Better::Higher, connections.per_second()));
+                vec![Reading::new(CONNECTIONS, "/s", Better::Higher, connections.per_second())]
             }
             Self::RoundTrips => {
                 let stats = udp::replicated_round_trips(pair, replicas, 64, time, cancel)?;
-                for (percentile, value) in
-                    [(50.0, stats.p50_us), (99.0, stats.p99_us), (99.9, stats.p999_us)]
-                {
-                    let at = Some(Point { axis: PERCENTILE.to_owned(), value: percentile });
-                    add(Reading { at, ..Reading::new("round trip", "µs", Better::Lower, value) });
-                }
+                let reading = |(percentile, value)| Reading {
+                    at: Some(Point { axis: PERCENTILE.to_owned(), value: percentile }),
+                    ..Reading::new("round trip", "µs", Better::Lower, value)
+                };
+                let times = [(50.0, stats.p50_us), (99.0, stats.p99_us), (99.9, stats.p999_us)];
+                times.map(reading).into()
             }
-        }
-        Ok(readings)
+        })
     }
 }

@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 
-use super::number::number;
+use super::text::number;
 use super::{Better, Document, Figure, HEDDLE, group_by};
 
 /// The bars of one quantity, which share a scale.
@@ -27,13 +27,8 @@ impl<'a> Bars<'a> {
 
     /// Renders the chart. `class` returns the CSS class of a subject's colour.
     pub(super) fn draw(&self, class: impl Fn(&str) -> String) -> Markup {
-        let scale_max = self
-            .workloads
-            .iter()
-            .flatten()
-            .copied()
-            .flat_map(scale_values)
-            .fold(f64::MIN_POSITIVE, f64::max);
+        let values = self.workloads.iter().flatten().copied().flat_map(scale_values);
+        let scale_max = values.fold(f64::MIN_POSITIVE, f64::max);
         let percent = |value: f64| format!("{:.2}%", (value / scale_max * 100.0).clamp(0.0, 100.0));
         html! {
             figure.bars {
@@ -47,7 +42,7 @@ impl<'a> Bars<'a> {
                         div class={ "bar " (class(&figure.key.subject)) } {
                             span.name { (figure.key.subject) }
                             span.track { (fill(figure, figures, &percent)) }
-                            span.value { (value(figure)) }
+                            span.value { (figure.format_with(|values| number(values.median))) }
                         }
                     }
                     @for reference in figures.iter().filter_map(|figure| figure.reference.as_ref()) {
@@ -71,16 +66,15 @@ fn needs_chart(figures: &[&Figure]) -> bool {
 /// The values that must fit on the scale.
 fn scale_values(figure: &Figure) -> impl Iterator<Item = f64> {
     let highest = figure.spread().filter(|_| figure.disturbed.is_none()).map(|spread| spread.high);
-    [highest, target(figure), figure.reference.as_ref().map(|reference| reference.value)]
-        .into_iter()
-        .flatten()
+    let reference = figure.reference.as_ref().map(|reference| reference.value);
+    [highest, target(figure), reference].into_iter().flatten()
 }
 
 /// Renders one bar with its spread, and on heddle's bar the targets.
-fn fill(figure: &Figure, compared: &[&Figure], percent: &impl Fn(f64) -> String) -> Markup {
+fn fill(figure: &Figure, workload_figures: &[&Figure], percent: &impl Fn(f64) -> String) -> Markup {
     let values = figure.spread().filter(|_| figure.disturbed.is_none());
-    let targets =
-        compared.iter().filter(|_| figure.key.subject == HEDDLE).filter_map(|other| target(other));
+    let is_heddle = figure.key.subject == HEDDLE;
+    let targets = workload_figures.iter().copied().filter(|_| is_heddle).filter_map(target);
     html! {
         @if let Some(values) = values {
             i.fill style=(format!("width:{}", percent(values.median))) {}
@@ -96,13 +90,6 @@ fn fill(figure: &Figure, compared: &[&Figure], percent: &impl Fn(f64) -> String)
 fn target(figure: &Figure) -> Option<f64> {
     let target = figure.target?;
     if figure.key.subject == HEDDLE { Some(target) } else { Some(target * figure.spread()?.median) }
-}
-
-fn value(figure: &Figure) -> String {
-    match figure.spread() {
-        _ if figure.disturbed.is_some() => "disturbed".to_owned(),
-        values => values.map_or(String::new(), |values| number(values.median)),
-    }
 }
 
 fn direction(better: Better) -> &'static str {

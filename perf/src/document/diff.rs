@@ -17,7 +17,7 @@ use std::fmt;
 use dataplane::columns;
 use serde::Serialize;
 
-use super::number::spread;
+use super::text::spread;
 use super::{Better, Document, Figure, HEDDLE, Key, Pair};
 use crate::spread::Spread;
 
@@ -95,9 +95,8 @@ impl Diff {
     /// Compares each of heddle's figures that is in both reports.
     pub fn between(old: &Document, new: &Document) -> Self {
         let (mut changes, mut incomparable, mut unchanged) = (Vec::new(), Vec::new(), 0);
-        for (old_figure, new_figure) in
-            old.figures.iter().filter_map(|f| Some((f, new.figure(&f.key)?)))
-        {
+        for old_figure in &old.figures {
+            let Some(new_figure) = new.figure(&old_figure.key) else { continue };
             for comparison in compare([old, new], [old_figure, new_figure]) {
                 match comparison {
                     Ok(Some(change)) => changes.push(change),
@@ -109,7 +108,7 @@ impl Diff {
             }
         }
         changes.sort_by_key(|change| change.verdict);
-        let (only_old, only_new) = (missing(old, new), missing(new, old));
+        let (only_old, only_new) = (missing_keys(old, new), missing_keys(new, old));
         let other_machine = !old.origin.is_same_machine(&new.origin);
         Self { changes, unchanged, incomparable, only_old, only_new, other_machine }
     }
@@ -121,7 +120,7 @@ impl Diff {
 }
 
 /// The keys that are in `from` but not in `to`.
-fn missing(from: &Document, to: &Document) -> Vec<Key> {
+fn missing_keys(from: &Document, to: &Document) -> Vec<Key> {
     let keys = from.figures.iter().map(|figure| &figure.key);
     keys.filter(|key| to.figure(key).is_none()).cloned().collect()
 }
@@ -137,17 +136,14 @@ fn compare(documents: [&Document; 2], figures: [&Figure; 2]) -> Vec<Comparison> 
     if let Some(reason) = old.disturbed.as_ref().or(new.disturbed.as_ref()) {
         return vec![Err(format!("disturbed: {reason}"))];
     }
-    let peers = documents[0]
-        .figures
-        .iter()
-        .filter(|peer| peer.key.subject != HEDDLE && peer.key.is_beside(&old.key));
-    let by_ratio: Vec<Comparison> = peers
-        .filter_map(|peer| {
-            let old_sample = ratio(old, peer)?;
-            let new_sample = ratio(new, documents[1].figure(&peer.key)?)?;
-            Some(change(new, Some(&peer.key.subject), [old_sample, new_sample]))
-        })
-        .collect();
+    let compare_ratio = |baseline: &Figure| {
+        let samples = [ratio(old, baseline)?, ratio(new, documents[1].figure(&baseline.key)?)?];
+        Some(change(new, Some(&baseline.key.subject), samples))
+    };
+    let is_baseline =
+        |figure: &&Figure| figure.key.subject != HEDDLE && figure.key.is_beside(&old.key);
+    let by_ratio =
+        Vec::from_iter(documents[0].figures.iter().filter(is_baseline).filter_map(compare_ratio));
     if !by_ratio.is_empty() {
         return by_ratio;
     }
@@ -249,16 +245,13 @@ mod tests {
     use super::super::tests::{document, figure};
     use super::*;
 
-    fn report_with(figures: Vec<Figure>) -> Document {
-        Document { figures, ..document() }
+    fn diff(old: Vec<Figure>, new: Vec<Figure>) -> Diff {
+        let [old, new] = [old, new].map(|figures| Document { figures, ..document() });
+        Diff::between(&old, &new)
     }
 
     fn verdicts(old: Vec<Figure>, new: Vec<Figure>) -> Vec<Verdict> {
-        Diff::between(&report_with(old), &report_with(new))
-            .changes
-            .iter()
-            .map(|change| change.verdict)
-            .collect()
+        diff(old, new).changes.iter().map(|change| change.verdict).collect()
     }
 
     const OLD: [f64; 5] = [10.0, 10.5, 11.0, 10.2, 10.1];
@@ -281,7 +274,7 @@ mod tests {
         assert_eq!(verdicts(figures(&OLD), figures(&slower)), []);
         let mut new = figures(&slower);
         new[1] = figure("bridge", &OLD);
-        let diff = Diff::between(&report_with(figures(&OLD)), &report_with(new));
+        let diff = diff(figures(&OLD), new);
         assert!(diff.is_worse());
         assert_eq!(diff.changes[0].peer.as_deref(), Some("bridge"));
         let text = diff.to_string();
@@ -294,33 +287,22 @@ mod tests {
             let figure = figure(HEDDLE, &[value]);
             vec![Figure { unit: unit.to_owned(), better: Some(Better::Lower), ..figure }]
         };
-        assert_eq!(
-            verdicts(figures("instructions", 257.0), figures("instructions", 257.1)),
-            [Verdict::Worse]
-        );
-        assert_eq!(verdicts(figures("instructions", 257.0), figures("instructions", 257.0)), []);
-        assert_eq!(
-            verdicts(figures("allocations", 1.0), figures("allocations", 0.0)),
-            [Verdict::Better]
-        );
-        let diff = Diff::between(
-            &report_with(figures("clocks", 67.0)),
-            &report_with(figures("clocks", 257.0)),
-        );
+        let compare = |unit, old, new| verdicts(figures(unit, old), figures(unit, new));
+        assert_eq!(compare("instructions", 257.0, 257.1), [Verdict::Worse]);
+        assert_eq!(compare("instructions", 257.0, 257.0), []);
+        assert_eq!(compare("allocations", 1.0, 0.0), [Verdict::Better]);
+        let diff = diff(figures("clocks", 67.0), figures("clocks", 257.0));
         assert!(diff.changes.is_empty() && diff.incomparable[0].reason.contains("1 and 1"));
     }
 
     #[test]
     fn missing_and_disturbed_figures_are_listed() {
         let disturbed = Figure { disturbed: Some("load".to_owned()), ..figure(HEDDLE, &[1.0; 5]) };
-        let old = report_with(vec![figure(HEDDLE, &OLD), figure("bridge", &OLD)]);
-        let diff = Diff::between(&old, &report_with(vec![disturbed, figure("OVS", &OLD)]));
+        let old = vec![figure(HEDDLE, &OLD), figure("bridge", &OLD)];
+        let diff = diff(old, vec![disturbed, figure("OVS", &OLD)]);
         assert_eq!((diff.incomparable.len(), diff.unchanged, diff.is_worse()), (1, 0, false));
         let text = diff.to_string();
-        assert!(
-            text.contains("not compared: tcp: one stream, throughput: disturbed: load"),
-            "{text}"
-        );
+        assert!(text.contains("not compared: tcp: one stream, throughput: disturbed: load"));
         assert!(text.contains("only in the old report: tcp: one stream, throughput (bridge)"));
         assert!(text.contains("only in the new report: tcp: one stream, throughput (OVS)"));
     }

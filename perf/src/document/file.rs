@@ -94,11 +94,8 @@ mod tests {
         let (document, subdirectory) = (document(), directory.path().join("a/b"));
         document.write(&subdirectory).unwrap();
         assert_eq!(Document::read(&subdirectory.join("report.json")).unwrap(), document);
-        assert!(
-            fs::read_to_string(subdirectory.join("report.html"))
-                .unwrap()
-                .starts_with("<!DOCTYPE html>")
-        );
+        let page = fs::read_to_string(subdirectory.join("report.html")).unwrap();
+        assert!(page.starts_with("<!DOCTYPE html>"));
     }
 
     #[test]
@@ -110,10 +107,8 @@ mod tests {
         };
         let path = file.path().display().to_string();
         let schema_error = read_error(r#"{"schema": "heddle-perf/67", "figures": {}}"#);
-        assert_eq!(
-            schema_error,
-            format!("{path}: unsupported report format `heddle-perf/67`: expected `{SCHEMA}`")
-        );
+        let expected = format!("unsupported report format `heddle-perf/67`: expected `{SCHEMA}`");
+        assert_eq!(schema_error, format!("{path}: {expected}"));
         assert!(read_error("{\n\n7}").ends_with("key must be a string at line 3 column 1"));
         assert!(read_error("{}").contains("missing field `schema`"));
         let field_error = read_error(&format!("{{\"schema\": \"{SCHEMA}\"}}"));

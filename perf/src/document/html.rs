@@ -33,7 +33,7 @@ impl Document {
                     p { (origin) "; took " (format!("{seconds:.0}")) " s." }
                     p { (LEGEND) " " (BARS_LEGEND) }
                     @for table in self.tables() { (self.section(table, &subjects)) }
-                    (self.missing())
+                    (self.unavailable_list())
                 }
             }
         };
@@ -62,13 +62,13 @@ impl Document {
         })
     }
 
-    fn missing(&self) -> Markup {
+    fn unavailable_list(&self) -> Markup {
         html! {
             @if !self.unavailable.is_empty() {
                 h2 { "not available" }
                 ul {
-                    @for missing in &self.unavailable {
-                        li { b { (missing.subject) } " (" (missing.table) "): " (missing.reason) }
+                    @for entry in &self.unavailable {
+                        li { b { (entry.subject) } " (" (entry.table) "): " (entry.reason) }
                     }
                 }
             }
@@ -103,13 +103,10 @@ struct Subjects<'a>(Vec<&'a str>);
 
 impl<'a> Subjects<'a> {
     fn of(document: &'a Document) -> Self {
-        let mut subjects = vec![HEDDLE];
-        for figure in &document.figures {
-            if !subjects.contains(&&*figure.key.subject) {
-                subjects.push(&figure.key.subject);
-            }
-        }
-        Self(subjects)
+        let groups = group_by(&document.figures, |figure| &figure.key.subject);
+        let baselines =
+            groups.into_iter().map(|group| &*group[0].key.subject).filter(|name| *name != HEDDLE);
+        Self([HEDDLE].into_iter().chain(baselines).collect())
     }
 
     /// The CSS class of a subject's colour. Baselines cycle through six colours.

@@ -9,7 +9,6 @@ mod bars;
 pub mod diff;
 mod file;
 mod html;
-mod number;
 mod origin;
 mod pair;
 mod plot;
@@ -207,10 +206,8 @@ impl Document {
 
     /// The headings of all tables, in the order in which they are shown.
     pub fn tables(&self) -> Vec<&str> {
-        group_by(&self.figures, |figure| &figure.key.table)
-            .iter()
-            .map(|table| &*table[0].key.table)
-            .collect()
+        let tables = group_by(&self.figures, |figure| &figure.key.table);
+        tables.iter().map(|table| &*table[0].key.table).collect()
     }
 
     /// The figure of this key.
@@ -311,17 +308,11 @@ mod tests {
         let bridge = Figure { cpu: cost(0.067), target: Some(0.97), ..bridge };
         let mut document = Document::new(["perf", "compare", "<script>"]);
         document.figures = vec![heddle, bridge, figure("<b>OVS</b>", &[0.4, 0.5, 0.4])];
-        let unpaired = figure("bare forwarder", &[2.0]);
-        document.figures.push(Figure {
-            key: Key { workload: "64 B".to_owned(), ..unpaired.key.clone() },
-            ..unpaired
-        });
+        document.figures.push_mut(figure("bare forwarder", &[2.0])).key.workload = "64 B".into();
         document.figures.extend(latencies(HEDDLE, 40.0));
+        let last = document.figures.pop().unwrap();
+        document.figures.push(last.under(Conditions { share: 0.5, longest_gap_us: 257.0 }));
         document.figures.extend(latencies("Linux bridge", 5.4));
-        if let Some(last) = document.figures.iter_mut().rfind(|figure| figure.key.subject == HEDDLE)
-        {
-            *last = last.clone().under(Conditions { share: 0.5, longest_gap_us: 257.0 });
-        }
         let [table, subject, reason] = ["tcp", "IPVS", "no module ip_vs"].map(str::to_owned);
         document.unavailable.push(Unavailable { table: table.clone(), subject, reason });
         document.notes.push(Note { table, text: "Generator & sink share a core.".to_owned() });

@@ -19,17 +19,13 @@ impl Origin {
             started: started.map_or(0, |time| time.as_secs()),
         }
     }
-    fn date(&self) -> String {
-        httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(self.started))
-    }
 
     /// Whether both runs had the same processor, kernel and core count.
     pub(super) fn is_same_machine(&self, other: &Self) -> bool {
-        let machine = |origin: &Self| {
-            let Machine { kernel, cores, .. } = origin.machine.clone();
-            (origin.processor.clone(), kernel, cores)
-        };
-        machine(self) == machine(other)
+        let (left, right) = (&self.machine, &other.machine);
+        self.processor == other.processor
+            && left.kernel == right.kernel
+            && left.cores == right.cores
     }
 }
 
@@ -37,11 +33,8 @@ impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { machine, processor, commit, .. } = self;
         let gigahertz = self.clocks_per_second as f64 / 1e9;
-        write!(
-            f,
-            "heddle {commit} on {processor}, {machine}; TSC at {gigahertz:.3} GHz, {}",
-            self.date()
-        )
+        let date = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(self.started));
+        write!(f, "heddle {commit} on {processor}, {machine}; TSC at {gigahertz:.3} GHz, {date}")
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::number::{label, number, spread};
+use super::text::{label, number, spread};
 use super::{Better, Conditions, Document, Figure, HEDDLE, Key};
 use crate::spread::{Spread, median_interval};
 
@@ -19,7 +19,7 @@ impl Document {
     /// Pairs each of heddle's figures in a table with each baseline's. A figure without a counterpart stands
     /// alone.
     pub fn pairs(&self, table: &str) -> Vec<Pair<'_>> {
-        let (own, baselines): (Vec<_>, Vec<_>) =
+        let (heddle_figures, baselines): (Vec<_>, Vec<_>) =
             self.figures_of(table).partition(|figure| figure.key.subject == HEDDLE);
         let mut pairs = Vec::new();
         for figure in self.figures_of(table) {
@@ -28,7 +28,7 @@ impl Document {
                 let mut peers = baselines.iter().copied().filter(is_counterpart);
                 pairs.push(Pair { heddle: Some(figure), peer: peers.next() });
                 pairs.extend(peers.map(|peer| Pair { heddle: Some(figure), peer: Some(peer) }));
-            } else if !own.iter().any(is_counterpart) {
+            } else if !heddle_figures.iter().any(is_counterpart) {
                 pairs.push(Pair { heddle: None, peer: Some(figure) });
             }
         }
@@ -55,24 +55,24 @@ impl<'a> Pair<'a> {
     }
 
     /// heddle's figure, or else the baseline's.
-    pub(super) fn any(self) -> Option<&'a Figure> {
+    pub(super) fn either(self) -> Option<&'a Figure> {
         self.heddle.or(self.peer)
     }
 
     /// The pair's table row, in the order of [`HEADINGS`].
     pub(super) fn cells(self) -> [String; HEADINGS.len()] {
-        let Some(figure) = self.any() else { return Default::default() };
-        let value = |figure: Option<&Figure>| figure.map_or(String::new(), Figure::formatted);
+        let Some(figure) = self.either() else { return Default::default() };
+        let value = |figure: Option<&Figure>| Some(figure?.format_with(spread));
         let interval = self.ratios().and_then(median_interval);
         let reference =
             figure.reference.as_ref().map(|other| format!("{} {}", other.subject, other.value));
         [
             figure.key.workload_label(),
             figure.key.quantity.clone(),
-            value(self.heddle),
+            value(self.heddle).unwrap_or_default(),
             figure.unit.clone(),
             self.peer.map_or(String::new(), |peer| peer.key.subject.clone()),
-            value(self.peer),
+            value(self.peer).unwrap_or_default(),
             self.ratio().map_or(String::new(), |ratio| format!("{ratio:.2}")),
             interval.map_or(String::new(), |(low, high)| format!("{low:.3}-{high:.3}")),
             self.target(),
@@ -85,13 +85,11 @@ impl<'a> Pair<'a> {
 
     /// heddle's absolute target, and its target ratio to the baseline.
     fn target(self) -> String {
-        let describe = |figure: Option<&Figure>, suffix: &str| {
-            figure.and_then(|figure| {
-                Some(format!("{}{}{suffix}", bound(figure.better), figure.target?))
-            })
+        let describe = |(figure, suffix): (Option<&Figure>, &str)| {
+            Some(format!("{}{}{suffix}", bound_symbol(figure?.better), figure?.target?))
         };
-        let targets = [describe(self.heddle, ""), describe(self.peer, "×")];
-        targets.into_iter().flatten().collect::<Vec<_>>().join(", ")
+        let targets = [(self.heddle, ""), (self.peer, "×")].into_iter().filter_map(describe);
+        targets.collect::<Vec<_>>().join(", ")
     }
 
     /// The CPU cost of both subjects.
@@ -99,7 +97,8 @@ impl<'a> Pair<'a> {
         let cost = |figure: Option<&'a Figure>| figure.and_then(|figure| figure.cpu.as_ref());
         let (heddle, peer) = (cost(self.heddle), cost(self.peer));
         let Some(first_cost) = heddle.or(peer) else { return String::new() };
-        let seconds = [heddle, peer].map(|cost| cost.map_or("-".to_owned(), |c| number(c.seconds)));
+        let seconds =
+            [heddle, peer].map(|cost| cost.map_or("-".to_owned(), |cost| number(cost.seconds)));
         let seconds =
             if self.peer.is_some() { seconds.join(" / ") } else { number(first_cost.seconds) };
         format!("{seconds} per {}", first_cost.per)
@@ -146,7 +145,7 @@ pub(super) const HEADINGS: [&str; 13] = [
     "note",
 ];
 
-fn bound(better: Option<Better>) -> &'static str {
+fn bound_symbol(better: Option<Better>) -> &'static str {
     match better {
         Some(Better::Lower) => "≤ ",
         Some(Better::Higher) => "≥ ",
@@ -161,12 +160,11 @@ impl Figure {
         if quantity.contains(unit) { quantity.clone() } else { format!("{quantity}, {unit}") }
     }
 
-    /// The median and range as text, or "disturbed" if they are unreliable.
-    fn formatted(&self) -> String {
-        match self.spread() {
-            _ if self.disturbed.is_some() => "disturbed".to_owned(),
-            Some(values) => spread(&values),
-            None => String::new(),
+    /// The values as text, or "disturbed" if they are unreliable.
+    pub(super) fn format_with(&self, format: fn(&Spread) -> String) -> String {
+        match self.disturbed {
+            Some(_) => "disturbed".to_owned(),
+            None => self.spread().as_ref().map(format).unwrap_or_default(),
         }
     }
 }

@@ -4,7 +4,7 @@ use std::iter;
 
 use maud::{Markup, html};
 
-use super::number::{label, spread};
+use super::text::{label, spread};
 use super::{Figure, PERCENTILE};
 use crate::spread::Spread;
 
@@ -43,7 +43,7 @@ impl<'a> Line<'a> {
             (values.low > 0.0 && values.high.is_finite()).then_some((position, values))
         };
         let mut points: Vec<(f64, Spread)> = figures.iter().filter_map(point).collect();
-        points.sort_by(|(one, _), (other, _)| one.total_cmp(other));
+        points.sort_by(|(left, _), (right, _)| left.total_cmp(right));
         Self { subject, class, points }
     }
 }
@@ -60,10 +60,8 @@ impl Plot<'_> {
         positions.sort_by(f64::total_cmp);
         positions.dedup();
         let ticks = ticks(values.low, values.high);
-        let x_scale = Scale::new(
-            positions.iter().map(|&position| self.axis_coordinate(position)),
-            [LEFT + 8.0, RIGHT - 8.0],
-        );
+        let coordinates = positions.iter().map(|&position| self.axis_coordinate(position));
+        let x_scale = Scale::new(coordinates, [LEFT + 8.0, RIGHT - 8.0]);
         let y_scale = Scale::new(ticks.iter().map(|tick| tick.log10()), [BOTTOM, TOP]);
         let x = |position: f64| x_scale.at(self.axis_coordinate(position));
         let y = |value: f64| y_scale.at(value.log10());
@@ -186,24 +184,18 @@ mod tests {
 
     #[test]
     fn overlapping_labels_are_omitted() {
-        assert_eq!(
-            non_overlapping(&[0.0, 29.0, 31.0, 60.0, 67.0], |position| position),
-            [0.0, 31.0, 67.0]
-        );
+        let positions = non_overlapping(&[0.0, 29.0, 31.0, 60.0, 67.0], |position| position);
+        assert_eq!(positions, [0.0, 31.0, 67.0]);
     }
 
     #[test]
     fn percentile_axis_is_spaced_by_nines_and_an_empty_plot_has_a_note() {
         let values = |median| Spread { median, low: median, high: median };
-        let points = vec![
-            (90.0, values(5.0)),
-            (99.0, values(6.0)),
-            (99.9, values(7.0)),
-            (100.0, values(9.0)),
-        ];
+        let points = [(90.0, 5.0), (99.0, 6.0), (99.9, 7.0), (100.0, 9.0)];
+        let points = points.map(|(percentile, median)| (percentile, values(median))).to_vec();
         let line = Line { subject: "heddle", class: "s0".to_owned(), points };
         let plot = Plot { axis: PERCENTILE, unit: "µs", lines: vec![line] };
-        let distance = |one, other| plot.axis_coordinate(other) - plot.axis_coordinate(one);
+        let distance = |left, right| plot.axis_coordinate(right) - plot.axis_coordinate(left);
         assert!((distance(90.0, 99.0) - distance(99.0, 99.9)).abs() < 1e-9);
         assert!(distance(99.9, 100.0).is_finite());
         let svg = plot.draw().into_string();

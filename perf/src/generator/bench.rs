@@ -26,13 +26,9 @@ pub enum BenchError {
 /// A tester and the ports through which it sends.
 pub struct Bench {
     tester: Tester,
-    /// Declared after the tester, so that it is dropped after it.
-    ports: BenchPorts,
-}
-
-enum BenchPorts {
-    Devices(Box<OpenDevices>),
-    Memory { _worker: MemoryWorker },
+    /// The devices or the worker are declared after the tester, so that they are dropped after it.
+    devices: Option<OpenDevices>,
+    _worker: Option<MemoryWorker>,
 }
 
 impl Bench {
@@ -44,14 +40,13 @@ impl Bench {
         source: Source,
     ) -> Result<Self, BenchError> {
         let (devices, io) = devices::open(pins, sender, receiver)?;
-        Ok(Self { tester: Tester::new(io, source), ports: BenchPorts::Devices(Box::new(devices)) })
+        Ok(Self { tester: Tester::new(io, source), devices: Some(devices), _worker: None })
     }
 
     /// Sends through heddle's pipeline on in-memory ports, with a worker on `core`.
     pub fn in_memory(core: usize, source: Source) -> Result<Self, BenchError> {
         let (worker, io) = memory::open(core, source.destinations())?;
-        let ports = BenchPorts::Memory { _worker: worker };
-        Ok(Self { tester: Tester::new(io, source), ports })
+        Ok(Self { tester: Tester::new(io, source), devices: None, _worker: Some(worker) })
     }
 
     /// Sets how long a run waits for missing frames after the last arrival. The default is 50 ms.
@@ -67,34 +62,24 @@ impl Bench {
     }
 
     fn missed(&self) -> u64 {
-        match &self.ports {
-            BenchPorts::Devices(devices) => devices.missed(),
-            BenchPorts::Memory { .. } => 0,
-        }
+        self.devices.as_ref().map_or(0, OpenDevices::missed)
     }
 
     /// Releases the devices.
     pub fn close(self) -> Result<(), BenchError> {
         drop(self.tester.close());
-        match self.ports {
-            BenchPorts::Devices(devices) => Ok(devices.close()?),
-            BenchPorts::Memory { .. } => Ok(()),
-        }
+        Ok(self.devices.map_or(Ok(()), OpenDevices::close)?)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use dataplane::ids::MacAddr;
-
     use super::*;
-    use crate::generator::{AddressRange, Amount, Order, Stream, StreamSpec};
+    use crate::generator::{Amount, Order, Stream, StreamSpec};
 
     #[test]
     fn frames_cross_a_pipeline_in_memory() {
-        let [from, to] = [1, 2]
-            .map(|end| AddressRange::one(MacAddr([2, 0, 0, 0, 0, end]), [198, 18, 0, end].into()));
-        let mut spec = StreamSpec::udp(from, to, 67, 0);
+        let mut spec = StreamSpec::example(1, false);
         (spec.sizes, spec.flows.order) = (vec![(60, 1.0), (1514, 1.0)], Order::Uniform);
         let source = Source::Stream(Box::new(Stream::new(spec, 257).unwrap()));
         let mut bench = Bench::in_memory(0, source).unwrap();

@@ -100,7 +100,8 @@ impl Flows {
 /// cost per packet.
 #[derive(Clone, Debug)]
 pub(super) struct Samples {
-    values: Vec<u32>,
+    /// One whole cycle.
+    pub(super) values: Vec<u32>,
     next: usize,
 }
 
@@ -137,22 +138,16 @@ impl Samples {
         }
         draw
     }
-
-    /// One whole cycle of samples.
-    pub(super) fn all(&self) -> &[u32] {
-        &self.values
-    }
 }
 
 /// Draws indices by binary search in the cumulative weights.
 fn weighted(weights: impl Iterator<Item = f64>, length: usize, random: &mut Random) -> Vec<u32> {
-    let sums: Vec<f64> = weights
-        .scan(0.0, |sum, weight| {
-            *sum += weight;
-            Some(*sum)
-        })
-        .collect();
-    let (total, last) = (sums.last().copied().unwrap_or(0.0), sums.len().saturating_sub(1));
+    let mut total = 0.0;
+    let sums = Vec::from_iter(weights.map(|weight| {
+        total += weight;
+        total
+    }));
+    let last = sums.len().saturating_sub(1);
     let draw = |_| {
         let threshold = f64::from(random.below(u32::MAX)) / f64::from(u32::MAX) * total;
         u32::try_from(sums.partition_point(|sum| *sum <= threshold).min(last)).unwrap_or(u32::MAX)
@@ -197,10 +192,8 @@ mod tests {
     fn new_connection_gets_an_unused_source_port() {
         let flows = flows(1009);
         let ports = |connection| {
-            let source_flows = (0..flows.count).step_by(67);
-            source_flows
-                .map(|flow| flows.addresses_of(flow, connection).source_port)
-                .collect::<HashSet<_>>()
+            let port = |flow| flows.addresses_of(flow, connection).source_port;
+            (0..flows.count).step_by(67).map(port).collect::<HashSet<_>>()
         };
         assert!(ports(0).is_disjoint(&ports(1)));
     }
@@ -209,8 +202,8 @@ mod tests {
     fn samples_follow_the_uniform_zipf_and_round_robin_orders() {
         let share_of_first_ten = |order| {
             let draws = Samples::of_flows(1009, order, &mut Random(67));
-            let count = draws.all().iter().filter(|flow| **flow < 10).count();
-            count as f64 / draws.all().len() as f64
+            let count = draws.values.iter().filter(|flow| **flow < 10).count();
+            count as f64 / draws.values.len() as f64
         };
         assert!((0.005..0.015).contains(&share_of_first_ten(Order::Uniform)));
         // The ratio of the harmonic numbers H(10) / H(1009) is 2.93 / 7.49.

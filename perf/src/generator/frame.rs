@@ -7,7 +7,7 @@ use dataplane::offload::{Checksum, Gso, Offload};
 use dataplane::wire::checksum::{self, Sum};
 use dataplane::wire::vlan::Tag;
 use dataplane::wire::{ethernet, icmp, icmpv6, ipv4, ipv6, protocol, tcp, udp, vxlan};
-use zerocopy::IntoBytes;
+use zerocopy::{FromZeros, IntoBytes};
 
 use super::flows::{FlowAddresses, Flows};
 use super::stamp::STAMP_LEN;
@@ -158,8 +158,8 @@ impl Transport {
         }
     }
 
-    fn protocol(self, v4: bool) -> u8 {
-        match (self, v4) {
+    fn protocol(self, is_ipv4: bool) -> u8 {
+        match (self, is_ipv4) {
             (Self::Udp, _) => protocol::UDP,
             (Self::Tcp, _) => protocol::TCP,
             (Self::Echo, true) => protocol::ICMP,
@@ -168,25 +168,21 @@ impl Transport {
     }
 
     /// Builds the transport header and payload, without the per-packet fields.
-    fn build_segment(self, v4: bool, port: u16, payload: &[u8]) -> Vec<u8> {
+    fn build_segment(self, is_ipv4: bool, port: u16, payload: &[u8]) -> Vec<u8> {
         match self {
             Self::Udp => over_udp(0, port, payload),
             Self::Tcp => {
                 let header = tcp::Header {
-                    source_port: 0.into(),
                     destination_port: port.into(),
-                    sequence_number: 0.into(),
                     acknowledgment_number: 1.into(),
                     data_offset: 5 << 4,
-                    flags: 0,
                     window: u16::MAX.into(),
-                    checksum: 0.into(),
-                    urgent_pointer: 0.into(),
+                    ..FromZeros::new_zeroed()
                 };
                 [header.as_bytes(), payload].concat()
             }
             Self::Echo => {
-                let kind = if v4 { icmp::ECHO } else { icmpv6::ECHO_REQUEST };
+                let kind = if is_ipv4 { icmp::ECHO } else { icmpv6::ECHO_REQUEST };
                 let header = icmpv6::Header { kind, code: 0, checksum: 0.into() };
                 [header.as_bytes(), &[0; size_of::<icmpv6::Echo>()], payload].concat()
             }

@@ -31,7 +31,7 @@ impl Rate {
 /// The send schedule: bursts of equal size at equal intervals.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pacer {
-    start: Instant,
+    pub(super) start: Instant,
     /// The mean number of cycles between two frames; `None` without a limit.
     interval: Option<f64>,
     burst: u64,
@@ -39,13 +39,8 @@ pub(super) struct Pacer {
 }
 
 impl Pacer {
-    /// Creates a schedule that starts now.
-    pub(super) fn new(packets_per_second: Option<f64>, burst: u64) -> Self {
-        Self::with_frequency(cpu::tsc_frequency(), packets_per_second, burst)
-    }
-
-    /// As [`Self::new`], for a counter that runs at `frequency` Hz.
-    fn with_frequency(frequency: u64, packets_per_second: Option<f64>, burst: u64) -> Self {
+    /// Creates a schedule that starts now, for a counter that runs at `frequency` Hz.
+    pub(super) fn new(frequency: u64, packets_per_second: Option<f64>, burst: u64) -> Self {
         let interval = packets_per_second.map(|rate| frequency as f64 / rate);
         Self { start: Instant::now(), interval, burst: burst.max(1), planned: 0 }
     }
@@ -64,10 +59,6 @@ impl Pacer {
             self.planned += count;
             due
         })
-    }
-
-    pub(super) fn start(&self) -> Instant {
-        self.start
     }
 }
 
@@ -101,10 +92,10 @@ mod tests {
     fn frames_are_evenly_paced_and_late_ones_catch_up() {
         for frequency in (1_000_000_000..5_000_000_000).step_by(1_000_003) {
             let rate = Some(frequency as f64 / 100.0);
-            let mut pacer = Pacer::with_frequency(frequency, rate, 1);
+            let mut pacer = Pacer::new(frequency, rate, 1);
             let sent = [0, 99, 100, 350].map(|cycles| due(&mut pacer, cycles));
             assert_eq!(sent, [1, 0, 1, 2], "at {frequency} Hz");
-            let mut bursts = Pacer::with_frequency(frequency, rate, 7);
+            let mut bursts = Pacer::new(frequency, rate, 7);
             let sent = [0, 699, 700].map(|cycles| due(&mut bursts, cycles));
             assert_eq!(sent, [7, 0, 7], "at {frequency} Hz");
         }

@@ -6,7 +6,6 @@ use std::io::{self, Write};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::thread;
-use std::time::Duration;
 
 use thiserror::Error;
 
@@ -69,7 +68,11 @@ pub fn run(
     let control = &root.join("pgctrl");
     thread::scope(|scope| {
         if let Amount::Time(time) = amount {
-            scope.spawn(move || stop_after(control, time));
+            scope.spawn(move || {
+                thread::sleep(time);
+                // This fails only if pktgen has already finished.
+                let _ = command(control, "stop");
+            });
         }
         // The write blocks until all frames are sent or pktgen is stopped.
         command(control, "start")
@@ -79,18 +82,12 @@ pub fn run(
     Ok(Sent { frames: field(&status, "pkts-sofar:"), errors: field(&status, "errors:") })
 }
 
-fn stop_after(control: &Path, time: Duration) {
-    thread::sleep(time);
-    // This fails only if pktgen has already finished.
-    let _ = command(control, "stop");
-}
-
 fn command(path: &Path, line: &str) -> Result<(), KernelError> {
     let result = File::options().append(true).open(path);
     let result = result.and_then(|mut file| file.write_all(format!("{line}\n").as_bytes()));
     result.map_err(|source| KernelError::Refused {
-        path: path.to_owned(),
-        command: line.to_owned(),
+        path: path.into(),
+        command: line.into(),
         source,
     })
 }
@@ -102,8 +99,9 @@ fn commands(
     amount: Amount,
 ) -> Result<Vec<String>, KernelError> {
     let StreamSpec { flows, transport, sizes, tags, tunnel, .. } = spec;
-    let reject_if =
-        |condition: bool, what| if condition { Err(KernelError::Unable(what)) } else { Ok(()) };
+    let reject_if = |condition: bool, feature| {
+        if condition { Err(KernelError::Unable(feature)) } else { Ok(()) }
+    };
     reject_if(*transport != Transport::Udp, "protocols other than UDP")?;
     reject_if(sizes.len() != 1, "multiple frame sizes")?;
     reject_if(tunnel.is_some(), "tunnels")?;
@@ -118,7 +116,8 @@ fn commands(
         format!("pkt_size {}", u32::from(sizes[0].0) + 4),
         format!("src_mac {}", flows.sources.mac),
         format!("dst_mac {}", flows.destinations.mac),
-        format!("udp_dst_min {0}\nudp_dst_max {0}", flows.port),
+        format!("udp_dst_min {}", flows.port),
+        format!("udp_dst_max {}", flows.port),
         "udp_src_min 1024".to_owned(),
         format!("udp_src_max {}", 1024 + flows.count.min(64_512)),
     ];
@@ -130,7 +129,7 @@ fn commands(
         commands
             .extend(["IPSRC_RND", "IPDST_RND", "UDPSRC_RND"].map(|flag| format!("flag {flag}")));
     }
-    Ok(commands.iter().flat_map(|lines| lines.lines()).map(str::to_owned).collect())
+    Ok(commands)
 }
 
 /// The commands for an address range. `side` is `src` or `dst`.
@@ -152,16 +151,10 @@ fn field(status: &str, name: &str) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use dataplane::ids::MacAddr;
-
     use super::*;
 
     fn spec() -> StreamSpec {
-        let hosts = |host| AddressRange {
-            count: 3,
-            ..AddressRange::one(MacAddr([2, 0, 0, 0, 0, host]), [10, 0, 9, host].into())
-        };
-        let mut spec = StreamSpec::udp(hosts(1), hosts(101), 67, 60);
+        let mut spec = StreamSpec::example(3, false);
         spec.flows.order = Order::Uniform;
         spec
     }
@@ -193,8 +186,7 @@ mod tests {
         assert!(matches!(run(root.path(), &spec()), Err(KernelError::NotThere)));
         File::create(root.path().join("pgctrl")).unwrap();
         let tcp = StreamSpec { transport: Transport::Tcp, ..spec() };
-        assert!(
-            run(root.path(), &tcp).unwrap_err().to_string().contains("protocols other than UDP")
-        );
+        let error = run(root.path(), &tcp).unwrap_err().to_string();
+        assert!(error.contains("protocols other than UDP"));
     }
 }

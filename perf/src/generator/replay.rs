@@ -1,10 +1,12 @@
 //! Replays a packet capture as the generator's source, with its original timing.
 
-use std::io::Read;
+use std::io::{self, Read};
 use std::ops::Range;
+use std::time::Duration;
 
 use dataplane::cpu;
 use dataplane::port::pcap::{CaptureError, Reader};
+use pcap_file::pcap::{PcapPacket, PcapWriter};
 use thiserror::Error;
 
 use super::stamp::Instant;
@@ -101,22 +103,27 @@ impl Replay {
     }
 }
 
+/// A pcap file with these frames, each with its timestamp.
+pub(crate) fn pcap(
+    frames: impl Iterator<Item = (Duration, impl AsRef<[u8]>)>,
+) -> io::Result<Vec<u8>> {
+    let mut writer = PcapWriter::new(Vec::new()).map_err(io::Error::other)?;
+    for (time, frame) in frames {
+        let length = u32::try_from(frame.as_ref().len()).map_err(io::Error::other)?;
+        let record = PcapPacket::new(time, length, frame.as_ref());
+        writer.write_packet(&record).map_err(io::Error::other)?;
+    }
+    Ok(writer.into_writer())
+}
+
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
-    use pcap_file::pcap::{PcapPacket, PcapWriter};
-
     use super::*;
 
     /// A capture of 67-byte frames with these timestamps, in microseconds.
     fn capture(times: &[u64]) -> Vec<u8> {
-        let mut writer = PcapWriter::new(Vec::new()).unwrap();
-        for (&time, mark) in times.iter().zip(0..) {
-            let time = Duration::from_micros(time);
-            writer.write_packet(&PcapPacket::new(time, 67, &[mark; 67])).unwrap();
-        }
-        writer.into_writer()
+        let frame = |(mark, &time)| (Duration::from_micros(time), [mark; 67]);
+        pcap((0..).zip(times).map(frame)).unwrap()
     }
 
     #[test]

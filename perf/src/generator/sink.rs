@@ -46,7 +46,7 @@ struct ReplayWindow {
     /// One more than the highest sequence number received.
     next: u32,
     /// A bitmap of the 64 sequence numbers below `next`. The lowest bit is the highest number.
-    seen: u64,
+    bitmap: u64,
 }
 
 /// A frame's order relative to the earlier frames of its flow.
@@ -144,17 +144,17 @@ impl ReplayWindow {
     fn record(&mut self, sequence: u32) -> Arrival {
         let distance = sequence.wrapping_sub(self.next);
         if distance < 1 << 31 {
-            self.seen = self.seen.checked_shl(distance.saturating_add(1)).unwrap_or(0) | 1;
+            self.bitmap = self.bitmap.checked_shl(distance.saturating_add(1)).unwrap_or(0) | 1;
             self.next = sequence.wrapping_add(1);
             return Arrival::InOrder;
         }
         let age = self.next.wrapping_sub(sequence).wrapping_sub(1);
         let bit = 1_u64.checked_shl(age).unwrap_or(0);
         // A frame older than the window cannot be distinguished from a duplicate.
-        if bit == 0 || self.seen & bit != 0 {
+        if bit == 0 || self.bitmap & bit != 0 {
             return Arrival::Duplicate;
         }
-        self.seen |= bit;
+        self.bitmap |= bit;
         Arrival::Late
     }
 }
@@ -175,11 +175,9 @@ mod tests {
             Duplicate, Duplicate,
         ];
         assert_eq!(arrivals, expected);
-        let mut wrapping = ReplayWindow { next: u32::MAX, seen: 0 };
-        assert_eq!(
-            [u32::MAX, 0, u32::MAX].map(|sequence| wrapping.record(sequence)),
-            [InOrder, InOrder, Duplicate]
-        );
+        let mut wrapping_flow = ReplayWindow { next: u32::MAX, bitmap: 0 };
+        let arrivals = [u32::MAX, 0, u32::MAX].map(|sequence| wrapping_flow.record(sequence));
+        assert_eq!(arrivals, [InOrder, InOrder, Duplicate]);
     }
 
     proptest! {

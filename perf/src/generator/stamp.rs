@@ -89,9 +89,7 @@ impl Stamp {
     #[inline(always)]
     pub fn is_intact(&self, frame: &[u8]) -> bool {
         let start = frame.len().checked_sub(self.payload.get().into());
-        start
-            .and_then(|start| frame.get(start..))
-            .is_some_and(|payload| Sum::of(payload).is_right())
+        start.is_some_and(|start| Sum::of(&frame[start..]).is_right())
     }
 }
 

@@ -50,6 +50,17 @@ impl StreamSpec {
         let sizes = vec![(size, 1.0)];
         Self { flows, transport: Transport::Udp, sizes, tags: Vec::new(), tunnel: None, seed: 1 }
     }
+
+    /// 67 UDP flows of minimum-size frames between two ranges of `count` hosts.
+    #[cfg(test)]
+    pub(super) fn example(count: u32, is_v6: bool) -> Self {
+        let [sources, destinations] = [1, 101].map(|host| {
+            let ipv6 = [0xfd00, 9, 0, 0, 0, 0, 0, u16::from(host)];
+            let address = if is_v6 { ipv6.into() } else { [10, 0, 9, host].into() };
+            AddressRange { count, ..AddressRange::one(MacAddr([2, 0, 0, 0, 0, host]), address) }
+        });
+        Self::udp(sources, destinations, 67, 60)
+    }
 }
 
 /// Why a stream description is invalid.
@@ -138,8 +149,8 @@ impl Stream {
 
     /// The mean length of a sent frame, in bytes.
     pub fn mean_len(&self) -> f64 {
-        let lengths = self.sizes.all().iter().map(|size| self.template(*size).bytes.len() as f64);
-        lengths.sum::<f64>() / self.sizes.all().len() as f64
+        let lengths = self.sizes.values.iter().map(|size| self.template(*size).bytes.len() as f64);
+        lengths.sum::<f64>() / self.sizes.values.len() as f64
     }
 
     /// The length of the longest sent frame, in bytes.
@@ -147,13 +158,13 @@ impl Stream {
         self.templates.iter().map(|template| template.bytes.len()).max().unwrap_or(0)
     }
 
-    /// Writes the next frame to `room`, which must fit the longest one, and returns its length.
+    /// Writes the next frame to `buffer`, which must fit the longest one, and returns its length.
     #[inline]
-    pub fn write(&mut self, room: &mut [u8], due: Instant) -> usize {
+    pub fn write(&mut self, buffer: &mut [u8], due: Instant) -> usize {
         let (size, flow) = (self.sizes.next(), self.order.next());
         let sequence = self.take_sequence_numbers(flow, 1);
         let template = self.template(size);
-        let frame = &mut room[..template.bytes.len()];
+        let frame = &mut buffer[..template.bytes.len()];
         frame.copy_from_slice(&template.bytes);
         self.stamp(&mut frame[template.payload..], flow, sequence, due, template.body);
         let (connection, index) = self.connection(sequence);
@@ -178,13 +189,13 @@ impl Stream {
     /// Writes the next `count` frames of one flow as a GSO packet. Returns its length, and the segmentation and
     /// checksum request for the kernel. `count` is at most [`Stream::train`].
     #[inline]
-    pub fn write_train(&mut self, room: &mut [u8], due: Instant, count: u32) -> (usize, Offload) {
+    pub fn write_train(&mut self, buffer: &mut [u8], due: Instant, count: u32) -> (usize, Offload) {
         let (size, flow) = (self.sizes.next(), self.order.next());
         let first = self.take_sequence_numbers(flow, count);
         let template = self.template(size);
         let (headers, payload) = template.bytes.split_at(template.payload);
         let length = headers.len() + payload.len() * count as usize;
-        let frame = &mut room[..length];
+        let frame = &mut buffer[..length];
         frame[..headers.len()].copy_from_slice(headers);
         let segments = frame[headers.len()..].chunks_exact_mut(payload.len());
         for (segment, sequence) in segments.zip(first..) {
@@ -256,10 +267,9 @@ impl Stream {
                 let header: &mut icmpv6::Echo = at(frame, l4 + icmpv6::HEADER_LEN);
                 header.identifier = source_port.into();
                 header.sequence_number = low_half(index).into();
-                let sum = Sum::of(&frame[l4..payload]).combine(match self.is_v4() {
-                    true => Sum::ZERO,
-                    false => sum,
-                });
+                // Only ICMPv6 has a pseudo-header.
+                let is_v4 = self.spec.flows.sources.address.is_ipv4();
+                let sum = Sum::of(&frame[l4..payload]).combine(if is_v4 { Sum::ZERO } else { sum });
                 at::<icmpv6::Header>(frame, l4).checksum = sum.checksum();
             }
         }
@@ -273,10 +283,6 @@ impl Stream {
             last if self.spec.flows.connection == Some(last + 1) => tcp::FIN | tcp::ACK,
             _ => tcp::ACK,
         }
-    }
-
-    fn is_v4(&self) -> bool {
-        self.spec.flows.sources.address.is_ipv4()
     }
 }
 
@@ -292,22 +298,8 @@ mod tests {
     use super::*;
 
     fn spec(v6: bool, transport: Transport) -> StreamSpec {
-        let address = |host: u8| -> IpAddr {
-            if v6 {
-                [0xfd00, 9, 0, 0, 0, 0, 0, host.into()].into()
-            } else {
-                [10, 0, 9, host].into()
-            }
-        };
-        let hosts = |host| AddressRange {
-            count: 3,
-            ..AddressRange::one(MacAddr([2, 0, 0, 0, 0, host]), address(host))
-        };
-        let (sources, destinations) = (hosts(1), hosts(101));
-        let order = Order::RoundRobin;
-        let flows = Flows { sources, destinations, port: 53, count: 67, order, connection: None };
         let sizes = vec![(101, 1.0), (257, 2.0), (1514, 1.0)];
-        StreamSpec { flows, transport, sizes, tags: Vec::new(), tunnel: None, seed: 67 }
+        StreamSpec { transport, sizes, seed: 67, ..StreamSpec::example(3, v6) }
     }
 
     fn tags() -> Vec<Tag> {
@@ -315,17 +307,12 @@ mod tests {
     }
 
     fn tunnel(v6: bool) -> Tunnel {
-        let address = |host: u8| -> IpAddr {
-            if v6 {
-                [0x2001, 0xdb8, 0, 0, 0, 0, 0, host.into()].into()
-            } else {
-                [192, 0, 2, host].into()
-            }
-        };
+        let addresses =
+            if v6 { ["2001:db8::1", "2001:db8::2"] } else { ["192.0.2.1", "192.0.2.2"] };
         Tunnel {
             vni: Vni::new(4097).unwrap(),
             macs: [MacAddr([2, 1, 0, 0, 0, 1]), MacAddr([2, 1, 0, 0, 0, 2])],
-            addresses: [address(1), address(2)],
+            addresses: addresses.map(|address| address.parse().unwrap()),
             port: 4789,
             tags: tags(),
         }
@@ -334,11 +321,11 @@ mod tests {
     fn frames(spec: StreamSpec, count: usize) -> Vec<Vec<u8>> {
         let mut stream = Stream::new(spec, 7).unwrap();
         let mut buffer = vec![0; stream.longest()];
-        let mut next = || {
+        let next_frame = |_| {
             let length = stream.write(&mut buffer, Instant::now());
             buffer[..length].to_vec()
         };
-        (0..count).map(|_| next()).collect()
+        (0..count).map(next_frame).collect()
     }
 
     /// Asserts that heddle's parser, `etherparse` and the stamp all accept the frame.

@@ -65,19 +65,15 @@ impl fmt::Display for Run {
             (arrivals.foreign, "unrelated frames"),
             (*missed, "missed because the tester fell behind"),
         ];
-        for (count, what) in counts.into_iter().filter(|(count, _)| *count > 0) {
-            writeln!(f, "  {count} {what}")?;
+        for (count, label) in counts.into_iter().filter(|(count, _)| *count > 0) {
+            writeln!(f, "  {count} {label}")?;
         }
         if !self.latencies.is_empty() {
             let latencies = PERCENTILES.map(|p| format!("p{p} {:.1}", self.latency_us(p)));
             writeln!(f, "latency in µs: {}", latencies.join(", "))?;
         }
         let mark = if conditions.undisturbed() { "" } else { ", DISTURBED" };
-        let gap = conditions.longest_gap_us;
-        writeln!(
-            f,
-            "the tester had {:.3} of its core, longest stall {gap:.0} µs{mark}",
-            conditions.share
-        )
+        let (share, gap) = (conditions.share, conditions.longest_gap_us);
+        writeln!(f, "the tester had {share:.3} of its core, longest stall {gap:.0} µs{mark}")
     }
 }

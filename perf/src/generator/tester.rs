@@ -155,12 +155,6 @@ impl Source {
         }
     }
 
-    fn rewind(&mut self) {
-        if let Self::Replay(replay) = self {
-            replay.rewind();
-        }
-    }
-
     fn is_over(&self) -> bool {
         matches!(self, Self::Replay(replay) if replay.is_over())
     }
@@ -203,29 +197,23 @@ impl Tester {
             Source::Stream(stream) => Sink::new(stream.run(), stream.flows()),
             Source::Replay(_) => Sink::of_strangers(),
         };
-        let batch = Vec::with_capacity(BATCH);
-        Self {
-            pool,
-            ports,
-            source,
-            sink,
-            batch,
-            gso_segments: 1,
-            counters: PortCounters::default(),
-            drain_timeout: DRAIN_TIMEOUT,
-        }
+        let (batch, counters) = (Vec::with_capacity(BATCH), PortCounters::default());
+        let drain_timeout = DRAIN_TIMEOUT;
+        Self { pool, ports, source, sink, batch, gso_segments: 1, counters, drain_timeout }
     }
 
     /// Runs a plan, after discarding the frames that earlier runs left in the receive queues.
     pub fn run(&mut self, plan: &Plan, cancel: &Cancel) -> Run {
         while self.receive() > 0 {}
         self.sink.reset();
-        self.source.rewind();
+        if let Source::Replay(replay) = &mut self.source {
+            replay.rewind();
+        }
         let meter = CpuShareMeter::start();
-        let mut pacer = Pacer::new(plan.rate, plan.burst);
+        let mut pacer = Pacer::new(dataplane::cpu::tsc_frequency(), plan.rate, plan.burst);
         self.gso_segments = self.max_gso_segments().min(plan.burst).max(1);
         let (mut intended, mut sent) = (0, 0);
-        let (start, mut last, mut longest_gap) = (pacer.start(), pacer.start(), 0);
+        let (start, mut last, mut longest_gap) = (pacer.start, pacer.start, 0);
         while !cancel.is_cancelled() {
             let now = Instant::now();
             longest_gap = longest_gap.max(now.0 - last.0);
@@ -269,21 +257,21 @@ impl Tester {
     /// Builds the frames that are due, up to `limit` and one batch, and returns their number.
     fn build_batch(&mut self, pacer: &mut Pacer, now: Instant, limit: u64) -> u64 {
         let Self { pool, source, batch, gso_segments, .. } = self;
-        let (limit, mut built) = (limit.min(BATCH as u64), 0);
-        while built < limit {
+        let (limit, mut frame_count) = (limit.min(BATCH as u64), 0);
+        while frame_count < limit {
             let segments = limit.min(*gso_segments);
             let Some(packet) = source.next(pool, pacer, now, segments) else { break };
             batch.push(packet);
-            built += segments;
+            frame_count += segments;
         }
-        built
+        frame_count
     }
 
-    /// Transmits the batch of `built` frames, and returns how many the device accepted.
-    fn send(&mut self, built: u64) -> u64 {
-        let Some(port) = self.ports.first_mut().filter(|_| built > 0) else { return 0 };
+    /// Transmits the batch of `frame_count` frames, and returns how many the device accepted.
+    fn send(&mut self, frame_count: u64) -> u64 {
+        let Some(port) = self.ports.first_mut().filter(|_| frame_count > 0) else { return 0 };
         let refused = port.transmit(&mut self.pool, &mut self.batch);
-        built.saturating_sub((refused.full + refused.failed) * self.gso_segments)
+        frame_count.saturating_sub((refused.full + refused.failed) * self.gso_segments)
     }
 
     /// Receives and verifies one batch from each port, and returns the number of frames.

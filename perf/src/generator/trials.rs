@@ -43,8 +43,7 @@ impl Trials<'_> {
     }
 
     fn run_plan(&mut self, plan: &Plan) -> Run {
-        let worker = self.worker.clone();
-        let queue_time = || worker.as_ref().map_or(Duration::ZERO, Worker::waited);
+        let queue_time = || self.worker.as_ref().map_or(Duration::ZERO, Worker::waited);
         let (started, before) = (Instant::now(), queue_time());
         let mut run = self.bench.run(plan, self.cancel);
         // Divide by the elapsed time, not the runnable time: a worker that sleeps between frames waits briefly
@@ -94,16 +93,12 @@ fn is_noisy(run: &Run, load: f64) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use dataplane::ids::MacAddr;
-
     use super::*;
-    use crate::generator::{AddressRange, Source, Stream, StreamSpec};
+    use crate::generator::{Source, Stream, StreamSpec};
     use crate::search::{Goal, Search};
 
     fn bench() -> Bench {
-        let host_range =
-            |host| AddressRange::one(MacAddr([2, 0, 0, 0, 0, host]), [10, 0, 9, host].into());
-        let spec = StreamSpec::udp(host_range(1), host_range(2), 67, 60);
+        let spec = StreamSpec::example(1, false);
         Bench::in_memory(0, Source::Stream(Box::new(Stream::new(spec, 67).unwrap()))).unwrap()
     }
 

@@ -34,10 +34,8 @@ impl<'a> Member<'a> {
         device: &'a str,
         addresses: &'a [impl AsRef<[IpNet]>],
     ) -> Vec<Self> {
-        let members = containers.into_iter().zip(addresses);
-        members
-            .map(|(container, nets)| Self { container, device, addresses: nets.as_ref() })
-            .collect()
+        let member = |(container, addresses)| Self { container, device, addresses };
+        containers.into_iter().zip(addresses.iter().map(AsRef::as_ref)).map(member).collect()
     }
 
     /// Gives the device its MTU and addresses, and sets it up.
@@ -111,25 +109,16 @@ pub(super) fn attach(
 pub(crate) fn partition(netlink: &mut Netlink, members: &[usize]) -> Result<(), netlink::Error> {
     if netlink.link(PARTITION_BRIDGE)?.is_none() {
         netlink.add_bridge(PARTITION_BRIDGE)?;
-        let index = index_of(netlink, PARTITION_BRIDGE)?;
-        netlink.set_up(index)?;
     }
-    let (main_bridge, second_bridge) =
-        (index_of(netlink, BRIDGE)?, index_of(netlink, PARTITION_BRIDGE)?);
+    let main_bridge = index_of(netlink, BRIDGE)?;
+    let second_bridge = index_of(netlink, PARTITION_BRIDGE)?;
+    netlink.set_up(second_bridge)?;
     for member in 0.. {
         let Some(port) = netlink.link(&port_name(member))? else { break };
         let bridge = if members.contains(&member) { second_bridge } else { main_bridge };
         netlink.set_master(port.index, Some(bridge))?;
     }
     Ok(())
-}
-
-pub(super) fn add_default_route(
-    container: &Container,
-    device: &str,
-    gateway: std::net::IpAddr,
-) -> Result<(), Error> {
-    container.with_device(device, |netlink, index| netlink.add_default_route(gateway, index))
 }
 
 fn port_name(number: usize) -> String {
@@ -144,7 +133,6 @@ pub(crate) fn index_of(netlink: &mut Netlink, name: &str) -> Result<u32, netlink
 
 #[cfg(test)]
 mod tests {
-    use std::net::IpAddr;
     use std::sync::mpsc;
     use std::thread;
     use std::time::{Duration, Instant};
@@ -208,11 +196,9 @@ mod tests {
         let pair = bridged.pair(SERVER_ADDRESSES[0]);
         let plan = udp::Flow { interval: Duration::from_millis(1), payload: 67, time: SHORT_TEST };
         let intact_flow = udp::flow(&pair, &plan, &bridged.cancel).unwrap();
-        assert_eq!(
-            (intact_flow.sent, intact_flow.received, intact_flow.out_of_order),
-            (100, 100, 0)
-        );
-        assert!(intact_flow.longest_gap_us > 0);
+        let udp::Arrivals { sent, received, out_of_order, longest_gap_us } = intact_flow;
+        assert_eq!((sent, received, out_of_order), (100, 100, 0));
+        assert!(longest_gap_us > 0);
         take_down(&bridged.containers[1]);
         // The far side's device is down, but its address still binds.
         let lost_flow = udp::flow(&pair, &plan, &bridged.cancel).unwrap();
@@ -222,17 +208,13 @@ mod tests {
     #[test]
     fn absent_and_unconnected_hosts_are_unreachable() {
         let bridged = BridgedPair::new();
-        let absent: IpAddr = "192.0.2.99".parse().unwrap();
         let unconnected = bridged.lab.container("lone").unwrap();
-        let pings =
-            ping::ping(bridged.containers[0].netns(), absent, 1, 8, &bridged.cancel).unwrap();
-        assert_eq!((pings.sent, pings.received), (1, 0));
         let pair = Pair { client: unconnected.netns(), ..bridged.pair(SERVER_ADDRESSES[0]) };
         assert!(!tcp::reaches(&pair, SHORT_TEST).unwrap());
-        assert_eq!(
-            ping::ping(unconnected.netns(), pair.address, 1, 8, &bridged.cancel).unwrap().received,
-            0
-        );
+        for pair in [bridged.pair("192.0.2.99"), pair] {
+            let pings = ping::ping(pair.client, pair.address, 1, 8, &bridged.cancel).unwrap();
+            assert_eq!((pings.sent, pings.received), (1, 0));
+        }
         let plan = Bulk::throughput(1, SHORT_TEST);
         let error = tcp::bulk(&pair, &plan, &bridged.cancel).unwrap_err();
         assert!(error.to_string().starts_with("cannot connect to 192.0.2.12:"), "{error}");

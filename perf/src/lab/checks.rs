@@ -16,12 +16,12 @@ use crate::cancel::Cancel;
 use crate::spread::Spread;
 
 /// The names of the IP versions, in the order of every address pair.
-pub(super) const FAMILIES: [&str; 2] = ["v4", "v6"];
+pub(super) const FAMILY_NAMES: [&str; 2] = ["v4", "v6"];
 
 /// Bytes in an integrity check, over all streams.
-const INTACT_BYTES: u64 = 48 << 20;
+const INTEGRITY_CHECK_BYTES: u64 = 48 << 20;
 /// Extra bytes, so that no stream ends on a page boundary.
-const ODD_BYTES: u64 = 67;
+const UNALIGNED_BYTES: u64 = 67;
 /// The factor by which a quick lab shortens its transfers.
 const QUICK_DIVISOR: u32 = 4;
 const PINGS: u16 = 5;
@@ -31,7 +31,7 @@ pub(super) const STABLE_PERIOD: Duration = Duration::from_millis(1200);
 /// The rows of the completed checks, and the progress spinner.
 pub(super) struct Checks {
     pub(super) cancel: Cancel,
-    pub(super) rows: Vec<Row>,
+    rows: Vec<Row>,
     is_quick: bool,
     machine: Machine,
     started: Instant,
@@ -41,9 +41,9 @@ pub(super) struct Checks {
 /// One repeat of a measurement.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Sample {
-    pub(super) value: f64,
-    pub(super) bytes: u64,
-    pub(super) retransmissions: u64,
+    value: f64,
+    bytes: u64,
+    retransmissions: u64,
 }
 
 impl Sample {
@@ -72,16 +72,16 @@ impl Checks {
         self.bar.set_message(check.to_owned());
     }
 
-    /// Records a row. Fails if a heddle has exited, because all further checks would fail too.
+    /// Records rows. Fails if a heddle has exited, because all further checks would fail too.
     pub(super) fn record<'a>(
         &mut self,
-        row: Row,
+        rows: impl IntoIterator<Item = Row>,
         switches: impl IntoIterator<Item = &'a mut Switch>,
     ) -> Result<(), Error> {
         self.cancel.check()?;
         switches.into_iter().try_for_each(Switch::check)?;
-        self.rows.push(row);
-        self.bar.inc(1);
+        self.rows.extend(rows);
+        self.bar.set_position(self.rows.len() as u64);
         Ok(())
     }
 
@@ -98,14 +98,11 @@ impl Checks {
             |pair: &Pair<'_>| ping::ping(pair.client, pair.address, PINGS, bytes, &self.cancel);
         match (trips(heddle), peer.map(trips).transpose()) {
             (Ok(trips), Ok(baseline)) => {
-                let row = Row::plain(check, trips.lost() == 0, lost(&trips));
-                Ok(Row {
-                    heddle: latency(&trips),
-                    peer: baseline.as_ref().and_then(latency),
-                    ..row
-                })
+                let row = Row::plain(check, trips.lost() == 0, describe_loss(&trips));
+                let peer = baseline.as_ref().and_then(latency_figure);
+                Ok(Row { heddle: latency_figure(&trips), peer, ..row })
             }
-            (Err(error), _) | (_, Err(error)) => failed(check, error),
+            (Err(error), _) | (_, Err(error)) => failed_row(check, error),
         }
     }
 
@@ -117,16 +114,16 @@ impl Checks {
         pair: &Pair<'_>,
     ) -> Result<Row, Error> {
         self.begin(&check);
-        let bytes = INTACT_BYTES / if self.is_quick { QUICK_DIVISOR.into() } else { 1 };
+        let bytes = INTEGRITY_CHECK_BYTES / if self.is_quick { QUICK_DIVISOR.into() } else { 1 };
         let results = [Direction::ClientSends, Direction::ServerSends].map(|direction| {
-            let amount = Amount::BytesPerStream(bytes / streams as u64 + ODD_BYTES);
+            let amount = Amount::BytesPerStream(bytes / streams as u64 + UNALIGNED_BYTES);
             let plan = Bulk { streams, amount, direction, verify: Some(7) };
             Ok(tcp::bulk(pair, &plan, &self.cancel)?.checksum_errors())
         });
         match results.into_iter().sum::<Result<u64, Error>>() {
             Ok(0) => Ok(Row::plain(check, true, "")),
             Ok(errors) => Ok(Row::plain(check, false, format!("{errors} checksum errors"))),
-            Err(error) => failed(check, error),
+            Err(error) => failed_row(check, error),
         }
     }
 
@@ -196,11 +193,8 @@ impl Checks {
     ) -> Result<Row, Error> {
         self.begin(check);
         match measure_interleaved(if self.is_quick { 1 } else { repeats }, sides, measure) {
-            Ok([heddle, peer]) => {
-                let row = Row::plain(check, true, heddle.note(&peer));
-                Ok(heddle.compared_with(&peer, unit, row))
-            }
-            Err(error) => failed(check.to_owned(), error),
+            Ok([heddle, baseline]) => Ok(heddle.compared_with(&baseline, unit, check)),
+            Err(error) => failed_row(check.to_owned(), error),
         }
     }
 }
@@ -215,7 +209,8 @@ fn measure_interleaved<Side>(
         for (series, side) in both_series.iter_mut().zip(sides.iter_mut()) {
             let meter = Meter::start(None);
             let sample = measure(side)?;
-            series.add(sample, meter.read().busy_seconds);
+            series.busy_seconds += meter.read().busy_seconds;
+            series.samples.push(sample);
         }
     }
     Ok(both_series)
@@ -223,26 +218,22 @@ fn measure_interleaved<Side>(
 
 /// The repeats of one side.
 #[derive(Default)]
-pub(super) struct Series {
+struct Series {
     samples: Vec<Sample>,
     busy_seconds: f64,
 }
 
 impl Series {
-    pub(super) fn add(&mut self, sample: Sample, busy_seconds: f64) {
-        self.samples.push(sample);
-        self.busy_seconds += busy_seconds;
-    }
-
-    /// Adds heddle's figure, the baseline's, and their ratio per repeat to a row.
-    pub(super) fn compared_with(&self, peer: &Self, unit: Unit, row: Row) -> Row {
-        let pairs = self.samples.iter().zip(&peer.samples);
-        Row {
-            ratio: Spread::of(pairs.map(|(heddle, baseline)| heddle.value / baseline.value)),
-            heddle: self.figure(unit),
-            peer: peer.figure(unit),
-            ..row
-        }
+    /// A row with heddle's figure, the baseline's, and their ratio per repeat.
+    fn compared_with(&self, baseline: &Self, unit: Unit, check: &str) -> Row {
+        let note = match (self.retransmissions(), baseline.retransmissions()) {
+            (0, 0) => String::new(),
+            (heddle, baseline) => format!("{heddle} / {baseline} retransmissions"),
+        };
+        let pairs = self.samples.iter().zip(&baseline.samples);
+        let ratio = Spread::of(pairs.map(|(heddle, baseline)| heddle.value / baseline.value));
+        let (heddle, peer) = (self.figure(unit), baseline.figure(unit));
+        Row { heddle, peer, ratio, ..Row::plain(check, true, note) }
     }
 
     fn retransmissions(&self) -> u64 {
@@ -260,30 +251,23 @@ impl Series {
             retransmissions: is_throughput.then(|| self.retransmissions()),
         })
     }
-
-    fn note(&self, peer: &Self) -> String {
-        match (self.retransmissions(), peer.retransmissions()) {
-            (0, 0) => String::new(),
-            (heddle, baseline) => format!("{heddle} / {baseline} retransmissions"),
-        }
-    }
 }
 
 /// Turns an error into a failed row. Only a cancellation remains an error.
-pub(super) fn failed(check: String, error: impl Into<Error>) -> Result<Row, Error> {
+pub(super) fn failed_row(check: String, error: impl Into<Error>) -> Result<Row, Error> {
     match error.into() {
         Error::Cancelled => Err(Error::Cancelled),
         error => Ok(Row::plain(check, false, error.to_string())),
     }
 }
 
-fn latency(trips: &RoundTrips) -> Option<Figure> {
+fn latency_figure(trips: &RoundTrips) -> Option<Figure> {
     let value = Spread::of((trips.received > 0).then_some(trips.p50_us))?;
     let unit = Unit::Microseconds;
     Some(Figure { unit, value, cpu_seconds_per_gigabit: None, retransmissions: None })
 }
 
-fn lost(trips: &RoundTrips) -> String {
+fn describe_loss(trips: &RoundTrips) -> String {
     match trips.lost() {
         0 => String::new(),
         lost => format!("{lost} of {} lost", trips.sent),
@@ -300,10 +284,9 @@ mod tests {
 
     #[test]
     fn series_aggregates_cpu_cost_and_retransmissions() {
-        let mut series = Series::default();
-        for (value, bytes, retransmissions) in [(2.0, 100_000_000, 3), (4.0, 25_000_000, 0)] {
-            series.add(Sample { value, bytes, retransmissions }, 0.5);
-        }
+        let sample = |value, bytes, retransmissions| Sample { value, bytes, retransmissions };
+        let samples = vec![sample(2.0, 100_000_000, 3), sample(4.0, 25_000_000, 0)];
+        let series = Series { samples, busy_seconds: 1.0 };
         let figure = series.figure(Unit::GigabitsPerSecond).unwrap();
         assert_eq!((figure.value.low, figure.value.high), (2.0, 4.0));
         assert!((figure.cpu_seconds_per_gigabit.unwrap() - 1.0).abs() < 1e-9);
@@ -321,7 +304,7 @@ mod tests {
         })
         .unwrap();
         assert_eq!(order, [3.0, 2.0, 3.0, 2.0]);
-        let row = heddle.compared_with(&baseline, Unit::PerSecond, Row::plain("", true, ""));
+        let row = heddle.compared_with(&baseline, Unit::PerSecond, "");
         assert!((row.ratio.unwrap().low - 1.5).abs() < 1e-9);
     }
 }

@@ -48,10 +48,9 @@ impl<'a> Cluster<'a> {
         let hosts = Vec::from_iter(0..self.hosts.len());
         for (role, hosts) in [("manager", &hosts[1..managers]), ("worker", &hosts[managers..])] {
             let token = self.run(0, &format!("cluster token {role}"))?;
+            let join = format!("cluster join {token} {address}");
             for hosts in hosts.chunks(batch) {
-                concurrently(hosts, |&host| {
-                    self.run(host, &format!("cluster join {token} {address}"))
-                })?;
+                concurrently(hosts, |&host| self.run(host, &join))?;
             }
         }
         Ok(())
@@ -102,10 +101,7 @@ impl<'a> Cluster<'a> {
         network: &str,
     ) -> Result<IpAddr, Error> {
         let (name, netns) = (container.name(), container.netns_name());
-        self.address_from(
-            host,
-            &format!("endpoint create {name} --network {network} --netns {netns}"),
-            "address",
-        )
+        let create = format!("endpoint create {name} --network {network} --netns {netns}");
+        self.address_from(host, &create, "address")
     }
 }

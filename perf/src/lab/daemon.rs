@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
 use netdev::netns::Netns;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
 use super::Error;
 use super::host::Lab;
-use super::process::Identity;
+use super::process::{self, Identity};
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -45,9 +45,9 @@ impl Daemon {
     /// Sends a signal until the program exits, for a limited time. The signal is repeated because wrk exits only
     /// when its main thread gets it.
     pub(crate) fn stop(&mut self, signal: Signal) {
-        let (pid, started) = (Pid::from_child(&self.child), Instant::now());
+        let started = Instant::now();
         while self.check().is_ok() && started.elapsed() < START_TIMEOUT {
-            let _ = kill_process(pid, signal);
+            process::signal(self.pid(), signal);
             thread::sleep(Duration::from_millis(5));
         }
     }

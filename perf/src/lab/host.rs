@@ -5,6 +5,7 @@
 //! process. A new lab can therefore remove the leftovers of a killed one without touching a running
 //! one.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -15,9 +16,10 @@ use std::time::{Duration, Instant};
 use netdev::netlink::{self, Link, Netlink};
 use netdev::netns::{self, Netns};
 use netdev::xdp;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
 use super::Error;
+use super::network::DEVICE;
 use super::process::{self, Identity};
 use super::traffic::ping::until_answered;
 use crate::cancel::Cancel;
@@ -41,13 +43,13 @@ impl Lab {
     /// # Errors
     /// [`Error::File`] if its directory can't be made; [`Error::NeedsRoot`].
     pub fn new(cancel: Cancel) -> Result<Self, Error> {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
+        static NEXT_NUMBER: AtomicU32 = AtomicU32::new(0);
         if !rustix::process::geteuid().is_root() {
             return Err(Error::NeedsRoot);
         }
         remove_leftovers();
         let owner = Identity::own().ok_or(Error::NoProc)?;
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
+        let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
         let prefix = format!("{PREFIX}-{}-{}-{number}", owner.pid, owner.start);
         let directory = std::env::temp_dir().join(&prefix);
         fs::create_dir(&directory).map_err(|e| Error::file("create", &directory, e))?;
@@ -84,10 +86,9 @@ impl Lab {
         device: &str,
         containers: impl IntoIterator<Item = &'a Container>,
     ) -> Result<(), Error> {
-        let wait = |container: &Container| {
-            container.wait_until_running(device, netlink::TIMEOUT, &self.cancel)
-        };
-        containers.into_iter().try_for_each(|container| wait(container).map(drop))
+        containers.into_iter().try_for_each(|container| {
+            container.wait_until_running(device, netlink::TIMEOUT, &self.cancel).map(drop)
+        })
     }
 
     /// A directory for files of the lab.
@@ -163,6 +164,21 @@ impl Container {
         })
     }
 
+    /// A device's attributes, which are all zero for a missing device.
+    pub(crate) fn link(&self, device: &str) -> Result<Link, Error> {
+        Ok(self.netlink(|netlink| netlink.link(device))?.unwrap_or_default())
+    }
+
+    /// Creates a veth whose other end is a container's [`DEVICE`], and sets this end up.
+    pub(crate) fn add_veth(&self, device: &str, peer: &Self) -> Result<(), Error> {
+        self.netlink(|netlink| netlink.add_veth(device, DEVICE, 1, Some(peer.netns())))?;
+        self.with_device(device, Netlink::set_up)
+    }
+
+    pub(crate) fn add_default_route(&self, device: &str, gateway: IpAddr) -> Result<(), Error> {
+        self.with_device(device, |netlink, index| netlink.add_default_route(gateway, index))
+    }
+
     /// Runs a program in the container, once for each part of `lines` between "; ". Spaces separate the arguments.
     pub(crate) fn run(&self, program: &str, lines: &str) -> Result<(), Error> {
         let run = |line: &str| process::run(Command::new(program).args(line.split(' ')));
@@ -182,16 +198,16 @@ impl Container {
         let deadline = Instant::now() + within;
         loop {
             cancel.check()?;
-            let link = self.netlink(|netlink| netlink.link(device))?;
-            match link.filter(|link| link.running && link.carrier) {
-                Some(link) => return Ok(link),
-                None if Instant::now() > deadline => {
-                    let (container, device) = (self.name.clone(), device.to_owned());
-                    return Err(Error::NotRunning { container, device, within });
-                }
-                // Polling is simpler than a netlink subscription for this short wait.
-                None => std::thread::sleep(Duration::from_millis(2)),
+            let link = self.link(device)?;
+            if link.running && link.carrier {
+                return Ok(link);
             }
+            if Instant::now() > deadline {
+                let (container, device) = (self.name.clone(), device.to_owned());
+                return Err(Error::NotRunning { container, device, within });
+            }
+            // Polling is simpler than a netlink subscription for this short wait.
+            std::thread::sleep(Duration::from_millis(2));
         }
     }
 
@@ -233,63 +249,47 @@ impl Container {
 
 /// Removes namespaces, files and recorded processes of labs whose process is gone.
 pub fn remove_leftovers() {
-    let mut names: Vec<String> = names_in(Path::new(netns::RUN_DIR));
-    names.extend(names_in(&std::env::temp_dir()));
-    let mut prefixes: Vec<&str> = names.iter().filter_map(|name| prefix_of_dead(name)).collect();
-    prefixes.sort_unstable();
-    prefixes.dedup();
-    for prefix in prefixes {
+    let names = [names_in(Path::new(netns::RUN_DIR)), names_in(&std::env::temp_dir())].concat();
+    for prefix in BTreeSet::from_iter(names.iter().filter_map(|name| dead_lab_prefix(name))) {
         remove(prefix, &std::env::temp_dir().join(prefix));
     }
 }
 
 /// Removes one lab's resources. Whatever cannot be removed is left for the next lab.
 fn remove(prefix: &str, directory: &Path) {
-    for name in names_in(directory) {
-        kill_recorded(directory, &name);
+    let processes =
+        names_in(directory).into_iter().filter_map(|name| read_pid_file(directory, &name));
+    // The start time excludes a reused pid.
+    for process in processes.filter(|process| process.is_alive()) {
+        process::signal(process.pid, Signal::KILL);
     }
     let name_prefix = format!("{prefix}-");
-    for name in
-        names_in(Path::new(netns::RUN_DIR)).iter().filter(|name| name.starts_with(&name_prefix))
-    {
+    let lab_names_in =
+        |path: &Path| names_in(path).into_iter().filter(|name| name.starts_with(&name_prefix));
+    for name in lab_names_in(Path::new(netns::RUN_DIR)) {
         let _ = Netns::remove(name);
     }
     let [files, arrays] = [xdp::TABLES, xdp::PINNED_TABLES].map(Path::new);
     for pins in [&Path::new(xdp::MOUNT_POINT).join(xdp::OURS), files, arrays] {
-        for name in names_in(pins).iter().filter(|name| name.starts_with(&name_prefix)) {
+        for name in lab_names_in(pins) {
             let _ = fs::remove_dir_all(pins.join(name));
         }
     }
     let _ = fs::remove_dir_all(directory);
 }
 
-/// Kills the process recorded in `PID.pid`, unless its pid has been reused.
-fn kill_recorded(directory: &Path, file: &str) {
-    let process = file.strip_suffix(".pid").and_then(|pid| pid.parse().ok()).and_then(|pid| {
-        let start = fs::read_to_string(directory.join(file)).ok()?.parse().ok()?;
-        Some(Identity { pid, start })
-    });
-    let Some(identity) = process.filter(|identity| identity.is_alive()) else { return };
-    if let Some(pid) = i32::try_from(identity.pid).ok().and_then(Pid::from_raw) {
-        let _ = kill_process(pid, Signal::KILL);
-    }
+/// The process that [`Lab::record`] has written to a file `PID.pid`.
+fn read_pid_file(directory: &Path, file: &str) -> Option<Identity> {
+    let pid = file.strip_suffix(".pid")?.parse().ok()?;
+    Some(Identity { pid, start: fs::read_to_string(directory.join(file)).ok()?.parse().ok()? })
 }
 
 /// The lab's prefix in a name, if the name is one of a lab whose process is gone.
-fn prefix_of_dead(name: &str) -> Option<&str> {
-    let mut dashes = name.match_indices('-').map(|(at, _)| at);
-    let prefix = match dashes.nth(3) {
-        Some(end) => &name[..end],
-        None => name,
-    };
-    let mut parts = prefix.split('-');
-    if parts.next() != Some(PREFIX) {
-        return None;
-    }
-    let pid = parts.next()?.parse().ok()?;
-    let start = parts.next()?.parse().ok()?;
-    let _number: u32 = parts.next()?.parse().ok()?;
-    (!Identity { pid, start }.is_alive()).then_some(prefix)
+fn dead_lab_prefix(name: &str) -> Option<&str> {
+    let prefix = name.match_indices('-').nth(3).map_or(name, |(end, _)| &name[..end]);
+    let [PREFIX, pid, start, number] = Vec::from_iter(prefix.split('-'))[..] else { return None };
+    let owner = Identity { pid: pid.parse().ok()?, start: start.parse().ok()? };
+    (number.parse::<u32>().is_ok() && !owner.is_alive()).then_some(prefix)
 }
 
 fn names_in(directory: &Path) -> Vec<String> {
@@ -345,9 +345,9 @@ mod tests {
     #[test]
     fn only_well_formed_lab_names_are_treated_as_leftovers() {
         for name in ["hdl-1-x-0-a", "hdl-999999-1", "web-1", "hdl", "xhdl-999999999-1-0-a"] {
-            assert_eq!(prefix_of_dead(name), None, "{name}");
+            assert_eq!(dead_lab_prefix(name), None, "{name}");
         }
-        assert_eq!(prefix_of_dead("hdl-1-1-0-a-b"), Some("hdl-1-1-0"));
-        assert_eq!(prefix_of_dead("hdl-1-1-0"), Some("hdl-1-1-0"));
+        assert_eq!(dead_lab_prefix("hdl-1-1-0-a-b"), Some("hdl-1-1-0"));
+        assert_eq!(dead_lab_prefix("hdl-1-1-0"), Some("hdl-1-1-0"));
     }
 }

@@ -1,6 +1,6 @@
 //! Generates key files and `[[sa]]` tables for static security associations between lab hosts.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, Read, Write as _};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -59,7 +59,5 @@ fn write_random_key(path: &Path) -> io::Result<()> {
     let mut key = [0; 20];
     File::open("/dev/urandom")?.read_exact(&mut key)?;
     let hex: String = key.iter().map(|octet| format!("{octet:02x}")).collect();
-    let mut options = OpenOptions::new();
-    options.write(true).create_new(true).mode(0o600);
-    options.open(path)?.write_all(hex.as_bytes())
+    File::options().write(true).create_new(true).mode(0o600).open(path)?.write_all(hex.as_bytes())
 }

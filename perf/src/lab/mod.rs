@@ -11,9 +11,7 @@ mod checks;
 pub(crate) mod cluster;
 pub mod cpu;
 pub(crate) mod daemon;
-pub(crate) mod esp;
 pub mod flannel;
-mod forwarding;
 pub mod host;
 pub mod keys;
 pub mod machine;
@@ -185,10 +183,10 @@ impl Cancel {
     }
 
     /// Tests `condition` every `interval` until it holds, and returns the elapsed time. The error after `timeout`
-    /// names `what`.
+    /// names `event`.
     pub(crate) fn poll(
         &self,
-        what: &str,
+        event: &str,
         interval: Duration,
         timeout: Duration,
         condition: &mut dyn FnMut() -> Result<bool, Error>,
@@ -197,7 +195,7 @@ impl Cancel {
         while !condition()? {
             self.check()?;
             if started.elapsed() > timeout {
-                return Err(Error::timed_out(what, timeout));
+                return Err(Error::timed_out(event, timeout));
             }
             thread::sleep(interval);
         }
@@ -206,8 +204,8 @@ impl Cancel {
 }
 
 impl Error {
-    pub(crate) fn timed_out(what: &str, timeout: Duration) -> Self {
-        Self::Shown(format!("timed out after {timeout:?} waiting for {what}"))
+    pub(crate) fn timed_out(event: &str, timeout: Duration) -> Self {
+        Self::Shown(format!("timed out after {timeout:?} waiting for {event}"))
     }
 
     pub(crate) fn file(operation: &'static str, path: &Path, source: io::Error) -> Self {
@@ -262,7 +260,7 @@ impl FromStr for Scenario {
             "secure" => Ok(Self::Secure),
             "services" => Ok(Self::Services),
             "cluster" => Ok(Self::Cluster),
-            other => Err(Error::UnknownScenario(other.to_owned())),
+            _ => Err(Error::UnknownScenario(name.to_owned())),
         }
     }
 }

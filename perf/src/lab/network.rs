@@ -33,12 +33,12 @@ pub enum Kind {
 
 impl Network {
     pub(crate) fn gateways(&self) -> [IpAddr; 2] {
-        self.hosts(1)
+        self.host_ips(1)
     }
 
     /// The IPv4 and IPv6 address of the container with this index.
     pub(crate) fn member_ips(&self, member: u8) -> [IpAddr; 2] {
-        self.hosts(member.saturating_add(2))
+        self.host_ips(member.saturating_add(2))
     }
 
     /// A container's addresses with their prefix lengths.
@@ -56,14 +56,12 @@ impl Network {
 
     /// The network's `[[network]]` table, and the `[[port]]` tables of these containers.
     pub(crate) fn tables(&self, containers: &[Container]) -> String {
-        let (name, subnets) = (self.name, self.subnets());
         let members = (0..).zip(containers.iter().zip(self.kinds));
         let ports = members.map(|(member, (container, kind))| port(self, kind, member, container));
-        format!("\n[[network]]\nname = \"{name}\"\ndriver = \"bridge\"\nsubnets = {subnets}\n")
-            + &ports.collect::<String>()
+        table(self.name, "bridge", &self.subnets()) + &ports.collect::<String>()
     }
 
-    fn hosts(&self, host: u8) -> [IpAddr; 2] {
+    fn host_ips(&self, host: u8) -> [IpAddr; 2] {
         let ipv6 = [0xfd00, 0x200, self.number.into(), 0, 0, 0, 0, u16::from(host)];
         [IpAddr::from([10, 200, self.number, host]), IpAddr::from(ipv6)]
     }
@@ -74,11 +72,8 @@ impl Kind {
     pub(crate) fn of_containers(is_encrypted: bool) -> Self {
         let mut network = client::objects::Network::default();
         network.encrypted = is_encrypted;
-        if network.endpoint_kind() == EndpointKind::Tap {
-            Self::Tap
-        } else {
-            Self::VethByPacketSockets
-        }
+        let is_tap = network.endpoint_kind() == EndpointKind::Tap;
+        if is_tap { Self::Tap } else { Self::VethByPacketSockets }
     }
 
     /// The keys that select this kind in a `[[port]]` table.
@@ -105,18 +100,7 @@ pub(crate) fn api(lab: &Lab, host: &Container) -> PathBuf {
     lab.directory().join(format!("{}.sock", host.name()))
 }
 
-/// A host's configuration file. Workers are pinned to `cores`; if that is empty, heddle chooses.
-pub(crate) fn configuration(
-    lab: &Lab,
-    host: &Container,
-    cores: &[usize],
-    networks: &[(Network, &[Container; 2])],
-) -> String {
-    let tables = networks.iter().map(|(network, containers)| network.tables(&containers[..]));
-    host_table(lab, host, cores) + &tables.collect::<String>()
-}
-
-/// The `[host]` table of a host's configuration.
+/// The `[host]` table of a host's configuration. Workers are pinned to `cores`; if that is empty, heddle chooses.
 pub(crate) fn host_table(lab: &Lab, host: &Container, cores: &[usize]) -> String {
     let (name, directory, netns) = (host.name(), lab.directory().display(), host.own_netns());
     let api = api(lab, host).display().to_string();
@@ -128,6 +112,16 @@ pub(crate) fn host_table(lab: &Lab, host: &Container, cores: &[usize]) -> String
         text += &format!("workers = {cores:?}\n");
     }
     text
+}
+
+/// A `[[network]]` table. `subnets` is a TOML array.
+pub(crate) fn table(name: &str, driver: &str, subnets: &str) -> String {
+    format!("\n[[network]]\nname = \"{name}\"\ndriver = \"{driver}\"\nsubnets = {subnets}\n")
+}
+
+/// The `[[port]]` table of an in-memory port.
+pub(crate) fn memory_port(network: &str, name: &str) -> String {
+    format!("\n[[port]]\nnetwork = \"{network}\"\nname = \"{name}\"\nkind = \"memory\"\n")
 }
 
 /// The `[[port]]` table of a container.

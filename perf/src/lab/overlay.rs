@@ -13,15 +13,13 @@ use std::path::{Path, PathBuf};
 use dataplane::ids::Vni;
 use netdev::netns::Netns;
 
-use super::bridge::Member;
 use super::host::{Container, Lab};
 use super::keys::{self, Keys};
 use super::network::{self, Network};
 use super::switch::Switch;
 use super::traffic::Pair;
 use super::underlay::Fabric;
-use super::vxlan::{self, Tunnels};
-use super::{Error, RunningScenario, query};
+use super::{Error, RunningScenario, query, vxlan};
 
 pub use super::network::{DEVICE, Kind};
 pub use super::underlay::Family;
@@ -35,10 +33,10 @@ pub const VNI: Vni = Vni::new(4097).unwrap();
 pub(crate) const WEB: Network = Network { name: "web", number: 1, kinds: [Kind::Tap; 2] };
 
 /// The optional second, unencrypted network, and its VNI.
-const OPEN: Network = Network { name: "open", number: 2, kinds: [Kind::Tap; 2] };
-const OPEN_VNI: Vni = Vni::new(4098).unwrap();
+const CLEARTEXT: Network = Network { name: "open", number: 2, kinds: [Kind::Tap; 2] };
+const CLEARTEXT_VNI: Vni = Vni::new(4098).unwrap();
 
-fn number(member: usize) -> u8 {
+pub(super) fn member_number(member: usize) -> u8 {
     u8::try_from(member).unwrap_or(u8::MAX)
 }
 
@@ -54,7 +52,7 @@ pub struct Topology {
     fingerprints: Vec<String>,
     containers: Vec<Container>,
     /// The containers of the second network.
-    open: Vec<Container>,
+    cleartext: Vec<Container>,
 }
 
 #[derive(Debug)]
@@ -71,33 +69,27 @@ impl Topology {
         let hosts = 0..plan.hosts.len();
         let nodes = hosts.map(|number| TopologyHost::new(lab, &plan, number));
         let nodes = nodes.collect::<Result<Vec<_>, Error>>()?;
-        let fabric = Fabric::join(
-            lab,
-            &plan.name,
-            plan.underlay,
-            &Vec::from_iter(nodes.iter().map(|node| &node.host)),
-        )?;
+        let hosts = Vec::from_iter(nodes.iter().map(|node| &node.host));
+        let fabric = Fabric::join(lab, &plan.name, plan.underlay, &hosts)?;
         let members = |network: &Network| {
             lab.containers(&format!("{}{}", plan.name, network.name), plan.places.len())
         };
         let containers = members(&WEB)?;
-        let open = if plan.has_open { members(&OPEN)? } else { Vec::new() };
+        let cleartext = if plan.has_open { members(&CLEARTEXT)? } else { Vec::new() };
         let has_static_keys = plan.encryption == Some(Encryption::Given);
-        let keys = has_static_keys
-            .then(|| Keys::generate(lab, &plan.name, plan.hosts.len()))
-            .transpose()?;
-        let fingerprints = Vec::new();
-        let mut topology = Self { plan, fabric, nodes, keys, fingerprints, containers, open };
+        let keys = has_static_keys.then(|| Keys::generate(lab, &plan.name, plan.hosts.len()));
+        let (keys, fingerprints) = (keys.transpose()?, Vec::new());
+        let mut topology = Self { plan, fabric, nodes, keys, fingerprints, containers, cleartext };
         for host in 0..topology.nodes.len() {
             match topology.plan.hosts[host] {
-                HostKind::Kernel => topology.set_up_kernel_host(lab, host)?,
+                HostKind::Kernel => vxlan::set_up(lab, &topology, host)?,
                 HostKind::Heddle => topology.launch(lab, heddle, host)?,
             }
         }
         if topology.plan.encryption == Some(Encryption::Agreed) {
             topology.exchange_fingerprints(heddle)?;
         }
-        lab.wait_until_running(DEVICE, topology.containers.iter().chain(&topology.open))?;
+        lab.wait_until_running(DEVICE, topology.containers.iter().chain(&topology.cleartext))?;
         Ok(topology)
     }
 
@@ -144,7 +136,7 @@ impl Topology {
 
     /// A client and a server container of the second network.
     pub fn open_pair(&self, client: usize, server: usize, family: Family) -> Pair<'_> {
-        pair(&OPEN, &self.open, [client, server], family)
+        pair(&CLEARTEXT, &self.cleartext, [client, server], family)
     }
 
     /// A host's heddle, if one runs there.
@@ -208,45 +200,16 @@ impl Topology {
         self.replan(plan)
     }
 
-    fn set_up_kernel_host(&self, lab: &Lab, host: usize) -> Result<(), Error> {
-        let Plan { underlay, port, .. } = self.plan;
-        let local_members: Vec<_> = self.plan.members_of(host).collect();
-        let addresses: Vec<_> =
-            local_members.iter().map(|&member| self.plan.prefixes(member)).collect();
-        let containers = local_members.iter().map(|&member| &self.containers[member]);
-        let members = Member::all(containers, DEVICE, &addresses);
-        let remote_macs = self.plan.places.iter().enumerate().filter(|(_, place)| **place != host);
-        let tunnels = Tunnels {
-            vni: VNI,
-            port,
-            local: self.plan.host_address(host),
-            mtu: underlay.inner_mtu(),
-            peers: self.plan.others(host).map(|peer| self.plan.host_address(peer)).collect(),
-            remote_macs: remote_macs
-                .map(|(member, place)| (self.plan.mac(member), self.plan.host_address(*place)))
-                .collect(),
-        };
-        vxlan::set_up(lab, &self.nodes[host].host, &members, &tunnels)?;
-        for member in local_members {
-            self.containers[member].with_device(DEVICE, |netlink, index| {
-                netlink.set_mac(index, self.plan.mac(member))
-            })?;
-        }
-        Ok(())
-    }
-
     /// The containers of the overlay network, and the running heddles.
     pub(crate) fn into_parts(self) -> (Vec<Container>, Vec<Switch>) {
         (self.containers, self.nodes.into_iter().filter_map(|node| node.switch).collect())
     }
 
     /// Converts the topology into the resources that stay until the lab ends.
-    pub fn standing(self) -> RunningScenario {
-        let switches = self.nodes.into_iter();
-        let (hosts, switches): (Vec<_>, Vec<_>) =
-            switches.map(|node| (node.host, node.switch)).unzip();
-        let containers = self.containers.iter().chain(&self.open).chain(&hosts);
-        RunningScenario::new(containers, switches.into_iter().flatten().collect())
+    pub fn standing(mut self) -> RunningScenario {
+        let switches = self.nodes.iter_mut().filter_map(|node| node.switch.take()).collect();
+        let hosts = self.nodes.iter().map(|node| &node.host);
+        RunningScenario::new(self.containers.iter().chain(&self.cleartext).chain(hosts), switches)
     }
 }
 
@@ -256,7 +219,7 @@ fn pair<'a>(
     [client, server]: [usize; 2],
     family: Family,
 ) -> Pair<'a> {
-    let address = network.member_ips(number(server))[usize::from(family == Family::V6)];
+    let address = network.member_ips(member_number(server))[usize::from(family == Family::V6)];
     Pair { client: containers[client].netns(), server: containers[server].netns(), address }
 }
 
@@ -285,17 +248,17 @@ mod tests {
             let plan = Plan::pair("", underlay, [HostKind::Kernel; 2]);
             let topology = Topology::start(&lab, Path::new("/nonexistent"), plan).unwrap();
             // Whether pings succeed in both families with packets of the inner MTU minus `margin`.
-            let echoes = |margin: u32| {
+            let pings_pass = |margin: u32| {
                 [(Family::V4, 28), (Family::V6, 48)].into_iter().all(|(family, headers)| {
                     let pair = topology.pair(0, 1, family);
                     let bytes = usize::try_from(underlay.inner_mtu() - margin - headers).unwrap();
                     ping(pair.client, pair.address, 5, bytes, lab.cancel()).unwrap().received > 0
                 })
             };
-            assert!(echoes(0));
+            assert!(pings_pass(0));
             topology.wire().set_path_mtu(1, 1400).unwrap();
-            assert!(echoes(100));
-            assert!(!echoes(95), "the far router drops it");
+            assert!(pings_pass(100));
+            assert!(!pings_pass(95), "the far router drops it");
         }
     }
 }

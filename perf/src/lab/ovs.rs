@@ -34,13 +34,13 @@ impl Ovs {
         ovs.run("ovsdb-tool", &["create", &ovs.file("conf.db"), SCHEMA])?;
         let (remote, file) = (format!("--remote=p{}", ovs.database()), ovs.file("conf.db"));
         let spawn = |command| Daemon::spawn(lab, container.netns(), command);
-        let server = spawn(ovs.command("ovsdb-server", &[&file, &remote, &ovs.control("db")]))?;
+        let server = spawn(ovs.command("ovsdb-server", &[&file, &remote, &ovs.unixctl("db")]))?;
         ovs.daemons.push_mut(server).wait_for(&ovs.directory.join("db.sock"))?;
         ovs.configure(&["--no-wait", "init"])?;
         let enable_tso = "other_config:userspace-tso-enable=true";
         ovs.configure(&[&["--no-wait", "set", "Open_vSwitch", ".", enable_tso], columns].concat())?;
-        let (database, control) = (ovs.database(), ovs.control("switch"));
-        let arguments = [&*database, &control, "--disable-system"];
+        let (database, unixctl) = (ovs.database(), ovs.unixctl("switch"));
+        let arguments = [&*database, &unixctl, "--disable-system"];
         ovs.daemons.push(spawn(ovs.command("ovs-vswitchd", &arguments))?);
         ovs.configure(&["add-br", "br0", "--", "set", "bridge", "br0", "datapath_type=netdev"])?;
         Ok(ovs)
@@ -53,8 +53,7 @@ impl Ovs {
 
     /// Adds a device of the namespace as a port, with these port columns, such as `tag=10`.
     pub fn plug(&self, device: &str, columns: &[&str]) -> Result<(), Error> {
-        let arguments = ["add-port", "br0", device].into_iter();
-        self.configure(&arguments.chain(columns.iter().copied()).collect::<Vec<_>>())
+        self.configure(&[&["add-port", "br0", device], columns].concat())
     }
 
     /// Creates a container whose [`DEVICE`] is attached to a new port `name` with these columns. `container` is
@@ -79,10 +78,8 @@ impl Ovs {
         port: &str,
         columns: &[&str],
     ) -> Result<(), Error> {
-        container.netlink(|netlink| netlink.add_veth(port, DEVICE, 1, Some(endpoint.netns())))?;
-        for (container, device) in [(container, port), (endpoint, DEVICE)] {
-            container.with_device(device, Netlink::set_up)?;
-        }
+        container.add_veth(port, endpoint)?;
+        endpoint.with_device(DEVICE, Netlink::set_up)?;
         self.plug(port, columns)
     }
 
@@ -98,10 +95,8 @@ impl Ovs {
     /// Builds the command for an Open vSwitch program that keeps all its files in the private directory.
     fn command(&self, program: &str, arguments: &[&str]) -> Command {
         let mut command = Command::new(program);
-        for variable in ["OVS_RUNDIR", "OVS_LOGDIR", "OVS_DBDIR"] {
-            command.env(variable, &self.directory);
-        }
-        command.args(arguments);
+        let variables = ["OVS_RUNDIR", "OVS_LOGDIR", "OVS_DBDIR"];
+        command.envs(variables.map(|variable| (variable, &self.directory))).args(arguments);
         command
     }
 
@@ -109,7 +104,7 @@ impl Ovs {
         format!("unix:{}", self.file("db.sock"))
     }
 
-    fn control(&self, daemon: &str) -> String {
+    fn unixctl(&self, daemon: &str) -> String {
         format!("--unixctl={}", self.file(&format!("{daemon}.ctl")))
     }
 

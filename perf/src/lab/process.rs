@@ -5,6 +5,7 @@ use std::process::Command;
 
 use dataplane::procfs;
 pub use dataplane::procfs::{cpu_time, own_memory};
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::Error;
 #[doc(hidden)]
@@ -34,6 +35,16 @@ impl Identity {
     pub fn is_alive(self) -> bool {
         Self::of(self.pid) == Some(self)
     }
+}
+
+/// Sends a signal. That fails only if the process has exited, which is no error.
+pub(crate) fn signal(pid: u32, signal: Signal) {
+    let _ = pid.try_into().ok().and_then(Pid::from_raw).map(|pid| kill_process(pid, signal));
+}
+
+/// Stops or continues a process.
+pub(crate) fn set_paused(pid: u32, is_paused: bool) {
+    signal(pid, if is_paused { Signal::STOP } else { Signal::CONT });
 }
 
 /// Fails with [`Error::Unavailable`] unless a program of this name is in `PATH`.

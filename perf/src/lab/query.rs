@@ -1,6 +1,6 @@
 //! Queries a running heddle with `heddle show` or through its API.
 
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::Command;
@@ -48,17 +48,13 @@ fn exchange(api: &Path, request: &str, timeout: Duration) -> io::Result<String> 
     let mut socket = UnixStream::connect(api)?;
     socket.set_read_timeout(Some(timeout))?;
     socket.write_all(request.as_bytes())?;
-    let mut response = String::new();
-    socket.read_to_string(&mut response)?;
-    Ok(response)
+    io::read_to_string(socket)
 }
 
 /// The I/O mode of the port whose field `key` equals `value`, or the reason why it is not served.
 pub(super) fn mode(report: &Value, key: &str, value: &str) -> String {
-    let ports = report["ports"].as_array().map_or(&[][..], Vec::as_slice);
-    let Some(port) = ports.iter().find(|entry| entry[key] == value) else {
-        return "no such port".to_owned();
-    };
+    let port = report["ports"].as_array().into_iter().flatten().find(|port| port[key] == value);
+    let Some(port) = port else { return "no such port".to_owned() };
     let mode = ["reason", "io", "kind"].iter().find_map(|&key| port[key].as_str());
     mode.unwrap_or_default().to_owned()
 }

@@ -121,14 +121,9 @@ impl Row {
     }
 
     fn cpu(&self) -> String {
-        let cost_of = |figure: &Option<Figure>| figure.and_then(|f| f.cpu_seconds_per_gigabit);
-        match (cost_of(&self.heddle), cost_of(&self.peer)) {
-            (None, None) => String::new(),
-            (heddle, peer) => {
-                let text = |cpu: Option<f64>| cpu.map_or("-".to_owned(), |cpu| format!("{cpu:.3}"));
-                format!("{} / {}", text(heddle), text(peer))
-            }
-        }
+        let costs = [self.heddle, self.peer].map(|figure| figure?.cpu_seconds_per_gigabit);
+        let texts = costs.map(|cost| cost.map_or("-".to_owned(), |cost| format!("{cost:.3}")));
+        if costs == [None; 2] { String::new() } else { texts.join(" / ") }
     }
 }
 
@@ -163,22 +158,15 @@ const HEADINGS: [&str; COLUMNS] =
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         columns::write_compact(f, HEADINGS, self.rows.iter().map(Row::cells))?;
-        let failed = self.rows.iter().filter(|row| !row.passed).count();
+        let Self { scenario, peer, machine, rows, seconds, kept } = self;
+        let (total, failed) = (rows.len(), rows.iter().filter(|row| !row.passed).count());
         writeln!(
             f,
-            "\nscenario {}: {} checks, {failed} failed, in {:.1} s ({})",
-            self.scenario,
-            self.rows.len(),
-            self.seconds,
-            self.machine
+            "\nscenario {scenario}: {total} checks, {failed} failed, in {seconds:.1} s ({machine})\n\
+             Values are median (min-max); ratios are computed per repeat; a / b is heddle / \
+             baseline. Baseline, unless the check names another: {peer}."
         )?;
-        writeln!(
-            f,
-            "Values are median (min-max); ratios are computed per repeat; a / b is heddle / \
-             baseline. Baseline, unless the check names another: {}.",
-            self.peer
-        )?;
-        for Kept { container, netns } in &self.kept {
+        for Kept { container, netns } in kept {
             writeln!(f, "kept: {container} is network namespace {netns}")?;
         }
         Ok(())

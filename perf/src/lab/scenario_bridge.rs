@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::bridge::{self, Member};
-use super::checks::{Checks, FAMILIES, Sample, failed};
+use super::checks::{Checks, FAMILY_NAMES, Sample, failed_row};
 use super::host::{Container, Lab};
 use super::network::{self, DEVICE, Kind, Network};
 use super::report::{BRIDGE, Report, Row, Unit};
@@ -33,16 +33,17 @@ pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario), Error>
     let host = lab.container("host")?;
     let [web, db, bridged] = ["web", "db", "bridged"].map(|name| lab.two_containers(name));
     let (web, db, bridged) = (web?, db?, bridged?);
-    let configuration = network::configuration(lab, &host, &[], &[(WEB, &web), (DB, &db)]);
+    let configuration = network::host_table(lab, &host, &[]) + &WEB.tables(&web) + &DB.tables(&db);
     let switch = Switch::start(lab, &host, heddle, &configuration)?;
     lab.wait_until_running(DEVICE, web.iter().chain(&db))?;
     let addresses = [0, 1].map(|member| WEB.addresses(member));
     bridge::connect(lab, "bridge", MTU, &Member::all(&bridged, DEVICE, &addresses))?;
     let mut scenario = Bridge { checks, switch, web, db, bridged };
-    scenario.neighbours()?;
-    scenario.tcp_integrity()?;
-    scenario.performance()?;
-    scenario.isolation()?;
+    let steps = [Bridge::neighbours, Bridge::tcp_integrity, Bridge::performance, Bridge::isolation];
+    for step in steps {
+        let rows = step(&scenario)?;
+        scenario.checks.record(rows, [&mut scenario.switch])?;
+    }
     let Bridge { checks, switch, web, db, bridged } = scenario;
     let running = RunningScenario::new(web.iter().chain(&db).chain(&bridged), vec![switch]);
     Ok((checks.finish("bridge", BRIDGE), running))
@@ -58,101 +59,87 @@ struct Bridge {
 
 impl Bridge {
     /// Pings a neighbour in each network and the gateway, which also exercises ARP and ND.
-    fn neighbours(&mut self) -> Result<(), Error> {
-        for (family, name) in FAMILIES.iter().enumerate() {
+    fn neighbours(&self) -> Result<Vec<Row>, Error> {
+        let mut rows = Vec::new();
+        for (family, name) in FAMILY_NAMES.iter().enumerate() {
             let [web, bridged] = self.sides(family);
             let gateway = Pair { address: WEB.gateways()[family], ..web };
             let db = Pair { address: DB.member_ips(1)[family], ..pair(&self.db, family) };
-            let rows = [
-                self.checks.ping(
-                    format!("ping {name} to a neighbour"),
-                    56,
-                    &web,
-                    Some(&bridged),
-                )?,
-                self.checks.ping(format!("ping {name} to the gateway"), 56, &gateway, None)?,
-                self.checks.ping(format!("ping {name} on the other network"), 56, &db, None)?,
-            ];
-            rows.into_iter().try_for_each(|row| self.record(row))?;
+            for (target, pair, baseline) in [
+                ("to a neighbour", web, Some(&bridged)),
+                ("to the gateway", gateway, None),
+                ("on the other network", db, None),
+            ] {
+                let check = format!("ping {name} {target}");
+                rows.push(self.checks.ping(check, 56, &pair, baseline)?);
+            }
         }
-        self.arp()
+        rows.push(self.arp()?);
+        Ok(rows)
     }
 
     /// Checks that ARP resolved the neighbour's address to its device's MAC address.
-    fn arp(&mut self) -> Result<(), Error> {
+    fn arp(&self) -> Result<Row, Error> {
         let [client, server] = &self.web;
         let device = server.netlink(|netlink| netlink.link(DEVICE))?;
         let device_mac = device.map_or(String::new(), |link| link.mac.to_string());
         let address = WEB.member_ips(1)[0];
         let resolved_mac = client.arp_entry(address)?.unwrap_or_else(|| "nothing".to_owned());
         let note = format!("{address} is at {resolved_mac}");
-        self.record(Row::plain("ARP resolves the neighbour", resolved_mac == device_mac, note))
+        Ok(Row::plain("ARP resolves the neighbour", resolved_mac == device_mac, note))
     }
 
-    fn tcp_integrity(&mut self) -> Result<(), Error> {
-        for (family, name) in FAMILIES.iter().enumerate() {
+    fn tcp_integrity(&self) -> Result<Vec<Row>, Error> {
+        let check = |(family, name)| {
             let check = format!("TCP {name} data intact, both directions");
-            let row = self.checks.tcp_integrity(check, 3, &pair(&self.web, family))?;
-            self.record(row)?;
-        }
-        Ok(())
+            self.checks.tcp_integrity(check, 3, &pair(&self.web, family))
+        };
+        FAMILY_NAMES.iter().enumerate().map(check).collect()
     }
 
     /// Compares latency, connection rate and throughput with the bridge.
-    fn performance(&mut self) -> Result<(), Error> {
+    fn performance(&self) -> Result<Vec<Row>, Error> {
         let (checks, mut sides) = (&self.checks, self.sides(0));
-        let mut rows =
-            vec![checks.round_trips("UDP round trip, p50", REPEATS, ROUND_TRIP_TIME, sides)?];
-        rows.push(checks.compare(
-            "TCP connections",
-            REPEATS,
-            Unit::PerSecond,
-            &mut sides,
-            |pair| {
-                Ok(Sample::of(
-                    tcp::connections(pair, ROUND_TRIP_TIME, &checks.cancel)?.per_second(),
-                ))
-            },
-        )?);
-        for (family, name) in FAMILIES.iter().enumerate() {
+        let connection_rate = |pair: &mut Pair<'_>| {
+            Ok(Sample::of(tcp::connections(pair, ROUND_TRIP_TIME, &checks.cancel)?.per_second()))
+        };
+        let (check, unit) = ("TCP connections", Unit::PerSecond);
+        let mut rows = vec![
+            checks.round_trips("UDP round trip, p50", REPEATS, ROUND_TRIP_TIME, sides)?,
+            checks.compare(check, REPEATS, unit, &mut sides, connection_rate)?,
+        ];
+        for (family, name) in FAMILY_NAMES.iter().enumerate() {
             let label = format!("TCP {name}");
             rows.extend(checks.throughput(&label, REPEATS, THROUGHPUT_TIME, self.sides(family))?);
         }
-        rows.into_iter().try_for_each(|row| self.record(row))
+        Ok(rows)
     }
 
     /// Checks that no traffic passes between the two networks.
-    fn isolation(&mut self) -> Result<(), Error> {
-        for (family, name) in FAMILIES.iter().enumerate() {
+    fn isolation(&self) -> Result<Vec<Row>, Error> {
+        let connects = |client: &Container, server: &Container, address| {
+            let pair = Pair { client: client.netns(), server: server.netns(), address };
+            let replies = ping::ping(pair.client, address, 1, 56, &self.checks.cancel)?.received;
+            Ok::<_, traffic::Error>(tcp::reaches(&pair, ISOLATION_TIME)? || replies > 0)
+        };
+        let check = |(family, name): (usize, _)| {
             let check = format!("web and db are isolated, {name}");
             self.checks.begin(&check);
             let (web, db) = (&self.web[0], &self.db[0]);
-            let address = DB.member_ips(0)[family];
-            let outbound = Pair { client: web.netns(), server: db.netns(), address };
-            let address = WEB.member_ips(0)[family];
-            let inbound = Pair { client: db.netns(), server: web.netns(), address };
-            let connects = |pair: &Pair<'_>| -> Result<bool, traffic::Error> {
-                let replies =
-                    ping::ping(pair.client, pair.address, 1, 56, &self.checks.cancel)?.received;
-                Ok(tcp::reaches(pair, ISOLATION_TIME)? || replies > 0)
-            };
-            let row = match connects(&outbound).and_then(|leaks| Ok((leaks, connects(&inbound)?))) {
-                Ok((false, false)) => Row::plain(check, true, "no TCP connection, no ping reply"),
-                Ok(_) => Row::plain(check, false, "a packet got through"),
-                Err(error) => failed(check, error)?,
-            };
-            self.record(row)?;
-        }
-        Ok(())
+            let outbound = connects(web, db, DB.member_ips(0)[family]);
+            let inbound = || connects(db, web, WEB.member_ips(0)[family]);
+            match outbound.and_then(|leaks| Ok(leaks | inbound()?)) {
+                Ok(false) => Ok(Row::plain(check, true, "no TCP connection, no ping reply")),
+                Ok(true) => Ok(Row::plain(check, false, "a packet got through")),
+                Err(error) => failed_row(check, error),
+            }
+        };
+        FAMILY_NAMES.iter().enumerate().map(check).collect()
     }
 
     /// The client and server pairs through heddle and through the bridge.
     fn sides(&self, family: usize) -> [Pair<'_>; 2] {
         [&self.web, &self.bridged].map(|containers| pair(containers, family))
-    }
-
-    fn record(&mut self, row: Row) -> Result<(), Error> {
-        self.checks.record(row, [&mut self.switch])
     }
 }
 

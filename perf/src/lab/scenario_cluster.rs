@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::checks::{Checks, STABLE_PERIOD, failed};
+use super::checks::{Checks, STABLE_PERIOD, failed_row};
 use super::cluster::Cluster;
 use super::host::{Container, Lab};
 use super::report::{Report, Row};
@@ -52,18 +52,17 @@ pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Er
     let fabric = Fabric::join(lab, "", underlay, &Vec::from_iter(&hosts))?;
     let cluster = Cluster::start(lab, &options.heddle, hosts, underlay::DEVICE)?;
     let (steady_clients, containers, addresses, servers) = Default::default();
-    let mut this =
+    let mut scenario =
         Scenario { lab, checks, steady_clients, fabric, cluster, containers, addresses, servers };
-    this.form_cluster()?;
-    this.check_networks()?;
-    this.check_service()?;
-    this.check_manager_failure()?;
-    this.check_worker_failure()?;
-    this.check_partition()?;
-    this.steady_clients.clear();
-    let containers = this.cluster.hosts.iter().chain(&this.containers);
-    let switches = this.cluster.switches.into_iter().flatten().collect();
-    Ok((this.checks.finish("cluster", BASELINE), RunningScenario::new(containers, switches)))
+    scenario.form_cluster()?;
+    scenario.check_networks()?;
+    scenario.check_service()?;
+    scenario.check_host_failures()?;
+    scenario.check_partition()?;
+    scenario.steady_clients.clear();
+    let containers = scenario.cluster.hosts.iter().chain(&scenario.containers);
+    let switches = scenario.cluster.switches.into_iter().flatten().collect();
+    Ok((scenario.checks.finish("cluster", BASELINE), RunningScenario::new(containers, switches)))
 }
 
 struct Scenario<'a> {
@@ -83,10 +82,10 @@ impl Scenario<'_> {
     /// Polls until `condition` holds, and returns the elapsed milliseconds. Fails after [`STEP_TIMEOUT`].
     fn wait(
         &self,
-        what: &str,
+        event: &str,
         mut condition: impl FnMut() -> Result<bool, Error>,
     ) -> Result<u128, Error> {
-        Ok(self.lab.cancel().poll(what, POLL_INTERVAL, STEP_TIMEOUT, &mut condition)?.as_millis())
+        Ok(self.lab.cancel().poll(event, POLL_INTERVAL, STEP_TIMEOUT, &mut condition)?.as_millis())
     }
 
     /// Runs a check, which returns whether it passed and a note. An error becomes a failed row.
@@ -98,19 +97,19 @@ impl Scenario<'_> {
         self.checks.begin(check);
         let row = match work(self) {
             Ok((passed, note)) => Row::plain(check, passed, note),
-            Err(error) => failed(check.to_owned(), error)?,
+            Err(error) => failed_row(check.to_owned(), error)?,
         };
-        self.checks.record(row, self.cluster.switches.iter_mut().flatten())
+        self.checks.record([row], self.cluster.switches.iter_mut().flatten())
     }
 
     fn form_cluster(&mut self) -> Result<(), Error> {
-        self.check("five hosts join with a token, three as managers", |this| {
-            this.cluster.form(Underlay::default().address(0), MANAGERS, 1)?;
+        self.check("five hosts join with a token, three as managers", |scenario| {
+            scenario.cluster.form(Underlay::default().address(0), MANAGERS, 1)?;
             let mut elapsed = 0;
             for host in 0..HOSTS {
-                elapsed += this.wait("five members and three voters", || {
-                    let voters = this.count_members(host, is_voter)?;
-                    Ok((this.count_members(host, |_| true)?, voters) == (HOSTS, MANAGERS))
+                elapsed += scenario.wait("five members and three voters", || {
+                    let voters = scenario.count_members(host, is_voter)?;
+                    Ok((scenario.count_members(host, |_| true)?, voters) == (HOSTS, MANAGERS))
                 })?;
             }
             Ok((true, format!("membership converged after {elapsed} ms")))
@@ -132,39 +131,39 @@ impl Scenario<'_> {
 
     /// The milliseconds until one container gets an echo reply from another.
     fn reach(&self, from: usize, to: usize) -> Result<u128, Error> {
-        let elapsed =
-            self.containers[from].reach(self.addresses[to], STEP_TIMEOUT, self.lab.cancel())?;
-        Ok(elapsed.as_millis())
+        let (container, cancel) = (&self.containers[from], self.lab.cancel());
+        Ok(container.reach(self.addresses[to], STEP_TIMEOUT, cancel)?.as_millis())
     }
 
     fn check_networks(&mut self) -> Result<(), Error> {
-        self.check("a network created on one host is usable on all", |this| {
-            this.cluster
-                .run(0, &format!("network create {NETWORK} --driver overlay --encrypted"))?;
+        self.check("a network created on one host is usable on all", |scenario| {
+            let create = format!("network create {NETWORK} --driver overlay --encrypted");
+            scenario.cluster.run(0, &create)?;
             let mut slowest = 0;
             for host in 0..HOSTS {
-                this.wait("the network", || {
-                    Ok(this.cluster.run(host, "network ls")?.contains(NETWORK))
+                scenario.wait("the network", || {
+                    Ok(scenario.cluster.run(host, "network ls")?.contains(NETWORK))
                 })?;
-                let index = this.add_container(host)?;
+                let index = scenario.add_container(host)?;
                 if index > 0 {
-                    slowest = slowest.max(this.reach(0, index)?);
+                    slowest = slowest.max(scenario.reach(0, index)?);
                 }
             }
             Ok((true, format!("first packet at most {slowest} ms after a container was created")))
         })?;
-        self.check("a container added later is reachable from another host", |this| {
-            let index = this.add_container(3)?;
-            Ok((true, format!("first packet after {} ms", this.reach(4, index)?)))
+        self.check("a container added later is reachable from another host", |scenario| {
+            let index = scenario.add_container(3)?;
+            Ok((true, format!("first packet after {} ms", scenario.reach(4, index)?)))
         })?;
-        self.check("hosts report their convergence time", |this| {
+        self.check("hosts report their convergence time", |scenario| {
             let convergence = |key: &str| {
-                let report = this.cluster.show(0, "cluster")?;
+                let report = scenario.cluster.show(0, "cluster")?;
                 report["convergence"][key].as_u64().ok_or_else(|| Error::Shown(report.to_string()))
             };
             // The first host has probed every container except its own.
-            let remote_count = this.containers.len() as u64 - 1;
-            this.wait("probes of all containers", || Ok(convergence("changes")? == remote_count))?;
+            let remote_count = scenario.containers.len() as u64 - 1;
+            scenario
+                .wait("probes of all containers", || Ok(convergence("changes")? == remote_count))?;
             let [median, slowest] =
                 [convergence("median_us")?, convergence("slowest_us")?].map(Duration::from_micros);
             let note = format!("creation to first packet: median {median:.1?}, max {slowest:.1?}");
@@ -184,27 +183,24 @@ impl Scenario<'_> {
     }
 
     fn check_service(&mut self) -> Result<(), Error> {
-        self.check("a service created on one host is reachable on all", |this| {
+        self.check("a service created on one host is reachable on all", |scenario| {
             let mut create = format!(
                 "service create {SERVICE} --network {NETWORK} --port {SERVICE_PORT} \
                  --health tcp,interval=200ms,timeout=200ms,fall=2"
             );
-            for container in this.containers.iter().take(HOSTS) {
-                create += &format!(" --backend {}", container.name());
-                this.servers.push(Server::start(
-                    container.netns(),
-                    SERVICE_PORT,
-                    container.name(),
-                )?);
+            for container in scenario.containers.iter().take(HOSTS) {
+                let name = container.name();
+                create += &format!(" --backend {name}");
+                scenario.servers.push(Server::start(container.netns(), SERVICE_PORT, name)?);
             }
-            this.cluster.run(1, &create)?;
+            scenario.cluster.run(1, &create)?;
             let inspect = format!("service inspect {SERVICE}");
-            this.wait("the service", || Ok(this.cluster.run(0, &inspect).is_ok()))?;
-            let clients = this.clients(&[0, 1, 2, 3, 4])?;
-            let elapsed = this.wait("responses of all backends to every client", || {
+            scenario.wait("the service", || Ok(scenario.cluster.run(0, &inspect).is_ok()))?;
+            let clients = scenario.clients(&[0, 1, 2, 3, 4])?;
+            let elapsed = scenario.wait("responses of all backends to every client", || {
                 Ok(clients.iter().all(|client| client.outcome().served.len() == HOSTS))
             })?;
-            this.steady_clients = this.clients(&STEADY_HOSTS)?;
+            scenario.steady_clients = scenario.clients(&STEADY_HOSTS)?;
             Ok((true, format!("every client is served by all backends after {elapsed} ms")))
         })
     }
@@ -215,14 +211,14 @@ impl Scenario<'_> {
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<(), Error>,
     ) -> Result<(bool, String), Error> {
-        let [sent_before, failed_before] = self.requests();
+        let [sent_before, failed_before] = self.request_counts();
         thread::sleep(STABLE_PERIOD);
         let started = Instant::now();
         work(self)?;
+        let failures = || self.request_counts()[1];
         let last_failure =
-            self.checks
-                .wait_until_stable(started, STEP_TIMEOUT, failed_before, || self.requests()[1])?;
-        let [sent, failed] = self.requests();
+            self.checks.wait_until_stable(started, STEP_TIMEOUT, failed_before, failures)?;
+        let [sent, failed] = self.request_counts();
         let (sent, failed, elapsed) =
             (sent - sent_before, failed - failed_before, last_failure.as_millis());
         let note = format!("{failed} of {sent} requests failed, the last after {elapsed} ms");
@@ -231,7 +227,7 @@ impl Scenario<'_> {
 
     /// The numbers of sent and failed requests so far. A client that reaches its own backend is seen with the
     /// VIP as source, which is not a failure.
-    fn requests(&self) -> [u64; 2] {
+    fn request_counts(&self) -> [u64; 2] {
         let outcomes = self.steady_clients.iter().map(Clients::outcome);
         outcomes
             .fold([0, 0], |[sent, failed], counts| [sent + counts.sent(), failed + counts.failed])
@@ -241,66 +237,67 @@ impl Scenario<'_> {
         self.cluster.switches[host].take().map_or(Ok(()), Switch::kill)
     }
 
-    fn check_manager_failure(&mut self) -> Result<(), Error> {
-        self.check("the first manager is killed", |this| this.measure_fault(|this| this.kill(0)))?;
-        self.check("a network is created while that manager is down", |this| {
+    fn check_host_failures(&mut self) -> Result<(), Error> {
+        self.check("the first manager is killed", |scenario| {
+            scenario.measure_fault(|scenario| scenario.kill(0))
+        })?;
+        self.check("a network is created while that manager is down", |scenario| {
             let started = Instant::now();
-            this.cluster.run(4, "network create other --driver overlay")?;
+            scenario.cluster.run(4, "network create other --driver overlay")?;
             Ok((true, format!("after {} ms", started.elapsed().as_millis())))
         })?;
-        self.restart_host(0)
+        self.restart_host(0)?;
+        self.check("a worker is killed", |scenario| {
+            scenario.measure_fault(|scenario| scenario.kill(4))
+        })?;
+        self.restart_host(4)
     }
 
     fn restart_host(&mut self, host: usize) -> Result<(), Error> {
-        self.check("the host restarts, and its containers are reachable", |this| {
-            this.cluster.launch(host)?;
-            Ok((true, format!("after {} ms", this.reach(STEADY_HOSTS[0], host)?)))
+        self.check("the host restarts, and its containers are reachable", |scenario| {
+            scenario.cluster.launch(host)?;
+            Ok((true, format!("after {} ms", scenario.reach(STEADY_HOSTS[0], host)?)))
         })
-    }
-
-    fn check_worker_failure(&mut self) -> Result<(), Error> {
-        self.check("a worker is killed", |this| this.measure_fault(|this| this.kill(4)))?;
-        self.restart_host(4)
     }
 
     fn check_partition(&mut self) -> Result<(), Error> {
         let [manager, worker] = ISOLATED_HOSTS;
-        self.check("network partition: a manager and a worker are isolated", |this| {
-            let outcome = this.measure_fault(|this| this.fabric.part(&ISOLATED_HOSTS))?;
-            this.reach(manager, worker)?;
-            this.reach(0, 1)?;
+        self.check("network partition: a manager and a worker are isolated", |scenario| {
+            let outcome =
+                scenario.measure_fault(|scenario| scenario.fabric.part(&ISOLATED_HOSTS))?;
+            scenario.reach(manager, worker)?;
+            scenario.reach(0, 1)?;
             Ok(outcome)
         })?;
-        self.check(
-            "a container starts in the minority partition, and is reachable there",
-            |this| {
-                let index = this.add_container(worker)?;
-                Ok((true, format!("first packet after {} ms", this.reach(manager, index)?)))
-            },
-        )?;
-        self.check("the isolated manager rejects changes without a quorum", |this| {
+        let check = "a container starts in the minority partition, and is reachable there";
+        self.check(check, |scenario| {
+            let index = scenario.add_container(worker)?;
+            Ok((true, format!("first packet after {} ms", scenario.reach(manager, index)?)))
+        })?;
+        self.check("the isolated manager rejects changes without a quorum", |scenario| {
             let is_dead_voter = |member: &Value| is_voter(member) && member["state"] == "dead";
-            this.wait("the loss of the quorum", || {
-                Ok(2 * this.count_members(manager, is_dead_voter)? >= MANAGERS)
+            scenario.wait("the loss of the quorum", || {
+                Ok(2 * scenario.count_members(manager, is_dead_voter)? >= MANAGERS)
             })?;
             // The message names the last manager that was tried, so only the status code is stable.
             let (api, network) =
-                (this.cluster.api(manager), r#"{"name": "third", "driver": "overlay"}"#);
+                (scenario.cluster.api(manager), r#"{"name": "third", "driver": "overlay"}"#);
             let (status, body) =
                 query::request(&api, "POST", "/v1/networks", network, STEP_TIMEOUT)?;
             let body: Value = serde_json::from_str(&body).map_err(|_| Error::Shown(body))?;
             let message = body["error"].as_str().unwrap_or_default();
             Ok((status == SERVICE_UNAVAILABLE, format!("status {status}: {message}")))
         })?;
-        self.check("the partition heals", |this| {
-            this.fabric.part(&[])?;
-            let slowest = this.reach(0, manager)?.max(this.reach(this.containers.len() - 1, 1)?);
-            this.cluster.run(worker, "network create fourth --driver overlay")?;
+        self.check("the partition heals", |scenario| {
+            scenario.fabric.part(&[])?;
+            let slowest =
+                scenario.reach(0, manager)?.max(scenario.reach(scenario.containers.len() - 1, 1)?);
+            scenario.cluster.run(worker, "network create fourth --driver overlay")?;
             Ok((true, format!("containers reach each other after {slowest} ms")))
         })?;
-        self.check("clients were served throughout", |this| {
-            let (has_recovered, _) = this.measure_fault(|_| Ok(()))?;
-            let [sent, failed] = this.requests();
+        self.check("clients were served throughout", |scenario| {
+            let (has_recovered, _) = scenario.measure_fault(|_| Ok(()))?;
+            let [sent, failed] = scenario.request_counts();
             Ok((has_recovered && failed < sent / 10, format!("{failed} of {sent} requests failed")))
         })
     }

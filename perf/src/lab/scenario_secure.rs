@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::bridge::BRIDGE;
-use super::checks::{Checks, FAMILIES};
+use super::checks::{Checks, FAMILY_NAMES};
 use super::host::{Container, Lab};
 use super::overlay::{Encryption, Family, HostKind, Plan, Topology, VNI};
 use super::report::{Report, Row};
@@ -40,17 +40,15 @@ pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Er
     let checks = Checks::new(lab);
     checks.begin("building two hosts");
     let underlay = Underlay { tapped: true, plain: options.plain_underlay, ..Underlay::default() };
-    let plan = Plan {
-        encryption: Some(Encryption::Agreed),
-        has_open: true,
-        ..Plan::pair("", underlay, [HostKind::Heddle; 2])
-    };
+    let mut plan = Plan::pair("", underlay, [HostKind::Heddle; 2]);
+    (plan.encryption, plan.has_open) = (Some(Encryption::Agreed), true);
     let topology = Topology::start(lab, &options.heddle, plan)?;
     let mut secure = Secure { options, topology, checks };
     secure.keys()?;
     secure.traffic()?;
     secure.attack()?;
-    secure.measure_throughput()?;
+    let sides = secure.sides(Family::V4);
+    secure.record(secure.checks.throughput("TCP v4", REPEATS, THROUGHPUT_TIME, sides)?)?;
     Ok((secure.checks.finish("secure", BASELINE), secure.topology.standing()))
 }
 
@@ -61,8 +59,8 @@ struct Secure<'a> {
 }
 
 impl Secure<'_> {
-    fn record(&mut self, row: Row) -> Result<(), Error> {
-        self.checks.record(row, self.topology.switches())
+    fn record(&mut self, rows: impl IntoIterator<Item = Row>) -> Result<(), Error> {
+        self.checks.record(rows, self.topology.switches())
     }
 
     fn show(&self, host: usize, topic: &str) -> Result<Value, Error> {
@@ -80,9 +78,8 @@ impl Secure<'_> {
                 None => thread::sleep(Duration::from_millis(5)),
             }
         };
-        let check = "the hosts negotiate keys".to_owned();
-        let note = cipher.as_deref().unwrap_or("no keys were negotiated").to_owned();
-        self.record(Row::plain(check, cipher.is_some(), note))
+        let note = cipher.as_deref().unwrap_or("no keys were negotiated");
+        self.record([Row::plain("the hosts negotiate keys", cipher.is_some(), note)])
     }
 
     /// The cipher of a host's outbound key, once the SAs of both directions are installed.
@@ -94,13 +91,11 @@ impl Secure<'_> {
 
     /// Checks that ping and TCP work through the encrypted network.
     fn traffic(&mut self) -> Result<(), Error> {
-        for (family, name) in Family::BOTH.into_iter().zip(FAMILIES) {
+        for (family, name) in Family::BOTH.into_iter().zip(FAMILY_NAMES) {
             let [encrypted, clear] = self.sides(family);
-            let row = self.checks.ping(format!("ping {name}"), 56, &encrypted, Some(&clear))?;
-            self.record(row)?;
+            let ping = self.checks.ping(format!("ping {name}"), 56, &encrypted, Some(&clear))?;
             let check = format!("TCP {name}, 8 streams, data intact, both directions");
-            let row = self.checks.tcp_integrity(check, 8, &self.topology.pair(0, 1, family))?;
-            self.record(row)?;
+            self.record([ping, self.checks.tcp_integrity(check, 8, &encrypted)?])?;
         }
         Ok(())
     }
@@ -111,10 +106,9 @@ impl Secure<'_> {
 
     /// Checks that an on-path attacker can neither read, replay nor forge traffic.
     fn attack(&mut self) -> Result<(), Error> {
-        let bridge = self.topology.wire().middle();
-        let bridge = bridge.ok_or_else(|| {
-            Error::Unavailable("the underlay has no bridge to capture on".to_owned())
-        })?;
+        let no_bridge =
+            || Error::Unavailable("the underlay has no bridge to capture on".to_owned());
+        let bridge = self.topology.wire().middle().ok_or_else(no_bridge)?;
         let (encrypted, clear) = (self.capture(bridge, 0)?, self.capture(bridge, 1)?);
         let injector = Injector::open(bridge.netns(), BRIDGE)?;
         let [encrypted_ip, clear_ip] = self.sides(Family::V4).map(|pair| pair.address);
@@ -123,7 +117,6 @@ impl Secure<'_> {
         };
         let (visible_encrypted, visible_clear) =
             (count_visible(&encrypted, encrypted_ip), count_visible(&clear, clear_ip));
-        let check = "underlay traffic is encrypted".to_owned();
         let note = format!(
             "inner MAC visible in {visible_encrypted} of {} encrypted and {visible_clear} of {} unencrypted \
              frames",
@@ -131,7 +124,7 @@ impl Secure<'_> {
             clear.len()
         );
         let passed = visible_encrypted == 0 && !encrypted.is_empty() && visible_clear > 0;
-        self.record(Row::plain(check, passed, note))?;
+        self.record([Row::plain("underlay traffic is encrypted", passed, note)])?;
 
         // A new sequence number passes the replay check, so that the ICV is verified.
         let alter = |mut frame: Vec<u8>| {
@@ -150,11 +143,10 @@ impl Secure<'_> {
             ("modified packets are dropped", "bad_icv", encrypted.into_iter().map(alter).collect()),
             ("cleartext packets are dropped", "cleartext", clear.map(with_encrypted_vni).collect()),
         ];
-        for (check, reason, frames) in forgeries {
-            let row = self.inject(check, reason, &frames, &injector)?;
-            self.record(row)?;
-        }
-        Ok(())
+        forgeries.into_iter().try_for_each(|(check, reason, frames)| {
+            let (passed, note) = self.inject(reason, &frames, &injector)?;
+            self.record([Row::plain(check, passed, note)])
+        })
     }
 
     /// Captures the underlay frames to the second host during pings in one network.
@@ -164,19 +156,18 @@ impl Secure<'_> {
         let row = self.checks.ping(String::new(), 56, pair, None)?;
         let mut frames = listener.frames()?;
         let receiver = self.topology.plan().host_address(1);
-        frames.retain(|frame| row.passed && is_for(frame, receiver));
+        frames.retain(|frame| row.passed && has_destination(frame, receiver));
         frames.truncate(MAX_INJECTED);
         Ok(frames)
     }
 
-    /// Injects frames towards the second host, and checks that it drops all of them for `reason`.
+    /// Injects frames towards the second host, and returns whether it drops all of them for `reason`, with a note.
     fn inject(
         &self,
-        check: &str,
         reason: &str,
         frames: &[Vec<u8>],
         injector: &Injector,
-    ) -> Result<Row, Error> {
+    ) -> Result<(bool, String), Error> {
         let drop_count = || {
             let drops = self.show(1, "drops")?;
             let entries = drops["drops"].as_array().into_iter().flatten();
@@ -191,20 +182,12 @@ impl Secure<'_> {
             count = drop_count()? - before;
         }
         let note = format!("{count} of {} frames: {reason}", frames.len());
-        let passed = !frames.is_empty() && count == frames.len() as u64;
-        Ok(Row::plain(check.to_owned(), passed, note))
-    }
-
-    /// Compares encrypted with unencrypted TCP throughput.
-    fn measure_throughput(&mut self) -> Result<(), Error> {
-        let rows =
-            self.checks.throughput("TCP v4", REPEATS, THROUGHPUT_TIME, self.sides(Family::V4))?;
-        rows.into_iter().try_for_each(|row| self.record(row))
+        Ok((!frames.is_empty() && count == frames.len() as u64, note))
     }
 }
 
 /// Whether an Ethernet frame has an IPv4 packet for this address.
-fn is_for(frame: &[u8], receiver: IpAddr) -> bool {
+fn has_destination(frame: &[u8], receiver: IpAddr) -> bool {
     matches!(receiver, IpAddr::V4(v4) if frame.get(30..34) == Some(&v4.octets()))
 }
 

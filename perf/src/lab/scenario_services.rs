@@ -6,10 +6,11 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::checks::{Checks, FAMILIES, STABLE_PERIOD, Sample, failed};
+use super::checks::{Checks, FAMILY_NAMES, STABLE_PERIOD, Sample, failed_row};
 use super::host::Lab;
 use super::overlay::{HostKind, Plan, Topology};
 use super::report::{Report, Row, Unit};
+use super::switch::Switch;
 use super::traffic::http::{Clients, Outcome, Server};
 use super::underlay::Underlay;
 use super::{Error, Options, RunningScenario};
@@ -35,8 +36,8 @@ const CONCURRENT_CLIENTS: usize = 2;
 const MIN_REQUESTS: u64 = 257;
 /// Time allowed for these requests. The check does not judge their rate.
 const REACH_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long clients run before a change.
-const LEAD_TIME: Duration = Duration::from_millis(100);
+/// How long clients run before a change, and between a backend's failure and its new state.
+const CHANGE_DELAY: Duration = Duration::from_millis(100);
 /// Time allowed until requests stop failing.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -62,12 +63,11 @@ pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Er
     };
     let servers = BACKENDS.iter().map(server).collect::<Result<_, _>>()?;
     let mut services = Services { topology, checks, servers, states: ["active"; 4] };
-    services.check_internal()?;
-    services.check_external()?;
+    services.check_reachability()?;
+    services.curl()?;
     services.request_rate()?;
     services.drain()?;
-    services.kill_backend()?;
-    services.kill_host()?;
+    services.kill_backend_and_host()?;
     Ok((services.checks.finish("services", BASELINE), services.topology.standing()))
 }
 
@@ -102,7 +102,7 @@ struct Services {
 
 impl Services {
     fn record(&mut self, row: Row) -> Result<(), Error> {
-        self.checks.record(row, self.topology.switches())
+        self.checks.record([row], self.topology.switches())
     }
 
     /// Starts clients of `server` in the client container.
@@ -122,6 +122,7 @@ impl Services {
 
     /// Checks that all backends serve the clients and see their source address.
     fn reach(&mut self, check: String, clients: &Clients) -> Result<(), Error> {
+        let check = check + ", source address preserved";
         self.checks.begin(&check);
         let started = Instant::now();
         let mut outcome = clients.outcome();
@@ -139,26 +140,17 @@ impl Services {
         self.record(Row::plain(check, passed, describe_outcome(&outcome)))
     }
 
-    fn check_internal(&mut self) -> Result<(), Error> {
-        for (family, name) in FAMILIES.iter().enumerate() {
+    fn check_reachability(&mut self) -> Result<(), Error> {
+        for (family, name) in FAMILY_NAMES.iter().enumerate() {
             let clients = self.internal_clients(family, vip(family))?;
-            let check =
-                format!("a container reaches all backends over {name}, source address preserved");
+            self.reach(format!("a container reaches all backends over {name}"), &clients)?;
+        }
+        for host in HOSTS {
+            let clients = self.external_clients(host)?;
+            let check = format!("an external client reaches all backends via host {}", host + 1);
             self.reach(check, &clients)?;
         }
         Ok(())
-    }
-
-    fn check_external(&mut self) -> Result<(), Error> {
-        for host in HOSTS {
-            let clients = self.external_clients(host)?;
-            let host = host + 1;
-            let check = format!(
-                "an external client reaches all backends via host {host}, source address preserved"
-            );
-            self.reach(check, &clients)?;
-        }
-        self.curl()
     }
 
     /// Requests the published port with curl, if that is installed.
@@ -186,8 +178,7 @@ impl Services {
             let started = Instant::now();
             thread::sleep(RATE_TIME);
             let served = clients.outcome().served.values().sum::<u64>();
-            let value = served as f64 / started.elapsed().as_secs_f64();
-            Ok(Sample::of(value))
+            Ok(Sample::of(served as f64 / started.elapsed().as_secs_f64()))
         };
         let row = self.checks.compare(check, REPEATS, Unit::PerSecond, &mut sides, measure)?;
         self.record(row)
@@ -202,8 +193,8 @@ impl Services {
     }
 
     /// Starts the clients that run during a change: one in the network, and external ones through two hosts.
-    fn start_load(&self) -> Result<Vec<Clients>, Error> {
-        Ok(vec![
+    fn start_load(&self) -> Result<[Clients; 3], Error> {
+        Ok([
             self.internal_clients(0, vip(0))?,
             self.external_clients(0)?,
             self.external_clients(1)?,
@@ -233,9 +224,9 @@ impl Services {
         self.checks.begin(check);
         let clients = match self.start_load() {
             Ok(clients) => clients,
-            Err(error) => return self.record(failed(check.to_owned(), error)?),
+            Err(error) => return self.record(failed_row(check.to_owned(), error)?),
         };
-        thread::sleep(LEAD_TIME);
+        thread::sleep(CHANGE_DELAY);
         let before = sum(&clients);
         change(self)?;
         let elapsed = self.wait_until_stable(&clients, backend)?;
@@ -243,35 +234,31 @@ impl Services {
         let passed = outcome.failed <= max_failed && elapsed < RECOVERY_TIMEOUT - STABLE_PERIOD;
         let (sent, failed, elapsed) = (outcome.sent(), outcome.failed, elapsed.as_millis());
         let note = format!("{failed} of {sent} requests failed; settled after {elapsed} ms");
-        self.record(Row::plain(check.to_owned(), passed, note))
+        self.record(Row::plain(check, passed, note))
     }
 
     fn drain(&mut self) -> Result<(), Error> {
-        self.change("a backend is drained", 0, 0, |this| this.set_state(0, "draining"))?;
-        self.change("the drained backend is reactivated", 1, 0, |this| {
-            this.set_state(0, "active")?;
+        self.change("a backend is drained", 0, 0, |services| services.set_state(0, "draining"))?;
+        self.change("the drained backend is reactivated", 1, 0, |services| {
+            services.set_state(0, "active")?;
             // The check ends when a backend has stopped serving, so drain another one.
-            this.set_state(1, "draining")
+            services.set_state(1, "draining")
         })?;
         self.set_state(1, "active")
     }
 
-    fn kill_backend(&mut self) -> Result<(), Error> {
-        self.change("a backend is killed, and marked down after 100 ms", 2, u64::MAX, |this| {
-            this.servers[2] = None;
-            thread::sleep(LEAD_TIME);
-            this.set_state(2, "down")
-        })
-    }
-
-    fn kill_host(&mut self) -> Result<(), Error> {
+    fn kill_backend_and_host(&mut self) -> Result<(), Error> {
+        let check = "a backend is killed, and marked down after 100 ms";
+        self.change(check, 2, u64::MAX, |services| {
+            services.servers[2] = None;
+            thread::sleep(CHANGE_DELAY);
+            services.set_state(2, "down")
+        })?;
         let check = "a host stops, and its backend is marked down after 100 ms";
-        self.change(check, 3, u64::MAX, |this| {
-            if let Some(switch) = this.topology.take(HOSTS[2]) {
-                switch.kill()?;
-            }
-            thread::sleep(LEAD_TIME);
-            this.set_state(3, "down")
+        self.change(check, 3, u64::MAX, |services| {
+            services.topology.take(HOSTS[2]).map_or(Ok(()), Switch::kill)?;
+            thread::sleep(CHANGE_DELAY);
+            services.set_state(3, "down")
         })
     }
 }
@@ -293,9 +280,9 @@ fn sum(clients: &[Clients]) -> Outcome {
 }
 
 fn describe_outcome(outcome: &Outcome) -> String {
-    let served = outcome.served.iter().map(|(name, count)| format!("{name} {count}"));
-    let mut parts: Vec<_> = served.collect();
-    let faults = [("failed", outcome.failed), ("with a wrong source address", outcome.mistaken)];
-    parts.extend(faults.iter().filter(|(_, n)| *n > 0).map(|(what, n)| format!("{n} {what}")));
-    parts.join(", ")
+    let responses = outcome.served.iter().map(|(name, count)| format!("{name} {count}"));
+    let faults = [(outcome.failed, "failed"), (outcome.mistaken, "with a wrong source address")];
+    let faults = faults.into_iter().filter(|(count, _)| *count > 0);
+    Vec::from_iter(responses.chain(faults.map(|(count, text)| format!("{count} {text}"))))
+        .join(", ")
 }

@@ -10,13 +10,12 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
-use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
+use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open};
 
 use super::Error;
 use super::host::{Container, Lab};
-use super::process::Identity;
-use crate::cancel::CANCEL_POLL_INTERVAL;
-use crate::cancel::Cancel;
+use super::process::{self, Identity};
+use crate::cancel::{CANCEL_POLL_INTERVAL, Cancel};
 
 /// The startup timeout, which allows for hundreds of ports.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -32,7 +31,7 @@ const TAIL_LINES: usize = 20;
 pub struct Switch {
     child: Child,
     /// The current process, if a hot restart has replaced the child.
-    successor: Option<Identity>,
+    upgraded_process: Option<Identity>,
     log: PathBuf,
 }
 
@@ -64,17 +63,15 @@ impl Switch {
         // A child inherits the network namespace of the spawning thread.
         let child = host.netns().run(|| command.spawn())?;
         let child = child.map_err(|e| Error::file("start", heddle, e))?;
-        let mut switch = Self { child, successor: None, log };
-        if let Some(identity) = Identity::of(switch.pid()) {
-            lab.record(identity)?;
-        }
+        let mut switch = Self { child, upgraded_process: None, log };
+        Identity::of(switch.pid()).map_or(Ok(()), |identity| lab.record(identity))?;
         switch.wait_until_ready(lab, &notify)?;
         Ok(switch)
     }
 
     /// The current process ID.
     pub fn pid(&self) -> u32 {
-        self.successor.map_or_else(|| self.child.id(), |successor| successor.pid)
+        self.upgraded_process.map_or_else(|| self.child.id(), |process| process.pid)
     }
 
     /// Switches to the new process `pid` that `heddle upgrade` reported, after the old one has exited.
@@ -83,27 +80,22 @@ impl Switch {
     /// [`Error::File`], [`Error::Ended`] if the new process has exited, [`Error::NotReady`] if the old one does
     /// not exit.
     pub fn follow(&mut self, lab: &Lab, pid: u32) -> Result<(), Error> {
-        let status = ExitStatus::default();
-        let exit_error = || Error::Ended { status, log: self.log_tail() };
-        let successor = Identity::of(pid).ok_or_else(exit_error)?;
-        lab.record(successor)?;
+        let process = Identity::of(pid).ok_or_else(|| self.exit_error(ExitStatus::default()))?;
+        lab.record(process)?;
         if !self.wait(STOP_TIMEOUT).map_err(|e| self.wait_error(e))? {
             return Err(Error::NotReady { within: STOP_TIMEOUT, log: self.log_tail() });
         }
-        self.successor = Some(successor);
+        self.upgraded_process = Some(process);
         Ok(())
     }
 
     /// Checks that heddle is still running.
     pub fn check(&mut self) -> Result<(), Error> {
-        let exit_status = match self.successor {
+        let exit_status = match self.upgraded_process {
             Some(_) => self.wait(Duration::ZERO).unwrap_or(true).then(ExitStatus::default),
             None => self.child.try_wait().ok().flatten(),
         };
-        match exit_status {
-            Some(status) => Err(Error::Ended { status, log: self.log_tail() }),
-            None => Ok(()),
-        }
+        exit_status.map_or(Ok(()), |status| Err(self.exit_error(status)))
     }
 
     /// Sends SIGHUP, so that heddle reloads the configuration that [`Switch::configure`] wrote.
@@ -115,16 +107,15 @@ impl Switch {
 
     /// Like [`Switch::reload`], and waits until the log has the result.
     pub fn reload_and_wait(&mut self) -> Result<(), Error> {
-        let results = |log: &Path| {
+        let count_reloads = |log: &Path| {
             let text = String::from_utf8_lossy(&fs::read(log).unwrap_or_default()).into_owned();
             text.matches(": reloaded ").count() + text.matches("reload failed").count()
         };
-        let before = results(&self.log);
+        let before = count_reloads(&self.log);
         self.reload()?;
-        let mut has_result = || self.check().map(|()| results(&self.log) > before);
-        Cancel::new()
-            .poll("a reload", Duration::from_millis(5), READY_TIMEOUT, &mut has_result)
-            .map(drop)
+        let mut has_result = || self.check().map(|()| count_reloads(&self.log) > before);
+        let interval = Duration::from_millis(5);
+        Cancel::new().poll("a reload", interval, READY_TIMEOUT, &mut has_result).map(drop)
     }
 
     /// Writes another configuration for [`Switch::reload`].
@@ -144,11 +135,10 @@ impl Switch {
     pub fn stop(mut self) -> Result<(), Error> {
         self.check()?;
         self.signal(Signal::TERM);
-        let result = self
-            .wait(STOP_TIMEOUT)
-            .and_then(|in_time| if in_time { self.child.wait() } else { self.kill_and_wait() });
-        let status = result.map_err(|e| self.wait_error(e))?;
-        if status.success() { Ok(()) } else { Err(Error::Ended { status, log: self.log_tail() }) }
+        let has_exited = self.wait(STOP_TIMEOUT).map_err(|e| self.wait_error(e))?;
+        let status = if has_exited { self.child.wait() } else { self.kill_and_wait() };
+        let status = status.map_err(|e| self.wait_error(e))?;
+        if status.success() { Ok(()) } else { Err(self.exit_error(status)) }
     }
 
     /// The last lines of its log.
@@ -173,10 +163,10 @@ impl Switch {
         Err(Error::NotReady { within: READY_TIMEOUT, log: self.log_tail() })
     }
 
-    /// Kills heddle and waits for the exit. The status is the child's, because a successor is not a child of
+    /// Kills heddle and waits for the exit. The status is the child's, because an upgraded process is not a child of
     /// this process.
     fn kill_and_wait(&mut self) -> io::Result<ExitStatus> {
-        if self.successor.is_some_and(Identity::is_alive) {
+        if self.upgraded_process.is_some_and(Identity::is_alive) {
             self.signal(Signal::KILL);
             self.wait(STOP_TIMEOUT)?;
         }
@@ -188,14 +178,14 @@ impl Switch {
     /// Signals heddle. Call this only after [`Switch::check`]: a process that exits after that is not yet
     /// reaped, so its pid cannot be reused.
     fn signal(&self, signal: Signal) {
-        let _ = self.process().map(|pid| kill_process(pid, signal));
+        process::signal(self.pid(), signal);
     }
 
     /// Waits for the exit without reaping the process. Returns false on timeout.
     fn wait(&self, time: Duration) -> io::Result<bool> {
-        let process = self.process().ok_or(io::ErrorKind::NotFound)?;
-        let fd = match pidfd_open(process, PidfdFlags::empty()) {
-            // A successor is not our child, so another process may have reaped it.
+        let pid = self.pid().try_into().ok().and_then(Pid::from_raw);
+        let fd = match pidfd_open(pid.ok_or(io::ErrorKind::NotFound)?, PidfdFlags::empty()) {
+            // An upgraded process is not a child of this one, so another process may have reaped it.
             Err(Errno::SRCH) => return Ok(true),
             opened => opened?,
         };
@@ -204,12 +194,12 @@ impl Switch {
         Ok(ready > 0)
     }
 
-    fn wait_error(&self, error: io::Error) -> Error {
-        Error::file("wait for the writer of", &self.log, error)
+    fn exit_error(&self, status: ExitStatus) -> Error {
+        Error::Ended { status, log: self.log_tail() }
     }
 
-    fn process(&self) -> Option<Pid> {
-        i32::try_from(self.pid()).ok().and_then(Pid::from_raw)
+    fn wait_error(&self, error: io::Error) -> Error {
+        Error::file("wait for the writer of", &self.log, error)
     }
 }
 

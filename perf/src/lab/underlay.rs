@@ -7,8 +7,7 @@
 use std::net::{IpAddr, Ipv6Addr};
 
 use ipnet::IpNet;
-use netdev::ethtool;
-use netdev::netlink;
+use netdev::{ethtool, netlink};
 
 use super::Error;
 use super::bridge::{self, Member};
@@ -76,10 +75,7 @@ impl Family {
 
     /// The VXLAN overhead in bytes: the inner Ethernet, VXLAN, UDP and outer IP headers (RFC 7348, 5).
     pub fn overhead(self) -> u32 {
-        match self {
-            Self::V4 => 14 + 8 + 8 + 20,
-            Self::V6 => 14 + 8 + 8 + 40,
-        }
+        14 + 8 + 8 + if self == Self::V4 { 20 } else { 40 }
     }
 }
 
@@ -149,9 +145,8 @@ fn documentation_address(link: u16, number: u8) -> IpAddr {
 /// The links, bridge and routers between the hosts. They are removed with the lab.
 #[derive(Debug)]
 pub struct Fabric {
-    underlay: Underlay,
     routers: Vec<Container>,
-    middle: Option<Container>,
+    bridge: Option<Container>,
 }
 
 impl Fabric {
@@ -167,29 +162,32 @@ impl Fabric {
         hosts: &[&Container],
     ) -> Result<Self, Error> {
         assert!(!underlay.routed || hosts.len() <= MAX_ROUTED_HOSTS, "{} hosts", hosts.len());
-        let mut fabric = Self { underlay, routers: Vec::new(), middle: None };
-        if underlay.routed {
-            for (number, host) in hosts.iter().enumerate() {
-                let router = lab.container(&format!("{name}router-{}", number + 1))?;
-                fabric.link(
-                    lab,
-                    [
-                        (host, DEVICE, underlay.on_link(number, 11)),
-                        (&router, EDGE_DEVICE, underlay.edge_address(number)),
-                    ],
-                )?;
-                fabric.routers.push(router);
+        let host_address = |number| underlay.on_link(number, 11);
+        let mut routers = Vec::new();
+        let bridge = if underlay.routed {
+            routers = lab.containers(&format!("{name}router"), hosts.len())?;
+            for (number, (host, router)) in hosts.iter().zip(&routers).enumerate() {
+                let edge = (router, EDGE_DEVICE, underlay.edge_address(number));
+                underlay.add_link(lab, [(host, DEVICE, host_address(number)), edge])?;
             }
-            fabric.route(lab, name, hosts)?;
+            let (members, address) = (Vec::from_iter(&routers), |host| underlay.core_address(host));
+            let bridge = underlay.add_bridge(lab, name, &members, CORE_DEVICE, address)?;
+            underlay.add_routes(hosts, &routers)?;
+            Some(bridge)
         } else if let (&[left, right], false) = (hosts, underlay.tapped) {
-            let [first, second] = [0, 1].map(|number| underlay.on_link(number, 11));
-            fabric.link(lab, [(left, DEVICE, first), (right, DEVICE, second)])?;
+            let ends = [(left, DEVICE, host_address(0)), (right, DEVICE, host_address(1))];
+            underlay.add_link(lab, ends)?;
+            None
         } else {
-            let addresses: Vec<_> = (0..hosts.len()).map(|n| underlay.on_link(n, 11)).collect();
-            fabric.add_bridge(lab, name, hosts, DEVICE, &addresses)?;
+            Some(underlay.add_bridge(lab, name, hosts, DEVICE, host_address)?)
+        };
+        // A running device does not prove that the bridges and routers forward.
+        for (number, host) in hosts.iter().enumerate() {
+            for peer in (0..hosts.len()).filter(|&peer| peer != number) {
+                host.reach(underlay.address(peer), netlink::TIMEOUT, lab.cancel())?;
+            }
         }
-        fabric.wait_until_reachable(lab, hosts)?;
-        Ok(fabric)
+        Ok(Self { routers, bridge })
     }
 
     /// Sets the path MTU at one host's router. Larger packets from that host get an ICMP error. Packets to that
@@ -207,79 +205,62 @@ impl Fabric {
     /// # Panics
     /// If no bridge joins the hosts.
     pub fn part(&self, hosts: &[usize]) -> Result<(), Error> {
-        let middle = self.middle.as_ref().expect("a bridge between the hosts");
-        middle.netlink(|netlink| bridge::partition(netlink, hosts))
+        let namespace = self.middle().expect("a bridge between the hosts");
+        namespace.netlink(|netlink| bridge::partition(netlink, hosts))
     }
 
     /// The namespace of the bridge between the hosts, if there is one.
     pub fn middle(&self) -> Option<&Container> {
-        self.middle.as_ref()
+        self.bridge.as_ref()
     }
 
     /// The router of a host, if the underlay has routers.
     pub fn router(&self, host: usize) -> Option<&Container> {
         self.routers.get(host)
     }
+}
 
-    /// Pings between all hosts, because a running device does not prove that the bridges and routers forward.
-    fn wait_until_reachable(&self, lab: &Lab, hosts: &[&Container]) -> Result<(), Error> {
-        for (number, host) in hosts.iter().enumerate() {
-            for peer in (0..hosts.len()).filter(|&peer| peer != number) {
-                host.reach(self.underlay.address(peer), netlink::TIMEOUT, lab.cancel())?;
-            }
-        }
-        Ok(())
-    }
-
+impl Underlay {
     /// Creates and configures a veth pair between two namespaces.
-    fn link(&self, lab: &Lab, ends: [(&Container, &str, IpNet); 2]) -> Result<(), Error> {
+    fn add_link(&self, lab: &Lab, ends: [(&Container, &str, IpNet); 2]) -> Result<(), Error> {
         let [(left, name, _), (right, peer, _)] = ends;
         left.netlink(|netlink| netlink.add_veth(name, peer, 1, Some(right.netns())))?;
         for (container, device, address) in ends {
-            Member { container, device, addresses: &[address] }.configure(self.underlay.mtu)?;
-            self.underlay.emulate_hardware(container, device)?;
+            Member { container, device, addresses: &[address] }.configure(self.mtu)?;
+            self.emulate_hardware(container, device)?;
         }
-        ends.into_iter()
-            .try_for_each(|(container, device, _)| lab.wait_until_running(device, [container]))
+        ends.iter()
+            .try_for_each(|&(container, device, _)| lab.wait_until_running(device, [container]))
     }
 
+    /// Attaches containers to a new bridge, and returns its namespace.
     fn add_bridge(
-        &mut self,
+        &self,
         lab: &Lab,
         name: &str,
         containers: &[&Container],
         device: &str,
-        addresses: &[IpNet],
-    ) -> Result<(), Error> {
-        let addresses: Vec<_> = addresses.chunks(1).collect();
+        address: impl Fn(usize) -> IpNet,
+    ) -> Result<Container, Error> {
+        let addresses: Vec<_> = (0..containers.len()).map(|number| [address(number)]).collect();
         let members = Member::all(containers.iter().copied(), device, &addresses);
-        self.middle =
-            Some(bridge::connect(lab, &format!("{name}wire"), self.underlay.mtu, &members)?);
-        containers
-            .iter()
-            .try_for_each(|container| self.underlay.emulate_hardware(container, device))
+        let bridge = bridge::connect(lab, &format!("{name}wire"), self.mtu, &members)?;
+        containers.iter().try_for_each(|container| self.emulate_hardware(container, device))?;
+        Ok(bridge)
     }
 
-    fn route(&mut self, lab: &Lab, name: &str, hosts: &[&Container]) -> Result<(), Error> {
-        let underlay = self.underlay;
-        let routers = std::mem::take(&mut self.routers);
-        let addresses: Vec<_> =
-            (0..hosts.len()).map(|number| underlay.core_address(number)).collect();
-        self.add_bridge(lab, name, &routers.iter().collect::<Vec<_>>(), CORE_DEVICE, &addresses)?;
-        for (number, (host, router)) in hosts.iter().zip(&routers).enumerate() {
-            let gateway = underlay.edge_address(number).addr();
-            bridge::add_default_route(host, DEVICE, gateway)?;
+    fn add_routes(&self, hosts: &[&Container], routers: &[Container]) -> Result<(), Error> {
+        for (number, (host, router)) in hosts.iter().zip(routers).enumerate() {
+            host.add_default_route(DEVICE, self.edge_address(number).addr())?;
             router.set_sysctl("ipv4/ip_forward", "1")?;
             router.set_sysctl("ipv6/conf/all/forwarding", "1")?;
             for peer in (0..hosts.len()).filter(|&peer| peer != number) {
-                let (link, via) =
-                    (underlay.edge_address(peer).trunc(), underlay.core_address(peer).addr());
+                let (link, via) = (self.edge_address(peer).trunc(), self.core_address(peer).addr());
                 router.with_device(CORE_DEVICE, |netlink, index| {
                     netlink.add_route((link.addr(), link.prefix_len()), Some(via), index)
                 })?;
             }
         }
-        self.routers = routers;
         Ok(())
     }
 }

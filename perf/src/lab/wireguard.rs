@@ -40,7 +40,7 @@ const KEYS: [[&str; 2]; 2] = [
 pub(crate) struct Tunnel {
     hosts: [Container; 2],
     /// Each host's daemon and control socket.
-    ends: Vec<(Daemon, PathBuf)>,
+    daemons: Vec<(Daemon, PathBuf)>,
 }
 
 impl Tunnel {
@@ -48,17 +48,17 @@ impl Tunnel {
         process::require(PROGRAM)?;
         let hosts = lab.two_containers(name)?;
         Fabric::join(lab, name, underlay, &hosts.each_ref())?;
-        let mut tunnel = Self { hosts, ends: Vec::new() };
-        (0..2).try_for_each(|host| tunnel.start_end(lab, underlay, host))?;
+        let mut tunnel = Self { hosts, daemons: Vec::new() };
+        (0..2).try_for_each(|host| tunnel.start_daemon(lab, underlay, host))?;
         Ok(tunnel)
     }
 
-    pub(crate) fn pair(&self, v6: bool) -> Pair<'_> {
+    pub(crate) fn pair(&self) -> Pair<'_> {
         let [client, server] = self.hosts.each_ref().map(Container::netns);
-        Pair { client, server, address: NETWORK.member_ips(1)[usize::from(v6)] }
+        Pair { client, server, address: NETWORK.member_ips(1)[0] }
     }
 
-    fn start_end(&mut self, lab: &Lab, underlay: Underlay, number: u8) -> Result<(), Error> {
+    fn start_daemon(&mut self, lab: &Lab, underlay: Underlay, number: u8) -> Result<(), Error> {
         let (local, remote) = (usize::from(number), usize::from(1 - number));
         // The socket's directory is fixed and shared by all namespaces, so the name has to be unique.
         let device = format!("hdl{}-{number}", std::process::id());
@@ -67,7 +67,7 @@ impl Tunnel {
         command.args(["--foreground", &device]);
         let host = &self.hosts[local];
         let daemon = Daemon::spawn(lab, host.netns(), command)?;
-        let (daemon, socket) = self.ends.push_mut((daemon, socket));
+        let (daemon, socket) = self.daemons.push_mut((daemon, socket));
         daemon.wait_for(socket)?;
         let endpoint = SocketAddr::new(underlay.address(remote), PORT);
         let request = format!(
@@ -75,7 +75,8 @@ impl Tunnel {
              allowed_ip=0.0.0.0/0\nallowed_ip=::/0\n\n",
             KEYS[local][0], KEYS[remote][1]
         );
-        let result = UnixStream::connect(&*socket).and_then(|stream| set(stream, &request));
+        let result =
+            UnixStream::connect(&*socket).and_then(|stream| send_request(stream, &request));
         result.map_err(|e| Error::file("configure", socket, e))?;
         Member { container: host, device: &device, addresses: &NETWORK.addresses(number) }
             .configure(MTU)
@@ -84,14 +85,14 @@ impl Tunnel {
 
 impl Drop for Tunnel {
     fn drop(&mut self) {
-        for (_, socket) in &self.ends {
+        for (_, socket) in &self.daemons {
             // A daemon that failed to start has none.
             let _ = fs::remove_file(socket);
         }
     }
 }
 
-fn set(mut stream: UnixStream, request: &str) -> io::Result<()> {
+fn send_request(mut stream: UnixStream, request: &str) -> io::Result<()> {
     stream.write_all(request.as_bytes())?;
     let mut response = String::new();
     BufReader::new(stream).read_line(&mut response)?;

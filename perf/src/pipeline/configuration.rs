@@ -23,7 +23,7 @@ pub(super) fn text(workload: &Workload) -> String {
         endpoint_tables(network),
         peers_and_remotes(network),
         trunk_or_service(network),
-        bystander(frames),
+        idle_acl_endpoint(frames),
         if has_idle_services { idle_services(network) } else { String::new() },
     ]
     .concat()
@@ -80,7 +80,7 @@ fn trunk_or_service(network: Network) -> String {
 }
 
 /// An idle endpoint with an ACL. A broadcast workload has neither that nor a host port, which would get copies.
-fn bystander(frames: Frames) -> String {
+fn idle_acl_endpoint(frames: Frames) -> String {
     if frames == Frames::Broadcast {
         return "[outside]\nmasquerade = false\n".to_owned();
     }

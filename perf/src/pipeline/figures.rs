@@ -54,20 +54,14 @@ impl Report {
 impl Row {
     fn figures(&self) -> Vec<Figure> {
         let Self { workload, cache, batch, .. } = self;
-        let key = |quantity| {
-            Key::new(
-                PIPELINE_TABLE,
-                &format!("{workload}, {cache}, batch {batch}"),
-                quantity,
-                HEDDLE,
-            )
-        };
+        let workload = format!("{workload}, {cache}, batch {batch}");
+        let key = |quantity| Key::new(PIPELINE_TABLE, &workload, quantity, HEDDLE);
         let clocks = |quantity, clocks: &Repeats| {
             cost_figure(key(quantity), "clocks", clocks).under(self.conditions)
         };
         let mut figures = vec![clocks("clocks per packet", &self.clocks)];
-        let with_ends = self.clocks_with_ends.iter();
-        figures.extend(with_ends.map(|repeats| clocks("clocks per packet with ends", repeats)));
+        let with_io = self.clocks_with_ends.iter();
+        figures.extend(with_io.map(|repeats| clocks("clocks per packet with ends", repeats)));
         figures.push(count_figure(key("allocations per packet"), "allocations", self.allocations));
         figures
     }
@@ -76,11 +70,9 @@ impl Row {
 impl Counted {
     fn figure(&self) -> Figure {
         let key = Key::new(INSTRUCTIONS_TABLE, self.workload, "instructions per packet", HEDDLE);
-        let committed = |value| Reference { subject: "committed".to_owned(), value };
-        Figure {
-            reference: self.committed.map(committed),
-            ..count_figure(key, "instructions", self.instructions)
-        }
+        let reference =
+            self.committed.map(|value| Reference { subject: "committed".into(), value });
+        Figure { reference, ..count_figure(key, "instructions", self.instructions) }
     }
 }
 
@@ -104,61 +96,38 @@ impl Scaling {
 impl Curves {
     fn figures(&self) -> Vec<Figure> {
         let mut figures = Vec::new();
-        figures.extend(self.ports.iter().map(ports::Point::figure));
-        figures.extend(self.macs.iter().flat_map(macs::Point::figures));
-        figures.extend(self.changes.iter().flat_map(changes::Point::figures));
-        figures.extend(self.vteps.iter().flat_map(vteps::Point::figures));
+        for point in &self.ports {
+            let key = on_curve(ports::TABLE, "one busy port", "ports", point.ports.into());
+            let figure = cost_figure(key("clocks per packet"), "clocks", &point.clocks);
+            figures.push(with_share(figure, &point.share));
+        }
+        for point in &self.macs {
+            // Plot the nominal size, because the number of learned addresses may differ slightly.
+            let key = on_curve(macs::TABLE, "learned FDB", "MACs", point.size);
+            figures.push(count_figure(key("memory per MAC"), "bytes", point.bytes_each));
+            figures.push(cost_figure(key("lookup"), "ns", &point.lookup_ns));
+            figures.push(cost_figure(key("learning again"), "ns", &point.learn_ns));
+            figures.push(cost_figure(key("sweep"), "ms", &point.sweep_ms));
+        }
+        for point in &self.changes {
+            let key = on_curve(changes::TABLE, "one endpoint more", "endpoints", point.endpoints);
+            figures.push(cost_figure(key("making the tables"), "µs", &point.change_us));
+            figures.push(cost_figure(key("until in force"), "µs", &point.in_force_us));
+        }
+        for point in &self.vteps {
+            let key = on_curve(vteps::TABLE, "50 remotes each", "VTEPs", point.peers.into());
+            figures.push(count_figure(key("memory"), "bytes", point.bytes as f64));
+            figures.push(cost_figure(key("lookup"), "ns", &point.lookup_ns));
+            figures.push(cost_figure(key("moving one remote"), "µs", &point.move_us));
+        }
         figures
     }
 }
 
-impl ports::Point {
-    fn figure(&self) -> Figure {
-        let key =
-            on_curve(ports::TABLE, "one busy port", "clocks per packet", ("ports", self.ports));
-        with_share(cost_figure(key, "clocks", &self.clocks), &self.share)
-    }
-}
-
-impl macs::Point {
-    fn figures(&self) -> [Figure; 4] {
-        // Plot the nominal size, because the number of learned addresses may differ slightly.
-        let key = |quantity| on_curve(macs::TABLE, "learned FDB", quantity, ("MACs", self.size));
-        [
-            count_figure(key("memory per MAC"), "bytes", self.bytes_each),
-            cost_figure(key("lookup"), "ns", &self.lookup_ns),
-            cost_figure(key("learning again"), "ns", &self.learn_ns),
-            cost_figure(key("sweep"), "ms", &self.sweep_ms),
-        ]
-    }
-}
-
-impl changes::Point {
-    fn figures(&self) -> [Figure; 2] {
-        let position = ("endpoints", self.endpoints);
-        let key = |quantity| on_curve(changes::TABLE, "one endpoint more", quantity, position);
-        [
-            cost_figure(key("making the tables"), "µs", &self.change_us),
-            cost_figure(key("until in force"), "µs", &self.in_force_us),
-        ]
-    }
-}
-
-impl vteps::Point {
-    fn figures(&self) -> [Figure; 3] {
-        let key =
-            |quantity| on_curve(vteps::TABLE, "50 remotes each", quantity, ("VTEPs", self.peers));
-        [
-            count_figure(key("memory"), "bytes", self.bytes as f64),
-            cost_figure(key("lookup"), "ns", &self.lookup_ns),
-            cost_figure(key("moving one remote"), "µs", &self.move_us),
-        ]
-    }
-}
-
-fn on_curve(table: &str, workload: &str, quantity: &str, at: (&str, impl Into<f64>)) -> Key {
-    let at = Point { axis: at.0.to_owned(), value: at.1.into() };
-    Key { at: Some(at), ..Key::new(table, workload, quantity, HEDDLE) }
+/// The key of each quantity at one position of a curve.
+fn on_curve(table: &str, workload: &str, axis: &str, position: u32) -> impl Fn(&str) -> Key {
+    let at = Some(Point { axis: axis.to_owned(), value: position.into() });
+    move |quantity| Key { at: at.clone(), ..Key::new(table, workload, quantity, HEDDLE) }
 }
 
 fn cost_figure(key: Key, unit: &str, repeats: &Repeats) -> Figure {
@@ -210,20 +179,15 @@ mod tests {
         let report = Report { origin, sweep_bytes, seconds, rows, instructions, curves, scaling };
         let document = report.document(["perf", "pipeline"]);
         let figure = |workload: &str, quantity: &str| {
-            let key = Key::new(
-                PIPELINE_TABLE,
-                &format!("bridge-learned-64, {workload}"),
-                quantity,
-                HEDDLE,
-            );
-            document.figure(&key).unwrap()
+            let workload = format!("bridge-learned-64, {workload}");
+            document.figure(&Key::new(PIPELINE_TABLE, &workload, quantity, HEDDLE)).unwrap()
         };
         let hot = figure("hot, batch 256", "clocks per packet");
         assert_eq!(hot.values, [67.0, 65.5, 70.0]);
         assert!(hot.reference.is_none());
-        let with_ends = figure("hot, batch 256", "clocks per packet with ends");
-        assert_eq!(with_ends.values, [99.0, 98.0, 97.0]);
-        assert!(with_ends.reference.is_none());
+        let with_io = figure("hot, batch 256", "clocks per packet with ends");
+        assert_eq!(with_io.values, [99.0, 98.0, 97.0]);
+        assert!(with_io.reference.is_none());
         let cold = figure("cold, batch 67", "clocks per packet");
         assert!(cold.reference.is_none() && cold.disturbed.is_some() && hot.disturbed.is_none());
         assert_eq!(figure("cold, batch 67", "allocations per packet").values, [0.0]);

@@ -113,29 +113,24 @@ impl SharedTables {
         if workload.variant() == Variant::Veths {
             *switch.installer() = Some(Box::new(self.installer()?));
         }
-        let number = pool.owner().0;
-        let seed = u64::from(number);
+        let worker = pool.owner().0;
         let mut engine = Engine::new(switch, pool, Rings::default());
-        let counters = (0..)
-            .zip(&self.topology.ports)
-            .map(|(number, &port)| {
-                let counters = Arc::new(PortCounters::default());
-                let placement = match workload.network.through(PortId(number)) {
-                    Some(underlay) => Placement::Through(self.topology.ports[underlay.index()]),
-                    None => Placement::Here(Box::new(Sink)),
-                };
-                engine.attach(port, placement, Arc::clone(&counters));
-                counters
-            })
-            .collect();
+        let mut counters = Vec::new();
+        for (number, &port) in (0..).zip(&self.topology.ports) {
+            let placement = match workload.network.through(PortId(number)) {
+                Some(underlay) => Placement::Through(self.topology.ports[underlay.index()]),
+                None => Placement::Here(Box::new(Sink)),
+            };
+            engine.attach(port, placement, Arc::clone(counters.push_mut(Arc::default())));
+        }
         let mut slots = VecDeque::with_capacity(SLOTS + RESERVED_BUFFERS);
         slots.extend((0..SLOTS).map_while(|_| engine.pool().take(Size::Small)));
         Ok(Harness {
             engine,
-            traffic: Traffic::new(workload, seed).with_gateway(self.topology.gateway_mac),
+            traffic: Traffic::new(workload, worker.into()).with_gateway(self.topology.gateway_mac),
             topology: self.topology.clone(),
             network: workload.network,
-            encapsulator: PeerEncapsulator::new(workload.network, number),
+            encapsulator: PeerEncapsulator::new(workload.network, worker),
             is_gso: workload.frames == Frames::Super,
             slots,
             batch: Vec::with_capacity(dataplane::engine::BATCH),
@@ -198,6 +193,14 @@ impl Harness {
         heddle_measured_batch(&mut self.engine, port, &mut self.batch, self.now);
     }
 
+    /// Generates, processes and transmits one batch.
+    #[inline(always)]
+    pub(super) fn run_batch(&mut self, size: usize) {
+        let port = self.load(size);
+        self.process(port);
+        self.settle();
+    }
+
     /// Processes batches outside of what callgrind counts.
     pub fn warm_up(&mut self, batches: usize, size: usize) {
         for _ in 0..batches {
@@ -210,10 +213,8 @@ impl Harness {
     /// Flushes the transmit arrays into the sink, and reclaims the buffers.
     pub fn settle(&mut self) {
         self.engine.flush();
-        if self.is_gso {
-            return;
-        }
-        while self.engine.pool().free().0 > RESERVED_BUFFERS
+        while !self.is_gso
+            && self.engine.pool().free().0 > RESERVED_BUFFERS
             && let Some(frame) = self.engine.pool().take(Size::Small)
         {
             self.slots.push_back(frame);
@@ -239,25 +240,16 @@ impl Harness {
     pub fn steps(&mut self) -> Vec<String> {
         let (producer, mut events) = RingBuffer::new(1024);
         self.engine.pipeline().follow(Some(Tracer::new(Filter::default(), producer)));
-        let port = self.load(1);
-        self.process(port);
-        self.settle();
+        self.run_batch(1);
         self.engine.pipeline().follow(None);
-        let mut steps: Vec<String> = Vec::new();
-        while let Ok(event) = events.pop() {
-            let step = step(event);
-            if steps.last() != Some(&step) {
-                steps.push(step);
-            }
-        }
+        let mut steps: Vec<String> =
+            std::iter::from_fn(|| events.pop().ok()).map(step_name).collect();
+        steps.dedup();
         steps
     }
 
     fn free_slot(&mut self) -> Option<Frame> {
-        if self.is_gso {
-            return self.engine.pool().take(Size::Run);
-        }
-        self.slots.pop_front()
+        if self.is_gso { self.engine.pool().take(Size::Run) } else { self.slots.pop_front() }
     }
 }
 
@@ -286,7 +278,7 @@ fn heddle_measured_batch(
     pipelines::worker::process(engine, port, batch, now);
 }
 
-fn step(event: TraceEvent) -> String {
+fn step_name(event: TraceEvent) -> String {
     match event {
         TraceEvent::Entered { .. } => "parse".to_owned(),
         TraceEvent::Vlan { .. } => "vlan".to_owned(),
@@ -358,18 +350,13 @@ impl Port for Sink {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     #[test]
     fn every_workload_forwards_the_expected_frames_without_drops() {
         for workload in Workload::all().filter(|workload| workload.network.stations() < 5000) {
             let mut harness = Harness::new(workload).unwrap();
-            for size in [1, 67, 256] {
-                let port = harness.load(size);
-                harness.process(port);
-                harness.settle();
-            }
+            [1, 67, 256].into_iter().for_each(|size| harness.run_batch(size));
             let totals = harness.totals();
             let copies = match workload.frames {
                 Frames::Broadcast => 8,
@@ -389,7 +376,7 @@ mod tests {
         harness.engine.pipeline().follow(Some(Tracer::new(Filter::default(), producer)));
         let port = harness.load(67);
         harness.process(port);
-        let events: Vec<String> = std::iter::from_fn(|| events.pop().ok()).map(step).collect();
+        let events: Vec<String> = std::iter::from_fn(|| events.pop().ok()).map(step_name).collect();
         assert_eq!(events.len(), 67 * 6);
         for trace in events.chunks(6) {
             assert_eq!(trace[0], "parse");
@@ -399,21 +386,17 @@ mod tests {
 
     #[test]
     fn trace_lists_the_pipeline_steps_of_each_workload() {
-        let steps = |name| Harness::new(Workload::named(name).unwrap()).unwrap().steps().join(", ");
-        let admitted = steps("bridge-endpoints-2");
-        assert_eq!(admitted, "parse, admit, find MAC, forward, emit");
-        let learned = steps("bridge-learned-64");
-        assert_eq!(learned, "parse, admit, learn (known), find learned, forward, emit");
-        let tagged = steps("trunk-learned-64");
-        let expected = "parse, vlan, admit, learn (known), find learned, forward, tag, emit";
-        assert_eq!(tagged, expected);
-        let outbound = steps("vxlan-encap-1k");
-        let expected = "parse, admit, find MAC, forward, encapsulate, emit";
-        assert_eq!(outbound, expected);
-        let inbound = steps("vxlan-decap-1k");
-        let expected = "parse, decapsulate, admit, find MAC, forward, emit";
-        assert_eq!(inbound, expected);
-        assert_eq!(steps("gateway-arp"), "parse, admit, answer arp, reply, emit");
-        assert_eq!(steps("flood-8-ports"), "parse, admit, flood, emit");
+        for (name, steps) in [
+            ("bridge-endpoints-2", "admit, find MAC, forward"),
+            ("bridge-learned-64", "admit, learn (known), find learned, forward"),
+            ("trunk-learned-64", "vlan, admit, learn (known), find learned, forward, tag"),
+            ("vxlan-encap-1k", "admit, find MAC, forward, encapsulate"),
+            ("vxlan-decap-1k", "decapsulate, admit, find MAC, forward"),
+            ("gateway-arp", "admit, answer arp, reply"),
+            ("flood-8-ports", "admit, flood"),
+        ] {
+            let mut harness = Harness::new(Workload::named(name).unwrap()).unwrap();
+            assert_eq!(harness.steps().join(", "), format!("parse, {steps}, emit"), "{name}");
+        }
     }
 }

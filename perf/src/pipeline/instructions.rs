@@ -67,7 +67,7 @@ impl Counted {
 
     /// Describes the regression, if there is one.
     pub(super) fn failure(&self) -> Option<String> {
-        let Self { workload, allocations, committed_allocations, .. } = self;
+        let Self { workload, instructions, allocations, committed_allocations, .. } = self;
         if allocations > committed_allocations && !self.blessed {
             return Some(format!(
                 "{workload} allocates {allocations} times per packet, the committed count is \
@@ -75,7 +75,6 @@ impl Counted {
             ));
         }
         let committed = self.committed.filter(|_| !self.blessed)?;
-        let Self { workload, instructions, .. } = self;
         (*instructions > committed * (1.0 + TOLERANCE)).then(|| {
             format!(
                 "{workload} takes {instructions:.1} instructions per packet, the committed count \
@@ -158,7 +157,7 @@ pub fn under_callgrind(names: &str) -> Result<(), Error> {
 
 /// Sends monitor commands to the callgrind that [`run`] has started this process under, if there is one.
 fn control_callgrind(commands: &[&str]) -> Result<(), Error> {
-    if env::var_os(HAS_MONITOR).is_none() {
+    if env::var_os(MONITOR_VARIABLE).is_none() {
         return Ok(());
     }
     let mut vgdb = Command::new("vgdb");
@@ -196,15 +195,11 @@ fn allocations(workload: &'static Workload) -> Result<u64, Error> {
     let mut harness = Harness::new(workload)?;
     process_packets(&mut harness, workload);
     let allocations = process_packets(&mut harness, workload);
-    // Drops would invalidate the count, because a dropped packet takes fewer instructions.
-    match harness.totals().dropped {
-        0 => Ok(allocations),
-        dropped => Err(Error::Lossy { workload: workload.name, dropped }),
-    }
+    Error::check_drops(workload.name, harness.totals().dropped).map(|()| allocations)
 }
 
 /// The environment variable by which [`run`] tells its child that callgrind awaits commands.
-const HAS_MONITOR: &str = "HEDDLE_CALLGRIND_MONITOR";
+const MONITOR_VARIABLE: &str = "HEDDLE_CALLGRIND_MONITOR";
 
 const BATCH: usize = 256;
 /// Enough batches for the flow cache to fill, or to pause.
@@ -225,7 +220,7 @@ fn run(workloads: &[&'static Workload]) -> Result<Vec<u64>, Error> {
         .arg(binary)
         .args(ARGUMENTS)
         .arg(Vec::from_iter(workloads.iter().map(|workload| workload.name)).join(","))
-        .env(HAS_MONITOR, "1")
+        .env(MONITOR_VARIABLE, "1")
         .output();
     let log = match output {
         Ok(output) => last_lines(&String::from_utf8_lossy(&output.stderr)),
@@ -244,9 +239,8 @@ fn run(workloads: &[&'static Workload]) -> Result<Vec<u64>, Error> {
 
 /// Parses the line `totals:` or `summary:` of callgrind's output.
 fn total(text: &str) -> Option<u64> {
-    let line = text.lines().find_map(|line| line.strip_prefix("totals: "));
-    let line = line.or_else(|| text.lines().find_map(|line| line.strip_prefix("summary: ")));
-    line?.split_whitespace().next()?.parse().ok()
+    let find = |prefix| text.lines().find_map(|line| line.strip_prefix(prefix));
+    find("totals: ").or_else(|| find("summary: "))?.split_whitespace().next()?.parse().ok()
 }
 
 fn last_lines(log: &str) -> String {
@@ -283,7 +277,7 @@ mod tests {
 
     #[test]
     fn increase_above_three_percent_is_a_regression_unless_blessed() {
-        let counted = |instructions, blessed| Counted {
+        let count_of = |instructions, blessed| Counted {
             workload: "flood-8-ports",
             instructions,
             committed: Some(100.0),
@@ -291,11 +285,11 @@ mod tests {
             committed_allocations: 0.0,
             blessed,
         };
-        assert_eq!(counted(102.9, false).failure(), None);
-        assert!(counted(103.1, false).failure().unwrap().contains("flood-8-ports takes 103.1"));
-        assert_eq!(counted(110.0, true).failure(), None);
-        assert_eq!(Counted { committed: None, ..counted(110.0, false) }.failure(), None);
-        let allocating = Counted { allocations: 0.1, ..counted(100.0, false) };
+        assert_eq!(count_of(102.9, false).failure(), None);
+        assert!(count_of(103.1, false).failure().unwrap().contains("flood-8-ports takes 103.1"));
+        assert_eq!(count_of(110.0, true).failure(), None);
+        assert_eq!(Counted { committed: None, ..count_of(110.0, false) }.failure(), None);
+        let allocating = Counted { allocations: 0.1, ..count_of(100.0, false) };
         assert!(allocating.failure().unwrap().contains("allocates 0.1 times per packet"));
     }
 

@@ -1,8 +1,8 @@
 //! Measures cycles per packet for one workload and batch size on a pinned core, with hot and cold
 //! caches, and records the thread's CPU share.
 
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{iter, thread};
 
 use dataplane::alloc;
 use dataplane::cpu::tsc;
@@ -10,7 +10,7 @@ use rustix::thread::CpuSet;
 use rustix::time::{ClockId, clock_gettime};
 
 use super::Error;
-use super::harness::{Harness, Totals};
+use super::harness::Harness;
 use super::report::{Cache, Row};
 use super::workload::{Frames, Workload};
 use crate::document::Conditions;
@@ -59,8 +59,13 @@ pub fn on_core<T: Send>(core: usize, work: impl FnOnce() -> T + Send) -> Result<
 pub fn pair(core: usize) -> Result<[usize; 2], Error> {
     let affinity =
         rustix::thread::sched_getaffinity(None).map_err(|source| Error::Pin { core, source })?;
-    let other = (0..CpuSet::MAX_CPU).find(|&other| other != core && affinity.is_set(other));
-    Ok([core, other.unwrap_or(core)])
+    let mut cores = (0..CpuSet::MAX_CPU).filter(|&number| affinity.is_set(number));
+    Ok([core, cores.find(|&number| number != core).unwrap_or(core)])
+}
+
+/// The last core and another one, as [`pair`] returns them.
+pub(crate) fn default_cores() -> Result<[usize; 2], Error> {
+    pair(thread::available_parallelism().map_or(0, |cores| cores.get() - 1))
 }
 
 /// Measures a workload at one batch size.
@@ -77,26 +82,24 @@ pub fn row(
     sweep: &mut Sweep,
 ) -> Result<Row, Error> {
     let packets = packets(workload, batch, cache, counts);
-    let before = harness.totals();
+    let dropped_before = harness.totals().dropped;
     let mut bench =
         Bench { harness, batch, packets, timer_overhead: timer_overhead(), allocations: 0 };
     bench.repeat(&mut Sweep::default());
     let meter = CpuShareMeter::start();
-    let mut cycles = Vec::new();
-    let mut with_io = Vec::new();
-    let mut longest = 0;
+    let (mut cycles, mut cycles_with_io, mut longest) = (Vec::new(), Vec::new(), 0);
     for _ in 0..counts.repeats {
         let sweep = if cache == Cache::Cold { &mut *sweep } else { &mut Sweep::default() };
         let (per_packet, gap) = bench.repeat(sweep);
         cycles.push(per_packet);
         longest = longest.max(gap);
         if cache == Cache::Hot {
-            with_io.push(bench.cycles_with_io());
+            cycles_with_io.push(bench.cycles_with_io());
         }
     }
     let conditions = meter.stop(longest);
     let allocations = bench.allocations as f64 / (packets * (counts.repeats + 1)) as f64;
-    check(workload, before, harness.totals())?;
+    Error::check_drops(workload.name, harness.totals().dropped - dropped_before)?;
     Ok(Row {
         workload: workload.name,
         steps: Vec::new(),
@@ -104,12 +107,22 @@ pub fn row(
         batch,
         packets,
         clocks: Repeats::of(cycles).ok_or(Error::NoRepeats)?,
-        clocks_with_ends: Repeats::of(with_io),
+        clocks_with_ends: Repeats::of(cycles_with_io),
         allocations,
         conditions,
         vpp: None,
         target: None,
     })
+}
+
+/// Runs a measurement of `N` quantities `count` times, and returns the values of each quantity.
+pub(super) fn repeat<const N: usize>(
+    count: usize,
+    measure: impl FnMut() -> Result<[f64; N], Error>,
+) -> Result<[Repeats; N], Error> {
+    let rows: Vec<_> = iter::repeat_with(measure).take(count).collect::<Result<_, _>>()?;
+    let columns = (0..N).filter_map(|column| Repeats::of(rows.iter().map(|row| row[column])));
+    Vec::from_iter(columns).try_into().map_err(|_| Error::NoRepeats)
 }
 
 fn packets(workload: &Workload, batch: usize, cache: Cache, counts: SampleCounts) -> usize {
@@ -122,14 +135,6 @@ fn packets(workload: &Workload, batch: usize, cache: Cache, counts: SampleCounts
         Frames::Super => batch * (batches / 64).clamp(1, 64),
         _ => batch * batches,
     }
-}
-
-fn check(workload: &Workload, before: Totals, after: Totals) -> Result<(), Error> {
-    let dropped = after.dropped - before.dropped;
-    if dropped > 0 {
-        return Err(Error::Lossy { workload: workload.name, dropped });
-    }
-    Ok(())
 }
 
 struct Bench<'a> {
@@ -164,9 +169,7 @@ impl Bench<'_> {
     fn cycles_with_io(&mut self) -> f64 {
         let begin = tsc();
         for _ in 0..self.packets / self.batch {
-            let port = self.harness.load(self.batch);
-            self.harness.process(port);
-            self.harness.settle();
+            self.harness.run_batch(self.batch);
         }
         (tsc() - begin) as f64 / self.packets as f64
     }
@@ -174,12 +177,10 @@ impl Bench<'_> {
 
 /// The median cycles between two consecutive counter reads.
 fn timer_overhead() -> u64 {
-    let mut samples: Vec<u64> = (0..257)
-        .map(|_| {
-            let begin = tsc();
-            tsc() - begin
-        })
-        .collect();
+    let mut samples = [0; 257].map(|_| {
+        let begin = tsc();
+        tsc() - begin
+    });
     samples.sort_unstable();
     samples[samples.len() / 2]
 }
@@ -233,9 +234,7 @@ impl CpuShareMeter {
 
 /// The CPU time that the calling thread has had.
 pub fn thread_time() -> Duration {
-    let time = clock_gettime(ClockId::ThreadCPUTime);
-    let seconds = u64::try_from(time.tv_sec).unwrap_or_default();
-    Duration::new(seconds, u32::try_from(time.tv_nsec).unwrap_or_default())
+    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -174,15 +174,20 @@ pub enum Error {
     },
 }
 
+impl Error {
+    /// Fails if a workload has dropped frames. A drop costs less than forwarding, and so invalidates a measurement.
+    fn check_drops(workload: &'static str, dropped: u64) -> Result<(), Self> {
+        if dropped == 0 { Ok(()) } else { Err(Self::Lossy { workload, dropped }) }
+    }
+}
+
 /// Runs the benchmarks that the options select.
 pub fn run(options: &Options) -> Result<Report, Error> {
     let workloads = selected_workloads(options)?;
     let mut sweep = Sweep::of_this_machine();
     let (origin, started) = (Origin::current(), Instant::now());
-    let instructions = match &options.instructions {
-        Some(instructions) => instructions::count(&workloads, instructions)?,
-        None => Vec::new(),
-    };
+    let count = |instructions| instructions::count(&workloads, instructions);
+    let instructions = options.instructions.as_ref().map_or(Ok(Vec::new()), count)?;
     // Read the affinity mask before pinning reduces it to one core.
     let cores = measure::pair(options.core)?;
     measure::pin(options.core)?;
@@ -191,22 +196,14 @@ pub fn run(options: &Options) -> Result<Report, Error> {
         rows.extend(rows_of(workload, options, &mut sweep)?);
     }
     let curves = options.curves.then(|| curves::draw(cores)).transpose()?;
-    let scaling = options.scaling.then(|| scaling::measure(options, cores)).transpose()?;
-    let scaling = scaling.unwrap_or_default();
-    Ok(Report {
-        origin,
-        sweep_bytes: sweep.bytes(),
-        seconds: started.elapsed().as_secs_f64(),
-        rows,
-        instructions,
-        curves,
-        scaling,
-    })
+    let scaling = if options.scaling { scaling::measure(options, cores)? } else { Vec::new() };
+    let (sweep_bytes, seconds) = (sweep.bytes(), started.elapsed().as_secs_f64());
+    Ok(Report { origin, sweep_bytes, seconds, rows, instructions, curves, scaling })
 }
 
 fn selected_workloads(options: &Options) -> Result<Vec<&'static Workload>, Error> {
-    if let Some(&bad) = options.batches.iter().find(|batch| !(1..=256).contains(*batch)) {
-        return Err(Error::BadBatch(bad));
+    if let Some(&batch) = options.batches.iter().find(|batch| !(1..=256).contains(*batch)) {
+        return Err(Error::BadBatch(batch));
     }
     if options.clocks && !dataplane::alloc::is_counting() {
         return Err(Error::NotCounting);
@@ -218,16 +215,13 @@ fn selected_workloads(options: &Options) -> Result<Vec<&'static Workload>, Error
 }
 
 /// All rows of a workload, hot ones first.
-fn rows_of(
-    workload: &'static Workload,
-    options: &Options,
-    sweep: &mut Sweep,
-) -> Result<Vec<Row>, Error> {
+fn rows_of(workload: &Workload, options: &Options, sweep: &mut Sweep) -> Result<Vec<Row>, Error> {
     let Options { repeats, packets, sweeps, .. } = *options;
     let mut harness = Harness::new(workload)?;
     let steps = harness.steps();
     let mut rows = Vec::new();
-    for cache in [Cache::Hot, Cache::Cold].into_iter().filter(|&c| c == Cache::Hot || sweeps > 0) {
+    let caches = if sweeps > 0 { &[Cache::Hot, Cache::Cold][..] } else { &[Cache::Hot] };
+    for &cache in caches {
         for &batch in &options.batches {
             let counts = SampleCounts { repeats, packets, sweeps };
             let row = measure::row(&mut harness, workload, (batch, cache), counts, sweep)?;

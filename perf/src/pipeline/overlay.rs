@@ -11,7 +11,7 @@ use pipelines::packet::outer::{Ends, PerPacket, Template};
 use pipelines::tables::maps::Neighbor;
 use pipelines::tables::sa::{Inbound, Outbound, OutboundSet};
 use pipelines::tables::tunnels::{Network, Tunnel, Underlay};
-use pipelines::tables::{Role, Tables, Unknown, fdb};
+use pipelines::tables::{Role, Tables, Unknown};
 
 use super::workload::{self, Network as WorkloadNetwork, SEGMENT};
 #[doc(hidden)]
@@ -29,26 +29,20 @@ const PEER_BASE: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 0);
 pub(crate) const MACS: [MacAddr; 2] =
     [MacAddr([2, 0x42, 0xfe, 0, 0, 11]), MacAddr([2, 0x42, 0xfe, 0, 0, 12])];
 const VXLAN_PORT: u16 = 4789;
-pub(crate) const VNI: Vni = match Vni::new(4097) {
-    Some(vni) => vni,
-    None => unreachable!(),
-};
+pub(crate) const VNI: Vni = Vni::new(4097).unwrap();
+const LOCAL_UNDERLAY: Underlay =
+    Underlay { id: UNDERLAY, address: LOCAL_VTEP, port: VXLAN_PORT, checksum: false };
 
 /// The role of a port: the endpoint, the underlay or a peer's tunnel.
 pub fn role(port: PortId) -> Role {
-    let underlay =
-        Arc::new(Underlay { id: UNDERLAY, address: LOCAL_VTEP, port: VXLAN_PORT, checksum: false });
+    let underlay = Arc::new(LOCAL_UNDERLAY);
     match port {
         UNDERLAY => Role::Underlay(underlay),
         PortId(peer) if port >= TUNNEL => {
             let hops = Vec::from_iter(template(LOCAL_VTEP, address(peer), MACS));
-            Role::Tunnel(Arc::new(Tunnel {
-                underlay,
-                networks: vec![Network { segment: SEGMENT, vni: VNI, sealed: false }],
-                hops,
-                sealing: None,
-                clear_mtu: None,
-            }))
+            let networks = vec![Network { segment: SEGMENT, vni: VNI, sealed: false }];
+            let tunnel = Tunnel { underlay, networks, hops, sealing: None, clear_mtu: None };
+            Role::Tunnel(Arc::new(tunnel))
         }
         _ => Role::Endpoint(SEGMENT),
     }
@@ -65,12 +59,11 @@ pub fn fill(tables: &mut Tables, remote: u32, peers: u16) {
     let mut tunnels = (TUNNEL.0..TUNNEL.0 + peers).map(PortId).cycle();
     for endpoint in 0..=remote {
         let port = if endpoint == 0 { Some(PortId(0)) } else { tunnels.next() };
-        let mac = workload::mac(endpoint);
-        if let Some((key, port)) = fdb::Key::new(SEGMENT, mac).zip(port) {
-            tables.stations.insert(key, port);
+        if let Some(port) = port {
+            workload::insert_mac(tables, endpoint, port);
         }
         let address = IpAddr::V4(workload::ipv4(endpoint)).into();
-        tables.neighbors.insert(Neighbor { segment: SEGMENT, address }, mac);
+        tables.neighbors.insert(Neighbor { segment: SEGMENT, address }, workload::mac(endpoint));
     }
     let tunnels = tunnels.take(peers.into());
     tunnels.clone().for_each(|port| tables.peers.insert(address(port.0).into(), port));
@@ -154,11 +147,9 @@ impl PeerEncapsulator {
             return self.headers.write(packet, fields, 0);
         }
         let sa = self.sas.get(usize::try_from(endpoint).ok()?.checked_sub(1)?)?;
-        let underlay =
-            Underlay { id: UNDERLAY, address: LOCAL_VTEP, port: VXLAN_PORT, checksum: false };
-        self.headers.write(packet, fields, sa.gap(&underlay))?;
-        pipelines::ipsec::wrap(sa, &underlay, packet).ok()?;
-        pipelines::ipsec::encrypt(sa, &underlay, packet);
+        self.headers.write(packet, fields, sa.gap(&LOCAL_UNDERLAY))?;
+        pipelines::ipsec::wrap(sa, &LOCAL_UNDERLAY, packet).ok()?;
+        pipelines::ipsec::encrypt(sa, &LOCAL_UNDERLAY, packet);
         Some(())
     }
 }

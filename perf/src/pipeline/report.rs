@@ -96,12 +96,12 @@ impl Report {
 
     /// One message per failure.
     pub fn failures(&self) -> Vec<String> {
-        let allocating = self.rows.iter().filter(|row| row.allocations > 0.0).map(|row| {
+        let allocation_failures = self.rows.iter().filter(|row| row.allocations > 0.0).map(|row| {
             let Row { workload, batch, allocations, .. } = row;
             format!("{workload} at batch {batch} allocates {allocations} times per packet")
         });
-        let regressed = self.instructions.iter().filter_map(Counted::failure);
-        allocating.chain(regressed).collect()
+        let regressions = self.instructions.iter().filter_map(Counted::failure);
+        allocation_failures.chain(regressions).collect()
     }
 }
 
@@ -158,17 +158,14 @@ impl Report {
     /// A line for each workload: the steps of a packet.
     pub(super) fn steps(&self) -> impl Iterator<Item = String> {
         let groups = self.rows.chunk_by(|row, next| row.workload == next.workload);
-        let firsts = groups.filter_map(<[Row]>::first).filter(|row| !row.steps.is_empty());
-        firsts.map(|row| format!("{}: {}", row.workload, row.steps.join(", ")))
+        let first_rows = groups.filter_map(<[Row]>::first).filter(|row| !row.steps.is_empty());
+        first_rows.map(|row| format!("{}: {}", row.workload, row.steps.join(", ")))
     }
 }
 
 impl Row {
     fn cells(&self, cycles_per_ns: f64) -> [String; HEADINGS.len()] {
-        let with_io = self
-            .clocks_with_ends
-            .as_ref()
-            .map_or(String::new(), |with_io| format!("{:.1}", with_io.spread.median));
+        let with_io = self.clocks_with_ends.iter().map(|io| format!("{:.1}", io.spread.median));
         let mark = if self.conditions.undisturbed() { "" } else { " DISTURBED" };
         [
             self.workload.to_owned(),
@@ -176,7 +173,7 @@ impl Row {
             self.batch.to_string(),
             self.clocks.spread.to_string(),
             format!("{:.1}", self.clocks.spread.median / cycles_per_ns),
-            with_io,
+            with_io.collect(),
             format!("{:.0}", self.allocations),
             format!("{:.3}{mark}", self.conditions.share),
             format!("{:.0}", self.conditions.longest_gap_us),

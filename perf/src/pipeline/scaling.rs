@@ -49,36 +49,23 @@ impl Scaling {
 
 /// Measures one and two workers alternately, for bridging, encryption and decryption.
 pub fn measure(options: &Options, cores: [usize; 2]) -> Result<Vec<Scaling>, Error> {
-    WORKLOADS.iter().map(|name| measure_one(Workload::named(name)?, options, cores)).collect()
+    WORKLOADS.iter().map(|name| compare(Workload::named(name)?, options, cores)).collect()
 }
 
-fn measure_one(
-    workload: &Workload,
-    options: &Options,
-    cores: [usize; 2],
-) -> Result<Scaling, Error> {
+fn compare(workload: &Workload, options: &Options, cores: [usize; 2]) -> Result<Scaling, Error> {
     let packets = options.packets * PACKETS_FACTOR;
     let mut tables = SharedTables::new(workload, 2)?;
     let mut harnesses = vec![tables.rig(workload)?, tables.rig(workload)?];
-    let (mut one_mpps, mut two_mpps, mut ratio, mut share) = (vec![], vec![], vec![], vec![]);
-    for _ in 0..options.repeats {
+    let [one_mpps, two_mpps, ratio, share] = measure::repeat(options.repeats, || {
         let single_run = run_concurrently(&mut harnesses[..1], cores, packets)?;
         let dual_run = run_concurrently(&mut harnesses, cores, packets)?;
         let rate = |runs: &[Run]| runs.iter().map(|run| run.packets_per_second).sum::<f64>();
-        one_mpps.push(rate(&single_run) / 1e6);
-        two_mpps.push(rate(&dual_run) / 1e6);
-        ratio.push(rate(&dual_run) / rate(&single_run));
+        let (single_rate, dual_rate) = (rate(&single_run), rate(&dual_run));
         let shares = single_run.iter().chain(&dual_run).map(|run| run.conditions.share);
-        share.push(shares.fold(1.0, f64::min));
-    }
-    let repeats = |values| Repeats::of(values).ok_or(Error::NoRepeats);
-    Ok(Scaling {
-        workload: workload.name,
-        one_mpps: repeats(one_mpps)?,
-        two_mpps: repeats(two_mpps)?,
-        ratio: repeats(ratio)?,
-        share: repeats(share)?,
-    })
+        let lowest_share = shares.fold(1.0, f64::min);
+        Ok([single_rate / 1e6, dual_rate / 1e6, dual_rate / single_rate, lowest_share])
+    })?;
+    Ok(Scaling { workload: workload.name, one_mpps, two_mpps, ratio, share })
 }
 
 /// Runs each harness on its own thread, all starting together.
@@ -91,17 +78,15 @@ fn run_concurrently(
     concurrently(harnesses.iter_mut().zip(cores), |(harness, core)| {
         let pin_result = measure::pin(core);
         barrier.wait();
-        pin_result.map(|()| drive(harness, packets))
+        pin_result.map(|()| run_worker(harness, packets))
     })
 }
 
-fn drive(harness: &mut Harness, packets: usize) -> Run {
+fn run_worker(harness: &mut Harness, packets: usize) -> Run {
     let meter = CpuShareMeter::start();
     let (begin, mut last, mut longest) = (tsc(), tsc(), 0);
     for _ in 0..packets / BATCH {
-        let port = harness.load(BATCH);
-        harness.process(port);
-        harness.settle();
+        harness.run_batch(BATCH);
         let now = tsc();
         longest = longest.max(now - last);
         last = now;

@@ -39,7 +39,7 @@ pub struct Traffic {
     template: Vec<u8>,
     random: Random,
     /// The number of frames generated.
-    written: u32,
+    frame_count: u32,
 }
 
 impl Traffic {
@@ -57,7 +57,7 @@ impl Traffic {
             gateway_mac: GATEWAY_MAC,
             template,
             random: Random(0x8000_0000_0000_0001 ^ seed << 1),
-            written: 0,
+            frame_count: 0,
         }
     }
 
@@ -86,26 +86,22 @@ impl Traffic {
 
     /// Chooses the ingress port of the next batch.
     pub fn next_port(&mut self) -> PortId {
-        match self.network {
-            _ if self.frames == Frames::Syn => return PortId(0),
-            Network::Endpoints(_)
-            | Network::Ruled(_)
-            | Network::Learned(_)
-            | Network::Trunks(_)
-            | Network::Clients(_) => {}
-            network if network.is_from_peer() => return overlay::UNDERLAY,
-            _ => return PortId(0),
+        if self.network.is_from_peer() && self.frames != Frames::Syn {
+            return overlay::UNDERLAY;
+        }
+        if self.network.remote().is_some() || self.frames == Frames::Syn {
+            return PortId(0);
         }
         let port = self.random.below(self.network.ports().into());
         PortId(u16::try_from(port).unwrap_or_default())
     }
 
-    /// Writes the next frame for ingress `port` to `room`, and returns the index of its source endpoint.
-    pub fn write(&mut self, port: PortId, room: &mut [u8]) -> u32 {
-        self.written = self.written.wrapping_add(1);
+    /// Writes the next frame for ingress `port` to `buffer`, and returns the index of its source endpoint.
+    pub fn write(&mut self, port: PortId, buffer: &mut [u8]) -> u32 {
+        self.frame_count = self.frame_count.wrapping_add(1);
         let source = self.choose_source(port);
         let destination = self.choose_destination(port);
-        let frame = &mut room[..self.template.len()];
+        let frame = &mut buffer[..self.template.len()];
         frame.copy_from_slice(&self.template);
         let l2: &mut ethernet::Header = at(frame, 0);
         l2.source = workload::mac(source);
@@ -129,13 +125,13 @@ impl Traffic {
                 *at(frame, L3) = request;
             }
             Frames::Udp4 | Frames::Long | Frames::Super => {
-                address(frame, workload::ipv4(source), workload::ipv4(destination));
+                set_addresses(frame, workload::ipv4(source), workload::ipv4(destination));
             }
             Frames::Tcp | Frames::Syn => self.write_connection(port, frame),
-            Frames::Echo => address(frame, workload::ipv4(source), GATEWAY),
-            Frames::Broadcast => address(frame, workload::ipv4(source), Ipv4Addr::BROADCAST),
+            Frames::Echo => set_addresses(frame, workload::ipv4(source), GATEWAY),
+            Frames::Broadcast => set_addresses(frame, workload::ipv4(source), Ipv4Addr::BROADCAST),
         }
-        if self.variant == Variant::Mixed && self.written % 16 == 7 {
+        if self.variant == Variant::Mixed && self.frame_count % 16 == 7 {
             at::<udp::Header>(frame, L4).destination_port = clients::IDLE_PORTS[0].into();
         }
         source
@@ -145,13 +141,13 @@ impl Traffic {
     fn write_connection(&mut self, port: PortId, frame: &mut [u8]) {
         let Network::Clients(count) = self.network else { return };
         let is_new = self.frames == Frames::Syn;
-        let connection = if is_new { self.written } else { self.random.below(count) };
+        let connection = if is_new { self.frame_count } else { self.random.below(count) };
         let client = clients::client(connection);
         let (from, to) = match port {
             PortId(0) => (client, clients::VIP),
             _ => ((workload::ipv4(1), clients::TARGET), client),
         };
-        address(frame, from.0, to.0);
+        set_addresses(frame, from.0, to.0);
         let header: &mut tcp::Header = at(frame, L4);
         (header.source_port, header.destination_port) = (from.1.into(), to.1.into());
     }
@@ -186,7 +182,7 @@ impl Traffic {
 }
 
 /// Sets the addresses of an IPv4 packet, and its header's checksum.
-fn address(frame: &mut [u8], source: Ipv4Addr, destination: Ipv4Addr) {
+fn set_addresses(frame: &mut [u8], source: Ipv4Addr, destination: Ipv4Addr) {
     let l3: &mut ipv4::Header = at(frame, L3);
     l3.source_address = source.octets();
     l3.destination_address = destination.octets();
@@ -194,19 +190,16 @@ fn address(frame: &mut [u8], source: Ipv4Addr, destination: Ipv4Addr) {
 }
 
 fn template(frames: Frames) -> Vec<u8> {
+    let ipv4 = |protocol, payload: &[u8]| (ethernet::IPV4, over_ipv4(protocol, payload));
     let (ethertype, body) = match frames {
-        Frames::Udp4 | Frames::Broadcast => (ethernet::IPV4, over_ipv4(protocol::UDP, &udp(30))),
-        Frames::Long => (ethernet::IPV4, over_ipv4(protocol::UDP, &udp(LONG_LEN - L4))),
+        Frames::Udp4 | Frames::Broadcast => ipv4(protocol::UDP, &udp(30)),
+        Frames::Long => ipv4(protocol::UDP, &udp(LONG_LEN - L4)),
         Frames::Udp6 => (ethernet::IPV6, over_ipv6(protocol::UDP, &udp(10))),
         Frames::Arp => (ethernet::ARP, vec![0; size_of::<arp::Packet>()]),
-        Frames::Echo => (ethernet::IPV4, over_ipv4(protocol::ICMP, &echo())),
-        Frames::Tcp => {
-            (ethernet::IPV4, over_ipv4(protocol::TCP, tcp_header(tcp::ACK, 0).as_bytes()))
-        }
-        Frames::Syn => {
-            (ethernet::IPV4, over_ipv4(protocol::TCP, tcp_header(tcp::SYN, 0).as_bytes()))
-        }
-        Frames::Super => (ethernet::IPV4, over_ipv4(protocol::TCP, &gso_segment())),
+        Frames::Echo => ipv4(protocol::ICMP, &echo()),
+        Frames::Tcp => ipv4(protocol::TCP, tcp_header(tcp::ACK, 0).as_bytes()),
+        Frames::Syn => ipv4(protocol::TCP, tcp_header(tcp::SYN, 0).as_bytes()),
+        Frames::Super => ipv4(protocol::TCP, &gso_segment()),
     };
     let mut frame = over_ethernet([MacAddr::default(); 2], &[], ethertype, &body);
     frame.resize(frame.len().max(FRAME_LEN), 0);
@@ -288,8 +281,8 @@ mod tests {
                 let port = traffic.next_port();
                 traffic.write(port, &mut buffer);
                 let l2: &ethernet::Header = at(&mut buffer, 0);
-                let sender =
-                    (0..workload.network.stations()).find(|&s| workload::mac(s) == l2.source);
+                let sender = (0..workload.network.stations())
+                    .find(|&endpoint| workload::mac(endpoint) == l2.source);
                 let is_behind_port = |endpoint: u32| match workload.network {
                     Network::Endpoints(_) | Network::Ruled(_) | Network::Clients(_) => {
                         endpoint == u32::from(port.0)
@@ -308,16 +301,9 @@ mod tests {
     #[test]
     fn the_same_seed_gives_the_same_frames() {
         let generate = |seed| {
-            let workload =
-                workload::ALL.iter().find(|entry| entry.name == "bridge-learned-64").unwrap();
-            let mut traffic = Traffic::new(workload, seed);
-            let mut buffer = [0; FRAME_LEN];
-            let frames: Vec<_> = (0..257)
-                .map(|_| {
-                    traffic.write(PortId(0), &mut buffer);
-                    buffer
-                })
-                .collect();
+            let mut traffic = Traffic::new(Workload::named("bridge-learned-64").unwrap(), seed);
+            let mut frames = [[0; FRAME_LEN]; 257];
+            frames.iter_mut().for_each(|frame| _ = traffic.write(PortId(0), frame));
             frames
         };
         assert_eq!(generate(1), generate(1));

@@ -141,7 +141,7 @@ pub const ALL: [Workload; 32] = {
 /// How a workload differs from the one with the same network and frames in [`ALL`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Variant {
-    Usual,
+    Default,
     /// The network has no idle services.
     NoServices,
     /// The endpoints have offload programs, which miss all packets: the second endpoint is closed to offload.
@@ -194,7 +194,7 @@ impl Workload {
 
     pub(super) fn variant(&self) -> Variant {
         let entry = VARIANTS.iter().find(|(workload, _)| workload.name == self.name);
-        entry.map_or(Variant::Usual, |(_, variant)| *variant)
+        entry.map_or(Variant::Default, |(_, variant)| *variant)
     }
 }
 
@@ -254,10 +254,8 @@ impl Network {
         let mut tables = Tables::new(SEEDS[0]);
         for number in 0..self.ports() {
             *tables.ports.row_mut(usize::from(number)) = self.port_row(number);
-            if matches!(self, Self::Endpoints(_) | Self::Ruled(_) | Self::Clients(_))
-                && let Some(key) = Key::new(SEGMENT, mac(number.into()))
-            {
-                tables.stations.insert(key, PortId(number));
+            if matches!(self, Self::Endpoints(_) | Self::Ruled(_) | Self::Clients(_)) {
+                insert_mac(&mut tables, number.into(), PortId(number));
             }
         }
         *tables.segments.row_mut(SEGMENT.index()) = Segment {
@@ -319,10 +317,8 @@ impl Network {
                 Role::Endpoint(SEGMENT)
             }
             Self::Trunks(_) => {
-                let trunk = Trunk::default();
-                let vid = VIDS[usize::from(number)];
-                let trunk = trunk.with(SEGMENT, Tagging::Tagged(vid)).unwrap_or_default();
-                Role::Trunk(Arc::new(trunk))
+                let tagging = Tagging::Tagged(VIDS[usize::from(number)]);
+                Role::Trunk(Arc::new(Trunk::default().with(SEGMENT, tagging).unwrap_or_default()))
             }
             _ => overlay::role(PortId(number)),
         }
@@ -361,6 +357,13 @@ fn policy(count: u32) -> Arc<Policy> {
     Arc::new(Policy { rules: Some(Arc::new(rules)), marking: None })
 }
 
+/// Adds an endpoint's MAC address to the static FDB.
+pub(super) fn insert_mac(tables: &mut Tables, endpoint: u32, port: PortId) {
+    if let Some(key) = Key::new(SEGMENT, mac(endpoint)) {
+        tables.stations.insert(key, port);
+    }
+}
+
 /// An empty FDB of `lines` lines.
 pub fn empty_fdb(lines: usize) -> Result<fdb::Table, Error> {
     let lines = SharedLines::create("heddle-perf-fdb", fdb::LAYOUT, lines)?;
@@ -375,19 +378,15 @@ pub fn learn(table: &fdb::Table, count: u32) {
 fn learn_in(table: &fdb::Table, count: u32, segment: SegmentId, ports: &[PortId]) {
     for (endpoint, &port) in (0..count).zip(ports.iter().cycle()) {
         if let Some(key) = Key::new(segment, mac(endpoint)) {
+            let entry = Entry { port, generation: PortGeneration::FIRST };
             // If both buckets are full, frames to this address are flooded, as in the daemon.
-            let _ = table.learn(key, Entry { port, generation: GENERATION }, Tick(0), u32::MAX);
+            let _ = table.learn(key, entry, Tick(0), u32::MAX);
         }
     }
 }
 
 /// The VLANs of the two trunks.
-pub(super) const VIDS: [Vid; 2] = match (Vid::new(67), Vid::new(257)) {
-    (Some(first), Some(second)) => [first, second],
-    _ => unreachable!(),
-};
-
-const GENERATION: PortGeneration = PortGeneration::FIRST;
+pub(super) const VIDS: [Vid; 2] = [Vid::new(67).unwrap(), Vid::new(257).unwrap()];
 
 /// The gateway's MAC address.
 pub const GATEWAY_MAC: MacAddr = MacAddr([0x02, 0x42, 0xff, 0, 0, 1]);

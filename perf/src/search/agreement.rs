@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use super::simulated::Simulated;
+use super::simulated::SimulatedDevice;
 use super::{Device, Goal, Search};
 
 /// The environment variable with the path of the package's virtual environment. `tests/run` sets it.
@@ -14,24 +14,25 @@ const VENV_VARIABLE: &str = "HEDDLE_MLRSEARCH";
 
 #[test]
 fn matches_mlrsearch_at_a_sharp_capacity() {
-    assert_agreement(&Simulated::with_hard_limit(1_234_567.0));
+    assert_agreement(&SimulatedDevice::with_hard_limit(1_234_567.0));
 }
 
 #[test]
 fn matches_mlrsearch_on_a_soft_knee() {
     let [no_drop, partial] =
-        assert_agreement(&Simulated { knee: 1e6, ..Simulated::with_hard_limit(8e6) });
+        assert_agreement(&SimulatedDevice { knee: 1e6, ..SimulatedDevice::with_hard_limit(8e6) });
     assert!(partial / no_drop > 7.9, "{no_drop} and {partial}");
 }
 
 #[test]
 fn matches_mlrsearch_on_a_noisy_device() {
-    assert_agreement(&Simulated { disturbed: 20, ..Simulated::with_hard_limit(2_345_678.0) });
+    let device = SimulatedDevice::with_hard_limit(2_345_678.0);
+    assert_agreement(&SimulatedDevice { noise_percent: 20, ..device });
 }
 
 /// Asserts that both searches find lower bounds within the goals' width of each other, and returns this
 /// crate's.
-fn assert_agreement(device: &Simulated) -> [f64; 2] {
+fn assert_agreement(device: &SimulatedDevice) -> [f64; 2] {
     let goals = [Goal::no_drop(), Goal::partial_drop()];
     let budget = Duration::from_secs(600);
     let search = Search { goals: goals.to_vec(), min_load: 1e4, max_load: 3e7, budget };
@@ -39,7 +40,7 @@ fn assert_agreement(device: &Simulated) -> [f64; 2] {
     let bounds = search.run(&mut subject).unwrap();
     let bounds = [0, 1].map(|goal| bounds[goal].unwrap().lower_bound);
     let expected = run_mlrsearch(&search, &mut reference);
-    println!("{bounds:?} in {:?}, {expected:?} in {:?}", subject.spent, reference.spent);
+    println!("{bounds:?} in {:?}, {expected:?} in {:?}", subject.total_time, reference.total_time);
     for ((goal, subject), reference) in goals.iter().zip(bounds).zip(&expected) {
         let difference = (subject - reference).abs() / subject.max(*reference);
         assert!(difference <= goal.width, "{subject} and {reference} for {goal:?}");
@@ -49,7 +50,7 @@ fn assert_agreement(device: &Simulated) -> [f64; 2] {
 }
 
 /// The lower bounds that the MLRsearch package finds.
-fn run_mlrsearch(search: &Search, device: &mut Simulated) -> Vec<f64> {
+fn run_mlrsearch(search: &Search, device: &mut SimulatedDevice) -> Vec<f64> {
     let mut child = Command::new(python())
         .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("src/search/testdata/mlrsearch.py"))
         .args([search.min_load, search.max_load].map(|load| load.to_string()))

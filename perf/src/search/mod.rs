@@ -110,7 +110,7 @@ struct Run<'a, D> {
     search: &'a Search,
     device: &'a mut D,
     trials: Trials,
-    spent: Duration,
+    trial_time: Duration,
 }
 
 /// Scales a step to slightly less than the width, so that rounding never causes an extra step.
@@ -129,7 +129,7 @@ impl Search {
     ) -> Result<Vec<Option<Throughput>>, Error<D::Error>> {
         self.check()?;
         let mut run =
-            Run { search: self, device, trials: Trials::default(), spent: Duration::ZERO };
+            Run { search: self, device, trials: Trials::default(), trial_time: Duration::ZERO };
         let mut starts = vec![run.max_forwarding_rate()?; self.goals.len()];
         for stage in 0..Goal::STAGES {
             let goals: Vec<Goal> = self.goals.iter().map(|goal| goal.stage(stage)).collect();
@@ -201,8 +201,8 @@ impl<D: Device> Run<'_, D> {
 
     /// Runs one trial and returns its loss ratio.
     fn trial(&mut self, load: f64, duration: Duration) -> Result<f64, Error<D::Error>> {
-        self.spent += duration;
-        if self.spent > self.search.budget {
+        self.trial_time += duration;
+        if self.trial_time > self.search.budget {
             return Err(Error::OverBudget(self.search.budget));
         }
         let Trial { sent, lost } = self.device.trial(load, duration).map_err(Error::Device)?;

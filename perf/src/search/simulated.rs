@@ -8,17 +8,17 @@ use crate::pipeline::traffic::Random;
 
 /// A device without loss up to `knee`, and with growing loss from there to its capacity.
 #[derive(Clone, Debug)]
-pub(super) struct Simulated {
+pub(super) struct SimulatedDevice {
     /// The greatest load without loss, in packets per second.
     pub knee: f64,
     /// The maximum forwarding rate, in packets per second.
     pub capacity: f64,
     /// The percentage of trials that lose an additional [`NOISE_LOSS`].
-    pub disturbed: u32,
+    pub noise_percent: u32,
     pub random: Random,
     /// The number and total duration of the trials so far.
     pub trials: u32,
-    pub spent: Duration,
+    pub total_time: Duration,
 }
 
 /// The loss ratio of a device with a soft knee at its capacity.
@@ -26,37 +26,36 @@ const SOFT_LOSS: f64 = 0.004;
 /// The additional loss ratio of a disturbed trial.
 const NOISE_LOSS: f64 = 0.02;
 
-impl Simulated {
+impl SimulatedDevice {
     /// A device that loses only the load above its capacity.
     pub(super) fn with_hard_limit(capacity: f64) -> Self {
         Self {
             knee: capacity,
             capacity,
-            disturbed: 0,
+            noise_percent: 0,
             random: Random(67),
             trials: 0,
-            spent: Duration::ZERO,
+            total_time: Duration::ZERO,
         }
     }
 
     fn lost_per_second(&mut self, load: f64) -> f64 {
         let beyond_knee = (load.min(self.capacity) - self.knee).max(0.0);
-        let soft_loss = if beyond_knee > 0.0 {
-            load * SOFT_LOSS * (beyond_knee / (self.capacity - self.knee)).powi(2)
-        } else {
-            0.0
-        };
-        let noise = if self.random.below(100) < self.disturbed { load * NOISE_LOSS } else { 0.0 };
+        let severity =
+            if beyond_knee > 0.0 { beyond_knee / (self.capacity - self.knee) } else { 0.0 };
+        let soft_loss = load * SOFT_LOSS * severity.powi(2);
+        let noise =
+            if self.random.below(100) < self.noise_percent { load * NOISE_LOSS } else { 0.0 };
         (load - self.capacity).max(0.0) + soft_loss + noise
     }
 }
 
-impl Device for Simulated {
+impl Device for SimulatedDevice {
     type Error = Infallible;
 
     fn trial(&mut self, load: f64, duration: Duration) -> Result<Trial, Infallible> {
         self.trials += 1;
-        self.spent += duration;
+        self.total_time += duration;
         let seconds = duration.as_secs_f64();
         let sent = round_up(load * seconds);
         Ok(Trial { sent, lost: round_up(self.lost_per_second(load) * seconds).min(sent) })

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::simulated::Simulated;
+use super::simulated::SimulatedDevice;
 use super::*;
 
 fn search(goals: &[Goal]) -> Search {
@@ -11,30 +11,26 @@ fn search(goals: &[Goal]) -> Search {
 }
 
 #[test]
-fn capacity_above_the_maximum_load_has_no_upper_bound() {
-    let results = search(&[Goal::no_drop()]).run(&mut Simulated::with_hard_limit(4e7)).unwrap();
+fn capacity_outside_the_load_range_has_no_upper_bound_or_no_result() {
+    let run =
+        |capacity| search(&[Goal::no_drop()]).run(&mut SimulatedDevice::with_hard_limit(capacity));
     let expected = Throughput { lower_bound: 3e7, upper_bound: None, conditional: 3e7 };
-    assert_eq!(results, [Some(expected)]);
-}
-
-#[test]
-fn capacity_below_the_minimum_load_has_no_result() {
-    let results = search(&[Goal::no_drop()]).run(&mut Simulated::with_hard_limit(999.0)).unwrap();
-    assert_eq!(results, [None]);
+    assert_eq!(run(4e7).unwrap(), [Some(expected)]);
+    assert_eq!(run(999.0).unwrap(), [None]);
 }
 
 #[test]
 fn search_fails_when_its_time_budget_is_exhausted() {
     let goals = [Goal::no_drop(), Goal::partial_drop()];
     let search = Search { budget: Duration::from_secs(7), ..search(&goals) };
-    let mut device = Simulated::with_hard_limit(1e6);
+    let mut device = SimulatedDevice::with_hard_limit(1e6);
     assert!(matches!(search.run(&mut device), Err(Error::OverBudget(_))));
-    assert!(device.spent <= search.budget && device.trials > 7, "{device:?}");
+    assert!(device.total_time <= search.budget && device.trials > 7, "{device:?}");
 }
 
 #[test]
 fn invalid_goals_and_loads_are_rejected_before_any_trial() {
-    let mut device = Simulated::with_hard_limit(1e6);
+    let mut device = SimulatedDevice::with_hard_limit(1e6);
     let zero_width = Goal { width: 0.0, ..Goal::no_drop() };
     assert!(matches!(search(&[zero_width]).run(&mut device), Err(Error::BadGoal(_))));
     let inverted = Search { min_load: 1e8, ..search(&[Goal::no_drop()]) };
@@ -48,7 +44,7 @@ proptest! {
     fn bounds_enclose_the_capacity(exponent in 3.01..7.4, width in 0.001..0.3) {
         let capacity = 10_f64.powf(exponent);
         let goal = Goal { width, ..Goal::no_drop() };
-        let results = search(&[goal]).run(&mut Simulated::with_hard_limit(capacity)).unwrap();
+        let results = search(&[goal]).run(&mut SimulatedDevice::with_hard_limit(capacity)).unwrap();
         let Throughput { lower_bound, upper_bound, conditional } = results[0].unwrap();
         let upper_bound = upper_bound.unwrap();
         prop_assert!(lower_bound <= capacity && capacity < upper_bound);

@@ -45,7 +45,7 @@ impl Trials {
 
     pub(super) fn bounds(&self, goal: &Goal) -> Bounds {
         let mut lower = None;
-        for trials in self.0.chunk_by(|one, next| one.load == next.load) {
+        for trials in self.0.chunk_by(|trial, next| trial.load == next.load) {
             let load = Some(trials[0].load);
             match classify(trials, goal) {
                 Class::LowerBound => lower = load,
@@ -72,21 +72,21 @@ impl Trials {
 /// Short trials can establish an upper bound but no lower bound, because loss in a short trial implies loss in
 /// a long one. Short trials with low loss only offset those with high loss, as far as the exceed ratio allows.
 fn classify(trials: &[TrialResult], goal: &Goal) -> Class {
-    let sum = |is_full: bool, high: bool| -> Duration {
+    let sum = |is_full: bool, high_loss: bool| -> Duration {
         let matches = |trial: &&TrialResult| {
             (trial.duration >= goal.final_trial) == is_full
-                && (trial.loss_ratio > goal.loss_ratio) == high
+                && (trial.loss_ratio > goal.loss_ratio) == high_loss
         };
         trials.iter().filter(matches).map(|trial| trial.duration).sum()
     };
     let offset = sum(false, false).mul_f64(goal.exceed_ratio / (1.0 - goal.exceed_ratio));
-    let high = sum(true, true) + sum(false, true).saturating_sub(offset);
-    let low = sum(true, false);
-    let total = (high + low).max(goal.duration_sum);
+    let high_loss = sum(true, true) + sum(false, true).saturating_sub(offset);
+    let low_loss = sum(true, false);
+    let total = (high_loss + low_loss).max(goal.duration_sum);
     let tolerated = total.mul_f64(goal.exceed_ratio);
-    if high > tolerated {
+    if high_loss > tolerated {
         Class::UpperBound
-    } else if total - low <= tolerated {
+    } else if total - low_loss <= tolerated {
         Class::LowerBound
     } else {
         Class::Undecided
@@ -97,7 +97,7 @@ fn classify(trials: &[TrialResult], goal: &Goal) -> Class {
 /// Time missing from the duration sum counts as total loss.
 fn typical_loss(mut trials: Vec<TrialResult>, goal: &Goal) -> f64 {
     trials.retain(|trial| trial.duration >= goal.final_trial);
-    trials.sort_by(|one, other| one.loss_ratio.total_cmp(&other.loss_ratio));
+    trials.sort_by(|trial, other| trial.loss_ratio.total_cmp(&other.loss_ratio));
     let total_time: Duration = trials.iter().map(|trial| trial.duration).sum();
     let mut remaining = total_time.max(goal.duration_sum).mul_f64(1.0 - goal.exceed_ratio);
     for trial in trials {

@@ -68,11 +68,8 @@ impl Deployment {
             Self { containers, switches }
         };
         if kind == HostKind::Kernel {
-            deployment.containers[0].nft(&dnat_rules(
-                "output",
-                VIP.into(),
-                &replica_addresses(),
-            ))?;
+            let rules = dnat_rules("output", VIP.into(), &replica_addresses());
+            deployment.containers[0].nft(&rules)?;
         }
         Ok(deployment)
     }

@@ -98,7 +98,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
             let start = |kind| Deployment::start(context, kind, hosts, has_offloads);
             let sides = match &mut deployments[usize::from(has_offloads)] {
                 Some(sides) => sides,
-                empty => empty.insert([start(HostKind::Heddle)?, start(HostKind::Kernel)?]),
+                slot => slot.insert([start(HostKind::Heddle)?, start(HostKind::Kernel)?]),
             };
             measure_row(context, table, row, sides)?;
         }
@@ -137,8 +137,10 @@ fn measure_row(
         })
     })?;
     for (subject, load) in loads {
-        if let Some(failures) = load.finish() {
-            table.mark_disturbed(&row.name, quantity, subject, &failures);
+        if let Some(failures) = load.finish()
+            && let Some(figure) = table.figure(&row.name, quantity, subject)
+        {
+            figure.disturbed = Some(failures);
         }
     }
     table.target(&row.name, quantity, KERNEL, row.target);

@@ -14,8 +14,7 @@ use rustix::process::Signal;
 use crate::lab::cpu::Meter;
 use crate::lab::daemon::Daemon;
 use crate::lab::host::{Container, Lab};
-use crate::lab::peers::set_paused;
-use crate::lab::process::require;
+use crate::lab::process::{require, set_paused};
 use crate::lab::{Cancel, Error, write_file};
 
 /// The ports of nginx and of Redis.
@@ -60,7 +59,7 @@ pub(super) struct Load {
 }
 
 /// The measured part of a turn.
-pub(super) struct Turn {
+pub(super) struct Sample {
     /// Gigabits for [`Program::LargeFiles`], and otherwise requests.
     pub(super) work: f64,
     pub(super) seconds: f64,
@@ -74,11 +73,8 @@ impl Program {
         if fs::metadata("/proc/self/io").is_err() {
             return Err(Error::Unavailable("the kernel has no /proc/PID/io".to_owned()));
         }
-        let programs = if self == Self::Redis {
-            [redis_server(), "redis-benchmark"]
-        } else {
-            ["nginx", "wrk"]
-        };
+        let redis = [redis_server(), "redis-benchmark"];
+        let programs = if self == Self::Redis { redis } else { ["nginx", "wrk"] };
         programs.into_iter().chain(["nft"]).try_for_each(require)
     }
 
@@ -167,7 +163,7 @@ impl Load {
     }
 
     /// Lets the client run for one turn, of which `time` is measured.
-    pub(super) fn run(&self, time: Duration, cancel: &Cancel) -> Result<Turn, Error> {
+    pub(super) fn run(&self, time: Duration, cancel: &Cancel) -> Result<Sample, Error> {
         set_paused(self.client.pid(), false);
         thread::sleep(WARM_UP);
         let meter = Meter::start(None);
@@ -181,14 +177,14 @@ impl Load {
         let (work, seconds) = (self.work() - work_before, started.elapsed().as_secs_f64());
         let cpu_seconds = meter.read().busy_seconds;
         self.pause(cancel)?;
-        Ok(Turn { work, seconds, cpu_seconds })
+        Ok(Sample { work, seconds, cpu_seconds })
     }
 
     /// Ends the programs, and describes the failures of the whole run, if there were any.
     pub(super) fn finish(mut self) -> Option<String> {
         // redis-benchmark exits at its first error.
-        let exited = self.servers.iter_mut().chain([&mut self.client]).try_for_each(Daemon::check);
-        if let Err(error) = exited {
+        let status = self.servers.iter_mut().chain([&mut self.client]).try_for_each(Daemon::check);
+        if let Err(error) = status {
             return Some(error.to_string());
         }
         if self.program == Program::Redis {
@@ -210,7 +206,7 @@ impl Load {
         cancel.check()
     }
 
-    /// The running total of [`Turn::work`]. wrk sends a request, and Redis a reply, with one write(2).
+    /// The running total of [`Sample::work`]. wrk sends a request, and Redis a reply, with one write(2).
     fn work(&self) -> f64 {
         match self.program {
             Program::LargeFiles => io_counter(&self.client, "rchar: ") as f64 * 8e-9,
@@ -270,14 +266,14 @@ mod tests {
             set_paused(load.client.pid(), false);
             // Without servers no further request is written, and the client's total is final.
             load.servers.iter().for_each(|server| set_paused(server.pid(), true));
-            let mut counted = 0.0;
-            let mut is_final = || Ok(std::mem::replace(&mut counted, load.work()) == counted);
+            let mut requests = 0.0;
+            let mut is_final = || Ok(std::mem::replace(&mut requests, load.work()) == requests);
             lab.cancel().poll("the last request", 4 * TURN, START_TIMEOUT, &mut is_final).unwrap();
             load.client.stop(Signal::INT);
             let output = load.client.output();
             let total = output.lines().find_map(|line| line.trim().split_once(" requests in "));
             let total: f64 = total.unwrap().0.parse().unwrap();
-            assert!((total..=total + in_flight).contains(&counted), "{counted}: {output}");
+            assert!((total..=total + in_flight).contains(&requests), "{requests}: {output}");
         }
     }
 
@@ -300,9 +296,7 @@ mod tests {
         load.servers.clear();
         set_paused(load.client.pid(), false);
         let mut has_exited = || Ok(load.client.check().is_err());
-        lab.cancel()
-            .poll("the client's exit", POLL_INTERVAL, START_TIMEOUT, &mut has_exited)
-            .unwrap();
+        lab.cancel().poll("the exit", POLL_INTERVAL, START_TIMEOUT, &mut has_exited).unwrap();
         let failure = load.finish().unwrap();
         assert!(failure.starts_with("`redis-benchmark`: exit status: 1"), "{failure}");
     }

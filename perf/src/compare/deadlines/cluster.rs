@@ -51,11 +51,9 @@ fn start(rig: &Rig<'_>) -> Result<Topology, Error> {
     }
     rig.run(hosts.api(0), "cluster init")?;
     let token = rig.run(hosts.api(0), "cluster token")?;
+    let join = format!("cluster join {token} {}", hosts.plan().host_address(0));
     for host in [1, 2] {
-        rig.run(
-            hosts.api(host),
-            &format!("cluster join {token} {}", hosts.plan().host_address(0)),
-        )?;
+        rig.run(hosts.api(host), &join)?;
         rig.reach(&hosts.pair(host, host - 1, Family::V4))?;
     }
     wait_for_manager(rig, &hosts, "alive")?;

@@ -2,12 +2,9 @@
 
 use std::time::Duration;
 
-use pcap_file::PcapError;
-use pcap_file::pcap::{PcapPacket, PcapWriter};
-
 use super::host::{Host, Port};
 use super::rig::{Rig, longest};
-use crate::generator::replay::Replay;
+use crate::generator::replay::{Replay, pcap};
 use crate::generator::{Amount, Bench, Plan, Run, SendBackend, Source};
 use crate::lab::Error;
 use crate::lab::network::Kind;
@@ -15,14 +12,6 @@ use crate::pipeline::measure::on_core;
 
 /// The time of the last frame in the replayed capture.
 const CAPTURE_LENGTH: Duration = Duration::from_millis(300);
-
-pub(super) fn by_af_xdp(rig: &Rig<'_>) -> Result<Duration, Error> {
-    through_heddle(rig, SendBackend::AfXdp, 1)
-}
-
-pub(super) fn by_packet_socket(rig: &Rig<'_>) -> Result<Duration, Error> {
-    through_heddle(rig, SendBackend::PacketSocket, 7)
-}
 
 /// The time in which 10,007 frames cross the in-memory pipeline.
 pub(super) fn in_memory(rig: &Rig<'_>) -> Result<Duration, Error> {
@@ -33,7 +22,8 @@ pub(super) fn in_memory(rig: &Rig<'_>) -> Result<Duration, Error> {
 
 /// How late the last frame of a capture is sent, at the original speed or at four times that.
 pub(super) fn replay(rig: &Rig<'_>) -> Result<Duration, Error> {
-    let capture = capture().map_err(|error| Error::Shown(error.to_string()))?;
+    let frames = [Duration::ZERO, CAPTURE_LENGTH].map(|time| (time, [2; 64]));
+    let capture = pcap(frames.into_iter()).map_err(|error| Error::Shown(error.to_string()))?;
     longest([1.0, 4.0], |speed| {
         let replay =
             Replay::read(&*capture, speed).map_err(|error| Error::Shown(error.to_string()))?;
@@ -43,7 +33,8 @@ pub(super) fn replay(rig: &Rig<'_>) -> Result<Duration, Error> {
     })
 }
 
-fn through_heddle(rig: &Rig<'_>, backend: SendBackend, burst: u64) -> Result<Duration, Error> {
+/// The time in which 19,000 frames cross a running heddle.
+pub(super) fn on_veths(rig: &Rig<'_>, backend: SendBackend, burst: u64) -> Result<Duration, Error> {
     let host = Host::start(rig, Port::Created(Kind::VethByAfXdp), "")?;
     let mut tester = host.testbed.wire(67, backend)?;
     let time = time_to_receive(rig, &mut tester.bench, 19_000, burst)?;
@@ -65,12 +56,4 @@ fn time_to_receive(
 
 fn run(rig: &Rig<'_>, bench: &mut Bench, plan: Plan) -> Result<Run, Error> {
     Ok(on_core(rig.cores[0], || bench.run(&plan, rig.lab.cancel()))?)
-}
-
-fn capture() -> Result<Vec<u8>, PcapError> {
-    let mut writer = PcapWriter::new(Vec::new())?;
-    for time in [Duration::ZERO, CAPTURE_LENGTH] {
-        writer.write_packet(&PcapPacket::new(time, 64, &[2; 64]))?;
-    }
-    Ok(writer.into_writer())
 }

@@ -59,11 +59,11 @@ pub(super) fn multicast_restart(rig: &Rig<'_>) -> Result<Duration, Error> {
 /// The longest gap in that multicast stream until heddle has relearned the group's members.
 pub(super) fn multicast_gap(rig: &Rig<'_>) -> Result<Duration, Error> {
     let (host, probes, _) = crash_during_multicast(rig)?;
-    let resumed = Instant::now();
+    let resumed_at = Instant::now();
     rig.wait("the groups' members", &mut || {
         Ok(!rig.show(&host.api, "groups")?.to_string().contains("not_yet_known"))
     })?;
-    longest(&probes, |probe| probe.longest_gap(rig, resumed))
+    longest(&probes, |probe| probe.longest_gap(rig, resumed_at))
 }
 
 fn crash_during_multicast<'a>(rig: &'a Rig<'a>) -> Result<(Host<'a>, [Probe; 2], Duration), Error> {
@@ -72,8 +72,8 @@ fn crash_during_multicast<'a>(rig: &'a Rig<'a>) -> Result<(Host<'a>, [Probe; 2],
         host.probes([[239, 67, 67, 67].into(), [0xff05, 0, 0, 0, 0, 0, 0, 0x67].into()])?;
     host.shut_down(Switch::kill)?;
     host.launch()?;
-    let ready = Instant::now();
-    let time = longest(&probes, |probe| probe.first_after(rig, ready))?;
+    let ready_at = Instant::now();
+    let time = longest(&probes, |probe| probe.first_after(rig, ready_at))?;
     Ok((host, probes, time))
 }
 
@@ -110,11 +110,8 @@ pub(super) fn wake_up(rig: &Rig<'_>) -> Result<Duration, Error> {
         percentile(50, 31, &mut |_| {
             thread::sleep(Duration::from_millis(50));
             let stats = ping(pair.client, pair.address, 1, 56, rig.lab.cancel())?;
-            Ok(if stats.lost() == 0 {
-                Duration::from_secs_f64(stats.p50_us / 1e6)
-            } else {
-                TIMEOUT
-            })
+            let time = Duration::from_secs_f64(stats.p50_us / 1e6);
+            Ok(if stats.lost() == 0 { time } else { TIMEOUT })
         })
     };
     Ok(round_trip(host.testbed.pair(false))?.saturating_sub(round_trip(baseline.pair(false))?) / 2)
@@ -135,13 +132,11 @@ pub(super) fn gateway_reset(rig: &Rig<'_>, settings: &str) -> Result<Duration, E
             (0..5000).try_for_each(|_| socket.send_to(&[0], target).map(drop))
         })?;
         let (closed_port, started) = (SocketAddr::new(address, 80), Instant::now());
-        with_sockets(pair.client, closed_port, &|| match TcpStream::connect_timeout(
-            &closed_port,
-            TIMEOUT,
-        ) {
+        let expect_reset = || match TcpStream::connect_timeout(&closed_port, TIMEOUT) {
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => Ok(()),
             result => result.and(Err(io::Error::other("the port is open"))),
-        })?;
+        };
+        with_sockets(pair.client, closed_port, &expect_reset)?;
         Ok(started.elapsed())
     })
 }

@@ -4,7 +4,6 @@
 mod cluster;
 mod control;
 mod docker;
-mod flows;
 mod footprint;
 mod generator;
 mod host;
@@ -21,6 +20,7 @@ use std::time::Duration;
 use super::Comparison;
 use super::table::{Reading, Table};
 use crate::document::{Better, HEDDLE};
+use crate::generator::SendBackend::{AfXdp, PacketSocket};
 use crate::lab::Error;
 use crate::lab::host::Lab;
 use crate::lab::network::Kind::{Tap, VethByAfXdp, VethByPacketSockets};
@@ -61,7 +61,7 @@ const ROWS: &[Row] = &[
     ("control", "API change, median", 10, |rig| control::change(rig, 50)),
     ("control", "API change, maximum", 500, |rig| control::change(rig, 100)),
     ("control", "reading the metrics of 1,003 ports", 100, control::metrics),
-    ("flows", "API change with 40,000 offloaded flows, median", 10, flows::change),
+    ("flows", "API change with 40,000 offloaded flows, median", 10, control::change_with_flows),
     ("size", "start with 500 networks", 10_000, control::networks),
     ("size", "publishing 10,000 ports", 1000, control::publish),
     ("overlay", "container moves", 1000, overlay::container_moves),
@@ -76,13 +76,11 @@ const ROWS: &[Row] = &[
     ("cluster", "restarted host is reported alive", 1000, cluster::recovery),
     ("cluster", "backend's health reaches a peer", 1000, cluster::health),
     ("docker", "container run, over Docker's bridge", 100, docker::overhead),
-    ("generator", "19,000 frames at 20 kpps, af_xdp", 1000, generator::by_af_xdp),
-    ("generator", "19,000 frames at 20 kpps, af_packet", 1000, generator::by_packet_socket),
+    ("generator", "19,000 frames at 20 kpps, af_xdp", 1000, |rig| generator::on_veths(rig, AfXdp, 1)),
+    ("generator", "19,000 frames at 20 kpps, af_packet", 1000, |rig| generator::on_veths(rig, PacketSocket, 7)),
     ("generator", "10,007 frames at 20 kpps, memory", 2000, generator::in_memory),
     ("generator", "delay of a replay's last frame", 100, generator::replay),
 ];
-
-const QUANTITY: &str = "time";
 
 /// A group with a slow setup and several figures: its name, its maximum number of repeats, and its measurement.
 type Scenario = (&'static str, usize, fn(&Rig<'_>, &mut Figures<'_, '_>) -> Result<(), Error>);
@@ -116,7 +114,7 @@ impl Figures<'_, '_> {
     }
 
     fn add_time(&mut self, workload: &str, time: Duration, target_ms: Option<f64>) {
-        self.add(workload, (QUANTITY, "ms"), time.as_secs_f64() * 1e3, target_ms);
+        self.add(workload, ("time", "ms"), time.as_secs_f64() * 1e3, target_ms);
     }
 }
 
@@ -133,45 +131,33 @@ pub(super) fn measure(
     context: &Comparison<'_>,
     table: &mut Table<'_>,
 ) -> Result<Vec<String>, Error> {
-    let (mut failures, is_quick) = (Vec::new(), context.options.quick);
-    for &(group, workload, target, measure) in
-        ROWS.iter().filter(|row| context.options.selects(row.0))
-    {
-        let add_time = |rig: &Rig<'_>, figures: &mut Figures<'_, '_>| {
+    let mut failures = Vec::new();
+    let mut repeat = |group, name: &str, repeats: usize, measure: &Measure<'_>| {
+        context.show_progress(name);
+        let figures = &mut Figures { group, is_quick: context.options.quick, table };
+        let result = (0..repeats.min(context.length.repeats)).try_for_each(|_| {
+            let lab = Lab::new(context.cancel.clone())?;
+            measure(&Rig { lab, heddle: &context.options.heddle, cores: context.cores }, figures)?;
+            context.cancel.check()
+        });
+        match result {
+            Ok(()) => {}
+            Err(Error::Unavailable(reason)) => table.add_unavailable(name, reason),
+            Err(error) => failures.push(format!("{name}: {error}")),
+        }
+        context.cancel.check()
+    };
+    let is_selected = |group| context.options.selects(group);
+    for &(group, workload, target, measure) in ROWS.iter().filter(|row| is_selected(row.0)) {
+        repeat(group, &format!("{group}: {workload}"), usize::MAX, &|rig, figures| {
             measure(rig).map(|time| figures.add_time(workload, time, Some(target.into())))
-        };
-        let (name, figures) =
-            (format!("{group}: {workload}"), &mut Figures { group, is_quick, table });
-        failures.extend(repeat(context, &name, usize::MAX, figures, &add_time)?);
+        })?;
     }
-    for (group, repeats, measure) in
-        SCENARIOS.into_iter().filter(|row| context.options.selects(row.0))
-    {
-        let figures = &mut Figures { group, is_quick, table };
-        failures.extend(repeat(context, group, repeats, figures, &measure)?);
+    for (group, repeats, measure) in SCENARIOS.into_iter().filter(|row| is_selected(row.0)) {
+        repeat(group, group, repeats, &measure)?;
     }
     Ok(failures)
 }
 
-/// Repeats one measurement. Returns why it failed, if it did.
-fn repeat(
-    context: &Comparison<'_>,
-    name: &str,
-    max_repeats: usize,
-    figures: &mut Figures<'_, '_>,
-    measure: &dyn Fn(&Rig<'_>, &mut Figures<'_, '_>) -> Result<(), Error>,
-) -> Result<Option<String>, Error> {
-    context.show_progress(name);
-    let result = (0..context.length.repeats.min(max_repeats)).try_for_each(|_| {
-        let lab = Lab::new(context.cancel.clone())?;
-        measure(&Rig { lab, heddle: &context.options.heddle, cores: context.cores }, figures)?;
-        context.cancel.check()
-    });
-    context.cancel.check()?;
-    match result {
-        Ok(()) => {}
-        Err(Error::Unavailable(reason)) => figures.table.add_unavailable(name, reason),
-        Err(error) => return Ok(Some(format!("{name}: {error}"))),
-    }
-    Ok(None)
-}
+/// One repeat of a measurement.
+type Measure<'a> = dyn Fn(&Rig<'_>, &mut Figures<'_, '_>) -> Result<(), Error> + 'a;

@@ -23,8 +23,8 @@ pub(super) fn restart(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
             hosts.host(1).run("ip", &format!("link set {DEVICE} address 02:00:00:00:02:67"))?;
         }
         hosts.launch(&rig.lab, rig.heddle, 1)?;
-        let ready = Instant::now();
-        longest(&probes, |probe| probe.first_after(rig, ready))
+        let ready_at = Instant::now();
+        longest(&probes, |probe| probe.first_after(rig, ready_at))
     })
 }
 

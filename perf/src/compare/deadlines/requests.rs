@@ -1,6 +1,6 @@
 //! HTTP requests to several servers at a fixed rate. A request that hangs does not delay the next.
 
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::thread;
@@ -61,9 +61,8 @@ fn run(servers: &[SocketAddr], log: &Weak<Log>) {
 }
 
 fn fetch(server: SocketAddr) -> io::Result<String> {
-    let (mut stream, mut response) = (TcpStream::connect_timeout(&server, TIMEOUT)?, String::new());
+    let mut stream = TcpStream::connect_timeout(&server, TIMEOUT)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
-    stream.read_to_string(&mut response)?;
-    Ok(response.lines().last().ok_or(io::ErrorKind::UnexpectedEof)?.to_owned())
+    Ok(io::read_to_string(stream)?.lines().last().ok_or(io::ErrorKind::UnexpectedEof)?.to_owned())
 }

@@ -40,19 +40,19 @@ impl Rig<'_> {
     /// Polls until `condition` returns true, and returns the elapsed time.
     pub(super) fn wait(
         &self,
-        what: &str,
+        event: &str,
         condition: &mut dyn FnMut() -> Result<bool, Error>,
     ) -> Result<Duration, Error> {
-        self.lab.cancel().poll(what, Duration::from_millis(2), TIMEOUT, condition)
+        self.lab.cancel().poll(event, Duration::from_millis(2), TIMEOUT, condition)
     }
 
     /// As [`Self::wait`], with a longer interval and timeout, for a slow step or a costly condition.
     pub(super) fn wait_long(
         &self,
-        what: &str,
+        event: &str,
         condition: &mut dyn FnMut() -> Result<bool, Error>,
     ) -> Result<Duration, Error> {
-        self.lab.cancel().poll(what, Duration::from_millis(250), 4 * TIMEOUT, condition)
+        self.lab.cancel().poll(event, Duration::from_millis(250), 4 * TIMEOUT, condition)
     }
 
     /// The time until the text of `heddle show TOPIC --json` contains `text`.

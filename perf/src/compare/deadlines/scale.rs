@@ -156,9 +156,9 @@ impl Scale<'_> {
         count: usize,
         is_match: impl Fn(&Value) -> bool,
     ) -> Result<(), Error> {
-        let what = format!("{count} {list} on {}", lan::name(host));
+        let event = format!("{count} {list} on {}", lan::name(host));
         let mut is_complete = || Ok(self.cluster.count(host, [topic, list], &is_match)? >= count);
-        self.rig.wait_long(&what, &mut is_complete).map(drop)
+        self.rig.wait_long(&event, &mut is_complete).map(drop)
     }
 
     fn count_logged(&self, message: &str) -> Result<usize, Error> {

@@ -37,7 +37,8 @@ struct Swarm<'a> {
 
 pub(super) fn measure(rig: &Rig<'_>, figures: &mut Figures<'_, '_>) -> Result<(), Error> {
     let swarm = Swarm::start(rig)?;
-    let requests = Requests::start(swarm.lan.hosts[NODES].netns(), (0..NODES).map(port).collect())?;
+    let requests =
+        Requests::start(swarm.lan.hosts[NODES].netns(), (0..NODES).map(server_at).collect())?;
     for role in ["worker", "leader", "other manager"] {
         swarm.wait_until_healthy(&requests)?;
         let leaders = swarm.leaders()?;
@@ -82,25 +83,23 @@ impl<'a> Swarm<'a> {
         let update = "timeout 10 docker service update --detach --no-resolve-image --force front";
         retry(self.rig, &self.machines[survivors[0]], update)?;
         let tasks = concurrently(&survivors, |node| self.next_ready_task(*node, failed_at))?;
-        let pairs =
-            tasks.iter().flat_map(|task| survivors.iter().map(move |node| (task, port(*node))));
-        let task_delay = longest(pairs, |((task, ready), server)| {
+        let pairs = tasks
+            .iter()
+            .flat_map(|task| survivors.iter().map(move |node| (task, server_at(*node))));
+        let task_delay = longest(pairs, |((task, ready_at), server)| {
             let is_from_task = |request: &Request| {
                 request.server == server && request.response.as_ref() == Some(task)
             };
             let response = || requests.since(failed_at).into_iter().find(is_from_task);
             self.rig.wait_long("a new task's response", &mut || Ok(response().is_some()))?;
-            Ok(response()
-                .and_then(|response| response.end.duration_since(*ready).ok())
-                .unwrap_or_default())
+            let delay = response().and_then(|response| response.end.duration_since(*ready_at).ok());
+            Ok(delay.unwrap_or_default())
         })?;
         thread::sleep(2 * requests::TIMEOUT);
-        let failures =
-            requests.since(failed_at).into_iter().filter(|request| request.response.is_none());
-        let last_failure = failures
-            .filter(|request| request.server != port(victim))
-            .map(|request| request.start)
-            .max();
+        let is_failure =
+            |request: &Request| request.response.is_none() && request.server != server_at(victim);
+        let failures = requests.since(failed_at).into_iter().filter(is_failure);
+        let last_failure = failures.map(|request| request.start).max();
         self.lan.isolate(&[])?;
         let failure_time = last_failure.and_then(|start| start.duration_since(failed_at).ok());
         Ok([failure_time.unwrap_or_default(), task_delay])
@@ -149,10 +148,9 @@ impl<'a> Swarm<'a> {
         (0..NODES).try_for_each(|node| {
             let mut is_complete = || {
                 let members = self.members(node)?;
-                let alive_count =
-                    members.iter().filter(|member| member["state"] == "alive").count();
-                Ok((alive_count, members.iter().filter(|member| member["decides"] == true).count())
-                    == (NODES, WORKER))
+                let live_members = members.iter().filter(|member| member["state"] == "alive");
+                let voters = members.iter().filter(|member| member["decides"] == true);
+                Ok((live_members.count(), voters.count()) == (NODES, WORKER))
             };
             self.rig.wait_long("all members and voters", &mut is_complete).map(drop)
         })
@@ -186,6 +184,6 @@ impl Drop for Swarm<'_> {
     }
 }
 
-fn port(node: usize) -> SocketAddr {
+fn server_at(node: usize) -> SocketAddr {
     SocketAddr::new(lan::address(node), 8080)
 }

@@ -1,7 +1,6 @@
 //! The pipeline against VPP: cycles per packet for the same frames, on the same core, alternately.
 
 mod process;
-mod runtime;
 mod scenario;
 
 use super::Comparison;
@@ -73,14 +72,8 @@ fn compare(
     measure::on_core(context.cores[1], || {
         let mut harness = Harness::new(workload)?;
         for _ in 0..context.length.repeats {
-            let batch_and_cache = (BATCH, Cache::Hot);
-            let row = measure::row(
-                &mut harness,
-                workload,
-                batch_and_cache,
-                counts,
-                &mut Sweep::default(),
-            )?;
+            let (parameters, sweep) = ((BATCH, Cache::Hot), &mut Sweep::default());
+            let row = measure::row(&mut harness, workload, parameters, counts, sweep)?;
             // The thread that polls VPP must not share its worker's core.
             let vpp_cycles =
                 measure::on_core(context.cores[0], || vpp.cycles_per_packet(PACKETS))??;

@@ -1,20 +1,17 @@
 //! Runs VPP with one worker and two packet-generator interfaces, and drives it through `vppctl`.
 
-use std::fs::{self, File};
-use std::io::{self, BufWriter};
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use pcap_file::pcap::{PcapPacket, PcapWriter};
-
-use super::runtime::Runtime;
 use super::scenario::{Scenario, Stream};
 use crate::cancel::Cancel;
+use crate::generator::replay;
 use crate::lab::daemon::Daemon;
 use crate::lab::host::Lab;
-use crate::lab::peers::set_paused;
+use crate::lab::process::set_paused;
 use crate::lab::{Error, write_file};
 
 pub(super) const PROGRAMS: [&str; 2] = ["vpp", "vppctl"];
@@ -45,7 +42,7 @@ impl Vpp {
         let directory = lab.directory().join(host.name());
         fs::create_dir(&directory).map_err(|e| Error::file("create", &directory, e))?;
         let file = directory.join("startup.conf");
-        write_file(&file, &startup(&directory, cores, scenario.plugin))?;
+        write_file(&file, &startup_config(&directory, cores, scenario.plugin))?;
         let mut command = Command::new(PROGRAMS[0]);
         command.arg("-c").arg(&file);
         let mut daemon = Daemon::spawn(lab, host.netns(), command)?;
@@ -80,13 +77,13 @@ impl Vpp {
 
     fn add(&self, stream: &Stream) -> Result<(), Error> {
         let path = self.directory.join("stream.pcap");
-        write_capture(&path, &stream.frames).map_err(|e| Error::file("write", &path, e))?;
-        self.run(&format!(
-            "packet-generator new name {} source pg{} node ethernet-input worker 0 pcap {}",
-            self.stream_name,
-            stream.interface,
-            path.display()
-        ))?;
+        let frames = stream.frames.iter().map(|frame| (Duration::ZERO, frame));
+        replay::pcap(frames)
+            .and_then(|capture| fs::write(&path, capture))
+            .map_err(|e| Error::file("write", &path, e))?;
+        let (name, interface, file) = (&self.stream_name, stream.interface, path.display());
+        let input = format!("source pg{interface} node ethernet-input worker 0");
+        self.run(&format!("packet-generator new name {name} {input} pcap {file}"))?;
         fs::remove_file(&path).map_err(|e| Error::file("remove", &path, e))
     }
 
@@ -118,11 +115,8 @@ impl Vpp {
         let output = vppctl.output().map_err(|error| to_error(error.to_string()))?;
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         let is_refused = ["unknown input", "parse error"].iter().any(|words| text.contains(words));
-        if output.status.success() && !is_refused {
-            Ok(text)
-        } else {
-            Err(to_error(text.trim().to_owned()))
-        }
+        let is_accepted = output.status.success() && !is_refused;
+        if is_accepted { Ok(text) } else { Err(to_error(text.trim().to_owned())) }
     }
 }
 
@@ -139,12 +133,10 @@ fn segment_prefix() -> String {
     format!("heddle-vpp-{}", std::process::id())
 }
 
-fn startup(directory: &Path, [main, worker]: [usize; 2], plugin: Option<&str>) -> String {
+fn startup_config(directory: &Path, [main, worker]: [usize; 2], plugin: Option<&str>) -> String {
     let (directory, prefix) = (directory.display(), segment_prefix());
     let free_pages = fs::read_to_string("/sys/kernel/mm/hugepages/hugepages-2048kB/free_hugepages");
-    let is_huge = free_pages.is_ok_and(|free_pages| {
-        free_pages.trim().parse().is_ok_and(|free_pages: u64| free_pages >= HUGE_PAGES)
-    });
+    let is_huge = free_pages.unwrap_or_default().trim().parse().unwrap_or(0) >= HUGE_PAGES;
     let page_size = if is_huge { "2M" } else { "default" };
     let plugin =
         plugin.map_or(String::new(), |name| format!("plugin {name}_plugin.so {{ enable }}"));
@@ -158,14 +150,56 @@ fn startup(directory: &Path, [main, worker]: [usize; 2], plugin: Option<&str>) -
     )
 }
 
-fn write_capture(path: &Path, frames: &[Vec<u8>]) -> io::Result<()> {
-    let mut writer =
-        PcapWriter::new(BufWriter::new(File::create(path)?)).map_err(io::Error::other)?;
-    for frame in frames {
-        let length = u32::try_from(frame.len()).map_err(io::Error::other)?;
-        let record = PcapPacket::new(Duration::ZERO, length, frame);
-        writer.write_packet(&record).map_err(io::Error::other)?;
+/// The worker's statistics since `clear runtime`.
+#[derive(Debug, Default, PartialEq)]
+struct Runtime {
+    /// TSC cycles in all nodes except the packet generator's.
+    cycles: f64,
+    /// Packets that the generator's interfaces have transmitted.
+    sent: u64,
+}
+
+impl Runtime {
+    /// Parses the output of `show runtime`.
+    fn parse(text: &str) -> Self {
+        let mut runtime = Self::default();
+        let worker = text.lines().skip_while(|line| !line.starts_with("Thread 1 "));
+        for (name, packets, cycles_each) in worker.filter_map(parse_node) {
+            if name.starts_with("pg") && name.ends_with("-tx") {
+                runtime.sent += packets;
+            } else if name != "pg-input" {
+                runtime.cycles += packets as f64 * cycles_each;
+            }
+        }
+        runtime
     }
-    writer.into_writer().into_inner()?;
-    Ok(())
+}
+
+/// A node's name, packets, and cycles per packet. Its state may have several words.
+fn parse_node(line: &str) -> Option<(&str, u64, f64)> {
+    let words: Vec<&str> = line.split_whitespace().collect();
+    let [name, _, .., _calls, packets, _suspends, cycles, _per_call] = words[..] else {
+        return None;
+    };
+    Some((name, packets.parse().ok()?, cycles.parse().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn vpp_runtime_sums_only_the_workers_forwarding_nodes() {
+        let text = "Thread 0 vpp_main (lcore 0)\n\
+                    ethernet-input  active  1  9  0  5.00e3  9.00\n\
+                    Thread 1 vpp_wk_0 (lcore 1)\n\
+                    Name  State  Calls  Vectors  Suspends  Clocks  Vectors/Call\n\
+                    ethernet-input  active  4  1000  0  1.25e1  250.00\n\
+                    l2-fwd  active  4  1000  0  7.50e0  250.00\n\
+                    pg-input  disabled  4  1000  0  9.00e1  250.00\n\
+                    pg1-output  active  4  1000  0  2.00e0  250.00\n\
+                    pg1-tx  active  4  998  0  3.00e1  250.00\n\
+                    a-process  any wait  9  0  0  4.00e5  0.00\n";
+        assert_eq!(Runtime::parse(text), Runtime { cycles: 22_000.0, sent: 998 });
+    }
 }

@@ -123,10 +123,8 @@ fn stream(workload: &Workload, network: Network, interface: u16) -> Result<Strea
         pool.give(packet.into_frame());
         frame
     };
-    Ok(Stream {
-        interface,
-        frames: (0..stream_length(network.stations())).filter_map(frame).collect(),
-    })
+    let frames = (0..stream_length(network.stations())).filter_map(frame).collect();
+    Ok(Stream { interface, frames })
 }
 
 /// Frames from every MAC address behind a port, so that the bridge learns them.

@@ -2,7 +2,7 @@
 
 use dataplane::ids::Vni;
 
-use super::{OPEN, OPEN_VNI, Plan, Topology, VNI, WEB, number};
+use super::{CLEARTEXT, CLEARTEXT_VNI, Plan, Topology, VNI, WEB, member_number};
 use crate::lab::host::Container;
 use crate::lab::network::{self, Network};
 use crate::lab::underlay;
@@ -17,21 +17,21 @@ impl Topology {
             text += &format!("address = \"{}\"\n", self.plan.host_address(host));
         }
         text += &format!("vxlan_port = {port}\n{}", settings.underlay);
-        text.push_str(&overlay(&WEB, VNI));
+        text.push_str(&overlay_table(&WEB, VNI));
         text.push_str(&settings.network);
         if self.keys.is_some() || !self.fingerprints.is_empty() {
             text.push_str("encrypted = true\n");
         }
         if self.plan.has_open {
-            text.push_str(&overlay(&OPEN, OPEN_VNI));
+            text.push_str(&overlay_table(&CLEARTEXT, CLEARTEXT_VNI));
         }
         for (network, containers) in self.networks() {
             for member in self.plan.members_of(host) {
-                let container = &containers[member];
-                text.push_str(&network::port(network, self.plan.kind, number(member), container));
+                let (number, container) = (member_number(member), &containers[member]);
+                text.push_str(&network::port(network, self.plan.kind, number, container));
             }
         }
-        self.plan.others(host).for_each(|peer| self.write_peer(&mut text, host, peer));
+        self.plan.peers_of(host).for_each(|peer| self.write_peer(&mut text, host, peer));
         text.push_str(&settings.more);
         text
     }
@@ -47,7 +47,7 @@ impl Topology {
         }
         for (network, _) in self.networks() {
             for member in self.plan.members_of(peer) {
-                let [ipv4, ipv6] = network.addresses(number(member));
+                let [ipv4, ipv6] = network.addresses(member_number(member));
                 *text += &format!(
                     "\n[[remote]]\nnetwork = \"{}\"\npeer = \"{name}\"\naddress = [\"{ipv4}\", \"{ipv6}\"]\n",
                     network.name
@@ -58,13 +58,13 @@ impl Topology {
 
     /// The topology's networks, with their containers.
     fn networks(&self) -> impl Iterator<Item = (&'static Network, &[Container])> {
-        let open = self.plan.has_open.then_some((&OPEN, &*self.open));
-        [(&WEB, &*self.containers)].into_iter().chain(open)
+        let cleartext = self.plan.has_open.then_some((&CLEARTEXT, &*self.cleartext));
+        [(&WEB, &*self.containers)].into_iter().chain(cleartext)
     }
 }
 
 /// The `[[network]]` table of an overlay.
-fn overlay(network: &Network, vni: Vni) -> String {
+fn overlay_table(network: &Network, vni: Vni) -> String {
     let (name, subnets) = (network.name, network.subnets());
     format!(
         "\n[[network]]\nname = \"{name}\"\ndriver = \"overlay\"\nvni = {vni}\nsubnets = {subnets}\n"

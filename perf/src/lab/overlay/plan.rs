@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use dataplane::ids::MacAddr;
-use ipnet::IpNet;
 
-use super::{Kind, WEB, number};
+use super::{Kind, WEB, member_number};
 use crate::lab::underlay::Underlay;
 
 /// The UDP port that IANA has assigned to VXLAN.
@@ -96,9 +95,8 @@ impl Plan {
     /// Adds a host with containers.
     #[must_use]
     pub fn host(mut self, kind: HostKind, containers: usize) -> Self {
-        let number = self.hosts.len();
+        self.places.extend(std::iter::repeat_n(self.hosts.len(), containers));
         self.hosts.push(kind);
-        self.places.extend(std::iter::repeat_n(number, containers));
         self
     }
 
@@ -110,22 +108,14 @@ impl Plan {
 
     /// The addresses of a container, by family.
     pub fn addresses(&self, member: usize) -> [IpAddr; 2] {
-        WEB.member_ips(number(member))
+        WEB.member_ips(member_number(member))
     }
 
     /// The MAC address of a container's device: heddle's default.
     pub fn mac(&self, member: usize) -> MacAddr {
-        match self.addresses(member)[0] {
-            IpAddr::V4(address) => {
-                let [a, b, c, d] = address.octets();
-                MacAddr([0x02, 0x42, a, b, c, d])
-            }
-            IpAddr::V6(_) => MacAddr::default(),
-        }
-    }
-
-    pub(super) fn prefixes(&self, member: usize) -> [IpNet; 2] {
-        WEB.addresses(number(member))
+        let IpAddr::V4(address) = self.addresses(member)[0] else { return MacAddr::default() };
+        let [a, b, c, d] = address.octets();
+        MacAddr([0x02, 0x42, a, b, c, d])
     }
 
     /// A host's name, which is also its peer name.
@@ -133,12 +123,12 @@ impl Plan {
         format!("{}host-{}", self.name, host + 1)
     }
 
-    pub(super) fn members_of(&self, host: usize) -> impl Iterator<Item = usize> {
+    pub(crate) fn members_of(&self, host: usize) -> impl Iterator<Item = usize> {
         let places = self.places.iter().enumerate();
         places.filter(move |(_, place)| **place == host).map(|(member, _)| member)
     }
 
-    pub(super) fn others(&self, host: usize) -> impl Iterator<Item = usize> {
-        (0..self.hosts.len()).filter(move |other| *other != host)
+    pub(crate) fn peers_of(&self, host: usize) -> impl Iterator<Item = usize> {
+        (0..self.hosts.len()).filter(move |peer| *peer != host)
     }
 }

@@ -1,6 +1,6 @@
 //! Baselines: the Linux bridge, plain, with BIG TCP and with Docker's netfilter rules, and a bare veth.
 
-use super::{Connected, Connection, MTU, NETWORK, Subject, Testbed};
+use super::{ConnectResult, Connection, MTU, NETWORK, Subject, Testbed};
 use crate::lab::Error;
 use crate::lab::bridge::{self, BRIDGE, Member};
 use crate::lab::host::Container;
@@ -15,14 +15,14 @@ impl Subject for LinuxBridge {
         "Linux bridge"
     }
 
-    fn connect(&self, testbed: &Testbed<'_>) -> Connected {
+    fn connect(&self, testbed: &Testbed<'_>) -> ConnectResult {
         create_bridge(testbed)?;
         Ok(Box::new(KernelConnection))
     }
 }
 
 /// A Linux bridge with BIG TCP on both ends of its veths.
-pub(crate) fn with_big_tcp(testbed: &Testbed<'_>) -> Connected {
+pub(crate) fn with_big_tcp(testbed: &Testbed<'_>) -> ConnectResult {
     for container in testbed.containers.iter().chain([&create_bridge(testbed)?]) {
         container.netlink(|netlink| {
             let links = netlink.links()?;
@@ -34,7 +34,7 @@ pub(crate) fn with_big_tcp(testbed: &Testbed<'_>) -> Connected {
 }
 
 /// One veth between the containers: the upper bound for any switch between veths.
-pub(crate) fn bare_veth(testbed: &Testbed<'_>) -> Connected {
+pub(crate) fn bare_veth(testbed: &Testbed<'_>) -> ConnectResult {
     let [client, server] = &testbed.containers;
     client.netlink(|netlink| netlink.add_veth(DEVICE, DEVICE, 1, Some(server.netns())))?;
     (0..2).try_for_each(|member| testbed.configure(member))?;
@@ -43,7 +43,7 @@ pub(crate) fn bare_veth(testbed: &Testbed<'_>) -> Connected {
 }
 
 /// A Linux bridge with `br_netfilter`, conntrack, and the rules of a Docker bridge network.
-pub(crate) fn with_docker_rules(testbed: &Testbed<'_>) -> Connected {
+pub(crate) fn with_docker_rules(testbed: &Testbed<'_>) -> ConnectResult {
     add_docker_rules(&create_bridge(testbed)?)?;
     Ok(Box::new(KernelConnection))
 }
@@ -53,7 +53,7 @@ pub(crate) fn add_docker_rules(host: &Container) -> Result<(), Error> {
     if !bridge::has_netfilter() {
         return Err(Error::Unavailable("the module `br_netfilter` is not loaded".to_owned()));
     }
-    let [v4, v6] = NETWORK.addresses(0).map(|own| own.trunc());
+    let [v4, v6] = NETWORK.addresses(0).map(|address| address.trunc());
     bridge::set_netfilter(host, true)?;
     host.nft(&format!(
         "table inet docker {{

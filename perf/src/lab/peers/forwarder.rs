@@ -6,13 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 
 use dataplane::forwarder::Forwarder;
-use netdev::netlink::Netlink;
 use netdev::xdp::{MOUNT_POINT, Pins};
 
 use super::{Connection, Subject, Testbed, Worker};
 use crate::lab::Error;
 use crate::lab::host::Container;
-use crate::lab::network::DEVICE;
 use crate::pipeline::measure;
 
 /// The bare AF_XDP forwarder, on two veths as heddle makes them.
@@ -32,27 +30,26 @@ impl Subject for BareForwarder {
     fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
         let host = testbed.host()?;
         host.disable_ipv6()?;
-        for ((veth, container), member) in HOST_VETHS.into_iter().zip(&testbed.containers).zip(0..)
-        {
-            host.netlink(|netlink| netlink.add_veth(veth, DEVICE, 1, Some(container.netns())))?;
-            host.with_device(veth, Netlink::set_up)?;
+        for (member, (veth, container)) in (0..).zip(HOST_VETHS.iter().zip(&testbed.containers)) {
+            host.add_veth(veth, container)?;
             testbed.configure(member)?;
             testbed.lab.wait_until_running(veth, [&host])?;
         }
         let pins = Pins::open(MOUNT_POINT, host.netns_name())?;
         let forwarder = host.netns().run(|| Forwarder::open(&pins, HOST_VETHS))??;
         testbed.wait()?;
-        let (devices, idle) = (Some((host, pins)), Some(forwarder));
-        Ok(Box::new(Running { devices, running: None, idle, core: testbed.core }))
+        let (devices, forwarder, core) = (Some((host, pins)), Some(forwarder), testbed.core);
+        Ok(Box::new(ForwarderConnection { devices, forwarder, active_thread: None, core }))
     }
 }
 
 /// A connected forwarder. It busy-polls, so its thread runs only during a measurement.
-struct Running {
+struct ForwarderConnection {
     /// The namespace and XDP pins of its devices.
     devices: Option<(Container, Pins)>,
-    running: Option<ForwarderThread>,
-    idle: Option<Forwarder>,
+    active_thread: Option<ForwarderThread>,
+    /// `None` while the thread has it.
+    forwarder: Option<Forwarder>,
     core: usize,
 }
 
@@ -61,24 +58,17 @@ struct ForwarderThread {
     thread: JoinHandle<Forwarder>,
 }
 
-impl Connection for Running {
+impl Connection for ForwarderConnection {
     fn worker(&self) -> Option<Worker> {
         Some(Worker { pid: std::process::id(), thread: THREAD_NAME })
     }
 
     fn rest(&mut self, is_paused: bool) -> Result<(), Error> {
         if is_paused {
-            self.stop()
-        } else {
-            self.start()?
+            self.stop();
+            return Ok(());
         }
-        Ok(())
-    }
-}
-
-impl Running {
-    fn start(&mut self) -> Result<(), Error> {
-        let Some(mut forwarder) = self.idle.take() else { return Ok(()) };
+        let Some(mut forwarder) = self.forwarder.take() else { return Ok(()) };
         let stop = Arc::new(AtomicBool::new(false));
         let (should_stop, core) = (Arc::clone(&stop), self.core);
         let forward = move || {
@@ -90,22 +80,24 @@ impl Running {
             forwarder
         };
         let thread = thread::Builder::new().name(THREAD_NAME.to_owned()).spawn(forward);
-        self.running = Some(ForwarderThread { stop, thread: thread.map_err(Error::Thread)? });
+        self.active_thread = Some(ForwarderThread { stop, thread: thread.map_err(Error::Thread)? });
         Ok(())
-    }
-
-    fn stop(&mut self) {
-        let Some(ForwarderThread { stop, thread }) = self.running.take() else { return };
-        stop.store(true, Ordering::Relaxed);
-        self.idle = thread.join().ok();
     }
 }
 
-impl Drop for Running {
+impl ForwarderConnection {
+    fn stop(&mut self) {
+        let Some(ForwarderThread { stop, thread }) = self.active_thread.take() else { return };
+        stop.store(true, Ordering::Relaxed);
+        self.forwarder = thread.join().ok();
+    }
+}
+
+impl Drop for ForwarderConnection {
     fn drop(&mut self) {
         self.stop();
         let Some((host, pins)) = self.devices.take() else { return };
-        if let Some(forwarder) = self.idle.take() {
+        if let Some(forwarder) = self.forwarder.take() {
             // Whatever fails to close is removed with the lab.
             let _ = host.netns().run(|| forwarder.close());
         }

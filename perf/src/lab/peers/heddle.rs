@@ -22,7 +22,7 @@ impl Subject for Heddle {
     }
 
     fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
-        Ok(Box::new(self.start(testbed)?))
+        Ok(Box::new(self.start(testbed, "")?))
     }
 }
 
@@ -54,20 +54,20 @@ impl Variant {
         }
     }
 
-    /// Starts heddle with these networks and ports.
+    /// Starts heddle with these networks and ports, and waits for the containers' devices.
     pub(super) fn start(
         self,
         testbed: &Testbed<'_>,
         host: Container,
         tables: &str,
-    ) -> Result<Running, Error> {
-        Running::start(testbed, host, &[], &(self.setting().to_owned() + tables))
+    ) -> Result<Instance, Error> {
+        let running = Instance::spawn(testbed, host, &[], &(self.setting().to_owned() + tables))?;
+        testbed.wait().map(|()| running)
     }
 
     /// Connects both containers of a testbed, with `extra` appended to the configuration.
-    pub(super) fn start_bridge(self, testbed: &Testbed<'_>, extra: &str) -> Result<Running, Error> {
-        let network = Network { kinds: [self.kind(); 2], ..NETWORK };
-        self.start(testbed, testbed.host()?, &(network.tables(&testbed.containers) + extra))
+    pub(super) fn start_pair(self, testbed: &Testbed<'_>, extra: &str) -> Result<Instance, Error> {
+        self.start(testbed, testbed.host()?, &(bridge_tables(testbed, self.kind()) + extra))
     }
 }
 
@@ -82,49 +82,34 @@ impl Subject for Variant {
     }
 
     fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
-        Ok(Box::new(self.start_bridge(testbed, "")?))
+        Ok(Box::new(self.start_pair(testbed, "")?))
     }
 }
 
 /// A running heddle that connects a testbed.
-pub(crate) struct Running {
+pub(crate) struct Instance {
     pub(crate) host: Container,
     pub(crate) configuration: String,
     pub(crate) switch: Switch,
 }
 
 impl Heddle {
-    /// As [`Subject::connect`].
-    pub(crate) fn start(self, testbed: &Testbed<'_>) -> Result<Running, Error> {
-        self.start_with(testbed, "")
-    }
-
-    /// As [`Self::start`], with `extra` appended to the configuration.
-    pub(crate) fn start_with(self, testbed: &Testbed<'_>, extra: &str) -> Result<Running, Error> {
-        let network = Network { kinds: [self.kind; 2], ..NETWORK };
+    /// As [`Subject::connect`], with `extra` appended to the configuration.
+    pub(crate) fn start(self, testbed: &Testbed<'_>, extra: &str) -> Result<Instance, Error> {
         let cores = if self.pinned { &[testbed.core][..] } else { &[] };
-        Running::start(
-            testbed,
-            testbed.host()?,
-            cores,
-            &(network.tables(&testbed.containers) + extra),
-        )
+        let tables = bridge_tables(testbed, self.kind) + extra;
+        let running = Instance::spawn(testbed, testbed.host()?, cores, &tables)?;
+        testbed.wait().map(|()| running)
     }
 }
 
-impl Running {
-    /// Starts heddle with `text` behind the keys of `[host]`, and waits for the containers' devices.
-    fn start(
-        testbed: &Testbed<'_>,
-        host: Container,
-        cores: &[usize],
-        text: &str,
-    ) -> Result<Self, Error> {
-        let running = Self::spawn(testbed, host, cores, text)?;
-        testbed.wait().map(|()| running)
-    }
+/// The tables of a network that has both containers of a testbed.
+fn bridge_tables(testbed: &Testbed<'_>, kind: Kind) -> String {
+    Network { kinds: [kind; 2], ..NETWORK }.tables(&testbed.containers)
+}
 
-    /// As [`Self::start`], without waiting for devices.
+impl Instance {
+    /// Starts heddle with `text` behind the keys of `[host]`, without waiting for devices.
     pub(super) fn spawn(
         testbed: &Testbed<'_>,
         host: Container,
@@ -137,7 +122,7 @@ impl Running {
     }
 }
 
-impl Connection for Running {
+impl Connection for Instance {
     fn worker(&self) -> Option<Worker> {
         Some(Worker { pid: self.switch.pid(), thread: "worker-0" })
     }

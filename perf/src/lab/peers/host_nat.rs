@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use super::heddle::{Running, Variant};
-use super::nat::{BACKEND_PORTS, Translated, restrict_ports, route};
-use super::{Connected, MTU, NETWORK, Testbed};
+use super::heddle::{Instance, Variant};
+use super::nat::{BACKEND_PORTS, NatConnection, restrict_ports, route};
+use super::{ConnectResult, MTU, NETWORK, Testbed};
 use crate::cancel::CANCEL_POLL_INTERVAL;
 use crate::lab::Error;
 use crate::lab::bridge::{self, BRIDGE, Member};
@@ -34,7 +34,11 @@ pub(crate) enum Driver {
 }
 
 /// Connects a testbed through a host that translates addresses.
-pub(crate) fn connect(testbed: &Testbed<'_>, driver: Driver, direction: Direction) -> Connected {
+pub(crate) fn connect(
+    testbed: &Testbed<'_>,
+    driver: Driver,
+    direction: Direction,
+) -> ConnectResult {
     let [client, server] = &testbed.containers;
     let (inside, outside, address) = match direction {
         Direction::Published => (server, client, OUTSIDE.gateways()[0]),
@@ -52,11 +56,11 @@ pub(crate) fn connect(testbed: &Testbed<'_>, driver: Driver, direction: Directio
         }
         Driver::Bridge => start_bridge(testbed, &host, inside).map(|()| None)?,
     };
-    let (pair, what) =
+    let (pair, event) =
         (Pair { address, ..testbed.pair(false) }, format!("a TCP connection to {address}"));
     let mut is_reachable = || Ok(tcp::reaches(&pair, CONNECT)?);
-    testbed.lab.cancel().poll(&what, CANCEL_POLL_INTERVAL, READY_TIMEOUT, &mut is_reachable)?;
-    Translated::wait(testbed, address, Vec::new(), heddle)
+    testbed.lab.cancel().poll(&event, CANCEL_POLL_INTERVAL, READY_TIMEOUT, &mut is_reachable)?;
+    NatConnection::wait(testbed, address, Vec::new(), heddle)
 }
 
 /// heddle's configuration, with the service that `docker run -p` creates.
@@ -84,13 +88,13 @@ fn start_with_handover(
     host: Container,
     container: &Container,
     direction: Direction,
-) -> Result<Running, Error> {
+) -> Result<Instance, Error> {
     let tables = tables(container, Kind::VethByPacketSockets, direction);
     let tables = tables.replace("kind = \"veth\"", "kind = \"handover\"");
-    let heddle = Running::spawn(testbed, host, &[], &tables)?;
+    let heddle = Instance::spawn(testbed, host, &[], &tables)?;
     heddle.host.with_device(DEVICE, |netlink, index| netlink.move_to(index, container.netns()))?;
     Member { container, device: DEVICE, addresses: &NETWORK.addresses(0) }.configure(MTU)?;
-    bridge::add_default_route(container, DEVICE, NETWORK.gateways()[0])?;
+    container.add_default_route(DEVICE, NETWORK.gateways()[0])?;
     Ok(heddle)
 }
 
@@ -105,7 +109,7 @@ fn start_bridge(
     host.with_device(BRIDGE, |netlink, index| {
         netlink.add_address(index, (gateway, addresses[0].prefix_len()))
     })?;
-    bridge::add_default_route(container, DEVICE, gateway)?;
+    container.add_default_route(DEVICE, gateway)?;
     host.set_sysctl("ipv4/ip_forward", "1")?;
     let (backend, subnet) = (addresses[0].addr(), addresses[0].trunc());
     let (first, last) = (BACKEND_PORTS.start(), BACKEND_PORTS.end());

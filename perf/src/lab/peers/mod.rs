@@ -15,8 +15,6 @@ mod tester;
 use std::net::IpAddr;
 use std::path::Path;
 
-use rustix::process::{Pid, Signal, kill_process};
-
 use crate::lab::Error;
 use crate::lab::bridge::Member;
 use crate::lab::host::{Container, Lab};
@@ -47,16 +45,16 @@ pub trait Subject {
 }
 
 /// A subject that is only a name and a function. A missing prerequisite is an error of the function.
-pub(crate) struct Setup(pub(crate) &'static str, pub(crate) fn(&Testbed<'_>) -> Connected);
+pub(crate) struct Setup(pub(crate) &'static str, pub(crate) fn(&Testbed<'_>) -> ConnectResult);
 
-pub(crate) type Connected = Result<Box<dyn Connection>, Error>;
+pub(crate) type ConnectResult = Result<Box<dyn Connection>, Error>;
 
 impl Subject for Setup {
     fn name(&self) -> &'static str {
         self.0
     }
 
-    fn connect(&self, testbed: &Testbed<'_>) -> Connected {
+    fn connect(&self, testbed: &Testbed<'_>) -> ConnectResult {
         self.1(testbed)
     }
 }
@@ -133,14 +131,5 @@ impl<'a> Testbed<'a> {
 
     fn host(&self) -> Result<Container, Error> {
         self.lab.container(&self.name)
-    }
-}
-
-/// Stops or continues a process.
-pub(crate) fn set_paused(pid: u32, is_paused: bool) {
-    let signal = if is_paused { Signal::STOP } else { Signal::CONT };
-    if let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) {
-        // The signal fails only if the process has exited.
-        let _ = kill_process(pid, signal);
     }
 }

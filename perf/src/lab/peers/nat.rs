@@ -4,10 +4,10 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use super::heddle::{Running, Variant};
-use super::{Connected, Connection, MTU, NETWORK, Subject, Testbed, Worker};
+use super::heddle::{Instance, Variant};
+use super::{ConnectResult, Connection, MTU, NETWORK, Subject, Testbed, Worker};
 use crate::document::HEDDLE;
-use crate::lab::bridge::{self, Member};
+use crate::lab::bridge::Member;
 use crate::lab::host::Container;
 use crate::lab::network::{self, DEVICE, Network};
 use crate::lab::{Error, process};
@@ -56,7 +56,7 @@ impl Subject for VirtualIp {
         }
     }
 
-    fn connect(&self, testbed: &Testbed<'_>) -> Connected {
+    fn connect(&self, testbed: &Testbed<'_>) -> ConnectResult {
         if *self == Self::Heddle {
             return service(testbed, Variant::Default, "");
         }
@@ -73,15 +73,12 @@ impl Subject for VirtualIp {
         } else {
             host.nft(&dnat_rules("prerouting", VIP, &backends))?;
         }
-        Translated::wait(testbed, VIP, replicas, None)
+        NatConnection::wait(testbed, VIP, replicas, None)
     }
 }
 
 fn create_replicas(testbed: &Testbed<'_>) -> Result<Vec<Container>, Error> {
-    [3, 4]
-        .iter()
-        .map(|number| testbed.lab.container(&format!("{}-{number}", testbed.name)))
-        .collect()
+    (3..=4).map(|number| testbed.lab.container(&format!("{}-{number}", testbed.name))).collect()
 }
 
 /// The nftables rules that give the connections to `vip` to each backend in turn, at a netfilter hook.
@@ -123,7 +120,7 @@ pub(super) fn restrict_ports(server: &Container) -> Result<(), Error> {
 }
 
 /// Starts heddle with a service that has these further `keys`.
-pub(crate) fn service(testbed: &Testbed<'_>, variant: Variant, keys: &str) -> Connected {
+pub(crate) fn service(testbed: &Testbed<'_>, variant: Variant, keys: &str) -> ConnectResult {
     restrict_ports(&testbed.containers[1])?;
     let (address, replicas) = (NETWORK.member_ips(198)[0], create_replicas(testbed)?);
     let port = |(replica, member)| network::port(&NETWORK, variant.kind(), member, replica);
@@ -139,30 +136,30 @@ pub(crate) fn service(testbed: &Testbed<'_>, variant: Variant, keys: &str) -> Co
          ports = [{ports}]\nbackends = [{}]\n{keys}",
         backends.join(", ")
     );
-    Translated::wait(testbed, address, replicas, Some(variant.start_bridge(testbed, &service)?))
+    NatConnection::wait(testbed, address, replicas, Some(variant.start_pair(testbed, &service)?))
 }
 
 /// A server that clients reach at a translated address, through heddle or the kernel.
-pub(super) struct Translated {
+pub(super) struct NatConnection {
     address: IpAddr,
     replicas: Vec<Container>,
-    heddle: Option<Running>,
+    heddle: Option<Instance>,
 }
 
-impl Translated {
+impl NatConnection {
     /// Waits until the devices of all containers are running.
     pub(super) fn wait(
         testbed: &Testbed<'_>,
         address: IpAddr,
         replicas: Vec<Container>,
-        heddle: Option<Running>,
-    ) -> Connected {
+        heddle: Option<Instance>,
+    ) -> ConnectResult {
         testbed.lab.wait_until_running(DEVICE, testbed.containers.iter().chain(&replicas))?;
         Ok(Box::new(Self { address, replicas, heddle }))
     }
 }
 
-impl Connection for Translated {
+impl Connection for NatConnection {
     fn address(&self) -> Option<IpAddr> {
         Some(self.address)
     }
@@ -186,12 +183,8 @@ pub(super) fn route(
     let host_veth = format!("near-{member}");
     let [gateway, _] = network.gateways();
     let addresses = network.addresses(member);
-    host.netlink(|netlink| {
-        netlink.add_veth(&host_veth, DEVICE, 1, Some(container.netns()))?;
-        let index = bridge::index_of(netlink, &host_veth)?;
-        netlink.set_up(index)?;
-        netlink.add_address(index, (gateway, 24))
-    })?;
+    host.add_veth(&host_veth, container)?;
+    host.with_device(&host_veth, |netlink, index| netlink.add_address(index, (gateway, 24)))?;
     Member { container, device: DEVICE, addresses: &addresses }.configure(MTU)?;
-    bridge::add_default_route(container, DEVICE, gateway)
+    container.add_default_route(DEVICE, gateway)
 }

@@ -2,9 +2,10 @@
 
 use std::path::Path;
 
-use super::{Connection, Subject, Testbed, Worker, set_paused};
+use super::{Connection, Subject, Testbed, Worker};
 use crate::lab::Error;
 use crate::lab::ovs::{Ovs, SCHEMA};
+use crate::lab::process::set_paused;
 
 /// The Open vSwitch interface type.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -46,16 +47,16 @@ impl Subject for OpenVSwitch {
             testbed.configure(member)?;
         }
         testbed.wait()?;
-        Ok(Box::new(Running { ovs, interface: self.0 }))
+        Ok(Box::new(OvsConnection { ovs, interface: self.0 }))
     }
 }
 
-struct Running {
+struct OvsConnection {
     ovs: Ovs,
     interface: Interface,
 }
 
-impl Connection for Running {
+impl Connection for OvsConnection {
     fn worker(&self) -> Option<Worker> {
         let thread = match self.interface {
             Interface::System => "ovs-vswitchd",

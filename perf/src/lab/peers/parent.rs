@@ -1,10 +1,8 @@
 //! Connects a container to a machine on its host's LAN: by a heddle network with a parent, or by macvlan.
 
-use netdev::netlink::Netlink;
-
 use super::bridge::KernelConnection;
 use super::heddle::Variant;
-use super::{Connected, NETWORK, Testbed};
+use super::{ConnectResult, NETWORK, Testbed};
 use crate::lab::Error;
 use crate::lab::host::Container;
 use crate::lab::network::{self, DEVICE};
@@ -12,13 +10,13 @@ use crate::lab::network::{self, DEVICE};
 const PARENT: &str = "lan0";
 
 /// heddle, with this `io` on the parent.
-pub(crate) fn heddle(testbed: &Testbed<'_>, variant: Variant, io: &str) -> Connected {
+pub(crate) fn heddle(testbed: &Testbed<'_>, variant: Variant, io: &str) -> ConnectResult {
     let port = network::port(&NETWORK, variant.kind(), 0, &testbed.containers[0]);
     let tables = format!("{}parent = \"{PARENT}\"\nio = \"{io}\"\n{port}", NETWORK.tables(&[]));
     Ok(Box::new(variant.start(testbed, host_on_lan(testbed)?, &tables)?))
 }
 
-pub(crate) fn macvlan(testbed: &Testbed<'_>) -> Connected {
+pub(crate) fn macvlan(testbed: &Testbed<'_>) -> ConnectResult {
     let netns = testbed.containers[0].netns_name();
     let add =
         format!("link add link {PARENT} name {DEVICE} netns {netns} type macvlan mode bridge");
@@ -30,9 +28,8 @@ pub(crate) fn macvlan(testbed: &Testbed<'_>) -> Connected {
 
 /// Creates the client's host, with the server behind its device [`PARENT`].
 fn host_on_lan(testbed: &Testbed<'_>) -> Result<Container, Error> {
-    let (host, server) = (testbed.host()?, testbed.containers[1].netns());
-    host.netlink(|netlink| netlink.add_veth(PARENT, DEVICE, 1, Some(server)))?;
-    host.with_device(PARENT, Netlink::set_up)?;
+    let host = testbed.host()?;
+    host.add_veth(PARENT, &testbed.containers[1])?;
     testbed.configure(1)?;
     Ok(host)
 }

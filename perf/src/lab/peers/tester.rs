@@ -36,9 +36,7 @@ impl Testbed<'_> {
     /// A UDP stream with the addresses of the first and the second container.
     pub(crate) fn stream(&self, size: u16) -> Result<Stream, Error> {
         let addresses = |member: u8| {
-            let container = &self.containers[usize::from(member)];
-            let link = container.netlink(|netlink| netlink.link(DEVICE))?;
-            let mac = link.map_or_else(Default::default, |link| link.mac);
+            let mac = self.containers[usize::from(member)].link(DEVICE)?.mac;
             Ok::<_, Error>(AddressRange::one(mac, self.address(member, false)))
         };
         Ok(Stream::new(StreamSpec::udp(addresses(0)?, addresses(1)?, FLOWS, size), 1)?)

@@ -116,26 +116,26 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// Starts `count` clients of `server` in a container whose address is `own`.
+    /// Starts `count` clients of `server` in a container whose address is `client`.
     pub fn start(
         netns: &Netns,
-        own: IpAddr,
+        client: IpAddr,
         server: SocketAddr,
         count: usize,
     ) -> Result<Self, Error> {
-        Self::paced(netns, own, server, (count, Duration::ZERO))
+        Self::paced(netns, client, server, (count, Duration::ZERO))
     }
 
     /// As [`Self::start`], with one request per client in each `interval`. A client that falls behind catches
     /// up.
     pub fn paced(
         netns: &Netns,
-        own: IpAddr,
+        client: IpAddr,
         server: SocketAddr,
         (count, interval): (usize, Duration),
     ) -> Result<Self, Error> {
         let (stop, outcome) = <(Arc<AtomicBool>, Arc<Mutex<Outcome>>)>::default();
-        let client = |_| {
+        let start_client = |_| {
             let (should_stop, outcome) = (Arc::clone(&stop), Arc::clone(&outcome));
             let netns = Netns::open(netns.path())?;
             Ok(thread::spawn(move || {
@@ -150,14 +150,14 @@ impl Clients {
                     match response {
                         Some((name, source)) => {
                             *outcome.served.entry(name).or_default() += 1;
-                            outcome.mistaken += u64::from(source != own);
+                            outcome.mistaken += u64::from(source != client);
                         }
                         None => outcome.failed += 1,
                     }
                 }
             }))
         };
-        let threads = (0..count).map(client).collect::<Result<_, Error>>()?;
+        let threads = (0..count).map(start_client).collect::<Result<_, Error>>()?;
         Ok(Self { stop, outcome, threads })
     }
 
@@ -180,9 +180,7 @@ fn fetch(server: SocketAddr) -> io::Result<(String, IpAddr)> {
     let mut stream = TcpStream::connect_timeout(&server, HTTP_TIMEOUT)?;
     stream.set_read_timeout(Some(HTTP_TIMEOUT))?;
     stream.write_all(format!("GET / HTTP/1.1\r\nHost: {server}\r\n\r\n").as_bytes())?;
-    let mut response = String::new();
-    stream.read_to_string(&mut response)?;
-    parse_response(&response).ok_or_else(|| ErrorKind::InvalidData.into())
+    parse_response(&io::read_to_string(stream)?).ok_or_else(|| ErrorKind::InvalidData.into())
 }
 
 fn parse_response(response: &str) -> Option<(String, IpAddr)> {

@@ -9,8 +9,8 @@ use netdev::netlink::Netlink;
 use netdev::netns::Netns;
 use zerocopy::IntoBytes;
 
-use super::super::Error;
-use super::super::bridge::index_of;
+use crate::lab::Error;
+use crate::lab::bridge::index_of;
 
 /// Sends raw Ethernet frames on a device.
 #[derive(Debug)]

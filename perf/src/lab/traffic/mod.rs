@@ -2,7 +2,7 @@
 //! in the namespace that created it, so only its creation runs there.
 //!
 //! Every operation is bounded: sockets have timeouts, a transfer without progress fails after
-//! [`STALL`], and the lab's [`Cancel`](crate::cancel::Cancel) stops it immediately.
+//! [`STALL`], and the lab's [`Cancel`] stops it immediately.
 
 pub mod counters;
 pub mod http;
@@ -26,7 +26,8 @@ use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use serde::Serialize;
 use thiserror::Error;
 
-use crate::cancel::CANCEL_POLL_INTERVAL;
+use crate::cancel::{CANCEL_POLL_INTERVAL, Cancel};
+use crate::lab::host::Container;
 use crate::threads::join;
 
 /// How long traffic may make no progress at all before it counts as stalled.
@@ -124,13 +125,8 @@ impl RoundTrips {
             let rank = (times.len() * permille).div_ceil(1000).saturating_sub(1);
             times.get(rank).map_or(0.0, |time| time.as_secs_f64() * 1e6)
         };
-        Self {
-            sent,
-            received: times.len() as u64,
-            p50_us: quantile_us(500),
-            p99_us: quantile_us(990),
-            p999_us: quantile_us(999),
-        }
+        let [p50_us, p99_us, p999_us] = [500, 990, 999].map(quantile_us);
+        Self { sent, received: times.len() as u64, p50_us, p99_us, p999_us }
     }
 
     /// Requests without a reply.
@@ -144,6 +140,31 @@ fn socket_error(
     address: SocketAddr,
 ) -> impl FnOnce(io::Error) -> Error + Copy {
     move |source| Error::Socket { operation, address, source }
+}
+
+fn check_cancelled(cancel: &Cancel) -> Result<(), Error> {
+    if cancel.is_cancelled() { Err(Error::Cancelled) } else { Ok(()) }
+}
+
+/// Binds a socket to a free port in the server's namespace, and to the same port in each replica. Also returns
+/// the address for the client, which may be a NAT address.
+fn bind_servers<Socket: AsFd + Send>(
+    pair: &Pair<'_>,
+    replicas: &[Container],
+    bind: fn(SocketAddr) -> io::Result<Socket>,
+) -> Result<(Vec<Socket>, SocketAddr), Error> {
+    let (mut sockets, mut address) = (Vec::new(), SocketAddr::new(pair.address, 0));
+    for server in [pair.server].into_iter().chain(replicas.iter().map(Container::netns)) {
+        let open = || {
+            let socket = bind(address)?;
+            set_poll_timeouts(&socket)?;
+            Ok((SocketAddr::try_from(rustix::net::getsockname(&socket)?)?.port(), socket))
+        };
+        let (port, socket) = server.run(open)?.map_err(socket_error("listen at", address))?;
+        address.set_port(port);
+        sockets.push(socket);
+    }
+    Ok((sockets, address))
 }
 
 /// Sets a stop flag on drop, so that the server thread also exits after an error or a panic.
@@ -169,8 +190,8 @@ fn with_servers<Socket: Sync, C, S: Send>(
             let _stop = StopOnDrop(&stop);
             client()
         };
-        let served: io::Result<Vec<S>> = threads.into_iter().map(join).collect();
-        Ok((outcome?, served.map_err(socket_error("serve", address))?))
+        let server_results: io::Result<Vec<S>> = threads.into_iter().map(join).collect();
+        Ok((outcome?, server_results.map_err(socket_error("serve", address))?))
     })
 }
 
@@ -188,10 +209,8 @@ fn set_poll_timeouts<Fd: AsFd>(socket: &Fd) -> io::Result<()> {
 
 /// Whether an error is only a socket timeout or an interrupted call.
 fn is_timeout(error: &io::Error) -> bool {
-    matches!(
-        error.kind(),
-        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut | io::ErrorKind::Interrupted
-    )
+    use io::ErrorKind::{Interrupted, TimedOut, WouldBlock};
+    matches!(error.kind(), WouldBlock | TimedOut | Interrupted)
 }
 
 #[cfg(test)]

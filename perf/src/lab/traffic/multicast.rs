@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use netdev::netns::Netns;
 
-use super::{Error, is_timeout, socket_error};
+use super::{Error, is_timeout, socket_error, wildcard};
 #[doc(hidden)]
 pub use crate::released::lab::traffic::multicast::*;
 
@@ -45,7 +45,7 @@ pub fn flood(from: GroupMember<'_>, to: GroupMember<'_>, count: u16) -> Result<u
     for number in 0..count {
         sender.send_to(&number.to_be_bytes(), group).map_err(send_error)?;
     }
-    collect(&listener, from.address, count).map_err(socket_error("listen at", local))
+    count_arrivals(&listener, from.address, count).map_err(socket_error("listen at", local))
 }
 
 /// Sends until a datagram arrives, because a snooping switch learns of a listener shortly after its join.
@@ -55,40 +55,33 @@ fn warm_up(listener: &UdpSocket, send: impl Fn() -> io::Result<usize>) -> io::Re
     while Instant::now() < deadline {
         send()?;
         match listener.peek(&mut [0; 2]) {
+            Ok(_) => break,
             Err(error) if is_timeout(&error) => {}
-            received => {
-                received?;
-                break;
-            }
+            Err(error) => return Err(error),
         }
     }
     listener.set_read_timeout(Some(RECEIVE_TIMEOUT))
 }
 
 fn listen(to: GroupMember<'_>) -> io::Result<UdpSocket> {
-    let (wildcard, ipv4): (IpAddr, _) = match to.address {
-        IpAddr::V4(address) => (Ipv4Addr::UNSPECIFIED.into(), Some(address)),
-        IpAddr::V6(_) => (Ipv6Addr::UNSPECIFIED.into(), None),
-    };
-    let socket = UdpSocket::bind((wildcard, 0))?;
-    match ipv4 {
-        Some(address) => socket.join_multicast_v4(&GROUP_V4, &address)?,
-        None => socket.join_multicast_v6(&GROUP_V6, to.device)?,
+    let socket = UdpSocket::bind(wildcard(to.address, 0))?;
+    match to.address {
+        IpAddr::V4(address) => socket.join_multicast_v4(&GROUP_V4, &address)?,
+        IpAddr::V6(_) => socket.join_multicast_v6(&GROUP_V6, to.device)?,
     }
-    socket.set_read_timeout(Some(RECEIVE_TIMEOUT))?;
     Ok(socket)
 }
 
-fn collect(listener: &UdpSocket, from: IpAddr, count: u16) -> io::Result<u16> {
-    let mut arrived = 0;
+fn count_arrivals(listener: &UdpSocket, from: IpAddr, count: u16) -> io::Result<u16> {
+    let mut received_count = 0;
     let mut datagram = [0; 2];
-    while arrived < count {
+    while received_count < count {
         match listener.recv_from(&mut datagram) {
-            Ok((2, source)) if source.ip() == from => arrived += 1,
+            Ok((2, source)) if source.ip() == from => received_count += 1,
             Ok(_) => {}
             Err(error) if is_timeout(&error) => break,
             Err(error) => return Err(error),
         }
     }
-    Ok(arrived)
+    Ok(received_count)
 }

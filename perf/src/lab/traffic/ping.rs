@@ -15,7 +15,7 @@ use rustix::net::{
 };
 
 use super::pattern::Pattern;
-use super::{Error, RoundTrips, set_poll_timeouts, socket_error};
+use super::{Error, RoundTrips, check_cancelled, set_poll_timeouts, socket_error};
 use crate::cancel::{CANCEL_POLL_INTERVAL, Cancel};
 
 /// How long to wait for a reply. The first request also waits for ARP or ND.
@@ -41,33 +41,29 @@ pub fn ping(
         Err(Errno::NETUNREACH | Errno::HOSTUNREACH) => {
             return Ok(RoundTrips::new(count.into(), vec![]));
         }
-        opened => opened.map_err(to_error("open a raw socket to"))?,
+        result => result.map_err(to_error("open a raw socket to"))?,
     };
     let mut times = Vec::new();
     for sequence in 0..count {
-        if cancel.is_cancelled() {
-            return Err(Error::Cancelled);
-        }
+        check_cancelled(cancel)?;
         times.extend(echo.round_trip(sequence, REPLY_TIMEOUT).map_err(to_error("ping"))?);
     }
     Ok(RoundTrips::new(count.into(), times))
 }
 
-/// Pings `address` repeatedly, and returns the time until the first reply; `None` if there is none `within`
-/// that time.
+/// Pings `address` repeatedly, and returns the time until the first reply; `None` if there is none within
+/// `timeout`.
 pub fn until_answered(
     client: &Netns,
     address: IpAddr,
-    within: Duration,
+    timeout: Duration,
     cancel: &Cancel,
 ) -> Result<Option<Duration>, Error> {
     let to_error = |errno: Errno| socket_error("ping", SocketAddr::new(address, 0))(errno.into());
     let started = Instant::now();
     let mut sequence = 0;
-    while started.elapsed() < within {
-        if cancel.is_cancelled() {
-            return Err(Error::Cancelled);
-        }
+    while started.elapsed() < timeout {
+        check_cancelled(cancel)?;
         // Open a new socket each time, because a missing route may appear.
         let echo = client.run(|| Echo::open(address, 0))?;
         if let Ok(echo) = echo
@@ -89,15 +85,15 @@ struct Echo {
 
 impl Echo {
     fn open(address: IpAddr, payload: usize) -> Result<Self, Errno> {
-        static NEXT: AtomicU16 = AtomicU16::new(1);
-        let identifier = NEXT.fetch_add(1, Ordering::Relaxed);
+        static NEXT_IDENTIFIER: AtomicU16 = AtomicU16::new(1);
+        let identifier = NEXT_IDENTIFIER.fetch_add(1, Ordering::Relaxed);
         let mut contents = vec![0; payload];
         Pattern::new(identifier.into()).fill(0, &mut contents);
         let socket = raw_socket(address)?;
         Ok(Self { socket, is_v4: address.is_ipv4(), identifier, payload: contents })
     }
 
-    fn round_trip(&self, sequence: u16, within: Duration) -> Result<Option<Duration>, Errno> {
+    fn round_trip(&self, sequence: u16, timeout: Duration) -> Result<Option<Duration>, Errno> {
         let request = self.message(if self.is_v4 { 8 } else { 128 }, sequence);
         let reply = self.message(if self.is_v4 { 0 } else { 129 }, sequence);
         let started = Instant::now();
@@ -106,7 +102,7 @@ impl Echo {
             sent => sent?,
         };
         let mut buffer = [0; 64 << 10];
-        while started.elapsed() < within {
+        while started.elapsed() < timeout {
             match recv(&self.socket, &mut buffer[..], RecvFlags::empty()) {
                 Ok((_, length)) if self.is_reply(&buffer[..length], &reply) => {
                     return Ok(Some(started.elapsed()));
@@ -122,10 +118,8 @@ impl Echo {
     /// Builds an echo message: type, code, checksum, identifier, sequence number and payload (RFC 792; RFC
     /// 4443, 4.1).
     fn message(&self, kind: u8, sequence: u16) -> Vec<u8> {
-        let mut message = vec![kind, 0, 0, 0];
-        message.extend(self.identifier.to_be_bytes());
-        message.extend(sequence.to_be_bytes());
-        message.extend(&self.payload);
+        let header = [[kind, 0], [0, 0], self.identifier.to_be_bytes(), sequence.to_be_bytes()];
+        let mut message = [header.as_flattened(), &self.payload].concat();
         if self.is_v4 {
             let sum = Sum::of(&message).checksum().to_bytes();
             message[2..4].copy_from_slice(&sum);
@@ -158,13 +152,6 @@ fn raw_socket(address: IpAddr) -> Result<OwnedFd, Errno> {
 }
 
 fn is_unreachable(error: Errno) -> bool {
-    matches!(
-        error,
-        Errno::NETUNREACH
-            | Errno::HOSTUNREACH
-            | Errno::CONNREFUSED
-            | Errno::ACCESS
-            | Errno::PROTO
-            | Errno::MSGSIZE
-    )
+    matches!(error, Errno::NETUNREACH | Errno::HOSTUNREACH | Errno::CONNREFUSED)
+        || matches!(error, Errno::ACCESS | Errno::PROTO | Errno::MSGSIZE)
 }

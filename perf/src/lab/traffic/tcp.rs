@@ -4,7 +4,7 @@ use std::fmt;
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::{self, ScopedJoinHandle};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -14,8 +14,8 @@ use serde::Serialize;
 use super::counters::Counters;
 use super::pattern::Pattern;
 use super::{
-    CONNECT, Error, Pair, STALL, is_timeout, set_poll_timeouts, socket_error, wildcard,
-    with_servers,
+    CONNECT, Error, Pair, STALL, bind_servers, check_cancelled, is_timeout, set_poll_timeouts,
+    socket_error, wildcard, with_servers,
 };
 use crate::cancel::Cancel;
 use crate::lab::host::Container;
@@ -153,37 +153,30 @@ fn transfer(
     replicas: &[Container],
     plan: &Bulk,
     cancel: &Cancel,
-    Watch { is_enough, received, stall }: Watch<'_>,
+    watch: Watch<'_>,
 ) -> Result<Transfer, Error> {
-    let (listeners, address) = listen(pair, replicas)?;
+    let (listeners, address) = bind_servers(pair, replicas, listen)?;
     let connect_all = || (0..plan.streams).map(|_| connect(&listeners, address)).collect();
     let connections = pair.client.run::<Result<Vec<_>, _>>(connect_all)??;
     drop(listeners);
     let read = || Ok::<_, Error>([Counters::of(pair.client)?, Counters::of(pair.server)?]);
     let before = read()?;
     let started = Instant::now();
-    let bytes: Result<u64, Error> = thread::scope(|scope| {
-        let streams: Vec<_> = connections
-            .iter()
-            .enumerate()
-            .map(|(number, (client, server))| {
-                let (from, to) = match plan.direction {
-                    Direction::ClientSends => (client, server),
-                    Direction::ServerSends => (server, client),
-                };
-                let pattern = plan.verify.map(|seed| Pattern::new(seed ^ number as u64));
-                let amount = plan.amount;
-                let stream = Stream { number, address, pattern, amount, stall, is_enough, cancel };
-                (
-                    number,
-                    scope.spawn(move || stream.send(from)),
-                    scope.spawn(move || stream.receive(to, &|bytes| received(number, bytes))),
-                )
-            })
-            .collect();
-        streams.into_iter().map(|(n, from, to)| join_stream(n, address, from, to)).sum()
-    });
-    let (bytes, seconds) = (bytes?, started.elapsed().as_secs_f64());
+    let bytes = thread::scope(|scope| {
+        let mut threads = Vec::new();
+        for (number, (client, server)) in connections.iter().enumerate() {
+            let is_upload = plan.direction == Direction::ClientSends;
+            let (from, to) = if is_upload { (client, server) } else { (server, client) };
+            let pattern = plan.verify.map(|seed| Pattern::new(seed ^ number as u64));
+            let stream = Stream { number, address, pattern, amount: plan.amount, watch, cancel };
+            let sender = scope.spawn(move || stream.send(from));
+            threads.push((stream, sender, scope.spawn(move || stream.receive(to))));
+        }
+        let finish =
+            |(stream, sender, receiver)| Stream::finish(stream, join(sender), join(receiver));
+        threads.into_iter().map(finish).sum::<Result<u64, Error>>()
+    })?;
+    let seconds = started.elapsed().as_secs_f64();
     let after = read()?;
     let counters = [after[0] - before[0], after[1] - before[1]];
     Ok(Transfer { bytes, seconds, counters })
@@ -221,7 +214,7 @@ pub(crate) fn replicated_connections(
     time: Duration,
     cancel: &Cancel,
 ) -> Result<Connections, Error> {
-    let (listeners, address) = listen(pair, replicas)?;
+    let (listeners, address) = bind_servers(pair, replicas, listen)?;
     let client = || pair.client.run(|| connect_repeatedly(address, time, cancel))?;
     Ok(with_servers((&listeners, address), serve_connections, client)?.0)
 }
@@ -232,7 +225,7 @@ pub(crate) fn replicated_connections(
 /// # Errors
 /// [`Error::Socket`] if the server can't listen; [`Error::Netns`].
 pub fn reaches(pair: &Pair<'_>, time: Duration) -> Result<bool, Error> {
-    let (_listeners, address) = listen(pair, &[])?;
+    let (_listeners, address) = bind_servers(pair, &[], listen)?;
     Ok(pair.client.run(|| TcpStream::connect_timeout(&address, time).is_ok())?)
 }
 
@@ -243,8 +236,7 @@ struct Stream<'a> {
     address: SocketAddr,
     pattern: Option<Pattern>,
     amount: Amount,
-    stall: Duration,
-    is_enough: &'a AtomicBool,
+    watch: Watch<'a>,
     cancel: &'a Cancel,
 }
 
@@ -253,12 +245,8 @@ impl Stream<'_> {
     fn send(&self, mut socket: &TcpStream) -> Result<u64, Error> {
         let mut chunk = vec![0x5a; CHUNK_LEN];
         let started = Instant::now();
-        let mut progress = Progress::new();
-        loop {
-            let length = self.length_at(progress.bytes, started);
-            if length == 0 {
-                break;
-            }
+        let mut progress = Progress { bytes: 0, last_transfer: started };
+        while let length @ 1.. = self.next_chunk_len(progress.bytes, started) {
             if let Some(pattern) = &self.pattern {
                 pattern.fill(progress.bytes, &mut chunk[..length]);
             }
@@ -270,10 +258,10 @@ impl Stream<'_> {
     }
 
     /// Receives and verifies data until end of stream. Returns the number of bytes received.
-    fn receive(&self, mut socket: &TcpStream, received: &dyn Fn(u64)) -> Result<u64, Error> {
+    fn receive(&self, mut socket: &TcpStream) -> Result<u64, Error> {
         let mut chunk = vec![0; CHUNK_LEN];
         let mut scratch = Vec::new();
-        let mut progress = Progress::new();
+        let mut progress = Progress { bytes: 0, last_transfer: Instant::now() };
         loop {
             let offset = progress.bytes;
             let result = socket.read(&mut chunk);
@@ -281,10 +269,10 @@ impl Stream<'_> {
                 return Ok(offset);
             }
             let length = self.advance(&mut progress, "receive from", result)?;
-            received(progress.bytes);
-            let mismatch =
-                self.pattern.and_then(|p| p.mismatch(offset, &chunk[..length], &mut scratch));
-            if let Some(index) = mismatch {
+            (self.watch.received)(self.number, progress.bytes);
+            if let Some(pattern) = self.pattern
+                && let Some(index) = pattern.mismatch(offset, &chunk[..length], &mut scratch)
+            {
                 let (stream, address) = (self.number, self.address);
                 return Err(Error::Damaged { stream, address, offset: offset + index as u64 });
             }
@@ -292,14 +280,13 @@ impl Stream<'_> {
     }
 
     /// How many bytes to send next; zero at the end.
-    fn length_at(&self, sent: u64, started: Instant) -> usize {
+    fn next_chunk_len(&self, sent: u64, started: Instant) -> usize {
         match self.amount {
-            _ if self.is_enough.load(Ordering::Relaxed) => 0,
+            _ if self.watch.is_enough.load(Ordering::Relaxed) => 0,
             Amount::Time(time) if started.elapsed() >= time => 0,
             Amount::Time(_) => CHUNK_LEN,
-            Amount::BytesPerStream(bytes) => {
-                usize::try_from(bytes - sent).map_or(CHUNK_LEN, |left| left.min(CHUNK_LEN))
-            }
+            Amount::BytesPerStream(bytes) => usize::try_from(bytes - sent)
+                .map_or(CHUNK_LEN, |remaining| remaining.min(CHUNK_LEN)),
         }
     }
 
@@ -310,72 +297,44 @@ impl Stream<'_> {
         operation: &'static str,
         result: io::Result<usize>,
     ) -> Result<usize, Error> {
-        if self.cancel.is_cancelled() {
-            return Err(Error::Cancelled);
-        }
+        check_cancelled(self.cancel)?;
         match result {
             Ok(length) => {
-                progress.bytes += length as u64;
-                progress.last = Instant::now();
+                *progress = Progress {
+                    bytes: progress.bytes + length as u64,
+                    last_transfer: Instant::now(),
+                };
                 Ok(length)
             }
-            Err(error) if is_timeout(&error) && progress.last.elapsed() < self.stall => Ok(0),
-            Err(error) if is_timeout(&error) => {
-                let (stream, address) = (self.number, self.address);
-                Err(Error::Stalled { stream, address, bytes: progress.bytes })
-            }
-            Err(error) => Err(socket_error(operation, self.address)(error)),
+            Err(error) if !is_timeout(&error) => Err(socket_error(operation, self.address)(error)),
+            Err(_) if progress.last_transfer.elapsed() < self.watch.stall => Ok(0),
+            Err(_) => Err(Error::Stalled {
+                stream: self.number,
+                address: self.address,
+                bytes: progress.bytes,
+            }),
+        }
+    }
+
+    /// Compares the byte counts of both ends. The receiver's error takes precedence, because it causes the
+    /// sender's broken pipe.
+    fn finish(self, sent: Result<u64, Error>, received: Result<u64, Error>) -> Result<u64, Error> {
+        let (stream, address, received, sent) = (self.number, self.address, received?, sent?);
+        if sent == received {
+            Ok(received)
+        } else {
+            Err(Error::Short { stream, address, sent, received })
         }
     }
 }
 
 struct Progress {
     bytes: u64,
-    last: Instant,
+    last_transfer: Instant,
 }
 
-impl Progress {
-    fn new() -> Self {
-        Self { bytes: 0, last: Instant::now() }
-    }
-}
-
-/// Joins both ends of a stream and compares their byte counts. The receiver's error takes precedence, because
-/// it causes the sender's broken pipe.
-fn join_stream(
-    stream: usize,
-    address: SocketAddr,
-    from: ScopedJoinHandle<'_, Result<u64, Error>>,
-    to: ScopedJoinHandle<'_, Result<u64, Error>>,
-) -> Result<u64, Error> {
-    let sent = join(from);
-    let received = join(to)?;
-    let sent = sent?;
-    if sent == received {
-        Ok(received)
-    } else {
-        Err(Error::Short { stream, address, sent, received })
-    }
-}
-
-/// Opens a listener on a free port in the server's namespace, and on the same port in each replica. Also returns
-/// the address for the client, which may be a NAT address.
-fn listen(
-    pair: &Pair<'_>,
-    replicas: &[Container],
-) -> Result<(Vec<TcpListener>, SocketAddr), Error> {
-    let (mut listeners, mut address) = (Vec::new(), SocketAddr::new(pair.address, 0));
-    for server in [pair.server].into_iter().chain(replicas.iter().map(Container::netns)) {
-        let open = || {
-            let listener = TcpListener::bind(wildcard(address.ip(), address.port()))?;
-            set_poll_timeouts(&listener)?;
-            Ok((listener.local_addr()?.port(), listener))
-        };
-        let (port, listener) = server.run(open)?.map_err(socket_error("listen at", address))?;
-        address.set_port(port);
-        listeners.push(listener);
-    }
-    Ok((listeners, address))
+fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    TcpListener::bind(wildcard(address.ip(), address.port()))
 }
 
 /// Opens one connection, and returns the client's and the server's socket. The kernel completes the handshake
@@ -427,9 +386,7 @@ fn connect_repeatedly(
     let started = Instant::now();
     let mut count = 0;
     while started.elapsed() < time {
-        if cancel.is_cancelled() {
-            return Err(Error::Cancelled);
-        }
+        check_cancelled(cancel)?;
         connect_once().map_err(socket_error("connect to", address))?;
         count += 1;
     }

@@ -8,7 +8,8 @@ use std::{io, thread};
 use serde::Serialize;
 
 use super::{
-    Error, Pair, RoundTrips, is_timeout, set_poll_timeouts, socket_error, wildcard, with_servers,
+    Error, Pair, RoundTrips, bind_servers, check_cancelled, is_timeout, socket_error, wildcard,
+    with_servers,
 };
 use crate::cancel::Cancel;
 use crate::lab::host::Container;
@@ -43,25 +44,21 @@ pub(crate) fn replicated_round_trips(
     cancel: &Cancel,
 ) -> Result<RoundTrips, Error> {
     let (servers, client, address) = open(pair, replicas)?;
-    with_servers((&servers, address), echo, || {
+    let send_requests = || {
         let started = Instant::now();
         let mut request = vec![0x5a; payload.max(SEQUENCE_LEN)];
         let mut times = Vec::new();
         let mut sent = 0_u64;
         while started.elapsed() < time {
-            if cancel.is_cancelled() {
-                return Err(Error::Cancelled);
-            }
+            check_cancelled(cancel)?;
             request[..SEQUENCE_LEN].copy_from_slice(&sent.to_be_bytes());
             sent += 1;
-            times.extend(
-                round_trip(&client, &request)
-                    .map_err(socket_error("send a request to", address))?,
-            );
+            let time = round_trip(&client, &request);
+            times.extend(time.map_err(socket_error("send a request to", address))?);
         }
         Ok(RoundTrips::new(sent, times))
-    })
-    .map(|(trips, _)| trips)
+    };
+    Ok(with_servers((&servers, address), echo, send_requests)?.0)
 }
 
 /// The parameters of a paced UDP flow.
@@ -93,10 +90,8 @@ pub struct Arrivals {
 pub fn flow(pair: &Pair<'_>, flow: &Flow, cancel: &Cancel) -> Result<Arrivals, Error> {
     let (servers, client, address) = open(pair, &[])?;
     let send = || send_paced(&client, flow, cancel).map_err(socket_error("send to", address));
-    let (sent, arrivals) = with_servers((&servers, address), collect, send)?;
-    if cancel.is_cancelled() {
-        return Err(Error::Cancelled);
-    }
+    let (sent, arrivals) = with_servers((&servers, address), count_arrivals, send)?;
+    check_cancelled(cancel)?;
     Ok(Arrivals { sent, ..arrivals[0] })
 }
 
@@ -105,18 +100,10 @@ fn open(
     pair: &Pair<'_>,
     replicas: &[Container],
 ) -> Result<(Vec<UdpSocket>, UdpSocket, SocketAddr), Error> {
-    let (mut servers, mut address) = (Vec::new(), SocketAddr::new(pair.address, 0));
-    for server in [pair.server].into_iter().chain(replicas.iter().map(Container::netns)) {
-        let bind = || {
-            // Fall back to the wildcard address, because a server does not own a virtual IP.
-            let socket = UdpSocket::bind(&[address, wildcard(address.ip(), address.port())][..])?;
-            set_poll_timeouts(&socket)?;
-            Ok((socket.local_addr()?.port(), socket))
-        };
-        let (port, socket) = server.run(bind)?.map_err(socket_error("listen at", address))?;
-        address.set_port(port);
-        servers.push(socket);
-    }
+    // Fall back to the wildcard address, because a server does not own a virtual IP.
+    let (servers, address) = bind_servers(pair, replicas, |address| {
+        UdpSocket::bind(&[address, wildcard(address.ip(), address.port())][..])
+    })?;
     let connect = || {
         let socket = UdpSocket::bind(wildcard(address.ip(), 0))?;
         socket.connect(address)?;
@@ -150,12 +137,8 @@ fn round_trip(client: &UdpSocket, request: &[u8]) -> io::Result<Option<Duration>
 
 /// Whether an error is an ICMP error about an earlier datagram.
 fn is_icmp_error(error: &io::Error) -> bool {
-    matches!(
-        error.kind(),
-        io::ErrorKind::ConnectionRefused
-            | io::ErrorKind::HostUnreachable
-            | io::ErrorKind::NetworkUnreachable
-    )
+    use io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable};
+    matches!(error.kind(), ConnectionRefused | HostUnreachable | NetworkUnreachable)
 }
 
 fn echo(server: &UdpSocket, stop: &AtomicBool) -> io::Result<()> {
@@ -178,9 +161,7 @@ fn send_paced(client: &UdpSocket, flow: &Flow, cancel: &Cancel) -> io::Result<u6
     let mut due = Duration::ZERO;
     let mut sent = 0_u64;
     while due < flow.time && !cancel.is_cancelled() {
-        if let Some(delay) = due.checked_sub(started.elapsed()) {
-            thread::sleep(delay);
-        }
+        thread::sleep(due.saturating_sub(started.elapsed()));
         datagram[..SEQUENCE_LEN].copy_from_slice(&sent.to_be_bytes());
         match client.send(&datagram) {
             Err(error) if !is_icmp_error(&error) && !is_timeout(&error) => return Err(error),
@@ -192,25 +173,22 @@ fn send_paced(client: &UdpSocket, flow: &Flow, cancel: &Cancel) -> io::Result<u6
 }
 
 /// Counts arrivals until the sender has stopped and [`REPLY_TIMEOUT`] has passed without a datagram.
-fn collect(server: &UdpSocket, stop: &AtomicBool) -> io::Result<Arrivals> {
+fn count_arrivals(server: &UdpSocket, stop: &AtomicBool) -> io::Result<Arrivals> {
     let mut buffer = [0; BUFFER_LEN];
     let mut arrivals = Arrivals::default();
-    let mut seen = Vec::new();
-    let mut last_arrival: Option<Instant> = None;
-    let mut quiet_since = Instant::now();
+    let mut is_received = Vec::new();
+    let (started, mut last_arrival) = (Instant::now(), None);
     loop {
         match server.recv(&mut buffer) {
-            Ok(length) if length >= SEQUENCE_LEN => {
+            Ok(length) => {
+                let Some(sequence) = buffer[..length].first_chunk() else { continue };
                 let now = Instant::now();
-                let gap = last_arrival.map_or(0, |last_arrival| (now - last_arrival).as_micros());
-                arrivals.longest_gap_us =
-                    arrivals.longest_gap_us.max(u64::try_from(gap).unwrap_or(u64::MAX));
-                arrivals.record(&buffer, &mut seen);
-                (last_arrival, quiet_since) = (Some(now), now);
+                let gap = now - last_arrival.replace(now).unwrap_or(now);
+                arrivals.record(u64::from_be_bytes(*sequence), gap, &mut is_received);
             }
-            Ok(_) => {}
             Err(error) if is_timeout(&error) => {
-                if stop.load(Ordering::Relaxed) && quiet_since.elapsed() > REPLY_TIMEOUT {
+                let idle_time = last_arrival.unwrap_or(started).elapsed();
+                if stop.load(Ordering::Relaxed) && idle_time > REPLY_TIMEOUT {
                     return Ok(arrivals);
                 }
             }
@@ -220,18 +198,14 @@ fn collect(server: &UdpSocket, stop: &AtomicBool) -> io::Result<Arrivals> {
 }
 
 impl Arrivals {
-    /// Counts one datagram. `seen` has a flag for each sequence number.
-    fn record(&mut self, datagram: &[u8; BUFFER_LEN], seen: &mut Vec<bool>) {
-        let [a, b, c, d, e, f, g, h, ..] = *datagram;
-        let Ok(number) = usize::try_from(u64::from_be_bytes([a, b, c, d, e, f, g, h])) else {
-            return;
-        };
-        if number < seen.len() {
-            self.out_of_order += 1;
-        } else {
-            seen.resize(number + 1, false);
-        }
-        self.received += u64::from(!seen[number]);
-        seen[number] = true;
+    /// Counts one datagram, which came `gap` after the previous one. `is_received` has a flag for each sequence number.
+    fn record(&mut self, sequence: u64, gap: Duration, is_received: &mut Vec<bool>) {
+        let gap_us = u64::try_from(gap.as_micros()).unwrap_or(u64::MAX);
+        self.longest_gap_us = self.longest_gap_us.max(gap_us);
+        let Ok(number) = usize::try_from(sequence) else { return };
+        self.out_of_order += u64::from(number < is_received.len());
+        is_received.resize(is_received.len().max(number + 1), false);
+        self.received += u64::from(!is_received[number]);
+        is_received[number] = true;
     }
 }

@@ -24,7 +24,7 @@ use super::super::Error;
 use super::super::harness::{Sink, start_worker};
 use super::super::measure::thread_time;
 use super::super::traffic::Traffic;
-use super::super::workload::{Frames, Network};
+use super::super::workload::{Frames, Network, row};
 
 /// Packets per batch from the busy port. The batch is small, so that the worker loop's overhead is visible.
 pub(super) const BURST: u64 = 32;
@@ -40,7 +40,6 @@ pub(super) struct BusyWorker {
 /// The worker's cost from the busy port's first frame to its last.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WorkerCost {
-    pub(super) packets: u64,
     /// The worker's CPU time, in cycles.
     pub(super) cycles: f64,
     /// CPU time divided by elapsed time.
@@ -49,11 +48,11 @@ pub(super) struct WorkerCost {
 
 impl BusyWorker {
     /// Starts a worker on `core` with `tables`. Port 0 generates `packets` packets, port 1 is their sink, and
-    /// `idle` further ports receive nothing.
+    /// `idle_ports` further ports receive nothing.
     pub(super) fn start(
         core: usize,
         tables: Tables,
-        idle: u16,
+        idle_ports: u16,
         packets: u64,
     ) -> Result<Self, Error> {
         let publication = Arc::new(Publication::new(Arc::new(tables), 1));
@@ -62,7 +61,7 @@ impl BusyWorker {
         let (results, result) = channel();
         let mut worker = Self { publication, handle, result, counters: Vec::new() };
         worker.attach(1, Box::new(Sink))?;
-        for number in 2..idle + 2 {
+        for number in 2..idle_ports + 2 {
             worker.attach(number, Box::new(Generator::new(0, results.clone())?))?;
         }
         worker.attach(0, Box::new(Generator::new(packets, results)?))?;
@@ -74,29 +73,19 @@ impl BusyWorker {
         let cost = self.result.recv().map_err(|_| Error::ThreadEnded)?;
         drop(self.handle);
         let dropped = self.counters.iter().map(|port| port.drops.total()).sum();
-        if dropped > 0 {
-            return Err(Error::Lossy { workload: "one busy port", dropped });
-        }
-        Ok(cost)
+        Error::check_drops("one busy port", dropped).map(|()| cost)
     }
 
     fn attach(&mut self, number: u16, port: Box<dyn Port>) -> Result<(), Error> {
-        let counters = Arc::new(PortCounters::default());
-        self.counters.push(Arc::clone(&counters));
+        let counters = Arc::clone(self.counters.push_mut(Arc::default()));
         Ok(self.handle.attach(PortId(number), Placement::Here(port), counters)?)
     }
-}
-
-fn event() -> Result<OwnedFd, Error> {
-    eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)
-        .map_err(|error| Error::System { call: "eventfd", source: error.into() })
 }
 
 /// A port that generates frames as fast as the worker reads them. With no packets to send, it is idle.
 struct Generator {
     traffic: Traffic,
     event: OwnedFd,
-    packets: u64,
     remaining: u64,
     started: Option<(u64, Duration)>,
     results: Sender<WorkerCost>,
@@ -104,10 +93,10 @@ struct Generator {
 
 impl Generator {
     fn new(packets: u64, results: Sender<WorkerCost>) -> Result<Self, Error> {
-        let network = Network::Endpoints(2);
-        let workload = super::super::workload::row("busy", network, Frames::Udp4);
-        let traffic = Traffic::new(&workload, 0);
-        Ok(Self { traffic, event: event()?, packets, remaining: packets, started: None, results })
+        let traffic = Traffic::new(&row("busy", Network::Endpoints(2), Frames::Udp4), 0);
+        let event = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)
+            .map_err(|error| Error::System { call: "eventfd", source: error.into() })?;
+        Ok(Self { traffic, event, remaining: packets, started: None, results })
     }
 
     fn send_result(&self) {
@@ -116,11 +105,7 @@ impl Generator {
         let cycles = thread_time().saturating_sub(start_cpu).as_secs_f64() * frequency;
         let elapsed = tsc().wrapping_sub(start_tsc) as f64;
         // The receiver is gone if the measurement was abandoned.
-        let _ = self.results.send(WorkerCost {
-            packets: self.packets,
-            cycles,
-            share: cycles / elapsed,
-        });
+        let _ = self.results.send(WorkerCost { cycles, share: cycles / elapsed });
     }
 }
 

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dataplane::ids::PortId;
-use pipelines::tables::fdb::Key;
 use pipelines::tables::{Port, Tables};
 
 use super::super::Error;
-use super::super::workload::{Network, SEGMENT, mac};
+use super::super::measure::repeat;
+use super::super::workload::{Network, SEGMENT, insert_mac};
 use super::busy::BusyWorker;
-use super::{Repeats, repeated};
+use super::{REPEATS, Repeats};
 
 /// The cost of adding one endpoint to tables of one size.
 #[derive(Clone, PartialEq, Debug)]
@@ -40,16 +40,12 @@ impl Point {
     }
 }
 
-const SIZES: [u32; 4] = [100, 1000, 10_000, 100_000];
+pub(super) const SIZES: [u32; 4] = [100, 1000, 10_000, 100_000];
 const MAX_PORTS: u16 = 50_000;
 /// A worker that has not picked up new tables within this time is stuck.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) fn measure(core: usize) -> Result<Vec<Point>, Error> {
-    SIZES.iter().map(|&size| point(core, size)).collect()
-}
-
-fn point(core: usize, endpoints: u32) -> Result<Point, Error> {
+pub(super) fn point(core: usize, endpoints: u32) -> Result<Point, Error> {
     let worker = BusyWorker::start(core, tables_with(endpoints), 0, u64::MAX)?;
     let mut number = endpoints;
     let mut change = || {
@@ -59,8 +55,8 @@ fn point(core: usize, endpoints: u32) -> Result<Point, Error> {
         let tables = Arc::new(with_endpoint_added(&current, number));
         (started.elapsed(), tables)
     };
-    let change_us = repeated(|| Ok(change().0.as_secs_f64() * 1e6))?;
-    let in_force_us = repeated(|| {
+    let [change_us] = repeat(REPEATS, || Ok([change().0.as_secs_f64() * 1e6]))?;
+    let [in_force_us] = repeat(REPEATS, || {
         let (_, tables) = change();
         let started = Instant::now();
         let generation = worker.publication.publish(tables);
@@ -70,7 +66,7 @@ fn point(core: usize, endpoints: u32) -> Result<Point, Error> {
             }
             std::thread::yield_now();
         }
-        Ok(started.elapsed().as_secs_f64() * 1e6)
+        Ok([started.elapsed().as_secs_f64() * 1e6])
     })?;
     Ok(Point { endpoints, change_us, in_force_us })
 }
@@ -79,11 +75,8 @@ fn tables_with(endpoints: u32) -> Tables {
     let ports = u16::try_from(endpoints).unwrap_or(u16::MAX).min(MAX_PORTS);
     let mut tables = Network::Endpoints(ports).tables();
     for endpoint in u32::from(ports)..endpoints {
-        insert_mac(
-            &mut tables,
-            endpoint,
-            PortId(u16::try_from(endpoint % u32::from(ports)).unwrap_or(0)),
-        );
+        let port = PortId(u16::try_from(endpoint % u32::from(ports)).unwrap_or(0));
+        insert_mac(&mut tables, endpoint, port);
     }
     tables
 }
@@ -99,12 +92,6 @@ fn with_endpoint_added(tables: &Tables, endpoint: u32) -> Tables {
         members.insert(index, port);
     }
     tables
-}
-
-pub(super) fn insert_mac(tables: &mut Tables, endpoint: u32, port: PortId) {
-    if let Some(key) = Key::new(SEGMENT, mac(endpoint)) {
-        tables.stations.insert(key, port);
-    }
 }
 
 #[cfg(test)]

@@ -9,9 +9,9 @@ use dataplane::time::Tick;
 use pipelines::tables::fdb::{self, Entry, Key, PortGeneration, Sweeper, Table};
 
 use super::super::Error;
-use super::super::traffic::Random;
+use super::super::measure::repeat;
 use super::super::workload::{SEGMENT, empty_fdb, learn, mac};
-use super::{Repeats, repeated};
+use super::{REPEATS, Repeats, time_per_endpoint};
 
 /// The cost of an FDB that is filled to its nominal size.
 #[derive(Clone, PartialEq, Debug)]
@@ -51,41 +51,22 @@ impl Point {
     }
 }
 
-const SIZES: [u32; 4] = [1000, 10_000, 100_000, 1_000_000];
-const LOOKUPS: u32 = 1 << 17;
+pub(super) const SIZES: [u32; 4] = [1000, 10_000, 100_000, 1_000_000];
 
-pub(super) fn measure() -> Result<Vec<Point>, Error> {
-    SIZES.iter().map(|&size| point(size, LOOKUPS)).collect()
-}
-
-fn point(size: u32, lookups: u32) -> Result<Point, Error> {
+pub(super) fn point(size: u32, lookups: u32) -> Result<Point, Error> {
     let lines = fdb::lines_for(size);
     let table = Arc::new(empty_fdb(lines)?);
     learn(&table, size);
     let macs = table.len();
-    Ok(Point {
-        size,
-        macs,
-        bytes_each: (lines * 64) as f64 / macs.max(1) as f64,
-        lookup_ns: repeated(|| Ok(time_per_address(size, lookups, |_, key| find(&table, key))))?,
-        learn_ns: repeated(|| {
-            Ok(time_per_address(size, lookups, |endpoint, key| relearn(&table, endpoint, key)))
-        })?,
-        sweep_ms: repeated(|| Ok(sweep(&table)))?,
-    })
-}
-
-/// The mean time of `operation` on random addresses, in nanoseconds.
-fn time_per_address(size: u32, lookups: u32, operation: impl Fn(u32, Key) -> bool) -> f64 {
-    let mut random = Random(0x5851_f42d_4c95_7f2d);
-    let started = Instant::now();
-    for _ in 0..lookups {
-        let endpoint = random.below(size);
-        if let Some(key) = Key::new(SEGMENT, mac(endpoint)) {
-            black_box(operation(endpoint, key));
-        }
-    }
-    started.elapsed().as_secs_f64() * 1e9 / f64::from(lookups)
+    let lookup_ns = time_per_endpoint(size, lookups, |endpoint| {
+        black_box(Key::new(SEGMENT, mac(endpoint)).map(|key| find(&table, key)));
+    })?;
+    let learn_ns = time_per_endpoint(size, lookups, |endpoint| {
+        black_box(Key::new(SEGMENT, mac(endpoint)).map(|key| relearn(&table, endpoint, key)));
+    })?;
+    let [sweep_ms] = repeat(REPEATS, || Ok([sweep(&table)]))?;
+    let bytes_each = (lines * 64) as f64 / macs.max(1) as f64;
+    Ok(Point { size, macs, bytes_each, lookup_ns, learn_ns, sweep_ms })
 }
 
 fn find(table: &Table, key: Key) -> bool {

@@ -8,10 +8,12 @@ pub mod ports;
 pub mod vteps;
 
 use std::fmt;
+use std::time::Instant;
 
 use dataplane::columns;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use super::traffic::Random;
 use super::{Error, measure};
 use crate::document::MIN_CPU_SHARE;
 use crate::spread::Repeats;
@@ -30,17 +32,24 @@ pub struct Curves {
 }
 
 const REPEATS: usize = 5;
+/// The packets or lookups of one repeat.
+const PACKETS: u64 = 1 << 19;
+const LOOKUPS: u32 = 1 << 17;
 
 /// Measures all points, which takes a few seconds. Workers are pinned to the first core, and the calling
 /// thread, which publishes changes, to the second.
-pub fn draw([core, other]: [usize; 2]) -> Result<Curves, Error> {
+pub fn draw([core, publisher_core]: [usize; 2]) -> Result<Curves, Error> {
     raise_descriptor_limit()?;
-    measure::pin(other)?;
+    measure::pin(publisher_core)?;
+    let ports = ports::SIZES.iter().map(|&size| ports::point(core, size, PACKETS));
+    let macs = macs::SIZES.iter().map(|&size| macs::point(size, LOOKUPS));
+    let changes = changes::SIZES.iter().map(|&size| changes::point(core, size));
+    let vteps = vteps::SIZES.iter().map(|&size| vteps::point(size, LOOKUPS));
     Ok(Curves {
-        ports: ports::measure(core)?,
-        macs: macs::measure()?,
-        changes: changes::measure(core)?,
-        vteps: vteps::measure()?,
+        ports: ports.collect::<Result<_, _>>()?,
+        macs: macs.collect::<Result<_, _>>()?,
+        changes: changes.collect::<Result<_, _>>()?,
+        vteps: vteps.collect::<Result<_, _>>()?,
     })
 }
 
@@ -58,10 +67,16 @@ fn raise_descriptor_limit() -> Result<(), Error> {
         .map_err(|error| Error::System { call: "setrlimit", source: error.into() })
 }
 
-/// Runs a measurement [`REPEATS`] times.
-fn repeated(mut measure: impl FnMut() -> Result<f64, Error>) -> Result<Repeats, Error> {
-    let values = (0..REPEATS).map(|_| measure()).collect::<Result<Vec<_>, _>>()?;
-    Repeats::of(values).ok_or(Error::NoRepeats)
+/// The mean time of `count` calls of `operation` on a random endpoint below `size`, in nanoseconds.
+fn time_per_endpoint(size: u32, count: u32, operation: impl Fn(u32)) -> Result<Repeats, Error> {
+    let [times] = measure::repeat(REPEATS, || {
+        let (mut random, started) = (Random(0x5851_f42d_4c95_7f2d), Instant::now());
+        for _ in 0..count {
+            operation(random.below(size));
+        }
+        Ok([started.elapsed().as_secs_f64() * 1e9 / f64::from(count)])
+    })?;
+    Ok(times)
 }
 
 impl fmt::Display for Curves {

@@ -1,8 +1,9 @@
 //! Per-packet cost on a busy port against the number of idle ports.
 
 use super::super::Error;
+use super::super::measure::repeat;
 use super::super::workload::Network;
-use super::busy::{BusyWorker, WorkerCost};
+use super::busy::BusyWorker;
 use super::{REPEATS, Repeats};
 use crate::document::MIN_CPU_SHARE;
 
@@ -35,23 +36,15 @@ impl Point {
     }
 }
 
-const PORTS: [u16; 6] = [2, 10, 30, 100, 300, 1000];
-const PACKETS: u64 = 1 << 19;
+pub(super) const SIZES: [u16; 6] = [2, 10, 30, 100, 300, 1000];
 
-pub(super) fn measure(core: usize) -> Result<Vec<Point>, Error> {
-    PORTS.iter().map(|&ports| point(core, ports, PACKETS)).collect()
-}
-
-fn point(core: usize, ports: u16, packets: u64) -> Result<Point, Error> {
-    let (mut cycles, mut share) = (Vec::new(), Vec::new());
-    for _ in 0..REPEATS {
+pub(super) fn point(core: usize, ports: u16, packets: u64) -> Result<Point, Error> {
+    let [clocks, share] = repeat(REPEATS, || {
         let tables = Network::Endpoints(ports).tables();
-        let cost: WorkerCost = BusyWorker::start(core, tables, ports - 2, packets)?.finish()?;
-        cycles.push(cost.cycles / cost.packets as f64);
-        share.push(cost.share);
-    }
-    let repeats = |values| Repeats::of(values).ok_or(Error::NoRepeats);
-    Ok(Point { ports, clocks: repeats(cycles)?, share: repeats(share)? })
+        let cost = BusyWorker::start(core, tables, ports - 2, packets)?.finish()?;
+        Ok([cost.cycles / packets as f64, cost.share])
+    })?;
+    Ok(Point { ports, clocks, share })
 }
 
 #[cfg(test)]

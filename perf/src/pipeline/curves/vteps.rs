@@ -13,11 +13,10 @@ use pipelines::tables::static_fdb::StaticFdb;
 use pipelines::tables::{Port, Tables};
 
 use super::super::Error;
+use super::super::measure::repeat;
 use super::super::overlay::{self, TUNNEL};
-use super::super::traffic::Random;
-use super::super::workload::{SEGMENT, ipv4, mac};
-use super::changes::insert_mac;
-use super::{Repeats, repeated};
+use super::super::workload::{SEEDS, SEGMENT, insert_mac, ipv4, mac};
+use super::{REPEATS, Repeats, time_per_endpoint};
 
 /// The cost at one number of VTEPs, each with 50 endpoints.
 #[derive(Clone, PartialEq, Debug)]
@@ -58,32 +57,31 @@ impl Point {
     }
 }
 
-const SIZES: [u16; 4] = [2, 20, 200, 2000];
-const LOOKUPS: u32 = 1 << 17;
-const SEED: u64 = 0x9e37_79b9_7f4a_7c15;
+pub(super) const SIZES: [u16; 4] = [2, 20, 200, 2000];
 
-pub(super) fn measure() -> Result<Vec<Point>, Error> {
-    SIZES.iter().map(|&peers| point(peers, LOOKUPS)).collect()
-}
-
-fn point(peers: u16, lookups: u32) -> Result<Point, Error> {
+pub(super) fn point(peers: u16, lookups: u32) -> Result<Point, Error> {
     let mut tables = tables_with(peers);
     let remotes = u32::from(peers) * ENDPOINTS_PER_VTEP;
-    let lookup_ns = repeated(|| Ok(lookup(&tables, peers, lookups)))?;
+    let lookup_ns = time_per_endpoint(remotes, lookups, |endpoint| {
+        let neighbor = Neighbor { segment: SEGMENT, address: IpAddr::V4(ipv4(endpoint)).into() };
+        black_box(tables.peers.find(address(peer_of(endpoint, peers)).into()));
+        black_box(Key::new(SEGMENT, mac(endpoint)).and_then(|key| tables.stations.find(key)));
+        black_box(tables.neighbors.find(neighbor));
+    })?;
     let mut endpoint = 0;
-    let move_us = repeated(|| {
+    let [move_us] = repeat(REPEATS, || {
         endpoint += 67;
         let started = Instant::now();
-        let new_tables = with_one_moved(&tables, endpoint % remotes, peers);
+        let new_tables = with_endpoint_moved(&tables, endpoint % remotes, peers);
         let time = started.elapsed();
         tables = new_tables;
-        Ok(time.as_secs_f64() * 1e6)
+        Ok([time.as_secs_f64() * 1e6])
     })?;
     Ok(Point { peers, remotes, bytes: bytes(&tables), lookup_ns, move_us })
 }
 
 fn tables_with(peers: u16) -> Tables {
-    let mut tables = Tables::new(SEED);
+    let mut tables = Tables::new(SEEDS[0]);
     for peer in 0..peers {
         let port = Port { role: overlay::role(TUNNEL), ..Port::default() };
         *tables.ports.row_mut(peer_port(peer).index()) = port;
@@ -99,24 +97,10 @@ fn tables_with(peers: u16) -> Tables {
     tables
 }
 
-fn with_one_moved(tables: &Tables, endpoint: u32, peers: u16) -> Tables {
+fn with_endpoint_moved(tables: &Tables, endpoint: u32, peers: u16) -> Tables {
     let mut tables = tables.clone();
     insert_mac(&mut tables, endpoint, peer_port(peer_of(endpoint + 1, peers)));
     tables
-}
-
-/// The mean time of one packet's lookups, in nanoseconds.
-fn lookup(tables: &Tables, peers: u16, lookups: u32) -> f64 {
-    let mut random = Random(0x5851_f42d_4c95_7f2d);
-    let started = Instant::now();
-    for _ in 0..lookups {
-        let endpoint = random.below(u32::from(peers) * ENDPOINTS_PER_VTEP);
-        let neighbor = Neighbor { segment: SEGMENT, address: IpAddr::V4(ipv4(endpoint)).into() };
-        black_box(tables.peers.find(address(peer_of(endpoint, peers)).into()));
-        black_box(Key::new(SEGMENT, mac(endpoint)).and_then(|key| tables.stations.find(key)));
-        black_box(tables.neighbors.find(neighbor));
-    }
-    started.elapsed().as_secs_f64() * 1e9 / f64::from(lookups)
 }
 
 fn bytes(tables: &Tables) -> usize {
@@ -145,24 +129,18 @@ mod tests {
     #[test]
     fn moving_a_remote_leaves_the_old_tables_unchanged() {
         let before = tables_with(67);
-        let after = with_one_moved(&before, 257, 67);
+        let after = with_endpoint_moved(&before, 257, 67);
         let key = Key::new(SEGMENT, mac(257)).unwrap();
-        assert_eq!(
-            (before.stations.find(key), after.stations.find(key)),
-            (Some(peer_port(56)), Some(peer_port(57)))
-        );
-        assert_eq!(
-            (after.stations.len(), after.neighbors.len(), after.peers.len()),
-            (3350, 3350, 67)
-        );
+        assert_eq!(before.stations.find(key), Some(peer_port(56)));
+        assert_eq!(after.stations.find(key), Some(peer_port(57)));
+        let sizes = [after.stations.len(), after.neighbors.len(), after.peers.len()];
+        assert_eq!(sizes, [3350, 3350, 67]);
     }
 
     #[test]
     fn vtep_point_has_positive_times_and_size() {
         let point = point(2, 257).unwrap();
-        assert!(
-            point.lookup_ns.spread.low > 0.0 && point.move_us.spread.low > 0.0 && point.bytes > 0,
-            "{point:?}"
-        );
+        let times = [&point.lookup_ns, &point.move_us].map(|time| time.spread.low);
+        assert!(times[0] > 0.0 && times[1] > 0.0 && point.bytes > 0, "{point:?}");
     }
 }
