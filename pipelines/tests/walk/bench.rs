@@ -1,34 +1,22 @@
 //! The test harness: a switch on in-memory ports, driven one frame at a time.
 
 use std::collections::HashMap;
-use std::net::IpAddr;
-use std::sync::Arc;
-use std::time::Duration;
 
-use dataplane::alloc::allocations;
-use dataplane::counters::PortCounters;
 use dataplane::engine::{BATCH, Engine, Placement, Punted, RingSender, Rings};
-use dataplane::ids::{MacAddr, Mtu, PortId, SegmentId};
-use dataplane::memory::{Arena, Geometry, Packet};
-use dataplane::offload::{Capabilities, Offload};
+use dataplane::memory::Packet;
 use dataplane::port::memory::{FarEnd, Memory};
 use dataplane::publish::Publication;
-use dataplane::shm::SharedLines;
-use dataplane::time::Nanos;
 use pipelines::context::state::{Balancing, Learning, WorkerState};
 use pipelines::drops;
-use pipelines::observe::capture::{CaptureSpec, Recording};
-use pipelines::observe::filter::Filter;
-use pipelines::observe::trace::{TraceEvent, Tracer};
 use pipelines::switch::Switch;
 use pipelines::tables::duplicates::DuplicateLog;
 use pipelines::tables::fdb::{self, Key};
-use pipelines::tables::maps;
-use pipelines::tables::rate_limit::RateLimiter;
-use pipelines::tables::{self, Bars, Identity, Port, Role, Segment, Tables};
+use pipelines::tables::{self, Segment, maps};
 use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::TestRunner;
-use rtrb::{Consumer, RingBuffer};
+use rtrb::Consumer;
+
+use crate::prelude::*;
 
 /// A network of endpoints with anti-spoofing.
 pub(crate) const SECURED: SegmentId = SegmentId(1);
@@ -81,7 +69,6 @@ impl Outcome {
         self.assert_ports(&[], &[reason]);
     }
 
-    /// Asserts the egress ports and the drop reasons.
     #[track_caller]
     pub(crate) fn assert_ports(&self, ports: &[u16], dropped: &[&str]) {
         assert_eq!((&self.ports()[..], &self.dropped[..]), (ports, dropped));
@@ -144,23 +131,23 @@ pub(crate) fn samples<S: Strategy>(strategy: S) -> impl Iterator<Item = S::Value
     std::iter::repeat_with(move || strategy.new_tree(&mut runner).unwrap().current())
 }
 
+type Trace = Vec<TraceEvent>;
+type TestPort = (FarEnd, Arc<PortCounters>);
+
 pub(crate) struct Bench {
     engine: Engine<Switch>,
     tables: Publication<Tables>,
-    ports: Vec<(FarEnd, Arc<PortCounters>)>,
-    /// The port counters of the two peers.
+    ports: Vec<TestPort>,
     pub(crate) tunnels: [Arc<PortCounters>; 2],
     host: Consumer<Punted>,
     now: Nanos,
     /// The drops at the last call of [`Bench::new_drops`]: in all, and by symbol.
-    drop_total: u64,
-    drop_counts: HashMap<&'static str, u64>,
+    last_drops: (u64, HashMap<&'static str, u64>),
     pub(crate) learning: Arc<Learning>,
     pub(crate) balancing: Arc<Balancing>,
     pub(crate) duplicates: Arc<DuplicateLog>,
 }
 
-/// The host stack's port in every network.
 pub(crate) const HOST_STACK: PortId = PortId(9);
 /// The underlay's port in tests with tunnels; otherwise it is in no network.
 pub(crate) const UNDERLAY: PortId = PortId(8);
@@ -194,13 +181,16 @@ impl Bench {
         let to_host = Some(RingSender::new(host_ring, None));
         let rings = Rings { to: vec![None], host: to_host, ..Rings::default() };
         let mut engine = Engine::new(switch, pool, rings);
-        let ports = (0..9).map(|number| attach(&mut engine, PortId(number))).collect();
+        let offloads = |port| {
+            if port == 1 || port == 4 { Capabilities::VNET } else { Capabilities::default() }
+        };
+        let ports = (0..9).map(|port| attach(&mut engine, PortId(port), offloads(port))).collect();
         let tunnels = TUNNELS.map(|tunnel| {
             let counters = Arc::new(PortCounters::default());
             engine.attach(tunnel, Placement::Through(UNDERLAY), Arc::clone(&counters));
             counters
         });
-        let (now, drop_total, drop_counts) = (Nanos::SECOND, 0, HashMap::new());
+        let (now, last_drops) = (Nanos::SECOND, Default::default());
         Self {
             engine,
             tables,
@@ -208,8 +198,7 @@ impl Bench {
             tunnels,
             host,
             now,
-            drop_total,
-            drop_counts,
+            last_drops,
             learning,
             balancing,
             duplicates,
@@ -235,13 +224,11 @@ impl Bench {
         self.now
     }
 
-    /// Replaces a port's device with one that has these offload capabilities.
     pub(crate) fn replace(&mut self, port: PortId, capabilities: Capabilities) {
         self.engine.close(port);
-        self.ports[port.index()] = attach_as(&mut self.engine, port, capabilities);
+        self.ports[port.index()] = attach(&mut self.engine, port, capabilities);
     }
 
-    /// Replaces a port's device with one that sends batches of datagrams.
     pub(crate) fn send_batches_on(&mut self, port: PortId) {
         self.engine.close(port);
         let (memory, far_end) = Memory::pair(port, 128, Capabilities::default());
@@ -269,17 +256,11 @@ impl Bench {
         self.now = Nanos(self.now.0 + Nanos::from(time).0);
     }
 
-    pub(crate) fn trace(&mut self, port: u16, frame: &[u8]) -> Vec<TraceEvent> {
+    pub(crate) fn trace(&mut self, port: u16, frame: &[u8]) -> Trace {
         self.trace_filtered(Filter::ANY, port, frame)
     }
 
-    /// Sends a frame, and returns its trace if it matches `filter`.
-    pub(crate) fn trace_filtered(
-        &mut self,
-        filter: Filter,
-        port: u16,
-        frame: &[u8],
-    ) -> Vec<TraceEvent> {
+    pub(crate) fn trace_filtered(&mut self, filter: Filter, port: u16, frame: &[u8]) -> Trace {
         let (producer, mut events) = RingBuffer::new(67);
         self.engine.pipeline().follow(Some(Tracer::new(filter, producer)));
         self.send(port, frame);
@@ -289,6 +270,10 @@ impl Bench {
 
     pub(crate) fn send(&mut self, port: u16, frame: &[u8]) -> Outcome {
         self.send_with(port, frame, Offload::PLAIN)
+    }
+
+    pub(crate) fn receive(&mut self, underlay_frame: &[u8]) -> Outcome {
+        self.send(UNDERLAY.0, underlay_frame)
     }
 
     /// Sends a frame from the underlay, and returns the only frame that leaves by the underlay.
@@ -388,7 +373,6 @@ impl Bench {
         self.engine.pipeline().record(None).is_some()
     }
 
-    /// A batch of `count` copies of a frame from `port`.
     pub(crate) fn batch(&mut self, port: u16, frame: &[u8], count: usize) -> Vec<Packet> {
         (0..count).map(|_| self.packet(port, frame, Offload::PLAIN)).collect()
     }
@@ -408,7 +392,6 @@ impl Bench {
         }
     }
 
-    /// The counters of all ports, and of the tunnels.
     fn all_counters(&self) -> impl Iterator<Item = &Arc<PortCounters>> {
         self.ports.iter().map(|(_, counters)| counters).chain(&self.tunnels)
     }
@@ -418,12 +401,12 @@ impl Bench {
         let mut symbols = Vec::new();
         // Most frames cause no drop, and the loop below is slow without optimisation.
         let total = self.all_counters().map(|counters| counters.drops.total()).sum();
-        if std::mem::replace(&mut self.drop_total, total) == total {
+        if std::mem::replace(&mut self.last_drops.0, total) == total {
             return symbols;
         }
         for drop in drops::explanations() {
             let count = self.all_counters().map(|port| port.drops.of(drop.reason).read()).sum();
-            if self.drop_counts.insert(drop.symbol, count).unwrap_or(0) != count {
+            if self.last_drops.1.insert(drop.symbol, count).unwrap_or(0) != count {
                 symbols.push(drop.symbol);
             }
         }
@@ -431,16 +414,7 @@ impl Bench {
     }
 }
 
-fn attach(engine: &mut Engine<Switch>, port: PortId) -> (FarEnd, Arc<PortCounters>) {
-    let has_offloads = port.0 == 1 || port.0 == 4;
-    attach_as(engine, port, if has_offloads { Capabilities::VNET } else { Capabilities::default() })
-}
-
-fn attach_as(
-    engine: &mut Engine<Switch>,
-    port: PortId,
-    capabilities: Capabilities,
-) -> (FarEnd, Arc<PortCounters>) {
+fn attach(engine: &mut Engine<Switch>, port: PortId, capabilities: Capabilities) -> TestPort {
     let (memory, far_end) = Memory::pair(port, 128, capabilities);
     let counters = Arc::new(PortCounters::default());
     engine.attach(port, Placement::Here(Box::new(memory)), Arc::clone(&counters));

@@ -3,7 +3,6 @@
 use proptest::prelude::*;
 
 use crate::offload::differential::{Change, changes};
-use crate::offload::segment;
 use crate::prelude::*;
 
 const STEPS: usize = 30_000;
@@ -48,8 +47,8 @@ fn compare(steps: impl Iterator<Item = Step>) -> u64 {
     for (number, step) in steps.enumerate() {
         let run =
             |bench: &mut Bench| (step.run(bench, &baseline), connections(bench), bench.counters());
-        let [cached, walked] = benches.each_mut().map(run);
-        assert_eq!(cached, walked, "step {number}: {step:02x?}");
+        let [cached, uncached] = benches.each_mut().map(run);
+        assert_eq!(cached, uncached, "step {number}: {step:02x?}");
     }
     hits(&mut benches[0])
 }
@@ -62,9 +61,9 @@ impl Step {
             }
             Self::Batches(frames) => {
                 let send = |port: u8| {
-                    let selected = frames.iter().filter(|(from, ..)| *from == port.into());
-                    let batch =
-                        selected.flat_map(|(_, frame, offload)| vec![(frame.clone(), *offload); 2]);
+                    let port_frames = frames.iter().filter(|(from, ..)| *from == port.into());
+                    let batch = port_frames
+                        .flat_map(|(_, frame, offload)| vec![(frame.clone(), *offload); 2]);
                     let batch: Vec<_> = batch.collect();
                     (!batch.is_empty()).then(|| bench.send_batch(port, &batch))
                 };
@@ -120,7 +119,7 @@ fn frames() -> impl Strategy<Value = (u16, Vec<u8>, Offload)> {
     (flow, flags, payload, damage).prop_map(
         |((client, server, choices, is_routed), flags, payload, damage)| {
             let [is_v6, is_tcp, is_reply, is_partial] = choices;
-            let vip: IpAddr = VIPS[usize::from(is_v6)].parse().unwrap();
+            let vip: IpAddr = ip(VIPS[usize::from(is_v6)]);
             let ends = [(address(client, is_v6), 40_000), (address(server, is_v6), 8080)];
             let (from, dst_mac, ends) = if client == server {
                 (client, GATEWAY, [ends[0], (vip, 80)])

@@ -3,7 +3,6 @@
 use dataplane::alloc::{allocations, is_counting};
 use dataplane::drops::{NO_RECEIVER, Reason};
 use pipelines::drops::{SPOOFED_IP, STALE_EGRESS, TOO_BIG};
-use pipelines::observe::capture::Event;
 
 use crate::prelude::*;
 use crate::vlan::{self, UPLINK, VM, tagged};
@@ -12,9 +11,9 @@ const ALL_FRAMES: CaptureSpec =
     CaptureSpec { port: None, filter: Filter::ANY, snaplen: usize::MAX };
 
 /// A record's port, event, frame length and captured bytes.
-type Captured = (u16, Event, usize, Vec<u8>);
+type Record = (u16, Event, usize, Vec<u8>);
 
-fn captured(recording: &mut Recording) -> Vec<Captured> {
+fn take_records(recording: &mut Recording) -> Vec<Record> {
     let mut frame = Vec::new();
     let next = || {
         let record = recording.take(&mut frame)?;
@@ -23,16 +22,16 @@ fn captured(recording: &mut Recording) -> Vec<Captured> {
     std::iter::from_fn(next).collect()
 }
 
-fn record_of(port: u16, event: Event, frame: &[u8]) -> Captured {
+fn record_of(port: u16, event: Event, frame: &[u8]) -> Record {
     (port, event, frame.len(), frame.to_vec())
 }
 
-fn dropped(port: u16, reason: Reason, frame: &[u8]) -> [Captured; 2] {
+fn drop_records(port: u16, reason: Reason, frame: &[u8]) -> [Record; 2] {
     [record_of(port, Event::Received, frame), record_of(port, Event::Lost(reason), frame)]
 }
 
 /// A switch that captures all frames.
-fn capturing() -> (Bench, Recording) {
+fn start_capture() -> (Bench, Recording) {
     let mut bench = Bench::new();
     let recording = bench.capture(ALL_FRAMES);
     (bench, recording)
@@ -40,53 +39,55 @@ fn capturing() -> (Bench, Recording) {
 
 #[test]
 fn frame_is_captured_on_ingress_and_egress() {
-    let (mut bench, mut recording) = capturing();
-    let frame = udp(mac(0), mac(1), v4(0), 67);
+    let (mut bench, mut recording) = start_capture();
+    let frame = udp_between(0, 1);
     bench.send(0, &frame);
     let expected = [record_of(0, Event::Received, &frame), record_of(1, Event::Sent, &frame)];
-    assert_eq!(captured(&mut recording), expected);
+    assert_eq!(take_records(&mut recording), expected);
 }
 
 #[test]
 fn in_place_reply_does_not_change_the_captured_request() {
-    let (mut bench, mut recording) = capturing();
+    let (mut bench, mut recording) = start_capture();
     let request = arp_request(0, V4_GATEWAY);
     let reply = bench.send(0, &request).only(0);
     let expected = [record_of(0, Event::Received, &request), record_of(0, Event::Sent, &reply)];
-    assert_eq!(captured(&mut recording), expected);
+    assert_eq!(take_records(&mut recording), expected);
 }
 
 #[test]
 fn every_copy_of_a_flood_is_captured() {
-    let (mut bench, mut recording) = capturing();
+    let (mut bench, mut recording) = start_capture();
     let frame = udp(mac(3), MacAddr::BROADCAST, v4(3), 67);
     bench.send(3, &frame);
-    let received = record_of(3, Event::Received, &frame);
+    let rx_record = record_of(3, Event::Received, &frame);
     let expected =
-        [received.clone(), record_of(4, Event::Sent, &frame), record_of(5, Event::Sent, &frame)];
-    assert_eq!(captured(&mut recording), expected);
+        [rx_record.clone(), record_of(4, Event::Sent, &frame), record_of(5, Event::Sent, &frame)];
+    assert_eq!(take_records(&mut recording), expected);
     // One copy is dropped on egress.
     bench.change(|tables| *tables.ports.row_mut(4) = Default::default());
     bench.send(3, &frame);
-    let lost = record_of(3, Event::Lost(STALE_EGRESS), &frame);
-    assert_eq!(captured(&mut recording), [received, lost, record_of(5, Event::Sent, &frame)]);
+    let lost_record = record_of(3, Event::Lost(STALE_EGRESS), &frame);
+    let sent_record = record_of(5, Event::Sent, &frame);
+    assert_eq!(take_records(&mut recording), [rx_record, lost_record, sent_record]);
 }
 
 #[test]
 fn drop_is_captured_with_its_reason() {
-    let (mut bench, mut recording) = capturing();
-    let spoofed = udp(mac(0), mac(1), v4(1), 67);
-    assert_eq!(bench.send(0, &spoofed).dropped, ["spoofed_ip"]);
-    assert_eq!(captured(&mut recording), [record_of(0, Event::Dropped(SPOOFED_IP), &spoofed)]);
+    let (mut bench, mut recording) = start_capture();
+    let spoofed_frame = udp(mac(0), mac(1), v4(1), 67);
+    assert_eq!(bench.send(0, &spoofed_frame).dropped, ["spoofed_ip"]);
+    let drop_record = record_of(0, Event::Dropped(SPOOFED_IP), &spoofed_frame);
+    assert_eq!(take_records(&mut recording), [drop_record]);
     // The walk floods the frame, and its only copy is dropped on egress.
     bench.change(|tables| tables.segment_mut(SECURED).members = vec![PortId(0), PortId(1)].into());
     let oversized = udp(mac(0), MacAddr::BROADCAST, v4(0), 1_473);
     assert_eq!(bench.send(0, &oversized).dropped, ["too_big"]);
-    assert_eq!(captured(&mut recording), dropped(0, TOO_BIG, &oversized));
+    assert_eq!(take_records(&mut recording), drop_records(0, TOO_BIG, &oversized));
     bench.change(|tables| tables.segment_mut(LEARNING).members = vec![PortId(3)].into());
     let broadcast = udp(mac(3), MacAddr::BROADCAST, v4(3), 67);
     assert_eq!(bench.send(3, &broadcast).dropped, ["no_receiver"]);
-    assert_eq!(captured(&mut recording), dropped(3, NO_RECEIVER, &broadcast));
+    assert_eq!(take_records(&mut recording), drop_records(3, NO_RECEIVER, &broadcast));
 }
 
 #[test]
@@ -100,14 +101,14 @@ fn gso_packet_is_captured_whole_and_then_as_segments() {
     let record = recording.take(&mut bytes).unwrap();
     assert_eq!((record.event, record.offload), (Event::Received, offload));
     assert_eq!((record.len, &bytes[..]), (54 + 4_000, &frame[..67]));
-    let sent: Vec<Captured> =
+    let sent: Vec<Record> =
         segments.iter().map(|(_, s, _)| (2, Event::Sent, s.len(), s[..67].to_vec())).collect();
     assert_eq!(sent.len(), 3);
-    assert_eq!(captured(&mut recording), sent);
+    assert_eq!(take_records(&mut recording), sent);
     // A GSO packet that is not segmented is captured whole on egress too.
-    let frame = tcp(0, 1, 60_000);
-    bench.send_with(0, &frame, offload);
-    let lengths: Vec<usize> = captured(&mut recording).iter().map(|(_, _, len, _)| *len).collect();
+    bench.send_with(0, &tcp(0, 1, 60_000), offload);
+    let lengths: Vec<usize> =
+        take_records(&mut recording).iter().map(|(_, _, len, _)| *len).collect();
     assert_eq!(lengths, [54 + 60_000; 2]);
 }
 
@@ -117,12 +118,12 @@ fn vlan_tags_are_captured_as_on_each_link() {
     let mut recording = bench.capture(ALL_FRAMES);
     let frame = udp(mac(70), MacAddr::BROADCAST, v4(3), 67);
     bench.send(UPLINK, &tagged(&frame, 67));
-    let received = record_of(UPLINK, Event::Received, &tagged(&frame, 67));
-    let mut expected = vec![received];
+    let rx_record = record_of(UPLINK, Event::Received, &tagged(&frame, 67));
+    let mut expected = vec![rx_record];
     expected.extend([3, VM, 5].map(|port| record_of(port, Event::Sent, &frame)));
-    assert_eq!(captured(&mut recording), expected);
+    assert_eq!(take_records(&mut recording), expected);
     bench.send(3, &frame);
-    let sent = captured(&mut recording).pop();
+    let sent = take_records(&mut recording).pop();
     assert_eq!(sent, Some(record_of(UPLINK, Event::Sent, &tagged(&frame, 67))));
 }
 
@@ -131,29 +132,29 @@ fn capture_shows_only_its_port_and_filter() {
     let mut bench = Bench::new();
     let filter = Filter { l4_port: Some(257), protocol: Some(6), ..Filter::ANY };
     let mut recording = bench.capture(CaptureSpec { port: Some(PortId(1)), filter, ..ALL_FRAMES });
-    bench.send(0, &udp(mac(0), mac(1), v4(0), 67));
+    bench.send(0, &udp_between(0, 1));
     bench.send(0, &tcp(0, 2, 67));
     bench.send(0, &udp(mac(0), mac(1), v4(1), 67));
-    assert_eq!(captured(&mut recording), []);
+    assert_eq!(take_records(&mut recording), []);
     let (forward, reverse) = (tcp(0, 1, 67), tcp(1, 0, 67));
     bench.send(0, &forward);
     bench.send(1, &reverse);
     let expected = [record_of(1, Event::Sent, &forward), record_of(1, Event::Received, &reverse)];
-    assert_eq!(captured(&mut recording), expected);
+    assert_eq!(take_records(&mut recording), expected);
 }
 
 #[test]
 fn capture_does_not_allocate_and_can_be_stopped() {
     assert!(is_counting());
-    let (mut bench, mut recording) = capturing();
-    let frame = udp(mac(0), mac(1), v4(0), 67);
+    let (mut bench, mut recording) = start_capture();
+    let frame = udp_between(0, 1);
     let mut walk = |bench: &mut Bench| {
         let mut batch = bench.batch(0, &frame, 67);
         let before = allocations();
         bench.walk(&mut batch);
         assert_eq!(allocations() - before, 0);
         bench.discard_output();
-        captured(&mut recording).len()
+        take_records(&mut recording).len()
     };
     // Neither the first batch nor a later one allocates.
     assert_eq!(walk(&mut bench), 2 * 67);

@@ -2,16 +2,18 @@
 
 use pipelines::tables::conntrack::snat::SNAT_PORTS;
 
-use crate::egress_nat::source_port;
 use crate::prelude::*;
-use crate::published::quoted;
+use crate::published::{conntrack_entry, quoted};
 
 /// An external client with the same address as port 2's endpoint.
 const OVERLAPPING_CLIENT: (IpAddr, u16) =
     (IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 9, 12)), 50_000);
 
-/// A client whose source port is in the gateway's reserved range.
 const RESERVED_PORT_CLIENT: (IpAddr, u16) = (CLIENT.0, 61_440);
+
+/// Clients that get SNAT, each with the service's `masquerade` setting.
+const SNAT_CASES: [((IpAddr, u16), bool); 3] =
+    [(CLIENT, true), (RESERVED_PORT_CLIENT, true), (OVERLAPPING_CLIENT, false)];
 
 /// The host at `LOCAL` with one backend and client SNAT.
 fn entry_host(backend: u8, masquerade: bool) -> Bench {
@@ -28,7 +30,7 @@ fn enable_client_snat(tables: &mut Tables, masquerade: bool) {
     row.routes = Some(Arc::new(Routes { subnets: vec![subnet], lead_out: false }));
     row.gateway = Some(Arc::new(Identity::new(GATEWAY, [V4_GATEWAY.into()])));
     let services = row.services.take().unwrap();
-    let published = [protocol::TCP, protocol::UDP].map(|protocol| {
+    let published = [TCP, UDP].map(|protocol| {
         let frontend = Frontend { protocol, is_v4: true, slot: 0, port: PUBLISHED };
         let service = services.published(frontend).unwrap();
         let settings = Settings { masquerade, ..service.settings() };
@@ -46,31 +48,27 @@ fn snat_source(frame: &[u8], client: (IpAddr, u16), protocol: u8, endpoint: u8) 
     let snat_source = (V4_GATEWAY.into(), source_port(frame));
     assert_eq!(snat_source.1 == client.1, client != RESERVED_PORT_CLIENT, "{snat_source:?}");
     assert!(!SNAT_PORTS.contains(&snat_source.1), "these ports are reserved for the gateway");
-    let backend = (IpAddr::from(v4(endpoint)), TARGET);
-    let expected = packet([GATEWAY, mac(endpoint)], [snat_source, backend], protocol, b"question");
-    assert_eq!(frame, expected);
+    let ends = [snat_source, backend_socket(endpoint)];
+    assert_eq!(frame, packet([GATEWAY, mac(endpoint)], ends, protocol, b"question"));
     snat_source
 }
 
 #[test]
 fn backend_sees_the_gateway_and_replies_reach_the_client() {
-    for (client, masquerade) in
-        [(CLIENT, true), (RESERVED_PORT_CLIENT, true), (OVERLAPPING_CLIENT, false)]
-    {
-        for protocol in [protocol::TCP, protocol::UDP] {
+    for (client, masquerade) in SNAT_CASES {
+        for protocol in [TCP, UDP] {
             let mut bench = entry_host(1, masquerade);
-            let rx_frame = bench.send(UNDERLAY.0, &client_request(client, protocol)).only(1);
+            let rx_frame = bench.receive(&client_request(client, protocol)).only(1);
             let snat_source = snat_source(&rx_frame, client, protocol, 1);
-            assert_eq!(bench.send(UNDERLAY.0, &client_request(client, protocol)).only(1), rx_frame);
-            let backend = (IpAddr::from(v4(1)), TARGET);
-            let reply = packet([mac(1), GATEWAY], [backend, snat_source], protocol, b"answer");
-            let frontend = (ip(LOCAL), PUBLISHED);
-            let expected = packet([UNDERLAY_MAC, ROUTER], [frontend, client], protocol, b"answer");
+            assert_eq!(bench.receive(&client_request(client, protocol)).only(1), rx_frame);
+            let (backend, frontend) = (backend_socket(1), (ip(LOCAL), PUBLISHED));
+            let (reply, expected) =
+                (backend_reply(1, snat_source, protocol), client_reply(client, protocol));
             assert_eq!(bench.send(1, &reply).only(UNDERLAY.0), expected);
             // ICMP errors quote the addresses that their receiver knows.
             let error =
                 icmp_error([ROUTER, UNDERLAY_MAC], [ip("203.0.113.1"), frontend.0], &expected);
-            let rx_error = bench.send(UNDERLAY.0, &error).only(1);
+            let rx_error = bench.receive(&error).only(1);
             assert_eq!(quoted(&rx_error), [backend, snat_source]);
             let error = icmp_error([mac(1), GATEWAY], [backend.0, snat_source.0], &rx_frame);
             let rx_error = bench.send(1, &error).only(UNDERLAY.0);
@@ -78,28 +76,21 @@ fn backend_sees_the_gateway_and_replies_reach_the_client() {
             assert_eq!(bench.balancing.masqueraded.read(), 1);
         }
     }
-    let mut bench = entry_host(1, false);
-    let rx_frame = bench.send(UNDERLAY.0, &client_request(CLIENT, protocol::TCP)).only(1);
+    let rx_frame = entry_host(1, false).receive(&client_request(CLIENT, TCP)).only(1);
     assert_eq!(source_port(&rx_frame), CLIENT.1, "other clients are not translated");
 }
 
 #[test]
 fn client_snat_is_done_on_the_backend_host() {
-    for (client, masquerade) in
-        [(CLIENT, true), (RESERVED_PORT_CLIENT, true), (OVERLAPPING_CLIENT, false)]
-    {
+    for (client, masquerade) in SNAT_CASES {
         let mut entry = entry_host(70, masquerade);
         let mut remote = remote_host(&[(70, 1)]);
         remote.change(|tables| enable_client_snat(tables, masquerade));
-        let vxlan = entry.relay(&client_request(client, protocol::TCP));
-        let rx_frame = remote.send(UNDERLAY.0, &vxlan).only(1);
-        let snat_source = snat_source(&rx_frame, client, protocol::TCP, 70);
-        let backend = (IpAddr::from(v4(70)), TARGET);
-        let reply = packet([mac(70), GATEWAY], [backend, snat_source], protocol::TCP, b"answer");
-        let vxlan = remote.send(1, &reply).only(UNDERLAY.0);
-        let frontend = (ip(LOCAL), PUBLISHED);
-        let expected = packet([UNDERLAY_MAC, ROUTER], [frontend, client], protocol::TCP, b"answer");
-        assert_eq!(entry.relay(&vxlan), expected);
+        let vxlan = entry.relay(&client_request(client, TCP));
+        let rx_frame = remote.receive(&vxlan).only(1);
+        let snat_source = snat_source(&rx_frame, client, TCP, 70);
+        let vxlan = remote.send(1, &backend_reply(70, snat_source, TCP)).only(UNDERLAY.0);
+        assert_eq!(entry.relay(&vxlan), client_reply(client, TCP));
     }
 }
 
@@ -108,17 +99,8 @@ fn client_snat_entry_ends_when_the_network_has_no_services() {
     let mut tables = Tables::new(67);
     publish(&mut tables, LOCAL, PEERS, &[(1, 1)]);
     enable_client_snat(&mut tables, false);
-    let socket = |(address, port)| std::net::SocketAddr::new(address, port).into();
-    let connection = Connection {
-        segment: SECURED,
-        protocol: protocol::TCP,
-        client: socket((IpAddr::from(v4(1)), TARGET)),
-        source: TARGET,
-        service: socket((V4_GATEWAY.into(), OVERLAPPING_CLIENT.1)),
-        backend: socket(OVERLAPPING_CLIENT),
-        station: MacAddr::default(),
-        idle: IdleTimeout::TCP,
-    };
+    let ends = [backend_socket(1), (V4_GATEWAY.into(), OVERLAPPING_CLIENT.1), OVERLAPPING_CLIENT];
+    let connection = conntrack_entry(TCP, ends, MacAddr::default());
     assert!(tables.serves(&connection) && tables.is_turned(&connection));
     tables.segment_mut(SECURED).services = None;
     assert!(!tables.serves(&connection));

@@ -3,6 +3,7 @@
 use pipelines::drops::OF_THE_WALK;
 
 use crate::prelude::*;
+use crate::{esp, overlay, policy, published, service_fragments, services};
 
 type Case = (&'static str, u16, Vec<u8>);
 
@@ -13,14 +14,14 @@ fn neighbor(kind: u8) -> Neighbor {
     Neighbor { kind, source: mac(0), from: v6(0), target, option, hop_limit: 255 }
 }
 
-fn damaged(offset: usize, value: u8) -> Vec<u8> {
-    let mut frame = udp(mac(0), mac(1), v4(0), 67);
+fn with_byte(offset: usize, value: u8) -> Vec<u8> {
+    let mut frame = udp_between(0, 1);
     frame[offset] = value;
     frame
 }
 
-fn spoofed() -> Vec<Case> {
-    let (sender, other) = ((mac(0), v4(0)), (mac(1), v4(1)));
+fn spoofing_cases() -> Vec<Case> {
+    let (sender, other_host) = ((mac(0), v4(0)), (mac(1), v4(1)));
     let request = ArpOperation::REQUEST;
     let advertisement = Neighbor { target: V6_GATEWAY, ..neighbor(136) }.frame();
     vec![
@@ -32,8 +33,8 @@ fn spoofed() -> Vec<Case> {
         ("spoofed_ip", 0, udp6(mac(0), mac(1), v6(1))),
         ("spoofed_ip", 0, udp6(mac(0), mac(1), [0; 16])),
         ("spoofed_ip", 0, dhcp(mac(0), 68)),
-        ("spoofed_arp", 0, arp(request, mac(0), (sender.0, other.1), V4_GATEWAY)),
-        ("spoofed_arp", 0, arp(request, mac(0), (other.0, sender.1), V4_GATEWAY)),
+        ("spoofed_arp", 0, arp(request, mac(0), (sender.0, other_host.1), V4_GATEWAY)),
+        ("spoofed_arp", 0, arp(request, mac(0), (other_host.0, sender.1), V4_GATEWAY)),
         ("spoofed_arp", 0, arp(ArpOperation::REPLY, mac(0), (sender.0, V4_GATEWAY), v4(1))),
         ("spoofed_nd", 0, Neighbor { option: Some((1, mac(1))), ..neighbor(135) }.frame()),
         ("spoofed_nd", 0, Neighbor { from: [0; 16], ..neighbor(135) }.frame()),
@@ -45,36 +46,36 @@ fn spoofed() -> Vec<Case> {
     ]
 }
 
-fn refused() -> Vec<Case> {
-    let mut arp_of_another_kind = arp_request(0, V4_GATEWAY);
-    arp_of_another_kind[18] = 8;
+fn other_cases() -> Vec<Case> {
+    let mut unsupported_arp = arp_request(0, V4_GATEWAY);
+    unsupported_arp[18] = 8;
     let control_frame = |last: u8| {
         let mut frame = udp(mac(0), MacAddr([1, 0x80, 0xc2, 0, 0, last]), v4(0), 67);
         frame[12..14].copy_from_slice(&0x88cc_u16.to_be_bytes());
         frame
     };
-    let corrupted = |mut frame: Vec<u8>, offset: usize| {
+    let flip_bit = |mut frame: Vec<u8>, offset: usize| {
         frame[offset] ^= 1;
         frame
     };
     let to_gateway = echo(mac(0), GATEWAY, (v4(0), V4_GATEWAY), 67);
     vec![
-        ("bad_checksum", 0, corrupted(to_gateway.clone(), 24)),
-        ("bad_checksum", 0, corrupted(to_gateway, 67)),
-        ("bad_checksum", 0, corrupted(echo(mac(0), GATEWAY, (v4(0), [192, 0, 2, 1]), 67), 24)),
-        ("bad_checksum", 0, corrupted(echo6(mac(0), GATEWAY, (v6(0), V6_GATEWAY), 67), 67)),
-        ("no_network", 8, udp(mac(8), mac(0), v4(8), 67)),
-        ("runt", 0, udp(mac(0), mac(1), v4(0), 67)[..13].to_vec()),
+        ("bad_checksum", 0, flip_bit(to_gateway.clone(), 24)),
+        ("bad_checksum", 0, flip_bit(to_gateway, 67)),
+        ("bad_checksum", 0, flip_bit(echo(mac(0), GATEWAY, (v4(0), [192, 0, 2, 1]), 67), 24)),
+        ("bad_checksum", 0, flip_bit(echo6(mac(0), GATEWAY, (v6(0), V6_GATEWAY), 67), 67)),
+        ("no_network", 8, udp_between(8, 0)),
+        ("runt", 0, udp_between(0, 1)[..13].to_vec()),
         ("runt", 0, Vec::new()),
-        ("malformed", 0, damaged(14, 0x44)),
-        ("malformed", 0, damaged(14, 0x65)),
-        ("malformed", 0, damaged(16, 0xff)),
-        ("malformed", 0, udp(mac(0), mac(1), v4(0), 67)[..60].to_vec()),
-        ("malformed", 0, arp_of_another_kind),
+        ("malformed", 0, with_byte(14, 0x44)),
+        ("malformed", 0, with_byte(14, 0x65)),
+        ("malformed", 0, with_byte(16, 0xff)),
+        ("malformed", 0, udp_between(0, 1)[..60].to_vec()),
+        ("malformed", 0, unsupported_arp),
         ("malformed", 0, tagged(&udp(mac(0), mac(1), v4(1), 67), &[0x8100; 3])),
         ("malformed", 0, behind_options(&neighbor(136).frame(), 26)),
         ("malformed", 0, tagged(&[&mac(1).0[..], &mac(0).0].concat(), &[0x8100])[..15].to_vec()),
-        ("hairpin", 0, udp(mac(0), mac(0), v4(0), 67)),
+        ("hairpin", 0, udp_between(0, 0)),
         ("isolated", 6, tcp(6, 7, 67)),
         ("reserved_group", 0, control_frame(0)),
         ("reserved_group", 0, control_frame(0x0e)),
@@ -89,23 +90,20 @@ fn refused() -> Vec<Case> {
 fn every_drop_reason_is_covered_by_a_test() {
     let mut bench = Bench::new();
     // These have tests of their own: below, in `duplicates`, `vlan`, `overlay` and `esp`.
-    let mut covered: BTreeSet<&str> = ["storm", "stale_egress", "punt_limit"].into();
-    covered.extend(["damped", "misplaced"]);
-    covered.extend(["unknown_vlan", "untagged", "own_vlan", "native_tag"]);
-    covered.extend(crate::overlay::REASONS);
-    covered.extend(crate::esp::REASONS);
-    covered.extend(crate::policy::REASONS);
-    covered.extend(crate::services::REASONS);
-    covered.extend(crate::service_fragments::REASONS);
-    covered.extend(crate::published::REASONS);
-    for (reason, port, frame) in spoofed().into_iter().chain(refused()) {
+    let mut tested: BTreeSet<&str> = ["storm", "stale_egress", "punt_limit"].into();
+    tested.extend(["damped", "misplaced", "unknown_vlan", "untagged", "own_vlan", "native_tag"]);
+    tested.extend(
+        [&overlay::REASONS[..], &esp::REASONS, &policy::REASONS, &services::REASONS].concat(),
+    );
+    tested.extend([&service_fragments::REASONS[..], &published::REASONS].concat());
+    for (reason, port, frame) in spoofing_cases().into_iter().chain(other_cases()) {
         let outcome = bench.send(port, &frame);
         assert_eq!(outcome.dropped, [reason], "{frame:02x?}");
         assert!(outcome.out.is_empty() && outcome.punted == 0, "{reason}: {outcome:?}");
-        covered.insert(reason);
+        tested.insert(reason);
     }
     let reasons: BTreeSet<&str> = OF_THE_WALK.iter().map(|drop| drop.symbol).collect();
-    assert_eq!(covered, reasons);
+    assert_eq!(tested, reasons);
 }
 
 #[test]
@@ -151,13 +149,13 @@ fn storm_control_drops_excess_floods_and_recovers() {
         tables.ports.row_mut(3).storm = Some(Arc::new(RateLimiter::new(20)));
     });
     let broadcast = udp(mac(3), MacAddr::BROADCAST, v4(3), 67);
-    let unknown = udp(mac(3), mac(77), v4(3), 67);
+    let unknown = udp_between(3, 77);
     // The burst is a tenth of a second's frames, for broadcast and unknown unicast together.
     assert_eq!(bench.send(3, &broadcast).ports(), [4, 5]);
     assert_eq!(bench.send(3, &unknown).ports(), [4, 5]);
     assert_eq!(bench.send(3, &unknown).dropped, ["storm"]);
     assert_eq!(bench.send(3, &broadcast).dropped, ["storm"]);
-    assert_eq!(bench.send(4, &udp(mac(4), mac(3), v4(4), 67)).ports(), [3], "of another port");
+    assert_eq!(bench.send(4, &udp_between(4, 3)).ports(), [3], "of another port");
     bench.wait(Duration::from_millis(50));
     assert_eq!(bench.send(3, &broadcast).ports(), [4, 5]);
     assert_eq!(bench.send(3, &broadcast).dropped, ["storm"]);
@@ -170,8 +168,6 @@ fn frame_never_leaves_by_a_port_of_another_network() {
         tables.add_mac(SECURED, mac(99), PortId(3));
         Arc::make_mut(&mut tables.segment_mut(SECURED).members).push(PortId(4));
     });
-    bench.send(0, &udp(mac(0), mac(99), v4(0), 67)).assert_dropped("stale_egress");
-    bench
-        .send(0, &udp(mac(0), MacAddr::BROADCAST, v4(0), 67))
-        .assert_ports(&[1, 2], &["stale_egress"]);
+    bench.send(0, &udp_between(0, 99)).assert_dropped("stale_egress");
+    bench.send(0, &broadcast(0)).assert_ports(&[1, 2], &["stale_egress"]);
 }

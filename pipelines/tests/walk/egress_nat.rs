@@ -1,22 +1,18 @@
 //! Egress NAT: endpoints of several networks share one address, and each gets its own replies.
 
 use std::collections::HashSet;
-use std::net::SocketAddr;
 
 use pipelines::tables::conntrack::snat::SnatAddress;
-use pipelines::tables::snat::KernelEgress;
 
 use crate::prelude::*;
+use crate::published::conntrack_entry;
 use crate::routing::with_ttl;
 use crate::service_errors::error;
 use crate::service_fragments::{assert_same_frames, at_port};
-use crate::services::service;
 
 /// The port of the shared link to the host, in the learning network.
 pub(crate) const HOST: u8 = 3;
-/// The SNAT addresses on the shared link.
 pub(crate) const SNAT_ADDRESSES: [&str; 2] = ["169.254.104.1", "fd68::1"];
-/// The host's addresses on the shared link.
 pub(crate) const HOST_ADDRESSES: [&str; 2] = ["169.254.104.2", "fd68::2"];
 pub(crate) const REMOTE: [&str; 2] = ["192.0.2.1", "2001:db8::1"];
 
@@ -113,15 +109,15 @@ fn reply_is_flooded_for_an_aged_mac_and_dropped_without_learning() {
         (port.identity, port.learns) = (None, true);
     });
     let (endpoint, remote) = ((ip("10.0.9.67"), 50_000), (ip(REMOTE[0]), 443));
-    let tx_frame = packet([aged_mac, GATEWAY], [endpoint, remote], protocol::TCP, b"");
+    let tx_frame = packet([aged_mac, GATEWAY], [endpoint, remote], TCP, b"");
     let snat_socket =
         (ip(SNAT_ADDRESSES[0]), source_port(&bench.send(0, &tx_frame).only(HOST.into())));
-    let reply = packet([mac(HOST), GATEWAY], [remote, snat_socket], protocol::TCP, b"answer");
+    let reply = packet([mac(HOST), GATEWAY], [remote, snat_socket], TCP, b"answer");
     let expected = bench.send(HOST.into(), &reply).only(0);
     bench.wait(Duration::from_secs(2 * AGEING));
     let flooded = bench.send(HOST.into(), &reply);
     assert_eq!((flooded.ports(), &flooded.out[0].1), (vec![0, 1, 2], &expected));
-    let segment = packet([mac(HOST), GATEWAY], [remote, snat_socket], protocol::TCP, &[7; 4_001]);
+    let segment = packet([mac(HOST), GATEWAY], [remote, snat_socket], TCP, &[7; 4_001]);
     for fragment in fragment_packet(&segment, 7) {
         assert_eq!(bench.send(HOST.into(), &fragment).ports(), [0, 1, 2]);
     }
@@ -154,10 +150,8 @@ fn icmp_echo_identifiers_are_translated() {
         for (to, id) in ids {
             let reply = echo([mac(HOST), GATEWAY], [remote, snat_address], id, true);
             let rx_frame = bench.send(HOST.into(), &reply).only(to.into());
-            assert_eq!(
-                rx_frame,
-                with_ttl(echo([GATEWAY, mac(to)], [remote, endpoint], 67, true), 63)
-            );
+            let expected = echo([GATEWAY, mac(to)], [remote, endpoint], 67, true);
+            assert_eq!(rx_frame, with_ttl(expected, 63));
         }
     }
 }
@@ -196,22 +190,28 @@ fn fragments_get_the_translation_of_the_first() {
     for is_v6 in [false, true] {
         let mut bench = Bench::with(add_egress_nat);
         let [snat_address, remote, endpoint] = addresses(is_v6);
-        let snat_port = send_outbound(&mut bench, 0, 1_000, protocol::UDP, is_v6);
+        let snat_port = send_outbound(&mut bench, 0, 1_000, UDP, is_v6);
         let fragments = |macs, ends, hops| -> Vec<Vec<u8>> {
-            let fragments = fragment_packet(&packet(macs, ends, protocol::UDP, &payload), 7);
+            let fragments = fragment_packet(&packet(macs, ends, UDP, &payload), 7);
             fragments.into_iter().map(|fragment| with_ttl(fragment, hops)).collect()
         };
-        let mut cross = |from: u8, to: u8, sent: Vec<Vec<u8>>, expected: Vec<Vec<u8>>| {
-            let mut sent = at_port(from, sent);
-            sent.swap(0, 1);
-            assert_same_frames(bench.send_all(&sent), at_port(to, expected));
-        };
+        let mut check_translation =
+            |from: u8, to: u8, sent: Vec<Vec<u8>>, expected: Vec<Vec<u8>>| {
+                let mut sent = at_port(from, sent);
+                sent.swap(0, 1);
+                assert_same_frames(bench.send_all(&sent), at_port(to, expected));
+            };
         let [translated, original] = [(snat_address, snat_port), (endpoint, 1_000)];
         let remote = (remote, 443);
         let tx_frame = fragments([mac(0), GATEWAY], [original, remote], 64);
-        cross(0, HOST, tx_frame, fragments([GATEWAY, mac(HOST)], [translated, remote], 63));
+        check_translation(
+            0,
+            HOST,
+            tx_frame,
+            fragments([GATEWAY, mac(HOST)], [translated, remote], 63),
+        );
         let tx_frame = fragments([mac(HOST), GATEWAY], [remote, translated], 64);
-        cross(HOST, 0, tx_frame, fragments([GATEWAY, mac(0)], [remote, original], 63));
+        check_translation(HOST, 0, tx_frame, fragments([GATEWAY, mac(0)], [remote, original], 63));
     }
 }
 
@@ -222,7 +222,7 @@ fn too_big_error_quotes_the_untranslated_packet() {
         tables.set_mtu(HOST.into(), 1_400);
     });
     let ends = [(address(0, false), 67), (ip(REMOTE[0]), 257)];
-    let segment = packet([mac(0), GATEWAY], ends, protocol::UDP, &[7; 1_373]);
+    let segment = packet([mac(0), GATEWAY], ends, UDP, &[7; 1_373]);
     assert_eq!(too_big::reported_mtu(&bench.send(0, &segment).only(0), &segment), 1_400);
 }
 
@@ -230,20 +230,19 @@ fn too_big_error_quotes_the_untranslated_packet() {
 fn partial_checksum_is_valid_after_snat() {
     let mut bench = Bench::with(add_egress_nat);
     let ends = [(address(0, false), 1_000), (ip(REMOTE[0]), 443)];
-    let (frame, offload) =
-        with_partial_checksum(packet([mac(0), GATEWAY], ends, protocol::TCP, b"odd"), 16);
+    let (frame, offload) = with_partial_checksum(packet([mac(0), GATEWAY], ends, TCP, b"odd"), 16);
     let (_, rx_frame, _) = bench.send_with(0, &frame, offload).out.remove(0);
     let ends = [(ip(SNAT_ADDRESSES[0]), source_port(&rx_frame)), ends[1]];
-    assert_eq!(rx_frame, with_ttl(packet([GATEWAY, mac(HOST)], ends, protocol::TCP, b"odd"), 63));
+    assert_eq!(rx_frame, with_ttl(packet([GATEWAY, mac(HOST)], ends, TCP, b"odd"), 63));
 }
 
 #[test]
 fn unsolicited_inbound_packets_reach_no_endpoint() {
     let mut bench = Bench::with(add_egress_nat);
-    let snat_port = send_outbound(&mut bench, 0, 1_000, protocol::TCP, false);
-    let unsolicited = |from, port| {
+    let snat_port = send_outbound(&mut bench, 0, 1_000, TCP, false);
+    let unsolicited_packet = |from, port| {
         let ends = [from, (ip(SNAT_ADDRESSES[0]), port)];
-        packet([mac(HOST), GATEWAY], ends, protocol::TCP, b"let me in")
+        packet([mac(HOST), GATEWAY], ends, TCP, b"let me in")
     };
     let remote = ip(REMOTE[0]);
     for (from, port) in [
@@ -252,12 +251,12 @@ fn unsolicited_inbound_packets_reach_no_endpoint() {
         ((remote, 443), snat_port ^ 1),
         ((remote, 443), 1_000),
     ] {
-        let outcome = bench.send(HOST.into(), &unsolicited(from, port));
+        let outcome = bench.send(HOST.into(), &unsolicited_packet(from, port));
         assert_eq!((outcome.out.len(), outcome.punted), (0, 1), "it is punted to the host stack");
     }
     // An endpoint is not reachable at its own address either.
     let ends = [(remote, 443), (address(0, false), 1_000)];
-    let frame = packet([mac(HOST), GATEWAY], ends, protocol::TCP, b"let me in");
+    let frame = packet([mac(HOST), GATEWAY], ends, TCP, b"let me in");
     assert!(!bench.send(HOST.into(), &frame).ports().contains(&0));
 }
 
@@ -268,7 +267,7 @@ fn sctp_and_networks_without_egress_get_no_snat() {
     let frame = packet([mac(0), GATEWAY], ends, protocol::SCTP, b"");
     assert_eq!(bench.send(0, &frame).dropped, ["no_route"]);
     bench.change(|tables| tables.exit = None);
-    let frame = packet([mac(0), GATEWAY], ends, protocol::TCP, b"");
+    let frame = packet([mac(0), GATEWAY], ends, TCP, b"");
     assert_eq!(bench.send(0, &frame).ports(), [0], "the sender gets an ICMP error");
 }
 
@@ -277,17 +276,8 @@ fn snat_entry_ends_when_its_network_loses_egress() {
     let mut tables = Tables::new(67);
     tables.segment_mut(SECURED).gateway = None;
     add_egress_nat(&mut tables);
-    let socket = |address, port| SocketAddr::new(address, port).into();
-    let connection = Connection {
-        segment: SECURED,
-        protocol: protocol::TCP,
-        client: socket(ip(REMOTE[0]), 443),
-        source: 443,
-        service: socket(ip(SNAT_ADDRESSES[0]), 50_000),
-        backend: socket(address(0, false), 1_000),
-        station: mac(0),
-        idle: IdleTimeout::TCP,
-    };
+    let ends = [(ip(REMOTE[0]), 443), (ip(SNAT_ADDRESSES[0]), 50_000), (address(0, false), 1_000)];
+    let connection = conntrack_entry(TCP, ends, mac(0));
     assert!(tables.serves(&connection));
     let other_network = Connection { segment: SegmentId(67), ..connection };
     assert!(!tables.serves(&other_network));
@@ -299,7 +289,7 @@ fn snat_entry_ends_when_its_network_loses_egress() {
 fn trace_shows_the_snat_address() {
     let mut bench = Bench::with(add_egress_nat);
     let ends = [(address(0, false), 1_000), (ip(REMOTE[0]), 443)];
-    let trace = bench.trace(0, &packet([mac(0), GATEWAY], ends, protocol::TCP, b""));
+    let trace = bench.trace(0, &packet([mac(0), GATEWAY], ends, TCP, b""));
     let snat_source = trace.iter().find_map(|event| match event {
         TraceEvent::Masqueraded { new, .. } => Some(IpAddr::from(new.source.address)),
         _ => None,
@@ -312,12 +302,12 @@ fn trace_shows_the_snat_address() {
 fn snat_entries_are_not_mistaken_for_service_connections() {
     let mut bench = Bench::with(|tables| {
         add_egress_nat(tables);
-        let service = service("10.0.9.200", protocol::TCP, &[(0, 1), (1, 1)]);
+        let service = service("10.0.9.200", TCP, &[(0, 1), (1, 1)]);
         tables.segment_mut(SECURED).services = Some(Arc::new(Services::new([service], [])));
     });
     for port in 1_000..3_000 {
-        let snat_port = send_outbound(&mut bench, 0, port, protocol::TCP, false);
-        assert_eq!(send_outbound(&mut bench, 0, port, protocol::TCP, false), snat_port);
+        let snat_port = send_outbound(&mut bench, 0, port, TCP, false);
+        assert_eq!(send_outbound(&mut bench, 0, port, TCP, false), snat_port);
     }
 }
 
@@ -329,6 +319,6 @@ fn endpoint_cannot_forge_vxlan_through_snat() {
         add_egress_nat(tables);
     });
     let ends = [(address(0, false), 1_000), (ip(PEERS[0]), 4_789)];
-    let forged = packet([mac(0), GATEWAY], ends, protocol::UDP, &[8, 0, 0, 0, 0, 0, 7, 0]);
-    assert_eq!(bench.send(0, &forged).dropped, ["no_route"]);
+    let forged_vxlan = packet([mac(0), GATEWAY], ends, UDP, &[8, 0, 0, 0, 0, 0, 7, 0]);
+    assert_eq!(bench.send(0, &forged_vxlan).dropped, ["no_route"]);
 }

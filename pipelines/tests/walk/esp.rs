@@ -1,10 +1,8 @@
 //! Encrypted overlay networks: two switches on a link where an attacker can read and inject.
 
 use dataplane::aead::{Cipher, Key};
-use dataplane::alloc::allocations;
 use dataplane::ids::Spi;
 
-use pipelines::observe::capture::Event;
 use pipelines::tables::sa::{DEFAULT_SIZE, Inbound, Outbound, OutboundSet, UdpEncap};
 use pipelines::tables::tunnels::Network;
 
@@ -44,12 +42,11 @@ impl SaDirection {
         Key::new(Cipher::Aes128Gcm, &spi.repeat(4), [1, 2, 3, 4]).unwrap()
     }
 
-    fn outbound(self, in_udp: bool) -> Outbound {
-        let outbound = Outbound::new(self.spi(), self.key(), 67);
-        if !in_udp {
-            return outbound;
-        }
-        outbound.in_udp(UdpEncap { source_port: 50_001, destination_port: 4500 })
+    /// A set with this SA for the only worker.
+    fn outbound(self, in_udp: bool) -> Option<Arc<OutboundSet>> {
+        let sa = Outbound::new(self.spi(), self.key(), 67);
+        let encapsulation = UdpEncap { source_port: 50_001, destination_port: 4500 };
+        Some(Arc::new(OutboundSet::new([if in_udp { sa.in_udp(encapsulation) } else { sa }])))
     }
 
     fn inbound(self, peer: PortId) -> Arc<Inbound> {
@@ -57,17 +54,18 @@ impl SaDirection {
     }
 }
 
-fn set_encrypted(tables: &mut Tables, sealed: bool) {
+fn set_encrypted(tables: &mut Tables, is_encrypted: bool) {
     for port in TUNNELS {
-        change_tunnel(tables, port, |tunnel| tunnel.networks[0].sealed = sealed);
+        change_tunnel(tables, port, |tunnel| tunnel.networks[0].sealed = is_encrypted);
     }
 }
 
 pub(crate) fn add_encryption(tables: &mut Tables, in_udp: bool) {
     set_encrypted(tables, true);
     for (port, peer) in TUNNELS.into_iter().zip(0..) {
-        let sa_set = Arc::new(OutboundSet::new([SaDirection::Out(peer).outbound(in_udp)]));
-        change_tunnel(tables, port, |tunnel| tunnel.sealing = Some(sa_set));
+        change_tunnel(tables, port, |tunnel| {
+            tunnel.sealing = SaDirection::Out(peer).outbound(in_udp)
+        });
         tables.inbound.insert(SaDirection::In(peer).inbound(port));
     }
 }
@@ -105,9 +103,7 @@ pub(crate) fn remote(peer: u8, ends: (&str, [&str; 2]), in_udp: bool) -> Bench {
         overlay(tables, remote[usize::from(peer)], [local, unused_peer], local.contains(':'));
         set_encrypted(tables, true);
         let sa = SaDirection::In(peer.into()).outbound(in_udp);
-        change_tunnel(tables, TUNNELS[0], |tunnel| {
-            tunnel.sealing = Some(Arc::new(OutboundSet::new([sa])))
-        });
+        change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.sealing = sa);
         tables.inbound.insert(SaDirection::Out(peer.into()).inbound(TUNNELS[0]));
         let endpoint = 70 + peer;
         tables.set_identity(0, mac(endpoint), &[v4(endpoint).into(), v6(endpoint).into()]);
@@ -140,12 +136,15 @@ fn frames_cross_the_underlay_encrypted() {
             let mut remote = remote(0, ends, in_udp);
             for len in (0..67).chain([257, 1_350]) {
                 let request = udp(mac(0), mac(70), v4(0), len);
-                let sealed = local.send(0, &request).only(UNDERLAY.0);
-                assert!(!sealed.windows(7).any(|bytes| bytes == [7; 7]), "{len} bytes in clear");
-                assert_eq!(remote.send(UNDERLAY.0, &sealed).only(0), request);
+                let esp_packet = local.send(0, &request).only(UNDERLAY.0);
+                assert!(
+                    !esp_packet.windows(7).any(|bytes| bytes == [7; 7]),
+                    "{len} bytes in clear"
+                );
+                assert_eq!(remote.receive(&esp_packet).only(0), request);
                 let reply = udp6(mac(70), mac(0), v6(70));
-                let sealed = remote.send(0, &reply).only(UNDERLAY.0);
-                assert_eq!(local.send(UNDERLAY.0, &sealed).only(0), reply);
+                let esp_packet = remote.send(0, &reply).only(UNDERLAY.0);
+                assert_eq!(local.receive(&esp_packet).only(0), reply);
             }
             assert_eq!(local.tunnels[0].tx_packets.read(), 69);
             assert_eq!(local.tunnels[0].rx_packets.read(), 69);
@@ -158,59 +157,56 @@ fn frames_cross_the_underlay_encrypted() {
 fn encrypted_network_neither_sends_nor_accepts_cleartext() {
     let mut bench = local();
     let clear = vxlan_from(PEERS[0], &remote_datagram());
-    assert_eq!(bench.send(UNDERLAY.0, &clear).dropped, ["cleartext"]);
+    assert_eq!(bench.receive(&clear).dropped, ["cleartext"]);
     // Cleartext is also dropped without any SA.
     let mut bench = Bench::with(|tables| {
         overlay_over_v4(tables);
         set_encrypted(tables, true);
     });
-    assert_eq!(bench.send(UNDERLAY.0, &clear).dropped, ["cleartext"]);
-    bench.send(0, &udp(mac(0), mac(70), v4(0), 67)).assert_dropped("no_sa");
+    assert_eq!(bench.receive(&clear).dropped, ["cleartext"]);
+    bench.send(0, &udp_between(0, 70)).assert_dropped("no_sa");
     bench.send(0, &arp_request(0, v4(99))).assert_ports(&[1, 2], &["no_sa"]);
     // A worker without its own SA sends nothing.
     bench.change(|tables| {
         let sa_set = Arc::new(OutboundSet::new(None::<Outbound>));
         change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.sealing = Some(sa_set));
     });
-    assert_eq!(bench.send(0, &udp(mac(0), mac(70), v4(0), 67)).dropped, ["no_sa"]);
+    assert_eq!(bench.send(0, &udp_between(0, 70)).dropped, ["no_sa"]);
 }
 
 #[test]
 fn sa_authorizes_only_the_endpoints_of_its_peer() {
     let mut bench = local();
     let mut peer_b = peer(1);
-    let valid = from_peer(&mut peer_b, 1, 67);
-    assert_eq!(bench.send(UNDERLAY.0, &valid).ports(), [0]);
+    let valid_packet = from_peer(&mut peer_b, 1, 67);
+    assert_eq!(bench.receive(&valid_packet).ports(), [0]);
     // The second peer claims the first peer's endpoint.
     peer_b.change(|tables| tables.set_identity(0, mac(70), &[v4(70).into()]));
-    let mut forged = from_peer(&mut peer_b, 0, 67);
-    assert_eq!(bench.send(UNDERLAY.0, &forged).dropped, ["spoofed_remote"]);
+    let mut forged_packet = from_peer(&mut peer_b, 0, 67);
+    assert_eq!(bench.receive(&forged_packet).dropped, ["spoofed_remote"]);
     // Forging the unauthenticated outer source address does not help.
-    forged = from_peer(&mut peer_b, 0, 67);
-    forged[26..30].copy_from_slice(&[192, 0, 2, 12]);
-    assert_eq!(bench.send(UNDERLAY.0, &forged).dropped, ["spoofed_remote"]);
+    forged_packet = from_peer(&mut peer_b, 0, 67);
+    forged_packet[26..30].copy_from_slice(&[192, 0, 2, 12]);
+    assert_eq!(bench.receive(&forged_packet).dropped, ["spoofed_remote"]);
     let mut translated = from_peer(&mut peer(0), 0, 67);
     translated[26..30].copy_from_slice(&[198, 51, 100, 7]);
-    assert_eq!(
-        bench.send(UNDERLAY.0, &translated).ports(),
-        [0],
-        "the SA identifies the peer, not the outer address"
-    );
+    let ports = bench.receive(&translated).ports();
+    assert_eq!(ports, [0], "the SA identifies the peer, not the outer address");
 }
 
 #[test]
 fn replayed_forged_and_corrupt_packets_are_dropped() {
     let (mut bench, mut peer_a) = (local(), peer(0));
-    let oldest = from_peer(&mut peer_a, 0, 67);
+    let oldest_packet = from_peer(&mut peer_a, 0, 67);
     let packet = from_peer(&mut peer_a, 0, 67);
-    assert_eq!(bench.send(UNDERLAY.0, &packet).ports(), [0]);
+    assert_eq!(bench.receive(&packet).ports(), [0]);
     for _ in 0..3 {
-        assert_eq!(bench.send(UNDERLAY.0, &packet).dropped, ["replayed"]);
+        assert_eq!(bench.receive(&packet).dropped, ["replayed"]);
     }
     let mut assert_refused = |change: &dyn Fn(&mut Vec<u8>), reason| {
         let mut packet = from_peer(&mut peer_a, 0, 67);
         change(&mut packet);
-        bench.send(UNDERLAY.0, &packet).assert_dropped(reason);
+        bench.receive(&packet).assert_dropped(reason);
     };
     assert_refused(&|packet| packet[37] ^= 1, "unknown_spi");
     assert_refused(&|packet| packet[34..38].fill(0), "unknown_spi");
@@ -220,10 +216,9 @@ fn replayed_forged_and_corrupt_packets_are_dropped() {
     assert_refused(&|packet| packet[33] ^= 1, "not_tunneled");
     assert_refused(&|packet| packet[20] |= 0x20, "outer_fragment");
     for _ in 0..DEFAULT_SIZE {
-        let packet = from_peer(&mut peer_a, 0, 0);
-        assert_eq!(bench.send(UNDERLAY.0, &packet).ports(), [0]);
+        assert_eq!(bench.receive(&from_peer(&mut peer_a, 0, 0)).ports(), [0]);
     }
-    assert_eq!(bench.send(UNDERLAY.0, &oldest).dropped, ["too_old"]);
+    assert_eq!(bench.receive(&oldest_packet).dropped, ["too_old"]);
 }
 
 /// Makes the learning network a cleartext overlay, with endpoint 80 on the first peer.
@@ -241,20 +236,20 @@ fn encrypted_and_cleartext_networks_share_a_peer() {
     let mut bench = local();
     bench.change(add_cleartext_network);
     let (peer_a, mut peer_b) = (&mut peer(0), peer(1));
-    let inner_frame = udp(mac(80), mac(3), v4(80), 67);
-    bench.send(3, &udp(mac(3), mac(80), v4(3), 67));
+    let inner_frame = udp_between(80, 3);
+    bench.send(3, &udp_between(3, 80));
     let clear = vxlan(PEERS[0], LOCAL, CLEAR_VNI, &inner_frame);
-    assert_eq!(bench.send(UNDERLAY.0, &clear).only(3), inner_frame);
-    let out = bench.send(3, &udp(mac(3), mac(80), v4(3), 67)).only(UNDERLAY.0);
-    assert_eq!((out[23], &out[50..]), (17, &udp(mac(3), mac(80), v4(3), 67)[..]));
+    assert_eq!(bench.receive(&clear).only(3), inner_frame);
+    let out = bench.send(3, &udp_between(3, 80)).only(UNDERLAY.0);
+    assert_eq!((out[23], &out[50..]), (17, &udp_between(3, 80)[..]));
     // One batch in which dropped packets alternate with valid ones.
-    let recorded = from_peer(peer_a, 0, 67);
-    assert_eq!(bench.send(UNDERLAY.0, &recorded).ports(), [0]);
+    let replayed_packet = from_peer(peer_a, 0, 67);
+    assert_eq!(bench.receive(&replayed_packet).ports(), [0]);
     let batch: Vec<_> = (0..201)
         .map(|number| match number % 7 {
             0 => clear.clone(),
             1 | 2 => from_peer(peer_a, 0, number),
-            3 => recorded.clone(),
+            3 => replayed_packet.clone(),
             4 => vxlan_from(PEERS[0], &remote_datagram()),
             5 => from_peer(&mut peer_b, 1, number),
             _ => vxlan("192.0.2.99", LOCAL, VNI, &inner_frame),
@@ -273,15 +268,14 @@ fn encrypted_and_cleartext_networks_share_a_peer() {
     assert_eq!(outcome.dropped, ["unknown_peer", "replayed", "cleartext"]);
     // Encrypted packets are accepted even if the network is not yet encrypted here.
     bench.change(|tables| set_encrypted(tables, false));
-    assert_eq!(bench.send(UNDERLAY.0, &from_peer(peer_a, 0, 67)).ports(), [0]);
+    assert_eq!(bench.receive(&from_peer(peer_a, 0, 67)).ports(), [0]);
 }
 
 #[test]
 fn decrypted_packet_with_an_unknown_vni_is_dropped() {
     let (mut bench, mut peer_a) = (local(), peer(0));
     bench.change(|tables| change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.networks.clear()));
-    let packet = from_peer(&mut peer_a, 0, 67);
-    assert_eq!(bench.send(UNDERLAY.0, &packet).dropped, ["unknown_vni"]);
+    assert_eq!(bench.receive(&from_peer(&mut peer_a, 0, 67)).dropped, ["unknown_vni"]);
 }
 
 #[test]
@@ -289,17 +283,16 @@ fn esp_without_any_sa_has_an_unknown_spi() {
     let (mut bench, mut peer_a) = (local(), peer(0));
     let spis: Vec<_> = bench.tables().inbound.iter().map(|sa| sa.spi).collect();
     bench.change(|tables| spis.into_iter().for_each(|spi| _ = tables.inbound.remove(spi)));
-    assert_eq!(bench.send(UNDERLAY.0, &from_peer(&mut peer_a, 0, 67)).dropped, ["unknown_spi"]);
+    assert_eq!(bench.receive(&from_peer(&mut peer_a, 0, 67)).dropped, ["unknown_spi"]);
 }
 
 #[test]
 fn each_flooded_copy_is_encrypted_for_one_peer() {
-    let mut bench = local();
-    let outcome = bench.send(0, &arp_request(0, v4(99)));
+    let outcome = local().send(0, &arp_request(0, v4(99)));
     assert_eq!(outcome.ports(), [1, 2, UNDERLAY.0, UNDERLAY.0]);
-    for (number, (_, sealed, _)) in (0..).zip(&outcome.out[2..]) {
-        assert_eq!(peer(number).send(UNDERLAY.0, sealed).ports(), [0, 1, 2]);
-        assert_eq!(peer(1 - number).send(UNDERLAY.0, sealed).dropped, ["not_tunneled"]);
+    for (number, (_, esp_packet, _)) in (0..).zip(&outcome.out[2..]) {
+        assert_eq!(peer(number).receive(esp_packet).ports(), [0, 1, 2]);
+        assert_eq!(peer(1 - number).receive(esp_packet).dropped, ["not_tunneled"]);
     }
 }
 
@@ -307,12 +300,11 @@ fn each_flooded_copy_is_encrypted_for_one_peer() {
 fn gso_packet_leaves_as_encrypted_segments() {
     let (mut bench, mut peer_a) = (local(), peer(0));
     let (frame, _) = with_partial_checksum(tcp(1, 70, 4 * 1_300 + 67), 16);
-    let offload = tcp4_gso(1_300, 34);
-    let outcome = bench.send_with(1, &frame, offload);
+    let outcome = bench.send_with(1, &frame, tcp4_gso(1_300, 34));
     assert_eq!(outcome.ports(), [UNDERLAY.0; 5]);
     let mut payload = Vec::new();
-    for (_, sealed, _) in &outcome.out {
-        payload.extend_from_slice(&peer_a.send(UNDERLAY.0, sealed).only(0)[54..]);
+    for (_, esp_packet, _) in &outcome.out {
+        payload.extend_from_slice(&peer_a.receive(esp_packet).only(0)[54..]);
     }
     assert_eq!(payload, frame[54..]);
 }
@@ -322,13 +314,11 @@ fn gso_packet_leaves_as_encrypted_segments() {
 fn segments_are_encrypted_before_an_early_flush() {
     const SEGMENTS: usize = 321;
     let (mut bench, mut peer_a) = (local(), peer(0));
-    let frame = tcp(1, 70, SEGMENTS * 200);
-    let offload = tcp4_gso(200, 34);
-    let outcome = bench.send_with(1, &frame, offload);
+    let outcome = bench.send_with(1, &tcp(1, 70, SEGMENTS * 200), tcp4_gso(200, 34));
     assert_eq!(outcome.dropped, ["port_full"], "the port's ring holds fewer frames");
     assert!(outcome.out.len() >= 128, "{}", outcome.out.len());
-    for (_, sealed, _) in &outcome.out {
-        assert_eq!(peer_a.send(UNDERLAY.0, sealed).ports(), [0]);
+    for (_, esp_packet, _) in &outcome.out {
+        assert_eq!(peer_a.receive(esp_packet).ports(), [0]);
     }
 }
 
@@ -337,7 +327,7 @@ fn encrypted_network_has_a_smaller_mtu_than_a_cleartext_one() {
     let mut bench = local();
     bench.change(|tables| {
         add_cleartext_network(tables);
-        tables.ports.row_mut(TUNNELS[0].index()).mtu = Mtu::new(1_410).unwrap();
+        tables.set_mtu(TUNNELS[0].0, 1_410);
         change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.clear_mtu = Mtu::new(1_450));
     });
     for (port, endpoint_number, max) in [(0, 70, 1_410), (3, 80, 1_450)] {
@@ -356,11 +346,11 @@ fn encrypted_network_has_a_smaller_mtu_than_a_cleartext_one() {
 fn sequence_numbers_survive_table_updates() {
     let (mut bench, mut peer_a) = (local(), peer(0));
     for _ in 0..67 {
-        let sealed = bench.send(0, &udp(mac(0), mac(70), v4(0), 67)).only(UNDERLAY.0);
-        assert_eq!(peer_a.send(UNDERLAY.0, &sealed).ports(), [0]);
+        let esp_packet = bench.send(0, &udp_between(0, 70)).only(UNDERLAY.0);
+        assert_eq!(peer_a.receive(&esp_packet).ports(), [0]);
         bench.change(|tables| tables.segments.row_mut(SegmentId(7).index()).ageing += 1);
         peer_a.change(|tables| tables.segments.row_mut(SegmentId(7).index()).ageing += 1);
-        assert_eq!(peer_a.send(UNDERLAY.0, &sealed).dropped, ["replayed"]);
+        assert_eq!(peer_a.receive(&esp_packet).dropped, ["replayed"]);
     }
 }
 
@@ -375,20 +365,18 @@ fn rekeying_loses_no_packet() {
         let direction = SaDirection::Out(67 * epoch);
         peer_a.change(|tables| tables.inbound.insert(direction.inbound(TUNNELS[0])));
         bench.change(|tables| {
-            let sa_set = Arc::new(OutboundSet::new([direction.outbound(false)]));
-            change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.sealing = Some(sa_set));
+            change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.sealing = direction.outbound(false));
         });
         for round in 0..ROUNDS {
             let lengths = (0..127).map(|number| (number + 127 * round) % 1_009);
             let frames: Vec<_> = lengths.map(|len| udp(mac(0), mac(70), v4(0), len)).collect();
             let batch: Vec<_> = frames.iter().map(|frame| (0, frame.clone())).collect();
-            let sealed = bench.send_all(&batch).out;
-            let sealed = sealed.into_iter().map(|(port, packet, _)| (port, packet)).collect();
-            let in_transit: Vec<_> = std::mem::replace(&mut in_flight, sealed);
+            let in_transit = std::mem::replace(&mut in_flight, bench.send_all(&batch).frames());
             if !in_transit.is_empty() {
-                let arrived = peer_a.send_all(&in_transit).out;
-                let arrived: Vec<_> = arrived.into_iter().map(|(_, frame, _)| frame).collect();
-                assert!(arrived == sent, "epoch {epoch}, round {round}");
+                let received_frames = peer_a.send_all(&in_transit).out;
+                let received_frames: Vec<_> =
+                    received_frames.into_iter().map(|(_, frame, _)| frame).collect();
+                assert!(received_frames == sent, "epoch {epoch}, round {round}");
             }
             sent = frames;
         }
@@ -400,13 +388,13 @@ fn rekeying_loses_no_packet() {
 #[test]
 fn esp_does_not_allocate() {
     let (mut bench, mut peer_a) = (local(), peer(0));
-    let request = udp(mac(0), mac(70), v4(0), 67);
-    let sealed: Vec<_> = (0..67).map(|_| from_peer(&mut peer_a, 0, 67)).collect();
+    let request = udp_between(0, 70);
+    let esp_packets: Vec<_> = (0..67).map(|_| from_peer(&mut peer_a, 0, 67)).collect();
     // Warm up, so that one-time allocations are not counted.
-    bench.send(UNDERLAY.0, &sealed[0]);
+    bench.receive(&esp_packets[0]);
     bench.send(0, &request);
-    for sealed in &sealed[1..] {
-        for (port, frame) in [(UNDERLAY.0, sealed), (0, &request)] {
+    for esp_packet in &esp_packets[1..] {
+        for (port, frame) in [(UNDERLAY.0, esp_packet), (0, &request)] {
             let mut batch = bench.batch(port, frame, 1);
             let before = allocations();
             bench.walk(&mut batch);
@@ -419,19 +407,19 @@ fn esp_does_not_allocate() {
 #[test]
 fn trace_shows_encryption_and_decryption() {
     let (mut bench, mut peer_a) = (local(), peer(0));
-    let trace = bench.trace(0, &udp(mac(0), mac(70), v4(0), 67));
+    let trace = bench.trace(0, &udp_between(0, 70));
     let spi = SaDirection::Out(0).spi();
     assert!(trace.contains(&TraceEvent::Sealed { spi, number: 1 }), "{trace:?}");
     let packet = from_peer(&mut peer_a, 0, 67);
     let trace = bench.trace(UNDERLAY.0, &packet);
-    let entered = |event: &TraceEvent| match event {
+    let ingress_of = |event: &TraceEvent| match event {
         TraceEvent::Entered { port, len, .. } => Some((*port, *len as usize)),
         _ => None,
     };
     let (len, inner) = (packet.len(), 42 + 67);
-    assert_eq!(entered(&trace[0]), Some((UNDERLAY, len)));
+    assert_eq!(ingress_of(&trace[0]), Some((UNDERLAY, len)));
     assert_eq!(trace[1], TraceEvent::Opened(TUNNELS[0]));
-    assert_eq!(entered(&trace[2]), Some((TUNNELS[0], inner)));
+    assert_eq!(ingress_of(&trace[2]), Some((TUNNELS[0], inner)));
     let vni = Vni::new(VNI).unwrap();
     assert_eq!(trace[3], TraceEvent::Decapsulated { tunnel: TUNNELS[0], vni, segment: SECURED });
 }
@@ -441,13 +429,12 @@ fn capture_shows_esp_packets_and_inner_frames() {
     let (mut bench, mut peer_a) = (local(), peer(0));
     let mut recording =
         bench.capture(CaptureSpec { port: None, filter: Filter::ANY, snaplen: 2_048 });
-    let inner_frame = udp(mac(70), mac(0), v4(70), 67);
+    let inner_frame = udp_between(70, 0);
     let packet = from_peer(&mut peer_a, 0, 67);
-    assert_eq!(bench.send(UNDERLAY.0, &packet).only(0), inner_frame);
-    assert_eq!(bench.send(UNDERLAY.0, &packet).dropped, ["replayed"]);
-    let frame = udp(mac(0), mac(70), v4(0), 67);
+    assert_eq!(bench.receive(&packet).only(0), inner_frame);
+    assert_eq!(bench.receive(&packet).dropped, ["replayed"]);
+    let frame = udp_between(0, 70);
     let out = bench.send(0, &frame).only(UNDERLAY.0);
-    let captured = records(&mut recording);
     let expected = [
         (UNDERLAY, Event::Received, packet.clone()),
         (TUNNELS[0], Event::Received, inner_frame.clone()),
@@ -457,7 +444,7 @@ fn capture_shows_esp_packets_and_inner_frames() {
         (TUNNELS[0], Event::Sent, frame),
         (UNDERLAY, Event::Sent, out),
     ];
-    assert_eq!(captured, expected);
+    assert_eq!(records(&mut recording), expected);
     assert!(bench.stop_capturing());
 }
 

@@ -2,11 +2,10 @@
 
 use dataplane::ids::WorkerId;
 use dataplane::port::udp::Batch;
-use dataplane::wire::checksum;
 use dataplane::wire::gso::{Finish, Segmentation};
+use pipelines::tables::tunnels::Tunnel;
 
 use crate::esp::{add_encryption, remote};
-use crate::overlay::change_tunnel;
 use crate::prelude::*;
 
 const MSS: u16 = 1_300;
@@ -31,11 +30,9 @@ impl Link {
             add_encryption(tables, true);
         });
         let mut peer = remote(0, ends, true);
-        peer.change(|tables| {
-            change_tunnel(tables, TUNNELS[0], |tunnel| {
-                std::sync::Arc::make_mut(&mut tunnel.underlay).checksum = false;
-            });
-        });
+        let no_checksum =
+            |tunnel: &mut Tunnel| Arc::make_mut(&mut tunnel.underlay).checksum = false;
+        peer.change(|tables| change_tunnel(tables, TUNNELS[0], no_checksum));
         Self { peer, local, headers_len: if is_v6 { 62 } else { 42 } }
     }
 
@@ -56,14 +53,9 @@ impl Link {
     }
 }
 
-/// A GSO packet from endpoint 70 with `len` bytes of payload.
 fn gso_packet(to: u8, len: usize) -> (Vec<u8>, Offload) {
-    let payload: Vec<u8> = (0..=250).cycle().take(len).collect();
-    let ip = PacketBuilder::ethernet2(mac(70).0, mac(to).0).ipv4(v4(70), v4(to), 64);
-    let mut frame = Vec::new();
-    ip.tcp(67, 257, 1, 2).ack(3).psh().write(&mut frame, &payload).unwrap();
-    let seed = checksum::pseudo_v4(v4(70), v4(to), 6, u16::try_from(20 + len).unwrap()).fold();
-    frame[50..52].copy_from_slice(&seed.to_bytes());
+    let tcp = ethernet(mac(70), mac(to)).ipv4(v4(70), v4(to), 64).tcp(67, 257, 1, 2).ack(3).psh();
+    let (frame, _) = with_partial_checksum(build(|frame| tcp.write(frame, &counting(len))), 16);
     (frame, tcp4_gso(MSS, 34))
 }
 
@@ -78,7 +70,7 @@ fn segments((frame, offload): &(Vec<u8>, Offload)) -> Vec<Vec<u8>> {
     (0..plan.count()).map(segment).collect()
 }
 
-fn delivered(outcome: Outcome) -> Vec<Vec<u8>> {
+fn delivered_frames(outcome: Outcome) -> Vec<Vec<u8>> {
     outcome.out.into_iter().flat_map(|(_, frame, offload)| segments(&(frame, offload))).collect()
 }
 
@@ -102,17 +94,17 @@ fn datagrams(outcome: &Outcome, headers_len: usize) -> Vec<Vec<u8>> {
 #[test]
 fn transmitted_batches_have_the_bytes_and_counts_of_single_datagrams() {
     for is_v6 in [false, true] {
-        let (mut singly, mut batched) = (Link::new(is_v6), Link::new(is_v6));
+        let (mut unbatched, mut batched) = (Link::new(is_v6), Link::new(is_v6));
         batched.peer.send_batches_on(UNDERLAY);
         // Last segments of every padding and of full size, at the ends of groups, and more than one slot holds.
         for len in [1_301, 2_599, 2_600, 3_902, 5_199, 5_200, 5_201, 10_400, 65_400] {
             let (frame, offload) = gso_packet(0, len);
-            let expected = singly.peer.send_with(0, &frame, offload);
+            let expected = unbatched.peer.send_with(0, &frame, offload);
             let outcome = batched.peer.send_with(0, &frame, offload);
             assert_eq!(outcome.out.len(), if len < 65_000 { 1 } else { 2 }, "{len} bytes");
-            let headers_len = singly.headers_len;
+            let headers_len = unbatched.headers_len;
             assert!(datagrams(&outcome, headers_len) == datagrams(&expected, headers_len), "{len}");
-            assert_eq!(batched.peer.counters(), singly.peer.counters(), "{len} bytes");
+            assert_eq!(batched.peer.counters(), unbatched.peer.counters(), "{len} bytes");
         }
     }
 }
@@ -136,14 +128,15 @@ fn received_segments_are_merged_across_batches() {
     for is_v6 in [false, true] {
         let mut link = Link::new(is_v6);
         let (frame, offload) = gso_packet(WITH_GSO, 65_000);
-        let sealed = link.encrypt(&segments(&(frame.clone(), offload)));
-        let outcome = link.receive(&[&sealed[..44], &sealed[44..]]);
+        let esp_datagrams = link.encrypt(&segments(&(frame.clone(), offload)));
+        let outcome = link.receive(&[&esp_datagrams[..44], &esp_datagrams[44..]]);
         assert!(outcome.out == [(WITH_GSO.into(), frame, offload)]);
         assert_eq!(link.local.tunnels[0].rx_packets.read(), 1);
 
         let frames = bulk_segments(WITHOUT_GSO);
-        let sealed = link.encrypt(&frames);
-        let outcome = link.receive(&[&sealed[..3], &sealed[3..4], &sealed[4..]]);
+        let esp_datagrams = link.encrypt(&frames);
+        let outcome =
+            link.receive(&[&esp_datagrams[..3], &esp_datagrams[3..4], &esp_datagrams[4..]]);
         assert!(outcome.out.iter().map(|(_, frame, _)| frame).eq(&frames));
     }
 }
@@ -152,10 +145,10 @@ fn received_segments_are_merged_across_batches() {
 fn merged_packet_fits_into_its_outer_packet() {
     let mut link = Link::new(false);
     let frames = segments(&gso_packet(WITH_GSO, 65_480));
-    let sealed = link.encrypt(&frames);
-    let outcome = link.receive(&[&sealed[..44], &sealed[44..]]);
+    let esp_datagrams = link.encrypt(&frames);
+    let outcome = link.receive(&[&esp_datagrams[..44], &esp_datagrams[44..]]);
     assert_eq!(outcome.out.len(), 2);
-    assert!(delivered(outcome) == frames);
+    assert!(delivered_frames(outcome) == frames);
 }
 
 #[test]
@@ -164,13 +157,13 @@ fn segment_with_a_bad_checksum_stays_invalid() {
     for (index, offset) in [0, 4, 9].into_iter().flat_map(|index| [(index, 24), (index, 100)]) {
         let (mut link, mut frames) = (Link::new(false), bulk_segments(WITH_GSO));
         frames[index][offset] ^= 1;
-        let (sealed, mut singly) = (link.encrypt(&frames), Link::new(false).local);
+        let (esp_datagrams, mut unbatched) = (link.encrypt(&frames), Link::new(false).local);
         let expected: Vec<_> =
-            sealed.iter().flat_map(|datagram| singly.send(UNDERLAY.0, datagram).out).collect();
-        let outcome = link.receive(&[&sealed]);
-        let corrupt = (WITH_GSO.into(), frames[index].clone(), Offload::PLAIN);
-        assert_eq!(outcome.out.contains(&corrupt), expected.contains(&corrupt));
-        assert!(delivered(outcome).iter().eq(expected.iter().map(|(_, frame, _)| frame)));
+            esp_datagrams.iter().flat_map(|datagram| unbatched.receive(datagram).out).collect();
+        let outcome = link.receive(&[&esp_datagrams]);
+        let corrupt_output = (WITH_GSO.into(), frames[index].clone(), Offload::PLAIN);
+        assert_eq!(outcome.out.contains(&corrupt_output), expected.contains(&corrupt_output));
+        assert!(delivered_frames(outcome).iter().eq(expected.iter().map(|(_, frame, _)| frame)));
     }
 }
 
@@ -178,30 +171,30 @@ fn segment_with_a_bad_checksum_stays_invalid() {
 fn invalid_datagram_is_dropped_from_its_batch() {
     type Damage = fn(&mut [Vec<u8>]);
     let cases: [(&str, Damage); 4] = [
-        ("bad_icv", |sealed| sealed[4][257] ^= 1),
-        ("unknown_spi", |sealed| sealed[4][42] ^= 1),
-        ("not_tunneled", |sealed| sealed[4][42..46].fill(0)),
-        ("replayed", |sealed| sealed[4] = sealed[3].clone()),
+        ("bad_icv", |esp_datagrams| esp_datagrams[4][257] ^= 1),
+        ("unknown_spi", |esp_datagrams| esp_datagrams[4][42] ^= 1),
+        ("not_tunneled", |esp_datagrams| esp_datagrams[4][42..46].fill(0)),
+        ("replayed", |esp_datagrams| esp_datagrams[4] = esp_datagrams[3].clone()),
     ];
     for (reason, damage) in cases {
         let (mut link, mut frames) = (Link::new(false), bulk_segments(WITH_GSO));
-        let mut sealed = link.encrypt(&frames);
-        damage(&mut sealed);
-        let outcome = link.receive(&[&sealed]);
+        let mut esp_datagrams = link.encrypt(&frames);
+        damage(&mut esp_datagrams);
+        let outcome = link.receive(&[&esp_datagrams]);
         frames.remove(4);
         assert_eq!(outcome.dropped, [reason]);
-        assert!(delivered(outcome) == frames, "{reason}");
+        assert!(delivered_frames(outcome) == frames, "{reason}");
     }
 }
 
 #[test]
 fn congestion_mark_applies_only_to_its_batch() {
     let (mut link, frames) = (Link::new(false), bulk_segments(WITH_GSO));
-    let mut sealed = link.encrypt(&frames);
-    sealed[5][15] |= 0b11;
-    let outcome = link.receive(&[&sealed[..5], &sealed[5..]]);
+    let mut esp_datagrams = link.encrypt(&frames);
+    esp_datagrams[5][15] |= 0b11;
+    let outcome = link.receive(&[&esp_datagrams[..5], &esp_datagrams[5..]]);
     assert_eq!(outcome.dropped, ["congested"], "the segments are not ECN-capable");
-    assert!(delivered(outcome) == frames[..5]);
+    assert!(delivered_frames(outcome) == frames[..5]);
 }
 
 #[test]
@@ -210,8 +203,8 @@ fn udp_datagrams_and_other_flows_are_not_merged() {
     let datagram = udp(mac(70), mac(WITH_GSO), v4(70), usize::from(MSS) + 12);
     let (first, second) = (bulk_segments(WITH_GSO), bulk_segments(WITHOUT_GSO));
     let frames = [&first[0], &second[1], &first[1], &datagram, &datagram].map(Vec::clone);
-    let sealed = link.encrypt(&frames);
-    let outcome = link.receive(&[&sealed]);
+    let esp_datagrams = link.encrypt(&frames);
+    let outcome = link.receive(&[&esp_datagrams]);
     let by_port = [1, 0, 2, 3, 4].map(|index| &frames[index]);
     assert!(outcome.out.iter().map(|(_, frame, _)| frame).eq(by_port));
 }

@@ -1,13 +1,11 @@
 //! Random batches give the same bytes, ports and counters as in a traced switch, which walks and emits
 //! each packet alone, without the fast path and the flow cache. So they do on ports with offload.
 
-use dataplane::counters::PortCounters;
 use proptest::prelude::*;
 
 use crate::cache::connections;
 use crate::esp::{add_encryption, seal};
 use crate::offload::differential::{Change, changes};
-use crate::offload::segment;
 use crate::overlay::vxlan;
 use crate::prelude::*;
 use crate::stateful::add_installer;
@@ -41,22 +39,14 @@ struct Frame {
 }
 
 #[test]
-fn fast_path_matches_slow_path_for_vxlan_over_ipv4() {
+fn fast_path_matches_slow_path_for_vxlan() {
     compare((LOCAL, PEERS), false);
-}
-
-#[test]
-fn fast_path_matches_slow_path_for_vxlan_over_ipv6() {
     compare((LOCAL6, PEERS6), false);
 }
 
 #[test]
-fn fast_path_matches_slow_path_for_esp_over_ipv4() {
+fn fast_path_matches_slow_path_for_esp() {
     compare((LOCAL, PEERS), true);
-}
-
-#[test]
-fn fast_path_matches_slow_path_for_esp_over_ipv6() {
     compare((LOCAL6, PEERS6), true);
 }
 
@@ -72,7 +62,7 @@ fn compare(hosts: Hosts, is_encrypted: bool) {
     let initial_tables = benches.each_ref().map(Bench::tables);
     let (events, _reader) = RingBuffer::new(1);
     benches[1].switch().follow(Some(Tracer::new(Filter::ANY, events)));
-    let (mut sequence_number, mut forwarded) = (0, 0);
+    let (mut sequence_number, mut forwarded_frames) = (0, 0);
     for (number, step) in samples(steps()).take(STEPS).enumerate() {
         match &step {
             Step::Send(port, runs) => {
@@ -83,11 +73,11 @@ fn compare(hosts: Hosts, is_encrypted: bool) {
                     frame.build(*port, hosts, is_encrypted.then_some(sequence_number))
                 };
                 let batch: Vec<_> = frames.map(build).collect();
-                let [fast, walked, missed] =
+                let [fast, slow, missed] =
                     benches.each_mut().map(|bench| bench.send_batch(*port, &batch));
-                assert!(fast == walked, "step {number}: {step:?}\n{fast:02x?}\n{walked:02x?}");
-                assert!(missed == walked, "step {number}: {step:?}\n{missed:02x?}\n{walked:02x?}");
-                forwarded += fast.out.len();
+                assert!(fast == slow, "step {number}: {step:?}\n{fast:02x?}\n{slow:02x?}");
+                assert!(missed == slow, "step {number}: {step:?}\n{missed:02x?}\n{slow:02x?}");
+                forwarded_frames += fast.out.len();
             }
             Step::Change(change) => {
                 for (bench, initial_tables) in benches.iter_mut().zip(&initial_tables) {
@@ -98,16 +88,17 @@ fn compare(hosts: Hosts, is_encrypted: bool) {
                 benches.iter_mut().for_each(|bench| bench.wait(Duration::from_secs(*seconds)));
             }
         }
-        let [fast, walked, missed] =
+        let [fast, slow, missed] =
             benches.each_mut().map(|bench| (bench.counters(), connections(bench)));
-        assert_eq!([&fast, &missed], [&walked; 2], "step {number}: {step:?}");
+        assert_eq!([&fast, &missed], [&slow; 2], "step {number}: {step:?}");
     }
     assert!(benches[1].is_traced());
     let fast_path_counts = benches.each_mut().map(|bench| bench.switch().fast_path_packets());
     assert!(matches!(fast_path_counts, [(4000..), 0, (2000..)]), "{fast_path_counts:?}");
     let traffic = |peer: &Arc<PortCounters>| peer.rx_packets.read().min(peer.tx_packets.read());
     let per_peer = benches[0].tunnels.each_ref().map(traffic);
-    assert!(forwarded > 4 * STEPS && per_peer.iter().all(|count| *count > 300), "{per_peer:?}");
+    assert!(forwarded_frames > 4 * STEPS);
+    assert!(per_peer.iter().all(|count| *count > 300), "{per_peer:?}");
 }
 
 impl Frame {
@@ -140,10 +131,9 @@ impl Frame {
             return (sealed, Offload::PLAIN);
         }
         let csum_offset = if self.flags.is_some() { 16 } else { 6 };
-        let offload = match self.checksum {
-            Checksum::Partial => Offload { csum_start, csum_offset, ..Offload::PLAIN },
-            _ => Offload::PLAIN,
-        };
+        let is_partial = self.checksum == Checksum::Partial;
+        let offload =
+            if is_partial { partial_checksum(csum_start, csum_offset) } else { Offload::PLAIN };
         (frame, Offload { checksum: self.checksum, ..offload })
     }
 }
@@ -170,16 +160,8 @@ fn frames() -> impl Strategy<Value = Frame> {
     // Backends listen at 8080.
     let ports = prop::sample::select(&[[40_000, 8080], [8080, 40_000], [40_000, 443]][..]);
     let choices = (any::<bool>(), ports, prop::bool::weighted(0.1));
-    ([0..6_usize, 0..6], flags, payload, checksum, damage, choices).prop_map(
-        |(endpoints, flags, payload, checksum, damage, (is_v6, ports, is_clear))| Frame {
-            endpoints,
-            is_v6,
-            ports,
-            flags,
-            payload,
-            checksum,
-            damage,
-            is_clear,
-        },
-    )
+    let fields = ([0..6_usize, 0..6], flags, payload, checksum, damage, choices);
+    fields.prop_map(|(endpoints, flags, payload, checksum, damage, (is_v6, ports, is_clear))| {
+        Frame { endpoints, is_v6, ports, flags, payload, checksum, damage, is_clear }
+    })
 }

@@ -10,8 +10,7 @@ fn learned_mac_is_forwarded_to_its_port() {
     assert_eq!(bench.send(3, &between(70, 71)).ports(), [4]);
     assert_eq!(bench.learning.learned.read(), 2);
     // The address is unknown in other networks.
-    let frame = udp(mac(0), mac(70), v4(0), 67);
-    assert_eq!(bench.send(0, &frame).ports(), [1, 2]);
+    assert_eq!(bench.send(0, &udp_between(0, 70)).ports(), [1, 2]);
 }
 
 #[test]
@@ -78,7 +77,7 @@ fn broadcast_reaches_every_other_port() {
     assert_eq!(bench.send(6, &frame).dropped, ["no_receiver"]);
     bench
         .change(|tables| tables.segment_mut(LEARNING).members = vec![PortId(3), PortId(77)].into());
-    bench.send(3, &udp(mac(3), MacAddr::BROADCAST, v4(3), 67)).assert_dropped("no_queue");
+    bench.send(3, &broadcast(3)).assert_dropped("no_queue");
 }
 
 #[test]
@@ -107,8 +106,7 @@ fn gso_packet(from: u8, to: u8, len: usize, gso_size: u16) -> (Vec<u8>, Offload)
 fn gso_packet_stays_whole_for_a_port_with_offload() {
     let mut bench = Bench::new();
     let (frame, offload) = gso_packet(0, 1, 60_000, 1_448);
-    let outcome = bench.send_with(0, &frame, offload);
-    assert_eq!(outcome.out, [(1, frame, offload)]);
+    assert_eq!(bench.send_with(0, &frame, offload).out, [(1, frame, offload)]);
     let (frame, offload) = gso_packet(0, 1, 60_000, 1_461);
     let error = bench.send_with(0, &frame, offload).only(0);
     assert_eq!(too_big::reported_mtu(&error, &frame), 1_500, "its segments are too long");
@@ -136,18 +134,20 @@ fn gso_packet_is_segmented_for_a_port_without_offload() {
 fn offload_metadata_that_contradicts_the_headers_is_dropped() {
     let mut bench = Bench::new();
     let (frame, offload) = gso_packet(1, 2, 3_000, 1_448);
-    for invalid in [
+    for invalid_offload in [
         Offload { gso: Gso::Tcp6, ..offload },
         Offload { gso: Gso::Udp, ..offload },
         Offload { csum_start: 30, ..offload },
         Offload { gso_size: 0, ..offload },
     ] {
-        bench.send_with(1, &frame, invalid).assert_dropped("bad_offload");
+        bench.send_with(1, &frame, invalid_offload).assert_dropped("bad_offload");
     }
-    let (tiny, offload) = gso_packet(1, 2, 60_000, 7);
-    assert_eq!(bench.send_with(1, &tiny, offload).dropped, ["bad_offload"], "8,572 segments");
+    let (tiny_segments, offload) = gso_packet(1, 2, 60_000, 7);
+    assert_eq!(
+        bench.send_with(1, &tiny_segments, offload).dropped,
+        ["bad_offload"],
+        "8,572 segments"
+    );
     let out_of_bounds = partial_checksum(60_000, 6);
-    bench
-        .send_with(1, &udp(mac(1), mac(2), v4(1), 67), out_of_bounds)
-        .assert_dropped("bad_offload");
+    bench.send_with(1, &udp_between(1, 2), out_of_bounds).assert_dropped("bad_offload");
 }

@@ -1,46 +1,37 @@
 //! Builders of test frames, using etherparse.
 
-use std::net::IpAddr;
+use std::fmt::Debug;
 
-use dataplane::ids::MacAddr;
-use dataplane::offload::{Checksum, Gso, Offload};
-use dataplane::wire::checksum::Sum;
 use etherparse::{
-    ArpHardwareId, ArpOperation, ArpPacket, EtherType, Ethernet2Header, Icmpv6Type, IpHeaders,
-    NetHeaders, PacketBuilder, PacketBuilderStep, PacketHeaders,
+    ArpHardwareId, ArpPacket, EtherType, Ethernet2Header, Icmpv6Type, IpHeaders, NetHeaders,
+    PacketBuilderStep, PacketHeaders,
 };
-use etherparse::{NetSlice, SlicedPacket, TransportSlice};
 
-use crate::bench::{mac, v4, v6};
+use crate::prelude::*;
 
 /// The frame that `write` produces.
-pub(crate) fn build<E: std::fmt::Debug>(
-    write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>,
-) -> Vec<u8> {
+pub(crate) fn build<E: Debug>(write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>) -> Vec<u8> {
     let mut frame = Vec::new();
     write(&mut frame).unwrap();
     frame
 }
 
-pub(crate) fn ethernet(
-    source: MacAddr,
-    destination: MacAddr,
-) -> PacketBuilderStep<Ethernet2Header> {
-    PacketBuilder::ethernet2(source.0, destination.0)
+pub(crate) fn ethernet(from: MacAddr, to: MacAddr) -> PacketBuilderStep<Ethernet2Header> {
+    PacketBuilder::ethernet2(from.0, to.0)
 }
 
 /// Ethernet and IP headers. Each array has the source first.
-pub(crate) fn ip_headers(
-    macs: [MacAddr; 2],
-    addresses: [IpAddr; 2],
-) -> PacketBuilderStep<IpHeaders> {
+pub(crate) fn ip_headers(macs: [MacAddr; 2], ips: [IpAddr; 2]) -> PacketBuilderStep<IpHeaders> {
     let link = ethernet(macs[0], macs[1]);
-    match addresses {
+    match ips {
         [IpAddr::V4(from), IpAddr::V4(to)] => link.ipv4(from.octets(), to.octets(), 64),
         [IpAddr::V6(from), IpAddr::V6(to)] => link.ipv6(from.octets(), to.octets(), 64),
         mixed => panic!("different IP versions: {mixed:?}"),
     }
 }
+
+/// The source and destination of a packet.
+pub(crate) type Sockets = [(IpAddr, u16); 2];
 
 pub(crate) fn partial_checksum(csum_start: u16, csum_offset: u16) -> Offload {
     Offload { checksum: Checksum::Partial, csum_start, csum_offset, ..Offload::PLAIN }
@@ -76,6 +67,15 @@ pub(crate) fn tcp4_gso(gso_size: u16, csum_start: u16) -> Offload {
 /// A datagram between two hosts of the learning network.
 pub(crate) fn between(from: u8, to: u8) -> Vec<u8> {
     udp(mac(from), mac(to), v4(3), 67)
+}
+
+/// A datagram from one endpoint's addresses to another's MAC address.
+pub(crate) fn udp_between(from: u8, to: u8) -> Vec<u8> {
+    udp(mac(from), mac(to), v4(from), 67)
+}
+
+pub(crate) fn broadcast(from: u8) -> Vec<u8> {
+    udp(mac(from), MacAddr::BROADCAST, v4(from), 67)
 }
 
 /// A UDP datagram over IPv4.
@@ -115,9 +115,19 @@ pub(crate) fn arp(
     build(|frame| ethernet(source, MacAddr::BROADCAST).arp(arp.unwrap()).write(frame))
 }
 
-/// An endpoint's ARP request.
 pub(crate) fn arp_request(from: u8, target: [u8; 4]) -> Vec<u8> {
     arp(ArpOperation::REQUEST, mac(from), (mac(from), v4(from)), target)
+}
+
+/// Asserts that a frame is an ARP reply. Returns its MAC and IP addresses, each with the sender's first.
+#[track_caller]
+pub(crate) fn arp_reply(frame: &[u8]) -> ([MacAddr; 2], [[u8; 4]; 2]) {
+    let packet = SlicedPacket::from_ethernet(frame).unwrap();
+    let Some(NetSlice::Arp(arp)) = packet.net else { panic!("no ARP in {frame:02x?}") };
+    assert_eq!(arp.operation(), ArpOperation::REPLY);
+    let macs = [arp.sender_hw_addr(), arp.target_hw_addr()];
+    let ips = [arp.sender_protocol_addr(), arp.target_protocol_addr()];
+    (macs.map(|mac| MacAddr(mac.try_into().unwrap())), ips.map(|ip| ip.try_into().unwrap()))
 }
 
 /// An echo request over IPv4.
@@ -197,14 +207,8 @@ impl<'f> Icmp<'f> {
         assert_eq!(message.as_ptr_range().end, frame.as_ptr_range().end, "the IP length");
         let macs = [6, 0].map(|offset| MacAddr(*frame[offset..].first_chunk().unwrap()));
         let word = u32::from_be_bytes(*message[4..].first_chunk().unwrap());
-        Self {
-            macs,
-            addresses,
-            hop_limit,
-            kind: (message[0], message[1]),
-            word,
-            body: &message[8..],
-        }
+        let (kind, body) = ((message[0], message[1]), &message[8..]);
+        Self { macs, addresses, hop_limit, kind, word, body }
     }
 }
 
@@ -245,8 +249,7 @@ impl Neighbor {
 }
 
 pub(crate) fn tagged(frame: &[u8], types: &[u16]) -> Vec<u8> {
-    let tags: Vec<u8> = types.iter().flat_map(|&tag| [tag, 7]).flat_map(u16::to_be_bytes).collect();
-    [&frame[..12], &tags, &frame[12..]].concat()
+    crate::vlan::tags(frame, &Vec::from_iter(types.iter().map(|&ethertype| (ethertype, 7))))
 }
 
 /// Inserts a destination options header of `units` times eight bytes (RFC 8200, 4.6). It holds one unknown option

@@ -21,6 +21,11 @@ fn bench() -> Bench {
     })
 }
 
+/// A datagram from a port of endpoint 0 through the gateway.
+fn outbound(source: u16, (to, port): (&str, u16), payload: &[u8]) -> Vec<u8> {
+    packet([mac(0), GATEWAY], [(address(0, false), source), (ip(to), port)], UDP, payload)
+}
+
 fn source(frame: &[u8]) -> IpAddr {
     <[u8; 4]>::try_from(&frame[26..30]).unwrap().into()
 }
@@ -28,10 +33,8 @@ fn source(frame: &[u8]) -> IpAddr {
 #[test]
 fn packets_via_the_host_keep_their_addresses_and_ttl() {
     let mut bench = bench();
-    for (version, to) in
-        (0..2).flat_map(|version| [REMOTE, GATEWAYS].map(|to| (version, ip(to[version]))))
-    {
-        let (endpoint, remote) = ((address(0, version == 1), 700), (to, 2049));
+    for to in [REMOTE, GATEWAYS].concat().into_iter().map(ip) {
+        let (endpoint, remote) = ((address(0, to.is_ipv6()), 700), (to, 2049));
         for protocol in [TCP, UDP] {
             let frame = packet([mac(0), GATEWAY], [endpoint, remote], protocol, b"odd");
             let expected = packet([GATEWAY, mac(HOST)], [endpoint, remote], protocol, b"odd");
@@ -46,11 +49,10 @@ fn packets_via_the_host_keep_their_addresses_and_ttl() {
 #[test]
 fn other_protocols_and_fragments_in_any_order_reach_the_kernel() {
     let mut bench = bench();
-    let ends = [(address(0, false), 67), (ip(REMOTE[0]), 257)];
-    let mut gre = packet([mac(0), GATEWAY], ends, UDP, b"odd");
+    let mut gre = outbound(67, (REMOTE[0], 257), b"odd");
     gre[23] = 47;
-    dataplane::wire::ipv4::fill_checksum(&mut gre[14..34]);
-    let fragments = fragment_packet(&packet([mac(0), GATEWAY], ends, UDP, &[7; 4001]), 7);
+    fill_checksum(&mut gre[14..34]);
+    let fragments = fragment_packet(&outbound(67, (REMOTE[0], 257), &[7; 4001]), 7);
     for frame in fragments.iter().rev().chain([&gre]) {
         assert_eq!(bench.send(0, frame).only(HOST.into())[12..], frame[12..]);
     }
@@ -74,9 +76,7 @@ fn network_with_a_duplicate_subnet_uses_snat() {
 #[test]
 fn connection_from_before_the_host_route_keeps_snat() {
     let mut bench = Bench::with(add_egress_nat);
-    let datagram_from = |port| {
-        packet([mac(0), GATEWAY], [(address(0, false), port), (ip(REMOTE[0]), 443)], UDP, b"?")
-    };
+    let datagram_from = |port| outbound(port, (REMOTE[0], 443), b"?");
     let translated = bench.send(0, &datagram_from(50_000)).only(HOST.into());
     bench.change(add_routes);
     assert_eq!(bench.send(0, &datagram_from(50_000)).only(HOST.into()), translated);
@@ -86,8 +86,7 @@ fn connection_from_before_the_host_route_keeps_snat() {
 #[test]
 fn dns_is_punted_and_an_internal_network_reaches_only_the_gateway() {
     let mut bench = bench();
-    let datagram_to =
-        |to, port| packet([mac(0), GATEWAY], [(address(0, false), 67), (ip(to), port)], UDP, b"?");
+    let datagram_to = |to, port| outbound(67, (to, port), b"?");
     let query = bench.send(0, &datagram_to(GATEWAYS[0], 53));
     assert_eq!((query.ports(), query.punted), (vec![], 1));
     bench.change(|tables| {
@@ -101,19 +100,17 @@ fn dns_is_punted_and_an_internal_network_reaches_only_the_gateway() {
 #[test]
 fn host_reaches_no_remote_endpoint_and_endpoints_forge_no_vxlan() {
     let mut bench = Bench::with(|tables| {
-        overlay(tables, LOCAL, PEERS, false);
+        overlay_over_v4(tables);
         add_egress_nat(tables);
         add_routes(tables);
     });
-    for unreachable in ["10.0.9.80", "10.0.9.99"] {
+    for destination in ["10.0.9.80", "10.0.9.99"] {
         let frame =
-            packet([mac(HOST), GATEWAY], [(ip(GATEWAYS[0]), 67), (ip(unreachable), 80)], TCP, b"");
+            packet([mac(HOST), GATEWAY], [(ip(GATEWAYS[0]), 67), (ip(destination), 80)], TCP, b"");
         let error = bench.send(HOST.into(), &frame).only(HOST.into());
         assert_eq!((error[23], error[34], error[35]), (1, 3, 1), "host unreachable");
     }
-    let to_peer = |port| {
-        packet([mac(0), GATEWAY], [(address(0, false), 67), (ip(PEERS[0]), port)], UDP, &[7; 4001])
-    };
+    let to_peer = |port| outbound(67, (PEERS[0], port), &[7; 4001]);
     for (port, expected) in [(4790, vec![u16::from(HOST)]), (4789, vec![])] {
         let ports =
             bench.send(0, &fragment_packet(&to_peer(port), port.to_le_bytes()[0])[0]).ports();

@@ -5,7 +5,6 @@ mod bench;
 mod cache;
 mod capture;
 mod client_snat;
-mod direct_return;
 mod drops;
 mod duplicates;
 mod egress_nat;
@@ -33,7 +32,6 @@ mod services;
 mod stateful;
 mod tags;
 mod too_big;
-mod underlay;
 mod vlan;
 
 /// Lets tests count the allocations of a walk.

@@ -31,7 +31,6 @@ fn mss_of(frame: &[u8]) -> Option<u16> {
     })
 }
 
-/// The inner frame that is sent to the peer.
 fn sent_inner(bench: &mut Bench, frame: &[u8]) -> Vec<u8> {
     bench.send(0, frame).only(UNDERLAY.0)[50..].to_vec()
 }
@@ -61,9 +60,8 @@ fn mss_from_a_peer_is_clamped_to_both_ports() {
             overlay_over_v4(tables);
             tables.set_mtu(1, mtu);
         });
-        let frame = syn(70, 1, false, with_mss(8_960));
-        let packet = vxlan_from(PEERS[0], &frame);
-        assert_eq!(mss_of(&bench.send(UNDERLAY.0, &packet).only(1)), Some(limit));
+        let packet = vxlan_from(PEERS[0], &syn(70, 1, false, with_mss(8_960)));
+        assert_eq!(mss_of(&bench.receive(&packet).only(1)), Some(limit));
     }
 }
 
@@ -92,8 +90,7 @@ fn clamping_keeps_a_partial_checksum_valid() {
 
 #[test]
 fn trace_shows_the_clamped_mss() {
-    let mut bench = Bench::with(overlay_over_v4);
-    let trace = bench.trace(0, &syn(0, 70, false, with_mss(1_460)));
+    let trace = Bench::with(overlay_over_v4).trace(0, &syn(0, 70, false, with_mss(1_460)));
     assert!(trace.contains(&TraceEvent::Clamped(1_410)), "{trace:?}");
 }
 

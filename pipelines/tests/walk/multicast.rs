@@ -16,11 +16,10 @@ const UNJOINED_GROUP: Ipv4Addr = Ipv4Addr::new(239, 1, 2, 4);
 const LINK_LOCAL_GROUP: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
 
 /// Ports 1 and 2 and the second peer are members of the group. Port 2 also receives every group.
-fn snooped(tables: &mut Tables) {
+fn enable_snooping(tables: &mut Tables) {
     overlay_over_v4(tables);
     let open = vec![PortId(2)];
-    let row = tables.segment_mut(SECURED);
-    row.snooping = Some(Arc::new(Snooping { host: PortId(9), open }));
+    tables.segment_mut(SECURED).snooping = Some(Arc::new(Snooping { host: PortId(9), open }));
     let group = Neighbor { segment: SECURED, address: IpAddr::from(GROUP).into() };
     assert!(tables.groups.set(group, &[PortId(1), PortId(2), TUNNELS[1]]));
     for port in [PortId(0), PortId(1), PortId(2), TUNNELS[0], TUNNELS[1]] {
@@ -40,7 +39,7 @@ fn report(source: (MacAddr, [u8; 4])) -> Vec<u8> {
 
 #[test]
 fn group_reaches_members_and_router_ports_once() {
-    let mut bench = Bench::with(snooped);
+    let mut bench = Bench::with(enable_snooping);
     assert_eq!(bench.send(0, &datagram(0, GROUP)).ports(), [1, 2, UNDERLAY.0]);
     assert_eq!(bench.send(0, &datagram(0, UNJOINED_GROUP)).ports(), [2]);
     assert_eq!(bench.send(2, &datagram(2, UNJOINED_GROUP)).dropped, ["no_receiver"]);
@@ -52,7 +51,7 @@ fn datagram(port: u8, group: Ipv4Addr) -> Vec<u8> {
 
 #[test]
 fn link_local_multicast_and_broadcast_are_flooded() {
-    let mut bench = Bench::with(snooped);
+    let mut bench = Bench::with(enable_snooping);
     let all_ports = [1, 2, UNDERLAY.0, UNDERLAY.0];
     assert_eq!(bench.send(0, &datagram(0, LINK_LOCAL_GROUP)).ports(), all_ports);
     let broadcast = udp(mac(0), MacAddr::BROADCAST, v4(0), 67);
@@ -61,14 +60,14 @@ fn link_local_multicast_and_broadcast_are_flooded() {
 
 #[test]
 fn multicast_from_a_peer_reaches_no_other_peer() {
-    let mut bench = Bench::with(snooped);
+    let mut bench = Bench::with(enable_snooping);
     let inner = packet((mac(70), v4(70)), GROUP, IpNumber::UDP, &[0; 67]);
-    assert_eq!(bench.send(UNDERLAY.0, &vxlan_from(PEERS[0], &inner)).ports(), [1, 2]);
+    assert_eq!(bench.receive(&vxlan_from(PEERS[0], &inner)).ports(), [1, 2]);
 }
 
 #[test]
 fn igmp_reports_are_punted_within_a_per_port_limit() {
-    let mut bench = Bench::with(snooped);
+    let mut bench = Bench::with(enable_snooping);
     for source in [v4(0), [0; 4]] {
         let outcome = bench.send(0, &report((mac(0), source)));
         assert_eq!((outcome.punted, outcome.ports(), &outcome.dropped[..]), (1, vec![], &[][..]));
@@ -83,7 +82,7 @@ fn igmp_reports_are_punted_within_a_per_port_limit() {
 /// A kernel's link-local address may be random (RFC 7217).
 #[test]
 fn mld_reports_are_accepted_from_any_link_local_address() {
-    let mut bench = Bench::with(snooped);
+    let mut bench = Bench::with(enable_snooping);
     let mut send = |source: [u16; 8], kind: u8| {
         let all_routers = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0x16);
         let link = PacketBuilder::ethernet2(mac(0).0, [0x33, 0x33, 0, 0, 0, 0x16]);
@@ -100,8 +99,8 @@ fn mld_reports_are_accepted_from_any_link_local_address() {
 
 #[test]
 fn peers_may_send_proxy_reports_and_queries() {
-    let mut bench = Bench::with(snooped);
-    let mut from_peer = |inner: &[u8]| bench.send(UNDERLAY.0, &vxlan_from(PEERS[0], inner));
+    let mut bench = Bench::with(enable_snooping);
+    let mut from_peer = |inner: &[u8]| bench.receive(&vxlan_from(PEERS[0], inner));
     assert_eq!(from_peer(&report((SNOOPING_MAC, [0; 4]))).punted, 1);
     assert_eq!(from_peer(&report((mac(0), [0; 4]))).dropped, ["spoofed_remote"]);
     let query = igmp::query(None, std::time::Duration::from_secs(1), 125);
@@ -111,15 +110,15 @@ fn peers_may_send_proxy_reports_and_queries() {
     let datagram = packet((SNOOPING_MAC, [0; 4]), GROUP, IpNumber::UDP, &[0; 67]);
     assert_eq!(from_peer(&datagram).dropped, ["spoofed_remote"]);
     bench.change(|tables| tables.segment_mut(SECURED).snooping = None);
-    let outcome = bench.send(UNDERLAY.0, &vxlan_from(PEERS[0], &query));
+    let outcome = bench.receive(&vxlan_from(PEERS[0], &query));
     assert_eq!(outcome.dropped, ["spoofed_remote"], "snooping is off");
 }
 
 #[test]
 fn convergence_probes_from_peers_are_punted_and_rate_limited() {
-    let mut bench = Bench::with(snooped);
+    let mut bench = Bench::with(enable_snooping);
     let hello = Greeting::Hello { to: mac(0) };
-    let mut from_peer = |inner: &[u8]| bench.send(UNDERLAY.0, &vxlan_from(PEERS[0], inner));
+    let mut from_peer = |inner: &[u8]| bench.receive(&vxlan_from(PEERS[0], inner));
     assert_eq!(from_peer(&hello.frame(mac(99))).dropped, ["spoofed_remote"]);
     assert_eq!(from_peer(&hello.frame(SNOOPING_MAC)[..20]).dropped, ["spoofed_remote"]);
     let results: Vec<_> = (0..9).map(|_| from_peer(&hello.frame(SNOOPING_MAC))).collect();

@@ -1,6 +1,5 @@
 //! VXLAN encapsulation and decapsulation, checked by etherparse.
 
-use pipelines::observe::capture::Event;
 use pipelines::packet::outer::{Ends, Template};
 use pipelines::tables::Unknown;
 use pipelines::tables::tunnels::{Network, Tunnel, Underlay};
@@ -41,14 +40,9 @@ pub(crate) fn overlay(tables: &mut Tables, local: &str, peers: [&str; 2], checks
         let source = underlay.address;
         let ends = Ends { macs: MACS, source, destination: ip(peer), port: 4789 };
         let hops = vec![Template::new(&ends).unwrap()];
+        let networks = vec![Network { segment: SECURED, vni, sealed: false }];
         let underlay = Arc::clone(&underlay);
-        let tunnel = Arc::new(Tunnel {
-            underlay,
-            networks: vec![Network { segment: SECURED, vni, sealed: false }],
-            hops,
-            sealing: None,
-            clear_mtu: None,
-        });
+        let tunnel = Arc::new(Tunnel { underlay, networks, hops, sealing: None, clear_mtu: None });
         let (role, mtu) = (Role::Tunnel(tunnel), Mtu::new(1450).unwrap());
         *tables.ports.row_mut(port.index()) =
             Port { role, mtu, bars: Bars::PEER, ..Port::default() };
@@ -91,26 +85,23 @@ pub(crate) fn vxlan_from(peer: &str, inner: &[u8]) -> Vec<u8> {
 
 /// A datagram of remote endpoint 70 for local endpoint 1.
 pub(crate) fn remote_datagram() -> Vec<u8> {
-    udp(mac(70), mac(1), v4(70), 67)
+    udp_between(70, 1)
 }
 
 /// Checks a VXLAN packet's outer headers, and returns its inner frame.
 fn inner(frame: &[u8], from: &str, to: &str) -> Vec<u8> {
     let packet = SlicedPacket::from_ethernet(frame).unwrap();
-    let ends: (IpAddr, IpAddr) = match packet.net {
+    let ends: [IpAddr; 2] = match packet.net {
         Some(NetSlice::Ipv4(ip)) => {
             let header = ip.header().to_header();
             assert_eq!(header.header_checksum, header.calc_header_checksum());
             assert!(header.dont_fragment);
-            (Ipv4Addr::from(header.source).into(), Ipv4Addr::from(header.destination).into())
+            [header.source, header.destination].map(IpAddr::from)
         }
-        Some(NetSlice::Ipv6(ip)) => {
-            let header = ip.header();
-            (header.source_addr().into(), header.destination_addr().into())
-        }
+        Some(NetSlice::Ipv6(ip)) => [ip.header().source().into(), ip.header().destination().into()],
         other => panic!("no IP: {other:?}"),
     };
-    assert_eq!(ends, (ip(from), ip(to)));
+    assert_eq!(ends, [from, to].map(ip));
     let Some(TransportSlice::Udp(udp)) = packet.transport else { panic!("no UDP") };
     assert_eq!(udp.destination_port(), 4789);
     assert!(udp.source_port() >= 49_152);
@@ -122,7 +113,7 @@ fn inner(frame: &[u8], from: &str, to: &str) -> Vec<u8> {
 #[test]
 fn frame_for_a_remote_endpoint_is_encapsulated() {
     let mut bench = Bench::with(overlay_over_v4);
-    let frame = udp(mac(0), mac(70), v4(0), 67);
+    let frame = udp_between(0, 70);
     let output = bench.send(0, &frame).only(UNDERLAY.0);
     assert_eq!((&output[..6], &output[6..12]), (&MACS.1.0[..], &MACS.0.0[..]));
     assert_eq!(inner(&output, LOCAL, PEERS[0]), frame);
@@ -145,7 +136,7 @@ fn outer_udp_checksums_are_valid() {
             verified(&output);
             // A received packet with a checksum is accepted too.
             let reply = vxlan(peer[0], local, VNI, &remote_datagram());
-            assert_eq!(bench.send(UNDERLAY.0, &reply).only(1), remote_datagram());
+            assert_eq!(bench.receive(&reply).only(1), remote_datagram());
         }
     }
 }
@@ -155,22 +146,22 @@ fn vxlan_packet_from_a_peer_reaches_the_endpoint() {
     for (local, peer) in [(LOCAL, PEERS), (LOCAL6, PEERS6)] {
         let mut bench = Bench::with(|tables| overlay(tables, local, peer, false));
         let mut packet = vxlan(peer[0], local, VNI, &remote_datagram());
-        assert_eq!(bench.send(UNDERLAY.0, &packet).only(1), remote_datagram());
+        assert_eq!(bench.receive(&packet).only(1), remote_datagram());
         assert_eq!(bench.tunnels[0].rx_packets.read(), 1);
         assert_eq!(bench.tunnels[0].rx_bytes.read(), remote_datagram().len() as u64);
         // Ethernet padding is ignored.
         packet.extend_from_slice(&[0; 67]);
-        assert_eq!(bench.send(UNDERLAY.0, &packet).only(1), remote_datagram());
+        assert_eq!(bench.receive(&packet).only(1), remote_datagram());
         let inner_frame = udp6(mac(71), mac(1), v6(71));
         let mut packet = vxlan(peer[1], local, VNI, &inner_frame);
         // Clear the checksum, which covers the reserved bits. The kernel's VXLAN device rejects them too.
         let udp = packet.len() - inner_frame.len() - 16;
         packet[udp + 6..udp + 8].fill(0);
-        assert_eq!(bench.send(UNDERLAY.0, &packet).only(1), inner_frame);
+        assert_eq!(bench.receive(&packet).only(1), inner_frame);
         for (offset, bit) in [(8, 0x80), (8, 0x01), (9, 0x40), (11, 0x01), (15, 0x01)] {
-            let mut reserved = packet.clone();
-            reserved[udp + offset] |= bit;
-            let outcome = bench.send(UNDERLAY.0, &reserved);
+            let mut with_reserved_bit = packet.clone();
+            with_reserved_bit[udp + offset] |= bit;
+            let outcome = bench.receive(&with_reserved_bit);
             assert_eq!((outcome.ports().len(), outcome.dropped.len()), (0, 1), "byte {offset}");
         }
     }
@@ -179,28 +170,27 @@ fn vxlan_packet_from_a_peer_reaches_the_endpoint() {
 #[test]
 fn forged_and_malformed_vxlan_packets_are_dropped() {
     let mut bench = Bench::with(overlay_over_v4);
-    let mut assert_refused =
-        |packet: &[u8], reason| bench.send(UNDERLAY.0, packet).assert_dropped(reason);
+    let mut assert_refused = |packet: &[u8], reason| bench.receive(packet).assert_dropped(reason);
     assert_refused(&vxlan("192.0.2.99", LOCAL, VNI, &remote_datagram()), "unknown_peer");
     assert_refused(&vxlan(PEERS[0], LOCAL, VNI + 1, &remote_datagram()), "unknown_vni");
     assert_refused(&vxlan_from(PEERS[1], &remote_datagram()), "spoofed_remote");
-    assert_refused(&vxlan_from(PEERS[0], &udp(mac(0), mac(1), v4(0), 67)), "spoofed_remote");
+    assert_refused(&vxlan_from(PEERS[0], &udp_between(0, 1)), "spoofed_remote");
     assert_refused(&vxlan_from(PEERS[0], &udp(mac(70), mac(1), v4(0), 67)), "spoofed_remote");
     assert_refused(&vxlan_from(PEERS[0], &udp6(mac(70), mac(1), v6(71))), "spoofed_remote");
-    let claim = arp(ArpOperation::REQUEST, mac(70), (mac(70), v4(71)), v4(1));
-    assert_refused(&vxlan_from(PEERS[0], &claim), "spoofed_remote");
+    let spoofed_arp = arp(ArpOperation::REQUEST, mac(70), (mac(70), v4(71)), v4(1));
+    assert_refused(&vxlan_from(PEERS[0], &spoofed_arp), "spoofed_remote");
     assert_refused(&vxlan(PEERS[0], "192.0.2.14", VNI, &remote_datagram()), "not_tunneled");
     assert_refused(&remote_datagram(), "not_tunneled");
     assert_refused(&vxlan_from(PEERS[0], &[7; 13]), "runt");
-    assert_refused(&vxlan_from(PEERS[0], &udp(mac(70), mac(71), v4(70), 67)), "split_horizon");
+    assert_refused(&vxlan_from(PEERS[0], &udp_between(70, 71)), "split_horizon");
     let valid_packet = vxlan_from(PEERS[0], &remote_datagram());
     let mut without_network = valid_packet.clone();
     without_network[40..42].fill(0);
     without_network[42] = 0;
     assert_refused(&without_network, "not_tunneled");
-    let mut damaged = valid_packet.clone();
-    damaged[valid_packet.len() - 1] ^= 1;
-    assert_refused(&damaged, "outer_checksum");
+    let mut corrupt_packet = valid_packet.clone();
+    corrupt_packet[valid_packet.len() - 1] ^= 1;
+    assert_refused(&corrupt_packet, "outer_checksum");
     let mut fragment = valid_packet.clone();
     fragment[20] |= 0x20;
     assert_refused(&fragment, "outer_fragment");
@@ -210,7 +200,7 @@ fn forged_and_malformed_vxlan_packets_are_dropped() {
         assert_refused(&bad_length, "malformed");
     }
     for length in 0..valid_packet.len() {
-        let outcome = bench.send(UNDERLAY.0, &valid_packet[..length]);
+        let outcome = bench.receive(&valid_packet[..length]);
         assert_eq!((outcome.ports(), outcome.dropped.len()), (vec![], 1), "{length} bytes");
     }
 }
@@ -225,7 +215,7 @@ fn flood_reaches_peers_with_split_horizon() {
         assert_eq!(inner(&outcome.out[number].1, LOCAL, peer), request);
     }
     let request = vxlan_from(PEERS[0], &arp_request(70, v4(99)));
-    assert_eq!(bench.send(UNDERLAY.0, &request).ports(), [0, 1, 2]);
+    assert_eq!(bench.receive(&request).ports(), [0, 1, 2]);
 }
 
 #[test]
@@ -234,29 +224,24 @@ fn storm_control_is_per_peer() {
     bench.change(|tables| {
         tables.ports.row_mut(TUNNELS[0].index()).storm = Some(Arc::new(RateLimiter::new(20)));
     });
-    let broadcast = |from: u8| udp(mac(from), MacAddr::BROADCAST, v4(from), 67);
-    let unknown = udp(mac(70), mac(99), v4(70), 67);
-    for flooded in [broadcast(70), unknown.clone()] {
-        let outcome = bench.send(UNDERLAY.0, &vxlan_from(PEERS[0], &flooded));
+    let unknown = udp_between(70, 99);
+    for flooded_frame in [broadcast(70), unknown.clone()] {
+        let outcome = bench.receive(&vxlan_from(PEERS[0], &flooded_frame));
         assert_eq!(outcome.ports(), [0, 1, 2]);
     }
-    for flooded in [broadcast(70), unknown] {
-        bench.send(UNDERLAY.0, &vxlan_from(PEERS[0], &flooded)).assert_dropped("storm");
+    for flooded_frame in [broadcast(70), unknown] {
+        bench.receive(&vxlan_from(PEERS[0], &flooded_frame)).assert_dropped("storm");
     }
-    assert_eq!(bench.send(UNDERLAY.0, &vxlan_from(PEERS[0], &remote_datagram())).ports(), [1]);
+    assert_eq!(bench.receive(&vxlan_from(PEERS[0], &remote_datagram())).ports(), [1]);
     let other = vxlan_from(PEERS[1], &broadcast(71));
-    assert_eq!(bench.send(UNDERLAY.0, &other).ports(), [0, 1, 2]);
+    assert_eq!(bench.receive(&other).ports(), [0, 1, 2]);
 }
 
 #[test]
 fn arp_and_nd_for_known_addresses_are_answered_locally() {
     let mut bench = Bench::with(overlay_over_v4);
     let reply = bench.send(0, &arp_request(0, v4(70))).only(0);
-    let packet = SlicedPacket::from_ethernet(&reply).unwrap();
-    let Some(NetSlice::Arp(arp_slice)) = packet.net else { panic!("no ARP") };
-    assert_eq!(arp_slice.operation(), ArpOperation::REPLY);
-    assert_eq!(arp_slice.sender_hw_addr(), mac(70).0);
-    assert_eq!(arp_slice.target_hw_addr(), mac(0).0);
+    assert_eq!(arp_reply(&reply).0, [mac(70), mac(0)]);
     let solicitation = Discovery::solicitation(0, v6(71));
     let reply = bench.send(0, &solicitation.frame()).only(0);
     assert_eq!(reply[54], 136, "an advertisement");
@@ -264,7 +249,7 @@ fn arp_and_nd_for_known_addresses_are_answered_locally() {
     assert_eq!(reply[58] & 0x80, 0, "the router flag is clear");
     // A peer's request is flooded, since the peer has already answered for the addresses that it knows.
     let request = vxlan_from(PEERS[0], &arp_request(70, v4(71)));
-    assert_eq!(bench.send(UNDERLAY.0, &request).ports(), [0, 1, 2]);
+    assert_eq!(bench.receive(&request).ports(), [0, 1, 2]);
     // A request for the sender's own address is an announcement.
     bench.change(|tables| tables.add_neighbors(SECURED, mac(0), &[v4(0).into()]));
     assert_eq!(bench.send(0, &arp_request(0, v4(0))).ports().len(), 4);
@@ -301,7 +286,7 @@ fn ecn_is_propagated_on_decapsulation_and_encapsulation() {
         set_class(&mut inner_frame, 0xb8 | inner_ecn);
         let mut packet = vxlan_from(PEERS[0], &inner_frame);
         set_class(&mut packet, 0x28 | outer);
-        let outcome = bench.send(UNDERLAY.0, &packet);
+        let outcome = bench.receive(&packet);
         match expected {
             Some(ecn) => {
                 let output = outcome.only(1);
@@ -311,7 +296,7 @@ fn ecn_is_propagated_on_decapsulation_and_encapsulation() {
             None => assert_eq!(outcome.dropped, ["congested"]),
         }
     }
-    let mut frame = udp(mac(0), mac(70), v4(0), 67);
+    let mut frame = udp_between(0, 70);
     set_class(&mut frame, 0xb8 | 2);
     assert_eq!(bench.send(0, &frame).only(UNDERLAY.0)[15], 0xb8 | 2);
     let mut frame = udp6(mac(0), mac(70), v6(0));
@@ -323,13 +308,13 @@ fn ecn_is_propagated_on_decapsulation_and_encapsulation() {
 /// Sets the type of service of an IPv4 packet.
 pub(crate) fn set_class(frame: &mut [u8], class: u8) {
     frame[15] = class;
-    dataplane::wire::ipv4::fill_checksum(&mut frame[14..34]);
+    fill_checksum(&mut frame[14..34]);
 }
 
 #[test]
 fn flows_spread_over_source_ports_and_next_hops() {
     let mut bench = Bench::with(|tables| {
-        overlay(tables, LOCAL, PEERS, false);
+        overlay_over_v4(tables);
         let other = (MACS.0, MacAddr([2, 0, 0, 0, 2, 99]));
         let (source, destination) = (ip(LOCAL), ip(PEERS[0]));
         let ends = Ends { macs: other, source, destination, port: 4789 };
@@ -337,11 +322,11 @@ fn flows_spread_over_source_ports_and_next_hops() {
     });
     let mut hop_counts = std::collections::HashMap::new();
     for port in 0..67u16 {
-        let mut frame = udp(mac(0), mac(70), v4(0), 67);
+        let mut frame = udp_between(0, 70);
         frame[34..36].copy_from_slice(&port.to_be_bytes());
         let output = bench.send(0, &frame).only(UNDERLAY.0);
-        let repeated = bench.send(0, &frame).only(UNDERLAY.0);
-        assert_eq!(output, repeated, "a flow keeps its next hop and source port");
+        let second_output = bench.send(0, &frame).only(UNDERLAY.0);
+        assert_eq!(output, second_output, "a flow keeps its next hop and source port");
         *hop_counts.entry(output[..6].to_vec()).or_insert(0) += 1;
         assert!(u16::from_be_bytes([output[34], output[35]]) >= 49_152);
     }
@@ -352,16 +337,14 @@ fn flows_spread_over_source_ports_and_next_hops() {
 #[test]
 fn peer_without_a_next_hop_or_the_network_gets_nothing() {
     let mut bench = Bench::with(overlay_over_v4);
-    let tunnel_change = |change: fn(&mut Tunnel)| {
-        move |tables: &mut Tables| change_tunnel(tables, TUNNELS[0], change)
-    };
-    let frame = udp(mac(0), mac(70), v4(0), 67);
-    bench.change(tunnel_change(|tunnel| tunnel.hops.clear()));
+    let frame = udp_between(0, 70);
+    bench.change(|tables| change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.hops.clear()));
     assert_eq!(bench.send(0, &frame).dropped, ["no_next_hop"]);
-    bench.change(tunnel_change(|tunnel| tunnel.networks[0].segment = LEARNING));
+    bench.change(|tables| {
+        change_tunnel(tables, TUNNELS[0], |tunnel| tunnel.networks[0].segment = LEARNING)
+    });
     assert_eq!(bench.send(0, &frame).dropped, ["stale_egress"]);
-    let packet = vxlan_from(PEERS[0], &remote_datagram());
-    assert_eq!(bench.send(UNDERLAY.0, &packet).dropped, ["unknown_vni"]);
+    assert_eq!(bench.receive(&vxlan_from(PEERS[0], &remote_datagram())).dropped, ["unknown_vni"]);
 }
 
 #[test]
@@ -391,7 +374,7 @@ fn trace_shows_decapsulation_and_encapsulation() {
     assert_eq!((*port, *len as usize), (UNDERLAY, remote_datagram().len()));
     let (tunnel, vni, segment) = (TUNNELS[0], Vni::new(VNI).unwrap(), SECURED);
     assert!(trace.contains(&TraceEvent::Decapsulated { tunnel, vni, segment }), "{trace:?}");
-    let trace = bench.trace(0, &udp(mac(0), mac(70), v4(0), 67));
+    let trace = bench.trace(0, &udp_between(0, 70));
     let is_encapsulated = |event: &TraceEvent| matches!(event, TraceEvent::Encapsulated { vni: found, .. } if *found == vni);
     assert!(trace.iter().any(is_encapsulated), "{trace:?}");
 }
@@ -415,25 +398,56 @@ fn capture_shows_inner_frames_at_the_peer_and_outer_ones_at_the_underlay() {
     let filter = Filter { host, ..Filter::ANY };
     let mut recording = bench.capture(CaptureSpec { port: None, filter, snaplen: 2_048 });
     let packet = vxlan_from(PEERS[0], &remote_datagram());
-    bench.send(UNDERLAY.0, &packet);
-    let captured = records(&mut recording);
+    bench.receive(&packet);
     let expected = [
         (UNDERLAY, Event::Received, packet),
         (TUNNELS[0], Event::Received, remote_datagram()),
         (PortId(1), Event::Sent, remote_datagram()),
     ];
-    assert_eq!(captured, expected);
-    let mut frame = udp(mac(0), mac(70), v4(0), 67);
+    assert_eq!(records(&mut recording), expected);
+    let mut frame = udp_between(0, 70);
     frame[30..34].copy_from_slice(&v4(70));
     frame[40..42].fill(0);
-    dataplane::wire::ipv4::fill_checksum(&mut frame[14..34]);
+    fill_checksum(&mut frame[14..34]);
     let output = bench.send(0, &frame).only(UNDERLAY.0);
-    let captured = records(&mut recording);
     let expected = [
         (PortId(0), Event::Received, frame.clone()),
         (TUNNELS[0], Event::Sent, frame),
         (UNDERLAY, Event::Sent, output),
     ];
-    assert_eq!(captured, expected);
+    assert_eq!(records(&mut recording), expected);
     assert!(bench.stop_capturing());
+}
+
+/// Checksum offload on the underlay device applies to the outer packet.
+#[test]
+fn inner_checksum_is_completed_even_if_the_underlay_has_offload() {
+    const INNER_OFFSET: usize = 50;
+    let mut bench = Bench::with(overlay_over_v4);
+    let original = tcp(1, 70, 67);
+    let (partial, offload) = with_partial_checksum(original.clone(), 16);
+    for capabilities in
+        [Capabilities { checksum: true, ..Capabilities::default() }, Capabilities::VNET]
+    {
+        bench.replace(UNDERLAY, capabilities);
+        let outcome = bench.send_with(1, &partial, offload);
+        assert_eq!(outcome.ports(), [UNDERLAY.0]);
+        let (_, outer, pending) = &outcome.out[0];
+        assert_eq!(outer[INNER_OFFSET..], original);
+        assert_ne!(pending.checksum, Checksum::Partial, "no checksum is left to the device");
+    }
+}
+
+#[test]
+fn outer_checksum_is_verified_unless_the_device_has_done_so() {
+    const UDP_START: u16 = 34;
+    let (mut bench, inner) = (Bench::with(overlay_over_v4), remote_datagram());
+    let mut packet = vxlan_from(PEERS[0], &inner);
+    assert_eq!(bench.receive(&packet).only(1), inner);
+    packet[40..42].copy_from_slice(&[0x12, 0x34]);
+    assert_eq!(bench.receive(&packet).dropped, ["outer_checksum"]);
+    for checksum in [Checksum::Partial, Checksum::Verified] {
+        let offload = Offload { checksum, csum_start: UDP_START, csum_offset: 6, ..Offload::PLAIN };
+        assert_eq!(bench.send_with(UNDERLAY.0, &packet, offload).only(1), inner);
+    }
 }

@@ -16,7 +16,7 @@ pub(crate) const REASONS: [&str; 1] = ["denied"];
 
 pub(crate) const ANY: Rule =
     Rule { allows: true, direction: None, protocol: None, from: None, to: None, ports: None };
-const OUTBOUND_ONLY: Rule = Rule { direction: Some(Direction::Sent), ..ANY };
+pub(crate) const OUTBOUND_ONLY: Rule = Rule { direction: Some(Direction::Sent), ..ANY };
 
 fn host(address: impl Into<IpAddr>) -> Option<Ranges> {
     let address = address.into();
@@ -31,13 +31,12 @@ pub(crate) fn set_acl(tables: &mut Tables, port: u8, rules: &[Rule]) {
 
 fn datagram(from: u8, source: u16, to: u8, destination: u16, is_v6: bool) -> Vec<u8> {
     let ends = [(ip_of(from, is_v6), source), (ip_of(to, is_v6), destination)];
-    packet([mac(from), mac(to)], ends, protocol::UDP, &[7; 67])
+    packet([mac(from), mac(to)], ends, UDP, &[7; 67])
 }
 
 #[test]
 fn only_replies_of_allowed_flows_pass() {
-    let outbound =
-        Rule { direction: Some(Direction::Sent), protocol: Some(17), ports: Some(53..=53), ..ANY };
+    let outbound = Rule { protocol: Some(UDP), ports: Some(53..=53), ..OUTBOUND_ONLY };
     for is_v6 in [false, true] {
         let mut bench = Bench::with(|tables| set_acl(tables, 0, std::slice::from_ref(&outbound)));
         let request = datagram(0, 67, 1, 53, is_v6);
@@ -107,19 +106,19 @@ fn icmp_errors_about_allowed_flows_pass() {
     assert_eq!(bench.send(1, &error(&request)).dropped, ["denied"]);
     assert_eq!(bench.send(0, &request).ports(), [1]);
     assert_eq!(bench.send(1, &error(&request)).ports(), [0]);
-    let other = datagram(0, 67, 1, 54, false);
-    assert_eq!(bench.send(1, &error(&other)).dropped, ["denied"]);
+    let other_flow = datagram(0, 67, 1, 54, false);
+    assert_eq!(bench.send(1, &error(&other_flow)).dropped, ["denied"]);
     // The same holds for a protocol without ports.
     let ip = ethernet(mac(0), mac(1)).ipv4(v4(0), v4(1), 64);
-    let tunnelled = build(|frame| ip.write(frame, 47.into(), &[7; 67]));
-    assert_eq!(bench.send(1, &error(&tunnelled)).dropped, ["denied"]);
-    assert_eq!(bench.send(0, &tunnelled).ports(), [1]);
-    assert_eq!(bench.send(1, &error(&tunnelled)).ports(), [0]);
+    let gre_packet = build(|frame| ip.write(frame, 47.into(), &[7; 67]));
+    assert_eq!(bench.send(1, &error(&gre_packet)).dropped, ["denied"]);
+    assert_eq!(bench.send(0, &gre_packet).ports(), [1]);
+    assert_eq!(bench.send(1, &error(&gre_packet)).ports(), [0]);
     // Errors pass as long as the current rules allow the flow.
-    let datagrams = Rule { protocol: Some(protocol::UDP), ..OUTBOUND_ONLY };
+    let datagrams = Rule { protocol: Some(UDP), ..OUTBOUND_ONLY };
     bench.change(|tables| set_acl(tables, 0, std::slice::from_ref(&datagrams)));
     assert_eq!(bench.send(1, &error(&request)).ports(), [0]);
-    assert_eq!(bench.send(1, &error(&tunnelled)).dropped, ["denied"]);
+    assert_eq!(bench.send(1, &error(&gre_packet)).dropped, ["denied"]);
 }
 
 #[test]
@@ -141,14 +140,13 @@ fn segment(to_server: bool, payload: &[u8]) -> Vec<u8> {
     let ends = [(ip_of(0, false), 40_000), (ip_of(1, false), 22)];
     let (macs, ends) =
         if to_server { ([mac(0), mac(1)], ends) } else { ([mac(1), mac(0)], [ends[1], ends[0]]) };
-    packet(macs, ends, protocol::TCP, payload)
+    packet(macs, ends, TCP, payload)
 }
 
 #[test]
 fn new_acl_matches_an_open_connection_by_its_initiator() {
-    let no_ssh = Rule { allows: false, protocol: Some(protocol::TCP), ports: Some(22..=22), ..ANY };
-    let outbound = Rule { direction: Some(Direction::Sent), ..no_ssh.clone() };
-    let outbound = Rule { allows: true, ..outbound };
+    let no_ssh = Rule { allows: false, protocol: Some(TCP), ports: Some(22..=22), ..ANY };
+    let outbound = Rule { protocol: Some(TCP), ports: Some(22..=22), ..OUTBOUND_ONLY };
     for before in [vec![ANY], vec![]] {
         let mut bench = Bench::new();
         if !before.is_empty() {
@@ -178,12 +176,12 @@ fn mid_stream_segment_does_not_let_a_later_syn_pass_the_acl() {
     for is_v6 in [false, true] {
         let mut bench = Bench::with(|tables| set_acl(tables, 0, &[OUTBOUND_ONLY]));
         let ends = [(ip_of(1, is_v6), 1), (ip_of(0, is_v6), 22)];
-        let [syn, ack] = [&b""[..], b"odd"]
-            .map(|payload| packet([mac(1), mac(0)], ends, protocol::TCP, payload));
+        let [syn, ack] =
+            [&b""[..], b"odd"].map(|payload| packet([mac(1), mac(0)], ends, TCP, payload));
         assert_eq!(bench.send(1, &ack).ports(), [0]);
         // The first fragment either has the SYN flag, or ends before the flags and is padded with an ACK's.
-        let evasive = [first_fragment(&syn, 20), first_fragment(&ack, 8)];
-        for frame in [&syn].into_iter().chain(&evasive) {
+        let evasive_frames = [first_fragment(&syn, 20), first_fragment(&ack, 8)];
+        for frame in [&syn].into_iter().chain(&evasive_frames) {
             assert_eq!(bench.send(1, frame).dropped, ["denied"], "{frame:02x?}");
         }
         assert_eq!(bench.send(1, &first_fragment(&ack, 20)).ports(), [0]);
@@ -196,7 +194,7 @@ fn spoofed_reply_does_not_admit_a_later_syn() {
     let mut bench = vlan::bench_with(|tables| set_acl(tables, 4, &[OUTBOUND_ONLY]));
     let [attacker, victim] = [(ip_of(88, false), 40_000), (ip_of(4, false), 22)];
     let mut reaches = |ends, payload: &[u8]| {
-        let frame = packet([mac(88), mac(67)], ends, protocol::TCP, payload);
+        let frame = packet([mac(88), mac(67)], ends, TCP, payload);
         bench.send(vlan::UPLINK, &vlan::tagged(&frame, 257)).ports().contains(&vlan::VM)
     };
     assert!(reaches([victim, attacker], b"odd"));
@@ -217,18 +215,18 @@ fn first_fragment(original: &[u8], bytes: u8) -> Vec<u8> {
 
 #[test]
 fn no_extension_header_hides_ports() {
-    let deny = Rule { allows: false, ports: Some(2..=2), protocol: Some(protocol::UDP), ..ANY };
+    let deny = Rule { allows: false, ports: Some(2..=2), protocol: Some(UDP), ..ANY };
     for rules in [vec![], vec![deny, ANY]] {
         let mut bench = Bench::with(|tables| set_acl(tables, 1, &rules));
         let original = datagram(0, 1, 1, 2, true);
         assert_eq!(bench.send(0, &original).dropped, ["denied"]);
         // The padding looks like the fragment header of a non-first fragment.
         let fragment = [protocol::DESTINATION_OPTIONS, 0, 0, 1, 0, 0, 0, 67];
-        let options = [protocol::UDP, 0, 1, 4, 0, 0, 0, 0];
-        let mut evasive = [&original[..54], &fragment, &options, &original[54..]].concat();
-        evasive[19] += 16;
-        evasive[20] = protocol::FRAGMENT;
-        assert_eq!(bench.send(0, &evasive).dropped, ["denied"]);
+        let options = [UDP, 0, 1, 4, 0, 0, 0, 0];
+        let mut evasive_frames = [&original[..54], &fragment, &options, &original[54..]].concat();
+        evasive_frames[19] += 16;
+        evasive_frames[20] = protocol::FRAGMENT;
+        assert_eq!(bench.send(0, &evasive_frames).dropped, ["denied"]);
     }
 }
 
@@ -246,28 +244,23 @@ fn acl_applies_to_a_trunk_endpoint() {
 /// The ACL allows only requests to the VIP, and the hairpinned request must pass too.
 #[test]
 fn backend_with_an_acl_reaches_itself_through_its_vip() {
-    for protocol in [protocol::TCP, protocol::UDP] {
-        let outbound = Rule {
-            direction: Some(Direction::Sent),
-            protocol: Some(protocol),
-            to: host(VIPS[0].parse::<IpAddr>().unwrap()),
-            ports: Some(80..=80),
-            ..ANY
-        };
+    for protocol in [TCP, UDP] {
+        let (to, ports) = (host(ip(VIPS[0])), Some(80..=80));
+        let outbound = Rule { protocol: Some(protocol), to, ports, ..OUTBOUND_ONLY };
         let mut bench = Bench::with(|tables| {
             set_services(tables, [service(VIPS[0], protocol, &[(0, 1)])]);
             set_acl(tables, 0, &[outbound]);
         });
-        let (endpoint, vip) = (ip_of(0, false), VIPS[0].parse().unwrap());
+        let (endpoint, vip) = (ip_of(0, false), ip(VIPS[0]));
         for payload in [&b""[..], b"odd"] {
             assert_eq!(bench.send(0, &request(1_000, VIPS[0], protocol, payload)).ports(), [0]);
             let reply =
                 packet([mac(0), GATEWAY], [(endpoint, 8080), (vip, 1_000)], protocol, b"answer");
             assert_eq!(bench.send(0, &reply).ports(), [0]);
         }
-        let other =
+        let other_flow =
             packet([mac(0), mac(1)], [(endpoint, 8080), (ip_of(1, false), 1)], protocol, b"");
-        assert_eq!(bench.send(0, &other).dropped, ["denied"]);
+        assert_eq!(bench.send(0, &other_flow).dropped, ["denied"]);
     }
 }
 
@@ -301,7 +294,7 @@ enum PacketKind {
 
 impl PacketKind {
     fn protocol(self) -> u8 {
-        if self == Self::Datagram { protocol::UDP } else { protocol::TCP }
+        if self == Self::Datagram { UDP } else { TCP }
     }
 }
 
@@ -384,13 +377,10 @@ proptest! {
                 }
                 Event::Packet(from, to, _) if from.0 == to.0 => {}
                 Event::Packet(from, to, kind) => {
-                    let ends = [from, to].map(|(port, number)| Socket {
-                        address: IpAddr::from(v4(port)).into(),
-                        port: number,
-                    });
+                    let sockets = [from, to].map(|(port, number)| (ip_of(port, false), number));
+                    let ends = sockets.map(|(address, port)| Socket { address: address.into(), port });
                     let passes = endpoints[usize::from(from.0)].passes(Direction::Sent, kind, ends)
                         && endpoints[usize::from(to.0)].passes(Direction::Received, kind, ends);
-                    let sockets = [from, to].map(|(port, number)| (ip_of(port, false), number));
                     let payload = if kind == PacketKind::Syn { &b""[..] } else { b"odd" };
                     let frame = packet([mac(from.0), mac(to.0)], sockets, kind.protocol(), payload);
                     let outcome = bench.send(from.0.into(), &frame);
@@ -403,11 +393,9 @@ proptest! {
 
 #[test]
 fn icmp_rule_matches_icmpv6_but_not_tcp() {
-    let ends = Ends {
-        source: Socket { address: IpAddr::from(v4(0)).into(), port: 1 },
-        destination: Socket { address: IpAddr::from(v4(1)).into(), port: 80 },
-    };
+    let socket = |host, port| Socket { address: ip_of(host, false).into(), port };
+    let ends = Ends { source: socket(0, 1), destination: socket(1, 80) };
     let rules = Rules::new(vec![Rule { protocol: Some(protocol::ICMP), ..ANY }]);
     assert_eq!(rules.judge(&Flow::new(Direction::Sent, protocol::ICMPV6, &ends)), Some((0, true)));
-    assert_eq!(rules.judge(&Flow::new(Direction::Sent, protocol::TCP, &ends)), None);
+    assert_eq!(rules.judge(&Flow::new(Direction::Sent, TCP, &ends)), None);
 }

@@ -5,18 +5,22 @@ pub(crate) use std::net::{IpAddr, Ipv4Addr};
 pub(crate) use std::sync::Arc;
 pub(crate) use std::time::Duration;
 
+pub(crate) use dataplane::alloc::allocations;
+pub(crate) use dataplane::counters::PortCounters;
 pub(crate) use dataplane::ids::{MacAddr, Mtu, PortId, SegmentId, Vni};
 pub(crate) use dataplane::memory::{Arena, Geometry};
-pub(crate) use dataplane::offload::{Checksum, Gso, Offload};
+pub(crate) use dataplane::offload::{Capabilities, Checksum, Gso, Offload};
 pub(crate) use dataplane::shm::SharedLines;
+pub(crate) use dataplane::time::Nanos;
 pub(crate) use dataplane::wire::checksum::Sum;
+pub(crate) use dataplane::wire::ipv4::fill_checksum;
 pub(crate) use dataplane::wire::protocol;
 pub(crate) use dataplane::wire::protocol::{TCP, UDP};
 pub(crate) use dataplane::wire::tcp::{ACK, FIN, RST, SYN};
 pub(crate) use etherparse::{
     ArpOperation, NetSlice, PacketBuilder, SlicedPacket, TransportSlice, icmpv4,
 };
-pub(crate) use pipelines::observe::capture::{CaptureSpec, Recording};
+pub(crate) use pipelines::observe::capture::{CaptureSpec, Event, Recording};
 pub(crate) use pipelines::observe::filter::Filter;
 pub(crate) use pipelines::observe::trace::{TraceEvent, Tracer};
 pub(crate) use pipelines::packet::address::Socket;
@@ -26,19 +30,24 @@ pub(crate) use pipelines::tables::published::Frontend;
 pub(crate) use pipelines::tables::rate_limit::RateLimiter;
 pub(crate) use pipelines::tables::routes::{Routes, Subnet};
 pub(crate) use pipelines::tables::services::{Backend, Service, Services, Settings};
+pub(crate) use pipelines::tables::snat::KernelEgress;
 pub(crate) use pipelines::tables::{Bars, Identity, Port, Role, Tables};
 pub(crate) use rtrb::RingBuffer;
 
 pub(crate) use crate::bench::*;
+pub(crate) use crate::egress_nat::source_port;
 pub(crate) use crate::frames::*;
+pub(crate) use crate::offload::segment;
 pub(crate) use crate::overlay::{
-    LOCAL, LOCAL6, PEERS, PEERS6, VNI, overlay, overlay_over_v4, vxlan_from,
+    LOCAL, LOCAL6, PEERS, PEERS6, VNI, change_tunnel, overlay, overlay_over_v4, set_class,
+    vxlan_from,
 };
-pub(crate) use crate::policy::{ANY, set_acl};
+pub(crate) use crate::policy::{ANY, OUTBOUND_ONLY, set_acl};
 pub(crate) use crate::published::{
-    CLIENT, PUBLISHED, ROUTER, TARGET, UNDERLAY_MAC, icmp_error, publish, remote_host,
+    CLIENT, PUBLISHED, ROUTER, UNDERLAY_MAC, backend_reply, backend_socket, client_reply,
+    icmp_error, publish, remote_host,
 };
 pub(crate) use crate::routing::{address, ip, route};
 pub(crate) use crate::service_fragments::fragment_packet;
-pub(crate) use crate::services::{VIPS, ip_of, packet, set_services};
+pub(crate) use crate::services::{VIPS, ip_of, packet, service, set_services};
 pub(crate) use crate::too_big;

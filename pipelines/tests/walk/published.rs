@@ -2,9 +2,10 @@
 
 use etherparse::Icmpv4Type;
 use etherparse::icmpv4::DestUnreachableHeader;
+use pipelines::tables::prefixes::NextHops;
 use pipelines::tables::published::Published;
+use pipelines::tables::snat::DirectEgress;
 
-use crate::offload::segment;
 use crate::prelude::*;
 
 /// The drop reason that is tested here.
@@ -24,7 +25,7 @@ pub(crate) fn publish(tables: &mut Tables, local: &str, peers: [&str; 2], backen
         station: mac(endpoint),
         weight,
     };
-    let frontends = [protocol::TCP, protocol::UDP].map(|protocol| {
+    let frontends = [TCP, UDP].map(|protocol| {
         let service = Service::new(backends.iter().map(backend).collect(), Settings::of(protocol));
         let is_v4 = !local.contains(':');
         (Frontend { protocol, is_v4, slot: 0, port: PUBLISHED }, Arc::new(service))
@@ -35,11 +36,18 @@ pub(crate) fn publish(tables: &mut Tables, local: &str, peers: [&str; 2], backen
     tables.published = Some(Arc::new(Published {
         underlay: UNDERLAY,
         station: UNDERLAY_MAC,
-        addresses: vec![local.parse::<IpAddr>().unwrap().into()],
+        addresses: vec![ip(local).into()],
         entrances: frontends.iter().map(|(frontend, _)| (*frontend, SECURED)).collect(),
     }));
-    let row = tables.segment_mut(SECURED);
-    row.services = Some(Arc::new(Services::new([], frontends)));
+    tables.segment_mut(SECURED).services = Some(Arc::new(Services::new([], frontends)));
+}
+
+/// An entry of the secured network, from its client's, service's and backend's sockets.
+pub(crate) fn conntrack_entry(protocol: u8, ends: [(IpAddr, u16); 3], mac: MacAddr) -> Connection {
+    let [client, service, backend] = ends.map(|(ip, port)| Socket { address: ip.into(), port });
+    let idle = if protocol == TCP { IdleTimeout::TCP } else { IdleTimeout::UDP };
+    let (segment, source) = (SECURED, client.port);
+    Connection { segment, protocol, client, source, service, backend, station: mac, idle }
 }
 
 /// The host at `LOCAL`, which publishes a service with these backends.
@@ -61,18 +69,34 @@ pub(crate) fn request(local: &str, protocol: u8, payload: &[u8]) -> Vec<u8> {
     packet([ROUTER, UNDERLAY_MAC], [CLIENT, entry], protocol, payload)
 }
 
+pub(crate) fn backend_socket(endpoint: u8) -> (IpAddr, u16) {
+    (v4(endpoint).into(), TARGET)
+}
+
+/// A request of `CLIENT` as a backend receives it.
+pub(crate) fn backend_request(endpoint: u8, protocol: u8, payload: &[u8]) -> Vec<u8> {
+    packet([GATEWAY, mac(endpoint)], [CLIENT, backend_socket(endpoint)], protocol, payload)
+}
+
+/// A reply as a backend sends it.
+pub(crate) fn backend_reply(endpoint: u8, client: (IpAddr, u16), protocol: u8) -> Vec<u8> {
+    packet([mac(endpoint), GATEWAY], [backend_socket(endpoint), client], protocol, b"answer")
+}
+
+/// That reply as it leaves the host at `LOCAL`.
+pub(crate) fn client_reply(client: (IpAddr, u16), protocol: u8) -> Vec<u8> {
+    packet([UNDERLAY_MAC, ROUTER], [(ip(LOCAL), PUBLISHED), client], protocol, b"answer")
+}
+
 #[test]
 fn external_client_reaches_a_local_backend() {
-    for protocol in [protocol::TCP, protocol::UDP] {
+    for protocol in [TCP, UDP] {
         let mut bench = entry_host(&[(1, 1)]);
         for payload in [&b""[..], b"odd"] {
-            let rx_packet = bench.send(UNDERLAY.0, &request(LOCAL, protocol, payload)).only(1);
-            let backend = (IpAddr::from(v4(1)), TARGET);
-            assert_eq!(rx_packet, packet([GATEWAY, mac(1)], [CLIENT, backend], protocol, payload));
-            let reply = packet([mac(1), GATEWAY], [backend, CLIENT], protocol, b"answer");
-            let entry = (ip(LOCAL), PUBLISHED);
-            let expected = packet([UNDERLAY_MAC, ROUTER], [entry, CLIENT], protocol, b"answer");
-            assert_eq!(bench.send(1, &reply).only(UNDERLAY.0), expected);
+            let rx_packet = bench.receive(&request(LOCAL, protocol, payload)).only(1);
+            assert_eq!(rx_packet, backend_request(1, protocol, payload));
+            let reply = bench.send(1, &backend_reply(1, CLIENT, protocol)).only(UNDERLAY.0);
+            assert_eq!(reply, client_reply(CLIENT, protocol));
         }
     }
 }
@@ -80,19 +104,13 @@ fn external_client_reaches_a_local_backend() {
 /// The test carries the tunnel packets between the two switches.
 #[test]
 fn external_client_reaches_a_remote_backend_with_its_own_address() {
-    for protocol in [protocol::TCP, protocol::UDP] {
-        let mut entry = entry_host(&[(70, 1)]);
-        let mut remote = remote_host(&[(70, 1)]);
+    for protocol in [TCP, UDP] {
+        let (mut entry, mut remote) = (entry_host(&[(70, 1)]), remote_host(&[(70, 1)]));
         for payload in [&b""[..], b"odd"] {
             let vxlan = entry.relay(&request(LOCAL, protocol, payload));
-            let rx_packet = remote.send(UNDERLAY.0, &vxlan).only(1);
-            let backend = (IpAddr::from(v4(70)), TARGET);
-            assert_eq!(rx_packet, packet([GATEWAY, mac(70)], [CLIENT, backend], protocol, payload));
-            let reply = packet([mac(70), GATEWAY], [backend, CLIENT], protocol, b"answer");
-            let vxlan = remote.send(1, &reply).only(UNDERLAY.0);
-            let frontend = (ip(LOCAL), PUBLISHED);
-            let expected = packet([UNDERLAY_MAC, ROUTER], [frontend, CLIENT], protocol, b"answer");
-            assert_eq!(entry.relay(&vxlan), expected);
+            assert_eq!(remote.receive(&vxlan).only(1), backend_request(70, protocol, payload));
+            let vxlan = remote.send(1, &backend_reply(70, CLIENT, protocol)).only(UNDERLAY.0);
+            assert_eq!(entry.relay(&vxlan), client_reply(CLIENT, protocol));
         }
     }
 }
@@ -100,22 +118,19 @@ fn external_client_reaches_a_remote_backend_with_its_own_address() {
 /// The backend's host probes the client first. The client ignores a second probe for half a second.
 #[test]
 fn client_is_reset_when_both_hosts_end_its_connection_at_once() {
-    let mut entry = entry_host(&[(70, 1)]);
-    let mut remote = remote_host(&[(70, 1)]);
-    let (frontend, backend) = ((ip(LOCAL), PUBLISHED), (IpAddr::from(v4(70)), TARGET));
+    let (mut entry, mut remote) = (entry_host(&[(70, 1)]), remote_host(&[(70, 1)]));
+    let (frontend, backend) = ((ip(LOCAL), PUBLISHED), backend_socket(70));
     let request = |flags| segment([ROUTER, UNDERLAY_MAC], [CLIENT, frontend], Some(flags), 0);
     let reply = |flags| segment([mac(70), GATEWAY], [backend, CLIENT], Some(flags), 0);
     for flags in [SYN, ACK] {
-        let vxlan = entry.relay(&request(flags));
-        remote.send(UNDERLAY.0, &vxlan).only(1);
+        remote.receive(&entry.relay(&request(flags))).only(1);
         // The second SYN-ACK is the reset probe.
-        let vxlan = remote.send(1, &reply(SYN | ACK)).only(UNDERLAY.0);
-        entry.relay(&vxlan);
+        entry.relay(&remote.send(1, &reply(SYN | ACK)).only(UNDERLAY.0));
     }
     let [data, reset] = [ACK, RST].map(|flags| remote.send(1, &reply(flags)).only(UNDERLAY.0));
     let now = entry.now().tick();
     assert_eq!(entry.switch().state().connections.abort(now, |_| false).len(), 1);
-    assert_eq!(entry.send(UNDERLAY.0, &data).dropped, ["no_backend"]);
+    assert_eq!(entry.receive(&data).dropped, ["no_backend"]);
     let expected = segment([UNDERLAY_MAC, ROUTER], [frontend, CLIENT], Some(RST), 0);
     assert_eq!(entry.relay(&reset), expected);
 }
@@ -124,24 +139,16 @@ fn client_is_reset_when_both_hosts_end_its_connection_at_once() {
 #[test]
 fn draining_backend_accepts_connections_that_another_host_selected() {
     let mut entry = entry_host(&[(70, 1)]);
-    let vxlan = entry.relay(&request(LOCAL, protocol::TCP, b""));
-    assert_eq!(remote_host(&[(70, 0)]).send(UNDERLAY.0, &vxlan).ports(), [1]);
-    let frontend = remote_host(&[(70, 0)]).send(UNDERLAY.0, &request(PEERS[0], protocol::TCP, b""));
+    let vxlan = entry.relay(&request(LOCAL, TCP, b""));
+    assert_eq!(remote_host(&[(70, 0)]).receive(&vxlan).ports(), [1]);
+    let frontend = remote_host(&[(70, 0)]).receive(&request(PEERS[0], TCP, b""));
     assert_eq!(frontend.ports(), [UNDERLAY.0], "a new client at this host is rejected");
 }
 
 #[test]
 fn relayed_connection_ends_when_its_backend_mac_changes() {
-    let socket = |(address, port): (IpAddr, u16)| Socket { address: address.into(), port };
-    let connection = |entry: &str, dst_mac| Connection {
-        segment: SECURED,
-        protocol: protocol::UDP,
-        client: socket(CLIENT),
-        source: CLIENT.1,
-        service: socket((entry.parse().unwrap(), PUBLISHED)),
-        backend: socket((v4(70).into(), TARGET)),
-        station: dst_mac,
-        idle: IdleTimeout::UDP,
+    let connection = |entry, dst_mac| {
+        conntrack_entry(UDP, [CLIENT, (ip(entry), PUBLISHED), backend_socket(70)], dst_mac)
     };
     remote_host(&[(70, 1)]).change(|tables| {
         assert!(tables.serves(&connection(LOCAL, mac(70))));
@@ -153,32 +160,27 @@ fn relayed_connection_ends_when_its_backend_mac_changes() {
 /// A client uses one source port to reach one backend through two entry hosts.
 #[test]
 fn same_client_port_via_two_hosts_makes_two_connections() {
-    let mut entry = entry_host(&[(70, 1)]);
-    let mut remote = remote_host(&[(70, 1)]);
-    let vxlan = entry.relay(&request(LOCAL, protocol::TCP, b""));
-    let relayed = remote.send(UNDERLAY.0, &vxlan).only(1);
-    let direct = remote.send(UNDERLAY.0, &request(PEERS[0], protocol::TCP, b"")).only(1);
-    let source = |frame: &[u8]| u16::from_be_bytes([frame[34], frame[35]]);
-    assert_eq!((source(&relayed), source(&direct)), (50_000, 50_000 ^ 1 << 14));
-    let reply = |port| {
-        let ends = [(IpAddr::from(v4(70)), TARGET), (CLIENT.0, port)];
-        packet([mac(70), GATEWAY], ends, protocol::TCP, b"answer")
-    };
-    let vxlan = remote.send(1, &reply(source(&relayed))).only(UNDERLAY.0);
-    assert_eq!(entry.send(UNDERLAY.0, &vxlan).ports(), [UNDERLAY.0]);
-    let frontend = (PEERS[0].parse().unwrap(), PUBLISHED);
-    let expected = packet([UNDERLAY_MAC, ROUTER], [frontend, CLIENT], protocol::TCP, b"answer");
-    assert_eq!(remote.send(1, &reply(source(&direct))).only(UNDERLAY.0), expected);
+    let (mut entry, mut remote) = (entry_host(&[(70, 1)]), remote_host(&[(70, 1)]));
+    let vxlan = entry.relay(&request(LOCAL, TCP, b""));
+    let relayed_request = remote.receive(&vxlan).only(1);
+    let direct_request = remote.receive(&request(PEERS[0], TCP, b"")).only(1);
+    assert_eq!(source_port(&relayed_request), 50_000);
+    assert_eq!(source_port(&direct_request), 50_000 ^ 1 << 14);
+    let reply = |port| backend_reply(70, (CLIENT.0, port), TCP);
+    let vxlan = remote.send(1, &reply(source_port(&relayed_request))).only(UNDERLAY.0);
+    assert_eq!(entry.receive(&vxlan).ports(), [UNDERLAY.0]);
+    let frontend = (ip(PEERS[0]), PUBLISHED);
+    let expected = packet([UNDERLAY_MAC, ROUTER], [frontend, CLIENT], TCP, b"answer");
+    assert_eq!(remote.send(1, &reply(source_port(&direct_request))).only(UNDERLAY.0), expected);
 }
 
 #[test]
 fn unpublished_ports_and_addresses_are_dropped() {
     let mut bench = entry_host(&[]);
-    let entry = (LOCAL.parse().unwrap(), PUBLISHED + 1);
-    let frame = packet([ROUTER, UNDERLAY_MAC], [CLIENT, entry], protocol::TCP, b"");
-    assert_eq!(bench.send(UNDERLAY.0, &frame).dropped, ["not_tunneled"]);
-    let frame = request("192.0.2.99", protocol::TCP, b"");
-    assert_eq!(bench.send(UNDERLAY.0, &frame).dropped, ["not_tunneled"]);
+    let entry = (ip(LOCAL), PUBLISHED + 1);
+    let frame = packet([ROUTER, UNDERLAY_MAC], [CLIENT, entry], TCP, b"");
+    assert_eq!(bench.receive(&frame).dropped, ["not_tunneled"]);
+    assert_eq!(bench.receive(&request("192.0.2.99", TCP, b"")).dropped, ["not_tunneled"]);
 }
 
 /// An ICMP "fragmentation needed" error with the minimum quote of a packet.
@@ -198,82 +200,99 @@ pub(crate) fn quoted(error: &[u8]) -> [(IpAddr, u16); 2] {
 
 #[test]
 fn icmp_errors_are_relayed_between_client_and_remote_backend() {
-    let mut entry = entry_host(&[(70, 1)]);
-    let mut remote = remote_host(&[(70, 1)]);
-    let vxlan = entry.relay(&request(LOCAL, protocol::UDP, b"?"));
-    let rx_frame = remote.send(UNDERLAY.0, &vxlan).only(1);
-    let (backend, frontend) = ((IpAddr::from(v4(70)), TARGET), (ip(LOCAL), PUBLISHED));
+    let (mut entry, mut remote) = (entry_host(&[(70, 1)]), remote_host(&[(70, 1)]));
+    let vxlan = entry.relay(&request(LOCAL, UDP, b"?"));
+    let rx_frame = remote.receive(&vxlan).only(1);
+    let (backend, frontend) = (backend_socket(70), (ip(LOCAL), PUBLISHED));
     // A router on the way to the client reports an error about the reply.
-    let reply = packet([UNDERLAY_MAC, ROUTER], [frontend, CLIENT], protocol::UDP, b"answer");
-    let router = "203.0.113.1".parse().unwrap();
-    let error = icmp_error([ROUTER, UNDERLAY_MAC], [router, frontend.0], &reply);
-    let vxlan = entry.relay(&error);
-    let rx_packet = remote.send(UNDERLAY.0, &vxlan).only(1);
+    let router_error = |client| {
+        icmp_error(
+            [ROUTER, UNDERLAY_MAC],
+            [ip("203.0.113.1"), frontend.0],
+            &client_reply(client, UDP),
+        )
+    };
+    let error = router_error(CLIENT);
+    let rx_packet = remote.receive(&entry.relay(&error)).only(1);
     assert_eq!((&rx_packet[..6], quoted(&rx_packet)), (&mac(70).0[..], [backend, CLIENT]));
     // The backend reports an error about the request.
     let error = icmp_error([mac(70), GATEWAY], [backend.0, CLIENT.0], &rx_frame);
-    let vxlan = remote.send(1, &error).only(UNDERLAY.0);
-    let rx_packet = entry.relay(&vxlan);
+    let rx_packet = entry.relay(&remote.send(1, &error).only(UNDERLAY.0));
     assert_eq!((&rx_packet[..6], quoted(&rx_packet)), (&ROUTER.0[..], [CLIENT, frontend]));
     // An error about an unknown connection.
-    let unknown_reply =
-        packet([UNDERLAY_MAC, ROUTER], [frontend, (CLIENT.0, 7)], protocol::UDP, b"answer");
-    let error = icmp_error([ROUTER, UNDERLAY_MAC], [router, frontend.0], &unknown_reply);
-    assert_eq!(entry.send(UNDERLAY.0, &error).dropped, ["no_backend"]);
+    assert_eq!(entry.receive(&router_error((CLIENT.0, 7))).dropped, ["no_backend"]);
 }
 
 #[test]
 fn icmp_error_reaches_a_backend_on_the_entry_host() {
     let mut bench = entry_host(&[(1, 1)]);
-    bench.send(UNDERLAY.0, &request(LOCAL, protocol::TCP, b"")).only(1);
-    let frontend = (ip(LOCAL), PUBLISHED);
-    let reply = packet([UNDERLAY_MAC, ROUTER], [frontend, CLIENT], protocol::TCP, b"answer");
-    let error = icmp_error([ROUTER, UNDERLAY_MAC], [CLIENT.0, frontend.0], &reply);
-    let rx_packet = bench.send(UNDERLAY.0, &error).only(1);
-    assert_eq!(quoted(&rx_packet), [(IpAddr::from(v4(1)), TARGET), CLIENT]);
+    bench.receive(&request(LOCAL, TCP, b"")).only(1);
+    let error =
+        icmp_error([ROUTER, UNDERLAY_MAC], [CLIENT.0, ip(LOCAL)], &client_reply(CLIENT, TCP));
+    assert_eq!(quoted(&bench.receive(&error).only(1)), [backend_socket(1), CLIENT]);
 }
 
 #[test]
 fn fragments_reach_a_remote_backend_and_return() {
-    let payload = crate::frames::counting(4_001);
-    let mut entry = entry_host(&[(70, 1)]);
-    let mut remote = remote_host(&[(70, 1)]);
-    let (backend, frontend) = ((IpAddr::from(v4(70)), TARGET), (ip(LOCAL), PUBLISHED));
-    let datagram = packet([GATEWAY, mac(70)], [CLIENT, backend], protocol::UDP, &payload);
-    let fragments = fragment_packet(&request(LOCAL, protocol::UDP, &payload), 7);
+    let payload = counting(4_001);
+    let (mut entry, mut remote) = (entry_host(&[(70, 1)]), remote_host(&[(70, 1)]));
+    let (backend, frontend) = (backend_socket(70), (ip(LOCAL), PUBLISHED));
+    let datagram = backend_request(70, UDP, &payload);
+    let fragments = fragment_packet(&request(LOCAL, UDP, &payload), 7);
     for (fragment, expected) in fragments.iter().zip(fragment_packet(&datagram, 7)) {
-        let vxlan = entry.relay(fragment);
-        assert_eq!(remote.send(UNDERLAY.0, &vxlan).only(1), expected);
+        assert_eq!(remote.receive(&entry.relay(fragment)).only(1), expected);
     }
-    let reply = packet([mac(70), GATEWAY], [backend, CLIENT], protocol::UDP, &payload);
-    let expected = packet([UNDERLAY_MAC, ROUTER], [frontend, CLIENT], protocol::UDP, &payload);
+    let reply = packet([mac(70), GATEWAY], [backend, CLIENT], UDP, &payload);
+    let expected = packet([UNDERLAY_MAC, ROUTER], [frontend, CLIENT], UDP, &payload);
     for (fragment, expected) in fragment_packet(&reply, 9).iter().zip(fragment_packet(&expected, 9))
     {
-        let vxlan = remote.send(1, fragment).only(UNDERLAY.0);
-        assert_eq!(entry.relay(&vxlan), expected);
+        assert_eq!(entry.relay(&remote.send(1, fragment).only(UNDERLAY.0)), expected);
     }
 }
 
 #[test]
 fn replies_use_the_clients_latest_next_hop() {
     let mut bench = entry_host(&[(1, 1)]);
-    bench.send(UNDERLAY.0, &request(LOCAL, protocol::UDP, b"")).only(1);
+    bench.receive(&request(LOCAL, UDP, b"")).only(1);
     let new_router = MacAddr([2, 0, 0, 0, 2, 2]);
     let entry = (ip(LOCAL), PUBLISHED);
-    let datagram = packet([new_router, UNDERLAY_MAC], [CLIENT, entry], protocol::UDP, b"again");
-    bench.send(UNDERLAY.0, &datagram).only(1);
-    let backend = (IpAddr::from(v4(1)), TARGET);
-    let reply = packet([mac(1), GATEWAY], [backend, CLIENT], protocol::UDP, b"answer");
-    assert_eq!(bench.send(1, &reply).only(UNDERLAY.0)[..6], new_router.0);
+    let datagram = packet([new_router, UNDERLAY_MAC], [CLIENT, entry], UDP, b"again");
+    bench.receive(&datagram).only(1);
+    assert_eq!(bench.send(1, &backend_reply(1, CLIENT, UDP)).only(UNDERLAY.0)[..6], new_router.0);
 }
 
 #[test]
 fn entry_host_reports_packets_that_exceed_the_tunnel_mtu() {
     let mut entry = entry_host(&[(70, 1)]);
-    let mut too_long = request(LOCAL, protocol::UDP, &[7; 1_472]);
+    let mut too_long = request(LOCAL, UDP, &[7; 1_472]);
     too_long[20] |= 0x40;
-    dataplane::wire::ipv4::fill_checksum(&mut too_long[14..34]);
+    fill_checksum(&mut too_long[14..34]);
     let report = entry.relay(&too_long);
     assert_eq!((&report[..6], quoted(&report)[0]), (&ROUTER.0[..], CLIENT));
     assert_eq!(report[30..34], too_long[26..30], "it is for the client");
+}
+
+/// Enables direct return, with one next hop for every external host.
+fn set_direct_return(tables: &mut Tables, hop: Option<MacAddr>) {
+    let addresses = [LOCAL, LOCAL6].map(|address| ip(address).into()).into();
+    let hops = Arc::new(NextHops::new([((ip("0.0.0.0"), 0), hop), ((ip("::"), 0), hop)]));
+    let (underlay, station, masquerades, returns) = (UNDERLAY, UNDERLAY_MAC, false, true);
+    let direct = DirectEgress { underlay, station, addresses, hops, masquerades, returns };
+    tables.direct = Some(Arc::new(direct));
+}
+
+/// With direct server return, the reply bypasses the entry host.
+#[test]
+fn backend_host_replies_directly_from_the_entry_address() {
+    for protocol in [TCP, UDP] {
+        let (mut entry, mut remote) = (entry_host(&[(70, 1)]), remote_host(&[(70, 1)]));
+        remote.change(|tables| set_direct_return(tables, Some(ROUTER)));
+        remote.receive(&entry.relay(&request(LOCAL, protocol, b""))).only(1);
+        let (reply, expected) =
+            (backend_reply(70, CLIENT, protocol), client_reply(CLIENT, protocol));
+        assert_eq!(remote.send(1, &reply).only(UNDERLAY.0), expected);
+        // Without a known next hop, the reply returns through the entry host.
+        remote.change(|tables| set_direct_return(tables, None));
+        assert_eq!(entry.relay(&remote.send(1, &reply).only(UNDERLAY.0)), expected);
+    }
 }

@@ -7,15 +7,14 @@ use crate::egress_nat::{
     HOST, HOST_ADDRESSES, REMOTE, SNAT_ADDRESSES, add_egress_nat, add_shared_link,
 };
 use crate::prelude::*;
-use crate::published::quoted;
+use crate::published::{backend_request, quoted};
 
-/// The kernel's DNAT target for a slot.
 fn target(slot: u32) -> IpAddr {
     Frontend::target(slot, true, ip(SNAT_ADDRESSES[0]).into()).into()
 }
 
 /// Sets `address` as the entry address that replaces the default target.
-fn enter_as(tables: &mut Tables, address: Address) {
+fn set_entry_address(tables: &mut Tables, address: Address) {
     add_shared_link(tables);
     Arc::make_mut(&mut tables.host).entries = vec![Entry { target: target(0).into(), address }];
 }
@@ -23,7 +22,7 @@ fn enter_as(tables: &mut Tables, address: Address) {
 fn bench(backend: u8) -> Bench {
     Bench::with(|tables| {
         publish(tables, LOCAL, PEERS, &[(backend, 1)]);
-        enter_as(tables, ip(LOCAL).into());
+        set_entry_address(tables, ip(LOCAL).into());
     })
 }
 
@@ -39,56 +38,54 @@ fn reply(protocol: u8, payload: &[u8]) -> Vec<u8> {
 
 #[test]
 fn client_via_the_kernel_reaches_a_local_backend() {
-    let backend = (IpAddr::from(v4(1)), TARGET);
-    for protocol in [protocol::TCP, protocol::UDP] {
+    for protocol in [TCP, UDP] {
         let mut bench = bench(1);
         let rx_frame = bench.send(HOST.into(), &request(protocol, b"odd")).only(1);
-        assert_eq!(rx_frame, packet([GATEWAY, mac(1)], [CLIENT, backend], protocol, b"odd"));
-        let tx_frame = packet([mac(1), GATEWAY], [backend, CLIENT], protocol, b"answer");
+        assert_eq!(rx_frame, backend_request(1, protocol, b"odd"));
+        let tx_frame = backend_reply(1, CLIENT, protocol);
         assert_eq!(bench.send(1, &tx_frame).only(HOST.into()), reply(protocol, b"answer"));
     }
 }
 
 #[test]
 fn fragmented_datagram_via_the_kernel_reaches_a_remote_backend() {
-    let backend = (IpAddr::from(v4(70)), TARGET);
-    let payload = crate::frames::counting(4_001);
+    let backend = backend_socket(70);
+    let payload = counting(4_001);
     let (mut entry, mut remote) = (bench(70), remote_host(&[(70, 1)]));
-    let expected = packet([GATEWAY, mac(70)], [CLIENT, backend], protocol::UDP, &payload);
-    let fragments = fragment_packet(&request(protocol::UDP, &payload), 7);
+    let expected = backend_request(70, UDP, &payload);
+    let fragments = fragment_packet(&request(UDP, &payload), 7);
     for (fragment, expected) in fragments.iter().zip(fragment_packet(&expected, 7)) {
         let vxlan = entry.send(HOST.into(), fragment).only(UNDERLAY.0);
-        assert_eq!(remote.send(UNDERLAY.0, &vxlan).only(1), expected);
+        assert_eq!(remote.receive(&vxlan).only(1), expected);
     }
-    let tx_frame = packet([mac(70), GATEWAY], [backend, CLIENT], protocol::UDP, &payload);
-    let expected = fragment_packet(&reply(protocol::UDP, &payload), 9);
+    let tx_frame = packet([mac(70), GATEWAY], [backend, CLIENT], UDP, &payload);
+    let expected = fragment_packet(&reply(UDP, &payload), 9);
     for (fragment, expected) in fragment_packet(&tx_frame, 9).iter().zip(expected) {
         let vxlan = remote.send(1, fragment).only(UNDERLAY.0);
-        assert_eq!(entry.send(UNDERLAY.0, &vxlan).only(HOST.into()), expected);
+        assert_eq!(entry.receive(&vxlan).only(HOST.into()), expected);
     }
 }
 
 #[test]
 fn packet_quoted_in_an_icmp_error_is_translated() {
-    let backend = (IpAddr::from(v4(1)), TARGET);
+    let backend = backend_socket(1);
     let entry_socket = (target(0), PUBLISHED);
     let mut bench = bench(1);
-    let rx_frame = bench.send(HOST.into(), &request(protocol::UDP, b"?")).only(1);
+    let rx_frame = bench.send(HOST.into(), &request(UDP, b"?")).only(1);
     // The backend rejects the request.
     let rejection = icmp_error([mac(1), GATEWAY], [backend.0, CLIENT.0], &rx_frame);
     let rx_error = bench.send(1, &rejection).only(HOST.into());
     assert_eq!(Icmp::parse(&rx_error).addresses[0], entry_socket.0);
     assert_eq!(quoted(&rx_error), [CLIENT, entry_socket]);
     // The client rejects the reply.
-    let tx_frame = packet([mac(1), GATEWAY], [backend, CLIENT], protocol::UDP, b"answer");
-    let kernel_frame = bench.send(1, &tx_frame).only(HOST.into());
+    let kernel_frame = bench.send(1, &backend_reply(1, CLIENT, UDP)).only(HOST.into());
     let rejection = icmp_error([mac(HOST), GATEWAY], [CLIENT.0, entry_socket.0], &kernel_frame);
     let rx_error = bench.send(HOST.into(), &rejection).only(1);
     assert_eq!(quoted(&rx_error), [backend, CLIENT]);
     // A request exceeds the MTU of the tunnel to the backend.
-    let mut request = request(protocol::UDP, &[7; 1_472]);
+    let mut request = request(UDP, &[7; 1_472]);
     request[20] |= 0x40;
-    dataplane::wire::ipv4::fill_checksum(&mut request[14..34]);
+    fill_checksum(&mut request[14..34]);
     let report = self::bench(70).send(HOST.into(), &request).only(HOST.into());
     assert_eq!((&report[..6], quoted(&report)), (&mac(HOST).0[..], [CLIENT, entry_socket]));
 }
@@ -101,7 +98,7 @@ fn icmp_error_from_the_host_reaches_the_endpoint() {
         publish(tables, LOCAL, PEERS, &[(1, 1)]);
     });
     let ends = [(address(0, false), 50_000), (ip(REMOTE[0]), 443)];
-    let tx_frame = packet([mac(0), GATEWAY], ends, protocol::UDP, b"question");
+    let tx_frame = packet([mac(0), GATEWAY], ends, UDP, b"question");
     let kernel_frame = bench.send(0, &tx_frame).only(HOST.into());
     let addresses = [ip(HOST_ADDRESSES[0]), ip(SNAT_ADDRESSES[0])];
     let error = icmp_error([mac(HOST), GATEWAY], addresses, &kernel_frame);
@@ -110,8 +107,7 @@ fn icmp_error_from_the_host_reaches_the_endpoint() {
 
 #[test]
 fn only_dnat_targets_of_published_ports_reach_backends() {
-    let syn_to =
-        |address, port| packet([mac(HOST), GATEWAY], [CLIENT, (address, port)], protocol::TCP, b"");
+    let syn_to = |address, port| packet([mac(HOST), GATEWAY], [CLIENT, (address, port)], TCP, b"");
     for frame in [syn_to(target(0), 81), syn_to(target(67), PUBLISHED)] {
         let outcome = bench(1).send(HOST.into(), &frame);
         assert_eq!((outcome.ports(), outcome.punted), (vec![], 0));
@@ -123,18 +119,17 @@ fn only_dnat_targets_of_published_ports_reach_backends() {
 
 #[test]
 fn reply_returns_to_an_entry_host_with_an_alias() {
-    let (backend, entry_socket) = ((IpAddr::from(v4(70)), TARGET), alias(ip(LOCAL).into(), true));
+    let (backend, entry_socket) = (backend_socket(70), alias(ip(LOCAL).into(), true));
     let (mut entry, mut remote) = (bench(70), remote_host(&[(70, 1)]));
-    entry.change(|tables| enter_as(tables, entry_socket));
+    entry.change(|tables| set_entry_address(tables, entry_socket));
     remote.change(|tables| {
         tables.aliases.insert(entry_socket, tables.peers.find(ip(LOCAL).into()).unwrap())
     });
-    let vxlan = entry.send(HOST.into(), &request(protocol::TCP, b"?")).only(UNDERLAY.0);
-    let rx_frame = packet([GATEWAY, mac(70)], [CLIENT, backend], protocol::TCP, b"?");
-    assert_eq!(remote.send(UNDERLAY.0, &vxlan).only(1), rx_frame);
-    let tx_frame = packet([mac(70), GATEWAY], [backend, CLIENT], protocol::TCP, b"!");
+    let vxlan = entry.send(HOST.into(), &request(TCP, b"?")).only(UNDERLAY.0);
+    assert_eq!(remote.receive(&vxlan).only(1), backend_request(70, TCP, b"?"));
+    let tx_frame = packet([mac(70), GATEWAY], [backend, CLIENT], TCP, b"!");
     let vxlan = remote.send(1, &tx_frame).only(UNDERLAY.0);
-    assert_eq!(entry.send(UNDERLAY.0, &vxlan).only(HOST.into()), reply(protocol::TCP, b"!"));
+    assert_eq!(entry.receive(&vxlan).only(HOST.into()), reply(TCP, b"!"));
 }
 
 /// Two host addresses have the same range, each for its own backend.
@@ -142,13 +137,13 @@ fn reply_returns_to_an_entry_host_with_an_alias() {
 fn slots_and_port_ranges_map_to_their_own_backends() {
     let slots = ["127.0.0.1", "127.0.0.2"].map(|address| Frontend::slot_for(ip(address).into()));
     let ports = 65_000..=u16::MAX;
-    let frontend = |slot, port| Frontend { protocol: protocol::UDP, is_v4: true, slot, port };
+    let frontend = |slot, port| Frontend { protocol: UDP, is_v4: true, slot, port };
     let mut bench = bench(1);
     bench.change(|tables| {
         let services = [(slots[0], 1), (slots[1], 2)].map(|(slot, endpoint)| {
             let socket = Socket { address: IpAddr::from(v4(endpoint)).into(), port: 100 };
             let backends = vec![Backend { socket, station: mac(endpoint), weight: 1 }];
-            let service = Service::new(backends, Settings::of(protocol::UDP)).for_ports(&ports);
+            let service = Service::new(backends, Settings::of(UDP)).for_ports(&ports);
             (frontend(slot, *ports.start()), Arc::new(service))
         });
         tables.segment_mut(SECURED).services = Some(Arc::new(Services::new([], services)));
@@ -161,7 +156,7 @@ fn slots_and_port_ranges_map_to_their_own_backends() {
         for (port, backend_port) in [(65_000, 100), (65_067, 167), (u16::MAX, 635)] {
             let (service, backend) =
                 ((target(slot), port), (IpAddr::from(v4(endpoint)), backend_port));
-            let frame = |macs, ends| packet(macs, ends, protocol::UDP, b"odd");
+            let frame = |macs, ends| packet(macs, ends, UDP, b"odd");
             let rx_frame = bench.send(HOST.into(), &frame([mac(HOST), GATEWAY], [CLIENT, service]));
             let expected = frame([GATEWAY, mac(endpoint)], [CLIENT, backend]);
             assert_eq!(rx_frame.only(endpoint.into()), expected);

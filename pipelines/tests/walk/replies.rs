@@ -14,14 +14,7 @@ fn gateway_answers_arp_requests() {
             let tags_range = 12..12 + 4 * tags.len();
             assert_eq!(reply[tags_range.clone()], tagged(&request, tags)[tags_range]);
             assert_eq!(reply[..12], [mac(0).0, GATEWAY.0].concat());
-            let packet = SlicedPacket::from_ethernet(&reply).unwrap();
-            let Some(NetSlice::Arp(arp)) = packet.net else { panic!("no ARP in {reply:02x?}") };
-            assert_eq!(arp.operation(), ArpOperation::REPLY);
-            assert_eq!([arp.sender_hw_addr(), arp.target_hw_addr()], [GATEWAY.0, mac(0).0]);
-            assert_eq!(
-                [arp.sender_protocol_addr(), arp.target_protocol_addr()],
-                [V4_GATEWAY, sender]
-            );
+            assert_eq!(arp_reply(&reply), ([GATEWAY, mac(0)], [V4_GATEWAY, sender]));
         }
     }
 }
@@ -39,10 +32,8 @@ fn arp_reply_is_flooded_or_punted() {
 /// Checks a neighbour advertisement of the gateway, and returns its destinations and flags.
 fn advertisement(frame: &[u8]) -> (MacAddr, IpAddr, u8) {
     let Icmp { macs, addresses, hop_limit, kind, word, body } = Icmp::parse(frame);
-    assert_eq!(
-        (macs[0], addresses[0], hop_limit, kind),
-        (GATEWAY, V6_GATEWAY.into(), 255, (136, 0))
-    );
+    assert_eq!((macs[0], addresses[0]), (GATEWAY, V6_GATEWAY.into()));
+    assert_eq!((hop_limit, kind), (255, (136, 0)));
     assert_eq!(body, [&V6_GATEWAY[..], &[2, 1], &GATEWAY.0].concat());
     (macs[1], addresses[1], word.to_be_bytes()[0])
 }
@@ -61,18 +52,16 @@ fn gateway_answers_neighbor_solicitations() {
     let reply = bench.send(0, &probe.frame()).only(0);
     assert_eq!(advertisement(&reply), (MacAddr([0x33, 0x33, 0, 0, 0, 1]), ip("ff02::1"), 0xa0));
     // A hop limit below 255 means that the packet was routed, so it gets no answer.
-    let routed = Neighbor { hop_limit: 254, ..solicitation(None) };
-    assert_eq!(bench.send(0, &routed.frame()).ports(), [1, 2]);
+    let routed_solicitation = Neighbor { hop_limit: 254, ..solicitation(None) };
+    assert_eq!(bench.send(0, &routed_solicitation.frame()).ports(), [1, 2]);
 }
 
 #[track_caller]
 fn assert_echo_reply(frame: &[u8], addresses: [IpAddr; 2], kind: u8, len: usize) {
     let reply = Icmp::parse(frame);
     assert_eq!((reply.macs, reply.addresses, reply.hop_limit), ([GATEWAY, mac(0)], addresses, 64));
-    assert_eq!(
-        (reply.kind, reply.word, reply.body),
-        ((kind, 0), 67 << 16 | 257, &counting(len)[..])
-    );
+    assert_eq!((reply.kind, reply.word), ((kind, 0), 67 << 16 | 257));
+    assert_eq!(reply.body, counting(len));
 }
 
 #[test]
@@ -94,8 +83,7 @@ fn gateway_answers_ipv4_echo_requests() {
 fn gateway_answers_ipv6_echo_requests() {
     let mut bench = Bench::new();
     for len in LENGTHS.into_iter().filter(|&len| len <= 1_452) {
-        let request = echo6(mac(0), GATEWAY, (v6(0), V6_GATEWAY), len);
-        let reply = bench.send(0, &request).only(0);
+        let reply = bench.send(0, &echo6(mac(0), GATEWAY, (v6(0), V6_GATEWAY), len)).only(0);
         assert_echo_reply(&reply, [V6_GATEWAY.into(), v6(0).into()], 129, len);
     }
 }

@@ -2,11 +2,9 @@
 
 use proptest::prelude::*;
 
-use crate::frames;
 use crate::prelude::*;
 
-/// A second network that learns MAC addresses.
-const OTHER: SegmentId = SegmentId(4);
+const SECOND_LEARNING: SegmentId = SegmentId(4);
 /// The ports that move between the two networks.
 const PORTS: std::ops::RangeInclusive<u16> = 3..=5;
 
@@ -19,7 +17,7 @@ enum Step {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let segment = prop_oneof![Just(LEARNING), Just(OTHER)];
+    let segment = prop_oneof![Just(LEARNING), Just(SECOND_LEARNING)];
     prop_oneof![
         3 => (PORTS, 0u8..4, 0u8..4).prop_map(|(port, from, to)| Step::Send { port, from, to }),
         1 => (PORTS, segment).prop_map(|(port, segment)| Step::Reuse { port, segment }),
@@ -32,10 +30,10 @@ fn host_mac(number: u8) -> MacAddr {
 
 fn move_to(tables: &mut Tables, port: u16, segment: SegmentId) {
     let port = PortId(port);
-    for other in [LEARNING, OTHER] {
-        let members = Arc::make_mut(&mut tables.segment_mut(other).members);
+    for network in [LEARNING, SECOND_LEARNING] {
+        let members = Arc::make_mut(&mut tables.segment_mut(network).members);
         members.retain(|member| *member != port);
-        members.extend((other == segment).then_some(port));
+        members.extend((network == segment).then_some(port));
         members.sort();
     }
     let row = tables.ports.row_mut(port.index());
@@ -45,7 +43,7 @@ fn move_to(tables: &mut Tables, port: u16, segment: SegmentId) {
 
 /// Checks that no frame leaves by a port that has left the frame's network.
 fn check(steps: &[Step]) -> Result<(), TestCaseError> {
-    let mut bench = Bench::with(|tables| tables.segment_mut(OTHER).ageing = 10);
+    let mut bench = Bench::with(|tables| tables.segment_mut(SECOND_LEARNING).ageing = 10);
     let mut segments = [LEARNING; 3];
     for step in steps {
         match *step {
@@ -54,14 +52,11 @@ fn check(steps: &[Step]) -> Result<(), TestCaseError> {
                 segments[usize::from(port - 3)] = segment;
             }
             Step::Send { port, from, to } => {
-                let frame = frames::udp(host_mac(from), host_mac(to), [10, 0, 9, 67], 67);
+                let frame = udp(host_mac(from), host_mac(to), [10, 0, 9, 67], 67);
                 let ports = bench.send(port, &frame).ports();
                 let network = segments[usize::from(port - 3)];
                 let is_leak = |to: &u16| segments[usize::from(to - 3)] != network || *to == port;
-                prop_assert!(
-                    !ports.iter().any(is_leak),
-                    "{step:?} leaves by {ports:?} of {segments:?}"
-                );
+                prop_assert!(!ports.iter().any(is_leak), "{step:?}: {ports:?} of {segments:?}");
             }
         }
     }

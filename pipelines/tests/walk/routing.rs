@@ -4,7 +4,6 @@ use etherparse::icmpv6;
 use pipelines::packet::icmp_error::IcmpCause;
 
 use crate::prelude::*;
-use crate::services::service;
 
 /// The gateway's addresses in the second subnets.
 const OTHER_GATEWAYS: [&str; 2] = ["10.0.10.1", "fd00:10::1"];
@@ -48,15 +47,14 @@ pub(crate) fn route(tables: &mut Tables) {
 
 /// A datagram from port 0's endpoint, sent to the gateway's MAC address.
 fn datagram(to: IpAddr) -> Vec<u8> {
-    let ends = [(address(0, to.is_ipv6()), 67), (to, 257)];
-    packet([mac(0), GATEWAY], ends, protocol::UDP, b"across")
+    packet([mac(0), GATEWAY], [(address(0, to.is_ipv6()), 67), (to, 257)], UDP, b"across")
 }
 
 pub(crate) fn with_ttl(mut frame: Vec<u8>, ttl: u8) -> Vec<u8> {
     match frame[12..14] {
         [0x08, 0] => {
             frame[22] = ttl;
-            dataplane::wire::ipv4::fill_checksum(&mut frame[14..34]);
+            fill_checksum(&mut frame[14..34]);
         }
         _ => frame[21] = ttl,
     }
@@ -76,11 +74,15 @@ fn gateway_routes_between_subnets() {
     let mut bench = Bench::with(route);
     for is_v6 in [false, true] {
         let frame = datagram(address(2, is_v6));
-        let routed = bench.send(0, &frame).only(2);
-        assert_eq!((&routed[..6], &routed[6..12]), (&mac(2).0[..], &GATEWAY.0[..]));
-        assert_eq!(routed[14..], with_ttl(frame, 63)[14..], "only the TTL and checksum change");
+        let routed_frame = bench.send(0, &frame).only(2);
+        assert_eq!((&routed_frame[..6], &routed_frame[6..12]), (&mac(2).0[..], &GATEWAY.0[..]));
+        assert_eq!(
+            routed_frame[14..],
+            with_ttl(frame, 63)[14..],
+            "only the TTL and checksum change"
+        );
         let ends = [(address(2, is_v6), 257), (address(0, is_v6), 67)];
-        let reply = packet([mac(2), GATEWAY], ends, protocol::UDP, b"and back");
+        let reply = packet([mac(2), GATEWAY], ends, UDP, b"and back");
         assert_eq!(bench.send(2, &reply).ports(), [0]);
     }
     let trace = bench.trace(0, &datagram(address(2, false)));
@@ -93,14 +95,14 @@ fn unroutable_packets_get_icmp_errors() {
     for (is_v6, version) in [(false, 0), (true, 1)] {
         let gateway_address = if is_v6 { ip("fd00:9::1") } else { V4_GATEWAY.into() };
         let mut error_for = |frame: &[u8]| icmp_error_of(&bench.send(0, frame).only(0), frame);
-        let (unreachable, expired) = if is_v6 {
+        let (unreachable, time_exceeded) = if is_v6 {
             (icmpv6::TYPE_DST_UNREACH, icmpv6::TYPE_TIME_EXCEEDED)
         } else {
             (icmpv4::TYPE_DEST_UNREACH, icmpv4::TYPE_TIME_EXCEEDED)
         };
         for ttl in [0, 1] {
             let frame = with_ttl(datagram(address(2, is_v6)), ttl);
-            assert_eq!(error_for(&frame), (gateway_address, (expired, 0)));
+            assert_eq!(error_for(&frame), (gateway_address, (time_exceeded, 0)));
         }
         let code = if is_v6 { 3 } else { 1 };
         for (to, code) in [(UNASSIGNED[version], code), (EXTERNAL[version], 0)] {
@@ -108,7 +110,7 @@ fn unroutable_packets_get_icmp_errors() {
         }
         // The error comes from the gateway's address in the sender's subnet.
         let ends = [(address(2, is_v6), 67), (ip(EXTERNAL[version]), 257)];
-        let frame = packet([mac(2), GATEWAY], ends, protocol::UDP, b"out");
+        let frame = packet([mac(2), GATEWAY], ends, UDP, b"out");
         let (from, _) = icmp_error_of(&bench.send(2, &frame).only(2), &frame);
         assert_eq!(from, ip(OTHER_GATEWAYS[version]));
     }
@@ -123,13 +125,11 @@ fn mtu_anti_spoofing_and_isolation_apply_to_routed_packets() {
         tables.set_mtu(2, 1_400);
     });
     let ends = [(address(0, false), 67), (address(2, false), 257)];
-    let oversized = packet([mac(0), GATEWAY], ends, protocol::UDP, &[7; 1_373]);
+    let oversized = packet([mac(0), GATEWAY], ends, UDP, &[7; 1_373]);
     assert_eq!(too_big::reported_mtu(&bench.send(0, &oversized).only(0), &oversized), 1_400);
-    let forged = packet([mac(0), GATEWAY], [(address(1, false), 67), ends[1]], protocol::UDP, b"I");
-    assert_eq!(bench.send(0, &forged).dropped, ["spoofed_ip"]);
-    bench.change(|tables| {
-        (0..3).for_each(|port| tables.ports.row_mut(port).bars = Bars::ISOLATED);
-    });
+    let spoofed_frame = packet([mac(0), GATEWAY], [(address(1, false), 67), ends[1]], UDP, b"I");
+    assert_eq!(bench.send(0, &spoofed_frame).dropped, ["spoofed_ip"]);
+    bench.change(|tables| (0..3).for_each(|port| tables.ports.row_mut(port).bars = Bars::ISOLATED));
     assert_eq!(bench.send(0, &datagram(address(2, false))).dropped, ["isolated"]);
 }
 
@@ -149,16 +149,16 @@ fn link_local_multicast_and_tagged_packets_are_not_routed() {
 fn service_replies_to_a_client_in_another_subnet() {
     const VIP: &str = "10.0.9.200";
     let mut bench = Bench::with(|tables| {
-        set_services(tables, [service(VIP, protocol::TCP, &[(1, 1)])]);
+        set_services(tables, [service(VIP, TCP, &[(1, 1)])]);
         let gateway = tables.segment(SECURED).unwrap().gateway.clone().unwrap();
         route(tables);
         tables.segment_mut(SECURED).gateway = Some(gateway);
     });
     let client = (address(2, false), 40_067);
-    let syn = packet([mac(2), GATEWAY], [client, (ip(VIP), 80)], protocol::TCP, b"");
+    let syn = packet([mac(2), GATEWAY], [client, (ip(VIP), 80)], TCP, b"");
     assert_eq!(bench.send(2, &syn).ports(), [1]);
     let ends = [(address(1, false), 8080), client];
-    let reply = packet([mac(1), GATEWAY], ends, protocol::TCP, b"here");
+    let reply = packet([mac(1), GATEWAY], ends, TCP, b"here");
     let reply = bench.send(1, &reply).only(2);
     assert_eq!((&reply[..6], &reply[26..30]), (&mac(2).0[..], &[10, 0, 9, 200][..]));
 }

@@ -3,14 +3,9 @@
 use crate::prelude::*;
 use crate::services::{VIP_PROTOCOLS, bench, request};
 
-/// An ICMP port unreachable error that quotes `quoted` bytes of a packet.
-pub(crate) fn error(
-    macs: [MacAddr; 2],
-    ends: [IpAddr; 2],
-    packet: &[u8],
-    quoted: usize,
-) -> Vec<u8> {
-    let (ip, quoted) = (ip_headers(macs, ends), &packet[14..packet.len().min(14 + quoted)]);
+/// An ICMP port unreachable error that quotes `len` bytes of a packet.
+pub(crate) fn error(macs: [MacAddr; 2], ends: [IpAddr; 2], packet: &[u8], len: usize) -> Vec<u8> {
+    let (ip, quoted) = (ip_headers(macs, ends), &packet[14..packet.len().min(14 + len)]);
     build(|frame| match ends[0] {
         IpAddr::V4(_) => ip.icmpv4_raw(3, 3, [0; 4]).write(frame, quoted),
         IpAddr::V6(_) => ip.icmpv6_raw(1, 4, [0; 4]).write(frame, quoted),
@@ -19,10 +14,10 @@ pub(crate) fn error(
 
 /// Sends a request to a VIP. Returns it as sent and as received, and the backend's port.
 fn send_request(bench: &mut Bench, vip: &str, protocol: u8) -> (Vec<u8>, Vec<u8>, u8) {
-    let sent = request(1_000, vip, protocol, b"question");
-    let mut outcome = bench.send(0, &sent);
-    let (backend, arrived, _) = outcome.out.remove(0);
-    (sent, arrived, u8::try_from(backend).unwrap())
+    let tx_request = request(1_000, vip, protocol, b"question");
+    let mut outcome = bench.send(0, &tx_request);
+    let (backend, rx_request, _) = outcome.out.remove(0);
+    (tx_request, rx_request, u8::try_from(backend).unwrap())
 }
 
 /// Quote lengths: the whole packet, or the minimum of RFC 792, which omits TCP's checksum.
@@ -33,13 +28,17 @@ fn backend_error_quotes_the_clients_original_packet() {
     for (vip, protocol) in VIP_PROTOCOLS {
         for length in LENGTHS {
             let (is_v6, mut bench) = (vip.contains(':'), bench());
-            let (sent, arrived, backend) = send_request(&mut bench, vip, protocol);
+            let (tx_request, rx_request, backend) = send_request(&mut bench, vip, protocol);
             let quoted = length + if is_v6 { 40 } else { 20 };
             let ends = [ip_of(backend, is_v6), ip_of(0, is_v6)];
-            let rejection = error([mac(backend), mac(0)], ends, &arrived, quoted);
+            let rejection = error([mac(backend), mac(0)], ends, &rx_request, quoted);
             let rx_frame = bench.send(backend.into(), &rejection).only(0);
             let ends = [vip.parse().unwrap(), ip_of(0, is_v6)];
-            assert_eq!(rx_frame, error([GATEWAY, mac(0)], ends, &sent, quoted), "{vip} {protocol}");
+            assert_eq!(
+                rx_frame,
+                error([GATEWAY, mac(0)], ends, &tx_request, quoted),
+                "{vip} {protocol}"
+            );
         }
     }
 }
@@ -47,11 +46,11 @@ fn backend_error_quotes_the_clients_original_packet() {
 #[test]
 fn third_party_error_keeps_its_source_address() {
     let mut bench = bench();
-    let (sent, arrived, backend) = send_request(&mut bench, VIPS[0], protocol::UDP);
+    let (tx_request, rx_request, backend) = send_request(&mut bench, VIPS[0], UDP);
     let third_party = 3 - backend;
     let (macs, ends) = ([mac(third_party), mac(0)], [ip_of(third_party, false), ip_of(0, false)]);
-    let rx_frame = bench.send(third_party.into(), &error(macs, ends, &arrived, 28)).only(0);
-    assert_eq!(rx_frame, error(macs, ends, &sent, 28));
+    let rx_frame = bench.send(third_party.into(), &error(macs, ends, &rx_request, 28)).only(0);
+    assert_eq!(rx_frame, error(macs, ends, &tx_request, 28));
 }
 
 #[test]
@@ -81,8 +80,8 @@ fn errors_about_untranslated_packets_pass_unchanged() {
     let rejection = error([mac(1), mac(0)], [ip_of(1, false), ip_of(0, false)], &original, 28);
     assert_eq!(bench.send(1, &rejection).only(0), rejection);
     // An error that quotes another host's packet is not translated.
-    let (_, arrived, backend) = send_request(&mut bench, VIPS[0], protocol::UDP);
+    let (_, rx_request, backend) = send_request(&mut bench, VIPS[0], UDP);
     let ends = [backend, 3 - backend];
-    let rejection = error(ends.map(mac), ends.map(|port| ip_of(port, false)), &arrived, 28);
+    let rejection = error(ends.map(mac), ends.map(|port| ip_of(port, false)), &rx_request, 28);
     assert_eq!(bench.send(backend.into(), &rejection).only((3 - backend).into()), rejection);
 }

@@ -30,7 +30,7 @@ pub(crate) fn fragment_packet(datagram: &[u8], identification: u8) -> Vec<Vec<u8
             frame[19] = identification;
             let more_flag = u16::from(index < last_index) << 13;
             frame[20..22].copy_from_slice(&((offset / 8) | more_flag).to_be_bytes());
-            dataplane::wire::ipv4::fill_checksum(&mut frame[14..34]);
+            fill_checksum(&mut frame[14..34]);
         }
         frame.extend_from_slice(fragment);
         frame
@@ -53,17 +53,16 @@ pub(crate) fn assert_same_frames(outcome: Outcome, expected: Vec<(u16, Vec<u8>)>
 /// Tests both directions, in order and with the first two fragments swapped.
 #[test]
 fn all_fragments_reach_the_backend_of_the_first() {
-    let payload = crate::frames::counting(4_001);
+    let payload = counting(4_001);
     for vip in [VIPS[0], VIPS[1]] {
         for first in [0, 1] {
             let (is_v6, mut bench) = (vip.contains(':'), bench());
-            let mut fragments = fragment_packet(&request(1_000, vip, protocol::UDP, &payload), 7);
+            let mut fragments = fragment_packet(&request(1_000, vip, UDP, &payload), 7);
             fragments.swap(0, first);
             let outcome = bench.send_all(&at_port(0, fragments));
             let server = u8::try_from(outcome.out[0].0).unwrap();
             let (client, backend) = ((ip_of(0, is_v6), 1_000), (ip_of(server, is_v6), 8080));
-            let datagram =
-                |macs, ends, id| fragment_packet(&packet(macs, ends, protocol::UDP, &payload), id);
+            let datagram = |macs, ends, id| fragment_packet(&packet(macs, ends, UDP, &payload), id);
             let expected = datagram([mac(0), mac(server)], [client, backend], 7);
             assert_same_frames(outcome, at_port(server, expected));
 
@@ -77,12 +76,12 @@ fn all_fragments_reach_the_backend_of_the_first() {
 #[test]
 fn orphaned_and_overlapping_fragments_are_dropped() {
     let mut bench = bench();
-    let fragments = fragment_packet(&request(1_000, VIPS[0], protocol::UDP, &[7; 4_001]), 7);
+    let fragments = fragment_packet(&request(1_000, VIPS[0], UDP, &[7; 4_001]), 7);
     assert_eq!(bench.send(0, &fragments[1]).dropped, ["early_fragment"]);
     assert_eq!(bench.send(0, &fragments[0]).out.len(), 1);
     let mut overlapping = fragments[1].clone();
     overlapping[20..22].copy_from_slice(&(0x2000_u16 | 1).to_be_bytes());
-    dataplane::wire::ipv4::fill_checksum(&mut overlapping[14..34]);
+    fill_checksum(&mut overlapping[14..34]);
     assert_eq!(bench.send(0, &overlapping).dropped, ["overlapping_fragment"]);
     assert_eq!(bench.send(0, &fragments[1]).out.len(), 1);
 }
@@ -91,9 +90,8 @@ fn orphaned_and_overlapping_fragments_are_dropped() {
 #[test]
 fn fragments_for_no_service_reach_the_gateway() {
     let mut bench = bench();
-    let ends = [(ip_of(0, false), 1_000), (VIPS[0].parse().unwrap(), 81)];
-    let fragments =
-        fragment_packet(&packet([mac(0), GATEWAY], ends, protocol::UDP, &[7; 4_001]), 7);
+    let ends = [(ip_of(0, false), 1_000), (ip(VIPS[0]), 81)];
+    let fragments = fragment_packet(&packet([mac(0), GATEWAY], ends, UDP, &[7; 4_001]), 7);
     for fragment in fragments {
         assert_eq!(bench.send(0, &fragment).punted, 1);
     }
@@ -104,12 +102,12 @@ fn early_fragments_of_requests_and_replies_wait() {
     let (mut bench, pause) = (bench(), Duration::from_millis(300));
     let reversed =
         |datagram: &[u8]| -> Vec<_> { fragment_packet(datagram, 7).into_iter().rev().collect() };
-    let datagram = request(1_000, VIPS[0], protocol::UDP, &[7; 4_001]);
+    let datagram = request(1_000, VIPS[0], UDP, &[7; 4_001]);
     let outcome = bench.send_spaced(0, &reversed(&datagram), pause);
     assert_eq!((outcome.out.len(), &outcome.dropped), (3, &vec![]));
     let server = u8::try_from(outcome.out[0].0).unwrap();
     let ends = [(ip_of(server, false), 8080), (ip_of(0, false), 1_000)];
-    let reply = packet([mac(server), mac(0)], ends, protocol::UDP, &[7; 4_001]);
+    let reply = packet([mac(server), mac(0)], ends, UDP, &[7; 4_001]);
     let outcome = bench.send_spaced(server.into(), &reversed(&reply), pause);
     let sources: Vec<_> = outcome.out.iter().map(|(_, frame, _)| &frame[26..30]).collect();
     assert_eq!(sources, [[10, 0, 9, 200]; 3]);
@@ -118,12 +116,11 @@ fn early_fragments_of_requests_and_replies_wait() {
 #[test]
 fn one_port_cannot_fill_the_queue_for_early_fragments() {
     let mut bench = bench();
-    let datagram = request(1_000, VIPS[0], protocol::UDP, &[7; 4_001]);
+    let datagram = request(1_000, VIPS[0], UDP, &[7; 4_001]);
     let orphans =
         (0..200).map(|identification| (0, fragment_packet(&datagram, identification).remove(1)));
-    let ends = [(ip_of(1, false), 1_000), (VIPS[0].parse().unwrap(), 80)];
-    let fragments =
-        fragment_packet(&packet([mac(1), GATEWAY], ends, protocol::UDP, &[7; 4_001]), 7);
+    let ends = [(ip_of(1, false), 1_000), (ip(VIPS[0]), 80)];
+    let fragments = fragment_packet(&packet([mac(1), GATEWAY], ends, UDP, &[7; 4_001]), 7);
     let frames: Vec<_> =
         orphans.chain(fragments.into_iter().rev().map(|fragment| (1, fragment))).collect();
     let outcome = bench.send_all(&frames);
@@ -132,7 +129,7 @@ fn one_port_cannot_fill_the_queue_for_early_fragments() {
 
 #[test]
 fn a_fragmented_ipv6_echo_request_is_answered() {
-    let IpAddr::V6(vip) = VIPS[1].parse().unwrap() else { panic!("no IPv6") };
+    let IpAddr::V6(vip) = ip(VIPS[1]) else { panic!("no IPv6") };
     for address in [V6_GATEWAY, vip.octets()] {
         let request = fragment_packet(&echo6(mac(0), GATEWAY, (v6(0), address), 3_000), 7);
         let echo = ethernet(GATEWAY, mac(0)).ipv6(address, v6(0), 64).icmpv6_echo_reply(67, 257);

@@ -18,14 +18,10 @@ fn reset(entry: &str, client: IpAddr, sequence: u32, acknowledged: Option<u32>) 
     build(|frame| tcp.write(frame, &[]))
 }
 
-/// Asserts that a frame is the ICMP port unreachable error for a client's packet to `entry`.
 #[track_caller]
 fn assert_port_unreachable(frame: &[u8], entry: &str, client: IpAddr, original: &[u8]) {
     let error = Icmp::parse(frame);
-    assert_eq!(
-        (error.macs, error.addresses),
-        ([UNDERLAY_MAC, ROUTER], [entry.parse().unwrap(), client])
-    );
+    assert_eq!((error.macs, error.addresses), ([UNDERLAY_MAC, ROUTER], [ip(entry), client]));
     let kind = if client.is_ipv4() { (3, 3) } else { (1, 4) };
     assert_eq!((error.kind, error.body), (kind, &original[14..]));
 }
@@ -38,13 +34,13 @@ fn published_port_without_a_backend_rejects_clients() {
         let client_packet =
             |protocol, payload: &[u8]| packet([ROUTER, UNDERLAY_MAC], ends, protocol, payload);
         // A SYN counts as one byte. The RST for an ACK takes its acknowledgment number as sequence number.
-        let outcome = bench.send(UNDERLAY.0, &client_packet(protocol::TCP, b""));
+        let outcome = bench.receive(&client_packet(TCP, b""));
         assert_eq!(outcome.only(UNDERLAY.0), reset(local, client, 0, Some(2)));
-        let outcome = bench.send(UNDERLAY.0, &client_packet(protocol::TCP, b"odd"));
+        let outcome = bench.receive(&client_packet(TCP, b"odd"));
         assert_eq!(outcome.only(UNDERLAY.0), reset(local, client, 7, None));
-        let probe = client_packet(protocol::UDP, b"odd");
+        let probe = client_packet(UDP, b"odd");
         assert_port_unreachable(&bench.relay(&probe), local, client, &probe);
-        let trace = bench.trace(UNDERLAY.0, &client_packet(protocol::TCP, b""));
+        let trace = bench.trace(UNDERLAY.0, &client_packet(TCP, b""));
         assert!(trace.contains(&TraceEvent::Reset));
     }
 }
@@ -57,8 +53,7 @@ fn rst_acknowledges_the_segment_without_ethernet_padding() {
     let tcp = ip.tcp(CLIENT.1, PUBLISHED, u32::MAX, 2).syn().fin().options(&options).unwrap();
     let mut frame = build(|frame| tcp.write(frame, b"odd"));
     frame.resize(67, 0xff);
-    let outcome = bench.send(UNDERLAY.0, &frame);
-    assert_eq!(outcome.only(UNDERLAY.0), reset(LOCAL, CLIENT.0, 0, Some(4)));
+    assert_eq!(bench.receive(&frame).only(UNDERLAY.0), reset(LOCAL, CLIENT.0, 0, Some(4)));
 }
 
 #[test]
@@ -69,28 +64,26 @@ fn rst_gets_no_rst_and_rejects_are_rate_limited() {
         let (from, to) = (rst[26..30].to_vec(), rst[30..34].to_vec());
         rst[26..34].copy_from_slice(&[to, from].concat());
         rst[34..38].copy_from_slice(&[CLIENT.1, PUBLISHED].map(u16::to_be_bytes).concat());
-        assert_eq!(bench.send(UNDERLAY.0, &rst).dropped, ["no_backend"]);
+        assert_eq!(bench.receive(&rst).dropped, ["no_backend"]);
     }
-    let probe = request(LOCAL, protocol::TCP, b"");
+    let probe = request(LOCAL, TCP, b"");
     for _ in 0..PUNT_RATE / 10 {
-        assert_eq!(bench.send(UNDERLAY.0, &probe).ports(), [UNDERLAY.0]);
+        assert_eq!(bench.receive(&probe).ports(), [UNDERLAY.0]);
     }
-    assert_eq!(bench.send(UNDERLAY.0, &probe).dropped, ["no_backend"]);
+    assert_eq!(bench.receive(&probe).dropped, ["no_backend"]);
     bench.wait(Duration::from_millis(10));
-    assert_eq!(bench.send(UNDERLAY.0, &probe).ports(), [UNDERLAY.0]);
+    assert_eq!(bench.receive(&probe).ports(), [UNDERLAY.0]);
 }
 
 /// The entry host does not know yet that the backend is gone, and relays the rejection to the client.
 #[test]
 fn rejection_by_the_backend_host_returns_through_the_entry_host() {
-    for protocol in [protocol::TCP, protocol::UDP] {
-        let mut entry = entry_host(&[(70, 1)]);
-        let mut remote = remote_host(&[]);
+    for protocol in [TCP, UDP] {
+        let (mut entry, mut remote) = (entry_host(&[(70, 1)]), remote_host(&[]));
         let probe = request(LOCAL, protocol, b"odd");
-        let vxlan = entry.relay(&probe);
-        let vxlan = remote.relay(&vxlan);
+        let vxlan = remote.relay(&entry.relay(&probe));
         let rejection = entry.relay(&vxlan);
-        if protocol == protocol::TCP {
+        if protocol == TCP {
             assert_eq!(rejection, reset(LOCAL, CLIENT.0, 7, None));
         } else {
             assert_port_unreachable(&rejection, LOCAL, CLIENT.0, &probe);
@@ -101,7 +94,6 @@ fn rejection_by_the_backend_host_returns_through_the_entry_host() {
 /// The backend has no known MAC address or port.
 #[test]
 fn backend_without_a_known_port_counts_as_absent() {
-    let mut bench = entry_host(&[(99, 1)]);
-    let rejection = bench.relay(&request(LOCAL, protocol::TCP, b""));
+    let rejection = entry_host(&[(99, 1)]).relay(&request(LOCAL, TCP, b""));
     assert_eq!(rejection, reset(LOCAL, CLIENT.0, 0, Some(2)));
 }

@@ -14,8 +14,10 @@ pub(crate) const VIPS: [&str; 3] = ["10.0.9.200", "fd00:9::200", "10.0.9.201"];
 pub(crate) const VIP_PROTOCOLS: [(&str, u8); 4] =
     [(VIPS[0], 6), (VIPS[0], 17), (VIPS[1], 6), (VIPS[1], 17)];
 
+type VipService = (Listener, Arc<Service>);
+
 fn socket(address: &str, port: u16) -> Socket {
-    Socket { address: address.parse::<IpAddr>().unwrap().into(), port }
+    Socket { address: ip(address).into(), port }
 }
 
 pub(crate) fn ip_of(port: u8, is_v6: bool) -> IpAddr {
@@ -23,7 +25,7 @@ pub(crate) fn ip_of(port: u8, is_v6: bool) -> IpAddr {
 }
 
 /// A service at a VIP. Each backend is a port number and a weight, and listens at port 8080.
-pub(crate) fn service(vip: &str, protocol: u8, backends: &[(u8, u16)]) -> (Listener, Arc<Service>) {
+pub(crate) fn service(vip: &str, protocol: u8, backends: &[(u8, u16)]) -> VipService {
     let backends = backends.iter().map(|&(port, weight)| {
         let address = ip_of(port, vip.contains(':')).into();
         Backend { socket: Socket { address, port: 8080 }, station: mac(port), weight }
@@ -32,10 +34,7 @@ pub(crate) fn service(vip: &str, protocol: u8, backends: &[(u8, u16)]) -> (Liste
     (listener, Arc::new(Service::new(backends.collect(), Settings::of(protocol))))
 }
 
-pub(crate) fn set_services(
-    tables: &mut Tables,
-    services: impl IntoIterator<Item = (Listener, Arc<Service>)>,
-) {
+pub(crate) fn set_services(tables: &mut Tables, services: impl IntoIterator<Item = VipService>) {
     let row = tables.segment_mut(SECURED);
     row.services = Some(Arc::new(Services::new(services, [])));
     let addresses = VIPS.map(|vip| vip.parse().unwrap());
@@ -45,26 +44,18 @@ pub(crate) fn set_services(
 
 /// Services at every VIP, for TCP and UDP, with endpoints 1 and 2 as backends.
 pub(crate) fn bench() -> Bench {
-    let protocols = [protocol::TCP, protocol::UDP];
-    let services = VIPS.into_iter().flat_map(|vip| protocols.map(|protocol| (vip, protocol)));
+    let services = VIPS.into_iter().flat_map(|vip| [(vip, TCP), (vip, UDP)]);
     let services = services.map(|(vip, protocol)| service(vip, protocol, &[(1, 1), (2, 1)]));
     Bench::with(|tables| set_services(tables, services))
 }
 
 /// A packet between two sockets. A TCP segment without payload is a SYN.
-pub(crate) fn packet(
-    macs: [MacAddr; 2],
-    ends: [(IpAddr, u16); 2],
-    protocol: u8,
-    payload: &[u8],
-) -> Vec<u8> {
+pub(crate) fn packet(macs: [MacAddr; 2], ends: Sockets, protocol: u8, payload: &[u8]) -> Vec<u8> {
     let [(from, source), (to, destination)] = ends;
     let ip = ip_headers(macs, [from, to]);
     build(|frame| match protocol {
-        protocol::TCP if payload.is_empty() => {
-            ip.tcp(source, destination, 1, 2).syn().write(frame, payload)
-        }
-        protocol::TCP => ip.tcp(source, destination, 1, 2).ack(7).write(frame, payload),
+        TCP if payload.is_empty() => ip.tcp(source, destination, 1, 2).syn().write(frame, payload),
+        TCP => ip.tcp(source, destination, 1, 2).ack(7).write(frame, payload),
         protocol::SCTP => {
             let ports = [source, destination].map(u16::to_be_bytes).concat();
             ip.write(frame, protocol.into(), &[&ports[..], &[7; 8], payload].concat())
@@ -88,14 +79,14 @@ fn reply(backend: u16, client: u16, is_v6: bool, protocol: u8) -> Vec<u8> {
 
 /// Sends a TCP segment to the first VIP from `port`, and returns the only egress port.
 fn backend_of(bench: &mut Bench, port: u16, payload: &[u8]) -> u16 {
-    let ports = bench.send(0, &request(port, VIPS[0], protocol::TCP, payload)).ports();
+    let ports = bench.send(0, &request(port, VIPS[0], TCP, payload)).ports();
     let [backend] = ports[..] else { panic!("{ports:?}") };
     backend
 }
 
 /// Leaves only a TCP service at the first VIP, with these backends and weights.
 fn set_backends(bench: &mut Bench, backends: &[(u8, u16)]) {
-    bench.change(|tables| set_services(tables, [service(VIPS[0], protocol::TCP, backends)]));
+    bench.change(|tables| set_services(tables, [service(VIPS[0], TCP, backends)]));
 }
 
 #[test]
@@ -151,18 +142,17 @@ fn connections_keep_their_backend_when_it_drains() {
 #[test]
 fn vip_port_without_a_service_is_punted() {
     let mut bench = bench();
-    let ends = [(ip_of(0, false), 1_000), (VIPS[0].parse().unwrap(), 81)];
-    let outcome = bench.send(0, &packet([mac(0), GATEWAY], ends, protocol::TCP, b""));
+    let ends = [(ip_of(0, false), 1_000), (ip(VIPS[0]), 81)];
+    let outcome = bench.send(0, &packet([mac(0), GATEWAY], ends, TCP, b""));
     assert_eq!((outcome.out.len(), outcome.punted), (0, 1), "the host stack rejects it");
 }
 
 #[test]
 fn service_without_a_backend_is_punted_for_rejection() {
-    let services =
-        [service(VIPS[0], protocol::TCP, &[]), service(VIPS[2], protocol::TCP, &[(1, 0)])];
+    let services = [service(VIPS[0], TCP, &[]), service(VIPS[2], TCP, &[(1, 0)])];
     let mut bench = Bench::with(|tables| set_services(tables, services));
     for vip in [VIPS[0], VIPS[2]] {
-        let outcome = bench.send(0, &request(1_000, vip, protocol::TCP, b""));
+        let outcome = bench.send(0, &request(1_000, vip, TCP, b""));
         assert_eq!((outcome.out.len(), outcome.punted), (0, 1), "the host stack rejects it");
     }
     assert_eq!(bench.balancing.without_backend.read(), 2);
@@ -174,9 +164,10 @@ fn endpoint_reaches_itself_through_a_vip() {
     for (vip, protocol) in VIP_PROTOCOLS {
         // The VIP also listens at the client's port, as one for all ports does.
         let listener = Listener { protocol, socket: socket(vip, 1_000) };
-        let decoy = (listener, service(vip, protocol, &[(1, 1)]).1);
-        let mut bench =
-            Bench::with(|tables| set_services(tables, [service(vip, protocol, &[(0, 1)]), decoy]));
+        let other_service = (listener, service(vip, protocol, &[(1, 1)]).1);
+        let mut bench = Bench::with(|tables| {
+            set_services(tables, [service(vip, protocol, &[(0, 1)]), other_service])
+        });
         let (endpoint, vip_address) = (ip_of(0, vip.contains(':')), vip.parse().unwrap());
         for payload in [&b""[..], b"odd"] {
             let frame = bench.send(0, &request(1_000, vip, protocol, payload)).only(0);
@@ -193,7 +184,7 @@ fn endpoint_reaches_itself_through_a_vip() {
 /// Through two VIPs and directly: the backend must see three different clients.
 #[test]
 fn connections_from_one_port_to_one_backend_get_distinct_ports() {
-    for protocol in [protocol::TCP, protocol::UDP] {
+    for protocol in [TCP, UDP] {
         let mut bench = Bench::with(|tables| {
             set_services(tables, [0, 2].map(|vip| service(VIPS[vip], protocol, &[(1, 1)])));
         });
@@ -247,8 +238,7 @@ fn sctp_ports_are_not_translated() {
 #[test]
 fn session_affinity_keeps_a_client_on_its_backend() {
     let with_weights = |weights: [u16; 2]| {
-        let (listener, service) =
-            service(VIPS[0], protocol::TCP, &[(1, weights[0]), (2, weights[1])]);
+        let (listener, service) = service(VIPS[0], TCP, &[(1, weights[0]), (2, weights[1])]);
         let affinity = Some(IdleTimeout::at_least(600));
         let settings = Settings { affinity, ..service.settings() };
         (listener, Arc::new(Service::new(service.backends().to_vec(), settings)))
@@ -265,7 +255,7 @@ fn session_affinity_keeps_a_client_on_its_backend() {
 
 #[test]
 fn least_connections_respects_weights_and_counts() {
-    let (listener, maglev) = service(VIPS[0], protocol::TCP, &[(1, 1), (2, 2)]);
+    let (listener, maglev) = service(VIPS[0], TCP, &[(1, 1), (2, 2)]);
     let settings = Settings { balance: Balance::LeastConnections, ..maglev.settings() };
     let service = Arc::new(Service::new(maglev.backends().to_vec(), settings));
     let mut bench = Bench::with(|tables| set_services(tables, [(listener, Arc::clone(&service))]));
@@ -281,14 +271,12 @@ fn least_connections_respects_weights_and_counts() {
 
 #[test]
 fn full_conntrack_table_drops_new_connections() {
-    let mut bench = Bench::with(|tables| {
-        set_services(tables, [service(VIPS[0], protocol::TCP, &[(1, 1)])]);
-    });
+    let mut bench = Bench::with(|tables| set_services(tables, [service(VIPS[0], TCP, &[(1, 1)])]));
     // Half-open connections are evicted, and established ones are not.
     let is_refused = |port: &u16| {
-        let outcome = bench.send(0, &request(*port, VIPS[0], protocol::TCP, b""));
-        bench.send(1, &reply(1, *port, false, protocol::TCP));
-        bench.send(0, &request(*port, VIPS[0], protocol::TCP, b"more"));
+        let outcome = bench.send(0, &request(*port, VIPS[0], TCP, b""));
+        bench.send(1, &reply(1, *port, false, TCP));
+        bench.send(0, &request(*port, VIPS[0], TCP, b"more"));
         outcome.dropped == ["connections_full"]
     };
     assert!((2_000..3_000).filter(is_refused).count() > 500);
@@ -297,9 +285,7 @@ fn full_conntrack_table_drops_new_connections() {
 #[test]
 fn client_at_its_limit_keeps_connections_and_gets_no_new_ones() {
     let mut bench = bench();
-    let send = |bench: &mut Bench, port| {
-        bench.send(0, &request(port, VIPS[0], protocol::TCP, b"")).dropped
-    };
+    let send = |bench: &mut Bench, port| bench.send(0, &request(port, VIPS[0], TCP, b"")).dropped;
     assert_eq!(send(&mut bench, 1_000), [""; 0]);
     let client = Neighbor { segment: SECURED, address: ip_of(0, false).into() };
     bench.change(|tables| tables.crowding = Arc::new(vec![client]));
@@ -311,15 +297,14 @@ fn client_at_its_limit_keeps_connections_and_gets_no_new_ones() {
 fn tcp_connection_survives_three_idle_hours() {
     for vip in [VIPS[0], VIPS[1]] {
         let (mut bench, is_v6) = (bench(), vip.contains(':'));
-        let backend = bench.send(0, &request(1_000, vip, protocol::TCP, b"")).ports()[0];
-        let reply = reply(backend, 1_000, is_v6, protocol::TCP);
+        let backend = bench.send(0, &request(1_000, vip, TCP, b"")).ports()[0];
+        let reply = reply(backend, 1_000, is_v6, TCP);
         for _ in 0..2 {
             let reply = bench.send(backend, &reply).only(0);
             let ends = [(vip.parse().unwrap(), 80), (ip_of(0, is_v6), 1_000)];
-            assert_eq!(reply, packet([GATEWAY, mac(0)], ends, protocol::TCP, b"answer"));
+            assert_eq!(reply, packet([GATEWAY, mac(0)], ends, TCP, b"answer"));
             bench.wait(Duration::from_secs(3 * 3600));
-            let outcome = bench.send(0, &request(1_000, vip, protocol::TCP, b"more"));
-            assert_eq!(outcome.ports(), [backend]);
+            assert_eq!(bench.send(0, &request(1_000, vip, TCP, b"more")).ports(), [backend]);
         }
     }
 }
@@ -328,10 +313,10 @@ fn tcp_connection_survives_three_idle_hours() {
 fn new_syn_on_the_same_port_leaves_a_draining_backend() {
     let mut bench = bench();
     let first_backend = backend_of(&mut bench, 1_000, b"");
-    bench.send(first_backend, &reply(first_backend, 1_000, false, protocol::TCP));
+    bench.send(first_backend, &reply(first_backend, 1_000, false, TCP));
     assert_eq!(backend_of(&mut bench, 1_000, b"more"), first_backend);
-    let drained = u8::try_from(first_backend).unwrap();
-    set_backends(&mut bench, &[(drained, 0), (3 - drained, 1)]);
+    let draining_backend = u8::try_from(first_backend).unwrap();
+    set_backends(&mut bench, &[(draining_backend, 0), (3 - draining_backend, 1)]);
     assert_eq!(backend_of(&mut bench, 1_000, b"more"), first_backend);
     assert_eq!(backend_of(&mut bench, 1_000, b""), 3 - first_backend, "from the same port");
 }
@@ -341,8 +326,8 @@ fn retransmitted_syn_moves_from_an_unresponsive_backend_once_it_is_avoided() {
     let mut bench = bench();
     let first_backend = backend_of(&mut bench, 1_000, b"");
     assert_eq!(backend_of(&mut bench, 1_000, b""), first_backend);
-    let avoided = u8::try_from(first_backend).unwrap();
-    set_backends(&mut bench, &[(avoided, 0), (3 - avoided, 1)]);
+    let avoided_backend = u8::try_from(first_backend).unwrap();
+    set_backends(&mut bench, &[(avoided_backend, 0), (3 - avoided_backend, 1)]);
     assert_eq!(backend_of(&mut bench, 1_000, b""), 3 - first_backend);
 }
 
@@ -351,7 +336,7 @@ fn too_big_error_quotes_the_packet_before_dnat() {
     let mut bench = bench();
     bench.change(|tables| [1, 2].into_iter().for_each(|port| tables.set_mtu(port, 1_280)));
     for vip in [VIPS[0], VIPS[1]] {
-        let frame = request(1_000, vip, protocol::TCP, &[7; 1_300]);
+        let frame = request(1_000, vip, TCP, &[7; 1_300]);
         let report = bench.send(0, &frame).only(0);
         let quoted = if vip.contains(':') { 14 + 48 } else { 14 + 28 };
         let quoted = &report[quoted..];
@@ -361,12 +346,12 @@ fn too_big_error_quotes_the_packet_before_dnat() {
 
 #[test]
 fn trace_shows_the_selected_backend() {
-    let trace = bench().trace(0, &request(1_000, VIPS[0], protocol::TCP, b""));
-    let balanced = trace.iter().find_map(|event| match event {
+    let trace = bench().trace(0, &request(1_000, VIPS[0], TCP, b""));
+    let selection = trace.iter().find_map(|event| match event {
         TraceEvent::Balanced { service, backend } => Some((*service, backend.port)),
         _ => None,
     });
-    assert_eq!(balanced, Some((socket(VIPS[0], 80), 8080)));
+    assert_eq!(selection, Some((socket(VIPS[0], 80), 8080)));
 }
 
 #[test]
@@ -375,16 +360,16 @@ fn host_stack_can_connect_to_backends() {
     bench.change(|tables| tables.ports.row_mut(UNDERLAY.index()).role = Role::Host(SECURED));
     for (is_v6, gateway) in [(false, IpAddr::from(V4_GATEWAY)), (true, V6_GATEWAY.into())] {
         let ends = [(gateway, 50_000), (ip_of(1, is_v6), 8080)];
-        let syn = packet([GATEWAY, mac(1)], ends, protocol::TCP, b"");
-        assert_eq!(bench.send(UNDERLAY.0, &syn).only(1), syn);
-        let reply = packet([mac(1), GATEWAY], [ends[1], ends[0]], protocol::TCP, b"answer");
+        let syn = packet([GATEWAY, mac(1)], ends, TCP, b"");
+        assert_eq!(bench.receive(&syn).only(1), syn);
+        let reply = packet([mac(1), GATEWAY], [ends[1], ends[0]], TCP, b"answer");
         let outcome = bench.send(1, &reply);
         assert_eq!((outcome.punted, outcome.dropped), (1, vec![]));
     }
 }
 
 /// Opens a connection from port 1,000, and returns its backend's port and a reply.
-fn established(bench: &mut Bench, protocol: u8) -> (u16, Vec<u8>) {
+fn establish(bench: &mut Bench, protocol: u8) -> (u16, Vec<u8>) {
     let server = bench.send(0, &request(1_000, VIPS[0], protocol, b"")).ports()[0];
     let reply = reply(server, 1_000, false, protocol);
     bench.send(server, &reply).only(0);
@@ -395,22 +380,22 @@ fn established(bench: &mut Bench, protocol: u8) -> (u16, Vec<u8>) {
 #[test]
 fn both_ends_of_an_expired_connection_get_a_reset() {
     let mut bench = bench();
-    let (server, reply) = established(&mut bench, protocol::TCP);
+    let (server, reply) = establish(&mut bench, TCP);
     bench.wait(Duration::from_secs(24 * 3_600));
-    for (port, segment) in [(server, reply), (0, request(1_000, VIPS[0], protocol::TCP, b"more"))] {
+    for (port, segment) in [(server, reply), (0, request(1_000, VIPS[0], TCP, b"more"))] {
         let reset = bench.send(port, &segment).only(port);
-        assert_eq!((reset[47], &reset[38..42]), (dataplane::wire::tcp::RST, &[0, 0, 0, 7][..]));
+        assert_eq!((reset[47], &reset[38..42]), (RST, &[0, 0, 0, 7][..]));
         verified(&reset);
-        assert_eq!((reset[23], &reset[26..30]), (protocol::TCP, &segment[30..34]));
+        assert_eq!((reset[23], &reset[26..30]), (TCP, &segment[30..34]));
     }
     // The ports are free for a new connection.
-    established(&mut bench, protocol::TCP);
+    establish(&mut bench, TCP);
 }
 
 #[test]
 fn a_late_datagram_of_a_backend_is_dropped() {
     let mut bench = bench();
-    let (server, reply) = established(&mut bench, protocol::UDP);
+    let (server, reply) = establish(&mut bench, UDP);
     bench.wait(Duration::from_secs(160));
     assert_eq!(bench.send(server, &reply).dropped, ["connection_ended"]);
     bench.wait(Duration::from_secs(60));
@@ -420,13 +405,13 @@ fn a_late_datagram_of_a_backend_is_dropped() {
 #[test]
 fn direct_connection_can_reuse_the_ports_of_an_aborted_one() {
     let mut bench = bench();
-    let (server, reply) = established(&mut bench, protocol::TCP);
+    let (server, reply) = establish(&mut bench, TCP);
     set_backends(&mut bench, &[]);
     let now = bench.now().tick();
     assert_eq!(bench.switch().state().connections.abort(now, |_| false).len(), 1);
     bench.send(server, &reply).only(server);
     let backend = u8::try_from(server).unwrap();
     let ends = [(ip_of(0, false), 1_000), (ip_of(backend, false), 8080)];
-    bench.send(0, &packet([mac(0), mac(backend)], ends, protocol::TCP, b"")).only(server);
+    bench.send(0, &packet([mac(0), mac(backend)], ends, TCP, b"")).only(server);
     assert_eq!(bench.send(server, &reply).only(0), reply);
 }

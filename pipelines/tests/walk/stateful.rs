@@ -7,9 +7,7 @@ use pipelines::tables::conntrack::{self, Table};
 use proptest::prelude::*;
 
 use crate::cache::{connections, hits};
-use crate::offload::segment;
 use crate::prelude::*;
-use crate::services::service;
 
 const STEPS: usize = 12_000;
 /// Endpoint 0 is the client, 1 is the server, and this is the host port.
@@ -58,10 +56,10 @@ fn fast_path_cache_and_offload_agree_with_the_full_pipeline() {
     benches[0].switch().follow(Some(Tracer::new(Filter::ANY, events)));
     add_installer(&mut benches[2], true);
     add_installer(&mut benches[3], false);
-    let (mut arrived, mut through_host) = (Vec::new(), 0);
+    let (mut server_flows, mut host_port_frames) = (Vec::new(), 0);
     for (number, step) in samples(steps()).take(STEPS).enumerate() {
-        let batch = batch(&step, &arrived);
-        let [walked, others @ ..] = benches.each_mut().map(|bench| {
+        let batch = batch(&step, &server_flows);
+        let [reference, results @ ..] = benches.each_mut().map(|bench| {
             change(bench, &step);
             let outcome = batch.as_ref().map(|(port, frames)| bench.send_batch(*port, frames));
             let mut conntrack = connections(bench);
@@ -72,15 +70,15 @@ fn fast_path_cache_and_offload_agree_with_the_full_pipeline() {
             });
             (outcome, bench.counters(), conntrack)
         });
-        for (index, other) in others.iter().enumerate() {
-            assert_eq!(*other, walked, "step {number}, bench {index}: {step:?}");
+        for (index, result) in results.iter().enumerate() {
+            assert_eq!(*result, reference, "step {number}, bench {index}: {step:?}");
         }
-        for (port, frame, _) in walked.0.into_iter().flat_map(|outcome| outcome.out) {
-            through_host += usize::from(port == HOST_PORT.into());
-            arrived.extend(ServerFlow::of(&frame).filter(|_| port == 1));
+        for (port, frame, _) in reference.0.into_iter().flat_map(|outcome| outcome.out) {
+            host_port_frames += usize::from(port == HOST_PORT.into());
+            server_flows.extend(ServerFlow::of(&frame).filter(|_| port == 1));
         }
     }
-    assert!(benches[0].is_traced() && through_host > 20, "{through_host}");
+    assert!(benches[0].is_traced() && host_port_frames > 20, "{host_port_frames}");
     let counts = benches.each_mut().map(|bench| [bench.switch().fast_path_packets(), hits(bench)]);
     // The fast path leaves a packet that the kernel could forward to the installer.
     let [[0, 0], [(1000..), (1000..)], [0, (1000..)], [(1000..), (1000..)]] = counts else {
@@ -185,15 +183,14 @@ fn serve(tables: &mut Tables, port: u16) {
 
 /// The client's and the server's socket, as the server has seen them, and whether the protocol is TCP.
 #[derive(Clone, Copy)]
-struct ServerFlow([(IpAddr, u16); 2], bool);
+struct ServerFlow(Sockets, bool);
 
 impl ServerFlow {
     fn of(frame: &[u8]) -> Option<Self> {
-        use etherparse::TransportSlice::{Tcp, Udp};
-        let packet = etherparse::SlicedPacket::from_ethernet(frame).ok()?;
+        let packet = SlicedPacket::from_ethernet(frame).ok()?;
         let (source, destination, is_tcp) = match packet.transport? {
-            Tcp(tcp) => (tcp.source_port(), tcp.destination_port(), true),
-            Udp(udp) => (udp.source_port(), udp.destination_port(), false),
+            TransportSlice::Tcp(tcp) => (tcp.source_port(), tcp.destination_port(), true),
+            TransportSlice::Udp(udp) => (udp.source_port(), udp.destination_port(), false),
             _ => return None,
         };
         let is_v6 = frame[12] == 0x86;
@@ -203,15 +200,15 @@ impl ServerFlow {
 
 type Batch = (u8, Vec<(Vec<u8>, Offload)>);
 
-fn batch(step: &Step, arrived: &[ServerFlow]) -> Option<Batch> {
+fn batch(step: &Step, server_flows: &[ServerFlow]) -> Option<Batch> {
     let request = |sender, (Request { is_v6, is_tcp, source, destination }, packet)| {
-        let vip = (VIPS[usize::from(is_v6)].parse().unwrap(), 80);
+        let vip = (ip(VIPS[usize::from(is_v6)]), 80);
         let (dst_mac, to) =
             destination.map_or((GATEWAY, vip), |port| (mac(1), (ip_of(1, is_v6), port)));
         frames([sender, dst_mac], [(ip_of(0, is_v6), source), to], is_tcp, packet)
     };
     let reply = |&(age, packet): &(usize, Packet)| {
-        let ServerFlow([client, server], is_tcp) = *arrived.iter().rev().nth(age)?;
+        let ServerFlow([client, server], is_tcp) = *server_flows.iter().rev().nth(age)?;
         Some(frames([mac(1), mac(0)], [server, client], is_tcp, packet))
     };
     let (port, frames): (_, Vec<_>) = match step {
@@ -226,12 +223,7 @@ fn batch(step: &Step, arrived: &[ServerFlow]) -> Option<Batch> {
     (!batch.is_empty()).then_some((port, batch))
 }
 
-fn frames(
-    macs: [MacAddr; 2],
-    ends: [(IpAddr, u16); 2],
-    is_tcp: bool,
-    packet: Packet,
-) -> Vec<Vec<u8>> {
+fn frames(macs: [MacAddr; 2], ends: Sockets, is_tcp: bool, packet: Packet) -> Vec<Vec<u8>> {
     let unfragmented = |ends, flags, payload| segment(macs, ends, is_tcp.then_some(flags), payload);
     match packet {
         Packet::Whole(flags) => vec![unfragmented(ends, flags, 7); 3],

@@ -16,12 +16,11 @@ fn priority_is_kept_until_the_frame_leaves_untagged() {
         assert_eq!(outcome[2..], [(UPLINK, tagged(&frame, 0xb043))]);
     }
     // The priority belongs to one frame, and does not carry over to the next.
-    let outcome = transmitted(bench.send(3, &frame));
-    assert_eq!(outcome[2..], [(UPLINK, tagged(&frame, 67))]);
+    assert_eq!(transmitted(bench.send(3, &frame))[2..], [(UPLINK, tagged(&frame, 67))]);
     // Anti-spoofing also applies behind a priority tag.
     let spoofed = udp(mac(0), mac(1), v4(1), 67);
     assert_eq!(bench.send(0, &tagged(&spoofed, 0xe000)).dropped, ["spoofed_ip"]);
-    let valid = udp(mac(0), mac(1), v4(0), 67);
+    let valid = udp_between(0, 1);
     assert_eq!(bench.send(0, &tagged(&valid, 0xe000)).only(1), valid);
 }
 
@@ -125,11 +124,9 @@ fn gso_packet_is_segmented_with_tags() {
 #[test]
 fn checksum_offset_inside_a_tag_is_dropped() {
     let mut bench = bench();
-    let partial =
-        |csum_start| Offload { gso: Gso::None, gso_size: 0, ..tcp4_gso(1_448, csum_start) };
     for start in [0, 14, 17] {
         let frame = tagged(&tcp(70, 1, 67), 100);
-        bench.send_with(VM, &frame, partial(start)).assert_dropped("bad_offload");
+        bench.send_with(VM, &frame, partial_checksum(start, 16)).assert_dropped("bad_offload");
     }
     // At the top of the range, adding the tag's length overflows. This needs a tagged egress port with offloads.
     bench.send(VM, &tagged(&between(70, 71), 100));
@@ -178,8 +175,7 @@ proptest! {
     #[test]
     fn frame_crosses_trunks_with_only_its_vlan_changed(frame in any_frame(), priority_bits in 0u16..16, service: bool) {
         let kind = if service { 0x88a8 } else { 0x8100 };
-        let mut bench = bench();
-        let outcome = bench.send(VM, &tags(&frame, &[(kind, priority_bits << 12 | 100)]));
+        let outcome = bench().send(VM, &tags(&frame, &[(kind, priority_bits << 12 | 100)]));
         let uplink_copy = outcome.out.iter().find(|(port, ..)| *port == UPLINK).unwrap();
         prop_assert_eq!(&uplink_copy.1, &tags(&frame, &[(kind, priority_bits << 12 | 257)]));
     }

@@ -39,13 +39,14 @@ fn ipv6_datagram(from: u8, to: u8, source: [u8; 16], len: usize) -> Vec<u8> {
     build(|frame| builder.write(frame, &counting(len - 48)))
 }
 
-fn with_mtu(mtu: u16) -> impl FnOnce(&mut Tables) {
-    move |tables| tables.set_mtu(2, mtu)
+/// A bench whose port 2 has an MTU of 1,450 bytes.
+fn bench() -> Bench {
+    Bench::with(|tables| tables.set_mtu(2, 1_450))
 }
 
 #[test]
 fn ipv4_sender_gets_an_error_with_or_without_df() {
-    let mut bench = Bench::with(with_mtu(1_450));
+    let mut bench = bench();
     for dont_fragment in [0, 0x40] {
         let frame = |len: usize| {
             let mut frame = udp(mac(0), mac(2), v4(0), len - 28);
@@ -63,7 +64,7 @@ fn ipv4_sender_gets_an_error_with_or_without_df() {
 fn ipv6_sender_gets_packet_too_big() {
     let link_local = [0xfe, 0x80, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xfe, 0, 9, 0];
     let gateway = [0xfe, 0x80, 0, 0, 0, 0, 0, 0, 0, 0x42, 10, 0xff, 0xfe, 0, 9, 1];
-    let mut bench = Bench::with(with_mtu(1_450));
+    let mut bench = bench();
     for (source, gateway) in [(v6(0), V6_GATEWAY), (link_local, gateway)] {
         assert_eq!(bench.send(0, &ipv6_datagram(0, 2, source, 1_450)).ports(), [2]);
         let frame = ipv6_datagram(0, 2, source, 1_451);
@@ -75,10 +76,8 @@ fn ipv6_sender_gets_packet_too_big() {
 
 #[test]
 fn error_comes_from_the_destination_without_a_gateway() {
-    let mut bench = Bench::with(|tables| {
-        with_mtu(1_450)(tables);
-        tables.segment_mut(SECURED).gateway = None;
-    });
+    let mut bench = bench();
+    bench.change(|tables| tables.segment_mut(SECURED).gateway = None);
     let frame = udp(mac(0), mac(2), v4(0), 1_450);
     let error = bench.send(0, &frame).only(0);
     assert_eq!((reported_mtu(&error, &frame), &error[26..30]), (1_450, &frame[30..34]));
@@ -89,7 +88,7 @@ fn error_comes_from_the_destination_without_a_gateway() {
 
 #[test]
 fn error_keeps_the_senders_vlan_tags() {
-    let mut bench = Bench::with(with_mtu(1_450));
+    let mut bench = bench();
     for tags in [&[0x8100][..], &[0x88a8, 0x8100]] {
         for (max_frame, too_long) in [
             (udp(mac(0), mac(2), v4(0), 1_422), udp(mac(0), mac(2), v4(0), 1_423)),
@@ -97,19 +96,17 @@ fn error_keeps_the_senders_vlan_tags() {
         ] {
             assert_eq!(bench.send(0, &tagged(&max_frame, tags)).ports(), [2]);
             let too_long = tagged(&too_long, tags);
-            let error = bench.send(0, &too_long).only(0);
-            assert_eq!(reported_mtu(&error, &too_long), 1_450);
+            assert_eq!(reported_mtu(&bench.send(0, &too_long).only(0), &too_long), 1_450);
         }
     }
 }
 
 #[test]
 fn gso_packet_is_quoted_unsegmented() {
-    let mut bench = Bench::with(with_mtu(1_450));
-    let offload = |gso_size| tcp4_gso(gso_size, 34);
+    let mut bench = bench();
     let frame = tcp(1, 2, 60_000);
-    assert_eq!(bench.send_with(1, &frame, offload(1_410)).out.len(), 43);
-    let outcome = bench.send_with(1, &frame, offload(1_411));
+    assert_eq!(bench.send_with(1, &frame, tcp4_gso(1_410, 34)).out.len(), 43);
+    let outcome = bench.send_with(1, &frame, tcp4_gso(1_411, 34));
     assert_eq!(outcome.out[0].2, Offload { checksum: Checksum::Verified, ..Offload::PLAIN });
     let error = outcome.only(1);
     assert_eq!(reported_mtu(&error, &frame), 1_450);
@@ -118,10 +115,8 @@ fn gso_packet_is_quoted_unsegmented() {
 
 #[test]
 fn error_fits_the_mtu_of_the_ingress_port() {
-    let mut bench = Bench::with(|tables| {
-        with_mtu(1_450)(tables);
-        tables.set_mtu(0, 257);
-    });
+    let mut bench = bench();
+    bench.change(|tables| tables.set_mtu(0, 257));
     for frame in [udp(mac(0), mac(2), v4(0), 1_450), ipv6_datagram(0, 2, v6(0), 1_451)] {
         let error = bench.send(0, &frame).only(0);
         assert_eq!((reported_mtu(&error, &frame), error.len()), (1_450, 14 + 257));
@@ -136,8 +131,7 @@ fn packet_above_the_tunnel_mtu_gets_a_local_error() {
         (ipv6_datagram(0, 70, v6(0), 1_450), ipv6_datagram(0, 70, v6(0), 1_451)),
     ] {
         assert_eq!(bench.send(0, &max_frame).only(UNDERLAY.0).len(), 14 + 1_450 + 50);
-        let error = bench.send(0, &too_long).only(0);
-        assert_eq!(reported_mtu(&error, &too_long), 1_450);
+        assert_eq!(reported_mtu(&bench.send(0, &too_long).only(0), &too_long), 1_450);
     }
 }
 
@@ -157,11 +151,10 @@ fn vlan_tags_count_against_the_tunnel_mtu() {
         }
     }
     // A GSO packet is measured by its segments.
-    let offload = |gso_size| tcp4_gso(gso_size, 38);
     let frame = tagged(&tcp(0, 70, 4_000), &[0x8100]);
-    let outcome = bench.send_with(0, &frame, offload(1_406));
+    let outcome = bench.send_with(0, &frame, tcp4_gso(1_406, 38));
     assert_eq!((outcome.ports(), outcome.out[0].1.len()), (vec![UNDERLAY.0; 3], 14 + 1_450 + 50));
-    assert_eq!(bench.send_with(0, &frame, offload(1_407)).ports(), [0]);
+    assert_eq!(bench.send_with(0, &frame, tcp4_gso(1_407, 38)).ports(), [0]);
 }
 
 #[test]
@@ -202,7 +195,7 @@ fn fragment(offset: u16, next: IpNumber) -> Vec<u8> {
 /// A bench whose learning network has a lower MTU at port 4.
 fn learning_bench() -> Bench {
     let mut bench = Bench::with(|tables| tables.set_mtu(4, 1_450));
-    bench.send(4, &udp(mac(4), MacAddr::BROADCAST, v4(4), 67));
+    bench.send(4, &broadcast(4));
     bench
 }
 
@@ -214,36 +207,34 @@ fn packets_that_may_get_no_icmp_error_are_dropped() {
     let in_fragment = |kind: u8| [&fragment(0, IpNumber::IPV6_ICMP)[..], &[kind, 0, 0, 0]].concat();
     let from_ip = |source: [u8; 4]| ipv4(|ip| ip.source = source, &[]);
     let to_ip = |destination: [u8; 4]| ipv4(|ip| ip.destination = destination, &[]);
-    let mut unanswered: Vec<_> = [3, 4, 5, 11, 12].map(icmp).into();
-    unanswered.extend([1, 2, 3, 4, 100, 127, 137].map(icmp6));
-    unanswered
+    let mut dropped_frames: Vec<_> = [3, 4, 5, 11, 12].map(icmp).into();
+    dropped_frames.extend([1, 2, 3, 4, 100, 127, 137].map(icmp6));
+    dropped_frames
         .extend([[0; 4], [127, 0, 0, 1], [224, 0, 0, 9], [240, 0, 0, 1], [255; 4]].map(from_ip));
-    unanswered.extend([[224, 0, 0, 9], [255; 4]].map(to_ip));
-    unanswered.push(ipv4(|ip| ip.fragment_offset = IpFragOffset::try_new(185).unwrap(), &[]));
+    dropped_frames.extend([[224, 0, 0, 9], [255; 4]].map(to_ip));
+    dropped_frames.push(ipv4(|ip| ip.fragment_offset = IpFragOffset::try_new(185).unwrap(), &[]));
     let group = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 9];
-    let mut loopback = [0; 16];
-    loopback[15] = 1;
-    unanswered.extend([[0; 16], group, loopback].map(|source| ipv6(source, v6(4), 17, &[])));
-    unanswered.push(ipv6(v6(3), group, 17, &[]));
-    unanswered.push(ipv6(v6(3), v6(4), 44, &fragment(181, IpNumber::UDP)));
-    unanswered.push(ipv6(v6(3), v6(4), 44, &in_fragment(1)));
-    unanswered.push(non_ip_frame(3, 4, 1_451));
+    let loopback = std::net::Ipv6Addr::LOCALHOST.octets();
+    dropped_frames.extend([[0; 16], group, loopback].map(|source| ipv6(source, v6(4), 17, &[])));
+    dropped_frames.push(ipv6(v6(3), group, 17, &[]));
+    dropped_frames.push(ipv6(v6(3), v6(4), 44, &fragment(181, IpNumber::UDP)));
+    dropped_frames.push(ipv6(v6(3), v6(4), 44, &in_fragment(1)));
+    dropped_frames.push(non_ip_frame(3, 4, 1_451));
     // A short packet in a long frame.
-    unanswered.push([udp(mac(3), mac(4), v4(3), 67), vec![0; 1_500]].concat());
-    for frame in unanswered {
+    dropped_frames.push([udp_between(3, 4), vec![0; 1_500]].concat());
+    for frame in dropped_frames {
         let Outcome { out, dropped, .. } = bench.send(3, &frame);
         assert!(out.is_empty() && dropped == ["too_big"], "{frame:02x?}: {dropped:?}");
     }
-    let mut answered: Vec<_> = [0, 8, 13, 14].map(icmp).into();
-    answered.extend([128, 129, 135].map(icmp6));
-    answered.push(ipv4(|ip| ip.more_fragments = true, &[]));
-    answered.push(ipv6(v6(3), v6(4), 44, &fragment(0, IpNumber::UDP)));
-    answered.push(ipv6(v6(3), v6(4), 44, &in_fragment(128)));
-    answered.push(ipv6(v6(3), v6(4), 59, &[]));
-    answered.push(echo(mac(3), mac(4), (v4(3), v4(4)), 1_432));
-    for frame in answered {
-        let error = bench.send(3, &frame).only(3);
-        assert_eq!(reported_mtu(&error, &frame), 1_450);
+    let mut reported_frames: Vec<_> = [0, 8, 13, 14].map(icmp).into();
+    reported_frames.extend([128, 129, 135].map(icmp6));
+    reported_frames.push(ipv4(|ip| ip.more_fragments = true, &[]));
+    reported_frames.push(ipv6(v6(3), v6(4), 44, &fragment(0, IpNumber::UDP)));
+    reported_frames.push(ipv6(v6(3), v6(4), 44, &in_fragment(128)));
+    reported_frames.push(ipv6(v6(3), v6(4), 59, &[]));
+    reported_frames.push(echo(mac(3), mac(4), (v4(3), v4(4)), 1_432));
+    for frame in reported_frames {
+        assert_eq!(reported_mtu(&bench.send(3, &frame).only(3), &frame), 1_450);
     }
 }
 
@@ -257,8 +248,7 @@ fn oversized_flood_copies_are_dropped_without_an_error() {
 
 #[test]
 fn trace_shows_the_exceeded_mtu() {
-    let mut bench = Bench::with(with_mtu(1_450));
-    let trace = bench.trace(0, &udp(mac(0), mac(2), v4(0), 1_450));
-    let (port, mtu) = (dataplane::ids::PortId(2), Mtu::new(1_450).unwrap());
+    let trace = bench().trace(0, &udp(mac(0), mac(2), v4(0), 1_450));
+    let (port, mtu) = (PortId(2), Mtu::new(1_450).unwrap());
     assert!(trace.contains(&TraceEvent::TooBig { port, mtu }), "{trace:?}");
 }

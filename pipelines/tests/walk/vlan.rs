@@ -19,16 +19,14 @@ pub(crate) fn vid(number: u16) -> Vid {
 }
 
 pub(crate) fn trunk<const N: usize>(segments: [(SegmentId, Tagging); N]) -> Role {
-    let trunk = segments
-        .into_iter()
-        .try_fold(Trunk::default(), |trunk, (segment, tagging)| trunk.with(segment, tagging));
+    let add_vlan = |trunk: Trunk, (segment, tagging)| trunk.with(segment, tagging);
+    let trunk = segments.into_iter().try_fold(Trunk::default(), add_vlan);
     Role::Trunk(Arc::new(trunk.unwrap()))
 }
 
 pub(crate) fn add_trunk_port(tables: &mut Tables, port: u16, role: Role) {
-    for segment in
-        [SECURED, LEARNING, ISOLATED].into_iter().filter(|&segment| role.carries(segment))
-    {
+    let segments = [SECURED, LEARNING, ISOLATED].into_iter();
+    for segment in segments.filter(|&segment| role.carries(segment)) {
         let members = Arc::make_mut(&mut tables.segment_mut(segment).members);
         members.push(PortId(port));
         members.sort();
@@ -111,8 +109,7 @@ fn network_is_untagged_on_endpoints_and_tagged_on_trunks() {
     // Frames tagged with the native VLAN's ID are accepted too.
     let expected = [(3, &frame), (5, &frame)].map(|(port, frame)| (port, frame.clone()));
     for frame in [frame.clone(), tagged(&frame, 5)] {
-        let outcome = transmitted(bench.send(VM, &frame));
-        assert_eq!(outcome[..2], expected);
+        assert_eq!(transmitted(bench.send(VM, &frame))[..2], expected);
     }
 }
 
@@ -125,7 +122,7 @@ fn macs_are_learned_per_vlan() {
     assert_eq!(bench.learning.learned.read(), 2);
     let learning_frame = between(72, 70);
     assert_eq!(bench.send(3, &learning_frame).only(UPLINK), tagged(&learning_frame, 67));
-    let secured_frame = udp(mac(0), mac(70), v4(0), 67);
+    let secured_frame = udp_between(0, 70);
     assert_eq!(bench.send(0, &secured_frame).only(UPLINK), tagged(&secured_frame, 257));
     // It moves to the other trunk in one VLAN only.
     bench.send(VM, &tagged(&between(70, 71), 100));
@@ -227,8 +224,8 @@ fn double_tagging_cannot_hop_vlans() {
         let double_tagged = tags(&between(72, 70), &[(protocol, 100)]);
         assert_eq!(bench.send(3, &double_tagged).dropped, ["native_tag"]);
         // The same behind a priority tag, which is removed.
-        let hidden = tagged(&double_tagged, 0xe000);
-        assert_eq!(bench.send(3, &hidden).dropped, ["native_tag"]);
+        let behind_priority_tag = tagged(&double_tagged, 0xe000);
+        assert_eq!(bench.send(3, &behind_priority_tag).dropped, ["native_tag"]);
         assert_eq!(bench.send(UPLINK, &tagged(&double_tagged, 67)).dropped, ["native_tag"]);
     }
 }
@@ -242,10 +239,7 @@ fn gateway_replies_in_the_requests_vlan() {
     for (port, vlan) in [(UPLINK, 0xa043), (UPLINK, 0x0101), (VM, 0xf064)] {
         let reply = bench.send(port, &tagged(&request, vlan)).only(port);
         assert_eq!(reply[12..16], tagged(&request, vlan)[12..16]);
-        let packet = SlicedPacket::from_ethernet(&reply).unwrap();
-        let Some(NetSlice::Arp(arp)) = packet.net else { panic!("no ARP in {reply:02x?}") };
-        assert_eq!(arp.operation(), ArpOperation::REPLY);
-        assert_eq!((arp.sender_hw_addr(), arp.target_hw_addr()), (&GATEWAY.0[..], &mac(70).0[..]));
+        assert_eq!(arp_reply(&reply).0, [GATEWAY, mac(70)]);
         let reply = bench.send(port, &tagged(&solicitation.frame(), vlan)).only(port);
         assert_eq!((&reply[..6], &reply[14..16]), (&mac(70).0[..], &vlan.to_be_bytes()[..]));
         assert_eq!((reply[58], &reply[66..82]), (136, &V6_GATEWAY[..]));
@@ -256,18 +250,15 @@ fn gateway_replies_in_the_requests_vlan() {
     let reply = bench.send(VM, &request).only(VM);
     assert_eq!((reply.len(), &reply[12..14]), (request.len(), &[8, 6][..]));
     let fragment = as_first_fragment(ping);
-    assert_eq!(
-        bench.send(UPLINK, &tagged(&fragment, 67)).punted,
-        1,
-        "the host stack gets the rest"
-    );
+    let outcome = bench.send(UPLINK, &tagged(&fragment, 67));
+    assert_eq!(outcome.punted, 1, "the host stack gets the rest");
 }
 
 #[test]
 fn trunk_drops_frames_of_a_removed_segment() {
     let mut bench = bench();
     bench.send(UPLINK, &tagged(&between(70, 71), 257));
-    let unicast = udp(mac(0), mac(70), v4(0), 67);
+    let unicast = udp_between(0, 70);
     assert_eq!(bench.send(0, &unicast).ports(), [UPLINK]);
     // The flood list is stale, as if the port number had been reused.
     bench.change(|tables| {
@@ -304,7 +295,7 @@ fn isolated_network_reaches_its_uplink() {
     });
     let frame = udp(mac(6), MacAddr::BROADCAST, v4(6), 67);
     assert_eq!(bench.send(6, &frame).only(UPLINK), tagged(&frame, 67));
-    let reply = udp(mac(70), mac(6), v4(70), 67);
+    let reply = udp_between(70, 6);
     assert_eq!(bench.send(UPLINK, &tagged(&reply, 67)).only(6), reply);
 }
 

@@ -4,13 +4,9 @@
 use pipelines::packet::class::Codepoint;
 use pipelines::tables::policy::Policy;
 use proptest::prelude::*;
-use proptest::strategy::ValueTree;
-use proptest::test_runner::TestRunner;
 
 use super::harness::Offloaded;
-use super::segment;
 use crate::prelude::*;
-use crate::services::service;
 
 #[derive(Debug, Clone)]
 enum Step {
@@ -29,38 +25,35 @@ pub(crate) enum Change {
     Mark { port: u8, dscp: u8 },
     Mtu { port: u8, bytes: u16 },
     Isolate,
-    Readdress { port: u8 },
+    NewAddress { port: u8 },
 }
 
 #[test]
 fn offload_forwards_as_the_pipeline_does() {
-    let hits = compare(Offloaded::change).unwrap();
+    let hits = compare(|offloaded, change| offloaded.change(change)).unwrap();
     assert!(hits > STEPS / 4, "only {hits} packets were offloaded");
 }
 
 #[test]
 fn offload_comparison_fails_without_revocation() {
-    assert!(compare(Offloaded::change_without_revocation).is_err());
+    assert!(compare(|offloaded, change| offloaded.change_without_revocation(change)).is_err());
 }
 
-type Publish = fn(&mut Offloaded, Box<dyn FnOnce(&mut Tables)>);
+type Publish = fn(&mut Offloaded, &dyn Fn(&mut Tables));
 
 /// Returns the number of offloaded packets, or the first difference.
 fn compare(publish: Publish) -> Result<usize, String> {
     let mut offloaded = Offloaded::new(Bench::with(route));
-    let (baseline, mut runner) = (offloaded.bench.tables(), TestRunner::deterministic());
-    let (steps, mut expected, mut hits) = (steps(), vec![[0; 4]; 3], 0);
-    for _ in 0..STEPS {
-        match steps.new_tree(&mut runner).unwrap().current() {
+    let (baseline, mut expected, mut hits) = (offloaded.bench.tables(), vec![[0; 4]; 3], 0);
+    for step in samples(steps()).take(STEPS) {
+        match step {
             Step::Send(port, frame, times) => {
                 for _ in 0..times {
                     let kernel_out = offloaded.run(port, &frame);
                     let outcome = offloaded.bench.send(port, &frame);
                     let Some(kernel_out) = kernel_out else { continue };
                     let [(to, ref walk_out, _)] = outcome.out[..] else {
-                        return Err(format!(
-                            "{frame:02x?} is offloaded, but the pipeline gives {outcome:?}"
-                        ));
+                        return Err(format!("{frame:02x?} is offloaded, but has {outcome:?}"));
                     };
                     if kernel_out != *walk_out {
                         return Err(format!("{frame:02x?}:\n{kernel_out:02x?}\n{walk_out:02x?}"));
@@ -73,8 +66,7 @@ fn compare(publish: Publish) -> Result<usize, String> {
                 }
             }
             Step::Change(change) => {
-                let baseline = Arc::clone(&baseline);
-                publish(&mut offloaded, Box::new(move |tables| change.apply(tables, &baseline)));
+                publish(&mut offloaded, &|tables| change.apply(tables, &baseline))
             }
             Step::Wait(milliseconds) => offloaded.sweep_after(Duration::from_millis(milliseconds)),
         }
@@ -90,31 +82,25 @@ impl Change {
             Self::Reset => *tables = baseline.clone(),
             Self::Services { backend } => {
                 let listeners = VIPS.into_iter().flat_map(|vip| [(vip, TCP), (vip, UDP)]);
-                set_services(
-                    tables,
-                    listeners.map(|(vip, protocol)| service(vip, protocol, &[(backend, 1)])),
-                );
+                let services =
+                    listeners.map(|(vip, protocol)| service(vip, protocol, &[(backend, 1)]));
+                set_services(tables, services);
             }
             Self::Deny { port, protocol } => {
                 let (protocol, ports) = (Some(protocol), Some(80..=8080));
                 set_acl(tables, port, &[Rule { allows: false, protocol, ports, ..ANY }, ANY]);
             }
-            Self::OnlyOutbound { port } => {
-                set_acl(tables, port, &[Rule { direction: Some(Direction::Sent), ..ANY }]);
-            }
+            Self::OnlyOutbound { port } => set_acl(tables, port, &[OUTBOUND_ONLY]),
             Self::Mark { port, dscp } => {
                 let policy = Policy { rules: None, marking: Codepoint::new(dscp) };
                 tables.ports.row_mut(port.into()).policy = Some(Arc::new(policy));
             }
-            Self::Mtu { port, bytes } => {
-                tables.ports.row_mut(port.into()).mtu = Mtu::new(bytes).unwrap()
-            }
+            Self::Mtu { port, bytes } => tables.set_mtu(port.into(), bytes),
             Self::Isolate => {
                 (0..2).for_each(|port| tables.ports.row_mut(port).bars = Bars::ISOLATED)
             }
-            Self::Readdress { port } => {
-                let identity = Identity::new(mac(port), [address(port, true)]);
-                tables.ports.row_mut(port.into()).identity = Some(Arc::new(identity));
+            Self::NewAddress { port } => {
+                tables.set_identity(port, mac(port), &[address(port, true)])
             }
         }
     }
@@ -130,7 +116,7 @@ pub(crate) fn changes() -> impl Strategy<Value = Change> {
         1 => (port(), 0..64_u8).prop_map(|(port, dscp)| Change::Mark { port, dscp }),
         1 => (port(), 1280..1400_u16).prop_map(|(port, bytes)| Change::Mtu { port, bytes }),
         1 => Just(Change::Isolate),
-        1 => port().prop_map(|port| Change::Readdress { port }),
+        1 => port().prop_map(|port| Change::NewAddress { port }),
     ]
 }
 
@@ -151,16 +137,14 @@ fn frames() -> impl Strategy<Value = (u16, Vec<u8>)> {
     (flow, flags, payload, damage).prop_map(|((from, to, choices), flags, payload, damage)| {
         let [is_v6, is_tcp, is_routed, is_reply] = choices;
         let (dst_mac, destination): (MacAddr, _) = match (to == from, is_routed) {
-            (true, _) => (GATEWAY, (VIPS[usize::from(is_v6)].parse().unwrap(), 80)),
+            (true, _) => (GATEWAY, (ip(VIPS[usize::from(is_v6)]), 80)),
             (false, true) => (GATEWAY, (address(to, is_v6), 8000)),
             (false, false) => (mac(to), (address(to, is_v6), if is_reply { 40_000 } else { 8080 })),
         };
         let source = (address(from, is_v6), if destination.1 == 40_000 { 8080 } else { 40_000 });
         let transport = is_tcp.then_some(flags);
         let mut frame = segment([mac(from), dst_mac], [source, destination], transport, payload);
-        if let Some((offset, value)) = damage.filter(|(offset, _)| *offset < frame.len()) {
-            frame[offset] = value;
-        }
+        corrupt(&mut frame, damage);
         (from.into(), frame)
     })
 }

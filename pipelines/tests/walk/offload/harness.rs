@@ -3,7 +3,6 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use dataplane::flows::{DeviceId, Entry, Hook, Programs};
-use dataplane::time::Nanos;
 use pipelines::context::state::WorkerState;
 use pipelines::offload::{Device, Devices, Installer, Prober, Scope, Sweeper};
 use pipelines::tables::conntrack;

@@ -11,11 +11,8 @@ mod tunnels;
 use std::sync::atomic::Ordering::Relaxed;
 
 use dataplane::flows::SLOTS;
-use dataplane::time::Nanos;
 
-use crate::overlay::set_class;
 use crate::prelude::*;
-use crate::services::service;
 use harness::Offloaded;
 
 const SWEEP_INTERVAL: Duration = Duration::from_millis(200);
@@ -93,23 +90,28 @@ fn every_order_of_handshake_packets_gives_the_phase_that_workers_would() {
     let packets = [(0, request(SYN)), (0, request(ACK)), (0, request(FIN | ACK))];
     let replies = [(1, reply(SYN | ACK)), (1, reply(ACK)), (1, reply(FIN | ACK))];
     let (packets, mut offloaded) = ([packets, replies].concat(), connected());
-    let mut plain = with_backends(&[(1, 1)]);
+    let mut without_offload = with_backends(&[(1, 1)]);
     // Each digit of the number selects a packet.
     for number in 0..packets.len().pow(3) {
-        let now = plain.now().tick();
-        plain.switch().state().connections.retain(now, |_| false);
+        let now = without_offload.now().tick();
+        without_offload.switch().state().connections.retain(now, |_| false);
         offloaded.bench.switch().state().connections.retain(now, |_| false);
         offloaded.programs.table().entries().for_each(|entry| entry.retire());
         (0..2).for_each(|_| offloaded.sweep_after(SWEEP_INTERVAL));
-        plain.wait(2 * SWEEP_INTERVAL);
+        without_offload.wait(2 * SWEEP_INTERVAL);
         let sequence = [0, number % 6, number / 6 % 6, number / 36].map(|digit| &packets[digit]);
         for (port, frame) in sequence {
             offloaded.send(*port, frame);
-            plain.send(*port, frame);
+            without_offload.send(*port, frame);
         }
         offloaded.revalidate();
-        let expected: Vec<_> =
-            plain.switch().state().connections.iter(now).map(|(_, phase)| phase).collect();
+        let expected: Vec<_> = without_offload
+            .switch()
+            .state()
+            .connections
+            .iter(now)
+            .map(|(_, phase)| phase)
+            .collect();
         assert_eq!(offloaded.phases(), expected, "sequence {number}");
     }
 }
@@ -125,7 +127,8 @@ fn table_change_does_not_establish_a_half_open_connection() {
 #[test]
 fn offloaded_packets_refresh_the_idle_timeout() {
     let mut offloaded = Offloaded::new(crate::services::bench());
-    let datagram = segment([mac(0), GATEWAY], [(ip_of(0, false), 40_000), (vip(), 80)], None, 7);
+    let datagram =
+        segment([mac(0), GATEWAY], [(ip_of(0, false), 40_000), (ip(VIPS[0]), 80)], None, 7);
     assert!(!offloaded.send(0, &datagram));
     for _ in 0..67 {
         assert!(offloaded.send(0, &datagram));
@@ -183,14 +186,14 @@ fn packet_lost_before_the_worker_delays_offload_by_two_seconds_at_most() {
 #[test]
 fn a_scan_evicts_no_flow_and_leaves_room_for_other_ports() {
     let mut offloaded = Offloaded::new(Bench::with(|tables| set_acl(tables, 1, &[ANY])));
-    let established = direct(0, 1, ACK);
+    let established_frame = direct(0, 1, ACK);
     // The receiver's ACL creates its entry as a packet leaves, so the second packet installs the flow.
-    assert!(!offloaded.send(0, &established) && !offloaded.send(0, &established));
+    assert!(!offloaded.send(0, &established_frame) && !offloaded.send(0, &established_frame));
     for port in (2..40_000).flat_map(|port| [port; 2]) {
         assert_eq!(offloaded.bench.send(0, &direct(0, port, ACK)).ports(), [1]);
     }
     assert!((SLOTS / 4..=SLOTS / 3 + 1).contains(&offloaded.flows()), "{}", offloaded.flows());
-    assert!(offloaded.send(0, &established));
+    assert!(offloaded.send(0, &established_frame));
     let is_offloaded = |port: &u16| [(); 2].map(|()| offloaded.send(1, &direct(1, *port, ACK)))[1];
     assert!((1..=100).filter(is_offloaded).count() >= 95);
 }
@@ -221,10 +224,10 @@ fn trace_keeps_unselected_flows_offloaded() {
 #[test]
 fn a_reply_with_another_dscp_is_translated() {
     let mut offloaded = connected();
-    let mut marked = reply(ACK);
-    set_class(&mut marked, 0x10);
-    assert_eq!(offloaded.run(1, &marked), None);
-    let translated = offloaded.bench.send(1, &marked).only(0);
+    let mut marked_reply = reply(ACK);
+    set_class(&mut marked_reply, 0x10);
+    assert_eq!(offloaded.run(1, &marked_reply), None);
+    let translated = offloaded.bench.send(1, &marked_reply).only(0);
     assert_eq!(translated[26..30], VIPS[0].parse::<Ipv4Addr>().unwrap().octets());
 }
 
@@ -239,8 +242,7 @@ fn a_new_acl_stops_the_earlier_clients_of_a_udp_server() {
         offloaded.send(1, &answer);
     }
     assert_eq!(offloaded.flows(), 2);
-    offloaded
-        .change(|tables| set_acl(tables, 1, &[Rule { direction: Some(Direction::Sent), ..ANY }]));
+    offloaded.change(|tables| set_acl(tables, 1, &[OUTBOUND_ONLY]));
     assert_eq!(offloaded.run(0, &query), None);
     assert_eq!(offloaded.bench.send(0, &query).dropped, ["denied"]);
 }
@@ -266,13 +268,9 @@ fn with_backends(backends: &[(u8, u16)]) -> Bench {
     Bench::with(|tables| set_services(tables, [service(VIPS[0], TCP, backends)]))
 }
 
-fn vip() -> IpAddr {
-    VIPS[0].parse().unwrap()
-}
-
 /// A segment from port 0 to the service.
 fn request(flags: u8) -> Vec<u8> {
-    segment([mac(0), GATEWAY], [(ip_of(0, false), 40_000), (vip(), 80)], Some(flags), 0)
+    segment([mac(0), GATEWAY], [(ip_of(0, false), 40_000), (ip(VIPS[0]), 80)], Some(flags), 0)
 }
 
 /// A segment from the backend at port 1 to the client.
@@ -286,23 +284,16 @@ fn direct(from: u8, port: u16, flags: u8) -> Vec<u8> {
     segment([mac(from), mac(1 - from)], ends, Some(flags), 0)
 }
 
-/// A TCP segment with these flags, or else a UDP datagram.
-pub(crate) fn segment(
-    macs: [MacAddr; 2],
-    ends: [(IpAddr, u16); 2],
-    flags: Option<u8>,
-    payload: usize,
-) -> Vec<u8> {
+/// A TCP segment with these flags, or else a UDP datagram, with `len` bytes of payload.
+pub(crate) fn segment(macs: [MacAddr; 2], ends: Sockets, flags: Option<u8>, len: usize) -> Vec<u8> {
     let [(from, source), (to, destination)] = ends;
     let ip = ip_headers(macs, [from, to]);
-    let (mut frame, payload) = (Vec::new(), vec![7; payload]);
+    let payload = vec![7; len];
     let Some(flags) = flags else {
-        ip.udp(source, destination).write(&mut frame, &payload).unwrap();
-        return frame;
+        return build(|frame| ip.udp(source, destination).write(frame, &payload));
     };
     let mut header = etherparse::TcpHeader::new(source, destination, 1, 2);
     [header.syn, header.ack, header.fin, header.rst] =
         [SYN, ACK, FIN, RST].map(|flag| flags & flag != 0);
-    ip.tcp_header(header).write(&mut frame, &payload).unwrap();
-    frame
+    build(|frame| ip.tcp_header(header).write(frame, &payload))
 }

@@ -11,11 +11,9 @@ const LEARNED_HOST: u8 = 67;
 
 /// Port 1 is the parent, and port 4 another trunk. Returns a frame from the learned host and one to it.
 fn connected() -> (Offloaded, Vec<u8>, Vec<u8>) {
-    let mut offloaded = Offloaded::new(Bench::with(|tables| {
-        [1, 4].into_iter().for_each(|port| {
-            add_trunk_port(tables, port, trunk([(SECURED, Tagging::Native(None))]))
-        });
-    }));
+    let role = || trunk([(SECURED, Tagging::Native(None))]);
+    let add_trunks = |tables: &mut Tables| [1, 4].map(|port| add_trunk_port(tables, port, role()));
+    let mut offloaded = Offloaded::new(Bench::with(|tables| _ = add_trunks(tables)));
     let [inbound, outbound] = [[LEARNED_HOST, 0], [0, LEARNED_HOST]]
         .map(|ends| segment(ends.map(mac), ends.map(|end| (ip_of(end, false), 443)), Some(ACK), 0));
     for (port, frame) in [(1, &inbound), (0, &outbound)] {

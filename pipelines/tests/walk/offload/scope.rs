@@ -6,19 +6,13 @@ use pipelines::tables::host::Entry as HostEntry;
 use pipelines::tables::maps::Neighbor;
 use pipelines::tables::policy::{Policy, Rules};
 use pipelines::tables::published::Published;
-use pipelines::tables::snat::KernelEgress;
 use proptest::collection::vec;
-use proptest::prelude::*;
 use proptest::sample::select;
-use proptest::strategy::ValueTree;
-use proptest::test_runner::TestRunner;
 
 use super::harness::Offloaded;
 use super::sequences::reply;
 use super::{direct, segment, with_backends};
-use crate::overlay::change_tunnel;
 use crate::prelude::*;
-use crate::services::service;
 
 const HOST_PORT: u8 = 2;
 /// Two local endpoints, and one on each peer.
@@ -28,43 +22,49 @@ const ENDPOINTS: [u8; 4] = [0, 1, 70, 71];
 type Change = (&'static str, fn(&mut Tables, u8));
 
 const CHANGES: &[Change] = &[
-    ("MTU", |tables, at| tables.ports.row_mut(port_of(at).index()).mtu = Mtu::new(1300).unwrap()),
-    ("isolation", |tables, at| tables.ports.row_mut((at % 2).into()).bars = Bars::ISOLATED),
-    ("port removed", |tables, at| *tables.ports.row_mut(port_of(at).index()) = Default::default()),
-    ("ACL", |tables, at| set_acl(tables, at % 2, &[ANY])),
+    ("MTU", |tables, host| tables.set_mtu(port_of(host).0, 1300)),
+    ("isolation", |tables, host| tables.ports.row_mut((host % 2).into()).bars = Bars::ISOLATED),
+    ("port removed", |tables, host| {
+        *tables.ports.row_mut(port_of(host).index()) = Default::default()
+    }),
+    ("ACL", |tables, host| set_acl(tables, host % 2, &[ANY])),
     ("network ACL", |tables, _| {
         let rules = Rules::new(vec![Rule { allows: false, ports: Some(443..=443), ..ANY }, ANY]);
         *tables.rules.row_mut(SECURED.index()) = Some(Arc::new(rules));
     }),
-    ("policy", |tables, at| {
-        tables.ports.row_mut((at % 2).into()).policy = Some(Arc::new(Policy::default()));
+    ("policy", |tables, host| {
+        tables.ports.row_mut((host % 2).into()).policy = Some(Arc::new(Policy::default()));
     }),
-    ("MAC removed", |tables, at| _ = tables.stations.remove(key(mac(at)))),
-    ("MAC moved", |tables, at| tables.stations.insert(key(mac(at)), TUNNELS[1])),
+    ("MAC removed", |tables, host| _ = tables.stations.remove(key(mac(host)))),
+    ("MAC moved", |tables, host| tables.stations.insert(key(mac(host)), TUNNELS[1])),
     ("host port removed", |tables, _| _ = tables.stations.remove(key(GATEWAY))),
-    ("address removed", |tables, at| _ = tables.neighbors.remove(neighbor(ip_of(at, false)))),
-    ("address moved", |tables, at| tables.neighbors.insert(neighbor(ip_of(at, false)), mac(1))),
-    ("address added", |tables, at| tables.neighbors.insert(neighbor(CLIENT.0), mac(at))),
-    ("peer removed", |tables, at| _ = tables.peers.remove(ip(PEERS[usize::from(at % 2)]).into())),
+    ("address removed", |tables, host| _ = tables.neighbors.remove(neighbor(ip_of(host, false)))),
+    ("address moved", |tables, host| tables.neighbors.insert(neighbor(ip_of(host, false)), mac(1))),
+    ("address added", |tables, host| tables.neighbors.insert(neighbor(CLIENT.0), mac(host))),
+    ("peer removed", |tables, host| {
+        _ = tables.peers.remove(ip(PEERS[usize::from(host % 2)]).into())
+    }),
     ("peer added", |tables, _| tables.peers.insert(CLIENT.0.into(), TUNNELS[0])),
     ("VNI removed", |tables, _| _ = tables.vnis.remove(Vni::new(VNI))),
-    ("encryption", |tables, at| {
-        if tables.port(port_of(70 + at % 2)).bars == Bars::PEER {
-            change_tunnel(tables, port_of(70 + at % 2), |tunnel| tunnel.networks[0].sealed = true);
+    ("encryption", |tables, host| {
+        if tables.port(port_of(70 + host % 2)).bars == Bars::PEER {
+            change_tunnel(tables, port_of(70 + host % 2), |tunnel| {
+                tunnel.networks[0].sealed = true
+            });
         }
     }),
-    ("backend", |tables, at| serve(tables, &[(at, 1)], false, true)),
+    ("backend", |tables, host| serve(tables, &[(host, 1)], false, true)),
     ("weights", |tables, _| serve(tables, &[(1, 0), (70, 2)], false, true)),
     ("masquerade", |tables, _| serve(tables, &[(1, 1), (70, 1)], true, true)),
     ("unpublished", |tables, _| serve(tables, &[(1, 1), (70, 1)], false, false)),
-    ("no services", |tables, _| tables.segments.row_mut(SECURED.index()).services = None),
+    ("no services", |tables, _| tables.segment_mut(SECURED).services = None),
     ("gateway address", |tables, _| {
-        let gateway = tables.segments.row_mut(SECURED.index()).gateway.as_mut().unwrap();
+        let gateway = tables.segment_mut(SECURED).gateway.as_mut().unwrap();
         let IpAddr::V4(address) = CLIENT.0 else { unreachable!() };
         Arc::make_mut(gateway).v4.push(address);
     }),
     ("internal", |tables, _| {
-        let routes = tables.segments.row_mut(SECURED.index()).routes.as_mut().unwrap();
+        let routes = tables.segment_mut(SECURED).routes.as_mut().unwrap();
         Arc::make_mut(routes).lead_out = false;
     }),
     ("no host route", |tables, _| Arc::make_mut(&mut tables.host).routes = Arc::default()),
@@ -74,19 +74,20 @@ const CHANGES: &[Change] = &[
 
 #[test]
 fn a_scope_has_every_flow_that_a_change_revokes() {
-    let singles: Vec<_> =
-        CHANGES.iter().flat_map(|change| ENDPOINTS.map(|at| (change, at))).collect();
-    let (strategy, mut runner) = (vec(select(singles.clone()), 2..4), TestRunner::deterministic());
-    let random = (0..67).map(|_| strategy.new_tree(&mut runner).unwrap().current());
+    let single_changes: Vec<_> =
+        CHANGES.iter().flat_map(|change| ENDPOINTS.map(|host| (change, host))).collect();
+    let random = samples(vec(select(single_changes.clone()), 2..4)).take(67);
     let mut offloaded = Offloaded::new(Bench::with(configure));
     offloaded.grow_conntrack(1 << 12);
-    let (baseline, mut effective) = (offloaded.bench.tables(), BTreeSet::new());
-    for (round, sequence) in (0..).zip(singles.iter().map(|single| vec![*single]).chain(random)) {
+    let (baseline, mut effective_changes) = (offloaded.bench.tables(), BTreeSet::new());
+    for (round, sequence) in
+        (0..).zip(single_changes.iter().map(|single| vec![*single]).chain(random))
+    {
         let mut history = Vec::new();
-        for ((name, change), at) in sequence {
-            history.push((name, at));
-            if revokes(&mut offloaded, round, |tables| change(tables, at), &history) {
-                effective.insert(*name);
+        for ((name, change), host) in sequence {
+            history.push((name, host));
+            if revokes(&mut offloaded, round, |tables| change(tables, host), &history) {
+                effective_changes.insert(*name);
             }
         }
         history.push((&"undone", 0));
@@ -96,7 +97,7 @@ fn a_scope_has_every_flow_that_a_change_revokes() {
     }
     // Weights alone revoke nothing, and every other kind of change must have been put to the test.
     let mut names = CHANGES.iter().map(|(name, _)| *name).filter(|name| *name != "weights");
-    assert_eq!(names.find(|name| !effective.contains(name)), None);
+    assert_eq!(names.find(|name| !effective_changes.contains(name)), None);
 }
 
 /// A flow that is idle for a second is revoked by any change whose scope includes it.
@@ -133,53 +134,47 @@ fn revokes(
     offloaded.revalidate();
     let before = offloaded.flows();
     offloaded.change(change);
-    let mut kept = flows(offloaded);
-    let has_revoked = kept.len() < before;
+    let mut kept_flows = flows(offloaded);
+    let has_revoked = kept_flows.len() < before;
     offloaded.revalidate();
-    let valid = flows(offloaded);
-    kept.retain(|decision| !valid.contains(decision));
-    assert!(kept.is_empty(), "after {history:?}, these are outdated: {kept:?}");
+    let valid_flows = flows(offloaded);
+    kept_flows.retain(|decision| !valid_flows.contains(decision));
+    assert!(kept_flows.is_empty(), "after {history:?}, these are outdated: {kept_flows:?}");
     has_revoked
 }
 
 /// Opens connections between endpoints, to a VIP, to and from the host, and to a published port.
 fn connect(bench: &mut Bench, client_port: u16) {
-    let (vip, at) = ((ip(VIPS[0]), 80), |endpoint, port| (ip_of(endpoint, false), port));
+    let (vip, socket) = ((ip(VIPS[0]), 80), |endpoint, port| (ip_of(endpoint, false), port));
     let mut requests = vec![
-        (0, [mac(0), GATEWAY], [at(0, client_port), vip]),
-        (0, [mac(0), GATEWAY], [at(0, client_port), (CLIENT.0, 443)]),
-        (1, [mac(1), GATEWAY], [at(1, client_port), (V4_GATEWAY.into(), 443)]),
+        (0, [mac(0), GATEWAY], [socket(0, client_port), vip]),
+        (0, [mac(0), GATEWAY], [socket(0, client_port), (CLIENT.0, 443)]),
+        (1, [mac(1), GATEWAY], [socket(1, client_port), (V4_GATEWAY.into(), 443)]),
         (HOST_PORT, [GATEWAY, GATEWAY], [(CLIENT.0, client_port), vip]),
-        (HOST_PORT, [GATEWAY, mac(1)], [(CLIENT.0, client_port), at(1, 443)]),
-        (HOST_PORT, [GATEWAY, mac(0)], [at(71, client_port), at(0, 444)]),
+        (HOST_PORT, [GATEWAY, mac(1)], [(CLIENT.0, client_port), socket(1, 443)]),
+        (HOST_PORT, [GATEWAY, mac(0)], [socket(71, client_port), socket(0, 444)]),
     ];
     // A return path keeps endpoint 0 from having flows for any ports.
     if client_port % 2 == 1 {
-        requests.push((HOST_PORT, [GATEWAY, mac(1)], [at(0, client_port), at(1, 444)]));
+        requests.push((HOST_PORT, [GATEWAY, mac(1)], [socket(0, client_port), socket(1, 444)]));
     }
     for (from, to) in [(0, 1), (1, 0), (0, 70), (71, 1)] {
         for (dst_mac, port) in [(mac(to), 443), (mac(to), 8080), (GATEWAY, 445)] {
-            requests.push((
-                from,
-                [mac(from), dst_mac],
-                [at(from, client_port + 1000), at(to, port)],
-            ));
+            let ends = [socket(from, client_port + 1000), socket(to, port)];
+            requests.push((from, [mac(from), dst_mac], ends));
         }
     }
     for (from, macs, ends) in requests {
         for flags in [SYN, ACK] {
             let request = segment(macs, ends, Some(flags), 0);
             let outcome = match from {
-                70.. => {
-                    bench.send(UNDERLAY.0, &vxlan_from(PEERS[usize::from(from - 70)], &request))
-                }
+                70.. => bench.receive(&vxlan_from(PEERS[usize::from(from - 70)], &request)),
                 _ => bench.send(from.into(), &request),
             };
-            match &outcome.out[..] {
-                [(port @ 0..=2, frame, _)] if frame[23] == TCP => {
-                    bench.send(*port, &reply(frame, flags));
-                }
-                _ => {}
+            if let [(port @ 0..=2, frame, _)] = &outcome.out[..]
+                && frame[23] == TCP
+            {
+                bench.send(*port, &reply(frame, flags));
             }
         }
     }
@@ -205,7 +200,7 @@ fn configure(tables: &mut Tables) {
     let published = Published { underlay, station: mac(8), addresses: vec![local], entrances };
     tables.published = Some(Arc::new(published));
     let gateway = Identity::new(GATEWAY, [V4_GATEWAY.into(), ip(VIPS[0])]);
-    tables.segments.row_mut(SECURED.index()).gateway = Some(Arc::new(gateway));
+    tables.segment_mut(SECURED).gateway = Some(Arc::new(gateway));
     serve(tables, &[(1, 1), (70, 1)], false, true);
 }
 
@@ -217,7 +212,7 @@ fn serve(tables: &mut Tables, backends: &[(u8, u16)], masquerade: bool, is_publi
     let published = (FRONTEND, Arc::new(Service::new(at_vip.backends().to_vec(), settings)));
     let services = Services::new([(listener, at_vip)], [published])
         .with_frontends(is_published.then_some((listener, FRONTEND)));
-    tables.segments.row_mut(SECURED.index()).services = Some(Arc::new(services));
+    tables.segment_mut(SECURED).services = Some(Arc::new(services));
 }
 
 fn port_of(endpoint: u8) -> PortId {

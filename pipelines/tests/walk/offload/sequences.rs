@@ -4,14 +4,11 @@
 use etherparse::LinkSlice;
 use pipelines::tables::conntrack::{Table, lines_for};
 use proptest::prelude::*;
-use proptest::strategy::ValueTree;
-use proptest::test_runner::TestRunner;
 
 use super::differential::{Change, changes};
 use super::harness::Offloaded;
 use super::{SWEEP_INTERVAL, segment};
-use crate::cache::hits;
-use crate::overlay::set_class;
+use crate::cache::{connections, hits};
 use crate::prelude::*;
 
 const STEPS: usize = 20_000;
@@ -48,15 +45,11 @@ fn offload_changes_neither_packets_nor_conntrack() {
     let (offloaded, plain) = (Offloaded::new(bench()), bench());
     let initial_tables = [offloaded.bench.tables(), plain.tables()];
     let mut pair = Pair { offloaded, plain, initial_tables, requests: Default::default(), hits: 0 };
-    let (steps, mut runner, mut history) = (steps(), TestRunner::deterministic(), Vec::new());
-    for number in 0..STEPS {
-        let step = steps.new_tree(&mut runner).unwrap().current();
-        history.push(step);
-        if let Err(difference) = pair.step(step) {
-            panic!(
-                "step {number}: {difference}\nsteps, from the last one backwards: {:#?}",
-                recent_steps(&history)
-            );
+    let history: Vec<_> = samples(steps()).take(STEPS).collect();
+    for (number, step) in history.iter().enumerate() {
+        if let Err(difference) = pair.step(*step) {
+            let steps = recent_steps(&history[..=number]);
+            panic!("step {number}: {difference}\nsteps, from the last one backwards: {steps:#?}");
         }
     }
     assert!(pair.hits > STEPS / 8, "only {} packets were offloaded", pair.hits);
@@ -117,14 +110,12 @@ impl Pair {
             Step::Open(is_open) => self.offloaded.set_open(is_open),
         }
         let [offloaded, plain] = [&mut self.offloaded.bench, &mut self.plain].map(conntrack);
-        let differences: Vec<_> = offloaded
-            .symmetric_difference(&plain)
-            .map(|entry| (offloaded.contains(entry), entry))
-            .collect();
-        if differences.is_empty() {
+        let differences = offloaded.symmetric_difference(&plain);
+        let entries = Vec::from_iter(differences.map(|entry| (offloaded.contains(entry), entry)));
+        if entries.is_empty() {
             Ok(())
         } else {
-            Err(format!("(with offload, entry): {differences:#?}"))
+            Err(format!("(with offload, entry): {entries:#?}"))
         }
     }
 
@@ -138,22 +129,17 @@ impl Pair {
             None => self.offloaded.bench.send(port, &frame) == expected,
         };
         self.hits += usize::from(kernel_frame.is_some());
-        if is_same {
-            Ok(expected)
-        } else {
-            Err(format!("{kernel_frame:02x?}, expected {expected:02x?}"))
+        if !is_same {
+            return Err(format!("{kernel_frame:02x?}, expected {expected:02x?}"));
         }
+        Ok(expected)
     }
 }
 
 fn conntrack(bench: &mut Bench) -> BTreeSet<String> {
-    let now = bench.now().tick();
-    let state = bench.switch().state();
-    let tables = [("NAT", &state.connections), ("ACL", &state.flows)];
-    let entries = tables
-        .into_iter()
-        .flat_map(|(name, table)| table.iter(now).map(move |entry| (name, entry)));
-    entries.map(|entry| format!("{entry:?}")).collect()
+    let ([nat, acl], ..) = connections(bench);
+    let nat = nat.iter().map(|entry| format!("NAT {entry:?}"));
+    nat.chain(acl.iter().map(|entry| format!("ACL {entry:?}"))).collect()
 }
 
 /// A packet from port 0. The bits of a connection's number choose the protocol, the server and the client's port.
@@ -161,7 +147,7 @@ fn request(connection: usize, flags: u8) -> Vec<u8> {
     let [is_tcp, is_direct, is_second_port] = [1, 2, 4].map(|bit| connection & bit != 0);
     let (dst_mac, server) = match is_direct {
         true => (mac(1), (address(1, false), 8080)),
-        false => (GATEWAY, (VIPS[0].parse().unwrap(), 80)),
+        false => (GATEWAY, (ip(VIPS[0]), 80)),
     };
     let client = (address(0, false), 40_000 + u16::from(is_second_port));
     segment([mac(0), dst_mac], [client, server], is_tcp.then_some(flags), 7)
@@ -182,12 +168,8 @@ pub(super) fn reply(request: &[u8], flags: u8) -> Vec<u8> {
         other => panic!("{other:?}"),
     };
     let [from, to] = [ip.header().destination_addr(), ip.header().source_addr()].map(IpAddr::from);
-    segment(
-        [link.destination(), link.source()].map(MacAddr),
-        [(from, server), (to, client)],
-        flags,
-        7,
-    )
+    let macs = [link.destination(), link.source()].map(MacAddr);
+    segment(macs, [(from, server), (to, client)], flags, 7)
 }
 
 fn steps() -> impl Strategy<Value = Step> {

@@ -3,8 +3,6 @@
 use dataplane::flows::Entry;
 
 use super::harness::Offloaded;
-use super::segment;
-use crate::overlay::change_tunnel;
 use crate::prelude::*;
 
 #[test]
@@ -47,7 +45,7 @@ fn an_encrypted_network_and_a_spoofing_peer_get_no_flow() {
     let mut offloaded = with_both_directions(encrypt);
     assert_eq!(offloaded.flows(), 0);
     offloaded.change(overlay_over_v4);
-    offloaded.bench.send(UNDERLAY.0, &vxlan_from(PEERS[1], &frame([70, 0], 0)));
+    offloaded.bench.receive(&vxlan_from(PEERS[1], &frame([70, 0], 0)));
     assert_eq!(offloaded.flows(), 0);
 }
 
@@ -56,7 +54,7 @@ fn a_sender_with_an_acl_has_a_flow_only_if_checksums_are_validated() {
     let mut offloaded = with_both_directions(|tables| set_acl(tables, 0, &[ANY]));
     assert!(offloaded.send(0, &frame([0, 70], 0)));
     offloaded.disable_checksum_validation();
-    offloaded.bench.send(UNDERLAY.0, &vxlan_from(PEERS[0], &frame([70, 0], 0)));
+    offloaded.bench.receive(&vxlan_from(PEERS[0], &frame([70, 0], 0)));
     let flows = offloaded.programs.table().entries().filter(Entry::is_live);
     let from_peer: Vec<_> =
         flows.map(|entry| entry.decision().matched.tunnel().is_some()).collect();
@@ -69,7 +67,7 @@ fn with_both_directions(change: impl FnOnce(&mut Tables)) -> Offloaded {
     bench.change(change);
     let mut offloaded = Offloaded::new(bench);
     assert!(!offloaded.send(0, &frame([0, 70], 0)));
-    offloaded.bench.send(UNDERLAY.0, &vxlan_from(PEERS[0], &frame([70, 0], 0)));
+    offloaded.bench.receive(&vxlan_from(PEERS[0], &frame([70, 0], 0)));
     offloaded
 }
 
