@@ -1,5 +1,6 @@
 //! A client of a running heddle, through its command line or directly through its API.
 
+use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
@@ -154,10 +155,15 @@ impl Client {
         self.ports().into_iter().find(|port| port.kind == kind)
     }
 
+    /// The number of frames that were dropped, by reason.
+    pub fn drop_counts(&self) -> BTreeMap<String, u64> {
+        let rows = self.view::<drops::View>("drops").drops.into_iter();
+        rows.map(|row| (row.reason, row.count)).collect()
+    }
+
     /// The number of frames that were dropped for a reason.
     pub fn drops(&self, reason: &str) -> u64 {
-        let mut rows = self.view::<drops::View>("drops").drops.into_iter();
-        rows.find(|row| row.reason == reason).expect(reason).count
+        *self.drop_counts().get(reason).expect(reason)
     }
 
     /// Asserts that no frame was dropped for any of these reasons.

@@ -14,7 +14,7 @@ use crate::echo::connect;
 use crate::process::terminate;
 use crate::{
     Args, KillPoint, Namespace, Overlay, PluginProxy, Testbed, output_with_input, result_of,
-    stdout_of, within,
+    stdout_of, wait_within, within,
 };
 
 /// An engine with its own data directory, and heddle's Docker plugin. Dropping it stops both and removes the
@@ -112,7 +112,7 @@ impl Engine {
         command.arg("--socket").arg(self.plugin_socket());
         command.arg("--state").arg(self.directory.path()).env("DOCKER_HOST", self.address());
         self.plugin = Some(command.spawn().unwrap());
-        within("the plugin listens", ENGINE_TIMEOUT, || self.plugin_listens().then_some(()));
+        wait_within("the plugin listens", ENGINE_TIMEOUT, || self.plugin_listens());
     }
 
     /// Starts the engine, and first kills the previous one if it still runs.
@@ -181,9 +181,14 @@ impl Engine {
         stdout_of(&mut self.command(arguments)).trim().to_owned()
     }
 
+    /// Runs a `docker` command. Returns its standard output, or its standard error if it fails.
+    pub fn try_run(&self, arguments: &(impl Args + ?Sized)) -> Result<String, String> {
+        result_of(&mut self.command(arguments))
+    }
+
     /// Runs a `docker` command that must fail. Returns its standard error.
     pub fn error_of(&self, arguments: &(impl Args + ?Sized)) -> String {
-        result_of(&mut self.command(arguments)).expect_err(&arguments.words().join(" "))
+        self.try_run(arguments).expect_err(&arguments.words().join(" "))
     }
 
     /// Creates a network with heddle's driver. `arguments` are the further options and its name.
@@ -211,9 +216,7 @@ impl Engine {
     /// Waits until a running container listens on port 80.
     pub fn wait_until_served(&self, name: &str) {
         let netns = self.netns(name);
-        within("the container listens on port 80", ENGINE_TIMEOUT, || {
-            connect(&netns, ("127.0.0.1", 80)).ok()
-        });
+        within("the container listens", ENGINE_TIMEOUT, || connect(&netns, ("127.0.0.1", 80)).ok());
     }
 
     /// A container's namespace.
@@ -244,8 +247,7 @@ impl Drop for Engine {
             if self.is_in_swarm {
                 _ = self.command("swarm leave --force").output();
             }
-            let listing = result_of(&mut self.command("ps --all --quiet"));
-            for container in listing.unwrap_or_default().lines() {
+            for container in self.try_run("ps --all --quiet").unwrap_or_default().lines() {
                 _ = self.command(&["rm", "--force", container]).output();
             }
         }

@@ -2,21 +2,26 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Stdio};
 
 use netdev::netns::Netns;
 use tempfile::TempDir;
 
-use crate::{KillOnDrop, Namespace, TIMEOUT, heddle, wait_until, within, write_script};
+use crate::{
+    KillOnDrop, Namespace, TIMEOUT, heddle, result_of, wait_until, wait_within, write_script,
+};
 
 /// A running firewalld with its default configuration. Dropping it kills it and its bus.
 #[derive(Debug)]
 pub struct Firewalld {
-    /// firewalld, and then its bus.
-    processes: Vec<KillOnDrop>,
+    // Fields are dropped in this order.
+    _daemon: KillOnDrop,
+    _bus: KillOnDrop,
+    bus_address: String,
     directory: TempDir,
 }
 
+const BUS_VARIABLE: &str = "DBUS_SYSTEM_BUS_ADDRESS";
 const BUS_POLICY: &str = "<policy context=\"default\"><allow own=\"*\"/>\
     <allow send_destination=\"*\"/><allow receive_sender=\"*\"/></policy>";
 const START_SCRIPT: &str = "for directory in /run/firewalld /var/log /etc/firewalld; do
@@ -27,50 +32,40 @@ impl Firewalld {
     pub fn start(netns: &Netns) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let (file, socket) = (directory.path().join("bus.conf"), directory.path().join("bus"));
-        let mut firewalld = Self { processes: Vec::new(), directory };
-        let (variable, address) = firewalld.bus();
-        let config = format!("<busconfig><listen>{address}</listen>{BUS_POLICY}</busconfig>");
+        let bus_address = format!("unix:path={}", socket.display());
+        let config = format!("<busconfig><listen>{bus_address}</listen>{BUS_POLICY}</busconfig>");
         fs::write(&file, config).unwrap();
         let mut bus = Command::new("dbus-daemon");
         bus.arg("--nofork").arg("--config-file").arg(file).stderr(Stdio::null());
-        firewalld.processes.insert(0, KillOnDrop(netns.spawn(&mut bus)));
+        let _bus = KillOnDrop(netns.spawn(&mut bus));
         wait_until("the bus listens", || socket.exists());
         let mut daemon = Command::new("unshare");
-        daemon.args(["--mount", "sh", "-ec", START_SCRIPT]).env(variable, address);
-        firewalld.processes.insert(0, KillOnDrop(netns.spawn(&mut daemon)));
-        within("firewalld runs", TIMEOUT * 4, || {
-            firewalld.output("--state").status.success().then_some(())
-        });
+        daemon.args(["--mount", "sh", "-ec", START_SCRIPT]).env(BUS_VARIABLE, &bus_address);
+        let _daemon = KillOnDrop(netns.spawn(&mut daemon));
+        let firewalld = Self { _daemon, _bus, bus_address, directory };
+        wait_within("firewalld runs", TIMEOUT * 4, || firewalld.try_run("--state").is_ok());
         firewalld
     }
 
     /// A script that executes heddle with this firewalld's bus.
     pub fn heddle(&self) -> PathBuf {
-        let ((variable, address), script) = (self.bus(), self.directory.path().join("heddle"));
-        let commands = format!("{variable}='{address}' exec '{}' \"$@\"", heddle().display());
+        let (address, script) = (&self.bus_address, self.directory.path().join("heddle"));
+        let commands = format!("{BUS_VARIABLE}='{address}' exec '{}' \"$@\"", heddle().display());
         write_script(&script, &commands)
     }
 
     /// Runs `firewall-cmd` with arguments that contain no spaces.
     pub fn run(&self, arguments: &str) {
-        let output = self.output(arguments);
-        assert!(output.status.success(), "{arguments}: {output:?}");
+        self.try_run(arguments).expect(arguments);
     }
 
     /// The run-time zone of a device, if it has one.
     pub fn zone(&self, device: &str) -> Option<String> {
-        let output = self.output(&format!("--get-zone-of-interface={device}"));
-        output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+        Some(self.try_run(&format!("--get-zone-of-interface={device}")).ok()?.trim().to_owned())
     }
 
-    /// The name and value of the environment variable that selects the private bus.
-    fn bus(&self) -> (&'static str, String) {
-        let socket = self.directory.path().join("bus");
-        ("DBUS_SYSTEM_BUS_ADDRESS", format!("unix:path={}", socket.display()))
-    }
-
-    fn output(&self, arguments: &str) -> Output {
+    fn try_run(&self, arguments: &str) -> Result<String, String> {
         let mut command = Command::new("firewall-cmd");
-        command.args(arguments.split(' ')).envs([self.bus()]).output().unwrap()
+        result_of(command.args(arguments.split(' ')).env(BUS_VARIABLE, &self.bus_address))
     }
 }

@@ -61,7 +61,7 @@ pub use session::Session;
 pub use tcp::{Streams, tcp_load, transfer, transfer_both_ways, wait_for_tcp};
 pub use testbed::{
     Exit, Lan, Overlay, OverlayPlan, SingleHost, Testbed, TopologyPlan, overlay_hosts,
-    overlay_pair, published_service,
+    overlay_pair, published_service, underlay_modes,
 };
 pub use threads::{Repeater, concurrently};
 
@@ -102,6 +102,12 @@ pub fn short_or_full<T>(short: T, full: T) -> T {
     if std::env::var_os("HEDDLE_SHORT_FORMS").is_some() { short } else { full }
 }
 
+/// Parses an IP address, and ignores a prefix length.
+#[track_caller]
+pub fn ip(text: &str) -> std::net::IpAddr {
+    text.split('/').next().unwrap().parse().expect(text)
+}
+
 /// Asserts that a text contains `part`.
 #[track_caller]
 pub fn assert_contains(text: &str, part: &str) {
@@ -116,8 +122,14 @@ pub fn assert_contains_all(text: &str, parts: &[&str]) {
 
 /// Polls until `condition` holds. After [`TIMEOUT`], panics with `what`.
 #[track_caller]
-pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    eventually(what, || condition().then_some(()));
+pub fn wait_until(what: &str, condition: impl FnMut() -> bool) {
+    wait_within(what, TIMEOUT, condition);
+}
+
+/// Like [`wait_until`], with another timeout.
+#[track_caller]
+pub fn wait_within(what: &str, timeout: Duration, mut condition: impl FnMut() -> bool) {
+    within(what, timeout, || condition().then_some(()));
 }
 
 /// Polls until `attempt` returns a value. After [`TIMEOUT`], panics with `what`.

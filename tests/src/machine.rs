@@ -7,7 +7,7 @@ use perf::lab::host::Container;
 use perf::lab::machine;
 
 use crate::engine::search_path;
-use crate::{heddle, within};
+use crate::{heddle, result_of, within};
 
 /// A network namespace with its own mount, UTS and PID namespaces. Dropping it is a power failure.
 #[derive(Debug)]
@@ -32,12 +32,15 @@ impl Machine {
         String::from_utf8_lossy(&output.stdout).trim().to_owned()
     }
 
+    /// Runs a command line that must fail. Returns its standard error.
+    pub fn error_of(&self, line: &str) -> String {
+        result_of(&mut self.0.command(line)).expect_err(line)
+    }
+
     /// Repeats a command line until it succeeds. Returns its trimmed standard output.
     pub fn retry(&self, line: &str) -> String {
         within(line, machine::TIMEOUT, || {
-            let output = self.try_run(line);
-            let stdout = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-            output.status.success().then_some(stdout)
+            Some(result_of(&mut self.0.command(line)).ok()?.trim().to_owned())
         })
     }
 

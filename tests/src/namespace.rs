@@ -1,5 +1,6 @@
 //! Programs, sockets and `/proc` files in a network namespace.
 
+use std::fmt::Debug;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs, UdpSocket};
 use std::path::Path;
 use std::process::{Child, Command, Output};
@@ -14,6 +15,7 @@ use perf::lab::host::Container;
 use perf::lab::traffic::{RoundTrips, ping};
 
 use crate::process::checked_stdout;
+use crate::{eventually, wait_until};
 
 /// Operations inside a network namespace.
 pub trait Namespace {
@@ -28,6 +30,12 @@ pub trait Namespace {
     /// The path of the namespace's file.
     fn path(&self) -> &str {
         self.as_netns().path().to_str().unwrap()
+    }
+
+    /// Calls a function that must succeed inside the namespace.
+    #[track_caller]
+    fn inside<T: Send, E: Debug + Send>(&self, work: impl FnOnce() -> Result<T, E> + Send) -> T {
+        self.as_netns().run(work).unwrap().unwrap()
     }
 
     /// Starts a command.
@@ -92,8 +100,7 @@ pub trait Namespace {
 
     /// Reads a file of the namespace's `/proc/net`.
     fn proc_net(&self, file: &str) -> String {
-        let read = || fs::read_to_string(format!("/proc/thread-self/net/{file}"));
-        self.as_netns().run(read).unwrap().unwrap()
+        self.inside(|| fs::read_to_string(format!("/proc/thread-self/net/{file}")))
     }
 
     /// A counter in a group of `/proc/net/snmp` or `/proc/net/netstat`, such as `Tcp:`.
@@ -107,7 +114,7 @@ pub trait Namespace {
 
     /// Writes a setting below `/proc/sys/net`.
     fn set_sysctl(&self, name: &str, value: &str) {
-        self.as_netns().run(|| fs::write(format!("/proc/sys/net/{name}"), value)).unwrap().unwrap();
+        self.inside(|| fs::write(format!("/proc/sys/net/{name}"), value));
     }
 
     /// Calls `change` with an rtnetlink socket and the index of a device.
@@ -127,7 +134,7 @@ pub trait Namespace {
         &self,
         work: impl FnOnce(&mut Netlink) -> Result<R, netlink::Error> + Send,
     ) -> R {
-        self.as_netns().run(|| work(&mut Netlink::open()?)).unwrap().unwrap()
+        self.inside(|| work(&mut Netlink::open()?))
     }
 
     /// The device with this name.
@@ -143,13 +150,20 @@ pub trait Namespace {
 
     /// Whether an ethtool feature of a device is active. Panics if the kernel does not know it.
     fn has_feature(&self, device: &str, name: &str) -> bool {
-        let features = self.as_netns().run(|| ethtool::features(device)).unwrap().unwrap();
+        let features = self.inside(|| ethtool::features(device));
         features.iter().find(|feature| feature.name == name).expect(name).active
     }
 
     /// Opens a UDP socket.
     fn bind_udp(&self, address: impl ToSocketAddrs + Send) -> UdpSocket {
-        self.as_netns().run(|| UdpSocket::bind(address)).unwrap().unwrap()
+        self.inside(|| UdpSocket::bind(address))
+    }
+
+    /// Opens a UDP socket as soon as its address is usable and its port is free.
+    #[track_caller]
+    fn wait_for_udp_socket(&self, address: impl ToSocketAddrs + Sync) -> UdpSocket {
+        let bind = || self.as_netns().run(|| UdpSocket::bind(&address)).unwrap().ok();
+        eventually("a UDP socket can be bound", bind)
     }
 
     /// Opens a UDP socket with a read timeout.
@@ -169,7 +183,7 @@ pub trait Namespace {
 
     /// Opens a TCP listener.
     fn listen(&self, address: impl ToSocketAddrs + Send) -> TcpListener {
-        self.as_netns().run(|| TcpListener::bind(address)).unwrap().unwrap()
+        self.inside(|| TcpListener::bind(address))
     }
 
     /// Whether a TCP handshake completes in time.
@@ -199,6 +213,19 @@ pub trait Namespace {
     #[track_caller]
     fn assert_pings(&self, address: IpAddr, payload: usize) {
         assert_eq!(self.ping(address, 3, payload).lost(), 0, "{payload} bytes to {address}");
+    }
+
+    /// Waits until an ICMP echo request gets a reply.
+    #[track_caller]
+    fn wait_for_ping(&self, address: IpAddr) {
+        wait_until(&format!("{} reaches {address}", self.path()), || self.can_ping(address));
+    }
+
+    /// Waits until three consecutive ICMP echo requests get replies.
+    #[track_caller]
+    fn wait_for_pings(&self, address: IpAddr) {
+        let what = format!("{} reaches {address}", self.path());
+        wait_until(&what, || self.ping(address, 3, 56).lost() == 0);
     }
 
     /// Whether a single ICMP echo request gets a reply.

@@ -62,8 +62,7 @@ impl Paced {
     fn with_window(pair: &Pair<'_>, interval: Duration, window: u64) -> Self {
         let server = pair.server.udp_receiver((pair.address, 0), Duration::from_millis(20));
         set_socket_recv_buffer_size_force(&server, RECEIVE_BUFFER_BYTES).unwrap();
-        let address = server.local_addr().unwrap();
-        let client = pair.client.connect_udp(address, TIMEOUT);
+        let client = pair.client.connect_udp(server.local_addr().unwrap(), TIMEOUT);
         let progress = Arc::<Progress>::default();
         let (send_progress, receive_progress) = (Arc::clone(&progress), Arc::clone(&progress));
         let sender = thread::spawn(move || send(&client, interval, window, &send_progress));

@@ -39,8 +39,7 @@ struct Port {
     name: String,
     settings: String,
     kind: Kind,
-    /// Whether heddle's IPAM assigns the address.
-    automatic: bool,
+    uses_ipam: bool,
 }
 
 /// A port's device type and I/O mode.
@@ -110,14 +109,9 @@ pub(crate) fn defaults_to_taps() -> bool {
     std::env::var_os("HEDDLE_TAPS").is_some()
 }
 
-/// The value of `host.offload` that `HEDDLE_OFFLOAD` requests.
-pub(crate) fn offload_setting() -> Option<String> {
-    std::env::var("HEDDLE_OFFLOAD").ok()
-}
-
-/// The line for [`offload_setting`]. It is empty if the settings in `host` have that key.
+/// The line for the `host.offload` that `HEDDLE_OFFLOAD` requests. It is empty if the settings in `host` have that key.
 pub(crate) fn offload_line(host: &str) -> String {
-    let setting = offload_setting().filter(|_| !host.contains("offload"));
+    let setting = std::env::var("HEDDLE_OFFLOAD").ok().filter(|_| !host.contains("offload"));
     setting.map(|setting| format!("offload = \"{setting}\"\n")).unwrap_or_default()
 }
 
@@ -156,25 +150,31 @@ impl Plan {
     /// Adds a bridge network. Its settings may name a parent.
     #[must_use]
     pub fn network(self, name: &str, settings: &str) -> Self {
-        self.with(name, Driver::Bridge, settings)
+        self.add_network(name, Driver::Bridge, settings)
     }
 
     /// Adds a network that is a VLAN of a parent.
     #[must_use]
     pub fn vlan(self, name: &str, settings: &str) -> Self {
-        self.with(name, Driver::Vlan, settings)
+        self.add_network(name, Driver::Vlan, settings)
     }
 
     /// Adds a trunk network of several VLANs of a parent. heddle gives its ports no addresses.
     #[must_use]
     pub fn trunk(self, name: &str, settings: &str) -> Self {
-        self.with(name, Driver::Trunk, settings)
+        self.add_network(name, Driver::Trunk, settings)
     }
 
-    fn with(mut self, name: &str, driver: Driver, settings: &str) -> Self {
+    fn add_network(mut self, name: &str, driver: Driver, settings: &str) -> Self {
         let (name, settings) = (name.to_owned(), settings.to_owned());
         self.networks.push(Network { name, driver, settings, ports: Vec::new() });
         self
+    }
+
+    /// Adds ports with default settings to the network that was added last.
+    #[must_use]
+    pub fn with_ports(self, names: &[impl AsRef<str>]) -> Self {
+        names.iter().fold(self, |plan, name| plan.port(name.as_ref(), ""))
     }
 
     /// Adds a port to the network that was added last.
@@ -183,14 +183,14 @@ impl Plan {
         let network = self.networks.last_mut().expect("a network before its ports");
         let (name, settings) = (name.to_owned(), settings.to_owned());
         let kind = if defaults_to_taps() { Kind::Tap } else { Kind::default() };
-        network.ports.push(Port { name, settings, kind, automatic: false });
+        network.ports.push(Port { name, settings, kind, uses_ipam: false });
         self
     }
 
     /// Lets heddle's IPAM assign the address of the port that was added last.
     #[must_use]
     pub fn automatic(mut self) -> Self {
-        self.last_port().automatic = true;
+        self.last_port().uses_ipam = true;
         self
     }
 
@@ -267,9 +267,11 @@ impl Plan {
             let keys = driver.keys(number);
             let _ = write!(text, "\n[[network]]\nname = \"{name}\"\n{keys}\n{settings}\n");
             for port in ports {
-                let Port { name: port, settings, kind, automatic } = port;
-                let has_address = !automatic && *driver != Driver::Trunk;
-                let address = if has_address { self.address_key(port) } else { String::new() };
+                let Port { name: port, settings, kind, uses_ipam } = port;
+                let has_address = !uses_ipam && *driver != Driver::Trunk;
+                let [ipv4, ipv6] = Family::BOTH.map(|family| self.address(port, family));
+                let address = format!("address = [\"{ipv4}/24\", \"{ipv6}/64\"]");
+                let address = if has_address { &*address } else { "" };
                 let kind = kind.text(port, &netns(port));
                 let _ = write!(
                     text,
@@ -279,11 +281,6 @@ impl Plan {
             }
         }
         text + &self.tables
-    }
-
-    fn address_key(&self, port: &str) -> String {
-        let [ipv4, ipv6] = Family::BOTH.map(|family| self.address(port, family));
-        format!("address = [\"{ipv4}/24\", \"{ipv6}/64\"]")
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use dataplane::counters::PortCounters;
 use dataplane::ids::{MacAddr, PortId};
 use dataplane::memory::{Arena, Geometry, Packet, Pool};
-use dataplane::offload::Offload;
+use dataplane::offload::{Checksum, Offload};
 use dataplane::port::af_packet::Queue;
 use dataplane::port::af_packet::socket::{self, Options, Socket};
 use dataplane::port::{Port, ReceiveStatus};
@@ -16,7 +16,6 @@ use dataplane::wire::vnet::Header;
 use etherparse::{
     ArpHardwareId, ArpOperation, ArpPacket, EtherType, IpHeaders, PacketBuilder, PacketBuilderStep,
 };
-use netdev::netns::Netns;
 use zerocopy::IntoBytes;
 
 use crate::{Namespace, TIMEOUT};
@@ -52,10 +51,9 @@ pub type Frame = (Vec<u8>, Offload);
 
 impl Raw {
     /// Opens a socket on a device of a namespace.
-    pub fn open(netns: &Netns, device: &str) -> Self {
+    pub fn open(netns: &impl Namespace, device: &str) -> Self {
         let index = netns.link(device).expect(device).index;
-        let socket =
-            netns.run(|| socket::open(index, &Options::default())).unwrap().unwrap().remove(0);
+        let socket = netns.inside(|| socket::open(index, &Options::default())).remove(0);
         let geometry = Geometry { owners: 1, small: 256, runs: 67 };
         Self {
             queue: Queue::new(PortId(1), socket.clone()),
@@ -146,6 +144,11 @@ pub fn arp_frame(operation: ArpOperation, sender: ([u8; 6], [u8; 4]), target: [u
     let (hardware, protocol, (mac, ip)) = (ArpHardwareId::ETHERNET, EtherType::IPV4, sender);
     let arp = ArpPacket::new(hardware, protocol, operation, &mac, &ip, &[0; 6], &target).unwrap();
     build(|frame| PacketBuilder::ethernet2(mac, [0xff; 6]).arp(arp).write(frame))
+}
+
+/// The offload metadata of a frame whose checksum the device has to complete.
+pub fn partial_checksum(csum_start: u16, csum_offset: u16) -> Offload {
+    Offload { checksum: Checksum::Partial, csum_start, csum_offset, ..Offload::PLAIN }
 }
 
 /// The bytes that a packet builder writes.

@@ -21,7 +21,6 @@ pub struct Generator {
     remote_frames: Vec<Vec<u8>>,
     /// The sequence number of the last ESP packet.
     esp_sequence: u32,
-    /// The number of frames to and from services so far.
     service_frames: u16,
 }
 
@@ -38,12 +37,12 @@ const MUTATIONS: &[Mutation] = &[
     flip_bits,
     flip_bits,
     flip_bits,
-    bad_length,
-    bad_length,
-    bad_length,
-    tag,
-    fragment,
-    fragment,
+    write_boundary_value,
+    write_boundary_value,
+    write_boundary_value,
+    insert_tags,
+    make_fragment,
+    make_fragment,
     add_padding,
     random_bytes,
 ];
@@ -71,7 +70,7 @@ impl Generator {
             random.choose(MUTATIONS)(random, &mut frame);
         }
         if random.below(2_000) == 0 {
-            oversize(random, &mut frame);
+            make_oversized(random, &mut frame);
         }
         let header = match random.below(8) {
             0 => random_header(random),
@@ -163,7 +162,6 @@ fn truncate_frame(random: &mut Random, frame: &mut Vec<u8>) {
     frame.truncate(len);
 }
 
-/// Flips bits in the first 80 bytes.
 fn flip_bits(random: &mut Random, frame: &mut Vec<u8>) {
     for _ in 0..1 + random.below(4) {
         let header_len = frame.len().min(80);
@@ -174,7 +172,7 @@ fn flip_bits(random: &mut Random, frame: &mut Vec<u8>) {
 }
 
 /// Writes a boundary value into a 16-bit header field, which may be a length, an offset or a type.
-fn bad_length(random: &mut Random, frame: &mut Vec<u8>) {
+fn write_boundary_value(random: &mut Random, frame: &mut Vec<u8>) {
     let value = random.choose(&[0, 1, 7, 8, 19, 20, 0xff, 0x100, 0x4500, 0x7fff, 0x8000, 0xffff]);
     let offset = 12 + 2 * random.below(25);
     if let Some(field) = frame.get_mut(offset..offset + 2) {
@@ -183,7 +181,7 @@ fn bad_length(random: &mut Random, frame: &mut Vec<u8>) {
 }
 
 /// Inserts up to four 802.1Q or 802.1ad tags.
-fn tag(random: &mut Random, frame: &mut Vec<u8>) {
+fn insert_tags(random: &mut Random, frame: &mut Vec<u8>) {
     for _ in 0..1 + random.below(4) {
         if frame.len() >= 12 {
             let protocol = random.choose(&[0x8100_u16, 0x88a8]);
@@ -203,7 +201,7 @@ fn vid(random: &mut Random) -> u16 {
 }
 
 /// Makes an IPv4 packet a fragment: first, middle, last, or with an offset beyond the largest packet.
-fn fragment(random: &mut Random, frame: &mut Vec<u8>) {
+fn make_fragment(random: &mut Random, frame: &mut Vec<u8>) {
     if frame.get(12..14) == Some(&[8, 0]) && frame.len() >= 34 {
         let field = random.choose(&[0x2000_u16, 0x2001, 0x0001, 0x1fff, 0x3fff, 0x8000]);
         frame[20..22].copy_from_slice(&field.to_be_bytes());
@@ -222,7 +220,7 @@ fn random_bytes(random: &mut Random, frame: &mut Vec<u8>) {
 }
 
 /// Extends a frame beyond the size of any packet buffer.
-fn oversize(random: &mut Random, frame: &mut Vec<u8>) {
+fn make_oversized(random: &mut Random, frame: &mut Vec<u8>) {
     frame.resize(frame.len().max(60_000) + random.below(12_000), 7);
 }
 
@@ -237,12 +235,8 @@ fn random_offload_header(random: &mut Random) -> vnet::Header {
     let start = random.choose(&[0, 14, 34, 38, 54, 58, 66, 0xfff0, 0xffff]);
     let offset = random.choose(&[0, 2, 6, 16, 17, 0xffff]);
     let plain = vnet::Header::from_offload(Offload::PLAIN, &[]);
-    vnet::Header {
-        flags: random.choose(&[0, 1, 1, 1, 2, 3]),
-        gso_type: random.choose(&[0, 1, 1, 3, 4, 4, 5, 5, 0x81, 0x84]),
-        gso_size: size.into(),
-        csum_start: start.into(),
-        csum_offset: offset.into(),
-        ..plain
-    }
+    let flags = random.choose(&[0, 1, 1, 1, 2, 3]);
+    let gso_type = random.choose(&[0, 1, 1, 3, 4, 4, 5, 5, 0x81, 0x84]);
+    let [gso_size, csum_start, csum_offset] = [size, start, offset].map(u16::into);
+    vnet::Header { flags, gso_type, gso_size, csum_start, csum_offset, ..plain }
 }

@@ -183,7 +183,11 @@ impl TestSwitch {
 
     /// Processes at most one batch from each port, and drains the output.
     pub fn poll(&mut self) {
-        self.process_ports();
+        for port in (0..PORTS).map(PortId) {
+            self.engine.receive(port, &mut self.batch, BATCH, self.now);
+            self.engine.process(port, &mut self.batch, self.now);
+            self.engine.flush();
+        }
         // Advances the clock until the engine holds no more packets.
         while let Some(due) = self.engine.held_until() {
             self.now = self.now.max(due);
@@ -200,19 +204,15 @@ impl TestSwitch {
         if free_slots != (MEMORY.small, MEMORY.runs) {
             return Err(format!("free slots are {free_slots:?} of {MEMORY:?}"));
         }
-        let sum = |counter: fn(&PortCounters) -> u64| -> u64 {
-            self.ports.iter().map(|(_, _, counters)| counter(counters)).sum()
-        };
-        let device_count = |counter: fn(&PortCounters) -> u64| {
-            self.device.map_or(0, |port| counter(&self.ports[port.index()].2))
-        };
-        let received = sum(|port| port.rx_packets.read());
-        let injected = self.frames.injected + device_count(|port| port.rx_packets.read());
-        let delivered = self.frames.delivered + device_count(|port| port.tx_packets.read());
-        let sent = sum(|port| port.tx_packets.read());
-        // Decapsulated frames and their flooded copies are counted at the tunnel port.
         let total =
-            |counter: fn(&PortCounters) -> u64| -> u64 { self.all_counters().map(counter).sum() };
+            |counter: fn(&PortCounters) -> u64| self.all_counters().map(counter).sum::<u64>();
+        let ports = || self.ports.iter().map(|(_, _, counters)| counters);
+        let received: u64 = ports().map(|port| port.rx_packets.read()).sum();
+        let sent: u64 = ports().map(|port| port.tx_packets.read()).sum();
+        let device = self.device.map(|port| self.counters(port));
+        let injected = self.frames.injected + device.map_or(0, |port| port.rx_packets.read());
+        let delivered = self.frames.delivered + device.map_or(0, |port| port.tx_packets.read());
+        // Decapsulated frames and their flooded copies are counted at the tunnel port.
         let generated = total(|port| port.copies.read() + port.segments.read());
         let (punted, dropped) =
             (total(|port| port.punted.read()), total(|port| port.drops.total()));
@@ -266,18 +266,10 @@ impl TestSwitch {
         }
     }
 
-    fn process_ports(&mut self) {
-        for port in (0..PORTS).map(PortId) {
-            self.engine.receive(port, &mut self.batch, BATCH, self.now);
-            self.engine.process(port, &mut self.batch, self.now);
-            self.engine.flush();
-        }
-    }
-
     /// Reads all transmitted frames, and validates them as a device would.
     fn drain(&mut self) {
-        for (number, (far, capabilities, _)) in (0..).map(PortId).zip(&mut self.ports) {
-            let mut sent: Vec<Packet> = std::iter::from_fn(|| far.rx.pop().ok()).collect();
+        for (number, (far_end, capabilities, _)) in (0..).map(PortId).zip(&mut self.ports) {
+            let mut sent: Vec<Packet> = std::iter::from_fn(|| far_end.rx.pop().ok()).collect();
             self.frames.delivered += sent.len() as u64;
             for packet in &sent {
                 check_output(packet, *capabilities, mtu(number));
@@ -325,10 +317,10 @@ fn attach(engine: &mut Engine<Switch>, port: PortId) -> (FarEnd, Capabilities, A
         5 => Capabilities { udp_gso: false, ..Capabilities::VNET },
         _ => Capabilities::default(),
     };
-    let (memory, far) = Memory::pair(port, RING_DEPTH, capabilities);
+    let (memory, far_end) = Memory::pair(port, RING_DEPTH, capabilities);
     let counters = Arc::new(PortCounters::default());
     engine.attach(port, Placement::Here(Box::new(memory)), Arc::clone(&counters));
-    (far, capabilities, counters)
+    (far_end, capabilities, counters)
 }
 
 /// A packet must not request an offload that the device lacks, or exceed its MTU.
@@ -351,11 +343,11 @@ fn coalesce(packets: &mut [Packet]) {
     while let Some((head, rest)) = std::mem::take(&mut remaining).split_first_mut() {
         let mut merged_count = 0;
         if let Some(mut run) = Run::start(head.data(), head.offload) {
-            let follows = |packet: &&mut Packet| {
+            let is_merged = |packet: &&mut Packet| {
                 let payload = run.accept(packet.data(), packet.offload);
                 payload.is_some_and(|range| packet.data().get(range).is_some())
             };
-            merged_count = rest.iter_mut().take_while(follows).count();
+            merged_count = rest.iter_mut().take_while(is_merged).count();
             head.offload = run.finish(head.data_mut());
         }
         remaining = &mut rest[merged_count..];
@@ -372,12 +364,10 @@ fn mtu(port: PortId) -> Mtu {
     Mtu::new(bytes).unwrap_or(Mtu::ETHERNET)
 }
 
-/// The MAC address of a port's endpoint.
 pub(super) const fn mac(port: u8) -> MacAddr {
     MacAddr([2, 0, 0, 0, 9, port])
 }
 
-/// The MAC address of every gateway.
 pub(super) const GATEWAY: MacAddr = MacAddr([2, 0x42, 10, 0, 9, 1]);
 
 fn tables() -> Tables {
@@ -469,23 +459,18 @@ fn add_overlay(tables: &mut Tables) {
         let (source, destination) = (LOCAL_VTEP.into(), vtep.into());
         let template = Template::new(&Ends { macs, source, destination, port: 4789 });
         let hops = template.into_iter().filter(|_| port == TUNNELS[0]).collect();
+        let networks = vec![
+            Network { segment, vni, sealed: false },
+            Network { segment: ENCRYPTED_SEGMENT, vni: encrypted_vni, sealed: true },
+        ];
         let underlay = Arc::clone(&underlay);
-        let tunnel = Arc::new(Tunnel {
-            underlay,
-            networks: vec![
-                Network { segment, vni, sealed: false },
-                Network { segment: ENCRYPTED_SEGMENT, vni: encrypted_vni, sealed: true },
-            ],
-            hops,
-            sealing: None,
-            clear_mtu: None,
-        });
+        let tunnel = Arc::new(Tunnel { underlay, networks, hops, sealing: None, clear_mtu: None });
         let (role, mtu) = (Role::Tunnel(tunnel), Mtu::new(1450).unwrap_or(Mtu::ETHERNET));
         *tables.ports.row_mut(port.index()) =
             Port { role, mtu, bars: Bars::PEER, ..Port::default() };
         tables.peers.insert(IpAddr::from(vtep).into(), port);
-        let station = Key::new(segment, mac(remote)).expect("a station");
-        tables.stations.insert(station, port);
+        let fdb_key = Key::new(segment, mac(remote)).expect("a station");
+        tables.stations.insert(fdb_key, port);
         for address in [IpAddr::from(v4(remote)), v6(remote).into()] {
             tables.neighbors.insert(Neighbor { segment, address: address.into() }, mac(remote));
         }

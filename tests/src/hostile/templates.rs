@@ -81,8 +81,8 @@ fn neighbour_discovery() -> Vec<Vec<u8>> {
         let ip = ethernet([0x33, 0x33, 0xff, 0, 0, 1]).ipv6(source, v6(1), 255);
         build(|frame| ip.icmpv6(message).write(frame, &body))
     };
-    let own = v6(10);
-    [(135, own, 1), (135, [0; 16], 14), (136, own, 2), (134, own, 1), (137, own, 2)]
+    let own_ip = v6(10);
+    [(135, own_ip, 1), (135, [0; 16], 14), (136, own_ip, 2), (134, own_ip, 1), (137, own_ip, 2)]
         .map(frame)
         .into()
 }

@@ -16,7 +16,9 @@ use crate::plan::host_table;
 use crate::{Client, TestLock, heddle};
 
 pub use lan::Lan;
-pub use overlay::{Overlay, OverlayPlan, overlay_hosts, overlay_pair, published_service};
+pub use overlay::{
+    Overlay, OverlayPlan, overlay_hosts, overlay_pair, published_service, underlay_modes,
+};
 pub use single_host::SingleHost;
 
 /// The namespaces, processes and files of one test. Dropping it removes them all.

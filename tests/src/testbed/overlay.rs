@@ -14,7 +14,7 @@ use super::{Exit, Testbed, TopologyPlan, track_upgrade};
 use crate::plan::{defaults_to_taps, offload_line};
 use crate::{
     Client, Family, Namespace, Paced, eventually, heddle, service_table, stdout_of,
-    transfer_both_ways, wait_until,
+    transfer_both_ways,
 };
 
 pub use perf::lab::overlay::Topology as Overlay;
@@ -28,6 +28,11 @@ pub fn overlay_hosts(containers: &[usize]) -> Plan {
 /// The plan of two hosts with heddle and one container each. `family` and `io` are the underlay's.
 pub fn overlay_pair(family: Family, io: &str) -> Plan {
     overlay_hosts(&[1, 1]).over(family).with_underlay(&format!("io = \"{io}\"\n"))
+}
+
+/// Each I/O mode of the underlay with each IP version.
+pub fn underlay_modes() -> impl Iterator<Item = (&'static str, Family)> {
+    ["udp", "af_xdp"].into_iter().flat_map(|io| Family::BOTH.map(|family| (io, family)))
 }
 
 /// Builder methods for the plan of an overlay. Settings are whole lines of the configuration file.
@@ -207,6 +212,16 @@ impl Testbed<Overlay> {
         self.switch(host).reload_and_wait().unwrap();
     }
 
+    /// Like [`Self::reconfigure`], for each host with heddle.
+    pub fn reconfigure_all(&mut self, edit: impl Fn(&str) -> String) {
+        (0..self.heddle_hosts()).for_each(|host| self.reconfigure(host, |text| edit(&text)));
+    }
+
+    /// The number of hosts with heddle, which come first in a plan.
+    pub fn heddle_hosts(&self) -> usize {
+        self.plan().hosts.iter().take_while(|kind| **kind == HostKind::Heddle).count()
+    }
+
     /// Waits until the first two hosts have negotiated keys, and installed the SAs of both directions.
     pub fn wait_for_keys(&self) {
         for client in [0, 1].map(|host| self.on(host)) {
@@ -226,9 +241,9 @@ impl Testbed<Overlay> {
 
     /// Waits until three IPv4 echo requests from one container to another all get replies.
     #[track_caller]
-    pub fn wait_for_ping(&self, containers: [usize; 2]) {
-        let what = format!("the containers {containers:?} reach each other");
-        wait_until(&what, || self.pings_lost(containers, Family::V4, 56) == 0);
+    pub fn wait_for_ping(&self, [from, to]: [usize; 2]) {
+        let pair = self.pair(from, to, Family::V4);
+        pair.client.wait_for_pings(pair.address);
     }
 
     /// Asserts that the first two containers can ping each other over IPv4.

@@ -139,7 +139,7 @@ impl Testbed {
     #[track_caller]
     pub fn wait_for_pings(&self, from: &str, to: &str) {
         for family in Family::BOTH {
-            wait_until(&format!("{from} reaches {to}"), || self.can_ping(from, to, family));
+            self.netns(from).wait_for_ping(self.address(to, family));
         }
     }
 
@@ -223,6 +223,16 @@ impl Testbed {
         eventually("the parent is open", || self.port_of_kind("uplink")?.io)
     }
 
+    /// Creates a namespace, and its endpoint with these further keys through the API. Waits until its device is up.
+    pub fn add_endpoint(&self, network: &str, name: &str, mut keys: Value) -> Container {
+        let container = self.add_namespace(name);
+        (keys["network"], keys["name"]) = (network.into(), name.into());
+        (keys["netns"], keys["device"]) = (container.netns_name().into(), DEVICE.into());
+        self.create("endpoints", &keys).unwrap();
+        container.wait_until_running(DEVICE, TIMEOUT, self.cancel()).unwrap();
+        container
+    }
+
     /// Deletes a port's container.
     pub fn remove_container(&mut self, port: &str) {
         let container = self.topology.containers.remove(port).expect(port);
@@ -283,7 +293,7 @@ impl Testbed {
 
     /// Enables or disables checksum and segmentation offload in a port's container.
     pub fn set_offloads(&self, port: &str, on: bool) {
-        self.netns(port).run(|| ethtool::set_offloads(DEVICE, on)).unwrap().unwrap();
+        self.netns(port).inside(|| ethtool::set_offloads(DEVICE, on));
         for name in ["tx-checksum-ip-generic", "tx-tcp-segmentation", "tx-udp-segmentation"] {
             assert_eq!(self.netns(port).has_feature(DEVICE, name), on, "{name} of {port}");
         }

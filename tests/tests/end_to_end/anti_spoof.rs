@@ -18,7 +18,6 @@ fn send_from_second_address(bed: &Testbed, port: &str, (network, host): (u8, u8)
     }
 }
 
-/// The `anti_spoof` checks of `heddle doctor`, run in a host's namespace.
 fn anti_spoof_checks(host: &Container, client: &Client) -> Vec<Value> {
     let report: Value =
         serde_json::from_slice(&host.output(&mut client.command("doctor --json")).stdout).unwrap();
@@ -40,8 +39,7 @@ fn a_second_address_is_reported_once_with_the_option_that_allows_it() {
          echo -1 >{settings}/router_solicitations; ip link set {DEVICE} up"
     );
     bed.netns("private").sh(&script);
-    let is_dropped = || (bed.drops("spoofed_ip") >= 2).then_some(());
-    within("two solicitations are dropped", TIMEOUT * 3, is_dropped);
+    wait_within("two solicitations are dropped", TIMEOUT * 3, || bed.drops("spoofed_ip") >= 2);
     for family in Family::BOTH {
         assert_eq!(bed.ping("quiet", "b", family).lost(), 0);
         send_from_second_address(&bed, "free", (2, 67), family);

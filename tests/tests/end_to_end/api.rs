@@ -1,6 +1,5 @@
 //! The command line against a running heddle: objects at run time, `show` and `stop`.
 
-use api::show::ports::State;
 use tests::prelude::*;
 
 #[test]
@@ -11,13 +10,11 @@ fn objects_created_at_run_time_carry_traffic_and_survive_a_crash() {
     let netns = container.netns_name();
     let endpoint = bed.json(&format!("endpoint create late --network web --netns {netns}"));
     container.wait_until_running(DEVICE, TIMEOUT, bed.cancel()).unwrap();
-    let address = endpoint["address"][0].as_str().unwrap_or_else(|| panic!("{endpoint:#}"));
-    let address = address.split('/').next().unwrap().parse().unwrap();
-    let is_reachable = |bed: &Testbed| bed.netns("a").can_ping(address);
-    assert!(is_reachable(&bed));
+    let address = ip(endpoint["address"][0].as_str().unwrap());
+    assert!(bed.netns("a").can_ping(address));
     bed.restart(Exit::Killed);
     container.wait_until_running(DEVICE, TIMEOUT, bed.cancel()).unwrap();
-    wait_until("the endpoint is reachable again", || is_reachable(&bed));
+    bed.netns("a").wait_for_ping(address);
     assert!(bed.row("networks", "name", "more").is_some());
     bed.run("endpoint rm late");
     assert_eq!(container.link(DEVICE), None);
@@ -36,8 +33,7 @@ fn an_address_change_keeps_an_endpoint_reachable_and_its_default_route() {
     for address in ["10.200.1.101", "10.200.1.102", "10.200.1.103"] {
         bed.run(&["endpoint", "update", "late", "--address", address]);
 
-        let address = address.parse().unwrap();
-        assert!(bed.netns("a").can_ping(address));
+        assert!(bed.netns("a").can_ping(ip(address)));
         let gateway = bed.plan().gateway(1, Family::V4);
         let lookup = |netlink: &mut Netlink| netlink.route([192, 0, 2, 67].into(), None);
         assert_eq!(container.netlink(lookup).unwrap().unwrap().hops[0].gateway, Some(gateway));

@@ -2,12 +2,9 @@
 //!
 //! `heddle perf limits` measures how much throughput the others lose.
 
-use std::os::unix::net::UnixStream;
-
 use perf::lab::traffic::inject::Injector;
 use tests::hostile::Generator;
 use tests::prelude::*;
-use tests::raw::udp_frame;
 
 use super::bridge::arp_entry;
 
@@ -15,8 +12,6 @@ use super::bridge::arp_entry;
 const LIMIT_PPS: f64 = 500.0;
 /// Packets that a limit admits at once: the minimum burst, and one more.
 const BURST: f64 = 65.0;
-
-type Frames = Vec<Vec<u8>>;
 
 /// A flood has a bounded cost for other containers, because frames above the limit are dropped before the pipeline.
 #[test]
@@ -26,17 +21,22 @@ fn a_flood_is_dropped_at_the_limit_while_others_communicate() {
     let injector = Injector::open(bed.netns("x"), DEVICE).unwrap();
     for (name, frames) in floods(&bed) {
         let started = Instant::now();
-        let (admitted, dropped) = (bed.port("x").rx_packets, bed.drops("over_limit"));
+        let (admitted_frames, dropped_before) = (bed.port("x").rx_packets, bed.drops("over_limit"));
         let flood = || frames.iter().for_each(|frame| injector.send(frame));
         run_during(flood, || {
-            wait_until("the limit drops frames", || bed.drops("over_limit") > dropped + 1000);
+            wait_until("the limit drops frames", || {
+                bed.drops("over_limit") > dropped_before + 1000
+            });
             transfer(&bed.pair("a", "b", Family::V4), 1, 4 << 20, Direction::ClientSends);
             assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0, "{name}");
         });
-        let admitted = (bed.port("x").rx_packets - admitted) as f64;
+        let admitted_frames = (bed.port("x").rx_packets - admitted_frames) as f64;
         // The previous flood may have left a burst and 50 ms of frames in the queue.
         let max_admitted = LIMIT_PPS * (started.elapsed().as_secs_f64() + 0.05) + 2.0 * BURST;
-        assert!(admitted <= max_admitted, "{name}: {admitted} admitted, {max_admitted:.0} allowed");
+        assert!(
+            admitted_frames <= max_admitted,
+            "{name}: {admitted_frames} admitted, {max_admitted:.0} allowed"
+        );
     }
 }
 
@@ -47,7 +47,7 @@ fn invalid_api_requests_block_neither_clients_nor_traffic() {
 
     let _idle_connections: Vec<_> =
         (0..100).map(|_| UnixStream::connect(bed.socket()).unwrap()).collect();
-    let invalid_body = serde_json::json!({ "network": [67], "name": "\u{0}" });
+    let invalid_body = json!({ "network": [67], "name": "\u{0}" });
     let send_invalid = || _ = bed.create("endpoints", &invalid_body).unwrap_err();
     run_during(send_invalid, || {
         transfer(&bed.pair("a", "b", Family::V4), 1, 16 << 20, Direction::ClientSends);
@@ -68,7 +68,7 @@ fn run_during<T: Send>(background: impl Fn(), work: impl FnOnce() -> T + Send) -
 }
 
 /// The frames that container `x` floods, each set with a name.
-fn floods(bed: &Testbed) -> Vec<(&'static str, Frames)> {
+fn floods(bed: &Testbed) -> Vec<(&'static str, Vec<Vec<u8>>)> {
     let address = |port| bed.address(port, Family::V4);
     let gateway = bed.plan().gateway(1, Family::V4);
     let resolve_mac = |ip| {
@@ -78,15 +78,15 @@ fn floods(bed: &Testbed) -> Vec<(&'static str, Frames)> {
     };
     assert_eq!(bed.ping("a", "x", Family::V4).lost(), 0);
     let sender = (arp_entry(bed, "a", address("x")), address("x"));
-    let [victim, router] = [address("b"), gateway].map(|ip| (resolve_mac(ip), ip));
+    let [neighbour, router] = [address("b"), gateway].map(|ip| (resolve_mac(ip), ip));
     let datagram =
         |from, to, port: u16, payload: &[u8]| vec![udp_frame(from, to, [4000, port], payload)];
     let query = b"\0\x43\x01\0\0\x01\0\0\0\0\0\0\x04none\x04test\0\0\x01\0\x01";
     let mut generator = Generator::new(67);
     let broadcast = (MacAddr::BROADCAST, "255.255.255.255".parse().unwrap());
     vec![
-        ("small datagrams", datagram(sender, victim, 9, &[0; 18])),
-        ("spoofed source", datagram(victim, router, 9, &[0; 18])),
+        ("small datagrams", datagram(sender, neighbour, 9, &[0; 18])),
+        ("spoofed source", datagram(neighbour, router, 9, &[0; 18])),
         ("broadcast", datagram(sender, broadcast, 9, &[0; 18])),
         ("malformed frames", (0..1000).map(|_| generator.next_frame().frame).collect()),
         ("DNS queries", datagram(sender, router, 53, query)),

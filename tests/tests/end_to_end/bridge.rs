@@ -1,9 +1,5 @@
 //! Bridge networks: reachability, broadcast and multicast, isolation and anti-spoofing.
 
-use std::io;
-use std::net::SocketAddrV6;
-
-use dataplane::offload::Checksum;
 use perf::lab::traffic::tcp;
 use tests::prelude::*;
 use tests::raw::ip_builder;
@@ -27,10 +23,10 @@ fn neighbours_and_gateway_reply_to_ping() {
         bed.netns("a").assert_pings(bed.address("b", family), 8000);
         assert_eq!(bed.ping("d", "e", family).lost(), 0);
     }
-    let neighbour = bed.link("b").unwrap().mac;
-    assert_eq!(arp_entry(&bed, "a", bed.address("b", Family::V4)), neighbour);
+    let neighbour_mac = bed.link("b").unwrap().mac;
+    assert_eq!(arp_entry(&bed, "a", bed.address("b", Family::V4)), neighbour_mac);
     let gateway = arp_entry(&bed, "a", bed.plan().gateway(1, Family::V4));
-    assert_ne!(gateway, neighbour);
+    assert_ne!(gateway, neighbour_mac);
     assert_ne!(gateway, gateway_mac(&bed, "d", 2), "each gateway has its own MAC");
 }
 
@@ -48,10 +44,7 @@ fn link_local_addresses_work() {
         })
     };
     let ((server_ip, index_b), (_, index_a)) = (link_local("b"), link_local("a"));
-    let server = eventually("the address can be used", || {
-        let address = SocketAddrV6::new(server_ip, 0, 0, index_b);
-        bed.netns("b").run(|| UdpSocket::bind(address)).unwrap().ok()
-    });
+    let server = bed.netns("b").wait_for_udp_socket(SocketAddrV6::new(server_ip, 0, 0, index_b));
     let port = server.local_addr().unwrap().port();
     server.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
     eventually("a datagram between link-local addresses", || {
@@ -76,10 +69,10 @@ fn broadcast_and_multicast_stay_within_their_network() {
     v4.send_to(b"group", (GROUP_V4, PORT_V4)).unwrap();
     v6.send_to(b"group", SocketAddrV6::new(GROUP_V6, PORT_V6, 0, index)).unwrap();
     for (port, [ipv4, ipv6]) in &receivers {
-        let expected: &[&[u8]] = if *port == "d" { &[] } else { &[b"all", b"net", b"group"] };
-        assert_eq!(read_all(ipv4, expected.len()), expected, "v4 at {port}");
-        let expected: &[&[u8]] = if *port == "d" { &[] } else { &[b"group"] };
-        assert_eq!(read_all(ipv6, expected.len()), expected, "v6 at {port}");
+        for (socket, sent) in [(ipv4, &[&b"all"[..], b"net", b"group"][..]), (ipv6, &[b"group"])] {
+            let expected = if *port == "d" { &[] } else { sent };
+            assert_eq!(read_all(socket, expected.len()), expected, "{socket:?} at {port}");
+        }
     }
 }
 
@@ -144,16 +137,11 @@ fn a_partial_checksum_that_points_at_the_l4_port_is_dropped() {
     let [from, to] = ["a", "b"].map(|port| bed.mac_and_ip(port, Family::V4));
     let frame = raw::build(|frame| ip_builder(from, to).tcp(67, 80, 1, 2).syn().write(frame, &[]));
     let [sender, mut receiver] = ["a", "b"].map(|port| Raw::open(bed.netns(port), DEVICE));
-    let [forged, valid] = [2, 16].map(|csum_offset| Offload {
-        checksum: Checksum::Partial,
-        csum_start: 34,
-        csum_offset,
-        ..Offload::PLAIN
-    });
+    let [forged, valid] = [2, 16].map(|csum_offset| raw::partial_checksum(34, csum_offset));
     [forged, valid].into_iter().for_each(|offload| sender.send(&frame, offload));
-    let received = receiver
-        .receive_until(&from.0.0, |received| received.iter().any(|(bytes, _)| *bytes == frame));
-    let received: Vec<_> = received.into_iter().filter(|(bytes, _)| *bytes == frame).collect();
+    let is_sent = |(bytes, _): &raw::Frame| *bytes == frame;
+    let mut received = receiver.receive_until(&from.0.0, |frames| frames.iter().any(is_sent));
+    received.retain(is_sent);
     assert_eq!((received, bed.drops("bad_offload")), (vec![(frame, valid)], 1));
 }
 
@@ -161,9 +149,8 @@ fn a_partial_checksum_that_points_at_the_l4_port_is_dropped() {
 fn a_spoofed_source_ip_is_dropped() {
     let bed = Testbed::start(Plan::pair(""));
     for family in Family::BOTH {
-        let spoofed_ip = if family == Family::V4 { "10.200.1.99" } else { "fd00:200:1::99" };
-        let address: IpAddr = spoofed_ip.parse().unwrap();
-        assign(bed.container("a"), DEVICE, &[address]);
+        let spoofed_ip = Plan::address_of(1, 99, family);
+        assign(bed.container("a"), DEVICE, &[spoofed_ip]);
         // With a static neighbour entry, the IP packet itself has to be dropped, and not only ARP.
         add_static_neighbour(&bed, "b", family);
         let server = bed.netns("b").bind_udp((bed.address("b", family), 0));
@@ -175,14 +162,12 @@ fn a_spoofed_source_ip_is_dropped() {
         };
         let own_ip = bed.address("a", family);
         assert_eq!(send(own_ip, TIMEOUT).unwrap(), 2, "{own_ip}");
-        let error = send(address, NO_REPLY_TIMEOUT).unwrap_err();
-        assert_eq!(error.kind(), io::ErrorKind::WouldBlock, "{spoofed_ip}");
+        let error = send(spoofed_ip, NO_REPLY_TIMEOUT).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::WouldBlock, "{spoofed_ip}");
         // The container cannot receive traffic for the spoofed address either.
-        assert_eq!(bed.netns("b").ping(address, 1, 56).received, 0, "{spoofed_ip}");
+        assert_eq!(bed.netns("b").ping(spoofed_ip, 1, 56).received, 0, "{spoofed_ip}");
     }
-    for reason in ["spoofed_ip", "spoofed_arp"] {
-        assert!(bed.drops(reason) > 0, "{reason}");
-    }
+    assert!(bed.drops("spoofed_ip") > 0 && bed.drops("spoofed_arp") > 0, "{}", bed.show("drops"));
 }
 
 #[test]
@@ -196,8 +181,8 @@ fn networks_without_anti_spoofing_learn_new_macs() {
 fn broadcast_storms_are_rate_limited() {
     const PER_SECOND: u64 = 100;
     let limits = format!("limits = {{ storm = \"{PER_SECOND}pps\" }}");
-    let plan = Plan::new().network("web", "").port("a", &limits).port("b", "").port("c", "");
-    let bed = Testbed::start(plan);
+    let bed =
+        Testbed::start(Plan::new().network("web", "").port("a", &limits).with_ports(&["b", "c"]));
     let ([receiver, _ipv6], started) = (open_receivers(&bed, "b"), Instant::now());
     let socket = bed.netns("a").bind_udp("10.200.1.2:0");
     socket.set_broadcast(true).unwrap();
@@ -217,15 +202,13 @@ fn broadcast_storms_are_rate_limited() {
 }
 
 fn two_networks() -> Plan {
-    let web = Plan::pair("").port("c", "");
-    web.network("db", "").port("d", "").port("e", "")
+    Plan::pair("").port("c", "").network("db", "").port("d", "").port("e", "")
 }
 
 fn can_connect(pair: &Pair<'_>) -> bool {
     tcp::reaches(pair, NO_REPLY_TIMEOUT).unwrap()
 }
 
-/// Gives `a` a static neighbour entry for a port.
 fn add_static_neighbour(bed: &Testbed, port: &str, family: Family) {
     let (mac, address) = bed.mac_and_ip(port, family);
     bed.netns("a").exec(&format!("ip neigh replace {address} lladdr {mac} dev {DEVICE}"));
@@ -250,7 +233,7 @@ fn read_all(socket: &UdpSocket, expected: usize) -> Vec<Vec<u8>> {
         socket.set_read_timeout(Some(timeout)).unwrap();
         match socket.recv(&mut buffer) {
             Ok(length) => datagrams.push(buffer[..length].to_vec()),
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return datagrams,
+            Err(error) if error.kind() == ErrorKind::WouldBlock => return datagrams,
             Err(error) => panic!("{error}"),
         }
     }
@@ -260,7 +243,6 @@ fn set_mac(bed: &Testbed, mac: MacAddr) {
     bed.netns("a").change_link(DEVICE, |netlink, index| netlink.set_mac(index, mac));
 }
 
-/// The MAC address that a container's ARP cache has for an address.
 pub(super) fn arp_entry(bed: &Testbed, port: &str, address: IpAddr) -> MacAddr {
     let table = bed.netns(port).proc_net("arp");
     let address = address.to_string();
@@ -277,13 +259,6 @@ fn gateway_mac(bed: &Testbed, port: &str, network: u8) -> MacAddr {
 
 /// The number of IPv4 and IPv6 default routes through a container's device.
 fn default_routes(bed: &Testbed, port: &str) -> usize {
-    let [ipv4, ipv6] = ["route", "ipv6_route"].map(|file| bed.netns(port).proc_net(file));
-    let ipv4 = ipv4.lines().filter(|line| {
-        let mut fields = line.split_whitespace();
-        fields.next() == Some(DEVICE) && fields.next() == Some("00000000")
-    });
-    let default_prefix = format!("{} 00 ", "0".repeat(32));
-    let ipv6 =
-        ipv6.lines().filter(|line| line.starts_with(&default_prefix) && line.ends_with(DEVICE));
-    ipv4.count() + ipv6.count()
+    let script = format!("for ip in -4 -6; do ip $ip route show default dev {DEVICE}; done");
+    bed.netns(port).sh(&script).lines().count()
 }

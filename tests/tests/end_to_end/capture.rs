@@ -1,9 +1,7 @@
 //! Captures of a running heddle, read back by Wireshark's tshark.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
-use perf::lab::underlay;
-use rustix::process::Signal;
 use tests::prelude::*;
 
 const ALL_PORTS: &[&str] = &["all"];
@@ -18,10 +16,10 @@ struct Capture {
 #[derive(Debug, Default)]
 struct Frame {
     port: String,
-    outbound: bool,
+    is_outbound: bool,
     comment: String,
     length: u64,
-    captured: u64,
+    captured_length: u64,
     time: f64,
     icmp_type: String,
     udp_port: String,
@@ -51,49 +49,37 @@ impl Capture {
     /// Waits for a successful exit, and returns the standard error.
     fn wait_for_exit(&mut self) -> String {
         assert!(self.child.0.wait().unwrap().success());
-        let mut stderr = String::new();
-        self.child.0.stderr.take().unwrap().read_to_string(&mut stderr).unwrap();
-        stderr
+        std::io::read_to_string(self.child.0.stderr.take().unwrap()).unwrap()
     }
 }
 
 /// Panics if tshark finds the file truncated.
 fn read_with_tshark(file: &Path) -> Vec<Frame> {
-    const FIELDS: [&str; 9] = [
-        "frame.interface_name",
-        "frame.packet_flags_direction",
-        "frame.comment",
-        "frame.len",
-        "frame.cap_len",
-        "frame.time_epoch",
-        "icmp.type",
-        "udp.dstport",
-        "tcp.len",
-    ];
+    const FIELDS: &str = "frame.interface_name frame.packet_flags_direction frame.comment \
+        frame.len frame.cap_len frame.time_epoch icmp.type udp.dstport tcp.len";
     let mut command = Command::new("tshark");
     command.arg("-r").arg(file).args(["-n", "-T", "fields", "-E", "separator=|"]);
-    command.args(FIELDS.iter().flat_map(|field| ["-e", field]));
+    command.args(FIELDS.split(' ').flat_map(|field| ["-e", field]));
     let output = command.output().expect("tshark");
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && !errors.contains("cut short"), "{errors}");
-    let text = String::from_utf8(output.stdout).unwrap();
-    text.lines().map(frame).collect()
+    String::from_utf8(output.stdout).unwrap().lines().map(parse_frame).collect()
 }
 
-fn frame(line: &str) -> Frame {
+fn parse_frame(line: &str) -> Frame {
     let fields: Vec<&str> = line.split('|').collect();
     let number =
         |index: usize| fields[index].parse().unwrap_or_else(|_| panic!("{index} in {line}"));
     Frame {
         port: fields[0].to_owned(),
-        outbound: match fields[1] {
+        is_outbound: match fields[1] {
             "0x00000001" => false,
             "0x00000002" => true,
             other => panic!("direction {other} in {line}"),
         },
         comment: fields[2].to_owned(),
         length: number(3),
-        captured: number(4),
+        captured_length: number(4),
         time: fields[5].parse().unwrap(),
         icmp_type: fields[6].to_owned(),
         udp_port: fields[7].to_owned(),
@@ -103,11 +89,11 @@ fn frame(line: &str) -> Frame {
 
 /// The frames that were captured at a port in one direction.
 fn frames_at<'a>(frames: &'a [Frame], port: &str, is_tx: bool) -> impl Iterator<Item = &'a Frame> {
-    frames.iter().filter(move |frame| frame.port == port && frame.outbound == is_tx)
+    frames.iter().filter(move |frame| frame.port == port && frame.is_outbound == is_tx)
 }
 
 fn since_epoch() -> f64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs_f64()
+    UNIX_EPOCH.elapsed().unwrap().as_secs_f64()
 }
 
 fn send_tcp(bed: &Testbed, bytes: u64) {
@@ -125,14 +111,15 @@ fn traffic_is_captured_in_both_directions_at_both_ports() {
     send_tcp(&bed, BYTES);
     let (stderr, frames) = capture.finish();
     assert_eq!(stderr.trim(), format!("{} frames", frames.len()), "no frame is missed");
-    for (port, outbound, kind) in
+    for (port, is_outbound, kind) in
         [("a", false, "8"), ("b", true, "8"), ("b", false, "0"), ("a", true, "0")]
     {
-        let echoes = frames_at(&frames, port, outbound).filter(|frame| frame.icmp_type == kind);
-        assert_eq!(echoes.count(), 3, "{port} {outbound} {kind}");
+        let echoes = frames_at(&frames, port, is_outbound).filter(|frame| frame.icmp_type == kind);
+        assert_eq!(echoes.count(), 3, "{port} {is_outbound} {kind}");
     }
-    let payload =
-        |port, outbound| frames_at(&frames, port, outbound).map(|f| f.tcp_payload).sum::<u64>();
+    let payload = |port, is_outbound| {
+        frames_at(&frames, port, is_outbound).map(|f| f.tcp_payload).sum::<u64>()
+    };
     assert!(payload("a", false) >= BYTES);
     assert_eq!(payload("a", false), payload("b", true));
     let gso_frames: Vec<_> = frames.iter().filter(|frame| frame.length > 1514).collect();
@@ -142,7 +129,7 @@ fn traffic_is_captured_in_both_directions_at_both_ports() {
     }
     let now = since_epoch();
     for frame in &frames {
-        assert_eq!(frame.captured, frame.length);
+        assert_eq!(frame.captured_length, frame.length);
         assert!(frame.time > start - 1.0 && frame.time < now + 1.0, "{start} {now} {frame:?}");
     }
 }
@@ -154,8 +141,7 @@ fn a_spoofed_frame_is_captured_with_its_drop_reason() {
     // Resolves the neighbour first, so that no ARP request from the spoofed address precedes the datagram.
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
     let spoofed_ip = IpAddr::from([10, 200, 1, 67]);
-    bed.netns("a")
-        .change_link(DEVICE, |netlink, index| netlink.add_address(index, (spoofed_ip, 32)));
+    bed.netns("a").exec(&format!("ip address add {spoofed_ip}/32 dev {DEVICE}"));
     let capture = Capture::start(&bed, &["all", "udp", "and", "l4", "port", "6767"]);
     let destination = (bed.address("b", Family::V4), PORT);
     let before = bed.drops("spoofed_ip");
@@ -165,7 +151,7 @@ fn a_spoofed_frame_is_captured_with_its_drop_reason() {
     wait_until("the drop is counted", || bed.drops("spoofed_ip") == before + 1);
     let (_, frames) = capture.finish();
     let udp: Vec<_> = frames.iter().filter(|f| f.udp_port == PORT.to_string()).collect();
-    let directions: Vec<_> = udp.iter().map(|f| (&*f.port, f.outbound)).collect();
+    let directions: Vec<_> = udp.iter().map(|f| (&*f.port, f.is_outbound)).collect();
     assert_eq!(directions, [("a", false), ("a", false), ("b", true)], "{frames:#?}");
     let comment = "dropped, spoofed_ip: The source IP address was not one of the endpoint's own.";
     assert!(udp[0].comment.starts_with(comment), "{:?}", udp[0]);
@@ -215,11 +201,10 @@ fn a_stalled_capture_misses_frames_but_does_not_affect_traffic() {
     flow.stop().assert_no_loss();
     capture.signal(Signal::CONT);
     let (stderr, frames) = capture.finish();
-    let missed = stderr.split(", ").nth(1).and_then(|rest| rest.split(' ').next());
-    let missed: u64 =
-        missed.and_then(|word| word.parse().ok()).unwrap_or_else(|| panic!("{stderr}"));
-    assert!(missed > 0);
-    let summary = format!("{} frames, {missed} missed", frames.len());
+    let missed_frames: u64 =
+        stderr.split(' ').nth(2).and_then(|word| word.parse().ok()).expect(&stderr);
+    assert!(missed_frames > 0);
+    let summary = format!("{} frames, {missed_frames} missed", frames.len());
     assert!(stderr.starts_with(&summary), "{stderr}");
 }
 
@@ -262,13 +247,13 @@ fn capture_prints_a_line_per_frame_or_pcapng_to_stdout() {
     let reply = format!("98 bytes: {mac_b} > {mac_a} ip {b} > {a} icmp type 0 code 0");
     let expected = [("a in", &request), ("b out", &request), ("b in", &reply), ("a out", &reply)];
     assert_eq!(lines.lines().count(), 4, "{lines}");
-    for (line, (place, packet)) in lines.lines().zip(expected) {
-        assert_contains(line, &format!(" {place}, {packet}"));
+    for (line, (location, packet)) in lines.lines().zip(expected) {
+        assert_contains(line, &format!(" {location}, {packet}"));
     }
     let bytes = run("capture b icmp --count 2 --snaplen 34 -w -");
     let file = bed.directory().join("piped.pcapng");
     fs::write(&file, bytes).unwrap();
     let sizes: Vec<_> =
-        read_with_tshark(&file).iter().map(|frame| (frame.length, frame.captured)).collect();
+        read_with_tshark(&file).iter().map(|frame| (frame.length, frame.captured_length)).collect();
     assert_eq!(sizes, [(98, 34); 2]);
 }

@@ -1,13 +1,8 @@
 //! Services and networks that belong to a cluster, while its hosts fail.
 
-use std::thread::sleep;
-
 use tests::prelude::*;
 
-use super::cluster::{
-    ELECTION_TIMEOUT, add_endpoint, member_state, promote_all, resolve, start_cluster,
-    wait_for_network, without_objects,
-};
+use super::cluster::*;
 
 /// Three managers with a backend each, and an external client. The first manager has created the service.
 struct Cluster {
@@ -39,7 +34,7 @@ impl Cluster {
         for host in 0..hosts {
             wait_for_network(&self.bed, host, "app");
             add_endpoint(&self.bed, host, host, "app");
-            serve(self.bed.container(host).netns(), 80, host);
+            serve(self.bed.container(host), 80, host);
             create = format!("{create} --backend app-{host}");
         }
         self.run(0, &create);
@@ -50,7 +45,7 @@ impl Cluster {
     }
 
     fn inspect(&self, host: usize, kind: &str, name: &str) -> Value {
-        serde_json::from_str(&self.run(host, &format!("{kind} inspect {name}"))).unwrap()
+        self.bed.on(host).json(&format!("{kind} inspect {name}"))
     }
 
     /// A connection to a host's published port, and its backend.
@@ -58,6 +53,12 @@ impl Cluster {
         let mut stream = connect(self.bed.host(3), (self.bed.host_address(host), 8080)).ok()?;
         let (backend, _) = read_greeting(&mut stream);
         Some((stream, backend))
+    }
+
+    /// A connection to a host's published port that this backend serves.
+    fn connect_to(&self, host: usize, backend: usize) -> TcpStream {
+        let attempt = || self.connect(host).filter(|(_, server)| *server == backend);
+        eventually(&format!("host {host} selects backend {backend}"), attempt).0
     }
 
     /// The backends of the next 30 connections, or `None` if one fails.
@@ -104,7 +105,7 @@ fn a_service_outlives_the_host_that_created_it() {
     let file: toml::Table = cluster.bed.configuration(2).parse().unwrap();
     let cache = format!("{}/cluster-records.json", file["host"]["state"].as_str().unwrap());
     eventually("the service is in the record cache", || {
-        std::fs::read_to_string(&cache).ok().filter(|text| text.contains("9090"))
+        fs::read_to_string(&cache).ok().filter(|text| text.contains("9090"))
     });
     cluster.bed.stop(0, Exit::Killed);
     cluster.wait_for_state(1, 0, "dead");
@@ -120,16 +121,19 @@ fn a_service_outlives_the_host_that_created_it() {
     assert_eq!(cluster.inspect(2, "service", "own")["host"], "host-1");
 
     cluster.run(1, "cluster rm host-1");
-    let error = cluster.bed.on(2).error_of("network rm app");
-    assert!(error.contains("service `web`"), "{error}");
+    assert_contains(&cluster.bed.on(2).error_of("network rm app"), "service `web`");
     [1, 2].into_iter().for_each(|host| cluster.wait_for_backends(host, &[1, 2]));
     cluster.run(2, "service rm web");
     assert!(cluster.connect(2).is_none());
 }
 
-#[test]
-fn connections_survive_a_host_that_is_unreachable_for_six_seconds() {
-    assert_survives_short_partition(&Cluster::start());
+test_cases! {
+    connections_survive_a_host_that_is_unreachable_for_six_seconds:
+        assert_survives_short_partition(&Cluster::start()),
+    hosts_avoid_backends_behind_blocked_vxlan:
+        assert_avoids_blocked_tunnel(&Cluster::start(), "VXLAN", "udp dport 4789"),
+    hosts_avoid_backends_behind_blocked_esp:
+        assert_avoids_blocked_tunnel(&Cluster::with_network("--encrypted"), "ESP", "udp dport 4500"),
 }
 
 #[test]
@@ -154,8 +158,7 @@ fn connections_of_a_file_defined_service_survive_a_short_partition() {
 #[ignore = "it waits for probes to time out"]
 fn hosts_avoid_backends_behind_a_partial_partition() {
     let cluster = Cluster::start();
-    let to_last = || cluster.connect(1).filter(|(_, backend)| *backend == 2);
-    let (mut stream, _) = eventually("a connection over the path", to_last);
+    let mut stream = cluster.connect_to(1, 2);
     cluster.wait_for_state(1, 2, "alive");
     cluster.wait_for_state(2, 1, "alive");
 
@@ -174,22 +177,10 @@ fn hosts_avoid_backends_behind_a_partial_partition() {
     [1, 2].into_iter().for_each(|host| cluster.wait_for_backends(host, &[0, 1, 2]));
 }
 
-#[test]
-fn hosts_avoid_backends_behind_blocked_vxlan() {
-    assert_avoids_blocked_tunnel(&Cluster::start(), "VXLAN", "udp dport 4789");
-}
-
-#[test]
-fn hosts_avoid_backends_behind_blocked_esp() {
-    assert_avoids_blocked_tunnel(&Cluster::with_network("--encrypted"), "ESP", "udp dport 4500");
-}
-
 /// Blocks one direction of the tunnel between the last two hosts.
 fn assert_avoids_blocked_tunnel(cluster: &Cluster, protocol: &str, matching: &str) {
     cluster.run(0, "service create only --network app --port 80 --backend app-2");
-    let to_last = || cluster.connect(1).filter(|(_, backend)| *backend == 2);
-    let from_last = || cluster.connect(2).filter(|(_, backend)| *backend == 1);
-    let mut streams = [eventually("a connection", to_last).0, eventually("another", from_last).0];
+    let mut streams = [cluster.connect_to(1, 2), cluster.connect_to(2, 1)];
 
     cluster.block(1, 2, matching);
     streams.iter_mut().for_each(|stream| stream.write_all(b"?").unwrap());
@@ -202,8 +193,8 @@ fn assert_avoids_blocked_tunnel(cluster: &Cluster, protocol: &str, matching: &st
         assert!(log.contains(&format!("{protocol} tunnel does not answer probes")), "{log}");
     }
     cluster.wait_for_backends(0, &[0, 1, 2]);
-    let only = cluster.bed.on(1).row("services", "service", "only").unwrap();
-    assert_eq!(only["backends"][0]["weight"], 1, "a service keeps its last backend");
+    let service = cluster.bed.on(1).row("services", "service", "only").unwrap();
+    assert_eq!(service["backends"][0]["weight"], 1, "a service keeps its last backend");
 
     cluster.bed.host(2).unblock();
     for (host, peer) in [(1, 2), (2, 1)] {
@@ -227,25 +218,22 @@ fn a_host_without_endpoints_avoids_a_tunnel_that_never_worked() {
     wait_until("the tunnel is blocked", || cluster.peer_problem(2, 1).is_string());
     assert_eq!(cluster.backends(2), Some([0].into()));
     assert!(cluster.peer_problem(2, 0).is_null());
-    let probed = cluster.bed.on(2).request("POST", "/v1/doctor", "").unwrap();
-    let outcomes = [0, 1].map(|peer| &probed["paths"][peer]["outcome"]);
+    let report = cluster.bed.on(2).request("POST", "/v1/doctor", "").unwrap();
+    let outcomes = [0, 1].map(|peer| &report["paths"][peer]["outcome"]);
     assert_eq!(outcomes, ["full_size", "lost"], "the probes of `heddle doctor`");
     cluster.bed.host(2).unblock();
     cluster.wait_for_backends(2, &[0, 1]);
 
     // Probes and their answers cause no further probes.
-    within("the tunnels are idle", ELECTION_TIMEOUT, || {
+    wait_within("the tunnels are idle", ELECTION_TIMEOUT, || {
         let before = cluster.run(2, "show peers");
-        sleep(Duration::from_secs(3));
-        (cluster.run(2, "show peers") == before).then_some(())
+        thread::sleep(Duration::from_secs(3));
+        cluster.run(2, "show peers") == before
     });
 }
 
 fn assert_survives_short_partition(cluster: &Cluster) {
-    let to_last = || cluster.connect(0).filter(|(_, backend)| *backend == 2);
-    let (mut to_last, _) = eventually("a connection to the last host", to_last);
-    let from_last = || cluster.connect(2).filter(|(_, backend)| *backend == 0);
-    let (mut from_last, _) = eventually("a connection through it", from_last);
+    let mut streams = [cluster.connect_to(0, 2), cluster.connect_to(2, 0)];
     cluster.wait_for_state(0, 2, "alive");
 
     let started = Instant::now();
@@ -253,18 +241,16 @@ fn assert_survives_short_partition(cluster: &Cluster) {
     cluster.wait_for_state(0, 2, "dead");
     cluster.wait_for_state(2, 0, "dead");
     assert_eq!(cluster.backends(0), Some([0, 1].into()));
-    sleep(Duration::from_secs(6).saturating_sub(started.elapsed()));
+    thread::sleep(Duration::from_secs(6).saturating_sub(started.elapsed()));
     cluster.bed.wire().part(&[]).unwrap();
-    round_trip(&mut to_last);
-    round_trip(&mut from_last);
+    streams.iter_mut().for_each(round_trip);
     cluster.wait_for_backends(0, &[0, 1, 2]);
 }
 
 #[test]
 fn a_network_is_updated_on_every_host() {
     let mut cluster = Cluster::start();
-    let to_second = || cluster.connect(0).filter(|(_, backend)| *backend == 1);
-    let (mut stream, _) = eventually("a connection between two hosts", to_second);
+    let mut stream = cluster.connect_to(0, 1);
     cluster.bed.stop(2, Exit::Stopped);
     cluster.run(1, "network update app --mac-limit 67");
     cluster.bed.launch(2);
@@ -284,10 +270,7 @@ fn a_round_robin_service_without_ports_resolves_on_every_host() {
     let cluster = Cluster::start();
     let create = "service create names --network app --mode dnsrr --backend app-0 --backend app-1";
     cluster.run(0, create);
-    let address = |host: usize| {
-        let endpoint = cluster.inspect(host, "endpoint", &format!("app-{host}"));
-        endpoint["address"][0].as_str().unwrap().split_once('/').unwrap().0.to_owned()
-    };
+    let address = |host| endpoint_address(&cluster.bed, host, host).to_string();
     let wait_for_names = |expected: &[String]| {
         for host in 0..3 {
             wait_until("the name resolves to the backends", || {
@@ -304,6 +287,6 @@ fn a_round_robin_service_without_ports_resolves_on_every_host() {
 
     // No backend listens on that port.
     cluster.run(2, "service update names --health tcp,port=81,interval=100ms");
-    serve(cluster.bed.container(1).netns(), 81, 1);
+    serve(cluster.bed.container(1), 81, 1);
     wait_for_names(&[address(1)]);
 }

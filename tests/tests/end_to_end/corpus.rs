@@ -30,8 +30,8 @@ fn fuzz(target: &str, count: u64, run: impl Fn(&[u8]) + RefUnwindSafe) {
     for _ in 0..count * env_number("HEDDLE_MUTATIONS", 1) {
         let mut input = corpus[random.below(corpus.len())].1.clone();
         for _ in 0..=random.below(3) {
-            let donor = &corpus[random.below(corpus.len())].1;
-            mutate(&mut input, donor, &mut random);
+            let other_input = &corpus[random.below(corpus.len())].1;
+            mutate(&mut input, other_input, &mut random);
         }
         if catch_unwind(|| run(&input)).is_err() {
             let file = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("failed-{target}"));
@@ -42,19 +42,25 @@ fn fuzz(target: &str, count: u64, run: impl Fn(&[u8]) + RefUnwindSafe) {
 }
 
 /// Changes a byte, a word or a line. The last two usually leave text well-formed.
-fn mutate(input: &mut Vec<u8>, donor: &[u8], random: &mut Random) {
+fn mutate(input: &mut Vec<u8>, other_input: &[u8], random: &mut Random) {
     let is_word: fn(&u8) -> bool = u8::is_ascii_alphanumeric;
     let is_line: fn(&u8) -> bool = |&byte| byte != b'\n';
     let offset = random.below(input.len() + 1);
-    let donor_offset = random.below(donor.len() + 1);
+    let other_offset = random.below(other_input.len() + 1);
     let byte = offset..input.len().min(offset + 1);
     let (range, bytes) = match random.below(8) {
         0 => (offset..input.len(), Vec::new()),
         1 => (byte, vec![random.byte()]),
         2 => (byte, vec![input.get(offset).unwrap_or(&0) ^ (1 << random.below(8))]),
         3 | 4 => (span(input, offset, is_word), random.choose(&BOUNDARY_VALUES).into()),
-        5 => (span(input, offset, is_word), donor[span(donor, donor_offset, is_word)].to_vec()),
-        _ => (span(input, offset, is_line), donor[span(donor, donor_offset, is_line)].to_vec()),
+        5 => (
+            span(input, offset, is_word),
+            other_input[span(other_input, other_offset, is_word)].to_vec(),
+        ),
+        _ => (
+            span(input, offset, is_line),
+            other_input[span(other_input, other_offset, is_line)].to_vec(),
+        ),
     };
     input.splice(range, bytes);
 }

@@ -18,17 +18,20 @@ fn adding_and_removing_ports_leaks_nothing_and_loses_no_packet() {
     let flow = Paced::start(&bed.pair("a", "b", Family::V4), Duration::from_millis(1));
     let load = tcp_load(&bed, "c", "d");
     let kinds = Kind::ALL.into_iter().zip(101..);
-    let transients = Vec::from_iter(kinds.map(|(kind, host)| TransientPort::new(&bed, kind, host)));
-    add_and_remove(&bed, &transients, WARM_UP_CYCLES, || {});
-    let containers: Vec<&str> =
-        transients.iter().map(|transient| transient.container.netns_name()).collect();
+    let transient_ports =
+        Vec::from_iter(kinds.map(|(kind, host)| TransientPort::new(&bed, kind, host)));
+    add_and_remove(&bed, &transient_ports, WARM_UP_CYCLES, || {});
+    let containers: Vec<&str> = transient_ports
+        .iter()
+        .map(|transient_port| transient_port.container.netns_name())
+        .collect();
     let pid = bed.switch().pid();
     let baseline = stable_resources(|| Resources::of(&mut bed, &containers));
     let mut bpf = BpfObjects::default();
     bpf.record(pid);
     let (programs, maps) = bpf.remaining();
     let memory = Memory::of(pid);
-    add_and_remove(&bed, &transients, cycles, || bpf.record(pid));
+    add_and_remove(&bed, &transient_ports, cycles, || bpf.record(pid));
     assert!(bpf.programs.len() > programs && bpf.maps.len() > maps, "{bpf:?}");
     let growth = Memory::of(pid).anonymous.saturating_sub(memory.anonymous);
     println!("figure: heddle's own memory grew by {} KiB of {memory:?}", growth >> 10);
@@ -71,12 +74,9 @@ impl TransientPort {
     }
 
     fn body(&self) -> Value {
-        let mut body = json!({
-            "network": "web",
-            "name": self.name,
-            "kind": self.kind.config_name(),
-            "address": [format!("{}/24", self.address)],
-        });
+        let (kind, address) = (self.kind.config_name(), [format!("{}/24", self.address)]);
+        let mut body =
+            json!({ "network": "web", "name": self.name, "kind": kind, "address": address });
         if let Some(io) = self.kind.io() {
             body["io"] = io.into();
         }
@@ -93,17 +93,21 @@ impl TransientPort {
 /// Calls `inspect` whenever a port has been added.
 fn add_and_remove(
     bed: &Testbed,
-    transients: &[TransientPort],
+    ports: &[TransientPort],
     cycles: usize,
     mut inspect: impl FnMut(),
 ) {
     for cycle in 0..cycles {
-        for transient in transients {
-            bed.create("endpoints", &transient.body()).unwrap();
-            transient.container.wait_until_running(DEVICE, TIMEOUT, bed.cancel()).unwrap();
-            assert!(bed.netns("a").can_ping(transient.address), "{:?}, {cycle}", transient.kind);
+        for transient_port in ports {
+            bed.create("endpoints", &transient_port.body()).unwrap();
+            transient_port.container.wait_until_running(DEVICE, TIMEOUT, bed.cancel()).unwrap();
+            assert!(
+                bed.netns("a").can_ping(transient_port.address),
+                "{:?}, {cycle}",
+                transient_port.kind
+            );
             inspect();
-            bed.remove("endpoints", &transient.name).unwrap();
+            bed.remove("endpoints", &transient_port.name).unwrap();
         }
     }
 }

@@ -1,18 +1,13 @@
 //! A port's device is set down, changed, renamed or deleted. heddle detects it, recovers, and is idle afterwards.
 
-use std::sync::Arc;
-
-use api::show::ports::State;
 use dataplane::ids::PortId;
 use dataplane::memory::{Arena, Geometry, Ledger, Pool};
 use dataplane::port::Port;
 use dataplane::port::af_xdp::{AfXdp, Peer, Queue, Settings};
-use netdev::ethtool::{self, Queues};
+use netdev::ethtool::{self, Queues, TAG_INSERTION};
 use netdev::netlink::Link;
-use perf::lab::process::cpu_time;
 use tests::prelude::*;
 
-/// The log message for a device that heddle has reopened.
 const AVAILABLE_MESSAGE: &str = "device is available";
 
 #[test]
@@ -42,8 +37,7 @@ fn a_device_mtu_below_the_network_mtu_is_reported() {
         bed.set_mtu("b", 1280);
         wait_until("heddle warns again", || bed.log().matches(MTU_WARNING).count() == 2);
         // Lowering the network's MTU also clears the warning.
-        let text = bed.run("show ports");
-        assert!(text.contains(&format!(", but {MTU_WARNING}")), "{text}");
+        assert_contains(&bed.run("show ports"), &format!(", but {MTU_WARNING}"));
         bed.reload(plan_with(kind, "mtu = 1280"));
         wait_until("the reload is applied", || bed.port("b").reason.as_deref().is_none());
         assert_idle(&mut bed, kind, 0);
@@ -100,15 +94,15 @@ fn frames_do_not_reach_the_host_while_an_af_xdp_queue_is_busy() {
     for is_released in [true, false] {
         let pings = ping_continuously(&bed, host);
         bed.stop(Exit::Killed);
-        let holder = QueueHolder::take(&netns, switch_end.index);
+        let foreign_socket = ForeignSocket::take(&netns, switch_end.index);
         bed.launch();
         wait_until("the port is waiting", || reason(&bed).contains("queue 0"));
-        let unanswered = || pings.count(|has_reply| !has_reply);
-        let before = unanswered();
-        wait_until("heddle has had time to retry", || unanswered() > before + 6);
+        let lost_pings = || pings.count(|has_reply| !has_reply);
+        let before = lost_pings();
+        wait_until("heddle has had time to retry", || lost_pings() > before + 6);
         assert_eq!(bed.port("b").state, State::Waiting);
         if is_released {
-            holder.release();
+            foreign_socket.release();
             wait_for_traffic(&bed);
             assert!(!pings.stop().contains(&true), "the host has replied");
         } else {
@@ -117,7 +111,7 @@ fn frames_do_not_reach_the_host_while_an_af_xdp_queue_is_busy() {
             let pings = ping_continuously(&bed, host);
             wait_until("the host has its device back", || pings.count(|has_reply| *has_reply) > 0);
             pings.stop();
-            holder.release();
+            foreign_socket.release();
         }
     }
 }
@@ -129,8 +123,7 @@ fn a_device_renamed_in_its_container_is_removed_with_its_endpoint() {
         let index = bed.link("b").expect("heddle's device").index;
         bed.netlink("b", |netlink| netlink.rename(index, "renamed"));
         wait_for_traffic(&bed);
-        let only_a = Plan::new().host("workers = [0, 1]").network("web", "").port("a", "");
-        bed.reload(only_a);
+        bed.reload(Plan::new().host("workers = [0, 1]").network("web", "").port("a", ""));
         wait_until("the device is removed", || bed.netns("b").link("renamed").is_none());
     }
 }
@@ -176,10 +169,11 @@ fn newly_enabled_device_queues_are_served() {
         for &queues in counts {
             // A veth with XDP needs at least as many receive queues as its peer has transmit queues.
             let ends = [(&netns, &*switch_end.name), (bed.netns("b"), DEVICE)];
-            let grows = queues_of(&netns, &switch_end.name) < queues;
-            for (netns, name) in if grows { ends } else { [ends[1], ends[0]] } {
+            let is_increase =
+                netns.inside(|| ethtool::queues(&switch_end.name)).unwrap().receive < queues;
+            for (netns, name) in if is_increase { ends } else { [ends[1], ends[0]] } {
                 let queues = Queues { receive: queues, send: queues };
-                netns.run(|| ethtool::set_queues(name, queues)).unwrap().unwrap();
+                netns.inside(|| ethtool::set_queues(name, queues));
             }
             reopen_count += usize::from(kind == Kind::DeviceXdp);
             wait_until("heddle serves all queues", || {
@@ -192,7 +186,7 @@ fn newly_enabled_device_queues_are_served() {
             assert_eq!(lost, [0; 17], "{kind:?}, {queues}");
         }
         assert_idle(&mut bed, kind, reopen_count);
-        assert_eq!(bed.upgrade(&[]).unwrap()["anew"], serde_json::json!([]), "{kind:?}");
+        assert_eq!(bed.upgrade(&[]).unwrap()["anew"], json!([]), "{kind:?}");
         assert_eq!([(); 17].map(|()| bed.ping("b", "a", Family::V4).lost()), [0; 17], "{kind:?}");
     }
 }
@@ -202,17 +196,16 @@ fn plan(kind: Kind) -> Plan {
 }
 
 fn plan_with(kind: Kind, settings: &str) -> Plan {
-    let plan = Plan::new().host("workers = [0, 1]").network("web", settings);
-    plan.port("a", "").port("b", "").of(kind)
+    Plan::pair(settings).of(kind).host("workers = [0, 1]")
 }
 
 /// Another program's AF_XDP socket on queue 0 of a device.
-struct QueueHolder {
+struct ForeignSocket {
     socket: AfXdp,
     pool: Pool,
 }
 
-impl QueueHolder {
+impl ForeignSocket {
     fn take(netns: &Netns, device: u32) -> Self {
         let pool = Arena::create(Geometry { small: 257, runs: 1, owners: 1 }).unwrap().remove(0);
         let ledger = Arc::new(Ledger::new(Arc::clone(pool.arena())));
@@ -251,11 +244,6 @@ fn switch_end(bed: &Testbed, kind: Kind) -> (Netns, Link) {
     (netns, links.into_iter().find(is_switch_end).expect("heddle's end"))
 }
 
-fn queues_of(netns: &Netns, name: &str) -> u32 {
-    let queues = netns.run(|| ethtool::queues(name)).unwrap().unwrap();
-    queues.expect("a veth reports its queues").receive
-}
-
 /// Why port `b` is waiting or impaired.
 fn reason(bed: &Testbed) -> String {
     bed.port("b").reason.unwrap_or_default()
@@ -269,7 +257,7 @@ fn flap_link(bed: &Testbed, netns: &Netns, name: &str) {
 }
 
 fn wait_for_traffic(bed: &Testbed) {
-    wait_until("traffic resumes", || bed.can_ping("a", "b", Family::V4));
+    bed.netns("a").wait_for_ping(bed.address("b", Family::V4));
 }
 
 fn wait_for_new_device(bed: &mut Testbed) {
@@ -291,4 +279,34 @@ fn assert_idle(bed: &mut Testbed, kind: Kind, reopen_count: usize) {
     let cpu = cpu_time(pid).unwrap() - cpu;
     assert!(cpu < WINDOW / 20, "{kind:?}: {cpu:?} of {WINDOW:?}");
     assert_eq!(bed.log(), log, "{kind:?}");
+}
+
+#[test]
+fn a_partly_configured_veth_is_recreated_after_a_crash() {
+    for kind in [Kind::VethPacket, Kind::VethXdp] {
+        let mut bed = Testbed::start(Plan::pair("").all_of(kind));
+        bed.stop(Exit::Killed);
+        // Simulates a crash after heddle created the veth, and before it set the aliases of its ends.
+        let container_end = bed.link("b").expect("heddle's device");
+        let private_netns = Netns::open(bed.host().own_netns()).unwrap();
+        let links = private_netns.with_netlink(Netlink::links);
+        let switch_end = links.iter().find(|link| link.alias == container_end.alias).unwrap();
+        private_netns.with_netlink(|netlink| netlink.set_alias(switch_end.index, ""));
+        bed.netlink("b", |netlink| netlink.set_alias(container_end.index, ""));
+        bed.launch();
+        bed.wait_until_running();
+        let new_link = bed.link("b").expect("a device");
+        assert_eq!(new_link.mac, container_end.mac, "{kind:?}");
+        assert_eq!(new_link.alias, container_end.alias, "{kind:?}");
+        assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0, "{kind:?}");
+    }
+}
+
+/// XDP cannot see an out-of-band VLAN tag, so such a frame would be taken for one of another VLAN.
+#[test]
+fn vlan_tag_offload_is_disabled_on_af_xdp_veths() {
+    let bed = Testbed::start(Plan::pair("").all_of(Kind::VethXdp));
+    for port in ["a", "b"] {
+        assert!(TAG_INSERTION.iter().all(|name| !bed.netns(port).has_feature(DEVICE, name)));
+    }
 }

@@ -1,9 +1,5 @@
 //! Docker Engine's containers on heddle's networks, through plain `docker` commands.
 
-use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr};
-use std::process::Command;
-
 use perf::lab::overlay::Plan;
 use tests::prelude::*;
 
@@ -11,7 +7,7 @@ use super::cluster::{start_cluster, without_objects};
 use super::swarm::check_downloads;
 
 /// Downloads a file in `client` from the container named `server`, and compares the checksums.
-fn get(engine: &Engine, client: &str, server: &str) {
+fn download(engine: &Engine, client: &str, server: &str) {
     let script = format!("wget -q -O - http://{server}/busybox | sha256sum");
     let expected_sum = engine.run(&["exec", server, "sha256sum", "/bin/busybox"]);
     let sum = engine.run(&["exec", client, "sh", "-c", &script]);
@@ -37,7 +33,7 @@ fn check_lifecycle(port: &str) {
     assert_contains(&error, "heddle has no option `colour`");
     engine.container("client", "web", &[], &SLEEP);
     engine.server("server", "web", &["--ip", "10.66.0.77"]);
-    get(&engine, "client", "server");
+    download(&engine, "client", "server");
     let mut ports = bed.on(0).ports();
     ports.retain(|row| row.name.starts_with("docker-"));
     assert_eq!(ports.len(), 2);
@@ -48,10 +44,10 @@ fn check_lifecycle(port: &str) {
     // A released address can be reused at once.
     engine.run("restart --time 0 server");
     engine.wait_until_served("server");
-    get(&engine, "client", "server");
+    download(&engine, "client", "server");
     engine.run("network disconnect web server");
     engine.run("network connect --ip 10.66.0.77 web server");
-    get(&engine, "client", "server");
+    download(&engine, "client", "server");
 
     engine.create_network("--internal --subnet 10.67.0.0/24 inside");
     engine.run("network connect inside client");
@@ -64,37 +60,36 @@ fn check_lifecycle(port: &str) {
 
     // An upgrade keeps the devices, although the engine has moved them into containers.
     assert_eq!(bed.upgrade(0)["anew"], json!([]));
-    get(&engine, "client", "server");
+    download(&engine, "client", "server");
 
     // Containers stay connected across a restart of heddle, the plugin or the engine.
     bed.restart(0, Exit::Killed);
-    get(&engine, "client", "server");
+    download(&engine, "client", "server");
     engine.kill_plugin();
     engine.stop();
     engine.launch_plugin(&bed);
     engine.launch(&bed);
-    get(&engine, "client", "server");
+    download(&engine, "client", "server");
     // Restarts heddle and the engine together, in both orders.
     engine.stop();
     engine.kill_plugin();
     bed.restart(0, Exit::Killed);
     engine.launch_plugin(&bed);
     engine.launch(&bed);
-    get(&engine, "client", "server");
+    download(&engine, "client", "server");
     bed.stop(0, Exit::Stopped);
     engine.stop();
     engine.launch(&bed);
     bed.launch(0);
-    get(&engine, "client", "server");
+    download(&engine, "client", "server");
     engine.container("late", "web", &[], &SLEEP);
-    get(&engine, "late", "server");
+    download(&engine, "late", "server");
 
     engine.run("rm --force client server late");
     engine.run("network rm web");
     wait_until("the network's objects are removed", || {
-        let ports = bed.on(0).show("ports")["ports"].to_string();
-        let networks = bed.on(0).show("networks")["networks"].to_string();
-        !ports.contains("docker-") && !networks.contains("docker-")
+        let has_docker_row = |topic| bed.on(0).show(topic)[topic].to_string().contains("docker-");
+        !has_docker_row("ports") && !has_docker_row("networks")
     });
 }
 
@@ -130,12 +125,12 @@ fn compose_files_work_unmodified() {
     let bed = Testbed::start(overlay_hosts(&[1]));
     let engine = Engine::start(&bed, 0);
     let file = bed.directory().join("compose.yaml");
-    std::fs::write(&file, COMPOSE.replace("DRIVER", &engine.driver())).unwrap();
+    fs::write(&file, COMPOSE.replace("DRIVER", &engine.driver())).unwrap();
     let compose =
         |words: &str| stdout_of(engine.compose().arg("--file").arg(&file).args(words.words()));
     compose("--project-name demo up --detach");
     engine.wait_until_served("server");
-    get(&engine, "client", "server");
+    download(&engine, "client", "server");
     let address = engine.run("exec client ip addr show eth0");
     assert_contains_all(&address, &["10.66.0.50/24", "mtu 1400", "02:00:00:00:00:67"]);
     compose("--project-name demo down --timeout 0");
@@ -155,24 +150,24 @@ fn a_published_port_forwards_to_its_container() {
     let outside = bed.host(1).netns();
     serve(&engine.netns("server"), 53, 67);
 
-    let get = |port: u16| {
+    let download = |port: u16| {
         let url = format!("http://{}:{port}/busybox", bed.host_address(0));
-        let mut get = Command::new("curl");
-        get.args(["--silent", "--show-error", "--max-time", "10", &url]);
-        let output = outside.output(&mut get);
+        let mut curl = Command::new("curl");
+        let output =
+            outside.output(curl.args(["--silent", "--show-error", "--max-time", "10", &url]));
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        assert_eq!(output.stdout, std::fs::read("/bin/busybox").unwrap());
+        assert_eq!(output.stdout, fs::read("/bin/busybox").unwrap());
     };
-    [8080, 8081].into_iter().for_each(get);
+    [8080, 8081].into_iter().for_each(download);
     assert_eq!(udp_greeting(outside, (bed.host_address(0), 8053)), (67, bed.host_address(1)));
     let error = engine.error_of("run --detach --network web --publish 8080:80 busybox sleep 3600");
     assert_contains(&error, "8080");
     engine.stop();
     engine.launch(&bed);
-    get(8080);
+    download(8080);
     engine.run("rm --force server");
     engine.server("next", "web", &ports);
-    [8080, 8081].into_iter().for_each(get);
+    [8080, 8081].into_iter().for_each(download);
 }
 
 /// Starts a cluster of two hosts with an engine each and a shared encrypted network. Also returns the network's subnet.
@@ -199,8 +194,11 @@ fn engines_on_two_hosts_share_an_encrypted_network() {
         (name.clone(), engines[host].address_of(&name))
     });
     assert_ne!(servers[0].1, servers[1].1);
-    let offloaded = bed.on(0).show("flows")["ports"].clone();
-    assert!(offloaded.as_array().is_some_and(|ports| !ports.is_empty()), "containers get veths");
+    let offloaded_ports = bed.on(0).show("flows")["ports"].clone();
+    assert!(
+        offloaded_ports.as_array().is_some_and(|ports| !ports.is_empty()),
+        "containers get veths"
+    );
     check_downloads(&engines, &servers);
     assert_ne!(bed.on(0).show("sas")["sas"], json!([]), "the hosts have SAs");
     // A container with a static address can restart at once.
@@ -258,10 +256,10 @@ fn address_flags_work_with_both_ipam_drivers() {
     let keys = "--ipam-opt subnets=10.66.0.0/24,10.67.0.0/24,fd00:66::/64 --ipam-opt ip_range=10.66.0.64/26 \
                 --ipam-opt gateway=10.66.0.65 --ipam-opt reserved=printer=10.66.0.66";
     let create = |extra: &str| format!("network create --driver {driver} {flags} {extra} web");
-    for (key, value, changed) in
+    for (key, value, new_value) in
         [("ip_range", ".64/26", ".0/25"), ("gateway", ".65", ".1"), ("reserved", ".0.66", ".0.9")]
     {
-        let keys = keys.replace(value, changed);
+        let keys = keys.replace(value, new_value);
         let error = engine.error_of(&create(&format!("{heddle_ipam} {keys}")));
         assert!(error.contains(&format!("--ipam-opt {key}=")), "{error}");
     }
@@ -308,8 +306,7 @@ fn containers_on_a_parent_use_the_lan_router_as_gateway() {
     for options in ["--opt parent=lan0", &heddle_ipam] {
         engine.create_network(&format!("--subnet 10.66.0.0/24 --gateway {router} {options} lan"));
         engine.container("client", "lan", &[], &SLEEP);
-        let route = engine.run("exec client ip route");
-        assert!(route.contains(&format!("default via {router}")), "{route}");
+        assert_contains(&engine.run("exec client ip route"), &format!("default via {router}"));
         assert_eq!(tcp_greeting(&engine.netns("client"), (router, 80)).0, 67);
         assert_contains(&bed.on(0).show("flows")["ports"].to_string(), "lan0");
         engine.create_network("-o driver=vlan -o parent=lan0 -o vlan=10 -o io=af_xdp other");
@@ -332,10 +329,8 @@ fn names_services_and_published_ports_are_the_same_on_all_hosts() {
     let greeting = |from: usize, server: &str| {
         let script = format!("nc -w 5 {server} 80 </dev/null");
         let arguments = ["exec", &format!("server-{from}"), "sh", "-c", &script];
-        eventually("the server responds", || {
-            let output = engines[from].command(&arguments).output().unwrap();
-            output.status.success().then(|| parse_greeting(&output.stdout))
-        })
+        let reply = eventually("the server responds", || engines[from].try_run(&arguments).ok());
+        parse_greeting(reply.as_bytes())
     };
     for (from, to) in [(0, 1), (1, 0)] {
         assert_eq!(greeting(from, &format!("server-{to}")), (to, addresses[from]));

@@ -1,8 +1,6 @@
 //! Docker's well-known `network create` commands as typed, on a host without a configuration file. Docker's
 //! own drivers are the reference, as far as the kernel has them.
 
-use std::fmt::Write;
-
 use tests::prelude::*;
 
 /// Serves the client's address on port 80.
@@ -28,8 +26,8 @@ fn observe(host: &Machine, requests: &[(&str, &str)]) -> String {
     for (client, url) in requests {
         let reply = host.try_run(&format!("{client} timeout 4 busybox wget -qO- {url}")).stdout;
         let reply = String::from_utf8_lossy(&reply);
-        write!(report, "\n{client} {url}: {}", reply.split_whitespace().nth(1).unwrap_or("none"))
-            .unwrap();
+        report +=
+            &format!("\n{client} {url}: {}", reply.split_whitespace().nth(1).unwrap_or("none"));
     }
     report
 }
@@ -54,9 +52,8 @@ fn a_named_bridge_behaves_like_dockers_bridge() {
     });
     assert_contains(&expected, "lan 192.168.57.32: 192.168.57.1\n");
     assert_eq!(actual, expected);
-    let output =
-        host.try_run("docker network create -d heddle -o com.docker.network.bridge.name=eth2 x");
-    assert!(String::from_utf8_lossy(&output.stderr).contains("did not create"), "{output:?}");
+    let create = "docker network create -d heddle -o com.docker.network.bridge.name=eth2 x";
+    assert_contains(&host.error_of(create), "did not create");
 }
 
 fn observe_bridge_with_lan_host(host: &Machine, driver: &str, router: &str) -> String {

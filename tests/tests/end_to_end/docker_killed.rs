@@ -1,7 +1,5 @@
 //! Docker Engine is killed during each plugin call. After its restart, heddle has no duplicate or orphaned object.
 
-use std::collections::BTreeSet;
-
 use tests::prelude::*;
 
 /// A sequence of `docker` commands. `DRIVER` is replaced by the name of heddle's driver.
@@ -24,17 +22,11 @@ const REMOVE_CONTAINER: &Step = &["rm --force server"];
 
 const KILL_POINTS: [KillPoint; 3] = [KillPoint::After, KillPoint::During, KillPoint::Before];
 
-/// How many kill points each call gets. The short form of `tests/run` gives it one.
-fn rounds() -> usize {
-    if std::env::var_os("HEDDLE_FEW_SEEDS").is_some() { 1 } else { KILL_POINTS.len() }
-}
-
 /// Runs a step's commands until the engine is found dead.
 fn run_step(engine: &Engine, step: &Step) {
     for command in step {
         let command = command.replace("DRIVER", &engine.driver());
-        let output = engine.command(&command).output().unwrap();
-        let error = String::from_utf8_lossy(&output.stderr).into_owned();
+        let Err(error) = engine.try_run(&command) else { continue };
         // The killed engine may already have completed the command.
         let is_done =
             ["No such", "not found", "already exists"].iter().any(|text| error.contains(text));
@@ -42,7 +34,7 @@ fn run_step(engine: &Engine, step: &Step) {
         if is_dead {
             return;
         }
-        assert!(output.status.success() || is_done, "{command}: {error}");
+        assert!(is_done, "{command}: {error}");
     }
 }
 
@@ -78,7 +70,8 @@ fn kill_during_each_call(
     assert_ne!(before, after);
     run_step(engine, undo);
     let mut kills = 0;
-    for round in 0..rounds() {
+    // In the short form, each call gets one kill point.
+    for round in 0..short_or_full(1, KILL_POINTS.len()) {
         for calls in 0.. {
             let point = KILL_POINTS[(round + calls) % KILL_POINTS.len()];
             engine.schedule_kill(calls, point);

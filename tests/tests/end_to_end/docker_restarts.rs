@@ -1,7 +1,5 @@
 //! Containers with `restart=always` come back in whatever order heddle and Docker Engine stop and start.
 
-use std::time::Instant;
-
 use tests::prelude::*;
 
 const CREATE_CONTAINERS: &str = "

@@ -1,11 +1,7 @@
 //! `heddle doctor` on healthy hosts, and on hosts with one fault after another.
 
-use std::os::unix::fs::PermissionsExt;
-use std::process::Output;
-
 use perf::lab::overlay::Plan;
 use serde::Deserialize;
-use tempfile::TempDir;
 use tests::prelude::*;
 
 use Status::{Failed, Ok as Passed, Skipped, Warning};
@@ -106,15 +102,15 @@ impl DoctorSetup {
     /// Waits until the `expected` lines have their statuses, and no other line fails. On a busy
     /// machine a probe can time out.
     fn wait_for(&self, expected: &[(&str, Status)]) {
-        within(&format!("{expected:?}"), 4 * TIMEOUT, || {
+        wait_within(&format!("{expected:?}"), 4 * TIMEOUT, || {
             let checks = self.doctor().checks;
-            let name = |check: &Check| format!("{} {}", check.check, check.subject);
-            let statuses: Vec<_> = checks.iter().map(|check| (name(check), check.status)).collect();
-            let statuses: Vec<_> =
-                statuses.iter().map(|(name, status)| (&**name, *status)).collect();
+            let names =
+                Vec::from_iter(checks.iter().map(|row| format!("{} {}", row.check, row.subject)));
+            let statuses = names.iter().zip(&checks).map(|(name, row)| (&**name, row.status));
+            let statuses: Vec<_> = statuses.collect();
             let is_complete = expected.iter().all(|line| statuses.contains(line));
             let mut failures = statuses.iter().filter(|(_, status)| *status == Failed);
-            (is_complete && failures.all(|line| expected.contains(line))).then_some(())
+            is_complete && failures.all(|line| expected.contains(line))
         });
     }
 
@@ -199,10 +195,7 @@ fn blocked_esp_and_key_exchange_are_reported_while_vxlan_passes() {
 fn a_blocked_cluster_port_is_reported() {
     let mut setup = DoctorSetup::start(overlay_hosts(&[1, 1]));
 
-    for host in [0, 1] {
-        let without_peers = |text: String| text.split("\n[[peer]]").take(1).collect();
-        setup.bed.reconfigure(host, without_peers);
-    }
+    setup.bed.reconfigure_all(|text| text.split("\n[[peer]]").take(1).collect());
     form_cluster(&setup.bed);
     let passing_checks = [("gossip host-2", Passed), ("vxlan host-2", Passed)];
     setup.wait_for(&[("cluster host-2", Passed), passing_checks[0], passing_checks[1]]);
@@ -299,6 +292,7 @@ fn host_misconfigurations_are_reported_with_and_without_a_daemon() {
     configure("firewall = \"own\"\nmasquerade = false");
     setup.wait_for(&[&common_checks[..], &[("forwarding ipv4", Passed)]].concat());
     configure("firewall = \"off\"");
-    let unmanaged = [("forwarding masquerading", Warning), ("firewall tcp/8080 ipv4", Warning)];
-    setup.wait_for(&[&common_checks[..], &unmanaged].concat());
+    let unmanaged_warnings =
+        [("forwarding masquerading", Warning), ("firewall tcp/8080 ipv4", Warning)];
+    setup.wait_for(&[&common_checks[..], &unmanaged_warnings].concat());
 }

@@ -1,8 +1,6 @@
 //! Egress NAT, and routing between the subnets of one network.
 
-use perf::lab::Cancel;
 use perf::lab::host::Lab;
-use perf::lab::switch::Switch;
 use perf::lab::traffic::http::{Clients, Server};
 use tests::prelude::*;
 
@@ -10,10 +8,6 @@ use tests::prelude::*;
 const HOST: [&str; 2] = ["192.0.2.1", "2001:db8:67::1"];
 const OUTSIDE: [&str; 2] = ["192.0.2.2", "2001:db8:67::2"];
 const PORT: u16 = 6767;
-
-fn ip(text: &str) -> IpAddr {
-    text.parse().unwrap()
-}
 
 /// Starts heddle, and an echo server on the outside host.
 fn start(plan: Plan) -> (Testbed, Container) {
@@ -25,35 +19,21 @@ fn start(plan: Plan) -> (Testbed, Container) {
     (bed, remote)
 }
 
-/// Waits until a container can ping an address. IPv6 addresses on the path are tentative at first.
-fn wait_for(from: &Container, address: &str) {
-    wait_until(&format!("{} reaches {address}", from.name()), || from.can_ping(ip(address)));
-}
-
-/// Creates a container and its endpoint through the API.
-fn endpoint(bed: &Testbed, network: &str, name: &str, addresses: [&str; 2]) -> Container {
-    let container = bed.add_namespace(name);
-    let body = json!({
-        "network": network, "name": name, "kind": "tap", "netns": container.netns_name(),
-        "device": DEVICE, "address": addresses,
-    });
-    bed.create("endpoints", &body).unwrap();
-    container.wait_until_running(DEVICE, TIMEOUT, bed.cancel()).unwrap();
-    container
+fn create_bridge(bed: &Testbed, name: &str, subnets: &[&str]) {
+    bed.create("networks", &json!({ "name": name, "driver": "bridge", "subnets": subnets }))
+        .unwrap();
 }
 
 #[test]
 fn egress_traffic_is_masqueraded_to_the_host_address() {
     let (bed, remote) = start(Plan::pair(""));
-    let twin = json!({
-        "name": "twin", "driver": "bridge", "subnets": ["10.200.1.0/24", "fd00:200:1::/64"],
-    });
-    bed.create("networks", &twin).unwrap();
-    let twin_ips = Family::BOTH.map(|family| bed.address("a", family).to_string());
-    let twin = endpoint(&bed, "twin", "t", [&twin_ips[0], &twin_ips[1]]);
+    create_bridge(&bed, "twin", &["10.200.1.0/24", "fd00:200:1::/64"]);
+    let twin_ips = Plan::addresses_of(1, 2);
+    let twin = bed.add_endpoint("twin", "t", json!({ "kind": "tap", "address": twin_ips }));
     for (host_ip, address) in HOST.into_iter().zip(OUTSIDE) {
         for container in [bed.container("a"), bed.container("b"), &twin] {
-            wait_for(container, address);
+            // IPv6 addresses on the path are tentative at first.
+            container.wait_for_ping(ip(address));
             // These are fragmented.
             container.assert_pings(ip(address), 4_000);
             let mut stream = connect(container, (address, PORT)).unwrap();
@@ -65,7 +45,7 @@ fn egress_traffic_is_masqueraded_to_the_host_address() {
         transfer(&pair, 2, 16 << 20, Direction::ClientSends);
     }
     // The outside host cannot open a flow to a container.
-    assert!(remote.ping(ip(&twin_ips[0]), 1, 56).lost() > 0);
+    assert!(remote.ping(twin_ips[0], 1, 56).lost() > 0);
 }
 
 pub(crate) const HTTP_PORT: u16 = 8067;
@@ -90,7 +70,7 @@ pub(crate) fn exhaust_source_ports(client: &Netns, remote: &Netns, [source, addr
 fn snat_port_reuse_fails_no_connection_to_one_server() {
     let (bed, remote) = start(Plan::pair(""));
     for (host_ip, address) in HOST.into_iter().zip(OUTSIDE) {
-        wait_for(bed.container("a"), address);
+        bed.container("a").wait_for_ping(ip(address));
         exhaust_source_ports(bed.netns("a"), remote.netns(), [ip(host_ip), ip(address)]);
     }
 }
@@ -99,35 +79,31 @@ fn snat_port_reuse_fails_no_connection_to_one_server() {
 fn internal_networks_have_no_egress() {
     let plan = Plan::new().network("web", "").port("a", "").network("db", "internal = true");
     let (mut bed, _remote) = start(plan.port("d", ""));
-    wait_for(bed.container("a"), OUTSIDE[0]);
+    bed.container("a").wait_for_ping(ip(OUTSIDE[0]));
     // The endpoints of an internal network have no default route. If they add one, the gateway drops the packets.
     for (family, address) in Family::BOTH.into_iter().zip(OUTSIDE) {
         let gateway = bed.plan().gateway(2, family);
-        bed.netns("d")
-            .change_link(DEVICE, |netlink, index| netlink.add_default_route(gateway, index));
+        bed.netns("d").change_link(DEVICE, |link, index| link.add_default_route(gateway, index));
         assert!(bed.netns("d").ping(ip(address), 1, 56).lost() > 0);
     }
     // The egress device is removed with the last network.
-    let device = |bed: &Testbed| bed.host().link("heddle-out").is_some();
-    assert!(device(&bed));
+    let has_egress_device = |bed: &Testbed| bed.host().link("heddle-out").is_some();
+    assert!(has_egress_device(&bed));
     bed.reload(Plan::new());
-    wait_until("the egress device is removed", || !device(&bed));
+    wait_until("the egress device is removed", || !has_egress_device(&bed));
 }
 
 #[test]
 fn subnets_of_one_network_reach_each_other() {
     let (bed, _remote) = start(Plan::pair(""));
-    let network = json!({
-        "name": "wide", "driver": "bridge",
-        "subnets": ["10.201.1.0/24", "10.201.2.0/24", "fd00:201:1::/64", "fd00:201:2::/64"],
-    });
-    bed.create("networks", &network).unwrap();
-    let client = endpoint(&bed, "wide", "one", ["10.201.1.67", "fd00:201:1::67"]);
-    let server = endpoint(&bed, "wide", "two", ["10.201.2.67", "fd00:201:2::67"]);
+    let subnets = ["10.201.1.0/24", "10.201.2.0/24", "fd00:201:1::/64", "fd00:201:2::/64"];
+    create_bridge(&bed, "wide", &subnets);
+    let ips = [["10.201.1.67", "fd00:201:1::67"], ["10.201.2.67", "fd00:201:2::67"]];
+    let add = |name, ips| bed.add_endpoint("wide", name, json!({ "kind": "tap", "address": ips }));
+    let (client, server) = (add("one", ips[0]), add("two", ips[1]));
     echo::serve(server.netns(), PORT, 2);
-    for (source, address) in [("10.201.1.67", "10.201.2.67"), ("fd00:201:1::67", "fd00:201:2::67")]
-    {
-        wait_for(&client, address);
+    for (source, address) in ips[0].into_iter().zip(ips[1]) {
+        client.wait_for_ping(ip(address));
         let greeting = tcp_greeting(&client, (address, PORT));
         assert_eq!(greeting, (2, ip(source)), "the server sees the client's address");
         assert_eq!(echo::udp_greeting(&client, (ip(address), PORT)), (2, ip(source)));
@@ -138,8 +114,7 @@ fn subnets_of_one_network_reach_each_other() {
 #[test]
 fn a_second_network_does_not_replace_the_default_route() {
     let (bed, _remote) = start(Plan::pair(""));
-    let network = json!({ "name": "second", "driver": "bridge", "subnets": ["10.201.1.0/24"] });
-    bed.create("networks", &network).unwrap();
+    create_bridge(&bed, "second", &["10.201.1.0/24"]);
     let container = bed.container("a");
     let next_hop = || {
         let route = container.netlink(|netlink| netlink.route(ip(OUTSIDE[0]), None)).unwrap();
@@ -156,10 +131,9 @@ fn a_second_network_does_not_replace_the_default_route() {
     assert_eq!(next_hop(), before);
     bed.update("networks", "second", &json!({ "mtu": 1400 })).unwrap();
     assert_eq!(next_hop(), before);
-    let first_index = bed.link("a").expect("heddle's device").index;
-    container.netlink(|netlink| netlink.set_down(first_index)).unwrap();
+    container.change_link(DEVICE, Netlink::set_down);
     assert_eq!(next_hop(), Some(ip("10.201.1.1")));
-    wait_for(container, OUTSIDE[0]);
+    container.wait_for_ping(ip(OUTSIDE[0]));
 }
 
 /// heddle's nftables table for masquerading, or an empty string if there is none.
@@ -172,7 +146,7 @@ fn nat_table(bed: &Testbed) -> String {
 #[test]
 fn only_one_heddle_owns_the_egress_device_and_nat_table() {
     let (bed, _remote) = start(Plan::pair(""));
-    wait_for(bed.container("a"), OUTSIDE[0]);
+    bed.container("a").wait_for_ping(ip(OUTSIDE[0]));
     let before = nat_table(&bed);
     assert_contains(&before, "snat ip to 169.254.104.2");
     let lab = Lab::new(Cancel::new()).unwrap();
@@ -194,7 +168,7 @@ fn only_one_heddle_owns_the_egress_device_and_nat_table() {
     let _second = run();
     api.run("stop --detach");
     assert_eq!(nat_table(&bed), before);
-    wait_for(bed.container("b"), OUTSIDE[0]);
+    bed.container("b").wait_for_ping(ip(OUTSIDE[0]));
     let _second = run();
     bed.run("stop --detach");
     let snat = "snat ip to 169.254.105.2";

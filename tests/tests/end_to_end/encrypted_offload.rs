@@ -16,12 +16,10 @@ fn start() -> Testbed<Overlay> {
 #[test]
 fn local_traffic_and_egress_of_an_encrypted_network_are_offloaded() {
     let bed = start();
-    echo::serve(bed.container(1).netns(), PORT, 0);
-    echo::serve(bed.host(1).netns(), PORT, 0);
-    for address in
-        [bed.plan().addresses(1)[0], bed.plan().addresses(1)[1], bed.plan().host_address(1)]
-    {
-        let mut stream = echo::open(bed.container(0).netns(), (&address.to_string(), PORT));
+    echo::serve(bed.container(1), PORT, 0);
+    echo::serve(bed.host(1), PORT, 0);
+    for address in bed.plan().addresses(1).into_iter().chain([bed.host_address(1)]) {
+        let mut stream = echo::open(bed.container(0), (address, PORT));
         wait_until_offloaded(&bed, || echo::round_trip(&mut stream));
     }
 }
@@ -41,7 +39,8 @@ fn offloaded_flows_end_when_their_network_is_encrypted() {
         for host in [0, 1] {
             reload(&mut bed, host, |text| text.replace("encrypted = true\n", ""));
         }
-        let (sender, receiver, wire) = (sender(&bed, 2), receiver(&bed, 2), listen(&bed));
+        let (sender, receiver, wire) =
+            (sender(&bed, 2), receiver(&bed, 2), capture_second_host(&bed));
         wait_until_offloaded(&bed, || _ = arrives(&sender, &receiver));
         assert!(has_secret(&wire), "the capture shows cleartext");
         convert(&mut bed);
@@ -69,7 +68,7 @@ fn an_offloaded_local_flow_is_encrypted_after_its_receiver_moves() {
     ];
     for relocate in moves {
         let mut bed = start();
-        let (sender, local, wire) = (sender(&bed, 1), receiver(&bed, 1), listen(&bed));
+        let (sender, local, wire) = (sender(&bed, 1), receiver(&bed, 1), capture_second_host(&bed));
         wait_until_offloaded(&bed, || _ = arrives(&sender, &local));
         relocate(&mut bed, &sender);
         let remote = receiver(&bed, 1);
@@ -103,9 +102,7 @@ fn sender(bed: &Testbed<Overlay>, to: usize) -> UdpSocket {
 }
 
 fn receiver(bed: &Testbed<Overlay>, container: usize) -> UdpSocket {
-    let socket = bed.container(container).bind_udp(("0.0.0.0", PORT));
-    socket.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
-    socket
+    bed.container(container).udp_receiver(("0.0.0.0", PORT), Duration::from_millis(50))
 }
 
 fn arrives(sender: &UdpSocket, receiver: &UdpSocket) -> bool {
@@ -113,7 +110,7 @@ fn arrives(sender: &UdpSocket, receiver: &UdpSocket) -> bool {
 }
 
 /// Captures every device of the second host, whose containers are in other namespaces.
-fn listen(bed: &Testbed<Overlay>) -> Listener {
+fn capture_second_host(bed: &Testbed<Overlay>) -> Listener {
     let listener = Listener::open(bed.host(1).netns()).unwrap();
     listener.set_buffer_size(16 << 20).unwrap();
     listener

@@ -33,11 +33,9 @@ fn connect_outside(host: &Netns, remote: &Container) {
 
 /// A container `a` with a published port.
 fn plan(firewall: &str) -> Plan {
-    let tables = format!(
-        "\n[[service]]\nname = \"front\"\nnetwork = \"web\"\nvip = \"10.200.1.200\"\n\
-         ports = [{{ target = {PORT}, published = {PUBLISHED_PORT} }}]\n\
-         backends = [{{ endpoint = \"a\" }}]\n[outside]\nfirewall = \"{firewall}\"\n"
-    );
+    let ports = [json!({ "target": PORT, "published": PUBLISHED_PORT })];
+    let keys = json!({ "vip": "10.200.1.200", "ports": ports, "backends": [{ "endpoint": "a" }] });
+    let tables = service_table("front", keys) + &format!("[outside]\nfirewall = \"{firewall}\"\n");
     Plan::new().network("web", "").port("a", &tables)
 }
 
@@ -51,16 +49,12 @@ fn set_up_host() -> (Testbed, Container) {
 }
 
 fn can_connect(client: &Netns, address: &str, port: u16) -> bool {
-    client.can_connect((address.parse::<IpAddr>().unwrap(), port), Duration::from_millis(300))
+    client.can_connect((ip(address), port), Duration::from_millis(300))
 }
 
 #[track_caller]
 fn wait_for_traffic(bed: &Testbed, remote: &Container) {
-    let wait = |client, address, port| {
-        wait_until(&format!("{address} answers at port {port}"), || {
-            can_connect(client, address, port)
-        })
-    };
+    let wait = |client, address, port| wait_until(address, || can_connect(client, address, port));
     OUTSIDE.into_iter().for_each(|address| wait(bed.netns("a"), address, PORT));
     wait(remote.netns(), HOST, PUBLISHED_PORT);
 }
@@ -72,13 +66,10 @@ fn allow_rules(bed: &Testbed, backend: &str) -> [usize; 2] {
 }
 
 fn wait_for_rules(bed: &Testbed, backend: &str, count: usize) {
-    wait_until(&format!("iptables-{backend} has {count} allow rules"), || {
-        allow_rules(bed, backend) == [count; 2]
-    });
+    wait_for_eq("the numbers of allow rules", &[count; 2], || allow_rules(bed, backend));
 }
 
-/// The lines of heddle's log that contain `text`.
-fn logged(bed: &Testbed, text: &str) -> Vec<String> {
+fn log_lines(bed: &Testbed, text: &str) -> Vec<String> {
     bed.log().lines().filter(|line| line.contains(text)).map(str::to_owned).collect()
 }
 
@@ -87,6 +78,12 @@ fn explain(bed: &Testbed, address: &str) -> (bool, String) {
     let server = SocketAddr::new(address.parse().unwrap(), PORT).to_string();
     let explanation = bed.json(&["explain", "--json", "tcp", "a", &server]);
     (explanation["passes"] == true, explanation["text"].as_str().unwrap().to_owned())
+}
+
+fn assert_explained_as_unblocked(bed: &Testbed) {
+    for (passes, text) in OUTSIDE.map(|address| explain(bed, address)) {
+        assert!(passes && text.contains("no rule of another firewall blocks it"), "{text}");
+    }
 }
 
 fn set_drop_policy(bed: &Testbed, backend: &str) {
@@ -113,11 +110,11 @@ fn check_drop_policy(backend: &str) {
     bed.upgrade(&[]).unwrap();
     bed.stop(Exit::Stopped);
     assert_eq!(allow_rules(&bed, backend), [4, 4]);
-    assert_eq!(logged(&bed, "allow rule removed"), [""; 0]);
+    assert_eq!(log_lines(&bed, "allow rule removed"), [""; 0]);
     bed.launch();
     bed.run("stop --detach");
     wait_for_rules(&bed, backend, 0);
-    assert_eq!(logged(&bed, "blocks traffic"), [""; 0]);
+    assert_eq!(log_lines(&bed, "blocks traffic"), [""; 0]);
 }
 
 #[test]
@@ -180,7 +177,7 @@ fn a_foreign_rule_that_blocks_is_named_and_not_overridden() {
     wait_for_traffic(&bed, &remote);
     assert!(explain(&bed, OUTSIDE[0]).0);
     bed.wait_for_log("no longer blocks");
-    assert_eq!(logged(&bed, "change that rule").len(), 1);
+    assert_eq!(log_lines(&bed, "change that rule").len(), 1);
 }
 
 /// `docker_bridge::firewall` covers the published ports of single containers.
@@ -220,10 +217,7 @@ fn traffic_passes_ufw_whose_deny_rules_take_precedence() {
     assert!(!can_connect(bed.netns("b"), OUTSIDE[0], PORT));
     let text = bed.run(&["explain", "tcp", "b", &format!("{}:{PORT}", OUTSIDE[0])]);
     assert_contains(&text, "blocks it: rule 1 of chain ufw-user-forward");
-    for address in OUTSIDE {
-        let (passes, text) = explain(&bed, address);
-        assert!(passes && text.contains("no rule of another firewall blocks it"), "{text}");
-    }
+    assert_explained_as_unblocked(&bed);
     // As with a Linux bridge, ufw closes the host's own ports to containers.
     let (passes, text) = explain(&bed, HOST);
     assert!(!passes && text.contains("the drop policy of chain INPUT"), "{text}");
@@ -235,16 +229,13 @@ fn devices_join_the_trusted_firewalld_zone_unless_they_have_a_zone() {
     let firewalld = Firewalld::start(bed.host().netns());
     bed.launch_program(&firewalld.heddle());
     let wait_for_zone = |zone: Option<&str>| {
-        within(&format!("the zone is {zone:?}"), TIMEOUT * 2, || {
-            DEVICES.iter().all(|device| firewalld.zone(device).as_deref() == zone).then_some(())
+        wait_within(&format!("the zone is {zone:?}"), TIMEOUT * 2, || {
+            DEVICES.iter().all(|device| firewalld.zone(device).as_deref() == zone)
         });
     };
     wait_for_zone(Some("trusted"));
     wait_for_traffic(&bed, &remote);
-    for address in OUTSIDE {
-        let (passes, text) = explain(&bed, address);
-        assert!(passes && text.contains("no rule of another firewall blocks it"), "{text}");
-    }
+    assert_explained_as_unblocked(&bed);
     firewalld.run("--reload");
     wait_for_zone(Some("trusted"));
     wait_for_traffic(&bed, &remote);

@@ -15,23 +15,14 @@ fn a_fragmented_echo_is_answered() {
 }
 
 #[test]
-fn a_connection_is_refused_at_its_first_syn() {
+fn closed_ports_refuse_the_first_syn_and_a_datagram() {
     let bed = Testbed::start(two_networks());
     for family in Family::BOTH {
         let gateway = bed.plan().gateway(1, family);
         // The container's IPv6 address is tentative at first.
-        wait_until("the gateway answers", || bed.netns("a").can_ping(gateway));
+        bed.netns("a").wait_for_ping(gateway);
         assert_every_syn_is_reset(&bed, "a", gateway);
-    }
-}
-
-#[test]
-fn a_datagram_to_a_closed_port_is_refused() {
-    let bed = Testbed::start(two_networks());
-    for family in Family::BOTH {
-        let target = SocketAddr::new(bed.plan().gateway(1, family), 67);
-        // The container's IPv6 address is tentative at first.
-        wait_until("the gateway answers", || bed.netns("a").can_ping(target.ip()));
+        let target = SocketAddr::new(gateway, 67);
         let socket = bed.netns("a").connect_udp(target, TIMEOUT);
         socket.send(b"question").unwrap();
         let error = socket.recv(&mut [0; 64]).unwrap_err();

@@ -3,8 +3,6 @@
 //!
 //! `HOSTILE_FRAMES` sets the number of frames. The default takes a few seconds.
 
-use std::collections::HashSet;
-
 use dataplane::drops as engine_drops;
 use pipelines::drops;
 use tests::hostile::{Generator, TestSwitch};
@@ -42,7 +40,7 @@ fn malformed_frames_cause_no_panic_leak_or_uncounted_drop() {
 fn assert_drop_coverage(switch: &TestSwitch, total: usize) {
     // This setup has no other workers, failing or limited devices, device queues or host stack. It sends fewer than
     // 2^32 packets, removes no backend and delays no reply.
-    let unreachable = [
+    let unreachable_reasons = [
         engine_drops::HANDOFF_FULL,
         engine_drops::PORT_FAILED,
         engine_drops::QUEUE_FULL,
@@ -52,9 +50,10 @@ fn assert_drop_coverage(switch: &TestSwitch, total: usize) {
         drops::SEQUENCE_EXHAUSTED,
         drops::CONNECTION_ENDED,
     ];
-    let unreachable = HashSet::from(unreachable);
     let unused_reasons: Vec<_> = drops::explanations()
-        .filter(|entry| !unreachable.contains(&entry.reason) && switch.dropped(entry.reason) == 0)
+        .filter(|entry| {
+            !unreachable_reasons.contains(&entry.reason) && switch.dropped(entry.reason) == 0
+        })
         .map(|entry| entry.symbol)
         .collect();
     assert!(total < 100_000 || unused_reasons.is_empty(), "no drop for {unused_reasons:?}");

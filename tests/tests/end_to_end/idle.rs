@@ -1,6 +1,5 @@
 //! A switch without traffic uses almost no CPU, and wakes for the next packet.
 
-use perf::lab::process::cpu_time;
 use tests::prelude::*;
 
 #[test]
@@ -8,8 +7,7 @@ fn an_idle_switch_uses_almost_no_cpu() {
     // The window is long because the kernel reports CPU time in units of 10 ms.
     const WINDOW: Duration = Duration::from_secs(9);
     let ports = ["a", "b", "c", "d"];
-    let plan = ports.iter().fold(Plan::new().network("web", ""), |plan, port| plan.port(port, ""));
-    let mut bed = Testbed::start(plan);
+    let mut bed = Testbed::start(Plan::new().network("web", "").with_ports(&ports));
     let pid = bed.switch().pid();
     let frames = || ports.iter().map(|port| bed.device_counters(port).tx_packets).sum::<u64>();
     // New containers send router solicitations and MLD reports for a few seconds.

@@ -1,11 +1,6 @@
 //! ESP interoperability with scapy, in both directions.
 
-use std::fmt::Write as _;
-use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt;
-
 use tests::prelude::*;
-use tests::raw::udp_frame;
 
 const CIPHERS: [(&str, usize); 3] =
     [("aes-128-gcm", 16), ("aes-256-gcm", 32), ("chacha20-poly1305", 32)];
@@ -16,10 +11,10 @@ struct Case {
     cipher: &'static str,
     /// The key and its salt, in hex.
     key: String,
-    esn: bool,
-    tunnel: bool,
+    has_esn: bool,
+    is_tunnel: bool,
     in_udp: bool,
-    v6: bool,
+    is_v6: bool,
 }
 
 fn cases(directory: &Path) -> Vec<Case> {
@@ -27,12 +22,11 @@ fn cases(directory: &Path) -> Vec<Case> {
     let case = |(number, (bits, (cipher, length))): (usize, (u8, (&'static str, usize)))| Case {
         directory: directory.join(number.to_string()),
         cipher,
-        key: (0..length + 4)
-            .fold(String::new(), |hex, index| format!("{hex}{:02x}", index * 5 + number)),
-        esn: bits & 1 == 1,
-        tunnel: bits & 2 == 2,
+        key: (0..length + 4).map(|index| format!("{:02x}", index * 5 + number)).collect(),
+        has_esn: bits & 1 == 1,
+        is_tunnel: bits & 2 == 2,
         in_udp: bits & 4 == 4,
-        v6: bits & 8 == 8,
+        is_v6: bits & 8 == 8,
     };
     options.enumerate().map(case).collect()
 }
@@ -40,7 +34,7 @@ fn cases(directory: &Path) -> Vec<Case> {
 impl Case {
     /// This host's address and the peer's.
     fn addresses(&self) -> [&'static str; 2] {
-        if self.v6 { ["2001:db8::11", "2001:db8::12"] } else { ["192.0.2.11", "192.0.2.12"] }
+        if self.is_v6 { ["2001:db8::11", "2001:db8::12"] } else { ["192.0.2.11", "192.0.2.12"] }
     }
 
     fn configuration(&self) -> String {
@@ -52,14 +46,13 @@ impl Case {
         );
         for direction in ["in", "out"] {
             // Each direction has its own key, because a shared one would repeat nonces.
-            let _ = write!(
-                text,
+            text += &format!(
                 "[[sa]]\npeer = \"b\"\ndirection = \"{direction}\"\nspi = \"0x1001\"\nkey_file = \"{}\"\n\
                  cipher = \"{}\"\nmode = \"{}\"\nesn = {}\nudp_encap = {}\n",
                 self.key_file(direction).display(),
                 self.cipher,
-                if self.tunnel { "tunnel" } else { "transport" },
-                self.esn,
+                if self.is_tunnel { "tunnel" } else { "transport" },
+                self.has_esn,
                 self.in_udp
             );
         }
@@ -86,8 +79,8 @@ impl Case {
             "spi": 0x1001,
             "cipher": self.cipher,
             "key": self.key(direction),
-            "esn": self.esn,
-            "tunnel": self.tunnel,
+            "esn": self.has_esn,
+            "tunnel": self.is_tunnel,
             "in_udp": self.in_udp,
             "ends": if direction == "in" { [peer, local] } else { [local, peer] },
             "file": self.directory.join(file),
@@ -99,10 +92,9 @@ impl Case {
         fs::create_dir(&self.directory).unwrap();
         fs::write(self.directory.join("heddle.toml"), self.configuration()).unwrap();
         for direction in ["in", "out"] {
-            let mut options = fs::File::options();
-            let file = options.write(true).create_new(true).mode(0o600);
-            let file = file.open(self.key_file(direction));
-            file.unwrap().write_all(self.key(direction).as_bytes()).unwrap();
+            fs::write(self.key_file(direction), self.key(direction)).unwrap();
+            fs::set_permissions(self.key_file(direction), PermissionsExt::from_mode(0o600))
+                .unwrap();
         }
     }
 

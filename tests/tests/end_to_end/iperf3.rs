@@ -1,7 +1,5 @@
 //! Traffic from iperf3, as a check that is independent of heddle's own traffic tools.
 
-use std::process::{Child, Output};
-
 use tests::prelude::*;
 
 #[test]
@@ -39,20 +37,17 @@ fn iperf3_loses_no_udp_datagram_at_20_mbps() {
 /// The report of a run from container `a` to a server in `b`.
 fn iperf3(bed: &Testbed, family: Family, arguments: &[&str]) -> Value {
     let address = bed.address("b", family).to_string();
-    let mut server = KillOnDrop(start(bed, "b", &["-s", "-1", "-B", &address]));
+    let mut server = Command::new("iperf3");
+    server.args(["-s", "-1", "-B", &address]).stdin(Stdio::null()).stdout(Stdio::null());
+    let mut server = KillOnDrop(bed.netns("b").spawn(&mut server));
     let report = eventually("iperf3's server listens", || {
-        let client = start(bed, "a", &[&["-c", &address, "-J"], arguments].concat());
-        let Output { stdout, .. } = client.wait_with_output().unwrap();
-        let report: Value = serde_json::from_slice(&stdout).unwrap();
+        let mut client = Command::new("iperf3");
+        let output = bed.netns("a").output(client.args(["-c", &address, "-J"]).args(arguments));
+        let report: Value = serde_json::from_slice(&output.stdout).unwrap();
         let is_refused = report["error"].as_str().is_some_and(|e| e.contains("refused"));
         (!is_refused).then_some(report)
     });
     assert_eq!(report["error"], Value::Null);
     assert!(server.0.wait().unwrap().success());
     report
-}
-
-fn start(bed: &Testbed, port: &str, arguments: &[&str]) -> Child {
-    let mut command = Command::new("iperf3");
-    bed.netns(port).spawn(command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()))
 }

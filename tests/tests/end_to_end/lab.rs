@@ -1,11 +1,10 @@
 //! `heddle lab` passes its scenarios, and cleans up however it exits.
 
-use std::process::{Child, Output};
+use std::os::unix::fs::symlink;
+use std::os::unix::process::CommandExt;
 
 use netdev::netns::RUN_DIR;
 use netdev::xdp::{MOUNT_POINT, OURS, TABLES};
-use perf::lab::process::Identity;
-use rustix::process::Signal;
 use tests::prelude::*;
 
 test_cases! {
@@ -37,7 +36,7 @@ fn an_interrupted_lab_removes_its_namespaces_and_processes() {
     for scenario in ["bridge", "ports", "overlay", "secure", "services", "cluster"] {
         let mut lab = Lab::start(scenario);
         let switch = lab.switch();
-        lab.signal(Signal::INT);
+        send_signal(lab.child.id(), Signal::INT);
         assert_eq!(lab.child.wait().unwrap().code(), Some(1));
         assert_nothing_is_left(&lab.prefix);
         assert!(!switch.is_alive(), "its heddle still runs");
@@ -49,14 +48,14 @@ fn a_new_lab_removes_the_leftovers_of_a_killed_lab() {
     let _lock = TestLock::acquire();
     let mut killed_lab = Lab::start("ports");
     let switch = killed_lab.switch();
-    killed_lab.signal(Signal::KILL);
+    send_signal(killed_lab.child.id(), Signal::KILL);
     killed_lab.child.wait().unwrap();
     assert!(!leftovers(&killed_lab.prefix).is_empty() && switch.is_alive(), "nothing to remove");
     let mut next_lab = Lab::start("bridge");
     wait_until("the leftovers of the killed lab are removed", || {
         leftovers(&killed_lab.prefix).is_empty() && !switch.is_alive()
     });
-    next_lab.signal(Signal::INT);
+    send_signal(next_lab.child.id(), Signal::INT);
     next_lab.child.wait().unwrap();
     assert_nothing_is_left(&next_lab.prefix);
 }
@@ -74,27 +73,22 @@ impl Lab {
         command.args(["lab", scenario, "--json"]).stdout(Stdio::piped()).stderr(Stdio::null());
         command.args(short_or_full(Some("--quick"), None));
         let child = command.spawn().unwrap();
-        let prefix = format!("hdl-{}-", child.id());
-        Self { child, prefix }
+        Self { prefix: format!("hdl-{}-", child.id()), child }
     }
 
     /// Waits for the lab's heddle process.
     fn switch(&self) -> Identity {
         eventually("the lab's heddle starts", || {
             let directory = entries_named(&std::env::temp_dir(), &self.prefix).pop()?;
-            let record = entries_named(&directory, "").into_iter().find(|path| is_record(path))?;
+            let is_record = |path: &PathBuf| path.extension().is_some_and(|suffix| suffix == "pid");
+            let record = entries_named(&directory, "").into_iter().find(is_record)?;
             Identity::of(record.file_stem()?.to_str()?.parse().ok()?)
         })
-    }
-
-    fn signal(&self, signal: Signal) {
-        send_signal(self.child.id(), signal);
     }
 }
 
 fn assert_nothing_is_left(prefix: &str) {
-    let paths = leftovers(prefix);
-    assert!(paths.is_empty(), "{paths:?}");
+    assert_eq!(leftovers(prefix), Vec::<PathBuf>::new());
 }
 
 /// A lab's namespaces, files and pinned BPF objects.
@@ -111,6 +105,31 @@ fn entries_named(directory: &Path, prefix: &str) -> Vec<PathBuf> {
     matches.map(|entry| entry.path()).collect()
 }
 
-fn is_record(path: &Path) -> bool {
-    path.extension().is_some_and(|extension| extension == "pid")
+#[test]
+fn unprivileged_lab_reruns_itself_with_sudo_or_prints_the_command() {
+    const NOBODY: u32 = 65_534;
+    // The build directory may be in root's home, so the user gets a copy of the executable.
+    let directory = tempfile::tempdir().unwrap();
+    fs::set_permissions(&directory, fs::Permissions::from_mode(0o755)).unwrap();
+    let [heddle, sudo] = ["heddle", "sudo"].map(|name| directory.path().join(name));
+    stdout_of(Command::new("install").arg(tests::heddle()).arg(&heddle));
+    let run = || {
+        let mut command = Command::new(&heddle);
+        command.args(["lab", "ports", "--json"]).env("PATH", directory.path());
+        let output = command.uid(NOBODY).gid(NOBODY).output().unwrap();
+        let [stdout, stderr] =
+            [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+        (output.status.code(), stdout, stderr)
+    };
+    let line = format!("{} lab ports --json", heddle.display());
+
+    let (code, _, stderr) = run();
+    assert_eq!(code, Some(1), "{stderr}");
+    assert!(stderr.contains(&format!("run `{line}` as root")), "{stderr}");
+
+    // A fake sudo that prints its arguments.
+    symlink("/bin/echo", &sudo).unwrap();
+    let (code, stdout, stderr) = run();
+    assert_eq!((code, stdout), (Some(0), format!("-u root -- {line}\n")));
+    assert!(stderr.contains("needs root"), "{stderr}");
 }

@@ -15,9 +15,8 @@ fn plan(kind: Kind, [egress, ingress]: [u32; 2]) -> Plan {
 
 /// Transfers and verifies this many megabits over two streams, and returns the time from the first byte to the last.
 fn timed_transfer(pair: &Pair<'_>, direction: Direction, megabits: u32) -> Duration {
-    Duration::from_secs_f64(
-        transfer(pair, 2, u64::from(megabits) * 1_000_000 / 8 / 2, direction).seconds,
-    )
+    let bytes_per_stream = u64::from(megabits) * 1_000_000 / 8 / 2;
+    Duration::from_secs_f64(transfer(pair, 2, bytes_per_stream, direction).seconds)
 }
 
 /// Transfers two seconds' worth of a limit in Mbit/s, and checks that the rate is at most 5 % above it, which allows for

@@ -30,21 +30,19 @@ fn a_bridging_loop_is_damped_and_reported() {
         guest.can_ping(UNUSED_ADDRESS.parse().unwrap());
         find_duplicate(&bed, GUEST_MAC, "damped")
     });
-    let damped = find_duplicate(&bed, GUEST_MAC, "damped").unwrap();
-    assert_eq!((&damped["network"], &damped["belongs"]), (&"web".into(), &"a".into()));
-    assert!(["l", "m"].contains(&damped["seen_at"].as_str().unwrap()), "{damped}");
-    assert!((1..=u64::from(HOLD)).contains(&damped["held"].as_u64().unwrap()), "{damped}");
+    let damped_row = find_duplicate(&bed, GUEST_MAC, "damped").unwrap();
+    assert_eq!((&damped_row["network"], &damped_row["belongs"]), (&"web".into(), &"a".into()));
+    assert!(["l", "m"].contains(&damped_row["seen_at"].as_str().unwrap()), "{damped_row}");
+    assert!((1..=u64::from(HOLD)).contains(&damped_row["held"].as_u64().unwrap()), "{damped_row}");
     let mac_of_b = bed.link("b").unwrap().mac;
     eventually("the MAC of b is reported as misplaced", || {
         bed.netns("b").can_ping(UNUSED_ADDRESS.parse().unwrap());
         find_duplicate(&bed, mac_of_b, "misplaced").filter(|row| row["belongs"] == "b")
     });
-    for message in [
-        format!("MAC {GUEST_MAC} (network `web`) is flapping"),
-        format!("MAC {mac_of_b} of endpoint `b` (network `web`) was seen at endpoint"),
-    ] {
-        bed.wait_for_log(&message);
-    }
+    bed.wait_for_log(&format!("MAC {GUEST_MAC} (network `web`) is flapping"));
+    bed.wait_for_log(&format!(
+        "MAC {mac_of_b} of endpoint `b` (network `web`) was seen at endpoint"
+    ));
     wait_until("frames stop looping", || {
         let before = bed.port("l").rx_packets;
         thread::sleep(Duration::from_millis(200));
@@ -57,10 +55,10 @@ fn a_bridging_loop_is_damped_and_reported() {
     guest.exec(&format!("ip link delete {DEVICE}"));
     attach_guest(&bed, "l", &guest);
     let timeout = Duration::from_secs(u64::from(HOLD) + 3);
-    within("the guest has moved", timeout, || reaches_b(&bed, &guest).then_some(()));
+    wait_within("the guest has moved", timeout, || reaches_b(&bed, &guest));
     eventually("the move is reported", || {
-        let moved = find_duplicate(&bed, GUEST_MAC, "moved");
-        moved.filter(|moved| moved["belongs"] == "a" && moved["seen_at"] == "l")
+        let moved_row = find_duplicate(&bed, GUEST_MAC, "moved");
+        moved_row.filter(|moved_row| moved_row["belongs"] == "a" && moved_row["seen_at"] == "l")
     });
 }
 
@@ -78,7 +76,6 @@ fn reaches_b(bed: &Testbed, guest: &Container) -> bool {
     ping(guest.netns(), target, 3, 56, bed.cancel()).is_ok_and(|trips| trips.lost() == 0)
 }
 
-/// The row of `show duplicates` for a MAC address in this state.
 fn find_duplicate(bed: &Testbed, mac: MacAddr, state: &str) -> Option<Value> {
     let mut rows = bed.rows("duplicates").into_iter();
     rows.find(|row| row["mac"] == mac.to_string() && row["state"] == state)

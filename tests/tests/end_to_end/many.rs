@@ -2,10 +2,6 @@
 //!
 //! `HEDDLE_PORTS` sets the number of ports. The default takes a few seconds.
 
-use std::fmt::Write;
-
-use perf::lab::process::cpu_time;
-use perf::lab::switch::Switch;
 use tests::prelude::*;
 
 const PORTS: usize = 67;
@@ -28,22 +24,24 @@ fn check_many_ports(kind: Kind) {
     let container_of = |port: usize| [client, server].get(port).copied().unwrap_or(shared_netns);
     let before = kernel_memory();
     let started = Instant::now();
-    let text = configuration(kind, ports, container_of);
+    let text = configuration(kind, (0..ports).map(container_of));
     let switch = bed.start_heddle(host, "512MiB", &text);
     let start_time = started.elapsed();
     for port in [0, 1, ports - 1] {
-        let (device, container) = (device(port), container_of(port));
-        container.wait_until_running(&device, TIMEOUT, bed.cancel()).unwrap();
+        let device = format!("eth{port}");
+        container_of(port).wait_until_running(&device, TIMEOUT, bed.cancel()).unwrap();
     }
-    let (memory, files) = (Memory::of(switch.pid()), open_files(switch.pid()));
-    let kernel = kernel_memory();
+    let memory = Memory::of(switch.pid());
+    let files = fs::read_dir(format!("/proc/{}/fd", switch.pid())).unwrap().count();
+    let change = |((name, after), (_, before))| format!("{name} {:+} KiB", after - before);
+    let kernel_changes = Vec::from_iter(kernel_memory().into_iter().zip(before).map(change));
     let cpu = idle_cpu_time(&switch);
     println!(
         "figure: {ports} of {kind:?}: ready after {start_time:.1?}; {} KiB of its own and {} of packet \
          memory in use, {files} open files; idle {cpu:?} of CPU in {WINDOW:?}; the kernel has {}",
         memory.anonymous >> 10,
         memory.shared >> 10,
-        difference(&before, &kernel)
+        kernel_changes.join(", ")
     );
     assert!(cpu < WINDOW / 20, "{cpu:?} in {WINDOW:?}");
     let trips = client.ping([10, 200, 0, 3].into(), 3, 56);
@@ -57,29 +55,19 @@ fn quiet_namespace(bed: &Testbed<()>, name: &str) -> Container {
     container
 }
 
-fn device(port: usize) -> String {
-    format!("eth{port}")
-}
-
 /// One network of ports, each with a device of its own.
-fn configuration<'a>(
-    kind: Kind,
-    ports: usize,
-    container_of: impl Fn(usize) -> &'a Container,
-) -> String {
+fn configuration<'a>(kind: Kind, containers: impl Iterator<Item = &'a Container>) -> String {
     let mut text =
         "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.200.0.0/16\"]\n"
             .to_owned();
-    for port in 0..ports {
-        let (netns, device, kind_name) =
-            (container_of(port).netns_name(), device(port), kind.config_name());
+    for (port, container) in containers.enumerate() {
+        let (netns, kind_name) = (container.netns_name(), kind.config_name());
         let (third, fourth) = ((port + 2) / 256, (port + 2) % 256);
-        let _ = write!(
-            text,
+        text += &format!(
             "[[port]]\nnetwork = \"web\"\nname = \"p{port}\"\nkind = \"{kind_name}\"\n\
-             netns = \"{netns}\"\ndevice = \"{device}\"\naddress = [\"10.200.{third}.{fourth}/16\"]\n"
+             netns = \"{netns}\"\ndevice = \"eth{port}\"\naddress = [\"10.200.{third}.{fourth}/16\"]\n"
         );
-        let _ = kind.io().map_or(Ok(()), |io| writeln!(text, "io = \"{io}\""));
+        text.extend(kind.io().map(|io| format!("io = \"{io}\"\n")));
     }
     text
 }
@@ -97,23 +85,13 @@ fn idle_cpu_time(switch: &Switch) -> Duration {
     cpu() - before
 }
 
-fn open_files(pid: u32) -> usize {
-    fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count()
-}
-
 /// Kernel memory of the whole machine in KiB, by its field in `/proc/meminfo`.
-fn kernel_memory() -> BTreeMap<&'static str, u64> {
+fn kernel_memory() -> BTreeMap<&'static str, i64> {
     let text = fs::read_to_string("/proc/meminfo").unwrap();
     let value = |name| {
         let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
         line.and_then(|line| line.split_whitespace().next()?.parse().ok()).unwrap_or(0)
     };
     let names = ["MemAvailable", "Slab", "VmallocUsed", "Percpu", "Shmem"];
-    names.into_iter().map(|name| (name, value(name))).collect()
-}
-
-fn difference(before: &BTreeMap<&str, u64>, now: &BTreeMap<&str, u64>) -> String {
-    let change = |name| i128::from(now[name]) - i128::from(before[name]);
-    let changes = now.keys().map(|name| format!("{name} {:+} KiB", change(name)));
-    changes.collect::<Vec<_>>().join(", ")
+    names.map(|name| (name, value(name))).into()
 }

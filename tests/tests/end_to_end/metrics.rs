@@ -67,8 +67,7 @@ fn a_thousand_ports_are_scraped() {
 fn scrape(host: &Netns) -> Option<String> {
     let mut stream = connect(host, ADDRESS).ok()?;
     stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: heddle\r\n\r\n").unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).unwrap();
+    let response = std::io::read_to_string(stream).unwrap();
     let (head, page) = response.split_once("\r\n\r\n").unwrap();
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
     assert_contains(head, "text/plain; version=0.0.4");
@@ -88,6 +87,5 @@ fn value(families: &Value, name: &str, labels: &[(&str, &str)]) -> f64 {
     let mut samples = families.as_array().unwrap().iter().flat_map(|f| f[3].as_array().unwrap());
     let labels = Value::from_iter(labels.iter().copied());
     let sample = samples.find(|sample| sample[0] == name && sample[1] == labels);
-    let sample = sample.unwrap_or_else(|| panic!("no {name} {labels}"));
-    sample[2].as_f64().unwrap()
+    sample.unwrap_or_else(|| panic!("no {name} {labels}"))[2].as_f64().unwrap()
 }

@@ -1,8 +1,5 @@
 //! IGMP and MLD snooping: on one host, across hosts, and with a Linux bridge and VXLAN as the peer.
 
-use std::net::SocketAddrV6;
-
-use perf::lab::underlay;
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 use tests::prelude::*;
 
@@ -84,11 +81,7 @@ fn port(address: IpAddr) -> u16 {
 
 /// How many datagrams of one run arrive.
 fn arrivals(listener: &UdpSocket) -> u16 {
-    let mut arrived = 0;
-    while arrived < DATAGRAMS && listener.recv(&mut [0; 8]).is_ok() {
-        arrived += 1;
-    }
-    arrived
+    (0..DATAGRAMS).find(|_| listener.recv(&mut [0; 8]).is_err()).unwrap_or(DATAGRAMS)
 }
 
 /// The port and reason of each row of `show groups` for a group. `None` selects the ports that receive all groups.
@@ -103,7 +96,7 @@ fn wait_for_snooping(client: &Client) {
 }
 
 /// Waits until exactly these ports are members of a group.
-fn wait_for(client: &Client, group: IpAddr, ports: &[&str]) {
+fn wait_for_members(client: &Client, group: IpAddr, ports: &[&str]) {
     let expected: Vec<_> = ports.iter().map(|port| [json!(port), json!("member")]).collect();
     wait_until(&format!("{ports:?} join {group}"), || listeners(client, Some(group)) == expected);
 }
@@ -130,28 +123,26 @@ fn multicast_reaches_only_group_members() {
             assert!(leaked_bytes < BACKGROUND_BYTES, "{family:?}: {leaked_bytes}");
         };
         let member = b.join();
-        wait_for(bed, group, &["b"]);
+        wait_for_members(bed, group, &["b"]);
         check_flood(&member, "c");
-        let second = member_at(bed, "d", family).join();
-        wait_for(bed, group, &["b", "d"]);
+        let second_member = member_at(bed, "d", family).join();
+        wait_for_members(bed, group, &["b", "d"]);
         drop(member);
-        wait_for(bed, group, &["d"]);
-        check_flood(&second, "b");
-        drop(second);
-        wait_for(bed, group, &[]);
+        wait_for_members(bed, group, &["d"]);
+        check_flood(&second_member, "b");
+        drop(second_member);
+        wait_for_members(bed, group, &[]);
     }
 }
 
 #[test]
 fn without_snooping_multicast_is_flooded() {
-    let plan = Plan::pair("multicast_snooping = false");
-    let bed = Testbed::start(plan.port("c", ""));
+    let bed = Testbed::start(Plan::pair("multicast_snooping = false").port("c", ""));
     assert!(bed.rows("groups").is_empty());
     for family in Family::BOTH {
         let member = member_at(&bed, "b", family).join();
         let before = bed.device_counters("c").rx_bytes;
-        let arrived = member_at(&bed, "a", family).flood(Some(&member));
-        assert_eq!(arrived, DATAGRAMS);
+        assert_eq!(member_at(&bed, "a", family).flood(Some(&member)), DATAGRAMS);
         let rx_bytes = bed.device_counters("c").rx_bytes - before;
         assert!(rx_bytes >= RUN_BYTES, "{family:?}: {rx_bytes}");
     }
@@ -182,7 +173,7 @@ fn a_multicast_stream_resumes_after_a_crash() {
     });
     wait_for_snooping(&bed);
     for group in [GROUP_V4.into(), GROUP_V6.into()] {
-        wait_for(&bed, group, &["b"]);
+        wait_for_members(&bed, group, &["b"]);
     }
     let before = bed.device_counters("c");
     thread::sleep(Duration::from_millis(500));
@@ -213,18 +204,18 @@ fn hosts_without_group_members_receive_no_multicast() {
         let (from, to) = (member_at(0, family), member_at(1, family));
         let group = from.group();
         let member = to.join();
-        wait_for(&bed.on(1), group, &["web-2"]);
+        wait_for_members(&bed.on(1), group, &["web-2"]);
         for host in [0, 2] {
-            wait_for(&bed.on(host), group, &["host-2"]);
+            wait_for_members(&bed.on(host), group, &["host-2"]);
         }
-        let before = received(&bed, 2);
+        let before = underlay_rx_bytes(&bed, 2);
         assert_eq!(from.flood(Some(&member)), DATAGRAMS, "{family:?}");
-        assert!(received(&bed, 2) - before < BACKGROUND_BYTES, "{family:?}");
+        assert!(underlay_rx_bytes(&bed, 2) - before < BACKGROUND_BYTES, "{family:?}");
         let rx_bytes = DeviceCounters::of(bed.container(2), DEVICE).rx_bytes;
         assert!(rx_bytes < RUN_BYTES, "{family:?}: a non-member on a member's host");
         drop(member);
         for host in [0, 1, 2] {
-            wait_for(&bed.on(host), group, &[]);
+            wait_for_members(&bed.on(host), group, &[]);
         }
         check_flood_without_members(&bed, family);
     }
@@ -232,13 +223,13 @@ fn hosts_without_group_members_receive_no_multicast() {
 
 /// The first host drops what its container sends to the group, and the second receives none of it.
 fn check_flood_without_members(bed: &Testbed<Overlay>, family: Family) {
-    let before = received(bed, 1);
+    let before = underlay_rx_bytes(bed, 1);
     overlay_member(bed, 0, family).flood(None);
     wait_until("the run is dropped", || bed.on(0).drops("no_receiver") >= u64::from(DATAGRAMS));
-    assert!(received(bed, 1) - before < BACKGROUND_BYTES, "{family:?}: no member remains");
+    assert!(underlay_rx_bytes(bed, 1) - before < BACKGROUND_BYTES, "{family:?}: no member remains");
 }
 
-fn received(bed: &Testbed<Overlay>, host: usize) -> u64 {
+fn underlay_rx_bytes(bed: &Testbed<Overlay>, host: usize) -> u64 {
     DeviceCounters::of(bed.host(host), underlay::DEVICE).rx_bytes
 }
 
@@ -255,7 +246,7 @@ fn snooping_interoperates_with_a_linux_bridge_and_vxlan() {
         for ([from, to], port) in [([0, 1], "host-2"), ([1, 0], "web-1")] {
             let (from, to) = (member_at(from, family), member_at(to, family));
             let member = to.join();
-            wait_for(&bed.on(0), from.group(), &[port]);
+            wait_for_members(&bed.on(0), from.group(), &[port]);
             // The other host learns of the member slightly later.
             eventually("a first datagram arrives", || {
                 from.sender()(67);
@@ -264,7 +255,7 @@ fn snooping_interoperates_with_a_linux_bridge_and_vxlan() {
             while member.recv(&mut [0; 8]).is_ok() {}
             assert_eq!(from.flood(Some(&member)), DATAGRAMS, "{family:?} to {port}");
             drop(member);
-            wait_for(&bed.on(0), from.group(), &[]);
+            wait_for_members(&bed.on(0), from.group(), &[]);
         }
         check_flood_without_members(&bed, family);
     }

@@ -2,8 +2,6 @@
 //! forwards unknown names to an upstream on the host.
 
 use std::net::Shutdown;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::rdata::{A, SOA, TXT};
@@ -19,8 +17,7 @@ const CLOSED_UPSTREAM: &str = "127.0.0.1:5354";
 fn start() -> Testbed {
     let dns = format!("dns = {{ upstreams = [\"{CLOSED_UPSTREAM}\", \"{UPSTREAM}\"] }}");
     let plan = Plan::new().network("web", &dns).port("a", "").port("b", "aliases = [\"db\"]");
-    let plan = plan.network("shut", "internal = true").port("c", "");
-    let bed = Testbed::start(plan);
+    let bed = Testbed::start(plan.network("shut", "internal = true").port("c", ""));
     wait_until_served(&bed, 3);
     bed
 }
@@ -34,12 +31,10 @@ fn dig(bed: &Testbed, port: &str, words: &str) -> Vec<String> {
 }
 
 /// The `dig` options for each server address and transport in the first network.
-fn resolver_options(bed: &Testbed) -> Vec<String> {
-    let gateways = Family::BOTH.map(|family| bed.plan().gateway(1, family).to_string());
-    let servers = gateways.into_iter().chain(["127.0.0.11".to_owned()]);
-    servers
-        .flat_map(|server| ["+notcp", "+tcp"].map(|transport| format!("@{server} {transport}")))
-        .collect()
+fn resolver_options() -> Vec<String> {
+    let [ipv4, ipv6] = Plan::addresses_of(1, 1);
+    let options = |server| ["+notcp", "+tcp"].map(|transport| format!("@{server} {transport}"));
+    [ipv4, ipv6, ip("127.0.0.11")].map(options).concat()
 }
 
 /// Starts a name server on the host, and returns its count of UDP queries.
@@ -86,8 +81,7 @@ fn response(query_bytes: &[u8], is_stream: bool) -> Vec<u8> {
             }
         }
         _ => {
-            let address = RData::A(A([192, 0, 2, 80].into()));
-            response.add_answer(Record::from_rdata(name, 60, address));
+            response.add_answer(Record::from_rdata(name, 60, RData::A(A([192, 0, 2, 80].into()))));
         }
     }
     response.to_vec().unwrap()
@@ -97,15 +91,13 @@ fn response(query_bytes: &[u8], is_stream: bool) -> Vec<u8> {
 fn endpoint_names_resolve_only_within_their_network() {
     let bed = start();
     let [ipv4, ipv6] = Family::BOTH.map(|family| bed.address("b", family).to_string());
-    for options in resolver_options(&bed) {
-        let ask = |question: &str| dig(&bed, "a", &format!("+short {options} {question}"));
-        assert_eq!(ask("DB"), [&*ipv4], "{options}");
-        assert_eq!(ask("b.web AAAA"), [&*ipv6], "{options}");
-        assert_eq!(ask(&format!("-x {ipv6}")), ["b.web."], "{options}");
-        assert_contains_all(
-            &dig(&bed, "a", &format!("{options} b MX")).concat(),
-            &["status: NOERROR", "SOA"],
-        );
+    for options in resolver_options() {
+        let lookup = |question: &str| dig(&bed, "a", &format!("+short {options} {question}"));
+        assert_eq!(lookup("DB"), [&*ipv4], "{options}");
+        assert_eq!(lookup("b.web AAAA"), [&*ipv6], "{options}");
+        assert_eq!(lookup(&format!("-x {ipv6}")), ["b.web."], "{options}");
+        let response = dig(&bed, "a", &format!("{options} b MX")).concat();
+        assert_contains_all(&response, &["status: NOERROR", "SOA"]);
     }
     // The other network is internal, so it neither has this name nor forwards the query.
     assert_contains(&dig(&bed, "c", "@127.0.0.11 db").concat(), "status: NXDOMAIN");
@@ -121,14 +113,12 @@ fn endpoint_names_resolve_only_within_their_network() {
 fn other_names_are_forwarded_to_upstreams_and_cached() {
     let bed = start();
     let upstream = start_upstream(&bed);
-    for options in resolver_options(&bed) {
-        let ask = |question: &str| dig(&bed, "a", &format!("+short {options} {question}"));
-        assert_eq!(ask("www.example"), ["192.0.2.80"], "{options}");
-        assert_eq!(ask("long.example TXT").len(), 67, "{options}");
-        assert_contains(
-            &dig(&bed, "a", &format!("{options} none.example")).concat(),
-            "status: NXDOMAIN",
-        );
+    for options in resolver_options() {
+        let lookup = |question: &str| dig(&bed, "a", &format!("+short {options} {question}"));
+        assert_eq!(lookup("www.example"), ["192.0.2.80"], "{options}");
+        assert_eq!(lookup("long.example TXT").len(), 67, "{options}");
+        let response = dig(&bed, "a", &format!("{options} none.example")).concat();
+        assert_contains(&response, "status: NXDOMAIN");
     }
     let upstream_queries = upstream.load(Ordering::Relaxed);
     assert_eq!(upstream_queries, 3, "repeated queries are answered from the cache");

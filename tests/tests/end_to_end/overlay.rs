@@ -5,9 +5,7 @@ use etherparse::icmpv4::DestUnreachableHeader;
 use etherparse::{Icmpv4Type, Icmpv6Type, NetSlice, SlicedPacket, TransportSlice};
 use perf::lab::overlay::VNI;
 use perf::lab::traffic::multicast::{self, GroupMember};
-use perf::lab::tunnelled::Tunnelled;
-use perf::lab::underlay;
-use perf::lab::vxlan;
+use perf::lab::{underlay, vxlan};
 use tests::prelude::*;
 use tests::raw::{self, MacAndIp};
 
@@ -15,12 +13,12 @@ use tests::raw::{self, MacAndIp};
 const DATAGRAMS: u16 = 67;
 
 test_cases! {
-    vxlan_interoperates_with_the_kernel_over_ipv4: interop(Family::V4, 1500),
-    vxlan_interoperates_with_the_kernel_over_ipv6: interop(Family::V6, 1500),
-    vxlan_interoperates_with_the_kernel_with_jumbo_frames: interop(Family::V4, 9000),
+    vxlan_interoperates_with_the_kernel_over_ipv4: check_interoperability(Family::V4, 1500),
+    vxlan_interoperates_with_the_kernel_over_ipv6: check_interoperability(Family::V6, 1500),
+    vxlan_interoperates_with_the_kernel_with_jumbo_frames: check_interoperability(Family::V4, 9000),
 }
 
-fn interop(outer: Family, mtu: u32) {
+fn check_interoperability(outer: Family, mtu: u32) {
     let plan = overlay_hosts(&[1]).kernel_host(1).over(outer);
     let bed = Testbed::start(plan.with(|plan| plan.underlay.mtu = mtu));
     enable_neighbour_suppression(&bed);
@@ -119,20 +117,19 @@ fn check_mtu_limit(outer: Family, io: &str, mtu: u16) {
 /// remaining MTU.
 #[test]
 fn vlan_tags_count_towards_the_overlay_mtu() {
-    for (io, outer) in ["udp", "af_xdp"].into_iter().flat_map(|io| Family::BOTH.map(|f| (io, f))) {
+    for (io, outer) in underlay_modes() {
         let bed = Testbed::start(overlay_pair(outer, io));
         let tagged_mtu = u16::try_from(bed.plan().underlay.inner_mtu()).unwrap() - 4;
         bed.container(0).change_link(DEVICE, |netlink, index| netlink.set_mtu(index, 1500));
         let [mut sender, mut receiver] =
-            [0, 1].map(|member| Raw::open(bed.container(member).netns(), DEVICE));
+            [0, 1].map(|member| Raw::open(bed.container(member), DEVICE));
         let plan = bed.plan();
         for family in [0, 1] {
             let [from, to] =
                 [0, 1].map(|member| (plan.mac(member), plan.addresses(member)[family]));
             let tagged = |bytes: u16| {
-                let mut frame = datagram_of(from, to, bytes);
-                let rest = frame.split_off(12);
-                raw::tagged(&frame, &[(raw::CUSTOMER, 67)], &rest)
+                let frame = datagram_of(from, to, bytes);
+                raw::tagged(&frame[..12], &[(raw::CUSTOMER, 67)], &frame[12..])
             };
             let (max_frame, oversized) = (tagged(tagged_mtu), tagged(tagged_mtu + 1));
             sender.send(&oversized, Offload::PLAIN);
@@ -188,13 +185,9 @@ const MARKER: &[u8] = b"forged, or as good as that";
 
 fn check_forged_packets(outer: Family, unknown_peer: &str) {
     let bed = Testbed::start(overlay_hosts(&[1]).kernel_host(1).over(outer));
-    let (forger, unknown_peer) = (bed.host(1), unknown_peer.parse().unwrap());
-    assign(forger, underlay::DEVICE, &[unknown_peer]);
-    let socket = |address: IpAddr| {
-        eventually("the forger has its address", || {
-            forger.netns().run(|| UdpSocket::bind((address, 0))).unwrap().ok()
-        })
-    };
+    let (kernel_host, unknown_peer) = (bed.host(1), unknown_peer.parse().unwrap());
+    assign(kernel_host, underlay::DEVICE, &[unknown_peer]);
+    let socket = |address| kernel_host.wait_for_udp_socket((address, 0));
     let [peer, unknown_peer] = [bed.host_address(1), unknown_peer].map(socket);
     let capture = Listener::open(bed.container(0).netns()).unwrap();
     let send = |socket: &UdpSocket, vni: u32, frame: &[u8]| {
@@ -239,8 +232,7 @@ fn check_forged_packets(outer: Family, unknown_peer: &str) {
 
 /// A frame with a UDP datagram whose IP packet has `bytes` bytes.
 fn datagram_of(from: MacAndIp, to: MacAndIp, bytes: u16) -> Vec<u8> {
-    let frame = datagram(from, to);
-    let header_len = frame.len() - MARKER.len() - 14;
+    let header_len = datagram(from, to).len() - MARKER.len() - 14;
     raw::udp_frame(from, to, [67, 257], &vec![67; usize::from(bytes) - header_len])
 }
 
@@ -274,8 +266,8 @@ fn tcp_continues_when_the_path_mtu_drops() {
     let sent = || path(0)["tx_bytes"].as_u64().unwrap();
     wait_until("TCP is under way", || sent() > 1 << 20);
     (0..2).for_each(|host| bed.wire().set_path_mtu(host, 1400).unwrap());
-    wait_until("the new path MTU is known", || {
-        (0..2).all(|host| path(host)["path"]["mtu"] == 1400)
+    wait_for_eq("the path MTUs", &[true; 2], || {
+        [0, 1].map(|host| path(host)["path"]["mtu"] == 1400)
     });
     let before = sent();
     wait_until("TCP continues", || sent() > before + (1 << 20));
@@ -301,8 +293,8 @@ fn check_host_restart(io: &str) {
             bed.host(1).change_link(underlay::DEVICE, |netlink, index| netlink.set_mac(index, mac));
         }
         bed.launch(1);
-        for family in Family::BOTH {
-            wait_until("ping resumes", || bed.pings_lost([0, 1], family, 56) == 0);
+        for pair in Family::BOTH.map(|family| bed.pair(0, 1, family)) {
+            pair.client.wait_for_pings(pair.address);
         }
         flows.iter().for_each(Paced::wait_for_arrival);
     }

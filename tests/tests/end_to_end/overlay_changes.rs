@@ -1,6 +1,5 @@
 //! Changes to an overlay: containers move between hosts, hosts change their addresses, and several workers forward.
 
-use perf::lab::underlay;
 use tests::prelude::*;
 
 /// One container moves between hosts. Local and remote containers reach it, other flows lose nothing, and every host
@@ -9,24 +8,27 @@ use tests::prelude::*;
 fn a_container_moves_from_host_to_host() {
     for outer in Family::BOTH {
         let mut bed = Testbed::start(overlay_hosts(&[2, 2, 2]).over(outer));
-        let migrant = 2;
+        let moved_container = 2;
         for host in [2, 0] {
-            let bystanders = [[0, 4], [4, 3], [3, 1]];
-            let flows = bystanders.map(|pair| paced(&bed, pair, outer));
-            bed.relocate(migrant, host);
+            let other_pairs = [[0, 4], [4, 3], [3, 1]];
+            let flows = other_pairs.map(|pair| paced(&bed, pair, outer));
+            bed.relocate(moved_container, host);
             for from in [1, 3, 5] {
-                wait_for_replies(&bed, [from, migrant]);
+                wait_for_replies(&bed, [from, moved_container]);
             }
             for from in [0, 4] {
-                assert_eq!(lost_pings(&bed, [from, migrant]), 0, "from {from}");
+                assert_eq!(lost_pings(&bed, [from, moved_container]), 0, "from {from}");
             }
-            for (flow, pair) in flows.into_iter().zip(bystanders) {
+            for (flow, pair) in flows.into_iter().zip(other_pairs) {
                 assert_eq!(flow.stop().lost(), [0u64; 0], "{pair:?}");
             }
-            check_tcp(&bed, [0, migrant]);
-            check_tcp(&bed, [migrant, 4]);
-            for other in 0..3 {
-                assert_eq!(remote_host_of(&bed, other, migrant), (other != host).then_some(host));
+            check_tcp(&bed, [0, moved_container]);
+            check_tcp(&bed, [moved_container, 4]);
+            for observer in 0..3 {
+                assert_eq!(
+                    remote_host_of(&bed, observer, moved_container),
+                    (observer != host).then_some(host)
+                );
             }
         }
     }
@@ -34,32 +36,23 @@ fn a_container_moves_from_host_to_host() {
 
 #[test]
 fn traffic_follows_a_change_of_a_peers_underlay_address() {
-    let hosts = [(Family::V4, "192.0.2.67"), (Family::V6, "2001:db8::67")];
-    for (io, (outer, address)) in
-        ["udp", "af_xdp"].into_iter().flat_map(|io| hosts.map(|h| (io, h)))
-    {
-        let address: IpAddr = address.parse().unwrap();
+    for (io, outer) in underlay_modes() {
+        let address = ip(if outer == Family::V4 { "192.0.2.67" } else { "2001:db8::67" });
         let mut plan = overlay_pair(outer, io).host(HostKind::Heddle, 1);
         let mut bed = Testbed::start(plan.clone());
         assign(bed.host(1), underlay::DEVICE, &[address]);
         // The kernel repeats a neighbour solicitation only once a second.
-        for neighbour in [0, 2].map(|host| bed.host(host).netns()) {
-            wait_until("the new address responds", || neighbour.ping(address, 1, 0).received == 1);
-        }
+        [0, 2].into_iter().for_each(|neighbour| bed.host(neighbour).wait_for_ping(address));
         let other_flow = paced(&bed, [0, 2], Family::V4);
         plan.renumbered.insert(1, address);
         bed.reload(plan);
         let pairs = [[0, 1], [2, 1], [1, 0]];
         pairs.iter().for_each(|&pair| wait_for_replies(&bed, pair));
-        for pair in pairs {
-            check_tcp(&bed, pair);
-        }
+        pairs.iter().for_each(|&pair| check_tcp(&bed, pair));
         assert_eq!(other_flow.stop().lost(), [0u64; 0], "{io} over {outer:?}");
         for host in [0, 2] {
-            assert_eq!(
-                bed.on(host).row("peers", "name", "host-2").unwrap()["address"],
-                address.to_string()
-            );
+            let peer = bed.on(host).row("peers", "name", "host-2").unwrap();
+            assert_eq!(peer["address"], address.to_string());
         }
     }
 }
@@ -67,14 +60,12 @@ fn traffic_follows_a_change_of_a_peers_underlay_address() {
 /// Each worker has queues of its own on some ports and on the underlay.
 #[test]
 fn several_workers_carry_an_overlay() {
-    for io in ["udp", "af_xdp"] {
-        for outer in Family::BOTH {
-            let plan = overlay_hosts(&[3, 2]).kernel_host(1).with_host("workers = [0, 1]\n");
-            let bed = Testbed::start(plan.over(outer).with_underlay(&format!("io = \"{io}\"\n")));
-            for pair in [[0, 3], [4, 1], [2, 5], [5, 3], [0, 2]] {
-                assert_eq!(lost_pings(&bed, pair), 0, "{pair:?}, {io} over {outer:?}");
-                check_tcp(&bed, pair);
-            }
+    for (io, outer) in underlay_modes() {
+        let plan = overlay_hosts(&[3, 2]).kernel_host(1).with_host("workers = [0, 1]\n");
+        let bed = Testbed::start(plan.over(outer).with_underlay(&format!("io = \"{io}\"\n")));
+        for pair in [[0, 3], [4, 1], [2, 5], [5, 3], [0, 2]] {
+            assert_eq!(lost_pings(&bed, pair), 0, "{pair:?}, {io} over {outer:?}");
+            check_tcp(&bed, pair);
         }
     }
 }
@@ -102,10 +93,8 @@ fn remote_host_of(bed: &Testbed<Overlay>, host: usize, member: usize) -> Option<
     let entries: Vec<_> = rows.iter().filter(|row| row["address"] == address).collect();
     assert_eq!(entries.len(), 1, "one entry per address: {rows:#?}");
     let peer = entries[0]["port"].as_str().unwrap();
-    (entries[0]["remote"] == true).then(|| {
-        let number = peer.strip_prefix("host-").expect("the name of a host");
-        number.parse::<usize>().unwrap() - 1
-    })
+    let number = || peer.strip_prefix("host-").expect(peer).parse::<usize>().unwrap();
+    (entries[0]["remote"] == true).then(|| number() - 1)
 }
 
 /// Sends three verified TCP streams each way, over both IP versions.

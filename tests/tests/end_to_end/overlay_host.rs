@@ -18,18 +18,17 @@ fn start(encryption: Option<Encryption>, network: &str) -> Testbed<Overlay> {
     if encryption.is_some() {
         bed.wait_for_keys();
     }
-    serve(bed.container(1).netns(), PORT, 1);
+    serve(bed.container(1), PORT, 1);
     bed
 }
 
 /// Connects by TCP and UDP, and checks the address that the second host's container sees.
 #[track_caller]
-fn reach(client: &Netns, server: &str, source: &str) -> TcpStream {
-    let expected = (1, source.parse::<IpAddr>().unwrap());
+fn assert_reaches(client: &Netns, server: &str, source: &str) -> TcpStream {
+    let expected = (1, ip(source));
     let mut stream = wait_for_server(client, (server, PORT));
     assert_eq!(read_greeting(&mut stream), expected, "{server}");
-    let server_ip: IpAddr = server.parse().unwrap();
-    assert_eq!(udp_greeting(client, (server_ip, PORT)), expected, "{server}");
+    assert_eq!(udp_greeting(client, (ip(server), PORT)), expected, "{server}");
     stream
 }
 
@@ -53,9 +52,9 @@ fn hosts_reach_containers_and_vips_on_any_host() {
         let rows = [(&*ipv4, GATEWAYS[0]), (&ipv6, GATEWAYS[1]), (VIP, GATEWAYS[0])];
         let mut streams = Vec::new();
         for host in [0, 1].map(|number| bed.host(number).netns()) {
-            streams.extend(rows.map(|(server, source)| reach(host, server, source)));
+            streams.extend(rows.map(|(server, source)| assert_reaches(host, server, source)));
         }
-        rows.iter().for_each(|(server, _)| bulk_echo(bed.host(0).netns(), (server, PORT)));
+        rows.iter().for_each(|(server, _)| bulk_echo(bed.host(0), (server, PORT)));
         for (server, payload) in [&ipv4, &ipv6].into_iter().flat_map(|to| [(to, 56), (to, 4000)]) {
             bed.host(0).assert_pings(server.parse().unwrap(), payload);
         }
@@ -76,7 +75,7 @@ fn two_hosts_reach_a_container_from_the_same_port() {
         for host in hosts.map(|number| bed.host(number)) {
             let range = format!("sysctl -w net.ipv4.ip_local_port_range='{port} {port}'");
             host.sh(&range);
-            streams.push(reach(host.netns(), &server, GATEWAYS[0]));
+            streams.push(assert_reaches(host.netns(), &server, GATEWAYS[0]));
         }
     }
     streams.iter_mut().for_each(round_trip);
@@ -86,16 +85,16 @@ fn two_hosts_reach_a_container_from_the_same_port() {
 fn acls_apply_to_other_hosts_and_an_internal_network_excludes_them() {
     let mut bed = start(None, "");
     let [ipv4, ipv6] = bed.plan().addresses(1);
-    reach(bed.host(0).netns(), &ipv4.to_string(), GATEWAYS[0]);
+    assert_reaches(bed.host(0).netns(), &ipv4.to_string(), GATEWAYS[0]);
     let acl = format!("[[port]]\nacl = [\"deny any from {}\", \"allow any\"]\n", GATEWAYS[0]);
     bed.reconfigure(1, |text| text.replace("[[port]]\n", &acl));
     wait_until("the ACL applies", || is_blocked(bed.host(0).netns(), ipv4));
     assert!(is_blocked(bed.host(0).netns(), VIP.parse().unwrap()));
-    reach(bed.host(0).netns(), &ipv6.to_string(), GATEWAYS[1]);
+    assert_reaches(bed.host(0).netns(), &ipv6.to_string(), GATEWAYS[1]);
     drop(bed);
 
     let bed = start(None, "internal = true\n");
-    reach(bed.host(1).netns(), &ipv4.to_string(), GATEWAYS[0]);
+    assert_reaches(bed.host(1).netns(), &ipv4.to_string(), GATEWAYS[0]);
     assert!(is_blocked(bed.host(0).netns(), ipv4) && is_blocked(bed.host(0).netns(), ipv6));
 }
 
@@ -112,15 +111,12 @@ fn dnat_to_a_container_on_another_host_keeps_the_clients_address() {
             let rule = format!("-A PREROUTING -d {service} -j DNAT --to-destination {to}");
             bed.host(0).exec(&format!("{program} -w -t nat {rule}"));
             let netns = bed.container(0).netns();
-            let mut streams = [service, &to].map(|server| reach(netns, server, &source));
+            let mut streams = [service, &to].map(|server| assert_reaches(netns, server, &source));
             bulk_echo(netns, (service, PORT));
             streams.iter_mut().for_each(round_trip);
             if encryption.is_none() && bed.on(0).show("flows")["ports"] != json!([]) {
-                wait_until("the translated connection is offloaded", || {
-                    let before = bed.on(0).total("workers", "packets");
-                    (0..200).for_each(|_| round_trip(&mut streams[0]));
-                    bed.on(0).total("workers", "packets") - before < 50
-                });
+                let is_offloaded = || bed.on(0).worker_packets(&mut streams[0], 200) < 50;
+                wait_until("the translated connection is offloaded", is_offloaded);
             }
         }
     }

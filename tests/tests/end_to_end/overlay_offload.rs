@@ -1,7 +1,6 @@
 //! Flow offload between hosts: through a kernel VXLAN device, and never for an encrypted network.
 
 use perf::lab::overlay::{Kind, Plan};
-use perf::lab::tunnelled::Tunnelled;
 use tests::prelude::*;
 
 const ECHO_PORT: u16 = 7001;
@@ -14,7 +13,7 @@ fn plan(family: Family, peer: HostKind) -> Plan {
 
 fn start(plan: Plan) -> Testbed<Overlay> {
     let bed = Testbed::start(plan);
-    echo::serve(bed.container(1).netns(), ECHO_PORT, 0);
+    echo::serve(bed.container(1), ECHO_PORT, 0);
     bed
 }
 
@@ -54,19 +53,18 @@ fn big_tcp_reaches_peers_with_and_without_encryption() {
     for (peer, encryption) in
         [(HostKind::Kernel, None), (HostKind::Heddle, Some(Encryption::Given))]
     {
-        let mut plan = Plan { encryption, ..plan(Family::V4, peer) };
-        plan.settings.host += "big_tcp = true\n";
-        let bed = start(plan);
+        let bed =
+            start(Plan { encryption, ..plan(Family::V4, peer) }.with_host("big_tcp = true\n"));
         assert!(bed.container(0).sh("ip -details link show").contains("gso_max_size 196608"));
         Family::BOTH.into_iter().for_each(|family| bed.transfer(family));
-        assert_eq!(["oversized", "bad_offload"].map(|reason| bed.on(0).drops(reason)), [0, 0]);
+        bed.on(0).assert_no_drops(&["oversized", "bad_offload"]);
     }
 }
 
 /// Two connected UDP sockets, in the containers of the first host and of the second.
-struct Datagrams([UdpSocket; 2]);
+struct UdpPair([UdpSocket; 2]);
 
-impl Datagrams {
+impl UdpPair {
     fn open(bed: &Testbed<Overlay>) -> Self {
         let address = |member| (bed.plan().addresses(member)[0], ECHO_PORT);
         Self([0, 1].map(|member| {
@@ -94,7 +92,7 @@ impl Datagrams {
     }
 }
 
-fn start_with_firewall(plan: Plan) -> (Testbed<Overlay>, Datagrams) {
+fn start_with_firewall(plan: Plan) -> (Testbed<Overlay>, UdpPair) {
     let bed = Testbed::start(plan);
     for hook in ["output", "input"] {
         let table = format!(
@@ -103,7 +101,7 @@ fn start_with_firewall(plan: Plan) -> (Testbed<Overlay>, Datagrams) {
         );
         bed.host(0).sh(&format!("nft '{table}'"));
     }
-    let datagrams = Datagrams::open(&bed);
+    let datagrams = UdpPair::open(&bed);
     (bed, datagrams)
 }
 
@@ -112,9 +110,9 @@ fn the_hosts_firewall_and_routes_apply_to_every_offloaded_packet() {
     let (bed, datagrams) = start_with_firewall(plan(Family::V4, HostKind::Heddle));
     let peer = bed.plan().host_address(1);
     let block = |hook| {
-        format!(
-            "nft 'add table ip no {{ chain c {{ type filter hook {hook} priority 1; udp dport 4789 drop; }}; }}'"
-        )
+        let chain =
+            format!("chain c {{ type filter hook {hook} priority 1; udp dport 4789 drop; }}");
+        format!("nft 'add table ip no {{ {chain}; }}'")
     };
     let unblock = || "nft delete table ip no".to_owned();
     let route = |verb| format!("ip route {verb} blackhole {peer}");
@@ -151,8 +149,8 @@ fn offload_misses_dropped_at_a_full_worker_queue_are_counted() {
     let sent = (0..SENT).filter(|_| socket.send_to(b"x", target).is_ok()).count();
     bed.host(0).sh(&format!("kill -CONT {pid}"));
     wait_until("every datagram is forwarded or counted", || {
-        let (forwarded, lost) =
-            (bed.on(0).total("peers", "rx_packets") - before, bed.on(0).drops("queue_full"));
+        let forwarded = bed.on(0).total("peers", "rx_packets") - before;
+        let lost = bed.on(0).drops("queue_full");
         lost > 0 && forwarded + lost >= sent as u64
     });
 }
@@ -168,8 +166,7 @@ fn a_port_without_offload_receives_through_the_kernel_vxlan_device() {
             bed.on(0).worker_packets(&mut connect(&bed, outer), EXCHANGES) >= 2 * EXCHANGES
         });
         Family::BOTH.into_iter().for_each(|family| bed.transfer(family));
-        let reasons = ["bad_offload", "too_big", "malformed"];
-        assert_eq!(reasons.map(|reason| bed.on(0).drops(reason)), [0; 3]);
+        bed.on(0).assert_no_drops(&["bad_offload", "too_big", "malformed"]);
     }
 }
 
@@ -194,23 +191,19 @@ fn a_flow_between_hosts_loses_nothing_in_restarts() {
 
 #[test]
 fn the_vxlan_port_moves_between_udp_sockets_and_the_kernel_device() {
-    let with_veths = plan(Family::V4, HostKind::Kernel);
-    let mut bed = start(Plan { kind: Kind::VethByAfXdp, ..with_veths.clone() });
+    let veth_plan = plan(Family::V4, HostKind::Kernel);
+    let mut bed = start(Plan { kind: Kind::VethByAfXdp, ..veth_plan.clone() });
     assert!(bed.on(0).worker_packets(&mut connect(&bed, Family::V4), EXCHANGES) >= 2 * EXCHANGES);
-    bed.reload(with_veths.clone());
-    wait_until("the port is offloaded", || {
-        bed.on(0).show("flows")["ports"].as_array().unwrap().len() >= 2
-    });
+    bed.reload(veth_plan.clone());
+    let offloaded_ports = || bed.on(0).show("flows")["ports"].as_array().unwrap().len();
+    wait_until("the port is offloaded", || offloaded_ports() >= 2);
     let mut stream = open_offloaded(&bed, Family::V4);
-    let doctor = output(&bed, &["doctor"]);
-    assert!(doctor.contains("no conflict for VXLAN"), "{doctor}");
+    assert_contains(&output(&bed, &["doctor"]), "no conflict for VXLAN");
     bed.host(0).exec(&format!("ip -netns {} link delete vxlan-4789", bed.host(0).own_netns()));
     echo::round_trip(&mut stream);
     open_offloaded(&bed, Family::V6);
-    let mut no_offload = with_veths;
-    no_offload.settings.host += "offload = \"off\"\n";
     bed.stop(0, Exit::Killed);
-    bed.reload(no_offload);
+    bed.reload(veth_plan.with_host("offload = \"off\"\n"));
     bed.launch(0);
     assert!(bed.on(0).worker_packets(&mut stream, EXCHANGES) >= 2 * EXCHANGES);
 }

@@ -27,7 +27,9 @@ fn vlans_interoperate_with_open_vswitch_over_af_packet() {
     check_floods(&mut sockets);
     check_traffic(&bed, &peers);
     assert_eq!(bed.drops("port_failed"), failed_at_start);
-    assert_no_more_frames(&mut sockets);
+    for (index, (socket, _)) in sockets.iter_mut().enumerate() {
+        assert_eq!(socket.take(&MAC_PREFIX), [], "to {index}");
+    }
 }
 
 #[test]
@@ -89,7 +91,6 @@ pub(super) fn pairs<'a>(
     })
 }
 
-/// A packet socket in each container, with the container's VLAN.
 fn sockets(bed: &Testbed, peers: &[Container]) -> Vec<(Raw, Option<u16>)> {
     let sockets = VLANS.iter().zip(peers).flat_map(|((vid, port, _), peer)| {
         [bed.netns(port), peer.netns()].map(|netns| (Raw::open(netns, DEVICE), Some(*vid)))
@@ -102,24 +103,15 @@ fn check_floods(sockets: &mut [(Raw, Option<u16>)]) {
     let mut expected = vec![Vec::new(); sockets.len()];
     for sender in 0..sockets.len() {
         for (vid, ..) in VLANS.iter().filter(|(vid, ..)| is_in_vlan(sockets[sender].1, *vid)) {
-            let frame = |to: usize| flood(sender, *vid, sockets[to].1);
+            let frame = |to: usize| broadcast_frame(sender, *vid, sockets[to].1);
             sockets[sender].0.send(&frame(sender), Offload::PLAIN);
-            for to in
-                (0..sockets.len()).filter(|to| *to != sender && is_in_vlan(sockets[*to].1, *vid))
-            {
-                expected[to].push(frame(to));
-            }
+            let is_receiver = |to: &usize| *to != sender && is_in_vlan(sockets[*to].1, *vid);
+            (0..sockets.len()).filter(is_receiver).for_each(|to| expected[to].push(frame(to)));
         }
     }
     for (index, (expected, (socket, _))) in expected.iter_mut().zip(sockets).enumerate() {
         expected.sort();
         assert!(socket.receive(&MAC_PREFIX, expected.len()) == *expected, "to {index}");
-    }
-}
-
-fn assert_no_more_frames(sockets: &mut [(Raw, Option<u16>)]) {
-    for (index, (socket, _)) in sockets.iter_mut().enumerate() {
-        assert_eq!(socket.take(&MAC_PREFIX), [], "to {index}");
     }
 }
 
@@ -131,11 +123,11 @@ fn is_in_vlan(socket: Option<u16>, vid: u16) -> bool {
 const MAC_PREFIX: [u8; 4] = [2, 0x67, 0, 3];
 
 /// A sender's broadcast in a VLAN, as a container in the VLAN `to` sees it. `None` is a trunk.
-fn flood(sender: usize, vid: u16, to: Option<u16>) -> Vec<u8> {
-    let [case, low] = [sender.to_le_bytes()[0], vid.to_le_bytes()[0]];
+fn broadcast_frame(sender: usize, vid: u16, to: Option<u16>) -> Vec<u8> {
+    let [case, vid_byte] = [sender.to_le_bytes()[0], vid.to_le_bytes()[0]];
     let [a, b, c, d] = MAC_PREFIX;
     let tag: &[Tag] = if to.is_none() && vid != 1 { &[(CUSTOMER, vid)] } else { &[] };
-    test_frame([[0xff; 6], [a, b, c, d, case, low]], sender, tag)
+    test_frame([[0xff; 6], [a, b, c, d, case, vid_byte]], sender, tag)
 }
 
 /// In each VLAN, checks ping and verified TCP in both directions between the containers of both switches.
@@ -154,10 +146,8 @@ fn check_tcp(bed: &Testbed, port: &str, pair: &Pair<'_>, direction: Direction) {
     let before = bed.device_counters(port);
     let result = transfer(pair, 1, BYTES, direction);
     let counters = bed.device_counters(port) - before;
-    println!(
-        "figure: {port} {direction:?}: {} bytes per packet sent, {} received, {} retransmissions",
-        counters.tx_bytes / counters.tx_packets,
-        counters.rx_bytes / counters.rx_packets,
-        result.retransmissions()
-    );
+    let (sent, received) =
+        (counters.tx_bytes / counters.tx_packets, counters.rx_bytes / counters.rx_packets);
+    let sizes = format!("{sent} bytes per packet sent, {received} received");
+    println!("figure: {port} {direction:?}: {sizes}, {} retransmissions", result.retransmissions());
 }

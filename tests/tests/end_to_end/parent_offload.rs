@@ -24,10 +24,8 @@ fn start() -> (Testbed, Container) {
 
 /// Opens a connection from `a` to the LAN, and waits until both directions are offloaded.
 fn open_offloaded(bed: &Testbed, family: Family) -> TcpStream {
-    bed.wait_until_offloaded(echo::open(
-        bed.netns("a"),
-        (Plan::address_of(1, 100, family), ECHO_PORT),
-    ))
+    let server = (Plan::address_of(1, 100, family), ECHO_PORT);
+    bed.wait_until_offloaded(echo::open(bed.netns("a"), server))
 }
 
 #[test]

@@ -2,15 +2,17 @@
 
 use perf::document::{Document, HEDDLE};
 use tests::prelude::*;
-use tests::raw::udp_frame;
 
 /// Frames per run. They fit into every queue, so none is lost while a worker waits for a CPU.
 const FRAMES: u32 = 245;
 
+fn perf(arguments: &(impl Args + ?Sized)) -> String {
+    stdout_of(Command::new(heddle()).arg("perf").args(arguments.words()))
+}
+
 /// Runs `heddle perf`, and parses its JSON report.
 fn document(arguments: &(impl Args + ?Sized)) -> Document {
-    serde_json::from_str(&stdout_of(Command::new(heddle()).arg("perf").args(arguments.words())))
-        .unwrap()
+    serde_json::from_str(&perf(arguments)).unwrap()
 }
 
 fn value(document: &Document, quantity: &str) -> f64 {
@@ -55,9 +57,9 @@ fn the_generator_reports_received_and_lost_frames() {
         }
     }
     // Anti-spoofing drops frames with a forged source MAC, so the generator reports them as lost.
-    let forged = generator.send(&["--rate", "1kpps", "--source-mac", "02:00:00:00:00:67"]);
-    assert!(value(&forged, "received").abs() < 1e-9, "{forged}");
-    assert!(value(&forged, "lost") >= f64::from(FRAMES), "{forged}");
+    let forged_report = generator.send(&["--rate", "1kpps", "--source-mac", "02:00:00:00:00:67"]);
+    assert!(value(&forged_report, "received").abs() < 1e-9, "{forged_report}");
+    assert!(value(&forged_report, "lost") >= f64::from(FRAMES), "{forged_report}");
     assert!(generator.bed.can_ping("b", "a", Family::V4), "the containers have their devices back");
 }
 
@@ -90,28 +92,18 @@ fn compare_writes_a_report_with_all_available_baselines() {
     let directory = tempfile::tempdir().unwrap();
     let report_dir = directory.path().to_str().unwrap();
     let tables = "packets tcp services published egress parent hosts encrypted changes";
-    let compare_args = ["perf", "compare", "--quick", "--report", report_dir];
-    stdout_of(Command::new(heddle()).args(compare_args).args(tables.words()));
+    perf(&format!("compare --quick --report {report_dir} {tables}"));
     let report = Document::read(&directory.path().join("report.json")).unwrap();
     println!("figure: perf compare --quick without the pipeline takes {:.0} s", report.seconds);
     let subjects = |table: &str| {
-        let of_table = report.figures.iter().filter(|figure| figure.key.table.contains(table));
-        let mut subjects: Vec<&str> = of_table.map(|figure| &*figure.key.subject).collect();
-        subjects.sort_unstable();
-        subjects.dedup();
-        subjects
+        let figures = report.figures.iter().filter(|figure| figure.key.table.contains(table));
+        Vec::from_iter(BTreeSet::from_iter(figures.map(|figure| &*figure.key.subject)))
     };
     let packets =
         ["Linux bridge", "Open vSwitch, afxdp", "Open vSwitch, system", "bare forwarder", HEDDLE];
     assert_eq!(subjects("small packets"), packets, "{report}");
-    let hosts = [
-        HEDDLE,
-        "heddle, TAP ports",
-        "heddle, encrypted",
-        "heddle, offload off",
-        "kernel VXLAN",
-        "kernel VXLAN, Docker's rules",
-    ];
+    let heddles = [HEDDLE, "heddle, TAP ports", "heddle, encrypted", "heddle, offload off"];
+    let hosts = [&heddles[..], &["kernel VXLAN", "kernel VXLAN, Docker's rules"]].concat();
     let has_netfilter = fs::exists("/proc/sys/net/bridge").unwrap();
     assert_eq!(subjects("across hosts"), hosts[..5 + usize::from(has_netfilter)], "{report}");
     // wireguard-go is listed only if it is installed.
@@ -157,8 +149,7 @@ fn selected_application_rows_are_measured_in_pairs_and_charted() {
         }
         assert_eq!(figures[2].key.quantity, "idle CPU", "{report}");
     }
-    let path = directory.path().join("report.json");
-    let chart = stdout_of(Command::new(heddle()).args(["perf", "chart"]).arg(path));
+    let chart = perf(&format!("chart {}/report.json", directory.path().display()));
     assert_eq!(chart.matches("<circle").count(), rows.len(), "{chart}");
 }
 

@@ -1,7 +1,5 @@
 //! Records that API clients share within a network of a cluster.
 
-use std::process::Output;
-
 use tests::prelude::*;
 
 const CURL: &str = "curl --silent --fail-with-body --unix-socket /run/heddle/heddle.sock";
@@ -13,8 +11,9 @@ fn put(host: &Machine, url: &str, value: &str) -> Output {
 
 /// Waits until a host lists exactly these keys, hosts and values.
 fn wait_for_records(host: &Machine, records: &[[&str; 3]]) {
-    let record = |[key, host, value]: &[&str; 3]| serde_json::json!({ "key": key, "host": host, "value": value });
-    let expected = serde_json::json!({ "records": records.iter().map(record).collect::<Vec<_>>() });
+    let record =
+        |[key, host, value]: &[&str; 3]| json!({ "key": key, "host": host, "value": value });
+    let expected = json!({ "records": records.iter().map(record).collect::<Vec<_>>() });
     host.retry(&format!("{CURL} {TABLE} | grep -xF '{expected}'"));
 }
 
@@ -25,9 +24,7 @@ fn records_reach_the_hosts_of_a_network_and_leave_with_their_owner() {
     bed.hosts.iter().for_each(Machine::start_heddle);
     let token = a.run("heddle cluster init && heddle cluster token");
     b.run(&format!("heddle cluster join {token} 192.0.2.11"));
-    a.run(
-        "heddle network create web --driver overlay && heddle network create db --driver overlay",
-    );
+    a.run("for name in web db; do heddle network create $name --driver overlay || exit; done");
     b.retry("heddle network inspect web && heddle network inspect db");
 
     assert!(put(a, &format!("{TABLE}/k"), "from a").status.success());

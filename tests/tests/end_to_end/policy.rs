@@ -17,7 +17,6 @@ fn is_denied(bed: &Testbed, from: &str, to: (IpAddr, u16)) -> bool {
     !bed.netns(from).can_connect(to, DENY_TIMEOUT)
 }
 
-/// The hit count of the rule with this text.
 fn hits(bed: &Testbed, rule: &str) -> u64 {
     bed.row("rules", "rule", rule).expect(rule)["hits"].as_u64().unwrap()
 }
@@ -27,10 +26,8 @@ fn acls_filter_new_connections_and_reevaluate_open_ones() {
     let acl =
         "acl = [\"deny tcp to b port 81\", \"allow any to any\", \"allow tcp from b port 80\"]";
     let mut bed = Testbed::start(plan(acl));
-    for port in ["a", "b"] {
-        for number in [80, 81] {
-            serve(bed.netns(port), number, usize::from(number));
-        }
+    for (port, number) in [("a", 80), ("a", 81), ("b", 80), ("b", 81)] {
+        serve(bed.netns(port), number, usize::from(number));
     }
     for family in Family::BOTH {
         let [a, b] = ["a", "b"].map(|port| bed.address(port, family));
@@ -47,7 +44,6 @@ fn acls_filter_new_connections_and_reevaluate_open_ones() {
     let mut outbound = echo::open(bed.netns("a"), (bed.address("b", Family::V4), 80));
     bed.reload(plan("acl = \"allow tcp to b port 80\""));
     let echo = |stream: &mut TcpStream| {
-        use std::io::{Read, Write};
         stream.set_read_timeout(Some(DENY_TIMEOUT)).unwrap();
         stream.write_all(b"67").and_then(|()| stream.read_exact(&mut [0; 2])).is_ok()
     };
@@ -95,15 +91,14 @@ fn an_acl_change_under_load_takes_effect_atomically() {
     }
     flow.wait_for_arrival();
     let lost = flow.stop().lost();
-    assert_eq!(lost.chunk_by(|one, next| one + 1 == *next).count(), ROUNDS);
+    assert_eq!(lost.chunk_by(|previous, next| previous + 1 == *next).count(), ROUNDS);
     assert_eq!(lost.len() as u64, bed.drops("denied"));
 }
 
 #[test]
 fn a_mirror_port_receives_truncated_copies_with_dscp_marks() {
-    let mut bed = Testbed::start(plan(
-        "dscp = \"ef\"\nmirror_to = { port = \"probe\", filter = \"icmp\", snaplen = \"60B\" }",
-    ));
+    let mirror = "mirror_to = { port = \"probe\", filter = \"icmp\", snaplen = \"60B\" }";
+    let mut bed = Testbed::start(plan(&format!("dscp = \"ef\"\n{mirror}")));
     let mut probe = Raw::open(bed.netns("probe"), DEVICE);
     bed.assert_pings("a", "b");
     let [a, b] = ["a", "b"].map(|port| bed.link(port).unwrap().mac.0);

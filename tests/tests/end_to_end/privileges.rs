@@ -1,6 +1,5 @@
 //! heddle's capabilities and seccomp filters, and access control for its API.
 
-use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 
 use perf::lab::Error;
@@ -30,8 +29,7 @@ fn threads(pid: u32) -> Vec<(String, String)> {
 }
 
 fn field<'t>(status: &'t str, key: &str) -> &'t str {
-    let value = status.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(':'));
-    value.unwrap_or_else(|| panic!("{key}")).trim()
+    status.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(':')).expect(key).trim()
 }
 
 fn capabilities(status: &str, key: &str) -> u64 {
@@ -96,15 +94,9 @@ fn viewers_have_read_only_api_access() {
     for topic in ["ports", "networks", "counters", "keys", "connections"] {
         call(NOBODY, &format!("show {topic}")).unwrap();
     }
-    for arguments in [
-        "network create x",
-        "endpoint rm a",
-        "trace --count 1",
-        "capture all",
-        "reload",
-        "stop",
-        "cluster token",
-    ] {
+    let changes = ["network create x", "endpoint rm a", "reload", "stop"];
+    for arguments in changes.into_iter().chain(["trace --count 1", "capture all", "cluster token"])
+    {
         let error = call(NOBODY, arguments).unwrap_err();
         assert!(error.contains("requires root or the group heddle"), "{arguments}: {error}");
     }
@@ -112,11 +104,11 @@ fn viewers_have_read_only_api_access() {
     assert_contains_all(&error, &["Permission denied", "heddle-view"]);
     // Root can connect however many connections viewers hold.
     let socket = bed.socket().to_owned();
-    let hold = move || {
+    let open_connections = move || {
         set_thread_uid(Uid::from_raw(NOBODY)).unwrap();
         (0..257).map(|_| UnixStream::connect(&socket).unwrap()).collect::<Vec<_>>()
     };
-    let (_connections, started) = (thread::spawn(hold).join().unwrap(), Instant::now());
+    let (_connections, started) = (thread::spawn(open_connections).join().unwrap(), Instant::now());
     bed.run("show ports");
     assert!(started.elapsed() < TIMEOUT);
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);

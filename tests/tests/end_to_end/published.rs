@@ -52,11 +52,8 @@ fn backend(member: usize, family: Family) -> Value {
 
 /// The service `frontend`, with a TCP port and the first container as its backend.
 fn single_backend_service(target: u16, published: u16) -> String {
-    service(
-        "frontend",
-        &[json!({ "target": target, "published": published })],
-        &[backend(0, Family::V4)],
-    )
+    let ports = [json!({ "target": target, "published": published })];
+    service("frontend", &ports, &[backend(0, Family::V4)])
 }
 
 /// Starts the hosts, and a server in both containers. Also returns the external client.
@@ -75,11 +72,11 @@ const PATHS: [&str; 3] = ["", "io = \"af_xdp\"\n", "io = \"af_xdp\"\ndirect_retu
 
 #[test]
 fn a_published_port_answers_on_every_host_and_backends_see_the_client() {
-    PATHS.into_iter().for_each(|path| check_every_host(plan().with_underlay(path)));
+    PATHS.into_iter().for_each(check_every_host);
 }
 
-fn check_every_host(plan: Plan) {
-    let (bed, client) = start(plan);
+fn check_every_host(underlay: &str) {
+    let (bed, client) = start(plan().with_underlay(underlay));
     let client_address = bed.host_address(OUTSIDE_HOST);
     for host in [0, 1] {
         let ingress = (bed.host_address(host), PORT);
@@ -149,19 +146,15 @@ fn published_ports_answer_while_direct_return_waits_for_af_xdp() {
     let (mut bed, client) = start(bare_plan().with_underlay(DIRECT_RETURN));
     let host = bed.host(0).reopen();
     let pins = Pins::open(MOUNT_POINT, "another").unwrap();
-    let attach = || {
-        let mut program =
-            Program::load_with_rules(&pins, host.link(DEVICE).unwrap().index).unwrap();
-        program.attach(None).unwrap();
-        program
-    };
-    let other_program = host.run(attach).unwrap();
+    let index = host.link(DEVICE).unwrap().index;
+    let mut other_program = host.inside(|| Program::load_with_rules(&pins, index));
+    host.inside(|| other_program.attach(None));
     bed.reconfigure(0, |text| text + &single_backend_service(TARGET, PORT));
     assert_contains(&bed.on(0).show("ports").to_string(), "direct return unavailable: ");
     assert_eq!(bed.pings_lost([1, 0], Family::V4, 56), 0);
     let seen_source = || tcp_greeting(&client, (bed.host_address(0), PORT)).1;
     assert_eq!(seen_source(), bed.host_address(OUTSIDE_HOST), "through the kernel");
-    host.run(|| other_program.detach().unwrap()).unwrap();
+    host.inside(|| other_program.detach());
     bed.on(0).wait_for_text("ports", "required for direct return");
     assert_eq!(seen_source(), bed.host_address(OUTSIDE_HOST));
     assert_eq!(bed.pings_lost([1, 0], Family::V4, 56), 0);
@@ -194,9 +187,9 @@ fn traceroute_ends_at_the_service() {
         let (bed, client) = start(remote_backend_plan(family).routed().with_underlay(path));
         let (ingress, text) = (bed.host_address(0), bed.host_address(0).to_string());
         wait_for_server(&client, (ingress, PORT));
-        let [published, unserved] = [PORT, HOST_MODE_PORT].map(|port| port.to_string());
+        let [published, without_backends] = [PORT, HOST_MODE_PORT].map(|port| port.to_string());
         for method in ["-T", "-U"] {
-            for port in [&*published, &*unserved] {
+            for port in [&*published, &*without_backends] {
                 let hops = hops(&client, &[method, "-p", port], ingress);
                 // The host's kernel forwards, as it does to a Linux bridge.
                 let host = vec![&*text; if path.contains("direct_return") { 1 } else { 2 }];
@@ -268,25 +261,23 @@ fn a_published_port_answers_over_both_ip_versions() {
     let ports = [json!({ "target": TARGET, "published": EXTRA_PORT })];
     let plan = plan().with_tables(&service("both", &ports, &backends));
     let (mut bed, client) = start(plan.clone());
-    let second = |host: usize| format!("2001:db8:67::{}", host + 1).parse::<IpAddr>().unwrap();
+    let ipv6_of = |host: usize| ip(&format!("2001:db8:67::{}", host + 1));
     for host in 0..=OUTSIDE_HOST {
-        bed.host(host).exec(&format!("ip address add {}/64 dev underlay nodad", second(host)));
+        bed.host(host).exec(&format!("ip address add {}/64 dev underlay nodad", ipv6_of(host)));
     }
+    // Adds the IPv6 address to both the host's own entry and its peer's.
+    let add_ipv6 = |text: String, host| {
+        let (ipv4, ipv6) = (plan.host_address(host), ipv6_of(host));
+        text.replace(
+            &format!("address = \"{ipv4}\""),
+            &format!("address = [\"{ipv4}\", \"{ipv6}\"]"),
+        )
+    };
+    bed.reconfigure_all(|text| (0..2).fold(text.to_owned(), add_ipv6));
     for host in [0, 1] {
-        // Adds the IPv6 address to both the host's own entry and its peer's.
-        let add_ipv6 = |text: String| {
-            [0, 1].into_iter().fold(text, |text, host| {
-                let (first, second) = (plan.host_address(host), second(host));
-                let list = format!("address = [\"{first}\", \"{second}\"]");
-                text.replace(&format!("address = \"{first}\""), &list)
-            })
-        };
-        bed.reconfigure(host, add_ipv6);
-    }
-    for host in [0, 1] {
-        let ingress = (second(host), EXTRA_PORT);
+        let ingress = (ipv6_of(host), EXTRA_PORT);
         for (netns, source) in
-            [(&client, second(OUTSIDE_HOST)), (bed.host(host).netns(), ingress.0)]
+            [(&client, ipv6_of(OUTSIDE_HOST)), (bed.host(host).netns(), ingress.0)]
         {
             wait_for_both_backends(netns, ingress, source);
             bulk_echo(netns, ingress);
@@ -336,17 +327,16 @@ fn an_automatically_assigned_port_survives_a_restart() {
     let ingress = bed.host_address(0);
     let address = |bed: &Testbed<Overlay>| {
         let is_chosen = |row: &Value| row["service"] == "chosen" && row["published"] == "host";
-        let row =
-            bed.on(0).rows("services").into_iter().find(is_chosen).expect("the service is listed");
+        let row = bed.on(0).rows("services").into_iter().find(is_chosen).unwrap();
         row["address"].as_str().unwrap().parse::<SocketAddr>().unwrap()
     };
     let before = address(&bed);
     assert!(before.ip() == ingress && (30_000..=32_767).contains(&before.port()), "{before}");
-    let reach = || wait_for_server(&client, (ingress, before.port()));
-    assert_eq!(read_greeting(&mut reach()), (0, bed.host_address(OUTSIDE_HOST)));
+    let connect_to_port = || wait_for_server(&client, (ingress, before.port()));
+    assert_eq!(read_greeting(&mut connect_to_port()), (0, bed.host_address(OUTSIDE_HOST)));
     bed.restart(0, Exit::Killed);
     assert_eq!(address(&bed), before);
-    assert_eq!(read_greeting(&mut reach()).0, 0);
+    assert_eq!(read_greeting(&mut connect_to_port()).0, 0);
 }
 
 /// The bytes that a host has received from its peer through the tunnel.

@@ -20,8 +20,8 @@ fn restarts_leak_no_devices_or_files() {
         assert_eq!(devices_and_files(&bed), before, "{exit:?}");
     }
     bed.stop(Exit::Killed);
-    let links = bed.host().netlink(Netlink::links).unwrap();
-    let names: Vec<&str> = links.iter().map(|link| &*link.name).collect();
+    let names =
+        Vec::from_iter(bed.host().with_netlink(Netlink::links).into_iter().map(|link| link.name));
     let host_devices = ["lo", "br-hd-web", "heddle-out"];
     assert_eq!(names, host_devices, "the host's devices stay, as the containers' do");
 }
@@ -61,13 +61,13 @@ fn a_container_created_after_the_start_is_connected() {
 #[test]
 fn a_device_deleted_in_its_container_is_recreated() {
     let bed = Testbed::start(Plan::pair(""));
-    let deleted = bed.link("b").expect("heddle's device");
-    bed.netlink("b", |netlink| netlink.delete(deleted.index));
-    eventually("a new device", || bed.link("b").filter(|link| link.index != deleted.index));
+    let old_link = bed.link("b").expect("heddle's device");
+    bed.netlink("b", |netlink| netlink.delete(old_link.index));
+    eventually("a new device", || bed.link("b").filter(|link| link.index != old_link.index));
     bed.wait_until_running();
-    let recreated = bed.link("b").expect("heddle's device");
-    assert_eq!((recreated.mac, recreated.mtu), (deleted.mac, deleted.mtu));
-    assert_eq!(recreated.alias, deleted.alias);
+    let new_link = bed.link("b").expect("heddle's device");
+    assert_eq!((new_link.mac, new_link.mtu), (old_link.mac, old_link.mtu));
+    assert_eq!(new_link.alias, old_link.alias);
     assert_eq!(bed.ping("a", "b", Family::V4).lost(), 0);
 }
 
@@ -140,11 +140,9 @@ fn identity(bed: &Testbed, port: &str) -> impl PartialEq + std::fmt::Debug + use
     ((link.index, link.mac, link.mtu, link.alias), addresses, ipv4, ipv6)
 }
 
-/// The devices in all namespaces, and the files in the test's directory.
 fn devices_and_files(bed: &Testbed) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
-    let containers = [bed.host(), bed.container("a"), bed.container("b")];
-    for container in containers {
+    for container in [bed.host(), bed.container("a"), bed.container("b")] {
         let links = container.netlink(Netlink::links).unwrap();
         names.extend(links.iter().map(|link| format!("{}: {}", container.name(), link.name)));
     }

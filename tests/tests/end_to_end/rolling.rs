@@ -24,14 +24,9 @@ impl Backend {
     /// Creates a container with its endpoint and servers, and waits until it accepts connections.
     fn start(bed: &Testbed, client: &Netns, number: usize) -> Self {
         let name = format!("backend-{number}");
-        let container = bed.add_namespace(&name);
-        let host = u8::try_from(100 + number).unwrap();
-        let addresses = Plan::addresses_of(1, host);
-        let body = json!({
-            "network": "web", "name": name, "kind": "veth", "netns": container.netns_name(),
-            "device": DEVICE, "address": addresses,
-        });
-        bed.create("endpoints", &body).unwrap();
+        let addresses = Plan::addresses_of(1, u8::try_from(100 + number).unwrap());
+        let container =
+            bed.add_endpoint("web", &name, json!({ "kind": "veth", "address": addresses }));
         let server = Server::start(container.netns(), PORTS[0], &name).unwrap();
         echo::serve(container.netns(), PORTS[1], number);
         addresses.iter().for_each(|address| _ = wait_for_server(client, (address, PORTS[0])));
@@ -87,14 +82,10 @@ fn a_rolling_update_loses_no_connection() {
     let last = BACKENDS - 1;
     let flows: Vec<_> =
         vips.iter().map(|vip| start_flow(client, SocketAddr::new(*vip, udp), last)).collect();
-    let client_groups: Vec<_> = Family::BOTH
-        .into_iter()
-        .zip(&vips)
-        .map(|(family, vip)| {
-            let source = bed.address("client", family);
-            Clients::paced(client, source, SocketAddr::new(*vip, tcp), CLIENTS).unwrap()
-        })
-        .collect();
+    let start_clients =
+        |(source, vip)| Clients::paced(client, source, (vip, tcp).into(), CLIENTS).unwrap();
+    let sources = Family::BOTH.map(|family| bed.address("client", family));
+    let client_groups: Vec<_> = sources.into_iter().zip(vips.clone()).map(start_clients).collect();
     let (started, mut flows) = (Instant::now(), Some(flows));
     for number in 0..BACKENDS {
         let old_backend = backends.remove(0);
@@ -109,9 +100,8 @@ fn a_rolling_update_loses_no_connection() {
         }
         service(&bed, "update front --drain 2s");
         wait_until("the backend is drained", || {
-            let report = bed.show("services");
-            let mut rows = report["services"][0]["backends"].as_array().unwrap().iter();
-            rows.any(|row| row["state"] == "drained")
+            let backends = bed.rows("services")[0]["backends"].take();
+            backends.as_array().unwrap().iter().any(|row| row["state"] == "drained")
         });
         service(&bed, &format!("update front --backend-rm {}", old_backend.name));
         old_backend.remove(&bed);

@@ -5,10 +5,6 @@
 
 use tests::prelude::*;
 
-const PEERS: usize = 67;
-const REMOTES: usize = 5003;
-const CHANGES: usize = 31;
-
 /// The interval between the datagrams of the background flow.
 const INTERVAL: Duration = Duration::from_micros(500);
 
@@ -18,8 +14,7 @@ const ADDRESSES: [&str; 2] = ["10.255.0.2", "10.255.0.3"];
 
 #[test]
 fn changes_with_thousands_of_remotes_lose_no_packet() {
-    let (peers, remotes) =
-        (env_number("HEDDLE_PEERS", PEERS), env_number("HEDDLE_REMOTES", REMOTES));
+    let (peers, remotes) = (env_number("HEDDLE_PEERS", 67), env_number("HEDDLE_REMOTES", 5003));
     let bed = Testbed::empty();
     let [host, a, b, outside] = ["host", "a", "b", "outside"].map(|name| bed.add_namespace(name));
     connect(&host, &outside);
@@ -35,10 +30,9 @@ fn changes_with_thousands_of_remotes_lose_no_packet() {
         tables.len() >> 10,
         Memory::of(switch.pid()).anonymous >> 10
     );
-    let pair =
-        Pair { client: a.netns(), server: b.netns(), address: ADDRESSES[1].parse().unwrap() };
+    let pair = Pair { client: a.netns(), server: b.netns(), address: ip(ADDRESSES[1]) };
     let flow = Paced::start(&pair, INTERVAL);
-    time_changes(&bed.client(), peers, env_number("HEDDLE_CHANGES", CHANGES));
+    time_changes(&bed.client(), peers, env_number("HEDDLE_CHANGES", 31));
 
     let text = fs::read_to_string(bed.directory().join("host.toml")).unwrap();
     let text = text.replacen("peer = \"host-0\"\naddress", "peer = \"host-1\"\naddress", 1);
@@ -102,10 +96,7 @@ fn address([a, b]: &[u8; 2], number: usize) -> String {
 /// Creates the underlay link, on which nothing replies.
 fn connect(host: &Container, outside: &Container) {
     host.with_netlink(|netlink| netlink.add_veth(WIRE, WIRE, 1, Some(outside.netns())));
-    host.change_link(WIRE, |netlink, index| {
-        netlink.set_up(index)?;
-        netlink.add_address(index, (HOST_ADDRESS.parse().unwrap(), 12))
-    });
+    host.sh(&format!("ip link set {WIRE} up; ip address add {HOST_ADDRESS}/12 dev {WIRE}"));
     outside.set_sysctl(&format!("ipv6/conf/{WIRE}/disable_ipv6"), "1");
     outside.change_link(WIRE, Netlink::set_up);
 }

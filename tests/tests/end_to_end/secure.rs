@@ -1,9 +1,6 @@
 //! Encrypted overlay networks: key exchange, rekeying, NAT traversal, and the traffic on the wire.
 
-use std::os::unix::fs::PermissionsExt;
-
 use perf::lab::overlay::Plan;
-use perf::lab::tunnelled::Tunnelled;
 use tests::prelude::*;
 
 const ENCRYPTED: &str = "encrypted = true\n";
@@ -116,7 +113,7 @@ fn peers_behind_nat_are_identified_by_their_keys() {
     bed.transfer(Family::V4);
     let is_translated =
         |frame: &Vec<u8>| frame.get(26..30) == Some(&NAT_ADDRESS) && frame[36..38] == [0x11, 0x94];
-    let count = listener.frames().unwrap().iter().filter(|frame| is_translated(frame)).count();
+    let count = listener.frames().unwrap().into_iter().filter(is_translated).count();
     assert!(count > 5, "{count}");
 }
 
@@ -148,8 +145,7 @@ fn outbound_spis(bed: &Testbed<Overlay>, host: usize) -> BTreeSet<String> {
 fn sas_are_removed_with_the_peers_last_endpoint() {
     let mut bed = start_rotating(Family::V4, "udp", "12h");
     assert!(!bed.on(0).rows("sas").is_empty());
-    let plan = bed.plan().clone();
-    bed.reload(Plan { places: vec![0, 0], ..plan });
+    bed.reload(Plan { places: vec![0, 0], ..bed.plan().clone() });
     let is_empty =
         || bed.on(0).show("keys")["peers"] == json!([]) && bed.on(0).rows("sas").is_empty();
     wait_until("the keys and SAs are removed", is_empty);
@@ -204,9 +200,7 @@ fn exchange(bed: &Testbed<Overlay>, associations: usize) {
     let reasons = ["bad_icv", "replayed", "too_old", "unknown_spi", "no_sa", "cleartext"];
     let drops = || [0, 1].map(|host| reasons.map(|reason| bed.on(host).drops(reason)));
     let before = drops();
-    for family in Family::BOTH {
-        bed.transfer(family);
-    }
+    Family::BOTH.into_iter().for_each(|family| bed.transfer(family));
     assert_eq!(drops(), before, "{reasons:?} at each host");
     for host in [0, 1] {
         let sas = bed.on(host).rows("sas");
@@ -229,8 +223,7 @@ fn decrypted_echoes(bed: &Testbed<Overlay>, file: &Path, configuration: &Path) -
     let mut command = Command::new("tshark");
     command.env("WIRESHARK_CONFIG_DIR", configuration);
     command.arg("-r").arg(file).args(["-T", "fields", "-e", "icmp.type", "-e", "icmpv6.type"]);
-    command.args(["-Y", &filter]);
-    command.args(["-o", "esp.enable_encryption_decode:TRUE"]);
+    command.args(["-Y", &filter, "-o", "esp.enable_encryption_decode:TRUE"]);
     stdout_of(&mut command).lines().count()
 }
 
@@ -242,16 +235,15 @@ fn cleartext_for_an_encrypted_network_is_dropped() {
     wait_until("nothing arrives", || bed.pings_lost([1, 0], Family::V4, 56) == 3);
     assert!(bed.on(0).drops("cleartext") >= 3);
     bed.reconfigure(1, |text| text);
-    wait_until("everything arrives", || bed.pings_lost([1, 0], Family::V4, 56) == 0);
+    bed.wait_for_ping([1, 0]);
 }
 
 #[test]
 fn the_crypto_setting_selects_aws_lc() {
     let bed = Testbed::<Lan<2>>::lan();
     let host = &bed.hosts[0];
-    host.run(
-        r#"mkdir /etc/heddle && printf '[host]\ncrypto = "aws-lc"\n' > /etc/heddle/heddle.toml"#,
-    );
+    host.run("mkdir /etc/heddle");
+    host.run(r#"printf '[host]\ncrypto = "aws-lc"\n' > /etc/heddle/heddle.toml"#);
     host.start_heddle();
     host.run("grep implementation=aws-lc /var/log/heddle");
 }

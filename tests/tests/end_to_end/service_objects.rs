@@ -1,7 +1,5 @@
 //! Services that are created at run time: VIP allocation, draining, health checks and recovery after a crash.
 
-use std::io;
-
 use tests::prelude::*;
 
 /// The backend containers, each with the port that it listens on.
@@ -24,8 +22,7 @@ fn create(bed: &Testbed, options: &str) -> Vec<IpAddr> {
     let b = SocketAddr::new(bed.address("b", Family::V4), BACKENDS[1].1);
     let words =
         format!("create frontend --network web --port 80 --backend a --backend {b}{options}");
-    let object = service(bed, &words);
-    serde_json::from_value(object["vip"].clone()).unwrap()
+    serde_json::from_value(service(bed, &words)["vip"].take()).unwrap()
 }
 
 /// The last message of a client, after which the server closes the connection.
@@ -175,8 +172,8 @@ fn health_checks_detect_backend_failure_and_recovery() {
     let requests = Requests::start(&bed, SocketAddr::new(vips[0], 80));
     ['a', 'b'].into_iter().for_each(|backend| requests.wait(backend, 67));
     drop(a);
-    let down = json!({ "is_up": false, "last": "refused" });
-    wait_until("the backend is marked down", || backend_status(&bed, 0)["health"] == down);
+    let down_status = json!({ "is_up": false, "last": "refused" });
+    wait_until("the backend is marked down", || backend_status(&bed, 0)["health"] == down_status);
     let failed = || requests.count(None);
     let before = eventually("requests in flight finish", || {
         let before = failed();

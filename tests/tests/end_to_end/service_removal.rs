@@ -46,7 +46,7 @@ fn check_removal(bed: &mut Testbed<Overlay>, create: impl Fn(&mut Testbed<Overla
     let listener = bed.container(1).listen(("::", 80));
     let is_answered_during_removal = |_| {
         create(bed);
-        let (heddle, connect) = (bed.on(0), || connect(bed.container(0).netns(), (VIP, 80)));
+        let (heddle, connect) = (bed.on(0), || connect(bed.container(0), (VIP, 80)));
         let ends = [eventually("the service", || connect().ok()), listener.accept().unwrap().0];
         let is_answered = thread::scope(|scope| {
             scope.spawn(|| heddle.run(remove));

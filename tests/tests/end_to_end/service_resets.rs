@@ -47,18 +47,15 @@ impl ServiceSetup {
 
     /// Replaces the service's table by `text` in the configuration of both hosts.
     fn replace(&mut self, text: &str) {
-        for host in [0, 1] {
-            self.bed.reconfigure(host, |config| config.replace(&self.service, text));
-        }
+        self.bed.reconfigure_all(|config| config.replace(&self.service, text));
     }
 }
 
 fn service(backends: &[IpAddr], settings: &str) -> String {
     let backends = Vec::from_iter(backends.iter().map(|address| json!({ "address": address })));
     let ports = [json!({ "target": 80, "published": PUBLISHED_PORT })];
-    service_table("front", json!({ "vip": VIPS, "ports": ports, "backends": backends }))
-        + settings
-        + "\n"
+    let keys = json!({ "vip": VIPS, "ports": ports, "backends": backends });
+    service_table("front", keys) + settings + "\n"
 }
 
 fn exchange(ends: &mut [TcpStream; 2]) {
@@ -86,13 +83,11 @@ fn a_removed_backend_drains_and_then_both_ends_are_reset() {
         let mut connections = setup.connect();
         setup.replace(&service(&[], "drain = \"1h\""));
         for host in [0, 1] {
-            let state = || {
-                setup.bed.on(host).show("services")["services"][0]["backends"][0]["state"].take()
-            };
+            let state = || setup.bed.on(host).rows("services")[0]["backends"][0]["state"].take();
             wait_until("the backend is draining", || state() == "draining");
         }
         connections.iter_mut().for_each(|(_, ends)| exchange(ends));
-        let error = connect(setup.bed.container(0).netns(), (VIPS[0], 80)).unwrap_err();
+        let error = connect(setup.bed.container(0), (VIPS[0], 80)).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "the backend is draining");
         setup.replace(&service(&[], "drain = \"4s\""));
         expect_resets(connections);
@@ -126,8 +121,8 @@ fn a_client_that_ignores_the_first_probe_is_reset() {
 
 #[test]
 fn both_ends_of_an_idle_connection_are_reset() {
-    let masqueraded = "idle = { tcp = \"4s\" }\nmasquerade = true";
-    for (backend, settings) in [(1, masqueraded), (2, "idle = { tcp = \"4s\" }")] {
+    let snat_settings = "idle = { tcp = \"4s\" }\nmasquerade = true";
+    for (backend, settings) in [(1, snat_settings), (2, "idle = { tcp = \"4s\" }")] {
         let setup = ServiceSetup::start(backend, "", settings);
         expect_resets(setup.connect());
     }

@@ -28,7 +28,7 @@ fn a_vip_balances_across_hosts_and_preserves_the_client_address() {
     let mut bed = Testbed::start(plan().with_tables(&table));
     let client = bed.container(0).reopen();
     for member in [1, 2] {
-        serve(bed.container(member).netns(), PORTS[1], member);
+        serve(bed.container(member), PORTS[1], member);
     }
     for (vip, client_ip) in VIPS.into_iter().zip(plan().addresses(0)) {
         let mut served = BTreeMap::new();
@@ -38,10 +38,9 @@ fn a_vip_balances_across_hosts_and_preserves_the_client_address() {
             *served.entry(member).or_insert(0) += 1;
         }
         assert!(served.len() == 2 && served.values().all(|&times| times > 5), "{served:?}");
-        assert_eq!(udp_greeting(&client, (vip.parse::<IpAddr>().unwrap(), PORTS[0])).1, client_ip);
+        assert_eq!(udp_greeting(&client, (ip(vip), PORTS[0])).1, client_ip);
         // A port that the service lacks is refused at once, and the VIP replies to ping.
-        let error = connect(&client, (vip, 81)).unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
+        assert_eq!(connect(&client, (vip, 81)).unwrap_err().kind(), ErrorKind::ConnectionRefused);
         client.assert_pings(vip.parse().unwrap(), 56);
     }
     VIPS.into_iter().for_each(|vip| bulk_echo(&client, (vip, PORTS[0])));
@@ -52,12 +51,9 @@ fn a_vip_balances_across_hosts_and_preserves_the_client_address() {
         (0..10).map(|_| connect(&client, (VIPS[0], PORTS[0])).unwrap()).collect();
     let served: Vec<_> = streams.iter_mut().map(|stream| read_greeting(stream).0).collect();
     assert!(served.contains(&1), "{served:?}");
-    for host in [0, 1] {
-        bed.reconfigure(host, |config| config.replace(&table, &service(&[(1, 0), (2, 1)])));
-    }
+    bed.reconfigure_all(|config| config.replace(&table, &service(&[(1, 0), (2, 1)])));
     wait_until("new connections go to the second backend", || {
-        let backends = (0..10).map(|_| tcp_greeting(&client, (VIPS[0], PORTS[0])).0);
-        backends.filter(|member| *member == 1).count() == 0
+        (0..10).all(|_| tcp_greeting(&client, (VIPS[0], PORTS[0])).0 != 1)
     });
     streams.iter_mut().for_each(echo::round_trip);
     let rows = bed.on(0).rows("connections");
@@ -80,6 +76,6 @@ fn a_vip_balances_across_hosts_and_preserves_the_client_address() {
 fn a_vip_works_on_an_encrypted_network() {
     let bed = Testbed::start(plan().encrypted().with_tables(&service(&[(1, 0), (2, 1)])));
     bed.wait_for_ping([0, 2]);
-    serve(bed.container(2).netns(), PORTS[1], 2);
-    VIPS.into_iter().for_each(|vip| bulk_echo(bed.container(0).netns(), (vip, PORTS[0])));
+    serve(bed.container(2), PORTS[1], 2);
+    VIPS.into_iter().for_each(|vip| bulk_echo(bed.container(0), (vip, PORTS[0])));
 }

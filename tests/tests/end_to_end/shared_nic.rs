@@ -32,20 +32,19 @@ fn xdp_counts_redirected_and_passed_frames() {
     let outside = connect_lan(&bed);
     bed.launch_and_wait();
     check_host(&bed, &outside);
-    let reach = |to| outside.ping(to, TRIPS, 56);
     let count = |to| {
         let before = xdp_counters(&bed);
-        assert_eq!(reach(to).lost(), 0, "{to}");
+        assert_eq!(outside.ping(to, TRIPS, 56).lost(), 0, "{to}");
         let after = xdp_counters(&bed);
         [after[0] - before[0], after[1] - before[1]]
     };
-    let inside = bed.address("a", Family::V4);
-    wait_until("a first reply", || reach(inside).lost() == 0);
+    let container_ip = bed.address("a", Family::V4);
+    wait_until("a first reply", || outside.ping(container_ip, TRIPS, 56).lost() == 0);
     // ARP adds a few frames to the counts.
     let trips = u64::from(TRIPS);
     let [taken, passed] = count(address(Family::V4, HOST_BYTE));
     assert!(passed >= trips && taken < trips / 2, "the host's: {taken} taken, {passed} passed");
-    let [taken, passed] = count(inside);
+    let [taken, passed] = count(container_ip);
     assert!(taken >= trips && passed < trips / 2, "heddle's: {taken} taken, {passed} passed");
     let [taken, passed] = ["taken", "passed"].map(|name| format!("port.{NIC}.xdp.{name} "));
     let description = "  Frames that the XDP program passed to the kernel";
@@ -55,7 +54,6 @@ fn xdp_counts_redirected_and_passed_frames() {
     }
 }
 
-/// The counters of the parent's XDP program.
 fn xdp_counters(bed: &Testbed) -> [u64; 2] {
     let counters = bed.show("counters");
     let program = &counters["ports"][NIC]["xdp"];
@@ -65,7 +63,7 @@ fn xdp_counters(bed: &Testbed) -> [u64; 2] {
 fn check_shared_nic(kind: Kind, io: &str, mode: &str) {
     let lan = |ports: &[&str]| {
         let plan = Plan::new().network("lan", &format!("parent = \"{NIC}\"\nio = \"{io}\""));
-        ports.iter().fold(plan, |plan, port| plan.port(port, "").of(kind))
+        plan.with_ports(ports).all_of(kind)
     };
     let mut bed = Testbed::prepare(lan(&["a", "b"]));
     let outside = connect_lan(&bed);
@@ -118,10 +116,10 @@ fn address(family: Family, number: u8) -> IpAddr {
 /// Checks verified TCP between a container and the outside in both directions, and between two containers.
 fn check_containers(bed: &Testbed, outside: &Container) {
     for family in Family::BOTH {
-        let inside = bed.address("a", family);
+        let container_ip = bed.address("a", family);
         let pairs = [
             (bed.netns("a"), outside.netns(), address(family, OUTSIDE_BYTE)),
-            (outside.netns(), bed.netns("a"), inside),
+            (outside.netns(), bed.netns("a"), container_ip),
             (bed.netns("a"), bed.netns("b"), bed.address("b", family)),
         ];
         for (client, server, address) in pairs {

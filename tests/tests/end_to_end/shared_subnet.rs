@@ -36,13 +36,11 @@ fn check_shared_subnet(io: &str) {
         assign(bed.host(), NIC, &Family::BOTH.map(|family| host(number, family)));
     }
     bridge(&lan, &[HOSTS.as_slice(), &[ROUTER, ARP_CLIENT]].concat(), MTU);
-    for bed in &mut beds {
-        bed.launch_with_parent();
-    }
+    beds.iter_mut().for_each(Testbed::launch_with_parent);
     let endpoints = endpoints(&beds);
     check_reachability(&beds, &router, &endpoints);
     check_tcp(&beds, &endpoints);
-    check_arp_replies(&beds, &router, &arp_client, &endpoints);
+    check_arp_replies(&beds, [&router, &arp_client], &endpoints);
 }
 
 /// The plan of one host, with its own range of the subnet.
@@ -71,12 +69,10 @@ fn add_lan_host(bed: &Testbed, lan: &Container, name: &str) -> Container {
 /// Gives the router its LAN addresses, and puts [`BEHIND_ROUTER`] on its loopback device.
 fn configure_router(router: &Container) {
     assign(router, DEVICE, &Plan::addresses_of(1, 1));
-    router.change_link("lo", |netlink, lo| {
-        netlink.set_up(lo)?;
-        BEHIND_ROUTER.into_iter().zip([32, 128]).try_for_each(|(address, length)| {
-            netlink.add_address(lo, (address.parse().unwrap(), length))
-        })
-    });
+    let [ipv4, ipv6] = BEHIND_ROUTER;
+    router.sh(&format!(
+        "ip link set lo up; ip address add {ipv4} dev lo; ip address add {ipv6} dev lo"
+    ));
 }
 
 fn host(number: u8, family: Family) -> IpAddr {
@@ -95,15 +91,17 @@ fn endpoints(beds: &[Testbed]) -> Vec<Endpoint> {
     for (bed, number) in beds.iter().zip(0..) {
         for port in ["tap", "veth"] {
             let index = bed.link(port).unwrap().index;
-            let assigned = bed.netlink(port, |netlink| netlink.addresses(index));
-            let ips = assigned.iter().map(|(address, _)| *address).filter(|ip| is_global(*ip));
+            let link_addresses = bed.netlink(port, |netlink| netlink.addresses(index));
+            let ips =
+                link_addresses.iter().map(|(address, _)| *address).filter(|ip| is_global(*ip));
             let global_ip = |v6| ips.clone().find(|ip| ip.is_ipv6() == v6);
             let addresses = [false, true].map(|v6| global_ip(v6).expect("an address"));
             endpoints.push(Endpoint { bed: number, port, addresses });
         }
     }
-    let distinct: BTreeSet<_> = endpoints.iter().flat_map(|endpoint| endpoint.addresses).collect();
-    assert_eq!(distinct.len(), 2 * endpoints.len(), "{distinct:?}");
+    let distinct_ips: BTreeSet<_> =
+        endpoints.iter().flat_map(|endpoint| endpoint.addresses).collect();
+    assert_eq!(distinct_ips.len(), 2 * endpoints.len(), "{distinct_ips:?}");
     endpoints
 }
 
@@ -159,15 +157,10 @@ type ArpReply = ([u8; 4], [u8; 6]);
 
 /// Each used address gets one ARP reply, from its owner, and an unused one gets none. heddle replies as the gateway
 /// only where that is configured.
-fn check_arp_replies(
-    beds: &[Testbed],
-    router: &Container,
-    arp_client: &Container,
-    endpoints: &[Endpoint],
-) {
+fn check_arp_replies(beds: &[Testbed], lan_hosts: [&Container; 2], endpoints: &[Endpoint]) {
+    let [router, arp_client] = lan_hosts;
     let mac = |container: &Container, device| container.link(device).unwrap().mac.0;
-    let mut expected =
-        BTreeSet::from([(v4(Plan::address_of(1, 1, Family::V4)), mac(router, DEVICE))]);
+    let mut expected = BTreeSet::from([([10, 200, 1, 1], mac(router, DEVICE))]);
     for endpoint in endpoints {
         let container = beds[endpoint.bed].container(endpoint.port);
         expected.insert((v4(endpoint.addresses[0]), mac(container, DEVICE)));
@@ -184,7 +177,7 @@ fn check_arp_replies(
             let sender = (own_mac, [10, 200, 1, 240]);
             raw.send(&arp_frame(ArpOperation::REQUEST, sender, target), Offload::PLAIN);
         }
-        let is_complete = |seen: &[Frame]| arp_replies(seen, own_mac).len() >= expected.len();
+        let is_complete = |frames: &[Frame]| arp_replies(frames, own_mac).len() >= expected.len();
         arp_replies(&raw.receive_until(&[], is_complete), own_mac)
     };
     // The unused addresses are requested first, so the later replies show that they got none.
@@ -195,17 +188,11 @@ fn check_arp_replies(
     assert_eq!(replies.into_iter().collect::<BTreeSet<_>>(), expected);
 }
 
-/// The ARP replies to the MAC address `mac`.
 fn arp_replies(frames: &[Frame], mac: [u8; 6]) -> Vec<ArpReply> {
-    let frames = frames.iter().map(|(frame, _)| frame);
-    let replies = frames.filter(|frame| {
-        frame.starts_with(&mac)
-            && frame.get(12..14) == Some(&[8, 6])
-            && frame.get(20..22) == Some(&[0, 2])
-    });
-    replies
-        .map(|reply| (reply[28..32].try_into().unwrap(), reply[22..28].try_into().unwrap()))
-        .collect()
+    let frames = frames.iter().map(|(frame, _)| frame).filter(|frame| frame.starts_with(&mac));
+    let replies = frames.filter(|frame| frame[12..14] == [8, 6] && frame[20..22] == [0, 2]);
+    let sender = |arp: &Vec<u8>| (arp[28..32].try_into().unwrap(), arp[22..28].try_into().unwrap());
+    replies.map(sender).collect()
 }
 
 fn v4(address: IpAddr) -> [u8; 4] {

@@ -3,7 +3,6 @@
 //!
 //! `HEDDLE_SOAK` sets the duration in seconds. The default is for CI.
 
-use api::show::drops;
 use perf::lab::overlay::Plan;
 use tests::prelude::*;
 
@@ -26,11 +25,11 @@ fn continuous_changes_lose_no_packet_and_leak_no_memory() {
     let duration = Duration::from_secs(env_number("HEDDLE_SOAK", short_or_full(10, 20)));
     let mut bed = Testbed::start(plan(duration));
     for member in [1, 2] {
-        serve(bed.container(member).netns(), PORT, member);
+        serve(bed.container(member), PORT, member);
     }
     bed.wait_for_keys();
     // Before there were keys, the containers' multicast to the peer was dropped.
-    let initial_drops = [0, 1].map(|host| drop_counts(&bed, host));
+    let initial_drops = [0, 1].map(|host| bed.on(host).drop_counts());
     let pairs = [[0, 2], [2, 0], [1, 0]];
     for [from, to] in pairs {
         assert_eq!(bed.pings_lost([from, to], Family::V4, 56), 0);
@@ -90,8 +89,8 @@ fn continuous_changes_lose_no_packet_and_leak_no_memory() {
         let count = probes.count();
         count > 0 && count == bed.on(1).drops("hairpin")
     });
-    assert_expected_drops(&initial_drops[0], &drop_counts(&bed, 0), None);
-    assert_expected_drops(&initial_drops[1], &drop_counts(&bed, 1), Some("hairpin"));
+    assert_expected_drops(&initial_drops[0], &bed.on(0), "");
+    assert_expected_drops(&initial_drops[1], &bed.on(1), "hairpin");
 }
 
 /// Two containers on one host and one on the other, in an encrypted network. Keys rotate every minute, or faster in a
@@ -128,12 +127,11 @@ fn run_round(bed: &mut Testbed<Overlay>, guest: &Container, number: usize) {
     api.create("services", &service).unwrap();
     let client = bed.container(0).netns();
     assert!(client.can_ping(GUEST), "round {number}");
-    let vip = "10.200.1.201".parse().unwrap();
-    assert!(client.can_ping(vip), "round {number}");
+    assert!(client.can_ping(ip("10.200.1.201")), "round {number}");
     match number % RELOAD_PERIOD {
         0 => {
             let (old, new) = (rules(0), rules(number + 1));
-            (0..2).for_each(|host| bed.reconfigure(host, |text| text.replace(&old, &new)));
+            bed.reconfigure_all(|text| text.replace(&old, &new));
         }
         4 => capture_and_trace(bed),
         _ => {}
@@ -199,14 +197,13 @@ struct ArpProbes {
 
 impl ArpProbes {
     fn watch(bed: &Testbed<Overlay>) -> Self {
-        Self { neighbor: Raw::open(bed.container(1).netns(), DEVICE), count: 0 }
+        Self { neighbor: Raw::open(bed.container(1), DEVICE), count: 0 }
     }
 
     /// Makes the client's kernel send probes now, because it does not in a short run.
     fn trigger(bed: &Testbed<Overlay>) {
-        bed.container(0).exec(&format!(
-            "ip neighbour replace {GUEST} lladdr {GUEST_MAC} dev {DEVICE} nud probe"
-        ));
+        let entry = format!("{GUEST} lladdr {GUEST_MAC} dev {DEVICE}");
+        bed.container(0).exec(&format!("ip neighbour replace {entry} nud probe"));
     }
 
     /// The number of probes so far.
@@ -221,25 +218,14 @@ impl ArpProbes {
     }
 }
 
-/// How many packets a host has dropped, by reason.
-fn drop_counts(bed: &Testbed<Overlay>, host: usize) -> BTreeMap<String, u64> {
-    let view: drops::View = bed.on(host).view("drops");
-    view.drops.into_iter().map(|row| (row.reason, row.count)).collect()
-}
-
-/// Asserts that every new drop has a reason in [`EXPECTED_DROPS`], or the reason `counted`, which the caller checks.
-fn assert_expected_drops(
-    before: &BTreeMap<String, u64>,
-    final_drops: &BTreeMap<String, u64>,
-    counted: Option<&str>,
-) {
-    let earlier = |reason| before.get(reason).copied().unwrap_or_default();
-    let new_drops =
-        final_drops.iter().map(|(reason, count)| (reason.as_str(), count - earlier(reason)));
-    let new_drops: BTreeMap<_, _> = new_drops.filter(|(_, count)| *count > 0).collect();
+/// Asserts that every new drop has a reason in [`EXPECTED_DROPS`], or `counted_reason`, which the caller checks.
+fn assert_expected_drops(before: &BTreeMap<String, u64>, host: &Client, counted_reason: &str) {
+    let mut new_drops = host.drop_counts();
+    new_drops.iter_mut().for_each(|(reason, count)| *count -= before.get(reason).unwrap_or(&0));
+    new_drops.retain(|_, count| *count > 0);
     println!("figure: dropped: {new_drops:?}");
-    let is_expected = |reason: &&str| EXPECTED_DROPS.contains(reason) || Some(*reason) == counted;
-    assert!(new_drops.keys().all(is_expected), "{new_drops:?}");
+    let is_expected = |reason: &str| EXPECTED_DROPS.contains(&reason) || reason == counted_reason;
+    assert!(new_drops.keys().all(|reason| is_expected(reason)), "{new_drops:?}");
 }
 
 /// A kernel sends on a new device before its port is in a network, sends to groups without other members, and probes

@@ -1,9 +1,5 @@
 //! Docker Engines in swarm mode, whose services use a heddle network.
 
-use std::collections::BTreeSet;
-use std::process::Command;
-use std::time::Duration;
-
 use perf::lab::overlay::Plan;
 use tests::prelude::*;
 
@@ -26,10 +22,8 @@ fn swarm(mut plan: Plan) -> (Testbed<Overlay>, [Engine; 2]) {
     let mut bed = Testbed::start(plan.clone());
     let addresses = [0, 1].map(|host| plan.host_address(host).to_string());
     for (host, address) in addresses.iter().enumerate() {
-        bed.reconfigure(host, |text| {
-            let config = without_objects(&text);
-            format!("{config}\n[cluster]\nlisten = \"{address}:{CLUSTER_PORT}\"\n")
-        });
+        let cluster = format!("\n[cluster]\nlisten = \"{address}:{CLUSTER_PORT}\"\n");
+        bed.reconfigure(host, |text| without_objects(&text) + &cluster);
     }
     bed.on(0).run("cluster init");
     let token = bed.on(0).run("cluster token");
@@ -58,8 +52,7 @@ fn wait_for_tasks(engines: &[Engine; 2]) -> [(String, String); 2] {
 
 /// Checks that each engine's container, given with its address, can download a file from both.
 pub(super) fn check_downloads(engines: &[Engine; 2], tasks: &[(String, String); 2]) {
-    let sum = Command::new("sha256sum").arg("/bin/busybox").output().unwrap().stdout;
-    let sum = String::from_utf8(sum).unwrap();
+    let sum = stdout_of(Command::new("sha256sum").arg("/bin/busybox"));
     for (engine, (task, _)) in engines.iter().zip(tasks) {
         for (_, address) in tasks {
             let script = format!("nc -w 5 {address} 80 </dev/null | sha256sum");
@@ -71,7 +64,6 @@ pub(super) fn check_downloads(engines: &[Engine; 2], tasks: &[(String, String); 
     }
 }
 
-/// The addresses to which a name resolves in a container.
 fn resolve(engine: &Engine, container: &str, name: &str) -> BTreeSet<String> {
     let output = engine.command(&["exec", container, "nslookup", name]).output().unwrap();
     let output = String::from_utf8(output.stdout).unwrap();
@@ -89,13 +81,13 @@ fn tasks_on_two_hosts_find_and_reach_each_other() {
     let addresses: BTreeSet<_> = tasks.iter().map(|(_, address)| address.clone()).collect();
     for (engine, (task, _)) in engines.iter().zip(&tasks) {
         for name in ["app", "tasks.app"] {
-            within("both tasks are known by name", CONVERGENCE_TIMEOUT, || {
-                (resolve(engine, task, name) == addresses).then_some(())
+            wait_within("both tasks are known by name", CONVERGENCE_TIMEOUT, || {
+                resolve(engine, task, name) == addresses
             });
         }
     }
     check_downloads(&engines, &tasks);
-    assert_ne!(bed.on(0).show("sas")["sas"], serde_json::json!([]), "the hosts have SAs");
+    assert_ne!(bed.on(0).show("sas")["sas"], json!([]), "the hosts have SAs");
     engines[1].container("other", "web", &[], &["sleep", "3600"]);
     assert_eq!(resolve(&engines[1], "other", "app"), addresses);
     engines[1].run("rm --force other");
@@ -111,13 +103,11 @@ fn tasks_on_two_hosts_find_and_reach_each_other() {
 
     engines[0].run("service rm app");
     within("the swarm allows removal of the network", CONVERGENCE_TIMEOUT, || {
-        let output = engines[0].command("network rm web").output().unwrap();
-        let error = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success() || error.contains("is in use by task"), "{error}");
-        output.status.success().then_some(())
+        let result = engines[0].try_run("network rm web");
+        result.inspect_err(|error| assert_contains(error, "is in use by task")).ok()
     });
-    within("the network's objects are removed", CONVERGENCE_TIMEOUT, || {
-        (0..2).all(|host| !bed.on(host).run("network ls").contains("docker-")).then_some(())
+    wait_within("the network's objects are removed", CONVERGENCE_TIMEOUT, || {
+        (0..2).all(|host| !bed.on(host).run("network ls").contains("docker-"))
     });
 }
 
@@ -141,26 +131,26 @@ fn a_service_with_a_label_is_reached_at_its_address_and_published_port() {
         let vip = || resolve(&engines[host], task, "app").into_iter().next();
         let vip = eventually("the service has an address", vip);
         let script = format!("nc -w 5 {vip} 80 </dev/null");
-        let mut served = [BTreeSet::new(), BTreeSet::new()];
-        within("both tasks serve", CONVERGENCE_TIMEOUT, || {
+        let mut servers_by_path = [BTreeSet::new(), BTreeSet::new()];
+        wait_within("both tasks serve", CONVERGENCE_TIMEOUT, || {
             let output =
                 engines[host].command(&["exec", task, "sh", "-c", &script]).output().unwrap();
             if !output.stdout.is_empty() {
                 let (server, source) = parse_greeting(&output.stdout);
                 assert!(server == host || source.to_string() == *client, "{source}, not {client}");
-                served[0].insert(server);
+                servers_by_path[0].insert(server);
             }
-            if let Ok(mut stream) = connect(outside, (&plan.host_address(host).to_string(), 8080)) {
+            if let Ok(mut stream) = connect(outside, (plan.host_address(host), 8080)) {
                 let (server, source) = read_greeting(&mut stream);
                 assert_eq!(source, plan.host_address(2), "the server sees the client's address");
-                served[1].insert(server);
+                servers_by_path[1].insert(server);
             }
-            served.iter().all(|served| *served == BTreeSet::from([0, 1])).then_some(())
+            servers_by_path.iter().all(|servers| *servers == BTreeSet::from([0, 1]))
         });
     }
 
     engines[0].run("service rm app");
     wait_until("heddle has no such service any more", || {
-        (0..2).all(|host| bed.on(host).show("services")["services"] == serde_json::json!([]))
+        (0..2).all(|host| bed.on(host).rows("services").is_empty())
     });
 }

@@ -1,11 +1,5 @@
 //! The tutorial's swarm: one command per host, and a service without labels.
 
-use std::collections::BTreeSet;
-use std::io::{self, Write};
-use std::net::TcpStream;
-use std::thread;
-use std::time::Duration;
-
 use tests::prelude::*;
 
 use super::tutorial::{run_section, section};
@@ -53,8 +47,8 @@ fn the_tutorials_service_is_balanced_and_published_by_heddle() {
     // can take the end of the first attempt for that of the second. So no node's only tasks stop first.
     let on_manager = "--network mynet --constraint node.role==manager";
     manager.run(&format!("docker service create --detach --name other {on_manager} nginx"));
-    let at_once = "--update-parallelism 0 --update-order start-first";
-    manager.run(&format!("docker service update --detach {HEALTH} {at_once} frontend"));
+    let parallel_update = "--update-parallelism 0 --update-order start-first";
+    manager.run(&format!("docker service update --detach {HEALTH} {parallel_update} frontend"));
     manager.retry("docker service inspect frontend | grep '\"completed\"'");
     wait_for_tasks(manager, 3);
     assert_updates_refuse_no_connection(manager, router);

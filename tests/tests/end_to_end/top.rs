@@ -39,10 +39,9 @@ impl Terminal {
     /// The terminal state that a program can change: tty settings, cursor, alternate screen and mouse mode.
     fn settings(&self) -> (String, String) {
         let tty = self.tmux(&["display", "-p", "#{pane_tty}"]);
-        let stty = Command::new("stty").args(["-a", "-F", tty.trim()]).output().unwrap();
-        let flags =
-            self.tmux(&["display", "-p", "#{cursor_flag} #{alternate_on} #{mouse_any_flag}"]);
-        (String::from_utf8(stty.stdout).unwrap(), flags)
+        let flags = "#{cursor_flag} #{alternate_on} #{mouse_any_flag}";
+        let stty = stdout_of(Command::new("stty").args(["-a", "-F", tty.trim()]));
+        (stty, self.tmux(&["display", "-p", flags]))
     }
 }
 
@@ -98,8 +97,8 @@ fn top_shows_traffic_and_restores_the_terminal() {
         screen.trim_end().ends_with("ready$") && !screen.contains("q quit")
     });
     // Where the command line wraps depends on the binary's path.
-    let unwrapped: String = screen.split_whitespace().collect();
-    assert!(unwrapped.contains("--interval200ms"), "{screen}");
+    let joined_lines: String = screen.split_whitespace().collect();
+    assert!(joined_lines.contains("--interval200ms"), "{screen}");
     // tmux reports the new size to programs after a delay.
     wait_until("the terminal is restored", || terminal.settings() == before);
 }

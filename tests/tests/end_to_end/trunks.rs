@@ -81,14 +81,15 @@ fn trunks_carry_only_their_vlans_on_every_port_kind() {
     bed.launch_with_parent();
     disable_tag_offload(bed.container("devxdp"), DEVICE);
 
-    let mut direct_sockets = sockets(&bed, &ENDPOINTS, DEVICE, (&outside, WIRE));
+    let mut direct_sockets = sockets(&bed, ENDPOINTS.len(), DEVICE, (&outside, WIRE));
     check_tags(&bed, &mut direct_sockets);
     check_gso_packets(&mut direct_sockets);
     let containers = ENDPOINTS.map(|(name, _)| (bed.container(name), DEVICE));
     for (container, device) in containers.into_iter().chain([(&outside, WIRE)]) {
-        behind_bridge(container, device, &bed);
+        put_behind_bridge(container, device, &bed);
     }
-    let mut bridged_sockets = sockets(&bed, &ENDPOINTS, BRIDGED_DEVICE, (&outside, BRIDGED_DEVICE));
+    let mut bridged_sockets =
+        sockets(&bed, ENDPOINTS.len(), BRIDGED_DEVICE, (&outside, BRIDGED_DEVICE));
     check_tags(&bed, &mut bridged_sockets);
     check_gso_packets(&mut bridged_sockets);
     check_full_frames(&mut bridged_sockets);
@@ -102,12 +103,12 @@ fn vlan_tags_are_pushed_and_popped_on_an_af_xdp_parent() {
     let plan = plan.vlan("lan20", &format!("{keys}\nvlan = 20")).port("xdp", "").of(Kind::VethXdp);
     let mut bed = Testbed::prepare(plan);
     let outside = bed.add_lan(1500, &[]);
-    behind_bridge(&outside, WIRE, &bed);
+    put_behind_bridge(&outside, WIRE, &bed);
     disable_tag_offload(&outside, WIRE);
     bed.launch_with_parent();
     assert!(!strips_vlan_tags(&bed));
 
-    let mut sockets = sockets(&bed, &ENDPOINTS[..OUTSIDE], DEVICE, (&outside, BRIDGED_DEVICE));
+    let mut sockets = sockets(&bed, OUTSIDE, DEVICE, (&outside, BRIDGED_DEVICE));
     for is_unicast in [false, true] {
         check_inbound(&bed, &mut sockets, is_unicast);
     }
@@ -158,25 +159,19 @@ fn strips_vlan_tags(bed: &Testbed) -> bool {
     bed.host().has_feature(NIC, "rx-vlan-hw-parse")
 }
 
-/// Opens a packet socket in each container, and one outside.
-fn sockets(
-    bed: &Testbed,
-    endpoints: &[(&str, Kind)],
-    device: &str,
-    (outside, wire): (&Container, &str),
-) -> Vec<Raw> {
-    let containers = endpoints.iter().map(|(name, _)| Raw::open(bed.netns(name), device));
-    containers.chain([Raw::open(outside.netns(), wire)]).collect()
+/// Opens a packet socket in the first `count` containers, and one outside.
+fn sockets(bed: &Testbed, count: usize, device: &str, outside: (&Container, &str)) -> Vec<Raw> {
+    let containers = ENDPOINTS[..count].iter().map(|(name, _)| Raw::open(bed.netns(name), device));
+    containers.chain([Raw::open(outside.0.netns(), outside.1)]).collect()
 }
 
 /// A veth passes VLAN tags to its peer out of band, where AF_XDP cannot see them.
 fn disable_tag_offload(container: &Container, device: &str) {
-    let disable = || ethtool::switch(device, &ethtool::TAG_INSERTION, false);
-    container.netns().run(disable).unwrap().unwrap();
+    container.inside(|| ethtool::switch(device, &ethtool::TAG_INSERTION, false));
 }
 
 /// Puts the device into a Linux bridge, with [`BRIDGED_DEVICE`] behind another port.
-fn behind_bridge(container: &Container, device: &str, bed: &Testbed) {
+fn put_behind_bridge(container: &Container, device: &str, bed: &Testbed) {
     container.netlink(|netlink| netlink.add_veth("port1", BRIDGED_DEVICE, 1, None)).unwrap();
     bridge(container, &[device, "port1"], 1500);
     container.set_up(BRIDGED_DEVICE, TAGGED_MTU);
@@ -195,15 +190,17 @@ fn check_tags(bed: &Testbed, sockets: &mut [Raw]) {
         let mut expected: Vec<_> =
             cases.filter_map(|(case, (_, tags))| Some(frame(sender, case, tags.ok()?))).collect();
         expected.sort();
-        for (slot, receiver) in sockets.iter_mut().enumerate().filter(|(slot, _)| *slot != sender) {
+        for (index, receiver) in sockets.iter_mut().enumerate().filter(|(at, _)| *at != sender) {
             let received = receiver.receive(&mac(sender, 0)[..5], expected.len());
-            assert!(received == expected, "from {sender} to {slot}: {:02x?}", headers(&received));
+            assert!(received == expected, "from {sender} to {index}: {:02x?}", headers(&received));
         }
     }
     // An unknown VLAN is dropped once, on ingress. A forbidden inner tag is dropped on each egress port.
     let copies = u64::try_from(sockets.len() - 1).unwrap();
-    let [native, unknown] = [0, 1].map(|slot| bed.drops(reasons[slot]) - before[slot]);
-    assert_eq!((native, unknown), (2 * copies * (copies + 1), 2 * (copies + 1)));
+    let [native_tag_drops, unknown_vlan_drops] =
+        [0, 1].map(|index| bed.drops(reasons[index]) - before[index]);
+    assert_eq!(native_tag_drops, 2 * copies * (copies + 1));
+    assert_eq!(unknown_vlan_drops, 2 * (copies + 1));
 }
 
 /// The tags of frames from the wire, with the endpoint that receives each and its tags there. The native VLAN has no
@@ -223,20 +220,20 @@ const INBOUND: [(Tags, Option<(usize, Tags)>); 8] = [
 fn check_inbound(bed: &Testbed, sockets: &mut [Raw], is_unicast: bool) {
     let before = bed.drops("unknown_vlan");
     for (case, (tags, to)) in INBOUND.iter().enumerate() {
-        let to = to.map(|(slot, _)| slot).filter(|_| is_unicast);
-        let to = to.map_or([0xff; 6], |slot| address_of(bed, slot));
+        let to = to.map(|(index, _)| index).filter(|_| is_unicast);
+        let to = to.map_or([0xff; 6], |index| address_of(bed, index));
         sockets[OUTSIDE].send(&test_frame([to, mac(OUTSIDE, case)], case, tags), Offload::PLAIN);
     }
-    for slot in [TAP, PACKET, XDP] {
-        let to = if is_unicast { address_of(bed, slot) } else { [0xff; 6] };
+    for index in [TAP, PACKET, XDP] {
+        let to = if is_unicast { address_of(bed, index) } else { [0xff; 6] };
         let cases = INBOUND.iter().enumerate();
         let expected =
-            cases.filter_map(|(case, (_, to))| Some((case, to.filter(|to| to.0 == slot)?.1)));
+            cases.filter_map(|(case, (_, to))| Some((case, to.filter(|to| to.0 == index)?.1)));
         let mut expected: Vec<_> =
             expected.map(|(case, tags)| test_frame([to, mac(OUTSIDE, case)], case, tags)).collect();
         expected.sort();
-        let received = sockets[slot].receive(&mac(OUTSIDE, 0)[..5], expected.len());
-        assert!(received == expected, "to {slot}: {:02x?}", headers(&received));
+        let received = sockets[index].receive(&mac(OUTSIDE, 0)[..5], expected.len());
+        assert!(received == expected, "to {index}: {:02x?}", headers(&received));
     }
     wait_until("unknown VLANs are dropped", || bed.drops("unknown_vlan") == before + 2);
 }
@@ -259,25 +256,25 @@ const OUTBOUND: [(usize, Tags, Result<Tags, &str>); 10] = [
 fn check_outbound(bed: &Testbed, sockets: &mut [Raw]) {
     let reasons = ["own_vlan", "native_tag"];
     let before = reasons.map(|reason| bed.drops(reason));
-    for slot in [TAP, XDP, PACKET] {
-        let mac = address_of(bed, slot);
-        let cases = OUTBOUND.iter().enumerate().filter(|(_, (from, ..))| *from == slot);
+    for index in [TAP, XDP, PACKET] {
+        let mac = address_of(bed, index);
+        let cases = OUTBOUND.iter().enumerate().filter(|(_, (from, ..))| *from == index);
         let frame = |case, tags| test_frame([[0xff; 6], mac], case, tags);
         let mut expected = Vec::new();
         for (case, (_, tags, outcome)) in cases {
-            sockets[slot].send(&frame(case, tags), Offload::PLAIN);
+            sockets[index].send(&frame(case, tags), Offload::PLAIN);
             expected.extend(outcome.ok().map(|tags| frame(case, tags)));
         }
         let received = sockets[OUTSIDE].receive(&mac, expected.len());
         expected.sort();
-        assert!(received == expected, "from {slot}: {:02x?}", headers(&received));
+        assert!(received == expected, "from {index}: {:02x?}", headers(&received));
     }
-    let drops = || [0, 1].map(|slot| bed.drops(reasons[slot]) - before[slot]);
+    let drops = || [0, 1].map(|index| bed.drops(reasons[index]) - before[index]);
     wait_until("the invalid frames are dropped", || drops() == [2, 1]);
 }
 
-fn address_of(bed: &Testbed, slot: usize) -> [u8; 6] {
-    bed.link(ENDPOINTS[slot].0).unwrap().mac.0
+fn address_of(bed: &Testbed, index: usize) -> [u8; 6] {
+    bed.link(ENDPOINTS[index].0).unwrap().mac.0
 }
 
 /// The bytes before each frame's payload, for a failure message.
@@ -299,7 +296,7 @@ fn check_gso_packets(sockets: &mut [Raw]) {
     for sender in 0..sockets.len() {
         let (frame, offload) = gso_packet(sender);
         sockets[sender].send(&frame, offload);
-        for (slot, receiver) in sockets.iter_mut().enumerate().filter(|(slot, _)| *slot != sender) {
+        for (index, receiver) in sockets.iter_mut().enumerate().filter(|(at, _)| *at != sender) {
             let is_complete = |received: &[Frame]| {
                 segments(received).map(|(_, bytes)| bytes.len()).sum::<usize>() >= GSO_BYTES
             };
@@ -308,11 +305,11 @@ fn check_gso_packets(sockets: &mut [Raw]) {
             segments.sort();
             let payload: Vec<u8> = segments.iter().flat_map(|(_, bytes)| bytes.to_vec()).collect();
             let len = payload.len();
-            assert!(payload == pattern(GSO_BYTES), "from {sender} to {slot}: {len} bytes");
+            assert!(payload == pattern(GSO_BYTES), "from {sender} to {index}: {len} bytes");
             for (frame, offload) in &received {
-                assert_eq!(frame[12..16], [0x81, 0, 0x60, 10], "from {sender} to {slot}");
+                assert_eq!(frame[12..16], [0x81, 0, 0x60, 10], "from {sender} to {index}");
                 let is_valid = offload.checksum == Checksum::Partial || has_valid_checksum(frame);
-                assert!(is_valid, "from {sender} to {slot}");
+                assert!(is_valid, "from {sender} to {index}");
             }
         }
     }
@@ -330,13 +327,13 @@ fn check_full_frames(sockets: &mut [Raw]) {
         let mut frames = FULL_MTU_TAGS.map(|tags| full_frame(sender, tags));
         frames.iter().for_each(|frame| sockets[sender].send(frame, Offload::PLAIN));
         frames.sort();
-        for (slot, receiver) in sockets.iter_mut().enumerate().filter(|(slot, _)| *slot != sender) {
+        for (index, receiver) in sockets.iter_mut().enumerate().filter(|(at, _)| *at != sender) {
             let is_complete = |received: &[Frame]| received.len() >= FULL_MTU_TAGS.len();
             let received = receiver.receive_until(&mac(sender, FULL_CASE), is_complete);
             let mut received: Vec<_> = received.into_iter().map(|(frame, _)| frame).collect();
             received.sort();
             let headers: Vec<_> = received.iter().map(|frame| &frame[12..18]).collect();
-            assert!(received == frames, "from {sender} to {slot}: {headers:02x?}");
+            assert!(received == frames, "from {sender} to {index}: {headers:02x?}");
         }
     }
 }
@@ -357,14 +354,8 @@ fn gso_packet(sender: usize) -> Frame {
     let length = u16::try_from(frame.len() - TCP_OFFSET).unwrap();
     let sum = checksum::pseudo_v4([10, 0, 10, 1], [10, 0, 10, 2], 6, length).fold();
     frame[TCP_OFFSET + 16..TCP_OFFSET + 18].copy_from_slice(sum.as_bytes());
-    let offload = Offload {
-        checksum: Checksum::Partial,
-        gso: Gso::Tcp4,
-        gso_size: SEGMENT_LEN.try_into().unwrap(),
-        csum_start: TCP_OFFSET.try_into().unwrap(),
-        csum_offset: 16,
-    };
-    (frame, offload)
+    let offload = raw::partial_checksum(TCP_OFFSET.try_into().unwrap(), 16);
+    (frame, Offload { gso: Gso::Tcp4, gso_size: SEGMENT_LEN.try_into().unwrap(), ..offload })
 }
 
 /// The TCP sequence number and payload of each frame.

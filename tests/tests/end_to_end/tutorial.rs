@@ -1,13 +1,10 @@
 //! Runs the `console` blocks of `docs/tutorial.md` on two hosts, and compares the output that the
 //! page shows. The package is replaced by heddle's binary and a stand-in for `systemctl`.
 
-use std::time::Duration;
-
 use tests::prelude::*;
 
 const PAGE: &str = include_str!("../../../docs/tutorial.md");
 
-/// The last letters of the host names.
 const HOST_LETTERS: &str = "abcde";
 
 /// The time for a change to reach the other host.
@@ -31,7 +28,6 @@ pub(super) fn run_section(hosts: &[Machine], heading: &str) -> Vec<usize> {
     run_blocks(hosts, section(heading))
 }
 
-/// Runs the `console` blocks of a text.
 pub(super) fn run_blocks(hosts: &[Machine], text: &str) -> Vec<usize> {
     let blocks = text.split("```console").skip(1);
     let mut token = String::new();
@@ -50,9 +46,9 @@ fn run_step(hosts: &[Machine], step: &str, token: &mut String) {
     let line = line.replace("TOKEN", token);
     if !expected.is_empty() {
         // Only commands with expected output are repeated: they change nothing.
-        return within(&line, CONVERGENCE_TIMEOUT, || {
+        return wait_within(&line, CONVERGENCE_TIMEOUT, || {
             let output = host.try_run(&line);
-            (String::from_utf8_lossy(&output.stdout).trim() == expected).then_some(())
+            String::from_utf8_lossy(&output.stdout).trim() == expected
         });
     }
     let stdout = host.run(&line);

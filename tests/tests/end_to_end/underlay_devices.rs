@@ -10,7 +10,7 @@ const TARGET_PORT: u16 = 8000;
 
 #[test]
 fn tcp_from_a_kernel_peer_with_all_offloads_arrives_in_every_mode() {
-    for (io, family) in ["udp", "af_xdp"].into_iter().flat_map(|io| Family::BOTH.map(|f| (io, f))) {
+    for (io, family) in underlay_modes() {
         let mut plan = overlay_pair(family, io);
         (plan.hosts[1], plan.underlay.plain) = (HostKind::Kernel, true);
         let bed = Testbed::start(plan);
@@ -23,22 +23,17 @@ fn tcp_from_a_kernel_peer_with_all_offloads_arrives_in_every_mode() {
 fn af_xdp_attaches_to_the_only_port_of_a_bridge_underlay() {
     let mut bed = start();
     let address = format!("{}/24", bed.host_address(0));
-    for command in [
-        "ip link add br0 type bridge",
-        &format!("ip address del {address} dev {DEVICE}"),
-        &format!("ip link set {DEVICE} master br0"),
-        &format!("ip address add {address} dev br0"),
-        "ip link set br0 up",
-    ] {
-        bed.host(0).exec(command);
-    }
+    bed.host(0).sh(&format!(
+        "ip link add br0 type bridge; ip address del {address} dev {DEVICE}
+         ip link set {DEVICE} master br0; ip address add {address} dev br0; ip link set br0 up"
+    ));
     let on_bridge =
         |text: String| text.replace(&format!("device = \"{DEVICE}\""), "device = \"br0\"");
     bed.reconfigure(0, |text| on_bridge(text) + &service());
     let on_port = format!("af_xdp on {DEVICE}, driver mode, copy; af_packet to transmit");
     bed.on(0).wait_for_text("ports", &on_port);
     check_published(&bed);
-    assert_eq!(bed.upgrade(0)["anew"], serde_json::json!([]));
+    assert_eq!(bed.upgrade(0)["anew"], json!([]));
     check_published(&bed);
 
     bed.host(0).exec("ip link add second master br0 type veth");

@@ -13,14 +13,14 @@ test_cases! {
 fn check_late_device(io: &str, family: Family) {
     let mut bed = start(io, family, true);
     bed.stop(0, Exit::Stopped);
-    ip(&bed, &format!("link set {DEVICE} down"));
-    ip(&bed, &format!("link set {DEVICE} name away"));
-    ip(&bed, "address flush dev away");
+    run_ip(&bed, &format!("link set {DEVICE} down"));
+    run_ip(&bed, &format!("link set {DEVICE} name away"));
+    run_ip(&bed, "address flush dev away");
     bed.launch(0);
     assert_contains(&reason(&bed, "ports"), "there is no device");
     assert_contains(&reason(&bed, "peers"), "there is no device");
-    ip(&bed, &format!("link set away name {DEVICE}"));
-    ip(&bed, &format!("link set {DEVICE} up"));
+    run_ip(&bed, &format!("link set away name {DEVICE}"));
+    run_ip(&bed, &format!("link set {DEVICE} up"));
     wait_until("the device is found", || reason(&bed, "ports").contains("has no address yet"));
     assert!(reason(&bed, "peers").contains("underlay not ready: its device has no address"));
     add_address(&bed, 0);
@@ -48,7 +48,7 @@ fn check_address_renewal(io: &str, family: Family, finds_address: bool) {
     let bed = start(io, family, finds_address);
     for waits_for_loss in [false, true] {
         let flow = Paced::start(&bed.pair(0, 1, Family::V4), Duration::from_millis(1));
-        ip(&bed, &format!("address flush dev {DEVICE}"));
+        run_ip(&bed, &format!("address flush dev {DEVICE}"));
         if waits_for_loss {
             let message = format!("no address {}", bed.plan().underlay.address(0));
             wait_until("the loss is detected", || reason(&bed, "ports").contains(&message));
@@ -64,7 +64,7 @@ fn check_address_renewal(io: &str, family: Family, finds_address: bool) {
 fn the_underlay_adopts_a_new_device_address() {
     for io in ["udp", "af_xdp"] {
         let mut bed = start(io, Family::V4, true);
-        ip(&bed, &format!("address flush dev {DEVICE}"));
+        run_ip(&bed, &format!("address flush dev {DEVICE}"));
         add_address(&bed, 6);
         let [old, new] = [0, 6].map(|host| bed.host_address(host).to_string());
         wait_until("the underlay has the new address", || underlay(&bed).addresses[0] == new);
@@ -86,35 +86,31 @@ fn check_mtu_change(io: &str) {
     let peer = |key: &str| bed.on(0).show("peers")["peers"][0][key].as_u64().unwrap_or_default();
     wait_until("the path MTU is known", || peer("mtu") == 1450);
     for (mtu, peer_mtu) in [(1400, 1350), (1500, 1450)] {
-        ip(&bed, &format!("link set {DEVICE} mtu {mtu}"));
+        run_ip(&bed, &format!("link set {DEVICE} mtu {mtu}"));
         wait_until("the peer's MTU follows the device's", || peer("mtu") == peer_mtu);
-        assert_eq!(
-            bed.container(0).link(tests::DEVICE).unwrap().mtu,
-            1450,
-            "containers keep their MTU"
-        );
+        let container_mtu = bed.container(0).link(tests::DEVICE).unwrap().mtu;
+        assert_eq!(container_mtu, 1450, "containers keep their MTU");
         let payload = usize::try_from(peer_mtu - 28).unwrap();
         wait_until("full packets pass", || bed.pings_lost([0, 1], Family::V4, payload) == 0);
         wait_until("a too small MTU is reported", || {
             let text = reason(&bed, "ports");
-            let warns = text.contains("its MTU is 1400") && text.contains("need 1500");
-            warns == (mtu == 1400)
+            let has_warning = text.contains("its MTU is 1400") && text.contains("need 1500");
+            has_warning == (mtu == 1400)
         });
     }
     assert_eq!(bed.on(0).drops("oversized"), 0);
 }
 
 fn start(io: &str, family: Family, finds_address: bool) -> Testbed<Overlay> {
-    Testbed::start(
-        overlay_pair(family, io).with(|plan| plan.settings.finds_address = finds_address),
-    )
+    let plan = overlay_pair(family, io);
+    Testbed::start(plan.with(|plan| plan.settings.finds_address = finds_address))
 }
 
 /// Gives the first host's device the underlay address with the index `host`.
 fn add_address(bed: &Testbed<Overlay>, host: usize) {
     let address = bed.plan().underlay.address(host);
     let prefix = if address.is_ipv4() { "24" } else { "64 nodad" };
-    ip(bed, &format!("address add {address}/{prefix} dev {DEVICE}"));
+    run_ip(bed, &format!("address add {address}/{prefix} dev {DEVICE}"));
 }
 
 fn underlay(bed: &Testbed<Overlay>) -> Port {
@@ -130,6 +126,6 @@ fn reason(bed: &Testbed<Overlay>, topic: &str) -> String {
 }
 
 /// Runs `ip` on the first host.
-fn ip(bed: &Testbed<Overlay>, arguments: &str) {
+fn run_ip(bed: &Testbed<Overlay>, arguments: &str) {
     bed.host(0).exec(&format!("ip {arguments}"));
 }

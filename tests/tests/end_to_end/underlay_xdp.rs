@@ -4,11 +4,8 @@
 
 use dataplane::ids::Vni;
 use perf::lab::overlay::{Plan, VNI};
-use perf::lab::underlay;
-
 use tests::prelude::*;
 
-/// The VNI of the kernel's own VXLAN device.
 const KERNEL_VNI: Vni = Vni::new(67).unwrap();
 /// The VNI of a network that is added by a reload.
 const ADDED_VNI: Vni = Vni::new(257).unwrap();
@@ -23,7 +20,6 @@ fn io_mode(bed: &Testbed<Overlay>) -> String {
     eventually("the underlay is open", || bed.on(0).port_of_kind("underlay")?.io)
 }
 
-/// A counter of the underlay's XDP program.
 fn xdp_counter(bed: &Testbed<Overlay>, counter: &str) -> u64 {
     let counters = bed.on(0).show("counters");
     let count = counters["ports"][underlay::DEVICE]["xdp"][counter].as_u64();
@@ -35,15 +31,11 @@ fn check_containers(bed: &Testbed<Overlay>) {
     for (client, server) in [(0, 1), (1, 0)] {
         for family in Family::BOTH {
             let pair = bed.pair(client, server, family);
-            wait_for_reply(&pair);
+            pair.client.wait_for_ping(pair.address);
             transfer_both_ways(&pair, 2, 1 << 20);
             pair.client.assert_pings(pair.address, 56);
         }
     }
-}
-
-fn wait_for_reply(pair: &Pair<'_>) {
-    wait_until("a first reply", || pair.client.ping(pair.address, 1, 56).received == 1);
 }
 
 /// Gives each host a kernel VXLAN device with another VNI on the same UDP port.
@@ -69,7 +61,7 @@ fn check_host(bed: &Testbed<Overlay>, session: &Session) {
         // A packet that is queued on a neighbour entry is lost when the entry is deleted.
         let flush = format!("ip neigh del {} dev {}", bed.host_address(to), underlay::DEVICE);
         session.while_paused(|| host.exec(&flush));
-        assert_eq!(host.ping(bed.host_address(to), 3, 56).received, 3);
+        host.assert_pings(bed.host_address(to), 56);
     }
 }
 
@@ -178,5 +170,5 @@ fn traffic_resumes_when_a_peers_next_hop_returns() {
         bed.on(0).drops("no_next_hop") > 0
     });
     bed.host(1).change_link(underlay::DEVICE, Netlink::set_up);
-    wait_for_reply(&pair);
+    pair.client.wait_for_ping(pair.address);
 }

@@ -32,8 +32,7 @@ fn upgrades_lose_no_packet_between_containers() {
         let received_after = bed.port("b").tx_packets;
         assert!(received_after >= received_before + sent, "counters continue across upgrades");
         // The new process handles API requests, traffic, reloads and SIGTERM.
-        let body = json!({ "name": "more", "driver": "bridge" });
-        bed.create("networks", &body).unwrap();
+        bed.create("networks", &json!({ "name": "more", "driver": "bridge" })).unwrap();
         assert_eq!(bed.ping("b", "a", Family::V6).lost(), 0);
         bed.switch().reload().unwrap();
         bed.stop(Exit::Stopped);
@@ -139,9 +138,7 @@ fn upgrades_of_an_encrypted_overlay_lose_no_packet_and_reuse_no_nonce() {
         let mut bed = start_encrypted(io, "");
         let capture = capture_underlay(&bed);
         let flows = bed.paced_both_ways(INTERVAL * 5);
-        for host in [0, 1, 0, 1] {
-            upgrade_keeping_keys(&mut bed, host);
-        }
+        [0, 1, 0, 1].into_iter().for_each(|host| upgrade_keeping_keys(&mut bed, host));
         _ = flows.map(stop_without_loss);
         assert_unique_nonces(capture);
     }
@@ -177,20 +174,20 @@ fn upgrade_under_load(start: StartFlow, rate: impl FnOnce(&Testbed<Overlay>) -> 
     let keys =
         json!({ "vip": VIPS, "idle": { "udp": "5m" }, "ports": ports, "backends": backends });
     let mut bed = start_encrypted("udp", &service_table("front", keys));
-    serve(bed.container(1).netns(), 80, 1);
+    serve(bed.container(1), 80, 1);
     let mut streams = streams(bed.container(0).netns());
-    within("the connection table is filled", TIMEOUT * 8, || {
+    wait_within("the connection table is filled", TIMEOUT * 8, || {
         let sources = bed.plan().addresses(0);
         for (service, source) in [81, 82].into_iter().flat_map(|port| services(port).zip(sources)) {
             let open = || open_udp_flows(source, service, MIN_CONNECTIONS);
             bed.container(0).netns().run(open).unwrap();
         }
-        (connection_count(&bed.on(0).show("connections")) >= MIN_CONNECTIONS).then_some(())
+        connection_count(&bed.on(0)) >= MIN_CONNECTIONS
     });
     // The reply follows the datagrams that are still queued.
     bed.wait_for_ping([0, 1]);
     let rate = rate(&bed);
-    let connections = connection_count(&bed.on(0).show("connections"));
+    let connections = connection_count(&bed.on(0));
     let capture = capture_underlay(&bed);
     let flows = both_ways(&bed, start, Duration::from_secs(1) / rate);
     for host in [0, 1, 0, 1] {
@@ -199,7 +196,7 @@ fn upgrade_under_load(start: StartFlow, rate: impl FnOnce(&Testbed<Overlay>) -> 
     }
     _ = flows.map(stop_without_loss);
     assert_unique_nonces(capture);
-    assert_eq!(connection_count(&bed.on(0).show("connections")), connections);
+    assert_eq!(connection_count(&bed.on(0)), connections);
     println!("figure: {connections} connections, {rate} packets a second each way");
 }
 
@@ -239,14 +236,14 @@ fn capture_underlay(bed: &Testbed<Overlay>) -> Repeater<Vec<Vec<u8>>> {
 
 fn assert_unique_nonces(capture: Repeater<Vec<Vec<u8>>>) {
     let frames = capture.stop();
-    let (mut nonces, mut reused) = (HashMap::new(), 0_usize);
+    let (mut nonces, mut reused_nonces) = (HashMap::new(), 0_usize);
     for frame in frames.iter().flatten() {
         let Some(nonce) = nonce(frame) else { continue };
         // Each frame is captured twice: when it enters the bridge, and when it leaves.
-        reused += usize::from(*nonces.entry(nonce).or_insert(frame) != frame);
+        reused_nonces += usize::from(*nonces.entry(nonce).or_insert(frame) != frame);
     }
-    println!("figure: {} ESP packets on the wire, {reused} reused nonces", nonces.len());
-    assert!(nonces.len() > 1000 && reused == 0, "{reused} of {}", nonces.len());
+    println!("figure: {} ESP packets on the wire, {reused_nonces} reused nonces", nonces.len());
+    assert!(nonces.len() > 1000 && reused_nonces == 0, "{reused_nonces} of {}", nonces.len());
 }
 
 /// There are 100,000 connections in the long form, some of which are open TCP streams.
@@ -263,26 +260,25 @@ fn connections_to_a_service_survive_an_upgrade() {
     serve(bed.netns("server"), 80, 1);
     let mut streams = streams(bed.netns("x"));
     let minimum = short_or_full(10_000, MIN_CONNECTIONS);
-    within("the connection table is filled", TIMEOUT * 8, || {
+    wait_within("the connection table is filled", TIMEOUT * 8, || {
         for client in ["x", "y"] {
             for (service, family) in services(81).zip(Family::BOTH) {
                 let source = bed.address(client, family);
                 bed.netns(client).run(|| open_udp_flows(source, service, minimum)).unwrap();
             }
         }
-        (connection_count(&bed.show("connections")) >= minimum).then_some(())
+        connection_count(&bed) >= minimum
     });
     // A reply follows the datagrams that are still queued.
     for client in ["x", "y"] {
         wait_until("the queues drain", || bed.can_ping(client, "server", Family::V4));
         assert_eq!(bed.ping(client, "server", Family::V4).lost(), 0);
     }
-    let before = connection_count(&bed.show("connections"));
+    let before = connection_count(&bed);
 
     let flow = flow(&bed, ["x", "server"], Family::V4);
-    let report = bed.upgrade(&[]).unwrap();
-    print_pause(format!("{before} connections"), &report);
-    assert_eq!(connection_count(&bed.show("connections")), before);
+    print_pause(format!("{before} connections"), &bed.upgrade(&[]).unwrap());
+    assert_eq!(connection_count(&bed), before);
     streams.iter_mut().for_each(round_trip);
     stop_without_loss(flow);
 }
@@ -290,16 +286,18 @@ fn connections_to_a_service_survive_an_upgrade() {
 /// A port that cannot be handed over is reopened, and listed in the report.
 #[test]
 fn an_upgrade_reports_the_ports_that_it_reopens() {
-    let plan = Plan::pair("").all_of(Kind::Tap).port("x", "");
-    let mut bed = Testbed::start(plan.of(Kind::VethXdp));
+    let mut bed = Testbed::start(Plan::pair("").all_of(Kind::Tap).port("x", "").of(Kind::VethXdp));
     let [flow, reopened_flow] = ["b", "x"].map(|to| flow(&bed, ["a", to], Family::V4));
     // The port's sockets no longer match its configured I/O mode.
     let path = bed.directory().join("host.toml");
     let text = fs::read_to_string(&path).unwrap();
     fs::write(&path, text.replace("af_xdp", "af_packet")).unwrap();
     let report = bed.upgrade(&[]).unwrap();
-    let reopened = report["anew"].as_array().unwrap();
-    assert!(reopened.len() == 1 && reopened[0].as_str().unwrap().contains("`x`"), "{reopened:?}");
+    let reopened_ports = report["anew"].as_array().unwrap();
+    assert!(
+        reopened_ports.len() == 1 && reopened_ports[0].as_str().unwrap().contains("`x`"),
+        "{reopened_ports:?}"
+    );
     stop_without_loss(flow);
     wait_until("the reopened port is reachable", || bed.can_ping("a", "x", Family::V4));
     reopened_flow.wait_for_arrival();
@@ -313,8 +311,8 @@ fn flow(bed: &Testbed, [from, to]: [&str; 2], family: Family) -> Paced {
 
 /// Opens 67 TCP streams to the service over both VIPs, and reads their greetings.
 fn streams(client: &Netns) -> Vec<TcpStream> {
-    let mut streams: Vec<_> =
-        VIPS.iter().cycle().take(67).map(|vip| connect(client, (vip, 80)).unwrap()).collect();
+    let open = |vip| connect(client, (vip, 80)).unwrap();
+    let mut streams: Vec<_> = VIPS.iter().cycle().take(67).map(open).collect();
     streams.iter_mut().for_each(|stream| assert_eq!(read_greeting(stream).0, 1));
     streams
 }
@@ -324,8 +322,8 @@ fn services(port: u16) -> impl Iterator<Item = SocketAddr> {
     VIPS.into_iter().map(move |vip| SocketAddr::new(vip.parse().unwrap(), port))
 }
 
-/// The total number of connections in the output of `show connections`.
-fn connection_count(report: &Value) -> u64 {
+fn connection_count(client: &Client) -> u64 {
+    let report = client.show("connections");
     report["omitted"].as_u64().unwrap() + report["connections"].as_array().unwrap().len() as u64
 }
 
@@ -341,7 +339,6 @@ fn print_pause(what: impl std::fmt::Debug, report: &Value) {
     println!("figure: {what:?}: packets waited for {pause:?}, of {} ms", report["took_ms"]);
 }
 
-/// The SPIs of a host's SAs.
 fn spis(bed: &Testbed<Overlay>, host: usize) -> HashSet<String> {
     bed.on(host).rows("sas").iter().map(|sa| sa["spi"].as_str().unwrap().to_owned()).collect()
 }

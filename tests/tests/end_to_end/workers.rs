@@ -1,10 +1,6 @@
 //! Several workers, each with a queue of every device.
 
-use std::collections::HashMap;
-use std::os::fd::{AsFd, OwnedFd};
-
 use dataplane::port::tap::device;
-use perf::lab::Cancel;
 use perf::lab::traffic::udp;
 use tests::prelude::*;
 
@@ -91,7 +87,7 @@ fn flows_stick_to_a_queue_in_both_directions() {
             assert_eq!(forward[&port], backward[&reverse], "v{version}, flow {flow}");
         }
         for queue in 0..QUEUES {
-            let flows = forward.values().filter(|queues| queues[0] == queue).count();
+            let flows = forward.values().filter(|queues| queues.contains(&queue)).count();
             assert!(flows > usize::from(FLOWS) / QUEUES / 3, "v{version}: {flows} on {queue}");
         }
     }
@@ -117,7 +113,7 @@ struct TapSide<'a> {
 
 impl<'a> TapSide<'a> {
     fn open(container: &'a Container, name: &str, local: IpAddr, peer: IpAddr) -> Self {
-        let queues = container.netns().run(|| device::open(name, QUEUES)).unwrap().unwrap();
+        let queues = container.inside(|| device::open(name, QUEUES));
         device::set_carrier(queues[0].as_fd(), true).unwrap();
         assign(container, name, &[local]);
         container.change_link(name, Netlink::set_up);
@@ -131,8 +127,8 @@ impl<'a> TapSide<'a> {
     }
 
     /// The queues on which each flow's frames arrived. A flow is identified by its UDP ports.
-    fn queues(&self, flows: usize) -> HashMap<(u16, u16), Vec<usize>> {
-        let mut queues_by_flow: HashMap<(u16, u16), Vec<usize>> = HashMap::new();
+    fn queues(&self, flows: usize) -> BTreeMap<(u16, u16), BTreeSet<usize>> {
+        let mut queues_by_flow = BTreeMap::<_, BTreeSet<_>>::new();
         let mut frames = 0;
         wait_until("all frames arrive", || {
             for (number, queue) in self.queues.iter().enumerate() {
@@ -140,10 +136,7 @@ impl<'a> TapSide<'a> {
                 while let Ok(length) = rustix::io::read(queue, &mut frame) {
                     let Some(ports) = self.ports(&frame[..length]) else { continue };
                     frames += 1;
-                    let queues = queues_by_flow.entry(ports).or_default();
-                    if !queues.contains(&number) {
-                        queues.push(number);
-                    }
+                    queues_by_flow.entry(ports).or_default().insert(number);
                 }
             }
             frames == 2 * flows

@@ -1,11 +1,6 @@
 //! Services and published ports that span a cluster.
 
-use tests::prelude::*;
-
-use super::{
-    add_endpoint, form_cluster, resolve, start_cluster, wait_for_network, without_objects,
-    without_peers,
-};
+use super::*;
 
 const GATEWAY: &str = "10.200.1.1";
 
@@ -27,7 +22,7 @@ fn a_service_created_on_one_host_works_on_all_hosts() {
         let mut ports = bed.on(usize::from(member == 3)).ports().into_iter();
         ports.find(|port| port.mac == plan.mac(member).to_string()).unwrap().name
     });
-    replicas.into_iter().for_each(|member| serve(bed.container(member).netns(), 80, member));
+    replicas.into_iter().for_each(|member| serve(bed.container(member), 80, member));
     bed.on(0).run(&format!(
         "service create frontend --network web --port 8080:80 --backend {first} --backend {second} \
          --health tcp,interval=1s,timeout=1s,rise=1,fall=2"
@@ -42,8 +37,8 @@ fn a_service_created_on_one_host_works_on_all_hosts() {
             resolve(&bed, client, GATEWAY, "tasks.frontend") == tasks
         });
         assert_eq!(resolve(&bed, client, GATEWAY, "_80._tcp.frontend SRV").len(), 1);
-        assert_eq!(backends_reached(&bed, client, &vip), replicas.into());
-        bulk_echo(bed.container(client).netns(), (&vip, 80));
+        assert_eq!(backends_reached(bed.container(client), (ip(&vip), 80)), replicas.into());
+        bulk_echo(bed.container(client), (&vip, 80));
     }
     let listing = bed.on(1).run("service ls");
     assert!(listing.contains(" cluster ") && !listing.contains("host-1"), "{listing}");
@@ -56,26 +51,25 @@ fn a_service_created_on_one_host_works_on_all_hosts() {
     for host in [0, 1] {
         let published = (plan.host_address(host), 8080);
         wait_for_server(outside, published);
-        let backends: BTreeSet<_> = (0..20).map(|_| tcp_greeting(outside, published).0).collect();
-        assert_eq!(backends, replicas.into(), "by host {host}");
+        assert_eq!(backends_reached(outside, published), replicas.into(), "by host {host}");
     }
 
     // The second host's backend fails. That host detects it, and the first learns it from the cluster.
     bed.container(3).exec("ip link set eth0 down");
     let sees_failure = |host: usize| {
-        let report = bed.on(host).show("services");
-        let backends = report["services"][0]["backends"].as_array().unwrap().clone();
+        let services = bed.on(host).rows("services");
+        let backends = services[0]["backends"].as_array().unwrap();
         backends.iter().any(|backend| backend["health"]["is_up"] == false)
     };
     wait_until("the backend's host marks it down", || sees_failure(1));
     wait_until("the other host marks the backend down", || sees_failure(0));
     for client in clients {
-        assert_eq!(backends_reached(&bed, client, &vip), BTreeSet::from([1]));
+        assert_eq!(backends_reached(bed.container(client), (ip(&vip), 80)), BTreeSet::from([1]));
     }
 
     bed.on(0).run("service rm frontend");
     wait_until("the service is removed on both hosts", || {
-        let is_gone = |host| bed.on(host).show("services")["services"] == serde_json::json!([]);
+        let is_gone = |host| bed.on(host).rows("services").is_empty();
         let is_named = |client| !resolve(&bed, client, GATEWAY, "frontend").is_empty();
         is_gone(0) && is_gone(1) && !clients.into_iter().any(is_named)
     });
@@ -89,29 +83,25 @@ fn a_published_service_is_reachable_through_every_host() {
     for host in [0, 1] {
         wait_for_network(&bed, host, "app");
         add_endpoint(&bed, host, host, "app");
-        serve(bed.container(host).netns(), 80, host);
+        serve(bed.container(host), 80, host);
     }
     let backends = "--backend app-0 --backend app-1";
     let create =
         |name, port: &str| format!("service create {name} --network app --port {port} {backends}");
-    let created = bed.on(0).json(&create("web", "auto:80"));
-    let port = u16::try_from(created["ports"][0]["published"].as_u64().unwrap()).unwrap();
+    let service = bed.on(0).json(&create("web", "auto:80"));
+    let port = u16::try_from(service["ports"][0]["published"].as_u64().unwrap()).unwrap();
     // The third host has no endpoint in the network, and the client is external.
     let outside = bed.host(3).reopen();
-    let host_address = plan.host_address(2).to_string();
-    let next_backend = || {
-        connect(&outside, (&host_address, port)).ok().map(|mut stream| read_greeting(&mut stream).0)
-    };
+    let ingress = (plan.host_address(2), port);
+    let next_backend = || Some(read_greeting(&mut connect(&outside, ingress).ok()?).0);
     // The third host learns each backend separately, from the backend's host.
     for backend in [0, 1] {
-        eventually("the published port reaches the backend", || {
-            next_backend().filter(|reached| *reached == backend)
-        });
+        wait_until("the published port reaches the backend", || next_backend() == Some(backend));
     }
-    let reached: BTreeSet<_> = (0..20).filter_map(|_| next_backend()).collect();
-    assert_eq!(reached, BTreeSet::from([0, 1]));
+    let served_by: BTreeSet<_> = (0..20).filter_map(|_| next_backend()).collect();
+    assert_eq!(served_by, BTreeSet::from([0, 1]));
     // A hot restart keeps the published port, although this host knows the service only from other hosts.
-    let mut streams = [(); 7].map(|()| echo::open(&outside, (&host_address, port)));
+    let mut streams = [(); 7].map(|()| echo::open(&outside, ingress));
     for _ in 0..2 {
         assert_eq!(bed.upgrade(2)["anew"], json!([]));
         streams.iter_mut().for_each(round_trip);
@@ -123,17 +113,17 @@ fn a_published_service_is_reachable_through_every_host() {
     // This range includes the ports that the managers would assign next.
     let (first, last) = (port + 1, port + 2000);
     bed.on(0).run(&create("rtp", &format!("{first}-{last}:10001-12000")));
-    [0, 1].into_iter().for_each(|host| serve(bed.container(host).netns(), 12_000, 7));
+    [0, 1].into_iter().for_each(|host| serve(bed.container(host), 12_000, 7));
     for host in 0..3 {
         let mut stream = wait_for_server(&outside, (plan.host_address(host), last));
         assert_eq!(read_greeting(&mut stream).0, 7);
     }
     assert_contains(&bed.on(1).error_of(&create("db", &format!("{}:80", first + 67))), "`rtp`");
-    let created: Value = bed.on(1).json(&create("db", "auto:80"));
-    assert_eq!(created["ports"][0]["published"], last + 1);
+    let service: Value = bed.on(1).json(&create("db", "auto:80"));
+    assert_eq!(service["ports"][0]["published"], last + 1);
 }
 
-/// The backends that serve a client's next 20 connections to a VIP.
-fn backends_reached(bed: &Testbed<Overlay>, client: usize, vip: &str) -> BTreeSet<usize> {
-    (0..20).map(|_| tcp_greeting(bed.container(client), (vip, 80)).0).collect()
+/// The backends that serve a client's next 20 connections to a service.
+fn backends_reached(client: &impl Namespace, service: (IpAddr, u16)) -> BTreeSet<usize> {
+    (0..20).map(|_| tcp_greeting(client, service).0).collect()
 }

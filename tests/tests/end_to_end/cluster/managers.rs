@@ -1,13 +1,6 @@
 //! Managers that fail: leader elections, and a full disk.
 
-use std::fs::File;
-
-use tests::prelude::*;
-
-use super::{
-    ELECTION_TIMEOUT, member_state, promote_all, start_cluster, status, wait_for_network,
-    without_objects, without_peers,
-};
+use super::*;
 
 #[test]
 fn a_lost_leader_is_replaced_and_a_lost_follower_causes_no_election() {
@@ -60,9 +53,9 @@ fn a_manager_with_a_full_disk_keeps_every_acknowledged_change() {
         networks.push(driver.to_owned());
     }
     bed.restart(0, Exit::Killed);
-    within("all acknowledged networks are listed", ELECTION_TIMEOUT, || {
+    wait_within("all acknowledged networks are listed", ELECTION_TIMEOUT, || {
         let listing = bed.on(0).run("network ls --json");
-        networks.iter().all(|name| listing.contains(&format!("\"{name}\""))).then_some(())
+        networks.iter().all(|name| listing.contains(&format!("\"{name}\"")))
     });
 }
 
@@ -88,12 +81,12 @@ impl Disk {
     }
 
     fn fill(&self) {
-        let mut file = File::create(self.0.join("ballast")).unwrap();
+        let mut file = fs::File::create(self.0.join("ballast")).unwrap();
         while file.write_all(&[1; 512]).is_ok() {}
     }
 
     fn clear(&self) {
-        std::fs::remove_file(self.0.join("ballast")).unwrap();
+        fs::remove_file(self.0.join("ballast")).unwrap();
     }
 }
 

@@ -1,23 +1,16 @@
 //! Hosts that join a cluster, restart, change their address and leave.
 
 use perf::lab::underlay::DEVICE;
-use tests::prelude::*;
 
-use super::{
-    add_endpoint, form_cluster, join, member_count, member_state, start_cluster, status,
-    wait_for_network, without_objects, without_peers,
-};
+use super::*;
 
 #[test]
 fn joined_hosts_encrypt_their_overlay_traffic() {
     for family in Family::BOTH {
         let mut bed = Testbed::start(overlay_hosts(&[1, 1]).over(family));
-        for host in [0, 1] {
-            let encrypted_keys = "driver = \"overlay\"\nencrypted = true\n";
-            bed.reconfigure(host, |text| {
-                without_peers(&text).replacen("driver = \"overlay\"\n", encrypted_keys, 1)
-            });
-        }
+        let overlay = "driver = \"overlay\"\n";
+        let encrypted_overlay = format!("{overlay}encrypted = true\n");
+        bed.reconfigure_all(|text| without_peers(text).replacen(overlay, &encrypted_overlay, 1));
         wait_until("the hosts have no peers", || bed.pings_lost([0, 1], Family::V4, 56) == 3);
         form_cluster(&bed);
         // The hosts learn each other's endpoints and keys from the cluster.
@@ -68,11 +61,7 @@ fn conflicting_addresses_of_a_joining_host_are_reassigned_once() {
             format!("{}\n[[network]]\n{network}{}", without_objects(&text), port_tables.concat())
         });
     }
-    let address = |bed: &Testbed<Overlay>, member: usize| {
-        let endpoint =
-            bed.on(member / 2).request("GET", &format!("/v1/endpoints/app-{member}"), "").unwrap();
-        endpoint["address"][0].as_str().unwrap().split('/').next().unwrap().to_owned()
-    };
+    let address = |bed: &Testbed<Overlay>, member| endpoint_address(bed, member / 2, member);
     assert_eq!(address(&bed, 0), address(&bed, 2));
     form_cluster(&bed);
     for _ in 0..2 {
@@ -84,9 +73,8 @@ fn conflicting_addresses_of_a_joining_host_are_reassigned_once() {
             thread::sleep(Duration::from_millis(10));
         }
         assert!(history.iter().all(|history| history.len() <= 2), "{history:?}");
-        for ends in [[0, 2], [2, 0], [1, 3], [3, 1]] {
-            let target = address(&bed, ends[1]).parse().unwrap();
-            assert_eq!(bed.container(ends[0]).ping(target, 3, 56).lost(), 0, "{ends:?}");
+        for [from, to] in [[0, 2], [2, 0], [1, 3], [3, 1]] {
+            bed.container(from).assert_pings(address(&bed, to), 56);
         }
         bed.on(1).run("cluster leave");
         join(&bed, 1);
@@ -97,10 +85,9 @@ fn conflicting_addresses_of_a_joining_host_are_reassigned_once() {
 fn a_host_without_endpoints_reaches_the_overlay_that_its_file_defines() {
     let mut bed = Testbed::start(overlay_hosts(&[1, 1]));
     let network = "[[network]]\nname = 'app'\ndriver = 'overlay'\nencrypted = true\nsubnets = ['10.50.0.0/24']";
-    (0..2).for_each(|host| bed.reconfigure(host, |text| without_objects(&text) + "\n" + network));
+    bed.reconfigure_all(|text| without_objects(text) + "\n" + network);
     form_cluster(&bed);
-    let server = add_endpoint(&bed, 1, 1, "app");
-    wait_until("the first host gets replies", || bed.host(0).ping(server, 3, 56).lost() == 0);
+    bed.host(0).wait_for_pings(add_endpoint(&bed, 1, 1, "app"));
 }
 
 #[test]
@@ -119,7 +106,7 @@ fn a_host_without_endpoints_reaches_the_overlays_of_its_services() {
 #[test]
 fn acknowledged_changes_are_visible_to_the_next_command() {
     let mut bed = Testbed::start(overlay_hosts(&[1, 1]));
-    (0..2).for_each(|host| bed.reconfigure(host, |text| without_objects(&text)));
+    bed.reconfigure_all(without_objects);
     bed.on(0).run("cluster init");
     assert_eq!(member_count(&bed, 0), 1);
     join(&bed, 1);
@@ -152,16 +139,16 @@ fn hosts_stay_in_the_cluster_after_an_address_change() {
         bed.on(host).run(&join);
     }
     (0..3).for_each(|host| bed.wait_for_ping([host, (host + 1) % 3]));
-    for (renumbered, address) in [2, 1, 0].into_iter().zip(new_addresses) {
+    for (moved_host, address) in [2, 1, 0].into_iter().zip(new_addresses) {
         let started = Instant::now();
-        bed.host(renumbered).exec(&format!("ip address flush dev {DEVICE}"));
-        bed.host(renumbered).exec(&format!("ip address add {address}/24 dev {DEVICE}"));
+        bed.host(moved_host).exec(&format!("ip address flush dev {DEVICE}"));
+        bed.host(moved_host).exec(&format!("ip address add {address}/24 dev {DEVICE}"));
         for host in 0..3 {
             wait_until("the host has the member's new address", || {
-                status(&bed, host).members[renumbered].address == (address, 7946).into()
+                status(&bed, host).members[moved_host].address == (address, 7946).into()
             });
         }
-        println!("figure: the move of host {renumbered} is known after {:.1?}", started.elapsed());
+        println!("figure: the move of host {moved_host} is known after {:.1?}", started.elapsed());
         (0..3).for_each(|host| bed.wait_for_ping([host, (host + 1) % 3]));
         println!("figure: traffic goes on after {:.1?}", started.elapsed());
     }

@@ -31,14 +31,14 @@ fn without_tables(text: &str, headers: &[&str]) -> String {
 /// Starts the hosts, applies `edit` to their configurations, and forms a cluster.
 pub(super) fn start_cluster(plan: Plan, edit: fn(&str) -> String) -> Testbed<Overlay> {
     let mut bed = Testbed::start(plan);
-    (0..heddle_hosts(&bed)).for_each(|host| bed.reconfigure(host, |text| edit(&text)));
+    bed.reconfigure_all(edit);
     form_cluster(&bed);
     bed
 }
 
 /// Makes the first host the manager and the others workers. Waits until each lists all members.
 pub(super) fn form_cluster(bed: &Testbed<Overlay>) {
-    let hosts = heddle_hosts(bed);
+    let hosts = bed.heddle_hosts();
     bed.on(0).run("cluster init");
     (1..hosts).for_each(|host| join(bed, host));
     for host in 0..hosts {
@@ -51,14 +51,9 @@ pub(super) fn promote_all(bed: &Testbed<Overlay>) {
     for name in ["host-2", "host-3"] {
         bed.on(0).run(&["cluster", "promote", name]);
     }
-    within("all three are voters", ELECTION_TIMEOUT, || {
-        status(bed, 0).members.iter().all(|member| member.decides).then_some(())
+    wait_within("all three are voters", ELECTION_TIMEOUT, || {
+        status(bed, 0).members.iter().all(|member| member.decides)
     });
-}
-
-/// The number of hosts with heddle, which come first in a plan.
-fn heddle_hosts(bed: &Testbed<Overlay>) -> usize {
-    bed.plan().hosts.iter().take_while(|kind| **kind == HostKind::Heddle).count()
 }
 
 fn join(bed: &Testbed<Overlay>, host: usize) {
@@ -89,7 +84,13 @@ pub(super) fn add_endpoint(
     let netns = bed.container(container).netns_name();
     let options = format!("--network {network} --netns {netns} --alias all");
     let created = bed.on(host).json(&format!("endpoint create app-{container} {options}"));
-    created["address"][0].as_str().unwrap().split_once('/').unwrap().0.parse().unwrap()
+    ip(created["address"][0].as_str().unwrap())
+}
+
+/// The first address of the endpoint `app-N` for container N.
+pub(super) fn endpoint_address(bed: &Testbed<Overlay>, host: usize, container: usize) -> IpAddr {
+    let endpoint = bed.on(host).request("GET", &format!("/v1/endpoints/app-{container}"), "");
+    ip(endpoint.unwrap()["address"][0].as_str().unwrap())
 }
 
 pub(super) fn wait_for_network(bed: &Testbed<Overlay>, host: usize, name: &str) {
@@ -103,8 +104,6 @@ pub(super) fn resolve(
     server: &str,
     query: &str,
 ) -> BTreeSet<String> {
-    let records = bed
-        .container(container)
-        .sh(&format!("dig @{server} +short +tries=1 +time=5 {query} || true"));
-    records.lines().map(str::to_owned).collect()
+    let script = format!("dig @{server} +short +tries=1 +time=5 {query} || true");
+    bed.container(container).sh(&script).lines().map(str::to_owned).collect()
 }

@@ -1,10 +1,6 @@
 //! Networks that span a cluster.
 
-use tests::prelude::*;
-
-use super::{
-    ELECTION_TIMEOUT, add_endpoint, resolve, start_cluster, wait_for_network, without_objects,
-};
+use super::*;
 
 #[test]
 fn a_network_created_on_one_host_works_on_all_hosts() {
@@ -13,9 +9,7 @@ fn a_network_created_on_one_host_works_on_all_hosts() {
     (0..3).for_each(|host| wait_for_network(&bed, host, "app"));
     let addresses: Vec<_> = (0..3).map(|host| add_endpoint(&bed, host, 2 * host, "app")).collect();
     for (from, to) in [(0, 1), (1, 2), (2, 0)] {
-        wait_until("traffic passes", || {
-            bed.container(2 * from).ping(addresses[to], 3, 56).lost() == 0
-        });
+        bed.container(2 * from).wait_for_pings(addresses[to]);
     }
     let expected_ips: BTreeSet<_> = addresses.iter().map(ToString::to_string).collect();
     wait_until("the shared alias resolves to all endpoints", || {
@@ -32,9 +26,7 @@ fn a_network_created_on_one_host_works_on_all_hosts() {
     bed.stop(0, Exit::Killed);
     let new_ip = add_endpoint(&bed, 2, 5, "app");
     assert_eq!(bed.container(4).ping(new_ip, 3, 56).lost(), 0, "a new endpoint needs no manager");
-    wait_until("another host reaches the new endpoint", || {
-        bed.container(2).ping(new_ip, 3, 56).lost() == 0
-    });
+    bed.container(2).wait_for_pings(new_ip);
     bed.launch(0);
     bed.reconfigure(0, |text| without_objects(&text));
     for (host, name) in [(1, "app-2"), (2, "app-4"), (2, "app-5")] {
@@ -46,10 +38,10 @@ fn a_network_created_on_one_host_works_on_all_hosts() {
 
 #[test]
 fn convergence_time_of_a_new_endpoint_is_measured() {
-    const BLOCKED: Duration = Duration::from_millis(700);
-    for kind in [&[][..], &["--encrypted"]] {
+    const BLOCK_TIME: Duration = Duration::from_millis(700);
+    for options in ["", "--encrypted"] {
         let bed = start_cluster(overlay_hosts(&[1, 4]).routed(), without_objects);
-        bed.on(0).run(&[&["network", "create", "app", "--driver", "overlay"], kind].concat());
+        bed.on(0).run(&format!("network create app --driver overlay {options}"));
         add_endpoint(&bed, 0, 0, "app");
         wait_for_network(&bed, 1, "app");
         let statistic =
@@ -64,7 +56,7 @@ fn convergence_time_of_a_new_endpoint_is_measured() {
             is_blocked.then(block_tunnels);
             let address = add_endpoint(&bed, 1, member, "app");
             if is_blocked {
-                thread::sleep(BLOCKED);
+                thread::sleep(BLOCK_TIME);
                 assert_eq!(statistic(0, "changes"), 2, "the blocked endpoint has not converged");
                 router.unblock();
             }
@@ -74,21 +66,21 @@ fn convergence_time_of_a_new_endpoint_is_measured() {
             let [median, slowest] =
                 ["median_us", "slowest_us"].map(|key| Duration::from_micros(statistic(0, key)));
             println!(
-                "figure: {kind:?}, {member} endpoints: median {median:.1?}, slowest {slowest:.1?}"
+                "figure: {options:?}, {member} endpoints: median {median:.1?}, slowest {slowest:.1?}"
             );
             assert!(median > Duration::ZERO);
-            assert!(!is_blocked || (BLOCKED..elapsed).contains(&slowest));
+            assert!(!is_blocked || (BLOCK_TIME..elapsed).contains(&slowest));
         }
         assert_eq!(statistic(1, "changes"), 0, "the first container was there before this host");
         assert_eq!(
             [0, 1].map(|host| (statistic(host, "unreached"), bed.on(host).drops("spoofed_remote"))),
             [(0, 0); 2]
         );
-        if kind.is_empty() {
+        if options.is_empty() {
             block_tunnels();
             add_endpoint(&bed, 1, 4, "app");
-            within("a blocked endpoint is counted as unreached", ELECTION_TIMEOUT, || {
-                (statistic(0, "unreached") == 1).then_some(())
+            wait_within("a blocked endpoint is counted as unreached", ELECTION_TIMEOUT, || {
+                statistic(0, "unreached") == 1
             });
         }
     }

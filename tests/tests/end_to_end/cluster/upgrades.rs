@@ -1,12 +1,7 @@
 //! Upgrades of the hosts of a cluster.
 
-use perf::lab::overlay::Plan;
-use tests::prelude::*;
-
 use super::managers::three_managers;
-use super::{
-    ELECTION_TIMEOUT, member_state, start_cluster, status, wait_for_network, without_peers,
-};
+use super::*;
 
 #[test]
 #[ignore = "it needs `heddle-next`, which tests/next-version builds"]
@@ -17,9 +12,8 @@ fn hosts_are_upgraded_one_by_one() {
         if host == 2 {
             // The other two elect a leader, which must reject a request that the third host cannot parse.
             let error_text = "`host-3` runs an older heddle";
-            within("the request is rejected because of the old host", ELECTION_TIMEOUT, || {
-                bed.on(0).error_of("cluster rotate-keys").contains(error_text).then_some(())
-            });
+            let is_rejected = || bed.on(0).error_of("cluster rotate-keys").contains(error_text);
+            wait_within("the old host blocks the request", ELECTION_TIMEOUT, is_rejected);
             bed.launch(host);
             bed.reconfigure(host, |text| without_peers(&text));
             bed.wait_for_ping([2, 0]);
@@ -27,9 +21,9 @@ fn hosts_are_upgraded_one_by_one() {
         }
         bed.launch_program(host, &next_heddle());
         bed.reconfigure(host, |text| without_peers(&text));
-        for other in 0..3 {
-            within("the host has the new protocol versions", ELECTION_TIMEOUT, || {
-                (versions(&bed, other) == expected).then_some(())
+        for observer in 0..3 {
+            wait_within("the host has the new protocol versions", ELECTION_TIMEOUT, || {
+                versions(&bed, observer) == expected
             });
         }
         let network = format!("made-by-{host}");
@@ -49,10 +43,7 @@ fn a_hot_restart_loses_no_packet_in_any_cluster_network() {
     let plan = Plan { has_open: true, ..overlay_hosts(&[1, 1]) };
     let mut bed = start_cluster(plan.clone(), without_peers);
     let pairs = [Overlay::pair, Overlay::open_pair].map(|pair| pair(&bed, 0, 1, Family::V4));
-    for pair in &pairs {
-        let lost = || pair.client.ping(pair.address, 3, 56).lost();
-        wait_until("traffic passes", || lost() == 0);
-    }
+    pairs.iter().for_each(|pair| pair.client.wait_for_pings(pair.address));
     let flows = pairs.map(|pair| Paced::start(&pair, Duration::from_millis(1)));
     for host in [0, 1, 0] {
         bed.upgrade(host);

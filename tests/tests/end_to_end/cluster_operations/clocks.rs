@@ -1,11 +1,6 @@
 //! Wrong clocks and expired certificates. libfaketime changes the wall clock of heddle alone.
 
-use tests::prelude::*;
-
-use super::{
-    CONVERGENCE_TIMEOUT, create_network, deploy_service, error_of, start, subnet,
-    wait_for_backends, wait_for_log,
-};
+use super::*;
 
 /// Restarts heddle on these hosts together, with the clock at an offset such as `-2h`.
 pub(super) fn shift_clock(hosts: &[&Machine], offset: &str) {
@@ -32,18 +27,18 @@ fn members_work_with_a_wrong_clock_and_renew_expired_certificates() {
     shift_clock(&[b, c], "-3h");
     wait_for_log(b, "s behind the leader's");
     check_cluster("behind");
-    let join = format!("heddle cluster join {} 192.0.2.11", a.run("heddle cluster token"));
-    assert_contains(&error_of(c, &join), "in the future: one of the two clocks is wrong");
+    let error = c.error_of(&join_command(a, ""));
+    assert_contains(&error, "in the future: one of the two clocks is wrong");
 
-    let issue_time = |host: &Machine| {
-        host.run("grep -o '\"admitted\":{\"secs\":[0-9]*' /var/lib/heddle/cluster.json | grep -o '[0-9]*$'")
+    let grep = "grep -o '\"admitted\":{\"secs\":[0-9]*' /var/lib/heddle/cluster.json";
+    let issue_time = |host: &Machine| -> u64 {
+        host.run(&format!("{grep} | grep -o '[0-9]*$'")).parse().unwrap()
     };
-    let before: u64 = issue_time(b).parse().unwrap();
+    let before = issue_time(b);
     shift_clock(&[a, b], "+200d");
     check_cluster("expired");
     for host in [a, b] {
-        within("the certificate is renewed", CONVERGENCE_TIMEOUT, || {
-            (issue_time(host).parse::<u64>().unwrap() > before + 199 * 86_400).then_some(())
-        });
+        let is_renewed = || issue_time(host) > before + 199 * 86_400;
+        wait_within("the certificate is renewed", CONVERGENCE_TIMEOUT, is_renewed);
     }
 }

@@ -1,11 +1,6 @@
 //! State directories that were rolled back to an older copy, or cloned to another host.
 
-use tests::prelude::*;
-
-use super::{
-    CONVERGENCE_TIMEOUT, STATE, create_network, deploy_service, error_of, start, status, subnet,
-    wait_for_backends, wait_for_log,
-};
+use super::*;
 
 const ROLLED_BACK: &str = "its state directory was rolled back";
 
@@ -59,9 +54,9 @@ fn a_rolled_back_leader_or_follower_catches_up() {
     let mut subnets = Vec::new();
     for (leads, prefix) in [(true, "first"), (false, "second")] {
         let number = with_role(leads).unwrap();
-        let (host, other) = (&bed.hosts[number], &bed.hosts[(number + 1) % 3]);
+        let (host, other_manager) = (&bed.hosts[number], &bed.hosts[(number + 1) % 3]);
         let new_subnets = roll_back(&[host], || {
-            let new_subnets = create_networks(other, prefix);
+            let new_subnets = create_networks(other_manager, prefix);
             assert_eq!(subnet(host, &format!("{prefix}-2")), new_subnets[2]);
             new_subnets
         });
@@ -69,10 +64,10 @@ fn a_rolled_back_leader_or_follower_catches_up() {
         let next_subnet = create_network(host, &format!("after-{prefix}"));
         assert!(!subnets.contains(&next_subnet), "{next_subnet} in {subnets:?}");
         // The quorum now needs the restored manager.
-        other.signal("heddle", "KILL");
+        other_manager.signal("heddle", "KILL");
         subnets.extend([next_subnet, create_network(host, &format!("last-{prefix}"))]);
-        other.start_heddle();
-        subnet(other, &format!("last-{prefix}"));
+        other_manager.start_heddle();
+        subnet(other_manager, &format!("last-{prefix}"));
     }
     bed.hosts.iter().for_each(|host| wait_for_backends(host, 3));
 }
@@ -89,9 +84,9 @@ fn a_rollback_of_all_managers_is_detected_through_a_worker() {
         worker.retry(&format!("grep n4-2 {STATE}/cluster.json"));
         new_subnets
     });
-    within("two leaders have stopped", CONVERGENCE_TIMEOUT, || {
+    wait_within("two leaders have stopped", CONVERGENCE_TIMEOUT, || {
         let has_stopped = |host: &&&Machine| host.run("cat /var/log/heddle").contains(ROLLED_BACK);
-        ([a, b, c].iter().filter(has_stopped).count() >= 2).then_some(())
+        [a, b, c].iter().filter(has_stopped).count() >= 2
     });
     a.run("heddle cluster recover");
     assert_eq!(subnet(b, "n4-2"), new_subnets[14]);
@@ -112,15 +107,13 @@ fn a_cloned_state_directory_does_not_displace_the_running_member() {
     let copy_state = || {
         clone.signal("heddle", "TERM");
         clone.run(&format!("rm -r {STATE}"));
-        let mut command = Command::new("cp");
-        command.arg("-a").arg(bed.disk(1).join("lib/heddle")).arg(bed.disk(2).join("lib"));
-        stdout_of(&mut command);
+        let (original, copy) = (bed.disk(1).join("lib/heddle"), bed.disk(2).join("lib"));
+        stdout_of(Command::new("cp").arg("-a").args([original, copy]));
     };
     copy_state();
     clone.start_heddle();
     wait_for_log(clone, "is a copy of that of the host at 192.0.2.12");
-    let join = format!("heddle cluster join {} 192.0.2.11", a.run("heddle cluster token"));
-    assert!(error_of(clone, &join).contains("is a copy"));
+    assert_contains(&clone.error_of(&join_command(a, "")), "is a copy");
     assert_eq!(member_ip(), "192.0.2.12");
     wait_for_backends(a, 2);
 

@@ -1,13 +1,11 @@
 //! The checks of `heddle doctor` for a host's disk, Docker Engine and cluster.
 
-use tests::prelude::*;
-
 use super::clocks::shift_clock;
 use super::page::PAGE;
-use super::{STATE, join_command, start, wait_for_voters};
+use super::*;
 
 /// Waits for a line of the report with this status and name that contains `text`.
-fn expect(host: &Machine, status: &str, name: &str, text: &str) {
+fn wait_for_check(host: &Machine, status: &str, name: &str, text: &str) {
     host.retry(&format!(
         "{{ heddle doctor; true; }} | grep '^{status} *{name} ' | grep -F '{text}'"
     ));
@@ -22,20 +20,20 @@ fn voters_clocks_certificates_and_the_disk_are_checked() {
     let names = ["disk", "quorum", "nat", "clock", "certificate"].join("|");
     assert_eq!(b.run(&format!("{{ heddle doctor; true; }} | grep -cE '^ok +({names}) '")), "5");
     a.run("heddle cluster promote host-b");
-    expect(a, "warning", "quorum voters", "too few voters: with 2");
+    wait_for_check(a, "warning", "quorum voters", "too few voters: with 2");
     a.run("heddle cluster demote host-b");
     wait_for_voters(b, &["host-a"]);
 
     shift_clock(&[b], "+70d");
-    expect(b, "warning", "clock this host", "ahead of that of host-a");
-    expect(b, "warning", "certificate this host", "expires in 19 days");
+    wait_for_check(b, "warning", "clock this host", "ahead of that of host-a");
+    wait_for_check(b, "warning", "certificate this host", "expires in 19 days");
     a.signal("heddle", "KILL");
-    expect(b, "FAILED", "quorum voters", "0 of 1 voters are reachable");
+    wait_for_check(b, "FAILED", "quorum voters", "0 of 1 voters are reachable");
     shift_clock(&[b], "+100d");
-    expect(b, "FAILED", "certificate this host", "expired 10 days ago");
+    wait_for_check(b, "FAILED", "certificate this host", "expired 10 days ago");
 
     a.run(&format!("mount -t tmpfs -o size=2m full {STATE} && ! cat /dev/zero > {STATE}/ballast"));
-    expect(a, "FAILED", &format!("disk {STATE}"), "the disk is full");
+    wait_for_check(a, "FAILED", &format!("disk {STATE}"), "the disk is full");
 }
 
 #[test]
@@ -52,17 +50,17 @@ fn a_host_behind_nat_is_reported_until_it_advertises_its_public_address() {
     a.run("heddle cluster init");
     b.run(&join_command(a, "worker"));
     let line = PAGE.lines().find(|line| line.starts_with("advertise")).unwrap();
-    expect(b, "FAILED", "nat this host", line);
+    wait_for_check(b, "FAILED", "nat this host", line);
     // `[underlay]` is the file's last table.
     b.run(&format!("echo '{line}' >> /etc/heddle/heddle.toml && heddle reload"));
-    expect(b, "ok", "nat this host", "advertises 198.51.100.12");
+    wait_for_check(b, "ok", "nat this host", "advertises 198.51.100.12");
     a.retry("heddle cluster status | grep 'alive.* 198.51.100.12'");
 
     a.run("heddle network create web --driver overlay --subnet 10.0.9.0/24");
-    super::add_web_server(a, "web-0", "web");
-    super::add_web_server(b, "web-1", "web");
+    add_web_server(a, "web-0", "web");
+    add_web_server(b, "web-1", "web");
     a.run("heddle service create frontend --network web --port 8080:80 --backend web-0 --backend web-1");
-    [a, b].iter().for_each(|host| super::wait_for_backends(host, 2));
+    [a, b].iter().for_each(|host| wait_for_backends(host, 2));
 }
 
 #[test]
@@ -71,22 +69,22 @@ fn a_missing_plugin_and_an_unenrolled_swarm_node_are_reported() {
     let bed = start::<2>();
     let [a, b] = &bed.hosts;
     bed.hosts.iter().for_each(Machine::start_docker);
-    expect(b, "ok", "plugin heddle:swarm", "enabled");
+    wait_for_check(b, "ok", "plugin heddle:swarm", "enabled");
     a.run(
         "nft 'table f { chain in { type filter hook input priority 0; tcp dport 7951 drop; }; }'",
     );
     a.run("docker swarm init");
     let token = a.run("docker swarm join-token -q worker");
     b.run(&format!("docker swarm join --token {token} 192.0.2.11"));
-    expect(a, "FAILED", "swarm nodes", "cluster: host-b");
-    expect(b, "FAILED", "swarm this node", "not enrolled");
+    wait_for_check(a, "FAILED", "swarm nodes", "cluster: host-b");
+    wait_for_check(b, "FAILED", "swarm this node", "not enrolled");
     a.run("nft delete table f");
-    expect(b, "ok", "swarm this node", "enrolled");
-    expect(a, "ok", "swarm nodes", "enrolled");
+    wait_for_check(b, "ok", "swarm this node", "enrolled");
+    wait_for_check(a, "ok", "swarm nodes", "enrolled");
 
     b.run("docker plugin rm --force heddle:swarm");
-    expect(b, "FAILED", "plugin heddle:swarm", "missing in Docker");
+    wait_for_check(b, "FAILED", "plugin heddle:swarm", "missing in Docker");
     b.run("rm /run/docker/plugins/heddle.sock");
-    expect(b, "FAILED", "plugin heddle", "is missing");
+    wait_for_check(b, "FAILED", "plugin heddle", "is missing");
     bed.hosts.iter().for_each(Machine::remove_containers);
 }

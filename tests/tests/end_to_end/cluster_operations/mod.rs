@@ -43,7 +43,6 @@ fn deploy_service<const N: usize>(bed: &Testbed<Lan<N>>, roles: &[&str]) {
     hosts.iter().for_each(|host| wait_for_backends(host, hosts.len()));
 }
 
-/// The command that joins the cluster of the first host in a role.
 fn join_command(first: &Machine, role: &str) -> String {
     format!("heddle cluster join {} 192.0.2.11", first.run(&format!("heddle cluster token {role}")))
 }
@@ -82,7 +81,7 @@ fn voters(host: &Machine) -> Vec<String> {
 }
 
 fn wait_for_voters(host: &Machine, names: &[&str]) {
-    within("the voters are known", CONVERGENCE_TIMEOUT, || (voters(host) == names).then_some(()));
+    wait_within("the voters are known", CONVERGENCE_TIMEOUT, || voters(host) == names);
 }
 
 /// Creates an overlay, and returns its subnet.
@@ -93,13 +92,6 @@ fn create_network(host: &Machine, name: &str) -> String {
 
 fn subnet(host: &Machine, network: &str) -> String {
     host.retry(&format!("heddle network ls | grep '^{network} ' | grep -o '[0-9.]*/24'"))
-}
-
-/// The error message of a command that fails.
-fn error_of(host: &Machine, line: &str) -> String {
-    let output = host.try_run(line);
-    assert!(!output.status.success(), "{line}: {output:?}");
-    String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
 fn wait_for_log(host: &Machine, text: &str) {

@@ -1,8 +1,6 @@
 //! Runs the commands of `docs/cluster-operations.md`, with the failures that the page describes.
 
-use std::fs;
-
-use super::{create_network, deploy_service, start, status, subnet, wait_for_voters};
+use super::*;
 use crate::tutorial::run_blocks;
 
 pub(super) const PAGE: &str = include_str!("../../../../docs/cluster-operations.md");
@@ -12,10 +10,9 @@ const BACKUP: &str = "lib/heddle-cluster.backup";
 fn documented_cluster_commands_work() {
     let bed = start::<4>();
     let [a, b, c, d] = &bed.hosts;
-    let mut blocks = PAGE.match_indices("```console").map(|(start, _)| {
-        let (block, _) = PAGE[start..].split_once("\n```\n").unwrap();
-        block
-    });
+    let mut blocks = PAGE
+        .match_indices("```console")
+        .map(|(start, _)| PAGE[start..].split_once("\n```\n").unwrap().0);
     let mut run_next = |expected: &str| {
         let block = blocks.next().unwrap();
         assert!(block.contains(expected), "{block}");

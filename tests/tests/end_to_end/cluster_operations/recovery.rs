@@ -1,13 +1,6 @@
 //! Recovery from a lost quorum, by a surviving manager or from a backup.
 
-use std::collections::BTreeSet;
-use std::fs;
-
-use super::{
-    add_web_server, create_network, deploy_service, error_of, start, status,
-    stop_ping_without_loss, subnet, wait_for_backends, wait_for_fetch, wait_for_log,
-    wait_for_voters,
-};
+use super::*;
 
 #[test]
 #[ignore = "it takes several elections"]
@@ -17,11 +10,10 @@ fn a_surviving_manager_keeps_everything_and_fences_off_the_others() {
     deploy_service(&bed, &["manager", "manager"]);
     let old_subnet = create_network(a, "spare");
     assert_eq!(subnet(c, "spare"), old_subnet);
-    assert!(error_of(c, "heddle cluster recover").contains("needs no recovery"));
+    assert!(c.error_of("heddle cluster recover").contains("needs no recovery"));
 
     [a, b].iter().for_each(|host| host.signal("heddle", "KILL"));
-    let report = c.run("heddle cluster recover");
-    assert!(report.contains("not reachable: host-a, host-b"), "{report}");
+    assert_contains(&c.run("heddle cluster recover"), "not reachable: host-a, host-b");
     assert_eq!([subnet(c, "web"), subnet(c, "spare")], ["10.0.9.0/24", &old_subnet]);
     let new_subnet = create_network(c, "after");
     assert_ne!(new_subnet, old_subnet);
@@ -48,13 +40,12 @@ fn recovery_from_an_old_backup_merges_the_newer_state_of_members() {
     let [a, b, c, d] = &bed.hosts;
     deploy_service(&bed, &["worker"]);
     create_network(a, "removed");
-    assert!(error_of(b, "heddle cluster backup /tmp/backup").contains("only managers"));
+    assert!(b.error_of("heddle cluster backup /tmp/backup").contains("only managers"));
     a.run("heddle cluster backup /var/lib/backup");
     assert_eq!(a.run("stat -c %a /var/lib/backup"), "600");
 
     // The following changes are newer than the backup.
-    let token = a.run("heddle cluster token");
-    c.run(&format!("heddle cluster join {token} 192.0.2.11"));
+    c.run(&join_command(a, ""));
     let subnets = [create_network(a, "later"), create_network(a, "unused")];
     a.run("heddle network rm removed");
     let addresses = [add_web_server(b, "later-b", "later"), add_web_server(c, "later-c", "later")];
@@ -62,10 +53,10 @@ fn recovery_from_an_old_backup_merges_the_newer_state_of_members() {
     b.retry("! heddle network ls | grep removed");
     a.signal("heddle", "KILL");
 
-    assert!(error_of(b, "heddle cluster recover").contains("has no Raft log"));
+    assert!(b.error_of("heddle cluster recover").contains("has no Raft log"));
     fs::copy(bed.disk(0).join("lib/backup"), bed.disk(3).join("lib/backup")).unwrap();
     d.run("head -c 200 /var/lib/backup > /tmp/cut");
-    assert!(error_of(d, "heddle cluster recover --from /tmp/cut").contains("not a backup"));
+    assert!(d.error_of("heddle cluster recover --from /tmp/cut").contains("not a backup"));
     b.spawn("ping", &format!("ip netns exec later-b busybox ping -i 0.02 {}", addresses[1]));
     let report = d.run("heddle cluster recover --from /var/lib/backup");
     assert!(report.contains("not reachable: host-a;"), "{report}");
@@ -98,13 +89,9 @@ fn an_error_says_whether_the_request_may_still_be_applied() {
         (a, "heddle cluster rotate-keys", true),
         (c, &join, false),
     ];
-    std::thread::scope(|scope| {
-        for (host, line, may_apply) in requests {
-            scope.spawn(move || {
-                let error = error_of(host, line);
-                assert_eq!(error.contains("may still be applied"), may_apply, "{line}: {error}");
-            });
-        }
+    concurrently(requests, |(host, line, may_apply)| {
+        let error = host.error_of(line);
+        assert_eq!(error.contains("may still be applied"), may_apply, "{line}: {error}");
     });
     b.start_heddle();
     subnet(b, "late");

@@ -1,19 +1,16 @@
 //! Containers that hold many TCP connections do not keep others from using DNS over TCP.
 
-use tests::prelude::*;
-
-use super::{LOOPBACK, connect, resolve_tcp, wait_until_served};
+use super::*;
 
 /// Each of `count` containers opens 37 connections and leaves an incomplete query on each. An older
 /// connection of another container and a new one must both work.
 fn assert_others_are_served(count: usize, server: impl Fn(&Testbed) -> SocketAddr) {
     let names: Vec<String> = (0..count).map(|number| format!("c{number}")).collect();
-    let plan = Plan::new().network("web", "").port("a", "");
-    let bed = Testbed::start(names.iter().fold(plan, |plan, name| plan.port(name, "")));
+    let bed = Testbed::start(Plan::new().network("web", "").port("a", "").with_ports(&names));
     wait_until_served(&bed, count + 1);
     let server = server(&bed);
     let expected = Some(bed.address("a", Family::V4).to_string());
-    let hold = |name: &String| {
+    let open_idle_stream = |name: &String| {
         let mut stream = connect(bed.netns(name), server);
         assert_eq!(resolve_tcp(&mut stream, "a.").unwrap(), expected);
         stream.write_all(&[0, 67, 1]).unwrap();
@@ -24,7 +21,7 @@ fn assert_others_are_served(count: usize, server: impl Fn(&Testbed) -> SocketAdd
     for name in &names {
         // Keeps the connection from timing out on a slow machine.
         assert_eq!(resolve_tcp(&mut old_stream, "a.").unwrap(), expected);
-        idle_streams.extend((0..37).map(|_| hold(name)));
+        idle_streams.extend((0..37).map(|_| open_idle_stream(name)));
     }
     assert_eq!(resolve_tcp(&mut connect(bed.netns("a"), server), "a.").unwrap(), expected);
     assert_eq!(resolve_tcp(&mut old_stream, "a.").unwrap(), expected);

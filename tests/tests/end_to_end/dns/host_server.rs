@@ -1,10 +1,7 @@
 //! A name server that the host runs at a gateway's address.
 
-use hickory_proto::op::ResponseCode;
-use tests::prelude::*;
-
 use super::resolv_conf::Host;
-use super::{LOOPBACK, connect, resolve_tcp, resolve_udp, response};
+use super::*;
 
 const NAME: &str = "git.corp.test.";
 const HOST_ANSWER: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 7);
@@ -28,10 +25,10 @@ fn start(plan: Plan) -> (Host, Repeater<()>) {
     let plan = plan.network("resolvers", "").port("resolver", "");
     let address = plan.address("resolver", Family::V4);
     let host = Host::start_with(plan, &format!("nameserver {address}\n"));
-    let socket = host.bed.netns("resolver").bind_udp((address, 53));
-    let system = start_server(socket, Ok(SYSTEM_ANSWER));
+    let system_server =
+        start_server(host.bed.netns("resolver").bind_udp((address, 53)), Ok(SYSTEM_ANSWER));
     wait_for(&host.bed, Some(SYSTEM_ANSWER));
-    (host, system)
+    (host, system_server)
 }
 
 fn gateway(network: u8) -> SocketAddr {
@@ -50,15 +47,14 @@ fn lookup(bed: &Testbed, client: &str, server: SocketAddr, name: &str) -> Option
 #[track_caller]
 fn wait_for(bed: &Testbed, expected: Option<Ipv4Addr>) {
     let text = expected.map(|address| address.to_string());
-    eventually(&format!("the gateway answers {expected:?}"), || {
-        (resolve_udp(bed.netns("a"), gateway(1), NAME).ok()? == text).then_some(())
-    });
+    let is_expected = || resolve_udp(bed.netns("a"), gateway(1), NAME).is_ok_and(|ip| ip == text);
+    wait_until(&format!("the gateway answers {expected:?}"), is_expected);
     assert_eq!(lookup(bed, "a", gateway(1), NAME), expected);
 }
 
 #[test]
 fn a_host_server_at_the_gateway_address_is_used_as_upstream() {
-    let (host, _system) = start(Plan::pair("").network("other", "").port("c", ""));
+    let (host, _system_server) = start(Plan::pair("").network("other", "").port("c", ""));
     let bed = &host.bed;
     for family in Family::BOTH {
         let address = SocketAddr::new(bed.plan().gateway(1, family), 53).to_string();
@@ -70,14 +66,15 @@ fn a_host_server_at_the_gateway_address_is_used_as_upstream() {
         drop(server);
         wait_for(bed, Some(SYSTEM_ANSWER));
     }
-    let _filter = start_server(host.bind(&gateway(1).to_string()), Err(ResponseCode::Refused));
+    let _refusing_server =
+        start_server(host.bind(&gateway(1).to_string()), Err(ResponseCode::Refused));
     wait_for(bed, None);
 }
 
 #[test]
 fn a_wildcard_host_server_is_preferred_unless_the_network_has_upstreams() {
     let plan = Plan::pair("").network("own", "dns = { upstreams = [\"127.0.0.1:5353\"] }");
-    let (host, _system) =
+    let (host, _system_server) =
         start(plan.port("c", "").network("closed", "internal = true").port("d", ""));
     let bed = &host.bed;
     let _upstream = start_server(host.bind("127.0.0.1:5353"), Ok(NETWORK_ANSWER));
@@ -87,18 +84,17 @@ fn a_wildcard_host_server_is_preferred_unless_the_network_has_upstreams() {
         assert_eq!(lookup(bed, "c", gateway(2), NAME), Some(NETWORK_ANSWER));
         assert_eq!(lookup(bed, "d", gateway(3), NAME), None);
         drop(server);
-        let _refuser = start_server(host.bind(address), Err(ResponseCode::Refused));
+        let _refusing_server = start_server(host.bind(address), Err(ResponseCode::Refused));
         assert_eq!(lookup(bed, "a", gateway(1), NAME), Some(SYSTEM_ANSWER));
     }
 }
 
 #[test]
 fn a_published_port_53_is_not_used_as_upstream() {
-    let (host, _system) = start(Plan::pair("").network("other", "").port("c", ""));
+    let (host, _system_server) = start(Plan::pair("").network("other", "").port("c", ""));
     let bed = &host.bed;
     let backend = bed.address("b", Family::V4);
-    let socket = bed.netns("b").bind_udp((backend, 53));
-    let _backend = start_server(socket, Ok(NETWORK_ANSWER));
+    let _backend = start_server(bed.netns("b").bind_udp((backend, 53)), Ok(NETWORK_ANSWER));
     let ports = json!([{ "target": 53, "protocol": "udp", "published": "10.200.2.1:53" }]);
     let backends = json!([{ "address": backend }]);
     let service = json!({ "name": "dns", "network": "web", "ports": ports, "backends": backends });

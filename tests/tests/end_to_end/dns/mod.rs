@@ -5,8 +5,6 @@ mod host_server;
 mod port_53;
 mod resolv_conf;
 
-use std::io;
-
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::rdata::A;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
@@ -18,9 +16,7 @@ const LOOPBACK: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0,
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn wait_until_served(bed: &Testbed, containers: usize) {
-    wait_until(&format!("{containers} containers are served"), || {
-        bed.show("dns")["containers"] == json!(containers)
-    });
+    wait_for_eq("containers with DNS", &json!(containers), || bed.show("dns")["containers"].take());
 }
 
 pub(super) fn query(name: &str) -> Vec<u8> {
@@ -30,8 +26,9 @@ pub(super) fn query(name: &str) -> Vec<u8> {
     query.to_vec().unwrap()
 }
 
-/// The response to a query, with an address or an error.
-fn response(query: &[u8], result: Result<Ipv4Addr, ResponseCode>) -> Vec<u8> {
+type DnsResult = Result<Ipv4Addr, ResponseCode>;
+
+fn response(query: &[u8], result: DnsResult) -> Vec<u8> {
     let mut response = Message::from_vec(query).unwrap().into_response();
     let Query { name, query_type, .. } = response.queries[0].clone();
     response.metadata.recursion_available = true;

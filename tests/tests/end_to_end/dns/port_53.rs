@@ -1,12 +1,9 @@
 //! 127.0.0.11:53 and a container's own use of port 53.
 
-use std::os::fd::{AsFd, OwnedFd};
-
 use netdev::sk_lookup::Redirect;
 use rustix::net::{self, AddressFamily, SocketType, sockopt};
-use tests::prelude::*;
 
-use super::{LOOPBACK, QUERY_TIMEOUT, connect, query, resolve_tcp, resolve_udp, wait_until_served};
+use super::*;
 
 /// The sockets of a DNS server on all addresses of container `a`.
 struct Server(UdpSocket, TcpListener);
@@ -16,8 +13,8 @@ impl Server {
         let address: SocketAddr = address.parse().unwrap();
         let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
         let bind = |kind| -> OwnedFd {
-            let open = || net::socket_with(family, kind, net::SocketFlags::CLOEXEC, None);
-            let socket = bed.netns("a").run(open).unwrap().unwrap();
+            let flags = net::SocketFlags::CLOEXEC;
+            let socket = bed.netns("a").inside(|| net::socket_with(family, kind, flags, None));
             sockopt::set_socket_reuseaddr(&socket, reuse).unwrap();
             sockopt::set_socket_timeout(&socket, sockopt::Timeout::Recv, Some(QUERY_TIMEOUT))
                 .unwrap();
@@ -93,7 +90,7 @@ fn embedded_dns_and_a_container_server_coexist_across_restarts() {
 #[test]
 fn the_sockets_of_a_previous_process_are_overridden() {
     let mut bed = Testbed::prepare(Plan::pair(""));
-    let _previous = Server::bind(&bed, "127.0.0.11:53", false);
+    let _previous_sockets = Server::bind(&bed, "127.0.0.11:53", false);
     bed.launch_and_wait();
     assert_resolves(&bed);
 }

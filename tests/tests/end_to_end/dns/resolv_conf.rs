@@ -1,12 +1,6 @@
 //! A container gets the same answers from the host's `resolv.conf` as glibc on the host.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-
-use hickory_proto::op::ResponseCode;
-use tests::prelude::*;
-
-use super::{LOOPBACK, resolve_udp, response, wait_until_served};
+use super::*;
 
 const NAME: &str = "git.corp.test.";
 const PRIVATE_IP: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 7);
@@ -43,12 +37,7 @@ impl Host {
     }
 
     /// Starts a name server on the host. Returns its count of queries.
-    fn serve(
-        &self,
-        address: &str,
-        delay: Duration,
-        result: Result<Ipv4Addr, ResponseCode>,
-    ) -> Arc<AtomicUsize> {
+    fn serve(&self, address: &str, delay: Duration, result: DnsResult) -> Arc<AtomicUsize> {
         let (socket, queries) = (self.bind(address), Arc::<AtomicUsize>::default());
         let count = Arc::clone(&queries);
         serve_udp(socket, move |query, _| {
@@ -60,8 +49,7 @@ impl Host {
     }
 
     pub(super) fn bind(&self, address: &str) -> UdpSocket {
-        let bind = || self.bed.host().netns().run(|| UdpSocket::bind(address)).unwrap().ok();
-        eventually(&format!("{address} can be bound"), bind)
+        self.bed.host().wait_for_udp_socket(address)
     }
 
     fn container_result(&self) -> Option<String> {

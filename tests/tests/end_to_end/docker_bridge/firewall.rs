@@ -1,6 +1,5 @@
 //! Seeded firewall rule sets allow the same connections with both drivers.
 
-use tests::hostile::Random;
 use tests::prelude::*;
 
 use super::hosts::Client::{Container, Host, Outside};

@@ -1,11 +1,6 @@
 //! Three hosts with the same addresses, each with a Docker Engine and a neighbour outside. The first uses Docker's
 //! bridge driver, the second heddle with flow offload, and the third heddle without it.
 
-use std::io::{self, Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
-use std::thread;
-use std::time::{Duration, Instant};
-
 use tests::prelude::*;
 
 /// An IPv4 and an IPv6 address.
@@ -136,11 +131,10 @@ impl Host {
             netns.sh("echo 0 >/proc/sys/net/ipv6/conf/wan/accept_dad; ip link set wan up");
             for [ipv4, ipv6] in addresses {
                 let lifetime = if [*ipv4, *ipv6] == SECOND_HOST { "0" } else { "forever" };
-                let script = format!(
-                    "ip address add {ipv4}/24 dev wan
-                     ip address add {ipv6}/64 dev wan nodad preferred_lft {lifetime}"
-                );
-                netns.sh(&script);
+                netns.sh(&format!("ip address add {ipv4}/24 dev wan"));
+                netns.sh(&format!(
+                    "ip address add {ipv6}/64 dev wan nodad preferred_lft {lifetime}"
+                ));
             }
             for router in router {
                 netns.sh(&format!("ip route replace default via {router}"));
@@ -182,7 +176,6 @@ impl Host {
         self.netns.sh(script)
     }
 
-    /// Starts the host's servers at the gateway's addresses.
     pub(super) fn serve_at_gateway(&self) {
         serve(&self.netns, GATEWAY);
     }

@@ -1,9 +1,8 @@
 //! The reference: Linux bridges and the kernel's NAT, configured as Docker Engine does.
 
 use netdev::netlink::conntrack::Conntrack;
-use tests::prelude::*;
 
-use super::setup::{HostSetup, Publication, address, gateway};
+use super::*;
 
 /// Connects the containers of [`super::setup::plan`].
 pub(super) fn connect(setup: &HostSetup) {
@@ -57,5 +56,5 @@ pub(super) fn publish(setup: &HostSetup, publication: &Publication) {
     }
     setup.nft(&rules);
     let flush = || Conntrack::open()?.retain(|entry| !ports.contains(&entry.original[1].port()));
-    setup.netns("host").run(flush).unwrap().unwrap();
+    setup.netns("host").inside(flush);
 }

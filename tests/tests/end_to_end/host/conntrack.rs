@@ -1,9 +1,8 @@
 //! The conntrack tables across restarts, and under many short connections.
 
 use netdev::xdp::{PINNED_TABLES, TABLES};
-use tests::prelude::*;
 
-use super::setup::{HOST, HostSetup, address};
+use super::*;
 
 const VIP: &str = "10.200.1.200";
 const ECHO_PORT: u16 = 7001;
@@ -46,7 +45,7 @@ fn idle_connections_keep_their_backend_through_a_stop_a_crash_and_an_upgrade() {
 fn conntrack_is_pinned_where_a_tmpfs_would_not_outlive_the_process() {
     assert!(Command::new("umount").args(["--lazy", TABLES]).status().unwrap().success());
     let _setup = restart_with_idle_connections();
-    let entries = |path| std::fs::read_dir(path).unwrap().count();
+    let entries = |path| fs::read_dir(path).unwrap().count();
     assert_eq!([entries(TABLES), entries(PINNED_TABLES)], [0, 1]);
 }
 
@@ -67,11 +66,10 @@ fn restart_with_idle_connections() -> HostSetup {
             }
         }
         // Offloaded flows would hide a lost entry. A trace revokes them.
-        let mut trace = setup.bed.command("trace").stdout(Stdio::null()).spawn().unwrap();
+        let trace = KillOnDrop(setup.bed.command("trace").stdout(Stdio::null()).spawn().unwrap());
         setup.bed.wait_for_workers("tracing", true);
         wait_until("the flows leave the kernel", || setup.bed.show("flows")["total"] == 0);
-        trace.kill().unwrap();
-        trace.wait().unwrap();
+        drop(trace);
         setup.bed.wait_for_workers("tracing", false);
     };
     check(&setup, "the start");
@@ -123,11 +121,10 @@ fn the_gateways_high_ports_are_the_hosts_without_health_checks() {
 fn tunnel_and_sctp_offloads_are_disabled_in_containers() {
     let setup = HostSetup::start(plan("", &["b"], "").host("offload = \"off\""));
     let features = setup.run("a", "ethtool --show-features eth0");
-    let segmentations =
-        ["sctp", "udp_tnl", "gre"].map(|kind| format!("tx-{kind}-segmentation: off"));
-    segmentations.iter().for_each(|line| assert_contains(&features, line));
-    assert_contains(&features, "tx-checksum-sctp: off");
-    assert_contains(&features, "tx-tcp-segmentation: on");
+    for kind in ["sctp", "udp_tnl", "gre"] {
+        assert_contains(&features, &format!("tx-{kind}-segmentation: off"));
+    }
+    assert_contains_all(&features, &["tx-checksum-sctp: off", "tx-tcp-segmentation: on"]);
     for (name, local, peer) in [("a", 2, 3), ("b", 3, 2)] {
         let remote = address(1, peer)[0];
         let script = format!(

@@ -1,13 +1,8 @@
 //! Connections from containers to the outside.
 
-use api::show::ports::State;
-use tests::prelude::*;
-
-use super::probe::Source::{Address, AddressAndPort};
-use super::probe::Transport::{Raw, Tcp, Tftp, Udp};
-use super::probe::probe;
-use super::server::{self, TFTP_PORT};
-use super::setup::{HOST, HostSetup, OUTSIDE, PORT, address, compare_with_bridges};
+use super::probe::Transport::{Raw, Tftp};
+use super::server::TFTP_PORT;
+use super::*;
 
 #[test]
 fn egress_keeps_source_ports_and_carries_other_protocols_and_related_flows() {
@@ -35,9 +30,8 @@ fn a_reply_never_reaches_the_container_that_published_its_port() {
 /// With `direct_return`, AF_XDP takes packets for published ports before the kernel's conntrack sees them.
 #[test]
 fn a_reply_never_reaches_the_container_that_published_its_port_by_af_xdp() {
-    let mut setup = HostSetup::start(
-        Plan::pair("").host("[underlay]\ndevice = \"wan\"\nio = \"af_xdp\"\ndirect_return = true"),
-    );
+    let underlay = "[underlay]\ndevice = \"wan\"\nio = \"af_xdp\"\ndirect_return = true";
+    let mut setup = HostSetup::start(Plan::pair("").host(underlay));
     setup.publish("a", None, 8080);
     eventually("the underlay uses AF_XDP", || {
         let underlay = setup.bed.port_of_kind("underlay")?;
@@ -73,10 +67,9 @@ fn check_published_source_ports(setup: &mut HostSetup) {
     for port in ports {
         setup.publish("a", None, port);
     }
-    let inbound = ports.map(|port| probe("outside", HOST, port).reaches("a", Address(OUTSIDE)));
-    let outbound = probe("b", OUTSIDE, PORT).reaches("outside", Address(HOST));
+    let inbound = ports.map(published);
     setup.check(&inbound);
-    setup.check(&ports.map(|port| outbound.source_port(port)));
+    setup.check(&ports.map(|port| egress("b").source_port(port)));
     setup.check(&inbound);
 }
 

@@ -1,10 +1,6 @@
 //! NAT rules of the administrator and of other programs.
 
-use tests::prelude::*;
-
-use super::probe::Source::Address;
-use super::probe::probe;
-use super::setup::{HOST, HostSetup, OUTSIDE, PORT, address, gateway, on_link, plan};
+use super::*;
 
 #[test]
 fn an_administrators_snat_rule_wins() {
@@ -16,16 +12,13 @@ fn an_administrators_snat_rule_wins() {
          ip6tables -w -t nat -A POSTROUTING -s fd00:200:1::/64 -o wan -j SNAT --to-source {ipv6}"
     );
     setup.run("host", &script);
-    setup.check(&[
-        probe("a", OUTSIDE, PORT).reaches("outside", Address(snat_ips)),
-        probe("c", OUTSIDE, PORT).reaches("outside", Address(HOST)),
-    ]);
+    setup.check(&[probe("a", OUTSIDE, PORT).reaches("outside", Address(snat_ips)), egress("c")]);
 }
 
 /// A masquerade with random ports can choose one that health checks use too.
 #[test]
 fn a_masquerade_to_the_ports_of_health_checks_gets_its_replies() {
-    for kind in [tests::Kind::Tap, tests::Kind::VethPacket] {
+    for kind in [Kind::Tap, Kind::VethPacket] {
         let mut setup = HostSetup::start(Plan::pair("").all_of(kind));
         setup.bed.run(&format!(
             "service create checked --network web --port {PORT} --backend a --health tcp"
@@ -51,7 +44,7 @@ fn a_masquerade_to_the_ports_of_health_checks_gets_its_replies() {
 /// kube-proxy's rules for a ClusterIP are like these.
 #[test]
 fn dnat_between_containers_keeps_the_clients_address() {
-    for kind in [tests::Kind::Tap, tests::Kind::VethPacket] {
+    for kind in [Kind::Tap, Kind::VethPacket] {
         let mut setup = HostSetup::start(Plan::pair("").all_of(kind));
         let (service, [a, b]) = (on_link(9, 1), [address(1, 2), address(1, 3)]);
         for ((program, from), to) in ["iptables", "ip6tables"].into_iter().zip(service).zip(b) {

@@ -3,12 +3,8 @@
 //! The host has a second link to `inner`, whose default routes lead to the host as those of `outside` do.
 
 use rustix::net::{AddressFamily, SocketType, ipproto, socket};
-use tests::prelude::*;
 
-use super::bridges;
-use super::probe::Source::Address;
-use super::probe::{Probe, probe};
-use super::setup::{Addresses, HOST, HostSetup, OUTSIDE, PORT, address, gateway, on_link};
+use super::*;
 
 #[test]
 fn the_host_does_not_become_a_router_and_detaching_restores_it() {
@@ -17,10 +13,9 @@ fn the_host_does_not_become_a_router_and_detaching_restores_it() {
     let before = configuration(&setup);
     setup.launch();
     setup.publish("a", None, 8080);
-    let published = probe("outside", HOST, 8080).reaches("a", Address(OUTSIDE));
     let [inward, outward] = transit().map(Probe::is_blocked);
     let direct = probe("outside", address(1, 2), PORT).is_blocked();
-    let probes = [egress(), published, inward, outward, direct];
+    let probes = [egress("a"), published(8080), inward, outward, direct];
     setup.check(&probes);
     assert_eq!(setup.forwarding(), [true, true]);
     assert_eq!(setup.run("host", &format!("cat {ACCEPT_RA}")), "2\n");
@@ -43,13 +38,13 @@ fn the_host_does_not_become_a_router_and_detaching_restores_it() {
 fn a_bridge_of_another_program_works_beside_heddle_and_after_it() {
     let mut setup = prepare_router(Plan::pair(""));
     setup.launch();
-    setup.check(&[egress()]);
+    setup.check(&[egress("a")]);
     setup.add_namespace("guest");
     bridges::add(&setup, "foreign", 9, &["guest"]);
     setup.nft(FOREIGN_NAT);
     let [inward, outward] = transit().map(Probe::is_blocked);
-    let guest = probe("guest", OUTSIDE, PORT).reaches("outside", Address(HOST));
-    setup.check(&[egress(), guest, inward, outward]);
+    let guest = egress("guest");
+    setup.check(&[egress("a"), guest, inward, outward]);
 
     detach(&mut setup);
     assert_eq!(setup.forwarding(), [true, true]);
@@ -61,7 +56,7 @@ fn a_bridge_of_another_program_works_beside_heddle_and_after_it() {
 fn invalid_packets_pass_within_a_foreign_bridge_but_not_between_two() {
     let mut setup = prepare_router(Plan::pair(""));
     setup.launch();
-    setup.check(&[egress()]);
+    setup.check(&[egress("a")]);
     let guests = ["sender", "neighbor", "stranger"];
     guests.iter().for_each(|guest| setup.add_namespace(guest));
     bridges::add(&setup, "first", 8, &guests[..2]);
@@ -111,11 +106,11 @@ fn ipv6_forwarding_is_enabled_only_for_a_network_with_ipv6() {
     let mut setup = HostSetup::start(Plan::new());
     setup.add_network("web", "a", &address(1, 2)[..1]);
     setup.publish("a", None, 8080);
-    setup.check(&[egress().over(Family::V4)]);
+    setup.check(&[egress("a").over(Family::V4)]);
     assert_eq!(setup.forwarding(), [true, false]);
 
     setup.add_network("both", "b", &address(2, 2));
-    setup.check(&[probe("b", OUTSIDE, PORT).reaches("outside", Address(HOST))]);
+    setup.check(&[egress("b")]);
     assert_eq!(setup.forwarding(), [true, true]);
 }
 
@@ -137,12 +132,13 @@ fn prepare_router(plan: Plan) -> HostSetup {
 /// The host routes between its links without NAT, but not into heddle's networks.
 fn check_router(setup: &mut HostSetup) {
     let [inward, outward] = transit();
-    setup.check(&[egress(), inward, outward, probe("outside", address(1, 2), PORT).is_blocked()]);
+    setup.check(&[
+        egress("a"),
+        inward,
+        outward,
+        probe("outside", address(1, 2), PORT).is_blocked(),
+    ]);
     assert_eq!(has_tables(setup, [TABLE, GUARD_TABLE]), [true, false]);
-}
-
-fn egress() -> Probe {
-    probe("a", OUTSIDE, PORT).reaches("outside", Address(HOST))
 }
 
 /// Traffic between the two neighbours, as a router forwards it.

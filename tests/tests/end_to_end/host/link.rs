@@ -1,19 +1,10 @@
 //! The host's device in a network behaves as a Linux bridge's.
 
-use tests::prelude::*;
-
-use super::probe::Source::Address;
-use super::probe::Transport::Tcp;
-use super::probe::probe;
-use super::repair::every_path;
-use super::setup::{
-    Addresses, HostSetup, OUTSIDE, PORT, address, compare_plan_with_bridges, compare_with_bridges,
-    gateway, on_link,
-};
+use super::*;
 
 #[test]
 fn the_host_follows_a_floating_address_and_routes_through_a_container() {
-    compare_plan_with_bridges(&|| super::setup::plan_with("anti_spoof = false"), |setup| {
+    compare_plan_with_bridges(&|| plan_with("anti_spoof = false"), |setup| {
         let (floating @ [ipv4, ipv6], routed_ips) = (address(1, 100), on_link(7, 1));
         for owner in ["a", "b"] {
             let script = format!(

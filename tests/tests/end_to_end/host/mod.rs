@@ -16,3 +16,10 @@ mod published;
 mod repair;
 mod server;
 mod setup;
+
+use probe::Source::{Address, AddressAndPort, Host};
+use probe::Transport::{Tcp, Udp};
+use probe::{Probe, egress, probe, published};
+use repair::every_path;
+use setup::*;
+use tests::prelude::*;

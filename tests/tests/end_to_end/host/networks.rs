@@ -1,15 +1,8 @@
 //! The host as a member of its networks, and the isolation of those networks.
 
 use rustix::net::{AddressFamily, SocketType, ipproto};
-use tests::prelude::*;
 
-use super::probe::Source::{Address, Host};
-use super::probe::Transport::{Tcp, Udp};
-use super::probe::probe;
-use super::repair::every_path;
-use super::setup::{
-    HOST, HostSetup, LOOPBACK, OUTSIDE, PORT, address, compare_with_bridges, gateway, plan,
-};
+use super::*;
 
 #[test]
 fn invalid_and_untracked_packets_from_outside_do_not_enter_a_network() {
@@ -20,12 +13,9 @@ fn invalid_and_untracked_packets_from_outside_do_not_enter_a_network() {
             "table inet own { chain raw { type filter hook prerouting priority raw; \
              tcp dport 23 notrack; }; }",
         );
-        let open = |namespace| {
-            let open =
-                || rustix::net::socket(AddressFamily::INET, SocketType::RAW, Some(ipproto::TCP));
-            UdpSocket::from(setup.netns(namespace).run(open).unwrap().unwrap())
-        };
-        let [outside, host, container] = ["outside", "host", "a"].map(open);
+        let open = || rustix::net::socket(AddressFamily::INET, SocketType::RAW, Some(ipproto::TCP));
+        let [outside, host, container] =
+            ["outside", "host", "a"].map(|name| UdpSocket::from(setup.netns(name).inside(open)));
         let send = |from: &UdpSocket, port: u8, flags: u8| {
             let mut segment = [0; 20];
             (segment[1], segment[3], segment[12], segment[13]) = (99, port, 0x50, flags);
@@ -58,8 +48,8 @@ fn the_host_is_a_member_of_each_network_and_networks_are_isolated() {
             probe("c", gateway(2), PORT).reaches("host", Address(c)),
             probe("d", gateway(3), PORT).reaches("host", Address(d)),
             probe("a", b, PORT).reaches("b", Address(a)),
-            probe("a", OUTSIDE, PORT).reaches("outside", Address(HOST)),
-            probe("outside", HOST, 8080).reaches("a", Address(OUTSIDE)),
+            egress("a"),
+            published(8080),
             probe("d", OUTSIDE, PORT).is_blocked(),
             probe("d", gateway(3), 8080).is_blocked(),
             probe("d", HOST, 8080).is_blocked(),
@@ -127,16 +117,13 @@ fn acls_apply_to_and_from_the_host() {
 fn the_older_of_two_overlapping_networks_keeps_the_hosts_route() {
     let mut setup = HostSetup::start(Plan::pair(""));
     let a = address(1, 2);
-    let probes = [
-        probe("host", a, PORT).reaches("a", Address(gateway(1))),
-        probe("a", OUTSIDE, PORT).reaches("outside", Address(HOST)),
-    ];
+    let probes = [probe("host", a, PORT).reaches("a", Address(gateway(1))), egress("a")];
     setup.check(&probes);
     let mut streams = setup.open_streams(&[("host", "a", a), ("a", "outside", OUTSIDE)]);
 
     // The new network's name sorts before `web`, and its container has the addresses of `a`.
     setup.add_network("newer", "twin", &a);
-    setup.check(&[probe("twin", OUTSIDE, PORT).reaches("outside", Address(HOST))]);
+    setup.check(&[egress("twin")]);
     setup.check(&probes);
     streams.iter_mut().for_each(echo::round_trip);
     assert_contains(&host_route(&setup, "newer"), "web");
@@ -153,7 +140,7 @@ fn a_network_does_not_replace_a_host_route_with_the_same_prefix() {
     setup.launch();
     setup.add_network("web", "a", &addresses);
     setup.check(&[
-        probe("a", OUTSIDE, PORT).reaches("outside", Address(HOST)),
+        egress("a"),
         probe("host", addresses, PORT).by(Tcp).reaches("outside", Address(HOST)),
     ]);
     let cause = host_route(&setup, "web");

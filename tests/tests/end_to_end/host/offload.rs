@@ -1,10 +1,8 @@
 //! Flow offload between containers, through a service, and to and from the host.
 
-use dataplane::offload::Checksum;
-use tests::prelude::*;
-use tests::raw::ip_builder;
+use tests::raw::{ip_builder, partial_checksum};
 
-use super::setup::{HOST, HostSetup, OUTSIDE, address};
+use super::*;
 
 const VIPS: [&str; 2] = ["10.200.1.200", "fd00:200:1::200"];
 const ECHO_PORT: u16 = 7001;
@@ -73,7 +71,7 @@ fn big_tcp_crosses_every_path_with_and_without_offload() {
         for (client, address, port) in &paths() {
             echo::bulk_echo(setup.netns(client), (address, *port));
         }
-        assert_eq!(["oversized", "bad_offload"].map(|reason| setup.bed.drops(reason)), [0, 0]);
+        setup.bed.assert_no_drops(&["oversized", "bad_offload"]);
     }
 }
 
@@ -166,12 +164,7 @@ fn a_misplaced_partial_checksum_is_dropped_in_an_offloaded_flow() {
         } else {
             ip.udp(67, 80).write(&mut frame, &[7; 67]).map(|()| 6).unwrap()
         };
-        let partial = |start: u16, csum_offset| Offload {
-            checksum: Checksum::Partial,
-            csum_start: l4_offset + start,
-            csum_offset,
-            ..Offload::PLAIN
-        };
+        let partial = |start: u16, csum_offset| partial_checksum(l4_offset + start, csum_offset);
         for valid in [partial(0, csum_field), Offload::PLAIN] {
             let before = hits();
             wait_until("the flow is offloaded", || {

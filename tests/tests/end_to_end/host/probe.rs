@@ -1,15 +1,11 @@
 //! Probes that check which server a destination reaches, and which source address that server sees.
 
-use std::io;
-use std::os::fd::OwnedFd;
-use std::sync::atomic::{AtomicUsize, Ordering};
-
 use rustix::net::sockopt::{self, Timeout};
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use tests::prelude::*;
 
 use super::server;
-use super::setup::{Addresses, HostSetup};
+use super::setup::{Addresses, HOST, HostSetup, OUTSIDE, PORT};
 
 /// Traffic from a namespace to a destination, with its expected outcome. By default it is sent by
 /// TCP and UDP over both IP versions, and has to be blocked.
@@ -58,14 +54,27 @@ pub(super) fn probe(client: &'static str, destination: Addresses, port: u16) -> 
     Probe { client, destination, port, source_port: 0, family, transport, expected }
 }
 
+/// A container reaches the neighbour, which sees the host's address.
+pub(super) fn egress(container: &'static str) -> Probe {
+    probe(container, OUTSIDE, PORT).reaches("outside", Source::Address(HOST))
+}
+
+/// The neighbour reaches `a` at a published port, and `a` sees its address.
+pub(super) fn published(port: u16) -> Probe {
+    probe("outside", HOST, port).reaches("a", Source::Address(OUTSIDE))
+}
+
 /// Runs the probes that have to succeed, concurrently and each until it does. Then runs those that
 /// have to be blocked, concurrently and once, so that they find a network that is known to work.
 pub(super) fn run(setup: &HostSetup, probes: &[Probe]) -> Vec<Report> {
     let flows = probes.iter().flat_map(Probe::flows);
-    let (allowed, blocked): (Vec<_>, Vec<_>) =
+    let (allowed_flows, blocked_flows): (Vec<_>, Vec<_>) =
         flows.partition(|flow| flow.probe.expected.is_some());
 
-    [allowed, blocked].into_iter().flat_map(|flows| concurrently(flows, |f| f.run(setup))).collect()
+    [allowed_flows, blocked_flows]
+        .into_iter()
+        .flat_map(|flows| concurrently(flows, |f| f.run(setup)))
+        .collect()
 }
 
 impl Probe {
@@ -92,10 +101,10 @@ impl Probe {
     fn flows(&self) -> Vec<Flow> {
         let families = self.family.map_or(Family::BOTH.to_vec(), |family| vec![family]);
         let transports = self.transport.map_or(vec![Transport::Tcp, Transport::Udp], |t| vec![t]);
-        let of_family = |family| {
+        let flows_of_family = |family| {
             transports.iter().map(move |&transport| Flow { probe: *self, family, transport })
         };
-        families.into_iter().flat_map(of_family).collect()
+        families.into_iter().flat_map(flows_of_family).collect()
     }
 }
 
@@ -124,11 +133,15 @@ impl Flow {
         match self.probe.expected {
             None => BLOCKED.to_owned(),
             Some((server, Source::Host)) => format!("{server} sees the host"),
-            Some((server, Source::Address(source))) => {
-                format!("{server} sees {}", self.pick(source))
+            Some((server, Source::Address(ips))) => {
+                format!("{server} sees {}", self.address_of_family(ips))
             }
-            Some((server, Source::AddressAndPort(source))) => {
-                format!("{server} sees {} port {}", self.pick(source), self.probe.source_port)
+            Some((server, Source::AddressAndPort(ips))) => {
+                format!(
+                    "{server} sees {} port {}",
+                    self.address_of_family(ips),
+                    self.probe.source_port
+                )
             }
         }
     }
@@ -202,7 +215,8 @@ impl Flow {
             if self.family == Family::V6 {
                 sockopt::set_ipv6_v6only(&socket, true).unwrap();
             }
-            let wildcard = self.pick([Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()]);
+            let wildcard = self
+                .address_of_family([Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()]);
             rustix::net::bind(&socket, &SocketAddr::new(wildcard, self.probe.source_port)).unwrap();
         }
         socket
@@ -213,14 +227,14 @@ impl Flow {
     }
 
     fn destination(&self) -> SocketAddr {
-        SocketAddr::new(self.pick(self.probe.destination), self.probe.port)
+        SocketAddr::new(self.address_of_family(self.probe.destination), self.probe.port)
     }
 
     fn address_family(&self) -> AddressFamily {
         if self.family == Family::V4 { AddressFamily::INET } else { AddressFamily::INET6 }
     }
 
-    fn pick(&self, addresses: Addresses) -> IpAddr {
+    fn address_of_family(&self, addresses: Addresses) -> IpAddr {
         addresses[usize::from(self.family == Family::V6)]
     }
 }

@@ -1,27 +1,17 @@
 //! Published ports on a single host, without an underlay.
 
-use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixDatagram;
 
-use perf::lab::process::Identity;
 use tests::Family::{V4, V6};
-use tests::prelude::*;
 
-use super::probe::Source::{Address, Host};
-use super::probe::Transport::Udp;
-use super::probe::probe;
-use super::server;
-use super::setup::{
-    Addresses, HOST, HostSetup, LOOPBACK, OUTSIDE, PORT, Publication, address,
-    compare_with_bridges, gateway, on_link,
-};
+use super::*;
 
 #[test]
 fn a_port_answers_on_every_address_and_device_and_to_local_clients() {
     compare_with_bridges(|setup| {
         setup.publish("a", None, 8080);
         setup.check(&[
-            probe("outside", HOST, 8080).reaches("a", Address(OUTSIDE)),
+            published(8080),
             probe("host", HOST, 8080).reaches("a", Host),
             probe("host", gateway(1), 8080).reaches("a", Host),
             probe("host", LOOPBACK, 8080).over(V4).reaches("a", Host),
@@ -101,7 +91,7 @@ fn a_port_is_published_only_on_the_requested_addresses() {
 fn port_65535_ranges_and_ports_with_stale_conntrack_entries_can_be_published() {
     compare_with_bridges(|setup| {
         setup.publish("a", None, 65_535);
-        setup.check(&[probe("outside", HOST, 65_535).reaches("a", Address(OUTSIDE))]);
+        setup.check(&[published(65_535)]);
         let range =
             Publication { backend: "a", address: None, ports: 20_000..=20_066, target: 10_000 };
         setup.publish_ports(&range);

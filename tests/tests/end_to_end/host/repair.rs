@@ -1,10 +1,6 @@
 //! Connectivity after a crash, and after another program has changed heddle's device.
 
-use tests::prelude::*;
-
-use super::probe::Source::Address;
-use super::probe::{Probe, probe};
-use super::setup::{HOST, HostSetup, OUTSIDE, PORT, address, gateway};
+use super::*;
 
 #[test]
 fn an_egress_connection_survives_a_crash() {
@@ -40,7 +36,7 @@ pub(super) fn every_path() -> [Probe; 4] {
     [
         probe("host", address(1, 2), PORT).reaches("a", Address(gateway(1))),
         probe("a", gateway(1), PORT).reaches("host", Address(address(1, 2))),
-        probe("a", OUTSIDE, PORT).reaches("outside", Address(HOST)),
-        probe("outside", HOST, 8080).reaches("a", Address(OUTSIDE)),
+        egress("a"),
+        published(8080),
     ]
 }

@@ -9,14 +9,10 @@
 //! Every namespace runs a server at [`PORT`]. The neighbour's default routes lead to the host, so only
 //! the host's rules keep it from the containers.
 
-use std::ops::RangeInclusive;
-
 use ipnet::IpNet;
-use tests::prelude::*;
 
-use super::bridges;
-use super::probe::{self, Probe};
 use super::server::Servers;
+use super::*;
 
 /// An IPv4 and an IPv6 address of one device.
 pub(super) type Addresses = [IpAddr; 2];
@@ -56,7 +52,6 @@ pub(super) fn compare_with_bridges(scenario: fn(&mut HostSetup)) {
     compare_plan_with_bridges(&plan, scenario);
 }
 
-/// Like [`compare_with_bridges`], with another plan.
 pub(super) fn compare_plan_with_bridges(plan: &dyn Fn() -> Plan, scenario: fn(&mut HostSetup)) {
     use Driver::{Bridges, Heddle};
     let runs = [(Bridges, Kind::Tap), (Heddle, Kind::Tap), (Heddle, Kind::VethPacket)];
@@ -76,7 +71,6 @@ pub(super) fn plan() -> Plan {
     plan_with("")
 }
 
-/// Like [`plan`], with settings for the network `web`.
 pub(super) fn plan_with(web: &str) -> Plan {
     let plan = Plan::new().network("web", web).port("a", "").port("b", "");
     plan.network("other", "").port("c", "").network("db", "internal = true").port("d", "")
@@ -200,7 +194,6 @@ impl HostSetup {
         self.initialise(name);
     }
 
-    /// Creates a veth from the host to another namespace.
     pub(super) fn add_veth(&self, device: &str, namespace: &str, peer: &str) {
         let netns = self.container(namespace).netns_name();
         self.run("host", &format!("ip link add {device} type veth peer name {peer} netns {netns}"));
@@ -208,7 +201,8 @@ impl HostSetup {
 
     /// Sets a device up with these addresses and a link-local one. None of them is tentative.
     pub(super) fn assign(&self, namespace: &str, device: &str, addresses: Addresses) {
-        let ([ipv4, ipv6], member) = (addresses.map(with_prefix), member_of(addresses));
+        let [ipv4, ipv6] = addresses.map(with_prefix);
+        let member = addresses[0].to_string().rsplit('.').next().unwrap().to_owned();
         let script = format!(
             "ip link set {device} addrgenmode none; ip link set {device} up
              ip address add {ipv4} dev {device}
@@ -274,8 +268,7 @@ impl HostSetup {
 
     /// The host's configuration and the end of heddle's log, for a failure message.
     fn state(&self) -> String {
-        let log = self.bed.directory().join("host.log");
-        let log = log.display();
+        let log = self.bed.directory().join("host.log").display().to_string();
         let script = "ip -brief address; ip route; ip -6 route; nft list ruleset | head -n 150";
         self.run("host", &format!("set +e; {script}; tail -n 30 '{log}'; true"))
     }
@@ -312,12 +305,6 @@ impl Publication {
 
 fn with_prefix(address: IpAddr) -> IpNet {
     IpNet::new_assert(address, if address.is_ipv4() { 24 } else { 64 })
-}
-
-/// The last byte of the IPv4 address.
-fn member_of([ipv4, _]: Addresses) -> u8 {
-    let IpAddr::V4(ipv4) = ipv4 else { panic!("{ipv4} is not an IPv4 address") };
-    ipv4.octets()[3]
 }
 
 /// The port of every namespace's server.

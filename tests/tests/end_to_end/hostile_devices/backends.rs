@@ -1,8 +1,6 @@
 //! The port backends under test, and the kernel's counters for their devices.
 
 use std::cell::Cell;
-use std::os::fd::{AsFd, OwnedFd};
-use std::sync::Arc;
 
 use dataplane::memory::Ledger;
 use dataplane::port::Port;
@@ -27,7 +25,6 @@ pub(crate) struct KernelCounters {
     pub(crate) accepted: u64,
     /// Frames that the kernel queued for heddle.
     pub(crate) queued: u64,
-    /// Frames for heddle that the kernel dropped before queueing them.
     pub(crate) dropped_before_queue: u64,
 }
 
@@ -35,7 +32,7 @@ pub(crate) struct KernelCounters {
 pub(crate) trait Backend: Sized {
     const NAME: &str;
     /// The device that frames are written into.
-    const KERNEL_DEVICE: &str;
+    const INJECTION_DEVICE: &str = KERNEL_DEVICE;
     /// The maximum number of frames that are written at once.
     const BURST: usize;
 
@@ -45,7 +42,12 @@ pub(crate) trait Backend: Sized {
     /// Creates the device, and a port on it.
     fn open(switch: &mut TestSwitch) -> (Self, Box<dyn Port>);
 
-    fn kernel_counters(&self) -> KernelCounters;
+    /// By default those of a veth, whose peer receives each frame, or else the sender counts it as dropped.
+    fn kernel_counters(&self) -> KernelCounters {
+        let [switch_end, peer] = [SWITCH_DEVICE, KERNEL_DEVICE].map(counters);
+        let (accepted, queued) = (switch_end.tx_packets, switch_end.rx_packets);
+        KernelCounters { accepted, queued, dropped_before_queue: peer.tx_lost }
+    }
 
     /// Frames that the kernel dropped after the device had counted them as received.
     fn dropped_after_queue(&self) -> u64 {
@@ -69,12 +71,10 @@ pub(crate) trait Backend: Sized {
 /// A TAP, whose other end is the kernel itself.
 pub(crate) struct Tap;
 
-/// A veth with AF_PACKET.
 pub(crate) struct VethPacket {
     flushed: Cell<u64>,
 }
 
-/// A veth with AF_XDP.
 pub(crate) struct VethXdp {
     meter: Arc<Meter>,
     // Fields are dropped in this order.
@@ -85,7 +85,7 @@ pub(crate) struct VethXdp {
 
 impl Backend for Tap {
     const NAME: &str = "TAP";
-    const KERNEL_DEVICE: &str = SWITCH_DEVICE;
+    const INJECTION_DEVICE: &str = SWITCH_DEVICE;
     const BURST: usize = 1;
 
     fn open(_: &mut TestSwitch) -> (Self, Box<dyn Port>) {
@@ -97,17 +97,13 @@ impl Backend for Tap {
 
     fn kernel_counters(&self) -> KernelCounters {
         let tap = counters(SWITCH_DEVICE);
-        KernelCounters {
-            accepted: tap.rx_packets,
-            queued: tap.tx_packets,
-            dropped_before_queue: tap.tx_lost,
-        }
+        let (accepted, queued) = (tap.rx_packets, tap.tx_packets);
+        KernelCounters { accepted, queued, dropped_before_queue: tap.tx_lost }
     }
 }
 
 impl Backend for VethPacket {
     const NAME: &str = "veth by packet sockets";
-    const KERNEL_DEVICE: &str = KERNEL_DEVICE;
     const BURST: usize = 257;
     const SEGMENTS_GSO: bool = true;
 
@@ -116,10 +112,6 @@ impl Backend for VethPacket {
         let options = socket::Options { receive_bytes: 64 << 10, ..Default::default() };
         let socket = socket::open(index, &options).unwrap().remove(0);
         (Self { flushed: Cell::new(0) }, Box::new(af_packet::Queue::new(PORT, socket)))
-    }
-
-    fn kernel_counters(&self) -> KernelCounters {
-        veth_counters()
     }
 
     /// The kernel removes the VLAN tag before delivery, and silently drops a frame that is too short for that
@@ -144,7 +136,6 @@ impl Backend for VethPacket {
 
 impl Backend for VethXdp {
     const NAME: &str = "veth by AF_XDP";
-    const KERNEL_DEVICE: &str = KERNEL_DEVICE;
     const BURST: usize = 97;
 
     fn open(switch: &mut TestSwitch) -> (Self, Box<dyn Port>) {
@@ -160,10 +151,6 @@ impl Backend for VethXdp {
         program.insert_socket(0, port.socket()).unwrap();
         let meter = Arc::clone(port.meter());
         (Self { meter, _program: program, _umem: umem, pins }, Box::new(port))
-    }
-
-    fn kernel_counters(&self) -> KernelCounters {
-        veth_counters()
     }
 
     fn dropped_after_queue(&self) -> u64 {
@@ -194,16 +181,6 @@ fn set_up(name: &str, mtu: u32) -> u32 {
     index
 }
 
-/// A veth's peer receives each frame, or else the sender counts it as dropped.
-fn veth_counters() -> KernelCounters {
-    let [own, peer] = [SWITCH_DEVICE, KERNEL_DEVICE].map(counters);
-    KernelCounters {
-        accepted: own.tx_packets,
-        queued: own.rx_packets,
-        dropped_before_queue: peer.tx_lost,
-    }
-}
-
-fn counters(device: &str) -> tests::DeviceCounters {
-    tests::DeviceCounters::of(&netdev::netns::Netns::current().unwrap(), device)
+fn counters(device: &str) -> DeviceCounters {
+    DeviceCounters::of(&Netns::current().unwrap(), device)
 }

@@ -22,7 +22,7 @@ const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The outcome of writing frames at the kernel's end.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Written {
+pub(crate) struct WriteCounts {
     /// Frames that the kernel accepted, or dropped and counted.
     pub(crate) sent: u64,
     /// Frames for which `send` failed.
@@ -44,15 +44,15 @@ impl<E: Backend> Harness<E> {
     pub(crate) fn new() -> Self {
         let (mut switch, generator) = (TestSwitch::new(), Generator::new(257));
         let (backend, port) = E::open(&mut switch);
-        let socket = packet_socket(E::KERNEL_DEVICE).unwrap();
+        let socket = packet_socket(E::INJECTION_DEVICE).unwrap();
         switch.attach_device(PORT, port);
         Self { socket, backend, switch, generator, uncounted: 0 }
     }
 
     /// Writes frames at the kernel's end, in bursts of every length. Injects as many at another port, addressed to the
     /// device.
-    pub(crate) fn write(&mut self, frames: usize, change: impl Fn(&mut Header)) -> Written {
-        let mut written = Written::default();
+    pub(crate) fn write(&mut self, frames: usize, change: impl Fn(&mut Header)) -> WriteCounts {
+        let mut written = WriteCounts::default();
         let mut remaining = frames;
         while remaining > 0 {
             let burst = remaining.min(1 + remaining % E::BURST);
@@ -107,10 +107,8 @@ impl<E: Backend> Harness<E> {
         let transmitted = self.switch.counters(PORT).tx_packets.read();
         assert!(kernel.queued + kernel.dropped_before_queue >= written, "{kernel:?} of {written}");
         // The port merges packets of one flow by GRO, so the kernel counts fewer.
-        assert!(
-            kernel.accepted <= transmitted || E::SEGMENTS_GSO,
-            "{kernel:?}, {transmitted} transmitted"
-        );
+        let is_plausible = kernel.accepted <= transmitted || E::SEGMENTS_GSO;
+        assert!(is_plausible, "{kernel:?}, {transmitted} transmitted");
         assert!(transmitted > 1_000, "{transmitted}");
         kernel
     }

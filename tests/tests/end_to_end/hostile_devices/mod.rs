@@ -18,26 +18,17 @@ use wire_end::in_a_namespace;
 /// Frames per direction in each of two passes: one without GSO, and one with it.
 const FRAMES: usize = 20_011;
 
-#[test]
-fn malformed_frames_on_a_tap_are_all_accounted_for() {
-    check_backend::<Tap>(|harness| {
+test_cases! {
+    malformed_frames_on_a_tap_are_all_accounted_for: check_backend::<Tap>(|harness| {
         assert!(harness.dropped(drops::PORT_FAILED) > 0, "the kernel rejects some frames");
-    });
-}
-
-#[test]
-fn malformed_frames_on_af_packet_are_all_accounted_for() {
-    check_backend::<VethPacket>(|harness| {
+    }),
+    malformed_frames_on_af_packet_are_all_accounted_for: check_backend::<VethPacket>(|harness| {
         assert!(harness.dropped(drops::QUEUE_FULL) > 0, "bursts are longer than the queue");
         assert!(harness.dropped(drops::BAD_OFFLOAD) > 0, "some offload requests are invalid");
-    });
-}
-
-#[test]
-fn malformed_frames_on_af_xdp_are_all_accounted_for() {
-    check_backend::<VethXdp>(|harness| {
+    }),
+    malformed_frames_on_af_xdp_are_all_accounted_for: check_backend::<VethXdp>(|harness| {
         assert!(harness.dropped_after_queue() > 0, "bursts are longer than the ring");
-    });
+    }),
 }
 
 fn check_backend<E: Backend>(check_coverage: impl FnOnce(&Harness<E>) + Send + 'static) {
@@ -49,17 +40,12 @@ fn check_backend<E: Backend>(check_coverage: impl FnOnce(&Harness<E>) + Send + '
         let without_gso = harness.write(frames, |header| header.gso_type = 0);
         harness.assert_all_counted(without_gso.sent);
         let with_gso = harness.write(frames, |_| ());
-        let (kernel, dropped_after_queue) = (
-            harness.check_accounting(without_gso.sent + with_gso.sent),
-            harness.dropped_after_queue(),
-        );
-        assert!(
-            kernel.queued - dropped_after_queue > 10_000,
-            "{kernel:?}, {dropped_after_queue} dropped late"
-        );
+        let kernel = harness.check_accounting(without_gso.sent + with_gso.sent);
+        let late_drops = harness.dropped_after_queue();
+        assert!(kernel.queued - late_drops > 10_000, "{kernel:?}, {late_drops} dropped late");
         println!(
             "figure: hostile frames over a {}: {without_gso:?} without GSO, {with_gso:?} with GSO; \
-             {kernel:?}, {dropped_after_queue} dropped late",
+             {kernel:?}, {late_drops} dropped late",
             E::NAME
         );
         assert!(without_gso.refused > 0 && without_gso.sent > 1_000 && with_gso.sent > 1_000);

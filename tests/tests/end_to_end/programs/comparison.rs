@@ -1,18 +1,37 @@
 //! Runs cases on the kernel and on heddle, and compares the outcomes.
 
-use super::outcome::Outcome;
 use super::process::{Client, Files, Server};
 use super::program::Program;
 use super::topology::{Driver, Path, Topology};
-use super::workload::{Case, IDLE_TIME, Pool, Workload};
+use super::workload::{Case, Exchange, IDLE_TIME, Pool, Workload};
 use tests::prelude::*;
+
+/// The result of a case, without what differs from run to run: how many exchanges succeeded, their distinct
+/// observations, and each error message with its count.
+#[derive(PartialEq, Eq, Default, Debug)]
+struct Outcome {
+    succeeded: usize,
+    observations: BTreeSet<String>,
+    errors: BTreeMap<String, usize>,
+}
+
+impl From<Vec<Exchange>> for Outcome {
+    fn from(exchanges: Vec<Exchange>) -> Self {
+        let mut errors = BTreeMap::new();
+        for error in exchanges.iter().filter_map(|exchange| exchange.clone().err()) {
+            *errors.entry(error).or_default() += 1;
+        }
+        let succeeded = exchanges.iter().flatten().count();
+        Self { succeeded, observations: exchanges.into_iter().flatten().collect(), errors }
+    }
+}
 
 /// Panics with every case whose outcome on heddle differs from the kernel's.
 pub(super) fn compare(path: Path, cases: &[Case]) {
     let files = Files::create(&programs(cases));
     let reference = run(&mut Topology::start(path, Driver::Kernel), &files, cases);
     for (case, outcome) in &reference {
-        assert!(outcome.errors.is_empty(), "{case} fails on the kernel: {outcome:#?}");
+        assert!(outcome.errors.is_empty(), "{case:?} fails on the kernel: {outcome:#?}");
     }
     let mut faults = Vec::new();
     for driver in [Driver::Default, Driver::OffloadOff] {
@@ -22,7 +41,7 @@ pub(super) fn compare(path: Path, cases: &[Case]) {
             if outcome != *kernel {
                 let drops = topology.drops();
                 faults.push(format!(
-                    "{case}, {driver:?}: {outcome:?}\nthe kernel: {kernel:?}\ndrops: {drops:?}"
+                    "{case:?}, {driver:?}: {outcome:?}\nthe kernel: {kernel:?}\ndrops: {drops:?}"
                 ));
             }
         }
@@ -39,9 +58,8 @@ fn run(topology: &mut Topology, files: &Files, cases: &[Case]) -> BTreeMap<Case,
     let programs = programs(cases);
     let route = topology.route();
     let mut servers = Vec::new();
-    for (netns, address) in &route.servers {
-        servers
-            .extend(programs.iter().map(|program| Server::start(files, *program, netns, *address)));
+    for (netns, ip) in &route.servers {
+        servers.extend(programs.iter().map(|program| Server::start(files, *program, netns, *ip)));
     }
     let client = |case: Case| Client::new(files, case.program, &route.client, route.destination);
     let (pool_cases, other_cases): (BTreeSet<Case>, _) =

@@ -7,7 +7,6 @@
 
 mod comparison;
 mod local;
-mod outcome;
 mod process;
 mod program;
 mod topology;

@@ -10,13 +10,10 @@
 //! Clients run in the directory of [`Files`], and each server in an empty subdirectory.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::io;
-use std::io::{BufRead, BufReader, PipeReader};
-use std::process::Child;
+use std::io::{self, BufRead, BufReader, PipeReader};
 
 use perf::lab::host::Lab;
 use perf::lab::{Cancel, process};
-use tempfile::TempDir;
 use tests::prelude::*;
 
 use super::program::{Program, Reply};
@@ -128,13 +125,8 @@ impl Drop for Server {
 }
 
 impl<'a> Client<'a> {
-    pub(super) fn new(
-        files: &'a Files,
-        program: Program,
-        netns: &'a Netns,
-        address: IpAddr,
-    ) -> Self {
-        Self { files, program, netns, destination: (address, program.spec().port).into() }
+    pub(super) fn new(files: &'a Files, program: Program, netns: &'a Netns, ip: IpAddr) -> Self {
+        Self { files, program, netns, destination: (ip, program.spec().port).into() }
     }
 
     /// Connects, sends one request and disconnects.

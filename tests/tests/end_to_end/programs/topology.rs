@@ -1,9 +1,8 @@
 //! The paths from a client to its servers. Each has a topology of its own, because a service changes
 //! how heddle forwards the other traffic of its backends.
 
-use api::show::{drops, flows};
+use api::show::flows;
 use perf::lab::overlay::{Kind, Plan};
-use serde::de::DeserializeOwned;
 use tests::prelude::*;
 
 use super::local::LocalHost;
@@ -30,7 +29,6 @@ pub(super) enum Driver {
     Kernel,
     /// heddle with default settings.
     Default,
-    /// heddle with `offload = "off"`.
     OffloadOff,
 }
 
@@ -56,18 +54,16 @@ pub(super) struct Route {
 impl Topology {
     pub(super) fn start(path: Path, driver: Driver) -> Self {
         let hosts = match path {
-            Path::Overlay | Path::EncryptedOverlay => {
-                Hosts::Overlay(start_overlay(path, driver).into())
-            }
+            Path::Overlay | Path::EncryptedOverlay => Hosts::Overlay(start_overlay(path, driver)),
             _ => Hosts::Local(LocalHost::start(path, driver).into()),
         };
         let topology = Self { path, driver, hosts };
         if driver != Driver::Kernel {
             let has_offload = driver == Driver::Default;
-            wait_until(&format!("offload is in use: {has_offload}"), || {
-                let views: Vec<flows::View> = topology.show("flows");
-                views.iter().all(|view| view.ports.is_empty() != has_offload)
-            });
+            for client in topology.clients() {
+                let has_ports = || !client.view::<flows::View>("flows").ports.is_empty();
+                wait_for_eq("offload is in use", &has_offload, has_ports);
+            }
         }
         topology
     }
@@ -82,7 +78,6 @@ impl Topology {
         }
     }
 
-    /// Stops, kills and upgrades each heddle.
     pub(super) fn stop_kill_and_upgrade(&mut self) {
         let exits = [Exit::Stopped, Exit::Killed];
         match &mut self.hosts {
@@ -101,21 +96,17 @@ impl Topology {
         }
     }
 
-    /// heddle's drop counters that are not zero, summed over the hosts.
-    pub(super) fn drops(&self) -> BTreeMap<String, u64> {
-        let mut counts = BTreeMap::new();
-        let rows = self.show::<drops::View>("drops").into_iter().flat_map(|view| view.drops);
-        for row in rows.filter(|row| row.count > 0) {
-            *counts.entry(row.reason).or_default() += row.count;
-        }
+    /// heddle's drop counters that are not zero, for each host.
+    pub(super) fn drops(&self) -> Vec<BTreeMap<String, u64>> {
+        let mut counts = self.clients().iter().map(Client::drop_counts).collect::<Vec<_>>();
+        counts.iter_mut().for_each(|host| host.retain(|_, count| *count > 0));
         counts
     }
 
-    /// `heddle show` of each host.
-    fn show<V: DeserializeOwned>(&self, topic: &str) -> Vec<V> {
+    fn clients(&self) -> Vec<Client> {
         match &self.hosts {
-            Hosts::Local(host) => vec![host.bed.view(topic)],
-            Hosts::Overlay(bed) => vec![bed.on(0).view(topic), bed.on(1).view(topic)],
+            Hosts::Local(host) => vec![Client::clone(&host.bed)],
+            Hosts::Overlay(bed) => vec![bed.on(0), bed.on(1)],
         }
     }
 }
@@ -128,18 +119,14 @@ impl Driver {
 }
 
 impl Route {
-    pub(super) fn new(
-        client: &Container,
-        destination: IpAddr,
-        servers: &[(&Container, IpAddr)],
-    ) -> Self {
+    pub(super) fn new(client: &Container, to: IpAddr, servers: &[(&Container, IpAddr)]) -> Self {
         let servers = servers.iter().map(|(server, address)| (server.reopen(), *address)).collect();
-        Self { client: client.reopen(), destination, servers }
+        Self { client: client.reopen(), destination: to, servers }
     }
 }
 
 /// Two hosts with one container each, which has the device that it would get from Docker.
-fn start_overlay(path: Path, driver: Driver) -> Testbed<Overlay> {
+fn start_overlay(path: Path, driver: Driver) -> Box<Testbed<Overlay>> {
     let host = if driver == Driver::Kernel { HostKind::Kernel } else { HostKind::Heddle };
     let is_encrypted = path == Path::EncryptedOverlay && host == HostKind::Heddle;
     let mut plan = Plan::pair("", Underlay::default(), [host; 2]);
@@ -147,7 +134,7 @@ fn start_overlay(path: Path, driver: Driver) -> Testbed<Overlay> {
     plan.encryption = is_encrypted.then_some(Encryption::Agreed);
     let bed = Testbed::start(plan.with_host(driver.settings()));
     wait_for_overlay(&bed, is_encrypted);
-    bed
+    bed.into()
 }
 
 fn wait_for_overlay(bed: &Testbed<Overlay>, is_encrypted: bool) {

@@ -1,13 +1,13 @@
 //! The traffic patterns of the clients.
 
-use std::fmt;
-
 use tests::prelude::*;
 
 use super::local::HOST_ALIASES;
-use super::outcome::Exchange;
 use super::process::{Client, Server, Session};
 use super::program::{DNS_PORTS, Program, Reply};
+
+/// The observation of a client in one exchange with a server, or its error message.
+pub(super) type Exchange = Result<String, String>;
 
 const NO_GREETING: &str = "connected, but no greeting arrived";
 
@@ -53,12 +53,6 @@ impl Case {
             Workload::Greeting => self.program.spec().greeting.is_some(),
             Workload::ManyServers => self.program == Program::Dnsmasq,
         }
-    }
-}
-
-impl fmt::Display for Case {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?} {:?}", self.program, self.workload)
     }
 }
 

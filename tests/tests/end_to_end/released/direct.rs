@@ -23,8 +23,8 @@ fn connections_by_af_xdp_survive_the_upgrade(release: &Release) {
     }
 }
 
-fn upgrade(released: &Path, family: Family, is_routed: bool) {
-    let mut bed = Testbed::start_binary(released, plan(family));
+fn upgrade(released_binary: &Path, family: Family, is_routed: bool) {
+    let mut bed = Testbed::start_binary(released_binary, plan(family));
     let [inside, outside] = [bed.container(0), bed.host(1)].map(Namespace::reopen);
     let [host, server] = [0, 1].map(|host| bed.host_address(host));
     if !is_routed {
@@ -47,7 +47,7 @@ fn upgrade(released: &Path, family: Family, is_routed: bool) {
     streams.iter_mut().step_by(2).for_each(|ends| ends.reverse());
     let datagrams = open_udp_flow(&inside, &outside, server);
 
-    bed.upgrade_from(0, released);
+    bed.upgrade_from(0, released_binary);
 
     streams.extend([egress().unwrap(), published().unwrap()]);
     for [first, second] in &streams {

@@ -1,10 +1,5 @@
 //! Two hosts on one link, each with any version of heddle, and the objects that the fixtures hold.
 
-use std::fs::File;
-use std::os::unix::net::UnixStream;
-use std::thread::sleep;
-
-use perf::lab::switch::Switch;
 use serde::Deserialize;
 use tests::prelude::*;
 
@@ -17,7 +12,6 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const STORED_NAMESPACES: [&str; 2] = ["heddle-released-web", "heddle-released-db"];
 pub(crate) const FIRST_ADDRESS: &str = "192.0.2.11";
 pub(crate) const SECOND_ADDRESS: &str = "192.0.2.12";
-/// The service `front`.
 const FRONT_SERVICE: (&str, u16) = ("10.66.0.201", 80);
 const DOCKER_NETWORK: &str = "0123456789abcdef";
 
@@ -51,21 +45,10 @@ endpoint rm first
 network rm first";
 
 /// The API routes of the objects. Each comes before the objects that it depends on.
-const OBJECT_ROUTES: [&str; 13] = [
-    "/v1/services/front",
-    "/v1/services/back",
-    "/v1/services/names",
-    "/v1/remotes/far",
-    "/v1/peers/static",
-    "/v1/endpoints/web",
-    "/v1/endpoints/db",
-    "/v1/endpoints/queue",
-    "/v1/networks/secure",
-    "/v1/networks/plain",
-    "/v1/networks/local",
-    "/v1/networks/tagged",
-    "/v1/networks/trunk",
-];
+const OBJECT_ROUTES: &str = "\
+    /v1/services/front /v1/services/back /v1/services/names /v1/remotes/far /v1/peers/static \
+    /v1/endpoints/web /v1/endpoints/db /v1/endpoints/queue /v1/networks/secure /v1/networks/plain \
+    /v1/networks/local /v1/networks/tagged /v1/networks/trunk";
 
 /// Reports that mix stored facts with counters and times, and the keys that hold the facts.
 pub(crate) const REPORTS: [(&str, &[&str]); 5] = [
@@ -90,13 +73,13 @@ pub(crate) struct HostPair {
     bed: Testbed<()>,
     /// Selects the objects that the hosts create.
     release: Release,
-    _namespace_lock: File,
+    _namespace_lock: fs::File,
 }
 
 impl HostPair {
     pub(crate) fn new(release: &Release) -> Self {
         let bed = Testbed::empty();
-        let lock = File::create(std::env::temp_dir().join("heddle-released.lock")).unwrap();
+        let lock = fs::File::create(std::env::temp_dir().join("heddle-released.lock")).unwrap();
         lock.lock().unwrap();
         let [web, db] = STORED_NAMESPACES.map(|name| {
             // A killed test may have left the namespace behind.
@@ -107,10 +90,9 @@ impl HostPair {
         let hosts = ["first", "second"].map(|name| bed.add_namespace(name));
         let second = hosts[1].netns_name();
         for (device, peer) in [("eth0", "eth0"), ("eth1", "wire1"), ("eth2", "wire2")] {
-            hosts[0].exec(&format!(
-                "ip link add {device} up type veth peer name {peer} netns {second}"
-            ));
-            hosts[1].exec(&format!("ip link set {peer} up"));
+            hosts[0]
+                .sh(&format!("ip link add {device} up type veth peer name {peer} netns {second}"));
+            hosts[1].sh(&format!("ip link set {peer} up"));
         }
         hosts.iter().for_each(|host| _ = host.exec("ip link set lo up"));
         let client = bed.add_namespace("client");
@@ -123,21 +105,16 @@ impl HostPair {
     }
 
     pub(crate) fn start_first(&self, binary: &Path) -> Host<'_> {
-        self.start(&self.hosts[0], "host-a", FIRST_ADDRESS, binary)
+        self.start(0, "host-a", FIRST_ADDRESS, binary)
     }
 
     /// Starts the second host under a name and an address that the first one's cluster may or may not know.
     pub(crate) fn start_second(&self, name: &str, address: &str, binary: &Path) -> Host<'_> {
-        self.start(&self.hosts[1], name, address, binary)
+        self.start(1, name, address, binary)
     }
 
-    fn start<'s>(
-        &'s self,
-        host: &'s Container,
-        name: &str,
-        address: &str,
-        binary: &Path,
-    ) -> Host<'s> {
+    fn start(&self, number: usize, name: &str, address: &str, binary: &Path) -> Host<'_> {
+        let host = &self.hosts[number];
         host.exec(&format!("ip address replace {address}/24 dev eth0"));
         let state = self.bed.directory().join(name);
         let configuration = format!(
@@ -155,10 +132,8 @@ impl HostPair {
     pub(crate) fn attach_client(&self, second: &Host<'_>) -> TcpStream {
         echo::serve(&self.web, 80, 1);
         echo::serve(second.netns, 7000, 2);
-        let netns = self.client.netns_name();
-        second.run_until_accepted(&format!(
-            "endpoint create client --network secure --netns {netns}"
-        ));
+        let create = "endpoint create client --network secure --netns";
+        second.run_until_accepted(&format!("{create} {}", self.client.netns_name()));
         self.connect()
     }
 
@@ -232,11 +207,6 @@ struct UpgradeReport {
     reopened: Vec<String>,
 }
 
-#[derive(Deserialize)]
-struct Cluster {
-    members: Vec<Member>,
-}
-
 #[derive(Debug, Deserialize)]
 pub(crate) struct Member {
     pub(crate) state: String,
@@ -244,7 +214,6 @@ pub(crate) struct Member {
 }
 
 impl Host<'_> {
-    /// Creates one object of every kind.
     pub(crate) fn create_objects(&self) {
         OBJECTS.lines().for_each(|command| _ = self.run(command));
         for object in &self.pair.release.objects {
@@ -292,7 +261,7 @@ impl Host<'_> {
     /// Each route comes before those of the objects that it depends on.
     fn object_routes(&self) -> impl Iterator<Item = &str> {
         let routes = self.pair.release.objects.iter().rev().map(|object| object.route.as_str());
-        routes.chain(OBJECT_ROUTES)
+        routes.chain(OBJECT_ROUTES.split(' '))
     }
 
     /// Creates a cluster and returns its join token for workers.
@@ -312,8 +281,9 @@ impl Host<'_> {
     /// Waits until the cluster has two members, both of which meet a condition.
     pub(crate) fn wait_for_members(&self, condition: impl Fn(&Member) -> bool) {
         retry("the members", || {
-            let Cluster { members } =
+            let mut status: Value =
                 serde_json::from_str(&self.run("cluster status --json")).unwrap();
+            let members: Vec<Member> = serde_json::from_value(status["members"].take()).unwrap();
             let is_met = members.len() == 2 && members.iter().all(&condition);
             if is_met { Ok(()) } else { Err(format!("{members:?}")) }
         });
@@ -350,21 +320,15 @@ impl Host<'_> {
     }
 
     fn api(&self, method: &str, route: &str, body: &Value) -> Result<Value, String> {
-        self.request("api", method, route, body)
+        self.call("api", method, route, body)
     }
 
     /// Calls the network plugin as Docker Engine does.
     pub(crate) fn docker(&self, method: &str, body: &Value) {
-        self.request("docker", "POST", &format!("/{method}"), body).unwrap();
+        self.call("docker", "POST", &format!("/{method}"), body).unwrap();
     }
 
-    fn request(
-        &self,
-        socket: &str,
-        method: &str,
-        route: &str,
-        body: &Value,
-    ) -> Result<Value, String> {
+    fn call(&self, socket: &str, method: &str, route: &str, body: &Value) -> Result<Value, String> {
         let stream = UnixStream::connect(self.state.with_extension(socket)).unwrap();
         stream.set_read_timeout(Some(RETRY_TIMEOUT)).unwrap();
         let body = if body.is_null() { String::new() } else { body.to_string() };
@@ -403,10 +367,8 @@ pub(crate) fn retry<T>(what: &str, mut attempt: impl FnMut() -> Result<T, String
     loop {
         match attempt() {
             Ok(result) => return result,
-            Err(error) => {
-                assert!(Instant::now() < deadline, "{what}, after {RETRY_TIMEOUT:?}: {error}")
-            }
+            Err(error) => assert!(Instant::now() < deadline, "{what}, after a timeout: {error}"),
         }
-        sleep(Duration::from_millis(50));
+        thread::sleep(Duration::from_millis(50));
     }
 }

@@ -91,6 +91,7 @@ struct SchemaWalk<'d> {
 impl<'d> SchemaWalk<'d> {
     fn visit(&mut self, node: &'d Value, path: &str) {
         for (keyword, value) in node.as_object().into_iter().flatten() {
+            let items = as_items(value).iter();
             match keyword.as_str() {
                 "$ref" => self.follow(value.as_str().unwrap(), path),
                 "properties" | "paths" | "responses" | "content" => {
@@ -103,21 +104,16 @@ impl<'d> SchemaWalk<'d> {
                     self.enter(value, &format!("{path} {keyword}"));
                 }
                 "parameters" => {
-                    for parameter in as_items(value) {
+                    for parameter in items {
                         self.enter(parameter, &format!("{path} ?{}", parameter["name"]));
                     }
                 }
-                "enum" | "const" => {
-                    self.names
-                        .extend(as_items(value).iter().map(|item| format!("{path} = {item}")));
-                }
-                "type" => {
-                    self.names.extend(as_items(value).iter().map(|item| format!("{path}: {item}")))
-                }
+                "enum" | "const" => self.names.extend(items.map(|item| format!("{path} = {item}"))),
+                "type" => self.names.extend(items.map(|item| format!("{path}: {item}"))),
                 "items" => self.visit(value, &format!("{path}[]")),
                 "additionalProperties" => self.visit(value, &format!("{path}.*")),
                 "schema" | "allOf" | "anyOf" | "oneOf" => {
-                    as_items(value).iter().for_each(|inner| self.visit(inner, path));
+                    items.for_each(|item| self.visit(item, path))
                 }
                 _ => {}
             }
@@ -166,10 +162,8 @@ pub(crate) fn metrics(page: &str) -> Names {
         } else if let Some((family, labels)) = line.split_once('{') {
             let labels = labels.rsplit_once("\"}").unwrap().0.split("\",");
             for (label, value) in labels.map(|label| label.split_once("=\"").unwrap()) {
-                names.insert(match FIXED_LABELS.contains(&label) {
-                    true => format!("{family} {label}={value}"),
-                    false => format!("{family} {label}="),
-                });
+                let value = if FIXED_LABELS.contains(&label) { value } else { "" };
+                names.insert(format!("{family} {label}={value}"));
             }
         }
     }

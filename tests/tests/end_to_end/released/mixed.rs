@@ -1,10 +1,7 @@
 //! A released binary and today's in one cluster, and `heddle upgrade` from the one to the other.
 
-use tests::prelude::*;
-
-use super::check_objects;
 use super::hosts::{FIRST_ADDRESS, Host, HostPair, SECOND_ADDRESS, retry};
-use super::release::Release;
+use super::*;
 
 test_each_release! {
     #[ignore = "it needs the released binary: tests/run released"]
@@ -39,20 +36,23 @@ fn upgrade_in_order(release: &Release, order: [usize; 2]) {
     let mut hosts = cluster(&pair, &release.binary(), &release.binary());
     let mut stream = pair.attach_client(&hosts[1]);
     let mut through_hosts = pair.connect_through_hosts();
-    for upgraded in order {
+    for upgraded_host in order {
         let before = hosts[0].objects().unwrap();
-        let restarted = hosts[upgraded].upgrade(&heddle());
+        let reopened_ports = hosts[upgraded_host].upgrade(&heddle());
         // A release has a packet socket on a named bridge, where heddle now has a TAP as a port.
         let bridges = release.objects.iter().filter_map(|object| object.body["bridge"].as_str());
         let reopened =
             |name| format!("port `{name}` (af_packet) is reopened: packets are lost meanwhile");
-        assert_eq!(restarted, Vec::from_iter(bridges.filter(|_| upgraded == 0).map(reopened)));
+        assert_eq!(
+            reopened_ports,
+            Vec::from_iter(bridges.filter(|_| upgraded_host == 0).map(reopened))
+        );
         round_trip(&mut stream);
         round_trip(&mut pair.connect());
         through_hosts.iter_mut().chain(&mut pair.connect_through_hosts()).for_each(round_trip);
         retry("the objects", || check_objects(&before, &hosts[0].objects()?));
         hosts.iter().for_each(|host| host.wait_for_members(|member| member.state == "alive"));
-        if upgraded == order[0] {
+        if upgraded_host == order[0] {
             replicate(&hosts);
         }
     }

@@ -41,8 +41,7 @@ test_each_release! {
 }
 
 fn every_command_and_flag_is_offered(release: &Release) {
-    check_names(&names(release, "commands.txt"), &interface::commands(&heddle()))
-        .unwrap_or_else(fail);
+    assert_names(&names(release, "commands.txt"), &interface::commands(&heddle()));
 }
 
 /// clap rejects an unknown word before it reaches `--help`.
@@ -73,7 +72,7 @@ fn compare_schema(release: &Release, name: &str) {
     let current = stdout_of(Command::new(heddle()).args(["schema", name]));
     let [released, current] =
         [released, current].map(|text| interface::schema(&serde_json::from_str(&text).unwrap()));
-    check_names(&released, &current).unwrap_or_else(fail);
+    assert_names(&released, &current);
 }
 
 fn names(release: &Release, name: &str) -> Names {
@@ -88,9 +87,8 @@ fn check_names(released: &Names, current: &Names) -> Result<(), String> {
 
 /// Fails with the places where today's responses differ from the released ones.
 fn check_objects(released: &hosts::Objects, current: &hosts::Objects) -> Result<(), String> {
-    report(
-        released.iter().flat_map(|(route, old)| differences(old, &current[route], route)).collect(),
-    )
+    let changes = released.iter().flat_map(|(route, old)| differences(old, &current[route], route));
+    report(changes.collect())
 }
 
 /// Responses may gain keys. The lists in a report may also gain items and change their order; those in an object may not.
@@ -123,13 +121,11 @@ fn is_object(path: &str) -> bool {
 }
 
 fn report(changes: Vec<String>) -> Result<(), String> {
-    if changes.is_empty() {
-        Ok(())
-    } else {
-        Err(format!("differs from the release:\n{}", changes.join("\n")))
-    }
+    let report = format!("differs from the release:\n{}", changes.join("\n"));
+    if changes.is_empty() { Ok(()) } else { Err(report) }
 }
 
-fn fail(report: String) {
-    panic!("{report}");
+#[track_caller]
+fn assert_names(released: &Names, current: &Names) {
+    check_names(released, current).unwrap_or_else(|report| panic!("{report}"));
 }

@@ -12,7 +12,6 @@ const BINARIES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/released"
 pub(crate) struct Release {
     #[serde(skip)]
     name: String,
-    /// The driver options of the Docker network.
     pub(crate) docker_options: BTreeMap<String, String>,
     /// The objects that the first release does not accept, in the order of creation.
     #[serde(default, rename = "object")]

@@ -1,17 +1,12 @@
 //! Today's binary starts from state directories that the releases wrote.
 
-use std::thread::sleep;
-
 use redb::{
     Database, ReadOnlyDatabase, ReadableDatabase, ReadableTableMetadata, TableDefinition,
     TableHandle,
 };
-use tests::prelude::*;
 
 use super::hosts::{Host, HostPair, Objects, retry};
-use super::interface::{self, Names};
-use super::release::Release;
-use super::{check_names, check_objects, fail, names};
+use super::*;
 
 /// Files and tables that were added after the first release, as `FILE` or `FILE TABLE`. Any other new name
 /// is taken for a released one that was renamed.
@@ -55,7 +50,7 @@ fn a_manager_keeps_its_cluster_and_exports_every_metric(release: &Release) {
 
     let after = Contents::of(&pair.state());
     after.assert_nothing_renamed(&before);
-    check_names(&before.keys, &after.keys).unwrap_or_else(fail);
+    assert_names(&before.keys, &after.keys);
 }
 
 /// A manager that has no snapshot replays its log and takes one, which shows today's keys.
@@ -67,7 +62,7 @@ fn a_raft_snapshot_keeps_its_keys(release: &Release) {
         let host = pair.start_first(&heddle());
         host.token();
         // The manager checks once a second whether it has a snapshot, and locks the database while it runs.
-        sleep(Duration::from_millis(1200));
+        thread::sleep(Duration::from_millis(1200));
         host.stop();
         take_snapshot(&pair).ok_or_else(|| "there is none".to_owned())
     });
@@ -77,7 +72,7 @@ fn a_raft_snapshot_keeps_its_keys(release: &Release) {
         let keys = interface::keys(&snapshot, "snapshot").into_iter().filter(is_lasting);
         keys.map(|key| key.replace(|c: char| c.is_ascii_digit(), "")).collect()
     });
-    check_names(&released, &current).unwrap_or_else(fail);
+    assert_names(&released, &current);
 }
 
 /// Removes the Raft snapshot from the manager's database and returns it.
@@ -146,7 +141,7 @@ impl Contents {
         };
         let mut expected = names_of(released);
         expected.extend(ADDED_NAMES.map(str::to_owned));
-        check_names(&names_of(released), &names_of(self)).unwrap_or_else(fail);
+        assert_names(&names_of(released), &names_of(self));
         let unknown: Vec<_> = names_of(self).difference(&expected).cloned().collect();
         assert!(unknown.is_empty(), "renamed, or missing from ADDED_NAMES: {unknown:?}");
     }

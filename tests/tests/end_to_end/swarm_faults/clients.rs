@@ -1,15 +1,8 @@
 //! A client of each node's published port, which records the result of every request.
 
-use std::collections::BTreeSet;
-use std::io;
-use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, Weak};
-use std::thread;
-use std::time::{Duration, Instant};
 
-use tests::prelude::*;
-
-use super::swarm::{HOSTS, address};
+use super::*;
 use crate::swarm_setup::request_page;
 
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -41,15 +34,16 @@ impl Clients {
         within("every node serves all tasks", RECOVERY_TIMEOUT, || {
             thread::sleep(5 * INTERVAL);
             let tasks = tasks()?;
-            let serves = |host: &usize| {
+            let serves_all_tasks = |host: &usize| {
                 let log = self.0[*host].lock().unwrap();
                 let recent =
                     log.iter().rev().take(REQUIRED_SUCCESSES).filter(|(time, _)| *time > started);
-                let served: Vec<_> = recent.filter_map(|(_, task)| task.as_ref().ok()).collect();
-                served.len() == REQUIRED_SUCCESSES
-                    && BTreeSet::from_iter(served).into_iter().eq(&tasks)
+                let replying_tasks: Vec<_> =
+                    recent.filter_map(|(_, task)| task.as_ref().ok()).collect();
+                replying_tasks.len() == REQUIRED_SUCCESSES
+                    && BTreeSet::from_iter(replying_tasks).into_iter().eq(&tasks)
             };
-            hosts.iter().all(serves).then_some(())
+            hosts.iter().all(serves_all_tasks).then_some(())
         });
     }
 

@@ -1,10 +1,6 @@
 //! heddle's cluster follows the nodes of its swarm.
 
-use std::time::Instant;
-
-use super::clients::Clients;
-use super::swarm::{HOSTS, Swarm, address};
-use super::{SERVICE, Scenario};
+use super::*;
 
 #[test]
 fn roles_and_members_follow_the_swarm() {
@@ -88,22 +84,22 @@ fn a_forced_new_swarm_recovers_the_cluster_and_a_partition_does_not() {
     scenario.swarm.wait_for_cluster(0, 3, 3);
 
     [1, 2].into_iter().for_each(|host| scenario.swarm.power_off(host));
-    let survivor = scenario.swarm.host(0);
-    survivor.retry("heddle cluster status | grep -c dead | grep 2");
-    survivor.run("docker swarm init --force-new-cluster");
+    let surviving_manager = scenario.swarm.host(0);
+    surviving_manager.retry("heddle cluster status | grep -c dead | grep 2");
+    surviving_manager.run("docker swarm init --force-new-cluster");
     let started = Instant::now();
-    survivor.retry("heddle cluster status --json | grep -c '\"decides\": true' | grep 1");
+    surviving_manager.retry("heddle cluster status --json | grep -c '\"decides\": true' | grep 1");
     println!("figure: the cluster follows --force-new-cluster after {:.1?}", started.elapsed());
     // At times, Engine 28 refuses all swarm networks after that command, until it is restarted.
-    survivor.signal("dockerd", "TERM");
-    survivor.start_docker();
+    surviving_manager.signal("dockerd", "TERM");
+    surviving_manager.start_docker();
     scenario.wait_for_service(&[0]);
 
     // Cut off from the new swarm, the old managers continue the old one, which lacks the new port.
-    survivor.run(&block(2377));
-    survivor
+    surviving_manager.run(&block(2377));
+    surviving_manager
         .retry("docker service update --detach --no-resolve-image --publish-add 8081:81 frontend");
-    survivor.retry("heddle service inspect frontend | grep 8081");
+    surviving_manager.retry("heddle service inspect frontend | grep 8081");
     scenario.swarm.power_on(&[1, 2]);
     let [first, second, third] = HOSTS.map(|host| scenario.swarm.host(host));
     scenario.swarm.wait_for_cluster(1, 3, 1);
@@ -183,17 +179,17 @@ fn addresses_that_the_swarm_reuses_work_at_once() {
 fn a_node_behind_nat_uses_the_address_that_the_swarm_advertises() {
     let swarm = Swarm::install();
     let [first, second, _] = HOSTS.map(|host| swarm.host(host));
-    let (inner, outer) = (address(1), "198.51.100.67");
-    first.run(&format!("ip route add {outer} via {inner} && docker swarm init"));
+    let (private_ip, public_ip) = (address(1), "198.51.100.67");
+    first.run(&format!("ip route add {public_ip} via {private_ip} && docker swarm init"));
     second.run(&format!(
         "nft 'table one_to_one {{ \
-         chain in {{ type nat hook prerouting priority -110; ip daddr {outer} dnat to {inner}; }}; \
-         chain out {{ type nat hook postrouting priority 90; oif eth0 snat to {outer}; }}; }}'"
+         chain in {{ type nat hook prerouting priority -110; ip daddr {public_ip} dnat to {private_ip}; }}; \
+         chain out {{ type nat hook postrouting priority 90; oif eth0 snat to {public_ip}; }}; }}'"
     ));
     let token = first.run("docker swarm join-token --quiet worker");
-    let addresses = format!("--listen-addr eth0 --advertise-addr {outer} {}", address(0));
+    let addresses = format!("--listen-addr eth0 --advertise-addr {public_ip} {}", address(0));
     second.run(&format!("docker swarm join --token {token} {addresses}"));
-    first.retry(&format!("heddle cluster status | grep 'host-1 .*alive.* {outer}'"));
+    first.retry(&format!("heddle cluster status | grep 'host-1 .*alive.* {public_ip}'"));
     Scenario::deploy(swarm).wait_for_service(&[0, 1]);
 }
 

@@ -6,14 +6,10 @@ mod clients;
 mod membership;
 mod swarm;
 
-use std::collections::BTreeSet;
-use std::time::Instant;
-
-use tests::hostile::Random;
+use tests::prelude::*;
 
 use clients::Clients;
-use swarm::{HOSTS, Swarm, name};
-use tests::env_number;
+use swarm::{HOSTS, Swarm, address, name};
 
 /// A task is healthy once it listens, and finishes its requests when it is stopped. Its host name is
 /// its ID.
@@ -78,7 +74,7 @@ fn random() -> Random {
     Random::new(seed)
 }
 
-fn others(host: usize) -> [usize; 2] {
+fn other_hosts(host: usize) -> [usize; 2] {
     [(host + 1) % 3, (host + 2) % 3]
 }
 
@@ -121,9 +117,8 @@ impl Scenario {
             }
         }
         self.swarm.wait_for_cluster(host, 3, 3);
-        self.swarm
-            .host(host)
-            .retry("docker node ls | grep Ready | grep -c 'Leader\\|Reachable' | grep 3");
+        let managers = "docker node ls | grep Ready | grep -c 'Leader\\|Reachable'";
+        self.swarm.host(host).retry(&format!("{managers} | grep 3"));
         self.wait_for_service(&HOSTS);
         if matches!(fault, Fault::RoleChange) {
             assert_eq!(self.clients.failures(&HOSTS, started), []);
@@ -134,35 +129,32 @@ impl Scenario {
     /// A host fails during an update. The others must recover, and fail no request in the next update.
     fn fail(&mut self, fault: Fault, host: usize) {
         let started = Instant::now();
-        self.update(others(host)[0]);
+        self.update(other_hosts(host)[0]);
         match fault {
             Fault::Partition => self.swarm.set_connected(host, false),
             Fault::EngineStop => self.swarm.host(host).signal("dockerd", "TERM"),
             Fault::Reboot => {
-                ["dockerd", "heddle"]
-                    .iter()
-                    .for_each(|name| self.swarm.host(host).signal(name, "TERM"));
+                self.swarm.host(host).signal("dockerd", "TERM");
+                self.swarm.host(host).signal("heddle", "TERM");
                 self.swarm.power_off(host);
             }
             _ => self.swarm.power_off(host),
         }
-        self.wait_for_service(&others(host));
-        let failures = self.clients.failures(&others(host), started);
+        self.wait_for_service(&other_hosts(host));
+        let failures = self.clients.failures(&other_hosts(host), started);
         let last_failure = failures.iter().map(|(after, _)| *after).max().unwrap_or_default();
-        println!(
-            "figure: {fault:?}: {} requests fail, the last after {last_failure:.1?}",
-            failures.len()
-        );
+        let count = failures.len();
+        println!("figure: {fault:?}: {count} requests fail, the last after {last_failure:.1?}");
 
-        let (started, manager) = (Instant::now(), others(host)[0]);
+        let (started, manager) = (Instant::now(), other_hosts(host)[0]);
         self.update(manager);
         self.swarm.host(manager).retry("docker service inspect frontend | grep '\"completed\"'");
-        self.wait_for_service(&others(host));
-        assert_eq!(self.clients.failures(&others(host), started), []);
+        self.wait_for_service(&other_hosts(host));
+        assert_eq!(self.clients.failures(&other_hosts(host), started), []);
     }
 
     fn change_role(&self, host: usize) {
-        let manager = others(host)[0];
+        let manager = other_hosts(host)[0];
         self.update(manager);
         for (command, voters) in [("demote", 2), ("promote", 3)] {
             self.swarm.host(manager).retry(&format!("docker node {command} {}", name(host)));
@@ -171,7 +163,7 @@ impl Scenario {
     }
 
     fn remove_and_join(&self, host: usize) {
-        let (started, [manager, _], node) = (Instant::now(), others(host), name(host));
+        let (started, [manager, _], node) = (Instant::now(), other_hosts(host), name(host));
         let machine = self.swarm.host(manager);
         self.update(manager);
         machine.retry(&format!("docker node update --availability drain {node}"));
@@ -179,10 +171,10 @@ impl Scenario {
         self.swarm.host(host).retry("[ -z \"$(docker ps --quiet)\" ] && docker swarm leave");
         machine.retry(&format!("docker node rm {node}"));
         self.swarm.wait_for_cluster(manager, 2, 2);
-        self.wait_for_service(&others(host));
+        self.wait_for_service(&other_hosts(host));
         self.swarm.join(host, "manager", manager);
         self.swarm.wait_for_cluster(manager, 3, 3);
-        assert_eq!(self.clients.failures(&others(host), started), []);
+        assert_eq!(self.clients.failures(&other_hosts(host), started), []);
     }
 
     /// Starts to replace every task.

@@ -1,8 +1,5 @@
 //! Three hosts with heddle and Docker Engine in one swarm, whose power and links a test controls.
 
-use std::thread;
-
-use tempfile::TempDir;
 use tests::prelude::*;
 
 pub(super) const HOSTS: [usize; 3] = [0, 1, 2];

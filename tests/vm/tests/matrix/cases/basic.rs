@@ -2,18 +2,15 @@
 
 use crate::rig::{Guest, Heddle, Lan, Session};
 
-pub(crate) fn overlay(guest: &Guest) {
-    run_overlay(&Lan::new(guest).up());
+cases! { |guest|
+    overlay: run_overlay(&Lan::new(guest).up()),
+    parent: run_parent(&Lan::new(guest).up()),
 }
 
 /// A published port does not select AF_XDP. The kernel serves it, also if the NIC has zero-copy.
 pub(crate) fn published(guest: &Guest) {
     let lan = Lan::new(guest).up();
     if guest.machine.has_zero_copy() { run_published(&lan) } else { run_without_af_xdp(&lan) }
-}
-
-pub(crate) fn parent(guest: &Guest) {
-    run_parent(&Lan::new(guest).up());
 }
 
 /// The host's own TCP session survives every start and stop, and heddle resumes in the same mode.
@@ -35,8 +32,7 @@ pub(crate) fn restarts(guest: &Guest) {
     session.check("the restart");
 
     heddle.upgrade();
-    lan.check_published(&heddle);
-    lan.check_overlay();
+    lan.check_published_and_overlay(&heddle);
     lan.expect_mode(&heddle, |new_mode| new_mode == mode);
     session.check("the upgrade");
 
@@ -53,8 +49,7 @@ pub(super) fn run_overlay(lan: &Lan) {
 
 pub(super) fn run_published(lan: &Lan) {
     let heddle = Heddle::start(lan.guest, &(lan.overlay() + &lan.service()));
-    lan.check_published(&heddle);
-    lan.check_overlay();
+    lan.check_published_and_overlay(&heddle);
     lan.check_mode(&heddle);
     heddle.stop();
 }
@@ -71,8 +66,7 @@ pub(super) fn run_parent(lan: &Lan) {
 /// port.
 pub(super) fn run_without_af_xdp(lan: &Lan) {
     let heddle = lan.start_overlay_then_publish();
-    lan.check_published(&heddle);
-    lan.check_overlay();
+    lan.check_published_and_overlay(&heddle);
     lan.expect_mode(&heddle, |mode| mode.starts_with("udp"));
     heddle.stop();
 }

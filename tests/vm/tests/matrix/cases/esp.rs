@@ -63,10 +63,8 @@ pub(super) fn add_esp_in_udp(lan: &Lan) -> String {
 fn add_sas(lan: &Lan, esp: Esp) -> String {
     let (host, peer) = (lan.host_address(), lan.peer_address());
     let mut configuration = String::new();
-    for sa in [
-        Sa { direction: "out", spi: 1, source: host, destination: peer },
-        Sa { direction: "in", spi: 2, source: peer, destination: host },
-    ] {
+    let sa = |direction, spi, source, destination| Sa { direction, spi, source, destination };
+    for sa in [sa("out", 1, host, peer), sa("in", 2, peer, host)] {
         let key = esp.key(&sa);
         lan.guest.host().run(&format!("umask 077; echo {key} >/tmp/{}.sa", sa.direction));
         lan.peer.run(&esp.xfrm(&sa, lan.vxlan_port));

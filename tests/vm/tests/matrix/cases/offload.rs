@@ -57,12 +57,9 @@ pub(crate) fn ipvlan(guest: &Guest) {
     heddle.stop();
 }
 
-pub(crate) fn overlay_offload(guest: &Guest) {
-    run_overlay(&Lan::new(guest).up());
-}
-
-pub(crate) fn ipv6_overlay_offload(guest: &Guest) {
-    run_overlay(&Lan { family: Family::V6, ..Lan::new(guest) }.up());
+cases! { |guest|
+    overlay_offload: run_overlay(&Lan::new(guest).up()),
+    ipv6_overlay_offload: run_overlay(&Lan { family: Family::V6, ..Lan::new(guest) }.up()),
 }
 
 fn run_overlay(lan: &Lan) {

@@ -4,18 +4,15 @@ use std::collections::BTreeSet;
 
 use crate::rig::{Guest, Heddle, Lan};
 
-pub(crate) fn pinned(guest: &Guest) {
-    run_pinned(guest, "", &[0, 1, 2, 3]);
+cases! { |guest|
+    pinned: run_pinned(guest, "", &[0, 1, 2, 3]),
+    /// The affinity mask has no core of the NIC's node.
+    pinned_in_affinity: run_pinned(guest, "taskset 0x0f", &[0, 1, 2, 3]),
 }
 
 pub(crate) fn pinned_on_node(guest: &Guest) {
     assert_eq!(guest.host().run("cat /sys/class/net/eth0/device/numa_node"), "1");
     run_pinned(guest, "", &[4, 5, 6, 7]);
-}
-
-/// The affinity mask has no core of the NIC's node.
-pub(crate) fn pinned_in_affinity(guest: &Guest) {
-    run_pinned(guest, "taskset 0x0f", &[0, 1, 2, 3]);
 }
 
 /// The cpuset has two cores of each node.
@@ -29,7 +26,7 @@ pub(crate) fn pinned_in_cpuset(guest: &Guest) {
     guest.host().wait_for("rmdir /sys/fs/cgroup/heddle");
 }
 
-fn run_pinned(guest: &Guest, command: &str, allowed: &[usize]) {
+fn run_pinned(guest: &Guest, command: &str, allowed_cores: &[usize]) {
     let lan = Lan::new(guest).with_af_xdp().up();
     let heddle = Heddle::start_by(guest, &(lan.overlay() + &lan.service()), command);
     let workers = heddle.workers();
@@ -37,12 +34,11 @@ fn run_pinned(guest: &Guest, command: &str, allowed: &[usize]) {
     let mut cores = BTreeSet::new();
     for worker in &workers {
         let core = worker.core.unwrap_or_else(|| panic!("a worker is not pinned: {workers:?}"));
-        assert!(allowed.contains(&core), "cores outside of {allowed:?}: {workers:?}");
+        assert!(allowed_cores.contains(&core), "cores outside of {allowed_cores:?}: {workers:?}");
         assert!(cores.insert(core), "workers share a core: {workers:?}");
         assert_eq!(heddle.affinity(&format!("worker-{}", worker.worker)), core.to_string());
     }
-    lan.check_published(&heddle);
-    lan.check_overlay();
+    lan.check_published_and_overlay(&heddle);
     lan.check_mode(&heddle);
     heddle.stop();
 }

@@ -2,12 +2,9 @@
 
 use crate::rig::{Guest, Heddle, Lan, Nic};
 
-pub(crate) fn one_queue_two_workers(guest: &Guest) {
-    run_two_workers(guest, 1);
-}
-
-pub(crate) fn three_queues_two_workers(guest: &Guest) {
-    run_two_workers(guest, 3);
+cases! { |guest|
+    one_queue_two_workers: run_two_workers(guest, 1),
+    three_queues_two_workers: run_two_workers(guest, 3),
 }
 
 /// `ethtool -L` while heddle runs.
@@ -43,8 +40,7 @@ fn check_all_queues(lan: &Lan, heddle: &Heddle) {
         // By default igb hashes UDP by addresses alone, so one peer's VXLAN uses one queue.
         host.run("ethtool -N eth0 rx-flow-hash udp4 sdfn");
     }
-    lan.check_published(heddle);
-    lan.check_overlay();
+    lan.check_published_and_overlay(heddle);
     if is_igb {
         let counters = host.run("ethtool -S eth0 | grep 'rx_queue_.*_packets'");
         assert!(!counters.lines().any(|line| line.ends_with(" 0")), "an idle queue:\n{counters}");

@@ -22,8 +22,7 @@ pub(crate) fn bond_active_backup(guest: &Guest) {
             "grep -x down /sys/class/net/{failed}/bonding_slave/mii_status
              grep -x {active} /sys/class/net/upper/bonding/active_slave"
         ));
-        lan.check_published(&heddle);
-        lan.check_overlay();
+        lan.check_published_and_overlay(&heddle);
         guest.set_carrier(failed, true);
         wait_for_slaves(guest);
     }
@@ -36,8 +35,7 @@ pub(crate) fn bond_balance_xor(guest: &Guest) {
     // A switch may deliver a flow to either slave, whichever the host sends on.
     for tap in ["tap0", "tap1"] {
         guest.wire().run(&format!("bridge fdb replace {UPPER_MAC} dev {tap} master static sticky"));
-        lan.check_published(&heddle);
-        lan.check_overlay();
+        lan.check_published_and_overlay(&heddle);
     }
     heddle.stop();
 }
@@ -99,8 +97,7 @@ fn bridge(guest: &Guest) -> Lan<'_> {
 fn run_with_af_xdp(lan: Lan) {
     let lan = lan.with_af_xdp();
     let heddle = start_af_xdp(&lan);
-    lan.check_published(&heddle);
-    lan.check_overlay();
+    lan.check_published_and_overlay(&heddle);
     heddle.stop();
 }
 

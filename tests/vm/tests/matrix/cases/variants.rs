@@ -32,8 +32,7 @@ pub(crate) fn service_added(guest: &Guest) {
     let lan = Lan { direct_return: true, ..Lan::new(guest) }.up();
     let heddle = lan.start_overlay_then_publish();
     lan.expect_mode(&heddle, |mode| mode.starts_with("af_xdp"));
-    lan.check_published(&heddle);
-    lan.check_overlay();
+    lan.check_published_and_overlay(&heddle);
     lan.check_mode(&heddle);
     heddle.stop();
 }

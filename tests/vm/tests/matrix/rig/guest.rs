@@ -121,7 +121,6 @@ impl Guest {
         Shell::Host(self)
     }
 
-    /// A shell in a named network namespace of the guest.
     pub(crate) fn namespace(&self, name: &'static str) -> Shell<'_> {
         Shell::Namespace(self, name)
     }

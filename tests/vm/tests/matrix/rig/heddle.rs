@@ -49,7 +49,6 @@ impl<'a> Heddle<'a> {
         heddle
     }
 
-    /// Adds `tables` to the configuration and reloads it.
     #[track_caller]
     pub(crate) fn reload_with(&self, tables: &str) {
         self.0.run(&format!("cat >>/tmp/heddle/heddle.toml <<'END'\n{tables}\nEND\nheddle reload"));

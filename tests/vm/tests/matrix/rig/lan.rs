@@ -183,11 +183,16 @@ impl<'a> Lan<'a> {
     /// Checks that the published port works, and that the container sees the client's address.
     #[track_caller]
     pub(crate) fn check_published(&self, heddle: &Heddle) {
-        eventually(|| {
-            require(heddle.mode()?, |mode| !mode.contains("published ports unavailable"))
-        });
+        let is_available = |mode: &str| !mode.contains("published ports unavailable");
+        eventually(|| require(heddle.mode()?, is_available));
         self.peer.wait_for_ping(self.host_address(), self.mtu);
         self.peer.check_tcp(self.host_address(), PUBLISHED_PORT);
+    }
+
+    #[track_caller]
+    pub(crate) fn check_published_and_overlay(&self, heddle: &Heddle) {
+        self.check_published(heddle);
+        self.check_overlay();
     }
 
     /// Checks that heddle uses zero-copy where the driver has it, and otherwise the requested mode
@@ -197,13 +202,10 @@ impl<'a> Lan<'a> {
         let has_zero_copy = self.guest.machine.has_zero_copy()
             && (self.device, self.mtu) == ("eth0", 1500)
             && matches!(self.io, None | Some("af_xdp"));
-        self.expect_mode(heddle, |mode| {
-            let is_zero_copy = is_zero_copy(mode);
-            match self.io {
-                _ if has_zero_copy => is_zero_copy,
-                Some(io) => mode.starts_with(io),
-                None => is_zero_copy || mode.contains('('),
-            }
+        self.expect_mode(heddle, |mode| match self.io {
+            _ if has_zero_copy => is_zero_copy(mode),
+            Some(io) => mode.starts_with(io),
+            None => is_zero_copy(mode) || mode.contains('('),
         });
     }
 
@@ -260,13 +262,9 @@ impl<'a> Lan<'a> {
     }
 }
 
-/// The text of a mode before its first reason, which is in parentheses.
-fn without_reasons(mode: &str) -> &str {
-    mode.split(" (").next().unwrap_or_default()
-}
-
+/// Ignores the reasons, which follow in parentheses.
 fn is_zero_copy(mode: &str) -> bool {
-    mode.starts_with("af_xdp") && without_reasons(mode).contains("zero-copy")
+    mode.starts_with("af_xdp") && mode.split(" (").next().unwrap().contains("zero-copy")
 }
 
 fn require(mode: String, is_expected: impl Fn(&str) -> bool) -> Result<String, String> {
