@@ -43,12 +43,12 @@ use crate::{acl, egress, stateful};
 #[inline(always)]
 pub(crate) fn admits(state: &mut WorkerState, from: &Origin<'_>, packets: usize) -> bool {
     stateful::has_witnessed_stage(state, from)
-        && is_static(from)
+        && has_static_macs(from)
         && state.cache.as_mut().is_some_and(|cache| cache.admits(packets))
 }
 
 #[inline(always)]
-fn is_static(from: &Origin<'_>) -> bool {
+fn has_static_macs(from: &Origin<'_>) -> bool {
     !from.port.learns && matches!(from.port.role, Role::Endpoint(_) | Role::Tunnel(_))
 }
 
@@ -78,18 +78,18 @@ pub(crate) fn record(
     packet: &mut Packet,
     walk: impl FnOnce(&mut WorkerState, &mut Packet) -> Step<Verdict>,
 ) -> Step<Verdict> {
-    let before = miss(state, packet);
-    let allowed_misses = u32::from(is_from_no_backend(from, addresses, packet));
+    let old_headers = note_miss(state, packet);
+    let allowed_misses = u32::from(is_from_non_backend(from, addresses, packet));
     let step = walk(state, packet);
     // Only a bridged packet reaches the end of the walk.
     if let Continue(Verdict::Forward(egress)) = step
-        && is_static(from)
+        && has_static_macs(from)
         && !published::is_from_host(from, addresses)
         && !stateful::reads_unwitnessed(state, from, packet.data(), packet.layers)
         && configured_port(tables, egress.segment, packet) == Some(egress.port)
     {
         let context = Context::new(from.id, from.segment, None);
-        insert(state, tables, context, allowed_misses, before, packet, egress);
+        insert(state, tables, context, allowed_misses, old_headers, packet, egress);
     }
     step
 }
@@ -115,9 +115,9 @@ pub(crate) fn deliver(
         let is_valid = |outcome: &Outcome| is_current(state, outcome);
         if state.cache.as_ref().and_then(|cache| cache.replay(context, packet, is_valid)).is_none()
         {
-            let before = miss(state, packet);
+            let old_headers = note_miss(state, packet);
             check(state, packet)?;
-            insert(state, tables, context, 0, before, packet, egress);
+            insert(state, tables, context, 0, old_headers, packet, egress);
         }
         Continue(())
     })
@@ -130,7 +130,7 @@ fn is_current(state: &WorkerState, outcome: &Outcome) -> bool {
 
 /// Counts a cache miss, resets the record of conntrack lookups, and parses the packet before its walk.
 #[inline(never)]
-fn miss(state: &mut WorkerState, packet: &Packet) -> Option<Segment> {
+fn note_miss(state: &mut WorkerState, packet: &Packet) -> Option<Segment> {
     if let Some(cache) = &mut state.cache {
         cache.count_miss();
     }
@@ -147,7 +147,7 @@ fn insert(
     tables: &Tables,
     context: Context,
     allowed_misses: u32,
-    before: Option<Segment>,
+    old_headers: Option<Segment>,
     packet: &Packet,
     egress: Egress,
 ) {
@@ -157,11 +157,11 @@ fn insert(
     // A packet that has changed a conntrack state word is not typical of its flow.
     if let Some(outcome) = outcome.filter(|outcome| is_current(state, outcome))
         && let Some(cache) = &mut state.cache
-        && let Some(before) = before
-        && let Some(after) = Segment::parse(DeviceId::NONE, packet.data())
+        && let Some(old_headers) = old_headers
+        && let Some(new_headers) = Segment::parse(DeviceId::NONE, packet.data())
     {
         let mtu = egress::room(tables.port(egress.port), egress.segment, packet).bytes();
-        cache.insert(context, &Decision::between(&before, &after, mtu), outcome);
+        cache.insert(context, &Decision::between(&old_headers, &new_headers, mtu), outcome);
     }
 }
 
@@ -172,7 +172,7 @@ fn witness(Reads { count, last: last_witness }: Reads, allowed_misses: u32) -> O
 
 /// Whether NAT's first lookup is for a backend's reply, and the sender is no backend. No such connection
 /// can be created under these tables.
-fn is_from_no_backend(from: &Origin<'_>, addresses: MacAddresses, packet: &Packet) -> bool {
+fn is_from_non_backend(from: &Origin<'_>, addresses: MacAddresses, packet: &Packet) -> bool {
     let sender = || {
         let headers = Headers::of(packet)?;
         let socket = Ends::read(packet.data(), &headers)?.source;

@@ -74,9 +74,9 @@ pub(crate) fn decide(
         return Progress::default();
     }
     prefetch(state, tables, from, &frames[..parsed]);
-    let (admitted, start) = (admit(state, tables, from, &frames[..parsed]), verdicts.len());
-    let forwarded = forward(state, tables, from, &frames[..admitted], verdicts);
-    let decided = confirm(&packets[..forwarded], &verdicts[start..]);
+    let (admitted_count, start) = (admit(state, tables, from, &frames[..parsed]), verdicts.len());
+    let forwarded_count = forward(state, tables, from, &frames[..admitted_count], verdicts);
+    let decided = confirm(&packets[..forwarded_count], &verdicts[start..]);
     verdicts.truncate(start + decided);
     if from.outer > 0 {
         decapsulate(from, &mut packets[..decided]);
@@ -217,12 +217,12 @@ fn prefetch(state: &WorkerState, tables: &Tables, from: &Origin<'_>, frames: &[F
 fn admit(state: &WorkerState, tables: &Tables, from: &Origin<'_>, mut frames: &[Frame]) -> usize {
     if let Some(identity) = from.port.identity.as_deref() {
         let mac = identity.mac.to_u64();
-        frames = while_sender(frames, |sender| {
+        frames = take_while_sender(frames, |sender| {
             sender.mac_key.mac_word() == mac && identity.owns(sender.address.into())
         });
     }
     if from.outer > 0 {
-        frames = while_sender(frames, |sender| {
+        frames = take_while_sender(frames, |sender| {
             // NAT treats this MAC address as a peer's own, even if a remote endpoint has it.
             sender.mac_key.mac_word() != RELAY_MAC.to_u64()
                 && decap::is_peer_endpoint(tables, from, sender.mac_key, Some(sender.address))
@@ -231,14 +231,14 @@ fn admit(state: &WorkerState, tables: &Tables, from: &Origin<'_>, mut frames: &[
     if from.port.learns {
         let (fdb, now) = (state.fdb.view(), state.tick);
         let entry = Entry { port: from.id, generation: from.port.generation };
-        frames = while_sender(frames, move |sender| fdb.knows(sender.mac_key, entry, now));
+        frames = take_while_sender(frames, move |sender| fdb.knows(sender.mac_key, entry, now));
     }
     frames.len()
 }
 
 /// The leading frames whose senders `accepts` approves.
 #[inline(never)]
-fn while_sender(frames: &[Frame], accepts: impl Fn(&Sender) -> bool) -> &[Frame] {
+fn take_while_sender(frames: &[Frame], accepts: impl Fn(&Sender) -> bool) -> &[Frame] {
     let mut previous = &Sender::NONE;
     let refused_index = frames.iter().position(|Frame { sender, .. }| {
         std::mem::replace(&mut previous, sender) != sender && !accepts(sender)

@@ -75,9 +75,9 @@ const NAT: Stage = Stage {
         }),
         None => Selection::None,
     },
-    reads_packet: |state, from, &Flow { protocol, ends, has_whole_ports }| {
+    reads_packet: |state, from, &Flow { protocol, ends, has_readable_ports }| {
         let Some(services) = from.services else { return false };
-        if !has_whole_ports {
+        if !has_readable_ports {
             return has_ports(protocol) || matches!(protocol, protocol::ICMP | protocol::ICMPV6);
         }
         let Ends { source, destination: client } = ends;
@@ -91,9 +91,9 @@ const NAT: Stage = Stage {
     },
     reads_pair: |state, tables, &Pair { segment, protocol, addresses, .. }| {
         let services = tables.segment(segment).and_then(|row| row.services.as_deref());
-        services.is_some_and(|all| {
+        services.is_some_and(|services| {
             addresses.into_iter().any(|address| {
-                all.has_backend_at(protocol, address)
+                services.has_backend_at(protocol, address)
                     || state.connections.has_aborted(address, state.tick)
             })
         })
@@ -152,7 +152,7 @@ struct Flow {
     protocol: u8,
     ends: Ends,
     /// Whether the packet has ports and is not a fragment.
-    has_whole_ports: bool,
+    has_readable_ports: bool,
 }
 
 #[inline(always)]
@@ -229,7 +229,7 @@ impl Selection<'_> {
     #[inline(always)]
     fn or(self, other: Self) -> Self {
         match (self, other) {
-            (Self::None, only) | (only, Self::None) => only,
+            (Self::None, selection) | (selection, Self::None) => selection,
             (Self::Some(_), Self::Some(_)) => Self::Some(Ports::ALL),
             (Self::All, _) | (_, Self::All) => Self::All,
         }
@@ -252,9 +252,9 @@ impl Flow {
     fn of(frame: &[u8], Layers { kind, l3, l4, protocol, .. }: Layers) -> Option<Self> {
         let is_fragment =
             kind == Kind::Ipv4 && split::<ipv4::Header>(frame.get(l3.into()..)?)?.0.is_fragment();
-        let has_whole_ports = has_ports(protocol) && l4 != 0 && !is_fragment;
-        let l4 = has_whole_ports.then_some(l4.into());
+        let has_readable_ports = has_ports(protocol) && l4 != 0 && !is_fragment;
+        let l4 = has_readable_ports.then_some(l4.into());
         let ends = Ends::read(frame, &Headers { kind, l3: l3.into(), l4, protocol })?;
-        Some(Self { protocol, ends, has_whole_ports })
+        Some(Self { protocol, ends, has_readable_ports })
     }
 }

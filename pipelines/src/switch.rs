@@ -39,7 +39,7 @@ pub struct Switch {
     frames: Box<[fast_path::Frame]>,
     /// How many packets take the walk when the fast path next refuses one. It doubles with each refusal in a row,
     /// so that traffic which always needs the walk keeps its long runs.
-    stride: usize,
+    walk_run_len: usize,
     fast_path_packets: u64,
 }
 
@@ -48,7 +48,7 @@ impl Switch {
     pub fn new(state: WorkerState, tables: Subscriber<Tables>) -> Self {
         let state = WorkerState { worker: tables.worker(), cache: Some(Box::default()), ..state };
         let frames = [fast_path::Frame::NONE; BATCH].into();
-        Self { state, tables, installer: None, frames, stride: 1, fast_path_packets: 0 }
+        Self { state, tables, installer: None, frames, walk_run_len: 1, fast_path_packets: 0 }
     }
 
     /// The flow offload installer, if offload is on.
@@ -141,9 +141,9 @@ impl Switch {
     ) {
         let has_sas = self.tables.current().opens(port);
         loop {
-            let (run, refused) = if has_sas { self.decrypt::<T>(batch) } else { (batch, None) };
+            let (run, refusal) = if has_sas { self.decrypt::<T>(batch) } else { (batch, None) };
             self.walk::<T>(has_offload.then_some(port), run, verdicts);
-            let Some((verdict, rest)) = refused else { return };
+            let Some((verdict, rest)) = refusal else { return };
             verdicts.push(verdict);
             batch = rest;
         }
@@ -154,8 +154,8 @@ impl Switch {
     #[inline(never)]
     fn decrypt<'p, T: Trace>(&mut self, batch: &'p mut [Packet]) -> Run<'p> {
         for index in 0..batch.len() {
-            if let Some(later) = batch.get(index + 2) {
-                later.prefetch_ends();
+            if let Some(later_packet) = batch.get(index + 2) {
+                later_packet.prefetch_ends();
             }
             let tables = self.tables.current();
             let step = ipsec::open::<T>(&mut self.state, tables, &mut batch[index]);
@@ -168,11 +168,11 @@ impl Switch {
     }
 
     /// Decides about cleartext packets, alternating between the fast path and the walk. Those that still have the
-    /// port `offloaded` were missed by its offload program.
+    /// port `offload_port` were missed by its offload program.
     #[inline(always)]
     fn walk<T: Trace>(
         &mut self,
-        offloaded: Option<PortId>,
+        offload_port: Option<PortId>,
         mut batch: &mut [Packet],
         verdicts: &mut Vec<Verdict>,
     ) {
@@ -180,7 +180,7 @@ impl Switch {
         // Costs 4 cycles per packet with warm caches, and saves 50 to 100 with cold ones.
         batch.iter().for_each(Packet::prefetch);
 
-        let mut installer = self.installer.as_deref_mut().filter(|_| offloaded.is_some());
+        let mut installer = self.installer.as_deref_mut().filter(|_| offload_port.is_some());
         // The most packets that the fast path is offered. It bounds the parsing that a later refusal wastes.
         let mut window = BATCH;
         while let Some(first) = batch.first() {
@@ -207,13 +207,15 @@ impl Switch {
             window = if parsed > decided { 2 * decided + 1 } else { BATCH.min(window + decided) };
             if decided > 0 {
                 self.fast_path_packets += decided as u64;
-                (batch, self.stride) = (&mut batch[decided..], 1);
+                (batch, self.walk_run_len) = (&mut batch[decided..], 1);
                 continue;
             }
-            let (run, rest) = batch.split_at_mut(self.stride.min(length));
-            (batch, self.stride) = (rest, BATCH.min(2 * self.stride));
+            let (run, rest) = batch.split_at_mut(self.walk_run_len.min(length));
+            (batch, self.walk_run_len) = (rest, BATCH.min(2 * self.walk_run_len));
             match &mut installer {
-                Some(installer) if run.iter().any(|packet| Some(packet.in_port) == offloaded) => {
+                Some(installer)
+                    if run.iter().any(|packet| Some(packet.in_port) == offload_port) =>
+                {
                     installer.decide(state, tables, run, verdicts);
                 }
                 _ => walk_run::<T>(state, tables, origin, run, verdicts),

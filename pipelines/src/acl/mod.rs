@@ -2,7 +2,7 @@
 //!
 //! Rules see packets as the endpoint does: before NAT on the way from it, after NAT on the way to
 //! it. They are evaluated once per flow. An allowed flow is stored with a hash that identifies
-//! the rule set, its *edition*. While that is unchanged, packets in both directions pass without
+//! the rule set. While that is unchanged, packets in both directions pass without
 //! evaluation, however many rules there are; when it changes, the flow's next packet is evaluated
 //! again.
 
@@ -104,9 +104,9 @@ impl<'t> Acls<'t> {
 
     /// A hash of both rule sets and of the flow's initial direction, which an entry stores in its MAC address field.
     /// The direction is included because addresses can be forged, and so do not show which end is the endpoint.
-    fn edition(self, initial_direction: Direction) -> MacAddr {
-        let edition_of = |rules: Option<&Rules>| rules.map_or(0, Rules::edition);
-        let hash = edition_of(self.endpoint) ^ edition_of(self.network).rotate_left(24);
+    fn ruleset_hash(self, initial_direction: Direction) -> MacAddr {
+        let hash_of = |rules: Option<&Rules>| rules.map_or(0, Rules::edition);
+        let hash = hash_of(self.endpoint) ^ hash_of(self.network).rotate_left(24);
         MacAddr::from_u64(
             (hash << 1 | u64::from(initial_direction == Direction::Sent)) & 0xffff_ffff_ffff,
         )
@@ -160,7 +160,7 @@ fn is_allowed<T: Trace>(
 ) -> bool {
     let Some((entry, is_original)) = find(state, port, protocol, &ends) else { return false };
     let (initial_direction, first_ends) = first_packet(direction, ends, is_original);
-    entry.connection.station == acls.edition(initial_direction)
+    entry.connection.station == acls.ruleset_hash(initial_direction)
         || acls.allow::<T>(state, &Flow::new(initial_direction, protocol, &first_ends))
 }
 
@@ -180,12 +180,14 @@ fn track_flow<T: Trace>(
     ends: Ends,
     flags: u8,
 ) -> bool {
-    let edition = |is_original| acls.edition(first_packet(flow.direction, ends, is_original).0);
+    let ruleset_hash =
+        |is_original| acls.ruleset_hash(first_packet(flow.direction, ends, is_original).0);
     let is_syn = flags & (tcp::SYN | tcp::ACK) == tcp::SYN;
     let is_original = match find(state, port, protocol, &ends) {
         // A SYN is never a reply. Otherwise an attacker could open a connection with a segment that looks like one.
         Some((entry, is_original))
-            if entry.connection.station == edition(is_original) && (is_original || !is_syn) =>
+            if entry.connection.station == ruleset_hash(is_original)
+                && (is_original || !is_syn) =>
         {
             entry.note(Event::of(flags, is_original), state.tick);
             state.tell::<T>(|| TraceEvent::Followed);
@@ -206,16 +208,16 @@ fn track_flow<T: Trace>(
     }
     match find(state, port, protocol, &ends) {
         Some((entry, was_original)) if was_original == is_original => {
-            entry.move_to(edition(is_original));
+            entry.move_to(ruleset_hash(is_original));
             entry.note(Event::of(flags, is_original), state.tick);
         }
-        other => {
-            if let Some((entry, _)) = other {
+        stale_entry => {
+            if let Some((entry, _)) = stale_entry {
                 entry.end();
             }
             if acls.tables.remembers_more_of(port) {
                 // If the table is full or busy, the flow's next packet is evaluated again.
-                let connection = flow_entry(port, protocol, &first_ends, edition(is_original));
+                let connection = flow_entry(port, protocol, &first_ends, ruleset_hash(is_original));
                 let result = state.flows.insert(&connection, state.tick);
                 state.balancing.allowed.add(u64::from(matches!(result, Inserted::New(_))));
             }
@@ -225,7 +227,7 @@ fn track_flow<T: Trace>(
 }
 
 /// The conntrack entry of an allowed flow. Its segment field holds the endpoint's port number.
-fn flow_entry(port: PortId, protocol: u8, ends: &Ends, edition: MacAddr) -> Connection {
+fn flow_entry(port: PortId, protocol: u8, ends: &Ends, ruleset_hash: MacAddr) -> Connection {
     let Ends { source: client, destination } = *ends;
     Connection {
         segment: SegmentId(port.0),
@@ -234,7 +236,7 @@ fn flow_entry(port: PortId, protocol: u8, ends: &Ends, edition: MacAddr) -> Conn
         source: client.port,
         service: destination,
         backend: destination,
-        station: edition,
+        station: ruleset_hash,
         idle: IdleTimeout::of(protocol),
     }
 }

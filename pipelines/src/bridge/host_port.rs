@@ -34,7 +34,7 @@ pub(crate) fn leave<T: Trace>(
 
 /// Whether a copy of a flood passes between two ports of which one is a host port.
 #[cold]
-pub(super) fn floods(tables: &Tables, port: PortId, packet: &Packet) -> bool {
+pub(super) fn passes_flood_copy(tables: &Tables, port: PortId, packet: &Packet) -> bool {
     let [from, to] = [packet.in_port, port].map(|port| tables.port(port));
     let segment = if from.bars.is_host_port() { from.role.segment() } else { to.role.segment() };
     let Some(row) = tables.segment(segment) else { return false };

@@ -65,14 +65,14 @@ fn learn_slow<T: Trace>(
         return Continue(());
     }
     let learned = state.fdb.learn(key, entry, state.tick, from.port.mac_limit);
-    count(&state.learning, learned);
+    count_learning(&state.learning, learned);
     state.tell::<T>(|| TraceEvent::Learned(learned));
     let event =
         |previous, outcome| DuplicateEvent { key, seen_at: from.id, belongs: previous, outcome };
     match learned {
         Learned::Moved { from } => state.note(event(Some(from), Outcome::Moved)),
-        Learned::Damped { at: entry, until } => {
-            state.note(event(Some(entry), Outcome::Damped(until)));
+        Learned::Damped { at: held_port, until } => {
+            state.note(event(Some(held_port), Outcome::Damped(until)));
             return Break(Verdict::Drop(drops::DAMPED));
         }
         _ => {}
@@ -164,7 +164,8 @@ pub fn reaches(tables: &Tables, port: PortId, packet: &Packet) -> bool {
     let [to, from] = [port, packet.in_port].map(|port| tables.port(port).bars);
     port != packet.in_port
         && to.between(from).is_none()
-        && (!to.is_host_port() && !from.is_host_port() || host_port::floods(tables, port, packet))
+        && (!to.is_host_port() && !from.is_host_port()
+            || host_port::passes_flood_copy(tables, port, packet))
 }
 
 /// The result of an FDB lookup, with the port in the upper 16 bits. The lower 16 have the port's generation for a
@@ -207,7 +208,7 @@ impl Location {
     }
 }
 
-fn count(learning: &Learning, learned: Learned) {
+fn count_learning(learning: &Learning, learned: Learned) {
     match learned {
         Learned::New => learning.learned.add(1),
         Learned::Moved { .. } => learning.moved.add(1),

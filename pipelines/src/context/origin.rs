@@ -43,7 +43,7 @@ pub struct Origin<'t> {
     /// The port that received the packets: the underlay's, for a peer.
     receiving_port: PortId,
     /// The VLAN or the outer headers that all packets of this origin share.
-    mark: Mark,
+    mark: OriginKey,
     /// Equal to `receiving_port` if all packets of that port have this origin, otherwise [`NO_PORT`].
     uniform_port: PortId,
     /// Whether the origin has changed within the run.
@@ -54,7 +54,7 @@ pub struct Origin<'t> {
 
 /// The header fields that distinguish the segments or peers behind one port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Mark {
+enum OriginKey {
     /// The port has only one segment.
     None,
     /// The VLAN ID on a trunk; zero if untagged.
@@ -63,7 +63,7 @@ enum Mark {
     Outer(outer::Mark),
 }
 
-impl Mark {
+impl OriginKey {
     #[inline(always)]
     fn of(role: &Role, packet: &Packet) -> Self {
         match role {
@@ -74,7 +74,7 @@ impl Mark {
     }
 
     #[inline(always)]
-    fn is_on(self, packet: &Packet) -> bool {
+    fn matches(self, packet: &Packet) -> bool {
         match self {
             Self::Vid(vid) => vid == Tag::outermost(packet.data()).map_or(0, Tag::vid),
             Self::Outer(mark) => mark.is_on(packet.data()),
@@ -89,21 +89,23 @@ impl<'t> Origin<'t> {
     pub fn of(tables: &'t Tables, packet: &Packet) -> Self {
         let receiving_port = packet.in_port;
         let port = tables.port(receiving_port);
-        let mark = Mark::of(&port.role, packet);
+        let mark = OriginKey::of(&port.role, packet);
         let (id, port, segment, outer) = match (&port.role, mark) {
-            (Role::Trunk(trunk), Mark::Vid(vid)) => (receiving_port, port, trunk.segment(vid), 0),
-            (Role::Underlay(_), Mark::Outer(mark)) => match peer(tables, mark) {
+            (Role::Trunk(trunk), OriginKey::Vid(vid)) => {
+                (receiving_port, port, trunk.segment(vid), 0)
+            }
+            (Role::Underlay(_), OriginKey::Outer(mark)) => match peer(tables, mark) {
                 Some((id, segment)) => (id, tables.port(id), segment, mark.len),
                 None => (receiving_port, port, SegmentId::NONE, 0),
             },
             // A decrypted packet belongs to the SA's peer, whatever its outer source address is.
-            (Role::Tunnel(_), Mark::Outer(mark)) => match network(tables, port, mark) {
+            (Role::Tunnel(_), OriginKey::Outer(mark)) => match network(tables, port, mark) {
                 Some(segment) => (receiving_port, port, segment, mark.len),
                 None => (receiving_port, port, SegmentId::NONE, 0),
             },
             (role, _) => (receiving_port, port, role.segment(), 0),
         };
-        let uniform_port = if mark == Mark::None { receiving_port } else { NO_PORT };
+        let uniform_port = if mark == OriginKey::None { receiving_port } else { NO_PORT };
         let row = tables.segment(segment);
         let gateway = row.and_then(|row: &Segment| row.gateway.as_deref());
         Self {
@@ -134,8 +136,8 @@ impl<'t> Origin<'t> {
     /// The outer source address and VNI, if the packets are tunnelled.
     pub(crate) fn outer_mark(&self) -> Option<outer::Mark> {
         match self.mark {
-            Mark::Outer(mark) => Some(mark),
-            Mark::None | Mark::Vid(_) => None,
+            OriginKey::Outer(mark) => Some(mark),
+            OriginKey::None | OriginKey::Vid(_) => None,
         }
     }
 
@@ -167,7 +169,7 @@ impl<'t> Origin<'t> {
 
     #[inline(never)]
     fn update(&mut self, tables: &'t Tables, packet: &Packet) {
-        if self.receiving_port != packet.in_port || !self.mark.is_on(packet) {
+        if self.receiving_port != packet.in_port || !self.mark.matches(packet) {
             self.look_up_again(tables, packet);
         }
     }

@@ -49,7 +49,7 @@ fn error_v4(
     };
     let max_quote_len = from.port.mtu.bytes().min(MAX_LEN_V4).checked_sub(ERROR_V4_LEN)?;
     let quote_len = length.min(max_quote_len);
-    let headers: &mut ErrorV4 = insert(packet, quote_len)?;
+    let headers: &mut ErrorV4 = insert_headers(packet, quote_len)?;
     *headers = ErrorV4::new(source, sender, cause, quote_len);
     let start = usize::from(packet.layers.l3);
     ipv4::fill_checksum(packet.data_mut().get_mut(start..start + ipv4::HEADER_LEN)?);
@@ -81,7 +81,7 @@ fn error_v6(
     };
     let max_quote_len = from.port.mtu.bytes().min(MAX_LEN_V6).checked_sub(ERROR_V6_LEN)?;
     let quote_len = length.min(max_quote_len);
-    let headers: &mut ErrorV6 = insert(packet, quote_len)?;
+    let headers: &mut ErrorV6 = insert_headers(packet, quote_len)?;
     *headers = ErrorV6::new(source, sender, cause, quote_len);
     let start = usize::from(packet.layers.l3) + ipv6::HEADER_LEN;
     let message = Sum::of(packet.data().get(start..)?);
@@ -97,8 +97,9 @@ fn error_v6(
 /// peer accepts only endpoints' addresses.
 fn gateway<'t>(from: &Origin<'t>) -> Option<&'t Identity> {
     // A kernel discards a packet from its own address.
-    let has_address = matches!(from.port.role, Role::Tunnel(_)) || from.port.bars.is_host_port();
-    from.gateway.filter(|_| !has_address)
+    let sender_has_gateway_address =
+        matches!(from.port.role, Role::Tunnel(_)) || from.port.bars.is_host_port();
+    from.gateway.filter(|_| !sender_has_gateway_address)
 }
 
 /// RFC 1122, 3.2.2: no error is sent about an error, a non-first fragment, or a multicast or broadcast packet, nor to
@@ -164,7 +165,7 @@ fn is_later_fragment_or_error(packet: &[u8]) -> bool {
 
 /// Inserts room for the headers `H` between the Ethernet header with its tags and the IP packet, of which the first
 /// `quote_len` bytes stay. Returns `None`, and changes nothing, if there is no headroom.
-fn insert<H>(packet: &mut Packet, quote_len: u16) -> Option<&mut H>
+fn insert_headers<H>(packet: &mut Packet, quote_len: u16) -> Option<&mut H>
 where
     H: FromBytes + IntoBytes + KnownLayout + Immutable + Unaligned,
 {

@@ -12,7 +12,7 @@ use crate::packet::rewrite::Headers;
 /// Rewrites a TCP segment into a RST for its sender. Returns `None`, and changes nothing, if it is itself a RST or is
 /// malformed.
 pub fn answer(packet: &mut Packet, headers: &Headers) -> Option<()> {
-    let reset = reset(packet.data(), headers)?;
+    let reset = reset_header(packet.data(), headers)?;
     let l3 = packet.layers.l3;
     // The original headers are at least as long as the new ones.
     let (length, pseudo) = match headers.kind {
@@ -33,13 +33,13 @@ pub fn answer(packet: &mut Packet, headers: &Headers) -> Option<()> {
 
 /// The RST's header, without its checksum. Its sequence number is the segment's acknowledgment number. If the segment
 /// has none, the RST acknowledges the whole segment.
-fn reset(frame: &[u8], headers: &Headers) -> Option<tcp::Header> {
+fn reset_header(frame: &[u8], headers: &Headers) -> Option<tcp::Header> {
     let l4 = headers.l4?;
     let (segment, _) = tcp::Header::ref_from_prefix(frame.get(l4..)?).ok()?;
     if segment.has(tcp::RST) {
         return None;
     }
-    let payload_len = end(frame, headers)?.checked_sub(l4 + segment.length()?)?;
+    let payload_len = ip_packet_end(frame, headers)?.checked_sub(l4 + segment.length()?)?;
     let flags = [tcp::SYN, tcp::FIN].map(|flag| u32::from(segment.has(flag)));
     let length = u32::try_from(payload_len).ok()? + flags.iter().sum::<u32>();
     let (sequence_number, acknowledgment_number, flags) = if segment.has(tcp::ACK) {
@@ -62,7 +62,7 @@ fn reset(frame: &[u8], headers: &Headers) -> Option<tcp::Header> {
 }
 
 /// The end of the IP packet in the frame, which may be padded after it.
-fn end(frame: &[u8], headers: &Headers) -> Option<usize> {
+fn ip_packet_end(frame: &[u8], headers: &Headers) -> Option<usize> {
     let packet = frame.get(headers.l3..)?;
     let length = match headers.kind {
         Kind::Ipv4 => ipv4::Header::ref_from_prefix(packet).ok()?.0.total_length.get().into(),

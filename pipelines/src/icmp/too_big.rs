@@ -34,13 +34,13 @@ pub fn answer<T: Trace>(
     if egress::fits(to, egress.segment, packet) {
         Continue(())
     } else {
-        refuse::<T>(state, from, egress, egress::room(to, egress.segment, packet), packet)
+        reject_oversized::<T>(state, from, egress, egress::room(to, egress.segment, packet), packet)
     }
 }
 
 #[cold]
 #[inline(never)]
-fn refuse<T: Trace>(
+fn reject_oversized<T: Trace>(
     state: &mut WorkerState,
     from: &Origin<'_>,
     egress: Egress,

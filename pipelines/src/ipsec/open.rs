@@ -33,7 +33,7 @@ pub fn open<T: Trace>(state: &mut WorkerState, tables: &Tables, packet: &mut Pac
     let Some(offsets) = locate(underlay.address, packet) else { return Continue(()) };
     if T::ON {
         packet.layers = parse(packet.data());
-        let esp_bytes = packet.data().get(offsets.sealed.clone()).unwrap_or_default();
+        let esp_bytes = packet.data().get(offsets.esp.clone()).unwrap_or_default();
         let from = find_sa(tables, esp_bytes).map_or(packet.in_port, |sa| sa.peer);
         state.watched::<T>(|observers, now| observers.enter(packet, from, now));
     }
@@ -64,9 +64,9 @@ fn locate(address: IpAddr, packet: &Packet) -> Option<EspOffsets> {
 /// The position of an ESP packet according to its IP header. The frame may be shorter.
 struct EspOffsets {
     /// The length of the Ethernet and IP headers.
-    carrier: u16,
+    outer_len: u16,
     /// The range from the ESP header to the end of the ICV.
-    sealed: Range<usize>,
+    esp: Range<usize>,
 }
 
 #[inline(always)]
@@ -79,7 +79,7 @@ fn find<C: OuterHeaders>(frame: &[u8], local: &C::Address) -> Option<EspOffsets>
         protocol::UDP if is_in_udp(rest) => udp::HEADER_LEN,
         _ => return None,
     };
-    Some(EspOffsets { carrier: C::LEN, sealed: start + udp_len..start + payload_len.max(udp_len) })
+    Some(EspOffsets { outer_len: C::LEN, esp: start + udp_len..start + payload_len.max(udp_len) })
 }
 
 /// Whether a UDP datagram carries ESP. IKE has zeros in place of the SPI (RFC 3948, 2.2).
@@ -100,11 +100,11 @@ fn open_at(
     packet: &mut Packet,
 ) -> Result<PortId, Verdict> {
     let malformed = Verdict::Drop(drops::MALFORMED_ESP);
-    let esp_bytes = packet.data_mut().get_mut(offsets.sealed.clone()).ok_or(malformed)?;
+    let esp_bytes = packet.data_mut().get_mut(offsets.esp.clone()).ok_or(malformed)?;
     let sa = find_sa(tables, esp_bytes).map_err(Verdict::Drop)?;
     sa.claim(worker).map_err(Verdict::Handoff)?;
     let datagram = decrypt_claimed(sa, esp_bytes).map_err(Verdict::Drop)?;
-    unwrap(packet, offsets, datagram).ok_or(malformed)?;
+    strip_esp(packet, offsets, datagram).ok_or(malformed)?;
     packet.in_port = sa.peer;
     packet.offload = DECRYPTED;
     Ok(sa.peer)
@@ -154,10 +154,10 @@ fn decrypt(sa: &Inbound, esp_bytes: &mut [u8]) -> Result<Range<usize>, Reason> {
 
 /// Strips ESP, which leaves the Ethernet and IP headers followed by the datagram.
 #[inline(always)]
-fn unwrap(packet: &mut Packet, offsets: &EspOffsets, datagram: Range<usize>) -> Option<()> {
-    let start = offsets.sealed.start + esp::HEADER_LEN + datagram.start;
+fn strip_esp(packet: &mut Packet, offsets: &EspOffsets, datagram: Range<usize>) -> Option<()> {
+    let start = offsets.esp.start + esp::HEADER_LEN + datagram.start;
     packet.set_len(start + datagram.len()).then_some(())?;
-    match offsets.carrier {
+    match offsets.outer_len {
         V4::LEN => move_headers::<V4>(packet, start, datagram.len()),
         _ => move_headers::<V6>(packet, start, datagram.len()),
     }

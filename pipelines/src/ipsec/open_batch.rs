@@ -34,21 +34,21 @@ pub(crate) fn open_batches(
     state: &mut WorkerState,
     tables: &Tables,
     received: &mut Vec<Packet>,
-    opened: &mut Vec<Packet>,
+    packets: &mut Vec<Packet>,
     pool: &mut Pool,
-    dropped: &mut dyn FnMut(Reason),
+    on_drop: &mut dyn FnMut(Reason),
 ) {
-    let mut output = Output { opened, pool, merge: None };
+    let mut output = Output { packets, pool, merge: None };
     drain_each(received, |mut packet| {
         match Batch::received(&packet) {
             Some(batch) if batch.headers_len == usize::from(V4::LEN) + udp::HEADER_LEN => {
-                open_batch::<V4>(state, tables, batch, &mut packet, &mut output, dropped);
+                open_batch::<V4>(state, tables, batch, &mut packet, &mut output, on_drop);
             }
             Some(batch) => {
-                open_batch::<V6>(state, tables, batch, &mut packet, &mut output, dropped)
+                open_batch::<V6>(state, tables, batch, &mut packet, &mut output, on_drop)
             }
             None => match open::<Untraced>(state, tables, &mut packet) {
-                Break(Verdict::Drop(reason)) => dropped(reason),
+                Break(Verdict::Drop(reason)) => on_drop(reason),
                 _ => return output.push(packet),
             },
         }
@@ -65,7 +65,7 @@ fn open_batch<C: OuterHeaders>(
     batch: Batch,
     packet: &mut Packet,
     output: &mut Output<'_>,
-    dropped: &mut dyn FnMut(Reason),
+    on_drop: &mut dyn FnMut(Reason),
 ) {
     let in_port = packet.in_port;
     let is_for_this_host = match &tables.port(in_port).role {
@@ -74,7 +74,7 @@ fn open_batch<C: OuterHeaders>(
     };
     let (headers, payloads) = packet.data_mut().split_at_mut(batch.headers_len);
     let Ok((outer, udp)) = C::read_from_prefix(headers) else {
-        return dropped(drops::MALFORMED_ESP);
+        return on_drop(drops::MALFORMED_ESP);
     };
     for esp_bytes in payloads.chunks_mut(batch.payload_len) {
         let sa = find_sa(tables, esp_bytes).ok();
@@ -84,13 +84,13 @@ fn open_batch<C: OuterHeaders>(
             }),
             None => output.add_encrypted(in_port, outer, udp, esp_bytes),
         };
-        result.unwrap_or_else(&mut *dropped);
+        result.unwrap_or_else(&mut *on_drop);
     }
 }
 
 /// The packets so far, and the one that is still growing.
 struct Output<'o> {
-    opened: &'o mut Vec<Packet>,
+    packets: &'o mut Vec<Packet>,
     pool: &'o mut Pool,
     merge: Option<Merge>,
 }
@@ -116,7 +116,7 @@ struct TunnelKey {
 impl Output<'_> {
     fn push(&mut self, packet: Packet) {
         self.finish_merge();
-        self.opened.push(packet);
+        self.packets.push(packet);
     }
 
     #[cold]
@@ -167,7 +167,7 @@ impl Output<'_> {
         let outer_len = C::LEN + TUNNEL_LEN;
         match run {
             Some((tunnel, run)) => self.merge = Some(Merge { packet, outer_len, tunnel, run }),
-            None => self.opened.push(packet),
+            None => self.packets.push(packet),
         }
         Ok(())
     }
@@ -185,11 +185,11 @@ impl Output<'_> {
                 _ => set_outer_lengths::<V6>(&mut packet),
             };
             packet.offload = Offload { csum_start: offload.csum_start + outer_len, ..offload };
-        } else if let Ok(small) = self.pool.duplicate(&packet) {
+        } else if let Ok(small_copy) = self.pool.duplicate(&packet) {
             // A single segment must not occupy a large slot.
-            self.pool.give(std::mem::replace(&mut packet, small).into_frame());
+            self.pool.give(std::mem::replace(&mut packet, small_copy).into_frame());
         }
-        self.opened.push(packet);
+        self.packets.push(packet);
     }
 }
 

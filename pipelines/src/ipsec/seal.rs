@@ -128,9 +128,9 @@ fn write_header_and_trailer(
     payload_len: usize,
     next_header: u8,
 ) -> Option<()> {
-    let (before, sealed) = frame.split_at_mut_checked(start)?;
-    *esp::Header::mut_from_suffix(before).ok()?.1 = header;
-    let (text, _) = sealed.split_last_chunk_mut::<{ esp::ICV_LEN }>()?;
+    let (headers, esp_payload) = frame.split_at_mut_checked(start)?;
+    *esp::Header::mut_from_suffix(headers).ok()?.1 = header;
+    let (text, _) = esp_payload.split_last_chunk_mut::<{ esp::ICV_LEN }>()?;
     let [padding @ .., pad_length, last] = text.get_mut(payload_len..)? else { return None };
     (*pad_length, *last) = (0, next_header);
     for (byte, number) in padding.iter_mut().zip(1..) {
@@ -165,9 +165,9 @@ fn encrypt_in<C: OuterHeaders>(sa: &Outbound, packet: &mut Packet, checksum: boo
     let udp = if in_udp { udp::HEADER_LEN } else { 0 };
     encrypt_payload(sa, rest.get_mut(udp..)?)?;
     if in_udp && checksum {
-        let (udp, sealed) = udp::Header::mut_from_prefix(rest).ok()?;
+        let (udp, esp_payload) = udp::Header::mut_from_prefix(rest).ok()?;
         let sum = headers.pseudo(udp.length.get()).combine(Sum::of(udp.as_bytes()));
-        udp.checksum = sum.combine(Sum::of(sealed)).udp_checksum();
+        udp.checksum = sum.combine(Sum::of(esp_payload)).udp_checksum();
     }
     Some(())
 }
@@ -175,8 +175,8 @@ fn encrypt_in<C: OuterHeaders>(sa: &Outbound, packet: &mut Packet, checksum: boo
 /// The only place that encrypts. `esp_bytes` range from the ESP header, which has the nonce, to the end of the ICV.
 #[inline(always)]
 pub(super) fn encrypt_payload(sa: &Outbound, esp_bytes: &mut [u8]) -> Option<()> {
-    let (header, sealed) = esp::Header::mut_from_prefix(esp_bytes).ok()?;
-    let (text, icv) = sealed.split_last_chunk_mut()?;
+    let (header, esp_payload) = esp::Header::mut_from_prefix(esp_bytes).ok()?;
+    let (text, icv) = esp_payload.split_last_chunk_mut()?;
     if header.spi != sa.spi.to_u32() {
         return None;
     }

@@ -56,10 +56,10 @@ pub(crate) fn seal_batch(
     loop {
         let group_start = len;
         for _ in 0..GROUP_LEN {
-            let Some(written) = wrap_segment(sa, &tunnel, segments, count, &mut room[len..]) else {
+            let Some(esp_len) = wrap_segment(sa, &tunnel, segments, count, &mut room[len..]) else {
                 break;
             };
-            (count, len) = (count + 1, len + written);
+            (count, len) = (count + 1, len + esp_len);
         }
         for datagram in room[group_start..len].chunks_mut(stride) {
             encrypt_payload(sa, datagram)?;

@@ -15,13 +15,14 @@ use dataplane::wire::checksum::Sum;
 use etherparse::{NetSlice, SlicedPacket, TransportSlice};
 use proptest::prelude::*;
 
+use self::Outcome::{Dropped, HandedOff, Opened, Unchanged};
 use super::{encrypt, open, wrap};
 use crate::context::state::WorkerState;
 use crate::drops;
 use crate::packet::outer::{Ends, PerPacket, Template};
 use crate::tables::sa::{Inbound, Outbound, UdpEncap};
 use crate::tables::tunnels::{Tunnel, Underlay};
-use crate::tables::{Port, Role, Tables, fdb};
+use crate::tables::{Role, Tables, fdb};
 
 const UNDERLAY: PortId = PortId(8);
 const PEER: PortId = PortId(10);
@@ -41,14 +42,16 @@ struct Params {
 const PLAIN: Params =
     Params { cipher: Cipher::Aes128Gcm, v6: false, in_udp: false, extended: true, tunnel: false };
 
-fn all_params() -> impl Iterator<Item = Params> {
-    (0..48).map(|bits| Params {
-        cipher: Cipher::ALL[bits % 3],
-        v6: (bits / 3) & 1 == 1,
-        in_udp: (bits / 3) & 2 == 2,
-        extended: (bits / 3) & 4 == 4,
-        tunnel: (bits / 3) & 8 == 8,
-    })
+const COMBINATIONS: usize = 48;
+
+/// One of the combinations of a cipher and the four flags.
+fn combination(number: usize) -> Params {
+    let [v6, in_udp, extended, tunnel] = [1, 2, 4, 8].map(|bit| (number / 3) & bit != 0);
+    Params { cipher: Cipher::ALL[number % 3], v6, in_udp, extended, tunnel }
+}
+
+fn all_pairs() -> impl Iterator<Item = (Params, SaPair)> {
+    (0..COMBINATIONS).map(combination).map(|params| (params, SaPair::new(params)))
 }
 
 /// Both ends of one SA, so that an encrypted packet can be decrypted again.
@@ -75,18 +78,11 @@ impl SaPair {
             clear_mtu: None,
         };
         let mut tables = Tables::new(67);
-        let roles = [
-            (UNDERLAY, Role::Underlay(Arc::clone(&underlay))),
-            (PEER, Role::Tunnel(Arc::new(tunnel))),
-        ];
-        for (port, role) in roles {
-            *tables.ports.row_mut(port.index()) = Port { role, ..Port::default() };
-        }
+        tables.ports.row_mut(UNDERLAY.index()).role = Role::Underlay(Arc::clone(&underlay));
+        tables.ports.row_mut(PEER.index()).role = Role::Tunnel(Arc::new(tunnel));
         let spi = Spi::new(SPI).unwrap();
-        let (mut inbound, mut outbound) = (
-            Inbound::new(spi, key(params.cipher), PEER),
-            Outbound::new(spi, key(params.cipher), 67),
-        );
+        let mut inbound = Inbound::new(spi, key(params.cipher), PEER);
+        let mut outbound = Outbound::new(spi, key(params.cipher), 67);
         if !params.extended {
             (inbound, outbound) = (inbound.short(), outbound.short());
         }
@@ -118,54 +114,51 @@ impl SaPair {
 
     /// A VXLAN packet in clear and encrypted.
     fn sealed(&mut self, inner: &[u8]) -> (Vec<u8>, Vec<u8>) {
-        let packet = self.packet(inner, 0);
-        let clear = packet.data().to_vec();
-        self.pool.give(packet.into_frame());
-        let packet = self.seal(inner).unwrap();
-        let sealed = packet.data().to_vec();
-        self.pool.give(packet.into_frame());
-        (clear, sealed)
+        let clear = self.packet(inner, 0);
+        (self.free(clear), self.seal(inner).unwrap())
     }
 
-    fn seal(&mut self, inner: &[u8]) -> Result<Packet, Reason> {
+    fn seal(&mut self, inner: &[u8]) -> Result<Vec<u8>, Reason> {
         let mut packet = self.packet(inner, self.outbound.gap(&self.underlay));
-        match wrap(&self.outbound, &self.underlay, &mut packet) {
-            Ok(()) => {
-                encrypt(&self.outbound, &self.underlay, &mut packet);
-                Ok(packet)
-            }
-            Err(reason) => {
-                self.pool.give(packet.into_frame());
-                Err(reason)
-            }
-        }
+        let result = wrap(&self.outbound, &self.underlay, &mut packet)
+            .map(|()| encrypt(&self.outbound, &self.underlay, &mut packet));
+        result.and(Ok(self.free(packet)))
+    }
+
+    /// Returns a packet to the pool, and its bytes to the caller.
+    fn free(&mut self, packet: Packet) -> Vec<u8> {
+        let bytes = packet.data().to_vec();
+        self.pool.give(packet.into_frame());
+        bytes
     }
 
     fn open(&mut self, frame: &[u8]) -> Outcome {
         let mut packet = Packet::holding(&mut self.pool, UNDERLAY, frame).unwrap();
-        let outcome = match open::<Untraced>(&mut self.state, &self.tables, &mut packet) {
-            Break(Verdict::Drop(reason)) => Outcome::Dropped(reason),
-            Break(other) => panic!("{other:?}"),
-            Continue(()) if packet.in_port == UNDERLAY => {
-                assert_eq!(
-                    packet.data(),
-                    frame,
-                    "a frame that is not ESP for this host is unchanged"
-                );
-                Outcome::Unchanged
-            }
-            Continue(()) => {
-                assert_eq!((packet.in_port, packet.offload.checksum), (PEER, Checksum::Verified));
-                Outcome::Opened(packet.data().to_vec())
-            }
-        };
-        self.pool.give(packet.into_frame());
-        outcome
+        let step = open::<Untraced>(&mut self.state, &self.tables, &mut packet);
+        let (port, checksum, bytes) = (packet.in_port, packet.offload.checksum, self.free(packet));
+        match step {
+            Break(Verdict::Drop(reason)) => Dropped(reason),
+            Continue(()) if (port, checksum) == (PEER, Checksum::Verified) => Opened(bytes),
+            Continue(()) if port == UNDERLAY && bytes == frame => Unchanged,
+            Break(Verdict::Handoff(worker)) if bytes == frame => HandedOff(worker),
+            _ => panic!("{step:?} from {port:?} with {checksum:?}: {bytes:?}"),
+        }
+    }
+
+    /// Asserts that a damaged frame is not decrypted to another payload than that of `clear`.
+    fn assert_not_forged(&mut self, damaged: &[u8], clear: &[u8]) {
+        if let Opened(bytes) = self.open(damaged) {
+            assert_eq!(bytes[self.ip_end()..], clear[self.ip_end()..], "{:?}", self.params);
+        }
+    }
+
+    fn ip_end(&self) -> usize {
+        if self.params.v6 { 54 } else { 34 }
     }
 
     /// The offset of the ESP header.
-    fn start(&self) -> usize {
-        (if self.params.v6 { 54 } else { 34 }) + if self.params.in_udp { 8 } else { 0 }
+    fn esp_offset(&self) -> usize {
+        self.ip_end() + if self.params.in_udp { 8 } else { 0 }
     }
 
     fn inbound(&self) -> &Inbound {
@@ -176,6 +169,7 @@ impl SaPair {
 #[derive(Debug, PartialEq, Eq)]
 enum Outcome {
     Unchanged,
+    HandedOff(WorkerId),
     Opened(Vec<u8>),
     Dropped(Reason),
 }
@@ -191,11 +185,10 @@ fn counting(len: usize) -> Vec<u8> {
 
 #[test]
 fn encrypted_packet_decrypts_to_the_original() {
-    for params in all_params() {
-        let mut pair = SaPair::new(params);
+    for (params, mut pair) in all_pairs() {
         for len in (0..67).chain([257, 1_434, 1_435]) {
             let (clear, sealed) = pair.sealed(&counting(len));
-            assert_eq!(pair.open(&sealed), Outcome::Opened(clear), "{params:?}, {len} bytes");
+            assert_eq!(pair.open(&sealed), Opened(clear), "{params:?}, {len} bytes");
         }
         let (inbound, outbound) = (pair.inbound(), &pair.outbound);
         assert_eq!((inbound.packets(), inbound.top()), (70, 70));
@@ -205,8 +198,7 @@ fn encrypted_packet_decrypts_to_the_original() {
 
 #[test]
 fn esp_packet_has_the_layout_of_rfc_4303() {
-    for params in all_params() {
-        let mut pair = SaPair::new(params);
+    for (params, mut pair) in all_pairs() {
         pair.sealed(&[]);
         let (clear, sealed) = pair.sealed(&counting(67));
         let packet = SlicedPacket::from_ethernet(&sealed).unwrap();
@@ -225,10 +217,12 @@ fn esp_packet_has_the_layout_of_rfc_4303() {
         if let Some(TransportSlice::Udp(udp)) = packet.transport {
             assert_eq!((udp.source_port(), udp.destination_port()), (50_001, 4500));
             assert_eq!(usize::from(udp.length()), udp.payload().len() + 8);
+            let pseudo = Sum::of(&sealed[22..54]).combine(Sum::word(17 + udp.length()));
             assert_eq!(udp.checksum() != 0, params.v6, "IPv6 requires a UDP checksum");
+            assert!(!params.v6 || pseudo.combine(Sum::of(&sealed[54..])).is_right());
         }
         // Parsed independently, following RFC 4303 and RFC 4106.
-        let (header, rest) = sealed[pair.start()..].split_at(16);
+        let (header, rest) = sealed[pair.esp_offset()..].split_at(16);
         assert_eq!(header[..8], [1, 0x23, 0x45, 0x67, 0, 0, 0, 2]);
         assert_eq!(header[8..], 68u64.to_be_bytes(), "the second IV, counting from 67");
         assert_eq!(rest.len() % 4, 0);
@@ -238,73 +232,51 @@ fn esp_packet_has_the_layout_of_rfc_4303() {
         let aad = if params.extended { &extended[..] } else { &header[..8] };
         let iv = header[8..].try_into().unwrap();
         key(params.cipher).open(iv, aad, &mut text, icv).unwrap();
-        let (start, next_header) = match (params.tunnel, params.v6) {
-            (false, false) => (34, 17),
-            (false, true) => (54, 17),
-            (true, false) => (14, 4),
-            (true, true) => (14, 41),
-        };
+        let ip_in_ip = if params.v6 { 41 } else { 4 };
+        let (start, next_header) = if params.tunnel { (14, ip_in_ip) } else { (pair.ip_end(), 17) };
         assert_eq!(text, [&clear[start..], &[1, 2, 3, 3, next_header]].concat());
     }
 }
 
 #[test]
-fn outer_udp_checksum_over_ipv6_is_valid() {
-    let mut pair = SaPair::new(Params { v6: true, in_udp: true, ..PLAIN });
-    for len in [66, 67] {
-        let (_, sealed) = pair.sealed(&counting(len));
-        let length = u16::try_from(sealed.len() - 54).unwrap();
-        let pseudo = Sum::of(&sealed[22..54]).combine(Sum::word(17)).combine(Sum::word(length));
-        assert!(pseudo.combine(Sum::of(&sealed[54..])).is_right());
-    }
-}
-
-#[test]
 fn truncated_packet_is_dropped() {
-    for params in all_params() {
-        let mut pair = SaPair::new(params);
+    for (params, mut pair) in all_pairs() {
         let (clear, sealed) = pair.sealed(&counting(67));
         for length in 0..sealed.len() {
             // A UDP payload that is shorter than an SPI is not recognised as ESP.
-            let min_len = pair.start() + if params.in_udp { 4 } else { 0 };
-            let malformed = Outcome::Dropped(drops::MALFORMED_ESP);
-            let expected = if length < min_len { Outcome::Unchanged } else { malformed };
+            let min_len = pair.esp_offset() + if params.in_udp { 4 } else { 0 };
+            let malformed = Dropped(drops::MALFORMED_ESP);
+            let expected = if length < min_len { Unchanged } else { malformed };
             assert_eq!(pair.open(&sealed[..length]), expected, "{params:?}, {length} bytes");
         }
         // The frame may be padded after the IP packet.
         let padded = [&sealed[..], &[7; 9]].concat();
-        assert_eq!(pair.open(&padded), Outcome::Opened(clear));
+        assert_eq!(pair.open(&padded), Opened(clear));
     }
 }
 
 #[test]
 fn bit_flip_in_the_esp_packet_is_detected() {
-    for params in all_params() {
-        let mut pair = SaPair::new(params);
+    for (params, mut pair) in all_pairs() {
         let (clear, sealed) = pair.sealed(&counting(67));
-        let start = pair.start();
+        let start = pair.esp_offset();
         for offset in start..sealed.len() {
             let mut damaged = sealed.clone();
             damaged[offset] ^= 1 << (offset % 8);
             let reason = if offset < start + 4 { drops::UNKNOWN_SPI } else { drops::BAD_ICV };
-            assert_eq!(pair.open(&damaged), Outcome::Dropped(reason), "{params:?}, byte {offset}");
+            assert_eq!(pair.open(&damaged), Dropped(reason), "{params:?}, byte {offset}");
         }
-        assert_eq!(pair.open(&sealed), Outcome::Opened(clear), "none of them moved the window");
+        assert_eq!(pair.open(&sealed), Opened(clear), "none of them moved the window");
     }
 }
 
 #[test]
 fn corrupt_outer_header_never_changes_the_payload() {
-    for params in all_params() {
-        for offset in 0..SaPair::new(params).start() {
-            let mut pair = SaPair::new(params);
-            let (clear, sealed) = pair.sealed(&counting(67));
-            let mut damaged = sealed.clone();
+    for (_, mut pair) in all_pairs() {
+        for offset in 0..pair.esp_offset() {
+            let (clear, mut damaged) = pair.sealed(&counting(67));
             damaged[offset] ^= 1 << (offset % 8);
-            let ip = if params.v6 { 54 } else { 34 };
-            if let Outcome::Opened(opened) = pair.open(&damaged) {
-                assert_eq!(opened[ip..], clear[ip..], "{params:?}, byte {offset}");
-            }
+            pair.assert_not_forged(&damaged, &clear);
         }
     }
 }
@@ -314,16 +286,16 @@ fn replayed_and_too_old_packets_are_dropped() {
     let mut pair = SaPair::new(PLAIN);
     let packets: Vec<_> = (0..1_100).map(|_| pair.sealed(&counting(67))).collect();
     let (clear, sealed) = &packets[1_099];
-    assert_eq!(pair.open(sealed), Outcome::Opened(clear.clone()));
+    assert_eq!(pair.open(sealed), Opened(clear.clone()));
     for (number, (clear, sealed)) in packets.iter().enumerate() {
         let expected = match number {
-            0..76 => Outcome::Dropped(drops::TOO_OLD),
-            1_099 => Outcome::Dropped(drops::REPLAYED),
-            _ => Outcome::Opened(clear.clone()),
+            0..76 => Dropped(drops::TOO_OLD),
+            1_099 => Dropped(drops::REPLAYED),
+            _ => Opened(clear.clone()),
         };
         assert_eq!(pair.open(sealed), expected, "packet {number}");
     }
-    assert_eq!(pair.open(&packets[500].1), Outcome::Dropped(drops::REPLAYED));
+    assert_eq!(pair.open(&packets[500].1), Dropped(drops::REPLAYED));
 }
 
 #[test]
@@ -331,7 +303,7 @@ fn forged_high_sequence_number_is_a_bad_icv_without_esn() {
     let mut pair = SaPair::new(Params { extended: false, ..PLAIN });
     let (_, mut sealed) = pair.sealed(&counting(67));
     sealed[38..42].copy_from_slice(&0xf000_0000_u32.to_be_bytes());
-    assert_eq!(pair.open(&sealed), Outcome::Dropped(drops::BAD_ICV));
+    assert_eq!(pair.open(&sealed), Dropped(drops::BAD_ICV));
 }
 
 #[test]
@@ -342,13 +314,12 @@ fn esn_continues_beyond_32_bits_and_plain_numbers_run_out() {
         pair.outbound.sealed.add(LAST - 3);
         for number in LAST - 2..=LAST {
             let (clear, sealed) = pair.sealed(&[]);
-            assert_eq!(pair.open(&sealed), Outcome::Opened(clear), "number {number}");
+            assert_eq!(pair.open(&sealed), Opened(clear), "number {number}");
         }
         match pair.seal(&[]) {
-            Ok(packet) => {
-                assert!(extended && matches!(pair.open(packet.data()), Outcome::Opened(_)));
+            Ok(sealed) => {
+                assert!(extended && matches!(pair.open(&sealed), Opened(_)));
                 assert_eq!(pair.inbound().top(), LAST + 1);
-                pair.pool.give(packet.into_frame());
             }
             Err(reason) => assert_eq!((extended, reason), (false, drops::SEQUENCE_EXHAUSTED)),
         }
@@ -361,8 +332,7 @@ fn esn_follows_jumps_below_2_to_the_32() {
     for (ahead, opens) in [(1 << 31, true), ((1 << 32) - 2_000, true), (1 << 32, false)] {
         pair.outbound.sealed.add(ahead);
         let (clear, sealed) = pair.sealed(&[]);
-        let expected =
-            if opens { Outcome::Opened(clear) } else { Outcome::Dropped(drops::BAD_ICV) };
+        let expected = if opens { Opened(clear) } else { Dropped(drops::BAD_ICV) };
         assert_eq!(pair.open(&sealed), expected, "{ahead} ahead");
     }
 }
@@ -372,22 +342,18 @@ fn packet_on_another_worker_is_handed_to_the_sa_owner() {
     let mut pair = SaPair::new(PLAIN);
     let (_, first) = pair.sealed(&[]);
     let (_, second) = pair.sealed(&[]);
-    assert!(matches!(pair.open(&first), Outcome::Opened(_)));
-    let mut packet = Packet::holding(&mut pair.pool, UNDERLAY, &second).unwrap();
+    assert!(matches!(pair.open(&first), Opened(_)));
     pair.state.worker = WorkerId(1);
-    let step = open::<Untraced>(&mut pair.state, &pair.tables, &mut packet);
-    assert_eq!(step, Break(Verdict::Handoff(WORKER)));
-    assert_eq!(packet.data(), second, "a handed-off packet is unchanged");
-    pair.pool.give(packet.into_frame());
+    assert_eq!(pair.open(&second), HandedOff(WORKER));
     pair.state.worker = WORKER;
-    assert!(matches!(pair.open(&second), Outcome::Opened(_)));
+    assert!(matches!(pair.open(&second), Opened(_)));
 }
 
 #[test]
 fn dummy_packet_and_bad_padding_are_dropped() {
     let mut pair = SaPair::new(PLAIN);
     let (_, valid_frame) = pair.sealed(&[]);
-    let start = pair.start();
+    let start = pair.esp_offset();
     for (number, trailer) in [(2, [0, 59]), (3, [19, 17]), (4, [255, 17])] {
         // A dummy packet (RFC 4303, 2.6), and pad lengths that exceed the payload.
         let mut text = [&[7; 18][..], &trailer].concat();
@@ -397,7 +363,7 @@ fn dummy_packet_and_bad_padding_are_dropped() {
         frame.extend([SPI, number].map(u32::to_be_bytes).concat());
         frame.extend([&[9; 8][..], &text, &icv].concat());
         frame[16..18].copy_from_slice(&u16::to_be_bytes(20 + 16 + 20 + 16));
-        assert_eq!(pair.open(&frame), Outcome::Dropped(drops::MALFORMED_ESP), "{trailer:?}");
+        assert_eq!(pair.open(&frame), Dropped(drops::MALFORMED_ESP), "{trailer:?}");
     }
 }
 
@@ -406,7 +372,7 @@ fn packet_of_a_removed_peer_has_an_unknown_spi() {
     let mut pair = SaPair::new(PLAIN);
     let (_, sealed) = pair.sealed(&[]);
     pair.tables.ports.row_mut(PEER.index()).role = Role::Vacant;
-    assert_eq!(pair.open(&sealed), Outcome::Dropped(drops::UNKNOWN_SPI));
+    assert_eq!(pair.open(&sealed), Dropped(drops::UNKNOWN_SPI));
 }
 
 #[test]
@@ -416,26 +382,22 @@ fn missing_tailroom_fails_without_using_a_sequence_number() {
     assert!(packet.set_len(packet.capacity() - 15));
     assert_eq!(wrap(&pair.outbound, &pair.underlay, &mut packet), Err(BAD_OFFLOAD));
     assert_eq!(pair.outbound.packets(), 0, "no number is lost");
-    pair.pool.give(packet.into_frame());
+    pair.free(packet);
 }
 
 proptest! {
     #[test]
     fn forged_packets_are_not_decrypted(
-        bits in 0usize..24,
+        params in (0..COMBINATIONS).prop_map(combination),
         changes in prop::collection::vec((0usize..150, any::<u8>()), 1..9),
         length in 0usize..190,
     ) {
-        let params = all_params().nth(bits).unwrap();
         let mut pair = SaPair::new(params);
         let (clear, mut frame) = pair.sealed(&counting(67));
         for (offset, value) in changes {
             frame[offset] = value;
         }
         frame.truncate(length.max(14));
-        let ip = if params.v6 { 54 } else { 34 };
-        if let Outcome::Opened(opened) = pair.open(&frame) {
-            prop_assert_eq!(&opened[ip..], &clear[ip..]);
-        }
+        pair.assert_not_forged(&frame, &clear);
     }
 }

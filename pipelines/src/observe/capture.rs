@@ -72,7 +72,7 @@ pub struct Recorder {
     /// The record of the frame that is being walked. Its bytes are already on the ring, since steps may change them.
     current: Option<Record>,
     /// Whether the frame was just decrypted, and will enter again.
-    opened: bool,
+    is_decrypted: bool,
 }
 
 /// The reading end of a [`Recorder`].
@@ -96,8 +96,8 @@ impl CaptureSpec {
         let missed: Arc<[Counter]> = (0..PORT_COUNT).map(|_| Counter::default()).collect();
         let recording =
             Recording { records: records.1, bytes: bytes.1, missed: Arc::clone(&missed) };
-        let (records, bytes) = (records.0, bytes.0);
-        (Recorder { spec: self, records, bytes, missed, current: None, opened: false }, recording)
+        let (records, bytes, current) = (records.0, bytes.0, None);
+        (Recorder { spec: self, records, bytes, missed, current, is_decrypted: false }, recording)
     }
 }
 
@@ -109,14 +109,14 @@ impl Recorder {
     /// Records a packet that begins its walk.
     pub fn enter(&mut self, packet: &Packet, at: Nanos) {
         // Skip the decrypted outer packet, which was never on a wire.
-        if !std::mem::take(&mut self.opened) {
+        if !std::mem::take(&mut self.is_decrypted) {
             self.current = self.copy(packet, packet.in_port, Event::Received, at);
         }
     }
 
     /// Notes that the packet was decrypted. The capture shows the ESP packet, and then the inner frame.
     pub fn opened(&mut self) {
-        self.opened = true;
+        self.is_decrypted = true;
     }
 
     /// Completes the record of a tunnel's outer packet, and starts that of the inner frame.
@@ -153,8 +153,8 @@ impl Recorder {
 
     /// Copies a frame's bytes, if it matches and both rings have room.
     fn copy(&mut self, packet: &Packet, port: PortId, event: Event, at: Nanos) -> Option<Record> {
-        let CaptureSpec { port: selected, filter, snaplen } = &self.spec;
-        if selected.is_some_and(|selected| selected != port)
+        let CaptureSpec { port: selected_port, filter, snaplen } = &self.spec;
+        if selected_port.is_some_and(|selected_port| selected_port != port)
             || !filter.matches(packet, packet.in_port)
         {
             return None;

@@ -74,7 +74,7 @@ fn decap<T: Trace>(
         Checksum::Partial => inner_offload(packet, outer.len),
         _ => Offload::PLAIN,
     };
-    if unwrap(packet, outer).is_none() {
+    if strip_outer_headers(packet, outer).is_none() {
         return drop(drops::MALFORMED);
     }
     state.watched::<T>(|observers, now| observers.unwrapped(packet, now));
@@ -114,7 +114,7 @@ fn inner_offload(packet: &Packet, outer: u8) -> Offload {
 /// Strips the outer headers, and any padding after the datagram. `None` if the packet is too short, which
 /// [`Decap::of`] has excluded.
 #[inline(always)]
-fn unwrap(packet: &mut Packet, outer: Decap) -> Option<()> {
+fn strip_outer_headers(packet: &mut Packet, outer: Decap) -> Option<()> {
     packet.pull_front(outer.len.into())?;
     packet.layers.outer = 0;
     let inner_len = usize::from(outer.inner);
@@ -134,7 +134,7 @@ fn check_source(
     addresses: MacAddresses,
     packet: &Packet,
 ) -> Step {
-    if is_of_peer(tables, from, addresses, packet) {
+    if is_from_peer_endpoint(tables, from, addresses, packet) {
         return Continue(());
     }
     check_other_source(state, tables, from, addresses, packet)
@@ -143,7 +143,7 @@ fn check_source(
 /// Whether the source MAC address is one of the peer's endpoints in the segment and, with anti-spoofing, the source
 /// IP address is that endpoint's.
 #[inline(always)]
-fn is_of_peer(
+fn is_from_peer_endpoint(
     tables: &Tables,
     from: &Origin<'_>,
     addresses: MacAddresses,
@@ -216,18 +216,15 @@ fn check_other_source(
 
 /// Explicit congestion notification (RFC 3168, 5).
 const NOT_ECT: u8 = 0b00;
-
 const ECT_1: u8 = 0b01;
-
 const ECT_0: u8 = 0b10;
-
 const CE: u8 = 0b11;
 
 /// Copies congestion marks from the outer header to the inner one (RFC 6040, 4.2). `None` if the packet has to be
 /// dropped instead.
 #[inline(always)]
 fn propagate_ecn(outer: u8, packet: &mut Packet) -> Option<()> {
-    if signals_congestion(outer) { mark(outer, packet) } else { Some(()) }
+    if signals_congestion(outer) { mark_congestion(outer, packet) } else { Some(()) }
 }
 
 /// Whether an outer traffic class may change the inner one.
@@ -237,7 +234,7 @@ pub(crate) fn signals_congestion(outer: u8) -> bool {
 }
 
 #[cold]
-fn mark(outer: u8, packet: &mut Packet) -> Option<()> {
+fn mark_congestion(outer: u8, packet: &mut Packet) -> Option<()> {
     let inner = class::of(packet);
     let new_class = match (outer & ECN, inner & ECN) {
         (CE, NOT_ECT) if matches!(packet.layers.kind, Kind::Ipv4 | Kind::Ipv6) => return None,

@@ -72,8 +72,8 @@ pub(crate) fn run(
     let mut bytes = 0;
     packets.iter().take(PREFETCH_DISTANCE).for_each(Packet::prefetch_headroom);
     for index in 0..packets.len() {
-        if let Some(upcoming) = packets.get(index + PREFETCH_DISTANCE) {
-            upcoming.prefetch_headroom();
+        if let Some(later_packet) = packets.get(index + PREFETCH_DISTANCE) {
+            later_packet.prefetch_headroom();
         }
         let packet = &mut packets[index];
         let len = packet.len() as u64;
@@ -139,7 +139,7 @@ fn encrypt<T: Trace>(
     packets.iter().take(GROUP_LEN).for_each(Packet::prefetch_surroundings);
     while total.refused.is_none() && total.packets < packets.len() {
         let rest = &mut packets[total.packets..];
-        let (group, upcoming) = rest.split_at_mut(rest.len().min(GROUP_LEN));
+        let (group, next_group) = rest.split_at_mut(rest.len().min(GROUP_LEN));
         let Emitted { packets: count, bytes, refused } = Emitted::of(group, |packet| {
             check(packet)?;
             let (hop, fields) = headers(tunnel, network, packet)?;
@@ -147,7 +147,7 @@ fn encrypt<T: Trace>(
             wrap::<T>(state, sa, underlay, hop, fields, packet)
         });
         for (index, packet) in group[..count].iter_mut().enumerate() {
-            if let Some(next) = upcoming.get(index) {
+            if let Some(next) = next_group.get(index) {
                 next.prefetch_ends();
                 next.prefetch_surroundings();
             }

@@ -257,10 +257,10 @@ mod tests {
         let first = event(0, 3, Outcome::Misplaced);
         log.note(first, Tick(5));
         (1..1_000_000).for_each(|n| log.note(event(n, 3, Outcome::Misplaced), Tick(6)));
-        let stored = records(&log);
-        assert_eq!(stored.len(), SETS * WAYS);
-        assert!(stored.iter().any(|record| record.sighting == first), "an unread record is kept");
-        assert_eq!(log.missed(), 1_000_000 - u64::try_from(stored.len()).unwrap());
+        let snapshot = records(&log);
+        assert_eq!(snapshot.len(), SETS * WAYS);
+        assert!(snapshot.iter().any(|record| record.sighting == first), "an unread record is kept");
+        assert_eq!(log.missed(), 1_000_000 - u64::try_from(snapshot.len()).unwrap());
         (0..67)
             .for_each(|n| log.note(event(n, 4, Outcome::Misplaced), Tick(6 + RETENTION_SECONDS)));
         assert!(records(&log).iter().filter(|n| n.sighting.seen_at == PortId(4)).count() > 60);
@@ -269,14 +269,14 @@ mod tests {
     proptest! {
         #[test]
         fn every_event_is_recorded_or_counted_as_missed(
-            seen in prop::collection::vec((0..1000u32, 0..3u16), 0..1000)
+            sightings in prop::collection::vec((0..1000u32, 0..3u16), 0..1000)
         ) {
             let log = DuplicateLog::default();
-            for &(mac, port) in &seen {
+            for &(mac, port) in &sightings {
                 log.note(event(mac, port, Outcome::Moved), Tick(u32::MAX));
             }
             let recorded: u64 = records(&log).iter().map(|record| record.count).sum();
-            prop_assert_eq!(recorded + log.missed(), u64::try_from(seen.len()).unwrap());
+            prop_assert_eq!(recorded + log.missed(), u64::try_from(sightings.len()).unwrap());
             prop_assert!(records(&log).len() <= SETS * WAYS);
         }
     }

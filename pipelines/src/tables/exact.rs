@@ -47,12 +47,12 @@ struct Bucket<K, V, const WAYS: usize> {
     keys: [K; WAYS],
     values: [V; WAYS],
     /// The number of entries that have overflowed past this bucket. It saturates at 255, and then stays there.
-    spilled: u8,
+    overflows: u8,
 }
 
 impl<K: Key, V: Value, const WAYS: usize> Default for Bucket<K, V, WAYS> {
     fn default() -> Self {
-        Self { keys: [K::VACANT; WAYS], values: [V::VACANT; WAYS], spilled: 0 }
+        Self { keys: [K::VACANT; WAYS], values: [V::VACANT; WAYS], overflows: 0 }
     }
 }
 
@@ -129,7 +129,7 @@ impl<K: Key, V: Value, const WAYS: usize> Map<K, V, WAYS> {
         let bucket = self.buckets.row(self.bucket(key))?;
         match bucket.candidate(key) {
             Some(slot) if bucket.keys[slot] == key => Some(bucket.values[slot]),
-            None if bucket.spilled == 0 => None,
+            None if bucket.overflows == 0 => None,
             _ => self.find_overflowed(key),
         }
     }
@@ -159,7 +159,7 @@ impl<K: Key, V: Value, const WAYS: usize> Map<K, V, WAYS> {
         let mut skipped_index = self.bucket(key);
         while skipped_index != index {
             let bucket = self.buckets.row_mut(skipped_index);
-            bucket.spilled -= u8::from(bucket.spilled < u8::MAX);
+            bucket.overflows -= u8::from(bucket.overflows < u8::MAX);
             skipped_index = self.next(skipped_index);
         }
         self.len -= 1;
@@ -189,7 +189,7 @@ impl<K: Key, V: Value, const WAYS: usize> Map<K, V, WAYS> {
             if let Some(slot) = bucket.slot(key) {
                 return Some((index, slot));
             }
-            if bucket.spilled == 0 {
+            if bucket.overflows == 0 {
                 return None;
             }
             index = self.next(index);
@@ -206,7 +206,7 @@ impl<K: Key, V: Value, const WAYS: usize> Map<K, V, WAYS> {
                 self.len += 1;
                 return;
             }
-            bucket.spilled = bucket.spilled.saturating_add(1);
+            bucket.overflows = bucket.overflows.saturating_add(1);
             index = self.next(index);
         }
     }

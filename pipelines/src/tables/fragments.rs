@@ -25,7 +25,7 @@ const MAX_WAITING_PER_PORT: usize = 16;
 /// One worker's table of fragmented packets and their NAT translations.
 pub struct Fragments {
     rows: Box<[Option<Row>]>,
-    waiting: Vec<Waiting>,
+    waiting: Vec<WaitingDatagram>,
     /// When the engine must retry the fragments that wait for a first fragment.
     due: Nanos,
 }
@@ -33,12 +33,12 @@ pub struct Fragments {
 #[derive(Clone, Copy)]
 struct Row {
     key: Key,
-    since: Nanos,
+    recorded_at: Nanos,
     translation: Translation,
 }
 
 /// A datagram without its first fragment.
-struct Waiting {
+struct WaitingDatagram {
     /// The datagram's key, without a segment, since one fragment may be looked up for a service and for egress NAT.
     key: Key,
     port: PortId,
@@ -97,7 +97,7 @@ impl Fragments {
     ) {
         let (key, translation) =
             (first.key(segment), Translation { first_len: first.length, ..translation });
-        self.rows[key.row()] = Some(Row { key, since: now, translation });
+        self.rows[key.row()] = Some(Row { key, recorded_at: now, translation });
         let key = first.key(SegmentId::NONE);
         if let Some(index) = self.waiting.iter().position(|waiting| waiting.key == key) {
             self.waiting.swap_remove(index);
@@ -114,8 +114,8 @@ impl Fragments {
         now: Nanos,
     ) -> Option<FragmentState> {
         let key = fragment.key(segment);
-        let row =
-            self.rows[key.row()].filter(|row| row.key == key && now.since(row.since) < LIFETIME);
+        let row = self.rows[key.row()]
+            .filter(|row| row.key == key && now.since(row.recorded_at) < LIFETIME);
         if let Some(row) = row {
             return Some(FragmentState::Translated(row.translation));
         }
@@ -146,7 +146,7 @@ impl Fragments {
         let port_count = self.waiting.iter().filter(|waiting| waiting.port == port).count();
         let deadline = Nanos(now.0 + REORDER_TIMEOUT.0);
         (self.waiting.len() < MAX_WAITING && port_count < MAX_WAITING_PER_PORT).then(|| {
-            self.waiting.push(Waiting { key, port, deadline });
+            self.waiting.push(WaitingDatagram { key, port, deadline });
             deadline
         })
     }

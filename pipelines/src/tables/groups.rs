@@ -43,9 +43,9 @@ pub struct Groups {
     keys: Keys,
     lists: Pages<Slot>,
     /// The head of the free list.
-    free: Option<u16>,
+    first_free: Option<u16>,
     /// The number of slots that have ever been allocated.
-    used: u16,
+    slot_count: u16,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,7 +65,7 @@ impl Default for Slot {
 impl Groups {
     /// Creates an empty table. The seed must be random: see [`Map::new`](exact::Map::new).
     pub fn new(seed: u64) -> Self {
-        Self { keys: Keys::new(seed), lists: Pages::default(), free: None, used: 0 }
+        Self { keys: Keys::new(seed), lists: Pages::default(), first_free: None, slot_count: 0 }
     }
 
     /// The port list of a group; [`NO_MEMBERS`] if it has no members.
@@ -86,19 +86,15 @@ impl Groups {
     /// Sets a group's sorted member ports; an empty slice removes the group. Returns false if the table is full, in
     /// which case only open ports receive the group.
     pub fn set(&mut self, group: Neighbor, ports: &[PortId]) -> bool {
-        let slot = match (self.keys.find(group), ports) {
-            (None, []) => return true,
-            (Some(List(list)), []) => {
+        let old_list = self.keys.find(group).map(|List(list)| list);
+        if ports.is_empty() {
+            if let Some(list) = old_list {
                 self.keys.remove(group);
-                *self.lists.row_mut(list.into()) = Slot::Free(self.free.replace(list));
-                return true;
+                *self.lists.row_mut(list.into()) = Slot::Free(self.first_free.replace(list));
             }
-            (Some(List(list)), _) => list,
-            (None, _) => match self.allocate() {
-                Some(list) => list,
-                None => return false,
-            },
-        };
+            return true;
+        }
+        let Some(slot) = old_list.or_else(|| self.allocate()) else { return false };
         *self.lists.row_mut(slot.into()) = Slot::Taken(ports.into());
         self.keys.insert(group, List(slot));
         true
@@ -110,14 +106,14 @@ impl Groups {
     }
 
     fn allocate(&mut self) -> Option<u16> {
-        if let Some(list) = self.free {
+        if let Some(list) = self.first_free {
             let Some(&Slot::Free(next)) = self.lists.row(list.into()) else { return None };
-            self.free = next;
+            self.first_free = next;
             return Some(list);
         }
-        let list = self.used;
+        let list = self.slot_count;
         (usize::from(list) < MAX_LISTS).then(|| {
-            self.used += 1;
+            self.slot_count += 1;
             list
         })
     }
@@ -195,7 +191,7 @@ mod tests {
             }
             let contents: HashMap<_, _> = groups.iter().map(|(key, ports)| (key, ports.to_vec())).collect();
             prop_assert_eq!(&contents, &model);
-            prop_assert!(usize::from(groups.used) <= 3 * 67, "slots are reused");
+            prop_assert!(usize::from(groups.slot_count) <= 3 * 67, "slots are reused");
         }
     }
 

@@ -21,7 +21,7 @@ pub struct Ring(Storage);
 enum Storage {
     Compact(Compact),
     /// The full table: 128 KiB.
-    Whole(Arc<[u16]>),
+    Full(Arc<[u16]>),
 }
 
 /// A backend, as the input of a Maglev table.
@@ -47,16 +47,16 @@ impl Ring {
     /// Builds the table; `None` if no candidate has a weight.
     pub fn new(candidates: &[Candidate]) -> Option<Self> {
         (candidates.len() < usize::from(FREE)).then_some(())?;
-        let mut weighted: Vec<_> =
+        let mut weighted_candidates: Vec<_> =
             (0..).zip(candidates).filter(|(_, candidate)| candidate.weight > 0).collect();
         // Sort by identity, so that the order of the list does not matter.
-        weighted.sort_by_key(|(_, candidate)| candidate.identity);
-        let permutations: Vec<_> = weighted.into_iter().map(Permutation::of).collect();
+        weighted_candidates.sort_by_key(|(_, candidate)| candidate.identity);
+        let permutations: Vec<_> = weighted_candidates.into_iter().map(Permutation::of).collect();
         let owners = fill(&permutations)?;
         let number = |index: &u16| permutations[usize::from(*index)].number;
         Some(Self(match Compact::of(&permutations, &owners) {
             Some(compact) => Storage::Compact(compact),
-            None => Storage::Whole(owners.iter().map(number).collect()),
+            None => Storage::Full(owners.iter().map(number).collect()),
         }))
     }
 
@@ -70,7 +70,7 @@ impl Ring {
     fn owner(&self, slot: u32) -> u16 {
         match &self.0 {
             Storage::Compact(compact) => compact.owner(slot),
-            Storage::Whole(owners) => owners.get(slot as usize).copied().unwrap_or_default(),
+            Storage::Full(owners) => owners.get(slot as usize).copied().unwrap_or_default(),
         }
     }
 }
@@ -154,19 +154,14 @@ mod tests {
             candidates.iter().map(|candidate| u32::from(candidate.weight)).max().unwrap();
         let start = |(number, candidate): (u16, &Candidate)| {
             let next = scale_hash(mix(candidate.identity), 65_537);
-            (
-                number,
-                *candidate,
-                next,
-                1 + scale_hash(mix(candidate.identity ^ u64::MAX), 65_536),
-                0,
-            )
+            let step = 1 + scale_hash(mix(candidate.identity ^ u64::MAX), 65_536);
+            (number, *candidate, next, step, 0)
         };
-        let mut walks: Vec<_> = (0..).zip(candidates).map(start).collect();
-        walks.sort_by_key(|(_, candidate, ..)| candidate.identity);
+        let mut permutations: Vec<_> = (0..).zip(candidates).map(start).collect();
+        permutations.sort_by_key(|(_, candidate, ..)| candidate.identity);
         let (mut slots, mut free) = (vec![u16::MAX; 65_537], 65_537);
         loop {
-            for (number, candidate, next, step, credit) in &mut walks {
+            for (number, candidate, next, step, credit) in &mut permutations {
                 *credit += u32::from(candidate.weight);
                 if *credit < max_weight {
                     continue;
@@ -239,9 +234,9 @@ mod tests {
 
     #[test]
     fn backend_shares_follow_their_weights() {
-        let mut weighted = candidates(4);
-        (weighted[0].weight, weighted[1].weight, weighted[2].weight) = (6, 3, 0);
-        let shares = shares(&Ring::new(&weighted).unwrap(), 4);
+        let weighted_candidates = [(1, 6), (2, 3), (3, 0), (4, 1)]
+            .map(|(identity, weight)| Candidate { identity, weight });
+        let shares = shares(&Ring::new(&weighted_candidates).unwrap(), 4);
         assert_eq!(shares[2], 0);
         for (share, expected) in shares.iter().zip([0.6, 0.3, 0.0, 0.1]) {
             assert!((*share as f64 / RING_SIZE as f64 - expected).abs() < 0.001, "{shares:?}");
@@ -260,10 +255,8 @@ mod tests {
     #[test]
     fn backend_order_does_not_affect_the_table() {
         let identities = |backends: Vec<Candidate>| -> Vec<u64> {
-            owners(&Ring::new(&backends).unwrap())
-                .iter()
-                .map(|&n| backends[usize::from(n)].identity)
-                .collect()
+            let owners = owners(&Ring::new(&backends).unwrap());
+            owners.iter().map(|&owner| backends[usize::from(owner)].identity).collect()
         };
         let reversed = candidates(50).into_iter().rev().collect();
         assert!(identities(candidates(50)) == identities(reversed));

@@ -88,6 +88,12 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::tables::fdb::Key;
+    use crate::tables::static_fdb::StaticFdb;
+
+    fn mac_key(segment: u16, host: u32) -> Key {
+        Key::new(SegmentId(segment), MacAddr::from_u64(0x0242_0a00_0000 + u64::from(host))).unwrap()
+    }
 
     fn neighbor(segment: u16, host: u32, v6: bool) -> Neighbor {
         let v4 = Ipv4Addr::from(0x0a00_0000 + host);
@@ -96,30 +102,51 @@ mod tests {
         Neighbor { segment: SegmentId(segment), address: address.into() }
     }
 
+    /// Inserts the entries that have a value, removes the others, and compares the result with a hash map.
+    fn check_against_hash_map<K, V, const WAYS: usize>(
+        mut table: exact::Map<K, V, WAYS>,
+        steps: Vec<(K, Option<V>)>,
+    ) where
+        K: exact::Key + std::hash::Hash,
+        V: exact::Value + PartialEq,
+    {
+        let mut model = HashMap::new();
+        for &(key, value) in &steps {
+            if let Some(value) = value {
+                table.insert(key, value);
+                model.insert(key, value);
+            } else {
+                assert_eq!(table.remove(key), model.remove(&key));
+            }
+        }
+        steps.iter().for_each(|(key, _)| assert_eq!(table.find(*key), model.get(key).copied()));
+        assert_eq!([table.len(), table.iter().count()], [model.len(); 2]);
+        assert_eq!(table.iter().collect::<HashMap<_, _>>(), model);
+    }
+
     proptest! {
         #[test]
-        fn neighbor_table_agrees_with_a_hash_map(
-            steps in prop::collection::vec(
-                (1u16..4, 0u32..257, any::<bool>(), any::<bool>(), 0u64..9), 0..1000)
+        fn neighbor_table_and_static_fdb_agree_with_hash_maps(
+            steps in prop::collection::vec((1u16..4, 0u32..257, any::<bool>(), prop::option::of(0u16..9)), 0..1000)
         ) {
-            let mut neighbors = Neighbors::new(0x1234_5678_9abc_def1);
-            let mut model = HashMap::new();
-            for (segment, host, v6, insert, mac) in steps {
-                let (key, mac) = (neighbor(segment, host, v6), MacAddr::from_u64(mac));
-                if insert {
-                    neighbors.insert(key, mac);
-                    model.insert(key, mac);
-                } else {
-                    prop_assert_eq!(neighbors.remove(key), model.remove(&key));
-                }
-            }
-            prop_assert_eq!(neighbors.len(), model.len());
-            for (key, mac) in &model {
-                prop_assert_eq!(neighbors.find(*key), Some(*mac));
-            }
-            let contents: HashMap<_, _> = neighbors.iter().collect();
-            prop_assert_eq!(contents, model);
+            let entries = |(segment, host, v6, value): (u16, u32, bool, Option<u16>)| {
+                let mac = value.map(|value| MacAddr::from_u64(value.into()));
+                ((neighbor(segment, host, v6), mac), (mac_key(segment, host), value.map(PortId)))
+            };
+            let (neighbors, macs) = steps.into_iter().map(entries).unzip();
+            check_against_hash_map(Neighbors::new(0x1234_5678_9abc_def1), neighbors);
+            check_against_hash_map(StaticFdb::new(0x1234_5678_9abc_def1), macs);
         }
+    }
+
+    #[test]
+    fn a_hundred_thousand_macs_stay_compact() {
+        let mut fdb = StaticFdb::new(0x9e37_79b9_7f4a_7c15);
+        (0..100_000).for_each(|host| fdb.insert(mac_key(7, host), PortId(3)));
+        assert_eq!((fdb.len(), fdb.bits()), (100_000, 15), "21 bytes each");
+        let (mut copy, new_key) = (fdb.clone(), mac_key(7, 100_001));
+        copy.insert(new_key, PortId(4));
+        assert_eq!([fdb.find(new_key), copy.find(new_key)], [None, Some(PortId(4))]);
     }
 
     #[test]

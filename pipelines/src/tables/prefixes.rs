@@ -13,11 +13,11 @@ pub type NextHops = Prefixes<Option<MacAddr>>;
 
 /// A longest-prefix-match table for IPv6 and IPv4.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Prefixes<T>([Vec<Length<T>>; 2]);
+pub struct Prefixes<T>([Vec<LengthGroup<T>>; 2]);
 
 /// The sorted prefixes of one length. Longer lengths come first.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Length<T> {
+struct LengthGroup<T> {
     mask: u128,
     values: Vec<(u128, T)>,
 }
@@ -32,12 +32,12 @@ impl<T: Copy> Prefixes<T> {
         };
         let sorted: BTreeMap<_, _> =
             values.into_iter().map(|(prefix, value)| (key(prefix), value)).collect();
-        let mut by_version = [Vec::<Length<T>>::new(), Vec::new()];
+        let mut by_version = [Vec::<LengthGroup<T>>::new(), Vec::new()];
         for ((is_v4, Reverse(mask), network), value) in sorted {
             let lengths = &mut by_version[usize::from(is_v4)];
             match lengths.last_mut().filter(|length| length.mask == mask) {
                 Some(length) => length.values.push((network, value)),
-                None => lengths.push(Length { mask, values: vec![(network, value)] }),
+                None => lengths.push(LengthGroup { mask, values: vec![(network, value)] }),
             }
         }
         Self(by_version)
@@ -47,7 +47,7 @@ impl<T: Copy> Prefixes<T> {
     #[inline]
     pub fn find(&self, address: Address) -> Option<T> {
         let bits = address::bits(address);
-        let value = |Length { mask, values }: &Length<T>| {
+        let value = |LengthGroup { mask, values }: &LengthGroup<T>| {
             let index = values.binary_search_by_key(&(bits & mask), |(network, _)| *network);
             index.ok().map(|index| values[index].1)
         };
@@ -59,6 +59,7 @@ impl<T: Copy> Prefixes<T> {
 mod tests {
     use std::net::{Ipv4Addr, Ipv6Addr};
 
+    use ipnet::IpNet;
     use proptest::prelude::*;
 
     use super::*;
@@ -84,18 +85,7 @@ mod tests {
             prefixes in prop::collection::vec(prefix(), 0..20), address in address()
         ) {
             let contains = |(_, (network, length)): &(usize, &(IpAddr, u8))| {
-                let is_same = |a: u128, b: u128, bits: u32| {
-                    a.checked_shr(bits - u32::from(*length)) == b.checked_shr(bits - u32::from(*length))
-                };
-                match (network, address) {
-                    (IpAddr::V4(network), IpAddr::V4(address)) => {
-                        is_same(network.to_bits().into(), address.to_bits().into(), 32)
-                    }
-                    (IpAddr::V6(network), IpAddr::V6(address)) => {
-                        is_same(network.to_bits(), address.to_bits(), 128)
-                    }
-                    _ => false,
-                }
+                IpNet::new_assert(*network, *length).contains(&address)
             };
             let matching = prefixes.iter().enumerate().filter(contains);
             let longest = matching.max_by_key(|(_, (_, length))| *length).map(|(number, _)| number);

@@ -56,7 +56,7 @@ pub struct Service {
     /// `None` if at most one backend accepts new connections.
     ring: Option<Ring>,
     /// Whether the ring is shared with another port of the service.
-    is_shared: bool,
+    is_ring_shared: bool,
     /// The connections of each backend: the control plane's last count, plus those started since.
     loads: Box<[AtomicU32]>,
 }
@@ -121,28 +121,19 @@ impl Services {
         published.sort_by_key(|(frontend, _)| *frontend);
         let mut listeners: Vec<_> = services.into_iter().collect();
         listeners.sort_by_key(|(listener, _)| *listener);
-        let backends = listeners.iter().flat_map(|(Listener { protocol, .. }, service)| {
-            let socket =
-                |backend: &Backend| Listener { protocol: *protocol, socket: backend.socket };
-            service.backends.iter().map(socket)
-        });
-        let mut backends: Vec<_> = backends.collect();
+        let (mut backends, mut ranges) = (Vec::new(), Vec::new());
+        let ports = Arc::<PortFilter>::default();
+        for (Listener { protocol, .. }, service) in &listeners {
+            for &Backend { socket, .. } in &service.backends {
+                let (backend, extra_ports) =
+                    (Listener { protocol: *protocol, socket }, service.extra_ports);
+                backends.push(backend);
+                ranges.extend((extra_ports > 0).then_some((backend, extra_ports)));
+                (0..=extra_ports).for_each(|offset| ports.insert(socket.port.wrapping_add(offset)));
+            }
+        }
         backends.sort();
         backends.dedup();
-        let ranges = listeners.iter().filter(|(_, service)| service.extra_ports > 0);
-        let ranges = ranges.flat_map(|(Listener { protocol, .. }, service)| {
-            let first =
-                |backend: &Backend| Listener { protocol: *protocol, socket: backend.socket };
-            service.backends.iter().map(move |backend| (first(backend), service.extra_ports))
-        });
-        let ranges: Vec<_> = ranges.collect();
-        let ports = Arc::<PortFilter>::default();
-        for (first, extra_ports) in
-            backends.iter().map(|backend| (*backend, 0)).chain(ranges.iter().copied())
-        {
-            (0..=extra_ports)
-                .for_each(|offset| ports.insert(first.socket.port.wrapping_add(offset)));
-        }
         let masquerade = published.iter().any(|(_, service)| service.settings.masquerade);
         let (is_unchecked, frontends, vips) = Default::default();
         Self {
@@ -167,13 +158,11 @@ impl Services {
     /// Sets the published ports, or ranges, that the kernel translates to each listener.
     #[must_use]
     pub fn with_frontends(self, pairs: impl IntoIterator<Item = (Listener, Frontend)>) -> Self {
-        let mut frontends: Vec<_> = pairs.into_iter().collect();
-        let mut vips: Vec<_> = frontends.iter().map(|&(vip, frontend)| (frontend, vip)).collect();
+        let mut vips: Vec<_> = pairs.into_iter().map(|(vip, frontend)| (frontend, vip)).collect();
         // A service can have several VIPs of one IP version. The kernel translates to the first.
         vips.sort_by_key(|(frontend, _)| *frontend);
         vips.dedup_by_key(|(frontend, _)| *frontend);
-        frontends.clear();
-        frontends.extend(vips.iter().map(|&(frontend, vip)| (vip, frontend)));
+        let mut frontends: Vec<_> = vips.iter().map(|&(frontend, vip)| (vip, frontend)).collect();
         frontends.sort_unstable();
         Self { frontends, vips, ..self }
     }
@@ -291,21 +280,14 @@ impl Service {
             None => Ring::new(&backends.iter().map(candidate).collect::<Vec<_>>()),
         };
         let loads = backends.iter().map(|_| AtomicU32::new(0)).collect();
-        Self {
-            backends,
-            settings,
-            first: 0,
-            extra_ports: 0,
-            ring,
-            is_shared: ring_owner.is_some(),
-            loads,
-        }
+        let is_ring_shared = ring_owner.is_some();
+        Self { backends, settings, first: 0, extra_ports: 0, ring, is_ring_shared, loads }
     }
 
     /// Whether [`Service::beside`] would give this service the Maglev table that it has.
     pub fn has_ring_beside<'s>(&self, others: impl IntoIterator<Item = &'s Self>) -> bool {
         Self::with_same_backends(others, &self.backends)
-            .map_or(!self.is_shared, |other| other.ring == self.ring)
+            .map_or(!self.is_ring_shared, |other| other.ring == self.ring)
     }
 
     fn with_same_backends<'s>(
@@ -321,11 +303,8 @@ impl Service {
     /// Extends the service to a port range. Each backend's port corresponds to the first port.
     #[must_use]
     pub fn for_ports(self, ports: &RangeInclusive<u16>) -> Self {
-        Self {
-            first: *ports.start(),
-            extra_ports: ports.end().saturating_sub(*ports.start()),
-            ..self
-        }
+        let (first, last) = (*ports.start(), *ports.end());
+        Self { first, extra_ports: last.saturating_sub(first), ..self }
     }
 
     /// Whether the service has exactly these backends, settings and ports.
@@ -388,14 +367,14 @@ impl Service {
     }
 
     /// The candidate backends for a client's new connection to `listener`, preferred one first. A draining backend is
-    /// included if it has the MAC address that another host has `chosen`, since that host may learn of the drain
+    /// included if it has the MAC address in `remote_choice`, since the choosing host may learn of the drain
     /// later. An external client with affinity gets the same backend on every host.
     pub(crate) fn choices(
         &self,
         [client, listener]: [Socket; 2],
         last: Option<Socket>,
         is_external: bool,
-        chosen: Option<MacAddr>,
+        remote_choice: Option<MacAddr>,
     ) -> impl Iterator<Item = &Backend> {
         let has_affinity = self.settings.affinity.is_some();
         let flow = if has_affinity {
@@ -414,18 +393,18 @@ impl Service {
         });
         let (before, rest) =
             self.backends.split_at(first_index.checked_rem(self.backends.len()).unwrap_or(0));
-        let rotated = rest.iter().chain(before);
-        rotated.filter(move |backend| backend.weight > 0 || Some(backend.station) == chosen)
+        let backends = rest.iter().chain(before);
+        backends.filter(move |backend| backend.weight > 0 || Some(backend.station) == remote_choice)
     }
 
     /// The backend with the fewest connections relative to its weight.
     fn least_loaded(&self) -> Option<usize> {
         let loads = self.loads.iter().map(|load| u64::from(load.load(Ordering::Relaxed)));
         let backend_loads = (0..).zip(self.backends.iter().zip(loads));
-        let accepting = backend_loads.filter(|(_, (backend, _))| backend.weight > 0);
+        let candidates = backend_loads.filter(|(_, (backend, _))| backend.weight > 0);
         // Fixed point with 16 fraction bits, so that weights matter from the first connection on.
         let share = |load: u64, weight: u16| ((load + 1) << 16) / u64::from(weight);
-        accepting.min_by_key(|(_, (backend, load))| share(*load, backend.weight)).map(|(n, _)| n)
+        candidates.min_by_key(|(_, (backend, load))| share(*load, backend.weight)).map(|(n, _)| n)
     }
 
     pub(crate) fn count_connection(&self, backend: Socket) {
@@ -449,11 +428,8 @@ impl Eq for Service {}
 
 impl fmt::Debug for Service {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Service")
-            .field(&self.backends)
-            .field(&self.settings)
-            .field(&self.extra_ports)
-            .finish()
+        let Self { backends, settings, extra_ports, .. } = self;
+        f.debug_tuple("Service").field(backends).field(settings).field(extra_ports).finish()
     }
 }
 

@@ -75,16 +75,20 @@ impl Trunk {
     ///
     /// [`TrunkError`] if the segment, its VLAN or the native VLAN is already in use.
     pub fn with(mut self, segment: SegmentId, tagging: Tagging) -> Result<Self, TrunkError> {
-        let position = self.insertion_index(segment)?;
+        if segment == SegmentId::NONE {
+            return Err(TrunkError::NoSegment);
+        }
+        let Err(position) = self.by_segment.binary_search_by_key(&segment, |entry| entry.0) else {
+            return Err(TrunkError::Twice(segment));
+        };
         if let Some(vid) = tagging.vid() {
-            let index = match self.by_vlan.binary_search_by_key(&vid, |&(vid, _)| vid) {
+            match self.by_vlan.binary_search_by_key(&vid, |&(vid, _)| vid) {
                 Ok(index) => {
                     let taken = self.by_vlan[index].1;
                     return Err(TrunkError::VlanTaken { vid, taken, segment });
                 }
-                Err(index) => index,
-            };
-            self.by_vlan.insert(index, (vid, segment));
+                Err(index) => self.by_vlan.insert(index, (vid, segment)),
+            }
         }
         if let Tagging::Native(_) = tagging {
             if self.native != SegmentId::NONE {
@@ -131,16 +135,6 @@ impl Trunk {
     pub fn segments(&self) -> impl Iterator<Item = (SegmentId, Tagging)> {
         self.by_segment.iter().copied()
     }
-
-    fn insertion_index(&self, segment: SegmentId) -> Result<usize, TrunkError> {
-        if segment == SegmentId::NONE {
-            return Err(TrunkError::NoSegment);
-        }
-        match self.by_segment.binary_search_by_key(&segment, |&(segment, _)| segment) {
-            Ok(_) => Err(TrunkError::Twice(segment)),
-            Err(position) => Ok(position),
-        }
-    }
 }
 
 #[cfg(test)]
@@ -173,26 +167,16 @@ mod tests {
     fn conflicting_segment_or_vlan_is_rejected() {
         let trunk = Trunk::default().with(SegmentId(1), Tagging::Tagged(vid(67))).unwrap();
         let trunk = trunk.with(SegmentId(2), Tagging::Native(Some(vid(257)))).unwrap();
-        let (taken, segment) = (SegmentId(1), SegmentId(3));
+        let segment = SegmentId(3);
+        let vlan_taken = TrunkError::VlanTaken { vid: vid(67), taken: SegmentId(1), segment };
+        let native_taken = TrunkError::NativeTaken { taken: SegmentId(2), segment };
         for (segment, tagging, error) in [
             (SegmentId::NONE, Tagging::Native(None), TrunkError::NoSegment),
             (SegmentId(1), Tagging::Tagged(vid(68)), TrunkError::Twice(SegmentId(1))),
             (SegmentId(2), Tagging::Tagged(vid(68)), TrunkError::Twice(SegmentId(2))),
-            (
-                segment,
-                Tagging::Tagged(vid(67)),
-                TrunkError::VlanTaken { vid: vid(67), taken, segment },
-            ),
-            (
-                segment,
-                Tagging::Native(Some(vid(67))),
-                TrunkError::VlanTaken { vid: vid(67), taken, segment },
-            ),
-            (
-                segment,
-                Tagging::Native(None),
-                TrunkError::NativeTaken { taken: SegmentId(2), segment },
-            ),
+            (segment, Tagging::Tagged(vid(67)), vlan_taken),
+            (segment, Tagging::Native(Some(vid(67))), vlan_taken),
+            (segment, Tagging::Native(None), native_taken),
         ] {
             assert_eq!(trunk.clone().with(segment, tagging), Err(error), "{error}");
         }
@@ -217,8 +201,8 @@ mod tests {
                 let segment = SegmentId(segment);
                 match tagging {
                     Some(tagging) => {
-                        if let Ok(larger) = trunk.clone().with(segment, tagging) {
-                            trunk = larger;
+                        if let Ok(extended_trunk) = trunk.clone().with(segment, tagging) {
+                            trunk = extended_trunk;
                             model.insert(segment, tagging);
                         }
                     }

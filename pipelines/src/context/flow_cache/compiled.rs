@@ -31,7 +31,7 @@ impl<const N: usize> Header<N> {
     const PORTS: Range<usize> = Self::L4..Self::L4 + PORTS_LEN;
 
     /// The bits of [`Fields`], and those that exclude IP options and fragments.
-    const MATCHED: [u64; N] = {
+    const KEY_MASK: [u64; N] = {
         let (mut mask, mut offset) = ([0; N], 0);
         while offset < Self::PORTS.end {
             let bits: u64 = match (Self::IS_V4, offset.wrapping_sub(L3)) {
@@ -77,13 +77,13 @@ impl<const N: usize> Header<N> {
     }
 
     fn key(self) -> Self {
-        Self(std::array::from_fn(|index| self.0[index] & Self::MATCHED[index]))
+        Self(std::array::from_fn(|index| self.0[index] & Self::KEY_MASK[index]))
     }
 
     /// Compares without a branch per word, and without calling `memcmp`.
     #[inline(always)]
-    pub(super) fn equals(&self, flipped: &Self) -> bool {
-        self.0.iter().zip(&flipped.0).fold(0, |bits, (word, flipped)| bits | (word ^ flipped)) == 0
+    pub(super) fn equals(&self, other: &Self) -> bool {
+        self.0.iter().zip(&other.0).fold(0, |bits, (word, other)| bits | (word ^ other)) == 0
     }
 }
 
@@ -95,8 +95,8 @@ pub(super) struct Rewrite<const N: usize> {
     ip: U16,
     addresses: U16,
     addresses_and_ports: U16,
-    changes: bool,
-    translates: bool,
+    has_changes: bool,
+    is_nat: bool,
 }
 
 /// The key and the rewrite of a decision for the IP version of `N`.
@@ -119,8 +119,8 @@ pub(super) fn compile<const N: usize>(decision: &Decision) -> Option<(Header<N>,
         ip: delta(L3..Header::<N>::L4),
         addresses: delta(Header::<N>::ADDRESSES),
         addresses_and_ports: delta(Header::<N>::ADDRESSES.start..Header::<N>::PORTS.end),
-        changes: !old.equals(&new),
-        translates: decision.translates(),
+        has_changes: !old.equals(&new),
+        is_nat: decision.translates(),
     };
     Some((old.key(), rewrite))
 }
@@ -130,13 +130,13 @@ impl<const N: usize> Rewrite<N> {
     #[inline(always)]
     pub(super) fn accepts(&self, packet: &Packet) -> bool {
         let is_right = |header: &[u8]| Sum::of(header).is_right();
-        !(Header::<N>::IS_V4 && self.translates)
+        !(Header::<N>::IS_V4 && self.is_nat)
             || packet.data().get(L3..Header::<N>::L4).is_some_and(is_right)
     }
 
     #[inline(always)]
     pub(super) fn apply(&self, packet: &mut Packet) {
-        if !self.changes {
+        if !self.has_changes {
             return;
         }
         if let Some(bytes) = packet.data_mut().get_mut(..8 * N) {
@@ -149,7 +149,7 @@ impl<const N: usize> Rewrite<N> {
         {
             *sum = !add(!*sum, self.ip);
         }
-        if self.translates {
+        if self.is_nat {
             self.update_transport_checksum(packet);
         }
     }

@@ -30,7 +30,7 @@ pub struct FlowCache {
     lookups: u32,
     misses: u32,
     /// Packets until the end of the pause.
-    pause: u32,
+    paused_packets: u32,
     /// Hits in earlier windows.
     hits: u64,
 }
@@ -67,8 +67,8 @@ impl FlowCache {
         if self.lookups >= WINDOW_LOOKUPS || self.misses > WINDOW_LOOKUPS / 3 {
             self.end_window();
         }
-        if self.pause > 0 {
-            self.pause = self.pause.saturating_sub(packets);
+        if self.paused_packets > 0 {
+            self.paused_packets = self.paused_packets.saturating_sub(packets);
             return false;
         }
         self.lookups += packets;
@@ -77,21 +77,21 @@ impl FlowCache {
 
     #[cold]
     fn end_window(&mut self) {
-        self.pause = if self.misses > WINDOW_LOOKUPS / 3 { PAUSE_PACKETS } else { 0 };
+        self.paused_packets = if self.misses > WINDOW_LOOKUPS / 3 { PAUSE_PACKETS } else { 0 };
         (self.hits, self.lookups, self.misses) = (self.hits(), 0, 0);
     }
 
-    /// Applies the cached decision to a packet, if there is one and `holds` confirms it.
+    /// Applies the cached decision to a packet, if there is one and `is_valid` confirms it.
     #[inline(always)]
     pub(crate) fn replay(
         &self,
         context: Context,
         packet: &mut Packet,
-        holds: impl FnOnce(&Outcome) -> bool,
+        is_valid: impl FnOnce(&Outcome) -> bool,
     ) -> Option<Egress> {
         match packet.layers.kind {
-            Kind::Ipv4 => self.v4.replay(context, packet, holds),
-            Kind::Ipv6 => self.v6.replay(context, packet, holds),
+            Kind::Ipv4 => self.v4.replay(context, packet, is_valid),
+            Kind::Ipv6 => self.v6.replay(context, packet, is_valid),
             _ => None,
         }
     }

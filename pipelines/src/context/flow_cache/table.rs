@@ -56,7 +56,7 @@ pub(super) struct Table<const N: usize> {
     tags: [[u8; WAYS]; SETS],
     sets: Box<[[Entry<N>; WAYS]]>,
     /// Insertions since the table was cleared. This also selects the victim in a full set.
-    inserted: usize,
+    insertions: usize,
 }
 
 impl<const N: usize> Default for Table<N> {
@@ -65,29 +65,29 @@ impl<const N: usize> Default for Table<N> {
         let outcome = Outcome { egress, connection: Witness::NONE, flow: Witness::NONE };
         let (context, header) = (Context::default(), Header([0; N]));
         let free_entry = Entry { context, header, rewrite: Rewrite::new_zeroed(), outcome, mtu: 0 };
-        Self { tags: [[0; WAYS]; SETS], sets: vec![[free_entry; WAYS]; SETS].into(), inserted: 0 }
+        Self { tags: [[0; WAYS]; SETS], sets: vec![[free_entry; WAYS]; SETS].into(), insertions: 0 }
     }
 }
 
 impl<const N: usize> Table<N> {
     #[cold]
     pub(super) fn clear(&mut self) {
-        if std::mem::take(&mut self.inserted) > 0 {
+        if std::mem::take(&mut self.insertions) > 0 {
             self.tags.fill([0; WAYS]);
         }
     }
 
-    /// Rewrites a packet and returns its egress, if it has an entry that `holds` confirms.
+    /// Rewrites a packet and returns its egress, if it has an entry that `is_valid` confirms.
     #[inline(always)]
     pub(super) fn replay(
         &self,
         context: Context,
         packet: &mut Packet,
-        holds: impl FnOnce(&Outcome) -> bool,
+        is_valid: impl FnOnce(&Outcome) -> bool,
     ) -> Option<Egress> {
         let header = Header::key_of(packet.data())?;
         let (_, entry) = self.find(set_and_tag(context, &header), context, &header)?;
-        (holds(&entry.outcome)
+        (is_valid(&entry.outcome)
             && egress::is_within(entry.mtu, packet)
             && entry.rewrite.accepts(packet))
         .then(|| {
@@ -102,8 +102,8 @@ impl<const N: usize> Table<N> {
         let (set, tag) = set_and_tag(context, &header);
         let key_way = self.find((set, tag), context, &header).map(|(way, _)| way);
         let free_way = || self.tags[set].iter().position(|tag| *tag == 0);
-        let way = key_way.or_else(free_way).unwrap_or(self.inserted % WAYS);
-        self.inserted += 1;
+        let way = key_way.or_else(free_way).unwrap_or(self.insertions % WAYS);
+        self.insertions += 1;
         self.tags[set][way] = tag;
         self.sets[set][way] = Entry { context, header, rewrite, outcome, mtu: decision.mtu };
     }

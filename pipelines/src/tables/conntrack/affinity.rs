@@ -28,9 +28,9 @@ impl Table {
             entry.end();
         }
         let Lookup { protocol, client, .. } = lookup;
-        let last = Connection { protocol, client, source: client.port, idle, ..*connection };
+        let entry = Connection { protocol, client, source: client.port, idle, ..*connection };
         // If this fails, the client's next connection is balanced by its address.
-        let _ = self.insert(&last, now);
+        let _ = self.insert(&entry, now);
     }
 }
 

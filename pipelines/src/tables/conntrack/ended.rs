@@ -65,9 +65,9 @@ impl Table {
 
     /// Derives [`Table::has_aborted`] from the entries that another process has written.
     pub fn recall_aborts(&self) {
-        let aborted = self.slots().filter(|(_, state)| state.is_aborted());
+        let aborted_slots = self.slots().filter(|(_, state)| state.is_aborted());
         for (connection, state) in
-            aborted.filter_map(|(slot, state)| self.read_if_same(slot, state))
+            aborted_slots.filter_map(|(slot, state)| self.read_if_same(slot, state))
         {
             self.aborts.record(&connection, state);
         }
@@ -85,7 +85,7 @@ impl Table {
         let is_rejected = |connection: &Connection| {
             connection.protocol != affinity::PROTOCOL && !keep(connection)
         };
-        let mut aborted = Vec::new();
+        let mut aborted_connections = Vec::new();
         for (slot, mut state) in self.slots() {
             // Retry if a packet changes the state concurrently.
             while let Some(entry) = self.live_entry(slot, state, now, is_rejected) {
@@ -101,14 +101,14 @@ impl Table {
                         && (old.is_established() || is_probed)
                         && connection.protocol == protocol::TCP
                     {
-                        aborted.push((connection, old.phase()));
+                        aborted_connections.push((connection, old.phase()));
                     }
                     break;
                 }
                 state = self.state(slot);
             }
         }
-        aborted
+        aborted_connections
     }
 
     /// Marks the established entries that have expired as aborted.

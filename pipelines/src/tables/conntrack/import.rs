@@ -66,11 +66,8 @@ impl Table {
     pub fn copy(&self, lines: SharedLines, now: Tick, keep: impl Fn(&Connection) -> bool) -> Self {
         let table = Self::new(lines, self.lines.notes().0[notes::SEED].load(Ordering::Relaxed));
         let entries =
-            self.entries(now).filter(|(connection, state)| state.is_alive(now) && keep(connection));
-        table.add_all(
-            entries.map(|(connection, state)| (Kind::of_tag(state.tag()), connection, state)),
-            now,
-        );
+            self.entries(now).map(|(entry, state)| (Kind::of_tag(state.tag()), entry, state));
+        table.add_all(entries.filter(|(_, entry, state)| state.is_alive(now) && keep(entry)), now);
         table
     }
 

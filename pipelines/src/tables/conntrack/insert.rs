@@ -66,26 +66,26 @@ impl Table {
         if probe::is_running() {
             return Inserted::Full;
         }
-        let (mut without_room, mut oldest) = (None, None::<(Connection, Found<'_>)>);
+        let (mut evicting_variant, mut oldest_closed) = (None, None::<(Connection, Found<'_>)>);
         for variant in variants {
             // The variants of SNAT have different buckets, so another one may need no eviction.
             match self.try_insert(kind, &variant, kind == Kind::Dnat, now) {
                 Ok(inserted) => return inserted,
                 Err(InsertError::NoRoom) if kind == Kind::Dnat => return Inserted::Full,
-                Err(InsertError::NoRoom) => without_room = without_room.or(Some(variant)),
+                Err(InsertError::NoRoom) => evicting_variant = evicting_variant.or(Some(variant)),
                 Err(InsertError::Taken(holder)) => {
                     let is_older = |(_, other): &(_, Found<'_>)| {
                         holder.state.remaining(now) < other.state.remaining(now)
                     };
-                    if holder.phase().is_over() && oldest.as_ref().is_none_or(is_older) {
-                        oldest = Some((variant, holder));
+                    if holder.phase().is_over() && oldest_closed.as_ref().is_none_or(is_older) {
+                        oldest_closed = Some((variant, holder));
                     }
                 }
             }
         }
-        let reuse = || oldest.filter(|(_, holder)| holder.end()).map(|(variant, _)| variant);
-        match without_room.or_else(reuse).map(|variant| self.try_insert(kind, &variant, true, now))
-        {
+        let reuse = || oldest_closed.filter(|(_, holder)| holder.end()).map(|(variant, _)| variant);
+        let last_resort = evicting_variant.or_else(reuse);
+        match last_resort.map(|variant| self.try_insert(kind, &variant, true, now)) {
             Some(Ok(inserted)) => inserted,
             Some(Err(InsertError::NoRoom)) => Inserted::Full,
             Some(Err(InsertError::Taken(_))) | None => Inserted::Clash,

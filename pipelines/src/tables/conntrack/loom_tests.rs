@@ -27,11 +27,6 @@ fn connection(client: u16, backend: u16) -> Connection {
     }
 }
 
-fn lookup(connection: &Connection) -> Lookup {
-    let Connection { segment, protocol, client, service, .. } = *connection;
-    Lookup { segment, protocol, client, way: Target::ToService(service) }
-}
-
 fn check(model: impl Fn() + Sync + Send + 'static) {
     let mut builder = loom::model::Builder::new();
     builder.preemption_bound = Some(2);
@@ -46,7 +41,7 @@ fn loom_concurrent_inserts_agree_on_one_backend() {
         let handle = thread::spawn(move || table_clone.insert(&connection(1, 2), Tick(9)));
         let result_a = table.insert(&connection(1, 3), Tick(9));
         let result_b = handle.join().unwrap();
-        let found = table.find(&lookup(&connection(1, 2)), Tick(9)).unwrap().connection;
+        let found = table.find(&connection(1, 2).request(), Tick(9)).unwrap().connection;
         for (inserted, requested) in [(result_a, connection(1, 3)), (result_b, connection(1, 2))] {
             match inserted {
                 Inserted::New(new) => assert_eq!((found, new), (requested, requested)),
@@ -69,7 +64,7 @@ fn loom_reader_never_sees_a_torn_entry() {
         let table_clone = table.clone();
         // Both entries have expired at tick 100.
         let handle = thread::spawn(move || table_clone.insert(&connection(1, 3), Tick(100)));
-        let found = table.find(&lookup(&connection(1, 2)), Tick(0)).map(|found| found.connection);
+        let found = table.find(&connection(1, 2).request(), Tick(0)).map(|found| found.connection);
         let possible = [connection(1, 2), connection(1, 3)];
         assert!(found.is_none_or(|found| possible.contains(&found)), "{found:?}");
         assert_eq!(handle.join().unwrap(), Inserted::New(connection(1, 3)));

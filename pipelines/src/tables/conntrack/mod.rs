@@ -185,7 +185,7 @@ pub struct Table {
     locks: Locks,
     index_locks: Locks,
     aborts: ended::Aborts,
-    tracked: tracked::Tracked,
+    tracked: tracked::TrackedAddresses,
 }
 
 impl Table {
@@ -205,16 +205,8 @@ impl Table {
         let owner_lines = usize::try_from(note(notes::OWNER_LINES)).unwrap_or(usize::MAX);
         let buckets = lines.len().saturating_sub(owner_lines) / LINES;
         let (locks, index_locks) = (Locks::new(buckets), Locks::new(buckets * INDEX_LINES));
-        let (key, aborts) = (Key::new(note(notes::SEED)), ended::Aborts::default());
-        Self {
-            lines,
-            buckets,
-            key,
-            locks,
-            index_locks,
-            aborts,
-            tracked: tracked::Tracked::default(),
-        }
+        let (key, (aborts, tracked)) = (Key::new(note(notes::SEED)), Default::default());
+        Self { lines, buckets, key, locks, index_locks, aborts, tracked }
     }
 
     /// See [`SharedLines::collapse`].
@@ -278,9 +270,7 @@ impl Table {
     pub fn capacity(&self) -> usize {
         self.buckets * WAYS
     }
-}
 
-impl Table {
     #[inline(always)]
     fn buckets_of(&self, hash: Hash) -> [usize; 2] {
         hash.choices(self.buckets)

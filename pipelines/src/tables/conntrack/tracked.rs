@@ -23,7 +23,7 @@ const SLOT_BITS: u32 = 12;
 /// A slot is written once in this many seconds, and not for every packet.
 const REFRESH_SECONDS: u32 = 60;
 
-pub(super) struct Tracked {
+pub(super) struct TrackedAddresses {
     until: Box<[AtomicU32; 1 << SLOT_BITS]>,
     /// Until when replies between two endpoints may have to return through the host.
     between_endpoints: AtomicU32,
@@ -34,7 +34,7 @@ pub(super) struct Tracked {
     is_complete: AtomicBool,
 }
 
-impl Default for Tracked {
+impl Default for TrackedAddresses {
     fn default() -> Self {
         Self {
             until: Box::new([const { AtomicU32::new(0) }; _]),
@@ -46,7 +46,7 @@ impl Default for Tracked {
     }
 }
 
-impl Tracked {
+impl TrackedAddresses {
     #[inline(always)]
     fn slot(&self, address: Address, has_return_path: bool) -> &AtomicU32 {
         let [high, low] = address.to_words();
@@ -119,7 +119,7 @@ impl Table {
     /// The source ports of the packets for which a lookup of a backend's reply can find a live or an ended entry.
     #[inline(always)]
     pub(crate) fn backend_ports(&self) -> &PortFilter {
-        let Tracked { backend_ports, is_complete, .. } = &self.tracked;
+        let TrackedAddresses { backend_ports, is_complete, .. } = &self.tracked;
         if is_complete.load(Acquire) { backend_ports } else { &port_filter::ALL }
     }
 

@@ -35,7 +35,7 @@ struct Ranking {
     first: u32,
     step: u32,
     /// The lightest weight divided by its own, in 2^16ths. `None` if all weights are equal.
-    slowness: Option<u32>,
+    inverse_weight: Option<u32>,
 }
 
 impl Compact {
@@ -46,12 +46,12 @@ impl Compact {
         let is_weighted = permutations.iter().any(|permutation| permutation.weight != min_weight);
         let ranking = |permutation: &Permutation| {
             let step = inverse(permutation.step);
-            let slowness = is_weighted.then(|| (min_weight << 16) / permutation.weight);
+            let inverse_weight = is_weighted.then(|| (min_weight << 16) / permutation.weight);
             Ranking {
                 number: permutation.number,
                 first: multiply(SIZE - permutation.offset, step),
                 step,
-                slowness,
+                inverse_weight,
             }
         };
         let rankings: Arc<[_]> = permutations.iter().map(ranking).collect();
@@ -89,8 +89,8 @@ impl Ranking {
     /// The estimated time at which it reaches a rank, with `index` in the lowest bits. Below 2^31.
     #[inline(always)]
     fn arrival(self, rank: u32, index: u32) -> u32 {
-        let time = self.slowness.map_or(rank, |slowness| {
-            let scaled = (log2(SIZE) - log2(SIZE - rank)) * u64::from(slowness);
+        let time = self.inverse_weight.map_or(rank, |inverse_weight| {
+            let scaled = (log2(SIZE) - log2(SIZE - rank)) * u64::from(inverse_weight);
             u32::try_from(scaled >> 11).unwrap_or_default()
         });
         time << INDEX_BITS | index

@@ -78,16 +78,14 @@ impl Ranges {
             }
         }
         ranges.sort_unstable();
-        let mut merged: Vec<(u128, u128)> = Vec::new();
-        for (first, last) in ranges {
-            match merged.last_mut() {
-                Some(before) if first <= before.1.saturating_add(1) => {
-                    before.1 = before.1.max(last)
-                }
-                _ => merged.push((first, last)),
+        ranges.dedup_by(|(first, last), (_, previous_last)| {
+            let is_adjacent = *first <= previous_last.saturating_add(1);
+            if is_adjacent {
+                *previous_last = (*previous_last).max(*last);
             }
-        }
-        Self(merged)
+            is_adjacent
+        });
+        Self(ranges)
     }
 
     /// Whether the set contains an address.
@@ -132,10 +130,10 @@ pub struct Rules {
     hits: Box<[AtomicU64]>,
     /// Bitmaps of [`CHUNK`] rules each. The first one is empty.
     chunks: Vec<Chunk>,
-    kinds: Table,
-    sources: Table,
-    destinations: Table,
-    ports: Table,
+    kinds: Dimension,
+    sources: Dimension,
+    destinations: Dimension,
+    ports: Dimension,
 }
 
 /// Rules per chunk: one cache line of bits.
@@ -144,7 +142,7 @@ type Chunk = [u64; CHUNK / 64];
 
 /// One dimension: the start of each range, and its chunk indices.
 #[derive(Debug, Default)]
-struct Table {
+struct Dimension {
     starts: Vec<u128>,
     chunks: Vec<u32>,
 }
@@ -159,18 +157,19 @@ impl Rules {
     pub fn new(rules: Vec<Rule>) -> Self {
         let mut hasher = DefaultHasher::new();
         rules.hash(&mut hasher);
-        let mut builder = Builder::new(rules.len());
+        let mut builder = DimensionBuilder::new(rules.len());
         let full_range = || vec![(0, u128::MAX)];
         let addresses =
             |ranges: &Option<Ranges>| ranges.as_ref().map_or_else(full_range, |set| set.0.clone());
-        let ports =
-            |ports: &RangeInclusive<u16>| vec![((*ports.start()).into(), (*ports.end()).into())];
+        let ports = |rule: &Rule| match &rule.ports {
+            Some(ports) => vec![((*ports.start()).into(), (*ports.end()).into())],
+            None => full_range(),
+        };
         Self {
-            kinds: builder.table(rules.iter().map(kinds)),
-            sources: builder.table(rules.iter().map(|rule| addresses(&rule.from))),
-            destinations: builder.table(rules.iter().map(|rule| addresses(&rule.to))),
-            ports: builder
-                .table(rules.iter().map(|rule| rule.ports.as_ref().map_or_else(full_range, ports))),
+            kinds: builder.dimension(rules.iter().map(kinds)),
+            sources: builder.dimension(rules.iter().map(|rule| addresses(&rule.from))),
+            destinations: builder.dimension(rules.iter().map(|rule| addresses(&rule.to))),
+            ports: builder.dimension(rules.iter().map(ports)),
             chunks: builder.chunks,
             edition: hasher.finish() >> 16,
             hits: rules.iter().map(|_| AtomicU64::new(0)).collect(),
@@ -189,15 +188,15 @@ impl Rules {
         self.rules.iter().zip(self.hits.iter().map(|hits| hits.load(Ordering::Relaxed)))
     }
 
-    /// Takes over the hit counts of `before`, if the rules differ at most in their addresses.
-    pub fn count_on(&self, before: &Self) {
+    /// Takes over the hit counts of `previous`, if the rules differ at most in their addresses.
+    pub fn count_on(&self, previous: &Self) {
         let kind = |rule: &Rule| {
             let has_addresses = [&rule.from, &rule.to].map(Option::is_some);
             (rule.allows, rule.direction, rule.protocol, rule.ports.clone(), has_addresses)
         };
-        if self.rules.iter().map(kind).eq(before.rules.iter().map(kind)) {
-            for (count, before) in self.hits.iter().zip(&before.hits) {
-                count.store(before.load(Ordering::Relaxed), Ordering::Relaxed);
+        if self.rules.iter().map(kind).eq(previous.rules.iter().map(kind)) {
+            for (count, previous) in self.hits.iter().zip(&previous.hits) {
+                count.store(previous.load(Ordering::Relaxed), Ordering::Relaxed);
             }
         }
     }
@@ -230,7 +229,7 @@ impl Rules {
     }
 }
 
-impl Table {
+impl Dimension {
     /// The chunks of the range that a value is in.
     fn row(&self, value: u128) -> Option<&[u32]> {
         let range = self.starts.partition_point(|start| *start <= value).checked_sub(1)?;
@@ -256,7 +255,7 @@ fn kinds(rule: &Rule) -> Vec<(u128, u128)> {
 }
 
 /// Builds dimension tables that share their chunks.
-struct Builder {
+struct DimensionBuilder {
     chunks: Vec<Chunk>,
     /// The index of each distinct chunk.
     chunk_indices: HashMap<Chunk, u32>,
@@ -264,28 +263,23 @@ struct Builder {
     width: usize,
 }
 
-impl Builder {
+impl DimensionBuilder {
     fn new(rules: usize) -> Self {
-        let zeros = Chunk::default();
-        Self {
-            chunks: vec![zeros],
-            chunk_indices: [(zeros, 0)].into(),
-            width: rules.div_ceil(CHUNK),
-        }
+        let (empty, width) = (Chunk::default(), rules.div_ceil(CHUNK));
+        Self { chunks: vec![empty], chunk_indices: [(empty, 0)].into(), width }
     }
 
     /// Builds one dimension from each rule's ranges, which must neither touch nor overlap.
-    fn table(&mut self, rules: impl Iterator<Item = Vec<(u128, u128)>>) -> Table {
-        let edges = rules.enumerate().flat_map(|(rule, ranges)| {
-            let edges = ranges
-                .into_iter()
-                .flat_map(|(first, last)| [Some(first), last.checked_add(1)].into_iter().flatten());
-            edges.map(move |edge| (edge, rule)).collect::<Vec<_>>()
-        });
-        let mut edges: Vec<(u128, usize)> = edges.collect();
+    fn dimension(&mut self, rules: impl Iterator<Item = Vec<(u128, u128)>>) -> Dimension {
+        let mut edges = Vec::new();
+        for (rule, ranges) in rules.enumerate() {
+            let bounds =
+                ranges.into_iter().flat_map(|(first, last)| [Some(first), last.checked_add(1)]);
+            edges.extend(bounds.flatten().map(|edge| (edge, rule)));
+        }
         edges.sort_unstable();
         let (mut bits, mut row) = (vec![Chunk::default(); self.width], vec![0; self.width]);
-        let mut table = Table { starts: vec![0], chunks: Vec::new() };
+        let mut table = Dimension { starts: vec![0], chunks: Vec::new() };
         for edges in edges.chunk_by(|item, next| item.0 == next.0) {
             let start = edges[0].0;
             if start > 0 {
@@ -332,6 +326,7 @@ impl fmt::Debug for Rules {
 mod tests {
     use std::net::{Ipv4Addr, Ipv6Addr};
 
+    use ipnet::IpNet;
     use proptest::prelude::*;
 
     use super::*;
@@ -385,22 +380,9 @@ mod tests {
 
     fn rule_matches((rule, [from, to]): &TestRule, flow: &Flow) -> bool {
         let contains = |prefixes: &Option<Vec<(IpAddr, u8)>>, address: Address| {
-            let address = IpAddr::from(address);
-            prefixes.as_ref().is_none_or(|prefixes| {
-                prefixes.iter().any(|(network, length)| match (network, address) {
-                    (IpAddr::V4(network), IpAddr::V4(address)) => {
-                        let rest = 32 - u32::from(*length);
-                        (u64::from(network.to_bits()) >> rest)
-                            == (u64::from(address.to_bits()) >> rest)
-                    }
-                    (IpAddr::V6(network), IpAddr::V6(address)) => {
-                        let shift =
-                            |bits: u128| bits.checked_shr(128 - u32::from(*length)).unwrap_or(0);
-                        shift(network.to_bits()) == shift(address.to_bits())
-                    }
-                    _ => false,
-                })
-            })
+            let has_address =
+                |&(ip, length): &_| IpNet::new_assert(ip, length).contains(&IpAddr::from(address));
+            prefixes.as_ref().is_none_or(|prefixes| prefixes.iter().any(has_address))
         };
         let needs_ip = rule.from.is_some() || rule.to.is_some() || rule.ports.is_some();
         rule.direction.is_none_or(|direction| direction == flow.direction)
@@ -416,17 +398,17 @@ mod tests {
         fn compiled_acl_agrees_with_a_linear_scan(
             test_rules in prop::collection::vec(rule(), 0..67),
             flows in prop::collection::vec(flow(), 67),
-            before in prop_oneof![Just(0usize), Just(509), Just(1_030)],
+            unmatched_count in prop_oneof![Just(0usize), Just(509), Just(1_030)],
         ) {
             // Rules that match nothing push the others into later chunks.
             let unmatched = Rule {
                 allows: false, direction: None, protocol: Some(67), from: None, to: None, ports: None,
             };
-            let rules = (0..before).map(|_| unmatched.clone());
+            let rules = (0..unmatched_count).map(|_| unmatched.clone());
             let rules = Rules::new(rules.chain(test_rules.iter().map(|(rule, _)| rule.clone())).collect());
             for flow in flows {
                 let first = test_rules.iter().position(|test_rule| rule_matches(test_rule, &flow));
-                let first = first.map(|first| first + before);
+                let first = first.map(|first| first + unmatched_count);
                 prop_assert_eq!(rules.first(&flow), first, "{:?}", flow);
             }
         }

@@ -238,7 +238,6 @@ impl Table {
 mod tests {
     use std::collections::HashMap;
 
-    use dataplane::aead::Cipher;
     use proptest::prelude::*;
 
     use super::*;

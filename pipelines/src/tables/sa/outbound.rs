@@ -174,8 +174,6 @@ impl Eq for OutboundSet {}
 
 #[cfg(test)]
 mod tests {
-    use dataplane::aead::Cipher;
-
     use super::*;
 
     fn outbound(first_iv: u64) -> Outbound {

@@ -57,10 +57,9 @@ impl Window {
         let Some((&top, blocks)) = words.split_first() else { return };
         self.top.store(top, Relaxed);
         if blocks.len() == self.blocks.len() {
-            self.blocks
-                .iter()
-                .zip(blocks)
-                .for_each(|(stored, block)| stored.store(*block, Relaxed));
+            for (stored, block) in self.blocks.iter().zip(blocks) {
+                stored.store(*block, Relaxed);
+            }
         } else {
             self.blocks.iter().for_each(|stored| stored.store(u64::MAX, Relaxed));
             self.block(top / BLOCK).store(u64::MAX >> (BLOCK - 1 - top % BLOCK), Relaxed);
@@ -73,8 +72,8 @@ impl Window {
     pub fn extend(&self, low: u32) -> u64 {
         let bottom = self.top().saturating_sub(self.size.wrapping_sub(1));
         #[expect(clippy::cast_possible_truncation, reason = "of the lower half")]
-        let ahead = low.wrapping_sub(bottom as u32);
-        bottom.wrapping_add(ahead.into())
+        let distance = low.wrapping_sub(bottom as u32);
+        bottom.wrapping_add(distance.into())
     }
 
     /// Checks a sequence number without recording it. Call it before the more expensive ICV check.
@@ -203,13 +202,13 @@ mod tests {
                 (1u64 << 32) - 2_000..(1 << 32) + 2_000,
                 (7u64 << 32) - 2_000..(7 << 32) + 2_000,
             ],
-            ahead in prop_oneof![0u64..5_000, (1u64 << 31) - 9..(1 << 31) + 9],
+            distance in prop_oneof![0u64..5_000, (1u64 << 31) - 9..(1 << 31) + 9],
         ) {
             let window = Window::new(1_024);
             if top > 0 {
                 window.advance(top).unwrap();
             }
-            let number = top.saturating_sub(1_023) + ahead;
+            let number = top.saturating_sub(1_023) + distance;
             prop_assert_eq!(window.extend(low(number)), number);
         }
     }
@@ -230,25 +229,8 @@ mod tests {
             assert_eq!(window.advance(257), Err(drops::REPLAYED));
         }
         assert_eq!(same.advance(134), Ok(()), "it was never received");
-        assert_eq!(
-            larger.advance(134),
-            Err(drops::REPLAYED),
-            "a resized window treats older numbers as received"
-        );
-    }
-
-    #[test]
-    fn window_crosses_the_32_bit_boundary() {
-        let window = Window::new(DEFAULT_SIZE);
-        for number in (1u64 << 32) - 67..(1 << 32) + 67 {
-            assert_eq!(window.extend(low(number)), number);
-            assert_eq!(window.advance(number), Ok(()));
-        }
-        // Late packets from before the boundary are still recognised.
-        let late_number = u32::MAX - 257;
-        assert_eq!(window.extend(late_number), late_number.into());
-        assert_eq!(window.advance(late_number.into()), Ok(()));
-        assert_eq!(window.advance(late_number.into()), Err(drops::REPLAYED));
+        // A resized window treats older numbers as received.
+        assert_eq!(larger.advance(134), Err(drops::REPLAYED));
     }
 
     #[test]

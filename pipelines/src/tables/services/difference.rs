@@ -36,13 +36,13 @@ impl Service {
         };
         let other = other.filter(|other| frontend(other) == frontend(self));
         let location = |backend: &Backend| (backend.socket, backend.station);
-        let mut kept: Vec<_> =
+        let mut kept_backends: Vec<_> =
             other.iter().flat_map(|other| &other.backends).map(location).collect();
-        kept.sort_unstable();
-        let removed =
-            self.backends.iter().filter(|old| kept.binary_search(&location(old)).is_err());
+        kept_backends.sort_unstable();
+        let removed_backends =
+            self.backends.iter().filter(|old| kept_backends.binary_search(&location(old)).is_err());
         let vip = vip.filter(|_| other.is_none());
-        removed.map(|backend| backend.socket.address).chain(vip).for_each(visit);
+        removed_backends.map(|backend| backend.socket.address).chain(vip).for_each(visit);
     }
 }
 
