@@ -43,7 +43,7 @@ pub struct Path {
     /// The shared network with the largest MTU.
     pub network: Arc<Network>,
     /// The MAC address of a local endpoint.
-    local: Option<MacAddr>,
+    local_mac: Option<MacAddr>,
     /// Not empty.
     remotes: Vec<Arc<Remote>>,
 }
@@ -93,7 +93,7 @@ pub struct Probes {
 #[derive(Debug)]
 struct Progress {
     path: Path,
-    answers: usize,
+    answer_count: usize,
     sent_short: bool,
     outcome: Option<Outcome>,
 }
@@ -105,20 +105,20 @@ impl Path {
         Self::select(model, |_| true, |_| false)
     }
 
-    /// Like [`Path::all`], in the wanted networks. A member of the cluster has the same services as this
+    /// Like [`Path::all`], in the selected networks. A member of the cluster has the same services as this
     /// host, so it also accepts frames in a network that has a published port and no local endpoint.
     pub fn select(
         model: &Model,
-        is_wanted: impl Fn(&Network) -> bool,
+        is_selected: impl Fn(&Network) -> bool,
         is_member: impl Fn(&Peer) -> bool,
     ) -> Vec<Self> {
         let with_local_mac = |network: &Arc<Network>| {
             network.spec.subnets.iter().find(|subnet| subnet.gateway.is_some())?;
             let first_key = (network.id, MacAddr::default());
-            let first = model.residents.from(&first_key).next();
-            let local =
-                first.and_then(|(&(segment, mac), _)| (segment == network.id).then_some(mac));
-            is_wanted(network).then(|| (network.id, (Arc::clone(network), local)))
+            let first_resident = model.residents.from(&first_key).next();
+            let local_mac = first_resident
+                .and_then(|(&(segment, mac), _)| (segment == network.id).then_some(mac));
+            is_selected(network).then(|| (network.id, (Arc::clone(network), local_mac)))
         };
         let networks: BTreeMap<_, _> = model.networks.values().filter_map(with_local_mac).collect();
         if networks.is_empty() {
@@ -126,19 +126,21 @@ impl Path {
         }
         let mut remotes: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for remote in model.remotes.values() {
-            let candidates = remotes.entry((remote.peer, remote.segment)).or_default();
-            if candidates.len() < MAX_REMOTES {
-                candidates.push(Arc::clone(remote));
+            let targets = remotes.entry((remote.peer, remote.segment)).or_default();
+            if targets.len() < MAX_REMOTES {
+                targets.push(Arc::clone(remote));
             }
         }
         let best_path = |peer: &Arc<Peer>, encrypted: bool| {
-            let options = peer.segments.iter().filter_map(|segment| networks.get(segment));
-            let options = options
-                .filter(|(network, local)| local.is_some() || network.publishes && is_member(peer));
-            let options = options.filter(|(network, _)| network.spec.is_encrypted() == encrypted);
-            let (network, local) = options.max_by_key(|(network, _)| network.spec.mtu)?.clone();
+            let is_usable = |(network, local_mac): &&(Arc<Network>, Option<MacAddr>)| {
+                (local_mac.is_some() || network.publishes && is_member(peer))
+                    && network.spec.is_encrypted() == encrypted
+            };
+            let candidates = peer.segments.iter().filter_map(|segment| networks.get(segment));
+            let (network, local_mac) =
+                candidates.filter(is_usable).max_by_key(|(network, _)| network.spec.mtu)?.clone();
             let remotes = remotes.get(&(peer.id, network.id))?.clone();
-            Some(Self { peer: Arc::clone(peer), network, local, remotes })
+            Some(Self { peer: Arc::clone(peer), network, local_mac, remotes })
         };
         let both_paths = |peer| [best_path(peer, false), best_path(peer, true)];
         model.peers.values().flat_map(both_paths).flatten().collect()
@@ -160,7 +162,7 @@ impl Path {
             IpAddr::V4(address) => Some(address),
             IpAddr::V6(_) => None,
         })?;
-        let (source, ethertype) = (self.local?, ethernet::ARP.into());
+        let (source, ethertype) = (self.local_mac?, ethernet::ARP.into());
         let header = ethernet::Header { destination: remote.mac, source, ethertype };
         let request = arp::Packet::request(source, Ipv4Addr::UNSPECIFIED, target);
         Some([header.as_bytes(), request.as_bytes()].concat())
@@ -179,7 +181,7 @@ impl Probes {
     pub fn new(paths: impl IntoIterator<Item = Path>) -> Self {
         let entry = |path: Path| {
             let key = (path.peer.id, path.network.id);
-            (key, Progress { path, answers: 0, sent_short: false, outcome: None })
+            (key, Progress { path, answer_count: 0, sent_short: false, outcome: None })
         };
         Self { paths: paths.into_iter().map(entry).collect(), ticks: 0 }
     }
@@ -202,10 +204,10 @@ impl Probes {
     pub fn answered(&mut self, peer: PortId, segment: SegmentId, endpoint: MacAddr) {
         let Some(progress) = self.paths.get_mut(&(peer, segment)) else { return };
         if progress.path.remotes.iter().any(|remote| remote.mac == endpoint) {
-            progress.answers += 1;
+            progress.answer_count += 1;
             if progress.sent_short {
                 progress.outcome.get_or_insert(Outcome::ShortOnly);
-            } else if progress.answers >= FULL_SIZE_ANSWERS {
+            } else if progress.answer_count >= FULL_SIZE_ANSWERS {
                 progress.outcome.get_or_insert(Outcome::FullSize);
             }
         }
@@ -213,13 +215,13 @@ impl Probes {
 
     /// The results. `received` is the number of frames from a peer during the run.
     pub fn results(&self, received: impl Fn(PortId) -> u64) -> Vec<PathResult> {
-        let responders = self.paths.values().filter(|progress| progress.answers > 0);
+        let responders = self.paths.values().filter(|progress| progress.answer_count > 0);
         let responders: BTreeSet<_> = responders.map(|progress| progress.path.peer.id).collect();
-        let result = |Progress { path, answers, outcome, .. }: &Progress| {
+        let result = |Progress { path, answer_count, outcome, .. }: &Progress| {
             let is_heddle = path.is_known_heddle() || responders.contains(&path.peer.id);
             let outcome = match outcome {
                 Some(outcome) => *outcome,
-                None if *answers > 0 => Outcome::ShortOnly,
+                None if *answer_count > 0 => Outcome::ShortOnly,
                 None if is_heddle || received(path.peer.id) < MIN_FOREIGN_FRAMES => Outcome::Lost,
                 None => Outcome::Unconfirmed,
             };
@@ -236,7 +238,7 @@ impl Progress {
         let path = &self.path;
         let remote = &path.remotes[round % path.remotes.len()];
         let mut hello = Greeting::Hello { to: remote.mac }.frame(SNOOPING_MAC);
-        if round < ROUNDS || self.answers > 0 {
+        if round < ROUNDS || self.answer_count > 0 {
             hello.resize(ethernet::HEADER_LEN + usize::from(path.network.spec.mtu.bytes()), 0);
             return vec![hello];
         }
@@ -254,10 +256,10 @@ mod tests {
 
     const LOCAL: &str = "[[port]]\nnetwork = \"far\"\nname = \"a\"\nkind = \"memory\"\n";
 
-    fn paths(peers: u16, local: &str) -> Vec<Path> {
+    fn paths(peers: u16, port_table: &str) -> Vec<Path> {
         let mut text = format!(
             "[underlay]\ndevice = \"eth0\"\naddress = \"198.18.255.1\"\n[[network]]\n\
-             name = \"far\"\ndriver = \"overlay\"\nsubnets = [\"10.7.0.0/16\"]\n{local}"
+             name = \"far\"\ndriver = \"overlay\"\nsubnets = [\"10.7.0.0/16\"]\n{port_table}"
         );
         for number in 256..256 + peers {
             let [high, low] = number.to_be_bytes();

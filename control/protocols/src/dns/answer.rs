@@ -33,7 +33,7 @@ pub fn answer(
         return Some(address_response(&name_match, question, random));
     }
     if let Some(name) = name.strip_suffix(PODMAN_DOMAIN) {
-        let response = zones.find(scope, name).map(|own| address_response(&own, question, random));
+        let response = zones.find(scope, name).map(|hit| address_response(&hit, question, random));
         // Of the upstreams, only a configured one can be Podman's own server.
         let is_final = zones.upstreams(scope).flatten().is_none();
         return response.or_else(|| is_final.then(|| nxdomain(&question.name)));
@@ -60,10 +60,8 @@ pub(super) fn nxdomain(name: &Name) -> Response {
 fn address_response(name_match: &NameMatch<'_>, question: &Query, random: Random<'_>) -> Response {
     let mut addresses = name_match.addresses();
     shuffle(&mut addresses, random);
-    let is_requested = |record: &Record| matches_query_type(question, record.record_type());
-    let records =
-        addresses.into_iter().map(|address| address_record(question.name.clone(), address));
-    records_response(question, records.filter(is_requested).collect())
+    let record = |address| address_record(question.name.clone(), address);
+    records_response(question, addresses.into_iter().map(record).collect())
 }
 
 fn srv_response(name_match: &NameMatch<'_>, port: u16, protocol: u8, question: &Query) -> Response {
@@ -83,29 +81,21 @@ fn srv_response(name_match: &NameMatch<'_>, port: u16, protocol: u8, question: &
         let rdata = RData::SRV(SRV::new(0, server.weight, server.port, target));
         answers.push(Record::from_rdata(question.name.clone(), TTL, rdata));
     }
-    if !matches_query_type(question, RecordType::SRV) {
-        return records_response(question, Vec::new());
-    }
-    Response { additionals, ..records_response(question, answers) }
+    let response = records_response(question, answers);
+    if response.answers.is_empty() { response } else { Response { additionals, ..response } }
 }
 
 fn ptr_response(name: &str, question: &Query) -> Response {
-    if !matches_query_type(question, RecordType::PTR) {
-        return records_response(question, Vec::new());
-    }
     let rdata = RData::PTR(PTR(fqdn(name)));
     records_response(question, vec![Record::from_rdata(question.name.clone(), TTL, rdata)])
 }
 
-/// A response for an existing name. Without records it is a NODATA response (RFC 2308, 2.2).
-fn records_response(question: &Query, answers: Vec<Record>) -> Response {
+/// A response with the records of the queried type. Without any, it is NODATA (RFC 2308, 2.2).
+fn records_response(question: &Query, mut answers: Vec<Record>) -> Response {
+    answers.retain(|record| [record.record_type(), RecordType::ANY].contains(&question.query_type));
     let is_nodata = answers.is_empty();
     let authorities = if is_nodata { vec![soa_record(question.name.clone())] } else { Vec::new() };
     Response { answers, authorities, ..Response::own() }
-}
-
-fn matches_query_type(question: &Query, kind: RecordType) -> bool {
-    [kind, RecordType::ANY].contains(&question.query_type)
 }
 
 fn address_record(name: Name, address: IpAddr) -> Record {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hickory_proto::op::{Query, ResponseCode};
-use hickory_proto::rr::{DNSClass, LowerName, RData, Record, RecordType};
+use hickory_proto::rr::{DNSClass, LowerName, RData, RecordType};
 
 use super::message::{Request, Response};
 
@@ -85,7 +85,8 @@ impl Cache {
         let entry = self.entries.get(key).filter(|entry| now < entry.expiry.0)?;
         let age = u32::try_from(now.saturating_sub(entry.cached_at).as_secs()).unwrap_or(u32::MAX);
         let mut response = entry.response.clone();
-        for record in records(&mut response) {
+        let Response { answers, authorities, additionals, .. } = &mut response;
+        for record in answers.iter_mut().chain(authorities).chain(additionals) {
             record.ttl = record.ttl.saturating_sub(age);
         }
         Some(response)
@@ -136,19 +137,12 @@ impl Cache {
 /// The cache lifetime in seconds: the smallest TTL, or for a negative response that of the SOA
 /// record (RFC 2308, 5).
 fn lifetime(response: &Response) -> Option<u32> {
-    let records = || response.answers.iter().chain(&response.authorities);
+    let min_ttl = response.answers.iter().chain(&response.authorities).map(|r| r.ttl).min()?;
     if response.code == ResponseCode::NoError && !response.answers.is_empty() {
-        return records().map(|record| record.ttl).min().map(|ttl| ttl.min(MAX_TTL));
+        return Some(min_ttl.min(MAX_TTL));
     }
-    let negative_ttl = response.authorities.iter().find_map(|record| match &record.data {
-        RData::SOA(soa) => Some(soa.minimum.min(record.ttl)),
+    response.authorities.iter().find_map(|record| match &record.data {
+        RData::SOA(soa) => Some(soa.minimum.min(min_ttl).min(MAX_NEGATIVE_TTL)),
         _ => None,
-    });
-    let min_ttl = records().map(|record| record.ttl).min();
-    negative_ttl.map(|ttl| ttl.min(min_ttl.unwrap_or(ttl)).min(MAX_NEGATIVE_TTL))
-}
-
-fn records(response: &mut Response) -> impl Iterator<Item = &mut Record> {
-    let Response { answers, authorities, additionals, .. } = response;
-    answers.iter_mut().chain(authorities).chain(additionals)
+    })
 }

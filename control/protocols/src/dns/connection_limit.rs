@@ -49,9 +49,9 @@ impl ConnectionLimit {
 mod tests {
     use super::*;
 
-    /// `open` has one letter for the client of each connection, oldest first; a capital one is busy.
-    fn victim(client: char, open: &str) -> Option<u64> {
-        let usages = (0..).zip(open.chars()).map(|(index, letter)| {
+    /// `connections` has one letter for the client of each connection, oldest first; a capital one is busy.
+    fn victim(client: char, connections: &str) -> Option<u64> {
+        let usages = (0..).zip(connections.chars()).map(|(index, letter)| {
             let (client, is_busy) = (letter.to_ascii_lowercase(), letter.is_uppercase());
             (index, Usage { client, is_busy, active_at: Duration::from_secs(index) })
         });

@@ -11,11 +11,11 @@ use std::hash::Hash;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
+use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 
 use super::answer::Random;
 use super::cache::{Cache, Key};
-use super::message::{MAX_UDP_PAYLOAD, Request, Response};
+use super::message::{Request, Response, edns_record};
 use crate::deadlines::Deadlines;
 
 const RETRANSMIT_INTERVAL: Duration = Duration::from_secs(1);
@@ -41,7 +41,7 @@ pub struct Forwarder<C, W> {
     timers: Deadlines<u64>,
     /// The number of pending queries of each client.
     clients: HashMap<C, usize>,
-    waiting: usize,
+    waiter_count: usize,
     max_in_flight: usize,
     cache: Cache,
     last_number: u64,
@@ -55,8 +55,8 @@ struct InFlightQuery<C, W> {
     /// The query's options for each upstream; `None` for one that has failed.
     upstream_options: Vec<Option<QueryOptions>>,
     /// How many upstreams, from the first on, have been queried.
-    started: usize,
-    waiting: Vec<(C, W)>,
+    started_count: usize,
+    waiters: Vec<(C, W)>,
     started_at: Duration,
 }
 
@@ -108,9 +108,9 @@ pub enum QueryTimer<W> {
 impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
     /// Creates a forwarder with a limit on in-flight queries.
     pub fn new(max_in_flight: usize) -> Self {
-        let (in_flight, by_key, timers, clients, cache) = Default::default();
-        let (waiting, last_number) = (0, 0);
-        Self { in_flight, by_key, timers, clients, waiting, max_in_flight, cache, last_number }
+        let (in_flight, by_key, timers, clients, waiter_count, cache, last_number) =
+            Default::default();
+        Self { in_flight, by_key, timers, clients, waiter_count, max_in_flight, cache, last_number }
     }
 
     /// The number of in-flight queries.
@@ -137,15 +137,15 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
         }
         let pending_count = self.clients.get(&client).copied().unwrap_or_default();
         let query = self.by_key.get(&key).copied();
-        let is_full = self.waiting >= self.max_in_flight.saturating_mul(WAITERS_PER_QUERY)
+        let is_full = self.waiter_count >= self.max_in_flight.saturating_mul(WAITERS_PER_QUERY)
             || (query.is_none() && self.in_flight.len() >= self.max_in_flight);
         if pending_count >= MAX_QUERIES_PER_CLIENT || is_full {
             return QueryOutcome::Crowded(waiter);
         }
-        self.waiting += 1;
+        self.waiter_count += 1;
         self.clients.insert(client.clone(), pending_count + 1);
         if let Some(query) = query.and_then(|number| self.in_flight.get_mut(&number)) {
-            query.waiting.push((client, waiter));
+            query.waiters.push((client, waiter));
             return QueryOutcome::Waits;
         }
         self.last_number += 1;
@@ -155,8 +155,8 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
             upstream_options: key.upstreams.iter().map(options).collect(),
             key,
             question: request.question.clone(),
-            waiting: vec![(client, waiter)],
-            started: 0,
+            waiters: vec![(client, waiter)],
+            started_count: 0,
             started_at: now,
         };
         self.timers.set(self.last_number, Some(query.advance(now)));
@@ -167,11 +167,11 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
     /// The index, address and message of each upstream that has been started and has not failed.
     pub fn messages(&self, query: u64) -> Vec<(usize, SocketAddr, Vec<u8>)> {
         let Some(query) = self.in_flight.get(&query) else { return Vec::new() };
-        let upstreams =
-            query.key.upstreams.iter().zip(&query.upstream_options).enumerate().take(query.started);
-        let messages = upstreams.filter_map(|(upstream, (address, options))| {
-            Some((upstream, *address, query.message((*options)?).to_vec().ok()?))
-        });
+        let upstreams = query.key.upstreams.iter().zip(&query.upstream_options).enumerate();
+        let messages =
+            upstreams.take(query.started_count).filter_map(|(upstream, (address, options))| {
+                Some((upstream, *address, query.message((*options)?).to_vec().ok()?))
+            });
         messages.collect()
     }
 
@@ -198,9 +198,9 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
         if !is_stream && message.edns.is_none() && query.disable_edns(upstream, code) {
             return UpstreamOutcome::Simpler;
         }
-        let has_others = query.upstream_options.iter().flatten().count() > 1;
+        let has_other_upstreams = query.upstream_options.iter().flatten().count() > 1;
         if ![ResponseCode::NoError, ResponseCode::NXDomain].contains(&code)
-            || (has_others && is_referral(&message))
+            || (has_other_upstreams && is_referral(&message))
         {
             return self.fail(number, upstream);
         }
@@ -248,9 +248,9 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
         let Some(query) = self.in_flight.remove(&number) else { return Vec::new() };
         self.by_key.remove(&query.key);
         self.timers.set(number, None);
-        self.waiting -= query.waiting.len();
-        let mut waiters = Vec::with_capacity(query.waiting.len());
-        for (client, waiter) in query.waiting {
+        self.waiter_count -= query.waiters.len();
+        let mut waiters = Vec::with_capacity(query.waiters.len());
+        for (client, waiter) in query.waiters {
             match self.clients.get_mut(&client) {
                 Some(pending) if *pending > 1 => *pending -= 1,
                 _ => _ = self.clients.remove(&client),
@@ -269,7 +269,7 @@ impl<C, W> InFlightQuery<C, W> {
     /// Starts the upstreams that are due, and returns the time of the next timer.
     fn advance(&mut self, now: Duration) -> Duration {
         while self.next_start().is_some_and(|start| start <= now) {
-            self.started += 1;
+            self.started_count += 1;
         }
         let due = now.saturating_add(RETRANSMIT_INTERVAL).min(self.deadline());
         self.next_start().map_or(due, |start| start.min(due))
@@ -279,17 +279,17 @@ impl<C, W> InFlightQuery<C, W> {
     fn next_start(&self) -> Option<Duration> {
         let last_index = u32::try_from(self.upstream_options.len().checked_sub(1)?).ok()?;
         let next_index =
-            u32::try_from(self.started).ok().filter(|next_index| *next_index <= last_index)?;
+            u32::try_from(self.started_count).ok().filter(|index| *index <= last_index)?;
         let delay = FAILOVER_DELAY.min(FAILOVER_PERIOD / last_index.max(1));
         Some(self.started_at.saturating_add(delay * next_index))
     }
 
     /// Starts the next upstream if the one that was started last has failed.
     fn skip_failed(&mut self) {
-        while self.started < self.upstream_options.len()
-            && matches!(self.upstream_options[..self.started], [.., None])
+        while self.started_count < self.upstream_options.len()
+            && matches!(self.upstream_options[..self.started_count], [.., None])
         {
-            self.started += 1;
+            self.started_count += 1;
         }
     }
 
@@ -312,11 +312,7 @@ impl<C, W> InFlightQuery<C, W> {
         message.metadata.recursion_desired = true;
         message.metadata.checking_disabled = checking_disabled;
         message.add_query(self.question.clone());
-        if has_edns {
-            let mut edns = Edns::new();
-            edns.set_max_payload(MAX_UDP_PAYLOAD).set_dnssec_ok(dnssec_ok);
-            message.set_edns(edns);
-        }
+        message.edns = has_edns.then(|| edns_record(dnssec_ok));
         message
     }
 
@@ -343,8 +339,8 @@ impl<C, W> InFlightQuery<C, W> {
             // Some servers omit the question from an error response.
             questions => questions.is_empty() && header.response_code != ResponseCode::NoError,
         };
-        let is_answer = header.message_type == MessageType::Response && id == Some(header.id);
-        is_answer && is_same_question
+        let is_response = header.message_type == MessageType::Response && id == Some(header.id);
+        is_response && is_same_question
     }
 }
 

@@ -85,7 +85,7 @@ fn process_response(bytes: &[u8]) {
     }
 }
 
-fn assert_valid(answer: &[u8], question: &[u8], max_len: usize) {
-    assert!(answer.len() <= max_len && answer.get(..2) == question.get(..2), "{answer:?}");
-    assert!(Message::from_vec(answer).is_ok(), "{answer:?}");
+fn assert_valid(response: &[u8], query: &[u8], max_len: usize) {
+    assert!(response.len() <= max_len && response.get(..2) == query.get(..2), "{response:?}");
+    assert!(Message::from_vec(response).is_ok(), "{response:?}");
 }

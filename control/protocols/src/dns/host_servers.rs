@@ -4,7 +4,7 @@
 //! a Linux bridge would deliver to it. The servers are found in the kernel's list of UDP sockets.
 
 use std::collections::HashMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,10 +26,10 @@ pub(super) struct HostServer {
 #[derive(Debug, Default)]
 pub(super) struct HostServers {
     /// The addresses at which other programs have bound UDP port 53.
-    bound: Vec<IpAddr>,
+    bound_addresses: Vec<IpAddr>,
     /// The results of [`is_local`] since the last refresh.
-    local: HashMap<IpAddr, bool>,
-    due: Duration,
+    is_local: HashMap<IpAddr, bool>,
+    next_refresh: Duration,
 }
 
 impl HostServer {
@@ -52,8 +52,8 @@ impl HostServers {
         helper: &PrivilegedHelper,
         now: Duration,
     ) -> Option<HostServer> {
-        if now >= self.due {
-            self.due = now.saturating_add(REFRESH_INTERVAL);
+        if now >= self.next_refresh {
+            self.next_refresh = now.saturating_add(REFRESH_INTERVAL);
             self.refresh(model, helper);
         }
         let servers = network.subnets.iter().filter_map(|subnet| {
@@ -69,22 +69,20 @@ impl HostServers {
         let sockets = listeners.iter().map(|listener| listener.address);
         let addresses =
             sockets.filter(|socket| socket.port() == DNS_PORT).map(|socket| socket.ip());
-        self.bound = addresses.filter(|address| !is_published(model, *address)).collect();
-        self.local.clear();
+        self.bound_addresses = addresses.filter(|address| !is_published(model, *address)).collect();
+        self.is_local.clear();
     }
 
     fn server_at(&mut self, gateway: IpAddr, helper: &PrivilegedHelper) -> Option<HostServer> {
         let is_covering = |ip: &IpAddr| ip.is_unspecified() && (ip.is_ipv6() || gateway.is_ipv4());
-        let is_wildcard = !self.bound.contains(&gateway);
-        if is_wildcard && !self.bound.iter().any(is_covering) {
+        let is_wildcard = !self.bound_addresses.contains(&gateway);
+        if is_wildcard && !self.bound_addresses.iter().any(is_covering) {
             return None;
         }
         let address = SocketAddr::new(gateway, DNS_PORT);
         let check = || helper.ask(move || is_local(address)).unwrap_or(false);
-        self.local
-            .entry(gateway)
-            .or_insert_with(check)
-            .then_some(HostServer { address, is_wildcard })
+        let is_local = *self.is_local.entry(gateway).or_insert_with(check);
+        is_local.then_some(HostServer { address, is_wildcard })
     }
 }
 
@@ -102,9 +100,7 @@ fn is_published(model: &Model, address: IpAddr) -> bool {
 /// Whether the host has the address: the kernel then selects it as the source too. Otherwise a query
 /// would go to another machine, or through a `parent` device back to heddle. Sends nothing.
 fn is_local(server: SocketAddr) -> bool {
-    let unspecified: IpAddr =
-        if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let source = UdpSocket::bind((unspecified, 0))
+    let source = UdpSocket::bind(super::upstream::wildcard_for(server))
         .and_then(|socket| socket.connect(server).and_then(|()| socket.local_addr()));
     source.is_ok_and(|source| source.ip() == server.ip())
 }

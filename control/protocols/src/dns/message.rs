@@ -32,7 +32,8 @@ pub struct Request {
     /// The question, with the client's letter case.
     pub question: Query,
     metadata: Metadata,
-    edns: Option<Edns>,
+    /// The DO flag of the EDNS record, if there is one. Its options are unused, and may be thousands.
+    dnssec_ok: Option<bool>,
     max_response_len: usize,
 }
 
@@ -76,14 +77,14 @@ impl Response {
 impl Request {
     /// Parses a client's query.
     pub fn read(bytes: &[u8], transport: QueryTransport) -> Result<Self, InvalidQuery> {
-        let is_answer = bytes.get(2).is_none_or(|flags| flags & 0x80 != 0);
-        if bytes.len() < HEADER_LEN || is_answer {
+        let is_response = bytes.get(2).is_none_or(|flags| flags & 0x80 != 0);
+        if bytes.len() < HEADER_LEN || is_response {
             return Err(InvalidQuery::Noise);
         }
         let id = u16::from_be_bytes([bytes[0], bytes[1]]);
-        let unparsed = Metadata::new(id, MessageType::Query, OpCode::Query);
+        let id_only = Metadata::new(id, MessageType::Query, OpCode::Query);
         let message =
-            Message::from_vec(bytes).map_err(|_| rejection(unparsed, ResponseCode::FormErr))?;
+            Message::from_vec(bytes).map_err(|_| rejection(id_only, ResponseCode::FormErr))?;
         let Message { metadata, mut queries, edns, .. } = message;
         if metadata.op_code != OpCode::Query {
             return Err(rejection(metadata, ResponseCode::NotImp));
@@ -98,14 +99,9 @@ impl Request {
                 usize::from(client_limit.min(max_len).max(MIN_UDP_PAYLOAD))
             }
         };
-        // Drop the EDNS options: they are unused, and there may be thousands.
-        let edns = edns.map(|mut edns| {
-            edns.options_mut().options.clear();
-            edns.options_mut().options.shrink_to_fit();
-            edns
-        });
-        let request = Self { question, metadata, edns, max_response_len };
-        match request.rejection_code() {
+        let dnssec_ok = edns.as_ref().map(|edns| edns.flags().dnssec_ok);
+        let request = Self { question, metadata, dnssec_ok, max_response_len };
+        match rejection_code(&request.question, edns.as_ref()) {
             Some(code) => Err(InvalidQuery::Refused(request.respond(Response::of(code)))),
             None => Ok(request),
         }
@@ -118,7 +114,7 @@ impl Request {
 
     /// The DO (DNSSEC OK) flag (RFC 3225).
     pub fn wants_signatures(&self) -> bool {
-        self.edns.as_ref().is_some_and(|edns| edns.flags().dnssec_ok)
+        self.dnssec_ok == Some(true)
     }
 
     /// The CD (checking disabled) flag (RFC 4035, 3.2.2).
@@ -136,31 +132,16 @@ impl Request {
             (response.code, self.metadata.checking_disabled);
         metadata.recursion_desired = self.metadata.recursion_desired;
         message.add_query(self.question.clone());
-        message.edns = self.edns.as_ref().map(|requested| {
-            let mut edns = Edns::new();
-            edns.set_max_payload(MAX_UDP_PAYLOAD).set_dnssec_ok(requested.flags().dnssec_ok);
-            edns
-        });
+        message.edns = self.dnssec_ok.map(edns_record);
         self.encode_records(&message, &response).unwrap_or_else(|| error_response(message.metadata))
-    }
-
-    fn rejection_code(&self) -> Option<ResponseCode> {
-        let xfr_types = [RecordType::AXFR, RecordType::IXFR];
-        match self.question.query_class {
-            _ if self.edns.as_ref().is_some_and(|edns| edns.version() > 0) => {
-                Some(ResponseCode::BADVERS)
-            }
-            DNSClass::IN | DNSClass::ANY if !xfr_types.contains(&self.question.query_type) => None,
-            _ => Some(ResponseCode::Refused),
-        }
     }
 
     /// Adds the records to an empty message. Many clients use a truncated response, and some cannot
     /// use TCP, so it has as many records as fit.
-    fn encode_records(&self, empty: &Message, response: &Response) -> Option<Vec<u8>> {
-        let empty = empty.to_vec().ok()?;
-        let opt_len = if self.edns.is_some() { OPT_LEN } else { 0 };
-        let (head, opt) = empty.split_at_checked(empty.len().checked_sub(opt_len)?)?;
+    fn encode_records(&self, empty_message: &Message, response: &Response) -> Option<Vec<u8>> {
+        let encoded = empty_message.to_vec().ok()?;
+        let opt_len = if self.dnssec_ok.is_some() { OPT_LEN } else { 0 };
+        let (head, opt) = encoded.split_at_checked(encoded.len().checked_sub(opt_len)?)?;
         let (header, question) = head.split_at_checked(HEADER_LEN)?;
         let mut message = Compressor::new(header, question)?;
         let sections = [&response.answers, &response.authorities, &response.additionals];
@@ -188,11 +169,27 @@ impl Request {
         };
         bytes.truncate(lengths[counts.iter().sum::<usize>()]);
         bytes.extend(opt);
-        counts[2] += usize::from(self.edns.is_some());
+        counts[2] += usize::from(self.dnssec_ok.is_some());
         for (field, count) in bytes[HEADER_LEN - 6..HEADER_LEN].chunks_exact_mut(2).zip(counts) {
             field.copy_from_slice(&u16::try_from(count).ok()?.to_be_bytes());
         }
         Some(bytes)
+    }
+}
+
+/// The EDNS record of heddle's queries and responses.
+pub(super) fn edns_record(dnssec_ok: bool) -> Edns {
+    let mut edns = Edns::new();
+    edns.set_max_payload(MAX_UDP_PAYLOAD).set_dnssec_ok(dnssec_ok);
+    edns
+}
+
+fn rejection_code(question: &Query, edns: Option<&Edns>) -> Option<ResponseCode> {
+    let is_transfer = [RecordType::AXFR, RecordType::IXFR].contains(&question.query_type);
+    match question.query_class {
+        _ if edns.is_some_and(|edns| edns.version() > 0) => Some(ResponseCode::BADVERS),
+        DNSClass::IN | DNSClass::ANY if !is_transfer => None,
+        _ => Some(ResponseCode::Refused),
     }
 }
 

@@ -33,11 +33,11 @@ pub(super) struct NetnsListeners {
     endpoints_by_netns: BTreeMap<String, BTreeMap<String, SegmentId>>,
     numbers: HashMap<Identity, usize>,
     /// The listeners by their numbers, which are never reused.
-    open: HashMap<usize, NetnsListener>,
+    by_number: HashMap<usize, NetnsListener>,
     last_number: usize,
     /// The namespaces in which opening the sockets failed, with the time.
-    failed: HashMap<Identity, Duration>,
-    due: Duration,
+    failed_at: HashMap<Identity, Duration>,
+    next_scan: Duration,
 }
 
 pub(super) struct NetnsListener {
@@ -59,20 +59,21 @@ impl NetnsListeners {
             Change::NetworkChanged { .. } => {}
             _ => return,
         }
-        self.due = Duration::ZERO;
+        self.next_scan = Duration::ZERO;
     }
 
     /// The time of the next scan; `None` without containers.
     pub(super) fn due(&self) -> Option<Duration> {
-        (!self.endpoints_by_netns.is_empty() || !self.open.is_empty()).then_some(self.due)
+        (!self.endpoints_by_netns.is_empty() || !self.by_number.is_empty())
+            .then_some(self.next_scan)
     }
 
     pub(super) fn len(&self) -> usize {
-        self.open.len()
+        self.by_number.len()
     }
 
     pub(super) fn find(&self, number: usize) -> Option<&NetnsListener> {
-        self.open.get(&number)
+        self.by_number.get(&number)
     }
 
     /// The networks whose names a gateway's client can resolve: the gateway's, and for a container
@@ -88,12 +89,12 @@ impl NetnsListeners {
             zones.network(segment).filter(|network| network.spec.anti_spoof)?;
             let resident =
                 zones.model().resident(segment, &BackendTarget::Address(client, None))?;
-            let spec =
-                &resident.endpoint.filter(|own| own.spec.name.starts_with(PODMAN_PREFIX))?.spec;
+            let spec = &resident.endpoint?.spec;
+            spec.name.starts_with(PODMAN_PREFIX).then_some(())?;
             self.endpoints_by_netns.get(&spec.device.netns()?.to_string())
         };
-        let others = siblings().into_iter().flat_map(BTreeMap::values).copied();
-        [segment].into_iter().chain(others.filter(|other| *other != segment)).collect()
+        let other_segments = siblings().into_iter().flat_map(BTreeMap::values).copied();
+        [segment].into_iter().chain(other_segments.filter(|id| *id != segment)).collect()
     }
 
     /// Opens listeners in new containers, and closes those of removed ones, since a socket keeps
@@ -105,42 +106,42 @@ impl NetnsListeners {
         registry: &Registry,
         now: Duration,
     ) {
-        let started = Instant::now();
+        let started_at = Instant::now();
         let paths: Vec<String> = self.endpoints_by_netns.keys().cloned().collect();
         let netns_ids = helper.ask(move || identities(&paths)).unwrap_or_default();
         let is_complete = netns_ids.iter().all(Result::is_ok);
         let namespaces = self.existing_namespaces(netns_ids, zones);
         for (_, number) in self.numbers.extract_if(|id, _| !namespaces.contains_key(id)) {
-            self.open.remove(&number);
+            self.by_number.remove(&number);
         }
-        self.failed
+        self.failed_at
             .retain(|id, since| namespaces.contains_key(id) && now < *since + BIND_RETRY_INTERVAL);
-        let mut opened = 0;
+        let mut opened_count = 0;
         for (id, (netns, scope)) in namespaces {
-            if let Some(listener) = self.numbers.get(&id).and_then(|n| self.open.get_mut(n)) {
+            if let Some(listener) = self.numbers.get(&id).and_then(|n| self.by_number.get_mut(n)) {
                 listener.scope = scope;
-            } else if opened < MAX_OPENS_PER_SCAN && !self.failed.contains_key(&id) {
+            } else if opened_count < MAX_OPENS_PER_SCAN && !self.failed_at.contains_key(&id) {
                 match open_sockets(helper, netns.clone()) {
                     Ok(mut sockets) => {
-                        opened += 1;
+                        opened_count += 1;
                         self.last_number += 1;
                         sockets.register(registry, self.last_number);
                         self.numbers.insert(id, self.last_number);
-                        self.open.insert(self.last_number, NetnsListener { sockets, scope });
+                        self.by_number.insert(self.last_number, NetnsListener { sockets, scope });
                     }
                     Err(error) => {
                         tracing::debug!(netns, %error, "cannot listen for DNS queries at 127.0.0.11");
-                        self.failed.insert(id, now);
+                        self.failed_at.insert(id, now);
                     }
                 }
             }
         }
-        let interval = match opened {
+        let interval = match opened_count {
             MAX_OPENS_PER_SCAN => Duration::ZERO,
             0 if is_complete => IDLE_SCAN_INTERVAL,
             _ => SCAN_INTERVAL,
         };
-        self.due = now + interval.max(pause_after(started.elapsed()));
+        self.next_scan = now + interval.max(pause_after(started_at.elapsed()));
     }
 
     /// The existing namespaces, each with a name or path and its networks. It excludes heddle's
@@ -198,10 +199,8 @@ fn open_sockets(helper: &PrivilegedHelper, path: String) -> Result<NetnsSockets,
 /// The identity of each namespace; `None` for heddle's own.
 fn identities(paths: &[String]) -> Vec<Result<Option<Identity>, netns::Error>> {
     let host_netns = identity_of("/proc/self/ns/net").ok();
-    paths
-        .iter()
-        .map(|path| identity_of(path).map(|id| Some(id).filter(|id| Some(*id) != host_netns)))
-        .collect()
+    let unless_host = |id| (Some(id) != host_netns).then_some(id);
+    paths.iter().map(|path| identity_of(path).map(unless_host)).collect()
 }
 
 fn pause_after(scan: Duration) -> Duration {

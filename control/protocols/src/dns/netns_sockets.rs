@@ -16,7 +16,7 @@ use netdev::netns::{self, Netns};
 use netdev::sk_lookup::Redirect;
 use rustix::net::{self, AddressFamily, SendFlags, SocketFlags, SocketType, ipproto, sockopt};
 
-use super::server::Kind;
+use super::server::SocketKind;
 use crate::udp;
 
 /// The address of Docker's embedded resolver.
@@ -53,7 +53,8 @@ impl NetnsSockets {
 
     /// Polls the sockets as those of the container with this number.
     pub(super) fn register(&mut self, registry: &Registry, number: usize) {
-        let [udp, tcp] = [Kind::Datagrams, Kind::Listener].map(|kind| kind.token(number));
+        let [udp, tcp] =
+            [SocketKind::Datagrams, SocketKind::Listener].map(|kind| kind.token(number));
         let udp = registry.register(&mut self.datagrams, udp, Interest::READABLE);
         if let Err(error) = udp.and(registry.register(&mut self.listener, tcp, Interest::READABLE))
         {

@@ -1,29 +1,23 @@
 //! Buffered `getrandom` output, for DNS transaction ids and for shuffling records.
 
 use rustix::rand::{GetRandomFlags, getrandom};
+use zerocopy::IntoBytes;
 
-pub(super) struct RandomPool {
-    bytes: [u8; 512],
-    used: usize,
-}
+/// The numbers that fill 256 bytes, which is the most that `getrandom` never cuts short.
+const POOL_LEN: usize = 128;
 
-impl Default for RandomPool {
-    fn default() -> Self {
-        Self { bytes: [0; 512], used: 512 }
-    }
-}
+#[derive(Default)]
+pub(super) struct RandomPool(Vec<u16>);
 
 impl RandomPool {
     pub(super) fn next(&mut self) -> u16 {
-        if self.used + 2 > self.bytes.len() {
+        if self.0.is_empty() {
+            self.0.resize(POOL_LEN, 0);
             // This fails only before the kernel's entropy pool is initialised, long before heddle
             // starts.
-            let result = getrandom(&mut self.bytes[..], GetRandomFlags::empty());
+            let result = getrandom(self.0.as_mut_bytes(), GetRandomFlags::empty());
             debug_assert!(result.is_ok(), "{result:?}");
-            self.used = 0;
         }
-        let number = u16::from_ne_bytes([self.bytes[self.used], self.bytes[self.used + 1]]);
-        self.used += 2;
-        number
+        self.0.pop().unwrap_or_default()
     }
 }

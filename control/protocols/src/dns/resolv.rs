@@ -105,7 +105,7 @@ pub(super) struct SystemResolvers {
     upstreams: Arc<[SocketAddr]>,
     /// The lines that have been logged.
     unusable: Vec<UnusableLine>,
-    due: Duration,
+    next_reload: Duration,
 }
 
 impl SystemResolvers {
@@ -116,9 +116,9 @@ impl SystemResolvers {
         helper: &PrivilegedHelper,
         now: Duration,
     ) -> Arc<[SocketAddr]> {
-        if now >= self.due {
-            self.due = now.saturating_add(RELOAD_INTERVAL);
-            match helper.ask(|| ResolvConf::read(ResolvConf::PATH)).and_then(|read| read) {
+        if now >= self.next_reload {
+            self.next_reload = now.saturating_add(RELOAD_INTERVAL);
+            match helper.ask(|| ResolvConf::read(ResolvConf::PATH)).flatten() {
                 Ok(conf) => self.update(conf),
                 Err(error) => tracing::debug!(%error, "cannot read {}", ResolvConf::PATH),
             }

@@ -17,7 +17,7 @@ use dataplane::sleep::Bell;
 use hickory_proto::op::ResponseCode;
 use mio::{Events, Poll, Token};
 
-use self::connections::Client;
+use self::connections::ClientConnection;
 use super::answer::{answer, nxdomain};
 use super::forward::{Forwarder, QueryTimer};
 use super::gateway_channel::{DnsServerEnd, GatewayClient, GatewayMessage};
@@ -42,10 +42,10 @@ pub(super) struct Server {
     counters: Arc<Counters>,
     zones: Zones,
     listeners: NetnsListeners,
-    connections: HashMap<usize, Client>,
+    connections: HashMap<usize, ClientConnection>,
     forwarder: Forwarder<ClientKey, PendingRequest>,
     sockets: Sockets,
-    system: SystemResolvers,
+    resolv_conf: SystemResolvers,
     host_servers: HostServers,
     /// Opens files and sockets that this thread's sandbox forbids.
     helper: PrivilegedHelper,
@@ -66,7 +66,7 @@ pub(super) enum ClientKey {
 #[derive(Debug)]
 pub(super) struct PendingRequest {
     request: Request,
-    to: Recipient,
+    recipient: Recipient,
 }
 
 /// The destination of a response.
@@ -79,7 +79,7 @@ enum Recipient {
 
 /// The kind of socket behind a poll token, stored in the token's low bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum SocketKind {
     Datagrams = 0,
     Listener = 1,
     Connection = 2,
@@ -108,7 +108,7 @@ impl Server {
             connections: HashMap::new(),
             forwarder: Forwarder::new(max_in_flight),
             sockets: Sockets::default(),
-            system: SystemResolvers::default(),
+            resolv_conf: SystemResolvers::default(),
             host_servers: HostServers::default(),
             helper,
             random: RandomPool::default(),
@@ -121,7 +121,7 @@ impl Server {
     /// Runs until [`Command::Stop`]. `bell` wakes this thread.
     pub(super) fn run(&mut self, bell: &Bell, origin: Instant) {
         // Logs unusable lines of resolv.conf at the start instead of at the first query.
-        self.system.upstreams(&self.helper, origin.elapsed());
+        self.resolv_conf.upstreams(&self.helper, origin.elapsed());
         let mut events = Events::with_capacity(256);
         while self.running {
             let now = origin.elapsed();
@@ -175,9 +175,7 @@ impl Server {
             match timer {
                 QueryTimer::Again(query_id) => self.send(query_id, None),
                 QueryTimer::Over(query_id, waiters) => {
-                    self.sockets.close(query_id);
-                    self.counters.failed.add(1);
-                    self.reply_to_all(waiters, &Response::of(ResponseCode::ServFail));
+                    self.finish(query_id, waiters, &Response::of(ResponseCode::ServFail))
                 }
             }
         }
@@ -199,11 +197,11 @@ impl Server {
         if token == WAKER {
             return;
         }
-        let has_more = match Kind::of(token) {
-            (Kind::Datagrams, container) => self.read_datagrams(container, now),
-            (Kind::Listener, container) => self.accept(container, now),
-            (Kind::Connection, connection) => self.read_connection(connection, now),
-            (Kind::Upstream, socket) => self.read_upstream(socket, now),
+        let has_more = match SocketKind::of(token) {
+            (SocketKind::Datagrams, container) => self.read_datagrams(container, now),
+            (SocketKind::Listener, container) => self.accept(container, now),
+            (SocketKind::Connection, connection) => self.read_connection(connection, now),
+            (SocketKind::Upstream, socket) => self.read_upstream(socket, now),
         };
         if has_more {
             self.backlog.push(token);
@@ -218,8 +216,9 @@ impl Server {
             let Ok((length, client)) = container.sockets.datagrams.recv_from(&mut bytes) else {
                 return false;
             };
-            let (scope, to) = (container.scope.clone(), Recipient::Datagram(number, client));
-            self.handle_query(&bytes[..length], &scope, ClientKey::Container(number), to, now);
+            let (scope, recipient) = (container.scope.clone(), Recipient::Datagram(number, client));
+            let client_key = ClientKey::Container(number);
+            self.handle_query(&bytes[..length], &scope, client_key, recipient, now);
         }
         true
     }
@@ -230,11 +229,11 @@ impl Server {
         bytes: &[u8],
         scope: &[SegmentId],
         client: ClientKey,
-        to: Recipient,
+        recipient: Recipient,
         now: Duration,
     ) {
         self.counters.questions.add(1);
-        let transport = match to {
+        let transport = match recipient {
             Recipient::Gateway(client) => client.route.carrier(),
             Recipient::Datagram(..) => QueryTransport::Datagram(MAX_UDP_PAYLOAD),
             Recipient::Connection(_) => QueryTransport::Stream,
@@ -243,8 +242,8 @@ impl Server {
             Ok(request) => request,
             Err(error) => {
                 self.counters.refused.add(1);
-                match (error, to) {
-                    (InvalidQuery::Refused(answer), _) => self.reply(to, answer),
+                match (error, recipient) {
+                    (InvalidQuery::Refused(answer), _) => self.reply(recipient, answer),
                     // Close the connection: otherwise the client would wait for a response.
                     (InvalidQuery::Noise, Recipient::Connection(connection)) => {
                         _ = self.connections.remove(&connection)
@@ -258,30 +257,37 @@ impl Server {
             answer(&self.zones, scope, &request.question, &mut || self.random.next());
         if let Some(response) = local_response {
             self.counters.own.add(1);
-            return self.reply(to, request.respond(response));
+            return self.reply(recipient, request.respond(response));
         }
         // Without upstreams, reply NXDOMAIN: many clients wait for seconds after any other error.
         let Some(configured) = self.zones.upstreams(scope) else {
             self.counters.own.add(1);
-            return self.reply(to, request.respond(nxdomain(&request.question.name)));
+            return self.reply(recipient, request.respond(nxdomain(&request.question.name)));
         };
         let upstreams = configured.unwrap_or_else(|| self.default_upstreams(client, now));
         if !request.wants_recursion() {
             self.counters.refused.add(1);
-            return self.reply(to, request.respond(Response::of(ResponseCode::Refused)));
+            return self.reply(recipient, request.respond(Response::of(ResponseCode::Refused)));
         }
-        self.forward(upstreams, client, PendingRequest { request, to }, now);
+        self.forward(upstreams, client, PendingRequest { request, recipient }, now);
+    }
+
+    /// Ends a forwarded query.
+    fn finish(&mut self, query_id: u64, waiters: Vec<PendingRequest>, response: &Response) {
+        self.sockets.close(query_id);
+        self.counters.failed.add(u64::from(response.code == ResponseCode::ServFail));
+        self.reply_to_all(waiters, response);
     }
 
     fn reply_to_all(&mut self, waiters: Vec<PendingRequest>, response: &Response) {
-        for PendingRequest { request, to } in waiters {
-            self.reply(to, request.respond(response.clone()));
+        for PendingRequest { request, recipient } in waiters {
+            self.reply(recipient, request.respond(response.clone()));
         }
         self.dns_channel.answers.ring();
     }
 
-    fn reply(&mut self, to: Recipient, message: Vec<u8>) {
-        let is_sent = match to {
+    fn reply(&mut self, recipient: Recipient, message: Vec<u8>) {
+        let is_sent = match recipient {
             Recipient::Gateway(visitor) => {
                 self.dns_channel.answers.push(GatewayMessage { visitor, message }).is_ok()
             }
@@ -297,7 +303,7 @@ impl Server {
     }
 }
 
-impl Kind {
+impl SocketKind {
     pub(super) fn token(self, number: usize) -> Token {
         // Token 0 is the waker's; socket numbers start at 1.
         Token(number << 2 | self as usize)

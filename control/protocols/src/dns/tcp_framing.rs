@@ -21,7 +21,7 @@ pub(super) struct DnsConnection {
     decoder: FrameDecoder,
     unsent: Vec<u8>,
     /// Whether the peer has closed its sending side. It may still be reading.
-    has_eof: bool,
+    pub(super) has_eof: bool,
 }
 
 impl FrameDecoder {
@@ -78,10 +78,6 @@ impl DnsConnection {
             messages.extend(std::iter::from_fn(|| self.decoder.message()));
         }
         Ok((messages, true))
-    }
-
-    pub(super) fn has_eof(&self) -> bool {
-        self.has_eof
     }
 
     pub(super) fn has_sent_all(&self) -> bool {

@@ -3,12 +3,12 @@
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 
 use mio::net::{TcpStream, UdpSocket};
 use mio::{Interest, Registry};
 
-use super::server::Kind;
+use super::server::SocketKind;
 use super::tcp_framing::DnsConnection;
 
 /// A query's number and the index of one of its upstreams.
@@ -19,7 +19,7 @@ type UpstreamRead = io::Result<(Vec<Vec<u8>>, bool)>;
 
 #[derive(Default)]
 pub(super) struct Sockets {
-    open: HashMap<usize, (UpstreamKey, Socket)>,
+    by_number: HashMap<usize, (UpstreamKey, Socket)>,
     /// The socket numbers of each query.
     by_query: HashMap<u64, Vec<usize>>,
     last_number: usize,
@@ -45,11 +45,7 @@ impl Sockets {
             Some(Socket::Datagrams(socket)) => return socket.send(message).map(drop),
             None => {}
         }
-        let local_address = match address {
-            SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
-            SocketAddr::V6(_) => SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)),
-        };
-        let mut socket = UdpSocket::bind(local_address)?;
+        let mut socket = UdpSocket::bind(wildcard_for(address))?;
         // After `connect`, the kernel drops datagrams from other sources.
         socket.connect(address)?;
         registry.register(&mut socket, self.next_token(), Interest::READABLE)?;
@@ -80,13 +76,13 @@ impl Sockets {
 
     /// The messages received on a socket, and whether it is TCP; `None` if it is closed.
     pub(super) fn read(&mut self, number: usize) -> Option<(UpstreamKey, UpstreamRead)> {
-        let (key, socket) = self.open.get_mut(&number)?;
+        let (key, socket) = self.by_number.get_mut(&number)?;
         let result = match socket {
             Socket::Datagrams(socket) => receive(socket).map(|messages| (messages, false)),
             Socket::Stream(connection) => {
                 let read_result = connection.flush().and_then(|()| connection.read());
                 read_result.and_then(|(messages, _)| match &messages[..] {
-                    [] if connection.has_eof() => Err(ErrorKind::UnexpectedEof.into()),
+                    [] if connection.has_eof => Err(ErrorKind::UnexpectedEof.into()),
                     _ => Ok((messages, true)),
                 })
             }
@@ -100,26 +96,31 @@ impl Sockets {
 
     pub(super) fn close(&mut self, query: u64) {
         for number in self.by_query.remove(&query).into_iter().flatten() {
-            self.open.remove(&number);
+            self.by_number.remove(&number);
         }
     }
 
     fn sockets_of(&self, key: UpstreamKey) -> impl Iterator<Item = &Socket> {
         let numbers = self.by_query.get(&key.0).into_iter().flatten();
-        let sockets = numbers.filter_map(|number| self.open.get(number));
+        let sockets = numbers.filter_map(|number| self.by_number.get(number));
         sockets.filter(move |(socket_key, _)| *socket_key == key).map(|(_, socket)| socket)
     }
 
     fn next_token(&mut self) -> mio::Token {
         self.last_number += 1;
-        Kind::Upstream.token(self.last_number)
+        SocketKind::Upstream.token(self.last_number)
     }
 
     /// Stores the socket that got the last token.
     fn insert(&mut self, key: UpstreamKey, socket: Socket) {
         self.by_query.entry(key.0).or_default().push(self.last_number);
-        self.open.insert(self.last_number, (key, socket));
+        self.by_number.insert(self.last_number, (key, socket));
     }
+}
+
+/// The wildcard address of a server's IP version, with an ephemeral port.
+pub(super) fn wildcard_for(server: SocketAddr) -> SocketAddr {
+    if server.is_ipv4() { ([0_u8; 4], 0).into() } else { ([0_u16; 8], 0).into() }
 }
 
 /// Reads the waiting datagrams. An ICMP port unreachable gives an error.

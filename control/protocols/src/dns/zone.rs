@@ -136,8 +136,7 @@ impl Zones {
         let networks = scope.iter().filter_map(|segment| self.network(*segment));
         let egress_networks = networks.filter(|network| !network.spec.internal);
         let mut upstreams = egress_networks.map(|network| network.spec.dns.upstreams.clone());
-        upstreams
-            .find(|configured| configured.as_ref().is_none_or(|configured| !configured.is_empty()))
+        upstreams.find(|addresses| addresses.as_ref().is_none_or(|addresses| !addresses.is_empty()))
     }
 
     /// The whole index as sorted lines of text.
@@ -159,42 +158,35 @@ impl Zones {
     }
 
     fn apply(&mut self, change: Change) {
-        match change {
+        use NameOwner::{Endpoint, Remote, Service};
+        let (old, new) = match change {
             // A trunk network has no zone: the hosts on its VLANs have no names.
             Change::NetworkAdded(network) | Change::NetworkChanged { new: network, .. }
                 if network.trunk.is_none() =>
             {
                 self.hosts.insert(network.host, network.id);
                 self.zones.entry(network.id).or_default().network = Some(Arc::clone(&network));
+                return;
             }
             Change::NetworkRemoved(network) => {
                 self.hosts.remove(&network.host);
-                if let Some(zone) = self.zones.get_mut(&network.id) {
-                    zone.network = None;
-                }
-                self.remove_if_empty(network.id);
+                self.zones.entry(network.id).or_default().network = None;
+                return self.remove_if_empty(network.id);
             }
-            _ if change.is_of_host_port() => {}
-            Change::EndpointAdded(endpoint) => self.add(NameOwner::Endpoint(endpoint)),
-            Change::EndpointRemoved(endpoint) => self.remove(&NameOwner::Endpoint(endpoint)),
-            Change::EndpointChanged { old, new } => {
-                self.remove(&NameOwner::Endpoint(old));
-                self.add(NameOwner::Endpoint(new));
-            }
-            Change::RemoteAdded(remote) => self.add(NameOwner::Remote(remote)),
-            Change::RemoteRemoved(remote) => self.remove(&NameOwner::Remote(remote)),
-            Change::RemoteChanged { old, new } => {
-                self.remove(&NameOwner::Remote(old));
-                self.add(NameOwner::Remote(new));
-            }
-            Change::ServiceAdded(service) => self.add(NameOwner::Service(service)),
-            Change::ServiceRemoved(service) => self.remove(&NameOwner::Service(service)),
-            Change::ServiceChanged { old, new } => {
-                self.remove(&NameOwner::Service(old));
-                self.add(NameOwner::Service(new));
-            }
-            _ => {}
-        }
+            _ if change.is_of_host_port() => return,
+            Change::EndpointAdded(new) => (None, Some(Endpoint(new))),
+            Change::EndpointRemoved(old) => (Some(Endpoint(old)), None),
+            Change::EndpointChanged { old, new } => (Some(Endpoint(old)), Some(Endpoint(new))),
+            Change::RemoteAdded(new) => (None, Some(Remote(new))),
+            Change::RemoteRemoved(old) => (Some(Remote(old)), None),
+            Change::RemoteChanged { old, new } => (Some(Remote(old)), Some(Remote(new))),
+            Change::ServiceAdded(new) => (None, Some(Service(new))),
+            Change::ServiceRemoved(old) => (Some(Service(old)), None),
+            Change::ServiceChanged { old, new } => (Some(Service(old)), Some(Service(new))),
+            _ => return,
+        };
+        old.iter().for_each(|owner| self.remove(owner));
+        new.into_iter().for_each(|owner| self.add(owner));
     }
 
     fn add(&mut self, owner: NameOwner) {
@@ -207,7 +199,7 @@ impl Zones {
         }
         for name in owner.names() {
             let owners = zone.names.entry(name).or_default();
-            if !owners.iter().any(|other| other.is_same_object(&owner)) {
+            if !owners.iter().any(|existing| existing.is_same_object(&owner)) {
                 owners.push(owner.clone());
             }
         }
@@ -218,14 +210,14 @@ impl Zones {
         if let NameOwner::Service(service) = owner {
             // Another service may have taken over a VIP.
             for vip in &service.vips {
-                if zone.vips.get(vip).is_some_and(|other| other.spec.name == service.spec.name) {
+                if zone.vips.get(vip).is_some_and(|holder| holder.spec.name == service.spec.name) {
                     zone.vips.remove(vip);
                 }
             }
         }
         for name in owner.names() {
             let Some(owners) = zone.names.get_mut(&name) else { continue };
-            owners.retain(|other| !other.is_same_object(owner));
+            owners.retain(|existing| !existing.is_same_object(owner));
             if owners.is_empty() {
                 zone.names.remove(&name);
             }

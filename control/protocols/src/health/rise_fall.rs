@@ -85,7 +85,7 @@ mod tests {
             let mut is_up = true;
             for (index, result) in results.iter().enumerate() {
                 state.hear(*result);
-                let streak = results[..=index].iter().rev().take_while(|other| *other == result).count();
+                let streak = results[..=index].iter().rev().take_while(|earlier| *earlier == result).count();
                 let threshold = if *result { rise } else { fall };
                 if streak >= usize::try_from(threshold).unwrap() {
                     is_up = *result;

@@ -85,7 +85,7 @@ impl<T> EventSender<T> {
 /// Whether a punted packet is for the control thread. All others are for the TCP/IP stack.
 pub(super) fn is_control_message(packet: &Packet) -> bool {
     // The group bit of the destination (IEEE 802.3, 3.2.3).
-    packet.data().first().is_some_and(|first| first & 1 != 0)
+    packet.data().first().is_some_and(|octet| octet & 1 != 0)
         || Greeting::of(packet.data()).is_some()
 }
 

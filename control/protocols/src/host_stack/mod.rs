@@ -192,7 +192,7 @@ impl Host {
             (event_channel(), event_channel());
         let control_tap = ControlTap { memberships: membership_sender, probes: probe_sender };
         let mut stack = Stack::new(pool, punted, ring, receiver, Some(control_tap));
-        dns_channel.into_iter().for_each(|dns_channel| stack.set_dns_channel(dns_channel));
+        stack.output.dns_channel = dns_channel;
         let doorbell = Arc::clone(&host_bell);
         let thread = std::thread::Builder::new().name("host".to_owned()).spawn(move || {
             confine(SandboxProfile::Packets);

@@ -156,7 +156,7 @@ impl Network {
     /// Runs health checks and expired timers. Returns whether there was any work.
     pub(super) fn run_timers(&mut self, output: &mut StackOutput, now: Nanos) -> bool {
         let has_checked = self.run_health_checks(output, now);
-        let has_timeout = self.streams.due().is_some_and(|is_due| Nanos::from(is_due) <= now);
+        let has_timeout = self.streams.due().is_some_and(|due| Nanos::from(due) <= now);
         if has_timeout {
             self.poll_streams(output, now);
         }
@@ -178,8 +178,8 @@ impl Network {
     }
 
     fn neighbor_hint(&self, info: FrameInfo<'_>) -> Option<Vec<u8>> {
-        let ([source, _], mut local) = (info.addresses?, self.config.addresses.iter());
-        local.find_map(|net| neighbor_hint((info.mac, source), (self.config.mac, net.addr())))
+        let ([source, _], mut gateways) = (info.addresses?, self.config.addresses.iter());
+        gateways.find_map(|net| neighbor_hint((info.mac, source), (self.config.mac, net.addr())))
     }
 }
 

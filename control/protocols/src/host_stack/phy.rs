@@ -18,7 +18,7 @@ pub(super) struct StackOutput {
     pub(super) pool: Pool,
     ring: Producer<WorkerMessage>,
     /// Whether anything was sent since the last [`StackOutput::take_sent`].
-    sent: bool,
+    has_sent: bool,
     /// A buffer for GSO segments, and for frames that are dropped for lack of packet memory.
     pub(super) scratch: Vec<u8>,
     pub(super) dns_channel: Option<DnsClientEnd>,
@@ -28,7 +28,7 @@ pub(super) struct StackOutput {
 impl StackOutput {
     pub(super) fn new(pool: Pool, ring: Producer<WorkerMessage>) -> Self {
         let scratch = vec![0; SCRATCH_LEN];
-        Self { pool, ring, sent: false, scratch, dns_channel: None, last_number: 0 }
+        Self { pool, ring, has_sent: false, scratch, dns_channel: None, last_number: 0 }
     }
 
     /// The device of the network with this host stack port.
@@ -51,7 +51,7 @@ impl StackOutput {
 
     /// Whether the worker must be woken. Clears the flag.
     pub(super) fn take_sent(&mut self) -> bool {
-        std::mem::take(&mut self.sent)
+        std::mem::take(&mut self.has_sent)
     }
 
     pub(super) fn has_room(&self) -> bool {
@@ -86,18 +86,12 @@ impl StackOutput {
     /// Sends a message to the worker. Drops it and returns false if the ring is full.
     pub(super) fn push(&mut self, message: WorkerMessage) -> bool {
         let Err(PushError::Full(message)) = self.ring.push(message) else {
-            self.sent = true;
+            self.has_sent = true;
             return true;
         };
         let (WorkerMessage::Walk(packet) | WorkerMessage::Transmit(_, packet)) = message;
         self.pool.give(packet.into_frame());
         false
-    }
-
-    fn send(&mut self, packet: Packet, counters: &Counters) {
-        let is_sent = self.push(WorkerMessage::Walk(packet));
-        let counter = if is_sent { &counters.sent } else { counters.drops.of(drops::HANDOFF_FULL) };
-        counter.add(1);
     }
 }
 
@@ -115,25 +109,24 @@ pub(super) struct Phy<'a> {
     pub(super) output: &'a mut StackOutput,
 }
 
-impl Device for Phy<'_> {
+impl<'a> Device for Phy<'a> {
     type RxToken<'b>
-        = Incoming<'b>
+        = ReceivedFrame<'a>
     where
         Self: 'b;
     type TxToken<'b>
-        = Outgoing<'b>
+        = &'b mut Self
     where
         Self: 'b;
 
-    fn receive(&mut self, _now: Instant) -> Option<(Incoming<'_>, Outgoing<'_>)> {
-        let frame = self.frame.take()?;
-        Some((Incoming(frame), self.outgoing()))
+    fn receive(&mut self, _now: Instant) -> Option<(ReceivedFrame<'a>, &mut Self)> {
+        Some((ReceivedFrame(self.frame.take()?), self))
     }
 
     /// Always returns a token, so that smoltcp never holds packets back. A frame that finds no room
     /// is a counted drop.
-    fn transmit(&mut self, _now: Instant) -> Option<Outgoing<'_>> {
-        Some(self.outgoing())
+    fn transmit(&mut self, _now: Instant) -> Option<&mut Self> {
+        Some(self)
     }
 
     fn capabilities(&self) -> DeviceCapabilities {
@@ -144,29 +137,17 @@ impl Device for Phy<'_> {
     }
 }
 
-impl Phy<'_> {
-    fn outgoing(&mut self) -> Outgoing<'_> {
-        Outgoing { port: self.port, counters: self.counters, output: self.output }
-    }
-}
+pub(super) struct ReceivedFrame<'a>(&'a [u8]);
 
-pub(super) struct Incoming<'a>(&'a [u8]);
-
-impl RxToken for Incoming<'_> {
+impl RxToken for ReceivedFrame<'_> {
     fn consume<R, F: FnOnce(&[u8]) -> R>(self, f: F) -> R {
         f(self.0)
     }
 }
 
-pub(super) struct Outgoing<'a> {
-    port: PortId,
-    counters: &'a Counters,
-    output: &'a mut StackOutput,
-}
-
-impl TxToken for Outgoing<'_> {
+impl TxToken for &mut Phy<'_> {
     fn consume<R, F: FnOnce(&mut [u8]) -> R>(self, len: usize, f: F) -> R {
-        let Self { port, counters, output } = self;
+        let (port, counters, output) = (self.port, self.counters, &mut *self.output);
         let mut packet = match Packet::with_room(&mut output.pool, port, len) {
             Ok(packet) => packet,
             Err(reason) => {
@@ -180,7 +161,9 @@ impl TxToken for Outgoing<'_> {
         // Do not leak the contents of an earlier packet.
         packet.data_mut().fill(0);
         let result = f(packet.data_mut());
-        output.send(packet, counters);
+        let is_sent = output.push(WorkerMessage::Walk(packet));
+        let counter = if is_sent { &counters.sent } else { counters.drops.of(drops::HANDOFF_FULL) };
+        counter.add(1);
         result
     }
 }

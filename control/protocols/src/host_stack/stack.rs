@@ -19,7 +19,6 @@ use super::control_messages::{ControlTap, Outbox, is_control_message};
 use super::network::{HealthWatch, Network};
 use super::phy::StackOutput;
 use super::{Counters, GatewayConfig};
-use crate::dns::gateway_channel::DnsClientEnd;
 use crate::snooping::Outgoing;
 
 const FULL_RING_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -45,7 +44,7 @@ pub(super) enum Command {
 }
 
 pub(super) struct Stack {
-    output: StackOutput,
+    pub(super) output: StackOutput,
     punted: Vec<Consumer<Punted>>,
     commands: Receiver<Command>,
     /// Passes control messages to the control thread, if there is one.
@@ -72,14 +71,10 @@ impl Stack {
         Self { output, punted, commands, control_tap, outbox, flushes, networks, running: true }
     }
 
-    pub(super) fn set_dns_channel(&mut self, dns_channel: DnsClientEnd) {
-        self.output.dns_channel = Some(dns_channel);
-    }
-
     pub(super) fn join(&mut self, port: PortId, config: GatewayConfig, counters: Arc<Counters>) {
         let mut network = Network::new(port, self.output.next_number(), config, counters);
-        if let Some(previous) = self.networks.remove(&port) {
-            network.inherit_from(previous);
+        if let Some(old_network) = self.networks.remove(&port) {
+            network.inherit_from(old_network);
         }
         self.networks.insert(port, network);
     }
@@ -193,8 +188,8 @@ impl Stack {
                 }
                 Command::Send(frames) => {
                     let network = frames.first().and_then(|frame| self.networks.get(&frame.host));
-                    if let (Err(excess), Some(network)) = (self.outbox.push(frames), network) {
-                        network.count_outbox_drops(excess);
+                    if let (Err(drop_count), Some(network)) = (self.outbox.push(frames), network) {
+                        network.count_outbox_drops(drop_count);
                     }
                 }
                 Command::Flush(reply_sender) => self.flushes.push(reply_sender),
@@ -206,12 +201,12 @@ impl Stack {
                 Command::Schedule(policy, policy_sender) => {
                     let _ = policy_sender.send(policy.begin());
                 }
-                Command::Pause(ledger, paused, resumed) => {
+                Command::Pause(ledger, paused_sender, resume_receiver) => {
                     self.take_all_punted(now);
                     self.outbox.send(&mut self.output);
                     self.output.pool.leave(&ledger);
-                    let _ = paused.send(());
-                    if let Ok(reclaim) = resumed.recv() {
+                    let _ = paused_sender.send(());
+                    if let Ok(reclaim) = resume_receiver.recv() {
                         self.output.pool.take_over(&ledger, reclaim);
                     }
                 }
@@ -226,18 +221,5 @@ impl Stack {
     pub(super) fn leave_all(&mut self) {
         self.networks.clear();
         self.take_all_punted(Nanos::default());
-    }
-}
-
-#[cfg(test)]
-impl Stack {
-    /// The free frames in the stack's pool: small ones and runs.
-    pub(super) fn free(&self) -> (usize, usize) {
-        self.output.pool.free()
-    }
-
-    /// Allocates one small frame from the stack's pool.
-    pub(super) fn hold(&mut self) -> Option<dataplane::memory::Packet> {
-        dataplane::memory::Packet::with_room(&mut self.output.pool, PortId(0), 64).ok()
     }
 }

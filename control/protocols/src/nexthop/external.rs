@@ -39,7 +39,7 @@ pub(super) struct FibMirror {
     /// Whether routes or neighbours have changed since the last refresh.
     is_stale: bool,
     /// The managed neighbours that this mirror releases when it no longer needs them, with their device.
-    managed: BTreeSet<(u32, IpAddr)>,
+    managed_neighbors: BTreeSet<(u32, IpAddr)>,
 }
 
 /// The next hop of a route.
@@ -60,8 +60,8 @@ impl FibMirror {
             RouteEvents::OfAny => true,
             RouteEvents::Of(changes) => {
                 let is_on_device = |(index, _): &(u32, IpAddr)| Some(*index) == device;
-                let is_of_route = changes.any_route || !changes.routes.is_empty();
-                is_of_route
+                let affects_routes = changes.any_route || !changes.routes.is_empty();
+                affects_routes
                     || !changes.links.is_empty()
                     || changes.neighbors.iter().any(is_on_device)
             }
@@ -80,20 +80,18 @@ impl FibMirror {
         device: u32,
         local: &[IpAddr],
     ) -> Result<Option<ExternalRoutes>, Error> {
-        let routes = match netlink.routes()? {
+        let result = match netlink.routes()? {
             None => Err(FallbackReason::Rules),
             Some(entries) if entries.len() > MAX_ROUTES => {
                 Err(FallbackReason::Routes(entries.len()))
             }
-            Some(entries) => Ok(by_prefix(&entries, device, local)),
-        };
-        let result = match routes {
-            Ok(routes) => Ok(Arc::new(self.resolve(netlink, device, &routes)?)),
-            Err(reason) => {
-                self.release_unused(netlink, device, &BTreeSet::new())?;
-                Err(reason)
+            Some(entries) => {
+                Ok(Arc::new(self.resolve(netlink, device, &by_prefix(&entries, device, local))?))
             }
         };
+        if result.is_err() {
+            self.release_unused(netlink, device, &BTreeSet::new())?;
+        }
         self.is_stale = false;
         if self.last_result.as_ref() == Some(&result) {
             return Ok(None);
@@ -140,7 +138,7 @@ impl FibMirror {
                 Some(Maintainer::Ours) => {}
                 Some(Maintainer::Nobody) | None => _ = netlink.keep_neighbor(device, *address)?,
             }
-            self.managed.insert((device, *address));
+            self.managed_neighbors.insert((device, *address));
         }
         self.release_unused(netlink, device, &next_hops)?;
         let route_entries = routes.iter().map(|(prefix, via)| match via {
@@ -162,14 +160,15 @@ impl FibMirror {
     ) -> Result<(), Error> {
         let is_unused =
             |(index, address): &(u32, IpAddr)| *index != device || !next_hops.contains(address);
-        let unused_neighbors: Vec<_> = self.managed.iter().copied().filter(is_unused).collect();
+        let unused_neighbors: Vec<_> =
+            self.managed_neighbors.iter().copied().filter(is_unused).collect();
         for (index, address) in unused_neighbors {
             match netlink.release_neighbor(index, address) {
                 // The entry was removed with its device.
                 Err(Error::Refused { .. }) => {}
                 result => result?,
             }
-            self.managed.remove(&(index, address));
+            self.managed_neighbors.remove(&(index, address));
         }
         Ok(())
     }
@@ -177,17 +176,17 @@ impl FibMirror {
 
 /// The next hop for each prefix. The route with the lowest rank wins; a tie is left to the kernel.
 fn by_prefix(entries: &[Entry], device: u32, local: &[IpAddr]) -> BTreeMap<Prefix, Via> {
-    let mut ranked: BTreeMap<Prefix, ((usize, u32), Via)> = BTreeMap::new();
+    let mut best_routes: BTreeMap<Prefix, ((usize, u32), Via)> = BTreeMap::new();
     for entry in entries {
         let candidate = (entry.rank, via(entry, device, local));
-        let best_route = ranked.entry(entry.prefix).or_insert(candidate);
+        let best_route = best_routes.entry(entry.prefix).or_insert(candidate);
         if entry.rank < best_route.0 {
             *best_route = candidate;
         } else if entry.rank == best_route.0 && *best_route != candidate {
             best_route.1 = Via::Kernel;
         }
     }
-    ranked.into_iter().map(|(prefix, (_, via))| (prefix, via)).collect()
+    best_routes.into_iter().map(|(prefix, (_, via))| (prefix, via)).collect()
 }
 
 /// Accepts only routes with one next hop on the device, and without a preferred source other than

@@ -55,7 +55,7 @@ pub struct NextHopResolver {
 #[derive(Debug, Default)]
 struct PendingLookups {
     /// Reload all devices, and the managed neighbours that a previous process left.
-    everything: bool,
+    full_reload: bool,
     links: BTreeSet<u32>,
     routes: BTreeSet<PortId>,
     neighbors: BTreeSet<IpAddr>,
@@ -70,7 +70,7 @@ struct Device {
     mac: MacAddr,
     /// Whether the device is up with carrier. When that changes, routes change without netlink
     /// events.
-    running: bool,
+    is_running: bool,
 }
 
 #[derive(Debug)]
@@ -78,7 +78,7 @@ struct Peer {
     address: IpAddr,
     /// The addresses of the peer's next hops.
     route: Result<Vec<IpAddr>, NextHopError>,
-    reported: Option<PeerRoute>,
+    last_report: Option<PeerRoute>,
 }
 
 #[derive(Debug)]
@@ -92,7 +92,7 @@ impl NextHopResolver {
     /// `sources` that has the peer's IP version.
     pub fn new(device: String, sources: Vec<IpAddr>) -> Self {
         let (link, links, peers, addresses, gateways, dirty) = Default::default();
-        let pending = PendingLookups { everything: true, ..PendingLookups::default() };
+        let pending = PendingLookups { full_reload: true, ..PendingLookups::default() };
         Self { device, sources, link, links, peers, addresses, gateways, pending, dirty }
     }
 
@@ -102,7 +102,7 @@ impl NextHopResolver {
             return;
         }
         self.remove(id);
-        self.peers.insert(id, Peer { address, route: Ok(Vec::new()), reported: None });
+        self.peers.insert(id, Peer { address, route: Ok(Vec::new()), last_report: None });
         self.addresses.insert((address, id));
         self.pending.routes.insert(id);
     }
@@ -122,7 +122,7 @@ impl NextHopResolver {
         let changes = match events {
             RouteEvents::Of(changes) => changes,
             RouteEvents::OfAny => {
-                self.pending.everything = true;
+                self.pending.full_reload = true;
                 return;
             }
         };
@@ -159,7 +159,7 @@ impl NextHopResolver {
 
     /// Removes all peers, and releases their neighbours.
     pub fn clear(&mut self, kernel: &mut impl Kernel) -> Result<(), Error> {
-        for id in self.peers.keys().copied().collect::<Vec<_>>() {
+        while let Some(&id) = self.peers.keys().next() {
             self.remove(id);
         }
         self.release(kernel)
@@ -170,7 +170,7 @@ impl NextHopResolver {
     }
 
     fn query_links(&mut self, kernel: &mut impl Kernel) -> Result<(), Error> {
-        if self.pending.everything {
+        if self.pending.full_reload {
             let links = kernel.links()?;
             self.links = links.into_iter().map(|link| (link.index, Device::from(link))).collect();
             self.pending.routes.extend(self.peers.keys());
@@ -185,29 +185,28 @@ impl NextHopResolver {
             self.update_link(index, device);
             self.pending.links.remove(&index);
         }
-        let own_link = self.links.iter().find(|(_, link)| link.name == self.device);
-        let link = own_link.map(|(index, link)| (*index, link.mac));
+        let underlay_link = self.links.iter().find(|(_, link)| link.name == self.device);
+        let link = underlay_link.map(|(index, link)| (*index, link.mac));
         let new_index = link.map(|(index, _)| index).filter(|index| Some(*index) != self.index());
-        if let Some(index) = new_index.or(self.index().filter(|_| self.pending.everything)) {
+        if let Some(index) = new_index.or(self.index().filter(|_| self.pending.full_reload)) {
             // `release` skips those that peers turn out to need.
             let addresses = kernel.kept(index)?;
             self.pending.releases.extend(addresses.into_iter().map(|address| (index, address)));
         }
         self.set_link(link);
-        self.pending.everything = false;
+        self.pending.full_reload = false;
         Ok(())
     }
 
     /// Records a device's state. If it starts or stops running, routes may change without events.
     /// The routes of a new device are announced.
-    fn update_link(&mut self, index: u32, update: Option<Device>) {
-        let new_state = update.clone();
-        let old_state = match update {
-            Some(update) => self.links.insert(index, update),
+    fn update_link(&mut self, index: u32, new_state: Option<Device>) {
+        let old_state = match new_state.clone() {
+            Some(device) => self.links.insert(index, device),
             None => self.links.remove(&index),
         };
-        let is_running = new_state.as_ref().map(|device| device.running);
-        if old_state.as_ref().is_some_and(|old| is_running != Some(old.running)) {
+        let is_running = new_state.as_ref().map(|device| device.is_running);
+        if old_state.as_ref().is_some_and(|old| is_running != Some(old.is_running)) {
             self.pending.routes.extend(self.peers.keys());
         } else if old_state.map(|old| old.name) != new_state.map(|new| new.name) {
             // Error messages contain the device's name.
@@ -221,7 +220,7 @@ impl NextHopResolver {
     /// Sets the device's index and MAC address. A new index discards all routes and neighbours.
     fn set_link(&mut self, link: Option<(u32, MacAddr)>) {
         let old_link = std::mem::replace(&mut self.link, link);
-        if old_link == link && !self.pending.everything {
+        if old_link == link && !self.pending.full_reload {
             return;
         }
         self.dirty.extend(self.peers.keys());
@@ -339,9 +338,9 @@ impl NextHopResolver {
         for id in std::mem::take(&mut self.dirty) {
             let Some(route) = self.peers.get(&id).map(|peer| self.route_of(peer)) else { continue };
             if let Some(peer) = self.peers.get_mut(&id)
-                && peer.reported.as_ref() != Some(&route)
+                && peer.last_report.as_ref() != Some(&route)
             {
-                peer.reported = Some(route.clone());
+                peer.last_report = Some(route.clone());
                 changes.push((id, route));
             }
         }

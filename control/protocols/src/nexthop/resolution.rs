@@ -72,7 +72,7 @@ impl NextHopResolver {
         route: &Route,
     ) -> Result<Vec<IpAddr>, NextHopError> {
         let device_hops = || route.hops.iter().filter(|hop| hop.device == index);
-        let is_running = self.links.get(&index).is_some_and(|device| device.running);
+        let is_running = self.links.get(&index).is_some_and(|device| device.is_running);
         let usable_hops =
             device_hops().filter(|hop| is_running && hop.standing == NextHopState::Usable);
         let mut gateways: Vec<_> = usable_hops.map(|hop| hop.gateway.unwrap_or(address)).collect();
@@ -130,6 +130,6 @@ impl NextHopResolver {
 
 impl From<Link> for Device {
     fn from(link: Link) -> Self {
-        Self { running: link.up && link.carrier, name: link.name, mac: link.mac }
+        Self { is_running: link.up && link.carrier, name: link.name, mac: link.mac }
     }
 }

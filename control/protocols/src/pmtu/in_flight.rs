@@ -67,7 +67,7 @@ impl ProbesInFlight {
         let (probe, sent_at) = self.sent.remove(index)?;
         self.counts.answered += 1;
         let rtt_sample = now.saturating_duration_since(sent_at);
-        self.round_trip = Some(RoundTrip::with(self.round_trip, rtt_sample));
+        self.round_trip = Some(RoundTrip::updated(self.round_trip, rtt_sample));
         Some(probe.size)
     }
 
@@ -102,7 +102,7 @@ impl ProbesInFlight {
 }
 
 impl RoundTrip {
-    fn with(estimate: Option<Self>, rtt_sample: Duration) -> Self {
+    fn updated(estimate: Option<Self>, rtt_sample: Duration) -> Self {
         let Some(Self { smoothed, variation }) = estimate else {
             return Self { smoothed: rtt_sample, variation: rtt_sample / 2 };
         };

@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use tokio::sync::Notify;
-use tokio::time::{Instant as TokioInstant, sleep_until};
+use tokio::time::sleep_until;
 
 use super::scheduler::PathScheduler;
 use super::{Ignored, Options, PathChange, Status};
@@ -32,10 +32,10 @@ pub struct Prober {
     readiness: UdpSocket,
     /// Notified when the next deadline may have become earlier.
     wakeup: Notify,
-    inner: RefCell<Inner>,
+    state: RefCell<ProberState>,
 }
 
-struct Inner {
+struct ProberState {
     scheduler: PathScheduler,
     random: Box<dyn FnMut() -> u64>,
     buffer: Vec<u8>,
@@ -50,68 +50,71 @@ impl Prober {
     ) -> Result<Self, OpenError> {
         let address = options.address;
         let socket = Socket::open(address)?;
-        let readiness = readiness(&socket).map_err(|error| {
-            let source = Errno::from_io_error(&error).unwrap_or(Errno::IO);
-            OpenError { address, step: "epoll", source }
-        })?;
+        let duplicate = socket.as_fd().try_clone_to_owned();
+        let readiness =
+            duplicate.and_then(|fd| UdpSocket::from_std(fd.into())).map_err(|error| {
+                let source = Errno::from_io_error(&error).unwrap_or(Errno::IO);
+                OpenError { address, step: "epoll", source }
+            })?;
         let [low, high, ..] = random().to_ne_bytes();
         let scheduler =
             PathScheduler::new(options, u16::from_ne_bytes([low, high]), Instant::now());
-        let inner = Inner { scheduler, random: Box::new(random), buffer: vec![0; MAX_PACKET_LEN] };
-        Ok(Self { socket, readiness, wakeup: Notify::new(), inner: RefCell::new(inner) })
+        let state =
+            ProberState { scheduler, random: Box::new(random), buffer: vec![0; MAX_PACKET_LEN] };
+        Ok(Self { socket, readiness, wakeup: Notify::new(), state: RefCell::new(state) })
     }
 
     /// Starts probing the path to a peer. The search restarts if the peer's address has changed.
     pub fn insert(&self, peer: PortId, address: IpAddr) {
-        self.inner.borrow_mut().scheduler.insert(peer, address, Instant::now());
+        self.state.borrow_mut().scheduler.insert(peer, address, Instant::now());
         self.wakeup.notify_one();
     }
 
     /// Stops probing a peer.
     pub fn remove(&self, peer: PortId) {
-        self.inner.borrow_mut().scheduler.remove(peer);
+        self.state.borrow_mut().scheduler.remove(peer);
     }
 
     /// Sets the underlay device's MTU.
     pub fn set_mtu(&self, mtu: u16) {
-        self.inner.borrow_mut().scheduler.set_mtu(mtu, Instant::now());
+        self.state.borrow_mut().scheduler.set_mtu(mtu, Instant::now());
         self.wakeup.notify_one();
     }
 
     /// Records the total bytes sent to a peer. Its path is idle if the total has grown too little
     /// since the last call to include a packet that may not fit.
     pub fn note_traffic(&self, peer: PortId, sent_bytes: u64) {
-        if self.inner.borrow_mut().scheduler.note_traffic(peer, sent_bytes, Instant::now()) {
+        if self.state.borrow_mut().scheduler.note_traffic(peer, sent_bytes, Instant::now()) {
             self.wakeup.notify_one();
         }
     }
 
     /// The path MTU to a peer in bytes, IP header included.
     pub fn mtu(&self, peer: PortId) -> Option<u16> {
-        self.inner.borrow().scheduler.mtu(peer)
+        self.state.borrow().scheduler.mtu(peer)
     }
 
     /// The current status of the path to a peer.
     pub fn status(&self, peer: PortId) -> Option<Status> {
-        self.inner.borrow().scheduler.status(peer, Instant::now())
+        self.state.borrow().scheduler.status(peer, Instant::now())
     }
 
     /// The counters of ICMP messages that matched no path.
     pub fn ignored(&self) -> Ignored {
-        self.inner.borrow().scheduler.ignored()
+        self.state.borrow().scheduler.ignored
     }
 
     /// Probes until a path changes. This is cancel-safe.
     pub async fn next(&self) -> PathChange {
         loop {
             self.send();
-            if let Some(change) = self.inner.borrow_mut().scheduler.next_change() {
+            if let Some(change) = self.state.borrow_mut().scheduler.next_change() {
                 return change;
             }
-            let due = self.inner.borrow().scheduler.due();
+            let due = self.state.borrow().scheduler.due();
             tokio::select! {
                 _ = self.readiness.readable() => self.receive(),
-                () = wait(due) => {}
+                () = sleep_until(due.unwrap_or_else(Instant::now).into()), if due.is_some() => {}
                 () = self.wakeup.notified() => {}
             }
             // Let other tasks on the thread run.
@@ -120,21 +123,21 @@ impl Prober {
     }
 
     fn send(&self) {
-        let Inner { scheduler, random, .. } = &mut *self.inner.borrow_mut();
+        let ProberState { scheduler, random, .. } = &mut *self.state.borrow_mut();
         let now = Instant::now();
         for _ in 0..POLL_BUDGET {
             let Some((peer, address, probes)) = scheduler.poll(now, random) else { return };
             for probe in probes {
                 // Any other send error counts as a lost probe.
                 if let Err(SendError::TooLong(size)) = self.socket.send(address, probe) {
-                    scheduler.refused(peer, size, now);
+                    scheduler.on_send_refused(peer, size, now);
                 }
             }
         }
     }
 
     fn receive(&self) {
-        let Inner { scheduler, buffer, .. } = &mut *self.inner.borrow_mut();
+        let ProberState { scheduler, buffer, .. } = &mut *self.state.borrow_mut();
         let now = Instant::now();
         let drain = || {
             for _ in 0..POLL_BUDGET {
@@ -145,18 +148,6 @@ impl Prober {
         };
         // The only error is `WouldBlock`, which makes tokio wait for readiness again.
         let _ = self.readiness.try_io(Interest::READABLE, drain);
-    }
-}
-
-/// Duplicates the socket for readiness events. Call it in tokio's runtime.
-fn readiness(socket: &Socket) -> io::Result<UdpSocket> {
-    UdpSocket::from_std(socket.as_fd().try_clone_to_owned()?.into())
-}
-
-async fn wait(due: Option<Instant>) {
-    match due {
-        Some(due) => sleep_until(TokioInstant::from_std(due)).await,
-        None => std::future::pending().await,
     }
 }
 

@@ -34,25 +34,25 @@ pub(super) struct PathScheduler {
     paths: HashMap<PortId, Path>,
     addresses: HashMap<IpAddr, PortId>,
     deadlines: Deadlines<PortId, Instant>,
-    changed: VecDeque<PortId>,
+    changed_peers: VecDeque<PortId>,
     /// The time of the next new peer's first probe.
     next_start: Instant,
     origin: Instant,
-    ignored: Ignored,
+    pub(super) ignored: Ignored,
 }
 
 #[derive(Debug)]
 struct Path {
     address: IpAddr,
     search: Search,
-    reported: PathChange,
+    last_report: PathChange,
     sent_bytes: u64,
     is_idle: bool,
 }
 
 impl PathScheduler {
     pub(super) fn new(options: Options, identifier: u16, now: Instant) -> Self {
-        let (paths, addresses, deadlines, changed, ignored) = Default::default();
+        let (paths, addresses, deadlines, changed_peers, ignored) = Default::default();
         let (next_start, origin) = (now, now);
         Self {
             options,
@@ -60,7 +60,7 @@ impl PathScheduler {
             paths,
             addresses,
             deadlines,
-            changed,
+            changed_peers,
             next_start,
             origin,
             ignored,
@@ -77,10 +77,13 @@ impl PathScheduler {
         self.addresses.insert(address, peer);
         let start = self.next_start.max(now);
         self.next_start = start + START_SPACING;
-        let search = Search::new(self.limits(), self.options.timing, start);
-        let reported = PathChange { peer, mtu: search.mtu(), state: search.state() };
+        let base = if self.options.address.is_ipv4() { 1200 } else { 1280 };
+        let search =
+            Search::new(Limits { base, most: self.options.mtu }, self.options.timing, start);
+        let last_report = PathChange { peer, mtu: search.mtu(), state: search.state() };
         self.deadlines.set(peer, Some(search.due()));
-        self.paths.insert(peer, Path { address, search, reported, sent_bytes: 0, is_idle: false });
+        self.paths
+            .insert(peer, Path { address, search, last_report, sent_bytes: 0, is_idle: false });
     }
 
     pub(super) fn remove(&mut self, peer: PortId) {
@@ -126,10 +129,6 @@ impl PathScheduler {
         })
     }
 
-    pub(super) fn ignored(&self) -> Ignored {
-        self.ignored
-    }
-
     pub(super) fn due(&self) -> Option<Instant> {
         self.deadlines.earliest()
     }
@@ -158,7 +157,7 @@ impl PathScheduler {
     }
 
     /// Records that the device refused a probe of `size` bytes.
-    pub(super) fn refused(&mut self, peer: PortId, size: u16, now: Instant) {
+    pub(super) fn on_send_refused(&mut self, peer: PortId, size: u16, now: Instant) {
         self.with_search(peer, |search| search.refused(size, now));
     }
 
@@ -183,10 +182,10 @@ impl PathScheduler {
     }
 
     pub(super) fn next_change(&mut self) -> Option<PathChange> {
-        while let Some(peer) = self.changed.pop_front() {
+        while let Some(peer) = self.changed_peers.pop_front() {
             let Some(path) = self.paths.get_mut(&peer) else { continue };
             let change = PathChange { peer, mtu: path.search.mtu(), state: path.search.state() };
-            if replace(&mut path.reported, change) != change {
+            if replace(&mut path.last_report, change) != change {
                 return Some(change);
             }
         }
@@ -203,10 +202,8 @@ impl PathScheduler {
                 (identifier == self.identifier, QuotedPacket::Probe(sequence))
             }
         };
-        match self
-            .peer(quote.destination)
-            .filter(|_| is_own && quote.source == self.options.address)
-        {
+        let is_from_this_host = is_own && quote.source == self.options.address;
+        match self.peer(quote.destination).filter(|_| is_from_this_host) {
             Some(peer) => _ = self.with_search(peer, |search| handle(search, quoted)),
             None => self.ignored.quotes += 1,
         }
@@ -222,8 +219,9 @@ impl PathScheduler {
         let old_state = (path.search.mtu(), path.search.state());
         let result = work(&mut path.search);
         self.deadlines.set(peer, Some(path.search.due()));
-        if old_state != (path.search.mtu(), path.search.state()) && !self.changed.contains(&peer) {
-            self.changed.push_back(peer);
+        let has_changed = old_state != (path.search.mtu(), path.search.state());
+        if has_changed && !self.changed_peers.contains(&peer) {
+            self.changed_peers.push_back(peer);
         }
         Some(result)
     }
@@ -233,11 +231,6 @@ impl PathScheduler {
         let spacing =
             if is_idle { IDLE_SPACING } else { Duration::from_secs(1) / MAX_CONFIRMATION_RATE };
         self.options.timing.confirm.max(spacing * peer_count)
-    }
-
-    fn limits(&self) -> Limits {
-        let base = if self.options.address.is_ipv4() { 1200 } else { 1280 };
-        Limits { base, most: self.options.mtu }
     }
 }
 

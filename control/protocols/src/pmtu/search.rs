@@ -72,16 +72,16 @@ pub struct Search {
     /// The reported MTU.
     mtu: u16,
     /// The smallest size known to fail; the device's MTU plus one if there is none.
-    failing: u16,
-    /// The last value of `failing` that was rechecked, or that needs no recheck.
-    rechecked: u16,
+    failing_size: u16,
+    /// The last value of `failing_size` that was rechecked, or that needs no recheck.
+    rechecked_size: u16,
     trial: Option<Trial>,
     due: Instant,
     raise_at: Instant,
     ignore_icmp_until: Option<Instant>,
-    /// Whether `failing` comes only from an ICMP error about a datagram, which could be forged.
+    /// Whether `failing_size` comes only from an ICMP error about a datagram, which could be forged.
     is_unconfirmed: bool,
-    confirmed: Option<Instant>,
+    confirmed_at: Option<Instant>,
     in_flight: ProbesInFlight,
 }
 
@@ -93,14 +93,14 @@ impl Search {
             timing,
             state: State::Base,
             mtu: limits.most,
-            failing: limits.most.saturating_add(1),
-            rechecked: 0,
+            failing_size: limits.most.saturating_add(1),
+            rechecked_size: 0,
             trial: None,
             due: now,
             raise_at: now + timing.raise,
             ignore_icmp_until: None,
             is_unconfirmed: false,
-            confirmed: None,
+            confirmed_at: None,
             in_flight: ProbesInFlight::default(),
         };
         search.start_trial(Purpose::Confirm, vec![MIN_SIZE, limits.most], now);
@@ -119,7 +119,7 @@ impl Search {
 
     /// When the MTU was last confirmed.
     pub fn confirmed(&self) -> Option<Instant> {
-        self.confirmed
+        self.confirmed_at
     }
 
     /// The smoothed round-trip time.
@@ -146,7 +146,7 @@ impl Search {
     pub(super) fn confirm_within(&mut self, confirm: Duration, now: Instant) {
         self.confirm_every(confirm);
         if self.trial.is_none() {
-            self.due = self.due.min(self.confirmed.map_or(now, |last| now.max(last + confirm)));
+            self.due = self.due.min(self.confirmed_at.map_or(now, |last| now.max(last + confirm)));
         }
     }
 
@@ -179,12 +179,12 @@ impl Search {
     pub fn answered(&mut self, sequence: u16, token: u64, size: usize, now: Instant) -> bool {
         let Some(size) = self.in_flight.on_reply(sequence, token, size, now) else { return false };
         if size >= self.mtu {
-            self.confirmed = Some(now);
+            self.confirmed_at = Some(now);
         }
         let timeout = self.in_flight.timeout(self.timing);
         match &mut self.trial {
             Some(trial) => {
-                trial.answered = trial.answered.max(size);
+                trial.largest_answered = trial.largest_answered.max(size);
                 // The new round-trip time may shorten the timeout.
                 let due = self.due.min(trial.sent_at + timeout);
                 self.due = if trial.is_answered() { now } else { due };
@@ -199,10 +199,10 @@ impl Search {
     /// Records that the device refused a packet of `size` bytes.
     pub fn refused(&mut self, size: u16, now: Instant) {
         let Some(trial) = &mut self.trial else { return };
-        trial.refused = trial.refused.min(size);
+        trial.smallest_refused = trial.smallest_refused.min(size);
         if trial.purpose == Purpose::Confirm && trial.rounds == 1 && size <= self.mtu {
-            self.failing = self.failing.min(size);
-            self.rechecked = self.failing;
+            self.failing_size = self.failing_size.min(size);
+            self.rechecked_size = self.failing_size;
             // The probe was not sent, so there is no reply to wait for.
             self.due = now;
         } else if trial.is_answered() {
@@ -219,7 +219,7 @@ impl Search {
                 (self.in_flight.on_error(sequence).map_or(0, usize::from), true)
             }
         };
-        let upper_bound = if quotes_probe { self.failing } else { self.mtu };
+        let upper_bound = if quotes_probe { self.failing_size } else { self.mtu };
         let plausible_mtu = u16::try_from(mtu)
             .ok()
             .filter(|&mtu| self.base() <= mtu && usize::from(mtu) < length && mtu < upper_bound);
@@ -249,7 +249,7 @@ impl Search {
             return;
         }
         self.limits.most = device_mtu;
-        (self.failing, self.rechecked) = (device_mtu.saturating_add(1), 0);
+        (self.failing_size, self.rechecked_size) = (device_mtu.saturating_add(1), 0);
         // Until the peer has answered, the device's MTU is the best estimate.
         let is_optimistic = matches!(self.state, State::Base | State::Unanswered);
         self.mtu = if is_optimistic { device_mtu } else { self.mtu.clamp(self.base(), device_mtu) };
@@ -266,13 +266,13 @@ impl Search {
                 if is_raise_due {
                     // Forget an old ICMP error that no probe can confirm.
                     self.mtu = self.limits.most;
-                    self.failing = self.limits.most.saturating_add(1);
+                    self.failing_size = self.limits.most.saturating_add(1);
                 }
                 self.start_trial(Purpose::Liveness, vec![MIN_SIZE], now);
             }
             State::Complete if is_raise_due && self.mtu < self.limits.most => {
-                self.failing = self.limits.most.saturating_add(1);
-                self.rechecked = self.mtu + 1;
+                self.failing_size = self.limits.most.saturating_add(1);
+                self.rechecked_size = self.mtu + 1;
                 self.start_trial(Purpose::Raise, vec![self.mtu, self.mtu + 1], now);
             }
             _ => self.confirm(now),
@@ -302,7 +302,8 @@ impl Search {
         }
         let Some(trial) = &mut self.trial else { return Vec::new() };
         (trial.rounds, trial.sent_at) = (trial.rounds + 1, now);
-        let is_undecided = |size: &u16| trial.answered < *size && *size < trial.refused;
+        let is_undecided =
+            |size: &u16| trial.largest_answered < *size && *size < trial.smallest_refused;
         let sizes: Vec<u16> = trial.sizes.iter().copied().filter(is_undecided).collect();
         self.due = now + self.in_flight.timeout(self.timing);
         sizes.into_iter().map(|size| self.in_flight.probe(size, now, random)).collect()
@@ -327,59 +328,54 @@ impl Search {
 
     fn finish_trial(&mut self, now: Instant, random: &mut impl FnMut() -> u64) {
         let Some(trial) = self.trial.take() else { return };
-        let Trial { purpose, answered, .. } = trial;
+        let Trial { purpose, largest_answered: answered_size, .. } = trial;
         match purpose {
-            Purpose::Liveness if answered > 0 => {
+            Purpose::Liveness if answered_size > 0 => {
                 self.confirm(now);
                 self.add_smaller();
             }
-            Purpose::Confirm if answered >= self.mtu => self.advance(now, random),
-            Purpose::Confirm if answered >= self.base() => {
-                self.fail_above(&trial);
-                self.mtu = answered;
-                self.advance(now, random);
-            }
-            Purpose::Confirm if answered > 0 => self.give_up(State::Error, now, random),
-            Purpose::Liveness | Purpose::Confirm => self.give_up(State::Unanswered, now, random),
+            Purpose::Confirm if answered_size >= self.mtu => self.advance(now, random),
+            Purpose::Confirm if answered_size >= self.base() => self.adopt(&trial, now, random),
+            Purpose::Confirm if answered_size > 0 => self.abandon(State::Error, now, random),
+            Purpose::Liveness | Purpose::Confirm => self.abandon(State::Unanswered, now, random),
             // Even the reported MTU no longer passes.
-            Purpose::Raise | Purpose::Recheck if answered < self.mtu => self.recheck_mtu(now),
-            Purpose::Raise => {
-                self.fail_above(&trial);
-                self.mtu = answered;
-                self.advance(now, random);
-            }
-            Purpose::Recheck => self.finish_recheck(answered, now, random),
+            Purpose::Raise | Purpose::Recheck if answered_size < self.mtu => self.recheck_mtu(now),
+            Purpose::Raise => self.adopt(&trial, now, random),
+            Purpose::Recheck => self.finish_recheck(answered_size, now, random),
         }
     }
 
-    fn finish_recheck(&mut self, answered: u16, now: Instant, random: &mut impl FnMut() -> u64) {
-        self.rechecked = self.failing;
+    fn finish_recheck(&mut self, size: u16, now: Instant, random: &mut impl FnMut() -> u64) {
+        self.rechecked_size = self.failing_size;
         let is_unconfirmed = std::mem::take(&mut self.is_unconfirmed);
-        if answered >= self.failing {
-            self.mtu = answered;
-            self.failing = self.limits.most.saturating_add(1);
+        if size >= self.failing_size {
+            self.mtu = size;
+            self.failing_size = self.limits.most.saturating_add(1);
             self.ignore_icmp_until =
                 is_unconfirmed.then_some(now + DISTRUST_PERIOD).or(self.ignore_icmp_until);
         }
         self.advance(now, random);
     }
 
-    /// Lowers `failing` to the smallest size that the trial lost above its largest answer.
-    fn fail_above(&mut self, trial: &Trial) {
-        let lost_size = trial.sizes.iter().copied().find(|&size| size > trial.answered);
-        let high = lost_size.unwrap_or(u16::MAX).min(trial.refused);
-        if high < self.failing {
-            (self.failing, self.is_unconfirmed) = (high, false);
+    /// Reports the trial's largest answered size, and searches on below the smallest one that it lost.
+    fn adopt(&mut self, trial: &Trial, now: Instant, random: &mut impl FnMut() -> u64) {
+        let lost_size = trial.sizes.iter().copied().find(|&size| size > trial.largest_answered);
+        let new_bound = lost_size.unwrap_or(u16::MAX).min(trial.smallest_refused);
+        if new_bound < self.failing_size {
+            (self.failing_size, self.is_unconfirmed) = (new_bound, false);
         }
+        self.mtu = trial.largest_answered;
+        self.advance(now, random);
     }
 
     /// Searches above the reported MTU, which has just passed, or ends the search.
     fn advance(&mut self, now: Instant, random: &mut impl FnMut() -> u64) {
-        if self.failing <= self.mtu {
-            self.failing = self.limits.most.saturating_add(1);
+        if self.failing_size <= self.mtu {
+            self.failing_size = self.limits.most.saturating_add(1);
         }
-        let mut sizes = sizes::between(self.mtu, self.failing);
-        let is_bound_known = self.failing == self.rechecked || self.failing > self.limits.most;
+        let mut sizes = sizes::between(self.mtu, self.failing_size);
+        let is_bound_known =
+            self.failing_size == self.rechecked_size || self.failing_size > self.limits.most;
         if !sizes.is_empty() {
             sizes.insert(0, self.mtu);
             self.start_trial(Purpose::Raise, sizes, now);
@@ -391,16 +387,16 @@ impl Search {
             self.state = State::Complete;
             self.schedule_confirmation(now, random);
         } else {
-            self.start_trial(Purpose::Recheck, vec![self.mtu, self.failing], now);
+            self.start_trial(Purpose::Recheck, vec![self.mtu, self.failing_size], now);
             self.state = State::Searching;
         }
     }
 
-    fn give_up(&mut self, state: State, now: Instant, random: &mut impl FnMut() -> u64) {
+    fn abandon(&mut self, state: State, now: Instant, random: &mut impl FnMut() -> u64) {
         (self.state, self.is_unconfirmed) = (state, false);
         if state == State::Error {
             self.mtu = self.base();
-            self.failing = self.limits.most.saturating_add(1);
+            self.failing_size = self.limits.most.saturating_add(1);
         }
         self.schedule_confirmation(now, random);
     }
@@ -410,7 +406,7 @@ impl Search {
         let jitter = u32::try_from(random() % 128).unwrap_or(0);
         let interval = self.timing.confirm - self.timing.confirm / 1024 * jitter;
         // Count from the last confirmation, since the search may have taken a while.
-        let confirmed_at = self.confirmed.filter(|_| self.state == State::Complete);
+        let confirmed_at = self.confirmed_at.filter(|_| self.state == State::Complete);
         self.due = (confirmed_at.unwrap_or(now) + interval).max(now);
         if self.mtu < self.limits.most && self.state != State::Error {
             self.due = self.due.min(self.raise_at.max(now));
@@ -425,7 +421,7 @@ impl Search {
 
     /// Confirms the MTU now, unless it was just confirmed.
     fn confirm_early(&mut self, now: Instant) {
-        let is_recent = self.confirmed.is_some_and(|time| now < time + self.timing.least);
+        let is_recent = self.confirmed_at.is_some_and(|time| now < time + self.timing.least);
         if self.trial.is_none() && !is_recent {
             self.due = now;
         }
@@ -437,16 +433,16 @@ impl Search {
 
     /// Lowers the reported MTU at once, and starts a confirmation.
     fn lower_mtu(&mut self, mtu: u16, is_unconfirmed: bool, now: Instant) {
-        (self.mtu, self.failing, self.is_unconfirmed) = (mtu, mtu + 1, is_unconfirmed);
+        (self.mtu, self.failing_size, self.is_unconfirmed) = (mtu, mtu + 1, is_unconfirmed);
         self.raise_at = now + self.timing.raise;
-        self.rechecked = if is_unconfirmed { 0 } else { self.failing };
+        self.rechecked_size = if is_unconfirmed { 0 } else { self.failing_size };
         self.start_trial(Purpose::Confirm, vec![MIN_SIZE, mtu], now);
     }
 
     /// Probes exactly `mtu`, the link MTU from an ICMP error about a probe. It is at least the
     /// reported MTU.
     fn probe_link_mtu(&mut self, mtu: u16, now: Instant) {
-        (self.failing, self.rechecked, self.is_unconfirmed) = (mtu + 1, mtu + 1, false);
+        (self.failing_size, self.rechecked_size, self.is_unconfirmed) = (mtu + 1, mtu + 1, false);
         self.start_trial(Purpose::Raise, vec![self.mtu, mtu], now);
     }
 }

@@ -14,9 +14,9 @@ pub(super) struct Trial {
     /// When the last round was sent.
     pub(super) sent_at: Instant,
     /// The largest size answered so far, or zero.
-    pub(super) answered: u16,
+    pub(super) largest_answered: u16,
     /// Sizes from this one on are known to fail.
-    pub(super) refused: u16,
+    pub(super) smallest_refused: u16,
 }
 
 /// The purpose of a trial.
@@ -34,15 +34,16 @@ pub(super) enum Purpose {
 
 impl Trial {
     pub(super) fn new(purpose: Purpose, sizes: Vec<u16>, now: Instant) -> Self {
-        Self { purpose, sizes, rounds: 0, sent_at: now, answered: 0, refused: u16::MAX }
+        let (rounds, largest_answered, smallest_refused) = (0, 0, u16::MAX);
+        Self { purpose, sizes, rounds, sent_at: now, largest_answered, smallest_refused }
     }
 
     /// Whether the largest size that could be sent was answered, which implies that smaller ones
     /// pass.
     pub(super) fn is_answered(&self) -> bool {
         let sizes = self.sizes.iter().copied();
-        let largest = sizes.filter(|&size| size < self.refused).max();
-        self.rounds > 0 && largest.is_some_and(|largest| largest <= self.answered)
+        let largest = sizes.filter(|&size| size < self.smallest_refused).max();
+        self.rounds > 0 && largest.is_some_and(|largest| largest <= self.largest_answered)
     }
 
     pub(super) fn is_over(&self) -> bool {

@@ -275,7 +275,7 @@ impl Default for Context {
 
 impl Context {
     /// A random time from now until `limit` later.
-    fn within(&mut self, limit: Duration) -> Duration {
+    fn random_deadline(&mut self, limit: Duration) -> Duration {
         self.now + self.random.gen_range(Duration::ZERO..=limit)
     }
 }

@@ -14,7 +14,6 @@ use pipelines::tables::groups::MAX_LISTS;
 
 use super::frames::{self, QuerierRole};
 use super::port::Port;
-
 use super::{
     Context, ForwardReason, GroupUpdates, LAST_MEMBER_INTERVAL, MAX_GROUPS_PER_NETWORK,
     MAX_GROUPS_PER_PORT, MEMBERSHIP_INTERVAL, MIN_REPORT_INTERVAL, OTHER_QUERIER_INTERVAL,
@@ -36,7 +35,7 @@ pub(super) struct Network {
     last_report: Duration,
     next_query: Duration,
     /// The groups whose member ports must be updated in the tables.
-    changed: BTreeSet<IpAddr>,
+    changed_groups: BTreeSet<IpAddr>,
     has_open_ports_changed: bool,
     /// Whether peers have been asked to forward every group.
     is_requesting_all: bool,
@@ -47,7 +46,7 @@ pub(super) struct Network {
 struct Member {
     until: Duration,
     /// Whether a listener has sent a leave.
-    leaving: bool,
+    is_leaving: bool,
     /// The time of the next group-specific query, and how many remain.
     next_check: Option<(Duration, u8)>,
 }
@@ -144,9 +143,9 @@ impl Network {
 
     pub(super) fn on_port_timer(&mut self, id: PortId, cx: &mut Context) {
         let Some(port) = self.ports.get_mut(&id) else { return };
-        let old_reason = port.open().map(|(why, _)| why);
+        let old_reason = port.flood_reason().map(|(why, _)| why);
         let actions = port.on_timer(cx.now);
-        self.has_open_ports_changed |= old_reason != port.open().map(|(why, _)| why);
+        self.has_open_ports_changed |= old_reason != port.flood_reason().map(|(why, _)| why);
         cx.timers.set((Timer::Port(id), self.segment), port.due());
         if actions.send_query {
             self.send(id, frames::general(LAST_MEMBER_INTERVAL, QuerierRole::Switch), cx);
@@ -178,13 +177,13 @@ impl Network {
     pub(super) fn rows(&self) -> impl Iterator<Item = Row> + '_ {
         let segment = self.segment;
         let open_rows = self.ports.iter().filter_map(move |(&port, state)| {
-            let (why, until) = state.open()?;
+            let (why, until) = state.flood_reason()?;
             Some(Row { segment, group: None, port, until, why })
         });
         let members = self.groups.iter().flat_map(move |(&group, members)| {
             members.iter().map(move |(&port, member)| {
                 let why =
-                    if member.leaving { ForwardReason::Leaving } else { ForwardReason::Member };
+                    if member.is_leaving { ForwardReason::Leaving } else { ForwardReason::Member };
                 Row { segment, group: Some(group), port, until: Some(member.until), why }
             })
         });
@@ -192,13 +191,13 @@ impl Network {
     }
 
     pub(super) fn take_updates(&mut self, updates: &mut GroupUpdates) {
-        for group in std::mem::take(&mut self.changed) {
+        for group in std::mem::take(&mut self.changed_groups) {
             let members = self.groups.get(&group);
             let ports = members.map(|members| members.keys().copied().collect());
             updates.groups.insert((self.segment, group), ports.unwrap_or_default());
         }
         if std::mem::take(&mut self.has_open_ports_changed) {
-            let open_ports = self.ports.iter().filter(|(_, port)| port.open().is_some());
+            let open_ports = self.ports.iter().filter(|(_, port)| port.flood_reason().is_some());
             updates.open.insert(self.segment, open_ports.map(|(id, _)| *id).collect());
         }
     }
@@ -215,11 +214,11 @@ impl Network {
             // query, and the two hosts would loop.
             None if frames::is_for_router(source) => {}
             None => {
-                let due = cx.within(query.patience.min(QUERY_RESPONSE_INTERVAL) * 3 / 4);
-                port.report_due = Some(port.report_due.map_or(due, |before| before.min(due)));
+                let due = cx.random_deadline(query.patience.min(QUERY_RESPONSE_INTERVAL) * 3 / 4);
+                port.report_due = Some(port.report_due.map_or(due, |old_due| old_due.min(due)));
             }
             Some(group) => {
-                if self.is_wanted(group, from) {
+                if self.has_receivers(group, from) {
                     let record = Record { group, wish: Interest::Wanted };
                     self.send(from, frames::reports(&[record], false), cx);
                 }
@@ -243,7 +242,7 @@ impl Network {
         port.groups.insert(group);
         cx.groups += usize::from(is_first);
         let until = cx.now + MEMBERSHIP_INTERVAL;
-        let member = Member { until, leaving: false, next_check: None };
+        let member = Member { until, is_leaving: false, next_check: None };
         self.groups.entry(group).or_default().insert(from, member);
         self.set_member_timer(from, group, cx);
         if is_new {
@@ -254,10 +253,10 @@ impl Network {
     /// Processes a leave: queries the port for remaining listeners.
     fn leave(&mut self, from: PortId, group: IpAddr, cx: &mut Context) {
         let member = self.groups.get_mut(&group).and_then(|members| members.get_mut(&from));
-        let Some(member) = member.filter(|member| !member.leaving) else { return };
+        let Some(member) = member.filter(|member| !member.is_leaving) else { return };
         let deadline = cx.now + LAST_MEMBER_INTERVAL * u32::from(ROBUSTNESS);
         let next_check = Some((cx.now, ROBUSTNESS));
-        *member = Member { until: member.until.min(deadline), leaving: true, next_check };
+        *member = Member { until: member.until.min(deadline), is_leaving: true, next_check };
         self.on_member_timer(from, group, cx);
     }
 
@@ -286,8 +285,8 @@ impl Network {
 
     /// Records that a group's members have changed, and schedules a report if needed.
     fn on_members_changed(&mut self, group: IpAddr, cx: &mut Context) {
-        self.changed.insert(group);
-        let is_wanted = self.is_wanted_here(group);
+        self.changed_groups.insert(group);
+        let is_wanted = self.has_local_members(group);
         let is_new_state = match is_wanted {
             true => self.reported_groups.insert(group),
             false => self.reported_groups.remove(&group),
@@ -295,7 +294,7 @@ impl Network {
         if is_new_state || self.ports.values().any(|port| port.router_until.is_some()) {
             self.pending_reports.insert(group, ROBUSTNESS);
             let due = cx.now.max(self.last_report + MIN_REPORT_INTERVAL);
-            self.next_report = Some(self.next_report.map_or(due, |before| before.min(due)));
+            self.next_report = Some(self.next_report.map_or(due, |old_due| old_due.min(due)));
         }
     }
 
@@ -307,7 +306,8 @@ impl Network {
             let wish = if is_wanted { Interest::Wanted } else { Interest::Left };
             Record { group, wish }
         };
-        let local_reports = groups.iter().map(|&group| record(group, self.is_wanted_here(group)));
+        let local_reports =
+            groups.iter().map(|&group| record(group, self.has_local_members(group)));
         let local_reports = frames::reports(&local_reports.collect::<Vec<_>>(), true);
         for (&id, port) in &self.ports {
             match (port.kind, port.router_until) {
@@ -315,7 +315,7 @@ impl Network {
                     self.send(id, local_reports.iter().cloned(), cx);
                 }
                 (PortKind::Endpoint, Some(_)) => {
-                    let to_record = |&group| record(group, self.is_wanted(group, id));
+                    let to_record = |&group| record(group, self.has_receivers(group, id));
                     let records: Vec<_> = groups.iter().map(to_record).collect();
                     self.send(id, frames::reports(&records, true), cx);
                 }
@@ -334,18 +334,18 @@ impl Network {
         let peers = self.ports.iter_mut().filter(|(_, port)| port.kind == PortKind::Peer);
         let reachable_peers = peers.filter(|(_, port)| port.open_count.is_some());
         for (&id, port) in reachable_peers {
-            port.report_due = Some(cx.within(LAST_MEMBER_INTERVAL));
+            port.report_due = Some(cx.random_deadline(LAST_MEMBER_INTERVAL));
             cx.timers.set((Timer::Port(id), self.segment), port.due());
         }
     }
 
     /// Sends a port a report of the groups that other ports want.
     fn send_current_state(&self, to: PortId, cx: &mut Context) {
-        let wanted_groups = self.groups.keys().filter(|group| self.is_wanted(**group, to));
+        let wanted_groups = self.groups.keys().filter(|group| self.has_receivers(**group, to));
         let records: Vec<Record> =
             wanted_groups.map(|&group| Record { group, wish: Interest::Wanted }).collect();
         self.send(to, frames::reports(&records, false), cx);
-        if self.is_peer(to) && self.wants_all() {
+        if self.is_peer(to) && self.needs_all_groups() {
             self.send(to, frames::general(QUERY_RESPONSE_INTERVAL, QuerierRole::Router), cx);
         }
     }
@@ -353,11 +353,11 @@ impl Network {
     /// Sets the network's timer. Once a local port needs every group, it asks peers to forward them
     /// all.
     fn schedule(&mut self, cx: &mut Context) {
-        let wants_all = self.wants_all();
-        if wants_all && !self.is_requesting_all {
+        let needs_all_groups = self.needs_all_groups();
+        if needs_all_groups && !self.is_requesting_all {
             self.refresh(cx);
         }
-        self.is_requesting_all = wants_all;
+        self.is_requesting_all = needs_all_groups;
         let due = self.next_report.map_or(self.next_query, |report| report.min(self.next_query));
         cx.timers.set((Timer::Network, self.segment), Some(due));
     }
@@ -369,10 +369,8 @@ impl Network {
 
     fn set_member_timer(&self, id: PortId, group: IpAddr, cx: &mut Context) {
         let member = self.groups.get(&group).and_then(|members| members.get(&id));
-        let due = member.map(|member| match member.next_check {
-            Some((due, _)) => due.min(member.until),
-            None => member.until,
-        });
+        let due = member
+            .map(|member| member.next_check.map_or(member.until, |(due, _)| due.min(member.until)));
         cx.timers.set((Timer::Member(id, group), self.segment), due);
     }
 
@@ -387,14 +385,14 @@ impl Network {
     }
 
     /// Whether a local endpoint is a member of a group.
-    fn is_wanted_here(&self, group: IpAddr) -> bool {
+    fn has_local_members(&self, group: IpAddr) -> bool {
         let members = self.groups.get(&group);
         members.is_some_and(|members| members.keys().any(|member| !self.is_peer(*member)))
     }
 
     /// Whether another port wants a group that arrives on `port`. Traffic from one peer is never
     /// forwarded to another.
-    fn is_wanted(&self, group: IpAddr, port: PortId) -> bool {
+    fn has_receivers(&self, group: IpAddr, port: PortId) -> bool {
         let Some(members) = self.groups.get(&group) else { return false };
         let from_peer = self.is_peer(port);
         let is_receiver =
@@ -402,8 +400,8 @@ impl Network {
         members.keys().any(is_receiver)
     }
 
-    fn wants_all(&self) -> bool {
+    fn needs_all_groups(&self) -> bool {
         let mut endpoints = self.ports.values().filter(|port| port.kind == PortKind::Endpoint);
-        endpoints.any(Port::wants_all)
+        endpoints.any(Port::needs_all_groups)
     }
 }

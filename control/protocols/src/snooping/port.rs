@@ -36,12 +36,12 @@ enum Phase {
     Closed,
     /// The number of queries sent, and the time of the next step.
     Querying(u8, Duration),
-    Known,
+    Queried,
 }
 
 /// The messages that a port's timers call for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Due {
+pub(super) struct TimerActions {
     pub(super) send_query: bool,
     pub(super) send_report: bool,
 }
@@ -61,17 +61,17 @@ impl Port {
     }
 
     /// Why the port receives every group, and until when; `None` if it receives only its own.
-    pub(super) fn open(&self) -> Option<(ForwardReason, Option<Duration>)> {
+    pub(super) fn flood_reason(&self) -> Option<(ForwardReason, Option<Duration>)> {
         match (self.phase, self.router_until, self.overflow_until) {
             (Phase::Closed | Phase::Querying(..), ..) => Some((ForwardReason::Unknown, None)),
-            (Phase::Known, Some(until), _) => Some((ForwardReason::Router, Some(until))),
-            (Phase::Known, None, Some(until)) => Some((ForwardReason::TooMany, Some(until))),
-            (Phase::Known, None, None) => None,
+            (Phase::Queried, Some(until), _) => Some((ForwardReason::Router, Some(until))),
+            (Phase::Queried, None, Some(until)) => Some((ForwardReason::TooMany, Some(until))),
+            (Phase::Queried, None, None) => None,
         }
     }
 
     /// Whether the port has a router or too many groups.
-    pub(super) fn wants_all(&self) -> bool {
+    pub(super) fn needs_all_groups(&self) -> bool {
         self.router_until.is_some() || self.overflow_until.is_some()
     }
 
@@ -92,31 +92,31 @@ impl Port {
     pub(super) fn due(&self) -> Option<Duration> {
         let query_due = match self.phase {
             Phase::Querying(_, due) => Some(due),
-            Phase::Closed | Phase::Known => None,
+            Phase::Closed | Phase::Queried => None,
         };
         let deadlines = [query_due, self.router_until, self.overflow_until, self.report_due];
         deadlines.into_iter().flatten().min()
     }
 
-    pub(super) fn on_timer(&mut self, now: Duration) -> Due {
+    pub(super) fn on_timer(&mut self, now: Duration) -> TimerActions {
         let is_due = |due: &Duration| *due <= now;
         self.router_until.take_if(|due| is_due(due));
         self.overflow_until.take_if(|due| is_due(due));
         let send_report = self.report_due.take_if(|due| is_due(due)).is_some();
         let send_query = match self.phase {
-            Phase::Querying(sent, due) if is_due(&due) => {
-                let is_last = sent + 1 == ROBUSTNESS;
+            Phase::Querying(query_count, due) if is_due(&due) => {
+                let is_last = query_count + 1 == ROBUSTNESS;
                 let wait =
                     LAST_MEMBER_INTERVAL + if is_last { TRANSIT_ALLOWANCE } else { Duration::ZERO };
-                self.phase = if sent < ROBUSTNESS {
-                    Phase::Querying(sent + 1, now + wait)
+                self.phase = if query_count < ROBUSTNESS {
+                    Phase::Querying(query_count + 1, now + wait)
                 } else {
-                    Phase::Known
+                    Phase::Queried
                 };
-                sent < ROBUSTNESS
+                query_count < ROBUSTNESS
             }
             _ => false,
         };
-        Due { send_query, send_report }
+        TimerActions { send_query, send_report }
     }
 }

@@ -23,6 +23,7 @@ fn group(number: u16) -> IpAddr {
 }
 
 /// A snooper, and the table state built from its updates.
+#[derive(Default)]
 struct Rig {
     snooper: Snooper,
     now: Duration,
@@ -33,9 +34,7 @@ struct Rig {
 impl Rig {
     /// All ports exist and are open.
     fn new() -> Self {
-        let (snooper, now) = (Snooper::new(67), seconds(1));
-        let (groups, open) = Default::default();
-        let mut rig = Self { snooper, now, groups, open };
+        let mut rig = Self { snooper: Snooper::new(67), now: seconds(1), ..Self::default() };
         rig.set_ports(LOCAL.iter().chain(&PEERS).copied());
         rig.set_open_counts(|_| Some(1));
         rig
@@ -65,20 +64,14 @@ impl Rig {
 
     fn apply_updates(&mut self) {
         let GroupUpdates { groups, open: open_ports } = self.snooper.news();
-        for ((segment, group), ports) in groups {
-            assert_eq!(segment, SEGMENT);
-            match ports.is_empty() {
-                true => _ = self.groups.remove(&group),
-                false => _ = self.groups.insert(group, ports),
-            }
-        }
+        assert!(groups.keys().all(|(segment, _)| *segment == SEGMENT));
+        self.groups.extend(groups.into_iter().map(|((_, group), ports)| (group, ports)));
+        self.groups.retain(|_, ports| !ports.is_empty());
         self.open = open_ports.into_values().next_back().unwrap_or(std::mem::take(&mut self.open));
         let rows: Vec<_> = self.snooper.rows().collect();
         let mut members: BTreeMap<IpAddr, Vec<PortId>> = BTreeMap::new();
-        for row in &rows {
-            if let Some(group) = row.group {
-                members.entry(group).or_default().push(row.port);
-            }
+        for (group, port) in rows.iter().filter_map(|row| Some((row.group?, row.port))) {
+            members.entry(group).or_default().push(port);
         }
         assert_eq!(members, self.groups, "the rows match the table updates");
         let open_ports = rows.iter().filter(|row| row.group.is_none()).map(|row| row.port);
@@ -115,7 +108,7 @@ impl Rig {
     }
 
     fn receives(&self, port: PortId, group: IpAddr) -> bool {
-        let is_member = self.groups.get(&group).is_some_and(|is_member| is_member.contains(&port));
+        let is_member = self.groups.get(&group).is_some_and(|members| members.contains(&port));
         is_member || self.open.contains(&port)
     }
 
@@ -143,7 +136,7 @@ fn query(group: Option<IpAddr>, seconds: u64) -> Message {
     Message::Query(Query { group, patience: Duration::from_secs(seconds) })
 }
 
-const fn wanted(group: IpAddr) -> Record {
+const fn join_record(group: IpAddr) -> Record {
     Record { group, wish: Interest::Wanted }
 }
 
@@ -204,7 +197,7 @@ fn general_queries_are_sent_every_query_interval() {
 
 #[test]
 fn leave_triggers_group_specific_queries_and_keeps_remaining_listeners() {
-    for stays in [false, true] {
+    for has_listener in [false, true] {
         let mut rig = Rig::settled();
         rig.join(LOCAL[0], group(2));
         rig.join(LOCAL[1], group(2));
@@ -216,14 +209,14 @@ fn leave_triggers_group_specific_queries_and_keeps_remaining_listeners() {
         assert_eq!(rig.sent(), vec![queries.clone()], "one query, only on that port");
         rig.advance(seconds(1));
         assert_eq!(rig.sent(), vec![queries]);
-        if stays {
+        if has_listener {
             rig.join(LOCAL[0], group(2));
         }
         rig.advance(seconds(1));
-        assert_eq!(rig.receives(LOCAL[0], group(2)), stays);
+        assert_eq!(rig.receives(LOCAL[0], group(2)), has_listener);
         assert!(rig.receives(LOCAL[1], group(2)));
         rig.advance(seconds(3));
-        assert_eq!(rig.receives(LOCAL[0], group(2)), stays);
+        assert_eq!(rig.receives(LOCAL[0], group(2)), has_listener);
     }
 }
 
@@ -231,9 +224,9 @@ fn leave_triggers_group_specific_queries_and_keeps_remaining_listeners() {
 fn peers_get_reports_for_the_first_join_and_the_last_leave() {
     let mut rig = Rig::settled();
     rig.join(LOCAL[0], group(2));
-    assert_eq!(rig.reports_to(PEERS[0]), [wanted(group(2))]);
+    assert_eq!(rig.reports_to(PEERS[0]), [join_record(group(2))]);
     rig.advance(seconds(1));
-    assert_eq!(rig.reports_to(PEERS[1]), [wanted(group(2))], "the report is repeated");
+    assert_eq!(rig.reports_to(PEERS[1]), [join_record(group(2))], "the report is repeated");
     rig.join(LOCAL[1], group(2));
     rig.join(PEERS[0], group(4));
     rig.advance(seconds(3));
@@ -270,10 +263,10 @@ fn peer_query_gets_a_report_of_local_groups_only() {
     rig.sent();
     rig.receive(PEERS[0], "0.0.0.0", query(None, 1));
     rig.advance(seconds(1));
-    let local_groups = [wanted(group(2)), wanted(group(3))];
+    let local_groups = [join_record(group(2)), join_record(group(3))];
     assert_eq!(rig.reports_to(PEERS[0]), local_groups, "another peer's groups are not reported");
     rig.receive(PEERS[0], "0.0.0.0", query(Some(group(2)), 1));
-    assert_eq!(rig.reports_to(PEERS[0]), [wanted(group(2))]);
+    assert_eq!(rig.reports_to(PEERS[0]), [join_record(group(2))]);
     rig.receive(PEERS[0], "0.0.0.0", query(Some(group(4)), 1));
     assert_eq!(rig.reports_to(PEERS[0]), []);
     assert!(!rig.receives(PEERS[0], group(9)), "a switch is no router");
@@ -297,7 +290,7 @@ fn router_port_receives_every_group_and_peers_are_asked_to_forward_all() {
     };
     assert_eq!(to(PEERS[0]).filter(is_query).count(), 2, "both families");
     let to_router: Vec<_> = to(LOCAL[2]).map(|received| received.message).collect();
-    assert_eq!(to_router, [Message::Report(vec![wanted(group(4))])]);
+    assert_eq!(to_router, [Message::Report(vec![join_record(group(4))])]);
     rig.advance(seconds(248));
     assert!(!rig.receives(LOCAL[2], group(9)), "the router port has expired");
 }
@@ -342,7 +335,7 @@ fn groups_per_network_are_limited() {
     rig.set_open_counts(|_| Some(1));
     rig.advance(seconds(3));
     for (port, first) in ports.iter().zip((0u16..).step_by(250)) {
-        let records = (first..first + 250).map(|number| wanted(group(number)));
+        let records = (first..first + 250).map(|number| join_record(group(number)));
         rig.receive(*port, "10.0.9.2", Message::Report(records.collect()));
     }
     assert_eq!(rig.groups.len(), MAX_GROUPS_PER_NETWORK);
@@ -360,7 +353,7 @@ fn groups_across_all_networks_are_limited() {
     snooper.attend(Some(1), |_, _| Some(1), seconds(1));
     (2..5).for_each(|second| snooper.tend(seconds(second)));
     for (segment, port) in (0..16).flat_map(|segment| (0..16).map(move |port| (segment, port))) {
-        let records = (port * 256..port * 256 + 256).map(|number| wanted(group(number)));
+        let records = (port * 256..port * 256 + 256).map(|number| join_record(group(number)));
         let source = IpAddr::from([10, 0, 9, 2]);
         let received = ReceivedMessage { source, message: Message::Report(records.collect()) };
         snooper.hear(host(segment), PortId(port), &received, seconds(5));
@@ -408,7 +401,7 @@ proptest! {
             match kind {
                 0..5 => {
                     rig.join(port, group);
-                    let is_member = rig.groups.get(&group).is_some_and(|all| all.contains(&port));
+                    let is_member = rig.groups.get(&group).is_some_and(|members| members.contains(&port));
                     prop_assert_eq!(is_member, ports.contains(&port));
                 }
                 5..8 => rig.leave(port, group),

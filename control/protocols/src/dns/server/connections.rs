@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mio::Interest;
 
-use super::{ClientKey, Kind, POLL_BUDGET, Recipient, Server};
+use super::{ClientKey, POLL_BUDGET, Recipient, Server, SocketKind};
 use crate::dns::connection_limit::{ConnectionLimit, Usage};
 use crate::dns::tcp_framing::DnsConnection;
 
@@ -13,30 +13,31 @@ const CONNECTION_LIMIT: ConnectionLimit = ConnectionLimit { total: 512, per_clie
 /// Time allowed for the next complete query (RFC 7766, 6.2.3 suggests seconds).
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) struct Client {
+pub(super) struct ClientConnection {
     container: usize,
     connection: DnsConnection,
-    pending: usize,
+    /// The number of unanswered queries.
+    in_flight: usize,
     /// When the connection was accepted or its last complete query arrived.
     active_at: Duration,
 }
 
-impl Client {
+impl ClientConnection {
     fn usage(&self) -> Usage<usize> {
-        Usage { client: self.container, is_busy: self.pending > 0, active_at: self.active_at }
+        Usage { client: self.container, is_busy: self.in_flight > 0, active_at: self.active_at }
     }
 
     /// Whether the client has closed its side and received all responses.
     fn is_finished(&self) -> bool {
-        self.connection.has_eof() && self.pending == 0 && self.connection.has_sent_all()
+        self.connection.has_eof && self.in_flight == 0 && self.connection.has_sent_all()
     }
 }
 
-impl Drop for Client {
+impl Drop for ClientConnection {
     /// The end that closes first stays in TIME_WAIT. Here that would keep a server in the container
     /// from binding port 53 for a minute, unless it sets `SO_REUSEADDR`.
     fn drop(&mut self) {
-        if !self.connection.has_eof() {
+        if !self.connection.has_eof {
             self.connection.reset_on_close();
         }
     }
@@ -55,10 +56,15 @@ impl Server {
             }
             self.last_connection += 1;
             let interest = Interest::READABLE | Interest::WRITABLE;
-            let token = Kind::Connection.token(self.last_connection);
+            let token = SocketKind::Connection.token(self.last_connection);
             if self.poll.registry().register(&mut stream, token, interest).is_ok() {
                 let connection = DnsConnection::new(stream);
-                let client = Client { container: number, connection, pending: 0, active_at: now };
+                let client = ClientConnection {
+                    container: number,
+                    connection,
+                    in_flight: 0,
+                    active_at: now,
+                };
                 self.connections.insert(self.last_connection, client);
             }
         }
@@ -78,7 +84,7 @@ impl Server {
         if !messages.is_empty() {
             client.active_at = now;
         }
-        client.pending += messages.len();
+        client.in_flight += messages.len();
         if client.is_finished() {
             self.connections.remove(&number);
             return false;
@@ -93,7 +99,7 @@ impl Server {
     /// Sends a response. Returns whether the connection took it.
     pub(super) fn write_connection(&mut self, number: usize, message: &[u8]) -> bool {
         let Some(client) = self.connections.get_mut(&number) else { return false };
-        client.pending = client.pending.saturating_sub(1);
+        client.in_flight = client.in_flight.saturating_sub(1);
         let is_sent = client.connection.send(message).is_ok();
         if !is_sent || client.is_finished() {
             self.connections.remove(&number);

@@ -21,12 +21,12 @@ impl Server {
         client: ClientKey,
         now: Duration,
     ) -> Arc<[SocketAddr]> {
-        let system = self.system.upstreams(&self.helper, now);
-        let ClientKey::Address(segment, client) = client else { return system };
+        let system_upstreams = self.resolv_conf.upstreams(&self.helper, now);
+        let ClientKey::Address(segment, client) = client else { return system_upstreams };
         let server = self.zones.network(segment).and_then(|network| {
             self.host_servers.find(&network.spec, client, self.zones.model(), &self.helper, now)
         });
-        server.map(|server| server.upstreams(&system)).unwrap_or(system)
+        server.map(|server| server.upstreams(&system_upstreams)).unwrap_or(system_upstreams)
     }
 
     /// Answers a query from the cache, or sends it upstream.
@@ -40,7 +40,8 @@ impl Server {
         let request = waiter.request.clone();
         if upstreams.is_empty() {
             self.counters.failed.add(1);
-            return self.reply(waiter.to, request.respond(Response::of(ResponseCode::ServFail)));
+            return self
+                .reply(waiter.recipient, request.respond(Response::of(ResponseCode::ServFail)));
         }
         let (key, random) = (Key::new(upstreams, &request), &mut || self.random.next());
         match self.forwarder.ask(key, &request, (client, waiter), random, now) {
@@ -60,14 +61,13 @@ impl Server {
         }
     }
 
-    /// Sends a query to all of its pending upstreams, or to `only` one of them.
-    pub(super) fn send(&mut self, query_id: u64, only: Option<usize>) {
+    /// Sends a query to all of its pending upstreams, or to `only_upstream`.
+    pub(super) fn send(&mut self, query_id: u64, only_upstream: Option<usize>) {
         let mut messages = self.forwarder.messages(query_id);
-        messages.retain(|(upstream, ..)| only.is_none_or(|only| only == *upstream));
+        messages.retain(|(upstream, ..)| only_upstream.is_none_or(|index| index == *upstream));
+        let registry = self.poll.registry();
         messages.retain(|(upstream, address, message)| {
-            self.sockets
-                .send((query_id, *upstream), *address, message, self.poll.registry())
-                .is_err()
+            self.sockets.send((query_id, *upstream), *address, message, registry).is_err()
         });
         // After all sends, because a failure can start the next upstream or end the query.
         for (upstream, ..) in messages {
@@ -115,13 +115,7 @@ impl Server {
     fn handle_outcome(&mut self, key: UpstreamKey, outcome: UpstreamOutcome<PendingRequest>) {
         let (query_id, upstream) = key;
         match outcome {
-            UpstreamOutcome::Over(waiters, response) => {
-                self.sockets.close(query_id);
-                if response.code == ResponseCode::ServFail {
-                    self.counters.failed.add(1);
-                }
-                self.reply_to_all(waiters, &response);
-            }
+            UpstreamOutcome::Over(waiters, response) => self.finish(query_id, waiters, &response),
             UpstreamOutcome::Strange => self.counters.strange.add(1),
             UpstreamOutcome::Useless => self.fail_over(query_id),
             UpstreamOutcome::Truncated => self.retry_over_tcp(key),

@@ -27,7 +27,7 @@ fn resolve(zones: &Zones, scope: &[SegmentId], name: &str, kind: RecordType) -> 
     let code = match answer.metadata.response_code {
         ResponseCode::NoError => "ok",
         ResponseCode::NXDomain => "nxdomain",
-        other => panic!("{other:?}"),
+        code => panic!("{code:?}"),
     };
     std::iter::once(code.to_owned()).chain(records).chain(soa).collect::<Vec<_>>().join(" ")
 }
@@ -123,48 +123,33 @@ fn address_records_are_shuffled() {
     assert_eq!(first_records.len(), 2);
 }
 
-fn rejection_code(message: &Message) -> ResponseCode {
-    let bytes = message.to_vec().unwrap();
-    let Err(InvalidQuery::Refused(answer)) =
-        Request::read(&bytes, QueryTransport::Datagram(MAX_UDP_PAYLOAD))
-    else {
-        panic!("{message}");
-    };
-    let answer = Message::from_vec(&answer).unwrap();
-    assert_eq!(answer.metadata.id, message.metadata.id);
-    assert_eq!(answer.metadata.message_type, MessageType::Response);
-    answer.metadata.response_code
-}
-
-/// A modification of a message.
-type Change<'c> = &'c dyn Fn(&mut Message);
-
 #[test]
 fn invalid_queries_get_an_error_code_and_responses_are_ignored() {
     let valid_query = question("db.", RecordType::A);
-    let modified_query = |change: Change<'_>| {
-        let mut message = valid_query.clone();
-        change(&mut message);
-        message
-    };
-    let cases: [(Change<'_>, _); 6] = [
-        (&|message| message.metadata.op_code = OpCode::Status, ResponseCode::NotImp),
-        (&|message| message.queries.clear(), ResponseCode::FormErr),
-        (&|message| message.queries.push(valid_query.queries[0].clone()), ResponseCode::FormErr),
-        (&|message| message.queries[0].query_type = RecordType::AXFR, ResponseCode::Refused),
-        (&|message| message.queries[0].query_class = DNSClass::CH, ResponseCode::Refused),
-        (&|message| _ = message.edns.as_mut().unwrap().set_version(1), ResponseCode::BADVERS),
+    let read = |bytes: &[u8]| Request::read(bytes, QueryTransport::Stream).unwrap_err();
+    let cases: [(fn(&mut Message), _); 6] = [
+        (|message| message.metadata.op_code = OpCode::Status, ResponseCode::NotImp),
+        (|message| message.queries.clear(), ResponseCode::FormErr),
+        (|message| message.queries.extend_from_within(..), ResponseCode::FormErr),
+        (|message| message.queries[0].query_type = RecordType::AXFR, ResponseCode::Refused),
+        (|message| message.queries[0].query_class = DNSClass::CH, ResponseCode::Refused),
+        (|message| _ = message.edns.as_mut().unwrap().set_version(1), ResponseCode::BADVERS),
     ];
     for (change, code) in cases {
+        let mut query = valid_query.clone();
+        change(&mut query);
+        let InvalidQuery::Refused(bytes) = read(&query.to_vec().unwrap()) else {
+            panic!("{query}")
+        };
+        let header = Message::from_vec(&bytes).unwrap().metadata;
+        assert_eq!((header.id, header.message_type), (query.metadata.id, MessageType::Response));
         // BADVERS and BADSIG have the same value on the wire.
-        assert_eq!(u16::from(rejection_code(&modified_query(change))), u16::from(code));
+        assert_eq!(u16::from(header.response_code), u16::from(code));
     }
-    let read = |bytes: &[u8]| Request::read(bytes, QueryTransport::Stream).unwrap_err();
     let bytes = valid_query.to_vec().unwrap();
     assert_eq!(read(&bytes[..11]), InvalidQuery::Noise);
     assert!(matches!(read(&bytes[..15]), InvalidQuery::Refused(_)));
-    let answer = modified_query(&|message| message.metadata.message_type = MessageType::Response);
-    assert_eq!(read(&answer.to_vec().unwrap()), InvalidQuery::Noise);
+    assert_eq!(read(&valid_query.into_response().to_vec().unwrap()), InvalidQuery::Noise);
 }
 
 proptest! {
@@ -207,7 +192,7 @@ proptest! {
         kind in any::<u16>(),
         answers in 0_u16..5,
         corruption in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..7),
-        cut in prop::option::of(any::<prop::sample::Index>()),
+        truncate_at in prop::option::of(any::<prop::sample::Index>()),
     ) {
         let mut message = question(name, RecordType::from(kind));
         let owner = message.queries[0].name.clone();
@@ -223,7 +208,7 @@ proptest! {
         for (index, byte) in corruption {
             *index.get_mut(&mut bytes) = byte;
         }
-        bytes.truncate(cut.map_or(bytes.len(), |cut| cut.index(bytes.len())));
+        bytes.truncate(truncate_at.map_or(bytes.len(), |truncate_at| truncate_at.index(bytes.len())));
         fuzz::ask(&bytes);
     }
 }

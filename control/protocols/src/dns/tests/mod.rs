@@ -7,11 +7,11 @@ mod upstreams;
 use std::time::Duration;
 
 use dataplane::ids::SegmentId;
-use hickory_proto::op::{Edns, Message, Query};
+use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RecordType};
 use model::Model;
 
-use super::message::MAX_UDP_PAYLOAD;
+use super::message::{MAX_UDP_PAYLOAD, edns_record};
 use super::*;
 use crate::testing::model_of;
 
@@ -97,9 +97,7 @@ fn question(name: &str, kind: RecordType) -> Message {
     let mut message = Message::query();
     message.metadata.recursion_desired = true;
     message.add_query(Query::query(Name::from_ascii(name).unwrap(), kind));
-    let mut edns = Edns::new();
-    edns.set_max_payload(MAX_UDP_PAYLOAD);
-    message.set_edns(edns);
+    message.set_edns(edns_record(false));
     message
 }
 

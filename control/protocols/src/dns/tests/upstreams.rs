@@ -24,12 +24,7 @@ struct Lookup {
 
 impl Lookup {
     fn new(upstreams: u8) -> Self {
-        Self::with_limit(upstreams, 4096)
-    }
-
-    fn with_limit(upstreams: u8, max_in_flight: usize) -> Self {
-        let mut lookup =
-            Self { forwarder: Forwarder::new(max_in_flight), upstreams, now: Duration::ZERO };
+        let mut lookup = Self { forwarder: Forwarder::new(4096), upstreams, now: Duration::ZERO };
         assert_eq!(lookup.ask(NAME, 1), Begun(1));
         lookup
     }
@@ -82,7 +77,7 @@ fn key(name: &str, upstreams: u8) -> Key {
 /// A response with EDNS that may be cached for 67 s. `NoError` has an address, and others an SOA record.
 fn response(query: Message, code: ResponseCode) -> Message {
     let (name, mut response) = (query.queries[0].name.clone(), query.into_response());
-    (response.metadata.response_code, response.edns) = (code, Some(Edns::new()));
+    (response.metadata.response_code, response.edns) = (code, Some(edns_record(false)));
     if code == NoError {
         response.add_answer(Record::from_rdata(name, 67, RData::A(A([192, 0, 2, 80].into()))));
     } else {
@@ -110,8 +105,8 @@ fn first_valid_response_answers_all_waiters_and_is_cached() {
     assert_eq!(lookup.receive(0, &refusal), Useless);
     assert_eq!(lookup.pending_at(2000), [1]);
 
-    let Over(waiting, answer) = lookup.receive(1, &reply) else { panic!("no answer") };
-    assert_eq!((waiting, answer.answers[0].ttl), (vec![1, 2], 67));
+    let Over(waiters, answer) = lookup.receive(1, &reply) else { panic!("no answer") };
+    assert_eq!((waiters, answer.answers[0].ttl), (vec![1, 2], 67));
     assert_eq!((lookup.forwarder.under_way(), lookup.forwarder.due()), (0, None));
     assert_eq!(lookup.receive(0, &reply), Strange);
 
@@ -242,7 +237,8 @@ fn in_flight_queries_are_limited_per_client_and_in_total() {
     assert_eq!(lookup.forwarder.tend(10 * SECOND).len(), 257);
     assert_eq!(lookup.ask(NAME, 1), Begun(258));
 
-    let mut lookup = Lookup::with_limit(2, 1);
+    lookup.forwarder = Forwarder::new(1);
+    assert_eq!(lookup.ask(NAME, 1), Begun(1));
     assert_eq!(["b.example.", NAME].map(|name| lookup.ask(name, 2)), [Crowded(2), Waits]);
 }
 

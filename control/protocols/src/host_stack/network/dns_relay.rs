@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use dataplane::ids::MacAddr;
 use dataplane::time::Nanos;
 use dataplane::wire::ethernet;
-use smoltcp::phy::{Device, TxToken};
+use smoltcp::phy::TxToken;
 use smoltcp::wire::{Ipv4Packet, UdpPacket};
 use zerocopy::IntoBytes;
 
@@ -48,9 +48,7 @@ impl Network {
         }
         let headers_len = u16::try_from(udp::headers_len(gateway)).ok()?;
         let max_len = self.config.mtu.bytes().saturating_sub(headers_len);
-
         let route = ReturnPath::Datagram { mac: info.mac, own: gateway, room: max_len };
-
         let visitor = GatewayClient { host: self.port, network: self.number, client, route };
         let message = udp.payload().to_vec();
         output.send_query(GatewayMessage { visitor, message }, &self.counters);
@@ -58,8 +56,8 @@ impl Network {
     }
 
     /// Whether a query arrived in this network, and not in an earlier one with the same port.
-    pub(in crate::host_stack) fn is_origin_of(&self, visitor: &GatewayClient) -> bool {
-        self.number == visitor.network
+    pub(in crate::host_stack) fn is_origin_of(&self, client: &GatewayClient) -> bool {
+        self.number == client.network
     }
 
     pub(in crate::host_stack) fn send_response(
@@ -73,9 +71,7 @@ impl Network {
             ReturnPath::Datagram { mac, own: gateway, .. } => {
                 let mut phy = output.phy(self.port, &self.config, &self.counters);
                 let (from, to) = ((self.config.mac, gateway), (mac, visitor.client));
-                if let Some(token) = phy.transmit(to_smoltcp_time(now)) {
-                    send(token, from, to, &message);
-                }
+                send(&mut phy, from, to, &message);
             }
             ReturnPath::Stream(number) => {
                 if self.streams.respond(number, &message) {
@@ -101,10 +97,9 @@ type Endpoint = (MacAddr, SocketAddr);
 fn send(token: impl TxToken, from: Endpoint, to: Endpoint, message: &[u8]) {
     token.consume(ethernet::HEADER_LEN + udp::headers_len(from.1) + message.len(), |frame| {
         let ethertype = if from.1.is_ipv4() { ethernet::IPV4 } else { ethernet::IPV6 }.into();
+        let ethernet = ethernet::Header { destination: to.0, source: from.0, ethertype };
         let (header, packet) = frame.split_at_mut(ethernet::HEADER_LEN);
-        header.copy_from_slice(
-            ethernet::Header { destination: to.0, source: from.0, ethertype }.as_bytes(),
-        );
+        header.copy_from_slice(ethernet.as_bytes());
         udp::write_packet(packet, from.1, to.1, message);
     });
 }

@@ -46,7 +46,8 @@ struct Stream {
     gateway: SocketAddr,
     decoder: FrameDecoder,
     unsent: Vec<u8>,
-    pending: usize,
+    /// The number of unanswered queries.
+    in_flight: usize,
     is_established: bool,
     active_at: Duration,
 }
@@ -88,7 +89,7 @@ impl Streams {
             gateway,
             decoder: FrameDecoder::default(),
             unsent: Vec::new(),
-            pending: 0,
+            in_flight: 0,
             is_established: false,
             active_at: now,
         });
@@ -98,7 +99,7 @@ impl Streams {
     pub(super) fn respond(&mut self, number: u64, message: &[u8]) -> bool {
         let stream = self.open.iter_mut().find(|stream| stream.number == number);
         let Some(stream) = stream else { return false };
-        stream.pending = stream.pending.saturating_sub(1);
+        stream.in_flight = stream.in_flight.saturating_sub(1);
         stream.unsent.extend(framed(message));
         true
     }
@@ -129,7 +130,7 @@ impl Stream {
     }
 
     fn usage(&self) -> Usage<MacAddr> {
-        Usage { client: self.mac, is_busy: self.pending > 0, active_at: self.active_at }
+        Usage { client: self.mac, is_busy: self.in_flight > 0, active_at: self.active_at }
     }
 
     /// Returns whether the connection stays open.
@@ -143,18 +144,19 @@ impl Stream {
         self.is_established |= socket.may_send();
         let route = ReturnPath::Stream(self.number);
         let visitor = GatewayClient { host: phy.port, network, client: self.client, route };
-        while self.pending < MAX_PIPELINED
+        while self.in_flight < MAX_PIPELINED
             && let Some(message) = self.next_query(socket)
         {
             self.active_at = now;
             let query = GatewayMessage { visitor, message };
-            self.pending += usize::from(phy.output.send_query(query, phy.counters));
+            self.in_flight += usize::from(phy.output.send_query(query, phy.counters));
         }
         if let Ok(sent_len @ 1..) = socket.send_slice(&self.unsent) {
             self.unsent.drain(..sent_len);
             self.active_at = now;
         }
-        if socket.state() == tcp::State::CloseWait && self.pending == 0 && self.unsent.is_empty() {
+        if socket.state() == tcp::State::CloseWait && self.in_flight == 0 && self.unsent.is_empty()
+        {
             socket.close();
         }
         socket.is_active()

@@ -5,8 +5,8 @@ use dataplane::wire::checksum;
 use etherparse::{Icmpv4Type, Icmpv6Type, NetSlice, SlicedPacket, TransportSlice, icmpv4, icmpv6};
 use pipelines::drops;
 
+use super::Rig;
 use super::frames::{self, L3};
-use super::{GATEWAY, Rig};
 
 const IPV4_HEADER_LEN: usize = 20;
 const IPV6_HEADER_LEN: usize = 40;
@@ -100,33 +100,33 @@ fn partial_checksum_is_completed_before_delivery() {
     let pseudo_header = checksum::pseudo_v4(frames::CLIENT, frames::GATEWAY, 17, 16);
     request[L3 + IPV4_HEADER_LEN + 6..][..2].copy_from_slice(&pseudo_header.fold().to_bytes());
     assert_eq!(rig.exchange(&request).len(), 0, "without offload state the checksum is wrong");
-    let csum_start = u16::try_from(L3 + IPV4_HEADER_LEN).unwrap();
     let offload =
-        Offload { checksum: Checksum::Partial, csum_start, csum_offset: 6, ..Offload::PLAIN };
-    rig.punt(GATEWAY, &request, offload);
-    assert_eq!(rig.sent().len(), 1);
-    rig.punt(GATEWAY, &request, Offload { csum_start: 60_000, ..offload });
-    assert_eq!(rig.sent().len(), 0);
+        Offload { checksum: Checksum::Partial, csum_start: 34, csum_offset: 6, ..Offload::PLAIN };
+    assert_eq!(rig.count_replies(&request, offload), 1);
+    assert_eq!(rig.count_replies(&request, Offload { csum_start: 60_000, ..offload }), 0);
     assert_eq!(rig.dropped(dataplane::drops::BAD_OFFLOAD), 1);
 }
 
 #[test]
-fn gso_packet_is_segmented_and_each_segment_gets_rst() {
+fn gso_packet_is_segmented_and_each_segment_within_the_quota_gets_rst() {
     let mut rig = Rig::new();
     let frame = frames::data_segment(&[9; 3001]);
-    let csum_start = u16::try_from(L3 + IPV4_HEADER_LEN).unwrap();
-    let (gso, gso_size, csum_offset) = (Gso::Tcp4, 1000, 16);
+    let (gso, gso_size, csum_start, csum_offset) = (Gso::Tcp4, 1000, 34, 16);
     let offload = Offload { checksum: Checksum::Partial, gso, gso_size, csum_start, csum_offset };
-    rig.punt(GATEWAY, &frame, offload);
-    assert_eq!(rig.sent().len(), 4);
-    rig.punt(GATEWAY, &frame, Offload { gso: Gso::Udp, ..offload });
-    assert_eq!(rig.sent().len(), 0);
+    assert_eq!(rig.count_replies(&frame, offload), 4);
+    assert_eq!(rig.count_replies(&frame, Offload { gso: Gso::Udp, ..offload }), 0);
     assert_eq!(rig.dropped(dataplane::drops::BAD_OFFLOAD), 1);
+    // One-byte segments stop at the quota.
+    let (mut rig, frame) = (Rig::new(), frames::data_segment(&[9; 60_000]));
+    assert_eq!(rig.count_replies(&frame, Offload { gso_size: 1, ..offload }), 200);
+    assert_eq!(rig.dropped(drops::PUNT_LIMIT), 1);
 }
 
 #[test]
 fn only_on_link_unicast_sources_get_replies() {
     let mut rig = Rig::new();
+    // Without a DNS channel, port 53 is closed like any other.
+    rig.stack.output.dns_channel = None;
     let invalid_sources = [[192, 0, 2, 1], [10, 0, 9, 255], [10, 0, 9, 1], [0; 4], [224, 0, 0, 1]];
     for source in invalid_sources {
         assert_eq!(rig.exchange(&frames::datagram_from(source)).len(), 0, "{source:?}");

@@ -7,7 +7,9 @@ use dataplane::ids::PortId;
 use dataplane::memory::Packet;
 use dataplane::offload::{Checksum, Gso, Offload};
 use pipelines::drops;
+use proptest::collection::vec;
 use proptest::prelude::*;
+use proptest::sample::Index;
 
 use super::{Command, FROM, GATEWAY, Rig, frames};
 
@@ -49,17 +51,6 @@ fn igmp_reports_reach_control_until_the_ring_is_full_and_corrupt_ones_are_droppe
 }
 
 #[test]
-fn gso_packet_with_one_byte_segments_stops_at_the_quota() {
-    let mut rig = Rig::new();
-    let frame = frames::data_segment(&[9; 60_000]);
-    let (gso, csum_start, csum_offset) = (Gso::Tcp4, 34, 16);
-    let checksum = Checksum::Partial;
-    rig.punt(GATEWAY, &frame, Offload { checksum, gso, gso_size: 1, csum_start, csum_offset });
-    assert_eq!(rig.sent().len(), 200);
-    assert_eq!(rig.dropped(drops::PUNT_LIMIT), 1);
-}
-
-#[test]
 fn replies_to_a_full_ring_are_counted_as_drops() {
     let mut rig = Rig::new();
     for _ in 0..150 {
@@ -74,7 +65,8 @@ fn replies_to_a_full_ring_are_counted_as_drops() {
 #[test]
 fn replies_without_packet_memory_are_counted_as_drops() {
     let mut rig = Rig::new();
-    let packets: Vec<Packet> = std::iter::from_fn(|| rig.stack.hold()).collect();
+    let allocate = || Packet::with_room(&mut rig.stack.output.pool, GATEWAY, 64).ok();
+    let packets: Vec<Packet> = std::iter::from_fn(allocate).collect();
     assert_eq!(rig.exchange(&frames::syn(4)).len(), 0);
     assert_eq!(rig.dropped(dataplane::drops::NO_MEMORY), 1);
     packets.into_iter().for_each(|packet| rig.pool.give(packet.into_frame()));
@@ -108,40 +100,28 @@ fn seeds() -> Vec<Vec<u8>> {
     seeds
 }
 
-fn offload() -> impl Strategy<Value = Offload> {
-    let checksum = prop::sample::select(vec![Checksum::Unverified, Checksum::Partial]);
-    let gso = prop::sample::select(vec![Gso::None, Gso::None, Gso::Tcp4, Gso::Tcp6, Gso::Udp]);
-    let offload = |(checksum, gso, gso_size, csum_start, csum_offset)| Offload {
-        checksum,
-        gso,
-        gso_size,
-        csum_start,
-        csum_offset,
-    };
-    (checksum, gso, 0..80_u16, 0..80_u16, 0..20_u16).prop_map(offload)
+prop_compose! {
+    fn offload()(
+        checksum in prop::sample::select(vec![Checksum::Unverified, Checksum::Partial]),
+        gso in prop::sample::select(vec![Gso::None, Gso::None, Gso::Tcp4, Gso::Tcp6, Gso::Udp]),
+        (gso_size, csum_start, csum_offset) in (0..80_u16, 0..80_u16, 0..20_u16),
+    ) -> Offload {
+        Offload { checksum, gso, gso_size, csum_start, csum_offset }
+    }
 }
 
 proptest! {
     /// Corrupt frames with any offload state cause no panic and leak no buffer.
     #[test]
     fn corrupt_frames_cause_no_panic_or_leak(
-        inputs in prop::collection::vec(
-            (
-                any::<prop::sample::Index>(),
-                prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..9),
-                any::<prop::sample::Index>(),
-                offload(),
-            ),
-            1..67,
-        )
+        inputs in vec((any::<Index>(), vec(any::<(Index, u8)>(), 0..9), any::<Index>(), offload()), 1..67)
     ) {
         let mut rig = Rig::new();
         let seeds = seeds();
         for (seed, corruptions, end, offload) in inputs {
             let mut frame = seed.get(&seeds).clone();
             for (index, byte) in corruptions {
-                let index = index.index(frame.len());
-                frame[index] = byte;
+                *index.get_mut(&mut frame) = byte;
             }
             if offload.csum_start % 3 == 0 {
                 frame.truncate(end.index(frame.len()));

@@ -4,9 +4,7 @@ use dataplane::time::Nanos;
 use etherparse::{PacketBuilder, PacketBuilderStep, TcpHeader};
 
 use super::Rig;
-use super::frames::{GATEWAY, GATEWAY_MAC, tcp};
-use super::names::rig;
-use crate::dns::gateway_channel::GatewayMessage;
+use super::frames::{GATEWAY, GATEWAY_MAC, build, tcp};
 
 pub(super) const QUERY: &[u8] = b"\0\x05query";
 
@@ -44,8 +42,7 @@ impl Connection {
 }
 
 fn exchange(rig: &mut Rig, segment: PacketBuilderStep<TcpHeader>, data: &[u8]) -> Vec<TcpHeader> {
-    let mut frame = Vec::new();
-    segment.write(&mut frame, data).unwrap();
+    let frame = build(|frame| segment.write(frame, data));
     rig.exchange(&frame).iter().filter_map(|reply| tcp(reply)).collect()
 }
 
@@ -53,7 +50,7 @@ fn exchange(rig: &mut Rig, segment: PacketBuilderStep<TcpHeader>, data: &[u8]) -
 fn incomplete_queries_do_not_displace_other_clients() {
     // Below the network's connection limit, and above it.
     for hosts in [1, 5] {
-        let (mut rig, mut dns_channel) = rig();
+        let mut rig = Rig::new();
         let mut idle_client = Connection::open(&mut rig, 2, 1000);
         assert!(idle_client.send(&mut rig, &[]));
         let mut connecting_client = Connection::open(&mut rig, 3, 1001);
@@ -63,14 +60,14 @@ fn incomplete_queries_do_not_displace_other_clients() {
         let mut new_client = Connection::open(&mut rig, 4, 1002);
         for connection in [&mut idle_client, &mut connecting_client, &mut new_client] {
             assert!(connection.send(&mut rig, QUERY), "host {}", connection.host);
-            assert_eq!(dns_channel.questions.pop().unwrap().visitor.client.port(), connection.port);
+            assert_eq!(rig.dns.questions.pop().unwrap().visitor.client.port(), connection.port);
         }
     }
 }
 
 #[test]
 fn a_client_at_its_limit_loses_its_oldest_connection() {
-    let (mut rig, _dns_channel) = rig();
+    let mut rig = Rig::new();
     let mut connections: Vec<_> =
         (2000..2033).map(|port| Connection::open(&mut rig, 2, port)).collect();
     let is_open: Vec<bool> =
@@ -80,7 +77,7 @@ fn a_client_at_its_limit_loses_its_oldest_connection() {
 
 #[test]
 fn incomplete_handshakes_block_no_new_connection_and_time_out() {
-    let (mut rig, _dns_channel) = rig();
+    let mut rig = Rig::new();
     (2000..2067).for_each(|port| _ = Connection::open(&mut rig, 2, port));
     rig.now.0 += 60 * Nanos::SECOND.0;
     rig.sent();
@@ -90,7 +87,7 @@ fn incomplete_handshakes_block_no_new_connection_and_time_out() {
 
 #[test]
 fn a_repeated_syn_opens_no_second_connection() {
-    let (mut rig, _dns_channel) = rig();
+    let mut rig = Rig::new();
     let mut first_client = Connection::open(&mut rig, 2, 2000);
     let second_client = Connection { sequence: 100, ..Connection::open(&mut rig, 2, 2001) };
     for _ in 0..67 {
@@ -101,7 +98,7 @@ fn a_repeated_syn_opens_no_second_connection() {
 
 #[test]
 fn only_complete_queries_extend_the_timeout() {
-    let (mut rig, _dns_channel) = rig();
+    let mut rig = Rig::new();
     let [mut slow_client, mut active_client] =
         [2000, 2001].map(|port| Connection::open(&mut rig, 2, port));
     for second in 0..12 {
@@ -114,13 +111,12 @@ fn only_complete_queries_extend_the_timeout() {
 
 #[test]
 fn pipelined_queries_wait_for_earlier_responses() {
-    let (mut rig, mut dns_channel) = rig();
+    let mut rig = Rig::new();
     assert!(Connection::open(&mut rig, 2, 2000).send(&mut rig, &QUERY.repeat(67)));
-    assert_eq!(dns_channel.questions.slots(), 16);
+    assert_eq!(rig.dns.questions.slots(), 16);
     for _ in 0..67 {
-        let GatewayMessage { visitor, message } = dns_channel.questions.pop().unwrap();
-        dns_channel.answers.push(GatewayMessage { visitor, message }).unwrap();
+        rig.dns.answers.push(rig.dns.questions.pop().unwrap()).unwrap();
         rig.sent();
     }
-    assert!(dns_channel.questions.is_empty());
+    assert!(rig.dns.questions.is_empty());
 }

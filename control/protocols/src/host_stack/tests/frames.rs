@@ -35,7 +35,9 @@ pub(super) fn assert_valid_checksums(frame: &[u8]) {
     assert_eq!(packet.transport, Some(expected));
 }
 
-fn build<E: std::fmt::Debug>(write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>) -> Vec<u8> {
+pub(super) fn build<E: std::fmt::Debug>(
+    write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>,
+) -> Vec<u8> {
     let mut frame = Vec::new();
     write(&mut frame).unwrap();
     frame
@@ -84,8 +86,7 @@ pub(super) fn datagram_from(source: [u8; 4]) -> Vec<u8> {
 
 /// An echo request in fragments of `size` payload bytes, a multiple of eight.
 pub(super) fn echo(payload: &[u8], size: usize) -> Vec<Vec<u8>> {
-    let mut request = Vec::new();
-    ip(4).icmpv4_echo_request(7, 1).write(&mut request, payload).unwrap();
+    let request = build(|frame| ip(4).icmpv4_echo_request(7, 1).write(frame, payload));
     let message = &request[L3 + Ipv4Header::MIN_LEN..];
     let chunks = message.chunks(size).enumerate();
     chunks.map(|(i, data)| fragment(i * size, data, (i + 1) * size < message.len())).collect()

@@ -16,14 +16,13 @@ use dataplane::engine::{BATCH, Punted, WorkerMessage};
 use dataplane::ids::{MacAddr, Mtu, PortId, WorkerId};
 use dataplane::memory::{Arena, Geometry, Packet, Pool};
 use dataplane::offload::Offload;
-use dataplane::sleep::{Bell, Doorbell};
 use dataplane::time::Nanos;
-use mio::{Poll, Token, Waker};
 use rtrb::{Consumer, Producer, RingBuffer};
 
 use super::control_messages::{ControlTap, MembershipEvent, event_channel};
 use super::stack::{Command, Stack};
 use super::{Counters, GatewayConfig, Host, Wiring};
+use crate::dns::gateway_channel::{self, DnsServerEnd};
 
 const GATEWAY: PortId = PortId(7);
 /// The ingress port of punted packets.
@@ -38,7 +37,7 @@ fn gateway_config() -> GatewayConfig {
     }
 }
 
-/// A host stack, with the test thread acting as the workers.
+/// A host stack, with the test thread acting as the workers and the DNS thread.
 struct Rig {
     stack: Stack,
     commands: Sender<Command>,
@@ -47,6 +46,7 @@ struct Rig {
     punt: Producer<Punted>,
     memberships: Consumer<MembershipEvent>,
     to_worker: Consumer<WorkerMessage>,
+    dns: DnsServerEnd,
     now: Nanos,
 }
 
@@ -59,10 +59,13 @@ impl Rig {
         let (commands, receiver) = channel();
         let (sender, events) = event_channel();
         let control_tap = ControlTap { memberships: sender, probes: event_channel().0 };
-        let memberships = events.ring;
-        let stack = Stack::new(host, vec![punted], ring, receiver, Some(control_tap));
-        let (counters, now) = (Arc::default(), Nanos::SECOND);
-        let mut rig = Self { stack, commands, counters, pool, punt, memberships, to_worker, now };
+        let mut stack = Stack::new(host, vec![punted], ring, receiver, Some(control_tap));
+        let bell = Wiring::new().unwrap().bell();
+        let (client_end, dns) = gateway_channel::open(Arc::clone(&bell), bell);
+        stack.output.dns_channel = Some(client_end);
+        let (memberships, counters, now) = (events.ring, Arc::default(), Nanos::SECOND);
+        let mut rig =
+            Self { stack, commands, counters, pool, punt, memberships, to_worker, dns, now };
         rig.join(GATEWAY);
         rig
     }
@@ -99,6 +102,12 @@ impl Rig {
         sent.into_iter().map(|(_, frame)| frame).collect()
     }
 
+    /// Punts a frame to the gateway with this offload state, and counts the replies.
+    fn count_replies(&mut self, frame: &[u8], offload: Offload) -> usize {
+        self.punt(GATEWAY, frame, offload);
+        self.sent().len()
+    }
+
     fn dropped(&self, reason: dataplane::drops::Reason) -> u64 {
         self.counters.drops.of(reason).read()
     }
@@ -115,7 +124,7 @@ impl Drop for Rig {
         self.stack.poll_once(self.now);
         self.pool.collect();
         let free_frames = (GEOMETRY.small, GEOMETRY.runs);
-        assert_eq!((self.pool.free(), self.stack.free()), (free_frames, free_frames));
+        assert_eq!((self.pool.free(), self.stack.output.pool.free()), (free_frames, free_frames));
     }
 }
 
@@ -127,9 +136,7 @@ fn host_thread_wakes_on_punt_replies_and_stops_on_drop() {
     let mut wiring = Wiring::new().unwrap();
     let mut punt_ring = wiring.way();
     let (ring, mut to_worker) = RingBuffer::new(BATCH);
-    let mut poll = Poll::new().unwrap();
-    let waker = Waker::new(poll.registry(), Token(0)).unwrap();
-    let bell: Arc<Bell> = Arc::new(Doorbell::new(waker));
+    let Wiring { mut poll, bell, .. } = Wiring::new().unwrap();
     let mut host =
         Host::start(wiring, host_pool, ring, Arc::clone(&bell), None, Instant::now()).unwrap();
     host.join(GATEWAY, gateway_config());
@@ -147,9 +154,7 @@ fn host_thread_wakes_on_punt_replies_and_stops_on_drop() {
             }
             drop(sleep_guard);
         }
-        let Ok(WorkerMessage::Walk(reply)) = to_worker.pop() else {
-            panic!("expected a packet for the pipeline")
-        };
+        let Ok(WorkerMessage::Walk(reply)) = to_worker.pop() else { panic!("not for the walk") };
         pool.give(reply.into_frame());
     }
     assert_eq!(host.counters(GATEWAY).unwrap().sent.read(), 3);

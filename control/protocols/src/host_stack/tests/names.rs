@@ -7,41 +7,29 @@ use pipelines::drops;
 
 use super::dns_streams::{Connection, QUERY};
 use super::frames::{self, L3};
-use super::{Command, GATEWAY, PortId, Rig, Wiring};
-use crate::dns::gateway_channel::{DnsServerEnd, GatewayClient, GatewayMessage, ReturnPath, open};
-
-/// A host stack with a DNS channel, and that channel's server end.
-pub(super) fn rig() -> (Rig, DnsServerEnd) {
-    let bell = || Wiring::new().unwrap().bell();
-    let (client_end, dns_channel) = open(bell(), bell());
-    let mut rig = Rig::new();
-    rig.stack.set_dns_channel(client_end);
-    (rig, dns_channel)
-}
+use super::{Command, GATEWAY, PortId, Rig};
+use crate::dns::gateway_channel::{GatewayClient, GatewayMessage, ReturnPath};
 
 /// Passes a response to the host stack, and returns the frames that it sends.
-fn respond(
-    rig: &mut Rig,
-    dns_channel: &mut DnsServerEnd,
-    visitor: GatewayClient,
-) -> Vec<(PortId, Vec<u8>)> {
-    dns_channel.answers.push(GatewayMessage { visitor, message: b"an answer".to_vec() }).unwrap();
+fn respond(rig: &mut Rig, client: GatewayClient) -> Vec<(PortId, Vec<u8>)> {
+    let response = GatewayMessage { visitor: client, message: b"an answer".to_vec() };
+    rig.dns.answers.push(response).unwrap();
     rig.sent()
 }
 
 #[test]
 fn udp_query_reaches_the_dns_thread_and_its_response_the_client() {
     for (version, client) in [(4, "10.0.9.2:40000"), (6, "[fd00:9::2]:40000")] {
-        let (mut rig, mut dns_channel) = rig();
+        let mut rig = Rig::new();
         let query = frames::datagram_to(version, 53, b"question");
         assert_eq!(rig.exchange(&query).len(), 0);
-        let GatewayMessage { visitor, message } = dns_channel.questions.pop().unwrap();
+        let GatewayMessage { visitor, message } = rig.dns.questions.pop().unwrap();
         assert_eq!((&*message, visitor.host), (&b"question"[..], GATEWAY));
         assert_eq!(visitor.client, client.parse::<SocketAddr>().unwrap());
         let ReturnPath::Datagram { room, .. } = visitor.route else { panic!("{visitor:?}") };
         assert_eq!(room, if version == 4 { 1472 } else { 1452 });
 
-        let sent = respond(&mut rig, &mut dns_channel, visitor);
+        let sent = respond(&mut rig, visitor);
         let [(GATEWAY, reply)] = &sent[..] else { panic!("{sent:?}") };
         assert_eq!(&reply[..12], &[frames::CLIENT_MAC, frames::GATEWAY_MAC].concat()[..]);
         let packet = PacketHeaders::from_ethernet_slice(reply).unwrap();
@@ -54,44 +42,43 @@ fn udp_query_reaches_the_dns_thread_and_its_response_the_client() {
 
 #[test]
 fn corrupt_queries_and_queries_beyond_the_ring_are_dropped() {
-    let (mut rig, mut dns_channel) = rig();
+    let mut rig = Rig::new();
     let valid_query = frames::datagram_to(4, 53, b"question");
     let mut corrupt_query = valid_query.clone();
     corrupt_query[L3 + 30] ^= 1;
-    assert_eq!((rig.exchange(&corrupt_query).len(), dns_channel.questions.slots()), (0, 0));
+    assert_eq!((rig.exchange(&corrupt_query).len(), rig.dns.questions.slots()), (0, 0));
     for _ in 0..1031 {
         assert_eq!(rig.exchange(&valid_query).len(), 0);
     }
     assert_eq!(rig.dropped(dataplane::drops::HANDOFF_FULL), 7);
     assert_eq!(rig.dropped(drops::PUNT_LIMIT), 0);
-    assert_eq!(dns_channel.questions.slots(), 1024);
-    while dns_channel.questions.pop().is_ok() {}
+    assert_eq!(rig.dns.questions.slots(), 1024);
 }
 
 /// Sends a query over TCP from this port, and returns its client.
-fn query_over_tcp(rig: &mut Rig, dns_channel: &mut DnsServerEnd, port: u16) -> GatewayClient {
+fn query_over_tcp(rig: &mut Rig, port: u16) -> GatewayClient {
     Connection::open(rig, 2, port).send(rig, QUERY);
-    dns_channel.questions.pop().unwrap().visitor
+    rig.dns.questions.pop().unwrap().visitor
 }
 
 /// The gateway is reconfigured, and then another network takes its port.
 #[test]
 fn late_response_reaches_only_its_own_connection_and_network() {
-    let (mut rig, mut dns_channel) = rig();
-    let reply = |rig: &mut Rig, dns_channel: &mut DnsServerEnd, visitor| {
-        respond(rig, dns_channel, visitor).iter().any(|(_, frame)| frame.ends_with(b"an answer"))
+    let mut rig = Rig::new();
+    let is_delivered = |rig: &mut Rig, client| {
+        respond(rig, client).iter().any(|(_, frame)| frame.ends_with(b"an answer"))
     };
     rig.exchange(&frames::datagram_to(4, 53, b"question"));
-    let udp_client = dns_channel.questions.pop().unwrap().visitor;
-    let first_client = query_over_tcp(&mut rig, &mut dns_channel, 40_000);
+    let udp_client = rig.dns.questions.pop().unwrap().visitor;
+    let first_client = query_over_tcp(&mut rig, 40_000);
     rig.join(GATEWAY);
-    let second_client = query_over_tcp(&mut rig, &mut dns_channel, 40_001);
-    assert!(!reply(&mut rig, &mut dns_channel, first_client), "its connection is gone");
-    assert!(reply(&mut rig, &mut dns_channel, second_client));
-    assert!(reply(&mut rig, &mut dns_channel, udp_client));
+    let second_client = query_over_tcp(&mut rig, 40_001);
+    assert!(!is_delivered(&mut rig, first_client), "its connection is gone");
+    assert!(is_delivered(&mut rig, second_client));
+    assert!(is_delivered(&mut rig, udp_client));
 
     let (reply_sender, _confirmation) = std::sync::mpsc::channel();
     rig.commands.send(Command::Leave(GATEWAY, reply_sender)).unwrap();
     rig.join(GATEWAY);
-    assert!(!reply(&mut rig, &mut dns_channel, udp_client));
+    assert!(!is_delivered(&mut rig, udp_client));
 }

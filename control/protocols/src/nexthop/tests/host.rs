@@ -67,12 +67,12 @@ impl Lan {
         self.monitor.set(PortId(id), ip(address));
     }
 
-    fn expect(&mut self, id: u16, is_right: impl Fn(&PeerRoute) -> bool) {
+    fn expect(&mut self, id: u16, is_expected: impl Fn(&PeerRoute) -> bool) {
         let deadline = Instant::now() + TIMEOUT;
         loop {
             self.routes.extend(self.monitor.tend().unwrap());
             match self.routes.get(&PortId(id)) {
-                Some(route) if is_right(route) => return,
+                Some(route) if is_expected(route) => return,
                 route => assert!(Instant::now() < deadline, "{id}: {route:?}"),
             }
             thread::sleep(Duration::from_millis(10));
@@ -87,11 +87,11 @@ impl Lan {
         self.expect(id, |route| route.as_ref().is_err_and(|reason| reason.to_string() == message));
     }
 
-    fn expect_external(&mut self, is_right: impl Fn(&ExternalRoutes) -> bool) {
+    fn expect_external(&mut self, is_expected: impl Fn(&ExternalRoutes) -> bool) {
         let (deadline, local_ips) =
             (Instant::now() + TIMEOUT, ["192.0.2.100", "2001:db8::100"].map(ip));
         let mut external = None;
-        while !external.as_ref().is_some_and(&is_right) {
+        while !external.as_ref().is_some_and(&is_expected) {
             assert!(Instant::now() < deadline, "{external:?}");
             self.monitor.tend().unwrap();
             external = self.monitor.look_beyond(&local_ips).unwrap().or(external);

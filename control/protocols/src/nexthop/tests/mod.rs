@@ -25,8 +25,8 @@ const LOCAL_MAC: MacAddr = MacAddr([2, 0, 0, 0, 0, 1]);
 struct MockKernel {
     links: BTreeMap<u32, Link>,
     routes: BTreeMap<IpAddr, Result<Route, NoRoute>>,
-    answers: BTreeMap<IpAddr, Resolution>,
-    kept: BTreeSet<(u32, IpAddr)>,
+    neighbors: BTreeMap<IpAddr, Resolution>,
+    managed: BTreeSet<(u32, IpAddr)>,
     /// The number of requests that it answers before it times out.
     remaining_requests: Option<usize>,
     route_lookups: usize,
@@ -36,13 +36,14 @@ struct MockKernel {
 impl MockKernel {
     fn new() -> Self {
         let mut kernel = Self::default();
-        for (index, name) in [(ETH0, "eth0"), (ETH1, "eth1")] {
-            let (up, carrier) = (true, true);
-            let name = name.to_owned();
-            let link = Link { index, name, mac: LOCAL_MAC, up, carrier, ..Link::default() };
-            kernel.links.insert(index, link);
-        }
+        kernel.set_link(ETH0, "eth0", true);
+        kernel.set_link(ETH1, "eth1", true);
         kernel
+    }
+
+    fn set_link(&mut self, index: u32, name: &str, carrier: bool) {
+        let (name, mac) = (name.to_owned(), LOCAL_MAC);
+        self.links.insert(index, Link { index, name, mac, up: true, carrier, ..Link::default() });
     }
 
     fn add_route(&mut self, to: &str, hops: &[(u32, Option<&str>)]) {
@@ -56,8 +57,8 @@ impl MockKernel {
         self.routes.insert(ip(to), Ok(Route { hops, ..Route::default() }));
     }
 
-    fn add_neighbor(&mut self, neighbor: &str, last: u8) {
-        self.answers.insert(ip(neighbor), Resolution::At(mac(last)));
+    fn add_neighbor(&mut self, neighbor: &str, last_octet: u8) {
+        self.neighbors.insert(ip(neighbor), Resolution::At(mac(last_octet)));
     }
 
     fn count_request(&mut self) -> Result<(), Error> {
@@ -91,25 +92,25 @@ impl Kernel for MockKernel {
     fn keep(&mut self, device: u32, address: IpAddr) -> Result<Resolution, Error> {
         self.count_request()?;
         self.neighbor_lookups += 1;
-        self.kept.insert((device, address));
-        Ok(self.answers.get(&address).copied().unwrap_or(Resolution::Pending))
+        self.managed.insert((device, address));
+        Ok(self.neighbors.get(&address).copied().unwrap_or(Resolution::Pending))
     }
 
     fn release(&mut self, device: u32, address: IpAddr) -> Result<(), Error> {
         self.count_request()?;
-        self.kept.remove(&(device, address));
+        self.managed.remove(&(device, address));
         Ok(())
     }
 
     fn kept(&mut self, device: u32) -> Result<Vec<IpAddr>, Error> {
         self.count_request()?;
-        let on_device = self.kept.iter().filter(|(index, _)| *index == device);
+        let on_device = self.managed.iter().filter(|(index, _)| *index == device);
         Ok(on_device.map(|(_, address)| *address).collect())
     }
 }
 
-fn mac(last: u8) -> MacAddr {
-    MacAddr([2, 0, 0, 0, 1, last])
+fn mac(last_octet: u8) -> MacAddr {
+    MacAddr([2, 0, 0, 0, 1, last_octet])
 }
 
 fn resolver() -> NextHopResolver {
@@ -118,15 +119,12 @@ fn resolver() -> NextHopResolver {
 
 /// A route through the next hops with these last MAC bytes.
 fn via(macs: &[u8]) -> PeerRoute {
-    let hop = |last: &u8| Hop { source_mac: LOCAL_MAC, destination_mac: mac(*last) };
+    let hop = |last_octet: &u8| Hop { source_mac: LOCAL_MAC, destination_mac: mac(*last_octet) };
     Ok(macs.iter().map(hop).collect())
 }
 
-fn describe(changed: &[(PortId, PeerRoute)]) -> Vec<(u16, String)> {
-    let reason = |route: &PeerRoute| {
-        route.as_ref().map_or_else(NextHopError::to_string, |hops| format!("{hops:?}"))
-    };
-    changed.iter().map(|(id, route)| (id.0, reason(route))).collect()
+fn errors(updates: Vec<(PortId, PeerRoute)>) -> Vec<(u16, String)> {
+    updates.into_iter().map(|(id, route)| (id.0, route.unwrap_err().to_string())).collect()
 }
 
 fn changes(change: impl FnOnce(&mut Changes)) -> RouteEvents {
@@ -145,25 +143,23 @@ fn next_hops_are_the_on_link_peer_or_its_sorted_gateways() {
     kernel.add_route("192.0.2.1", &[(ETH0, None)]);
     kernel.add_route("2001:db8:1::1", &[(ETH0, Some("2001:db8::3")), (ETH0, Some("2001:db8::2"))]);
     kernel.add_route("198.51.100.1", &[(ETH1, Some("203.0.113.1")), (ETH0, Some("2001:db8::2"))]);
-    for (address, last) in [("192.0.2.1", 1), ("2001:db8::2", 2), ("2001:db8::3", 3)] {
-        kernel.add_neighbor(address, last);
+    for (address, last_octet) in [("192.0.2.1", 1), ("2001:db8::2", 2), ("2001:db8::3", 3)] {
+        kernel.add_neighbor(address, last_octet);
     }
     for (id, address) in [(7, "192.0.2.1"), (8, "2001:db8:1::1"), (9, "198.51.100.1")] {
         resolver.set(PortId(id), ip(address));
     }
     let updates = resolver.tend(&mut kernel).unwrap();
-    assert_eq!(
-        updates,
-        [(PortId(7), via(&[1])), (PortId(8), via(&[2, 3])), (PortId(9), via(&[2]))]
-    );
+    let expected = [(PortId(7), via(&[1])), (PortId(8), via(&[2, 3])), (PortId(9), via(&[2]))];
+    assert_eq!(updates, expected);
     let gateways = ["192.0.2.1", "2001:db8::2", "2001:db8::3"];
-    assert_eq!(kernel.kept, gateways.map(|gateway| (ETH0, ip(gateway))).into());
+    assert_eq!(kernel.managed, gateways.map(|gateway| (ETH0, ip(gateway))).into());
     // Without events there are no lookups and no changes.
     kernel.remaining_requests = Some(0);
     assert_eq!(resolver.tend(&mut kernel).unwrap(), []);
     kernel.remaining_requests = None;
     resolver.clear(&mut kernel).unwrap();
-    assert!(kernel.kept.is_empty());
+    assert!(kernel.managed.is_empty());
 }
 
 #[test]
@@ -173,9 +169,9 @@ fn unreachable_peer_reports_the_reason() {
     kernel.routes.insert(ip("192.0.2.2"), Err(NoRoute::Blackhole));
     kernel.add_route("192.0.2.3", &[(ETH1, None)]);
     kernel.add_route("192.0.2.4", &[(ETH0, Some("192.0.2.9"))]);
-    kernel.answers.insert(ip("192.0.2.9"), Resolution::Silent);
+    kernel.neighbors.insert(ip("192.0.2.9"), Resolution::Silent);
     kernel.add_route("192.0.2.5", &[(ETH0, None)]);
-    let updates = describe(&resolver.tend(&mut kernel).unwrap());
+    let updates = errors(resolver.tend(&mut kernel).unwrap());
     let expected = [
         "there is no route",
         "its route is a blackhole",
@@ -185,7 +181,7 @@ fn unreachable_peer_reports_the_reason() {
     ];
     assert_eq!(updates, (1..).zip(expected.map(str::to_owned)).collect::<Vec<_>>());
     // The kernel's retry of a failed neighbour is not reported.
-    kernel.answers.insert(ip("192.0.2.9"), Resolution::Pending);
+    kernel.neighbors.insert(ip("192.0.2.9"), Resolution::Pending);
     resolver.hear(&neighbor("192.0.2.9"));
     assert_eq!(resolver.tend(&mut kernel).unwrap(), []);
     kernel.add_neighbor("192.0.2.9", 9);
@@ -194,7 +190,7 @@ fn unreachable_peer_reports_the_reason() {
     // The device disappears.
     kernel.links.remove(&ETH0);
     resolver.hear(&changes(|changes| changes.links.extend([ETH0])));
-    let updates = describe(&resolver.tend(&mut kernel).unwrap());
+    let updates = errors(resolver.tend(&mut kernel).unwrap());
     assert_eq!(updates.len(), 5);
     assert!(updates.iter().all(|(_, message)| message == "there is no device eth0"), "{updates:?}");
 }
@@ -202,9 +198,9 @@ fn unreachable_peer_reports_the_reason() {
 #[test]
 fn changed_peer_address_moves_the_managed_neighbour() {
     let (mut kernel, mut resolver) = (MockKernel::new(), resolver());
-    for (address, last) in [("192.0.2.1", 1), ("192.0.2.2", 2)] {
+    for (address, last_octet) in [("192.0.2.1", 1), ("192.0.2.2", 2)] {
         kernel.add_route(address, &[(ETH0, None)]);
-        kernel.add_neighbor(address, last);
+        kernel.add_neighbor(address, last_octet);
     }
     resolver.set(PortId(1), ip("192.0.2.1"));
     assert_eq!(resolver.tend(&mut kernel).unwrap(), [(PortId(1), via(&[1]))]);
@@ -212,22 +208,22 @@ fn changed_peer_address_moves_the_managed_neighbour() {
     assert_eq!(resolver.tend(&mut kernel).unwrap(), []);
     resolver.set(PortId(1), ip("192.0.2.2"));
     assert_eq!(resolver.tend(&mut kernel).unwrap(), [(PortId(1), via(&[2]))]);
-    assert_eq!(kernel.kept, [(ETH0, ip("192.0.2.2"))].into());
+    assert_eq!(kernel.managed, [(ETH0, ip("192.0.2.2"))].into());
     resolver.remove(PortId(1));
     assert_eq!(resolver.tend(&mut kernel).unwrap(), []);
-    assert!(kernel.kept.is_empty());
+    assert!(kernel.managed.is_empty());
 }
 
 #[test]
 fn managed_neighbours_of_a_previous_process_are_adopted_or_released() {
     let mut kernel = MockKernel::new();
     kernel.add_route("192.0.2.1", &[(ETH0, None)]);
-    kernel.kept =
+    kernel.managed =
         [(ETH0, ip("192.0.2.1")), (ETH0, ip("192.0.2.2")), (ETH1, ip("192.0.2.3"))].into();
     let mut resolver = resolver();
     resolver.set(PortId(1), ip("192.0.2.1"));
     resolver.tend(&mut kernel).unwrap();
-    assert_eq!(kernel.kept, [(ETH0, ip("192.0.2.1")), (ETH1, ip("192.0.2.3"))].into());
+    assert_eq!(kernel.managed, [(ETH0, ip("192.0.2.1")), (ETH1, ip("192.0.2.3"))].into());
 }
 
 #[test]
@@ -254,10 +250,8 @@ fn lookups_are_one_per_peer_and_one_per_gateway() {
     assert!(updates.len() == 2000 && updates.iter().all(|(_, route)| *route == via(&[2])));
     assert_eq!((kernel.route_lookups, kernel.neighbor_lookups), (2250, 2));
     // A new device causes no lookups; a loss of carrier does.
-    let link =
-        |carrier| Link { index: 9, name: "eth9".into(), up: true, carrier, ..Link::default() };
     for (carrier, lookups) in [(true, 2250), (false, 4250)] {
-        kernel.links.insert(9, link(carrier));
+        kernel.set_link(9, "eth9", carrier);
         resolver.hear(&changes(|changes| changes.links.extend([9])));
         assert_eq!(resolver.tend(&mut kernel).unwrap(), []);
         assert_eq!(kernel.route_lookups, lookups);

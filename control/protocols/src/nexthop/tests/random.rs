@@ -51,7 +51,7 @@ struct Simulation {
     kernel: MockKernel,
     resolver: NextHopResolver,
     peers: BTreeMap<PortId, IpAddr>,
-    reported: BTreeMap<PortId, PeerRoute>,
+    reported_routes: BTreeMap<PortId, PeerRoute>,
 }
 
 impl Simulation {
@@ -60,9 +60,9 @@ impl Simulation {
             Event::Set(id, to) => {
                 // One peer per address.
                 let (id, to) = (PortId(id), ip(to));
-                if self.peers.iter().all(|(other, address)| *other == id || *address != to) {
+                if self.peers.iter().all(|(peer, address)| *peer == id || *address != to) {
                     if self.peers.insert(id, to) != Some(to) {
-                        self.reported.remove(&id);
+                        self.reported_routes.remove(&id);
                     }
                     self.resolver.set(id, to);
                 }
@@ -70,7 +70,7 @@ impl Simulation {
             Event::Remove(id) => {
                 self.resolver.remove(PortId(id));
                 self.peers.remove(&PortId(id));
-                self.reported.remove(&PortId(id));
+                self.reported_routes.remove(&PortId(id));
             }
             Event::Route(to, hops) => {
                 self.kernel.add_route(to, &hops);
@@ -80,7 +80,7 @@ impl Simulation {
                 self.resolver.hear(&changes(|changes| changes.routes.extend([(ip(to), 32)])));
             }
             Event::Answer(address, answer) => {
-                self.kernel.answers.insert(ip(address), answer);
+                self.kernel.neighbors.insert(ip(address), answer);
                 let neighbors = [ETH0, ETH1, 4].map(|index| (index, ip(address)));
                 self.resolver.hear(&changes(|changes| changes.neighbors.extend(neighbors)));
             }
@@ -97,8 +97,8 @@ impl Simulation {
                 links.remove(&index);
                 // The device's neighbours are removed too, with events.
                 let (remaining, removed) =
-                    self.kernel.kept.iter().partition(|(device, _)| *device != index);
-                self.kernel.kept = remaining;
+                    self.kernel.managed.iter().partition(|(device, _)| *device != index);
+                self.kernel.managed = remaining;
                 self.resolver.hear(&changes(|changes| changes.neighbors = removed));
             }
             Some((name, _))
@@ -106,18 +106,14 @@ impl Simulation {
             {
                 return;
             }
-            Some((name, carrier)) => {
-                let (name, up) = (name.to_owned(), true);
-                let mac = LOCAL_MAC;
-                links.insert(index, Link { index, name, mac, up, carrier, ..Link::default() });
-            }
+            Some((name, carrier)) => self.kernel.set_link(index, name, carrier),
         }
         self.resolver.hear(&changes(|changes| changes.links.extend([index])));
     }
 
     fn tend(&mut self, remaining_requests: Option<usize>) {
         self.kernel.remaining_requests = remaining_requests;
-        self.reported.extend(self.resolver.tend(&mut self.kernel).into_iter().flatten());
+        self.reported_routes.extend(self.resolver.tend(&mut self.kernel).into_iter().flatten());
         self.kernel.remaining_requests = None;
     }
 }
@@ -125,8 +121,8 @@ impl Simulation {
 proptest! {
     #[test]
     fn incremental_routes_equal_those_of_a_fresh_resolver(events in vec(event(), 1..67)) {
-        let (peers, reported) = Default::default();
-        let mut simulation = Simulation { kernel: MockKernel::new(), resolver: resolver(), peers, reported };
+        let (peers, reported_routes) = Default::default();
+        let mut simulation = Simulation { kernel: MockKernel::new(), resolver: resolver(), peers, reported_routes };
         for event in events {
             simulation.apply(event);
         }
@@ -139,14 +135,14 @@ proptest! {
         // A fresh resolver has not yet seen a neighbour fail.
         for (id, route) in &mut expected {
             if let (Err(NextHopError::Pending(address)), Some(Err(NextHopError::Silent(silent)))) =
-                (&*route, simulation.reported.get(id)) && address == silent
+                (&*route, simulation.reported_routes.get(id)) && address == silent
             {
                 *route = Err(NextHopError::Silent(*silent));
             }
         }
-        prop_assert_eq!(&simulation.reported, &expected);
-        prop_assert_eq!(&simulation.kernel.kept, &kernel.kept);
+        prop_assert_eq!(&simulation.reported_routes, &expected);
+        prop_assert_eq!(&simulation.kernel.managed, &kernel.managed);
         simulation.resolver.clear(&mut simulation.kernel).unwrap();
-        prop_assert!(simulation.kernel.kept.is_empty(), "{:?}", simulation.kernel.kept);
+        prop_assert!(simulation.kernel.managed.is_empty(), "{:?}", simulation.kernel.managed);
     }
 }

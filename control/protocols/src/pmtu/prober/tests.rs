@@ -26,15 +26,15 @@ struct Topology {
     middle: Namespace,
     peer: Namespace,
     is_v4: bool,
-    routed: bool,
+    is_routed: bool,
     /// The interval after which a larger MTU is probed.
     raise: Duration,
 }
 
 impl Topology {
-    fn new(is_v4: bool, routed: bool) -> Self {
+    fn new(is_v4: bool, is_routed: bool) -> Self {
         let [host, middle, peer] = [(); 3].map(|()| Namespace::new());
-        let lab = Self { host, middle, peer, is_v4, routed, raise: Duration::from_secs(2) };
+        let lab = Self { host, middle, peer, is_v4, is_routed, raise: Duration::from_secs(2) };
         lab.middle.sysctl("ipv4/ip_forward", "1");
         lab.middle.sysctl("ipv6/conf/all/forwarding", "1");
         lab.middle.ip("link add br0 up type bridge");
@@ -46,7 +46,7 @@ impl Topology {
             lab.middle.sysctl("ipv6/conf/default/accept_dad", "0");
             lab.middle.ip(&format!("link add m{side} up type veth peer nic0 netns {}", end.name));
             end.ip(&format!("address add dev nic0 {address}/{prefix}; link set nic0 up"));
-            if routed {
+            if is_routed {
                 let router = lab.address(side, 254);
                 lab.middle.ip(&format!("address add dev m{side} {router}/{prefix}"));
                 end.ip(&format!("route add default via {router}"));
@@ -54,9 +54,9 @@ impl Topology {
                 lab.middle.ip(&format!("link set m{side} master br0"));
             }
         }
-        let started = Instant::now();
+        let started_at = Instant::now();
         while lab.middle.ip("-brief link show type veth").matches(" UP ").count() < 2 {
-            assert!(started.elapsed() < TIMEOUT, "no carrier");
+            assert!(started_at.elapsed() < TIMEOUT, "no carrier");
         }
         lab
     }
@@ -74,7 +74,7 @@ impl Topology {
     }
 
     fn peer_address(&self) -> IpAddr {
-        self.address(if self.routed { 2 } else { 1 }, 2)
+        self.address(if self.is_routed { 2 } else { 1 }, 2)
     }
 
     fn set_path_mtu(&self, mtu: u16) {
@@ -119,19 +119,17 @@ async fn wait_for(prober: &Prober, mtu: u16, state: State) {
     assert!(timeout(TIMEOUT, wait).await.is_ok(), "{mtu}, {state:?}: {:?}", prober.status(PEER));
 }
 
-const BOOLS: [bool; 2] = [true, false];
-
 #[test]
 fn mtu_changes_are_detected_with_and_without_icmp_errors() {
-    for (is_v4, routed) in BOOLS.into_iter().flat_map(|is_v4| BOOLS.map(|routed| (is_v4, routed))) {
-        let topology = Topology::new(is_v4, routed);
+    for (is_v4, is_routed) in [(true, true), (true, false), (false, true), (false, false)] {
+        let topology = Topology::new(is_v4, is_routed);
         topology.probe(async |prober| {
             wait_for(prober, 1500, State::Complete).await;
             let path_mtu = if is_v4 { 1237 } else { 1433 };
             topology.set_path_mtu(path_mtu);
             wait_for(prober, path_mtu, State::Complete).await;
             let status = prober.status(PEER).unwrap();
-            assert_eq!(status.counts.too_big > 0, routed, " {status:?}");
+            assert_eq!(status.counts.too_big > 0, is_routed, " {status:?}");
             topology.set_path_mtu(1500);
             wait_for(prober, 1500, State::Complete).await;
         });
@@ -140,22 +138,21 @@ fn mtu_changes_are_detected_with_and_without_icmp_errors() {
 
 #[test]
 fn too_big_for_a_tunnel_packet_lowers_the_mtu_and_is_confirmed() {
-    for is_v4 in BOOLS {
+    for is_v4 in [true, false] {
         let topology = Topology::new(is_v4, true);
         topology.probe(async |prober| {
             wait_for(prober, 1500, State::Complete).await;
             topology.set_path_mtu(1400);
             topology.send_datagram(1500);
             wait_for(prober, 1400, State::Complete).await;
-            let status = prober.status(PEER).unwrap();
-            assert!(status.counts.too_big > 0, "{status:?}");
+            assert_ne!(prober.status(PEER).unwrap().counts.too_big, 0);
         });
     }
 }
 
 #[test]
 fn peer_that_ignores_echo_gets_the_mtu_from_icmp_errors() {
-    for is_v4 in BOOLS {
+    for is_v4 in [true, false] {
         let topology = Topology { raise: 2 * TIMEOUT, ..Topology::new(is_v4, true) };
         let file = if is_v4 { "ipv4/icmp_echo_ignore_all" } else { "ipv6/icmp/echo_ignore_all" };
         topology.peer.sysctl(file, "1");

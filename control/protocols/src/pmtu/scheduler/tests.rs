@@ -20,7 +20,6 @@ struct Simulation {
     scheduler: PathScheduler,
     now: Instant,
     random: SmallRng,
-    sent: u64,
 }
 
 impl Simulation {
@@ -31,30 +30,29 @@ impl Simulation {
         for peer in 0..peers {
             scheduler.insert(PortId(peer), address(peer), now);
         }
-        Self { scheduler, now, random: SmallRng::seed_from_u64(0), sent: 0 }
+        Self { scheduler, now, random: SmallRng::seed_from_u64(0) }
     }
 
-    /// Advances the clock. Every peer answers probes of at most `path_mtu` bytes.
-    fn run(&mut self, time: Duration, path_mtu: u16) {
-        let end = self.now + time;
+    /// Advances the clock and counts the probes. Every peer answers those of at most `path_mtu` bytes.
+    fn run(&mut self, time: Duration, path_mtu: u16) -> usize {
+        let (end, mut sent_count) = (self.now + time, 0);
         while let Some(due) = self.scheduler.due().filter(|due| *due <= end) {
             self.now = self.now.max(due);
-            self.poll(path_mtu);
-        }
-        self.now = end;
-    }
-
-    fn poll(&mut self, path_mtu: u16) {
-        let (now, random) = (self.now, &mut || self.random.next_u64());
-        let Some((_, from, probes)) = self.scheduler.poll(now, random) else { return };
-        for icmp::Probe { size, identifier, sequence, token } in probes {
-            self.sent += 1;
-            if size <= path_mtu {
-                let size = size.into();
-                let reply = Message::Reply { from, size, identifier, sequence, token };
-                self.scheduler.on_message(Ok(reply), now);
+            let (_, from, probes) =
+                self.scheduler.poll(self.now, &mut || self.random.next_u64()).unwrap();
+            sent_count += probes.len();
+            for probe in probes.into_iter().filter(|probe| probe.size <= path_mtu) {
+                self.reply(from, probe);
             }
         }
+        self.now = end;
+        sent_count
+    }
+
+    fn reply(&mut self, from: IpAddr, probe: icmp::Probe) {
+        let icmp::Probe { size, identifier, sequence, token } = probe;
+        let reply = Message::Reply { from, size: size.into(), identifier, sequence, token };
+        self.scheduler.on_message(Ok(reply), self.now);
     }
 
     fn changes(&mut self) -> Vec<PathChange> {
@@ -75,9 +73,7 @@ fn two_thousand_peers_share_a_thousand_probes_per_second() {
     assert_eq!(changes.len(), 2000);
     assert!(changes.iter().all(|change| (change.mtu, change.state) == (1500, State::Complete)));
     for _ in 0..20 {
-        let sent_before = sim.sent;
-        sim.run(Duration::from_secs(1), 1500);
-        let sent_count = sim.sent - sent_before;
+        let sent_count = sim.run(Duration::from_secs(1), 1500);
         // Intervals are up to an eighth shorter.
         assert!((900..=1200).contains(&sent_count), "{sent_count} in a second");
     }
@@ -94,9 +90,8 @@ fn idle_paths_are_probed_rarely_and_confirmed_when_they_are_used() {
         assert!(!sim.scheduler.note_traffic(PortId(peer), 67, sim.now));
     }
     sim.run(Duration::from_secs(3), 1500);
-    let sent_before = sim.sent;
-    sim.run(Duration::from_secs(600), 1500);
-    assert!((1000..=1150).contains(&(sim.sent - sent_before)), "{}", sim.sent - sent_before);
+    let sent_count = sim.run(Duration::from_secs(600), 1500);
+    assert!((1000..=1150).contains(&sent_count), "{sent_count}");
     for peer in 0..100 {
         assert!(sim.scheduler.note_traffic(PortId(peer), 67 + 1400, sim.now));
     }
@@ -111,14 +106,13 @@ fn icmp_error_affects_only_the_quoted_path() {
     sim.changes();
     let too_big = |quote| Ok(Message::TooBig { mtu: 1400, quote });
     // A wrong port, an unknown peer, a foreign source, and unparsable messages.
-    let mut foreign_quote = quote(address(3), 4789);
-    foreign_quote.source = address(4);
+    let foreign_quote = Quote { source: address(4), ..quote(address(3), 4789) };
     for quote in [quote(address(3), 53), quote(address(67), 4789), foreign_quote] {
         sim.scheduler.on_message(too_big(quote), sim.now);
     }
     sim.scheduler.on_message(Err(icmp::Ignored::Quote), sim.now);
     sim.scheduler.on_message(Err(icmp::Ignored::Checksum), sim.now);
-    assert_eq!(sim.scheduler.ignored(), Ignored { replies: 0, quotes: 4, damaged: 1 });
+    assert_eq!(sim.scheduler.ignored, Ignored { replies: 0, quotes: 4, damaged: 1 });
     assert!(sim.changes().is_empty());
     sim.scheduler.on_message(too_big(quote(address(3), 4789)), sim.now);
     let [PathChange { peer: PortId(3), mtu: 1400, .. }] = sim.changes()[..] else { panic!() };
@@ -132,23 +126,18 @@ fn icmp_error_affects_only_the_quoted_path() {
 fn replies_with_a_wrong_source_or_identifier_are_ignored() {
     let mut sim = Simulation::new(2);
     let (_, _, probes) = sim.scheduler.poll(sim.now, &mut || 9).unwrap();
-    let icmp::Probe { size, identifier, sequence, token } = probes[0];
-    let size = size.into();
-    for (from, identifier) in [(address(1), identifier), (address(0), 8), (address(9), 7)] {
-        let reply = Message::Reply { from, size, identifier, sequence, token };
-        sim.scheduler.on_message(Ok(reply), sim.now);
+    for (peer, identifier) in [(1, IDENTIFIER), (0, IDENTIFIER + 1), (9, IDENTIFIER)] {
+        sim.reply(address(peer), icmp::Probe { identifier, ..probes[0] });
     }
-    assert_eq!(sim.scheduler.ignored().replies, 3);
-    let reply = Message::Reply { from: address(0), size, identifier, sequence, token };
-    sim.scheduler.on_message(Ok(reply), sim.now);
-    assert_eq!(sim.scheduler.ignored().replies, 3);
+    assert_eq!(sim.scheduler.ignored.replies, 3);
+    sim.reply(address(0), probes[0]);
+    assert_eq!(sim.scheduler.ignored.replies, 3);
 }
 
 #[test]
 fn peers_can_be_added_readdressed_and_removed() {
     let mut sim = Simulation::new(3);
-    sim.run(Duration::from_secs(1), 1400);
-    sim.run(Duration::from_secs(5), 1400);
+    sim.run(Duration::from_secs(6), 1400);
     sim.changes();
     let now = sim.now;
     // The same address changes nothing; a new one restarts the search.

@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 
 use proptest::prelude::*;
-use proptest::test_runner::TestCaseError;
 use rand::rngs::SmallRng;
 use rand::{RngCore as _, SeedableRng as _};
 
@@ -16,6 +15,7 @@ const TIMING: Timing = Timing {
     least: Duration::from_millis(250),
     most: Duration::from_secs(1),
 };
+const ROUND_TRIP: Duration = Duration::from_millis(1);
 const LIMITS: Limits = Limits { base: 1200, most: 9216 };
 
 /// The longest time that the reported MTU may be too large: the confirmation interval, four minimum
@@ -28,16 +28,15 @@ struct Simulation {
     now: Instant,
     path_mtu: u16,
     sends_too_big: bool,
-    answers: bool,
+    answers_probes: bool,
     /// The loss rate, per 1,000 probes.
     loss: u64,
     /// Replies in transit, with their arrival times.
     replies: VecDeque<(Instant, Probe)>,
     random: SmallRng,
     /// Since when the reported MTU has exceeded the real one.
-    excess: Option<Instant>,
+    excess_since: Option<Instant>,
     longest_excess: Duration,
-    round_trip: Duration,
 }
 
 impl Simulation {
@@ -48,13 +47,12 @@ impl Simulation {
             now,
             path_mtu,
             sends_too_big: false,
-            answers: true,
+            answers_probes: true,
             loss: 0,
             replies: VecDeque::new(),
             random: SmallRng::seed_from_u64(67),
-            excess: None,
+            excess_since: None,
             longest_excess: Duration::ZERO,
-            round_trip: Duration::from_millis(1),
         }
     }
 
@@ -71,8 +69,8 @@ impl Simulation {
                 let quoted = QuotedPacket::Probe(probe.sequence);
                 self.search.too_big(quoted, self.path_mtu.into(), self.now);
             }
-        } else if self.answers && self.random.next_u64() % 1000 >= self.loss {
-            self.replies.push_back((self.now + self.round_trip, probe));
+        } else if self.answers_probes && self.random.next_u64() % 1000 >= self.loss {
+            self.replies.push_back((self.now + ROUND_TRIP, probe));
         }
     }
 
@@ -99,17 +97,19 @@ impl Simulation {
     }
 
     fn track_excess(&mut self) {
-        if self.search.mtu() <= self.path_mtu || !self.answers {
-            self.excess = None;
+        if self.search.mtu() <= self.path_mtu || !self.answers_probes {
+            self.excess_since = None;
             return;
         }
-        let since = *self.excess.get_or_insert(self.now);
+        let since = *self.excess_since.get_or_insert(self.now);
         self.longest_excess = self.longest_excess.max(self.now - since);
     }
 
-    fn run(&mut self, time: Duration) {
-        let end = self.now + time;
+    /// Advances the clock, and returns the number of probes sent.
+    fn run(&mut self, time: Duration) -> u64 {
+        let (end, sent_before) = (self.now + time, self.search.counts().sent);
         while self.step(end) {}
+        self.search.counts().sent - sent_before
     }
 
     fn run_to_completion(&mut self) -> Duration {
@@ -135,14 +135,13 @@ impl Simulation {
 fn device_mtu_is_confirmed_with_two_probes() {
     let mut sim = Simulation::new(9216, LIMITS);
     assert_eq!(sim.reported(), (9216, State::Base));
-    assert_eq!(sim.run_to_completion(), sim.round_trip);
+    assert_eq!(sim.run_to_completion(), ROUND_TRIP);
     assert_eq!(sim.reported(), (9216, State::Complete));
     assert_eq!(sim.search.counts().sent, 2);
     assert_eq!(sim.search.confirmed(), Some(sim.now));
-    assert_eq!(sim.search.round_trip(), Some(sim.round_trip));
+    assert_eq!(sim.search.round_trip(), Some(ROUND_TRIP));
     // After that, one probe per confirmation interval.
-    sim.run(Duration::from_secs(150));
-    let sent_count = sim.search.counts().sent - 2;
+    let sent_count = sim.run(Duration::from_secs(150));
     assert!((100..=115).contains(&sent_count), "{sent_count}");
 }
 
@@ -185,21 +184,18 @@ fn only_plausible_too_big_errors_lower_the_mtu() {
 #[test]
 fn forged_too_big_is_detected_and_later_ones_are_distrusted() {
     let mut sim = Simulation::completed(1500);
-    let sent_before = sim.search.counts().sent;
     assert!(sim.datagram_was_too_big(1500, 1300));
     assert_eq!(sim.search.mtu(), 1300);
-    sim.run(10 * sim.round_trip);
+    let sent_count = sim.run(10 * ROUND_TRIP);
     assert_eq!(sim.reported(), (1500, State::Complete));
-    let sent_count = sim.search.counts().sent - sent_before;
     assert!(sent_count < 30, "{sent_count}");
-    let (sent_before, end) = (sim.search.counts().sent, sim.now + Duration::from_secs(50));
-    while sim.now < end {
+    let mut sent_count = 0;
+    for _ in 0..50_000 {
         assert!(sim.datagram_was_too_big(1500, 1301));
-        sim.run(Duration::from_millis(1));
+        sent_count += sim.run(Duration::from_millis(1));
         assert_eq!(sim.search.mtu(), 1500);
     }
     // At most one probe per minimum timeout.
-    let sent_count = sim.search.counts().sent - sent_before;
     assert!(sent_count <= 50 * 4, "{sent_count}");
 }
 
@@ -210,13 +206,13 @@ fn continuous_too_big_errors_do_not_stall_the_search() {
         sim.datagram_was_too_big(1500, mtu);
         sim.run(Duration::from_micros(100));
     }
-    sim.run(10 * sim.round_trip);
+    sim.run(10 * ROUND_TRIP);
     assert_eq!(sim.reported(), (1500, State::Complete));
 }
 
 #[test]
 fn unresponsive_peer_uses_the_device_mtu_and_icmp_errors() {
-    let mut sim = Simulation { answers: false, ..Simulation::new(1500, LIMITS) };
+    let mut sim = Simulation { answers_probes: false, ..Simulation::new(1500, LIMITS) };
     sim.run(Duration::from_secs(10));
     assert_eq!(sim.reported(), (9216, State::Unanswered));
     assert!(sim.datagram_was_too_big(9216, 4000));
@@ -225,14 +221,12 @@ fn unresponsive_peer_uses_the_device_mtu_and_icmp_errors() {
     assert!(sim.datagram_was_too_big(4000, 1500), "the next router");
     sim.run(Duration::from_secs(30));
     assert_eq!(sim.reported(), (1500, State::Unanswered));
-    let sent_before = sim.search.counts().sent;
-    sim.run(Duration::from_secs(100));
-    let sent_count = sim.search.counts().sent - sent_before;
+    let sent_count = sim.run(Duration::from_secs(100));
     assert!(sent_count <= 100, "{sent_count} small probes, or fewer than one in a second");
     // An unconfirmed MTU expires.
     sim.run(TIMING.raise);
     assert_eq!(sim.reported(), (9216, State::Unanswered));
-    (sim.answers, sim.path_mtu) = (true, 1450);
+    (sim.answers_probes, sim.path_mtu) = (true, 1450);
     sim.run(MAX_EXCESS + TIMING.most);
     assert!(sim.search.mtu() <= 1450);
     sim.run_to_completion();
@@ -242,10 +236,10 @@ fn unresponsive_peer_uses_the_device_mtu_and_icmp_errors() {
 #[test]
 fn peer_outage_keeps_the_last_path_mtu() {
     let mut sim = Simulation::completed(1450);
-    sim.answers = false;
+    sim.answers_probes = false;
     sim.run(Duration::from_secs(30));
     assert_eq!(sim.reported(), (1450, State::Unanswered));
-    sim.answers = true;
+    sim.answers_probes = true;
     sim.run(Duration::from_secs(2));
     assert_eq!(sim.reported(), (1450, State::Complete));
 }
@@ -334,7 +328,7 @@ fn path_changes() -> impl Strategy<Value = Vec<(u16, bool, u64)>> {
 fn check(sim: &mut Simulation, path_changes: &[(u16, bool, u64)]) -> Result<(), TestCaseError> {
     for &(path_mtu, sends_too_big, milliseconds) in path_changes {
         (sim.path_mtu, sim.sends_too_big) = (path_mtu, sends_too_big);
-        sim.excess = None;
+        sim.excess_since = None;
         sim.run(Duration::from_millis(milliseconds));
         prop_assert!(sim.search.in_flight.sent.len() <= MAX_IN_FLIGHT + 16);
         if sim.loss == 0 {
