@@ -7,6 +7,7 @@ use base::descriptors::FdList;
 use config::service::BackendTarget;
 use dataplane::ids::SegmentId;
 use model::{Origin, store};
+use pipelines::tables::services::Backend;
 use proptest::prelude::*;
 use protocols::health::{CheckFailure, CheckResult};
 use serde_json::{Value, json};
@@ -25,12 +26,12 @@ impl TestDaemon {
 
     /// Starts a daemon from the files that a crash of this one would leave.
     pub(crate) fn after_crash(&self, objects: &str) -> Result<Self, Error> {
-        Self::start(self.copy(), objects)
+        Self::start(self.copy_state(), objects)
     }
 
     /// Starts a daemon that inherits this one's cluster records, as in a hot restart.
     pub(crate) fn after_hot_restart(&self, objects: &str) -> Self {
-        let directory = self.copy();
+        let directory = self.copy_state();
         configure(&directory, objects);
         let (remote_records, services) = self.daemon.cluster.export_records(&self.daemon.local);
         let state = HandoffState { remote_records, services, ..HandoffState::default() };
@@ -43,11 +44,11 @@ impl TestDaemon {
 
     /// The stored state that a crash at this moment would leave.
     pub(crate) fn stored_state(&self) -> store::State {
-        store::Store::open(&self.copy().path().join("state")).unwrap().load().unwrap()
+        store::Store::open(&self.copy_state().path().join("state")).unwrap().load().unwrap()
     }
 
     /// A copy of the state directory.
-    fn copy(&self) -> TempDir {
+    fn copy_state(&self) -> TempDir {
         let directory = tempfile::tempdir().unwrap();
         let state = directory.path().join("state");
         fs::create_dir(&state).unwrap();
@@ -84,6 +85,20 @@ impl TestDaemon {
         self.daemon.update(kind, name, patch).unwrap();
     }
 
+    /// The backends of the first service in the tables.
+    pub(crate) fn table_backends(&self) -> Vec<Backend> {
+        let tables = self.daemon.switch().plane.tables();
+        let services = tables.segments.iter().find_map(|row| row.services.clone()).unwrap();
+        services.all().next().unwrap().1.backends().to_vec()
+    }
+
+    /// Applies the result of a health check of a local endpoint.
+    pub(crate) fn report_health(&mut self, service: &str, endpoint: &str, is_up: bool) {
+        let result = CheckResult { is_up, ailment: (!is_up).then_some(CheckFailure::Refused) };
+        self.daemon.switch().tell(service, &BackendTarget::Endpoint(endpoint.to_owned()), result);
+        self.daemon.examine().unwrap();
+    }
+
     pub(crate) fn resync(&mut self) {
         self.daemon.cluster.resync(&mut self.daemon.local);
     }
@@ -100,21 +115,26 @@ fn port(name: &str) -> String {
     format!("[[port]]\nnetwork = \"web\"\nname = \"{name}\"\nkind = \"memory\"\n")
 }
 
+/// As [`memory_endpoint`], with a static address.
+pub(crate) fn endpoint_at(network: &str, name: &str, address: impl serde::Serialize) -> Value {
+    json!({ "network": network, "name": name, "kind": "memory", "address": address })
+}
+
 fn db_network() -> Value {
     json!({ "name": "db", "driver": "bridge", "subnets": ["10.1.0.0/24"] })
 }
 
-fn endpoint(name: &str) -> Value {
-    json!({ "network": "web", "name": name, "kind": "memory" })
+/// The body of an endpoint with a memory port.
+pub(crate) fn memory_endpoint(network: &str, name: &str) -> Value {
+    json!({ "network": network, "name": name, "kind": "memory" })
 }
 
 #[test]
 fn created_objects_and_quarantine_survive_a_crash() {
     let mut node = TestDaemon::new(WEB);
     node.add(Kind::Network, db_network());
-    let body = json!({ "name": "x", "network": "db", "kind": "memory" });
-    assert_eq!(node.daemon.create(Kind::Endpoint, body).unwrap(), "x");
-    node.add(Kind::Endpoint, endpoint("gone"));
+    assert_eq!(node.daemon.create(Kind::Endpoint, memory_endpoint("db", "x")).unwrap(), "x");
+    node.add(Kind::Endpoint, memory_endpoint("web", "gone"));
     let quarantined = node.endpoint("gone")["address"][0].clone();
     node.daemon.remove(Kind::Endpoint, "gone").unwrap();
 
@@ -122,12 +142,8 @@ fn created_objects_and_quarantine_survive_a_crash() {
     assert_eq!(restarted.objects(), node.objects());
     assert_eq!(restarted.endpoint("x")["origin"], "api");
     assert_eq!(restarted.endpoint("x")["address"], json!(["10.1.0.2/24"]));
-    restarted.add(Kind::Endpoint, endpoint("new"));
-    assert_ne!(
-        restarted.endpoint("new")["address"][0],
-        quarantined,
-        "a quarantined address was reused"
-    );
+    restarted.add(Kind::Endpoint, memory_endpoint("web", "new"));
+    assert_ne!(restarted.endpoint("new")["address"][0], quarantined);
 }
 
 #[test]
@@ -139,28 +155,21 @@ fn vlan_networks_are_created_changed_and_removed_at_run_time() {
     node.add(Kind::Network, vlan);
     let trunk = json!({ "name": "all", "driver": "vlan", "parent": parent, "trunk": [10, 20], "native": 1 });
     node.add(Kind::Network, trunk);
-    let endpoint = json!({ "name": "vm", "network": "all", "kind": "memory" });
-    node.add(Kind::Endpoint, endpoint);
+    node.add(Kind::Endpoint, memory_endpoint("all", "vm"));
     let duplicate = json!({ "name": "again", "driver": "vlan", "parent": parent, "vlan": 10 });
     assert_refused(node.daemon.create(Kind::Network, duplicate), "not used by network `ten`");
 
     node.patch(Kind::Network, "ten", json!({ "vlan": 11 }));
     let io_patch = |io: &str| json!({ "native": null, "io": io });
-    assert_refused(
-        node.daemon.update(Kind::Network, "all", io_patch("af_xdp")),
-        "any MAC address may appear on this network",
-    );
+    let result = node.daemon.update(Kind::Network, "all", io_patch("af_xdp"));
+    assert_refused(result, "any MAC address may appear on this network");
     node.patch(Kind::Network, "all", io_patch("af_packet"));
     let json = node.daemon.inspect(Kind::Network, "all").unwrap();
-    assert_eq!(
-        (&json["trunk"], &json["native"], &json["io"]),
-        (&json!([10, 20]), &json!(null), &json!("af_packet"))
-    );
-    let model = node.daemon.switch().inventory.model();
-    let uplink = &model.uplinks[parent];
-    let vlans: Vec<bool> =
-        [0, 1, 10, 11, 20].map(|vid| uplink.trunk.segment(vid) == SegmentId::NONE).to_vec();
-    assert_eq!(vlans, [true, true, false, false, false]);
+    assert_eq!([&json["trunk"], &json["native"]], [&json!([10, 20]), &Value::Null]);
+    assert_eq!(json["io"], "af_packet");
+    let trunk = &node.daemon.local.model().uplinks[parent].trunk;
+    let is_carried = [0, 1, 10, 11, 20].map(|vid| trunk.segment(vid) != SegmentId::NONE);
+    assert_eq!(is_carried, [false, false, true, true, true]);
     assert_eq!(node.after_crash(WEB).unwrap().objects(), node.objects());
 
     node.daemon.remove(Kind::Endpoint, "vm").unwrap();
@@ -174,20 +183,14 @@ fn file_objects_are_read_only_and_override_api_objects() {
     let mut node = TestDaemon::new(&format!("{WEB}{}", port("a")));
     let daemon = &mut node.daemon;
     let patch = json!({ "mtu": 9000 });
-    assert!(matches!(
-        daemon.update(Kind::Network, "web", patch),
-        Err(Error::OwnedByFile { kind: Kind::Network, .. })
-    ));
-    assert!(matches!(
-        daemon.remove(Kind::Endpoint, "a"),
-        Err(Error::OwnedByFile { kind: Kind::Endpoint, .. })
-    ));
-    assert!(matches!(
-        daemon.create(Kind::Endpoint, endpoint("a")),
-        Err(Error::Exists { origin: Origin::File, .. })
-    ));
+    let error = daemon.update(Kind::Network, "web", patch).unwrap_err();
+    assert!(matches!(error, Error::OwnedByFile { kind: Kind::Network, .. }), "{error}");
+    let error = daemon.remove(Kind::Endpoint, "a").unwrap_err();
+    assert!(matches!(error, Error::OwnedByFile { kind: Kind::Endpoint, .. }), "{error}");
+    let error = daemon.create(Kind::Endpoint, memory_endpoint("web", "a")).unwrap_err();
+    assert!(matches!(error, Error::Exists { origin: Origin::File, .. }), "{error}");
 
-    node.add(Kind::Endpoint, endpoint("b"));
+    node.add(Kind::Endpoint, memory_endpoint("web", "b"));
     node.configure(&format!("{WEB}{}{}", port("a"), port("b")));
     let reloaded = node.daemon.reload().unwrap();
     assert_eq!(reloaded.left_out.len(), 1, "{reloaded:?}");
@@ -202,33 +205,22 @@ fn file_objects_are_read_only_and_override_api_objects() {
 fn refused_request_changes_neither_model_nor_store() {
     let mut node = TestDaemon::new(WEB);
     node.add(Kind::Network, db_network());
-    let static_body =
-        json!({ "name": "x", "network": "db", "kind": "memory", "address": "10.1.0.9" });
-    node.add(Kind::Endpoint, static_body);
+    node.add(Kind::Endpoint, endpoint_at("db", "x", "10.1.0.9"));
     let objects = node.objects();
 
     let daemon = &mut node.daemon;
-    assert!(
-        matches!(daemon.remove(Kind::Network, "db"), Err(Error::InUse { users, .. }) if users == ["x"])
-    );
+    let error = daemon.remove(Kind::Network, "db").unwrap_err();
+    assert!(matches!(&error, Error::InUse { users, .. } if *users == ["x"]), "{error}");
     let patch = json!({ "subnets": ["10.2.0.0/24"] });
-    assert!(
-        matches!(daemon.update(Kind::Network, "db", patch), Err(Error::Clash { name, .. }) if name == "x")
-    );
-    assert!(matches!(
-        daemon.update(Kind::Endpoint, "x", json!({ "name": "y" })),
-        Err(Error::Renamed { .. })
-    ));
-    assert!(
-        matches!(daemon.create(Kind::Endpoint, json!({ "colour": "red" })), Err(Error::Invalid { problems, .. }) if problems.len() > 2)
-    );
-    let duplicate =
-        json!({ "name": "y", "network": "db", "kind": "memory", "address": "10.1.0.9" });
-    assert!(daemon.create(Kind::Endpoint, duplicate).is_err());
-    assert!(matches!(
-        daemon.update(Kind::Endpoint, "nobody", json!({})),
-        Err(Error::NotFound { .. })
-    ));
+    let error = daemon.update(Kind::Network, "db", patch).unwrap_err();
+    assert!(matches!(&error, Error::Clash { name, .. } if name == "x"), "{error}");
+    let error = daemon.update(Kind::Endpoint, "x", json!({ "name": "y" })).unwrap_err();
+    assert!(matches!(error, Error::Renamed { .. }), "{error}");
+    let error = daemon.create(Kind::Endpoint, json!({ "colour": "red" })).unwrap_err();
+    assert!(matches!(&error, Error::Invalid { problems, .. } if problems.len() > 2), "{error}");
+    assert!(daemon.create(Kind::Endpoint, endpoint_at("db", "y", "10.1.0.9")).is_err());
+    let error = daemon.update(Kind::Endpoint, "nobody", json!({})).unwrap_err();
+    assert!(matches!(error, Error::NotFound { .. }), "{error}");
 
     assert_eq!(node.objects(), objects);
     assert_eq!(node.after_crash(WEB).unwrap().objects(), objects);
@@ -239,9 +231,7 @@ fn reload_rejects_invalid_file_and_reports_keys_that_need_restart() {
     let mut node = TestDaemon::new(&format!("{WEB}{}", port("a")));
     let objects = node.objects();
     node.configure("[[network]]\nnane = \"web\"\n");
-    let Err(Error::Config(report)) = node.daemon.reload() else {
-        panic!("the invalid file was applied")
-    };
+    let Err(Error::Config(report)) = node.daemon.reload() else { panic!("the file is invalid") };
     assert!(report.to_string().contains("did you mean `name`?"), "{report}");
     assert_eq!(node.objects(), objects);
 
@@ -262,16 +252,14 @@ fn reload_reports_missing_devices_and_unresolved_names() {
     node.configure(&format!("{WEB}[[port]]\nnetwork = \"web\"\nname = \"late\"\n{port_keys}"));
     let waiting = node.daemon.reload().unwrap().waiting;
     assert!(node.endpoint("late")["waiting"].as_str().unwrap().contains("`nobodys`"));
-    assert!(
-        matches!(&waiting[..], [device, name] if device.contains("`nobodys`") && name.contains("`web-22`")),
-        "{waiting:?}"
-    );
+    let [device, name] = &waiting[..] else { panic!("{waiting:?}") };
+    assert!(device.contains("`nobodys`") && name.contains("`web-22`"), "{waiting:?}");
 }
 
 #[test]
 fn static_address_in_file_wins_over_stored_leases() {
     let mut node = TestDaemon::new(WEB);
-    node.add(Kind::Endpoint, endpoint("x"));
+    node.add(Kind::Endpoint, memory_endpoint("web", "x"));
     let address = node.endpoint("x")["address"][0].as_str().unwrap().to_owned();
     // While heddle is down, the file is changed to use the address.
     let conflicting = format!("{WEB}{}address = \"{address}\"\n", port("a"));
@@ -288,7 +276,7 @@ fn static_address_in_file_wins_over_stored_leases() {
 fn endpoint_without_free_address_is_skipped_and_blocks_no_changes() {
     let web = |prefix: u8| WEB.replace("/24", &format!("/{prefix}"));
     let mut node = TestDaemon::new(&web(30));
-    node.add(Kind::Endpoint, endpoint("x"));
+    node.add(Kind::Endpoint, memory_endpoint("web", "x"));
     let file = format!("{}{}address = \"10.0.9.2\"\n", web(30), port("a"));
     let mut restarted = node.after_crash(&file).unwrap();
     assert!(restarted.daemon.inspect(Kind::Endpoint, "x").is_err(), "two have one address");
@@ -370,15 +358,13 @@ fn peers_and_remotes_are_created_updated_and_removed() {
     let peer = |node: &TestDaemon, name| node.daemon.inspect(Kind::Peer, name).unwrap();
     assert_eq!(peer(&node, "b")["networks"], json!([]));
     assert_eq!(peer(&node, "c")["networks"], json!(["far"]));
-    assert!(
-        matches!(node.daemon.remove(Kind::Peer, "c"), Err(Error::InUse { users, .. }) if users == ["`r` on `c`"])
-    );
+    let error = node.daemon.remove(Kind::Peer, "c").unwrap_err();
+    assert!(matches!(&error, Error::InUse { users, .. } if *users == ["`r` on `c`"]), "{error}");
     node.patch(Kind::Peer, "c", json!({ "address": "192.0.2.99" }));
     assert_eq!(peer(&node, "c")["address"], "192.0.2.99");
-    assert!(matches!(
-        node.daemon.update(Kind::Peer, "c", json!({ "address": "192.0.2.11" })),
-        Err(Error::Clash { .. })
-    ));
+    let error =
+        node.daemon.update(Kind::Peer, "c", json!({ "address": "192.0.2.11" })).unwrap_err();
+    assert!(matches!(error, Error::Clash { .. }), "{error}");
 
     let mut restarted = node.after_crash(FAR).unwrap();
     assert_eq!(restarted.objects(), node.objects());
@@ -400,10 +386,8 @@ fn unknown_keys_of_peers_remotes_and_services_are_reported_but_accepted() {
         assert_eq!(kind.schema().unknown_keys(&body), []);
         body["nane"] = json!(1);
         let warnings = error::list(&kind.schema().unknown_keys(&body));
-        assert!(
-            warnings.starts_with("nane: ") && warnings.ends_with("did you mean `name`?"),
-            "{warnings}"
-        );
+        assert!(warnings.starts_with("nane: "), "{warnings}");
+        assert!(warnings.ends_with("did you mean `name`?"), "{warnings}");
         node.add(kind, body);
     }
 }
@@ -430,20 +414,14 @@ fn service_keeps_its_vip_across_update_reload_and_crash() {
     node.patch(Kind::Service, "s", backends.clone());
     node.daemon.reload().unwrap();
     let mut restarted = node.after_crash(&format!("{WEB}{}", port("a"))).unwrap();
-    assert_eq!(
-        (&inspected(&restarted)["vip"], &inspected(&restarted)["backends"]),
-        (&vip, &backends["backends"])
-    );
+    assert_eq!(inspected(&restarted)["vip"], vip);
+    assert_eq!(inspected(&restarted)["backends"], backends["backends"]);
 
-    let conflicting = json!({ "name": "x", "network": "web", "kind": "memory", "address": vip[0] });
-    assert_refused(
-        restarted.daemon.create(Kind::Endpoint, conflicting.clone()),
-        "belongs to `service s`",
-    );
-    assert!(matches!(
-        restarted.daemon.remove(Kind::Network, "web"),
-        Err(Error::OwnedByFile { .. })
-    ));
+    let conflicting = endpoint_at("web", "x", &vip[0]);
+    let result = restarted.daemon.create(Kind::Endpoint, conflicting.clone());
+    assert_refused(result, "belongs to `service s`");
+    let error = restarted.daemon.remove(Kind::Network, "web").unwrap_err();
+    assert!(matches!(error, Error::OwnedByFile { .. }), "{error}");
     restarted.daemon.remove(Kind::Service, "s").unwrap();
     assert_refused(restarted.daemon.create(Kind::Endpoint, conflicting), "is quarantined");
 
@@ -465,26 +443,17 @@ fn failing_backends_are_removed_from_the_tables() {
     });
     node.add(Kind::Service, service);
     let weights = |node: &TestDaemon| {
-        let tables = node.daemon.switch().plane.tables();
-        let services = tables.segments.iter().find_map(|row| row.services.clone()).unwrap();
-        let (_, service) = services.all().next().unwrap();
-        service.backends().iter().map(|backend| backend.weight).collect::<Vec<_>>()
-    };
-    let report_health = |node: &mut TestDaemon, is_up: bool| {
-        let result = CheckResult { is_up, ailment: (!is_up).then_some(CheckFailure::Refused) };
-        let switch = node.daemon.switch_mut();
-        switch.tell("s", &BackendTarget::Endpoint("a".to_owned()), result);
-        switch.examine().unwrap();
+        Vec::from_iter(node.table_backends().iter().map(|backend| backend.weight))
     };
     assert_eq!(weights(&node), [1, 2]);
-    report_health(&mut node, false);
+    node.report_health("s", "a", false);
     assert_eq!(weights(&node), [2]);
     node.patch(Kind::Service, "s", json!({ "drain": "5s" }));
-    node.add(Kind::Endpoint, endpoint("c"));
+    node.add(Kind::Endpoint, memory_endpoint("web", "c"));
     assert_eq!(weights(&node), [2], "it still fails");
-    report_health(&mut node, true);
+    node.report_health("s", "a", true);
     assert_eq!(weights(&node), [1, 2]);
-    report_health(&mut node, false);
+    node.report_health("s", "a", false);
     node.patch(Kind::Service, "s", json!({ "health": null }));
     assert_eq!(weights(&node), [1, 2], "the health check was removed");
 }
@@ -505,19 +474,20 @@ fn step() -> impl Strategy<Value = Step> {
     (action, prop::sample::select(kinds.to_vec()), 0..4_u8, 0..4_u8)
 }
 
-/// An object's name and keys, and a patch. `x` selects a subnet, an address or another object.
-fn request(kind: Kind, number: u8, x: u8) -> (String, Value, Value) {
-    let network = json!({ "network": format!("n{x}") });
+/// An object's name and keys, and a patch. `variant` selects a subnet, an address or another object.
+fn request(kind: Kind, number: u8, variant: u8) -> (String, Value, Value) {
+    let network = json!({ "network": format!("n{variant}") });
     let (keys, patch) = match kind {
         Kind::Network => {
-            let subnets = [format!("10.{x}.0.0/29"), format!("fd00:{x}::/64")];
+            let subnets = [format!("10.{variant}.0.0/29"), format!("fd00:{variant}::/64")];
             (json!({ "driver": "bridge" }), json!({ "subnets": subnets }))
         }
         Kind::Endpoint => (json!({ "kind": "memory" }), network),
-        Kind::Peer => (json!({}), json!({ "address": format!("192.0.2.{}", 12 + x) })),
+        Kind::Peer => (json!({}), json!({ "address": format!("192.0.2.{}", 12 + variant) })),
         Kind::Remote => {
             let address = format!("10.9.0.{}", 2 + number);
-            (json!({ "network": "far", "address": address }), json!({ "peer": format!("p{x}") }))
+            let peer = format!("p{variant}");
+            (json!({ "network": "far", "address": address }), json!({ "peer": peer }))
         }
         Kind::Service => {
             let backends = json!([{ "endpoint": format!("e{number}") }]);
@@ -527,8 +497,8 @@ fn request(kind: Kind, number: u8, x: u8) -> (String, Value, Value) {
     (format!("{}{number}", &kind.to_string()[..1]), keys, patch)
 }
 
-fn apply_step(daemon: &mut Daemon, (action, kind, number, x): Step) {
-    let (name, mut body, patch) = request(kind, number, x);
+fn apply_step(daemon: &mut Daemon, (action, kind, number, variant): Step) {
+    let (name, mut body, patch) = request(kind, number, variant);
     body["name"] = json!(name);
     merge_patch::merge(&mut body, patch.clone());
     // Many steps are refused, and those must leave no trace either.

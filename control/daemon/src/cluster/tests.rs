@@ -12,7 +12,7 @@ use serde_json::json;
 use super::testing::{FAR, endpoint};
 use crate::Kind;
 use crate::testing::TestDaemon;
-use crate::tests::assert_refused;
+use crate::tests::{assert_refused, endpoint_at, memory_endpoint};
 
 impl super::ClusterSync {
     pub(crate) fn set_view_for_test(&mut self, view: View) {
@@ -31,9 +31,9 @@ fn move_member(view: &mut View, host: u64, last_octet: u8) {
 
 /// The name, peer and address of each remote.
 fn remotes(node: &TestDaemon) -> Vec<String> {
-    let describe = |remote: &model::Remote| format!("{} {}", remote.spec, remote.addresses[0]);
+    let remotes = node.applied().remotes.values();
     let mut lines: Vec<_> =
-        node.applied().remotes.values().map(|remote| describe(remote)).collect();
+        remotes.map(|remote| format!("{} {}", remote.spec, remote.addresses[0])).collect();
     lines.sort();
     lines
 }
@@ -64,10 +64,7 @@ fn members_become_peers_and_their_endpoints_remotes() {
     let restarted = node.after_crash(FAR).unwrap();
     assert_eq!((peers(&restarted), remotes(&restarted).len()), (peers(&node), 0));
     node.set_view(node.view(&[1, 3]));
-    assert_eq!(
-        (peers(&node), remotes(&node)),
-        (vec!["host-3".to_owned()], vec![expected[2].to_owned()])
-    );
+    assert_eq!([peers(&node), remotes(&node)], [["host-3"], [expected[2]]]);
     node.set_view(View::default());
     assert!(peers(&node).is_empty() && remotes(&node).is_empty());
 }
@@ -81,19 +78,16 @@ fn with_remote_endpoint(hosts: &[u8]) -> TestDaemon {
 
 #[test]
 fn member_with_new_address_keeps_its_peer_and_remotes() {
-    let mut node = with_remote_endpoint(&[1, 2]);
-    node.edit_view(|view| move_member(view, 2, 67));
-    assert_eq!(node.applied().peers["host-2"].spec.address, IpAddr::from([192, 0, 2, 67]));
-    assert_eq!(remotes(&node), ["`web` on `host-2` 10.9.0.20/24"]);
-}
-
-#[test]
-fn members_can_swap_underlay_addresses() {
-    let mut node = with_remote_endpoint(&[1, 2, 3]);
-    node.edit_view(|view| [(2, 3), (3, 2)].into_iter().for_each(|(a, b)| move_member(view, a, b)));
-    let peers = node.applied().peers.values();
-    assert!(peers.map(|peer| peer.spec.address.to_string()).eq(["192.0.2.3", "192.0.2.2"]));
-    assert_eq!(remotes(&node), ["`web` on `host-2` 10.9.0.20/24"]);
+    // One member moves, or two swap their addresses.
+    for last_octets in [[67, 3], [3, 2]] {
+        let mut node = with_remote_endpoint(&[1, 2, 3]);
+        node.edit_view(|view| {
+            (2..).zip(last_octets).for_each(|(host, octet)| move_member(view, host, octet))
+        });
+        let addresses = node.applied().peers.values().map(|peer| peer.spec.address);
+        assert!(addresses.eq(last_octets.map(|octet| IpAddr::from([192, 0, 2, octet]))));
+        assert_eq!(remotes(&node), ["`web` on `host-2` 10.9.0.20/24"]);
+    }
 }
 
 #[test]
@@ -133,10 +127,7 @@ fn moved_endpoint_is_applied_once_its_old_host_withdraws_it() {
     assert_eq!(remotes(&node)[1], "`web` on `host-2` 10.9.0.20/24");
     node.set_records(2, records(5000, &[]));
     assert_eq!(remotes(&node)[1], "`web` on `host-3` 10.9.0.20/24");
-    let endpoint = json!({
-        "network": "far", "name": "here", "kind": "memory", "address": "10.9.0.30/24",
-    });
-    node.add(Kind::Endpoint, endpoint);
+    node.add(Kind::Endpoint, endpoint_at("far", "here", "10.9.0.30/24"));
     node.set_records(2, records(5000, &[("here", 30)]));
     assert_eq!(remotes(&node).len(), 2);
     node.daemon.remove(Kind::Endpoint, "here").unwrap();
@@ -147,15 +138,12 @@ fn moved_endpoint_is_applied_once_its_old_host_withdraws_it() {
 #[test]
 fn removing_a_network_removes_its_cluster_remotes() {
     let mut node = TestDaemon::member_of(&[1, 2], FAR);
-    let network = json!({
-        "name": "db", "driver": "overlay", "vni": 6000, "subnets": ["10.9.0.0/24"],
-    });
+    let network =
+        json!({ "name": "db", "driver": "overlay", "vni": 6000, "subnets": ["10.9.0.0/24"] });
     node.add(Kind::Network, network);
-    let endpoints = [records(5000, &[("web", 20)]), records(6000, &[("db", 21)])].concat();
-    node.set_records(2, endpoints);
+    node.set_records(2, [records(5000, &[("web", 20)]), records(6000, &[("db", 21)])].concat());
     assert_eq!(remotes(&node).len(), 2);
-    let endpoint = json!({ "network": "db", "name": "on-it", "kind": "memory" });
-    node.add(Kind::Endpoint, endpoint);
+    node.add(Kind::Endpoint, memory_endpoint("db", "on-it"));
     let error = node.daemon.remove(Kind::Network, "db").unwrap_err().to_string();
     assert!(error.contains("(on-it)") && remotes(&node).len() == 2, "{error}");
     node.daemon.remove(Kind::Endpoint, "on-it").unwrap();
@@ -176,23 +164,18 @@ fn cluster_network_is_created_locally_for_its_first_endpoint() {
     node.set_networks(&networks);
     let inspected = node.daemon.inspect(Kind::Network, "db").unwrap();
     assert_eq!((&inspected["origin"], &inspected["vni"]), (&json!("cluster"), &json!(7000)));
-    let endpoint = json!({ "network": "db", "name": "x", "kind": "memory" });
+    let needs = |body| node.daemon.needs(Kind::Endpoint, &body);
     let lease = AllocRequest::Lease { network: "db".to_owned(), v6: false };
-    assert_eq!(node.daemon.needs(Kind::Endpoint, &endpoint), Some(lease));
-    let static_body =
-        json!({ "network": "db", "name": "x", "kind": "memory", "address": "10.8.0.9" });
+    assert_eq!(needs(memory_endpoint("db", "x")), Some(lease));
     let address = IpAddr::from([10, 8, 0, 9]);
     let claim = AllocRequest::Claim { network: "db".to_owned(), address };
-    assert_eq!(node.daemon.needs(Kind::Endpoint, &static_body), Some(claim));
-    let unknown_network = json!({ "network": "nowhere", "name": "x", "kind": "memory" });
-    assert_eq!(node.daemon.needs(Kind::Endpoint, &unknown_network), None);
+    assert_eq!(needs(endpoint_at("db", "x", address)), Some(claim));
+    assert_eq!(needs(memory_endpoint("nowhere", "x")), None);
 
-    node.add(Kind::Endpoint, endpoint);
+    node.add(Kind::Endpoint, memory_endpoint("db", "x"));
     let network = |node: &TestDaemon| {
-        node.applied()
-            .networks
-            .get("db")
-            .map(|network| (network.vni.unwrap().to_u32(), network.spec.internal))
+        let network = node.applied().networks.get("db")?;
+        Some((network.vni.unwrap().to_u32(), network.spec.internal))
     };
     assert_eq!(network(&node), Some((7000, true)));
     node.set_records(2, records(7000, &[("web", 20)]));
@@ -249,19 +232,15 @@ fn probe_counts_as_unanswered_only_for_existing_endpoint_on_live_host() {
     }
     node.set_records(2, []);
     node.set_liveness(3, Liveness::Dead);
-    let started = Instant::now();
+    let started_at = Instant::now();
     let attempts =
         std::iter::from_fn(|| node.daemon.next_greeting().inspect(|due| node.daemon.greet(*due)));
     let attempts: Vec<_> =
-        attempts.take(100).map(|due| due.saturating_duration_since(started)).collect();
-    assert!(
-        attempts.len() < 40 && attempts[attempts.len() - 1] < Duration::from_secs(13),
-        "{attempts:?}"
-    );
-    assert_eq!(
-        (node.daemon.unreached_in_cluster(), node.daemon.delays_of_cluster().count()),
-        (1, 0)
-    );
+        attempts.take(100).map(|due| due.saturating_duration_since(started_at)).collect();
+    assert!(attempts.len() < 40, "{attempts:?}");
+    assert!(attempts[attempts.len() - 1] < Duration::from_secs(13), "{attempts:?}");
+    assert_eq!(node.daemon.unreached_in_cluster(), 1);
+    assert_eq!(node.daemon.delays_of_cluster().count(), 0);
     node.set_liveness(3, Liveness::Alive);
     assert_eq!(node.daemon.next_greeting(), None, "a returning host's endpoints are not probed");
 }
@@ -291,8 +270,7 @@ fn records_of_a_rejected_peer_apply_once_it_is_accepted() {
 #[test]
 fn yielded_address_is_replaced_by_a_stable_new_one() {
     let mut node = TestDaemon::new(FAR);
-    let endpoint = json!({ "network": "far", "name": "x", "kind": "memory" });
-    node.add(Kind::Endpoint, endpoint);
+    node.add(Kind::Endpoint, memory_endpoint("far", "x"));
     let address = |node: &TestDaemon, name| node.applied().endpoints[name].addresses[0].addr();
     let (old_address, static_address) = (address(&node, "x"), address(&node, "own"));
     node.daemon.switch_mut().inventory.yield_address("far", old_address);
@@ -309,24 +287,17 @@ fn local_network_with_a_cluster_network_name_stays_local() {
     let mut node = TestDaemon::member_of(&[1, 2], FAR);
     let bridge = json!({ "name": "db", "driver": "bridge", "subnets": ["10.8.0.0/24"] });
     node.add(Kind::Network, bridge);
-    node.set_networks(&[
-        ("db", 7000, "10.8.0.0/24"),
-        ("far", 7001, "10.7.0.0/24"),
-        ("app", 7002, "10.6.0.0/24"),
-    ]);
+    let app = ("app", 7002, "10.6.0.0/24");
+    node.set_networks(&[("db", 7000, "10.8.0.0/24"), ("far", 7001, "10.7.0.0/24"), app]);
     for network in ["db", "far"] {
-        let endpoint = json!({ "network": network, "name": "x", "kind": "memory" });
-        assert_eq!(node.daemon.needs(Kind::Endpoint, &endpoint), None);
+        assert_eq!(node.daemon.needs(Kind::Endpoint, &memory_endpoint(network, "x")), None);
         assert_eq!(node.daemon.give_up(network).unwrap(), None);
     }
     node.set_networks(&[]);
     assert!(node.applied().networks.contains_key("db"));
-    node.set_networks(&[("app", 7002, "10.6.0.0/24")]);
-    let duplicate = json!({ "name": "app", "driver": "bridge" });
-    assert_refused(
-        node.daemon.create(Kind::Network, duplicate),
-        "network `app` is already defined by the cluster",
-    );
+    node.set_networks(&[app]);
+    let result = node.daemon.create(Kind::Network, json!({ "name": "app", "driver": "bridge" }));
+    assert_refused(result, "network `app` is already defined by the cluster");
 }
 
 #[test]
@@ -342,9 +313,9 @@ fn thousands_of_remote_endpoints_are_added_and_removed_at_once() {
         let records = (2..end).map(|number| record(host, number)).collect();
         ClusterEvent::Said(HostId(host.into()), RemoteRecords { records, ..Default::default() })
     };
-    let started = Instant::now();
+    let started_at = Instant::now();
     node.daemon.follow_cluster([event(2, ENDPOINTS), event(3, ENDPOINTS)]);
-    println!("figure: {} endpoints of other hosts in {:.2?}", 2 * ENDPOINTS, started.elapsed());
+    println!("figure: {} endpoints of other hosts in {:.2?}", 2 * ENDPOINTS, started_at.elapsed());
     let count = |node: &TestDaemon| node.applied().remotes.len();
     let per_host = usize::from(ENDPOINTS) - 2;
     assert_eq!(count(&node), 2 * per_host - 1, "this host has the address of one");
@@ -358,9 +329,9 @@ fn thousands_of_remote_endpoints_are_added_and_removed_at_once() {
     node.daemon.follow_cluster([ClusterEvent::Liveness(HostId(3), Liveness::Alive), event(2, 9)]);
     assert_eq!(count(&node), per_host + 7);
     let time = |node: &mut TestDaemon, change: ClusterEvent| {
-        let started = Instant::now();
+        let started_at = Instant::now();
         node.daemon.follow_cluster([change]);
-        started.elapsed()
+        started_at.elapsed()
     };
     let bulk_time = time(&mut node, event(2, 200));
     assert_eq!(count(&node), per_host + 198 - 1);
@@ -398,18 +369,12 @@ fn applied_remotes_keep_their_addresses_in_a_bulk_update() {
 
 #[test]
 fn rejected_peer_is_not_retried_without_a_change() {
-    let mut node = TestDaemon::member_of(
-        &[1, 2, 3],
-        &format!("{FAR}[[peer]]\nname = \"old\"\naddress = \"192.0.2.2\"\n"),
-    );
+    let config = format!("{FAR}[[peer]]\nname = \"old\"\naddress = \"192.0.2.2\"\n");
+    let mut node = TestDaemon::member_of(&[1, 2, 3], &config);
     node.set_records(2, records(5000, &[("web-1", 20)]));
-    assert_eq!(node.daemon.cluster.topology.rejected_peers.len(), 1);
-    assert!(
-        remotes(&node).is_empty() && node.daemon.cluster.topology.rejected_endpoints.is_empty()
-    );
+    let topology = &node.daemon.cluster.topology;
+    assert_eq!((topology.rejected_peers.len(), topology.rejected_endpoints.len()), (1, 0));
+    assert!(remotes(&node).is_empty());
     node.daemon.fit_in();
-    assert!(
-        !node.daemon.cluster.state.should_retry,
-        "nothing is tried again before something changes"
-    );
+    assert!(!node.daemon.cluster.state.should_retry);
 }

@@ -1,33 +1,28 @@
 //! Tests of duplicate MAC address rows and warnings.
 
 use dataplane::ids::MacAddr;
-use model::Inventory;
 use pipelines::tables::duplicates::DuplicateEvent;
 
 use super::*;
 
-fn inventory() -> Inventory {
+fn web_model() -> Model {
     let text = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n\
                 [[port]]\nnetwork = \"web\"\nname = \"a\"\nkind = \"memory\"\n\
                 [[port]]\nnetwork = \"web\"\nname = \"b\"\nkind = \"memory\"\n";
-    crate::compile::tests::inventory_of(text)
-}
-
-fn key(model: &Model, number: u32) -> Key {
-    let [a, b, c, d] = number.to_be_bytes();
-    Key::new(model.networks["web"].id, MacAddr([2, 0, a, b, c, d])).unwrap()
+    crate::compile::tests::inventory_of(text).model().clone()
 }
 
 fn event(model: &Model, number: u32, outcome: Outcome) -> DuplicateEvent {
     let (belongs, seen_at) = (Some(model.endpoints["a"].id), model.endpoints["b"].id);
-    DuplicateEvent { key: key(model, number), seen_at, belongs, outcome }
+    let mac = MacAddr::from_u64(2 << 40 | u64::from(number));
+    let key = Key::new(model.networks["web"].id, mac).unwrap();
+    DuplicateEvent { key, seen_at, belongs, outcome }
 }
 
 #[test]
 fn duplicate_mac_messages_name_ports_and_networks() {
-    let (inventory, log, mut duplicates) =
-        (inventory(), DuplicateLog::default(), Duplicates::default());
-    let model = inventory.model();
+    let model = &web_model();
+    let (log, mut duplicates) = (DuplicateLog::default(), Duplicates::default());
     log.note(event(model, 1, Outcome::Misplaced), Tick(5));
     log.note(DuplicateEvent { belongs: None, ..event(model, 2, Outcome::Misplaced) }, Tick(5));
     log.note(event(model, 3, Outcome::Damped(Tick(35))), Tick(5));
@@ -51,8 +46,7 @@ fn duplicate_mac_messages_name_ports_and_networks() {
 
 #[test]
 fn events_are_counted_once_across_workers_and_polls() {
-    let (inventory, mut duplicates) = (inventory(), Duplicates::default());
-    let model = inventory.model();
+    let (model, mut duplicates) = (&web_model(), Duplicates::default());
     let workers = [DuplicateLog::default(), DuplicateLog::default()];
     for round in 0..67 {
         workers[0].note(event(model, 1, Outcome::Misplaced), Tick(round));
@@ -70,16 +64,13 @@ fn events_are_counted_once_across_workers_and_polls() {
 
 #[test]
 fn mac_flood_is_bounded_in_rows_and_warnings() {
-    let (inventory, log, mut duplicates) =
-        (inventory(), DuplicateLog::default(), Duplicates::default());
-    let model = inventory.model();
+    let model = &web_model();
+    let (log, mut duplicates) = (DuplicateLog::default(), Duplicates::default());
     let mut warning_count = 0;
     for second in 0..59 {
         // Log slots are reusable after three seconds.
         let now = Tick(1000 + 4 * second);
-        (0..1000).for_each(|n| {
-            log.note(event(model, second * 1000 + n, Outcome::Misplaced), now);
-        });
+        (0..1000).for_each(|n| log.note(event(model, second * 1000 + n, Outcome::Misplaced), now));
         let old_count = duplicates.warnings.count;
         duplicates.follow([&log].into_iter(), model, now);
         warning_count += duplicates.warnings.count.saturating_sub(old_count);

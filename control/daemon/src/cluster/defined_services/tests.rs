@@ -62,8 +62,8 @@ fn backends(node: &TestDaemon) -> Vec<String> {
 #[test]
 fn backends_combine_announced_readiness_with_draining_from_managers() {
     let mut node = TestDaemon::new(FAR);
-    let listed = [(20, "draining"), (21, "active"), (22, "active"), (23, "active")];
-    apply_view(&mut node, &[swarm_service(1, &listed)]);
+    let listed_backends = [(20, "draining"), (21, "active"), (22, "active"), (23, "active")];
+    apply_view(&mut node, &[swarm_service(1, &listed_backends)]);
     let tasks = [
         (20, "s1", "ready"),
         (21, "s1", "stopping"),
@@ -121,10 +121,8 @@ fn new_task_does_not_inherit_draining_from_reused_address() {
         apply_view(&mut node, &[swarm_service(revision, &[(9, "draining")])]);
         let local_tasks = json!([{ "endpoint": "own", "service": "s1", "state": state }]);
         node.daemon.announce_tasks(from_value(local_tasks).unwrap()).unwrap();
-        assert_eq!(
-            backends(&node),
-            Vec::from_iter(expected.map(|state| format!("10.9.0.9 {state}")))
-        );
+        let expected = expected.map(|state| format!("10.9.0.9 {state}"));
+        assert_eq!(backends(&node), expected.as_slice());
     }
 }
 
@@ -155,14 +153,14 @@ fn swarm_submission_never_undoes_later_one_or_touches_another_swarm() {
     let mut node = TestDaemon::new(FAR);
     apply_view(&mut node, &[swarm_service(7, &[])]);
     let submit = |swarm: &str, revision: u64, services: &Value| {
-        let submitted = json!({ "swarm": swarm, "revision": revision, "services": services });
-        let result = node.daemon.swarm_changes(&from_value(submitted).unwrap());
+        let submission = json!({ "swarm": swarm, "revision": revision, "services": services });
+        let result = node.daemon.swarm_changes(&from_value(submission).unwrap());
         (result.changes.len(), result.is_stale)
     };
     let web = |backends| json!({ "web": { "id": "s1", "spec": body(backends) } });
-    for changed in [json!({}), web(&[(20, "active")])] {
-        assert_eq!(submit("swarm", 6, &changed), (0, true));
-        assert_eq!(submit("swarm", 7, &changed), (1, false));
+    for services in [json!({}), web(&[(20, "active")])] {
+        assert_eq!(submit("swarm", 6, &services), (0, true));
+        assert_eq!(submit("swarm", 7, &services), (1, false));
     }
     assert_eq!(submit("swarm", 7, &web(&[])), (0, false));
     assert_eq!(submit("swarm", 7, &json!({ "web": null })), (0, false));

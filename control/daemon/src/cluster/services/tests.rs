@@ -9,8 +9,8 @@ use cluster::{ClusterEvent, Liveness};
 use dataplane::alloc::allocations;
 use model::Model;
 use pipelines::tables::Tables;
+use pipelines::tables::services::Backend;
 use proptest::prelude::*;
-use protocols::health::{CheckFailure, CheckResult};
 use switch::compile::compile_all;
 use switch::compile::testing::{SEED, print_tables};
 
@@ -19,7 +19,7 @@ use crate::cluster::hosts::{GRACE_PERIOD, SUSPICION_DELAY};
 use crate::cluster::local_records::PublishedRecords;
 use crate::cluster::testing::{FAR, endpoint};
 use crate::testing::TestDaemon;
-use crate::tests::assert_refused;
+use crate::tests::{assert_refused, endpoint_at, memory_endpoint};
 
 /// The configuration of a host with an endpoint `web-NUMBER` at 10.9.0.NUMBER0.
 fn file(number: u8) -> String {
@@ -42,17 +42,17 @@ fn member(number: u8, file: &str) -> TestDaemon {
     node
 }
 
-/// Gives `node` all records of the host `other`, whose ID is `number`.
-fn replicate(node: &mut TestDaemon, number: u64, other: &TestDaemon) {
-    node.set_records(number, published_records(other).iter().cloned());
+/// Gives `node` all records of the host `origin`, whose ID is `number`.
+fn replicate(node: &mut TestDaemon, number: u64, origin: &TestDaemon) {
+    node.set_records(number, published_records(origin).iter().cloned());
 }
 
 /// A host's published records, checked against records derived from scratch.
 fn published_records(node: &TestDaemon) -> &Records {
-    let mut fresh = PublishedRecords::default();
-    fresh.update(node.applied(), &Default::default(), Default::default());
+    let mut from_scratch = PublishedRecords::default();
+    from_scratch.update(node.applied(), &Default::default(), Default::default());
     let current = &node.daemon.cluster.state.published.as_ref().unwrap().current;
-    assert_eq!(*current, fresh.current);
+    assert_eq!(*current, from_scratch.current);
     &current.records
 }
 
@@ -82,21 +82,16 @@ fn body(name: &str, vip: u8, port: u16) -> Value {
 /// Each applied service with its host and first VIP.
 fn services(node: &TestDaemon) -> Vec<String> {
     let host = |service: &Service| service.spec.host.clone().unwrap_or("here".to_owned());
-    let services = node.applied().services.values();
-    services
-        .map(|service| format!("{} {} {}", service.spec.name, host(service), service.vips[0]))
-        .collect()
+    let describe =
+        |service: &Service| format!("{} {} {}", service.spec.name, host(service), service.vips[0]);
+    node.applied().services.values().map(|service| describe(service)).collect()
 }
 
 /// The weight and address of each backend of a host's only service.
 fn backends(node: &TestDaemon) -> Vec<String> {
-    let tables = node.daemon.switch().plane.tables();
-    let services = tables.segments.iter().find_map(|row| row.services.clone()).unwrap();
-    let (_, service) = services.all().next().unwrap();
-    let backends = service.backends().iter();
-    backends
-        .map(|backend| format!("{} {}", backend.weight, IpAddr::from(backend.socket.address)))
-        .collect()
+    let describe =
+        |backend: &Backend| format!("{} {}", backend.weight, IpAddr::from(backend.socket.address));
+    node.table_backends().iter().map(describe).collect()
 }
 
 /// Why a service of another host is not applied.
@@ -127,19 +122,15 @@ fn service_is_replicated_to_all_hosts_and_owned_by_one() {
     assert_refused(daemon.create(Kind::Service, service), reason);
     assert_refused(daemon.update(Kind::Service, "frontend", json!({ "drain": "5s" })), reason);
     assert_refused(daemon.remove(Kind::Service, "frontend"), reason);
-    let endpoint = json!({ "name": "x", "network": "far", "kind": "memory", "address": vip });
-    assert_refused(
-        second.daemon.create(Kind::Endpoint, endpoint),
-        "service `frontend` of host `host-1`",
-    );
+    let result = daemon.create(Kind::Endpoint, endpoint_at("far", "x", vip));
+    assert_refused(result, "service `frontend` of host `host-1`");
     let draining = json!({ "backends": { "web-1": { "state": "draining" } } });
     first.patch(Kind::Service, "frontend", draining);
     replicate(&mut second, 1, &first);
     assert_eq!(backends(&second), ["0 10.9.0.10", "2 10.9.0.20"]);
     let stored = second.stored_state();
-    assert!(
-        stored.drains.is_empty() && stored.objects.iter().all(|object| object.name() != "frontend")
-    );
+    assert!(stored.drains.is_empty());
+    assert!(stored.objects.iter().all(|object| object.name() != "frontend"));
     assert!(stored.leases.iter().all(|lease| lease.address != vip), "{:?}", stored.leases);
 
     // A reload keeps the service, and its owner can remove it.
@@ -153,10 +144,8 @@ fn service_is_replicated_to_all_hosts_and_owned_by_one() {
 #[test]
 fn hot_restart_keeps_remote_services_unless_the_file_conflicts() {
     let [mut first, mut second] = [1, 2].map(host);
-    let service = json!({
-        "name": "frontend", "network": "far", "ports": [{ "target": 80, "published": 8080 }],
-    });
-    first.add(Kind::Service, service);
+    let ports = json!([{ "target": 80, "published": 8080 }]);
+    first.add(Kind::Service, json!({ "name": "frontend", "network": "far", "ports": ports }));
     replicate(&mut second, 1, &first);
     let remotes = |node: &TestDaemon| node.applied().remotes.len();
     let mut restarted = second.after_hot_restart(&file(2));
@@ -167,12 +156,11 @@ fn hot_restart_keeps_remote_services_unless_the_file_conflicts() {
     let file_service = "[[service]]\nname = \"frontend\"\nnetwork = \"far\"\nvip = \"10.9.0.77\"\n\
                ports = [{ target = 80 }]\n";
     let mut restarted = second.after_hot_restart(&(file(2) + file_service));
-    for _ in 0..2 {
+    for _ in 0..3 {
         assert_eq!(services(&restarted), ["frontend here 10.9.0.77"]);
         assert_eq!(remotes(&restarted), 1);
         restarted.resync();
     }
-    assert_eq!(services(&restarted), ["frontend here 10.9.0.77"]);
 }
 
 #[test]
@@ -186,9 +174,7 @@ fn backend_failing_on_its_host_is_removed_on_all_hosts() {
     replicate(&mut second, 1, &first);
     replicate(&mut first, 2, &second);
     let report_health = |node: &mut TestDaemon, backend: &str, is_up: bool| {
-        let result = CheckResult { is_up, ailment: (!is_up).then_some(CheckFailure::Refused) };
-        node.daemon.switch().tell("frontend", &BackendTarget::Endpoint(backend.to_owned()), result);
-        node.daemon.examine().unwrap();
+        node.report_health("frontend", backend, is_up);
         published_records(node).failing().count()
     };
     assert_eq!(report_health(&mut second, "web-2", false), 1, "others are told at once");
@@ -294,10 +280,8 @@ fn service_conflicts_resolve_the_same_in_any_arrival_order() {
         assert_eq!(services(&node), ["db host-2 10.9.0.99", "frontend host-2 10.9.0.202"]);
         let excluded: Vec<_> = node.daemon.cluster.services.excluded.iter().collect();
         let [(db, _), (service, cause)] = &excluded[..] else { panic!("{excluded:?}") };
-        assert_eq!(
-            [&**db, service],
-            ["service `db` of host `host-3`", "service `frontend` of host `host-3`"]
-        );
+        assert_eq!(*db, "service `db` of host `host-3`");
+        assert_eq!(*service, "service `frontend` of host `host-3`");
         assert_eq!(*cause, "its name is already used by service `frontend` of host `host-2`");
         // The excluded service replaces the withdrawn one.
         advertise(&mut node, 2, &[]);
@@ -307,14 +291,12 @@ fn service_conflicts_resolve_the_same_in_any_arrival_order() {
     let mut node = host(1);
     advertise(&mut node, 2, &[frontend(200), body("db", 201, 8081)]);
     // An identical service on several hosts is no conflict.
-    advertise(
-        &mut node,
-        3,
-        &[frontend(200), body("a", 201, 1), body("b", 202, 8081), body("c", 10, 2)],
-    );
+    let bodies = [frontend(200), body("a", 201, 1), body("b", 202, 8081), body("c", 10, 2)];
+    advertise(&mut node, 3, &bodies);
     assert_eq!(services(&node), ["db host-2 10.9.0.201", "frontend host-2 10.9.0.200"]);
     let cause = |name| exclusion(&node, name, 3);
-    let used_by_db = |what| format!("its {what} is already used by service `db` of host `host-2`");
+    let used_by_db =
+        |resource| format!("its {resource} is already used by service `db` of host `host-2`");
     assert_eq!(cause("a"), used_by_db("address 10.9.0.201"));
     assert_eq!(cause("b"), used_by_db("published port tcp 8081"));
     assert!(cause("c").contains("port `web-1`"), "{}", cause("c"));
@@ -364,11 +346,8 @@ fn invalid_remote_services_are_excluded_and_unknown_keys_ignored() {
     advertise(&mut node, 2, &excess);
     let excluded = &node.daemon.cluster.services.excluded;
     assert_eq!(excluded["service `…` of host `host-2`"], "the host has more than 10000 services");
-    assert_eq!(
-        (services(&node).len(), excluded.len()),
-        (1, MAX_SERVICES_PER_HOST),
-        "services beyond the limit are not examined"
-    );
+    // Services beyond the limit are not examined.
+    assert_eq!((services(&node).len(), excluded.len()), (1, MAX_SERVICES_PER_HOST));
     // Removing a network removes its remote services.
     let network =
         json!({ "name": "db", "driver": "overlay", "vni": 6000, "subnets": ["10.9.0.0/24"] });
@@ -390,17 +369,14 @@ fn remote_port_range_excludes_overlapping_services() {
     newer_body["ports"][0]["published"] = json!("eth0:9000");
     advertise(&mut node, 3, &[body("inside", 201, 8090), body("outside", 202, 8091), newer_body]);
     assert_eq!(services(&node), ["outside host-3 10.9.0.202", "range host-2 10.9.0.200"]);
-    assert_eq!(
-        exclusion(&node, "inside", 3),
-        "its published port tcp 8090 is already used by service `range` of host `host-2`"
-    );
+    let cause = "its published port tcp 8090 is already used by service `range` of host `host-2`";
+    assert_eq!(exclusion(&node, "inside", 3), cause);
 }
 
 #[test]
 fn many_remote_services_are_added_and_removed_at_once() {
     let mut node = host(1);
-    let endpoint = json!({ "name": "x", "network": "far", "kind": "memory" });
-    node.add(Kind::Endpoint, endpoint);
+    node.add(Kind::Endpoint, memory_endpoint("far", "x"));
     let allocated = node.applied().endpoints["x"].addresses[0].addr();
     let services_with = |extra: Value| {
         let bodies = (0..67)
@@ -429,11 +405,8 @@ fn host_with_large_subnet() -> TestDaemon {
 
 /// The printed tables without multicast snooping state, which is not in the model.
 fn table_rows(tables: &Tables) -> Vec<String> {
-    print_tables(tables)
-        .lines()
-        .filter(|line| !line.contains("Snooping"))
-        .map(str::to_owned)
-        .collect()
+    let text = print_tables(tables);
+    text.lines().filter(|line| !line.contains("Snooping")).map(str::to_owned).collect()
 }
 
 /// A change on a host. Host 1 is the local one.
@@ -545,14 +518,11 @@ fn allocation_counts(count: u16) -> [u64; 4] {
         });
     let mut published = PublishedRecords::default();
     published.update(node.applied(), &Default::default(), Default::default());
-    let body = json!({ "network": "far", "name": "new", "kind": "memory" });
-    node.add(Kind::Endpoint, body);
-    [
-        remote,
-        backend,
-        service,
-        cost(&mut || assert!(published.update(node.applied(), &Default::default()))),
-    ]
+    node.add(Kind::Endpoint, memory_endpoint("far", "new"));
+    let record = cost(&mut || {
+        assert!(published.update(node.applied(), &Default::default(), Default::default()))
+    });
+    [remote, backend, service, record]
 }
 
 #[test]
@@ -561,10 +531,7 @@ fn allocations_per_change_do_not_grow_with_the_model() {
     println!(
         "figure: a remote, a backend, a service and an own record take {small:?} allocations, and {large:?} among eight times as many"
     );
-    assert!(
-        small.iter().zip(large).all(|(small, large)| 2 * large < 3 * small + 256),
-        "{large:?} and {small:?}"
-    );
+    assert!(small.iter().zip(large).all(|(small, large)| 2 * large < 3 * small + 256));
 }
 
 #[test]

@@ -2,15 +2,10 @@
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::time::Duration;
 
-use config::Config;
 use dataplane::ids::WorkerId;
-use model::{Desired, Inventory};
-use pipelines::tables::sa::OutboundSet;
 
-use crate::compile::testing::{SEED, print_tables};
-use crate::compile::*;
+use super::*;
 use crate::sa::static_keys::StaticSa;
 
 const NOW: Duration = Duration::from_secs(1_800_000_000);
@@ -34,11 +29,6 @@ fn config(directory: &Path, sas: &[(&str, u32)]) -> Config {
         );
     }
     Config::parse(&text, "test").unwrap()
-}
-
-fn sealing(tables: &Tables, peer: PortId) -> &OutboundSet {
-    let Role::Tunnel(tunnel) = &tables.port(peer).role else { panic!("a peer's row") };
-    tunnel.sealing.as_ref().expect("outbound SAs")
 }
 
 #[test]
@@ -69,8 +59,8 @@ fn unchanged_static_sas_keep_their_state_across_reloads() {
     assert!(spis[0].is_none() && spis[2].is_some());
     let old_sa = old_tables.inbound.find(spis[1].unwrap().spi).unwrap();
     assert!(Arc::ptr_eq(old_sa, spis[1].unwrap()), "the replay window is kept");
-    let [old, new] =
-        [&old_tables, &new_tables].map(|tables| sealing(tables, peer).of(WorkerId(0)).unwrap());
+    let [old, new] = [&old_tables, &new_tables]
+        .map(|tables| tunnel(tables, peer).sealing.as_ref().unwrap().of(WorkerId(0)).unwrap());
     assert!(std::ptr::eq(old, new), "the sequence number is kept");
 
     let removal = [Change::PeerRemoved(Arc::clone(&model.peers["b"]))];

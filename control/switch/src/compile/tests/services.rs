@@ -28,7 +28,7 @@ const REMOTE: &str =
 #[test]
 fn service_tables_track_added_moved_and_removed_backends() {
     let moved_port = LOCAL.replace(".65\"", ".67\"");
-    let reweighted = WEB.replace("weight = 2", "weight = 0");
+    let zero_weight = WEB.replace("weight = 2", "weight = 0");
     let other_port = LOCAL.replace("one", "three").replace("65\"", "68\"");
     let no_service = &WEB[..WEB.find("[[service]]").unwrap()];
     // Each configuration, with the expected number of IPv4 and IPv6 backends.
@@ -38,7 +38,7 @@ fn service_tables_track_added_moved_and_removed_backends() {
         (format!("{WEB}{LOCAL}{REMOTE}"), [3, 1]),
         (format!("{WEB}{LOCAL}{REMOTE}{other_port}"), [3, 1]),
         (format!("{WEB}{moved_port}{REMOTE}"), [3, 1]),
-        (format!("{reweighted}{moved_port}{REMOTE}"), [3, 1]),
+        (format!("{zero_weight}{moved_port}{REMOTE}"), [3, 1]),
         (format!("{WEB}{REMOTE}"), [2, 0]),
         (format!("{no_service}{REMOTE}"), [0, 0]),
         (format!("{WEB}{LOCAL}{REMOTE}"), [3, 1]),

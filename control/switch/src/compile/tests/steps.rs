@@ -140,22 +140,20 @@ fn sorted(changes: &[Change]) -> Vec<String> {
     texts
 }
 
-fn assert_same_plan(plan: &Plan, full: &Plan) -> Result<(), TestCaseError> {
+fn assert_same_plan(plan: &Plan, full: &Plan) {
     let Plan { next, changes, records, vnis, drains, published, retired } = plan;
-    prop_assert_eq!(next.model(), full.next.model());
-    prop_assert_eq!(sorted(changes), sorted(&full.changes));
-    prop_assert_eq!((vnis, drains, retired), (&full.vnis, &full.drains, &full.retired));
-    prop_assert_eq!(published, &full.published);
+    assert_eq!(next.model(), full.next.model());
+    assert_eq!(sorted(changes), sorted(&full.changes));
+    assert_eq!((vnis, drains, retired), (&full.vnis, &full.drains, &full.retired));
+    assert_eq!(published, &full.published);
     let by_address = |records: &[ipam::Record]| {
         let entry_of = |r: &ipam::Record| ((r.network.clone(), r.address), r.lease.clone());
         records.iter().map(entry_of).collect::<BTreeMap<_, _>>()
     };
-    prop_assert_eq!(by_address(records), by_address(&full.records));
-    prop_assert!(next.ipam().leases().eq(full.next.ipam().leases()));
-    prop_assert_eq!(next.bookkeeping(), full.next.bookkeeping());
-    let differences = Model::diff(full.next.model(), next.model());
-    prop_assert_eq!(differences, vec![]);
-    Ok(())
+    assert_eq!(by_address(records), by_address(&full.records));
+    assert!(next.ipam().leases().eq(full.next.ipam().leases()));
+    assert_eq!(next.bookkeeping(), full.next.bookkeeping());
+    assert_eq!(Model::diff(full.next.model(), next.model()), []);
 }
 
 proptest! {
@@ -191,31 +189,21 @@ proptest! {
             let desired = full_desired(&new_objects, key);
             prop_assert_eq!(validator.step(&step).is_ok(), desired.is_some(), "{:?}", step);
             let Some(desired) = desired else { continue };
-            let full = inventory.plan(&desired, now);
-            let result = match (inventory.step(&step, now), full) {
-                (Ok(None), full) => full,
-                (Ok(Some(plan)), Ok(full)) => {
-                    assert_same_plan(&plan, &full)?;
-                    Ok(plan)
-                }
-                (Err(errors), full) => {
-                    prop_assert_eq!(Some(&errors), full.as_ref().err());
-                    Err(errors)
-                }
-                (result, full) => {
-                    return Err(TestCaseError::fail(format!("{result:?} is not {full:?}")));
-                }
+            let plan = match (inventory.step(&step, now), inventory.plan(&desired, now)) {
+                (Ok(None), full) => full.ok(),
+                (Ok(Some(plan)), Ok(full)) => Some(plan).inspect(|plan| assert_same_plan(plan, &full)),
+                (Err(errors), Err(full_errors)) if errors == full_errors => None,
+                (incremental, full) => panic!("{incremental:?} is not {full:?}"),
             };
-            match result {
-                Ok(plan) => {
-                    let model = plan.next.model();
-                    zones.follow(plan.changes.clone(), model.clone());
-                    prop_assert_eq!(zones.print(), Zones::of(model).print());
-                    switch.apply(plan);
-                    objects = new_objects;
-                }
-                Err(_) => validator.step(&step.inverse()).unwrap(),
-            }
+            let Some(plan) = plan else {
+                validator.step(&step.inverse()).unwrap();
+                continue;
+            };
+            let model = plan.next.model();
+            zones.follow(plan.changes.clone(), model.clone());
+            prop_assert_eq!(zones.print(), Zones::of(model).print());
+            switch.apply(plan);
+            objects = new_objects;
         }
     }
 }
