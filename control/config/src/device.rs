@@ -3,8 +3,6 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use serde::Serialize;
-
 use crate::document::key::keywords;
 
 /// The device through which a port sends and receives frames.
@@ -61,8 +59,7 @@ pub enum Netns {
 }
 
 /// The I/O backend of a device.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize)]
-#[serde(rename_all = "snake_case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Io {
     /// Selected by the device's capabilities.
     #[default]

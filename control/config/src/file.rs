@@ -15,19 +15,13 @@ use crate::document::{Node, Path, Value};
 use crate::host::cluster::{CLUSTER, Cluster};
 use crate::host::outside::{OUTSIDE_TABLE, Outside};
 use crate::host::{HOST, Host};
-use crate::network::Network;
-use crate::network::keys::NETWORK;
-use crate::network::routing::{Routing, Routings};
-use crate::port::Port;
-use crate::port::keys::PORT;
-use crate::port::remote::{REMOTE, Remote};
-use crate::service::Service;
-use crate::service::keys::SERVICE;
 use crate::underlay::encryption::{ENCRYPTION, Encryption};
-use crate::underlay::peer::{PEER, Peer};
 use crate::underlay::sa::{SA, Sa};
 use crate::underlay::{UNDERLAY, Underlay};
-use crate::validator::ObjectValidator;
+use crate::{
+    NETWORK, Network, ObjectValidator, PEER, PORT, Peer, Port, REMOTE, Remote, Routing, Routings,
+    SERVICE, Service,
+};
 
 /// Maximum size of a configuration file.
 pub const MAX_FILE_BYTES: usize = 16 << 20;
@@ -225,12 +219,13 @@ pub(crate) fn read(root: &Node, problems: &mut Vec<Problem>) -> Config {
     let mut reader = ObjectReader { root, problems, validator: ObjectValidator::default() };
     match &config.underlay {
         Some(underlay) => reader.validator.set_underlay(underlay),
-        None if root.get("underlay").is_some() => reader.validator.mark_underlay_invalid(),
+        // An invalid underlay is not also reported as missing.
+        None if root.get("underlay").is_some() => reader.validator.tunnels.set_underlay(None),
         None => {}
     }
     // Later objects refer to earlier ones. Services precede ports, which must not use their VIPs.
     config.peers = reader.read_all(RootKeys::peer, Peer::read, ObjectValidator::add_peer);
-    reader.names(RootKeys::peer).for_each(|name| reader.validator.declare_peer(name));
+    reader.names(RootKeys::peer).for_each(|name| reader.validator.tunnels.declare_peer(name));
     config.sas = reader.read_all(RootKeys::sa, Sa::read, ObjectValidator::add_sa);
     config.networks =
         reader.read_all(RootKeys::network, Network::read, ObjectValidator::add_network);

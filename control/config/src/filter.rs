@@ -6,7 +6,6 @@
 //!            | "arp" | "ip" | "ip6" | "tcp" | "udp" | "icmp" | "icmp6"
 //! ```
 
-use std::fmt::Display;
 use std::str::FromStr;
 
 use dataplane::ids::PortId;
@@ -49,6 +48,9 @@ pub enum FilterError {
 
 const CONDITIONS: &str = "`port NAME`, `mac MAC`, `host ADDRESS`, `l4 port NUMBER`, `arp`, `ip`, \
                        `ip6`, `tcp`, `udp`, `icmp` or `icmp6`";
+const MAC_SYNTAX: &str = "a MAC address like 02:42:0a:00:09:41";
+const HOST_SYNTAX: &str = "an IPv4 or IPv6 address";
+const L4_SYNTAX: &str = "`l4 port NUMBER`, from 0 to 65535";
 
 /// Parses a filter, whose conditions must all match. An empty filter matches every packet.
 ///
@@ -59,107 +61,65 @@ pub fn parse_filter<S: AsRef<str>>(
     words: &[S],
     find_port: &dyn Fn(&str) -> Option<PortId>,
 ) -> Result<Filter, FilterError> {
-    let words: Vec<&str> = words.iter().flat_map(|part| part.as_ref().split_whitespace()).collect();
-    let mut parser = Parser { words: words.into_iter(), find_port, filter: Filter::default() };
-    let mut is_first = true;
-    while let Some(word) = parser.words.next() {
-        match word {
-            "and" if !is_first => {
-                let missing = || FilterError::Missing { word: word.into(), expected: CONDITIONS };
-                let next_word = parser.words.next().ok_or_else(missing)?;
-                parser.condition(next_word)?;
-            }
-            _ => parser.condition(word)?,
+    let words = &mut words.iter().flat_map(|part| part.as_ref().split_whitespace());
+    let mut filter = Filter::default();
+    while let Some(mut word) = words.next() {
+        if word == "and" && filter != Filter::default() {
+            word = argument(words, word, CONDITIONS)?;
         }
-        is_first = false;
-    }
-    Ok(parser.filter)
-}
-
-struct Parser<'a> {
-    words: std::vec::IntoIter<&'a str>,
-    find_port: &'a dyn Fn(&str) -> Option<PortId>,
-    filter: Filter,
-}
-
-impl<'a> Parser<'a> {
-    fn condition(&mut self, word: &'a str) -> Result<(), FilterError> {
-        match word {
+        let is_repeated = match word {
             "port" => {
-                let name = self.text(word, "the name of a port")?;
-                let port = (self.find_port)(name);
-                let port = port.ok_or_else(|| FilterError::NoPort(name.to_owned()))?;
-                set_once(&mut self.filter.port, port, word)
+                let name = argument(words, word, "the name of a port")?;
+                let port = find_port(name).ok_or_else(|| FilterError::NoPort(name.to_owned()))?;
+                filter.port.replace(port).is_some()
             }
-            "mac" => {
-                let mac = self.value(word, "a MAC address like 02:42:0a:00:09:41")?;
-                set_once(&mut self.filter.mac, mac, word)
-            }
-            "host" => {
-                let host = self.value(word, "an IPv4 or IPv6 address")?;
-                set_once(&mut self.filter.host, host, word)
-            }
-            "l4" => self.l4_port(),
-            "arp" => self.kind(Kind::Arp, word),
-            "ip" => self.kind(Kind::Ipv4, word),
-            "ip6" => self.kind(Kind::Ipv6, word),
-            "tcp" => self.protocol(protocol::TCP, word),
-            "udp" => self.protocol(protocol::UDP, word),
-            "icmp" => self.protocol(protocol::ICMP, word),
-            "icmp6" => self.protocol(protocol::ICMPV6, word),
-            other => Err(FilterError::Unknown(other.to_owned())),
-        }
-    }
-
-    fn l4_port(&mut self) -> Result<(), FilterError> {
-        const EXPECTED: &str = "`l4 port NUMBER`, from 0 to 65535";
-        match self.text("l4", EXPECTED)? {
-            "port" => {
-                let port = self.value("l4 port", EXPECTED)?;
-                set_once(&mut self.filter.l4_port, port, "l4 port")
-            }
-            found => Err(invalid_value("l4", found, EXPECTED)),
-        }
-    }
-
-    fn kind(&mut self, kind: Kind, word: &str) -> Result<(), FilterError> {
-        set_once(&mut self.filter.kind, kind, word)?;
-        self.check_consistency(word)
-    }
-
-    fn protocol(&mut self, protocol: u8, word: &str) -> Result<(), FilterError> {
-        set_once(&mut self.filter.protocol, protocol, word)?;
-        self.check_consistency(word)
-    }
-
-    /// Rejects ARP with an IP protocol, and ICMP with the wrong IP version.
-    fn check_consistency(&self, word: &str) -> Result<(), FilterError> {
-        match (self.filter.kind, self.filter.protocol) {
+            "mac" => filter.mac.replace(parse_argument(words, word, MAC_SYNTAX)?).is_some(),
+            "host" => filter.host.replace(parse_argument(words, word, HOST_SYNTAX)?).is_some(),
+            "l4" => match argument(words, word, L4_SYNTAX)? {
+                "port" => {
+                    word = "l4 port";
+                    filter.l4_port.replace(parse_argument(words, word, L4_SYNTAX)?).is_some()
+                }
+                found => return Err(invalid_value(word, found, L4_SYNTAX)),
+            },
+            "arp" => filter.kind.replace(Kind::Arp).is_some(),
+            "ip" => filter.kind.replace(Kind::Ipv4).is_some(),
+            "ip6" => filter.kind.replace(Kind::Ipv6).is_some(),
+            "tcp" => filter.protocol.replace(protocol::TCP).is_some(),
+            "udp" => filter.protocol.replace(protocol::UDP).is_some(),
+            "icmp" => filter.protocol.replace(protocol::ICMP).is_some(),
+            "icmp6" => filter.protocol.replace(protocol::ICMPV6).is_some(),
+            _ => return Err(FilterError::Unknown(word.to_owned())),
+        };
+        let is_impossible = matches!(
+            (filter.kind, filter.protocol),
             (Some(Kind::Arp), Some(_))
-            | (Some(Kind::Ipv4), Some(protocol::ICMPV6))
-            | (Some(Kind::Ipv6), Some(protocol::ICMP)) => {
-                Err(FilterError::Contradiction(word.to_owned()))
-            }
-            _ => Ok(()),
+                | (Some(Kind::Ipv4), Some(protocol::ICMPV6))
+                | (Some(Kind::Ipv6), Some(protocol::ICMP))
+        );
+        if is_repeated || is_impossible {
+            return Err(FilterError::Contradiction(word.to_owned()));
         }
     }
-
-    fn text(&mut self, word: &str, expected: &'static str) -> Result<&'a str, FilterError> {
-        self.words.next().ok_or_else(|| FilterError::Missing { word: word.to_owned(), expected })
-    }
-
-    fn value<T: FromStr>(&mut self, word: &str, expected: &'static str) -> Result<T, FilterError> {
-        let found = self.text(word, expected)?;
-        found.parse().map_err(|_| invalid_value(word, found, expected))
-    }
+    Ok(filter)
 }
 
-/// Sets a condition, and fails if it is already set.
-fn set_once<T>(condition: &mut Option<T>, value: T, word: impl Display) -> Result<(), FilterError> {
-    match condition.replace(value) {
-        None => Ok(()),
-        Some(_) => Err(FilterError::Contradiction(word.to_string())),
-    }
+/// The word that follows the keyword `word`.
+fn argument<'a>(
+    words: &mut impl Iterator<Item = &'a str>,
+    word: &str,
+    expected: &'static str,
+) -> Result<&'a str, FilterError> {
+    words.next().ok_or_else(|| FilterError::Missing { word: word.to_owned(), expected })
+}
+
+fn parse_argument<'a, T: FromStr>(
+    words: &mut impl Iterator<Item = &'a str>,
+    word: &str,
+    expected: &'static str,
+) -> Result<T, FilterError> {
+    let found = argument(words, word, expected)?;
+    found.parse().map_err(|_| invalid_value(word, found, expected))
 }
 
 fn invalid_value(word: &str, found: &str, expected: &'static str) -> FilterError {
@@ -185,10 +145,9 @@ mod tests {
     #[test]
     fn parses_each_condition() {
         let any = Filter::default();
-        let port = WEB_1;
         for (text, filter) in [
             ("", any),
-            ("port web-1", Filter { port: Some(port), ..any }),
+            ("port web-1", Filter { port: Some(WEB_1), ..any }),
             (
                 "mac 02:42:0a:00:09:41",
                 Filter { mac: Some(MacAddr([2, 0x42, 10, 0, 9, 65])), ..any },

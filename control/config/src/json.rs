@@ -2,17 +2,10 @@
 //! A reader returns all errors in the object itself, and does not check conflicts with other objects.
 
 use crate::document::fields::{Fields, unknown_key};
-use crate::document::report::Problem;
 use crate::document::{Node, Path};
-use crate::network::Network;
-use crate::network::keys::NETWORK;
-use crate::port::Port;
-use crate::port::keys::PORT;
-use crate::port::remote::{REMOTE, Remote};
-use crate::schema::Schema;
-use crate::service::Service;
-use crate::service::keys::SERVICE;
-use crate::underlay::peer::{PEER, Peer};
+use crate::{
+    NETWORK, Network, PEER, PORT, Peer, Port, Problem, REMOTE, Remote, SERVICE, Schema, Service,
+};
 
 impl Network {
     /// Reads a network from an API body: JSON with the keys of `[[network]]`.

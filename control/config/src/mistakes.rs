@@ -1,9 +1,7 @@
 //! Mistakes that the first release accepted. `heddle check` and the API refuse them, but a file or a stored
 //! object that has one still loads, with a warning.
 
-use crate::document::Path;
-use crate::document::report::{Kind, Problem};
-use crate::{Config, Rule};
+use crate::{Config, Kind, Path, Problem, Rule};
 
 impl Config {
     /// Returns one warning for each such mistake in the configuration.

@@ -116,7 +116,7 @@ macro_rules! choice {
     };
 }
 
-/// Gives an enum its `FORMAT`, `keyword` and `Display` from one list of keywords.
+/// Gives an enum its `FORMAT`, `keyword`, `Display` and `Serialize` from one list of keywords.
 macro_rules! keywords {
     ($type:ident { $($keyword:literal => $variant:ident),+ $(,)? }) => {
         impl $type {
@@ -135,6 +135,8 @@ macro_rules! keywords {
                 f.pad(self.keyword())
             }
         }
+
+        $crate::document::key::serialize_with!($type, ToString::to_string);
     };
 }
 

@@ -66,9 +66,7 @@ impl Path {
     }
 
     fn join(&self, segment: Segment) -> Self {
-        let mut segments = self.0.clone();
-        segments.push(segment);
-        Self(segments)
+        Self([&self.0[..], &[segment]].concat())
     }
 
     /// Prefixes this path with `root`.

@@ -37,21 +37,6 @@ pub enum Kind {
     Conflict,
 }
 
-impl Kind {
-    const fn title(self) -> &'static str {
-        match self {
-            Self::Unreadable => "can't be read",
-            Self::Syntax => "syntax error",
-            Self::UnknownKey => "unknown key",
-            Self::NotSupported => "not supported by this version",
-            Self::MissingKey => "missing key",
-            Self::WrongType => "wrong type",
-            Self::BadValue => "bad value",
-            Self::Conflict => "conflict",
-        }
-    }
-}
-
 /// One error in a configuration file or request body.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, schemars::JsonSchema)]
 pub struct Problem {
@@ -110,6 +95,22 @@ impl Problem {
         Self { at_key: true, ..self }
     }
 
+    /// The key, if there is one, and the category.
+    fn heading(&self) -> String {
+        let category = match self.kind {
+            Kind::Unreadable => "can't be read",
+            Kind::Syntax => "syntax error",
+            Kind::UnknownKey => "unknown key",
+            Kind::NotSupported => "not supported by this version",
+            Kind::MissingKey => "missing key",
+            Kind::WrongType => "wrong type",
+            Kind::BadValue => "bad value",
+            Kind::Conflict => "conflict",
+        };
+        let key = self.key.to_string();
+        if key.is_empty() { category.to_owned() } else { format!("{key}: {category}") }
+    }
+
     /// Prefixes the error's path with `root`, the path of its object.
     pub fn under(self, root: &Path) -> Self {
         Self { key: self.key.under(root), ..self }
@@ -118,9 +119,7 @@ impl Problem {
 
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let key = self.key.to_string();
-        let colon = if key.is_empty() { "" } else { ": " };
-        write!(f, "{key}{colon}{}: found {}", self.kind.title(), self.found)?;
+        write!(f, "{}: found {}", self.heading(), self.found)?;
         write!(f, ", expected {}", self.expected)?;
         if self.advice.is_empty() { Ok(()) } else { write!(f, "; {}", self.advice) }
     }
@@ -178,9 +177,7 @@ impl fmt::Display for Report {
 }
 
 fn write_diagnostic(f: &mut fmt::Formatter<'_>, file: &str, problem: &Problem) -> fmt::Result {
-    let key = problem.key.to_string();
-    let colon = if key.is_empty() { "" } else { ": " };
-    writeln!(f, "error: {key}{colon}{}", problem.kind.title())?;
+    writeln!(f, "error: {}", problem.heading())?;
     let mut margin = String::from(" ");
     match &problem.place {
         None => writeln!(f, "  --> {file}")?,

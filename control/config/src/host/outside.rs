@@ -8,17 +8,12 @@ use base::hash::fnv1a;
 use dataplane::ids::Mtu;
 use ipnet::IpNet;
 
-use crate::device::{Device, Netns};
 use crate::document::fields::Fields;
 use crate::document::key::{choice, keys, list};
 use crate::document::values::{BOOLEAN, DEVICE};
-use crate::network::Network;
-use crate::network::dns::Dns;
-use crate::network::driver::Driver;
 use crate::network::subnet::{SUBNET, Subnet};
-use crate::port::Port;
-use crate::port::limits::Limits;
 use crate::units::Interval;
+use crate::{Device, Dns, Driver, Limits, Netns, Network, Port};
 
 /// The name of the shared link's network and of its only port. No user-defined object can have it.
 pub const OUTSIDE: &str = "_outside";

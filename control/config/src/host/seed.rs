@@ -71,9 +71,8 @@ impl FromStr for Seed {
             unbracketed.parse().map(|address: IpAddr| SocketAddr::new(address, CLUSTER_PORT));
         if let Ok(address) = without_port.or_else(|_| text.parse::<SocketAddr>()) {
             let is_host = !address.ip().is_unspecified() && !address.ip().is_multicast();
-            return (is_host && address.port() > 0)
-                .then_some(Self::Address(address))
-                .ok_or(BadSeed);
+            let is_valid = is_host && address.port() > 0;
+            return is_valid.then_some(Self::Address(address)).ok_or(BadSeed);
         }
         let (name, port) = match text.split_once(':') {
             Some((name, port)) => (name, port.parse().map_err(|_| BadSeed)?),

@@ -192,12 +192,11 @@ fn parse_ports(word: &str) -> Result<RangeInclusive<u16>, BadRule> {
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.allows { "allow" } else { "deny" })?;
-        match self.protocol {
-            None => f.write_str(" any")?,
-            Some(protocol) => match PROTOCOLS.iter().find(|(_, number)| *number == protocol) {
-                Some((name, _)) => write!(f, " {name}")?,
-                None => write!(f, " {protocol}")?,
-            },
+        let entry = PROTOCOLS.iter().find(|(_, number)| Some(*number) == self.protocol);
+        match (entry, self.protocol) {
+            (Some((name, _)), _) => write!(f, " {name}")?,
+            (None, Some(number)) => write!(f, " {number}")?,
+            (None, None) => f.write_str(" any")?,
         }
         for (key, target) in [("from", &self.from), ("to", &self.to)] {
             target.as_ref().map_or(Ok(()), |target| write!(f, " {key} {target}"))?;

@@ -8,14 +8,13 @@ use dataplane::wire::vlan::Vid;
 use ipnet::IpNet;
 use serde_json::{Value, json};
 
-use super::Network;
 use super::acl::{RULE, Rule};
 use super::dns::DNS;
-use super::driver::Driver;
 use super::overlay::UnknownNeighbor;
 use super::parent::{Parent, ParentKind, Trunk};
 use super::routing::GatewayMode;
 use super::subnet::SUBNET;
+use super::{Driver, Network};
 use crate::device::Io;
 use crate::document::key::{Format, Table, integer, keys, list, map, table};
 use crate::document::values::{

@@ -2,7 +2,6 @@
 
 pub(crate) mod acl;
 pub(crate) mod dns;
-pub(crate) mod driver;
 pub(crate) mod keys;
 pub(crate) mod mac;
 pub(crate) mod overlay;
@@ -18,13 +17,12 @@ use ipnet::IpNet;
 
 use self::acl::Rule;
 use self::dns::Dns;
-use self::driver::Driver;
 use self::keys::NetworkKeys as Keys;
 use self::overlay::Overlay;
 use self::parent::{Parent, ParentKind};
 use self::subnet::{Subnet, overlap};
 use crate::document::fields::Fields;
-use crate::document::key::Key;
+use crate::document::key::{Key, keywords};
 use crate::document::report::{Kind, Problem};
 use crate::document::values;
 use crate::units::Interval;
@@ -68,6 +66,19 @@ pub struct Network {
     /// The rules that apply if none of an endpoint's own rules matches; `None` allows everything.
     pub acl: Option<Vec<Rule>>,
 }
+
+/// A network's driver.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Driver {
+    /// Ports of this host, and the untagged frames of a parent, if there is one.
+    Bridge,
+    /// Ports of this host, and VLANs of a parent.
+    Vlan,
+    /// Ports of this host and of other hosts, connected by VXLAN.
+    Overlay,
+}
+
+keywords!(Driver { "bridge" => Bridge, "vlan" => Vlan, "overlay" => Overlay });
 
 /// A named address that is excluded from allocation.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,9 +1,8 @@
 //! Keys specific to overlay networks (VNI, encryption), and the overlay MTU calculation.
 
 use dataplane::ids::{Mtu, Vni};
-use serde::Serialize;
 
-use super::driver::Driver;
+use super::Driver;
 use super::keys::NetworkKeys as Keys;
 use crate::document::fields::Fields;
 use crate::document::key::keywords;
@@ -22,8 +21,7 @@ pub struct Overlay {
 }
 
 /// The handling of ARP requests and neighbour solicitations for unknown addresses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
-#[serde(rename_all = "snake_case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum UnknownNeighbor {
     /// Flood them to every host that has endpoints in the network.
     #[default]

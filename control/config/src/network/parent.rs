@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 use dataplane::wire::vlan::Vid;
 
-use super::driver::Driver;
+use super::Driver;
 use super::keys::NetworkKeys as Keys;
 use crate::device::Io;
 use crate::document::fields::Fields;

@@ -35,10 +35,8 @@ fn parse(node: &Node) -> Result<Option<Dscp>, Mismatch> {
         Value::Integer(number, _) => number.and_then(|number| u8::try_from(number).ok()),
         _ => return Err(Mismatch::wrong_type(expected)),
     };
-    let codepoint = number.and_then(Codepoint::new);
-    codepoint
-        .map(|codepoint| Some(Dscp(codepoint)))
-        .ok_or_else(|| Mismatch::bad_value(expected, ""))
+    let dscp = number.and_then(Codepoint::new).map(Dscp);
+    dscp.map(Some).ok_or_else(|| Mismatch::bad_value(expected, ""))
 }
 
 /// Looks up a DSCP name. Assured forwarding is `af`, a class from 1 to 4 and a drop precedence from

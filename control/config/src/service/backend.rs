@@ -45,8 +45,7 @@ const BACKEND_ADDRESS: Format<BackendTarget> = Format::new(SOCKET_ADDRESS, |node
 });
 
 /// A backend's administrative state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
-#[serde(rename_all = "snake_case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum State {
     /// Serves all connections.
     #[default]

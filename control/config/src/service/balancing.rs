@@ -35,8 +35,7 @@ pub struct BalancingPolicy {
 }
 
 /// The algorithm that selects a backend for a new connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
-#[serde(rename_all = "snake_case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Balance {
     /// A consistent hash of the source and destination addresses and ports.
     #[default]

@@ -11,7 +11,6 @@ mod syntax;
 
 use std::net::IpAddr;
 
-use serde::Serialize;
 use serde_json::Value;
 
 use self::balancing::BalancingPolicy;
@@ -54,8 +53,7 @@ pub struct Service {
 }
 
 /// What a service's name resolves to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
-#[serde(rename_all = "snake_case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Mode {
     /// Virtual IP addresses.
     #[default]

@@ -100,10 +100,9 @@ impl fmt::Display for PortRange {
 
 impl Serialize for PortRange {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        if self.count > 1 {
-            serializer.collect_str(self)
-        } else {
-            serializer.serialize_u16(self.first)
+        match self.count {
+            ..=1 => serializer.serialize_u16(self.first),
+            _ => serializer.collect_str(self),
         }
     }
 }

@@ -3,10 +3,8 @@
 use std::net::IpAddr;
 
 use proptest::prelude::*;
-use serde_json::{Value, json};
 
-use super::{WEB, parse};
-use crate::Service;
+use super::*;
 use crate::service::{Listener, PortClaims, Published};
 
 fn read(port: &Value) -> Result<Listener, String> {

@@ -1,9 +1,5 @@
 //! Tests of configuration parsing and defaults.
 
-mod cluster;
-mod dns;
-mod egress;
-mod encryption;
 mod listener;
 mod manual;
 mod overlay;
@@ -12,6 +8,7 @@ mod rejected;
 mod robust;
 mod schema_agreement;
 mod service;
+mod settings;
 mod stored_json;
 
 use serde_json::{Value, json};
@@ -39,6 +36,23 @@ fn bridge(name: &str, lines: &str) -> String {
 
 /// Four lines that declare the network `web`.
 const WEB: &str = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
+
+/// The line, column, key and kind of each error in a configuration.
+fn problems(text: &str) -> Vec<(usize, usize, String, Kind)> {
+    let report = parse(text).expect_err("must be refused");
+    let summary = |problem: &Problem| {
+        let place = problem.place.as_ref().unwrap();
+        (place.line, place.column, problem.key.to_string(), problem.kind)
+    };
+    report.problems.iter().map(summary).collect()
+}
+
+/// Asserts the position, key and kind of the configuration's only error, and returns it.
+#[track_caller]
+fn assert_rejected(text: &str, line: usize, column: usize, key: &str, kind: Kind) -> Problem {
+    assert_eq!(problems(text), [(line, column, key.to_owned(), kind)], "{text}");
+    parse(text).unwrap_err().problems.remove(0)
+}
 
 /// The key, kind and "expected" text of the configuration's only error.
 #[track_caller]

@@ -1,6 +1,5 @@
 //! Tests of overlay networks, the underlay, peers, remotes and static SAs.
 
-use super::rejected::{assert_rejected, problems};
 use super::*;
 
 /// A valid configuration of 25 lines, with extra keys in `[underlay]` (the first table), in the

@@ -2,7 +2,7 @@
 
 use dataplane::wire::vlan::Vid;
 
-use super::rejected::{assert_rejected, memory, problems};
+use super::rejected::memory;
 use super::*;
 
 /// A network with the parent `eth1` and extra `lines`.
@@ -196,7 +196,7 @@ fn device_cannot_be_used_by_two_ports_or_a_port_and_a_parent() {
     for (device, expected) in
         [("eth2", "a device not used by port `p`"), ("p", "name is not used by port `p`")]
     {
-        let body = serde_json::json!({ "name": "n", "driver": "bridge", "parent": device });
+        let body = json!({ "name": "n", "driver": "bridge", "parent": device });
         let problems = validator.add_network(&Network::from_json(body).unwrap()).unwrap_err();
         assert!(problems[0].expected.contains(expected), "{problems:?}");
     }

@@ -8,16 +8,6 @@ use std::time::Duration;
 use super::*;
 use crate::file::read_text;
 
-/// The line, column, key and kind of each error in a configuration.
-pub(super) fn problems(text: &str) -> Vec<(usize, usize, String, Kind)> {
-    let report = parse(text).expect_err("must be refused");
-    let summary = |problem: &Problem| {
-        let place = problem.place.as_ref().unwrap();
-        (place.line, place.column, problem.key.to_string(), problem.kind)
-    };
-    report.problems.iter().map(summary).collect()
-}
-
 /// Puts `lines` into the first network of an otherwise good configuration, as its fourth line
 /// and on.
 fn network(lines: &str) -> String {
@@ -36,18 +26,6 @@ fn port(lines: &str) -> String {
 /// Puts `lines` into a memory port of a good network, as its tenth line and on.
 pub(super) fn memory(lines: &str) -> String {
     port(&format!("kind = \"memory\"\n{lines}"))
-}
-
-#[track_caller]
-pub(super) fn assert_rejected(
-    text: &str,
-    line: usize,
-    column: usize,
-    key: &str,
-    kind: Kind,
-) -> Problem {
-    assert_eq!(problems(text), [(line, column, key.to_owned(), kind)], "{text}");
-    parse(text).unwrap_err().problems.remove(0)
 }
 
 #[test]
@@ -258,7 +236,7 @@ fn configuration_can_be_read_from_a_pipe() {
 
 #[test]
 fn number_of_networks_is_limited() {
-    let body = serde_json::json!({ "name": "n", "driver": "bridge" });
+    let body = json!({ "name": "n", "driver": "bridge" });
     let template = Network::from_json(body).unwrap();
     let mut validator = ObjectValidator::default();
     for number in 0..MAX_OBJECTS {

@@ -6,7 +6,7 @@ use super::*;
 
 /// One change to a text.
 #[derive(Debug, Clone)]
-pub(super) enum Mutation {
+enum Mutation {
     /// Inserts a fragment at a character offset.
     Insert(usize, String),
     /// Removes some characters.
@@ -17,7 +17,13 @@ pub(super) enum Mutation {
     Value(usize, String),
 }
 
-pub(super) fn mutation() -> impl Strategy<Value = Mutation> {
+/// [`FULL`] after at least one mutation.
+pub(super) fn mutated_config(max_mutations: usize) -> impl Strategy<Value = String> {
+    let mutations = prop::collection::vec(mutation(), 1..=max_mutations);
+    mutations.prop_map(|mutations| mutations.iter().fold(FULL.to_owned(), mutate))
+}
+
+fn mutation() -> impl Strategy<Value = Mutation> {
     let position = || 0..FULL.chars().count();
     let line = || 0..FULL.lines().count();
     let fragment = prop_oneof![
@@ -39,7 +45,7 @@ pub(super) fn mutation() -> impl Strategy<Value = Mutation> {
     ]
 }
 
-pub(super) fn mutate(text: &str, mutation: &Mutation) -> String {
+fn mutate(text: String, mutation: &Mutation) -> String {
     let splice = |position: usize, count: usize, new: &str| {
         let (before, after) = (text.chars().take(position), text.chars().skip(position + count));
         before.chain(new.chars()).chain(after).collect()
@@ -98,8 +104,7 @@ fn networks_and_ports_round_trip_through_json() {
 
 proptest! {
     #[test]
-    fn mutated_configurations_round_trip_or_get_located_errors(mutations in prop::collection::vec(mutation(), 1..7)) {
-        let text = mutations.iter().fold(FULL.to_owned(), |text, mutation| mutate(&text, mutation));
+    fn mutated_configurations_round_trip_or_get_located_errors(text in mutated_config(6)) {
         parse_and_check(&text)?;
     }
 
@@ -110,7 +115,7 @@ proptest! {
 
     #[test]
     fn arbitrary_json_is_rejected_without_panic(name: String, number: i64, text: String) {
-        let body = serde_json::json!({
+        let body = json!({
             "name": name, "driver": text, "mtu": number, "subnets": [text, number, null],
             "network": name, "kind": text, "reserved": { text: number },
         });

@@ -1,12 +1,12 @@
 //! Tests that the JSON schema and the readers accept the same keys and values.
 
 use std::fs;
+use std::sync::LazyLock;
 
 use jsonschema::Validator;
 use proptest::prelude::*;
-use serde_json::{Value, json};
 
-use super::robust::{mutate, mutation};
+use super::robust::mutated_config;
 use super::*;
 use crate::document::Node;
 use crate::file::{ROOT, read};
@@ -122,11 +122,11 @@ masquerade = true
 /// A key, and its JSON pointer in an example.
 type KeyLocation = (&'static KeySpec, String);
 
-fn validator() -> Validator {
+static VALIDATOR: LazyLock<Validator> = LazyLock::new(|| {
     let schema = json_schema();
     jsonschema::meta::validate(&schema).unwrap();
     jsonschema::draft7::new(&schema).unwrap()
-}
+});
 
 fn examples() -> [Value; 2] {
     [FULL, OTHER_KEYS].map(|text| toml::from_str(text).unwrap())
@@ -149,11 +149,8 @@ fn collect_keys(keys: &'static [KeySpec], document: &Value, pointer: &str) -> Ve
             Shape::Table(schema) => locations.extend(collect_keys(schema.keys, value, &pointer)),
             Shape::Tables(schema) => {
                 for (index, table) in value.as_array().unwrap().iter().enumerate() {
-                    locations.extend(collect_keys(
-                        schema.keys,
-                        table,
-                        &format!("{pointer}/{index}"),
-                    ));
+                    let pointer = format!("{pointer}/{index}");
+                    locations.extend(collect_keys(schema.keys, table, &pointer));
                 }
             }
             _ => {}
@@ -185,11 +182,10 @@ fn all_descriptions(keys: &'static [KeySpec]) -> Vec<*const str> {
 
 #[test]
 fn examples_have_every_key_and_are_valid() {
-    let validator = validator();
     let mut missing_keys = all_descriptions(ROOT.keys);
     for example in examples() {
         assert_eq!(problems(&example), []);
-        let errors: Vec<String> = validator.iter_errors(&example).map(|e| e.to_string()).collect();
+        let errors: Vec<String> = VALIDATOR.iter_errors(&example).map(|e| e.to_string()).collect();
         assert_eq!(errors, [""; 0]);
         let example_keys = collect_keys(ROOT.keys, &example, "");
         missing_keys.retain(|markdown| {
@@ -203,7 +199,6 @@ fn examples_have_every_key_and_are_valid() {
 /// schema's keywords, range limits and examples.
 #[test]
 fn the_reader_and_the_schema_agree_on_each_key() {
-    let validator = validator();
     let types = json!([1.5, null, true, -1, "\u{1}", [[]], { "\u{1}": 1.5 }]);
     for example in examples() {
         for (key, pointer) in collect_keys(ROOT.keys, &example, "") {
@@ -211,17 +206,12 @@ fn the_reader_and_the_schema_agree_on_each_key() {
             for value in types.as_array().unwrap() {
                 let document = with_value(&example, &pointer, value.clone());
                 let is_wrong = |kind: &Kind| matches!(kind, Kind::WrongType | Kind::UnknownKey);
-                let (problems, schema_accepts) =
-                    (problems(&document), validator.is_valid(&document));
+                let (problems, case) = (problems(&document), format!("{pointer} = {value}"));
                 let reader_rejects = problems.iter().any(|(_, kind, _)| is_wrong(kind));
-                assert!(
-                    !reader_rejects || !schema_accepts,
-                    "only the reader refuses {pointer} = {value}"
-                );
-                assert!(
-                    schema_accepts || !problems.is_empty(),
-                    "only the schema refuses {pointer} = {value}"
-                );
+                match VALIDATOR.is_valid(&document) {
+                    true => assert!(!reader_rejects, "only the reader refuses {case}"),
+                    false => assert!(!problems.is_empty(), "only the schema refuses {case}"),
+                }
                 rejections += usize::from(reader_rejects);
             }
             assert!(rejections > 2, "{pointer} is not read");
@@ -289,7 +279,6 @@ fn omitted_keys_equal_their_documented_defaults() {
 /// partial.
 #[test]
 fn schema_accepts_the_examples_in_the_repository() {
-    let validator = validator();
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
     let pages = fs::read_dir(format!("{root}/docs")).unwrap().map(|page| page.unwrap().path());
     let pages = pages.chain([format!("{root}/README.md").into()]);
@@ -301,7 +290,7 @@ fn schema_accepts_the_examples_in_the_repository() {
     for text in blocks.map(str::to_owned).chain(corpus) {
         let Ok(document) = toml::from_str::<Value>(&text) else { continue };
         let is_refused = problems(&document).iter().any(|(_, kind, _)| *kind != Kind::Conflict);
-        assert!(is_refused || validator.is_valid(&document), "{text}");
+        assert!(is_refused || VALIDATOR.is_valid(&document), "{text}");
         valid_count += usize::from(!is_refused);
     }
     assert!(valid_count > 7, "{valid_count}");
@@ -309,15 +298,10 @@ fn schema_accepts_the_examples_in_the_repository() {
 
 proptest! {
     #[test]
-    fn schema_accepts_every_configuration_that_parses(mutations in prop::collection::vec(mutation(), 1..4)) {
-        let text = mutations.iter().fold(FULL.to_owned(), |text, mutation| mutate(&text, mutation));
+    fn schema_accepts_every_configuration_that_parses(text in mutated_config(3)) {
         if parse(&text).is_ok() {
             let document = toml::from_str(&text).unwrap();
-            prop_assert!(VALIDATOR.with(|validator| validator.is_valid(&document)), "{text}");
+            prop_assert!(VALIDATOR.is_valid(&document), "{text}");
         }
     }
-}
-
-thread_local! {
-    static VALIDATOR: Validator = validator();
 }

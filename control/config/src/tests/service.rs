@@ -2,11 +2,9 @@
 
 use dataplane::wire::protocol;
 
-use super::rejected::assert_rejected;
 use super::*;
 use crate::service::{Backend, BackendTarget, Listener, Published, State};
 use crate::units::Interval;
-use crate::{Affinity, Balance, BalancingPolicy, Check, Idle};
 
 fn service(extra: &str) -> String {
     format!("{WEB}[[service]]\nname = \"a\"\nnetwork = \"web\"\n{extra}\n")

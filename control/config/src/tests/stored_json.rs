@@ -1,7 +1,5 @@
 //! The exact JSON of services and remotes. It is a stored format and must not change.
 
-use serde_json::json;
-
 use super::*;
 
 #[test]

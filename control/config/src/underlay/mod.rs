@@ -7,7 +7,6 @@ pub(crate) mod sa;
 use std::net::IpAddr;
 
 use dataplane::ids::Mtu;
-use serde::Serialize;
 
 use crate::document::fields::Fields;
 use crate::document::key::{Key, keys, keywords, list};
@@ -43,8 +42,7 @@ pub struct Underlay {
 }
 
 /// The I/O backend of the underlay.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize)]
-#[serde(rename_all = "snake_case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Transport {
     /// Selected by the device's capabilities.
     #[default]

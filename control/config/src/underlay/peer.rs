@@ -90,9 +90,7 @@ impl FromStr for Fingerprint {
         // `octets` would accept a sign.
         let hex = text.strip_prefix("sha256:").filter(|hex| !hex.contains('+'));
         let octets = hex.and_then(|hex| SecretString(hex.to_owned()).octets());
-        octets
-            .map(|octets| Self(*octets))
-            .ok_or_else(|| BadFingerprint(text.chars().take(80).collect()))
+        Ok(Self(*octets.ok_or_else(|| BadFingerprint(text.chars().take(80).collect()))?))
     }
 }
 

@@ -244,10 +244,9 @@ fn parse_quantity<'t>(
     // Horner's method, from the last digit on, rounds down exactly.
     let scaled_fraction =
         fraction.bytes().rfold(0, |sum, digit| (sum + u64::from(digit - b'0') * scale) / 10);
-    let value = integer
-        .parse::<u64>()
-        .ok()
-        .and_then(|integer| integer.checked_mul(scale)?.checked_add(scaled_fraction));
+    let integer = integer.parse::<u64>().ok();
+    let value =
+        integer.and_then(|integer| integer.checked_mul(scale)?.checked_add(scaled_fraction));
     Ok((value.ok_or_else(|| too_large(text))?, scale, rest.trim_start_matches(' ')))
 }
 

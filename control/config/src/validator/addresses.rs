@@ -7,10 +7,7 @@ use std::sync::Arc;
 use dataplane::ids::MacAddr;
 
 use super::problems::conflict;
-use crate::document::Path;
-use crate::document::report::{Kind, Problem};
-use crate::network::Network;
-use crate::port::Address;
+use crate::{Address, Kind, Network, Path, Problem};
 
 /// The explicit addresses in use, by network name.
 #[derive(Debug, Clone, Default)]
@@ -61,22 +58,16 @@ impl AddressOwners {
         key: &str,
         object_kind: &str,
     ) -> Vec<Problem> {
-        let mut problems = Vec::new();
-        let is_list = addresses.len() > 1;
-        let key_path = Path::default().key(key);
-        let mut seen_ips = HashSet::new();
-        for (index, address) in addresses.iter().enumerate() {
-            let expected = if seen_ips.insert(address.ip) {
-                self.check_address(address, network)
-            } else {
-                Some(format!("each address of this {object_kind} listed once"))
+        let (key_path, mut seen_ips) = (Path::default().key(key), HashSet::new());
+        let problem = |(index, address): (usize, &Address)| {
+            let expected = match seen_ips.insert(address.ip) {
+                true => self.check_address(address, network)?,
+                false => format!("each address of this {object_kind} listed once"),
             };
-            let Some(expected) = expected else { continue };
-            let path = if is_list { key_path.index(index) } else { key_path.clone() };
-            let found = format!("`{address}`");
-            problems.push(Problem::new(Kind::Conflict, path, found, expected, ""));
-        }
-        problems
+            let path = if addresses.len() > 1 { key_path.index(index) } else { key_path.clone() };
+            Some(Problem::new(Kind::Conflict, path, format!("`{address}`"), expected, ""))
+        };
+        addresses.iter().enumerate().filter_map(problem).collect()
     }
 
     /// The "expected" text of the error if `address` can't be assigned in `network`.

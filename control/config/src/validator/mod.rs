@@ -20,19 +20,11 @@ use self::parents::Parents;
 use self::problems::{admission, conflict, name_conflict, require_none, unknown_reference};
 use self::step::Step;
 use self::tunnels::Tunnels;
-use crate::device::Io;
-use crate::device::Netns;
-use crate::document::report::Problem;
-use crate::network::Network;
-use crate::network::driver::Driver;
-use crate::network::mac::gateway_mac;
-use crate::network::parent::{Parent, ParentKind};
-use crate::port::remote::Remote;
-use crate::port::{Address, Port};
 use crate::service::{PortClaims, Service, protocol_name};
-use crate::underlay::Underlay;
-use crate::underlay::peer::Peer;
-use crate::underlay::sa::Sa;
+use crate::{
+    Address, Driver, Io, Netns, Network, Parent, ParentKind, Peer, Port, Problem, Remote, Sa,
+    Underlay, gateway_mac,
+};
 
 const MAX_REMOTES: usize = 1_000_000;
 
@@ -50,7 +42,7 @@ pub struct ObjectValidator {
     /// The service that owns each published port.
     published: PortClaims,
     parents: Parents,
-    tunnels: Tunnels,
+    pub(crate) tunnels: Tunnels,
     remotes: usize,
     /// The name of the port that uses each device.
     devices: HashMap<DeviceKey, String>,
@@ -63,11 +55,6 @@ impl ObjectValidator {
         self.tunnels.set_underlay(Some(underlay.clone()));
     }
 
-    /// Records that the underlay is invalid, so that other objects don't report it as missing.
-    pub(crate) fn mark_underlay_invalid(&mut self) {
-        self.tunnels.set_underlay(None);
-    }
-
     /// Validates a peer against the other objects, and adds it.
     pub fn add_peer(&mut self, peer: &Peer) -> Result<(), Vec<Problem>> {
         let mut problems = self.tunnels.peer_conflicts(peer);
@@ -77,11 +64,6 @@ impl ObjectValidator {
         require_none(problems)?;
         self.tunnels.insert_peer(peer);
         Ok(())
-    }
-
-    /// Records a peer's name, so that its remotes don't report it as missing if it is invalid.
-    pub(crate) fn declare_peer(&mut self, name: &str) {
-        self.tunnels.declare_peer(name);
     }
 
     /// Validates a static SA against the other objects, and adds it.
@@ -127,16 +109,11 @@ impl ObjectValidator {
         });
         let mut problems =
             Vec::from_iter(name_problem.into_iter().chain(self.device_conflict(port)));
-        match self.networks.get(&port.network) {
-            None => problems.push(self.unknown_network(&port.network)),
-            Some(None) => {}
-            Some(Some(network)) => {
-                let parent = network.parent.as_ref();
-                problems.extend(parent.and_then(|p| self.parents.port_conflict(network, p)));
-                let owners = &self.addresses;
-                problems.extend(port.mac.and_then(|mac| owners.mac_conflict(network, mac, "mac")));
-                problems.extend(owners.conflicts(&port.addresses, network, "address", "port"));
-            }
+        if let Some(network) = self.referenced_network(&port.network, &mut problems) {
+            let (parent, owners) = (network.parent.as_ref(), &self.addresses);
+            problems.extend(parent.and_then(|parent| self.parents.port_conflict(network, parent)));
+            problems.extend(port.mac.and_then(|mac| owners.mac_conflict(network, mac, "mac")));
+            problems.extend(owners.conflicts(&port.addresses, network, "address", "port"));
         }
         require_none(problems)?;
         self.insert_port(port);
@@ -149,14 +126,9 @@ impl ObjectValidator {
         let mut problems =
             Vec::from_iter(admission("service", &service.name, is_taken, self.services.len()));
         problems.extend(self.published_port_conflict(service));
-        match self.networks.get(&service.network) {
-            None => problems.push(self.unknown_network(&service.network)),
-            Some(None) => {}
-            Some(Some(network)) => {
-                problems.extend(service.conflicts(network));
-                let vips = vips(service);
-                problems.extend(self.addresses.conflicts(&vips, network, "vip", "service"));
-            }
+        if let Some(network) = self.referenced_network(&service.network, &mut problems) {
+            problems.extend(service.conflicts(network));
+            problems.extend(self.addresses.conflicts(&vips(service), network, "vip", "service"));
         }
         require_none(problems)?;
         self.insert_service(service);
@@ -171,10 +143,8 @@ impl ObjectValidator {
             problems.push(name_conflict("network", &remote.network, expected));
         }
         problems.extend(self.tunnels.unknown_peer(&remote.peer));
-        match self.networks.get(&remote.network) {
-            None => problems.push(self.unknown_network(&remote.network)),
-            Some(None) => {}
-            Some(Some(network)) => problems.extend(self.remote_conflicts(remote, network)),
+        if let Some(network) = self.referenced_network(&remote.network, &mut problems) {
+            problems.extend(self.remote_conflicts(remote, network));
         }
         require_none(problems)?;
         self.insert_remote(remote);
@@ -306,8 +276,11 @@ impl ObjectValidator {
         self.parents.network_on(name).map(|network| format!("the parent of network `{network}`"))
     }
 
-    fn unknown_network(&self, name: &str) -> Problem {
-        unknown_reference(name, "network", self.networks.keys().map(String::as_str))
+    /// The network that an object refers to, if it is valid. An unknown name is a problem.
+    fn referenced_network(&self, name: &str, problems: &mut Vec<Problem>) -> Option<&Network> {
+        let (network, names) = (self.networks.get(name), self.networks.keys().map(String::as_str));
+        problems.extend(network.is_none().then(|| unknown_reference(name, "network", names)));
+        network?.as_ref()
     }
 
     /// Rejects a parent that shares its device or its name with a port. Names must differ, since

@@ -7,10 +7,7 @@ use dataplane::wire::vlan::Vid;
 use netdev::xdp::MAX_MACS;
 
 use super::problems::{conflict, name_conflict};
-use crate::device::Io;
-use crate::document::report::Problem;
-use crate::network::Network;
-use crate::network::parent::{Lan, Parent};
+use crate::{Io, Lan, Network, Parent, Problem};
 
 const AF_XDP_ADVICE: &str = "AF_XDP receives only frames for known MAC addresses (at most 4096) and \
                              leaves the rest to the host; af_packet has no such limit";
@@ -136,11 +133,8 @@ impl ParentUsage {
             return None;
         };
         if parent.io == Io::AfXdp {
-            return Some(conflict(
-                "io",
-                "`af_xdp`",
-                format!("`af_packet` or `auto`, since {reason}"),
-            ));
+            let expected = format!("`af_packet` or `auto`, since {reason}");
+            return Some(conflict("io", "`af_xdp`", expected));
         }
         let owner = self.af_xdp_network()?;
         let expected =

@@ -1,8 +1,6 @@
 //! The errors that validation across objects reports.
 
-use crate::document::Path;
-use crate::document::report::{Kind, Problem};
-use crate::schema;
+use crate::{Kind, Path, Problem, schema};
 
 /// Maximum number of networks, of ports, of services and of peers.
 pub const MAX_OBJECTS: usize = 65_000;

@@ -2,10 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::port::Port;
-use crate::port::remote::Remote;
-use crate::service::Service;
-use crate::underlay::peer::Peer;
+use crate::{Peer, Port, Remote, Service};
 
 /// The creation, removal or replacement of one run-time object. At least one of `old` and `new` is
 /// set.

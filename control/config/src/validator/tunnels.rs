@@ -6,12 +6,8 @@ use std::net::IpAddr;
 use dataplane::ids::{Spi, Vni};
 
 use super::problems::{admission, conflict, name_conflict, unknown_reference};
-use crate::document::report::Problem;
-use crate::network::Network;
-use crate::network::overlay::overlay_mtu;
-use crate::underlay::peer::{Fingerprint, Peer};
-use crate::underlay::sa::{Direction, FIRST_FOREIGN_SPI, Sa};
 use crate::underlay::{self, Transport, Underlay};
+use crate::{Direction, FIRST_FOREIGN_SPI, Fingerprint, Network, Peer, Problem, Sa, overlay_mtu};
 
 const ADD_UNDERLAY: &str = "add [underlay] with the `device` that reaches the peers";
 
