@@ -94,17 +94,13 @@ impl Model {
         match target {
             BackendTarget::Endpoint(name) => {
                 let local = self.endpoints.get(name).filter(|endpoint| endpoint.segment == segment);
-                local
-                    .map(|endpoint| EndpointRef::from(&**endpoint))
-                    .or_else(|| self.remote_by_name(segment, name))
+                let local = local.map(|endpoint| EndpointRef::from(&**endpoint));
+                local.or_else(|| self.remote_by_name(segment, name))
             }
             BackendTarget::Address(address, _) => {
-                let mac_key = (segment, *self.whereabouts.addresses.get(&(segment, *address))?);
-                let local =
-                    self.residents.get(&mac_key).map(|endpoint| EndpointRef::from(&**endpoint));
-                local.or_else(|| {
-                    self.remotes.get(&mac_key).map(|remote| EndpointRef::from(&**remote))
-                })
+                let key = (segment, *self.whereabouts.addresses.get(&(segment, *address))?);
+                let local = self.residents.get(&key).map(|endpoint| EndpointRef::from(&**endpoint));
+                local.or_else(|| self.remotes.get(&key).map(|remote| EndpointRef::from(&**remote)))
             }
         }
     }
@@ -123,9 +119,7 @@ impl Model {
                 let mut addresses = endpoint.addresses.iter().map(IpNet::addr);
                 (addresses.find(|address| address.is_ipv4() == is_ipv4)?, port)
             }
-            BackendTarget::Address(address, backend_port) => {
-                (address, backend_port.unwrap_or(port))
-            }
+            BackendTarget::Address(address, own_port) => (address, own_port.unwrap_or(port)),
         };
         (address.is_ipv4() == is_ipv4).then_some((SocketAddr::new(address, port), endpoint))
     }

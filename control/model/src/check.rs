@@ -4,7 +4,6 @@ mod warnings;
 
 use std::collections::HashMap;
 use std::fmt;
-use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -43,7 +42,8 @@ pub fn check(path: &Path) -> Result<Summary, Report> {
     let (mut desired, mut skipped) = Desired::new(&config, &[]);
     desired.route(&routings);
     desired.lead_out(&config.outside, &mut skipped);
-    let plan = Inventory::default().plan_over(&desired, &assumed_link(), Duration::ZERO);
+    let link = Link { mtu: Some(Mtu::ETHERNET), ..Link::unseen() };
+    let plan = Inventory::default().plan_over(&desired, &link, Duration::ZERO);
     let plan = plan.map_err(|errors| {
         let lines: Vec<String> = errors.iter().map(ToString::to_string).collect();
         let (expected, advice) = match errors.first() {
@@ -71,10 +71,7 @@ impl fmt::Display for Summary {
         let (networks, ports) = (pluralise(networks, "network"), pluralise(ports, "port"));
         writeln!(f, "{file} is valid: {networks}, {ports}")?;
         show_host(f, &config.host)?;
-        model
-            .underlay
-            .iter()
-            .try_for_each(|underlay| show_underlay(f, underlay, model, &config.sas))?;
+        show_underlay(f, model, &config.sas)?;
         if model.endpoints.contains_key(OUTSIDE) {
             show_egress(f, &config.outside, model.leads_out())?;
         }
@@ -127,40 +124,24 @@ fn show_host(f: &mut fmt::Formatter<'_>, host: &Host) -> fmt::Result {
     Ok(())
 }
 
-/// A device whose addresses are not known yet.
-fn assumed_link() -> Link {
-    Link { mtu: Some(Mtu::ETHERNET), ..Link::unseen() }
-}
-
 /// Prints what egress NAT sets up on the host.
 fn show_egress(f: &mut fmt::Formatter<'_>, outside: &Outside, has_egress: bool) -> fmt::Result {
     let Outside { device, subnets, .. } = outside;
     let purpose = if has_egress { "egress NAT" } else { "link to the host" };
-    writeln!(
-        f,
-        "
-{purpose} through device {device} ({})",
-        comma_separated(subnets)
-    )?;
+    writeln!(f, "\n{purpose} through device {device} ({})", comma_separated(subnets))?;
+    let table = format!("nftables table inet {device}");
     match outside.firewall {
         Firewall::Off => writeln!(f, "  no nftables rules; IP forwarding stays as it is"),
         _ if has_egress => {
-            writeln!(
-                f,
-                "  masquerading with nftables table inet {device}; IP forwarding will be enabled"
-            )
+            writeln!(f, "  masquerading with {table}; IP forwarding will be enabled")
         }
-        _ => writeln!(f, "  nftables table inet {device}"),
+        _ => writeln!(f, "  {table}"),
     }
 }
 
 /// Prints the underlay, the peers and the static SAs.
-fn show_underlay(
-    f: &mut fmt::Formatter<'_>,
-    underlay: &crate::Underlay,
-    model: &Model,
-    sas: &[Sa],
-) -> fmt::Result {
+fn show_underlay(f: &mut fmt::Formatter<'_>, model: &Model, sas: &[Sa]) -> fmt::Result {
+    let Some(underlay) = &model.underlay else { return Ok(()) };
     let spec = &underlay.spec;
     write!(f, "\nunderlay {}, ", spec.device)?;
     match underlay.address {
@@ -184,11 +165,10 @@ fn show_underlay(
     }
     for peer in model.peers.values() {
         let count = remotes.get(&peer.id).copied().unwrap_or_default();
-        let (name, address): (_, IpAddr) = (&peer.spec.name, peer.spec.address);
+        let config::Peer { name, address, .. } = &peer.spec;
         writeln!(f, "  peer     {name} at {address}, {}", pluralise(count, "remote"))?;
     }
-    for sa in sas {
-        let Sa { peer, direction, spi, cipher, key_file, .. } = sa;
+    for Sa { peer, direction, spi, cipher, key_file, .. } in sas {
         let key = key_file.display();
         writeln!(f, "  sa       {direction:<3} {peer}, {spi}, {cipher} with the key in {key}")?;
     }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
-use config::{Config, OUTSIDE, ObjectValidator, Outside, Problem, Routing, Routings};
+use config::{Config, Network, OUTSIDE, ObjectValidator, Outside, Problem, Routing, Routings};
 use dataplane::ids::Vni;
 use ipnet::IpNet;
 use thiserror::Error;
@@ -34,16 +34,6 @@ impl Stored {
             | Self::Peer(body)
             | Self::Remote(body)
             | Self::Service(body) => body,
-        }
-    }
-
-    fn dependency_order(&self) -> u8 {
-        match self {
-            Self::Peer(_) => 0,
-            Self::Network(_) => 1,
-            Self::Endpoint(_) => 2,
-            Self::Remote(_) => 3,
-            Self::Service(_) => 4,
         }
     }
 
@@ -97,7 +87,7 @@ impl Skipped {
 /// conflicts with other objects, and then add nothing.
 #[derive(Debug, Clone, Default)]
 pub struct Desired {
-    pub(crate) networks: Vec<(Origin, config::Network)>,
+    pub(crate) networks: Vec<(Origin, Network)>,
     pub(crate) ports: Vec<(Origin, config::Port)>,
     pub(crate) underlay: Option<config::Underlay>,
     pub(crate) peers: Vec<(Origin, config::Peer)>,
@@ -152,13 +142,13 @@ impl Desired {
 
     /// Adds the networks' host ports, and the shared link if the host is in a network or a port is published.
     pub fn lead_out(&mut self, outside: &Outside, skipped: &mut Vec<Skipped>) {
-        let ports = self.networks.iter().filter_map(|(_, network)| outside.host_port(network));
+        let ports = self.networks().filter_map(|network| outside.host_port(network));
         for port in ports.collect::<Vec<_>>() {
             record_conflict(skipped, &port.name.clone(), self.insert_port(Origin::File, port));
         }
-        let has_host = self.networks.iter().any(|(_, network)| Outside::includes_host(network));
-        let is_published = self.services.iter().any(|(_, service)| service.is_published());
-        let has_bridge = self.networks.iter().any(|(_, network)| network.bridge().is_some());
+        let has_host = self.networks().any(Outside::includes_host);
+        let is_published = self.services().any(config::Service::is_published);
+        let has_bridge = self.networks().any(|network| network.bridge().is_some());
         if outside.masquerade && has_host || is_published || has_bridge {
             let result = self.insert_network(Origin::File, outside.network());
             let result = result.and_then(|()| self.insert_port(Origin::File, outside.port()));
@@ -173,23 +163,26 @@ impl Desired {
         let services: HashSet<&str> = config.services.iter().map(|s| &*s.name).collect();
         // Objects are added before those that refer to them.
         let mut stored: Vec<&Stored> = stored.iter().collect();
-        stored.sort_by_key(|object| object.dependency_order());
+        stored.sort_by_key(|object| match object {
+            Stored::Peer(_) => 0,
+            Stored::Network(_) => 1,
+            Stored::Endpoint(_) => 2,
+            Stored::Remote(_) => 3,
+            Stored::Service(_) => 4,
+        });
         for object in stored {
             let name = object.name();
-            let (names_in_file, overridden): (_, fn(_) -> _) = match object {
-                Stored::Network(_) => (&networks, Skipped::NetworkOwnedByFile),
-                Stored::Endpoint(_) => (&ports, Skipped::EndpointOwnedByFile),
-                Stored::Peer(_) => (&peers, Skipped::PeerOwnedByFile),
-                Stored::Service(_) => (&services, Skipped::ServiceOwnedByFile),
-                Stored::Remote(_) => {
+            let overridden: fn(String) -> Skipped = match object {
+                Stored::Network(_) if networks.contains(name) => Skipped::NetworkOwnedByFile,
+                Stored::Endpoint(_) if ports.contains(name) => Skipped::EndpointOwnedByFile,
+                Stored::Peer(_) if peers.contains(name) => Skipped::PeerOwnedByFile,
+                Stored::Service(_) if services.contains(name) => Skipped::ServiceOwnedByFile,
+                _ => {
                     record_conflict(skipped, name, self.add(object));
                     continue;
                 }
             };
-            match names_in_file.contains(name) {
-                true => skipped.push(overridden(name.to_owned())),
-                false => record_conflict(skipped, name, self.add(object)),
-            }
+            skipped.push(overridden(name.to_owned()));
         }
     }
 
@@ -198,7 +191,7 @@ impl Desired {
         match object {
             Stored::Peer(_) => self.add_peer(Origin::Api, config::Peer::from_json(body)?),
             Stored::Network(_) => {
-                self.add_network(config::Network::from_json(body.clone())?)?;
+                self.add_network(Network::from_json(body.clone())?)?;
                 let routing =
                     Some(Routing::from_json(body)).filter(|routing| *routing != Routing::DEFAULT);
                 self.routings.extend(routing.map(|routing| (object.name().to_owned(), routing)));
@@ -218,26 +211,23 @@ impl Desired {
     /// Applies the VNIs that the cluster has allocated to overlays with the same name and subnets.
     /// A network with an explicit VNI keeps it, and that VNI is not applied to another network.
     pub fn number(&mut self, vnis: &BTreeMap<&str, (Vni, &[IpNet])>) {
-        let explicit_vni =
-            |network: &config::Network| network.overlay.and_then(|overlay| overlay.vni);
         let explicit_vnis: HashSet<Vni> =
-            self.networks.iter().filter_map(|(_, n)| explicit_vni(n)).collect();
+            self.networks().filter_map(|network| network.overlay?.vni).collect();
         for (_, network) in &mut self.networks {
             let subnets: BTreeSet<_> = network.subnets.iter().map(|subnet| subnet.prefix).collect();
-            let allocated = vnis.get(&*network.name);
-            let allocated =
-                allocated.filter(|(_, prefixes)| subnets == prefixes.iter().copied().collect());
-            let allocated =
-                allocated.map(|(vni, _)| *vni).filter(|vni| !explicit_vnis.contains(vni));
-            if let Some(overlay) = &mut network.overlay {
-                overlay.vni = overlay.vni.or(allocated);
+            if let Some(overlay) = &mut network.overlay
+                && let Some((vni, prefixes)) = vnis.get(&*network.name)
+                && subnets == prefixes.iter().copied().collect()
+                && !explicit_vnis.contains(vni)
+            {
+                overlay.vni.get_or_insert(*vni);
             }
         }
     }
 
     /// Whether any service has an automatic published port.
     pub fn chooses_ports(&self) -> bool {
-        let mut ports = self.services.iter().flat_map(|(_, service)| &service.ports);
+        let mut ports = self.services().flat_map(|service| &service.ports);
         ports.any(|port| port.published.is_some_and(|published| published.port.is_none()))
     }
 
@@ -262,7 +252,7 @@ impl Desired {
     }
 
     /// The networks.
-    pub fn networks(&self) -> impl Iterator<Item = &config::Network> {
+    pub fn networks(&self) -> impl Iterator<Item = &Network> {
         self.networks.iter().map(|(_, network)| network)
     }
 
@@ -302,7 +292,7 @@ impl Desired {
     }
 
     /// Adds a network that was created at run time.
-    pub fn add_network(&mut self, network: config::Network) -> Result<(), Vec<Problem>> {
+    pub fn add_network(&mut self, network: Network) -> Result<(), Vec<Problem>> {
         self.insert_network(Origin::Api, network)
     }
 
@@ -311,11 +301,7 @@ impl Desired {
         self.insert_port(Origin::Api, port)
     }
 
-    fn insert_network(
-        &mut self,
-        origin: Origin,
-        network: config::Network,
-    ) -> Result<(), Vec<Problem>> {
+    fn insert_network(&mut self, origin: Origin, network: Network) -> Result<(), Vec<Problem>> {
         self.validator.add_network(&network)?;
         self.networks.push((origin, network));
         Ok(())

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use base::cow_map::Map;
+
 use super::{Endpoint, Model, Network, Peer, Remote, Service, Underlay, Uplink};
 
 /// One difference between two models.
@@ -161,51 +163,44 @@ impl Model {
         let is_kept = |p: &Arc<Peer>| new.peers.contains_key(&p.spec.name);
         let removed = old.peers.values().filter(|peer| !is_kept(peer));
         changes.extend(removed.cloned().map(Change::PeerRemoved));
-        changes.extend(diff_underlay(old.underlay.as_ref(), new.underlay.as_ref()));
+        let old_underlay = old.underlay.as_ref();
+        let is_kept = |u: &&Arc<Underlay>| new.underlay.as_ref().is_some_and(|new| new.id == u.id);
+        changes.extend(old_underlay.filter(|u| !is_kept(u)).cloned().map(Change::UnderlayRemoved));
+        if let Some(new) = &new.underlay {
+            let changed = |old, new| Change::UnderlayChanged { old, new };
+            changes.extend(update(
+                old_underlay.filter(is_kept),
+                new,
+                Change::UnderlayAdded,
+                changed,
+            ));
+        }
         for new in new.uplinks.values() {
             let changed = |old, new| Change::UplinkChanged { old, new };
-            changes.extend(put(old.uplinks.get(&new.device), new, Change::UplinkAdded, changed));
+            changes.extend(update(old.uplinks.get(&new.device), new, Change::UplinkAdded, changed));
         }
         for new in new.peers.values() {
             let changed = |old, new| Change::PeerChanged { old, new };
-            changes.extend(put(old.peers.get(&new.spec.name), new, Change::PeerAdded, changed));
+            changes.extend(update(old.peers.get(&new.spec.name), new, Change::PeerAdded, changed));
         }
         changes.extend(new.networks.values().filter_map(|n| diff_network(old, new, n)));
         for new in new.endpoints.values() {
             let old = old.endpoints.get(&new.spec.name).filter(|old| old.id == new.id);
             let changed = |old, new| Change::EndpointChanged { old, new };
-            changes.extend(put(old, new, Change::EndpointAdded, changed));
+            changes.extend(update(old, new, Change::EndpointAdded, changed));
         }
-        diff_remotes(old, new, &mut changes);
-        for new in new.services.values() {
-            let changed = |old, new| Change::ServiceChanged { old, new };
-            changes.extend(put(
-                old.services.get(&new.spec.name),
-                new,
-                Change::ServiceAdded,
-                changed,
-            ));
-        }
-        let removed = old.services.iter().filter(|(name, _)| !new.services.contains_key(*name));
-        changes.extend(removed.map(|(_, service)| Change::ServiceRemoved(Arc::clone(service))));
+        let changed = |old, new| Change::RemoteChanged { old, new };
+        let (added, removed) = (Change::RemoteAdded, Change::RemoteRemoved);
+        changes.extend(diff_map(&old.remotes, &new.remotes, added, changed, removed));
+        let changed = |old, new| Change::ServiceChanged { old, new };
+        let (added, removed) = (Change::ServiceAdded, Change::ServiceRemoved);
+        changes.extend(diff_map(&old.services, &new.services, added, changed, removed));
         changes
     }
 }
 
-fn diff_underlay(old: Option<&Arc<Underlay>>, new: Option<&Arc<Underlay>>) -> Vec<Change> {
-    if let Some((old, new)) = old.zip(new)
-        && old.id == new.id
-    {
-        let (old, new) = (Arc::clone(old), Arc::clone(new));
-        let changed = (old != new).then_some(Change::UnderlayChanged { old, new });
-        return changed.into_iter().collect();
-    }
-    let removed = old.cloned().map(Change::UnderlayRemoved);
-    removed.into_iter().chain(new.cloned().map(Change::UnderlayAdded)).collect()
-}
-
 /// The change, if any, that puts `new` in place of `old`.
-fn put<T: Eq>(
+fn update<T: Eq>(
     old: Option<&Arc<T>>,
     new: &Arc<T>,
     added: fn(Arc<T>) -> Change,
@@ -215,21 +210,22 @@ fn put<T: Eq>(
     (old != new).then(|| changed(Arc::clone(old), Arc::clone(new)))
 }
 
-/// Adds the changes of remotes by merging the two sorted maps, which may be large. Unchanged
-/// remotes are shared, and so compare equal by pointer.
-fn diff_remotes(old: &Model, new: &Model, changes: &mut Vec<Change>) {
-    let mut removed = Vec::new();
-    let mut old_remotes = old.remotes.iter().peekable();
-    for (mac_key, new) in new.remotes.iter() {
-        while let Some((_, old)) = old_remotes.next_if(|(other, _)| *other < mac_key) {
-            removed.push(Change::RemoteRemoved(Arc::clone(old)));
+/// The additions and changes from `old` to `new`, followed by the removals.
+fn diff_map<K: Ord, T: Eq>(
+    old: &Map<K, Arc<T>>,
+    new: &Map<K, Arc<T>>,
+    added: fn(Arc<T>) -> Change,
+    changed: fn(Arc<T>, Arc<T>) -> Change,
+    removed: fn(Arc<T>) -> Change,
+) -> impl Iterator<Item = Change> {
+    let (mut updates, mut removals) = (Vec::new(), Vec::new());
+    for (_, old, new) in new.changes(old) {
+        match new {
+            Some(new) => updates.extend(update(old, new, added, changed)),
+            None => removals.extend(old.cloned().map(removed)),
         }
-        let old = old_remotes.next_if(|(other, _)| *other == mac_key).map(|(_, old)| old);
-        let changed = |old, new| Change::RemoteChanged { old, new };
-        changes.extend(put(old, new, Change::RemoteAdded, changed));
     }
-    changes.extend(removed);
-    changes.extend(old_remotes.map(|(_, old)| Change::RemoteRemoved(Arc::clone(old))));
+    updates.into_iter().chain(removals)
 }
 
 fn diff_network(old: &Model, next: &Model, new: &Arc<Network>) -> Option<Change> {

@@ -20,10 +20,11 @@ pub struct IdTable {
 }
 
 /// The allocator state for one kind of ID.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct IdPoolState {
-    /// The lowest ID that has never been allocated.
-    pub(crate) fresh: Option<u16>,
+    /// The lowest ID that has never been allocated; `None` if all have been.
+    #[serde(rename = "fresh")]
+    pub(crate) next_unused: Option<u16>,
     pub(crate) free: BTreeSet<u16>,
     pub(crate) owners: Owners,
 }

@@ -4,7 +4,7 @@
 //! An ID is therefore `retire`d when its object is removed, and `release`d once every worker has
 //! reported a table generation without it. In between it has no owner and can't be allocated.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::ops::RangeInclusive;
 
 use dataplane::ids::{PortId, SegmentId};
@@ -51,41 +51,40 @@ pub enum Error {
 struct IdPool {
     what: &'static str,
     range: RangeInclusive<u16>,
-    /// The lowest ID that has never been allocated; `None` if all have been.
-    fresh: Option<u16>,
-    free: BTreeSet<u16>,
+    /// The owners in it are those that the previous process assigned.
+    state: IdPoolState,
     retired: BTreeSet<u16>,
-    /// The IDs that the previous process assigned, by owner.
-    inherited: BTreeMap<String, u16>,
 }
 
 impl IdPool {
     fn new(what: &'static str, range: RangeInclusive<u16>) -> Self {
-        let fresh = Some(*range.start());
-        let (free, retired, inherited) = Default::default();
-        Self { what, range, fresh, free, retired, inherited }
+        let state = IdPoolState { next_unused: Some(*range.start()), ..IdPoolState::default() };
+        Self { what, range, state, retired: BTreeSet::new() }
     }
 
     fn take_inherited(&mut self, owner: Owner<'_>) -> Option<u16> {
-        if self.inherited.is_empty() { None } else { self.inherited.remove(&owner.to_string()) }
+        let owners = &mut self.state.owners;
+        if owners.is_empty() { None } else { owners.remove(&owner.to_string()) }
     }
 
     fn allocate(&mut self) -> Result<u16, Error> {
-        if let Some(id) = self.free.pop_first() {
+        let Self { what, range, state, retired } = self;
+        if let Some(id) = state.free.pop_first() {
             return Ok(id);
         }
-        let id = self.fresh.ok_or_else(|| Error::Exhausted {
-            what: self.what,
-            total: self.range.len(),
-            retired: self.retired.len(),
+        let id = state.next_unused.ok_or(Error::Exhausted {
+            what,
+            total: range.len(),
+            retired: retired.len(),
         })?;
-        self.fresh = id.checked_add(1).filter(|next| self.range.contains(next));
+        state.next_unused = id.checked_add(1).filter(|next| range.contains(next));
         Ok(id)
     }
 
     fn retire(&mut self, id: u16) -> Result<(), Error> {
-        let was_allocated = self.range.contains(&id) && self.fresh.is_none_or(|fresh| id < fresh);
-        let was_in_use = was_allocated && !self.free.contains(&id) && self.retired.insert(id);
+        let IdPoolState { next_unused, free, .. } = &self.state;
+        let was_allocated = self.range.contains(&id) && next_unused.is_none_or(|next| id < next);
+        let was_in_use = was_allocated && !free.contains(&id) && self.retired.insert(id);
         was_in_use.then_some(()).ok_or(Error::NotInUse { what: self.what, id })
     }
 
@@ -93,7 +92,7 @@ impl IdPool {
         if !self.retired.remove(&id) {
             return Err(Error::NotRetired { what: self.what, id });
         }
-        self.free.insert(id);
+        self.state.free.insert(id);
         Ok(())
     }
 }
@@ -124,9 +123,7 @@ impl Ids {
     pub(crate) fn import(table: IdTable) -> Self {
         let IdTable { segments, ports, generations } = table;
         let mut ids = Self::default();
-        for (pool, state) in [(&mut ids.segments, segments), (&mut ids.ports, ports)] {
-            (pool.fresh, pool.free, pool.inherited) = (state.fresh, state.free, state.owners);
-        }
+        (ids.segments.state, ids.ports.state) = (segments, ports);
         let generation = |(port, number)| Some((PortId(port), PortGeneration::new(number)?));
         ids.generations = generations.into_iter().filter_map(generation).collect();
         ids
@@ -134,14 +131,10 @@ impl Ids {
 
     /// Exports the allocators' state, with the owners of the segments and ports.
     pub(crate) fn export(&self, segments: Owners, ports: Owners) -> IdTable {
-        let state = |pool: &IdPool, owners| {
-            let (fresh, free) = (pool.fresh, pool.free.clone());
-            IdPoolState { fresh, free, owners }
-        };
-        let generations = self.generations.iter().map(|(port, used)| (port.0, used.number()));
+        let generations = self.generations.iter().map(|(port, last)| (port.0, last.number()));
         IdTable {
-            segments: state(&self.segments, segments),
-            ports: state(&self.ports, ports),
+            segments: IdPoolState { owners: segments, ..self.segments.state.clone() },
+            ports: IdPoolState { owners: ports, ..self.ports.state.clone() },
             generations: generations.collect(),
         }
     }
@@ -149,15 +142,15 @@ impl Ids {
     /// Drops the inherited assignments. Unclaimed IDs are not reused, because tables in shared
     /// memory may still refer to them.
     pub(crate) fn forget_owners(&mut self) {
-        (self.segments.inherited, self.ports.inherited) = Default::default();
+        (self.segments.state.owners, self.ports.state.owners) = Default::default();
     }
 
     /// The segment ID that `owner` had in the previous process, or else a new one.
     pub(crate) fn segment_of(&mut self, owner: Owner<'_>) -> Result<SegmentId, Error> {
         self.segments
             .take_inherited(owner)
+            .map_or_else(|| self.segments.allocate(), Ok)
             .map(SegmentId)
-            .map_or_else(|| self.allocate_segment(), Ok)
     }
 
     /// The port ID that `owner` had in the previous process, or else a new one.

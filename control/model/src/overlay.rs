@@ -123,26 +123,17 @@ impl Remote {
         network: &Network,
         peer: PortId,
     ) -> Self {
-        Self {
-            segment: network.id,
-            peer,
-            origin,
-            addresses: addresses(spec, network),
-            mac: spec.station(&network.spec),
-            spec: Arc::clone(spec),
-        }
+        let with_prefix = |address: &config::Address| {
+            let subnet = network.spec.subnet_of(address.ip)?;
+            IpNet::new(address.ip, subnet.prefix.prefix_len()).ok()
+        };
+        let addresses = spec.addresses.iter().filter_map(with_prefix).collect();
+        let mac = spec.station(&network.spec);
+        Self { segment: network.id, peer, origin, spec: Arc::clone(spec), addresses, mac }
     }
 
     /// The segment and MAC address that identify the remote.
     pub fn station(&self) -> MacKey {
         (self.segment, self.mac)
     }
-}
-
-fn addresses(spec: &config::Remote, network: &Network) -> Vec<IpNet> {
-    let with_prefix = |address: &config::Address| {
-        let subnet = network.spec.subnet_of(address.ip)?;
-        IpNet::new(address.ip, subnet.prefix.prefix_len()).ok()
-    };
-    spec.addresses.iter().filter_map(with_prefix).collect()
 }

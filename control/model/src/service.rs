@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::cow_map::Map;
-use config::service::{BackendTarget, Listener, State};
+use config::service::{Backend, BackendTarget, Listener, State};
 use dataplane::ids::SegmentId;
 
 use super::{Model, Origin};
@@ -77,9 +77,7 @@ impl Origin {
 
 impl Service {
     /// The backends, each with the connections that it may serve.
-    pub fn backends(
-        &self,
-    ) -> impl Iterator<Item = (&config::service::Backend, BackendEligibility)> {
+    pub fn backends(&self) -> impl Iterator<Item = (&Backend, BackendEligibility)> {
         self.spec.backends.iter().zip(&self.standings).map(|(backend, status)| {
             let eligibility = match backend.state {
                 _ if status.is_failing => BackendEligibility::Nothing,
@@ -154,7 +152,7 @@ impl Service {
         if let Some(old) = old.filter(|old| *old.spec == *spec) {
             return old.standings.clone();
         }
-        let status = |backend: &config::service::Backend| {
+        let status = |backend: &Backend| {
             let position =
                 |old: &Self| old.spec.backends.iter().position(|b| b.place == backend.place);
             let old_status = old.and_then(|old| old.standings.get(position(old)?));
@@ -165,11 +163,8 @@ impl Service {
                 recorded.map_or(now, |since| since.min(now))
             });
             let is_failing = spec.health.is_some() && old_status.is_some_and(|old| old.is_failing);
-            BackendStatus {
-                drains_since,
-                is_drained: has_timed_out(spec, drains_since, now),
-                is_failing,
-            }
+            let is_drained = has_timed_out(spec, drains_since, now);
+            BackendStatus { drains_since, is_drained, is_failing }
         };
         spec.backends.iter().map(status).collect()
     }

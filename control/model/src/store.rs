@@ -8,14 +8,15 @@
 mod reserve;
 
 use std::fs::{self, File};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use config::service::BackendTarget;
 use dataplane::ids::Vni;
 use redb::{
-    Database, DatabaseError, ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable,
-    StorageError, TableDefinition, TableError, WriteTransaction,
+    Database, DatabaseError, ReadTransaction, ReadableDatabase, ReadableTable, StorageError,
+    TableDefinition, TableError, WriteTransaction,
 };
 use thiserror::Error;
 
@@ -216,82 +217,17 @@ impl Store {
     ///
     /// [`Error::Corrupt`] for an invalid entry, and [`Error::Storage`].
     pub fn load(&self) -> Result<State, Error> {
-        let txn = self.read()?;
-        let leases = self.rows(txn.open_table(LEASES), |(network, address), (owner, until)| {
-            let corrupt = |_| self.corrupt(format!("a lease has the invalid address {address:?}"));
-            let address = address.parse().map_err(corrupt)?;
-            let lease =
-                Lease { owner: owner.to_owned(), rests_until: until.map(Duration::from_nanos) };
-            Ok(Record { network: network.to_owned(), address, lease: Some(lease) })
-        })?;
-        let sites = self.rows(txn.open_table(DEVICES), |(netns, name), alias| {
-            Ok(DeviceLocation { netns: netns.into(), name: name.into(), alias: alias.into() })
-        })?;
-        let vnis = self.optional_rows(txn.open_table(VNIS), |name, vni| {
-            let corrupt =
-                || self.corrupt(format!("the network {name:?} has the invalid VNI {vni}"));
-            Ok((name.to_owned(), Vni::new(vni).ok_or_else(corrupt)?))
-        })?;
-        let drains = self.optional_rows(txn.open_table(DRAINS), |(service, backend), since| {
-            Ok(((service.to_owned(), BackendTarget::named(backend)), Duration::from_nanos(since)))
-        })?;
-        let published = self
-            .optional_rows(txn.open_table(PUBLISHED), |(service, protocol, target), port| {
-                Ok(((service.to_owned(), protocol, target), port))
-            })?;
-        Ok(State { leases, objects: self.load_objects(&txn)?, sites, vnis, drains, published })
+        self.read(load_state)
     }
 
     /// Reads the plugin data.
     pub fn load_data(&self) -> Result<Vec<(DataKey, String)>, Error> {
-        self.optional_rows(self.read()?.open_table(DATA), |id, value| {
-            let [network, table, key] = <[&str; 3]>::from(id).map(str::to_owned);
-            Ok((DataKey { network, table, key }, value.to_owned()))
+        self.read(|read| {
+            rows(read, DATA, |id, value| {
+                let [network, table, key] = <[&str; 3]>::from(id).map(str::to_owned);
+                Ok((DataKey { network, table, key }, value.to_owned()))
+            })
         })
-    }
-
-    fn load_objects(&self, read: &ReadTransaction) -> Result<Vec<Stored>, Error> {
-        let kinds = [
-            (PEERS, Stored::Peer as fn(_) -> _),
-            (NETWORKS, Stored::Network),
-            (ENDPOINTS, Stored::Endpoint),
-            (REMOTES, Stored::Remote),
-            (SERVICES, Stored::Service),
-        ];
-        let mut objects = Vec::new();
-        for (table, wrap) in kinds {
-            objects.extend(self.optional_rows(read.open_table(table), |name, body| {
-                let invalid = |error| self.corrupt(format!("the object {name:?}: {error}"));
-                serde_json::from_str(body).map(wrap).map_err(invalid)
-            })?);
-        }
-        Ok(objects)
-    }
-
-    /// Converts each row of a table.
-    fn rows<K: redb::Key, V: redb::Value, T>(
-        &self,
-        table: Result<ReadOnlyTable<K, V>, TableError>,
-        convert: impl Fn(K::SelfType<'_>, V::SelfType<'_>) -> Result<T, Error>,
-    ) -> Result<Vec<T>, Error> {
-        let table = table.map_err(|e| self.error(e))?;
-        let rows = table.iter().map_err(|e| self.error(e))?.map(|row| {
-            let (key, value) = row.map_err(|e| self.error(e))?;
-            convert(key.value(), value.value())
-        });
-        rows.collect()
-    }
-
-    /// Like [`Self::rows`], for a table that is created by its first write.
-    fn optional_rows<K: redb::Key, V: redb::Value, T>(
-        &self,
-        table: Result<ReadOnlyTable<K, V>, TableError>,
-        convert: impl Fn(K::SelfType<'_>, V::SelfType<'_>) -> Result<T, Error>,
-    ) -> Result<Vec<T>, Error> {
-        match table {
-            Err(TableError::TableDoesNotExist(_)) => Ok(Vec::new()),
-            table => self.rows(table, convert),
-        }
     }
 
     /// Writes leases and edits in one transaction, which is durable when the call returns.
@@ -356,15 +292,11 @@ impl Store {
         self.database = None;
     }
 
-    fn read(&self) -> Result<ReadTransaction, Error> {
-        let database = self.database.as_ref().ok_or_else(|| self.closed_error())?;
-        database.begin_read().map_err(|error| self.error(error))
-    }
-
     /// Creates the tables of a new file, and rejects a format that this version does not know.
     fn init_tables(&self) -> Result<(), Error> {
-        let found = self.format()?;
-        match found {
+        let metadata =
+            self.read(|read| rows(read, META, |key, value| Ok((key == "format", value))))?;
+        match metadata.into_iter().find_map(|(is_format, value)| is_format.then_some(value)) {
             Some(FORMAT) => Ok(()),
             Some(found) => Err(Error::Newer { path: self.path.clone(), found }),
             None => self.transaction(|write| {
@@ -378,42 +310,41 @@ impl Store {
         }
     }
 
-    /// The file's format; `None` if it is new.
-    fn format(&self) -> Result<Option<u64>, Error> {
-        let read = self.read()?;
-        let meta = match read.open_table(META) {
-            Err(TableError::TableDoesNotExist(_)) => return Ok(None),
-            table => table.map_err(|e| self.error(e))?,
-        };
-        let format = meta.get("format").map_err(|e| self.error(e))?;
-        Ok(format.map(|format| format.value()))
+    fn read<T>(
+        &self,
+        query: impl FnOnce(&ReadTransaction) -> Result<T, redb::Error>,
+    ) -> Result<T, Error> {
+        self.with_database(|database| query(&database.begin_read()?))
     }
 
     fn transaction(
         &self,
         change: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error>,
     ) -> Result<(), Error> {
-        let database = self.database.as_ref().ok_or_else(|| self.closed_error())?;
-        let write = database.begin_write().map_err(|e| self.error(e))?;
-        change(&write).map_err(|e| self.error(e))?;
-        // A commit is durable before it returns (`Durability::Immediate`, the default).
-        write.commit().map_err(|e| self.error(e))
+        self.with_database(|database| {
+            let write = database.begin_write()?;
+            change(&write)?;
+            // A commit is durable before it returns (`Durability::Immediate`, the default).
+            Ok(write.commit()?)
+        })
     }
 
-    fn closed_error(&self) -> Error {
-        self.error(StorageError::PreviousIo)
-    }
-
-    fn corrupt(&self, detail: String) -> Error {
-        Error::Corrupt { path: self.path.clone(), detail }
-    }
-
-    fn error(&self, error: impl Into<redb::Error>) -> Error {
-        match error.into() {
-            redb::Error::Corrupted(detail) => self.corrupt(detail),
-            error @ redb::Error::TableTypeMismatch { .. } => self.corrupt(error.to_string()),
-            source => Error::Storage { path: self.path.clone(), source: Box::new(source) },
-        }
+    /// Runs `operation` on the open file, and classifies its error.
+    fn with_database<T>(
+        &self,
+        operation: impl FnOnce(&Database) -> Result<T, redb::Error>,
+    ) -> Result<T, Error> {
+        let database = self.database.as_ref().ok_or(StorageError::PreviousIo.into());
+        database.and_then(operation).map_err(|error| {
+            let path = self.path.clone();
+            match error {
+                redb::Error::Corrupted(detail) => Error::Corrupt { path, detail },
+                redb::Error::TableTypeMismatch { .. } => {
+                    Error::Corrupt { path, detail: error.to_string() }
+                }
+                source => Error::Storage { path, source: Box::new(source) },
+            }
+        })
     }
 }
 
@@ -429,6 +360,63 @@ impl Edit {
                 | Self::Data(_, None)
         )
     }
+}
+
+fn load_state(read: &ReadTransaction) -> Result<State, redb::Error> {
+    // Every file has these two tables.
+    read.open_table(LEASES)?;
+    read.open_table(DEVICES)?;
+    let leases = rows(read, LEASES, |(network, address), (owner, until)| {
+        let invalid = |_| format!("a lease has the invalid address {address:?}");
+        let address = address.parse().map_err(invalid)?;
+        let lease = Lease { owner: owner.to_owned(), rests_until: until.map(Duration::from_nanos) };
+        Ok(Record { network: network.to_owned(), address, lease: Some(lease) })
+    })?;
+    let sites = rows(read, DEVICES, |(netns, name), alias| {
+        Ok(DeviceLocation { netns: netns.into(), name: name.into(), alias: alias.into() })
+    })?;
+    let vnis = rows(read, VNIS, |name, vni| {
+        let invalid = || format!("the network {name:?} has the invalid VNI {vni}");
+        Ok((name.to_owned(), Vni::new(vni).ok_or_else(invalid)?))
+    })?;
+    let drains = rows(read, DRAINS, |(service, backend), since| {
+        Ok(((service.to_owned(), BackendTarget::named(backend)), Duration::from_nanos(since)))
+    })?;
+    let published = rows(read, PUBLISHED, |(service, protocol, target), port| {
+        Ok(((service.to_owned(), protocol, target), port))
+    })?;
+    let mut objects = Vec::new();
+    for (table, variant) in [
+        (PEERS, Stored::Peer as fn(_) -> _),
+        (NETWORKS, Stored::Network),
+        (ENDPOINTS, Stored::Endpoint),
+        (REMOTES, Stored::Remote),
+        (SERVICES, Stored::Service),
+    ] {
+        objects.extend(rows(read, table, |name, body| {
+            let invalid = |error| format!("the object {name:?}: {error}");
+            serde_json::from_str(body).map(variant).map_err(invalid)
+        })?);
+    }
+    Ok(State { leases, objects, sites, vnis, drains, published })
+}
+
+/// Converts each row of a table, which is created by its first write. An error of `convert`
+/// describes damage.
+fn rows<K: redb::Key, V: redb::Value, T>(
+    read: &ReadTransaction,
+    table: TableDefinition<'_, K, V>,
+    convert: impl Fn(K::SelfType<'_>, V::SelfType<'_>) -> Result<T, String>,
+) -> Result<Vec<T>, redb::Error> {
+    let table = match read.open_table(table) {
+        Err(TableError::TableDoesNotExist(_)) => return Ok(Vec::new()),
+        table => table?,
+    };
+    let rows = table.iter()?.map(|row| {
+        let (key, value) = row?;
+        convert(key.value(), value.value()).map_err(redb::Error::Corrupted)
+    });
+    rows.collect()
 }
 
 fn apply(write: &WriteTransaction, edit: &Edit) -> Result<(), redb::Error> {
@@ -511,10 +499,7 @@ fn open_error(path: &Path, error: DatabaseError) -> Error {
         DatabaseError::Storage(StorageError::Corrupted(detail)) => Error::Corrupt { path, detail },
         // The file has no redb header, or is truncated.
         DatabaseError::Storage(StorageError::Io(error))
-            if matches!(
-                error.kind(),
-                std::io::ErrorKind::InvalidData | std::io::ErrorKind::UnexpectedEof
-            ) =>
+            if matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof) =>
         {
             Error::Corrupt { path, detail: error.to_string() }
         }

@@ -88,40 +88,30 @@ pub(crate) struct UplinkSpec<'d> {
     vlans: BTreeMap<Vid, Ageing>,
 }
 
-/// The MAC ageing time of one segment.
-#[derive(Debug, Clone, Copy)]
+/// The MAC ageing time that a network sets for a segment. The greatest value applies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Ageing {
-    /// Set by the segment's access network, which takes precedence over trunks.
-    Access(Interval),
     /// Set by a trunk network. Among trunks, the longest time wins.
     Trunk(Interval),
+    /// Set by the segment's only access network, which takes precedence over trunks.
+    Access(Interval),
 }
 
 /// The requirements for each parent, by device name.
 pub(crate) fn uplink_specs(desired: &Desired) -> BTreeMap<&str, UplinkSpec<'_>> {
     let mut specs = BTreeMap::new();
-    for (_, network) in &desired.networks {
-        let Some(parent) = network.parent.as_ref().filter(|_| network.is_on_lan()) else {
-            continue;
-        };
-        let spec = specs.entry(&*parent.device).or_insert_with(|| UplinkSpec::new(network));
+    for network in desired.networks().filter(|network| network.is_on_lan()) {
+        let Some(parent) = &network.parent else { continue };
+        let spec = specs.entry(&*parent.device).or_insert_with(|| {
+            let (io, untagged, native, vlans) = Default::default();
+            UplinkSpec { network: &network.name, io, mtu: network.mtu, untagged, native, vlans }
+        });
         spec.add(network, parent);
     }
     specs
 }
 
 impl<'d> UplinkSpec<'d> {
-    fn new(network: &'d config::Network) -> Self {
-        Self {
-            network: &network.name,
-            io: Io::Auto,
-            mtu: network.mtu,
-            untagged: None,
-            native: None,
-            vlans: BTreeMap::new(),
-        }
-    }
-
     fn add(&mut self, network: &'d config::Network, parent: &Parent) {
         self.network = &network.name;
         self.mtu = self.mtu.max(network.mtu);
@@ -144,35 +134,20 @@ impl<'d> UplinkSpec<'d> {
 
     fn add_vlan(&mut self, vid: Vid, ageing: Ageing) {
         let current = self.vlans.entry(vid).or_insert(ageing);
-        *current = current.merge(ageing);
+        *current = ageing.max(*current);
     }
 
     /// The tagging and ageing time of each segment that the parent carries.
     pub(crate) fn into_segments(mut self) -> Vec<(Tagging, Interval)> {
         let native = self.native.and_then(|vid| self.vlans.remove(&vid));
-        let untagged = match (self.untagged, native) {
-            (Some(untagged), Some(native)) => Some(untagged.merge(native)),
-            (untagged, native) => untagged.or(native),
-        };
-        let untagged = untagged.map(|ageing| (Tagging::Native(self.native), ageing));
+        let untagged =
+            self.untagged.max(native).map(|ageing| (Tagging::Native(self.native), ageing));
         let tagged = self.vlans.into_iter().map(|(vid, ageing)| (Tagging::Tagged(vid), ageing));
-        let segments = untagged.into_iter().chain(tagged);
-        segments.map(|(tagging, ageing)| (tagging, ageing.interval())).collect()
-    }
-}
-
-impl Ageing {
-    fn merge(self, other: Self) -> Self {
-        match (self, other) {
-            (Self::Access(_), _) => self,
-            (_, Self::Access(_)) => other,
-            (Self::Trunk(a), Self::Trunk(other)) => Self::Trunk(a.max(other)),
-        }
-    }
-
-    fn interval(self) -> Interval {
-        match self {
-            Self::Access(interval) | Self::Trunk(interval) => interval,
-        }
+        let interval = |(Ageing::Access(interval) | Ageing::Trunk(interval))| interval;
+        untagged
+            .into_iter()
+            .chain(tagged)
+            .map(|(tagging, ageing)| (tagging, interval(ageing)))
+            .collect()
     }
 }

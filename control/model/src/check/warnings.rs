@@ -33,25 +33,19 @@ pub fn unresolved_references(model: &Model) -> Vec<String> {
     for endpoint in model.endpoints.values() {
         let (name, Some(mirror)) = (&endpoint.spec.name, &endpoint.spec.mirror) else { continue };
         let port = &mirror.port;
-        match model.endpoints.get(port) {
-            None => {
-                warnings.push(format!("no port is named `{port}`: {name} is not mirrored yet"));
+        warnings.push(match model.endpoints.get(port) {
+            None => format!("no port is named `{port}`: {name} is not mirrored yet"),
+            Some(destination) if destination.spec.mirror.is_none() => continue,
+            _ => {
+                format!("`{port}` is itself mirrored, so it receives no mirrored packets of {name}")
             }
-            Some(destination) if destination.spec.mirror.is_some() => {
-                warnings.push(format!(
-                    "`{port}` is itself mirrored, so it receives no mirrored packets of {name}"
-                ));
-            }
-            Some(_) => {}
-        }
+        });
     }
     for service in model.services.values().filter(|service| service.spec.host.is_none()) {
         warnings.extend(service.spec.backends.iter().filter_map(|backend| {
             let (target, name) = (&backend.place, &service.spec.name);
-            Some(format!(
-                "backend `{target}` of service {name} {}",
-                backend_warning(model, service, target)?
-            ))
+            let warning = backend_warning(model, service, target)?;
+            Some(format!("backend `{target}` of service {name} {warning}"))
         }));
     }
     warnings
@@ -88,20 +82,16 @@ fn backend_warning(
     service: &Service,
     target: &BackendTarget,
 ) -> Option<&'static str> {
-    let subnets = &model.networks.get(&service.spec.network)?.spec.subnets;
-    match target {
-        BackendTarget::Address(_, Some(0)) => Some("has port 0, and can never be reached"),
-        BackendTarget::Address(address, _) if service.vips.contains(address) => {
-            Some("is the service's own address, and can never be reached")
+    let network = &model.networks.get(&service.spec.network)?.spec;
+    Some(match *target {
+        BackendTarget::Address(_, Some(0)) => "has port 0, and can never be reached",
+        BackendTarget::Address(address, _) if service.vips.contains(&address) => {
+            "is the service's own address, and can never be reached"
         }
-        BackendTarget::Address(address, _)
-            if !subnets.iter().any(|subnet| subnet.prefix.contains(address)) =>
-        {
-            Some("is outside the network's subnets, and can never be reached")
+        BackendTarget::Address(address, _) if network.subnet_of(address).is_none() => {
+            "is outside the network's subnets, and can never be reached"
         }
-        _ => model
-            .resident(service.segment, target)
-            .is_none()
-            .then_some("is no endpoint of its network, and gets no connections yet"),
-    }
+        _ if model.resident(service.segment, target).is_some() => return None,
+        _ => "is no endpoint of its network, and gets no connections yet",
+    })
 }

@@ -171,12 +171,8 @@ impl Default for Ipam {
 impl Ipam {
     /// Creates an empty IPAM that quarantines released addresses for `quarantine`.
     pub fn new(quarantine: Duration) -> Self {
-        Self {
-            quarantine,
-            networks: BTreeMap::new(),
-            address_blocks: Arc::default(),
-            yielded: Arc::default(),
-        }
+        let (networks, address_blocks, yielded) = Default::default();
+        Self { quarantine, networks, address_blocks, yielded }
     }
 
     /// Restores the leases from stored records. A quarantine is cut to its full length from `now`,
@@ -387,15 +383,14 @@ impl Ipam {
     ) -> Result<Record, Error> {
         let until = now.saturating_add(self.quarantine);
         let state = self.network_mut(network)?;
-        let lease = state.leases.get(&address);
-        let lease = lease.filter(|lease| lease.owner == owner && lease.rests_until.is_none());
-        let Some(lease) = lease else {
-            let (network, owner) = (network.to_owned(), owner.to_owned());
-            return Err(Error::NotHeld { network, address, owner });
-        };
-        let lease = Lease { rests_until: Some(until), ..lease.clone() };
+        let (network, owner) = (network.to_owned(), owner.to_owned());
+        let mut lease = Lease { owner, rests_until: None };
+        if state.leases.get(&address) != Some(&lease) {
+            return Err(Error::NotHeld { network, address, owner: lease.owner });
+        }
+        lease.rests_until = Some(until);
         state.leases.insert(address, lease.clone());
-        Ok(Record { network: network.to_owned(), address, lease: Some(lease) })
+        Ok(Record { network, address, lease: Some(lease) })
     }
 
     /// Deletes the leases whose quarantine has ended. This only keeps the state small; allocation
@@ -454,15 +449,13 @@ impl Network {
     /// Rebuilds the pools. An unchanged subnet keeps its cursor; any other starts after its highest
     /// lease.
     fn rebuild_pools(&mut self, network: &config::Network) {
-        let mut pools: Vec<Pool> =
-            network.subnets.iter().map(|subnet| Pool::new(subnet, network, &self.leases)).collect();
-        for pool in &mut pools {
-            let unchanged_pool = self.pools.iter().find(|old| old.subnet == pool.subnet);
-            if let Some(old) = unchanged_pool {
-                pool.cursor = old.cursor;
-            }
-        }
-        self.pools = pools;
+        let pool = |subnet| {
+            let mut pool = Pool::new(subnet, network, &self.leases);
+            let old = self.pools.iter().find(|old| old.subnet == *subnet);
+            pool.cursor = old.map_or(pool.cursor, |old| old.cursor);
+            pool
+        };
+        self.pools = network.subnets.iter().map(pool).collect();
     }
 
     fn add_lease(&mut self, network: &str, address: IpAddr, owner: &str) -> Record {

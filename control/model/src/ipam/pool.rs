@@ -37,11 +37,10 @@ impl Pool {
         let reserved = network.reserved.iter().map(|reserved| reserved.address);
         let excluded = reserved.filter(|address| subnet.prefix.contains(address));
         let excluded = excluded.chain(subnet.gateway).collect();
-        let mut pool = Self { subnet: subnet.clone(), cursor: 0, excluded };
         let last_lease = leases.last_up_to(&subnet.range.broadcast());
         let last_lease = last_lease.filter(|(address, _)| **address >= subnet.range.network());
-        pool.cursor = last_lease.map_or(0, |(address, _)| to_number(*address).saturating_add(1));
-        pool
+        let cursor = last_lease.map_or(0, |(address, _)| to_number(*address).saturating_add(1));
+        Self { subnet: subnet.clone(), cursor, excluded }
     }
 
     pub(super) fn family(&self) -> Family {
@@ -108,10 +107,7 @@ impl Pool {
         let (first, last) = (to_number(range.network()), to_number(range.broadcast()));
         // The 2 are the network and broadcast addresses.
         let max_in_use = in_use.leases.len() + in_use.remote.len() + self.excluded.len() + 2;
-        let mut candidate = self.cursor.clamp(first, last);
-        if candidate != self.cursor {
-            candidate = first;
-        }
+        let mut candidate = if (first..=last).contains(&self.cursor) { self.cursor } else { first };
         let range_span = last - first;
         for _ in 0..=u128::try_from(max_in_use).unwrap_or(u128::MAX).min(range_span) {
             let address = from_number(candidate, self.family());

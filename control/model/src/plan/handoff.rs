@@ -1,12 +1,16 @@
 //! Exports and imports an inventory's ID assignments at a hot restart.
 
-use crate::id_table::{IdTable, Owner, Owners};
+use dataplane::ids::{PortId, SegmentId};
+
+use crate::id_table::{IdTable, Owner};
 use crate::{Ids, Inventory, Model};
 
 impl Inventory {
     /// Exports the ID assignments.
     pub fn register(&self) -> IdTable {
-        self.ids.export(segment_owners(&self.model), port_owners(&self.model))
+        let segments = segment_owners(&self.model).map(|(owner, id)| (owner.to_string(), id.0));
+        let ports = port_owners(&self.model).map(|(owner, id)| (owner.to_string(), id.0));
+        self.ids.export(segments.collect(), ports.collect())
     }
 
     /// Imports the previous process's ID assignments, which apply until
@@ -22,25 +26,23 @@ impl Inventory {
     }
 }
 
-fn segment_owners(model: &Model) -> Owners {
+/// Every segment ID in use, with its owner.
+pub(super) fn segment_owners(model: &Model) -> impl Iterator<Item = (Owner<'_>, SegmentId)> {
     let without_uplink = model.networks.values().filter(|network| !network.spec.is_on_lan());
-    let without_uplink =
-        without_uplink.map(|network| (Owner::of_segment(&network.spec).to_string(), network.id.0));
     let on_uplinks = model.uplinks.values().flat_map(|uplink| {
-        let owner = |tagging| Owner::Vlan(&uplink.device, tagging).to_string();
-        uplink.trunk.segments().map(move |(segment, tagging)| (owner(tagging), segment.0))
+        uplink.trunk.segments().map(|(id, tagging)| (Owner::Vlan(&uplink.device, tagging), id))
     });
-    without_uplink.chain(on_uplinks).collect()
+    without_uplink.map(|network| (Owner::of_segment(&network.spec), network.id)).chain(on_uplinks)
 }
 
-fn port_owners(model: &Model) -> Owners {
+/// Every port ID in use, with its owner.
+pub(super) fn port_owners(model: &Model) -> impl Iterator<Item = (Owner<'_>, PortId)> {
     let networks = model.networks.iter().map(|(name, n)| (Owner::Gateway(name), n.host));
     let endpoints = model.endpoints.iter().map(|(name, e)| (Owner::Endpoint(name), e.id));
     let uplinks = model.uplinks.iter().map(|(device, u)| (Owner::Uplink(device), u.id));
     let peers = model.peers.iter().map(|(name, peer)| (Owner::Peer(name), peer.id));
     let underlay = model.underlay.iter().map(|u| (Owner::Underlay(&u.spec.device), u.id));
-    let owners = networks.chain(endpoints).chain(uplinks).chain(peers).chain(underlay);
-    owners.map(|(owner, port)| (owner.to_string(), port.0)).collect()
+    networks.chain(endpoints).chain(uplinks).chain(peers).chain(underlay)
 }
 
 #[cfg(test)]

@@ -2,13 +2,12 @@
 //! Planning modifies nothing and queries no device; the underlay's state is an argument.
 //!
 //! One `Planner` makes every plan. `planner` has the full plan from the desired state, with `overlay`,
-//! `leases`, `service`, `published` and `macs` as its stages. `step` runs those stages for one object.
+//! `leases`, `service` and `published` as its stages. `step` runs those stages for one object.
 
 pub(crate) mod error;
 mod handoff;
 pub(crate) mod inventory;
 mod leases;
-mod macs;
 mod overlay;
 mod planner;
 pub(crate) mod published;

@@ -59,9 +59,8 @@ impl Planner<'_> {
             spec.other.or_else(|| assigned_addresses(&link, previous_other).find(is_other_family));
         let mtu = spec.mtu.or(link.mtu).or(old_underlay.map(|old| old.mtu));
         self.is_underlay_mtu_known = spec.mtu.or(link.mtu).is_some();
-        let owner = Owner::Underlay(device);
-        let id = old_underlay.map_or_else(|| self.next.ids.port_of(owner), |old| Ok(old.id));
-        let Some(id) = self.check_id(device, id) else { return };
+        let old_id = old_underlay.map(|old| old.id);
+        let Some(id) = self.port_id(device, Owner::Underlay(device), old_id) else { return };
         let underlay = Underlay {
             id,
             generation: self.next.ids.generation(id),
@@ -78,10 +77,7 @@ impl Planner<'_> {
     /// Assigns each overlay its VNI: the explicit one, or else its previous one unless another
     /// network now requests that, or else the lowest free one.
     pub(crate) fn assign_vnis(&mut self, desired: &Desired) {
-        let overlays = desired.networks.iter().filter_map(|(_, network)| {
-            let overlay = network.overlay?;
-            Some((&network.name, overlay.vni))
-        });
+        let overlays = desired.networks().filter_map(|spec| Some((&spec.name, spec.overlay?.vni)));
         let (explicit, automatic): (Vec<_>, Vec<_>) = overlays.partition(|(_, vni)| vni.is_some());
         let mut used: HashSet<Vni> = explicit.iter().filter_map(|(_, vni)| *vni).collect();
         let (kept_vnis, automatic): (Vec<_>, Vec<_>) = automatic
@@ -115,14 +111,11 @@ impl Planner<'_> {
         let has_ipv6 = spec.subnets.iter().any(|subnet| !subnet.is_v4());
         let min_mtu = Mtu::new(if has_ipv6 { MIN_IPV6_MTU } else { 68 })?;
         let old = self.old.networks.get(&spec.name).map(|old| &old.spec);
-        let previous = old.filter(|_| underlay.spec.mtu.is_none());
+        let old = old.filter(|_| underlay.spec.mtu.is_none());
         // Enabling encryption must lower the MTU, so the previous one is not kept then.
-        let previous = previous.filter(|old| {
-            old.overlay.is_some_and(|old| {
-                (old.derives_mtu, old.encrypted) == (overlay.derives_mtu, overlay.encrypted)
-            })
-        });
-        let previous = previous.map(|old| old.mtu);
+        let mtu_keys = |overlay: config::Overlay| (overlay.derives_mtu, overlay.encrypted);
+        let old = old.filter(|old| old.overlay.map(mtu_keys) == spec.overlay.map(mtu_keys));
+        let old_mtu = old.map(|old| old.mtu);
         // Tunnel mode repeats the outer IP header. An explicit MTU may ignore that, and rely on ICMP.
         let tunnel_overhead = match underlay.address {
             _ if !(overlay.encrypted && desired.has_tunnel_sa) => 0,
@@ -132,33 +125,29 @@ impl Planner<'_> {
         let derived_mtu =
             max_mtu.and_then(|max_mtu| Mtu::new(max_mtu.bytes().checked_sub(tunnel_overhead)?));
         let mtu = match overlay.derives_mtu {
-            true => min_mtu.max(derived_mtu.unwrap_or(min_mtu)).max(previous.unwrap_or(min_mtu)),
+            true => min_mtu.max(derived_mtu.unwrap_or(min_mtu)).max(old_mtu.unwrap_or(min_mtu)),
             false => spec.mtu,
         };
         let fits = max_mtu.is_some_and(|max_mtu| mtu <= max_mtu);
-        if fits || previous == Some(mtu) || !self.is_underlay_mtu_known {
+        if fits || old_mtu == Some(mtu) || !self.is_underlay_mtu_known {
             return Some(mtu);
         }
-        self.errors.push(PlanError::Mtu {
-            network: spec.name.clone(),
-            mtu,
-            most: max_mtu.map_or(0, Mtu::bytes),
-            underlay: underlay.mtu,
-        });
+        let (network, most) = (spec.name.clone(), max_mtu.map_or(0, Mtu::bytes));
+        self.errors.push(PlanError::Mtu { network, mtu, most, underlay: underlay.mtu });
         None
     }
 
     /// Excludes the addresses of other hosts' endpoints and services from local allocation.
     pub(crate) fn exclude_remote_addresses(&mut self, desired: &Desired) {
-        let overlays = desired.networks.iter().filter(|(_, network)| network.overlay.is_some());
+        let overlays = desired.networks().filter(|network| network.overlay.is_some());
         let mut remote_addresses: HashMap<&str, Vec<IpAddr>> =
-            overlays.map(|(_, network)| (&*network.name, Vec::new())).collect();
+            overlays.map(|network| (&*network.name, Vec::new())).collect();
         for (_, remote) in &desired.remotes {
             if let Some(addresses) = remote_addresses.get_mut(&*remote.network) {
                 addresses.extend(remote.addresses.iter().map(|address| address.ip));
             }
         }
-        for (_, service) in desired.services.iter().filter(|(_, spec)| spec.host.is_some()) {
+        for service in desired.services().filter(|service| service.host.is_some()) {
             if let Some(addresses) = remote_addresses.get_mut(&*service.network) {
                 addresses.extend(&service.vips);
             }
@@ -178,17 +167,12 @@ impl Planner<'_> {
                 spec.host.is_some() && spec.network == network && spec.vips.contains(&address)
             };
             let remote = desired.remotes.iter().find(|(_, remote)| remote_uses(remote));
-            let service = || desired.services.iter().find(|(_, service)| service_uses(service));
-            let remote = remote.map(|(_, remote)| remote.to_string());
-            let Some(remote) = remote.or_else(|| service().map(|(_, spec)| spec.title())) else {
-                continue;
-            };
-            self.errors.push(PlanError::RemoteAddress {
-                remote,
-                network: network.to_owned(),
-                address,
-                owner: owner.to_owned(),
-            });
+            let service =
+                || desired.services().find(|spec| service_uses(spec)).map(|spec| spec.title());
+            if let Some(remote) = remote.map(|(_, remote)| remote.to_string()).or_else(service) {
+                let (network, owner) = (network.to_owned(), owner.to_owned());
+                self.errors.push(PlanError::RemoteAddress { remote, network, address, owner });
+            }
         }
     }
 
@@ -196,11 +180,9 @@ impl Planner<'_> {
     pub(crate) fn plan_peers(&mut self, desired: &Desired) {
         let mut ids = HashMap::with_capacity(desired.peers.len());
         for (_, peer) in &desired.peers {
-            let old = self.old.peers.get(&peer.name);
-            let owner = Owner::Peer(&peer.name);
-            let id = old.map_or_else(|| self.next.ids.port_of(owner), |old| Ok(old.id));
-            let Some(id) = self.check_id(&peer.name, id) else { continue };
-            ids.insert(&*peer.name, id);
+            let old_id = self.old.peers.get(&peer.name).map(|old| old.id);
+            let id = self.port_id(&peer.name, Owner::Peer(&peer.name), old_id);
+            ids.extend(id.map(|id| (&*peer.name, id)));
         }
         self.plan_remotes(desired, &ids);
         let mut remote_counts: HashMap<(PortId, SegmentId), usize> = HashMap::new();

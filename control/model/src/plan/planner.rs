@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use config::{Io, Outside};
-use dataplane::ids::{PortId, SegmentId};
+use dataplane::ids::{MacAddr, PortId, SegmentId};
 use ipnet::IpNet;
 use pipelines::tables::trunk::{Trunk, TrunkError};
 
+use super::handoff::{port_owners, segment_owners};
 use super::inventory::{Inventory, Plan, Retired};
-use super::macs::{Macs, default_mac};
 use crate::id_table::Owner;
 use crate::{Desired, Endpoint, IdError, Model, Network, Origin, PlanError, Uplink, uplink};
 
@@ -56,16 +56,14 @@ impl<'a> Planner<'a> {
                 _ => (device.to_owned(), spec.io),
             };
             let old = self.old.uplinks.get(device);
-            let ids = &mut self.next.ids;
-            let id = old.map_or_else(|| ids.port_of(Owner::Uplink(device)), |old| Ok(old.id));
-            let Some(id) = self.check_id(network, id) else { continue };
+            let owner = Owner::Uplink(device);
+            let Some(id) = self.port_id(network, owner, old.map(|old| old.id)) else { continue };
             let (mut trunk, mut ageing) = (Trunk::default(), BTreeMap::new());
             for (tagging, interval) in spec.into_segments() {
                 let old_segment = old.and_then(|old| uplink::existing_segment(&old.trunk, tagging));
                 let old_segment = old_segment.filter(|segment| !ageing.contains_key(segment));
                 let owner = Owner::Vlan(device, tagging);
-                let segment = old_segment.map_or_else(|| self.next.ids.segment_of(owner), Ok);
-                let Some(segment) = self.check_id(network, segment) else { return };
+                let Some(segment) = self.segment_id(network, owner, old_segment) else { return };
                 ageing.insert(segment, interval);
                 let Some(extended) = self.check_vlans(network, trunk.with(segment, tagging)) else {
                     return;
@@ -80,8 +78,8 @@ impl<'a> Planner<'a> {
     }
 
     pub(super) fn plan_networks(&mut self, desired: &Desired) {
-        let services = desired.services.iter().filter(|(_, service)| service.is_published());
-        let publishing: HashSet<&str> = services.map(|(_, service)| &*service.network).collect();
+        let services = desired.services().filter(|service| service.is_published());
+        let publishing: HashSet<&str> = services.map(|service| &*service.network).collect();
         for (origin, spec) in &desired.networks {
             self.plan_network(desired, *origin, spec, publishing.contains(&*spec.name));
         }
@@ -99,29 +97,22 @@ impl<'a> Planner<'a> {
         origin: Origin,
         spec: &config::Network,
         publishes: bool,
-    ) {
+    ) -> Option<()> {
         let old = self.old.networks.get(&spec.name);
         let (mut vlan, mut trunk) = (None, None);
         let id = if let Some(parent) = spec.parent.as_ref().filter(|_| spec.is_on_lan()) {
-            let Some(uplink) = self.next.model.uplinks.get(&parent.device) else { return };
+            let uplink = self.next.model.uplinks.get(&parent.device)?;
             let id = uplink.segment(&parent.lan);
             vlan = uplink.vlan(id);
-            let segments = uplink.trunk_of(&parent.lan);
-            let Some(segments) = self.check_vlans(&spec.name, segments) else { return };
-            trunk = segments;
+            trunk = self.check_vlans(&spec.name, uplink.trunk_of(&parent.lan))?;
             id
         } else {
-            let reused = old.filter(|old| !old.spec.is_on_lan());
-            let owner = Owner::of_segment(spec);
-            let id = reused.map_or_else(|| self.next.ids.segment_of(owner), |old| Ok(old.id));
-            let Some(id) = self.check_id(&spec.name, id) else { return };
-            id
+            let old_id = old.filter(|old| !old.spec.is_on_lan()).map(|old| old.id);
+            self.segment_id(&spec.name, Owner::of_segment(spec), old_id)?
         };
-        let Some(mtu) = self.resolve_mtu(spec, desired) else { return };
-        let reused = old.filter(|old| old.id == id);
-        let owner = Owner::Gateway(&spec.name);
-        let host = reused.map_or_else(|| self.next.ids.port_of(owner), |old| Ok(old.host));
-        let Some(host) = self.check_id(&spec.name, host) else { return };
+        let mtu = self.resolve_mtu(spec, desired)?;
+        let old_host = old.filter(|old| old.id == id).map(|old| old.host);
+        let host = self.port_id(&spec.name, Owner::Gateway(&spec.name), old_host)?;
         self.plan.records.extend(self.next.ipam.set_network(spec));
         let network = Network {
             id,
@@ -136,20 +127,19 @@ impl<'a> Planner<'a> {
             publishes,
         };
         self.next.model.networks.insert(spec.name.clone(), Arc::new(network));
+        Some(())
     }
 
     pub(super) fn plan_endpoints(&mut self, desired: &Desired) {
-        let mut macs = Macs::default();
-        for network in self.next.model.networks.values() {
-            macs.taken.insert((network.host, network.gateway_mac));
-        }
+        let networks = self.next.model.networks.values();
+        let mut used_macs = networks.map(|network| (network.host, network.gateway_mac)).collect();
         // Explicit MAC addresses are claimed first, so that no other endpoint gets one as its
         // default.
         let (with_mac, without_mac): (Vec<_>, Vec<_>) =
             desired.ports.iter().partition(|(_, port)| port.mac.is_some());
         self.reject_macs_in_use(&with_mac, &without_mac);
         for (origin, port) in with_mac.into_iter().chain(without_mac) {
-            self.plan_endpoint(*origin, port, &mut macs);
+            self.plan_endpoint(*origin, port, &mut used_macs);
         }
     }
 
@@ -181,16 +171,29 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn plan_endpoint(&mut self, origin: Origin, port: &config::Port, macs: &mut Macs) {
+    /// Plans an endpoint. In `used_macs`, a network is identified by its gateway's port.
+    fn plan_endpoint(
+        &mut self,
+        origin: Origin,
+        port: &config::Port,
+        used_macs: &mut HashSet<(PortId, MacAddr)>,
+    ) {
         let Some(network) = self.next.model.networks.get(&port.network).cloned() else { return };
         let segment = network.id;
         let addresses = self.take_addresses(port);
         let remotes = &self.next.model.remotes;
+        let ips = || addresses.iter().map(IpNet::addr);
+        let seed = config::mac_seed(&network.spec, ips(), &port.name);
+        let derive = |attempt| config::derive_mac(ips(), &seed, attempt);
         let is_remote = |mac| remotes.contains_key(&(segment, mac));
-        let host_port_mac = Outside::is_host_port(&port.name).then_some(network.gateway_mac);
-        let Some(mac) =
-            host_port_mac.or_else(|| macs.choose(port, &network, &addresses, is_remote))
-        else {
+        let mut claim = |mac| used_macs.insert((network.host, mac));
+        let is_host_port = Outside::is_host_port(&port.name);
+        let mac = match port.mac {
+            _ if is_host_port => Some(network.gateway_mac),
+            Some(mac) => claim(mac).then_some(mac),
+            None => (0..=u32::MAX).map(derive).find(|&mac| !is_remote(mac) && claim(mac)),
+        };
+        let Some(mac) = mac else {
             let (endpoint, network) = (port.name.clone(), port.network.clone());
             let mac = port.mac.unwrap_or_default();
             return self.errors.push(PlanError::GatewayMac { endpoint, network, mac });
@@ -200,14 +203,12 @@ impl<'a> Planner<'a> {
             let is_same_network = segment != SegmentId::NONE || old.spec.network == port.network;
             old.segment == segment && is_same_network && old.spec.device.is_as_good_as(&port.device)
         };
-        let reused = old.filter(keeps_port);
-        let owner = Owner::Endpoint(&port.name);
-        let id = reused.map_or_else(|| self.next.ids.port_of(owner), |old| Ok(old.id));
-        let Some(id) = self.check_id(&port.name, id) else { return };
-        let generation = self.next.ids.generation(id);
-        let spec = port.clone();
-        self.next.has_fallback_mac |= port.mac.or(host_port_mac).is_none()
-            && mac != default_mac(port, &network.spec, &addresses);
+        let old_id = old.filter(keeps_port).map(|old| old.id);
+        let Some(id) = self.port_id(&port.name, Owner::Endpoint(&port.name), old_id) else {
+            return;
+        };
+        self.next.has_fallback_mac |= port.mac.is_none() && !is_host_port && mac != derive(0);
+        let (generation, spec) = (self.next.ids.generation(id), port.clone());
         let endpoint = Endpoint { id, generation, segment, origin, spec, addresses, mac };
         self.next.model.insert_endpoint(Arc::new(endpoint));
     }
@@ -230,24 +231,34 @@ impl<'a> Planner<'a> {
         vlans.map_err(report).ok()
     }
 
-    pub(crate) fn check_id<T>(&mut self, name: &str, id: Result<T, IdError>) -> Option<T> {
+    /// The `old` port ID of the object `name`, or else one for `owner`.
+    pub(super) fn port_id(
+        &mut self,
+        name: &str,
+        owner: Owner<'_>,
+        old: Option<PortId>,
+    ) -> Option<PortId> {
+        let id = old.map_or_else(|| self.next.ids.port_of(owner), Ok);
+        self.check_id(name, id)
+    }
+
+    fn segment_id(
+        &mut self,
+        name: &str,
+        owner: Owner<'_>,
+        old: Option<SegmentId>,
+    ) -> Option<SegmentId> {
+        let id = old.map_or_else(|| self.next.ids.segment_of(owner), Ok);
+        self.check_id(name, id)
+    }
+
+    fn check_id<T>(&mut self, name: &str, id: Result<T, IdError>) -> Option<T> {
         let report = |source| self.errors.push(PlanError::Number { name: name.to_owned(), source });
         id.map_err(report).ok()
     }
 }
 
 fn used_ids(model: &Model) -> (BTreeSet<SegmentId>, BTreeSet<PortId>) {
-    let (mut segments, mut ports) = (BTreeSet::new(), BTreeSet::new());
-    for network in model.networks.values() {
-        segments.extend(Some(network.id).filter(|id| *id != SegmentId::NONE));
-        ports.insert(network.host);
-    }
-    for uplink in model.uplinks.values() {
-        segments.extend(uplink.ageing.keys());
-        ports.insert(uplink.id);
-    }
-    ports.extend(model.endpoints.values().map(|endpoint| endpoint.id));
-    ports.extend(model.peers.values().map(|peer| peer.id));
-    ports.extend(model.underlay.iter().map(|underlay| underlay.id));
-    (segments, ports)
+    let segments = segment_owners(model).map(|(_, id)| id).collect();
+    (segments, port_owners(model).map(|(_, id)| id).collect())
 }

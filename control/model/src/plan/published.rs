@@ -86,15 +86,13 @@ impl Planner<'_> {
             let protocol = listener.protocol;
             // A new port is free on all addresses, so it stays valid if the address changes.
             let published = listener.published.map(|own| Published { address: None, ..own });
+            let on_all_addresses = Listener { published, ..listener };
             let is_free = |&port: &u16| {
                 !used_ports.contains(&(protocol, port))
                     && !desired.occupied.contains(&(protocol, port))
-                    && claims
-                        .conflict(published_at(Listener { published, ..listener }, port))
-                        .is_none()
+                    && claims.conflict(published_at(on_all_addresses, port)).is_none()
             };
-            let free_port = candidates(&key).find(is_free);
-            let Some(port) = free_port else {
+            let Some(port) = candidates(&key).find(is_free) else {
                 self.errors.push(PlanError::NoPort { service: key.0 });
                 continue;
             };

@@ -111,24 +111,17 @@ impl Inventory {
         services: &BTreeSet<String>,
         change: impl Fn(&mut Service),
     ) -> Option<Plan> {
-        let mut changes = Vec::new();
+        let (mut next, mut changes) = (None, Vec::new());
         for old in services.iter().filter_map(|name| self.model.services.get(name)) {
             let mut new = (**old).clone();
             change(&mut new);
             if new != **old {
                 let (old, new) = (Arc::clone(old), Arc::new(new));
+                next.get_or_insert_with(|| self.clone()).model.insert_service(Arc::clone(&new));
                 changes.push(Change::ServiceChanged { old, new });
             }
         }
-        if changes.is_empty() {
-            return None;
-        }
-        let mut next = self.clone();
-        for change in &changes {
-            let Change::ServiceChanged { new, .. } = change else { continue };
-            next.model.insert_service(Arc::clone(new));
-        }
-        Some(Plan { next, changes, ..Plan::default() })
+        Some(Plan { next: next?, changes, ..Plan::default() })
     }
 }
 

@@ -13,7 +13,6 @@ use std::time::Duration;
 use config::Step;
 use dataplane::ids::{PortId, SegmentId};
 
-use super::macs::default_mac;
 use super::planner::Planner;
 use super::{published, service};
 use crate::ipam::Lease;
@@ -63,10 +62,9 @@ impl Plan {
         for mut change in later.changes {
             if let Change::PeerChanged { old, new } = &mut change {
                 let is_same_peer = |earlier: &mut Change| matches!(earlier, Change::PeerChanged { old, .. } if old.id == new.id);
-                if let Some(Change::PeerChanged { old: first, .. }) =
-                    self.changes.extract_if(.., is_same_peer).next()
-                {
-                    *old = first;
+                let earlier = self.changes.extract_if(.., is_same_peer).next();
+                if let Some(Change::PeerChanged { old: original, .. }) = earlier {
+                    *old = original;
                 }
                 if old == new {
                     continue;
@@ -88,9 +86,8 @@ impl Planner<'_> {
             let same_family = peer.address.is_ipv4() == underlay.address.is_ipv4();
             same_family && peer.address != underlay.address
         };
-        if new.is_some_and(|new| !fits_underlay(new))
-            || model.peers.len() <= usize::from(old.is_some())
-        {
+        let has_other_peers = model.peers.len() > usize::from(old.is_some());
+        if !has_other_peers || !new.is_none_or(fits_underlay) {
             return None;
         }
         match (old, new) {
@@ -98,10 +95,8 @@ impl Planner<'_> {
             (Some(old), Some(new)) => {
                 let old_peer = Arc::clone(model.peers.get(&old.name)?);
                 // Without a fingerprint, its remotes may become invalid in encrypted networks.
-                if new.fingerprint.is_none()
-                    && old.fingerprint.is_some()
-                    && !old_peer.segments.is_empty()
-                {
+                let loses_fingerprint = old.fingerprint.is_some() && new.fingerprint.is_none();
+                if loses_fingerprint && !old_peer.segments.is_empty() {
                     return None;
                 }
                 let new_peer = Peer { spec: new.clone(), ..(*old_peer).clone() };
@@ -189,19 +184,16 @@ impl Planner<'_> {
         let remote_counts = &mut self.next.remote_counts;
         if let Some(key) = removed.map(count_key) {
             match remote_counts.get(&key).copied().unwrap_or_default() {
-                0 | 1 => _ = remote_counts.remove(&key),
-                count => _ = remote_counts.insert(key, count - 1),
-            }
+                0 | 1 => remote_counts.remove(&key),
+                count => remote_counts.insert(key, count - 1),
+            };
         }
         if let Some(key) = added.map(count_key) {
-            let old_count = remote_counts.get(&key).copied().unwrap_or_default();
-            remote_counts.insert(key, old_count + 1);
+            remote_counts.insert(key, remote_counts.get(&key).map_or(1, |count| count + 1));
         }
-        let mut names: Vec<&str> =
-            removed.into_iter().chain(added).map(|r| &*r.spec.peer).collect();
-        names.sort_unstable();
-        names.dedup();
-        for name in names {
+        for name in
+            BTreeSet::from_iter(removed.into_iter().chain(added).map(|remote| &remote.spec.peer))
+        {
             let Some(peer) = self.old.peers.get(name).cloned() else { continue };
             let segments = self.next.segments_of(peer.id);
             let new_peer = Peer { segments, ..(*peer).clone() };
@@ -215,7 +207,8 @@ impl Planner<'_> {
         self.claim_addresses(spec);
         self.allocate_addresses(spec);
         let addresses = self.take_addresses(spec);
-        let mac = spec.mac.unwrap_or_else(|| default_mac(spec, &network.spec, &addresses));
+        let ips = || addresses.iter().map(|net| net.addr());
+        let mac = spec.mac.unwrap_or_else(|| config::default_mac(&network.spec, ips, &spec.name));
         let (next, key) = (&mut self.next, (network.id, mac));
         let is_taken =
             next.model.residents.contains_key(&key) || next.model.remotes.contains_key(&key);
