@@ -65,7 +65,7 @@ impl Api {
         let (chunks, client) = channel(QUEUE_LEN);
         let active = ActiveCapture { daemon, state, capture: Some(capture), chunks };
         tokio::task::spawn_local(active.run());
-        Ok(ApiResponse::pcapng(client))
+        Ok(ApiResponse::stream("application/x-pcapng", client))
     }
 
     pub(crate) fn end_capture(&self) -> Reply {
@@ -112,7 +112,7 @@ impl ActiveCapture {
     /// Sends a chunk. Returns whether the client is still reading.
     async fn send(&self, chunk: Vec<u8>) -> bool {
         // A client that stops reading for this long is disconnected.
-        matches!(timeout(CLIENT_TIMEOUT, self.chunks.send(chunk.into())).await, Ok(Ok(())))
+        self.chunks.send_timeout(chunk.into(), CLIENT_TIMEOUT).await.is_ok()
     }
 
     /// Stops the workers' copying, and allows the next capture to start.
@@ -145,10 +145,9 @@ fn parse_request(query_string: Option<&str>) -> Result<Request, ApiResponse> {
 
 impl From<Error> for ApiResponse {
     fn from(error: Error) -> Self {
-        let status = match error {
-            Error::Filter(_) | Error::Buffer { .. } => StatusCode::BAD_REQUEST,
-            Error::Worker(_) | Error::Write(_) => StatusCode::INTERNAL_SERVER_ERROR,
-        };
-        Self::error(status, error)
+        match error {
+            Error::Filter(_) | Error::Buffer { .. } => Self::bad_request(error),
+            Error::Worker(_) | Error::Write(_) => Self::internal(error),
+        }
     }
 }

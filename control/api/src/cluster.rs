@@ -109,8 +109,8 @@ impl Api {
         let (is_join, start) = (matches!(command, AdminCommand::Join(..)), Instant::now());
         // The daemon must not stay borrowed across the await.
         let outcome = self.daemon.borrow().cluster().order(command);
-        match outcome.await.unwrap_or(Err(Error::Ended)) {
-            Ok(AdminReply::Done) => {
+        match outcome.await.unwrap_or(Err(Error::Ended))? {
+            AdminReply::Done => {
                 if let Some(is_member) = membership {
                     self.wait_for_membership(is_member).await;
                 }
@@ -119,22 +119,12 @@ impl Api {
                 }
                 Ok(ApiResponse::empty())
             }
-            Ok(AdminReply::Usage(usage)) => Ok(ApiResponse::ok(json!({ "usage": usage }))),
-            Ok(AdminReply::Token(token)) => {
+            AdminReply::Usage(usage) => Ok(ApiResponse::ok(json!({ "usage": usage }))),
+            AdminReply::Token(token) => {
+                let message = "the IDs in `node` must have 1 to 64 letters or digits";
                 let token = node.map_or(Ok(token.clone()), |node| token.for_node(&node));
-                let token = token.map_err(|BadToken| {
-                    let message = "the IDs in `node` must have 1 to 64 letters or digits";
-                    ApiResponse::bad_request(message)
-                })?;
+                let token = token.map_err(|BadToken| ApiResponse::bad_request(message))?;
                 Ok(ApiResponse::ok(json!({ "token": token.to_string() })))
-            }
-            Err(error) => {
-                let status = match error {
-                    Error::NoHost(_) => StatusCode::NOT_FOUND,
-                    Error::System(..) | Error::Ended => StatusCode::INTERNAL_SERVER_ERROR,
-                    _ => StatusCode::CONFLICT,
-                };
-                Err(ApiResponse::error(status, error))
             }
         }
     }
@@ -143,7 +133,7 @@ impl Api {
         // Each request connects to other members.
         let _guard = self.doctor_lock.lock().await;
         let health = self.daemon.borrow().cluster().health();
-        let health = health.await.map_err(|_| ApiResponse::internal(Error::Ended))?;
+        let health = health.await.map_err(|_| Error::Ended)?;
         Ok(ApiResponse::ok(doctor::Node::new(self.daemon.borrow().host(), Some(health))))
     }
 
@@ -207,5 +197,15 @@ impl Api {
             (&Method::POST, "pools") => AdminCommand::Configure(body::parse::<Pools>(body)?.pools),
             _ => return Err(ApiResponse::method_not_allowed(method)),
         })
+    }
+}
+
+impl From<Error> for ApiResponse {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::NoHost(_) => Self::error(StatusCode::NOT_FOUND, error),
+            Error::System(..) | Error::Ended => Self::internal(error),
+            _ => Self::conflict(error),
+        }
     }
 }

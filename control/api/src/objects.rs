@@ -81,10 +81,14 @@ impl Api {
         match kind {
             Kind::Service if was_in_cluster => self.wait_for_service_removals().await,
             _ if was_in_cluster => {}
-            Kind::Service => outcome(graceful::remove_service(&self.daemon, name)).await?,
+            Kind::Service => await_change(graceful::remove_service(&self.daemon, name)).await?,
             _ => self.daemon.borrow_mut().remove(kind, name)?,
         }
         Ok(ApiResponse::empty())
+    }
+
+    pub(crate) async fn reload(&self) -> Reply {
+        await_change(graceful::reload(&self.daemon)).await.map(ApiResponse::ok)
     }
 
     async fn wait_for_service_removals(&self) {
@@ -158,7 +162,7 @@ impl Api {
     }
 }
 
-pub(crate) async fn outcome<T>(change: graceful::Pending<T>) -> Result<T, ApiResponse> {
+async fn await_change<T>(change: graceful::Pending<T>) -> Result<T, ApiResponse> {
     let result = change.await.map_err(ApiResponse::internal)?;
     Ok(result.ok_or_else(|| ApiResponse::conflict("heddle is shutting down"))??)
 }

@@ -14,9 +14,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::mpsc::{Sender, channel};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
-use super::response::{ApiResponse, Reply};
+use super::response::{ApiResponse, JSON_LINES, Reply};
 use super::{Api, CLIENT_TIMEOUT, body, query};
 
 /// Maximum number of watchers. Each occupies an API connection, so it is below the client limit.
@@ -101,8 +101,7 @@ impl Api {
             }
             (&Method::GET, None, Some("true")) => return self.watch(network, table),
             (&Method::GET, None, Some(_)) => {
-                let error = "watch: expected true or false";
-                return Err(ApiResponse::bad_request(error));
+                return Err(ApiResponse::bad_request("watch: expected true or false"));
             }
             (&Method::PUT, Some(key), _) => {
                 let Put { value } = body::parse(body)?;
@@ -117,8 +116,7 @@ impl Api {
     fn watch(&self, network: &str, table: &str) -> Reply {
         self.daemon.borrow().table(network, table)?;
         let permit = Arc::clone(&self.watcher_slots).try_acquire_owned().map_err(|_| {
-            let error = format!("at most {MAX_WATCHERS} clients can watch records");
-            ApiResponse::conflict(error)
+            ApiResponse::conflict(format!("at most {MAX_WATCHERS} clients can watch records"))
         })?;
         let (lines, client) = channel(QUEUE_LEN);
         let (daemon, network, table) = (Rc::downgrade(&self.daemon), network.into(), table.into());
@@ -126,7 +124,7 @@ impl Api {
             Watch { daemon, network, table, lines }.run().await;
             drop(permit);
         });
-        Ok(ApiResponse::lines(client))
+        Ok(ApiResponse::stream(JSON_LINES, client))
     }
 }
 
@@ -166,7 +164,7 @@ impl Watch {
 
     async fn send(&self, event: Event) -> Option<()> {
         let line = Bytes::from(format!("{}\n", json!(event)));
-        timeout(CLIENT_TIMEOUT, self.lines.send(line)).await.ok()?.ok()
+        self.lines.send_timeout(line, CLIENT_TIMEOUT).await.ok()
     }
 }
 

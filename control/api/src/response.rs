@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::fmt::Display;
 use std::pin::Pin;
+use std::slice;
 use std::task::{Context, Poll};
 
 use base::unix_socket::access::Role;
@@ -15,6 +16,8 @@ use hyper::{Method, Response, StatusCode};
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::sync::mpsc::Receiver;
+
+pub(crate) const JSON_LINES: &str = "application/x-ndjson";
 
 /// The result of a handler. An error is a response too.
 pub(crate) type Reply = Result<ApiResponse, ApiResponse>;
@@ -52,16 +55,9 @@ impl ApiResponse {
         }
     }
 
-    /// A stream of JSON lines.
-    pub(crate) fn lines(lines: Receiver<Bytes>) -> Self {
-        let contents = Contents::Stream(Stream(lines), "application/x-ndjson");
-        Self { status: StatusCode::OK, contents }
-    }
-
-    /// A pcapng stream.
-    pub(crate) fn pcapng(blocks: Receiver<Bytes>) -> Self {
-        let contents = Contents::Stream(Stream(blocks), "application/x-pcapng");
-        Self { status: StatusCode::OK, contents }
+    /// Status 200 with a streamed body.
+    pub(crate) fn stream(content_type: &'static str, chunks: Receiver<Bytes>) -> Self {
+        Self { status: StatusCode::OK, contents: Contents::Stream(Stream(chunks), content_type) }
     }
 
     /// An error status with its message.
@@ -131,10 +127,7 @@ impl ApiResponse {
 
     pub(crate) fn into_response(self) -> Response<Either<Full<Bytes>, Stream>> {
         let (kind, body) = match self.contents {
-            Contents::Json(json) => {
-                let text = format!("{json}\n");
-                ("application/json", Either::Left(Full::new(Bytes::from(text))))
-            }
+            Contents::Json(json) => ("application/json", Either::Left(format!("{json}\n").into())),
             Contents::Stream(stream, kind) => (kind, Either::Right(stream)),
         };
         let mut response = Response::new(body);
@@ -146,20 +139,11 @@ impl ApiResponse {
 
 impl From<Error> for ApiResponse {
     fn from(error: Error) -> Self {
-        let text = error.to_string();
-        match &error {
-            Error::Config(report) => {
-                Self::problems(StatusCode::UNPROCESSABLE_ENTITY, text, &report.problems)
-            }
-            Error::Invalid { problems, .. } => {
-                Self::problems(StatusCode::UNPROCESSABLE_ENTITY, text, problems)
-            }
-            Error::Clash { problem, .. } => {
-                Self::problems(StatusCode::CONFLICT, text, std::slice::from_ref(&**problem))
-            }
-            Error::NotFound { .. } | Error::NoBackend { .. } => {
-                Self::error(StatusCode::NOT_FOUND, text)
-            }
+        let (status, problems) = match &error {
+            Error::Config(report) => (StatusCode::UNPROCESSABLE_ENTITY, &report.problems[..]),
+            Error::Invalid { problems, .. } => (StatusCode::UNPROCESSABLE_ENTITY, &problems[..]),
+            Error::Clash { problem, .. } => (StatusCode::CONFLICT, slice::from_ref(&**problem)),
+            Error::NotFound { .. } | Error::NoBackend { .. } => (StatusCode::NOT_FOUND, &[][..]),
             Error::Exists { .. }
             | Error::Occupied { .. }
             | Error::OwnedByFile { .. }
@@ -169,16 +153,17 @@ impl From<Error> for ApiResponse {
             | Error::Renamed { .. }
             | Error::InUse { .. }
             | Error::Keys(_)
-            | Error::Plan(_) => Self::error(StatusCode::CONFLICT, text),
+            | Error::Plan(_) => (StatusCode::CONFLICT, &[][..]),
             Error::Store(_)
             | Error::Switch(_)
             | Error::Identity(_)
             | Error::Agreement(_)
             | Error::Cluster(_) => {
-                tracing::error!(error = text, "a request failed");
-                Self::error(StatusCode::INTERNAL_SERVER_ERROR, text)
+                tracing::error!(error = error.to_string(), "a request failed");
+                return Self::internal(error);
             }
-        }
+        };
+        Self::problems(status, error.to_string(), problems)
     }
 }
 

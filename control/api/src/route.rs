@@ -119,9 +119,7 @@ impl Api {
             (&Method::GET, Target::Secrets) => {
                 Ok(ApiResponse::ok(Secrets::of(self.daemon.borrow().switch().ways())))
             }
-            (&Method::POST, Target::Reload) => Ok(ApiResponse::ok(
-                crate::objects::outcome(daemon::graceful::reload(&self.daemon)).await?,
-            )),
+            (&Method::POST, Target::Reload) => self.reload().await,
             (&Method::POST, Target::Stop) => stop(&self.daemon.borrow(), body),
             (&Method::POST, Target::Upgrade) => self.upgrade(body).await,
             _ => Err(ApiResponse::method_not_allowed(method)),
@@ -163,27 +161,25 @@ impl<'a> Target<'a> {
         }
         let mut parts = path.strip_prefix("/v1/")?.splitn(2, '/');
         let (first, name) = (parts.next()?, parts.next());
-        let kind = KINDS.into_iter().find(|kind| collection(*kind).0 == first);
-        match (first, kind, name) {
-            (_, Some(kind), None) => Some(Self::Objects(kind)),
-            (_, Some(kind), Some(name)) => Some(Self::Object(kind, name)),
-            ("cluster", None, Some(action)) => Some(Self::Cluster(action)),
-            (
-                "swarm",
-                None,
-                resource @ (None | Some("services" | "tasks" | "nodes" | "address" | "network")),
-            ) => Some(Self::Swarm(resource)),
-            ("reload", None, None) => Some(Self::Reload),
-            ("stop", None, None) => Some(Self::Stop),
-            ("upgrade", None, None) => Some(Self::Upgrade),
-            ("trace", None, None) => Some(Self::Trace),
-            ("capture", None, None) => Some(Self::Capture),
-            ("explain", None, None) => Some(Self::Explain),
-            ("doctor", None, None) => Some(Self::Doctor),
-            ("secrets", None, None) => Some(Self::Secrets),
-            (topic, None, None) => Topic::named(topic).map(Self::Topic),
-            (_, None, Some(_)) => None,
+        if let Some(kind) = KINDS.into_iter().find(|kind| collection(*kind).0 == first) {
+            return Some(name.map_or(Self::Objects(kind), |name| Self::Object(kind, name)));
         }
+        Some(match (first, name) {
+            ("cluster", Some(action)) => Self::Cluster(action),
+            ("swarm", None | Some("services" | "tasks" | "nodes" | "address" | "network")) => {
+                Self::Swarm(name)
+            }
+            (_, Some(_)) => return None,
+            ("reload", _) => Self::Reload,
+            ("stop", _) => Self::Stop,
+            ("upgrade", _) => Self::Upgrade,
+            ("trace", _) => Self::Trace,
+            ("capture", _) => Self::Capture,
+            ("explain", _) => Self::Explain,
+            ("doctor", _) => Self::Doctor,
+            ("secrets", _) => Self::Secrets,
+            (topic, _) => Self::Topic(Topic::named(topic)?),
+        })
     }
 }
 

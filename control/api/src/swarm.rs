@@ -87,8 +87,7 @@ impl Api {
             (&Method::PUT, Some("address")) => {
                 let Address { address } = body::parse(body)?;
                 self.daemon.borrow_mut().set_swarm_address(address).map_err(|error| {
-                    let error = format!("cannot store the swarm's address: {error}");
-                    ApiResponse::internal(error)
+                    ApiResponse::internal(format!("cannot store the swarm's address: {error}"))
                 })?;
             }
             _ => return Err(ApiResponse::method_not_allowed(method)),

@@ -12,12 +12,13 @@ use proptest::test_runner::{Config, TestRunner};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::LocalSet;
+use tokio::time::timeout;
 
 use super::*;
 use crate::show::Topic;
 
-const FILE: &str = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n\
-                    [[port]]\nnetwork = \"web\"\nname = \"web-1\"\nkind = \"memory\"\n";
+pub(crate) const FILE: &str = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n\
+    [[port]]\nnetwork = \"web\"\nname = \"web-1\"\nkind = \"memory\"\n";
 
 /// Runs a daemon with its API server for the duration of `client`.
 pub(crate) fn with_server<F: Future<Output = ()>>(
@@ -178,7 +179,7 @@ fn only_one_trace_runs_at_a_time() {
         assert_eq!(client.call("GET /v1/ports", "").await.0, 200);
         drop(stream);
         let retry = async { while client.stream("/v1/trace?filter=tcp").await.1 != 200 {} };
-        tokio::time::timeout(CLIENT_TIMEOUT, retry).await.expect("the trace slot was not released");
+        timeout(CLIENT_TIMEOUT, retry).await.expect("the trace slot was not released");
     });
 }
 
@@ -205,7 +206,7 @@ fn only_one_capture_runs_at_a_time_and_it_stops_on_disconnect() {
         assert!(client.is_capturing().await);
         drop(stream);
         let stop = async { while client.is_capturing().await {} };
-        tokio::time::timeout(CLIENT_TIMEOUT, stop).await.expect("the capture outlived its client");
+        timeout(CLIENT_TIMEOUT, stop).await.expect("the capture outlived its client");
         let (mut stream, status) = client.stream("/v1/capture?port=all&buffer=131072").await;
         assert_eq!(status, 200);
         assert_eq!(client.call("DELETE /v1/capture", "").await.0, 200);
@@ -231,10 +232,8 @@ fn removing_a_port_ends_its_capture() {
         assert_eq!(client.call("POST /v1/endpoints", endpoint).await.0, 201);
         let mut response = Vec::new();
         let read_all = stream.read_to_end(&mut response);
-        tokio::time::timeout(CLIENT_TIMEOUT, read_all)
-            .await
-            .expect("the capture continued on the new port")
-            .unwrap();
+        let result = timeout(CLIENT_TIMEOUT, read_all).await;
+        result.expect("the capture continued on the new port").unwrap();
     });
 }
 

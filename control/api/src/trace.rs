@@ -21,7 +21,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::mpsc::{Sender, channel};
 use tokio::time::timeout;
 
-use super::response::{ApiResponse, Reply};
+use super::response::{ApiResponse, JSON_LINES, Reply};
 use super::{Api, CLIENT_TIMEOUT, query};
 
 /// Capacity of each worker's ring, in records.
@@ -55,11 +55,8 @@ impl Api {
     /// Traces the packets that match `?filter`, at most `?count` of them.
     pub(crate) fn trace(&self, query_string: Option<&str>) -> Reply {
         let filter_text = query::value(query_string, "filter").unwrap_or_default();
-        let remaining = match query::value(query_string, "count").map(|count| count.parse()) {
-            None => None,
-            Some(Ok(count)) => Some(count),
-            Some(Err(_)) => return Err(ApiResponse::bad_request("count: expected a number")),
-        };
+        let count = query::value(query_string, "count").map(|count| count.parse()).transpose();
+        let remaining = count.map_err(|_| ApiResponse::bad_request("count: expected a number"))?;
         let filter = parse_filter(&[filter_text], self.daemon.borrow().switch().inventory.model());
         let filter = filter.map_err(ApiResponse::bad_request)?;
         let permit = Arc::clone(&self.trace_slot).try_acquire_owned().map_err(|_| {
@@ -70,7 +67,7 @@ impl Api {
         let daemon = Rc::clone(&self.daemon);
         let trace = Trace { daemon, readers, remaining, lines, _permit: permit };
         tokio::task::spawn_local(trace.run());
-        Ok(ApiResponse::lines(client))
+        Ok(ApiResponse::stream(JSON_LINES, client))
     }
 }
 
@@ -112,13 +109,11 @@ impl Trace {
     }
 
     fn poll(&mut self, names: &Names, labels: &Labels) -> Vec<Value> {
-        let mut packets = Vec::new();
-        for reader in &mut self.readers {
+        let packets = self.readers.iter_mut().flat_map(|reader| {
             let worker = reader.worker;
-            packets
-                .extend(reader.poll().iter().map(|packet| to_json(worker, packet, names, labels)));
-        }
-        packets
+            reader.poll().into_iter().map(move |packet| to_json(worker, &packet, names, labels))
+        });
+        packets.collect()
     }
 
     /// Sends one packet's trace. Returns whether to continue.
@@ -129,7 +124,7 @@ impl Trace {
         self.remaining = self.remaining.map(|remaining| remaining - 1);
         let line = Bytes::from(format!("{packet}\n"));
         // A client that stops reading for this long is disconnected.
-        matches!(timeout(CLIENT_TIMEOUT, self.lines.send(line)).await, Ok(Ok(())))
+        self.lines.send_timeout(line, CLIENT_TIMEOUT).await.is_ok()
     }
 }
 

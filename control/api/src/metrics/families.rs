@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::page::{Label, NONE, Page};
-use super::ports::Row;
+use super::page::{Label, Page};
 use super::snapshot::MetricsSnapshot;
 use crate::show::cluster::View;
 use crate::show::counters::{Counts, PORT_COUNTERS};
@@ -48,17 +47,17 @@ fn write_host(page: &mut Page, snapshot: &MetricsSnapshot) {
     let cpu = dataplane::procfs::cpu_time(pid).unwrap_or_default().as_secs_f64();
     let memory = dataplane::procfs::own_memory(pid).unwrap_or_default();
     let version = [([("version", env!("CARGO_PKG_VERSION"))], 1)];
-    page.gauges("build_info", "The running version.", version);
+    page.family("build_info", "The running version.", version);
     let help = "Start time of the process, in seconds since the Unix epoch.";
-    page.gauges("start_time_seconds", help, [(NONE, snapshot.started.as_secs_f64())]);
-    page.counters("cpu_seconds_total", "CPU time of all threads.", [(NONE, cpu)]);
+    page.single("start_time_seconds", help, snapshot.started.as_secs_f64());
+    page.single("cpu_seconds_total", "CPU time of all threads.", cpu);
     let help = "Private memory of the process, excluding packet memory and shared tables.";
-    page.gauges("memory_bytes", help, [(NONE, memory)]);
+    page.single("memory_bytes", help, memory);
     let help = "Time that the control thread spent collecting these metrics.";
-    page.gauges("metrics_reading_seconds", help, [(NONE, snapshot.read_duration.as_secs_f64())]);
+    page.single("metrics_reading_seconds", help, snapshot.read_duration.as_secs_f64());
     let help = "Objects that have no series because their kind exceeds the series limit.";
     let omitted = snapshot.omitted.iter().map(|(kind, count)| ([("kind", *kind)], count));
-    page.gauges("metrics_omitted", help, omitted);
+    page.family("metrics_omitted", help, omitted);
 }
 
 fn write_workers(page: &mut Page, snapshot: &MetricsSnapshot) {
@@ -66,127 +65,115 @@ fn write_workers(page: &mut Page, snapshot: &MetricsSnapshot) {
     let workers: Vec<(String, &Worker)> = names.collect();
     let labelled = || workers.iter().map(|(name, worker)| ([("worker", &**name)], worker));
     let help = "Batches processed by the pipeline.";
-    page.counters("worker_batches_total", help, labelled().map(|(l, worker)| (l, worker.batches)));
+    page.family("worker_batches_total", help, labelled().map(|(l, worker)| (l, worker.batches)));
     let help = "Packets processed by the pipeline.";
-    page.counters("worker_packets_total", help, labelled().map(|(l, worker)| (l, worker.packets)));
+    page.family("worker_packets_total", help, labelled().map(|(l, worker)| (l, worker.packets)));
     let help = "Times that the worker went to sleep.";
-    page.counters("worker_sleeps_total", help, labelled().map(|(l, worker)| (l, worker.sleeps)));
+    page.family("worker_sleeps_total", help, labelled().map(|(l, worker)| (l, worker.sleeps)));
     let asleep = labelled().map(|(labels, worker)| (labels, worker.asleep_seconds));
-    page.counters("worker_asleep_seconds_total", "Time that the worker spent asleep.", asleep);
-}
-
-fn labels(row: &Row) -> [Label<'_>; 2] {
-    [("port", &row.port), ("network", &row.network)]
+    page.family("worker_asleep_seconds_total", "Time that the worker spent asleep.", asleep);
 }
 
 fn write_ports(page: &mut Page, snapshot: &MetricsSnapshot) {
-    let samples = snapshot.ports.iter().map(|row| (labels(row), row.served));
+    let rows = snapshot.ports.iter();
+    let rows = rows.map(|row| ([("port", &*row.port), ("network", &*row.network)], row));
     let help = "Whether the port forwards frames: 0 while its container or device is missing.";
-    page.gauges("port_served", help, samples);
-    let rows = snapshot.ports.iter().map(|row| (labels(row), &row.counts));
-    write_port_counters(page, "port", &rows.collect::<Vec<_>>());
+    page.family("port_served", help, rows.clone().map(|(labels, row)| (labels, row.served)));
+    write_port_counters(page, "port", rows.map(|(labels, row)| (labels, &row.counts)));
 }
 
 /// Adds the counter families of ports or tunnels.
 fn write_port_counters<'r, L: AsRef<[Label<'r>]>>(
     page: &mut Page,
     prefix: &str,
-    rows: &[(L, &'r Counts)],
+    rows: impl Iterator<Item = (L, &'r Counts)> + Clone,
 ) {
     for (name, counter_name, count) in PORT_COUNTERS {
-        let samples = rows.iter().filter_map(|(labels, c)| Some((labels.as_ref(), count(c)?)));
-        page.counters(&format!("{prefix}_{name}"), descriptions::of(counter_name), samples);
+        let samples = rows.clone().filter_map(|(labels, counts)| Some((labels, count(counts)?)));
+        page.family(&format!("{prefix}_{name}"), descriptions::of(counter_name), samples);
     }
-    let drops = rows.iter().flat_map(|(labels, counts)| {
-        counts
-            .drops
-            .iter()
-            .map(move |(reason, count)| (with_reason(labels.as_ref(), reason), count))
-    });
-    page.counters(&format!("{prefix}_dropped_packets_total"), DROPS_HELP, drops);
+    let drops = rows.flat_map(|(labels, counts)| by_reason(labels, &counts.drops));
+    page.family(&format!("{prefix}_dropped_packets_total"), DROPS_HELP, drops);
 }
 
-/// Appends the label `reason`.
-fn with_reason<'r>(labels: &[Label<'r>], reason: &'r str) -> Vec<Label<'r>> {
-    labels.iter().copied().chain([("reason", reason)]).collect()
+/// The samples of drop counts, each with `labels` and the label `reason`.
+fn by_reason<'r>(
+    labels: impl AsRef<[Label<'r>]>,
+    drops: &'r BTreeMap<String, u64>,
+) -> impl Iterator<Item = (Vec<Label<'r>>, &'r u64)> {
+    drops
+        .iter()
+        .map(move |(reason, count)| ([labels.as_ref(), &[("reason", reason)]].concat(), count))
 }
 
 fn write_networks(page: &mut Page, snapshot: &MetricsSnapshot) {
     let by_name =
         || snapshot.networks.iter().map(|network| ([("network", &*network.name)], network));
     let endpoints = by_name().map(|(labels, network)| (labels, network.endpoints));
-    page.gauges("network_endpoints", "Endpoints of this host in the network.", endpoints);
+    page.family("network_endpoints", "Endpoints of this host in the network.", endpoints);
     let free_counts = snapshot.networks.iter().flat_map(|network| {
         let free_counts = network.free_addresses.iter();
         free_counts
             .map(|(range, count)| ([("network", &*network.name), ("range", &**range)], count))
     });
     let help = "Free addresses in an allocation range.";
-    page.gauges("network_free_addresses", help, free_counts);
+    page.family("network_free_addresses", help, free_counts);
     let received = by_name().map(|(labels, network)| (labels, network.received));
     let help = "Packets received by heddle's host stack.";
-    page.counters("host_stack_received_packets_total", help, received);
+    page.family("host_stack_received_packets_total", help, received);
     let sent = by_name().map(|(labels, network)| (labels, network.sent));
     let help = "Packets sent by heddle's host stack.";
-    page.counters("host_stack_transmitted_packets_total", help, sent);
-    let drops = by_name().flat_map(|(labels, network)| {
-        network.drops.iter().map(move |(reason, count)| (with_reason(&labels, reason), count))
-    });
-    page.counters("host_stack_dropped_packets_total", DROPS_HELP, drops);
-    let learned = [(NONE, snapshot.learned_macs)];
-    page.gauges("learned_addresses", descriptions::of("stations"), learned);
+    page.family("host_stack_transmitted_packets_total", help, sent);
+    let drops = by_name().flat_map(|(labels, network)| by_reason(labels, &network.drops));
+    page.family("host_stack_dropped_packets_total", DROPS_HELP, drops);
+    page.single("learned_addresses", descriptions::of("stations"), snapshot.learned_macs);
     let outcomes = snapshot.learning.named().map(|(name, count)| ([("outcome", name)], count));
     let help = "MAC learning events by outcome.";
-    page.counters("address_learning_total", help, outcomes);
+    page.family("address_learning_total", help, outcomes);
     let help = "MAC addresses recently seen on more than one port.";
-    page.gauges("duplicate_addresses", help, [(NONE, snapshot.duplicates)]);
+    page.single("duplicate_addresses", help, snapshot.duplicates);
     let help = "Multicast memberships of ports and peers, summed over all groups.";
-    page.gauges("multicast_listeners", help, [(NONE, snapshot.listeners)]);
+    page.single("multicast_listeners", help, snapshot.listeners);
 }
 
 fn write_peers(page: &mut Page, snapshot: &MetricsSnapshot) {
     let labelled = || snapshot.peers.iter().map(|(peer, _)| ([("peer", &*peer.name)], peer));
     let samples = labelled().map(|(labels, peer)| (labels, u8::from(peer.reason.is_none())));
-    page.gauges("peer_routed", "Whether there is a route to the peer.", samples);
+    page.family("peer_routed", "Whether there is a route to the peer.", samples);
     let mtus = labelled().map(|(labels, peer)| (labels, peer.mtu));
-    page.gauges("peer_mtu_bytes", "The largest inner packet sent to the peer.", mtus);
+    page.family("peer_mtu_bytes", "The largest inner packet sent to the peer.", mtus);
     let round_trips = labelled().filter_map(|(l, peer)| Some((l, peer.path?.round_trip_us?)));
     let round_trips = round_trips.map(|(l, us)| (l, Duration::from_micros(us).as_secs_f64()));
-    page.gauges(
-        "peer_round_trip_seconds",
-        "The smoothed round-trip time to the peer.",
-        round_trips,
-    );
+    let help = "The smoothed round-trip time to the peer.";
+    page.family("peer_round_trip_seconds", help, round_trips);
     let rows = snapshot.peers.iter().map(|(peer, counts)| ([("peer", &*peer.name)], counts));
-    write_port_counters(page, "peer", &rows.collect::<Vec<_>>());
+    write_port_counters(page, "peer", rows);
     write_associations(page, snapshot);
     write_keys(page, snapshot);
 }
 
 fn write_associations(page: &mut Page, snapshot: &MetricsSnapshot) {
     let labelled = || {
-        snapshot
-            .sas
-            .iter()
-            .map(|sa| ([("peer", &*sa.peer), ("direction", &*sa.direction), ("spi", &*sa.spi)], sa))
+        let sas = snapshot.sas.iter();
+        sas.map(|sa| ([("peer", &*sa.peer), ("direction", &sa.direction), ("spi", &sa.spi)], sa))
     };
     let help = "Packets that a security association has encrypted or decrypted.";
-    page.counters("sa_packets_total", help, labelled().map(|(labels, sa)| (labels, sa.packets)));
+    page.family("sa_packets_total", help, labelled().map(|(labels, sa)| (labels, sa.packets)));
     let help = "Bytes that a security association has encrypted or decrypted.";
-    page.counters("sa_bytes_total", help, labelled().map(|(labels, sa)| (labels, sa.bytes)));
+    page.family("sa_bytes_total", help, labelled().map(|(labels, sa)| (labels, sa.bytes)));
 }
 
 fn write_keys(page: &mut Page, snapshot: &MetricsSnapshot) {
     let labelled = || snapshot.keys.iter().map(|peer| ([("peer", &*peer.name)], peer));
     let ages = labelled().filter_map(|(labels, peer)| Some((labels, peer.age?)));
     let help = "Age of the keys shared with the peer.";
-    page.gauges("key_age_seconds", help, ages);
+    page.family("key_age_seconds", help, ages);
     let lifetimes = labelled().filter_map(|(labels, peer)| Some((labels, peer.left?)));
     let help = "Time until the keys shared with the peer expire unless they are renewed.";
-    page.gauges("key_remaining_seconds", help, lifetimes);
+    page.family("key_remaining_seconds", help, lifetimes);
     let failures = labelled().map(|(labels, peer)| (labels, u8::from(peer.failure.is_some())));
     let help = "Whether the last key negotiation with the peer failed.";
-    page.gauges("key_agreement_failing", help, failures);
+    page.family("key_agreement_failing", help, failures);
 }
 
 fn write_services(page: &mut Page, snapshot: &MetricsSnapshot) {
@@ -204,32 +191,35 @@ fn write_services(page: &mut Page, snapshot: &MetricsSnapshot) {
     }
     let serves = backends.iter().map(|(labels, (serves, _))| (labels, serves));
     let help = "Whether the backend receives new connections.";
-    page.gauges("service_backend_serves", help, serves);
+    page.family("service_backend_serves", help, serves);
     let connections = backends.iter().map(|(labels, (_, connections))| (labels, connections));
     let help = "Connections from this host's clients to the backend.";
-    page.gauges("service_backend_connections", help, connections);
+    page.family("service_backend_connections", help, connections);
     let connections = snapshot.connections.iter();
     let connections = connections
         .map(|((protocol, state), count)| ([("protocol", *protocol), ("state", *state)], count));
     let help = "Tracked connections to services and external hosts.";
-    page.gauges("connections", help, connections);
-    let limit = [(NONE, snapshot.connections_limit)];
-    page.gauges("connections_limit", "Capacity of the connection table.", limit);
+    page.family("connections", help, connections);
+    page.single(
+        "connections_limit",
+        "Capacity of the connection table.",
+        snapshot.connections_limit,
+    );
     for (name, count) in snapshot.balancing.named() {
         let help = descriptions::of(&format!("balancing.{name}"));
-        page.counters(&format!("connections_{name}_total"), help, [(NONE, count)]);
+        page.single(&format!("connections_{name}_total"), help, count);
     }
 }
 
 fn write_dns(page: &mut Page, snapshot: &MetricsSnapshot) {
     for (name, help, count) in DNS_COUNTERS {
-        page.counters(name, help, [(NONE, count(&snapshot.dns_queries))]);
+        page.single(name, help, count(&snapshot.dns_queries));
     }
-    let [cached, in_flight, containers] = snapshot.dns_gauges.map(|count| [(NONE, count)]);
-    page.gauges("dns_cache_entries", "Upstream responses in the DNS cache.", cached);
-    page.gauges("dns_under_way", "Queries in flight to upstream resolvers.", in_flight);
+    let [cached, in_flight, containers] = snapshot.dns_gauges;
+    page.single("dns_cache_entries", "Upstream responses in the DNS cache.", cached);
+    page.single("dns_under_way", "Queries in flight to upstream resolvers.", in_flight);
     let help = "Containers in which heddle serves DNS on 127.0.0.11.";
-    page.gauges("dns_containers", help, containers);
+    page.single("dns_containers", help, containers);
 }
 
 fn write_cluster(page: &mut Page, snapshot: &MetricsSnapshot) {
@@ -240,24 +230,24 @@ fn write_cluster(page: &mut Page, snapshot: &MetricsSnapshot) {
         let labels = [("role", member.role.name()), ("state", member.state.name())];
         *hosts.entry(labels).or_default() += 1;
     }
-    page.gauges("cluster_hosts", "Cluster members, as seen from this host.", &hosts);
+    page.family("cluster_hosts", "Cluster members, as seen from this host.", &hosts);
     let is_leader = members.iter().any(|member| member.host == *local_host && member.leads);
     let help = "Whether this host is the Raft leader.";
-    page.gauges("cluster_leads", help, [(NONE, u8::from(is_leader))]);
+    page.single("cluster_leads", help, u8::from(is_leader));
     let help = "Gossip datagrams that failed authentication or were malformed.";
-    page.counters("cluster_refused_datagrams_total", help, [(NONE, refused)]);
-    let seconds = |us: u64| [(NONE, Duration::from_micros(us).as_secs_f64())];
+    page.single("cluster_refused_datagrams_total", help, refused);
+    let seconds = |us: u64| Duration::from_micros(us).as_secs_f64();
     let help = "Median time from a remote endpoint's creation to the first packet that reaches it \
                 from this host, over recent endpoints.";
-    page.gauges("cluster_convergence_median_seconds", help, seconds(convergence.median_us));
+    page.single("cluster_convergence_median_seconds", help, seconds(convergence.median_us));
     let help = "Longest time from a remote endpoint's creation to the first packet that reaches it \
                 from this host, over recent endpoints.";
-    page.gauges("cluster_convergence_slowest_seconds", help, seconds(convergence.slowest_us));
+    page.single("cluster_convergence_slowest_seconds", help, seconds(convergence.slowest_us));
     let help = "New endpoints on live hosts that were not reached within ten seconds.";
-    page.counters("cluster_unreached_endpoints_total", help, [(NONE, convergence.unreached)]);
+    page.single("cluster_unreached_endpoints_total", help, convergence.unreached);
     let pools = || snapshot.pools.iter().map(|pool| ([("pool", &*pool.of)], pool));
     let help = "Allocated entries of a pool. Reported by managers only.";
-    page.gauges("cluster_pool_taken", help, pools().map(|(labels, pool)| (labels, pool.taken)));
+    page.family("cluster_pool_taken", help, pools().map(|(labels, pool)| (labels, pool.taken)));
     let help = "Total entries of a pool.";
-    page.gauges("cluster_pool_size", help, pools().map(|(labels, pool)| (labels, pool.all)));
+    page.family("cluster_pool_size", help, pools().map(|(labels, pool)| (labels, pool.all)));
 }

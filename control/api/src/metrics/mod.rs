@@ -65,10 +65,8 @@ fn serve(
     address: SocketAddr,
     sender: UnboundedSender<ScrapeRequest>,
 ) -> io::Result<ServiceThread<Infallible>> {
-    let listener = TcpListener::bind(address).and_then(|listener| {
-        listener.set_nonblocking(true)?;
-        Ok(listener)
-    });
+    let listener = TcpListener::bind(address);
+    let listener = listener.and_then(|listener| listener.set_nonblocking(true).map(|()| listener));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (ready_sender, ready_receiver) = mpsc::channel();
     let thread =

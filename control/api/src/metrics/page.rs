@@ -2,52 +2,32 @@
 
 use std::fmt::{Display, Write};
 
-/// The HTTP content type of a page.
-pub(super) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
-
 /// A label and its value.
 pub(super) type Label<'t> = (&'static str, &'t str);
-
-/// The labels of a family that has one sample.
-pub(super) const NONE: [Label<'static>; 0] = [];
 
 /// A page that is being written.
 #[derive(Debug, Default)]
 pub(super) struct Page(String);
 
 impl Page {
-    /// Adds a counter family: its name without `heddle_`, its HELP text, and samples with distinct
-    /// labels. A family without samples is omitted.
-    pub(super) fn counters<'t, L: AsRef<[Label<'t>]>, V: Display>(
-        &mut self,
-        name: &str,
-        help: &str,
-        samples: impl IntoIterator<Item = (L, V)>,
-    ) {
-        self.add("counter", name, help, samples);
-    }
-
-    /// Adds a gauge family, like [`Self::counters`].
-    pub(super) fn gauges<'t, L: AsRef<[Label<'t>]>, V: Display>(
-        &mut self,
-        name: &str,
-        help: &str,
-        samples: impl IntoIterator<Item = (L, V)>,
-    ) {
-        self.add("gauge", name, help, samples);
-    }
-
     pub(super) fn into_text(self) -> String {
         self.0
     }
 
-    fn add<'t, L: AsRef<[Label<'t>]>, V: Display>(
+    /// Adds a family that has one sample, without labels.
+    pub(super) fn single(&mut self, name: &str, help: &str, value: impl Display) {
+        self.family(name, help, [([], value)]);
+    }
+
+    /// Adds a family: its name without `heddle_`, its HELP text, and samples with distinct labels. It
+    /// is a counter if its name ends in `_total`, and otherwise a gauge. One without samples is omitted.
+    pub(super) fn family<'t, L: AsRef<[Label<'t>]>, V: Display>(
         &mut self,
-        kind: &str,
         name: &str,
         help: &str,
         samples: impl IntoIterator<Item = (L, V)>,
     ) {
+        let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
         let mut samples = samples.into_iter().peekable();
         if samples.peek().is_none() {
             return;
@@ -87,9 +67,9 @@ mod tests {
         let mut page = Page::default();
         let samples =
             [([("port", "a"), ("reason", "runt")], 67), ([("port", "q\"\\\n"), ("reason", "")], 1)];
-        page.counters("drops_total", "Drops.", samples);
-        page.gauges("share", "A share.", [(NONE, 0.25)]);
-        page.gauges("nothing", "Nothing.", [(NONE, 0); 0]);
+        page.family("drops_total", "Drops.", samples);
+        page.single("share", "A share.", 0.25);
+        page.family("nothing", "Nothing.", [([], 0); 0]);
         let expected = r#"# HELP heddle_drops_total Drops.
 # TYPE heddle_drops_total counter
 heddle_drops_total{port="a",reason="runt"} 67

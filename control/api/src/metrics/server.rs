@@ -19,10 +19,10 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::{Mutex, Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::page::CONTENT_TYPE as PAGE_CONTENT_TYPE;
 use super::{ScrapeRequest, families};
 
 const METRICS_PATH: &str = "/metrics";
+const PAGE_TYPE: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 /// How long a page is served from the cache.
 const PAGE_TTL: Duration = Duration::from_secs(1);
 /// Timeout for a client to send its request and read the page.
@@ -118,9 +118,7 @@ impl PageCache {
         match self.latest().await {
             Some(page) => {
                 let mut response = Response::new(Full::new(page));
-                response
-                    .headers_mut()
-                    .insert(CONTENT_TYPE, HeaderValue::from_static(PAGE_CONTENT_TYPE));
+                response.headers_mut().insert(CONTENT_TYPE, PAGE_TYPE);
                 response
             }
             None => error_response(StatusCode::SERVICE_UNAVAILABLE, "heddle is shutting down\n"),

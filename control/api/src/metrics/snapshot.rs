@@ -9,16 +9,16 @@ use ::cluster::{AdminCommand, AdminReply, Error, Role};
 use base::clock::since_epoch;
 use daemon::Daemon;
 use dataplane::time::Tick;
-use ipnet::IpNet;
 use pipelines::tables::conntrack::Table;
 use switch::Switch;
 use tokio::sync::oneshot;
 
 use super::ports::{self, Sums};
+use crate::show::connections::{protocol_label, state_label};
 use crate::show::counters::{self, Balanced, Counts, Learned};
 use crate::show::dns::Questions;
 use crate::show::workers::Worker;
-use crate::show::{cluster, connections, keys, networks, peers, sas, services, workers};
+use crate::show::{cluster, keys, networks, peers, sas, services, workers};
 
 /// Maximum number of objects of one kind that get their own series.
 pub(super) const MAX_OBJECTS_PER_KIND: usize = 2000;
@@ -119,10 +119,8 @@ impl MetricsSnapshot {
         let network =
             |object: &Arc<model::Network>| network(switch, object, count(&object.spec.name));
         self.networks = self.limited_rows("networks", model.networks.values(), network);
-        let peer = |peer: &Arc<model::Peer>| {
-            let counters = switch.plane.tunnel_counters(peer.id).map_or(&[][..], Vec::as_slice);
-            (peers::with_counters(switch, peer), counters::counts(counters))
-        };
+        let peer =
+            |peer: &Arc<_>| (peers::with_counters(switch, peer), counters::of_peer(switch, peer));
         self.peers = self.limited_rows("peers", model.peers.values(), peer);
         self.sas = self.limited_rows("sas", sas::all(switch), |sa| sa);
         self.keys =
@@ -174,10 +172,7 @@ impl MetricsSnapshot {
     pub(super) async fn complete(&mut self, deferred: DeferredReads) {
         if let Some((table, now)) = deferred.connections {
             let entries = table.iter(now).inspect(|(connection, phase)| {
-                let kind = (
-                    connections::protocol_label(connection.protocol),
-                    connections::state_label(*phase),
-                );
+                let kind = (protocol_label(connection.protocol), state_label(*phase));
                 *self.connections.entry(kind).or_default() += 1;
             });
             self.services.count(entries);
@@ -199,9 +194,7 @@ fn network(switch: &Switch, network: &model::Network, endpoints: usize) -> Netwo
     Network {
         name: name.clone(),
         endpoints,
-        free_addresses: free_counts
-            .map(|(range, count): (IpNet, _)| (range.to_string(), count))
-            .collect(),
+        free_addresses: free_counts.map(|(range, count)| (range.to_string(), count)).collect(),
         received: host.map_or(0, |host| host.received.read()),
         sent: host.map_or(0, |host| host.sent.read()),
         drops: counters::drops(|reason| switch.plane.gateway_drops(network, reason)),

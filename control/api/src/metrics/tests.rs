@@ -120,16 +120,14 @@ fn page_has_a_well_formed_family_for_every_metric() {
 }
 
 /// Collects all query expressions of a dashboard.
-fn collect_queries<'d>(json: &'d Value, queries_out: &mut Vec<&'d str>) {
+fn collect_queries(json: &Value) -> Vec<&str> {
     match json {
         Value::Object(members) => {
-            let queries =
-                ["expr", "definition"].iter().filter_map(|key| members.get(*key)?.as_str());
-            queries_out.extend(queries);
-            members.values().for_each(|value| collect_queries(value, queries_out));
+            let queries = ["expr", "definition"].iter().filter_map(|key| json[key].as_str());
+            queries.chain(members.values().flat_map(collect_queries)).collect()
         }
-        Value::Array(values) => values.iter().for_each(|value| collect_queries(value, queries_out)),
-        _ => {}
+        Value::Array(values) => values.iter().flat_map(collect_queries).collect(),
+        _ => Vec::new(),
     }
 }
 
@@ -139,8 +137,7 @@ fn grafana_dashboard_uses_only_existing_metrics() {
         serde_json::from_str(include_str!("../../../grafana/heddle.json")).unwrap();
     let page = families::page(&full_snapshot());
     let families = families_of(&page);
-    let mut queries = Vec::new();
-    collect_queries(&dashboard, &mut queries);
+    let queries = collect_queries(&dashboard);
     assert!(queries.len() > 25, "{queries:?}");
     for expression in queries {
         let words = expression.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
@@ -154,10 +151,7 @@ fn grafana_dashboard_uses_only_existing_metrics() {
 
 #[test]
 fn metrics_reflect_a_running_daemon() {
-    let mut fixture = TestDaemon::new(
-        "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/29\"]\n\
-         [[port]]\nnetwork = \"web\"\nname = \"web-1\"\nkind = \"memory\"\n",
-    );
+    let mut fixture = TestDaemon::new(&crate::tests::FILE.replace("/24", "/29"));
     let mut reader = Reader::new();
     let mut page = |fixture: &TestDaemon| families::page(&reader.read(&fixture.daemon).0);
     let before = page(&fixture);

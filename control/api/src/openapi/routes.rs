@@ -13,6 +13,7 @@ use crate::cluster::{Appoint, Dismiss, Join, Leave, Pools, Token};
 use crate::cluster_maintenance::Recover;
 use crate::doctor::{DoctorInput, ProbedPaths};
 use crate::records::{Event, Put, Records};
+use crate::response::JSON_LINES;
 use crate::route::{KINDS, Stop, collection};
 use crate::secrets::Secrets;
 use crate::show::Topic;
@@ -136,13 +137,9 @@ fn swarm_routes() -> Vec<Operation> {
     let put = |resource: &str, summary: &str| {
         Operation::new("put", &format!("/v1/swarm/{resource}"), summary).errors(&[409, 500, 503])
     };
+    let status = "Get what the cluster has recorded about Docker swarms.";
     vec![
-        Operation::new(
-            "get",
-            "/v1/swarm",
-            "Get what the cluster has recorded about Docker swarms.",
-        )
-        .returns(response::<SwarmStatus>()),
+        Operation::new("get", "/v1/swarm", status).returns(response::<SwarmStatus>()),
         put("services", "Make the cluster's services match those of a swarm.")
             .body(request::<SwarmServices>())
             .returns(response::<Submitted>()),
@@ -155,20 +152,17 @@ fn swarm_routes() -> Vec<Operation> {
 }
 
 fn process_routes() -> Vec<Operation> {
+    let stop = "Stop the daemon; with `detach`, also remove its devices.";
     let upgrade = "Replace the daemon with a new process without packet loss. Requires root.";
     let secrets = "Get the keys of all security associations. Requires root.";
     vec![
         Operation::new("post", "/v1/reload", "Reload the configuration file.")
             .returns(response::<Reloaded>())
             .errors(&[409, 422, 500]),
-        Operation::new(
-            "post",
-            "/v1/stop",
-            "Stop the daemon; with `detach`, also remove its devices.",
-        )
-        .body(request::<Stop>())
-        .status(202)
-        .returns(object("detach", json!({ "type": "boolean" }))),
+        Operation::new("post", "/v1/stop", stop)
+            .body(request::<Stop>())
+            .status(202)
+            .returns(object("detach", json!({ "type": "boolean" }))),
         Operation::new("post", "/v1/upgrade", upgrade)
             .body(request::<Upgrade>())
             .returns(response::<Report>())
@@ -207,7 +201,7 @@ fn diagnostics_routes() -> Vec<Operation> {
             .returns(response::<Explanation>())
             .errors(&[422, 500]),
         with_filter(Operation::new("get", "/v1/trace", "Trace packets. One client at a time."))
-            .streams("application/x-ndjson", trace_line),
+            .streams(JSON_LINES, trace_line),
         with_filter(capture.query("port", "A port's name, or `all`.", text()))
             .query("snaplen", "Maximum bytes per frame.", unsigned())
             .query("buffer", "Capture buffer size per worker, in bytes.", unsigned())

@@ -2,16 +2,17 @@
 
 use config::{Problem, Schema};
 use daemon::Kind;
-use schemars::JsonSchema;
-use schemars::generate::SchemaSettings;
+use schemars::generate::{Contract, SchemaSettings};
+use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 
 use crate::route::KINDS;
-use crate::show::{self, Topic};
+use crate::show::Topic;
 
 /// The schemas that several operations share, by name.
 pub(super) fn components() -> Map<String, Value> {
-    let topics = Topic::ALL.map(|topic| (capitalise(topic.name()), view_schema(topic)));
+    let view = |topic: Topic| to_json(topic.schema(generator(Contract::Serialize)));
+    let topics = Topic::ALL.map(|topic| (capitalise(topic.name()), view(topic)));
     let kinds = KINDS.map(|kind| (capitalise(&kind.to_string()), object_schema(kind.schema())));
     topics.into_iter().chain(kinds).chain([("Refusal".to_owned(), error_body())]).collect()
 }
@@ -23,11 +24,11 @@ pub(super) fn component(name: &str) -> Value {
 
 /// The schema of a response body, in which keys with defaults are always present.
 pub(super) fn response<T: JsonSchema>() -> Value {
-    generate::<T>(SchemaSettings::draft2020_12().for_serialize())
+    to_json(generator(Contract::Serialize).into_root_schema_for::<T>())
 }
 
 pub(super) fn request<T: JsonSchema>() -> Value {
-    generate::<T>(SchemaSettings::draft2020_12())
+    to_json(generator(Contract::Deserialize).into_root_schema_for::<T>())
 }
 
 pub(super) fn object(key: &str, value: Value) -> Value {
@@ -77,35 +78,13 @@ fn object_schema(table: &Schema) -> Value {
     json
 }
 
-fn view_schema(topic: Topic) -> Value {
-    match topic {
-        Topic::Ports => response::<show::ports::View>(),
-        Topic::Networks => response::<show::networks::View>(),
-        Topic::Fdb => response::<show::fdb::View>(),
-        Topic::Neighbors => response::<show::neighbors::View>(),
-        Topic::Groups => response::<show::groups::View>(),
-        Topic::Rules => response::<show::rules::View>(),
-        Topic::Peers => response::<show::peers::View>(),
-        Topic::Sas => response::<show::sas::View>(),
-        Topic::Keys => response::<show::keys::View>(),
-        Topic::Cluster => response::<show::cluster::View>(),
-        Topic::Services => response::<show::services::View>(),
-        Topic::Connections => response::<show::connections::View>(),
-        Topic::Duplicates => response::<show::duplicates::View>(),
-        Topic::Flows => response::<show::flows::View>(),
-        Topic::Dns => response::<show::dns::View>(),
-        Topic::Drops => response::<show::drops::View>(),
-        Topic::Counters => response::<show::counters::View>(),
-        Topic::Workers => response::<show::workers::View>(),
-    }
+fn generator(contract: Contract) -> SchemaGenerator {
+    let mut settings = SchemaSettings::draft2020_12();
+    (settings.contract, settings.meta_schema, settings.inline_subschemas) = (contract, None, true);
+    settings.into_generator()
 }
 
-fn generate<T: JsonSchema>(settings: SchemaSettings) -> Value {
-    let settings = settings.with(|settings| {
-        settings.meta_schema = None;
-        settings.inline_subschemas = true;
-    });
-    let mut schema = settings.into_generator().into_root_schema_for::<T>();
+fn to_json(mut schema: schemars::Schema) -> Value {
     // The title is the Rust type's name, which is not part of the API.
     schema.remove("title");
     schema.to_value()

@@ -6,12 +6,13 @@ use std::time::Duration;
 use cluster::{HostId, Liveness, Role};
 use config::Fingerprint;
 use daemon::Daemon;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::table::Table;
 
 /// The body of `/v1/cluster`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct View {
     /// This host's ID; null if it is not in a cluster.
     pub host: Option<HostId>,
@@ -25,7 +26,7 @@ pub struct View {
 }
 
 /// A cluster member.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Member {
     /// The host ID, which is never reused.
     pub host: HostId,
@@ -53,9 +54,7 @@ pub struct Member {
 
 /// Time from an endpoint's creation on another host until the first packet from this host reaches
 /// it.
-#[derive(
-    Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema,
-)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Convergence {
     /// Number of samples: the most recent new endpoints, at most 256.
     pub changes: usize,
@@ -75,12 +74,8 @@ impl Convergence {
         delays_us.sort_unstable();
         let delay_at = |index: usize| delays_us.get(index).copied().unwrap_or_default();
         let changes = delays_us.len();
-        Self {
-            changes,
-            median_us: delay_at(changes / 2),
-            slowest_us: delay_at(changes.saturating_sub(1)),
-            unreached,
-        }
+        let (median_us, slowest_us) = (delay_at(changes / 2), delay_at(changes.saturating_sub(1)));
+        Self { changes, median_us, slowest_us, unreached }
     }
 }
 
@@ -109,10 +104,8 @@ impl View {
             }
         });
         let members: Vec<_> = members.collect();
-        let host = members
-            .iter()
-            .find(|member| member.fingerprint == local_fingerprint)
-            .map(|member| member.host);
+        let local_member = members.iter().find(|member| member.fingerprint == local_fingerprint);
+        let host = local_member.map(|member| member.host);
         let convergence =
             Convergence::of(daemon.delays_of_cluster(), daemon.unreached_in_cluster());
         Self { host, members, refused: daemon.refused_by_cluster(), convergence }

@@ -111,19 +111,17 @@ impl View {
             .left("backend", |entry| entry.backend)
             .left("state", |entry| &entry.state)
             .build();
-        let footer = match self.omitted {
-            0 => String::new(),
-            omitted => format!("and {omitted} more\n"),
-        };
-        let clients = self.clients.iter().map(|client| {
-            let Client { network, address, connections } = client;
-            format!("\n  {connections}  {address} in {network}")
-        });
-        let clients = match self.clients.len() {
-            0 | 1 => String::new(),
-            _ => format!("top clients:{}\n", clients.collect::<String>()),
-        };
-        format!("{table}{footer}{clients}")
+        let mut text = table.to_string();
+        if self.omitted > 0 {
+            text += &format!("and {} more\n", self.omitted);
+        }
+        if self.clients.len() > 1 {
+            text += "top clients:\n";
+            for Client { network, address, connections } in &self.clients {
+                text += &format!("  {connections}  {address} in {network}\n");
+            }
+        }
+        text
     }
 }
 

@@ -7,6 +7,7 @@ use dataplane::counters::{Counter, PortCounters};
 use dataplane::drops::Reason;
 use netdev::xdp;
 use pipelines::context::state::{Balancing, Learning};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use switch::Switch;
 use switch::plane::{Port, XskStats, sum};
@@ -39,7 +40,7 @@ pub(crate) const PORT_COUNTERS: [PortCounter; 17] = [
 ];
 
 /// The body of `/v1/counters`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct View {
     /// Counters by port or peer name. A peer's traffic, except its drops, is also counted on the
     /// underlay port.
@@ -57,7 +58,7 @@ pub struct View {
 }
 
 /// The counters of one port.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Counts {
     /// Frames received.
     pub rx_packets: u64,
@@ -82,9 +83,7 @@ pub struct Counts {
 }
 
 /// Counters of an XDP program since it was attached, possibly by an earlier heddle process.
-#[derive(
-    Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema,
-)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Xdp {
     /// Frames redirected to heddle.
     pub taken: u64,
@@ -103,9 +102,7 @@ pub struct Xdp {
 
 /// AF_XDP socket counters since the port was created. Frames lost at these sockets are counted as
 /// `queue_full` drops.
-#[derive(
-    Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema,
-)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AfXdp {
     /// Times the kernel found the fill ring empty.
     pub fill_ring_empty: u64,
@@ -118,7 +115,7 @@ pub struct AfXdp {
 }
 
 /// MAC learning outcomes.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Learned {
     /// MAC addresses inserted.
     pub learned: u64,
@@ -133,7 +130,7 @@ pub struct Learned {
 }
 
 /// Counters of new connections.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Balanced {
     /// Tracked connections created, to services and elsewhere.
     pub begun: u64,
@@ -150,14 +147,10 @@ pub struct Balanced {
 impl View {
     /// Builds the view from the switch's current counters.
     pub fn of(switch: &Switch) -> Self {
-        let ports = switch
-            .ports
-            .iter()
-            .map(|(_, port)| (port.label(switch.inventory.model()), of_port(port)));
-        let peers = switch.inventory.model().peers.values().map(|peer| {
-            let counters = switch.plane.tunnel_counters(peer.id).map_or(&[][..], Vec::as_slice);
-            (peer.spec.name.clone(), counts(counters))
-        });
+        let model = switch.inventory.model();
+        let ports = switch.ports.iter().map(|(_, port)| (port.label(model), of_port(port)));
+        let peers =
+            model.peers.values().map(|peer| (peer.spec.name.clone(), of_peer(switch, peer)));
         Self {
             ports: ports.chain(peers).collect(),
             learning: learned(switch.plane.learning()),
@@ -195,11 +188,9 @@ impl View {
 
 impl Counts {
     fn named(&self) -> Vec<(String, u64)> {
-        let named = PORT_COUNTERS
-            .iter()
-            .filter_map(|(_, name, get)| Some(((*name).to_owned(), get(self)?)));
+        let counters = PORT_COUNTERS.map(|(_, name, get)| Some((name.to_owned(), get(self)?)));
         let drops = self.drops.iter().map(|(reason, &value)| (format!("drops.{reason}"), value));
-        named.chain(drops).collect()
+        counters.into_iter().flatten().chain(drops).collect()
     }
 }
 
@@ -230,6 +221,10 @@ impl Balanced {
 pub(crate) fn of_port(port: &Port) -> Counts {
     let (xdp, af_xdp) = (port.program().map(Xdp::from), port.sockets().map(AfXdp::from));
     Counts { xdp, af_xdp, ..counts(&port.counters) }
+}
+
+pub(crate) fn of_peer(switch: &Switch, peer: &model::Peer) -> Counts {
+    counts(switch.plane.tunnel_counters(peer.id).map_or(&[], Vec::as_slice))
 }
 
 /// Sums the workers' counters.
@@ -298,23 +293,20 @@ pub(crate) fn learned(workers: &[Arc<Learning>]) -> Learned {
 mod tests {
     use super::*;
 
-    fn view(counts: Counts) -> View {
-        View {
-            ports: BTreeMap::from([("a".to_owned(), counts)]),
-            learning: Learned { moved: 1, ..Learned::default() },
-            balancing: Balanced::default(),
-            stations: 0,
-            meanings: descriptions::all(),
-        }
-    }
-
     #[test]
     fn table_omits_zero_counters() {
         let drops = BTreeMap::from([("runt".to_owned(), 67)]);
         let xdp = Some(Xdp { passed: 17, ..Xdp::default() });
         let af_xdp = Some(AfXdp { foreign: 3, ..AfXdp::default() });
         let counts = Counts { rx_packets: 257, drops, xdp, af_xdp, ..Counts::default() };
-        let text = view(counts).table().to_string();
+        let view = View {
+            ports: BTreeMap::from([("a".to_owned(), counts)]),
+            learning: Learned { moved: 1, ..Learned::default() },
+            balancing: Balanced::default(),
+            stations: 0,
+            meanings: descriptions::all(),
+        };
+        let text = view.table().to_string();
         let lines: Vec<Vec<&str>> =
             text.lines().map(|line| line.split_whitespace().take(3).collect()).collect();
         let expected = [
@@ -330,20 +322,15 @@ mod tests {
 
     #[test]
     fn every_counter_has_a_description() {
-        let counts = Counts {
-            xdp: Some(Xdp::default()),
-            af_xdp: Some(AfXdp::default()),
-            ..Counts::default()
-        };
         let learned = Learned::default().named().map(|(name, _)| format!("learning.{name}"));
         let balanced = Balanced::default().named().map(|(name, _)| format!("balancing.{name}"));
-        let names = counts.named().into_iter().map(|(name, _)| name).chain(learned).chain(balanced);
-        let meanings = descriptions::all();
+        let names = PORT_COUNTERS
+            .map(|(_, name, _)| name.to_owned())
+            .into_iter()
+            .chain(learned)
+            .chain(balanced);
         for name in names.chain(["stations".to_owned()]) {
-            assert!(
-                meanings.get(&name).is_some_and(|description| description.ends_with('.')),
-                "{name}"
-            );
+            assert!(descriptions::of(&name).ends_with('.'), "{name}");
         }
     }
 

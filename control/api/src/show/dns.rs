@@ -3,13 +3,14 @@
 use std::net::IpAddr;
 
 use protocols::dns::{self, Counters};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use switch::Switch;
 
 use super::table::Table;
 
 /// The body of `/v1/dns`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct View {
     /// Names, sorted by network and name, up to the limit.
     pub names: Vec<Name>,
@@ -26,9 +27,7 @@ pub struct View {
 }
 
 /// A DNS name in a network. A name with several owners is listed once per owner.
-#[derive(
-    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
-)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct Name {
     /// The network's name.
     pub network: String,
@@ -39,9 +38,7 @@ pub struct Name {
 }
 
 /// DNS query counters.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, schemars::JsonSchema,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Questions {
     /// Queries received.
     pub received: u64,

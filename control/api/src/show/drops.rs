@@ -42,14 +42,12 @@ const MAX_PORTS_PER_REASON: usize = 3;
 impl View {
     /// Builds the view from the switch's current counters.
     pub fn of(switch: &Switch) -> Self {
-        let explanations = pipelines::drops::explanations();
-        let mut drops: Vec<Drop> = explanations
-            .map(|explanation| {
-                let (count, ports) = count_by_port(switch, explanation.reason);
-                let reason = explanation.symbol.to_owned();
-                Drop { reason, count, ports, sentence: explanation.sentence.to_owned() }
-            })
-            .collect();
+        let drops = pipelines::drops::explanations().map(|explanation| {
+            let (count, ports) = count_by_port(switch, explanation.reason);
+            let reason = explanation.symbol.to_owned();
+            Drop { reason, count, ports, sentence: explanation.sentence.to_owned() }
+        });
+        let mut drops: Vec<Drop> = drops.collect();
         // The sort is stable, so reasons with equal counts keep their order.
         drops.sort_by_key(|drop| std::cmp::Reverse(drop.count));
         Self { drops }

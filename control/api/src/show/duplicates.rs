@@ -2,6 +2,7 @@
 
 use dataplane::time::Tick;
 use pipelines::tables::duplicates::Outcome;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use switch::Switch;
 use switch::duplicates::Row;
@@ -9,7 +10,7 @@ use switch::duplicates::Row;
 use super::table::{Table, or_dash, seconds};
 
 /// The body of `/v1/duplicates`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct View {
     /// The duplicates, sorted by network and MAC address.
     pub duplicates: Vec<Duplicate>,
@@ -18,9 +19,7 @@ pub struct View {
 }
 
 /// A MAC address seen on a port other than its own.
-#[derive(
-    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
-)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct Duplicate {
     /// The network's name.
     pub network: String,
@@ -43,7 +42,7 @@ pub struct Duplicate {
 
 /// The action taken for a duplicate MAC address.
 #[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "snake_case")]
 pub enum State {

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use dataplane::ids::{MacAddr, PortId, SegmentId};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use switch::Switch;
 
@@ -12,7 +13,7 @@ use super::table::{Table, seconds};
 pub const LIMIT: usize = 10_000;
 
 /// The body of `/v1/fdb`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct View {
     /// The entries, sorted by network and MAC address.
     pub fdb: Vec<Station>,
@@ -21,9 +22,7 @@ pub struct View {
 }
 
 /// A forwarding database entry.
-#[derive(
-    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
-)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct Station {
     /// The network's name.
     pub network: String,
@@ -39,7 +38,7 @@ pub struct Station {
 
 /// The origin of a forwarding database entry.
 #[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "snake_case")]
 pub enum Kind {
@@ -62,14 +61,12 @@ impl View {
 
     /// Formats the view for the terminal.
     pub fn text(&self) -> String {
+        let kind = |kind| if kind == Kind::Learned { "learned" } else { "configured" };
         Table::of(&self.fdb, "no MAC addresses")
             .left("network", |entry| &entry.network)
             .left("mac", |entry| &entry.mac)
             .left("port", |entry| &entry.port)
-            .left(
-                "kind",
-                |entry| if entry.kind == Kind::Learned { "learned" } else { "configured" },
-            )
+            .left("kind", |entry| kind(entry.kind))
             .right("age", |entry| seconds(entry.age))
             .build()
             .text(self.omitted)

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use dataplane::ids::PortId;
 use protocols::snooping::{ForwardReason, Row};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use switch::Switch;
 
 use super::table::{Table, seconds};
 
 /// The body of `/v1/groups`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct View {
     /// The memberships, sorted by network and group.
     pub groups: Vec<Listener>,
@@ -20,9 +21,7 @@ pub struct View {
 }
 
 /// A multicast group and a port that receives it.
-#[derive(
-    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
-)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct Listener {
     /// The network's name.
     pub network: String,
@@ -38,7 +37,7 @@ pub struct Listener {
 
 /// Why a port receives a multicast group.
 #[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "snake_case")]
 pub enum Reason {
@@ -86,20 +85,14 @@ impl View {
             .left("group", |row| row.group.as_deref().unwrap_or("all"))
             .left("port", |row| &row.port)
             .right("expires", |row| seconds(row.expires))
-            .left("reason", |row| row.why.text())
+            .left("reason", |row| match row.why {
+                Reason::Member => "member",
+                Reason::Leaving => "leaving",
+                Reason::Router => "router",
+                Reason::NotYetKnown => "not yet known",
+                Reason::TooManyGroups => "too many groups",
+            })
             .build()
             .text(self.omitted)
-    }
-}
-
-impl Reason {
-    fn text(self) -> &'static str {
-        match self {
-            Self::Member => "member",
-            Self::Leaving => "leaving",
-            Self::Router => "router",
-            Self::NotYetKnown => "not yet known",
-            Self::TooManyGroups => "too many groups",
-        }
     }
 }

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use daemon::Daemon;
-use keys::{PeerId, Status};
+use keys::PeerId;
 use serde::{Deserialize, Serialize};
 
 use super::table::{Table, or_dash, seconds};
@@ -43,7 +43,15 @@ impl View {
         let peers = daemon.switch().inventory.model().peers.values();
         let peers = peers.filter_map(|peer| {
             let status = keys.get(&PeerId::from(&**peer))?;
-            Some(row(peer.spec.name.clone(), status))
+            let sending = status.sending.as_ref();
+            Some(Peer {
+                name: peer.spec.name.clone(),
+                cipher: sending.map(|sending| sending.cipher.to_string()),
+                age: sending.map(|sending| sending.age.as_secs()),
+                renewal: status.renewal.as_ref().map(Duration::as_secs),
+                left: sending.map(|sending| sending.left.as_secs()),
+                failure: status.failure.as_ref().map(ToString::to_string),
+            })
         });
         Self { fingerprint: daemon.fingerprint().to_string(), peers: peers.collect() }
     }
@@ -59,17 +67,5 @@ impl View {
             .left("problem", |peer| or_dash(peer.failure.as_ref()))
             .build();
         format!("this host is {}\n{table}", self.fingerprint)
-    }
-}
-
-fn row(name: String, status: &Status) -> Peer {
-    let sending = status.sending.as_ref();
-    Peer {
-        name,
-        cipher: sending.map(|sending| sending.cipher.to_string()),
-        age: sending.map(|sending| sending.age.as_secs()),
-        renewal: status.renewal.as_ref().map(Duration::as_secs),
-        left: sending.map(|sending| sending.left.as_secs()),
-        failure: status.failure.as_ref().map(ToString::to_string),
     }
 }

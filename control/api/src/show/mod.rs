@@ -29,130 +29,97 @@ pub mod workers;
 
 use std::fmt;
 
-use serde_json::from_value;
+use schemars::{Schema, SchemaGenerator};
+
+use self::Shown::{Counts, Text};
 
 pub use table::{Align, Table};
 
-/// A topic of `heddle show`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Topic {
+/// Declares each topic once: its variant, the module that has its name and its `View`, and how that
+/// view is formatted for the terminal.
+macro_rules! topics {
+    ($($(#[$doc:meta])+ $topic:ident($module:ident) => $format:expr,)+) => {
+        /// A topic of `heddle show`.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        pub enum Topic {
+            $($(#[$doc])+ $topic,)+
+        }
+
+        impl Topic {
+            /// Every topic.
+            pub const ALL: [Self; 18] = [$(Self::$topic),+];
+
+            /// Its name, on the command line and in the API's paths.
+            pub const fn name(self) -> &'static str {
+                match self {
+                    $(Self::$topic => stringify!($module),)+
+                }
+            }
+
+            /// Formats the topic's API response for the terminal.
+            ///
+            /// # Errors
+            ///
+            /// If the body does not match the topic, as when client and daemon versions differ.
+            pub fn shown(self, body: serde_json::Value) -> Result<Shown, serde_json::Error> {
+                match self {
+                    $(Self::$topic => serde_json::from_value::<$module::View>(body).map($format),)+
+                }
+            }
+
+            /// The JSON schema of the topic's API response.
+            pub(crate) fn schema(self, generator: SchemaGenerator) -> Schema {
+                match self {
+                    $(Self::$topic => generator.into_root_schema_for::<$module::View>(),)+
+                }
+            }
+        }
+    };
+}
+
+topics! {
     /// Endpoints' ports.
-    Ports,
+    Ports(ports) => |view| Counts(view.sorted().table()),
     /// Networks.
-    Networks,
+    Networks(networks) => |view| Text(view.table().to_string()),
     /// MAC addresses and their ports.
-    Fdb,
+    Fdb(fdb) => |view| Text(view.text()),
     /// IP-to-MAC bindings in overlay networks.
-    Neighbors,
+    Neighbors(neighbors) => |view| Text(view.text()),
     /// Multicast group memberships.
-    Groups,
+    Groups(groups) => |view| Text(view.text()),
     /// Access rules.
-    Rules,
+    Rules(rules) => |view| Text(view.text()),
     /// Other hosts.
-    Peers,
+    Peers(peers) => |view| Counts(view.table()),
     /// Security associations with other hosts.
-    Sas,
+    Sas(sas) => |view| Counts(view.table()),
     /// This host's fingerprint, and the state of key negotiation with each peer.
-    Keys,
+    Keys(keys) => |view| Text(view.text()),
     /// Cluster members.
-    Cluster,
+    Cluster(cluster) => |view| Text(view.table().to_string()),
     /// Services and their backends.
-    Services,
+    Services(services) => |view| Text(view.table().to_string()),
     /// The conntrack table.
-    Connections,
+    Connections(connections) => |view| Text(view.text()),
     /// MAC addresses that were seen on two ports.
-    Duplicates,
+    Duplicates(duplicates) => |view| Text(view.text()),
     /// DNS names and query counters.
-    Dns,
+    Dns(dns) => |view| Text(view.text()),
     /// Drop counts by reason.
-    Drops,
+    Drops(drops) => |view| Counts(view.table()),
     /// All counters.
-    Counters,
+    Counters(counters) => |view| Counts(view.table()),
     /// The load of the worker threads.
-    Workers,
+    Workers(workers) => |view| Counts(view.table()),
     /// Flows that the kernel forwards.
-    Flows,
+    Flows(flows) => |view| Text(view.text()),
 }
 
 impl Topic {
-    /// Every topic.
-    pub const ALL: [Self; 18] = [
-        Self::Ports,
-        Self::Networks,
-        Self::Fdb,
-        Self::Neighbors,
-        Self::Groups,
-        Self::Rules,
-        Self::Peers,
-        Self::Sas,
-        Self::Keys,
-        Self::Cluster,
-        Self::Services,
-        Self::Connections,
-        Self::Duplicates,
-        Self::Dns,
-        Self::Drops,
-        Self::Counters,
-        Self::Workers,
-        Self::Flows,
-    ];
-
-    /// Its name, on the command line and in the API's paths.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Ports => "ports",
-            Self::Networks => "networks",
-            Self::Fdb => "fdb",
-            Self::Neighbors => "neighbors",
-            Self::Groups => "groups",
-            Self::Rules => "rules",
-            Self::Peers => "peers",
-            Self::Sas => "sas",
-            Self::Keys => "keys",
-            Self::Cluster => "cluster",
-            Self::Services => "services",
-            Self::Connections => "connections",
-            Self::Duplicates => "duplicates",
-            Self::Dns => "dns",
-            Self::Drops => "drops",
-            Self::Counters => "counters",
-            Self::Workers => "workers",
-            Self::Flows => "flows",
-        }
-    }
-
     /// The topic of this name.
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|topic| topic.name() == name)
-    }
-
-    /// Formats the topic's API response for the terminal.
-    ///
-    /// # Errors
-    ///
-    /// If the body does not match the topic, as when client and daemon versions differ.
-    pub fn shown(self, body: serde_json::Value) -> Result<Shown, serde_json::Error> {
-        use Shown::{Counts, Text};
-        Ok(match self {
-            Self::Ports => Counts(from_value::<ports::View>(body)?.sorted().table()),
-            Self::Networks => Text(from_value::<networks::View>(body)?.table().to_string()),
-            Self::Fdb => Text(from_value::<fdb::View>(body)?.text()),
-            Self::Neighbors => Text(from_value::<neighbors::View>(body)?.text()),
-            Self::Groups => Text(from_value::<groups::View>(body)?.text()),
-            Self::Rules => Text(from_value::<rules::View>(body)?.text()),
-            Self::Peers => Counts(from_value::<peers::View>(body)?.table()),
-            Self::Sas => Counts(from_value::<sas::View>(body)?.table()),
-            Self::Keys => Text(from_value::<keys::View>(body)?.text()),
-            Self::Cluster => Text(from_value::<cluster::View>(body)?.table().to_string()),
-            Self::Services => Text(from_value::<services::View>(body)?.table().to_string()),
-            Self::Connections => Text(from_value::<connections::View>(body)?.text()),
-            Self::Duplicates => Text(from_value::<duplicates::View>(body)?.text()),
-            Self::Dns => Text(from_value::<dns::View>(body)?.text()),
-            Self::Drops => Counts(from_value::<drops::View>(body)?.table()),
-            Self::Counters => Counts(from_value::<counters::View>(body)?.table()),
-            Self::Workers => Counts(from_value::<workers::View>(body)?.table()),
-            Self::Flows => Text(from_value::<flows::View>(body)?.text()),
-        })
     }
 }
 

@@ -2,12 +2,13 @@
 //! and neighbour discovery from them.
 
 use model::Model;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::table::Table;
 
 /// The body of `/v1/neighbors`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct View {
     /// The bindings, sorted by network and address.
     pub neighbors: Vec<Neighbor>,
@@ -16,9 +17,7 @@ pub struct View {
 }
 
 /// An IP address and its owner.
-#[derive(
-    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
-)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct Neighbor {
     /// The network's name.
     pub network: String,

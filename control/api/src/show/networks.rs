@@ -8,11 +8,8 @@ use dataplane::wire::vlan::Vid;
 use model::{Model, Origin};
 use serde::{Deserialize, Serialize};
 
-use super::ports::origin;
+use super::ports;
 use super::table::{Table, or_dash};
-
-/// The origin of a network that the cluster manages.
-const CLUSTER: &str = "cluster";
 
 /// The body of `/v1/networks`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -85,8 +82,7 @@ impl View {
         let networks = model.networks.iter().map(|(name, network)| {
             let is_cluster_managed =
                 network.origin == Origin::Api && daemon.definition(name).is_some();
-            let origin =
-                if is_cluster_managed { CLUSTER.to_owned() } else { origin(network.origin) };
+            let origin = if is_cluster_managed { Origin::Cluster } else { network.origin };
             let mut row = row(&network.spec, origin, count(name));
             let host = &daemon.switch().host_network;
             for (subnet_row, subnet) in row.subnets.iter_mut().zip(&network.spec.subnets) {
@@ -103,7 +99,7 @@ impl View {
             let mtu = overlay.zip(model.underlay.as_ref()).and_then(|(overlay, underlay)| {
                 overlay_mtu(underlay.mtu, underlay.address.is_ipv6(), overlay.encrypted)
             });
-            Network { mtu: mtu.unwrap_or(spec.mtu).bytes(), ..row(spec, CLUSTER.to_owned(), 0) }
+            Network { mtu: mtu.unwrap_or(spec.mtu).bytes(), ..row(spec, Origin::Cluster, 0) }
         });
         let mut networks: Vec<_> = networks.chain(not_joined).collect();
         networks.sort_by(|a, b| a.name.cmp(&b.name));
@@ -176,7 +172,7 @@ fn vlans(parent: Option<&Parent>) -> Vec<Vlan> {
     }
 }
 
-fn row(spec: &config::Network, origin: String, endpoints: usize) -> Network {
+fn row(spec: &config::Network, origin: Origin, endpoints: usize) -> Network {
     let subnet = |subnet: &config::Subnet| Subnet {
         prefix: subnet.prefix.to_string(),
         gateway: subnet.gateway.map(|gateway| gateway.to_string()),
@@ -185,14 +181,14 @@ fn row(spec: &config::Network, origin: String, endpoints: usize) -> Network {
     };
     Network {
         name: spec.name.clone(),
-        origin,
+        origin: ports::origin(origin),
         driver: spec.driver.to_string(),
         parent: spec.parent.as_ref().map(|parent| parent.device.clone()),
         vlans: vlans(spec.parent.as_ref()),
         subnets: spec.subnets.iter().map(subnet).collect(),
         gateway_mac: gateway_mac(spec).to_string(),
         mtu: spec.mtu.bytes(),
-        encrypted: spec.overlay.is_some_and(|overlay| overlay.encrypted),
+        encrypted: spec.is_encrypted(),
         internal: spec.internal,
         isolated: spec.isolated,
         anti_spoof: spec.anti_spoof,

@@ -116,29 +116,22 @@ fn blocked_tunnels(avoidance: Avoidance) -> Option<String> {
     Some(format!("no answer over {tunnels}: backends avoided"))
 }
 
-/// The reason why the underlay is not ready, if any.
-fn underlay_wait_reason(switch: &Switch) -> Option<&str> {
-    let underlay = switch.inventory.model().underlay.as_ref()?;
-    match &switch.ports.port(underlay.id)?.device {
-        Device::Waiting { reason, .. } => Some(reason),
-        _ => None,
-    }
-}
-
 /// A peer's row with its path state and tunnel counters, but without its networks and endpoints.
 pub(crate) fn with_counters(switch: &Switch, peer: &ModelPeer) -> Peer {
     let counters = switch.plane.tunnel_counters(peer.id).map_or(&[][..], Vec::as_slice);
     let route = switch.ways().way(peer.id);
-    let not_ready =
-        underlay_wait_reason(switch).map(|reason| format!("underlay not ready: {reason}"));
+    let underlay = switch.inventory.model().underlay.as_ref();
+    let reason = match underlay.and_then(|underlay| Some(&switch.ports.port(underlay.id)?.device)) {
+        Some(Device::Waiting { reason, .. }) => Some(format!("underlay not ready: {reason}")),
+        _ => route.and_then(|route| Some(route.as_ref().err()?.to_string())),
+    };
     Peer {
         name: peer.spec.name.clone(),
         address: peer.spec.address.to_string(),
         mtu: switch.plane.tables().port(peer.id).mtu.bytes(),
         path: switch.prober().and_then(|prober| prober.status(peer.id)),
         next_hops: route.and_then(|route| Some(route.as_ref().ok()?.len())),
-        reason: not_ready
-            .or_else(|| route.and_then(|route| Some(route.as_ref().err()?.to_string()))),
+        reason,
         rx_packets: sum(counters, |c| c.rx_packets.read()),
         rx_bytes: sum(counters, |c| c.rx_bytes.read()),
         tx_packets: sum(counters, |c| c.tx_packets.read()),

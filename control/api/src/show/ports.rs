@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use model::{Endpoint, Model, Network, Origin, Underlay};
+use model::{Model, Network, Origin};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use switch::Switch;
 use switch::plane::{Device, Owner, sum};
@@ -10,14 +11,14 @@ use switch::plane::{Device, Owner, sum};
 use super::table::{Table, or_dash};
 
 /// The body of `/v1/ports`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct View {
     /// The ports, sorted by network and name.
     pub ports: Vec<Port>,
 }
 
 /// One port.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Port {
     /// The name of the endpoint or parent device.
     pub name: String,
@@ -54,9 +55,7 @@ pub struct Port {
 }
 
 /// The state of a port.
-#[derive(
-    Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema,
-)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum State {
     /// The port forwards frames.
@@ -134,9 +133,9 @@ fn row(switch: &Switch, port: &switch::plane::Port) -> Port {
             (State::Serving, port.narrow.as_ref().map(ToString::to_string))
         }
     };
-    let io = match &port.device {
-        Device::Driven { drive, .. } => Some(drive.to_string()),
-        _ => None,
+    let (io, mac) = match &port.device {
+        Device::Driven { drive, link, .. } => (Some(drive.to_string()), link.mac.to_string()),
+        _ => (None, String::new()),
     };
     let row = Port {
         name: port.label(switch.inventory.model()),
@@ -145,6 +144,7 @@ fn row(switch: &Switch, port: &switch::plane::Port) -> Port {
         state,
         reason,
         io,
+        mac,
         rx_packets: sum(&port.counters, |c| c.rx_packets.read()),
         rx_bytes: sum(&port.counters, |c| c.rx_bytes.read()),
         tx_packets: sum(&port.counters, |c| c.tx_packets.read()),
@@ -152,26 +152,26 @@ fn row(switch: &Switch, port: &switch::plane::Port) -> Port {
         drops: sum(&port.counters, |c| c.drops.total()),
         ..Port::default()
     };
+    let uplink = |row| Port { origin: "network".to_owned(), kind: "uplink".to_owned(), ..row };
     match &port.owner {
         // The port of a Linux bridge.
         Owner::Endpoint(endpoint) if row.name != endpoint.spec.name => {
-            Port { mac: endpoint.mac.to_string(), ..of_uplink(row, &port.device) }
+            uplink(Port { mac: endpoint.mac.to_string(), ..row })
         }
-        Owner::Endpoint(endpoint) => of_endpoint(row, endpoint),
-        Owner::Uplink(_) => of_uplink(row, &port.device),
-        Owner::Underlay(underlay) => of_underlay(row, underlay, &port.device),
-    }
-}
-
-fn of_endpoint(row: Port, endpoint: &Endpoint) -> Port {
-    let device = &endpoint.spec.device;
-    Port {
-        origin: origin(endpoint.origin),
-        kind: device.kind().to_owned(),
-        netns: device.netns().map(ToString::to_string),
-        mac: endpoint.mac.to_string(),
-        addresses: endpoint.addresses.iter().map(ToString::to_string).collect(),
-        ..row
+        Owner::Endpoint(endpoint) => Port {
+            origin: origin(endpoint.origin),
+            kind: endpoint.spec.device.kind().to_owned(),
+            netns: endpoint.spec.device.netns().map(ToString::to_string),
+            mac: endpoint.mac.to_string(),
+            addresses: endpoint.addresses.iter().map(ToString::to_string).collect(),
+            ..row
+        },
+        Owner::Uplink(_) => uplink(row),
+        Owner::Underlay(underlay) => {
+            let address = Some(underlay.address).filter(|address| !address.is_unspecified());
+            let addresses = address.iter().map(ToString::to_string).collect();
+            Port { origin: origin(Origin::File), kind: "underlay".to_owned(), addresses, ..row }
+        }
     }
 }
 
@@ -187,28 +187,5 @@ pub(crate) fn networks(owner: &Owner, model: &Model) -> String {
             names.collect::<Vec<_>>().join(" ")
         }
         Owner::Underlay(_) => String::new(),
-    }
-}
-
-fn of_uplink(row: Port, device: &Device) -> Port {
-    Port { origin: "network".to_owned(), kind: "uplink".to_owned(), mac: mac(device), ..row }
-}
-
-fn of_underlay(row: Port, underlay: &Underlay, device: &Device) -> Port {
-    let address = Some(underlay.address).filter(|address| !address.is_unspecified()).into_iter();
-    Port {
-        origin: origin(Origin::File),
-        kind: "underlay".to_owned(),
-        mac: mac(device),
-        addresses: address.map(|address| address.to_string()).collect(),
-        ..row
-    }
-}
-
-/// The MAC address of a host device.
-fn mac(device: &Device) -> String {
-    match device {
-        Device::Driven { link, .. } => link.mac.to_string(),
-        _ => String::new(),
     }
 }

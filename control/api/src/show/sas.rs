@@ -49,9 +49,7 @@ impl View {
             .left("direction", |sa| &sa.direction)
             .left("spi", |sa| &sa.spi)
             .left("cipher", |sa| &sa.cipher)
-            .left("udp encap", |sa| {
-                or_dash(sa.udp_encap.map(|is_on| if is_on { "yes" } else { "no" }))
-            })
+            .left("udp encap", |sa| or_dash(sa.udp_encap.map(|on| if on { "yes" } else { "no" })))
             .count("packets", |sa| sa.packets)
             .count("bytes", |sa| sa.bytes)
             .right("sequence number", |sa| sa.sequence_number)

@@ -227,20 +227,19 @@ impl ViewBuilder<'_> {
         let network = self.model.networks.get(&spec.network);
         let subnets = network.map_or(&[][..], |network| &network.spec.subnets);
         let has_family = |v4: &bool| subnets.iter().any(|subnet| subnet.is_v4() == *v4);
+        let families = || [true, false].into_iter().filter(has_family);
         let vips: Vec<_> = match spec.mode {
             Mode::Vip => service.vips.iter().map(|vip| (vip.is_ipv4(), Some(*vip))).collect(),
-            Mode::Dnsrr => {
-                [true, false].into_iter().filter(has_family).map(|v4| (v4, None)).collect()
-            }
+            Mode::Dnsrr => families().map(|v4| (v4, None)).collect(),
         };
         let host_addresses = self.model.underlay.iter().flat_map(|underlay| underlay.addresses());
         let mut host_addresses: Vec<_> =
             host_addresses.filter(|ip| has_family(&ip.is_ipv4())).collect();
         if host_addresses.is_empty() {
-            host_addresses.extend([true, false].into_iter().filter(has_family).map(unspecified));
+            host_addresses.extend(families().map(unspecified));
         }
         let listener =
-            |port: &service::Listener, (v4, address), published: Option<Published>| Listener {
+            |port: &service::Listener, v4, address, published: Option<Published>| Listener {
                 network: spec.network.clone(),
                 conntrack_key: (service.segment, port.protocol),
                 service: spec.name.clone(),
@@ -255,24 +254,21 @@ impl ViewBuilder<'_> {
                 backends: self.backends(service, port, v4, published),
             };
         let ports = if service.ports.is_empty() { &[NO_PORT] } else { &service.ports[..] };
-        let listeners = ports.iter().flat_map(|port| {
-            let internal_rows = vips.iter().map(|&(v4, vip)| {
-                let address = vip.map(|vip| SocketAddr::new(vip, port.port));
-                listener(port, (v4, address), None)
-            });
-            let published_rows = port.published.into_iter().flat_map(|published| {
-                let address = move |ip| published.port.map(|port| SocketAddr::new(ip, port));
-                let published_row = |ip: &IpAddr| {
-                    // The proxy serves an IP version that the network lacks from the other one.
-                    let v4 = if has_family(&ip.is_ipv4()) { ip.is_ipv4() } else { ip.is_ipv6() };
-                    listener(port, (v4, address(*ip)), Some(published))
-                };
-                let bound = published.address.as_ref().map(std::slice::from_ref);
-                bound.unwrap_or(&host_addresses).iter().map(published_row).collect::<Vec<_>>()
-            });
-            internal_rows.chain(published_rows).collect::<Vec<_>>()
-        });
-        listeners.collect()
+        let mut rows = Vec::new();
+        for port in ports {
+            for &(v4, vip) in &vips {
+                rows.push(listener(port, v4, vip.map(|vip| SocketAddr::new(vip, port.port)), None));
+            }
+            let Some(published) = port.published else { continue };
+            for &ip in published.address.as_ref().map_or(&host_addresses[..], std::slice::from_ref)
+            {
+                // The proxy serves an IP version that the network lacks from the other one.
+                let v4 = if has_family(&ip.is_ipv4()) { ip.is_ipv4() } else { ip.is_ipv6() };
+                let address = published.port.map(|port| SocketAddr::new(ip, port));
+                rows.push(listener(port, v4, address, Some(published)));
+            }
+        }
+        rows
     }
 
     /// A local program that has one of a listener's published ports.
@@ -291,10 +287,8 @@ impl ViewBuilder<'_> {
     ) -> Vec<Backend> {
         let segment = service.segment;
         let weighted = self.model.weighted_backends(service).zip(&service.standings);
-        let backend = |((backend, eligibility, weight), status): (
-            (&service::Backend, BackendEligibility, u16),
-            &BackendStatus,
-        )| {
+        let row = |(backend, eligibility, weight): (&service::Backend, _, _),
+                   status: BackendStatus| {
             let resident = self.model.backend(segment, &backend.place, (v4, port.port));
             let target = resident.map(|(address, _)| address);
             let is_remote = resident.is_some_and(|(_, resident)| resident.endpoint.is_none());
@@ -310,20 +304,18 @@ impl ViewBuilder<'_> {
                 return None;
             }
             let since = status.drains_since.map(|since| self.now.saturating_sub(since).as_secs());
+            let state = match backend.state {
+                _ if eligibility == BackendEligibility::Rest => "drained",
+                service::State::Active if target.is_none() => "missing",
+                state => state.name(),
+            };
             Some(Backend {
                 backend: backend.place.to_string(),
                 address: target,
                 weight,
-                state: if eligibility == BackendEligibility::Rest {
-                    "drained"
-                } else if target.is_none() && backend.state == service::State::Active {
-                    "missing"
-                } else {
-                    backend.state.name()
-                }
-                .to_owned(),
+                state: state.to_owned(),
                 draining_for: since,
-                health: self.switch.backend_health(service, &backend.place, *status),
+                health: self.switch.backend_health(service, &backend.place, status),
                 connections: 0,
             })
         };
@@ -331,10 +323,9 @@ impl ViewBuilder<'_> {
             let state = service::State::Draining;
             let spec = service::Backend { place: place.clone(), weight: 0, state };
             let status = BackendStatus { drains_since: Some(*since), ..BackendStatus::default() };
-            let row = backend(((&spec, BackendEligibility::Old, 0), &status));
-            row.filter(|row| row.address.is_some())
+            row((&spec, BackendEligibility::Old, 0), status).filter(|row| row.address.is_some())
         });
-        weighted.filter_map(backend).chain(removed).collect()
+        weighted.filter_map(|(backend, status)| row(backend, *status)).chain(removed).collect()
     }
 }
 

@@ -95,9 +95,9 @@ impl Table {
 
     /// Adds a rate per second after each counter. `before` is an earlier table and its age.
     pub fn with_rates(&self, before: Option<(Duration, &Self)>) -> Self {
-        let counts = |column: &(&str, Align)| column.1 == Align::Count;
+        let is_counter = |column: &(&str, Align)| column.1 == Align::Count;
         // The columns before the first counter identify a row.
-        let key_len = self.columns.iter().position(counts).unwrap_or(self.columns.len());
+        let key_len = self.columns.iter().position(is_counter).unwrap_or(self.columns.len());
         let (elapsed, old) = before.unzip();
         let old = old.iter().flat_map(|old| &old.rows);
         let old: HashMap<_, _> = old.map(|row| (&row[..key_len.min(row.len())], row)).collect();
@@ -105,19 +105,17 @@ impl Table {
             let old = old.get(&row[..key_len]);
             let cells = self.columns.iter().enumerate().flat_map(|(index, column)| {
                 let rate = || rate(&row[index], old?.get(index)?, elapsed?);
-                let rate = counts(column).then(|| rate().unwrap_or_else(|| "-".to_owned()));
+                let rate = is_counter(column).then(|| rate().unwrap_or_else(|| "-".to_owned()));
                 [Some(row[index].clone()), rate].into_iter().flatten()
             });
             cells.collect()
         };
         let columns = self.columns.iter().flat_map(|column| {
-            [Some(*column), counts(column).then_some(("/s", Align::Right))].into_iter().flatten()
+            [Some(*column), is_counter(column).then_some(("/s", Align::Right))]
+                .into_iter()
+                .flatten()
         });
-        Self {
-            columns: columns.collect(),
-            rows: self.rows.iter().map(row).collect(),
-            empty: self.empty,
-        }
+        Self { columns: columns.collect(), rows: self.rows.iter().map(row).collect(), ..*self }
     }
 }
 

@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use super::Topic;
+use super::workers::ratio;
 
 /// A row for each of `changes`: `base` with those keys replaced.
 fn rows<const N: usize>(base: Value, changes: [Value; N]) -> Value {
@@ -269,4 +270,21 @@ spoofed_mac     67  web-1 (67)  It was.
 ";
     assert_eq!(drops(&[drop("spoofed_mac", 67), drop("runt", 0)]), expected);
     assert_eq!(drops(&[drop("runt", 0)]), "nothing was dropped\n");
+}
+
+#[test]
+fn workers_are_shown_in_columns() {
+    let idle = json!({
+        "worker": 1, "batches": 67, "packets": 257, "packets_per_batch": ratio(0, 0), "sleeps": 9,
+        "asleep_share": ratio(999, 1000), "tracing": false, "capturing": false,
+    });
+    let pinned =
+        json!({ "worker": 0, "core": 3, "packets_per_batch": ratio(257, 67), "capturing": true });
+    let expected = "\
+WORKER  CORE  BATCHES  PACKETS  PER BATCH  SLEEPS  ASLEEP  WATCHED BY
+     0     3       67      257        3.8       9   99.9%  capture
+     1   any       67      257        0.0       9   99.9%  -
+";
+    let workers = rows(idle, [pinned, json!({})]);
+    assert_eq!(shown(Topic::Workers, json!({ "workers": workers })), expected);
 }

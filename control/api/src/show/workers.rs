@@ -86,60 +86,19 @@ impl View {
             .right("per batch", |worker| format!("{:.1}", worker.packets_per_batch))
             .count("sleeps", |worker| worker.sleeps)
             .right("asleep", |worker| format!("{:.1}%", worker.asleep_share * 100.0))
-            .left("watched by", Worker::watched_by)
+            .left("watched by", |worker| match (worker.tracing, worker.capturing) {
+                (false, false) => "-",
+                (true, false) => "trace",
+                (false, true) => "capture",
+                (true, true) => "trace, capture",
+            })
             .build()
-    }
-}
-
-impl Worker {
-    fn watched_by(&self) -> &'static str {
-        match (self.tracing, self.capturing) {
-            (false, false) => "-",
-            (true, false) => "trace",
-            (false, true) => "capture",
-            (true, true) => "trace, capture",
-        }
     }
 }
 
 /// `part / whole` rounded to four decimals, which is all the precision it has; zero if `whole` is
 /// zero.
 #[expect(clippy::cast_precision_loss, reason = "the ratio is rounded far above that error")]
-fn ratio(part: u64, whole: u64) -> f64 {
+pub(super) fn ratio(part: u64, whole: u64) -> f64 {
     if whole == 0 { 0.0 } else { (part as f64 / whole as f64 * 1e4).round() / 1e4 }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn workers_are_shown_in_columns() {
-        let idle = Worker {
-            worker: 1,
-            core: None,
-            batches: 67,
-            packets: 257,
-            packets_per_batch: ratio(0, 0),
-            sleeps: 9,
-            asleep_share: ratio(999, 1000),
-            asleep_seconds: 9.99,
-            tracing: false,
-            capturing: false,
-        };
-        let pinned = Worker {
-            worker: 0,
-            core: Some(3),
-            packets_per_batch: ratio(257, 67),
-            capturing: true,
-            ..idle.clone()
-        };
-        let view = View { workers: vec![pinned, idle] };
-        let expected = "\
-WORKER  CORE  BATCHES  PACKETS  PER BATCH  SLEEPS  ASLEEP  WATCHED BY
-     0     3       67      257        3.8       9   99.9%  capture
-     1   any       67      257        0.0       9   99.9%  -
-";
-        assert_eq!(view.table().to_string(), expected);
-    }
 }
