@@ -12,7 +12,7 @@ use super::report::Traffic;
 use crate::{Networks, Setup, Transit};
 
 /// The traffic that other firewalls have to forward.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Access {
     /// The name of the shared link.
     pub device: String,
@@ -38,11 +38,8 @@ impl Access {
         let mut rules = Vec::new();
         for device in networks.devices.iter().filter(|device| is_plain(&device.name)) {
             if is_used && device.is_on_link {
-                let name = if device.is_bridge {
-                    device.name.clone()
-                } else {
-                    format!("{}+", networks.prefix)
-                };
+                let all_taps = || format!("{}+", networks.prefix);
+                let name = if device.is_bridge { device.name.clone() } else { all_taps() };
                 let mode = device.routing.mode(is_v4);
                 *devices.entry(name).or_default() |=
                     matches!(mode, GatewayMode::Routed | GatewayMode::NatUnprotected);

@@ -41,50 +41,28 @@ impl Blocker {
         Some(self.fix.as_str()).filter(|fix| !fix.is_empty())
     }
 
-    /// Describes a rule by its number, chain and table.
-    pub(super) fn name(table: &Table, chain: &str, rule: u64) -> String {
-        let packet =
-            Packet { version: table.version.unwrap_or(Version::V4), ..Packet::from_device("") };
-        let stage = Stage::new(&packet, Hook::Output, 0, false);
-        Self::new(table, chain, Some(rule), &packet, &stage).to_string()
+    /// Identifies a rule, or a chain's policy, without a fix.
+    pub(super) fn at(table: &Table, chain: &str, rule: Option<u64>) -> Self {
+        let version = table.version.unwrap_or(Version::V4);
+        let (kind, rule_label) = match table.iptables {
+            Some(backend) => (format!("{} table", backend.program(version)), "rule"),
+            None => (format!("nftables table {}", family(table)), "the rule with handle"),
+        };
+        let (table, chain) = (format!("{kind} {}", table.name), chain.to_owned());
+        let rule = rule.map(|number| format!("{rule_label} {number}"));
+        Self { table, chain, rule, fix: String::new() }
     }
 
-    pub(super) fn new(
-        table: &Table,
-        chain: &str,
-        rule: Option<u64>,
-        packet: &Packet,
-        stage: &Stage,
-    ) -> Self {
-        let (name, rule, fix) = if let Some(backend) = table.iptables {
-            let (program, name) = (backend.program(packet.version), &table.name);
-            let option =
-                if name == "filter" { String::new() } else { format!(" -t {}", shell_word(name)) };
-            let (chain, matches) = (shell_word(chain), iptables_match(packet, stage));
-            (
-                format!("{program} table {name}"),
-                rule.map(|number| format!("rule {number}")),
-                format!("{program}{option} -A {chain} {matches} -j ACCEPT"),
-            )
-        } else {
-            let family = table.version.map_or("inet", |version| version.select("ip", "ip6"));
-            let (name, chain) = (nft_word(&table.name), nft_word(chain));
-            (
-                format!("nftables table {family} {}", table.name),
-                rule.map(|handle| format!("the rule with handle {handle}")),
-                format!("nft add rule {family} {name} {chain} {} accept", nft_match(packet, stage)),
-            )
-        };
+    pub(super) fn with_fix(self, table: &Table, packet: &Packet, stage: &Stage) -> Self {
         let is_zoned = table.is_firewalld()
             && matches!(stage.hook, Hook::Input | Hook::Forward)
             && packet.connection == Connection::New;
-        // An appended rule overrides only the chain's policy.
-        let fix = if is_zoned {
-            firewalld_fix(table, chain, packet)
-        } else {
-            rule.is_none().then_some(fix)
+        let fix = match is_zoned {
+            true => firewalld_fix(table, &self.chain, packet),
+            // An appended rule overrides only the chain's policy.
+            false => self.rule.is_none().then(|| append_command(table, &self.chain, packet, stage)),
         };
-        Self { table: name, chain: chain.to_owned(), rule, fix: fix.unwrap_or_default() }
+        Self { fix: fix.unwrap_or_default(), ..self }
     }
 }
 
@@ -93,6 +71,22 @@ impl fmt::Display for Blocker {
         let rule = self.rule.as_deref().unwrap_or("the drop policy");
         write!(f, "{rule} of chain {} in {}", self.chain, self.table)
     }
+}
+
+/// The command that appends a rule which accepts the packet.
+fn append_command(table: &Table, chain: &str, packet: &Packet, stage: &Stage) -> String {
+    let name = &table.name;
+    let Some(backend) = table.iptables else {
+        let (family, name, chain) = (family(table), nft_word(name), nft_word(chain));
+        return format!("nft add rule {family} {name} {chain} {} accept", nft_match(packet, stage));
+    };
+    let (program, matches) = (backend.program(packet.version), iptables_match(packet, stage));
+    let option = if name == "filter" { String::new() } else { format!(" -t {}", shell_word(name)) };
+    format!("{program}{option} -A {} {matches} -j ACCEPT", shell_word(chain))
+}
+
+fn family(table: &Table) -> &'static str {
+    table.version.map_or("inet", |version| version.select("ip", "ip6"))
 }
 
 /// The packets that a suggested rule accepts.

@@ -90,7 +90,8 @@ impl<'a> Evaluation<'a> {
             verdicts.drops = Some((name, None));
         }
         let Some((chain, rule)) = verdicts.drops else { return Outcome::Passes };
-        let blocker = Blocker::new(self.table, chain, rule, self.packet, self.stage);
+        let blocker =
+            Blocker::at(self.table, chain, rule).with_fix(self.table, self.packet, self.stage);
         let may_pass = verdicts.accepts || (verdicts.returns && !policy_drops);
         if may_pass { Outcome::Unknown(blocker) } else { Outcome::Blocked(blocker) }
     }

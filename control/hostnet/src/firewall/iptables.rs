@@ -3,9 +3,9 @@
 //! They exist only while the chain's policy is `DROP`, and are kept at its end, so they override
 //! the policy but no rule of the administrator.
 
-use super::packet::{ESTABLISHED, Field, Version, XT_DNAT};
+use super::packet::{Field, Version};
 use super::program::{Program, ProgramError};
-use super::ruleset::{Action, Backend, Chain, Condition, FORWARD, Rule, Table};
+use super::ruleset::{Backend, Chain, FORWARD, Rule, Table};
 use super::shared_link::device_names;
 
 /// An allow rule, with the name of its device. A final `+` matches any suffix.
@@ -106,23 +106,6 @@ impl Allow {
             (None, name) if rule.conditions.len() == 1 => Self::AllTo(name?),
             (None, name) => Self::To(name?),
         })
-    }
-
-    /// The rule in the form in which it is read back from the kernel.
-    pub(super) fn rule(&self) -> Rule {
-        let [input, output] = [Field::InputName, Field::OutputName];
-        let conditions = match self {
-            Self::From(name) => vec![Condition::device(input, name)],
-            Self::To(name) => vec![
-                Condition::device(output, name),
-                Condition::any_bit(Field::XtState, ESTABLISHED | XT_DNAT),
-            ],
-            Self::AllTo(name) => vec![Condition::device(output, name)],
-            Self::Within(name) => {
-                vec![Condition::device(input, name), Condition::device(output, name)]
-            }
-        };
-        Rule { conditions, action: Action::Accept, ..Rule::default() }
     }
 
     fn specification(&self, device: &str) -> String {

@@ -47,13 +47,6 @@ pub enum Original {
     Probably(Option<IpAddr>),
 }
 
-impl Original {
-    /// Assumes the source address that the host would use to reach `remote`.
-    pub(super) fn probable_for(remote: IpAddr) -> Self {
-        Self::Probably(source_address_for(remote))
-    }
-}
-
 /// The address from which the host reaches `remote`. Nothing is sent.
 pub(super) fn source_address_for(remote: IpAddr) -> Option<IpAddr> {
     let wildcard: IpAddr =

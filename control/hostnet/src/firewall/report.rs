@@ -107,7 +107,7 @@ impl Report {
             protocol,
             source_port: port.map(|_| CLIENT_PORT),
             destination_port: port,
-            original: Original::probable_for(source),
+            original: Original::Probably(destination),
             ..Packet::from_device("")
         })
     }
@@ -116,14 +116,15 @@ impl Report {
     /// that has no rule of its own. With `is_allowed`, heddle's allow rules count as present.
     pub fn to_gateway(&self, device: &str, subnet: IpNet, is_allowed: bool) -> Outcome {
         let ruleset = if is_allowed { &self.allowed } else { &self.ruleset };
+        let gateway = subnet.hosts().find(|host| *host != subnet.network());
         ruleset.evaluate(&Packet {
             version: Version::of(subnet.addr()),
             source: Some(endpoint(&subnet)),
-            destination: subnet.hosts().find(|host| *host != subnet.network()),
+            destination: gateway,
             source_port: Some(CLIENT_PORT),
             destination_port: Some(UNASSIGNED_PORT),
             input: Device::named(device),
-            original: Original::Probably(subnet.hosts().find(|host| *host != subnet.network())),
+            original: Original::Probably(gateway),
             subnet: Some(subnet),
             ..Packet::from_device(device)
         })
@@ -177,7 +178,7 @@ impl Packet {
             source_port: self.destination_port,
             destination_port: self.source_port,
             connection: Connection::Reply,
-            original: self.destination.map_or(Original::Probably(None), Original::probable_for),
+            original: Original::Probably(self.destination.and_then(source_address_for)),
             ..*self
         }
     }

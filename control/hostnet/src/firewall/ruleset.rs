@@ -5,9 +5,8 @@ use std::ops::RangeInclusive;
 
 use netdev::netlink::nftables::Hook;
 
-use super::iptables::Allow;
 use super::names::is_plain;
-use super::packet::{Field, Packet, Version};
+use super::packet::{ESTABLISHED, Field, Packet, Version, XT_DNAT};
 use super::shared_link::device_names;
 use super::stage::Stage;
 
@@ -95,11 +94,14 @@ impl Ruleset {
     }
 
     pub(super) fn add_allow_rules(&mut self, device: &str) {
-        let (egress, ingress) =
-            (Allow::From(device.to_owned()).rule(), Allow::To(device.to_owned()).rule());
         if !is_plain(device) {
             return;
         }
+        // `Allow::From` and `Allow::To`, in the form in which they are read back from the kernel.
+        let accept = |conditions| Rule { conditions, action: Action::Accept, ..Rule::default() };
+        let egress = accept(vec![Condition::device(Field::InputName, device)]);
+        let state = Condition::any_bit(Field::XtState, ESTABLISHED | XT_DNAT);
+        let ingress = accept(vec![Condition::device(Field::OutputName, device), state]);
         let zone_hooks = [Hook::Input, Hook::Forward].map(|hook| Some(hook as u32));
         for table in &mut self.tables {
             let joins_zone = table.is_firewalld() && !table.has_zone(device);
@@ -127,11 +129,9 @@ impl Ruleset {
             table.chains.iter().filter(move |(name, _)| is_dockers(name)).map(|(_, chain)| chain)
         });
         let conditions = chains.flat_map(|chain| &chain.rules).flat_map(|rule| &rule.conditions);
-        let outputs = conditions
-            .filter(|condition| condition.tests(Field::OutputName))
-            .flat_map(device_names);
+        let outputs = conditions.filter(|condition| condition.tests(Field::OutputName));
         let name = |bytes| Some(String::from_utf8_lossy(bytes).split_once('\0')?.0.to_owned());
-        BTreeSet::from_iter(outputs.filter_map(name)).into_iter().collect()
+        BTreeSet::from_iter(outputs.flat_map(device_names).filter_map(name)).into_iter().collect()
     }
 }
 

@@ -151,7 +151,8 @@ fn link_rules_in_chain(
     };
     let link_rules = rules().filter_map(|rule| {
         let (matches, advice) = rule.conditions.iter().find_map(describe)?;
-        Some(SharedLinkRule { rule: Blocker::name(table, name, rule.number), matches, advice })
+        let rule = Blocker::at(table, name, Some(rule.number)).to_string();
+        Some(SharedLinkRule { rule, matches, advice })
     });
     link_rules.collect()
 }

@@ -14,7 +14,6 @@ use super::watcher::Reconciler;
 use super::*;
 
 mod hooks;
-mod names;
 
 const BACKENDS: [&str; 2] = ["nft", "legacy"];
 const SUBNETS: [&str; 2] = ["10.0.9.0/24", "fd00:9::/64"];
@@ -111,9 +110,7 @@ fn allow_rules_exist_only_with_a_drop_policy_and_stay_last_in_the_chain() {
             let now = &mut Instant::now();
             sh(&format!("{v4} -w -P FORWARD DROP; {v6} -w -P FORWARD DROP"));
             assert_eq!(outcomes(), "bbbbbb");
-            assert!(
-                report().forwarding.iter().all(|entry| entry.with_allow_rules == Outcome::Passes)
-            );
+            assert!(report().forwarding.iter().all(|row| row.with_allow_rules == Outcome::Passes));
             settle(&mut reconciler, now);
             assert_eq!(outcomes(), "pppbbb", "IPv6 is not in use");
             reconciler = reconciler.with_access(access(&SUBNETS, true));
@@ -329,4 +326,41 @@ fn dropping_the_watcher_keeps_rules_and_closing_removes_them() {
         watcher.close();
         assert_eq!(forward_rules("iptables-nft"), [""; 0]);
     });
+}
+
+/// Names that are patterns, options or syntax to other programs.
+const UNUSUAL_NAMES: [&str; 7] = ["e+", "a;b", "a$(id)", "a'b", "!", "-j", "a`id`"];
+
+#[test]
+fn an_unusual_device_name_gets_no_allow_rules() {
+    on_host(|state| {
+        sh("iptables-nft -P FORWARD DROP");
+        for name in UNUSUAL_NAMES {
+            let access = Access { device: name.to_owned(), ..access(&SUBNETS, true) };
+            let report = inspect(name, &access.subnets).unwrap();
+            settle(&mut Reconciler::new(access, Some(state)), &mut Instant::now());
+            assert_eq!(forward_rules("iptables-nft"), [""; 0], "{name}");
+            assert_eq!(letter(&report.forwarding[0].with_allow_rules), 'b', "{name}");
+            assert!(unusable_name(name).is_some());
+        }
+    });
+}
+
+#[test]
+fn suggested_commands_quote_names_and_allow_no_other_device() {
+    let nft_script = "nft 'add table ip own
+        add chain ip own through { type filter hook forward priority 0; policy drop; }'";
+    let iptables = "iptables-nft -P FORWARD DROP";
+    let egress = |name| egress(name, SUBNETS[0]);
+    for firewall in [nft_script, iptables] {
+        on_host(|_| {
+            sh(firewall);
+            for name in UNUSUAL_NAMES {
+                let blocker = blocker(egress(name));
+                sh(&blocker.fix);
+                assert_eq!(egress(name), Outcome::Passes, "{}", blocker.fix);
+            }
+            assert_eq!(letter(&egress("eth0")), 'b');
+        });
+    }
 }

@@ -70,17 +70,14 @@ fn messages(ruleset: &Ruleset, access: &Access, networks: &Networks) -> BTreeMap
     for (device, subnets) in devices {
         let auto_rules = (!access.adds_rules).then(|| ruleset.with_allow_rules(device));
         let probes = probes(device, &subnets).into_iter();
-        for (_, traffic, packet) in
-            probes.filter(|(_, traffic, _)| access.traffic.contains(traffic))
-        {
+        for (_, traffic, packet) in probes.filter(|(_, kind, _)| access.traffic.contains(kind)) {
             let Outcome::Blocked(blocker) = ruleset.evaluate(&packet) else { continue };
             let blocked = rules.entry(blocker.to_string()).or_default();
             blocked.devices.insert(device.clone());
             blocked.traffic.insert(traffic);
             blocked.fixes.extend(blocker.command().map(|command| format!("`{command}`")));
-            blocked.needs_allow_rules |= auto_rules
-                .as_ref()
-                .is_some_and(|auto_rules| auto_rules.evaluate(&packet) == Outcome::Passes);
+            let with_allow_rules = auto_rules.as_ref().map(|rules| rules.evaluate(&packet));
+            blocked.needs_allow_rules |= with_allow_rules == Some(Outcome::Passes);
         }
     }
     let mut messages: BTreeMap<_, _> =

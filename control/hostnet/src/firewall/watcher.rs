@@ -64,9 +64,8 @@ impl Watcher {
         let name_error = |desired: &Option<Desired>| {
             unusable_name(&desired.as_ref().filter(|(access, _)| access.adds_rules)?.0.device)
         };
-        if let Some(cause) =
-            name_error(&desired).filter(|_| name_error(&desired) != name_error(&self.desired))
-        {
+        let (old_error, error) = (name_error(&self.desired), name_error(&desired));
+        if let Some(cause) = error.filter(|error| Some(error) != old_error.as_ref()) {
             tracing::warn!("firewall: {cause}; change outside.device");
         }
         if self.thread.is_none() {
@@ -122,13 +121,11 @@ fn run(changes: &Receiver<Option<Desired>>, state: Option<&Path>, docker_bridges
             }
             None => changes.recv().map_err(RecvTimeoutError::from),
         };
-        let first_change = match change {
-            Ok(first_change) => first_change,
-            Err(RecvTimeoutError::Timeout) => continue,
-            Err(RecvTimeoutError::Disconnected) => return,
-        };
-        for access in [first_change].into_iter().chain(changes.try_iter()) {
-            current = replace_reconciler(current, access, state);
+        if change == Err(RecvTimeoutError::Disconnected) {
+            return;
+        }
+        for desired in change.into_iter().chain(changes.try_iter()) {
+            current = replace_reconciler(current, desired, state);
         }
     }
 }
@@ -151,6 +148,7 @@ fn replace_reconciler(
 }
 
 /// The thread's state for one device.
+#[derive(Default)]
 pub(super) struct Reconciler {
     access: Access,
     networks: Networks,
@@ -174,20 +172,7 @@ pub(super) struct Reconciler {
 
 impl Reconciler {
     pub(super) fn new(access: Access, state: Option<&Path>) -> Self {
-        Self {
-            access,
-            networks: Networks::default(),
-            docker_bridges: None,
-            state: state.map(Path::to_owned),
-            ruleset: Ruleset::default(),
-            nftables: None,
-            generation: None,
-            next_read: [None; 2],
-            has_changed: true,
-            retry: None,
-            warnings: Warnings::default(),
-            failures: Vec::new(),
-        }
+        Self { state: state.map(Path::to_owned), ..Self::default() }.with_access(access)
     }
 
     pub(super) fn with_access(self, access: Access) -> Self {
@@ -208,18 +193,14 @@ impl Reconciler {
                 self.retry = (attempts < RETRIES)
                     .then(|| (now + POLL_INTERVAL * (1 << attempts), attempts + 1));
                 self.next_read = [None; 2];
-                return self.after_edit(now);
+                self.read(now);
+                // If the edits have changed the rules, the next step evaluates them.
+                if self.has_changed {
+                    return;
+                }
             }
         }
         if attempts.is_some() || !self.warnings.is_settled() {
-            self.warnings.update(&self.ruleset, &self.access, &self.networks);
-        }
-    }
-
-    /// Evaluates the edited rules, unless they have changed: then the next step does.
-    fn after_edit(&mut self, now: Instant) {
-        self.read(now);
-        if !self.has_changed {
             self.warnings.update(&self.ruleset, &self.access, &self.networks);
         }
     }

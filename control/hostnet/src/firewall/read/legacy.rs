@@ -23,8 +23,7 @@ pub(super) fn tables_among(candidates: &[(&str, i32)]) -> Result<Vec<Table>, Pro
     for version in [Version::V4, Version::V6] {
         let file = format!("/proc/thread-self/net/{}_tables_names", version.select("ip", "ip6"));
         let names = fs::read_to_string(file).unwrap_or_default();
-        for table in
-            candidates.iter().copied().filter(|(name, _)| names.lines().any(|line| line == *name))
+        for &table in candidates.iter().filter(|(name, _)| names.lines().any(|line| line == *name))
         {
             // Unlike `iptables -S`, this takes no xtables lock, so it never fails another program.
             let save = Program::iptables(Backend::Legacy, version, "-save")?;

@@ -65,19 +65,17 @@ fn suggested_commands_override_policies_before_and_after_routing() {
         )
     });
     for firewall in iptables.chain(nft_scripts) {
-        on_host(|_| assert_fixes_work(&firewall));
+        on_host(|_| {
+            sh(&firewall);
+            assert!(outcomes().contains('b'), "{firewall}");
+            for entry in report().forwarding {
+                if let Outcome::Blocked(blocker) = entry.now {
+                    sh(&blocker.fix);
+                }
+            }
+            assert!(!outcomes().contains('b'), "{firewall}");
+        });
     }
-}
-
-fn assert_fixes_work(firewall: &str) {
-    sh(firewall);
-    assert!(outcomes().contains('b'), "{firewall}");
-    for entry in report().forwarding {
-        if let Outcome::Blocked(blocker) = entry.now {
-            sh(&blocker.fix);
-        }
-    }
-    assert!(!outcomes().contains('b'), "{firewall}");
 }
 
 #[test]
