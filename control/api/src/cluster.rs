@@ -53,7 +53,7 @@ pub(crate) struct Token {
 /// The body of `appoint`.
 #[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Appoint {
+pub(crate) struct RoleChange {
     host: String,
     role: cluster::Role,
 }
@@ -68,7 +68,7 @@ pub(crate) struct Pools {
 /// The body of `dismiss`.
 #[derive(Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Dismiss {
+pub(crate) struct HostRemoval {
     host: String,
 }
 
@@ -188,10 +188,12 @@ impl Api {
             }
             (&Method::POST, "leave") => AdminCommand::Leave(body::parse::<Leave>(body)?.force),
             (&Method::POST, "appoint") => {
-                let Appoint { host, role } = body::parse(body)?;
+                let RoleChange { host, role } = body::parse(body)?;
                 AdminCommand::Appoint(host, role)
             }
-            (&Method::POST, "dismiss") => AdminCommand::Dismiss(body::parse::<Dismiss>(body)?.host),
+            (&Method::POST, "dismiss") => {
+                AdminCommand::Dismiss(body::parse::<HostRemoval>(body)?.host)
+            }
             (&Method::POST, "rotate-keys") => AdminCommand::RotateKeys,
             (&Method::GET, "pools") => AdminCommand::Usage,
             (&Method::POST, "pools") => AdminCommand::Configure(body::parse::<Pools>(body)?.pools),

@@ -83,8 +83,8 @@ fn setup(daemon: &Daemon) -> Setup {
     let keys = show::keys::View::of(daemon).peers.into_iter();
     let mut failures: HashMap<_, _> = keys.map(|peer| (peer.name, peer.failure)).collect();
     // Both lists of peers are in the model's order.
-    for (peer, applied) in setup.peers.iter_mut().zip(switch.inventory.model().peers.values()) {
-        let row = show::peers::with_counters(switch, applied);
+    for (peer, model_peer) in setup.peers.iter_mut().zip(switch.inventory.model().peers.values()) {
+        let row = show::peers::with_counters(switch, model_peer);
         let member = members.get(&peer.name);
         peer.cluster = member.map(|member| member.address);
         peer.is_alive = member.map(|member| member.state == Liveness::Alive);

@@ -119,23 +119,23 @@ impl Api {
         Self { upgrades: Some(upgrades), ..self }
     }
 
-    /// Serves clients until `end` is notified, lets pending responses finish and returns the socket.
+    /// Serves clients until `shutdown` is notified, lets pending responses finish and returns the socket.
     /// Must run in a [`LocalSet`](tokio::task::LocalSet).
-    pub async fn serve(self, socket: Socket, end: Rc<Notify>) -> Socket {
+    pub async fn serve(self, socket: Socket, shutdown: Rc<Notify>) -> Socket {
         let api = Rc::new(self);
         let client_slots = Arc::new(Semaphore::new(MAX_CLIENTS));
         let mut clients = JoinSet::new();
         loop {
-            let accepted = async {
+            let next_client = async {
                 let permit = Arc::clone(&client_slots).acquire_owned().await;
                 (socket.accept().await, permit)
             };
             tokio::select! {
                 biased;
                 // Checked first: after a hot restart, later clients belong to the new process.
-                () = end.notified() => break,
+                () = shutdown.notified() => break,
                 Some(_) = clients.join_next() => {}
-                (accepted, permit) = accepted => match accepted {
+                (next_client, permit) = next_client => match next_client {
                     Ok(stream) => {
                         let api = Rc::clone(&api);
                         clients.spawn_local(async move {

@@ -35,9 +35,9 @@ impl Api {
             self.allocate_for(kind, &mut body).await?;
         }
         let is_removing = self.daemon.borrow().next_service_removal().is_some();
-        let retry = is_removing.then(|| body.clone());
+        let retry_body = is_removing.then(|| body.clone());
         let result = self.daemon.borrow_mut().create(kind, body);
-        let name = match (result, retry) {
+        let name = match (result, retry_body) {
             // A service that the cluster has removed keeps its name, addresses and ports for a moment.
             (Err(_), Some(body)) => {
                 self.wait_for_service_removals().await;

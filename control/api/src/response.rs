@@ -84,8 +84,8 @@ impl ApiResponse {
     }
 
     /// Status 403, naming the role that the request requires.
-    pub(crate) fn forbidden(needed: Role) -> Self {
-        let error = match needed {
+    pub(crate) fn forbidden(required_role: Role) -> Self {
+        let error = match required_role {
             Role::Root => "permission denied: this request requires root",
             Role::Admin => {
                 "permission denied: this request requires root or the group heddle; other users \

@@ -46,7 +46,7 @@ pub(crate) struct SwarmNetwork {
 
 /// The response of `services`.
 #[derive(Serialize, JsonSchema)]
-pub(crate) struct Submitted {
+pub(crate) struct SubmitResult {
     /// False if the services have to be read and submitted again.
     complete: bool,
     /// Why services were not defined, by name.
@@ -98,7 +98,7 @@ impl Api {
     async fn submit(&self, services: &SwarmServices) -> Reply {
         let plan = self.daemon.borrow().swarm_changes(services);
         let errors = plan.errors.iter().map(|(name, error)| (name.clone(), error.to_string()));
-        let mut response = Submitted { complete: !plan.is_stale, errors: errors.collect() };
+        let mut response = SubmitResult { complete: !plan.is_stale, errors: errors.collect() };
         let mut applied_count = 0;
         for (name, change) in plan.changes {
             if applied_count == MAX_CHANGES {
@@ -112,7 +112,7 @@ impl Api {
                 Err(GrantError::Refused(reason)) => {
                     response.errors.insert(name, self.daemon.borrow().reason(&reason));
                 }
-                Err(unanswered) => return Err(self.grant_error(&unanswered)),
+                Err(error) => return Err(self.grant_error(&error)),
             }
         }
         Ok(ApiResponse::ok(response))

@@ -38,7 +38,7 @@ struct RingReader {
     worker: u8,
     ring: Consumer<TraceEvent>,
     /// The events of the packet that may still be incomplete.
-    pending: Vec<TraceEvent>,
+    current_packet: Vec<TraceEvent>,
 }
 
 /// A running trace.
@@ -46,7 +46,7 @@ struct Trace {
     daemon: Rc<RefCell<Daemon>>,
     readers: Vec<RingReader>,
     /// The number of packets still to report; `None` is unlimited.
-    remaining: Option<u64>,
+    remaining_packets: Option<u64>,
     lines: Sender<Bytes>,
     _permit: OwnedSemaphorePermit,
 }
@@ -56,7 +56,8 @@ impl Api {
     pub(crate) fn trace(&self, query_string: Option<&str>) -> Reply {
         let filter_text = query::value(query_string, "filter").unwrap_or_default();
         let count = query::value(query_string, "count").map(|count| count.parse()).transpose();
-        let remaining = count.map_err(|_| ApiResponse::bad_request("count: expected a number"))?;
+        let remaining_packets =
+            count.map_err(|_| ApiResponse::bad_request("count: expected a number"))?;
         let filter = parse_filter(&[filter_text], self.daemon.borrow().switch().inventory.model());
         let filter = filter.map_err(ApiResponse::bad_request)?;
         let permit = Arc::clone(&self.trace_slot).try_acquire_owned().map_err(|_| {
@@ -65,7 +66,7 @@ impl Api {
         let readers = install_tracers(&self.daemon.borrow(), filter)?;
         let (lines, client) = channel(QUEUE_LEN);
         let daemon = Rc::clone(&self.daemon);
-        let trace = Trace { daemon, readers, remaining, lines, _permit: permit };
+        let trace = Trace { daemon, readers, remaining_packets, lines, _permit: permit };
         tokio::task::spawn_local(trace.run());
         Ok(ApiResponse::stream(JSON_LINES, client))
     }
@@ -79,7 +80,7 @@ fn install_tracers(daemon: &Daemon, filter: Filter) -> Result<Vec<RingReader>, A
         worker
             .ask(move |worker| worker.engine().pipeline().follow(Some(tracer)))
             .map_err(ApiResponse::internal)?;
-        Ok(RingReader { worker: worker.id().0, ring, pending: Vec::new() })
+        Ok(RingReader { worker: worker.id().0, ring, current_packet: Vec::new() })
     });
     readers.collect()
 }
@@ -90,7 +91,7 @@ impl Trace {
     async fn run(mut self) {
         let (mut names, mut labels) = Default::default();
         let mut names_updated: Option<Instant> = None;
-        while self.remaining != Some(0) {
+        while self.remaining_packets != Some(0) {
             if timeout(POLL_INTERVAL, self.lines.closed()).await.is_ok() {
                 return;
             }
@@ -118,10 +119,10 @@ impl Trace {
 
     /// Sends one packet's trace. Returns whether to continue.
     async fn send(&mut self, packet: Value) -> bool {
-        if self.remaining == Some(0) {
+        if self.remaining_packets == Some(0) {
             return false;
         }
-        self.remaining = self.remaining.map(|remaining| remaining - 1);
+        self.remaining_packets = self.remaining_packets.map(|count| count - 1);
         let line = Bytes::from(format!("{packet}\n"));
         // A client that stops reading for this long is disconnected.
         self.lines.send_timeout(line, CLIENT_TIMEOUT).await.is_ok()
@@ -134,15 +135,15 @@ impl RingReader {
     fn poll(&mut self) -> Vec<Vec<TraceEvent>> {
         let mut packets = Vec::new();
         let queued_events = self.ring.slots();
-        if queued_events == 0 && !self.pending.is_empty() {
-            packets.push(std::mem::take(&mut self.pending));
+        if queued_events == 0 && !self.current_packet.is_empty() {
+            packets.push(std::mem::take(&mut self.current_packet));
         }
         for _ in 0..queued_events {
             let Ok(event) = self.ring.pop() else { break };
-            if matches!(event, TraceEvent::Entered { .. }) && !self.pending.is_empty() {
-                packets.push(std::mem::take(&mut self.pending));
+            if matches!(event, TraceEvent::Entered { .. }) && !self.current_packet.is_empty() {
+                packets.push(std::mem::take(&mut self.current_packet));
             }
-            self.pending.push(event);
+            self.current_packet.push(event);
         }
         packets
     }
@@ -168,7 +169,7 @@ mod tests {
     #[test]
     fn ring_reader_returns_only_complete_packets() {
         let (mut producer, ring) = RingBuffer::new(67);
-        let mut reader = RingReader { worker: 0, ring, pending: Vec::new() };
+        let mut reader = RingReader { worker: 0, ring, current_packet: Vec::new() };
         let (at, port) = (Nanos(7), PortId(1));
         let entered =
             TraceEvent::Entered { at, port, len: 60, layers: Layers::default(), head: [0; HEAD] };

@@ -45,14 +45,15 @@ mod tests {
 
     #[test]
     fn a_pod_keeps_its_namespace_and_both_ends_of_its_name() {
-        let shown = |namespace, pod| name("cni-a-0123456789abcdef", &[pod_alias(namespace, pod)?]);
-        assert_eq!(shown("shop", "web.v2-0").unwrap(), "shop/web.v2-0");
+        let pod_name =
+            |namespace, pod| name("cni-a-0123456789abcdef", &[pod_alias(namespace, pod)?]);
+        assert_eq!(pod_name("shop", "web.v2-0").unwrap(), "shop/web.v2-0");
         let long = "kube-prometheus-stack-kube-state-metrics-7b6f9c8d4f-x2x9z";
         let expected = "monitoring/kube-prometheus-stack-kube-state-metrics4f-x2x9z";
-        assert_eq!(shown("monitoring", long).unwrap(), expected);
+        assert_eq!(pod_name("monitoring", long).unwrap(), expected);
         let namespace = "n".repeat(63);
-        assert_eq!(shown(&namespace, "db").unwrap(), format!("{}/db", &namespace[..31]));
-        assert_eq!(shown("shop", &"é".repeat(67)), None);
+        assert_eq!(pod_name(&namespace, "db").unwrap(), format!("{}/db", &namespace[..31]));
+        assert_eq!(pod_name("shop", &"é".repeat(67)), None);
         assert_eq!(name("docker-registry", &["registry".to_owned()]), None);
     }
 }

@@ -39,7 +39,7 @@ impl Model {
                 && self.resident(service.segment, &backend.place).is_some()
                 && self.avoidance(service, &backend.place).is_none()
         };
-        let has_choice = !self.avoided.is_empty() && service.backends().any(is_preferred);
+        let has_choice = !self.avoided_peers.is_empty() && service.backends().any(is_preferred);
         service.backends().map(move |(backend, eligibility)| {
             let weight = match self.avoidance(service, &backend.place) {
                 Some(Avoidance::Always) => 0,
@@ -52,11 +52,11 @@ impl Model {
 
     /// When the backends on a peer are avoided; `None` if they are not.
     pub fn avoidance_of(&self, peer: &str) -> Option<Avoidance> {
-        self.avoided.get(peer).copied()
+        self.avoided_peers.get(peer).copied()
     }
 
     fn avoidance(&self, service: &Service, backend: &BackendTarget) -> Option<Avoidance> {
-        if self.avoided.is_empty() {
+        if self.avoided_peers.is_empty() {
             return None;
         }
         match self.avoidance_of(self.host(service.segment, backend)?)? {
@@ -72,11 +72,11 @@ impl Model {
 impl Inventory {
     /// Plans a change of the set of avoided peers; `None` if it is unchanged.
     pub fn avoid(&self, peers: BTreeMap<String, Avoidance>) -> Option<Plan> {
-        if *self.model.avoided == peers {
+        if *self.model.avoided_peers == peers {
             return None;
         }
         let mut next = self.clone();
-        next.model.avoided = Arc::new(peers);
+        next.model.avoided_peers = Arc::new(peers);
         let is_affected = |service: &&Arc<Service>| {
             let differs = |target| {
                 self.model.avoidance(service, target) != next.model.avoidance(service, target)

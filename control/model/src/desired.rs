@@ -94,7 +94,7 @@ pub struct Desired {
     pub(crate) remotes: Vec<(Origin, Arc<config::Remote>)>,
     pub(crate) services: Vec<(Origin, Arc<config::Service>)>,
     /// The protocols and ports that host programs use, which are not allocated as published ports.
-    pub(crate) occupied: BTreeSet<(u8, u16)>,
+    pub(crate) occupied_ports: BTreeSet<(u8, u16)>,
     /// Whether a static SA sends in tunnel mode.
     pub(crate) has_tunnel_sa: bool,
     pub(crate) routings: Routings,
@@ -172,7 +172,7 @@ impl Desired {
         });
         for object in stored {
             let name = object.name();
-            let overridden: fn(String) -> Skipped = match object {
+            let skip_reason: fn(String) -> Skipped = match object {
                 Stored::Network(_) if networks.contains(name) => Skipped::NetworkOwnedByFile,
                 Stored::Endpoint(_) if ports.contains(name) => Skipped::EndpointOwnedByFile,
                 Stored::Peer(_) if peers.contains(name) => Skipped::PeerOwnedByFile,
@@ -182,7 +182,7 @@ impl Desired {
                     continue;
                 }
             };
-            skipped.push(overridden(name.to_owned()));
+            skipped.push(skip_reason(name.to_owned()));
         }
     }
 
@@ -232,8 +232,8 @@ impl Desired {
     }
 
     /// Excludes the protocols and ports that host programs use from allocation as published ports.
-    pub fn leave_out(&mut self, occupied: BTreeSet<(u8, u16)>) {
-        self.occupied = occupied;
+    pub fn leave_out(&mut self, occupied_ports: BTreeSet<(u8, u16)>) {
+        self.occupied_ports = occupied_ports;
     }
 
     /// All services, of any origin.

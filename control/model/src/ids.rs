@@ -245,11 +245,11 @@ mod tests {
     proptest! {
         /// No ID is allocated while it is in use or retired.
         #[test]
-        fn allocated_ids_are_never_in_use_or_retired(steps in prop::collection::vec((0_u8..3, 0_usize..8), 1..257)) {
+        fn allocated_ids_are_never_in_use_or_retired(operations in prop::collection::vec((0_u8..3, 0_usize..8), 1..257)) {
             let mut pool = IdPool::new("test", 3..=8);
             let (mut owned_ids, mut retired_ids) = (Vec::new(), Vec::new());
-            for (step, index) in steps {
-                match step {
+            for (operation, index) in operations {
+                match operation {
                     0 => match pool.allocate() {
                         Ok(id) => {
                             prop_assert!(!owned_ids.contains(&id) && !retired_ids.contains(&id));

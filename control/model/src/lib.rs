@@ -100,7 +100,7 @@ pub struct Model {
     /// The non-default routing settings, by network.
     routings: Arc<Routings>,
     /// The avoided peers, by name.
-    avoided: Arc<BTreeMap<String, Avoidance>>,
+    avoided_peers: Arc<BTreeMap<String, Avoidance>>,
 }
 
 impl Model {

@@ -92,8 +92,8 @@ impl Service {
 
     /// Its backends, including the removed ones that drain.
     pub fn targets(&self) -> impl Iterator<Item = &BackendTarget> {
-        let configured = self.spec.backends.iter().map(|backend| &backend.place);
-        configured.chain(self.removed.iter().map(|(target, _)| target))
+        let configured_targets = self.spec.backends.iter().map(|backend| &backend.place);
+        configured_targets.chain(self.removed.iter().map(|(target, _)| target))
     }
 
     /// The value of [`Service::removed`] for a service that replaces `old`, or that starts with these `drains`.
@@ -158,9 +158,9 @@ impl Service {
             let old_status = old.and_then(|old| old.standings.get(position(old)?));
             // A backend that is added again starts a new drain. The clock may have been set back.
             let drains_since = (backend.state == State::Draining).then(|| {
-                let recorded =
+                let recorded_start =
                     drain_start(&backend.place).filter(|_| old.is_none() || old_status.is_some());
-                recorded.map_or(now, |since| since.min(now))
+                recorded_start.map_or(now, |since| since.min(now))
             });
             let is_failing = spec.health.is_some() && old_status.is_some_and(|old| old.is_failing);
             let is_drained = has_timed_out(spec, drains_since, now);

@@ -20,7 +20,9 @@ impl Model {
     /// The services of a segment, by name.
     pub fn services_of(&self, segment: SegmentId) -> impl Iterator<Item = &Arc<Service>> {
         let entries = self.listening.from(&(segment, String::new()));
-        entries.take_while(move |((other, _), _)| *other == segment).map(|(_, service)| service)
+        entries
+            .take_while(move |((entry_segment, _), _)| *entry_segment == segment)
+            .map(|(_, service)| service)
     }
 
     /// The services that have, or had, the changed endpoint or remote as a backend. May contain

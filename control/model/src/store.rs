@@ -179,7 +179,7 @@ pub struct Store {
     database: Option<Database>,
     path: PathBuf,
     /// Writes that are deferred until this process has taken over from the previous one.
-    deferred: Option<(Vec<Record>, Vec<Edit>)>,
+    deferred_writes: Option<(Vec<Record>, Vec<Edit>)>,
     reserve: Reserve,
 }
 
@@ -193,7 +193,7 @@ impl Store {
         // Syncing the directory makes the file's name durable.
         File::open(directory).and_then(|directory| directory.sync_all()).map_err(io_error)?;
         let reserve = Reserve::new(directory.join(RESERVE_NAME));
-        let mut store = Self { database, path, deferred: None, reserve };
+        let mut store = Self { database, path, deferred_writes: None, reserve };
         store.init_tables()?;
         store.reserve.fill();
         Ok(store)
@@ -206,7 +206,7 @@ impl Store {
         let path = PathBuf::new();
         let result = Database::builder().create_with_backend(backend);
         let database = Some(result.map_err(|error| open_error(&path, error))?);
-        let store = Self { database, path, deferred: None, reserve: Reserve::default() };
+        let store = Self { database, path, deferred_writes: None, reserve: Reserve::default() };
         store.init_tables()?;
         Ok(store)
     }
@@ -237,7 +237,7 @@ impl Store {
     /// [`Error::Storage`]. The transaction may or may not be on disk then, which shows at the next
     /// start. A later write may succeed.
     pub fn write(&mut self, records: &[Record], edits: &[Edit]) -> Result<(), Error> {
-        if let Some((deferred_records, deferred_edits)) = &mut self.deferred {
+        if let Some((deferred_records, deferred_edits)) = &mut self.deferred_writes {
             deferred_records.extend_from_slice(records);
             deferred_edits.extend_from_slice(edits);
             return Ok(());
@@ -274,12 +274,12 @@ impl Store {
     /// Defers all writes until [`release`](Self::release), because the previous process may still
     /// resume with the stored state.
     pub fn hold(&mut self) {
-        self.deferred.get_or_insert_default();
+        self.deferred_writes.get_or_insert_default();
     }
 
     /// Writes the deferred changes, and stops deferring.
     pub fn release(&mut self) -> Result<(), Error> {
-        match self.deferred.take() {
+        match self.deferred_writes.take() {
             Some((records, edits)) if !(records.is_empty() && edits.is_empty()) => {
                 self.write(&records, &edits)
             }

@@ -203,16 +203,19 @@ kind = "memory"
 fn networks_of_one_parent_share_its_segments() {
     let next = inventory_of(WITH_PARENT);
     let model = next.model();
-    let (uplink, trunked) = (&model.uplinks["eth1"], &model.networks["all"]);
+    let (uplink, trunk_network) = (&model.uplinks["eth1"], &model.networks["all"]);
     let (house, lan10) = (&model.networks["house"], &model.networks["lan10"]);
     assert_eq!((uplink.io, uplink.mtu.bytes()), (config::Io::AfPacket, 9000));
     assert_eq!(uplink.trunk.segment(0), house.id);
     assert_eq!(uplink.trunk.segment(1), house.id);
     assert_eq!(uplink.trunk.segment(10), lan10.id);
     assert_ne!(uplink.trunk.segment(20), SegmentId::NONE);
-    assert_eq!(trunked.trunk.as_deref(), Some(&*uplink.trunk));
+    assert_eq!(trunk_network.trunk.as_deref(), Some(&*uplink.trunk));
     assert_eq!((house.vlan, lan10.vlan), (Vid::new(1), Vid::new(10)));
-    assert_eq!((trunked.id, model.endpoints["vm"].segment), (SegmentId::NONE, SegmentId::NONE));
+    assert_eq!(
+        (trunk_network.id, model.endpoints["vm"].segment),
+        (SegmentId::NONE, SegmentId::NONE)
+    );
     assert_eq!(model.endpoints["b"].segment, lan10.id);
     // `a` gets the range's first address after the router's. A trunk's endpoints get none.
     assert_eq!(addresses(&next, "a"), ["192.168.57.65/24"]);

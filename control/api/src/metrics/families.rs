@@ -49,7 +49,7 @@ fn write_host(page: &mut Page, snapshot: &MetricsSnapshot) {
     let version = [([("version", env!("CARGO_PKG_VERSION"))], 1)];
     page.family("build_info", "The running version.", version);
     let help = "Start time of the process, in seconds since the Unix epoch.";
-    page.single("start_time_seconds", help, snapshot.started.as_secs_f64());
+    page.single("start_time_seconds", help, snapshot.start_time.as_secs_f64());
     page.single("cpu_seconds_total", "CPU time of all threads.", cpu);
     let help = "Private memory of the process, excluding packet memory and shared tables.";
     page.single("memory_bytes", help, memory);
@@ -63,14 +63,14 @@ fn write_host(page: &mut Page, snapshot: &MetricsSnapshot) {
 fn write_workers(page: &mut Page, snapshot: &MetricsSnapshot) {
     let names = snapshot.workers.iter().map(|worker| (worker.worker.to_string(), worker));
     let workers: Vec<(String, &Worker)> = names.collect();
-    let labelled = || workers.iter().map(|(name, worker)| ([("worker", &**name)], worker));
+    let with_labels = || workers.iter().map(|(name, worker)| ([("worker", &**name)], worker));
     let help = "Batches processed by the pipeline.";
-    page.family("worker_batches_total", help, labelled().map(|(l, worker)| (l, worker.batches)));
+    page.family("worker_batches_total", help, with_labels().map(|(l, worker)| (l, worker.batches)));
     let help = "Packets processed by the pipeline.";
-    page.family("worker_packets_total", help, labelled().map(|(l, worker)| (l, worker.packets)));
+    page.family("worker_packets_total", help, with_labels().map(|(l, worker)| (l, worker.packets)));
     let help = "Times that the worker went to sleep.";
-    page.family("worker_sleeps_total", help, labelled().map(|(l, worker)| (l, worker.sleeps)));
-    let asleep = labelled().map(|(labels, worker)| (labels, worker.asleep_seconds));
+    page.family("worker_sleeps_total", help, with_labels().map(|(l, worker)| (l, worker.sleeps)));
+    let asleep = with_labels().map(|(labels, worker)| (labels, worker.asleep_seconds));
     page.family("worker_asleep_seconds_total", "Time that the worker spent asleep.", asleep);
 }
 
@@ -78,7 +78,7 @@ fn write_ports(page: &mut Page, snapshot: &MetricsSnapshot) {
     let rows = snapshot.ports.iter();
     let rows = rows.map(|row| ([("port", &*row.port), ("network", &*row.network)], row));
     let help = "Whether the port forwards frames: 0 while its container or device is missing.";
-    page.family("port_served", help, rows.clone().map(|(labels, row)| (labels, row.served)));
+    page.family("port_served", help, rows.clone().map(|(labels, row)| (labels, row.serving_ports)));
     write_port_counters(page, "port", rows.map(|(labels, row)| (labels, &row.counts)));
 }
 
@@ -118,10 +118,10 @@ fn write_networks(page: &mut Page, snapshot: &MetricsSnapshot) {
     });
     let help = "Free addresses in an allocation range.";
     page.family("network_free_addresses", help, free_counts);
-    let received = by_name().map(|(labels, network)| (labels, network.received));
+    let received = by_name().map(|(labels, network)| (labels, network.received_packets));
     let help = "Packets received by heddle's host stack.";
     page.family("host_stack_received_packets_total", help, received);
-    let sent = by_name().map(|(labels, network)| (labels, network.sent));
+    let sent = by_name().map(|(labels, network)| (labels, network.sent_packets));
     let help = "Packets sent by heddle's host stack.";
     page.family("host_stack_transmitted_packets_total", help, sent);
     let drops = by_name().flat_map(|(labels, network)| by_reason(labels, &network.drops));
@@ -137,12 +137,12 @@ fn write_networks(page: &mut Page, snapshot: &MetricsSnapshot) {
 }
 
 fn write_peers(page: &mut Page, snapshot: &MetricsSnapshot) {
-    let labelled = || snapshot.peers.iter().map(|(peer, _)| ([("peer", &*peer.name)], peer));
-    let samples = labelled().map(|(labels, peer)| (labels, u8::from(peer.reason.is_none())));
+    let with_labels = || snapshot.peers.iter().map(|(peer, _)| ([("peer", &*peer.name)], peer));
+    let samples = with_labels().map(|(labels, peer)| (labels, u8::from(peer.reason.is_none())));
     page.family("peer_routed", "Whether there is a route to the peer.", samples);
-    let mtus = labelled().map(|(labels, peer)| (labels, peer.mtu));
+    let mtus = with_labels().map(|(labels, peer)| (labels, peer.mtu));
     page.family("peer_mtu_bytes", "The largest inner packet sent to the peer.", mtus);
-    let round_trips = labelled().filter_map(|(l, peer)| Some((l, peer.path?.round_trip_us?)));
+    let round_trips = with_labels().filter_map(|(l, peer)| Some((l, peer.path?.round_trip_us?)));
     let round_trips = round_trips.map(|(l, us)| (l, Duration::from_micros(us).as_secs_f64()));
     let help = "The smoothed round-trip time to the peer.";
     page.family("peer_round_trip_seconds", help, round_trips);
@@ -153,25 +153,25 @@ fn write_peers(page: &mut Page, snapshot: &MetricsSnapshot) {
 }
 
 fn write_associations(page: &mut Page, snapshot: &MetricsSnapshot) {
-    let labelled = || {
+    let with_labels = || {
         let sas = snapshot.sas.iter();
         sas.map(|sa| ([("peer", &*sa.peer), ("direction", &sa.direction), ("spi", &sa.spi)], sa))
     };
     let help = "Packets that a security association has encrypted or decrypted.";
-    page.family("sa_packets_total", help, labelled().map(|(labels, sa)| (labels, sa.packets)));
+    page.family("sa_packets_total", help, with_labels().map(|(labels, sa)| (labels, sa.packets)));
     let help = "Bytes that a security association has encrypted or decrypted.";
-    page.family("sa_bytes_total", help, labelled().map(|(labels, sa)| (labels, sa.bytes)));
+    page.family("sa_bytes_total", help, with_labels().map(|(labels, sa)| (labels, sa.bytes)));
 }
 
 fn write_keys(page: &mut Page, snapshot: &MetricsSnapshot) {
-    let labelled = || snapshot.keys.iter().map(|peer| ([("peer", &*peer.name)], peer));
-    let ages = labelled().filter_map(|(labels, peer)| Some((labels, peer.age?)));
+    let with_labels = || snapshot.keys.iter().map(|peer| ([("peer", &*peer.name)], peer));
+    let ages = with_labels().filter_map(|(labels, peer)| Some((labels, peer.age?)));
     let help = "Age of the keys shared with the peer.";
     page.family("key_age_seconds", help, ages);
-    let lifetimes = labelled().filter_map(|(labels, peer)| Some((labels, peer.left?)));
+    let lifetimes = with_labels().filter_map(|(labels, peer)| Some((labels, peer.left?)));
     let help = "Time until the keys shared with the peer expire unless they are renewed.";
     page.family("key_remaining_seconds", help, lifetimes);
-    let failures = labelled().map(|(labels, peer)| (labels, u8::from(peer.failure.is_some())));
+    let failures = with_labels().map(|(labels, peer)| (labels, u8::from(peer.failure.is_some())));
     let help = "Whether the last key negotiation with the peer failed.";
     page.family("key_agreement_failing", help, failures);
 }
@@ -184,14 +184,14 @@ fn write_services(page: &mut Page, snapshot: &MetricsSnapshot) {
             let (network, service) = (&*listener.network, &*listener.service);
             let labels =
                 [("network", network), ("service", service), ("backend", &*backend.backend)];
-            let (serves, connections) = backends.entry(labels).or_default();
-            *serves |= u8::from(backend.serves());
+            let (is_serving, connections) = backends.entry(labels).or_default();
+            *is_serving |= u8::from(backend.serves());
             *connections += backend.connections;
         }
     }
-    let serves = backends.iter().map(|(labels, (serves, _))| (labels, serves));
+    let is_serving = backends.iter().map(|(labels, (is_serving, _))| (labels, is_serving));
     let help = "Whether the backend receives new connections.";
-    page.family("service_backend_serves", help, serves);
+    page.family("service_backend_serves", help, is_serving);
     let connections = backends.iter().map(|(labels, (_, connections))| (labels, connections));
     let help = "Connections from this host's clients to the backend.";
     page.family("service_backend_connections", help, connections);

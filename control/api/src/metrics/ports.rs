@@ -20,7 +20,7 @@ pub(super) struct Row {
     /// The port's network, or all networks of an uplink.
     pub(super) network: String,
     /// The number of ports that forward frames.
-    pub(super) served: usize,
+    pub(super) serving_ports: usize,
     pub(super) counts: Counts,
 }
 
@@ -31,10 +31,10 @@ pub(super) struct Sums(BTreeMap<String, Sum>);
 
 #[derive(Debug, Default)]
 struct Sum {
-    removed: Arc<PortCounters>,
+    removed_ports: Arc<PortCounters>,
     /// The ports that existed at the last scrape.
     ports: Vec<CountersByWorker>,
-    served: usize,
+    serving_ports: usize,
 }
 
 /// Reads all ports. Once the limit has been exceeded they stay summed, so that the set of series is
@@ -48,7 +48,7 @@ pub(super) fn read<'p>(
         let row = |port: &Port| Row {
             port: port.label(model),
             network: networks(&port.owner, model),
-            served: is_served(port).into(),
+            serving_ports: is_served(port).into(),
             counts: port_counts(port),
         };
         return ports.map(row).collect();
@@ -74,15 +74,15 @@ impl Sums {
         ports: impl Iterator<Item = (String, bool, CountersByWorker)>,
     ) -> Vec<Row> {
         let old_sums = self.0.values_mut().map(|sum| {
-            sum.served = 0;
-            (Arc::clone(&sum.removed), mem::take(&mut sum.ports))
+            sum.serving_ports = 0;
+            (Arc::clone(&sum.removed_ports), mem::take(&mut sum.ports))
         });
         let old_sums: Vec<_> = old_sums.collect();
         let mut live_counters = HashSet::new();
         for (network, is_served, counters) in ports {
             live_counters.extend(counters.first().map(Arc::as_ptr));
             let sum = self.0.entry(network).or_default();
-            sum.served += usize::from(is_served);
+            sum.serving_ports += usize::from(is_served);
             sum.ports.push(counters);
         }
         let is_present = |port: &CountersByWorker| {
@@ -100,9 +100,10 @@ impl Sums {
 
 impl Sum {
     fn row(&self, network: &str) -> Row {
-        let parts = self.ports.iter().flatten().chain([&self.removed]).cloned().collect::<Vec<_>>();
+        let parts =
+            self.ports.iter().flatten().chain([&self.removed_ports]).cloned().collect::<Vec<_>>();
         let (port, network) = (String::new(), network.to_owned());
-        Row { port, network, served: self.served, counts: counts(&parts) }
+        Row { port, network, serving_ports: self.serving_ports, counts: counts(&parts) }
     }
 }
 
@@ -126,10 +127,11 @@ mod tests {
         let mut update = |ports: &[(&str, &CountersByWorker)]| {
             let ports = ports.iter().map(|&(name, port)| (name.to_owned(), true, port.clone()));
             let rows = sums.update(ports);
-            let row = |row: Row| (row.network, row.served, row.counts.rx_packets);
+            let row = |row: Row| (row.network, row.serving_ports, row.counts.rx_packets);
             rows.into_iter().map(row).collect::<Vec<_>>()
         };
-        let row = |network: &str, served, packets| (network.to_owned(), served, packets);
+        let row =
+            |network: &str, serving_ports, packets| (network.to_owned(), serving_ports, packets);
         assert_eq!(update(&[("a", &port1), ("b", &port2)]), [row("a", 1, 134), row("b", 1, 514)]);
         // Packets counted between the last scrape and the removal are included.
         port1[1].rx_packets.add(3);

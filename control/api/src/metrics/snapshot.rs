@@ -27,7 +27,7 @@ pub(super) const MAX_OBJECTS_PER_KIND: usize = 2000;
 #[derive(Debug, Default)]
 pub(super) struct MetricsSnapshot {
     /// When heddle started, since the Unix epoch.
-    pub(super) started: Duration,
+    pub(super) start_time: Duration,
     /// How long the snapshot blocked the control thread.
     pub(super) read_duration: Duration,
     pub(super) ports: Vec<ports::Row>,
@@ -64,9 +64,9 @@ pub(super) struct Network {
     /// The number of free addresses in each range.
     pub(super) free_addresses: Vec<(String, u128)>,
     /// Packets that the host stack received.
-    pub(super) received: u64,
+    pub(super) received_packets: u64,
     /// Packets that the host stack sent.
-    pub(super) sent: u64,
+    pub(super) sent_packets: u64,
     /// The host stack's drops, by reason.
     pub(super) drops: BTreeMap<String, u64>,
 }
@@ -84,20 +84,21 @@ const POOL_USAGE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Takes snapshots, and keeps the state that spans scrapes.
 #[derive(Debug)]
 pub(super) struct Reader {
-    started: Duration,
+    start_time: Duration,
     sums: Option<Sums>,
 }
 
 impl Reader {
     pub(super) fn new() -> Self {
-        Self { started: since_epoch(), sums: None }
+        Self { start_time: since_epoch(), sums: None }
     }
 
     pub(super) fn read(&mut self, daemon: &Daemon) -> (MetricsSnapshot, DeferredReads) {
         let start = Instant::now();
         let switch = daemon.switch();
         let model = switch.inventory.model();
-        let mut snapshot = MetricsSnapshot { started: self.started, ..MetricsSnapshot::default() };
+        let mut snapshot =
+            MetricsSnapshot { start_time: self.start_time, ..MetricsSnapshot::default() };
         snapshot.ports = ports::read(&mut self.sums, model, switch.ports.iter().map(|(_, p)| p));
         snapshot.read_objects(daemon);
         snapshot.read_host(switch);
@@ -195,8 +196,8 @@ fn network(switch: &Switch, network: &model::Network, endpoints: usize) -> Netwo
         name: name.clone(),
         endpoints,
         free_addresses: free_counts.map(|(range, count)| (range.to_string(), count)).collect(),
-        received: host.map_or(0, |host| host.received.read()),
-        sent: host.map_or(0, |host| host.sent.read()),
+        received_packets: host.map_or(0, |host| host.received.read()),
+        sent_packets: host.map_or(0, |host| host.sent.read()),
         drops: counters::drops(|reason| switch.plane.gateway_drops(network, reason)),
     }
 }

@@ -42,7 +42,7 @@ fn full_snapshot() -> MetricsSnapshot {
     let free_addresses = vec![("10.0.9.0/24".to_owned(), 251)];
     MetricsSnapshot {
         read_duration: Duration::from_micros(257),
-        ports: vec![ports::Row { port, network: network.clone(), served: 1, counts: counts() }],
+        ports: vec![ports::Row { port, network: network.clone(), serving_ports: 1, counts: counts() }],
         peers: vec![(peer, counts())],
         networks: vec![Network { name: network, free_addresses, drops: drops.clone(), ..Network::default() }],
         workers: read::<workers::View>(json!({ "workers": [{

@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::operation::Operation;
 use super::schemas::{component, object, patch, request, response, unsigned};
-use crate::cluster::{Appoint, Dismiss, Join, Leave, Pools, Token};
+use crate::cluster::{HostRemoval, Join, Leave, Pools, RoleChange, Token};
 use crate::cluster_maintenance::Recover;
 use crate::doctor::{DoctorInput, ProbedPaths};
 use crate::records::{Event, Put, Records};
@@ -17,7 +17,7 @@ use crate::response::JSON_LINES;
 use crate::route::{KINDS, Stop, collection};
 use crate::secrets::Secrets;
 use crate::show::Topic;
-use crate::swarm::{Address, Binding, Submitted, SwarmNetwork, Tasks};
+use crate::swarm::{Address, Binding, SubmitResult, SwarmNetwork, Tasks};
 use crate::upgrade::Upgrade;
 
 pub(super) fn all() -> impl Iterator<Item = Operation> {
@@ -115,8 +115,8 @@ fn cluster_routes() -> Vec<Operation> {
         post("token", "Get or rotate a role's join token.")
             .body(request::<Token>())
             .returns(object("token", json!({ "type": "string" }))),
-        post("appoint", "Promote or demote a host.").body(request::<Appoint>()),
-        post("dismiss", "Remove a host that is permanently gone.").body(request::<Dismiss>()),
+        post("appoint", "Promote or demote a host.").body(request::<RoleChange>()),
+        post("dismiss", "Remove a host that is permanently gone.").body(request::<HostRemoval>()),
         post("rotate-keys", "Rotate the gossip encryption keys."),
         post("backup", "Get the managers' replicated state, with the CA's key.")
             .returns(response::<Backup>()),
@@ -142,7 +142,7 @@ fn swarm_routes() -> Vec<Operation> {
         Operation::new("get", "/v1/swarm", status).returns(response::<SwarmStatus>()),
         put("services", "Make the cluster's services match those of a swarm.")
             .body(request::<SwarmServices>())
-            .returns(response::<Submitted>()),
+            .returns(response::<SubmitResult>()),
         put("tasks", "Replace the swarm tasks of this host.").body(request::<Tasks>()),
         put("network", "Report a network whose addresses the swarm assigns.")
             .body(request::<SwarmNetwork>()),

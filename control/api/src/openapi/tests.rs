@@ -86,27 +86,31 @@ const FAILING_CALLS: &[(&str, u16)] = &[
 #[test]
 fn every_route_matches_the_openapi_document() {
     let document = document();
-    let mut tested = BTreeSet::new();
+    let mut tested_routes = BTreeSet::new();
     with_server(FILE, async |client, _| {
         let topics =
             Topic::ALL.map(|topic| format!("get {}?limit=1&names=containers", topic.name()));
         for line in
             [CREATING_CALLS, &topics.each_ref().map(String::as_str), SUCCESSFUL_CALLS].concat()
         {
-            let status = call(&document, &client, line, &mut tested).await;
+            let status = call(&document, &client, line, &mut tested_routes).await;
             assert!((200..300).contains(&status), "{line}: {status}");
         }
         for &(line, expected) in FAILING_CALLS {
-            assert_eq!(call(&document, &client, line, &mut tested).await, expected, "{line}");
+            assert_eq!(
+                call(&document, &client, line, &mut tested_routes).await,
+                expected,
+                "{line}"
+            );
         }
-        let documented = document["paths"].as_object().unwrap().iter();
-        let documented = documented.flat_map(|(path, item)| {
+        let routes = document["paths"].as_object().unwrap().iter();
+        let routes = routes.flat_map(|(path, item)| {
             item.as_object().unwrap().keys().map(|method| (path.clone(), method.clone()))
         });
-        assert_eq!(documented.collect::<BTreeSet<_>>(), tested);
-        for (path, _) in &tested {
+        assert_eq!(routes.collect::<BTreeSet<_>>(), tested_routes);
+        for (path, _) in &tested_routes {
             for method in ["get", "post", "patch", "delete", "put"] {
-                if !tested.contains(&(path.clone(), method.to_owned())) {
+                if !tested_routes.contains(&(path.clone(), method.to_owned())) {
                     let path = path.replace(['{', '}'], "");
                     let (status, body) =
                         client.call(&format!("{} {path}", method.to_uppercase()), "").await;
@@ -122,7 +126,7 @@ async fn call(
     document: &Value,
     client: &Client,
     line: &str,
-    tested: &mut BTreeSet<(String, String)>,
+    tested_routes: &mut BTreeSet<(String, String)>,
 ) -> u16 {
     let mut words = line.splitn(3, ' ');
     let [method, target, body] = [(); 3].map(|()| words.next().unwrap_or_default());
@@ -131,7 +135,7 @@ async fn call(
         Some(((before, _), (_, after))) => format!("/v1/{before}{{name}}{after}"),
         None => format!("/v1/{}", target.split('?').next().unwrap()),
     };
-    tested.insert((path.clone(), method.to_owned()));
+    tested_routes.insert((path.clone(), method.to_owned()));
     let operation = &document["paths"][path][method];
     if !body.is_empty() {
         let schema = &operation["requestBody"]["content"]["application/json"]["schema"];

@@ -54,13 +54,14 @@ impl View {
 }
 
 fn bindings(model: &Model) -> impl Iterator<Item = Neighbor> + '_ {
-    let is_overlay = |name| model.networks.get(name).is_some_and(|own| own.spec.overlay.is_some());
+    let is_overlay = |name| model.networks.get(name).is_some_and(|net| net.spec.overlay.is_some());
     let local = model.endpoints.values().filter(move |local| is_overlay(&local.spec.network));
-    let local =
-        local.map(|own| (&own.spec.network, &own.addresses, own.mac, &own.spec.name, false));
+    let local = local
+        .map(|local| (&local.spec.network, &local.addresses, local.mac, &local.spec.name, false));
     let remotes = model.remotes.values();
-    let remotes =
-        remotes.map(|far| (&far.spec.network, &far.addresses, far.mac, &far.spec.peer, true));
+    let remotes = remotes.map(|remote| {
+        (&remote.spec.network, &remote.addresses, remote.mac, &remote.spec.peer, true)
+    });
     local.chain(remotes).flat_map(|(network, addresses, mac, port, remote)| {
         addresses.iter().map(move |address| Neighbor {
             network: network.clone(),

@@ -93,15 +93,15 @@ impl View {
             }
             row
         });
-        let not_joined = daemon.networks_elsewhere();
-        let not_joined = not_joined.iter().map(|spec| {
+        let unjoined_networks = daemon.networks_elsewhere();
+        let unjoined_networks = unjoined_networks.iter().map(|spec| {
             let overlay = spec.overlay.filter(|overlay| overlay.derives_mtu);
             let mtu = overlay.zip(model.underlay.as_ref()).and_then(|(overlay, underlay)| {
                 overlay_mtu(underlay.mtu, underlay.address.is_ipv6(), overlay.encrypted)
             });
             Network { mtu: mtu.unwrap_or(spec.mtu).bytes(), ..row(spec, Origin::Cluster, 0) }
         });
-        let mut networks: Vec<_> = networks.chain(not_joined).collect();
+        let mut networks: Vec<_> = networks.chain(unjoined_networks).collect();
         networks.sort_by(|a, b| a.name.cmp(&b.name));
         Self { networks }
     }
@@ -146,11 +146,11 @@ impl Network {
             (!self.anti_spoof, "any source"),
         ];
         let flags = labels.iter().filter(|(is_set, _)| *is_set).map(|(_, word)| (*word).to_owned());
-        let unrouted = self.subnets.iter().filter_map(|subnet| {
+        let unrouted_subnets = self.subnets.iter().filter_map(|subnet| {
             let reason = subnet.host_route.as_ref()?.strip_prefix("no: ")?;
             Some(format!("no host route to {}: {reason}", subnet.prefix))
         });
-        flags.chain(unrouted).collect::<Vec<_>>().join(", ")
+        flags.chain(unrouted_subnets).collect::<Vec<_>>().join(", ")
     }
 }
 

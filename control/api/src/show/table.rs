@@ -23,7 +23,7 @@ pub struct Table {
     columns: Vec<(&'static str, Align)>,
     rows: Vec<Vec<String>>,
     /// The text that replaces a table without rows.
-    empty: &'static str,
+    empty_text: &'static str,
 }
 
 /// Builds a table column by column: each method takes a heading, and the cell of an item.
@@ -64,19 +64,19 @@ impl<T: Copy> TableBuilder<T> {
 }
 
 impl Table {
-    /// Starts a table with a row for each item; `empty` is printed if there is none.
+    /// Starts a table with a row for each item; `empty_text` is printed if there is none.
     pub(super) fn of<T>(
         items: impl IntoIterator<Item = T>,
-        empty: &'static str,
+        empty_text: &'static str,
     ) -> TableBuilder<T> {
         let items = Vec::from_iter(items);
-        let table = Self { columns: Vec::new(), rows: vec![Vec::new(); items.len()], empty };
+        let table = Self { columns: Vec::new(), rows: vec![Vec::new(); items.len()], empty_text };
         TableBuilder { items, table }
     }
 
-    /// A table without rows; `empty` is printed in place of an empty table.
-    pub fn new(columns: &[(&'static str, Align)], empty: &'static str) -> Self {
-        Self { columns: columns.to_vec(), rows: Vec::new(), empty }
+    /// A table without rows; `empty_text` is printed in place of an empty table.
+    pub fn new(columns: &[(&'static str, Align)], empty_text: &'static str) -> Self {
+        Self { columns: columns.to_vec(), rows: Vec::new(), empty_text }
     }
 
     /// Adds a row: a text for each column.
@@ -122,7 +122,7 @@ impl Table {
 impl fmt::Display for Table {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.rows.is_empty() {
-            return writeln!(f, "{}", self.empty);
+            return writeln!(f, "{}", self.empty_text);
         }
         let column = |&(heading, align): &(&str, Align)| Column {
             heading: heading.to_uppercase(),

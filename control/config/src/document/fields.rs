@@ -194,21 +194,26 @@ impl<'a> Fields<'a> {
         self.report(Problem::new(Kind::Conflict, path, found.to_string(), expected, ""));
     }
 
-    /// Reports each of `keys` that is present: it is not allowed in `context`, only where `allowed`.
-    pub(crate) fn forbid(&mut self, keys: &[&str], context: &str, allowed: &str) {
+    /// Reports each of `keys` that is present: it is not allowed in `context`, only in `valid_context`.
+    pub(crate) fn forbid(&mut self, keys: &[&str], context: &str, valid_context: &str) {
         for key in keys {
-            self.reject_key(key, context, allowed, &format!("remove `{key}`"));
+            self.reject_key(key, context, valid_context, &format!("remove `{key}`"));
         }
     }
 
-    /// Reports each of `keys` that is present as valid only for the `required` driver. The advice is
+    /// Reports each of `keys` that is present as valid only for `required_driver`. The advice is
     /// to change the driver, because removing the key would change what the user meant.
-    pub(crate) fn require_driver(&mut self, keys: &[&str], found: &str, required: &str) {
+    pub(crate) fn require_driver(
+        &mut self,
+        keys: &[&str],
+        actual_driver: &str,
+        required_driver: &str,
+    ) {
         for key in keys.iter().filter(|key| self.has(key)).collect::<Vec<_>>() {
-            let [context, allowed, advice] =
-                [("with", found), ("for", required), ("set", required)]
+            let [context, valid_context, advice] =
+                [("with", actual_driver), ("for", required_driver), ("set", required_driver)]
                     .map(|(word, driver)| format!("{word} driver = \"{driver}\""));
-            self.reject_key(key, &context, &allowed, &advice);
+            self.reject_key(key, &context, &valid_context, &advice);
         }
     }
 
@@ -218,10 +223,10 @@ impl<'a> Fields<'a> {
         }
     }
 
-    fn reject_key(&mut self, key: &str, context: &str, allowed: &str, advice: &str) {
+    fn reject_key(&mut self, key: &str, context: &str, valid_context: &str, advice: &str) {
         if self.has(key) {
             let (found, expected) =
-                (format!("`{key}` {context}"), format!("`{key}` only {allowed}"));
+                (format!("`{key}` {context}"), format!("`{key}` only {valid_context}"));
             let problem = Problem::new(Kind::Conflict, self.path(key), found, expected, advice);
             self.report(problem.pointing_at_key());
         }

@@ -199,7 +199,7 @@ impl Outside {
 fn read_transfer_subnets(fields: &mut Fields<'_>) -> Vec<IpNet> {
     let mut subnets: Vec<IpNet> = Vec::new();
     for (path, subnet) in fields.list_with_paths(OutsideKeys::subnets) {
-        let is_same_family = |other: &IpNet| other.addr().is_ipv4() == subnet.addr().is_ipv4();
+        let is_same_family = |earlier: &IpNet| earlier.addr().is_ipv4() == subnet.addr().is_ipv4();
         // heddle and the host need an address each.
         if subnets.iter().any(is_same_family) || subnet.prefix_len() == subnet.max_prefix_len() {
             let expected = "one subnet of each IP version, with at least two addresses";

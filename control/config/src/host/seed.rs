@@ -51,14 +51,14 @@ impl Seed {
 
 /// Resolves all seeds, and returns at least one address.
 pub async fn resolve_seeds(seeds: &[Seed]) -> Result<Vec<SocketAddr>, UnresolvedSeeds> {
-    let (mut resolved, mut errors) = (Vec::new(), Vec::new());
+    let (mut addresses, mut errors) = (Vec::new(), Vec::new());
     for seed in seeds {
         match seed.resolve().await {
-            Ok(addresses) => resolved.extend(addresses),
+            Ok(seed_addresses) => addresses.extend(seed_addresses),
             Err(error) => errors.push(format!("{seed}: {error}")),
         }
     }
-    if resolved.is_empty() { Err(UnresolvedSeeds(errors.join("; "))) } else { Ok(resolved) }
+    if addresses.is_empty() { Err(UnresolvedSeeds(errors.join("; "))) } else { Ok(addresses) }
 }
 
 impl FromStr for Seed {

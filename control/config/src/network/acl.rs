@@ -130,7 +130,7 @@ impl FromStr for Rule {
         let allows = match words.next() {
             Some(word) if word.eq_ignore_ascii_case("allow") => true,
             Some(word) if word.eq_ignore_ascii_case("deny") => false,
-            other => return Err(BadRule::Verdict(other.unwrap_or_default().to_owned())),
+            first_word => return Err(BadRule::Verdict(first_word.unwrap_or_default().to_owned())),
         };
         let keyword = |word: &str| {
             ["from", "to", "port"].into_iter().find(|key| key.eq_ignore_ascii_case(word))
@@ -164,8 +164,8 @@ fn parse_protocol(word: &str) -> Result<Option<u8>, BadRule> {
     if word.eq_ignore_ascii_case("any") {
         return Ok(None);
     }
-    let named = PROTOCOLS.iter().find(|(name, _)| name.eq_ignore_ascii_case(word));
-    let number = named.map(|(_, number)| *number).or_else(|| word.parse().ok());
+    let named_protocol = PROTOCOLS.iter().find(|(name, _)| name.eq_ignore_ascii_case(word));
+    let number = named_protocol.map(|(_, number)| *number).or_else(|| word.parse().ok());
     number.map(Some).ok_or_else(|| BadRule::Word(word.to_owned()))
 }
 

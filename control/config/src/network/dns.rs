@@ -50,8 +50,8 @@ impl Dns {
         let is_system = fields.node("upstreams").is_none_or(|node| node.as_str() == Some("system"));
         let upstreams = (!is_system).then(|| fields.list(DnsKeys::upstreams));
         if !is_system && is_internal {
-            let allowed = "on networks with external access";
-            fields.forbid(&["upstreams"], "with internal = true", allowed);
+            let valid_context = "on networks with external access";
+            fields.forbid(&["upstreams"], "with internal = true", valid_context);
         }
         fields.limit_length("upstreams", upstreams.as_ref().map_or(0, Vec::len), MAX_UPSTREAMS, "");
         Self { upstreams: upstreams.map(Arc::from), loopback: fields.get(DnsKeys::loopback) }

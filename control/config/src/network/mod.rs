@@ -198,28 +198,30 @@ fn check_trunk(fields: &mut Fields<'_>, network: &Network) {
 
 fn read_anti_spoof(fields: &mut Fields<'_>, parent: Option<&Parent>) -> bool {
     let is_trunk = parent.is_some_and(Parent::is_trunk);
-    let configured = fields.explicit(Keys::anti_spoof);
-    if is_trunk && configured == Some(true) {
+    let explicit_value = fields.explicit(Keys::anti_spoof);
+    if is_trunk && explicit_value == Some(true) {
         let expected = "anti_spoof = false: hosts behind a trunk use their own addresses";
         fields.conflict("anti_spoof", true, expected);
     }
-    if configured == Some(false) && parent.is_some_and(|parent| parent.kind == ParentKind::Ipvlan) {
+    if explicit_value == Some(false)
+        && parent.is_some_and(|parent| parent.kind == ParentKind::Ipvlan)
+    {
         let expected = "anti_spoof = true: `ipvlan` finds endpoints by their known IP addresses";
         fields.conflict("anti_spoof", false, expected);
     }
-    configured.unwrap_or(Keys::anti_spoof.default() && !is_trunk)
+    explicit_value.unwrap_or(Keys::anti_spoof.default() && !is_trunk)
 }
 
 /// Reads `multicast_snooping`. It is off with a parent, whose LAN has its own queriers, and
 /// listeners that this host can't query.
 fn read_multicast_snooping(fields: &mut Fields<'_>, parent: Option<&Parent>) -> bool {
-    let configured = fields.explicit(Keys::multicast_snooping);
-    if parent.is_some() && configured == Some(true) {
+    let explicit_value = fields.explicit(Keys::multicast_snooping);
+    if parent.is_some() && explicit_value == Some(true) {
         let expected = "multicast_snooping = false with `parent`: the external switches track \
             their own multicast listeners";
         fields.conflict("multicast_snooping", true, expected);
     }
-    configured.unwrap_or(Keys::multicast_snooping.default() && parent.is_none())
+    explicit_value.unwrap_or(Keys::multicast_snooping.default() && parent.is_none())
 }
 
 /// Reads the subnets with their gateways and ranges. With a parent there is no default gateway,
@@ -227,8 +229,8 @@ fn read_multicast_snooping(fields: &mut Fields<'_>, parent: Option<&Parent>) -> 
 fn read_subnets(fields: &mut Fields<'_>) -> Vec<Subnet> {
     let mut prefixes: Vec<IpNet> = Vec::new();
     for (path, prefix) in fields.list_with_paths(Keys::subnets) {
-        if let Some(other) = prefixes.iter().find(|other| overlap(other, &prefix)) {
-            let expected = format!("a prefix outside {other}, an earlier subnet of this network");
+        if let Some(earlier) = prefixes.iter().find(|earlier| overlap(earlier, &prefix)) {
+            let expected = format!("a prefix outside {earlier}, an earlier subnet of this network");
             fields.conflict_at(path, prefix, &expected);
         } else if prefixes.len() == MAX_SUBNETS {
             let expected = format!("at most {MAX_SUBNETS} subnets");

@@ -72,8 +72,8 @@ impl Parent {
     pub(super) fn read(fields: &mut Fields<'_>, driver: Driver) -> Option<Self> {
         let (device, lan) = match driver {
             Driver::Overlay => {
-                let allowed = "for drivers that attach a network to a parent device";
-                fields.forbid(&PARENT_KEYS, "with driver = \"overlay\"", allowed);
+                let valid_context = "for drivers that attach a network to a parent device";
+                fields.forbid(&PARENT_KEYS, "with driver = \"overlay\"", valid_context);
                 return None;
             }
             Driver::Bridge if fields.has("bridge") => return Self::read_linux_bridge(fields),
@@ -85,8 +85,8 @@ impl Parent {
             }
         };
         if !fields.has("parent") {
-            let allowed = "with `parent`, whose I/O backend it selects";
-            fields.forbid(&["io", "prefer_offload"], "without a parent", allowed);
+            let valid_context = "with `parent`, whose I/O backend it selects";
+            fields.forbid(&["io", "prefer_offload"], "without a parent", valid_context);
         }
         let (io, prefer_offload) = (fields.get(Keys::io), fields.get(Keys::prefer_offload));
         let (io, kind) = if fields.get(Keys::ipvlan) {
@@ -124,8 +124,8 @@ impl Parent {
 /// frames that pass through tc.
 fn check_ipvlan(fields: &mut Fields<'_>, io: Io) {
     if !fields.has("parent") {
-        let allowed = "with `parent`, whose MAC address it shares";
-        fields.forbid(&["ipvlan"], "without a parent", allowed);
+        let valid_context = "with `parent`, whose MAC address it shares";
+        fields.forbid(&["ipvlan"], "without a parent", valid_context);
     } else if fields.has("trunk") {
         fields.forbid(&["ipvlan"], "with `trunk`", "for networks of one VLAN, or untagged ones");
     } else if io == Io::AfXdp {

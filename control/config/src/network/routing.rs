@@ -70,7 +70,7 @@ impl Routing {
                 EXPECTED_NO_PARENT
             } else if address.is_unspecified() || address.is_multicast() || address.is_loopback() {
                 "an address that external hosts can reply to"
-            } else if routing.snat[..index].iter().any(|other| other.is_ipv4() == is_v4) {
+            } else if routing.snat[..index].iter().any(|earlier| earlier.is_ipv4() == is_v4) {
                 "one address of each IP version"
             } else {
                 continue;

@@ -120,11 +120,14 @@ mod tests {
 
     #[test]
     fn network_and_broadcast_addresses_are_not_host_addresses() {
-        let valid = |prefix: &str, address: &str| subnet(prefix).is_host(address.parse().unwrap());
-        assert!(!valid("10.0.9.0/24", "10.0.9.0") && !valid("10.0.9.0/24", "10.0.9.255"));
-        assert!(valid("10.0.9.0/24", "10.0.9.254") && !valid("10.0.9.0/24", "10.0.10.1"));
-        assert!(valid("10.0.9.0/31", "10.0.9.0") && valid("10.0.9.0/31", "10.0.9.1"));
-        assert!(!valid("fd00::/64", "fd00::") && valid("fd00::/64", "fd00::ffff:ffff:ffff:ffff"));
-        assert!(!valid("10.0.9.0/24", "fd00::1"));
+        let is_host =
+            |prefix: &str, address: &str| subnet(prefix).is_host(address.parse().unwrap());
+        assert!(!is_host("10.0.9.0/24", "10.0.9.0") && !is_host("10.0.9.0/24", "10.0.9.255"));
+        assert!(is_host("10.0.9.0/24", "10.0.9.254") && !is_host("10.0.9.0/24", "10.0.10.1"));
+        assert!(is_host("10.0.9.0/31", "10.0.9.0") && is_host("10.0.9.0/31", "10.0.9.1"));
+        assert!(
+            !is_host("fd00::/64", "fd00::") && is_host("fd00::/64", "fd00::ffff:ffff:ffff:ffff")
+        );
+        assert!(!is_host("10.0.9.0/24", "fd00::1"));
     }
 }

@@ -61,8 +61,8 @@ impl Device {
         let kind = fields.explicit(Keys::kind)?;
         let context = format!("with kind = \"{kind}\"");
         if matches!(kind, DeviceKind::Memory | DeviceKind::Pcap) {
-            let allowed = "for kind = \"tap\", \"veth\" or \"device\"";
-            fields.forbid(&["netns", "device"], &context, allowed);
+            let valid_context = "for kind = \"tap\", \"veth\" or \"device\"";
+            fields.forbid(&["netns", "device"], &context, valid_context);
         }
         if matches!(kind, DeviceKind::Memory | DeviceKind::Pcap | DeviceKind::Tap) {
             fields.forbid(&["io"], &context, "for kind = \"veth\" or \"device\"");

@@ -30,8 +30,8 @@ impl PortClaims {
             let scopes = [None, Some(unspecified(address.is_ipv4())), scope].into_iter();
             return scopes.filter_map(|key| self.scopes.get(&(protocol, key))).find_map(overlap);
         }
-        let scopes = self.scopes.iter().filter(|((other_protocol, other), _)| {
-            *other_protocol == protocol && addresses_overlap(scope, *other)
+        let scopes = self.scopes.iter().filter(|((other_protocol, other_scope), _)| {
+            *other_protocol == protocol && addresses_overlap(scope, *other_scope)
         });
         scopes.map(|(_, ranges)| ranges).find_map(overlap)
     }

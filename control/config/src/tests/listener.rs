@@ -117,10 +117,10 @@ fn listener() -> impl Strategy<Value = Listener> {
 fn sockets(listener: Listener) -> Vec<(u8, IpAddr, u16)> {
     let published = listener.published.unwrap();
     let covers = |host: &IpAddr| match published.address {
-        Some(bound) if published.is_local && bound.is_unspecified() => {
-            bound.is_ipv4() == host.is_ipv4()
+        Some(bind_address) if published.is_local && bind_address.is_unspecified() => {
+            bind_address.is_ipv4() == host.is_ipv4()
         }
-        Some(bound) if published.is_local => bound == *host,
+        Some(bind_address) if published.is_local => bind_address == *host,
         _ => true,
     };
     let hosts = HOST_ADDRESSES.into_iter().map(|text| text.parse().unwrap()).filter(covers);

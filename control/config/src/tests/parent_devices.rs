@@ -16,7 +16,7 @@ fn vids(numbers: &[u16]) -> Vec<Vid> {
 
 /// The "expected" text of the configuration's only error, which must be a conflict at `key`.
 #[track_caller]
-fn expected(text: &str, key: &str) -> String {
+fn conflict_message(text: &str, key: &str) -> String {
     let (found_key, kind, expected) = only_problem(text);
     assert_eq!((&*found_key, kind), (key, Kind::Conflict), "{expected}");
     expected
@@ -75,7 +75,7 @@ fn default_routes_go_to_routers_before_gateways() {
     assert_eq!(router("r = \"10.0.9.9\""), "10.0.9.1");
     assert_eq!(router("router = \"10.0.9.9\""), "10.0.9.9");
     let text = format!("{WEB}reserved = {{ router6 = \"10.0.9.9\" }}");
-    assert!(expected(&text, "network[0].reserved.router6").starts_with("an IPv6 address"));
+    assert!(conflict_message(&text, "network[0].reserved.router6").starts_with("an IPv6 address"));
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn networks_on_one_parent_must_use_different_vlans() {
     }
     let conflict = |networks: &[&String], key: &str| {
         let text: String = networks.iter().map(|network| network.as_str()).collect();
-        expected(&text, &format!("network[{}].{key}", networks.len() - 1))
+        conflict_message(&text, &format!("network[{}].{key}", networks.len() - 1))
     };
     let house2 = house.replace("house", "again");
     let message = "a parent other than eth1, whose untagged frames belong to network `house`";
@@ -163,7 +163,7 @@ fn networks_on_one_parent_must_agree_on_the_io_backend() {
     };
     let auto = network(1, "auto") + &network(2, "af_xdp") + &network(3, "auto");
     parse(&(auto.clone() + &network(4, "af_xdp"))).unwrap();
-    let message = expected(&(auto + &network(4, "af_packet")), "network[3].io");
+    let message = conflict_message(&(auto + &network(4, "af_packet")), "network[3].io");
     assert_eq!(message, "`af_xdp`, which network `n2` sets for eth1");
     let text = network(1, "udp");
     assert_rejected(&text, 6, 6, "network[0].io", Kind::BadValue);
@@ -175,14 +175,16 @@ fn device_cannot_be_used_by_two_ports_or_a_port_and_a_parent() {
     let port = |name: &str, lines: &str| {
         format!("[[port]]\nnetwork = \"lan\"\nname = \"{name}\"\nkind = \"device\"\n{lines}\n")
     };
-    let message = expected(&(lan.clone() + &port("p", "device = \"eth1\"")), "port[0].device");
+    let message =
+        conflict_message(&(lan.clone() + &port("p", "device = \"eth1\"")), "port[0].device");
     assert_eq!(message, "a device that is not the parent of network `lan`");
-    let message = expected(&(lan.clone() + &port("eth1", "device = \"eth9\"")), "port[0].name");
+    let message =
+        conflict_message(&(lan.clone() + &port("eth1", "device = \"eth9\"")), "port[0].name");
     assert_eq!(message, "a name not used by the parent of network `lan`");
     // In another namespace it is another device.
     parse(&(lan.clone() + &port("p", "device = \"eth1\"\nnetns = \"n\""))).unwrap();
     let same_device = port("p", "device = \"a\"") + &port("q", "device = \"a\"");
-    let message = expected(&(lan.clone() + &same_device), "port[1].device");
+    let message = conflict_message(&(lan.clone() + &same_device), "port[1].device");
     assert_eq!(message, "a device not used by port `p` in heddle's namespace");
     let device_and_veth = port("p", "device = \"a\"\nnetns = \"n\"")
         + &port("q", "device = \"a\"\nnetns = \"n\"").replace("\"device\"", "\"veth\"");
@@ -215,13 +217,16 @@ fn af_xdp_parent_rejects_networks_with_unknown_mac_addresses() {
     let cases = [(trunk, "trunk", "trunk"), (no_anti_spoof, "anti_spoof", "open")];
     for (network, key, name) in cases {
         assert_eq!(
-            expected(&format!("{xdp}{network}"), &format!("network[1].{key}")),
+            conflict_message(&format!("{xdp}{network}"), &format!("network[1].{key}")),
             needs_known_macs
         );
-        let message = expected(&format!("{network}{xdp}"), "network[1].io");
+        let message = conflict_message(&format!("{network}{xdp}"), "network[1].io");
         assert_eq!(message, format!("{needs_af_packet} network `{name}`"));
         let text = network + "io = \"af_xdp\"\n";
-        assert_eq!(expected(&text, "network[0].io"), format!("{needs_af_packet} this network"));
+        assert_eq!(
+            conflict_message(&text, "network[0].io"),
+            format!("{needs_af_packet} this network")
+        );
         let advice = &parse(&text).unwrap_err().problems[0].advice;
         let suffix = "(at most 4096) and leaves the rest to the host; af_packet has no such limit";
         assert!(advice.ends_with(suffix), "{advice}");
@@ -247,10 +252,10 @@ fn af_xdp_parent_is_limited_to_4096_mac_addresses() {
     parse(&with_io("af_xdp", 4094)).unwrap();
     parse(&with_io("af_packet", 4095)).unwrap();
     parse(&with_io("auto", 4095)).unwrap();
-    let message = expected(&with_io("af_xdp", 4095), "port[4094].network");
+    let message = conflict_message(&with_io("af_xdp", 4095), "port[4094].network");
     assert_eq!(message, "at most 4096 MAC addresses on eth1, which uses af_xdp");
     // Objects that are made at run time come in any order.
-    let filled = |io: &str, count| {
+    let validator_with = |io: &str, count| {
         let config = parse(&with_io(io, count)).unwrap();
         let mut validator = ObjectValidator::default();
         config.networks.iter().for_each(|network| validator.add_network(network).unwrap());
@@ -258,12 +263,12 @@ fn af_xdp_parent_is_limited_to_4096_mac_addresses() {
         validator
     };
     let af_xdp_network = parse(&network(3, "io = \"af_xdp\"")).unwrap().networks.remove(0);
-    filled("auto", 4093).add_network(&af_xdp_network).unwrap();
-    let problem = filled("auto", 4094).add_network(&af_xdp_network).unwrap_err().remove(0);
+    validator_with("auto", 4093).add_network(&af_xdp_network).unwrap();
+    let problem = validator_with("auto", 4094).add_network(&af_xdp_network).unwrap_err().remove(0);
     assert_eq!(problem.key.to_string(), "io");
     assert!(problem.expected.ends_with("eth1 has 4097 MAC addresses"), "{problem}");
     let auto_network = parse(&network(3, "")).unwrap().networks.remove(0);
-    let problem = filled("af_xdp", 4094).add_network(&auto_network).unwrap_err().remove(0);
+    let problem = validator_with("af_xdp", 4094).add_network(&auto_network).unwrap_err().remove(0);
     assert_eq!(problem.key.to_string(), "parent");
     assert_eq!(problem.found, "eth1 has 4097 MAC addresses");
 }
@@ -279,6 +284,6 @@ fn ipvlan_and_named_bridges_reject_incompatible_keys() {
         (bridge("n", "bridge = \"brnet\"\nparent = \"eth1\""), "parent"),
         (with_parent("n", "vlan", "vlan = 10\nbridge = \"brnet\""), "bridge"),
     ] {
-        expected(&text, &format!("network[0].{key}"));
+        conflict_message(&text, &format!("network[0].{key}"));
     }
 }

@@ -30,12 +30,12 @@ fn mutation() -> impl Strategy<Value = Mutation> {
         1 => "[\\[\\]{}=\"',.#\n\u{0}é0-9a-z]{1,8}",
         5 => "\\[\\[(network|port|peer|remote)\\]\\]\n|\"\"\"",
     ];
-    let others = ["[]", "[[], {}]", "{ a.b = 1 }", "1979-05-27", "true"].map(str::to_owned);
+    let literals = ["[]", "[[], {}]", "{ a.b = 1 }", "1979-05-27", "true"].map(str::to_owned);
     let value = prop_oneof![
         1 => any::<i64>().prop_map(|number| number.to_string()),
         1 => any::<f64>().prop_map(|number| number.to_string()),
         3 => "\"([ -~]{0,40}|[0-9a-f:./]{0,24}|[0-9]{1,20}(s|ms|KiB|pps|h1m)?)\"",
-        5 => prop::sample::select(others.to_vec()),
+        5 => prop::sample::select(literals.to_vec()),
     ];
     prop_oneof![
         (position(), fragment).prop_map(|(position, text)| Mutation::Insert(position, text)),

@@ -48,7 +48,7 @@ fn remote_json_omits_unset_keys() {
     });
     let remote = Remote::from_json(body.clone()).unwrap();
     assert_eq!(remote.to_json(), body);
-    let bare =
+    let minimal =
         Remote { name: None, aliases: Vec::new(), addresses: Vec::new(), mac: None, ..remote };
-    assert_eq!(bare.to_json(), json!({ "network": "front", "peer": "b" }));
+    assert_eq!(minimal.to_json(), json!({ "network": "front", "peer": "b" }));
 }

@@ -117,15 +117,18 @@ pub(crate) fn family_name(address: IpAddr) -> &'static str {
 /// Reads a host's tunnel address, and its optional address of the other IP version.
 fn read_dual_stack_addresses(fields: &mut Fields<'_>, key: Key<IpAddr>) -> [Option<IpAddr>; 2] {
     let mut addresses = fields.list_with_paths(key).into_iter();
-    let main = addresses.next().map(|(_, address)| address);
-    let mut other = None;
+    let tunnel_address = addresses.next().map(|(_, address)| address);
+    let mut second_address = None;
     for (path, address) in addresses {
-        if other.is_some() || main.is_some_and(|main| main.is_ipv4() == address.is_ipv4()) {
+        if second_address.is_some()
+            || tunnel_address
+                .is_some_and(|tunnel_address| tunnel_address.is_ipv4() == address.is_ipv4())
+        {
             fields.conflict_at(path, address, "one address of each IP version");
         }
-        other = Some(address);
+        second_address = Some(address);
     }
-    [main, other]
+    [tunnel_address, second_address]
 }
 
 fn read_advertise(fields: &mut Fields<'_>, address: Option<IpAddr>) -> Option<IpAddr> {
@@ -139,9 +142,9 @@ fn read_advertise(fields: &mut Fields<'_>, address: Option<IpAddr>) -> Option<Ip
 
 /// Reads `udp_checksum`, which is optional over IPv4 but mandatory over IPv6 (RFC 8200, 8.1).
 fn read_udp_checksum(fields: &mut Fields<'_>, address: Option<IpAddr>) -> bool {
-    let configured = fields.explicit(UnderlayKeys::udp_checksum);
-    if configured == Some(false) && address.is_some_and(|local| local.is_ipv6()) {
+    let explicit_value = fields.explicit(UnderlayKeys::udp_checksum);
+    if explicit_value == Some(false) && address.is_some_and(|local| local.is_ipv6()) {
         fields.conflict("udp_checksum", false, "true: UDP over IPv6 always has a checksum");
     }
-    configured.unwrap_or(UnderlayKeys::udp_checksum.default())
+    explicit_value.unwrap_or(UnderlayKeys::udp_checksum.default())
 }

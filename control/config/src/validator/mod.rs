@@ -17,7 +17,7 @@ use dataplane::ids::MacAddr;
 
 use self::addresses::AddressOwners;
 use self::parents::Parents;
-use self::problems::{admission, conflict, name_conflict, require_none, unknown_reference};
+use self::problems::{check_name, conflict, name_conflict, require_none, unknown_reference};
 use self::step::Step;
 use self::tunnels::Tunnels;
 use crate::service::{PortClaims, Service, protocol_name};
@@ -79,7 +79,7 @@ impl ObjectValidator {
     pub fn add_network(&mut self, network: &Network) -> Result<(), Vec<Problem>> {
         let is_taken = self.networks.contains_key(&network.name);
         let mut problems =
-            Vec::from_iter(admission("network", &network.name, is_taken, self.networks.len()));
+            Vec::from_iter(check_name("network", &network.name, is_taken, self.networks.len()));
         if let Some(parent) = &network.parent {
             problems.extend(self.parents.network_conflict(network, parent));
             problems.extend(self.parent_device_conflict(parent));
@@ -102,7 +102,7 @@ impl ObjectValidator {
     /// Validates a port against the other objects, and adds it.
     pub fn add_port(&mut self, port: &Port) -> Result<(), Vec<Problem>> {
         let name = &port.name;
-        let name_problem = admission("port", name, self.ports.contains(name), self.ports.len());
+        let name_problem = check_name("port", name, self.ports.contains(name), self.ports.len());
         let name_problem = name_problem.or_else(|| {
             let owner = self.parent_named(name).or_else(|| self.tunnels.name_owner(name))?;
             Some(name_in_use(name, &owner))
@@ -124,7 +124,7 @@ impl ObjectValidator {
     pub fn add_service(&mut self, service: &Service) -> Result<(), Vec<Problem>> {
         let is_taken = self.services.contains(&service.name);
         let mut problems =
-            Vec::from_iter(admission("service", &service.name, is_taken, self.services.len()));
+            Vec::from_iter(check_name("service", &service.name, is_taken, self.services.len()));
         problems.extend(self.published_port_conflict(service));
         if let Some(network) = self.referenced_network(&service.network, &mut problems) {
             problems.extend(service.conflicts(network));

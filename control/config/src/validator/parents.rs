@@ -21,7 +21,7 @@ pub(crate) struct Parents(BTreeMap<String, ParentUsage>);
 #[derive(Debug, Clone, Default)]
 struct ParentUsage {
     /// The name of one network on this parent, for error messages.
-    user: String,
+    any_network: String,
     /// The explicit I/O backend, and the network that sets it.
     io: Option<(Io, String)>,
     /// The number of MAC addresses: one gateway per network, and one per port.
@@ -39,7 +39,7 @@ struct ParentUsage {
 impl Parents {
     /// A network that the device is the parent of, if there is one.
     pub(crate) fn network_on(&self, device: &str) -> Option<&str> {
-        self.0.get(device).map(|usage| &*usage.user)
+        self.0.get(device).map(|usage| &*usage.any_network)
     }
 
     /// Checks a network against the others on its parent. The error's path is relative to the
@@ -48,10 +48,10 @@ impl Parents {
         let unused = ParentUsage::default();
         let usage = self.0.get(&parent.device).unwrap_or(&unused);
         let (device, io) = (&parent.device, parent.io);
-        if let Some((other, network)) = &usage.io
-            && ![Io::Auto, *other].contains(&io)
+        if let Some((explicit_io, network)) = &usage.io
+            && ![Io::Auto, *explicit_io].contains(&io)
         {
-            let expected = format!("`{other}`, which network `{network}` sets for {device}");
+            let expected = format!("`{explicit_io}`, which network `{network}` sets for {device}");
             return Some(name_conflict("io", io.keyword(), expected));
         }
         if let Some(problem) = usage.af_xdp_conflict(network, parent) {
@@ -93,7 +93,7 @@ impl Parents {
     pub(crate) fn insert_network(&mut self, network: &Network, parent: &Parent) {
         let usage = self.0.entry(parent.device.clone()).or_default();
         let name = || network.name.clone();
-        usage.user = name();
+        usage.any_network = name();
         usage.mac_count += 1;
         if !network.anti_spoof {
             usage.unrestricted_network = Some(name());

@@ -23,13 +23,13 @@ pub(super) fn name_conflict(key: &str, name: &str, expected: impl Into<String>) 
     conflict(key, format!("`{name}`"), expected)
 }
 
-/// No object of this `kind` has this name. Suggests the closest of the `known` names.
+/// No object of this `kind` has this name. Suggests the closest of `names`.
 pub(super) fn unknown_reference<'n>(
     name: &str,
     kind: &str,
-    known: impl Iterator<Item = &'n str>,
+    names: impl Iterator<Item = &'n str>,
 ) -> Problem {
-    let advice = match schema::nearest(name, known.take(MAX_SUGGESTION_CANDIDATES)) {
+    let advice = match schema::nearest(name, names.take(MAX_SUGGESTION_CANDIDATES)) {
         Some(nearest) => format!("did you mean `{nearest}`?"),
         None => format!("add a {kind} called `{name}`"),
     };
@@ -37,7 +37,7 @@ pub(super) fn unknown_reference<'n>(
 }
 
 /// The problem of a new object of this `kind`, if its name is taken or if `count` of them are the limit.
-pub(super) fn admission(kind: &str, name: &str, is_taken: bool, count: usize) -> Option<Problem> {
+pub(super) fn check_name(kind: &str, name: &str, is_taken: bool, count: usize) -> Option<Problem> {
     if is_taken {
         let expected = format!("a name that no other {kind} has");
         let problem = conflict("name", format!("`{name}` again"), expected);

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use dataplane::ids::{Spi, Vni};
 
-use super::problems::{admission, conflict, name_conflict, unknown_reference};
+use super::problems::{check_name, conflict, name_conflict, unknown_reference};
 use crate::underlay::{self, Transport, Underlay};
 use crate::{Direction, FIRST_FOREIGN_SPI, Fingerprint, Network, Peer, Problem, Sa, overlay_mtu};
 
@@ -48,8 +48,8 @@ impl Tunnels {
 
     /// The problem of a reference to a peer, if there is none of this name.
     pub(crate) fn unknown_peer(&self, name: &str) -> Option<Problem> {
-        let known = self.peers.keys().map(String::as_str);
-        (!self.is_peer(name)).then(|| unknown_reference(name, "peer", known))
+        let peer_names = self.peers.keys().map(String::as_str);
+        (!self.is_peer(name)).then(|| unknown_reference(name, "peer", peer_names))
     }
 
     /// Describes the object that has this name, which ports and parents must then not use.
@@ -127,12 +127,14 @@ impl Tunnels {
 
     /// Checks an overlay's explicit MTU against the underlay's explicit MTU.
     fn mtu_conflict(&self, network: &Network) -> Option<Problem> {
-        let outer = self.underlay.as_ref()?.as_ref()?.mtu?;
+        let underlay_mtu = self.underlay.as_ref()?.as_ref()?.mtu?;
         let ipv6 = self.family_reference()?.0.is_ipv6();
         let overlay = network.overlay?;
-        let max_mtu = overlay_mtu(outer, ipv6, overlay.encrypted).map_or(0, |mtu| mtu.bytes());
+        let max_mtu =
+            overlay_mtu(underlay_mtu, ipv6, overlay.encrypted).map_or(0, |mtu| mtu.bytes());
         (!overlay.derives_mtu && network.mtu.bytes() > max_mtu).then(|| {
-            let expected = format!("at most {max_mtu}, the limit for an underlay mtu of {outer}");
+            let expected =
+                format!("at most {max_mtu}, the limit for an underlay mtu of {underlay_mtu}");
             conflict("mtu", network.mtu, expected).advise("write mtu = \"auto\" for the maximum")
         })
     }
@@ -140,7 +142,7 @@ impl Tunnels {
     /// Validates a peer. Error paths are relative to the peer.
     pub(crate) fn peer_conflicts(&self, peer: &Peer) -> Vec<Problem> {
         let name = &peer.name;
-        let name_problem = admission("peer", name, self.is_peer(name), self.peers.len());
+        let name_problem = check_name("peer", name, self.is_peer(name), self.peers.len());
         let name_problem = name_problem.map(|problem| problem.advise("")).or_else(|| {
             let expected = "a name not used by the underlay's device";
             self.is_underlay_device(name).then(|| name_conflict("name", name, expected))
@@ -153,8 +155,9 @@ impl Tunnels {
         } else if let Some(expected) = self.address_conflict(peer) {
             problems.push(conflict("address", peer.address, expected));
         }
-        let clash = peer.fingerprint.and_then(|hash| Some((hash, self.fingerprints.get(&hash)?)));
-        if let Some((fingerprint, owner)) = clash {
+        let duplicate =
+            peer.fingerprint.and_then(|hash| Some((hash, self.fingerprints.get(&hash)?)));
+        if let Some((fingerprint, owner)) = duplicate {
             let expected = format!("a fingerprint not used by peer `{owner}`");
             problems.push(conflict("fingerprint", fingerprint, expected));
         }
@@ -163,16 +166,18 @@ impl Tunnels {
 
     /// The "expected" text of the error if the peer can't have its addresses.
     fn address_conflict(&self, peer: &Peer) -> Option<String> {
-        let local = self.underlay.iter().flatten().flat_map(|own| [own.address, own.other]);
+        let local =
+            self.underlay.iter().flatten().flat_map(|underlay| [underlay.address, underlay.other]);
         if local.flatten().any(|local| peer.addresses().any(|address| address == local)) {
             return Some("an address other than this host's own on the underlay".to_owned());
         }
         if let Some(owner) = peer.addresses().find_map(|address| self.addresses.get(&address)) {
             return Some(format!("an address not used by peer `{owner}`"));
         }
-        let (other, owner) = self.family_reference()?;
-        let expected = || format!("an {} address, to match {owner}", underlay::family_name(other));
-        (other.is_ipv4() != peer.address.is_ipv4()).then(expected)
+        let (reference_address, owner) = self.family_reference()?;
+        let expected =
+            || format!("an {} address, to match {owner}", underlay::family_name(reference_address));
+        (reference_address.is_ipv4() != peer.address.is_ipv4()).then(expected)
     }
 
     /// An address that determines the underlay's IP version, and a description of its owner.

@@ -27,7 +27,7 @@ pub struct Access {
 impl Access {
     /// No traffic to allow.
     pub(crate) fn none(device: String) -> Self {
-        Self { device, subnets: Vec::new(), traffic: Vec::new(), adds_rules: false }
+        Self { device, ..Self::default() }
     }
 
     /// The allow rules for one IP version.

@@ -12,12 +12,12 @@ use super::Error;
 use super::program::{Program, ProgramError};
 use super::ruleset::Ruleset;
 
-/// Binds the `desired` devices that have no zone, and removes heddle's own bindings of `link` and of other devices. A
+/// Binds those of `desired_devices` that have no zone, and removes heddle's own bindings of `link` and of other devices. A
 /// final `+` matches any suffix. Returns whether that was necessary.
 pub(super) fn reconcile(
     ruleset: &Ruleset,
     link: &str,
-    desired: &BTreeSet<String>,
+    desired_devices: &BTreeSet<String>,
     state: Option<&Path>,
 ) -> Result<bool, Error> {
     let files = state.and_then(|state| fs::read_dir(state).ok()).into_iter().flatten().flatten();
@@ -25,9 +25,10 @@ pub(super) fn reconcile(
         Some(file.file_name().to_str()?.strip_prefix(MARKER_PREFIX)?.to_owned())
     });
     let devices: BTreeSet<_> =
-        markers.chain(desired.iter().cloned()).chain([link.to_owned()]).collect();
-    let reconcile =
-        |device: &String| reconcile_device(ruleset, device, desired.contains(device), state);
+        markers.chain(desired_devices.iter().cloned()).chain([link.to_owned()]).collect();
+    let reconcile = |device: &String| {
+        reconcile_device(ruleset, device, desired_devices.contains(device), state)
+    };
     devices.iter().map(reconcile).try_fold(false, |has_changed, result| Ok(has_changed | result?))
 }
 

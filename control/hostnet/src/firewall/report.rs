@@ -20,18 +20,18 @@ pub fn inspect(device: &str, subnets: &[IpNet]) -> Result<Report, Error> {
 /// Like [`inspect`], for several devices with their subnets. `link` is the shared link.
 pub fn inspect_devices(link: &str, devices: &[(String, Vec<IpNet>)]) -> Result<Report, Error> {
     let ruleset = Ruleset::load(link)?;
-    let mut allowed = ruleset.clone();
-    devices.iter().for_each(|(device, _)| allowed.add_allow_rules(device));
+    let mut auto_ruleset = ruleset.clone();
+    devices.iter().for_each(|(device, _)| auto_ruleset.add_allow_rules(device));
     let evaluate = |(subnet, traffic, packet)| Forwarding {
         subnet,
         traffic,
         now: ruleset.evaluate(&packet),
-        with_allow_rules: allowed.evaluate(&packet),
+        with_allow_rules: auto_ruleset.evaluate(&packet),
     };
     let probes = devices.iter().flat_map(|(device, subnets)| probes(device, subnets));
     let forwarding = probes.map(evaluate).collect();
     let firewalls: BTreeSet<Kind> = ruleset.tables.iter().flat_map(Kind::of).collect();
-    Ok(Report { firewalls: firewalls.into_iter().collect(), forwarding, ruleset, allowed })
+    Ok(Report { firewalls: firewalls.into_iter().collect(), forwarding, ruleset, auto_ruleset })
 }
 
 /// The result of [`inspect`].
@@ -42,7 +42,8 @@ pub struct Report {
     /// One entry per subnet and kind of traffic.
     pub forwarding: Vec<Forwarding>,
     ruleset: Ruleset,
-    allowed: Ruleset,
+    /// The rules once heddle runs with `firewall = "auto"`.
+    auto_ruleset: Ruleset,
 }
 
 /// A firewall. `Display` gives its name.
@@ -115,7 +116,7 @@ impl Report {
     /// The verdict for a TCP connection from an endpoint in `subnet` to the host, at a port
     /// that has no rule of its own. With `is_allowed`, heddle's allow rules count as present.
     pub fn to_gateway(&self, device: &str, subnet: IpNet, is_allowed: bool) -> Outcome {
-        let ruleset = if is_allowed { &self.allowed } else { &self.ruleset };
+        let ruleset = if is_allowed { &self.auto_ruleset } else { &self.ruleset };
         let gateway = subnet.hosts().find(|host| *host != subnet.network());
         ruleset.evaluate(&Packet {
             version: Version::of(subnet.addr()),

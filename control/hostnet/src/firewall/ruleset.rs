@@ -120,13 +120,17 @@ impl Ruleset {
     /// The devices that Docker's chains for forwarded traffic name, sorted: its bridges.
     pub(super) fn docker_bridges(&self) -> Vec<String> {
         let chains = self.tables.iter().flat_map(|table| {
-            let is_dockers = |name: &str| match table.iptables {
+            let is_docker_chain = |name: &str| match table.iptables {
                 Some(_) => {
                     table.name == "filter" && name.starts_with("DOCKER") && name != "DOCKER-USER"
                 }
                 None => table.name == "docker-bridges",
             };
-            table.chains.iter().filter(move |(name, _)| is_dockers(name)).map(|(_, chain)| chain)
+            table
+                .chains
+                .iter()
+                .filter(move |(name, _)| is_docker_chain(name))
+                .map(|(_, chain)| chain)
         });
         let conditions = chains.flat_map(|chain| &chain.rules).flat_map(|rule| &rule.conditions);
         let outputs = conditions.filter(|condition| condition.tests(Field::OutputName));
@@ -204,8 +208,8 @@ impl Condition {
         Self::within(Field::Transport(offset, 2), ranges.collect())
     }
 
-    pub(super) fn tests(&self, tested: Field) -> bool {
-        matches!(self, Self::Test { field, .. } if *field == tested)
+    pub(super) fn tests(&self, expected_field: Field) -> bool {
+        matches!(self, Self::Test { field, .. } if *field == expected_field)
     }
 
     pub(super) fn negated_if(mut self, negate: bool) -> Self {

@@ -159,13 +159,13 @@ fn link_rules_in_chain(
 
 /// The zone that the administrator has given the device, unless the networks' devices have one.
 fn link_zone(table: &Table, device: &str, prefix: &str) -> Option<SharedLinkRule> {
-    let trusts = |rule: &Rule| {
+    let is_trusted_binding = |rule: &Rule| {
         let mut names = rule.conditions.iter().flat_map(device_names);
         matches!(&rule.action, Action::Jump(to) | Action::Goto(to) if to.ends_with("_trusted"))
             && names.any(|name| name.starts_with(device.as_bytes()))
     };
     let mut rules = table.chains.values().flat_map(|chain| &chain.rules);
-    let is_restricted = table.has_zone(device) && !rules.any(trusts);
+    let is_restricted = table.has_zone(device) && !rules.any(is_trusted_binding);
     (is_restricted && !table.has_zone(&format!("{prefix}0"))).then(|| SharedLinkRule {
         rule: "a zone of firewalld".to_owned(),
         matches: format!("the device {device}"),

@@ -23,15 +23,21 @@ pub(super) struct Stage {
 
 impl Stage {
     /// With `assume_probable`, a probable original destination counts as known.
-    pub(super) fn new(routed: &Packet, hook: Hook, priority: i32, assume_probable: bool) -> Self {
-        let mut packet = routed.clone();
-        let mut destination_type = routed.load(Field::DestinationType);
+    pub(super) fn new(
+        routed_packet: &Packet,
+        hook: Hook,
+        priority: i32,
+        assume_probable: bool,
+    ) -> Self {
+        let mut packet = routed_packet.clone();
+        let mut destination_type = routed_packet.load(Field::DestinationType);
         let mut is_nat_status_known = true;
         if matches!(hook, Hook::Prerouting) {
             packet.output = None;
-            let is_translated = routed.output.is_some() && routed.original != Original::Same;
-            let original = match routed.original {
-                Original::Same => routed.destination,
+            let is_translated =
+                routed_packet.output.is_some() && routed_packet.original != Original::Same;
+            let original = match routed_packet.original {
+                Original::Same => routed_packet.destination,
                 Original::Known(address) => Some(address),
                 Original::Probably(address) => address.filter(|_| assume_probable),
             };
@@ -41,7 +47,7 @@ impl Stage {
                 let is_before = priority < DNAT_PRIO;
                 packet.destination = original.filter(|_| is_before);
                 destination_type = is_before.then(|| LOCAL.to_ne_bytes().to_vec());
-                match routed.connection {
+                match routed_packet.connection {
                     // Masquerading keeps the port only if it is free.
                     Connection::Reply if !assume_probable => packet.destination_port = None,
                     Connection::Dnat if is_before => packet.connection = Connection::New,
@@ -51,7 +57,7 @@ impl Stage {
             }
         } else if matches!(hook, Hook::Postrouting) && priority >= SNAT_PRIO {
             (packet.source, packet.source_port) = (None, None);
-            is_nat_status_known = routed.connection == Connection::Reply;
+            is_nat_status_known = routed_packet.connection == Connection::Reply;
         }
         Self { hook, priority, packet, destination_type, is_nat_status_known }
     }
@@ -61,9 +67,9 @@ impl Stage {
         !matches!(self.hook, Hook::Prerouting) || self.priority > CONNTRACK_PRIO
     }
 
-    /// Whether `routed` is for a published port, and has its new destination here.
-    pub(super) fn is_after_dnat(&self, routed: &Packet) -> bool {
-        routed.connection == Connection::Dnat && self.priority > DNAT_PRIO
+    /// Whether `routed_packet` is for a published port, and has its new destination here.
+    pub(super) fn is_after_dnat(&self, routed_packet: &Packet) -> bool {
+        routed_packet.connection == Connection::Dnat && self.priority > DNAT_PRIO
     }
 
     /// Whether NAT chains have this priority by convention.

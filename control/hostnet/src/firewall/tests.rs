@@ -55,7 +55,7 @@ fn report() -> Report {
 }
 
 /// `p` for passes, `b` for blocked, `?` for unknown.
-fn letter(outcome: &Outcome) -> char {
+fn outcome_code(outcome: &Outcome) -> char {
     match outcome {
         Outcome::Passes => 'p',
         Outcome::Blocked(_) => 'b',
@@ -76,7 +76,7 @@ fn egress(device: &str, subnet: &str) -> Outcome {
 
 /// The outcomes for egress, replies and published ports, for IPv4 and then IPv6.
 fn outcomes() -> String {
-    report().forwarding.iter().map(|entry| letter(&entry.now)).collect()
+    report().forwarding.iter().map(|entry| outcome_code(&entry.now)).collect()
 }
 
 fn forward_rules(program: &str) -> Vec<String> {
@@ -84,7 +84,7 @@ fn forward_rules(program: &str) -> Vec<String> {
 }
 
 /// Steps a reconciler in simulated time, in which every poll is due.
-fn settle(reconciler: &mut Reconciler, now: &mut Instant) {
+fn reconcile(reconciler: &mut Reconciler, now: &mut Instant) {
     for _ in 0..2 {
         *now += Duration::from_secs(60);
         reconciler.step(*now);
@@ -94,7 +94,7 @@ fn settle(reconciler: &mut Reconciler, now: &mut Instant) {
 #[test]
 fn nothing_is_created_on_a_host_without_a_firewall() {
     on_host(|state| {
-        settle(&mut Reconciler::new(access(&SUBNETS, true), Some(state)), &mut Instant::now());
+        reconcile(&mut Reconciler::new(access(&SUBNETS, true), Some(state)), &mut Instant::now());
         assert_eq!((report().firewalls, outcomes().as_str()), (vec![], "pppppp"));
         let tables = "nft list tables; cat /proc/net/ip_tables_names /proc/net/ip6_tables_names";
         assert_eq!(sh(tables), "");
@@ -111,7 +111,7 @@ fn allow_rules_exist_only_with_a_drop_policy_and_stay_last_in_the_chain() {
             sh(&format!("{v4} -w -P FORWARD DROP; {v6} -w -P FORWARD DROP"));
             assert_eq!(outcomes(), "bbbbbb");
             assert!(report().forwarding.iter().all(|row| row.with_allow_rules == Outcome::Passes));
-            settle(&mut reconciler, now);
+            reconcile(&mut reconciler, now);
             assert_eq!(outcomes(), "pppbbb", "IPv6 is not in use");
             reconciler = reconciler.with_access(access(&SUBNETS, true));
             let foreign_rule = "-A FORWARD -d 10.1.0.0/16 -i out -j DROP";
@@ -123,12 +123,12 @@ fn allow_rules_exist_only_with_a_drop_policy_and_stay_last_in_the_chain() {
                 ("-P FORWARD DROP", &[foreign_rule, ALLOW[0], ALLOW[1]]),
             ] {
                 sh(&format!("{v4} -w {change}"));
-                settle(&mut reconciler, now);
+                reconcile(&mut reconciler, now);
                 assert_eq!(forward_rules(v4), expected, "{backend}: {change}");
             }
             assert_eq!(forward_rules(v6), ALLOW);
             // A new process with `firewall = "own"`.
-            settle(&mut Reconciler::new(access(&SUBNETS, false), Some(state)), now);
+            reconcile(&mut Reconciler::new(access(&SUBNETS, false), Some(state)), now);
             assert_eq!([v4, v6].map(|program| forward_rules(program)), [&[foreign_rule][..], &[]]);
         });
     }
@@ -143,7 +143,7 @@ fn allow_rules_of_two_instances_converge() {
             .map(|access| Reconciler::new(access, Some(state)));
         let now = &mut Instant::now();
         let [first, second] = [(); 2].map(|()| {
-            reconcilers.iter_mut().for_each(|reconciler| settle(reconciler, now));
+            reconcilers.iter_mut().for_each(|reconciler| reconcile(reconciler, now));
             Nftables::open().unwrap().generation().unwrap()
         });
         assert_eq!((first, forward_rules("iptables-nft").len()), (second, 4));
@@ -287,7 +287,7 @@ fn the_evaluation_of_the_input_hook_agrees_with_the_kernel() {
                 Flow { source: localhost, destination: localhost, protocol, ports, is_new: true };
             let Onward::Local(outcome) = flow.onward("lo").unwrap() else { panic!() };
             let expected = if server.recv(&mut [0]).is_ok() { 'p' } else { 'b' };
-            assert_eq!(letter(&outcome), expected, "{port}");
+            assert_eq!(outcome_code(&outcome), expected, "{port}");
         }
     });
 }
@@ -304,7 +304,10 @@ fn disabled_forwarding_and_missing_route_are_reported() {
         let Onward::Forwarded { device, request, reply } = flow.onward("out").unwrap() else {
             panic!()
         };
-        assert_eq!((device.as_str(), letter(&request), letter(&reply)), ("uplink", 'p', 'b'));
+        assert_eq!(
+            (device.as_str(), outcome_code(&request), outcome_code(&reply)),
+            ("uplink", 'p', 'b')
+        );
         sh("ip route del default");
         assert_eq!(flow.onward("out").unwrap(), Onward::NoRoute);
     });
@@ -338,9 +341,9 @@ fn an_unusual_device_name_gets_no_allow_rules() {
         for name in UNUSUAL_NAMES {
             let access = Access { device: name.to_owned(), ..access(&SUBNETS, true) };
             let report = inspect(name, &access.subnets).unwrap();
-            settle(&mut Reconciler::new(access, Some(state)), &mut Instant::now());
+            reconcile(&mut Reconciler::new(access, Some(state)), &mut Instant::now());
             assert_eq!(forward_rules("iptables-nft"), [""; 0], "{name}");
-            assert_eq!(letter(&report.forwarding[0].with_allow_rules), 'b', "{name}");
+            assert_eq!(outcome_code(&report.forwarding[0].with_allow_rules), 'b', "{name}");
             assert!(unusable_name(name).is_some());
         }
     });
@@ -360,7 +363,7 @@ fn suggested_commands_quote_names_and_allow_no_other_device() {
                 sh(&blocker.fix);
                 assert_eq!(egress(name), Outcome::Passes, "{}", blocker.fix);
             }
-            assert_eq!(letter(&egress("eth0")), 'b');
+            assert_eq!(outcome_code(&egress("eth0")), 'b');
         });
     }
 }

@@ -13,37 +13,39 @@ use crate::Networks;
 /// The blocking rules that are known, each with its message.
 #[derive(Debug, Default)]
 pub(super) struct Warnings {
-    seen: BTreeMap<String, String>,
-    logged: BTreeMap<String, String>,
+    last_messages: BTreeMap<String, String>,
+    logged_messages: BTreeMap<String, String>,
 }
 
 impl Warnings {
     /// Whether the log has the result of the last evaluation.
     pub(super) fn is_settled(&self) -> bool {
-        self.seen == self.logged
+        self.last_messages == self.logged_messages
     }
 
     /// Evaluates the rules. A result is logged when it is seen for the second time, because
     /// firewalls block all traffic for a moment while they reload.
     pub(super) fn update(&mut self, ruleset: &Ruleset, access: &Access, networks: &Networks) {
         let messages_by_rule = messages(ruleset, access, networks);
-        if messages_by_rule == self.seen {
+        if messages_by_rule == self.last_messages {
             for (rule, message) in &messages_by_rule {
-                if self.logged.get(rule) != Some(message) {
+                if self.logged_messages.get(rule) != Some(message) {
                     tracing::warn!("firewall: {rule} {message}");
                 }
             }
-            for rule in self.logged.keys().filter(|rule| !messages_by_rule.contains_key(*rule)) {
+            for rule in
+                self.logged_messages.keys().filter(|rule| !messages_by_rule.contains_key(*rule))
+            {
                 tracing::info!("firewall: {rule} no longer blocks or misses heddle's traffic");
             }
-            self.logged.clone_from(&messages_by_rule);
+            self.logged_messages.clone_from(&messages_by_rule);
         }
-        self.seen = messages_by_rule;
+        self.last_messages = messages_by_rule;
     }
 }
 
 #[derive(Default)]
-struct Blocked {
+struct BlockedTraffic {
     devices: BTreeSet<String>,
     traffic: BTreeSet<Traffic>,
     fixes: BTreeSet<String>,
@@ -66,7 +68,7 @@ fn messages(ruleset: &Ruleset, access: &Access, networks: &Networks) -> BTreeMap
         |subnet: &IpNet| devices.is_empty() || subnet.prefix_len() < subnet.max_prefix_len();
     devices
         .push((&access.device, access.subnets.iter().copied().filter(is_used).collect::<Vec<_>>()));
-    let mut rules = BTreeMap::<String, Blocked>::new();
+    let mut rules = BTreeMap::<String, BlockedTraffic>::new();
     for (device, subnets) in devices {
         let auto_rules = (!access.adds_rules).then(|| ruleset.with_allow_rules(device));
         let probes = probes(device, &subnets).into_iter();
@@ -92,7 +94,7 @@ fn messages(ruleset: &Ruleset, access: &Access, networks: &Networks) -> BTreeMap
     messages
 }
 
-impl Blocked {
+impl BlockedTraffic {
     fn message(self) -> String {
         let device = Vec::from_iter(self.devices).join(", ");
         let traffic: Vec<_> = self.traffic.iter().map(Traffic::to_string).collect();

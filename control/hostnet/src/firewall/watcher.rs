@@ -25,13 +25,13 @@ use crate::Networks;
 pub struct Watcher {
     /// The directory for marker files. Without one, a firewalld binding is never removed.
     state: Option<PathBuf>,
-    desired: Option<Desired>,
-    thread: Option<(Sender<Option<Desired>>, JoinHandle<()>)>,
+    desired: Option<Request>,
+    thread: Option<(Sender<Option<Request>>, JoinHandle<()>)>,
     docker_bridges: DockerBridges,
 }
 
 /// The traffic to allow, and the devices of its networks.
-type Desired = (Access, Networks);
+type Request = (Access, Networks);
 /// The Docker bridges that the thread found in its last read of the rules, until they are taken.
 type DockerBridges = Arc<Mutex<Option<Vec<String>>>>;
 
@@ -57,11 +57,11 @@ impl Watcher {
         self.docker_bridges.lock().ok()?.take()
     }
 
-    fn set_desired(&mut self, desired: Option<Desired>) {
+    fn set_desired(&mut self, desired: Option<Request>) {
         if desired == self.desired {
             return;
         }
-        let name_error = |desired: &Option<Desired>| {
+        let name_error = |desired: &Option<Request>| {
             unusable_name(&desired.as_ref().filter(|(access, _)| access.adds_rules)?.0.device)
         };
         let (old_error, error) = (name_error(&self.desired), name_error(&desired));
@@ -107,7 +107,7 @@ fn clear(device: &str, state: Option<&Path>) {
     Reconciler::new(Access::none(device.to_owned()), state).step(Instant::now());
 }
 
-fn run(changes: &Receiver<Option<Desired>>, state: Option<&Path>, docker_bridges: &DockerBridges) {
+fn run(changes: &Receiver<Option<Request>>, state: Option<&Path>, docker_bridges: &DockerBridges) {
     base::privileges::confine_to_firewall();
     let mut current: Option<Reconciler> = None;
     loop {
@@ -133,7 +133,7 @@ fn run(changes: &Receiver<Option<Desired>>, state: Option<&Path>, docker_bridges
 /// The reconciler for `access`. The rules of a device that is no longer used are removed.
 fn replace_reconciler(
     old: Option<Reconciler>,
-    desired: Option<Desired>,
+    desired: Option<Request>,
     state: Option<&Path>,
 ) -> Option<Reconciler> {
     match (old, desired) {
@@ -220,7 +220,7 @@ impl Reconciler {
         results.push(firewalld::reconcile(&self.ruleset, device, &zones.collect(), state));
         let was_attempted = results.iter().any(|result| !matches!(result, Ok(false)));
         for error in results.into_iter().filter_map(Result::err) {
-            self.fail("cannot update the allow rules", &error);
+            self.log_failure("cannot update the allow rules", &error);
         }
         was_attempted
     }
@@ -239,7 +239,7 @@ impl Reconciler {
             match tables {
                 Ok(Some(tables)) => self.replace(is_legacy, tables),
                 Ok(None) => {}
-                Err(error) => self.fail("cannot read the host's rules", &error),
+                Err(error) => self.log_failure("cannot read the host's rules", &error),
             }
             // A large ruleset that changes all the time takes at most a twentieth of a core.
             let pause = (start.elapsed() * 20).min(MAX_BACKOFF);
@@ -270,7 +270,7 @@ impl Reconciler {
         }
     }
 
-    fn fail(&mut self, action: &str, error: &Error) {
+    fn log_failure(&mut self, action: &str, error: &Error) {
         let message = format!("firewall: {action}: {error}");
         if !self.failures.contains(&message) {
             tracing::warn!("{message}");

@@ -147,7 +147,7 @@ pub struct Ipam {
     address_blocks: Arc<BTreeMap<String, Vec<AddressBlock>>>,
     /// Addresses that were allocated here but belong to another host, until their local owners are
     /// readdressed.
-    yielded: Arc<BTreeSet<(String, IpAddr)>>,
+    yielded_addresses: Arc<BTreeSet<(String, IpAddr)>>,
 }
 
 /// A contiguous range of addresses: the first and the last.
@@ -171,8 +171,8 @@ impl Default for Ipam {
 impl Ipam {
     /// Creates an empty IPAM that quarantines released addresses for `quarantine`.
     pub fn new(quarantine: Duration) -> Self {
-        let (networks, address_blocks, yielded) = Default::default();
-        Self { quarantine, networks, address_blocks, yielded }
+        let (networks, address_blocks, yielded_addresses) = Default::default();
+        Self { quarantine, networks, address_blocks, yielded_addresses }
     }
 
     /// Restores the leases from stored records. A quarantine is cut to its full length from `now`,
@@ -215,17 +215,18 @@ impl Ipam {
     /// Marks a locally allocated address as belonging to another host, so that its local owner is
     /// readdressed.
     pub fn yield_address(&mut self, network: &str, address: IpAddr) {
-        Arc::make_mut(&mut self.yielded).insert((network.to_owned(), address));
+        Arc::make_mut(&mut self.yielded_addresses).insert((network.to_owned(), address));
     }
 
     /// Clears the marks of [`Ipam::yield_address`], once the owners are readdressed.
     pub fn forget_yielded(&mut self) {
-        self.yielded = Arc::default();
+        self.yielded_addresses = Arc::default();
     }
 
     /// Whether [`Ipam::yield_address`] has marked the address.
     pub fn is_yielded(&self, network: &str, address: IpAddr) -> bool {
-        !self.yielded.is_empty() && self.yielded.contains(&(network.to_owned(), address))
+        !self.yielded_addresses.is_empty()
+            && self.yielded_addresses.contains(&(network.to_owned(), address))
     }
 
     /// The number of free addresses in this host's blocks of a network, which need not exist yet.

@@ -181,7 +181,7 @@ struct Reference {
 }
 
 impl Reference {
-    fn usable() -> HashSet<IpAddr> {
+    fn usable_addresses() -> HashSet<IpAddr> {
         let excluded = ["10.0.9.1", "10.0.9.9"].map(ip);
         (1..31)
             .map(|host| ip(&format!("10.0.9.{host}")))
@@ -195,7 +195,7 @@ impl Reference {
 
     fn free(&self, now: u64) -> HashSet<IpAddr> {
         let is_free = |a: &IpAddr| !self.held.contains_key(a) && !self.is_quarantined(*a, now);
-        Self::usable().into_iter().filter(is_free).collect()
+        Self::usable_addresses().into_iter().filter(is_free).collect()
     }
 
     /// Whether `owner` may claim `address`.
@@ -204,7 +204,7 @@ impl Reference {
         match self.held.get(&address) {
             Some(current_owner) => current_owner == owner,
             None => {
-                Self::usable().contains(&address)
+                Self::usable_addresses().contains(&address)
                     && (was_owner || !self.is_quarantined(address, now))
             }
         }
@@ -259,7 +259,7 @@ impl Harness {
             Err(Error::Exhausted { held, resting, .. }) => {
                 prop_assert!(free_addresses.is_empty());
                 prop_assert_eq!(held, self.reference.held.len());
-                prop_assert_eq!(held + resting, Reference::usable().len());
+                prop_assert_eq!(held + resting, Reference::usable_addresses().len());
             }
             Err(other) => prop_assert!(false, "{}", other),
         }

@@ -140,7 +140,7 @@ impl Inventory {
     ) -> Result<Plan, Vec<PlanError>> {
         // The model is rebuilt from the allocators' state.
         let Self { ids, ipam, vnis, drains, published, .. } = self.clone();
-        let model = Model { avoided: self.model.avoided.clone(), ..Model::default() };
+        let model = Model { avoided_peers: self.model.avoided_peers.clone(), ..Model::default() };
         let link = link.clone();
         let next = Self { model, ids, ipam, vnis, drains, published, link, ..Self::default() };
         let mut planner = Planner::new(&self.model, next, now);

@@ -29,19 +29,20 @@ impl Planner<'_> {
         let mut unused_leases = Vec::new();
         for (network, address, lease) in ipam.leases().filter(|(.., l)| l.rests_until.is_none()) {
             let spec = model.networks.get(network).map(|network| &network.spec);
-            let kept = self.addresses.entry(lease.owner.clone()).or_default();
+            let kept_addresses = self.addresses.entry(lease.owner.clone()).or_default();
             let is_yielded = ipam.is_yielded(network, address);
             let is_kept = if let Some(name) = service::name_of_owner(&lease.owner) {
                 let service = services.get(name).filter(|service| service.network == network);
                 let service = service.filter(|service| !is_yielded || !service.is_allocated());
-                let keeps = |(service, spec): (&&_, _)| {
-                    service::keeps_address(service, spec, address, kept)
+                let keeps_vip = |(service, spec): (&&_, _)| {
+                    service::keeps_address(service, spec, address, kept_addresses)
                 };
-                service.zip(spec).is_some_and(keeps)
+                service.zip(spec).is_some_and(keeps_vip)
             } else {
                 let port = ports.get(&*lease.owner).filter(|port| port.network == network);
                 let port = port.filter(|port| !is_yielded || is_explicit(port, address));
-                port.zip(spec).is_some_and(|(port, spec)| keeps_address(port, spec, address, kept))
+                port.zip(spec)
+                    .is_some_and(|(port, spec)| keeps_address(port, spec, address, kept_addresses))
             };
             if !is_kept {
                 unused_leases.push((network.to_owned(), address, lease.owner.clone()));
@@ -87,11 +88,11 @@ impl Planner<'_> {
     /// Allocates an address of each IP version that the port lacks and its network has.
     pub(super) fn allocate_addresses(&mut self, port: &config::Port) {
         for family in [Family::V4, Family::V6] {
-            let leased = self.addresses.get(&port.name).into_iter().flatten();
+            let leased_addresses = self.addresses.get(&port.name).into_iter().flatten();
             let network = self.next.model.networks.get(&port.network).into_iter();
             let subnets = network.flat_map(|network| &network.spec.subnets);
             let has_subnet = has_family(subnets.map(|subnet| &subnet.prefix), family);
-            if port.is_given(family) && has_subnet && !has_family(leased, family) {
+            if port.is_given(family) && has_subnet && !has_family(leased_addresses, family) {
                 let result = self.next.ipam.allocate(&port.network, family, &port.name, self.now);
                 self.record_lease(&port.name, None, result);
             }
@@ -101,8 +102,10 @@ impl Planner<'_> {
     pub(super) fn allocate_vips(&mut self, spec: &config::Service) {
         let Some(network) = self.next.model.networks.get(&spec.network) else { return };
         let owner = service::owner(&spec.name);
-        let kept = self.addresses.get(&owner).map_or(&[][..], Vec::as_slice);
-        for result in service::allocate(&mut self.next.ipam, spec, &network.spec, kept, self.now) {
+        let kept_addresses = self.addresses.get(&owner).map_or(&[][..], Vec::as_slice);
+        for result in
+            service::allocate(&mut self.next.ipam, spec, &network.spec, kept_addresses, self.now)
+        {
             self.record_lease(&owner, None, result);
         }
     }
@@ -135,17 +138,17 @@ impl Planner<'_> {
 }
 
 /// Whether a port keeps a leased address: an explicit one, or its first still valid automatic one
-/// of an IP version. An automatic one is added to `kept`.
+/// of an IP version. An automatic one is added to `kept_addresses`.
 fn keeps_address(
     port: &config::Port,
     network: &config::Network,
     address: IpAddr,
-    kept: &mut Vec<IpNet>,
+    kept_addresses: &mut Vec<IpNet>,
 ) -> bool {
     let family = Family::of(address);
-    let needs_address = port.is_given(family) && !has_family(kept.iter(), family);
+    let needs_address = port.is_given(family) && !has_family(kept_addresses.iter(), family);
     let net = assignable(network, address).filter(|_| needs_address);
-    kept.extend(net);
+    kept_addresses.extend(net);
     net.is_some() || is_explicit(port, address)
 }
 

@@ -79,14 +79,15 @@ impl Planner<'_> {
     pub(crate) fn assign_vnis(&mut self, desired: &Desired) {
         let overlays = desired.networks().filter_map(|spec| Some((&spec.name, spec.overlay?.vni)));
         let (explicit, automatic): (Vec<_>, Vec<_>) = overlays.partition(|(_, vni)| vni.is_some());
-        let mut used: HashSet<Vni> = explicit.iter().filter_map(|(_, vni)| *vni).collect();
+        let mut used_vnis: HashSet<Vni> = explicit.iter().filter_map(|(_, vni)| *vni).collect();
         let (kept_vnis, automatic): (Vec<_>, Vec<_>) = automatic
             .into_iter()
             .map(|(name, _)| (name, self.next.vnis.get(name).copied()))
-            .partition(|(_, previous)| previous.is_some_and(|vni| used.insert(vni)));
+            .partition(|(_, old_vni)| old_vni.is_some_and(|vni| used_vnis.insert(vni)));
         let mut free_vnis = (FIRST_VNI..1 << 24).filter_map(Vni::new);
-        let new_vnis =
-            automatic.into_iter().map(|(name, _)| (name, free_vnis.find(|vni| used.insert(*vni))));
+        let new_vnis = automatic
+            .into_iter()
+            .map(|(name, _)| (name, free_vnis.find(|vni| used_vnis.insert(*vni))));
         let assignments = explicit.into_iter().chain(kept_vnis).chain(new_vnis);
         let vnis: BTreeMap<String, Vni> =
             assignments.filter_map(|(name, vni)| Some((name.clone(), vni?))).collect();

@@ -65,10 +65,11 @@ impl<'a> Planner<'a> {
                 let owner = Owner::Vlan(device, tagging);
                 let Some(segment) = self.segment_id(network, owner, old_segment) else { return };
                 ageing.insert(segment, interval);
-                let Some(extended) = self.check_vlans(network, trunk.with(segment, tagging)) else {
+                let Some(extended_trunk) = self.check_vlans(network, trunk.with(segment, tagging))
+                else {
                     return;
                 };
-                trunk = extended;
+                trunk = extended_trunk;
             }
             let (generation, device) = (self.next.ids.generation(id), device.to_owned());
             let trunk = Arc::new(trunk);
@@ -79,9 +80,10 @@ impl<'a> Planner<'a> {
 
     pub(super) fn plan_networks(&mut self, desired: &Desired) {
         let services = desired.services().filter(|service| service.is_published());
-        let publishing: HashSet<&str> = services.map(|service| &*service.network).collect();
+        let publishing_networks: HashSet<&str> =
+            services.map(|service| &*service.network).collect();
         for (origin, spec) in &desired.networks {
-            self.plan_network(desired, *origin, spec, publishing.contains(&*spec.name));
+            self.plan_network(desired, *origin, spec, publishing_networks.contains(&*spec.name));
         }
         self.next.model.routings = Arc::new(desired.routings.clone());
         let networks = &self.next.model.networks;

@@ -39,10 +39,10 @@ pub(crate) fn affects_port_allocation(spec: &config::Service) -> bool {
 }
 
 /// A service's listeners, with the allocated published ports filled in.
-pub(crate) fn ports(spec: &config::Service, allocated: &AllocatedPorts) -> Vec<Listener> {
+pub(crate) fn ports(spec: &config::Service, allocations: &AllocatedPorts) -> Vec<Listener> {
     let port = |listener: &Listener| {
         let is_automatic = listener.published_ports().is_none();
-        let port = is_automatic.then(|| allocated.get(&listener_key(spec, listener))).flatten();
+        let port = is_automatic.then(|| allocations.get(&listener_key(spec, listener))).flatten();
         port.map_or(*listener, |port| published_at(*listener, *port))
     };
     spec.ports.iter().map(port).collect()
@@ -68,28 +68,29 @@ impl Planner<'_> {
             .filter(|(_, port)| port.published.is_some_and(|published| published.port.is_none()))
             .map(|(spec, port)| (listener_key(spec, port), *port))
             .collect();
-        let old = std::mem::take(&mut self.next.published);
-        let (mut allocated, mut used_ports) = (AllocatedPorts::default(), HashSet::new());
+        let old_allocations = std::mem::take(&mut self.next.published);
+        let (mut allocations, mut used_ports) = (AllocatedPorts::default(), HashSet::new());
         for (key, listener) in &auto_listeners {
-            let Some(&port) = old.get(key) else { continue };
+            let Some(&port) = old_allocations.get(key) else { continue };
             if let Some((_, service)) = claims.conflict(published_at(*listener, port)) {
                 let (service, owner) = (service.to_owned(), key.0.clone());
                 self.errors.push(PlanError::Published { service, port, owner });
             }
             used_ports.insert((listener.protocol, port));
-            allocated.insert(key.clone(), port);
+            allocations.insert(key.clone(), port);
         }
         for (key, listener) in auto_listeners {
-            if allocated.contains_key(&key) {
+            if allocations.contains_key(&key) {
                 continue;
             }
             let protocol = listener.protocol;
             // A new port is free on all addresses, so it stays valid if the address changes.
-            let published = listener.published.map(|own| Published { address: None, ..own });
+            let published =
+                listener.published.map(|published| Published { address: None, ..published });
             let on_all_addresses = Listener { published, ..listener };
             let is_free = |&port: &u16| {
                 !used_ports.contains(&(protocol, port))
-                    && !desired.occupied.contains(&(protocol, port))
+                    && !desired.occupied_ports.contains(&(protocol, port))
                     && claims.conflict(published_at(on_all_addresses, port)).is_none()
             };
             let Some(port) = candidates(&key).find(is_free) else {
@@ -97,16 +98,19 @@ impl Planner<'_> {
                 continue;
             };
             used_ports.insert((protocol, port));
-            allocated.insert(key, port);
+            allocations.insert(key, port);
         }
         let record =
             |listening: &ListenerKey, port| PublishedRecord { listening: listening.clone(), port };
-        let released =
-            old.keys().filter(|key| !allocated.contains_key(*key)).map(|key| record(key, None));
-        let changed = allocated.iter().filter(|(key, port)| old.get(*key) != Some(port));
+        let released = old_allocations
+            .keys()
+            .filter(|key| !allocations.contains_key(*key))
+            .map(|key| record(key, None));
+        let changed =
+            allocations.iter().filter(|(key, port)| old_allocations.get(*key) != Some(port));
         self.plan.published =
             released.chain(changed.map(|(key, port)| record(key, Some(*port)))).collect();
-        self.next.published = allocated;
+        self.next.published = allocations;
     }
 }
 

@@ -27,18 +27,19 @@ pub(crate) fn update_drains(
     service: Option<&Service>,
 ) -> Vec<DrainRecord> {
     let old: BTreeMap<BackendTarget, Duration> =
-        drains_of(drains, name).map(|(place, since)| (place.clone(), since)).collect();
+        drains_of(drains, name).map(|(target, since)| (target.clone(), since)).collect();
     let new_drains = service.into_iter().flat_map(|service| {
         let statuses = service.spec.backends.iter().zip(&service.standings);
         statuses
             .filter_map(|(backend, status)| Some((&backend.place, status.drains_since?)))
-            .chain(service.removed.iter().map(|(place, since)| (place, *since)))
+            .chain(service.removed.iter().map(|(target, since)| (target, *since)))
     });
     let new_drains: BTreeMap<&BackendTarget, Duration> = new_drains.collect();
-    let ended =
-        old.keys().filter(|place| !new_drains.contains_key(place)).map(|place| (place, None));
-    let started = new_drains.iter().filter(|(place, since)| old.get(**place) != Some(since));
-    let changes = ended.chain(started.map(|(place, since)| (*place, Some(*since))));
+    let ended_drains =
+        old.keys().filter(|target| !new_drains.contains_key(target)).map(|target| (target, None));
+    let started_drains =
+        new_drains.iter().filter(|(target, since)| old.get(**target) != Some(since));
+    let changes = ended_drains.chain(started_drains.map(|(target, since)| (*target, Some(*since))));
     let record = |(backend, since): (&BackendTarget, Option<Duration>)| {
         let key = (name.to_owned(), backend.clone());
         match since {
@@ -54,8 +55,8 @@ impl Inventory {
     /// Plans the end of the drains that have timed out; `None` if there are none. The cost is
     /// proportional to the number of draining backends.
     pub fn pass(&self, now: Duration) -> Option<Plan> {
-        let draining = self.drains.keys().map(|(service, _)| service.clone()).collect();
-        self.change_status(&draining, |service| {
+        let service_names = self.drains.keys().map(|(service, _)| service.clone()).collect();
+        self.change_status(&service_names, |service| {
             for status in &mut service.standings {
                 status.is_drained |= has_timed_out(&service.spec, status.drains_since, now);
             }

@@ -262,23 +262,26 @@ impl Planner<'_> {
         old: Option<&Arc<config::Service>>,
         new: Option<&Arc<config::Service>>,
     ) -> Option<()> {
-        let previous = require_found(old.map(|spec| self.next.model.remove_service(&spec.name)))?;
-        for spec in previous.iter().map(|previous| &previous.spec).chain(new) {
+        let old_service =
+            require_found(old.map(|spec| self.next.model.remove_service(&spec.name)))?;
+        for spec in old_service.iter().map(|old_service| &old_service.spec).chain(new) {
             let network = self.old.networks.get(&spec.network)?;
-            let others = self.next.model.services_of(network.id).map(|other| &other.spec);
+            let other_services =
+                self.next.model.services_of(network.id).map(|service| &service.spec);
             let replacement = new.filter(|new| new.network == spec.network);
-            let publishes = others.chain(replacement).any(|spec| spec.is_published());
+            let publishes = other_services.chain(replacement).any(|spec| spec.is_published());
             if published::affects_port_allocation(spec) || network.publishes != publishes {
                 return None;
             }
         }
-        previous.iter().for_each(|previous| self.release_vips(previous, new));
-        let current = require_found(new.map(|spec| self.add_service(spec, previous.as_ref())))?;
+        old_service.iter().for_each(|old_service| self.release_vips(old_service, new));
+        let new_service =
+            require_found(new.map(|spec| self.add_service(spec, old_service.as_ref())))?;
         if let Some(spec) = new.or(old) {
             let drains = &mut self.next.drains;
-            self.plan.drains = service::update_drains(drains, &spec.name, current.as_deref());
+            self.plan.drains = service::update_drains(drains, &spec.name, new_service.as_deref());
         }
-        self.plan.changes.extend(match (previous, current) {
+        self.plan.changes.extend(match (old_service, new_service) {
             (Some(old), Some(new)) => (old != new).then_some(Change::ServiceChanged { old, new }),
             (old, new) => old.map(Change::ServiceRemoved).or(new.map(Change::ServiceAdded)),
         });

@@ -15,9 +15,9 @@ pub(super) struct Element {
 /// The elements of a set in the table of `chain`. `None` if it cannot be read, has a catch-all
 /// element, or has more than [`MAX_ELEMENTS`].
 pub(super) fn elements(chain: &ChainId, set: &str) -> Option<Vec<Element>> {
-    let listed = Nftables::open().ok()?.set_elements(chain, set, MAX_ELEMENTS).ok()??;
+    let raw_elements = Nftables::open().ok()?.set_elements(chain, set, MAX_ELEMENTS).ok()??;
     let mut bounds: Vec<_> =
-        listed.iter().map(|bytes| bound(Attributes(bytes))).collect::<Option<_>>()?;
+        raw_elements.iter().map(|bytes| bound(Attributes(bytes))).collect::<Option<_>>()?;
     let is_interval_set = bounds.iter().any(|bound| !bound.is_start);
     // Where two intervals are adjacent, the end of the first sorts before the start of the second.
     bounds.sort();

@@ -102,15 +102,17 @@ fn the_reply_of_a_published_port_is_evaluated() {
         let (source, destination) = ([198, 51, 100, 1].into(), [240, 0, 0, 1].into());
         let (protocol, ports) = (protocol::TCP, Some((6000, 80)));
         let client = Flow { source, destination, protocol, ports, is_new: true };
-        let letters = || match client.inbound("out", [192, 0, 2, 1].into()).unwrap() {
-            Some(Onward::Forwarded { request, reply, .. }) => [letter(&request), letter(&reply)],
+        let outcome_codes = || match client.inbound("out", [192, 0, 2, 1].into()).unwrap() {
+            Some(Onward::Forwarded { request, reply, .. }) => {
+                [outcome_code(&request), outcome_code(&reply)]
+            }
             other => panic!("{other:?}"),
         };
         sh("echo 1 >/proc/sys/net/ipv4/ip_forward; iptables-nft -P FORWARD DROP
             iptables-nft -A FORWARD -m conntrack --ctstate DNAT -j ACCEPT");
-        assert_eq!(letters(), ['p', 'p']);
+        assert_eq!(outcome_codes(), ['p', 'p']);
         sh("iptables-nft -t raw -A PREROUTING -i out -j DROP");
-        assert_eq!(letters(), ['p', 'b']);
+        assert_eq!(outcome_codes(), ['p', 'b']);
     });
 }
 
