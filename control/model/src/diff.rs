@@ -168,12 +168,8 @@ impl Model {
         changes.extend(old_underlay.filter(|u| !is_kept(u)).cloned().map(Change::UnderlayRemoved));
         if let Some(new) = &new.underlay {
             let changed = |old, new| Change::UnderlayChanged { old, new };
-            changes.extend(update(
-                old_underlay.filter(is_kept),
-                new,
-                Change::UnderlayAdded,
-                changed,
-            ));
+            let old = old_underlay.filter(is_kept);
+            changes.extend(update(old, new, Change::UnderlayAdded, changed));
         }
         for new in new.uplinks.values() {
             let changed = |old, new| Change::UplinkChanged { old, new };

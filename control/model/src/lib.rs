@@ -10,7 +10,7 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `network`, `endpoint`, `overlay`, `service`, `uplink`, `origin` | the objects of a [`Model`] |
+//! | `network`, `endpoint`, `overlay`, `service`, `uplink` | the objects of a [`Model`] |
 //! | `address_index`, `service_index` | lookups between services and their backends |
 //! | `avoidance` | peers whose backends get no new connections |
 //! | `diff` | the [`Change`]s between two models |
@@ -33,7 +33,6 @@ mod id_table;
 mod ids;
 pub mod ipam;
 mod network;
-mod origin;
 mod overlay;
 mod plan;
 mod service;
@@ -61,7 +60,6 @@ pub use endpoint::Endpoint;
 pub use id_table::IdTable;
 pub use ids::{Error as IdError, Ids};
 pub use network::Network;
-pub use origin::Origin;
 pub use overlay::{Link, MacKey, Peer, Remote, Underlay, VniRecord};
 pub use plan::error::PlanError;
 pub use plan::inventory::{Inventory, Plan, Retired};
@@ -101,6 +99,18 @@ pub struct Model {
     routings: Arc<Routings>,
     /// The avoided peers, by name.
     avoided_peers: Arc<BTreeMap<String, Avoidance>>,
+}
+
+/// Where an object is defined.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Origin {
+    /// In the configuration file. The object is added and removed by reloads.
+    File,
+    /// Created at run time. The object persists until it is removed.
+    Api,
+    /// On another host of the cluster.
+    Cluster,
 }
 
 impl Model {

@@ -200,11 +200,8 @@ fn write_services(page: &mut Page, snapshot: &MetricsSnapshot) {
         .map(|((protocol, state), count)| ([("protocol", *protocol), ("state", *state)], count));
     let help = "Tracked connections to services and external hosts.";
     page.family("connections", help, connections);
-    page.single(
-        "connections_limit",
-        "Capacity of the connection table.",
-        snapshot.connections_limit,
-    );
+    let help = "Capacity of the connection table.";
+    page.single("connections_limit", help, snapshot.connections_limit);
     for (name, count) in snapshot.balancing.named() {
         let help = descriptions::of(&format!("balancing.{name}"));
         page.single(&format!("connections_{name}_total"), help, count);

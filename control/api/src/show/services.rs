@@ -260,8 +260,8 @@ impl ViewBuilder<'_> {
                 rows.push(listener(port, v4, vip.map(|vip| SocketAddr::new(vip, port.port)), None));
             }
             let Some(published) = port.published else { continue };
-            for &ip in published.address.as_ref().map_or(&host_addresses[..], std::slice::from_ref)
-            {
+            let bind_address = published.address.as_ref().map(std::slice::from_ref);
+            for &ip in bind_address.unwrap_or(&host_addresses) {
                 // The proxy serves an IP version that the network lacks from the other one.
                 let v4 = if has_family(&ip.is_ipv4()) { ip.is_ipv4() } else { ip.is_ipv6() };
                 let address = published.port.map(|port| SocketAddr::new(ip, port));

@@ -65,11 +65,9 @@ impl<'a> Planner<'a> {
                 let owner = Owner::Vlan(device, tagging);
                 let Some(segment) = self.segment_id(network, owner, old_segment) else { return };
                 ageing.insert(segment, interval);
-                let Some(extended_trunk) = self.check_vlans(network, trunk.with(segment, tagging))
-                else {
-                    return;
-                };
-                trunk = extended_trunk;
+                let result = trunk.with(segment, tagging);
+                let Some(new_trunk) = self.check_vlans(network, result) else { return };
+                trunk = new_trunk;
             }
             let (generation, device) = (self.next.ids.generation(id), device.to_owned());
             let trunk = Arc::new(trunk);
@@ -206,9 +204,8 @@ impl<'a> Planner<'a> {
             old.segment == segment && is_same_network && old.spec.device.is_as_good_as(&port.device)
         };
         let old_id = old.filter(keeps_port).map(|old| old.id);
-        let Some(id) = self.port_id(&port.name, Owner::Endpoint(&port.name), old_id) else {
-            return;
-        };
+        let owner = Owner::Endpoint(&port.name);
+        let Some(id) = self.port_id(&port.name, owner, old_id) else { return };
         self.next.has_fallback_mac |= port.mac.is_none() && !is_host_port && mac != derive(0);
         let (generation, spec) = (self.next.ids.generation(id), port.clone());
         let endpoint = Endpoint { id, generation, segment, origin, spec, addresses, mac };

@@ -191,9 +191,8 @@ impl Planner<'_> {
         if let Some(key) = added.map(count_key) {
             remote_counts.insert(key, remote_counts.get(&key).map_or(1, |count| count + 1));
         }
-        for name in
-            BTreeSet::from_iter(removed.into_iter().chain(added).map(|remote| &remote.spec.peer))
-        {
+        let peer_names = removed.into_iter().chain(added).map(|remote| &remote.spec.peer);
+        for name in BTreeSet::from_iter(peer_names) {
             let Some(peer) = self.old.peers.get(name).cloned() else { continue };
             let segments = self.next.segments_of(peer.id);
             let new_peer = Peer { segments, ..(*peer).clone() };
