@@ -15,7 +15,6 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 use thiserror::Error;
-
 use zeroize::Zeroizing;
 
 /// The file in the state directory with the certificate and its private key, in PEM.
@@ -137,7 +136,7 @@ mod tests {
     use crate::testing::new_identity;
 
     #[test]
-    fn identity_is_created_once_with_mode_0600() {
+    fn identity_is_created_once_and_kept_private() {
         let directory = tempfile::tempdir().unwrap();
         let created = Identity::open(directory.path()).unwrap();
         let reopened = Identity::open(directory.path()).unwrap();
@@ -146,6 +145,8 @@ mod tests {
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1, "nothing else is left");
         assert_ne!(new_identity().fingerprint(), created.fingerprint());
+        let expected = format!("Identity({})", created.fingerprint());
+        assert_eq!(format!("{created:?}"), expected, "the private key is omitted");
     }
 
     /// `openssl x509 -fingerprint -sha256` prints the same digits.
@@ -180,11 +181,5 @@ mod tests {
             assert!(matches!(result, Err(Error::Damaged { .. })), "{result:?}");
             assert_eq!(fs::read_to_string(&path).unwrap(), damaged);
         }
-    }
-
-    #[test]
-    fn debug_output_omits_the_private_key() {
-        let identity = new_identity();
-        assert_eq!(format!("{identity:?}"), format!("Identity({})", identity.fingerprint()));
     }
 }

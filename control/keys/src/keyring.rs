@@ -3,6 +3,7 @@
 
 mod epochs;
 mod peer_state;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
@@ -111,7 +112,7 @@ struct Context {
     /// The SPIs of other inbound SAs, such as static ones.
     foreign_spis: HashSet<Spi>,
     /// Whether this host has an underlay address.
-    online: bool,
+    has_address: bool,
     last_connection: u64,
     connections: HashMap<ConnectionId, PeerId>,
     random: Random,
@@ -126,7 +127,7 @@ impl Keyring {
             policy: KeyPolicy::default(),
             spis: HashSet::new(),
             foreign_spis: HashSet::new(),
-            online: false,
+            has_address: false,
             last_connection: 0,
             connections: HashMap::new(),
             random,
@@ -154,7 +155,7 @@ impl Keyring {
 
     pub(crate) fn configure(&mut self, spec: &KeyingSpec, now: Duration) {
         self.cx.foreign_spis = spec.taken.iter().copied().collect();
-        let was_online = std::mem::replace(&mut self.cx.online, spec.address.is_some());
+        let had_address = std::mem::replace(&mut self.cx.has_address, spec.address.is_some());
         let old_policy = std::mem::replace(&mut self.cx.policy, spec.policy);
         let policy = spec.policy;
         let parameters_changed =
@@ -165,7 +166,7 @@ impl Keyring {
             peer.is_some_and(|peer| peer.fingerprint == state.peer.fingerprint)
         };
         self.select(|state| !is_retained(state)).into_iter().for_each(|id| self.remove(id, now));
-        let needs_review = old_policy != policy || was_online != self.cx.online;
+        let needs_review = old_policy != policy || had_address != self.cx.has_address;
         for (id, peer) in desired {
             let Some(state) = self.peers.get(&id) else {
                 self.insert(*peer, now);
@@ -240,7 +241,6 @@ impl Keyring {
 
     fn insert(&mut self, peer: Peer, now: Duration) {
         let start = self.reserve_start(now);
-
         let state = match self.saved.remove(&peer.fingerprint) {
             Some(saved) => PeerState::restored(peer, saved, &mut self.cx),
             None => PeerState::new(peer, start),
@@ -280,10 +280,6 @@ impl Keyring {
 }
 
 impl Context {
-    fn push_action(&mut self, action: Action) {
-        self.actions.push_back(action);
-    }
-
     fn next_connection_id(&mut self) -> ConnectionId {
         self.last_connection += 1;
         ConnectionId(self.last_connection)
@@ -292,14 +288,14 @@ impl Context {
     fn connect(&mut self, peer: Peer) -> ConnectionId {
         let conn = self.next_connection_id();
         self.connections.insert(conn, peer.id);
-        self.push_action(Action::Connect { conn, peer });
+        self.actions.push_back(Action::Connect { conn, peer });
         conn
     }
 
     /// Closes a connection. Later messages on it are ignored.
     fn close(&mut self, conn: ConnectionId) {
         self.connections.remove(&conn);
-        self.push_action(Action::Close(conn));
+        self.actions.push_back(Action::Close(conn));
     }
 
     /// Allocates a random unused inbound SPI below [`FIRST_FOREIGN_SPI`].

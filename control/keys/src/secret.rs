@@ -12,6 +12,9 @@ use dataplane::aead::Cipher;
 use dataplane::ids::{Spi, WorkerId};
 use zeroize::Zeroizing;
 
+use crate::Sa;
+use crate::message::SaParameters;
+
 /// The start of HKDF's `info` (RFC 5869, 3.2). The number is the version of this derivation.
 const HKDF_LABEL: &[u8] = b"heddle esp 1";
 /// RFC 4106, 4; RFC 7634, 2.
@@ -33,6 +36,11 @@ pub(crate) enum Role {
 pub struct KeyMaterial(Zeroizing<Vec<u8>>);
 
 impl Secret {
+    pub(crate) fn sa(&self, sender: Role, worker: WorkerId, spi: Spi, params: SaParameters) -> Sa {
+        let SaParameters { cipher, udp_encap: in_udp, .. } = params;
+        Sa { worker, spi, cipher, material: self.material(sender, worker, spi, cipher), in_udp }
+    }
+
     /// Derives the key and salt for one of `sender`'s workers and one of the receiver's SPIs.
     pub(crate) fn material(
         &self,
@@ -78,9 +86,7 @@ impl KeyMaterial {
 
     /// The first four bytes of each nonce.
     pub fn salt(&self) -> [u8; SALT_BYTES] {
-        let mut salt = [0; SALT_BYTES];
-        salt.copy_from_slice(&self.0[self.0.len() - SALT_BYTES..]);
-        salt
+        *self.0.last_chunk().expect("the material ends with the salt")
     }
 }
 
@@ -132,20 +138,13 @@ mod tests {
 
     /// The values are from Python's `hmac`. If they change, hosts of two versions derive different keys.
     #[test]
-    fn key_derivation_matches_the_test_vector() {
+    fn derived_key_matches_the_test_vector_and_is_never_printed() {
         let secret = Secret(Zeroizing::new([7; 32]));
         let spi = Spi::new(0x1234_5678).unwrap();
         let material = secret.material(Role::Responder, WorkerId(3), spi, Cipher::Aes128Gcm);
         let hex = |bytes: &[u8]| bytes.iter().map(|b| format!("{b:02x}")).collect::<String>();
         assert_eq!(hex(material.key()), "c4923cdc4cf0fcb8471fb19408979c87");
         assert_eq!(hex(&material.salt()), "55d0d35c");
-    }
-
-    #[test]
-    fn debug_output_omits_key_material() {
-        let secret = Secret(Zeroizing::new([0xab; 32]));
-        let spi = Spi::new(256).unwrap();
-        let material = secret.material(Role::Initiator, WorkerId(0), spi, Cipher::Aes256Gcm);
         assert_eq!(format!("{secret:?} {material:?}"), "Secret(..) Material(..)");
     }
 }

@@ -23,7 +23,6 @@ use base::privileges::{SandboxProfile, confine};
 use base::service_thread::ServiceThread;
 use config::KEY_EXCHANGE_PORT;
 use rustix::time::{ClockId, clock_gettime};
-
 use thiserror::Error;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -33,8 +32,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 use super::keyring::{Action, ConnectionId, Event, Host, Keyring, Saved};
 use super::message::{MAX_BYTES_PER_CONNECTION, Message};
-
-use super::tls::{self, PinnedFingerprints, Tls};
+use super::tls::{self, Tls};
 use super::{Command, Identity, KeyExchangeError, KeyingSpec, Peer, PeerId, Status, Usage};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -81,7 +79,7 @@ enum Request {
 /// The channel for events from connection tasks and from the control thread.
 type EventSender = UnboundedSender<(ConnectionId, Event)>;
 /// An authenticated connection, and the event that reports it.
-type Established = Result<(TlsStream<TcpStream>, Event), KeyExchangeError>;
+type HandshakeResult = Result<(TlsStream<TcpStream>, Event), KeyExchangeError>;
 
 impl Thread {
     /// Starts the thread in the caller's network namespace. It is idle until it gets a
@@ -95,7 +93,22 @@ impl Thread {
         saved: Saved,
     ) -> Result<(Self, UnboundedReceiver<Batch>), StartError> {
         let (commands, batches) = unbounded_channel();
-        let exchanges = Exchanges::new(identity, workers, commands, saved)?;
+        let mut keyring =
+            Keyring::new(Host { fingerprint: identity.fingerprint(), workers }, Box::new(random));
+        keyring.restore(saved);
+        let exchanges = Exchanges {
+            keyring,
+            tls: Tls::new(identity)?,
+            port: KEY_EXCHANGE_PORT,
+            address: None,
+            listener: None,
+            is_bind_error_logged: false,
+            known_addresses: HashSet::new(),
+            connections: HashMap::new(),
+            handshakes: BTreeMap::new(),
+            events: unbounded_channel(),
+            commands,
+        };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let work = move |requests| {
             confine(SandboxProfile::Serve);
@@ -117,18 +130,21 @@ impl Thread {
     /// Ends the thread and returns the state for its successor, in this process or the next. Its last
     /// data plane commands are in the channel by then.
     pub fn save(&mut self) -> Saved {
-        let (reply, saved) = sync_channel(1);
-        self.0.ask(Request::Save(reply));
-        let saved = saved.recv_timeout(RETRY_INTERVAL).unwrap_or_default();
+        let saved = self.query(Request::Save);
         self.0.end();
         saved
     }
 
     /// The status of each peer. It has no secrets.
     pub fn status(&self) -> Vec<Status> {
-        let (reply, status) = sync_channel(1);
-        self.0.ask(Request::Status(reply));
-        status.recv_timeout(RETRY_INTERVAL).unwrap_or_default()
+        self.query(Request::Status)
+    }
+
+    /// Returns the default if the thread does not reply in time.
+    fn query<T: Default>(&self, request: fn(SyncSender<T>) -> Request) -> T {
+        let (reply_to, reply) = sync_channel(1);
+        self.0.ask(request(reply_to));
+        reply.recv_timeout(RETRY_INTERVAL).unwrap_or_default()
     }
 }
 
@@ -149,7 +165,6 @@ impl Batch {
 struct Exchanges {
     keyring: Keyring,
     tls: Tls,
-    pinned: Arc<PinnedFingerprints>,
     port: u16,
     address: Option<IpAddr>,
     listener: Option<TcpListener>,
@@ -163,38 +178,10 @@ struct Exchanges {
 }
 
 impl Exchanges {
-    fn new(
-        identity: &Identity,
-        workers: u8,
-        commands: UnboundedSender<Batch>,
-        saved: Saved,
-    ) -> Result<Self, StartError> {
-        let pinned = Arc::new(PinnedFingerprints::default());
-        let host = Host { fingerprint: identity.fingerprint(), workers };
-        let mut keyring = Keyring::new(host, Box::new(random));
-        keyring.restore(saved);
-        Ok(Self {
-            keyring,
-            tls: Tls::new(identity, Arc::clone(&pinned))?,
-            pinned,
-            port: KEY_EXCHANGE_PORT,
-            address: None,
-            listener: None,
-            is_bind_error_logged: false,
-            known_addresses: HashSet::new(),
-            connections: HashMap::new(),
-            handshakes: BTreeMap::new(),
-            events: unbounded_channel(),
-            commands,
-        })
-    }
-
     async fn run(mut self, mut requests: UnboundedReceiver<Request>) {
         loop {
             self.keyring.handle_timeout(now());
-            while let Some(action) = self.keyring.next_action() {
-                self.execute(action);
-            }
+            self.execute_actions();
             self.listen();
             let due =
                 self.keyring.next_timeout().map_or(MAX_SLEEP, |due| due.saturating_sub(now()));
@@ -221,9 +208,7 @@ impl Exchanges {
             Request::Status(reply) => _ = reply.send(self.keyring.status(now())),
             Request::Save(reply) => {
                 let saved = self.keyring.save(now());
-                while let Some(action) = self.keyring.next_action() {
-                    self.execute(action);
-                }
+                self.execute_actions();
                 let _ = reply.send(saved);
             }
         }
@@ -234,7 +219,7 @@ impl Exchanges {
             (self.address, self.port) = (spec.address, spec.port);
             (self.listener, self.is_bind_error_logged) = (None, false);
         }
-        self.pinned.replace(spec.peers.iter().map(|peer| peer.fingerprint));
+        self.tls.pin(spec.peers.iter().map(|peer| peer.fingerprint));
         self.known_addresses = spec.hosts.iter().copied().collect();
         self.keyring.configure(spec, now());
     }
@@ -245,6 +230,12 @@ impl Exchanges {
             self.connections.remove(&conn);
         }
         self.keyring.handle_event(conn, event, now());
+    }
+
+    fn execute_actions(&mut self) {
+        while let Some(action) = self.keyring.next_action() {
+            self.execute(action);
+        }
     }
 
     fn execute(&mut self, action: Action) {
@@ -335,7 +326,7 @@ impl Exchanges {
             self.handshakes.remove(&oldest);
             self.connections.remove(&oldest);
         }
-        let (conn, server) = (self.keyring.next_connection_id(), self.tls.server());
+        let (conn, server) = (self.keyring.next_connection_id(), Arc::clone(&self.tls.server));
         self.handshakes.insert(conn, from);
         self.spawn_connection(conn, async move {
             let handshake = timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(server).accept(stream));
@@ -352,7 +343,7 @@ impl Exchanges {
     fn spawn_connection(
         &mut self,
         conn: ConnectionId,
-        handshake: impl Future<Output = Established> + Send + 'static,
+        handshake: impl Future<Output = HandshakeResult> + Send + 'static,
     ) {
         let ((outbox, mut messages), events) = (unbounded_channel(), self.events.0.clone());
         self.connections.insert(conn, outbox);
@@ -371,7 +362,7 @@ impl Exchanges {
 }
 
 async fn relay_messages(
-    established: Established,
+    established: HandshakeResult,
     mut messages: UnboundedReceiver<Message>,
     report: impl Fn(Event),
 ) -> Result<(), KeyExchangeError> {
@@ -444,8 +435,7 @@ fn classify_error(error: io::Error) -> KeyExchangeError {
 
 /// The time since boot, including suspend.
 fn now() -> Duration {
-    let time = clock_gettime(ClockId::Boottime);
-    Duration::try_from(time).unwrap_or_default()
+    Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or_default()
 }
 
 fn random() -> u32 {

@@ -30,22 +30,13 @@ const LABEL: &[u8] = b"EXPORTER-heddle-esp";
 pub(crate) const REFUSAL_ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 46];
 
 #[derive(Debug, Default)]
-pub(crate) struct PinnedFingerprints(RwLock<HashSet<Fingerprint>>);
+struct PinnedFingerprints(RwLock<HashSet<Fingerprint>>);
 
 pub(crate) struct Tls {
     endpoint: TlsEndpoint,
-    server: Arc<ServerConfig>,
-}
-
-impl PinnedFingerprints {
-    pub(crate) fn replace(&self, fingerprints: impl IntoIterator<Item = Fingerprint>) {
-        let mut pinned = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        *pinned = fingerprints.into_iter().collect();
-    }
-
-    fn contains(&self, fingerprint: &Fingerprint) -> bool {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).contains(fingerprint)
-    }
+    pinned: Arc<PinnedFingerprints>,
+    /// It accepts only clients whose certificates are [pinned](Self::pin).
+    pub(crate) server: Arc<ServerConfig>,
 }
 
 impl Trust for PinnedFingerprints {
@@ -55,7 +46,7 @@ impl Trust for PinnedFingerprints {
         _: &[CertificateDer<'_>],
     ) -> Result<(), Error> {
         let fingerprint = fingerprint(certificate);
-        if self.contains(&fingerprint) {
+        if self.0.read().unwrap_or_else(PoisonError::into_inner).contains(&fingerprint) {
             return Ok(());
         }
         let unknown = OtherError(Arc::new(UnknownCertificate(fingerprint)));
@@ -64,22 +55,21 @@ impl Trust for PinnedFingerprints {
 }
 
 impl Tls {
-    /// The server accepts only clients whose certificates are `pinned`.
-    pub(crate) fn new(identity: &Identity, pinned: Arc<PinnedFingerprints>) -> Result<Self, Error> {
+    pub(crate) fn new(identity: &Identity) -> Result<Self, Error> {
         let endpoint = TlsEndpoint::new(identity.certified.as_ref().clone(), PROTOCOL);
-        let server = endpoint.server(pinned)?;
-        Ok(Self { endpoint, server })
+        let pinned = Arc::<PinnedFingerprints>::default();
+        Ok(Self { server: endpoint.server(Arc::clone(&pinned) as _)?, endpoint, pinned })
     }
 
-    pub(crate) fn server(&self) -> Arc<ServerConfig> {
-        Arc::clone(&self.server)
+    /// Replaces the fingerprints that the server accepts.
+    pub(crate) fn pin(&self, fingerprints: impl IntoIterator<Item = Fingerprint>) {
+        let mut pinned = self.pinned.0.write().unwrap_or_else(PoisonError::into_inner);
+        *pinned = fingerprints.into_iter().collect();
     }
 
     /// A client configuration that accepts only the host with this fingerprint.
     pub(crate) fn client(&self, peer: Fingerprint) -> Result<Arc<ClientConfig>, Error> {
-        let pinned = PinnedFingerprints::default();
-        pinned.replace([peer]);
-        self.endpoint.client(Arc::new(pinned))
+        self.endpoint.client(Arc::new(PinnedFingerprints(RwLock::new([peer].into()))))
     }
 }
 

@@ -59,15 +59,9 @@ impl Epochs {
         secret: &Secret,
         sender: Role,
         params: SaParameters,
-
         cx: &mut Context,
     ) -> Vec<Command> {
-        let cipher = params.cipher;
-        let sa = |worker| {
-            let spi = cx.allocate_spi();
-            let material = secret.material(sender, worker, spi, cipher);
-            Sa { worker, spi, cipher, material, in_udp: params.udp_encap }
-        };
+        let sa = |worker| secret.sa(sender, worker, cx.allocate_spi(), params);
         let sas: Vec<Sa> = params.workers().map(sa).collect();
         let spis = sas.iter().map(|sa| sa.spi).collect();
         let grace = MAX_GRACE_PERIOD.min(params.lifetime() / GRACE_DIVISOR);
@@ -85,15 +79,11 @@ impl Epochs {
         params: SaParameters,
         cx: &Context,
     ) -> Vec<Command> {
-        let cipher = params.cipher;
-        let sa = |(worker, &spi): (WorkerId, &Spi)| {
-            let material = secret.material(sender, worker, spi, cipher);
-            Command::InstallOutbound(Sa { worker, spi, cipher, material, in_udp: params.udp_encap })
-        };
+        let sa = |(worker, &spi)| Command::InstallOutbound(secret.sa(sender, worker, spi, params));
         let commands = params.workers().zip(&spis).map(sa).collect();
+        let SaParameters { cipher, udp_encap: in_udp, .. } = params;
         let (installed_at, expires_at) = (cx.now, cx.now + params.lifetime());
-        self.outbound =
-            Some(Outbound { spis, cipher, in_udp: params.udp_encap, installed_at, expires_at });
+        self.outbound = Some(Outbound { spis, cipher, in_udp, installed_at, expires_at });
         commands
     }
 

@@ -33,14 +33,19 @@ pub(super) struct PeerState {
     exchange: Option<Exchange>,
     /// When the next exchange starts, if none is running.
     renewal: Duration,
-    /// The number of consecutive failed exchanges.
-    failures: u32,
-    /// How many of the last failures were all refusals, or all other errors. Each such run is logged once.
-    similar_failures: u32,
-    is_expiry_logged: bool,
+    failures: Failures,
     /// Whether to use ESP in UDP, because plain ESP got no replies.
     needs_udp: bool,
-    failure: Option<KeyExchangeError>,
+}
+
+/// The failed exchanges since the last successful one.
+#[derive(Debug, Default)]
+struct Failures {
+    count: u32,
+    /// How many of the last ones were all refusals, or all other errors. Each such run is logged once.
+    run_length: u32,
+    last: Option<KeyExchangeError>,
+    is_expiry_logged: bool,
 }
 
 /// [`PeerState`] as passed on in a hot restart.
@@ -86,17 +91,8 @@ enum Phase {
 impl PeerState {
     /// A peer without SAs. The first exchange begins at `start`.
     pub(super) fn new(peer: Peer, start: Duration) -> Self {
-        Self {
-            peer,
-            epochs: Epochs::default(),
-            exchange: None,
-            renewal: start,
-            failures: 0,
-            similar_failures: 0,
-            is_expiry_logged: false,
-            needs_udp: false,
-            failure: None,
-        }
+        let (epochs, failures) = Default::default();
+        Self { peer, epochs, exchange: None, renewal: start, failures, needs_udp: false }
     }
 
     pub(super) fn restored(peer: Peer, saved: Saved, cx: &mut Context) -> Self {
@@ -112,7 +108,7 @@ impl PeerState {
     }
 
     pub(super) fn has_failed(&self) -> bool {
-        self.failures > 0
+        self.failures.count > 0
     }
 
     pub(super) fn next_timeout(&self) -> Duration {
@@ -127,15 +123,9 @@ impl PeerState {
 
     /// Advances the next exchange to the time that the policy requires, but not before `start`. With
     /// changed SA parameters it begins at `start`.
-    pub(super) fn reschedule(
-        &mut self,
-        start: Duration,
-        parameters_changed: bool,
-        cx: &mut Context,
-    ) {
+    pub(super) fn reschedule(&mut self, start: Duration, parameters_changed: bool, cx: &Context) {
         let installed_at = self.epochs.installed_at().filter(|_| !parameters_changed);
-        let deadline =
-            installed_at.map_or(start, |installed_at| start.max(installed_at + cx.policy.time));
+        let deadline = installed_at.map_or(start, |time| start.max(time + cx.policy.time));
         self.renewal = self.renewal.min(deadline);
     }
 
@@ -165,7 +155,7 @@ impl PeerState {
     fn advance(&mut self, exchange: Exchange, event: Event, cx: &mut Context) {
         use Event::{Applied, Connected, Received};
         let Exchange { conn, phase, mut local, expires_at } = exchange;
-        let mut send = |message| cx.push_action(Action::Send { conn, message });
+        let mut send = |message| cx.actions.push_back(Action::Send { conn, message });
         let sending = self.epochs.outbound_spi();
         let installed = Message::Installed { spis: self.epochs.inbound_spis(conn), sending };
         let phase = match (phase, event) {
@@ -235,7 +225,7 @@ impl PeerState {
 
     fn apply(&self, commands: Vec<Command>, conn: Option<ConnectionId>, cx: &mut Context) {
         if !commands.is_empty() {
-            cx.push_action(Action::Apply { peer: self.peer.id, commands, conn });
+            cx.actions.push_back(Action::Apply { peer: self.peer.id, commands, conn });
         }
     }
 
@@ -251,14 +241,14 @@ impl PeerState {
             policy.udp_encap.is_none() && !self.needs_udp && self.epochs.sends_plain_esp();
         if is_silent && may_fall_back && installed_at + UDP_FALLBACK_DELAY <= cx.now {
             self.needs_udp = true;
-            cx.push_action(Action::LogUdpFallback(self.peer));
+            cx.actions.push_back(Action::LogUdpFallback(self.peer));
             self.rekey_now(cx);
         }
         let has_reached_halves = |halves: u64| {
             let threshold = |limit: u64| limit.saturating_mul(halves) / 2;
             usage.packets >= threshold(policy.packets) || usage.bytes >= threshold(policy.bytes)
         };
-        if self.failures == 0 {
+        if self.failures.count == 0 {
             if has_reached_halves(2) {
                 self.renewal = self.renewal.min(cx.now.max(installed_at + MIN_REKEY_INTERVAL));
             }
@@ -271,8 +261,8 @@ impl PeerState {
     }
 
     fn warn_of_expiry(&mut self, cx: &mut Context) {
-        if !std::mem::replace(&mut self.is_expiry_logged, true) {
-            cx.push_action(Action::LogExpiry(self.peer));
+        if !std::mem::replace(&mut self.failures.is_expiry_logged, true) {
+            cx.actions.push_back(Action::LogExpiry(self.peer));
         }
     }
 
@@ -302,7 +292,7 @@ impl PeerState {
             sending: self.epochs.outbound_status(now),
             inbound: self.epochs.all_inbound_spis().count(),
             renewal: self.exchange.is_none().then(|| self.renewal.saturating_sub(now)),
-            failure: self.failure.clone(),
+            failure: self.failures.last.clone(),
         }
     }
 
@@ -314,7 +304,7 @@ impl PeerState {
     }
 
     fn start_exchange(&mut self, cx: &mut Context) {
-        if !cx.online {
+        if !cx.has_address {
             self.back_off(KeyExchangeError::Offline, cx);
         } else if self.epochs.is_full() {
             self.back_off(KeyExchangeError::Crowded, cx);
@@ -336,10 +326,9 @@ impl PeerState {
     /// Installs the new outbound SAs and schedules the next rekeying.
     fn succeed(&mut self, commands: Vec<Command>, conn: ConnectionId, cx: &mut Context) {
         self.apply(commands, Some(conn), cx);
-        if self.failures > MAX_UNLOGGED_FAILURES {
-            cx.push_action(Action::LogRecovery(self.peer));
+        if std::mem::take(&mut self.failures).count > MAX_UNLOGGED_FAILURES {
+            cx.actions.push_back(Action::LogRecovery(self.peer));
         }
-        (self.failures, self.failure, self.is_expiry_logged) = (0, None, false);
         self.renewal = cx.now + cx.jitter(cx.policy.time, 0.1);
     }
 
@@ -367,25 +356,23 @@ impl PeerState {
     }
 
     fn back_off(&mut self, failure: KeyExchangeError, cx: &mut Context) {
-        let backoff = INITIAL_BACKOFF * (1 << self.failures.min(16));
+        let Failures { count, run_length, last, .. } = &mut self.failures;
+        let backoff = INITIAL_BACKOFF * (1 << (*count).min(16));
         self.renewal = cx.now + cx.jitter(backoff.min(MAX_BACKOFF), 0.5);
-        self.failures = self.failures.saturating_add(1);
+        *count = count.saturating_add(1);
         let is_refusal = |failure: &KeyExchangeError| *failure == KeyExchangeError::Refused;
-        let is_similar = self.failure.as_ref().map(is_refusal) == Some(is_refusal(&failure));
-        self.similar_failures =
-            if is_similar { self.similar_failures.saturating_add(1) } else { 1 };
-        if self.similar_failures == MAX_UNLOGGED_FAILURES + 1 {
-            cx.push_action(Action::LogFailure(self.peer, failure.clone()));
+        let is_similar = last.as_ref().map(is_refusal) == Some(is_refusal(&failure));
+        *run_length = if is_similar { run_length.saturating_add(1) } else { 1 };
+        if *run_length == MAX_UNLOGGED_FAILURES + 1 {
+            cx.actions.push_back(Action::LogFailure(self.peer, failure.clone()));
         }
-        self.failure = Some(failure);
+        *last = Some(failure);
     }
 }
 
 impl Phase {
     fn is_responder(&self) -> bool {
-        matches!(
-            self,
-            Self::Authenticated(_) | Self::Accepted(..) | Self::Completing | Self::Completed
-        )
+        use Phase::{Accepted, Authenticated, Completed, Completing};
+        matches!(self, Authenticated(_) | Accepted(..) | Completing | Completed)
     }
 }

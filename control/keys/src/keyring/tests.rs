@@ -16,6 +16,11 @@ use crate::message::SaParameters;
 use crate::secret::Role;
 use crate::testing::{HOUR, PEER, spi};
 
+/// The SAs of a first exchange.
+const INBOUND_SAS: [&str; 3] =
+    ["in 0 1000 aes-256-gcm", "in 1 1001 aes-256-gcm", "in 2 1002 aes-256-gcm"];
+const OUTBOUND_SAS: [&str; 2] = ["out 0 2000 aes-128-gcm", "out 1 2001 aes-128-gcm"];
+
 struct Fixture {
     keyring: Keyring,
     now: Duration,
@@ -52,15 +57,15 @@ fn installed(first_spi: u32, sending: Option<u32>) -> Message {
 impl Fixture {
     /// With the fingerprint 5 and two workers; SPIs count from 1,000.
     fn new(peers: &[Peer]) -> Self {
-        let mut number = 999;
-        let random = Box::new(move || {
-            number += 1;
-            number
-        });
+        Self::with(1000.., &spec(peers))
+    }
+
+    /// Its random numbers come from an iterator, and are zero after that ends.
+    fn with(mut numbers: impl Iterator<Item = u32> + Send + 'static, spec: &KeyingSpec) -> Self {
         let host = Host { fingerprint: Fingerprint([5; 32]), workers: 2 };
-        let mut test = Self { keyring: Keyring::new(host, random), now: HOUR };
-        test.keyring.configure(&spec(peers), test.now);
-        test
+        let mut keyring = Keyring::new(host, Box::new(move || numbers.next().unwrap_or(0)));
+        keyring.configure(spec, HOUR);
+        Self { keyring, now: HOUR }
     }
 
     /// Fires the due timers and returns all pending actions.
@@ -132,11 +137,9 @@ impl Fixture {
 }
 
 fn commands(actions: Vec<Action>) -> Vec<Command> {
-    let commands = actions.into_iter().filter_map(|action| match action {
-        Action::Apply { commands, .. } => Some(commands),
-        _ => None,
-    });
-    commands.flatten().collect()
+    let commands =
+        |action| if let Action::Apply { commands, .. } = action { commands } else { vec![] };
+    actions.into_iter().flat_map(commands).collect()
 }
 
 /// One line of text for each action or data plane command.
@@ -150,22 +153,17 @@ fn describe(actions: &[Action]) -> Vec<String> {
             format!("remove {direction:?} {worker} {}", spi.to_u32())
         }
     };
-    let mut lines = Vec::new();
-    for action in actions {
-        match action {
-            Action::Connect { .. } => lines.push("connect".to_owned()),
-            Action::Close(_) => lines.push("close".to_owned()),
-            Action::Send { message, .. } => {
-                lines.push(String::from_utf8(message.encode()).unwrap().trim_end().to_owned());
-            }
-            Action::Apply { commands, .. } => lines.extend(commands.iter().map(command)),
-            Action::LogFailure(..) => lines.push("warn".to_owned()),
-            Action::LogExpiry(_) => lines.push("alarm".to_owned()),
-            Action::LogUdpFallback(_) => lines.push("udp fallback".to_owned()),
-            Action::LogRecovery(_) => lines.push("recovered".to_owned()),
-        }
-    }
-    lines
+    let lines = actions.iter().map(|action| match action {
+        Action::Connect { .. } => "connect".to_owned(),
+        Action::Close(_) => "close".to_owned(),
+        Action::Send { message, .. } => String::from_utf8(message.encode()).unwrap(),
+        Action::Apply { commands, .. } => commands.iter().map(|c| command(c) + "\n").collect(),
+        Action::LogFailure(..) => "warn".to_owned(),
+        Action::LogExpiry(_) => "alarm".to_owned(),
+        Action::LogUdpFallback(_) => "udp fallback".to_owned(),
+        Action::LogRecovery(_) => "recovered".to_owned(),
+    });
+    lines.flat_map(|text| text.lines().map(str::to_owned).collect::<Vec<_>>()).collect()
 }
 
 #[test]
@@ -174,12 +172,10 @@ fn initiator_installs_inbound_sas_first_and_outbound_sas_last() {
     let conn = test.next_connection();
     let propose = r#"{"propose":{"cipher":"aes-128-gcm","workers":2,"lifetime_ms":86400000,"udp_encap":false}}"#;
     assert_eq!(describe(&test.handle(conn, Event::Connected(secret(1)))), [propose]);
-    let inbound = ["in 0 1000 aes-256-gcm", "in 1 1001 aes-256-gcm", "in 2 1002 aes-256-gcm"];
-    assert_eq!(describe(&test.receive(conn, accept(None))), inbound);
+    assert_eq!(describe(&test.receive(conn, accept(None))), INBOUND_SAS);
     let reply = r#"{"installed":{"spis":[1000,1001,1002],"sending":null}}"#;
     assert_eq!(describe(&test.handle(conn, Event::Applied)), [reply]);
-    let outbound = ["out 0 2000 aes-128-gcm", "out 1 2001 aes-128-gcm"];
-    assert_eq!(describe(&test.receive(conn, installed(2000, Some(1000)))), outbound);
+    assert_eq!(describe(&test.receive(conn, installed(2000, Some(1000)))), OUTBOUND_SAS);
     assert_eq!(describe(&test.handle(conn, Event::Applied)), [r#"{"sending":2000}"#, "close"]);
 }
 
@@ -194,14 +190,8 @@ fn responder_installs_both_directions_before_replying() {
     let accept = r#"{"accept":{"terms":{"cipher":"aes-128-gcm","workers":2,"lifetime_ms":86400000,"udp_encap":false},"sending":null}}"#;
     assert_eq!(describe(&test.receive(conn, Message::Propose(params()))), [accept]);
 
-    let expected = [
-        "in 0 1000 aes-256-gcm",
-        "in 1 1001 aes-256-gcm",
-        "in 2 1002 aes-256-gcm",
-        "out 0 2000 aes-128-gcm",
-        "out 1 2001 aes-128-gcm",
-    ];
-    assert_eq!(describe(&test.receive(conn, installed(2000, None))), expected);
+    let sas = [&INBOUND_SAS[..], &OUTBOUND_SAS].concat();
+    assert_eq!(describe(&test.receive(conn, installed(2000, None))), sas);
     let reply = r#"{"installed":{"spis":[1000,1001,1002],"sending":2000}}"#;
     assert_eq!(describe(&test.handle(conn, Event::Applied)), [reply]);
     assert_eq!(describe(&test.receive(conn, Message::Sending(spi(1000)))), ["close"]);
@@ -285,12 +275,9 @@ fn removing_a_peer_removes_its_sas_and_state() {
 
 #[test]
 fn spi_allocation_skips_reserved_and_used_values() {
-    let numbers = [0, 1, 255, 256, 256, 300, 257, 257, 258, 259];
-    let mut numbers = numbers.into_iter();
-    let random = Box::new(move || numbers.next().unwrap_or(0));
-    let host = Host { fingerprint: Fingerprint([5; 32]), workers: 2 };
-    let mut test = Fixture { keyring: Keyring::new(host, random), now: HOUR };
-    test.keyring.configure(&KeyingSpec { taken: vec![spi(300)], ..spec(&[peer(9)]) }, test.now);
+    let numbers = [0, 1, 255, 256, 256, 300, 257, 257, 258, 259].into_iter();
+    let mut test =
+        Fixture::with(numbers, &KeyingSpec { taken: vec![spi(300)], ..spec(&[peer(9)]) });
     let conn = test.propose();
     let inbound = describe(&test.receive(conn, accept(None)));
     let expected = ["in 0 256 aes-256-gcm", "in 1 257 aes-256-gcm", "in 2 258 aes-256-gcm"];
@@ -299,14 +286,14 @@ fn spi_allocation_skips_reserved_and_used_values() {
 
 #[test]
 fn lower_fingerprint_wins_simultaneous_exchanges() {
-    for (fingerprint, ours_wins) in [(9, true), (1, false)] {
+    for (fingerprint, local_wins) in [(9, true), (1, false)] {
         let mut test = Fixture::new(&[peer(fingerprint)]);
         let outgoing = test.propose();
         let incoming = test.accept(fingerprint);
-        let closed = if ours_wins { incoming } else { outgoing };
+        let closed = if local_wins { incoming } else { outgoing };
         assert!(matches!(test.actions()[..], [Action::Close(conn)] if conn == closed));
         let has_replied = !test.receive(incoming, Message::Propose(params())).is_empty();
-        assert_eq!(has_replied, !ours_wins);
+        assert_eq!(has_replied, !local_wins);
     }
 }
 
@@ -388,8 +375,7 @@ fn reply_after_the_exchange_timeout_is_ignored() {
 
 #[test]
 fn exchange_waits_for_an_underlay_address() {
-    let mut test = Fixture::new(&[]);
-    test.keyring.configure(&KeyingSpec { address: None, ..spec(&[peer(9)]) }, test.now);
+    let mut test = Fixture::with(1000.., &KeyingSpec { address: None, ..spec(&[peer(9)]) });
     assert!(test.actions().is_empty());
     assert_eq!(test.status().failure, Some(KeyExchangeError::Offline));
     test.keyring.configure(&spec(&[peer(9)]), test.now);

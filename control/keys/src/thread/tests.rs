@@ -26,7 +26,7 @@ struct TestHost {
 /// Two hosts, and every outbound key that either has installed.
 struct HostPair {
     hosts: [TestHost; 2],
-    used: HashSet<Key>,
+    used_keys: HashSet<Key>,
     /// While SAs are torn down, a host may remove an inbound one before its peer removes the outbound one.
     is_tearing_down: bool,
 }
@@ -75,7 +75,7 @@ impl HostPair {
         let hosts = [0, 1].map(|host: u8| {
             TestHost::new(new_identity(), WORKERS[usize::from(host)], address(test, host + 1))
         });
-        let pair = Self { hosts, used: HashSet::new(), is_tearing_down: false };
+        let pair = Self { hosts, used_keys: HashSet::new(), is_tearing_down: false };
         pair.follow(time);
         pair
     }
@@ -112,14 +112,12 @@ impl HostPair {
             }
             Command::Remove { direction: Direction::Inbound, spi, .. } if !self.is_tearing_down => {
                 let key = self.hosts[host].sas.inbound.get(spi);
-                assert!(
-                    peer.outbound.values().all(|sa| Some(&sa.1) != key),
-                    "the peer still uses it"
-                );
+                let is_in_use = peer.outbound.values().any(|sa| Some(&sa.1) == key);
+                assert!(!is_in_use, "the peer still uses it");
             }
             _ => {}
         }
-        self.hosts[host].sas.apply(command, &mut self.used);
+        self.hosts[host].sas.apply(command, &mut self.used_keys);
     }
 
     fn sas_match(&self) -> bool {
@@ -130,8 +128,8 @@ impl HostPair {
     async fn rekey(&mut self) {
         let policy = KeyPolicy { cipher: Cipher::Aes256Gcm, ..KeyPolicy::default() };
         self.hosts[1].configure(self.hosts[0].peer(), policy);
-        let old_count = self.used.len();
-        self.run_until(|pair| pair.sas_match() && pair.used.len() >= old_count + 5).await;
+        let old_count = self.used_keys.len();
+        self.run_until(|pair| pair.sas_match() && pair.used_keys.len() >= old_count + 5).await;
     }
 
     fn restart(&mut self, host: usize, time: Duration) {
@@ -147,7 +145,7 @@ async fn two_hosts_rotate_their_keys_and_survive_restarts() {
     let time = Duration::from_millis(300);
     let mut pair = HostPair::new(1, time);
     pair.run_until(HostPair::sas_match).await;
-    let epochs = |pair: &HostPair| pair.used.len() / usize::from(WORKERS[0] + WORKERS[1]);
+    let epochs = |pair: &HostPair| pair.used_keys.len() / usize::from(WORKERS[0] + WORKERS[1]);
     pair.run_until(|pair| pair.sas_match() && epochs(pair) >= 7).await;
     for host in [0, 1] {
         let old_count = epochs(&pair);
@@ -185,7 +183,6 @@ async fn wrong_fingerprint_is_reported_on_both_hosts() {
     host_b.wait_for_failure(KeyExchangeError::Refused).await;
     assert_eq!(host_a.thread.status()[0].sending, None);
     host_a.follow(host_b.peer(), HOUR);
-
     pair.run_until(HostPair::sas_match).await;
 }
 

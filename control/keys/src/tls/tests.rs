@@ -1,7 +1,6 @@
 //! Tests of TLS handshakes in memory.
 
 use rustls::client::ResolvesClientCert;
-
 use rustls::sign::CertifiedKey;
 use rustls::{
     ClientConnection, HandshakeKind, NamedGroup, ServerConnection, SideData, SignatureScheme,
@@ -12,36 +11,30 @@ use crate::testing::new_identity;
 
 struct Host {
     identity: Identity,
-    pinned: Arc<PinnedFingerprints>,
     tls: Tls,
 }
 
 impl Host {
-    fn new() -> Self {
-        Self::with(new_identity())
-    }
-
-    fn with(identity: Identity) -> Self {
-        let pinned = Arc::new(PinnedFingerprints::default());
-        let tls = Tls::new(&identity, Arc::clone(&pinned)).unwrap();
-        Self { identity, pinned, tls }
+    fn new(identity: Identity) -> Self {
+        Self { tls: Tls::new(&identity).unwrap(), identity }
     }
 
     /// Two hosts that have pinned each other's fingerprint.
     fn pair() -> (Self, Self) {
-        let (host_a, host_b) = (Self::new(), Self::new());
-        host_a.pinned.replace([host_b.identity.fingerprint()]);
-        host_b.pinned.replace([host_a.identity.fingerprint()]);
+        let (host_a, host_b) = (Self::new(new_identity()), Self::new(new_identity()));
+        host_a.tls.pin([host_b.identity.fingerprint()]);
+        host_b.tls.pin([host_a.identity.fingerprint()]);
         (host_a, host_b)
     }
 
     /// A host that has this host's certificate, but not its key.
     fn impostor(&self) -> Self {
-        let stranger = new_identity();
-        let (certificate, key) = (self.identity.certified.cert.clone(), &stranger.certified.key);
+        let other_identity = new_identity();
+        let (certificate, key) =
+            (self.identity.certified.cert.clone(), &other_identity.certified.key);
         let certified = CertifiedKey::new(certificate, Arc::clone(key));
         let fingerprint = self.identity.fingerprint();
-        Self::with(Identity { certified: Arc::new(certified), fingerprint })
+        Self::new(Identity { certified: Arc::new(certified), fingerprint })
     }
 }
 
@@ -49,12 +42,12 @@ impl Host {
 type Handshake = Result<(ClientConnection, ServerConnection), Box<[Option<Error>; 2]>>;
 
 fn connect(client: &Host, server: &Host) -> Handshake {
-    handshake(client.tls.client(server.identity.fingerprint()).unwrap(), server.tls.server())
+    handshake(client.tls.client(server.identity.fingerprint()).unwrap(), server)
 }
 
-fn handshake(client: Arc<ClientConfig>, server: Arc<ServerConfig>) -> Handshake {
+fn handshake(client: Arc<ClientConfig>, server: &Host) -> Handshake {
     let mut client = ClientConnection::new(client, "192.0.2.12".try_into().unwrap()).unwrap();
-    let mut server = ServerConnection::new(server).unwrap();
+    let mut server = ServerConnection::new(Arc::clone(&server.tls.server)).unwrap();
     let mut errors = [None, None];
     while client.wants_write() || server.wants_write() {
         let mut records = Vec::new();
@@ -95,7 +88,7 @@ fn exporter_secret_is_shared_and_unique_per_connection() {
 fn certificate_without_its_private_key_is_rejected() {
     let (host_a, host_b) = Host::pair();
     let impostor = host_b.impostor();
-    impostor.pinned.replace([host_a.identity.fingerprint()]);
+    impostor.tls.pin([host_a.identity.fingerprint()]);
     let [error, _] = *connect(&host_a, &impostor).map(drop).unwrap_err();
     let bad_signature = Error::InvalidCertificate(CertificateError::BadSignature);
     assert_eq!(error, Some(bad_signature.clone()));
@@ -121,7 +114,7 @@ fn client_without_a_certificate_is_refused() {
     let (host_a, host_b) = Host::pair();
     let mut client = host_a.tls.client(host_b.identity.fingerprint()).unwrap();
     Arc::make_mut(&mut client).client_auth_cert_resolver = Arc::new(NoCertificate);
-    let [_, error] = *handshake(client, host_b.tls.server()).map(drop).unwrap_err();
+    let [_, error] = *handshake(client, &host_b).map(drop).unwrap_err();
     assert_eq!(error, Some(Error::NoCertificatesPresented));
 }
 
@@ -130,7 +123,7 @@ fn no_secret_is_exported_without_the_alpn_name() {
     let (host_a, host_b) = Host::pair();
     let mut client = host_a.tls.client(host_b.identity.fingerprint()).unwrap();
     Arc::make_mut(&mut client).alpn_protocols = Vec::new();
-    let (client, server) = handshake(client, host_b.tls.server()).unwrap();
+    let (client, server) = handshake(client, &host_b).unwrap();
     assert_eq!(secret(&client).map(drop), Err(Error::NoApplicationProtocol));
     assert_eq!(secret(&server).map(drop), Err(Error::NoApplicationProtocol));
 }

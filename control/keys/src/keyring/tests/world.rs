@@ -48,14 +48,14 @@ struct World {
 struct Node {
     keyring: Keyring,
     boot: u32,
-    asleep_until: Duration,
+    resume_at: Duration,
     sas: SaTable,
     /// Commands that the data plane has not applied yet, with their due time.
     commands: VecDeque<(Duration, Vec<Command>, Option<ConnectionId>)>,
 }
 
 struct Packet {
-    arrives: Duration,
+    arrival: Duration,
     to: usize,
     spi: Spi,
     key: Key,
@@ -63,8 +63,7 @@ struct Packet {
 
 /// A connection: each host's ID for it, and the events in flight to each host.
 struct Connection {
-    cut: bool,
-
+    is_cut: bool,
     ends: [Option<ConnectionId>; 2],
     to: [VecDeque<(Duration, Event)>; 2],
 }
@@ -80,26 +79,25 @@ impl Node {
         let peer = Peer { fingerprint: FINGERPRINTS[1 - host], ..peer(9) };
         let policy = KeyPolicy { time: REKEY_INTERVAL, ..KeyPolicy::default() };
         keyring.configure(&KeyingSpec { policy, ..spec(&[peer]) }, now);
-        let (asleep_until, sas, commands) = Default::default();
-        Self { keyring, boot, asleep_until, sas, commands }
+        let (resume_at, sas, commands) = Default::default();
+        Self { keyring, boot, resume_at, sas, commands }
     }
 }
 
 impl World {
     fn new(seed: u64) -> Self {
-        let now = HOUR;
+        let hosts = [0, 1].map(|host| Node::new(host, 0, HOUR));
         Self {
-            now,
+            now: HOUR,
             random: seed | 1,
-            hosts: [Node::new(0, 0, now), Node::new(1, 0, now)],
+            hosts,
             connections: Vec::new(),
             max_latency_ms: 10,
             down_until: Duration::ZERO,
             used_keys: HashSet::new(),
             installed_in_boot: HashMap::new(),
-
             packets: VecDeque::new(),
-            next_packets: now,
+            next_packets: HOUR,
         }
     }
 
@@ -113,7 +111,7 @@ impl World {
             }
             Step::Cut(resets) => {
                 for tcp in &mut self.connections {
-                    tcp.cut = true;
+                    tcp.is_cut = true;
                     tcp.to =
                         [(); 2].map(|()| resets.then_some((self.now, RESET)).into_iter().collect());
                 }
@@ -130,7 +128,7 @@ impl World {
             Step::MaxLatencyMs(ms) => self.max_latency_ms = ms,
             Step::OutageMs(ms) => self.down_until = self.now + Duration::from_millis(ms),
             Step::SuspendSeconds(host, seconds) => {
-                self.hosts[host].asleep_until = self.now + Duration::from_secs(seconds);
+                self.hosts[host].resume_at = self.now + Duration::from_secs(seconds);
             }
         }
     }
@@ -139,37 +137,35 @@ impl World {
         let end = self.now + time;
         loop {
             self.run();
-            let wakeup = self.next().min(end);
             if self.now == end {
                 return;
             }
-            self.now = wakeup.max(self.now + Duration::from_micros(1)).min(end);
+            self.now = self.next_event_time().max(self.now + Duration::from_micros(1)).min(end);
         }
     }
 
-    fn next(&self) -> Duration {
-        let is_sending =
-            |host: &Node| host.asleep_until <= self.now && !host.sas.outbound.is_empty();
-        let mut deadline = Duration::MAX;
-        if self.hosts.iter().any(is_sending) {
-            deadline = self.next_packets;
-        }
-        for (index, host) in self.hosts.iter().enumerate() {
+    fn next_event_time(&self) -> Duration {
+        let is_sending = |host: &Node| host.resume_at <= self.now && !host.sas.outbound.is_empty();
+        let send_time = self.hosts.iter().any(is_sending).then_some(self.next_packets);
+        let wakeups = self.hosts.iter().enumerate().filter_map(|(index, host)| {
             let commands = host.commands.front().map(|(time, ..)| *time);
-            let event = self.connections.iter().filter_map(|tcp| Some(tcp.to[index].front()?.0));
-            let due = host.keyring.next_timeout().into_iter().chain(commands).chain(event).min();
-            deadline = deadline.min(due.unwrap_or(deadline).max(host.asleep_until));
-        }
-        deadline.min(self.packets.front().map_or(deadline, |packet| packet.arrives))
+            let events = self.connections.iter().filter_map(|tcp| Some(tcp.to[index].front()?.0));
+            let due = events.chain(commands).chain(host.keyring.next_timeout()).min()?;
+            Some(due.max(host.resume_at))
+        });
+        let arrival = self.packets.front().map(|packet| packet.arrival);
+        wakeups.chain(send_time).chain(arrival).min().unwrap_or(Duration::MAX)
     }
 
     fn run(&mut self) {
         for host in 0..2 {
-            if self.hosts[host].asleep_until > self.now {
+            if self.hosts[host].resume_at > self.now {
                 continue;
             }
             for tcp in 0..self.connections.len() {
-                while let Some(event) = pop_due(&mut self.connections[tcp].to[host], self.now) {
+                while let Some((_, event)) =
+                    self.connections[tcp].to[host].pop_front_if(|(at, _)| *at <= self.now)
+                {
                     self.deliver(host, tcp, event);
                     self.execute_actions(host);
                 }
@@ -226,20 +222,20 @@ impl World {
         let reply_time = self.now + self.delay(self.max_latency_ms);
         if self.down_until > self.now {
             to[host].push_back((reply_time, RESET));
-        } else if self.hosts[1 - host].asleep_until <= self.now {
+        } else if self.hosts[1 - host].resume_at <= self.now {
             let seed = xorshift(&mut self.random);
             let accept_time = reply_time + self.delay(self.max_latency_ms);
             to[host].push_back((reply_time, Event::Connected(secret(seed))));
             to[1 - host]
                 .push_back((accept_time, Event::Accepted(FINGERPRINTS[host], secret(seed))));
         }
-        self.connections.push(Connection { cut: false, ends, to });
+        self.connections.push(Connection { is_cut: false, ends, to });
     }
 
     fn transmit(&mut self, host: usize, conn: ConnectionId, event: Event) {
         let arrival = self.now + self.delay(self.max_latency_ms);
         let tcp = self.connections.iter_mut().find(|tcp| tcp.ends[host] == Some(conn));
-        if let Some(tcp) = tcp.filter(|tcp| !tcp.cut) {
+        if let Some(tcp) = tcp.filter(|tcp| !tcp.is_cut) {
             let last = tcp.to[1 - host].back().map_or(arrival, |(arrival, _)| *arrival);
             tcp.to[1 - host].push_back((last.max(arrival), event));
         }
@@ -263,19 +259,19 @@ impl World {
 
     /// A host that resumes has a second to notice that its SAs have expired.
     fn is_awake(&self, host: usize) -> bool {
-        self.hosts[host].asleep_until + Duration::from_secs(1) <= self.now
+        self.hosts[host].resume_at + Duration::from_secs(1) <= self.now
     }
 
     /// Sends a packet from each worker.
     fn send(&mut self, host: usize) {
-        let (arrives, to, is_awake) = (self.now + PACKET_LATENCY, 1 - host, self.is_awake(host));
+        let (arrival, to, is_awake) = (self.now + PACKET_LATENCY, 1 - host, self.is_awake(host));
         let sas = self.hosts[host].sas.outbound.values().filter(|_| is_awake).cloned();
-        self.packets.extend(sas.map(|(spi, key)| Packet { arrives, to, spi, key }));
+        self.packets.extend(sas.map(|(spi, key)| Packet { arrival, to, spi, key }));
     }
 
     /// Checks that each packet finds its SA, unless the receiver has restarted or is suspended.
     fn receive(&mut self) {
-        while let Some(packet) = self.packets.pop_front_if(|packet| packet.arrives <= self.now) {
+        while let Some(packet) = self.packets.pop_front_if(|packet| packet.arrival <= self.now) {
             let Packet { to, spi, key, .. } = packet;
             let is_present = self.hosts[to].sas.inbound.get(&spi) == Some(&key);
             let boot = self.installed_in_boot.get(&(to, spi, key)).expect("the SA was installed");
@@ -291,10 +287,6 @@ impl World {
     fn sas_match(&self) -> bool {
         SaTable::are_matching(self.hosts.each_ref().map(|host| &host.sas))
     }
-}
-
-fn pop_due<T>(queue: &mut VecDeque<(Duration, T)>, now: Duration) -> Option<T> {
-    queue.pop_front_if(|(at, _)| *at <= now).map(|(_, item)| item)
 }
 
 fn xorshift(state: &mut u64) -> u64 {
@@ -347,7 +339,7 @@ proptest! {
     fn hosts_converge_on_matching_sas_after_any_faults(seed: u64, steps in history()) {
         let mut world = World::new(seed);
         steps.into_iter().for_each(|step| world.inject(step));
-        let resume_time = world.hosts.iter().map(|host| host.asleep_until).max().unwrap_or_default();
+        let resume_time = world.hosts.iter().map(|host| host.resume_at).max().unwrap_or_default();
         // Waits until both hosts have resumed. The other host keeps sending.
         world.advance(resume_time.saturating_sub(world.now));
         world.max_latency_ms = 10;
