@@ -12,8 +12,7 @@ use openraft::raft::{
 };
 use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256};
 use rustls::crypto::aws_lc_rs::sign::any_supported_type;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::sign::CertifiedKey;
+use rustls::pki_types::PrivateKeyDer;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
@@ -31,7 +30,7 @@ use crate::raft::types::RaftTypes;
 use crate::raft::view::{Revision, View};
 use crate::records::replica::{ReplicaStore, SyncResponse};
 use crate::records::signed_set::RecordSigner;
-use crate::rpc::transport::ErrorResponse;
+use crate::rpc::ErrorResponse;
 use crate::state::gossip_keys::{GossipCipher, GossipKeyring};
 
 /// The number of hosts in the cluster. The first one receives all input.
@@ -140,24 +139,23 @@ fn parse<T: Serialize + DeserializeOwned>(line: &str) -> Option<T> {
 /// The store of a host that is in some empty networks.
 fn new_store() -> ReplicaStore {
     let authority = Authority::new().expect("keys can be made");
-    let (certificate, signer) = signer_for(&authority, HostId(1)).expect("it is issued");
-    let replica = ReplicaStore::new(HostId(1), certificate, signer, 1);
+    let replica = new_replica(&authority, HostId(1), 1).expect("the certificate is issued");
     replica.publish(LocalRecords { networks: (0..100).collect(), ..LocalRecords::default() });
     replica
 }
 
-/// The CA's certificate, and a record signer for a host.
-pub(crate) fn signer_for(
-    authority: &Authority,
+/// An empty store of a host that has a certificate of this CA.
+pub(crate) fn new_replica(
+    ca: &Authority,
     host: HostId,
-) -> Result<(CertificateDer<'static>, RecordSigner), Error> {
+    boot_epoch: u64,
+) -> Result<ReplicaStore, Error> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     let presented = CertificateParams::default().self_signed(&key)?;
     let claims = HostClaims { host, role: Role::Worker };
-    let certificate = authority.issue(presented.der(), claims, since_epoch())?;
+    let certificate = ca.issue(presented.der(), claims, since_epoch())?;
     let key = PrivateKeyDer::try_from(key.serialize_der()).expect("it was just written");
     let key = any_supported_type(&key).expect("it is of P-256");
-    let certified = CertifiedKey::new(vec![der(&certificate)?], key);
-    let signer = RecordSigner::new(certificate, &certified).expect("it is of P-256");
-    Ok((der(&authority.certificate)?, signer))
+    let signer = RecordSigner::new(certificate, &*key).expect("it is of P-256");
+    Ok(ReplicaStore::new(host, der(&ca.certificate)?.into(), signer, boot_epoch))
 }

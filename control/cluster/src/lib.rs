@@ -46,8 +46,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use gossip::Liveness;
+pub use ipam::grants::{AddressBlock, HeldGrants, PortGrant};
 pub use ipam_client::client::GrantError;
-pub use ipam_client::grants::{AddressBlock, HeldGrants, PortGrant};
 pub use node::health::{Contact, Health, MemberHealth};
 pub use node::maintenance::{Backup, MaintenanceError, Recovered, Rotated};
 pub use node::thread::{AdminCommand, AdminReply, ClusterEvent, Error, NodeInfo, Thread};

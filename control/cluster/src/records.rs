@@ -269,14 +269,11 @@ impl LocalRecordsWatch {
     /// Waits until this host has published a set of networks that differs from `known`, and returns it.
     pub(crate) async fn changed_networks(&self, known: Option<&BTreeSet<u32>>) -> BTreeSet<u32> {
         let mut updates = self.subscribe();
-        loop {
-            let networks = updates.borrow_and_update().as_ref().map(|local| local.networks.clone());
-            if let Some(networks) = networks.filter(|networks| Some(networks) != known) {
-                return networks;
-            }
-            // `self` holds the sender, so this cannot fail.
-            let _ = updates.changed().await;
-        }
+        let is_changed = |local: &Option<Rc<LocalRecords>>| {
+            local.as_ref().is_some_and(|local| Some(&local.networks) != known)
+        };
+        let local = updates.wait_for(is_changed).await.expect("`self` holds the sender");
+        local.as_ref().map(|local| local.networks.clone()).unwrap_or_default()
     }
 }
 
@@ -288,9 +285,8 @@ mod tests {
     fn unknown_fields_and_invalid_records_are_ignored() {
         let mut records = Records::default();
         let endpoint = |vni: u32, name: &str| {
-            format!(
-                r#"{{"endpoint":{{"vni":{vni},"name":"{name}","addresses":[],"mac":"","zone":"x"}}}}"#
-            )
+            let fields = format!(r#""vni":{vni},"name":"{name}","addresses":[],"mac":"""#);
+            format!(r#"{{"endpoint":{{{fields},"zone":"x"}}}}"#)
         };
         for (key, text) in [
             ("endpoint/a", endpoint(5000, "a")),

@@ -7,6 +7,7 @@ pub mod network_members;
 pub(crate) mod recovery;
 pub mod version;
 pub mod view;
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -21,7 +22,7 @@ use crate::ipam::allocator::{
 pub use crate::ipam::catalog;
 use catalog::{Catalog, CatalogChange, SwarmObject};
 use gossip_keys::GossipKeyring;
-use members::{Change, MemberTable};
+use members::{Change, MemberTable, MembershipError};
 use network_members::NetworkMembers;
 
 const MAX_OPERATIONS_PER_REQUEST: usize = 64;
@@ -96,14 +97,15 @@ pub enum Reply {
         generation: u64,
     },
     /// The host that a membership change concerned, or why it was refused.
-    Changed(Result<HostId, members::MembershipError>),
+    Changed(Result<HostId, MembershipError>),
 }
 
 /// The managers' replicated state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
     clock: Clock,
-    last: BTreeMap<HostId, LastReply>,
+    #[serde(rename = "last")]
+    last_replies: BTreeMap<HostId, LastReply>,
     /// The networks, address blocks and published ports.
     pub allocations: Allocations,
     /// The members, the CA and the join secrets.
@@ -111,8 +113,8 @@ pub struct State {
     /// Which hosts are in which networks.
     #[serde(default)]
     pub presence: NetworkMembers,
-    #[serde(default)]
-    ring: GossipKeyring,
+    #[serde(default, rename = "ring")]
+    keyring: GossipKeyring,
     #[serde(default)]
     catalog: Catalog,
     revision: u64,
@@ -146,13 +148,13 @@ impl Request {
 
     /// How many of the first operations fit into one request, which may have only one
     /// [long](AllocRequest::is_long) operation.
-    pub(crate) fn batch_length<'a>(asks: impl Iterator<Item = &'a AllocRequest>) -> usize {
+    pub(crate) fn batch_length<'a>(ops: impl Iterator<Item = &'a AllocRequest>) -> usize {
         let mut long_count = 0;
         let fits = |op: &&AllocRequest| {
             long_count += usize::from(op.is_long());
             long_count <= 1
         };
-        asks.take(MAX_OPERATIONS_PER_REQUEST).take_while(fits).count()
+        ops.take(MAX_OPERATIONS_PER_REQUEST).take_while(fits).count()
     }
 
     /// Whether the request is within the limits for a log entry.
@@ -176,9 +178,9 @@ impl State {
             }
             RaftOperation::Turn { secret, is_wished } => {
                 if is_wished {
-                    self.ring.request_rotation();
+                    self.keyring.request_rotation();
                 }
-                self.revision += u64::from(self.ring.rotate(secret, now));
+                self.revision += u64::from(self.keyring.rotate(secret, now));
                 Reply::Nothing
             }
         }
@@ -206,20 +208,16 @@ impl State {
 
     /// The gossip keys.
     pub fn ring(&self) -> &GossipKeyring {
-        &self.ring
+        &self.keyring
     }
 
     /// Whether a step of the gossip key rotation is due at the leader's `time`.
     pub(crate) fn is_key_rotation_due(&self, time: Duration) -> bool {
         let mut clock = self.clock;
-        self.ring.is_due(clock.advance(time))
+        self.keyring.is_due(clock.advance(time))
     }
 
-    fn change(
-        &mut self,
-        change: Change,
-        now: Duration,
-    ) -> Result<HostId, members::MembershipError> {
+    fn change(&mut self, change: Change, now: Duration) -> Result<HostId, MembershipError> {
         let is_removal = matches!(change, Change::Dismiss(_));
         let pools = if let Change::Configure(pools) = &change { Some(pools.clone()) } else { None };
         let host = self.roster.apply(change)?;
@@ -238,9 +236,9 @@ impl State {
         self.allocations.forget(host, now);
         self.presence.forget(host);
         self.catalog.forget_host(host);
-        self.last.remove(&host);
+        self.last_replies.remove(&host);
         // The removed host knows the gossip keys.
-        self.ring.request_rotation();
+        self.keyring.request_rotation();
     }
 
     /// Applies a request, unless it is a duplicate or stale.
@@ -254,7 +252,7 @@ impl State {
             let answer = self.change_catalog(host, binding, now).map(|()| Grant::Done);
             return Reply::Done { serial, answers: vec![answer] };
         }
-        if let Some(last) = self.last.get(&host) {
+        if let Some(last) = self.last_replies.get(&host) {
             let generation = last.session.generation;
             let is_next = if last.session == session {
                 if last.serial == serial {
@@ -272,20 +270,11 @@ impl State {
         if self.roster.was_dismissed(host) {
             return Reply::Done { serial, answers: vec![Err(AllocError::NotHeld); asks.len()] };
         }
-        let changes_view = |op: &AllocRequest| {
-            matches!(
-                op,
-                AllocRequest::CreateNetwork { .. }
-                    | AllocRequest::RemoveNetwork { .. }
-                    | AllocRequest::Publish { .. }
-                    | AllocRequest::Unpublish { .. }
-            )
-        };
         self.revision += u64::from(asks.iter().any(changes_view));
         let underlay: Vec<_> = self.roster.underlay().collect();
         let answer = |op| self.apply_operation(host, op, &underlay, now);
         let answers: Vec<_> = asks.into_iter().map(answer).collect();
-        self.last.insert(host, LastReply { session, serial, answers: answers.clone() });
+        self.last_replies.insert(host, LastReply { session, serial, answers: answers.clone() });
         Reply::Done { serial, answers }
     }
 
@@ -330,6 +319,11 @@ impl State {
         }
         self.catalog.apply(change, self.revision, &mut self.allocations, now)
     }
+}
+
+fn changes_view(op: &AllocRequest) -> bool {
+    use AllocRequest::{CreateNetwork, Publish, RemoveNetwork, Unpublish};
+    matches!(op, CreateNetwork { .. } | RemoveNetwork { .. } | Publish { .. } | Unpublish { .. })
 }
 
 impl Clock {
@@ -386,12 +380,9 @@ mod tests {
     #[test]
     fn cluster_time_keeps_advancing_after_a_clock_step() {
         let mut clock = Clock::default();
-        let advance_to =
-            |clock: &mut Clock, seconds| clock.advance(Duration::from_secs(seconds)).as_secs();
-        assert_eq!(advance_to(&mut clock, 100), 100);
-        assert_eq!(advance_to(&mut clock, 1_000_000), 1_000_000);
-        assert_eq!(advance_to(&mut clock, 110), 1_000_000);
-        assert_eq!(advance_to(&mut clock, 120), 1_000_010);
+        let times =
+            [100, 1_000_000, 110, 120].map(|s| clock.advance(Duration::from_secs(s)).as_secs());
+        assert_eq!(times, [100, 1_000_000, 1_000_000, 1_000_010]);
     }
 
     #[test]

@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use rand::Rng;
+use rand::seq::IteratorRandom;
 use serde::Serialize;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::unbounded_channel;
@@ -20,18 +21,16 @@ use tokio::task::{JoinSet, spawn_local};
 use tokio::time::{Instant, sleep};
 
 use super::HostId;
-use super::fuzz::signer_for;
+use super::fuzz::new_replica;
 use super::node::lifecycle::NodeEvent;
 use super::node::record_sync::SyncTasks;
 use super::raft::types::Random;
 use super::records::relays::{RELAY_THRESHOLD, sources};
 use super::records::replica::{ReplicaStore, SyncRequest, SyncResponse, SyncTransport};
-use super::records::{
-    EndpointRecord, Item, LocalRecords, LocalRecordsWatch, Records, RemoteRecords,
-};
+use super::records::{EndpointRecord, Item, LocalRecords, LocalRecordsWatch, Records};
 use super::simulation::{for_each_seed, run_seeded, seeds};
 use super::state::network_members::NetworkMembers;
-use super::testing::AUTHORITY;
+use super::testing::{AUTHORITY, record};
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Size {
@@ -40,7 +39,7 @@ struct Size {
     networks_per_host: usize,
     /// A network with more other hosts than this uses relays.
     relay_threshold: usize,
-    endpoints: usize,
+    endpoints: u32,
     /// Changes per second, and the duration of the changes.
     changes_per_second: u64,
     time: Duration,
@@ -89,38 +88,55 @@ const FAULTS_PER_THOUSAND: u32 = 5;
 /// The fault-free time at the end: longer than one request and the start of the next.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
-/// A host's endpoints by VNI and name, each with a change count and the time of its last change.
-type Endpoints = BTreeMap<(u32, String), (u32, Instant)>;
-
-/// A former endpoint: its host, name and MAC address.
-type RemovedEndpoint = (HostId, String, String);
-
 #[derive(Default)]
 struct World {
     daemons: RefCell<BTreeMap<HostId, Daemon>>,
-    endpoints: RefCell<BTreeMap<HostId, Endpoints>>,
-    networks: RefCell<BTreeMap<HostId, BTreeSet<u32>>>,
-    presence: RefCell<NetworkMembers>,
-    /// The records that each host has of each other host.
-    known: RefCell<BTreeMap<(HostId, HostId), Records>>,
-    /// The endpoints whose removal each host has seen since it last changed networks.
-    seen_removed: RefCell<BTreeMap<HostId, BTreeSet<RemovedEndpoint>>>,
+    hosts: BTreeMap<HostId, RefCell<Host>>,
+    network_members: RefCell<NetworkMembers>,
     /// The owner of every endpoint so far, by name.
     owners: RefCell<BTreeMap<String, HostId>>,
     /// Removed or forged endpoints that a host has accepted. They are collected because a panic in a
     /// task would go unnoticed.
     violations: RefCell<Vec<(HostId, EndpointRecord)>>,
     partitioned: RefCell<BTreeSet<HostId>>,
-    /// When each host last changed networks. Records that it then finds are old, and not measured.
-    networks_changed_at: RefCell<BTreeMap<HostId, Instant>>,
     /// The propagation delay of each change to each host.
     delays: RefCell<Vec<Duration>>,
-    /// The bytes sent, without headers.
-    sent: Cell<usize>,
+    /// Without headers.
+    bytes_sent: Cell<usize>,
     faults_per_thousand: Cell<u32>,
-    /// The last boot epoch assigned.
-    starts: Cell<u64>,
+    last_boot_epoch: Cell<u64>,
     size: Size,
+}
+
+#[derive(Default)]
+struct Host {
+    /// By VNI and name, each with a change count and the time of its last change.
+    endpoints: BTreeMap<(u32, String), (u32, Instant)>,
+    networks: BTreeSet<u32>,
+    /// When it last changed networks. Records that it then finds are old, and not measured.
+    networks_changed_at: Option<Instant>,
+    /// The records that it has of each other host.
+    remote_records: BTreeMap<HostId, Records>,
+    /// The owner, name and MAC address of each endpoint whose removal it has seen in these networks.
+    seen_removed: BTreeSet<(HostId, String, String)>,
+}
+
+impl Host {
+    fn records(&self) -> impl Iterator<Item = EndpointRecord> {
+        self.endpoints.iter().map(|((vni, name), (number, _))| record(*vni, name, *number))
+    }
+
+    /// When an endpoint was last changed, if the record is its current one.
+    fn changed_at(&self, endpoint: &EndpointRecord) -> Option<Instant> {
+        let (number, time) = self.endpoints.get(&(endpoint.vni, endpoint.name.clone()))?;
+        (record(endpoint.vni, &endpoint.name, *number) == *endpoint).then_some(*time)
+    }
+
+    /// Adds an endpoint in one of its networks.
+    fn add_endpoint(&mut self, id: u32) {
+        let vni = *self.networks.iter().choose(&mut Random).unwrap();
+        self.endpoints.insert((vni, format!("web-{id}")), (0, Instant::now()));
+    }
 }
 
 struct Daemon {
@@ -155,7 +171,7 @@ impl SyncTransport for SimulatedTransport {
             response = replica.long_poll(self.local, request) => response,
             () = end.notified() => return None,
         };
-        self.world.sent.set(self.world.sent.get() + encoded_len(request) + encoded_len(&response));
+        self.world.bytes_sent.update(|bytes| bytes + encoded_len(request) + encoded_len(&response));
         latency().await;
         (self.is_connected() && !self.has_fault())
             .then(|| response.map(|response| self.corrupt(response)))
@@ -178,7 +194,7 @@ impl SimulatedTransport {
             && let Some(mut forged) = response.sets.last().cloned()
         {
             forged.source.host.0 += 1;
-            (forged.version.start, forged.is_whole) = (u64::MAX, false);
+            (forged.version.boot_epoch, forged.is_whole) = (u64::MAX, false);
             response.sets.push(forged);
         }
         self.last = Some(response.clone());
@@ -195,32 +211,22 @@ fn encoded_len(message: &impl Serialize) -> usize {
     serde_json::to_vec(message).unwrap().len()
 }
 
-fn record((vni, name): &(u32, String), number: u32) -> EndpointRecord {
-    crate::testing::record(*vni, name, number)
-}
-
 impl World {
     fn new(size: Size) -> Self {
-        let hosts = || (1..=size.hosts).map(HostId);
-        Self {
-            endpoints: RefCell::new(hosts().map(|host| (host, Endpoints::new())).collect()),
-            networks: RefCell::new(hosts().map(|host| (host, some_networks(size))).collect()),
-            faults_per_thousand: Cell::new(FAULTS_PER_THOUSAND),
-            size,
-            ..Self::default()
-        }
+        let host = || RefCell::new(Host { networks: random_networks(size), ..Host::default() });
+        let hosts = (1..=size.hosts).map(|id| (HostId(id), host())).collect();
+        Self { hosts, faults_per_thousand: Cell::new(FAULTS_PER_THOUSAND), size, ..Self::default() }
     }
 
     fn start(self: &Rc<Self>, host: HostId) {
         if let Some(daemon) = self.daemons.borrow_mut().remove(&host) {
             daemon.end.notify_waiters();
         }
-        self.known.borrow_mut().retain(|(local, _), _| *local != host);
-        let (authority, signer) = signer_for(&AUTHORITY, host).unwrap();
-        self.starts.set(self.starts.get() + 1);
-        let replica = Rc::new(ReplicaStore::new(host, authority, signer, self.starts.get()));
+        self.hosts[&host].borrow_mut().remote_records.clear();
+        self.last_boot_epoch.update(|epoch| epoch + 1);
+        let replica = Rc::new(new_replica(&AUTHORITY, host, self.last_boot_epoch.get()).unwrap());
         // The membership epochs survive a restart on disk.
-        replica.set_peers(None, self.presence.borrow().stays(host));
+        replica.set_peers(None, self.network_members.borrow().stays(host));
         let local_records = Rc::default();
         let (sender, mut events) = unbounded_channel();
         let sync_tasks = SyncTasks::new(Rc::clone(&local_records), Rc::clone(&replica), sender);
@@ -228,7 +234,7 @@ impl World {
         consumer.spawn_local(async move {
             while let Some(event) = events.recv().await {
                 if let NodeEvent::Records(other, remote) = event {
-                    world.apply_records(host, other, remote);
+                    world.apply_records(host, other, remote.records);
                 }
             }
         });
@@ -240,24 +246,19 @@ impl World {
     }
 
     fn publish(&self, host: HostId) {
-        let endpoints = self.endpoints.borrow();
-        self.owners
-            .borrow_mut()
-            .extend(endpoints[&host].keys().map(|(_, name)| (name.clone(), host)));
-        let records = endpoints[&host].iter().map(|(key, (number, _))| record(key, *number));
-        let networks = self.networks.borrow()[&host].clone();
-        let records = LocalRecords { records: records.collect(), networks };
+        let state = self.hosts[&host].borrow();
+        self.owners.borrow_mut().extend(state.endpoints.keys().map(|key| (key.1.clone(), host)));
+        let records =
+            LocalRecords { records: state.records().collect(), networks: state.networks.clone() };
         self.daemons.borrow()[&host].local_records.put(records);
     }
 
     /// Reports a host's networks to the managers, which notify its peers after random delays.
     fn report_networks(self: &Rc<Self>, host: HostId) {
-        let peers_of =
-            |world: &Self| world.presence.borrow().around(host).into_values().flatten().collect();
-        let mut notified: BTreeSet<_> = peers_of(self);
-        self.presence.borrow_mut().attend(host, self.networks.borrow()[&host].clone());
-        notified.extend::<BTreeSet<_>>(peers_of(self));
-        notified.insert(host);
+        let mut members = self.network_members.borrow_mut();
+        let mut notified: BTreeSet<_> = members.around(host).into_values().flatten().collect();
+        members.attend(host, self.hosts[&host].borrow().networks.clone());
+        notified.extend(members.around(host).into_values().flatten().chain([host]));
         for host in notified {
             let world = Rc::clone(self);
             spawn_local(async move {
@@ -268,59 +269,42 @@ impl World {
     }
 
     fn deliver_view(self: &Rc<Self>, host: HostId) {
-        let present = self.presence.borrow().around(host);
+        let members = self.network_members.borrow();
+        let peers = members.around(host);
         let mut daemons = self.daemons.borrow_mut();
         let Some(Daemon { replica, sync_tasks, .. }) = daemons.get_mut(&host) else { return };
-        let changed_hosts =
-            replica.set_peers(Some(present.clone()), self.presence.borrow().stays(host));
+        let changed_hosts = replica.set_peers(Some(peers.clone()), members.stays(host));
         let sources =
-            sources(host, &present, &BTreeSet::new(), self.size.relay_threshold).into_iter();
+            sources(host, &peers, &BTreeSet::new(), self.size.relay_threshold).into_iter();
         let sources = sources.map(|(host, scopes)| (host, (SocketAddr::from(([0; 4], 0)), scopes)));
         let connect = |to, _| {
             Ok::<_, ()>(SimulatedTransport { local: host, to, world: Rc::clone(self), last: None })
         };
         sync_tasks.set_sources(sources.collect(), connect).unwrap();
-        let remote: Vec<_> =
-            changed_hosts.into_iter().map(|other| (other, replica.records_of(other))).collect();
-        drop(daemons);
-        remote.into_iter().for_each(|(other, remote)| self.apply_records(host, other, remote));
+        for owner in changed_hosts {
+            self.apply_records(host, owner, replica.records_of(owner).records);
+        }
     }
 
-    fn apply_records(
-        &self,
-        local: HostId,
-        to: HostId,
-        RemoteRecords { records, .. }: RemoteRecords,
-    ) {
-        let mut replicas = self.known.borrow_mut();
-        let old_records = replicas.entry((local, to)).or_default();
-        let actual = &self.endpoints.borrow()[&to];
-        let networks_changed_at = self.networks_changed_at.borrow();
-        let is_new =
-            |since| ![local, to].iter().any(|host| networks_changed_at.get(host) > Some(since));
-        let since = |record: &EndpointRecord| {
-            let key = (record.vni, record.name.clone());
-            let (number, since) = actual.get(&key)?;
-            (self::record(&key, *number) == *record).then_some(since)
-        };
-        let mut seen_removed = self.seen_removed.borrow_mut();
-        let seen_removed = seen_removed.entry(local).or_default();
-        let removal_key = |record: &EndpointRecord| (to, record.name.clone(), record.mac.clone());
-        for record in added_endpoints(&records, old_records) {
-            if seen_removed.contains(&removal_key(record))
-                || self.owners.borrow().get(&record.name) != Some(&to)
-            {
+    fn apply_records(&self, local: HostId, owner: HostId, records: Records) {
+        let (mut host, origin) = (self.hosts[&local].borrow_mut(), self.hosts[&owner].borrow());
+        let old_records = host.remote_records.insert(owner, records.clone()).unwrap_or_default();
+        let measured_from = host.networks_changed_at.max(origin.networks_changed_at);
+        let removal_key =
+            |record: &EndpointRecord| (owner, record.name.clone(), record.mac.clone());
+        for record in added_endpoints(&records, &old_records) {
+            let is_forged = self.owners.borrow().get(&record.name) != Some(&owner);
+            if is_forged || host.seen_removed.contains(&removal_key(record)) {
                 self.violations.borrow_mut().push((local, record.clone()));
             }
-            let delay = since(record).filter(|since| is_new(*since)).map(Instant::elapsed);
-            self.delays.borrow_mut().extend(delay);
+            let changed_at = origin.changed_at(record).filter(|time| Some(*time) >= measured_from);
+            self.delays.borrow_mut().extend(changed_at.map(|time| time.elapsed()));
         }
-        let networks = &self.networks.borrow()[&local];
-        let is_gone =
-            |record: &&EndpointRecord| since(record).is_none() && networks.contains(&record.vni);
-        seen_removed
-            .extend(added_endpoints(old_records, &records).filter(is_gone).map(removal_key));
-        *old_records = records;
+        for record in added_endpoints(&old_records, &records) {
+            if origin.changed_at(record).is_none() && host.networks.contains(&record.vni) {
+                host.seen_removed.insert(removal_key(record));
+            }
+        }
     }
 
     async fn run_changes(self: &Rc<Self>, time: Duration) {
@@ -338,36 +322,27 @@ impl World {
     /// Adds, changes or removes an endpoint of a random host.
     fn change(self: &Rc<Self>) {
         let host = HostId(Random.gen_range(1..=self.size.hosts));
-        let mut endpoints = self.endpoints.borrow_mut();
-        let host_endpoints = endpoints.get_mut(&host).unwrap();
-        let networks: Vec<_> = self.networks.borrow()[&host].iter().copied().collect();
-        let random_key = (!host_endpoints.is_empty())
-            .then(|| host_endpoints.keys().nth(Random.gen_range(0..host_endpoints.len())).cloned());
-        match (Random.gen_range(0..3), random_key.flatten()) {
-            (0, Some(key)) => _ = host_endpoints.remove(&key),
+        let mut state = self.hosts[&host].borrow_mut();
+        match (Random.gen_range(0..3), state.endpoints.keys().choose(&mut Random).cloned()) {
+            (0, Some(key)) => _ = state.endpoints.remove(&key),
             (1, Some(key)) => {
-                let (number, _) = host_endpoints[&key];
-                host_endpoints.insert(key, (number + 1, Instant::now()));
+                let (number, _) = state.endpoints[&key];
+                state.endpoints.insert(key, (number + 1, Instant::now()));
             }
-            _ => {
-                let vni = networks[Random.gen_range(0..networks.len())];
-                host_endpoints
-                    .insert((vni, format!("web-{}", Random.r#gen::<u32>())), (1, Instant::now()));
-            }
+            _ => state.add_endpoint(Random.r#gen()),
         }
-        drop(endpoints);
+        drop(state);
         self.publish(host);
     }
 
     /// Moves a random host to other networks, and sometimes restarts it.
     fn change_networks(self: &Rc<Self>) {
         let host = HostId(Random.gen_range(1..=self.size.hosts));
-        let networks = some_networks(self.size);
-        let is_kept = |(vni, _): &(u32, String), _: &mut _| networks.contains(vni);
-        self.endpoints.borrow_mut().get_mut(&host).unwrap().retain(is_kept);
-        self.networks.borrow_mut().insert(host, networks);
-        self.networks_changed_at.borrow_mut().insert(host, Instant::now());
-        self.seen_removed.borrow_mut().remove(&host);
+        let (networks, mut state) = (random_networks(self.size), self.hosts[&host].borrow_mut());
+        state.endpoints.retain(|(vni, _), _| networks.contains(vni));
+        (state.networks, state.networks_changed_at) = (networks, Some(Instant::now()));
+        state.seen_removed.clear();
+        drop(state);
         if Random.r#gen() {
             self.start(host);
         } else {
@@ -379,16 +354,13 @@ impl World {
     /// Checks that each host has exactly the records of its networks.
     fn check(&self) {
         assert_eq!(*self.violations.borrow(), []);
-        let (replicas, endpoints, networks) =
-            (self.known.borrow(), self.endpoints.borrow(), self.networks.borrow());
-        for &local in networks.keys() {
-            for &to in networks.keys().filter(|to| **to != local) {
-                let actual =
-                    endpoints[&to].iter().filter(|((vni, _), _)| networks[&local].contains(vni));
-                let actual: Records =
-                    actual.map(|(key, (number, _))| record(key, *number)).collect();
-                let replicas = replicas.get(&(local, to)).cloned().unwrap_or_default();
-                assert_eq!(replicas, actual, "{local} of {to}");
+        for (local, host) in &self.hosts {
+            let Host { networks, remote_records, .. } = &*host.borrow();
+            for (owner, origin) in self.hosts.iter().filter(|(owner, _)| *owner != local) {
+                let expected: Records =
+                    origin.borrow().records().filter(|r| networks.contains(&r.vni)).collect();
+                let received = remote_records.get(owner).cloned().unwrap_or_default();
+                assert_eq!(received, expected, "{local} of {owner}");
             }
         }
     }
@@ -404,12 +376,8 @@ fn added_endpoints<'r>(
     })
 }
 
-fn some_networks(size: Size) -> BTreeSet<u32> {
-    let mut networks = BTreeSet::new();
-    while networks.len() < size.networks_per_host {
-        networks.insert(Random.gen_range(0..size.networks));
-    }
-    networks
+fn random_networks(size: Size) -> BTreeSet<u32> {
+    (0..size.networks).choose_multiple(&mut Random, size.networks_per_host).into_iter().collect()
 }
 
 /// Runs one simulation. Returns the 99th percentile of the propagation delay, and the bytes per second
@@ -417,30 +385,25 @@ fn some_networks(size: Size) -> BTreeSet<u32> {
 fn simulate(seed: u64, size: Size) -> (Duration, usize) {
     run_seeded(seed, async {
         let world = Rc::new(World::new(size));
-        let hosts: Vec<_> = world.networks.borrow().keys().copied().collect();
-        for number in 0..size.endpoints {
-            let host = hosts[number % hosts.len()];
-            let networks: Vec<_> = world.networks.borrow()[&host].iter().copied().collect();
-            let key = (networks[Random.gen_range(0..networks.len())], format!("web-{number}"));
-            world.endpoints.borrow_mut().get_mut(&host).unwrap().insert(key, (0, Instant::now()));
+        let hosts: Vec<_> = world.hosts.keys().copied().collect();
+        for (number, host) in (0..size.endpoints).zip(world.hosts.values().cycle()) {
+            host.borrow_mut().add_endpoint(number);
         }
         hosts.iter().for_each(|host| world.start(*host));
         sleep(SETTLE_TIME).await;
         world.check();
         world.delays.take();
-        world.sent.set(0);
+        world.bytes_sent.set(0);
         let started = Instant::now();
         world.run_changes(size.time).await;
         world.faults_per_thousand.set(0);
         sleep(SETTLE_TIME).await;
-        let sent =
-            world.sent.get() / hosts.len() / usize::try_from(started.elapsed().as_secs()).unwrap();
+        let seconds = usize::try_from(started.elapsed().as_secs()).unwrap();
+        let sent = world.bytes_sent.get() / hosts.len() / seconds;
         world.check();
         let mut delays = world.delays.take();
         delays.sort_unstable();
-        world
-            .partitioned
-            .replace(hosts.iter().copied().filter(|_| Random.gen_range(0..3) == 0).collect());
+        world.partitioned.borrow_mut().extend(hosts.iter().filter(|_| Random.gen_range(0..3) == 0));
         world.run_changes(size.time / 3).await;
         world.partitioned.take();
         sleep(SETTLE_TIME).await;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use config::{CLUSTER_PORT, Fingerprint};
 use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256};
 use rustls::pki_types::CertificateDer;
+use tokio::runtime::Builder;
 use tokio::task::LocalSet;
 
 use crate::ipam::allocator::{AllocRequest, SubnetRequest};
@@ -70,9 +71,13 @@ pub(crate) fn record(vni: u32, name: impl ToString, number: u32) -> EndpointReco
     EndpointRecord { vni, name: name.to_string(), aliases: Vec::new(), addresses, mac }
 }
 
+/// Runs a future with I/O, in a `LocalSet`.
+pub(crate) fn run_local<T>(test: impl Future<Output = T>) -> T {
+    LocalSet::new().block_on(&Builder::new_current_thread().enable_all().build().unwrap(), test)
+}
+
 /// Runs a future in virtual time, in a `LocalSet`.
 pub(crate) fn run_paused<T>(test: impl Future<Output = T>) -> T {
-    let mut builder = tokio::runtime::Builder::new_current_thread();
-    let runtime = builder.enable_time().start_paused(true).build().unwrap();
+    let runtime = Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     runtime.block_on(LocalSet::new().run_until(test))
 }

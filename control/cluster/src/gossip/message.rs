@@ -24,12 +24,12 @@ use crate::HostId;
 #[repr(C)]
 pub(super) struct GossipId {
     host: U64,
-    pub(super) start: U64,
+    pub(super) boot_epoch: U64,
 }
 
 impl GossipId {
-    pub(super) fn new(HostId(host): HostId, start: u64) -> Self {
-        Self { host: host.into(), start: start.into() }
+    pub(super) fn new(HostId(host): HostId, boot_epoch: u64) -> Self {
+        Self { host: host.into(), boot_epoch: boot_epoch.into() }
     }
 
     pub(super) fn host(&self) -> HostId {
@@ -42,8 +42,8 @@ impl Identity for GossipId {
 
     /// A host that was declared dead returns with the next boot epoch.
     fn renew(&self) -> Option<Self> {
-        let start = self.start.get().checked_add(1)?;
-        Some(Self { start: start.into(), ..*self })
+        let boot_epoch = self.boot_epoch.get().checked_add(1)?;
+        Some(Self::new(self.host(), boot_epoch))
     }
 
     fn addr(&self) -> HostId {
@@ -51,7 +51,7 @@ impl Identity for GossipId {
     }
 
     fn win_addr_conflict(&self, other: &Self) -> bool {
-        self.start.get() > other.start.get()
+        self.boot_epoch.get() > other.boot_epoch.get()
     }
 }
 
@@ -69,7 +69,7 @@ pub(super) struct MessageHeader {
     kind: u8,
     probe: u8,
     /// The target or origin of an indirect probe.
-    other: GossipId,
+    far_end: GossipId,
 }
 
 const _: () = assert!(size_of::<MessageHeader>() == 63 && size_of::<Update>() == 19);
@@ -154,7 +154,7 @@ impl MessageHeader {
     pub(super) fn hello(from: GossipId, incarnation: u16, to: GossipId) -> Self {
         let state = MemberState::new(State::Alive, 0);
         let (sequence, incarnation) = (U64::ZERO, incarnation.into());
-        Self { from, sequence, incarnation, to, state, kind: HELLO, probe: 0, other: to }
+        Self { from, sequence, incarnation, to, state, kind: HELLO, probe: 0, far_end: to }
     }
 
     /// A direct probe, without its sequence number.
@@ -163,12 +163,12 @@ impl MessageHeader {
     }
 
     pub(super) fn indirect_target(&self) -> Option<HostId> {
-        (self.kind == PING_REQ).then(|| self.other.host())
+        (self.kind == PING_REQ).then(|| self.far_end.host())
     }
 
     /// The host on whose behalf this is an indirect probe, if it is one.
     pub(super) fn indirect_origin(&self) -> Option<HostId> {
-        (self.kind == INDIRECT_PING).then(|| self.other.host())
+        (self.kind == INDIRECT_PING).then(|| self.far_end.host())
     }
 }
 
@@ -184,14 +184,14 @@ pub(super) fn parse(message: &[u8]) -> Result<(&MessageHeader, &[Update]), Codec
     is_valid.then_some((header, updates)).ok_or_else(length_error)
 }
 
-/// Rebuilds a message with only the wanted updates.
+/// Rebuilds a message with only the updates that pass the filter.
 pub(super) fn filter_updates(
     header: &MessageHeader,
     updates: &[Update],
-    is_wanted: impl Fn(&Update) -> bool,
+    is_kept: impl Fn(&Update) -> bool,
 ) -> Vec<u8> {
     let mut message = header.as_bytes().to_vec();
-    let kept_updates: Vec<_> = updates.iter().copied().filter(is_wanted).collect();
+    let kept_updates: Vec<_> = updates.iter().copied().filter(is_kept).collect();
     if !kept_updates.is_empty() {
         let count = u16::try_from(kept_updates.len()).expect("the original count was a u16");
         message.extend_from_slice(&count.to_be_bytes());
@@ -212,7 +212,7 @@ impl Codec<GossipId> for GossipCodec {
         buffer: impl BufMut,
     ) -> Result<(), CodecError> {
         let Header { src, src_incarnation, dst, ref message } = *header;
-        let (kind, probe, relayed) = match *message {
+        let (kind, probe, far_end) = match *message {
             Message::Ping(probe) => (PING, probe, dst),
             Message::Ack(probe) => (ACK, probe, dst),
             Message::PingReq { target, probe_number } => (PING_REQ, probe_number, target),
@@ -224,19 +224,19 @@ impl Codec<GossipId> for GossipCodec {
             _ => (HELLO, 0, dst),
         };
         let hello = MessageHeader::hello(src, src_incarnation, dst);
-        encode(&MessageHeader { kind, probe, other: relayed, ..hello }, buffer)
+        encode(&MessageHeader { kind, probe, far_end, ..hello }, buffer)
     }
 
     fn decode_header(&mut self, buffer: impl Buf) -> Result<Header<GossipId>, CodecError> {
-        let MessageHeader { from, incarnation, to, kind, probe: probe_number, other, .. } =
+        let MessageHeader { from, incarnation, to, kind, probe: probe_number, far_end, .. } =
             decode(buffer)?;
         let message = match kind {
             PING => Message::Ping(probe_number),
             ACK => Message::Ack(probe_number),
-            PING_REQ => Message::PingReq { target: other, probe_number },
-            INDIRECT_PING => Message::IndirectPing { origin: other, probe_number },
-            INDIRECT_ACK => Message::IndirectAck { target: other, probe_number },
-            FORWARDED_ACK => Message::ForwardedAck { origin: other, probe_number },
+            PING_REQ => Message::PingReq { target: far_end, probe_number },
+            INDIRECT_PING => Message::IndirectPing { origin: far_end, probe_number },
+            INDIRECT_ACK => Message::IndirectAck { target: far_end, probe_number },
+            FORWARDED_ACK => Message::ForwardedAck { origin: far_end, probe_number },
             GOSSIP => Message::Gossip,
             HELLO => Message::Broadcast,
             other => return Err(CodecError::Kind(other)),

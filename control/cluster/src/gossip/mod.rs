@@ -98,7 +98,7 @@ pub(crate) struct Change {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum MessageRejection {
+pub(crate) enum Rejection {
     Malformed,
     UnknownSender,
     /// The message is a duplicate, or too old for the replay window.
@@ -111,13 +111,13 @@ pub(crate) struct Detector {
     hosts: BTreeMap<HostId, Host>,
     changes: Vec<Change>,
     /// The total time for which this host has stalled.
-    stalled: Duration,
+    stall_time: Duration,
     next_hello: Duration,
     /// The last host of the previous round of hellos.
     last_hello_to: HostId,
     sequence: u64,
     /// The host that has replied since the last probe.
-    acked: Option<GossipId>,
+    acked_by: Option<GossipId>,
     /// Whether all hosts are alive and there is nothing to spread, so that no hellos are needed.
     is_stable: bool,
     may_probe_slowly: bool,
@@ -140,7 +140,7 @@ struct Host {
 #[derive(Debug, Default)]
 struct Effects {
     now: Duration,
-    sent: Vec<(HostId, Vec<u8>)>,
+    outgoing: Vec<(HostId, Vec<u8>)>,
     timers: BTreeMap<(Duration, u64), Timer<GossipId>>,
     /// Orders timers with the same deadline.
     serial: u64,
@@ -160,7 +160,7 @@ impl Runtime<GossipId> for Effects {
             self.incarnation = header.incarnation.get();
             header.indirect_target().into_iter().for_each(|host| self.paths.start(host, self.now));
         }
-        self.sent.push((to.host(), message.to_vec()));
+        self.outgoing.push((to.host(), message.to_vec()));
     }
 
     fn submit_after(&mut self, timer: Timer<GossipId>, after: Duration) {
@@ -181,11 +181,11 @@ impl Detector {
             effects: Effects { now, ..Effects::default() },
             hosts: BTreeMap::new(),
             changes: Vec::new(),
-            stalled: Duration::ZERO,
+            stall_time: Duration::ZERO,
             next_hello: now,
             last_hello_to: host,
             sequence: 0,
-            acked: None,
+            acked_by: None,
             is_stable: false,
             may_probe_slowly: false,
         }
@@ -218,18 +218,13 @@ impl Detector {
     }
 
     /// Handles a decrypted message from another host.
-    pub(crate) fn receive(
-        &mut self,
-        message: &[u8],
-        now: Duration,
-    ) -> Result<(), MessageRejection> {
+    pub(crate) fn receive(&mut self, message: &[u8], now: Duration) -> Result<(), Rejection> {
         self.advance_clock(now);
-        let (header, updates) = message::parse(message).map_err(|_| MessageRejection::Malformed)?;
+        let (header, updates) = message::parse(message).map_err(|_| Rejection::Malformed)?;
         let local = *self.foca.identity();
-        let sender =
-            self.hosts.get_mut(&header.from.host()).ok_or(MessageRejection::UnknownSender)?;
+        let sender = self.hosts.get_mut(&header.from.host()).ok_or(Rejection::UnknownSender)?;
         if header.to.host() != local.host() {
-            return Err(MessageRejection::Malformed);
+            return Err(Rejection::Malformed);
         }
         if header.to != local || sender.id.win_addr_conflict(&header.from) {
             self.reply_with_hello(header.from, header.to);
@@ -241,7 +236,7 @@ impl Detector {
                 self.effects.paths.start(origin, self.effects.now);
             }
             let is_dead = sender.liveness == Liveness::Dead && sender.id == header.from;
-            let state = header.state.to_member(local).map_err(|_| MessageRejection::Malformed)?;
+            let state = header.state.to_member(local).map_err(|_| Rejection::Malformed)?;
             let is_suspected = state.state() != State::Alive;
             // Older suspicions are already refuted, and need no further gossip.
             let incarnation = self.effects.incarnation;
@@ -254,8 +249,8 @@ impl Detector {
                     is_own || self.hosts.contains_key(&id.host())
                 });
                 let result = self.foca.handle_data(&message, &mut self.effects);
-                result.map_err(|_| MessageRejection::Malformed)?;
-                self.acked = header.is_ack().then_some(header.from).or(self.acked);
+                result.map_err(|_| Rejection::Malformed)?;
+                self.acked_by = header.is_ack().then_some(header.from).or(self.acked_by);
             }
             if is_dead || is_suspected {
                 self.reply_with_hello(header.from, header.to);
@@ -268,12 +263,12 @@ impl Detector {
     /// When [`handle_timeout`](Self::handle_timeout) must be called. A timer that would have no effect
     /// waits for the next call.
     pub(crate) fn due(&self) -> Duration {
-        let is_idle = self.is_stable && self.acked.is_some() && self.effects.paths.is_empty();
+        let is_idle = self.is_stable && self.acked_by.is_some() && self.effects.paths.is_empty();
         let has_slack = is_idle && self.hosts.len() >= LARGE_CLUSTER;
         let mut deadlines =
             self.effects.timers.iter().filter_map(|(&(at, _), timer)| match timer {
                 Timer::PeriodicGossip(_) if self.foca.updates_backlog() == 0 => None,
-                Timer::SendIndirectProbe { probed_id, .. } if self.acked == Some(*probed_id) => {
+                Timer::SendIndirectProbe { probed_id: id, .. } if self.acked_by == Some(*id) => {
                     None
                 }
                 Timer::ProbeRandomMember(_) if has_slack => Some(at + PROBE_SLACK),
@@ -285,16 +280,16 @@ impl Detector {
             None => self.next_hello,
         };
         // A timer that was deliberately deferred does not count as a stall.
-        self.stalled + due.max(self.effects.now)
+        self.stall_time + due.max(self.effects.now)
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Duration) {
         self.advance_clock(now);
         // A host whose probe went unanswered may itself be cut off, and then has to probe all others.
         self.effects.probes_slowly =
-            self.may_probe_slowly && self.is_stable && self.acked.is_some();
+            self.may_probe_slowly && self.is_stable && self.acked_by.is_some();
         while let Some(timer) = self.effects.expired() {
-            self.acked.take_if(|_| matches!(timer, Timer::ProbeRandomMember(_)));
+            self.acked_by.take_if(|_| matches!(timer, Timer::ProbeRandomMember(_)));
             // The errors mean that a timer was late, or concerns a removed host.
             let _ = self.foca.handle_timer(timer, &mut self.effects);
         }
@@ -312,7 +307,7 @@ impl Detector {
     }
 
     pub(crate) fn take_outgoing(&mut self) -> Vec<(HostId, Vec<u8>)> {
-        let mut messages = mem::take(&mut self.effects.sent);
+        let mut messages = mem::take(&mut self.effects.outgoing);
         messages.retain_mut(|(host, message)| {
             // Another host may request an indirect probe of a host that is not a known member.
             let Some(host) = self.hosts.get(host) else { return false };
@@ -334,8 +329,8 @@ impl Detector {
     /// Advances the clock. Time in which this host stalled is not counted, because replies may have
     /// gone unread.
     fn advance_clock(&mut self, now: Duration) {
-        self.stalled += now.saturating_sub(self.due() + MAX_TIMER_LAG);
-        self.effects.now = now.saturating_sub(self.stalled);
+        self.stall_time += now.saturating_sub(self.due() + MAX_TIMER_LAG);
+        self.effects.now = now.saturating_sub(self.stall_time);
     }
 
     /// Refutes another host's claim that this host is suspect or dead.
@@ -377,7 +372,7 @@ impl Detector {
                 continue;
             };
             let header = MessageHeader::ping(*foca.identity(), effects.incarnation, host.id);
-            effects.sent.push((id, header.as_bytes().to_vec()));
+            effects.outgoing.push((id, header.as_bytes().to_vec()));
             effects.has_changes |= host.liveness == Liveness::Alive && effects.paths.is_broken(id);
         }
     }
@@ -399,7 +394,7 @@ impl Detector {
         for member in foca.iter_membership_state() {
             let id = *member.id();
             let Some(host) = hosts.get_mut(&id.host()) else { continue };
-            let has_restarted = host.id != id && host.id.start != 0;
+            let has_restarted = host.id != id && host.id.boot_epoch != 0;
             host.id = id;
             host.state = MemberState::new(member.state(), member.incarnation());
             if has_restarted || member.state() == State::Down {
@@ -425,21 +420,18 @@ impl Detector {
             Timer::ChangeSuspectToDown { member_id, .. } => Some(member_id.host()),
             _ => None,
         });
-        for host in suspects.collect::<BTreeSet<_>>() {
-            if let Some(host) =
-                self.hosts.get(&host).filter(|host| host.liveness == Liveness::Suspect)
-            {
-                self.effects.send_hello(local_id, host.id);
-            }
+        let suspects =
+            suspects.collect::<BTreeSet<_>>().into_iter().filter_map(|id| self.hosts.get(&id));
+        for host in suspects.filter(|host| host.liveness == Liveness::Suspect) {
+            self.effects.send_hello(local_id, host.id);
         }
-        let is_absent = |host: &&Host| host.id.start == 0 || host.liveness == Liveness::Dead;
+        let is_absent = |host: &&Host| host.id.boot_epoch == 0 || host.liveness == Liveness::Dead;
         let absent_count = self.hosts.values().filter(is_absent).count();
         let last = self.last_hello_to;
         let (before, after) = (self.hosts.range(..=last), self.hosts.range(last..));
         let queue = after.skip_while(|(host, _)| **host == last).chain(before);
-        let queue =
-            queue.map(|(_, host)| host).filter(is_absent).take(absent_count.div_ceil(HELLO_ROUNDS));
-        for host in queue {
+        let absent = queue.map(|(_, host)| host).filter(is_absent);
+        for host in absent.take(absent_count.div_ceil(HELLO_ROUNDS)) {
             self.effects.send_hello(local_id, host.id);
             self.last_hello_to = host.id.host();
         }
@@ -454,19 +446,19 @@ impl Effects {
 
     fn send_hello(&mut self, from: GossipId, to: GossipId) {
         let header = MessageHeader::hello(from, self.incarnation, to);
-        self.sent.push((to.host(), header.as_bytes().to_vec()));
+        self.outgoing.push((to.host(), header.as_bytes().to_vec()));
     }
 }
 
 impl Host {
-    fn check_replay(&mut self, header: &MessageHeader) -> Result<(), MessageRejection> {
-        let start = header.from.start.get();
-        if start > self.replay_window.0 {
-            self.replay_window = (start, Window::new(DEFAULT_SIZE));
+    fn check_replay(&mut self, header: &MessageHeader) -> Result<(), Rejection> {
+        let (boot_epoch, (window_epoch, window)) =
+            (header.from.boot_epoch.get(), &mut self.replay_window);
+        if boot_epoch > *window_epoch {
+            (*window_epoch, *window) = (boot_epoch, Window::new(DEFAULT_SIZE));
         }
-        let is_old = start < self.replay_window.0
-            || self.replay_window.1.advance(header.sequence.get()).is_err();
-        if is_old { Err(MessageRejection::Replay) } else { Ok(()) }
+        let is_old = boot_epoch < *window_epoch || window.advance(header.sequence.get()).is_err();
+        if is_old { Err(Rejection::Replay) } else { Ok(()) }
     }
 
     /// Sets the liveness, and returns the change if there is one.

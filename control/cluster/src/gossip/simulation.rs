@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use rand::Rng;
 
+use super::tests::SECOND;
 use super::*;
 use crate::raft::types::{Random, seed};
 use crate::simulation::seeds;
@@ -15,8 +16,6 @@ const LATENCY_US: Range<u64> = 100..5_000;
 const FIRST_BOOT_EPOCH: u64 = 1_000;
 /// Messages queued for a stalled host: about what a socket buffer holds.
 const SOCKET_QUEUE_LENGTH: usize = 128;
-
-const SECOND: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 struct World {
@@ -29,9 +28,9 @@ struct World {
     loss: u32,
     partitioned: BTreeSet<HostId>,
     /// All messages from the first host to the second are lost.
-    broken: Option<(HostId, HostId)>,
+    broken_path: Option<(HostId, HostId)>,
     /// Each liveness change, with its time and the host that observed it.
-    observed: Vec<(Duration, HostId, Change)>,
+    changes_seen: Vec<(Duration, HostId, Change)>,
     sent: u64,
     wakeups: u64,
 }
@@ -39,7 +38,7 @@ struct World {
 struct SimulatedHost {
     detector: Detector,
     stalled_until: Duration,
-    waiting: VecDeque<Vec<u8>>,
+    socket_queue: VecDeque<Vec<u8>>,
 }
 
 enum Event {
@@ -71,17 +70,16 @@ impl World {
         world
     }
 
-    fn start(&mut self, id: HostId, start: u64) {
-        let mut detector = Detector::new(id, start, self.now);
+    fn start(&mut self, id: HostId, boot_epoch: u64) {
+        let mut detector = Detector::new(id, boot_epoch, self.now);
         let ids = self.hosts.keys().copied().chain([id]).collect();
         detector.set_members(&ids, self.now);
         self.put(id, detector);
     }
 
     fn put(&mut self, id: HostId, detector: Detector) {
-        let host =
-            SimulatedHost { detector, stalled_until: Duration::ZERO, waiting: VecDeque::new() };
-        self.hosts.insert(id, host);
+        let (stalled_until, socket_queue) = Default::default();
+        self.hosts.insert(id, SimulatedHost { detector, stalled_until, socket_queue });
         self.flush(id);
     }
 
@@ -113,21 +111,17 @@ impl World {
         let now = self.now;
         let (Event::Arrival(id, _) | Event::Wake(id)) = event;
         let Some(host) = self.hosts.get_mut(&id) else { return };
-        if host.stalled_until > now {
-            if let Event::Arrival(_, message) = event
-                && host.waiting.len() < SOCKET_QUEUE_LENGTH
-            {
-                host.waiting.push_back(message);
-            }
-            return;
+        let is_stalled = host.stalled_until > now;
+        if let Event::Arrival(_, message) = event
+            && host.socket_queue.len() < SOCKET_QUEUE_LENGTH
+        {
+            host.socket_queue.push_back(message);
         }
-        if let Event::Arrival(_, message) = event {
-            host.waiting.push_back(message);
-        } else if host.waiting.is_empty() && host.detector.due() > now {
+        if is_stalled || host.socket_queue.is_empty() && host.detector.due() > now {
             return;
         }
         self.wakeups += 1;
-        for message in host.waiting.drain(..) {
+        for message in host.socket_queue.drain(..) {
             let _ = host.detector.receive(&message, now);
         }
         host.detector.handle_timeout(now);
@@ -138,13 +132,14 @@ impl World {
     fn flush(&mut self, id: HostId) {
         let detector = &mut self.hosts.get_mut(&id).unwrap().detector;
         let (sent, changes, due) = (detector.take_outgoing(), detector.changes(), detector.due());
-        self.observed.extend(changes.into_iter().map(|change| (self.now, id, change)));
+        self.changes_seen.extend(changes.into_iter().map(|change| (self.now, id, change)));
         self.add(due.max(self.now), Event::Wake(id));
         for (to, message) in sent {
             assert!(message.len() <= MAX_MESSAGE_BYTES);
             self.sent += 1;
-            let is_cut = self.partitioned.contains(&id) != self.partitioned.contains(&to);
-            if !is_cut && self.broken != Some((id, to)) && Random.gen_range(0..1_000) >= self.loss {
+            let is_cut = self.partitioned.contains(&id) != self.partitioned.contains(&to)
+                || self.broken_path == Some((id, to));
+            if !is_cut && Random.gen_range(0..1_000) >= self.loss {
                 let latency = Duration::from_micros(Random.gen_range(LATENCY_US));
                 self.add(self.now + latency, Event::Arrival(to, message));
             }
@@ -154,7 +149,7 @@ impl World {
     /// For each observer, the delay from `since` until it saw the host in this state.
     fn detection_times(&self, host: HostId, liveness: Liveness, since: Duration) -> Vec<Duration> {
         let mut times_seen = BTreeMap::new();
-        for (time, observer, change) in &self.observed {
+        for (time, observer, change) in &self.changes_seen {
             if *time >= since && change.host == host && change.liveness == liveness {
                 times_seen.entry(*observer).or_insert(*time - since);
             }
@@ -165,11 +160,11 @@ impl World {
     /// Whether no host was declared dead or had to take a new boot epoch.
     fn has_no_false_deaths(&self) -> bool {
         let is_lost = |change: &Change| change.liveness == Liveness::Dead || change.has_returned;
-        !self.observed.iter().any(|(_, _, change)| is_lost(change))
+        !self.changes_seen.iter().any(|(_, _, change)| is_lost(change))
     }
 
     fn count(&self, liveness: Liveness) -> usize {
-        self.observed.iter().filter(|(_, _, change)| change.liveness == liveness).count()
+        self.changes_seen.iter().filter(|(_, _, change)| change.liveness == liveness).count()
     }
 }
 
@@ -194,7 +189,7 @@ fn death_detection_times(host_count: u64, dead_count: u64, seeds: Range<u64>) ->
             times.push(times_seen[survivors - 1]);
         }
         let is_false = |(_, _, change): &&(_, _, Change)| change.host.0 > dead_count;
-        let mistakes = world.observed.iter().filter(is_false);
+        let mistakes = world.changes_seen.iter().filter(is_false);
         assert_eq!(mistakes.filter(|(_, _, change)| change.liveness == Liveness::Dead).count(), 0);
     }
     times
@@ -209,20 +204,16 @@ fn assert_p99_below(limit: Duration, label: &str, mut times: Vec<Duration>) {
     assert!(p99 < limit, "{label}: {p99:?}");
 }
 
+/// `HEDDLE_HOSTS` sets the size of the large cluster. A thousand hosts take minutes without optimisation.
 #[test]
 fn dead_host_is_detected_by_all_within_five_seconds() {
-    for (hosts, dead, runs) in [(2, 1, 300), (3, 1, 300), (12, 2, 200), (19, 2, 100), (67, 5, 8)] {
-        let times = death_detection_times(hosts, dead, seeds(runs));
+    let large = std::env::var("HEDDLE_HOSTS").map_or(257, |text| text.parse().unwrap());
+    let small = [(2, 1, 300), (3, 1, 300), (12, 2, 200), (19, 2, 100), (67, 5, 8)];
+    let small = small.map(|(hosts, dead, runs)| (hosts, dead, seeds(runs)));
+    for (hosts, dead, seeds) in small.into_iter().chain([(large, large / 20, 0..1)]) {
+        let times = death_detection_times(hosts, dead, seeds);
         assert_p99_below(5 * SECOND, &format!("a dead host of {hosts} is known to all"), times);
     }
-}
-
-/// `HEDDLE_HOSTS` sets the number of hosts. A thousand take minutes without optimisation.
-#[test]
-fn dead_host_is_detected_within_five_seconds_in_a_large_cluster() {
-    let hosts = std::env::var("HEDDLE_HOSTS").map_or(257, |text| text.parse().unwrap());
-    let times = death_detection_times(hosts, hosts / 20, 0..1);
-    assert_p99_below(5 * SECOND, &format!("a dead host of {hosts} is known to all"), times);
 }
 
 /// A probe wakes its sender twice and its receiver once. In a large cluster it may share the first wake-up.
@@ -237,7 +228,7 @@ fn idle_hosts_wake_only_for_probes() {
         world.wakeups = 0;
         world.advance(10 * SECOND);
         assert!(expected.contains(&(world.wakeups / hosts)), "{hosts} hosts: {}", world.wakeups);
-        assert!(world.hosts.values().all(|host| host.detector.stalled.is_zero()));
+        assert!(world.hosts.values().all(|host| host.detector.stall_time.is_zero()));
     }
 }
 
@@ -282,21 +273,18 @@ fn only_the_ends_of_a_broken_path_keep_suspecting_each_other() {
         for run in 0..20 {
             let mut world = World::new(run, hosts, loss);
             world.hosts.get_mut(&HostId(1)).unwrap().detector.set_slow_probing(hosts > 3);
-            let liveness = |world: &World| {
-                let seen_by = |host, other| {
-                    world.hosts[&HostId(host)].detector.hosts[&HostId(other)].liveness
-                };
-                [seen_by(1, 2), seen_by(2, 1), seen_by(3, 1), seen_by(1, 3)]
-            };
+            let pairs = [[1, 2], [2, 1], [3, 1], [1, 3]].map(|pair| pair.map(HostId));
+            let liveness =
+                |world: &World| pairs.map(|[by, of]| world.hosts[&by].detector.hosts[&of].liveness);
             world.advance(SECOND);
-            world.broken = Some((HostId(1), HostId(2)));
+            world.broken_path = Some((HostId(1), HostId(2)));
             world.advance(2 * round + 2 * SECOND);
             let (suspect, alive) = (Liveness::Suspect, Liveness::Alive);
             for _ in 0..10 {
                 assert_eq!(liveness(&world), [suspect, suspect, alive, alive], "seed {run}");
                 world.advance(SECOND);
             }
-            world.broken = None;
+            world.broken_path = None;
             world.advance(3 * SECOND);
             assert_eq!(liveness(&world), [alive; 4], "seed {run}");
             assert!(world.has_no_false_deaths(), "{hosts} hosts, seed {run}");
@@ -372,9 +360,8 @@ fn hosts_are_seen_alive_after_a_partition_heals() {
         let healed = world.now;
         world.advance(5 * SECOND);
         assert!(world.hosts.values().all(|host| host.detector.alive() == 11), "seed {run}");
-        times.extend(
-            (1..=12).flat_map(|id| world.detection_times(HostId(id), Liveness::Alive, healed)),
-        );
+        let times_seen = |id| world.detection_times(HostId(id), Liveness::Alive, healed);
+        times.extend((1..=12).flat_map(times_seen));
     }
     assert_p99_below(3 * SECOND, "after a partition, a host is alive for each other one", times);
 }

@@ -37,6 +37,8 @@ const FREE_SPACE_DIVISOR: u128 = 16;
 /// The pseudo-host that owns gateways, reserved addresses and the ports of the cluster's services.
 const RESERVED_OWNER: HostId = HostId(0);
 
+pub(crate) type Outcome = Result<Grant, AllocError>;
+
 /// All cluster-wide allocations.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Allocations {
@@ -138,8 +140,8 @@ impl Allocations {
             // Network membership is not an allocation.
             AllocRequest::Attend { .. } => Ok(Grant::Done),
             AllocRequest::CreateNetwork { name, subnets, vni, settings } => {
-                let subnets = self.subnets(&name, subnets, underlay, now)?;
-                let vni = self.vni(&name, vni, now)?;
+                let subnets = self.new_subnets(&name, subnets, underlay, now)?;
+                let vni = self.take_vni(&name, vni, now)?;
                 let network = Network { vni, subnets, settings };
                 let definition = network.definition(&name);
                 self.networks.insert(name, network);
@@ -148,8 +150,7 @@ impl Allocations {
             AllocRequest::RemoveNetwork { name } => self.remove(name, now),
             AllocRequest::Lease { network, v6 } => self.lease(network, v6, host, now),
             AllocRequest::Claim { network, address } => {
-                let subnet = |subnet: &Subnet| subnet.prefix.contains(&address);
-                let subnet = self.subnet(&network, subnet, || address.to_string())?;
+                let subnet = self.subnet_of(&network, address)?;
                 let number = number(address);
                 // A host that claims an address of its own quarantined block gets the whole block back.
                 let block = subnet.blocks.resting(number, &host).unwrap_or((number, number));
@@ -160,8 +161,7 @@ impl Allocations {
             }
             AllocRequest::Return { network, first } => {
                 let until = now + self.settings.rest;
-                let subnet = |subnet: &Subnet| subnet.prefix.contains(&first);
-                let subnet = self.subnet(&network, subnet, || first.to_string())?;
+                let subnet = self.subnet_of(&network, first)?;
                 let was_held = subnet.blocks.release(number(first), &host, until);
                 if was_held { Ok(Grant::Done) } else { Err(AllocError::NotHeld) }
             }
@@ -181,44 +181,27 @@ impl Allocations {
     /// A host's address blocks and published ports. Networks belong to no host.
     pub fn held_by(&self, host: HostId) -> Vec<Grant> {
         let held_blocks = self.networks.iter().flat_map(|(name, network)| {
-            let blocks = network.subnets.iter().flat_map(|subnet| subnet.blocks.held());
-            blocks
-                .filter(|(_, holder)| **holder == host)
-                .map(|(range, _)| addresses(name.clone(), range))
+            let blocks = network.held_blocks().filter(|(_, holder)| **holder == host);
+            blocks.map(|(range, _)| addresses(name.clone(), range))
         });
         let ports = self.ports.held().filter(|(_, publisher)| publisher.host == host);
-        held_blocks.chain(ports.map(|((key, _), publisher)| published(key, publisher))).collect()
+        held_blocks.chain(ports.map(|((key, _), publisher)| port_grant(key, publisher))).collect()
     }
 
     /// Releases all of a host's address blocks and ports.
     pub fn forget(&mut self, host: HostId, now: Duration) {
         let until = now + self.settings.rest;
-        let subnets = self.networks.values_mut().flat_map(|network| &mut network.subnets);
-        for subnet in subnets {
-            let starts = subnet.blocks.held().filter(|(_, holder)| **holder == host);
-            let starts: Vec<_> = starts.map(|((first, _), _)| first).collect();
-            starts.iter().for_each(|first| _ = subnet.blocks.release(*first, &host, until));
+        for subnet in self.networks.values_mut().flat_map(|network| &mut network.subnets) {
+            subnet.blocks.release_all(|holder| *holder == host, until);
         }
-        let held = self.ports.held().filter(|(_, publisher)| publisher.host == host);
-        let held: Vec<_> = held.map(|((first, _), publisher)| (first, publisher.clone())).collect();
-        held.iter().for_each(|(first, publisher)| _ = self.ports.release(*first, publisher, now));
+        self.ports.release_all(|publisher| publisher.host == host, now);
     }
 
     /// Leases a block from the first subnet of an IP version that has one.
-    fn lease(
-        &mut self,
-        name: String,
-        v6: bool,
-        host: HostId,
-        now: Duration,
-    ) -> Result<Grant, AllocError> {
-        let Some(network) = self.networks.get_mut(&name) else {
-            return Err(AllocError::NoNetwork(name));
-        };
-        let subnets = network.subnets.iter_mut();
+    fn lease(&mut self, name: String, v6: bool, host: HostId, now: Duration) -> Outcome {
+        let subnets = self.network_mut(&name)?.subnets.iter_mut();
         let subnets = subnets.filter(|subnet| subnet.prefix.addr().is_ipv6() == v6);
-        let wanted = if v6 { "IPv6" } else { "IPv4" }.to_owned();
-        let mut result = Err(AllocError::OutsideSubnets { network: name.clone(), wanted });
+        let mut result = Err(outside_subnets(&name, ip_version(v6)));
         for subnet in subnets {
             result = subnet.lease(name.clone(), host, now);
             if result.is_ok() {
@@ -228,41 +211,36 @@ impl Allocations {
         result
     }
 
-    fn subnet(
-        &mut self,
-        network: &str,
-        is_wanted: impl Fn(&Subnet) -> bool,
-        description: impl Fn() -> String,
-    ) -> Result<&mut Subnet, AllocError> {
-        let entry = self.networks.get_mut(network);
-        let entry = entry.ok_or_else(|| AllocError::NoNetwork(network.to_owned()))?;
-        let subnet = entry.subnets.iter_mut().find(|subnet| is_wanted(subnet));
-        subnet.ok_or_else(|| AllocError::OutsideSubnets {
-            network: network.to_owned(),
-            wanted: description(),
-        })
+    fn network_mut(&mut self, name: &str) -> Result<&mut Network, AllocError> {
+        self.networks.get_mut(name).ok_or_else(|| AllocError::NoNetwork(name.to_owned()))
+    }
+
+    fn subnet_of(&mut self, network: &str, address: IpAddr) -> Result<&mut Subnet, AllocError> {
+        let mut subnets = self.network_mut(network)?.subnets.iter_mut();
+        let subnet = subnets.find(|subnet| subnet.prefix.contains(&address));
+        subnet.ok_or_else(|| outside_subnets(network, address))
+    }
+
+    fn subnets(&self) -> impl Iterator<Item = &Subnet> {
+        self.networks.values().flat_map(|network| &network.subnets)
     }
 
     fn remove(&mut self, name: String, now: Duration) -> Result<Grant, AllocError> {
-        let Some(network) = self.networks.get(&name) else {
-            return Err(AllocError::NoNetwork(name));
-        };
-        let blocks = network.subnets.iter().flat_map(|subnet| subnet.blocks.held());
-        let mut hosts: Vec<_> =
-            blocks.map(|(_, host)| *host).filter(|host| *host != RESERVED_OWNER).collect();
-        hosts.sort_unstable();
-        hosts.dedup();
+        let network = self.network_mut(&name)?;
+        let mut hosts: BTreeSet<_> = network.held_blocks().map(|(_, host)| *host).collect();
+        hosts.remove(&RESERVED_OWNER);
         if !hosts.is_empty() {
-            return Err(AllocError::InUse { network: name, hosts });
+            return Err(AllocError::InUse { network: name, hosts: hosts.into_iter().collect() });
         }
-        self.vnis.release(network.vni.into(), &name, now + self.settings.rest);
+        let vni = network.vni.into();
+        self.vnis.release(vni, &name, now + self.settings.rest);
         self.networks.remove(&name);
         Ok(Grant::Done)
     }
 
-    fn vni(&mut self, name: &str, choice: Option<u32>, now: Duration) -> Result<u32, AllocError> {
+    fn take_vni(&mut self, name: &str, vni: Option<u32>, now: Duration) -> Result<u32, AllocError> {
         let holder = name.to_owned();
-        let Some(vni) = choice else {
+        let Some(vni) = vni else {
             let range = (FIRST_VNI, LAST_VNI);
             let block =
                 self.vnis.take(range, self.next_vni, 1, holder, now).ok_or(AllocError::NoVni)?;
@@ -277,7 +255,7 @@ impl Allocations {
         result.map_err(|network| AllocError::VniTaken { vni, network }).map(|()| vni)
     }
 
-    fn subnets(
+    fn new_subnets(
         &self,
         name: &str,
         requests: Option<Vec<SubnetRequest>>,
@@ -288,27 +266,22 @@ impl Allocations {
             return Err(AllocError::Exists(name.to_owned()));
         }
         let default_subnets = || {
-            let is_v4 = |pool: &Pool| pool.base.addr().is_ipv4();
-            let v4 = self.settings.pools.iter().any(is_v4).then_some(SubnetRequest::V4);
-            let v6 =
-                self.settings.pools.iter().any(|pool| !is_v4(pool)).then_some(SubnetRequest::V6);
-            v4.into_iter().chain(v6).collect()
+            let has_pool =
+                |v6| self.settings.pools.iter().any(|pool| pool.base.addr().is_ipv6() == v6);
+            let v4 = has_pool(false).then_some(SubnetRequest::V4);
+            v4.into_iter().chain(has_pool(true).then_some(SubnetRequest::V6)).collect()
         };
         let mut subnets: Vec<Subnet> = Vec::new();
         for request in requests.unwrap_or_else(default_subnets) {
             let subnet = match request {
-                SubnetRequest::V4 => self.choose(false, underlay, &subnets)?,
-                SubnetRequest::V6 => self.choose(true, underlay, &subnets)?,
+                SubnetRequest::V4 => self.choose_subnet(false, underlay, &subnets)?,
+                SubnetRequest::V6 => self.choose_subnet(true, underlay, &subnets)?,
                 SubnetRequest::Given { prefix, range, kept } => {
-                    let outside = kept.iter().find(|address| !prefix.contains(*address));
-                    let outside = outside.map(ToString::to_string).or_else(|| {
-                        range.filter(|range| !prefix.contains(range)).map(|range| range.to_string())
-                    });
-                    if let Some(wanted) = outside {
-                        return Err(AllocError::OutsideSubnets {
-                            network: name.to_owned(),
-                            wanted,
-                        });
+                    if let Some(address) = kept.iter().find(|address| !prefix.contains(*address)) {
+                        return Err(outside_subnets(name, address));
+                    }
+                    if let Some(range) = range.filter(|range| !prefix.contains(range)) {
+                        return Err(outside_subnets(name, range));
                     }
                     Subnet::new(prefix, range, &kept, now)
                 }
@@ -319,28 +292,24 @@ impl Allocations {
     }
 
     /// Chooses a subnet from the pools that overlaps no other.
-    fn choose(
+    fn choose_subnet(
         &self,
         v6: bool,
         underlay: &[IpAddr],
         chosen: &[Subnet],
     ) -> Result<Subnet, AllocError> {
-        let networks = self.networks.values().flat_map(|network| &network.subnets);
-        let used_ranges = networks.chain(chosen).map(|subnet| range(&subnet.prefix));
+        let used_ranges = self.subnets().chain(chosen).map(|subnet| range(&subnet.prefix));
         let hosts = underlay.iter().map(|address| (number(*address), number(*address)));
         let mut used_ranges: Vec<Range> = used_ranges.chain(hosts).collect();
         used_ranges.sort_unstable();
         let pools = || self.settings.pools.iter().filter(|pool| pool.base.addr().is_ipv6() == v6);
         let free_prefix = pools().find_map(|pool| pool.free(&used_ranges));
-        free_prefix.map(|prefix| Subnet::new(prefix, None, &[], Duration::ZERO)).ok_or_else(|| {
-            let pools: Vec<_> = pools().map(|pool| pool.base.to_string()).collect();
-            let version = if v6 { "IPv6: none" } else { "IPv4: none" };
-            AllocError::NoSubnet(if pools.is_empty() {
-                version.to_owned()
-            } else {
-                pools.join(", ")
-            })
-        })
+        if let Some(prefix) = free_prefix {
+            return Ok(Subnet::new(prefix, None, &[], Duration::ZERO));
+        }
+        let pools =
+            pools().map(|pool| pool.base.to_string()).reduce(|list, pool| list + ", " + &pool);
+        Err(AllocError::NoSubnet(pools.unwrap_or_else(|| format!("{}: none", ip_version(v6)))))
     }
 
     fn publish(
@@ -349,23 +318,19 @@ impl Allocations {
         port: Option<u16>,
         publisher: Publisher,
         now: Duration,
-    ) -> Result<Grant, AllocError> {
+    ) -> Outcome {
         let key = if let Some(port) = port {
             let key = port_key(protocol, port);
             // A service that has moved to another network keeps its port.
-            let holder = self
-                .ports
-                .holder(key)
-                .filter(|old| (old.host, &old.service) == (publisher.host, &publisher.service));
-            if let Some(old) = holder.filter(|old| **old != publisher).cloned() {
+            let has_moved = |old: &&Publisher| {
+                (old.host, &old.service) == (publisher.host, &publisher.service)
+                    && **old != publisher
+            };
+            if let Some(old) = self.ports.holder(key).filter(has_moved).cloned() {
                 self.ports.release(key, &old, now);
             }
             let result = self.ports.claim((key, key), publisher.clone(), now);
-            result.map_err(|other| AllocError::PortTaken {
-                port,
-                service: other.service,
-                host: other.host,
-            })?;
+            result.map_err(|holder| holder.conflict(port))?;
             key
         } else {
             let keys = (port_key(protocol, DYNAMIC_PORTS.0), port_key(protocol, DYNAMIC_PORTS.1));
@@ -374,19 +339,25 @@ impl Allocations {
             self.next_port = key + 1;
             key
         };
-        Ok(published(key, &publisher))
+        Ok(port_grant(key, &publisher))
+    }
+}
+
+impl Publisher {
+    fn conflict(&self, port: u16) -> AllocError {
+        AllocError::PortTaken { port, service: self.service.clone(), host: self.host }
     }
 }
 
 impl Network {
     fn definition(&self, name: &str) -> NetworkDefinition {
         let subnets = self.subnets.iter().map(|subnet| subnet.prefix).collect();
-        NetworkDefinition {
-            name: name.to_owned(),
-            vni: self.vni,
-            subnets,
-            settings: self.settings.clone(),
-        }
+        let (name, settings) = (name.to_owned(), self.settings.clone());
+        NetworkDefinition { name, vni: self.vni, subnets, settings }
+    }
+
+    fn held_blocks(&self) -> impl Iterator<Item = (Range, &HostId)> {
+        self.subnets.iter().flat_map(|subnet| subnet.blocks.held())
     }
 }
 
@@ -418,19 +389,19 @@ impl Pool {
 impl Subnet {
     /// Reserves the subnet's first address and, in IPv4, its broadcast address (RFC 1122, 3.2.1.3; RFC
     /// 4291, 2.6.1).
-    fn new(prefix: IpNet, automatic: Option<IpNet>, kept: &[IpAddr], now: Duration) -> Self {
+    fn new(prefix: IpNet, auto_range: Option<IpNet>, reserved: &[IpAddr], now: Duration) -> Self {
         let prefix = prefix.trunc();
         let (first, last) = range(&prefix);
         let mut blocks = RangeAllocator::default();
         let has_ends = last - first > 1;
         let ends = [Some(first), prefix.addr().is_ipv4().then_some(last)];
         let ends = ends.into_iter().flatten().filter(|_| has_ends);
-        let gateway = kept.is_empty().then_some(first + u128::from(has_ends));
-        for reserved in ends.chain(gateway).chain(kept.iter().map(|address| number(*address))) {
+        let gateway = reserved.is_empty().then_some(first + u128::from(has_ends));
+        for key in ends.chain(gateway).chain(reserved.iter().map(|address| number(*address))) {
             // An address may be reserved twice.
-            let _ = blocks.claim((reserved, reserved), RESERVED_OWNER, now);
+            let _ = blocks.claim((key, key), RESERVED_OWNER, now);
         }
-        let range = automatic.map_or((first, last), |automatic| range(&automatic));
+        let range = auto_range.as_ref().map_or((first, last), range);
         Self { prefix, range, blocks, next: 0 }
     }
 
@@ -456,11 +427,19 @@ impl Subnet {
     }
 }
 
+fn outside_subnets(network: &str, requested: impl ToString) -> AllocError {
+    AllocError::OutsideSubnets { network: network.to_owned(), wanted: requested.to_string() }
+}
+
+fn ip_version(v6: bool) -> &'static str {
+    if v6 { "IPv6" } else { "IPv4" }
+}
+
 fn addresses(network: String, (first, last): Range) -> Grant {
     Grant::Addresses { network, first: address(first), last: address(last) }
 }
 
-fn published(key: u128, Publisher { service, network, .. }: &Publisher) -> Grant {
+fn port_grant(key: u128, Publisher { service, network, .. }: &Publisher) -> Grant {
     let [.., protocol, high, low] = key.to_be_bytes();
     let port = u16::from_be_bytes([high, low]);
     Grant::Port { protocol, port, service: service.clone(), network: network.clone() }

@@ -128,14 +128,11 @@ impl CatalogChange {
 
     /// The change that a request carries; `None` for any other request.
     pub(crate) fn of(request: &AllocRequest) -> Option<Self> {
-        match request {
-            AllocRequest::CreateNetwork { name, subnets: None, settings, .. }
-                if name == CHANGE_NAME && settings.len() <= MAX_CHANGE_BYTES =>
-            {
-                serde_json::from_str(settings).ok()
-            }
-            _ => None,
-        }
+        let AllocRequest::CreateNetwork { name, subnets: None, settings, .. } = request else {
+            return None;
+        };
+        let is_envelope = name == CHANGE_NAME && settings.len() <= MAX_CHANGE_BYTES;
+        is_envelope.then(|| serde_json::from_str(settings).ok()).flatten()
     }
 
     /// Whether the change is within the limits for a log entry.

@@ -16,7 +16,8 @@ pub struct RangeAllocator<Holder> {
     /// Keyed by their first number.
     blocks: BTreeMap<u128, Block<Holder>>,
     /// The end of each quarantine, with the first number of its block.
-    resting: BTreeSet<(Duration, u128)>,
+    #[serde(rename = "resting")]
+    quarantined: BTreeSet<(Duration, u128)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,7 +30,7 @@ struct Block<Holder> {
 
 impl<Holder> Default for RangeAllocator<Holder> {
     fn default() -> Self {
-        Self { blocks: BTreeMap::new(), resting: BTreeSet::new() }
+        Self { blocks: BTreeMap::new(), quarantined: BTreeSet::new() }
     }
 }
 
@@ -56,17 +57,13 @@ impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
     /// The error is the holder of an overlapping block, which may be in quarantine.
     pub fn claim(&mut self, range: Range, holder: Holder, now: Duration) -> Result<(), Holder> {
         self.expire(now);
-        match self.last_within(range) {
-            Some((first, block)) if (first, block.last) != range || block.holder != holder => {
-                Err(block.holder.clone())
-            }
-            _ => {
-                self.forget(range.0);
-                self.blocks
-                    .insert(range.0, Block { last: range.1, holder, quarantined_until: None });
-                Ok(())
-            }
+        if let Some((first, block)) = self.last_within(range)
+            && ((first, block.last) != range || block.holder != holder)
+        {
+            return Err(block.holder.clone());
         }
+        self.reassign(range, holder);
+        Ok(())
     }
 
     /// Releases a block into quarantine. Returns whether `holder` held it.
@@ -76,7 +73,7 @@ impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
             block.filter(|block| block.holder == *holder && block.quarantined_until.is_none());
         let Some(block) = allocated else { return false };
         block.quarantined_until = Some(until);
-        self.resting.insert((until, first));
+        self.quarantined.insert((until, first));
         true
     }
 
@@ -115,8 +112,8 @@ impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
 
     /// Frees the blocks whose quarantine has ended.
     pub fn expire(&mut self, now: Duration) {
-        while let Some(&(until, first)) = self.resting.first().filter(|(until, _)| *until <= now) {
-            self.resting.remove(&(until, first));
+        while let Some(&(_, first)) = self.quarantined.first().filter(|(end, _)| *end <= now) {
+            self.quarantined.pop_first();
             self.blocks.remove(&first);
         }
     }
@@ -124,14 +121,17 @@ impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
     /// Gives a range to a holder, and drops all blocks that overlap it.
     pub(crate) fn reassign(&mut self, range: Range, holder: Holder) {
         while let Some((first, _)) = self.last_within(range) {
-            self.forget(first);
+            if let Some(Block { quarantined_until: Some(until), .. }) = self.blocks.remove(&first) {
+                self.quarantined.remove(&(until, first));
+            }
         }
         self.blocks.insert(range.0, Block { last: range.1, holder, quarantined_until: None });
     }
 
-    fn forget(&mut self, first: u128) {
-        if let Some(Block { quarantined_until: Some(until), .. }) = self.blocks.remove(&first) {
-            self.resting.remove(&(until, first));
+    /// Releases all blocks of the matching holders into quarantine.
+    pub(crate) fn release_all(&mut self, matches: impl Fn(&Holder) -> bool, until: Duration) {
+        for (&first, block) in self.blocks.iter_mut().filter(|(_, block)| matches(&block.holder)) {
+            self.quarantined.insert((*block.quarantined_until.get_or_insert(until), first));
         }
     }
 
@@ -140,12 +140,8 @@ impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
         let mut first = first.checked_next_multiple_of(size)?;
         loop {
             let end = first.checked_add(size - 1).filter(|end| *end <= last)?;
-            match self.last_within((first, end)) {
-                None => return Some(first),
-                Some((_, block)) => {
-                    first = block.last.checked_add(1)?.checked_next_multiple_of(size)?
-                }
-            }
+            let Some((_, block)) = self.last_within((first, end)) else { return Some(first) };
+            first = block.last.checked_add(1)?.checked_next_multiple_of(size)?;
         }
     }
 
@@ -230,7 +226,7 @@ mod tests {
                     _ => now += Duration::from_secs((a % 4).into()),
                 }
                 prop_assert!(allocator.held().map(|(range, holder)| (range, *holder)).eq(blocks(&model)));
-                prop_assert!(allocator.resting.len() <= allocator.blocks.len());
+                prop_assert!(allocator.quarantined.len() <= allocator.blocks.len());
             }
             let text = serde_json::to_string(&allocator).unwrap();
             prop_assert_eq!(serde_json::from_str::<RangeAllocator<u8>>(&text).unwrap(), allocator);

@@ -24,9 +24,8 @@ use crate::HostId;
 use crate::ipam::allocator::{AllocError, AllocRequest, Grant};
 use crate::raft::types::Random;
 use crate::records::LocalRecordsWatch;
-use crate::rpc::failover::{FAILOVER_DELAY, MANAGER_TIMEOUT, ManagerClient};
 use crate::rpc::paths::ALLOCATE_PATH;
-use crate::rpc::transport::{MAY_STILL_APPLY, RpcError};
+use crate::rpc::{FAILOVER_DELAY, MANAGER_TIMEOUT, MAY_STILL_APPLY, ManagerClient, RpcError};
 use crate::state::{Reply, Request};
 
 const STORE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
@@ -57,25 +56,28 @@ impl AllocTransport for ManagerClient {
     }
 }
 
+/// An operation, and the channel for its result.
+pub(crate) type Operation = (AllocRequest, GrantSender);
+
 /// The operations that have not been sent to the managers yet.
 struct Queue {
-    ops: UnboundedReceiver<(AllocRequest, GrantSender)>,
+    ops: UnboundedReceiver<Operation>,
     /// Those that arrived during another request, each with its deadline.
-    backlog: VecDeque<(Instant, AllocRequest, GrantSender)>,
+    backlog: VecDeque<(Instant, Operation)>,
 }
 
 impl Queue {
     /// Waits for the next operation; `None` once all senders are dropped.
-    async fn next(&mut self) -> Option<(AllocRequest, GrantSender)> {
+    async fn next(&mut self) -> Option<Operation> {
         match self.backlog.pop_front() {
-            Some((_, op, reply_to)) => Some((op, reply_to)),
+            Some((_, operation)) => Some(operation),
             None => self.ops.recv().await,
         }
     }
 
-    fn take(&mut self) -> Option<(AllocRequest, GrantSender)> {
-        let backlog = self.backlog.pop_front().map(|(_, op, reply_to)| (op, reply_to));
-        backlog.or_else(|| self.ops.try_recv().ok())
+    fn take(&mut self) -> Option<Operation> {
+        let oldest = self.backlog.pop_front().map(|(_, operation)| operation);
+        oldest.or_else(|| self.ops.try_recv().ok())
     }
 
     /// Fails queued operations at their deadlines, while another request is in flight.
@@ -84,12 +86,12 @@ impl Queue {
             let deadline = self.backlog.front().map(|(deadline, ..)| *deadline);
             tokio::select! {
                 biased;
-                Some((op, reply_to)) = self.ops.recv() => {
-                    self.backlog.push_back((Instant::now() + MANAGER_TIMEOUT, op, reply_to));
+                Some(operation) = self.ops.recv() => {
+                    self.backlog.push_back((Instant::now() + MANAGER_TIMEOUT, operation));
                 }
                 () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
-                    let expired = self.backlog.pop_front();
-                    expired.into_iter().for_each(|(.., reply_to)| send_result(reply_to, Err(no_quorum(reason))));
+                    let Some((_, (_, reply_to))) = self.backlog.pop_front() else { continue };
+                    send_result(reply_to, Err(no_quorum(reason)));
                 }
                 else => pending().await,
             }
@@ -97,8 +99,8 @@ impl Queue {
     }
 }
 
-pub(crate) struct AllocClient<W> {
-    transport: W,
+pub(crate) struct AllocClient<T> {
+    transport: T,
     grants: Rc<GrantStore>,
     local_records: Rc<LocalRecordsWatch>,
     queue: Queue,
@@ -106,12 +108,12 @@ pub(crate) struct AllocClient<W> {
     next_review: Option<Instant>,
 }
 
-impl<W: AllocTransport> AllocClient<W> {
+impl<T: AllocTransport> AllocClient<T> {
     pub(crate) fn new(
-        transport: W,
+        transport: T,
         grants: Rc<GrantStore>,
         local_records: Rc<LocalRecordsWatch>,
-        ops: UnboundedReceiver<(AllocRequest, GrantSender)>,
+        ops: UnboundedReceiver<Operation>,
     ) -> Self {
         let queue = Queue { ops, backlog: VecDeque::new() };
         Self { transport, grants, local_records, queue, next_review: None }
@@ -125,9 +127,9 @@ impl<W: AllocTransport> AllocClient<W> {
         loop {
             // A review is sent alone: its result would restore a block whose release is in the same batch.
             let is_alone = operation.0 == AllocRequest::Review;
-            self.put(&mut sequencer, operation.0, operation.1);
-            while !is_alone && let Some((op, reply_to)) = self.queue.take() {
-                self.put(&mut sequencer, op, reply_to);
+            self.put(&mut sequencer, operation);
+            while !is_alone && let Some(operation) = self.queue.take() {
+                self.put(&mut sequencer, operation);
             }
             self.send_pending(&mut sequencer).await;
             let next_review = self.next_review;
@@ -147,12 +149,7 @@ impl<W: AllocTransport> AllocClient<W> {
         }
     }
 
-    pub(super) fn put(
-        &self,
-        sequencer: &mut RequestSequencer<GrantSender>,
-        op: AllocRequest,
-        reply_to: GrantSender,
-    ) {
+    fn put(&self, sequencer: &mut RequestSequencer<GrantSender>, (op, reply_to): Operation) {
         // The managers would refuse the whole batch.
         if !op.is_bounded() {
             return send_result(reply_to, Err(AllocError::TooMuch.into()));
@@ -179,17 +176,17 @@ impl<W: AllocTransport> AllocClient<W> {
                         send_result(reply_to, grant.and_then(|grant| self.store_grant(grant)));
                     }
                 }
-                Err(RpcError::Refused(why)) => {
+                Err(RpcError::Refused(reason)) => {
                     for reply_to in sequencer.withdraw(must_be_delivered) {
-                        send_result(reply_to, Err(GrantError::Unanswered(why.clone())));
+                        send_result(reply_to, Err(GrantError::Unanswered(reason.clone())));
                     }
                     sleep(FAILOVER_DELAY).await;
                 }
                 Err(failure) => {
                     last_error = format!(": {failure}");
-                    let why = format!("{last_error}; {MAY_STILL_APPLY}");
+                    let reason = format!("{last_error}; {MAY_STILL_APPLY}");
                     for sender in sequencer.waiting() {
-                        send_result(replace(sender, ignored_reply()), Err(no_quorum(&why)));
+                        send_result(replace(sender, ignored_reply()), Err(no_quorum(&reason)));
                     }
                     sleep(FAILOVER_DELAY).await;
                 }
@@ -198,34 +195,27 @@ impl<W: AllocTransport> AllocClient<W> {
     }
 
     fn store_grant(&mut self, grant: Grant) -> Result<Grant, GrantError> {
-        let stored = self.grants.change(|held| held.put(&grant));
-        match &grant {
-            _ if stored.is_err() => self.next_review = Some(Instant::now() + STORE_RETRY_INTERVAL),
-            Grant::All(_) => self.next_review = None,
-            _ => {}
+        if let Err(error) = self.grants.change(|held| held.put(&grant)) {
+            self.next_review = Some(Instant::now() + STORE_RETRY_INTERVAL);
+            return Err(store_failed(&error));
         }
-        stored.map_err(|error| store_failed(&error))?;
+        self.next_review.take_if(|_| matches!(grant, Grant::All(_)));
         Ok(grant)
     }
 }
 
 /// Whether an operation must be retried until it is applied, because it reflects local state.
 fn must_be_delivered(op: &AllocRequest) -> bool {
-    matches!(
-        op,
-        AllocRequest::Review
-            | AllocRequest::Attend { .. }
-            | AllocRequest::Return { .. }
-            | AllocRequest::Unpublish { .. }
-    )
+    use AllocRequest::{Attend, Return, Review, Unpublish};
+    matches!(op, Review | Attend { .. } | Return { .. } | Unpublish { .. })
 }
 
 fn ignored_reply() -> GrantSender {
     oneshot::channel().0
 }
 
-fn no_quorum(why: &str) -> GrantError {
-    GrantError::Unanswered(format!("{NO_QUORUM}{why}"))
+fn no_quorum(reason: &str) -> GrantError {
+    GrantError::Unanswered(format!("{NO_QUORUM}{reason}"))
 }
 
 fn store_failed(error: &io::Error) -> GrantError {
@@ -245,22 +235,21 @@ mod tests {
     use tokio::sync::mpsc::unbounded_channel;
     use tokio::sync::watch;
 
-    use super::super::grants::{AddressBlock, HeldGrants};
     use super::*;
     use crate::rpc::failover::try_each;
     use crate::state::{RaftOperation, State};
     use crate::testing::{apply, publish, run_paused};
+    use crate::{AddressBlock, HeldGrants};
 
     #[test]
     fn grants_survive_a_restart() {
         let directory = tempfile::tempdir().unwrap();
         let grants = GrantStore::open(directory.path().to_owned()).unwrap();
-        let block = |first: &str, last: &str| AddressBlock {
-            network: "web".to_owned(),
-            first: first.parse().unwrap(),
-            last: last.parse().unwrap(),
+        let block = |range: [&str; 2]| {
+            let [first, last] = range.map(|address| address.parse().unwrap());
+            AddressBlock { network: "web".to_owned(), first, last }
         };
-        let blocks = vec![block("10.0.9.8", "10.0.9.15"), block("fd00:9::7", "fd00:9::7")];
+        let blocks = vec![block(["10.0.9.8", "10.0.9.15"]), block(["fd00:9::7"; 2])];
         let held = HeldGrants { slices: blocks.clone(), ports: Vec::new() };
         grants.change(|stored| stored.clone_from(&held)).unwrap();
         let reopened = GrantStore::open(directory.path().to_owned()).unwrap();
@@ -291,8 +280,8 @@ mod tests {
         let grants = Rc::new(GrantStore::open(directory.path().to_owned()).unwrap());
         run_paused(async {
             let started = Instant::now();
-            let managers =
-                Unreachable(started + MANAGER_TIMEOUT + 2 * FAILOVER_DELAY, RefCell::default());
+            let outage_end = started + MANAGER_TIMEOUT + 2 * FAILOVER_DELAY;
+            let managers = Unreachable(outage_end, RefCell::default());
             let (ops, queued) = unbounded_channel();
             let op = async |delay| {
                 sleep(delay).await;

@@ -3,9 +3,10 @@
 use std::io;
 
 use base::files::{Directory, write_private};
+use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
-pub use crate::ipam::grants::{AddressBlock, HeldGrants, PortGrant};
+use crate::HeldGrants;
 
 pub(super) const FILE_NAME: &str = "granted.json";
 
@@ -17,11 +18,7 @@ pub(crate) struct GrantStore {
 
 impl GrantStore {
     pub(crate) fn open(directory: impl Directory + Send + 'static) -> io::Result<Self> {
-        let held = match directory.read(FILE_NAME) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => HeldGrants::default(),
-            text => serde_json::from_slice(&text?)
-                .map_err(|error| io::Error::other(format!("{FILE_NAME}: {error}")))?,
-        };
+        let held = read_json(&directory, FILE_NAME)?.unwrap_or_default();
         Ok(Self { directory: Box::new(directory), held: watch::Sender::new(held) })
     }
 
@@ -39,4 +36,16 @@ impl GrantStore {
         }
         Ok(())
     }
+}
+
+/// Reads a file of the state directory; `None` if it does not exist.
+pub(crate) fn read_json<T: DeserializeOwned>(
+    directory: &impl Directory,
+    name: &str,
+) -> io::Result<Option<T>> {
+    let text = match directory.read(name) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        text => text?,
+    };
+    serde_json::from_slice(&text).map(Some).map_err(|e| io::Error::other(format!("{name}: {e}")))
 }

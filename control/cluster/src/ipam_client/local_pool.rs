@@ -24,7 +24,7 @@ pub const REFUSAL_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 pub struct PendingReleases {
     blocks: Vec<(AddressBlock, Instant)>,
     /// Each [`PendingGrant`] holds a clone.
-    waiting: Rc<()>,
+    waiters: Rc<()>,
 }
 
 /// Held by a caller that has sent a request to the managers and will use the grant at once.
@@ -44,12 +44,12 @@ impl PendingReleases {
 
     /// Registers a caller that is about to request a grant.
     pub fn wait(&self, now: Instant) -> PendingGrant {
-        PendingGrant { since: now, _registration: Rc::clone(&self.waiting) }
+        PendingGrant { since: now, _registration: Rc::clone(&self.waiters) }
     }
 
     /// Whether a seemingly idle block may have been granted to a caller that has not seen the reply yet.
     pub fn is_awaited(&self) -> bool {
-        Rc::strong_count(&self.waiting) > 1
+        Rc::strong_count(&self.waiters) > 1
     }
 
     /// Handles a granted block. A release of it from before the request is complete, and is forgotten.
@@ -95,20 +95,23 @@ pub fn missing(
     now: Duration,
 ) -> Option<AllocRequest> {
     let NetworkDefinition { name, subnets, .. } = network;
-    let is_own = |address: &IpAddr| {
+    let is_held = |address: &IpAddr| {
         blocks.iter().any(|block| block.network == *name && block.contains(*address))
     };
-    if let Some(&address) = requested.iter().find(|address| !is_own(address)) {
+    if let Some(&address) = requested.iter().find(|address| !is_held(address)) {
         return Some(AllocRequest::Claim { network: name.clone(), address });
     }
     let lacks = |family: &Family| {
-        let is_wanted = assigns_automatically
+        let needs_lease = assigns_automatically
             && !requested.iter().any(|address| Family::of(*address) == *family);
-        let is_served = subnets.iter().any(|subnet| Family::of(subnet.addr()) == *family);
-        is_wanted && is_served && ipam.left_to_choose(name, *family, now) == 0
+        let has_subnet = subnets.iter().any(|subnet| Family::of(subnet.addr()) == *family);
+        needs_lease && has_subnet && ipam.left_to_choose(name, *family, now) == 0
     };
-    let family = [Family::V4, Family::V6].into_iter().find(lacks)?;
-    Some(AllocRequest::Lease { network: name.clone(), v6: family == Family::V6 })
+    [Family::V4, Family::V6].into_iter().find(lacks).map(|family| lease_request(name, family))
+}
+
+fn lease_request(network: &str, family: Family) -> AllocRequest {
+    AllocRequest::Lease { network: network.to_owned(), v6: family == Family::V6 }
 }
 
 /// The requests that refill a network's local pool, and the surplus blocks to release.
@@ -127,12 +130,11 @@ pub fn rebalance(
     for family in [Family::V4, Family::V6] {
         let mut free_count = ipam.left_to_choose(name, family, now);
         let blocks = blocks.iter().filter(|block| Family::of(block.first) == family);
-        let (singles, ranges): (Vec<_>, Vec<_>) = blocks.partition(|s| s.first == s.last);
+        let (singles, ranges): (Vec<_>, Vec<_>) = blocks.partition(|b| b.first == b.last);
         // A host that joins with addresses needs spare ones, in case another host already holds some of them.
-        let is_new = unclaimed.iter().any(|address| Family::of(*address) == family);
-        if free_count < MIN_FREE_ADDRESSES && (is_new || !ranges.is_empty()) {
-            requests
-                .push(AllocRequest::Lease { network: name.to_owned(), v6: family == Family::V6 });
+        let has_unclaimed = unclaimed.iter().any(|address| Family::of(*address) == family);
+        if free_count < MIN_FREE_ADDRESSES && (has_unclaimed || !ranges.is_empty()) {
+            requests.push(lease_request(name, family));
         }
         let is_free =
             |block: &AddressBlock| !leases.iter().any(|(address, _)| block.contains(*address));
@@ -147,10 +149,7 @@ pub fn rebalance(
         }
     }
     // Claims come last, so that a block is available when one is refused.
-    requests.extend(
-        unclaimed
-            .into_iter()
-            .map(|address| AllocRequest::Claim { network: name.to_owned(), address }),
-    );
+    let claim = |address| AllocRequest::Claim { network: name.to_owned(), address };
+    requests.extend(unclaimed.into_iter().map(claim));
     (requests, idle_blocks)
 }

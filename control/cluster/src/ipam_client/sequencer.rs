@@ -14,53 +14,53 @@ pub struct RequestSequencer<Context> {
     host: HostId,
     session: Session,
     serial: u64,
-    sent: Vec<(Context, AllocRequest)>,
-    waiting: VecDeque<(Context, AllocRequest)>,
+    in_flight: Vec<(Context, AllocRequest)>,
+    queued: VecDeque<(Context, AllocRequest)>,
 }
 
 impl<Context> RequestSequencer<Context> {
     /// A sequencer without operations. `start` is a random number.
     pub fn new(host: HostId, start: u64) -> Self {
         let session = Session { generation: 1, start };
-        Self { host, session, serial: 0, sent: Vec::new(), waiting: VecDeque::new() }
+        Self { host, session, serial: 0, in_flight: Vec::new(), queued: VecDeque::new() }
     }
 
     /// Queues an operation. `context` is returned with its result.
     pub fn ask(&mut self, context: Context, op: AllocRequest) {
-        self.waiting.push_back((context, op));
+        self.queued.push_back((context, op));
     }
 
     /// The request to send now; `None` if no operation is pending.
     pub fn request(&mut self) -> Option<Request> {
-        if self.sent.is_empty() {
-            let batch_len = Request::batch_length(self.waiting.iter().map(|(_, op)| op));
-            self.sent.extend(self.waiting.drain(..batch_len));
+        if self.in_flight.is_empty() {
+            let batch_len = Request::batch_length(self.queued.iter().map(|(_, op)| op));
+            self.in_flight.extend(self.queued.drain(..batch_len));
             self.serial += u64::from(batch_len > 0);
         }
-        let asks: Vec<_> = self.sent.iter().map(|(_, op)| op.clone()).collect();
+        let asks: Vec<_> = self.in_flight.iter().map(|(_, op)| op.clone()).collect();
         let Self { host, session, serial, .. } = *self;
         (!asks.is_empty()).then_some(Request { host, session, serial, asks })
     }
 
-    /// Drops the sent operations that are not wanted, after the managers have refused the request, and
+    /// Drops the sent operations that fail `is_kept`, after the managers have refused the request, and
     /// returns their contexts. The others are sent again.
-    pub fn withdraw(&mut self, is_wanted: impl Fn(&AllocRequest) -> bool) -> Vec<Context> {
+    pub fn withdraw(&mut self, is_kept: impl Fn(&AllocRequest) -> bool) -> Vec<Context> {
         let (kept, dropped): (Vec<_>, Vec<_>) =
-            self.sent.drain(..).partition(|(_, op)| is_wanted(op));
-        kept.into_iter().rev().for_each(|entry| self.waiting.push_front(entry));
+            self.in_flight.drain(..).partition(|(_, op)| is_kept(op));
+        kept.into_iter().rev().for_each(|entry| self.queued.push_front(entry));
         dropped.into_iter().map(|(context, _)| context).collect()
     }
 
     /// The contexts of the operations in flight.
     pub fn waiting(&mut self) -> impl Iterator<Item = &mut Context> {
-        self.sent.iter_mut().map(|(context, _)| context)
+        self.in_flight.iter_mut().map(|(context, _)| context)
     }
 
     /// Handles a reply, and returns each operation's result. A reply to an earlier request is ignored.
     pub fn reply(&mut self, reply: Reply) -> Vec<(Context, Result<Grant, AllocError>)> {
         match reply {
             Reply::Done { serial, answers } if serial == self.serial => {
-                let context = self.sent.drain(..).map(|(context, _)| context);
+                let context = self.in_flight.drain(..).map(|(context, _)| context);
                 context.zip(answers).collect()
             }
             // The managers know a session from before this host's restart.

@@ -10,15 +10,14 @@ use tokio::time::{Instant, sleep};
 
 use super::credentials::NodeCredentials;
 use super::maintenance::{Backup, MaintenanceError, Rotated};
-use super::status::{Prober, StatusRequest};
+use super::status::Prober;
 use super::thread::{AdminCommand, AdminReply, Error};
 use crate::pki::certificate::der;
 use crate::pki::token::Token;
-use crate::rpc::failover::ManagerClient;
 use crate::rpc::paths::{
     BACKUP_PATH, CHANGE_PATH, ROTATE_CA_PATH, ROTATE_KEYS_PATH, SECRET_PATH, USAGE_PATH,
 };
-use crate::rpc::transport::RpcError;
+use crate::rpc::{ManagerClient, RpcError};
 use crate::state::Reply;
 use crate::state::members::{Change, addresses};
 use crate::{HostId, Role};
@@ -37,29 +36,24 @@ pub(crate) struct AdminClient {
 
 impl AdminClient {
     pub(crate) async fn run(self, command: AdminCommand) -> Result<AdminReply, Error> {
-        match command {
-            AdminCommand::Token(role, rotate) => {
-                return Ok(AdminReply::Token(self.token(role, rotate).await?));
-            }
-            AdminCommand::Appoint(name, role) => {
-                self.change(Change::Appoint { host: self.host_by_name(&name)?, role }).await?;
-            }
-            AdminCommand::Dismiss(name) => {
-                self.change(Change::Dismiss(self.host_by_name(&name)?)).await?
-            }
+        let change = match command {
+            AdminCommand::Appoint(name, role) => Change::Appoint { host: self.host(&name)?, role },
+            AdminCommand::Dismiss(name) => Change::Dismiss(self.host(&name)?),
+            AdminCommand::Configure(pools) => Change::Configure(pools),
+            AdminCommand::Token(role, rotate) => return self.token(role, rotate).await,
             AdminCommand::Usage => {
                 return Ok(AdminReply::Usage(self.managers.call(USAGE_PATH, &()).await?));
             }
-            AdminCommand::Configure(pools) => self.change(Change::Configure(pools)).await?,
             AdminCommand::RotateKeys => {
-                _ = self.managers.call_mutating::<Reply>(ROTATE_KEYS_PATH, &()).await?
+                self.managers.call_mutating::<Reply>(ROTATE_KEYS_PATH, &()).await?;
+                return Ok(AdminReply::Done);
             }
             // The cluster thread executes these itself.
             AdminCommand::Found(_) | AdminCommand::Join(..) | AdminCommand::Leave(_) => {
                 return Err(Error::Member);
             }
-        }
-        Ok(AdminReply::Done)
+        };
+        self.change(change).await
     }
 
     pub(crate) async fn backup(self) -> Result<Backup, MaintenanceError> {
@@ -75,16 +69,13 @@ impl AdminClient {
         pending.entry(id).and_modify(|member| member.address = self.credentials.listen);
         while !pending.is_empty() && Instant::now() < deadline {
             sleep(ROTATION_POLL_INTERVAL).await;
-            let statuses =
-                self.prober.statuses(addresses(&pending), StatusRequest::default()).await;
-            pending.retain(|host, _| {
-                statuses.get(host).is_none_or(|peer| peer.authority != authority)
-            });
+            let statuses = self.prober.statuses(addresses(&pending)).await;
+            pending.retain(|id, _| statuses.get(id).is_none_or(|peer| peer.authority != authority));
         }
         Ok(Rotated { authority, pending: pending.into_values().map(|peer| peer.name).collect() })
     }
 
-    async fn token(&self, role: Role, rotate: bool) -> Result<Token, Error> {
+    async fn token(&self, role: Role, rotate: bool) -> Result<AdminReply, Error> {
         let authority = fingerprint(&der(&self.credentials.admission.authority)?);
         let secret = if rotate {
             let secret = secret();
@@ -94,22 +85,22 @@ impl AdminClient {
             self.managers.call(SECRET_PATH, &role).await?
         };
         let secret = secret.ok_or_else(|| RpcError::refused("the cluster has no token yet"))?;
-        Ok(Token { authority, secret })
+        Ok(AdminReply::Token(Token { authority, secret }))
     }
 
-    pub(crate) async fn change(&self, change: Change) -> Result<(), Error> {
+    pub(crate) async fn change(&self, change: Change) -> Result<AdminReply, Error> {
         self.managers.call_mutating::<HostId>(CHANGE_PATH, &change).await?;
-        Ok(())
+        Ok(AdminReply::Done)
     }
 
-    fn host_by_name(&self, name: &str) -> Result<HostId, Error> {
+    fn host(&self, name: &str) -> Result<HostId, Error> {
         let mut members = self.credentials.view.members.iter();
         let entry = members.find(|(_, member)| member.name == name);
         entry.map(|(host, _)| *host).ok_or_else(|| Error::NoHost(name.to_owned()))
     }
 }
 
-pub(crate) fn secrets() -> BTreeMap<Role, SecretString> {
+pub(crate) fn new_join_secrets() -> BTreeMap<Role, SecretString> {
     [Role::Worker, Role::Manager].map(|role| (role, secret())).into()
 }
 

@@ -18,10 +18,11 @@ use super::rpc_handler::Admission;
 use super::status::{PROBE_TIMEOUT, Prober};
 use super::thread::Error;
 use crate::epoch::Epoch;
+use crate::ipam_client::grants::read_json;
 use crate::pki::certificate::der;
 use crate::pki::trust::ClusterTrust;
 use crate::raft::view::View;
-use crate::rpc::transport::PROTOCOL;
+use crate::rpc::PROTOCOL;
 use crate::state::members::Member;
 use crate::{HostId, Role};
 
@@ -33,17 +34,19 @@ pub(crate) struct NodeCredentials {
     pub(crate) admission: Admission,
     /// When the certificate was issued, in Unix time. It is read from the certificate, because the
     /// local clock may have been wrong.
-    pub(crate) admitted: Duration,
+    #[serde(rename = "admitted")]
+    pub(crate) issued_at: Duration,
     /// The address of this host's RPC server and gossip socket.
     pub(crate) listen: SocketAddr,
     /// The manager that admitted this host, and the only one known until the first view.
-    pub(crate) sponsor: SocketAddr,
+    #[serde(rename = "sponsor")]
+    pub(crate) join_address: SocketAddr,
     #[serde(default)]
     pub(crate) seeds: Vec<Seed>,
     pub(crate) view: View,
-    /// The boot epoch, which rises at each start.
-    #[serde(default)]
-    pub(crate) start: u64,
+    /// It rises at each start.
+    #[serde(default, rename = "start")]
+    pub(crate) boot_epoch: u64,
     /// The newest epoch that this host has followed.
     #[serde(default)]
     pub(crate) epoch: Epoch,
@@ -53,19 +56,18 @@ pub(crate) struct NodeCredentials {
 }
 
 impl NodeCredentials {
-    pub(crate) fn new(admission: Admission, listen: SocketAddr, sponsor: SocketAddr) -> Self {
-        let (seeds, view, start, lost_revision) = Default::default();
-        let (admitted, epoch) = (admission.issued(), admission.epoch());
-        let mut credentials =
-            Self { admission, admitted, listen, sponsor, seeds, view, start, epoch, lost_revision };
-        credentials.start_boot_epoch();
-        credentials
-    }
-
-    /// Starts a new boot epoch. It rises even if the clock or the disk was rolled back.
-    pub(crate) fn start_boot_epoch(&mut self) {
-        let now = u64::try_from(since_epoch().as_micros()).unwrap_or(u64::MAX);
-        self.start = now.max(self.start.saturating_add(1));
+    pub(crate) fn new(admission: Admission, listen: SocketAddr, manager: SocketAddr) -> Self {
+        Self {
+            issued_at: admission.issued(),
+            epoch: admission.epoch(),
+            admission,
+            listen,
+            join_address: manager,
+            seeds: Vec::new(),
+            view: View::default(),
+            boot_epoch: boot_epoch_after(0),
+            lost_revision: None,
+        }
     }
 
     /// The addresses of the known managers. The list is never empty.
@@ -76,7 +78,7 @@ impl NodeCredentials {
             if *host == local_host { self.listen } else { member.address }
         };
         let managers: Vec<_> = managers.map(address).collect();
-        if managers.is_empty() { vec![self.sponsor] } else { managers }
+        if managers.is_empty() { vec![self.join_address] } else { managers }
     }
 
     /// The TLS endpoint that presents these credentials, with what they trust.
@@ -90,16 +92,7 @@ impl NodeCredentials {
 
     /// Reads the credentials; `None` if this host is in no cluster.
     pub(crate) fn load(directory: &Path) -> io::Result<Option<Self>> {
-        match fs::read(directory.join(FILE_NAME)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            text => {
-                let credentials = serde_json::from_slice(&text?);
-                Ok(Some(
-                    credentials
-                        .map_err(|error| io::Error::other(format!("{FILE_NAME}: {error}")))?,
-                ))
-            }
-        }
+        read_json(&directory, FILE_NAME)
     }
 
     pub(crate) fn store(&self, directory: &Path) -> io::Result<()> {
@@ -111,21 +104,19 @@ impl NodeCredentials {
     }
 }
 
+/// A new boot epoch. It rises even if the clock or the disk was rolled back.
+pub(crate) fn boot_epoch_after(previous: u64) -> u64 {
+    u64::try_from(since_epoch().as_micros()).unwrap_or(u64::MAX).max(previous.saturating_add(1))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn boot_epoch_rises_even_if_the_clock_is_behind() {
-        let addr = "192.0.2.1:7946".parse().unwrap();
-        let (host, role, authority, certificate) =
-            (HostId(1), Role::Worker, String::new(), String::new());
-        let mut credentials =
-            NodeCredentials::new(Admission { host, role, authority, certificate }, addr, addr);
-        assert!(credentials.start > 1_700_000_000_000_000);
-        let future_epoch = 10 * credentials.start;
-        credentials.start = future_epoch;
-        credentials.start_boot_epoch();
-        assert_eq!(credentials.start, future_epoch + 1);
+        let current = boot_epoch_after(0);
+        assert!(current > 1_700_000_000_000_000);
+        assert_eq!(boot_epoch_after(10 * current), 10 * current + 1);
     }
 }

@@ -10,9 +10,8 @@ use keys::Identity;
 use tokio::net::TcpListener;
 
 use super::credentials::NodeCredentials;
-use super::status::{Prober, Status, StatusRequest};
+use super::status::Prober;
 use crate::HostId;
-use crate::rpc::paths::STATUS_PATH;
 
 /// The startup delay of a host that has moved, if nothing answers at its old address.
 const TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -30,17 +29,15 @@ pub(crate) struct DuplicateCheck {
 
 impl DuplicateCheck {
     pub(crate) fn new(prober: Prober, credentials: &NodeCredentials, identity: &Identity) -> Self {
+        let (host, boot_epoch) = (credentials.admission.host, credentials.boot_epoch);
         let prober = Prober { timeout: TIMEOUT, ..prober };
-        let (host, identity, boot_epoch) =
-            (credentials.admission.host, identity.fingerprint(), credentials.start);
-        Self { prober, host, identity, boot_epoch }
+        Self { prober, host, identity: identity.fingerprint(), boot_epoch }
     }
 
     /// Whether another process with this identity answers at an address.
     pub(crate) async fn is_at(&self, address: SocketAddr) -> bool {
-        let request = StatusRequest::default();
-        let status = self.prober.call::<Status>(self.host, address, STATUS_PATH, &request).await;
-        status.is_ok_and(|peer| peer.identity == self.identity && peer.start != self.boot_epoch)
+        let Ok(peer) = self.prober.status(self.host, address).await else { return false };
+        peer.identity == self.identity && peer.boot_epoch != self.boot_epoch
     }
 }
 

@@ -7,7 +7,7 @@
 //! It wakes more often than any other thread of an idle host, so it has no async runtime, whose
 //! timers and readiness events would triple the wake-ups.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::OwnedFd;
@@ -103,7 +103,7 @@ fn run(
             let _ = events.send(NodeEvent::Liveness(change));
         }
         if let Some(rejected) = transport.rejections_to_report() {
-            let _ = events.send(NodeEvent::Refused(rejected));
+            let _ = events.send(NodeEvent::GossipRejected(rejected));
         }
         if is_flooded {
             sleep(BATCH_PAUSE);
@@ -132,14 +132,13 @@ impl GossipTransport {
             if is_v4 { IpAddr::V6(Ipv6Addr::UNSPECIFIED) } else { Ipv4Addr::UNSPECIFIED.into() };
         let boot_epoch = u64::try_from(since_epoch().as_millis()).unwrap_or_default();
         let started = Instant::now();
-        let other_family_socket = UdpSocket::bind((other_address, 0)).ok();
+        let other_socket = UdpSocket::bind((other_address, 0)).ok();
         Ok(Self {
             started,
             detector: Detector::new(local_host, boot_epoch, Duration::ZERO),
             socket,
             is_v4,
-            other_family_socket: other_family_socket
-                .filter(|socket| socket.set_nonblocking(true).is_ok()),
+            other_family_socket: other_socket.filter(|socket| socket.set_nonblocking(true).is_ok()),
             hosts: BTreeMap::new(),
             cipher: GossipCipher::default(),
             rejected: 0,
@@ -152,8 +151,7 @@ impl GossipTransport {
         (self.hosts, self.cipher) = (hosts, GossipCipher::new(&keyring));
         // Without a key no host could answer, so none is probed.
         let hosts = self.hosts.keys().copied().filter(|_| self.cipher.can_seal());
-        let hosts: BTreeSet<_> = hosts.collect();
-        self.detector.set_members(&hosts, self.started.elapsed());
+        self.detector.set_members(&hosts.collect(), self.started.elapsed());
     }
 
     /// Processes a batch of datagrams. Returns whether more may be waiting.
@@ -162,9 +160,9 @@ impl GossipTransport {
         for _ in 0..RECEIVE_BATCH {
             let Ok(length) = self.socket.recv(&mut datagram) else { return false };
             let message = self.cipher.open(&mut datagram[..length]);
-            let result =
-                message.map(|message| self.detector.receive(message, self.started.elapsed()));
-            self.rejected += u64::from(!matches!(result, Some(Ok(()))));
+            let now = self.started.elapsed();
+            let result = message.and_then(|message| self.detector.receive(message, now).ok());
+            self.rejected += u64::from(result.is_none());
         }
         true
     }

@@ -11,8 +11,8 @@ use tokio::task::JoinSet;
 use super::credentials::NodeCredentials;
 use super::status::{Prober, Status, StatusRequest};
 use crate::pki::certificate::LIFETIME;
+use crate::rpc::RpcError;
 use crate::rpc::paths::STATUS_PATH;
-use crate::rpc::transport::RpcError;
 use crate::{HostId, Role};
 
 /// How many workers are queried besides the managers.
@@ -66,12 +66,12 @@ pub struct Contact {
 }
 
 impl Health {
-    pub(crate) async fn of(
-        credentials: NodeCredentials,
+    pub(crate) async fn probe(
+        node: NodeCredentials,
         prober: Prober,
         problem: Option<String>,
     ) -> Self {
-        let NodeCredentials { admission, view, sponsor, .. } = &credentials;
+        let NodeCredentials { admission, view, join_address: seed, listen, .. } = &node;
         let peers = view.members.iter().filter(|(host, _)| **host != admission.host);
         let (managers, workers): (Vec<_>, Vec<_>) = peers.partition(|(host, member)| {
             member.role == Role::Manager || view.deciding.contains(host)
@@ -81,17 +81,14 @@ impl Health {
             queries.spawn_local(query(prober.clone(), Some(*host), member.address));
         }
         // A manager behind NAT may advertise another address than the one that this host joined by.
-        if *sponsor != credentials.listen
-            && view.members.values().all(|peer| peer.address != *sponsor)
-        {
-            queries.spawn_local(query(prober, None, *sponsor));
+        if seed != listen && view.members.values().all(|peer| peer.address != *seed) {
+            queries.spawn_local(query(prober, None, *seed));
         }
         let results = queries.join_all().await;
         let members = view.members.iter().map(|(host, member)| {
             let direct = results.iter().find(|(to, _)| *to == Some(*host)).map(|(_, reply)| reply);
-            let contacts =
-                direct.into_iter().chain(results.iter().map(|(_, reply)| reply)).flatten();
-            let mut contacts = contacts.filter(|(identity, _)| *identity == member.fingerprint);
+            let replies = direct.into_iter().chain(results.iter().map(|(_, reply)| reply));
+            let contact = replies.flatten().find(|(identity, _)| *identity == member.fingerprint);
             // An earlier release refuses the request, and so is reachable.
             let error = direct.and_then(|result| result.as_ref().err());
             let error = error.filter(|error| !is_from_earlier_release(error));
@@ -101,12 +98,12 @@ impl Health {
                 is_own: *host == admission.host,
                 is_manager: member.role == Role::Manager,
                 is_voter: view.deciding.contains(host),
-                contact: contacts.next().map(|(_, contact)| *contact),
+                contact: contact.map(|(_, contact)| *contact),
                 error: error.map(ToString::to_string),
             }
         });
-        let expires_in = difference_ms(credentials.admitted + LIFETIME, since_epoch()) / 1_000;
-        let (epoch, members) = (credentials.epoch.0, members.collect());
+        let expires_in = difference_ms(node.issued_at + LIFETIME, since_epoch()) / 1_000;
+        let (epoch, members) = (node.epoch.0, members.collect());
         Self { problem, epoch, certificate_expires_in: Some(expires_in), members }
     }
 }
@@ -128,7 +125,7 @@ async fn query(
 
 fn is_from_earlier_release(error: &RpcError) -> bool {
     match error {
-        RpcError::Refused(why) => why.starts_with("unknown request"),
+        RpcError::Refused(reason) => reason.starts_with("unknown request"),
         other => matches!(other, RpcError::Elsewhere(_)),
     }
 }

@@ -5,7 +5,7 @@
 mod manager_role;
 mod renewal;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -21,21 +21,21 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::admin_client::{AdminClient, secrets};
+use super::admin_client::{AdminClient, new_join_secrets};
 use super::credentials::NodeCredentials;
 use super::duplicate::DuplicateCheck;
 use super::gossip_transport::{self, GossipConfig};
 use super::health::Health;
 use super::record_sync::{SyncTasks, send_records};
-use super::recovery::Membership;
-use super::rpc_handler::{Admission, ClusterRpcHandler, JoinRequest};
+use super::rpc_handler::{Admission, JoinRequest, RpcHandler};
+use super::rpc_server::serve;
 use super::session::{ManagerSession, NodeInfoReporter};
 use super::status::{LocalStatus, Prober};
 use super::thread::{Error, NodeInfo};
 use crate::epoch::Epoch;
 use crate::gossip::{self, Liveness};
 use crate::ipam::allocator::AllocRequest;
-use crate::ipam_client::client::{AllocClient, GrantSender};
+use crate::ipam_client::client::{AllocClient, GrantSender, Operation};
 use crate::ipam_client::grants::GrantStore;
 use crate::pki::certificate::{Authority, HostClaims};
 use crate::pki::token::Token;
@@ -45,11 +45,8 @@ use crate::raft::view::View;
 use crate::records::relays::{RELAY_THRESHOLD, sources};
 use crate::records::replica::{ReplicaStore, SYNC_KEEPALIVE};
 use crate::records::{self, LocalRecordsWatch};
-use crate::rpc::client::RpcClient;
-use crate::rpc::failover::{FAILOVER_DELAY, ManagerClient};
 use crate::rpc::paths::JOIN_PATH;
-use crate::rpc::server::serve;
-use crate::rpc::transport::PROTOCOL;
+use crate::rpc::{FAILOVER_DELAY, ManagerClient, PROTOCOL, RpcClient};
 use crate::state::members::{Change, addresses};
 use crate::state::network_members::NetworkPeers;
 use crate::state::version::VERSION;
@@ -65,16 +62,16 @@ pub(crate) enum NodeEvent {
     View(View),
     Records(HostId, records::RemoteRecords),
     /// This host has joined or left a network.
-    Networks,
+    NetworksChanged,
     Liveness(gossip::Change),
     /// The total number of rejected gossip datagrams.
-    Refused(u64),
+    GossipRejected(u64),
     Renewed(Admission),
     Dismissed,
     /// Another process with this host's identity is running at this address.
     Duplicate(SocketAddr),
     /// The managers of a new epoch have replaced this host's grants.
-    Reviewed,
+    GrantsReplaced,
 }
 
 /// The local state that outlives any membership.
@@ -88,11 +85,10 @@ pub(crate) struct NodeResources {
 
 /// This host as a cluster member. Dropping it stops its tasks.
 pub(crate) struct LocalNode {
-    credentials: NodeCredentials,
+    pub(super) credentials: NodeCredentials,
     /// Whether the credentials have changed since they were stored.
     is_dirty: bool,
-    identity: Identity,
-    directory: PathBuf,
+    resources: NodeResources,
     prober: Prober,
     event_sender: UnboundedSender<NodeEvent>,
     event_receiver: UnboundedReceiver<NodeEvent>,
@@ -100,76 +96,68 @@ pub(crate) struct LocalNode {
     info: Option<NodeInfo>,
     reporter: NodeInfoReporter,
     session: ManagerSession,
-    view_task: JoinSet<()>,
-    alloc_task: JoinSet<()>,
-    grants: Rc<GrantStore>,
-    alloc_requests: UnboundedSender<(AllocRequest, GrantSender)>,
+    alloc_requests: UnboundedSender<Operation>,
     sync_tasks: SyncTasks,
-    alive: BTreeSet<HostId>,
-    dead: BTreeSet<HostId>,
-    /// The failure detector's thread, which starts once the port is bound.
-    gossip: Option<ServiceThread<GossipConfig>>,
-    local_records: Rc<LocalRecordsWatch>,
+    liveness: BTreeMap<HostId, Liveness>,
     replica: Rc<ReplicaStore>,
-    handler: Rc<ClusterRpcHandler>,
-    /// The RPC server, which starts once the port is bound.
-    server_task: JoinSet<()>,
-    manager_tasks: JoinSet<()>,
-    renewal_task: JoinSet<()>,
+    pub(super) handler: Rc<RpcHandler>,
+    tasks: Tasks,
     /// When a new certificate last showed that this host's clock disagrees with the leader's.
     clock_skew_seen_at: Option<Instant>,
     /// A manager of a new epoch, until this host has a view of that epoch.
-    announced: Option<SocketAddr>,
+    announced_manager: Option<SocketAddr>,
     problem: Option<String>,
+}
+
+#[derive(Default)]
+struct Tasks {
+    view_polling: JoinSet<()>,
+    alloc_client: JoinSet<()>,
+    /// The RPC server and the failure detector's thread start once the port is bound.
+    server: JoinSet<()>,
+    gossip: Option<ServiceThread<GossipConfig>>,
+    raft: JoinSet<()>,
+    renewal: JoinSet<()>,
 }
 
 impl LocalNode {
     pub(crate) fn new(
         credentials: NodeCredentials,
-        NodeResources { identity, directory, local_records, grants }: NodeResources,
+        resources: NodeResources,
     ) -> Result<Self, Error> {
+        let NodeResources { identity, local_records, grants, .. } = resources.clone();
         let prober = credentials.prober(&identity)?;
         let managers = ManagerClient::new(prober.tls_for(None)?, credentials.managers());
         let seeds = watch::Sender::new(credentials.seeds.clone());
         let session = ManagerSession { managers, seeds, warned_at: Rc::default() };
         let signer = renewal::signer(&credentials.admission, &identity)?;
         let (host, trust) = (credentials.admission.host, prober.trust.clone());
-        let replica = Rc::new(ReplicaStore::new(host, trust, signer, credentials.start));
-        let local = LocalStatus::new(identity.fingerprint(), credentials.start, Rc::clone(&grants));
-        let handler = Rc::new(ClusterRpcHandler::new(prober.clone(), Rc::clone(&replica), local));
+        let replica = Rc::new(ReplicaStore::new(host, trust, signer, credentials.boot_epoch));
+        let local = LocalStatus::new(identity.fingerprint(), credentials.boot_epoch, grants);
+        let handler = Rc::new(RpcHandler::new(prober.clone(), Rc::clone(&replica), local));
         let duplicates = DuplicateCheck::new(prober.clone(), &credentials, &identity);
         let (event_sender, event_receiver) = unbounded_channel();
-        let sync_tasks =
-            SyncTasks::new(Rc::clone(&local_records), Rc::clone(&replica), event_sender.clone());
-        let reporter = NodeInfoReporter::new(duplicates, event_sender.clone());
+        let sync_tasks = SyncTasks::new(local_records, Rc::clone(&replica), event_sender.clone());
+        let reporter = NodeInfoReporter { duplicates, events: event_sender.clone(), running: None };
         let view = credentials.view.clone();
         let mut node = Self {
             credentials,
             is_dirty: true,
-            identity,
-            directory,
+            resources,
             prober,
             event_sender,
             event_receiver,
             info: None,
             reporter,
             session,
-            view_task: JoinSet::new(),
-            alloc_task: JoinSet::new(),
-            grants,
             alloc_requests: unbounded_channel().0,
             sync_tasks,
-            alive: BTreeSet::new(),
-            dead: BTreeSet::new(),
-            gossip: None,
-            local_records,
+            liveness: BTreeMap::new(),
             replica,
             handler,
-            server_task: JoinSet::new(),
-            manager_tasks: JoinSet::new(),
-            renewal_task: JoinSet::new(),
+            tasks: Tasks::default(),
             clock_skew_seen_at: None,
-            announced: None,
+            announced_manager: None,
             problem: None,
         };
         node.start_alloc_client();
@@ -181,18 +169,17 @@ impl LocalNode {
     /// Creates a cluster with this host as its only manager.
     pub(crate) async fn init(info: NodeInfo, resources: NodeResources) -> Result<Self, Error> {
         let authority = Authority::new()?;
-        let (host, role) = (HostId(1), Role::Manager);
-        let (presented, claims) =
-            (self_signed_certificate(&resources.identity), HostClaims { host, role });
+        let claims = HostClaims { host: HostId(1), role: Role::Manager };
+        let presented = self_signed_certificate(&resources.identity);
         let admission = Admission::new(&authority, Epoch::default(), presented, claims)?;
         let credentials = NodeCredentials::new(admission, info.listen, info.listen);
         let mut node = Self::new(credentials, resources)?;
         node.start_server().await?;
         // A log may remain from a cluster that this host left, or from a failed `init`.
-        Manager::forget(&node.directory);
+        Manager::forget(&node.resources.directory);
         let manager = node.start_raft().await?;
-        let (address, member) = (info.address, info.into_manager(&node.identity));
-        let change = Change::Found { authority, member, secrets: secrets() };
+        let (address, member) = (info.address, info.into_manager(&node.resources.identity));
+        let change = Change::Found { authority, member, secrets: new_join_secrets() };
         manager.initialize(address, change).await?;
         node.store()?;
         Ok(node)
@@ -209,15 +196,15 @@ impl LocalNode {
         let tls = tls.client(Arc::new(TokenVerifier(token.authority)))?;
         let NodeInfo { name, listen, address, underlay } = info;
         // Checks that the port is free before the cluster counts on this host.
-        drop(listener(listen).await?);
+        drop(bind_port(listen).await?);
         let request =
             JoinRequest { secret: token.secret, name, address, underlay, version: VERSION };
         let managers = ManagerClient::new(tls, resolve_seeds(&seeds).await?);
-        let (admission, sponsor) = managers.call_mutating(JOIN_PATH, &request).await?;
+        let (admission, manager) = managers.call_mutating(JOIN_PATH, &request).await?;
         // A log may remain from a failed `init`.
         Manager::forget(&resources.directory);
         let credentials =
-            NodeCredentials { seeds, ..NodeCredentials::new(admission, listen, sponsor) };
+            NodeCredentials { seeds, ..NodeCredentials::new(admission, listen, manager) };
         let node = Self::new(credentials, resources)?;
         node.store()?;
         Ok(node)
@@ -233,12 +220,13 @@ impl LocalNode {
         send_records(&self.replica, changed_hosts, &self.event_sender);
         self.prober.trust.set_members(view.identities());
         self.handler.local.view.replace(view.clone());
-        self.announced.take_if(|_| view.revision >= self.prober.trust.epoch().first_index());
+        let first_index = self.prober.trust.epoch().first_index();
+        self.announced_manager.take_if(|_| view.revision >= first_index);
         self.credentials.view = view;
         self.is_dirty = true;
         let hosts = self.other_addresses();
-        self.dead.retain(|host| hosts.contains_key(host));
-        self.gossip.iter().for_each(|gossip| gossip.ask(self.gossip_config()));
+        self.liveness.retain(|host, state| *state == Liveness::Alive || hosts.contains_key(host));
+        self.tasks.gossip.iter().for_each(|gossip| gossip.ask(self.gossip_config()));
         self.update_managers();
         self.update_sync_tasks()
     }
@@ -253,25 +241,17 @@ impl LocalNode {
     /// Updates the managers' addresses, with this host and live managers first.
     fn update_managers(&self) {
         let (mut managers, peers) = (self.credentials.managers(), self.other_addresses());
-        let alive: Vec<_> = self.alive.iter().filter_map(|host| peers.get(host)).collect();
+        let alive: Vec<_> = self.hosts_in(Liveness::Alive).filter_map(|h| peers.get(h)).collect();
         managers.sort_by_key(|addr| *addr != self.credentials.listen && !alive.contains(&addr));
-        self.session
-            .managers
-            .addresses
-            .send_replace(self.announced.into_iter().chain(managers).collect());
+        let managers = self.announced_manager.into_iter().chain(managers).collect();
+        self.session.managers.addresses.send_replace(managers);
     }
 
     /// Applies a liveness change. Sync with a restarted host reconnects, because its pending request
     /// may never be answered.
     pub(crate) fn apply_liveness(&mut self, change: gossip::Change) -> Result<(), Error> {
         let gossip::Change { host, liveness, has_returned } = change;
-        self.alive.remove(&host);
-        self.dead.remove(&host);
-        match liveness {
-            Liveness::Alive => _ = self.alive.insert(host),
-            Liveness::Dead => _ = self.dead.insert(host),
-            Liveness::Suspect => {}
-        }
+        self.liveness.insert(host, liveness);
         if liveness != Liveness::Suspect {
             self.replica.set_dead(host, liveness == Liveness::Dead);
         }
@@ -280,6 +260,10 @@ impl LocalNode {
         }
         self.update_managers();
         self.update_sync_tasks()
+    }
+
+    fn hosts_in(&self, state: Liveness) -> impl Iterator<Item = &HostId> {
+        self.liveness.iter().filter(move |(_, actual)| **actual == state).map(|(host, _)| host)
     }
 
     fn other_addresses(&self) -> BTreeMap<HostId, SocketAddr> {
@@ -291,11 +275,10 @@ impl LocalNode {
     pub(crate) fn update_sync_tasks(&mut self) -> Result<(), Error> {
         let peers = self.other_addresses();
         let present = self.network_peers(&peers);
-        let subscriptions = sources(self.host_id(), &present, &self.dead, RELAY_THRESHOLD);
-        let host_sources = subscriptions
-            .into_iter()
-            .map(|(host, subscriptions)| (host, (peers[&host], subscriptions)));
-        self.sync_tasks.set_sources(host_sources.collect(), |host, address| {
+        let dead = self.hosts_in(Liveness::Dead).copied().collect();
+        let sources = sources(self.host_id(), &present, &dead, RELAY_THRESHOLD).into_iter();
+        let sources = sources.map(|(host, subscriptions)| (host, (peers[&host], subscriptions)));
+        self.sync_tasks.set_sources(sources.collect(), |host, address| {
             Ok(RpcClient::new(address, self.prober.tls_for(Some(host))?).keepalive(SYNC_KEEPALIVE))
         })
     }
@@ -309,8 +292,8 @@ impl LocalNode {
             Some(hosts) => hosts.iter().filter(is_member).copied().collect(),
             None => peers.keys().filter(is_member).copied().filter(|h| view.is_near(*h)).collect(),
         };
-        let local_records = self.local_records.subscribe().borrow().clone().unwrap_or_default();
-        local_records.networks.iter().map(|vni| (*vni, peers_in(vni))).collect()
+        let records = self.resources.local_records.subscribe().borrow().clone().unwrap_or_default();
+        records.networks.iter().map(|vni| (*vni, peers_in(vni))).collect()
     }
 
     /// Reconciles the epoch, listener, role and certificate, and stores changed credentials.
@@ -343,64 +326,51 @@ impl LocalNode {
         if self.is_manager() || view.keeping.contains(&host) {
             return Err(Error::Deciding);
         }
-        self.admin_client().change(Change::Dismiss(host)).await
-    }
-
-    /// Stops all tasks and deletes the stored membership.
-    pub(crate) async fn end(self) {
-        let directory = self.directory.clone();
-        self.stop().await;
-        forget(&directory);
+        self.admin_client().change(Change::Dismiss(host)).await.map(drop)
     }
 
     /// Stops all tasks and frees the port. This host stays a member.
     pub(crate) async fn stop(mut self) -> NodeCredentials {
         self.stop_raft().await;
-        self.server_task.shutdown().await;
+        self.tasks.server.shutdown().await;
         self.credentials
     }
 
     pub(crate) fn health(&self) -> impl Future<Output = Health> + use<> {
-        Health::of(self.credentials.clone(), self.prober.clone(), self.problem.clone())
-    }
-
-    /// What a recovery keeps of this membership.
-    pub(crate) fn membership(&self) -> Membership<'_> {
-        Membership { credentials: &self.credentials, status: &self.handler.local }
+        Health::probe(self.credentials.clone(), self.prober.clone(), self.problem.clone())
     }
 
     fn start_alloc_client(&mut self) {
-        let (grants, records) = (Rc::clone(&self.grants), Rc::clone(&self.local_records));
+        let NodeResources { grants, local_records: records, .. } = self.resources.clone();
         let (alloc_requests, requests) = unbounded_channel();
         let client = AllocClient::new(self.session.managers.clone(), grants, records, requests);
-        (self.alloc_requests, self.alloc_task) = (alloc_requests, JoinSet::new());
-        self.alloc_task.spawn_local(client.run(self.host_id()));
+        (self.alloc_requests, self.tasks.alloc_client) = (alloc_requests, JoinSet::new());
+        self.tasks.alloc_client.spawn_local(client.run(self.host_id()));
     }
 
     /// Gets this host's grants again and reports its networks, since a recovery may have missed both.
     fn review_grants(&mut self) {
         self.start_alloc_client();
         let (alloc_requests, events) = (self.alloc_requests.clone(), self.event_sender.clone());
-        self.alloc_task.spawn_local(async move {
+        self.tasks.alloc_client.spawn_local(async move {
             loop {
-                let (reply_to, answer) = oneshot::channel();
+                let (reply_to, result) = oneshot::channel();
                 let _ = alloc_requests.send((AllocRequest::Review, reply_to));
-                if !matches!(answer.await, Ok(Err(_))) {
+                if !matches!(result.await, Ok(Err(_))) {
                     break;
                 }
                 sleep(FAILOVER_DELAY).await;
             }
-            let _ = events.send(NodeEvent::Reviewed);
+            let _ = events.send(NodeEvent::GrantsReplaced);
         });
     }
 
     fn store(&self) -> Result<(), Error> {
-        self.credentials
-            .store(&self.directory)
-            .map_err(|error| Error::System(self.directory.clone(), error))
+        let directory = &self.resources.directory;
+        self.credentials.store(directory).map_err(|error| Error::System(directory.clone(), error))
     }
 
-    fn host_id(&self) -> HostId {
+    pub(super) fn host_id(&self) -> HostId {
         self.credentials.admission.host
     }
 
@@ -410,11 +380,7 @@ impl LocalNode {
         entry.map_or(admission.role, |member| member.role) == Role::Manager
     }
 
-    pub(crate) async fn set_node_info(
-        &mut self,
-        info: NodeInfo,
-        seeds: Vec<Seed>,
-    ) -> Result<(), Error> {
+    pub(crate) async fn set_info(&mut self, info: NodeInfo, seeds: Vec<Seed>) -> Result<(), Error> {
         self.session.seeds.send_replace([self.credentials.seeds.clone(), seeds].concat());
         let listen = info.listen;
         self.info = Some(info);
@@ -422,8 +388,8 @@ impl LocalNode {
             return Ok(());
         }
         // The next reconciliation binds the new address.
-        self.server_task.shutdown().await;
-        self.gossip = None;
+        self.tasks.server.shutdown().await;
+        self.tasks.gossip = None;
         self.credentials.listen = listen;
         self.is_dirty = true;
         self.update_managers();
@@ -434,20 +400,20 @@ impl LocalNode {
     }
 
     fn restart_view_polling(&mut self) {
-        self.view_task = JoinSet::new();
+        self.tasks.view_polling = JoinSet::new();
         let (view, events) = (self.credentials.view.clone(), self.event_sender.clone());
-        self.view_task.spawn_local(self.session.clone().poll_views(view, events));
+        self.tasks.view_polling.spawn_local(self.session.clone().poll_views(view, events));
     }
 
     async fn start_server(&mut self) -> Result<(), Error> {
-        if self.server_task.is_empty() {
-            let (listener, socket) = listener(self.credentials.listen).await?;
+        if self.tasks.server.is_empty() {
+            let (listener, socket) = bind_port(self.credentials.listen).await?;
             let tls = self.prober.tls.server(Arc::new(AcceptAnyClient))?;
-            self.server_task.spawn_local(serve(listener, tls, Rc::clone(&self.handler)));
+            self.tasks.server.spawn_local(serve(listener, tls, Rc::clone(&self.handler)));
             let gossip = gossip_transport::start(self.host_id(), socket, self.event_sender.clone());
             let gossip = gossip.map_err(|error| Error::Port(self.credentials.listen, error))?;
             gossip.ask(self.gossip_config());
-            self.gossip = Some(gossip);
+            self.tasks.gossip = Some(gossip);
         }
         Ok(())
     }
@@ -473,7 +439,7 @@ pub(crate) fn forget(directory: &Path) {
     }
 }
 
-async fn listener(addr: SocketAddr) -> Result<(TcpListener, UdpSocket), Error> {
+async fn bind_port(addr: SocketAddr) -> Result<(TcpListener, UdpSocket), Error> {
     let sockets = async { Ok((TcpListener::bind(addr).await?, UdpSocket::bind(addr).await?)) };
     sockets.await.map_err(|error| Error::Port(addr, error))
 }

@@ -41,21 +41,19 @@ impl SyncTasks {
     }
 
     /// Syncs from exactly these hosts. `connect` creates the transport for a new one.
-    pub(crate) fn set_sources<W: SyncTransport + 'static, E>(
+    pub(crate) fn set_sources<T: SyncTransport + 'static, E>(
         &mut self,
         sources: BTreeMap<HostId, (SocketAddr, Subscriptions)>,
-        connect: impl Fn(HostId, SocketAddr) -> Result<W, E>,
+        connect: impl Fn(HostId, SocketAddr) -> Result<T, E>,
     ) -> Result<(), E> {
         self.tasks.retain(|host, task| {
             sources.get(host).is_some_and(|(address, _)| *address == task.address)
         });
         for (host, (address, subscriptions)) in sources {
             if let Some(task) = self.tasks.get(&host) {
-                task.subscriptions.send_if_modified(|before| {
-                    let is_new = *before != subscriptions;
-                    *before = subscriptions;
-                    is_new
-                });
+                if *task.subscriptions.borrow() != subscriptions {
+                    task.subscriptions.send_replace(subscriptions);
+                }
                 continue;
             }
             let transport = connect(host, address)?;
@@ -95,7 +93,7 @@ async fn publish(
             send_records(&replica, replica.publish(Rc::clone(&records)), &events);
             if records.networks != networks {
                 networks.clone_from(&records.networks);
-                let _ = events.send(NodeEvent::Networks);
+                let _ = events.send(NodeEvent::NetworksChanged);
             }
         }
         if updates.changed().await.is_err() {

@@ -5,18 +5,17 @@
 //! from the new manager's certificate.
 
 use std::collections::{BTreeMap, BTreeSet};
-
 use std::path::Path;
 
 use base::clock::since_epoch;
 use base::files::Directory;
 use keys::Identity;
 
-use super::credentials::NodeCredentials;
-use super::lifecycle::self_signed_certificate;
+use super::credentials::{NodeCredentials, boot_epoch_after};
+use super::lifecycle::{LocalNode, NodeResources, self_signed_certificate};
 use super::maintenance::{MaintenanceError, Recovered};
 use super::rpc_handler::Admission;
-use super::status::{LocalStatus, Prober, Status, StatusRequest};
+use super::status::{Prober, Status, StatusRequest};
 use super::thread::{Error, NodeInfo};
 use crate::epoch::Epoch;
 use crate::pki::certificate::HostClaims;
@@ -24,20 +23,14 @@ use crate::raft::log_store::LogStore;
 use crate::raft::manager::FILE_NAME;
 use crate::raft::restart;
 use crate::raft::view::View;
-use crate::rpc::paths::{HOLDINGS_PATH, KNOWN_VIEW_PATH};
+use crate::rpc::paths::{HOLDINGS_PATH, KNOWN_VIEW_PATH, STATUS_PATH};
 use crate::state::State;
 use crate::state::members::{Member, addresses};
 use crate::state::recovery::Holdings;
-
 use crate::{HostId, Role};
 
 /// The new epoch's log in the state directory, until it replaces the old one.
 const STAGED_FILE_NAME: &str = "managers.redb.new";
-
-pub(crate) struct Membership<'a> {
-    pub(crate) credentials: &'a NodeCredentials,
-    pub(crate) status: &'a LocalStatus,
-}
 
 /// A new epoch whose log is written but not yet in use.
 pub(crate) struct StagedEpoch {
@@ -51,12 +44,12 @@ impl StagedEpoch {
     pub(crate) async fn prepare(
         mut state: State,
         info: NodeInfo,
-        previous: Option<Membership<'_>>,
-        identity: &Identity,
-        directory: &Path,
+        previous: Option<&LocalNode>,
+        NodeResources { identity, directory, .. }: &NodeResources,
     ) -> Result<Self, MaintenanceError> {
-        let survey = Survey::new(&state, &info, previous.as_ref(), identity)?;
-        let holdings = survey.complete(&mut state, previous.as_ref()).await?;
+        let survey =
+            MemberSurvey::new(&state, &info, previous.map(|node| &node.credentials), identity)?;
+        let holdings = survey.complete(&mut state, previous).await?;
         let epoch = survey.prober.trust.epoch().next(since_epoch());
         let (listen, address, member) = (info.listen, info.address, info.into_manager(identity));
         let host = state.begin_epoch(epoch, member, &holdings)?;
@@ -65,14 +58,14 @@ impl StagedEpoch {
         let _ = directory.remove(STAGED_FILE_NAME);
         let log = LogStore::open(&directory.join(STAGED_FILE_NAME))?;
         let view = restart::begin(&log, &state, host, address).await?;
-        let silent = view.members.iter().filter(|(h, _)| **h != host && !holdings.contains_key(h));
-        let unreachable = silent.map(|(host, member)| (*host, member.name.clone())).collect();
-        let mut credentials =
-            NodeCredentials::new(admit(&state, epoch, host, identity)?, listen, listen);
+        let absent = view.members.iter().filter(|(h, _)| **h != host && !holdings.contains_key(h));
+        let unreachable = absent.map(|(host, member)| (*host, member.name.clone())).collect();
+        let admission = new_admission(&state, epoch, host, identity)?;
+        let mut credentials = NodeCredentials::new(admission, listen, listen);
         credentials.view = view;
-        if let Some(Membership { credentials: old, .. }) = previous {
-            (credentials.seeds, credentials.start) = (old.seeds.clone(), old.start);
-            credentials.start_boot_epoch();
+        if let Some(LocalNode { credentials: old, .. }) = previous {
+            credentials.seeds.clone_from(&old.seeds);
+            credentials.boot_epoch = boot_epoch_after(old.boot_epoch);
         }
         Ok(Self { credentials, unreachable })
     }
@@ -80,9 +73,8 @@ impl StagedEpoch {
     /// Puts the log in place. Raft must not be running.
     pub(crate) fn commit(self, directory: &Path) -> Result<(NodeCredentials, Recovered), Error> {
         let Self { credentials, unreachable } = self;
-        let stored = directory
-            .rename(STAGED_FILE_NAME, FILE_NAME)
-            .and_then(|()| credentials.store(directory));
+        let renamed = directory.rename(STAGED_FILE_NAME, FILE_NAME);
+        let stored = renamed.and_then(|()| credentials.store(directory));
         stored.map_err(|error| Error::System(directory.to_owned(), error))?;
         let unreachable = unreachable.into_values().collect();
         let recovered = Recovered { epoch: credentials.epoch.0, unreachable };
@@ -91,24 +83,22 @@ impl StagedEpoch {
 }
 
 /// Queries the members as a manager of the old epoch, so that no host is fenced off.
-struct Survey {
+struct MemberSurvey {
     prober: Prober,
     /// The other hosts that are members by the state or by this host's view.
     hosts: BTreeMap<HostId, Member>,
 }
 
-impl Survey {
+impl MemberSurvey {
     fn new(
         state: &State,
         info: &NodeInfo,
-        previous: Option<&Membership<'_>>,
+        previous: Option<&NodeCredentials>,
         identity: &Identity,
     ) -> Result<Self, MaintenanceError> {
-        let (host, epoch) = previous
-            .map(|old| (old.credentials.admission.host, old.credentials.epoch))
-            .unwrap_or_default();
-        let admission = admit(state, epoch.max(state.roster.epoch), host, identity)?;
-        if let Some(Membership { credentials, .. }) = previous {
+        let (host, epoch) = previous.map(|old| (old.admission.host, old.epoch)).unwrap_or_default();
+        let admission = new_admission(state, epoch.max(state.roster.epoch), host, identity)?;
+        if let Some(credentials) = previous {
             // This host may not have followed a CA rotation yet.
             let is_behind = state.roster.known_by(identity.fingerprint()) == Some(host)
                 && credentials.view.revision <= state.view_revision;
@@ -118,8 +108,7 @@ impl Survey {
         }
         let mut credentials = NodeCredentials::new(admission, info.listen, info.listen);
         credentials.view.members = state.roster.members().clone();
-        let known = previous.into_iter().flat_map(|old| old.credentials.view.members.clone());
-        credentials.view.members.extend(known);
+        credentials.view.members.extend(previous.iter().flat_map(|old| old.view.members.clone()));
         let prober = credentials.prober(identity)?;
         let mut hosts = credentials.view.members;
         // Behind NAT, a host may not reach its own advertised address.
@@ -131,10 +120,11 @@ impl Survey {
     async fn complete(
         &self,
         state: &mut State,
-        old: Option<&Membership<'_>>,
+        previous: Option<&LocalNode>,
     ) -> Result<BTreeMap<HostId, Holdings>, MaintenanceError> {
         let request = StatusRequest { confirms_quorum: true, ..StatusRequest::default() };
-        let statuses = self.prober.statuses(addresses(&self.hosts), request).await;
+        let statuses: BTreeMap<_, Status> =
+            self.prober.call_all(addresses(&self.hosts), STATUS_PATH, request).await;
         if let Some((leader, _)) = statuses.iter().find(|(_, status)| status.has_quorum) {
             return Err(MaintenanceError::HasQuorum(self.hosts[leader].name.clone()));
         }
@@ -144,13 +134,13 @@ impl Survey {
         {
             state.catch_up_with(&self.view_of(host, status).await?);
         }
-        if let Some(Membership { credentials, .. }) = old {
+        if let Some(LocalNode { credentials, .. }) = previous {
             state.catch_up_with(&credentials.view);
         }
-        let silent: BTreeSet<_> = self.hosts.keys().filter(|h| !statuses.contains_key(h)).collect();
-        let peers = addresses(state.roster.members()).filter(|(host, _)| !silent.contains(host));
+        let absent: BTreeSet<_> = self.hosts.keys().filter(|h| !statuses.contains_key(h)).collect();
+        let peers = addresses(state.roster.members()).filter(|(host, _)| !absent.contains(host));
         let mut holdings = self.prober.call_all(peers, HOLDINGS_PATH, ()).await;
-        holdings.extend(old.map(|node| (node.credentials.admission.host, node.status.holdings())));
+        holdings.extend(previous.map(|node| (node.host_id(), node.handler.local.holdings())));
         Ok(holdings)
     }
 
@@ -164,7 +154,7 @@ impl Survey {
 }
 
 /// A manager's certificate for this host, from the CA in `state`.
-fn admit(
+fn new_admission(
     state: &State,
     epoch: Epoch,
     host: HostId,

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::status::{Prober, StatusRequest};
+use super::status::Prober;
 use crate::HostId;
 use crate::raft::manager::Manager;
-use crate::rpc::transport::RpcError;
+use crate::rpc::RpcError;
 
 /// How long after its start a manager trusts members that report a rollback. The limit keeps a faulty
 /// worker from stopping one leader after another.
@@ -28,29 +28,25 @@ pub(crate) const EXPLANATION: &str = "this manager's Raft log is older than what
 /// Compares the revisions of polling members with a running manager's log.
 #[derive(Default)]
 pub(crate) struct RollbackDetector {
-    started: Cell<Option<Instant>>,
-    lost_revision: Cell<Option<u64>>,
+    armed_at: Cell<Option<Instant>>,
+    pub(super) lost_revision: Cell<Option<u64>>,
 }
 
 impl RollbackDetector {
     pub(crate) fn arm(&self) {
-        self.started.set(Some(Instant::now()));
+        self.armed_at.set(Some(Instant::now()));
         self.lost_revision.set(None);
-    }
-
-    pub(crate) fn lost_revision(&self) -> Option<u64> {
-        self.lost_revision.get()
     }
 
     /// Redirects a member if this manager's log lacks the revision that the member has.
     pub(crate) async fn check(&self, manager: &Manager, revision: u64) -> Result<(), RpcError> {
-        let is_lacking = || revision > manager.machine().log().last_index();
-        if !is_lacking() {
+        let lacks_revision = || revision > manager.machine.log.last_index();
+        if !lacks_revision() {
             return Ok(());
         }
         manager.catch_up().await?;
-        if is_lacking() && self.started.get().is_some_and(|time| time.elapsed() < DETECTION_WINDOW)
-        {
+        let is_armed = self.armed_at.get().is_some_and(|time| time.elapsed() < DETECTION_WINDOW);
+        if lacks_revision() && is_armed {
             self.lost_revision.set(Some(revision));
         }
         Err(RpcError::Elsewhere(None))
@@ -64,7 +60,6 @@ pub(crate) async fn newest_revision(
     members: impl IntoIterator<Item = (HostId, SocketAddr)>,
 ) -> u64 {
     let prober = Prober { timeout: WITNESS_TIMEOUT, ..prober.clone() };
-    let witnesses = members.into_iter().take(MAX_WITNESSES);
-    let statuses = prober.statuses(witnesses, StatusRequest::default()).await;
+    let statuses = prober.statuses(members.into_iter().take(MAX_WITNESSES)).await;
     statuses.values().map(|status| status.revision).max().unwrap_or_default()
 }

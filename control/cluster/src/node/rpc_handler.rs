@@ -16,27 +16,27 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use super::admin_client::secrets;
+use super::admin_client::new_join_secrets;
 use super::duplicate;
 use super::maintenance::Backup;
 use super::rollback::RollbackDetector;
-use super::status::{LocalStatus, Prober, Status, StatusRequest};
+use super::rpc_server::Caller;
+use super::status::{LocalStatus, Prober, StatusRequest};
 use crate::epoch::Epoch;
 use crate::ipam::catalog::SwarmObject;
 use crate::pki::certificate::{self, Authority, HostClaims, der, epoch_of, issued};
 use crate::pki::token::node_of;
-use crate::pki::trust::{Authenticated, ClusterTrust};
+use crate::pki::trust::Authenticated;
 use crate::raft::manager::Manager;
 use crate::raft::transport::HostAddresses;
 use crate::raft::view::Revision;
 use crate::records::replica::ReplicaStore;
+use crate::rpc::RpcError;
 use crate::rpc::paths::{
     ALLOCATE_PATH, BACKUP_PATH, CHANGE_PATH, HOLDINGS_PATH, JOIN_PATH, KNOWN_VIEW_PATH,
     NODE_INFO_PATH, RECORDS_PATH, RENEW_PATH, ROTATE_CA_PATH, ROTATE_KEYS_PATH, SECRET_PATH,
     STATUS_PATH, USAGE_PATH, VIEW_PATH,
 };
-use crate::rpc::server::{Caller, RpcHandler};
-use crate::rpc::transport::RpcError;
 use crate::state::members::{Change, Member, default_version};
 use crate::state::{RaftOperation, Reply, Request};
 use crate::{HostId, Role};
@@ -49,6 +49,8 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 
 const INVALID_TOKEN: &str =
     "invalid join token: run `heddle cluster token` on a manager to get the current one";
+
+type Response = Result<Vec<u8>, RpcError>;
 
 /// What a joining host sends: the token's secret, and its name, addresses and version.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -95,30 +97,25 @@ impl Admission {
     }
 }
 
-pub(crate) struct ClusterRpcHandler {
-    prober: Prober,
-    /// Closes the connections that were authenticated before.
-    revocation: Notify,
+pub(crate) struct RpcHandler {
+    pub(super) prober: Prober,
+    /// Closes all connections of members, which then have to authenticate again.
+    pub(super) revocation: Notify,
     pub(crate) local: LocalStatus,
     pub(crate) rollback: RollbackDetector,
     replica: Rc<ReplicaStore>,
     /// The members that may sync records, with their addresses from the view.
     members: RefCell<BTreeMap<HostId, SocketAddr>>,
-    addresses: HostAddresses,
-    manager: RefCell<Option<Manager>>,
+    pub(super) addresses: HostAddresses,
+    pub(super) manager: RefCell<Option<Manager>>,
     /// The epoch of that manager's log.
     epoch: Cell<Epoch>,
 }
 
-impl ClusterRpcHandler {
+impl RpcHandler {
     pub(crate) fn new(prober: Prober, replica: Rc<ReplicaStore>, local: LocalStatus) -> Self {
         let (revocation, rollback, members, addresses, manager, epoch) = Default::default();
         Self { prober, revocation, local, rollback, replica, members, addresses, manager, epoch }
-    }
-
-    /// Closes all connections of members.
-    pub(crate) fn revoke(&self) {
-        self.revocation.notify_waiters();
     }
 
     /// Sets the members that may sync records, and updates the addresses that have changed.
@@ -129,18 +126,10 @@ impl ClusterRpcHandler {
         self.addresses.borrow_mut().extend(moved.map(|(host, address)| (*host, *address)));
     }
 
-    pub(crate) fn addresses(&self) -> HostAddresses {
-        Rc::clone(&self.addresses)
-    }
-
     pub(crate) fn set_manager(&self, manager: Manager, epoch: Epoch) {
         self.manager.replace(Some(manager));
         self.epoch.set(epoch);
         self.rollback.arm();
-    }
-
-    pub(crate) fn take_manager(&self) -> Option<Manager> {
-        self.manager.take()
     }
 
     pub(crate) fn manager(&self) -> Option<Manager> {
@@ -150,36 +139,78 @@ impl ClusterRpcHandler {
     /// The running manager, unless its log is known to be superseded or rolled back.
     fn serving_manager(&self) -> Option<Manager> {
         let is_current = self.epoch.get() == self.prober.trust.epoch();
-        self.manager().filter(|_| is_current && self.rollback.lost_revision().is_none())
+        self.manager().filter(|_| is_current && self.rollback.lost_revision.get().is_none())
     }
 
-    /// Answers a request about this host itself; `None` for other requests.
-    async fn report(
-        &self,
-        caller: &Caller,
-        peer: Authenticated,
-        path: &str,
-        body: &[u8],
-    ) -> Result<Option<Vec<u8>>, RpcError> {
-        let is_manager = peer.claims.role == Role::Manager;
-        Ok(Some(match path {
-            STATUS_PATH => {
+    pub(super) fn is_member_address(&self, from: IpAddr) -> bool {
+        self.members.borrow().values().any(|address| address.ip() == from.to_canonical())
+    }
+
+    pub(super) async fn handle(&self, caller: &Caller, path: &str, body: &[u8]) -> Response {
+        let is_manager = caller.claims().is_some_and(|claims| claims.role == Role::Manager);
+        match (path, &caller.peer) {
+            (RECORDS_PATH, Ok(peer)) if self.members.borrow().contains_key(&peer.claims.host) => {
+                let request = serde_json::from_slice(body)?;
+                encode_response(&self.replica.long_poll(peer.claims.host, &request).await)
+            }
+            (RECORDS_PATH, _) => Err(RpcError::refused("the caller is not a known cluster member")),
+            (STATUS_PATH, Ok(peer)) => {
                 let StatusRequest { manager, confirms_quorum } = serde_json::from_slice(body)?;
                 if manager.is_some() && is_manager && peer.epoch == self.prober.trust.epoch() {
-                    self.local.announced.set(manager);
+                    self.local.announced_manager.set(manager);
                 }
-                let has_quorum = match self.serving_manager().filter(|_| confirms_quorum) {
-                    Some(manager) => {
-                        matches!(timeout(QUORUM_TIMEOUT, manager.catch_up()).await, Ok(Ok(())))
-                    }
-                    None => false,
-                };
-                encode_response(&self.local.status(&self.prober.trust, caller.address, has_quorum))?
+                let has_quorum = confirms_quorum && self.has_quorum().await;
+                let authority = self.prober.trust.authority();
+                encode_response(&self.local.status(authority, caller.address, has_quorum))
             }
-            KNOWN_VIEW_PATH if is_manager => encode_response(&*self.local.view.borrow())?,
-            HOLDINGS_PATH if is_manager => encode_response(&self.local.holdings())?,
-            _ => return Ok(None),
-        }))
+            (KNOWN_VIEW_PATH, _) if is_manager => encode_response(&*self.local.view.borrow()),
+            (HOLDINGS_PATH, _) if is_manager => encode_response(&self.local.holdings()),
+            (NODE_INFO_PATH, Ok(peer)) => {
+                // Uses the new address before it is committed: managers that cannot reach each other commit nothing.
+                let Member { address, .. } = serde_json::from_slice(body)?;
+                self.addresses.borrow_mut().insert(peer.claims.host, address);
+                self.serve_as_manager(caller, path, body).await
+            }
+            _ => self.serve_as_manager(caller, path, body).await,
+        }
+    }
+
+    async fn has_quorum(&self) -> bool {
+        let Some(manager) = self.serving_manager() else { return false };
+        matches!(timeout(QUORUM_TIMEOUT, manager.catch_up()).await, Ok(Ok(())))
+    }
+
+    /// Answers a request that only managers answer.
+    async fn serve_as_manager(&self, caller: &Caller, path: &str, body: &[u8]) -> Response {
+        let manager = self.serving_manager().ok_or_else(|| match path {
+            // A joining host does not retry with other managers.
+            JOIN_PATH => RpcError::refused("the contacted host is not a manager of its cluster"),
+            _ => RpcError::Elsewhere(None),
+        })?;
+        if path == JOIN_PATH {
+            manager.catch_up().await?;
+            let request = serde_json::from_slice(body)?;
+            return encode_response(&manager.admit(caller, request, &self.prober).await?);
+        }
+        let peer = caller.peer.clone().map_err(|reason| {
+            RpcError::Refused(format!("only cluster members may make this request: {reason}"))
+        });
+        let Authenticated { claims: HostClaims { host, role }, epoch } = peer?;
+        // These requests need linearizable reads, as does a join.
+        if [RENEW_PATH, SECRET_PATH, CHANGE_PATH, USAGE_PATH, BACKUP_PATH].contains(&path) {
+            manager.catch_up().await?;
+        }
+        // A removed manager learns of its removal only after it has left the Raft membership.
+        if manager.machine.state().roster.was_dismissed(host) && !manager.is_raft_member(host) {
+            return Err(RpcError::Dismissed);
+        }
+        if role == Role::Manager
+            && epoch == self.epoch.get()
+            && let Some(response) = manager.handle_rpc(path, body).await
+        {
+            return response;
+        }
+        manager.serve_member(&self.rollback, caller, host, path, body).await
     }
 }
 
@@ -191,27 +222,23 @@ impl Manager {
         request: JoinRequest,
         prober: &Prober,
     ) -> Result<Admission, RpcError> {
-        let role = self.machine().state().roster.role_for(&request.secret);
+        let role = self.machine.state().roster.role_for(&request.secret);
         let role = role.ok_or_else(|| RpcError::refused(INVALID_TOKEN))?;
         let JoinRequest { secret, name, address, underlay, version } = request;
         let fingerprint = fingerprint(&caller.certificate);
         let member = Member { name, role, address, underlay, fingerprint, version };
         validate_member(&member)?;
-        let known_host = self.machine().state().roster.known_by(fingerprint);
+        let known_host = self.machine.state().roster.known_by(fingerprint);
         if let Some(host) = known_host.filter(|host| self.is_raft_member(*host)) {
-            let message = format!(
+            return Err(RpcError::Refused(format!(
                 "this host is still a manager of the cluster, as host {host}: remove it with \
                  `heddle cluster rm` on another manager first"
-            );
-            return Err(RpcError::Refused(message));
+            )));
         }
         if let Some(host) = known_host
             && let Member { address: original, .. } = self.member(host)?
             && original != address
-            && prober
-                .call::<Status>(host, original, STATUS_PATH, &StatusRequest::default())
-                .await
-                .is_ok()
+            && prober.status(host, original).await.is_ok()
         {
             return Err(RpcError::Refused(duplicate::explanation(original)));
         }
@@ -234,8 +261,8 @@ impl Manager {
         node: &SwarmObject,
         prober: &Prober,
     ) -> Result<(), RpcError> {
-        let members = self.machine().state().members_of(node);
-        let running = prober.statuses(members.clone(), StatusRequest::default()).await;
+        let members = self.machine.state().members_of(node);
+        let running = prober.statuses(members.clone()).await;
         for (host, _) in members.into_iter().filter(|(host, _)| !running.contains_key(host)) {
             self.protect_last_voter(&Change::Dismiss(host))?;
             self.change(Change::Dismiss(host)).await?;
@@ -245,9 +272,8 @@ impl Manager {
     }
 
     fn member(&self, host: HostId) -> Result<Member, RpcError> {
-        let member = self.machine().state().roster.members().get(&host).cloned();
-        member
-            .ok_or_else(|| RpcError::refused(format!("host {host} is not a member of the cluster")))
+        let unknown = || RpcError::Refused(format!("host {host} is not a member of the cluster"));
+        self.machine.state().roster.members().get(&host).cloned().ok_or_else(unknown)
     }
 
     async fn change(&self, change: Change) -> Result<HostId, RpcError> {
@@ -263,12 +289,10 @@ impl Manager {
         presented: &CertificateDer<'_>,
         host: HostId,
     ) -> Result<Admission, RpcError> {
-        let state = self.machine().state();
-        let role = self.member(host)?.role;
-        let authority = state.roster.authority();
-        let authority =
-            authority.ok_or_else(|| RpcError::refused("the cluster is not initialized yet"))?;
-        let claims = HostClaims { host, role };
+        let state = self.machine.state();
+        let claims = HostClaims { host, role: self.member(host)?.role };
+        let no_authority = || RpcError::refused("the cluster is not initialized yet");
+        let authority = state.roster.authority().ok_or_else(no_authority)?;
         Admission::new(authority, state.roster.epoch, presented, claims).map_err(RpcError::refused)
     }
 
@@ -277,7 +301,7 @@ impl Manager {
         let authority = Authority::new().map_err(RpcError::refused)?;
         let new_fingerprint = fingerprint(&der(&authority.certificate).map_err(RpcError::refused)?);
         let member = self.member(host)?;
-        self.change(Change::Found { authority, member, secrets: secrets() }).await?;
+        self.change(Change::Found { authority, member, secrets: new_join_secrets() }).await?;
         Ok(new_fingerprint)
     }
 
@@ -286,70 +310,34 @@ impl Manager {
         let (Change::Dismiss(host) | Change::Appoint { host, role: Role::Worker }) = change else {
             return Ok(());
         };
-        if self.machine().view().deciding.iter().eq([host]) {
-            let message = format!(
+        if self.machine.view().deciding.iter().eq([host]) {
+            return Err(RpcError::Refused(format!(
                 "host {host} is the only voting manager: wait until another manager has caught up"
-            );
-            return Err(RpcError::Refused(message));
+            )));
         }
         Ok(())
     }
 
-    /// Answers a request that only managers answer.
-    async fn serve(
-        &self,
-        handler: &ClusterRpcHandler,
-        caller: &Caller,
-        path: &str,
-        body: &[u8],
-    ) -> Result<Vec<u8>, RpcError> {
-        // These requests need linearizable reads.
-        if path == JOIN_PATH
-            || caller.peer.is_ok()
-                && [RENEW_PATH, SECRET_PATH, CHANGE_PATH, USAGE_PATH, BACKUP_PATH].contains(&path)
-        {
-            self.catch_up().await?;
-        }
-        if path == JOIN_PATH {
-            let request = serde_json::from_slice(body)?;
-            return encode_response(&self.admit(caller, request, &handler.prober).await?);
-        }
-        let peer = caller.peer.clone().map_err(|why| {
-            RpcError::Refused(format!("only cluster members may make this request: {why}"))
-        });
-        let Authenticated { claims: HostClaims { host, role }, epoch } = peer?;
-        // A removed manager learns of its removal only after it has left the Raft membership.
-        if self.machine().state().roster.was_dismissed(host) && !self.is_raft_member(host) {
-            return Err(RpcError::Dismissed);
-        }
-        if role == Role::Manager
-            && epoch == handler.epoch.get()
-            && let Some(response) = self.handle_rpc(path, body).await
-        {
-            return response;
-        }
-        self.serve_member(handler, caller, host, path, body).await
-    }
-
     async fn serve_member(
         &self,
-        handler: &ClusterRpcHandler,
+        rollback: &RollbackDetector,
         caller: &Caller,
         host: HostId,
         path: &str,
         body: &[u8],
-    ) -> Result<Vec<u8>, RpcError> {
+    ) -> Response {
         // The role in the certificate may be outdated.
         let is_manager = self.member(host)?.role == Role::Manager;
-        let refuse = |why: &str| Err(RpcError::refused(why));
+        let refuse = |reason: &str| Err(RpcError::refused(reason));
+        let refuse_worker = |action: &str| refuse(&format!("only managers may {action}"));
         match path {
             VIEW_PATH => {
                 let revision: Revision = serde_json::from_slice(body)?;
-                handler.rollback.check(self, revision.general).await?;
-                let update = self.machine().next(host, revision);
+                rollback.check(self, revision.general).await?;
+                let update = self.machine.next(host, revision);
                 encode_response(&timeout(view_poll_timeout(since_epoch()), update).await.ok())
             }
-            USAGE_PATH => encode_response(&self.machine().state().allocations.usage()),
+            USAGE_PATH => encode_response(&self.machine.state().allocations.usage()),
             RENEW_PATH => encode_response(&self.issue(&caller.certificate, host)?),
             ALLOCATE_PATH => {
                 let request: Request = serde_json::from_slice(body)?;
@@ -371,73 +359,23 @@ impl Manager {
             CHANGE_PATH => {
                 let change: Change = serde_json::from_slice(body)?;
                 if !is_manager && change != Change::Dismiss(host) {
-                    return refuse("only managers may change the cluster's membership or settings");
+                    return refuse_worker("change the cluster's membership or settings");
                 }
                 self.protect_last_voter(&change)?;
                 encode_response(&self.change(change).await?)
             }
-            ROTATE_KEYS_PATH if !is_manager => {
-                refuse("only managers may rotate the cluster's keys")
-            }
+            ROTATE_KEYS_PATH if !is_manager => refuse_worker("rotate the cluster's keys"),
             ROTATE_KEYS_PATH => encode_response(&self.rotate_gossip_keys(true).await?),
-            ROTATE_CA_PATH if !is_manager => refuse("only managers may rotate the CA"),
+            ROTATE_CA_PATH if !is_manager => refuse_worker("rotate the CA"),
             ROTATE_CA_PATH => encode_response(&self.rotate_authority(host).await?),
-            BACKUP_PATH if !is_manager => refuse("only managers may back up the cluster"),
-            BACKUP_PATH => encode_response(&Backup::of(&self.machine().state())?),
-            SECRET_PATH if !is_manager => {
-                refuse("only managers may read the cluster's join tokens")
-            }
+            BACKUP_PATH if !is_manager => refuse_worker("back up the cluster"),
+            BACKUP_PATH => encode_response(&Backup::of(&self.machine.state())?),
+            SECRET_PATH if !is_manager => refuse_worker("read the cluster's join tokens"),
             SECRET_PATH => {
                 let role = serde_json::from_slice(body)?;
-                encode_response(&self.machine().state().roster.secret(role))
+                encode_response(&self.machine.state().roster.secret(role))
             }
             _ => refuse("unknown request: the hosts may run different versions of heddle"),
-        }
-    }
-}
-
-impl RpcHandler for ClusterRpcHandler {
-    fn trust(&self) -> &ClusterTrust {
-        &self.prober.trust
-    }
-
-    async fn revoked(&self) {
-        self.revocation.notified().await;
-    }
-
-    fn is_member_address(&self, from: IpAddr) -> bool {
-        self.members.borrow().values().any(|address| address.ip() == from.to_canonical())
-    }
-
-    async fn handle(&self, caller: &Caller, path: &str, body: &[u8]) -> Result<Vec<u8>, RpcError> {
-        if path == RECORDS_PATH {
-            let is_known = |claims: &HostClaims| self.members.borrow().contains_key(&claims.host);
-            let Some(HostClaims { host, .. }) = caller.claims().filter(is_known) else {
-                return Err(RpcError::refused("the caller is not a known cluster member"));
-            };
-            let request = serde_json::from_slice(body)?;
-            return encode_response(&self.replica.long_poll(host, &request).await);
-        }
-        if let Ok(peer) = caller.peer
-            && let Some(report) = self.report(caller, peer, path, body).await?
-        {
-            return Ok(report);
-        }
-        if path == NODE_INFO_PATH
-            && let Some(HostClaims { host, .. }) = caller.claims()
-        {
-            // Uses the new address before it is committed: managers that cannot reach each other commit
-            // nothing.
-            let Member { address, .. } = serde_json::from_slice(body)?;
-            self.addresses.borrow_mut().insert(host, address);
-        }
-        match self.serving_manager() {
-            Some(manager) => manager.serve(self, caller, path, body).await,
-            // A joining host does not retry with other managers.
-            None if path == JOIN_PATH => {
-                Err(RpcError::refused("the contacted host is not a manager of its cluster"))
-            }
-            None => Err(RpcError::Elsewhere(None)),
         }
     }
 }
@@ -450,7 +388,7 @@ fn view_poll_timeout(now: Duration) -> Duration {
         - Duration::from_nanos(phase.try_into().unwrap_or_default())
 }
 
-fn encode_response(response: &impl Serialize) -> Result<Vec<u8>, RpcError> {
+fn encode_response(response: &impl Serialize) -> Response {
     Ok(serde_json::to_vec(response)?)
 }
 
@@ -473,21 +411,21 @@ mod tests {
     use rustix::time::{ClockId, clock_gettime};
     use tokio::net::TcpListener;
     use tokio::sync::watch;
-    use tokio::task::{LocalSet, spawn_local};
+    use tokio::task::spawn_local;
     use tokio::time::sleep;
 
     use super::*;
-    use crate::fuzz::signer_for;
+    use crate::fuzz::new_replica;
     use crate::ipam_client::grants::GrantStore;
     use crate::node::lifecycle::{certified, self_signed_certificate};
-    use crate::pki::verifiers::{AcceptAnyClient, CaVerifier};
+    use crate::node::rpc_server::serve;
+    use crate::pki::trust::ClusterTrust;
+    use crate::pki::verifiers::AcceptAnyClient;
     use crate::records::LocalRecords;
     use crate::records::relays::{RELAY_THRESHOLD, RecordScope, Subscriptions};
     use crate::records::replica::sync_from;
-    use crate::rpc::client::RpcClient;
-    use crate::rpc::server::serve;
-    use crate::rpc::transport::PROTOCOL;
-    use crate::testing::record;
+    use crate::rpc::{PROTOCOL, RpcClient};
+    use crate::testing::{AUTHORITY, record, run_local};
 
     const HOSTS: usize = RELAY_THRESHOLD;
     const IDLE: Duration = Duration::from_secs(60);
@@ -521,42 +459,35 @@ mod tests {
     fn sync_cost_in_the_largest_network_without_relays() {
         let files = getrlimit(Resource::Nofile);
         setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(LocalSet::new().run_until(async {
+        run_local(async {
             let directory = tempfile::tempdir().unwrap();
             let identity = Identity::open(directory.path()).unwrap();
-            let issuer = Authority::new().unwrap();
-            let authority = der(&issuer.certificate).unwrap();
-            let tls = |host| {
+            let trust = ClusterTrust::from(der(&AUTHORITY.certificate).unwrap());
+            let prober = |host| {
                 let claims = HostClaims { host, role: Role::Worker };
                 let presented = self_signed_certificate(&identity);
-                let admission = Admission::new(&issuer, Epoch(0), presented, claims).unwrap();
-                TlsEndpoint::new(certified(&admission, &identity).unwrap(), PROTOCOL)
+                let admission = Admission::new(&AUTHORITY, Epoch(0), presented, claims).unwrap();
+                let tls = TlsEndpoint::new(certified(&admission, &identity).unwrap(), PROTOCOL);
+                Prober { tls, trust: trust.clone(), timeout: IDLE }
             };
-            let new_replica = |host| {
-                let (authority, signer) = signer_for(&issuer, host).unwrap();
-                Rc::new(ReplicaStore::new(host, authority, signer, 1))
-            };
+            let new_replica = |host| Rc::new(new_replica(&AUTHORITY, host, 1).unwrap());
             let host = HostId(1);
             let server = new_replica(host);
             server.publish(local_records(100));
-            let trust = ClusterTrust::from(authority);
-            let prober = Prober { tls: tls(host), trust: trust.clone(), timeout: IDLE };
             let grants = Rc::new(GrantStore::open(directory.path().to_owned()).unwrap());
             let local = LocalStatus::new(identity.fingerprint(), 1, grants);
-            let handler = Rc::new(ClusterRpcHandler::new(prober, Rc::clone(&server), local));
+            let handler = Rc::new(RpcHandler::new(prober(host), Rc::clone(&server), local));
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap();
             let peers: Vec<_> = (2..).map(HostId).take(HOSTS).collect();
             handler.set_members(peers.iter().chain([&host]).map(|host| (*host, address)).collect());
-            let config = tls(host).server(Arc::new(AcceptAnyClient)).unwrap();
+            let config = handler.prober.tls.server(Arc::new(AcceptAnyClient)).unwrap();
             spawn_local(serve(listener, config, handler));
-            let verifier = Arc::new(CaVerifier { trust, host: Some(host) });
-            let (baseline, started, updates) =
-                (resident_bytes(), Instant::now(), Rc::new(Cell::new(0)));
+            let (baseline, started) = (resident_bytes(), Instant::now());
+            let updates = Rc::new(Cell::new(0));
             for peer in peers {
-                let client = tls(peer).client(Arc::<CaVerifier>::clone(&verifier)).unwrap();
-                let (client, store) = (RpcClient::new(address, client), new_replica(peer));
+                let client = RpcClient::new(address, prober(peer).tls_for(Some(host)).unwrap());
+                let store = new_replica(peer);
                 store.publish(local_records(0));
                 let updates = Rc::clone(&updates);
                 let (sender, subscriptions) =
@@ -584,6 +515,6 @@ mod tests {
             wait_for_updates(2).await;
             let (time, cpu) = (started.elapsed(), cpu_time() - baseline);
             println!("figure: a change reaches all after {time:.2?}, for {cpu:.2?} of CPU");
-        }));
+        });
     }
 }

@@ -24,10 +24,8 @@ use super::rpc_handler::VIEW_POLL_PERIOD;
 use super::thread::NodeInfo;
 use crate::HostId;
 use crate::raft::view::{Update, View};
-use crate::rpc::client::RpcClient;
-use crate::rpc::failover::{FAILOVER_DELAY, MANAGER_TIMEOUT, ManagerClient};
 use crate::rpc::paths::{NODE_INFO_PATH, VIEW_PATH};
-use crate::rpc::transport::{KEEPALIVE, RpcError};
+use crate::rpc::{FAILOVER_DELAY, KEEPALIVE, MANAGER_TIMEOUT, ManagerClient, RpcClient, RpcError};
 use crate::state::members::Member;
 use crate::state::version::VERSION;
 
@@ -62,7 +60,7 @@ impl ManagerSession {
             clients.insert(to, client);
             failures = if has_responded { 0 } else { failures + 1 };
             if failures >= managers.len() {
-                self.search(&mut view, &events).await;
+                self.search_managers(&mut view, &events).await;
                 failures = 0;
             }
         }
@@ -70,7 +68,7 @@ impl ManagerSession {
 
     /// Polls the first seed or member that answers, after all known managers have failed. They may have
     /// moved, or another host may have been promoted.
-    async fn search(&self, view: &mut View, events: &UnboundedSender<NodeEvent>) {
+    async fn search_managers(&self, view: &mut View, events: &UnboundedSender<NodeEvent>) {
         let mut candidates = self.seeds.borrow().clone();
         candidates.extend(view.members.values().map(|member| Seed::Address(member.address)));
         let managers = self.managers.addresses.borrow().clone();
@@ -110,10 +108,8 @@ impl ManagerSession {
                 // An idle manager may be cut off from the leader, so the next one is polled.
                 Ok(Ok(None)) => return true,
                 result => {
-                    if let Ok(Err(error @ (RpcError::Untrusted(..) | RpcError::Refused(_)))) =
-                        result
-                    {
-                        self.warn(&error);
+                    if let Ok(Err(error)) = result {
+                        self.warn_of_refusal(&error);
                     }
                     // The manager may accept this host's certificate in a new handshake.
                     client.close();
@@ -150,27 +146,23 @@ impl ManagerSession {
         RpcClient::new(to, Arc::clone(&self.managers.tls)).keepalive(KEEPALIVE)
     }
 
-    fn warn(&self, error: &RpcError) {
-        if self.warned_at.get().is_none_or(|time| time.elapsed() >= WARNING_INTERVAL) {
+    fn warn_of_refusal(&self, error: &RpcError) {
+        let is_due = self.warned_at.get().is_none_or(|time| time.elapsed() >= WARNING_INTERVAL);
+        if is_due && matches!(error, RpcError::Untrusted(..) | RpcError::Refused(_)) {
             self.warned_at.set(Some(Instant::now()));
             tracing::warn!(%error, "cannot get the cluster's state from a manager");
         }
     }
 }
 
-/// Reports this host's address and protocol version for as long as the managers have different
-/// ones.
+/// Reports this host's address and protocol version for as long as the managers have different ones.
 pub(crate) struct NodeInfoReporter {
-    duplicates: DuplicateCheck,
-    events: UnboundedSender<NodeEvent>,
-    running: Option<(Member, JoinSet<()>)>,
+    pub(super) duplicates: DuplicateCheck,
+    pub(super) events: UnboundedSender<NodeEvent>,
+    pub(super) running: Option<(Member, JoinSet<()>)>,
 }
 
 impl NodeInfoReporter {
-    pub(crate) fn new(duplicates: DuplicateCheck, events: UnboundedSender<NodeEvent>) -> Self {
-        Self { duplicates, events, running: None }
-    }
-
     /// Starts or stops reporting, depending on whether `info` differs from the managers' entry.
     pub(crate) fn reconcile(
         &mut self,
@@ -206,14 +198,14 @@ async fn report_node_info(session: ManagerSession, member: Member) {
     let (mut pause, mut last_refusal) = (MIN_REPORT_INTERVAL, String::new());
     loop {
         // Reports to all managers, because there may be no leader while they cannot reach each other.
-        let (managers, seeds) =
-            (session.managers.addresses.borrow().clone(), session.seeds.borrow().clone());
+        let managers = session.managers.addresses.borrow().clone();
+        let seeds = session.seeds.borrow().clone();
         let (mut contacted, mut requests) = (BTreeSet::new(), JoinSet::new());
         for seed in managers.into_iter().map(Seed::Address).chain(seeds) {
             let addresses = seed.resolve().await.unwrap_or_default();
             for to in addresses.into_iter().filter(|to| contacted.insert(*to)) {
-                let (mut client, member) =
-                    (RpcClient::new(to, Arc::clone(&session.managers.tls)), member.clone());
+                let mut client = RpcClient::new(to, Arc::clone(&session.managers.tls));
+                let member = member.clone();
                 let request = async move { client.call::<HostId>(NODE_INFO_PATH, &member).await };
                 requests.spawn_local(timeout(MANAGER_TIMEOUT, request));
             }

@@ -23,9 +23,8 @@ use crate::ipam_client::grants::GrantStore;
 use crate::pki::trust::ClusterTrust;
 use crate::pki::verifiers::CaVerifier;
 use crate::raft::view::View;
-use crate::rpc::client::RpcClient;
 use crate::rpc::paths::STATUS_PATH;
-use crate::rpc::transport::RpcError;
+use crate::rpc::{RpcClient, RpcError};
 use crate::state::recovery::Holdings;
 
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -43,8 +42,9 @@ pub(crate) struct StatusRequest {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Status {
     pub(crate) identity: Fingerprint,
-    /// Its boot epoch, which differs between two hosts with copies of one state directory.
-    pub(crate) start: u64,
+    /// It differs between two hosts with copies of one state directory.
+    #[serde(rename = "start")]
+    pub(crate) boot_epoch: u64,
     pub(crate) revision: u64,
     pub(crate) authority: Fingerprint,
     /// Its clock, in Unix time.
@@ -55,30 +55,31 @@ pub(crate) struct Status {
     pub(crate) has_quorum: bool,
 }
 
+/// What this host reports about itself.
 pub(crate) struct LocalStatus {
     identity: Fingerprint,
-    start: u64,
+    boot_epoch: u64,
     grants: Rc<GrantStore>,
     pub(crate) view: RefCell<View>,
     /// The address that a manager of the newest epoch has announced, until the node takes it.
-    pub(crate) announced: Cell<Option<SocketAddr>>,
+    pub(crate) announced_manager: Cell<Option<SocketAddr>>,
 }
 
 impl LocalStatus {
-    pub(crate) fn new(identity: Fingerprint, start: u64, grants: Rc<GrantStore>) -> Self {
-        Self { identity, start, grants, view: RefCell::default(), announced: Cell::default() }
+    pub(crate) fn new(identity: Fingerprint, boot_epoch: u64, grants: Rc<GrantStore>) -> Self {
+        let (view, announced_manager) = Default::default();
+        Self { identity, boot_epoch, grants, view, announced_manager }
     }
 
-    pub(crate) fn status(&self, trust: &ClusterTrust, seen_as: IpAddr, has_quorum: bool) -> Status {
-        Status {
-            identity: self.identity,
-            start: self.start,
-            revision: self.view.borrow().revision,
-            authority: trust.authority(),
-            time: since_epoch(),
-            seen_as,
-            has_quorum,
-        }
+    pub(crate) fn status(
+        &self,
+        authority: Fingerprint,
+        seen_as: IpAddr,
+        has_quorum: bool,
+    ) -> Status {
+        let Self { identity, boot_epoch, .. } = *self;
+        let (revision, time) = (self.view.borrow().revision, since_epoch());
+        Status { identity, boot_epoch, revision, authority, time, seen_as, has_quorum }
     }
 
     pub(crate) fn holdings(&self) -> Holdings {
@@ -121,13 +122,12 @@ impl Prober {
         path: &'static str,
         body: impl Serialize + Copy + 'static,
     ) -> BTreeMap<HostId, T> {
-        let (mut hosts, mut calls, mut responses) =
-            (hosts.into_iter(), JoinSet::new(), BTreeMap::new());
+        let mut hosts = hosts.into_iter();
+        let (mut calls, mut responses) = (JoinSet::new(), BTreeMap::new());
         loop {
-            for to in hosts.by_ref().take(MAX_PROBES - calls.len()) {
+            for (id, address) in hosts.by_ref().take(MAX_PROBES - calls.len()) {
                 let prober = self.clone();
-                calls
-                    .spawn_local(async move { (to.0, prober.call(to.0, to.1, path, &body).await) });
+                calls.spawn_local(async move { (id, prober.call(id, address, path, &body).await) });
             }
             match calls.join_next().await {
                 Some(Ok((host, Ok(response)))) => _ = responses.insert(host, response),
@@ -137,12 +137,15 @@ impl Prober {
         }
     }
 
+    pub(crate) async fn status(&self, host: HostId, at: SocketAddr) -> Result<Status, RpcError> {
+        self.call(host, at, STATUS_PATH, &StatusRequest::default()).await
+    }
+
     /// The status of each of these hosts that answers.
     pub(crate) async fn statuses(
         &self,
         hosts: impl IntoIterator<Item = (HostId, SocketAddr)>,
-        request: StatusRequest,
     ) -> BTreeMap<HostId, Status> {
-        self.call_all(hosts, STATUS_PATH, request).await
+        self.call_all(hosts, STATUS_PATH, StatusRequest::default()).await
     }
 }

@@ -28,22 +28,22 @@ use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep_until};
 
 use super::admin_client::AdminClient;
-use super::credentials::NodeCredentials;
+use super::credentials::{NodeCredentials, boot_epoch_after};
 use super::duplicate::{self, find_original};
 use super::lifecycle::{self, LocalNode, NodeEvent, NodeResources};
 use crate::gossip::Liveness;
 use crate::ipam::allocator::{AllocRequest, Grant, Pool, Usage};
 use crate::ipam_client::client::GrantError;
-use crate::ipam_client::grants::{GrantStore, HeldGrants};
+use crate::ipam_client::grants::GrantStore;
 use crate::pki::certificate;
 use crate::pki::token::Token;
 use crate::raft::manager;
 use crate::raft::view::View;
-use crate::records::{self, LocalRecordsWatch};
-use crate::rpc::transport::RpcError;
+use crate::records;
+use crate::rpc::RpcError;
 use crate::state::members::Member;
 use crate::state::version::VERSION;
-use crate::{HostId, Role};
+use crate::{HeldGrants, HostId, Role};
 
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -181,7 +181,7 @@ impl fmt::Debug for Request {
 #[derive(Debug)]
 pub struct Thread {
     service_thread: ServiceThread<Request>,
-    held: watch::Receiver<HeldGrants>,
+    grants: watch::Receiver<HeldGrants>,
 }
 
 impl Thread {
@@ -193,10 +193,11 @@ impl Thread {
         directory: PathBuf,
     ) -> Result<(Self, UnboundedReceiver<ClusterEvent>, Option<View>), Error> {
         let (events, event_receiver) = unbounded_channel();
-        let system_error = |error| Error::System(directory.clone(), error);
+        let path = directory.clone();
+        let system_error = |error| Error::System(path.clone(), error);
         let mut credentials = NodeCredentials::load(&directory).map_err(system_error)?;
         if let Some(credentials) = &mut credentials {
-            credentials.start_boot_epoch();
+            credentials.boot_epoch = boot_epoch_after(credentials.boot_epoch);
             // Stored before other hosts see it. If that fails, later starts rely on the clock.
             if let Err(error) = credentials.store(&directory) {
                 tracing::warn!(%error, "cannot store the new boot epoch yet");
@@ -204,19 +205,14 @@ impl Thread {
         }
         let stored_view = credentials.as_ref().map(|credentials| credentials.view.clone());
         let grants = GrantStore::open(directory.clone()).map_err(system_error)?;
-        let held = grants.watch();
+        let grants_watch = grants.watch();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(system_error)?;
-        let state_directory = directory.clone();
         let work = move |mut requests: UnboundedReceiver<Request>| {
             confine(SandboxProfile::Record);
-            let local_records = Rc::new(LocalRecordsWatch::default());
-            let resources = NodeResources {
-                identity,
-                directory: state_directory,
-                local_records: Rc::clone(&local_records),
-                grants: Rc::new(grants),
-            };
+            let (local_records, grants) = (Rc::default(), Rc::new(grants));
+            let resources = NodeResources { identity, directory, local_records, grants };
+            let local_records = Rc::clone(&resources.local_records);
             let event_loop = EventLoop::new(resources, events);
             let (queue, queued) = unbounded_channel();
             LocalSet::new().block_on(&runtime, async {
@@ -238,7 +234,7 @@ impl Thread {
             runtime.shutdown_background();
         };
         let service_thread = ServiceThread::start("cluster", work).map_err(system_error)?;
-        Ok((Self { service_thread, held }, event_receiver, stored_view))
+        Ok((Self { service_thread, grants: grants_watch }, event_receiver, stored_view))
     }
 
     /// Ends the thread now; the host stays a member.
@@ -278,7 +274,7 @@ impl Thread {
 
     /// The grants that this host holds.
     pub fn held(&self) -> HeldGrants {
-        self.held.borrow().clone()
+        self.grants.borrow().clone()
     }
 
     /// Sets the records that this host publishes to other hosts.
@@ -304,14 +300,14 @@ struct EventLoop {
     member: Option<LocalNode>,
     admin_tasks: JoinSet<()>,
     /// The host that this one was found to be a clone of.
-    original: Option<SocketAddr>,
+    clone_of: Option<SocketAddr>,
     next_reconcile: Instant,
 }
 
 impl EventLoop {
     fn new(resources: NodeResources, events: UnboundedSender<ClusterEvent>) -> Self {
         let (admin_tasks, next_reconcile) = (JoinSet::new(), Instant::now());
-        Self { resources, events, member: None, admin_tasks, original: None, next_reconcile }
+        Self { resources, events, member: None, admin_tasks, clone_of: None, next_reconcile }
     }
 
     async fn run(mut self, credentials: Option<NodeCredentials>, mut jobs: UnboundedReceiver<Job>) {
@@ -345,7 +341,7 @@ impl EventLoop {
     /// Drops a membership that belongs to the original host, without notifying the managers.
     async fn leave_as_duplicate(&mut self, original: SocketAddr) {
         tracing::error!("this host has left its cluster: {}", duplicate::explanation(original));
-        self.original = Some(original);
+        self.clone_of = Some(original);
         self.forget().await;
     }
 
@@ -362,7 +358,7 @@ impl EventLoop {
 
     async fn set_node_info(&mut self, info: NodeInfo, seeds: Vec<Seed>) {
         if let Some(member) = &mut self.member
-            && let Err(error) = member.set_node_info(info, seeds).await
+            && let Err(error) = member.set_info(info, seeds).await
         {
             tracing::error!(%error, "cannot sync records with other hosts");
         }
@@ -415,16 +411,16 @@ impl EventLoop {
                 self.emit(ClusterEvent::Cluster(view));
             }
             NodeEvent::Records(host, records) => self.emit(ClusterEvent::Said(host, records)),
-            NodeEvent::Networks => self.update_sync(LocalNode::update_sync_tasks),
+            NodeEvent::NetworksChanged => self.update_sync(LocalNode::update_sync_tasks),
             NodeEvent::Liveness(change) => {
                 self.update_sync(|member| member.apply_liveness(change));
                 self.emit(ClusterEvent::Liveness(change.host, change.liveness));
             }
-            NodeEvent::Refused(count) => self.emit(ClusterEvent::Refused(count)),
+            NodeEvent::GossipRejected(count) => self.emit(ClusterEvent::Refused(count)),
             NodeEvent::Renewed(admission) => {
-                let result =
-                    self.member.as_mut().map(|member| member.install_certificate(admission));
-                if let Some(Err(error)) = result {
+                if let Some(member) = &mut self.member
+                    && let Err(error) = member.install_certificate(admission)
+                {
                     tracing::error!(%error, "the renewed cluster certificate is unusable");
                 }
             }
@@ -433,7 +429,7 @@ impl EventLoop {
                 self.forget().await;
             }
             NodeEvent::Duplicate(original) => self.leave_as_duplicate(original).await,
-            NodeEvent::Reviewed => self.emit_view_again(),
+            NodeEvent::GrantsReplaced => self.emit_view_again(),
         }
     }
 
@@ -447,7 +443,7 @@ impl EventLoop {
     /// Makes the control thread reconcile its objects with the view and the grants again.
     fn emit_view_again(&self) {
         if let Some(member) = &self.member {
-            self.emit(ClusterEvent::Cluster(member.membership().credentials.view.clone()));
+            self.emit(ClusterEvent::Cluster(member.credentials.view.clone()));
         }
     }
 
@@ -458,7 +454,8 @@ impl EventLoop {
             tracing::error!(%error, "cannot clear this host's stored cluster allocations");
         }
         if let Some(member) = self.member.take() {
-            member.end().await;
+            member.stop().await;
+            lifecycle::forget(&self.resources.directory);
         }
         self.emit(ClusterEvent::Cluster(View::default()));
     }

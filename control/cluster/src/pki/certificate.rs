@@ -13,7 +13,6 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, SignatureVerificationAlgorithm, UnixTime};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
-
 use webpki::{EndEntityCert, KeyUsage, anchor_from_trusted_cert};
 
 use crate::epoch::Epoch;
@@ -95,7 +94,7 @@ impl Authority {
     /// Generates a CA with a new key.
     pub fn new() -> Result<Self, Error> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-        let certificate = authority()?.self_signed(&key)?.pem();
+        let certificate = ca_parameters()?.self_signed(&key)?.pem();
         Ok(Self { certificate, key: SecretString(key.serialize_pem()) })
     }
 
@@ -117,7 +116,7 @@ impl Authority {
         HostClaims { host, role }: HostClaims,
         now: Duration,
     ) -> Result<String, Error> {
-        let issuer = Issuer::new(authority()?, KeyPair::from_pem(&self.key.0)?);
+        let issuer = Issuer::new(ca_parameters()?, KeyPair::from_pem(&self.key.0)?);
         let key = EndEntityCert::try_from(presented)?.subject_public_key_info();
         let point = key.strip_prefix(&P256_SPKI_PREFIX).ok_or(Error::OtherKey)?.to_vec();
         let names = [format!("{host}.{}.{DOMAIN}", role.name()), format!("{epoch}{EPOCH_SUFFIX}")];
@@ -126,7 +125,7 @@ impl Authority {
         let unix_epoch = date_time_ymd(1970, 1, 1);
         params.not_before = unix_epoch + now.saturating_sub(MAX_CLOCK_SKEW);
         params.not_after = unix_epoch + now + LIFETIME;
-        Ok(params.signed_by(&Point(point), &issuer)?.pem())
+        Ok(params.signed_by(&P256PublicKey(point), &issuer)?.pem())
     }
 }
 
@@ -166,10 +165,7 @@ pub fn issued(presented: &CertificateDer<'_>, authority: &CertificateDer<'_>) ->
 pub(crate) fn epoch_of(presented: &CertificateDer<'_>) -> Epoch {
     let parse = |name: &str| name.strip_suffix(EPOCH_SUFFIX)?.parse().ok();
     let certificate = EndEntityCert::try_from(presented).ok();
-    certificate
-        .and_then(|cert| cert.valid_dns_names().find_map(parse))
-        .map(Epoch)
-        .unwrap_or_default()
+    Epoch(certificate.and_then(|cert| cert.valid_dns_names().find_map(parse)).unwrap_or_default())
 }
 
 pub(crate) fn pem(certificate: &CertificateDer<'_>) -> String {
@@ -183,7 +179,7 @@ pub fn der(pem: &str) -> Result<CertificateDer<'static>, Error> {
 }
 
 /// The parameters of every CA: it signs host certificates, and no intermediate CAs.
-fn authority() -> Result<CertificateParams, rcgen::Error> {
+fn ca_parameters() -> Result<CertificateParams, rcgen::Error> {
     let mut params = CertificateParams::new([])?;
     params.distinguished_name.push(DnType::CommonName, "heddle cluster");
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -192,9 +188,9 @@ fn authority() -> Result<CertificateParams, rcgen::Error> {
 }
 
 /// The public key of a host: a point on P-256.
-struct Point(Vec<u8>);
+struct P256PublicKey(Vec<u8>);
 
-impl PublicKeyData for Point {
+impl PublicKeyData for P256PublicKey {
     fn der_bytes(&self) -> &[u8] {
         &self.0
     }

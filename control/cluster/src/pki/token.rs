@@ -54,11 +54,8 @@ impl FromStr for Token {
     type Err = BadToken;
 
     fn from_str(text: &str) -> Result<Self, BadToken> {
-        let (authority, secret) = text
-            .trim()
-            .strip_prefix(TOKEN_PREFIX)
-            .and_then(|rest| rest.split_once('-'))
-            .ok_or(BadToken)?;
+        let parts = text.trim().strip_prefix(TOKEN_PREFIX).and_then(|rest| rest.split_once('-'));
+        let (authority, secret) = parts.ok_or(BadToken)?;
         let authority = format!("sha256:{authority}").parse().map_err(|_| BadToken)?;
         let secret = SecretString(secret.to_owned());
         let (digits, ids) = secret.0.split_at_checked(SECRET_DIGITS).ok_or(BadToken)?;

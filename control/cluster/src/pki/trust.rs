@@ -123,9 +123,7 @@ impl Anchors {
     ) -> Option<HostClaims> {
         let identity = chain.last()?;
         let claims = self.members.get(&fingerprint(identity).0)?;
-        let key = |presented| {
-            EndEntityCert::try_from(presented).ok().map(|c| c.subject_public_key_info())
-        };
+        let key = |der| Some(EndEntityCert::try_from(der).ok()?.subject_public_key_info());
         (key(leaf)? == key(identity)?).then_some(*claims)
     }
 }

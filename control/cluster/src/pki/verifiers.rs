@@ -29,7 +29,7 @@ impl Trust for CaVerifier {
         Err(match self.host {
             Some(host) if claims.host != host => Rejection::OtherHost(claims.host),
             None if claims.role != Role::Manager => Rejection::NoManager,
-            None if epoch < self.trust.epoch() => Rejection::Stale,
+            None if epoch < self.trust.epoch() => Rejection::OldEpoch,
             _ => return Ok(()),
         }
         .into())
@@ -66,7 +66,7 @@ pub(crate) enum Rejection {
     #[error("that host is not a manager")]
     NoManager,
     #[error("that host was a manager before the cluster's last recovery")]
-    Stale,
+    OldEpoch,
     /// As `NoManager`, but a joining host does not wait for that to change.
     #[error("that host is a worker")]
     Worker,
@@ -76,7 +76,7 @@ impl Rejection {
     /// The rejection that caused a handshake error, if any.
     pub(crate) fn of(error: &io::Error) -> Option<&Self> {
         match error.get_ref()?.downcast_ref()? {
-            Error::Other(OtherError(why)) => why.downcast_ref(),
+            Error::Other(OtherError(reason)) => reason.downcast_ref(),
             _ => None,
         }
     }

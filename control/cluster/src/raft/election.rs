@@ -40,25 +40,26 @@ struct Leadership {
     is_leader: bool,
     leader: Option<HostId>,
     /// The time since its last heartbeat, or since this manager's last vote.
-    silence: Duration,
+    idle_time: Duration,
 }
 
 impl Manager {
     /// Sends heartbeats as the leader, and starts elections as a follower, until Raft fails.
     pub(crate) async fn run_timers<L: RaftLink>(self, connect: impl Fn(HostId, &BasicNode) -> L) {
         let mut fallback = Random.gen_range(FALLBACK_TIMEOUT);
-        while let Some(Leadership { is_leader, leader, silence }) = self.leadership().await {
+        while let Some(Leadership { is_leader, leader, idle_time }) = self.leadership().await {
             let pause = if is_leader {
                 self.send_heartbeats().await;
                 Duration::ZERO
-            } else if silence <= LEADER_LEASE {
+            } else if idle_time <= LEADER_LEASE {
                 // Short enough to send the first heartbeats after winning an election.
-                let remaining = LEADER_LEASE - silence + Random.gen_range(PRE_VOTE_DELAY);
+                let remaining = LEADER_LEASE - idle_time + Random.gen_range(PRE_VOTE_DELAY);
                 if leader.is_some() { remaining } else { remaining.min(RPC_TIMEOUT) }
             } else {
-                let is_agreed = silence > fallback || self.pre_vote(leader, &connect).await;
+                let may_start = idle_time > fallback || self.pre_vote(leader, &connect).await;
                 // A heartbeat may have arrived during the pre-vote.
-                if is_agreed && self.leadership().await.is_some_and(|now| now.silence >= silence) {
+                let is_still_idle = |current: Leadership| current.idle_time >= idle_time;
+                if may_start && self.leadership().await.is_some_and(is_still_idle) {
                     let _ = self.raft.trigger().elect().await;
                     fallback = Random.gen_range(FALLBACK_TIMEOUT);
                 }
@@ -80,8 +81,8 @@ impl Manager {
 
     /// Answers a pre-vote; `None` if Raft has failed here, so that a failed leader does not object.
     pub(crate) async fn would_vote(&self, candidate: PreVote) -> Option<bool> {
-        let Leadership { is_leader, silence, .. } = self.leadership().await?;
-        Some(!is_leader && silence > LEADER_LEASE && candidate.last_log >= self.last_log())
+        let Leadership { is_leader, idle_time, .. } = self.leadership().await?;
+        Some(!is_leader && idle_time > LEADER_LEASE && candidate.last_log >= self.last_log())
     }
 
     /// Whether this manager is a voter, a majority would vote for it, and `leader` does not object.
@@ -104,14 +105,14 @@ impl Manager {
                 (voter, response.unwrap_or_else(|error| (!error.is_transient()).then_some(false)))
             });
         }
-        let mut agreed = BTreeSet::from([self.host_id]);
+        let mut supporters = BTreeSet::from([self.host_id]);
         loop {
             let mut groups = membership.get_joint_config().iter();
             let is_majority =
-                groups.all(|group| 2 * group.intersection(&agreed).count() > group.len());
+                groups.all(|group| 2 * group.intersection(&supporters).count() > group.len());
             let deadline = started + if is_majority { REFUSAL_TIMEOUT } else { VOTE_TIMEOUT };
             match timeout_at(deadline, responses.join_next()).await {
-                Ok(Some(Ok((voter, Some(true))))) => _ = agreed.insert(voter),
+                Ok(Some(Ok((voter, Some(true))))) => _ = supporters.insert(voter),
                 Ok(Some(Ok((voter, Some(false))))) if Some(voter) == leader => return false,
                 Ok(Some(_)) => {}
                 Ok(None) | Err(_) => return is_majority,
@@ -125,7 +126,7 @@ impl Manager {
             Leadership {
                 is_leader: state.server_state == ServerState::Leader,
                 leader: vote.leader_id().voted_for().filter(|_| vote.is_committed()),
-                silence: state.vote_last_modified().map_or(Duration::ZERO, |at| at.elapsed()),
+                idle_time: state.vote_last_modified().map_or(Duration::ZERO, |at| at.elapsed()),
             }
         });
         leadership.await.ok()

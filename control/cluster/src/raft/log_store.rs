@@ -18,13 +18,12 @@ use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{BasicNode, LogState, RaftLogReader, SnapshotMeta, StorageIOError};
 use redb::backends::FileBackend;
 use redb::{
-    Database, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition, TableError,
-    WriteTransaction,
+    Database, Key, ReadOnlyTable, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition,
+    TableError, Value, WriteTransaction,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
-
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -56,10 +55,10 @@ pub enum Error {
 
 /// The open Raft log store. Clones share it.
 #[derive(Debug, Clone)]
-pub struct LogStore(Rc<File>);
+pub struct LogStore(Rc<Storage>);
 
 #[derive(Debug)]
-struct File {
+struct Storage {
     database: Database,
     log: RefCell<Log>,
     snapshot: watch::Sender<Option<Rc<Snapshot>>>,
@@ -93,20 +92,14 @@ impl LogStore {
     /// Opens the log store on any storage back end.
     pub fn open_on(backend: impl StorageBackend) -> Result<Self, Error> {
         let database = Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(backend);
-        Self::new(database.map_err(redb::Error::from)?)
-    }
-
-    fn new(database: Database) -> Result<Self, Error> {
-        let file = File { database, log: RefCell::default(), snapshot: watch::Sender::default() };
+        let database = database.map_err(redb::Error::from)?;
+        let file =
+            Storage { database, log: RefCell::default(), snapshot: watch::Sender::default() };
         let mut log = Log { purged: file.read(PURGED_KEY)?, ..Log::default() };
-        let transaction = file.database.begin_read().map_err(redb::Error::from)?;
-        match transaction.open_table(LOG) {
-            Err(TableError::TableDoesNotExist(_)) => {}
-            table => {
-                for entry in table.map_err(redb::Error::from)?.iter().map_err(redb::Error::from)? {
-                    let (index, entry) = entry.map_err(redb::Error::from)?;
-                    log.entries.insert(index.value(), serde_json::from_slice(entry.value())?);
-                }
+        if let Some(table) = file.open_table(LOG)? {
+            for row in table.iter().map_err(redb::Error::from)? {
+                let (index, entry) = row.map_err(redb::Error::from)?;
+                log.entries.insert(index.value(), serde_json::from_slice(entry.value())?);
             }
         }
         file.log.replace(log);
@@ -170,23 +163,27 @@ impl LogStore {
     }
 }
 
-impl File {
+impl Storage {
+    /// `None` if nothing was written to the table yet.
+    fn open_table<K: Key, V: Value>(
+        &self,
+        table: TableDefinition<'_, K, V>,
+    ) -> Result<Option<ReadOnlyTable<K, V>>, redb::Error> {
+        match self.database.begin_read()?.open_table(table) {
+            Err(TableError::TableDoesNotExist(_)) => Ok(None),
+            table => Ok(Some(table?)),
+        }
+    }
+
     fn read<T: DeserializeOwned>(&self, key: &str) -> Result<Option<T>, Error> {
-        let transaction = self.database.begin_read().map_err(redb::Error::from)?;
-        let table = match transaction.open_table(METADATA) {
-            Err(TableError::TableDoesNotExist(_)) => return Ok(None),
-            table => table.map_err(redb::Error::from)?,
-        };
+        let Some(table) = self.open_table(METADATA)? else { return Ok(None) };
         let value = table.get(key).map_err(redb::Error::from)?;
         Ok(value.map(|bytes| serde_json::from_slice(bytes.value())).transpose()?)
     }
 
     fn put(&self, key: &str, value: &impl Serialize) -> Result<(), Error> {
         let bytes = serde_json::to_vec(value)?;
-        self.write(|write| {
-            write.open_table(METADATA)?.insert(key, &*bytes)?;
-            Ok(())
-        })
+        self.write(|write| Ok(write.open_table(METADATA)?.insert(key, &*bytes).map(drop)?))
     }
 
     /// Runs a write transaction, which is durable when this returns.
@@ -196,8 +193,7 @@ impl File {
     ) -> Result<(), Error> {
         let transaction = self.database.begin_write().map_err(redb::Error::from)?;
         change(&transaction)?;
-        transaction.commit().map_err(redb::Error::from)?;
-        Ok(())
+        Ok(transaction.commit().map_err(redb::Error::from)?)
     }
 }
 
@@ -264,9 +260,9 @@ impl RaftLogStorage<RaftTypes> for LogStore {
     }
 
     async fn truncate(&mut self, from: LogId) -> Result<(), StorageError> {
-        let result = self
-            .0
-            .write(|write| Ok(write.open_table(LOG)?.retain_in(from.index.., |_, _| false)?));
+        let tail = from.index..;
+        let result =
+            self.0.write(|write| Ok(write.open_table(LOG)?.retain_in(tail, |_, _| false)?));
         result.map_err(|error| StorageIOError::write_logs(&error))?;
         self.0.log.borrow_mut().entries.split_off(&from.index);
         Ok(())

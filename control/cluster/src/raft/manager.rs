@@ -24,11 +24,11 @@ use super::transport::{
     APPEND, PRE_VOTE, RaftLink, RaftTransport, SNAPSHOT, SnapshotMessage, VOTE,
 };
 use super::types::{RaftTypes, config};
-use crate::rpc::transport::RpcError;
-use crate::state::members::Change;
+use crate::HostId;
+use crate::rpc::RpcError;
+use crate::state::members::{Change, Member};
 use crate::state::version::required_version;
 use crate::state::{Command, RaftOperation, Reply};
-use crate::{HostId, Role};
 
 pub(crate) const FILE_NAME: &str = "managers.redb";
 pub(crate) const SNAPSHOT_INTERVAL: u64 = 8_192;
@@ -66,7 +66,7 @@ pub enum Error {
 pub(crate) struct Manager {
     pub(super) host_id: HostId,
     pub(crate) raft: Raft<RaftTypes>,
-    machine: StateMachine,
+    pub(crate) machine: StateMachine,
     started: Instant,
 }
 
@@ -102,11 +102,10 @@ impl Manager {
 
     /// Deletes the Raft log. This host must not be a manager.
     pub(crate) fn forget(directory: &Path) {
-        match std::fs::remove_file(directory.join(FILE_NAME)) {
-            Err(error) if error.kind() != ErrorKind::NotFound => {
-                tracing::error!(%error, "cannot delete the Raft log");
-            }
-            _ => {}
+        if let Err(error) = std::fs::remove_file(directory.join(FILE_NAME))
+            && error.kind() != ErrorKind::NotFound
+        {
+            tracing::error!(%error, "cannot delete the Raft log");
         }
     }
 
@@ -121,12 +120,8 @@ impl Manager {
         election.map_err(|error| Error::Used(error.to_string()))?;
         match self.command(RaftOperation::Change(first)).await {
             Ok(Reply::Changed(Ok(_))) => Ok(()),
-            answer => Err(Error::Used(format!("{answer:?}"))),
+            reply => Err(Error::Used(format!("{reply:?}"))),
         }
-    }
-
-    pub(crate) fn machine(&self) -> &StateMachine {
-        &self.machine
     }
 
     /// Confirms leadership and waits until all committed entries are applied, for a linearizable read.
@@ -134,7 +129,7 @@ impl Manager {
         match timeout(COMMIT_TIMEOUT, self.raft.ensure_linearizable()).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(to)))) => {
-                Err(RpcError::Elsewhere(address(to)))
+                Err(RpcError::Elsewhere(leader_address(to)))
             }
             _ => Err(RpcError::Elsewhere(None)),
         }
@@ -148,22 +143,20 @@ impl Manager {
             self.catch_up().await?;
         }
         if let Some(old) = outdated_member() {
-            let message = format!(
-                "`{}` runs an older heddle, which does not support this operation: upgrade it \
-                 first",
-                old.name
-            );
-            return Err(RpcError::Refused(message));
+            let name = old.name;
+            return Err(RpcError::Refused(format!(
+                "`{name}` runs an older heddle, which does not support this operation: upgrade it \
+                 first"
+            )));
         }
         let command = Command { time: since_epoch(), wish: operation };
         match timeout(COMMIT_TIMEOUT, self.raft.client_write(command)).await {
-            Err(_) => Err(RpcError::Elsewhere(None)),
             Ok(Ok(response)) => Ok(response.data),
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to)))) => {
-                Err(RpcError::Elsewhere(address(to)))
+                Err(RpcError::Elsewhere(leader_address(to)))
             }
-            // Raft has failed here, and another manager may succeed.
-            Ok(Err(_)) => Err(RpcError::Elsewhere(None)),
+            // There is no quorum, or Raft has failed here and another manager may succeed.
+            _ => Err(RpcError::Elsewhere(None)),
         }
     }
 
@@ -176,7 +169,7 @@ impl Manager {
 
     /// On the leader, keeps the Raft voters equal to the managers. It never returns.
     pub(crate) async fn reconcile_voters(self) {
-        let (mut views, mut role) = (self.machine.subscribe(), self.raft.server_metrics());
+        let (mut views, mut role) = (self.machine.counters.subscribe(), self.raft.server_metrics());
         loop {
             let has_snapshot = self.machine.is_kept();
             if !has_snapshot && self.machine.state().roster.authority().is_some() {
@@ -232,20 +225,13 @@ impl Manager {
         if metrics.current_leader != Some(self.host_id) {
             return !metrics.state.is_leader();
         }
-        let desired: BTreeMap<_, _> = {
-            let state = self.machine.state();
-            if state.roster.members().is_empty() {
-                return false;
-            }
-            let managers =
-                state.roster.members().iter().filter(|(_, member)| member.role == Role::Manager);
-            managers.map(|(host, member)| (*host, BasicNode::new(member.address))).collect()
-        };
-        let membership = metrics.membership_config.membership();
-        if membership.get_node(&self.host_id).is_none() {
-            // This manager has removed itself, and steps down at Raft's next tick.
+        let (state, membership) = (|| self.machine.state(), metrics.membership_config.membership());
+        // A manager that has removed itself steps down at Raft's next tick.
+        if state().roster.members().is_empty() || membership.get_node(&self.host_id).is_none() {
             return false;
         }
+        let node = |(host, member): (&HostId, &Member)| (*host, BasicNode::new(member.address));
+        let desired: BTreeMap<_, _> = state().roster.managers().map(node).collect();
         let voters: BTreeSet<_> = membership.voter_ids().collect();
         let outdated = desired.iter().find(|(host, node)| membership.get_node(host) != Some(*node));
         if let Some((host, node)) = outdated {
@@ -324,6 +310,6 @@ async fn dispatch<A: DeserializeOwned, T: Serialize, E: std::error::Error>(
     Ok(serde_json::to_vec(&response.map_err(RpcError::refused)?)?)
 }
 
-fn address(to: ForwardToLeader<HostId, BasicNode>) -> Option<SocketAddr> {
+fn leader_address(to: ForwardToLeader<HostId, BasicNode>) -> Option<SocketAddr> {
     to.leader_node.and_then(|node| node.addr.parse().ok())
 }

@@ -9,14 +9,13 @@ use openraft::storage::RaftStateMachine;
 use openraft::{
     BasicNode, EntryPayload, RaftSnapshotBuilder, SnapshotMeta, StorageIOError, StoredMembership,
 };
-use serde_json::value::{RawValue, to_raw_value};
+use serde_json::value::to_raw_value;
 use tokio::sync::watch;
 
 use super::log_store::{Error, LogStore, Snapshot};
 use super::types::{Entry, LogId, RaftTypes, StorageError};
 use super::view::{Revision, Update, View};
 use crate::HostId;
-use crate::state::network_members::MembershipEpochs;
 use crate::state::{Reply, State};
 
 type Membership = StoredMembership<HostId, BasicNode>;
@@ -29,10 +28,11 @@ const RECENT_VIEWS: usize = 8;
 #[derive(Debug, Clone)]
 pub struct StateMachine {
     applied: Rc<RefCell<Applied>>,
-    log: LogStore,
-    counters: Rc<watch::Sender<ViewCounters>>,
+    pub(crate) log: LogStore,
+    /// Notifies of each change of the view.
+    pub(super) counters: Rc<watch::Sender<ViewCounters>>,
     /// The latest views, newest first. A host that has one of them gets an incremental update.
-    recent: Rc<RefCell<VecDeque<View>>>,
+    recent_views: Rc<RefCell<VecDeque<View>>>,
 }
 
 /// The positions of the latest changes that hosts are notified of.
@@ -41,7 +41,7 @@ pub struct ViewCounters {
     /// The log index of the last change that concerns all hosts.
     general: u64,
     /// The number of changes of network membership.
-    presence: u64,
+    network_changes: u64,
 }
 
 #[derive(Debug, Default)]
@@ -56,7 +56,7 @@ impl StateMachine {
     pub fn new(log: LogStore) -> Result<Self, Error> {
         let applied = log.snapshot().map(|snapshot| Applied::new(&snapshot)).transpose()?;
         let applied = Rc::new(RefCell::new(applied.unwrap_or_default()));
-        let machine = Self { applied, log, counters: Rc::default(), recent: Rc::default() };
+        let machine = Self { applied, log, counters: Rc::default(), recent_views: Rc::default() };
         machine.notify();
         Ok(machine)
     }
@@ -65,10 +65,6 @@ impl StateMachine {
     /// committed.
     pub fn is_kept(&self) -> bool {
         self.log.snapshot().is_some()
-    }
-
-    pub(crate) fn log(&self) -> &LogStore {
-        &self.log
     }
 
     /// The part of the view that is the same for all hosts, from the applied state.
@@ -83,12 +79,9 @@ impl StateMachine {
             networks: state.definitions(),
             publishing: state.allocations.publishing(),
             ring: state.ring().clone(),
-            present: None,
-            presence: 0,
-            stays: MembershipEpochs::default(),
-            is_whole: false,
             #[cfg(feature = "next")]
             more: vec![67],
+            ..View::default()
         }
     }
 
@@ -97,21 +90,19 @@ impl StateMachine {
         let mut counters = self.counters.subscribe();
         loop {
             let general = counters.borrow_and_update().general;
-            let neighbours = self.state().presence.revision(host);
+            let presence = self.state().presence.revision(host);
+            let latest = Revision { general, neighbours: presence, is_whole: true };
             // A removed host has no network peers, and must learn of its removal at once.
             let is_removed = self.state().roster.was_dismissed(host);
-            if is_removed || (Revision { general, neighbours, is_whole: true }).is_after(known) {
-                let (present, presence) = (self.state().presence.around(host), neighbours);
+            if is_removed || latest.is_after(known) {
+                let present = self.state().presence.around(host);
                 let stays = self.state().presence.stays(host);
                 if !is_removed && general == known.general {
                     return Update::Neighbours { present, presence, stays };
                 }
                 let view = View { present: Some(present), presence, stays, ..self.view() };
-                let recent = self.recent.borrow();
-                return match recent
-                    .iter()
-                    .find(|old| known.is_whole && old.revision == known.general)
-                {
+                let is_base = |old: &&View| known.is_whole && old.revision == known.general;
+                return match self.recent_views.borrow().iter().find(is_base) {
                     Some(base) => view.changes_since(base),
                     None => Update::View(Box::new(view)),
                 };
@@ -121,11 +112,6 @@ impl StateMachine {
         }
     }
 
-    /// Notifies of each change of the view from now on.
-    pub(super) fn subscribe(&self) -> watch::Receiver<ViewCounters> {
-        self.counters.subscribe()
-    }
-
     /// The applied state.
     pub fn state(&self) -> Ref<'_, State> {
         Ref::map(self.applied.borrow(), |applied| &applied.state)
@@ -133,15 +119,13 @@ impl StateMachine {
 
     /// Wakes the long polls if the view or a network's membership has changed.
     fn notify(&self) {
-        let (general, presence) = (self.state().view_revision, self.state().presence.count());
-        self.counters.send_if_modified(|counters| {
-            let latest = ViewCounters { general, presence };
-            std::mem::replace(counters, latest) != latest
-        });
-        let mut recent = self.recent.borrow_mut();
-        if recent.front().is_none_or(|last| last.revision != general) {
-            recent.truncate(RECENT_VIEWS - 1);
-            recent.push_front(self.view());
+        let general = self.state().view_revision;
+        let latest = ViewCounters { general, network_changes: self.state().presence.count() };
+        self.counters.send_if_modified(|counters| std::mem::replace(counters, latest) != latest);
+        let mut recent_views = self.recent_views.borrow_mut();
+        if recent_views.front().is_none_or(|last| last.revision != general) {
+            recent_views.truncate(RECENT_VIEWS - 1);
+            recent_views.push_front(self.view());
         }
     }
 
@@ -156,7 +140,7 @@ impl StateMachine {
     }
 
     fn install(&self, meta: SnapshotMeta<HostId, BasicNode>, state: Vec<u8>) -> Result<(), Error> {
-        let snapshot = Snapshot { meta, state: raw(state)? };
+        let snapshot = Snapshot { meta, state: serde_json::from_slice(&state)? };
         let applied = Applied::new(&snapshot)?;
         self.log.keep(Rc::new(snapshot))?;
         self.applied.replace(applied);
@@ -252,15 +236,8 @@ fn to_raft_snapshot(Snapshot { meta, state }: &Snapshot) -> openraft::Snapshot<R
     openraft::Snapshot { meta: meta.clone(), snapshot: Box::new(state) }
 }
 
-fn raw(state: Vec<u8>) -> Result<Box<RawValue>, serde_json::Error> {
-    let text = String::from_utf8(state)
-        .map_err(|_| serde::de::Error::custom("the Raft snapshot is not UTF-8"))?;
-    RawValue::from_string(text)
-}
-
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
     use std::time::Duration;
 
     use openraft::CommittedLeaderId;
@@ -298,13 +275,13 @@ mod tests {
     fn incremental_view_updates_stay_small_in_a_large_cluster() {
         testing::run_paused(async {
             let machine = new_machine();
-            let ask = |serial, op| testing::serve(HostId(1), serial, op);
+            let request = |serial, op| testing::serve(HostId(1), serial, op);
             let remove = || AllocRequest::RemoveNetwork { name: "b".to_owned() };
             let admissions = (1..=HOSTS).map(|number| vec![admit(number)]);
             let changes = [
-                vec![ask(1, create("b")), ask(2, create("c")), ask(3, create("a"))],
-                vec![ask(4, remove()), ask(5, create("b"))],
-                vec![ask(6, remove()), RaftOperation::Change(Change::Dismiss(HostId(2)))],
+                vec![request(1, create("b")), request(2, create("c")), request(3, create("a"))],
+                vec![request(4, remove()), request(5, create("b"))],
+                vec![request(6, remove()), RaftOperation::Change(Change::Dismiss(HostId(2)))],
             ];
             let (mut view, mut index) = (View::default(), 0);
             for operations in admissions.chain(changes) {
@@ -315,13 +292,22 @@ mod tests {
                 let update = machine.next(HostId(1), view.edition()).await;
                 assert!(serde_json::to_vec(&update).unwrap().len() < 1_000, "{update:?}");
                 view.take(update);
-                assert_eq!(
-                    view,
-                    View { present: Some(NetworkPeers::new()), is_whole: true, ..machine.view() }
-                );
+                let present = Some(NetworkPeers::new());
+                assert_eq!(view, View { present, is_whole: true, ..machine.view() });
             }
             assert_eq!((view.members.len(), view.networks.len()), (usize::from(HOSTS) - 1, 2));
         });
+    }
+
+    /// The size of each update that a host receives until it knows all its peers.
+    async fn update_sizes(machine: StateMachine, host: u16) -> Vec<usize> {
+        let (mut view, mut sizes) = (View::default(), Vec::new());
+        while view.present.iter().flatten().all(|(_, peers)| peers.len() < usize::from(HOSTS) - 1) {
+            let update = machine.next(HostId(host.into()), view.edition()).await;
+            sizes.push(serde_json::to_vec(&update).unwrap().len());
+            sleep(view.take(update)).await;
+        }
+        sizes
     }
 
     /// The first published port brings all hosts into one network.
@@ -333,37 +319,21 @@ mod tests {
             for number in 1..=HOSTS {
                 apply(&machine, number.into(), admit(number)).await;
             }
-            let (bytes, updates) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
-            let listen = |host| {
-                let (machine, bytes, updates) =
-                    (machine.clone(), Rc::clone(&bytes), Rc::clone(&updates));
-                spawn_local(async move {
-                    let mut view = View::default();
-                    let peer_count = |view: &View| {
-                        view.present.iter().flat_map(NetworkPeers::values).flatten().count()
-                    };
-                    while peer_count(&view) < usize::from(HOSTS) - 1 {
-                        let update = machine.next(host, view.edition()).await;
-                        bytes.set(bytes.get() + serde_json::to_vec(&update).unwrap().len());
-                        updates.set(updates.get() + 1);
-                        sleep(view.take(update)).await;
-                    }
-                })
-            };
-            let listeners: Vec<_> =
-                (1..=HOSTS).map(|number| listen(HostId(number.into()))).collect();
+            let pollers = (1..=HOSTS).map(|host| spawn_local(update_sizes(machine.clone(), host)));
+            let pollers: Vec<_> = pollers.collect();
             for number in 1..=HOSTS {
                 sleep(Duration::from_millis(Random.gen_range(0..10))).await;
                 let join = AllocRequest::Attend { networks: [5000].into() };
                 let join = testing::serve(HostId(number.into()), 1, join);
                 apply(&machine, u64::from(HOSTS + number), join).await;
             }
-            for listener in listeners {
-                listener.await.unwrap();
+            let mut sizes = Vec::new();
+            for poller in pollers {
+                sizes.extend(poller.await.unwrap());
             }
             let full_bytes = serde_json::to_vec(&machine.view()).unwrap().len();
-            let (bytes, updates) =
-                (bytes.get() / usize::from(HOSTS), updates.get() / usize::from(HOSTS));
+            let [bytes, updates] =
+                [sizes.iter().sum(), sizes.len()].map(|n| n / usize::from(HOSTS));
             println!(
                 "figure: {HOSTS} hosts join a network: each gets {updates} updates, {bytes} B; a full view has {full_bytes} B"
             );

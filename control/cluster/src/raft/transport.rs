@@ -18,8 +18,7 @@ use tokio::time::timeout;
 
 use super::types::{RaftTypes, Vote};
 use crate::HostId;
-use crate::rpc::client::RpcClient;
-use crate::rpc::transport::RpcError;
+use crate::rpc::{RpcClient, RpcError};
 
 pub(crate) const APPEND: &str = "/v1/managers/append";
 pub(crate) const VOTE: &str = "/v1/managers/vote";

@@ -34,12 +34,12 @@ pub(crate) type Subscriptions = BTreeMap<u32, RecordScope>;
 /// `relay_threshold` other hosts use relays.
 pub(crate) fn sources(
     local_host: HostId,
-    present: &NetworkPeers,
+    network_peers: &NetworkPeers,
     dead: &BTreeSet<HostId>,
     relay_threshold: usize,
 ) -> BTreeMap<HostId, Subscriptions> {
     let mut sources = BTreeMap::<_, Subscriptions>::new();
-    for (&vni, peers) in present {
+    for (&vni, peers) in network_peers {
         let alive = peers - dead;
         let (hosts, scope) = if peers.len() > relay_threshold {
             (relays(local_host, &alive), RecordScope::All)
@@ -56,16 +56,12 @@ pub(crate) fn sources(
 /// A host's de Bruijn successors and its two ring neighbours, so that at least two hosts pull from each one.
 fn relays(host_id: HostId, peers: &BTreeSet<HostId>) -> BTreeSet<HostId> {
     let ring: BTreeMap<_, _> = peers.iter().map(|host| (ring_position(*host), *host)).collect();
-    let successor =
-        |ring_position| ring.range(ring_position..).chain(&ring).next().map(|(_, host)| *host);
+    let successor = |point| ring.range(point..).chain(&ring).next().map(|(_, host)| *host);
     let position = ring_position(host_id);
     let predecessor = ring.range(..position).next_back().or_else(|| ring.last_key_value());
     let points = (0..DEGREE).map(|edge| position / DEGREE + edge * (u64::MAX / DEGREE));
-    points
-        .chain([position])
-        .filter_map(successor)
-        .chain(predecessor.map(|(_, host)| *host))
-        .collect()
+    let successors = points.chain([position]).filter_map(successor);
+    successors.chain(predecessor.map(|(_, host)| *host)).collect()
 }
 
 fn ring_position(host: HostId) -> u64 {
@@ -80,33 +76,23 @@ mod tests {
 
     /// The hops until all hosts have a record of `origin`, and the most subscribers of any host.
     fn spread(hosts: &BTreeSet<HostId>, origin: HostId) -> (usize, usize) {
-        let mut subscribers = BTreeMap::<HostId, usize>::new();
-        let relays_by_host: BTreeMap<_, _> = hosts
-            .iter()
-            .map(|&id| {
-                let peers = hosts.iter().copied().filter(|host| *host != id).collect();
-                let relays = relays(id, &peers);
-                assert!(!relays.contains(&id) && relays.len() <= 6);
-                relays.iter().for_each(|relay| *subscribers.entry(*relay).or_default() += 1);
-                (id, relays)
-            })
-            .collect();
-        assert!(
-            hosts.len() == 2
-                || subscribers.len() == hosts.len() && subscribers.values().all(|n| *n > 1)
-        );
-        let mut reached = BTreeSet::from([origin]);
-        for steps in 0.. {
-            if reached == *hosts {
-                return (steps, subscribers.values().copied().max().unwrap_or_default());
-            }
-            let frontier: Vec<_> =
-                relays_by_host.iter().filter(|(_, relays)| !relays.is_disjoint(&reached)).collect();
-            let old_count = reached.len();
-            reached.extend(frontier.into_iter().map(|(host, _)| *host));
-            assert!(reached.len() > old_count, "{origin} does not reach all hosts");
+        let (mut subscribers, mut relays_by_host) = (BTreeMap::<_, usize>::new(), BTreeMap::new());
+        for &id in hosts {
+            let relays = relays(id, &(hosts - &[id].into()));
+            assert!(!relays.contains(&id) && relays.len() <= 6);
+            relays.iter().for_each(|relay| *subscribers.entry(*relay).or_default() += 1);
+            relays_by_host.insert(id, relays);
         }
-        unreachable!("the range is unbounded")
+        assert!(hosts.len() == 2 || hosts.iter().all(|host| subscribers.get(host) > Some(&1)));
+        let (mut reached, mut hops) = (BTreeSet::from([origin]), 0);
+        while reached != *hosts {
+            let is_next = |host: &&HostId| !relays_by_host[host].is_disjoint(&reached);
+            let frontier: Vec<_> = hosts.difference(&reached).filter(is_next).copied().collect();
+            assert!(!frontier.is_empty(), "{origin} does not reach all hosts");
+            reached.extend(frontier);
+            hops += 1;
+        }
+        (hops, subscribers.into_values().max().unwrap_or_default())
     }
 
     proptest! {
@@ -127,12 +113,9 @@ mod tests {
         let survivors = hosts_before.clone().filter(|host| host.0 % 3 > 0);
         for hosts in [hosts_before.collect(), survivors.collect::<BTreeSet<_>>()] {
             for origin in [1, 67, 1_000].map(HostId) {
-                let (steps, max_subscribers) = spread(&hosts, origin);
-                println!("{steps} steps, at most {max_subscribers} subscribe to one host");
-                assert!(
-                    steps <= 7 && max_subscribers <= 12,
-                    "{steps} steps, {max_subscribers} subscribe to one host"
-                );
+                let (hops, max_subscribers) = spread(&hosts, origin);
+                println!("{hops} hops, at most {max_subscribers} subscribe to one host");
+                assert!(hops <= 7 && max_subscribers <= 12);
             }
         }
     }
@@ -140,14 +123,11 @@ mod tests {
     #[test]
     fn small_networks_sync_directly_and_large_ones_use_relays() {
         let hosts = |numbers: std::ops::Range<u64>| numbers.map(HostId).collect::<BTreeSet<_>>();
-        let present = NetworkPeers::from([(5, hosts(2..4)), (6, hosts(3..90))]);
-        let sources = sources(HostId(1), &present, &hosts(3..4), 20);
+        let network_peers = NetworkPeers::from([(5, hosts(2..4)), (6, hosts(3..90))]);
+        let sources = sources(HostId(1), &network_peers, &hosts(3..4), 20);
         assert_eq!(sources[&HostId(2)].get(&5), Some(&RecordScope::Own));
         assert!(sources.len() <= 1 + 6 && !sources.contains_key(&HostId(3)), "{sources:?}");
-        assert!(
-            sources
-                .values()
-                .all(|scopes| scopes.get(&6).is_none_or(|scope| *scope == RecordScope::All))
-        );
+        let mut large_scopes = sources.values().filter_map(|scopes| scopes.get(&6));
+        assert!(large_scopes.all(|scope| *scope == RecordScope::All));
     }
 }

@@ -10,7 +10,7 @@
 mod sync_session;
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -21,13 +21,11 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use super::relays::RecordScope;
-use super::signed_set::{
-    Items, RecordSet, RecordSetError, RecordSigner, SetDelta, SetVersion, Source,
-};
+use super::signed_set::{Items, RecordSet, RecordSigner, SetDelta, SetError, SetVersion, Source};
 use super::{LocalRecords, Records, RemoteRecords};
 use crate::HostId;
 use crate::pki::trust::ClusterTrust;
-use crate::rpc::limits::{MAX_BYTES_PER_HOST, PAGE_BYTES};
+use crate::rpc::{MAX_BYTES_PER_HOST, PAGE_BYTES};
 use crate::state::network_members::{MembershipEpochs, NetworkPeers};
 
 pub(crate) use sync_session::{SyncTransport, sync_from};
@@ -75,7 +73,6 @@ pub(crate) struct SyncResponse {
 }
 
 /// All record sets on a host: its own, and those of other hosts in its networks.
-#[derive(Debug)]
 pub(crate) struct ReplicaStore {
     trust: ClusterTrust,
     state: RefCell<StoreState>,
@@ -84,14 +81,13 @@ pub(crate) struct ReplicaStore {
     any_changed: Notify,
 }
 
-#[derive(Debug)]
 struct StoreState {
     signer: RecordSigner,
     /// The store's version, which rises with any change.
     version: SetVersion,
     sets: BTreeMap<Source, StoredSet>,
     /// The local records that are in this host's signed sets.
-    written: Records,
+    signed: Records,
     scope: SyncScope,
     /// The sets that were rejected for exceeding the size limit.
     oversized: BTreeSet<Source>,
@@ -106,13 +102,13 @@ struct DecodedRecords {
 }
 
 /// The networks that this host is in, and the other hosts in them.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct SyncScope {
-    own: HostId,
+    host: HostId,
     local: Rc<LocalRecords>,
     /// The other hosts in each network, once the managers have reported them.
-    present: Option<NetworkPeers>,
-    stays: MembershipEpochs,
+    peers: Option<NetworkPeers>,
+    epochs: MembershipEpochs,
     /// Dead hosts, whose sets are not relayed: a host that has just started could not tell that they are stale.
     dead: BTreeSet<HostId>,
 }
@@ -133,31 +129,29 @@ struct StoredSet {
 }
 
 impl ReplicaStore {
-    /// An empty store. `start` is the boot epoch.
     pub(crate) fn new(
-        own: HostId,
-        trust: impl Into<ClusterTrust>,
+        host: HostId,
+        trust: ClusterTrust,
         signer: RecordSigner,
-        start: u64,
+        boot_epoch: u64,
     ) -> Self {
-        let (local, present, stays, dead) = Default::default();
-        let (version, scope) =
-            (SetVersion { start, number: 0 }, SyncScope { own, local, present, stays, dead });
-        let (sets, written, oversized, decoded, own_changed, any_changed) = Default::default();
-        let state = RefCell::new(StoreState { signer, version, sets, written, scope, oversized });
-        Self { trust: trust.into(), state, decoded, own_changed, any_changed }
+        let version = SetVersion { boot_epoch, number: 0 };
+        let scope = SyncScope { host, ..SyncScope::default() };
+        let (sets, signed, oversized, decoded, own_changed, any_changed) = Default::default();
+        let state = StoreState { signer, version, sets, signed, scope, oversized };
+        Self { trust, state: RefCell::new(state), decoded, own_changed, any_changed }
     }
 
     /// Publishes the local records. Returns the hosts whose active sets have changed with this host's networks.
     pub(crate) fn publish(&self, records: impl Into<Rc<LocalRecords>>) -> BTreeSet<HostId> {
         let mut state = self.state.borrow_mut();
         let previous = std::mem::replace(&mut state.scope.local, records.into());
-        let is_unchanged = previous.networks == state.scope.local.networks;
-        let changed_hosts = if is_unchanged { BTreeSet::new() } else { state.update_active_sets() };
-        drop(state);
-        if !is_unchanged {
+        let mut changed_hosts = BTreeSet::new();
+        if previous.networks != state.scope.local.networks {
+            changed_hosts = state.update_active_sets();
             self.wake();
         }
+        drop(state);
         self.sign_local_sets();
         changed_hosts
     }
@@ -170,20 +164,20 @@ impl ReplicaStore {
     /// Sets the other hosts in this host's networks. Returns the hosts whose active sets have changed.
     pub(crate) fn set_peers(
         &self,
-        present: Option<NetworkPeers>,
-        stays: MembershipEpochs,
+        peers: Option<NetworkPeers>,
+        epochs: MembershipEpochs,
     ) -> BTreeSet<HostId> {
         let mut state = self.state.borrow_mut();
-        if (&state.scope.present, &state.scope.stays) == (&present, &stays) {
+        if (&state.scope.peers, &state.scope.epochs) == (&peers, &epochs) {
             return BTreeSet::new();
         }
-        (state.scope.present, state.scope.stays) = (present, stays);
+        (state.scope.peers, state.scope.epochs) = (peers, epochs);
         let mut changed_hosts = state.update_active_sets();
         drop(state);
         // A host may have left a network whose records are still awaited.
-        changed_hosts.extend(
-            self.decoded.borrow().iter().filter(|(_, set)| set.is_partial).map(|(host, _)| host),
-        );
+        for (host, _) in self.decoded.borrow().iter().filter(|(_, set)| set.is_partial) {
+            changed_hosts.insert(*host);
+        }
         self.wake();
         self.sign_local_sets();
         changed_hosts
@@ -252,7 +246,7 @@ impl ReplicaStore {
     /// The number of other hosts in this host's largest network.
     fn peer_count(&self) -> usize {
         let state = self.state.borrow();
-        let networks = state.scope.present.iter().flat_map(|present| present.values());
+        let networks = state.scope.peers.iter().flat_map(|peers| peers.values());
         networks.map(BTreeSet::len).max().unwrap_or_default()
     }
 
@@ -262,7 +256,7 @@ impl ReplicaStore {
     }
 
     /// Applies an update of a set. Returns whether the set has changed.
-    pub(crate) fn apply_delta(&self, delta: SetDelta) -> Result<bool, RecordSetError> {
+    pub(crate) fn apply_delta(&self, delta: SetDelta) -> Result<bool, SetError> {
         let is_new = self.state.borrow_mut().apply_delta(&self.trust, delta)?;
         if is_new {
             self.any_changed.notify_waiters();
@@ -299,24 +293,24 @@ impl SyncRequest {
 impl SyncScope {
     /// Whether a set's host shares the network with this one, and wrote it in its current membership epoch.
     fn is_current(&self, source: Source, epoch: u64) -> bool {
-        self.shares_network(source) && epoch >= self.stays.of(source.host, source.vni)
+        self.shares_network(source) && epoch >= self.epochs.of(source.host, source.vni)
     }
 
     /// Whether a host shares a network with this one, or may do so.
     fn shares_network(&self, Source { host, vni }: Source) -> bool {
-        let has_host = |present: &NetworkPeers| match present.get(&vni) {
+        let has_host = |peers: &NetworkPeers| match peers.get(&vni) {
             Some(hosts) => hosts.contains(&host),
             // The managers have not listed this network yet, so any network peer may be in it.
-            None => present.values().any(|hosts| hosts.contains(&host)),
+            None => peers.values().any(|hosts| hosts.contains(&host)),
         };
-        let has_host = host == self.own || self.present.as_ref().is_none_or(has_host);
+        let has_host = host == self.host || self.peers.as_ref().is_none_or(has_host);
         self.local.networks.contains(&vni) && has_host
     }
 
     fn may_receive(&self, host: HostId, vni: u32) -> bool {
         let has_host =
-            |present: &NetworkPeers| present.get(&vni).is_some_and(|hosts| hosts.contains(&host));
-        self.present.as_ref().is_none_or(has_host)
+            |peers: &NetworkPeers| peers.get(&vni).is_some_and(|hosts| hosts.contains(&host));
+        self.peers.as_ref().is_none_or(has_host)
     }
 }
 
@@ -325,7 +319,7 @@ fn sources_of(host: HostId) -> std::ops::RangeInclusive<Source> {
 }
 
 impl StoreState {
-    fn sets_of(&self, host: HostId) -> impl Iterator<Item = (&Source, &StoredSet)> {
+    fn sets_of(&self, host: HostId) -> btree_map::Range<'_, Source, StoredSet> {
         self.sets.range(sources_of(host))
     }
 
@@ -341,30 +335,30 @@ impl StoreState {
                 // The set was not relayed while it was inactive.
                 stored.history = [(next_number, stored.set.version)].into();
             }
-            is_active || stored.updated_at.elapsed() < INACTIVE_SET_TTL
+            stored.is_retained()
         });
         self.oversized.retain(|source| self.scope.shares_network(*source));
         if !hosts.is_empty() {
             self.version.number = next_number;
         }
-        hosts.remove(&self.scope.own);
+        hosts.remove(&self.scope.host);
         hosts
     }
 
     /// Signs a set for each of this host's networks, and for those that it has just left. Returns
     /// whether any has changed.
-    fn sign_local_sets(&mut self) -> Result<bool, RecordSetError> {
-        let (host, empty_set) = (self.scope.own, RecordSet::default());
+    fn sign_local_sets(&mut self) -> Result<bool, SetError> {
+        let (host, empty_set) = (self.scope.host, RecordSet::default());
         let next_version = SetVersion { number: self.version.number + 1, ..self.version };
         let mut sets = Vec::new();
         for (vni, items) in self.pending_changes()? {
             let source = Source { host, vni };
             let set = self.sets.get(&source).map_or(&empty_set, |stored| &stored.set);
             let set =
-                set.sign_changes(source, next_version, items, &self.signer, self.scope.stays.own)?;
+                set.sign_changes(source, next_version, items, &self.signer, self.scope.epochs.own)?;
             sets.extend(set.map(|set| (source, set)));
         }
-        self.written = self.scope.local.records.clone();
+        self.signed = self.scope.local.records.clone();
         for (source, set) in sets {
             self.version = next_version;
             self.insert_set(source, set);
@@ -373,13 +367,13 @@ impl StoreState {
     }
 
     /// The changes that each local set lacks. Every set has an entry, which may be empty.
-    fn pending_changes(&self) -> Result<BTreeMap<u32, Items>, RecordSetError> {
+    fn pending_changes(&self) -> Result<BTreeMap<u32, Items>, SetError> {
         let LocalRecords { records, networks } = &*self.scope.local;
         let existing: BTreeSet<_> =
-            self.sets_of(self.scope.own).map(|(source, _)| source.vni).collect();
+            self.sets_of(self.scope.host).map(|(source, _)| source.vni).collect();
         let mut pending: BTreeMap<_, _> =
             networks.union(&existing).map(|vni| (*vni, Items::new())).collect();
-        let changes = records.changes(&self.written);
+        let changes = records.changes(&self.signed);
         // A new set also needs the records that were published earlier.
         let is_new = !networks.is_subset(&existing);
         let backlog =
@@ -406,37 +400,26 @@ impl StoreState {
 
     /// The updates that a requester lacks, up to one page.
     fn build_response(&self, requester: HostId, request: &SyncRequest) -> Option<SyncResponse> {
-        let local_host = self.scope.own;
-        let known = request.known.filter(|known| known.start == self.version.start);
+        let local_host = self.scope.host;
+        let known = request.known.filter(|known| known.boot_epoch == self.version.boot_epoch);
         let may_receive = |vni: &u32| self.scope.may_receive(requester, *vni);
-        let may_receive_all = request.networks.keys().all(may_receive);
-        let mut response =
-            SyncResponse { version: may_receive_all.then_some(self.version), sets: Vec::new() };
-        let candidates = if request.is_for_all() {
-            self.sets.range(..)
-        } else {
-            self.sets.range(sources_of(local_host))
-        };
-        let mut bytes = 0;
+        let version = request.networks.keys().all(may_receive).then_some(self.version);
+        let (mut response, mut bytes) = (SyncResponse { version, sets: Vec::new() }, 0);
+        let candidates =
+            if request.is_for_all() { self.sets.range(..) } else { self.sets_of(local_host) };
         for (source, stored) in candidates {
             let Some(query) = request.networks.get(&source.vni) else { continue };
-            let is_requested = match query.scope {
-                _ if source.host == local_host => true,
-                RecordScope::Own => false,
-                RecordScope::All => {
-                    source.host != requester
-                        && stored.is_active
-                        && !self.scope.dead.contains(&source.host)
-                }
-            };
+            let is_relayed = query.scope == RecordScope::All
+                && source.host != requester
+                && stored.is_active
+                && !self.scope.dead.contains(&source.host);
+            let is_requested = is_relayed || source.host == local_host;
             let known_version = match known {
                 Some(known) => stored.version_at(known.number),
                 None => query.sets.get(&source.host).copied(),
             };
-            if !is_requested
-                || known_version >= Some(stored.set.version)
-                || !may_receive(&source.vni)
-            {
+            let is_newer = known_version < Some(stored.set.version);
+            if !(is_requested && is_newer && may_receive(&source.vni)) {
                 continue;
             }
             if bytes > PAGE_BYTES {
@@ -451,27 +434,20 @@ impl StoreState {
     }
 
     /// Verifies and applies an update of a set. Returns whether the set has changed.
-    fn apply_delta(
-        &mut self,
-        trust: &ClusterTrust,
-        delta: SetDelta,
-    ) -> Result<bool, RecordSetError> {
+    fn apply_delta(&mut self, trust: &ClusterTrust, delta: SetDelta) -> Result<bool, SetError> {
         let (source, empty_set) = (delta.source, RecordSet::default());
         let old_set = self.sets.get(&source).map_or(&empty_set, |stored| &stored.set);
         let is_subscribed = self.scope.local.networks.contains(&source.vni);
-        if source.host == self.scope.own || !is_subscribed || old_set.version >= delta.version {
+        if source.host == self.scope.host || !is_subscribed || old_set.version >= delta.version {
             return Ok(false);
         }
         let set = old_set.apply_delta(delta, trust, since_epoch())?;
         let is_active = self.scope.is_current(source, set.epoch());
         if !is_active {
-            self.sets.retain(|_, stored| {
-                stored.is_active || stored.updated_at.elapsed() < INACTIVE_SET_TTL
-            });
+            self.sets.retain(|_, stored| stored.is_retained());
         }
-        let size = |(other, stored): (&Source, &StoredSet)| {
-            if *other == source { 0 } else { stored.size }
-        };
+        let size =
+            |(key, stored): (&Source, &StoredSet)| if *key == source { 0 } else { stored.size };
         let other_bytes: usize = if is_active {
             self.sets_of(source.host).map(size).sum()
         } else {
@@ -480,7 +456,7 @@ impl StoreState {
         };
         if other_bytes + set.size() > MAX_BYTES_PER_HOST {
             self.oversized.extend(is_active.then_some(source));
-            return Err(RecordSetError::TooLarge);
+            return Err(SetError::TooLarge);
         }
         self.oversized.remove(&source);
         self.version.number += 1;
@@ -490,6 +466,10 @@ impl StoreState {
 }
 
 impl StoredSet {
+    fn is_retained(&self) -> bool {
+        self.is_active || self.updated_at.elapsed() < INACTIVE_SET_TTL
+    }
+
     /// The set's version as of a store version, if the history reaches back that far.
     fn version_at(&self, number: u64) -> Option<SetVersion> {
         self.history.iter().find(|(since, _)| *since <= number).map(|(_, version)| *version)

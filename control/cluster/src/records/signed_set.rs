@@ -8,14 +8,13 @@
 //! change is written, sent and verified without reading other leaves.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use base::cow_map::Map;
 use rustls::SignatureScheme;
-use rustls::sign::{CertifiedKey, Signer};
+use rustls::sign::{Signer, SigningKey};
 use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
 use thiserror::Error;
@@ -43,7 +42,8 @@ const MEMBERSHIP_EPOCH_KEY: &str = "stay";
 /// A version: a boot epoch, and a sequence number that starts at zero in each epoch.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct SetVersion {
-    pub(crate) start: u64,
+    #[serde(rename = "start")]
+    pub(crate) boot_epoch: u64,
     pub(crate) number: u64,
 }
 
@@ -102,7 +102,7 @@ pub(crate) struct SetDelta {
 }
 
 #[derive(Debug, Error)]
-pub(crate) enum RecordSetError {
+pub(crate) enum SetError {
     #[error(transparent)]
     Certificate(#[from] certificate::Error),
     #[error("the record set is signed by another host")]
@@ -126,19 +126,10 @@ pub(crate) struct RecordSigner {
 }
 
 impl RecordSigner {
-    pub(crate) fn new(
-        certificate: String,
-        certified: &CertifiedKey,
-    ) -> Result<Self, rustls::Error> {
-        let signer = certified.key.choose_scheme(&[SignatureScheme::ECDSA_NISTP256_SHA256]);
+    pub(crate) fn new(certificate: String, key: &dyn SigningKey) -> Result<Self, rustls::Error> {
+        let signer = key.choose_scheme(&[SignatureScheme::ECDSA_NISTP256_SHA256]);
         let bad_key = || rustls::Error::General("the host's key is not a P-256 key".to_owned());
         Ok(Self { certificate, key: signer.ok_or_else(bad_key)? })
-    }
-}
-
-impl fmt::Debug for RecordSigner {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("RecordSigner(..)")
     }
 }
 
@@ -152,7 +143,7 @@ impl RecordSet {
         mut items: Items,
         signer: &RecordSigner,
         epoch: u64,
-    ) -> Result<Option<Self>, RecordSetError> {
+    ) -> Result<Option<Self>, SetError> {
         let epoch = (epoch > 0).then(|| to_raw_value(&epoch)).transpose()?;
         items.insert(MEMBERSHIP_EPOCH_KEY.to_owned(), epoch);
         items.insert(CERTIFICATE_KEY.to_owned(), Some(to_raw_value(&signer.certificate)?));
@@ -165,12 +156,10 @@ impl RecordSet {
         let mut new_set = Self { version, oldest, ..self.clone() };
         let changed_in = version.number;
         new_set.put(items.into_iter().map(|(key, item)| (key, Entry { changed_in, item })))?;
-        let count = |measure: fn(&Leaf) -> usize| {
-            new_set.leaves.values().map(|leaf| measure(leaf)).sum::<usize>()
-        };
-        if count(|leaf| leaf.tombstones) > MAX_TOMBSTONES.max(count(|leaf| leaf.entries.len()) / 2)
-        {
-            let entries = new_set.leaves.values().flat_map(|leaf| leaf.entries.values());
+        let leaves = || new_set.leaves.values();
+        let limit = MAX_TOMBSTONES.max(leaves().map(|leaf| leaf.entries.len()).sum::<usize>() / 2);
+        if leaves().map(|leaf| leaf.tombstones).sum::<usize>() > limit {
+            let entries = leaves().flat_map(|leaf| leaf.entries.values());
             let tombstones = entries.filter(|entry| entry.item.is_none());
             let mut tombstones: Vec<_> = tombstones.map(|entry| entry.changed_in).collect();
             tombstones.sort_unstable();
@@ -183,9 +172,8 @@ impl RecordSet {
     /// The update for a host that has the `known` version, or no version.
     pub(crate) fn delta_since(&self, source: Source, known: Option<SetVersion>) -> SetDelta {
         let Self { version, oldest, ref signature, .. } = *self;
-        let is_usable =
-            |known: &SetVersion| known.start == version.start && known.number >= self.oldest;
-        let known = known.filter(is_usable);
+        let known =
+            known.filter(|old| old.boot_epoch == version.boot_epoch && old.number >= oldest);
         let is_newer = |changed_in| known.is_none_or(|known| changed_in > known.number);
         let leaves = self.leaves.values().filter(|leaf| is_newer(leaf.changed_in));
         let entries = leaves.flat_map(|leaf| leaf.entries.iter());
@@ -201,7 +189,7 @@ impl RecordSet {
         delta: SetDelta,
         trust: &ClusterTrust,
         now: Duration,
-    ) -> Result<Self, RecordSetError> {
+    ) -> Result<Self, SetError> {
         let SetDelta { source, version, oldest, is_whole, entries, signature } = delta;
         let leaves = if is_whole { Map::default() } else { self.leaves.clone() };
         let mut new_set = Self { version, oldest, leaves, signature };
@@ -209,12 +197,12 @@ impl RecordSet {
         if !is_whole && oldest != self.oldest {
             new_set.prune_tombstones(oldest)?;
         }
-        let presented = new_set.text_of(CERTIFICATE_KEY).ok_or(RecordSetError::Unsigned)?;
+        let presented = new_set.text_of(CERTIFICATE_KEY).ok_or(SetError::Unsigned)?;
         let chain: String = serde_json::from_str(presented)?;
         let certificate = der(&chain)?;
         let is_known = self.text_of(CERTIFICATE_KEY) == Some(presented);
         if !is_known && trust.authenticate_pem(&chain, now)?.host != source.host {
-            return Err(RecordSetError::Foreign);
+            return Err(SetError::Foreign);
         }
         EndEntityCert::try_from(&certificate)?.verify_signature(
             webpki::aws_lc_rs::ECDSA_P256_SHA256,
@@ -224,16 +212,12 @@ impl RecordSet {
         Ok(new_set)
     }
 
-    /// Calls `on_change` with each key whose record differs from `before`, and its new content.
-    pub(crate) fn changes(
-        &self,
-        before: &Self,
-        mut on_change: impl FnMut(&str, Option<&RawValue>),
-    ) {
+    /// Calls `visit` with each key whose record differs from `before`, and its new content.
+    pub(crate) fn changes(&self, before: &Self, mut visit: impl FnMut(&str, Option<&RawValue>)) {
         for (_, old, new) in self.leaves.changes(&before.leaves) {
             let [old, new] = [old, new].map(|leaf| leaf.map(|leaf| leaf.entries.clone()));
             for (key, _, entry) in new.unwrap_or_default().changes(&old.unwrap_or_default()) {
-                on_change(key, entry.and_then(|entry| entry.item.as_deref()));
+                visit(key, entry.and_then(|entry| entry.item.as_deref()));
             }
         }
     }
@@ -252,23 +236,18 @@ impl RecordSet {
         self.leaves.get(&leaf_index(key))?.entries.get(key)?.text()
     }
 
-    fn put(
-        &mut self,
-        entries: impl IntoIterator<Item = (String, Entry)>,
-    ) -> Result<(), RecordSetError> {
+    fn put(&mut self, entries: impl IntoIterator<Item = (String, Entry)>) -> Result<(), SetError> {
         let mut changed_leaves = BTreeMap::new();
         for (key, entry) in entries {
+            let index = leaf_index(&key);
             let old_entries =
-                |leaf_id: &u8| self.leaves.get(leaf_id).map(|leaf| leaf.entries.clone());
-            let leaf_entries = changed_leaves
-                .entry(leaf_index(&key))
-                .or_insert_with_key(|leaf_id| old_entries(leaf_id).unwrap_or_default());
-            leaf_entries.insert(key, entry);
+                || self.leaves.get(&index).map(|leaf| leaf.entries.clone()).unwrap_or_default();
+            changed_leaves.entry(index).or_insert_with(old_entries).insert(key, entry);
         }
         changed_leaves.into_iter().try_for_each(|(index, entries)| self.set_leaf(index, entries))
     }
 
-    fn prune_tombstones(&mut self, oldest: u64) -> Result<(), RecordSetError> {
+    fn prune_tombstones(&mut self, oldest: u64) -> Result<(), SetError> {
         self.oldest = oldest;
         for (index, leaf) in self.leaves.clone().iter().filter(|(_, leaf)| leaf.tombstones > 0) {
             let is_kept = |entry: &Entry| entry.item.is_some() || entry.changed_in > oldest;
@@ -279,7 +258,7 @@ impl RecordSet {
         Ok(())
     }
 
-    fn set_leaf(&mut self, index: u8, entries: Map<String, Entry>) -> Result<(), RecordSetError> {
+    fn set_leaf(&mut self, index: u8, entries: Map<String, Entry>) -> Result<(), SetError> {
         let Some(changed_in) = entries.values().map(|entry| entry.changed_in).max() else {
             self.leaves.remove(&index);
             return Ok(());
@@ -292,7 +271,7 @@ impl RecordSet {
         Ok(())
     }
 
-    fn signed_data(&self, source: Source) -> Result<Vec<u8>, RecordSetError> {
+    fn signed_data(&self, source: Source) -> Result<Vec<u8>, SetError> {
         let mut text = serde_json::to_vec(&(SIGNATURE_CONTEXT, source, self.version, self.oldest))?;
         self.leaves.values().for_each(|leaf| text.extend_from_slice(&leaf.digest));
         Ok(text)

@@ -11,6 +11,7 @@ use hyper::body::Bytes;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::header::HOST;
 use hyper_util::rt::TokioIo;
+use rustix::net::sockopt;
 use rustls::client::ClientConfig;
 use rustls::pki_types::ServerName;
 use serde::Serialize;
@@ -20,8 +21,7 @@ use tokio::task::spawn_local;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use super::limits::MAX_RESPONSE_BYTES;
-use super::transport::{CONNECT_TIMEOUT, ErrorResponse, RpcError, keep_alive};
+use super::{CONNECT_TIMEOUT, ErrorResponse, MAX_RESPONSE_BYTES, RpcError};
 use crate::pki::verifiers::Rejection;
 
 /// The RPC client for one host. It connects on demand and keeps the connection.
@@ -32,7 +32,8 @@ pub(crate) struct RpcClient {
     /// Whether that connection has not been used yet.
     is_fresh: bool,
     keepalive: Option<Duration>,
-    handshake_timeout: Duration,
+    /// The timeout of the TCP handshake.
+    pub(super) handshake_timeout: Duration,
 }
 
 impl RpcClient {
@@ -41,13 +42,9 @@ impl RpcClient {
         Self { to, tls, connection: None, is_fresh: false, keepalive: None, handshake_timeout }
     }
 
-    pub(crate) fn with_handshake_timeout(self, handshake_timeout: Duration) -> Self {
-        Self { handshake_timeout, ..self }
-    }
-
     /// Sends TCP keepalives after this much silence, and fails after twice as much.
-    pub(crate) fn keepalive(self, silence: Duration) -> Self {
-        Self { keepalive: Some(silence), ..self }
+    pub(crate) fn keepalive(self, idle_time: Duration) -> Self {
+        Self { keepalive: Some(idle_time), ..self }
     }
 
     /// Changes the host's address, and closes the connection to the old one.
@@ -96,7 +93,7 @@ impl RpcClient {
             return Ok(serde_json::from_slice(&body)?);
         }
         Err(match serde_json::from_slice(&body)? {
-            ErrorResponse::Refused(why) => RpcError::Refused(why),
+            ErrorResponse::Refused(reason) => RpcError::Refused(reason),
             ErrorResponse::Elsewhere(leader) => RpcError::Elsewhere(leader),
             ErrorResponse::Dismissed => RpcError::Dismissed,
         })
@@ -111,15 +108,15 @@ impl RpcClient {
         let stream = timeout(self.handshake_timeout, TcpStream::connect(self.to)).await;
         let stream = stream.map_err(|_| RpcError::Silent(self.to))?.map_err(unreachable)?;
         stream.set_nodelay(true).map_err(unreachable)?;
-        if let Some(silence) = self.keepalive {
-            keep_alive(&stream, silence).map_err(unreachable)?;
+        if let Some(idle_time) = self.keepalive {
+            keep_alive(&stream, idle_time).map_err(unreachable)?;
         }
         let connector = TlsConnector::from(Arc::clone(&self.tls));
         let stream = connector.connect(ServerName::from(self.to.ip()), stream).await;
         let stream = TokioIo::new(stream.map_err(|error| match Rejection::of(&error) {
             Some(Rejection::Worker) => RpcError::Worker(self.to),
-            Some(why @ (Rejection::Certificate(_) | Rejection::OtherToken)) => {
-                RpcError::Untrusted(self.to, why.to_string())
+            Some(reason @ (Rejection::Certificate(_) | Rejection::OtherToken)) => {
+                RpcError::Untrusted(self.to, reason.to_string())
             }
             Some(rejection) => unreachable(io::Error::other(rejection.to_string())),
             None => unreachable(error),
@@ -130,4 +127,12 @@ impl RpcClient {
         spawn_local(connection);
         Ok(sender)
     }
+}
+
+/// Enables TCP keepalive: a host that has lost its address or power cannot close its connections.
+fn keep_alive(stream: &TcpStream, idle_time: Duration) -> io::Result<()> {
+    sockopt::set_socket_keepalive(stream, true)?;
+    sockopt::set_tcp_keepidle(stream, idle_time)?;
+    sockopt::set_tcp_keepintvl(stream, idle_time / 3)?;
+    Ok(sockopt::set_tcp_keepcnt(stream, 3)?)
 }

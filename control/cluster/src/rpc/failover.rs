@@ -12,8 +12,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::rpc::client::RpcClient;
-use crate::rpc::transport::{CONNECT_TIMEOUT, RpcError};
+use crate::rpc::{CONNECT_TIMEOUT, RpcClient, RpcError};
 
 /// How long a request to the managers may take, including retries.
 pub(crate) const MANAGER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -62,8 +61,8 @@ impl ManagerClient {
             // The request may time out here.
             let had_arrived = may_have_arrived.replace(true);
             let response = client.call(path, body).await;
-            may_have_arrived
-                .set(had_arrived || response.as_ref().is_err_and(RpcError::may_have_arrived));
+            let is_uncertain = response.as_ref().is_err_and(RpcError::may_have_arrived);
+            may_have_arrived.set(had_arrived || is_uncertain);
             response
         };
         match try_each(&self.addresses, attempt).await {
@@ -76,8 +75,9 @@ impl ManagerClient {
 
     fn connect(&self, to: SocketAddr, started: Instant) -> RpcClient {
         let is_early = started.elapsed() < CONNECT_TIMEOUT;
-        let handshake = if is_early { FIRST_HANDSHAKE_TIMEOUT } else { CONNECT_TIMEOUT };
-        RpcClient::new(to, Arc::clone(&self.tls)).with_handshake_timeout(handshake)
+        let mut client = RpcClient::new(to, Arc::clone(&self.tls));
+        client.handshake_timeout = if is_early { FIRST_HANDSHAKE_TIMEOUT } else { CONNECT_TIMEOUT };
+        client
     }
 }
 
@@ -92,7 +92,7 @@ pub(crate) async fn try_each<T>(
         let managers = managers.borrow();
         managers.get(attempts.next()? % managers.len().max(1)).copied()
     };
-    let work = async {
+    let failover = async {
         let (mut to, mut unusable) = (next_manager()?, BTreeSet::new());
         loop {
             match attempt(to).await {
@@ -120,5 +120,5 @@ pub(crate) async fn try_each<T>(
             }
         }
     };
-    timeout(MANAGER_TIMEOUT, work).await.ok().flatten().unwrap_or(Err(last_error))
+    timeout(MANAGER_TIMEOUT, failover).await.ok().flatten().unwrap_or(Err(last_error))
 }

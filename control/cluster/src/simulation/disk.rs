@@ -29,7 +29,7 @@ struct Content {
     unsynced: Vec<Change>,
     small_files: SmallFiles,
     /// The directory before each unsynced change.
-    before: Vec<SmallFiles>,
+    old_versions: Vec<SmallFiles>,
     /// The number of writes until the disk is full, if it is filling up.
     writes_left: Option<u32>,
 }
@@ -64,11 +64,9 @@ impl Disk {
         for change in std::mem::take(&mut content.unsynced) {
             match change {
                 Change::Bytes(offset, bytes) => {
-                    for (sector, bytes) in (0..).zip(bytes.chunks(SECTOR)) {
-                        if Random.r#gen() {
-                            Change::Bytes(offset + sector * SECTOR, bytes.to_vec())
-                                .apply(&mut file);
-                        }
+                    let sectors = (offset..).step_by(SECTOR).zip(bytes.chunks(SECTOR));
+                    for (offset, sector) in sectors.filter(|_| Random.r#gen()) {
+                        Change::Bytes(offset, sector.to_vec()).apply(&mut file);
                     }
                 }
                 length if Random.r#gen() => length.apply(&mut file),
@@ -76,11 +74,8 @@ impl Disk {
             }
         }
         // Directory changes persist in order.
-        let pending_count = content.before.len();
-        let small_files = match Random.gen_range(0..=pending_count) {
-            last if last == pending_count => content.small_files.clone(),
-            earlier => content.before.swap_remove(earlier),
-        };
+        let version = Random.gen_range(0..=content.old_versions.len());
+        let small_files = content.old_versions.get(version).unwrap_or(&content.small_files).clone();
         Self::synced(file, small_files, content.writes_left)
     }
 
@@ -127,7 +122,7 @@ impl Disk {
     fn edit<T>(&self, change: impl FnOnce(&mut SmallFiles) -> T) -> T {
         let mut content = self.content();
         let snapshot = content.small_files.clone();
-        content.before.push(snapshot);
+        content.old_versions.push(snapshot);
         change(&mut content.small_files)
     }
 }
@@ -173,8 +168,7 @@ impl Directory for Disk {
         let result = self.lock_for_write().map(drop);
         // On a full disk, a part of the file is still written.
         let length = if result.is_ok() { text.len() } else { Random.gen_range(0..=text.len()) };
-        let file = (name.to_owned(), text[..length].to_owned());
-        let previous = self.edit(|files| files.insert(file.0, file.1));
+        let previous = self.edit(|files| files.insert(name.to_owned(), text[..length].to_owned()));
         assert_eq!(previous, None, "{name} is there already");
         result
     }
@@ -192,7 +186,7 @@ impl Directory for Disk {
     }
 
     fn sync(&self) -> Result<(), Error> {
-        self.content().before.clear();
+        self.content().old_versions.clear();
         Ok(())
     }
 }

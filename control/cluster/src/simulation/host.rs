@@ -18,22 +18,20 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::invariants::InvariantChecker;
-use super::linearizability::Calls;
 use super::world::World;
 use super::{FAULT_PERIOD, MANAGERS, NETWORKS, REPLY_TIMEOUT, member};
-use crate::HostId;
 use crate::ipam::allocator::{AllocRequest, Grant, NetworkDefinition, SubnetRequest};
-use crate::ipam_client::client::{AllocClient, AllocTransport, GrantError, GrantSender};
-use crate::ipam_client::grants::{AddressBlock, GrantStore, HeldGrants};
-use crate::ipam_client::local_pool::{self, PendingGrant, PendingReleases};
+use crate::ipam_client::client::{AllocClient, AllocTransport, GrantError, Operation};
+use crate::ipam_client::grants::GrantStore;
+use crate::ipam_client::local_pool::{self, PendingReleases};
 use crate::raft::manager::Manager;
 use crate::raft::types::Random;
 use crate::raft::view::View;
+use crate::rpc::RpcError;
 use crate::rpc::failover::try_each;
-use crate::rpc::transport::RpcError;
 use crate::state::{RaftOperation, Reply, Request};
 use crate::testing::{publish, subnet};
+use crate::{AddressBlock, HeldGrants, HostId};
 
 /// The interval between refills of the local pool.
 const TICK: Duration = Duration::from_secs(1);
@@ -46,10 +44,8 @@ const MAX_REQUESTS_PER_CONTAINER: usize = 8;
 pub(super) struct Host {
     pub(super) id: HostId,
     pub(super) world: Rc<World>,
-    pub(super) checker: Rc<InvariantChecker>,
-    pub(super) calls: Rc<Calls>,
     /// Its view of the networks, which is also on its disk.
-    pub(super) known: Rc<RefCell<KnownNetworks>>,
+    pub(super) view_cache: Rc<RefCell<KnownNetworks>>,
 }
 
 #[derive(Default)]
@@ -69,11 +65,7 @@ impl Host {
                 return daemon.await.unwrap();
             }
             sleep(uptime).await;
-            if Random.r#gen() {
-                // The crash interrupts a write.
-                self.world.fill(self.id);
-                sleep(Duration::from_millis(Random.gen_range(0..500))).await;
-            }
+            self.world.prepare_crash(self.id).await;
             self.world.kill(self.id);
             daemon.abort();
             let result = daemon.await;
@@ -90,16 +82,15 @@ impl Host {
             }
             let disk = self.world.disk(self.id);
             let grants = Rc::new(GrantStore::open(disk.clone()).expect("what was synced is there"));
-            let store = match Store::open_on(disk.clone()) {
-                Ok(store) => store,
-                Err(error) => {
-                    assert!(disk.is_full(), "what was synced is there: {error}");
-                    continue;
-                }
-            };
+            let store = Store::open_on(disk.clone());
+            let check = |error: &_| assert!(disk.is_full(), "what was synced is there: {error}");
+            let Ok(store) = store.inspect_err(check) else { continue };
             let (requests, receiver) = unbounded_channel();
-            let daemon = Daemon::new(self.clone(), store, grants.watch(), requests);
-            let transport = SimulatedAllocTransport::new(self.clone());
+            let daemon = Daemon::new(self.clone(), store, &grants, requests);
+            let mut managers: Vec<_> = (1..=MANAGERS).map(|id| member(id).address).collect();
+            managers.shuffle(&mut Random);
+            let transport =
+                SimulatedTransport { host: self.clone(), managers: watch::Sender::new(managers) };
             let client = AllocClient::new(transport, grants, Rc::default(), receiver);
             tokio::select! {
                 biased;
@@ -115,28 +106,23 @@ struct Daemon {
     host: Host,
     store: RefCell<Store>,
     held: watch::Receiver<HeldGrants>,
-    requests: UnboundedSender<(AllocRequest, GrantSender)>,
+    requests: UnboundedSender<Operation>,
     ipam: RefCell<Ipam>,
     releases: RefCell<PendingReleases>,
     has_failed: Cell<bool>,
 }
 
 impl Daemon {
-    fn new(
-        host: Host,
-        store: Store,
-        held: watch::Receiver<HeldGrants>,
-        requests: UnboundedSender<(AllocRequest, GrantSender)>,
-    ) -> Self {
+    fn new(host: Host, store: Store, grants: &GrantStore, ops: UnboundedSender<Operation>) -> Self {
         let leases = store.load().expect("what was synced is there").leases;
-        host.checker.start(host.id, held.clone(), &leases);
+        host.world.checker.borrow_mut().start(host.id, grants, &leases);
         let mut ipam = Ipam::restore(ipam::QUARANTINE, leases, host.world.elapsed());
-        for network in host.known.borrow().networks.values() {
+        for network in host.view_cache.borrow().networks.values() {
             ipam.set_network(&settings(network));
         }
         let (store, ipam) = (RefCell::new(store), RefCell::new(ipam));
         let (releases, has_failed) = Default::default();
-        Self { host, store, held, requests, ipam, releases, has_failed }
+        Self { host, store, held: grants.watch(), requests: ops, ipam, releases, has_failed }
     }
 
     /// Returns true once it has converged with the managers, and false after a failed write.
@@ -198,11 +184,10 @@ impl Daemon {
 
     async fn maintain_pool(&self) {
         while !self.is_over() {
-            let operations = self.rebalance().into_iter();
-            let answers: Vec<_> =
-                operations.map(|op| (self.register_waiter(), self.send(op))).collect();
-            for (waiting, answer) in answers {
-                let _ = self.await_grant(waiting, answer).await;
+            let replies: Vec<_> =
+                self.rebalance().into_iter().map(|op| self.request_grant(op)).collect();
+            for reply in replies {
+                let _ = reply.await;
             }
             if let Some(view) = self.host.world.view_for(self.host.id).await {
                 self.apply_view(view);
@@ -212,7 +197,7 @@ impl Daemon {
     }
 
     fn apply_view(&self, view: View) {
-        let mut cached = self.host.known.borrow_mut();
+        let mut cached = self.host.view_cache.borrow_mut();
         if view.revision <= cached.revision {
             return;
         }
@@ -225,19 +210,15 @@ impl Daemon {
         let deleted: Vec<_> =
             cached.networks.values().filter(is_deleted).map(|old| old.name.clone()).collect();
         let mut ipam = self.ipam.borrow_mut();
-        let is_used =
-            |name: &&String| ipam.leases_of(name).any(|(_, lease)| lease.rests_until.is_none());
-        if let Some(name) = deleted.iter().find(is_used) {
+        if let Some(name) = deleted.iter().find(|name| has_containers(&ipam, name)) {
             // A lagging manager may be between removal and recreation, and the daemon keeps a network
             // that is in use.
             let has_network = |manager: Manager| {
-                manager.machine().view().networks.iter().any(|network| network.name == *name)
+                manager.machine.view().networks.iter().any(|network| network.name == *name)
             };
-            assert!(
-                self.host.world.converged_manager().is_none_or(has_network),
-                "{} has containers in {name}, which is gone",
-                self.host.id
-            );
+            let Host { id, world, .. } = &self.host;
+            let is_kept = world.converged_manager().is_none_or(has_network);
+            assert!(is_kept, "{id} has containers in {name}, which is gone");
             return;
         }
         *cached = new;
@@ -259,7 +240,7 @@ impl Daemon {
         }
         let (mut requests, mut idle) = (Vec::new(), Vec::new());
         for (name, blocks) in by_network {
-            if ipam.leases_of(&name).any(|(_, lease)| lease.rests_until.is_none()) {
+            if has_containers(&ipam, &name) {
                 let (missing, surplus) =
                     local_pool::rebalance(&ipam, &name, &blocks, self.host.world.elapsed());
                 requests.extend(missing);
@@ -284,9 +265,8 @@ impl Daemon {
         let static_addresses: Vec<_> = requested.into_iter().collect();
         for _ in 0..MAX_REQUESTS_PER_CONTAINER {
             self.update_assignable_blocks();
-            let Some(definition) = self.host.known.borrow().networks.get(network).cloned() else {
-                return;
-            };
+            let definition = self.host.view_cache.borrow().networks.get(network).cloned();
+            let Some(definition) = definition else { return };
             let blocks = self.releases.borrow().left_of(self.held.borrow().slices.clone());
             let now = self.host.world.elapsed();
             let demand = (&static_addresses[..], requested.is_none());
@@ -312,7 +292,7 @@ impl Daemon {
 
     /// Releases a network's blocks and requests its removal, unless it has local containers.
     async fn remove(&self, name: String) {
-        if self.ipam.borrow().leases_of(&name).any(|(_, lease)| lease.rests_until.is_none()) {
+        if has_containers(&self.ipam.borrow(), &name) {
             return;
         }
         let blocks = self.releases.borrow().left_of(self.held.borrow().slices.clone());
@@ -335,11 +315,12 @@ impl Daemon {
 
     /// Commits a lease or release, which takes effect once it is on disk.
     fn commit(&self, ipam: Ipam, record: Record) {
-        let Host { id, checker, known, .. } = &self.host;
-        checker.begin(*id, &record);
+        let Host { id, world, view_cache } = &self.host;
+        world.checker.borrow_mut().begin(*id, &record);
         if self.write(std::slice::from_ref(&record)) {
             self.ipam.replace(ipam);
-            checker.end(*id, known.borrow().networks[&record.network].vni);
+            let vni = view_cache.borrow().networks[&record.network].vni;
+            world.checker.borrow_mut().end(*id, vni, world.elapsed());
         }
     }
 
@@ -349,32 +330,24 @@ impl Daemon {
         is_written
     }
 
-    fn send(&self, op: AllocRequest) -> oneshot::Receiver<Result<Grant, GrantError>> {
-        let (reply_to, answer) = oneshot::channel();
+    /// Sends a request at once, and returns the future that handles its reply.
+    fn request_grant(&self, op: AllocRequest) -> impl Future<Output = Result<(), GrantError>> {
+        let pending = self.releases.borrow().wait(Instant::now().into_std());
+        let (reply_to, reply) = oneshot::channel();
         self.requests.send((op, reply_to)).unwrap();
-        answer
-    }
-
-    fn register_waiter(&self) -> PendingGrant {
-        self.releases.borrow().wait(Instant::now().into_std())
-    }
-
-    async fn request_grant(&self, op: AllocRequest) -> Result<(), GrantError> {
-        self.await_grant(self.register_waiter(), self.send(op)).await
-    }
-
-    async fn await_grant(
-        &self,
-        waiting: PendingGrant,
-        answer: oneshot::Receiver<Result<Grant, GrantError>>,
-    ) -> Result<(), GrantError> {
-        let grant = answer.await.unwrap()?;
-        self.host.checker.check();
-        if let Grant::Addresses { network, first, last } = grant {
-            self.releases.borrow_mut().take(&AddressBlock { network, first, last }, &waiting);
+        async move {
+            let grant = reply.await.unwrap()?;
+            self.host.world.checker.borrow().check();
+            if let Grant::Addresses { network, first, last } = grant {
+                self.releases.borrow_mut().take(&AddressBlock { network, first, last }, &pending);
+            }
+            Ok(())
         }
-        Ok(())
     }
+}
+
+fn has_containers(ipam: &Ipam, network: &str) -> bool {
+    ipam.leases_of(network).any(|(_, lease)| lease.rests_until.is_none())
 }
 
 /// Sorts grants, so that they compare equal in any order.
@@ -389,34 +362,25 @@ fn settings(NetworkDefinition { name, vni, subnets, .. }: &NetworkDefinition) ->
     config::Network::from_json(body).unwrap()
 }
 
-struct SimulatedAllocTransport {
+struct SimulatedTransport {
     host: Host,
     /// The managers' addresses, in random order.
     managers: watch::Sender<Vec<SocketAddr>>,
 }
 
-impl SimulatedAllocTransport {
-    fn new(host: Host) -> Self {
-        let mut managers: Vec<_> = (1..=MANAGERS).map(|id| member(id).address).collect();
-        managers.shuffle(&mut Random);
-        Self { host, managers: watch::Sender::new(managers) }
-    }
-
+impl SimulatedTransport {
     /// Submits a request to one manager, and returns its log index with the reply.
-    async fn submit_to(
-        &self,
-        addr: SocketAddr,
-        request: &Request,
-    ) -> Result<(u64, Reply), RpcError> {
+    async fn submit(&self, addr: SocketAddr, request: &Request) -> Result<(u64, Reply), RpcError> {
         let to = (1..=MANAGERS).find(|id| member(*id).address == addr).map(HostId).unwrap();
-        let Host { id, world, checker, .. } = &self.host;
-        let newest = checker.newest.get();
+        let Host { id, world, .. } = &self.host;
+        let newest = world.checker.borrow().newest_index;
         let submitted = world.submit((*id, to), RaftOperation::Serve(request.clone()));
         match timeout(REPLY_TIMEOUT, submitted).await {
             Ok(Ok(Ok((index, reply)))) => {
                 assert!(index > newest, "{index} is older than {newest}");
-                checker.newest.set(index.max(checker.newest.get()));
-                checker.history.borrow_mut().replies.push((world.elapsed(), *id, index));
+                let mut checker = world.checker.borrow_mut();
+                checker.newest_index = checker.newest_index.max(index);
+                checker.history.replies.push((world.elapsed(), *id, index));
                 Ok((index, reply))
             }
             Ok(Ok(Err(leader))) => Err(RpcError::Elsewhere(leader.map(|id| member(id.0).address))),
@@ -425,12 +389,13 @@ impl SimulatedAllocTransport {
     }
 }
 
-impl AllocTransport for SimulatedAllocTransport {
+impl AllocTransport for SimulatedTransport {
     async fn request(&self, request: &Request) -> Result<Reply, RpcError> {
-        self.host.calls.begin(request);
-        let attempts = try_each(&self.managers, async |addr| self.submit_to(addr, request).await);
+        let world = &self.host.world;
+        world.calls.borrow_mut().begin(world, request);
+        let attempts = try_each(&self.managers, async |addr| self.submit(addr, request).await);
         let ((index, reply), _) = attempts.await?;
-        self.host.calls.end(request, index, &reply);
+        world.calls.borrow_mut().end(world, request, index, &reply);
         Ok(reply)
     }
 }

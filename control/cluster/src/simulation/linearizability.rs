@@ -5,9 +5,7 @@
 //! memoization (Lowe, 2017). Log indices only suggest what to try first; the order must be valid
 //! without them.
 
-use std::cell::{Cell, RefCell};
 use std::collections::HashSet;
-use std::rc::Rc;
 use std::time::Duration;
 
 use super::model::Model;
@@ -22,7 +20,7 @@ pub(super) struct Call {
     pub(super) host: HostId,
     /// The session's random number, and the request's sequence number.
     key: (u64, u64),
-    pub(super) asks: Vec<AllocRequest>,
+    pub(super) ops: Vec<AllocRequest>,
     pub(super) begin: Duration,
     /// When the host got the reply, or the list of its grants after a restart.
     pub(super) end: Duration,
@@ -41,44 +39,39 @@ enum Outcome {
     Review(Vec<Grant>),
 }
 
+#[derive(Default)]
 pub(super) struct Calls {
-    world: Rc<World>,
-    all: RefCell<Vec<Call>>,
-    last: Cell<Duration>,
+    calls: Vec<Call>,
+    last_event: Duration,
 }
 
 impl Calls {
-    pub(super) fn new(world: Rc<World>) -> Self {
-        Self { world, all: RefCell::default(), last: Cell::default() }
-    }
-
     /// The current time, made unique for each event.
-    fn now(&self) -> Duration {
-        self.last.set(self.world.elapsed().max(self.last.get() + Duration::from_nanos(1)));
-        self.last.get()
+    fn now(&mut self, world: &World) -> Duration {
+        self.last_event = world.elapsed().max(self.last_event + Duration::from_nanos(1));
+        self.last_event
     }
 
     /// Records the start of a call, unless it is a retry.
-    pub(super) fn begin(&self, Request { host, session, serial, asks }: &Request) {
-        let (host, key, asks, begin) = (*host, (session.start, *serial), asks.clone(), self.now());
-        let mut calls = self.all.borrow_mut();
-        if !calls.iter().any(|call| (call.host, call.key) == (host, key)) {
+    pub(super) fn begin(&mut self, world: &World, request: &Request) {
+        let (host, key) = (request.host, (request.session.start, request.serial));
+        let (ops, begin) = (request.asks.clone(), self.now(world));
+        if !self.calls.iter().any(|call| (call.host, call.key) == (host, key)) {
             let (end, are_clocks_synced, outcome) = (Duration::MAX, false, Outcome::Pending);
-            calls.push(Call { host, key, asks, begin, end, are_clocks_synced, outcome });
+            self.calls.push(Call { host, key, ops, begin, end, are_clocks_synced, outcome });
         }
     }
 
     /// Records a reply, with its log index.
-    pub(super) fn end(&self, request: &Request, index: u64, reply: &Reply) {
+    pub(super) fn end(&mut self, world: &World, request: &Request, index: u64, reply: &Reply) {
         let Reply::Done { serial, answers } = reply else { return };
-        let (end, are_clocks_synced) = (self.now(), self.world.clocks.borrow().is_empty());
+        let (end, are_clocks_synced) = (self.now(world), world.clocks.borrow().is_empty());
         let key = (request.session.start, *serial);
         let review = answers.iter().find_map(|answer| match answer {
             Ok(Grant::All(held)) => Some(held),
             _ => None,
         });
-        let mut calls = self.all.borrow_mut();
-        let host_calls = calls.iter_mut().filter(|call| call.host == request.host);
+        let host_calls = self.calls.iter_mut().filter(|call| call.host == request.host);
         for call in host_calls.filter(|call| matches!(call.outcome, Outcome::Pending)) {
             call.outcome = match review {
                 _ if call.key == key => Outcome::Answers(index, answers.clone()),
@@ -91,11 +84,8 @@ impl Calls {
 
     /// Panics unless the calls are linearizable.
     pub(super) fn check(&self) {
-        let calls = self.all.take();
-        if let Err(stuck) = linearize(&calls) {
-            panic!(
-                "no order of calls explains all answers, and in the best one {stuck:#?} comes next"
-            );
+        if let Err(next) = linearize(&self.calls) {
+            panic!("no order of calls explains all replies; in the best one, {next:#?} comes next");
         }
     }
 }
@@ -171,14 +161,14 @@ impl Call {
     fn matches_model(&self, model: &mut Model) -> bool {
         match &self.outcome {
             Outcome::Answers(_, answers) => {
-                let mut results = self.asks.iter().zip(answers);
+                let mut results = self.ops.iter().zip(answers);
                 results.all(|(op, answer)| match answer {
                     Ok(grant) => model.grant(self, op, grant),
                     Err(refusal) => model.refuse(self, op, refusal),
                 })
             }
             Outcome::Review(later) => {
-                self.asks.iter().for_each(|op| model.infer_result(self, op, later));
+                self.ops.iter().for_each(|op| model.infer_result(self, op, later));
                 true
             }
             Outcome::Pending => false,
@@ -192,8 +182,8 @@ mod tests {
 
     fn call(host: u64, (begin, end): (u64, u64), op: AllocRequest, outcome: Outcome) -> Call {
         let [begin, end] = [begin, end].map(Duration::from_secs);
-        let (host, asks, are_clocks_synced) = (HostId(host), vec![op], true);
-        Call { host, key: (host.0, begin.as_secs()), asks, begin, end, are_clocks_synced, outcome }
+        let (host, ops, are_clocks_synced) = (HostId(host), vec![op], true);
+        Call { host, key: (host.0, begin.as_secs()), ops, begin, end, are_clocks_synced, outcome }
     }
 
     fn answer(answer: Result<Grant, AllocError>) -> Outcome {
@@ -209,7 +199,7 @@ mod tests {
     }
 
     fn granted() -> Outcome {
-        answer(Ok(super::super::published(80)))
+        answer(Ok(super::super::port_grant(80)))
     }
 
     fn taken(by: u64) -> Outcome {
@@ -233,12 +223,10 @@ mod tests {
     fn request_without_a_reply_may_or_may_not_have_been_applied() {
         let lost = |time, op, held| call(1, time, op, Outcome::Review(held));
         let rival_call = |time, outcome| call(2, time, publish(), outcome);
-        let held = vec![super::super::published(80)];
+        let held = vec![super::super::port_grant(80)];
         assert!(linearize(&[lost((0, 5), publish(), held), rival_call((1, 2), taken(1))]).is_ok());
-        assert!(
-            linearize(&[lost((0, 5), publish(), Vec::new()), rival_call((1, 2), granted())])
-                .is_ok()
-        );
+        let unapplied = lost((0, 5), publish(), Vec::new());
+        assert!(linearize(&[unapplied, rival_call((1, 2), granted())]).is_ok());
         assert!(linearize(&[rival_call((1, 2), taken(1))]).is_err());
         let prefix = [call(1, (0, 1), publish(), granted()), lost((2, 5), unpublish(), Vec::new())];
         let rival_calls = |second| [rival_call((3, 4), taken(1)), rival_call(second, granted())];

@@ -33,8 +33,7 @@ use super::state::RaftOperation;
 use super::state::members::{Change, Member};
 use crate::{Role, testing};
 use host::{Host, sorted};
-use invariants::{History, InvariantChecker};
-use linearizability::Calls;
+use invariants::History;
 use world::World;
 
 const MANAGERS: u64 = 5;
@@ -43,7 +42,7 @@ const FAULT_PERIOD: Duration = Duration::from_secs(20);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 const NETWORKS: [&str; 3] = ["web", "db", "cache"];
 
-fn published(port: u16) -> Grant {
+fn port_grant(port: u16) -> Grant {
     Grant::Port { protocol: 6, port, service: "web".to_owned(), network: "web".to_owned() }
 }
 
@@ -55,11 +54,7 @@ async fn inject_faults(world: &Rc<World>) {
         match Random.gen_range(0..11) {
             0 | 1 => {
                 let id = pick();
-                if Random.r#gen() {
-                    // The crash interrupts a write.
-                    world.fill(id);
-                    sleep(Duration::from_millis(Random.gen_range(0..500))).await;
-                }
+                world.prepare_crash(id).await;
                 world.crash(id);
             }
             10 => world.fill(HostId(Random.gen_range(1..=MANAGERS + HOSTS))),
@@ -67,16 +62,14 @@ async fn inject_faults(world: &Rc<World>) {
             5 => {
                 let hosts = || (1..=MANAGERS + HOSTS).map(HostId);
                 let partitioned: Vec<_> = hosts().filter(|_| Random.gen_range(0..3) == 0).collect();
-                let is_cut =
-                    |(a, b): &(HostId, HostId)| partitioned.contains(a) != partitioned.contains(b);
-                let links = hosts().flat_map(|from| hosts().map(move |to| (from, to)));
                 // Some partitions are one-way.
                 let is_two_way = Random.r#gen::<bool>();
-                world.cut(
-                    links
-                        .filter(is_cut)
-                        .filter(|(from, _)| is_two_way || partitioned.contains(from)),
-                );
+                let is_cut = |(from, to): &(HostId, HostId)| {
+                    let is_inside = partitioned.contains(from);
+                    is_inside != partitioned.contains(to) && (is_two_way || is_inside)
+                };
+                let links = hosts().flat_map(|from| hosts().map(move |to| (from, to)));
+                world.cut(links.filter(is_cut));
             }
             6 => {
                 world.loss.set(Random.gen_range(0..300));
@@ -120,8 +113,6 @@ async fn init_cluster(world: &Rc<World>) {
 fn simulate(seed: u64) -> History {
     run_seeded(seed, async {
         let world = Rc::new(World::default());
-        let checker = Rc::new(InvariantChecker::new(Rc::clone(&world)));
-        let calls = Rc::new(Calls::new(Rc::clone(&world)));
         init_cluster(&world).await;
         let reconcile_role = |id| {
             let world = Rc::clone(&world);
@@ -135,18 +126,15 @@ fn simulate(seed: u64) -> History {
         let managers: Vec<JoinHandle<()>> =
             (1..=MANAGERS).map(HostId).map(reconcile_role).collect();
         let ids = || (MANAGERS + 1..=MANAGERS + HOSTS).map(HostId);
-        let host = |id| {
-            let (world, checker, calls) =
-                (Rc::clone(&world), Rc::clone(&checker), Rc::clone(&calls));
-            Host { id, world, checker, calls, known: Rc::default() }
-        };
+        let host = |id| Host { id, world: Rc::clone(&world), view_cache: Rc::default() };
         let hosts: Vec<_> = ids().map(|id| spawn_local(host(id).run_with_faults())).collect();
         inject_faults(&world).await;
         let end = async {
             for host in hosts {
                 host.await.unwrap();
             }
-            let has_converged = |id| world.grants_of(id) == Some(sorted(checker.held_by(id)));
+            let has_converged =
+                |id| world.grants_of(id) == Some(sorted(world.checker.borrow().held_by(id)));
             while !ids().all(has_converged) {
                 sleep(Duration::from_millis(100)).await;
             }
@@ -154,8 +142,8 @@ fn simulate(seed: u64) -> History {
         let end = timeout(Duration::from_secs(300), end).await;
         end.expect("all requests complete, and managers and hosts converge");
         assert!(!managers.iter().any(JoinHandle::is_finished), "a manager has failed");
-        calls.check();
-        checker.history.take()
+        world.calls.borrow().check();
+        world.checker.take().history
     })
 }
 
@@ -253,11 +241,8 @@ fn losses_and_an_isolated_follower_cause_no_election() {
 fn a_demoted_leader_steps_down() {
     with_voters(67, async |world| {
         let demotion = Change::Appoint { host: HostId(1), role: Role::Worker };
-        world
-            .submit((HostId(1), HostId(1)), RaftOperation::Change(demotion))
-            .await
-            .unwrap()
-            .unwrap();
+        let link = (HostId(1), HostId(1));
+        world.submit(link, RaftOperation::Change(demotion)).await.unwrap().unwrap();
         sleep(Duration::from_secs(8)).await;
         assert!(!world.manager(HostId(1)).unwrap().raft.metrics().borrow().state.is_leader());
         assert!(leader_and_term(world, HostId(2)).0.is_some_and(|leader| leader != HostId(1)));

@@ -2,14 +2,17 @@
 //! accepts any that takes nothing allocated or quarantined.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnet::IpNet;
 
 use super::linearizability::Call;
-use super::published;
+use super::port_grant;
 use crate::HostId;
+use crate::ipam::allocator::AllocRequest::{
+    Attend, Claim, CreateNetwork, Lease, Publish, RemoveNetwork, Return, Review, Unpublish,
+};
 use crate::ipam::allocator::{AllocError, AllocRequest, Grant, NetworkDefinition, SubnetRequest};
 
 const QUARANTINE: Duration = Duration::from_secs(60);
@@ -43,57 +46,45 @@ impl Model {
     pub(super) fn grant(&mut self, call: &Call, op: &AllocRequest, grant: &Grant) -> bool {
         let host = call.host;
         match (op, grant) {
-            (AllocRequest::Review, Grant::All(reported)) => {
+            (Review, Grant::All(reported)) => {
                 let held = self.held_by(host);
                 held.len() == reported.len() && reported.iter().all(|grant| held.contains(grant))
             }
-            (AllocRequest::Attend { .. }, Grant::Done) => true,
-            (AllocRequest::CreateNetwork { name, subnets, .. }, Grant::Network(created)) => {
+            (Attend { .. }, Grant::Done) => true,
+            (CreateNetwork { name, subnets, .. }, Grant::Network(created)) => {
                 let is_valid =
                     created.name == *name && self.is_disjoint(subnets.as_deref(), created);
                 let network = Network::new(created.vni, &created.subnets);
                 self.networks.insert(name.clone(), network).is_none() && is_valid
             }
-            (AllocRequest::RemoveNetwork { name }, Grant::Done) => {
+            (RemoveNetwork { name }, Grant::Done) => {
                 self.networks.remove(name).is_some_and(|network| network.hosts().is_empty())
             }
-            (
-                AllocRequest::Lease { network, .. },
-                Grant::Addresses { network: name, first, last },
-            ) => {
+            (Lease { network, .. }, Grant::Addresses { network: name, first, last }) => {
                 let entry = self.networks.get_mut(network).filter(|_| network == name);
                 entry.is_some_and(|entry| entry.take((*first, *last), call))
             }
-            (
-                AllocRequest::Claim { network, address },
-                Grant::Addresses { network: name, first, last },
-            ) => {
-                let entry = self.networks.get_mut(network).filter(|_| network == name);
+            (Claim { network, address }, Grant::Addresses { network: name, first, last }) => {
+                let Some(entry) = self.networks.get_mut(network) else { return false };
                 // The address may be in a larger block that the host holds or has just released.
-                entry.is_some_and(|entry| {
-                    let block = entry.blocks.get(first);
-                    let is_own =
-                        block.is_some_and(|block| block.last == *last && block.host == host);
-                    if is_own {
-                        entry.blocks.remove(first);
-                    }
-                    let is_valid = (first..=last).contains(&address) && (is_own || first == last);
-                    is_valid && entry.take((*first, *last), call)
-                })
+                let is_own =
+                    entry.blocks.get(first).is_some_and(|b| b.last == *last && b.host == host);
+                if is_own {
+                    entry.blocks.remove(first);
+                }
+                let is_valid = (first..=last).contains(&address) && (is_own || first == last);
+                network == name && is_valid && entry.take((*first, *last), call)
             }
-            (AllocRequest::Return { network, first }, Grant::Done) => {
+            (Return { network, first }, Grant::Done) => {
                 self.networks.get_mut(network).is_some_and(|entry| entry.release(*first, call))
             }
-            (
-                AllocRequest::Publish { port: requested, service, .. },
-                Grant::Port { port, service: name, .. },
-            ) => {
+            (Publish { port: requested, service, .. }, Grant::Port { port, service: name, .. }) => {
                 let publisher = (host, service.clone());
                 let old = self.ports.insert(*port, publisher.clone());
                 let is_free = old.is_none_or(|old| requested.is_some() && old == publisher);
                 is_free && service == name && requested.is_none_or(|requested| requested == *port)
             }
-            (AllocRequest::Unpublish { port, service, .. }, Grant::Done) => {
+            (Unpublish { port, service, .. }, Grant::Done) => {
                 self.ports.remove(port) == Some((host, service.clone()))
             }
             _ => false,
@@ -104,39 +95,32 @@ impl Model {
     pub(super) fn refuse(&self, call: &Call, op: &AllocRequest, refusal: &AllocError) -> bool {
         let lookup = |name: &String| self.networks.get(name);
         match (op, refusal) {
-            (AllocRequest::CreateNetwork { name, .. }, AllocError::Exists(_)) => {
-                lookup(name).is_some()
-            }
+            (CreateNetwork { name, .. }, AllocError::Exists(_)) => lookup(name).is_some(),
             (
-                AllocRequest::RemoveNetwork { name }
-                | AllocRequest::Lease { network: name, .. }
-                | AllocRequest::Claim { network: name, .. },
+                RemoveNetwork { name } | Lease { network: name, .. } | Claim { network: name, .. },
                 AllocError::NoNetwork(_),
             ) => lookup(name).is_none(),
-            (AllocRequest::RemoveNetwork { name }, AllocError::InUse { hosts, .. }) => {
+            (RemoveNetwork { name }, AllocError::InUse { hosts, .. }) => {
                 let holders = lookup(name).map(Network::hosts).unwrap_or_default();
                 !holders.is_empty() && holders == hosts.iter().copied().collect()
             }
-            (AllocRequest::Lease { network, .. }, AllocError::NoAddress { taken, all, .. }) => {
+            (Lease { network, .. }, AllocError::NoAddress { taken, all, .. }) => {
                 taken == all && lookup(network).is_some_and(|network| network.may_have_taken(*all))
             }
-            (AllocRequest::Claim { network, address }, AllocError::Taken { host, .. }) => {
-                let block = lookup(network).map(|network| network.block_of(*address));
-                block.is_some_and(|block| match block {
-                    Some((first, block)) => {
-                        let is_part = block.is_held() && first != block.last;
-                        block.host == *host && (*host != call.host || is_part)
-                    }
-                    None => lookup(network).is_some_and(|network| network.definition.is_none()),
-                })
+            (Claim { network, address }, AllocError::Taken { host, .. }) => {
+                let Some(network) = lookup(network) else { return false };
+                let Some((first, block)) = network.block_of(*address) else {
+                    return network.definition.is_none();
+                };
+                let is_part = block.is_held() && first != block.last;
+                block.host == *host && (*host != call.host || is_part)
             }
-            (AllocRequest::Claim { network, address }, AllocError::OutsideSubnets { .. }) => {
+            (Claim { network, address }, AllocError::OutsideSubnets { .. }) => {
                 lookup(network).is_some_and(|network| !network.may_contain(*address))
             }
-            (
-                AllocRequest::Publish { port: Some(port), .. },
-                AllocError::PortTaken { host, service, .. },
-            ) => self.ports.get(port) == Some(&(*host, service.clone())),
+            (Publish { port: Some(port), .. }, AllocError::PortTaken { host, service, .. }) => {
+                self.ports.get(port) == Some(&(*host, service.clone()))
+            }
             _ => false,
         }
     }
@@ -147,26 +131,26 @@ impl Model {
         let held = self.held_by(call.host);
         let mut new_grants = later.iter().filter(|grant| !held.contains(grant));
         let grant = match op {
-            AllocRequest::CreateNetwork { name, .. } => {
+            CreateNetwork { name, .. } => {
                 self.networks.entry(name.clone()).or_default();
                 return;
             }
-            AllocRequest::Lease { network, .. } => {
+            Lease { network, .. } => {
                 let leased = new_grants.filter_map(|grant| match grant {
                     Grant::Addresses { network: name, first, .. } if name == network => Some((grant, *first)),
                     _ => None,
                 });
                 // A block that the same request has claimed more likely results from that claim.
-                let claim = |address| AllocRequest::Claim { network: network.clone(), address };
-                leased.min_by_key(|(_, first)| call.asks.contains(&claim(*first))).map(|(grant, _)| grant)
+                let claim = |address| Claim { network: network.clone(), address };
+                leased.min_by_key(|(_, first)| call.ops.contains(&claim(*first))).map(|(grant, _)| grant)
             }
-            AllocRequest::Claim { network, address } => new_grants.find(|grant| match grant {
+            Claim { network, address } => new_grants.find(|grant| match grant {
                 Grant::Addresses { network: name, first, last } => {
                     name == network && (first..=last).contains(&address)
                 }
                 _ => false,
             }),
-            AllocRequest::Publish { port: requested, .. } => new_grants.find(|grant| {
+            Publish { port: requested, .. } => new_grants.find(|grant| {
                 matches!(grant, Grant::Port { port, .. } if requested.is_none_or(|number| number == *port))
             }),
             _ => Some(&Grant::Done),
@@ -181,20 +165,20 @@ impl Model {
         let blocks = self.networks.iter().flat_map(|(name, network)| {
             let held =
                 network.blocks.iter().filter(|(_, block)| block.host == host && block.is_held());
-            held.map(|(first, Block { last, .. })| Grant::Addresses {
+            held.map(|(&first, &Block { last, .. })| Grant::Addresses {
                 network: name.clone(),
-                first: *first,
-                last: *last,
+                first,
+                last,
             })
         });
         let ports = self.ports.iter().filter(|(_, (holder, _))| *holder == host);
-        blocks.chain(ports.map(|(port, _)| published(*port))).collect()
+        blocks.chain(ports.map(|(port, _)| port_grant(*port))).collect()
     }
 
     /// Whether a new network has the requested subnets, and shares no VNI or chosen subnet with another.
     fn is_disjoint(&self, requests: Option<&[SubnetRequest]>, created: &NetworkDefinition) -> bool {
         let networks = || self.networks.values().filter_map(|other| other.definition.as_ref());
-        let overlaps = |one: &IpNet, other: &IpNet| one.contains(other) || other.contains(one);
+        let overlaps = |a: &IpNet, b: &IpNet| a.contains(b) || b.contains(a);
         let is_valid = |(requests, subnet): (&SubnetRequest, &IpNet)| match requests {
             SubnetRequest::Given { prefix, .. } => prefix == subnet,
             _ => !networks().flat_map(|(_, subnets)| subnets).any(|other| overlaps(subnet, other)),
@@ -260,14 +244,13 @@ impl Network {
         block.map(|block| block.released_at = Some(call.begin)).is_some()
     }
 
-    /// Whether all `all` addresses of the network may be taken.
-    fn may_have_taken(&self, all: u128) -> bool {
-        let number = |address: IpAddr| match address {
-            IpAddr::V4(address) => Ipv4Addr::to_bits(address),
+    /// Whether the network may have exactly `count` addresses taken.
+    fn may_have_taken(&self, count: u128) -> bool {
+        let number = |address| match address {
+            IpAddr::V4(address) => address.to_bits(),
             IpAddr::V6(_) => unreachable!("no network here has IPv6"),
         };
         let size = |(first, block): (&IpAddr, &Block)| number(block.last) - number(*first) + 1;
-        let used: u32 = self.blocks.iter().map(size).sum();
-        self.definition.is_none() || u128::from(used) == all
+        self.definition.is_none() || count == u128::from(self.blocks.iter().map(size).sum::<u32>())
     }
 }

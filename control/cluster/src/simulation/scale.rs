@@ -9,11 +9,11 @@ use std::time::Duration;
 use ipnet::Ipv4AddrRange;
 use rand::Rng;
 
-use super::super::HostId;
-use super::super::state::{Command, RaftOperation, Reply, Request, Session, State};
 use super::{run_seeded, seeds};
+use crate::HostId;
 use crate::ipam::allocator::{AllocRequest, Grant, Pool, Settings};
 use crate::raft::types::Random;
+use crate::state::{Command, RaftOperation, Reply, Request, Session, State};
 use crate::testing::create_network;
 
 const HOSTS: u64 = 1_000;
@@ -84,10 +84,11 @@ fn simulate() {
         }
         blocks.push((host, network, first, last));
         if Random.gen_range(0..2) == 0 {
-            let (host, network, first, last) =
-                blocks.swap_remove(Random.gen_range(0..blocks.len()));
-            Ipv4AddrRange::new(first, last)
-                .for_each(|address| _ = simulation.holders.remove(&address.into()));
+            let index = Random.gen_range(0..blocks.len());
+            let (host, network, first, last) = blocks.swap_remove(index);
+            for address in Ipv4AddrRange::new(first, last) {
+                simulation.holders.remove(&address.into());
+            }
             simulation.allocate(host, AllocRequest::Return { network, first: first.into() });
         }
     }

@@ -17,16 +17,17 @@ use tokio::time::{Instant, sleep};
 
 use super::disk::Disk;
 use super::host::sorted;
+use super::invariants::InvariantChecker;
+use super::linearizability::Calls;
 use crate::ipam::allocator::Grant;
-use crate::ipam_client::grants::HeldGrants;
 use crate::raft::log_store::LogStore;
 use crate::raft::manager::Manager;
 use crate::raft::transport::{APPEND, RaftLink, VOTE};
 use crate::raft::types::Random;
 use crate::raft::view::View;
-use crate::rpc::transport::RpcError;
+use crate::rpc::RpcError;
 use crate::state::{Command, RaftOperation, Reply};
-use crate::{HostId, Role};
+use crate::{HeldGrants, HostId, Role};
 
 const SNAPSHOT_INTERVAL: u64 = 24;
 
@@ -34,11 +35,11 @@ const SNAPSHOT_INTERVAL: u64 = 24;
 pub(super) struct World {
     started: OnceCell<Instant>,
     disks: RefCell<BTreeMap<HostId, Disk>>,
-    running: RefCell<BTreeMap<HostId, Running>>,
+    running: RefCell<BTreeMap<HostId, RunningManager>>,
     /// The hosts without power.
     down: RefCell<BTreeSet<HostId>>,
     /// The view of each host that may be a manager.
-    known: RefCell<BTreeMap<HostId, View>>,
+    views: RefCell<BTreeMap<HostId, View>>,
     /// The blocked paths, as sender and receiver.
     cuts: RefCell<BTreeSet<(HostId, HostId)>>,
     /// The message loss, per thousand.
@@ -47,18 +48,20 @@ pub(super) struct World {
     pub(super) duplicates: Cell<u32>,
     /// The clock offset of each manager.
     pub(super) clocks: RefCell<BTreeMap<HostId, Duration>>,
+    pub(super) checker: RefCell<InvariantChecker>,
+    pub(super) calls: RefCell<Calls>,
 }
 
-struct Running {
+struct RunningManager {
     manager: Manager,
     task: JoinHandle<()>,
 }
 
 #[derive(Debug)]
-pub(super) struct Lost;
+pub(super) struct MessageLost;
 
 /// The log index and reply, or else the leader if one is known.
-type Submitted = Result<(u64, Reply), Option<HostId>>;
+type SubmitResult = Result<(u64, Reply), Option<HostId>>;
 
 impl World {
     /// The time since the first call.
@@ -90,7 +93,7 @@ impl World {
         };
         let task = spawn_local(async move { LocalSet::new().run_until(work).await });
         if let Ok(manager) = started.await {
-            self.running.borrow_mut().insert(id, Running { manager, task });
+            self.running.borrow_mut().insert(id, RunningManager { manager, task });
         } else {
             task.await.unwrap();
         }
@@ -98,10 +101,14 @@ impl World {
 
     pub(super) fn crash(&self, id: HostId) {
         self.down.borrow_mut().insert(id);
-        if let Some(running) = self.running.borrow_mut().remove(&id) {
-            running.task.abort();
+        if self.stop(id) {
             self.disks.borrow_mut().entry(id).and_modify(|disk| *disk = disk.lose_power());
         }
+    }
+
+    /// Stops a manager. Returns whether it was running.
+    fn stop(&self, id: HostId) -> bool {
+        self.running.borrow_mut().remove(&id).map(|running| running.task.abort()).is_some()
     }
 
     /// Kills a worker's processes or cuts its power, as far as its disk is concerned. The caller aborts
@@ -113,6 +120,14 @@ impl World {
             disk.fill(false);
         };
         self.disks.borrow_mut().entry(id).and_modify(apply_fault);
+    }
+
+    /// In half of the cases, lets a host's disk fill up, so that a crash interrupts a write.
+    pub(super) async fn prepare_crash(&self, id: HostId) {
+        if Random.r#gen() {
+            self.fill(id);
+            sleep(Duration::from_millis(Random.gen_range(0..500))).await;
+        }
     }
 
     /// Makes a host's disk fill up after a few writes.
@@ -136,21 +151,18 @@ impl World {
         if self.down.borrow().contains(&id) {
             return;
         }
-        if let Some(view) = self.view_for(id).await {
-            let mut cached = self.known.borrow_mut();
-            let cached = cached.entry(id).or_default();
-            if view.revision > cached.revision {
-                *cached = view;
-            }
+        let view = self.view_for(id).await.unwrap_or_default();
+        let mut cached = self.views.borrow().get(&id).cloned().unwrap_or_default();
+        if view.revision > cached.revision {
+            cached = view;
+            self.views.borrow_mut().insert(id, cached.clone());
         }
-        let cached = self.known.borrow().get(&id).cloned().unwrap_or_default();
         let is_manager = cached.members.get(&id).is_some_and(|member| member.role == Role::Manager);
         let needs_raft = is_manager || cached.keeping.contains(&id);
         // A manager whose write has failed stops, and restarts from its disk.
         if let Some(failure) = self.manager(id).and_then(|manager| manager.failure()) {
             assert!(matches!(failure, Fatal::StorageError(_)), "{id}: {failure}");
-            let failed = self.running.borrow_mut().remove(&id);
-            failed.inspect(|running| running.task.abort());
+            self.stop(id);
         }
         if self.disks.borrow().get(&id).is_some_and(Disk::is_full) {
             return;
@@ -161,8 +173,7 @@ impl World {
             assert!(has_log || !cached.deciding.contains(&id), "{id} has lost its Raft log");
             self.start(id).await;
         } else if !needs_raft && is_running && cached.revision > 0 {
-            let stopped = self.running.borrow_mut().remove(&id);
-            stopped.inspect(|running| running.task.abort());
+            self.stop(id);
             self.disks.borrow_mut().remove(&id);
         }
     }
@@ -171,7 +182,7 @@ impl World {
     pub(super) async fn view_for(&self, id: HostId) -> Option<View> {
         let managers: Vec<_> = self.running.borrow().keys().copied().collect();
         let target = *managers.choose(&mut Random)?;
-        self.call((id, target), async |manager| manager.machine().view()).await.ok()
+        self.call((id, target), async |manager| manager.machine.view()).await.ok()
     }
 
     pub(super) fn manager(&self, id: HostId) -> Option<Manager> {
@@ -182,23 +193,19 @@ impl World {
     pub(super) fn converged_manager(&self) -> Option<Manager> {
         let running = self.running.borrow();
         let running_managers = running.values().map(|running| &running.manager);
-        let newest = running_managers.max_by_key(|manager| manager.machine().view().revision)?;
-        let View { members, deciding, .. } = newest.machine().view();
+        let newest = running_managers.max_by_key(|manager| manager.machine.view().revision)?;
+        let View { members, deciding, .. } = newest.machine.view();
         let managers = members.iter().filter(|(_, member)| member.role == Role::Manager);
-        let is_same = |id: &HostId| {
-            running.get(id).is_some_and(|manager| {
-                *manager.manager.machine().state() == *newest.machine().state()
-            })
-        };
-        let has_converged =
-            managers.map(|(id, _)| id).eq(&deciding) && deciding.iter().all(is_same);
+        let is_same = |manager: Manager| *manager.machine.state() == *newest.machine.state();
+        let has_converged = managers.map(|(id, _)| id).eq(&deciding)
+            && deciding.iter().all(|id| self.manager(*id).is_some_and(is_same));
         has_converged.then(|| newest.clone())
     }
 
     /// A host's grants, if the managers have converged.
     pub(super) fn grants_of(&self, id: HostId) -> Option<HeldGrants> {
         let mut held = HeldGrants::default();
-        held.put(&Grant::All(self.converged_manager()?.machine().state().allocations.held_by(id)));
+        held.put(&Grant::All(self.converged_manager()?.machine.state().allocations.held_by(id)));
         Some(sorted(held))
     }
 
@@ -207,35 +214,33 @@ impl World {
     }
 
     /// Delivers a message after a random delay, or loses it.
-    async fn deliver(&self, from: HostId, to: HostId) -> Result<(), Lost> {
+    async fn deliver(&self, from: HostId, to: HostId) -> Result<(), MessageLost> {
         sleep(Duration::from_micros(Random.gen_range(100..20_000))).await;
         let is_lost = Random.gen_range(0..1_000) < self.loss.get();
-        if is_lost || self.cuts.borrow().contains(&(from, to)) { Err(Lost) } else { Ok(()) }
+        if is_lost || self.cuts.borrow().contains(&(from, to)) { Err(MessageLost) } else { Ok(()) }
     }
 
     async fn call<T>(
         &self,
         (from, to): (HostId, HostId),
         work: impl AsyncFnOnce(Manager) -> T,
-    ) -> Result<T, Lost> {
+    ) -> Result<T, MessageLost> {
         self.deliver(from, to).await?;
-        let answer = work(self.manager(to).ok_or(Lost)?).await;
+        let response = work(self.manager(to).ok_or(MessageLost)?).await;
         self.deliver(to, from).await?;
-        Ok(answer)
+        Ok(response)
     }
 
     pub(super) async fn submit(
         &self,
         link: (HostId, HostId),
         operation: RaftOperation,
-    ) -> Result<Submitted, Lost> {
+    ) -> Result<SubmitResult, MessageLost> {
         let start = self.clocks.borrow().get(&link.1).copied().unwrap_or_default();
         let command = Command { time: start + self.elapsed(), wish: operation };
         let call = self.call(link, async |manager| manager.raft.client_write(command).await);
-        Ok(match call.await? {
-            Ok(response) => Ok((response.log_id.index, response.data)),
-            Err(error) => Err(error.forward_to_leader().and_then(|leader| leader.leader_id)),
-        })
+        let result = call.await?.map(|response| (response.log_id.index, response.data));
+        Ok(result.map_err(|error| error.forward_to_leader().and_then(|leader| leader.leader_id)))
     }
 }
 
@@ -261,7 +266,7 @@ impl RaftLink for SimulatedLink {
             });
         }
         let response =
-            self.world.call(link, handle).await.map_err(|Lost| RpcError::Elsewhere(None));
+            self.world.call(link, handle).await.map_err(|MessageLost| RpcError::Elsewhere(None));
         Ok(serde_json::from_slice(&response??)?)
     }
 }

@@ -13,6 +13,7 @@
 //! with the header as associated data. NIST SP 800-38D (8.3) allows 2^32 datagrams per key, which
 //! 1,000 hosts together send in days.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
@@ -66,13 +67,13 @@ impl GossipKeyring {
 
     /// Whether a step of the [rotation](Self::rotate) is due. `now` is the cluster time.
     pub(crate) fn is_due(&self, now: Duration) -> bool {
-        self.next(now).is_some()
+        self.due_step(now).is_some()
     }
 
     /// Takes the step that is due, with `secret` for a new key. Returns whether the keyring has changed.
     pub(crate) fn rotate(&mut self, secret: SecretString, now: Duration) -> bool {
         let newest_number = self.keys.last().map_or(0, |key| key.number);
-        match self.next(now) {
+        match self.due_step(now) {
             None => return false,
             Some(Step::Add) => {
                 self.keys.retain(|key| key.number == self.primary);
@@ -89,7 +90,7 @@ impl GossipKeyring {
         true
     }
 
-    fn next(&self, now: Duration) -> Option<Step> {
+    fn due_step(&self, now: Duration) -> Option<Step> {
         let age = now.saturating_sub(self.rotated_at);
         let Some(newest) = self.keys.last() else { return Some(Step::Add) };
         let (step, min_age) = match newest.number == self.primary {
@@ -116,7 +117,7 @@ const AAD_BYTES: usize = size_of::<DatagramHeader>() - NONCE_LEN;
 #[derive(Debug, Default)]
 pub(crate) struct GossipCipher {
     primary: u32,
-    keys: Vec<(u32, RandomizedNonceKey)>,
+    keys: BTreeMap<u32, RandomizedNonceKey>,
 }
 
 impl GossipCipher {
@@ -129,7 +130,7 @@ impl GossipCipher {
     }
 
     pub(crate) fn can_seal(&self) -> bool {
-        self.key(self.primary).is_some()
+        self.keys.contains_key(&self.primary)
     }
 
     /// Encrypts a message; `None` without a key.
@@ -138,7 +139,7 @@ impl GossipCipher {
             DatagramHeader { version: VERSION, key: self.primary.into(), nonce: [0; NONCE_LEN] };
         let mut datagram = [header.as_bytes(), message].concat();
         let sealed = &mut datagram[size_of::<DatagramHeader>()..];
-        let key = self.key(self.primary)?;
+        let key = self.keys.get(&self.primary)?;
         let result =
             key.seal_in_place_separate_tag(Aad::from(&header.as_bytes()[..AAD_BYTES]), sealed);
         let (nonce, tag) = result.ok()?;
@@ -151,17 +152,10 @@ impl GossipCipher {
     /// Decrypts a datagram in place; `None` if it fails authentication.
     pub(crate) fn open<'a>(&self, datagram: &'a mut [u8]) -> Option<&'a [u8]> {
         let (header, sealed) = DatagramHeader::mut_from_prefix(datagram).ok()?;
-        if header.version != VERSION {
-            return None;
-        }
-        let key = self.key(header.key.get())?;
+        let key = self.keys.get(&header.key.get()).filter(|_| header.version == VERSION)?;
         let nonce = Nonce::assume_unique_for_key(header.nonce);
         let result = key.open_in_place(nonce, Aad::from(&header.as_bytes()[..AAD_BYTES]), sealed);
         result.ok().map(|message| &*message)
-    }
-
-    fn key(&self, number: u32) -> Option<&RandomizedNonceKey> {
-        self.keys.iter().find(|(key_number, _)| *key_number == number).map(|(_, key)| key)
     }
 }
 
@@ -171,12 +165,10 @@ mod tests {
 
     const MINUTE: Duration = Duration::from_secs(60);
 
+    type History = Vec<(Duration, GossipKeyring)>;
+
     /// Rotates the keyring for a time, and returns each of its states with its start time.
-    fn rotate(
-        keyring: &mut GossipKeyring,
-        from: Duration,
-        time: Duration,
-    ) -> Vec<(Duration, GossipKeyring)> {
+    fn rotate(keyring: &mut GossipKeyring, from: Duration, time: Duration) -> History {
         let mut history = vec![(from, keyring.clone())];
         let mut now = from;
         while now < from + time {
@@ -200,7 +192,7 @@ mod tests {
         keyring.request_rotation();
         keyring.request_rotation();
         history.extend(rotate(&mut keyring, now + 30 * 60 * MINUTE, 10 * MINUTE));
-        assert_eq!(keyring.primary, initial_key + 3, "one when it is wanted");
+        assert_eq!(keyring.primary, initial_key + 3, "one on request");
         assert!(history.iter().all(|(_, keyring)| keyring.keys.len() <= 2));
         for (number, (time, newer)) in history.iter().enumerate() {
             // A host whose view lags by the full propagation time.

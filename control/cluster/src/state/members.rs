@@ -59,7 +59,8 @@ pub struct MemberTable {
     authority: Option<Authority>,
     secrets: BTreeMap<Role, SecretString>,
     members: BTreeMap<HostId, Member>,
-    last: HostId,
+    #[serde(rename = "last")]
+    last_id: HostId,
     /// The protocol version that all hosts support. It never decreases.
     #[serde(default = "default_version")]
     version: u32,
@@ -170,6 +171,10 @@ impl MemberTable {
         &self.members
     }
 
+    pub(crate) fn managers(&self) -> impl Iterator<Item = (&HostId, &Member)> {
+        self.members.iter().filter(|(_, member)| member.role == Role::Manager)
+    }
+
     /// The CA, once the cluster is initialized.
     pub fn authority(&self) -> Option<&Authority> {
         self.authority.as_ref()
@@ -199,7 +204,7 @@ impl MemberTable {
 
     /// Whether a host was a member and has been removed.
     pub fn was_dismissed(&self, host: HostId) -> bool {
-        host <= self.last && !self.members.contains_key(&host)
+        host <= self.last_id && !self.members.contains_key(&host)
     }
 
     /// The first member whose protocol version is below `version`.
@@ -215,10 +220,11 @@ impl MemberTable {
     /// Applies a change. Returns the host that it concerns, or else the first member.
     /// After an error nothing has changed.
     pub fn apply(&mut self, change: Change) -> Result<HostId, MembershipError> {
+        let first_member = self.members.keys().next().copied().unwrap_or_default();
         match change {
             Change::Found { authority, secrets, .. } if self.may_rotate_to(&authority) => {
                 (self.authority, self.secrets) = (Some(authority), secrets);
-                Ok(self.members.keys().next().copied().unwrap_or_default())
+                Ok(first_member)
             }
             Change::Found { .. } if self.authority.is_some() => Err(MembershipError::Founded),
             Change::Found { authority, member, secrets } => {
@@ -234,11 +240,11 @@ impl MemberTable {
             }
             Change::Rotate { role, secret } => {
                 self.secrets.insert(role, secret);
-                Ok(self.members.keys().next().copied().unwrap_or_default())
+                Ok(first_member)
             }
             Change::Configure(pools) => match pools.iter().find(|pool| !pool.is_good()) {
                 Some(pool) => Err(MembershipError::NoPool(*pool)),
-                None => Ok(self.members.keys().next().copied().unwrap_or_default()),
+                None => Ok(first_member),
             },
             Change::Appoint { host, role } => {
                 if role != Role::Manager {
@@ -264,7 +270,7 @@ impl MemberTable {
     }
 
     pub(super) fn restore(&mut self, members: BTreeMap<HostId, Member>) {
-        self.last = members.keys().copied().fold(self.last, HostId::max);
+        self.last_id = members.keys().copied().fold(self.last_id, HostId::max);
         self.members = members;
         self.update_cluster_version();
     }
@@ -274,7 +280,7 @@ impl MemberTable {
         let known_host = self.known_by(member.fingerprint);
         let role = known_host.and_then(|host| Some(self.members.get(&host)?.role));
         member.role = role.map_or(member.role, |role| role.max(member.role));
-        self.put(known_host.unwrap_or(HostId(self.last.0 + 1)), member)
+        self.put(known_host.unwrap_or(HostId(self.last_id.0 + 1)), member)
     }
 
     /// Inserts or replaces a member, unless its version, name or address conflicts with the others.
@@ -289,7 +295,7 @@ impl MemberTable {
                 return Err(MembershipError::AddressTaken { address, host });
             }
         }
-        self.last = self.last.max(id);
+        self.last_id = self.last_id.max(id);
         self.members.insert(id, member);
         self.update_cluster_version();
         Ok(id)
@@ -316,8 +322,7 @@ impl MemberTable {
     }
 
     fn protect_last_manager(&self, host: HostId) -> Result<(), MembershipError> {
-        let managers = self.members.iter().filter(|(_, member)| member.role == Role::Manager);
-        let is_last = managers.map(|(host, _)| *host).eq([host]);
+        let is_last = self.managers().map(|(host, _)| *host).eq([host]);
         if is_last { Err(MembershipError::LastManager(host)) } else { Ok(()) }
     }
 }

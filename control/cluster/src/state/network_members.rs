@@ -36,13 +36,14 @@ pub struct NetworkMembers {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct HostNetworks {
     networks: BTreeSet<u32>,
-    since: u64,
+    #[serde(rename = "since")]
+    changed_at: u64,
     /// The change count at which the host last left a network.
-    #[serde(default)]
-    left: u64,
-    /// The value of `left` when the host joined each network. Zeros are omitted.
-    #[serde(default)]
-    stays: BTreeMap<u32, u64>,
+    #[serde(default, rename = "left")]
+    left_at: u64,
+    /// The value of `left_at` when the host joined each network. Zeros are omitted.
+    #[serde(default, rename = "stays")]
+    epochs: BTreeMap<u32, u64>,
 }
 
 impl MembershipEpochs {
@@ -59,13 +60,14 @@ impl NetworkMembers {
             return;
         }
         self.count += 1;
-        let HostNetworks { networks: previous, left, mut stays, .. } =
+        let HostNetworks { networks: previous, left_at, mut epochs, .. } =
             self.hosts.remove(&host).unwrap_or_default();
-        stays.retain(|vni, _| networks.contains(vni));
-        stays.extend(networks.difference(&previous).filter(|_| left > 0).map(|vni| (*vni, left)));
-        let left = if previous.is_subset(&networks) { left } else { self.count };
+        epochs.retain(|vni, _| networks.contains(vni));
+        let joined = networks.difference(&previous).filter(|_| left_at > 0);
+        epochs.extend(joined.map(|vni| (*vni, left_at)));
+        let left_at = if previous.is_subset(&networks) { left_at } else { self.count };
         let changed_vnis: Vec<_> = previous.symmetric_difference(&networks).copied().collect();
-        self.hosts.insert(host, HostNetworks { networks, since: self.count, left, stays });
+        self.hosts.insert(host, HostNetworks { networks, changed_at: self.count, left_at, epochs });
         for network in changed_vnis {
             if self.hosts.values().any(|entry| entry.networks.contains(&network)) {
                 self.changed.insert(network, self.count);
@@ -84,7 +86,7 @@ impl NetworkMembers {
     /// Continues the count at a higher number, which becomes the revision of these hosts.
     pub(super) fn restart_at(&mut self, count: u64, hosts: impl Iterator<Item = HostId>) {
         self.count = count;
-        hosts.for_each(|host| self.hosts.entry(host).or_default().since = count);
+        hosts.for_each(|host| self.hosts.entry(host).or_default().changed_at = count);
     }
 
     /// The total number of changes.
@@ -94,34 +96,34 @@ impl NetworkMembers {
 
     /// The count at the last change in any of a host's networks.
     pub fn revision(&self, host: HostId) -> u64 {
-        let Some(HostNetworks { networks, since, .. }) = self.hosts.get(&host) else { return 0 };
-        let changed = networks.iter().filter_map(|network| self.changed.get(network));
-        changed.copied().max().unwrap_or_default().max(*since)
+        let Some(entry) = self.hosts.get(&host) else { return 0 };
+        let changes = entry.networks.iter().filter_map(|network| self.changed.get(network));
+        changes.copied().fold(entry.changed_at, u64::max)
     }
 
     /// The other hosts in each of a host's networks.
     pub fn around(&self, host: HostId) -> NetworkPeers {
         let Some(local) = self.hosts.get(&host) else { return NetworkPeers::new() };
-        let mut present: NetworkPeers =
+        let mut peers: NetworkPeers =
             local.networks.iter().map(|vni| (*vni, BTreeSet::new())).collect();
         for (other, entry) in self.hosts.iter().filter(|(other, _)| **other != host) {
             for vni in entry.networks.intersection(&local.networks) {
-                present.entry(*vni).or_default().insert(*other);
+                peers.entry(*vni).or_default().insert(*other);
             }
         }
-        present
+        peers
     }
 
     /// The membership epochs of a host and of its network peers.
     pub fn stays(&self, host: HostId) -> MembershipEpochs {
         let Some(local) = self.hosts.get(&host) else { return MembershipEpochs::default() };
-        let mut stays = MembershipEpochs { own: local.left, ..MembershipEpochs::default() };
+        let mut epochs = MembershipEpochs { own: local.left_at, ..MembershipEpochs::default() };
         for (other, entry) in self.hosts.iter().filter(|(other, _)| **other != host) {
-            for (vni, stay) in entry.stays.iter().filter(|(vni, _)| local.networks.contains(vni)) {
-                stays.others.entry(*vni).or_default().insert(*other, *stay);
+            for (vni, epoch) in entry.epochs.iter().filter(|(v, _)| local.networks.contains(v)) {
+                epochs.others.entry(*vni).or_default().insert(*other, *epoch);
             }
         }
-        stays
+        epochs
     }
 }
 
@@ -131,20 +133,18 @@ mod tests {
 
     #[test]
     fn host_is_notified_only_of_changes_in_its_own_networks() {
-        let mut presence = NetworkMembers::default();
+        let mut members = NetworkMembers::default();
         let mut attend = |host, networks: &[u32]| {
             let hosts = [1, 2, 3].map(HostId);
-            let old_revisions = hosts.map(|host| presence.revision(host));
-            presence.attend(HostId(host), networks.iter().copied().collect());
+            let old_revisions = hosts.map(|host| members.revision(host));
+            members.attend(HostId(host), networks.iter().copied().collect());
             let peers = hosts.map(|host| {
-                let peers: BTreeSet<_> = presence.around(host).into_values().flatten().collect();
+                let peers: BTreeSet<_> = members.around(host).into_values().flatten().collect();
                 peers.iter().map(|h| h.0).collect()
             });
-            let notified: Vec<_> = (1..)
-                .zip(hosts)
-                .filter(|(n, host)| presence.revision(*host) > old_revisions[n - 1])
-                .collect();
-            (peers, notified.iter().map(|(_, host)| host.0).collect::<Vec<_>>())
+            let is_notified = |(host, old): &(HostId, u64)| members.revision(*host) > *old;
+            let notified = hosts.into_iter().zip(old_revisions).filter(is_notified);
+            (peers, notified.map(|(host, _)| host.0).collect::<Vec<_>>())
         };
         let no_hosts = Vec::<u64>::new;
         assert_eq!(attend(1, &[5000, 6000]), ([no_hosts(), no_hosts(), no_hosts()], vec![1]));
@@ -153,8 +153,8 @@ mod tests {
         assert_eq!(attend(3, &[7000, 6000]), ([vec![2, 3], vec![1], vec![1]], vec![1, 3]));
         assert_eq!(attend(3, &[7000, 6000]).1, no_hosts());
         assert_eq!(attend(1, &[5000]), ([vec![2], vec![1], no_hosts()], vec![1, 3]));
-        presence.forget(HostId(2));
-        assert!(presence.around(HostId(1)).values().all(BTreeSet::is_empty));
-        assert_eq!(presence.changed.keys().copied().collect::<Vec<_>>(), [5000, 6000, 7000]);
+        members.forget(HostId(2));
+        assert!(members.around(HostId(1)).values().all(BTreeSet::is_empty));
+        assert_eq!(members.changed.keys().copied().collect::<Vec<_>>(), [5000, 6000, 7000]);
     }
 }

@@ -28,7 +28,7 @@ impl State {
         if view.revision <= self.view_revision {
             return;
         }
-        (self.ring, self.view_revision) = (view.ring.clone(), view.revision);
+        (self.keyring, self.view_revision) = (view.ring.clone(), view.revision);
         let hosts = self.roster.members().keys().copied();
         for host in hosts.filter(|host| !view.members.contains_key(host)).collect::<Vec<_>>() {
             self.release(host, self.clock.now);
@@ -75,7 +75,7 @@ impl State {
                 self.allocations.restore_grants(host, grants, self.clock.now);
                 self.presence.attend(host, networks.clone());
                 // A repeated request must not get a grant that the host did not report.
-                self.last.remove(&host);
+                self.last_replies.remove(&host);
             }
         }
         self.view_revision = epoch.first_index();

@@ -16,7 +16,6 @@
 use super::RaftOperation;
 use super::catalog::{CATALOG_VERSION, CatalogChange};
 use super::members::Change;
-use crate::ipam::allocator::AllocRequest;
 
 /// This build's protocol version. It interoperates with the previous one.
 pub const VERSION: u32 = if cfg!(feature = "next") { 3 } else { 2 };
@@ -26,42 +25,16 @@ pub(crate) const CA_ROTATION: u32 = 2;
 
 /// The protocol version that introduced a command. A new command gets a higher one than all before.
 pub(crate) fn required_version(operation: &RaftOperation) -> u32 {
+    let changes_catalog = |op| CatalogChange::of(op).is_some();
     match operation {
-        RaftOperation::Serve(request) => {
-            request.asks.iter().map(operation_version).max().unwrap_or(1)
+        RaftOperation::Serve(request) if request.asks.iter().any(changes_catalog) => {
+            CATALOG_VERSION
         }
-        RaftOperation::Change(change) => change_version(change),
-        RaftOperation::Turn { .. } => 1,
+        // An empty cluster lacks no version, so this holds back only a CA rotation.
+        RaftOperation::Change(Change::Found { .. }) => CA_ROTATION,
+        RaftOperation::Serve(_) | RaftOperation::Change(_) | RaftOperation::Turn { .. } => 1,
         #[cfg(feature = "next")]
         RaftOperation::Renew(_) => 3,
-    }
-}
-
-fn operation_version(op: &AllocRequest) -> u32 {
-    match op {
-        _ if CatalogChange::of(op).is_some() => CATALOG_VERSION,
-        AllocRequest::Review
-        | AllocRequest::Attend { .. }
-        | AllocRequest::CreateNetwork { .. }
-        | AllocRequest::RemoveNetwork { .. }
-        | AllocRequest::Lease { .. }
-        | AllocRequest::Claim { .. }
-        | AllocRequest::Return { .. }
-        | AllocRequest::Publish { .. }
-        | AllocRequest::Unpublish { .. } => 1,
-    }
-}
-
-fn change_version(change: &Change) -> u32 {
-    match change {
-        // An empty cluster lacks no version, so this holds back only a CA rotation.
-        Change::Found { .. } => CA_ROTATION,
-        Change::Admit(_)
-        | Change::Update { .. }
-        | Change::Rotate { .. }
-        | Change::Appoint { .. }
-        | Change::Dismiss(_)
-        | Change::Configure(_) => 1,
     }
 }
 
@@ -85,7 +58,7 @@ mod tests {
     use crate::state::{Reply, Request, State};
     use crate::{HostId, Role};
 
-    const VERSION_1_EXAMPLES: &str = include_str!("version/1.json");
+    type Examples = BTreeMap<String, Vec<Value>>;
 
     fn contains(new: &Value, old: &Value) -> bool {
         match (new, old) {
@@ -100,10 +73,7 @@ mod tests {
     }
 
     /// Checks that the old version's examples parse, and that re-encoding them loses nothing.
-    fn check_round_trip<T: Serialize + DeserializeOwned>(
-        examples: &mut BTreeMap<String, Vec<Value>>,
-        name: &str,
-    ) {
+    fn check_round_trip<T: Serialize + DeserializeOwned>(examples: &mut Examples, name: &str) {
         for old in examples.remove(name).unwrap_or_else(|| panic!("no {name}")) {
             let parsed: T = serde_json::from_str(&old.to_string())
                 .unwrap_or_else(|error| panic!("{name}: {error} in {old}"));
@@ -114,9 +84,8 @@ mod tests {
 
     #[test]
     fn version_1_messages_and_stored_data_round_trip() {
-        let mut examples: BTreeMap<String, Vec<Value>> =
-            serde_json::from_str(VERSION_1_EXAMPLES).unwrap();
-        let examples = &mut examples;
+        let examples: &mut Examples =
+            &mut serde_json::from_str(include_str!("version/1.json")).unwrap();
         check_round_trip::<JoinRequest>(examples, "introduction");
         check_round_trip::<Admission>(examples, "admission");
         check_round_trip::<Member>(examples, "member");

@@ -102,8 +102,8 @@ impl View {
                 let mut members = std::mem::take(&mut self.members);
                 members.retain(|host, _| !hosts.contains(host));
                 members.append(&mut view.members);
-                view.networks
-                    .extend(self.networks.drain(..).filter(|a| !networks.contains(&a.name)));
+                self.networks.retain(|network| !networks.contains(&network.name));
+                view.networks.append(&mut self.networks);
                 view.networks.sort_by(|a, b| a.name.cmp(&b.name));
                 self.take(Update::View(Box::new(Self { members, ..*view })))
             }
@@ -122,11 +122,8 @@ impl View {
         let mut old: BTreeMap<_, _> = before.networks.iter().map(|net| (&net.name, net)).collect();
         self.networks
             .retain(|net| old.get(&net.name) != Some(&net) || old.remove(&net.name).is_none());
-        Update::Changes {
-            view: Box::new(self),
-            hosts,
-            networks: old.into_keys().cloned().collect(),
-        }
+        let networks = old.into_keys().cloned().collect();
+        Update::Changes { view: Box::new(self), hosts, networks }
     }
 
     /// Whether a host shares a network with this one. True if that is not known yet.

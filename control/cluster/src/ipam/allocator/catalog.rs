@@ -32,9 +32,8 @@ impl Allocations {
     }
 
     pub(crate) fn update_network(&mut self, name: &str, new: String) -> Result<(), AllocError> {
-        let total_bytes: usize = self.networks.values().map(|network| network.settings.len()).sum();
-        let network = self.networks.get_mut(name);
-        let network = network.ok_or_else(|| AllocError::NoNetwork(name.to_owned()))?;
+        let total_bytes = self.settings_bytes();
+        let network = self.network_mut(name)?;
         if new.len() > MAX_SETTINGS_BYTES
             || total_bytes - network.settings.len() + new.len() > MAX_TOTAL_SETTINGS_BYTES
             || new.bytes().any(|byte| byte < b' ')
@@ -46,17 +45,12 @@ impl Allocations {
     }
 
     fn check_service(&mut self, new: &ServiceDefinition, now: Duration) -> Result<(), AllocError> {
-        if !self.networks.contains_key(&new.network) {
-            return Err(AllocError::NoNetwork(new.network.clone()));
-        }
+        self.network_mut(&new.network)?;
         self.ports.expire(now);
         let mut count = self.ports.count();
         for &(protocol, port) in &new.ports {
             match self.ports.holder(port_key(protocol, port)) {
-                Some(Publisher { host, service, .. }) if *service != new.name => {
-                    let (service, host) = (service.clone(), *host);
-                    return Err(AllocError::PortTaken { port, service, host });
-                }
+                Some(holder) if holder.service != new.name => return Err(holder.conflict(port)),
                 Some(_) => {}
                 None => count += 1,
             }

@@ -65,9 +65,8 @@ impl Allocations {
     pub(super) fn has_room_for(&mut self, op: &AllocRequest, now: Duration) -> bool {
         match op {
             AllocRequest::CreateNetwork { settings, .. } => {
-                let total: usize = self.networks.values().map(|net| net.settings.len()).sum();
                 self.networks.len() < MAX_NETWORKS
-                    && total + settings.len() <= MAX_TOTAL_SETTINGS_BYTES
+                    && self.settings_bytes() + settings.len() <= MAX_TOTAL_SETTINGS_BYTES
                     && self.has_room_for_block(now)
             }
             AllocRequest::Lease { .. } | AllocRequest::Claim { .. } => self.has_room_for_block(now),
@@ -79,18 +78,20 @@ impl Allocations {
         }
     }
 
-    fn has_room_for_block(&mut self, now: Duration) -> bool {
-        if self.blocks() < MAX_BLOCKS {
-            return true;
-        }
-        let subnets = self.networks.values_mut().flat_map(|network| &mut network.subnets);
-        subnets.for_each(|subnet| subnet.blocks.expire(now));
-        self.blocks() < MAX_BLOCKS
+    pub(super) fn settings_bytes(&self) -> usize {
+        self.networks.values().map(|network| network.settings.len()).sum()
     }
 
-    fn blocks(&self) -> usize {
-        let subnets = self.networks.values().flat_map(|network| &network.subnets);
-        subnets.map(|subnet| subnet.blocks.count()).sum()
+    fn has_room_for_block(&mut self, now: Duration) -> bool {
+        if self.block_count() >= MAX_BLOCKS {
+            let subnets = self.networks.values_mut().flat_map(|network| &mut network.subnets);
+            subnets.for_each(|subnet| subnet.blocks.expire(now));
+        }
+        self.block_count() < MAX_BLOCKS
+    }
+
+    fn block_count(&self) -> usize {
+        self.subnets().map(|subnet| subnet.blocks.count()).sum()
     }
 }
 
@@ -99,16 +100,12 @@ mod tests {
     use super::*;
     use crate::HostId;
     use crate::ipam::allocator::{AllocError, Grant, address};
-    use crate::rpc::limits::MAX_RESPONSE_BYTES;
+    use crate::rpc::MAX_RESPONSE_BYTES;
     use crate::testing::create_network_in;
 
-    fn apply(
-        allocations: &mut Allocations,
-        op: AllocRequest,
-        seconds: u64,
-    ) -> Result<Grant, AllocError> {
+    fn apply(ipam: &mut Allocations, op: AllocRequest, seconds: u64) -> Result<Grant, AllocError> {
         assert!(op.is_bounded());
-        allocations.apply(HostId(1), op, &[], Duration::from_secs(seconds))
+        ipam.apply(HostId(1), op, &[], Duration::from_secs(seconds))
     }
 
     /// Repeats an operation until it exceeds a limit, and returns how many succeeded.

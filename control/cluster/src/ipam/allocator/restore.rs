@@ -15,8 +15,7 @@ impl Allocations {
         for (name, network) in &old_networks {
             self.vnis.release(network.vni.into(), name, now + self.settings.rest);
         }
-        for definition in definitions {
-            let NetworkDefinition { name, vni, subnets, settings } = definition;
+        for NetworkDefinition { name, vni, subnets, settings } in definitions {
             let is_same = |old: &Network| {
                 old.vni == *vni && old.subnets.iter().map(|subnet| &subnet.prefix).eq(subnets)
             };
@@ -34,10 +33,10 @@ impl Allocations {
     pub(crate) fn restore_grants(&mut self, host: HostId, grants: &HeldGrants, now: Duration) {
         self.forget(host, now);
         for AddressBlock { network, first, last } in &grants.slices {
-            let has_block = |subnet: &Subnet| {
-                first <= last && subnet.prefix.contains(first) && subnet.prefix.contains(last)
-            };
-            if let Ok(subnet) = self.subnet(network, has_block, String::new) {
+            let Some(Network { subnets, .. }) = self.networks.get_mut(network) else { continue };
+            let has_block =
+                |prefix: IpNet| first <= last && prefix.contains(first) && prefix.contains(last);
+            if let Some(subnet) = subnets.iter_mut().find(|subnet| has_block(subnet.prefix)) {
                 subnet.blocks.reassign((number(*first), number(*last)), host);
             }
         }
@@ -55,8 +54,8 @@ fn subnet(prefix: IpNet, settings: &str, now: Duration) -> Subnet {
     let configured = spec.as_ref().and_then(|spec| {
         let subnet = spec.subnets.iter().find(|subnet| subnet.prefix == prefix)?;
         let reserved = spec.reserved.iter().map(|reserved| reserved.address);
-        let kept = reserved.filter(|address| prefix.contains(address)).chain(subnet.gateway);
-        Some(Subnet::new(prefix, Some(subnet.range), &kept.collect::<Vec<_>>(), now))
+        let excluded = reserved.filter(|address| prefix.contains(address)).chain(subnet.gateway);
+        Some(Subnet::new(prefix, Some(subnet.range), &excluded.collect::<Vec<_>>(), now))
     });
     configured.unwrap_or_else(|| Subnet::new(prefix, None, &[], now))
 }

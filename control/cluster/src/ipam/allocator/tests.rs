@@ -8,16 +8,15 @@ use crate::testing::{self, subnet};
 const NOW: Duration = Duration::from_secs(1_000);
 const UNDERLAY: [IpAddr; 1] = [IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 1, 12))];
 
-fn apply(
-    ipam: &mut Allocations,
-    host: u64,
-    op: AllocRequest,
-    now: Duration,
-) -> Result<Grant, AllocError> {
+fn apply_at(ipam: &mut Allocations, host: u64, op: AllocRequest, now: Duration) -> Outcome {
     let old_networks = ipam.networks.clone();
     let result = ipam.apply(HostId(host), op, &UNDERLAY, now);
     assert!(result.is_ok() || ipam.networks.keys().eq(old_networks.keys()));
     result
+}
+
+fn apply(ipam: &mut Allocations, host: u64, op: AllocRequest) -> Outcome {
+    apply_at(ipam, host, op, NOW)
 }
 
 fn create(name: &str, subnets: Vec<SubnetRequest>, vni: Option<u32>) -> AllocRequest {
@@ -26,23 +25,18 @@ fn create(name: &str, subnets: Vec<SubnetRequest>, vni: Option<u32>) -> AllocReq
 }
 
 fn network(ipam: &mut Allocations, name: &str, subnets: Vec<SubnetRequest>) -> (u32, Vec<String>) {
-    match apply(ipam, 1, create(name, subnets, None), NOW).unwrap() {
-        Grant::Network(created) => {
-            (created.vni, created.subnets.iter().map(ToString::to_string).collect())
-        }
-        other => panic!("{other:?}"),
-    }
+    let grant = apply(ipam, 1, create(name, subnets, None)).unwrap();
+    let Grant::Network(created) = grant else { panic!("{grant:?}") };
+    (created.vni, created.subnets.iter().map(ToString::to_string).collect())
 }
 
-fn block(result: Result<Grant, AllocError>) -> (IpAddr, IpAddr) {
-    match result.unwrap() {
-        Grant::Addresses { first, last, .. } => (first, last),
-        other => panic!("{other:?}"),
-    }
+fn block(grant: Grant) -> (IpAddr, IpAddr) {
+    let Grant::Addresses { first, last, .. } = grant else { panic!("{grant:?}") };
+    (first, last)
 }
 
-fn lease(ipam: &mut Allocations, host: u64, now: Duration) -> Result<Grant, AllocError> {
-    apply(ipam, host, AllocRequest::Lease { network: "web".to_owned(), v6: false }, now)
+fn lease(ipam: &mut Allocations, host: u64, now: Duration) -> Outcome {
+    apply_at(ipam, host, AllocRequest::Lease { network: "web".to_owned(), v6: false }, now)
 }
 
 #[test]
@@ -53,17 +47,15 @@ fn networks_get_distinct_subnets_and_vnis() {
     assert_eq!(network(&mut ipam, "db", subnets).0, 4097);
     // The second subnet contains an underlay address, and the next two belong to `db`.
     assert_eq!(network(&mut ipam, "cache", Vec::new()).1, ["10.0.4.0/24"]);
-    let error = apply(&mut ipam, 2, create("web", Vec::new(), None), NOW).unwrap_err();
+    let error = apply(&mut ipam, 2, create("web", Vec::new(), None)).unwrap_err();
     assert_eq!(error, AllocError::Exists("web".to_owned()));
-    let error = apply(&mut ipam, 2, create("new", Vec::new(), Some(4097)), NOW).unwrap_err();
-    assert_eq!(
-        error.to_string(),
-        "VNI 4097 is in use by network `db`, or was recently released by it"
-    );
-    let error = apply(&mut ipam, 2, create("new", vec![SubnetRequest::V6], None), NOW).unwrap_err();
+    let error = apply(&mut ipam, 2, create("new", Vec::new(), Some(4097))).unwrap_err();
+    let message = "VNI 4097 is in use by network `db`, or was recently released by it";
+    assert_eq!(error.to_string(), message);
+    let error = apply(&mut ipam, 2, create("new", vec![SubnetRequest::V6], None)).unwrap_err();
     assert_eq!(error, AllocError::NoSubnet("IPv6: none".to_owned()));
     let request = AllocRequest::RemoveNetwork { name: "web".to_owned() };
-    assert_eq!(apply(&mut ipam, 2, request, NOW), Ok(Grant::Done));
+    assert_eq!(apply(&mut ipam, 2, request), Ok(Grant::Done));
     assert_eq!(network(&mut ipam, "next", Vec::new()), (4099, vec!["10.0.0.0/24".to_owned()]));
     let names: Vec<_> = ipam.networks().map(|network| network.name).collect();
     assert_eq!(names, ["cache", "db", "next"]);
@@ -88,7 +80,7 @@ fn pools_are_used_up_to_their_last_subnet() {
     );
     assert_eq!(usage[3], "VXLAN identifiers: 5 of 16773120");
     assert_eq!(usage[7], "addresses of `a` in 10.0.0.0/24: 3 of 256");
-    let error = apply(&mut ipam, 1, create("f", Vec::new(), None), NOW).unwrap_err();
+    let error = apply(&mut ipam, 1, create("f", Vec::new(), None)).unwrap_err();
     assert_eq!(error, AllocError::NoSubnet("10.0.0.0/22, 192.0.2.64/26".to_owned()));
 }
 
@@ -96,41 +88,30 @@ fn pools_are_used_up_to_their_last_subnet() {
 fn blocks_are_leased_until_exhaustion_and_quarantined_after_release() {
     let mut ipam = Allocations::default();
     network(&mut ipam, "web", vec![subnet("10.0.9.0/24")]);
-    let mut count = 0;
-    let error = loop {
-        match lease(&mut ipam, count % 7 + 1, NOW) {
-            Ok(_) => count += 1,
-            Err(error) => break error,
-        }
-    };
-    let held_count = (1..=7).flat_map(|host| ipam.held_by(HostId(host)));
-    let held_count: u128 =
-        held_count.map(|grant| block(Ok(grant))).map(|(a, b)| number(b) - number(a) + 1).sum();
+    let error = (1..=7).cycle().find_map(|host| lease(&mut ipam, host, NOW).err()).unwrap();
+    let blocks = (1..=7).flat_map(|host| ipam.held_by(HostId(host))).map(block);
+    let held_count: u128 = blocks.map(|(first, last)| number(last) - number(first) + 1).sum();
     assert_eq!(held_count, 253, "all but the network, gateway and broadcast addresses");
     assert_eq!(
         error.to_string(),
         "no address is left in 10.0.9.0 to 10.0.9.255 of the network `web`: 256 of 256 are \
          allocated or were recently released"
     );
-    let released = block(Ok(ipam.held_by(HostId(3)).remove(0)));
+    let released = block(ipam.held_by(HostId(3)).remove(0));
     let release = AllocRequest::Return { network: "web".to_owned(), first: released.0 };
-    assert_eq!(apply(&mut ipam, 4, release.clone(), NOW), Err(AllocError::NotHeld));
-    assert_eq!(apply(&mut ipam, 3, release, NOW), Ok(Grant::Done));
+    assert_eq!(apply(&mut ipam, 4, release.clone()), Err(AllocError::NotHeld));
+    assert_eq!(apply(&mut ipam, 3, release), Ok(Grant::Done));
     let quarantine = ipam.settings().rest;
     assert!(lease(&mut ipam, 4, NOW + quarantine - Duration::from_secs(1)).is_err());
     // Blocks are small when few addresses are free.
-    assert_eq!(block(lease(&mut ipam, 4, NOW + quarantine)), (released.0, released.0));
+    assert_eq!(block(lease(&mut ipam, 4, NOW + quarantine).unwrap()), (released.0, released.0));
     let remove = || AllocRequest::RemoveNetwork { name: "web".to_owned() };
-    let error = apply(&mut ipam, 1, remove(), NOW).unwrap_err();
-    assert!(
-        error
-            .to_string()
-            .ends_with("`web` still has endpoints or services on these hosts: 1, 2, 3, 4, 5, 6, 7"),
-        "{error}"
-    );
+    let error = apply(&mut ipam, 1, remove()).unwrap_err().to_string();
+    let message = "`web` still has endpoints or services on these hosts: 1, 2, 3, 4, 5, 6, 7";
+    assert!(error.ends_with(message), "{error}");
     (1..=7).for_each(|host| ipam.forget(HostId(host), NOW + quarantine));
     assert!((1..=7).all(|host| ipam.held_by(HostId(host)).is_empty()));
-    assert_eq!(apply(&mut ipam, 1, remove(), NOW), Ok(Grant::Done));
+    assert_eq!(apply(&mut ipam, 1, remove()), Ok(Grant::Done));
 }
 
 #[test]
@@ -138,11 +119,9 @@ fn claimed_or_reserved_address_is_refused_to_other_hosts() {
     let mut ipam = Allocations::default();
     network(&mut ipam, "web", vec![subnet("10.0.9.0/24"), subnet("fd00:9::/64")]);
     let mut claim = |host, address: &str| {
-        let op =
-            AllocRequest::Claim { network: "web".to_owned(), address: address.parse().unwrap() };
-        apply(&mut ipam, host, op, NOW)
-            .map(|grant| block(Ok(grant)).0.to_string())
-            .map_err(|e| e.to_string())
+        let (network, address) = ("web".to_owned(), address.parse().unwrap());
+        let result = apply(&mut ipam, host, AllocRequest::Claim { network, address });
+        result.map(|grant| block(grant).0.to_string()).map_err(|error| error.to_string())
     };
     for address in ["10.0.9.77", "fd00:9::77"] {
         assert_eq!(claim(1, address), Ok(address.to_owned()));
@@ -150,10 +129,8 @@ fn claimed_or_reserved_address_is_refused_to_other_hosts() {
         assert!(claim(2, address).unwrap_err().contains("is allocated to host 1,"));
     }
     for reserved in ["10.0.9.0", "10.0.9.1", "10.0.9.255", "fd00:9::", "fd00:9::1"] {
-        assert!(
-            claim(1, reserved).unwrap_err().contains("is the gateway or a reserved address"),
-            "{reserved}"
-        );
+        let error = claim(1, reserved).unwrap_err();
+        assert!(error.contains("is the gateway or a reserved address"), "{error}");
     }
     assert_eq!(claim(1, "10.0.8.1").unwrap_err(), "the network `web` has no subnet for 10.0.8.1");
 }
@@ -166,22 +143,22 @@ fn published_port_belongs_to_one_service() {
         Ok(Grant::Port { port, .. }) => port,
         other => panic!("{other:?}"),
     };
-    assert_eq!(port(apply(&mut ipam, 1, publish(Some(8080), "web"), NOW)), 8080);
-    assert_eq!(port(apply(&mut ipam, 1, publish(None, "web"), NOW)), 30_000);
+    assert_eq!(port(apply(&mut ipam, 1, publish(Some(8080), "web"))), 8080);
+    assert_eq!(port(apply(&mut ipam, 1, publish(None, "web"))), 30_000);
     assert!(ipam.publishing().into_iter().eq(["web-net"]));
     let moved = testing::publish(Some(8080), "web", "other");
-    assert_eq!(port(apply(&mut ipam, 1, moved, NOW)), 8080);
+    assert_eq!(port(apply(&mut ipam, 1, moved)), 8080);
     assert!(ipam.publishing().into_iter().eq(["other", "web-net"]));
-    assert_eq!(port(apply(&mut ipam, 2, publish(None, "db"), NOW)), 30_001);
-    let error = apply(&mut ipam, 2, publish(Some(8080), "db"), NOW).unwrap_err();
+    assert_eq!(port(apply(&mut ipam, 2, publish(None, "db"))), 30_001);
+    let error = apply(&mut ipam, 2, publish(Some(8080), "db")).unwrap_err();
     assert_eq!(error.to_string(), "port 8080 is already published for the service `web` of host 1");
     let (service, network) = ("db".to_owned(), "db-net".to_owned());
     let udp = AllocRequest::Publish { protocol: protocol::UDP, port: Some(8080), service, network };
-    assert_eq!(port(apply(&mut ipam, 2, udp, NOW)), 8080);
+    assert_eq!(port(apply(&mut ipam, 2, udp)), 8080);
     let release =
         AllocRequest::Unpublish { protocol: protocol::TCP, port: 8080, service: "web".to_owned() };
-    assert_eq!(apply(&mut ipam, 1, release, NOW), Ok(Grant::Done));
-    assert_eq!(port(apply(&mut ipam, 2, publish(Some(8080), "db"), NOW)), 8080);
-    (30_002..=32_767).for_each(|_| _ = port(apply(&mut ipam, 1, publish(None, "web"), NOW)));
-    assert_eq!(apply(&mut ipam, 1, publish(None, "web"), NOW), Err(AllocError::NoPort));
+    assert_eq!(apply(&mut ipam, 1, release), Ok(Grant::Done));
+    assert_eq!(port(apply(&mut ipam, 2, publish(Some(8080), "db"))), 8080);
+    (30_002..=32_767).for_each(|_| _ = port(apply(&mut ipam, 1, publish(None, "web"))));
+    assert_eq!(apply(&mut ipam, 1, publish(None, "web")), Err(AllocError::NoPort));
 }

@@ -4,7 +4,7 @@ use config::service::protocol_name;
 use dataplane::wire::protocol::{SCTP, TCP, UDP};
 use serde::{Deserialize, Serialize};
 
-use super::{Allocations, DYNAMIC_PORTS, FIRST_VNI, LAST_VNI, Pool, number, port_key, range};
+use super::{Allocations, DYNAMIC_PORTS, FIRST_VNI, LAST_VNI, Pool, port_key, range};
 
 /// The utilization of one cluster-wide resource.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -21,9 +21,8 @@ pub struct Usage {
 impl Allocations {
     /// The utilization of the pools, the VNIs, the dynamic ports and each network's subnets.
     pub fn usage(&self) -> Vec<Usage> {
-        let subnets = || self.networks.values().flat_map(|network| &network.subnets);
         let pools = self.settings.pools.iter().map(|pool| {
-            let in_pool = subnets().filter(|subnet| pool.base.contains(&subnet.prefix));
+            let in_pool = self.subnets().filter(|subnet| pool.base.contains(&subnet.prefix));
             let Pool { base, length } = pool;
             let subnet_bits = u32::from(length.saturating_sub(base.prefix_len()));
             let capacity = 1_u64.checked_shl(subnet_bits).unwrap_or(u64::MAX);
@@ -31,30 +30,26 @@ impl Allocations {
         });
         let networks = self.networks.iter().flat_map(|(name, network)| {
             network.subnets.iter().map(move |subnet| {
-                let used = subnet.blocks.taken(range(&subnet.prefix));
-                let span = number(subnet.prefix.broadcast()) - number(subnet.prefix.network());
-                let of = format!("addresses of `{name}` in {}", subnet.prefix);
-                usage(of, used, span.saturating_add(1))
+                let (first, last) = range(&subnet.prefix);
+                let resource = format!("addresses of `{name}` in {}", subnet.prefix);
+                let capacity = (last - first).saturating_add(1);
+                usage(resource, subnet.blocks.taken((first, last)), capacity)
             })
         });
         let used = self.vnis.taken((FIRST_VNI, LAST_VNI));
         let vnis = usage("VXLAN identifiers".to_owned(), used, LAST_VNI - FIRST_VNI + 1);
         let ports = [TCP, UDP, SCTP].map(|protocol| {
-            let [first, last] =
-                [DYNAMIC_PORTS.0, DYNAMIC_PORTS.1].map(|port| port_key(protocol, port));
-            let of = format!(
-                "published {} ports from {} to {}",
-                protocol_name(protocol),
-                DYNAMIC_PORTS.0,
-                DYNAMIC_PORTS.1
-            );
-            usage(of, self.ports.taken((first, last)), last - first + 1)
+            let (low, high) = DYNAMIC_PORTS;
+            let (first, last) = (port_key(protocol, low), port_key(protocol, high));
+            let resource =
+                format!("published {} ports from {low} to {high}", protocol_name(protocol));
+            usage(resource, self.ports.taken((first, last)), last - first + 1)
         });
         pools.chain([vnis]).chain(ports).chain(networks).collect()
     }
 }
 
-fn usage(of: String, taken: u128, all: u128) -> Usage {
-    let [taken, all] = [taken, all].map(|count| u64::try_from(count).unwrap_or(u64::MAX));
-    Usage { of, taken, all }
+fn usage(resource: String, used: u128, capacity: u128) -> Usage {
+    let [taken, all] = [used, capacity].map(|count| u64::try_from(count).unwrap_or(u64::MAX));
+    Usage { of: resource, taken, all }
 }

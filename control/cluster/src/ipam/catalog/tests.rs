@@ -108,10 +108,8 @@ fn a_refused_change_has_no_effect() {
     assert_eq!((cluster.revision(), &cluster.state.allocations), (initial, &before));
 
     cluster.allocate(WORKER, put("front", &[8081], Some(initial))).unwrap();
-    assert_eq!(
-        cluster.allocate(MANAGER, put("front", &[], Some(initial))),
-        Err(AllocError::NotHeld)
-    );
+    let outdated = put("front", &[], Some(initial));
+    assert_eq!(cluster.allocate(MANAGER, outdated), Err(AllocError::NotHeld));
     cluster.allocate(WORKER, publish(Some(8080), "other", "web")).unwrap();
 }
 

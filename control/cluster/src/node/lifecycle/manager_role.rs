@@ -12,14 +12,14 @@ use super::LocalNode;
 use crate::epoch::Epoch;
 use crate::node::maintenance::MaintenanceError;
 use crate::node::rollback::{self, newest_revision};
-use crate::node::status::{Prober, StatusRequest};
+use crate::node::status::{Prober, Status, StatusRequest};
 use crate::node::thread::Error;
 use crate::raft::log_store::LogStore;
 use crate::raft::manager::{self, FILE_NAME, Manager, SNAPSHOT_INTERVAL};
 use crate::raft::restart::replay;
 use crate::raft::transport::RpcLink;
-use crate::rpc::client::RpcClient;
-use crate::rpc::transport::RpcError;
+use crate::rpc::paths::STATUS_PATH;
+use crate::rpc::{RpcClient, RpcError};
 use crate::state::State;
 use crate::state::members::addresses;
 use crate::{HostId, Role};
@@ -42,7 +42,7 @@ impl LocalNode {
         };
         if !needs_raft {
             self.delete_raft_log().await;
-        } else if let Some(revision) = self.handler.rollback.lost_revision() {
+        } else if let Some(revision) = self.handler.rollback.lost_revision.get() {
             self.stop_raft().await;
             return Err(self.note_rollback(revision));
         } else if let Some(failure) = manager.failure() {
@@ -74,10 +74,10 @@ impl LocalNode {
             self.restart_view_polling();
             self.review_grants();
         }
-        if let Some(manager) = self.handler.local.announced.take()
+        if let Some(manager) = self.handler.local.announced_manager.take()
             && self.credentials.view.revision < epoch.first_index()
         {
-            self.announced = Some(manager);
+            self.announced_manager = Some(manager);
             self.update_managers();
             self.restart_view_polling();
         }
@@ -85,9 +85,9 @@ impl LocalNode {
 
     /// The state after the last entry of this host's Raft log.
     pub(crate) async fn logged_state(&self) -> Result<State, MaintenanceError> {
-        let path = self.directory.join(FILE_NAME);
+        let path = self.resources.directory.join(FILE_NAME);
         let log = match self.handler.manager() {
-            Some(manager) => manager.machine().log().clone(),
+            Some(manager) => manager.machine.log.clone(),
             None if path.exists() => LogStore::open(&path)?,
             None => return Err(MaintenanceError::NoLog),
         };
@@ -97,7 +97,7 @@ impl LocalNode {
     pub(super) async fn start_raft(&mut self) -> Result<Manager, Error> {
         let host = self.host_id();
         let log = self.open_log().await?;
-        let (prober, addresses) = (self.prober.clone(), self.handler.addresses());
+        let (prober, addresses) = (self.prober.clone(), Rc::clone(&self.handler.addresses));
         let connect = move |to, node: &BasicNode| {
             let target = node.addr.parse().ok().zip(prober.tls_for(Some(to)).ok());
             let client = target.map(|(address, tls)| RpcClient::new(address, tls));
@@ -105,14 +105,14 @@ impl LocalNode {
         };
         let manager = Manager::start(host, log, connect.clone(), SNAPSHOT_INTERVAL).await?;
         // A recovery writes the log before the credentials.
-        self.credentials.epoch = self.credentials.epoch.max(manager.machine().state().roster.epoch);
+        self.credentials.epoch = self.credentials.epoch.max(manager.machine.state().roster.epoch);
         self.prober.trust.note_epoch(self.credentials.epoch);
         self.handler.set_manager(manager.clone(), self.credentials.epoch);
-        self.manager_tasks.spawn_local(manager.clone().run_timers(connect));
-        self.manager_tasks.spawn_local(manager.clone().reconcile_voters());
-        self.manager_tasks.spawn_local(manager.clone().rotate_gossip_keys_when_due());
+        self.tasks.raft.spawn_local(manager.clone().run_timers(connect));
+        self.tasks.raft.spawn_local(manager.clone().reconcile_voters());
+        self.tasks.raft.spawn_local(manager.clone().rotate_gossip_keys_when_due());
         if self.credentials.epoch > Epoch::default() {
-            self.manager_tasks.spawn_local(announce(manager.clone(), self.prober.clone(), host));
+            self.tasks.raft.spawn_local(announce(manager.clone(), self.prober.clone(), host));
         }
         Ok(manager)
     }
@@ -130,7 +130,7 @@ impl LocalNode {
             self.delete_raft_log().await;
             is_voter = false;
         }
-        let log = Manager::open_log(&self.directory, is_voter)?;
+        let log = Manager::open_log(&self.resources.directory, is_voter)?;
         if log.is_sole_voter(host) {
             let revision = newest_revision(&self.prober, self.other_addresses()).await;
             let revision = revision.max(self.credentials.view.revision);
@@ -149,17 +149,17 @@ impl LocalNode {
 
     pub(super) async fn delete_raft_log(&mut self) {
         self.stop_raft().await;
-        Manager::forget(&self.directory);
+        Manager::forget(&self.resources.directory);
         self.is_dirty |= self.credentials.lost_revision.take().is_some();
     }
 
     pub(super) async fn stop_raft(&mut self) {
-        self.manager_tasks.shutdown().await;
-        if let Some(manager) = self.handler.take_manager() {
+        self.tasks.raft.shutdown().await;
+        if let Some(manager) = self.handler.manager.take() {
             // An error means that Raft has ended already.
             let _ = manager.raft.shutdown().await;
             // Long polls keep the log's file locked.
-            self.handler.revoke();
+            self.handler.revocation.notify_waiters();
         }
     }
 }
@@ -170,14 +170,14 @@ async fn announce(manager: Manager, prober: Prober, id: HostId) {
     let mut followers = BTreeSet::from([id]);
     loop {
         let (first_index, manager, peers) = {
-            let roster = &manager.machine().state().roster;
+            let roster = &manager.machine.state().roster;
             followers.retain(|host| *host == id || roster.members().contains_key(host));
             let peers: Vec<_> =
                 addresses(roster.members()).filter(|(host, _)| !followers.contains(host)).collect();
             (roster.epoch.first_index(), roster.members().get(&id).map(|m| m.address), peers)
         };
         let request = StatusRequest { manager, ..StatusRequest::default() };
-        let statuses = prober.statuses(peers, request).await.into_iter();
+        let statuses = prober.call_all::<Status>(peers, STATUS_PATH, request).await.into_iter();
         followers.extend(statuses.filter(|(_, peer)| peer.revision >= first_index).map(|(h, _)| h));
         sleep(ANNOUNCE_INTERVAL).await;
     }

@@ -28,12 +28,11 @@ impl LocalNode {
         let current = &self.credentials.admission;
         let issuer = self.handler.manager();
         let has_other_authority = issuer.as_ref().is_some_and(|manager| {
-            let state = manager.machine().state();
+            let state = manager.machine.state();
             state.roster.authority().is_some_and(|ca| ca.certificate != current.authority)
         });
         let is_rotated = has_other_authority || self.prober.trust.has_seen_other_authority();
-        let is_paused =
-            self.clock_skew_seen_at.is_some_and(|seen_at| seen_at.elapsed() < WRONG_CLOCK_INTERVAL);
+        let is_paused = self.clock_skew_seen_at.is_some_and(|t| t.elapsed() < WRONG_CLOCK_INTERVAL);
         let is_raft_member = self.credentials.view.keeping.contains(&current.host);
         let has_other_role = match current.role {
             Role::Worker => self.is_manager(),
@@ -43,20 +42,18 @@ impl LocalNode {
         if !(is_rotated || is_outdated || self.is_renewal_due() && !is_paused) {
             return Ok(());
         }
-        let presented = self_signed_certificate(&self.identity);
+        let presented = self_signed_certificate(&self.resources.identity);
         let issued = issuer.and_then(|manager| manager.issue(presented, current.host).ok());
         // A manager that is catching up may have an old role or CA in its state.
-        let is_current =
-            |new: &Admission| new.role == Role::Manager && new.authority == current.authority;
-        if let Some(admission) =
-            issued.filter(|new| is_current(new) && (is_outdated || self.is_renewal_due()))
-        {
+        let renewed =
+            issued.filter(|new| new.role == Role::Manager && new.authority == current.authority);
+        if let Some(admission) = renewed.filter(|_| is_outdated || self.is_renewal_due()) {
             return self.install_certificate(admission);
         }
-        while self.renewal_task.try_join_next().is_some() {}
-        if self.renewal_task.is_empty() {
+        while self.tasks.renewal.try_join_next().is_some() {}
+        if self.tasks.renewal.is_empty() {
             let (managers, events) = (self.session.managers.clone(), self.event_sender.clone());
-            self.renewal_task.spawn_local(async move {
+            self.tasks.renewal.spawn_local(async move {
                 match managers.call(RENEW_PATH, &()).await {
                     Ok(admission) => _ = events.send(NodeEvent::Renewed(admission)),
                     Err(error) => {
@@ -71,14 +68,14 @@ impl LocalNode {
 
     /// Presents a new certificate from now on, and trusts only its CA.
     pub(crate) fn install_certificate(&mut self, admission: Admission) -> Result<(), Error> {
-        self.replica.set_signer(signer(&admission, &self.identity)?);
-        self.prober.tls.show(certified(&admission, &self.identity)?);
+        self.replica.set_signer(signer(&admission, &self.resources.identity)?);
+        self.prober.tls.show(certified(&admission, &self.resources.identity)?);
         let is_rotated = self.prober.trust.set_authority(der(&admission.authority)?);
-        (self.credentials.admitted, self.credentials.admission) = (admission.issued(), admission);
+        (self.credentials.issued_at, self.credentials.admission) = (admission.issued(), admission);
         self.is_dirty = true;
         self.clock_skew_seen_at = self.is_renewal_due().then(Instant::now);
         if self.clock_skew_seen_at.is_some() {
-            let (now, issued) = (since_epoch(), self.credentials.admitted);
+            let (now, issued) = (since_epoch(), self.credentials.issued_at);
             tracing::warn!(
                 "this host's clock is {} s {} the leader's: synchronize the clocks",
                 now.abs_diff(issued).as_secs(),
@@ -90,7 +87,7 @@ impl LocalNode {
         }
         tracing::info!(authority = %self.prober.trust.authority(), "switched to the new cluster CA");
         // The old CA may have vouched for these connections. Clients see the new CA when they return.
-        self.handler.revoke();
+        self.handler.revocation.notify_waiters();
         self.restart_view_polling();
         self.sync_tasks.clear();
         self.update_sync_tasks()
@@ -98,8 +95,8 @@ impl LocalNode {
 
     /// Whether half of the certificate's lifetime has passed, or it was issued in the future.
     fn is_renewal_due(&self) -> bool {
-        let (now, admitted) = (since_epoch(), self.credentials.admitted);
-        now > admitted + LIFETIME / 2 || now + MAX_CLOCK_SKEW < admitted
+        let (now, issued_at) = (since_epoch(), self.credentials.issued_at);
+        now > issued_at + LIFETIME / 2 || now + MAX_CLOCK_SKEW < issued_at
     }
 }
 
@@ -120,5 +117,5 @@ pub(crate) fn certified(admission: &Admission, identity: &Identity) -> Result<Ce
 /// Signs this host's records. Earlier releases read only the first of their two certificates.
 pub(super) fn signer(admission: &Admission, identity: &Identity) -> Result<RecordSigner, Error> {
     let chain = admission.certificate.clone() + &pem(self_signed_certificate(identity));
-    Ok(RecordSigner::new(chain, &identity.certified)?)
+    Ok(RecordSigner::new(chain, &*identity.certified.key)?)
 }

@@ -9,7 +9,6 @@ use crate::Liveness;
 use crate::node::admin_client::AdminClient;
 use crate::node::duplicate;
 use crate::node::health::Health;
-use crate::node::lifecycle::{LocalNode, NodeResources};
 use crate::node::maintenance::{Backup, MaintenanceError, Recovered, Rotated};
 use crate::node::recovery::StagedEpoch;
 
@@ -24,7 +23,7 @@ impl Thread {
                 event_loop.admin_tasks.spawn_local(async { _ = reply_to.send(health.await) });
             }
             None => {
-                let problem = event_loop.original.map(duplicate::explanation);
+                let problem = event_loop.clone_of.map(duplicate::explanation);
                 let _ = reply_to.send(Health { problem, ..Health::default() });
             }
         })
@@ -69,10 +68,8 @@ impl EventLoop {
             (None, None) => return Err(MaintenanceError::NoLog),
         };
         self.clear_stale_grants()?;
-        let membership = self.member.as_ref().map(LocalNode::membership);
-        let NodeResources { identity, directory, .. } = &self.resources;
-        let staged =
-            StagedEpoch::prepare(state, info.clone(), membership, identity, directory).await?;
+        let previous = self.member.as_ref();
+        let staged = StagedEpoch::prepare(state, info.clone(), previous, &self.resources).await?;
         // A new failure detector never declares a host dead that has not answered it once.
         for host in staged.unreachable.keys() {
             self.emit(ClusterEvent::Liveness(*host, Liveness::Dead));
@@ -83,10 +80,8 @@ impl EventLoop {
         };
         let (credentials, outcome) = match staged.commit(&self.resources.directory) {
             Ok((credentials, recovered)) => {
-                tracing::warn!(
-                    epoch = recovered.epoch,
-                    "recovered the cluster as its only manager"
-                );
+                let epoch = recovered.epoch;
+                tracing::warn!(epoch, "recovered the cluster as its only manager");
                 (Some(credentials), Ok(recovered))
             }
             Err(error) => (old_credentials, Err(error.into())),

@@ -1,9 +1,8 @@
 //! Tests with several hosts on loopback, each with its own cluster thread and state directory.
 
-mod certificates;
 mod flooding;
 mod moved;
-mod restart;
+mod stored_state;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -20,7 +19,7 @@ use crate::ipam::allocator::AllocError;
 use crate::ipam::catalog::{CatalogEntry, SwarmObject};
 use crate::node::status::Prober;
 use crate::records::{EndpointRecord, Item};
-use crate::testing::{create_network as create, publish};
+use crate::testing::{create_network as create, publish, run_local};
 
 /// The timeout of any step. It allows for an election.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -34,7 +33,7 @@ struct Host {
     records: BTreeMap<HostId, Vec<EndpointRecord>>,
     services: BTreeMap<HostId, Vec<Item>>,
     liveness: BTreeMap<HostId, Liveness>,
-    refused: u64,
+    rejected: u64,
 }
 
 impl Host {
@@ -46,8 +45,8 @@ impl Host {
         let identity = Identity::open(directory.path()).unwrap();
         let (thread, events, view) = Thread::start(identity, directory.path().to_owned()).unwrap();
         let view = view.unwrap_or_default();
-        let (records, services, liveness, refused) = Default::default();
-        Self { number, directory, thread, events, view, records, services, liveness, refused }
+        let (records, services, liveness, rejected) = Default::default();
+        Self { number, directory, thread, events, view, records, services, liveness, rejected }
     }
 
     fn restart(self) -> Self {
@@ -62,8 +61,18 @@ impl Host {
         NodeInfo { name, listen: address, address, underlay: vec![address.ip()] }
     }
 
-    fn execute(&self, order: AdminCommand) -> Result<AdminReply, Error> {
-        self.thread.order(order).blocking_recv().unwrap()
+    fn execute(&self, command: AdminCommand) -> Result<AdminReply, Error> {
+        self.thread.order(command).blocking_recv().unwrap()
+    }
+
+    fn allocate(&self, request: AllocRequest) -> Result<Grant, GrantError> {
+        self.thread.ask(request).blocking_recv().unwrap()
+    }
+
+    fn publish(&self, networks: &[u32], endpoints: Vec<EndpointRecord>) {
+        let records = endpoints.into_iter().map(Item::Endpoint).chain(service_records(networks));
+        let networks = networks.iter().copied().collect();
+        self.thread.tell(records::LocalRecords { records: records.collect(), networks });
     }
 
     fn init(&self, cluster: u8) {
@@ -71,10 +80,9 @@ impl Host {
     }
 
     fn token(&self, role: Role) -> Token {
-        match self.execute(AdminCommand::Token(role, false)).unwrap() {
-            AdminReply::Token(token) => token,
-            other => panic!("{other:?}"),
-        }
+        let reply = self.execute(AdminCommand::Token(role, false)).unwrap();
+        let AdminReply::Token(token) = reply else { panic!("{reply:?}") };
+        token
     }
 
     fn join(&self, cluster: u8, token: Token, manager: &Self) -> Result<AdminReply, Error> {
@@ -93,9 +101,13 @@ impl Host {
 
     /// Waits until this host has exactly these endpoints of another.
     fn wait_for_records(&mut self, of: u64, expected: &[EndpointRecord]) {
-        let has_them =
+        let has_records =
             |host: &Self| host.records.get(&HostId(of)).is_some_and(|all| all == expected);
-        self.wait_until(&format!("{} records of host {of}", expected.len()), has_them);
+        self.wait_until(&format!("{} records of host {of}", expected.len()), has_records);
+    }
+
+    fn wait_for_liveness(&mut self, of: u64, expected: Liveness) {
+        self.wait_until(expected.name(), |host| host.liveness.get(&HostId(of)) == Some(&expected));
     }
 
     fn wait_for_view(&mut self, description: &str, condition: impl Fn(&View) -> bool) {
@@ -115,10 +127,8 @@ impl Host {
                         remote.records.iter().filter(|item| !matches!(item, Item::Endpoint(_)));
                     self.services.insert(host, items.cloned().collect());
                 }
-                Ok(ClusterEvent::Liveness(host, liveness)) => {
-                    _ = self.liveness.insert(host, liveness)
-                }
-                Ok(ClusterEvent::Refused(count)) => self.refused = count,
+                Ok(ClusterEvent::Liveness(host, state)) => _ = self.liveness.insert(host, state),
+                Ok(ClusterEvent::Refused(count)) => self.rejected = count,
                 Err(_) => std::thread::sleep(Duration::from_millis(5)),
             }
         }
@@ -146,12 +156,17 @@ fn call_as_member<T: DeserializeOwned>(
     let credentials = NodeCredentials::load(directory).unwrap().unwrap();
     let prober = credentials.prober(&Identity::open(directory).unwrap()).unwrap();
     let prober = Prober { timeout: TEST_TIMEOUT, ..prober };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    LocalSet::new().block_on(&runtime, prober.call(None, manager, path, body))
+    run_local(prober.call(None, manager, path, body))
 }
 
-fn names(view: &View) -> BTreeSet<&str> {
-    view.members.values().map(|member| &*member.name).collect()
+fn has_members(numbers: &[u8]) -> impl Fn(&View) -> bool {
+    let names: BTreeSet<_> = numbers.iter().map(|number| format!("host-{number}")).collect();
+    move |view| names == view.members.values().map(|member| member.name.clone()).collect()
+}
+
+fn assert_fails_with<T: fmt::Debug>(result: Result<T, impl ToString>, reason: &str) {
+    let error = result.unwrap_err().to_string();
+    assert!(error.contains(reason), "{error}");
 }
 
 fn has_voters(hosts: &[u64]) -> impl Fn(&View) -> bool {
@@ -165,7 +180,7 @@ fn cluster_survives_the_loss_and_removal_of_its_first_manager() {
     first.init(1);
     second.join(1, first.token(Role::Worker), &first).unwrap();
     for host in [&mut first, &mut second] {
-        host.wait_for_view("two hosts", |view| names(view) == BTreeSet::from(["host-1", "host-2"]));
+        host.wait_for_view("two hosts", has_members(&[1, 2]));
     }
     third.join(1, first.token(Role::Manager), &first).unwrap();
     second.execute(AdminCommand::Appoint("host-2".to_owned(), Role::Manager)).unwrap_err();
@@ -181,63 +196,54 @@ fn cluster_survives_the_loss_and_removal_of_its_first_manager() {
         assert!(started.elapsed() < TEST_TIMEOUT, "{error}");
     }
     let mut first = Host::start_in(1, directory);
-    assert_eq!(names(&first.view).len(), 3, "the stored view");
-    first.wait_for_view("all hosts", |view| names(view).len() == 4);
+    assert_eq!(first.view.members.len(), 3, "the stored view");
+    first.wait_for_members(4);
     first.execute(AdminCommand::Leave(false)).unwrap_err();
     second.execute(AdminCommand::Appoint("host-1".to_owned(), Role::Worker)).unwrap();
     first.wait_for_view("two managers", has_voters(&[2, 3]));
     first.execute(AdminCommand::Leave(false)).unwrap();
     first.wait_for_members(0);
-    second.wait_for_view("three hosts", |view| {
-        names(view) == BTreeSet::from(["host-2", "host-3", "host-4"])
-    });
+    second.wait_for_view("three hosts", has_members(&[2, 3, 4]));
     let mut first = first.restart();
     assert!(first.view.members.is_empty());
-    let result = first.join(1, second.token(Role::Worker), &third);
-    assert!(result.is_ok(), "{result:?}");
+    first.join(1, second.token(Role::Worker), &third).unwrap();
     first.wait_for_view("its new number", |view| view.members.contains_key(&HostId(5)));
 }
 
 #[test]
 fn join_requires_a_current_token_of_this_cluster() {
-    let [first, other, guest] = [1, 2, 3].map(Host::start);
+    let [first, other, joiner] = [1, 2, 3].map(Host::start);
     first.init(2);
     other.init(3);
-    let error_text = |result: Result<AdminReply, Error>| result.unwrap_err().to_string();
-    let error = error_text(guest.join(2, other.token(Role::Worker), &first));
-    assert!(error.contains("certificate"), "{error}");
+    assert_fails_with(joiner.join(2, other.token(Role::Worker), &first), "certificate");
     let old_token = first.token(Role::Worker);
     let guessed = Token { secret: other.token(Role::Worker).secret, ..old_token.clone() };
-    let error = error_text(guest.join(2, guessed, &first));
-    assert!(error.contains("invalid join token"), "{error}");
+    assert_fails_with(joiner.join(2, guessed, &first), "invalid join token");
     first.execute(AdminCommand::Token(Role::Worker, true)).unwrap();
-    assert!(error_text(guest.join(2, old_token, &first)).contains("invalid join token"));
-    guest.join(2, first.token(Role::Worker), &first).unwrap();
-    assert!(error_text(guest.execute(AdminCommand::Found(guest.node_info(2)))).contains("already"));
-    let error = error_text(guest.execute(AdminCommand::Token(Role::Manager, false)));
-    assert!(error.contains("only managers"), "{error}");
+    assert_fails_with(joiner.join(2, old_token, &first), "invalid join token");
+    joiner.join(2, first.token(Role::Worker), &first).unwrap();
+    assert_fails_with(joiner.execute(AdminCommand::Found(joiner.node_info(2))), "already");
+    assert_fails_with(joiner.execute(AdminCommand::Token(Role::Manager, false)), "only managers");
     let (late, started) = (Host::start(4), Instant::now());
-    let error = error_text(late.join(2, first.token(Role::Worker), &guest));
-    assert!(error.contains("is a worker") && started.elapsed() < TEST_TIMEOUT / 6, "{error}");
+    assert_fails_with(late.join(2, first.token(Role::Worker), &joiner), "is a worker");
+    assert!(started.elapsed() < TEST_TIMEOUT / 6);
 }
 
 #[test]
 fn token_of_a_swarm_node_binds_the_host_to_that_node_only() {
-    let ([mut first], guest) = (form_cluster(41), Host::start(2));
+    let ([mut first], joiner) = (form_cluster(41), Host::start(2));
     let node = SwarmObject::new("swarm".to_owned(), "node2".to_owned());
     let token = first.token(Role::Worker).for_node(&node).unwrap();
     for (from, to) in [("node2", "node3"), ("-swarm-node2", "")] {
         let altered = token.to_string().replace(from, to).parse().unwrap();
-        let error = guest.join(41, altered, &first).unwrap_err().to_string();
-        assert!(error.contains("invalid join token"), "{error}");
+        assert_fails_with(joiner.join(41, altered, &first), "invalid join token");
     }
-    guest.join(41, token.clone(), &first).unwrap();
+    joiner.join(41, token.clone(), &first).unwrap();
     let binding = CatalogEntry::Node(HostId(2), node).to_envelope();
     first.wait_for_view("the binding", |view| view.networks.contains(&binding));
     assert_eq!(first.view.members[&HostId(2)].role, Role::Worker);
     first.execute(AdminCommand::Token(Role::Worker, true)).unwrap();
-    let error = Host::start(3).join(41, token, &first).unwrap_err().to_string();
-    assert!(error.contains("invalid join token"), "{error}");
+    assert_fails_with(Host::start(3).join(41, token, &first), "invalid join token");
 }
 
 #[test]
@@ -247,11 +253,11 @@ fn reinstalled_swarm_node_replaces_its_member_unless_that_is_running() {
     let node = SwarmObject::new("swarm".to_owned(), "node2".to_owned());
     let token = first.token(Role::Worker).for_node(&node).unwrap();
     old.join(42, token.clone(), &first).unwrap();
-    first.wait_until("it is alive", |host| host.liveness.get(&HostId(2)) == Some(&Liveness::Alive));
+    first.wait_for_liveness(2, Liveness::Alive);
     old.wait_for_members(2);
     let seeds = vec![Seed::Address(first.node_info(42).address)];
     let result = new.execute(AdminCommand::Join(new.node_info(43), token.clone(), seeds));
-    assert!(result.unwrap_err().to_string().contains("already named"));
+    assert_fails_with(result, "already named");
     old.stop();
     new.join(42, token, &first).unwrap();
     first.wait_for_view("the new member", |view| view.members.keys().eq(&[HostId(1), HostId(3)]));
@@ -279,12 +285,6 @@ fn records(vni: u32, count: u32) -> Vec<EndpointRecord> {
     endpoints
 }
 
-fn local_records(networks: &[u32], records: Vec<EndpointRecord>) -> records::LocalRecords {
-    let records =
-        records.into_iter().map(Item::Endpoint).chain(service_records(networks)).collect();
-    records::LocalRecords { records, networks: networks.iter().copied().collect() }
-}
-
 /// A service in each network, with a failing backend.
 fn service_records(networks: &[u32]) -> Vec<Item> {
     let services = networks.iter().map(|&vni| {
@@ -302,9 +302,9 @@ fn service_records(networks: &[u32]) -> Vec<Item> {
 fn hosts_receive_records_only_for_their_own_networks() {
     let [first, mut second, mut third] = [1, 2, 3].map(Host::start);
     let endpoints = [records(5000, 67), records(6000, 3)].concat();
-    first.thread.tell(local_records(&[5000, 6000], endpoints));
-    second.thread.tell(local_records(&[5000], Vec::new()));
-    third.thread.tell(local_records(&[7000], Vec::new()));
+    first.publish(&[5000, 6000], endpoints);
+    second.publish(&[5000], Vec::new());
+    third.publish(&[7000], Vec::new());
     first.init(5);
     let token = first.token(Role::Worker);
     for host in [&mut second, &mut third] {
@@ -316,24 +316,18 @@ fn hosts_receive_records_only_for_their_own_networks() {
     });
     third.wait_for_members(3);
     assert!(third.records.is_empty() && third.services.is_empty(), "they share no network");
-    first.thread.tell(local_records(&[5000, 6000], records(6000, 1)));
+    first.publish(&[5000, 6000], records(6000, 1));
     second.wait_for_records(1, &[]);
-    third.thread.tell(local_records(&[7000, 6000], records(6000, 1)));
+    third.publish(&[7000, 6000], records(6000, 1));
     third.wait_for_records(1, &records(6000, 1));
     let mut first = first.restart();
-    first.thread.tell(local_records(&[6000], records(6000, 2)));
+    first.publish(&[6000], records(6000, 2));
     third.wait_for_records(1, &records(6000, 2));
     first.wait_for_records(3, &records(6000, 1));
 }
 
 fn lease() -> AllocRequest {
     AllocRequest::Lease { network: "web".to_owned(), v6: false }
-}
-
-impl Host {
-    fn allocate(&self, ask: AllocRequest) -> Result<Grant, GrantError> {
-        self.thread.ask(ask).blocking_recv().unwrap()
-    }
 }
 
 #[test]
@@ -352,8 +346,7 @@ fn pool_usage_is_reported_and_exhaustion_names_the_pool() {
     first.allocate(publish(None, "web", &created.name)).unwrap();
     assert_eq!(used(), [(1, 2), (1, (1 << 24) - 4096), (1, 2768), (0, 2768)]);
     first.allocate(create("db")).unwrap();
-    let error = first.allocate(create("more")).unwrap_err().to_string();
-    assert!(error.contains("172.30.0.0/23"), "{error}");
+    assert_fails_with(first.allocate(create("more")), "172.30.0.0/23");
 }
 
 #[test]
@@ -383,8 +376,7 @@ fn managers_grant_each_address_to_one_host() {
     drop(first.thread);
     let mut second = second.restart();
     assert_eq!(second.thread.held().slices, remaining);
-    let error = second.allocate(lease()).unwrap_err().to_string();
-    assert!(error.contains("cannot connect"), "{error}");
+    assert_fails_with(second.allocate(lease()), "cannot connect");
     second.execute(AdminCommand::Leave(true)).unwrap();
     second.wait_for_members(0);
     assert!(second.thread.held().slices.is_empty());
@@ -394,12 +386,10 @@ fn managers_grant_each_address_to_one_host() {
 fn stopped_host_is_declared_dead_and_resyncs_after_restart() {
     let [mut first, mut second, third] = form_cluster(6);
     let networks: &[u32] = &[5000];
-    second.thread.tell(local_records(networks, Vec::new()));
-    third.thread.tell(local_records(networks, records(5000, 3)));
-    let has_liveness =
-        |liveness| move |host: &Host| host.liveness.get(&HostId(3)) == Some(&liveness);
+    second.publish(networks, Vec::new());
+    third.publish(networks, records(5000, 3));
     for host in [&mut first, &mut second] {
-        host.wait_until("that it is alive", has_liveness(Liveness::Alive));
+        host.wait_for_liveness(3, Liveness::Alive);
     }
     first.execute(AdminCommand::RotateKeys).unwrap();
     second.wait_until("its records", |host| host.records.contains_key(&HostId(3)));
@@ -407,23 +397,23 @@ fn stopped_host_is_declared_dead_and_resyncs_after_restart() {
     let stopped = Instant::now();
     let directory = third.stop();
     for host in [&mut first, &mut second] {
-        host.wait_until("that it is dead", has_liveness(Liveness::Dead));
+        host.wait_for_liveness(3, Liveness::Dead);
         println!("figure: known to be dead after {:.2?}", stopped.elapsed());
     }
     let restarted = Instant::now();
     let mut third = Host::start_in(3, directory);
-    third.thread.tell(local_records(networks, records(5000, 2)));
+    third.publish(networks, records(5000, 2));
     for host in [&mut first, &mut second] {
-        host.wait_until("that it is back", has_liveness(Liveness::Alive));
+        host.wait_for_liveness(3, Liveness::Alive);
         println!("figure: known to be back after {:.2?}", restarted.elapsed());
     }
     second.wait_for_records(3, &records(5000, 2));
     third.wait_until("the others", |host| host.liveness.values().eq([&Liveness::Alive; 2]));
     // Unauthenticated datagrams are rejected. Those that arrived before this host had the keys count too.
-    let refused_before = third.refused;
+    let rejected_before = third.rejected;
     let outsider = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     for length in [0, 1, 17, 67, 1_400] {
         outsider.send_to(&vec![1; length], third.node_info(6).address).unwrap();
     }
-    third.wait_until("the rejected datagrams", |host| host.refused >= refused_before + 5);
+    third.wait_until("the rejected datagrams", |host| host.rejected >= rejected_before + 5);
 }

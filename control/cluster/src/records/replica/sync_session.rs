@@ -17,10 +17,9 @@ use crate::HostId;
 use crate::raft::types::Random;
 use crate::records::RemoteRecords;
 use crate::records::relays::{RecordScope, Subscriptions};
-use crate::records::signed_set::{RecordSetError, SetDelta, SetVersion, Source};
-use crate::rpc::client::RpcClient;
-use crate::rpc::failover::{FAILOVER_DELAY, MANAGER_TIMEOUT};
+use crate::records::signed_set::{SetDelta, SetError, SetVersion, Source};
 use crate::rpc::paths::RECORDS_PATH;
+use crate::rpc::{FAILOVER_DELAY, MANAGER_TIMEOUT, RpcClient};
 
 /// The estimated time to parse one byte of a response.
 const PARSE_TIME_PER_BYTE: Duration = Duration::from_nanos(10);
@@ -64,11 +63,8 @@ impl SyncSession {
         let mut networks: BTreeMap<_, _> = networks.iter().map(query).collect();
         if self.known.is_none() {
             let state = replica.state.borrow();
-            let stored_versions =
-                state.sets.iter().map(|(source, stored)| (source, Some(stored.set.version)));
-            for (source, version) in stored_versions
-                .chain(self.rejected.iter().map(|(source, version)| (source, *version)))
-            {
+            let stored = state.sets.iter().map(|(source, s)| (*source, Some(s.set.version)));
+            for (source, version) in stored.chain(self.rejected.clone()) {
                 let Some(query) = networks.get_mut(&source.vni) else { continue };
                 match version {
                     Some(version) if query.scope == RecordScope::All || source.host == host => {
@@ -107,7 +103,7 @@ impl SyncSession {
                     self.known = None;
                     self.rejected.insert(source, is_whole.then_some(version));
                     // After any other error, the set's origin is not authenticated.
-                    if matches!(error, RecordSetError::TooLarge) {
+                    if matches!(error, SetError::TooLarge) {
                         on_change(source.host);
                     }
                 }
@@ -153,13 +149,10 @@ pub(crate) async fn sync_from(
                 continue;
             }
         };
-        let Some(response) = response else {
-            session.known = None;
-            sleep(FAILOVER_DELAY).await;
-            continue;
-        };
-        let Some(response) = response else {
-            sleep(MIN_POLL_INTERVAL).await;
+        let Some(Some(response)) = response else {
+            let has_failed = response.is_none();
+            session.known.take_if(|_| has_failed);
+            sleep(if has_failed { FAILOVER_DELAY } else { MIN_POLL_INTERVAL }).await;
             continue;
         };
         let mut holds = Vec::new();

@@ -8,7 +8,8 @@ use tokio::time::advance;
 
 use super::sync_session::SyncSession;
 use super::*;
-use crate::fuzz::signer_for;
+use crate::fuzz::new_replica;
+use crate::records::relays::RecordScope::{All, Own};
 use crate::records::relays::Subscriptions;
 use crate::records::{EndpointRecord, Item};
 use crate::state::network_members::NetworkMembers;
@@ -21,8 +22,7 @@ const VNI: u32 = 5000;
 
 /// The store of a host in networks 0, 2 and `VNI`.
 fn new_store(host: HostId) -> ReplicaStore {
-    let (authority, signer) = signer_for(&AUTHORITY, host).unwrap();
-    let store = ReplicaStore::new(host, authority, signer, 1);
+    let store = new_replica(&AUTHORITY, host, 1).unwrap();
     store.publish(local_records([]));
     store
 }
@@ -39,22 +39,44 @@ fn endpoints_of_first(replica: &ReplicaStore) -> Vec<EndpointRecord> {
     endpoints
 }
 
-fn present(hosts: &[HostId]) -> Option<NetworkPeers> {
-    Some([0, 2, VNI].map(|vni| (vni, hosts.iter().copied().collect())).into())
+/// Tells a store that these hosts are in all its networks. Returns the hosts whose records changed.
+fn set_peers(store: &ReplicaStore, hosts: &[HostId]) -> BTreeSet<HostId> {
+    let peers = [0, 2, VNI].map(|vni| (vni, hosts.iter().copied().collect()));
+    store.set_peers(Some(peers.into()), MembershipEpochs::default())
 }
 
-/// Passes one request and its response through JSON.
-fn round_trip(
-    requester: &ReplicaStore,
-    responder: &ReplicaStore,
+/// A sync session between two stores.
+struct Link<'a> {
+    requester: &'a ReplicaStore,
+    responder: &'a ReplicaStore,
     scope: RecordScope,
-    session: &SyncSession,
-) -> Option<SyncResponse> {
-    let [from, to] = [requester, responder].map(|replica| replica.state.borrow().scope.own);
-    let request = session.sync_request(requester, to, &[0, 2, VNI].map(|vni| (vni, scope)).into());
-    let request = serde_json::to_string(&request).unwrap();
-    let response = responder.respond(from, &serde_json::from_str(&request).unwrap())?;
-    Some(serde_json::from_str(&serde_json::to_string(&response).unwrap()).unwrap())
+    session: SyncSession,
+}
+
+impl<'a> Link<'a> {
+    fn new(requester: &'a ReplicaStore, responder: &'a ReplicaStore, scope: RecordScope) -> Self {
+        Self { requester, responder, scope, session: SyncSession::default() }
+    }
+
+    /// Passes one request and its response through JSON.
+    fn round_trip(&self) -> Option<SyncResponse> {
+        let [from, to] = [self.requester, self.responder].map(|end| end.state.borrow().scope.host);
+        let subscriptions = [0, 2, VNI].map(|vni| (vni, self.scope)).into();
+        let request = self.session.sync_request(self.requester, to, &subscriptions);
+        let request = serde_json::to_string(&request).unwrap();
+        let response = self.responder.respond(from, &serde_json::from_str(&request).unwrap())?;
+        Some(serde_json::from_str(&serde_json::to_string(&response).unwrap()).unwrap())
+    }
+
+    /// Syncs until the responder has nothing more to send. Returns whether no set is rejected.
+    async fn sync(&mut self) -> bool {
+        for round in 0.. {
+            let Some(response) = self.round_trip() else { break };
+            assert!(round < 5, "{response:?} once more");
+            self.session.apply(self.requester, response, drop).await;
+        }
+        self.session.rejected.is_empty()
+    }
 }
 
 struct LocalTransport {
@@ -66,25 +88,6 @@ impl SyncTransport for LocalTransport {
     async fn sync_request(&mut self, request: &SyncRequest) -> Option<Option<SyncResponse>> {
         Some(self.to.long_poll(self.host, request).await)
     }
-}
-
-/// Syncs until the other host has nothing more to send.
-async fn sync(
-    requester: &ReplicaStore,
-    responder: &ReplicaStore,
-    scope: RecordScope,
-    session: &mut SyncSession,
-) {
-    for round in 0.. {
-        let Some(response) = round_trip(requester, responder, scope, session) else { return };
-        assert!(round < 5, "{response:?} once more");
-        session.apply(requester, response, drop).await;
-    }
-}
-
-/// Syncs in a new session.
-async fn sync_once(requester: &ReplicaStore, responder: &ReplicaStore, scope: RecordScope) {
-    sync(requester, responder, scope, &mut SyncSession::default()).await;
 }
 
 fn publish(store: &ReplicaStore, records: impl IntoIterator<Item = EndpointRecord>) {
@@ -102,7 +105,7 @@ proptest! {
         crate::testing::run_paused(async {
             let [first, relay, last] = [FIRST, RELAY, LAST].map(new_store);
             let mut published = BTreeMap::new();
-            let (mut relay_session, mut last_session) = (SyncSession::default(), SyncSession::default());
+            let mut links = [Link::new(&relay, &first, Own), Link::new(&last, &relay, All)];
             for ((vni, name), last_octet, sync_choice) in steps {
                 match last_octet {
                     Some(last_octet) => _ = published.insert((vni, name), record(vni, name, last_octet.into())),
@@ -114,16 +117,10 @@ proptest! {
                 }
                 let mut expected: Vec<_> = published.values().cloned().collect();
                 expected.retain(|record| record.vni != 1);
-                for (requester, other, scope, session) in [
-                    (&relay, &first, RecordScope::Own, &mut relay_session),
-                    (&last, &relay, RecordScope::All, &mut last_session),
-                ] {
-                    if sync_choice == 1 {
-                        session.known = None;
-                    }
-                    sync(requester, other, scope, session).await;
-                    prop_assert!(session.rejected.is_empty());
-                    prop_assert_eq!(&endpoints_of_first(requester), &expected);
+                for link in &mut links {
+                    link.session.known.take_if(|_| sync_choice == 1);
+                    prop_assert!(link.sync().await);
+                    prop_assert_eq!(&endpoints_of_first(link.requester), &expected);
                 }
             }
             Ok(())
@@ -138,7 +135,7 @@ fn cost_of_a_change_is_independent_of_the_number_of_records() {
         crate::testing::run_paused(async {
             let [first, receiver] = [FIRST, LAST].map(new_store);
             let mut local_records = local_records((0..count).map(|number| record(VNI, number, 1)));
-            let mut session = SyncSession::default();
+            let mut link = Link::new(&receiver, &first, Own);
             let mut change = async |item: Item, exists| {
                 let baseline = allocations();
                 if exists {
@@ -147,10 +144,10 @@ fn cost_of_a_change_is_independent_of_the_number_of_records() {
                     local_records.records.remove(&item)
                 }
                 first.publish(local_records.clone());
-                sync(&receiver, &first, RecordScope::Own, &mut session).await;
+                assert!(link.sync().await);
                 let remote = receiver.records_of(FIRST);
                 let cost = allocations() - baseline;
-                assert!(session.rejected.is_empty() && remote.records == local_records.records);
+                assert_eq!(remote.records, local_records.records);
                 cost
             };
             let mut costs = Vec::new();
@@ -179,8 +176,8 @@ fn tamper(delta: &mut SetDelta, before: &str, after: &str) {
 async fn relay_cannot_tamper_with_or_replay_a_record_set() {
     let [first, relay, last] = [FIRST, RELAY, LAST].map(new_store);
     publish(&first, [record(VNI, "a", 1), record(VNI, "b", 2)]);
-    sync_once(&relay, &first, RecordScope::Own).await;
-    let response = round_trip(&last, &relay, RecordScope::All, &SyncSession::default()).unwrap();
+    Link::new(&relay, &first, Own).sync().await;
+    let response = Link::new(&last, &relay, All).round_trip().unwrap();
     let is_target = |delta: &&SetDelta| delta.source == Source { host: FIRST, vni: VNI };
     let delta = response.sets.iter().find(is_target).unwrap();
     let changes: [fn(&mut SetDelta); 5] = [
@@ -199,8 +196,8 @@ async fn relay_cannot_tamper_with_or_replay_a_record_set() {
     assert!(last.apply_delta(delta.clone()).unwrap());
     assert_eq!(endpoints_of_first(&last).len(), 2);
     publish(&first, []);
-    sync_once(&relay, &first, RecordScope::Own).await;
-    sync_once(&last, &relay, RecordScope::All).await;
+    Link::new(&relay, &first, Own).sync().await;
+    Link::new(&last, &relay, All).sync().await;
     assert!(!last.apply_delta(delta.clone()).unwrap(), "a superseded version is ignored");
     assert_eq!(endpoints_of_first(&last), []);
 }
@@ -209,20 +206,18 @@ async fn relay_cannot_tamper_with_or_replay_a_record_set() {
 async fn corrupted_set_is_rejected_and_fetched_again() {
     let [first, relay, last] = [FIRST, RELAY, LAST].map(new_store);
     publish(&first, [record(0, "a", 1), record(VNI, "b", 2)]);
-    sync_once(&relay, &first, RecordScope::Own).await;
-    let mut session = SyncSession::default();
+    Link::new(&relay, &first, Own).sync().await;
+    let mut link = Link::new(&last, &relay, All);
     for _ in 0..3 {
-        let Some(mut response) = round_trip(&last, &relay, RecordScope::All, &session) else {
-            break;
-        };
+        let Some(mut response) = link.round_trip() else { break };
         let is_target = |delta: &&mut SetDelta| delta.source == Source { host: FIRST, vni: 0 };
         if let Some(delta) = response.sets.iter_mut().find(is_target) {
             delta.version.number += 1;
         }
-        session.apply(&last, response, drop).await;
+        link.session.apply(&last, response, drop).await;
     }
     assert_eq!(endpoints_of_first(&last), [record(VNI, "b", 2)]);
-    sync_once(&last, &relay, RecordScope::All).await;
+    Link::new(&last, &relay, All).sync().await;
     assert_eq!(endpoints_of_first(&last).len(), 2);
 }
 
@@ -231,12 +226,12 @@ async fn corrupted_set_is_rejected_and_fetched_again() {
 async fn records_are_active_only_while_their_host_is_in_the_network() {
     let [first, peer] = [FIRST, LAST].map(new_store);
     publish(&first, [record(VNI, "a", 1)]);
-    peer.set_peers(present(&[]), MembershipEpochs::default());
-    sync_once(&peer, &first, RecordScope::Own).await;
+    set_peers(&peer, &[]);
+    Link::new(&peer, &first, Own).sync().await;
     assert_eq!(endpoints_of_first(&peer), []);
-    assert_eq!(peer.set_peers(present(&[FIRST]), MembershipEpochs::default()), [FIRST].into());
+    assert_eq!(set_peers(&peer, &[FIRST]), [FIRST].into());
     assert_eq!(endpoints_of_first(&peer).len(), 1);
-    assert_eq!(peer.set_peers(present(&[RELAY]), MembershipEpochs::default()), [FIRST].into());
+    assert_eq!(set_peers(&peer, &[RELAY]), [FIRST].into());
     assert_eq!(endpoints_of_first(&peer), []);
 }
 
@@ -244,30 +239,30 @@ async fn records_are_active_only_while_their_host_is_in_the_network() {
 #[tokio::test(start_paused = true)]
 async fn old_records_do_not_return_when_a_host_rejoins_a_network() {
     let [first, relay, last] = [FIRST, RELAY, LAST].map(new_store);
-    let mut presence = NetworkMembers::default();
-    let apply_membership = |presence: &NetworkMembers, host, replica: &ReplicaStore| {
-        replica.set_peers(Some(presence.around(host)), presence.stays(host));
+    let mut members = NetworkMembers::default();
+    let apply_membership = |members: &NetworkMembers, host, replica: &ReplicaStore| {
+        replica.set_peers(Some(members.around(host)), members.stays(host));
     };
     let sync_through_relay = async || {
-        sync_once(&relay, &first, RecordScope::Own).await;
-        sync_once(&last, &relay, RecordScope::All).await;
+        Link::new(&relay, &first, Own).sync().await;
+        Link::new(&last, &relay, All).sync().await;
     };
-    [FIRST, RELAY, LAST]
-        .into_iter()
-        .for_each(|host| presence.attend(host, local_records([]).networks));
+    for host in [FIRST, RELAY, LAST] {
+        members.attend(host, local_records([]).networks);
+    }
     publish(&first, [record(0, "stays", 1), record(VNI, "a", 2)]);
     sync_through_relay().await;
     publish(&first, [record(0, "stays", 1), record(VNI, "a", 2), record(VNI, "b", 3)]);
-    sync_once(&relay, &first, RecordScope::Own).await;
+    Link::new(&relay, &first, Own).sync().await;
     for networks in [[0, 2].into(), local_records([]).networks] {
-        presence.attend(FIRST, networks);
-        apply_membership(&presence, LAST, &last);
-        sync_once(&last, &relay, RecordScope::All).await;
+        members.attend(FIRST, networks);
+        apply_membership(&members, LAST, &last);
+        Link::new(&last, &relay, All).sync().await;
         assert_eq!(endpoints_of_first(&last), [record(0, "stays", 1)]);
     }
     let current_records = [record(0, "stays", 1), record(VNI, "c", 4)];
     first.publish(local_records(current_records.clone()));
-    apply_membership(&presence, FIRST, &first);
+    apply_membership(&members, FIRST, &first);
     sync_through_relay().await;
     assert_eq!(endpoints_of_first(&last), current_records);
 }
@@ -275,17 +270,14 @@ async fn old_records_do_not_return_when_a_host_rejoins_a_network() {
 #[tokio::test(start_paused = true)]
 async fn network_is_awaited_until_its_set_arrives_or_the_host_leaves() {
     let [first, receiver] = [FIRST, LAST].map(new_store);
-    receiver.set_peers(present(&[FIRST]), MembershipEpochs::default());
-    let mut response =
-        round_trip(&receiver, &first, RecordScope::Own, &SyncSession::default()).unwrap();
+    set_peers(&receiver, &[FIRST]);
+    let mut link = Link::new(&receiver, &first, Own);
+    let (mut response, mut awaited) = (link.round_trip().unwrap(), Vec::new());
     response.sets.pop();
-    let mut awaited = Vec::new();
-    SyncSession::default()
-        .apply(&receiver, response, |host| awaited.push(receiver.records_of(host).awaited))
-        .await;
+    let on_change = |host| awaited.push(receiver.records_of(host).awaited);
+    link.session.apply(&receiver, response, on_change).await;
     assert_eq!(awaited, [[2, VNI].into(), [VNI].into()]);
-    let mut peers = present(&[FIRST]).unwrap();
-    peers.insert(VNI, [].into());
+    let peers = [(0, [FIRST].into()), (2, [FIRST].into()), (VNI, [].into())].into();
     assert_eq!(receiver.set_peers(Some(peers), MembershipEpochs::default()), [FIRST].into());
     assert_eq!(receiver.records_of(FIRST).awaited, [].into());
 }
@@ -294,11 +286,11 @@ async fn network_is_awaited_until_its_set_arrives_or_the_host_leaves() {
 async fn dead_hosts_records_are_not_relayed_until_it_returns() {
     let [first, relay, last] = [FIRST, RELAY, LAST].map(new_store);
     publish(&first, [record(VNI, "a", 1)]);
-    sync_once(&relay, &first, RecordScope::Own).await;
-    let mut session = SyncSession::default();
+    Link::new(&relay, &first, Own).sync().await;
+    let mut link = Link::new(&last, &relay, All);
     for (is_dead, count) in [(true, 0), (false, 1)] {
         relay.set_dead(FIRST, is_dead);
-        sync(&last, &relay, RecordScope::All, &mut session).await;
+        link.sync().await;
         assert_eq!(endpoints_of_first(&last).len(), count);
     }
 }
@@ -307,10 +299,10 @@ async fn dead_hosts_records_are_not_relayed_until_it_returns() {
 async fn records_are_sent_only_to_hosts_in_the_network() {
     let [first, receiver] = [FIRST, LAST].map(new_store);
     publish(&first, [record(VNI, "a", 1)]);
-    let mut session = SyncSession::default();
+    let mut link = Link::new(&receiver, &first, Own);
     for (hosts, count) in [(&[RELAY][..], 0), (&[LAST, RELAY], 1)] {
-        first.set_peers(present(hosts), MembershipEpochs::default());
-        sync(&receiver, &first, RecordScope::Own, &mut session).await;
+        set_peers(&first, hosts);
+        link.sync().await;
         assert_eq!(endpoints_of_first(&receiver).len(), count);
     }
 }
@@ -319,16 +311,14 @@ async fn records_are_sent_only_to_hosts_in_the_network() {
 async fn unchanged_records_still_sync_after_a_long_idle_period() {
     let [first, early_peer, late_peer] = [FIRST, RELAY, LAST].map(new_store);
     publish(&first, [record(VNI, "a", 1), record(VNI, "b", 2)]);
-    sync_once(&early_peer, &first, RecordScope::Own).await;
+    Link::new(&early_peer, &first, Own).sync().await;
     advance(2 * INACTIVE_SET_TTL).await;
-    first.set_peers(present(&[RELAY, LAST]), MembershipEpochs::default());
-    sync_once(&late_peer, &first, RecordScope::Own).await;
+    set_peers(&first, &[RELAY, LAST]);
+    Link::new(&late_peer, &first, Own).sync().await;
     assert_eq!(endpoints_of_first(&late_peer).len(), 2);
     publish(&first, [record(VNI, "b", 2)]);
-    let mut session = SyncSession::default();
-    sync(&early_peer, &first, RecordScope::Own, &mut session).await;
+    assert!(Link::new(&early_peer, &first, Own).sync().await);
     assert_eq!(endpoints_of_first(&early_peer), [record(VNI, "b", 2)]);
-    assert!(session.rejected.is_empty());
 }
 
 #[tokio::test(start_paused = true)]
@@ -336,17 +326,15 @@ async fn records_sync_after_a_host_rejoins_a_network() {
     let [first, receiver] = [FIRST, LAST].map(new_store);
     publish(&first, [record(VNI, "a", 1)]);
     publish(&first, []);
-    sync_once(&receiver, &first, RecordScope::Own).await;
+    Link::new(&receiver, &first, Own).sync().await;
     first.publish(LocalRecords { networks: [2].into(), ..LocalRecords::default() });
     advance(2 * INACTIVE_SET_TTL).await;
     first.publish(LocalRecords::default());
     let old_source = Source { host: FIRST, vni: VNI };
     assert!(!first.state.borrow().sets.contains_key(&old_source));
     publish(&first, [record(VNI, "b", 2)]);
-    let mut session = SyncSession::default();
-    sync(&receiver, &first, RecordScope::Own, &mut session).await;
+    assert!(Link::new(&receiver, &first, Own).sync().await);
     assert_eq!(endpoints_of_first(&receiver), [record(VNI, "b", 2)]);
-    assert!(session.rejected.is_empty());
 }
 
 /// The subscription changes while a response is being applied.
@@ -354,7 +342,7 @@ async fn records_sync_after_a_host_rejoins_a_network() {
 async fn new_subscription_takes_effect_immediately() {
     let [first, replica] = [FIRST, LAST].map(|host| Rc::new(new_store(host)));
     publish(&first, [record(0, "a", 1), record(VNI, "b", 2)]);
-    let (subscribe, subscriptions) = watch::channel(Subscriptions::from([(0, RecordScope::Own)]));
+    let (subscribe, subscriptions) = watch::channel(Subscriptions::from([(0, Own)]));
     let (events, mut received) = unbounded_channel();
     let transport = LocalTransport { host: LAST, to: first };
     let on_records = |_, remote| _ = events.send(remote);
@@ -362,7 +350,7 @@ async fn new_subscription_takes_effect_immediately() {
     let receiver = async {
         let first: RemoteRecords = received.recv().await.unwrap();
         // The first response has not been released yet.
-        subscribe.send_replace([(0, RecordScope::Own), (VNI, RecordScope::Own)].into());
+        subscribe.send_replace([(0, Own), (VNI, Own)].into());
         drop(first);
         received.recv().await.unwrap().records.iter().count()
     };
@@ -387,7 +375,7 @@ async fn records_per_host_are_limited_in_size() {
         publish(&first, names.iter().map(|(vni, name)| record(*vni, long_name(name), 1)));
         // A set that exceeded the limit is requested again by the next full comparison.
         for _ in 0..2 {
-            sync_once(&receiver, &first, RecordScope::Own).await;
+            Link::new(&receiver, &first, Own).sync().await;
         }
         let remote = receiver.records_of(FIRST);
         assert_eq!((remote.records.iter().count(), remote.is_cut), expected, "{names:?}");

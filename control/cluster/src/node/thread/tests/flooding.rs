@@ -10,10 +10,10 @@ use rustix::net::{AddressFamily, SocketType, bind, socket};
 use rustls::ClientConnection;
 
 use super::*;
+use crate::node::rate_limit::{BURST, EMISSION_INTERVAL};
+use crate::node::rpc_server::MAX_UNAUTHENTICATED;
 use crate::pki::verifiers::AcceptAnyClient;
-use crate::rpc::rate_limit::{BURST, EMISSION_INTERVAL};
-use crate::rpc::server::MAX_UNAUTHENTICATED;
-use crate::rpc::transport::PROTOCOL;
+use crate::rpc::PROTOCOL;
 
 /// Connects from the loopback address with this last byte.
 fn connect(from: u8, to: SocketAddr) -> TcpStream {
@@ -84,8 +84,6 @@ fn unauthenticated_connections_are_bounded_and_do_not_block_joins() {
     };
     let open_count = streams.iter().filter(|stream| is_kept(stream)).count();
     assert!(open_count <= MAX_UNAUTHENTICATED, "{open_count} connections");
-    first.wait_until("datagrams are counted", |host| host.refused > 0);
-    first.wait_until("the other one answers", |host| {
-        host.liveness.get(&HostId(2)) == Some(&Liveness::Alive)
-    });
+    first.wait_until("datagrams are counted", |host| host.rejected > 0);
+    first.wait_for_liveness(2, Liveness::Alive);
 }

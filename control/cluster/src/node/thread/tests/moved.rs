@@ -44,8 +44,8 @@ fn host_joins_by_a_managers_dns_name() {
 #[test]
 fn a_host_that_has_moved_stays_a_member() {
     let [mut first, mut second] = form_cluster(10);
-    first.thread.tell(local_records(&[5000], Vec::new()));
-    second.thread.tell(local_records(&[5000], records(5000, 1)));
+    first.publish(&[5000], Vec::new());
+    second.publish(&[5000], records(5000, 1));
     first.wait_for_records(2, &records(5000, 1));
     let moved = NodeInfo { name: "renamed".to_owned(), ..second.node_info(11) };
     let (underlay, address) = (moved.underlay.clone(), moved.address);
@@ -55,7 +55,7 @@ fn a_host_that_has_moved_stays_a_member() {
         let member = &host.view.members[&HostId(2)];
         assert_eq!((&member.underlay, &*member.name), (&underlay, "host-2"));
     }
-    second.thread.tell(local_records(&[5000], records(5000, 2)));
+    second.publish(&[5000], records(5000, 2));
     first.wait_for_records(2, &records(5000, 2));
     // An address of another host is refused.
     let conflicting = NodeInfo { underlay: first.node_info(10).underlay, ..second.node_info(12) };

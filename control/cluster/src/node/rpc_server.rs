@@ -24,13 +24,15 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use super::rate_limit::ConnectionLimiter;
-use super::transport::{CONNECT_TIMEOUT, ErrorResponse, IDLE_TIMEOUT, RpcError};
+use super::rpc_handler::RpcHandler;
 use crate::pki::certificate::HostClaims;
-use crate::pki::trust::{Authenticated, ClusterTrust};
+use crate::pki::trust::Authenticated;
+use crate::rpc::{CONNECT_TIMEOUT, ErrorResponse, RpcError};
 use crate::{HostId, Role};
 
 /// The timeout for reading a request, and the lifetime of an unauthenticated connection.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Maximum concurrent connections of non-members and unfinished handshakes.
 pub(crate) const MAX_UNAUTHENTICATED: usize = 128;
@@ -59,18 +61,6 @@ impl Caller {
     pub(crate) fn claims(&self) -> Option<HostClaims> {
         self.peer.as_ref().ok().map(|peer| peer.claims)
     }
-}
-
-/// Authenticates callers and serves their requests.
-pub(crate) trait RpcHandler: 'static {
-    fn trust(&self) -> &ClusterTrust;
-
-    /// Completes when all callers have to authenticate again.
-    async fn revoked(&self);
-
-    fn is_member_address(&self, from: IpAddr) -> bool;
-
-    async fn handle(&self, caller: &Caller, path: &str, body: &[u8]) -> Result<Vec<u8>, RpcError>;
 }
 
 /// The server's connections, oldest first, each with the handle that aborts it.
@@ -103,11 +93,7 @@ impl OpenConnections {
 }
 
 /// Accepts and serves connections until it is dropped.
-pub(crate) async fn serve(
-    listener: TcpListener,
-    tls: Arc<ServerConfig>,
-    handler: Rc<impl RpcHandler>,
-) {
+pub(crate) async fn serve(listener: TcpListener, tls: Arc<ServerConfig>, handler: Rc<RpcHandler>) {
     let connections = Rc::new(OpenConnections::default());
     let mut tasks = tokio::task::JoinSet::new();
     let limiter = Rc::new(RefCell::new(ConnectionLimiter::new(Instant::now())));
@@ -135,7 +121,7 @@ pub(crate) async fn serve(
         let task = tasks.spawn_local(async move {
             let mut host = None;
             if let Ok(Ok((stream, caller))) =
-                timeout(CONNECT_TIMEOUT, accept_tls(stream, tls, &*handler)).await
+                timeout(CONNECT_TIMEOUT, accept_tls(stream, tls, &handler)).await
             {
                 host = caller.claims().map(|claims| claims.host);
                 if let Some(member) = host {
@@ -143,7 +129,7 @@ pub(crate) async fn serve(
                     let task = tracker.remove(None, number);
                     task.into_iter().for_each(|task| tracker.add(host, number, task));
                     tokio::select! {
-                        () = handler.revoked() => {}
+                        () = handler.revocation.notified() => {}
                         () = serve_http(stream, caller, Rc::clone(&handler)) => {}
                     }
                 } else {
@@ -161,21 +147,21 @@ type Stream = tokio_rustls::server::TlsStream<TcpStream>;
 async fn accept_tls(
     stream: TcpStream,
     tls: Arc<ServerConfig>,
-    handler: &impl RpcHandler,
+    handler: &RpcHandler,
 ) -> io::Result<(Stream, Caller)> {
     stream.set_nodelay(true)?;
     let address = stream.peer_addr()?.ip().to_canonical();
     let stream = TlsAcceptor::from(tls).accept(stream).await?;
     let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::split_first);
     let (leaf, chain) = presented.ok_or(io::ErrorKind::PermissionDenied)?;
-    let peer = handler.trust().authenticate(leaf, chain, since_epoch());
+    let peer = handler.prober.trust.authenticate(leaf, chain, since_epoch());
     let peer = peer.map_err(|error| error.explain("the requesting host"));
     let certificate = leaf.clone().into_owned();
     Ok((stream, Caller { peer, address, certificate }))
 }
 
-async fn serve_http(stream: Stream, caller: Caller, handler: Rc<impl RpcHandler>) {
-    let service = service_fn(|request| respond(request, &caller, &*handler));
+async fn serve_http(stream: Stream, caller: Caller, handler: Rc<RpcHandler>) {
+    let service = service_fn(|request| respond(request, &caller, &handler));
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT);
     // An unauthenticated client gets one request per connection.
@@ -188,7 +174,7 @@ async fn serve_http(stream: Stream, caller: Caller, handler: Rc<impl RpcHandler>
 async fn respond(
     request: Request<Incoming>,
     caller: &Caller,
-    handler: &impl RpcHandler,
+    handler: &RpcHandler,
 ) -> Result<Response<Full<Bytes>>, hyper::http::Error> {
     let (head, body) = request.into_parts();
     let [non_member_limit, worker_limit, manager_limit] = MAX_REQUEST_BYTES;
@@ -196,22 +182,14 @@ async fn respond(
         Role::Worker => worker_limit,
         Role::Manager => manager_limit,
     });
-    let body = timeout(REQUEST_TIMEOUT, Limited::new(body, limit).collect()).await;
-    let result = match body {
+    let result = match timeout(REQUEST_TIMEOUT, Limited::new(body, limit).collect()).await {
         Ok(Ok(body)) => handler.handle(caller, head.uri.path(), &body.to_bytes()).await,
-        Ok(Err(error)) => Err(RpcError::Refused(error.to_string())),
-        Err(_) => Err(RpcError::Refused("timed out reading the request".to_owned())),
+        Ok(Err(error)) => Err(RpcError::refused(error)),
+        Err(_) => Err(RpcError::refused("timed out reading the request")),
     };
     let (status, body) = match result {
-        Ok(result) => (StatusCode::OK, result),
-        Err(failure) => {
-            let response = match failure {
-                RpcError::Elsewhere(leader) => ErrorResponse::Elsewhere(leader),
-                RpcError::Dismissed => ErrorResponse::Dismissed,
-                failure => ErrorResponse::Refused(failure.to_string()),
-            };
-            (StatusCode::CONFLICT, serde_json::to_vec(&response).unwrap_or_default())
-        }
+        Ok(body) => (StatusCode::OK, body),
+        Err(error) => (StatusCode::CONFLICT, ErrorResponse::encode(error)),
     };
     Response::builder().status(status).body(Full::new(Bytes::from(body)))
 }
