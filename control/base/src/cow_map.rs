@@ -161,7 +161,7 @@ impl<'a, K, V> Cursor<'a, K, V> {
     fn skip_shared(&mut self, other: &mut Self) {
         if self.offset == 0 && other.offset == 0 {
             let pairs = self.chunks.iter().zip(other.chunks);
-            let shared_len = pairs.take_while(|(ours, other)| Arc::ptr_eq(ours, other)).count();
+            let shared_len = pairs.take_while(|(chunk, other)| Arc::ptr_eq(chunk, other)).count();
             (self.chunks, other.chunks) = (&self.chunks[shared_len..], &other.chunks[shared_len..]);
         }
     }
@@ -273,13 +273,11 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     use proptest::prelude::*;
+    use proptest::test_runner::TestCaseResult;
 
     use super::*;
 
-    fn assert_same_entries(
-        map: &Map<u16, u32>,
-        model: &BTreeMap<u16, u32>,
-    ) -> Result<(), TestCaseError> {
+    fn assert_same_entries(map: &Map<u16, u32>, model: &BTreeMap<u16, u32>) -> TestCaseResult {
         prop_assert!(map.iter().eq(model));
         prop_assert_eq!(map.len(), model.len());
         let lens = map.chunks.iter().map(|chunk| chunk.len()).collect::<Vec<_>>();

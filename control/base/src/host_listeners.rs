@@ -40,47 +40,34 @@ impl Listener {
     }
 }
 
-/// A row of a socket table.
-struct Socket {
-    protocol: u8,
-    address: IpAddr,
-    port: u16,
-    is_listening: bool,
-    inode: u64,
-}
-
-impl Socket {
-    fn listener(&self) -> Option<Listener> {
-        let Self { protocol, address, port, is_listening, inode } = *self;
-        let address = SocketAddr::new(address, port);
-        is_listening.then_some(Listener { protocol, address, inode })
-    }
-}
+/// A row of a socket table: the socket, and whether it is a listener.
+type Row = (Listener, bool);
 
 /// A snapshot of the listeners in the calling thread's network namespace.
 pub fn listeners() -> Vec<Listener> {
-    sockets().iter().filter_map(Socket::listener).collect()
+    sockets().filter_map(|(socket, is_listening)| is_listening.then_some(socket)).collect()
 }
 
 /// The UDP sockets among [`listeners`]. Its cost does not grow with the host's TCP connections.
 pub fn udp_listeners() -> Vec<Listener> {
     let tables = SOCKET_TABLES.into_iter().filter(|(_, protocol)| *protocol == protocol::UDP);
-    tables.flat_map(read_table).filter_map(|socket| socket.listener()).collect()
+    let rows = tables.flat_map(read_table);
+    rows.filter_map(|(socket, is_listening)| is_listening.then_some(socket)).collect()
 }
 
 /// The protocol and local port of every socket.
 pub fn ports() -> BTreeSet<(u8, u16)> {
-    sockets().into_iter().map(|socket| (socket.protocol, socket.port)).collect()
+    sockets().map(|(socket, _)| (socket.protocol, socket.address.port())).collect()
 }
 
 /// The process that listens on a port, as in `nginx (pid 67)`; `None` if there is none or it is not
 /// visible.
 pub fn owner(protocol: u8, port: u16) -> Option<String> {
-    let is_match = |socket: &Socket| {
-        (socket.protocol, socket.port) == (protocol, port)
-            && (protocol != protocol::TCP || socket.is_listening)
+    let is_match = |(socket, is_listening): &Row| {
+        (socket.protocol, socket.address.port()) == (protocol, port)
+            && (protocol != protocol::TCP || *is_listening)
     };
-    owner_of_inode(sockets().into_iter().find(is_match)?.inode)
+    owner_of_inode(sockets().find(is_match)?.0.inode)
 }
 
 fn owner_of_inode(inode: u64) -> Option<String> {
@@ -88,14 +75,12 @@ fn owner_of_inode(inode: u64) -> Option<String> {
     let is_process = |entry: &fs::DirEntry| {
         entry.file_name().to_str().is_some_and(|id| id.parse::<u32>().is_ok())
     };
-    let processes = fs::read_dir("/proc").ok()?.flatten().filter(is_process);
-    let mut owners = processes.filter(|process| {
+    let mut processes = fs::read_dir("/proc").ok()?.flatten().filter(is_process);
+    let process = processes.find(|process| {
         let files = fs::read_dir(process.path().join("fd")).into_iter().flatten().flatten();
-        files
-            .filter_map(|file| fs::read_link(file.path()).ok())
-            .any(|target| target.as_os_str() == &*link)
-    });
-    let process = owners.next()?;
+        let mut targets = files.filter_map(|file| fs::read_link(file.path()).ok());
+        targets.any(|target| target.as_os_str() == &*link)
+    })?;
     let name = fs::read_to_string(process.path().join("comm")).ok()?;
     Some(format!("{} (pid {})", name.trim(), process.file_name().to_string_lossy()))
 }
@@ -105,38 +90,34 @@ fn owner_of_inode(inode: u64) -> Option<String> {
 pub fn port_conflict(ports: RangeInclusive<u16>) -> Option<String> {
     const EPHEMERAL_RANGE: &str = "net/ipv4/ip_local_port_range";
     let range = fs::read_to_string(format!("/proc/sys/{EPHEMERAL_RANGE}")).unwrap_or_default();
-    let range_end =
-        range.split_whitespace().nth(1).and_then(|range_end| range_end.parse::<u16>().ok());
-    if range_end.is_some_and(|range_end| range_end >= *ports.start()) {
-        return Some(format!(
-            "{EPHEMERAL_RANGE} is {}, and should end below {}",
-            range.trim(),
-            ports.start()
-        ));
+    let (range, first) = (range.trim(), *ports.start());
+    let range_end = range.split_whitespace().nth(1).and_then(|end| end.parse::<u16>().ok());
+    if range_end.is_some_and(|end| end >= first) {
+        return Some(format!("{EPHEMERAL_RANGE} is {range}, and should end below {first}"));
     }
-    let socket = sockets().into_iter().find(|socket| ports.contains(&socket.port))?;
-    let Socket { protocol, port, .. } = socket;
+    let mut used_ports = sockets().map(|(socket, _)| (socket.protocol, socket.address.port()));
+    let (protocol, port) = used_ports.find(|(_, port)| ports.contains(port))?;
     let program = owner(protocol, port).unwrap_or_else(|| "a program".to_owned());
     Some(format!("{program} uses port {port}"))
 }
 
-fn sockets() -> Vec<Socket> {
-    SOCKET_TABLES.into_iter().flat_map(read_table).collect()
+fn sockets() -> impl Iterator<Item = Row> {
+    SOCKET_TABLES.into_iter().flat_map(read_table)
 }
 
-fn read_table((table, protocol): (&str, u8)) -> Vec<Socket> {
+fn read_table((table, protocol): (&str, u8)) -> Vec<Row> {
     let text = fs::read_to_string(format!("/proc/thread-self/net/{table}")).unwrap_or_default();
     text.lines().filter_map(|line| parse_row(line, protocol)).collect()
 }
 
 /// Parses a row such as `0: 0100007F:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000 0 0 12345`.
-fn parse_row(line: &str, protocol: u8) -> Option<Socket> {
+fn parse_row(line: &str, protocol: u8) -> Option<Row> {
     let mut columns = line.split_ascii_whitespace();
     let (address, port) = columns.nth(1)?.rsplit_once(':')?;
-    let (address, port) = (parse_address(address)?, u16::from_str_radix(port, 16).ok()?);
+    let address = SocketAddr::new(parse_address(address)?, u16::from_str_radix(port, 16).ok()?);
     let listening_state = if protocol == protocol::TCP { STATE_LISTEN } else { STATE_UNCONNECTED };
     let is_listening = columns.nth(1)? == listening_state;
-    Some(Socket { protocol, address, port, is_listening, inode: columns.nth(5)?.parse().ok()? })
+    Some((Listener { protocol, address, inode: columns.nth(5)?.parse().ok()? }, is_listening))
 }
 
 /// Parses an address that the kernel has printed as 32-bit words in host byte order.

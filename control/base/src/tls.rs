@@ -45,11 +45,8 @@ impl TlsEndpoint {
     pub fn new(certified: CertifiedKey, protocol: &'static [u8]) -> Self {
         let kx_groups = vec![kx_group::X25519MLKEM768, kx_group::X25519];
         let provider = Arc::new(CryptoProvider { kx_groups, ..default_provider() });
-        Self {
-            provider,
-            resolver: Arc::new(CertResolver(RwLock::new(Arc::new(certified)))),
-            protocol,
-        }
+        let resolver = Arc::new(CertResolver(RwLock::new(Arc::new(certified))));
+        Self { provider, resolver, protocol }
     }
 
     /// Replaces the certificate for all later connections.

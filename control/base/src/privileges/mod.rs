@@ -72,10 +72,8 @@ pub fn harden_process() {
         ("can't drop unneeded capabilities", || retain_capabilities(CONTROL_CAPS)),
         ("can't install seccomp filters", probe_seccomp),
     ];
-    let failures = steps
-        .into_iter()
-        .filter_map(|(warning, step)| step().err().map(|error| format!("{warning} ({error})")));
-    let failures: Vec<String> = failures.collect();
+    let run = |(warning, step): HardeningStep| Some(format!("{warning} ({})", step().err()?));
+    let failures: Vec<_> = steps.into_iter().filter_map(run).collect();
     if !failures.is_empty() {
         tracing::warn!("process hardening is incomplete: {}", failures.join("; "));
     }
@@ -84,9 +82,8 @@ pub fn harden_process() {
 /// Restricts the calling thread to a profile. A failure is logged only at debug level, because
 /// [`harden_process`] has already warned of it.
 pub fn confine(profile: SandboxProfile) {
-    if let Err(error) =
-        retain_capabilities(profile.capabilities()).and_then(|()| seccomp::install_filter(profile))
-    {
+    let result = retain_capabilities(profile.capabilities());
+    if let Err(error) = result.and_then(|()| seccomp::install_filter(profile)) {
         tracing::debug!(?profile, %error, "can't sandbox this thread");
     }
 }
@@ -103,19 +100,16 @@ pub fn confine_to_firewall() {
 impl SandboxProfile {
     fn capabilities(self) -> CapabilitySet {
         match self {
-            Self::Packets => CapabilitySet::IPC_LOCK.union(CapabilitySet::SYS_NICE),
+            Self::Packets => CapabilitySet::IPC_LOCK | CapabilitySet::SYS_NICE,
             Self::Talk => CapabilitySet::IPC_LOCK,
-            Self::Serve | Self::Record => {
-                CapabilitySet::IPC_LOCK.union(CapabilitySet::NET_BIND_SERVICE)
-            }
+            Self::Serve | Self::Record => CapabilitySet::IPC_LOCK | CapabilitySet::NET_BIND_SERVICE,
         }
     }
 }
 
 /// Disables core dumps, and ptrace by processes without `CAP_SYS_PTRACE`.
 fn disable_dumps() -> io::Result<()> {
-    set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
-    Ok(())
+    Ok(set_dumpable_behavior(DumpableBehavior::NotDumpable)?)
 }
 
 /// Locks all current and future pages into memory when they are first touched.
@@ -135,8 +129,8 @@ fn lock_memory() -> io::Result<()> {
 }
 
 /// Drops all other capabilities of the calling thread and of the threads that it starts.
-fn retain_capabilities(kept: CapabilitySet) -> io::Result<()> {
-    for (_, capability) in kept.complement().iter_names() {
+fn retain_capabilities(allowed: CapabilitySet) -> io::Result<()> {
+    for (_, capability) in allowed.complement().iter_names() {
         // Older kernels don't know all capabilities.
         if capability_is_in_bounding_set(capability).unwrap_or(false) {
             match remove_capability_from_bounding_set(capability) {
@@ -147,12 +141,9 @@ fn retain_capabilities(kept: CapabilitySet) -> io::Result<()> {
             }
         }
     }
-    let retained_caps = capabilities(None)?.permitted.intersection(kept);
+    let permitted = capabilities(None)?.permitted.intersection(allowed);
     let inheritable = CapabilitySet::empty();
-    Ok(set_capabilities(
-        None,
-        CapabilitySets { effective: retained_caps, permitted: retained_caps, inheritable },
-    )?)
+    Ok(set_capabilities(None, CapabilitySets { effective: permitted, permitted, inheritable })?)
 }
 
 fn has_capability(capability: CapabilitySet) -> io::Result<bool> {
@@ -183,23 +174,21 @@ mod tests {
         line.trim_start_matches(':').trim().to_owned()
     }
 
-    fn on_a_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    fn run_on_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
         thread::spawn(work).join().unwrap()
     }
 
     #[test]
     fn profile_restricts_system_calls_and_capabilities() {
-        on_a_thread(|| {
+        run_on_thread(|| {
             let file = File::open("/etc/passwd").unwrap();
             confine(SandboxProfile::Packets);
-            assert!(
-                io::read_to_string(&file).unwrap().contains("root"),
-                "open files stay readable"
-            );
+            let text = io::read_to_string(&file).expect("open files stay readable");
+            assert!(text.contains("root"));
             let error = File::open("/etc/passwd").unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::PermissionDenied);
         });
-        let [permitted, seccomp, privileges] = on_a_thread(|| {
+        let [permitted, seccomp, privileges] = run_on_thread(|| {
             confine(SandboxProfile::Record);
             TcpListener::bind("127.0.0.1:0").unwrap();
             ["CapPrm", "Seccomp", "NoNewPrivs"].map(status)
@@ -213,9 +202,9 @@ mod tests {
 
     #[test]
     fn thread_started_by_a_confined_thread_can_be_confined_further() {
-        let caps = on_a_thread(|| {
+        let caps = run_on_thread(|| {
             confine(SandboxProfile::Record);
-            on_a_thread(|| {
+            run_on_thread(|| {
                 let status_file = File::open("/proc/thread-self/status").unwrap();
                 confine(SandboxProfile::Talk);
                 field(&io::read_to_string(status_file).unwrap(), "CapEff")

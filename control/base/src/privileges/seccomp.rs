@@ -202,7 +202,10 @@ pub(super) fn install_filter(profile: SandboxProfile) -> io::Result<()> {
     // The first clock read opens a file to locate the vDSO, which the filter would forbid.
     let _ = clock_gettime(ClockId::Monotonic);
     let mut rules = allow_all(&[BASIC_CALLS, IO_CALLS]);
-    rules.extend(non_executable_memory()?);
+    // The third argument of both calls is the protection.
+    let exec_flag = SeccompCmpOp::MaskedEq(libc::PROT_EXEC.unsigned_abs().into());
+    let not_executable = vec![rule(2, exec_flag, 0)?];
+    rules.extend([libc::SYS_mmap, libc::SYS_mprotect].map(|call| (call, not_executable.clone())));
     rules.insert(libc::SYS_prctl, one_of(0, PRCTL_OPERATIONS)?);
     if profile != SandboxProfile::Packets {
         rules.extend(allow_all(&[SOCKET_CALLS]));
@@ -213,11 +216,9 @@ pub(super) fn install_filter(profile: SandboxProfile) -> io::Result<()> {
     } else {
         rules.extend(allow_all(&[FAILING_CALLS]));
         // With two filters, the stricter action wins.
-        let access_denied = Errno(libc::EACCES.unsigned_abs());
-        apply_filter(&compile(allow_all(&[FAILING_CALLS]), access_denied, Allow)?)
-            .map_err(io::Error::other)?;
+        install(allow_all(&[FAILING_CALLS]), Errno(libc::EACCES.unsigned_abs()), Allow)?;
     }
-    apply_filter(&compile(rules, Allow, Trap)?).map_err(io::Error::other)
+    install(rules, Allow, Trap)
 }
 
 /// Allows these calls with any arguments.
@@ -225,37 +226,22 @@ fn allow_all(groups: &[&[c_long]]) -> Rules {
     groups.iter().flat_map(|group| group.iter()).map(|&call| (call, Vec::new())).collect()
 }
 
-/// Allows `mmap` and `mprotect` without `PROT_EXEC`.
-fn non_executable_memory() -> io::Result<Rules> {
-    let exec_flag = u64::from(libc::PROT_EXEC.unsigned_abs());
-    let not_executable = SeccompCmpOp::MaskedEq(exec_flag);
-    let not_executable =
-        SeccompCondition::new(2, SeccompCmpArgLen::Dword, not_executable, 0).map_err(io_error)?;
-    let rule = SeccompRule::new(vec![not_executable]).map_err(io_error)?;
-    Ok([libc::SYS_mmap, libc::SYS_mprotect].map(|call| (call, vec![rule.clone()])).into())
-}
-
 /// Rules that match if the argument has one of `values`.
 fn one_of(argument: u8, values: &[i32]) -> io::Result<Vec<SeccompRule>> {
-    let rule = |value: &i32| {
-        let (length, value) = (SeccompCmpArgLen::Dword, u64::from(value.unsigned_abs()));
-        let condition = SeccompCondition::new(argument, length, SeccompCmpOp::Eq, value)?;
-        SeccompRule::new(vec![condition])
-    };
-    values.iter().map(rule).collect::<Result<_, _>>().map_err(io_error)
+    let equals = |value: &i32| rule(argument, SeccompCmpOp::Eq, value.unsigned_abs().into());
+    values.iter().map(equals).collect()
 }
 
-fn compile(
-    rules: Rules,
-    matched: SeccompAction,
-    default_action: SeccompAction,
-) -> io::Result<BpfProgram> {
-    let architecture = ARCH.try_into().map_err(io_error)?;
-    SeccompFilter::new(rules, default_action, matched, architecture)
-        .and_then(TryInto::try_into)
-        .map_err(io_error)
+/// A rule that compares the lower 32 bits of an argument.
+fn rule(argument: u8, comparison: SeccompCmpOp, value: u64) -> io::Result<SeccompRule> {
+    let condition = SeccompCondition::new(argument, SeccompCmpArgLen::Dword, comparison, value);
+    condition.and_then(|condition| SeccompRule::new(vec![condition])).map_err(io::Error::other)
 }
 
-fn io_error(error: seccompiler::BackendError) -> io::Error {
-    io::Error::other(error)
+/// Installs a filter with one action for the calls that match a rule, and another for the rest.
+fn install(rules: Rules, on_match: SeccompAction, otherwise: SeccompAction) -> io::Result<()> {
+    let filter =
+        ARCH.try_into().and_then(|arch| SeccompFilter::new(rules, otherwise, on_match, arch));
+    let program = filter.and_then(BpfProgram::try_from).map_err(io::Error::other)?;
+    apply_filter(&program).map_err(io::Error::other)
 }

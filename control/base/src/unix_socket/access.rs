@@ -58,19 +58,16 @@ impl AllowedClients {
 /// The role of the client of `stream`. The users in `viewers` have read-only access.
 pub fn role(stream: &UnixStream, viewers: &[String]) -> Role {
     let Ok(peer) = stream.peer_cred() else { return Role::Stranger };
-    if peer.uid() == 0 {
+    let (uid, gid) = (peer.uid(), peer.gid());
+    if uid == 0 {
         return Role::Root;
     }
-    if peer.uid() == rustix::process::geteuid().as_raw() {
+    if uid == rustix::process::geteuid().as_raw() {
         return Role::Admin;
     }
-    let role = Accounts::of_host().role(peer.uid(), peer.gid(), viewers);
+    let role = Accounts::of_host().role(uid, gid, viewers);
     if role == Role::Stranger {
-        tracing::warn!(
-            uid = peer.uid(),
-            gid = peer.gid(),
-            "API access denied to unauthorized user"
-        );
+        tracing::warn!(uid, gid, "API access denied to unauthorized user");
     }
     role
 }
@@ -82,12 +79,11 @@ impl Accounts {
     }
 
     fn allowed_clients(&self, viewers: &[String]) -> AllowedClients {
-        let id = |text, name: &String| find_entry(text, 0, name)?.get(2)?.parse().ok();
-        let group = |name: &str| id(&self.groups, &name.to_owned());
+        let id = |text, name: &str| find_entry(text, 0, name)?.get(2)?.parse().ok();
         AllowedClients {
-            admins: group(ADMIN_GROUP),
+            admins: id(&self.groups, ADMIN_GROUP),
             users: viewers.iter().filter_map(|name| id(&self.users, name)).collect(),
-            groups: group(VIEWER_GROUP).into_iter().collect(),
+            groups: id(&self.groups, VIEWER_GROUP).into_iter().collect(),
         }
     }
 
@@ -98,11 +94,8 @@ impl Accounts {
             return Role::Admin;
         }
         let is_named = name.is_some_and(|name| viewers.iter().any(|viewer| viewer == name));
-        if is_named || self.is_member(VIEWER_GROUP, name, gid) {
-            Role::Viewer
-        } else {
-            Role::Stranger
-        }
+        let is_viewer = is_named || self.is_member(VIEWER_GROUP, name, gid);
+        if is_viewer { Role::Viewer } else { Role::Stranger }
     }
 
     /// Whether `group` is the user's primary group or one of its supplementary groups.
@@ -139,10 +132,7 @@ mod tests {
         let viewers = ["prometheus".to_owned(), "nobody".to_owned()];
         let role = |uid, gid| accounts().role(uid, gid, &viewers);
         assert_eq!((role(257, 100), role(9, 68)), (Role::Admin, Role::Admin));
-        assert_eq!(
-            (role(258, 100), role(67, 67), role(9, 69)),
-            (Role::Viewer, Role::Viewer, Role::Viewer)
-        );
+        assert_eq!([role(258, 100), role(67, 67), role(9, 69)], [Role::Viewer; 3]);
         assert_eq!((role(9, 66), role(25, 100)), (Role::Stranger, Role::Stranger));
         assert_eq!(Accounts::default().role(257, 68, &viewers), Role::Stranger);
     }

@@ -1,6 +1,7 @@
 //! Sets a POSIX ACL (acl(5)) on the API socket, in the kernel's xattr format
 //! (`linux/posix_acl_xattr.h`).
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
@@ -26,23 +27,14 @@ pub(crate) fn share(path: &Path, users: &[u32], groups: &[u32]) -> io::Result<()
 }
 
 fn encode(users: &[u32], groups: &[u32]) -> Vec<u8> {
-    let named_entries = |tag, ids: &[u32]| {
-        let mut ids = ids.to_vec();
-        ids.sort_unstable();
-        ids.dedup();
-        ids.into_iter().map(move |id| (tag, READ_WRITE, id))
-    };
-    let unnamed_entry = |tag, permissions| [(tag, permissions, UNDEFINED_ID)];
-    let entries =
-        unnamed_entry(TAG_OWNER, READ_WRITE).into_iter().chain(named_entries(TAG_USER, users));
-    let entries = entries
-        .chain(unnamed_entry(TAG_OWNING_GROUP, READ_WRITE))
-        .chain(named_entries(TAG_GROUP, groups));
-    let entries =
-        entries.chain(unnamed_entry(TAG_MASK, READ_WRITE)).chain(unnamed_entry(TAG_OTHERS, 0));
-    let bytes = entries.flat_map(|(tag, permissions, id)| {
-        let [tag, permissions] = [tag, permissions].map(u16::to_le_bytes);
-        [&tag[..], &permissions, &id.to_le_bytes()].concat()
+    let sorted = |ids: &[u32]| ids.iter().copied().collect::<BTreeSet<_>>().into_iter();
+    let mut entries = vec![(TAG_OWNER, READ_WRITE, UNDEFINED_ID)];
+    entries.extend(sorted(users).map(|id| (TAG_USER, READ_WRITE, id)));
+    entries.push((TAG_OWNING_GROUP, READ_WRITE, UNDEFINED_ID));
+    entries.extend(sorted(groups).map(|id| (TAG_GROUP, READ_WRITE, id)));
+    entries.extend([(TAG_MASK, READ_WRITE, UNDEFINED_ID), (TAG_OTHERS, 0, UNDEFINED_ID)]);
+    let bytes = entries.into_iter().flat_map(|(tag, permissions, id)| {
+        [&tag.to_le_bytes()[..], &permissions.to_le_bytes(), &id.to_le_bytes()].concat()
     });
     XATTR_VERSION.to_le_bytes().into_iter().chain(bytes).collect()
 }

@@ -2,12 +2,13 @@
 //! activation and handoff at a hot restart.
 
 pub mod access;
-pub(crate) mod acl;
+mod acl;
+
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
-use std::os::unix::net::{self, UnixStream as Probe};
+use std::os::unix::fs::{DirBuilderExt, FileTypeExt, PermissionsExt};
+use std::os::unix::net;
 use std::path::{Path, PathBuf};
 
 use dataplane::socket_activation;
@@ -56,10 +57,6 @@ impl Socket {
     /// Listens on `path`, creating its directory if necessary and replacing a stale socket.
     /// `clients` may connect too.
     pub fn bind(path: &Path, clients: Option<&AllowedClients>) -> Result<Self, SocketError> {
-        let io_error = |operation, path: &Path| {
-            let path = path.to_owned();
-            move |source| SocketError::System { operation, path, source }
-        };
         if let Some(directory) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
             let mut builder = fs::DirBuilder::new();
             let result = builder.recursive(true).mode(DIRECTORY_MODE).create(directory);
@@ -96,12 +93,8 @@ impl Socket {
     pub fn taken_over(path: &Path, socket: OwnedFd) -> Result<Self, SocketError> {
         let listener = net::UnixListener::from(socket);
         let listener = listener.set_nonblocking(true).and_then(|()| listener.try_into());
-        let io_error = |source| SocketError::System {
-            operation: "take over the socket",
-            path: path.to_owned(),
-            source,
-        };
-        Ok(Self { listener: listener.map_err(io_error)?, path: path.to_owned() })
+        let listener = listener.map_err(io_error("take over the socket", path))?;
+        Ok(Self { listener, path: path.to_owned() })
     }
 
     /// Duplicates the descriptor, for a hot restart.
@@ -138,6 +131,10 @@ impl Drop for Socket {
     }
 }
 
+fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> SocketError {
+    move |source| SocketError::System { operation, path: path.to_owned(), source }
+}
+
 /// Grants the read-only clients access. A failure affects only them, so it is just logged.
 fn grant_read_only_access(AllowedClients { users, groups, .. }: &AllowedClients, path: &Path) {
     if users.is_empty() && groups.is_empty() {
@@ -151,22 +148,17 @@ fn grant_read_only_access(AllowedClients { users, groups, .. }: &AllowedClients,
 
 /// Removes a stale socket, on which no process accepts connections.
 fn remove_stale_socket(path: &Path) -> Result<(), SocketError> {
-    use std::os::unix::fs::FileTypeExt;
-    let io_error = |operation| {
-        let path = path.to_owned();
-        move |source| SocketError::System { operation, path, source }
-    };
     match fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(io_error("stat")(error)),
+        Err(error) => return Err(io_error("stat", path)(error)),
         Ok(metadata) if !metadata.file_type().is_socket() => {
             return Err(SocketError::NotASocket(path.to_owned()));
         }
         Ok(_) => {}
     }
-    match Probe::connect(path) {
+    match net::UnixStream::connect(path) {
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-            fs::remove_file(path).map_err(io_error("remove"))
+            fs::remove_file(path).map_err(io_error("remove", path))
         }
         // Any other result may mean that a process is listening.
         _ => Err(SocketError::InUse(path.to_owned())),
