@@ -1,7 +1,7 @@
 //! Patches to individual backends of a service, applied before the rest of a merge patch.
 
 use config::service::BackendTarget;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::merge_patch::merge;
 
@@ -42,7 +42,7 @@ fn only_sets_state(change: &Value) -> bool {
 
 /// The endpoint or address that a backend's JSON refers to.
 fn backend_target(backend: &Value) -> Option<BackendTarget> {
-    let text = |key: &str| backend.as_object().and_then(|keys: &Map<_, _>| keys.get(key)?.as_str());
+    let text = |key: &str| backend.get(key)?.as_str();
     let endpoint = text("endpoint").map(|name| BackendTarget::Endpoint(name.to_owned()));
     endpoint.or_else(|| text("address")?.parse().ok())
 }

@@ -23,7 +23,7 @@ impl Daemon {
         let applied = kind.inspect(model, name);
         let json = match kind {
             Kind::Remote => {
-                let stored = self.local.objects().get(&(kind, name.to_owned()));
+                let stored = self.local.object(kind, name);
                 let stored = stored.and_then(|object| kind::remote(model, object.body()));
                 let is_in_file = |remote: &&Arc<Remote>| {
                     remote.origin == Origin::File && remote.spec.name.as_deref() == Some(name)
@@ -65,9 +65,8 @@ impl Daemon {
         let name = object.name().to_owned();
         shared.check_not_remote(self.local.model(), kind, &name)?;
         let in_cluster = kind == Kind::Network && shared.network_definition(&name).is_some();
-        if let Some(origin) =
-            origin(&self.local, kind, &name).or(in_cluster.then_some(Origin::Cluster))
-        {
+        let owner = origin(&self.local, kind, &name).or(in_cluster.then_some(Origin::Cluster));
+        if let Some(origin) = owner {
             return Err(Error::Exists { kind, name, origin });
         }
         check_ports(self.local.model(), &object)?;
@@ -140,7 +139,7 @@ impl Daemon {
         if origin(&self.local, kind, name) == Some(Origin::File) {
             return Err(Error::OwnedByFile { kind, name: name.to_owned() });
         }
-        match self.local.objects().get(&(kind, name.to_owned())) {
+        match self.local.object(kind, name) {
             Some(object) => Ok(object.body()),
             None if kind == Kind::Remote && self.inspect(kind, name).is_ok() => {
                 Err(Error::OwnedByFile { kind, name: name.to_owned() })
@@ -171,16 +170,14 @@ impl Kind {
     /// removed, so that a request cannot store what only the daemon may, such as a service's owner.
     pub(crate) fn check(self, request: &mut Value) -> Result<(), Error> {
         let (schema, body) = (self.schema(), request.clone());
-        let check_rules = |acl: Option<Vec<config::Rule>>| {
+        let check_acl = |acl: Option<Vec<config::Rule>>| {
             let problems = config::malformed_addresses(acl.as_deref());
             if problems.is_empty() { Ok(()) } else { Err(problems) }
         };
         let parsed: Result<(), Vec<Problem>> = match self {
             Self::Peer => config::Peer::from_json(body).map(drop),
-            Self::Network => {
-                config::Network::from_json(body).and_then(|spec| check_rules(spec.acl))
-            }
-            Self::Endpoint => config::Port::from_json(body).and_then(|spec| check_rules(spec.acl)),
+            Self::Network => config::Network::from_json(body).and_then(|spec| check_acl(spec.acl)),
+            Self::Endpoint => config::Port::from_json(body).and_then(|spec| check_acl(spec.acl)),
             Self::Remote => config::Remote::from_json(body).map(drop),
             Self::Service => config::Service::from_json(body).map(drop),
         };
@@ -199,9 +196,7 @@ impl Kind {
 /// conflict with run-time remotes.
 fn origin(local: &LocalState, kind: Kind, name: &str) -> Option<Origin> {
     match kind {
-        Kind::Remote => {
-            local.objects().contains_key(&(kind, name.to_owned())).then_some(Origin::Api)
-        }
+        Kind::Remote => local.object(kind, name).map(|_| Origin::Api),
         _ => kind.origin(local.model(), name),
     }
 }

@@ -22,7 +22,6 @@ mod local_records;
 mod members;
 mod network_updates;
 mod networks;
-mod objects;
 pub(crate) mod readiness;
 mod record_cache;
 mod services;
@@ -32,24 +31,25 @@ mod swarm_node;
 pub(crate) mod tasks;
 mod tunnels;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Instant;
 
 use cluster::raft::view::View;
 use cluster::records::{Item, Records, RemoteRecords};
 use cluster::state::members::Member;
 use cluster::{ClusterEvent, HostId, Liveness, Thread};
-use config::Host;
+use config::{Config, Host};
 use dataplane::ids::MacAddr;
 use keys::Identity;
 use protocols::host_stack::ProbeEvent;
+use serde_json::Value;
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use crate::Error;
 use crate::reconcile::records::TASK_TABLE;
-use crate::reconcile::{ClusterHooks, LocalState};
+use crate::reconcile::{ClusterHooks, LocalState, ObjectMap};
 use allocations::AllocationRequests;
-use endpoints::Topology;
+use endpoints::{Topology, cluster_remotes};
 use hosts::GraceReason;
 use local_records::PublishedRecords;
 use members::peer_specs;
@@ -90,6 +90,30 @@ impl ClusterSync {
 
     pub(crate) fn shared(&self) -> &SharedState {
         &self.state.shared
+    }
+
+    /// Whether a peer was created for a cluster member.
+    pub(crate) fn owns_peer(&self, name: &str) -> bool {
+        let mut members = self.state.shared.view.members.values();
+        self.topology.applied_peers.contains_key(name) && members.any(|member| member.name == name)
+    }
+
+    /// The cluster's remotes and services, as an "in use" error would list them.
+    pub(crate) fn object_labels(&self, local: &LocalState) -> HashSet<String> {
+        let label = |(_, body): (_, &Value)| {
+            Some(format!("`{}` on `{}`", body["name"].as_str()?, body["peer"].as_str()?))
+        };
+        cluster_remotes(local).filter_map(label).chain(self.services.labels()).collect()
+    }
+
+    /// The run-time objects to plan with a reloaded file.
+    pub(crate) fn objects_for(&self, local: &LocalState, config: &Config) -> ObjectMap {
+        self.services.objects_for(local, &self.state, config)
+    }
+
+    /// Must be called after a start or a reload has replaced the run-time objects.
+    pub(crate) fn on_objects_replaced(&mut self, local: &LocalState) {
+        self.services.reload_applied(local.objects());
     }
 
     pub(crate) fn next_service_removal(&self) -> Option<Instant> {
@@ -276,9 +300,8 @@ impl ClusterSync {
             if !self.topology.rejected_peers.is_empty() {
                 self.apply_view(local, self.state.shared.view.clone());
             }
-            self.topology
-                .pending_endpoints
-                .extend(self.topology.rejected_endpoints.keys().cloned());
+            let rejected = self.topology.rejected_endpoints.keys().cloned();
+            self.topology.pending_endpoints.extend(rejected);
             self.services.retry_excluded();
             self.apply_pending(local);
         }
@@ -293,7 +316,7 @@ impl ClusterSync {
     /// Reconciles this host's networks and allocations, if they or the view may have changed.
     fn reconcile_allocations(&mut self, local: &mut LocalState) {
         let is_changed = std::mem::take(&mut self.state.local_model_changed);
-        self.state.assign_address_blocks(&mut local.switch_mut().inventory);
+        self.state.assign_address_blocks(&mut local.switch.inventory);
         if self.state.shared.view.members.is_empty() {
             return;
         }

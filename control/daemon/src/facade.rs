@@ -31,12 +31,12 @@ use crate::{
 impl Daemon {
     /// The switch that the objects are applied to.
     pub fn switch(&self) -> &Switch {
-        self.local.switch()
+        &self.local.switch
     }
 
     /// The switch, for periodic maintenance.
     pub fn switch_mut(&mut self) -> &mut Switch {
-        self.local.switch_mut()
+        &mut self.local.switch
     }
 
     /// The configuration file, as it was last loaded.
@@ -51,7 +51,7 @@ impl Daemon {
 
     /// The signal for shutdown requests.
     pub fn ending(&self) -> Rc<ShutdownSignal> {
-        self.local.shutdown()
+        Rc::clone(&self.local.shutdown)
     }
 
     /// Releases addresses whose quarantine has ended, and deletes the records of removed devices.
@@ -68,7 +68,7 @@ impl Daemon {
 
     /// A channel that is signalled when any plugin data table may have changed.
     pub fn watch_tables(&self) -> watch::Receiver<()> {
-        self.local.plugin_data().watch()
+        self.local.plugin_data().changed.subscribe()
     }
 
     /// The fingerprint of this host's certificate.
@@ -78,12 +78,12 @@ impl Daemon {
 
     /// The state of the key exchange with each peer.
     pub fn keys(&self) -> Vec<Status> {
-        self.local.keys().status()
+        self.local.keys.thread.status()
     }
 
     /// Takes the receiver of the SA batches for [`agree`](Self::agree). Later calls return `None`.
     pub fn agreements(&mut self) -> Option<UnboundedReceiver<Batch>> {
-        self.local.keys_mut().take_sa_batches()
+        self.local.keys.sa_batches.take()
     }
 
     /// Installs and removes negotiated SAs in the switch. It fails when a worker is gone or stuck.
@@ -93,7 +93,7 @@ impl Daemon {
 
     /// Reports the SAs' traffic counters, which trigger rekeying. Call it every few seconds.
     pub fn report_usage(&self) {
-        self.local.keys().report_usage(self.switch());
+        self.local.keys.report_usage(self.switch());
     }
 
     /// Starts probing the paths to all peers, in place of an earlier run.
@@ -147,17 +147,17 @@ impl Daemon {
 
     /// The convergence times of other hosts' latest endpoints, newest first.
     pub fn delays_of_cluster(&self) -> impl Iterator<Item = Duration> {
-        self.cluster.state.probes.delays()
+        self.cluster.state.probes.delays.iter().copied()
     }
 
     /// The number of convergence probes that timed out although their host was alive.
     pub fn unreached_in_cluster(&self) -> u64 {
-        self.cluster.state.probes.unanswered()
+        self.cluster.state.probes.timeouts
     }
 
     /// When [`greet`](Self::greet) next has a convergence probe to send.
     pub fn next_greeting(&self) -> Option<Instant> {
-        self.cluster.state.probes.next_send()
+        self.cluster.state.probes.next_send
     }
 
     /// Handles received convergence and path probes, and sends the convergence probes that are due.
@@ -174,7 +174,7 @@ impl Daemon {
 
     /// The managers' latest view; empty outside a cluster.
     pub fn known_of_cluster(&self) -> &View {
-        self.cluster.shared().view()
+        &self.cluster.shared().view
     }
 
     /// The liveness of another member and the time of its last change; `None` before the first

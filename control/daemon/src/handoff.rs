@@ -88,10 +88,15 @@ struct HandoffServices {
 }
 
 impl HandoffRecords {
-    pub(crate) fn new(host: HostId, items: &Records) -> Self {
-        let (records, services, data, remotes, is_dead) = Default::default();
+    pub(crate) fn new<'i>(
+        host: HostId,
+        items: impl Iterator<Item = &'i Item>,
+        remotes: BTreeMap<String, Value>,
+        is_dead: bool,
+    ) -> Self {
+        let (records, services, data) = Default::default();
         let mut exported = Self { host, records, services, data, remotes, is_dead };
-        for item in items.iter().cloned() {
+        for item in items.cloned() {
             match item {
                 Item::Endpoint(record) => exported.records.push(record),
                 Item::Service(service) => exported.services.own.push(service),
@@ -105,11 +110,9 @@ impl HandoffRecords {
     pub(crate) fn records(&self) -> Records {
         let endpoints = self.records.iter().cloned().map(Item::Endpoint);
         let services = self.services.own.iter().cloned().map(Item::Service);
-        endpoints
-            .chain(services)
-            .chain(self.data.iter().cloned().map(Item::Data))
-            .chain(self.services.failing.iter().cloned().map(Item::Failing))
-            .collect()
+        let data = self.data.iter().cloned().map(Item::Data);
+        let failing = self.services.failing.iter().cloned().map(Item::Failing);
+        endpoints.chain(services).chain(data).chain(failing).collect()
     }
 }
 

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use config::{Config, Direction, Fingerprint, KeyPolicy, Transport};
-use keys::{Batch, Identity, KeyingSpec, Peer, PeerId, Saved, Status, Thread};
+use config::{Config, Direction, Fingerprint, Transport};
+use keys::{Batch, Identity, KeyingSpec, Peer, PeerId, Saved, Thread};
 use switch::Switch;
 use tokio::sync::mpsc::UnboundedReceiver;
 
@@ -12,10 +12,10 @@ use crate::Error;
 
 /// The key exchange thread and the peer set that it was last given.
 pub(crate) struct KeyExchange {
-    fingerprint: Fingerprint,
-    thread: Thread,
+    pub(crate) fingerprint: Fingerprint,
+    pub(crate) thread: Thread,
     /// `None` once the event loop has taken the receiver.
-    sa_batches: Option<UnboundedReceiver<Batch>>,
+    pub(crate) sa_batches: Option<UnboundedReceiver<Batch>>,
     spec: KeyingSpec,
     /// The thread's state when it was stopped, for the rollback of a hot restart.
     saved: Saved,
@@ -27,13 +27,8 @@ impl KeyExchange {
         let workers = u8::try_from(workers).unwrap_or(u8::MAX);
         let (thread, sa_batches) = Thread::start(identity, workers, saved)?;
         let (fingerprint, sa_batches) = (identity.fingerprint(), Some(sa_batches));
-        Ok(Self {
-            fingerprint,
-            thread,
-            sa_batches,
-            spec: KeyingSpec::default(),
-            saved: Saved::default(),
-        })
+        let (spec, saved) = Default::default();
+        Ok(Self { fingerprint, thread, sa_batches, spec, saved })
     }
 
     /// Stops the thread and returns its state.
@@ -46,18 +41,6 @@ impl KeyExchange {
     pub(crate) fn restart(&mut self, identity: &Identity, workers: usize) -> Result<(), Error> {
         *self = Self::start(identity, workers, self.saved.clone())?;
         Ok(())
-    }
-
-    pub(crate) fn fingerprint(&self) -> Fingerprint {
-        self.fingerprint
-    }
-
-    pub(crate) fn status(&self) -> Vec<Status> {
-        self.thread.status()
-    }
-
-    pub(crate) fn take_sa_batches(&mut self) -> Option<UnboundedReceiver<Batch>> {
-        self.sa_batches.take()
     }
 
     pub(crate) fn report_usage(&self, switch: &Switch) {
@@ -98,17 +81,15 @@ pub(crate) fn keying_spec(config: &Config, switch: &Switch) -> KeyingSpec {
     let inbound = static_sas.iter().filter(|sa| sa.spec.direction == Direction::In);
     // An underlay on sockets receives ESP only inside UDP.
     let uses_sockets = config.underlay.as_ref().is_some_and(|spec| spec.io != Transport::AfXdp);
-    let policy = config.encryption.policy;
+    let mut policy = config.encryption.policy;
+    policy.udp_encap = policy.udp_encap.or(uses_sockets.then_some(true));
     KeyingSpec {
         // Without an encrypted network, the thread does not listen.
         address: address.filter(|address| !address.is_unspecified() && !encrypted.is_empty()),
         port: config.encryption.port,
         hosts: model.peers.values().map(|peer| peer.spec.address).collect(),
         peers: peers.collect(),
-        policy: KeyPolicy {
-            udp_encap: policy.udp_encap.or(uses_sockets.then_some(true)),
-            ..policy
-        },
+        policy,
         taken: inbound.map(|sa| sa.spec.spi).collect(),
     }
 }

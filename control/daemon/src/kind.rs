@@ -187,31 +187,30 @@ pub(crate) fn network_with_vni(model: &Model, vni: u32) -> Option<&Network> {
     model.networks.values().find(|network| network.vni == Some(vni)).map(|network| &**network)
 }
 
+/// A network's VNI, if it is an overlay.
+pub(crate) fn vni_of(model: &Model, network: &str) -> Option<u32> {
+    Some(model.networks.get(network)?.vni?.to_u32())
+}
+
 /// Whether skipping `object` would resolve a planning error.
 pub(crate) fn is_caused_by(error: &PlanError, object: &Stored) -> bool {
-    let kind = Kind::of(object);
+    let is_object = |kind, name: &String| Kind::of(object) == kind && name == object.name();
     match error {
-        PlanError::Address {
-            source: ipam::Error::Taken { .. } | ipam::Error::Resting { .. },
-            ..
+        PlanError::Address { source, .. } | PlanError::Vip { source, .. }
+            if matches!(source, ipam::Error::Taken { .. } | ipam::Error::Resting { .. }) =>
+        {
+            false
         }
-        | PlanError::Vip {
-            source: ipam::Error::Taken { .. } | ipam::Error::Resting { .. }, ..
-        } => false,
         PlanError::Vip { service, .. }
         | PlanError::Published { service, .. }
-        | PlanError::NoPort { service } => kind == Kind::Service && service == object.name(),
+        | PlanError::NoPort { service } => is_object(Kind::Service, service),
         PlanError::Address { endpoint, .. }
         | PlanError::GatewayMac { endpoint, .. }
-        | PlanError::TakenMac { endpoint, .. } => {
-            kind == Kind::Endpoint && endpoint == object.name()
-        }
+        | PlanError::TakenMac { endpoint, .. } => is_object(Kind::Endpoint, endpoint),
         PlanError::Vlans { network, .. }
         | PlanError::Mtu { network, .. }
-        | PlanError::BridgeTaken { network, .. } => {
-            kind == Kind::Network && network == object.name()
-        }
-        PlanError::PeerIsSelf { peer, .. } => kind == Kind::Peer && peer == object.name(),
+        | PlanError::BridgeTaken { network, .. } => is_object(Kind::Network, network),
+        PlanError::PeerIsSelf { peer, .. } => is_object(Kind::Peer, peer),
         PlanError::RemoteAddress { remote, .. } => match object {
             Stored::Remote(body) => config::Remote::from_json(body.clone())
                 .is_ok_and(|spec| spec.to_string() == *remote),
@@ -257,8 +256,7 @@ fn network_json(model: &Model, network: &Network) -> Value {
 
 fn remotes_of<'m>(model: &'m Model, network: &Network) -> impl Iterator<Item = &'m Arc<Remote>> {
     let segment = network.id;
-    let start_key = (segment, MacAddr([0; 6]));
-    let remotes = model.remotes.from(&start_key);
+    let remotes = model.remotes.from(&(segment, MacAddr::default()));
     remotes.take_while(move |((other, _), _)| *other == segment).map(|(_, remote)| remote)
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use dataplane::counters::PortCounters;
 use dataplane::ids::{MacAddr, PortId};
 use dataplane::pipeline::Egress;
 use model::Peer;
@@ -67,6 +68,10 @@ pub(crate) fn check_tunnel(switch: &Switch, egress: Egress) -> Result<Egress, Ou
 }
 
 fn received(switch: &Switch, peer: PortId) -> u64 {
-    let counters = switch.plane.tunnel_counters(peer).map_or(&[][..], Vec::as_slice);
-    sum(counters, |counters| counters.rx_packets.read())
+    tunnel_total(switch, peer, |worker| worker.rx_packets.read())
+}
+
+/// Sums one counter of a peer's tunnel over all workers.
+pub(crate) fn tunnel_total(switch: &Switch, peer: PortId, read: fn(&PortCounters) -> u64) -> u64 {
+    switch.plane.tunnel_counters(peer).map_or(0, |workers| sum(workers, read))
 }

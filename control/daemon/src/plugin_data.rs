@@ -50,8 +50,8 @@ impl Daemon {
         if records.len() >= MAX_RECORDS && !records.contains_key(&id) && count() >= MAX_RECORDS {
             return Err(DataError::Full);
         }
-        self.cluster
-            .join_network(&mut self.local, &serde_json::json!({ "network": id.network }))?;
+        let object = serde_json::json!({ "network": id.network });
+        self.cluster.join_network(&mut self.local, &object)?;
         check_network(&self.local, &id.network)?;
         self.set_record(id, Some(value))
     }
@@ -72,9 +72,8 @@ impl Daemon {
         let local =
             self.local.plugin_data().in_network(network).filter(|(id, _)| id.table == table);
         let local = local.map(|(id, value)| ((id.key.clone(), host.clone()), value.clone()));
-        Ok(local
-            .chain(self.cluster.state.remote_plugin_data(self.local.model(), network, table))
-            .collect())
+        let remote = self.cluster.state.remote_plugin_data(self.local.model(), network, table);
+        Ok(local.chain(remote).collect())
     }
 
     fn set_record(&mut self, id: DataKey, value: Option<String>) -> Result<(), DataError> {

@@ -63,25 +63,21 @@ pub(crate) struct LocalState {
     validator: ObjectValidator,
     /// The run-time objects that are not applied.
     skipped: Vec<Skipped>,
-    switch: Switch,
+    pub(crate) switch: Switch,
     /// The devices that are recorded in the store.
     stored_devices: HashSet<DeviceLocation>,
     /// The stored devices whose records are deleted once the devices are gone.
     departing_devices: Vec<DeviceLocation>,
     /// The services whose connections are being reset.
     closed: Vec<closing::ClosedServices>,
-    keys: KeyExchange,
+    pub(crate) keys: KeyExchange,
     plugin_data: PluginData,
-    shutdown: Rc<ShutdownSignal>,
+    pub(crate) shutdown: Rc<ShutdownSignal>,
 }
 
 impl LocalState {
     pub(crate) fn switch(&self) -> &Switch {
         &self.switch
-    }
-
-    pub(crate) fn switch_mut(&mut self) -> &mut Switch {
-        &mut self.switch
     }
 
     pub(crate) fn model(&self) -> &Model {
@@ -100,20 +96,12 @@ impl LocalState {
         &self.objects
     }
 
-    pub(crate) fn keys(&self) -> &KeyExchange {
-        &self.keys
-    }
-
-    pub(crate) fn keys_mut(&mut self) -> &mut KeyExchange {
-        &mut self.keys
+    pub(crate) fn object(&self, kind: Kind, key: &str) -> Option<&Stored> {
+        self.objects.get(&(kind, key.to_owned()))
     }
 
     pub(crate) fn fingerprint(&self) -> Fingerprint {
-        self.keys.fingerprint()
-    }
-
-    pub(crate) fn shutdown(&self) -> Rc<ShutdownSignal> {
-        Rc::clone(&self.shutdown)
+        self.keys.fingerprint
     }
 
     /// The configured name of this host, or else the kernel's.
@@ -155,8 +143,7 @@ impl LocalState {
         objects: &ObjectMap,
     ) -> Option<BTreeSet<String>> {
         StaticSa::load(config, self.switch.cores().len()).ok()?;
-        let objects = objects.values().cloned().collect();
-        let next = self.plan_all(cluster, Some((config, routings)), objects).ok()?.plan.next;
+        let next = self.plan_all(cluster, config, routings, objects.values()).ok()?.plan.next;
         let names = self.model().services.keys();
         Some(names.filter(|name| !next.model().services.contains_key(*name)).cloned().collect())
     }
@@ -170,8 +157,7 @@ impl LocalState {
         objects: ObjectMap,
     ) -> Result<(Vec<Change>, Vec<Skipped>), Error> {
         let static_sas = StaticSa::load(&config, self.switch.cores().len())?;
-        let list = objects.values().cloned().collect();
-        let full_plan = self.plan_all(cluster, Some((&config, &routings)), list)?;
+        let full_plan = self.plan_all(cluster, &config, &routings, objects.values())?;
         let changes = full_plan.plan.changes.clone();
         let old_static_sas = std::mem::replace(&mut self.switch.manual, static_sas);
         self.switch.host_network.settings = config.outside.clone();

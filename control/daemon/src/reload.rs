@@ -62,8 +62,7 @@ impl Daemon {
         let Reloaded { added, changed, removed, .. } = reloaded;
         tracing::info!(added, changed, removed, "reloaded");
         let ports = local.switch().ports.iter().filter_map(|(_, port)| {
-            port.reason()
-                .map(|reason| format!("{} is waiting for its device: {reason}", port.name()))
+            Some(format!("{} is waiting for its device: {}", port.name(), port.reason()?))
         });
         let waiting = ports.chain(unresolved_references(local.model())).collect();
         Ok(Reloaded { waiting, ..reloaded })

@@ -81,14 +81,9 @@ impl Daemon {
         }
         local.restore(&mut cluster.state, stored, inherited.ids)?;
         cluster.on_objects_replaced(&local);
-        local.switch_mut().forget_vectors();
-        local.switch_mut().keep_out(&inherited.failing).map_err(Error::Switch)?;
-        Ok(Self {
-            path: path.to_owned(),
-            local,
-            cluster,
-            path_probes: Default::default(),
-            has_handed_over: false,
-        })
+        local.switch.forget_vectors();
+        local.switch.keep_out(&inherited.failing).map_err(Error::Switch)?;
+        let (path, path_probes) = (path.to_owned(), Default::default());
+        Ok(Self { path, local, cluster, path_probes, has_handed_over: false })
     }
 }

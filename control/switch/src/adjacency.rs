@@ -105,9 +105,8 @@ impl PeerPaths {
             host_routes: Arc::clone(&self.host_routes),
             shared_networks: Arc::clone(&self.shared_networks),
             mtus: self.mtus.clone(),
-            static_sas: BTreeMap::new(),
             negotiated: negotiated.collect(),
-            inherited_ivs: BTreeMap::new(),
+            ..Self::default()
         }
     }
 

@@ -120,15 +120,12 @@ impl Switch {
         if !concerns_ports(changes) {
             return Ok(());
         }
-        let added_ports: Vec<_> = changes
-            .iter()
-            .filter_map(|change| match change {
-                Change::EndpointAdded(endpoint) => Some(endpoint.id),
-                _ => None,
-            })
-            .collect();
+        let added_port = |change: &Change| match change {
+            Change::EndpointAdded(endpoint) => Some(endpoint.id),
+            _ => None,
+        };
         self.ports.aim(&self.plane, model)?;
-        self.ports.raise(&self.plane, &added_ports);
+        self.ports.raise(&self.plane, &Vec::from_iter(changes.iter().filter_map(added_port)));
         self.update_snooped_networks(model);
         self.update_snooped_ports(model.underlay.as_ref().map(|underlay| underlay.id))
     }
@@ -149,9 +146,8 @@ impl Switch {
             Change::NetworkAdded(network) => self.plane.join(network)?,
             Change::NetworkChanged { new, .. } => {
                 self.plane.rejoin(new);
-                for endpoint in
-                    model.endpoints_of(&new.spec.name).chain(model.host_port(&new.spec.name))
-                {
+                let name = &new.spec.name;
+                for endpoint in model.endpoints_of(name).chain(model.host_port(name)) {
                     self.ports.change(&self.plane, &self.instance, endpoint, new)?;
                 }
             }

@@ -2,19 +2,43 @@
 //! or back in according to local results and peers' reports.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::sync::Arc;
 
+use config::Check;
 use config::service::{BackendTarget, State};
-use config::{Check, Health};
 use dataplane::ids::PortId;
 use dataplane::wire::protocol;
-use model::{Change, Inventory, Model, Plan, Service};
+use model::{BackendStatus, Change, Inventory, Model, Plan, Service};
 use protocols::health::{CheckResult, CheckResults, Target};
 use protocols::host_stack::HealthWatch;
+use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use crate::plane::Plane;
 use crate::{Switch, SwitchError};
+
+/// The health of a backend.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct Health {
+    /// Whether the backend is up, after the required number of consecutive check results.
+    pub is_up: bool,
+    /// The result of the last check: `answered`, or the failure.
+    pub last: String,
+}
+
+impl From<&CheckResult> for Health {
+    fn from(result: &CheckResult) -> Self {
+        let last = result.ailment.map_or("answered".to_owned(), |failure| failure.to_string());
+        Self { is_up: result.is_up, last }
+    }
+}
+
+impl fmt::Display for Health {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} ({})", if self.is_up { "up" } else { "down" }, self.last)
+    }
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct BackendHealth {
@@ -31,6 +55,21 @@ pub(crate) struct BackendHealth {
 }
 
 impl Switch {
+    /// The result of this host's check of a backend, or else the failure that the backend's own host
+    /// reports. Hosts report failures only, so a healthy remote backend has none.
+    pub fn backend_health(
+        &self,
+        service: &Service,
+        backend: &BackendTarget,
+        status: BackendStatus,
+    ) -> Option<Health> {
+        self.finding(&service.spec.name, backend).map(Health::from).or_else(|| {
+            let host = self.inventory.model().host(service.segment, backend);
+            let host = host.filter(|_| status.is_failing)?;
+            Some(Health { is_up: false, last: format!("reported by {host}") })
+        })
+    }
+
     /// The latest result of this host's check of a backend.
     pub fn finding(&self, service: &str, backend: &BackendTarget) -> Option<&CheckResult> {
         self.health.latest(service, backend)
@@ -148,10 +187,9 @@ impl BackendHealth {
         let updates = self.results.take();
         let model = inventory.model();
         let is_checked = |(name, backend): &(String, BackendTarget)| {
-            let service = model.services.get(name);
-            service.is_some_and(|service| {
-                targets(model, service).iter().any(|target| target.0.backend == *backend)
-            })
+            let mut targets =
+                model.services.get(name).into_iter().flat_map(|service| targets(model, service));
+            targets.any(|(target, _)| target.backend == *backend)
         };
         let updates: BTreeMap<_, _> =
             updates.into_iter().filter(|(key, _)| is_checked(key)).collect();
@@ -219,34 +257,28 @@ pub(crate) fn affected_services(changes: &[Change], model: &Model) -> BTreeSet<S
 
 /// The backends of a service that this host checks, each with whether it is currently up.
 fn targets(model: &Model, service: &Service) -> Vec<(Target, bool)> {
-    let Some(rule) = &service.spec.health else { return Vec::new() };
     let backends = service.spec.backends.iter().zip(&service.standings);
     let enabled_backends = backends.filter(|(backend, _)| backend.state != State::Down);
     let targets = enabled_backends.filter_map(|(backend, status)| {
-        Some((target(model, service, rule, &backend.place)?, !status.is_failing))
+        Some((target(model, service, &backend.place)?, !status.is_failing))
     });
     targets.collect()
 }
 
-/// The health check target of a backend; `None` if it is remote, or its subnet has no gateway to
-/// check it from.
-fn target(
-    model: &Model,
-    service: &Service,
-    rule: &Health,
-    backend: &BackendTarget,
-) -> Option<Target> {
+/// The health check target of a backend; `None` if the service has no check, the backend is remote, or
+/// its subnet has no gateway to check it from.
+fn target(model: &Model, service: &Service, backend: &BackendTarget) -> Option<Target> {
+    let rule = service.spec.health.as_ref()?;
     let protocol = if rule.check == Check::Udp { protocol::UDP } else { protocol::TCP };
     let ports = &service.spec.ports;
     let listener = ports.iter().find(|port| port.protocol == protocol).or_else(|| ports.first());
     let port = listener.map(|listener| listener.port).or(rule.port)?;
     let network = model.networks.get(&service.spec.network)?;
-    let mut address = [true, false].into_iter().filter_map(|v4| {
-        let (mut address, resident) = model.backend(service.segment, backend, (v4, port))?;
+    let (address, mac) = [true, false].into_iter().find_map(|is_v4| {
+        let (mut address, resident) = model.backend(service.segment, backend, (is_v4, port))?;
         network.spec.subnet_of(address.ip())?.gateway?;
         rule.port.inspect(|port| address.set_port(*port));
         resident.endpoint.map(|endpoint| (address, endpoint.mac))
-    });
-    let (address, mac) = address.next()?;
+    })?;
     Some(Target { backend: backend.clone(), at: address, mac, rule: rule.clone() })
 }

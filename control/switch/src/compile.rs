@@ -86,7 +86,7 @@ pub fn apply(tables: &Tables, changes: &[Change], model: &Model, paths: &PeerPat
                 tables.ports.row_mut(new.id.index()).policy = policy;
                 add_endpoint(&mut tables, model, new);
             }
-            Change::UnderlayRemoved(underlay) => overlay::remove_underlay(&mut tables, underlay),
+            Change::UnderlayRemoved(underlay) => clear_port(&mut tables, underlay.id),
             Change::UnderlayAdded(_) | Change::UnderlayChanged { .. } => {
                 overlay::put_underlay(&mut tables, model, paths);
             }
@@ -173,7 +173,7 @@ fn change_uplink(tables: &mut Tables, old: &Uplink, new: &Uplink) {
 }
 
 fn remove_uplink(tables: &mut Tables, uplink: &Uplink) {
-    *tables.ports.row_mut(uplink.id.index()) = Port::default();
+    clear_port(tables, uplink.id);
     for segment in uplink.ageing.keys() {
         *tables.segments.row_mut(segment.index()) = Segment::default();
     }
@@ -221,7 +221,11 @@ fn remove_network(tables: &mut Tables, network: &Network) {
     }
     *tables.rules.row_mut(network.id.index()) = None;
     overlay::remove_vni(tables, network);
-    *tables.ports.row_mut(network.host.index()) = Port::default();
+    clear_port(tables, network.host);
+}
+
+fn clear_port(tables: &mut Tables, port: PortId) {
+    *tables.ports.row_mut(port.index()) = Port::default();
 }
 
 /// The gateway of a network, if the network has a gateway address.
@@ -317,29 +321,19 @@ fn add_endpoint(tables: &mut Tables, model: &Model, endpoint: &Endpoint) {
 
 /// Replaces an endpoint's row, and updates its segment membership.
 fn put_endpoint(tables: &mut Tables, model: &Model, network: &Network, endpoint: &Endpoint) {
-    let row = match endpoint.is_host_port() {
-        true => host_port_row(network, endpoint),
-        false => Port {
-            policy: policy::of(tables, model, network, endpoint),
-            ..port_row(network, endpoint)
-        },
+    let row = if endpoint.is_host_port() {
+        host_port_row(network, endpoint)
+    } else {
+        let policy = policy::of_endpoint(tables, model, network, endpoint);
+        Port { policy, ..port_row(network, endpoint) }
     };
     set_port(tables, endpoint.id, row);
 }
 
 fn remove_endpoint(tables: &mut Tables, model: &Model, endpoint: &Endpoint) {
     set_port(tables, endpoint.id, Port::default());
-    overlay::remove_neighbors(tables, (endpoint.segment, endpoint.mac), &endpoint.addresses);
-    let Some(key) = Key::new(endpoint.segment, endpoint.mac) else { return };
-    match tables.stations.find(key) {
-        Some(port) if port == endpoint.id => _ = tables.stations.remove(key),
-        // An endpoint earlier in this batch has taken over the MAC address, and with it the
-        // link-local address.
-        Some(port) => {
-            overlay::restore_neighbors(tables, model, (endpoint.segment, endpoint.mac), port)
-        }
-        None => {}
-    }
+    let station = (endpoint.segment, endpoint.mac);
+    overlay::remove_station(tables, model, station, &endpoint.addresses, endpoint.id);
 }
 
 /// Also rewrites the rows of the network's endpoints, which have its settings, and those of its
@@ -361,9 +355,8 @@ fn change_network(
             overlay::put_peer(tables, model, paths, peer);
         }
     }
-    for endpoint in
-        model.endpoints_of(&network.spec.name).chain(model.host_port(&network.spec.name))
-    {
+    let name = &network.spec.name;
+    for endpoint in model.endpoints_of(name).chain(model.host_port(name)) {
         // An endpoint that is added later in this batch gets its row then.
         if tables.port(endpoint.id).role != Role::Vacant {
             put_endpoint(tables, model, network, endpoint);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use config::Balance;
 use dataplane::ids::PortId;
 use dataplane::time::Tick;
-use model::Model;
+use model::{Model, Service};
 use pipelines::tables::Tables;
 use pipelines::tables::conntrack::{self, Connection};
 
@@ -105,11 +105,8 @@ impl ConntrackUsage {
         }
         if let Some(ports) = ports {
             for port in ports.iter().filter(|port| tables.remembers_more_of(**port)) {
-                let name = all_ports.port(*port).map(Port::name);
-                tracing::warn!(
-                    port = name,
-                    "port has too many ACL flows; new ones are not tracked"
-                );
+                let port = all_ports.port(*port).map(Port::name);
+                tracing::warn!(port, "port has too many ACL flows; new ones are not tracked");
             }
             new_tables.talkative = Arc::new(ports);
         }
@@ -125,14 +122,12 @@ pub fn recount_backends(
     connections: &conntrack::Table,
     now: Tick,
 ) -> Option<bool> {
-    let rows: HashMap<_, _> = model
-        .services
-        .values()
-        .filter(|service| service.spec.sharing.balance == Balance::LeastConnections)
-        .filter_map(|service| {
-            Some((service.segment, tables.segment(service.segment)?.services.clone()?))
-        })
-        .collect();
+    let counts_connections =
+        |service: &&Arc<Service>| service.spec.sharing.balance == Balance::LeastConnections;
+    let segments =
+        model.services.values().filter(counts_connections).map(|service| service.segment);
+    let rows = segments.filter_map(|id| Some((id, tables.segment(id)?.services.clone()?)));
+    let rows: HashMap<_, _> = rows.collect();
     if rows.is_empty() {
         return None;
     }

@@ -110,31 +110,27 @@ impl Duplicates {
     fn add(&mut self, record: &DuplicateRecord, new_events: u64, names: &Names, now: Tick) {
         let sighting = &record.sighting;
         let key = (sighting.key.word(), sighting.seen_at);
-        let old_row = self.rows.get(&key).map(|row| (row.count, row.last));
-        let is_latest =
-            old_row.is_none_or(|(_, last)| last.age(record.last) > 0 || last == record.last);
-        if !is_latest {
+        if let Some(row) = self.rows.get_mut(&key)
+            && row.last.age(record.last) == 0
+            && row.last != record.last
+        {
             // Another worker has a more recent event.
-            if let Some(row) = self.rows.get_mut(&key) {
-                row.count += new_events;
-            }
+            row.count += new_events;
             return;
         }
+        let old_count = self.rows.get(&key).map(|row| row.count);
+        let network = names.segments.get(&sighting.key.segment());
         let row = Row {
-            network: names
-                .segments
-                .get(&sighting.key.segment())
-                .map_or("-", |name| name)
-                .to_owned(),
+            network: network.map_or("-", |name| name).to_owned(),
             key: sighting.key,
             belongs: sighting.belongs.map(|port| names.location(port)),
             seen_at: names.location(sighting.seen_at),
             outcome: sighting.outcome,
-            count: old_row.map_or(0, |(count, _)| count) + new_events,
+            count: old_count.unwrap_or(0) + new_events,
             last: record.last,
         };
         self.warnings.warn(&row, now);
-        if old_row.is_none() && self.rows.len() >= MAX_ROWS {
+        if old_count.is_none() && self.rows.len() >= MAX_ROWS {
             let oldest = self.rows.iter().max_by_key(|(_, row)| row.last.age(now));
             let oldest = oldest.map(|(key, _)| *key);
             oldest.inspect(|oldest| _ = self.rows.remove(oldest));

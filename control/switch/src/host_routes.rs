@@ -22,21 +22,13 @@ impl HostRoutes<'_> {
 
     /// The gateway's address in each of a network's subnets that has a route.
     pub(crate) fn addresses(self, network: &config::Network) -> impl Iterator<Item = IpNet> {
-        let routed_subnets = network
-            .subnets
-            .iter()
-            .filter(move |subnet| self.routed.get(&subnet.prefix) == Some(&network.name));
-        routed_subnets
-            .filter_map(|subnet| IpNet::new(subnet.gateway?, subnet.prefix.prefix_len()).ok())
+        let is_routed = move |prefix| self.routed.get(prefix) == Some(&network.name);
+        let subnets = network.subnets.iter().filter(move |subnet| is_routed(&subnet.prefix));
+        subnets.filter_map(|subnet| IpNet::new(subnet.gateway?, subnet.prefix.prefix_len()).ok())
     }
 
-    pub(crate) fn is_on_link(
-        self,
-        model: &Model,
-        network: &config::Network,
-        address: IpAddr,
-    ) -> bool {
+    pub(crate) fn is_on_link(self, model: &Model, network: &config::Network, ip: IpAddr) -> bool {
         self.uses_host_port(model, &network.name)
-            && self.addresses(network).any(|gateway| gateway.contains(&address))
+            && self.addresses(network).any(|gateway| gateway.contains(&ip))
     }
 }

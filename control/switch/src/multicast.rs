@@ -67,22 +67,18 @@ fn has_next_hop(tables: &Tables, peer: PortId) -> bool {
 }
 
 fn snooped_networks(model: &Model) -> BTreeMap<SegmentId, SnoopedNetwork> {
-    let snooped_networks =
-        model.networks.values().filter(|network| network.spec.multicast_snooping);
-    let mut networks: BTreeMap<SegmentId, SnoopedNetwork> = snooped_networks
+    let networks = model.networks.values().filter(|network| network.spec.multicast_snooping);
+    let mut networks: BTreeMap<_, _> = networks
         .map(|network| (network.id, SnoopedNetwork { host: network.host, ports: BTreeMap::new() }))
         .collect();
+    let mut add_port = |segment, port, kind| {
+        networks.get_mut(&segment).map(|network| network.ports.insert(port, kind));
+    };
     for endpoint in model.endpoints.values() {
-        if let Some(network) = networks.get_mut(&endpoint.segment) {
-            network.ports.insert(endpoint.id, PortKind::Endpoint);
-        }
+        add_port(endpoint.segment, endpoint.id, PortKind::Endpoint);
     }
     for peer in model.peers.values() {
-        for segment in &peer.segments {
-            if let Some(network) = networks.get_mut(segment) {
-                network.ports.insert(peer.id, PortKind::Peer);
-            }
-        }
+        peer.segments.iter().for_each(|segment| add_port(*segment, peer.id, PortKind::Peer));
     }
     networks
 }

@@ -76,8 +76,7 @@ impl NextHopTracker {
     pub(crate) fn xdp_unreachable_peer(&self, model: &Model) -> Option<String> {
         model.underlay.as_ref().filter(|underlay| underlay.spec.io == Transport::Auto)?;
         let (id, reason) = self.xdp_unreachable.first_key_value()?;
-        let name =
-            model.peers.values().find(|peer| peer.id == *id).map_or("", |peer| &peer.spec.name);
+        let name = peer_at(model, *id).map_or("", |peer| &peer.name);
         Some(format!("{name}: {reason}"))
     }
 
@@ -169,9 +168,13 @@ fn leave_to_sockets(paths: &mut PeerPaths) -> Rerouted {
     if paths.leave_to_sockets() { Rerouted::All } else { Rerouted::Peers(BTreeSet::new()) }
 }
 
+/// The configuration of the peer with this port.
+pub(crate) fn peer_at(model: &Model, port: PortId) -> Option<&config::Peer> {
+    Some(&model.peers.values().find(|peer| peer.id == port)?.spec)
+}
+
 fn log_reachability(model: &Model, peer: PortId, route: &PeerRoute) {
-    let peer_entry = model.peers.values().find(|candidate| candidate.id == peer);
-    let Some(spec) = peer_entry.map(|peer| &peer.spec) else { return };
+    let Some(spec) = peer_at(model, peer) else { return };
     let (peer, address) = (&spec.name, spec.address);
     match route {
         Ok(hops) => tracing::info!(peer, hops = hops.len(), "peer {peer} is reachable"),

@@ -72,10 +72,8 @@ impl PmtuTracker {
             Options { address, port, mtu: underlay.mtu.bytes(), timing: Timing::default() };
         // `getrandom` worked when the switch started.
         let random = || super::random().unwrap_or_default();
-        let prober = Prober::open(options, random);
-        let prober = prober.inspect_err(|error| {
-            tracing::warn!(%error, "cannot start path MTU discovery");
-        });
+        let warn = |error: &_| tracing::warn!(%error, "cannot start path MTU discovery");
+        let prober = Prober::open(options, random).inspect_err(warn);
         self.prober = prober.ok().map(|prober| (local, Rc::new(prober)));
     }
 }

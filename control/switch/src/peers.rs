@@ -10,7 +10,7 @@ use model::{Change, Model};
 use protocols::pmtu::PathChange;
 
 use crate::adjacency::{PeerPaths, Rerouted};
-use crate::next_hops::NextHopTracker;
+use crate::next_hops::{NextHopTracker, peer_at};
 use crate::path_mtu::PmtuTracker;
 use crate::plane::{Device, Plane, Ports};
 use crate::{Switch, SwitchError, compile};
@@ -29,8 +29,7 @@ impl Switch {
     pub fn resize(&mut self, change: PathChange) -> Result<(), SwitchError> {
         let PathChange { peer, mtu, state } = change;
         let model = self.inventory.model();
-        let entry = model.peers.values().find(|other| other.id == peer);
-        let Some(name) = entry.map(|entry| &entry.spec.name) else { return Ok(()) };
+        let Some(config::Peer { name, .. }) = peer_at(model, peer) else { return Ok(()) };
         tracing::debug!(peer = name, mtu, ?state, "path MTU");
         let device_mtu = model.underlay.as_ref().map(|underlay| underlay.mtu.bytes());
         let old_mtu = self.peers.paths.mtu(peer).or(device_mtu);

@@ -80,9 +80,8 @@ impl Spoofing {
             if drops.total() == 0 {
                 continue;
             }
-            let old_record = previous
-                .remove(id)
-                .filter(|old_record| old_record.endpoint.generation == endpoint.generation);
+            let is_same = |old: &Record| old.endpoint.generation == endpoint.generation;
+            let old_record = previous.remove(id).filter(is_same);
             let mut record = old_record.unwrap_or_else(|| Record::new(endpoint));
             record.endpoint = Arc::clone(endpoint);
             record.update(drops, elapsed_secs, now);
@@ -97,14 +96,9 @@ impl Spoofing {
 
 impl Record {
     fn new(endpoint: &Arc<Endpoint>) -> Self {
-        Self {
-            endpoint: Arc::clone(endpoint),
-            container: Arc::default(),
-            drops: Drops::default(),
-            bucket_secs: 0,
-            detected: None,
-            is_reported: false,
-        }
+        let (container, drops, bucket_secs, detected, is_reported) = Default::default();
+        let endpoint = Arc::clone(endpoint);
+        Self { endpoint, container, drops, bucket_secs, detected, is_reported }
     }
 
     fn update(&mut self, drops: Drops, elapsed_secs: u32, now: Tick) {

@@ -14,7 +14,6 @@ use cluster::ipam_client::local_pool::{
 use cluster::{AddressBlock, GrantError, HostId, PortGrant};
 use config::Driver;
 use config::service::BackendTarget;
-use ipnet::IpNet;
 use model::{Endpoint, Model};
 use serde_json::Value;
 use tokio::sync::oneshot;
@@ -141,7 +140,7 @@ impl ClusterState {
             }
             _ => {}
         }
-        self.assign_address_blocks(&mut local.switch_mut().inventory);
+        self.assign_address_blocks(&mut local.switch.inventory);
     }
 
     /// This host's address blocks, except those that it is releasing.
@@ -169,7 +168,7 @@ impl AllocationRequests {
             let (pending, reply) = (state.begin_request(), state.thread.ask(request.clone()));
             self.in_flight.push((request, pending, reply));
         }
-        state.assign_address_blocks(&mut local.switch_mut().inventory);
+        state.assign_address_blocks(&mut local.switch.inventory);
     }
 
     /// Handles the managers' replies. Returns whether any request has finished.
@@ -182,9 +181,7 @@ impl AllocationRequests {
         let old_count = in_flight.len();
         for (request, pending, mut reply) in in_flight {
             match reply.try_recv() {
-                Err(TryRecvError::Empty) => {
-                    self.in_flight.push((request, pending, reply));
-                }
+                Err(TryRecvError::Empty) => self.in_flight.push((request, pending, reply)),
                 Ok(Err(denied)) => self.on_denied(local, state, request, &denied),
                 Ok(Ok(grant)) => {
                     self.refused.retain(|(refused, _)| *refused != request);
@@ -216,7 +213,7 @@ impl AllocationRequests {
             ) if is_auto_allocated(local.model(), network, *address) => {
                 let reason = state.shared.refusal_message(refusal);
                 tracing::warn!("address conflict, choosing another address: {reason}");
-                local.switch_mut().inventory.yield_address(network, *address);
+                local.switch.inventory.yield_address(network, *address);
                 let error = local.replan(state).err();
                 error.map(|error| format!("no address is available to replace {address}: {error}"))
             }
@@ -314,17 +311,13 @@ impl ClusterState {
 
 /// Whether this host's IPAM allocated an address that is in use, as opposed to a static one.
 fn is_auto_allocated(model: &Model, network: &str, address: IpAddr) -> bool {
-    let has_address = |nets: &[IpNet]| nets.iter().any(|net| net.addr() == address);
-    let mut endpoints =
-        model.endpoints_of(network).filter(|endpoint| has_address(&endpoint.addresses));
-    let is_static = |endpoint: &Arc<Endpoint>| {
-        endpoint.spec.addresses.iter().any(|configured| configured.ip == address)
+    let is_allocated = |endpoint: &Arc<Endpoint>| {
+        endpoint.addresses.iter().any(|net| net.addr() == address)
+            && endpoint.spec.addresses.iter().all(|configured| configured.ip != address)
     };
-    let services = model.services.values().filter(|service| service.spec.network == network);
-    endpoints.any(|endpoint| !is_static(endpoint))
-        || services
-            .filter(|service| service.vips.contains(&address))
-            .any(|service| service.spec.is_allocated())
+    let mut services = model.services.values().filter(|service| service.spec.network == network);
+    model.endpoints_of(network).any(is_allocated)
+        || services.any(|service| service.vips.contains(&address) && service.spec.is_allocated())
 }
 
 /// Whether heddle may choose addresses for an endpoint or service of a network.
@@ -337,13 +330,8 @@ fn allocates_in(model: &Model, network: &str) -> bool {
 /// Returns the service `body` with `port` in its first ingress port of `protocol` that is `auto`.
 pub fn publish(body: &Value, protocol: u8, port: u16) -> Option<Value> {
     let mut service = config::Service::from_json(body.clone()).ok()?;
-    let mut published = service.ports.iter_mut().filter(|listener| listener.protocol == protocol);
-    let automatic = published.find_map(|listener| {
-        listener
-            .published
-            .as_mut()
-            .filter(|published| published.port.is_none() && !published.is_local)
-    })?;
-    automatic.port = Some(port);
+    let listeners = service.ports.iter_mut().filter(|listener| listener.protocol == protocol);
+    let mut published = listeners.filter_map(|listener| listener.published.as_mut());
+    published.find(|published| published.port.is_none() && !published.is_local)?.port = Some(port);
     Some(service.to_json())
 }

@@ -32,12 +32,6 @@ pub(super) struct DefinedService {
 }
 
 impl Catalog {
-    pub(super) fn from_view(view: &View) -> Self {
-        let mut catalog = Self::default();
-        catalog.update(view);
-        catalog
-    }
-
     /// Replaces the entries with those of a new view. Only changed services are parsed.
     pub(super) fn update(&mut self, view: &View) {
         let envelopes = || view.networks.iter().filter(|network| CatalogEntry::is_in(network));
@@ -49,10 +43,10 @@ impl Catalog {
         for entry in envelopes().filter_map(CatalogEntry::of) {
             match entry {
                 CatalogEntry::Service(new) => {
-                    let (name, old) = (new.name.clone(), old_services.remove(&new.name));
-                    let unchanged = old.filter(|old| old.definition == new);
-                    self.services
-                        .insert(name, unchanged.unwrap_or_else(|| DefinedService::parse(new)));
+                    let unchanged =
+                        old_services.remove(&new.name).filter(|old| old.definition == new);
+                    let service = unchanged.unwrap_or_else(|| DefinedService::parse(new));
+                    self.services.insert(service.definition.name.clone(), service);
                 }
                 CatalogEntry::Node(host, node) => _ = self.nodes.insert(host, node),
                 CatalogEntry::Network(name, revision) => _ = self.networks.insert(name, revision),
@@ -61,14 +55,14 @@ impl Catalog {
         }
     }
 
-    pub(super) fn services_in<'c>(
-        &'c self,
-        network: &'c str,
-    ) -> impl Iterator<Item = &'c ServiceDefinition> {
-        self.services
-            .values()
-            .map(|service| &service.definition)
-            .filter(move |service| service.network == network)
+    pub(super) fn services_in(&self, network: &str) -> impl Iterator<Item = &ServiceDefinition> {
+        let definitions = self.services.values().map(|service| &service.definition);
+        definitions.filter(move |service| service.network == network)
+    }
+
+    /// The latest revision of any service.
+    pub(super) fn latest_revision(&self) -> u64 {
+        self.services.values().map(|service| service.definition.revision).max().unwrap_or_default()
     }
 }
 

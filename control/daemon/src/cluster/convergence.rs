@@ -43,10 +43,10 @@ pub(crate) struct ConvergenceProbes {
     joined_at: BTreeMap<u32, Instant>,
     /// Keyed by host and VNI.
     pending: BTreeMap<(HostId, u32), PendingProbe>,
-    next_send: Option<Instant>,
+    pub(crate) next_send: Option<Instant>,
     /// Convergence times, newest first.
-    delays: VecDeque<Duration>,
-    unanswered: u64,
+    pub(crate) delays: VecDeque<Duration>,
+    pub(crate) timeouts: u64,
 }
 
 /// An endpoint whose probe has no reply yet.
@@ -66,30 +66,15 @@ pub(super) struct ProbeContext<'a> {
 }
 
 impl ConvergenceProbes {
-    pub(crate) fn delays(&self) -> impl Iterator<Item = Duration> {
-        self.delays.iter().copied()
-    }
-
-    pub(crate) fn unanswered(&self) -> u64 {
-        self.unanswered
-    }
-
-    pub(crate) fn next_send(&self) -> Option<Instant> {
-        self.next_send
-    }
-
     /// Records `started` as the creation time of the local endpoints that `changes` add.
     pub(super) fn on_changes(&mut self, changes: &[Change], started: Instant) {
+        let created_at = &mut self.created_at;
         for change in changes {
             match change {
-                Change::EndpointAdded(new) => {
-                    _ = self.created_at.insert(new.spec.name.clone(), started)
-                }
-                Change::EndpointRemoved(old) => _ = self.created_at.remove(&old.spec.name),
+                Change::EndpointAdded(new) => _ = created_at.insert(new.spec.name.clone(), started),
+                Change::EndpointRemoved(old) => _ = created_at.remove(&old.spec.name),
                 // After a VNI change, other hosts see old endpoints as new.
-                Change::NetworkChanged { old, new } if old.vni != new.vni => {
-                    self.created_at.clear()
-                }
+                Change::NetworkChanged { old, new } if old.vni != new.vni => created_at.clear(),
                 _ => {}
             }
         }
@@ -102,9 +87,8 @@ impl ConvergenceProbes {
 
     /// Starts probing a new endpoint, unless its host has a pending probe in that network.
     pub(super) fn start(&mut self, host: HostId, record: &EndpointRecord) {
-        if let (Entry::Vacant(entry), Ok(mac)) =
-            (self.pending.entry((host, record.vni)), record.mac.parse())
-        {
+        let Ok(mac) = record.mac.parse() else { return };
+        if let Entry::Vacant(entry) = self.pending.entry((host, record.vni)) {
             let (name, now) = (record.name.clone(), Instant::now());
             entry.insert(PendingProbe { name, mac, learned_at: now, next_send: now });
             self.next_send = Some(now);
@@ -132,9 +116,9 @@ impl ConvergenceProbes {
             let remote = model.remotes.get(&(network.id, probe.mac));
             let remote = remote.filter(|remote| context.is_peer_port(host, remote.peer));
             // The endpoint was removed, or its host died.
-            if remote.is_none()
-                && !context.rejected_endpoints.contains_key(&(host, probe.name.clone()))
-            {
+            let is_rejected =
+                || context.rejected_endpoints.contains_key(&(host, probe.name.clone()));
+            if remote.is_none() && !is_rejected() {
                 return false;
             }
             let waited = now.saturating_duration_since(probe.learned_at);
@@ -146,7 +130,7 @@ impl ConvergenceProbes {
                          see `heddle show peers`, and check whether the underlay drops VXLAN or ESP"
                     ));
                 }
-                self.unanswered += 1;
+                self.timeouts += 1;
                 return false;
             }
             let egress = remote.map(|remote| Egress { port: remote.peer, segment: network.id });

@@ -28,8 +28,7 @@ impl SharedState {
             && self.shared_network(local.model(), &service.spec.network).is_some()
             && (service.ports.is_empty() || !service.ports.iter().all(is_local))
             && !self.catalog.services.contains_key(name);
-        let body =
-            local.objects().get(&(Kind::Service, name.to_owned())).filter(|_| is_for_cluster)?;
+        let body = local.object(Kind::Service, name).filter(|_| is_for_cluster)?;
         let service = definition(&service.spec, body.body());
         Some(CatalogChange::PutService { service, expected: None })
     }
@@ -81,9 +80,8 @@ impl ClusterSync {
         let old = self.state.shared.defined_service(local.model(), &spec.name);
         service.swarm = old.and_then(|old| old.definition.swarm.clone());
         let cluster_spec = config::Service { host: Some(CLUSTER_OWNER.to_owned()), ..spec };
-        let (key, object) =
-            (storage_key(&cluster_spec.name), Stored::Service(cluster_spec.to_json()));
-        local.check_plan(&self.state, Kind::Service, &key, object)?;
+        let object = Stored::Service(cluster_spec.to_json());
+        local.check_plan(&self.state, Kind::Service, &storage_key(&cluster_spec.name), object)?;
         Ok(CatalogChange::PutService { service, expected })
     }
 }
@@ -108,10 +106,8 @@ impl ClusterState {
                 spec
             }))
         };
-        services
-            .iter()
-            .filter_map(|(name, service)| Some((name, with_backends(service)?)))
-            .collect()
+        let joined = services.iter().map(|(name, service)| Some((name, with_backends(service)?)));
+        joined.flatten().collect()
     }
 }
 
@@ -121,20 +117,17 @@ impl RemoteServices {
     pub(super) fn complete_handovers(&mut self, local: &mut LocalState, state: &mut ClusterState) {
         let services = &local.model().services;
         let local_spec = |name: &String| {
-            services
-                .get(name)
-                .filter(|service| service.origin == Origin::Api)
-                .and_then(|service| resolved_spec(service))
+            resolved_spec(services.get(name).filter(|service| service.origin == Origin::Api)?)
         };
         if !state.shared.catalog.services.keys().any(|name| local_spec(name).is_some()) {
             return;
         }
         let (mut stored, mut edits) = (local.objects().clone(), Vec::new());
         for (name, spec) in state.joined_services(local) {
-            let is_local_copy = |spec: &_| {
-                local_spec(name).is_some_and(|local_spec| is_same_service(&local_spec, spec))
-            };
-            let Some(spec) = spec.ok().filter(is_local_copy) else { continue };
+            let Some((spec, own_spec)) = spec.ok().zip(local_spec(name)) else { continue };
+            if !is_same_service(&own_spec, &spec) {
+                continue;
+            }
             stored.remove(&(Kind::Service, name.clone()));
             stored.insert((Kind::Service, storage_key(name)), Stored::Service(spec.to_json()));
             edits.push(Edit::RemoveService(name.clone()));

@@ -46,15 +46,12 @@ impl Topology {
         state: &mut ClusterState,
         keys: BTreeSet<EndpointKey>,
     ) {
-        let mut entries: Vec<_> = keys
-            .into_iter()
-            .map(|key| (self.remote_update(local.model(), state, &key), key))
-            .collect();
+        let with_update = |key| (self.remote_update(local.model(), state, &key), key);
+        let mut entries: Vec<_> = keys.into_iter().map(with_update).collect();
         // Removals go first, so that a moved endpoint does not conflict with its old remote.
         entries.sort_by_key(|((_, object), _)| object.is_some());
-        let updates = entries.iter().map(|(update, _)| update);
-        let changed: Vec<_> =
-            updates.filter(|update| !is_applied(local, update)).cloned().collect();
+        let changed = entries.iter().filter(|(update, _)| !is_applied(local, update));
+        let changed: Vec<_> = changed.map(|(update, _)| update.clone()).collect();
         if changed.len() > MIN_FULL_PLAN_STEPS.max(local.objects().len() / OBJECTS_PER_STEP) {
             Self::apply_remotes_in_bulk(local, state, changed);
         } else {
@@ -74,7 +71,7 @@ impl Topology {
             }
             self.rejected_endpoints.insert(endpoint_key, object);
             // The previous version of the remote is outdated.
-            if !is_applied(local, &(key.clone(), None)) {
+            if local.object(Kind::Remote, &key).is_some() {
                 let _ = local.set_object(state, Kind::Remote, &key, None);
             }
         }
@@ -137,7 +134,7 @@ impl Topology {
                 Some(body)
             })
         };
-        (format!("{host}{CLUSTER_KEY_SEPARATOR}{name}"), body().map(Stored::Remote))
+        (key_prefix(*host) + name, body().map(Stored::Remote))
     }
 
     /// The endpoints in a host's records, and those of its endpoints that are still applied.
@@ -147,9 +144,8 @@ impl Topology {
         host: HostId,
     ) -> BTreeSet<EndpointKey> {
         let advertised = state.hosts.records.get(&host).into_iter().flat_map(Records::endpoints);
-        let applied = remotes_of(local, host).into_keys();
-        let applied =
-            applied.filter_map(|key| Some(key.split_once(CLUSTER_KEY_SEPARATOR)?.1.to_owned()));
+        let prefix = key_prefix(host);
+        let applied = remotes_of(local, host).into_keys().map(|key| key[prefix.len()..].to_owned());
         let names = advertised.map(|record| record.name.clone()).chain(applied);
         names.map(|name| (host, name)).collect()
     }
@@ -168,12 +164,17 @@ impl Topology {
 }
 
 fn is_applied(local: &LocalState, (key, object): &RemoteUpdate) -> bool {
-    local.objects().get(&(Kind::Remote, key.clone())) == object.as_ref()
+    local.object(Kind::Remote, key) == object.as_ref()
+}
+
+/// The start of the storage keys of a host's remotes.
+fn key_prefix(host: HostId) -> String {
+    format!("{host}{CLUSTER_KEY_SEPARATOR}")
 }
 
 /// The remotes of a host's endpoints, by storage key.
 pub(super) fn remotes_of(local: &LocalState, host: HostId) -> BTreeMap<String, Value> {
-    let start = (Kind::Remote, format!("{host}{CLUSTER_KEY_SEPARATOR}"));
+    let start = (Kind::Remote, key_prefix(host));
     let is_on_host = |(kind, key): &(Kind, String)| *kind == start.0 && key.starts_with(&start.1);
     let remotes = local.objects().from(&start).take_while(|(key, _)| is_on_host(key));
     remotes.map(|((_, key), object)| (key.clone(), object.body().clone())).collect()
@@ -181,9 +182,7 @@ pub(super) fn remotes_of(local: &LocalState, host: HostId) -> BTreeMap<String, V
 
 /// The storage key and body of each remote that comes from the cluster.
 pub(super) fn cluster_remotes(local: &LocalState) -> impl Iterator<Item = (&String, &Value)> {
-    let remotes = local
-        .objects()
-        .iter()
-        .filter(|((kind, key), _)| *kind == Kind::Remote && is_cluster_key(key));
+    let remotes = local.objects().iter().filter(|((kind, _), _)| *kind == Kind::Remote);
+    let remotes = remotes.filter(|((_, key), _)| is_cluster_key(key));
     remotes.map(|((_, key), object)| (key, object.body()))
 }

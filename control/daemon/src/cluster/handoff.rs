@@ -35,10 +35,8 @@ impl ClusterSync {
     /// Returns other hosts' records, and the bodies of the remote services that are applied.
     pub(crate) fn export_records(&self, local: &LocalState) -> (Vec<HandoffRecords>, Vec<Value>) {
         let hosts = self.state.hosts.records.iter().map(|(&host, records)| {
-            let mut exported = HandoffRecords::new(host, records);
-            (exported.remotes, exported.is_dead) =
-                (remotes_of(local, host), self.state.hosts.is_dead(host));
-            exported
+            let is_dead = self.state.hosts.is_dead(host);
+            HandoffRecords::new(host, records.iter(), remotes_of(local, host), is_dead)
         });
         (hosts.collect(), self.services.applied_bodies())
     }

@@ -11,8 +11,7 @@ use model::Model;
 const AUTO_PORT_RANGE: RangeInclusive<u16> = 30_000..=32_767;
 
 pub(crate) fn free_ingress_port(model: &Model, protocol: u8, chosen: u16) -> u16 {
-    let services = model.services.values();
-    let listeners = services.flat_map(|service| &service.ports);
+    let listeners = model.services.values().flat_map(|service| &service.ports);
     let listeners = listeners.filter(|listener| listener.protocol == protocol);
     let used_ranges: Vec<_> = listeners.filter_map(|listener| listener.published_ports()).collect();
     let mut candidates = (chosen..=*AUTO_PORT_RANGE.end()).chain(*AUTO_PORT_RANGE.start()..chosen);

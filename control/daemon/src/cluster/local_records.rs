@@ -14,6 +14,7 @@ use model::{Endpoint, Model, Network, Origin, Service};
 
 use super::catalog::is_defined;
 use super::services::resolved_spec;
+use crate::kind::vni_of;
 
 /// How long the record of a service stays after its handover to the cluster. Other hosts would reset
 /// its connections if the record were withdrawn before the definition has reached them.
@@ -72,7 +73,7 @@ impl PublishedRecords {
         if model.networks.changes(&self.networks).next().is_some() {
             *self = Self::default();
             self.current.networks =
-                model.networks.keys().filter_map(|name| vni(model, name)).collect();
+                model.networks.keys().filter_map(|name| vni_of(model, name)).collect();
         }
         let records = &mut self.current.records;
         let old_hosts = std::mem::replace(&mut self.hosts, host_records(model, host).collect());
@@ -88,9 +89,8 @@ impl PublishedRecords {
                 old.into_iter().chain(new).flat_map(|endpoint| model.backed_here(endpoint));
             affected_services.extend(backed.map(|service| &service.spec.name));
         }
-        let is_cluster_service = |name: &String| {
-            model.services.get(name).is_some_and(|service| is_defined(&service.spec))
-        };
+        let is_cluster_service =
+            |name: &String| model.services.get(name).is_some_and(|new| is_defined(&new.spec));
         self.handed_over.retain(|name, (record, since)| {
             let is_kept = is_cluster_service(name) && since.elapsed() < HANDOVER_OVERLAP;
             if !is_kept {
@@ -112,9 +112,9 @@ impl PublishedRecords {
         for name in affected_services {
             let old: Vec<_> = records.failing_of(name).cloned().map(Item::Failing).collect();
             old.iter().for_each(|old| records.remove(old));
-            let new =
-                model.services.get(name).into_iter().flat_map(|service| failing(model, service));
-            new.for_each(|new| records.put(new));
+            if let Some(service) = model.services.get(name) {
+                failing(model, service).for_each(|new| records.put(new));
+            }
         }
         for (id, old, new) in data.changes(&self.data) {
             old.and_then(|old| data_record(model, id, old)).inspect(|old| records.remove(old));
@@ -129,15 +129,10 @@ impl PublishedRecords {
     }
 }
 
-/// A network's VNI, if it is an overlay.
-fn vni(model: &Model, network: &str) -> Option<u32> {
-    Some(model.networks.get(network)?.vni?.to_u32())
-}
-
 fn endpoint(model: &Model, endpoint: &Endpoint) -> Option<Item> {
     endpoint.station()?;
     Some(Item::Endpoint(EndpointRecord {
-        vni: vni(model, &endpoint.spec.network)?,
+        vni: vni_of(model, &endpoint.spec.network)?,
         name: endpoint.spec.name.clone(),
         aliases: endpoint.spec.aliases.clone(),
         addresses: endpoint.addresses.clone(),
@@ -146,18 +141,18 @@ fn endpoint(model: &Model, endpoint: &Endpoint) -> Option<Item> {
 }
 
 fn service(model: &Model, service: &Service) -> Option<Item> {
-    let (vni, body) = (vni(model, &service.spec.network)?, resolved_spec(service)?.to_json());
-    Some(Item::Service(records::Service { vni, body }))
+    let vni = vni_of(model, &service.spec.network)?;
+    Some(Item::Service(records::Service { vni, body: resolved_spec(service)?.to_json() }))
 }
 
 fn data_record(model: &Model, id: &DataKey, value: &str) -> Option<Item> {
     let (table, key, value) = (id.table.clone(), id.key.clone(), BASE64_STANDARD.encode(value));
-    Some(Item::Data(DataRecord { vni: vni(model, &id.network)?, table, key, value }))
+    Some(Item::Data(DataRecord { vni: vni_of(model, &id.network)?, table, key, value }))
 }
 
 fn failing(model: &Model, service: &Service) -> impl Iterator<Item = Item> {
     service.failing_here(model).filter_map(|target| {
-        let vni = vni(model, &service.spec.network)?;
+        let vni = vni_of(model, &service.spec.network)?;
         let (service, backend) = (service.spec.name.clone(), target.to_string());
         Some(Item::Failing(FailingBackend { vni, service, backend }))
     })

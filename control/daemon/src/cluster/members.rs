@@ -75,12 +75,11 @@ impl Topology {
         let rejected = std::mem::take(&mut self.rejected_peers);
         let mut added: BTreeSet<_> = rejected.keys().cloned().collect();
         for (name, body) in peers {
-            let stored_body = local.objects().get(&(Kind::Peer, name.clone())).map(Stored::body);
+            let stored_body = local.object(Kind::Peer, &name).map(Stored::body);
             if stored_body == Some(&body) && self.applied_peers.get(&name) == Some(&body) {
                 continue;
             }
-            let model = local.model();
-            if Kind::Peer.origin(model, &name) == Some(Origin::File) {
+            if Kind::Peer.origin(local.model(), &name) == Some(Origin::File) {
                 continue;
             }
             match local.set_object(state, Kind::Peer, &name, Some(Stored::Peer(body.clone()))) {
@@ -128,7 +127,6 @@ impl Topology {
 /// The API bodies of the peers for all members that share a network with this host.
 pub(super) fn peer_specs(view: &View, local_fingerprint: Fingerprint) -> BTreeMap<String, Value> {
     let members = view.members.iter().filter(|(host, _)| view.is_near(**host));
-    let members =
-        members.map(|(_, member)| member).filter(|member| member.fingerprint != local_fingerprint);
-    members.map(|member| (member.name.clone(), member.as_peer())).collect()
+    let members = members.filter(|(_, member)| member.fingerprint != local_fingerprint);
+    members.map(|(_, member)| (member.name.clone(), member.as_peer())).collect()
 }

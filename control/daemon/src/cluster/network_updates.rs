@@ -17,11 +17,9 @@ impl ClusterState {
         name: &str,
         patch: &Value,
     ) -> Result<Option<CatalogChange>, Error> {
-        let kind = Kind::Network;
-        let definition = self
-            .shared
-            .network_definition(name)
-            .filter(|_| self.shared.owns_network(local.model(), name));
+        let (kind, shared) = (Kind::Network, &self.shared);
+        let is_owned = shared.owns_network(local.model(), name);
+        let definition = shared.network_definition(name).filter(|_| is_owned);
         let Some(old) = definition.map(network_body) else { return Ok(None) };
         let mut new = old.clone();
         merge(&mut new, patch.clone());
@@ -40,9 +38,8 @@ impl ClusterState {
     pub(super) fn apply_network_updates(&mut self, local: &mut LocalState) {
         let outdated = |name: &String| {
             let new = Stored::Network(network_body(self.shared.network_definition(name)?));
-            let old = local.objects().get(&(Kind::Network, name.clone()))?;
-            (self.shared.owns_network(local.model(), name) && *old != new)
-                .then(|| (name.clone(), new))
+            local.object(Kind::Network, name).filter(|old| **old != new)?;
+            self.shared.owns_network(local.model(), name).then(|| (name.clone(), new))
         };
         let outdated: Vec<_> = self.shared.catalog.networks.keys().filter_map(outdated).collect();
         for (name, new) in outdated {

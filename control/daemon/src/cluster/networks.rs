@@ -1,8 +1,7 @@
 //! Cluster-wide networks on this host: each is created locally when an endpoint or service needs
 //! it, and removed after it has been idle for a while.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use cluster::ipam::allocator::{AllocRequest, NetworkDefinition, SubnetRequest};
@@ -74,13 +73,14 @@ impl SharedState {
     }
 
     pub(crate) fn unjoined_networks(&self, model: &Model) -> Vec<config::Network> {
-        let joined = &model.networks;
         let unjoined =
-            self.view.networks.iter().filter(|network| !joined.contains_key(&network.name));
-        let unjoined = unjoined.filter(|network| !CatalogEntry::is_in(network));
-        unjoined
-            .filter_map(|network| config::Network::from_json(network_body(network)).ok())
-            .collect()
+            self.networks().filter(|network| !model.networks.contains_key(&network.name));
+        unjoined.flat_map(|network| config::Network::from_json(network_body(network))).collect()
+    }
+
+    /// The cluster's networks, without the catalog entries that are stored among them.
+    fn networks(&self) -> impl Iterator<Item = &NetworkDefinition> {
+        self.view.networks.iter().filter(|network| !CatalogEntry::is_in(network))
     }
 
     /// Whether this host keeps a network and its address blocks. Services that were created through
@@ -94,20 +94,13 @@ impl SharedState {
 impl ClusterState {
     /// Switches networks without a configured VNI to the one that the cluster assigned.
     pub(super) fn apply_assigned_vnis(&mut self, local: &mut LocalState) {
-        let networks = &local.model().networks;
-        let used_vnis: BTreeMap<_, _> =
-            networks.values().map(|network| (network.vni, &network.spec.name)).collect();
-        let needs_new_vni = |network: &&Arc<Network>| {
-            let name = &network.spec.name;
-            let vni = self
-                .shared
-                .shared_network(local.model(), name)
-                .and_then(|shared| Vni::new(shared.vni));
-            vni.is_some() && !used_vnis.contains_key(&vni) && !has_static_vni(local, name)
+        let model = local.model();
+        let used_vnis: BTreeSet<_> = model.networks.values().map(|network| network.vni).collect();
+        let needs_new_vni = |name: &&String| {
+            let vni = self.shared.shared_network(model, name).and_then(|new| Vni::new(new.vni));
+            vni.is_some() && !used_vnis.contains(&vni) && !has_static_vni(local, name)
         };
-        let outdated =
-            networks.values().find(needs_new_vni).map(|network| network.spec.name.clone());
-        let Some(name) = outdated else { return };
+        let Some(name) = model.networks.keys().find(needs_new_vni).cloned() else { return };
         match local.replan(self) {
             Ok(()) => tracing::info!(name, "network switched to the VNI that the cluster assigned"),
             Err(error) => self.warnings.warn(format!(
@@ -128,10 +121,10 @@ impl ClusterSync {
         if local.model().networks.contains_key(name) {
             return Ok(());
         }
-        let (name, definition) = (name.to_owned(), self.state.shared.network_definition(name));
+        let definition = self.state.shared.network_definition(name);
         let Some(mut body) = definition.map(network_body) else { return Ok(()) };
         Kind::Network.check(&mut body)?;
-        local.set_object(&mut self.state, Kind::Network, &name, Some(Stored::Network(body)))?;
+        local.set_object(&mut self.state, Kind::Network, name, Some(Stored::Network(body)))?;
         tracing::info!(name, "cluster network created on this host");
         // The addresses of the cluster's services are reserved before anything else can get them.
         self.services.invalidate();
@@ -173,20 +166,16 @@ impl ClusterSync {
 
     /// Leaves the networks that have been idle for [`IDLE_NETWORK_TIMEOUT`].
     pub(super) fn leave_idle_networks(&mut self, local: &mut LocalState) {
-        let model = local.model();
+        let (model, shared) = (local.model(), &self.state.shared);
         let is_idle = |name: &String| {
-            let is_stored = local.objects().contains_key(&(Kind::Network, name.clone()));
-            let network = model.networks.get(name).filter(|_| {
-                is_stored && self.state.shared.shared_network(local.model(), name).is_some()
-            });
-            network.is_some_and(|network| !self.state.shared.is_needed(local.model(), network))
+            !shared.view.publishing.contains(name)
+                && local.object(Kind::Network, name).is_some()
+                && shared.shared_network(model, name).is_some()
+                && model.networks.get(name).is_some_and(|network| !shared.is_needed(model, network))
                 && local.plugin_data().in_network(name).next().is_none()
         };
-        let networks =
-            self.state.shared.view.networks.iter().filter(|network| !CatalogEntry::is_in(network));
-        let names = networks.map(|network| &network.name);
-        let names = names.filter(|&name| !self.state.shared.view.publishing.contains(name));
-        let idle: Vec<_> = names.filter(|name| is_idle(name)).cloned().collect();
+        let idle_networks = shared.networks().filter(|network| is_idle(&network.name));
+        let idle: Vec<_> = idle_networks.map(|network| network.name.clone()).collect();
         let now = Instant::now();
         self.idle_networks.retain(|name, _| idle.contains(name));
         for name in idle {
@@ -211,10 +200,10 @@ impl ClusterSync {
 
     fn leave_network(&mut self, local: &mut LocalState, name: &str) {
         let model = local.model();
-        let is_overlay = |network: &&Arc<Network>| network.spec.driver == Driver::Overlay;
-        let network = model.networks.get(name).filter(is_overlay);
-        let network = network.filter(|network| !is_used(model, network));
-        if network.is_some() && local.objects().contains_key(&(Kind::Network, name.to_owned())) {
+        let is_unused =
+            |network: &Network| network.spec.driver == Driver::Overlay && !is_used(model, network);
+        let is_stored = local.object(Kind::Network, name).is_some();
+        if is_stored && model.networks.get(name).is_some_and(|network| is_unused(network)) {
             self.clear_network(local, name);
             if let Err(error) = local.set_object(&mut self.state, Kind::Network, name, None) {
                 tracing::warn!(name, %error,
@@ -224,8 +213,8 @@ impl ClusterSync {
     }
 }
 
-pub(super) fn has_static_vni(local: &LocalState, name: &str) -> bool {
-    let stored = local.objects().get(&(Kind::Network, name.to_owned()));
+fn has_static_vni(local: &LocalState, name: &str) -> bool {
+    let stored = local.object(Kind::Network, name);
     let mut in_file = local.config().networks.iter().filter(|network| network.name == name);
     stored.is_some_and(|object| !object.body()["vni"].is_null())
         || in_file.any(|network| network.overlay.is_some_and(|overlay| overlay.vni.is_some()))
@@ -253,11 +242,8 @@ pub(super) fn create_request(
     let subnet_request = |subnet: &config::Subnet| {
         let reserved = spec.reserved.iter().map(|reserved| reserved.address);
         let kept = reserved.filter(|address| subnet.prefix.contains(address)).chain(subnet.gateway);
-        SubnetRequest::Given {
-            prefix: subnet.prefix,
-            range: Some(subnet.range),
-            kept: kept.collect(),
-        }
+        let (prefix, range) = (subnet.prefix, Some(subnet.range));
+        SubnetRequest::Given { prefix, range, kept: kept.collect() }
     };
     AllocRequest::CreateNetwork {
         name: spec.name.clone(),

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use base::files::write_private;
-use cluster::records::{Item, Records};
+use cluster::records::Item;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -91,10 +91,8 @@ fn write(local: &LocalState, state: &ClusterState, services: &RemoteServices) ->
     let is_cached =
         |item: &&Item| !matches!(item, Item::Data(record) if record.table != TASK_TABLE);
     let hosts = state.hosts.records.iter().map(|(&host, records)| {
-        let records: Records = records.iter().filter(is_cached).cloned().collect();
-        let mut cached = HandoffRecords::new(host, &records);
-        cached.remotes = remotes_of(local, host);
-        cached
+        let items = records.iter().filter(is_cached);
+        HandoffRecords::new(host, items, remotes_of(local, host), false)
     });
     let services = services.applied_bodies();
     let text = serde_json::to_string(&CacheFile { hosts: hosts.collect(), services })?;

@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use super::catalog::{CLUSTER_OWNER, is_defined};
 use super::defined_services::is_same_service;
 use super::state::{ClusterState, SharedState};
-use crate::kind::{CLUSTER_KEY_SEPARATOR, is_cluster_key, network_with_vni};
+use crate::kind::{CLUSTER_KEY_SEPARATOR, is_cluster_key, network_with_vni, vni_of};
 use crate::reconcile::{LocalState, ObjectMap};
 use crate::{Error, Kind};
 
@@ -69,18 +69,13 @@ struct ConflictResolution {
     /// The reason for each excluded service, by its title.
     excluded: BTreeMap<String, String>,
     duplicates: BTreeSet<String>,
+    claims: Claims,
 }
 
 impl ConflictResolution {
     /// Applies a service of an owner, unless it is invalid or conflicts with an earlier one.
-    fn add(
-        &mut self,
-        claims: &mut Claims,
-        name: &str,
-        owner: &str,
-        service: Result<config::Service, String>,
-    ) {
-        match service.and_then(|service| Ok((claims.claim(service.clone())?, service))) {
+    fn add(&mut self, name: &str, owner: &str, service: Result<config::Service, String>) {
+        match service.and_then(|service| Ok((self.claims.claim(service.clone())?, service))) {
             Ok((true, service)) => _ = self.wanted.insert(name.to_owned(), service),
             Ok((false, _)) => _ = self.duplicates.insert(name.to_owned()),
             Err(why) => _ = self.excluded.insert(title(name, owner), why),
@@ -91,19 +86,17 @@ impl ConflictResolution {
 impl RemoteServices {
     /// Records a new, changed or withdrawn service of another host.
     pub(super) fn on_record(&mut self, host: HostId, service: &records::Service, is_present: bool) {
-        let (advertised, name) =
-            (self.advertised.entry(host).or_default(), service.name().to_owned());
-        let key = (name.clone(), service.vni);
+        let (advertised, name) = (self.advertised.entry(host).or_default(), service.name());
+        let key = (name.to_owned(), service.vni);
         if is_present {
-            let describe = |problems: Vec<Problem>| {
-                problems.first().map_or(String::new(), ToString::to_string)
-            };
-            advertised
-                .insert(key, config::Service::from_other(service.body.clone()).map_err(describe));
+            let spec = config::Service::from_other(service.body.clone());
+            let first =
+                |problems: Vec<_>| problems.iter().take(1).map(Problem::to_string).collect();
+            advertised.insert(key, spec.map_err(first));
         } else {
             advertised.remove(&key);
         }
-        self.pending.insert((host, name));
+        self.pending.insert((host, name.to_owned()));
     }
 
     pub(super) fn set_failing_backends<'f>(
@@ -187,8 +180,7 @@ impl SharedState {
         if kind == Kind::Service && self.defined_service(model, name).is_some() {
             return Err(Error::Exists { kind, name: name.to_owned(), origin: Origin::Cluster });
         }
-        let services = &model.services;
-        let service = services.get(name).filter(|_| kind == Kind::Service);
+        let service = model.services.get(name).filter(|_| kind == Kind::Service);
         match service.and_then(|service| service.spec.host.clone()) {
             Some(host) => Err(Error::OwnedByHost { service: name.to_owned(), host }),
             None => Ok(()),
@@ -200,9 +192,8 @@ impl SharedState {
     pub(crate) fn allocate_vip(&self, local: &LocalState, body: &mut Value) -> Result<(), Error> {
         let Ok(service) = config::Service::from_json(body.clone()) else { return Ok(()) };
         let inventory = &local.switch().inventory;
-        let network = inventory.model().networks.get(&service.network);
-        let is_shared = network.is_some_and(|network| network.vni.is_some());
-        if is_shared && service.is_allocated() && !self.view.members.is_empty() {
+        let is_overlay = vni_of(local.model(), &service.network).is_some();
+        if is_overlay && service.is_allocated() && !self.view.members.is_empty() {
             let vips = inventory.free_for(&service, since_epoch());
             let vips = vips.map_err(|error| Error::Plan(vec![error]))?;
             // If there is none, the plan reports the reason.
@@ -225,11 +216,8 @@ impl RemoteServices {
             self.closing.values().any(|due| *due <= now || !pending.is_empty());
         let is_incremental = pending.len() <= MAX_INCREMENTAL_CHANGES
             && !std::mem::take(&mut self.needs_full_resolution);
-        if !(is_incremental
-            && pending
-                .iter()
-                .all(|(host, name)| self.apply_one_service(local, state, *host, name).is_some()))
-        {
+        let mut apply_one = |(host, name): &(_, String)| self.apply_one(local, state, *host, name);
+        if !is_incremental || pending.iter().try_for_each(&mut apply_one).is_none() {
             self.apply_all_services(local, state);
         }
         if std::mem::take(&mut self.health_changed) {
@@ -238,7 +226,7 @@ impl RemoteServices {
     }
 
     /// Applies one service's current record. Returns `None` if that may affect other services.
-    fn apply_one_service(
+    fn apply_one(
         &mut self,
         local: &mut LocalState,
         state: &mut ClusterState,
@@ -264,21 +252,21 @@ impl RemoteServices {
                 let withdrawn = self.applied.contains_key(name).then(|| name.to_owned());
                 self.withdraw(local, state, withdrawn.into_iter().collect());
                 // A full resolution takes care of other changes while the service stays.
-                return self.closing.is_empty().then_some(());
+                self.closing.is_empty().then_some(())
             }
-            [((_, vni), Ok(service))] => self
-                .put_service(local, state, localized(local.model(), service, &member.name, *vni)?)
-                .ok()?,
-            _ => return None,
+            [((_, vni), Ok(service))] => {
+                let service = localized(local.model(), service, &member.name, *vni)?;
+                self.put_service(local, state, service).ok()
+            }
+            _ => None,
         }
-        Some(())
     }
 
     fn apply_all_services(&mut self, local: &mut LocalState, state: &mut ClusterState) {
         self.complete_handovers(local, state);
         let services = local.model().services.values();
         let local_services = services.filter_map(|service| resolved_spec(service)).collect();
-        let ConflictResolution { wanted, mut excluded, duplicates } =
+        let ConflictResolution { wanted, mut excluded, duplicates, .. } =
             self.resolve_conflicts(local, state, local_services);
         let withdrawn: BTreeSet<_> =
             self.applied.keys().filter(|&name| !wanted.contains_key(name)).cloned().collect();
@@ -368,7 +356,7 @@ impl RemoteServices {
         let failing = failing.filter(|(host, _)| !state.hosts.is_dead(**host));
         let failing = failing
             .filter_map(|(host, failing)| Some((members.get(host)?.name.clone(), failing.clone())));
-        let result = local.switch_mut().hear_of_failing(failing.collect());
+        let result = local.switch.hear_of_failing(failing.collect());
         if let Err(error) = local.exit_on_error(result) {
             tracing::error!(%error,
                 "cannot apply other hosts' health checks; failing backends still get traffic");
@@ -385,30 +373,25 @@ impl RemoteServices {
         let members = &state.shared.view.members;
         let local_host = members.values().find(|member| member.fingerprint == local.fingerprint());
         let local_host = local_host.map_or("this one", |member| &*member.name);
-        let mut claims = Claims::default();
-        for service in local_services {
-            // The local services are already applied, so they cannot conflict.
-            let _ = claims.claim(config::Service { host: Some(local_host.to_owned()), ..service });
-        }
         let mut resolution = ConflictResolution::default();
+        for service in local_services {
+            let service = config::Service { host: Some(local_host.to_owned()), ..service };
+            // The local services are already applied, so they cannot conflict.
+            let _ = resolution.claims.claim(service);
+        }
         for (name, service) in state.joined_services(local) {
-            resolution.add(&mut claims, name, CLUSTER_OWNER, service);
+            resolution.add(name, CLUSTER_OWNER, service);
         }
         for (host, advertised) in &self.advertised {
             let Some(Member { name: host, .. }) = members.get(host) else { continue };
             if advertised.len() > MAX_SERVICES_PER_HOST {
-                resolution.excluded.insert(
-                    title("…", host),
-                    format!("the host has more than {MAX_SERVICES_PER_HOST} services"),
-                );
+                let reason = format!("the host has more than {MAX_SERVICES_PER_HOST} services");
+                resolution.excluded.insert(title("…", host), reason);
             }
             for ((name, vni), service) in advertised.iter().take(MAX_SERVICES_PER_HOST) {
-                let localized =
-                    service.as_ref().map(|service| localized(local.model(), service, host, *vni));
-                let Some(localized) = localized.map_err(String::clone).transpose() else {
-                    continue;
-                };
-                resolution.add(&mut claims, name, host, localized);
+                let localize = |service| localized(local.model(), service, host, *vni);
+                let service = service.as_ref().map(localize).map_err(String::clone).transpose();
+                service.into_iter().for_each(|service| resolution.add(name, host, service));
             }
         }
         resolution
@@ -424,7 +407,7 @@ impl RemoteServices {
     ) -> ObjectMap {
         let will_exist = |network: &str| {
             config.networks.iter().any(|other| other.name == network)
-                || local.objects().contains_key(&(Kind::Network, network.to_owned()))
+                || local.object(Kind::Network, network).is_some()
         };
         let is_kept = |((kind, key), object): &(&(Kind, String), &Stored)| {
             let network = object.body()["network"].as_str();
@@ -438,9 +421,8 @@ impl RemoteServices {
         }
         let objects: Vec<_> = stored.values().cloned().collect();
         let (mut desired, _) = Desired::new(config, &objects);
-        for (name, service) in
-            self.resolve_conflicts(local, state, desired.services().cloned().collect()).wanted
-        {
+        let local_services = desired.services().cloned().collect();
+        for (name, service) in self.resolve_conflicts(local, state, local_services).wanted {
             let object = Stored::Service(service.to_json());
             if desired.add_service(Origin::Cluster, Arc::new(service)).is_ok() {
                 stored.insert((Kind::Service, storage_key(&name)), object);
@@ -456,8 +438,7 @@ impl RemoteServices {
         state: &mut ClusterState,
         network: &str,
     ) {
-        let applied = self.applied.iter();
-        let in_network = applied.filter(|(_, service)| service.network == network);
+        let in_network = self.applied.iter().filter(|(_, service)| service.network == network);
         for name in in_network.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
             self.remove_service(local, state, &name);
         }
@@ -468,12 +449,12 @@ impl RemoteServices {
 /// has not joined the network.
 fn localized(
     model: &Model,
-    service: &config::Service,
+    spec: &config::Service,
     host: &str,
     vni: u32,
 ) -> Option<config::Service> {
     let (host, network) = (Some(host.to_owned()), network_with_vni(model, vni)?.spec.name.clone());
-    Some(config::Service { host, network, ..service.clone() })
+    Some(config::Service { host, network, ..spec.clone() })
 }
 
 /// The names, VIPs and published ports that services have taken.
@@ -497,9 +478,8 @@ impl Claims {
             return Err(format!("its name is already used by {}", other.title()));
         }
         let addresses = || service.vips.iter().map(|vip| (service.network.clone(), *vip));
-        if let Some((vip, owner)) =
-            addresses().find_map(|key| Some((key.1, self.addresses.get(&key)?)))
-        {
+        let conflict = addresses().find_map(|key| Some((key.1, self.addresses.get(&key)?)));
+        if let Some((vip, owner)) = conflict {
             return Err(format!("its address {vip} is already used by {owner}"));
         }
         // Listeners of one service must not overlap in the index.

@@ -14,6 +14,7 @@ use dataplane::wire::greeting::Greeting;
 use ipnet::IpNet;
 use model::{Change, Inventory, Model, Stored};
 use protocols::host_stack::ProbeEvent;
+use switch::SwitchError;
 
 use super::catalog::Catalog;
 use super::convergence::{ConvergenceProbes, ProbeContext};
@@ -22,7 +23,7 @@ use super::hosts::RemoteHosts;
 use super::local_records::{PublishedRecords, host_mac};
 use super::swarm_node::SwarmNode;
 use super::tunnels::TunnelMonitor;
-use crate::kind::is_remote_change;
+use crate::kind::{is_remote_change, vni_of};
 use crate::reconcile::records::Table;
 use crate::reconcile::{ClusterHooks, LocalState};
 
@@ -52,7 +53,7 @@ pub(crate) struct ClusterState {
 
 /// This host's copy of the state that the managers agree on. It is empty outside a cluster.
 pub(crate) struct SharedState {
-    pub(super) view: View,
+    pub(crate) view: View,
     pub(super) catalog: Catalog,
 }
 
@@ -68,20 +69,16 @@ impl WarnOnce {
     }
 }
 
-impl SharedState {
-    pub(crate) fn view(&self) -> &View {
-        &self.view
-    }
-}
-
 impl ClusterState {
     pub(super) fn new(thread: Thread, view: View, host: &Host) -> Self {
+        let mut catalog = Catalog::default();
+        catalog.update(&view);
         Self {
             thread,
             hosts: RemoteHosts::default(),
             probes: ConvergenceProbes::default(),
             rejected_datagrams: 0,
-            shared: SharedState { catalog: Catalog::from_view(&view), view },
+            shared: SharedState { view, catalog },
             swarm: SwarmNode::load(host),
             tunnels: TunnelMonitor::default(),
             published: None,
@@ -104,29 +101,21 @@ impl ClusterState {
 
     /// The plugin data that live hosts have in a table.
     pub(crate) fn remote_plugin_data(&self, model: &Model, network: &str, table: &str) -> Table {
-        let network = model.networks.get(network);
-        let vni = network.and_then(|network| network.vni).map(Vni::to_u32);
-        let mut values = Table::new();
-        for (host, records) in
-            self.hosts.records.iter().filter(|(host, _)| !self.hosts.is_dead(**host))
-        {
-            let Some(member) = self.shared.view.members.get(host) else { continue };
-            values.extend(records.data(table).filter(|record| Some(record.vni) == vni).filter_map(
-                |record| {
-                    let value =
-                        String::from_utf8(BASE64_STANDARD.decode(&record.value).ok()?).ok()?;
-                    Some(((record.key.clone(), member.name.clone()), value))
-                },
-            ));
+        let (vni, mut values) = (vni_of(model, network), Table::new());
+        let decode = |text| String::from_utf8(BASE64_STANDARD.decode(text).ok()?).ok();
+        for (host, records) in &self.hosts.records {
+            let member = self.shared.view.members.get(host).filter(|_| !self.hosts.is_dead(*host));
+            let Some(member) = member else { continue };
+            for record in records.data(table).filter(|record| Some(record.vni) == vni) {
+                let key = (record.key.clone(), member.name.clone());
+                values.extend(decode(&record.value).map(|value| (key, value)));
+            }
         }
         values
     }
 
-    pub(crate) fn apply_local_health(
-        &mut self,
-        local: &mut LocalState,
-    ) -> Result<(), switch::SwitchError> {
-        if local.switch_mut().examine()? {
+    pub(crate) fn apply_local_health(&mut self, local: &mut LocalState) -> Result<(), SwitchError> {
+        if local.switch.examine()? {
             self.publish_records(local);
         }
         Ok(())
@@ -140,7 +129,7 @@ impl ClusterState {
         rejected_endpoints: &BTreeMap<EndpointKey, Option<Stored>>,
         now: Instant,
     ) -> Vec<(ProbeEvent, MacAddr)> {
-        let received = local.switch_mut().plane.greeted();
+        let received = local.switch.plane.greeted();
         let switch = local.switch();
         let context = ProbeContext { switch, view: &self.shared.view, rejected_endpoints };
         let (mut frames, mut unmatched, mut has_answers) = (Vec::new(), Vec::new(), false);
@@ -174,8 +163,8 @@ impl ClusterState {
             .filter_map(|(host, avoidance)| Some((members.get(&host)?.name.clone(), avoidance)));
         // A later entry for a peer replaces an earlier one.
         let peers = self.tunnels.peers_to_avoid().chain(peers).collect();
-        let Some(plan) = local.switch_mut().inventory.avoid(peers) else { return };
-        let result = local.switch_mut().carry_out(plan);
+        let Some(plan) = local.switch.inventory.avoid(peers) else { return };
+        let result = local.switch.carry_out(plan);
         if let Err(error) = local.exit_on_error(result) {
             tracing::error!(%error, "cannot avoid the backends of unreachable hosts");
         }
@@ -185,11 +174,7 @@ impl ClusterState {
 impl ClusterHooks for ClusterState {
     fn assigned_vnis(&self) -> BTreeMap<&str, (Vni, &[IpNet])> {
         let networks = self.shared.view.networks.iter();
-        networks
-            .filter_map(|network| {
-                Some((&*network.name, (Vni::new(network.vni)?, &*network.subnets)))
-            })
-            .collect()
+        networks.flat_map(|net| Some((&*net.name, (Vni::new(net.vni)?, &*net.subnets)))).collect()
     }
 
     fn advertised_address(&self) -> Option<IpAddr> {

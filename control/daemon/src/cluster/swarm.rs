@@ -123,9 +123,7 @@ impl SharedState {
 
 impl ClusterState {
     pub(crate) fn swarm_status(&self, local: &LocalState) -> SwarmStatus {
-        let revisions =
-            self.shared.catalog.services.values().map(|service| service.definition.revision);
-        let revision = self.shared.has_catalog().then(|| revisions.max().unwrap_or_default());
+        let revision = self.shared.has_catalog().then(|| self.shared.catalog.latest_revision());
         SwarmStatus { revision, members: self.swarm_members(local) }
     }
 }

@@ -76,17 +76,16 @@ impl ClusterState {
         local: &mut LocalState,
         address: Option<IpAddr>,
     ) -> io::Result<()> {
-        if address != self.swarm.address {
-            match address {
-                Some(address) => {
-                    write_private(&local.host().state, ADDRESS_FILE, &address.to_string())?
-                }
-                None => fs::remove_file(local.host().state.join(ADDRESS_FILE))?,
-            }
-            self.swarm.address = address;
-            local.replan(self).map_err(|error| io::Error::other(error.to_string()))?;
+        if address == self.swarm.address {
+            return Ok(());
         }
-        Ok(())
+        let directory = &local.host().state;
+        match address {
+            Some(address) => write_private(directory, ADDRESS_FILE, &address.to_string())?,
+            None => fs::remove_file(directory.join(ADDRESS_FILE))?,
+        }
+        self.swarm.address = address;
+        local.replan(self).map_err(|error| io::Error::other(error.to_string()))
     }
 
     pub(crate) fn note_swarm_network(&mut self, model: &Model, name: String) {

@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use cluster::records::Item;
 use config::service::{Backend, BackendTarget, State};
 use model::store::DataKey;
 use schemars::JsonSchema;
@@ -15,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::ClusterSync;
 use super::hosts::RemoteHosts;
 use crate::Error;
+use crate::kind::vni_of;
 use crate::reconcile::records::TASK_TABLE;
 use crate::reconcile::{ClusterHooks, LocalState};
 
@@ -69,25 +69,17 @@ impl ClusterSync {
         local: &mut LocalState,
         tasks: Vec<SwarmTask>,
     ) -> Result<(), Error> {
-        let endpoints = &local.model().endpoints;
-        let services = self.state.shared.catalog.services.values();
-        let max_revision =
-            services.map(|service| service.definition.revision).max().unwrap_or_default();
+        let (endpoints, records) = (&local.model().endpoints, local.plugin_data().records());
+        let max_revision = self.state.shared.catalog.latest_revision();
         let record = |SwarmTask { endpoint: key, service, state }| {
             let endpoint = endpoints.get(&key).filter(|_| service.len() <= MAX_ID_BYTES)?;
             let (network, address) = (endpoint.spec.network.clone(), endpoint.addresses.first()?);
             let id = DataKey { network, table: TASK_TABLE.to_owned(), key };
-            let previous = local
-                .plugin_data()
-                .records()
-                .get(&id)
-                .and_then(|text| serde_json::from_str(text).ok());
-            let revision =
-                previous.map_or(max_revision, |previous: Announcement| previous.revision);
+            let old = records.get(&id).and_then(|text| serde_json::from_str(text).ok());
+            let revision = old.map_or(max_revision, |old: Announcement| old.revision);
             let value = Announcement { service, address: address.addr(), state, revision };
             Some((id, serde_json::to_string(&value).ok()))
         };
-        let records = local.plugin_data().records();
         let old = records.keys().filter(|id| id.table == TASK_TABLE).map(|id| (id.clone(), None));
         let mut changes: BTreeMap<_, _> = old.collect();
         changes.extend(tasks.into_iter().filter_map(record));
@@ -114,29 +106,22 @@ impl RemoteHosts {
         hosts.sort_by_key(|(host, _)| !self.is_in_grace(**host));
         for (_, records) in hosts {
             for record in records.data(TASK_TABLE) {
-                tasks
-                    .insert(record.vni, &BASE64_STANDARD.decode(&record.value).unwrap_or_default());
+                let value = BASE64_STANDARD.decode(&record.value).unwrap_or_default();
+                tasks.insert(record.vni, &value);
             }
             if records.data(TASK_TABLE).next().is_some() {
-                for item in records.iter() {
-                    let Item::Endpoint(endpoint) = item else { continue };
-                    tasks
-                        .covered
-                        .extend(endpoint.addresses.iter().map(|net| (endpoint.vni, net.addr())));
-                }
+                records.endpoints().for_each(|record| tasks.cover(record.vni, &record.addresses));
             }
         }
-        let model = local.model();
-        let vni = |network: &str| Some(model.networks.get(network)?.vni?.to_u32());
-        let local_tasks =
-            || local.plugin_data().records().iter().filter(|(id, _)| id.table == TASK_TABLE);
+        let (model, records) = (local.model(), local.plugin_data().records());
+        let local_tasks = || records.iter().filter(|(id, _)| id.table == TASK_TABLE);
         for (id, value) in local_tasks() {
-            vni(&id.network).into_iter().for_each(|vni| tasks.insert(vni, value.as_bytes()));
+            vni_of(model, &id.network).inspect(|vni| tasks.insert(*vni, value.as_bytes()));
         }
         if local_tasks().next().is_some() {
             for endpoint in model.endpoints.values() {
-                let Some(vni) = vni(&endpoint.spec.network) else { continue };
-                tasks.covered.extend(endpoint.addresses.iter().map(|net| (vni, net.addr())));
+                let Some(vni) = vni_of(model, &endpoint.spec.network) else { continue };
+                tasks.cover(vni, &endpoint.addresses);
             }
         }
         tasks
@@ -183,6 +168,10 @@ impl AnnouncedTasks {
             }
         }
         backends.into_values().take(MAX_BACKENDS).collect()
+    }
+
+    fn cover(&mut self, vni: u32, addresses: &[ipnet::IpNet]) {
+        self.covered.extend(addresses.iter().map(|net| (vni, net.addr())));
     }
 
     /// Ignores a value that this version cannot parse.

@@ -33,16 +33,12 @@ impl TestDaemon {
     pub(super) fn view(&self, hosts: &[u8]) -> View {
         let member = |&number: &u8| {
             let (name, ip) = (format!("host-{number}"), IpAddr::from([192, 0, 2, number]));
-            let fingerprint = if number == hosts[0] {
-                self.daemon.fingerprint()
-            } else {
-                Fingerprint([number; 32])
-            };
+            let is_local = number == hosts[0];
+            let fingerprint =
+                if is_local { self.daemon.fingerprint() } else { Fingerprint([number; 32]) };
             let (role, address, underlay) = (Role::Worker, (ip, CLUSTER_PORT).into(), vec![ip]);
-            (
-                HostId(number.into()),
-                Member { name, role, address, underlay, fingerprint, version: 1 },
-            )
+            let member = Member { name, role, address, underlay, fingerprint, version: 1 };
+            (HostId(number.into()), member)
         };
         View { members: hosts.iter().map(member).collect(), ..View::default() }
     }

@@ -17,10 +17,9 @@ use protocols::host_stack::ProbeEvent;
 use protocols::path_probe::Path;
 use protocols::snooping::Outgoing;
 use switch::Switch;
-use switch::plane::sum;
 
 use super::hosts::RemoteHosts;
-use crate::path_probes::egress;
+use crate::path_probes::{egress, tunnel_total};
 
 /// The protocol version of the members that answer probes in every case. Others are not probed.
 const MIN_PEER_VERSION: u32 = 2;
@@ -74,9 +73,7 @@ impl TunnelMonitor {
         self.is_probing = false;
         let mut frames = Vec::new();
         for (path, state) in self.tunnels.values_mut() {
-            let counters = switch.plane.tunnel_counters(path.peer.id);
-            let sent =
-                counters.map_or(0, |workers| sum(workers, |worker| worker.tx_packets.read()));
+            let sent = tunnel_total(switch, path.peer.id, |worker| worker.tx_packets.read());
             let (was_blocked, count) = (state.is_blocked(), state.tick(sent, now));
             self.is_probing |= count > 0;
             if state.is_blocked() && !was_blocked {

@@ -23,6 +23,7 @@ use super::Error;
 
 /// Descriptors per `sendmsg` call; the kernel's limit is 253 (`SCM_MAX_FD`).
 const MAX_FDS_PER_MESSAGE: usize = 250;
+const CONTROL_BYTES: usize = rustix::cmsg_space!(ScmRights(MAX_FDS_PER_MESSAGE));
 /// Maximum message size. The state of 100,000 endpoints takes about 10 MB.
 const MAX_MESSAGE_BYTES: u64 = 1 << 30;
 
@@ -56,13 +57,9 @@ pub(super) enum HandoffMessage {
 }
 
 #[derive(Debug)]
-pub(super) struct HandoffChannel(UnixStream);
+pub(super) struct HandoffChannel(pub(super) UnixStream);
 
 impl HandoffChannel {
-    pub(super) fn new(stream: UnixStream) -> Self {
-        Self(stream)
-    }
-
     pub(super) fn set_timeout(&self, timeout: Duration) -> io::Result<()> {
         self.0.set_read_timeout(Some(timeout))?;
         self.0.set_write_timeout(Some(timeout))
@@ -74,14 +71,12 @@ impl HandoffChannel {
         let header = [bytes.len() as u64, files.len() as u64].map(u64::to_le_bytes);
         self.0.write_all(header.as_flattened())?;
         for chunk in files.chunks(MAX_FDS_PER_MESSAGE) {
-            let mut space =
-                [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FDS_PER_MESSAGE))];
+            let mut space = [MaybeUninit::uninit(); CONTROL_BYTES];
             let mut control = SendAncillaryBuffer::new(&mut space);
             control.push(SendAncillaryMessage::ScmRights(chunk));
             // `SCM_RIGHTS` needs at least one byte of data.
-            retry_on_intr(|| {
-                sendmsg(&self.0, &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL)
-            })?;
+            let data = [IoSlice::new(&[0])];
+            retry_on_intr(|| sendmsg(&self.0, &data, &mut control, SendFlags::NOSIGNAL))?;
         }
         self.0.write_all(bytes)
     }
@@ -97,8 +92,7 @@ impl HandoffChannel {
         }
         let mut files = Vec::new();
         while (files.len() as u64) < count {
-            let mut space =
-                [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FDS_PER_MESSAGE))];
+            let mut space = [MaybeUninit::uninit(); CONTROL_BYTES];
             let mut control = RecvAncillaryBuffer::new(&mut space);
             let old_count = files.len();
             let mut byte = [0];
@@ -118,8 +112,12 @@ impl HandoffChannel {
         Ok((bytes, files.into_iter().collect()))
     }
 
+    pub(super) fn send_bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.send(bytes, &FdList::default())
+    }
+
     pub(super) fn send_message(&mut self, message: &HandoffMessage) -> io::Result<()> {
-        self.send(&serde_json::to_vec(message)?, &FdList::default())
+        self.send_bytes(&serde_json::to_vec(message)?)
     }
 
     pub(super) fn receive_message(&mut self) -> Result<HandoffMessage, Error> {
@@ -164,9 +162,8 @@ impl HandoffChannel {
 /// Encodes the time at which the workers paused, and the sequence number state of each SA.
 pub(super) fn encode_sa_counters(started: Duration, sa_counters: &[Vec<u64>]) -> Vec<u8> {
     let started = u64::try_from(started.as_nanos()).unwrap_or(u64::MAX);
-    let words = sa_counters
-        .iter()
-        .flat_map(|counters| [counters.len() as u64].into_iter().chain(counters.clone()));
+    let with_length = |counters: &Vec<u64>| [&[counters.len() as u64], &counters[..]].concat();
+    let words = sa_counters.iter().flat_map(with_length);
     [started].into_iter().chain(words).flat_map(u64::to_le_bytes).collect()
 }
 
@@ -195,7 +192,7 @@ mod tests {
     #[test]
     fn channel_carries_large_message_with_hundreds_of_descriptors() {
         let (sender, receiver) = UnixStream::pair().unwrap();
-        let [mut sender, mut receiver] = [sender, receiver].map(HandoffChannel::new);
+        let [mut sender, mut receiver] = [sender, receiver].map(HandoffChannel);
         let directory = tempfile::tempdir().unwrap();
         let file = |number: usize| File::create(directory.path().join(number.to_string())).unwrap();
         let files: FdList =
@@ -212,9 +209,8 @@ mod tests {
         });
         let (received, files) = receiver.receive().unwrap();
         assert!(*received == sent && inodes(&files) == expected);
-        assert!(
-            matches!(receiver.receive_message(), Ok(HandoffMessage::Refused(why)) if why == "no")
-        );
+        let message = receiver.receive_message();
+        assert!(matches!(message, Ok(HandoffMessage::Refused(reason)) if reason == "no"));
         sender_thread.join().unwrap();
         assert!(receiver.wait_for_exit());
         assert!(matches!(receiver.receive_message(), Err(Error::Broken(_))));

@@ -31,10 +31,10 @@ impl StateTransfer<'_> {
         files: &mut FdList,
     ) -> Result<(HandoffState, Vec<SaEnd>), super::Error> {
         let Self { local, cluster } = self;
-        let keys = local.keys_mut().stop();
+        let keys = local.keys.stop();
         // The key exchange has stopped, so these are its last SAs.
         let queued = iter::from_fn(|| sa_batches.try_recv().ok()).collect();
-        local.switch_mut().agree(queued).map_err(Error::Switch)?;
+        local.switch.agree(queued).map_err(Error::Switch)?;
         // The new process starts its own cluster thread.
         cluster.state.thread.end();
         local.close_store();
@@ -53,7 +53,7 @@ impl StateTransfer<'_> {
             associations,
             mtus: switch.ways().mtus().iter().map(|(peer, mtu)| (peer.0, *mtu)).collect(),
             failing: switch.failing(),
-            view: Some(View { ring: GossipKeyring::default(), ..cluster.shared().view().clone() }),
+            view: Some(View { ring: GossipKeyring::default(), ..cluster.shared().view.clone() }),
             remote_records,
             services,
             ..HandoffState::default()
@@ -63,12 +63,11 @@ impl StateTransfer<'_> {
 
     pub(crate) fn roll_back(self) -> Result<(), Error> {
         let Self { local, cluster } = self;
-        let (identity, workers) =
-            (Identity::open(&local.host().state)?, local.switch().cores().len());
-        local.keys_mut().restart(&identity, workers)?;
+        let identity = Identity::open(&local.host().state)?;
+        local.keys.restart(&identity, local.switch.cores().len())?;
         local.update_key_peers();
         cluster.restart_thread(local, identity)?;
-        local.switch_mut().renew_way_out();
+        local.switch.renew_way_out();
         Ok(())
     }
 
@@ -80,7 +79,7 @@ impl StateTransfer<'_> {
             let negotiated = sas.iter().filter(|sa| sa.peer == peer.id.port.0 && !sa.is_given);
             Batch::inherited(peer.id, negotiated.filter_map(install_command).collect())
         });
-        self.local.switch_mut().agree(batches.collect()).map_err(Error::Switch)?;
+        self.local.switch.agree(batches.collect()).map_err(Error::Switch)?;
 
         let installed = self.local.switch().ways().ends().map(|(peer, is_static, sa, end)| {
             ((peer.0, is_static, end.direction(), sa.spi), (sa, end))

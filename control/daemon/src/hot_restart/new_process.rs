@@ -41,7 +41,7 @@ impl OldProcess {
     pub fn meet(protocol: u32) -> Result<Self, Error> {
         let stream = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
         stream.peer_addr().map_err(|_| Error::Alone)?;
-        let mut old_process = Self(HandoffChannel::new(stream));
+        let mut old_process = Self(HandoffChannel(stream));
         old_process.0.set_timeout(HANDOFF_TIMEOUT)?;
         if protocol != PROTOCOL {
             let error = Error::Protocol(protocol);
@@ -116,11 +116,9 @@ impl OldProcess {
     /// Waits for the old process to exit, then acquires its exclusive resources.
     fn finish(&mut self, daemon: &mut Daemon, expects_commit: bool) {
         let _ = self.0.set_timeout(EXIT_TIMEOUT);
-        let port_counters = self.0.receive().ok();
-        if let Some(port_counters) =
-            port_counters.and_then(|(text, _)| serde_json::from_slice(&text).ok())
-        {
-            daemon.switch_mut().count_on(&port_counters);
+        let text = self.0.receive().ok();
+        if let Some(counters) = text.and_then(|(text, _)| serde_json::from_slice(&text).ok()) {
+            daemon.switch_mut().count_on(&counters);
         }
         if expects_commit && self.0.receive().is_ok() {
             if let Err(error) = daemon.switch_mut().adopt_flows() {

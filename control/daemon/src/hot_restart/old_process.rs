@@ -4,7 +4,7 @@
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, Command, ExitStatus};
 use std::time::{Duration, Instant};
 use std::{env, io};
 
@@ -45,8 +45,8 @@ pub fn hand_over(
     let version = new_process.receive_hello()?;
     let pid = new_process.pid();
     tracing::info!(version, pid, "hot restart: handing over to the new process");
-    let (reinitialized, pause) = match transfer_state(daemon, sa_batches, sockets, &mut new_process)
-    {
+    let result = transfer_state(daemon, sa_batches, sockets, &mut new_process);
+    let (reinitialized, pause) = match result {
         Ok(outcome) => outcome,
         Err(error) => {
             // Kill the new process first: it holds the exclusive resources.
@@ -82,17 +82,15 @@ fn transfer_state(
     }
     new_process.channel.set_timeout(READY_TIMEOUT)?;
     new_process.channel.send(&serde_json::to_vec(&state).map_err(io::Error::from)?, &files)?;
-    new_process.channel.send(&state.secrets(), &FdList::default())?;
+    new_process.channel.send_bytes(&state.secrets())?;
     drop(files);
-    let HandoffMessage::Ready { reinitialized } = new_process.receive_message(READY_TIMEOUT)?
-    else {
-        return Err(Error::Confused);
-    };
+    let message = new_process.receive_message(READY_TIMEOUT)?;
+    let HandoffMessage::Ready { reinitialized } = message else { return Err(Error::Confused) };
     let plane = &daemon.switch().plane;
     let (pause, sa_counters) = plane.urgently(|| switch_over(plane, &sa_ends, new_process))??;
     // If this message is lost, the new process has exited or counts from zero.
     let port_counters = serde_json::to_vec(&daemon.switch().counted()).map_err(io::Error::from)?;
-    let _ = new_process.channel.send(&port_counters, &FdList::default());
+    let _ = new_process.channel.send_bytes(&port_counters);
     if let Some(status) = new_process.wait_for_exit(ROLLBACK_WINDOW) {
         roll_back(plane, &sa_ends, &sa_counters)?;
         return Err(Error::Ended(status));
@@ -147,12 +145,9 @@ impl NewProcess {
         let (channel, child_end) = UnixStream::pair()?;
         let mut command = Command::new(&path);
         command.args(env::args_os().skip(1).take_while(|argument| argument != TAKE_OVER_FLAG));
-        command
-            .arg(TAKE_OVER_FLAG)
-            .arg(PROTOCOL.to_string())
-            .stdin(Stdio::from(OwnedFd::from(child_end)));
+        command.args([TAKE_OVER_FLAG, &PROTOCOL.to_string()]).stdin(OwnedFd::from(child_end));
         let child = command.spawn().map_err(|source| Error::Start { path, source })?;
-        Ok(Self { child, channel: HandoffChannel::new(channel), adopts_flows: false })
+        Ok(Self { child, channel: HandoffChannel(channel), adopts_flows: false })
     }
 
     fn pid(&self) -> u32 {
@@ -183,7 +178,7 @@ impl NewProcess {
 
     /// Tells the new process to start forwarding. Returns the length of the pause.
     fn start_forwarding(&mut self, sa_counters: &[u8]) -> Result<Duration, Error> {
-        self.channel.send(sa_counters, &FdList::default())?;
+        self.channel.send_bytes(sa_counters)?;
         match self.receive_message(SWITCHOVER_TIMEOUT)? {
             HandoffMessage::Forwarding { pause_ns } => Ok(Duration::from_nanos(pause_ns)),
             _ => Err(Error::Confused),
@@ -223,7 +218,7 @@ impl NewProcess {
     fn commit(mut self) -> u32 {
         if self.adopts_flows {
             // A failure shows in the reply.
-            let _ = self.channel.send(&[], &FdList::default());
+            let _ = self.channel.send_bytes(&[]);
             if let Err(error) = self.receive_message(READY_TIMEOUT) {
                 tracing::warn!(%error, "hot restart: the new process has not confirmed its flows");
             }

@@ -11,7 +11,8 @@ use switch::SwitchError;
 use switch::plane::site;
 
 use super::{ClusterHooks, LocalState};
-use crate::{Error, kind};
+use crate::Error;
+use crate::kind::{is_caused_by, is_remote_change};
 
 /// A plan of all objects, with their uniqueness index and the objects that it leaves out.
 pub(super) struct FullPlan {
@@ -26,16 +27,21 @@ impl LocalState {
         self.write(&records, Vec::new())
     }
 
-    /// Plans a file, by default the current one, and `objects`. Only objects that are already
-    /// skipped may be skipped.
-    pub(super) fn plan_all(
+    /// Plans a file and `objects`. Only objects that are already skipped may be skipped.
+    pub(super) fn plan_all<'o>(
         &self,
         cluster: &impl ClusterHooks,
-        file: Option<(&Config, &Routings)>,
-        objects: Vec<Stored>,
+        config: &Config,
+        routings: &Routings,
+        objects: impl Iterator<Item = &'o Stored>,
     ) -> Result<FullPlan, Error> {
-        let (config, routings) = file.unwrap_or((&self.config, &self.routings));
-        self.plan_with(cluster, config, routings, objects, |object| self.is_unplaced(object))
+        let is_skipped = |object: &Stored| {
+            let mut skipped = self.skipped.iter();
+            skipped.any(
+                |entry| matches!(entry, Skipped::Unplaced { object: old, .. } if old == object),
+            )
+        };
+        self.plan_with(cluster, config, routings, objects.cloned().collect(), is_skipped)
     }
 
     /// Plans a file and `objects`. An object that cannot get its resources is skipped if `may_skip`
@@ -71,8 +77,7 @@ impl LocalState {
             };
             let count = objects.len();
             objects.retain(|object| {
-                let error =
-                    errors.iter().find(|e| kind::is_caused_by(e, object) && may_skip(object));
+                let error = errors.iter().find(|e| is_caused_by(e, object) && may_skip(object));
                 unplaced.extend(error.map(|error| Skipped::Unplaced {
                     object: object.clone(),
                     reason: error.to_string(),
@@ -83,12 +88,6 @@ impl LocalState {
                 return Err(Error::Plan(errors));
             }
         }
-    }
-
-    /// Whether this exact object is already skipped for lack of a resource.
-    pub(super) fn is_unplaced(&self, object: &Stored) -> bool {
-        let is_same = |skipped: &Skipped| matches!(skipped, Skipped::Unplaced { object: o, .. } if o == object);
-        self.skipped.iter().any(is_same)
     }
 
     /// Stores a plan's records and `edits`, then applies the plan. A device is in the store from
@@ -135,10 +134,8 @@ impl LocalState {
             change.is_of_sharing() || change.is_of_service() || is_endpoint
         });
         // Local backends that fail their health checks may belong to another host's service.
-        let affects_records = plan
-            .changes
-            .iter()
-            .any(|change| !kind::is_remote_change(change) || change.is_of_service());
+        let affects_records =
+            plan.changes.iter().any(|change| !is_remote_change(change) || change.is_of_service());
         let removes_network =
             plan.changes.iter().any(|change| matches!(change, Change::NetworkRemoved(_)));
         cluster.on_changes(&plan.changes, started);

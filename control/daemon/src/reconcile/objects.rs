@@ -20,8 +20,7 @@ impl LocalState {
         key: &str,
         new: Option<Stored>,
     ) -> Result<(), Error> {
-        let old = self.objects.get(&(kind, key.to_owned()));
-        if let Some(step) = kind.step(old, new.as_ref())
+        if let Some(step) = kind.step(self.object(kind, key), new.as_ref())
             && self.skipped.iter().all(Skipped::is_for_good)
         {
             // A step takes constant time. There is none for an object that others depend on.
@@ -37,7 +36,16 @@ impl LocalState {
             self.undo_validation(step);
             result?;
         }
-        self.set_object_by_full_plan(cluster, kind, key, new)
+        let FullPlan { plan, validator, skipped } =
+            self.plan_replacement(cluster, kind, key, new.as_ref())?;
+        // The object may have been skipped together with one that was already skipped.
+        if new.as_ref().is_some_and(|object| !is_planned(&plan, kind, object)) {
+            return Err(Error::NotFound { kind, name: key.to_owned() });
+        }
+        self.commit(cluster, plan, &edits(kind, key, new.as_ref()))?;
+        put(&mut self.objects, kind, key, new);
+        (self.validator, self.skipped) = (validator, skipped);
+        Ok(())
     }
 
     /// Applies changes to cluster remotes in one table update. Those that have no incremental plan
@@ -53,8 +61,7 @@ impl LocalState {
         let started = Instant::now();
         let mut plan = Plan { next: self.switch.inventory.clone(), ..Plan::default() };
         for (key, new) in remotes {
-            let old = self.objects.get(&(Kind::Remote, key.clone()));
-            let step = Kind::Remote.step(old, new.as_ref());
+            let step = Kind::Remote.step(self.object(Kind::Remote, &key), new.as_ref());
             let Some(step) = step.filter(|step| self.validator.step(step).is_ok()) else {
                 continue;
             };
@@ -78,7 +85,7 @@ impl LocalState {
         edits: &[Edit],
     ) -> Result<(), Error> {
         let FullPlan { plan, validator, skipped } =
-            self.plan_all(cluster, None, objects.values().cloned().collect())?;
+            self.plan_all(cluster, &self.config, &self.routings, objects.values())?;
         self.commit(cluster, plan, edits)?;
         (self.objects, self.validator, self.skipped) = (objects, validator, skipped);
         Ok(())
@@ -97,26 +104,7 @@ impl LocalState {
         key: &str,
         new: Stored,
     ) -> Result<(), Error> {
-        self.plan_replacement(cluster, kind, key, Some(new)).map(drop)
-    }
-
-    fn set_object_by_full_plan(
-        &mut self,
-        cluster: &mut impl ClusterHooks,
-        kind: Kind,
-        key: &str,
-        new: Option<Stored>,
-    ) -> Result<(), Error> {
-        let FullPlan { plan, validator, skipped } =
-            self.plan_replacement(cluster, kind, key, new.clone())?;
-        // The object may have been skipped together with one that was already skipped.
-        if new.as_ref().is_some_and(|object| !is_planned(&plan, kind, object)) {
-            return Err(Error::NotFound { kind, name: key.to_owned() });
-        }
-        self.commit(cluster, plan, &edits(kind, key, new.as_ref()))?;
-        put(&mut self.objects, kind, key, new);
-        (self.validator, self.skipped) = (validator, skipped);
-        Ok(())
+        self.plan_replacement(cluster, kind, key, Some(&new)).map(drop)
     }
 
     /// A full plan with `new` at `key`. It fails if an object is skipped for a new conflict.
@@ -125,16 +113,13 @@ impl LocalState {
         cluster: &impl ClusterHooks,
         kind: Kind,
         key: &str,
-        new: Option<Stored>,
+        new: Option<&Stored>,
     ) -> Result<FullPlan, Error> {
         let remaining =
             self.objects.iter().filter(|(other, _)| (other.0, &*other.1) != (kind, key));
         // The new object comes last, so that it loses any conflict.
-        let full = self.plan_all(
-            cluster,
-            None,
-            remaining.map(|(_, object)| object.clone()).chain(new).collect(),
-        )?;
+        let objects = remaining.map(|(_, object)| object).chain(new);
+        let full = self.plan_all(cluster, &self.config, &self.routings, objects)?;
         full.skipped.iter().find_map(|skipped| self.new_conflict(skipped)).map_or(Ok(full), Err)
     }
 

@@ -20,7 +20,7 @@ pub type Table = BTreeMap<(String, String), String>;
 pub(crate) struct PluginData {
     pub(super) records: Map<DataKey, String>,
     /// Signalled when any table may have changed.
-    pub(super) changed: watch::Sender<()>,
+    pub(crate) changed: watch::Sender<()>,
 }
 
 impl PluginData {
@@ -34,10 +34,6 @@ impl PluginData {
     ) -> impl Iterator<Item = (&'a DataKey, &'a String)> {
         let start_key = DataKey { network: network.to_owned(), ..DataKey::default() };
         self.records.from(&start_key).take_while(move |(id, _)| id.network == network)
-    }
-
-    pub(crate) fn watch(&self) -> watch::Receiver<()> {
-        self.changed.subscribe()
     }
 
     pub(crate) fn notify_watchers(&self) {
@@ -55,10 +51,8 @@ impl LocalState {
         &mut self,
         changes: Vec<(DataKey, Option<String>)>,
     ) -> Result<(), Error> {
-        self.write(
-            &[],
-            changes.iter().cloned().map(|(id, value)| Edit::Data(id, value)).collect(),
-        )?;
+        let edits = changes.iter().cloned().map(|(id, value)| Edit::Data(id, value));
+        self.write(&[], edits.collect())?;
         for (id, value) in changes {
             match value {
                 Some(value) => _ = self.plugin_data.records.insert(id, value),

@@ -27,7 +27,7 @@ pub(super) fn put(tables: &mut Tables, model: &Model, paths: &PeerPaths) {
         Some((if is_on_link { subnet.on_link() } else { subnet }, network.id))
     };
     for network in model.networks.values() {
-        put_host_port_mac(tables, model, network, host_routes);
+        put_host_mac(tables, model, network, host_routes);
     }
     let mut routes: Vec<_> = paths.host_routes.iter().filter_map(route).collect();
     routes.sort_by_key(|(subnet, _)| subnet.first());
@@ -40,12 +40,7 @@ pub(super) fn put(tables: &mut Tables, model: &Model, paths: &PeerPaths) {
 }
 
 /// Maps the gateway's MAC address to the host port, while the host has addresses in the network.
-fn put_host_port_mac(
-    tables: &mut Tables,
-    model: &Model,
-    network: &Network,
-    routes: HostRoutes<'_>,
-) {
+fn put_host_mac(tables: &mut Tables, model: &Model, network: &Network, routes: HostRoutes<'_>) {
     let Some(key) = Key::new(network.id, network.gateway_mac) else { return };
     let Some(port) = model.host_port(&network.spec.name) else { return };
     let is_on_link = routes.uses_host_port(model, &network.spec.name)
@@ -81,9 +76,7 @@ pub(crate) fn dnat_target(model: &Model, slot: u32, is_v4: bool) -> Option<IpAdd
 /// one, or an alias. Released versions lack aliases, so one is used only if no address can be.
 fn entry(model: &Model, is_v4: bool) -> Option<Entry> {
     let target = Address::from(dnat_target(model, 0, is_v4)?);
-    let Some(underlay) = &model.underlay else {
-        return Some(Entry { target, address: target });
-    };
+    let Some(underlay) = &model.underlay else { return Some(Entry { target, address: target }) };
     // A peer that is known by one address probably knows this host by one.
     let has_one_address = |peer: &Arc<model::Peer>| peer.spec.other.is_none();
     let other_address = underlay.other.filter(|_| !model.peers.values().any(has_one_address));

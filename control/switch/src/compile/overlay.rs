@@ -39,10 +39,6 @@ pub(super) fn put_underlay(tables: &mut Tables, model: &Model, paths: &PeerPaths
     }
 }
 
-pub(super) fn remove_underlay(tables: &mut Tables, underlay: &Underlay) {
-    *tables.ports.row_mut(underlay.id.index()) = Port::default();
-}
-
 /// The local endpoint of all tunnels. Kernel sockets compute the UDP checksum themselves.
 fn local_endpoint(underlay: &Underlay, paths: &PeerPaths) -> Arc<tunnels::Underlay> {
     let (id, address, port) = (underlay.id, underlay.address, underlay.spec.vxlan_port);
@@ -159,37 +155,38 @@ pub(super) fn add_remote(tables: &mut Tables, remote: &Remote) {
     add_neighbors(tables, (remote.segment, remote.mac), &remote.addresses);
 }
 
-/// Keeps MAC and IP addresses that another endpoint has taken over.
 pub(super) fn remove_remote(tables: &mut Tables, model: &Model, remote: &Remote) {
-    remove_neighbors(tables, (remote.segment, remote.mac), &remote.addresses);
-    let Some(key) = Key::new(remote.segment, remote.mac) else { return };
-    match tables.stations.find(key) {
-        Some(port) if port == remote.peer => _ = tables.stations.remove(key),
-        Some(port) => restore_neighbors(tables, model, remote.station(), port),
-        None => {}
-    }
+    remove_station(tables, model, (remote.segment, remote.mac), &remote.addresses, remote.peer);
 }
 
-/// Restores the neighbour entries of the endpoint that now has a MAC address on `port`. Its
-/// link-local entry was removed with the address's previous owner.
-pub(super) fn restore_neighbors(tables: &mut Tables, model: &Model, mac_key: MacKey, port: PortId) {
-    let endpoint = model.residents.get(&mac_key).filter(|endpoint| endpoint.id == port);
-    if let Some(endpoint) = endpoint {
-        add_neighbors(tables, (endpoint.segment, endpoint.mac), &endpoint.addresses);
+/// Removes the entries of a station behind `port`, except those that another endpoint has taken over.
+pub(super) fn remove_station(
+    tables: &mut Tables,
+    model: &Model,
+    station: MacKey,
+    addresses: &[IpNet],
+    port: PortId,
+) {
+    for neighbor in neighbors(station, addresses) {
+        if tables.neighbors.find(neighbor) == Some(station.1) {
+            tables.neighbors.remove(neighbor);
+        }
+    }
+    let Some(key) = Key::new(station.0, station.1) else { return };
+    let current_port = tables.stations.find(key);
+    if current_port == Some(port) {
+        tables.stations.remove(key);
+    } else if let Some(new) =
+        model.residents.get(&station).filter(|new| Some(new.id) == current_port)
+    {
+        // An endpoint earlier in this batch has taken over the MAC address, and with it the
+        // link-local address, whose entry was removed above.
+        add_neighbors(tables, (new.segment, new.mac), &new.addresses);
     }
 }
 
 pub(super) fn add_neighbors(tables: &mut Tables, owner: MacKey, addresses: &[IpNet]) {
     neighbors(owner, addresses).for_each(|neighbor| tables.neighbors.insert(neighbor, owner.1));
-}
-
-/// Keeps entries that another MAC address has taken over.
-pub(super) fn remove_neighbors(tables: &mut Tables, owner: MacKey, addresses: &[IpNet]) {
-    for neighbor in neighbors(owner, addresses) {
-        if tables.neighbors.find(neighbor) == Some(owner.1) {
-            tables.neighbors.remove(neighbor);
-        }
-    }
 }
 
 /// An endpoint's addresses and its link-local one; none on a trunk, which has no single segment.

@@ -14,7 +14,7 @@ use pipelines::tables::{Role, Tables};
 
 /// An endpoint's ACL and DSCP policy. Unchanged rules are shared with the previous tables, with
 /// their hit counters.
-pub(super) fn of(
+pub(super) fn of_endpoint(
     tables: &Tables,
     model: &Model,
     network: &Network,
@@ -22,7 +22,7 @@ pub(super) fn of(
 ) -> Option<Arc<Policy>> {
     let old_policy = tables.port(endpoint.id).policy.as_ref();
     let endpoint_rules = endpoint.spec.acl.as_ref().map(|acl| {
-        let rules = acl.iter().map(|rule| of_endpoint(model, network, rule)).collect();
+        let rules = acl.iter().map(|rule| endpoint_rule(model, network, rule)).collect();
         reuse_or_create(old_policy.and_then(|old_policy| old_policy.rules.as_ref()), rules)
     });
     let marking = endpoint.spec.dscp.map(|dscp| dscp.0);
@@ -36,7 +36,7 @@ pub(super) fn of(
 pub(super) fn put(tables: &mut Tables, model: &Model, network: &Network) {
     let old_rules = tables.rules.row(network.id.index()).cloned().flatten();
     let rules = network.spec.acl.as_ref().map(|acl| {
-        let rules = acl.iter().map(|rule| of_network(model, network, rule)).collect();
+        let rules = acl.iter().map(|rule| network_rule(model, network, rule)).collect();
         reuse_or_create(old_rules.as_ref(), rules)
     });
     if old_rules != rules {
@@ -61,7 +61,7 @@ pub(super) fn apply(tables: &mut Tables, changes: &[Change], model: &Model) {
         // An endpoint that is added later in this batch gets its row then.
         let has_row = tables.port(endpoint.id).role != Role::Vacant;
         if let Some(network) = network.filter(|_| has_row) {
-            let policy = of(tables, model, network, endpoint);
+            let policy = of_endpoint(tables, model, network, endpoint);
             if tables.port(endpoint.id).policy != policy {
                 tables.ports.row_mut(endpoint.id.index()).policy = policy;
             }
@@ -98,16 +98,16 @@ fn reuse_or_create(old_rules: Option<&Arc<Rules>>, rules: Vec<policy::Rule>) -> 
 }
 
 /// The endpoint is the side that its rule leaves out, which gives the direction.
-fn of_endpoint(model: &Model, network: &Network, rule: &Rule) -> policy::Rule {
+fn endpoint_rule(model: &Model, network: &Network, rule: &Rule) -> policy::Rule {
     let direction = match (&rule.from, &rule.to) {
         (None, Some(_)) => Some(Direction::Sent),
         (Some(_), None) => Some(Direction::Received),
         _ => None,
     };
-    policy::Rule { direction, ..of_network(model, network, rule) }
+    policy::Rule { direction, ..network_rule(model, network, rule) }
 }
 
-fn of_network(model: &Model, network: &Network, rule: &Rule) -> policy::Rule {
+fn network_rule(model: &Model, network: &Network, rule: &Rule) -> policy::Rule {
     let resolve_target = |target: &Option<RuleTarget>| {
         let target = target.as_ref().filter(|target| **target != RuleTarget::Any)?;
         Some(resolve_addresses(model, network, target))
@@ -129,14 +129,12 @@ fn resolve_addresses(model: &Model, network: &Network, target: &RuleTarget) -> R
         RuleTarget::Any => Vec::new(),
         RuleTarget::Prefix(prefix) => vec![*prefix],
         RuleTarget::Name(name) => {
-            if let Some(resident) =
-                model.resident(network.id, &BackendTarget::Endpoint(name.clone()))
-            {
+            let service = model.services.get(name).filter(|service| service.segment == network.id);
+            let endpoint = BackendTarget::Endpoint(name.clone());
+            if let Some(resident) = model.resident(network.id, &endpoint) {
                 let link_local = IpNet::from(std::net::IpAddr::V6(ipv6::link_local(resident.mac)));
                 resident.addresses.iter().map(host_prefix).chain([link_local]).collect()
-            } else if let Some(service) =
-                model.services.get(name).filter(|service| service.segment == network.id)
-            {
+            } else if let Some(service) = service {
                 service.vips.iter().copied().map(IpNet::from).collect()
             } else {
                 let subnets = model.networks.get(name).map(|network| &network.spec.subnets);

@@ -38,12 +38,11 @@ pub(super) fn apply(tables: &mut Tables, changes: &[Change], model: &Model, path
         changed_names.insert(&service.spec.name);
     }
     let rebuilt_networks: BTreeSet<&str> = changes.iter().filter_map(rebuilt_network).collect();
-    for network in
-        touched_networks.union(&rebuilt_networks).filter_map(|&name| model.networks.get(name))
-    {
-        let is_all_changed = rebuilt_networks.contains(&*network.spec.name);
+    for &name in touched_networks.union(&rebuilt_networks) {
+        let Some(network) = model.networks.get(name) else { continue };
+        let is_rebuilt = rebuilt_networks.contains(name);
         put(tables, model, network, |service| {
-            is_all_changed || changed_names.contains(&service.spec.name)
+            is_rebuilt || changed_names.contains(&service.spec.name)
         });
     }
     let is_touched = !rebuilt_networks.is_empty()

@@ -52,8 +52,7 @@ impl Bridges {
         }
         let results = desired.iter().map(|(name, bridge)| {
             let old_link = own_links.iter().find(|link| link.name == *name).cloned();
-            let link = old_link
-                .map_or_else(|| self.create(&mut netlink, name), |own_links| Ok(Some(own_links)))?;
+            let link = if old_link.is_some() { old_link } else { self.create(&mut netlink, name)? };
             link.map_or(Ok(()), |link| bridge.configure(&mut netlink, &link))
         });
         // Configure every bridge, even if one fails.

@@ -189,9 +189,8 @@ impl Connections {
     /// entries that `previous` did not serve either.
     fn abort(&self, previous: &Tables, next: &Tables, now: Tick) -> Vec<(Connection, Phase)> {
         let is_adopting = self.adoption_deadline.is_some();
-        self.tables
-            .nat()
-            .abort(now, |entry| next.serves(entry) || is_adopting && !previous.serves(entry))
+        let is_served = |entry: &_| next.serves(entry) || is_adopting && !previous.serves(entry);
+        self.tables.nat().abort(now, is_served)
     }
 
     /// Aborts the entries that `next` will not serve, and revokes their flows.

@@ -162,9 +162,8 @@ impl ConntrackTables {
 
     /// For each table, an upper bound on the entries that earlier processes have created in it.
     pub(super) fn inherited(&self) -> [u64; 2] {
-        self.tables
-            .each_ref()
-            .map(|table| if table.is_inherited { table.current.capacity() as u64 } else { 0 })
+        let bound = |table: &Table| if table.is_inherited { table.current.capacity() } else { 0 };
+        self.tables.each_ref().map(|table| bound(table) as u64)
     }
 
     /// Records the numbers of new networks and endpoints, before tables name them.

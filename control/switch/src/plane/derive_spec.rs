@@ -88,19 +88,12 @@ pub(super) fn underlay_spec(underlay: &Underlay, model: &Model) -> PortSpec {
         let networks = names_with_mtu(mtu).collect::<Vec<_>>().join(" ");
         Some(RequiredMtu { mtu: outer_mtu, networks })
     });
+    // `Ports::with_bypassed_ports` fills in `published`.
+    let (published, direct_return) = (BTreeSet::new(), underlay.spec.direct_return);
     PortSpec::Host(HostDevice::Underlay {
         name: underlay.spec.device.clone(),
         io: underlay.spec.io,
-        // `Ports::with_bypassed_ports` fills in `published`.
-        tunnels: Tunnels {
-            address,
-            other_address,
-            port,
-            has_esp,
-            vnis,
-            published: BTreeSet::new(),
-            direct_return: underlay.spec.direct_return,
-        },
+        tunnels: Tunnels { address, other_address, port, has_esp, vnis, published, direct_return },
         required_mtu,
     })
 }
@@ -147,6 +140,9 @@ fn device_config(
 ) -> DeviceConfig {
     let is_reachable =
         |next_hop: &IpAddr| endpoint.addresses.iter().any(|address| address.contains(next_hop));
+    let mut next_hops = network.spec.next_hops().filter(is_reachable);
+    let first = next_hops.next();
+    let other_family = first.and_then(|first| next_hops.find(|ip| ip.is_ipv4() != first.is_ipv4()));
     DeviceConfig {
         name: name.to_owned(),
         alias: alias(instance, endpoint),
@@ -154,7 +150,7 @@ fn device_config(
         mac: endpoint.mac,
         mtu: network.spec.mtu,
         addresses: endpoint.addresses.clone(),
-        gateways: first_of_each_family(network.spec.next_hops().filter(is_reachable)),
+        gateways: first.into_iter().chain(other_family).collect(),
         source_routes: source_routes(endpoint, network),
     }
 }
@@ -164,16 +160,6 @@ fn path(netns: &config::Netns) -> PathBuf {
         config::Netns::Name(name) => PathBuf::from(name),
         config::Netns::Path(path) => path.clone(),
     }
-}
-
-fn first_of_each_family(gateways: impl Iterator<Item = IpAddr>) -> Vec<IpAddr> {
-    let mut first_gateways = Vec::new();
-    for gateway in gateways {
-        if !first_gateways.iter().any(|other: &IpAddr| other.is_ipv4() == gateway.is_ipv4()) {
-            first_gateways.push(gateway);
-        }
-    }
-    first_gateways
 }
 
 #[cfg(test)]

@@ -115,10 +115,8 @@ mod tests {
         let grants: Vec<_> = std::iter::from_fn(|| grant(&budget, 1)).collect();
         assert!(grant(&budget, 1).is_none());
         drop(grants);
-        assert_eq!(
-            (budget.granted.frames.load(Relaxed), budget.granted.queues.load(Relaxed)),
-            (0, 0)
-        );
+        let Granted { frames, queues } = &*budget.granted;
+        assert_eq!((frames.load(Relaxed), queues.load(Relaxed)), (0, 0));
         assert_eq!(grant(&budget, 1).map(|grant| grant.depth()), Some(67));
     }
 

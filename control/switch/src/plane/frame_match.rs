@@ -113,10 +113,9 @@ impl FrameMatch<'_> {
             Self::Macs { macs: Some(macs), .. } => {
                 Ok(Some(macs.iter().copied().map(Rule::Station).collect()))
             }
-            Self::Tunnels(
-                _,
-                &Tunnels { address, other_address, port, has_esp, ref vnis, ref published, .. },
-            ) => {
+            Self::Tunnels(_, tunnels) => {
+                let Tunnels { address, other_address, port, has_esp, .. } = *tunnels;
+                let Tunnels { vnis, published, .. } = tunnels;
                 let esp = has_esp.then_some(Rule::Esp { address, spis: OUR_SPIS });
                 let vxlan = vnis.iter().map(|&vni| Rule::Vxlan { address, port, vni });
                 let ports = published.iter().flat_map(|&(transport, port)| {

@@ -147,10 +147,7 @@ mod tests {
         };
         let mac_set = |number| Some(BTreeSet::from([dataplane::ids::MacAddr::from_u64(number)]));
         let old_spec = spec(Io::Auto, mac_set(1));
-        assert!(
-            !old_spec.needs_reopening(&spec(Io::Auto, mac_set(2))),
-            "only the XDP rules change"
-        );
+        assert!(!old_spec.needs_reopening(&spec(Io::Auto, mac_set(2))), "only XDP rules change");
         assert!(old_spec.needs_reopening(&spec(Io::AfPacket, mac_set(1))));
         assert!(old_spec.needs_reopening(&spec(Io::Auto, None)), "a trunk was added");
         assert!(spec(Io::Auto, None).needs_reopening(&old_spec), "the trunk was removed");

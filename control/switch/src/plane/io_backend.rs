@@ -34,11 +34,12 @@ pub(super) use state::BackendReason;
 pub use state::IoBackend;
 pub(super) use xdp_backend::{open_xdp, receivers};
 
+use super::Plane;
 use super::frame_match::{FrameMatch, Tunnels};
 use super::offload::vxlan;
+use super::port::EspSockets;
 use super::port_spec::PortSpec;
 use super::private_netns::PortResources;
-use super::{Plane, esp};
 
 #[derive(Clone, Copy)]
 pub(super) struct OpenRequest<'a> {
@@ -83,7 +84,7 @@ impl Opened {
         has_esp: bool,
         why: BackendReason,
     ) -> Self {
-        let esp = if has_esp { esp::Sockets::Open } else { esp::Sockets::Unwanted };
+        let esp = if has_esp { EspSockets::Open } else { EspSockets::NotNeeded };
         let backend = match request.frame_match {
             FrameMatch::Tunnels(..) => IoBackend::Udp { why, esp, refused: None },
             FrameMatch::All(_) | FrameMatch::Macs { .. } => IoBackend::Packet(why),
@@ -98,17 +99,14 @@ pub(super) fn open(request: &OpenRequest<'_>) -> Result<Opened, IoBackendError> 
     let probe = || AfXdp::probe_zero_copy(ledger, af_xdp::Queue { device, number: 0 });
     let has_zero_copy = || netdev::zero_copy(device).map(|reported| reported.unwrap_or_else(probe));
     match choose(&request.frame_match, request.link, || Ok(request.netns.run(has_zero_copy)??))? {
-        (BackendKind::Xdp, BackendReason::Hardware) => {
-            match open_xdp(request, BackendReason::Hardware) {
-                Err(error) if !error.is_transient() => {
-                    tracing::info!(device = request.link.name, %error, "using sockets instead of AF_XDP");
-                    xdp_backend::remove_previous_program(request)?;
-                    open_sockets(request, BackendReason::NoXdp(error.to_string()))
-                }
-                opened => opened,
+        (BackendKind::Xdp, why) => match open_xdp(request, why.clone()) {
+            Err(error) if why == BackendReason::Hardware && !error.is_transient() => {
+                tracing::info!(device = request.link.name, %error, "using sockets instead of AF_XDP");
+                xdp_backend::remove_previous_program(request)?;
+                open_sockets(request, BackendReason::NoXdp(error.to_string()))
             }
-        }
-        (BackendKind::Xdp, why) => open_xdp(request, why),
+            opened => opened,
+        },
         (BackendKind::Sockets, why) => open_sockets(request, why),
     }
 }

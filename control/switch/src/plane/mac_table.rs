@@ -28,12 +28,8 @@ pub(crate) struct MacTable {
 
 impl MacTable {
     pub(super) fn new(table: Arc<fdb::Table>) -> Self {
-        Self {
-            sweeper: Sweeper::new(Arc::clone(&table)),
-            table,
-            lost_ports: RefCell::default(),
-            is_empty: false,
-        }
+        let sweeper = Sweeper::new(Arc::clone(&table));
+        Self { table, sweeper, lost_ports: RefCell::default(), is_empty: false }
     }
 
     /// Makes the next sweep remove the addresses learned on a port.

@@ -38,11 +38,9 @@ impl Ports {
 fn mirror_target(endpoint: &Arc<Endpoint>, model: &Model) -> Option<MirrorTarget> {
     let mirror = endpoint.spec.mirror.clone()?;
     let destination = model.endpoints.get(&mirror.port)?;
-    let is_usable = destination.spec.mirror.is_none() && destination.segment != SegmentId::NONE;
-    is_usable.then(|| MirrorTarget {
-        to: Egress { port: destination.id, segment: destination.segment },
-        mirror,
-    })
+    let to = Egress { port: destination.id, segment: destination.segment };
+    let is_usable = destination.spec.mirror.is_none() && to.segment != SegmentId::NONE;
+    is_usable.then_some(MirrorTarget { to, mirror })
 }
 
 /// Sets or clears the port's mirror on every worker.

@@ -29,7 +29,6 @@ mod device;
 mod direct_egress;
 mod engine_device;
 mod error;
-mod esp;
 mod fill;
 mod frame_match;
 mod handoff;

@@ -58,11 +58,8 @@ impl DisabledOffloads {
         let active_features = ethtool::active(&link.name, names)?;
         if !active_features.is_empty() {
             ethtool::switch(&link.name, &active_features, false)?;
-            tracing::info!(
-                device = link.name,
-                off = active_features.join(", "),
-                "offloads turned off for AF_XDP"
-            );
+            let off = active_features.join(", ");
+            tracing::info!(device = link.name, off, "offloads turned off for AF_XDP");
         }
         self.features.extend(&active_features);
         Ok(!active_features.is_empty())

@@ -28,7 +28,7 @@ use super::{CountersByWorker, Plane};
 
 use limits::RateLimits;
 pub(super) use queues::PortQueues;
-pub(super) use underlay::{UnderlayPort, XdpUnavailable};
+pub(super) use underlay::{EspSockets, UnderlayPort, XdpUnavailable};
 
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -169,10 +169,7 @@ impl Port {
 
     /// Why the port is closed, if it is.
     pub fn reason(&self) -> Option<&str> {
-        match &self.device {
-            Device::Waiting { reason, .. } => Some(reason),
-            _ => None,
-        }
+        if let Device::Waiting { reason, .. } = &self.device { Some(reason) } else { None }
     }
 
     /// The current name of the device, which a container engine may have changed. `None` if the port
@@ -264,9 +261,6 @@ impl Port {
     }
 
     pub(super) fn backend(&self) -> Option<&IoBackend> {
-        match &self.device {
-            Device::Driven { drive, .. } => Some(drive),
-            _ => None,
-        }
+        if let Device::Driven { drive, .. } = &self.device { Some(drive) } else { None }
     }
 }

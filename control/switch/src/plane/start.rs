@@ -94,11 +94,10 @@ impl Plane {
             started.checked_sub(monotonic().saturating_sub(conntrack.origin)).unwrap_or(started);
         let tables = Publication::new(Arc::new(tables), worker_count);
         let mut workers = Workers::new(origin);
-        for (((slot, pool), rings), &core) in
-            slots.into_iter().zip(pools).zip(rings).zip(&settings.cores)
-        {
-            let (state, policy) =
-                (worker_state(&fdb, &conntrack), Policy { core, linger: settings.linger });
+        let parts = slots.into_iter().zip(pools).zip(rings).zip(&settings.cores);
+        for (((slot, pool), rings), &core) in parts {
+            let state = worker_state(&fdb, &conntrack);
+            let policy = Policy { core, linger: settings.linger };
             workers.spawn(slot, state, &tables, pool, rings, policy)?;
         }
         let (dns, dns_channel) = DnsServer::start(wiring.bell()).map_err(PlaneError::Host)?;

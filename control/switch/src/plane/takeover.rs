@@ -135,9 +135,8 @@ impl InheritedState {
             self.changed.borrow_mut().insert(port);
         }
         let warning = inherited.reopen_warning();
-        let device = inherited
-            .attach(spec, queues)
-            .inspect_err(|_| self.failed.borrow_mut().push(warning))?;
+        let result = inherited.attach(spec, queues);
+        let device = result.inspect_err(|_| self.failed.borrow_mut().push(warning))?;
         self.unadopted_rings.borrow_mut().remove(&port);
         Ok(device)
     }

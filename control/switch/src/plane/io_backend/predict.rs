@@ -39,9 +39,7 @@ fn backend(
         Ok(reported.unwrap_or(false))
     };
     let why = match choose(frame_match, link, has_zero_copy)? {
-        _ if !is_reported => {
-            return Ok(format!("{sockets}, {NOT_REPORTED}"));
-        }
+        _ if !is_reported => return Ok(format!("{sockets}, {NOT_REPORTED}")),
         (BackendKind::Sockets, _) if frame_match.publishes() => BackendReason::Published,
         (BackendKind::Sockets, why) => return Ok(format!("{sockets}{why}")),
         (BackendKind::Xdp, why) => why,

@@ -12,11 +12,10 @@ use netdev::xdp::{self, Program};
 use super::IoBackendError;
 use super::receiver::Receiver;
 use super::stack::Stack;
-use crate::plane::esp;
 use crate::plane::fill::Grant;
 use crate::plane::frame_match::FrameMatch;
 use crate::plane::offloads::DisabledOffloads;
-use crate::plane::port::XdpUnavailable;
+use crate::plane::port::{EspSockets, XdpUnavailable};
 
 /// The I/O backend of a device.
 #[derive(Debug)]
@@ -28,7 +27,7 @@ pub enum IoBackend {
         /// Why this backend was chosen.
         why: BackendReason,
         /// The state of the ESP sockets.
-        esp: esp::Sockets,
+        esp: EspSockets,
         /// Why AF_XDP is not used although direct server return needs it.
         refused: Option<XdpUnavailable>,
     },
@@ -178,7 +177,7 @@ impl IoBackend {
     }
 
     pub(in crate::plane) fn has_esp(&self) -> bool {
-        matches!(self, Self::Udp { esp: esp::Sockets::Open, .. })
+        matches!(self, Self::Udp { esp: EspSockets::Open, .. })
     }
 
     /// Whether a device's queue counts have changed since its sockets were bound.

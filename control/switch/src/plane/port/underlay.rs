@@ -13,14 +13,35 @@ use dataplane::worker::WorkerError;
 use netdev::netns::Netns;
 
 use super::{Device, Port, PortQueues, RETRY_INTERVAL};
+use crate::plane::Plane;
 use crate::plane::frame_match::FrameMatch;
 use crate::plane::io_backend::{
     self, BackendReason, IoBackend, IoBackendError, OpenRequest, Opened,
 };
-use crate::plane::{Plane, esp};
 
 /// The longest backoff before AF_XDP is tried again: on some hardware each attempt resets the link.
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The state of the sockets for ESP in UDP. They are opened with the first encrypted network, without
+/// disturbing the VXLAN sockets, and kept until the underlay is reopened.
+#[derive(Debug)]
+pub enum EspSockets {
+    /// No encrypted network has needed them yet.
+    NotNeeded,
+    Open,
+    Failed {
+        reason: String,
+        last_attempt: Instant,
+    },
+}
+
+/// The suffix of the I/O column in `show ports`.
+impl fmt::Display for EspSockets {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self::Failed { reason, .. } = self else { return Ok(()) };
+        write!(f, ", encrypted networks unavailable: {reason}")
+    }
+}
 
 /// Why AF_XDP, and with it direct server return, is unavailable.
 #[derive(Debug)]
@@ -80,9 +101,15 @@ impl<'a> UnderlayPort<'a> {
         else {
             return Ok(());
         };
-        if !esp.should_open() {
-            return Ok(());
-        }
+        let old_reason = match esp {
+            EspSockets::NotNeeded => None,
+            EspSockets::Failed { reason, last_attempt }
+                if last_attempt.elapsed() >= RETRY_INTERVAL =>
+            {
+                Some(&*reason)
+            }
+            EspSockets::Open | EspSockets::Failed { .. } => return Ok(()),
+        };
         let result = Netns::current().map_err(Into::into).and_then(|netns| {
             io_backend::udp_queues(&netns, workers.len(), id, tunnels.address, UDP_PORT)
         });
@@ -90,15 +117,14 @@ impl<'a> UnderlayPort<'a> {
             Ok(queues) => queues,
             Err(error) => {
                 let reason = error.to_string();
-                if !matches!(esp, esp::Sockets::Refused { reason: old_reason, .. } if *old_reason == reason)
-                {
+                if old_reason != Some(&reason) {
                     tracing::warn!(%error, "cannot open ESP sockets; encrypted networks are unavailable");
                 }
-                *esp = esp::Sockets::Refused { reason, tried: Instant::now() };
+                *esp = EspSockets::Failed { reason, last_attempt: Instant::now() };
                 return Ok(());
             }
         };
-        *esp = esp::Sockets::Open;
+        *esp = EspSockets::Open;
         let extend_result = queues.zip(workers).zip(&self.port.counters).try_for_each(
             |((esp, worker), counters)| {
                 worker.extend(id, Arc::clone(counters), |vxlan| Box::new(udp::both([vxlan, esp])))
@@ -111,15 +137,11 @@ impl<'a> UnderlayPort<'a> {
     /// resolved next hops, which such a device may not have, and the overlay would lose packets.
     pub(super) fn check_xdp_support(&mut self) {
         let port = &*self.port;
-        let Device::Driven { link, drive: IoBackend::Udp { refused: None, .. }, .. } = &port.device
-        else {
-            return;
-        };
-        let Some(frame_match) = port.spec.frame_match().filter(FrameMatch::publishes) else {
-            return;
-        };
+        let Device::Driven { link, drive, .. } = &port.device else { return };
+        let IoBackend::Udp { refused: None, .. } = drive else { return };
+        let Some(frames) = port.spec.frame_match().filter(FrameMatch::publishes) else { return };
         let Ok(netns) = port.spec.socket_netns(&self.plane.resources) else { return };
-        let request = PortQueues::new(self.plane, port).request(&netns, link, frame_match);
+        let request = PortQueues::new(self.plane, port).request(&netns, link, frames);
         if let Err(error) = io_backend::receivers(&request) {
             self.record_xdp_failure(&error);
         }
@@ -127,10 +149,8 @@ impl<'a> UnderlayPort<'a> {
 
     /// If AF_XDP fails, the underlay stays on UDP sockets and retries with a backoff.
     fn switch_backend(&mut self) -> Result<(), WorkerError> {
-        let (publishes, peer) = (
-            publishes(self.port),
-            self.port.xdp_unreachable_peer.clone().map(IoBackendError::UnreachablePeer),
-        );
+        let publishes = publishes(self.port);
+        let peer = self.port.xdp_unreachable_peer.clone().map(IoBackendError::UnreachablePeer);
         if self.port.is_raw() && needs_switch(self.port) {
             self.replace_backend(|request| io_backend::reopen_sockets(request, peer.as_ref()))?;
         }
@@ -180,9 +200,8 @@ impl<'a> UnderlayPort<'a> {
         if failure.as_ref().is_none_or(|previous| previous.reason != reason) {
             tracing::warn!(%error, "direct server return is unavailable until AF_XDP can be used");
         }
-        let backoff = failure
-            .as_ref()
-            .map_or(RETRY_INTERVAL, |previous| MAX_RETRY_INTERVAL.min(previous.backoff * 2));
+        let backoff = failure.as_ref().map(|old| MAX_RETRY_INTERVAL.min(old.backoff * 2));
+        let backoff = backoff.unwrap_or(RETRY_INTERVAL);
         *failure = Some(XdpUnavailable { reason, tried, backoff });
     }
 
