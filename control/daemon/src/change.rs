@@ -72,7 +72,7 @@ impl Daemon {
         check_ports(self.local.model(), &object)?;
         self.local.set_object(&mut self.cluster.state, kind, &name, Some(object))?;
         tracing::info!(%kind, name, "created");
-        warn_of_rules(self.local.model(), kind, &name);
+        log_acl_warnings(self.local.model(), kind, &name);
         Ok(name)
     }
 
@@ -92,7 +92,7 @@ impl Daemon {
         check_ports(self.local.model(), &object)?;
         self.local.set_object(&mut self.cluster.state, kind, name, Some(object))?;
         tracing::info!(%kind, name, "changed");
-        warn_of_rules(self.local.model(), kind, name);
+        log_acl_warnings(self.local.model(), kind, name);
         Ok(())
     }
 
@@ -201,7 +201,7 @@ fn origin(local: &LocalState, kind: Kind, name: &str) -> Option<Origin> {
     }
 }
 
-fn warn_of_rules(model: &Model, kind: Kind, name: &str) {
+fn log_acl_warnings(model: &Model, kind: Kind, name: &str) {
     let rules = match kind {
         Kind::Network => model.networks.get(name).map(|network| (network.id, &network.spec.acl)),
         Kind::Endpoint => {

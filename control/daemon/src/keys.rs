@@ -68,10 +68,10 @@ pub(crate) fn keying_spec(config: &Config, switch: &Switch) -> KeyingSpec {
     let encrypted: BTreeSet<_> = networks.iter().map(|network| network.id).collect();
     // A host without endpoints still relays the clients of published ports to this host's.
     let mut publishing = networks.iter().filter(|network| network.publishes);
-    let serves_all =
+    let needs_all_peers =
         publishing.any(|network| model.endpoints_of(&network.spec.name).next().is_some());
     let peers = model.peers.values();
-    let peers = peers.filter(|peer| serves_all || !peer.segments.is_disjoint(&encrypted));
+    let peers = peers.filter(|peer| needs_all_peers || !peer.segments.is_disjoint(&encrypted));
     let peers = peers.filter(|peer| !static_sas.iter().any(|sa| sa.spec.peer == peer.spec.name));
     let peers = peers.filter_map(|peer| {
         let fingerprint = peer.spec.fingerprint?;

@@ -30,13 +30,13 @@ impl PathProbes {
 
     pub(crate) fn tick(&mut self, switch: &Switch) -> Option<Vec<PathResult>> {
         let mut frames = Vec::new();
-        let continues = self.probes.tick(|path, frame| {
+        let is_running = self.probes.tick(|path, frame| {
             let to = Some(egress(switch, path)?);
             frames.push(Outgoing { host: path.network.host, to, frame: frame.into() });
             Ok(())
         });
         switch.plane.say(frames);
-        if continues {
+        if is_running {
             return None;
         }
         let Self { probes, received: baseline } = std::mem::take(self);

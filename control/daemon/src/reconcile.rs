@@ -184,7 +184,7 @@ impl LocalState {
     }
 
     /// Logs the settings that have no effect, but do not prevent the configuration's use.
-    pub(crate) fn warn_of_mistakes(&self) {
+    pub(crate) fn log_config_warnings(&self) {
         let obsolete = model::check::obsolete_keys(self.model());
         let unresolved = model::check::unresolved_references(self.model());
         for warning in [self.config.mistakes(), obsolete, unresolved].concat() {
@@ -192,7 +192,7 @@ impl LocalState {
         }
     }
 
-    pub(crate) fn warn_of_skipped(&self) {
+    pub(crate) fn log_skipped_objects(&self) {
         for skipped in &self.skipped {
             tracing::warn!("{skipped}");
         }

@@ -54,8 +54,8 @@ impl Daemon {
         cluster.on_objects_replaced(local);
         cluster.resync(local);
         local.update_key_peers();
-        local.warn_of_skipped();
-        local.warn_of_mistakes();
+        local.log_skipped_objects();
+        local.log_config_warnings();
         for key in &reloaded.needs_restart {
             tracing::warn!(key, "the new value takes effect after a restart");
         }

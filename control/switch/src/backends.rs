@@ -49,7 +49,7 @@ pub(crate) struct BackendHealth {
     /// The failing backends that each peer has reported, with their services.
     remote_failures: BTreeMap<String, BTreeSet<(String, BackendTarget)>>,
     /// The host stack's port that runs each service's checks.
-    watched: BTreeMap<String, PortId>,
+    check_ports: BTreeMap<String, PortId>,
     /// The services that are about to be removed, whose backends stay out.
     pub(crate) closed: BTreeSet<String>,
 }
@@ -155,14 +155,14 @@ impl BackendHealth {
             let targets = service.map_or(Vec::new(), |service| targets(model, service));
             let backends = targets.iter().map(|(target, _)| target.backend.clone());
             checked_backends.insert(name, backends.collect());
-            let old_port = self.watched.get(name).copied();
+            let old_port = self.check_ports.get(name).copied();
             if let Some(old_port) = old_port.filter(|old_port| Some(*old_port) != port) {
                 plane.watch(old_port, self.health_watch(name, Vec::new()));
-                self.watched.remove(name);
+                self.check_ports.remove(name);
             }
             if let Some(port) = port {
                 plane.watch(port, self.health_watch(name, targets));
-                self.watched.insert(name.clone(), port);
+                self.check_ports.insert(name.clone(), port);
             }
         }
         let is_checked = |service: &String, backend: &BackendTarget| {

@@ -24,7 +24,7 @@ const MAX_WARNINGS: u32 = 10;
 pub struct Duplicates {
     rows: BTreeMap<(u64, PortId), Row>,
     /// The address, port and count last read from each slot of each worker's log.
-    read: HashMap<(usize, usize), ((Key, PortId), u64)>,
+    last_read: HashMap<(usize, usize), ((Key, PortId), u64)>,
     warnings: Warnings,
 }
 
@@ -99,7 +99,7 @@ impl Duplicates {
     /// The number of events added to a record since it was last read; `None` for none.
     fn new_events_since(&mut self, from: (usize, usize), record: &DuplicateRecord) -> Option<u64> {
         let key = (record.sighting.key, record.sighting.seen_at);
-        let old_count = match self.read.insert(from, (key, record.count)) {
+        let old_count = match self.last_read.insert(from, (key, record.count)) {
             // A lower count means that the slot was reused in between.
             Some((old_key, count)) if old_key == key && count <= record.count => count,
             _ => 0,

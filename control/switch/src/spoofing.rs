@@ -19,7 +19,7 @@ use crate::plane::{Owner, Port, Ports};
 #[derive(Debug, Default)]
 pub struct Spoofing {
     records: BTreeMap<PortId, Record>,
-    sampled: Option<Tick>,
+    last_sample: Option<Tick>,
 }
 
 /// An endpoint that uses an address which is not its own.
@@ -42,7 +42,7 @@ struct Record {
     /// A leaky bucket of the drops in [`Drops::sources`], in seconds.
     bucket_secs: u64,
     /// When drops last counted as the use of another address.
-    detected: Option<Tick>,
+    last_detection: Option<Tick>,
     is_reported: bool,
 }
 
@@ -71,7 +71,7 @@ impl Spoofing {
     /// Reads the counters. Call it about once per second.
     pub(crate) fn sample(&mut self, ports: &Ports, model: &Model, now: Tick) {
         // The first sample has the counts from before a hot restart, whose rate is unknown.
-        let elapsed_secs = self.sampled.replace(now).map_or(u32::MAX, |last| last.age(now));
+        let elapsed_secs = self.last_sample.replace(now).map_or(u32::MAX, |last| last.age(now));
         let mut previous = std::mem::take(&mut self.records);
         for (id, port) in ports.iter() {
             let (Owner::Endpoint(endpoint), drops) = (&port.owner, Drops::of(port)) else {
@@ -87,7 +87,7 @@ impl Spoofing {
             record.update(drops, elapsed_secs, now);
             let network = model.networks.get(&endpoint.spec.network);
             if !network.is_some_and(|network| network.spec.anti_spoof) {
-                record.detected = None;
+                record.last_detection = None;
             }
             self.records.insert(*id, record);
         }
@@ -96,9 +96,9 @@ impl Spoofing {
 
 impl Record {
     fn new(endpoint: &Arc<Endpoint>) -> Self {
-        let (container, drops, bucket_secs, detected, is_reported) = Default::default();
+        let (container, drops, bucket_secs, last_detection, is_reported) = Default::default();
         let endpoint = Arc::clone(endpoint);
-        Self { endpoint, container, drops, bucket_secs, detected, is_reported }
+        Self { endpoint, container, drops, bucket_secs, last_detection, is_reported }
     }
 
     fn update(&mut self, drops: Drops, elapsed_secs: u32, now: Tick) {
@@ -109,13 +109,13 @@ impl Record {
             self.bucket_secs.saturating_add(added_secs).saturating_sub(elapsed_secs.into());
         self.bucket_secs = level_secs.min(BUCKET_SECS);
         if drops.claims > old_drops.claims || level_secs > BUCKET_SECS {
-            self.detected = Some(now);
+            self.last_detection = Some(now);
         }
-        self.detected = self.detected.filter(|last| last.age(now) <= FINDING_TTL_SECS);
+        self.last_detection = self.last_detection.filter(|last| last.age(now) <= FINDING_TTL_SECS);
     }
 
     fn finding(&self) -> Option<Finding> {
-        self.detected.map(|_| Finding {
+        self.last_detection.map(|_| Finding {
             endpoint: Arc::clone(&self.endpoint),
             container: Arc::clone(&self.container),
             packets: self.drops.total(),

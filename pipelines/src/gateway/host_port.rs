@@ -37,13 +37,13 @@ pub(crate) fn enter<T: Trace>(
     packet: &mut Packet,
 ) -> Step {
     if addresses.source == from.gateway_mac || addresses.destination == RELAY_MAC.to_u64() {
-        decide::<T>(state, tables, from, addresses, packet)?;
+        dispatch::<T>(state, tables, from, addresses, packet)?;
     }
     Continue(())
 }
 
 #[inline(never)]
-fn decide<T: Trace>(
+fn dispatch<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
@@ -53,7 +53,7 @@ fn decide<T: Trace>(
     let (is_from_kernel, peer) = (addresses.source == from.gateway_mac, Entry::of_peer(from));
     match peer {
         None if is_from_kernel && from.port.bars.is_host_port() => {
-            from_kernel::<T>(state, tables, from, addresses, packet)
+            forward_from_kernel::<T>(state, tables, from, addresses, packet)
         }
         Some(peer) if is_from_kernel && !addresses.is_to_group() => {
             let (egress, to) = bridge::forward::<T>(state, tables, from, addresses, packet)?;
@@ -68,7 +68,7 @@ fn decide<T: Trace>(
             if !spans_hosts(tables, from) {
                 return Break(Verdict::Drop(drops::NO_ROUTE));
             }
-            let addresses = to_gateway(from, addresses, packet);
+            let addresses = set_gateway_mac(from, addresses, packet);
             nat::translate::<T>(state, tables, from, addresses, packet)?;
             Break(leave::<T>(state, tables, from, packet))
         }
@@ -76,7 +76,7 @@ fn decide<T: Trace>(
     }
 }
 
-fn from_kernel<T: Trace>(
+fn forward_from_kernel<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
@@ -87,7 +87,7 @@ fn from_kernel<T: Trace>(
     neighbor::answer::<T>(state, tables, from, addresses, packet)?;
     let mut client = None;
     if [RELAY_MAC.to_u64(), from.gateway_mac].contains(&addresses.destination) {
-        addresses = to_gateway(from, addresses, packet);
+        addresses = set_gateway_mac(from, addresses, packet);
         via_kernel::enter_at_vip::<T>(state, tables, from, packet)?;
     } else if let Some(mac) = translated_client(tables, from, packet) {
         client = Some(mac);
@@ -122,7 +122,11 @@ pub(crate) fn spans_hosts(tables: &Tables, from: &Origin<'_>) -> bool {
     routes.is_some_and(|routes| routes.lead_out)
 }
 
-fn to_gateway(from: &Origin<'_>, addresses: MacAddresses, packet: &mut Packet) -> MacAddresses {
+fn set_gateway_mac(
+    from: &Origin<'_>,
+    addresses: MacAddresses,
+    packet: &mut Packet,
+) -> MacAddresses {
     set_macs(packet, [addresses.source, from.gateway_mac].map(MacAddr::from_u64));
     MacAddresses { destination: from.gateway_mac, ..addresses }
 }

@@ -35,7 +35,7 @@ use crate::tables::{Role, Tables};
 pub struct Probe {
     /// The connection's network.
     pub segment: SegmentId,
-    /// The egress; `None` if the frame has to take the walk.
+    /// The egress; `None` if the frame has to pass through the pipeline.
     pub to: Option<Egress>,
     /// The Ethernet frame.
     pub frame: Vec<u8>,
@@ -43,7 +43,7 @@ pub struct Probe {
 
 /// The connection of a backend's packet that has no live entry.
 #[inline(never)]
-pub(super) fn of_backend(
+pub(super) fn ended_connection(
     state: &WorkerState,
     from: &Origin<'_>,
     lookup: &Lookup,
@@ -61,7 +61,7 @@ pub(super) fn of_backend(
 
 /// Answers a packet that [`connect`](super::connect) has refused because its connection has ended.
 #[inline(always)]
-pub(super) fn or_reset<T: Trace, C>(
+pub(super) fn reset_if_ended<T: Trace, C>(
     step: Step<C>,
     state: &mut WorkerState,
     from: &Origin<'_>,
@@ -111,7 +111,7 @@ pub fn probes<'a>(
         let probes = gateway.filter(|_| !connection.is_direct()).map(|gateway| {
             if tables.disguise(segment, service.address) == Some(service.address) {
                 // The entry of a masqueraded client has the backend in the client's place.
-                return [None, to_backend(tables, segment, None, [service, client])];
+                return [None, probe_backend(tables, segment, None, [service, client])];
             }
             if tables.is_turned(connection) || connections.find(&request, now).is_some() {
                 return [None, None];
@@ -122,19 +122,19 @@ pub fn probes<'a>(
             let backend_probe = match mac {
                 _ if !is_to_vip => {
                     client_snat::translated_source(tables, connections, connection, now)
-                        .and_then(|source| to_backend(tables, segment, None, [source, backend]))
+                        .and_then(|source| probe_backend(tables, segment, None, [source, backend]))
                 }
                 None => return [None, None],
                 Some(client_mac) if client_mac == connection.station => {
                     let hairpin = Socket { address: service.address, ..source };
-                    to_backend(tables, segment, None, [hairpin, backend])
+                    probe_backend(tables, segment, None, [hairpin, backend])
                 }
                 Some(client_mac) => {
-                    to_backend(tables, segment, Some(client_mac), [source, backend])
+                    probe_backend(tables, segment, Some(client_mac), [source, backend])
                 }
             };
             // This probe is translated like a reply. A client that has received a FIN needs no probe.
-            let frame = syn([gateway.mac; 2], [backend, source], tcp::SYN | tcp::ACK);
+            let frame = build_syn([gateway.mac; 2], [backend, source], tcp::SYN | tcp::ACK);
             let client_probe = frame.filter(|_| *phase != Phase::BackendDone);
             [client_probe.map(|frame| Probe { segment, to: None, frame }), backend_probe]
         });
@@ -144,7 +144,7 @@ pub fn probes<'a>(
 
 /// A probe for a backend, from the client's MAC address or else from the gateway's. A peer would not accept the
 /// gateway's.
-fn to_backend(
+fn probe_backend(
     tables: &Tables,
     segment: SegmentId,
     client: Option<MacAddr>,
@@ -154,13 +154,17 @@ fn to_backend(
     let is_local = !matches!(tables.port(port).role, Role::Tunnel(_));
     let gateway = tables.segment(segment)?.gateway.as_ref().filter(|_| is_local);
     let source = client.or(gateway.map(|gateway| gateway.mac))?;
-    let frame = syn([source, mac], ends, tcp::SYN)?;
+    let frame = build_syn([source, mac], ends, tcp::SYN)?;
     Some(Probe { segment, to: Some(Egress { port, segment }), frame })
 }
 
 /// A segment without data. A stateful firewall ignores a SYN in an established connection, where it would
 /// drop an ACK outside the window.
-fn syn([source, destination]: [MacAddr; 2], [from, to]: [Socket; 2], flags: u8) -> Option<Vec<u8>> {
+fn build_syn(
+    [source, destination]: [MacAddr; 2],
+    [from, to]: [Socket; 2],
+    flags: u8,
+) -> Option<Vec<u8>> {
     const TCP: u8 = protocol::TCP;
     let (ethertype, ip, pseudo) = match (from.address.into(), to.address.into()) {
         (IpAddr::V4(from), IpAddr::V4(to)) => {

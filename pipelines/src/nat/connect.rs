@@ -20,7 +20,7 @@ pub(crate) struct Request<'q> {
     pub(crate) lookup: &'q Lookup,
     pub(crate) event: Event,
     /// The MAC address of the backend that another host has selected, if any.
-    pub(crate) chosen: Option<MacAddr>,
+    pub(crate) chosen_mac: Option<MacAddr>,
     /// The MAC address by which replies reach the client, if the entry is to store it.
     pub(crate) next_hop: Option<MacAddr>,
 }
@@ -65,7 +65,7 @@ pub(crate) fn connect<'s>(
 fn create(
     state: &WorkerState,
     service: &Service,
-    Request { tables, lookup, chosen, next_hop, .. }: Request<'_>,
+    Request { tables, lookup, chosen_mac, next_hop, .. }: Request<'_>,
     mac_of: impl Fn(&Backend) -> Option<MacAddr>,
 ) -> Step<Option<Connection>> {
     let Lookup { segment, protocol, client, way: Target::ToService(listener) } = *lookup else {
@@ -78,7 +78,8 @@ fn create(
     let settings = service.settings();
     let last_backend = settings.affinity.and_then(|_| state.connections.last(lookup, state.tick));
     let mut has_clashed = false;
-    for backend in service.choices([client, listener], last_backend, next_hop.is_some(), chosen) {
+    for backend in service.choices([client, listener], last_backend, next_hop.is_some(), chosen_mac)
+    {
         let Some(mac) = mac_of(backend) else { continue };
         let connection = Connection {
             segment,

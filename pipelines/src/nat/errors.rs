@@ -10,7 +10,7 @@ use dataplane::wire::ethernet;
 
 use super::client_snat;
 use super::published::{self, RELAY_MAC};
-use super::translate::{came_by_host_port, is_remote};
+use super::translate::{is_remote, is_via_host_port};
 use crate::bridge::host_port;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
@@ -51,7 +51,7 @@ pub(crate) fn translate<T: Trace>(
             let client = Neighbor { segment: from.segment, address: connection.client.address };
             let is_unmasqueraded = ends.destination == error.ends.destination;
             let Some(mac) = tables.neighbors.find(client).filter(|_| is_unmasqueraded) else {
-                if came_by_host_port(from, &connection) {
+                if is_via_host_port(from, &connection) {
                     return Break(host_port::leave::<T>(state, tables, from, packet));
                 }
                 return published::send_back(tables, from, &connection, packet);

@@ -102,9 +102,9 @@ pub(crate) fn balance<T: Trace>(
     // Replies go to the next hop that the request came from.
     let next_hop = at::<ethernet::Header>(packet, 0).map(|l2| l2.source);
     let event = Event::of(flow.flags, true);
-    let request = Request { tables, lookup: &lookup, event, chosen: None, next_hop };
+    let request = Request { tables, lookup: &lookup, event, chosen_mac: None, next_hop };
     let connection = connect(state, service, request, |_| next_hop);
-    let connection = abort::or_reset::<T, _>(connection, state, from, &flow, packet)?;
+    let connection = abort::reset_if_ended::<T, _>(connection, state, from, &flow, packet)?;
     let target = connection.and_then(|connection| {
         let neighbor = Neighbor { segment, address: connection.backend.address };
         Some((connection, row?.gateway.as_ref()?, locate(tables, neighbor)?))
@@ -203,14 +203,14 @@ pub(crate) fn arrive<T: Trace>(
     let (event, chosen_mac) =
         (Event::of(flow.flags, true), MacAddr::from_u64(addresses.destination));
     let request =
-        Request { tables, lookup: &lookup, event, chosen: Some(chosen_mac), next_hop: None };
+        Request { tables, lookup: &lookup, event, chosen_mac: Some(chosen_mac), next_hop: None };
     let connection = connect(
         state,
         || services.published(frontend),
         request,
         |backend| (backend.station == chosen_mac).then_some(chosen_mac),
     );
-    let connection = abort::or_reset::<T, _>(connection, state, from, &flow, packet)?;
+    let connection = abort::reset_if_ended::<T, _>(connection, state, from, &flow, packet)?;
     let Some(connection) = connection else {
         return Break(refuse::<T>(state, tables, from, from.segment, &flow, packet));
     };

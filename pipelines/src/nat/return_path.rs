@@ -65,7 +65,7 @@ pub(crate) fn request<T: Trace>(
     packet: &mut Packet,
 ) -> Step {
     let Classified::Flow(flow, _) = Classified::of(packet) else {
-        request_error(state, from, entry, packet);
+        translate_client_error(state, from, entry, packet);
         return Continue(());
     };
     let Ends { source, destination: remote } = flow.ends;
@@ -123,7 +123,7 @@ fn insert(
 }
 
 /// Translates an ICMP error about a reply.
-fn request_error(
+fn translate_client_error(
     state: &WorkerState,
     from: &Origin<'_>,
     entry: Entry,
@@ -193,7 +193,7 @@ fn send_back<T: Trace>(
             hit.note(Event::of(flow.flags, false), state.tick);
             state.connections.track(&hit.connection, state.tick);
             let adjacency = reply_path(tables, from, sender, entry)?;
-            snat::fit::<T>(state, tables, from, &adjacency, packet)?;
+            snat::enforce_mtu::<T>(state, tables, from, &adjacency, packet)?;
             let ends = Ends { destination: client, ..flow.ends };
             snat::apply_translation::<T>(state, from, flow, fragment, ends, &adjacency, packet)
         }

@@ -110,7 +110,7 @@ pub fn leave<T: Trace>(
             let connection = connect(state, tables, from, exit, flow, packet)?;
             state.connections.track(&connection, state.tick);
             let adjacency = exit.adjacency();
-            fit::<T>(state, tables, from, &adjacency, packet)?;
+            enforce_mtu::<T>(state, tables, from, &adjacency, packet)?;
             let ends = Ends { source: connection.service, ..flow.ends };
             apply_translation::<T>(state, from, flow, fragment, ends, &adjacency, packet)
         }
@@ -144,7 +144,7 @@ pub(crate) fn leave_if_needed<T: Trace>(
             let Ends { source: endpoint, destination: remote } = ends;
             let lookup = SnatLookup { segment: from.segment, protocol, own: endpoint, remote };
             // `leave` drops packets that a peer would mistake for tunnel packets.
-            is_tunnel(tables, protocol, remote) || find(state, &lookup).is_some()
+            mimics_tunnel_packet(tables, protocol, remote) || find(state, &lookup).is_some()
         }
         Classified::LaterFragment(fragment) => has_first_fragment(state, from, &fragment),
         // A first fragment may hide the VXLAN port behind extension headers.
@@ -176,7 +176,7 @@ fn connect(
     }
     probe::refuse_new_entry()?;
     let service = exit.address(packet.layers.kind);
-    let Some(service) = service.filter(|_| !is_tunnel(tables, protocol, remote)) else {
+    let Some(service) = service.filter(|_| !mimics_tunnel_packet(tables, protocol, remote)) else {
         return Break(Verdict::Drop(drops::NO_ROUTE));
     };
     if !tables.admits(Neighbor { segment, address: endpoint.address }) {
@@ -206,7 +206,7 @@ pub(super) fn has_first_fragment(
 }
 
 /// Whether a peer would mistake the packet for one of this host's tunnel packets, which have the same source address.
-fn is_tunnel(tables: &Tables, protocol: u8, remote: Socket) -> bool {
+fn mimics_tunnel_packet(tables: &Tables, protocol: u8, remote: Socket) -> bool {
     let peer = tables.peers.find(remote.address).filter(|_| protocol == protocol::UDP);
     peer.is_some_and(|peer| match &tables.port(peer).role {
         Role::Tunnel(tunnel) => tunnel.underlay.port == remote.port,
@@ -306,13 +306,13 @@ fn endpoint_adjacency<T: Trace>(
     }
     let adjacency =
         Adjacency { macs: [gateway.mac, mac], egress: Egress { port, segment }, floods };
-    fit::<T>(state, tables, from, &adjacency, packet)?;
+    enforce_mtu::<T>(state, tables, from, &adjacency, packet)?;
     Continue(adjacency)
 }
 
 /// Stops a packet that exceeds the egress MTU, and clamps the MSS of a SYN.
 #[inline(always)]
-pub(super) fn fit<T: Trace>(
+pub(super) fn enforce_mtu<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,

@@ -94,7 +94,7 @@ fn translate_flow<T: Trace>(
     if published::is_from_host(from, addresses) {
         published::arrive::<T>(state, tables, services, from, addresses, flow, packet)
     } else if addresses.destination == from.gateway_mac {
-        to_service::<T>(state, tables, services, from, addresses, flow, packet)
+        translate_request::<T>(state, tables, services, from, addresses, flow, packet)
     } else {
         translate_bridged::<T>(state, tables, services, from, addresses, flow, packet)?;
         Continue(addresses)
@@ -173,7 +173,7 @@ fn translate_later_fragment(
             return Break(Verdict::Drop(drops::OVERLAPPING_FRAGMENT));
         }
         Some(FragmentState::Translated(translation)) => translation,
-        Some(FragmentState::Waiting) => return Break(hold(state, from, packet)),
+        Some(FragmentState::Waiting) => return Break(hold_packet(state, from, packet)),
         None | Some(FragmentState::Lost) if needs_nat => {
             return Break(Verdict::Drop(drops::EARLY_FRAGMENT));
         }
@@ -194,7 +194,7 @@ fn translate_later_fragment(
 
 /// Makes the engine hold a packet and process it again later. A peer's packet gets back its outer headers, which are
 /// still in the headroom.
-fn hold(state: &WorkerState, from: &Origin<'_>, packet: &mut Packet) -> Verdict {
+fn hold_packet(state: &WorkerState, from: &Origin<'_>, packet: &mut Packet) -> Verdict {
     if from.outer > 0 {
         if packet.push_front(from.outer.into()).is_none() {
             return Verdict::Drop(drops::EARLY_FRAGMENT);
@@ -207,7 +207,7 @@ fn hold(state: &WorkerState, from: &Origin<'_>, packet: &mut Packet) -> Verdict 
 
 /// Applies DNAT to a client's packet for a service.
 #[inline(always)]
-fn to_service<T: Trace>(
+fn translate_request<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     services: &Services,
@@ -222,17 +222,17 @@ fn to_service<T: Trace>(
     let event = Event::of(flow.flags, true);
     // A hairpin reply goes to the VIP at the client's port, which a port range can include.
     let is_syn = flow.flags & (tcp::SYN | tcp::ACK) == tcp::SYN;
-    let is_reply = || !is_syn && hairpin(state, from, &flow).is_some();
+    let is_reply = || !is_syn && find_hairpin(state, from, &flow).is_some();
     let service = || services.find(listener).filter(|_| !is_reply());
     let is_sender = |mac: MacAddr| mac.to_u64() == addresses.source;
-    let request = Request { tables, lookup: &lookup, event, chosen: None, next_hop: None };
+    let request = Request { tables, lookup: &lookup, event, chosen_mac: None, next_hop: None };
     let connection = connect(state, service, request, |backend| {
         // An endpoint with several addresses can hairpin only to the address that it sends from.
         let is_other_address =
             is_sender(backend.station) && backend.socket.address != client.address;
         (!is_other_address).then_some(backend.station)
     });
-    let connection = abort::or_reset::<T, _>(connection, state, from, &flow, packet)?;
+    let connection = abort::reset_if_ended::<T, _>(connection, state, from, &flow, packet)?;
     let Some(connection) = connection else {
         return translate_reply::<T>(state, tables, from, addresses, flow, packet);
     };
@@ -275,7 +275,7 @@ fn translate_reply<T: Trace>(
     let lookup =
         flow.lookup(from.segment, client.unwrap_or(destination), Target::FromBackend(backend));
     let entry = state.find(&lookup);
-    let ended_entry = || abort::of_backend(state, from, &lookup);
+    let ended_entry = || abort::ended_connection(state, from, &lookup);
     if let Some(connection) = entry.map(|entry| entry.connection).or_else(ended_entry) {
         let neighbor = Neighbor { segment: from.segment, address: connection.client.address };
         // A local endpoint with a masqueraded client's address is not that client.
@@ -290,7 +290,7 @@ fn translate_reply<T: Trace>(
             None if matches!(from.port.role, Role::Host(_)) => {}
             None => return Break(abort::answer::<T>(state, from, &flow, packet)),
         }
-        if mac.is_none() && !came_by_host_port(from, &connection) {
+        if mac.is_none() && !is_via_host_port(from, &connection) {
             return published::leave::<T>(state, tables, from, &connection, flow, packet);
         }
         let ends = Ends { source: connection.service, destination: connection.client };
@@ -302,7 +302,7 @@ fn translate_reply<T: Trace>(
         published::set_macs(packet, [MacAddr::from_u64(from.gateway_mac), mac]);
         return Continue(MacAddresses { destination: mac.to_u64(), ..addresses });
     }
-    let Some(entry) = hairpin(state, from, &flow) else { return Continue(addresses) };
+    let Some(entry) = find_hairpin(state, from, &flow) else { return Continue(addresses) };
     entry.note(event, state.tick);
     let connection = entry.connection;
     let ends = Ends { source: connection.service, destination: connection.client };
@@ -312,14 +312,14 @@ fn translate_reply<T: Trace>(
 
 /// Whether a connection whose client is no endpoint has come by the host port: it leads to an address of the network,
 /// and not to a published port.
-pub(super) fn came_by_host_port(from: &Origin<'_>, connection: &Connection) -> bool {
+pub(super) fn is_via_host_port(from: &Origin<'_>, connection: &Connection) -> bool {
     let is_to_vip = |gateway: &Identity| gateway.owns(connection.service.address.into());
     connection.is_direct() || from.gateway.is_some_and(is_to_vip)
 }
 
 /// The connection of a backend to itself through a VIP, if the packet is its reply.
 #[inline(never)]
-fn hairpin<'s>(state: &'s WorkerState, from: &Origin<'_>, flow: &Flow) -> Option<Found<'s>> {
+fn find_hairpin<'s>(state: &'s WorkerState, from: &Origin<'_>, flow: &Flow) -> Option<Found<'s>> {
     let Ends { source: backend, destination } = flow.ends;
     let client = Socket { port: destination.port, ..backend };
     let entry = state.find(&flow.lookup(from.segment, client, Target::FromBackend(backend)))?;
@@ -371,7 +371,7 @@ fn translate_bridged<T: Trace>(
         // A direct connection takes the ports of one that has ended.
         let reply = flow.lookup(from.segment, source, Target::FromBackend(destination));
         state.connections.forget_ended(&reply, state.tick);
-    } else if abort::of_backend(state, from, &lookup).is_some() && !has_moved() {
+    } else if abort::ended_connection(state, from, &lookup).is_some() && !has_moved() {
         return Break(abort::answer::<T>(state, from, &flow, packet));
     }
     let listener = Listener { protocol: flow.protocol(), socket: destination };

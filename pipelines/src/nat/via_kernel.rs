@@ -58,7 +58,7 @@ pub fn enter<T: Trace>(
     match published::balance::<T>(state, tables, published, from, packet) {
         Continue(()) => Break(Verdict::Drop(drops::NO_BACKEND)),
         Break(Verdict::Reply(_)) => Break(leave(tables, exit, packet)),
-        decided => decided,
+        step => step,
     }
 }
 

@@ -41,7 +41,7 @@ pub struct Devices {
     by_id: Vec<usize>,
     /// The flow table slots in use, for each device in `rows`.
     slots: Vec<AtomicUsize>,
-    total: AtomicUsize,
+    total_slots: AtomicUsize,
     validates_checksums: bool,
 }
 
@@ -60,7 +60,7 @@ pub enum Obstacle {
     Encrypted,
     /// Neither end is a local endpoint, as between the host's kernel and a peer.
     Relayed,
-    /// The host or a card would complete a partial checksum after the sender's ACL has seen the ports.
+    /// The host or a NIC would complete a partial checksum after the sender's ACL has seen the ports.
     /// A sender can put it in the place of a port, which tc programs cannot detect on this kernel.
     PolicyToOutside,
 }
@@ -79,7 +79,7 @@ impl Devices {
         let mut by_id: Vec<_> = (0..rows.len()).collect();
         by_id.sort_by_key(|index| rows[*index].id);
         let slots = rows.iter().map(|_| AtomicUsize::new(0)).collect();
-        Self { rows, by_id, slots, total: AtomicUsize::new(0), validates_checksums: false }
+        Self { rows, by_id, slots, total_slots: AtomicUsize::new(0), validates_checksums: false }
     }
 
     /// Sets whether their programs [validate checksums](dataplane::flows::Programs::validates_checksums).
@@ -155,20 +155,20 @@ impl Devices {
         }
     }
 
-    /// Whether the flow of a packet that has `arrived` and leaves as `frame` can be offloaded.
+    /// Whether the flow of a packet that arrives with `ingress` and leaves as `frame` can be offloaded.
     ///
     /// Beyond [`Self::check_path`], those are the connections of a local endpoint that the host's kernel has translated
     /// to an endpoint of a peer. The kernel's own connections stay [relayed](Obstacle::Relayed): their replies come to
     /// [`RELAY_MAC`], so the flow of one direction would not find the other.
-    pub(super) fn carries(
+    pub(super) fn can_offload(
         &self,
         tables: &Tables,
-        (from, arrived): (PortId, &Fields),
+        (from, ingress): (PortId, &Fields),
         (egress, frame): (Egress, &[u8]),
     ) -> bool {
         let (host_port, local_mac) = match self.check_path(tables, from, egress) {
-            Err(Obstacle::Relayed) if arrived.tunnel().is_some() => {
-                (egress.port, Some(arrived.stations()[1]))
+            Err(Obstacle::Relayed) if ingress.tunnel().is_some() => {
+                (egress.port, Some(ingress.stations()[1]))
             }
             Err(Obstacle::Relayed) if matches!(tables.port(egress.port).role, Role::Tunnel(_)) => {
                 (from, frame.get(6..).and_then(<[u8]>::first_chunk).copied().map(MacAddr))
@@ -195,7 +195,12 @@ impl Devices {
     }
 
     /// Parses a frame without outer headers as an offload program would send it to this egress.
-    pub(super) fn leaving(&self, tables: &Tables, egress: Egress, frame: &[u8]) -> Option<Segment> {
+    pub(super) fn parse_egress(
+        &self,
+        tables: &Tables,
+        egress: Egress,
+        frame: &[u8],
+    ) -> Option<Segment> {
         let tunnel = match &tables.port(egress.port).role {
             Role::Endpoint(_) | Role::Trunk(_) => {
                 return Segment::parse(self.of(egress.port)?.id, frame);
@@ -237,19 +242,19 @@ impl Devices {
     /// Whether flows from a port may take another slot. A port gets at most half as many as are
     /// free, so however many ports flood, the others find room.
     pub(super) fn has_room(&self, port: PortId) -> bool {
-        let free = SLOTS.saturating_sub(self.total.load(Relaxed));
+        let free = SLOTS.saturating_sub(self.total_slots.load(Relaxed));
         self.index_of(port).is_some_and(|index| self.slots[index].load(Relaxed) < free / 2)
     }
 
     pub(super) fn take_slot(&self, port: PortId) {
         if let Some(index) = self.index_of(port) {
             self.slots[index].fetch_add(1, Relaxed);
-            self.total.fetch_add(1, Relaxed);
+            self.total_slots.fetch_add(1, Relaxed);
         }
     }
 
     pub(super) fn used_slots(&self) -> usize {
-        self.total.load(Relaxed)
+        self.total_slots.load(Relaxed)
     }
 
     /// Replaces the counts of slots.
@@ -257,7 +262,7 @@ impl Devices {
         for (row, slots) in self.rows.iter().zip(&self.slots) {
             slots.store(counts.get(&row.id).copied().unwrap_or(0), Relaxed);
         }
-        self.total.store(counts.values().sum(), Relaxed);
+        self.total_slots.store(counts.values().sum(), Relaxed);
     }
 
     fn position(&self, id: DeviceId) -> Option<usize> {

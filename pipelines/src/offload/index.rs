@@ -1,6 +1,6 @@
 //! The sweeper's own record of each slot of the flow table. It lets a pass skip a flow without reading it.
 //!
-//! Only the sweeper frees slots, so a record is valid from its first sight of a flow until then.
+//! Only the sweeper frees slots, so a record is valid from when it first finds a flow until then.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +32,7 @@ impl Index {
         }
     }
 
-    pub(super) fn knows(&self, entry: Entry<'_>) -> bool {
+    pub(super) fn is_recorded(&self, entry: Entry<'_>) -> bool {
         self.is_known[entry.index()]
     }
 
@@ -59,8 +59,8 @@ impl Index {
     }
 
     /// Whether a change can affect a flow. An unknown flow may have been installed under either snapshot.
-    pub(super) fn is_in(&self, scope: &Scope, entry: Entry<'_>) -> bool {
-        !self.knows(entry) || scope.includes(&self.dependencies[entry.index()])
+    pub(super) fn is_in_scope(&self, scope: &Scope, entry: Entry<'_>) -> bool {
+        !self.is_recorded(entry) || scope.includes(&self.dependencies[entry.index()])
     }
 
     pub(super) fn has_learning_end(&self, entry: Entry<'_>) -> bool {

@@ -28,7 +28,7 @@ pub struct Installer {
     devices: Arc<Devices>,
     prober: Prober,
     /// The missed packets that wait in transmit arrays.
-    unsent: Vec<FlowHash>,
+    unsent_packets: Vec<FlowHash>,
     /// Whether the packet that is being walked has no decision so far, as when it needs a new conntrack entry.
     is_undecided: bool,
     /// Whether the replies to a SYN have been offloaded since [`Installer::take_bypassed_reply`].
@@ -44,7 +44,7 @@ impl Installer {
             table,
             devices: Arc::default(),
             prober,
-            unsent: Vec::with_capacity(BATCH),
+            unsent_packets: Vec::with_capacity(BATCH),
             is_undecided: false,
             has_bypassed_reply: false,
             tracking_generation: 0,
@@ -87,7 +87,7 @@ impl Installer {
         kept_count
     }
 
-    /// Decides about cleartext packets of a port with offload, one at a time, so that conntrack sees their flags in
+    /// Computes the verdicts of cleartext packets of a port with offload, one at a time, so that conntrack sees their flags in
     /// order.
     #[inline(never)]
     pub(crate) fn decide(
@@ -189,9 +189,9 @@ impl Installer {
         let Some(Segment { fields, tcp_flags, .. }) = missed else { return };
         let hash = self.count_unsent(&fields);
         let Verdict::Forward(egress) = verdict else { return };
-        self.check_reply(tables, fields, egress, packet);
+        self.revoke_replies(tables, fields, egress, packet);
         if tcp_flags & (FIN | RST) == 0
-            && self.devices.carries(tables, (packet.in_port, &fields), (egress, packet.data()))
+            && self.devices.can_offload(tables, (packet.in_port, &fields), (egress, packet.data()))
             && self.table.find(&fields, hash).is_none()
         {
             self.install(state, tables, fields, tcp_flags);
@@ -201,18 +201,18 @@ impl Installer {
     /// Records a packet that the kernel has passed to the worker, until it is [flushed](Self::flushed).
     #[inline(always)]
     fn count_unsent(&mut self, fields: &Fields) -> FlowHash {
-        if self.unsent.len() == BATCH {
+        if self.unsent_packets.len() == BATCH {
             self.flushed();
         }
         let hash = self.table.hash(fields);
-        self.unsent.push(hash);
+        self.unsent_packets.push(hash);
         hash
     }
 
     /// Reports the missed packets as transmitted, so that the tc programs can forward their flows without reordering.
     #[inline(never)]
     pub(crate) fn flushed(&mut self) {
-        self.unsent.drain(..).for_each(|hash| self.table.settle(hash));
+        self.unsent_packets.drain(..).for_each(|hash| self.table.settle(hash));
     }
 
     pub(crate) fn take_bypassed_reply(&mut self) -> bool {
@@ -260,24 +260,24 @@ impl Installer {
 
     /// Revokes the flows of a packet's replies if they would not undo the packet's translation: they then
     /// belong to another connection.
-    fn check_reply(&self, tables: &Tables, arrived: Fields, egress: Egress, packet: &Packet) {
-        let sent = self.devices.leaving(tables, egress, packet.data());
+    fn revoke_replies(&self, tables: &Tables, ingress: Fields, egress: Egress, packet: &Packet) {
+        let sent = self.devices.parse_egress(tables, egress, packet.data());
         let Some(Segment { fields: sent, .. }) = sent else { return };
-        let differs = |entry: &Entry<'_>, arrived: Fields| {
-            entry.decision().result.sockets() != arrived.reversed().sockets()
+        let conflicts = |entry: &Entry<'_>, ingress: Fields| {
+            entry.decision().result.sockets() != ingress.reversed().sockets()
         };
         let reply_flow = self.table.of_connection(&sent.reversed());
         // Discard events from before the conntrack entry existed: they are not replies to it.
         reply_flow.filter(|_| self.is_undecided).map(|entry| entry.take_events(drop));
         // A new return path can lead to another host with the same socket.
         let is_diverted = |entry: &Entry<'_>| {
-            self.is_undecided && entry.decision().result.device != arrived.device
+            self.is_undecided && entry.decision().result.device != ingress.device
         };
-        let outdated = reply_flow.filter(|entry| differs(entry, arrived) || is_diverted(entry));
+        let outdated = reply_flow.filter(|entry| conflicts(entry, ingress) || is_diverted(entry));
         outdated.into_iter().for_each(supersede);
         // A new backend's flow for any ports is in the table until the revalidation.
         let wildcard_flow = self.table.get(&sent.any_ports().reversed());
-        wildcard_flow.filter(|entry| differs(entry, arrived.any_ports())).inspect(Entry::retire);
+        wildcard_flow.filter(|entry| conflicts(entry, ingress.any_ports())).inspect(Entry::retire);
     }
 
     /// Probes a flow, and installs its decision if there is room.

@@ -1,6 +1,6 @@
-//! Flow offload: derives the [`Decision`]s that the kernel repeats, and keeps them right.
+//! Flow offload: derives the [`Decision`]s that the kernel repeats, and keeps them valid.
 //!
-//! No stage knows of offload. A *probe* walks a made-up packet of a flow through the pipeline, and
+//! The stages have no code for offload. A *probe* walks a synthetic packet of a flow through the pipeline, and
 //! what has changed in its headers is the decision. A probe never creates a conntrack entry: a flow
 //! that lacks one stays with the workers.
 //!

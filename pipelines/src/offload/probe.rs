@@ -34,7 +34,7 @@ impl Prober {
     }
 
     /// Whether a decision is still the pipeline's. Conntrack does not change.
-    pub(super) fn confirms(
+    pub(super) fn is_still_valid(
         &mut self,
         state: &mut WorkerState,
         tables: &Tables,
@@ -46,7 +46,7 @@ impl Prober {
 
     /// Whether a decision is still the pipeline's for a packet after `seconds` without any. Conntrack may evict the
     /// entry of a connection that is not established, so that has no forecast. Nothing changes.
-    pub(super) fn forecasts(
+    pub(super) fn stays_valid_for(
         &mut self,
         state: &mut WorkerState,
         tables: &Tables,
@@ -126,7 +126,7 @@ impl Prober {
         // The cache would record that the packets of this flow leave conntrack as it is.
         let cache = state.cache.take();
         let decision = encapsulate(tables, fields, &mut packet).and_then(|()| {
-            probe::run(mode, || observe(state, tables, devices, &probe, &mut packet))
+            probe::run(mode, || derive_decision(state, tables, devices, &probe, &mut packet))
         });
         state.cache = cache;
         self.0.give(packet.into_frame());
@@ -171,7 +171,7 @@ fn encapsulate(tables: &Tables, fields: Fields, packet: &mut Packet) -> Option<(
 }
 
 /// Walks a probe, and returns the change of its headers as a decision.
-fn observe(
+fn derive_decision(
     state: &mut WorkerState,
     tables: &Tables,
     devices: &Devices,
@@ -183,7 +183,7 @@ fn observe(
         walk::walk::<Untraced, true>(state, tables, &origin, addresses, packet);
     let Verdict::Forward(egress) = verdict else { return None };
     devices
-        .carries(tables, (packet.in_port, &probe.fields), (egress, packet.data()))
+        .can_offload(tables, (packet.in_port, &probe.fields), (egress, packet.data()))
         .then_some(())?;
     let ports @ [from, to] = [packet.in_port, egress.port].map(|port| tables.port(port));
     let [is_from_peer, is_to_peer] = ports.map(|port| matches!(port.role, Role::Tunnel(_)));
@@ -191,7 +191,7 @@ fn observe(
     if !is_to_peer {
         walk::emit::<Untraced>(state, tables, egress, packet).continue_value()?;
     }
-    let output = devices.leaving(tables, egress, packet.data())?;
+    let output = devices.parse_egress(tables, egress, packet.data())?;
     let is_v4 = probe.fields.sockets()[0].is_ipv4();
     let header_len = tcp::HEADER_LEN + if is_v4 { ipv4::HEADER_LEN } else { ipv6::HEADER_LEN };
     let max_mss = from.mtu.min(to.mtu).bytes().checked_sub(u16::try_from(header_len).ok()?)?;

@@ -26,7 +26,7 @@ use crate::tables::{Identity, Port, Role, Segment, Tables};
 #[derive(Debug, Clone)]
 pub struct Scope {
     /// A bit for each hash of a [`Key`]; `None` for all flows.
-    keys: Option<Box<[u64; HASHES / 64]>>,
+    keys: Option<Box<[u64; HASH_VALUES / 64]>>,
 }
 
 /// The hashed keys of each end of a flow.
@@ -40,7 +40,7 @@ enum Key {
     Mac(MacAddr),
 }
 
-const HASHES: usize = 1 << u16::BITS;
+const HASH_VALUES: usize = 1 << u16::BITS;
 
 impl Scope {
     /// Every flow.
@@ -111,20 +111,21 @@ impl Scope {
             served: _,
         } = tables;
         if (exit, direct) != (&other.exit, &other.direct)
-            || published.as_deref().map(entry_of) != other.published.as_deref().map(entry_of)
+            || published.as_deref().map(ingress_path)
+                != other.published.as_deref().map(ingress_path)
         {
             *self = Self::ALL;
             return;
         }
         self.add_host_link(tables, host, &other.host);
-        for (id, port) in ports.unshared(&other.ports).filter_map(numbered(PortId)) {
+        for (id, port) in ports.unshared(&other.ports).filter_map(with_id(PortId)) {
             self.add_port(id, port, other.port(id));
         }
         let vacant = Segment::default();
-        for (id, segment) in segments.unshared(&other.segments).filter_map(numbered(SegmentId)) {
+        for (id, segment) in segments.unshared(&other.segments).filter_map(with_id(SegmentId)) {
             self.add_segment(id, segment, other.segment(id).unwrap_or(&vacant));
         }
-        for (id, acl) in rules.unshared(&other.rules).filter_map(numbered(SegmentId)) {
+        for (id, acl) in rules.unshared(&other.rules).filter_map(with_id(SegmentId)) {
             if acl != other.rules.row_or(id.index(), &None) {
                 self.add(Key::Segment(id));
             }
@@ -212,9 +213,10 @@ impl Scope {
             return self.add(Key::Segment(id));
         }
         if let Some((gateway, other)) = unshared(&segment.gateway, &other.gateway) {
-            let mut kept: Vec<_> = addresses(other).collect();
-            kept.sort_unstable();
-            let removed = addresses(gateway).filter(|address| kept.binary_search(address).is_err());
+            let mut remaining: Vec<_> = addresses(other).collect();
+            remaining.sort_unstable();
+            let removed =
+                addresses(gateway).filter(|address| remaining.binary_search(address).is_err());
             removed.for_each(|address| self.add(Key::Address(address)));
         }
         if let Some((services, other)) = unshared(&segment.services, &other.services) {
@@ -272,7 +274,7 @@ impl Key {
 }
 
 /// How published ports reach this host. The network of each port changes only with that network's services.
-fn entry_of(published: &Published) -> impl PartialEq {
+fn ingress_path(published: &Published) -> impl PartialEq {
     let Published { underlay, station, addresses, entrances: _ } = published;
     (underlay, station, addresses)
 }
@@ -282,7 +284,7 @@ fn addresses(identity: &Identity) -> impl Iterator<Item = Address> {
     v4.chain(identity.v6.iter().map(|address| Address::v6(address.octets())))
 }
 
-fn numbered<Id, Row>(id: fn(u16) -> Id) -> impl Fn((usize, Row)) -> Option<(Id, Row)> {
+fn with_id<Id, Row>(id: fn(u16) -> Id) -> impl Fn((usize, Row)) -> Option<(Id, Row)> {
     move |(index, row)| Some((id(index.try_into().ok()?), row))
 }
 

@@ -26,19 +26,19 @@ const SECOND: u64 = Nanos::SECOND.0;
 /// How long the kernel keeps forwarding offloaded flows without a sweep.
 const LEASE_NS: u64 = 30 * SECOND;
 /// How long any connection's flow may be idle. It is below the shortest timeout of conntrack, whose entry
-/// therefore outlasts the flow. After that, the flow needs a [forecast](Prober::forecasts).
+/// therefore outlasts the flow. After that, the flow needs a [forecast](Prober::stays_valid_for).
 const CONNECTION_IDLE_NS: u64 = 3 * SECOND;
 /// The longest forecast. The other direction's FIN or SYN-ACK can cut an entry's timeout to a minute.
 const MAX_FORECAST_NS: u64 = 48 * SECOND;
 /// The idle timeout of a flow for any ports, and of one whose MAC addresses each sweep has to look up.
 const LONG_IDLE_NS: u64 = 60 * SECOND;
-/// Above this many flows, idle ones leave. Up to here no port has used its share, and one bucket in a thousand is full.
-const CROWDED: usize = SLOTS / 4;
+/// Above this many flows, idle ones are evicted. Up to here no port has used its share, and one bucket in a thousand is full.
+const EVICTION_THRESHOLD: usize = SLOTS / 4;
 /// How long a flow stays after a FIN without a packet, and a retired slot stays untouched for
 /// programs that are still reading it.
 const LINGER_NS: u64 = SECOND / 10;
 /// Missed packets count as lost if their number does not change for this long.
-const WRITE_OFF_NS: u64 = SECOND;
+const BACKLOG_TIMEOUT_NS: u64 = SECOND;
 
 /// The one thread that sweeps the flow table.
 pub struct Sweeper {
@@ -50,7 +50,7 @@ pub struct Sweeper {
     state: WorkerState,
     index: Index,
     backlogs: Vec<u64>,
-    next_write_off: Nanos,
+    next_backlog_check: Nanos,
 }
 
 #[derive(Clone, Copy)]
@@ -70,7 +70,7 @@ impl Sweeper {
         table.recover();
         let (devices, peers, backlogs) = Default::default();
         let index = Index::new();
-        Self { table, devices, peers, prober, state, index, backlogs, next_write_off: Nanos(0) }
+        Self { table, devices, peers, prober, state, index, backlogs, next_backlog_check: Nanos(0) }
     }
 
     /// The flow table.
@@ -109,10 +109,10 @@ impl Sweeper {
         self.set_time(now);
         let Self { table, devices, prober, state, index, .. } = self;
         for entry in table.entries() {
-            if !index.knows(entry) {
+            if !index.is_recorded(entry) {
                 index.record(entry, tables, devices);
             }
-            if index.is_in(scope, entry)
+            if index.is_in_scope(scope, entry)
                 && take_events(entry, |events| {
                     prober.replay(state, tables, devices, &entry.decision(), events)
                 }) == Some(false)
@@ -130,12 +130,12 @@ impl Sweeper {
     /// Brings counters and connection state up to date, removes idle flows, and renews the lease.
     /// Call it several times a second while there are flows, and otherwise once. `clock` is the time of `CLOCK_MONOTONIC`.
     pub fn sweep(&mut self, tables: &Tables, now: Nanos, clock: Nanos) {
-        let (pass, table) = (self.begin(tables, now, clock), Arc::clone(&self.table));
-        if self.devices.used_slots() > CROWDED {
+        let (pass, table) = (self.begin_pass(tables, now, clock), Arc::clone(&self.table));
+        if self.devices.used_slots() > EVICTION_THRESHOLD {
             self.evict_idle(clock);
         }
         for entry in table.entries() {
-            if !self.index.knows(entry) {
+            if !self.index.is_recorded(entry) {
                 self.index.record(entry, tables, &self.devices);
             }
             if !entry.is_live()
@@ -143,10 +143,10 @@ impl Sweeper {
                 || self.index.has_learning_end(entry)
                 || clock.0 >= self.index.deadline_ns(entry)
             {
-                self.visit(pass, entry);
+                self.sweep_flow(pass, entry);
             }
         }
-        self.finish(clock);
+        self.finish_pass(clock);
     }
 
     /// As [`Sweeper::sweep`], and revokes every flow that these tables decide differently. All workers must have
@@ -157,47 +157,47 @@ impl Sweeper {
 
     /// As [`Sweeper::revalidate`], for the flows in the scope of what has changed since the last call.
     pub fn revalidate_in(&mut self, scope: &Scope, tables: &Tables, now: Nanos, clock: Nanos) {
-        let pass = Pass { has_changed: true, ..self.begin(tables, now, clock) };
+        let pass = Pass { has_changed: true, ..self.begin_pass(tables, now, clock) };
         for entry in Arc::clone(&self.table).entries() {
-            if self.index.is_in(scope, entry) {
+            if self.index.is_in_scope(scope, entry) {
                 self.index.record(entry, tables, &self.devices);
-                self.visit(pass, entry);
+                self.sweep_flow(pass, entry);
             }
         }
-        self.finish(clock);
+        self.finish_pass(clock);
     }
 
-    fn begin<'t>(&mut self, tables: &'t Tables, now: Nanos, clock: Nanos) -> Pass<'t> {
+    fn begin_pass<'t>(&mut self, tables: &'t Tables, now: Nanos, clock: Nanos) -> Pass<'t> {
         self.set_time(now);
         let previous_ns = self.table.leased_until().0.saturating_sub(LEASE_NS);
         Pass { tables, clock, previous_ns, has_changed: false }
     }
 
-    /// Retires the flows that have been idle longest, until the table is not crowded or none is idle.
+    /// Retires the flows that have been idle longest, until the table is below the threshold or none is idle.
     fn evict_idle(&self, clock: Nanos) {
         let live = || self.table.entries().filter(Entry::is_live);
-        let excess = live().count().saturating_sub(CROWDED);
+        let excess = live().count().saturating_sub(EVICTION_THRESHOLD);
         let with_idle_time =
             live().filter(Entry::is_unused).map(|entry| (idle_ns(entry, clock), entry));
         let mut idle: Vec<_> = with_idle_time.filter(|(ns, _)| *ns >= CONNECTION_IDLE_NS).collect();
         if excess < idle.len() {
-            // Of equally old flows, those in the fullest buckets leave first.
+            // Of equally old flows, those in the fullest buckets are evicted first.
             idle.select_nth_unstable_by_key(excess, |(ns, entry)| Reverse((*ns, entry.way())));
         }
         idle.iter().take(excess).for_each(|(_, entry)| entry.retire());
     }
 
-    fn finish(&mut self, clock: Nanos) {
+    fn finish_pass(&mut self, clock: Nanos) {
         self.devices.set_slots(self.index.slot_counts());
-        if clock >= self.next_write_off {
+        if clock >= self.next_backlog_check {
             self.table.write_off(&mut self.backlogs);
-            self.next_write_off = Nanos(clock.0 + WRITE_OFF_NS);
+            self.next_backlog_check = Nanos(clock.0 + BACKLOG_TIMEOUT_NS);
         }
         self.table.lease(Nanos(clock.0 + LEASE_NS));
     }
 
     /// Counts, expires and revalidates one flow, and frees its slot once no program can be reading it.
-    fn visit(&mut self, pass: Pass<'_>, entry: Entry<'_>) {
+    fn sweep_flow(&mut self, pass: Pass<'_>, entry: Entry<'_>) {
         let (notes, decision) = (entry.notes(), &entry.decision());
         let is_used = self.count(pass.tables, entry, decision);
         if is_used || notes.changed_ns.load(Relaxed) == 0 {
@@ -232,19 +232,19 @@ impl Sweeper {
         if !decision.matched.has_ports() {
             // A probe from a port that learns keeps its source in the FDB.
             let is_refreshed = idle_ns == 0 && self.devices.learns(pass.tables, &decision.matched);
-            return !(pass.has_changed || is_refreshed) || self.holds(pass, decision);
+            return !(pass.has_changed || is_refreshed) || self.probe_is_unchanged(pass, decision);
         }
         match take_events(entry, |events| self.replay_since_last_pass(pass, decision, events)) {
             Some(is_current) => is_current,
             // Revoking idle flows keeps a large change quick.
             None if pass.has_changed => {
-                idle_ns < SECOND && entry.is_live() && self.holds(pass, decision)
+                idle_ns < SECOND && entry.is_live() && self.probe_is_unchanged(pass, decision)
             }
             None => true,
         }
     }
 
-    /// Until when a flow stays without a packet; `None` if it has to leave now.
+    /// Until when a flow stays without a packet; `None` if it has expired.
     fn deadline_ns(
         &mut self,
         Pass { tables, clock, .. }: Pass<'_>,
@@ -269,7 +269,7 @@ impl Sweeper {
         let extension_ns = (3 * idle_ns).min(MAX_FORECAST_NS);
         let seconds = Nanos(extension_ns + CONNECTION_IDLE_NS).tick().0;
         let is_kept =
-            self.prober.forecasts(&mut self.state, tables, &self.devices, decision, seconds);
+            self.prober.stays_valid_for(&mut self.state, tables, &self.devices, decision, seconds);
         is_kept.then_some(clock.0 + extension_ns)
     }
 
@@ -348,8 +348,8 @@ impl Sweeper {
     }
 
     /// Probes a flow, and returns whether its decision is still the pipeline's.
-    fn holds(&mut self, pass: Pass<'_>, decision: &Decision) -> bool {
-        self.prober.confirms(&mut self.state, pass.tables, &self.devices, decision)
+    fn probe_is_unchanged(&mut self, pass: Pass<'_>, decision: &Decision) -> bool {
+        self.prober.is_still_valid(&mut self.state, pass.tables, &self.devices, decision)
     }
 }
 

@@ -32,7 +32,7 @@ type GrantReceiver = oneshot::Receiver<Result<Grant, GrantError>>;
 #[derive(Default)]
 pub(super) struct AllocationRequests {
     in_flight: Vec<(AllocRequest, PendingGrant, GrantReceiver)>,
-    refused: Vec<(AllocRequest, Instant)>,
+    refusals: Vec<(AllocRequest, Instant)>,
 }
 
 impl SharedState {
@@ -156,7 +156,7 @@ impl ClusterState {
 impl AllocationRequests {
     /// Whether a refused request may be sent again.
     pub(super) fn has_retry(&self) -> bool {
-        self.refused.iter().any(|(_, since)| since.elapsed() >= REFUSAL_RETRY_INTERVAL)
+        self.refusals.iter().any(|(_, since)| since.elapsed() >= REFUSAL_RETRY_INTERVAL)
     }
 
     /// Requests the allocations that this host uses and releases its surplus, unless requests are pending.
@@ -182,9 +182,9 @@ impl AllocationRequests {
         for (request, pending, mut reply) in in_flight {
             match reply.try_recv() {
                 Err(TryRecvError::Empty) => self.in_flight.push((request, pending, reply)),
-                Ok(Err(denied)) => self.on_denied(local, state, request, &denied),
+                Ok(Err(grant_error)) => self.on_refusal(local, state, request, &grant_error),
                 Ok(Ok(grant)) => {
-                    self.refused.retain(|(refused, _)| *refused != request);
+                    self.refusals.retain(|(old, _)| *old != request);
                     state.apply_grant(local, grant, &pending);
                 }
                 Err(TryRecvError::Closed) => {}
@@ -193,14 +193,14 @@ impl AllocationRequests {
         self.in_flight.len() < old_count
     }
 
-    fn on_denied(
+    fn on_refusal(
         &mut self,
         local: &mut LocalState,
         state: &mut ClusterState,
         request: AllocRequest,
-        denied: &GrantError,
+        grant_error: &GrantError,
     ) {
-        let warning = match (&request, denied) {
+        let warning = match (&request, grant_error) {
             // Another host has created the network first, which is equivalent.
             (AllocRequest::CreateNetwork { .. }, GrantError::Refused(AllocError::Exists(_))) => {
                 None
@@ -226,15 +226,15 @@ impl AllocationRequests {
             }
         };
         warning.into_iter().for_each(|text| state.warnings.warn(text));
-        self.refused.push((request, Instant::now()));
+        self.refusals.push((request, Instant::now()));
     }
 
     /// The allocation and release requests to send, except those that were refused recently.
     fn requests(&mut self, local: &LocalState, state: &mut ClusterState) -> Vec<AllocRequest> {
         let (mut requests, mut idle) = state.network_requests(local);
         requests.extend(state.port_requests(local.model()));
-        self.refused.retain(|(_, since)| since.elapsed() < REFUSAL_RETRY_INTERVAL);
-        let is_new = |request: &AllocRequest| self.refused.iter().all(|(old, _)| old != request);
+        self.refusals.retain(|(_, since)| since.elapsed() < REFUSAL_RETRY_INTERVAL);
+        let is_new = |request: &AllocRequest| self.refusals.iter().all(|(old, _)| old != request);
         requests.retain(is_new);
         idle.retain(|block| !state.releases.is_awaited() && is_new(&release_request(block)));
         requests.extend(idle.into_iter().map(|block| state.release_block(block)));

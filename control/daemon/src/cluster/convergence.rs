@@ -121,8 +121,8 @@ impl ConvergenceProbes {
             if remote.is_none() && !is_rejected() {
                 return false;
             }
-            let waited = now.saturating_duration_since(probe.learned_at);
-            if waited >= PROBE_TIMEOUT {
+            let elapsed = now.saturating_duration_since(probe.learned_at);
+            if elapsed >= PROBE_TIMEOUT {
                 // A rejected endpoint has already been logged.
                 if let Some(Remote { peer, network, .. }) = remote.map(|remote| &*remote.spec) {
                     warnings.warn(format!(
@@ -138,7 +138,7 @@ impl ConvergenceProbes {
                 let frame = Greeting::Hello { to: probe.mac }.frame(SNOOPING_MAC).into();
                 frames.push(Outgoing { host: network.host, to: None, frame });
             }
-            probe.next_send = now + MIN_PROBE_INTERVAL.max(waited / 4);
+            probe.next_send = now + MIN_PROBE_INTERVAL.max(elapsed / 4);
             true
         });
         self.next_send = self.pending.values().map(|probe| probe.next_send).min();

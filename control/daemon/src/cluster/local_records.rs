@@ -85,9 +85,9 @@ impl PublishedRecords {
         for (_, old, new) in model.endpoints.changes(&self.endpoints) {
             old.and_then(|old| endpoint(model, old)).inspect(|old| records.remove(old));
             new.and_then(|new| endpoint(model, new)).into_iter().for_each(|new| records.put(new));
-            let backed =
+            let backend_services =
                 old.into_iter().chain(new).flat_map(|endpoint| model.backed_here(endpoint));
-            affected_services.extend(backed.map(|service| &service.spec.name));
+            affected_services.extend(backend_services.map(|service| &service.spec.name));
         }
         let is_cluster_service =
             |name: &String| model.services.get(name).is_some_and(|new| is_defined(&new.spec));

@@ -73,7 +73,7 @@ impl Topology {
         peers: BTreeMap<String, Value>,
     ) {
         let rejected = std::mem::take(&mut self.rejected_peers);
-        let mut added: BTreeSet<_> = rejected.keys().cloned().collect();
+        let mut added_peers: BTreeSet<_> = rejected.keys().cloned().collect();
         for (name, body) in peers {
             let stored_body = local.object(Kind::Peer, &name).map(Stored::body);
             if stored_body == Some(&body) && self.applied_peers.get(&name) == Some(&body) {
@@ -85,14 +85,14 @@ impl Topology {
             match local.set_object(state, Kind::Peer, &name, Some(Stored::Peer(body.clone()))) {
                 Ok(()) => {
                     tracing::info!(name, "cluster host added as a peer");
-                    added.insert(name.clone());
+                    added_peers.insert(name.clone());
                     self.applied_peers.insert(name, body);
                 }
                 Err(error) => {
                     if rejected.get(&name) != Some(&body) {
                         tracing::error!(name, %error, "cannot add a cluster host as a peer yet");
                     }
-                    added.remove(&name);
+                    added_peers.remove(&name);
                     self.rejected_peers.insert(name.clone(), body);
                     if matches!(error, Error::Clash { .. }) {
                         self.remove_outdated_peer(local, state, &name);
@@ -101,8 +101,8 @@ impl Topology {
             }
         }
         let members = state.shared.view.members.iter();
-        let added = members.filter(|(_, member)| added.contains(&member.name));
-        self.requeue_endpoints(local, state, added.map(|(host, _)| *host));
+        let added_peers = members.filter(|(_, member)| added_peers.contains(&member.name));
+        self.requeue_endpoints(local, state, added_peers.map(|(host, _)| *host));
     }
 
     /// Removes the old peer of a host whose address has changed: another host may have it now.

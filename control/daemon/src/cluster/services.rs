@@ -65,7 +65,7 @@ type AdvertisedServices = BTreeMap<(String, u32), Result<config::Service, String
 /// Which services of other hosts are applied, and which are excluded.
 #[derive(Default)]
 struct ConflictResolution {
-    wanted: BTreeMap<String, config::Service>,
+    accepted: BTreeMap<String, config::Service>,
     /// The reason for each excluded service, by its title.
     excluded: BTreeMap<String, String>,
     duplicates: BTreeSet<String>,
@@ -76,9 +76,9 @@ impl ConflictResolution {
     /// Applies a service of an owner, unless it is invalid or conflicts with an earlier one.
     fn add(&mut self, name: &str, owner: &str, service: Result<config::Service, String>) {
         match service.and_then(|service| Ok((self.claims.claim(service.clone())?, service))) {
-            Ok((true, service)) => _ = self.wanted.insert(name.to_owned(), service),
+            Ok((true, service)) => _ = self.accepted.insert(name.to_owned(), service),
             Ok((false, _)) => _ = self.duplicates.insert(name.to_owned()),
-            Err(why) => _ = self.excluded.insert(title(name, owner), why),
+            Err(cause) => _ = self.excluded.insert(title(name, owner), cause),
         }
     }
 }
@@ -157,14 +157,14 @@ impl RemoteServices {
 
     /// Replaces the excluded services, and logs the new exclusions.
     fn set_excluded(&mut self, excluded: BTreeMap<String, String>) {
-        let mut unlogged =
-            excluded.iter().filter(|(title, why)| self.excluded.get(*title) != Some(why));
-        for (service, why) in unlogged.by_ref().take(MAX_LOGGED_EXCLUSIONS) {
-            tracing::warn!("{service} is ignored on this host: {why}");
+        let mut new_exclusions =
+            excluded.iter().filter(|(title, cause)| self.excluded.get(*title) != Some(cause));
+        for (service, cause) in new_exclusions.by_ref().take(MAX_LOGGED_EXCLUSIONS) {
+            tracing::warn!("{service} is ignored on this host: {cause}");
         }
-        let omitted = unlogged.count();
-        if omitted > 0 {
-            tracing::warn!("{omitted} more services of other hosts are ignored on this host");
+        let omitted_count = new_exclusions.count();
+        if omitted_count > 0 {
+            tracing::warn!("{omitted_count} more services of other hosts are ignored on this host");
         }
         self.excluded = excluded;
     }
@@ -266,11 +266,11 @@ impl RemoteServices {
         self.complete_handovers(local, state);
         let services = local.model().services.values();
         let local_services = services.filter_map(|service| resolved_spec(service)).collect();
-        let ConflictResolution { wanted, mut excluded, duplicates, .. } =
+        let ConflictResolution { accepted, mut excluded, duplicates, .. } =
             self.resolve_conflicts(local, state, local_services);
         let withdrawn: BTreeSet<_> =
-            self.applied.keys().filter(|&name| !wanted.contains_key(name)).cloned().collect();
-        if self.differences(&wanted) > MAX_INCREMENTAL_CHANGES {
+            self.applied.keys().filter(|&name| !accepted.contains_key(name)).cloned().collect();
+        if self.differences(&accepted) > MAX_INCREMENTAL_CHANGES {
             self.close(local, &withdrawn);
             if !self.closing.is_empty() {
                 return;
@@ -283,7 +283,7 @@ impl RemoteServices {
             }
         }
         self.withdraw(local, state, withdrawn);
-        for (name, service) in wanted {
+        for (name, service) in accepted {
             let title = service.title();
             let Err(error) = self.put_service(local, state, service) else { continue };
             if !self.closing.is_empty() {
@@ -422,7 +422,7 @@ impl RemoteServices {
         let objects: Vec<_> = stored.values().cloned().collect();
         let (mut desired, _) = Desired::new(config, &objects);
         let local_services = desired.services().cloned().collect();
-        for (name, service) in self.resolve_conflicts(local, state, local_services).wanted {
+        for (name, service) in self.resolve_conflicts(local, state, local_services).accepted {
             let object = Stored::Service(service.to_json());
             if desired.add_service(Origin::Cluster, Arc::new(service)).is_ok() {
                 stored.insert((Kind::Service, storage_key(&name)), object);

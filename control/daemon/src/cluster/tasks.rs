@@ -60,7 +60,7 @@ pub(super) struct AnnouncedTasks {
     addresses: HashMap<(u32, String), Vec<IpAddr>>,
     /// The VNI and address of each endpoint on a host that announces tasks. One without an announcement
     /// belongs to a container that has exited or not started yet.
-    covered: HashSet<(u32, IpAddr)>,
+    known_endpoints: HashSet<(u32, IpAddr)>,
 }
 
 impl ClusterSync {
@@ -110,7 +110,9 @@ impl RemoteHosts {
                 tasks.insert(record.vni, &value);
             }
             if records.data(TASK_TABLE).next().is_some() {
-                records.endpoints().for_each(|record| tasks.cover(record.vni, &record.addresses));
+                records
+                    .endpoints()
+                    .for_each(|record| tasks.add_known(record.vni, &record.addresses));
             }
         }
         let (model, records) = (local.model(), local.plugin_data().records());
@@ -121,7 +123,7 @@ impl RemoteHosts {
         if local_tasks().next().is_some() {
             for endpoint in model.endpoints.values() {
                 let Some(vni) = vni_of(model, &endpoint.spec.network) else { continue };
-                tasks.cover(vni, &endpoint.addresses);
+                tasks.add_known(vni, &endpoint.addresses);
             }
         }
         tasks
@@ -129,7 +131,7 @@ impl RemoteHosts {
 }
 
 impl AnnouncedTasks {
-    /// The backends of a service: its announced tasks, and the `listed` ones of its definition that
+    /// The backends of a service: its announced tasks, and the `defined_backends` that
     /// no announcement contradicts. A task drains if either source says so, unless the definition's
     /// `revision` is from before the task: the swarm reuses addresses, and without its leader the
     /// definition is not updated.
@@ -138,9 +140,9 @@ impl AnnouncedTasks {
         vni: u32,
         service: &str,
         revision: u64,
-        listed: Vec<Backend>,
+        defined_backends: Vec<Backend>,
     ) -> Vec<Backend> {
-        let serves =
+        let is_backend =
             |task: &Announcement| task.service == service && task.state != TaskState::Starting;
         let is_confirmed = |backend: &Backend| match backend.place {
             BackendTarget::Address(address, _) => {
@@ -148,18 +150,18 @@ impl AnnouncedTasks {
                     backend.state == State::Draining && task.revision >= revision
                 };
                 match self.tasks.get(&(vni, address)) {
-                    Some(task) => serves(task) && !is_stale(task),
-                    None => !self.covered.contains(&(vni, address)),
+                    Some(task) => is_backend(task) && !is_stale(task),
+                    None => !self.known_endpoints.contains(&(vni, address)),
                 }
             }
             BackendTarget::Endpoint(_) => true,
         };
-        let listed = listed.into_iter().filter(is_confirmed);
+        let defined_backends = defined_backends.into_iter().filter(is_confirmed);
         let mut backends: BTreeMap<_, _> =
-            listed.map(|backend| (backend.place.clone(), backend)).collect();
+            defined_backends.map(|backend| (backend.place.clone(), backend)).collect();
         let addresses = self.addresses.get(&(vni, service.to_owned())).into_iter().flatten();
         let tasks = addresses.filter_map(|address| self.tasks.get(&(vni, *address)));
-        for task in tasks.filter(|task| serves(task)) {
+        for task in tasks.filter(|task| is_backend(task)) {
             let place = BackendTarget::Address(task.address, None);
             let default = Backend { place: place.clone(), weight: 1, state: State::Active };
             let backend = backends.entry(place).or_insert(default);
@@ -170,8 +172,8 @@ impl AnnouncedTasks {
         backends.into_values().take(MAX_BACKENDS).collect()
     }
 
-    fn cover(&mut self, vni: u32, addresses: &[ipnet::IpNet]) {
-        self.covered.extend(addresses.iter().map(|net| (vni, net.addr())));
+    fn add_known(&mut self, vni: u32, addresses: &[ipnet::IpNet]) {
+        self.known_endpoints.extend(addresses.iter().map(|net| (vni, net.addr())));
     }
 
     /// Ignores a value that this version cannot parse.

@@ -52,9 +52,9 @@ struct ProbeState {
     last_traffic: Option<Instant>,
     answered_at: Option<Instant>,
     /// The ticks with probes since the last answer, including the latest.
-    open_rounds: u32,
+    unanswered_rounds: u32,
     /// The probes of the latest tick that have no answer yet.
-    open_probes: usize,
+    unanswered_probes: usize,
 }
 
 impl TunnelMonitor {
@@ -144,25 +144,26 @@ impl ProbeState {
             sent_packets > std::mem::replace(&mut self.expected_packets, sent_packets);
         let is_in_use = has_traffic
             && self.last_traffic.replace(now).is_some_and(|last| now - last <= TRAFFIC_WINDOW);
-        self.open_probes = match self.answered_at {
-            _ if self.open_rounds > 0 => PROBES_PER_RETRY,
+        self.unanswered_probes = match self.answered_at {
+            _ if self.unanswered_rounds > 0 => PROBES_PER_RETRY,
             Some(answered_at) => usize::from(is_in_use && now - answered_at >= ANSWER_LIFETIME),
             None => 1,
         };
-        self.open_rounds = self.open_rounds.saturating_add((self.open_probes > 0).into());
-        self.open_probes
+        self.unanswered_rounds =
+            self.unanswered_rounds.saturating_add((self.unanswered_probes > 0).into());
+        self.unanswered_probes
     }
 
     /// Returns whether a probe was waiting for the answer.
     fn on_answer(&mut self, now: Instant) -> bool {
-        let was_awaited = self.open_probes > 0;
-        self.open_probes -= usize::from(was_awaited);
-        (self.open_rounds, self.answered_at) = (0, Some(now));
-        was_awaited
+        let was_expected = self.unanswered_probes > 0;
+        self.unanswered_probes -= usize::from(was_expected);
+        (self.unanswered_rounds, self.answered_at) = (0, Some(now));
+        was_expected
     }
 
     fn is_blocked(&self) -> bool {
-        self.open_rounds > MAX_LOST_ROUNDS
+        self.unanswered_rounds > MAX_LOST_ROUNDS
     }
 }
 

@@ -170,7 +170,7 @@ impl NewProcess {
     fn receive_message(&mut self, timeout: Duration) -> Result<HandoffMessage, Error> {
         self.channel.set_timeout(timeout)?;
         match self.channel.receive_message() {
-            Ok(HandoffMessage::Refused(why)) => Err(Error::Refused(why)),
+            Ok(HandoffMessage::Refused(reason)) => Err(Error::Refused(reason)),
             Err(Error::Broken(error)) => Err(self.diagnose(error, timeout)),
             result => result,
         }

@@ -54,7 +54,7 @@ impl LocalState {
         mut objects: Vec<Stored>,
         may_skip: impl Fn(&Stored) -> bool,
     ) -> Result<FullPlan, Error> {
-        let mut unplaced = Vec::new();
+        let mut unallocated = Vec::new();
         loop {
             let (mut desired, mut skipped) = Desired::new(config, &objects);
             if let Some(underlay) = &config.underlay {
@@ -69,7 +69,7 @@ impl LocalState {
             }
             let errors = match self.switch.plan(&desired) {
                 Ok(plan) => {
-                    skipped.append(&mut unplaced);
+                    skipped.append(&mut unallocated);
                     return Ok(FullPlan { plan, validator: desired.into_census(), skipped });
                 }
                 Err(SwitchError::Plan(errors)) => errors,
@@ -78,7 +78,7 @@ impl LocalState {
             let count = objects.len();
             objects.retain(|object| {
                 let error = errors.iter().find(|e| is_caused_by(e, object) && may_skip(object));
-                unplaced.extend(error.map(|error| Skipped::Unplaced {
+                unallocated.extend(error.map(|error| Skipped::Unplaced {
                     object: object.clone(),
                     reason: error.to_string(),
                 }));

@@ -98,7 +98,7 @@ impl LocalState {
             }
         };
         (self.validator, self.skipped) = (validator, skipped);
-        self.warn_of_skipped();
+        self.log_skipped_objects();
         plan.next.forget_owners();
         if self.stored_devices.iter().any(|device| self.is_shared_link(device)) {
             self.switch.host_network.inherit(plan.next.model());
@@ -107,7 +107,7 @@ impl LocalState {
             self.remove_stale_devices(plan.next.model());
         }
         self.commit(cluster, plan, &[])?;
-        self.warn_of_mistakes();
+        self.log_config_warnings();
         self.prune_records();
         Ok(())
     }

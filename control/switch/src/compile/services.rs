@@ -32,23 +32,23 @@ pub(super) fn apply(tables: &mut Tables, changes: &[Change], model: &Model, path
     };
     let changed_services = || changes.iter().flat_map(services_of_change);
     let backend_services = changes.iter().flat_map(|change| model.backed_by(change));
-    let (mut touched_networks, mut changed_names) = (BTreeSet::new(), BTreeSet::new());
+    let (mut affected_networks, mut changed_names) = (BTreeSet::new(), BTreeSet::new());
     for service in changed_services().chain(backend_services) {
-        touched_networks.insert(&*service.spec.network);
+        affected_networks.insert(&*service.spec.network);
         changed_names.insert(&service.spec.name);
     }
     let rebuilt_networks: BTreeSet<&str> = changes.iter().filter_map(rebuilt_network).collect();
-    for &name in touched_networks.union(&rebuilt_networks) {
+    for &name in affected_networks.union(&rebuilt_networks) {
         let Some(network) = model.networks.get(name) else { continue };
         let is_rebuilt = rebuilt_networks.contains(name);
         put(tables, model, network, |service| {
             is_rebuilt || changed_names.contains(&service.spec.name)
         });
     }
-    let is_touched = !rebuilt_networks.is_empty()
+    let may_change_ports = !rebuilt_networks.is_empty()
         || changed_services().next().is_some()
         || changes.iter().any(is_of_underlay);
-    if is_touched && publish(tables, model) {
+    if may_change_ports && publish(tables, model) {
         // Every peer shares the networks with published ports.
         overlay::put_underlay(tables, model, paths);
     }
@@ -130,7 +130,7 @@ pub(super) fn put<'m>(
     let compile = |service: &'m model::Service,
                    port: &ListenerConfig,
                    (is_v4, first_port, is_local),
-                   previous: Previous| {
+                   previous: PreviousService| {
         if let Some(previous) = previous.filter(|_| !may_differ(service)) {
             return Arc::clone(previous);
         }
@@ -186,7 +186,7 @@ pub(super) fn put<'m>(
 }
 
 type ListenerConfig = config::service::Listener;
-type Previous<'s> = Option<&'s Arc<Service>>;
+type PreviousService<'s> = Option<&'s Arc<Service>>;
 
 fn settings(policy: &BalancingPolicy, protocol: u8) -> Settings {
     let defaults = Settings::of(protocol);

@@ -76,7 +76,7 @@ fn mac_flood_is_bounded_in_rows_and_warnings() {
         warning_count += duplicates.warnings.count.saturating_sub(old_count);
         assert!(duplicates.rows().count() <= MAX_ROWS);
         assert!(duplicates.warnings.last_warned.len() <= 2 * MAX_WARNINGS as usize);
-        assert!(duplicates.read.len() <= 256);
+        assert!(duplicates.last_read.len() <= 256);
     }
     assert_eq!(duplicates.rows().count(), MAX_ROWS);
     assert!(warning_count <= 5 * MAX_WARNINGS, "{warning_count} in four minutes");

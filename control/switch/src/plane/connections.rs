@@ -94,7 +94,7 @@ impl Connections {
     ) -> Result<(), PlaneError> {
         self.prepare_tables(datapath, next)?;
         datapath.replay_flows(scope);
-        self.close_services(datapath, next, scope);
+        self.reset_removed_services(datapath, next, scope);
         Ok(())
     }
 
@@ -208,7 +208,7 @@ impl Connections {
     }
 
     /// Resets the connections of services that `next` removes, while the published tables have them.
-    fn close_services(&self, datapath: &Datapath<'_>, next: &Tables, scope: &Scope) {
+    fn reset_removed_services(&self, datapath: &Datapath<'_>, next: &Tables, scope: &Scope) {
         if datapath.is_taking_over || !datapath.tables.has_services_beyond(next) {
             return;
         }

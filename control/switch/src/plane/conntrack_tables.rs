@@ -58,7 +58,7 @@ struct Table {
     /// Whether it can have entries that this process has not counted.
     is_inherited: bool,
     /// The temporary name of `current`, until it is pinned.
-    unpinned: Option<PathBuf>,
+    temp_path: Option<PathBuf>,
     /// A table whose entries are still to be copied.
     source: Option<Source>,
     /// Hashes of the names of networks or ports, by their numbers.
@@ -69,9 +69,9 @@ enum Source {
     /// A pinned table that a process left when it exited.
     Pinned(conntrack::Table),
     /// The memfd of a hot restart's old process, which writes it until this one forwards.
-    Handed(conntrack::Table),
+    Inherited(conntrack::Table),
     /// The old process's memfd, in the layout of commits 147231e and 713f164.
-    HandedLayout2(SharedLines),
+    Layout2(SharedLines),
 }
 
 /// The conntrack tables of NAT and of ACLs that go with a memory budget.
@@ -100,7 +100,7 @@ impl ConntrackTables {
             current,
             is_unused: true,
             is_inherited: false,
-            unpinned: None,
+            temp_path: None,
             source: None,
             owners: BTreeMap::new(),
         };
@@ -212,7 +212,7 @@ impl ConntrackTables {
                     table.copy_entries(now);
                     table.source = None;
                 } else {
-                    table.touch_source(now);
+                    table.prefault_source(now);
                 }
             }
         }
@@ -220,7 +220,7 @@ impl ConntrackTables {
     }
 
     /// Copies the entries of a hot restart's old process, whose workers are paused.
-    pub(super) fn import_handed(&self, now: Tick) {
+    pub(super) fn import_inherited(&self, now: Tick) {
         for table in self.tables.iter().filter(|table| !table.is_unused) {
             table.copy_entries(now);
         }
@@ -236,7 +236,10 @@ impl ConntrackTables {
             let is_persistent = table.current.memory().is_persistent();
             let mut pin = || -> Result<(), Box<dyn Error>> {
                 let path = self.directory.open()?.join(table.name);
-                Ok(table.unpinned.take().map_or(Ok(()), |unpinned| fs::rename(unpinned, path))?)
+                Ok(table
+                    .temp_path
+                    .take()
+                    .map_or(Ok(()), |temp_path| fs::rename(temp_path, path))?)
             };
             if is_persistent && let Err(error) = pin() {
                 tracing::warn!(%error, "cannot pin the conntrack table: a restart loses its connections");
@@ -291,9 +294,9 @@ impl Table {
                 self.current.recall_aborts();
                 (self.is_unused, self.is_inherited) = (false, true);
             }
-            Ok(lines) => self.source = Some(Source::Handed(conntrack::Table::taken_over(lines))),
+            Ok(lines) => self.source = Some(Source::Inherited(conntrack::Table::taken_over(lines))),
             Err(SharedError::Layout { found: LAYOUT_2, .. }) => {
-                self.source = Some(Source::HandedLayout2(SharedLines::map(file, LAYOUT_2)?));
+                self.source = Some(Source::Layout2(SharedLines::map(file, LAYOUT_2)?));
             }
             Err(error) => return Err(error.into()),
         }
@@ -323,19 +326,19 @@ impl Table {
         lines.notes().0[ORIGIN_NOTE].store(Nanos::from(origin).0, Relaxed);
         let table = conntrack::Table::with_owners(lines, RandomState::new().hash_one(0));
         self.owners.iter().for_each(|(number, owner)| table.set_owner(*number, *owner));
-        (self.current, self.unpinned) = (Arc::new(table), Some(path));
+        (self.current, self.temp_path) = (Arc::new(table), Some(path));
         Ok(())
     }
 
-    /// Maps the pages of a handed table and of its copy, so that copying causes no page faults while packets wait.
-    fn touch_source(&self, now: Tick) {
+    /// Maps the pages of an inherited table and its copy, so that copying causes no page faults while packets wait.
+    fn prefault_source(&self, now: Tick) {
         let source = match &self.source {
-            Some(Source::Handed(table)) if table.iter(now).count() > 0 => table.memory(),
-            Some(Source::HandedLayout2(lines)) => lines,
+            Some(Source::Inherited(table)) if table.iter(now).count() > 0 => table.memory(),
+            Some(Source::Layout2(lines)) => lines,
             _ => return,
         };
-        let both = [source, self.current.memory()];
-        for line in both.into_iter().flat_map(|lines| lines.iter().step_by(64)) {
+        let mappings = [source, self.current.memory()];
+        for line in mappings.into_iter().flat_map(|lines| lines.iter().step_by(64)) {
             std::hint::black_box(line.0[0].load(Relaxed));
         }
     }
@@ -349,8 +352,8 @@ impl Table {
                 let renumber = |number| numbers.get(&source.owner(number)).copied();
                 self.current.import(source, &renumber, now)
             }
-            Some(Source::Handed(source)) => self.current.import(source, &Some, now),
-            Some(Source::HandedLayout2(lines)) => self.current.import_layout_2(lines, now),
+            Some(Source::Inherited(source)) => self.current.import(source, &Some, now),
+            Some(Source::Layout2(lines)) => self.current.import_layout_2(lines, now),
         };
         if lost > 0 {
             tracing::warn!(

@@ -14,12 +14,12 @@ const MIN_FILL_DEPTH: usize = 8;
 pub(super) struct Budget {
     frames: usize,
     workers: usize,
-    granted: Arc<Granted>,
+    totals: Arc<GrantTotals>,
 }
 
 /// Totals of frames and queues that have been granted. Only the control thread changes them.
 #[derive(Debug, Default)]
-struct Granted {
+struct GrantTotals {
     frames: AtomicUsize,
     queues: AtomicUsize,
 }
@@ -29,12 +29,12 @@ struct Granted {
 pub struct Grant {
     depth: u32,
     queues: usize,
-    granted: Arc<Granted>,
+    totals: Arc<GrantTotals>,
 }
 
 impl Budget {
     pub(super) fn new(frames: usize, workers: usize) -> Self {
-        Self { frames, workers: workers.max(1), granted: Arc::default() }
+        Self { frames, workers: workers.max(1), totals: Arc::default() }
     }
 
     /// Reserves the same number of frames for each queue of a new device; `None` if too few remain.
@@ -45,8 +45,8 @@ impl Budget {
     /// even with little memory, and hundreds of queues still fit.
     pub(super) fn grant(&self, queues: NonZeroU32) -> Option<Grant> {
         let queue_count = queues.get() as usize;
-        let remaining_frames = self.frames.saturating_sub(self.granted.frames.load(Relaxed));
-        let existing_queues = self.granted.queues.load(Relaxed).div_ceil(self.workers);
+        let remaining_frames = self.frames.saturating_sub(self.totals.frames.load(Relaxed));
+        let existing_queues = self.totals.queues.load(Relaxed).div_ceil(self.workers);
         let free_frames = remaining_frames.saturating_sub(self.frames / 4);
         let depth = (free_frames
             / self.workers
@@ -59,9 +59,9 @@ impl Budget {
     /// Accounts for frames that queues already hold.
     pub(super) fn record(&self, queues: u32, depth: u32) -> Grant {
         let queues = queues as usize;
-        self.granted.frames.fetch_add(queues * depth as usize, Relaxed);
-        self.granted.queues.fetch_add(queues, Relaxed);
-        Grant { depth, queues, granted: Arc::clone(&self.granted) }
+        self.totals.frames.fetch_add(queues * depth as usize, Relaxed);
+        self.totals.queues.fetch_add(queues, Relaxed);
+        Grant { depth, queues, totals: Arc::clone(&self.totals) }
     }
 }
 
@@ -73,8 +73,8 @@ impl Grant {
 
 impl Drop for Grant {
     fn drop(&mut self) {
-        self.granted.frames.fetch_sub(self.queues * self.depth as usize, Relaxed);
-        self.granted.queues.fetch_sub(self.queues, Relaxed);
+        self.totals.frames.fetch_sub(self.queues * self.depth as usize, Relaxed);
+        self.totals.queues.fetch_sub(self.queues, Relaxed);
     }
 }
 
@@ -115,7 +115,7 @@ mod tests {
         let grants: Vec<_> = std::iter::from_fn(|| grant(&budget, 1)).collect();
         assert!(grant(&budget, 1).is_none());
         drop(grants);
-        let Granted { frames, queues } = &*budget.granted;
+        let GrantTotals { frames, queues } = &*budget.totals;
         assert_eq!((frames.load(Relaxed), queues.load(Relaxed)), (0, 0));
         assert_eq!(grant(&budget, 1).map(|grant| grant.depth()), Some(67));
     }
@@ -137,7 +137,7 @@ mod tests {
                     grants.extend(grant(&budget, number));
                 }
                 let sum: usize = grants.iter().map(|grant| grant.queues * grant.depth as usize).sum();
-                prop_assert_eq!(sum, budget.granted.frames.load(Relaxed));
+                prop_assert_eq!(sum, budget.totals.frames.load(Relaxed));
                 prop_assert!(sum <= frames);
                 prop_assert!(grants.iter().all(|grant| (8..=1024).contains(&grant.depth())));
             }

@@ -13,7 +13,7 @@ use thiserror::Error;
 use super::io_backend::IoBackendError;
 
 /// heddle's inbound SPIs: those whose top bit is zero.
-const OUR_SPIS: SpiPrefix = SpiPrefix::new(0, 1).unwrap();
+const LOCAL_SPIS: SpiPrefix = SpiPrefix::new(0, 1).unwrap();
 const _: () = assert!(FIRST_FOREIGN_SPI == 1 << 31);
 
 /// Which of a device's frames are heddle's, and the configured I/O mode.
@@ -116,7 +116,7 @@ impl FrameMatch<'_> {
             Self::Tunnels(_, tunnels) => {
                 let Tunnels { address, other_address, port, has_esp, .. } = *tunnels;
                 let Tunnels { vnis, published, .. } = tunnels;
-                let esp = has_esp.then_some(Rule::Esp { address, spis: OUR_SPIS });
+                let esp = has_esp.then_some(Rule::Esp { address, spis: LOCAL_SPIS });
                 let vxlan = vnis.iter().map(|&vni| Rule::Vxlan { address, port, vni });
                 let ports = published.iter().flat_map(|&(transport, port)| {
                     let ports = PortRange::new(port, port);

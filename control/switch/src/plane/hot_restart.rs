@@ -55,7 +55,7 @@ impl Plane {
     /// after a failed upgrade.
     pub fn resume(&self) -> Result<(), WorkerError> {
         let reclaim = if self.is_heir() { Reclaim::Free } else { Reclaim::All };
-        self.conntrack.tables.import_handed(self.now().tick());
+        self.conntrack.tables.import_inherited(self.now().tick());
         if self.is_heir() {
             self.conntrack.move_direct_egress(&self.tables(), self.now().tick());
         }

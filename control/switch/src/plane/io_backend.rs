@@ -71,12 +71,12 @@ impl<'a> OpenRequest<'a> {
 }
 
 /// An open backend and its queues, by worker.
-pub(super) struct Opened {
+pub(super) struct OpenedBackend {
     pub placements: Vec<Placement>,
     pub backend: IoBackend,
 }
 
-impl Opened {
+impl OpenedBackend {
     /// Packet sockets or UDP sockets, one queue for each worker.
     fn sockets(
         request: &OpenRequest<'_>,
@@ -94,7 +94,7 @@ impl Opened {
 }
 
 /// Opens a device's queues, which receive frames from then on. After an error nothing stays open.
-pub(super) fn open(request: &OpenRequest<'_>) -> Result<Opened, IoBackendError> {
+pub(super) fn open(request: &OpenRequest<'_>) -> Result<OpenedBackend, IoBackendError> {
     let (ledger, device) = (&request.resources.ledger, request.link.index);
     let probe = || AfXdp::probe_zero_copy(ledger, af_xdp::Queue { device, number: 0 });
     let has_zero_copy = || netdev::zero_copy(device).map(|reported| reported.unwrap_or_else(probe));
@@ -116,7 +116,7 @@ pub(super) fn open(request: &OpenRequest<'_>) -> Result<Opened, IoBackendError> 
 pub(super) fn reopen_sockets(
     request: &OpenRequest<'_>,
     xdp_unreachable_peer: Option<&IoBackendError>,
-) -> Result<Opened, IoBackendError> {
+) -> Result<OpenedBackend, IoBackendError> {
     let why = match xdp_unreachable_peer {
         Some(error) => BackendReason::NoXdp(error.to_string()),
         // With zero-copy, AF_XDP would have been chosen without published ports.
@@ -155,11 +155,14 @@ fn choose(
 
 /// UDP sockets are not bound to the device, since the kernel routes their packets. ESP sockets that
 /// cannot be opened are retried later.
-fn open_sockets(request: &OpenRequest<'_>, why: BackendReason) -> Result<Opened, IoBackendError> {
+fn open_sockets(
+    request: &OpenRequest<'_>,
+    why: BackendReason,
+) -> Result<OpenedBackend, IoBackendError> {
     let FrameMatch::Tunnels(_, tunnels) = request.frame_match else {
         let queues = packet_queues(request, packet_frames(request), request.workers.len())?;
         let queues = queues.into_iter().map(|queue| Box::new(queue) as _).collect();
-        return Ok(Opened::sockets(request, queues, false, why));
+        return Ok(OpenedBackend::sockets(request, queues, false, why));
     };
     let open = |port| {
         udp_queues(request.netns, request.workers.len(), request.port, tunnels.address, port)
@@ -169,11 +172,11 @@ fn open_sockets(request: &OpenRequest<'_>, why: BackendReason) -> Result<Opened,
         queues.extend(open(tunnels.port)?);
     }
     let Some(Ok(esp)) = tunnels.has_esp.then(|| open(wire::esp::UDP_PORT)) else {
-        return Ok(Opened::sockets(request, queues, false, why));
+        return Ok(OpenedBackend::sockets(request, queues, false, why));
     };
     let paired_queues =
         queues.into_iter().zip(esp).map(|pair| Box::new(udp::both(pair.into())) as _);
-    Ok(Opened::sockets(request, paired_queues.collect(), true, why))
+    Ok(OpenedBackend::sockets(request, paired_queues.collect(), true, why))
 }
 
 /// Opens the VXLAN device, and returns each worker's queue for its misses. Returns no queues if no

@@ -159,7 +159,7 @@ impl Plane {
     /// keeps the sockets.
     pub fn prepare_tunnels(&self, ports: &mut Ports, model: &Model) -> Result<(), WorkerError> {
         let programs = self.resources.offload();
-        if programs.has_tunnels.get() || !vxlan::is_wanted(model) {
+        if programs.has_tunnels.get() || !vxlan::is_needed(model) {
             return Ok(());
         }
         programs.has_tunnels.set(true);

@@ -40,7 +40,7 @@ pub(crate) struct PortReservations {
     /// The sockets that could not be bound.
     missing: BTreeMap<Reservation, ProxyConfig>,
     conflicts: Vec<Conflict>,
-    scanned: Option<Instant>,
+    last_scan: Option<Instant>,
     proxy: Option<Proxy>,
     /// Sockets of the old process in a hot restart, for reuse by matching reservations.
     pub(super) inherited: Vec<(Reservation, OwnedFd)>,
@@ -147,7 +147,7 @@ impl PortReservations {
     /// Tries the missing sockets again. Returns whether anything has changed.
     pub(crate) fn retry(&mut self, now: Instant) -> bool {
         let has_bound = self.bind_missing() | std::mem::take(&mut self.has_bound_after_takeover);
-        let is_due = self.scanned.is_none_or(|scanned| now >= scanned + SCAN_INTERVAL);
+        let is_due = self.last_scan.is_none_or(|last_scan| now >= last_scan + SCAN_INTERVAL);
         let has_changed_conflicts =
             (has_bound || is_due) && !self.conflicts.is_empty() && self.scan(&[]);
         has_bound || has_changed_conflicts
@@ -215,7 +215,7 @@ impl PortReservations {
     /// program that binds later does not get a published port. Returns whether the conflicts have
     /// changed.
     fn scan(&mut self, new: &[Publication]) -> bool {
-        self.scanned = Some(Instant::now());
+        self.last_scan = Some(Instant::now());
         let own_sockets = self.held.values().map(|held| &*held.socket);
         let own_sockets = own_sockets.chain(self.inherited.iter().map(|(_, socket)| socket));
         let own_sockets: BTreeSet<_> =
@@ -235,7 +235,7 @@ impl PortReservations {
             let is_loopback_only = ip.is_loopback() && publication.address != Some(ip);
             let old_conflict = old_conflict.filter(|old| old.listener == listener);
             let program =
-                old_conflict.map_or_else(|| warn_of_conflict(&listener), |old| old.program.clone());
+                old_conflict.map_or_else(|| log_conflict(&listener), |old| old.program.clone());
             Some(Conflict { listener, program, is_loopback_only })
         };
         let foreign_listeners = host_listeners::listeners().into_iter().filter(|listener| {
@@ -325,7 +325,7 @@ fn is_long_range(publication: &Publication) -> bool {
     publication.ports.len() > MAX_RESERVED_RANGE
 }
 
-fn warn_of_conflict(listener: &Listener) -> String {
+fn log_conflict(listener: &Listener) -> String {
     let program = listener.owner().unwrap_or_else(|| "another program".to_owned());
     let (address, protocol) = (listener.address, config::service::protocol_name(listener.protocol));
     tracing::warn!(at = %address, protocol, program, "published port is already in use by a local process, which keeps it");

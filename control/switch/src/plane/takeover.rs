@@ -29,25 +29,25 @@ use super::tap;
 /// The handoff state as the new process holds it, until the old one exits.
 #[derive(Debug, Default)]
 pub(super) struct InheritedState {
-    ports: RefCell<BTreeMap<PortId, Inherited>>,
+    ports: RefCell<BTreeMap<PortId, InheritedPort>>,
     /// The adopted ports whose spec differs from the old process's.
-    changed: RefCell<BTreeSet<PortId>>,
+    changed_ports: RefCell<BTreeSet<PortId>>,
     /// The AF_XDP ring state of each port whose queues were not adopted, for reclaiming its frames.
     unadopted_rings: RefCell<BTreeMap<PortId, Vec<Vec<u64>>>>,
     /// One warning for each table that could not be taken over.
     table_warnings: Vec<String>,
     /// One warning for each port whose queues could not be adopted.
-    failed: RefCell<Vec<String>>,
+    port_warnings: RefCell<Vec<String>>,
 }
 
 #[derive(Debug)]
-pub(super) struct Inherited {
+pub(super) struct InheritedPort {
     pub(super) handoff: PortHandoff,
     /// By worker.
     pub(super) queues: Vec<Queue<OwnedFd>>,
 }
 
-impl Inherited {
+impl InheritedPort {
     /// Why the old process did not use a faster XDP mode on the device at this position.
     pub(super) fn refusal(&self, device: usize) -> String {
         const UNKNOWN_REASON: &str = "kept from before the upgrade; a restart chooses again";
@@ -112,7 +112,10 @@ impl InheritedState {
             state.unadopted_rings.get_mut().insert(PortId(port), unadopted_rings.collect());
             let queues =
                 port_handoff.queues.iter().map(take).collect::<Option<_>>().unwrap_or_default();
-            state.ports.get_mut().insert(PortId(port), Inherited { handoff: port_handoff, queues });
+            state
+                .ports
+                .get_mut()
+                .insert(PortId(port), InheritedPort { handoff: port_handoff, queues });
         }
         state
     }
@@ -126,17 +129,17 @@ impl InheritedState {
         queues: PortQueues<'_>,
     ) -> Result<Device, PortError> {
         let port = queues.port_id();
-        let is_usable = |old: &Inherited| {
+        let is_usable = |old: &InheritedPort| {
             !old.queues.is_empty() && spec.queue_key().as_ref() == Some(&old.handoff.queue_key)
         };
         let entry = self.ports.borrow_mut().extract_if(port..=port, |_, old| is_usable(old)).next();
         let (_, inherited) = entry.ok_or(PortError::Held)?;
         if inherited.handoff.spec != format!("{spec:?}") {
-            self.changed.borrow_mut().insert(port);
+            self.changed_ports.borrow_mut().insert(port);
         }
         let warning = inherited.reopen_warning();
         let result = inherited.attach(spec, queues);
-        let device = result.inspect_err(|_| self.failed.borrow_mut().push(warning))?;
+        let device = result.inspect_err(|_| self.port_warnings.borrow_mut().push(warning))?;
         self.unadopted_rings.borrow_mut().remove(&port);
         Ok(device)
     }
@@ -166,15 +169,15 @@ impl InheritedState {
     }
 
     pub(super) fn has_changed(&self, port: PortId) -> bool {
-        self.changed.borrow().contains(&port)
+        self.changed_ports.borrow().contains(&port)
     }
 
     /// One warning for each table or port that is not taken over.
     pub(super) fn warnings(&self) -> Vec<String> {
         let ports = self.ports.borrow();
-        let failed = self.failed.borrow();
-        let ports = ports.values().map(Inherited::reopen_warning);
-        self.table_warnings.iter().chain(&*failed).cloned().chain(ports).collect()
+        let port_warnings = self.port_warnings.borrow();
+        let ports = ports.values().map(InheritedPort::reopen_warning);
+        self.table_warnings.iter().chain(&*port_warnings).cloned().chain(ports).collect()
     }
 }
 

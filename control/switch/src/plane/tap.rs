@@ -99,8 +99,8 @@ fn open(netns: &Netns, config: &DeviceConfig, queues: usize) -> Result<Opened, D
 /// namespace. A previous process died before it could move them into a container.
 pub fn remove_strays(prefix: &str) -> Result<(), DeviceError> {
     Ok(delete_links(&mut Netlink::open()?, |link| {
-        let is_ours = link.alias.as_deref().is_some_and(|alias| alias.starts_with(prefix));
-        is_ours && link.name.starts_with(TEMP_NAME_PREFIX)
+        let has_prefix = link.alias.as_deref().is_some_and(|alias| alias.starts_with(prefix));
+        has_prefix && link.name.starts_with(TEMP_NAME_PREFIX)
     })?)
 }
 

@@ -13,24 +13,24 @@ use netdev::ethtool::Queues;
 use netdev::sockopt;
 
 use super::bind::settings;
-use super::program::Attached;
+use super::program::AttachedProgram;
 use super::queue_owners::Sockets;
 use super::receiver::{Receiver, queues};
 use super::stack::Stack;
 use super::xdp_backend::receivers;
 use super::{
-    BackendKind, BackendReason, IoBackend, IoBackendError, OpenRequest, Opened, choose,
+    BackendKind, BackendReason, IoBackend, IoBackendError, OpenRequest, OpenedBackend, choose,
     offload_filter, packet_frames,
 };
 use crate::plane::frame_match::FrameMatch;
 use crate::plane::handoff::Queue;
-use crate::plane::takeover::Inherited;
+use crate::plane::takeover::InheritedPort;
 
 /// Adopts a device's sockets. `None` if it now needs another backend, or a socket is missing.
 pub(in crate::plane) fn take_over(
     request: &OpenRequest<'_>,
-    inherited: Inherited,
-) -> Result<Option<Opened>, IoBackendError> {
+    inherited: InheritedPort,
+) -> Result<Option<OpenedBackend>, IoBackendError> {
     if inherited.uses_xdp() {
         return take_over_xdp(request, inherited);
     }
@@ -44,15 +44,15 @@ pub(in crate::plane) fn take_over(
     let queues = inherited.queues.into_iter().map(|old| queue(request, old.files, has_esp));
     let queues =
         queues.collect::<Option<Vec<_>>>().filter(|queues| queues.len() == request.workers.len());
-    Ok(queues.map(|queues| Opened::sockets(request, queues, has_esp, why)))
+    Ok(queues.map(|queues| OpenedBackend::sockets(request, queues, has_esp, why)))
 }
 
 /// Adopts AF_XDP sockets. Their queue numbers follow from the devices' queue counts, so these must
 /// be unchanged.
 fn take_over_xdp(
     request: &OpenRequest<'_>,
-    mut inherited: Inherited,
-) -> Result<Option<Opened>, IoBackendError> {
+    mut inherited: InheritedPort,
+) -> Result<Option<OpenedBackend>, IoBackendError> {
     let stack = receivers(request)?;
     let counts = stack.devices.iter().map(|link| queues(request.netns, link));
     let counts = counts.collect::<Result<Vec<_>, _>>()?;
@@ -166,7 +166,7 @@ impl IoBackend {
             let rules = receiver.rules(&request.frame_match)?;
             let sockets: Vec<_> = meters.iter().map_while(|meter| meter.socket()).collect();
             let attached =
-                Attached::new(request, &receiver.link, rules.as_deref(), true, &sockets)?;
+                AttachedProgram::new(request, &receiver.link, rules.as_deref(), true, &sockets)?;
             (*program, *off) = (Some((attached.program, attached.mode)), attached.off);
         }
         Ok(())

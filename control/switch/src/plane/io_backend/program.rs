@@ -11,7 +11,7 @@ use crate::plane::offloads::DisabledOffloads;
 
 /// An attached XDP program. A new one has no rules, so frames pass to the kernel until sockets
 /// exist.
-pub(super) struct Attached {
+pub(super) struct AttachedProgram {
     pub(super) program: Box<Program>,
     pub(super) mode: xdp::Mode,
     /// Why the program is not in driver mode.
@@ -21,7 +21,7 @@ pub(super) struct Attached {
     adopted: bool,
 }
 
-impl Attached {
+impl AttachedProgram {
     /// Attaches the program, or adopts the previous process's, which feeds the `inherited` sockets.
     /// Without `rules` it redirects every frame. An error leaves the device unchanged.
     pub(super) fn new(

@@ -11,7 +11,7 @@ use dataplane::port::shared::Shared;
 use dataplane::port::{Port, af_packet, udp};
 use netdev::ethtool::Queues;
 
-use super::{BackendReason, IoBackend, OpenRequest, Opened};
+use super::{BackendReason, IoBackend, OpenRequest, OpenedBackend};
 
 #[derive(Default)]
 pub(super) struct Sockets {
@@ -55,7 +55,7 @@ impl Sockets {
         workers: usize,
         mut devices: Vec<IoBackend>,
         why: BackendReason,
-    ) -> Opened {
+    ) -> OpenedBackend {
         let Self { owners, queues, senders, mut groups, vxlan_queues } = self;
         let backend =
             if senders.is_empty() { devices.remove(0) } else { IoBackend::Lower { devices, why } };
@@ -78,7 +78,10 @@ impl Sockets {
             };
             Placement::Here(vxlan_queues.next().into_iter().fold(xdp_port, udp::beside))
         };
-        Opened { placements: members.into_iter().enumerate().map(placement).collect(), backend }
+        OpenedBackend {
+            placements: members.into_iter().enumerate().map(placement).collect(),
+            backend,
+        }
     }
 }
 

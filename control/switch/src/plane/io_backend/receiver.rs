@@ -10,7 +10,7 @@ use netdev::netlink::Link;
 use netdev::netns::Netns;
 use netdev::xdp::Rule;
 
-use super::program::Attached;
+use super::program::AttachedProgram;
 use super::{BackendReason, IoBackend, IoBackendError};
 use crate::plane::fill::Grant;
 use crate::plane::frame_match::FrameMatch;
@@ -42,7 +42,7 @@ impl Receiver {
         self,
         sockets: &[AfXdp],
         fill: Grant,
-        attached: Option<Attached>,
+        attached: Option<AttachedProgram>,
         why: BackendReason,
     ) -> IoBackend {
         let Binding { mode, multi_buffer } = sockets[0].binding();
@@ -72,15 +72,15 @@ impl Receiver {
     }
 
     /// Whether the sockets still suit the device's current state.
-    pub(super) fn serves(&self, link: &Link) -> bool {
+    pub(super) fn is_valid_for(&self, link: &Link) -> bool {
         (self.link.index, &self.link.name) == (link.index, &link.name)
             && !self.is_outdated_by(link.mtu)
     }
 
     /// Whether this MTU needs multi-buffer sockets, or may allow a faster mode.
     pub(super) fn is_outdated_by(&self, mtu: u32) -> bool {
-        let is_outgrown = !self.multi_buffer && mtu > Binding::SINGLE_BUFFER_MTU;
-        is_outgrown || (self.refusal.is_some() && mtu < self.link.mtu)
+        let needs_multi_buffer = !self.multi_buffer && mtu > Binding::SINGLE_BUFFER_MTU;
+        needs_multi_buffer || (self.refusal.is_some() && mtu < self.link.mtu)
     }
 }
 

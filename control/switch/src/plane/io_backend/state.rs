@@ -202,7 +202,10 @@ impl IoBackend {
                     Stack::of(now, &links).is_ok_and(|Stack { devices, is_lower, .. }| {
                         is_lower
                             && devices.len() == self.parts().len()
-                            && self.receivers().zip(&devices).all(|(old, new)| old.serves(new))
+                            && self
+                                .receivers()
+                                .zip(&devices)
+                                .all(|(old, new)| old.is_valid_for(new))
                     });
                 (!is_current).then_some("its lower devices have changed")
             }

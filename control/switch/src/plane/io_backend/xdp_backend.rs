@@ -9,12 +9,13 @@ use netdev::sysfs;
 use netdev::xdp::{self, InheritedPins};
 
 use super::bind::Binder;
-use super::program::{Attached, activate};
+use super::program::{AttachedProgram, activate};
 use super::queue_owners::{Sockets, duplex_owners};
 use super::receiver::{Receiver, queues};
 use super::stack::Stack;
 use super::{
-    BackendReason, IoBackend, IoBackendError, OpenRequest, Opened, packet_queues, vxlan_queues,
+    BackendReason, IoBackend, IoBackendError, OpenRequest, OpenedBackend, packet_queues,
+    vxlan_queues,
 };
 use crate::plane::frame_match::FrameMatch;
 use crate::plane::offloads;
@@ -23,7 +24,7 @@ use crate::plane::offloads;
 pub(in crate::plane) fn open_xdp(
     request: &OpenRequest<'_>,
     why: BackendReason,
-) -> Result<Opened, IoBackendError> {
+) -> Result<OpenedBackend, IoBackendError> {
     let (Stack { devices, vlan, is_lower }, workers) = (receivers(request)?, request.workers.len());
     // Open the kernel sockets first, since a failure here needs no cleanup.
     let mut sockets = Sockets { owners: workers, ..Sockets::default() };
@@ -138,7 +139,7 @@ fn open_device(
     // `auto` prefers kernel sockets to skb mode, which is slower. In skb mode a veth would also
     // deliver GSO packets, which AF_XDP loses.
     let allows_skb = !is_auto && link.kind.as_deref() != Some("veth");
-    let mut attached = Attached::new(request, link, rules.as_deref(), allows_skb, &[])?;
+    let mut attached = AttachedProgram::new(request, link, rules.as_deref(), allows_skb, &[])?;
     let is_allowed = |binding: &Binding| match binding.mode {
         Mode::ZeroCopy => attached.mode == xdp::Mode::Driver,
         Mode::Copy => !is_auto,

@@ -27,7 +27,7 @@ const QUEUE_LENGTH: u32 = 8192;
 
 /// Whether an endpoint could have flows to peers offloaded. With direct server return, the underlay
 /// switches to AF_XDP and back, which the device would make lossy.
-pub(super) fn is_wanted(model: &Model) -> bool {
+pub(super) fn is_needed(model: &Model) -> bool {
     let can_use_device = |endpoint: &Endpoint| {
         let network = model.networks.get(&endpoint.spec.network);
         can_offload(endpoint)

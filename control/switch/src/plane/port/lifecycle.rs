@@ -91,7 +91,7 @@ impl Port {
             // Only the namespace has changed, and open queues work in any namespace.
             return Ok(());
         }
-        if old_spec.needs_reopening(&self.spec) || has_outgrown_af_xdp(self, &old_spec) {
+        if old_spec.needs_reopening(&self.spec) || must_leave_af_xdp(self, &old_spec) {
             if self.served().is_none() {
                 return self.retry(plane);
             }
@@ -283,7 +283,7 @@ impl Port {
 
 /// Whether AF_XDP, as `auto` chose it, no longer suits the port: a parent has its first veth, or an
 /// underlay that passes VXLAN to the kernel now needs direct server return.
-fn has_outgrown_af_xdp(port: &Port, old_spec: &PortSpec) -> bool {
+fn must_leave_af_xdp(port: &Port, old_spec: &PortSpec) -> bool {
     let has_veths = |spec: &PortSpec| {
         matches!(spec, PortSpec::Host(HostDevice::Parent { has_veths: true, .. }))
     };

@@ -107,8 +107,8 @@ impl<'a> PortQueues<'a> {
         frame_match: FrameMatch<'_>,
     ) -> Result<IoBackend, PortError> {
         let request = self.request(netns, link, frame_match);
-        let io_backend::Opened { placements, backend } =
-            io_backend::open(&request).map_err(|error| {
+        let io_backend::OpenedBackend { placements, backend } = io_backend::open(&request)
+            .map_err(|error| {
                 let hold_pins = || hold_previous_program(self.resources(), netns, link);
                 let previous_pins = if frame_match.excludes_xdp() { None } else { hold_pins() };
                 let advice = frame_match.advice().filter(|_| !error.is_transient());

@@ -16,7 +16,7 @@ use super::{Device, Port, PortQueues, RETRY_INTERVAL};
 use crate::plane::Plane;
 use crate::plane::frame_match::FrameMatch;
 use crate::plane::io_backend::{
-    self, BackendReason, IoBackend, IoBackendError, OpenRequest, Opened,
+    self, BackendReason, IoBackend, IoBackendError, OpenRequest, OpenedBackend,
 };
 
 /// The longest backoff before AF_XDP is tried again: on some hardware each attempt resets the link.
@@ -47,7 +47,7 @@ impl fmt::Display for EspSockets {
 #[derive(Debug)]
 pub struct XdpUnavailable {
     reason: String,
-    tried: Instant,
+    last_attempt: Instant,
     /// The time until the next attempt, which doubles with each failure.
     backoff: Duration,
 }
@@ -157,7 +157,8 @@ impl<'a> UnderlayPort<'a> {
         let Some(failure) = self.xdp_failure() else { return Ok(()) };
         match (&*failure, peer) {
             _ if !publishes => *failure = None,
-            (Some(XdpUnavailable { tried, backoff, .. }), _) if tried.elapsed() < *backoff => {}
+            (Some(XdpUnavailable { last_attempt, backoff, .. }), _)
+                if last_attempt.elapsed() < *backoff => {}
             (_, Some(peer)) => self.record_xdp_failure(&peer),
             (_, None) => self.replace_backend(|request| {
                 io_backend::open_xdp(request, BackendReason::Published)
@@ -170,7 +171,7 @@ impl<'a> UnderlayPort<'a> {
     /// drained before they are closed.
     fn replace_backend(
         &mut self,
-        open: impl FnOnce(&OpenRequest<'_>) -> Result<Opened, IoBackendError>,
+        open: impl FnOnce(&OpenRequest<'_>) -> Result<OpenedBackend, IoBackendError>,
     ) -> Result<(), WorkerError> {
         let (port, plane) = (&mut *self.port, self.plane);
         let Device::Driven { link, .. } = &port.device else { return Ok(()) };
@@ -179,7 +180,7 @@ impl<'a> UnderlayPort<'a> {
         let result = netns.and_then(|netns| {
             open(&PortQueues::new(plane, port).request(&netns, link, frame_match))
         });
-        let Opened { placements, backend } = match result {
+        let OpenedBackend { placements, backend } = match result {
             Ok(result) => result,
             Err(error) => {
                 self.record_xdp_failure(&error);
@@ -196,13 +197,13 @@ impl<'a> UnderlayPort<'a> {
 
     fn record_xdp_failure(&mut self, error: &IoBackendError) {
         let Some(failure) = self.xdp_failure() else { return };
-        let (reason, tried) = (error.to_string(), Instant::now());
+        let (reason, last_attempt) = (error.to_string(), Instant::now());
         if failure.as_ref().is_none_or(|previous| previous.reason != reason) {
             tracing::warn!(%error, "direct server return is unavailable until AF_XDP can be used");
         }
         let backoff = failure.as_ref().map(|old| MAX_RETRY_INTERVAL.min(old.backoff * 2));
         let backoff = backoff.unwrap_or(RETRY_INTERVAL);
-        *failure = Some(XdpUnavailable { reason, tried, backoff });
+        *failure = Some(XdpUnavailable { reason, last_attempt, backoff });
     }
 
     /// The last failure to switch to AF_XDP; `None` unless the underlay uses UDP sockets.
