@@ -63,8 +63,10 @@ pub(super) const VECTORS: [KnownAnswer; 3] = [
 impl KnownAnswer {
     /// Whether a back-end encrypts and decrypts the packet as published.
     pub(super) fn passes(&self, backend: Backend) -> bool {
-        let [key, aad, plaintext, ciphertext] =
-            [self.key, self.aad, self.text, self.ciphertext].map(decode_hex);
+        let fields = [self.key, self.aad, self.text, self.ciphertext].map(decode_hex);
+        let [Some(key), Some(aad), Some(plaintext), Some(ciphertext)] = fields else {
+            return false;
+        };
         let Ok(key) = Key::by(backend, self.cipher, &key, self.salt.to_be_bytes()) else {
             return false;
         };
@@ -75,9 +77,8 @@ impl KnownAnswer {
     }
 }
 
-fn decode_hex(digits: &str) -> Vec<u8> {
-    let byte =
-        |index| u8::from_str_radix(&digits[2 * index..][..2], 16).expect("hexadecimal digits");
+fn decode_hex(digits: &str) -> Option<Vec<u8>> {
+    let byte = |index| u8::from_str_radix(&digits[2 * index..][..2], 16).ok();
     (0..digits.len() / 2).map(byte).collect()
 }
 

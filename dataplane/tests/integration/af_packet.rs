@@ -22,7 +22,9 @@ fn tcp_is_forwarded_without_drops_bad_checksums_or_segmentation() {
         }
         // On a busy machine the kernel may drop frames, so those are left out.
         let own_drops = |Endpoint { counters, .. }: &Endpoint| {
-            counters.drops.total() - counters.drops.of(drops::QUEUE_FULL).read()
+            let counters = std::sync::Arc::clone(counters);
+            let read = move || counters.drops.total() - counters.drops.of(drops::QUEUE_FULL).read();
+            worker.ask(move |_| read()).unwrap()
         };
         // Frames that a container sent before the other port was attached.
         let drops_at_start = sides.each_ref().map(own_drops);

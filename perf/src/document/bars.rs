@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 
-use super::text::number;
+use super::number::number;
 use super::{Better, Document, Figure, HEDDLE, group_by};
 
 /// The bars of one quantity, which share a scale.

@@ -17,7 +17,7 @@ use std::fmt;
 use dataplane::columns;
 use serde::Serialize;
 
-use super::text::spread;
+use super::number::spread;
 use super::{Better, Document, Figure, HEDDLE, Key, Pair};
 use crate::spread::Spread;
 

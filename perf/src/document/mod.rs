@@ -9,6 +9,7 @@ mod bars;
 pub mod diff;
 mod file;
 mod html;
+mod number;
 mod origin;
 mod pair;
 mod plot;

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::text::{label, number, spread};
+use super::number::{label, number, spread};
 use super::{Better, Conditions, Document, Figure, HEDDLE, Key};
 use crate::spread::{Spread, median_interval};
 

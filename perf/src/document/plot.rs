@@ -4,7 +4,7 @@ use std::iter;
 
 use maud::{Markup, html};
 
-use super::text::{label, spread};
+use super::number::{label, spread};
 use super::{Figure, PERCENTILE};
 use crate::spread::Spread;
 

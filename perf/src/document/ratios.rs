@@ -5,8 +5,9 @@
 
 use maud::{Markup, PreEscaped, html};
 
+use super::number::label;
 use super::plot::{Scale, px, ticks};
-use super::text::{is_shown, label};
+use super::text::is_shown;
 use super::{Better, Document, Pair};
 use crate::spread::{Spread, median_interval};
 

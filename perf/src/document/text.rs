@@ -1,4 +1,4 @@
-//! Renders a report as text for a terminal, and formats the numbers of all tables and axes.
+//! Renders a report as text for a terminal.
 
 use std::fmt;
 
@@ -6,7 +6,6 @@ use dataplane::columns;
 
 use super::pair::HEADINGS;
 use super::{Document, PERCENTILE, Pair, Unavailable};
-use crate::spread::Spread;
 
 impl fmt::Display for Document {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -40,38 +39,6 @@ pub(super) const LEGEND: &str = "\
     Values are median (min-max). Ratios are heddle / baseline, computed per repeat. A reference is \
     a fixed value that was not measured in this run.";
 
-/// Formats a value with at least three significant digits.
-pub(super) fn number(value: f64) -> String {
-    format!("{value:.*}", digits(value))
-}
-
-/// Formats a spread with the precision of its median.
-pub(super) fn spread(spread: &Spread) -> String {
-    format!("{spread:.*}", digits(spread.median))
-}
-
-/// A short label for an axis: `1k`, `2.5M`, `0.05`.
-pub(super) fn label(value: f64) -> String {
-    let (scaled, suffix) = match value.abs() {
-        1e9.. => (value / 1e9, "G"),
-        1e6.. => (value / 1e6, "M"),
-        1e3.. => (value / 1e3, "k"),
-        _ => (value, ""),
-    };
-    // Rounding hides the floating-point error of the division.
-    format!("{}{suffix}", (scaled * 1e6).round() / 1e6)
-}
-
-fn digits(value: f64) -> usize {
-    match value.abs() {
-        0.0 | 100.0.. => 0,
-        10.0.. => 1,
-        1.0.. => 2,
-        0.01.. => 3,
-        _ => 5,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::tests::document;
@@ -88,13 +55,5 @@ mod tests {
         assert!(bridge.contains("0.062 / 0.067 per Gbit"), "{text}");
         assert!(text.contains("half load, p99 ") && !text.contains("p99.9"), "{text}");
         assert!(text.ends_with("not available: IPVS (tcp): no module ip_vs\n"), "{text}");
-    }
-
-    #[test]
-    fn precision_depends_on_the_magnitude() {
-        let numbers = [34_812.6, 257.4, 67.25, 1.5, 0.0625, 0.000_67, 0.0].map(number);
-        assert_eq!(numbers, ["34813", "257", "67.2", "1.50", "0.062", "0.00067", "0"]);
-        let labels = [1e6, 257_000.0, 300.0, 0.05, 99.9].map(label);
-        assert_eq!(labels, ["1M", "257k", "300", "0.05", "99.9"]);
     }
 }

@@ -41,8 +41,10 @@ pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario), Error>
     let mut scenario = Bridge { checks, switch, web, db, bridged };
     let steps = [Bridge::neighbours, Bridge::tcp_integrity, Bridge::performance, Bridge::isolation];
     for step in steps {
-        let rows = step(&scenario)?;
-        scenario.checks.record(rows, [&mut scenario.switch])?;
+        let rows = step(&scenario);
+        // The exit of heddle explains any error of the step.
+        scenario.switch.check()?;
+        scenario.checks.record(rows?, [&mut scenario.switch])?;
     }
     let Bridge { checks, switch, web, db, bridged } = scenario;
     let running = RunningScenario::new(web.iter().chain(&db).chain(&bridged), vec![switch]);

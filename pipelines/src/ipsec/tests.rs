@@ -148,7 +148,12 @@ impl SaPair {
     /// Asserts that a damaged frame is not decrypted to another payload than that of `clear`.
     fn assert_not_forged(&mut self, damaged: &[u8], clear: &[u8]) {
         if let Opened(bytes) = self.open(damaged) {
-            assert_eq!(bytes[self.ip_end()..], clear[self.ip_end()..], "{:?}", self.params);
+            assert_eq!(
+                bytes[self.ip_end()..],
+                clear[self.ip_end()..],
+                "{:?} {damaged:?}",
+                self.params
+            );
         }
     }
 

@@ -376,5 +376,5 @@ fn rejected_peer_is_not_retried_without_a_change() {
     assert_eq!((topology.rejected_peers.len(), topology.rejected_endpoints.len()), (1, 0));
     assert!(remotes(&node).is_empty());
     node.daemon.fit_in();
-    assert!(!node.daemon.cluster.state.should_retry);
+    assert!(!node.daemon.cluster.state.should_retry, "a retry without a change");
 }

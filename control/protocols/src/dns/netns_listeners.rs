@@ -90,8 +90,8 @@ impl NetnsListeners {
             let resident =
                 zones.model().resident(segment, &BackendTarget::Address(client, None))?;
             let spec = &resident.endpoint?.spec;
-            spec.name.starts_with(PODMAN_PREFIX).then_some(())?;
-            self.endpoints_by_netns.get(&spec.device.netns()?.to_string())
+            let netns = spec.device.netns().filter(|_| spec.name.starts_with(PODMAN_PREFIX))?;
+            self.endpoints_by_netns.get(&netns.to_string())
         };
         let other_segments = siblings().into_iter().flat_map(BTreeMap::values).copied();
         [segment].into_iter().chain(other_segments.filter(|id| *id != segment)).collect()

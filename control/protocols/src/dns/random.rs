@@ -18,6 +18,6 @@ impl RandomPool {
             let result = getrandom(self.0.as_mut_bytes(), GetRandomFlags::empty());
             debug_assert!(result.is_ok(), "{result:?}");
         }
-        self.0.pop().unwrap_or_default()
+        self.0.pop().expect("the pool is not empty")
     }
 }

@@ -252,7 +252,10 @@ impl Compiled {
         for number in first / BLOCK_PORTS..=last / BLOCK_PORTS {
             let key = PortBlock {
                 address: mapped(address),
-                protocol: if transport == Transport::Tcp { protocol::TCP } else { protocol::UDP },
+                protocol: match transport {
+                    Transport::Tcp => protocol::TCP,
+                    Transport::Udp => protocol::UDP,
+                },
                 number: number.to_le_bytes()[0],
                 zero: [0; 2],
             };

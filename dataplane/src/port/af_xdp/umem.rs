@@ -64,11 +64,13 @@ impl Umem {
         };
         // Kernels before 6.8 lack metadata, and those before 6.6 multi-buffer frames. Both give
         // EINVAL.
-        let fallbacks = [no_metadata, Layout { multi_buffer: false, ..no_metadata }];
-        fallbacks.into_iter().fold(register(all_features), |result, layout| match result {
-            Err(Error { source: Errno::INVAL, .. }) => register(layout),
-            result => result,
-        })
+        for layout in [all_features, no_metadata] {
+            match register(layout) {
+                Err(Error { source: Errno::INVAL, .. }) => {}
+                result => return result,
+            }
+        }
+        register(Layout { multi_buffer: false, ..no_metadata })
     }
 
     /// Adopts another process's registration of the same memory, from its [`anchor`](Self::anchor)

@@ -1,7 +1,7 @@
-//! Times of the control plane with a large configuration, or a full flow table.
+//! Times of the control plane with a large configuration.
 
 use std::io::{self, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,6 @@ use super::host::{Host, Port};
 use super::overlay;
 use super::rig::{Rig, TIMEOUT, longest, percentile, with_sockets};
 use crate::lab::network::{self, Kind};
-use crate::lab::peers::NETWORK;
 use crate::lab::{Error, query};
 
 const PEERS: u32 = 67;
@@ -40,7 +39,7 @@ pub(super) fn change(rig: &Rig<'_>, percent: usize) -> Result<Duration, Error> {
 }
 
 /// A percentile of the time of the slowest of these requests. `prepare` runs before each kind's repeats.
-fn slowest_change(
+pub(super) fn slowest_change(
     api: &Path,
     changes: &[(&str, &str, &str)],
     percent: usize,
@@ -119,51 +118,4 @@ fn peers_and_remotes() -> String {
         );
     }
     text
-}
-
-const SENDER_KIND: Kind = Kind::VethByPacketSockets;
-/// Each socket of a container sends to each of the next container, so that four of them have 44,100 flows.
-const SOCKETS: u16 = 105;
-const SENDERS: [u8; 4] = [2, 3, 4, 5];
-const MIN_FLOWS: u64 = 40_000;
-
-/// The first service of a network would affect all of its flows.
-const IDLE_SERVICE: &str =
-    "[[service]]\nname = \"idle\"\nnetwork = \"site\"\nports = [{ target = 80 }]\n";
-
-#[rustfmt::skip]
-const POLICY_CHANGES: [(&str, &str, &str); 4] = [
-    ("POST", "endpoints", r#"{"name": "e%", "network": "site", "kind": "memory"}"#),
-    ("PATCH", "endpoints/e%", r#"{"acl": ["deny any"]}"#),
-    ("POST", "services", r#"{"name": "s%", "network": "site", "ports": [{"target": 80}]}"#),
-    ("PATCH", "services/s%", r#"{"backends": [{"endpoint": "e%"}]}"#),
-];
-
-/// The median time of the slowest kind of change, while other endpoints have active flows through an ACL.
-pub(super) fn change_with_flows(rig: &Rig<'_>) -> Result<Duration, Error> {
-    let (mut containers, mut tables) = (Vec::new(), IDLE_SERVICE.to_owned());
-    for member in SENDERS {
-        let container = containers.push_mut(rig.lab.container(&format!("sender{member}"))?);
-        tables += &network::port(&NETWORK, SENDER_KIND, member, container);
-        tables += if member % 2 == 0 { "acl = [\"allow any\"]\n" } else { "" };
-    }
-    let host = Host::start(rig, Port::Created(SENDER_KIND), &tables)?;
-    let mut sockets = Vec::new();
-    for (container, member) in containers.iter().zip(SENDERS) {
-        let first = SocketAddr::new(NETWORK.member_ips(member)[0], 20_000);
-        let addresses =
-            || (0..SOCKETS).map(|offset| SocketAddr::new(first.ip(), first.port() + offset));
-        let bind = || addresses().map(UdpSocket::bind).collect::<io::Result<Vec<_>>>();
-        sockets.push((with_sockets(container.netns(), first, &bind)?, Vec::from_iter(addresses())));
-    }
-    let mut fill_table = || {
-        for ((senders, _), (_, targets)) in sockets.iter().zip(sockets.iter().cycle().skip(1)) {
-            for sender in senders {
-                targets.iter().for_each(|target| _ = sender.send_to(&[0], target));
-            }
-        }
-        Ok(rig.show(&host.api, "flows")?["total"].as_u64() >= Some(MIN_FLOWS))
-    };
-    let mut prepare = || rig.wait("40,000 flows", &mut fill_table).map(drop);
-    slowest_change(&host.api, &POLICY_CHANGES, 50, &mut prepare)
 }

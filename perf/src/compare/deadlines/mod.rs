@@ -4,6 +4,7 @@
 mod cluster;
 mod control;
 mod docker;
+mod flows;
 mod footprint;
 mod generator;
 mod host;
@@ -61,7 +62,7 @@ const ROWS: &[Row] = &[
     ("control", "API change, median", 10, |rig| control::change(rig, 50)),
     ("control", "API change, maximum", 500, |rig| control::change(rig, 100)),
     ("control", "reading the metrics of 1,003 ports", 100, control::metrics),
-    ("flows", "API change with 40,000 offloaded flows, median", 10, control::change_with_flows),
+    ("flows", "API change with 40,000 offloaded flows, median", 10, flows::change),
     ("size", "start with 500 networks", 10_000, control::networks),
     ("size", "publishing 10,000 ports", 1000, control::publish),
     ("overlay", "container moves", 1000, overlay::container_moves),

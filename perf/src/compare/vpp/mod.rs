@@ -1,6 +1,7 @@
 //! The pipeline against VPP: cycles per packet for the same frames, on the same core, alternately.
 
 mod process;
+mod runtime;
 mod scenario;
 
 use super::Comparison;

@@ -6,6 +6,7 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use super::runtime::Runtime;
 use super::scenario::{Scenario, Stream};
 use crate::cancel::Cancel;
 use crate::generator::replay;
@@ -148,58 +149,4 @@ fn startup_config(directory: &Path, [main, worker]: [usize; 2], plugin: Option<&
          api-segment {{ prefix {prefix} }}\n\
          plugins {{ plugin default {{ disable }} {plugin} }}\n"
     )
-}
-
-/// The worker's statistics since `clear runtime`.
-#[derive(Debug, Default, PartialEq)]
-struct Runtime {
-    /// TSC cycles in all nodes except the packet generator's.
-    cycles: f64,
-    /// Packets that the generator's interfaces have transmitted.
-    sent: u64,
-}
-
-impl Runtime {
-    /// Parses the output of `show runtime`.
-    fn parse(text: &str) -> Self {
-        let mut runtime = Self::default();
-        let worker = text.lines().skip_while(|line| !line.starts_with("Thread 1 "));
-        for (name, packets, cycles_each) in worker.filter_map(parse_node) {
-            if name.starts_with("pg") && name.ends_with("-tx") {
-                runtime.sent += packets;
-            } else if name != "pg-input" {
-                runtime.cycles += packets as f64 * cycles_each;
-            }
-        }
-        runtime
-    }
-}
-
-/// A node's name, packets, and cycles per packet. Its state may have several words.
-fn parse_node(line: &str) -> Option<(&str, u64, f64)> {
-    let words: Vec<&str> = line.split_whitespace().collect();
-    let [name, _, .., _calls, packets, _suspends, cycles, _per_call] = words[..] else {
-        return None;
-    };
-    Some((name, packets.parse().ok()?, cycles.parse().ok()?))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn vpp_runtime_sums_only_the_workers_forwarding_nodes() {
-        let text = "Thread 0 vpp_main (lcore 0)\n\
-                    ethernet-input  active  1  9  0  5.00e3  9.00\n\
-                    Thread 1 vpp_wk_0 (lcore 1)\n\
-                    Name  State  Calls  Vectors  Suspends  Clocks  Vectors/Call\n\
-                    ethernet-input  active  4  1000  0  1.25e1  250.00\n\
-                    l2-fwd  active  4  1000  0  7.50e0  250.00\n\
-                    pg-input  disabled  4  1000  0  9.00e1  250.00\n\
-                    pg1-output  active  4  1000  0  2.00e0  250.00\n\
-                    pg1-tx  active  4  998  0  3.00e1  250.00\n\
-                    a-process  any wait  9  0  0  4.00e5  0.00\n";
-        assert_eq!(Runtime::parse(text), Runtime { cycles: 22_000.0, sent: 998 });
-    }
 }

@@ -152,6 +152,13 @@ fn raw_socket(address: IpAddr) -> Result<OwnedFd, Errno> {
 }
 
 fn is_unreachable(error: Errno) -> bool {
-    matches!(error, Errno::NETUNREACH | Errno::HOSTUNREACH | Errno::CONNREFUSED)
-        || matches!(error, Errno::ACCESS | Errno::PROTO | Errno::MSGSIZE)
+    matches!(
+        error,
+        Errno::NETUNREACH
+            | Errno::HOSTUNREACH
+            | Errno::CONNREFUSED
+            | Errno::ACCESS
+            | Errno::PROTO
+            | Errno::MSGSIZE
+    )
 }

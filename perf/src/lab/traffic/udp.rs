@@ -53,8 +53,8 @@ pub(crate) fn replicated_round_trips(
             check_cancelled(cancel)?;
             request[..SEQUENCE_LEN].copy_from_slice(&sent.to_be_bytes());
             sent += 1;
-            let time = round_trip(&client, &request);
-            times.extend(time.map_err(socket_error("send a request to", address))?);
+            let result = round_trip(&client, &request);
+            times.extend(result.map_err(socket_error("send a request to", address))?);
         }
         Ok(RoundTrips::new(sent, times))
     };

@@ -1,0 +1,60 @@
+//! The time of a change while the flow table is full.
+
+use std::io;
+use std::net::{SocketAddr, UdpSocket};
+use std::time::Duration;
+
+use super::control::slowest_change;
+use super::host::{Host, Port};
+use super::rig::{Rig, with_sockets};
+use crate::lab::Error;
+use crate::lab::network::{self, Kind};
+use crate::lab::peers::NETWORK;
+
+const KIND: Kind = Kind::VethByPacketSockets;
+/// Each socket of a container sends to each of the next container, so that four of them have 44,100 flows.
+const SOCKETS: u16 = 105;
+const MEMBERS: [u8; 4] = [2, 3, 4, 5];
+const MIN_FLOWS: u64 = 40_000;
+
+/// The first service of a network would affect all of its flows.
+const IDLE_SERVICE: &str =
+    "[[service]]\nname = \"idle\"\nnetwork = \"site\"\nports = [{ target = 80 }]\n";
+
+#[rustfmt::skip]
+const CHANGES: [(&str, &str, &str); 4] = [
+    ("POST", "endpoints", r#"{"name": "e%", "network": "site", "kind": "memory"}"#),
+    ("PATCH", "endpoints/e%", r#"{"acl": ["deny any"]}"#),
+    ("POST", "services", r#"{"name": "s%", "network": "site", "ports": [{"target": 80}]}"#),
+    ("PATCH", "services/s%", r#"{"backends": [{"endpoint": "e%"}]}"#),
+];
+
+/// The median time of the slowest kind of change, while other endpoints have active flows through an ACL.
+pub(super) fn change(rig: &Rig<'_>) -> Result<Duration, Error> {
+    let (mut containers, mut tables) = (Vec::new(), IDLE_SERVICE.to_owned());
+    for member in MEMBERS {
+        let container = containers.push_mut(rig.lab.container(&format!("sender{member}"))?);
+        tables += &network::port(&NETWORK, KIND, member, container);
+        tables += if member % 2 == 0 { "acl = [\"allow any\"]\n" } else { "" };
+    }
+    let host = Host::start(rig, Port::Created(KIND), &tables)?;
+    let mut sockets = Vec::new();
+    for (container, member) in containers.iter().zip(MEMBERS) {
+        let first = SocketAddr::new(NETWORK.member_ips(member)[0], 20_000);
+        let addresses =
+            || (0..SOCKETS).map(|offset| SocketAddr::new(first.ip(), first.port() + offset));
+        let bind = || addresses().map(UdpSocket::bind).collect::<io::Result<Vec<_>>>();
+        sockets.push((with_sockets(container.netns(), first, &bind)?, Vec::from_iter(addresses())));
+    }
+    let mut fill_table = || {
+        for ((senders, _), (_, targets)) in sockets.iter().zip(sockets.iter().cycle().skip(1)) {
+            for sender in senders {
+                targets.iter().for_each(|target| _ = sender.send_to(&[0], target));
+            }
+        }
+        Ok(rig.show(&host.api, "flows")?["total"].as_u64() >= Some(MIN_FLOWS))
+    };
+    slowest_change(&host.api, &CHANGES, 50, &mut || {
+        rig.wait("40,000 flows", &mut fill_table).map(drop)
+    })
+}
