@@ -16,8 +16,8 @@ pub(crate) fn guard_name(device: &str) -> String {
 /// are recognised by NAT, which for SNAT is known only after routing. `docker_bridges` are accepted by name, because Docker's
 /// routed networks have no NAT.
 ///
-/// That second check is in a NAT chain, which costs nothing after a connection's first packet. Invalid packets skip such
-/// chains, so the forward chain decides about them.
+/// That second check is in a NAT chain, which costs nothing after a connection's first packet. Invalid packets and
+/// retransmissions skip such chains, so the forward chain drops those that have no SNAT.
 pub(crate) fn guard(
     device: &str,
     versions: &[bool],
@@ -42,19 +42,23 @@ pub(crate) fn guard(
         conditions.into_iter().map(accept).chain(by_device)
     };
     let version = |is_v4: &bool| Match::IsIpv4(*is_v4);
-    let invalid = || Match::State(state::INVALID);
+    let drop =
+        |is_v4, condition| Rule::new([version(is_v4), condition, Match::ToUnicast], Action::Drop);
+    let unchecked = versions.iter().flat_map(|is_v4| {
+        let repeated = drop(is_v4, Match::Status(status::CONFIRMED));
+        [drop(is_v4, Match::State(state::INVALID)), repeated.unless(Match::Status(status::SNAT))]
+    });
     let forward = accept_rules(vec![ESTABLISHED, Match::Status(status::DNAT)])
-        .chain(VIRTUAL_KINDS.map(|kind| accept(Match::InputKind(kind)).unless(invalid())))
         // With `br_netfilter`, the frames of a Linux bridge pass this hook too.
-        .chain([Rule::new([invalid(), Match::InputKind("bridge")], Action::Accept)
-            .if_same_device("bridged")])
+        .chain([accept(Match::InputKind("bridge")).if_same_device("bridged")])
+        .chain(unchecked)
+        .chain(VIRTUAL_KINDS.map(Match::InputKind).map(accept))
         .chain(versions.iter().map(|is_v4| Rule::new([version(is_v4)], Action::Drop)));
     // Some of the host's own packets have an input device here, such as those of tunnels.
     let exemptions = vec![ESTABLISHED, Match::Status(status::DNAT), Match::FromLocal];
-    let drop_rules = VIRTUAL_KINDS.into_iter().flat_map(|kind| {
-        let conditions = move |is_v4| [Match::InputKind(kind), version(is_v4), Match::ToUnicast];
-        versions.iter().map(move |is_v4| Rule::new(conditions(is_v4), Action::Drop))
-    });
+    let drop_rules = VIRTUAL_KINDS
+        .into_iter()
+        .flat_map(|kind| versions.iter().map(move |is_v4| drop(is_v4, Match::InputKind(kind))));
     let postrouting = accept_rules(exemptions).chain(drop_rules);
     let chain = |name, kind, hook, priority, rules| Chain { name, kind, hook, priority, rules };
     let chains = vec![

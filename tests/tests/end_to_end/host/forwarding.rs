@@ -53,7 +53,7 @@ fn a_bridge_of_another_program_works_beside_heddle_and_after_it() {
 }
 
 #[test]
-fn invalid_packets_pass_within_a_foreign_bridge_but_not_between_two() {
+fn packets_that_skip_nat_pass_within_a_foreign_bridge_but_not_between_two() {
     let mut setup = prepare_router(Plan::pair(""));
     setup.launch();
     setup.check(&[egress("a")]);
@@ -66,18 +66,24 @@ fn invalid_packets_pass_within_a_foreign_bridge_but_not_between_two() {
         UdpSocket::from(setup.netns(guest).run(open).unwrap().unwrap())
     });
     // For conntrack, an echo reply without a request is invalid.
-    let reaches = |receiver: &UdpSocket, [to, _]: Addresses| {
-        sender.send_to(&[0, 0, 0xff, 0xff, 0, 0, 0, 0], (to, 0)).unwrap();
+    let (reply, request) = ([0, 0, 0xff, 0xff, 0, 0, 0, 0], [8, 0, 0xf7, 0xff, 0, 0, 0, 0]);
+    let reaches = |message: [u8; 8], receiver: &UdpSocket, [to, _]: Addresses| {
+        sender.send_to(&message, (to, 0)).unwrap();
         receiver.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
         receiver.recv(&mut [0; 64]).is_ok()
     };
-    wait_until("the bridge forwards", || reaches(&neighbor, address(8, 3)));
+    wait_until("the bridge forwards", || reaches(reply, &neighbor, address(8, 3)));
     let unmasqueraded = probe("sender", OUTSIDE, PORT).is_blocked();
     setup.check(&[
         probe("stranger", gateway(9), PORT).reaches("host", Address(address(9, 2))),
         unmasqueraded,
     ]);
-    assert!(!reaches(&stranger, address(9, 2)));
+    assert!(!reaches(reply, &stranger, address(9, 2)));
+    // With `br_netfilter`, the bridged request gets the conntrack entry that the routed one finds.
+    for next_hop in [address(8, 3), gateway(8)] {
+        setup.run("sender", &format!("ip route replace default via {}", next_hop[0]));
+        assert!(!reaches(request, &stranger, address(9, 2)), "via {}", next_hop[0]);
+    }
     setup.nft(&setup.run("host", "echo flush ruleset; nft list ruleset"));
 }
 

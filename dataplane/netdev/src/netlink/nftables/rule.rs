@@ -21,6 +21,8 @@ pub mod state {
 
 /// The bits of [`Match::Status`].
 pub mod status {
+    /// It is in the conntrack table, so its first packet has passed.
+    pub const CONFIRMED: u32 = 1 << 3;
     /// The connection's source is translated.
     pub const SNAT: u32 = 1 << 4;
     /// Its destination is translated.
