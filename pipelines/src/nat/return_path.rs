@@ -15,6 +15,7 @@ use std::ops::ControlFlow::{Break, Continue};
 use dataplane::ids::MacAddr;
 use dataplane::memory::Packet;
 use dataplane::pipeline::{Egress, Step, Trace, Verdict};
+use dataplane::wire::protocol;
 use dataplane::wire::tcp::{ACK, SYN};
 
 use super::published::RELAY_MAC;
@@ -88,17 +89,16 @@ pub(crate) fn request<T: Trace>(
 }
 
 /// Whether a packet from the gateway's address needs an entry. A masquerade with random ports, such as kube-proxy's, also
-/// chooses those of peers' connections and of health checks. The replies of the host's servers need none.
+/// chooses those of peers' connections and of health checks. The replies of the host's UDP servers look like requests, and keep their port.
 pub(crate) fn shares_port(state: &WorkerState, from: &Origin<'_>, packet: &Packet) -> bool {
     // An ICMP error may be about a connection with an entry.
     let Classified::Flow(flow, _) = Classified::of(packet) else { return true };
     let (Ends { source, destination: remote }, protocol) = (flow.ends, flow.headers.protocol);
     let lookup = SnatLookup { segment: from.segment, protocol, own: source, remote };
-    let (connections, now) = (&state.connections, state.tick);
+    let may_open = protocol != protocol::TCP || flow.flags & (SYN | ACK) == SYN;
     SNAT_PORTS.contains(&source.port) && from.has_health_checks()
-        || MAPPED_PORTS.contains(&source.port) && flow.flags & (SYN | ACK) == SYN
-        || connections.outward(&lookup, SnatAddress::Own, now).is_some()
-        || connections.inward(protocol, remote, (source, SnatAddress::Own), now).is_some()
+        || MAPPED_PORTS.contains(&source.port) && may_open
+        || state.connections.outward(&lookup, SnatAddress::Own, state.tick).is_some()
 }
 
 fn insert(

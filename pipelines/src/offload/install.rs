@@ -269,12 +269,7 @@ impl Installer {
         let reply_flow = self.table.of_connection(&sent.reversed());
         // Discard events from before the conntrack entry existed: they are not replies to it.
         reply_flow.filter(|_| self.is_undecided).map(|entry| entry.take_events(drop));
-        // A new return path can lead to another host with the same socket.
-        let is_diverted = |entry: &Entry<'_>| {
-            self.is_undecided && entry.decision().result.device != ingress.device
-        };
-        let outdated = reply_flow.filter(|entry| conflicts(entry, ingress) || is_diverted(entry));
-        outdated.into_iter().for_each(supersede);
+        reply_flow.filter(|entry| conflicts(entry, ingress)).into_iter().for_each(supersede);
         // A new backend's flow for any ports is in the table until the revalidation.
         let wildcard_flow = self.table.get(&sent.any_ports().reversed());
         wildcard_flow.filter(|entry| conflicts(entry, ingress.any_ports())).inspect(Entry::retire);
