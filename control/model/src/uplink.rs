@@ -88,7 +88,7 @@ pub(crate) struct UplinkSpec<'d> {
     vlans: BTreeMap<Vid, Ageing>,
 }
 
-/// The MAC ageing time that a network sets for a segment. The greatest value applies.
+/// The MAC ageing time that a network sets for a segment. The variants are in ascending order of precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Ageing {
     /// Set by a trunk network. Among trunks, the longest time wins.

@@ -2,43 +2,19 @@
 //! or back in according to local results and peers' reports.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::sync::Arc;
 
 use config::Check;
 use config::service::{BackendTarget, State};
 use dataplane::ids::PortId;
 use dataplane::wire::protocol;
-use model::{BackendStatus, Change, Inventory, Model, Plan, Service};
+use model::{Change, Inventory, Model, Plan, Service};
 use protocols::health::{CheckResult, CheckResults, Target};
 use protocols::host_stack::HealthWatch;
-use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use crate::plane::Plane;
 use crate::{Switch, SwitchError};
-
-/// The health of a backend.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct Health {
-    /// Whether the backend is up, after the required number of consecutive check results.
-    pub is_up: bool,
-    /// The result of the last check: `answered`, or the failure.
-    pub last: String,
-}
-
-impl From<&CheckResult> for Health {
-    fn from(result: &CheckResult) -> Self {
-        let last = result.ailment.map_or("answered".to_owned(), |failure| failure.to_string());
-        Self { is_up: result.is_up, last }
-    }
-}
-
-impl fmt::Display for Health {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ({})", if self.is_up { "up" } else { "down" }, self.last)
-    }
-}
 
 #[derive(Debug, Default)]
 pub(crate) struct BackendHealth {
@@ -55,21 +31,6 @@ pub(crate) struct BackendHealth {
 }
 
 impl Switch {
-    /// The result of this host's check of a backend, or else the failure that the backend's own host
-    /// reports. Hosts report failures only, so a healthy remote backend has none.
-    pub fn backend_health(
-        &self,
-        service: &Service,
-        backend: &BackendTarget,
-        status: BackendStatus,
-    ) -> Option<Health> {
-        self.finding(&service.spec.name, backend).map(Health::from).or_else(|| {
-            let host = self.inventory.model().host(service.segment, backend);
-            let host = host.filter(|_| status.is_failing)?;
-            Some(Health { is_up: false, last: format!("reported by {host}") })
-        })
-    }
-
     /// The latest result of this host's check of a backend.
     pub fn finding(&self, service: &str, backend: &BackendTarget) -> Option<&CheckResult> {
         self.health.latest(service, backend)

@@ -9,7 +9,7 @@
 //! | [`compile`] | compiles the model into forwarding tables |
 //! | [`plane`], `cores` | packet memory, workers and their CPUs, devices, XDP attach |
 //! | [`adjacency`], `peers`, `next_hops`, `path_mtu`, [`sa`] | per-peer state outside the model: next hops, path MTUs, ESP SAs |
-//! | `backends`, `conntrack_usage` | health and connection counts of service backends |
+//! | `backends`, `health`, `conntrack_usage` | health and connection counts of service backends |
 //! | `service_removal` | resets a service's connections ahead of its removal |
 //! | `multicast` | IGMP and MLD snooping |
 //! | [`host_network`], `host_routes` | routes, NAT and published ports in the host's kernel |
@@ -28,7 +28,8 @@ mod cores;
 pub mod duplicates;
 mod error;
 mod handoff;
-pub mod host_network;
+pub mod health;
+mod host_network;
 mod host_routes;
 mod multicast;
 mod next_hops;
@@ -42,8 +43,8 @@ mod service_removal;
 pub mod spoofing;
 pub mod underlay_link;
 
-pub use backends::Health;
 pub use error::SwitchError;
+pub use health::Health;
 pub use service_removal::AbortedConnections;
 
 use std::rc::Rc;

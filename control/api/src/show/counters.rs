@@ -330,7 +330,7 @@ mod tests {
             .chain(learned)
             .chain(balanced);
         for name in names.chain(["stations".to_owned()]) {
-            assert!(descriptions::of(&name).ends_with('.'), "{name}");
+            assert!(descriptions::all()[&name].ends_with('.'), "{name}");
         }
     }
 

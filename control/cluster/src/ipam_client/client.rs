@@ -199,7 +199,9 @@ impl<T: AllocTransport> AllocClient<T> {
             self.next_review = Some(Instant::now() + STORE_RETRY_INTERVAL);
             return Err(store_failed(&error));
         }
-        self.next_review.take_if(|_| matches!(grant, Grant::All(_)));
+        if matches!(grant, Grant::All(_)) {
+            self.next_review = None;
+        }
         Ok(grant)
     }
 }

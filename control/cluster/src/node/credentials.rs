@@ -112,11 +112,17 @@ pub(crate) fn boot_epoch_after(previous: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{HostId, Role};
 
     #[test]
     fn boot_epoch_rises_even_if_the_clock_is_behind() {
-        let current = boot_epoch_after(0);
-        assert!(current > 1_700_000_000_000_000);
-        assert_eq!(boot_epoch_after(10 * current), 10 * current + 1);
+        let addr = "192.0.2.1:7946".parse().unwrap();
+        let (host, role, authority, certificate) =
+            (HostId(1), Role::Worker, String::new(), String::new());
+        let credentials =
+            NodeCredentials::new(Admission { host, role, authority, certificate }, addr, addr);
+        assert!(credentials.boot_epoch > 1_700_000_000_000_000);
+        let future_epoch = 10 * credentials.boot_epoch;
+        assert_eq!(boot_epoch_after(future_epoch), future_epoch + 1);
     }
 }

@@ -16,6 +16,7 @@
 use super::RaftOperation;
 use super::catalog::{CATALOG_VERSION, CatalogChange};
 use super::members::Change;
+use crate::ipam::allocator::AllocRequest;
 
 /// This build's protocol version. It interoperates with the previous one.
 pub const VERSION: u32 = if cfg!(feature = "next") { 3 } else { 2 };
@@ -25,16 +26,43 @@ pub(crate) const CA_ROTATION: u32 = 2;
 
 /// The protocol version that introduced a command. A new command gets a higher one than all before.
 pub(crate) fn required_version(operation: &RaftOperation) -> u32 {
-    let changes_catalog = |op| CatalogChange::of(op).is_some();
     match operation {
-        RaftOperation::Serve(request) if request.asks.iter().any(changes_catalog) => {
-            CATALOG_VERSION
+        RaftOperation::Serve(request) => {
+            request.asks.iter().map(operation_version).max().unwrap_or(1)
         }
-        // An empty cluster lacks no version, so this holds back only a CA rotation.
-        RaftOperation::Change(Change::Found { .. }) => CA_ROTATION,
-        RaftOperation::Serve(_) | RaftOperation::Change(_) | RaftOperation::Turn { .. } => 1,
+        RaftOperation::Change(change) => change_version(change),
+        RaftOperation::Turn { .. } => 1,
         #[cfg(feature = "next")]
         RaftOperation::Renew(_) => 3,
+    }
+}
+
+/// Exhaustive, like [`change_version`], so that a new command does not compile without a version.
+fn operation_version(op: &AllocRequest) -> u32 {
+    match op {
+        _ if CatalogChange::of(op).is_some() => CATALOG_VERSION,
+        AllocRequest::Review
+        | AllocRequest::Attend { .. }
+        | AllocRequest::CreateNetwork { .. }
+        | AllocRequest::RemoveNetwork { .. }
+        | AllocRequest::Lease { .. }
+        | AllocRequest::Claim { .. }
+        | AllocRequest::Return { .. }
+        | AllocRequest::Publish { .. }
+        | AllocRequest::Unpublish { .. } => 1,
+    }
+}
+
+fn change_version(change: &Change) -> u32 {
+    match change {
+        // An empty cluster lacks no version, so this holds back only a CA rotation.
+        Change::Found { .. } => CA_ROTATION,
+        Change::Admit(_)
+        | Change::Update { .. }
+        | Change::Rotate { .. }
+        | Change::Appoint { .. }
+        | Change::Dismiss(_)
+        | Change::Configure(_) => 1,
     }
 }
 

@@ -2,10 +2,12 @@
 //! and the manual's key tables are generated from it.
 
 pub(crate) mod shape;
+mod suggest;
 
 use serde_json::{Map, Value, json};
 
 use self::shape::Shape;
+pub(crate) use self::suggest::nearest;
 
 /// The keys of a table.
 #[derive(Debug)]
@@ -119,39 +121,5 @@ impl KeySpec {
             json["default"] = default();
         }
         json
-    }
-}
-
-/// The "did you mean" suggestion for `word`: the candidate with the smallest edit distance, if that
-/// is 1 or at most a third of the word's length.
-pub(crate) fn nearest<'c>(
-    word: &str,
-    candidates: impl Iterator<Item = &'c str>,
-) -> Option<&'c str> {
-    // No key is that long, and the distance costs the product of the lengths.
-    let length = word.chars().take(64).count();
-    if length == 64 {
-        return None;
-    }
-    let word = word.to_lowercase();
-    let distance = |candidate: &&str| strsim::damerau_levenshtein(&word, candidate);
-    let closest = candidates.min_by_key(distance)?;
-    (distance(&closest) <= (length / 3).max(1)).then_some(closest)
-}
-
-#[cfg(test)]
-mod tests {
-    use crate::{NETWORK, PORT};
-
-    #[test]
-    fn typos_get_a_suggestion() {
-        assert_eq!(NETWORK.nearest("subnet"), Some("subnets"));
-        assert_eq!(NETWORK.nearest("MTU"), Some("mtu"));
-        assert_eq!(NETWORK.nearest("isloated"), Some("isolated"));
-        assert_eq!(NETWORK.nearest("vlans"), Some("vlan"));
-        assert_eq!(NETWORK.nearest("parnet"), Some("parent"));
-        assert_eq!(PORT.nearest("oi"), Some("io"));
-        assert_eq!(NETWORK.nearest("colour"), None);
-        assert_eq!(NETWORK.nearest(&"x".repeat(1 << 20)), None);
     }
 }

@@ -91,7 +91,7 @@ impl RemoteServices {
         if is_present {
             let spec = config::Service::from_other(service.body.clone());
             let first =
-                |problems: Vec<_>| problems.iter().take(1).map(Problem::to_string).collect();
+                |problems: Vec<_>| problems.first().map_or(String::new(), Problem::to_string);
             advertised.insert(key, spec.map_err(first));
         } else {
             advertised.remove(&key);

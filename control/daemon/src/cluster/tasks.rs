@@ -118,7 +118,8 @@ impl RemoteHosts {
         let (model, records) = (local.model(), local.plugin_data().records());
         let local_tasks = || records.iter().filter(|(id, _)| id.table == TASK_TABLE);
         for (id, value) in local_tasks() {
-            vni_of(model, &id.network).inspect(|vni| tasks.insert(*vni, value.as_bytes()));
+            let Some(vni) = vni_of(model, &id.network) else { continue };
+            tasks.insert(vni, value.as_bytes());
         }
         if local_tasks().next().is_some() {
             for endpoint in model.endpoints.values() {

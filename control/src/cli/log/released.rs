@@ -52,7 +52,7 @@ const MODULES: &[(&str, &str)] = &[
     ("cluster::contact", "cluster::node::session"),
     ("cluster::library", "cluster::records::replica"),
     ("cluster::library::talk", "cluster::records::replica::sync_session"),
-    ("cluster::line", "cluster::rpc::transport"),
+    ("cluster::line", "cluster::node::rpc_server"),
     ("cluster::manager", "cluster::raft::manager"),
     ("cluster::member", "cluster::node::lifecycle"),
     ("cluster::pulse", "cluster::node::gossip_transport"),

@@ -149,10 +149,13 @@ pub(crate) async fn sync_from(
                 continue;
             }
         };
-        let Some(Some(response)) = response else {
-            let has_failed = response.is_none();
-            session.known.take_if(|_| has_failed);
-            sleep(if has_failed { FAILOVER_DELAY } else { MIN_POLL_INTERVAL }).await;
+        let Some(response) = response else {
+            session.known = None;
+            sleep(FAILOVER_DELAY).await;
+            continue;
+        };
+        let Some(response) = response else {
+            sleep(MIN_POLL_INTERVAL).await;
             continue;
         };
         let mut holds = Vec::new();

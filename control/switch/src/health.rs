@@ -1,0 +1,49 @@
+//! The health of a service backend as the API reports it.
+
+use std::fmt;
+
+use config::service::BackendTarget;
+use model::{BackendStatus, Service};
+use protocols::health::CheckResult;
+use serde::{Deserialize, Serialize};
+
+use crate::Switch;
+
+/// The health of a backend.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct Health {
+    /// Whether the backend is up, after the required number of consecutive check results.
+    pub is_up: bool,
+    /// The result of the last check: `answered`, or the failure.
+    pub last: String,
+}
+
+impl Switch {
+    /// The result of this host's check of a backend, or else the failure that the backend's own host
+    /// reports. Hosts report failures only, so a healthy remote backend has none.
+    pub fn backend_health(
+        &self,
+        service: &Service,
+        backend: &BackendTarget,
+        status: BackendStatus,
+    ) -> Option<Health> {
+        self.finding(&service.spec.name, backend).map(Health::from).or_else(|| {
+            let host = self.inventory.model().host(service.segment, backend);
+            let host = host.filter(|_| status.is_failing)?;
+            Some(Health { is_up: false, last: format!("reported by {host}") })
+        })
+    }
+}
+
+impl From<&CheckResult> for Health {
+    fn from(result: &CheckResult) -> Self {
+        let last = result.ailment.map_or("answered".to_owned(), |failure| failure.to_string());
+        Self { is_up: result.is_up, last }
+    }
+}
+
+impl fmt::Display for Health {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} ({})", if self.is_up { "up" } else { "down" }, self.last)
+    }
+}
