@@ -42,7 +42,6 @@ pub(super) const LEGEND: &str = "\
 #[cfg(test)]
 mod tests {
     use super::super::tests::document;
-    use super::*;
 
     #[test]
     fn text_report_lists_figures_and_unavailable_subjects() {
