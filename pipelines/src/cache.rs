@@ -1,17 +1,16 @@
-//! A worker's flow cache: repeats the walk's decision for the later packets of a TCP or UDP flow that
-//! passes NAT or an ACL.
+//! A worker's flow cache: repeats the slow path's decision for the later packets of a TCP or UDP flow that passes NAT or an ACL.
 //!
-//! As for [offload](crate::offload), a [`Decision`] is a packet's headers before and after its walk. It is
-//! repeated only while all that the walk has read is unchanged, so results are the same with and without the cache:
+//! As for [offload](crate::offload), a [`Decision`] is a packet's headers before and after the slow path. It is repeated only while all
+//! that the slow path has read is unchanged, so results are the same with and without the cache:
 //!
-//! | the walk reads | the cache |
+//! | the slow path reads | the cache |
 //! |---|---|
 //! | addresses, ports, DSCP, ingress port | has them in its key |
 //! | the tables and the clock's second | is emptied when they change |
 //! | conntrack entries | compares their state words for every packet |
-//! | state without a witness, by the declarations in `stateful` | leaves such packets to the walk, and is emptied when there are more of them |
+//! | state that `stateful` declares uncacheable | leaves such packets to the slow path, and is emptied when there are more of them |
 //! | the length | checks the MTU for every packet |
-//! | SYN, FIN and RST; a TTL of 1; a bad IPv4 header checksum; learned MAC addresses; anything on the way to the gateway or a relay | leaves such packets to the walk |
+//! | SYN, FIN and RST; a TTL of 1; a bad IPv4 header checksum; learned MAC addresses; anything on the way to the gateway or a relay | leaves such packets to the slow path |
 //!
 //! With too many misses, as in a scan or with more flows than it holds, the cache pauses.
 
@@ -38,11 +37,11 @@ use crate::tables::services::Listener;
 use crate::tables::{Role, Tables};
 use crate::{acl, egress, stateful};
 
-/// Whether to use the cache for the next packets of an origin: they can be cached, and their walk costs more than a
+/// Whether to use the flow cache for the next packets from this ingress port: they can be cached, and the slow path costs more than a
 /// lookup.
 #[inline(always)]
 pub(crate) fn admits(state: &mut WorkerState, from: &Origin<'_>, packets: usize) -> bool {
-    stateful::has_witnessed_stage(state, from)
+    stateful::has_cacheable_stage(state, from)
         && has_static_macs(from)
         && state.cache.as_mut().is_some_and(|cache| cache.admits(packets))
 }
@@ -52,8 +51,7 @@ fn has_static_macs(from: &Origin<'_>) -> bool {
     !from.port.learns && matches!(from.port.role, Role::Endpoint(_) | Role::Tunnel(_))
 }
 
-/// Rewrites a packet as the walk would and returns its egress, if its flow is cached and `accepts` approves that
-/// egress.
+/// Rewrites a packet as the slow path would and returns its egress, if its flow is cached and `accepts` approves that egress.
 #[inline(always)]
 pub(crate) fn forward(
     state: &WorkerState,
@@ -62,13 +60,12 @@ pub(crate) fn forward(
     accepts: impl FnOnce(Egress) -> bool,
 ) -> Option<Egress> {
     let context = Context::new(from.id, from.segment, None);
-    state
-        .cache
-        .as_ref()?
-        .replay(context, packet, |outcome| is_current(state, outcome) && accepts(outcome.egress))
+    state.cache.as_ref()?.replay(context, packet, |outcome| {
+        is_conntrack_unchanged(state, outcome) && accepts(outcome.egress)
+    })
 }
 
-/// Walks a packet that has missed, and records the decision if it can be repeated.
+/// Passes a packet that missed the cache through the slow path, and caches the forwarding decision if it can be repeated.
 #[inline(never)]
 pub(crate) fn record(
     state: &mut WorkerState,
@@ -81,11 +78,11 @@ pub(crate) fn record(
     let old_headers = note_miss(state, packet);
     let allowed_misses = u32::from(is_from_non_backend(from, addresses, packet));
     let step = walk(state, packet);
-    // Only a bridged packet reaches the end of the walk.
+    // Only a bridged packet reaches the end of the slow path.
     if let Continue(Verdict::Forward(egress)) = step
         && has_static_macs(from)
         && !published::is_from_host(from, addresses)
-        && !stateful::reads_unwitnessed(state, from, packet.data(), packet.layers)
+        && !stateful::uncacheable_stage_reads(state, from, packet.data(), packet.layers)
         && configured_port(tables, egress.segment, packet) == Some(egress.port)
     {
         let context = Context::new(from.id, from.segment, None);
@@ -112,7 +109,7 @@ pub(crate) fn deliver(
     }
     Emitted::of(packets, |packet| {
         let context = Context::new(packet.in_port, egress.segment, Some(egress.port));
-        let is_valid = |outcome: &Outcome| is_current(state, outcome);
+        let is_valid = |outcome: &Outcome| is_conntrack_unchanged(state, outcome);
         if state.cache.as_ref().and_then(|cache| cache.replay(context, packet, is_valid)).is_none()
         {
             let old_headers = note_miss(state, packet);
@@ -124,11 +121,11 @@ pub(crate) fn deliver(
 }
 
 #[inline(always)]
-fn is_current(state: &WorkerState, outcome: &Outcome) -> bool {
+fn is_conntrack_unchanged(state: &WorkerState, outcome: &Outcome) -> bool {
     state.connections.holds(outcome.connection) && state.flows.holds(outcome.flow)
 }
 
-/// Counts a cache miss, resets the record of conntrack lookups, and parses the packet before its walk.
+/// Counts a cache miss, resets the record of conntrack lookups, and parses the packet before the slow path rewrites it.
 #[inline(never)]
 fn note_miss(state: &mut WorkerState, packet: &Packet) -> Option<Segment> {
     if let Some(cache) = &mut state.cache {
@@ -136,8 +133,9 @@ fn note_miss(state: &mut WorkerState, packet: &Packet) -> Option<Segment> {
     }
     state.connection_reads.take();
     state.flow_reads.take();
-    let is_steady = |segment: &Segment| segment.tcp_flags & (tcp::SYN | tcp::FIN | tcp::RST) == 0;
-    Segment::parse(DeviceId::NONE, packet.data()).filter(is_steady)
+    let is_mid_connection =
+        |segment: &Segment| segment.tcp_flags & (tcp::SYN | tcp::FIN | tcp::RST) == 0;
+    Segment::parse(DeviceId::NONE, packet.data()).filter(is_mid_connection)
 }
 
 /// Caches the decision for a missed packet. `allowed_misses` is the number of NAT lookups that are allowed to have found nothing.
@@ -154,8 +152,8 @@ fn insert(
     let reads = witness(state.connection_reads.get(), allowed_misses)
         .zip(witness(state.flow_reads.get(), 0));
     let outcome = reads.map(|(connection, flow)| Outcome { egress, connection, flow });
-    // A packet that has changed a conntrack state word is not typical of its flow.
-    if let Some(outcome) = outcome.filter(|outcome| is_current(state, outcome))
+    // A packet that has changed its connection's conntrack state is not typical of its flow, so it is not cached.
+    if let Some(outcome) = outcome.filter(|outcome| is_conntrack_unchanged(state, outcome))
         && let Some(cache) = &mut state.cache
         && let Some(old_headers) = old_headers
         && let Some(new_headers) = Segment::parse(DeviceId::NONE, packet.data())
@@ -165,13 +163,13 @@ fn insert(
     }
 }
 
-/// The state word that a decision depends on in one conntrack table; `None` if there are several.
+/// The conntrack entry state that a cached decision depends on in one table; `None` if it depends on several entries.
 fn witness(Reads { count, last: last_witness }: Reads, allowed_misses: u32) -> Option<Witness> {
     (count <= allowed_misses + u32::from(last_witness != Witness::NONE)).then_some(last_witness)
 }
 
-/// Whether NAT's first lookup is for a backend's reply, and the sender is no backend. No such connection
-/// can be created under these tables.
+/// Whether NAT's first conntrack lookup, which is for a backend's reply, must miss because the sender is not a backend. That holds until
+/// the tables change.
 fn is_from_non_backend(from: &Origin<'_>, addresses: MacAddresses, packet: &Packet) -> bool {
     let sender = || {
         let headers = Headers::of(packet)?;

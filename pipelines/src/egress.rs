@@ -19,8 +19,8 @@ pub fn confine(segment: SegmentId, egress: Egress) -> Step {
     if segment == egress.segment { Continue(()) } else { Break(Verdict::Drop(drops::STALE_EGRESS)) }
 }
 
-/// Drops a packet that exceeds the port's MTU, or a GSO packet whose segments do. The walk has already checked
-/// unicast packets, but not the copies of a flood.
+/// Drops a packet that exceeds the port's MTU, or a GSO packet whose segments do. The pipeline has already checked unicast packets, but not
+/// the copies of a flood.
 #[inline(always)]
 pub fn fit(port: &Port, egress: Egress, packet: &Packet) -> Step {
     let fits = fits(port, egress.segment, packet);
@@ -35,7 +35,7 @@ pub fn fits(port: &Port, segment: SegmentId, packet: &Packet) -> bool {
         || each_segment_fits(room(port, segment, packet).bytes(), packet)
 }
 
-/// Whether a packet, or each of its GSO segments, fits an MTU that [`room`] has returned.
+/// Whether a packet, or each of its GSO segments, fits `mtu`, which is the port's effective MTU from [`room`].
 #[inline(always)]
 pub(crate) fn is_within(mtu: u16, packet: &Packet) -> bool {
     packet.len() <= usize::from(mtu) + ethernet::HEADER_LEN || each_segment_fits(mtu, packet)

@@ -2,7 +2,7 @@
 //!
 //! It takes the packets of endpoints and peers that no [stateful](crate::stateful) stage reads. Each step returns how many
 //! packets, from the first on, it has accepted. No step drops, learns or answers, and only the last one
-//! changes a packet, so the first packet that is not accepted takes the [`walk`](crate::walk) as if there
+//! changes a packet, so the first packet that is not accepted takes the [slow path](crate::walk) as if there
 //! were no fast path. A step repeats its lookups only when a frame's addresses differ from the previous one's.
 
 use std::net::IpAddr;
@@ -27,7 +27,6 @@ use crate::stateful::{self, Ports, Selection};
 use crate::tables::fdb::{Entry, Key};
 use crate::tables::{Role, Tables};
 
-/// The fields of a frame that the later steps need.
 #[derive(Clone, Copy)]
 pub(crate) struct Frame {
     destination: Key,
@@ -50,15 +49,15 @@ impl Sender {
     const NONE: Self = Self { mac_key: Key::NONE, address: Address::UNSPECIFIED };
 }
 
-/// How many packets, from the first on, have passed the first step and all steps.
+/// The numbers of leading packets that the fast path has parsed, and for which it has reached a verdict.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Progress {
     pub(crate) parsed: usize,
     pub(crate) decided: usize,
 }
 
-/// Appends the verdicts of the first packets that come from `from`. `frames` is scratch space. `confirm` is
-/// the caller's own step, which gets the packets unchanged, with their verdicts.
+/// Appends the fast path's verdicts for the leading packets that share the ingress context `from`. `frames` is scratch space. `confirm` is
+/// the caller's final check: it gets the unchanged packets with their verdicts, and returns how many it accepts.
 #[inline(always)]
 pub(crate) fn decide(
     state: &WorkerState,
@@ -149,22 +148,24 @@ fn parse(
         let sender = Sender { mac_key: Key::of_unicast(segment, source), address };
         *frame =
             Frame { destination: Key::of_unicast(segment, destination), sender, len: bytes.len() };
-        let is_read = || stateful::reads_packet(state, from, bytes, layers);
-        let may_be_read = |ports| filter.is_some_and(|filter| filter.select(ports));
-        let is_refused = match layers.protocol {
+        let needs_stateful_stage = || stateful::reads_packet(state, from, bytes, layers);
+        let may_need_stateful_stage = |ports| filter.is_some_and(|filter| filter.select(ports));
+        let needs_slow_path = match layers.protocol {
             protocol::TCP => {
                 let (tcp, _) = split::<tcp::Header>(transport)?;
                 tcp.has(tcp::SYN)
-                    || may_be_read([tcp.source_port, tcp.destination_port]) && is_read()
+                    || may_need_stateful_stage([tcp.source_port, tcp.destination_port])
+                        && needs_stateful_stage()
             }
             protocol::UDP => {
                 let (udp, _) = split::<udp::Header>(transport)?;
-                may_be_read([udp.source_port, udp.destination_port]) && is_read()
+                may_need_stateful_stage([udp.source_port, udp.destination_port])
+                    && needs_stateful_stage()
             }
-            _ => filter.is_some() && is_read(),
+            _ => filter.is_some() && needs_stateful_stage(),
         };
         packet.layers = layers;
-        (!is_refused).then_some(())
+        (!needs_slow_path).then_some(())
     };
     packets.iter_mut().zip(frames).map_while(|(packet, frame)| accept(packet, frame)).count()
 }
@@ -184,7 +185,7 @@ fn ip_header(frame: &[u8], ethertype: u16) -> Option<(Layers, Address, &[u8])> {
     }
 }
 
-/// The frame in a VXLAN packet with this mark, if nothing but its outer headers has to be removed.
+/// The inner frame of a VXLAN packet with this outer source address and VNI, if it only needs its outer headers removed.
 #[inline(always)]
 fn inner_frame(address: IpAddr, port: u16, mark: outer::Mark, packet: &Packet) -> Option<&[u8]> {
     if packet.offload.checksum == Checksum::Partial {
@@ -208,12 +209,12 @@ fn prefetch(state: &WorkerState, tables: &Tables, from: &Origin<'_>, frames: &[F
             fdb.prefetch(frame.destination);
         }
     }
-    if tables.stations.len() > MAX_CACHED_MACS {
+    if tables.stations.len() > MAX_MACS_IN_CPU_CACHE {
         frames.iter().for_each(|frame| tables.stations.prefetch(frame.destination));
     }
 }
 
-/// Accepts frames whose sender passes anti-spoofing, and has nothing new to be learned.
+/// Accepts the frames whose sender passes anti-spoofing and needs no MAC learning.
 fn admit(state: &WorkerState, tables: &Tables, from: &Origin<'_>, mut frames: &[Frame]) -> usize {
     if let Some(identity) = from.port.identity.as_deref() {
         let mac = identity.mac.to_u64();
@@ -223,7 +224,7 @@ fn admit(state: &WorkerState, tables: &Tables, from: &Origin<'_>, mut frames: &[
     }
     if from.outer > 0 {
         frames = take_while_sender(frames, |sender| {
-            // NAT treats this MAC address as a peer's own, even if a remote endpoint has it.
+            // NAT reserves this source MAC address for packets that peers relay, even if a remote endpoint is configured with it.
             sender.mac_key.mac_word() != RELAY_MAC.to_u64()
                 && decap::is_peer_endpoint(tables, from, sender.mac_key, Some(sender.address))
         });
@@ -236,7 +237,6 @@ fn admit(state: &WorkerState, tables: &Tables, from: &Origin<'_>, mut frames: &[
     frames.len()
 }
 
-/// The leading frames whose senders `accepts` approves.
 #[inline(never)]
 fn take_while_sender(frames: &[Frame], accepts: impl Fn(&Sender) -> bool) -> &[Frame] {
     let mut previous = &Sender::NONE;
@@ -273,7 +273,7 @@ fn forward(
         }
         (frame.len <= max_len).then_some(egress)
     };
-    // Writing into place is cheaper than pushing.
+    // Overwriting preallocated verdicts is cheaper than pushing each one.
     let start = verdicts.len();
     verdicts.resize(start + frames.len(), Verdict::Drop(drops::NO_NETWORK));
     let slots = verdicts[start..].iter_mut().zip(frames);
@@ -293,4 +293,4 @@ fn decapsulate(from: &Origin<'_>, packets: &mut [Packet]) {
 }
 
 /// A static FDB up to this size stays in the second-level cache.
-const MAX_CACHED_MACS: usize = 4096;
+const MAX_MACS_IN_CPU_CACHE: usize = 4096;

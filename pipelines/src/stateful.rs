@@ -1,10 +1,10 @@
-//! The stages that read more of a packet than its addresses: its ports, or connection state. Each declares here which
-//! packets those are, and the shortcuts around the [walk](crate::walk) derive from that what they may take.
+//! The stages that read more of a packet than its addresses: its ports, or connection state. Each declares here which packets those are,
+//! which determines the packets that may bypass the [full pipeline](crate::walk).
 //!
 //! | shortcut | takes | asks |
 //! |---|---|---|
 //! | fast path | a bridged packet that no stage reads | [`selection`] for a run, then [`reads_packet`] |
-//! | flow cache | a bridged packet that only witnessed stages read | [`has_witnessed_stage`], [`reads_unwitnessed`] |
+//! | flow cache | a bridged packet that only cacheable stages read | [`has_cacheable_stage`], [`uncacheable_stage_reads`] |
 //! | offload for any ports | two addresses whose packets no stage reads | [`reads_pair`] |
 //!
 //! A declaration may include packets that its stage leaves alone, which only costs time. A *bridged* packet is unicast
@@ -25,26 +25,26 @@ use crate::tables::port_filter::{self, PortFilter};
 use crate::tables::services::Listener;
 use crate::tables::{Role, Tables};
 
-/// A stage's declaration of the packets that it reads.
+/// Describes the packets whose ports or connection state a pipeline stage reads, and which therefore cannot bypass it.
 struct Stage {
-    /// Which bridged packets of an origin it may read.
+    /// A coarse filter for the bridged packets from one ingress port and segment that the stage may read.
     selection: for<'a> fn(&'a WorkerState, &Origin<'a>) -> Selection<'a>,
-    /// Whether it reads a packet of that selection.
+    /// Whether the stage reads a particular packet that has passed `selection`.
     reads_packet: fn(&WorkerState, &Origin<'_>, &Flow) -> bool,
-    /// Whether it reads any packet of a pair, bridged or not.
-    reads_pair: fn(&WorkerState, &Tables, &Pair) -> bool,
-    /// Whether the cache gets a [`Witness`](crate::tables::conntrack::Witness) of its lookups.
-    is_witnessed: bool,
+    /// Whether the stage reads any packet between two addresses, bridged or routed.
+    reads_pair: fn(&WorkerState, &Tables, &AddressPair) -> bool,
+    /// Whether the flow cache can revalidate the stage's conntrack lookups, by a [`Witness`](crate::tables::conntrack::Witness).
+    is_cacheable: bool,
 }
 
 const STAGES: [Stage; 4] = [HOST, ACL, NAT, RETURN_PATH];
 
-/// [`gateway`](crate::gateway): the frames of the host's kernel, the ports that heddle keeps of the gateway's
-/// and the peers' addresses, and SNAT on the shared link.
+/// The [`gateway`](crate::gateway) stage reads the frames of the host's kernel, packets for the ports that heddle reserves at the gateway's
+/// and the peers' addresses, and packets that need SNAT towards the kernel.
 const HOST: Stage = Stage {
     selection: |_, from| Selection::all_if(from.port.bars.is_host_port()),
     reads_packet: |_, _, _| true,
-    reads_pair: |_, tables, &Pair { ports: [from, to], segment, addresses, .. }| {
+    reads_pair: |_, tables, &AddressPair { ports: [from, to], segment, addresses, .. }| {
         let gateway = tables.segment(segment).and_then(|row| row.gateway.as_deref());
         let is_gateway =
             |address: Address| gateway.is_some_and(|gateway| gateway.owns(address.into()));
@@ -54,7 +54,7 @@ const HOST: Stage = Stage {
             || is_host(to) && (is_gateway(destination) || tables.peers.find(destination).is_some())
             || tables.exit.as_ref().is_some_and(|exit| exit.port == to)
     },
-    is_witnessed: false,
+    is_cacheable: false,
 };
 
 /// [`acl`](crate::acl): every packet of an endpoint that has a policy.
@@ -62,7 +62,7 @@ const ACL: Stage = Stage {
     selection: |_, from| Selection::all_if(from.is_ruled()),
     reads_packet: |_, _, _| true,
     reads_pair: |_, tables, pair| pair.ports.iter().any(|port| tables.port(*port).policy.is_some()),
-    is_witnessed: true,
+    is_cacheable: true,
 };
 
 /// [`nat`](crate::nat): packets to and from backends, ICMP errors, and fragments. An entry can outlive its backend
@@ -89,7 +89,7 @@ const NAT: Stage = Stage {
             || state.connections.has_aborted(source.address, state.tick)
             || state.connections.find(&reply, state.tick).is_some()
     },
-    reads_pair: |state, tables, &Pair { segment, protocol, addresses, .. }| {
+    reads_pair: |state, tables, &AddressPair { segment, protocol, addresses, .. }| {
         let services = tables.segment(segment).and_then(|row| row.services.as_deref());
         services.is_some_and(|services| {
             addresses.into_iter().any(|address| {
@@ -98,10 +98,11 @@ const NAT: Stage = Stage {
             })
         })
     },
-    is_witnessed: true,
+    is_cacheable: true,
 };
 
-/// [`return_path`](crate::nat::return_path), and the other entries that no table names: the packets of tracked addresses.
+/// The [`return_path`](crate::nat::return_path) stage, and other conntrack entries that the configuration does not predict: they read the
+/// packets of the addresses that conntrack has marked as tracked.
 const RETURN_PATH: Stage = Stage {
     selection: |state, _| match state.connections.has_local_return_paths(state.tick) {
         true => Selection::Some(Ports::ALL),
@@ -110,20 +111,20 @@ const RETURN_PATH: Stage = Stage {
     reads_packet: |state, _, flow| {
         state.connections.has_return_path(flow.ends.destination.address, state.tick)
     },
-    reads_pair: |state, tables, &Pair { ports: [from, _], addresses, .. }| {
+    reads_pair: |state, tables, &AddressPair { ports: [from, _], addresses, .. }| {
         let (connections, from) = (&state.connections, tables.port(from));
         let [is_from_client, is_to_client] =
             addresses.map(|address| connections.has_return_path(address, state.tick));
-        // Only a kernel sends requests, and this host's sends no replies.
+        // Requests that need a return path come only from a kernel, and this host's kernel sends no replies to them.
         let is_from_host = from.bars.is_host_port();
         is_from_client && (is_from_host || matches!(from.role, Role::Tunnel(_)))
             || is_to_client && !is_from_host
             || addresses.iter().any(|address| connections.is_translated(*address, state.tick))
     },
-    is_witnessed: false,
+    is_cacheable: false,
 };
 
-/// Which bridged packets of an origin may be read.
+/// Which bridged packets from one ingress port and segment a stateful stage may read.
 #[derive(Clone, Copy)]
 pub(crate) enum Selection<'a> {
     None,
@@ -139,10 +140,9 @@ pub(crate) struct Ports<'a> {
 }
 
 /// The packets of one protocol from one address to another.
-pub(crate) struct Pair {
+pub(crate) struct AddressPair {
     /// The ingress and egress ports.
     pub(crate) ports: [PortId; 2],
-    /// The network that they arrive in.
     pub(crate) segment: SegmentId,
     pub(crate) protocol: u8,
     pub(crate) addresses: [Address; 2],
@@ -151,7 +151,6 @@ pub(crate) struct Pair {
 struct Flow {
     protocol: u8,
     ends: Ends,
-    /// Whether the packet has ports and is not a fragment.
     has_readable_ports: bool,
 }
 
@@ -177,29 +176,30 @@ pub(crate) fn reads_packet(
     })
 }
 
-/// Whether a stage whose lookups the cache can save may read the packets of an origin.
+/// Whether packets from this ingress may pass a stage whose conntrack lookups the flow cache can skip.
 #[inline(always)]
-pub(crate) fn has_witnessed_stage(state: &WorkerState, from: &Origin<'_>) -> bool {
-    STAGES.iter().any(|stage| stage.is_witnessed && stage.selects(state, from))
+pub(crate) fn has_cacheable_stage(state: &WorkerState, from: &Origin<'_>) -> bool {
+    STAGES.iter().any(|stage| stage.is_cacheable && stage.selects(state, from))
 }
 
 #[inline(always)]
-pub(crate) fn reads_unwitnessed(
+pub(crate) fn uncacheable_stage_reads(
     state: &WorkerState,
     from: &Origin<'_>,
     frame: &[u8],
     layers: Layers,
 ) -> bool {
     STAGES.iter().any(|stage| {
-        !stage.is_witnessed
+        !stage.is_cacheable
             && stage.selects(state, from)
             && Flow::of(frame, layers).is_none_or(|flow| (stage.reads_packet)(state, from, &flow))
     })
 }
 
-/// A number that changes when [`reads_unwitnessed`] becomes true for more frames, within one second and one snapshot.
+/// A counter that invalidates the flow cache: it changes when [`uncacheable_stage_reads`] becomes true for more frames although the clock's
+/// second and the tables are unchanged.
 #[inline(always)]
-pub(crate) fn unwitnessed_generation(state: &WorkerState) -> u64 {
+pub(crate) fn uncacheable_generation(state: &WorkerState) -> u64 {
     let connections = &state.connections;
     if connections.has_local_return_paths(state.tick) {
         connections.tracking_generation()
@@ -208,8 +208,8 @@ pub(crate) fn unwitnessed_generation(state: &WorkerState) -> u64 {
     }
 }
 
-/// Whether any stage reads the ports of a pair's packets, or tracks their connections.
-pub(crate) fn reads_pair(state: &WorkerState, tables: &Tables, pair: &Pair) -> bool {
+/// Whether any stage reads the ports of the packets between two addresses, or tracks their connections.
+pub(crate) fn reads_pair(state: &WorkerState, tables: &Tables, pair: &AddressPair) -> bool {
     STAGES.iter().any(|stage| (stage.reads_pair)(state, tables, pair))
 }
 

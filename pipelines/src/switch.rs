@@ -1,5 +1,5 @@
-//! The pipeline as the worker loop calls it: runs the decrypt, parse, prefetch and walk passes over
-//! a batch, with one worker's state and table snapshot.
+//! The pipeline as the worker loop calls it: runs the decrypt, parse, prefetch and forwarding passes over a batch, with one worker's state
+//! and table snapshot.
 
 use std::ops::ControlFlow;
 
@@ -25,21 +25,20 @@ use crate::packet::rewrite::has_ports;
 use crate::tables::{Role, Tables, conntrack};
 use crate::{bridge, cache, egress, fast_path, ipsec, nat, overlay, stateful, walk};
 
-/// A run of packets to walk. If a packet was refused after them, also its verdict and the remaining packets.
+/// The packets that are ready for forwarding. If decryption rejected the packet after them, also its verdict and the remaining packets.
 type Run<'p> = (&'p mut [Packet], Option<(Verdict, &'p mut [Packet])>);
 
-type SharedTable = std::sync::Arc<conntrack::Table>;
+type SharedConntrackTable = std::sync::Arc<conntrack::Table>;
 
 /// One worker's pipeline.
 pub struct Switch {
     state: WorkerState,
     tables: Subscriber<Tables>,
     installer: Option<Box<Installer>>,
-    /// Scratch space of the fast path.
     frames: Box<[fast_path::Frame]>,
-    /// How many packets take the walk when the fast path next refuses one. It doubles with each refusal in a row,
-    /// so that traffic which always needs the walk keeps its long runs.
-    walk_run_len: usize,
+    /// How many packets take the slow path when the fast path next refuses a packet. It doubles with each refusal in a row, so that traffic
+    /// which always needs the slow path is still processed in long runs.
+    slow_path_run_len: usize,
     fast_path_packets: u64,
 }
 
@@ -48,7 +47,7 @@ impl Switch {
     pub fn new(state: WorkerState, tables: Subscriber<Tables>) -> Self {
         let state = WorkerState { worker: tables.worker(), cache: Some(Box::default()), ..state };
         let frames = [fast_path::Frame::NONE; BATCH].into();
-        Self { state, tables, installer: None, frames, walk_run_len: 1, fast_path_packets: 0 }
+        Self { state, tables, installer: None, frames, slow_path_run_len: 1, fast_path_packets: 0 }
     }
 
     /// The flow offload installer, if offload is on.
@@ -56,7 +55,7 @@ impl Switch {
         &mut self.installer
     }
 
-    /// Makes every packet take the whole walk, for comparisons.
+    /// Disables the flow cache, so that tests and benchmarks can compare the results with and without it.
     pub fn disable_cache(&mut self) {
         self.state.cache = None;
     }
@@ -67,7 +66,10 @@ impl Switch {
     }
 
     /// Uses these conntrack tables from now on: that of NAT, and that of ACLs. Returns the previous ones.
-    pub fn set_conntrack(&mut self, [nat, acl]: [SharedTable; 2]) -> [SharedTable; 2] {
+    pub fn set_conntrack(
+        &mut self,
+        [nat, acl]: [SharedConntrackTable; 2],
+    ) -> [SharedConntrackTable; 2] {
         self.state.cache.iter_mut().for_each(|cache| cache.clear());
         [
             std::mem::replace(&mut self.state.connections, nat),
@@ -101,18 +103,18 @@ impl Switch {
         result
     }
 
-    /// The tables that the last batch was walked with.
+    /// The table snapshot with which the last batch was processed.
     pub fn tables(&self) -> &Arc<Tables> {
         self.tables.current()
     }
 
-    /// As [`Installer::decide`], for an observed batch.
+    /// Like [`Installer::decide`], for a batch that is being traced or captured.
     #[inline(never)]
     fn decide_missed<T: Trace>(&mut self, batch: &mut [Packet], verdicts: &mut Vec<Verdict>) {
         let Some(mut installer) = self.installer.take() else { return };
         for packet in batch {
             let missed = installer.before_walk(&mut self.state, self.tables.current(), packet);
-            self.decrypt_and_walk::<T>(
+            self.decrypt_and_decide::<T>(
                 packet.in_port,
                 false,
                 std::slice::from_mut(packet),
@@ -132,7 +134,7 @@ impl Switch {
     }
 
     #[inline(always)]
-    fn decrypt_and_walk<T: Trace>(
+    fn decrypt_and_decide<T: Trace>(
         &mut self,
         port: PortId,
         has_offload: bool,
@@ -167,8 +169,8 @@ impl Switch {
         (batch, None)
     }
 
-    /// Decides about cleartext packets, alternating between the fast path and the walk. Those that still have the
-    /// port `offload_port` were missed by its offload program.
+    /// Computes the verdicts of cleartext packets, alternating between the fast path and the slow path. Packets whose ingress port is still
+    /// `offload_port` have missed the kernel's flow table.
     #[inline(always)]
     fn walk<T: Trace>(
         &mut self,
@@ -177,7 +179,7 @@ impl Switch {
         verdicts: &mut Vec<Verdict>,
     ) {
         let (state, tables) = (&mut self.state, &**self.tables.current());
-        // Costs 4 cycles per packet with warm caches, and saves 50 to 100 with cold ones.
+        // This prefetch costs 4 cycles per packet with warm caches, and saves 50 to 100 with cold ones.
         batch.iter().for_each(Packet::prefetch);
 
         let mut installer = self.installer.as_deref_mut().filter(|_| offload_port.is_some());
@@ -186,7 +188,7 @@ impl Switch {
         while let Some(first) = batch.first() {
             let origin = Origin::of(tables, first);
             if T::ON {
-                return walk_run::<T>(state, tables, origin, batch, verdicts);
+                return run_slow_path::<T>(state, tables, origin, batch, verdicts);
             }
             let (length, missed) = (batch.len(), installer.as_deref_mut());
             let candidates = &mut batch[..window.min(length)];
@@ -207,26 +209,26 @@ impl Switch {
             window = if parsed > decided { 2 * decided + 1 } else { BATCH.min(window + decided) };
             if decided > 0 {
                 self.fast_path_packets += decided as u64;
-                (batch, self.walk_run_len) = (&mut batch[decided..], 1);
+                (batch, self.slow_path_run_len) = (&mut batch[decided..], 1);
                 continue;
             }
-            let (run, rest) = batch.split_at_mut(self.walk_run_len.min(length));
-            (batch, self.walk_run_len) = (rest, BATCH.min(2 * self.walk_run_len));
+            let (run, rest) = batch.split_at_mut(self.slow_path_run_len.min(length));
+            (batch, self.slow_path_run_len) = (rest, BATCH.min(2 * self.slow_path_run_len));
             match &mut installer {
                 Some(installer)
                     if run.iter().any(|packet| Some(packet.in_port) == offload_port) =>
                 {
                     installer.decide(state, tables, run, verdicts);
                 }
-                _ => walk_run::<T>(state, tables, origin, run, verdicts),
+                _ => run_slow_path::<T>(state, tables, origin, run, verdicts),
             }
         }
     }
 }
 
-/// The parse, prefetch and walk passes. `origin` is that of the first packet.
+/// The slow path for consecutive packets: the parse, prefetch and forwarding passes. `origin` is the first packet's ingress context.
 #[inline(never)]
-fn walk_run<'t, T: Trace>(
+fn run_slow_path<'t, T: Trace>(
     state: &mut WorkerState,
     tables: &'t Tables,
     mut origin: Origin<'t>,
@@ -242,10 +244,10 @@ fn walk_run<'t, T: Trace>(
             classify::classify_inside(state, tables, &origin, packet)
         }
     }));
-    let is_flow = |(packet, addresses): (&Packet, &MacAddresses)| {
+    let may_use_conntrack = |(packet, addresses): (&Packet, &MacAddresses)| {
         has_ports(packet.layers.protocol) && !addresses.is_to_group()
     };
-    let has_flows = batch.iter().zip(&addresses).any(is_flow);
+    let has_flows = batch.iter().zip(&addresses).any(may_use_conntrack);
     let is_cached = !T::ON && has_flows && cache::admits(state, &origin, batch.len());
     let has_hints = has_flows && !is_cached && origin.services.is_some() && !origin.has_turned();
     if has_hints {
@@ -253,23 +255,23 @@ fn walk_run<'t, T: Trace>(
     }
     let packets = (batch, &*addresses, has_hints);
     if is_cached {
-        walk_each::<T, true>(state, tables, &mut origin, packets, verdicts);
+        decide_each::<T, true>(state, tables, &mut origin, packets, verdicts);
     } else {
-        walk_each::<T, false>(state, tables, &mut origin, packets, verdicts);
+        decide_each::<T, false>(state, tables, &mut origin, packets, verdicts);
     }
     state.addresses = addresses;
 }
 
 /// Parsed packets, their MAC addresses, and whether they have conntrack hints.
-type Classified<'p> = (&'p mut [Packet], &'p [MacAddresses], bool);
+type ParsedBatch<'p> = (&'p mut [Packet], &'p [MacAddresses], bool);
 
 /// Decides each parsed packet. Not inlined, so that the cached and uncached loops get separate register allocation.
 #[inline(never)]
-fn walk_each<'t, T: Trace, const CACHED: bool>(
+fn decide_each<'t, T: Trace, const CACHED: bool>(
     state: &mut WorkerState,
     tables: &'t Tables,
     origin: &mut Origin<'t>,
-    (batch, addresses, has_hints): Classified<'_>,
+    (batch, addresses, has_hints): ParsedBatch<'_>,
     verdicts: &mut Vec<Verdict>,
 ) {
     let has_mixed_origins = origin.has_turned();
@@ -301,7 +303,7 @@ impl Pipeline for Switch {
         self.tables.refresh();
         self.state.now = now;
         self.state.tick = now.tick();
-        let generation = stateful::unwitnessed_generation(&self.state);
+        let generation = stateful::uncacheable_generation(&self.state);
         if let Some(cache) = &mut self.state.cache {
             cache.begin((self.tables.generation(), self.state.tick, generation));
         }
@@ -335,10 +337,10 @@ impl Pipeline for Switch {
         if has_offload && T::ON {
             self.decide_missed::<T>(batch, verdicts);
         } else {
-            self.decrypt_and_walk::<T>(port, has_offload, batch, verdicts);
+            self.decrypt_and_decide::<T>(port, has_offload, batch, verdicts);
         }
         if let Some(installer) = &mut self.installer {
-            installer.follow_tracking(&self.state);
+            installer.revoke_if_newly_tracked(&self.state);
         }
     }
 

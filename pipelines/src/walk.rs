@@ -23,7 +23,7 @@ use crate::packet::parse::MacAddresses;
 use crate::tables::{Role, Tables};
 use crate::{acl, bridge, cache, drops, egress, gateway, nat, overlay};
 
-/// Decides what to do with a packet. `RULED` has no effect, and stays for compatibility.
+/// Runs the full pipeline for one packet and returns its verdict. `RULED` has no effect, and stays for compatibility.
 #[inline(always)]
 pub fn walk<T: Trace, const RULED: bool>(
     state: &mut WorkerState,
@@ -36,7 +36,7 @@ pub fn walk<T: Trace, const RULED: bool>(
     decide::<T>(state, tables, from, addresses, packet)
 }
 
-/// As [`walk`], with the decision from the [`cache`] if that has one.
+/// Like [`walk`], but takes the decision from the flow [`cache`] if the flow is cached.
 #[inline(always)]
 pub(crate) fn walk_cached(
     state: &mut WorkerState,
@@ -65,7 +65,7 @@ pub(crate) fn decide_cached(
     }
 }
 
-/// The first step of the walk. It uses no conntrack entry of a packet that goes on.
+/// The pipeline's first step, which finds a frame's network. It reads no conntrack entry for a packet that continues to the next step.
 #[inline(always)]
 pub(crate) fn identify<T: Trace>(
     state: &mut WorkerState,
@@ -88,7 +88,7 @@ pub(crate) fn identify<T: Trace>(
     }
 }
 
-/// The steps of the walk after [`identify`].
+/// The pipeline's steps after the frame's network is known: admission, NAT, routing, bridging and the MTU check.
 #[inline(always)]
 pub(crate) fn decide<T: Trace>(
     state: &mut WorkerState,

@@ -30,7 +30,7 @@ const TICKS_PER_ROUND: usize = 20;
 const ROUNDS: usize = 7;
 /// Answers that confirm the full size. A single one may be a late answer to another probe.
 const FULL_SIZE_ANSWERS: usize = 2;
-/// Frames from a silent peer that count as replies to the ARP probes.
+/// The number of frames from a peer that ignores heddle's probes that is taken as evidence that it answers the ARP probes.
 const MIN_FOREIGN_FRAMES: u64 = 5;
 /// Endpoints of a peer that are probed in turn, in case one has just been removed.
 const MAX_REMOTES: usize = 3;
@@ -42,9 +42,8 @@ pub struct Path {
     pub peer: Arc<Peer>,
     /// The shared network with the largest MTU.
     pub network: Arc<Network>,
-    /// The MAC address of a local endpoint.
     local_mac: Option<MacAddr>,
-    /// Not empty.
+    /// The peer's endpoints to which probes are addressed. There is at least one.
     remotes: Vec<Arc<Remote>>,
 }
 
@@ -152,7 +151,7 @@ impl Path {
         probes.cycle().map(|probe| probe.frame(SNOOPING_MAC))
     }
 
-    fn is_known_heddle(&self) -> bool {
+    fn is_peer_known_to_run_heddle(&self) -> bool {
         self.peer.spec.fingerprint.is_some()
     }
 
@@ -177,7 +176,7 @@ impl PathResult {
 }
 
 impl Probes {
-    /// A run that has sent nothing yet.
+    /// Creates a probe run over these paths. Nothing is sent until the first tick.
     pub fn new(paths: impl IntoIterator<Item = Path>) -> Self {
         let entry = |path: Path| {
             let key = (path.peer.id, path.network.id);
@@ -200,7 +199,7 @@ impl Probes {
             && self.paths.values().any(|progress| progress.outcome.is_none())
     }
 
-    /// Records a [`Greeting::Answer`] of `endpoint` from a peer.
+    /// Records that a peer has answered a probe that was addressed to `endpoint`.
     pub fn answered(&mut self, peer: PortId, segment: SegmentId, endpoint: MacAddr) {
         let Some(progress) = self.paths.get_mut(&(peer, segment)) else { return };
         if progress.path.remotes.iter().any(|remote| remote.mac == endpoint) {
@@ -218,11 +217,14 @@ impl Probes {
         let responders = self.paths.values().filter(|progress| progress.answer_count > 0);
         let responders: BTreeSet<_> = responders.map(|progress| progress.path.peer.id).collect();
         let result = |Progress { path, answer_count, outcome, .. }: &Progress| {
-            let is_heddle = path.is_known_heddle() || responders.contains(&path.peer.id);
+            let peer_runs_heddle =
+                path.is_peer_known_to_run_heddle() || responders.contains(&path.peer.id);
             let outcome = match outcome {
                 Some(outcome) => *outcome,
                 None if *answer_count > 0 => Outcome::ShortOnly,
-                None if is_heddle || received(path.peer.id) < MIN_FOREIGN_FRAMES => Outcome::Lost,
+                None if peer_runs_heddle || received(path.peer.id) < MIN_FOREIGN_FRAMES => {
+                    Outcome::Lost
+                }
                 None => Outcome::Unconfirmed,
             };
             let (peer, network) = (path.peer.spec.name.clone(), &path.network.spec);
@@ -243,7 +245,7 @@ impl Progress {
             return vec![hello];
         }
         self.sent_short = true;
-        let arp = path.arp_probe(remote).filter(|_| !path.is_known_heddle());
+        let arp = path.arp_probe(remote).filter(|_| !path.is_peer_known_to_run_heddle());
         [hello].into_iter().chain(arp).collect()
     }
 }
@@ -270,7 +272,7 @@ mod tests {
         Path::all(&crate::testing::model_of(&text))
     }
 
-    /// Runs probes against peers that answer the greetings for which `passes` is true.
+    /// Runs probes against peers that answer the probe frames for which `passes` is true.
     fn run(peers: u16, received: u64, mut passes: impl FnMut(&[u8]) -> bool) -> Vec<Outcome> {
         let mut probes = Probes::new(paths(peers, LOCAL));
         for _ in 0..300 {
@@ -300,13 +302,13 @@ mod tests {
     }
 
     #[test]
-    fn one_stray_answer_does_not_confirm_the_mtu() {
+    fn a_single_probe_reply_does_not_confirm_the_mtu() {
         let mut is_first = true;
         assert_eq!(run(1, 0, |_| std::mem::take(&mut is_first)), [Outcome::ShortOnly]);
     }
 
     #[test]
-    fn traffic_from_a_peer_that_ignores_probes_gives_unconfirmed() {
+    fn path_is_unconfirmed_if_the_peer_sends_traffic_but_ignores_probes() {
         assert_eq!(run(1, MIN_FOREIGN_FRAMES, |_| false), [Outcome::Unconfirmed]);
     }
 

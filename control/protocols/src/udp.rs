@@ -7,7 +7,7 @@ use smoltcp::wire::{
     IPV4_HEADER_LEN, IPV6_HEADER_LEN, IpProtocol, IpRepr, UDP_HEADER_LEN, UdpPacket, UdpRepr,
 };
 
-/// The default of RFC 1700.
+/// The default IP time to live of RFC 1700.
 const HOP_LIMIT: u8 = 64;
 
 /// The length of the IP and UDP headers of a datagram from or to this address.

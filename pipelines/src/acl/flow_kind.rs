@@ -14,7 +14,7 @@ pub(super) enum FlowKind {
     LinkControl,
     /// A non-first fragment.
     LaterFragment,
-    /// An ICMP error that quotes a packet with this protocol and these sockets.
+    /// An ICMP error that quotes a packet with this protocol and these addresses and ports.
     IcmpError(u8, Ends),
     /// A fragment whose ports are behind further extension headers, or whose TCP header is incomplete (RFC 1858, 3).
     /// Legitimate senders produce neither.

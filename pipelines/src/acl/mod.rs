@@ -159,13 +159,17 @@ fn is_allowed<T: Trace>(
     ends: Ends,
 ) -> bool {
     let Some((entry, is_original)) = find(state, port, protocol, &ends) else { return false };
-    let (initial_direction, first_ends) = first_packet(direction, ends, is_original);
+    let (initial_direction, first_ends) = initial_direction_and_ends(direction, ends, is_original);
     entry.connection.station == acls.ruleset_hash(initial_direction)
         || acls.allow::<T>(state, &Flow::new(initial_direction, protocol, &first_ends))
 }
 
 /// The direction and sockets of a flow's first packet, given those of a packet in its original or reply direction.
-fn first_packet(direction: Direction, ends: Ends, is_original: bool) -> (Direction, Ends) {
+fn initial_direction_and_ends(
+    direction: Direction,
+    ends: Ends,
+    is_original: bool,
+) -> (Direction, Ends) {
     if is_original { (direction, ends) } else { (direction.opposite(), ends.reversed()) }
 }
 
@@ -180,8 +184,9 @@ fn track_flow<T: Trace>(
     ends: Ends,
     flags: u8,
 ) -> bool {
-    let ruleset_hash =
-        |is_original| acls.ruleset_hash(first_packet(flow.direction, ends, is_original).0);
+    let ruleset_hash = |is_original| {
+        acls.ruleset_hash(initial_direction_and_ends(flow.direction, ends, is_original).0)
+    };
     let is_syn = flags & (tcp::SYN | tcp::ACK) == tcp::SYN;
     let is_original = match find(state, port, protocol, &ends) {
         // A SYN is never a reply. Otherwise an attacker could open a connection with a segment that looks like one.
@@ -193,7 +198,7 @@ fn track_flow<T: Trace>(
             state.tell::<T>(|| TraceEvent::Followed);
             return true;
         }
-        // Only a real packet creates an entry, or counts in a rule.
+        // Only real traffic, not a simulated packet, creates a conntrack entry or increments a rule's counter.
         entry if probe::is_inspecting() || probe::is_running() && entry.is_none() => return false,
         // The rules have changed, so evaluate the flow again from its initiator's side. A denied flow stays tracked,
         // so that a reply is not taken for a new flow.
@@ -202,7 +207,8 @@ fn track_flow<T: Trace>(
         None if protocol == protocol::TCP && !is_syn => ends.source.port >= ends.destination.port,
         _ => true,
     };
-    let (initial_direction, first_ends) = first_packet(flow.direction, ends, is_original);
+    let (initial_direction, first_ends) =
+        initial_direction_and_ends(flow.direction, ends, is_original);
     if !acls.allow::<T>(state, &Flow::new(initial_direction, protocol, &first_ends)) {
         return false;
     }

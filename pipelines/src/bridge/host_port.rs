@@ -32,7 +32,7 @@ pub(crate) fn leave<T: Trace>(
     Verdict::Forward(egress)
 }
 
-/// Whether a copy of a flood passes between two ports of which one is a host port.
+/// Whether a flooded frame may be copied from its ingress port to `port`, where one of the two leads to the host's kernel.
 #[cold]
 pub(super) fn passes_flood_copy(tables: &Tables, port: PortId, packet: &Packet) -> bool {
     let [from, to] = [packet.in_port, port].map(|port| tables.port(port));

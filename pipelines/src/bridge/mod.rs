@@ -94,7 +94,7 @@ pub fn owner(tables: &Tables, from: &Origin<'_>, source: u64) -> Option<(Key, Po
     (owner != from.id).then_some((key, owner))
 }
 
-/// The event for a MAC address that is configured on another port, or on none.
+/// Builds the log event for a source MAC address that is configured on a port other than the ingress port, or on no port.
 pub fn misplaced(key: Key, from: &Origin<'_>, owner: Option<PortId>) -> DuplicateEvent {
     DuplicateEvent { key, seen_at: from.id, belongs: owner, outcome: Outcome::Misplaced }
 }
@@ -215,7 +215,7 @@ fn count_learning(learning: &Learning, learned: Learned) {
         Learned::Evicted { .. } => learning.evicted.add(1),
         Learned::Refused => learning.refused.add(1),
         Learned::Full => learning.full.add(1),
-        // Damped frames are counted as drops.
+        // Frames that MAC move damping rejects are counted as drops instead.
         Learned::Known | Learned::Refreshed | Learned::Busy | Learned::Damped { .. } => {}
     }
 }

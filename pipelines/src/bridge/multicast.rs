@@ -19,8 +19,8 @@ use crate::tables::groups::NO_MEMBERS;
 use crate::tables::maps::Neighbor;
 use crate::tables::{Role, Tables};
 
-/// The source MAC address of heddle's queries, proxy reports and convergence probes. It is the same
-/// on every host, since it identifies frames from another heddle.
+/// The source MAC address of heddle's IGMP and MLD messages and of its reachability (convergence) probes to peers. It is the same on every
+/// host, since it identifies frames from another heddle.
 pub const SNOOPING_MAC: MacAddr = MacAddr([0x02, 0x68, 0x65, 0x64, 0x64, 0x6c]);
 
 /// Floods a multicast frame to its group's members, or to all ports. With snooping, IGMP and MLD messages go only to
@@ -49,7 +49,7 @@ pub fn forward<R, T: Trace>(
     Break(Verdict::Flood(from.segment, list))
 }
 
-/// Punts an IGMP or MLD message or a convergence probe to the host stack, within the ingress port's rate limit.
+/// Punts an IGMP or MLD message or a peer's reachability (convergence) probe to the host stack, within the ingress port's rate limit.
 pub(crate) fn punt(state: &WorkerState, from: &Origin<'_>, host: PortId) -> Verdict {
     match &from.port.messages {
         Some(limit) if limit.admits(state.now) => Verdict::Punt(host),

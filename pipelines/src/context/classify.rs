@@ -1,4 +1,4 @@
-//! The parse pass over a batch: finds each frame's layers, and prefetches the rows for its walk.
+//! The parse pass over a batch: finds each frame's header offsets, and prefetches the table entries that forwarding will read.
 
 use dataplane::memory::{Layers, Packet};
 use dataplane::wire::ethernet;

@@ -1,4 +1,4 @@
-//! The ingress context of a packet: the rows of its port and network, looked up once per run.
+//! The ingress context of a packet: the table entries of its port and network, looked up once for consecutive packets that share them.
 //!
 //! A packet from the underlay belongs to a peer if its outer headers name one and a network that
 //! both hosts have; otherwise to the underlay itself, in no segment. A decrypted packet has the
@@ -42,13 +42,13 @@ pub struct Origin<'t> {
     pub outer: u8,
     /// The port that received the packets: the underlay's, for a peer.
     receiving_port: PortId,
-    /// The VLAN or the outer headers that all packets of this origin share.
+    /// The VLAN ID, or the outer source address and VNI, that all packets with this ingress context share.
     mark: OriginKey,
-    /// Equal to `receiving_port` if all packets of that port have this origin, otherwise [`NO_PORT`].
+    /// Equal to `receiving_port` if all packets of that port have the same ingress context, otherwise [`NO_PORT`].
     uniform_port: PortId,
-    /// Whether the origin has changed within the run.
+    /// Whether the ingress port or segment has changed within the current run of packets.
     has_changed: bool,
-    /// Whether any port of the run has a policy.
+    /// Whether any ingress port in the current run of packets has ACLs or DSCP marking.
     has_policy: bool,
 }
 
@@ -141,7 +141,7 @@ impl<'t> Origin<'t> {
         }
     }
 
-    /// Whether [`Origin::follow`] has seen more than one origin.
+    /// Whether the packets passed to [`Origin::follow`] came from more than one ingress port or segment.
     pub fn has_turned(&self) -> bool {
         self.has_changed
     }
@@ -153,11 +153,11 @@ impl<'t> Origin<'t> {
 
     /// Whether the network has health checks, which use the gateway's high ports.
     pub(crate) fn has_health_checks(&self) -> bool {
-        self.services.is_some_and(|services| !services.is_unchecked)
+        self.services.is_some_and(|services| !services.has_no_health_checks)
     }
 
-    /// Updates the origin for the next packet. Returns whether all packets of its port share one origin; such packets
-    /// have no outer headers.
+    /// Updates the ingress context for the next packet. Returns whether all packets of its port share one context; such packets have no
+    /// outer headers.
     #[inline(always)]
     pub fn follow(&mut self, tables: &'t Tables, packet: &Packet) -> bool {
         let is_uniform = self.uniform_port == packet.in_port;

@@ -44,23 +44,23 @@ pub struct WorkerState {
     pub learning: Arc<Learning>,
     /// The log of duplicate MAC addresses.
     pub duplicates: Arc<DuplicateLog>,
-    /// The MAC addresses of each packet in the run, from the parse pass.
+    /// The MAC addresses of each packet that the slow path is processing, from the parse pass.
     pub addresses: Vec<MacAddresses>,
-    /// The conntrack hash of each packet in the run, in networks with services.
+    /// The conntrack hash of each packet that the slow path is processing, in networks with services.
     pub hashes: Vec<u64>,
-    /// The probable conntrack slot of each packet in the run.
+    /// The probable conntrack slot of each packet that the slow path is processing.
     pub hints: Vec<Hint>,
     /// The probable conntrack slot of the current packet.
     pub hint: Hint,
-    /// Always empty: packets are encrypted when they are emitted.
+    /// Always empty and kept for compatibility: packets are encrypted when they are transmitted.
     pub unsealed: Vec<PortId>,
     /// Unused; kept for compatibility.
     pub seals: bool,
     /// The flow cache. Only a [`Switch`](crate::switch::Switch) has one.
     pub cache: Option<Box<FlowCache>>,
-    /// The lookups in `connections` since the cache began to record a decision.
+    /// The lookups in the NAT conntrack table since the flow cache began to record a decision.
     pub connection_reads: Cell<Reads>,
-    /// The lookups in `flows` during the same time.
+    /// The lookups in the ACL conntrack table since the flow cache began to record a decision.
     pub flow_reads: Cell<Reads>,
     /// The active tracer and capture recorder, if any.
     pub watch: Option<Box<Observers>>,

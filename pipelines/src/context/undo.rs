@@ -12,7 +12,6 @@ use crate::packet::rewrite::{Ends, Headers, rewrite};
 #[derive(Clone, Copy)]
 pub struct Translated {
     pub(crate) headers: Headers,
-    /// The original Ethernet header.
     pub(crate) l2: ethernet::Header,
     pub(crate) old: Ends,
 }

@@ -8,7 +8,7 @@ use dataplane::drops::{Explanation, OF_THE_LOOP, Reason};
 use dataplane::pipeline::{Step, Verdict};
 
 dataplane::drop_reasons! { Reason::FIRST_OF_PIPELINE,
-    /// The reasons of the walk, in the order of their numbers.
+    /// The drop reasons of the forwarding pipeline, in the order of their numbers.
     OF_THE_WALK,
     NO_NETWORK = "no_network", "The port currently belongs to no network.";
     RUNT = "runt", "The frame was shorter than an Ethernet header.";
@@ -62,17 +62,17 @@ dataplane::drop_reasons! { Reason::FIRST_OF_PIPELINE,
     CONNECTION_ENDED = "connection_ended", "A packet belonged to a service's connection that has expired or lost its backend, and was not one that gets a reset.";
 }
 
-/// The first number of the host stack's reasons, well above the walk's.
+/// The first number of the host stack's drop reasons, well above those of the forwarding pipeline.
 const HOST_STACK_BASE: u8 = 88;
 
 dataplane::drop_reasons! { HOST_STACK_BASE,
-    /// The drop reasons of heddle's host stack, apart from those that it shares with the walk.
+    /// The drop reasons of heddle's host stack, apart from those that it shares with the forwarding pipeline.
     OF_THE_HOST_STACK,
     UNANSWERABLE = "unanswerable", "The frame was for heddle itself but cannot be answered: it is malformed, tagged, or from an address outside the network.";
     BAD_MEMBERSHIP = "bad_membership", "An IGMP or MLD message was malformed, or came from beyond the link.";
 }
 
-/// The descriptions of all drop reasons: the worker loop's, the walk's and the host stack's.
+/// The descriptions of all drop reasons: the worker loop's, the pipeline's and the host stack's.
 pub fn explanations() -> impl Iterator<Item = &'static Explanation> {
     OF_THE_LOOP.iter().chain(OF_THE_WALK).chain(OF_THE_HOST_STACK)
 }

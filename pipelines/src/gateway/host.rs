@@ -1,4 +1,4 @@
-//! Which packets of endpoints go to the host's kernel, and the shared link to it.
+//! Routing between endpoints and the host's kernel, including over the shared link: the one TAP device that all networks share.
 //!
 //! The host has a route to each subnet in [`HostLink::routes`], and the gateway's address there. That route leads to
 //! the network's own [host port](super::host_port), or to the shared link for a network from before an upgrade. The
@@ -34,7 +34,8 @@ use crate::tables::{Role, Tables};
 
 const DNS_PORT: u16 = 53;
 
-/// Delivers a packet from the shared link to a local endpoint of a routed subnet. Other packets continue.
+/// Delivers a packet that the host's kernel has sent on the TAP shared by all networks to a local endpoint of a routed subnet. Other
+/// packets continue.
 #[inline(never)]
 pub fn enter<T: Trace>(
     state: &mut WorkerState,
@@ -49,7 +50,7 @@ pub fn enter<T: Trace>(
         return Break(Verdict::Drop(drops::NO_ROUTE));
     }
     let gateway = tables.segment(segment).and_then(|row| row.gateway.as_deref());
-    // A remote endpoint would reply to its own host, which has the same address.
+    // A remote endpoint cannot be reached: its reply would go to its own host, which has the same gateway address.
     let endpoint = locate(tables, Neighbor { segment, address })
         .filter(|(_, port)| !matches!(tables.port(*port).role, Role::Tunnel(_)));
     if let Some((gateway, (mac, port))) = gateway.zip(endpoint) {
@@ -63,8 +64,8 @@ pub fn enter<T: Trace>(
     Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }))
 }
 
-/// Whether the kernel has routed an endpoint's packet back. Its rules forbid that, but networks stay
-/// apart without them too.
+/// Whether the kernel has routed an endpoint's packet back into the switch. Its firewall rules forbid that, but networks must stay isolated
+/// even without those rules.
 fn is_from_endpoint(tables: &Tables, packet: &Packet) -> bool {
     Ends::of_addresses(packet).is_none_or(|Ends { source, .. }| {
         let sender = IpAddr::from(source.address);
@@ -107,8 +108,8 @@ fn forward<T: Trace>(
     Break(Verdict::Forward(egress))
 }
 
-/// Whether the kernel sees a packet's sender behind the network's host port. That includes addresses outside the
-/// network's subnets: the host may have a route to them through an endpoint.
+/// Whether the kernel's route to a packet's sender leads directly to the network's own TAP device (its host port). That includes addresses
+/// outside the network's subnets: the host may have a route to them through an endpoint.
 fn is_on_link(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> bool {
     let Some(Ends { source: Socket { address, .. }, .. }) = Ends::of_addresses(packet) else {
         return false;
@@ -124,7 +125,7 @@ fn is_on_link(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> bool {
     })
 }
 
-/// Whether the host's replies to a packet would reach its sender. By the shared link, that has to be a configured
+/// Whether the host's replies to a packet would reach its sender. Over the TAP that all networks share, the sender has to be a configured
 /// endpoint of a routed subnet, with its own MAC address.
 pub fn is_routed_back(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> bool {
     let Some(Ends { source, .. }) = Ends::of_addresses(packet) else { return false };

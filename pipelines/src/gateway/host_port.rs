@@ -89,15 +89,15 @@ fn forward_from_kernel<T: Trace>(
     if [RELAY_MAC.to_u64(), from.gateway_mac].contains(&addresses.destination) {
         addresses = set_gateway_mac(from, addresses, packet);
         via_kernel::enter_at_vip::<T>(state, tables, from, packet)?;
-    } else if let Some(mac) = translated_client(tables, from, packet) {
+    } else if let Some(mac) = dnat_client_mac(tables, from, packet) {
         client = Some(mac);
         return_path::request::<T>(state, tables, from, Entry::Local, packet)?;
     } else if is_from_gateway_to_local(tables, from, packet)
-        && return_path::shares_port(state, from, packet)
+        && return_path::source_port_may_clash(state, from, packet)
     {
         return_path::request::<T>(state, tables, from, Entry::Gateway, packet)?;
     }
-    via_kernel::end_replaced(state, tables, from, packet);
+    via_kernel::end_superseded_connection(state, tables, from, packet);
     addresses = nat::translate::<T>(state, tables, from, addresses, packet)?;
     if addresses.destination == from.gateway_mac {
         reject::refuse_flow::<T>(state, tables, from, packet)?;
@@ -107,7 +107,7 @@ fn forward_from_kernel<T: Trace>(
     too_big::answer::<T>(state, from, (egress, to), packet)?;
     if matches!(to.role, Role::Tunnel(_)) {
         match client {
-            // The peer then treats it as the client's own packet.
+            // With the client's source MAC address, the peer treats the packet as one that the client has sent directly.
             Some(mac) => set_macs(packet, [mac, MacAddr::from_u64(addresses.destination)]),
             None if !spans_hosts(tables, from) => return Break(Verdict::Drop(drops::NO_ROUTE)),
             None => {}
@@ -131,9 +131,8 @@ fn set_gateway_mac(
     MacAddresses { destination: from.gateway_mac, ..addresses }
 }
 
-/// The MAC address of the local endpoint whose packet the kernel forwards to another endpoint. It does that only
-/// after DNAT.
-fn translated_client(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> Option<MacAddr> {
+/// The MAC address of the local endpoint whose packet the kernel is forwarding to another endpoint, which the kernel does only after DNAT.
+fn dnat_client_mac(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> Option<MacAddr> {
     let ends = Ends::of_addresses(packet)?;
     let find = |address| locate(tables, Neighbor { segment: from.segment, address });
     let ((mac, port), _) = find(ends.source.address).zip(find(ends.destination.address))?;

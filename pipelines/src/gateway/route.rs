@@ -39,24 +39,26 @@ pub fn pass<T: Trace>(
     if !(is_routed(sender) && is_routed(destination)) {
         return Break(Verdict::Drop(drops::NO_ROUTE));
     }
-    let refuse = |state: &mut WorkerState, cause, packet: &mut Packet| {
+    let send_icmp_error = |state: &mut WorkerState, cause, packet: &mut Packet| {
         let source = routes.subnet(sender).and_then(|subnet| subnet.gateway);
-        refuse::<T>(state, from, source, cause, packet)
+        send_icmp_error::<T>(state, from, source, cause, packet)
     };
     if hop_limit(packet) <= 1 {
-        return refuse(state, IcmpCause::Expired, packet);
+        return send_icmp_error(state, IcmpCause::Expired, packet);
     }
     let neighbor = Neighbor { segment: from.segment, address: destination.into() };
     match locate(tables, neighbor) {
         Some((mac, port)) => forward_routed::<T>(state, tables, from, mac, port, packet),
-        None if routes.subnet(destination).is_some() => refuse(state, IcmpCause::NoHost, packet),
+        None if routes.subnet(destination).is_some() => {
+            send_icmp_error(state, IcmpCause::NoHost, packet)
+        }
         None => match tables.exit.as_deref().filter(|exit| routes.lead_out && exit.has_egress()) {
             Some(exit) if host::is_routed_back(tables, from, packet) => {
                 snat::leave_if_needed::<T>(state, tables, from, exit, packet)?;
                 host::leave::<T>(state, tables, from, exit, packet)
             }
             Some(exit) => snat::leave::<T>(state, tables, from, exit, packet),
-            None => refuse(state, IcmpCause::NoRoute, packet),
+            None => send_icmp_error(state, IcmpCause::NoRoute, packet),
         },
     }
 }
@@ -104,7 +106,7 @@ fn forward_routed<T: Trace>(
 
 /// Returns an ICMP error to the sender, or drops the packet if no error may be sent.
 #[cold]
-fn refuse<T: Trace>(
+fn send_icmp_error<T: Trace>(
     state: &mut WorkerState,
     from: &Origin<'_>,
     source: Option<IpAddr>,

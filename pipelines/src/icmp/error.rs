@@ -93,8 +93,8 @@ fn error_v6(
     finish(packet, ipv6::HEADER_LEN, protocol::ICMPV6)
 }
 
-/// The gateway, if it may be the error's source. An error for a peer uses the original destination instead, since the
-/// peer accepts only endpoints' addresses.
+/// The gateway's addresses, if one of them may be the source of the ICMP error. An error for a sender on another host uses the original
+/// destination instead, since that host accepts only endpoints' addresses.
 fn gateway<'t>(from: &Origin<'t>) -> Option<&'t Identity> {
     // A kernel discards a packet from its own address.
     let sender_has_gateway_address =

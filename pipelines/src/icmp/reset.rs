@@ -92,7 +92,7 @@ fn reverse_ipv4(ip: &mut ipv4::Header) -> (usize, Sum) {
     (ipv4::HEADER_LEN, checksum::pseudo_v4(source, destination, protocol::TCP, SEGMENT_LEN))
 }
 
-/// As [`reverse_ipv4`], for IPv6.
+/// Rewrites the IPv6 header for a RST. Returns its length and the pseudo-header's sum.
 fn reverse_ipv6(ip: &mut ipv6::Header) -> (usize, Sum) {
     let (source, destination) = (ip.destination_address, ip.source_address);
     *ip = ipv6::Header {

@@ -27,7 +27,6 @@ pub(crate) trait OuterHeaders:
     /// exceeds an IP packet's.
     fn set_payload(&mut self, protocol: u8, payload_len: usize) -> Option<()>;
 
-    /// The traffic class, with its ECN bits.
     fn class(&self) -> u8;
 
     /// The sum of the pseudo-header for a UDP datagram of this length.

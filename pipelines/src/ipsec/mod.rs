@@ -1,10 +1,10 @@
 //! The ESP stage: IPsec ESP (RFC 4303) around VXLAN's UDP datagram, in transport mode, with or
 //! without UDP encapsulation (RFC 3948).
 //!
-//! On transmit, [`overlay`](crate::overlay) writes the outer headers with a gap, [`wrap`] puts the ESP header there,
-//! and [`encrypt`] follows for a small group of packets. On receive, [`open`] decrypts before the packet is parsed.
-//! The walk therefore sees one packet format. A decrypted packet is recognised by its ingress port: the peer's, which
-//! a cleartext packet gets only after decapsulation.
+//! On transmit, [`overlay`](crate::overlay) writes the outer headers with a gap, [`wrap`] puts the ESP header there, and [`encrypt`]
+//! follows for a small group of packets. On receive, [`open`] decrypts before the packet is parsed. The rest of the pipeline therefore sees
+//! one packet format. A decrypted packet is recognised by its ingress port: the peer's, which a cleartext packet gets only after
+//! decapsulation.
 //!
 //! With UDP sockets, bulk TCP stays in one buffer per GSO packet: `seal_batch` and `open_batch` do the same for a batch
 //! of datagrams, with the same bytes on the wire.

@@ -37,7 +37,7 @@ pub fn open<T: Trace>(state: &mut WorkerState, tables: &Tables, packet: &mut Pac
         let from = find_sa(tables, esp_bytes).map_or(packet.in_port, |sa| sa.peer);
         state.watched::<T>(|observers, now| observers.enter(packet, from, now));
     }
-    match open_at(tables, state.worker, &offsets, packet) {
+    match decrypt_at(tables, state.worker, &offsets, packet) {
         Ok(peer) => {
             state.watched::<T>(|observers, _| observers.opened(peer));
             Continue(())
@@ -63,7 +63,6 @@ fn locate(address: IpAddr, packet: &Packet) -> Option<EspOffsets> {
 
 /// The position of an ESP packet according to its IP header. The frame may be shorter.
 struct EspOffsets {
-    /// The length of the Ethernet and IP headers.
     outer_len: u16,
     /// The range from the ESP header to the end of the ICV.
     esp: Range<usize>,
@@ -76,7 +75,7 @@ fn find<C: OuterHeaders>(frame: &[u8], local: &C::Address) -> Option<EspOffsets>
     let start = usize::from(C::LEN);
     let udp_len = match protocol {
         protocol::ESP => 0,
-        protocol::UDP if is_in_udp(rest) => udp::HEADER_LEN,
+        protocol::UDP if is_esp_in_udp(rest) => udp::HEADER_LEN,
         _ => return None,
     };
     Some(EspOffsets { outer_len: C::LEN, esp: start + udp_len..start + payload_len.max(udp_len) })
@@ -84,7 +83,7 @@ fn find<C: OuterHeaders>(frame: &[u8], local: &C::Address) -> Option<EspOffsets>
 
 /// Whether a UDP datagram carries ESP. IKE has zeros in place of the SPI (RFC 3948, 2.2).
 #[inline(always)]
-fn is_in_udp(datagram: &[u8]) -> bool {
+fn is_esp_in_udp(datagram: &[u8]) -> bool {
     udp::Header::ref_from_prefix(datagram).is_ok_and(|(udp, rest)| {
         udp.destination_port == esp::UDP_PORT
             && rest.first_chunk().is_some_and(|spi| *spi != [0; 4])
@@ -93,7 +92,7 @@ fn is_in_udp(datagram: &[u8]) -> bool {
 
 /// Decrypts the packet, and returns the peer that sent it.
 #[inline(always)]
-fn open_at(
+fn decrypt_at(
     tables: &Tables,
     worker: WorkerId,
     offsets: &EspOffsets,
@@ -119,7 +118,8 @@ pub(super) fn find_sa<'t>(tables: &'t Tables, esp_bytes: &[u8]) -> Result<&'t In
     sa.map(|sa| &**sa).filter(has_peer).ok_or(drops::UNKNOWN_SPI)
 }
 
-/// [`decrypt`] for an SA that this worker has claimed, which a forged packet must not make permanent.
+/// Decrypts with an SA that this worker has claimed. A failure releases a first claim, so that a forged packet cannot pin the SA to a
+/// worker.
 #[inline(always)]
 pub(super) fn decrypt_claimed(sa: &Inbound, esp_bytes: &mut [u8]) -> Result<Range<usize>, Reason> {
     decrypt(sa, esp_bytes).inspect_err(|_| sa.release_if_unauthenticated())

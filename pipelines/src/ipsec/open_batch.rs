@@ -1,5 +1,5 @@
-//! ESP receive path for [batches](Batch) of datagrams: decrypts each in place, and merges the TCP segments in them
-//! into GSO packets, which the walk then decides once.
+//! ESP receive path for [batches](Batch) of datagrams: decrypts each in place, and merges the TCP segments in them into GSO packets, which
+//! then pass through the pipeline once.
 //!
 //! Inner checksums are verified although the ICV covers them. The ICV shows only that the peer sent these bytes, and
 //! the merged packet has a partial checksum, which would make a corrupt segment valid. The sum is taken while the
@@ -88,23 +88,22 @@ fn open_batch<C: OuterHeaders>(
     }
 }
 
-/// The packets so far, and the one that is still growing.
+/// The decrypted packets that are complete, and the GSO packet to which segments are still being appended.
 struct Output<'o> {
     packets: &'o mut Vec<Packet>,
     pool: &'o mut Pool,
-    merge: Option<Merge>,
+    merge: Option<MergedPacket>,
 }
 
 /// A VXLAN packet to whose TCP segment further ones may be appended.
-struct Merge {
+struct MergedPacket {
     packet: Packet,
-    /// The length of the outer headers.
     outer_len: u16,
     tunnel: TunnelKey,
     run: Run,
 }
 
-/// What must be equal outside the inner frames of merged segments.
+/// The outer header fields that must be equal for TCP segments to be merged.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct TunnelKey {
     peer: PortId,
@@ -166,7 +165,9 @@ impl Output<'_> {
         packet.offload = DECRYPTED;
         let outer_len = C::LEN + TUNNEL_LEN;
         match run {
-            Some((tunnel, run)) => self.merge = Some(Merge { packet, outer_len, tunnel, run }),
+            Some((tunnel, run)) => {
+                self.merge = Some(MergedPacket { packet, outer_len, tunnel, run })
+            }
             None => self.packets.push(packet),
         }
         Ok(())
@@ -174,7 +175,9 @@ impl Output<'_> {
 
     /// Outputs the current merge as a VXLAN device delivers one: with the offload state of its inner packet.
     fn finish_merge(&mut self) {
-        let Some(Merge { mut packet, outer_len, run, .. }) = self.merge.take() else { return };
+        let Some(MergedPacket { mut packet, outer_len, run, .. }) = self.merge.take() else {
+            return;
+        };
         let inner = usize::from(outer_len);
         let fits = packet.set_len(inner + run.frame_len());
         debug_assert!(fits, "the payloads were copied there");
@@ -186,14 +189,14 @@ impl Output<'_> {
             };
             packet.offload = Offload { csum_start: offload.csum_start + outer_len, ..offload };
         } else if let Ok(small_copy) = self.pool.duplicate(&packet) {
-            // A single segment must not occupy a large slot.
+            // A packet of only one segment is moved to a small buffer, so that it does not occupy a GSO-sized one.
             self.pool.give(std::mem::replace(&mut packet, small_copy).into_frame());
         }
         self.packets.push(packet);
     }
 }
 
-/// The key and the inner frame of a VXLAN datagram; `None` if its UDP length differs from its own.
+/// Splits a VXLAN datagram into its outer header fields and its inner frame; `None` if the UDP length field is wrong.
 #[inline(always)]
 fn split_tunnel(peer: PortId, class: u8, datagram: &[u8]) -> Option<(TunnelKey, &[u8])> {
     let (udp, rest) = udp::Header::ref_from_prefix(datagram).ok()?;

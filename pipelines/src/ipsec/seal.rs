@@ -70,7 +70,7 @@ fn wrap_in<C: OuterHeaders>(sa: &Outbound, packet: &mut Packet) -> Result<(), Re
     let start = usize::from(C::LEN + sa.header_len());
     let payload_len = packet.len().checked_sub(start).ok_or(BAD_OFFLOAD)?;
     // There is always tailroom, so only a bad length can fail.
-    packet.set_len(start + sealed_len(payload_len)).then_some(()).ok_or(BAD_OFFLOAD)?;
+    packet.set_len(start + encrypted_len(payload_len)).then_some(()).ok_or(BAD_OFFLOAD)?;
     let frame = packet.data_mut();
     if sa.tunnel {
         copy_ip_header::<C>(frame, start).ok_or(BAD_OFFLOAD)?;
@@ -82,7 +82,7 @@ fn wrap_in<C: OuterHeaders>(sa: &Outbound, packet: &mut Packet) -> Result<(), Re
 
 /// The length of a payload with its padding, the trailer and the ICV.
 #[inline(always)]
-pub(super) fn sealed_len(payload_len: usize) -> usize {
+pub(super) fn encrypted_len(payload_len: usize) -> usize {
     payload_len + esp::padding(payload_len) + esp::TRAILER_LEN + esp::ICV_LEN
 }
 
@@ -96,7 +96,7 @@ pub(super) fn wrap_payload(
     payload_len: usize,
     next_header: u8,
 ) -> Result<(), Reason> {
-    let text_len = sealed_len(payload_len) - esp::ICV_LEN;
+    let text_len = encrypted_len(payload_len) - esp::ICV_LEN;
     let (number, iv) = sa.take_number(text_len).ok_or(drops::SEQUENCE_EXHAUSTED)?;
     let header = esp::Header {
         spi: sa.spi.to_u32().into(),

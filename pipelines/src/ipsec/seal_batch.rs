@@ -12,12 +12,12 @@ use dataplane::wire::{esp, protocol, udp};
 use zerocopy::FromBytes;
 
 use super::carrier::{self, V4, V6};
-use super::seal::{encrypt_payload, sealed_len, set_payload, wrap_payload};
+use super::seal::{encrypt_payload, encrypted_len, set_payload, wrap_payload};
 use crate::tables::sa::Outbound;
 use crate::tables::tunnels::Underlay;
 
-/// Segments that are written before any of them is encrypted. The cipher then does not wait for those stores, and
-/// still finds them in the first-level cache.
+/// The number of segments that are written before any of them is encrypted. The cipher then does not stall on those writes, and still finds
+/// the data in the first-level cache.
 const GROUP_LEN: usize = 4;
 
 const TUNNEL_LEN: usize = carrier::TUNNEL_LEN as usize;
@@ -43,9 +43,9 @@ pub(crate) fn seal_batch(
     if sa.in_udp.is_none() || sa.tunnel || underlay.checksum {
         return None;
     }
-    let tunnel = *batch.data().last_chunk()?;
+    let tunnel_headers = *batch.data().last_chunk()?;
     let start = batch.len().checked_sub(esp::HEADER_LEN + TUNNEL_LEN)?;
-    let stride = esp::HEADER_LEN + sealed_len(TUNNEL_LEN + segments.plan.segment_len());
+    let stride = esp::HEADER_LEN + encrypted_len(TUNNEL_LEN + segments.plan.segment_len());
     batch.offload = Batch::offload(u16::try_from(stride).ok()?);
     let (headers, room) = batch.room().split_at_mut_checked(start)?;
     match underlay.address {
@@ -56,7 +56,9 @@ pub(crate) fn seal_batch(
     loop {
         let group_start = len;
         for _ in 0..GROUP_LEN {
-            let Some(esp_len) = wrap_segment(sa, &tunnel, segments, count, &mut room[len..]) else {
+            let Some(esp_len) =
+                wrap_segment(sa, &tunnel_headers, segments, count, &mut room[len..])
+            else {
                 break;
             };
             (count, len) = (count + 1, len + esp_len);
@@ -75,7 +77,7 @@ pub(crate) fn seal_batch(
 #[inline(always)]
 fn wrap_segment(
     sa: &Outbound,
-    tunnel: &[u8; TUNNEL_LEN],
+    tunnel_headers: &[u8; TUNNEL_LEN],
     Segments { frame, plan, first }: Segments<'_>,
     index: usize,
     room: &mut [u8],
@@ -83,9 +85,9 @@ fn wrap_segment(
     let (headers, inner) = room.get_mut(esp::HEADER_LEN..)?.split_first_chunk_mut()?;
     let (inner_len, _) = plan.write(first + index, frame, inner, Finish::Complete).ok()?;
     let payload_len = TUNNEL_LEN + inner_len;
-    *headers = *tunnel;
+    *headers = *tunnel_headers;
     udp::Header::mut_from_prefix(headers).ok()?.0.length = u16::try_from(payload_len).ok()?.into();
-    let esp_bytes = room.get_mut(..esp::HEADER_LEN + sealed_len(payload_len))?;
+    let esp_bytes = room.get_mut(..esp::HEADER_LEN + encrypted_len(payload_len))?;
     wrap_payload(sa, esp_bytes, esp::HEADER_LEN, payload_len, protocol::UDP).ok()?;
     Some(esp_bytes.len())
 }

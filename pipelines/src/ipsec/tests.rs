@@ -161,7 +161,6 @@ impl SaPair {
         if self.params.v6 { 54 } else { 34 }
     }
 
-    /// The offset of the ESP header.
     fn esp_offset(&self) -> usize {
         self.ip_end() + if self.params.in_udp { 8 } else { 0 }
     }
@@ -184,7 +183,7 @@ fn key(cipher: Cipher) -> Key {
     Key::new(cipher, &bytes[..cipher.key_length()], [0xca, 0xfe, 0xba, 0xbe]).unwrap()
 }
 
-fn counting(len: usize) -> Vec<u8> {
+fn counting_bytes(len: usize) -> Vec<u8> {
     (0..=250).cycle().take(len).collect()
 }
 
@@ -192,7 +191,7 @@ fn counting(len: usize) -> Vec<u8> {
 fn encrypted_packet_decrypts_to_the_original() {
     for (params, mut pair) in all_pairs() {
         for len in (0..67).chain([257, 1_434, 1_435]) {
-            let (clear, sealed) = pair.sealed(&counting(len));
+            let (clear, sealed) = pair.sealed(&counting_bytes(len));
             assert_eq!(pair.open(&sealed), Opened(clear), "{params:?}, {len} bytes");
         }
         let (inbound, outbound) = (pair.inbound(), &pair.outbound);
@@ -205,7 +204,7 @@ fn encrypted_packet_decrypts_to_the_original() {
 fn esp_packet_has_the_layout_of_rfc_4303() {
     for (params, mut pair) in all_pairs() {
         pair.sealed(&[]);
-        let (clear, sealed) = pair.sealed(&counting(67));
+        let (clear, sealed) = pair.sealed(&counting_bytes(67));
         let packet = SlicedPacket::from_ethernet(&sealed).unwrap();
         let (protocol, class) = match &packet.net {
             Some(NetSlice::Ipv4(ip)) => {
@@ -246,7 +245,7 @@ fn esp_packet_has_the_layout_of_rfc_4303() {
 #[test]
 fn truncated_packet_is_dropped() {
     for (params, mut pair) in all_pairs() {
-        let (clear, sealed) = pair.sealed(&counting(67));
+        let (clear, sealed) = pair.sealed(&counting_bytes(67));
         for length in 0..sealed.len() {
             // A UDP payload that is shorter than an SPI is not recognised as ESP.
             let min_len = pair.esp_offset() + if params.in_udp { 4 } else { 0 };
@@ -263,7 +262,7 @@ fn truncated_packet_is_dropped() {
 #[test]
 fn bit_flip_in_the_esp_packet_is_detected() {
     for (params, mut pair) in all_pairs() {
-        let (clear, sealed) = pair.sealed(&counting(67));
+        let (clear, sealed) = pair.sealed(&counting_bytes(67));
         let start = pair.esp_offset();
         for offset in start..sealed.len() {
             let mut damaged = sealed.clone();
@@ -279,7 +278,7 @@ fn bit_flip_in_the_esp_packet_is_detected() {
 fn corrupt_outer_header_never_changes_the_payload() {
     for (_, mut pair) in all_pairs() {
         for offset in 0..pair.esp_offset() {
-            let (clear, mut damaged) = pair.sealed(&counting(67));
+            let (clear, mut damaged) = pair.sealed(&counting_bytes(67));
             damaged[offset] ^= 1 << (offset % 8);
             pair.assert_not_forged(&damaged, &clear);
         }
@@ -289,7 +288,7 @@ fn corrupt_outer_header_never_changes_the_payload() {
 #[test]
 fn replayed_and_too_old_packets_are_dropped() {
     let mut pair = SaPair::new(PLAIN);
-    let packets: Vec<_> = (0..1_100).map(|_| pair.sealed(&counting(67))).collect();
+    let packets: Vec<_> = (0..1_100).map(|_| pair.sealed(&counting_bytes(67))).collect();
     let (clear, sealed) = &packets[1_099];
     assert_eq!(pair.open(sealed), Opened(clear.clone()));
     for (number, (clear, sealed)) in packets.iter().enumerate() {
@@ -306,13 +305,13 @@ fn replayed_and_too_old_packets_are_dropped() {
 #[test]
 fn forged_high_sequence_number_is_a_bad_icv_without_esn() {
     let mut pair = SaPair::new(Params { extended: false, ..PLAIN });
-    let (_, mut sealed) = pair.sealed(&counting(67));
+    let (_, mut sealed) = pair.sealed(&counting_bytes(67));
     sealed[38..42].copy_from_slice(&0xf000_0000_u32.to_be_bytes());
     assert_eq!(pair.open(&sealed), Dropped(drops::BAD_ICV));
 }
 
 #[test]
-fn esn_continues_beyond_32_bits_and_plain_numbers_run_out() {
+fn sequence_numbers_continue_beyond_32_bits_only_with_esn() {
     const LAST: u64 = u32::MAX as u64;
     for extended in [true, false] {
         let mut pair = SaPair::new(Params { extended, ..PLAIN });
@@ -332,7 +331,7 @@ fn esn_continues_beyond_32_bits_and_plain_numbers_run_out() {
 }
 
 #[test]
-fn esn_follows_jumps_below_2_to_the_32() {
+fn esn_is_inferred_after_sequence_gaps_smaller_than_2_to_the_32() {
     let mut pair = SaPair::new(PLAIN);
     for (ahead, opens) in [(1 << 31, true), ((1 << 32) - 2_000, true), (1 << 32, false)] {
         pair.outbound.sealed.add(ahead);
@@ -398,7 +397,7 @@ proptest! {
         length in 0usize..190,
     ) {
         let mut pair = SaPair::new(params);
-        let (clear, mut frame) = pair.sealed(&counting(67));
+        let (clear, mut frame) = pair.sealed(&counting_bytes(67));
         for (offset, value) in changes {
             frame[offset] = value;
         }

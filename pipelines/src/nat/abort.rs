@@ -30,7 +30,8 @@ use crate::tables::maps::Neighbor;
 use crate::tables::services::Listener;
 use crate::tables::{Role, Tables};
 
-/// A reset probe, which is sent from a network's host stack port.
+/// A TCP SYN that provokes a challenge ACK from one end of an aborted connection, so that it can be reset. It is sent from the host stack's
+/// port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Probe {
     /// The connection's network.
@@ -41,7 +42,7 @@ pub struct Probe {
     pub frame: Vec<u8>,
 }
 
-/// The connection of a backend's packet that has no live entry.
+/// The expired or aborted connection to which a backend's packet belongs, if it has no live conntrack entry.
 #[inline(never)]
 pub(super) fn ended_connection(
     state: &WorkerState,
@@ -51,7 +52,7 @@ pub(super) fn ended_connection(
     let Target::FromBackend(socket) = lookup.way else { return None };
     let sender = Listener { protocol: lookup.protocol, socket };
     let is_backend = from.services?.has_backend(sender);
-    // Flows of other senders may be offloaded for all ports.
+    // Only backends are checked, because other senders' traffic may be offloaded to the kernel regardless of its ports.
     if !is_backend && !state.connections.has_aborted(socket.address, state.tick) {
         return None;
     }
@@ -98,7 +99,7 @@ pub(super) fn answer<T: Trace>(
     Verdict::Reply(Egress { port: from.id, segment: from.segment })
 }
 
-/// The probes for the ends of connections that [`Table::abort`] or [`Table::take_expired`] has returned.
+/// Builds the SYNs that provoke a reset at both ends of each connection that [`Table::abort`] or [`Table::take_expired`] has returned.
 pub fn probes<'a>(
     (tables, connections): (&'a Tables, &'a Table),
     ended: &'a [(Connection, Phase)],
@@ -110,7 +111,7 @@ pub fn probes<'a>(
         let gateway = tables.segment(segment).and_then(|row| row.gateway.as_deref());
         let probes = gateway.filter(|_| !connection.is_direct()).map(|gateway| {
             if tables.disguise(segment, service.address) == Some(service.address) {
-                // The entry of a masqueraded client has the backend in the client's place.
+                // The SNAT entry of a masqueraded client stores the backend in its `client` field.
                 return [None, probe_backend(tables, segment, None, [service, client])];
             }
             if tables.is_turned(connection) || connections.find(&request, now).is_some() {
@@ -133,7 +134,7 @@ pub fn probes<'a>(
                     probe_backend(tables, segment, Some(client_mac), [source, backend])
                 }
             };
-            // This probe is translated like a reply. A client that has received a FIN needs no probe.
+            // The client's reset probe is translated like a backend's reply. A client that has received a FIN needs no probe.
             let frame = build_syn([gateway.mac; 2], [backend, source], tcp::SYN | tcp::ACK);
             let client_probe = frame.filter(|_| *phase != Phase::BackendDone);
             [client_probe.map(|frame| Probe { segment, to: None, frame }), backend_probe]
@@ -142,8 +143,8 @@ pub fn probes<'a>(
     })
 }
 
-/// A probe for a backend, from the client's MAC address or else from the gateway's. A peer would not accept the
-/// gateway's.
+/// Builds the SYN that provokes a backend's reset, from the client's MAC address or else from the gateway's. The gateway's is used only for
+/// a local backend, since a peer would not accept it.
 fn probe_backend(
     tables: &Tables,
     segment: SegmentId,

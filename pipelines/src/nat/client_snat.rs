@@ -27,7 +27,7 @@ pub(crate) fn client(
     event: Event,
 ) -> Step<Socket> {
     let client_socket = Socket { port: connection.source, ..connection.client };
-    if is_needed(tables, connection) {
+    if needs_client_snat(tables, connection) {
         masquerade(state, tables, connection, client_socket, event)
     } else {
         Continue(client_socket)
@@ -35,7 +35,7 @@ pub(crate) fn client(
 }
 
 #[inline(always)]
-fn is_needed(tables: &Tables, connection: &Connection) -> bool {
+fn needs_client_snat(tables: &Tables, connection: &Connection) -> bool {
     let Connection { segment, protocol, client, service, .. } = *connection;
     let Some(row) = tables.segment(segment) else { return false };
     let is_configured =
@@ -103,7 +103,7 @@ pub(super) fn translated_source(
     now: Tick,
 ) -> Option<Socket> {
     let client_socket = Socket { port: connection.source, ..connection.client };
-    if is_needed(tables, connection) {
+    if needs_client_snat(tables, connection) {
         find_masqueraded(connections, connection, now)
     } else {
         Some(client_socket)

@@ -98,7 +98,7 @@ fn create(
             }
             Inserted::Known(connection) => return Continue(Some(connection)),
             Inserted::Clash => has_clashed = true,
-            // The client will retransmit.
+            // The packet is dropped, and the client will retransmit it.
             Inserted::Full | Inserted::Busy => {
                 return Break(Verdict::Drop(drops::CONNECTIONS_FULL));
             }

@@ -120,7 +120,7 @@ pub(crate) fn enter<T: Trace>(
     Break(Verdict::Forward(Egress { port, segment }))
 }
 
-/// Sends an error that another host has translated to the external client, which entered at this host.
+/// Forwards an ICMP error that the backend's host has translated to the external client, which connected to this host.
 fn relay_to_client(
     state: &mut WorkerState,
     tables: &Tables,

@@ -1,8 +1,7 @@
-//! The prefetch pass, for networks with services: loads conntrack entries into the cache between
-//! parsing and the walk.
+//! The prefetch pass, for networks with services: loads conntrack entries into the CPU cache between parsing and forwarding.
 //!
-//! In a large table a lookup costs two dependent cache misses. Issued for the whole batch at once,
-//! they overlap and are complete when the walk begins.
+//! In a large table a lookup costs two dependent cache misses. Issued for the whole batch at once, they overlap and are complete when
+//! forwarding begins.
 
 use dataplane::memory::Packet;
 
@@ -30,7 +29,7 @@ pub fn prefetch(
     state.hints.extend(state.hashes.iter().map(|hash| connections.hint(*hash, state.tick)));
 }
 
-/// The first lookup of a packet that is for a service, or else may be a backend's reply.
+/// The key of a packet's first conntrack lookup: as a request to a service if `is_request`, and otherwise as a backend's reply.
 #[inline(always)]
 fn lookup(from: &Origin<'_>, packet: &Packet, is_request: bool) -> Option<Lookup> {
     let layers = &packet.layers;

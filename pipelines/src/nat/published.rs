@@ -68,7 +68,7 @@ pub fn enter<T: Trace>(
     }
 }
 
-/// As [`enter`], for a packet from any port.
+/// Load-balances an external client's packet for a published port to a backend, whichever port it has arrived on.
 #[inline(never)]
 pub(crate) fn balance<T: Trace>(
     state: &mut WorkerState,
@@ -137,7 +137,7 @@ pub(crate) fn balance<T: Trace>(
     Break(Verdict::Forward(egress))
 }
 
-/// Gives a non-first fragment the translation of the first. Without one, the fragment is not for a published port.
+/// Gives a non-first fragment the first fragment's translation. If there is none, the fragment is not for a published port.
 #[cold]
 #[inline(never)]
 fn translate_later_fragment(
@@ -188,7 +188,8 @@ pub(crate) fn arrive<T: Trace>(
     if addresses.destination == RELAY_MAC.to_u64() {
         let lookup = flow.lookup(from.segment, destination, Target::ToService(source));
         let Some(entry) = state.connections.find(&lookup, state.tick) else {
-            // Both hosts may end a connection at once. Its client answers only the first of their probes.
+            // Both hosts may abort a connection at once, and each sends the client a SYN to provoke a reset. The client answers only the
+            // first.
             let ended_entry = state.connections.find_ended(&lookup, state.tick);
             return match ended_entry.filter(|_| flow.flags & tcp::RST != 0) {
                 Some((connection, _)) => send_external(tables, from, connection.station, packet),
@@ -267,7 +268,7 @@ fn reply_path(
             None => external(tables.published.as_ref()?.underlay, connection.station),
         };
     }
-    // The entry's own programs, and clients that came through its kernel, are known only there.
+    // Only the host that the client connected to can reach that host's own programs and the clients that came through its kernel.
     let may_return = client != entry && !is_alias(entry);
     let direct = tables.direct.as_ref().filter(|direct| direct.returns && may_return);
     if let Some(direct) = direct
@@ -307,7 +308,7 @@ fn send(
     }
 }
 
-/// The shared link, if the request came from the host's kernel or the underlay cannot send replies.
+/// The link to the host's kernel, if replies must take it: the request came from the kernel, or the underlay cannot send replies.
 fn exit(tables: &Tables, mac: MacAddr) -> Option<&KernelEgress> {
     tables.exit.as_deref().filter(|exit| exit.next_hop == mac || tables.host.takes_all_replies)
 }

@@ -46,7 +46,7 @@ pub(crate) fn refuse<T: Trace>(
         return Verdict::Drop(drops::NO_BACKEND);
     }
     if matches!(from.port.role, Role::Tunnel(_)) {
-        // The entry host forwards the rejection to the client.
+        // The host that the client connected to forwards the rejection to the client.
         set_macs(packet, [RELAY_MAC; 2]);
     }
     state.tell::<T>(|| event);

@@ -19,7 +19,7 @@ use dataplane::wire::protocol;
 use dataplane::wire::tcp::{ACK, SYN};
 
 use super::published::RELAY_MAC;
-use super::snat::{self, Adjacency, Classified};
+use super::snat::{self, Adjacency, SnatPacketKind};
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::drops;
@@ -41,8 +41,8 @@ impl Entry {
         Some(Self::Peer(alias(tunnel.hops.first()?.destination().into(), true)))
     }
 
-    /// The client's socket in the conntrack table. Every host has the gateway's address, so the peer's alias replaces
-    /// that.
+    /// The client's address and port as stored in conntrack. All hosts share the gateway's address, so that is replaced with an address
+    /// that identifies the sending peer.
     fn client(self, from: &Origin<'_>, source: Socket) -> Socket {
         match self {
             Self::Peer(peer)
@@ -65,7 +65,7 @@ pub(crate) fn request<T: Trace>(
     entry: Entry,
     packet: &mut Packet,
 ) -> Step {
-    let Classified::Flow(flow, _) = Classified::of(packet) else {
+    let SnatPacketKind::Flow(flow, _) = SnatPacketKind::of(packet) else {
         translate_client_error(state, from, entry, packet);
         return Continue(());
     };
@@ -88,11 +88,16 @@ pub(crate) fn request<T: Trace>(
     Continue(())
 }
 
-/// Whether a packet from the gateway's address needs an entry. A masquerade with random ports, such as kube-proxy's, also
-/// chooses those of peers' connections and of health checks. The replies of the host's UDP servers look like requests, and keep their port.
-pub(crate) fn shares_port(state: &WorkerState, from: &Origin<'_>, packet: &Packet) -> bool {
+/// Whether a packet that the kernel sends from the gateway's address needs a conntrack entry, because its source port may clash. A
+/// masquerade with random ports, such as kube-proxy's, also chooses the ports of peers' connections and of health checks. The replies of
+/// the host's UDP servers look like requests, and keep their port.
+pub(crate) fn source_port_may_clash(
+    state: &WorkerState,
+    from: &Origin<'_>,
+    packet: &Packet,
+) -> bool {
     // An ICMP error may be about a connection with an entry.
-    let Classified::Flow(flow, _) = Classified::of(packet) else { return true };
+    let SnatPacketKind::Flow(flow, _) = SnatPacketKind::of(packet) else { return true };
     let (Ends { source, destination: remote }, protocol) = (flow.ends, flow.headers.protocol);
     let lookup = SnatLookup { segment: from.segment, protocol, own: source, remote };
     let may_open = protocol != protocol::TCP || flow.flags & (SYN | ACK) == SYN;
@@ -168,8 +173,8 @@ fn send_back<T: Trace>(
     if !client.is_some_and(|client| state.connections.has_return_path(client, state.tick)) {
         return Continue(());
     }
-    let class = Classified::of(packet);
-    if let Classified::LaterFragment(fragment) = &class
+    let class = SnatPacketKind::of(packet);
+    if let SnatPacketKind::LaterFragment(fragment) = &class
         && snat::has_first_fragment(state, from, fragment)
     {
         return snat::translate_later_fragment(state, from, fragment, packet);
@@ -186,7 +191,7 @@ fn send_back<T: Trace>(
         Some((hit, Socket { port: hit.connection.backend.port, ..destination }, entry))
     };
     match class {
-        Classified::Flow(flow, fragment) => {
+        SnatPacketKind::Flow(flow, fragment) => {
             let Some((hit, client, entry)) = find(flow.headers.protocol, flow.ends) else {
                 return Continue(());
             };
@@ -197,8 +202,8 @@ fn send_back<T: Trace>(
             let ends = Ends { destination: client, ..flow.ends };
             snat::apply_translation::<T>(state, from, flow, fragment, ends, &adjacency, packet)
         }
-        Classified::LaterFragment(_) => Continue(()),
-        Classified::Other => {
+        SnatPacketKind::LaterFragment(_) => Continue(()),
+        SnatPacketKind::Other => {
             let Some(error) = IcmpError::of(packet) else { return Continue(()) };
             let Some((_, client, entry)) = find(error.inner.protocol, error.quoted.reversed())
             else {

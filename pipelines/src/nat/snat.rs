@@ -31,7 +31,7 @@ use crate::tables::snat::KernelEgress;
 use crate::tables::{Role, Tables};
 
 impl KernelEgress {
-    /// The adjacency of the host's kernel on the shared link.
+    /// The egress port and MAC addresses for sending to the host's kernel over the link that all networks share.
     fn adjacency(&self) -> Adjacency {
         let egress = Egress { port: self.port, segment: self.segment };
         Adjacency { macs: [self.station, self.next_hop], egress, floods: false }
@@ -50,8 +50,7 @@ fn translatable_flow(packet: &Packet, headers: Headers) -> Option<Flow> {
     }
 }
 
-/// The kind of a packet to or from an external host.
-pub(super) enum Classified {
+pub(super) enum SnatPacketKind {
     /// An unfragmented packet, or a first fragment.
     Flow(Flow, Option<Fragment>),
     LaterFragment(Fragment),
@@ -59,7 +58,7 @@ pub(super) enum Classified {
     Other,
 }
 
-impl Classified {
+impl SnatPacketKind {
     pub(super) fn of(packet: &Packet) -> Self {
         let fragment = Fragment::any(packet);
         let headers = match &fragment {
@@ -96,7 +95,7 @@ impl Adjacency {
     }
 }
 
-/// Applies SNAT to a packet for an external host, and sends it by the shared link.
+/// Applies SNAT to a packet for an external host, and sends it to the host's kernel.
 #[inline(never)]
 pub fn leave<T: Trace>(
     state: &mut WorkerState,
@@ -105,8 +104,8 @@ pub fn leave<T: Trace>(
     exit: &KernelEgress,
     packet: &mut Packet,
 ) -> Step {
-    match Classified::of(packet) {
-        Classified::Flow(flow, fragment) => {
+    match SnatPacketKind::of(packet) {
+        SnatPacketKind::Flow(flow, fragment) => {
             let connection = connect(state, tables, from, exit, flow, packet)?;
             state.connections.track(&connection, state.tick);
             let adjacency = exit.adjacency();
@@ -114,10 +113,10 @@ pub fn leave<T: Trace>(
             let ends = Ends { source: connection.service, ..flow.ends };
             apply_translation::<T>(state, from, flow, fragment, ends, &adjacency, packet)
         }
-        Classified::LaterFragment(fragment) => {
+        SnatPacketKind::LaterFragment(fragment) => {
             translate_later_fragment(state, from, &fragment, packet)
         }
-        Classified::Other => {
+        SnatPacketKind::Other => {
             let Some((error, connection)) = outbound_error(state, from, packet) else {
                 return Break(Verdict::Drop(drops::NO_ROUTE));
             };
@@ -129,8 +128,8 @@ pub fn leave<T: Trace>(
     }
 }
 
-/// As [`leave`], for an endpoint that the host has a route to, if the packet's connection began without that route.
-/// Other packets continue.
+/// Applies SNAT although the host has a route to the endpoint, if the packet's connection began before that route existed. Other packets
+/// continue.
 #[inline(never)]
 pub(crate) fn leave_if_needed<T: Trace>(
     state: &mut WorkerState,
@@ -139,16 +138,16 @@ pub(crate) fn leave_if_needed<T: Trace>(
     exit: &KernelEgress,
     packet: &mut Packet,
 ) -> Step {
-    let is_needed = match Classified::of(packet) {
-        Classified::Flow(Flow { headers: Headers { protocol, .. }, ends, .. }, _) => {
+    let is_needed = match SnatPacketKind::of(packet) {
+        SnatPacketKind::Flow(Flow { headers: Headers { protocol, .. }, ends, .. }, _) => {
             let Ends { source: endpoint, destination: remote } = ends;
             let lookup = SnatLookup { segment: from.segment, protocol, own: endpoint, remote };
-            // `leave` drops packets that a peer would mistake for tunnel packets.
+            // Packets that a peer would mistake for tunnel packets go to `leave` too, which drops them.
             mimics_tunnel_packet(tables, protocol, remote) || find(state, &lookup).is_some()
         }
-        Classified::LaterFragment(fragment) => has_first_fragment(state, from, &fragment),
+        SnatPacketKind::LaterFragment(fragment) => has_first_fragment(state, from, &fragment),
         // A first fragment may hide the VXLAN port behind extension headers.
-        Classified::Other => match Fragment::any(packet) {
+        SnatPacketKind::Other => match Fragment::any(packet) {
             Some(first) => tables.peers.find(first.ends.destination.address).is_some(),
             None => outbound_error(state, from, packet).is_some(),
         },
@@ -227,7 +226,7 @@ fn outbound_error(
     Some((error, find(state, &lookup)?.connection))
 }
 
-/// Passes every packet: no reply to an endpoint's connection comes by the underlay.
+/// Does nothing and is kept for compatibility: replies to SNAT connections arrive through the host's kernel, never by the underlay.
 #[doc(hidden)]
 pub fn enter<T: Trace>(_: &mut WorkerState, _: &Tables, _: &Origin<'_>, _: &mut Packet) -> Step {
     Continue(())
@@ -242,8 +241,8 @@ pub fn arrive<T: Trace>(
     (from, snat_address): (&Origin<'_>, SnatAddress),
     packet: &mut Packet,
 ) -> Step {
-    match Classified::of(packet) {
-        Classified::Flow(flow, fragment) => {
+    match SnatPacketKind::of(packet) {
+        SnatPacketKind::Flow(flow, fragment) => {
             let Ends { source: remote, destination: translated } = flow.ends;
             let protocol = flow.headers.protocol;
             let entry =
@@ -255,10 +254,10 @@ pub fn arrive<T: Trace>(
             let ends = Ends { destination: connection.backend, ..flow.ends };
             apply_translation::<T>(state, from, flow, fragment, ends, &adjacency, packet)
         }
-        Classified::LaterFragment(fragment) => {
+        SnatPacketKind::LaterFragment(fragment) => {
             translate_later_fragment(state, from, &fragment, packet)
         }
-        Classified::Other => {
+        SnatPacketKind::Other => {
             let Some(error) = IcmpError::of(packet) else { return Continue(()) };
             let Ends { source: translated, destination: remote } = error.quoted;
             let protocol = error.inner.protocol;

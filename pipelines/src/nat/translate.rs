@@ -1,4 +1,4 @@
-//! The NAT step of the walk: translates packets to a service's VIP, and its backends' replies.
+//! The pipeline's NAT step: translates packets to a service's VIP, and its backends' replies.
 
 use std::ops::ControlFlow::{Break, Continue};
 
@@ -155,8 +155,8 @@ fn translate_error_or_fragment<T: Trace>(
     step
 }
 
-/// Gives a later fragment the translation of the first. An early one waits if it `needs_nat`, or if it
-/// `may_be_reply` of a backend. Only the former is dropped if the first does not come.
+/// Gives a non-first fragment the first fragment's translation. A fragment that arrives early is held if `needs_nat` or `may_be_reply` is
+/// set. If the first fragment never arrives, it is dropped only if `needs_nat` is set.
 fn translate_later_fragment(
     state: &mut WorkerState,
     from: &Origin<'_>,
@@ -205,7 +205,6 @@ fn hold_packet(state: &WorkerState, from: &Origin<'_>, packet: &mut Packet) -> V
     Verdict::Handoff(state.worker)
 }
 
-/// Applies DNAT to a client's packet for a service.
 #[inline(always)]
 fn translate_request<T: Trace>(
     state: &mut WorkerState,
@@ -286,7 +285,7 @@ fn translate_reply<T: Trace>(
         }
         match entry {
             Some(entry) => entry.note(event, state.tick),
-            // The host stack's reset probe for the client is translated like a reply.
+            // The SYN-ACK that heddle sends to provoke a reset at the client is translated like a backend's reply.
             None if matches!(from.port.role, Role::Host(_)) => {}
             None => return Break(abort::answer::<T>(state, from, &flow, packet)),
         }
@@ -310,8 +309,8 @@ fn translate_reply<T: Trace>(
     reflect(from, packet)
 }
 
-/// Whether a connection whose client is no endpoint has come by the host port: it leads to an address of the network,
-/// and not to a published port.
+/// Whether a connection whose client is not an endpoint has come from the host's kernel through the network's TAP: its destination is a VIP
+/// of the network, and not a published port.
 pub(super) fn is_via_host_port(from: &Origin<'_>, connection: &Connection) -> bool {
     let is_to_vip = |gateway: &Identity| gateway.owns(connection.service.address.into());
     connection.is_direct() || from.gateway.is_some_and(is_to_vip)
@@ -368,7 +367,7 @@ fn translate_bridged<T: Trace>(
         return Continue(());
     }
     if flow.flags & (tcp::SYN | tcp::ACK) == tcp::SYN {
-        // A direct connection takes the ports of one that has ended.
+        // A direct connection may reuse the addresses and ports of a load-balanced connection that has ended.
         let reply = flow.lookup(from.segment, source, Target::FromBackend(destination));
         state.connections.forget_ended(&reply, state.tick);
     } else if abort::ended_connection(state, from, &lookup).is_some() && !has_moved() {

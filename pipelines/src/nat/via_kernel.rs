@@ -1,5 +1,6 @@
-//! Balanced published ports through the host's kernel. It DNATs them to the service's VIP and port, behind the
-//! network's host port. Without these, it keeps the port and uses a placeholder address behind the shared link.
+//! Load balancing of published ports whose traffic arrives through the host's kernel. The kernel DNATs it to the service's VIP and port,
+//! behind the network's TAP. If there is no VIP or no such TAP, the kernel keeps the port and uses a placeholder address behind the link
+//! that all networks share.
 //!
 //! A remote backend could not reply to either, since every host has them. This host's [entry address](Entry::address)
 //! and the published port replace them. Only the placeholder of a port with a [slot](Frontend::slot) stays: its
@@ -117,9 +118,9 @@ pub(crate) fn leave_at_vip(tables: &Tables, segment: SegmentId, packet: &mut Pac
     Verdict::Forward(Egress { port, segment })
 }
 
-/// Ends the entry of a container's published port whose client the kernel now translates to the container itself. The
-/// old entry would capture the replies.
-pub(crate) fn end_replaced(
+/// Removes the conntrack entry of a container's published port once the kernel DNATs that client directly to the container. The old entry
+/// would capture the replies.
+pub(crate) fn end_superseded_connection(
     state: &WorkerState,
     tables: &Tables,
     from: &Origin<'_>,

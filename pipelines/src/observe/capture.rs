@@ -26,7 +26,7 @@ use crate::observe::filter::Filter;
 pub enum Event {
     /// The frame was received.
     Received,
-    /// The frame was received, and the walk dropped it.
+    /// The frame was received, and the pipeline dropped it.
     Dropped(Reason),
     /// The frame, a copy or a segment was dropped on egress. Its reception has a separate record.
     Lost(Reason),
@@ -69,9 +69,9 @@ pub struct Recorder {
     records: Producer<Record>,
     bytes: Producer<u8>,
     missed: Arc<[Counter]>,
-    /// The record of the frame that is being walked. Its bytes are already on the ring, since steps may change them.
+    /// The record of the frame that the pipeline is processing. Its bytes are already on the ring, since the pipeline may change them.
     current: Option<Record>,
-    /// Whether the frame was just decrypted, and will enter again.
+    /// Whether the frame was just decrypted, and will enter the pipeline again.
     is_decrypted: bool,
 }
 
@@ -106,7 +106,7 @@ impl Recorder {
         &self.spec
     }
 
-    /// Records a packet that begins its walk.
+    /// Records a packet as it enters the pipeline.
     pub fn enter(&mut self, packet: &Packet, at: Nanos) {
         // Skip the decrypted outer packet, which was never on a wire.
         if !std::mem::take(&mut self.is_decrypted) {
@@ -127,7 +127,7 @@ impl Recorder {
         self.enter(packet, at);
     }
 
-    /// Completes the current record with the walk's verdict.
+    /// Completes the current record with the pipeline's verdict.
     pub fn decided(&mut self, verdict: Verdict) {
         if let Some(mut record) = self.current.take() {
             if let Verdict::Drop(reason) = verdict {
@@ -264,7 +264,7 @@ mod tests {
         recorder.enter(&packet, Nanos(6));
         recorder.decided(Verdict::Drop(drops::SPOOFED_IP));
         recorder.lost(drops::TOO_BIG, &packet, Nanos(7));
-        // A verdict for a packet that another worker has walked.
+        // A verdict for a packet that another worker has processed.
         recorder.decided(Verdict::Forward(EGRESS));
         assert_eq!(recording.next_at(), Some(Nanos(5)));
         let expected = [
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn full_rings_drop_and_count() {
+    fn frames_that_do_not_fit_the_capture_buffer_are_counted_as_missed() {
         let mut pool = pool();
         // Room for 4 records, and for 7 frames of 67 bytes.
         let (mut recorder, mut recording) = CAPTURE_ALL.recorder(4 * BYTES_PER_RECORD);

@@ -41,7 +41,7 @@ impl Observers {
         self.teller.iter_mut().for_each(Tracer::pause);
     }
 
-    /// Reports a packet that begins its walk. `from` is its origin's port: the peer's, if it arrived by the underlay.
+    /// Reports a packet as it enters the pipeline. `from` is its ingress port, or the sending peer's port if it arrived by the underlay.
     pub fn enter(&mut self, packet: &Packet, from: PortId, now: Nanos) {
         if let Some(tracer) = &mut self.teller {
             tracer.enter(packet, from, now);
@@ -51,7 +51,7 @@ impl Observers {
         }
     }
 
-    /// Reports that the current packet was decrypted with this peer's SA. It then enters again.
+    /// Reports that the current packet was decrypted with this peer's SA. It then enters the pipeline again.
     pub fn opened(&mut self, peer: PortId) {
         self.tell(|| TraceEvent::Opened(peer));
         if let Some(recorder) = &mut self.recorder {
@@ -80,7 +80,7 @@ impl Observers {
         }
     }
 
-    /// Reports the verdict of a packet's walk.
+    /// Reports the pipeline's verdict for the current packet.
     pub fn decided(&mut self, verdict: Verdict) {
         self.tell(|| TraceEvent::Decided(verdict));
         if let Some(recorder) = &mut self.recorder {
@@ -105,7 +105,7 @@ impl Observers {
         }
     }
 
-    /// Reports a packet that is dropped after its walk.
+    /// Reports a packet that is dropped after the pipeline has decided to forward it.
     pub fn lost(&mut self, reason: Reason, packet: &Packet, now: Nanos) {
         if let Some(recorder) = &mut self.recorder {
             recorder.lost(reason, packet, now);

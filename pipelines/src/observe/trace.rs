@@ -17,7 +17,7 @@ use crate::tables::trunk::Tagging;
 /// One step of a traced packet. The events of one packet are consecutive on the ring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TraceEvent {
-    /// A packet begins its walk.
+    /// A packet enters the pipeline.
     Entered {
         /// The time of the batch.
         at: Nanos,
@@ -37,7 +37,7 @@ pub enum TraceEvent {
         /// The VLAN's segment on this port.
         segment: SegmentId,
     },
-    /// The packet was decrypted with this peer's SA. The cleartext packet begins a new walk.
+    /// The packet was decrypted with this peer's SA. The cleartext packet enters the pipeline again.
     Opened(PortId),
     /// The outer headers have selected the peer and the segment, and were removed.
     Decapsulated {
@@ -114,7 +114,7 @@ pub enum TraceEvent {
     Reset,
     /// The MSS of a TCP SYN was clamped to this many bytes.
     Clamped(u16),
-    /// The walk has ended with this verdict.
+    /// The pipeline has reached this verdict.
     Decided(Verdict),
     /// A copy or segment got this tagging on its egress trunk.
     Tagged(Tagging),
@@ -146,7 +146,6 @@ pub const HEAD: usize = 80;
 pub struct Tracer {
     filter: Filter,
     ring: Producer<TraceEvent>,
-    /// Whether the current packet is traced.
     is_tracing: bool,
 }
 

@@ -17,7 +17,7 @@ use crate::packet::outer::Decap;
 use crate::tables::fdb::PortGeneration;
 use crate::tables::{Role, Tables};
 
-/// The device of one port. That of the underlay is a VXLAN device, which serves all peers.
+/// The kernel network device of one port. The underlay's is a VXLAN device, which serves all peers.
 #[derive(Debug, Clone)]
 pub struct Device {
     /// The device's port.
@@ -28,7 +28,7 @@ pub struct Device {
     pub id: DeviceId,
     /// Whether its packets may bypass the workers: not while it is rate-limited or mirrored.
     pub is_open: bool,
-    /// Where the sweeper counts its offloaded packets.
+    /// The counters to which the control thread adds the device's offloaded packets.
     pub counters: Arc<PortCounters>,
 }
 
@@ -45,7 +45,7 @@ pub struct Devices {
     validates_checksums: bool,
 }
 
-/// Why workers forward all flows between two ports.
+/// Why the flows between two ports cannot be offloaded to the kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Obstacle {
     /// This port's device has no offload program.
@@ -60,8 +60,8 @@ pub enum Obstacle {
     Encrypted,
     /// Neither end is a local endpoint, as between the host's kernel and a peer.
     Relayed,
-    /// The host or a NIC would complete a partial checksum after the sender's ACL has seen the ports.
-    /// A sender can put it in the place of a port, which tc programs cannot detect on this kernel.
+    /// The host or a NIC would complete a partial checksum after the sender's ACL has checked the ports. A sender could aim that checksum
+    /// write at a port field, which tc programs cannot detect on this kernel.
     PolicyToOutside,
 }
 
@@ -73,7 +73,7 @@ impl PartialEq for Device {
 }
 
 impl Devices {
-    /// Creates a snapshot.
+    /// Creates a snapshot of these devices, with no flow table slots in use.
     pub fn new(mut rows: Vec<Device>) -> Self {
         rows.sort_by_key(|row| row.port);
         let mut by_id: Vec<_> = (0..rows.len()).collect();
@@ -82,7 +82,7 @@ impl Devices {
         Self { rows, by_id, slots, total_slots: AtomicUsize::new(0), validates_checksums: false }
     }
 
-    /// Sets whether their programs [validate checksums](dataplane::flows::Programs::validates_checksums).
+    /// Sets whether the devices' tc programs [validate checksums](dataplane::flows::Programs::validates_checksums).
     #[must_use]
     pub fn with_checksum_validation(self, validates_checksums: bool) -> Self {
         Self { validates_checksums, ..self }
@@ -228,7 +228,7 @@ impl Devices {
         }
     }
 
-    /// Whether the end of a flow is a parent, or the host port of a Linux bridge.
+    /// Whether MAC addresses are learned at this end of a flow: it is a parent device, or the TAP to a Linux bridge.
     pub(super) fn learns(&self, tables: &Tables, end: &Fields) -> bool {
         end.device.is_parent()
             || self.find(end.device).is_some_and(|device| tables.port(device.port).learns)
@@ -257,7 +257,7 @@ impl Devices {
         self.total_slots.load(Relaxed)
     }
 
-    /// Replaces the counts of slots.
+    /// Replaces the number of flow table slots in use for each device.
     pub(super) fn set_slots(&self, counts: &BTreeMap<DeviceId, usize>) {
         for (row, slots) in self.rows.iter().zip(&self.slots) {
             slots.store(counts.get(&row.id).copied().unwrap_or(0), Relaxed);

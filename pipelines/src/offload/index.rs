@@ -1,4 +1,4 @@
-//! The sweeper's own record of each slot of the flow table. It lets a pass skip a flow without reading it.
+//! The control thread's metadata for each slot of the kernel flow table. It lets a periodic scan skip a flow without reading it.
 //!
 //! Only the sweeper frees slots, so a record is valid from when it first finds a flow until then.
 
@@ -14,10 +14,9 @@ use crate::tables::Tables;
 pub(super) struct Index {
     is_known: Vec<bool>,
     dependencies: Vec<Dependencies>,
-    has_learning_end: Vec<bool>,
-    /// Until when a flow stays without a packet, in nanoseconds of `CLOCK_MONOTONIC`.
+    uses_learned_mac: Vec<bool>,
+    /// When each flow expires unless it sees a packet, in nanoseconds of `CLOCK_MONOTONIC`.
     deadlines: Vec<u64>,
-    /// The slots in use, by ingress device.
     slot_counts: BTreeMap<DeviceId, usize>,
 }
 
@@ -26,7 +25,7 @@ impl Index {
         Self {
             is_known: vec![false; SLOTS],
             dependencies: vec![Dependencies::default(); SLOTS],
-            has_learning_end: vec![false; SLOTS],
+            uses_learned_mac: vec![false; SLOTS],
             deadlines: vec![0; SLOTS],
             slot_counts: BTreeMap::new(),
         }
@@ -36,19 +35,18 @@ impl Index {
         self.is_known[entry.index()]
     }
 
-    /// Records a new flow, or what a known one depends on after a change.
+    /// Records a new flow, or updates the table keys that a known flow depends on after a configuration change.
     pub(super) fn record(&mut self, entry: Entry<'_>, tables: &Tables, devices: &Devices) {
         let (slot, decision) = (entry.index(), entry.decision());
         if !std::mem::replace(&mut self.is_known[slot], true) {
             *self.slot_counts.entry(decision.matched.device).or_default() += 1;
         }
         self.dependencies[slot] = dependencies(tables, devices, &decision);
-        self.has_learning_end[slot] =
+        self.uses_learned_mac[slot] =
             devices.learns(tables, &decision.matched) || devices.learns(tables, &decision.result);
         self.deadlines[slot] = 0;
     }
 
-    /// Frees the slot of a known flow.
     pub(super) fn free(&mut self, entry: Entry<'_>) {
         let device = entry.decision().matched.device;
         if let Some(count @ 2..) = self.slot_counts.remove(&device) {
@@ -58,13 +56,14 @@ impl Index {
         entry.free();
     }
 
-    /// Whether a change can affect a flow. An unknown flow may have been installed under either snapshot.
+    /// Whether a table change can affect a flow. A flow that is not recorded yet always counts, since it may have been installed before or
+    /// after the change.
     pub(super) fn is_in_scope(&self, scope: &Scope, entry: Entry<'_>) -> bool {
         !self.is_recorded(entry) || scope.includes(&self.dependencies[entry.index()])
     }
 
-    pub(super) fn has_learning_end(&self, entry: Entry<'_>) -> bool {
-        self.has_learning_end[entry.index()]
+    pub(super) fn uses_learned_mac(&self, entry: Entry<'_>) -> bool {
+        self.uses_learned_mac[entry.index()]
     }
 
     pub(super) fn deadline_ns(&self, entry: Entry<'_>) -> u64 {

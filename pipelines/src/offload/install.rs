@@ -1,4 +1,4 @@
-//! A worker's part of flow offload: installs the flows of the packets that the kernel has missed.
+//! A worker's part of flow offload: installs flows for the packets that missed the kernel's flow table.
 
 use std::net::SocketAddr;
 use std::ops::ControlFlow::{Break, Continue};
@@ -27,9 +27,9 @@ pub struct Installer {
     table: Arc<Table>,
     devices: Arc<Devices>,
     prober: Prober,
-    /// The missed packets that wait in transmit arrays.
+    /// The flow hashes of packets that missed the kernel's flow table and that this worker has not yet transmitted.
     unsent_packets: Vec<FlowHash>,
-    /// Whether the packet that is being walked has no decision so far, as when it needs a new conntrack entry.
+    /// Whether the current packet's flow has no offloadable decision yet, as when it needs a new conntrack entry.
     is_undecided: bool,
     /// Whether the replies to a SYN have been offloaded since [`Installer::take_bypassed_reply`].
     has_bypassed_reply: bool,
@@ -38,7 +38,7 @@ pub struct Installer {
 }
 
 impl Installer {
-    /// An installer that has no devices yet.
+    /// Creates an installer, which offloads nothing until [`Installer::set_devices`] is called.
     pub fn new(table: Arc<Table>, prober: Prober) -> Self {
         Self {
             table,
@@ -62,8 +62,8 @@ impl Installer {
         self.devices.of(port).is_some()
     }
 
-    /// Accepts the fast path's verdicts for the first packets from a port or a peer that no flow can take, and
-    /// returns their number. No flow of their replies exists either, so there is nothing to replay.
+    /// Accepts the fast path's verdicts for the leading packets whose path cannot be offloaded, and returns their number. Their replies are
+    /// not offloaded either, so conntrack needs no update from the kernel.
     #[inline(never)]
     pub(crate) fn keep(
         &mut self,
@@ -81,7 +81,7 @@ impl Installer {
         let kept_count = kept_count.count();
         for packet in &packets[..kept_count] {
             if let Some(missed) = self.devices.arriving(tables, packet.in_port, packet.data()) {
-                self.count_unsent(&missed.fields);
+                self.record_unsent_packet(&missed.fields);
             }
         }
         kept_count
@@ -106,7 +106,8 @@ impl Installer {
         }
     }
 
-    /// Walks a missed packet. Clears `missed` if there is no flow to install or to revoke.
+    /// Passes a packet that missed the kernel's flow table through the pipeline. Clears `missed` if there is no flow to install or to
+    /// revoke.
     #[inline(always)]
     fn walk(
         &mut self,
@@ -118,11 +119,11 @@ impl Installer {
         let (from, addresses) = classify_one(state, tables, packet);
         walk::identify::<Untraced>(state, tables, &from, addresses, packet)?;
         let is_cached = cache::admits(state, &from, 1);
-        // A probe finds no decision for such an egress. The recorded walk has already checked the replies' flows.
-        let has_obstacle = |egress| self.devices.check_path(tables, from.id, egress).is_err();
-        if is_cached && let Some(egress) = cache::forward(state, &from, packet, has_obstacle) {
+        // Flows to such an egress cannot be offloaded. The reply flows were already checked when the decision was cached.
+        let cannot_offload = |egress| self.devices.check_path(tables, from.id, egress).is_err();
+        if is_cached && let Some(egress) = cache::forward(state, &from, packet, cannot_offload) {
             if let Some(missed) = missed.take() {
-                self.count_unsent(&missed.fields);
+                self.record_unsent_packet(&missed.fields);
             }
             return Continue(Verdict::Forward(egress));
         }
@@ -136,7 +137,8 @@ impl Installer {
         }
     }
 
-    /// Prepares the walk of an observed packet. Returns the packet as its program has seen it, if that has counted a miss.
+    /// Updates conntrack from the kernel's flows before a traced or captured packet is processed. Returns its headers as the tc program saw
+    /// them, if that counted a miss.
     pub(crate) fn before_walk(
         &mut self,
         state: &mut WorkerState,
@@ -148,7 +150,8 @@ impl Installer {
         Some(missed)
     }
 
-    /// Replays what the kernel has forwarded of a packet's connection, and revokes the flows that the packet ends.
+    /// Updates conntrack with the packets that the kernel has forwarded for this packet's connection, and revokes the flows that the packet
+    /// ends.
     #[inline(never)]
     fn replay(&mut self, state: &mut WorkerState, tables: &Tables, missed: Segment) {
         let Segment { fields, tcp_flags, .. } = missed;
@@ -166,7 +169,7 @@ impl Installer {
         let is_replaced =
             |entry: &Entry<'_>| is_outdated(entry) || entry.decision().matched != fields;
         let outdated = [forward_flow.filter(is_replaced), reverse_flow.filter(is_outdated)];
-        // Retired first, so that they record no further events.
+        // The flows are retired first, so that the kernel records no further TCP events in them.
         outdated.iter().flatten().for_each(Entry::retire);
         for entry in [forward_flow, reverse_flow].into_iter().flatten() {
             entry.take_events(|events| {
@@ -176,7 +179,7 @@ impl Installer {
         outdated.into_iter().flatten().for_each(supersede);
     }
 
-    /// Installs the flow of a missed packet.
+    /// Installs the flow of a packet that missed the kernel's flow table, once the pipeline has forwarded it.
     #[inline(never)]
     pub(crate) fn after_walk(
         &mut self,
@@ -187,7 +190,7 @@ impl Installer {
         packet: &Packet,
     ) {
         let Some(Segment { fields, tcp_flags, .. }) = missed else { return };
-        let hash = self.count_unsent(&fields);
+        let hash = self.record_unsent_packet(&fields);
         let Verdict::Forward(egress) = verdict else { return };
         self.revoke_replies(tables, fields, egress, packet);
         if tcp_flags & (FIN | RST) == 0
@@ -200,7 +203,7 @@ impl Installer {
 
     /// Records a packet that the kernel has passed to the worker, until it is [flushed](Self::flushed).
     #[inline(always)]
-    fn count_unsent(&mut self, fields: &Fields) -> FlowHash {
+    fn record_unsent_packet(&mut self, fields: &Fields) -> FlowHash {
         if self.unsent_packets.len() == BATCH {
             self.flushed();
         }
@@ -219,10 +222,10 @@ impl Installer {
         std::mem::take(&mut self.has_bypassed_reply)
     }
 
-    /// Revokes the flows for any ports that would take the replies of a newly tracked connection. Call it before
-    /// that connection's first packet is sent.
+    /// Revokes the port-wildcard flows that would match the replies of a newly tracked connection. Call it before that connection's first
+    /// packet is sent.
     #[inline(always)]
-    pub(crate) fn follow_tracking(&mut self, state: &WorkerState) {
+    pub(crate) fn revoke_if_newly_tracked(&mut self, state: &WorkerState) {
         let generation = state.connections.tracking_generation();
         if std::mem::replace(&mut self.tracking_generation, generation) != generation {
             self.revoke_tracked(state);
@@ -270,12 +273,12 @@ impl Installer {
         // Discard events from before the conntrack entry existed: they are not replies to it.
         reply_flow.filter(|_| self.is_undecided).map(|entry| entry.take_events(drop));
         reply_flow.filter(|entry| conflicts(entry, ingress)).into_iter().for_each(supersede);
-        // A new backend's flow for any ports is in the table until the revalidation.
+        // A port-wildcard flow of an endpoint that has just become a backend stays in the table until the next revalidation.
         let wildcard_flow = self.table.get(&sent.any_ports().reversed());
         wildcard_flow.filter(|entry| conflicts(entry, ingress.any_ports())).inspect(Entry::retire);
     }
 
-    /// Probes a flow, and installs its decision if there is room.
+    /// Derives a flow's decision by passing a synthetic packet through the pipeline, and installs it if there is room.
     fn install(
         &mut self,
         state: &mut WorkerState,
@@ -286,14 +289,14 @@ impl Installer {
         let devices = &*self.devices;
         let from = devices.find(fields.device)?.port;
         self.devices.has_room(from).then_some(())?;
-        // A worker has to see the packet that proves a reset to be forged.
+        // A reset connection is not offloaded, because a worker has to see any later packet that proves the reset to be forged.
         let decision =
             self.prober.decide(state, tables, devices, fields).filter(|_| !probe::saw_closed())?;
         if is_observed(state, tables, devices, &decision) {
             return None;
         }
-        // Packets after a SYN are sent only once it has arrived. Other connections of an address pair may have
-        // packets queued.
+        // A connection sends more packets only after its SYN has arrived, so its flow can start at once without reordering. A port-wildcard
+        // flow must wait, since other connections may have packets queued.
         let is_handshake = tcp_flags & SYN != 0 && decision.matched.has_ports();
         let admission = if is_handshake { AtOnce } else { AfterBacklog };
         self.table.insert(&decision, admission, TRACKED).then(|| self.devices.take_slot(from))?;
@@ -316,7 +319,8 @@ impl Installer {
             self.table.of_connection(&fields).or_else(|| self.table.get(&fields.any_ports()));
         (is_offloaded.is_none() && devices.has_room(from)).then_some(())?;
         let decision = self.prober.decide_reply(state, tables, devices, fields)?;
-        // A worker finds the client's flow, and so the SYN-ACK's event, by reversing the result.
+        // The flows must be symmetric: a worker finds the client's flow, and so the record of the SYN-ACK, by reversing the reply's
+        // translated headers.
         let is_symmetric = decision.result.reversed() == request.matched.unmarked();
         (is_symmetric && !is_observed(state, tables, devices, &decision)).then_some(())?;
         let request = self.table.get(&request.matched)?;
@@ -324,7 +328,6 @@ impl Installer {
     }
 }
 
-/// Whether a trace or a capture selects a flow.
 fn is_observed(
     state: &WorkerState,
     tables: &Tables,

@@ -1,5 +1,6 @@
-//! Adopts the flows of commit 713f164. Its conntrack table ends with its process, and lacks the newest connections
-//! that its programs have created from templates. Balancing those again might choose another backend.
+//! Takes over the offloaded flows of a process of release 713f164. That release's conntrack table ends with its process, and lacks the
+//! newest connections, which its tc programs created from template flows. Load-balancing those connections again might choose another
+//! backend.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -14,7 +15,7 @@ use crate::tables::conntrack::{self, Connection, Event, Inserted};
 use crate::tables::published::Frontend;
 use crate::tables::services::Listener;
 
-/// Revokes the templates, and adds the connections of the other flows to conntrack.
+/// Revokes the old release's template flows, and adds the connections of its other flows to conntrack.
 pub(super) fn adopt(
     table: &Table,
     connections: &conntrack::Table,
@@ -54,7 +55,7 @@ fn balanced_connection(
     let (services, protocol) = (tables.segment(segment)?.services.as_deref()?, matched.protocol);
     let (frontend, station) = match Frontend::slot_of(service.address) {
         None => (services.find(Listener { protocol, socket: service })?, result.stations()[1]),
-        // A published port: see `nat::via_kernel`.
+        // The flow belongs to a published port whose traffic arrives through the host's kernel: see `nat::via_kernel`.
         Some(slot) => {
             if slot == 0 {
                 service.address = tables.host.entry(service.address)?.address;

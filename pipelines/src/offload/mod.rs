@@ -1,15 +1,14 @@
-//! Flow offload: derives the [`Decision`]s that the kernel repeats, and keeps them valid.
+//! Flow offload: derives the forwarding [`Decision`]s that tc programs apply in the kernel, and keeps them valid.
 //!
-//! The stages have no code for offload. A *probe* walks a synthetic packet of a flow through the pipeline, and
-//! what has changed in its headers is the decision. A probe never creates a conntrack entry: a flow
-//! that lacks one stays with the workers.
+//! The stages have no code for offload. A *probe* sends a synthetic packet of a flow through the pipeline, and what has changed in its
+//! headers is the decision. A probe never creates a conntrack entry: a flow that lacks one stays with the workers.
 //!
 //! - A worker probes the flow of a packet that the kernel has missed, and installs the result
 //!   ([`Installer`]).
 //! - The control thread probes the flows in a change's [`Scope`] again, and revokes those that the new tables
 //!   decide differently ([`Sweeper`]).
 //! - The programs record the [`Events`] of a connection's flow, which a probe *replays* to conntrack. The
-//!   sweeper does that regularly, and a worker before it walks another packet of the connection. SYNs and
+//!   sweeper does that regularly, and a worker before it processes another packet of the connection. SYNs and
 //!   resets go to a worker, so the order of the recorded events does not matter. The exception is a connection's first
 //!   SYN-ACK, which is replayed before the client's events.
 //!
@@ -31,9 +30,9 @@ pub use probe::Prober;
 pub use scope::Scope;
 pub use sweep::Sweeper;
 
-/// Flags in a flow's [notes](dataplane::flows::Notes::flags). Commit 713f164 uses 2, 8 and 16.
+/// The flags that heddle stores in a flow's [notes](dataplane::flows::Notes::flags). The values 2, 8 and 16 are taken by release 713f164.
 mod flags {
-    /// Conntrack has seen a later packet than any of the flow's, which must not be replayed.
+    /// Conntrack has seen a later packet than any that this flow forwarded, so the flow's recorded TCP events must not be applied.
     pub(super) const SUPERSEDED: u64 = 1;
     pub(super) const SWEPT: u64 = 4;
     /// Conntrack had the flow's connection, if it needs one, when the flow was installed.

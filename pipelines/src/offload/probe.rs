@@ -1,4 +1,4 @@
-//! Derives the decision for a flow by walking a packet of it through the pipeline.
+//! Derives the forwarding decision for a flow by passing a synthetic packet (a probe) through the pipeline.
 
 use std::ops::ControlFlow::{Break, Continue};
 
@@ -15,25 +15,25 @@ use crate::context::state::WorkerState;
 use crate::packet::headers::HOP_LIMIT;
 use crate::packet::outer::{Ends, PerPacket, Template};
 use crate::packet::parse::MacAddresses;
-use crate::stateful::{self, Pair};
+use crate::stateful::{self, AddressPair};
 use crate::tables::conntrack::Hint;
 use crate::tables::conntrack::probe::{self, Mode};
 use crate::tables::{Role, Tables};
 use crate::{egress, walk};
 
-/// The ports of a probe for a flow of any ports.
+/// The ports in the synthetic packet for a port-wildcard flow.
 const PLACEHOLDER_PORTS: [u16; 2] = [49_152, 49_153];
 
 /// Sends synthetic packets (probes) through the pipeline, one at a time.
 pub struct Prober(Pool);
 
 impl Prober {
-    /// A prober with its own pool, which needs one small frame.
+    /// Creates a prober with its own buffer pool, which needs only one small buffer.
     pub const fn new(pool: Pool) -> Self {
         Self(pool)
     }
 
-    /// Whether a decision is still the pipeline's. Conntrack does not change.
+    /// Whether the pipeline would still make an offloaded flow's decision. Conntrack does not change.
     pub(super) fn is_still_valid(
         &mut self,
         state: &mut WorkerState,
@@ -44,8 +44,8 @@ impl Prober {
         self.decide(state, tables, devices, decision.matched).as_ref() == Some(decision)
     }
 
-    /// Whether a decision is still the pipeline's for a packet after `seconds` without any. Conntrack may evict the
-    /// entry of a connection that is not established, so that has no forecast. Nothing changes.
+    /// Whether the pipeline would still make an offloaded flow's decision after `seconds` without a packet. Never true for a connection
+    /// that is not established, since conntrack may evict it. Changes no state.
     pub(super) fn stays_valid_for(
         &mut self,
         state: &mut WorkerState,
@@ -63,7 +63,7 @@ impl Prober {
         forecast.as_ref() == Some(decision) && probe::saw_only_established()
     }
 
-    /// Updates conntrack for the packets that the kernel has forwarded. Returns whether its decision is still the pipeline's.
+    /// Updates conntrack for the packets that the kernel has forwarded. Returns whether the pipeline would still make the flow's decision.
     pub(super) fn replay(
         &mut self,
         state: &mut WorkerState,
@@ -73,7 +73,8 @@ impl Prober {
         events: Events,
     ) -> bool {
         if events.follows_syn_ack {
-            // To an unanswered entry this is the same as a SYN-ACK, and unlike one it can be repeated.
+            // For a connection without a reply yet, an ACK has the same effect as a SYN-ACK, and unlike a SYN-ACK it can safely be
+            // repeated.
             self.walk(state, tables, devices, decision.result.reversed(), tcp::ACK, Mode::Replay);
         }
         let packets = [(events.has_data, tcp::ACK), (events.has_fin, tcp::FIN | tcp::ACK)];
@@ -83,8 +84,8 @@ impl Prober {
         })
     }
 
-    /// The decision for the packets with these fields; `None` if the kernel cannot repeat it, or if conntrack
-    /// lacks an entry for it. Conntrack does not change.
+    /// The decision for the packets with these fields; `None` if the kernel cannot apply it, or if conntrack lacks an entry for it.
+    /// Conntrack does not change.
     pub(super) fn decide(
         &mut self,
         state: &mut WorkerState,
@@ -123,7 +124,7 @@ impl Prober {
         let probe = Segment { fields, ttl: HOP_LIMIT, tcp_flags };
         let frame = probe.write(&mut buffer);
         let mut packet = Packet::holding(&mut self.0, from, frame).ok()?;
-        // The cache would record that the packets of this flow leave conntrack as it is.
+        // The flow cache is bypassed: it would wrongly record that this flow's packets do not change conntrack.
         let cache = state.cache.take();
         let decision = encapsulate(tables, fields, &mut packet).and_then(|()| {
             probe::run(mode, || derive_decision(state, tables, devices, &probe, &mut packet))
@@ -156,7 +157,7 @@ pub(super) fn classify_one<'t>(
     (origin, addresses)
 }
 
-/// Gives the probe of a flow from a peer its outer headers.
+/// Adds VXLAN outer headers to the synthetic packet, if its flow comes from a peer.
 fn encapsulate(tables: &Tables, fields: Fields, packet: &mut Packet) -> Option<()> {
     let Some((source, vni)) = fields.tunnel() else { return Some(()) };
     let Role::Underlay(underlay) = &tables.port(packet.in_port).role else { return None };
@@ -170,7 +171,7 @@ fn encapsulate(tables: &Tables, fields: Fields, packet: &mut Packet) -> Option<(
     )
 }
 
-/// Walks a probe, and returns the change of its headers as a decision.
+/// Passes a synthetic packet through the pipeline, and returns the change of its headers as an offload decision.
 fn derive_decision(
     state: &mut WorkerState,
     tables: &Tables,
@@ -211,6 +212,7 @@ fn depends_on_ports(
     let ends = [&decision.matched, &decision.result].map(|end| devices.end(tables, end));
     let [Some((from, segment)), Some((to, _))] = ends else { return true };
     let addresses = decision.matched.sockets().map(|socket| socket.ip().into());
-    let pair = Pair { ports: [from, to], segment, protocol: decision.matched.protocol, addresses };
+    let pair =
+        AddressPair { ports: [from, to], segment, protocol: decision.matched.protocol, addresses };
     decision.translates() || stateful::reads_pair(state, tables, &pair)
 }

@@ -1,9 +1,9 @@
-//! Which flows a change can affect, so that only those are probed again.
+//! Which offloaded flows a table change can affect, so that only those are revalidated.
 //!
-//! The walk of a unicast packet selects table rows by the packet's ports, networks, IP addresses and MAC addresses,
-//! before or after translation, and by the endpoints that own those addresses. Those are a flow's [`Dependencies`]. A [`Scope`] has the keys of the rows that differ
-//! between two snapshots, and any other difference includes all flows. Keys are hashed, so a scope can include more
-//! flows than necessary, but not fewer.
+//! For a unicast packet, the pipeline selects table rows by the packet's ports, networks, IP addresses and MAC addresses, before or after
+//! translation, and by the endpoints that own those addresses. Those are a flow's [`Dependencies`]. A [`Scope`] has the keys of the rows
+//! that differ between two snapshots, and any other difference includes all flows. Keys are hashed, so a scope can include more flows than
+//! necessary, but not fewer.
 //!
 //! Every table and row is destructured here, so a new field does not compile until it has a rule.
 
@@ -29,7 +29,7 @@ pub struct Scope {
     keys: Option<Box<[u64; HASH_VALUES / 64]>>,
 }
 
-/// The hashed keys of each end of a flow.
+/// The hashed keys of the table rows that a flow depends on, for its ingress and its egress.
 pub(super) type Dependencies = [[u16; 11]; 2];
 
 #[derive(Clone, Copy)]
@@ -46,8 +46,8 @@ impl Scope {
     /// Every flow.
     pub const ALL: Self = Self { keys: None };
 
-    /// The flows that `new` may forward differently from `old`, or whose connections it ends. The cost follows the
-    /// pages that the two do not share.
+    /// The flows that `new` may forward differently from `old`, or whose connections it ends. The cost is proportional to the number of
+    /// table pages that differ.
     pub fn between(old: &Tables, new: &Tables) -> Self {
         let mut scope = Self::empty();
         scope.add_tables(old, new);
@@ -55,7 +55,7 @@ impl Scope {
         scope
     }
 
-    /// The flows of the devices that were added, removed, opened or closed.
+    /// The flows of the devices that were added or removed, or whose offload was enabled or disabled.
     pub fn between_devices(old: &Devices, new: &Devices) -> Self {
         if old.validates_checksums() != new.validates_checksums() {
             return Self::ALL;
@@ -88,7 +88,7 @@ impl Scope {
         }
     }
 
-    /// Adds what `tables` has and `other` lacks.
+    /// Adds the keys of the rows that are in `tables` and are missing or different in `other`.
     fn add_tables(&mut self, tables: &Tables, other: &Tables) {
         let Tables {
             ports,
@@ -103,7 +103,7 @@ impl Scope {
             exit,
             host,
             direct,
-            // Multicast, ESP and packets that need a new conntrack entry have no flows.
+            // These tables are ignored, since multicast, ESP and packets that need a new conntrack entry are never offloaded.
             groups: _,
             inbound: _,
             crowding: _,
@@ -147,7 +147,7 @@ impl Scope {
         vnis.difference(&other.vnis).for_each(|(_, segment)| self.add(Key::Segment(segment)));
     }
 
-    /// A route matters to its own network, and to packets from the shared link.
+    /// A host route affects the flows of its own network, and those that the kernel sends over the link that all networks share.
     fn add_host_link(&mut self, tables: &Tables, link: &HostLink, other: &HostLink) {
         let HostLink { routes, entries, takes_all_replies } = link;
         if (entries, takes_all_replies) != (&other.entries, &other.takes_all_replies) {
@@ -206,26 +206,26 @@ impl Scope {
             // Clients are SNATed to the gateway's first addresses.
             let gateway = gateway.as_ref().map(|own| (own.mac, own.first(true), own.first(false)));
             let host_stack = host.as_ref().map(|host| host.port);
-            let services = services.as_ref().map(|services| services.is_unchecked);
+            let services = services.as_ref().map(|services| services.has_no_health_checks);
             (gateway, ageing, host_stack, guarded, services, routes)
         }
         if unicast_fields(segment) != unicast_fields(other) {
             return self.add(Key::Segment(id));
         }
-        if let Some((gateway, other)) = unshared(&segment.gateway, &other.gateway) {
+        if let Some((gateway, other)) = both_if_distinct(&segment.gateway, &other.gateway) {
             let mut remaining: Vec<_> = addresses(other).collect();
             remaining.sort_unstable();
             let removed =
                 addresses(gateway).filter(|address| remaining.binary_search(address).is_err());
             removed.for_each(|address| self.add(Key::Address(address)));
         }
-        if let Some((services, other)) = unshared(&segment.services, &other.services) {
+        if let Some((services, other)) = both_if_distinct(&segment.services, &other.services) {
             Services::visit_changed(services, other, |address| self.add(Key::Address(address)));
         }
     }
 }
 
-/// The keys of the table rows that a flow's walk can read.
+/// The keys of the table rows that the pipeline can read for a flow's packets.
 pub(super) fn dependencies(
     tables: &Tables,
     devices: &Devices,
@@ -288,7 +288,7 @@ fn with_id<Id, Row>(id: fn(u16) -> Id) -> impl Fn((usize, Row)) -> Option<(Id, R
     move |(index, row)| Some((id(index.try_into().ok()?), row))
 }
 
-fn unshared<'a, T>(
+fn both_if_distinct<'a, T>(
     first: &'a Option<Arc<T>>,
     second: &'a Option<Arc<T>>,
 ) -> Option<(&'a T, &'a T)> {

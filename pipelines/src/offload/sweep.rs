@@ -25,28 +25,30 @@ use crate::tables::{Tables, conntrack};
 const SECOND: u64 = Nanos::SECOND.0;
 /// How long the kernel keeps forwarding offloaded flows without a sweep.
 const LEASE_NS: u64 = 30 * SECOND;
-/// How long any connection's flow may be idle. It is below the shortest timeout of conntrack, whose entry
-/// therefore outlasts the flow. After that, the flow needs a [forecast](Prober::stays_valid_for).
+/// How long any connection's flow may be idle. It is below the shortest timeout of conntrack, whose entry therefore outlasts the flow.
+/// After that, the flow stays only if its entry [will remain valid](Prober::stays_valid_for).
 const CONNECTION_IDLE_NS: u64 = 3 * SECOND;
-/// The longest forecast. The other direction's FIN or SYN-ACK can cut an entry's timeout to a minute.
-const MAX_FORECAST_NS: u64 = 48 * SECOND;
-/// The idle timeout of a flow for any ports, and of one whose MAC addresses each sweep has to look up.
+/// The most by which an idle flow's lifetime is extended at a time. The other direction's FIN or SYN-ACK can cut the conntrack timeout to a
+/// minute.
+const MAX_IDLE_EXTENSION_NS: u64 = 48 * SECOND;
+/// The idle timeout of port-wildcard flows, and of flows whose learned MAC addresses each sweep has to look up.
 const LONG_IDLE_NS: u64 = 60 * SECOND;
-/// Above this many flows, idle ones are evicted. Up to here no port has used its share, and one bucket in a thousand is full.
+/// Above this many flows, idle flows are evicted. Up to this number no port has used up its share of the table, and one bucket in a
+/// thousand is full.
 const EVICTION_THRESHOLD: usize = SLOTS / 4;
 /// How long a flow stays after a FIN without a packet, and a retired slot stays untouched for
 /// programs that are still reading it.
 const LINGER_NS: u64 = SECOND / 10;
-/// Missed packets count as lost if their number does not change for this long.
+/// Packets that the kernel has passed to a worker count as lost if their outstanding number does not change for this long.
 const BACKLOG_TIMEOUT_NS: u64 = SECOND;
 
-/// The one thread that sweeps the flow table.
+/// Expires, revalidates and counts the flows in the kernel's flow table. There is only one, on the control thread.
 pub struct Sweeper {
     table: Arc<Table>,
     devices: Arc<Devices>,
     peers: BTreeMap<PortId, Arc<PortCounters>>,
     prober: Prober,
-    /// A worker state for probes, which shares the workers' conntrack tables.
+    /// The pipeline state for the synthetic packets that revalidate flows. It shares the workers' conntrack tables.
     state: WorkerState,
     index: Index,
     backlogs: Vec<u64>,
@@ -54,13 +56,12 @@ pub struct Sweeper {
 }
 
 #[derive(Clone, Copy)]
-struct Pass<'t> {
+struct SweepPass<'t> {
     tables: &'t Tables,
     /// The time of `CLOCK_MONOTONIC`.
     clock: Nanos,
     /// The time of the last pass, by any process; zero if there was none.
     previous_ns: u64,
-    /// Whether the tables or the devices have changed.
     has_changed: bool,
 }
 
@@ -78,7 +79,7 @@ impl Sweeper {
         &self.table
     }
 
-    /// The devices whose flows are kept.
+    /// The devices between which flows may be offloaded.
     pub fn devices(&self) -> &Arc<Devices> {
         &self.devices
     }
@@ -98,13 +99,13 @@ impl Sweeper {
         [self.state.connections, self.state.flows] = tables;
     }
 
-    /// Creates the conntrack entries of the flows that commit 713f164 has left. `now` is the workers' time.
+    /// Creates conntrack entries for the flows inherited from a process of release 713f164. `now` is the workers' time.
     pub fn restore_connections(&mut self, tables: &Tables, now: Nanos) {
         migrate::adopt(&self.table, &self.state.connections, tables, &self.devices, now.tick());
     }
 
-    /// Updates conntrack for the packets that the kernel has forwarded in the flows of a change's scope. Call it
-    /// before these tables are replaced.
+    /// Updates conntrack for the packets that the kernel has forwarded in the flows that a table change can affect. Call it before these
+    /// tables are replaced.
     pub fn replay(&mut self, scope: &Scope, tables: &Tables, now: Nanos) {
         self.set_time(now);
         let Self { table, devices, prober, state, index, .. } = self;
@@ -140,7 +141,7 @@ impl Sweeper {
             }
             if !entry.is_live()
                 || !entry.is_unused()
-                || self.index.has_learning_end(entry)
+                || self.index.uses_learned_mac(entry)
                 || clock.0 >= self.index.deadline_ns(entry)
             {
                 self.sweep_flow(pass, entry);
@@ -155,9 +156,9 @@ impl Sweeper {
         self.revalidate_in(&Scope::ALL, tables, now, clock);
     }
 
-    /// As [`Sweeper::revalidate`], for the flows in the scope of what has changed since the last call.
+    /// Like [`Sweeper::revalidate`], but only for the flows that the changes since the last call can affect.
     pub fn revalidate_in(&mut self, scope: &Scope, tables: &Tables, now: Nanos, clock: Nanos) {
-        let pass = Pass { has_changed: true, ..self.begin_pass(tables, now, clock) };
+        let pass = SweepPass { has_changed: true, ..self.begin_pass(tables, now, clock) };
         for entry in Arc::clone(&self.table).entries() {
             if self.index.is_in_scope(scope, entry) {
                 self.index.record(entry, tables, &self.devices);
@@ -167,10 +168,10 @@ impl Sweeper {
         self.finish_pass(clock);
     }
 
-    fn begin_pass<'t>(&mut self, tables: &'t Tables, now: Nanos, clock: Nanos) -> Pass<'t> {
+    fn begin_pass<'t>(&mut self, tables: &'t Tables, now: Nanos, clock: Nanos) -> SweepPass<'t> {
         self.set_time(now);
         let previous_ns = self.table.leased_until().0.saturating_sub(LEASE_NS);
-        Pass { tables, clock, previous_ns, has_changed: false }
+        SweepPass { tables, clock, previous_ns, has_changed: false }
     }
 
     /// Retires the flows that have been idle longest, until the table is below the threshold or none is idle.
@@ -197,7 +198,7 @@ impl Sweeper {
     }
 
     /// Counts, expires and revalidates one flow, and frees its slot once no program can be reading it.
-    fn sweep_flow(&mut self, pass: Pass<'_>, entry: Entry<'_>) {
+    fn sweep_flow(&mut self, pass: SweepPass<'_>, entry: Entry<'_>) {
         let (notes, decision) = (entry.notes(), &entry.decision());
         let is_used = self.count(pass.tables, entry, decision);
         if is_used || notes.changed_ns.load(Relaxed) == 0 {
@@ -218,10 +219,10 @@ impl Sweeper {
         }
     }
 
-    /// Whether a flow's decision is still the pipeline's. Updates conntrack and the FDB for its new packets.
+    /// Whether the pipeline would still make a flow's decision. Updates conntrack and the FDB for the flow's new packets.
     fn is_current(
         &mut self,
-        pass: Pass<'_>,
+        pass: SweepPass<'_>,
         entry: Entry<'_>,
         decision: &Decision,
         idle_ns: u64,
@@ -230,13 +231,13 @@ impl Sweeper {
             return false;
         }
         if !decision.matched.has_ports() {
-            // A probe from a port that learns keeps its source in the FDB.
+            // Revalidating a flow from a learning port also refreshes its source MAC address in the FDB.
             let is_refreshed = idle_ns == 0 && self.devices.learns(pass.tables, &decision.matched);
             return !(pass.has_changed || is_refreshed) || self.probe_is_unchanged(pass, decision);
         }
         match take_events(entry, |events| self.replay_since_last_pass(pass, decision, events)) {
             Some(is_current) => is_current,
-            // Revoking idle flows keeps a large change quick.
+            // Idle flows are revoked instead of revalidated, which keeps a large table change quick.
             None if pass.has_changed => {
                 idle_ns < SECOND && entry.is_live() && self.probe_is_unchanged(pass, decision)
             }
@@ -244,10 +245,10 @@ impl Sweeper {
         }
     }
 
-    /// Until when a flow stays without a packet; `None` if it has expired.
+    /// When a flow expires unless it sees a packet; `None` if it has expired.
     fn deadline_ns(
         &mut self,
-        Pass { tables, clock, .. }: Pass<'_>,
+        SweepPass { tables, clock, .. }: SweepPass<'_>,
         entry: Entry<'_>,
         decision: &Decision,
         idle_ns: u64,
@@ -260,20 +261,21 @@ impl Sweeper {
             return timeout(LINGER_NS);
         } else if idle_ns < CONNECTION_IDLE_NS {
             return timeout(CONNECTION_IDLE_NS);
-        } else if self.index.has_learning_end(entry) && idle_ns >= LONG_IDLE_NS {
+        } else if self.index.uses_learned_mac(entry) && idle_ns >= LONG_IDLE_NS {
             return None;
         } else if clock.0 < self.index.deadline_ns(entry) {
             return Some(self.index.deadline_ns(entry));
         }
-        // Forecasts grow with the pause, so that a short timeout is used too. The entry has to outlast the flow.
-        let extension_ns = (3 * idle_ns).min(MAX_FORECAST_NS);
+        // The extension grows with the idle time, so that flows with a short conntrack timeout are extended too. The conntrack entry has to
+        // outlast the flow.
+        let extension_ns = (3 * idle_ns).min(MAX_IDLE_EXTENSION_NS);
         let seconds = Nanos(extension_ns + CONNECTION_IDLE_NS).tick().0;
         let is_kept =
             self.prober.stays_valid_for(&mut self.state, tables, &self.devices, decision, seconds);
         is_kept.then_some(clock.0 + extension_ns)
     }
 
-    /// Whether the FDB still has the MAC address of each learning end on the same port.
+    /// Whether each learned MAC address of a flow is still on the same port in the FDB.
     fn has_same_mac_ports(
         &self,
         tables: &Tables,
@@ -291,11 +293,11 @@ impl Sweeper {
         })
     }
 
-    /// Replays a flow's events. If sweeps have been missed, as without a daemon, the packets
-    /// may have passed at any time of the lease. They are replayed throughout, so that no short timeout expires.
+    /// Applies a flow's recorded TCP events to conntrack. If sweeps have been missed, as without a daemon, the packets may have passed at
+    /// any time while the kernel kept forwarding. They are applied at intervals throughout that time, so that no short timeout expires.
     fn replay_since_last_pass(
         &mut self,
-        pass: Pass<'_>,
+        pass: SweepPass<'_>,
         decision: &Decision,
         events: Events,
     ) -> bool {
@@ -347,13 +349,13 @@ impl Sweeper {
         device.into_iter().chain(peer.map(|counters| (&**counters, 0)))
     }
 
-    /// Probes a flow, and returns whether its decision is still the pipeline's.
-    fn probe_is_unchanged(&mut self, pass: Pass<'_>, decision: &Decision) -> bool {
+    /// Passes a synthetic packet of a flow through the pipeline, and returns whether the decision is unchanged.
+    fn probe_is_unchanged(&mut self, pass: SweepPass<'_>, decision: &Decision) -> bool {
         self.prober.is_still_valid(&mut self.state, pass.tables, &self.devices, decision)
     }
 }
 
-/// The time since a pass has first seen the flow, or a packet of it, or its retirement.
+/// The time since a sweep first saw the flow, its latest packet, or its retirement.
 fn idle_ns(entry: Entry<'_>, clock: Nanos) -> u64 {
     match entry.notes().changed_ns.load(Relaxed) {
         0 => 0,
@@ -361,7 +363,7 @@ fn idle_ns(entry: Entry<'_>, clock: Nanos) -> u64 {
     }
 }
 
-/// Replays the events of a flow, if conntrack still needs them.
+/// Passes a flow's recorded TCP events to `replay`, unless conntrack has already seen a later packet.
 fn take_events(entry: Entry<'_>, replay: impl FnOnce(Events) -> bool) -> Option<bool> {
     let is_needed = || entry.notes().flags.load(Relaxed) & SUPERSEDED == 0;
     entry.take_events(|events| is_needed().then(|| replay(events)))?

@@ -56,7 +56,7 @@ fn decap<T: Trace>(
     let (address, port) = (underlay.address, underlay.port);
     let outer = match Decap::of(packet.data(), packet.offload, address, port) {
         Ok(outer) => outer,
-        // Without any SA, nothing tries to decrypt it.
+        // Without any inbound SA, an ESP packet skips decryption and arrives here.
         Err(drops::NOT_TUNNELED) if ipsec::is_esp(address, packet) => {
             return drop(drops::UNKNOWN_SPI);
         }
@@ -99,9 +99,8 @@ pub(crate) fn underlay_of(tables: &Tables, port: PortId) -> Option<(&Underlay, b
     }
 }
 
-/// The state of the inner frame of a packet with a partial checksum, behind `outer` bytes of
-/// headers. A kernel peer on the same hypervisor leaves the inner checksum partial, and a VXLAN
-/// device also merges segments.
+/// The offload state of the inner frame of a packet with a partial checksum, behind `outer` bytes of headers. A kernel peer on the same
+/// hypervisor leaves the inner checksum partial, and a VXLAN device also merges segments.
 #[cold]
 #[inline(never)]
 fn inner_offload(packet: &Packet, outer: u8) -> Offload {
@@ -161,7 +160,8 @@ fn is_from_peer_endpoint(
     is_peer_endpoint(tables, from, key, source_ip)
 }
 
-/// Whether a MAC address is an endpoint of the peer and may use the `source_ip` IP address. `None` is an invalid claim.
+/// Whether a MAC address is an endpoint of the peer and may use the `source_ip` IP address. `None` stands for a source address that is
+/// never valid.
 #[inline(always)]
 pub(crate) fn is_peer_endpoint(
     tables: &Tables,
@@ -177,8 +177,8 @@ pub(crate) fn is_peer_endpoint(
     owner.is_some_and(|mac| mac.to_u64() == key.mac_word()) || is_unspecified(address)
 }
 
-/// Handles a frame that is not from one of the peer's endpoints. Frames from its kernel, relayed frames and snooped
-/// IGMP and MLD pass. Convergence probes are punted, and the rest is dropped.
+/// Handles a frame that is not from one of the peer's endpoints. Frames from its kernel, relayed frames and snooped IGMP and MLD pass.
+/// Reachability (convergence) probes are punted to the host stack, and the rest is dropped.
 #[cold]
 #[inline(never)]
 fn check_other_source(

@@ -18,12 +18,11 @@ use crate::tables::tunnels::{Network, Tunnel, Underlay};
 use crate::tables::{Port, Role, Tables};
 use crate::{drops, egress, ipsec};
 
-/// Packets of a run that get their headers before any of them is encrypted. The cipher then does not
-/// wait for those stores, and still finds them in the first-level cache.
+/// The number of packets that get their headers before any of them is encrypted. The cipher then does not stall on those writes, and still
+/// finds the data in the first-level cache.
 const GROUP_LEN: usize = 8;
 
-/// The headroom is prefetched this many packets ahead. That of a whole batch does not stay in the
-/// first-level cache.
+/// The headroom is prefetched this many packets ahead, because the headroom of a whole batch would not stay in the first-level cache.
 const PREFETCH_DISTANCE: usize = 24;
 
 /// Encapsulates a copy or a segment for a peer, and encrypts it if its network requires that. Drops a packet whose
@@ -161,7 +160,6 @@ fn encrypt<T: Trace>(
     total
 }
 
-/// Encapsulates a packet of a cleartext network.
 #[inline(always)]
 fn encap<T: Trace>(
     state: &mut WorkerState,

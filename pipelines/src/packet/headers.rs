@@ -43,7 +43,6 @@ where
     split(bytes.get(offset..)?).map(|(header, _)| header)
 }
 
-/// The header at `offset`, writable.
 pub(crate) fn at<T>(packet: &mut Packet, offset: u8) -> Option<&mut T>
 where
     T: FromBytes + IntoBytes + KnownLayout + Immutable + Unaligned,

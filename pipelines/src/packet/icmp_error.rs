@@ -37,7 +37,6 @@ impl IcmpCause {
         }
     }
 
-    /// The ICMPv6 type and code.
     pub(crate) const fn v6(self) -> (u8, u8) {
         match self {
             Self::TooBig(_) => (icmpv6::PACKET_TOO_BIG, 0),

@@ -56,10 +56,10 @@ pub struct Mark {
 }
 
 impl Mark {
-    /// The mark of a frame that cannot be VXLAN.
+    /// The value for a frame that cannot be VXLAN.
     pub const NONE: Self = Self { source: Address::UNSPECIFIED, vni: None, len: 0 };
 
-    /// Reads a frame's mark.
+    /// Reads a frame's outer source address and VNI.
     #[inline(always)]
     pub fn of(frame: &[u8]) -> Self {
         if let Ok((outer, _)) = V4::ref_from_prefix(frame)
@@ -78,7 +78,7 @@ impl Mark {
         }
     }
 
-    /// Whether a frame has this mark.
+    /// Whether a frame has this outer source address and VNI.
     #[inline(never)]
     pub fn is_on(&self, frame: &[u8]) -> bool {
         *self == Self::of(frame)
@@ -345,7 +345,7 @@ fn write_v4(
     datagram: u16,
 ) -> Option<()> {
     let total_len = datagram.checked_add(20)?;
-    let (ip, rest) = copy_to_ip::<ipv4::Header>(template.as_bytes(), frame)?;
+    let (ip, rest) = copy_ethernet_and_ip_headers::<ipv4::Header>(template.as_bytes(), frame)?;
     ip.type_of_service = fields.class;
     ip.total_length = total_len.into();
     let delta = Sum::word(fields.class.into()).combine(Sum::word(total_len));
@@ -365,7 +365,7 @@ fn write_v6(
     gap: usize,
     datagram: u16,
 ) -> Option<()> {
-    let (ip, rest) = copy_to_ip::<ipv6::Header>(template.as_bytes(), frame)?;
+    let (ip, rest) = copy_ethernet_and_ip_headers::<ipv6::Header>(template.as_bytes(), frame)?;
     ip.version_class_flow = (6 << 28 | u32::from(fields.class) << 20).into();
     ip.payload_length = datagram.into();
     let pseudo = || {
@@ -377,7 +377,7 @@ fn write_v6(
 
 /// Copies a template's Ethernet and IP headers in one piece. Returns the new IP header and what follows.
 #[inline(always)]
-fn copy_to_ip<'f, Ip: FromBytes + IntoBytes + KnownLayout>(
+fn copy_ethernet_and_ip_headers<'f, Ip: FromBytes + IntoBytes + KnownLayout>(
     template: &[u8],
     frame: &'f mut [u8],
 ) -> Option<(&'f mut Ip, &'f mut [u8])> {

@@ -160,7 +160,7 @@ pub fn rewrite(packet: &mut Packet, headers: &Headers, old: &Ends, new: &Ends) {
     replace(packet.data_mut(), headers, (old, new), is_partial);
 }
 
-/// As [`rewrite`], on a byte slice whose transport header may be truncated. A `is_partial` checksum covers only the
+/// As [`rewrite`], on a byte slice whose transport header may be truncated. If `is_partial` is set, the checksum covers only the
 /// pseudo-header.
 #[inline(always)]
 pub fn replace(frame: &mut [u8], headers: &Headers, (old, new): (&Ends, &Ends), is_partial: bool) {

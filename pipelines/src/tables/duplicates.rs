@@ -61,7 +61,7 @@ pub struct DuplicateLog {
     missed: Counter,
 }
 
-/// One event. Words: sequence number, key, ports and outcome, count, times.
+/// The storage of one event, as five words: the seqlock's sequence number, the MAC key, the ports and outcome, the count, and the times.
 #[derive(Debug, Default)]
 struct Slot([AtomicU64; 5]);
 

@@ -40,7 +40,7 @@ pub struct Map<K, V, const WAYS: usize> {
     len: usize,
 }
 
-/// Entries with the same upper hash bits, and overflow from earlier buckets. Occupied slots come first.
+/// A hash bucket: the entries that hash to it, and overflow from earlier buckets. Occupied slots come first.
 #[derive(Debug, Clone, Copy)]
 #[repr(C, align(64))]
 struct Bucket<K, V, const WAYS: usize> {

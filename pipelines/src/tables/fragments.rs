@@ -37,7 +37,6 @@ struct Row {
     translation: Translation,
 }
 
-/// A datagram without its first fragment.
 struct WaitingDatagram {
     /// The datagram's key, without a segment, since one fragment may be looked up for a service and for egress NAT.
     key: Key,
@@ -138,7 +137,7 @@ impl Fragments {
 
     /// Until when a datagram waits; `None` if there is no room for it.
     fn deadline(&mut self, key: Key, port: PortId, now: Nanos) -> Option<Nanos> {
-        // An entry outlasts its deadline, or its fragments would start to wait again.
+        // An entry is kept past its deadline, because otherwise the datagram's held fragments would start a new wait when they are retried.
         self.waiting.retain(|waiting| now.since(waiting.deadline) < REORDER_TIMEOUT);
         if let Some(waiting) = self.waiting.iter().find(|waiting| waiting.key == key) {
             return Some(waiting.deadline);

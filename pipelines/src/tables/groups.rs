@@ -1,8 +1,7 @@
 //! The multicast group table of networks with IGMP and MLD snooping.
 //!
-//! The control plane tracks group membership and publishes a port list per group. A packet leaves
-//! by the ports of its list and by the open ports, which get every group: they lead to a router, or
-//! their membership is not known yet. Link-scoped groups are flooded.
+//! The control plane tracks group membership and publishes a port list per group. A packet leaves by the ports of its list and by the
+//! *open* ports, which receive every group: they lead to a router, or their membership is not known yet. Link-scoped groups are flooded.
 
 use std::sync::Arc;
 
@@ -31,7 +30,7 @@ impl exact::Value for List {
     const VACANT: Self = NO_MEMBERS;
 }
 
-/// The list of a group without members, which only open ports receive.
+/// The list of a group without members. Such a group reaches only the ports that receive every group.
 pub const NO_MEMBERS: List = List(u16::MAX - 1);
 
 /// The maximum number of port lists.
@@ -42,7 +41,6 @@ pub const MAX_LISTS: usize = 65_000;
 pub struct Groups {
     keys: Keys,
     lists: Pages<Slot>,
-    /// The head of the free list.
     first_free: Option<u16>,
     /// The number of slots that have ever been allocated.
     slot_count: u16,
@@ -83,8 +81,8 @@ impl Groups {
         }
     }
 
-    /// Sets a group's sorted member ports; an empty slice removes the group. Returns false if the table is full, in
-    /// which case only open ports receive the group.
+    /// Sets a group's sorted member ports; an empty slice removes the group. Returns false if the table is full, in which case the group
+    /// reaches only the ports that receive every group.
     pub fn set(&mut self, group: Neighbor, ports: &[PortId]) -> bool {
         let old_list = self.keys.find(group).map(|List(list)| list);
         if ports.is_empty() {

@@ -9,31 +9,32 @@ use crate::packet::address::Address;
 use crate::tables::maglev::mix;
 use crate::tables::routes::Subnet;
 
-/// The host kernel's routes into networks and its entries for published ports. See also
+/// The host kernel's routes into networks, and the addresses at which it delivers published ports. See also
 /// [`KernelEgress`](super::snat::KernelEgress).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct HostLink {
     /// The subnets that the host has routes to. They do not overlap, and are sorted.
     pub routes: Arc<Vec<(Subnet, SegmentId)>>,
-    /// The published-port entry for each IP version.
+    /// The addresses for this host's published ports, for each IP version.
     pub entries: Vec<Entry>,
     /// Whether replies of published ports go to the kernel even if their requests came by AF_XDP:
     /// the underlay has switched to sockets since.
     pub takes_all_replies: bool,
 }
 
-/// This host as the entry of published ports, for one IP version.
+/// The addresses that identify this host as the ingress of published ports, for one IP version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Entry {
-    /// The kernel's DNAT target for ports without a [slot](super::published::Frontend::slot).
+    /// The kernel's DNAT target for published ports that are not [bound to one host address](super::published::Frontend::slot).
     pub target: Address,
-    /// The address that replaces it, by which peers return replies: the underlay's, or its [`alias`].
-    /// Without an underlay it is the target itself.
+    /// The address that replaces `target` in relayed packets, by which peers return replies: the underlay's address, or a synthetic one
+    /// ([`alias`]). Without an underlay it equals `target`.
     pub address: Address,
 }
 
 impl Entry {
-    /// The address by which the published ports of a [slot](super::published::Frontend::slot) are known.
+    /// The address that stands for this host in connections to the published ports with this [host address
+    /// hash](super::published::Frontend::slot).
     pub(crate) fn address_of(self, slot: u32) -> Address {
         let [high, low] = self.target.to_words();
         if slot == 0 { self.address } else { Address::from_words([high, low | u64::from(slot)]) }
@@ -52,18 +53,18 @@ impl HostLink {
         self.route(address).is_some_and(|(_, routed)| *routed == segment)
     }
 
-    /// Whether the host's route to an address leads to this network's host port.
+    /// Whether the host's route to an address leads to this network's own TAP device.
     pub(crate) fn is_on_link(&self, segment: SegmentId, address: Address) -> bool {
         self.route(address).is_some_and(|(subnet, routed)| *routed == segment && subnet.is_on_link)
     }
 
-    /// The entry of an address's IP version.
+    /// This host's published-port addresses for the IP version of `address`.
     pub(crate) fn entry(&self, address: Address) -> Option<Entry> {
         self.entries.iter().copied().find(|entry| entry.target.is_v4() == address.is_v4())
     }
 }
 
-/// 127.0.0.0/8 and 100::/64 (RFC 6666), which no host has on a link.
+/// The prefixes of the synthetic addresses that identify hosts: 127.0.0.0/8 and 100::/64 (RFC 6666), which no host has on a link.
 const ALIASES_V4: u64 = 0xffff_7f00_0000;
 const ALIASES_V6: u64 = 0x0100 << 48;
 

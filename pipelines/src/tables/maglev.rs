@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use compact::Compact;
 
-/// Slots of a ring: a prime, so that every step size visits all of them. With a hundred backends
-/// each one's share is right within 1 %.
+/// The number of slots in a Maglev table. It is a prime, so that every step size visits all of them. With a hundred backends each one's
+/// share is right within 1 %.
 pub const RING_SIZE: usize = SIZE as usize;
 const SIZE: u32 = 65_537;
 
@@ -60,7 +60,7 @@ impl Ring {
         }))
     }
 
-    /// The number of the candidate that a flow goes to.
+    /// The index of the backend that a flow hash selects.
     #[inline(always)]
     pub fn pick(&self, flow: u64) -> usize {
         self.owner(scale_hash(flow, SIZE)).into()
@@ -121,7 +121,6 @@ fn fill(permutations: &[Permutation]) -> Option<Vec<u16>> {
     }
 }
 
-/// Maps a hash to the numbers below `limit`.
 #[inline(always)]
 fn scale_hash(hash: u64, limit: u32) -> u32 {
     u32::try_from(((hash >> 32) * u64::from(limit)) >> 32).unwrap_or_default()
@@ -147,7 +146,7 @@ mod tests {
         (0..SIZE).map(|slot| ring.owner(slot)).collect()
     }
 
-    /// The table as the code of release 713f164 builds it.
+    /// The Maglev table as release 713f164 builds it, which later releases must match so that all hosts choose the same backend.
     fn released_table(candidates: &[Candidate]) -> Vec<u16> {
         let scale_hash = |hash: u64, limit| usize::try_from(((hash >> 32) * limit) >> 32).unwrap();
         let max_weight =
@@ -186,16 +185,21 @@ mod tests {
             for (weights, seed) in weights.iter().zip(0..) {
                 let identities = (0..count).map(|identity| mix(case) ^ seed << 32 ^ identity);
                 let pairs = identities.zip(weights.iter().copied().cycle());
-                assert_released(pairs.map(|(identity, weight)| Candidate { identity, weight }));
+                assert_matches_released_table(
+                    pairs.map(|(identity, weight)| Candidate { identity, weight }),
+                );
             }
         }
         // Identical candidates, which the compact formula cannot distinguish.
         for copies in [2, 3] {
-            assert_released(std::iter::repeat_n(Candidate { identity: 67, weight: 1 }, copies));
+            assert_matches_released_table(std::iter::repeat_n(
+                Candidate { identity: 67, weight: 1 },
+                copies,
+            ));
         }
     }
 
-    fn assert_released(candidates: impl Iterator<Item = Candidate>) {
+    fn assert_matches_released_table(candidates: impl Iterator<Item = Candidate>) {
         let candidates: Vec<_> = candidates.collect();
         let (ring, expected) = (Ring::new(&candidates).unwrap(), released_table(&candidates));
         assert!(owners(&ring) == expected, "{candidates:?}");
@@ -206,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn tables_of_two_candidates_take_a_few_hundred_bytes() {
+    fn tables_of_two_backends_take_a_few_hundred_bytes() {
         for weight in [1, 3] {
             let bytes = |identity| {
                 let pair = [(identity, 1), (identity + 1000, weight)];
@@ -263,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn ring_needs_a_weighted_backend_and_picks_each() {
+    fn maglev_table_needs_a_nonzero_weight_and_selects_every_backend() {
         assert_eq!(Ring::new(&[]), None);
         assert_eq!(Ring::new(&[Candidate { identity: 1, weight: 0 }]), None);
         let ring = Ring::new(&candidates(3)).unwrap();

@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hundred_thousand_macs_stay_compact() {
+    fn static_fdb_stays_compact_with_a_hundred_thousand_macs() {
         let mut fdb = StaticFdb::new(0x9e37_79b9_7f4a_7c15);
         (0..100_000).for_each(|host| fdb.insert(mac_key(7, host), PortId(3)));
         assert_eq!((fdb.len(), fdb.bits()), (100_000, 15), "21 bytes each");

@@ -62,7 +62,7 @@ pub struct Tables {
     pub neighbors: Neighbors,
     /// The tunnel port of each peer, by its underlay address.
     pub peers: Peers,
-    /// The tunnel port of each peer, by its [alias](host::alias).
+    /// The tunnel port of each peer, by the [synthetic address](host::alias) that identifies it in relayed packets.
     pub aliases: Peers,
     /// The segment of each VNI.
     pub vnis: Vnis,
@@ -74,9 +74,9 @@ pub struct Tables {
     pub inbound: sa::Table,
     /// The published ports, if there are any.
     pub published: Option<Arc<Published>>,
-    /// The shared link to the host's kernel, if there is one.
+    /// The link to the host's kernel that all networks share for egress, if there is one.
     pub exit: Option<Arc<KernelEgress>>,
-    /// The host kernel's routes and published-port entries.
+    /// The host kernel's routes into networks, and its addresses for published ports.
     pub host: Arc<HostLink>,
     /// The underlay as the egress for direct server return, if that is available.
     pub direct: Option<Arc<DirectEgress>>,
@@ -124,7 +124,8 @@ impl Tables {
         self.segments.row(segment.index())
     }
 
-    /// A network's host port, while the host has addresses there. It is the port with the gateway's MAC address.
+    /// The port of the TAP that attaches the host's kernel to a network, while the host has addresses there. It has the gateway's MAC
+    /// address.
     pub fn host_port(&self, segment: SegmentId) -> Option<PortId> {
         let gateway = self.segment(segment)?.gateway.as_ref()?;
         self.stations.find(fdb::Key::new(segment, gateway.mac)?)

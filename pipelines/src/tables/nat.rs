@@ -37,7 +37,7 @@ impl Tables {
         if self.is_client_snat(connection) {
             return true;
         }
-        // An external client. The entry host stores the client's next hop in place of the backend's MAC address.
+        // The client is external. The host that it connected to stores the client's next hop in place of the backend's MAC address.
         let is_entry = self.peer_at(service.address).is_none();
         let published = services.published(Frontend::at(protocol, service));
         let backend = published.and_then(|service| service.backend_at(backend));
@@ -74,16 +74,16 @@ impl Tables {
         self.served != next.served
             && rows.filter_map(|(id, row)| Some((id, row.services.as_ref()?))).any(|(id, old)| {
                 let new = next.segment(id).and_then(|row| row.services.as_ref());
-                new.is_none_or(|new| !Arc::ptr_eq(old, new) && old.has_more_than(new))
+                new.is_none_or(|new| !Arc::ptr_eq(old, new) && old.has_frontend_missing_from(new))
             })
     }
 
-    /// The peer that is the entry of a published port at this address.
+    /// The peer that this address identifies as the host at which a client connected to a published port.
     pub fn peer_at(&self, entry: Address) -> Option<PortId> {
         if host::is_alias(entry) { self.aliases.find(entry) } else { self.peers.find(entry) }
     }
 
-    /// Whether this host is the entry of published ports at this address.
+    /// Whether this address identifies this host as the one at which a client connected to a published port.
     pub fn is_entry(&self, entry: Address) -> bool {
         self.host.entries.iter().any(|local| local.address == entry)
             || Frontend::slot_of(entry).is_some()

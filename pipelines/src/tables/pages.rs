@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-/// Rows per page.
 const ROWS: usize = 64;
 
 /// An array that is cheap to clone and to change in a few places. A read costs one load more than in a flat array.

@@ -128,10 +128,10 @@ impl Bars {
     /// A peer: it reaches neither other peers (split horizon) nor isolated endpoints.
     pub const PEER: Self = Self(3);
 
-    /// A network's host port: it exchanges frames with all others.
+    /// The TAP that attaches the host's kernel to a network: it exchanges frames with all other ports.
     pub const HOST_PORT: Self = Self(4);
 
-    /// Whether the port is a host port.
+    /// Whether the port is the TAP that attaches the host's kernel to a network.
     #[inline(always)]
     pub const fn is_host_port(self) -> bool {
         self.0 == Self::HOST_PORT.0

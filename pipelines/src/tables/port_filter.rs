@@ -8,7 +8,6 @@ const SLOTS: usize = 4096;
 
 pub(crate) struct PortFilter([AtomicU8; SLOTS]);
 
-/// The filter that contains every port.
 pub(crate) static ALL: PortFilter = PortFilter([const { AtomicU8::new(1) }; SLOTS]);
 
 impl PortFilter {

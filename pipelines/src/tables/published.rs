@@ -5,7 +5,7 @@ use dataplane::ids::{MacAddr, PortId, SegmentId};
 use crate::packet::address::{Address, Socket};
 use crate::tables::maglev::mix;
 
-/// A published port: it leads to a service from every host's address.
+/// A published port, which is reachable at every host's address and forwards to a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Frontend {
     /// TCP or UDP.
@@ -19,8 +19,8 @@ pub struct Frontend {
     pub port: u16,
 }
 
-/// The kernel's DNAT targets: 240.0.0.0/4, which is reserved, and fd68:6564:646c:66::/96. The low 20
-/// bits are the slot, and the next eight tell instances of heddle on one host apart.
+/// The kernel's DNAT targets: 240.0.0.0/4, which is reserved, and fd68:6564:646c:66::/96. The low 20 bits are the hash of the bound host
+/// address ([`Frontend::slot`]), and the next eight tell instances of heddle on one host apart.
 const TARGETS_V4: u64 = 0xffff_f000_0000;
 const TARGETS_V6: u64 = 0xfd68_6564_646c_0066;
 const SLOT_BITS: u32 = 20;
@@ -34,24 +34,24 @@ impl Frontend {
         Self { protocol, is_v4: socket.address.is_v4(), slot, port: socket.port }
     }
 
-    /// The slot of a host address. Addresses that differ only in their last 16 bits have different
-    /// slots; two others share one with a probability of 2⁻²⁰.
+    /// The 20-bit hash that identifies a host address in DNAT targets. Addresses that differ only in their last 16 bits have different
+    /// hashes; two others collide with a probability of 2⁻²⁰.
     pub fn slot_for(address: Address) -> u32 {
         let [high, low] = address.to_words();
         let hash = (mix(mix(high) ^ low >> 16) >> 1) + (low & 0xffff);
         u32::try_from(1 + hash % SLOT_MASK).unwrap_or(1)
     }
 
-    /// The address to which the kernel DNATs the ports of a slot. `instance` is any address that
-    /// differs between instances of heddle.
+    /// The address to which the kernel DNATs the published ports with this host address hash. `instance` is any address that differs
+    /// between instances of heddle.
     pub fn target(slot: u32, is_v4: bool, instance: Address) -> Address {
         let [high, low] = instance.to_words();
-        // Never 255.255.255.255.
+        // The modulus keeps the result from being 255.255.255.255.
         let bits = (mix(high ^ low) % 255) << SLOT_BITS | u64::from(slot);
         Address::from_words(if is_v4 { [0, TARGETS_V4 | bits] } else { [TARGETS_V6, bits] })
     }
 
-    /// The slot of a DNAT target; `None` for other addresses.
+    /// The host address hash that a DNAT target encodes; `None` for other addresses.
     #[inline(always)]
     pub fn slot_of(address: Address) -> Option<u32> {
         let [high, low] = address.to_words();

@@ -27,7 +27,7 @@ impl RateLimiter {
         Self { interval_ns, tolerance_ns: interval_ns * (burst - 1), due_ns: AtomicU64::new(0) }
     }
 
-    /// Whether one more frame may pass now; it is counted if so. A probe of offload passes, and is not counted.
+    /// Whether one more frame may pass now; it is counted if so. Flow offload's synthetic packets always pass, and are not counted.
     pub fn admits(&self, now: Nanos) -> bool {
         let step = |due: u64| {
             let conforms = due <= now.0.saturating_add(self.tolerance_ns);

@@ -25,7 +25,7 @@ pub struct Subnet {
     network: u128,
     mask: u128,
     pub(crate) gateway: Option<IpAddr>,
-    /// In a route of the host: whether it leads to the network's host port, and not to the shared link.
+    /// For a route of the host: whether it leads to the network's own TAP, and not to the link that all networks share.
     pub(crate) is_on_link: bool,
 }
 
@@ -36,7 +36,7 @@ impl Subnet {
         Self { network, mask, gateway, is_on_link: false }
     }
 
-    /// Marks the subnet as a host route that leads to the network's host port.
+    /// Marks the subnet as a host route that leads to the network's own TAP.
     #[must_use]
     pub const fn on_link(self) -> Self {
         Self { is_on_link: true, ..self }

@@ -19,7 +19,6 @@ use crate::tables::published::Frontend;
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Services {
     listeners: Vec<(Listener, Arc<Service>)>,
-    /// The service behind each published port.
     published: Vec<(Frontend, Arc<Service>)>,
     /// The sockets of all backends.
     backends: Vec<Listener>,
@@ -29,11 +28,11 @@ pub struct Services {
     ranges: Vec<(Listener, u16)>,
     /// Whether any service SNATs external clients to the gateway's address.
     pub(crate) masquerade: bool,
-    /// Whether no service has a health check. The gateway's high ports are then the host's.
-    pub(crate) is_unchecked: bool,
-    /// The published listeners, each with its first published port.
+    /// Whether no service has a health check. The gateway's high ports, which health checks use, then belong to the host's kernel.
+    pub(crate) has_no_health_checks: bool,
+    /// The VIP and port of each published service, with its first published port.
     frontends: Vec<(Listener, Frontend)>,
-    /// The same pairs, sorted by published port.
+    /// The pairs of `frontends`, sorted by published port.
     vips: Vec<(Frontend, Listener)>,
 }
 
@@ -55,8 +54,8 @@ pub struct Service {
     extra_ports: u16,
     /// `None` if at most one backend accepts new connections.
     ring: Option<Ring>,
-    /// Whether the ring is shared with another port of the service.
-    is_ring_shared: bool,
+    /// Whether the Maglev table is shared with another port of the service.
+    shares_maglev_table: bool,
     /// The connections of each backend: the control plane's last count, plus those started since.
     loads: Box<[AtomicU32]>,
 }
@@ -135,7 +134,7 @@ impl Services {
         backends.sort();
         backends.dedup();
         let masquerade = published.iter().any(|(_, service)| service.settings.masquerade);
-        let (is_unchecked, frontends, vips) = Default::default();
+        let (has_no_health_checks, frontends, vips) = Default::default();
         Self {
             listeners,
             published,
@@ -143,16 +142,16 @@ impl Services {
             ports,
             ranges,
             masquerade,
-            is_unchecked,
+            has_no_health_checks,
             frontends,
             vips,
         }
     }
 
-    /// Sets whether any service has a health check, whose replies the gateway must receive. By default one has.
+    /// Sets whether any service has a health check, whose replies the gateway must receive. The default is true.
     #[must_use]
     pub fn with_health_checks(self, has_checks: bool) -> Self {
-        Self { is_unchecked: !has_checks, ..self }
+        Self { has_no_health_checks: !has_checks, ..self }
     }
 
     /// Sets the published ports, or ranges, that the kernel translates to each listener.
@@ -167,7 +166,7 @@ impl Services {
         Self { frontends, vips, ..self }
     }
 
-    /// The published port that the kernel translates to a listener, if that has a backend.
+    /// The published port that the kernel DNATs to this VIP and port, if its service has a backend.
     pub(crate) fn frontend_of(&self, listener: Listener) -> Option<Frontend> {
         let index = self.frontends.partition_point(|(key, _)| *key <= listener);
         let &(key, first) = self.frontends[..index].last()?;
@@ -210,7 +209,7 @@ impl Services {
                     .any(|(first, extra_ports)| first.spans(*extra_ports, listener)))
     }
 
-    /// The ports at which it [has a backend](Self::has_backend).
+    /// A filter of the transport ports at which any [backend listens](Self::has_backend).
     #[inline(always)]
     pub(crate) fn backend_ports(&self) -> &PortFilter {
         &self.ports
@@ -233,11 +232,11 @@ impl Services {
         self.listeners.iter().map(listener).eq(other.listeners.iter().map(listener))
             && self.published.iter().map(frontend).eq(other.published.iter().map(frontend))
             && self.frontends == other.frontends
-            && self.is_unchecked == other.is_unchecked
+            && self.has_no_health_checks == other.has_no_health_checks
     }
 
-    /// Whether it has a listener or a published port that `other` lacks.
-    pub(crate) fn has_more_than(&self, other: &Self) -> bool {
+    /// Whether these services have a VIP and port, or a published port, that `other` lacks.
+    pub(crate) fn has_frontend_missing_from(&self, other: &Self) -> bool {
         self.listeners.iter().any(|(listener, _)| other.find(*listener).is_none())
             || self.published.iter().any(|(frontend, _)| other.published(*frontend).is_none())
     }
@@ -273,21 +272,21 @@ impl Service {
             identity: backend.socket.identity(),
             weight: backend.weight,
         };
-        let ring_owner = Self::with_same_backends(others, &backends);
-        let ring = match ring_owner {
+        let maglev_owner = Self::with_same_backends(others, &backends);
+        let ring = match maglev_owner {
             Some(other) => other.ring.clone(),
             None if backends.iter().filter(|backend| backend.weight > 0).count() < 2 => None,
             None => Ring::new(&backends.iter().map(candidate).collect::<Vec<_>>()),
         };
         let loads = backends.iter().map(|_| AtomicU32::new(0)).collect();
-        let is_ring_shared = ring_owner.is_some();
-        Self { backends, settings, first: 0, extra_ports: 0, ring, is_ring_shared, loads }
+        let shares_maglev_table = maglev_owner.is_some();
+        Self { backends, settings, first: 0, extra_ports: 0, ring, shares_maglev_table, loads }
     }
 
-    /// Whether [`Service::beside`] would give this service the Maglev table that it has.
+    /// Whether [`Service::beside`] would keep this service's Maglev table, given the other services with which it could share one.
     pub fn has_ring_beside<'s>(&self, others: impl IntoIterator<Item = &'s Self>) -> bool {
         Self::with_same_backends(others, &self.backends)
-            .map_or(!self.is_ring_shared, |other| other.ring == self.ring)
+            .map_or(!self.shares_maglev_table, |other| other.ring == self.ring)
     }
 
     fn with_same_backends<'s>(
@@ -329,7 +328,6 @@ impl Service {
         self.backends.get(self.backend_index(socket)?)
     }
 
-    /// The backend's socket for one of the service's ports.
     #[inline(always)]
     pub(crate) fn socket(&self, backend: &Backend, port: u16) -> Socket {
         let offset = port.wrapping_sub(self.first).min(self.extra_ports);
@@ -380,7 +378,8 @@ impl Service {
         let flow = if has_affinity {
             Socket { port: 0, ..client }.identity()
         } else {
-            // A client that uses one port towards several hosts should not look the same to one backend.
+            // Hash the listener too: a client that uses one source port towards several hosts should not reach one backend with equal
+            // tuples.
             client.identity() ^ listener.identity()
         };
         let hashed_index = || self.ring.as_ref().map_or(0, |ring| ring.pick(flow));

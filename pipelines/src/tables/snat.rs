@@ -1,4 +1,4 @@
-//! The shared link to the host's kernel, and the underlay as the egress for direct server return.
+//! The egress paths to external hosts: the link to the host's kernel that all networks share, and the underlay for direct server return.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -13,9 +13,9 @@ use crate::tables::prefixes::NextHops;
 /// The port by which packets for external hosts go to the host's kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KernelEgress {
-    /// The segment of the shared link.
+    /// The segment of the link to the host's kernel.
     pub segment: SegmentId,
-    /// The port of the shared link.
+    /// The port of the link to the host's kernel.
     pub port: PortId,
     /// The host's MAC address on the link.
     pub next_hop: MacAddr,
@@ -28,7 +28,6 @@ pub struct KernelEgress {
 }
 
 impl KernelEgress {
-    /// The SNAT address for packets of this IP version.
     pub(crate) fn address(&self, kind: Kind) -> Option<Socket> {
         let address =
             self.addresses.iter().find(|address| address.is_ipv4() == (kind == Kind::Ipv4))?;

@@ -14,9 +14,7 @@ use thiserror::Error;
 pub struct Trunk {
     /// The segment of untagged frames; [`SegmentId::NONE`] if they are dropped.
     native: SegmentId,
-    /// The segment of each VLAN, sorted by VLAN.
     by_vlan: Vec<(Vid, SegmentId)>,
-    /// The tagging of each segment, sorted by segment.
     by_segment: Vec<(SegmentId, Tagging)>,
 }
 
@@ -41,31 +39,16 @@ impl Tagging {
 
 /// Why a segment can't be on a trunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum TrunkError {
-    /// The segment is [`SegmentId::NONE`].
     #[error("segment 0 is reserved for ports without a network")]
     NoSegment,
-    /// The segment is already on the trunk.
     #[error("segment {0} is on the trunk already")]
     Twice(SegmentId),
-    /// The VLAN belongs to another segment.
     #[error("VLAN {vid} of the trunk is segment {taken} already, not {segment}")]
-    VlanTaken {
-        /// The VLAN.
-        vid: Vid,
-        /// The segment that has the VLAN.
-        taken: SegmentId,
-        /// The segment that was to be added.
-        segment: SegmentId,
-    },
-    /// Another segment is already native.
+    VlanTaken { vid: Vid, taken: SegmentId, segment: SegmentId },
     #[error("segment {taken} is native on the trunk already, not {segment}")]
-    NativeTaken {
-        /// The native segment.
-        taken: SegmentId,
-        /// The segment that was to be added.
-        segment: SegmentId,
-    },
+    NativeTaken { taken: SegmentId, segment: SegmentId },
 }
 
 impl Trunk {

@@ -52,7 +52,6 @@ impl Tunnel {
         self.sealing.as_ref()?.of(worker)
     }
 
-    /// The outer headers for a flow hash.
     #[inline(always)]
     pub(crate) fn hop(&self, flow: u32) -> Option<&Template> {
         match &*self.hops {

@@ -20,7 +20,6 @@ use crate::prelude::*;
 
 /// A network of endpoints with anti-spoofing.
 pub(crate) const SECURED: SegmentId = SegmentId(1);
-/// A network whose ports learn MAC addresses.
 pub(crate) const LEARNING: SegmentId = SegmentId(2);
 /// An isolated network, whose endpoints reach only the gateway.
 pub(crate) const ISOLATED: SegmentId = SegmentId(3);
@@ -39,12 +38,10 @@ pub(crate) const fn mac(port: u8) -> MacAddr {
     MacAddr([2, 0, 0, 0, 9, port])
 }
 
-/// The IPv4 address of a port's endpoint.
 pub(crate) const fn v4(port: u8) -> [u8; 4] {
     [10, 0, 9, 10 + port]
 }
 
-/// The IPv6 address of a port's endpoint.
 pub(crate) const fn v6(port: u8) -> [u8; 16] {
     [0xfd, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 10 + port]
 }
@@ -56,9 +53,7 @@ pub(crate) const V6_GATEWAY: [u8; 16] = [0xfd, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0, 
 pub(crate) struct Outcome {
     /// The transmitted frames, sorted by egress port.
     pub(crate) out: Vec<(u16, Vec<u8>, Offload)>,
-    /// The symbols of the drop reasons that were counted.
     pub(crate) dropped: Vec<&'static str>,
-    /// The number of packets punted to the host stack.
     pub(crate) punted: usize,
 }
 
@@ -74,7 +69,6 @@ impl Outcome {
         assert_eq!((&self.ports()[..], &self.dropped[..]), (ports, dropped));
     }
 
-    /// The transmitted frames with their ports.
     pub(crate) fn frames(self) -> Vec<(u16, Vec<u8>)> {
         self.out.into_iter().map(|(port, frame, _)| (port, frame)).collect()
     }
@@ -90,11 +84,9 @@ impl Outcome {
     }
 }
 
-/// The usual changes of the tables.
 pub(crate) trait Configure {
     fn set_mtu(&mut self, port: u16, bytes: u16);
     fn set_identity(&mut self, port: u8, mac: MacAddr, addresses: &[IpAddr]);
-    /// Adds a static MAC address.
     fn add_mac(&mut self, segment: SegmentId, mac: MacAddr, port: PortId);
     fn add_neighbors(&mut self, segment: SegmentId, mac: MacAddr, addresses: &[IpAddr]);
     fn segment_mut(&mut self, segment: SegmentId) -> &mut Segment;
@@ -163,7 +155,7 @@ impl Bench {
         Self::with(|_| ())
     }
 
-    /// A switch with the three networks, after `change` to its tables.
+    /// Creates a switch with the secured, learning and isolated networks, after applying `change` to its tables.
     pub(crate) fn with(change: impl FnOnce(&mut Tables)) -> Self {
         let pool = Arena::create(MEMORY).unwrap().remove(0);
         let lines = SharedLines::create("walk-fdb", fdb::LAYOUT, 64).unwrap();
@@ -205,7 +197,6 @@ impl Bench {
         }
     }
 
-    /// Publishes changed tables.
     pub(crate) fn change(&mut self, change: impl FnOnce(&mut Tables)) {
         let mut new_tables = (*self.tables.current()).clone();
         change(&mut new_tables);
@@ -383,7 +374,6 @@ impl Bench {
         self.engine.flush();
     }
 
-    /// Frees the transmitted frames.
     pub(crate) fn discard_output(&mut self) {
         for (far_end, _) in &mut self.ports {
             while let Ok(packet) = far_end.rx.pop() {

@@ -33,13 +33,13 @@ pub(crate) fn connections(bench: &mut Bench) -> ([Vec<(Connection, Phase)>; 2], 
 
 #[test]
 fn flow_cache_changes_no_result() {
-    // This many misses pause a cache, so each round starts with a new one.
+    // A round has enough misses to make the switch bypass its cache, so each round starts with a new switch.
     let mut steps = samples(steps());
     let hits: u64 = (0..ROUNDS).map(|_| compare(steps.by_ref().take(STEPS / ROUNDS))).sum();
     assert!(hits > STEPS as u64 / 10, "only {hits} hits");
 }
 
-/// Returns the number of hits.
+/// Runs the steps with and without the flow cache, asserts equal results, and returns the number of cache hits.
 fn compare(steps: impl Iterator<Item = Step>) -> u64 {
     let mut benches = [(); 2].map(|()| Bench::with(route));
     benches[1].switch().disable_cache();
@@ -82,21 +82,21 @@ impl Step {
 }
 
 #[test]
-fn port_scan_pauses_the_flow_cache() {
+fn port_scan_temporarily_disables_the_flow_cache() {
     let mut bench = Bench::with(|tables| set_acl(tables, 0, &[ANY]));
     let datagram_to = |port| {
         let ends = [(address(0, false), 40_000), (address(1, false), port)];
         segment([mac(0), mac(1)], ends, None, 0)
     };
-    let hits_of_ten = |bench: &mut Bench| {
+    let cache_hits_for_ten_packets = |bench: &mut Bench| {
         let before = hits(bench);
         (0..10).for_each(|_| _ = bench.send(0, &datagram_to(1)).only(1));
         hits(bench) - before
     };
     // The first packet creates the flow, and the second is recorded.
-    assert_eq!(hits_of_ten(&mut bench), 8);
+    assert_eq!(cache_hits_for_ten_packets(&mut bench), 8);
     (2..6000).for_each(|port| _ = bench.send(0, &datagram_to(port)).only(1));
-    assert_eq!(hits_of_ten(&mut bench), 0);
+    assert_eq!(cache_hits_for_ten_packets(&mut bench), 0);
 }
 
 fn steps() -> impl Strategy<Value = Step> {

@@ -30,7 +30,6 @@ fn drop_records(port: u16, reason: Reason, frame: &[u8]) -> [Record; 2] {
     [record_of(port, Event::Received, frame), record_of(port, Event::Lost(reason), frame)]
 }
 
-/// A switch that captures all frames.
 fn start_capture() -> (Bench, Recording) {
     let mut bench = Bench::new();
     let recording = bench.capture(ALL_FRAMES);
@@ -47,7 +46,7 @@ fn frame_is_captured_on_ingress_and_egress() {
 }
 
 #[test]
-fn in_place_reply_does_not_change_the_captured_request() {
+fn arp_reply_built_in_place_does_not_change_the_captured_request() {
     let (mut bench, mut recording) = start_capture();
     let request = arp_request(0, V4_GATEWAY);
     let reply = bench.send(0, &request).only(0);
@@ -79,7 +78,7 @@ fn drop_is_captured_with_its_reason() {
     assert_eq!(bench.send(0, &spoofed_frame).dropped, ["spoofed_ip"]);
     let drop_record = record_of(0, Event::Dropped(SPOOFED_IP), &spoofed_frame);
     assert_eq!(take_records(&mut recording), [drop_record]);
-    // The walk floods the frame, and its only copy is dropped on egress.
+    // The pipeline floods the frame, and its only copy is dropped on egress.
     bench.change(|tables| tables.segment_mut(SECURED).members = vec![PortId(0), PortId(1)].into());
     let oversized = udp(mac(0), MacAddr::BROADCAST, v4(0), 1_473);
     assert_eq!(bench.send(0, &oversized).dropped, ["too_big"]);
@@ -113,7 +112,7 @@ fn gso_packet_is_captured_whole_and_then_as_segments() {
 }
 
 #[test]
-fn vlan_tags_are_captured_as_on_each_link() {
+fn capture_shows_the_vlan_tags_that_each_port_has_on_the_wire() {
     let mut bench = vlan::bench();
     let mut recording = bench.capture(ALL_FRAMES);
     let frame = udp(mac(70), MacAddr::BROADCAST, v4(3), 67);

@@ -1,4 +1,4 @@
-//! Provokes every drop reason of the walk, each beside a similar frame that passes.
+//! Provokes every drop reason of the pipeline, each beside a similar frame that passes.
 
 use pipelines::drops::OF_THE_WALK;
 

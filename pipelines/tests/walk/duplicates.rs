@@ -18,7 +18,7 @@ fn records(bench: &Bench) -> Vec<(MacAddr, u16, Option<u16>, Outcome, u64)> {
     records
 }
 
-/// A loop between ports 4 and 5 returns what port 3 floods.
+/// A loop between ports 4 and 5 sends the frames that port 3 floods back into the switch.
 #[test]
 fn looped_mac_stays_reachable_at_its_original_port() {
     let mut bench = Bench::new();

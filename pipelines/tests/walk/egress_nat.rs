@@ -10,7 +10,7 @@ use crate::routing::with_ttl;
 use crate::service_errors::error;
 use crate::service_fragments::{assert_same_frames, at_port};
 
-/// The port of the shared link to the host, in the learning network.
+/// The port of the link to the host's kernel that all networks share. It is in the learning network.
 pub(crate) const HOST: u8 = 3;
 pub(crate) const SNAT_ADDRESSES: [&str; 2] = ["169.254.104.1", "fd68::1"];
 pub(crate) const HOST_ADDRESSES: [&str; 2] = ["169.254.104.2", "fd68::2"];
@@ -102,7 +102,7 @@ fn endpoints_with_the_same_address_and_port_get_their_own_replies() {
 }
 
 #[test]
-fn reply_is_flooded_for_an_aged_mac_and_dropped_without_learning() {
+fn snat_reply_to_an_unknown_mac_is_flooded_only_if_the_network_learns() {
     let (mut bench, aged_mac) = (Bench::with(add_egress_nat), mac(67));
     bench.change(|tables| {
         let port = tables.ports.row_mut(0);
@@ -185,7 +185,7 @@ fn icmp_errors_are_translated_in_both_directions() {
 }
 
 #[test]
-fn fragments_get_the_translation_of_the_first() {
+fn later_fragments_get_the_first_fragments_translation() {
     let payload = counting(4_001);
     for is_v6 in [false, true] {
         let mut bench = Bench::with(add_egress_nat);
@@ -297,7 +297,7 @@ fn trace_shows_the_snat_address() {
     assert_eq!(snat_source, Some(ip(SNAT_ADDRESSES[0])), "{trace:?}");
 }
 
-/// Backends' replies are looked up in the same table.
+/// Backends' replies are looked up in the same conntrack table as SNAT entries.
 #[test]
 fn snat_entries_are_not_mistaken_for_service_connections() {
     let mut bench = Bench::with(|tables| {

@@ -9,7 +9,7 @@ use pipelines::tables::tunnels::Network;
 use crate::overlay::{change_tunnel, records, remote_datagram, vxlan};
 use crate::prelude::*;
 
-/// The drop reasons that are tested here. The last needs 2^32 packets, and is tested in `ipsec`.
+/// The drop reasons that are tested here. The last one needs 2^32 packets, and is tested in `ipsec`.
 pub(crate) const REASONS: [&str; 8] = [
     "unknown_spi",
     "replayed",
@@ -42,7 +42,7 @@ impl SaDirection {
         Key::new(Cipher::Aes128Gcm, &spi.repeat(4), [1, 2, 3, 4]).unwrap()
     }
 
-    /// A set with this SA for the only worker.
+    /// An outbound SA set that has this SA for the test's only worker.
     fn outbound(self, in_udp: bool) -> Option<Arc<OutboundSet>> {
         let sa = Outbound::new(self.spi(), self.key(), 67);
         let encapsulation = UdpEncap { source_port: 50_001, destination_port: 4500 };
@@ -311,7 +311,7 @@ fn gso_packet_leaves_as_encrypted_segments() {
 
 /// More segments than a transmit array or the pool holds, so the array is flushed during segmentation.
 #[test]
-fn segments_are_encrypted_before_an_early_flush() {
+fn gso_segments_are_encrypted_even_if_the_transmit_queue_is_flushed_midway() {
     const SEGMENTS: usize = 321;
     let (mut bench, mut peer_a) = (local(), peer(0));
     let outcome = bench.send_with(1, &tcp(1, 70, SEGMENTS * 200), tcp4_gso(200, 34));

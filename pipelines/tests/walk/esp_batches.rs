@@ -36,7 +36,6 @@ impl Link {
         Self { peer, local, headers_len: if is_v6 { 62 } else { 42 } }
     }
 
-    /// The ESP datagram that the peer sends for each frame.
     fn encrypt(&mut self, frames: &[Vec<u8>]) -> Vec<Vec<u8>> {
         frames.iter().map(|frame| self.peer.send(0, frame).only(UNDERLAY.0)).collect()
     }
@@ -59,7 +58,7 @@ fn gso_packet(to: u8, len: usize) -> (Vec<u8>, Offload) {
     (frame, tcp4_gso(MSS, 34))
 }
 
-/// The frames that a packet is on a wire.
+/// The frames into which a GSO packet is segmented on the wire.
 fn segments((frame, offload): &(Vec<u8>, Offload)) -> Vec<Vec<u8>> {
     let Ok(plan) = Segmentation::plan(frame, *offload) else { return vec![frame.clone()] };
     let segment = |index| {
@@ -96,7 +95,8 @@ fn transmitted_batches_have_the_bytes_and_counts_of_single_datagrams() {
     for is_v6 in [false, true] {
         let (mut unbatched, mut batched) = (Link::new(is_v6), Link::new(is_v6));
         batched.peer.send_batches_on(UNDERLAY);
-        // Last segments of every padding and of full size, at the ends of groups, and more than one slot holds.
+        // These lengths cover last segments with every ESP padding and of full size, the ends of encryption groups, and more than one
+        // buffer holds.
         for len in [1_301, 2_599, 2_600, 3_902, 5_199, 5_200, 5_201, 10_400, 65_400] {
             let (frame, offload) = gso_packet(0, len);
             let expected = unbatched.peer.send_with(0, &frame, offload);
@@ -110,7 +110,7 @@ fn transmitted_batches_have_the_bytes_and_counts_of_single_datagrams() {
 }
 
 #[test]
-fn batch_ends_with_the_last_sequence_number() {
+fn batch_stops_when_the_sa_runs_out_of_sequence_numbers() {
     let mut link = Link::new(false);
     link.peer.send_batches_on(UNDERLAY);
     let tables = link.peer.tables();
@@ -142,7 +142,7 @@ fn received_segments_are_merged_across_batches() {
 }
 
 #[test]
-fn merged_packet_fits_into_its_outer_packet() {
+fn merged_tcp_segments_do_not_exceed_the_maximum_outer_ip_length() {
     let mut link = Link::new(false);
     let frames = segments(&gso_packet(WITH_GSO, 65_480));
     let esp_datagrams = link.encrypt(&frames);

@@ -1,5 +1,5 @@
-//! Random batches give the same bytes, ports and counters as in a traced switch, which walks and emits
-//! each packet alone, without the fast path and the flow cache. So they do on ports with offload.
+//! Checks that random batches give the same bytes, ports and counters as in a traced switch, which processes each packet alone, without the
+//! fast path and the flow cache. Ports with flow offload are checked too.
 
 use proptest::prelude::*;
 
@@ -102,7 +102,7 @@ fn compare(hosts: Hosts, is_encrypted: bool) {
 }
 
 impl Frame {
-    /// The bytes at a port. With a sequence number, a peer's frame is encrypted.
+    /// Builds the frame as it arrives at `port`. With a sequence number, a peer's frame is encrypted.
     fn build(&self, port: u8, hosts: Hosts, sequence_number: Option<u32>) -> (Vec<u8>, Offload) {
         let is_remote = u16::from(port) == UNDERLAY.0;
         let (sources, network): (&[u8], &[u8]) = match port {

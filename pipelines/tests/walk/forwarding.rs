@@ -21,7 +21,7 @@ fn moved_mac_is_forwarded_to_its_new_port() {
     bench.send(4, &between(70, 71));
     assert_eq!(bench.send(5, &between(71, 70)).ports(), [4]);
     assert_eq!(bench.learning.moved.read(), 1);
-    // A frame for it from its new port is a hairpin.
+    // A frame for the moved address that arrives on its new port is dropped as a hairpin.
     assert_eq!(bench.send(4, &between(71, 70)).dropped, ["hairpin"]);
 }
 

@@ -9,7 +9,6 @@ use etherparse::{
 
 use crate::prelude::*;
 
-/// The frame that `write` produces.
 pub(crate) fn build<E: Debug>(write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>) -> Vec<u8> {
     let mut frame = Vec::new();
     write(&mut frame).unwrap();
@@ -30,7 +29,6 @@ pub(crate) fn ip_headers(macs: [MacAddr; 2], ips: [IpAddr; 2]) -> PacketBuilderS
     }
 }
 
-/// The source and destination of a packet.
 pub(crate) type Sockets = [(IpAddr, u16); 2];
 
 pub(crate) fn partial_checksum(csum_start: u16, csum_offset: u16) -> Offload {
@@ -52,7 +50,6 @@ pub(crate) fn with_partial_checksum(mut frame: Vec<u8>, offset: u16) -> (Vec<u8>
     (frame, partial_checksum(start, offset))
 }
 
-/// Overwrites the byte at an offset, if the frame has it.
 pub(crate) fn corrupt(frame: &mut [u8], damage: Option<(usize, u8)>) {
     if let Some((offset, value)) = damage.filter(|(offset, _)| *offset < frame.len()) {
         frame[offset] = value;
@@ -78,7 +75,6 @@ pub(crate) fn broadcast(from: u8) -> Vec<u8> {
     udp(mac(from), MacAddr::BROADCAST, v4(from), 67)
 }
 
-/// A UDP datagram over IPv4.
 pub(crate) fn udp(source: MacAddr, destination: MacAddr, from: [u8; 4], len: usize) -> Vec<u8> {
     let builder = ethernet(source, destination).ipv4(from, v4(1), 64).udp(67, 257);
     build(|frame| builder.write(frame, &vec![7; len]))
@@ -90,7 +86,6 @@ pub(crate) fn tcp(from: u8, to: u8, len: usize) -> Vec<u8> {
     build(|frame| builder.write(frame, &vec![7; len]))
 }
 
-/// A UDP datagram over IPv6.
 pub(crate) fn udp6(source: MacAddr, destination: MacAddr, from: [u8; 16]) -> Vec<u8> {
     let builder = ethernet(source, destination).ipv6(from, v6(1), 64).udp(67, 257);
     build(|frame| builder.write(frame, &[7; 67]))
@@ -130,7 +125,6 @@ pub(crate) fn arp_reply(frame: &[u8]) -> ([MacAddr; 2], [[u8; 4]; 2]) {
     (macs.map(|mac| MacAddr(mac.try_into().unwrap())), ips.map(|ip| ip.try_into().unwrap()))
 }
 
-/// An echo request over IPv4.
 pub(crate) fn echo(from: MacAddr, to: MacAddr, ip: ([u8; 4], [u8; 4]), len: usize) -> Vec<u8> {
     let builder = ethernet(from, to).ipv4(ip.0, ip.1, 17).icmpv4_echo_request(67, 257);
     build(|frame| builder.write(frame, &counting(len)))
@@ -144,7 +138,6 @@ pub(crate) fn as_first_fragment(mut frame: Vec<u8>) -> Vec<u8> {
     frame
 }
 
-/// An echo request over IPv6.
 pub(crate) fn echo6(from: MacAddr, to: MacAddr, ip: ([u8; 16], [u8; 16]), len: usize) -> Vec<u8> {
     let builder = ethernet(from, to).ipv6(ip.0, ip.1, 17).icmpv6_echo_request(67, 257);
     build(|frame| builder.write(frame, &counting(len)))
@@ -228,7 +221,6 @@ pub(crate) struct Neighbor {
 }
 
 impl Neighbor {
-    /// A valid solicitation from an endpoint.
     pub(crate) fn solicitation(from: u8, target: [u8; 16]) -> Self {
         let (source, option) = (mac(from), Some((1, mac(from))));
         Self { kind: 135, source, from: v6(from), target, option, hop_limit: 255 }

@@ -74,7 +74,7 @@ fn network_with_a_duplicate_subnet_uses_snat() {
 }
 
 #[test]
-fn connection_from_before_the_host_route_keeps_snat() {
+fn existing_connection_keeps_snat_after_the_host_gets_a_route() {
     let mut bench = Bench::with(add_egress_nat);
     let datagram_from = |port| outbound(port, (REMOTE[0], 443), b"?");
     let translated = bench.send(0, &datagram_from(50_000)).only(HOST.into());
@@ -98,7 +98,7 @@ fn dns_is_punted_and_an_internal_network_reaches_only_the_gateway() {
 }
 
 #[test]
-fn host_reaches_no_remote_endpoint_and_endpoints_forge_no_vxlan() {
+fn host_cannot_reach_remote_endpoints_and_endpoints_cannot_forge_vxlan() {
     let mut bench = Bench::with(|tables| {
         overlay_over_v4(tables);
         add_egress_nat(tables);

@@ -34,6 +34,6 @@ mod tags;
 mod too_big;
 mod vlan;
 
-/// Lets tests count the allocations of a walk.
+/// Lets tests count the pipeline's allocations.
 #[global_allocator]
 static COUNTING: dataplane::alloc::Counting = dataplane::alloc::Counting;

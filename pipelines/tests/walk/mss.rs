@@ -142,7 +142,6 @@ proptest! {
     }
 }
 
-/// Four bytes of TCP options, valid or not.
 fn any_word() -> impl Strategy<Value = [u8; 4]> {
     prop_oneof![
         any::<u16>().prop_map(|mss| [2, 4, mss.to_be_bytes()[0], mss.to_be_bytes()[1]]),

@@ -115,7 +115,7 @@ fn peers_may_send_proxy_reports_and_queries() {
 }
 
 #[test]
-fn convergence_probes_from_peers_are_punted_and_rate_limited() {
+fn reachability_probes_from_peers_are_punted_and_rate_limited() {
     let mut bench = Bench::with(enable_snooping);
     let hello = Greeting::Hello { to: mac(0) };
     let mut from_peer = |inner: &[u8]| bench.receive(&vxlan_from(PEERS[0], inner));

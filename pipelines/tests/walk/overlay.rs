@@ -305,7 +305,6 @@ fn ecn_is_propagated_on_decapsulation_and_encapsulation() {
     assert_eq!(bench.send(0, &frame).only(UNDERLAY.0)[15], 0xba);
 }
 
-/// Sets the type of service of an IPv4 packet.
 pub(crate) fn set_class(frame: &mut [u8], class: u8) {
     frame[15] = class;
     fill_checksum(&mut frame[14..34]);

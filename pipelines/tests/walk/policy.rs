@@ -108,7 +108,7 @@ fn icmp_errors_about_allowed_flows_pass() {
     assert_eq!(bench.send(1, &error(&request)).ports(), [0]);
     let other_flow = datagram(0, 67, 1, 54, false);
     assert_eq!(bench.send(1, &error(&other_flow)).dropped, ["denied"]);
-    // The same holds for a protocol without ports.
+    // ICMP errors also pass for an allowed flow of a protocol without ports.
     let ip = ethernet(mac(0), mac(1)).ipv4(v4(0), v4(1), 64);
     let gre_packet = build(|frame| ip.write(frame, 47.into(), &[7; 67]));
     assert_eq!(bench.send(1, &error(&gre_packet)).dropped, ["denied"]);
@@ -144,7 +144,7 @@ fn segment(to_server: bool, payload: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn new_acl_matches_an_open_connection_by_its_initiator() {
+fn new_acl_evaluates_an_existing_connection_in_its_original_direction() {
     let no_ssh = Rule { allows: false, protocol: Some(TCP), ports: Some(22..=22), ..ANY };
     let outbound = Rule { protocol: Some(TCP), ports: Some(22..=22), ..OUTBOUND_ONLY };
     for before in [vec![ANY], vec![]] {
@@ -214,7 +214,7 @@ fn first_fragment(original: &[u8], bytes: u8) -> Vec<u8> {
 }
 
 #[test]
-fn no_extension_header_hides_ports() {
+fn ipv6_extension_headers_cannot_hide_ports_from_an_acl() {
     let deny = Rule { allows: false, ports: Some(2..=2), protocol: Some(UDP), ..ANY };
     for rules in [vec![], vec![deny, ANY]] {
         let mut bench = Bench::with(|tables| set_acl(tables, 1, &rules));
@@ -318,7 +318,6 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// A direction, a protocol, and the source and destination.
 type ModelFlow = (Direction, u8, [Socket; 2]);
 
 /// The reference model: a list of rules and a set of allowed flows.

@@ -1,4 +1,4 @@
-//! Published ports: an external client, the entry host, and a local or remote backend.
+//! Published ports: an external client, the host that it connects to (the entry host), and a local or remote backend.
 
 use etherparse::Icmpv4Type;
 use etherparse::icmpv4::DestUnreachableHeader;
@@ -73,17 +73,15 @@ pub(crate) fn backend_socket(endpoint: u8) -> (IpAddr, u16) {
     (v4(endpoint).into(), TARGET)
 }
 
-/// A request of `CLIENT` as a backend receives it.
 pub(crate) fn backend_request(endpoint: u8, protocol: u8, payload: &[u8]) -> Vec<u8> {
     packet([GATEWAY, mac(endpoint)], [CLIENT, backend_socket(endpoint)], protocol, payload)
 }
 
-/// A reply as a backend sends it.
 pub(crate) fn backend_reply(endpoint: u8, client: (IpAddr, u16), protocol: u8) -> Vec<u8> {
     packet([mac(endpoint), GATEWAY], [backend_socket(endpoint), client], protocol, b"answer")
 }
 
-/// That reply as it leaves the host at `LOCAL`.
+/// A backend's reply as it leaves the host at `LOCAL` for the client.
 pub(crate) fn client_reply(client: (IpAddr, u16), protocol: u8) -> Vec<u8> {
     packet([UNDERLAY_MAC, ROUTER], [(ip(LOCAL), PUBLISHED), client], protocol, b"answer")
 }
@@ -115,7 +113,7 @@ fn external_client_reaches_a_remote_backend_with_its_own_address() {
     }
 }
 
-/// The backend's host probes the client first. The client ignores a second probe for half a second.
+/// The backend's host is the first to send the client a SYN-ACK that provokes a reset. The client ignores a second one for half a second.
 #[test]
 fn client_is_reset_when_both_hosts_end_its_connection_at_once() {
     let (mut entry, mut remote) = (entry_host(&[(70, 1)]), remote_host(&[(70, 1)]));
@@ -124,7 +122,7 @@ fn client_is_reset_when_both_hosts_end_its_connection_at_once() {
     let reply = |flags| segment([mac(70), GATEWAY], [backend, CLIENT], Some(flags), 0);
     for flags in [SYN, ACK] {
         remote.receive(&entry.relay(&request(flags))).only(1);
-        // The second SYN-ACK is the reset probe.
+        // The second SYN-ACK is the one that heddle sends to provoke the reset.
         entry.relay(&remote.send(1, &reply(SYN | ACK)).only(UNDERLAY.0));
     }
     let [data, reset] = [ACK, RST].map(|flags| remote.send(1, &reply(flags)).only(UNDERLAY.0));
@@ -135,7 +133,7 @@ fn client_is_reset_when_both_hosts_end_its_connection_at_once() {
     assert_eq!(entry.relay(&reset), expected);
 }
 
-/// Hosts learn of a change at different times.
+/// Hosts learn of a change to a service at different times.
 #[test]
 fn draining_backend_accepts_connections_that_another_host_selected() {
     let mut entry = entry_host(&[(70, 1)]);

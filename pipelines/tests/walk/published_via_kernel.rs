@@ -13,7 +13,7 @@ fn target(slot: u32) -> IpAddr {
     Frontend::target(slot, true, ip(SNAT_ADDRESSES[0]).into()).into()
 }
 
-/// Sets `address` as the entry address that replaces the default target.
+/// Sets the address that identifies this host in relayed packets, in place of the kernel's default DNAT target.
 fn set_entry_address(tables: &mut Tables, address: Address) {
     add_shared_link(tables);
     Arc::make_mut(&mut tables.host).entries = vec![Entry { target: target(0).into(), address }];
@@ -31,7 +31,6 @@ fn request(protocol: u8, payload: &[u8]) -> Vec<u8> {
     packet([mac(HOST), GATEWAY], [CLIENT, (target(0), PUBLISHED)], protocol, payload)
 }
 
-/// The reply that the kernel should receive.
 fn reply(protocol: u8, payload: &[u8]) -> Vec<u8> {
     packet([GATEWAY, mac(HOST)], [(target(0), PUBLISHED), CLIENT], protocol, payload)
 }
@@ -118,7 +117,7 @@ fn only_dnat_targets_of_published_ports_reach_backends() {
 }
 
 #[test]
-fn reply_returns_to_an_entry_host_with_an_alias() {
+fn reply_returns_to_an_ingress_host_identified_by_a_synthetic_address() {
     let (backend, entry_socket) = (backend_socket(70), alias(ip(LOCAL).into(), true));
     let (mut entry, mut remote) = (bench(70), remote_host(&[(70, 1)]));
     entry.change(|tables| set_entry_address(tables, entry_socket));
@@ -132,9 +131,9 @@ fn reply_returns_to_an_entry_host_with_an_alias() {
     assert_eq!(entry.receive(&vxlan).only(HOST.into()), reply(TCP, b"!"));
 }
 
-/// Two host addresses have the same range, each for its own backend.
+/// The same port range is published on two host addresses, each with its own backend.
 #[test]
-fn slots_and_port_ranges_map_to_their_own_backends() {
+fn port_ranges_published_on_different_host_addresses_reach_their_own_backends() {
     let slots = ["127.0.0.1", "127.0.0.2"].map(|address| Frontend::slot_for(ip(address).into()));
     let ports = 65_000..=u16::MAX;
     let frontend = |slot, port| Frontend { protocol: UDP, is_v4: true, slot, port };

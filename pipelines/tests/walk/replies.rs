@@ -44,7 +44,7 @@ fn gateway_answers_neighbor_solicitations() {
     let solicitation = |option| Neighbor { option, ..Neighbor::solicitation(0, V6_GATEWAY) };
     for option in [Some((1, mac(0))), None] {
         let reply = bench.send(0, &solicitation(option).frame()).only(0);
-        // Router, solicited, override.
+        // The expected flags are Router, Solicited and Override.
         assert_eq!(advertisement(&reply), (mac(0), v6(0).into(), 0xe0));
     }
     // A duplicate address probe is answered to all nodes (RFC 4861, 7.2.4).

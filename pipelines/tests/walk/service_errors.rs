@@ -44,7 +44,7 @@ fn backend_error_quotes_the_clients_original_packet() {
 }
 
 #[test]
-fn third_party_error_keeps_its_source_address() {
+fn icmp_error_from_a_host_other_than_the_backend_keeps_its_source_address() {
     let mut bench = bench();
     let (tx_request, rx_request, backend) = send_request(&mut bench, VIPS[0], UDP);
     let third_party = 3 - backend;

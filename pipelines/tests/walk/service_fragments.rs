@@ -52,7 +52,7 @@ pub(crate) fn assert_same_frames(outcome: Outcome, expected: Vec<(u16, Vec<u8>)>
 
 /// Tests both directions, in order and with the first two fragments swapped.
 #[test]
-fn all_fragments_reach_the_backend_of_the_first() {
+fn all_fragments_reach_the_same_backend_as_the_first_fragment() {
     let payload = counting(4_001);
     for vip in [VIPS[0], VIPS[1]] {
         for first in [0, 1] {
@@ -88,7 +88,7 @@ fn orphaned_and_overlapping_fragments_are_dropped() {
 
 /// The host stack reassembles fragments for heddle itself.
 #[test]
-fn fragments_for_no_service_reach_the_gateway() {
+fn fragments_for_a_vip_port_without_a_service_are_punted_to_the_gateway() {
     let mut bench = bench();
     let ends = [(ip_of(0, false), 1_000), (ip(VIPS[0]), 81)];
     let fragments = fragment_packet(&packet([mac(0), GATEWAY], ends, UDP, &[7; 4_001]), 7);
@@ -98,7 +98,7 @@ fn fragments_for_no_service_reach_the_gateway() {
 }
 
 #[test]
-fn early_fragments_of_requests_and_replies_wait() {
+fn out_of_order_fragments_wait_for_the_first_fragment_in_both_directions() {
     let (mut bench, pause) = (bench(), Duration::from_millis(300));
     let reversed =
         |datagram: &[u8]| -> Vec<_> { fragment_packet(datagram, 7).into_iter().rev().collect() };

@@ -10,7 +10,6 @@ fn families() -> [(&'static str, [&'static str; 2], IpAddr); 2] {
     [(LOCAL, PEERS, CLIENT.0), (LOCAL6, PEERS6, CLIENT6.parse().unwrap())]
 }
 
-/// The reset that the client gets from `entry`.
 fn reset(entry: &str, client: IpAddr, sequence: u32, acknowledged: Option<u32>) -> Vec<u8> {
     let ip = ip_headers([UNDERLAY_MAC, ROUTER], [entry.parse().unwrap(), client]);
     let tcp = ip.tcp(PUBLISHED, CLIENT.1, sequence, 0).rst();

@@ -64,7 +64,6 @@ pub(crate) fn packet(macs: [MacAddr; 2], ends: Sockets, protocol: u8, payload: &
     })
 }
 
-/// A request from endpoint 0 to a VIP.
 pub(crate) fn request(port: u16, vip: &str, protocol: u8, payload: &[u8]) -> Vec<u8> {
     let ends = [(ip_of(0, vip.contains(':')), port), (vip.parse().unwrap(), 80)];
     packet([mac(0), GATEWAY], ends, protocol, payload)
@@ -181,7 +180,7 @@ fn endpoint_reaches_itself_through_a_vip() {
     }
 }
 
-/// Through two VIPs and directly: the backend must see three different clients.
+/// One source port connects through two VIPs and directly, and the backend must see three different source ports.
 #[test]
 fn connections_from_one_port_to_one_backend_get_distinct_ports() {
     for protocol in [TCP, UDP] {
@@ -310,7 +309,7 @@ fn tcp_connection_survives_three_idle_hours() {
 }
 
 #[test]
-fn new_syn_on_the_same_port_leaves_a_draining_backend() {
+fn new_syn_from_the_same_source_port_avoids_a_draining_backend() {
     let mut bench = bench();
     let first_backend = backend_of(&mut bench, 1_000, b"");
     bench.send(first_backend, &reply(first_backend, 1_000, false, TCP));
@@ -322,7 +321,7 @@ fn new_syn_on_the_same_port_leaves_a_draining_backend() {
 }
 
 #[test]
-fn retransmitted_syn_moves_from_an_unresponsive_backend_once_it_is_avoided() {
+fn retransmitted_syn_goes_to_another_backend_once_the_unresponsive_one_has_weight_zero() {
     let mut bench = bench();
     let first_backend = backend_of(&mut bench, 1_000, b"");
     assert_eq!(backend_of(&mut bench, 1_000, b""), first_backend);
@@ -393,7 +392,7 @@ fn both_ends_of_an_expired_connection_get_a_reset() {
 }
 
 #[test]
-fn a_late_datagram_of_a_backend_is_dropped() {
+fn backend_datagram_is_dropped_after_its_conntrack_entry_expires() {
     let mut bench = bench();
     let (server, reply) = establish(&mut bench, UDP);
     bench.wait(Duration::from_secs(160));

@@ -10,9 +10,9 @@ use crate::cache::{connections, hits};
 use crate::prelude::*;
 
 const STEPS: usize = 12_000;
-/// Endpoint 0 is the client, 1 is the server, and this is the host port.
+/// The port that leads to the host's kernel. Endpoint 0 is the client, and endpoint 1 is the server.
 const HOST_PORT: u8 = 2;
-/// The server's ports. A service has one of the first two.
+/// The server's ports. One of the first two is a service's backend port.
 const SERVER_PORTS: [u16; 3] = [8080, 5432, 443];
 
 #[derive(Debug, Clone)]
@@ -20,9 +20,9 @@ enum Step {
     Requests(Vec<(Request, Packet)>),
     /// A request that the host's kernel has translated, which needs a return path.
     Translated(Request, Packet),
-    /// Replies to the requests that have reached the server, by their age.
+    /// Replies to requests that have reached the server, each selected by how recent the request is.
     Replies(Vec<(usize, Packet)>),
-    /// The backend's port, and whether the control plane has ended the other port's connections yet.
+    /// Moves the service to this backend port. The flag tells whether the control plane has ended the old port's connections yet.
     Serve(u16, bool),
     Rule(u8),
     /// Removes the ACLs, and perhaps the services.
@@ -80,7 +80,7 @@ fn fast_path_cache_and_offload_agree_with_the_full_pipeline() {
     }
     assert!(benches[0].is_traced() && host_port_frames > 20, "{host_port_frames}");
     let counts = benches.each_mut().map(|bench| [bench.switch().fast_path_packets(), hits(bench)]);
-    // The fast path leaves a packet that the kernel could forward to the installer.
+    // The fast path does not take packets that could be offloaded, so that the slow path can install their flows.
     let [[0, 0], [(1000..), (1000..)], [0, (1000..)], [(1000..), (1000..)]] = counts else {
         panic!("{counts:?}")
     };
@@ -102,7 +102,7 @@ fn only_the_packets_of_a_service_leave_the_fast_path() {
     };
     let [plain, direct, balanced] = [Some(443), Some(8080), None].map(request);
     assert_eq!(count_fast(vec![plain; 37]), 3 * 37);
-    // Three in a row are refused: the walk takes one, and then two.
+    // The fast path refuses three packets in a row: the slow path takes one, and then two.
     assert_eq!(count_fast([plain, direct, plain, plain, balanced, plain].repeat(7)), 3 * 4 * 7);
     assert_eq!(count_fast(vec![balanced; 37]), 0);
 }

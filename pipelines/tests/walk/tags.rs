@@ -39,7 +39,7 @@ fn vlan_translation_keeps_the_tag_type_and_priority() {
 }
 
 #[test]
-fn up_to_two_inner_tags_are_payload() {
+fn up_to_two_inner_vlan_tags_are_forwarded_as_payload() {
     let mut bench = bench();
     let frame = udp(mac(70), mac(1), v4(99), 67);
     for (inner, passes) in [
@@ -91,7 +91,7 @@ fn vlan_tag_does_not_count_against_the_mtu() {
 }
 
 #[test]
-fn gso_packet_is_tagged_and_untagged_whole() {
+fn vlan_tag_is_added_to_and_removed_from_a_gso_packet_without_segmenting_it() {
     let mut bench = bench();
     // The VM and endpoint 1 both accept GSO packets.
     bench.send(VM, &tagged(&between(70, 71), 100));
@@ -122,7 +122,7 @@ fn gso_packet_is_segmented_with_tags() {
 }
 
 #[test]
-fn checksum_offset_inside_a_tag_is_dropped() {
+fn frame_whose_checksum_offset_points_into_a_vlan_tag_is_dropped() {
     let mut bench = bench();
     for start in [0, 14, 17] {
         let frame = tagged(&tcp(70, 1, 67), 100);

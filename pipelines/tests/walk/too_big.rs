@@ -39,7 +39,6 @@ fn ipv6_datagram(from: u8, to: u8, source: [u8; 16], len: usize) -> Vec<u8> {
     build(|frame| builder.write(frame, &counting(len - 48)))
 }
 
-/// A bench whose port 2 has an MTU of 1,450 bytes.
 fn bench() -> Bench {
     Bench::with(|tables| tables.set_mtu(2, 1_450))
 }
@@ -102,7 +101,7 @@ fn error_keeps_the_senders_vlan_tags() {
 }
 
 #[test]
-fn gso_packet_is_quoted_unsegmented() {
+fn icmp_error_quotes_a_gso_packet_without_segmenting_it() {
     let mut bench = bench();
     let frame = tcp(1, 2, 60_000);
     assert_eq!(bench.send_with(1, &frame, tcp4_gso(1_410, 34)).out.len(), 43);
@@ -192,7 +191,6 @@ fn fragment(offset: u16, next: IpNumber) -> Vec<u8> {
     Ipv6FragmentHeader::new(next, offset, true, 67).to_bytes().to_vec()
 }
 
-/// A bench whose learning network has a lower MTU at port 4.
 fn learning_bench() -> Bench {
     let mut bench = Bench::with(|tables| tables.set_mtu(4, 1_450));
     bench.send(4, &broadcast(4));

@@ -73,12 +73,12 @@ const RAW_FRAME: [u8; 16] = [
     0x02, 0, 0, 0, 9, 77, 0x02, 0, 0, 0, 9, 88, //
     0x88, 0xb5, 0xca, 0xfe,
 ];
-/// That frame in VLAN 67 with priority 5.
+/// [`RAW_FRAME`] in VLAN 67 with priority 5.
 const RAW_FRAME_IN_VLAN_67: [u8; 20] = [
     0x02, 0, 0, 0, 9, 77, 0x02, 0, 0, 0, 9, 88, //
     0x81, 0x00, 0xa0, 0x43, 0x88, 0xb5, 0xca, 0xfe,
 ];
-/// That frame in VLAN 67 with priority 0.
+/// [`RAW_FRAME`] in VLAN 67 with priority 0.
 const RAW_FRAME_WITHOUT_PRIORITY: [u8; 20] = [
     0x02, 0, 0, 0, 9, 77, 0x02, 0, 0, 0, 9, 88, //
     0x81, 0x00, 0x00, 0x43, 0x88, 0xb5, 0xca, 0xfe,
@@ -124,7 +124,7 @@ fn macs_are_learned_per_vlan() {
     assert_eq!(bench.send(3, &learning_frame).only(UPLINK), tagged(&learning_frame, 67));
     let secured_frame = udp_between(0, 70);
     assert_eq!(bench.send(0, &secured_frame).only(UPLINK), tagged(&secured_frame, 257));
-    // It moves to the other trunk in one VLAN only.
+    // The host moves to the other trunk in one VLAN only.
     bench.send(VM, &tagged(&between(70, 71), 100));
     assert_eq!(bench.learning.moved.read(), 1);
     assert_eq!(bench.send(0, &secured_frame).only(VM), tagged(&secured_frame, 100));
@@ -223,7 +223,7 @@ fn double_tagging_cannot_hop_vlans() {
     for protocol in [0x8100, 0x88a8] {
         let double_tagged = tags(&between(72, 70), &[(protocol, 100)]);
         assert_eq!(bench.send(3, &double_tagged).dropped, ["native_tag"]);
-        // The same behind a priority tag, which is removed.
+        // The same double-tagged frame behind a priority tag, which is removed.
         let behind_priority_tag = tagged(&double_tagged, 0xe000);
         assert_eq!(bench.send(3, &behind_priority_tag).dropped, ["native_tag"]);
         assert_eq!(bench.send(UPLINK, &tagged(&double_tagged, 67)).dropped, ["native_tag"]);

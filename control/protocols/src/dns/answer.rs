@@ -15,7 +15,7 @@ use super::zone::{NameMatch, Zones};
 pub const TTL: u32 = 5;
 /// The maximum number of SRV records in one response. Address records have no such limit.
 const MAX_SRV_RECORDS: usize = 256;
-/// Podman's containers also know each other under this domain.
+/// The domain suffix under which Podman's containers also resolve each other's names.
 const PODMAN_DOMAIN: &str = ".dns.podman";
 
 /// A source of unpredictable numbers.
@@ -34,7 +34,7 @@ pub fn answer(
     }
     if let Some(name) = name.strip_suffix(PODMAN_DOMAIN) {
         let response = zones.find(scope, name).map(|hit| address_response(&hit, question, random));
-        // Of the upstreams, only a configured one can be Podman's own server.
+        // Only an explicitly configured upstream can be Podman's own DNS server, which may know the name.
         let is_final = zones.upstreams(scope).flatten().is_none();
         return response.or_else(|| is_final.then(|| nxdomain(&question.name)));
     }
@@ -146,7 +146,7 @@ fn parse_srv_name(name: &str) -> Option<(u16, u8, &str)> {
         "sctp" => protocol::SCTP,
         _ => return None,
     };
-    // A named port becomes port 0, which no service has.
+    // A symbolic port name, such as `_http`, becomes port 0, which no service has.
     Some((port.parse().unwrap_or(0), protocol, service))
 }
 

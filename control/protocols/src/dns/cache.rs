@@ -51,11 +51,10 @@ impl Key {
     }
 }
 
-/// A size-bounded cache of upstream responses. When it is full, it evicts those that expire first.
+/// A size-bounded cache of upstream responses. When it is full, it evicts the responses that expire first.
 #[derive(Debug, Default)]
 pub struct Cache {
     entries: HashMap<Key, Entry>,
-    /// The keys by expiry time and insertion number.
     by_expiry: BTreeMap<(Duration, u64), Key>,
     last_number: u64,
     bytes: usize,

@@ -49,7 +49,7 @@ impl ConnectionLimit {
 mod tests {
     use super::*;
 
-    /// `connections` has one letter for the client of each connection, oldest first; a capital one is busy.
+    /// `connections` has one letter per connection, oldest first. The letter names the client, and a capital marks a busy connection.
     fn victim(client: char, connections: &str) -> Option<u64> {
         let usages = (0..).zip(connections.chars()).map(|(index, letter)| {
             let (client, is_busy) = (letter.to_ascii_lowercase(), letter.is_uppercase());
@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn the_client_with_the_most_connections_loses_one() {
+    fn the_client_with_the_most_connections_has_one_evicted() {
         assert_eq!(victim('a', "abbb"), None);
         assert_eq!(victim('b', "abbb"), Some(1), "at its own limit");
         assert_eq!(victim('d', "acbbb"), Some(2), "at the total limit");

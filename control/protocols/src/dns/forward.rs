@@ -19,11 +19,11 @@ use super::message::{Request, Response, edns_record};
 use crate::deadlines::Deadlines;
 
 const RETRANSMIT_INTERVAL: Duration = Duration::from_secs(1);
-/// Wait for an upstream before the next one is queried; it covers one retransmission.
+/// How long to wait for an upstream before the next upstream is queried. It allows for one retransmission.
 const FAILOVER_DELAY: Duration = Duration::from_millis(1500);
-/// Time within which all upstreams are queried. With more than three, it shortens the delay.
+/// The time within which all upstreams are queried. With more than three upstreams, it shortens [`FAILOVER_DELAY`].
 const FAILOVER_PERIOD: Duration = Duration::from_secs(3);
-/// Cache lifetime, in seconds, of a response that the preferred upstream might contradict.
+/// The cache lifetime, in seconds, of a fallback upstream's response, which the preferred upstream might contradict.
 const FALLBACK_TTL: u32 = 30;
 /// Longest wait for upstreams: most clients retry after five seconds.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
@@ -37,7 +37,6 @@ const WAITERS_PER_QUERY: usize = 4;
 pub struct Forwarder<C, W> {
     in_flight: HashMap<u64, InFlightQuery<C, W>>,
     by_key: HashMap<Key, u64>,
-    /// The next timer of each query.
     timers: Deadlines<u64>,
     /// The number of pending queries of each client.
     clients: HashMap<C, usize>,
@@ -47,12 +46,11 @@ pub struct Forwarder<C, W> {
     last_number: u64,
 }
 
-/// One query and its state at each upstream.
 #[derive(Debug)]
 struct InFlightQuery<C, W> {
     key: Key,
     question: Query,
-    /// The query's options for each upstream; `None` for one that has failed.
+    /// The query's options for each upstream; `None` for an upstream that has failed.
     upstream_options: Vec<Option<QueryOptions>>,
     /// How many upstreams, from the first on, have been queried.
     started_count: usize,
@@ -68,7 +66,7 @@ struct QueryOptions {
     has_edns: bool,
 }
 
-/// The result of submitting a client's query.
+/// The result of submitting a client's query to the forwarder.
 #[derive(Debug, PartialEq, Eq)]
 pub enum QueryOutcome<W> {
     /// The response was in the cache.
@@ -99,7 +97,7 @@ pub enum UpstreamOutcome<W> {
 /// An expired timer of an in-flight query.
 #[derive(Debug, PartialEq, Eq)]
 pub enum QueryTimer<W> {
-    /// Send the [`Forwarder::messages`] of this query: retransmissions, or to a new upstream.
+    /// Send this query's [`Forwarder::messages`], which are retransmissions or go to the next upstream.
     Again(u64),
     /// The query with this number has timed out.
     Over(u64, Vec<W>),
@@ -266,7 +264,7 @@ impl<C, W> InFlightQuery<C, W> {
         self.started_at.saturating_add(QUERY_TIMEOUT)
     }
 
-    /// Starts the upstreams that are due, and returns the time of the next timer.
+    /// Starts querying the upstreams whose failover delay has passed, and returns the time of the next timer.
     fn advance(&mut self, now: Duration) -> Duration {
         while self.next_start().is_some_and(|start| start <= now) {
             self.started_count += 1;
@@ -284,7 +282,7 @@ impl<C, W> InFlightQuery<C, W> {
         Some(self.started_at.saturating_add(delay * next_index))
     }
 
-    /// Starts the next upstream if the one that was started last has failed.
+    /// Starts querying the next upstream if the most recently queried upstream has failed.
     fn skip_failed(&mut self) {
         while self.started_count < self.upstream_options.len()
             && matches!(self.upstream_options[..self.started_count], [.., None])
@@ -296,9 +294,10 @@ impl<C, W> InFlightQuery<C, W> {
     /// How many seconds a response may be cached at most. A short outage of the preferred upstream
     /// must not hide its names for the whole TTL of a fallback's response.
     fn max_ttl(&self, upstream: usize, response: &Response) -> u32 {
-        let is_earlier_pending = self.upstream_options.iter().take(upstream).any(Option::is_some);
+        let is_preferred_upstream_pending =
+            self.upstream_options.iter().take(upstream).any(Option::is_some);
         let is_negative = response.code != ResponseCode::NoError || response.answers.is_empty();
-        match (is_earlier_pending, is_negative) {
+        match (is_preferred_upstream_pending, is_negative) {
             (true, true) => 0,
             (true, false) => FALLBACK_TTL,
             (false, true) if upstream > 0 => FALLBACK_TTL,

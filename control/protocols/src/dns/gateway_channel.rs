@@ -18,7 +18,7 @@ const RING_CAPACITY: usize = 1024;
 pub struct GatewayClient {
     /// The host stack's port in the client's network.
     pub host: PortId,
-    /// The network's unique number. Another network may have the port by the time of the response.
+    /// The network's unique number. It detects that the port ID has been reused for another network before the response arrives.
     pub network: u64,
     /// The client's address.
     pub client: SocketAddr,
@@ -55,7 +55,7 @@ impl ReturnPath {
 /// A DNS query or response, with its client.
 #[derive(Debug)]
 pub struct GatewayMessage {
-    /// The client.
+    /// The client that sent the query, with the return path for the response.
     pub visitor: GatewayClient,
     /// The DNS message in wire format.
     pub message: Vec<u8>,

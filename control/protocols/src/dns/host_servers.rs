@@ -18,7 +18,7 @@ use model::Model;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct HostServer {
     address: SocketAddr,
-    /// Whether it is bound to `0.0.0.0` or `::` instead of that address.
+    /// Whether the server is bound to `0.0.0.0` or `::` instead of the gateway's address.
     is_wildcard: bool,
 }
 
@@ -27,7 +27,7 @@ pub(super) struct HostServer {
 pub(super) struct HostServers {
     /// The addresses at which other programs have bound UDP port 53.
     bound_addresses: Vec<IpAddr>,
-    /// The results of [`is_local`] since the last refresh.
+    /// Whether each gateway address is assigned to this host, cached since the last refresh.
     is_local: HashMap<IpAddr, bool>,
     next_refresh: Duration,
 }
@@ -42,8 +42,8 @@ impl HostServer {
 }
 
 impl HostServers {
-    /// The server at one of the network's gateways. A server bound to that address is preferred to a
-    /// wildcard, and then the gateway of the client's subnet to others.
+    /// Finds the host's name server at one of the network's gateway addresses. A server bound to the address is preferred to a wildcard
+    /// socket, and then the gateway of the client's subnet to other gateways.
     pub(super) fn find(
         &mut self,
         network: &Network,
@@ -74,9 +74,10 @@ impl HostServers {
     }
 
     fn server_at(&mut self, gateway: IpAddr, helper: &PrivilegedHelper) -> Option<HostServer> {
-        let is_covering = |ip: &IpAddr| ip.is_unspecified() && (ip.is_ipv6() || gateway.is_ipv4());
+        let is_wildcard_for_gateway =
+            |ip: &IpAddr| ip.is_unspecified() && (ip.is_ipv6() || gateway.is_ipv4());
         let is_wildcard = !self.bound_addresses.contains(&gateway);
-        if is_wildcard && !self.bound_addresses.iter().any(is_covering) {
+        if is_wildcard && !self.bound_addresses.iter().any(is_wildcard_for_gateway) {
             return None;
         }
         let address = SocketAddr::new(gateway, DNS_PORT);

@@ -32,7 +32,7 @@ pub struct Request {
     /// The question, with the client's letter case.
     pub question: Query,
     metadata: Metadata,
-    /// The DO flag of the EDNS record, if there is one. Its options are unused, and may be thousands.
+    /// The DO (DNSSEC OK) flag of the EDNS record, if there is one. EDNS options are not kept: they are unused, and there may be thousands.
     dnssec_ok: Option<bool>,
     max_response_len: usize,
 }
@@ -82,9 +82,9 @@ impl Request {
             return Err(InvalidQuery::Noise);
         }
         let id = u16::from_be_bytes([bytes[0], bytes[1]]);
-        let id_only = Metadata::new(id, MessageType::Query, OpCode::Query);
-        let message =
-            Message::from_vec(bytes).map_err(|_| rejection(id_only, ResponseCode::FormErr))?;
+        let fallback_metadata = Metadata::new(id, MessageType::Query, OpCode::Query);
+        let message = Message::from_vec(bytes)
+            .map_err(|_| rejection(fallback_metadata, ResponseCode::FormErr))?;
         let Message { metadata, mut queries, edns, .. } = message;
         if metadata.op_code != OpCode::Query {
             return Err(rejection(metadata, ResponseCode::NotImp));
@@ -177,7 +177,6 @@ impl Request {
     }
 }
 
-/// The EDNS record of heddle's queries and responses.
 pub(super) fn edns_record(dnssec_ok: bool) -> Edns {
     let mut edns = Edns::new();
     edns.set_max_payload(MAX_UDP_PAYLOAD).set_dnssec_ok(dnssec_ok);

@@ -99,9 +99,8 @@ impl Counters {
     }
 }
 
-/// A command from the control thread.
 enum Command {
-    /// Apply these changes, which lead to this model.
+    /// Apply these configuration changes to the zones. The model is the state after the changes.
     Update(Vec<Change>, Box<Model>),
     Stop,
 }
@@ -133,7 +132,7 @@ impl DnsServer {
         Ok((Self { commands, bell, thread: Some(thread), counters }, client_end))
     }
 
-    /// Sends the DNS thread the changes that lead to `model`.
+    /// Sends configuration changes to the DNS thread. `model` is the state after the changes.
     pub fn follow(&self, changes: Vec<Change>, model: &Model) {
         self.send_command(Command::Update(changes, Box::new(model.clone())));
     }

@@ -16,7 +16,7 @@ use netdev::netns::{self, Identity, Netns, identity_of};
 use super::netns_sockets::{NetnsSockets, OpenError};
 use super::zone::Zones;
 
-/// How often namespaces are scanned while one is missing, and otherwise.
+/// The intervals between scans for container namespaces: the first applies while an expected namespace is missing.
 const SCAN_INTERVAL: Duration = Duration::from_millis(250);
 const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause after a scan is this multiple of the scan's duration, up to [`MAX_SCAN_PAUSE`].
@@ -76,16 +76,16 @@ impl NetnsListeners {
         self.by_number.get(&number)
     }
 
-    /// The networks whose names a gateway's client can resolve: the gateway's, and for a container
-    /// of Podman its other ones, because its resolver takes the first gateway's NXDOMAIN as final.
-    /// Without anti-spoofing, the address does not identify the container.
+    /// The networks whose names a client of a gateway can resolve: the gateway's network, and for a Podman container all its other
+    /// networks, because its resolver takes the first gateway's NXDOMAIN as final. The latter needs anti-spoofing, without which the
+    /// address does not identify the container.
     pub(super) fn gateway_scope(
         &self,
         zones: &Zones,
         segment: SegmentId,
         client: IpAddr,
     ) -> Vec<SegmentId> {
-        let siblings = || {
+        let endpoints_in_netns = || {
             zones.network(segment).filter(|network| network.spec.anti_spoof)?;
             let resident =
                 zones.model().resident(segment, &BackendTarget::Address(client, None))?;
@@ -93,7 +93,7 @@ impl NetnsListeners {
             let netns = spec.device.netns().filter(|_| spec.name.starts_with(PODMAN_PREFIX))?;
             self.endpoints_by_netns.get(&netns.to_string())
         };
-        let other_segments = siblings().into_iter().flat_map(BTreeMap::values).copied();
+        let other_segments = endpoints_in_netns().into_iter().flat_map(BTreeMap::values).copied();
         [segment].into_iter().chain(other_segments.filter(|id| *id != segment)).collect()
     }
 
@@ -199,8 +199,8 @@ fn open_sockets(helper: &PrivilegedHelper, path: String) -> Result<NetnsSockets,
 /// The identity of each namespace; `None` for heddle's own.
 fn identities(paths: &[String]) -> Vec<Result<Option<Identity>, netns::Error>> {
     let host_netns = identity_of("/proc/self/ns/net").ok();
-    let unless_host = |id| (Some(id) != host_netns).then_some(id);
-    paths.iter().map(|path| identity_of(path).map(unless_host)).collect()
+    let exclude_host_netns = |id| (Some(id) != host_netns).then_some(id);
+    paths.iter().map(|path| identity_of(path).map(exclude_host_netns)).collect()
 }
 
 fn pause_after(scan: Duration) -> Duration {

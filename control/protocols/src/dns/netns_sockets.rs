@@ -48,10 +48,12 @@ impl NetnsSockets {
     /// Sets the namespace's `lo` up and opens the sockets. Needs the control thread's privileges.
     pub(super) fn open(netns: &Netns) -> Result<Self, OpenError> {
         netns.set_loopback_up()?;
-        Ok(netns.run(|| Self::redirected(netns).or_else(|cause| Self::on_port_53(&cause)))??)
+        Ok(netns.run(|| {
+            Self::open_with_redirect(netns).or_else(|cause| Self::open_on_port_53(&cause))
+        })??)
     }
 
-    /// Polls the sockets as those of the container with this number.
+    /// Registers the sockets for polling, with tokens that encode the container's `number`.
     pub(super) fn register(&mut self, registry: &Registry, number: usize) {
         let [udp, tcp] =
             [SocketKind::Datagrams, SocketKind::Listener].map(|kind| kind.token(number));
@@ -62,7 +64,6 @@ impl NetnsSockets {
         }
     }
 
-    /// Sends a response from 127.0.0.11:53.
     pub(super) fn send_to(&self, message: &[u8], client: SocketAddr) -> io::Result<usize> {
         let Some((_, raw_fd)) = &self.redirect else {
             return self.datagrams.send_to(message, client);
@@ -72,7 +73,7 @@ impl NetnsSockets {
         Ok(net::sendto(raw_fd, &packet, SendFlags::empty(), &client)?)
     }
 
-    fn redirected(netns: &Netns) -> io::Result<Self> {
+    fn open_with_redirect(netns: &Netns) -> io::Result<Self> {
         let sockets = Self::bind(0)?;
         let (family, protocol) = (AddressFamily::INET, Some(ipproto::RAW));
         let raw_fd = net::socket_with(family, SocketType::RAW, SOCKET_FLAGS, protocol)?;
@@ -81,7 +82,7 @@ impl NetnsSockets {
         Ok(Self { redirect: Some((redirect, raw_fd)), ..sockets })
     }
 
-    fn on_port_53(cause: &io::Error) -> io::Result<Self> {
+    fn open_on_port_53(cause: &io::Error) -> io::Result<Self> {
         static WARNING: Once = Once::new();
         let sockets = Self::bind(RESOLVER_ADDRESS.port())?;
         WARNING.call_once(|| {

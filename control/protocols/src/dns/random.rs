@@ -3,7 +3,7 @@
 use rustix::rand::{GetRandomFlags, getrandom};
 use zerocopy::IntoBytes;
 
-/// The numbers that fill 256 bytes, which is the most that `getrandom` never cuts short.
+/// The pool's size in 16-bit numbers: 256 bytes, the largest request that `getrandom` always fills completely.
 const POOL_LEN: usize = 128;
 
 #[derive(Default)]

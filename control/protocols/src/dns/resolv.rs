@@ -77,7 +77,7 @@ impl ResolvConf {
 
     pub(super) fn parse_with(text: &str, index_of: impl Fn(&str) -> Option<u32>) -> Self {
         let (mut servers, mut unusable, mut valid_count) = (Vec::new(), Vec::new(), 0);
-        // Not `lines`: glibc takes a carriage return as part of the address.
+        // `str::lines` is not used, because glibc takes a carriage return as part of the address.
         for (number, line) in (1..).zip(text.split('\n')) {
             let Some(server) = parse_line(line, &index_of) else { continue };
             valid_count += usize::from(server.is_ok());
@@ -103,7 +103,7 @@ impl ResolvConf {
 #[derive(Debug, Default)]
 pub(super) struct SystemResolvers {
     upstreams: Arc<[SocketAddr]>,
-    /// The lines that have been logged.
+    /// The unusable `nameserver` lines that have already been logged.
     unusable: Vec<UnusableLine>,
     next_reload: Duration,
 }

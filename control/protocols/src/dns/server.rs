@@ -69,7 +69,6 @@ pub(super) struct PendingRequest {
     recipient: Recipient,
 }
 
-/// The destination of a response.
 #[derive(Debug, Clone, Copy)]
 enum Recipient {
     Gateway(GatewayClient),
@@ -272,7 +271,7 @@ impl Server {
         self.forward(upstreams, client, PendingRequest { request, recipient }, now);
     }
 
-    /// Ends a forwarded query.
+    /// Completes a forwarded query: closes its upstream sockets and sends the response to the waiting clients.
     fn finish(&mut self, query_id: u64, waiters: Vec<PendingRequest>, response: &Response) {
         self.sockets.close(query_id);
         self.counters.failed.add(u64::from(response.code == ResponseCode::ServFail));

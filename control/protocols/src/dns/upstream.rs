@@ -20,7 +20,6 @@ type UpstreamRead = io::Result<(Vec<Vec<u8>>, bool)>;
 #[derive(Default)]
 pub(super) struct Sockets {
     by_number: HashMap<usize, (UpstreamKey, Socket)>,
-    /// The socket numbers of each query.
     by_query: HashMap<u64, Vec<usize>>,
     last_number: usize,
 }
@@ -39,7 +38,7 @@ impl Sockets {
         message: &[u8],
         registry: &Registry,
     ) -> io::Result<()> {
-        // A TCP connection is opened after the UDP socket.
+        // The query's TCP connection, if any, is opened after its UDP socket and so comes last.
         match self.sockets_of(key).last() {
             Some(Socket::Stream(_)) => return Ok(()),
             Some(Socket::Datagrams(socket)) => return socket.send(message).map(drop),
@@ -111,7 +110,7 @@ impl Sockets {
         SocketKind::Upstream.token(self.last_number)
     }
 
-    /// Stores the socket that got the last token.
+    /// Stores a socket under the most recently allocated poll token.
     fn insert(&mut self, key: UpstreamKey, socket: Socket) {
         self.by_query.entry(key.0).or_default().push(self.last_number);
         self.by_number.insert(self.last_number, (key, socket));

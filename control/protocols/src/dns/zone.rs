@@ -22,7 +22,6 @@ pub struct Zones {
     hosts: HashMap<PortId, SegmentId>,
 }
 
-/// The names of one network.
 #[derive(Default)]
 struct Zone {
     network: Option<Arc<Network>>,
@@ -31,7 +30,6 @@ struct Zone {
     vips: HashMap<IpAddr, Arc<Service>>,
 }
 
-/// The object that a name belongs to.
 #[derive(Debug, Clone)]
 enum NameOwner {
     Service(Arc<Service>),
@@ -73,7 +71,7 @@ impl Zones {
         zones
     }
 
-    /// Applies the changes that lead to `model`.
+    /// Updates the name index with configuration changes. `model` is the state after the changes.
     pub fn follow(&mut self, changes: impl IntoIterator<Item = Change>, model: Model) {
         for change in changes {
             self.apply(change);
@@ -122,8 +120,8 @@ impl Zones {
         })
     }
 
-    /// Whether heddle is authoritative for an address: it is in one of these networks, and that
-    /// network has no parent.
+    /// Whether heddle is authoritative for an address: it is in one of these networks, and that network has no parent device that bridges
+    /// it to a physical LAN.
     pub fn owns(&self, scope: &[SegmentId], address: IpAddr) -> bool {
         let networks = scope.iter().filter_map(|segment| self.network(*segment));
         let mut owned_networks = networks.filter(|network| network.spec.parent.is_none());
@@ -249,7 +247,7 @@ impl NameMatch<'_> {
     /// same name.
     pub fn addresses(&self) -> Vec<IpAddr> {
         let mut addresses: Vec<IpAddr> = match self.service() {
-            Some(service) if self.is_virtual(service) => service.vips.clone(),
+            Some(service) if self.resolves_to_vip(service) => service.vips.clone(),
             Some(service) => {
                 backends(self.model, service, 0).flat_map(|server| server.addresses).collect()
             }
@@ -268,7 +266,7 @@ impl NameMatch<'_> {
         let Some(listener) = listeners.find(|listener| listener.ports().contains(&port)) else {
             return Vec::new();
         };
-        if self.is_virtual(service) {
+        if self.resolves_to_vip(service) {
             let addresses = service.vips.clone();
             return vec![SrvTarget { target: None, addresses, port, weight: 0 }];
         }
@@ -285,7 +283,7 @@ impl NameMatch<'_> {
         self.owners.iter().find_map(NameOwner::service)
     }
 
-    fn is_virtual(&self, service: &Service) -> bool {
+    fn resolves_to_vip(&self, service: &Service) -> bool {
         service.spec.mode == Mode::Vip && !self.is_tasks
     }
 }
@@ -371,7 +369,7 @@ impl NameOwner {
         }
     }
 
-    /// Whether both are the same object, possibly in different versions.
+    /// Whether both refer to the same endpoint or service, even if its configuration has changed.
     fn is_same_object(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Service(a), Self::Service(b)) => a.spec.name == b.spec.name,

@@ -35,8 +35,7 @@ impl RiseFall {
         self.is_up
     }
 
-    /// Records that a check starts now. The next one is a whole number of intervals after the one
-    /// that was due.
+    /// Records that a check starts now, and schedules the next check a whole number of intervals after this one was due.
     pub fn ask(&mut self, now: Duration) {
         let missed_intervals =
             now.saturating_sub(self.due).as_nanos() / self.interval.as_nanos().max(1);

@@ -1,5 +1,5 @@
-//! Passes IGMP and MLD messages and peers' convergence probes from the host thread to the control
-//! thread, and queues the frames that the control thread sends.
+//! Passes IGMP and MLD messages, and the probes with which peers measure convergence time, from the host stack's thread to the control
+//! thread. Also queues the frames that the control thread sends.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ pub struct MembershipEvent {
     pub heard: ReceivedMessage,
 }
 
-/// A convergence probe received from a peer.
+/// A convergence probe: a frame with which a peer tests that an endpoint is reachable through the tunnel, or the reply to such a probe.
 #[derive(Debug)]
 pub struct ProbeEvent {
     /// The host stack's port in the network.
@@ -49,7 +49,7 @@ pub struct ProbeEvent {
 
 /// Parses punted control messages and queues them for the control thread.
 #[derive(Debug)]
-pub(super) struct ControlTap {
+pub(super) struct ControlEventSenders {
     pub(super) memberships: EventSender<MembershipEvent>,
     pub(super) probes: EventSender<ProbeEvent>,
 }
@@ -89,7 +89,7 @@ pub(super) fn is_control_message(packet: &Packet) -> bool {
         || Greeting::of(packet.data()).is_some()
 }
 
-impl ControlTap {
+impl ControlEventSenders {
     /// Parses a message and queues it. Fails if it is malformed or the ring is full.
     pub(super) fn receive(&mut self, Punted { from, packet }: &mut Punted) -> Result<(), Reason> {
         let (host, from) = (packet.in_port, *from);

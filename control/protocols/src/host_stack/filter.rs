@@ -20,7 +20,6 @@ pub(super) struct FrameInfo<'f> {
     pub(super) class: Class,
     /// The source and the destination; `None` for ARP, which fills the neighbour cache by itself.
     pub(super) addresses: Option<[IpAddr; 2]>,
-    /// The payload of the IP packet.
     pub(super) payload: &'f [u8],
 }
 
@@ -54,10 +53,10 @@ pub(super) fn inspect<'f>(config: &GatewayConfig, frame: &'f [u8]) -> Option<Fra
     (ethernet.src_addr().is_unicast() && is_valid).then_some(info)
 }
 
-/// The class, the addresses and the payload, as in [`FrameInfo`].
-type Inspected<'p> = (Class, Option<[IpAddr; 2]>, &'p [u8]);
+/// A parsed IP packet's traffic class, source and destination addresses, and payload.
+type ParsedIpPacket<'p> = (Class, Option<[IpAddr; 2]>, &'p [u8]);
 
-fn inspect_ipv4(packet: &[u8]) -> Option<Inspected<'_>> {
+fn inspect_ipv4(packet: &[u8]) -> Option<ParsedIpPacket<'_>> {
     let ip = Ipv4Packet::new_checked(packet).ok()?;
     let class = match ip.next_header() {
         _ if ip.more_frags() || ip.frag_offset() != 0 => Class::Fragment,
@@ -71,7 +70,7 @@ fn inspect_ipv4(packet: &[u8]) -> Option<Inspected<'_>> {
     Some((class, Some([ip.src_addr().into(), ip.dst_addr().into()]), ip.payload()))
 }
 
-fn inspect_ipv6(packet: &[u8]) -> Option<Inspected<'_>> {
+fn inspect_ipv6(packet: &[u8]) -> Option<ParsedIpPacket<'_>> {
     let ip = Ipv6Packet::new_checked(packet).ok()?;
     let class = match ip.next_header() {
         IpProtocol::Icmpv6 if matches!(ip.payload(), [133..=137, ..]) => Class::Neighbor,

@@ -64,7 +64,7 @@ use model::Network;
 
 use crate::dns::gateway_channel::DnsClientEnd;
 use crate::snooping::Outgoing;
-use control_messages::{ControlTap, EventReceiver, event_channel};
+use control_messages::{ControlEventSenders, EventReceiver, event_channel};
 use stack::{Command, Stack};
 
 const PUNT_RING_CAPACITY: usize = 1024;
@@ -109,7 +109,7 @@ pub struct Counters {
     pub drops: Drops,
 }
 
-/// The punt rings and the waker, before the host thread and the workers start.
+/// The rings on which workers punt packets to the host stack, and its waker. They are created before the threads start.
 #[derive(Debug)]
 pub struct Wiring {
     poll: Poll,
@@ -151,7 +151,7 @@ impl SteppedHost {
         (Self(stack), RingSender::new(sender, None))
     }
 
-    /// As [`Host::join`].
+    /// Adds the network with this host stack port, or updates its configuration, as [`Host::join`] does.
     pub fn join(&mut self, port: PortId, config: GatewayConfig) {
         self.0.join(port, config, Arc::default());
     }
@@ -190,8 +190,9 @@ impl Host {
         let (commands, receiver) = channel();
         let ((membership_sender, memberships), (probe_sender, probes)) =
             (event_channel(), event_channel());
-        let control_tap = ControlTap { memberships: membership_sender, probes: probe_sender };
-        let mut stack = Stack::new(pool, punted, ring, receiver, Some(control_tap));
+        let event_senders =
+            ControlEventSenders { memberships: membership_sender, probes: probe_sender };
+        let mut stack = Stack::new(pool, punted, ring, receiver, Some(event_senders));
         stack.output.dns_channel = dns_channel;
         let doorbell = Arc::clone(&host_bell);
         let thread = std::thread::Builder::new().name("host".to_owned()).spawn(move || {
@@ -230,17 +231,17 @@ impl Host {
         self.memberships.ring.pop().ok()
     }
 
-    /// Notified when [`Host::hear`] has a message.
+    /// Notified when an IGMP or MLD message arrives; [`Host::hear`] returns it.
     pub fn news(&self) -> Arc<Notify> {
         Arc::clone(&self.memberships.notify)
     }
 
-    /// The convergence probes received since the last call.
+    /// The reachability (convergence) probes and probe replies that have arrived from peers since the last call.
     pub fn greeted(&mut self) -> Vec<ProbeEvent> {
         (0..self.probes.ring.slots()).filter_map(|_| self.probes.ring.pop().ok()).collect()
     }
 
-    /// Notified when [`Host::greeted`] has probes.
+    /// Notified when a reachability probe or its reply arrives from a peer; [`Host::greeted`] returns them.
     pub fn greetings(&self) -> Arc<Notify> {
         Arc::clone(&self.probes.notify)
     }

@@ -15,7 +15,7 @@ use smoltcp::wire::{
 };
 use zerocopy::IntoBytes;
 
-/// A frame from a sender to the gateway that announces the sender's addresses; `None` if the IP versions
+/// Builds a synthetic ARP reply or neighbour advertisement that announces a sender's addresses to the gateway; `None` if the IP versions
 /// differ.
 pub(super) fn neighbor_hint(
     sender: (MacAddr, IpAddr),

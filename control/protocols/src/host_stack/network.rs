@@ -16,7 +16,7 @@ use smoltcp::iface::{Config, Interface, SocketSet};
 use smoltcp::time::{Duration, Instant};
 use smoltcp::wire::{EthernetAddress, IpCidr};
 
-use super::control_messages::ControlTap;
+use super::control_messages::ControlEventSenders;
 use super::filter::{self, FrameInfo};
 use super::neighbor_hint::neighbor_hint;
 use super::phy::{Phy, StackOutput};
@@ -41,7 +41,7 @@ const MAX_EGRESS_POLLS: usize = 64;
 /// The gateway on one network.
 pub(super) struct Network {
     port: PortId,
-    /// A unique number, which keeps late DNS responses from a later network with the same port.
+    /// A unique number, so that a late DNS response is not delivered to a newer network that reuses the port ID.
     number: u64,
     config: GatewayConfig,
     counters: Arc<Counters>,
@@ -57,7 +57,6 @@ pub(super) struct Network {
 struct IpStack {
     interface: Interface,
     sockets: SocketSet<'static>,
-    /// The time of smoltcp's next timer.
     due: Option<Instant>,
 }
 
@@ -89,10 +88,14 @@ impl Network {
         }
     }
 
-    /// Passes an IGMP or MLD message or a convergence probe to the control thread.
-    pub(super) fn receive_control(&self, punted: &mut Punted, control_tap: &mut ControlTap) {
+    /// Passes an IGMP or MLD message, or a peer's reachability (convergence) probe, to the control thread.
+    pub(super) fn receive_control(
+        &self,
+        punted: &mut Punted,
+        event_senders: &mut ControlEventSenders,
+    ) {
         self.counters.received.add(1);
-        if let Err(reason) = control_tap.receive(punted) {
+        if let Err(reason) = event_senders.receive(punted) {
             self.counters.drops.of(reason).add(1);
         }
     }

@@ -31,7 +31,7 @@ impl StackOutput {
         Self { pool, ring, has_sent: false, scratch, dns_channel: None, last_number: 0 }
     }
 
-    /// The device of the network with this host stack port.
+    /// The smoltcp device for the network with this host stack port.
     pub(super) fn phy<'a>(
         &'a mut self,
         port: PortId,
@@ -42,8 +42,7 @@ impl StackOutput {
         Phy { frame: None, port, max_frame_len, counters, output: self }
     }
 
-    /// A unique number for a network or connection, so that late responses cannot reach a
-    /// successor.
+    /// A unique number for a network or connection, so that a late DNS response cannot reach a newer one that has replaced it.
     pub(super) fn next_number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
@@ -58,7 +57,7 @@ impl StackOutput {
         !self.ring.is_full()
     }
 
-    /// Whether the worker has taken everything.
+    /// Whether the worker has dequeued every message from the ring.
     pub(super) fn is_drained(&self) -> bool {
         self.ring.slots() == self.ring.buffer().capacity()
     }
@@ -98,7 +97,7 @@ impl StackOutput {
 /// The size of the largest Ethernet frame that holds an IP packet.
 const SCRATCH_LEN: usize = 65_535 + 64;
 
-/// The device for one step of one network's stack.
+/// The smoltcp device, borrowed for one poll of one network's TCP/IP stack.
 pub(super) struct Phy<'a> {
     /// The frame that is received next, if any.
     pub(super) frame: Option<&'a [u8]>,

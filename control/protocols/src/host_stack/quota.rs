@@ -26,7 +26,7 @@ pub(super) enum Class {
 pub(super) struct Quotas([RateLimiter; 7]);
 
 impl Quotas {
-    /// The rates are in packets per second, with a burst of a tenth.
+    /// Creates the limiters. The rates are in packets per second, and each burst size is a tenth of the rate.
     pub(super) fn new() -> Self {
         let (neighbor, fragment, icmp, tcp, udp, other) = (500, 2000, 500, 2000, 1000, 50);
         // In the order of `Class`.
@@ -43,9 +43,9 @@ impl Quotas {
 /// same rate limits rejects sent to external clients of the network's services.
 pub const HOST_STACK_LIMIT: u64 = 4000;
 
-/// Packets per second from one port. It is below the TCP quota, so that one container cannot use
-/// that up.
+/// The limit on packets per second that one port may punt to the host stack. It is below the TCP quota, so that one container cannot
+/// exhaust the quota.
 pub const SENDER_LIMIT: u64 = 1600;
 
-/// Additional DNS queries per second that the host stack accepts: they are cheap for it.
+/// The DNS queries per second that the host stack accepts in addition to [`HOST_STACK_LIMIT`], since they are cheap to relay.
 pub const DNS_QUERY_LIMIT: u64 = 100_000;

@@ -15,7 +15,7 @@ use dataplane::time::Nanos;
 use mio::{Events, Poll};
 use rtrb::{Consumer, Producer};
 
-use super::control_messages::{ControlTap, Outbox, is_control_message};
+use super::control_messages::{ControlEventSenders, Outbox, is_control_message};
 use super::network::{HealthWatch, Network};
 use super::phy::StackOutput;
 use super::{Counters, GatewayConfig};
@@ -48,12 +48,11 @@ pub(super) struct Stack {
     punted: Vec<Consumer<Punted>>,
     commands: Receiver<Command>,
     /// Passes control messages to the control thread, if there is one.
-    control_tap: Option<ControlTap>,
-    /// Frames from the control thread.
+    event_senders: Option<ControlEventSenders>,
     outbox: Outbox,
     /// The senders of pending [`Command::Flush`] commands.
     flushes: Vec<Sender<()>>,
-    /// By the host stack's port.
+    /// The networks, keyed by the host stack's port in each.
     networks: BTreeMap<PortId, Network>,
     running: bool,
 }
@@ -64,11 +63,11 @@ impl Stack {
         punted: Vec<Consumer<Punted>>,
         ring: Producer<WorkerMessage>,
         commands: Receiver<Command>,
-        control_tap: Option<ControlTap>,
+        event_senders: Option<ControlEventSenders>,
     ) -> Self {
         let (output, networks) = (StackOutput::new(pool, ring), BTreeMap::new());
         let (outbox, flushes) = Default::default();
-        Self { output, punted, commands, control_tap, outbox, flushes, networks, running: true }
+        Self { output, punted, commands, event_senders, outbox, flushes, networks, running: true }
     }
 
     pub(super) fn join(&mut self, port: PortId, config: GatewayConfig, counters: Arc<Counters>) {
@@ -148,15 +147,15 @@ impl Stack {
     }
 
     fn take_punted(&mut self, index: usize, limit: usize, now: Nanos) -> bool {
-        let Self { output, punted, networks, control_tap, .. } = self;
+        let Self { output, punted, networks, event_senders, .. } = self;
         let mut busy = false;
         for _ in 0..limit {
             let Ok(mut punted) = punted[index].pop() else { break };
             busy = true;
             if let Some(network) = networks.get_mut(&punted.packet.in_port) {
-                match control_tap {
-                    Some(control_tap) if is_control_message(&punted.packet) => {
-                        network.receive_control(&mut punted, control_tap)
+                match event_senders {
+                    Some(event_senders) if is_control_message(&punted.packet) => {
+                        network.receive_control(&mut punted, event_senders)
                     }
                     _ => network.receive(&mut punted.packet, output, now),
                 }
@@ -217,7 +216,6 @@ impl Stack {
         busy
     }
 
-    /// Removes all networks, and frees the queued packets.
     pub(super) fn leave_all(&mut self) {
         self.networks.clear();
         self.take_all_punted(Nanos::default());

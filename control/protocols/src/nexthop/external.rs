@@ -38,11 +38,10 @@ pub(super) struct FibMirror {
     last_result: Option<ExternalRoutes>,
     /// Whether routes or neighbours have changed since the last refresh.
     is_stale: bool,
-    /// The managed neighbours that this mirror releases when it no longer needs them, with their device.
+    /// The neighbour entries that this mirror has marked as managed (`NTF_EXT_MANAGED`) and must release, with their device index.
     managed_neighbors: BTreeSet<(u32, IpAddr)>,
 }
 
-/// The next hop of a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Via {
     /// The destination is on the device's link.
@@ -54,7 +53,6 @@ enum Via {
 }
 
 impl FibMirror {
-    /// Marks the mirror as stale if the events affect it.
     pub(super) fn on_events(&mut self, events: &RouteEvents, device: Option<u32>) {
         self.is_stale |= match events {
             RouteEvents::OfAny => true,
@@ -133,8 +131,8 @@ impl FibMirror {
         for address in &next_hops {
             match neighbors.get(address).map(|neighbor| neighbor.keeper) {
                 Some(Maintainer::Other) => continue,
-                // The previous process marks entries until a hot restart is complete. If a peer
-                // needs the entry too, the resolver marks it again after its release.
+                // During a hot restart the previous process can still mark neighbour entries as managed. If a peer needs a released entry
+                // too, the resolver marks it again.
                 Some(Maintainer::Ours) => {}
                 Some(Maintainer::Nobody) | None => _ = netlink.keep_neighbor(device, *address)?,
             }

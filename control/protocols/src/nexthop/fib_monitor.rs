@@ -40,12 +40,12 @@ impl FibMonitor {
         Ok(Self { netlink, monitor, resolver, external, last_dump: None })
     }
 
-    /// As [`NextHopResolver::set`].
+    /// Adds a peer or changes its address, as [`NextHopResolver::set`] does.
     pub fn set(&mut self, id: PortId, address: IpAddr) {
         self.resolver.set(id, address);
     }
 
-    /// As [`NextHopResolver::remove`].
+    /// Removes a peer, as [`NextHopResolver::remove`] does.
     pub fn remove(&mut self, id: PortId) {
         self.resolver.remove(id);
     }

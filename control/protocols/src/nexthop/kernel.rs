@@ -23,7 +23,7 @@ pub trait Kernel {
     /// state.
     fn keep(&mut self, device: u32, address: IpAddr) -> Result<Resolution, Error>;
 
-    /// Removes the managed mark.
+    /// Clears a neighbour entry's managed flag (`NTF_EXT_MANAGED`).
     fn release(&mut self, device: u32, address: IpAddr) -> Result<(), Error>;
 
     /// The managed neighbours on a device.

@@ -51,7 +51,6 @@ pub struct NextHopResolver {
     dirty: BTreeSet<PortId>,
 }
 
-/// What to query from the kernel on the next tick.
 #[derive(Debug, Default)]
 struct PendingLookups {
     /// Reload all devices, and the managed neighbours that a previous process left.
@@ -63,7 +62,6 @@ struct PendingLookups {
     releases: BTreeSet<(u32, IpAddr)>,
 }
 
-/// The relevant attributes of a network device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Device {
     name: String,
@@ -189,7 +187,7 @@ impl NextHopResolver {
         let link = underlay_link.map(|(index, link)| (*index, link.mac));
         let new_index = link.map(|(index, _)| index).filter(|index| Some(*index) != self.index());
         if let Some(index) = new_index.or(self.index().filter(|_| self.pending.full_reload)) {
-            // `release` skips those that peers turn out to need.
+            // `release` skips the neighbour entries that peers turn out to need.
             let addresses = kernel.kept(index)?;
             self.pending.releases.extend(addresses.into_iter().map(|address| (index, address)));
         }
@@ -198,8 +196,8 @@ impl NextHopResolver {
         Ok(())
     }
 
-    /// Records a device's state. If it starts or stops running, routes may change without events.
-    /// The routes of a new device are announced.
+    /// Records a device's state. If it starts or stops running, routes may change without events. The routes of a new device do cause
+    /// netlink events.
     fn update_link(&mut self, index: u32, new_state: Option<Device>) {
         let old_state = match new_state.clone() {
             Some(device) => self.links.insert(index, device),
@@ -238,7 +236,7 @@ impl NextHopResolver {
         self.pending.routes.extend(self.peers.keys());
     }
 
-    /// Returns the peers whose lookup must be repeated.
+    /// Does the pending route lookups, and returns the peers whose lookup must be repeated.
     fn query_routes(&mut self, kernel: &mut impl Kernel) -> Result<Vec<PortId>, Error> {
         let mut retry_peers = Vec::new();
         let Some(index) = self.index() else {
@@ -294,7 +292,7 @@ impl NextHopResolver {
         }
     }
 
-    /// Returns the neighbours whose lookup must be repeated.
+    /// Does the pending neighbour lookups, and returns the addresses whose lookup must be repeated.
     fn query_neighbors(&mut self, kernel: &mut impl Kernel) -> Result<Vec<IpAddr>, Error> {
         let mut retry_addresses = Vec::new();
         while let Some(address) = self.pending.neighbors.first().copied() {

@@ -31,7 +31,7 @@ pub enum NextHopError {
     /// The host has no usable route.
     #[error("{0}")]
     Nowhere(NoRoute),
-    /// The route uses these other devices.
+    /// The route leaves through these devices instead of the underlay device.
     #[error("the route uses another device, {0}")]
     OtherDevice(String),
     /// The device is down, or has no carrier.
@@ -52,7 +52,7 @@ pub enum NextHopError {
 }
 
 impl NextHopError {
-    /// Converts an error about one object into a reason. Errors of the netlink socket stay errors.
+    /// Converts the kernel's refusal of a lookup into the reason why a peer is unreachable. Errors of the netlink socket stay errors.
     pub(super) fn refused(error: Error) -> Result<Self, Error> {
         match error {
             Error::Refused { .. } | Error::Unreadable { .. } => {

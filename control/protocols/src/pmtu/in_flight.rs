@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::search::Timing;
 use super::status::Counts;
 
-/// Unanswered probes that are tracked: those of a trial, and some late ones.
+/// The maximum number of unanswered probes that are tracked: enough for the current set of sizes and some earlier probes.
 pub(super) const MAX_IN_FLIGHT: usize = 64;
 
 /// A probe that is to be sent.
@@ -78,7 +78,6 @@ impl ProbesInFlight {
         self.sent.remove(index).map(|(probe, _)| probe.size)
     }
 
-    /// Counts old probes as lost.
     pub(super) fn expire(&mut self, now: Instant, timing: Timing) {
         let max_age = 4 * timing.most;
         while let Some(&(_, sent_at)) = self.sent.front()

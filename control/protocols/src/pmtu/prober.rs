@@ -18,7 +18,7 @@ use tokio::time::sleep_until;
 use super::scheduler::PathScheduler;
 use super::{Ignored, Options, PathChange, Status};
 
-/// Messages, and due peers, processed before yielding to other tasks on the thread.
+/// The maximum number of ICMP messages, and of peers with expired timers, to process before yielding to other tasks.
 const POLL_BUDGET: usize = 64;
 
 /// Continuously discovers the path MTU to each peer.

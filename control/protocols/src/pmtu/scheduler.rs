@@ -25,17 +25,15 @@ const MIN_ACTIVE_BYTES: u64 = 1000;
 /// The interval between the first probes of new peers, which avoids a burst.
 const START_SPACING: Duration = Duration::from_millis(1);
 
-/// The searches of all peers, ordered by deadline.
 #[derive(Debug)]
 pub(super) struct PathScheduler {
     options: Options,
-    /// The ICMP echo identifier of this process's probes.
     identifier: u16,
     paths: HashMap<PortId, Path>,
     addresses: HashMap<IpAddr, PortId>,
     deadlines: Deadlines<PortId, Instant>,
     changed_peers: VecDeque<PortId>,
-    /// The time of the next new peer's first probe.
+    /// The earliest time for the first probe to the next peer that is added.
     next_start: Instant,
     origin: Instant,
     pub(super) ignored: Ignored,
@@ -156,7 +154,6 @@ impl PathScheduler {
         Some((peer, address, probes.into_iter().map(probe).collect()))
     }
 
-    /// Records that the device refused a probe of `size` bytes.
     pub(super) fn on_send_refused(&mut self, peer: PortId, size: u16, now: Instant) {
         self.with_search(peer, |search| search.refused(size, now));
     }

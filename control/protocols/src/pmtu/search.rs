@@ -57,10 +57,9 @@ pub enum QuotedPacket {
     Datagram(usize),
 }
 
-/// The number of common sizes in a fallback trial, besides the minimum, the base and the reported
-/// MTU.
+/// How many common MTUs are probed when a confirmation probe is lost, besides the minimum, the base and the reported MTU.
 const FALLBACK_SIZES: usize = 8;
-/// After a false ICMP error about a datagram, such errors only trigger early probes for this long.
+/// After an ICMP "packet too big" about a tunnel datagram proves false, further ones only trigger early probes for this long.
 const DISTRUST_PERIOD: Duration = Duration::from_secs(60);
 
 /// The search for one host's path MTU.
@@ -69,7 +68,6 @@ pub struct Search {
     limits: Limits,
     timing: Timing,
     state: State,
-    /// The reported MTU.
     mtu: u16,
     /// The smallest size known to fail; the device's MTU plus one if there is none.
     failing_size: u16,
@@ -150,7 +148,7 @@ impl Search {
         }
     }
 
-    /// Delays a distant confirmation to a multiple of `period` after `origin`.
+    /// Rounds the next confirmation's time up to a multiple of `period` after `origin`, if it is far off, so that probes are batched.
     pub(super) fn align(&mut self, origin: Instant, period: Duration, now: Instant) {
         if self.trial.is_none() && self.due > now + 4 * period {
             let periods = self.due.duration_since(origin).div_duration_f64(period).ceil();
@@ -161,7 +159,7 @@ impl Search {
     /// Returns the probes to send now. `random` must be unpredictable.
     pub fn poll(&mut self, now: Instant, random: &mut impl FnMut() -> u64) -> Vec<Probe> {
         self.in_flight.expire(now, self.timing);
-        // Each step ends in a wait or in a trial that sends, so the loop runs at most three times.
+        // Each iteration either waits or starts a set of probes that the next one sends, so the loop runs at most three times.
         while self.due <= now {
             match self.trial.as_mut() {
                 None => self.start_next_trial(now),
@@ -282,7 +280,7 @@ impl Search {
     fn confirm(&mut self, now: Instant) {
         self.start_trial(Purpose::Confirm, vec![self.mtu], now);
         if self.state == State::Error {
-            self.add_smaller();
+            self.add_smaller_sizes();
         }
     }
 
@@ -298,7 +296,7 @@ impl Search {
         let is_second_round =
             |trial: &Trial| trial.purpose == Purpose::Confirm && trial.rounds == 1;
         if self.trial.as_ref().is_some_and(is_second_round) {
-            self.add_smaller();
+            self.add_smaller_sizes();
         }
         let Some(trial) = &mut self.trial else { return Vec::new() };
         (trial.rounds, trial.sent_at) = (trial.rounds + 1, now);
@@ -314,8 +312,8 @@ impl Search {
         self.due = now;
     }
 
-    /// Adds smaller sizes to the trial, so that it finds a fallback if the reported MTU fails.
-    fn add_smaller(&mut self) {
+    /// Adds smaller probe sizes to the current set, so that a fallback MTU is known if the reported MTU fails.
+    fn add_smaller_sizes(&mut self) {
         let mut trial_sizes =
             sizes::common(self.base(), self.mtu.saturating_sub(1), FALLBACK_SIZES);
         trial_sizes.extend([MIN_SIZE, self.base(), self.mtu]);
@@ -332,15 +330,17 @@ impl Search {
         match purpose {
             Purpose::Liveness if answered_size > 0 => {
                 self.confirm(now);
-                self.add_smaller();
+                self.add_smaller_sizes();
             }
             Purpose::Confirm if answered_size >= self.mtu => self.advance(now, random),
-            Purpose::Confirm if answered_size >= self.base() => self.adopt(&trial, now, random),
+            Purpose::Confirm if answered_size >= self.base() => {
+                self.apply_trial_result(&trial, now, random)
+            }
             Purpose::Confirm if answered_size > 0 => self.abandon(State::Error, now, random),
             Purpose::Liveness | Purpose::Confirm => self.abandon(State::Unanswered, now, random),
             // Even the reported MTU no longer passes.
             Purpose::Raise | Purpose::Recheck if answered_size < self.mtu => self.recheck_mtu(now),
-            Purpose::Raise => self.adopt(&trial, now, random),
+            Purpose::Raise => self.apply_trial_result(&trial, now, random),
             Purpose::Recheck => self.finish_recheck(answered_size, now, random),
         }
     }
@@ -357,8 +357,13 @@ impl Search {
         self.advance(now, random);
     }
 
-    /// Reports the trial's largest answered size, and searches on below the smallest one that it lost.
-    fn adopt(&mut self, trial: &Trial, now: Instant, random: &mut impl FnMut() -> u64) {
+    /// Reports the largest answered probe size as the MTU, and continues the search below the smallest size that was lost.
+    fn apply_trial_result(
+        &mut self,
+        trial: &Trial,
+        now: Instant,
+        random: &mut impl FnMut() -> u64,
+    ) {
         let lost_size = trial.sizes.iter().copied().find(|&size| size > trial.largest_answered);
         let new_bound = lost_size.unwrap_or(u16::MAX).min(trial.smallest_refused);
         if new_bound < self.failing_size {
@@ -413,8 +418,7 @@ impl Search {
         }
     }
 
-    /// Whether to act on an ICMP error about a datagram. Not while another is being verified, or
-    /// after a false one.
+    /// Whether to act on an ICMP error about a tunnel datagram: not while an earlier error is being verified, nor soon after a false one.
     fn trusts_icmp(&self, now: Instant) -> bool {
         !self.is_unconfirmed && self.ignore_icmp_until.is_none_or(|until| until <= now)
     }

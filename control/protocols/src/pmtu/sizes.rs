@@ -11,8 +11,8 @@ const COMMON_MTUS: [u16; 22] = [
 
 const SIZES_PER_TRIAL: usize = 8;
 
-/// The sizes to probe when `low` passes and `high` fails, in ascending order. They include both
-/// ends of the range in between, and are empty if that is.
+/// The sizes to probe when `low` passes and `high` fails, in ascending order. They include both ends of the range in between, and there are
+/// none if that range is empty.
 pub(super) fn between(low: u16, high: u16) -> Vec<u16> {
     let (first, last) = (low.saturating_add(1), high.saturating_sub(1));
     if first > last {
@@ -28,7 +28,7 @@ pub(super) fn between(low: u16, high: u16) -> Vec<u16> {
     sizes
 }
 
-/// Up to `count` common sizes from `first` to `last`, spread over all of them.
+/// Up to `count` common MTUs from `first` to `last`, spread evenly over those in the range.
 pub(super) fn common(first: u16, last: u16, count: usize) -> Vec<u16> {
     let is_in_range = |size: &u16| (first..=last).contains(size);
     let sizes: Vec<u16> = COMMON_MTUS.into_iter().filter(is_in_range).collect();
@@ -39,7 +39,6 @@ pub(super) fn common(first: u16, last: u16, count: usize) -> Vec<u16> {
         .collect()
 }
 
-/// Sizes that divide a range into equal parts.
 fn equal_steps(first: u16, last: u16) -> Vec<u16> {
     let span = u32::from(last - first);
     let parts = u32::try_from(SIZES_PER_TRIAL - 1).unwrap_or(1);

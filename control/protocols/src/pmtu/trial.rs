@@ -11,15 +11,13 @@ pub(super) struct Trial {
     /// The probe sizes, in ascending order.
     pub(super) sizes: Vec<u16>,
     pub(super) rounds: u8,
-    /// When the last round was sent.
     pub(super) sent_at: Instant,
     /// The largest size answered so far, or zero.
     pub(super) largest_answered: u16,
-    /// Sizes from this one on are known to fail.
+    /// The smallest size that is known to fail; larger sizes fail too.
     pub(super) smallest_refused: u16,
 }
 
-/// The purpose of a trial.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
     /// Checks whether an unresponsive peer answers again.

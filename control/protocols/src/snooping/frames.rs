@@ -23,7 +23,6 @@ pub(super) const MLD_SOURCE: Ipv6Addr =
 const ROUTER_V4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
 const ROUTER_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0xffff, 0xffff, 0xffff, 0xff01);
 
-/// On whose behalf a query is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum QuerierRole {
     /// heddle itself, as a snooping switch.
@@ -42,7 +41,6 @@ pub(super) fn is_for_router(source: IpAddr) -> bool {
     source == IpAddr::V4(ROUTER_V4) || source == IpAddr::V6(ROUTER_V6)
 }
 
-/// An IGMP and an MLD general query.
 pub(super) fn general(max_response_time: Duration, role: QuerierRole) -> [Arc<[u8]>; 2] {
     let (v4, v6) = match role {
         QuerierRole::Switch => (Ipv4Addr::UNSPECIFIED, MLD_SOURCE),

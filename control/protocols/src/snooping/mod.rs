@@ -69,7 +69,7 @@ pub struct Snooper {
     hosts: HashMap<PortId, SegmentId>,
     updates: GroupUpdates,
     cx: Context,
-    /// The underlay port's open count.
+    /// How many times the underlay port has been opened, which detects that it was reopened; `None` while it is closed.
     underlay: Option<u32>,
 }
 
@@ -148,10 +148,8 @@ impl GroupUpdates {
     }
 }
 
-/// The state that all networks share.
 #[derive(Debug)]
 struct Context {
-    /// The time of the current step.
     now: Duration,
     timers: Deadlines<(Timer, SegmentId)>,
     outbox: Vec<Outgoing>,
@@ -186,7 +184,7 @@ impl Snooper {
         for segment in stale_ids {
             self.step(segment, now, Network::clear);
             self.networks.remove(&segment);
-            // The network's row is removed from the tables anyway.
+            // No update is needed, because the network is removed from the forwarding tables anyway.
             self.updates.open.remove(&segment);
         }
         self.hosts = networks.iter().map(|(segment, config)| (config.host, *segment)).collect();
@@ -274,7 +272,6 @@ impl Default for Context {
 }
 
 impl Context {
-    /// A random time from now until `limit` later.
     fn random_deadline(&mut self, limit: Duration) -> Duration {
         self.now + self.random.gen_range(Duration::ZERO..=limit)
     }

@@ -36,16 +36,13 @@ pub(super) struct Network {
     next_query: Duration,
     /// The groups whose member ports must be updated in the tables.
     changed_groups: BTreeSet<IpAddr>,
-    has_open_ports_changed: bool,
-    /// Whether peers have been asked to forward every group.
-    is_requesting_all: bool,
+    have_flood_ports_changed: bool,
+    is_requesting_all_groups: bool,
 }
 
-/// A port's membership in a group.
 #[derive(Debug, Clone, Copy)]
 struct Member {
     until: Duration,
-    /// Whether a listener has sent a leave.
     is_leaving: bool,
     /// The time of the next group-specific query, and how many remain.
     next_check: Option<(Duration, u8)>,
@@ -53,7 +50,7 @@ struct Member {
 
 impl Network {
     pub(super) fn new(segment: SegmentId, host: PortId) -> Self {
-        Self { segment, host, has_open_ports_changed: true, ..Self::default() }
+        Self { segment, host, have_flood_ports_changed: true, ..Self::default() }
     }
 
     pub(super) fn clear(&mut self, cx: &mut Context) {
@@ -73,16 +70,16 @@ impl Network {
         for (id, kind) in ports {
             self.ports.entry(*id).or_insert_with(|| Port::new(*kind));
         }
-        // A recompiled row has all ports open, so the open ports must be published again.
-        self.has_open_ports_changed = true;
+        // Recompiling the network's table row resets it to flood to all ports, so the ports that receive every group must be published
+        // again.
+        self.have_flood_ports_changed = true;
         if self.next_query == Duration::ZERO {
             self.next_query = cx.now + QUERY_INTERVAL;
         }
         self.schedule(cx);
     }
 
-    /// Updates the ports' open counts. A peer that was reachable stays so until the underlay is
-    /// reopened.
+    /// Records which ports have been closed or reopened. A peer that was reachable counts as reachable until the underlay is reopened.
     pub(super) fn update_port_states(
         &mut self,
         is_underlay_reopened: bool,
@@ -103,7 +100,7 @@ impl Network {
             if let Some(port) = self.ports.get_mut(&id) {
                 port.reset(open_count, cx.now);
             }
-            self.has_open_ports_changed = true;
+            self.have_flood_ports_changed = true;
             self.on_port_timer(id, cx);
         }
     }
@@ -145,7 +142,7 @@ impl Network {
         let Some(port) = self.ports.get_mut(&id) else { return };
         let old_reason = port.flood_reason().map(|(why, _)| why);
         let actions = port.on_timer(cx.now);
-        self.has_open_ports_changed |= old_reason != port.flood_reason().map(|(why, _)| why);
+        self.have_flood_ports_changed |= old_reason != port.flood_reason().map(|(why, _)| why);
         cx.timers.set((Timer::Port(id), self.segment), port.due());
         if actions.send_query {
             self.send(id, frames::general(LAST_MEMBER_INTERVAL, QuerierRole::Switch), cx);
@@ -176,7 +173,7 @@ impl Network {
 
     pub(super) fn rows(&self) -> impl Iterator<Item = Row> + '_ {
         let segment = self.segment;
-        let open_rows = self.ports.iter().filter_map(move |(&port, state)| {
+        let flood_rows = self.ports.iter().filter_map(move |(&port, state)| {
             let (why, until) = state.flood_reason()?;
             Some(Row { segment, group: None, port, until, why })
         });
@@ -187,7 +184,7 @@ impl Network {
                 Row { segment, group: Some(group), port, until: Some(member.until), why }
             })
         });
-        open_rows.chain(members)
+        flood_rows.chain(members)
     }
 
     pub(super) fn take_updates(&mut self, updates: &mut GroupUpdates) {
@@ -196,9 +193,9 @@ impl Network {
             let ports = members.map(|members| members.keys().copied().collect());
             updates.groups.insert((self.segment, group), ports.unwrap_or_default());
         }
-        if std::mem::take(&mut self.has_open_ports_changed) {
-            let open_ports = self.ports.iter().filter(|(_, port)| port.flood_reason().is_some());
-            updates.open.insert(self.segment, open_ports.map(|(id, _)| *id).collect());
+        if std::mem::take(&mut self.have_flood_ports_changed) {
+            let flood_ports = self.ports.iter().filter(|(_, port)| port.flood_reason().is_some());
+            updates.open.insert(self.segment, flood_ports.map(|(id, _)| *id).collect());
         }
     }
 
@@ -206,7 +203,7 @@ impl Network {
     fn on_query(&mut self, from: PortId, source: IpAddr, query: Query, cx: &mut Context) {
         let Some(port) = self.ports.get_mut(&from) else { return };
         if !frames::is_from_switch(source) {
-            self.has_open_ports_changed |=
+            self.have_flood_ports_changed |=
                 port.router_until.replace(cx.now + OTHER_QUERIER_INTERVAL).is_none();
         }
         match query.group {
@@ -231,16 +228,16 @@ impl Network {
         let Some(port) = self.ports.get_mut(&from) else { return };
         let group_members = self.groups.get(&group);
         let is_new = group_members.is_none_or(|members| !members.contains_key(&from));
-        let is_first = group_members.is_none();
+        let is_first_member = group_members.is_none();
         let is_table_full = self.groups.len() >= MAX_GROUPS_PER_NETWORK || cx.groups >= MAX_LISTS;
-        let is_full = port.groups.len() >= MAX_GROUPS_PER_PORT || is_first && is_table_full;
+        let is_full = port.groups.len() >= MAX_GROUPS_PER_PORT || is_first_member && is_table_full;
         if is_new && is_full {
-            self.has_open_ports_changed |=
+            self.have_flood_ports_changed |=
                 port.overflow_until.replace(cx.now + MEMBERSHIP_INTERVAL).is_none();
             return self.set_port_timer(from, cx);
         }
         port.groups.insert(group);
-        cx.groups += usize::from(is_first);
+        cx.groups += usize::from(is_first_member);
         let until = cx.now + MEMBERSHIP_INTERVAL;
         let member = Member { until, is_leaving: false, next_check: None };
         self.groups.entry(group).or_default().insert(from, member);
@@ -354,10 +351,10 @@ impl Network {
     /// all.
     fn schedule(&mut self, cx: &mut Context) {
         let needs_all_groups = self.needs_all_groups();
-        if needs_all_groups && !self.is_requesting_all {
+        if needs_all_groups && !self.is_requesting_all_groups {
             self.refresh(cx);
         }
-        self.is_requesting_all = needs_all_groups;
+        self.is_requesting_all_groups = needs_all_groups;
         let due = self.next_report.map_or(self.next_query, |report| report.min(self.next_query));
         cx.timers.set((Timer::Network, self.segment), Some(due));
     }
@@ -384,7 +381,6 @@ impl Network {
         self.ports.get(&port).is_some_and(|port| port.kind == PortKind::Peer)
     }
 
-    /// Whether a local endpoint is a member of a group.
     fn has_local_members(&self, group: IpAddr) -> bool {
         let members = self.groups.get(&group);
         members.is_some_and(|members| members.keys().any(|member| !self.is_peer(*member)))

@@ -16,20 +16,17 @@ const MAX_QUERY_RATE: u64 = 2560;
 #[derive(Debug)]
 pub(super) struct Port {
     pub(super) kind: PortKind,
-    /// The port's open count at the last update; `None` if it was closed.
+    /// How many times the port had been opened at the last update, which detects that it was reopened; `None` if it was closed.
     pub(super) open_count: Option<u32>,
     phase: Phase,
     pub(super) groups: BTreeSet<IpAddr>,
-    /// When the port stops being a router port.
     pub(super) router_until: Option<Duration>,
     /// When the port stops receiving every group because it has too many.
     pub(super) overflow_until: Option<Duration>,
-    /// When the port is sent a current-state report.
     pub(super) report_due: Option<Duration>,
     query_limit: RateLimiter,
 }
 
-/// The progress of the startup queries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
     /// The port is closed.
@@ -39,7 +36,6 @@ enum Phase {
     Queried,
 }
 
-/// The messages that a port's timers call for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct TimerActions {
     pub(super) send_query: bool,

@@ -22,7 +22,6 @@ fn group(number: u16) -> IpAddr {
     }
 }
 
-/// A snooper, and the table state built from its updates.
 #[derive(Default)]
 struct Rig {
     snooper: Snooper,
@@ -32,7 +31,7 @@ struct Rig {
 }
 
 impl Rig {
-    /// All ports exist and are open.
+    /// Creates a rig in which all ports exist and are up.
     fn new() -> Self {
         let mut rig = Self { snooper: Snooper::new(67), now: seconds(1), ..Self::default() };
         rig.set_ports(LOCAL.iter().chain(&PEERS).copied());
@@ -63,22 +62,21 @@ impl Rig {
     }
 
     fn apply_updates(&mut self) {
-        let GroupUpdates { groups, open: open_ports } = self.snooper.news();
+        let GroupUpdates { groups, open: flood_ports } = self.snooper.news();
         assert!(groups.keys().all(|(segment, _)| *segment == SEGMENT));
         self.groups.extend(groups.into_iter().map(|((_, group), ports)| (group, ports)));
         self.groups.retain(|_, ports| !ports.is_empty());
-        self.open = open_ports.into_values().next_back().unwrap_or(std::mem::take(&mut self.open));
+        self.open = flood_ports.into_values().next_back().unwrap_or(std::mem::take(&mut self.open));
         let rows: Vec<_> = self.snooper.rows().collect();
         let mut members: BTreeMap<IpAddr, Vec<PortId>> = BTreeMap::new();
         for (group, port) in rows.iter().filter_map(|row| Some((row.group?, row.port))) {
             members.entry(group).or_default().push(port);
         }
         assert_eq!(members, self.groups, "the rows match the table updates");
-        let open_ports = rows.iter().filter(|row| row.group.is_none()).map(|row| row.port);
-        assert_eq!(open_ports.collect::<Vec<_>>(), self.open);
+        let flood_ports = rows.iter().filter(|row| row.group.is_none()).map(|row| row.port);
+        assert_eq!(flood_ports.collect::<Vec<_>>(), self.open);
     }
 
-    /// Advances the clock in small steps.
     fn advance(&mut self, time: Duration) {
         let end = self.now + time;
         while self.now < end {
@@ -121,7 +119,6 @@ impl Rig {
         self.snooper.outgoing().into_iter().map(decode).collect()
     }
 
-    /// The report records sent to a port since the last call.
     fn reports_to(&mut self, port: PortId) -> Vec<Record> {
         let messages = self.sent().into_iter().filter(|(to, _)| *to == Some(port));
         let records = |(_, message)| match message {
@@ -405,7 +402,7 @@ proptest! {
                     prop_assert_eq!(is_member, ports.contains(&port));
                 }
                 5..8 => rig.leave(port, group),
-                // From a switch, or from a router.
+                // The query comes from a snooping switch or from a multicast router.
                 8 => rig.receive(port, ["0.0.0.0", "10.0.9.7"][usize::from(value % 2)], query(None, 10)),
                 9 => {
                     ports = (0..5).filter(|bit| value & 1 << bit != 0).map(|bit| all_ports[bit]).collect();

@@ -12,7 +12,7 @@ use zerocopy::{FromBytes, FromZeros};
 
 use crate::packet::headers::HOP_LIMIT;
 
-/// The 64-bit words from the start of a frame to the end of its ports.
+/// The number of 64-bit words from the start of a frame to the end of its TCP or UDP ports.
 pub(super) const V4_WORDS: usize = 5;
 pub(super) const V6_WORDS: usize = 8;
 
@@ -30,7 +30,7 @@ impl<const N: usize> Header<N> {
     const ADDRESSES: Range<usize> = Self::L4 - if Self::IS_V4 { 8 } else { 32 }..Self::L4;
     const PORTS: Range<usize> = Self::L4..Self::L4 + PORTS_LEN;
 
-    /// The bits of [`Fields`], and those that exclude IP options and fragments.
+    /// The mask of the header bits in the flow key ([`Fields`]), and of the bits that reveal IP options and fragments.
     const KEY_MASK: [u64; N] = {
         let (mut mask, mut offset) = ([0; N], 0);
         while offset < Self::PORTS.end {
@@ -62,13 +62,13 @@ impl<const N: usize> Header<N> {
             let (ip, _) = ipv6::Header::ref_from_prefix(frame.get(L3..)?).ok()?;
             (ip.next_header, ip.hop_limit, ip.payload_length.get().into())
         };
-        let is_steady = if protocol == protocol::TCP {
+        let is_mid_connection = if protocol == protocol::TCP {
             let (segment, _) = tcp::Header::ref_from_prefix(frame.get(Self::L4..)?).ok()?;
             l4_len >= tcp::HEADER_LEN && !segment.has(tcp::SYN | tcp::FIN | tcp::RST)
         } else {
             l4_len >= udp::HEADER_LEN
         };
-        (is_steady && ttl > 1).then(|| words.key())
+        (is_mid_connection && ttl > 1).then(|| words.key())
     }
 
     #[inline(always)]
@@ -129,9 +129,9 @@ impl<const N: usize> Rewrite<N> {
     /// Whether a packet passes the IPv4 header checksum test that the gateway applies to translated packets.
     #[inline(always)]
     pub(super) fn accepts(&self, packet: &Packet) -> bool {
-        let is_right = |header: &[u8]| Sum::of(header).is_right();
+        let has_valid_checksum = |header: &[u8]| Sum::of(header).is_right();
         !(Header::<N>::IS_V4 && self.is_nat)
-            || packet.data().get(L3..Header::<N>::L4).is_some_and(is_right)
+            || packet.data().get(L3..Header::<N>::L4).is_some_and(has_valid_checksum)
     }
 
     #[inline(always)]

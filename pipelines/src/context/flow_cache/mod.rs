@@ -13,10 +13,10 @@ use compiled::{V4_WORDS, V6_WORDS};
 use table::{CAPACITY, Table};
 pub(crate) use table::{Context, Outcome};
 
-/// The cache pauses if a third of this many lookups miss. A miss costs up to as much as a hit saves,
-/// and the conntrack prefetch.
+/// The number of lookups over which the miss rate is measured. The cache is bypassed for a while if a third of them miss: a miss costs up
+/// to as much as a hit saves, and loses the conntrack prefetch.
 const WINDOW_LOOKUPS: u32 = 4 * CAPACITY;
-/// The length of a pause, in packets. At most 0.5 % of all packets then pay for a miss.
+/// For how many packets the cache is bypassed after too many misses. At most 0.5 % of all packets then pay for a miss.
 const PAUSE_PACKETS: u32 = 64 * WINDOW_LOOKUPS;
 
 /// The decisions that one worker has recorded.
@@ -24,14 +24,13 @@ const PAUSE_PACKETS: u32 = 64 * WINDOW_LOOKUPS;
 pub struct FlowCache {
     v4: Table<V4_WORDS>,
     v6: Table<V6_WORDS>,
-    /// The table generation, the second and the generation of unwitnessed state for which the entries are valid.
+    /// The entries are valid only for this table generation, clock second, and generation of the state that is not revalidated per packet.
     epoch: Option<(Generation, Tick, u64)>,
-    /// Lookups in the current window.
     lookups: u32,
     misses: u32,
-    /// Packets until the end of the pause.
+    /// The remaining number of packets for which the cache is bypassed.
     paused_packets: u32,
-    /// Hits in earlier windows.
+    /// Cache hits before the current measurement window.
     hits: u64,
 }
 

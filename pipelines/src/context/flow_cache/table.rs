@@ -19,7 +19,7 @@ pub(super) const CAPACITY: u32 = (SETS * WAYS) as u32;
 const LOW_BITS: u64 = u64::MAX / 0xff;
 const HIGH_BITS: u64 = LOW_BITS << 7;
 
-/// Where a decision is made: on ingress, or on delivery to a port.
+/// The part of the cache key that is not in the headers: the ingress port, the segment and, for egress ACLs, the egress port.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Context(u64);
 
@@ -39,7 +39,7 @@ pub(crate) struct Outcome {
     pub(crate) flow: Witness,
 }
 
-/// Two cache lines for IPv4, and three for IPv6.
+/// A cached flow. It takes two CPU cache lines for IPv4, and three for IPv6.
 #[derive(Clone, Copy)]
 #[repr(align(64))]
 struct Entry<const N: usize> {
@@ -50,9 +50,8 @@ struct Entry<const N: usize> {
     mtu: u16,
 }
 
-/// The entries for headers of `N` words.
 pub(super) struct Table<const N: usize> {
-    /// Zero marks a free entry.
+    /// One byte of each entry's hash. Zero marks a free entry.
     tags: [[u8; WAYS]; SETS],
     sets: Box<[[Entry<N>; WAYS]]>,
     /// Insertions since the table was cleared. This also selects the victim in a full set.
@@ -96,7 +95,6 @@ impl<const N: usize> Table<N> {
         })
     }
 
-    /// Stores a decision for this table's IP version.
     pub(super) fn insert(&mut self, context: Context, decision: &Decision, outcome: Outcome) {
         let Some((header, rewrite)) = compile(decision) else { return };
         let (set, tag) = set_and_tag(context, &header);

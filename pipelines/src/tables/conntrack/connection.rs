@@ -70,13 +70,14 @@ impl Connection {
         Lookup { segment, protocol, client, way: Target::FromBackend(backend) }
     }
 
-    /// Decodes a line. `source` gets the client's port and the line's two flag bits.
+    /// Decodes a connection from its cache line. `source` computes the translated source port from the client's port and two stored flag
+    /// bits.
     #[inline(always)]
     pub(super) fn read(line: &Line, source: impl FnOnce(u16, u8) -> u16) -> Self {
         let word = |index: usize| line.0[index].load(Ordering::Relaxed);
         let address = |index: usize| Address::from_words([word(index), word(index + 1)]);
         let (client, service, backend) = (address(0), address(2), address(4));
-        let [client_port, service_port, backend_port, segment] = quarters(word(6));
+        let [client_port, service_port, backend_port, segment] = split_into_u16s(word(6));
         let mac_word = word(7);
         let [protocol, flags, ..] = mac_word.to_be_bytes();
         Self {
@@ -91,7 +92,8 @@ impl Connection {
         }
     }
 
-    /// Encodes all but `source`, for which the line has no room. A flag is set if that is not the client's port.
+    /// Encodes the connection into a cache line, except for `source`, for which there is no room. A flag records whether `source` differs
+    /// from the client's port.
     pub(super) fn write(&self, line: &Line) {
         let [a, b] = self.client.address.to_words();
         let [c, d] = self.service.address.to_words();
@@ -124,6 +126,6 @@ impl Lookup {
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "a quarter of a word")]
-pub(super) const fn quarters(word: u64) -> [u16; 4] {
+pub(super) const fn split_into_u16s(word: u64) -> [u16; 4] {
     [(word >> 48) as u16, (word >> 32) as u16, (word >> 16) as u16, word as u16]
 }

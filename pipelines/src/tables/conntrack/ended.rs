@@ -17,15 +17,15 @@ use crate::tables::maglev::mix;
 pub const LINGER: u32 = 60;
 
 /// The time until which a backend's aborted entries apply, by a hash of its address.
-pub(super) struct Aborts(Box<[AtomicU32; 1024]>);
+pub(super) struct AbortedBackends(Box<[AtomicU32; 1024]>);
 
-impl Default for Aborts {
+impl Default for AbortedBackends {
     fn default() -> Self {
         Self(Box::new([const { AtomicU32::new(0) }; _]))
     }
 }
 
-impl Aborts {
+impl AbortedBackends {
     /// Records the backend of an aborted entry, and ignores other entries.
     pub(super) fn record(&self, connection: &Connection, state: State) {
         if state.is_aborted() {
@@ -41,7 +41,7 @@ impl Aborts {
     }
 }
 
-/// The result of [`Table::take_expired`].
+/// The TCP connections that have timed out, and the time until the next expiry.
 pub struct Expired {
     /// The established TCP connections that have expired since the last call, with their last phases.
     pub connections: Vec<(Connection, Phase)>,
@@ -63,7 +63,7 @@ impl Table {
         self.aborts.of(backend).load(Ordering::Relaxed) > now.0
     }
 
-    /// Derives [`Table::has_aborted`] from the entries that another process has written.
+    /// Rebuilds the state behind [`Table::has_aborted`] from the entries that a previous process has written.
     pub fn recall_aborts(&self) {
         let aborted_slots = self.slots().filter(|(_, state)| state.is_aborted());
         for (connection, state) in
@@ -73,7 +73,7 @@ impl Table {
         }
     }
 
-    /// Removes what [`Table::find_ended`] would return.
+    /// Removes the expired or aborted entry that matches this lookup.
     pub fn forget_ended(&self, lookup: &Lookup, now: Tick) {
         if let Some((_, slot, state)) = self.ended(lookup, now).filter(|_| !probe::is_running()) {
             self.exchange(slot, state, state.ended());
@@ -95,10 +95,11 @@ impl Table {
                 let new = if needs_abort { old.aborted(now) } else { old.ended() };
                 self.aborts.record(&connection, new);
                 if self.exchange(slot, old, new) {
-                    // The reset probe from the backend's host looks like a second SYN-ACK.
-                    let is_probed = matches!(old.phase(), Phase::Doubted | Phase::DoneDoubted);
+                    // The SYN-ACK with which the backend's host provokes a reset at the client looks like a retransmitted one.
+                    let has_seen_reset_probe =
+                        matches!(old.phase(), Phase::Doubted | Phase::DoneDoubted);
                     if needs_abort
-                        && (old.is_established() || is_probed)
+                        && (old.is_established() || has_seen_reset_probe)
                         && connection.protocol == protocol::TCP
                     {
                         aborted_connections.push((connection, old.phase()));

@@ -11,9 +11,9 @@ const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
 /// The kind of NAT. Tags include it, so a lookup of one kind never finds an entry of the other.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Kind {
-    /// A connection to a service or to a backend, or an ACL's flow.
+    /// A DNAT or direct connection to a service or a backend, or a flow that an ACL has allowed.
     Dnat = 0,
-    /// See [`snat`](super::snat).
+    /// A connection that an endpoint has opened to an external host, with [SNAT](super::snat).
     Snat = 1,
 }
 
@@ -41,7 +41,7 @@ impl Key {
             Target::FromBackend(backend) => (true, backend),
         };
         if kind == Kind::Snat && !is_reply {
-            // A packet from outside is in no network, and `has_port` does not know the SNAT address.
+            // SNAT keys omit some fields: a packet from outside has no segment, and `has_port` does not know the SNAT address.
             (segment, server) = (SegmentId(0), Socket { address: Address::UNSPECIFIED, ..server });
         }
         let ([a, b], [c, d], key) = (client.address.to_words(), server.address.to_words(), &self.0);
@@ -74,13 +74,13 @@ impl Hash {
         ]
     }
 
-    /// The tag in an index word.
+    /// The hash bits that a reverse index entry stores, to skip most mismatches.
     #[inline(always)]
     pub(super) const fn long_tag(self) -> u64 {
         self.0.wrapping_mul(GOLDEN_RATIO) >> 32 & !1 | self.0 & 1
     }
 
-    /// The tag in a state word.
+    /// The hash bits that a slot's state word stores, to skip most mismatches.
     #[inline(always)]
     pub(super) const fn tag(self) -> u16 {
         (self.0.wrapping_mul(GOLDEN_RATIO) >> 48) as u16 & !1 | (self.0 & 1) as u16

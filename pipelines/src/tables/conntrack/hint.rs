@@ -42,7 +42,7 @@ impl Table {
         self.live_entry(slot, state, now, |connection| lookup.matches(connection))
     }
 
-    /// Finds a connection's slot. Not inlined and with a small result, so that a connection at the hint stays in registers.
+    /// Finds a connection's slot. Not inlined and with a small result, so that a connection found in the predicted slot stays in registers.
     #[inline(never)]
     fn locate(&self, lookup: &Lookup, now: Tick) -> Option<Hint> {
         self.find(lookup, now).map(|entry| entry.hint)
@@ -61,7 +61,7 @@ impl Table {
         hash.0
     }
 
-    /// The slot that the tags suggest. Prefetches its line, or the one that a new connection would get.
+    /// Predicts a connection's slot from the hash tags. Prefetches that slot's cache line, or the one that a new connection would get.
     #[inline(always)]
     pub fn hint(&self, hash: u64, now: Tick) -> Hint {
         let hash = Hash(hash);

@@ -1,4 +1,4 @@
-//! Copies entries into a new table: at a start, at an upgrade from layout 2, and for `heddle explain`.
+//! Copies entries into a new table: at a start, at an upgrade from version 2 of the memory layout, and for `heddle explain`.
 //!
 //! An entry names its network by number, or in the ACL table its port. A start assigns those numbers
 //! again, so a table that outlives the process records the *owner* of each number.
@@ -15,11 +15,11 @@ use crate::tables::maglev::mix;
 /// The layout of commits 147231e and 713f164: a bucket is a line of state words and a line per connection.
 pub const LAYOUT_2: Layout = Layout { version: 2, ..LAYOUT };
 
-/// The lines that [`Table::with_owners`] needs beyond [`lines_for`](super::lines_for).
+/// The cache lines for the names' hashes that [`Table::with_owners`] needs in addition to [`lines_for`](super::lines_for).
 pub const OWNER_LINES: usize = (1 << u16::BITS) / 8;
 
 impl Table {
-    /// As [`Table::new`], with the last [`OWNER_LINES`] set aside for [`Table::set_owner`].
+    /// Like [`Table::new`], but reserves the last [`OWNER_LINES`] cache lines for recording which network or port has each number.
     pub fn with_owners(lines: SharedLines, seed: u64) -> Self {
         lines.notes().0[notes::OWNER_LINES].store(OWNER_LINES as u64, Ordering::Relaxed);
         Self::new(lines, seed)
@@ -30,7 +30,7 @@ impl Table {
         self.owner_word(number).inspect(|word| word.store(owner, Ordering::Relaxed));
     }
 
-    /// The owner hash that [`Table::set_owner`] has recorded for a number, or zero.
+    /// The hash of the name of the network or port that had this number, or zero if none was recorded.
     pub fn owner(&self, number: u16) -> u64 {
         self.owner_word(number).map_or(0, |word| word.load(Ordering::Relaxed))
     }
@@ -103,7 +103,7 @@ impl Table {
     }
 }
 
-/// The tag that layout 2 gives a DNAT entry.
+/// The hash tag of a DNAT entry in version 2 of the table's memory layout.
 fn layout_2_tag(seed: u64, connection: &Connection) -> u16 {
     let Connection { segment, protocol, client, .. } = *connection;
     let [high, low] = client.address.to_words();

@@ -55,9 +55,8 @@ impl Table {
         self.find_indexed(hash, |slot| self.live_entry(slot, self.state(slot), now, &matches))
     }
 
-    /// The position of the word that a new connection gets. Both lines are locked.
-    ///
-    /// An ended connection with the same tuple is replaced, or a reused port would fill both lines.
+    /// The position in the reverse index for a new connection's entry. Both candidate cache lines must be locked. An ended connection with
+    /// the same tuple is replaced, or a reused port would fill both lines.
     pub(super) fn free_index_position(&self, hash: Hash, now: Tick) -> Option<usize> {
         let lines = self.index_lines(hash).map(|line| line * WAYS..(line + 1) * WAYS);
         let word = |position: &usize| self.index_word(*position).load(Ordering::Acquire);
@@ -77,7 +76,7 @@ impl Table {
         stale_position.or_else(empty_position).or_else(|| positions().find(has_ended))
     }
 
-    /// Clears the word at a position, unless another slot has taken it.
+    /// Clears a slot's entry in the reverse index, unless another slot has taken that position.
     pub(super) fn unindex(&self, position: usize, slot: Slot) {
         if position < self.buckets * INDEX_LINES * WAYS {
             let word = self.index_word(position);
@@ -104,7 +103,7 @@ impl Table {
     }
 }
 
-/// The index lines are the last ones of each bucket.
+/// The table line that holds a line of the reverse index: those are the last cache lines of each bucket.
 #[inline(always)]
 const fn line_of(number: usize) -> usize {
     number / INDEX_LINES * LINES + LINES - INDEX_LINES + number % INDEX_LINES

@@ -47,17 +47,17 @@ impl Table {
         let random_ports = random_ports.flat_map(|hash| hash.ports(UNPRIVILEGED, u16::MAX));
         let sources =
             [client_port].into_iter().chain(substitutes).chain(random_ports).take(attempts);
-        self.insert_first(
+        self.insert_first_free(
             Kind::Dnat,
             sources.map(|source| Connection { source, ..*connection }),
             now,
         )
     }
 
-    /// Adds the first of several variants of a connection whose port is free. Without one, it takes the port of
-    /// the closed connection that would expire first, which its other end is least likely to have in TIME-WAIT.
+    /// Tries a connection with each candidate port, and inserts the first whose port is free. If none is, it takes the port of the closed
+    /// connection that would expire first, which its other end is least likely to have in TIME-WAIT.
     #[inline(always)]
-    pub(super) fn insert_first(
+    pub(super) fn insert_first_free(
         &self,
         kind: Kind,
         variants: impl Iterator<Item = Connection>,
@@ -68,7 +68,7 @@ impl Table {
         }
         let (mut evicting_variant, mut oldest_closed) = (None, None::<(Connection, Found<'_>)>);
         for variant in variants {
-            // The variants of SNAT have different buckets, so another one may need no eviction.
+            // Each candidate SNAT port hashes to different buckets, so another port may need no eviction.
             match self.try_insert(kind, &variant, kind == Kind::Dnat, now) {
                 Ok(inserted) => return inserted,
                 Err(InsertError::NoRoom) if kind == Kind::Dnat => return Inserted::Full,
@@ -158,8 +158,8 @@ impl Table {
 
     /// Writes a connection into a slot that had the state `old`. Its buckets and index lines are locked.
     ///
-    /// The order makes a crash harmless. The slot counts as free until the last store, and its side word
-    /// names the index word before that is written, so the slot's next use clears it.
+    /// The order makes a crash harmless. The slot counts as free until the last store, and the position of its reverse index entry is
+    /// stored before that entry is written, so the slot's next use clears the entry.
     pub(super) fn fill(
         &self,
         slot: Slot,

@@ -79,7 +79,8 @@ const INDEX_LINES: usize = 2;
 /// Cache lines per bucket.
 const LINES: usize = 1 + WAYS + 1 + INDEX_LINES;
 
-/// The words of [`SharedLines::notes`] that a table uses. The last four are left to its user.
+/// The indices of the words in the shared memory's header ([`SharedLines::notes`]) that the table uses. The last four words are left to the
+/// caller.
 mod notes {
     pub(super) const SEED: usize = 0;
     pub(super) const OWNER_LINES: usize = 1;
@@ -125,7 +126,7 @@ impl Found<'_> {
         let mut state = self.state;
         loop {
             let next = state.after(event, &self.connection, now);
-            // Replayed packets are older than a reset, which only workers forward.
+            // Offloaded packets must not reopen a reset connection: they are older than the reset, which only workers forward.
             if state.phase().is_over() && probe::is_running() {
                 return probe::record_closed();
             }
@@ -184,7 +185,7 @@ pub struct Table {
     key: Key,
     locks: Locks,
     index_locks: Locks,
-    aborts: ended::Aborts,
+    aborts: ended::AbortedBackends,
     tracked: tracked::TrackedAddresses,
 }
 
@@ -209,7 +210,7 @@ impl Table {
         Self { lines, buckets, key, locks, index_locks, aborts, tracked }
     }
 
-    /// See [`SharedLines::collapse`].
+    /// Backs the table with huge pages: see [`SharedLines::collapse`].
     #[cfg(not(loom))]
     pub fn collapse(&self, huge_pages: usize) {
         self.lines.collapse(huge_pages);
@@ -355,7 +356,7 @@ impl Table {
     #[inline(always)]
     fn read(&self, slot: Slot) -> (Connection, State) {
         let remapped_port =
-            || connection::quarters(self.side_word(slot).load(Ordering::Relaxed))[3];
+            || connection::split_into_u16s(self.side_word(slot).load(Ordering::Relaxed))[3];
         let connection = Connection::read(self.line(slot), |client_port, flags| {
             if flags == 0 { client_port } else { remapped_port() }
         });

@@ -1,4 +1,5 @@
-//! Restricts the tables while a thread walks a probe, which is a made-up packet. No probe creates an entry.
+//! Restricts the tables while a thread passes a probe, the synthetic packet from which flow offload derives a decision, through the
+//! pipeline. No probe creates an entry.
 //!
 //! The mode is thread-local, so that the tables enforce it for every stage. Only the paths that would write read it.
 
@@ -12,11 +13,11 @@ use crate::drops;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Mode {
-    /// A probe changes nothing.
+    /// The synthetic packet changes no conntrack entry.
     Inspect,
-    /// As `Inspect`, for a packet that has not been sent yet. It does not refresh the FDB either.
+    /// Like `Inspect`, but the synthetic packet stands for a future one, so it does not refresh the FDB either.
     Forecast,
-    /// A probe updates the phase and expiry of existing entries, on behalf of packets that the kernel has forwarded.
+    /// The synthetic packet updates the phase and expiry of existing entries, on behalf of packets that the kernel has forwarded.
     Replay,
 }
 
@@ -37,7 +38,8 @@ pub(crate) fn run<R>(mode: Mode, walk: impl FnOnce() -> R) -> R {
     result
 }
 
-/// Drops a probe. A stage calls this where it needs a new entry, so that such a flow stays with the workers.
+/// Drops the packet if it is flow offload's synthetic one. A stage calls this before it creates a conntrack entry, so that such a flow is
+/// not offloaded.
 #[inline]
 pub(crate) fn refuse_new_entry() -> Step {
     if is_running() { Break(Verdict::Drop(drops::CONNECTIONS_FULL)) } else { Continue(()) }
@@ -48,7 +50,7 @@ pub(crate) fn is_running() -> bool {
     MODE.get().is_some()
 }
 
-/// Whether this thread walks a probe that changes nothing.
+/// Whether this thread is processing a synthetic offload packet that must not change conntrack.
 #[inline]
 pub(crate) fn is_inspecting() -> bool {
     matches!(MODE.get(), Some(Mode::Inspect | Mode::Forecast))
@@ -58,29 +60,29 @@ pub(crate) fn is_forecasting() -> bool {
     MODE.get() == Some(Mode::Forecast)
 }
 
-/// Records the phase of an entry that the running probe has found, and the probe's event.
+/// Records the TCP state of a conntrack entry that the current synthetic packet has matched, and the packet's event.
 pub(super) fn record_phase(phase: Phase, event: Event) {
     IS_FIRST_SYN_ACK
         .set(IS_FIRST_SYN_ACK.get() && (phase, event) == (Phase::Opening, Event::Accepted));
     SAW_UNESTABLISHED.set(SAW_UNESTABLISHED.get() || phase != Phase::Open);
 }
 
-/// Whether each entry that this thread's last inspecting probe has found was in [`Phase::Open`].
+/// Whether every conntrack entry that this thread's last read-only synthetic packet matched was established.
 pub(crate) fn saw_only_established() -> bool {
     !SAW_UNESTABLISHED.get() && !saw_closed()
 }
 
-/// Whether this thread's last inspecting probe, a SYN-ACK, was the first reply in each entry that it has found.
+/// Whether this thread's last read-only synthetic packet, a SYN-ACK, was the first reply in every conntrack entry that it matched.
 pub(crate) fn was_first_syn_ack() -> bool {
     IS_FIRST_SYN_ACK.get() && !saw_closed()
 }
 
-/// Records that the running probe belongs to a closed or reset connection.
+/// Records that the current synthetic packet belongs to a closed or reset connection.
 pub(super) fn record_closed() {
     SAW_CLOSED.set(true);
 }
 
-/// Whether this thread's last probe belonged to a closed or reset connection.
+/// Whether this thread's last synthetic packet belonged to a closed or reset connection.
 pub(crate) fn saw_closed() -> bool {
     SAW_CLOSED.get()
 }

@@ -1,4 +1,4 @@
-//! How a conntrack entry records its [return path](crate::nat::return_path).
+//! How a conntrack entry records the host kernel through which its replies must [return](crate::nat::return_path).
 
 use dataplane::ids::MacAddr;
 
@@ -6,14 +6,14 @@ use super::Connection;
 use crate::packet::address::Address;
 use crate::tables::host::alias;
 
-/// The kernel by which a connection has entered the network.
+/// Which host's kernel has sent or forwarded a connection's first packet into the network, and so must get the replies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Entry {
     /// This host's kernel, with the address of a local endpoint.
     Local,
     /// This host's kernel, with the gateway's address.
     Gateway,
-    /// The kernel of the peer with this IPv4 [`alias`].
+    /// The kernel of a peer, which this synthetic IPv4 address ([`alias`]) identifies.
     Peer(Address),
 }
 

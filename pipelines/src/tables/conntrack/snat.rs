@@ -19,7 +19,7 @@ use crate::packet::address::{Address, Socket};
 /// (Linux: 32,768 to 60,999). At heddle's own addresses they are reserved for its host stack.
 pub const SNAT_PORTS: std::ops::RangeInclusive<u16> = FIRST_SHARED_PORT..=u16::MAX;
 
-/// The ports that [`Table::insert_below_ephemeral`] chooses from.
+/// The ports for SNAT at an address from which the host's kernel connects too: unprivileged, and below the ephemeral range.
 pub(crate) const MAPPED_PORTS: std::ops::Range<u16> = UNPRIVILEGED..FIRST_EPHEMERAL_PORT;
 
 const FIRST_SHARED_PORT: u16 = 0xf000;
@@ -170,7 +170,7 @@ impl Table {
             source: remote.port,
             ..*connection
         };
-        self.insert_first(Kind::Snat, ports.map(variant), now)
+        self.insert_first_free(Kind::Snat, ports.map(variant), now)
     }
 
     /// The ports to try for an endpoint's connection. Only the bits of `mask` are set in them.

@@ -33,7 +33,7 @@ pub enum Phase {
     /// The connection seemed established, but the backend has sent another SYN-ACK. The client's next packet
     /// establishes it again.
     Doubted = 10,
-    /// As [`Phase::Doubted`], after the client's FIN.
+    /// The backend has sent another SYN-ACK after the client's FIN, so the handshake may not have completed.
     DoneDoubted = 11,
 }
 
@@ -85,7 +85,7 @@ impl Event {
 /// A pseudo-phase: an established datagram flow whose last packet was its first reply.
 const REPLIED: u64 = 12;
 /// The default timeout of a datagram flow with at most one reply (`nf_conntrack_udp_timeout`).
-const EXCHANGE_SECONDS: u32 = 30;
+const SINGLE_EXCHANGE_TIMEOUT_SECONDS: u32 = 30;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct State(pub(super) u64);
@@ -120,14 +120,12 @@ impl State {
         Tick(self.0 as u32)
     }
 
-    /// Whether the slot holds a connection that has not expired.
     #[inline(always)]
     pub(super) const fn is_alive(self, now: Tick) -> bool {
         // Two workers' clocks can differ, so half of the wrapping range counts as the future.
         self.0 >> 32 & 0xff > Phase::Filling as u64 && self.remaining(now) <= u32::MAX / 2
     }
 
-    /// The seconds until expiry.
     #[inline(always)]
     pub(super) const fn remaining(self, now: Tick) -> u32 {
         self.until().0.wrapping_sub(now.0)
@@ -139,7 +137,7 @@ impl State {
         self.0 >> 40 == other.0 >> 40 && self.0 >> 32 & 0xff > Phase::Filling as u64
     }
 
-    /// Whether a new table needs its entry: a live one, or an ended one whose late packets are still refused.
+    /// Whether the entry is copied when the table is replaced: it is live, or it has ended and its late packets are still refused.
     pub(super) fn is_kept(self, now: Tick) -> bool {
         let is_unanswered = self.phase() == Phase::Opening && self.until().age(now) <= LINGER;
         self.is_alive(now) || self.is_established() || self.is_aborted() || is_unanswered
@@ -158,7 +156,7 @@ impl State {
         Self(self.0 & 0xff << 40)
     }
 
-    /// A vacant slot that keeps its tag, and has the time of its end, which is never zero.
+    /// The state of an aborted entry: the slot is free, but keeps its hash tag and the time of the abort, which is never zero.
     pub(super) fn aborted(self, at: Tick) -> Self {
         Self(self.0 & !0xff_ffff_ffff | u64::from(at.0.max(1)))
     }
@@ -234,8 +232,10 @@ impl State {
             | (Phase::Answered | Phase::Doubted, Event::Spoken) => Phase::Open,
             (phase, _) => phase,
         };
-        if (self.phase(), phase) == (Phase::Opening, Phase::Open) && is_exchange(connection) {
-            return self.with_timeout(REPLIED, EXCHANGE_SECONDS, now);
+        if (self.phase(), phase) == (Phase::Opening, Phase::Open)
+            && starts_with_short_timeout(connection)
+        {
+            return self.with_timeout(REPLIED, SINGLE_EXCHANGE_TIMEOUT_SECONDS, now);
         }
         let remaining = now.age(self.until());
         if phase == self.phase() && remaining >= lifetime(phase, connection) {
@@ -255,9 +255,9 @@ impl State {
     }
 }
 
-/// Whether a flow has the short timeout until it is more than a request and a reply, as in Linux. A configured
-/// timeout applies from the start.
-const fn is_exchange(connection: &Connection) -> bool {
+/// Whether a datagram flow keeps a short timeout until it has more than one request and one reply, as in Linux. A configured timeout
+/// applies from the start.
+const fn starts_with_short_timeout(connection: &Connection) -> bool {
     matches!(connection.protocol, protocol::UDP | protocol::ICMP | protocol::ICMPV6)
         && connection.idle.0 == IdleTimeout::UDP.0
 }
@@ -271,7 +271,7 @@ const fn lifetime(phase: Phase, connection: &Connection) -> u32 {
     match phase {
         Phase::Open | Phase::ClientDone | Phase::BackendDone => connection.idle.seconds(),
         _ if connection.protocol == protocol::TCP => 60,
-        _ if is_exchange(connection) => EXCHANGE_SECONDS,
+        _ if starts_with_short_timeout(connection) => SINGLE_EXCHANGE_TIMEOUT_SECONDS,
         _ => connection.idle.seconds(),
     }
 }

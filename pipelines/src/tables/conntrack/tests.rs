@@ -35,7 +35,6 @@ fn connection(client: Socket, service: u8, backend: u8) -> Connection {
     }
 }
 
-/// The connection of the tests that need only one.
 fn example() -> Connection {
     connection(socket(5, 1000), 1, 2)
 }
@@ -66,7 +65,6 @@ fn insert_new(table: &Table, connection: Connection, now: Tick) -> Connection {
     inserted
 }
 
-/// Inserts a connection that must be new and keep its port.
 #[track_caller]
 fn insert_unchanged(table: &Table, connection: Connection, now: Tick) {
     assert_eq!(insert_new(table, connection, now), connection);
@@ -204,7 +202,7 @@ fn tcp_lives_for_two_hours_and_a_closed_connection_for_a_minute() {
 }
 
 #[test]
-fn forged_rst_is_undone_and_real_rst_closes() {
+fn connection_survives_a_forged_rst_and_is_closed_by_a_real_one() {
     // A reset, data from the same end, and data from the other end that was in flight.
     for [reset, data, late_data] in
         [[ClientReset, Spoken, Answered], [BackendReset, Answered, Spoken]]
@@ -316,7 +314,7 @@ fn udp_timeouts_are_no_shorter_than_the_kernels() {
 }
 
 #[test]
-fn offload_probe_creates_and_ends_no_entry() {
+fn synthetic_offload_packet_neither_creates_nor_removes_entries() {
     let (table, existing) = (table_with(example()), example());
     let found = || table.find(&existing.request(), Tick(0)).unwrap();
     for (mode, phase) in
@@ -397,7 +395,7 @@ proptest! {
         let mut now = 0;
         for (host, port, service, backend, pause) in steps {
             now += pause;
-            // Three base ports, each with two of its preferred substitutes.
+            // Three client ports, each with two of the ports that it would be remapped to first.
             let port = (1 + port / 3) | ((port % 3) << 14);
             let new = udp(connection(socket(host, port), 100 + service, 200 + backend));
             // Without a reply, an entry lives for 30 s, plus an eighth, plus 1 s.
@@ -438,6 +436,6 @@ fn scans_find_every_entry_and_leave_unused_pages_unallocated() {
     }
     let blocks = file.metadata().unwrap().blocks();
     assert_eq!(table.iter(now).count(), 67);
-    // A group of buckets has two pages more than one of its entries, at most.
+    // A group of buckets touches at most two pages more than a single entry does.
     assert!((file.metadata().unwrap().blocks() - blocks) * 512 <= 67 * 2 * 4096);
 }

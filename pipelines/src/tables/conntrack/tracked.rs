@@ -1,5 +1,5 @@
-//! The addresses whose packets can belong to an entry although no table says so: the client of a
-//! [return path](crate::nat::return_path), an endpoint with SNAT, and the backend of a published port without a VIP.
+//! The addresses whose packets can match a conntrack entry although the configuration does not show it: the client of a [return
+//! path](crate::nat::return_path), an endpoint with SNAT, and the backend of a published port without a VIP.
 //!
 //! Their flows must not be offloaded for all ports. The set is a hash filter with an expiry time per slot, so it can
 //! contain other addresses too. It is in the process's own memory, and is derived again from inherited entries.
@@ -26,7 +26,7 @@ const REFRESH_SECONDS: u32 = 60;
 pub(super) struct TrackedAddresses {
     until: Box<[AtomicU32; 1 << SLOT_BITS]>,
     /// Until when replies between two endpoints may have to return through the host.
-    between_endpoints: AtomicU32,
+    local_return_paths_until: AtomicU32,
     /// The number of times that an address has become tracked.
     generation: AtomicU64,
     backend_ports: Box<PortFilter>,
@@ -38,7 +38,7 @@ impl Default for TrackedAddresses {
     fn default() -> Self {
         Self {
             until: Box::new([const { AtomicU32::new(0) }; _]),
-            between_endpoints: AtomicU32::new(0),
+            local_return_paths_until: AtomicU32::new(0),
             generation: AtomicU64::new(0),
             backend_ports: Box::default(),
             is_complete: AtomicBool::new(false),
@@ -68,7 +68,7 @@ impl TrackedAddresses {
 
     /// Adds the address of a connection that has a packet at `now`.
     pub(super) fn record(&self, connection: &Connection, now: Tick) {
-        // An entry's expiry is rounded up, by less than its timeout.
+        // Twice the timeout is enough, since an entry's expiry is rounded up by less than its timeout.
         let expiry = now.after(2 * connection.idle.seconds());
         let extend = |until: &AtomicU32| {
             until.load(Relaxed) < expiry.0
@@ -76,7 +76,7 @@ impl TrackedAddresses {
         };
         let entry = Entry::of(connection);
         if entry == Some(Entry::Local) {
-            extend(&self.between_endpoints);
+            extend(&self.local_return_paths_until);
         }
         let socket = if entry.is_some() { connection.service } else { connection.backend };
         if extend(self.slot(socket.address, entry.is_some())) {
@@ -98,7 +98,7 @@ impl Table {
         self.tracked.slot(address, false).load(Relaxed) > now.0
     }
 
-    /// Whether an address may be the client of a return path.
+    /// Whether an address may be the client of a connection whose replies must return through a host's kernel.
     #[inline(always)]
     pub(crate) fn has_return_path(&self, address: Address, now: Tick) -> bool {
         self.tracked.slot(address, true).load(Relaxed) > now.0
@@ -107,7 +107,7 @@ impl Table {
     /// Whether a frame between two endpoints may be a reply that has to return through the host.
     #[inline(always)]
     pub(crate) fn has_local_return_paths(&self, now: Tick) -> bool {
-        self.tracked.between_endpoints.load(Relaxed) > now.0
+        self.tracked.local_return_paths_until.load(Relaxed) > now.0
     }
 
     /// A number that grows when an address becomes tracked. It is zero if none ever was.
@@ -116,7 +116,7 @@ impl Table {
         self.tracked.generation.load(Acquire)
     }
 
-    /// The source ports of the packets for which a lookup of a backend's reply can find a live or an ended entry.
+    /// A filter of the backend ports of all DNAT entries, live or ended. A packet from any other source port is not a backend's reply.
     #[inline(always)]
     pub(crate) fn backend_ports(&self) -> &PortFilter {
         let TrackedAddresses { backend_ports, is_complete, .. } = &self.tracked;

@@ -1,4 +1,4 @@
-//! The state words that lookups have seen, by which the flow cache checks that an entry is unchanged.
+//! Snapshots of the conntrack entry states that lookups have seen, with which the flow cache checks that an entry is unchanged.
 
 use std::cell::Cell;
 
@@ -6,7 +6,7 @@ use dataplane::sync::Ordering;
 
 use super::{Found, Hint, LINES, Table};
 
-/// A slot, and its state word at the time of a lookup.
+/// A conntrack slot and its state at the time of a lookup, with which the flow cache detects that the entry has changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(C, packed(4))]
 pub struct Witness {
@@ -19,7 +19,7 @@ impl Witness {
     pub const NONE: Self = Self { slot: Hint::NONE, state: 0 };
 }
 
-/// A worker's lookups in one table.
+/// The number of a worker's lookups in one conntrack table, and the result of the last one.
 #[derive(Clone, Copy, Debug)]
 pub struct Reads {
     /// The number of lookups.
@@ -45,7 +45,7 @@ impl Reads {
 }
 
 impl Table {
-    /// Whether a slot still has that state word.
+    /// Whether a conntrack slot still has the state that an earlier lookup saw.
     #[inline(always)]
     pub fn holds(&self, Witness { slot, state }: Witness) -> bool {
         let (bucket, way) = slot.slot();

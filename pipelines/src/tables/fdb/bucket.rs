@@ -16,11 +16,11 @@ pub(super) const EMPTY: u64 = 0;
 /// The key word of a reusable slot in a bucket that has been full. Like [`RETIRED`], it is no valid [`Key`], since
 /// keys have a segment.
 pub(super) const FREED: u64 = 1;
-/// The key word of a slot that waits for its grace period.
+/// The key word of a removed entry whose slot cannot be reused until its RCU grace period is over.
 pub(super) const RETIRED: u64 = 2;
 
-/// A value word: port (16 bits), generation (16), tick (32); zero is dead. No other value is
-/// zero, since generations are not.
+/// A slot's value: the port (16 bits), its generation (16), and the time last seen (32). Zero marks a deleted (dead) entry; no live value
+/// is zero, since generations never are.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Value(u64);
 
@@ -104,7 +104,7 @@ impl<'a> Slot<'a> {
         Some(Row { key, entry: value.entry()?, seen: value.seen() })
     }
 
-    /// Removes the key of a dead slot. The bucket must be locked, so that no worker revives the slot.
+    /// Removes the key of a deleted entry. The bucket must be locked, so that no worker learns the key into this slot again.
     pub(super) fn retire(self) {
         self.key.store(RETIRED, Ordering::Release);
     }

@@ -75,8 +75,8 @@ impl Table {
     fn move_back(&self, slot: Slot<'_>, original: Value, limit: u32) {
         for _ in 0..moves::MAX_RETRIES {
             let value = slot.value();
-            let is_back = value.entry() == original.entry() || !value.is_alive();
-            if is_back || self.move_entry(slot, value, original, limit) != Learned::Busy {
+            let is_restored = value.entry() == original.entry() || !value.is_alive();
+            if is_restored || self.move_entry(slot, value, original, limit) != Learned::Busy {
                 return;
             }
         }
@@ -126,8 +126,8 @@ impl Table {
         Learned::New
     }
 
-    /// Evicts an entry of the port with the most entries, if that has at least two more than `port`. With only one
-    /// more, two ports would evict each other in turn. One dead slot at a time is enough.
+    /// Evicts an entry of the port with the most entries, if that port has at least two more than `port`. With only one more, two ports
+    /// would evict each other in turn. Nothing is evicted while the buckets have a deleted entry that awaits reuse.
     fn evict(&self, primary: &Line, secondary: &Line, port: PortId) -> Learned {
         let slots = || bucket::slots(primary).chain(bucket::slots(secondary));
         let candidates = slots().map(|slot| (slot, slot.value()));
@@ -139,7 +139,7 @@ impl Table {
             Some((slot, value))
                 if value.is_alive() && self.port_len(value.port()) > self.port_len(port) + 1 =>
             {
-                if self.kill(slot, value) {
+                if self.mark_deleted(slot, value) {
                     Learned::Evicted { from: value.port() }
                 } else {
                     Learned::Busy
@@ -149,13 +149,13 @@ impl Table {
         }
     }
 
-    /// Marks `slot` dead, unless its value is no longer `value`.
-    pub(super) fn kill(&self, slot: Slot<'_>, value: Value) -> bool {
-        let is_killed = slot.replace(value, Value::DEAD);
-        if is_killed {
+    /// Marks the entry in `slot` as deleted, unless its value is no longer `value`.
+    pub(super) fn mark_deleted(&self, slot: Slot<'_>, value: Value) -> bool {
+        let is_deleted = slot.replace(value, Value::DEAD);
+        if is_deleted {
             self.decrement_count(value.port());
         }
-        is_killed
+        is_deleted
     }
 
     /// Increments the entry count of `port`, unless it is at its limit.

@@ -178,8 +178,8 @@ fn loom_swept_entry_is_learned_again() {
     });
 }
 
-/// A worker in the old network: a blue key must return its own value, and only while the port is still in the blue
-/// network.
+/// Looks up a MAC address as a worker with the old tables does: a key of network `BLUE` must return its own value, and only while the port
+/// is still in that network.
 fn look_up_blue(worker: &Subscriber<PortGeneration>, table: &Table) {
     if let Some(entry) = table.lookup(key(BLUE, 1), Tick(9), AGEING) {
         assert_eq!(entry, at(1), "another key's value");
@@ -187,8 +187,7 @@ fn look_up_blue(worker: &Subscriber<PortGeneration>, table: &Table) {
     }
 }
 
-/// Port 1 leaves the blue network and its number is used in the red one, where a red address
-/// takes the blue one's slot.
+/// Port 1 moves from network `BLUE` to network `RED`, where a new MAC address reuses the FDB slot of the old one.
 fn reuse_port_and_slot(publication: &Publication<PortGeneration>, table: &Arc<Table>) {
     let second = PortGeneration::FIRST.next();
     let mut sweeper = Sweeper::new(table.clone());

@@ -111,7 +111,7 @@ impl Key {
         Some(Self((segment.0 as u64) << 48 | mac))
     }
 
-    /// As [`Key::of_word`], for an address that is known to be unicast and a valid segment.
+    /// Like [`Key::of_word`] without its checks: the MAC address must be unicast and the segment valid.
     #[inline(always)]
     pub(crate) const fn of_unicast(segment: SegmentId, mac: u64) -> Self {
         debug_assert!(Self::of_word(segment, mac).is_some());
@@ -135,7 +135,6 @@ impl Key {
         SegmentId((self.0 >> 48) as u16)
     }
 
-    /// The address as [`MacAddr::to_u64`] gives it.
     #[inline(always)]
     pub(crate) const fn mac_word(self) -> u64 {
         self.0 & (u64::MAX >> 16)
@@ -171,7 +170,7 @@ impl PortGeneration {
         self.0.get()
     }
 
-    /// The next generation. It wraps after 65,535 uses, each of which waits for a sweep of the table.
+    /// The next generation. It wraps after 65,535 uses, and each reuse of a port number waits for an ageing sweep of the FDB.
     pub const fn next(self) -> Self {
         match self.0.checked_add(1) {
             Some(number) => Self(number),
@@ -302,7 +301,7 @@ impl Table {
         Ok(Self { lines, seed: [first, second], locks, counts, moves })
     }
 
-    /// See [`SharedLines::collapse`].
+    /// Backs the table with huge pages: see [`SharedLines::collapse`].
     #[cfg(not(loom))]
     pub fn collapse(&self, huge_pages: usize) {
         self.lines.collapse(huge_pages);
@@ -364,7 +363,7 @@ impl Table {
         self.len_below(usize::MAX)
     }
 
-    /// The number of entries on the ports with numbers below `ports`. It takes time in proportion to those.
+    /// The number of entries on the ports with numbers below `ports`. It takes time in proportion to `ports`.
     pub fn len_below(&self, ports: usize) -> usize {
         let counts = self.counts.iter().take(ports).map(|count| count.load(Ordering::Relaxed));
         usize::try_from(counts.sum::<u64>()).unwrap_or(usize::MAX)

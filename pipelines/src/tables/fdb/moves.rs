@@ -105,7 +105,7 @@ impl Moves {
         None
     }
 
-    /// Claims a record for a key's first move, if one is available.
+    /// Allocates a move-tracking record for a MAC address's first move, if one is available.
     fn claim_record(&self, key: Key, hash: u64, from: Entry, now: Tick) {
         let states = self.set(hash).iter().map(|record| (record, record.state()));
         let rank = |&(_, state): &(&Record, State)| match state {

@@ -65,12 +65,12 @@ impl Sweeper {
         self.table.lines.len()
     }
 
-    /// Marks the slot of `row` dead, unless it has been refreshed since.
+    /// Marks the entry `row` as deleted, unless it has been refreshed since it was read.
     fn remove(&self, slot: Slot<'_>, row: &Row) {
-        self.table.kill(slot, Value::new(row.entry, row.seen));
+        self.table.mark_deleted(slot, Value::new(row.entry, row.seen));
     }
 
-    /// Retires the dead slots of the bucket at the cursor. If a worker is inserting there, the
+    /// Removes the keys of the deleted entries in the current bucket, and queues their slots for reuse. If a worker is inserting there, the
     /// next sweep does it.
     fn retire(&self, retired: &mut Retired) {
         let line = &self.table.lines[self.cursor];

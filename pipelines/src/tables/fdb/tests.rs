@@ -44,7 +44,7 @@ fn assert_counted(table: &Table) {
 }
 
 #[test]
-fn only_unicast_macs_in_a_segment_have_keys() {
+fn fdb_key_requires_a_unicast_mac_and_a_valid_segment() {
     let host = MacAddr([2, 0, 0, 0, 0, 1]);
     assert_eq!(Key::new(SegmentId(1), MacAddr::BROADCAST), None);
     assert_eq!(Key::new(SegmentId::NONE, host), None);
@@ -120,7 +120,7 @@ fn flapping_address_is_held_at_its_original_port() {
 }
 
 #[test]
-fn held_address_stays_if_its_original_port_is_full() {
+fn flapping_mac_stays_on_its_current_port_if_its_original_port_is_at_its_limit() {
     let table = table(lines_for(67), 4);
     let fill = |host, port| table.learn(key(host), at(port), Tick(1), 1);
     assert_eq!(fill(1, 1), Learned::New);
@@ -147,14 +147,14 @@ fn relearning_reuses_a_deleted_slot_before_the_sweep() {
     let table = table(1, 2);
     assert_eq!(table.learn(key(1), at(1), Tick(1), 1), Learned::New);
     let slot = bucket::find(&table.lines[0], key(1)).unwrap();
-    assert!(table.kill(slot, slot.value()));
+    assert!(table.mark_deleted(slot, slot.value()));
     assert_eq!((table.lookup(key(1), Tick(1), AGEING), table.len()), (None, 0));
     assert_eq!(table.learn(key(1), at(1), Tick(2), 1), Learned::New);
     assert_eq!((sweep(&table, |_| true), table.len()), (0, 1));
 }
 
 #[test]
-fn slot_is_reused_only_after_recycling() {
+fn slot_of_a_removed_entry_is_reused_only_after_its_grace_period() {
     let table = table(1, 2);
     for host in 0..4 {
         assert_eq!(table.learn(key(host), at(0), Tick(1), NO_LIMIT), Learned::New);
@@ -169,7 +169,7 @@ fn slot_is_reused_only_after_recycling() {
 }
 
 #[test]
-fn eviction_needs_a_port_with_two_more_entries() {
+fn full_bucket_evicts_only_from_a_port_with_at_least_two_more_entries() {
     let table = table(1, 3);
     for (host, port) in [(0, 0), (1, 0), (2, 0), (3, 1)] {
         assert_eq!(table.learn(key(host), at(port), Tick(1), NO_LIMIT), Learned::New);
@@ -315,7 +315,7 @@ impl Model {
         self.learned.insert(host, (entry, self.now));
     }
 
-    /// Checks that exactly one address is gone, from a port that had at least two more than the learning port.
+    /// Checks that exactly one address was evicted, from a port that had at least two more entries than the learning port.
     fn evicted(&mut self, from: PortId, other: u32) {
         assert!(self.table.port_len(from) > other);
         let keys: Vec<_> = self.table.iter().map(|row| row.key).collect();

@@ -23,18 +23,19 @@ const LANES: u32 = 16;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Compact {
     rankings: Arc<[Ranking]>,
-    /// The sorted slots that the formula gets wrong. Each word has a slot, and in its lowest bits the index of the owner's ranking.
+    /// The sorted slots for which the formula picks the wrong backend. Each word has the slot, and in its lowest bits the index of the
+    /// right backend.
     exceptions: Arc<[u32]>,
 }
 
-/// The inverse of a [`Permutation`].
+/// The inverse of a backend's [`Permutation`]: it gives each slot's rank in that backend's order of preference.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Ranking {
     number: u16,
-    /// The rank of slot 0, and what each further slot adds to it.
+    /// The rank of slot 0; `step` is what each further slot adds to the rank.
     first: u32,
     step: u32,
-    /// The lightest weight divided by its own, in 2^16ths. `None` if all weights are equal.
+    /// The smallest weight of all backends divided by this backend's, in 16.16 fixed point. `None` if all weights are equal.
     inverse_weight: Option<u32>,
 }
 
@@ -86,7 +87,8 @@ impl Ranking {
         (self.first + multiply(slot, self.step)) % SIZE
     }
 
-    /// The estimated time at which it reaches a rank, with `index` in the lowest bits. Below 2^31.
+    /// The estimated time at which this backend reaches `rank` while the table is filled, with `index` in the lowest bits. It is below
+    /// 2^31.
     #[inline(always)]
     fn arrival(self, rank: u32, index: u32) -> u32 {
         let time = self.inverse_weight.map_or(rank, |inverse_weight| {
@@ -97,7 +99,7 @@ impl Ranking {
     }
 }
 
-/// The slots whose owners are not the first to arrive by the formula.
+/// The slots whose backend in the filled table differs from the one that the formula predicts.
 fn exceptions(rankings: &[Ranking], owners: &[u16]) -> Vec<u32> {
     let mut earliest_times = vec![i32::MAX; RING_SIZE.next_multiple_of(LANES as usize)];
     for (index, ranking) in (0..).zip(rankings) {
@@ -136,18 +138,18 @@ const fn index_in(word: u32) -> usize {
     word as usize % MAX_CANDIDATES
 }
 
-/// The product modulo the ring's size.
+/// The product modulo the Maglev table's size.
 #[inline(always)]
 fn multiply(a: u32, b: u32) -> u32 {
     u32::try_from(u64::from(a) * u64::from(b) % u64::from(SIZE)).unwrap_or_default()
 }
 
-/// The inverse modulo the ring's size: by Fermat's little theorem, `x` to the power of 2^16 - 1.
+/// The inverse modulo the Maglev table's size: by Fermat's little theorem, `x` to the power of 2^16 - 1.
 fn inverse(x: u32) -> u32 {
     (1..16).fold(x, |power, _| multiply(multiply(power, power), x))
 }
 
-/// The binary logarithm in 2^16ths, within about 10 of them: linear between powers of two, with a polynomial correction.
+/// The binary logarithm in 16.16 fixed point, with an error of about 10 units: linear between powers of two, with a polynomial correction.
 #[inline(always)]
 fn log2(x: u32) -> u64 {
     const ONE: u64 = 1 << 16;

@@ -60,7 +60,6 @@ pub struct Rule {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Ranges(Vec<(u128, u128)>);
 
-/// The range of IPv4-mapped addresses.
 const MAPPED_RANGE: (u128, u128) = (0xffff_0000_0000, 0xffff_ffff_ffff);
 
 impl Ranges {
@@ -122,11 +121,10 @@ impl Flow {
     }
 }
 
-/// A compiled ACL. Equal rule lists have the same [edition](Rules::edition).
+/// A compiled ACL. Equal rule lists have the same [hash](Rules::edition).
 pub struct Rules {
     rules: Vec<Rule>,
     edition: u64,
-    /// The hit count of each rule.
     hits: Box<[AtomicU64]>,
     /// Bitmaps of [`CHUNK`] rules each. The first one is empty.
     chunks: Vec<Chunk>,
@@ -140,7 +138,7 @@ pub struct Rules {
 const CHUNK: usize = 512;
 type Chunk = [u64; CHUNK / 64];
 
-/// One dimension: the start of each range, and its chunk indices.
+/// The lookup table for one match field: the start of each value range, and the indices of that range's rule bitmaps.
 #[derive(Debug, Default)]
 struct Dimension {
     starts: Vec<u128>,
@@ -230,7 +228,7 @@ impl Rules {
 }
 
 impl Dimension {
-    /// The chunks of the range that a value is in.
+    /// The indices of the rule bitmaps for the range that contains `value`.
     fn row(&self, value: u128) -> Option<&[u32]> {
         let range = self.starts.partition_point(|start| *start <= value).checked_sub(1)?;
         let width = self.chunks.len() / self.starts.len();
@@ -254,10 +252,8 @@ fn kinds(rule: &Rule) -> Vec<(u128, u128)> {
     }
 }
 
-/// Builds dimension tables that share their chunks.
 struct DimensionBuilder {
     chunks: Vec<Chunk>,
-    /// The index of each distinct chunk.
     chunk_indices: HashMap<Chunk, u32>,
     /// Chunks per range.
     width: usize,
@@ -286,7 +282,7 @@ impl DimensionBuilder {
                 table.chunks.extend_from_slice(&row);
                 table.starts.push(start);
             }
-            // Each edge toggles its rule's bit.
+            // Each range boundary toggles its rule's bit.
             for (_, rule) in edges {
                 bits[rule / CHUNK][rule % CHUNK / 64] ^= 1 << (rule % 64);
             }
@@ -301,7 +297,7 @@ impl DimensionBuilder {
     fn chunk_index(&mut self, chunk: Chunk) -> u32 {
         *self.chunk_indices.entry(chunk).or_insert_with(|| {
             self.chunks.push(chunk);
-            // Each chunk comes from an edge, and a rule's range has at most four.
+            // The index fits: each bitmap comes from a range boundary, and a rule's range has at most four.
             u32::try_from(self.chunks.len() - 1).unwrap_or(0)
         })
     }

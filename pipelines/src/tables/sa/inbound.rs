@@ -75,7 +75,7 @@ impl Inbound {
         self.window.top()
     }
 
-    /// Exports the owner, the counters and the window, for a successor with the same key.
+    /// Exports the owner, the counters and the window, for the SA with the same key that takes over in a hot restart.
     pub fn progress(&self) -> Vec<u64> {
         let counts = [self.owner.load(Relaxed).into(), self.packets(), self.bytes()];
         counts.into_iter().chain(self.window.words()).collect()

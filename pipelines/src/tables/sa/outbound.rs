@@ -92,8 +92,8 @@ impl Outbound {
         self.first_iv
     }
 
-    /// Exports the packet and byte counts for one successor with the same key. This SA is then exhausted, so that no
-    /// sequence number is used twice. No worker may be encrypting.
+    /// Exports the packet and byte counts for the one SA with the same key that takes over in a hot restart. This SA is then exhausted, so
+    /// that no sequence number is used twice. No worker may be encrypting.
     #[must_use = "the key cannot be used again without these counts"]
     pub fn give_away(&self) -> [u64; 2] {
         let counts = [self.sealed.read(), self.bytes.read()];
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn handed_over_sa_is_exhausted_and_its_successor_continues() {
+    fn exported_sa_stops_sending_and_the_importing_sa_continues_its_sequence() {
         let (old, new) = (outbound(5), outbound(5));
         assert_eq!(old.take_number(67), Some((1, 5)));
         new.take_over(old.give_away());

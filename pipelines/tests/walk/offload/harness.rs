@@ -9,14 +9,16 @@ use pipelines::tables::conntrack;
 
 use crate::prelude::*;
 
-/// A test run has the loopback device, whose index is 1. So each program stands for one port.
+/// `BPF_PROG_TEST_RUN` always uses the loopback device, whose index is 1, so the test tells ports apart by using a different program for
+/// each.
 const HOOKS: [Hook; 2] = [Hook::Veth, Hook::HostLink];
 const DEVICES: [DeviceId; 3] = [DeviceId::private(1), DeviceId::on_host(1), DeviceId::private(67)];
 
-/// The sweeper's clock starts far ahead of the kernel's, so its lease never ends.
+/// The sweeper's clock starts far ahead of the kernel's, so that the kernel never stops forwarding for lack of sweeps.
 const CLOCK: u64 = 1 << 62;
 
-/// Ports 0 and 1 send through the programs, and port 2 can receive from them. As a trunk, port 1 is a parent.
+/// The test switch with flow offload. Ports 0 and 1 send through the tc programs, and port 2 can receive from them. If port 1 is a trunk,
+/// it acts as a parent device.
 pub(super) struct Offloaded {
     pub(super) bench: Bench,
     pub(super) programs: Programs,
@@ -29,7 +31,7 @@ impl Offloaded {
         Self::over(bench, Programs::load(None, 0x9e37_79b9_7f4a_7c15).unwrap())
     }
 
-    /// Starts as a new process does, with these programs and their flows.
+    /// Starts offload as a new process does after a restart, over existing tc programs and their flows.
     pub(super) fn over(mut bench: Bench, programs: Programs) -> Self {
         let tables = bench.tables();
         let device = |(port, id)| {
@@ -83,7 +85,7 @@ impl Offloaded {
         scope
     }
 
-    /// Continues as a new process does: with the flows in the kernel, and copies of the conntrack tables.
+    /// Simulates a restart, which keeps the flows in the kernel and copies the conntrack tables.
     pub(super) fn restart(&mut self) {
         let now = self.bench.now().tick();
         let WorkerState { connections, flows, .. } = self.bench.switch().state();
@@ -107,14 +109,14 @@ impl Offloaded {
         self.sweeper.set_conntrack(tables);
     }
 
-    /// Continues as on a kernel whose programs cannot validate partial checksums.
+    /// Simulates a kernel whose tc programs cannot validate partial checksums.
     pub(super) fn disable_checksum_validation(&mut self) {
         self.sweeper.set_devices(Arc::new(Devices::new(self.sweeper.devices().rows().to_vec())));
         self.revalidate();
     }
 
-    /// Opens or closes port 1 to offload, as a rate limit does.
-    pub(super) fn set_open(&mut self, is_open: bool) {
+    /// Enables or disables offload on port 1, as removing or setting a rate limit does.
+    pub(super) fn set_offload_enabled(&mut self, is_open: bool) {
         self.sweeper.replay(&Scope::ALL, &self.bench.tables(), self.bench.now());
         let mut rows = self.sweeper.devices().rows().to_vec();
         rows[1].is_open = is_open;
@@ -146,7 +148,6 @@ impl Offloaded {
         self.programs.table().entries().filter(Entry::is_live).count()
     }
 
-    /// The phases of the connections to services.
     pub(super) fn phases(&mut self) -> Vec<Phase> {
         let now = self.bench.now().tick();
         self.bench.switch().state().connections.iter(now).map(|(_, phase)| phase).collect()
@@ -162,7 +163,7 @@ impl Offloaded {
     }
 }
 
-/// Gives the worker an installer, and returns a sweeper.
+/// Enables flow offload in the worker, and returns the sweeper that expires and revalidates its flows.
 fn start(bench: &mut Bench, programs: &Programs, devices: Arc<Devices>) -> Sweeper {
     let mut pools = Arena::create(Geometry { owners: 2, small: 1, runs: 1 }).unwrap();
     let mut prober = || Prober::new(pools.remove(0));

@@ -1,4 +1,4 @@
-//! How long flows stay without packets.
+//! How long offloaded flows stay in the kernel without packets.
 
 use dataplane::flows::SLOTS;
 
@@ -25,7 +25,7 @@ fn an_idle_connection_stays_offloaded_until_shortly_before_its_entry_expires() {
 }
 
 #[test]
-fn a_half_open_connection_leaves_after_three_seconds() {
+fn half_open_connection_stops_being_offloaded_after_three_idle_seconds() {
     let mut offloaded = Offloaded::new(with_backends(&[(1, 1)]));
     assert!(!offloaded.send(0, &request(SYN)) && offloaded.send(1, &reply(SYN | ACK)));
     pause(&mut offloaded, 3);

@@ -18,7 +18,7 @@ use harness::Offloaded;
 const SWEEP_INTERVAL: Duration = Duration::from_millis(200);
 
 #[test]
-fn one_offloaded_flow_covers_all_connections_between_plain_endpoints() {
+fn one_offloaded_flow_covers_all_connections_between_endpoints_without_nat_or_acls() {
     // The network has a service, with another endpoint as its backend.
     let mut offloaded = Offloaded::new(with_backends(&[(2, 1)]));
     assert!(!offloaded.send(0, &direct(0, 40_000, SYN)));
@@ -54,7 +54,7 @@ fn a_bad_header_checksum_is_not_routed_in_an_offloaded_flow() {
 }
 
 #[test]
-fn new_backends_reply_is_translated_before_revalidation() {
+fn reply_of_a_newly_added_backend_is_translated_before_flows_are_revalidated() {
     let mut offloaded = Offloaded::new(with_backends(&[(2, 1)]));
     assert!(!offloaded.send(1, &direct(1, 40_000, ACK)));
     offloaded.change_without_revocation(|tables| {
@@ -86,7 +86,7 @@ fn forged_rst_and_second_syn_ack_act_as_without_offload() {
 }
 
 #[test]
-fn every_order_of_handshake_packets_gives_the_phase_that_workers_would() {
+fn handshake_packets_in_any_order_give_the_same_conntrack_state_as_without_offload() {
     let packets = [(0, request(SYN)), (0, request(ACK)), (0, request(FIN | ACK))];
     let replies = [(1, reply(SYN | ACK)), (1, reply(ACK)), (1, reply(FIN | ACK))];
     let (packets, mut offloaded) = ([packets, replies].concat(), connected());
@@ -165,15 +165,15 @@ fn offloaded_packet_does_not_overtake_a_queued_one() {
 fn packets_on_the_fast_path_do_not_delay_later_offload() {
     let mut offloaded = Offloaded::new(with_backends(&[(1, 1)]));
     let frame = direct(0, 40_000, ACK);
-    offloaded.set_open(false);
+    offloaded.set_offload_enabled(false);
     assert!((0..67).all(|_| !offloaded.send(0, &frame)));
     assert_eq!((offloaded.bench.switch().fast_path_packets(), offloaded.flows()), (67, 0));
-    offloaded.set_open(true);
+    offloaded.set_offload_enabled(true);
     assert!(!offloaded.send(0, &frame) && offloaded.send(0, &frame));
 }
 
 #[test]
-fn packet_lost_before_the_worker_delays_offload_by_two_seconds_at_most() {
+fn packet_lost_between_kernel_and_worker_delays_offload_by_at_most_two_seconds() {
     let (mut offloaded, frame) = (Offloaded::new(Bench::new()), direct(0, 40_000, ACK));
     assert_eq!(offloaded.run(0, &frame), None);
     for _ in 0..2 {
@@ -199,7 +199,7 @@ fn a_scan_evicts_no_flow_and_leaves_room_for_other_ports() {
 }
 
 #[test]
-fn tracing_and_lease_expiry_stop_kernel_offload() {
+fn kernel_offload_stops_during_tracing_and_when_the_daemon_stops_renewing_it() {
     let (mut offloaded, frame) = (Offloaded::new(Bench::new()), direct(0, 40_000, ACK));
     assert!(!offloaded.send(0, &frame) && offloaded.send(0, &frame));
     offloaded.programs.table().lease(Nanos(1));
@@ -232,7 +232,7 @@ fn a_reply_with_another_dscp_is_translated() {
 }
 
 #[test]
-fn a_new_acl_stops_the_earlier_clients_of_a_udp_server() {
+fn a_new_acl_blocks_existing_offloaded_flows_to_a_udp_server() {
     let mut offloaded = Offloaded::new(Bench::with(|tables| set_acl(tables, 0, &[ANY])));
     let ends = [(ip_of(0, false), 40_000), (ip_of(1, false), 53)];
     let query = segment([mac(0), mac(1)], ends, None, 7);
@@ -268,12 +268,10 @@ fn with_backends(backends: &[(u8, u16)]) -> Bench {
     Bench::with(|tables| set_services(tables, [service(VIPS[0], TCP, backends)]))
 }
 
-/// A segment from port 0 to the service.
 fn request(flags: u8) -> Vec<u8> {
     segment([mac(0), GATEWAY], [(ip_of(0, false), 40_000), (ip(VIPS[0]), 80)], Some(flags), 0)
 }
 
-/// A segment from the backend at port 1 to the client.
 fn reply(flags: u8) -> Vec<u8> {
     segment([mac(1), mac(0)], [(ip_of(1, false), 8080), (ip_of(0, false), 40_000)], Some(flags), 0)
 }

@@ -1,4 +1,4 @@
-//! Flows to and from a host that the FDB has learned behind a parent.
+//! Offloaded flows to and from a host whose MAC address was learned on a parent (uplink) device.
 
 use pipelines::tables::trunk::Tagging;
 
@@ -24,7 +24,7 @@ fn connected() -> (Offloaded, Vec<u8>, Vec<u8>) {
 }
 
 #[test]
-fn offloaded_packets_refresh_the_fdb_and_flows_end_with_the_entry() {
+fn offloaded_packets_refresh_the_fdb_and_flows_end_when_the_mac_ages_out() {
     let (mut offloaded, inbound, outbound) = connected();
     for _ in 0..2 * AGEING {
         assert!(offloaded.send(1, &inbound));
@@ -50,7 +50,7 @@ fn an_idle_connection_does_not_refresh_the_fdb() {
 }
 
 #[test]
-fn mac_move_revokes_flows_and_is_not_undone() {
+fn mac_move_revokes_offloaded_flows_and_they_do_not_move_the_mac_back() {
     let (mut offloaded, inbound, outbound) = connected();
     offloaded.bench.send(4, &inbound);
     offloaded.sweep_after(SWEEP_INTERVAL);

@@ -1,4 +1,4 @@
-//! Revalidating the scope of a change revokes the same flows as revalidating all of them.
+//! Checks that revalidating only the flows that a table change can affect revokes the same flows as revalidating all of them.
 
 use dataplane::flows::Entry;
 use pipelines::tables::fdb::Key;
@@ -18,7 +18,8 @@ const HOST_PORT: u8 = 2;
 /// Two local endpoints, and one on each peer.
 const ENDPOINTS: [u8; 4] = [0, 1, 70, 71];
 
-/// A change of one row, often one that the control plane would not make alone. The number is an endpoint.
+/// A named change to one table row, often one that the control plane would not make alone. The function's second argument selects an
+/// endpoint.
 type Change = (&'static str, fn(&mut Tables, u8));
 
 const CHANGES: &[Change] = &[
@@ -73,7 +74,7 @@ const CHANGES: &[Change] = &[
 ];
 
 #[test]
-fn a_scope_has_every_flow_that_a_change_revokes() {
+fn partial_revalidation_revokes_the_same_flows_as_full_revalidation() {
     let single_changes: Vec<_> =
         CHANGES.iter().flat_map(|change| ENDPOINTS.map(|host| (change, host))).collect();
     let random = samples(vec(select(single_changes.clone()), 2..4)).take(67);
@@ -100,9 +101,9 @@ fn a_scope_has_every_flow_that_a_change_revokes() {
     assert_eq!(names.find(|name| !effective_changes.contains(name)), None);
 }
 
-/// A flow that is idle for a second is revoked by any change whose scope includes it.
+/// A flow that has been idle for a second is revoked by any table change that can affect it.
 #[test]
-fn a_change_leaves_the_flows_of_other_endpoints_alone() {
+fn table_change_keeps_the_offloaded_flows_of_unaffected_endpoints() {
     let mut offloaded = Offloaded::new(with_backends(&[(2, 1)]));
     offloaded.change(|tables| set_acl(tables, 0, &[ANY]));
     (0..3).for_each(|_| _ = offloaded.send(0, &direct(0, 40_000, ACK)));
@@ -119,7 +120,7 @@ fn a_change_leaves_the_flows_of_other_endpoints_alone() {
     assert_eq!(offloaded.flows(), 0);
 }
 
-/// Opens connections, makes a change, and checks its scope. Returns whether it has revoked a flow.
+/// Opens connections, changes the tables, and checks that partial revalidation misses no flow. Returns whether a flow was revoked.
 fn revokes(
     offloaded: &mut Offloaded,
     round: u16,
@@ -154,7 +155,7 @@ fn connect(bench: &mut Bench, client_port: u16) {
         (HOST_PORT, [GATEWAY, mac(1)], [(CLIENT.0, client_port), socket(1, 443)]),
         (HOST_PORT, [GATEWAY, mac(0)], [socket(71, client_port), socket(0, 444)]),
     ];
-    // A return path keeps endpoint 0 from having flows for any ports.
+    // A connection whose replies must return through the kernel keeps endpoint 0 from having port-wildcard flows.
     if client_port % 2 == 1 {
         requests.push((HOST_PORT, [GATEWAY, mac(1)], [socket(0, client_port), socket(1, 444)]));
     }

@@ -27,11 +27,11 @@ enum Step {
     /// Long pauses let flows and entries expire.
     Pause(Duration),
     Restart,
-    /// Whether port 1 may have flows. Without them, its packets take the fast path and the cache.
+    /// Whether offload is enabled on port 1. Without it, the port's packets take the fast path and the flow cache.
     Open(bool),
 }
 
-struct Pair {
+struct SwitchPair {
     offloaded: Offloaded,
     plain: Bench,
     initial_tables: [Arc<Tables>; 2],
@@ -44,7 +44,8 @@ struct Pair {
 fn offload_changes_neither_packets_nor_conntrack() {
     let (offloaded, plain) = (Offloaded::new(bench()), bench());
     let initial_tables = [offloaded.bench.tables(), plain.tables()];
-    let mut pair = Pair { offloaded, plain, initial_tables, requests: Default::default(), hits: 0 };
+    let mut pair =
+        SwitchPair { offloaded, plain, initial_tables, requests: Default::default(), hits: 0 };
     let history: Vec<_> = samples(steps()).take(STEPS).collect();
     for (number, step) in history.iter().enumerate() {
         if let Err(difference) = pair.step(*step) {
@@ -67,7 +68,7 @@ fn bench() -> Bench {
     bench
 }
 
-impl Pair {
+impl SwitchPair {
     fn step(&mut self, step: Step) -> Result<(), String> {
         match step {
             Step::Packet { connection, is_reply, flags, class } => {
@@ -88,12 +89,12 @@ impl Pair {
                 self.plain.change(|tables| change.apply(tables, &self.initial_tables[1]));
                 let (tables, now) = (self.plain.tables(), self.plain.now().tick());
                 self.plain.switch().state().connections.abort(now, |entry| tables.serves(entry));
-                // The flows that the change does not affect keep their events until the next sweep.
+                // Flows that the change does not affect report their TCP events to conntrack only at the next sweep.
                 self.offloaded.sweep_after(Duration::ZERO);
             }
             Step::Pause(time) => {
                 self.offloaded.sweep_after(Duration::ZERO);
-                // After 20 sweeps without a packet, a connection's flow has ended or has a forecast.
+                // After 20 sweeps without a packet, a connection's flow has either expired or had its lifetime extended.
                 let mut remaining = time;
                 for sweep in 0..=20 {
                     let interval =
@@ -107,7 +108,7 @@ impl Pair {
                 }
             }
             Step::Restart => self.offloaded.restart(),
-            Step::Open(is_open) => self.offloaded.set_open(is_open),
+            Step::Open(is_open) => self.offloaded.set_offload_enabled(is_open),
         }
         let [offloaded, plain] = [&mut self.offloaded.bench, &mut self.plain].map(conntrack);
         let differences = offloaded.symmetric_difference(&plain);

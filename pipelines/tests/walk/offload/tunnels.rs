@@ -1,4 +1,5 @@
-//! Flows to and from peers. A test run has no tunnel key, so those from peers are read from the table.
+//! Offloaded flows to and from peers. `BPF_PROG_TEST_RUN` cannot supply tunnel metadata, so flows from peers are checked by reading the
+//! flow table.
 
 use dataplane::flows::Entry;
 
@@ -41,7 +42,7 @@ fn encryption_a_removed_peer_and_a_new_vni_revoke_both_directions() {
 }
 
 #[test]
-fn an_encrypted_network_and_a_spoofing_peer_get_no_flow() {
+fn encrypted_and_spoofed_tunnel_traffic_is_not_offloaded() {
     let mut offloaded = with_both_directions(encrypt);
     assert_eq!(offloaded.flows(), 0);
     offloaded.change(overlay_over_v4);
@@ -50,7 +51,7 @@ fn an_encrypted_network_and_a_spoofing_peer_get_no_flow() {
 }
 
 #[test]
-fn a_sender_with_an_acl_has_a_flow_only_if_checksums_are_validated() {
+fn sender_with_an_acl_is_offloaded_only_if_the_kernel_validates_checksums() {
     let mut offloaded = with_both_directions(|tables| set_acl(tables, 0, &[ANY]));
     assert!(offloaded.send(0, &frame([0, 70], 0)));
     offloaded.disable_checksum_validation();

@@ -8,7 +8,7 @@ use super::{ClientKey, POLL_BUDGET, Recipient, Server, SocketKind};
 use crate::dns::connection_limit::{ConnectionLimit, Usage};
 use crate::dns::tcp_framing::DnsConnection;
 
-/// The limits on connections: of all containers together, and of each.
+/// The limits on open TCP connections, in total and per container.
 const CONNECTION_LIMIT: ConnectionLimit = ConnectionLimit { total: 512, per_client: 32 };
 /// Time allowed for the next complete query (RFC 7766, 6.2.3 suggests seconds).
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -16,7 +16,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct ClientConnection {
     container: usize,
     connection: DnsConnection,
-    /// The number of unanswered queries.
     in_flight: usize,
     /// When the connection was accepted or its last complete query arrived.
     active_at: Duration,

@@ -14,8 +14,8 @@ use crate::dns::message::Response;
 use crate::dns::upstream::UpstreamKey;
 
 impl Server {
-    /// The upstreams of a network that names none: for a query to a gateway, the host's name server
-    /// at that address if there is one; otherwise the resolvers of `resolv.conf`.
+    /// The upstreams of a network without configured upstreams: for a query to a gateway, the host's name server at that address if there
+    /// is one; otherwise the resolvers of `resolv.conf`.
     pub(super) fn default_upstreams(
         &mut self,
         client: ClientKey,
@@ -69,7 +69,7 @@ impl Server {
         messages.retain(|(upstream, address, message)| {
             self.sockets.send((query_id, *upstream), *address, message, registry).is_err()
         });
-        // After all sends, because a failure can start the next upstream or end the query.
+        // Failures are handled after all sends, because a failure can start the next upstream or end the query.
         for (upstream, ..) in messages {
             self.fail((query_id, upstream));
         }
@@ -89,7 +89,7 @@ impl Server {
         self.handle_outcome(key, outcome);
     }
 
-    /// Sends a query to the upstream that was started last, unless that has been done.
+    /// Fails over: sends the query to the most recently started upstream, unless it has already been sent there.
     fn fail_over(&mut self, query_id: u64) {
         let last_upstream = self.forwarder.messages(query_id).pop().map(|(upstream, ..)| upstream);
         if last_upstream.is_some_and(|upstream| !self.sockets.contains((query_id, upstream))) {

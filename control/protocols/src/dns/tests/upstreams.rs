@@ -36,7 +36,7 @@ impl Lookup {
         self.forwarder.ask(key, &request, (client, client), &mut || ids.next().unwrap(), self.now)
     }
 
-    /// The pending upstreams after all timers up to this time.
+    /// Runs all timers up to this time, and returns the upstreams whose responses are awaited.
     fn pending_at(&mut self, millis: u64) -> Vec<usize> {
         self.now = Duration::from_millis(millis);
         while let Some(due) = self.forwarder.due().filter(|due| *due <= self.now) {
@@ -118,8 +118,9 @@ fn first_valid_response_answers_all_waiters_and_is_cached() {
 }
 
 #[test]
-fn cache_ttl_is_the_records_or_the_soa_minimum_and_short_for_a_fallback_upstream() {
-    // The upstream that responds, whether the first has failed, the response, seconds in the cache.
+fn cache_ttl_follows_record_ttl_or_soa_minimum_and_is_capped_for_fallback_upstreams() {
+    // Each case has the responding upstream, whether the first upstream has failed, the response, and the expected cache lifetime in
+    // seconds.
     for case @ (upstream, has_failed, code, seconds) in [
         (0, false, NoError, 67),
         (0, false, NXDomain, 67),
@@ -157,7 +158,7 @@ fn truncated_response_is_retried_over_tcp() {
     assert!(matches!(lookup.forwarder.hear(1, 0, (&complete, true), SECOND), Over(..)));
 }
 
-/// The first error without EDNS triggers one retry; later responses count normally.
+/// Only the first FORMERR or NOTIMP triggers a retry without EDNS; later errors count as failures of the upstream.
 #[test]
 fn upstream_without_edns_is_retried_without_it() {
     for code in [FormErr, NotImp] {

@@ -41,9 +41,9 @@ impl Network {
     ) -> Option<()> {
         let udp = UdpPacket::new_checked(info.payload).ok()?;
         let ipv4 = Ipv4Packet::new_unchecked(frame.get(ethernet::HEADER_LEN..)?);
-        let is_intact = (gateway.is_ipv6() || ipv4.verify_checksum())
+        let has_valid_checksums = (gateway.is_ipv6() || ipv4.verify_checksum())
             && udp.verify_checksum(&client.ip().into(), &gateway.ip().into());
-        if client.port() == 0 || !is_intact {
+        if client.port() == 0 || !has_valid_checksums {
             return None;
         }
         let headers_len = u16::try_from(udp::headers_len(gateway)).ok()?;

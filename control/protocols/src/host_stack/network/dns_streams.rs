@@ -30,7 +30,6 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Sizes of a socket's receive and send buffers.
 const BUFFER_SIZES: (usize, usize) = (1024, 8192);
 const MAX_QUERY_BYTES: usize = 4096;
-/// Response bytes buffered for a client that does not read.
 const MAX_UNSENT_BYTES: usize = 256 << 10;
 
 #[derive(Default)]
@@ -46,7 +45,6 @@ struct Stream {
     gateway: SocketAddr,
     decoder: FrameDecoder,
     unsent: Vec<u8>,
-    /// The number of unanswered queries.
     in_flight: usize,
     is_established: bool,
     active_at: Duration,
@@ -73,8 +71,9 @@ impl Streams {
     ) {
         let is_syn = frame.class == Class::Tcp
             && TcpPacket::new_checked(frame.payload).is_ok_and(|tcp| tcp.syn() && !tcp.ack());
-        let is_same = |stream: &Stream| (stream.client, stream.gateway) == (client, gateway);
-        if !is_syn || self.open.iter().any(is_same) {
+        let is_same_connection =
+            |stream: &Stream| (stream.client, stream.gateway) == (client, gateway);
+        if !is_syn || self.open.iter().any(is_same_connection) {
             return;
         }
         let usages = self.open.iter().map(|stream| (stream.socket, stream.usage()));

@@ -36,7 +36,7 @@ const STATUS_LINE_LEN: usize = 12;
 pub struct HealthWatch {
     /// The service's name.
     pub service: String,
-    /// The backends, each with its state until the first result.
+    /// The backends, each with whether it counts as up until its first check completes.
     pub targets: Vec<(Target, bool)>,
     /// The channel for the results.
     pub findings: CheckResults,
@@ -52,10 +52,9 @@ pub(super) struct Probes {
     /// Whether packets have arrived since the probes were last polled.
     pub(super) has_input: bool,
     results: CheckResults,
-    /// The number of the most recently added backend.
     last_backend: u32,
-    /// The offset of the last probe's source port.
-    port: u16,
+    /// The last probe's source port, as an offset from the start of [`SNAT_PORTS`].
+    source_port_offset: u16,
 }
 
 /// A backend under health checks, with its state and the last reported result.
@@ -66,7 +65,6 @@ struct CheckedBackend {
     reported: Option<CheckResult>,
 }
 
-/// One health check in progress.
 struct Probe {
     backend: u32,
     socket: SocketHandle,
@@ -88,7 +86,6 @@ struct PuntLoad {
 }
 
 impl Network {
-    /// Replaces the checked backends of a service.
     pub(in crate::host_stack) fn watch(&mut self, watch: HealthWatch, now: Nanos) {
         self.probes.watch(watch, now.into());
     }
@@ -108,13 +105,13 @@ impl Network {
         }
         let (probes, load) = (&mut self.probes, PuntLoad::of(&self.counters));
         let due_backends = probes.take_due(time, &self.config.addresses);
-        let hint = |(backend, local): &(u32, IpAddr)| {
+        let build_neighbor_hint = |(backend, local): &(u32, IpAddr)| {
             let target = &probes.backends.get(backend)?.target;
-            // A UDP backend need not reply, so it must at least answer ARP or ND: give it no hint.
+            // A UDP backend need not reply, so it must at least answer ARP or ND: do not prime the neighbour cache for it.
             let mac = (target.rule.check != Check::Udp).then_some(target.mac);
             neighbor_hint((mac?, target.at.ip()), (self.config.mac, *local))
         };
-        let hints: Vec<_> = due_backends.iter().filter_map(hint).collect();
+        let hints: Vec<_> = due_backends.iter().filter_map(build_neighbor_hint).collect();
         let mut phy = output.phy(self.port, &self.config, &self.counters);
         let ip_stack =
             self.ip_stack.get_or_insert_with(|| IpStack::new(&self.config, &mut phy, instant));
@@ -226,8 +223,8 @@ impl Probes {
 
     /// The next source port. A port's earlier probe has ended by the time it is reused.
     fn next_port(&mut self) -> u16 {
-        self.port = (self.port + 1) % SOURCE_PORT_COUNT;
-        SNAT_PORTS.start() + self.port
+        self.source_port_offset = (self.source_port_offset + 1) % SOURCE_PORT_COUNT;
+        SNAT_PORTS.start() + self.source_port_offset
     }
 
     /// Collects the results of open probes, and removes finished ones.
@@ -273,7 +270,6 @@ impl CheckedBackend {
 }
 
 impl Probe {
-    /// The probe's outcome, once it is known.
     fn outcome(
         &mut self,
         check: &Check,

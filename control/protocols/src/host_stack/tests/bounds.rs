@@ -11,7 +11,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
 
-use super::{Command, FROM, GATEWAY, Rig, frames};
+use super::{Command, GATEWAY, INGRESS_PORT, Rig, frames};
 
 const OTHER_GATEWAY: PortId = PortId(9);
 
@@ -34,7 +34,7 @@ fn flood_of_one_class_or_network_does_not_starve_others() {
 }
 
 #[test]
-fn igmp_reports_reach_control_until_the_ring_is_full_and_corrupt_ones_are_dropped() {
+fn igmp_reports_reach_the_control_thread_unless_corrupt_or_the_queue_is_full() {
     let mut rig = Rig::new();
     let mut frame = frames::membership();
     for _ in 0..1031 {
@@ -42,7 +42,10 @@ fn igmp_reports_reach_control_until_the_ring_is_full_and_corrupt_ones_are_droppe
         rig.stack.poll_once(rig.now);
     }
     let events = std::iter::from_fn(|| rig.memberships.pop().ok());
-    assert_eq!(events.filter(|event| (event.host, event.from) == (GATEWAY, FROM)).count(), 1024);
+    assert_eq!(
+        events.filter(|event| (event.host, event.from) == (GATEWAY, INGRESS_PORT)).count(),
+        1024
+    );
     assert_eq!(rig.dropped(dataplane::drops::NO_HOST_STACK), 7);
     frame[40] ^= 1;
     rig.punt(GATEWAY, &frame, Offload::PLAIN);
@@ -91,13 +94,13 @@ fn removed_network_answers_queued_packets_and_no_later_ones() {
     assert_eq!(rig.exchange(&frames::syn(4)).len(), 1);
 }
 
-fn seeds() -> Vec<Vec<u8>> {
-    let mut seeds = frames::echo(&[1; 67], 16);
-    seeds.extend([frames::fragment_v6(&[128; 64]), frames::data_segment(&[2; 257])]);
-    seeds.extend([4, 6].map(frames::syn));
-    seeds.extend([4, 6].map(|version| frames::datagram(version, &[3; 67])));
-    seeds.push(vec![0; 67]);
-    seeds
+fn seed_frames() -> Vec<Vec<u8>> {
+    let mut seed_frames = frames::echo(&[1; 67], 16);
+    seed_frames.extend([frames::fragment_v6(&[128; 64]), frames::data_segment(&[2; 257])]);
+    seed_frames.extend([4, 6].map(frames::syn));
+    seed_frames.extend([4, 6].map(|version| frames::datagram(version, &[3; 67])));
+    seed_frames.push(vec![0; 67]);
+    seed_frames
 }
 
 prop_compose! {
@@ -117,9 +120,9 @@ proptest! {
         inputs in vec((any::<Index>(), vec(any::<(Index, u8)>(), 0..9), any::<Index>(), offload()), 1..67)
     ) {
         let mut rig = Rig::new();
-        let seeds = seeds();
+        let seed_frames = seed_frames();
         for (seed, corruptions, end, offload) in inputs {
-            let mut frame = seed.get(&seeds).clone();
+            let mut frame = seed.get(&seed_frames).clone();
             for (index, byte) in corruptions {
                 *index.get_mut(&mut frame) = byte;
             }

@@ -48,7 +48,7 @@ fn exchange(rig: &mut Rig, segment: PacketBuilderStep<TcpHeader>, data: &[u8]) -
 
 #[test]
 fn incomplete_queries_do_not_displace_other_clients() {
-    // Below the network's connection limit, and above it.
+    // Test with connection counts below and above the network's limit.
     for hosts in [1, 5] {
         let mut rig = Rig::new();
         let mut idle_client = Connection::open(&mut rig, 2, 1000);

@@ -19,14 +19,13 @@ use dataplane::offload::Offload;
 use dataplane::time::Nanos;
 use rtrb::{Consumer, Producer, RingBuffer};
 
-use super::control_messages::{ControlTap, MembershipEvent, event_channel};
+use super::control_messages::{ControlEventSenders, MembershipEvent, event_channel};
 use super::stack::{Command, Stack};
 use super::{Counters, GatewayConfig, Host, Wiring};
 use crate::dns::gateway_channel::{self, DnsServerEnd};
 
 const GATEWAY: PortId = PortId(7);
-/// The ingress port of punted packets.
-const FROM: PortId = PortId(3);
+const INGRESS_PORT: PortId = PortId(3);
 const GEOMETRY: Geometry = Geometry { owners: 2, small: 1031, runs: 5 };
 
 fn gateway_config() -> GatewayConfig {
@@ -58,8 +57,8 @@ impl Rig {
         let (ring, to_worker) = RingBuffer::new(BATCH);
         let (commands, receiver) = channel();
         let (sender, events) = event_channel();
-        let control_tap = ControlTap { memberships: sender, probes: event_channel().0 };
-        let mut stack = Stack::new(host, vec![punted], ring, receiver, Some(control_tap));
+        let event_senders = ControlEventSenders { memberships: sender, probes: event_channel().0 };
+        let mut stack = Stack::new(host, vec![punted], ring, receiver, Some(event_senders));
         let bell = Wiring::new().unwrap().bell();
         let (client_end, dns) = gateway_channel::open(Arc::clone(&bell), bell);
         stack.output.dns_channel = Some(client_end);
@@ -80,7 +79,7 @@ impl Rig {
         self.pool.collect();
         let mut packet = Packet::holding(&mut self.pool, port, frame).unwrap();
         packet.offload = offload;
-        self.punt.push(Punted { from: FROM, packet }).unwrap();
+        self.punt.push(Punted { from: INGRESS_PORT, packet }).unwrap();
     }
 
     /// The frames that the stack has sent, each with its port.
@@ -142,7 +141,7 @@ fn host_thread_wakes_on_punt_replies_and_stops_on_drop() {
     host.join(GATEWAY, gateway_config());
     for _ in 0..3 {
         let packet = Packet::holding(&mut pool, GATEWAY, &frames::syn(4)).unwrap();
-        punt_ring.push(Punted { from: FROM, packet }).unwrap();
+        punt_ring.push(Punted { from: INGRESS_PORT, packet }).unwrap();
         punt_ring.ring();
         let deadline = Instant::now() + Duration::from_secs(10);
         while to_worker.is_empty() {

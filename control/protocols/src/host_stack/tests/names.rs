@@ -41,7 +41,7 @@ fn udp_query_reaches_the_dns_thread_and_its_response_the_client() {
 }
 
 #[test]
-fn corrupt_queries_and_queries_beyond_the_ring_are_dropped() {
+fn dns_queries_are_dropped_if_corrupt_or_if_the_queue_is_full() {
     let mut rig = Rig::new();
     let valid_query = frames::datagram_to(4, 53, b"question");
     let mut corrupt_query = valid_query.clone();
@@ -63,7 +63,7 @@ fn query_over_tcp(rig: &mut Rig, port: u16) -> GatewayClient {
 
 /// The gateway is reconfigured, and then another network takes its port.
 #[test]
-fn late_response_reaches_only_its_own_connection_and_network() {
+fn late_dns_response_is_not_delivered_to_a_newer_connection_or_network() {
     let mut rig = Rig::new();
     let is_delivered = |rig: &mut Rig, client| {
         respond(rig, client).iter().any(|(_, frame)| frame.ends_with(b"an answer"))

@@ -9,7 +9,6 @@ use super::*;
 use crate::health::{CheckFailure, CheckResult, CheckResults, Target};
 use crate::host_stack::HealthWatch;
 
-/// The behaviour of a scripted backend.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Backend {
     Accepts(&'static str),
@@ -30,7 +29,6 @@ fn target(host: u8, health: serde_json::Value) -> Target {
     }
 }
 
-/// The backend's reply to a frame, if any.
 fn backend_reply(frame: &[u8], backend: Backend) -> Option<Vec<u8>> {
     let packet = SlicedPacket::from_ethernet(frame).unwrap();
     let Some(TransportSlice::Tcp(tcp)) = packet.transport else { return None };

@@ -102,12 +102,15 @@ impl Lan {
     /// Waits until each host has the next hop with this last MAC byte; `None` leaves it to the
     /// kernel.
     fn expect_next_hops(&mut self, hosts: &[(&str, Option<u8>)]) {
-        let is_reached = |external: &ExternalRoutes, (host, last_byte): &(&str, Option<u8>)| {
-            let next_hop =
-                external.as_ref().ok().and_then(|hops| hops.find(ip(host).into()).flatten());
-            next_hop == last_byte.map(mac)
-        };
-        self.expect_external(|external| hosts.iter().all(|host| is_reached(external, host)));
+        let has_expected_next_hop =
+            |external: &ExternalRoutes, (host, last_byte): &(&str, Option<u8>)| {
+                let next_hop =
+                    external.as_ref().ok().and_then(|hops| hops.find(ip(host).into()).flatten());
+                next_hop == last_byte.map(mac)
+            };
+        self.expect_external(|external| {
+            hosts.iter().all(|host| has_expected_next_hop(external, host))
+        });
     }
 
     fn with_netlink<T: Send>(&self, work: impl FnOnce(&mut Netlink, u32) -> T + Send) -> T {
@@ -158,7 +161,7 @@ fn peer_routes_follow_the_kernel_routing_table() {
     lan.expect_via(3, &[3]);
     lan.host.ip("rule del from 192.0.2.100 table 67");
     lan.expect_error(3, "there is no route");
-    // Another device.
+    // A route through a device other than the underlay.
     lan.host.ip("link add eth1 type veth peer name eth2; link set eth2 up; link set eth1 up");
     lan.host.ip("route add 198.51.100.0/24 dev eth1");
     lan.expect_error(3, "the route uses another device, eth1");
@@ -292,7 +295,7 @@ fn external_hosts_resolve_only_through_single_next_hop_routes() {
 }
 
 #[test]
-fn external_routes_release_a_neighbour_that_the_previous_process_marked_late() {
+fn neighbour_marked_managed_by_the_old_process_during_hot_restart_is_released() {
     let mut lan = Lan::new();
     lan.set(1, "192.0.2.3");
     lan.expect_via(1, &[3]);

@@ -15,19 +15,17 @@ use netdev::netlink::{Error, Link};
 use super::{Hop, Kernel, NextHopError, NextHopResolver, PeerRoute, address_range};
 use crate::testing::ip;
 
-/// The underlay's device, and another one.
 const ETH0: u32 = 2;
 const ETH1: u32 = 3;
 const LOCAL_MAC: MacAddr = MacAddr([2, 0, 0, 0, 0, 1]);
 
-/// A mock kernel that counts its lookups.
 #[derive(Default, Clone)]
 struct MockKernel {
     links: BTreeMap<u32, Link>,
     routes: BTreeMap<IpAddr, Result<Route, NoRoute>>,
     neighbors: BTreeMap<IpAddr, Resolution>,
     managed: BTreeSet<(u32, IpAddr)>,
-    /// The number of requests that it answers before it times out.
+    /// The number of requests that the mock still answers before it starts to time out.
     remaining_requests: Option<usize>,
     route_lookups: usize,
     neighbor_lookups: usize,
@@ -196,7 +194,7 @@ fn unreachable_peer_reports_the_reason() {
 }
 
 #[test]
-fn changed_peer_address_moves_the_managed_neighbour() {
+fn changing_a_peer_address_replaces_its_managed_neighbour_entry() {
     let (mut kernel, mut resolver) = (MockKernel::new(), resolver());
     for (address, last_octet) in [("192.0.2.1", 1), ("192.0.2.2", 2)] {
         kernel.add_route(address, &[(ETH0, None)]);

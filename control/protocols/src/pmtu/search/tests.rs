@@ -22,7 +22,6 @@ const LIMITS: Limits = Limits { base: 1200, most: 9216 };
 /// timeouts and a round trip.
 const MAX_EXCESS: Duration = Duration::from_millis(1500 + 4 * 250 + 10);
 
-/// A simulated path and peer, with a manual clock.
 struct Simulation {
     search: Search,
     now: Instant,
@@ -31,10 +30,8 @@ struct Simulation {
     answers_probes: bool,
     /// The loss rate, per 1,000 probes.
     loss: u64,
-    /// Replies in transit, with their arrival times.
     replies: VecDeque<(Instant, Probe)>,
     random: SmallRng,
-    /// Since when the reported MTU has exceeded the real one.
     excess_since: Option<Instant>,
     longest_excess: Duration,
 }
