@@ -52,7 +52,7 @@ unsafe impl GlobalAlloc for Counting {
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         count();
-        // SAFETY: as in `alloc`; `block` came from the system allocator through us.
+        // SAFETY: as in `alloc`; `block` came from the system allocator through this wrapper.
         unsafe { System.realloc(block, layout, size) }
     }
 

@@ -36,8 +36,8 @@ pub struct Scheduling {
 impl Scheduling {
     /// Real-time priority, for short work that must not wait.
     pub const URGENT: Self = Self { policy: libc::SCHED_FIFO, priority: 1 };
-    /// One priority above [`Self::URGENT`], for the thread that demotes urgent threads, which may
-    /// never sleep.
+    /// One real-time priority above [`Self::URGENT`], for the thread that must preempt and demote urgent
+    /// threads if they never sleep.
     pub const FIRST: Self = Self { policy: libc::SCHED_FIFO, priority: 2 };
 
     /// Applies this policy to the calling thread, and returns the previous one. Has no effect

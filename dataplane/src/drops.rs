@@ -12,7 +12,7 @@ pub struct Explanation {
     pub reason: Reason,
     /// A stable name for counters, metrics and `--json`.
     pub symbol: &'static str,
-    /// What happened, and what to look at.
+    /// A sentence for users that describes the drop and what to check.
     pub sentence: &'static str,
 }
 
@@ -20,7 +20,7 @@ impl Reason {
     /// The maximum number of reasons: those of the worker loop, then those of the pipeline.
     pub const COUNT: usize = 96;
 
-    /// The first number that belongs to the pipeline.
+    /// The first reason number of the forwarding pipeline. Lower numbers belong to the worker loop and the ports.
     pub const FIRST_OF_PIPELINE: u8 = 16;
 
     /// The reason with this number; numbers beyond [`Reason::COUNT`] fold into the last.

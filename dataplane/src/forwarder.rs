@@ -59,8 +59,8 @@ struct Side {
 }
 
 impl Forwarder {
-    /// Claims two devices in the calling thread's namespace. The XDP programs stay attached until
-    /// [`Forwarder::close`].
+    /// Attaches XDP programs that redirect all frames of two devices in the calling thread's namespace. They stay
+    /// attached until [`Forwarder::close`].
     pub fn open(pins: &Pins, devices: [&str; 2]) -> Result<Self, ForwarderError> {
         let pool = Arena::create(GEOMETRY)?.remove(0);
         let umem = Umem::register(Arc::new(Ledger::new(Arc::clone(pool.arena()))))?;

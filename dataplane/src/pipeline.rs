@@ -14,7 +14,7 @@ use crate::wire::gso::Segmentation;
 pub struct Egress {
     /// The egress port.
     pub port: PortId,
-    /// The segment in which the decision was made. It is checked again at egress.
+    /// The layer 2 segment in which the forwarding decision was made. Egress checks again that the port belongs to it.
     pub segment: SegmentId,
 }
 
@@ -103,7 +103,7 @@ impl Trace for Traced {
 /// The forwarding logic of a switch, one instance per worker. No method blocks, allocates or reads
 /// a clock.
 pub trait Pipeline {
-    /// Whether it implements [`open_batches`](Self::open_batches).
+    /// Whether the pipeline can split and decrypt GRO-coalesced datagrams with [`open_batches`](Self::open_batches).
     const OPENS_BATCHES: bool = false;
 
     /// Starts a batch at `now`, and adopts newer tables.
@@ -112,10 +112,9 @@ pub trait Pipeline {
     /// Whether batches must be processed with [`Traced`].
     fn tracing(&self) -> bool;
 
-    /// Moves untraced packets from the underlay to `opened`, in order, and replaces each
-    /// [batch](crate::port::udp::Batch) by its datagrams. It may decrypt packets and merge TCP
-    /// segments; the results have their peer as the ingress port. It frees each datagram that it
-    /// reports to `dropped`.
+    /// Moves packets that were received on the underlay to `opened`, in order, and splits each [GRO
+    /// batch](crate::port::udp::Batch) into its datagrams. It may decrypt packets and merge TCP segments; the results have their
+    /// tunnel as the ingress port. It frees each datagram that it reports to `dropped`. It is not called while tracing.
     fn open_batches(
         &mut self,
         received: &mut Vec<Packet>,
@@ -135,14 +134,14 @@ pub trait Pipeline {
     /// is a drop.
     fn emit<T: Trace>(&mut self, egress: Egress, packet: &mut Packet) -> Step;
 
-    /// [`emit`](Self::emit) for untraced packets with the same egress.
+    /// Applies [egress processing](Self::emit) to consecutive packets with the same egress, while tracing is off.
     fn emit_run(&mut self, egress: Egress, packets: &mut [Packet]) -> Emitted {
         Emitted::of(packets, |packet| self.emit::<Untraced>(egress, packet))
     }
 
-    /// Emits the segments of an untraced GSO packet for a tunnel, from number `first` on, as the
-    /// datagrams of one [batch](crate::port::udp::Batch) in the empty packet `batch`. The remaining
-    /// ones are offered again, and take [`emit`](Self::emit) if none was emitted.
+    /// Encapsulates the segments of a GSO packet for a tunnel, from number `first` on, into the empty packet `batch` as
+    /// one [UDP GSO batch](crate::port::udp::Batch). Returns how many it wrote. The engine calls it again for the rest,
+    /// or segments them in software if it wrote none. It is not called while tracing.
     fn emit_segments(
         &mut self,
         _egress: Egress,
@@ -154,19 +153,18 @@ pub trait Pipeline {
         0
     }
 
-    /// Gets a tunnel's packets after they were emitted, before transmission. heddle's own pipeline
-    /// has nothing left to do then.
+    /// A hook for tunnel packets between egress processing and transmission. heddle's own pipeline does not use it.
     fn complete(&mut self, _packets: &mut [Packet]) {}
 
     /// Called when all pending packets have been handed to their ports.
     fn flushed(&mut self) {}
 
-    /// Whether a packet since the last call gets a reply that bypasses the workers.
+    /// Whether the replies to a packet were offloaded to the kernel since the last call, so that no worker will see them.
     fn take_bypassed_reply(&mut self) -> bool {
         false
     }
 
-    /// When deferred packets (handed off to the same worker) are due for another pass.
+    /// When the packets that the pipeline has deferred, such as out-of-order IP fragments, must be processed again.
     fn held_until(&self) -> Nanos {
         Nanos(0)
     }
@@ -184,6 +182,6 @@ pub trait Pipeline {
     /// The egress of a flood list's entry, or `None` if this packet skips it.
     fn copy(&self, flood: (SegmentId, List), index: usize, packet: &Packet) -> Option<Egress>;
 
-    /// Runs `wait`, during which the worker uses no tables and no grace period waits for it.
+    /// Runs `wait` in an RCU quiescent state: the worker uses no tables meanwhile, and no grace period waits for it.
     fn offline<R>(&mut self, wait: impl FnOnce() -> R) -> R;
 }

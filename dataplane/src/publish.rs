@@ -58,7 +58,7 @@ impl fmt::Display for Generation {
     }
 }
 
-/// The generation that a worker reports while it uses no snapshot: above all real ones.
+/// The generation that a worker announces while it uses no snapshot. It exceeds all real generations, so no grace period waits for it.
 const OFFLINE: u64 = u64::MAX;
 
 /// Why a worker could not subscribe.
@@ -72,7 +72,7 @@ pub enum SubscribeError {
         /// The number of workers of the publication.
         workers: usize,
     },
-    /// The worker has subscribed already, and a report has one writer.
+    /// The worker has already subscribed; each worker can have only one subscriber.
     #[error("worker {0} has subscribed already")]
     Taken(WorkerId),
 }
@@ -157,7 +157,7 @@ impl<T> Publication<T> {
     /// keeps at most one from being freed, until its batch or its sleep ends.
     pub fn collect(&self) -> usize {
         let mut snapshots = self.shared.lock();
-        // Workers take only the current snapshot, so a count of one can't grow again.
+        // Workers clone only the current snapshot, so a retired snapshot's reference count cannot rise again from one.
         let unused_snapshots: Vec<_> =
             snapshots.retired.extract_if(.., |old| Arc::strong_count(old) == 1).collect();
         let remaining = snapshots.retired.len();
@@ -246,9 +246,8 @@ impl<T> Subscriber<T> {
         self.shared.generation.load(Ordering::Acquire) != self.generation
     }
 
-    /// Runs `sleep` offline, so that no grace period waits for this worker; afterwards it is up
-    /// to date again. The borrow keeps the snapshot out of reach of `sleep`, and like
-    /// [`Subscriber::refresh`] this is for the time between batches.
+    /// Runs `sleep` in a quiescent state, so that no grace period waits for this worker, and then adopts the newest snapshot. The
+    /// mutable borrow keeps `sleep` from using the snapshot. Like [`Subscriber::refresh`], call it only between batches.
     pub fn offline<R>(&mut self, sleep: impl FnOnce() -> R) -> R {
         // Release: all earlier reads of shared tables are over before control sees this.
         self.report(OFFLINE);
@@ -266,8 +265,8 @@ impl<T> Subscriber<T> {
         self.report(self.generation);
     }
 
-    /// Goes online. The report of the last used generation comes first, so that either the control
-    /// thread sees it or the refresh sees the new publication.
+    /// Leaves the quiescent state. The worker first announces the generation that it last used, so that either the
+    /// control thread sees that announcement, or the following refresh sees the new snapshot.
     fn rejoin(&mut self) {
         self.report(self.generation);
         fence(Ordering::SeqCst);

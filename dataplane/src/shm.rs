@@ -38,7 +38,7 @@ pub struct Layout {
     pub version: u32,
 }
 
-/// A slice of lines, in a file or, for tests, on the heap.
+/// An array of cache lines of atomic words, in a shared file mapping or, for tests, on the heap.
 pub struct SharedLines {
     lines: NonNull<Line>,
     count: usize,
@@ -80,8 +80,8 @@ impl SharedLines {
         }
     }
 
-    /// Further lines in the header, where a table can record which parts it has used. A scan of the others would
-    /// make them resident.
+    /// Spare cache lines in the header, in which a table can record which of its parts it has used. Scanning the unused
+    /// parts would make their pages resident.
     #[inline]
     pub fn summary(&self) -> &[Line] {
         match &self.backing {

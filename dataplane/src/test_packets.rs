@@ -6,7 +6,7 @@ use crate::memory::{Arena, Geometry, Pool};
 use crate::offload::{Checksum, Gso, Offload};
 use crate::wire::checksum::pseudo_v4;
 
-/// The only pool of a new arena.
+/// Creates an arena with one pool, which has these numbers of small and large buffers.
 pub(crate) fn pool(small: usize, runs: usize) -> Pool {
     Arena::create(Geometry { owners: 1, small, runs }).unwrap().remove(0)
 }

@@ -11,7 +11,7 @@ impl Nanos {
     /// One second.
     pub const SECOND: Self = Self(1_000_000_000);
 
-    /// The tick that this moment falls into.
+    /// This time in whole seconds.
     #[inline(always)]
     #[expect(clippy::cast_possible_truncation, reason = "ticks wrap and are compared as such")]
     pub const fn tick(self) -> Tick {

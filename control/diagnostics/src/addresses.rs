@@ -49,8 +49,7 @@ fn addresses(ethertype: u16, packet: &[u8]) -> Option<(IpAddr, IpAddr)> {
     }
 }
 
-/// The MAC address of a multicast address (RFC 1112, 6.4; RFC 2464, 7), the limited broadcast address, or one
-/// that `is_subnet_broadcast`.
+/// The destination MAC address for an IP multicast address (RFC 1112, 6.4; RFC 2464, 7) or broadcast address; `None` for unicast.
 pub(crate) fn group_mac(address: IpAddr, is_subnet_broadcast: bool) -> Option<MacAddr> {
     match address {
         IpAddr::V4(v4) if v4.is_broadcast() || is_subnet_broadcast => Some(MacAddr::BROADCAST),

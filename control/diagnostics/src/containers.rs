@@ -1,11 +1,11 @@
-//! Shows and finds the endpoints of containers by their containers' names.
+//! Maps between container names and the generated names of their network endpoints.
 
 use std::collections::HashMap;
 
 use config::container;
 use model::Model;
 
-/// An endpoint that a plug-in has named.
+/// A container's attachment to a network: an endpoint that the Docker or CNI plug-in has created.
 #[derive(Debug)]
 pub(crate) struct Attachment<'m> {
     pub(crate) endpoint: &'m str,
@@ -13,8 +13,8 @@ pub(crate) struct Attachment<'m> {
     container: String,
 }
 
-/// A unique label for each endpoint of a container: its name, or else `NAME.NETWORK`. An endpoint
-/// for which both are ambiguous has none.
+/// A unique display name for each container endpoint: the container's name, or `CONTAINER.NETWORK` if that is ambiguous.
+/// An endpoint for which both are ambiguous gets no label.
 #[derive(Debug, Default)]
 pub struct Labels {
     by_endpoint: HashMap<String, String>,
@@ -29,13 +29,12 @@ impl Labels {
     /// The labels of the endpoints of all hosts.
     pub fn with_remotes(model: &Model) -> Self {
         let mut labels = Self::assign(model, all_attachments(model).collect());
-        // A local endpoint has the same label in every view.
+        // Local endpoints keep the labels that they have in listings of this host alone.
         labels.by_endpoint.extend(Self::of(model).by_endpoint);
         labels
     }
 
-    /// Replaces the names of endpoints in a text, also in those of their published ports'
-    /// services, `ENDPOINT-INDEX`.
+    /// Replaces each endpoint name in `text` by its label, also within the service names of published ports (`ENDPOINT-INDEX`).
     pub fn replace(&self, text: &str) -> String {
         let is_separator = |letter: char| !letter.is_ascii_alphanumeric() && letter != '-';
         let mut result = String::with_capacity(text.len());
@@ -73,12 +72,12 @@ impl<'m> Attachment<'m> {
     }
 }
 
-/// The endpoints of the container `name`, the local ones first. heddle's own objects take precedence.
+/// The endpoints of the container `name`, local ones first. Empty if a port or a service has that name, since those take precedence.
 pub(crate) fn find<'m>(model: &'m Model, name: &str) -> Vec<Attachment<'m>> {
     if is_object(model, name) {
         return Vec::new();
     }
-    // A pod's name may have been shortened.
+    // Kubernetes pods are also matched by their alias, in which a long `NAMESPACE/POD` name is shortened.
     let alias =
         name.split_once('/').and_then(|(namespace, pod)| container::pod_alias(namespace, pod));
     let matches = |attachment: &Attachment<'_>| {

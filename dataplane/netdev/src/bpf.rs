@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use rustix::path::Arg;
 use zerocopy::{Immutable, IntoBytes};
 
-/// An object file whose programs refer to open maps. A damaged file, or an unknown name, gives `ENOEXEC`.
+/// A parsed BPF ELF object whose programs are relocated against open maps. A damaged file, or an unknown name, gives `ENOEXEC`.
 #[derive(Debug)]
 pub struct Object {
     elf: aya_obj::Object,
@@ -36,8 +36,8 @@ pub struct LoadError {
 pub type Shape = [u32; 5];
 
 impl Object {
-    /// Opens an object with new maps. With a directory, it uses the maps that are pinned there instead,
-    /// and pins new ones in place of those that are missing or have another type or size.
+    /// Parses a BPF object and creates its maps. With a `directory`, it reuses the maps that are pinned there, and
+    /// creates and pins only those that are missing or have another type or size.
     pub fn open(bytes: &[u8], directory: Option<&Path>) -> Result<Self, Errno> {
         Self::with_maps(bytes, |name, shape| {
             let Some(path) = directory.map(|directory| directory.join(name)) else {
@@ -54,7 +54,7 @@ impl Object {
         })
     }
 
-    /// Opens an object whose only map has these entries, and no room for more.
+    /// Parses a BPF object that has a single map, and creates that map with exactly these entries and no spare capacity.
     pub(crate) fn with_entries<K, V>(bytes: &[u8], entries: &[(K, V)]) -> Result<Self, Errno>
     where
         K: IntoBytes + Immutable,
@@ -164,7 +164,7 @@ pub fn create_map(name: &str, shape: Shape) -> Result<OwnedFd, Errno> {
     unsafe { create(bpf_cmd::BPF_MAP_CREATE, &mut attributes) }
 }
 
-/// The shape of a map. `EINVAL` for a descriptor that is no BPF object.
+/// A map's type, key size, value size, capacity and flags. `EINVAL` for a descriptor that is no BPF object.
 pub fn shape_of(map: BorrowedFd<'_>) -> Result<Shape, Errno> {
     // The start of `struct bpf_map_info`.
     let (mut attributes, mut info) = (NO_ATTRIBUTES, [0_u32; 6]);

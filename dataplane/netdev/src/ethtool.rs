@@ -32,7 +32,7 @@ const MAX_FEATURES: u32 = 4096;
 const GET_BLOCK_WORDS: usize = 4;
 /// Words of `struct ethtool_set_features_block`: valid, requested.
 const SET_BLOCK_WORDS: usize = 2;
-/// Words in front of the blocks: command and number of blocks.
+/// The 32-bit words before the feature blocks of a request: the command and the number of blocks.
 const HEAD_WORDS: usize = 2;
 
 /// The features that [`set_offloads`] switches: checksum offload, GSO and GRO.

@@ -1,5 +1,5 @@
-//! MAC address translation on a parent, with the effect of ipvlan's L2 mode: on the wire, endpoints
-//! have the parent's address. Two tc programs do it (`dataplane/xdp/ipvlan.c`), and stay when heddle exits.
+//! MAC address translation on a parent device, as in ipvlan's L2 mode: on the wire, endpoints have the parent's MAC
+//! address. Two tc programs implement it (`dataplane/xdp/ipvlan.c`), and stay attached when heddle exits.
 
 use std::net::IpAddr;
 
@@ -33,8 +33,8 @@ struct Key {
     address: [u8; 16],
 }
 
-/// Translates the MAC addresses of `stations` on `parent`, replacing an earlier call with the same
-/// `handle`. [`Netlink::remove_classifiers`] undoes it.
+/// Attaches the tc programs that translate between the endpoints' MAC addresses and that of `parent`, replacing earlier
+/// programs with the same `handle`. [`Netlink::remove_classifiers`] detaches them.
 pub fn attach(
     netlink: &mut Netlink,
     parent: &Link,

@@ -1,5 +1,5 @@
-//! Bridges between heddle's endpoints on a parent and the host's macvlan devices there. Two tc
-//! programs do it (`dataplane/xdp/macvlan.c`), and stay when heddle exits.
+//! Forwards frames between heddle's endpoints and the host's macvlan devices that share a parent device. Two tc programs
+//! implement it (`dataplane/xdp/macvlan.c`), and stay attached when heddle exits.
 
 use aya::include_bytes_aligned;
 use wire::ids::MacAddr;
@@ -14,7 +14,7 @@ pub const MAX_DEVICES: u16 = 64;
 
 static OBJECT: &[u8] = include_bytes_aligned!("../../xdp/macvlan.o");
 
-/// The map value for a MAC address of heddle's, instead of a device index.
+/// The BPF map value that marks a MAC address as one of heddle's. Other entries hold a macvlan device's index.
 const HEDDLE_MAC: u32 = 0;
 
 #[derive(IntoBytes, Immutable)]

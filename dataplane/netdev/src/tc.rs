@@ -8,7 +8,7 @@ use thiserror::Error;
 use super::netlink::{self, Netlink};
 use crate::bpf::Object;
 
-/// Why the tc programs of a parent are not attached.
+/// Why the ipvlan or macvlan tc programs could not be attached to a parent device.
 #[derive(Debug, Error)]
 pub enum Error {
     /// Not returned: a damaged object gives `ENOEXEC`.

@@ -48,7 +48,7 @@ impl Backend {
         *CHOSEN.get_or_init(|| Self::usable().next().unwrap_or(Self::AwsLc))
     }
 
-    /// Makes AWS-LC the [chosen](Self::chosen) back-end, unless one has been chosen already.
+    /// Selects AWS-LC as the AEAD implementation of this process, unless one has been [chosen](Self::chosen) already.
     pub fn choose_aws_lc() {
         CHOSEN.get_or_init(|| Self::AwsLc);
     }
@@ -62,8 +62,8 @@ impl Backend {
             && Cipher::ALL.into_iter().all(|cipher| self.matches_aws_lc(cipher))
     }
 
-    /// Whether it encrypts as AWS-LC does, and decrypts that again. The lengths cover every
-    /// remainder of code for 16 blocks at a time, and packets of several such parts.
+    /// Whether this back-end produces the same ciphertext as AWS-LC, and decrypts it again. The test lengths cover every
+    /// remainder of the 16-block main loop, and several iterations of that loop.
     fn matches_aws_lc(self, cipher: Cipher) -> bool {
         const LONG_LEN: usize = 1420;
         let (key, reference) = (self.test_key(cipher), Self::AwsLc.test_key(cipher));

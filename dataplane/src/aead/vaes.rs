@@ -1,9 +1,8 @@
 //! heddle's own AES-GCM, for processors with VAES and VPCLMULQDQ: two blocks per instruction.
 //!
-//! Carry-less multiplication is the bottleneck (on Zen 3 two cycles per product, the time of four
-//! AES rounds), so it has to run continuously: a part of sixteen blocks is hashed while a key
-//! stream is generated, that of the next part when sealing. Shorter packets have no next part;
-//! there out-of-order execution overlaps consecutive packets.
+//! Carry-less multiplication is the bottleneck (on Zen 3 two cycles per product, the time of four AES rounds), so it has
+//! to run continuously: each group of sixteen blocks is hashed while key stream is generated (when encrypting, that of
+//! the next group). Short packets have no next group; there out-of-order execution overlaps consecutive packets.
 //!
 //! The code is constant-time: no branch and no address depends on a secret, only on lengths.
 #![allow(unsafe_code)]
@@ -95,7 +94,7 @@ impl Schedule {
         let mask = self.aes.encrypt(_mm_shuffle_epi8(counter0, COUNTER));
         let mut counter = _mm256_add_epi32(_mm256_broadcastsi128_si256(counter0), TO_ZERO_AND_ONE);
         let lengths = block(8 * text.len() as u64, 8 * aad.len() as u64);
-        // Read before the text is changed.
+        // Load the last block before the text is overwritten in place.
         let last_bytes = last_block(text);
 
         let mut hash = hash_aad(aad, self.powers.first());
@@ -109,9 +108,9 @@ impl Schedule {
             (hash, hash_power) = (ghash::multiply(hash, self.powers.first()), power);
         }
         for index in 0..parts.len() {
-            // A packet is too short for the hardware prefetcher.
+            // Prefetch explicitly, since a packet is too short for the hardware prefetcher to start.
             prefetch_lines::<4>(parts.as_ptr().wrapping_add(index + 1).cast());
-            // Otherwise the compiler copies the round keys and powers to the stack for each packet.
+            // `black_box` keeps the compiler from copying the round keys and hash key powers to the stack for each packet.
             let schedule = black_box(self);
             let hashed_part = if SEAL { index.checked_sub(1) } else { Some(index) };
             let stream = match hashed_part {
@@ -163,7 +162,8 @@ impl Schedule {
         transmute!(_mm_xor_si128(_mm_shuffle_epi8(sum.reduce(), REVERSE), mask))
     }
 
-    /// One step of a part's hash. The first pair comes last, because it depends on the previous part's `hash`.
+    /// Adds one block pair of a 16-block group to the GHASH sum. The first pair is added last, because it depends on the
+    /// previous group's `hash`.
     #[inline]
     #[target_feature(enable = "vaes,vpclmulqdq")]
     fn hash_pair(&self, sum: &mut Sum, hash: __m128i, ciphertext: &Part, step: usize) {
@@ -176,8 +176,8 @@ impl Schedule {
         sum.add(blocks, &self.powers, [power, power + 1]);
     }
 
-    /// Generates at least `count` pairs of key stream. Calls `interleaved` between AES rounds, once
-    /// for each pair of a part.
+    /// Generates at least `count` block pairs of AES-CTR key stream. Calls `interleaved` after each of the first eight
+    /// AES rounds, so that GHASH can overlap with them.
     #[inline]
     #[target_feature(enable = "vaes,vpclmulqdq")]
     fn stream(
@@ -196,8 +196,8 @@ impl Schedule {
         stream
     }
 
-    /// Encrypts the first `N` pairs of counters of the next part. `counter` has 16n and 16n + 1, and the
-    /// part starts at 16n + 2, so all but its last pair differ from that only by an XOR.
+    /// Encrypts the first `N` pairs of counter blocks of the next 16-block group. `counter` holds 16n and 16n + 1, and
+    /// the group starts at 16n + 2, so all but its last pair are derived from `counter` by an XOR.
     #[inline]
     #[target_feature(enable = "vaes,vpclmulqdq")]
     fn encrypt_pairs<const N: usize>(
@@ -262,7 +262,7 @@ fn hash_aad(aad: &[u8], hash_key: __m128i) -> __m128i {
         if index > 0 {
             hash = ghash::multiply(hash, hash_key);
         }
-        // Loads words as they were stored, for store forwarding: see `Key::nonce`.
+        // Loads the AAD in words of the size in which the caller stored it, so that store forwarding works: see `Key::nonce`.
         let aad_block = match bytes.split_first_chunk() {
             Some((high, low)) => block(start_of_word(low), u64::from_be_bytes(*high)),
             None => block(0, start_of_word(bytes)),
@@ -291,8 +291,7 @@ fn apply<const SEAL: bool>(pair: &mut Pair, key: __m256i) -> __m256i {
     if SEAL { output } else { input }
 }
 
-/// Like [`apply`] for less than a pair; `last_bytes` holds the text's last bytes. The result is
-/// zero-padded.
+/// Like [`xor_key_stream`] for a tail of less than two blocks; `last_bytes` holds the text's last 16 bytes. The result is zero-padded.
 #[inline]
 #[target_feature(enable = "vaes,vpclmulqdq")]
 fn apply_to_tail<const SEAL: bool>(tail: &mut [u8], last_bytes: __m128i, key: __m256i) -> __m256i {
@@ -329,7 +328,7 @@ fn mask(length: usize) -> __m128i {
     window(&[[0xff; BLOCK_LEN], [0; BLOCK_LEN]], length)
 }
 
-/// The 16 bytes that start `length` bytes before the second block.
+/// The 16 bytes that consist of the last `length` bytes of the first block, and the start of the second.
 #[inline(always)]
 fn window(blocks: &[[u8; BLOCK_LEN]; 2], length: usize) -> __m128i {
     let window = blocks.as_flattened()[BLOCK_LEN - length..].first_chunk();
@@ -386,10 +385,10 @@ const REVERSE: __m128i = transmute!([15_u8, 14, 13, 12, 11, 10, 9, 8, 7, 6, 5, 4
 const REVERSE_PAIR: __m256i = transmute!([REVERSE; 2]);
 const COUNTER: __m128i = transmute!([0_u8, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 15, 14, 13, 12]);
 const COUNTER_PAIR: __m256i = transmute!([COUNTER; 2]);
-/// Increments for the two counters of a pair.
+/// Added to two copies of the initial counter block, whose counter is 1, to give the counters 0 and 1.
 const TO_ZERO_AND_ONE: __m256i = transmute!([0_i32, 0, 0, -1, 0, 0, 0, 0]);
 const PART_BLOCKS: __m256i = transmute!([0_u32, 0, 0, 16, 0, 0, 0, 16]);
-/// 2, 4, … 14 in the last byte of both blocks.
+/// The counter offsets 2, 4, … 14 of a group's block pairs, in the last byte of both blocks.
 const OFFSETS: [__m256i; PAIRS - 1] = {
     let (mut offsets, mut index) = ([ZERO_PAIR; _], 0);
     while index < offsets.len() {

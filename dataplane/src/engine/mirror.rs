@@ -12,7 +12,7 @@ use crate::memory::{Layers, Packet, Pool};
 use crate::offload::Offload;
 use crate::pipeline::{Egress, Pipeline};
 
-/// Returns a packet's layers if it is to be mirrored.
+/// Selects the packets to mirror: returns the parsed header offsets of a matching packet, and `None` for any other.
 pub type MirrorFilter = Box<dyn Fn(&Packet) -> Option<Layers> + Send>;
 
 /// A port mirror: its destination and its filter.
@@ -31,8 +31,7 @@ impl fmt::Debug for Mirror {
     }
 }
 
-/// A mirror at a queue. Copies are messages from the worker to itself, so they leave after their
-/// originals.
+/// A port mirror on one worker's queue. The copies pass through a ring back to the same worker, so they are sent after their originals.
 #[derive(Debug)]
 pub(super) struct QueueMirror {
     mirror: Mirror,

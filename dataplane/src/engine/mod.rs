@@ -65,7 +65,7 @@ pub struct Engine<P> {
     verdicts: Vec<Verdict>,
     /// Scratch space for the segments of a GSO packet.
     segments: Vec<Packet>,
-    /// Scratch space for the packets in received batches of datagrams.
+    /// Scratch space for the packets that are split out of GRO-coalesced underlay datagrams.
     opened_packets: Vec<Packet>,
 }
 
@@ -164,8 +164,7 @@ impl<P: Pipeline> Engine<P> {
         }
     }
 
-    /// Runs a batch from `port` through the pipeline and empties it. Outgoing packets wait in the
-    /// transmit arrays for [`Engine::flush`].
+    /// Runs a batch from `port` through the pipeline and empties it. Outgoing packets are buffered per port until [`Engine::flush`].
     #[inline]
     pub fn process(&mut self, port: PortId, batch: &mut Vec<Packet>, now: Nanos) {
         self.pipeline.begin(now);
@@ -212,7 +211,7 @@ impl<P: Pipeline> Engine<P> {
         }
         self.pipeline.begin(now);
         self.pipeline.release_held();
-        // A batch comes from one port. Packets that are deferred again go to the end.
+        // The pipeline takes packets of one ingress port at a time. Packets that are deferred again go to the end.
         let mut remaining = self.rings.held.len();
         while remaining > 0 {
             let held = &mut self.rings.held;
@@ -269,8 +268,8 @@ impl<P: Pipeline> Engine<P> {
         });
     }
 
-    /// Decides in parts whose prefetched lines stay in the L1 cache. Packets are processed in place
-    /// and moved once, after the verdict.
+    /// Gets the pipeline's verdicts, in chunks small enough for their prefetched cache lines to stay in L1. Packets are
+    /// processed in place and moved once, after the verdict.
     #[inline(always)]
     fn decide<T: Trace>(&mut self, batch: &mut [Packet]) {
         let in_port = batch.first().map(|packet| packet.in_port);
@@ -397,7 +396,7 @@ impl<P: Pipeline> Engine<P> {
         }
     }
 
-    /// Removes the last packet of a transmit array after `emit` has dropped it.
+    /// Removes the last packet from a port's transmit buffer, because egress processing has dropped it.
     #[cold]
     #[inline(never)]
     fn retract(&mut self, port: PortId, verdict: Verdict) {
@@ -466,8 +465,8 @@ impl<P: Pipeline> Engine<P> {
         }
     }
 
-    /// Passes a packet to the host stack. `to`, the stack's port in the network, replaces `in_port`
-    /// to identify the network; the ingress port is passed separately.
+    /// Passes a packet to heddle's internal IP stack. The packet's `in_port` is replaced by `to`, that stack's port in
+    /// the network, and the original ingress port is passed separately.
     fn punt<T: Trace>(&mut self, to: PortId, mut packet: Packet) {
         let Some(host) = &mut self.rings.host else {
             return self.drop_and_report::<T>(drops::NO_HOST_STACK, packet);
@@ -520,7 +519,7 @@ fn total_bytes(packets: &[Packet]) -> u64 {
     packets.iter().map(|packet| packet.len() as u64).sum()
 }
 
-/// The drop reason in a verdict from `emit`.
+/// The drop reason in a verdict of the pipeline's egress processing.
 fn reason_of(verdict: Verdict) -> Reason {
     match verdict {
         Verdict::Drop(reason) => reason,

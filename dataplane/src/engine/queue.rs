@@ -10,13 +10,13 @@ use crate::memory::{Packet, Pool};
 use crate::offload::{Capabilities, Checksum, Gso, Offload};
 use crate::port::Port;
 
-/// A port's placement and counters.
+/// A port's counters, and where this worker sends its packets.
 pub(super) struct Slot {
     pub(super) counters: Arc<PortCounters>,
     pub(super) placement: Target,
 }
 
-/// The engine's form of a [`Placement`].
+/// Where the engine sends a port's packets: a [`Placement`], with a transmit buffer added for a local queue.
 pub(super) enum Target {
     Queue(Box<Queue>),
     At(WorkerId),
@@ -35,16 +35,16 @@ impl From<Placement> for Target {
     }
 }
 
-/// This worker's queue of a port, with its transmit array.
+/// This worker's queue of a port, with the packets that wait for transmission.
 pub(super) struct Queue {
     pub(super) port: Box<dyn Port>,
     pub(super) capabilities: Capabilities,
     /// The capabilities as a bit table, for the per-packet test.
     pub(super) accepted_offloads: OffloadSet,
     pub(super) transmit: Vec<Packet>,
-    /// Bytes in `transmit`, with the headers of each datagram of a batch.
+    /// The bytes in `transmit`. A UDP GSO batch counts its headers once per datagram.
     pub(super) bytes: u64,
-    /// The datagrams of the batches in `transmit`, except the first of each.
+    /// How many more datagrams than packets `transmit` holds, because a UDP GSO batch is one packet with several datagrams.
     pub(super) extra_datagrams: u64,
     pub(super) dirty: bool,
     pub(super) mirror: Option<Box<QueueMirror>>,
@@ -94,7 +94,7 @@ impl Queue {
     }
 }
 
-/// [`Capabilities::takes`] as a table, with one bit for each pair of [`Gso`] and [`Checksum`].
+/// The offload states that a port accepts ([`Capabilities::takes`]), as a bit set with one bit for each pair of [`Gso`] and [`Checksum`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct OffloadSet(u32);
 

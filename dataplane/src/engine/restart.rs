@@ -24,9 +24,8 @@ pub struct QueueHandoff {
 }
 
 impl<P: Pipeline> Engine<P> {
-    /// Processes the packets that ports have buffered and other workers have handed off, without
-    /// receiving more. Returns whether there were any, in which case other workers may have got new
-    /// ones.
+    /// Drains the packets that ports have buffered or other workers have passed on, without receiving more. Returns
+    /// whether there were any, in which case this worker may have passed packets to other workers.
     pub fn finish(&mut self, batch: &mut Vec<Packet>, now: Nanos) -> bool {
         let mut busy = false;
         for port in (0..=u16::MAX).map(PortId).take(self.slots.len()) {

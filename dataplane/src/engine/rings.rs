@@ -23,7 +23,7 @@ pub enum WorkerMessage {
 pub struct Punted {
     /// The ingress port.
     pub from: PortId,
-    /// The packet. Its [`Packet::in_port`] is the host stack's port in the network.
+    /// The packet. Its [`Packet::in_port`] is the port of heddle's internal IP stack, which identifies the network.
     pub packet: Packet,
 }
 
@@ -69,7 +69,7 @@ impl<T> RingSender<T> {
     }
 }
 
-/// The rings for packets that do not leave by this worker's own queues.
+/// A worker's rings to and from other threads, and its deferred packets.
 #[derive(Debug, Default)]
 pub struct Rings {
     /// Rings to the other workers, by worker number; this worker's entry is `None`.
@@ -82,8 +82,8 @@ pub struct Rings {
     pub held: Vec<Packet>,
 }
 
-/// The maximum numbers of deferred packets, in total and per port. A datagram has up to 45
-/// fragments of 1,500 bytes.
+/// The maximum numbers of packets, such as out-of-order IP fragments, that the pipeline may defer, in total and per
+/// port. A datagram has up to 45 fragments of 1,500 bytes.
 pub(super) const MAX_HELD: usize = 128;
 const MAX_HELD_PER_PORT: usize = 64;
 

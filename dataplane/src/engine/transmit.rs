@@ -10,8 +10,8 @@ use crate::pipeline::{Egress, List, Pipeline, Trace};
 use crate::wire::checksum;
 use crate::wire::gso::{Finish, Segmentation};
 
-/// The maximum number of segments of a GSO packet. Kernels send none of less than 8 bytes
-/// (`TCP_MIN_GSO_SIZE` of `net/tcp.h`), which gives fewer; the limit bounds the work per packet.
+/// The maximum number of segments of a GSO packet, which bounds the work per packet. Kernels stay below it, since their
+/// segments have at least 8 bytes (`TCP_MIN_GSO_SIZE` of `net/tcp.h`).
 const MAX_SEGMENTS: usize = 8192;
 
 /// Segments are sent in groups of this many, so that they are encrypted from the first-level cache.

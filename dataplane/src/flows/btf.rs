@@ -74,15 +74,15 @@ fn take_type<'b>(bytes: &mut &'b [u8]) -> Option<Type<'b>> {
     let ([name, info, _], rest) = <[u32; 3]>::read_from_prefix(bytes).ok()?;
     let (kind, count) = (info >> 24 & 0x7f, info & 0xff_ffff);
     let words = match kind {
-        // PTR; FWD, TYPEDEF, VOLATILE, CONST, RESTRICT, FUNC; FLOAT; TYPE_TAG.
+        // BTF kinds without further data: PTR, FWD, TYPEDEF, VOLATILE, CONST, RESTRICT, FUNC, FLOAT and TYPE_TAG.
         2 | 7..=12 | 16 | 18 => 0,
-        // INT, VAR, DECL_TAG.
+        // BTF kinds with one more word: INT, VAR and DECL_TAG.
         1 | 14 | 17 => 1,
-        // ARRAY.
+        // `BTF_KIND_ARRAY`.
         3 => 3,
-        // ENUM, FUNC_PROTO.
+        // BTF kinds with two words per member: ENUM and FUNC_PROTO.
         6 | 13 => 2 * count,
-        // With DATASEC and ENUM64.
+        // BTF kinds with three words per member: STRUCT, UNION, DATASEC and ENUM64.
         KIND_STRUCT | KIND_UNION | 15 | 19 => 3 * count,
         _ => return None,
     };

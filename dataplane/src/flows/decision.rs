@@ -23,7 +23,7 @@ impl DeviceId {
     const ON_HOST: u32 = 1 << 31;
     const PARENT: u32 = 1 << 30;
 
-    /// No device, for a decision that a worker executes between its ports. Frames may have any padding.
+    /// No kernel device: the flow is cached by a worker instead of offloaded to tc. Its frames may have any Ethernet padding.
     pub const NONE: Self = Self(0);
 
     /// The switch's end of a veth in heddle's private namespace, by its index.
@@ -36,7 +36,7 @@ impl DeviceId {
         Self(index | Self::ON_HOST)
     }
 
-    /// A parent device, by its index. `None` if that is too high.
+    /// The parent device of a macvlan or ipvlan network, by its index; `None` if the index is 2^30 or more.
     pub const fn parent(index: u32) -> Option<Self> {
         if index < Self::PARENT { Some(Self(index | Self::ON_HOST | Self::PARENT)) } else { None }
     }
@@ -52,7 +52,7 @@ impl DeviceId {
     }
 }
 
-/// A device and the header fields of a TCP or UDP packet there. It has the layout of `union fields`.
+/// A flow key: a device, and the header fields of a TCP or UDP packet on it. It has the layout of `union fields` in `flows.h`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, FromBytes, IntoBytes, Immutable)]
 #[repr(C)]
 pub struct Fields {
@@ -69,10 +69,10 @@ pub struct Fields {
     zero: u8,
     /// Source and destination. An IPv4 address is followed by zeroes.
     addresses: [[u8; 16]; 2],
-    /// On the VXLAN device: the other host's [mapped] address, and the VNI plus [`TUNNELLED`].
+    /// For a packet on the VXLAN device: the remote VTEP's address, [mapped] to IPv6, and the VNI with the flag [`TUNNELLED`].
     peer: [u8; 16],
     vni: u32,
-    /// On a parent: the VLAN tag as it is on the wire, or zeroes.
+    /// For a packet on a network's parent device: the VLAN tag as it is on the wire, or zeroes.
     tag: [u8; TAG_LEN],
 }
 
@@ -81,7 +81,7 @@ const TUNNELLED: u32 = 1 << 31;
 /// The shortest Ethernet frame without its FCS. NICs pad shorter ones.
 const MIN_FRAME_LEN: usize = 60;
 
-/// A packet that a decision can match.
+/// The parsed headers of a TCP or UDP packet, which are matched against offloaded flows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Segment {
     /// The flow's header fields.
@@ -99,16 +99,16 @@ pub struct Decision {
     pub matched: Fields,
     /// The egress device and the rewritten headers.
     pub result: Fields,
-    /// The egress MTU. Longer IP packets or segments are left to the pipeline.
+    /// The egress MTU. Longer IP packets or segments take the slow path.
     pub mtu: u16,
     /// Whether the packets are routed.
     pub decrements_ttl: bool,
-    /// The maximum TCP MSS. A SYN that offers more is left to the pipeline.
+    /// The maximum TCP MSS. A SYN that offers more takes the slow path, which clamps it.
     pub mss: u16,
 }
 
 impl Fields {
-    /// Source and destination. Zero stands for any port.
+    /// The source and destination IP addresses and ports. Port zero is a wildcard.
     pub fn sockets(&self) -> [SocketAddr; 2] {
         [0, 1].map(|end| {
             let octets @ [a, b, c, d, ..] = self.addresses[end];
@@ -145,7 +145,7 @@ impl Fields {
         !self.ports.contains(&[0; 2])
     }
 
-    /// Whether it has only one port. Commit 713f164 stores such flows, and the programs never match them.
+    /// Whether exactly one of the two ports is a wildcard. Only the release 713f164 installs such flows; the tc programs never match them.
     pub fn is_template(&self) -> bool {
         (self.ports[0] == [0; 2]) != (self.ports[1] == [0; 2])
     }
@@ -195,8 +195,7 @@ impl Segment {
     /// The length of [`Segment::write`]'s longest frame.
     pub const MAX_LEN: usize = ethernet::HEADER_LEN + TAG_LEN + ipv6::HEADER_LEN + tcp::HEADER_LEN;
 
-    /// Parses a frame exactly as `parse` in `packet.h` does. `None` for frames that it leaves to
-    /// workers.
+    /// Parses a frame exactly as the tc programs do (`parse` in `packet.h`). `None` for frames that they cannot offload.
     pub fn parse(device: DeviceId, frame: &[u8]) -> Option<Self> {
         let (macs, rest) = <[[u8; 6]; 2]>::read_from_prefix(frame).ok()?;
         let is_tagged = device.is_parent() && Tag::outermost(frame).is_some();
@@ -297,7 +296,7 @@ impl Segment {
     }
 }
 
-/// The start of `struct flow`.
+/// A flow's match and action as the tc programs read them: the first fields of `struct flow` in `flows.h`.
 #[derive(FromBytes, IntoBytes)]
 #[repr(C)]
 struct EncodedDecision {
@@ -318,7 +317,7 @@ const TRANSLATES: u32 = 2;
 const DECREMENTS_TTL: u32 = 4;
 
 impl Decision {
-    /// The decision that turns one packet into another, for any MSS.
+    /// The flow entry that rewrites the headers of `ingress` into those of `egress`, without an MSS limit.
     pub const fn between(ingress: &Segment, egress: &Segment, mtu: u16) -> Self {
         let decrements_ttl = egress.ttl != ingress.ttl;
         Self { matched: ingress.fields, result: egress.fields, mtu, decrements_ttl, mss: u16::MAX }
@@ -329,7 +328,7 @@ impl Decision {
         (self.matched.addresses, self.matched.ports) != (self.result.addresses, self.result.ports)
     }
 
-    /// Applies `change` to both sets of fields.
+    /// Applies `change` to both the match fields and the rewritten fields.
     #[must_use]
     pub fn map(self, change: impl Fn(Fields) -> Fields) -> Self {
         Self { matched: change(self.matched), result: change(self.result), ..self }

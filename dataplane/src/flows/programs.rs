@@ -23,14 +23,14 @@ use super::btf::Btf;
 use super::table::Table;
 use crate::time::Nanos;
 
-/// The directory of the pins. Another layout of the maps needs another number.
+/// The bpffs subdirectory of the pinned maps. Its version suffix must change with the maps' layout.
 const PIN_DIRECTORY: &str = "flows-1";
 const TABLE_MAP: &str = "table";
 const VETH_FILTER: &str = "heddle_filter";
 const PARENT_FILTER: &str = "heddle_lan";
 
 const KERNEL_BTF: &str = "/sys/kernel/btf/vmlinux";
-/// The members of `struct sk_buff` that `checksum.h` reads, and the constants that stand for their offsets.
+/// The members of `struct sk_buff` that `checksum.h` reads, each with the placeholder constant that the loader replaces by its offset.
 const SKB_MEMBERS: [(&str, i32); 3] =
     [("csum_start", 0x736b_6200), ("mac_header", 0x736b_6201), ("ip_summed", 0x736b_6202)];
 
@@ -45,7 +45,7 @@ pub struct Programs {
     table: Arc<Table>,
     /// The bit offsets of [`SKB_MEMBERS`], if programs can read them.
     skb_layout: Option<[i32; 3]>,
-    /// Keeps the pins from being swept: see [`Pins::share`].
+    /// A lock that keeps the clean-up of stale BPF pins from removing the maps: see [`Pins::share`].
     _lock: Option<File>,
 }
 
@@ -60,9 +60,9 @@ pub enum Hook {
     Parent,
     /// The VXLAN device. It needs [`Table::set_underlay`].
     Tunnel,
-    /// The transit veth's end in heddle's namespace.
+    /// The end in heddle's namespace of the transit veth, which carries offloaded packets between that namespace and the host's.
     TransitInner,
-    /// The transit veth's end in the host's namespace.
+    /// The host's end of the transit veth, which carries offloaded packets between the host's namespace and heddle's.
     TransitOuter,
 }
 
@@ -84,8 +84,8 @@ pub enum Error {
 }
 
 impl Programs {
-    /// Loads the programs over the maps of an earlier process, or over new ones. `seed` must be
-    /// random. Without `pins`, the maps are new and end with their last user.
+    /// Opens the flow offload programs, reusing the maps that an earlier process has pinned, if any. `seed` must be
+    /// random. Without `pins`, the maps are new and are freed with their last user.
     pub fn load(pins: Option<&Pins>, seed: u64) -> Result<Self, Error> {
         let directory = pins.map(|pins| pins.path().join(PIN_DIRECTORY));
         let lock = pins.map(|pins| pins.share(PIN_DIRECTORY)).transpose()?;
@@ -109,7 +109,8 @@ impl Programs {
         Ok(programs)
     }
 
-    /// Whether a container's packet with a misplaced partial checksum is left to the workers, which drop it.
+    /// Whether the tc programs check where a container's partial checksum will be written. Packets that fail take the
+    /// slow path, which drops them.
     pub const fn validates_checksums(&self) -> bool {
         self.skb_layout.is_some()
     }
@@ -150,7 +151,8 @@ impl Programs {
         self.program(PARENT_FILTER)
     }
 
-    /// Attaches [`Hook::Parent`] before a device's other tc filters, as its packet sockets are.
+    /// Attaches the [`Hook::Parent`] program ahead of the device's other tc filters, since heddle's packet sockets also
+    /// see frames before them.
     pub fn attach_parent(
         &self,
         netlink: &mut Netlink,
@@ -168,8 +170,8 @@ impl Programs {
     }
 
     /// As [`Programs::attach`], for an end of the transit veth in this thread's namespace. It uses tcx where the kernel has it,
-    /// which saves 1 to 2 % of a published connection. Other devices keep `cls_bpf`: an administrator's filters must run first on those of
-    /// the host, and the RCU grace period of an attachment would delay each container's start.
+    /// which makes a connection to a published port 1 to 2 % cheaper. Other devices keep `cls_bpf`: an administrator's filters
+    /// must run first on those of the host, and the RCU grace period of an attachment would delay each container's start.
     pub fn attach_transit(
         &self,
         netlink: &mut Netlink,

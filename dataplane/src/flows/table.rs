@@ -6,8 +6,8 @@
 //! | change of a slot's tag | by |
 //! |---|---|
 //! | free to claimed, by compare-and-swap; then to live, after the decision is written | a worker |
-//! | live to retired | a worker or the sweeper |
-//! | retired to free, once no program can still be reading the slot | the sweeper |
+//! | live to retired | a worker or the control thread |
+//! | retired to free, once no program can still be reading the slot | the control thread |
 //!
 //! A packet must not overtake earlier ones that wait for a worker. So the programs count misses in
 //! a *backlog* by flow hash, workers count what they have sent on, and a new flow becomes active
@@ -33,7 +33,7 @@ const BUCKET_SLOTS: usize = 8;
 const BACKLOG_ROWS: usize = 128;
 const BACKLOG_COLUMNS: usize = 256;
 
-/// A tag's state is in its lowest bits.
+/// The states of a flow slot, which are stored in the lowest bits of its tag word.
 const TAG_FREE: u64 = 0;
 const TAG_CLAIMED: u64 = 1;
 const TAG_LIVE: u64 = 2;
@@ -91,24 +91,24 @@ struct Slot {
 #[derive(Debug)]
 #[repr(C)]
 pub struct Notes {
-    /// The packets that the sweeper has counted so far.
+    /// The flow's packets that the control thread has already added to the port counters.
     pub packets: AtomicU64,
-    /// The bytes that the sweeper has counted so far.
+    /// The flow's bytes that the control thread has already added to the port counters.
     pub bytes: AtomicU64,
-    /// When the sweeper last saw a change, in nanoseconds of `CLOCK_MONOTONIC`.
+    /// When the control thread last saw the flow's counters change, in nanoseconds of `CLOCK_MONOTONIC`.
     pub changed_ns: AtomicU64,
-    /// Flags of the table's users.
+    /// Flags for the code that installs flows. The table does not interpret them.
     pub flags: AtomicU64,
 }
 
-/// When a new flow becomes active.
+/// When the tc programs start to forward the packets of a newly installed flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Admission {
-    /// When no earlier packet of it waits for a worker.
+    /// Once no earlier packet of the flow is queued for the slow path, which prevents reordering.
     AfterBacklog,
     /// Immediately, even if earlier packets wait for a worker.
     AtOnce,
-    /// With a SYN-ACK: see [`Table::insert_reply`].
+    /// When the connection's SYN-ACK arrives: see [`Table::insert_reply`].
     WithSynAck,
     /// The same as [`Admission::AtOnce`].
     Template,
@@ -116,7 +116,7 @@ pub enum Admission {
     TemplateWithReply,
 }
 
-/// The packets of a connection's flow that conntrack has not seen.
+/// The kinds of packets that the kernel's fast path has forwarded for a connection, and that heddle's conntrack has not seen yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Events {
@@ -124,11 +124,11 @@ pub struct Events {
     pub has_data: bool,
     /// Whether a packet with FIN has passed.
     pub has_fin: bool,
-    /// Whether the connection's first SYN-ACK has passed in the other direction, before those packets.
+    /// Whether the fast path forwarded the connection's first SYN-ACK, in the reverse direction, before this flow's data or FIN.
     pub follows_syn_ack: bool,
 }
 
-/// The hashes of a packet's flow, with wildcard ports and with its own.
+/// The two hashes of a packet's flow key: with wildcard ports, and with its exact ports.
 #[derive(Debug, Clone, Copy)]
 pub struct FlowHash {
     row: usize,
@@ -149,7 +149,7 @@ impl Table {
     /// The size of the BPF array's only value.
     pub(super) const BYTES: usize = size_of::<Shared>();
 
-    /// A table that no program reads, for benchmarks of a worker's part.
+    /// A flow table in ordinary memory that no tc program reads, for benchmarks of the userspace side.
     ///
     /// # Errors
     /// If there is no memory or descriptor.
@@ -181,14 +181,14 @@ impl Table {
         Nanos(self.shared().lease_ns.load(Relaxed))
     }
 
-    /// Sets the device indices of the transit veth's ends in heddle's namespace and in the host's.
+    /// Sets the device indices of the transit veth, which links heddle's namespace to the host's: first heddle's end, then the host's.
     pub fn set_transit(&self, ends: [u32; 2]) {
         for (field, end) in self.shared().transit.iter().zip(ends) {
             field.store(end.into(), Release);
         }
     }
 
-    /// Sets the local tunnel endpoint, and the index of the TAP that receives tunnel misses.
+    /// Sets the local VXLAN endpoint, and the index of the TAP that passes tunnel packets without a matching flow to the workers.
     pub fn set_underlay(&self, local: SocketAddr, tap: u32) {
         let [high, low]: [u64; 2] = zerocopy::transmute!(mapped(local.ip()));
         for (field, word) in self.shared().underlay.iter().zip([high, low, tap.into()]) {
@@ -212,7 +212,7 @@ impl Table {
         self.search(&fields.any_ports(), hash.pair).or_else(|| self.search(fields, hash.exact))
     }
 
-    /// The live flow of a packet's connection and direction, whatever its DSCP. The programs find only one.
+    /// The live flow for a packet's connection and direction, ignoring the DSCP. The tc programs support only one such flow.
     pub fn of_connection(&self, fields: &Fields) -> Option<Entry<'_>> {
         let mut entries = self.tagged(self.hash(fields).exact);
         entries.find(|entry| entry.decision().matched.unmarked() == fields.unmarked())
@@ -228,8 +228,8 @@ impl Table {
         self.insert_with(decision, admission, flags, [0; 2])
     }
 
-    /// Adds the flow of the replies to a SYN that has not been sent yet. It takes no packet before a SYN-ACK, which
-    /// becomes an [event](Events::follows_syn_ack) of the `request` flow.
+    /// Installs the reverse flow of a SYN that is about to be sent. It matches no packet until the SYN-ACK, which is
+    /// then recorded as an [event](Events::follows_syn_ack) of the `request` flow.
     pub fn insert_reply(&self, decision: &Decision, request: Entry<'_>, flags: u64) -> bool {
         let request_slot = [request.index as u64, request.tag_value];
         self.insert_with(decision, Admission::WithSynAck, flags, request_slot)
@@ -261,7 +261,8 @@ impl Table {
         true
     }
 
-    /// Counts a missed packet that a worker has forwarded or dropped.
+    /// Records that a worker has forwarded or dropped a packet that missed the flow table, so that the packet no longer
+    /// delays its flow's activation.
     pub fn settle(&self, FlowHash { row, pair, exact }: FlowHash) {
         for hash in [pair, exact] {
             let column = (hash >> 56) as usize;
@@ -269,8 +270,8 @@ impl Table {
         }
     }
 
-    /// Resets each backlog that is unchanged since the last call: a full socket has dropped those
-    /// packets. `previous` keeps the backlogs between calls.
+    /// Resets each count of packets queued for the slow path that is unchanged since the last call, because a full
+    /// socket has dropped those packets. `previous` keeps the counts between calls.
     pub fn write_off(&self, previous: &mut Vec<u64>) {
         let backlogs = &self.shared().backlogs;
         previous.resize(backlogs.len(), 0);
@@ -344,7 +345,7 @@ impl<'t> Entry<'t> {
         self.index
     }
 
-    /// The position of its slot in its bucket, which fills from the front.
+    /// The flow's position within its hash bucket. Buckets fill from position zero.
     pub const fn way(&self) -> usize {
         self.index % BUCKET_SLOTS
     }
@@ -359,13 +360,13 @@ impl<'t> Entry<'t> {
         self.tag_value & STATE_MASK == TAG_LIVE
     }
 
-    /// Whether it has neither counts nor events to take.
+    /// Whether the flow has no packet counts and no TCP events that userspace has yet to collect.
     #[inline]
     pub fn is_unused(&self) -> bool {
         self.slot.packets.load(Relaxed) == 0 && self.slot.events.load(Relaxed) & NEW_EVENTS == 0
     }
 
-    /// Returns the packets and bytes since the last call, and adds them to the notes.
+    /// Returns the packets and bytes that the flow has forwarded since the last call, and adds them to the totals in its [`Notes`].
     pub fn take_counts(&self) -> (u64, u64) {
         let take = |new: &AtomicU64, total: &AtomicU64| {
             let count = if new.load(Relaxed) == 0 { 0 } else { new.swap(0, Relaxed) };
@@ -376,7 +377,7 @@ impl<'t> Entry<'t> {
         (take(packets, &notes.packets), take(bytes, &notes.bytes))
     }
 
-    /// The TCP flag FIN, if one has passed. A flow for any ports never has it.
+    /// The TCP FIN flag if the flow has forwarded a FIN, otherwise zero. Always zero for a flow with wildcard ports.
     pub fn ending(&self) -> u8 {
         self.slot.events.load(Relaxed).to_le_bytes()[0]
     }
@@ -386,8 +387,8 @@ impl<'t> Entry<'t> {
         self.slot.admission.load(Relaxed) == Admission::WithSynAck as u64
     }
 
-    /// Passes the events since the last call to `replay`, if there are any. Of concurrent callers, one gets each event.
-    /// All get the SYN-ACK until one has replayed it, since it must not be overtaken.
+    /// Passes the TCP events since the last call to `replay`, if there are any. Each data or FIN event goes to one of several
+    /// concurrent callers. All of them get the SYN-ACK event until one has replayed it, since conntrack must see it first.
     #[inline]
     pub fn take_events<R>(&self, replay: impl FnOnce(Events) -> R) -> Option<R> {
         let word = &self.slot.events;

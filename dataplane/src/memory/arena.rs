@@ -1,4 +1,4 @@
-//! The arena: one mapping that holds the slots of all workers.
+//! The arena: one memory mapping that holds the packet buffers (*slots*) of all workers.
 #![allow(unsafe_code)]
 
 use std::ops::Range;
@@ -17,19 +17,19 @@ use super::pool::Pool;
 use crate::ids::WorkerId;
 use crate::shm::HUGE_PAGE;
 
-/// How many slots the arena has.
+/// The numbers of packet buffers (slots) in the arena.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Geometry {
-    /// The number of slot owners, at most 256: the workers and the host stack.
+    /// The number of threads with their own buffer pool, at most 256: the workers and heddle's internal IP stack.
     pub owners: u16,
-    /// Small slots for each owner.
+    /// The number of 4 KiB buffers in each pool.
     pub small: usize,
-    /// Runs (large slots for GSO packets) for each owner.
+    /// The number of large buffers, for GSO packets, in each pool.
     pub runs: usize,
 }
 
 impl Geometry {
-    /// The geometry that fits `budget` bytes: a third of it in small slots, the rest in runs.
+    /// The buffer counts that fit `budget` bytes: a third of the memory in small buffers, the rest in large ones.
     pub fn within(budget: usize, owners: u16) -> Self {
         let owner_bytes = budget / usize::from(owners.max(1));
         Self { owners, small: owner_bytes / 3 / SMALL_BYTES, runs: owner_bytes / 3 * 2 / RUN_BYTES }
@@ -111,7 +111,7 @@ impl Arena {
         Ok(Pool::for_all_owners(&arena, frames))
     }
 
-    /// Maps another process's arena of the same geometry. The pools are empty until they [take
+    /// Maps the packet memory of another process, which has the same buffer counts. The pools are empty until they [take
     /// over](Pool::take_over) that process's frames.
     ///
     /// # Errors
@@ -130,7 +130,7 @@ impl Arena {
         Ok(Pool::for_all_owners(&arena, (0..geometry.owners).map(|_| Default::default()).collect()))
     }
 
-    /// The numbers of owners and slots.
+    /// The numbers of pools, and of buffers in each.
     pub fn geometry(&self) -> Geometry {
         self.geometry
     }
@@ -156,7 +156,7 @@ impl Arena {
         (offset < self.geometry.bytes()).then_some(offset)
     }
 
-    /// The index of the slot that contains an offset: small slots come first, then runs.
+    /// The index of the buffer that contains a byte offset: small buffers come first, then large ones.
     #[inline(always)]
     pub(super) fn slot_at(&self, offset: usize) -> Option<usize> {
         let chunk = offset / SMALL_BYTES;
@@ -175,11 +175,10 @@ impl Arena {
         slot.min(small) * SMALL_BYTES + slot.saturating_sub(small) * RUN_BYTES
     }
 
-    /// Recreates the token of the slot that contains `offset`.
+    /// Recreates the owning [`Frame`] of the buffer that contains `offset`.
     ///
     /// # Safety
-    /// `offset` lies in a slot of this arena, `tag` is [`Frame::tag`] of its token, and that
-    /// token is gone.
+    /// `offset` lies in a slot of this arena, `tag` is [`Frame::tag`] of its earlier `Frame`, which no longer exists.
     #[inline(always)]
     pub(super) unsafe fn frame_at(&self, offset: usize, tag: u16) -> Frame {
         let start = self.slot_at(offset).map_or(0, |slot| self.start_of(slot));
@@ -188,7 +187,7 @@ impl Arena {
         unsafe { Frame::tagged(self.base.add(start), tag) }
     }
 
-    /// The index ranges of an owner's small slots and runs.
+    /// The index ranges of one pool's small buffers and of its large ones.
     pub(super) fn slots_of(&self, owner: WorkerId) -> [Range<usize>; 2] {
         let Geometry { small, runs, .. } = self.geometry;
         let range_of = |first: usize, count: usize| {
@@ -198,10 +197,10 @@ impl Arena {
         [range_of(0, small), range_of(self.small_slots(), runs)]
     }
 
-    /// The token of an owner's slot.
+    /// Creates the owning [`Frame`] of a buffer in the pool of `owner`.
     ///
     /// # Safety
-    /// `slot` is one of [`Arena::slots_of`] that owner, and no token for it exists in this process.
+    /// `slot` is one of [`Arena::slots_of`] that owner, and no `Frame` for it exists in this process.
     pub(super) unsafe fn frame_of(&self, slot: usize, owner: WorkerId) -> Frame {
         let size = if slot < self.small_slots() { Size::Small } else { Size::Run };
         // SAFETY: a slot starts inside the mapping, on a chunk boundary; the caller guarantees the
@@ -249,7 +248,7 @@ impl Arena {
         Ok(Self { base, mapped_bytes: bytes, geometry, memfd, retired_slots: AtomicUsize::new(0) })
     }
 
-    /// Creates the only token of each slot of `owner`: small slots and runs.
+    /// Creates the one owning [`Frame`] of each small and each large buffer in the pool of `owner`.
     fn create_frames(&self, owner: WorkerId) -> (Vec<Frame>, Vec<Frame>) {
         // SAFETY: every slot has one owner, a memfd is zeroed, and `create_frames` runs once per owner.
         let new_frame = |slot| unsafe { self.frame_of(slot, owner) };
@@ -260,8 +259,8 @@ impl Arena {
 impl Drop for Arena {
     fn drop(&mut self) {
         if *self.retired_slots.get_mut() == self.slots() {
-            // SAFETY: every frame was free in a dropped pool, so no token for the range exists. An
-            // error would only leave the range mapped.
+            // SAFETY: every frame was free in a dropped pool, so no `Frame` for the range exists. An error would only
+            // leave the range mapped.
             let _ = unsafe { rustix::mm::munmap(self.base.as_ptr().cast(), self.mapped_bytes) };
         }
     }

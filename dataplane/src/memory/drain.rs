@@ -13,7 +13,7 @@ pub fn drain_each(batch: &mut Vec<Packet>, visit: impl FnMut(Packet)) {
     Drain::new(batch).each(count, visit);
 }
 
-/// The owner of a batch's remaining packets. The slots of those that are never taken are lost.
+/// Owns the remaining packets of a batch, like `vec::Drain`. Packets that are never taken leak their buffers.
 pub(crate) struct Drain<'b>(&'b mut [Packet]);
 
 impl<'b> Drain<'b> {

@@ -1,4 +1,4 @@
-//! The token that owns one slot of the arena.
+//! [`Frame`]: the unique handle that owns one packet buffer (*slot*) of the arena.
 #![allow(unsafe_code)]
 
 use std::fmt;
@@ -6,14 +6,14 @@ use std::ptr::NonNull;
 
 use crate::ids::WorkerId;
 
-/// Bytes of a small slot: one chunk, the largest that AF_XDP takes.
+/// The size of a small packet buffer: one UMEM chunk, of the largest size that AF_XDP supports.
 pub const SMALL_BYTES: usize = 4096;
 
 /// Bytes of a large slot (a *run*): adjacent chunks that hold a 64 KiB GSO packet with headroom and
 /// tailroom.
 pub const RUN_BYTES: usize = 17 * SMALL_BYTES;
 
-/// The two classes of slots.
+/// The two size classes of packet buffers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Size {
     /// One chunk of [`SMALL_BYTES`], for ordinary frames.
@@ -53,7 +53,7 @@ unsafe impl Send for Frame {}
 unsafe impl Sync for Frame {}
 
 impl Frame {
-    /// The token for the slot at `start`.
+    /// Creates the owning handle of the buffer at `start`.
     ///
     /// # Safety
     /// `start` is aligned to [`SMALL_BYTES`], begins `size.bytes()` initialised bytes that stay
@@ -66,17 +66,17 @@ impl Frame {
         })
     }
 
-    /// Recreates the token for the slot at `start` from its saved tag.
+    /// Recreates the owning handle of the buffer at `start` from its saved pointer tag.
     ///
     /// # Safety
-    /// As [`Frame::new`], and `tag` is the [`Frame::tag`] of a token of this slot.
+    /// As [`Frame::new`], and `tag` is the [`Frame::tag`] of an earlier handle of this buffer.
     #[inline(always)]
     pub(super) unsafe fn tagged(start: NonNull<u8>, tag: u16) -> Self {
         // SAFETY: the tag only sets bits below the alignment, so the address stays non-null.
         Self(unsafe { NonNull::new_unchecked(start.as_ptr().map_addr(|a| a | usize::from(tag))) })
     }
 
-    /// The word's low bits, below 512: the owner and the size class.
+    /// The pointer's tag bits, a value below 512 that encodes the owning worker and the size class.
     #[inline(always)]
     pub(super) fn tag(&self) -> u16 {
         #[expect(clippy::cast_possible_truncation, reason = "masked to twelve bits")]
@@ -113,7 +113,7 @@ impl Frame {
     /// The whole slot, writable.
     #[inline(always)]
     pub fn bytes_mut(&mut self) -> &mut [u8] {
-        // SAFETY: as in `bytes`, and the token is borrowed exclusively.
+        // SAFETY: as in `bytes`, and the frame is borrowed exclusively.
         unsafe { std::slice::from_raw_parts_mut(self.start(), self.size().bytes()) }
     }
 

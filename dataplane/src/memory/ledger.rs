@@ -1,5 +1,5 @@
-//! Ownership of UMEM frames that are lent to the kernel: records which socket has each slot, so
-//! that an address returned by the kernel yields the slot's one token again, or nothing.
+//! Tracks the UMEM frames that are lent to the kernel. The ledger records which AF_XDP socket has each buffer (*slot*),
+//! so that an address returned by the kernel becomes an owning [`Frame`] (the slot's *token*) at most once.
 //!
 //! Rings to the kernel carry addresses, which can be forged; a [`Frame`] proves exclusive ownership
 //! of its slot. Lending a frame records it here and consumes its token. A returned address yields a
@@ -57,18 +57,17 @@ pub enum Return {
     Foreign,
 }
 
-/// The identity under which one socket borrows frames. It is unique, so `&mut Borrower` gives
-/// exclusive access to its entries. It must not be used while another process has the socket
-/// ([`Ledger::borrower_again`]).
+/// The ID under which the ledger records the frames that one AF_XDP socket has given to the kernel. It is unique, so `&mut Borrower` gives
+/// exclusive access to those entries. It must not be used while another process has the socket ([`Ledger::borrower_again`]).
 #[derive(Debug)]
 pub struct Borrower(u64);
 
-/// Which slots of the old process to take over.
+/// Which packet buffers of the old process to take over in a hot restart.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reclaim {
-    /// Only those that it has released: it may still use the others.
+    /// Only the buffers that the old process has released, since it may still use the others.
     Free,
-    /// All that are not lent to the kernel: it has exited.
+    /// All buffers that the kernel does not hold, since the old process has exited.
     All,
 }
 
@@ -76,13 +75,13 @@ pub enum Reclaim {
 #[derive(Debug, Default)]
 pub struct Lent(HashMap<u64, [u32; 2]>);
 
-/// One entry per slot of an arena, for all sockets that share it.
+/// Records, for each packet buffer of an arena, which AF_XDP socket or process holds it.
 #[derive(Debug)]
 pub struct Ledger {
     arena: Arc<Arena>,
     /// The first header word holds the last allocated ID.
     lines: SharedLines,
-    /// The entry value for a slot whose token is in this process.
+    /// The value of a ledger entry whose buffer this process holds.
     held_entry: u64,
 }
 
@@ -103,7 +102,7 @@ impl Ledger {
         Ok(Self { arena, lines, held_entry: 0 })
     }
 
-    /// The ledger of an arena that was [taken over](Arena::take_over) with it.
+    /// Maps another process's ledger, for an arena that was [taken over](Arena::take_over) from that process.
     ///
     /// # Errors
     /// [`SharedError`] if the file is not a ledger.
@@ -131,20 +130,19 @@ impl Ledger {
         Borrower(self.next_id())
     }
 
-    /// Recreates a borrower of another process from its [number](Borrower::number). That process
-    /// must stop using it.
+    /// Recreates the owner ID of another process's AF_XDP socket from its [number](Borrower::number). That process must
+    /// stop using the socket.
     pub fn borrower_again(&self, number: u64) -> Borrower {
         Borrower(number)
     }
 
-    /// Allocates an ID. Borrowers and processes share the ID space, and only the first process has
-    /// zero.
+    /// Allocates an owner ID. Sockets and processes share the ID space, and only the first process has zero.
     fn next_id(&self) -> u64 {
         self.lines.notes().0[0].fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Lends a frame as `parts` descriptors (at least one), which return separately. Returns the
-    /// slot's byte offset in the arena.
+    /// Records that a frame goes to the kernel as `parts` ring descriptors (at least one), which complete separately.
+    /// Returns the buffer's byte offset in the arena.
     ///
     /// # Errors
     /// Returns the frame if it belongs to another arena.
@@ -164,7 +162,7 @@ impl Ledger {
         Ok(start)
     }
 
-    /// Reclaims one descriptor, given any address inside its slot.
+    /// Takes back one ring descriptor that the kernel has returned, given any address inside its buffer.
     #[inline]
     pub fn reclaim(&self, from: &mut Borrower, purpose: Purpose, address: usize) -> Return {
         let Some(entry) = self.entry(address) else { return Return::Foreign };
@@ -180,7 +178,7 @@ impl Ledger {
         Return::Frame(self.token(address, value))
     }
 
-    /// Reclaims all of a borrower's frames for this purpose, including outstanding descriptors. The
+    /// Takes back all frames that a socket has on its fill or transmit ring, including incomplete descriptors. The
     /// socket must be closed, so that the kernel no longer uses them.
     pub fn reclaim_all(&self, from: &mut Borrower, purpose: Purpose, mut give: impl FnMut(Frame)) {
         for (slot, entry) in self.entries().enumerate() {
@@ -192,15 +190,15 @@ impl Ledger {
         }
     }
 
-    /// Releases a slot to the process that takes over this memory, and consumes its token.
+    /// Marks a frame's buffer as free for the process that takes over this memory in a hot restart.
     pub fn set_free(&self, frame: Frame) {
         if let Some(entry) = self.arena.offset_of(&frame).and_then(|start| self.entry(start)) {
             entry.store(FREE_ENTRY, Ordering::Relaxed);
         }
     }
 
-    /// Takes over an owner's slots from another process, each only once. While that process runs,
-    /// only [`Reclaim::Free`] is safe: it may write to the other slots.
+    /// Takes over one pool's buffers from another process, each only once. While that process runs, only
+    /// [`Reclaim::Free`] is safe: it may write to the other buffers.
     pub fn take(&self, owner: WorkerId, reclaim: Reclaim, mut give: impl FnMut(Frame)) {
         for slot in self.arena.slots_of(owner).into_iter().flatten() {
             let Some(entry) = self.slot_entry(slot) else { return };
@@ -211,8 +209,8 @@ impl Ledger {
             };
             if is_reclaimable {
                 entry.store(self.held_entry, Ordering::Relaxed);
-                // SAFETY: if this process had a token for the slot, the entry would be `held_entry` or
-                // lent. From now on it is `held_entry`.
+                // SAFETY: if this process had a `Frame` for the buffer, its entry would be `held_entry` or name a
+                // socket. From now on it is `held_entry`.
                 give(unsafe { self.arena.frame_of(slot, owner) });
             }
         }
@@ -252,13 +250,12 @@ impl Ledger {
         self.lines.iter().flat_map(|line| &line.0).take(self.arena.slots())
     }
 
-    /// Recreates the token of a slot whose entry was just cleared.
+    /// Recreates the owning [`Frame`] of a buffer that the kernel has just returned.
     #[inline(always)]
     fn token(&self, address: usize, entry: u64) -> Frame {
         #[expect(clippy::cast_possible_truncation, reason = "the lower 16 bits are wanted")]
         let tag = entry as u16;
-        // SAFETY: `lend` consumed the slot's only token to make the entry. Only this borrower can
-        // clear it, and it just has.
+        // SAFETY: `lend` consumed the buffer's only `Frame` to make the entry. Only this socket can clear the entry, and it just has.
         unsafe { self.arena.frame_at(address, tag & TAG_MASK) }
     }
 }
@@ -287,12 +284,11 @@ impl Borrower {
     }
 }
 
-// An entry, from the low bits: the frame's tag, the purpose, the number of outstanding descriptors,
-// the borrower's ID. A slot that is not lent has no descriptors, and the ID of the process that
-// holds it.
+// The fields of a ledger entry, from the low bits: the frame's pointer tag, the ring, the number of outstanding descriptors, and
+// the socket's ID. A buffer that the kernel does not hold has no descriptors, and the ID of the process that holds it.
 const TAG_MASK: u16 = 0x1ff;
 const TRANSMIT_BIT: u64 = 1 << 9;
-/// The entry of a released slot.
+/// The ledger entry of a buffer that the old process has released in a hot restart.
 const FREE_ENTRY: u64 = 1 << 10;
 const PARTS_SHIFT: u32 = 16;
 const PARTS_MASK: u64 = 0xff << PARTS_SHIFT;

@@ -1,4 +1,4 @@
-//! The packet descriptor: a frame's token and its metadata, 32 bytes, moved through the pipeline.
+//! The packet descriptor that moves through the pipeline: an owned buffer and its metadata, 32 bytes in total.
 #![allow(unsafe_code)]
 
 use super::frame::{Frame, SMALL_BYTES, Size};
@@ -10,10 +10,10 @@ use crate::offload::Offload;
 use crate::wire::ethernet;
 use crate::wire::vlan::Marking;
 
-/// Bytes in front of a received frame, at least: room for outer headers and for a device's own.
+/// The minimum headroom of a received frame, in bytes, for tunnel headers and a device header such as virtio-net's.
 pub const HEADROOM: usize = 256;
 
-/// Bytes behind the largest received frame, at least: room for an ICV and padding.
+/// The minimum tailroom of a received frame, in bytes, for ESP padding and the ICV.
 pub const TAILROOM: usize = 64;
 
 /// The network protocol after the Ethernet header and its tags.
@@ -51,7 +51,7 @@ pub struct Layers {
     pub marking: Marking,
     /// Bytes of outer headers that are in front of the frame; zero for none.
     pub outer: u8,
-    /// Unused: packets are encrypted when they are emitted.
+    /// Unused, and kept for compatibility: packets are now encrypted during egress processing.
     pub unsealed: bool,
 }
 
@@ -67,7 +67,7 @@ impl Layers {
         unsealed: false,
     };
 
-    /// Whether parsing found nothing wrong and no tag in front of layer 3.
+    /// Whether the frame parsed without errors, and has no VLAN tag before its layer 3 header.
     #[inline(always)]
     pub const fn are_plain(self) -> bool {
         self.l3 as usize == ethernet::HEADER_LEN
@@ -125,7 +125,7 @@ impl Packet {
         }
     }
 
-    /// A packet in a free frame of the smallest class that holds `bytes` and its tailroom.
+    /// Copies `bytes` into a new packet, in the smallest free buffer that also has room for the tailroom.
     ///
     /// # Errors
     /// [`drops::NO_MEMORY`] when all such frames are in use, [`drops::OVERSIZED`] when no slot is
@@ -279,7 +279,7 @@ impl Packet {
 const CACHE_LINE: usize = 64;
 const COLOURS: usize = 16;
 
-// `start` stays a u16 while `pull_front` moves it: a run is longer than that, a header is not.
+// `start` fits a `u16` although a large buffer is longer, because `pull_front` only removes headers.
 const _: () = assert!(HEADROOM + COLOURS * CACHE_LINE + TAILROOM + 2048 < SMALL_BYTES);
 
 #[cfg(test)]

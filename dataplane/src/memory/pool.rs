@@ -11,7 +11,7 @@ use super::packet::Packet;
 use crate::drops::Reason;
 use crate::ids::WorkerId;
 
-/// The free list of one owner of frames, with a return ring from and to every other owner.
+/// One thread's pool of free packet buffers, with rings on which it exchanges freed buffers with every other pool.
 ///
 /// The list is LIFO, since the last freed frame is still in the cache. A return ring has room for
 /// every frame of its owner, so freeing a frame never fails or blocks.
@@ -27,7 +27,7 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// One pool per owner over their frames (small ones, runs), connected by return rings.
+    /// Creates one pool per thread from its small and large frames, and connects the pools by return rings.
     pub(super) fn for_all_owners(
         arena: &Arc<Arena>,
         frames: Vec<(Vec<Frame>, Vec<Frame>)>,
@@ -103,13 +103,13 @@ impl Pool {
         }
     }
 
-    /// Releases all free frames through the ledger to the process that takes over this memory.
+    /// Marks all free frames in the [`Ledger`] as available to the new process of a hot restart.
     pub fn leave(&mut self, ledger: &Ledger) {
         self.collect();
         self.small.drain(..).chain(self.runs.drain(..)).for_each(|frame| ledger.set_free(frame));
     }
 
-    /// Takes over this owner's frames from another process.
+    /// Takes over this pool's frames from the old process of a hot restart.
     pub fn take_over(&mut self, ledger: &Ledger, reclaim: Reclaim) {
         let (small, runs) = (&mut self.small, &mut self.runs);
         ledger.take(self.owner, reclaim, |frame| push_free(small, runs, frame));

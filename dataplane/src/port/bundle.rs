@@ -14,9 +14,9 @@ pub struct Bundle {
     queues: Vec<Box<dyn Port>>,
     /// The queue that the next receive starts with, so that a busy one cannot starve the others.
     next: usize,
-    /// The last queue that had frames. Once all are empty, it is the most likely to have the next.
+    /// The queue that most recently had frames. When all queues are empty, it is the most likely to receive the next frame.
     last_active: usize,
-    /// The predicate for packets that the last queue transmits instead, and a buffer for them.
+    /// Selects the packets that are sent on the last queue instead of the first, with a buffer to collect them.
     diversion: Option<(Selector, Vec<Packet>)>,
     /// The offloads that all transmitting queues support.
     capabilities: Capabilities,

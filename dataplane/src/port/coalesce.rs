@@ -91,8 +91,8 @@ impl<'a> SendBatch<'a> {
         rest
     }
 
-    /// Adds the payloads that continue a run, without copying, and rewrites the head's headers for
-    /// the GSO packet. Returns the remaining packets.
+    /// Appends, without copying, the payloads of the following segments of the same flow, and rewrites the first
+    /// packet's headers for the resulting GSO packet. Returns the remaining packets.
     #[inline]
     fn extend(
         &mut self,
@@ -148,7 +148,7 @@ pub(super) fn count_failure(refused: &mut Refused, counts: Counts, error: Errno)
     refused.bytes += counts.bytes;
 }
 
-/// Starts a run with `head`, if a following packet could join it.
+/// Starts coalescing at `head`, if a following packet could be merged with it.
 fn start_run(head: &Packet, rest: &[Packet]) -> Option<Run> {
     if rest.is_empty() || head.len() > MAX_HEAD_LEN {
         return None;

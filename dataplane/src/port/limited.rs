@@ -82,8 +82,7 @@ impl Timer {
     }
 }
 
-/// Delayed packets in order, with their departure times, and the meter version that those are based
-/// on.
+/// Delayed packets in order, with their departure times, and the version of the rate limits from which those times were computed.
 struct DelayQueue(VecDeque<(Nanos, Packet)>, u64);
 
 impl DelayQueue {

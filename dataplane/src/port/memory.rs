@@ -43,7 +43,7 @@ impl Memory {
         (memory, FarEnd { tx: to_switch, rx: from_switch })
     }
 
-    /// Makes it accept batches of datagrams, as UDP sockets do. A refused one counts as one packet.
+    /// Makes the port accept UDP GSO batches, as UDP sockets do. A dropped batch counts as one packet.
     #[must_use]
     pub fn sending_batches(self) -> Self {
         Self { sends_batches: true, ..self }

@@ -30,9 +30,8 @@ pub(super) struct Outgoing<'a> {
     pub(super) slices: &'a [IoSlice<'a>],
 }
 
-/// Receives one message into each set of vectors, stores what `describe` makes of it, and returns
-/// their number. A short count means that the socket is empty, or that the next call returns an
-/// error. `Name` is the socket address, or `()`.
+/// Receives one message into each set of I/O vectors, stores the result of `describe` for each in `received`, and returns their number. A
+/// short count means that the socket is empty, or that the next call returns an error. `Name` is the socket address type, or `()`.
 #[inline(always)]
 pub(super) fn receive<'v, 'b: 'v, Name: FromBytes, T>(
     socket: BorrowedFd<'_>,
@@ -104,7 +103,7 @@ pub(super) fn send<'a>(
     usize::try_from(count).map_err(|_| last_error())
 }
 
-/// Control messages: two with values of up to 8 bytes, or one with up to 32.
+/// A buffer for control messages (cmsg(3)), with room for two values of up to 8 bytes, or one of up to 32.
 #[repr(C, align(8))]
 pub(super) struct Control {
     bytes: [u8; 2 * (HEADER_LEN + 8)],

@@ -18,7 +18,7 @@ pub mod tap;
 pub mod udp;
 pub mod uso;
 
-// Under loom, only the AF_XDP rings are compiled, on the heap.
+// Under the loom model checker, only the AF_XDP rings are compiled, backed by heap memory.
 #[cfg(loom)]
 #[path = "af_xdp/ring.rs"]
 #[expect(dead_code, reason = "most of the rings' users are not there")]
@@ -34,7 +34,7 @@ use crate::offload::Capabilities;
 pub use crate::released::port::*;
 use crate::time::Nanos;
 
-/// The maximum number of packets in a batch, and in a transmit array before it is flushed.
+/// The maximum number of packets that are received or transmitted at once.
 pub const BATCH: usize = 256;
 
 /// One worker's queue of one port.
@@ -99,7 +99,7 @@ pub trait Port: Send {
         Vec::new()
     }
 
-    /// The numeric state that accompanies those descriptors.
+    /// The numbers that another process needs, besides the [descriptors](Self::descriptors), to take over this queue in a hot restart.
     fn parameters(&self) -> Vec<u64> {
         Vec::new()
     }

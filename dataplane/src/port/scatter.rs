@@ -1,5 +1,5 @@
-//! Scatter buffers for reading a frame of unknown length behind a virtio-net header: a small slot
-//! for short frames, a run for GSO packets.
+//! Scatter buffers for reading a frame of unknown length behind a virtio-net header: a small buffer for short frames,
+//! and a large one for GSO packets.
 
 use std::io::IoSliceMut;
 
@@ -16,8 +16,8 @@ use crate::wire::{big_tcp, partial};
 /// transmitted. At 64 KiB the system calls cost more, and 1 MiB does not fit that cache.
 pub(super) const BATCH_BYTES: usize = 256 << 10;
 
-/// Two slots for one read. A short frame fits the small slot. A longer one continues in the run,
-/// after a gap into which the small slot's bytes are copied.
+/// A small and a large buffer for one vectored read. A short frame fits the small buffer. A longer frame continues in
+/// the large buffer, after a gap into which the small buffer's bytes are then copied.
 #[derive(Debug)]
 pub(super) struct ScatterBuffer {
     small: Packet,

@@ -29,7 +29,7 @@ const MADV_COLLAPSE: c_int = 25;
 const ARRAY_MAP: u32 = 2;
 const MMAPABLE: u32 = 1 << 10;
 
-/// The seals that fix a file's size, and the seals themselves.
+/// The memfd seals that forbid resizing the file, and forbid further seals.
 const SEALS: SealFlags = SealFlags::SHRINK.union(SealFlags::GROW).union(SealFlags::SEAL);
 
 /// Why shared memory could not be made or mapped.
@@ -89,11 +89,11 @@ pub(super) struct Mapping {
     file: OwnedFd,
     base: NonNull<u8>,
     bytes: usize,
-    /// Bytes from the start that [`SharedLines::collapse`] has tried.
+    /// The length of the mapping's prefix that [`SharedLines::collapse`] has already tried to turn into huge pages.
     collapsed_bytes: AtomicUsize,
 }
 
-/// The header's first lines, as they lie in the file.
+/// The layout of the header at the start of the shared file.
 #[repr(C)]
 struct Header {
     /// Magic, header version, layout name, layout version, number of lines.
@@ -134,7 +134,7 @@ impl SharedLines {
         Self::initialize(file, bytes, layout, count)
     }
 
-    /// `count` zeroed lines in a new BPF array, which is pinned at `path`. All of them are resident, in small pages.
+    /// Creates `count` zeroed cache lines in a new BPF array, which is pinned at `path`. The whole array is resident, without huge pages.
     ///
     /// # Errors
     /// As [`SharedLines::create`].

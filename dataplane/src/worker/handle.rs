@@ -123,9 +123,8 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         })?
     }
 
-    /// Pauses the worker: it stops receiving, but finishes buffered and handed-off packets, and
-    /// still runs commands. Returns whether it had work since the last call, in which case other
-    /// workers may hand packets back.
+    /// Pauses the worker: it stops receiving, but finishes buffered packets and those from other workers, and still runs commands.
+    /// Returns whether it had work since the last call, in which case it may have passed packets to other workers.
     pub fn rest(&self) -> Result<bool, WorkerError> {
         self.ask(|worker| {
             let previous = worker.pause;
@@ -144,8 +143,7 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         })
     }
 
-    /// Resumes the worker, with the frames that another process has released and those that the
-    /// kernel holds.
+    /// Resumes the worker after a hot restart, taking over the frames that the other process has released and those that the kernel holds.
     pub fn resume(
         &self,
         ledger: &Arc<Ledger>,

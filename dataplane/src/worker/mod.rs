@@ -69,7 +69,7 @@ pub struct WorkerCounters {
 /// A closure that the worker runs between two batches.
 type Command<P> = Box<dyn FnOnce(&mut Worker<P>) + Send>;
 
-/// A worker before it starts: its waker can already be handed to other threads.
+/// The epoll instance and the waker of a worker that has not started yet, so that other threads can get the waker beforehand.
 #[derive(Debug)]
 pub struct WorkerSlot {
     poll: Poll,
@@ -143,8 +143,8 @@ pub struct Worker<P> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum PauseState {
     Running,
-    /// It receives nothing, and finishes handed-off packets. The flag records work since the last
-    /// query.
+    /// The worker receives nothing, but still processes packets from other workers. The flag records whether it had work
+    /// since the last query.
     Finishing(bool),
     /// Another process has the ports.
     HandedOff,
@@ -176,7 +176,7 @@ impl<P: Pipeline> Worker<P> {
                 && self.polling.expects_response()
                 && let [port] = self.hot_ports[..]
             {
-                // Forward the response before the reads that only find the queues empty.
+                // Forward the expected response first, before spending system calls on queues that are probably empty.
                 self.poll_port(port, 1, now);
             }
             let was_busy = self.iterate(now);
@@ -233,7 +233,8 @@ impl<P: Pipeline> Worker<P> {
             self.counters.packets.add(self.batch.len() as u64);
             self.engine.process_batches(port, &mut self.batch, now);
             self.engine.flush();
-            // It is request/response traffic all the same. Without polling, each new connection would need a wake-up.
+            // Count a reply that the kernel forwards as request/response traffic too. Otherwise the worker would stop
+            // polling, and each new connection would need a wake-up.
             if self.engine.pipeline().take_bypassed_reply() {
                 self.polling.received(PortId(u16::MAX), now);
             }
@@ -262,7 +263,7 @@ impl<P: Pipeline> Worker<P> {
     /// Drains a port that no longer receives new frames.
     fn drain_port(&mut self, port: PortId) {
         let now = self.now();
-        // Bounded, in case frames still arrive.
+        // The loop is bounded, in case frames still arrive.
         let _ = (0..MAX_BACKLOG / BATCH).take_while(|_| self.poll_port(port, BATCH, now)).count();
     }
 
@@ -273,8 +274,8 @@ impl<P: Pipeline> Worker<P> {
         self.pause = PauseState::Finishing(had_work || self.pause == PauseState::Finishing(true));
     }
 
-    /// While paused: waits for the next command, and polls for handed-off packets until the
-    /// handoff. Ports are not watched, since frames for the other process would wake this worker.
+    /// Waits for the next command while the worker is paused, and polls for packets from other workers until the new
+    /// process takes over. It does not watch the ports, since frames for the new process would wake this worker.
     fn wait_for_command(&mut self) {
         let Self { engine, commands, pause, .. } = self;
         let received = engine.pipeline().offline(|| match pause {
@@ -336,7 +337,7 @@ impl<P: Pipeline> Worker<P> {
         let now = self.now();
         self.engine.run_errands(&mut self.batch, now);
         for device in self.engine.queue(port).map(Port::readiness).unwrap_or_default() {
-            // Explicitly, since another descriptor of the same queue would keep it registered.
+            // Deregister from epoll explicitly, since a duplicate of the queue's descriptor would keep it registered after closing.
             let _ = self.poll.registry().deregister(&mut SourceFd(&device.as_raw_fd()));
         }
         self.hot_ports.retain(|&other| other != port);

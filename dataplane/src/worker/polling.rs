@@ -19,14 +19,15 @@ use crate::time::Nanos;
 
 /// The extended polling time, as a multiple of [`Policy::linger`](super::Policy::linger).
 const EXTENSION_FACTOR: u64 = 10;
-/// A pause of up to this multiple of the polling time is short; it includes the wake-up.
+/// A gap between batches counts as request/response traffic if it is at most this multiple of the polling time, which
+/// allows for a wake-up.
 const SHORT_PAUSE_FACTOR: u64 = 13;
 const MAX_BACKOFF: u32 = 1024;
 
-/// A longer yield, in nanoseconds, has given a time slice to a CPU-bound thread.
+/// A yield that takes more than this many nanoseconds means that a CPU-bound thread got a whole time slice.
 const LONG_YIELD_NS: u64 = 500_000;
-/// The nanoseconds without polling after a long yield. They grow while the next one follows within
-/// [`RECURRENCE_NS`]. The minimum exceeds the resolution of the idle time, 10 ms.
+/// How many nanoseconds busy polling is suspended after a long yield. The time grows if another long yield follows
+/// within [`RECURRENCE_NS`]. The minimum exceeds the resolution of the host's idle time, 10 ms.
 const MIN_SUSPENSION: u64 = 16_000_000;
 const MAX_SUSPENSION: u64 = 16 * MIN_SUSPENSION;
 const RECURRENCE_NS: u64 = 10_000_000;
@@ -43,8 +44,8 @@ pub(super) struct Polling {
     idle_since: Option<Nanos>,
     /// Whether the worker has slept since the last batch.
     has_slept: bool,
-    /// How many extended polling periods to skip after one ended without a packet. That doubles it,
-    /// and a period with a packet lowers it by a quarter.
+    /// How many extended polling periods to skip after one that got no packet. Each such period doubles the number, and
+    /// a period with a packet lowers it by a quarter.
     backoff: u32,
     skips_left: u32,
     /// The length and the end of the last period without polling.
@@ -112,7 +113,7 @@ impl Polling {
         }
     }
 
-    /// Renews a suspension that has ended, if the host was saturated during it.
+    /// Extends an expired suspension of busy polling, if the host's CPUs were saturated during it.
     pub(super) fn renew_suspension(
         &mut self,
         now: Nanos,

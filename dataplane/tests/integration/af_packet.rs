@@ -20,7 +20,7 @@ fn tcp_is_forwarded_without_drops_bad_checksums_or_segmentation() {
                 switch.run(|| socket::open(side.device, &Options::default())).unwrap();
             side.attach(&worker, Queue::new(side.port, sockets.remove(0)));
         }
-        // On a busy machine the kernel may drop frames, so those are left out.
+        // Drops at a full socket are excluded, since a busy machine can cause them.
         let own_drops = |Endpoint { counters, .. }: &Endpoint| {
             let counters = std::sync::Arc::clone(counters);
             let read = move || counters.drops.total() - counters.drops.of(drops::QUEUE_FULL).read();

@@ -22,7 +22,7 @@ use crate::test_netns::{Bpffs, Namespace, addresses, wait_until};
 struct Fixture {
     worker: Handle<CrossConnect>,
     programs: [Program; 2],
-    /// The meters of the ports that were opened last.
+    /// The handles to the kernel's socket statistics, for the ports that were opened last.
     meters: Vec<Arc<Meter>>,
     sides: [Endpoint; 2],
     umem: Umem,

@@ -17,13 +17,13 @@ use dataplane::worker::{Handle, Policy, WorkerSlot};
 
 use crate::test_netns::{Namespace, TIMEOUT};
 
-/// The numbers of small frames and of runs in a [`pool`].
+/// The numbers of small and of large buffers in a [`pool`].
 pub(crate) const ALL_FRAMES: (usize, usize) = (4099, 257);
 
 /// Cross-connects the ports 0 and 1.
 #[derive(Default)]
 pub(crate) struct CrossConnect {
-    /// The worker to which all packets are handed off instead.
+    /// If set, all packets are passed to this worker instead of being forwarded.
     pub(crate) handoff: Option<WorkerId>,
     /// If tracing is on, the number of traced packets at egress.
     pub(crate) traced_packets: Option<usize>,

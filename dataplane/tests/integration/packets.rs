@@ -82,7 +82,7 @@ impl GsoSpec {
         frame
     }
 
-    /// The addresses, and the header for `length` bytes behind it.
+    /// The source and destination addresses, and the IP header for a payload of `length` bytes.
     fn ip_header(&self, next: IpNumber, length: u16) -> (Vec<u8>, Vec<u8>) {
         if self.v6 {
             let (source, destination) = ([0xfd; 16], [0xfc; 16]);
@@ -98,7 +98,7 @@ impl GsoSpec {
         ([source, destination].concat(), header.to_bytes().to_vec())
     }
 
-    /// The header, and where its checksum is.
+    /// The TCP or UDP header, and the offset of its checksum field.
     fn l4_header(&self) -> (Vec<u8>, u16) {
         if self.udp {
             let length = u16::try_from(8 + self.payload).unwrap();
@@ -125,7 +125,7 @@ pub(crate) fn segment_all(frame: &[u8], offload: Offload, finish: Finish) -> Vec
     (0..plan.count()).map(segment).collect()
 }
 
-/// Coalesces all runs, and returns each packet with its offload state.
+/// Coalesces consecutive segments as GRO does, and returns each resulting packet with its offload state.
 pub(crate) fn coalesce(segments: &[OffloadedFrame]) -> Vec<OffloadedFrame> {
     let (mut packets, mut rest) = (Vec::new(), segments.iter().peekable());
     while let Some((frame, offload)) = rest.next() {

@@ -253,7 +253,7 @@ fn only_equal_headers_coalesce() {
     }
 }
 
-/// Whether the first of several segments still starts a run after this change to it.
+/// Whether GRO still starts coalescing at the first of several segments, after `change` has modified that segment.
 fn starts_run_after(udp: bool, change: impl FnOnce(&mut Vec<u8>, &mut Offload)) -> bool {
     let (mut frame, mut offload) = bulk_segments(udp, false).swap_remove(0);
     change(&mut frame, &mut offload);

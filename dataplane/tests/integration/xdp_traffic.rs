@@ -113,7 +113,7 @@ impl Host {
         Self { index: near.index, mac: near.mac, wire, host_socket, published_socket }
     }
 
-    /// Sends heddle's datagrams first, so that none is in flight once the host's have arrived.
+    /// Checks that only the host's datagrams arrive. The redirected ones are sent first, so that none is still in flight at the check.
     fn expect_only_host_traffic(&self) {
         (0..DATAGRAMS).for_each(|_| self.send(self.mac, PUBLISHED_PORT));
         self.expect_arrivals(&self.host_socket);

@@ -10,10 +10,10 @@ use crate::offload::{Checksum, Gso, Offload};
 /// The longest frame that workers accept.
 pub const MAX_LEN: usize = 3 << 16;
 
-/// The maximum number of parts of such a frame: a part has more than half of `PART_PAYLOAD`.
+/// The maximum number of ordinary GSO packets into which a BIG TCP frame is split. Each but the last has more than half of `PART_PAYLOAD`.
 pub const MAX_PARTS: usize = MAX_LEN.div_ceil(PART_PAYLOAD / 2);
 
-/// The longest payload of a part. `packet.h` counts the parts with the same value.
+/// The maximum payload of each GSO packet that a BIG TCP packet is split into. `packet.h` must use the same value.
 const PART_PAYLOAD: usize = 0xffff - 120;
 
 const L3: usize = ethernet::HEADER_LEN;
@@ -71,7 +71,7 @@ impl<'f> BigPacket<'f> {
         is_valid.then_some(Self { network, transport, payload, offload })
     }
 
-    /// Its parts, in order.
+    /// The ordinary GSO packets into which it is split, in order.
     pub fn parts(&self) -> impl Iterator<Item = Part<'f>> {
         let step = PART_PAYLOAD - PART_PAYLOAD % usize::from(self.offload.gso_size);
         let parts = self.payload.chunks(step).enumerate();
@@ -87,13 +87,13 @@ pub struct Part<'f> {
 }
 
 impl Part<'_> {
-    /// The length of its frame.
+    /// The length of this GSO packet's Ethernet frame, in bytes.
     #[expect(clippy::len_without_is_empty, reason = "a part always has headers")]
     pub fn len(&self) -> usize {
         self.whole.network.len() + self.whole.transport.len() + self.payload.len()
     }
 
-    /// Fills a frame of that length, and returns its offload state.
+    /// Writes this GSO packet into `frame`, which must have exactly its length, and returns its offload state.
     pub fn write(&self, frame: &mut [u8]) -> Option<Offload> {
         let BigPacket { network, transport, offload, .. } = self.whole;
         let (headers, l4) = frame.split_at_mut_checked(network.len())?;

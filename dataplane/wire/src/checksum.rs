@@ -40,7 +40,7 @@ pub(super) fn pseudo(frame: &[u8], layers: &Layers, length: u16) -> Sum {
             pseudo_v6(&ip.source_address, &ip.destination_address, layers.protocol, length)
         }),
     };
-    // `layers` always lies within its frame.
+    // The default is unreachable, because the offsets in `layers` always lie within the frame.
     sum.unwrap_or_default()
 }
 

@@ -1,6 +1,6 @@
-//! Convergence probes: a request from one heddle to a new endpoint of another, and that heddle's
-//! reply, which measure when packets first get through. Endpoints see neither. They use the first
-//! local experimental ethertype (IEEE 802-2014, 9.2.3).
+//! Reachability probes that measure how long a new endpoint takes to become reachable across the cluster. One host sends
+//! a request to the endpoint's MAC address, and the endpoint's host replies in its place, so endpoints see neither. They
+//! use the first local experimental ethertype (IEEE 802-2014, 9.2.3).
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 use super::ethernet;
 use crate::ids::MacAddr;
 
-/// The ethertype of convergence probes.
+/// The ethertype of the probes with which hosts test whether a new remote endpoint is reachable.
 pub const ETHERTYPE: u16 = 0x88b5;
 
 const KIND_REQUEST: u8 = 1;
@@ -30,7 +30,7 @@ struct Frame {
     age: U64,
 }
 
-/// A convergence probe or its reply.
+/// A probe that tests whether a new endpoint on another host is reachable yet, or that host's reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Greeting {
     /// A request, which tests whether the endpoint is reachable.
@@ -48,7 +48,7 @@ pub enum Greeting {
 }
 
 impl Greeting {
-    /// Parses a frame; `None` if it is not a convergence probe.
+    /// Parses a reachability probe or its reply; `None` for any other frame.
     pub fn of(frame: &[u8]) -> Option<Self> {
         let (Frame { ethernet, kind, age, .. }, _) = Frame::read_from_prefix(frame).ok()?;
         let age = (age != UNKNOWN_AGE).then(|| Duration::from_micros(age.get()));

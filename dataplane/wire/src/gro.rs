@@ -46,7 +46,7 @@ pub struct Run {
     has_ended: bool,
 }
 
-/// A frame that may be part of a run.
+/// A parsed TCP segment or UDP datagram that GRO may coalesce.
 #[derive(Clone, Copy, Debug)]
 struct Segment {
     layers: Layers,
@@ -61,7 +61,7 @@ struct Segment {
     flags: u8,
 }
 
-/// The progression of a run's IPv4 identifications.
+/// Tracks whether the IPv4 IDs of the coalesced segments increment or stay constant.
 #[derive(Clone, Copy, Debug)]
 struct Identifications {
     last_id: u16,
@@ -70,13 +70,13 @@ struct Identifications {
 }
 
 impl Run {
-    /// Starts a run with `frame`, if another segment could follow it.
+    /// Starts coalescing with `frame` as the first segment; `None` if no other segment could follow it.
     ///
-    /// An unverified checksum is verified here; see [`Run::finish`] for the use of it.
+    /// It verifies an unverified checksum, which [`Run::finish`] then reports as verified.
     #[inline]
     pub fn start(frame: &[u8], mut offload: Offload) -> Option<Self> {
         let head = Segment::of(frame, offload)?;
-        // A padded head would have its padding in the middle of the GSO packet.
+        // Ethernet padding after the first segment would end up in the middle of the GSO packet.
         let is_unpadded = head.layers.end == frame.len();
         let is_open =
             head.flags & (tcp::PSH | tcp::FIN) == 0 && head.bytes() % head.segment_size == 0;
@@ -99,8 +99,8 @@ impl Run {
         })
     }
 
-    /// Extends the run by `frame`, if it is the next segment: returns where its payload lies,
-    /// without the Ethernet padding of a short one. Otherwise the run is as it was.
+    /// Adds `frame` to the GSO packet if it is the flow's next segment, and returns the byte range of its payload,
+    /// without Ethernet padding. Otherwise it changes nothing.
     #[inline]
     pub fn accept(&mut self, frame: &[u8], offload: Offload) -> Option<Range<usize>> {
         self.accept_if(frame, offload, |next| has_valid_checksums(frame, &next.layers, offload))
@@ -127,7 +127,7 @@ impl Run {
         self.accept_if(frame, Offload::PLAIN, copy_and_verify).is_some()
     }
 
-    /// `is_valid` is called only for a segment that continues the run.
+    /// Like [`Run::accept`], with `is_valid` as the checksum test. It is called only for a segment that can otherwise be coalesced.
     #[inline(always)]
     fn accept_if(
         &mut self,
@@ -157,7 +157,7 @@ impl Run {
         Some(next.payload..next.layers.end)
     }
 
-    /// Whether it is a run of UDP datagrams.
+    /// Whether the coalesced segments are UDP datagrams.
     #[inline(always)]
     pub const fn is_udp(&self) -> bool {
         matches!(self.head.gso, Gso::Udp)
@@ -204,8 +204,8 @@ impl Run {
         }
     }
 
-    /// Whether kind, size and sequence of `next` are those of the next segment. Its IP version is
-    /// the same if its ethertype is, which is part of the flow.
+    /// Whether the GSO type, size and sequence number of `next` allow it to follow the coalesced segments. The IP
+    /// version needs no check, because the ethertype is compared with the other header fields.
     #[inline(always)]
     fn is_next_segment(&self, next: &Segment) -> bool {
         let is_gso = next.bytes() > next.segment_size;
@@ -329,7 +329,7 @@ impl Identifications {
         Self { last_id, is_constant: (segments > 1).then_some(false) }
     }
 
-    /// The progression after `next`; `None` if its identification does not fit.
+    /// The IPv4 ID state after `next`; `None` if its ID neither continues the sequence nor may stay constant.
     #[inline(always)]
     fn followed_by(self, frame: &[u8], next: &Segment) -> Option<Self> {
         if next.layers.version == Version::V6 {

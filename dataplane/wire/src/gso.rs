@@ -224,8 +224,8 @@ impl Segmentation {
         Ok(start..self.end.min(start + self.gso_size))
     }
 
-    /// Rewrites the headers for segment `index`, whose payload has `length` bytes. `payload` is its
-    /// sum if the checksum is to be complete.
+    /// Rewrites the headers for segment `index`, whose payload has `length` bytes. `payload` is the payload's checksum
+    /// sum, or `None` to leave the checksum partial.
     #[inline(always)]
     fn patch(&self, headers: &mut [u8], index: usize, length: usize, payload: Option<Sum>) {
         let l4_len = to_u16(self.payload - self.l4 + length);
@@ -419,7 +419,7 @@ fn check_protocol(gso: Gso, layers: &Layers) -> Result<(), SegmentationError> {
     }
 }
 
-/// Rejects a partial checksum of another layer, which would stay wrong in every segment.
+/// Rejects a partial checksum that is not that of the segmented TCP or UDP header, since it would stay wrong in every segment.
 fn check_checksum(offload: Offload, layers: &Layers) -> Result<(), SegmentationError> {
     let Offload { checksum, gso, csum_start: start, csum_offset: offset, .. } = offload;
     let expected = if gso == Gso::Udp { udp::CHECKSUM_OFFSET } else { tcp::CHECKSUM_OFFSET };

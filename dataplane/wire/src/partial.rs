@@ -61,7 +61,7 @@ pub fn complete_in_tunnel(frame: &mut [u8]) -> bool {
     completed
 }
 
-/// The outer layers of a VXLAN packet with a partial inner checksum, and the state of that.
+/// For a VXLAN packet with a partial inner checksum: the outer header offsets, and the offload state of the inner checksum.
 #[inline(always)]
 fn in_tunnel(frame: &[u8]) -> Option<(Layers, Offload)> {
     let outer = Layers::of(frame)?;
@@ -75,8 +75,8 @@ fn in_tunnel(frame: &[u8]) -> Option<(Layers, Offload)> {
     (layers.end == inner.len()).then_some((outer, partial))
 }
 
-/// The layers of a frame whose checksum field holds the sum of the pseudo-header, and its state as
-/// a partial checksum, with `offset` bytes in front of the frame.
+/// If a frame's checksum field holds only the pseudo-header's sum, returns its header offsets and its offload state as a
+/// partial checksum. `offset` is the length of any outer headers before the frame.
 #[inline(always)]
 fn pseudo_header_only(frame: &[u8], offset: usize) -> Option<(Layers, Offload)> {
     let layers = Layers::of(frame).filter(|layers| !layers.fragment)?;
@@ -178,7 +178,7 @@ mod tests {
             .prop_map(|(v6, tcp, tagged, payload)| FrameSpec { v6, tcp, tagged, payload })
     }
 
-    /// Two bytes of payload with which the complete checksum is the sum of the pseudo-header.
+    /// Builds a frame whose two payload bytes make its complete checksum equal the pseudo-header's sum, so that it looks partial.
     fn ambiguous_frame(spec: &FrameSpec) -> Vec<u8> {
         let mut spec = spec.clone();
         (0..=u16::MAX)
@@ -214,7 +214,7 @@ mod tests {
         }
     }
 
-    /// `inner` in VXLAN, with the outer checksum that is right for `summed_bytes`, or with none.
+    /// Encapsulates `inner` in VXLAN. The outer UDP checksum is computed as if the payload were `summed_bytes`, or is zero for `None`.
     fn tunnelled(inner: &[u8], summed_bytes: Option<&[u8]>, v6: bool) -> Vec<u8> {
         let payload = [&[8, 0, 0, 0, 0, 0, 67, 0], summed_bytes.unwrap_or(inner)].concat();
         let mut frame = FrameSpec { v6, tcp: false, tagged: false, payload }.complete();

@@ -6,7 +6,7 @@
 
 use zerocopy::byteorder::network_endian::U16;
 
-/// Bytes of one step of the summing loops: LLVM makes vector code of it.
+/// The bytes per iteration of the summing loops, which LLVM vectorises.
 const BLOCK_LEN: usize = 64;
 
 /// A one's-complement sum of 16-bit words, not yet folded to 16 bits.
@@ -103,7 +103,7 @@ impl Sum {
         self.fold().get() == 0xffff
     }
 
-    /// The sum of less than a block.
+    /// The sum of a tail that is shorter than [`BLOCK_LEN`].
     #[inline(always)]
     fn of_tail(tail: &[u8]) -> Self {
         let (words, rest) = tail.as_chunks::<8>();
@@ -117,9 +117,8 @@ impl Sum {
     }
 }
 
-/// The running sums of the 64-bit words of blocks, shaped for vector units, which have no carry:
-/// `total` wraps around, but with `high`, the sum of the upper halves, the lost carries can be
-/// recovered.
+/// Per-lane running sums of 64-bit words, for SIMD units, which have no carry. `total` wraps around, but the lost
+/// carries can be recovered from `high`, the sum of the words' upper halves.
 #[derive(Clone, Copy, Default)]
 struct Lanes {
     total: [u64; BLOCK_LEN / 8],
@@ -138,7 +137,7 @@ impl Lanes {
     fn of_copy(from: &[[u8; BLOCK_LEN]], to: &mut [[u8; BLOCK_LEN]]) -> Self {
         let mut lanes = Self::default();
         for (to, from) in to.iter_mut().zip(from) {
-            // By value, so that memory is read once: behind a store, it would be read again.
+            // Copy the block to a local, so that the compiler does not load it again after the store.
             let block = *from;
             lanes = lanes.with(&block);
             *to = block;
@@ -157,7 +156,7 @@ impl Lanes {
         self
     }
 
-    /// The sums of lower and upper halves, neither of which overflows before 2^29 blocks.
+    /// Combines the lanes by summing their lower and upper halves separately, which cannot overflow below 2^29 blocks.
     #[inline(always)]
     fn sum(self) -> Sum {
         let (mut low, mut high) = (0u64, 0u64);

@@ -39,7 +39,7 @@ impl Vid {
 pub struct Marking(u16);
 
 impl Marking {
-    /// The marking of untagged frames.
+    /// The value for untagged frames: 802.1Q with priority 0.
     pub const NONE: Self = Self(0);
 
     /// Priority and drop eligible indicator, in the upper four bits as in [`Tag::control`].
@@ -47,7 +47,7 @@ impl Marking {
     const SERVICE: u16 = 1;
 }
 
-/// An outermost tag: the two words behind the addresses, in the machine's byte order.
+/// A frame's outermost VLAN tag: the TPID and the TCI that follow the MAC addresses, in host byte order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Tag {
     /// The tag's type: [`ethernet::VLAN`] or [`ethernet::SERVICE_VLAN`].
@@ -57,7 +57,7 @@ pub struct Tag {
 }
 
 impl Tag {
-    /// The tag with this VLAN ID and marking.
+    /// The tag with this VLAN ID, and with the TPID, priority and drop eligibility of `marking`.
     #[inline(always)]
     pub const fn new(vid: Vid, marking: Marking) -> Self {
         let is_service = marking.0 & Marking::SERVICE != 0;

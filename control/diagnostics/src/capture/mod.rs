@@ -28,8 +28,8 @@ use pcapng::{Pcapng, Statistics};
 /// The parameters of a capture.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
-    /// The name of an endpoint's port, a parent, the underlay's device or a peer; or `all` for every port, including
-    /// those of heddle's host stack.
+    /// The port to capture: an endpoint, a network's parent device, the underlay device or a tunnel peer; or `all` for
+    /// every port, including the ports of heddle's internal IP stack.
     pub port: String,
     /// A filter expression, as for `heddle trace`.
     pub filter: String,
@@ -69,14 +69,14 @@ pub const DEFAULT_BUFFER_BYTES: usize = 8 << 20;
 pub const BUFFER_RANGE: std::ops::RangeInclusive<usize> = 128 << 10..=1 << 30;
 const ALL_PORTS: &str = "all";
 
-/// A capture that goes on until [`Capture::stop`].
+/// A running packet capture, which lasts until [`Capture::stop`].
 pub struct Capture {
     /// The port; `None` for every port.
     selected: Option<SelectedPort>,
     recordings: Vec<Recording>,
     file: Pcapng,
     interfaces: HashMap<PortId, Interface>,
-    /// The table snapshot from which the interfaces were last named.
+    /// The forwarding tables from which the pcapng interfaces were last named, to detect changes.
     last_tables: Option<Arc<Tables>>,
     remaining: Option<u64>,
     start_time: Duration,
@@ -94,13 +94,13 @@ struct Interface {
     number: u32,
     name: String,
     written: u64,
-    /// The port's count of missed frames when the interface was created.
+    /// The frames that the capture had missed on this port, because of full rings, when the pcapng interface was created.
     missed: u64,
-    /// The port's device drop counts at that time.
+    /// The port's counters for [`PORT_DROP_REASONS`] when the pcapng interface was created.
     device_drops: DeviceDrops,
 }
 
-/// Drop reasons that occur inside a port, where no capture sees the frames.
+/// The reasons for which a port's I/O back-end drops frames. A capture does not see those frames.
 const PORT_DROP_REASONS: [Reason; 3] = [PORT_FULL, PORT_FAILED, OVERSIZED];
 type DeviceDrops = [u64; PORT_DROP_REASONS.len()];
 
@@ -143,7 +143,7 @@ impl Capture {
         let is_removed =
             |port: &SelectedPort| find_port(switch, &port.name) != Some((port.id, port.generation));
         if self.selected.as_ref().is_some_and(is_removed) {
-            // Frames on the rings may belong to a new port with the same number.
+            // The captured port was removed. Frames that are still on the rings may belong to a new port with the same number.
             self.remaining = Some(0);
         }
         self.name_interfaces(switch);
@@ -178,7 +178,7 @@ impl Capture {
         self.file.take()
     }
 
-    /// Adds interfaces for new and renamed ports.
+    /// Adds pcapng interface descriptions for new and renamed ports.
     fn name_interfaces(&mut self, switch: &Switch) {
         let tables = switch.plane.tables();
         if self.last_tables.as_ref().is_some_and(|last| Arc::ptr_eq(last, &tables)) {
@@ -190,7 +190,7 @@ impl Capture {
         for (port, name, description) in named_ports(model).filter(|port| is_selected(port.1)) {
             self.name_interface(switch, port, name, &description);
         }
-        // Without a gateway, the host stack still sends IGMP and MLD queries.
+        // A network without a gateway needs an interface too if it has multicast snooping, since heddle sends IGMP and MLD queries.
         let has_host_port = |row: &Segment| row.host.is_some() || row.snooping.is_some();
         let has_host = |network: &Network| tables.segment(network.id).is_some_and(has_host_port);
         let hosts =
@@ -252,7 +252,6 @@ fn find_port(switch: &Switch, name: &str) -> Option<(PortId, PortGeneration)> {
     Some((port, switch.plane.tables().port(port).generation))
 }
 
-/// The named ports, each with a description.
 fn named_ports(model: &Model) -> impl Iterator<Item = (PortId, &str, String)> {
     let endpoints = model.endpoints.values().map(|endpoint| {
         (endpoint.id, model.port_name(endpoint), format!("network {}", endpoint.spec.network))

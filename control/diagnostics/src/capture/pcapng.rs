@@ -134,7 +134,7 @@ fn drop_comment(event: Event) -> Option<String> {
     }
 }
 
-/// The comment for pending offloads, which a reader would otherwise mistake for corruption.
+/// The packet comment that reports a pending checksum or segmentation offload, which would otherwise look like corruption in Wireshark.
 fn offload_comment(offload: Offload) -> Option<String> {
     let is_partial = offload.checksum == Checksum::Partial;
     if !offload.is_super() {
@@ -159,7 +159,7 @@ mod tests {
         Record { at: Nanos(67), port: PortId(1), event, offload, len: 257, captured: 5 }
     }
 
-    /// The words of a block, as little-endian numbers.
+    /// The bytes of a pcapng block as little-endian 32-bit words.
     fn words(bytes: &[u8]) -> Vec<u32> {
         let (words, rest) = bytes.as_chunks::<4>();
         assert!(rest.is_empty(), "blocks are aligned");

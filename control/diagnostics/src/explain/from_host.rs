@@ -1,5 +1,4 @@
-//! Flows that enter by the host's kernel: clients of published ports, which it DNATs, and the
-//! host's own programs.
+//! Simulates flows that reach heddle through the host's kernel: DNATed connections to published ports, and traffic of host processes.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -17,18 +16,18 @@ use super::ingress::{Arrival, RequestError, build_packet, sockets};
 use super::packet::frame;
 use super::request::{Host, Packet, Protocol, Question};
 
-/// The host's kernel as heddle has set it up.
+/// The devices, routes and NAT rules that heddle has configured in the host's kernel.
 pub(super) struct HostView<'a> {
     pub(super) model: &'a Model,
     pub(super) setup: &'a Setup,
     pub(super) networks: &'a Networks,
-    /// Whether it describes this host, so that the host's addresses and firewall can be consulted.
+    /// Whether the state comes from a running daemon rather than a file, so that this host's addresses and firewall can be consulted.
     pub(super) is_live: bool,
 }
 
 impl HostView<'_> {
-    /// The frame that the kernel hands to heddle, and the kernel's step before that. `None` if the flow does not
-    /// enter through the kernel.
+    /// The frame that the host's kernel would pass to heddle, and the kernel's routing and firewall result for it.
+    /// `None` if the flow does not enter through the kernel.
     pub(super) fn build_arrival(
         &self,
         request: &Question,
@@ -69,7 +68,7 @@ impl HostView<'_> {
         Ok(Some((Arrival { port: port.id, frame, sockets: Some([client, to]), note }, step)))
     }
 
-    /// The port by which the kernel sends to an address, the frame's source and destination, and the device's name.
+    /// How the host's kernel reaches `address`: the switch port, the source and destination MAC addresses, and the host device's name.
     fn route_to(&self, address: IpAddr) -> Option<(&Endpoint, [MacAddr; 2], &str)> {
         let model = self.model;
         let Some(device) = self.networks.device_of(address) else {
@@ -92,7 +91,7 @@ impl HostView<'_> {
         networks.any(|network| self.model.resident(network.id, &target).is_some())
     }
 
-    /// The DNAT target of a published port, unless AF_XDP takes it first.
+    /// The address to which the kernel DNATs a published port; `None` also if XDP redirects the packet to heddle before netfilter sees it.
     fn dnat_target(&self, protocol: u8, to: SocketAddr) -> Option<SocketAddr> {
         let underlay = self.model.underlay.as_deref();
         let is_underlay = underlay.is_some_and(|underlay| underlay.address == to.ip());
@@ -106,7 +105,7 @@ impl HostView<'_> {
     }
 }
 
-/// The name of the device that has the host's addresses behind a port.
+/// The name of the host's device for a TAP port: the network's Linux bridge if it has one, otherwise the TAP itself.
 pub(super) fn device_of<'m>(model: &'m Model, port: &'m Endpoint) -> Option<&'m str> {
     let config::Device::Tap { name, .. } = &port.spec.device else { return None };
     Some(model.networks.get(&port.spec.network)?.spec.bridge().unwrap_or(name))

@@ -1,4 +1,4 @@
-//! The step of a packet through the host's kernel, to heddle or from it: routing and the firewall.
+//! Explains how the host's kernel routes and filters a packet on its way to or from heddle.
 
 use std::io::{self, Write};
 use std::net::IpAddr;
@@ -13,19 +13,19 @@ use super::Dropped;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct KernelStep {
-    /// The text of the step.
+    /// The line that describes the kernel's routing and firewall result.
     pub(super) text: String,
     /// Why the kernel drops the packet or its reply.
     pub(super) drop: Option<Dropped>,
 }
 
-/// The capture of the frames that leave by one of heddle's devices on the host.
+/// An in-memory pcap file of the frames that the simulated switch sends to the host's kernel.
 #[derive(Debug, Clone, Default)]
 pub(super) struct HostCapture(Arc<Mutex<Vec<u8>>>);
 
 impl HostCapture {
-    /// The step for the first captured frame, if it is for `mac`. The kernel is consulted only if
-    /// `is_live`: a configuration file may be meant for another host.
+    /// The kernel's routing and firewall result for the first captured frame, if its destination is `mac`. The kernel is
+    /// consulted only if `is_live`: a configuration file may be meant for another host.
     pub(super) fn step(
         &self,
         [link, device]: [&str; 2],
@@ -54,7 +54,7 @@ impl Write for HostCapture {
 }
 
 impl KernelStep {
-    /// The step of a client's packet for a published port, after DNAT.
+    /// The kernel's routing and firewall result for a client's packet to a published port, after DNAT.
     pub(super) fn inbound(flow: &Flow, [link, device]: [&str; 2], original: IpAddr) -> Self {
         match flow.inbound_by(link, device, original) {
             Ok(Some(onward)) => Self::of(&onward, flow.is_new),

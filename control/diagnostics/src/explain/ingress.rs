@@ -172,7 +172,8 @@ fn find_sender<'m>(model: &'m Model, flow: &Flow) -> Result<IngressPort<'m>, Req
     candidates.pop().or_else(external).ok_or_else(no_sender)
 }
 
-/// The ingress port of a source that is not an endpoint: the underlay for this host's own address, or else a parent.
+/// The ingress port for an external source: the underlay if the destination is this host's address, otherwise the uplink
+/// or host port of the bridged network whose subnet contains the source.
 fn find_outside<'m>(model: &'m Model, source: IpAddr, to: &Host) -> Option<IngressPort<'m>> {
     let underlay = model.underlay.as_deref();
     let is_destination = |address: IpAddr| *to == Host::Address(address);
@@ -338,7 +339,7 @@ fn select_network<'m>(
     network.ok_or_else(|| RequestError::NoNetwork(ingress.name().to_owned()))
 }
 
-/// The segment of a network at an ingress port, and its VLAN tag there.
+/// The layer 2 segment to which a network's frames on this ingress port belong, and the VLAN ID that they carry there.
 fn segment_and_vlan(
     ingress: IngressPort<'_>,
     network: &Network,

@@ -78,7 +78,7 @@ const DNS_PORT: u16 = 53;
 pub struct Simulator {
     model: Model,
     paths: PeerPaths,
-    /// The configuration of the host's kernel, if heddle has one.
+    /// The devices, routes and NAT rules that heddle configures in the host's kernel, if any.
     host: Option<(Setup, Networks)>,
     /// Ports that have a device.
     active_ports: Vec<PortId>,
@@ -182,7 +182,8 @@ impl Simulator {
         Ok(Explanation::of(&trace, &names, arrival.note.clone(), step.or(kernel), offload))
     }
 
-    /// The frame of a request, and the host kernel's step before it.
+    /// Builds the ingress frame of a request, with the host kernel's routing and firewall result if the frame passes
+    /// through the kernel first.
     fn build_arrival(
         &self,
         request: &Question,
@@ -198,7 +199,7 @@ impl Simulator {
         Ok((build_arrival(&self.model, request, is_syn)?, None))
     }
 
-    /// The ports that lead to the host's kernel, and the names of their devices there.
+    /// The switch ports that connect to the host's network stack, each with the name of its device on the host.
     fn host_devices(&self) -> BTreeMap<PortId, &str> {
         let ports = self.model.endpoints.values();
         let ports = ports.filter(|port| port.is_host_port() || port.spec.name == OUTSIDE);

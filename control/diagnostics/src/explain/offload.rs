@@ -22,7 +22,7 @@ pub struct FlowOffload {
     pub reason: Option<String>,
 }
 
-/// A daemon's ports with offload, or why it has none.
+/// The ports on which a daemon offloads flows to tc programs, or the reason why flow offload is unavailable.
 pub(super) struct OffloadState(Result<Arc<Devices>, String>);
 
 impl FlowOffload {
@@ -43,7 +43,7 @@ impl OffloadState {
         })
     }
 
-    /// The outcome for a frame that the pipeline forwards from one port to another.
+    /// Whether the kernel's fast path would take over the flow of a frame that the pipeline forwards to `egress`.
     pub(super) fn check(
         &self,
         tables: &Tables,

@@ -69,7 +69,7 @@ pub(super) fn neighbor_request(
             (MacAddr::BROADCAST, (ethernet::ARP, request.as_bytes().to_vec()))
         }
         [source @ IpAddr::V6(_), IpAddr::V6(target)] => {
-            // To the solicited-node address (RFC 4291, 2.7.1), with the own MAC address (RFC 4861, 4.3).
+            // The solicitation goes to the solicited-node address (RFC 4291, 2.7.1), and carries the sender's MAC address (RFC 4861, 4.3).
             let group = ipv6::solicited_node(target);
             let (ethertype, ip) = ip_builder(source, group.into(), 255)?;
             let body = [&target.octets()[..], &[1, 1], &mac.0].concat();

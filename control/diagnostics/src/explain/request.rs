@@ -94,8 +94,8 @@ pub enum Host {
 pub struct BadEnd(String);
 
 impl Question {
-    /// The question with endpoints in place of containers. Of a container's several endpoints, that
-    /// in the network of the flow's other end is chosen.
+    /// A copy of the request with container names resolved to endpoint names. For a container with several endpoints, it
+    /// prefers the endpoint that shares a network with the flow's other end.
     pub(super) fn with_endpoints(&self, model: &Model) -> Self {
         let resolve = |name: &mut String, other_end: Option<&Host>| {
             let is_shared = |network| other_end.is_some_and(|host| host.is_in(model, network));

@@ -31,7 +31,7 @@ use super::merge::Frame;
 
 #[derive(Debug, Default)]
 pub(crate) struct FrameTrace {
-    /// The events of the frame's walk and of its copies.
+    /// The pipeline's trace events for the frame and for its flooded copies.
     pub(crate) events: Vec<TraceEvent>,
     /// The drop reason of the frame or a copy; the first one if a flood had several.
     pub(crate) reason: Option<Reason>,
@@ -51,13 +51,13 @@ pub(super) struct FrameOutcome {
     pub(super) answers: Vec<PortId>,
 }
 
-/// An offline engine, with the work that the control thread and a worker thread would do for it.
+/// A forwarding engine without threads or devices. It also does the periodic work of the control thread, such as FDB ageing.
 pub(crate) struct OfflineEngine {
     engine: Engine<Switch>,
     tables: Publication<Tables>,
     sweeper: Sweeper,
     counters: BTreeMap<PortId, Arc<PortCounters>>,
-    /// The counters of peers, whose frames arrive on the underlay's port.
+    /// The counters of the tunnel ports, whose frames arrive on the underlay port.
     tunnels: Vec<Arc<PortCounters>>,
     events: Consumer<TraceEvent>,
     host: SteppedHost,
@@ -98,7 +98,7 @@ impl OfflineEngine {
         switch.follow(Some(Tracer::new(Filter::default(), producer)));
         let (to_worker, from_host) = RingBuffer::new(BATCH);
         let (mut host, to_host) = SteppedHost::new(host_pool, to_worker);
-        // The only worker has no ring to itself.
+        // There is only one worker, so it needs no ring to other workers.
         let (to, from) = (vec![None], vec![from_host]);
         let rings = Rings { to, from, host: Some(to_host), ..Rings::default() };
         let mut engine = Engine::new(switch, pool, rings);
@@ -132,8 +132,8 @@ impl OfflineEngine {
         self.counters.insert(port, counters);
     }
 
-    /// Processes one frame, and transmits the results. Like the daemon, it recounts the backends' connections once
-    /// per second.
+    /// Processes one frame, and transmits the results. Like the daemon, it recounts each load-balancer backend's
+    /// connections once per second.
     pub(super) fn process(&mut self, model: &Model, frame: &Frame) -> FrameOutcome {
         let tick = frame.time.tick();
         if self.last_sweep.is_some_and(|last_sweep| last_sweep != tick) {
@@ -143,8 +143,8 @@ impl OfflineEngine {
         FrameOutcome::of(&self.walk(frame.time, frame.port, &frame.bytes))
     }
 
-    /// Processes the held fragments if they are due by `limit`, and calls `set_time` before any leaves. Returns their
-    /// egress ports, and the reasons for those that were dropped.
+    /// Processes the buffered out-of-order IP fragments if their deadline is at most `limit`, and calls `set_time`
+    /// before sending any. Returns their egress ports and drop reasons.
     pub(super) fn release(
         &mut self,
         limit: Nanos,
@@ -213,7 +213,7 @@ impl OfflineEngine {
         }
         let tables = self.tables.current();
         let retired = self.sweeper.sweep(self.sweeper.buckets(), |row| tables.remembers(row, tick));
-        // The only worker is between two batches, so its report ends the grace period at once.
+        // The only worker is idle here, so the RCU grace period ends as soon as it adopts the new generation.
         let generation = self.tables.advance();
         self.engine.pipeline().begin(now);
         debug_assert!(self.tables.quiesced(generation));

@@ -15,7 +15,7 @@ use super::Error;
 pub(super) struct Frame {
     pub(super) time: Nanos,
     pub(super) port: PortId,
-    /// The number of earlier frames on that port.
+    /// The frame's zero-based position among the frames of its ingress port.
     pub(super) index: u64,
     /// The frame, from its Ethernet header on.
     pub(super) bytes: Vec<u8>,

@@ -55,7 +55,7 @@ pub struct Options {
 /// An input capture and its ingress port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Input {
-    /// The port's name, or that of a parent's device.
+    /// The name of the ingress port, or of a network's parent device.
     pub port: String,
     /// The capture, in pcap or pcapng.
     pub file: PathBuf,
@@ -171,7 +171,7 @@ pub fn run(options: &Options, lines: &mut dyn Write) -> Result<Summary, Error> {
 /// The names of all ports and peers, by number.
 type Names = BTreeMap<PortId, String>;
 
-/// The ports that are backed by captures. The traffic of peers is in the underlay's.
+/// The ports that have capture files. Tunnel peers have none, because their traffic is in the underlay port's file.
 fn captures(model: &Model) -> impl Iterator<Item = (PortId, &str)> {
     model.ports().filter(|(_, name)| !model.peers.contains_key(*name))
 }

@@ -283,7 +283,7 @@ fn transmitted_frames_are_written_to_captures() {
     assert_eq!(replay.output_of("alone-2"), []);
     assert_eq!(replay.output_of("a"), corpus_frames(&[15, 16, 17]));
     assert_eq!(replay.output_of("c"), corpus_frames(&[17, 19]));
-    // Replies made in place, and one from the host stack.
+    // The replies that the pipeline made by rewriting the request, and one from heddle's internal IP stack.
     let replies = replay.output_of("w1");
     assert_eq!(replies.iter().map(|(at, _)| *at).collect::<Vec<_>>(), [2, 3, 4, 5, 8]);
     for (_, reply) in replies {

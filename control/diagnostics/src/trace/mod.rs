@@ -79,7 +79,7 @@ fn vlan_id(tagging: Tagging) -> Option<u16> {
     }
 }
 
-/// The name of a MAC learning outcome, and the other port involved in it.
+/// The name of a MAC learning outcome, and the second port that it involves, such as the port from which the address moved.
 fn learn_outcome(learned: Learned) -> (&'static str, Option<PortId>) {
     match learned {
         Learned::Known => ("known", None),

@@ -7,7 +7,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 use wire::checksum::Sum;
 use wire::{icmp, icmpv6, ipv4, ipv6, protocol, udp};
 
-/// Bytes of the token in a probe.
+/// The length in bytes of the random token that an echo request carries and its reply must repeat.
 pub const TOKEN_LEN: usize = size_of::<u64>();
 /// The shortest probe of either family, its IP header included.
 pub const MIN_SIZE: u16 = 56;

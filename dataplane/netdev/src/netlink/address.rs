@@ -96,10 +96,10 @@ impl Netlink {
     }
 }
 
-/// The metric of the first offered default route.
+/// The base metric of the default routes that [`Netlink::offer_default_route`] adds.
 const BASE_METRIC: u32 = 1024;
 
-/// The prefix of length zero.
+/// The default route's prefix: `0.0.0.0/0` or `::/0`.
 pub(super) fn default_prefix(v6: bool) -> Prefix {
     (if v6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() }, 0)
 }

@@ -115,7 +115,7 @@ fn deletion(entry: &Message) -> Message {
     Message::new(CT_DELETE, entry.family(), [tuple, copy(CTA_ID), copy(CTA_ZONE)].concat())
 }
 
-/// The inverse of [`tuple`](fn@tuple), as an attribute of this kind.
+/// Encodes a conntrack tuple (protocol, source and destination) as a nested attribute of type `kind`.
 fn encode_tuple(kind: u16, protocol: u8, ends: [SocketAddr; 2]) -> Vec<u8> {
     let address = |index: u16| {
         let ip = ends[usize::from(index)].ip();
@@ -126,15 +126,15 @@ fn encode_tuple(kind: u16, protocol: u8, ends: [SocketAddr; 2]) -> Vec<u8> {
     nested(kind, &[nested(1, &[address(0), address(1)]), transport])
 }
 
-/// `CTA_NAT_SRC` holds the lowest IPv4 address as 1, the lowest IPv6 address as 4, and the ports as 3.
-/// Without the highest ones, each range has one value.
+/// Encodes `CTA_NAT_SRC`, whose nested attribute types are 1 (minimum IPv4 address), 4 (minimum IPv6 address) and 3
+/// (ports). The maximums are omitted, so each range has a single value.
 fn source_nat(to: SocketAddr) -> Vec<u8> {
     let address = attribute(if to.is_ipv4() { 1 } else { 4 }, &octets(to.ip()));
     nested(CTA_NAT_SRC, &[address, nested(3, &[attribute(1, &to.port().to_be_bytes())])])
 }
 
-/// `CTA_PROTOINFO_TCP` holds the state as 1, and each direction's flags and their mask as 4 and 5.
-/// The window scales are unknown, so windows must not be checked.
+/// Encodes `CTA_PROTOINFO_TCP`, whose nested attribute types are 1 (state), and 4 and 5 (flags and mask of each
+/// direction). Window checks are disabled, because the window scales are unknown.
 fn established_tcp() -> Vec<u8> {
     const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
     const IP_CT_TCP_FLAG_BE_LIBERAL: u8 = 8;
@@ -153,8 +153,8 @@ fn parse_entry(attributes: Attributes<'_>) -> Option<Entry> {
     })
 }
 
-/// `CTA_TUPLE_IP` holds the IPv4 addresses as 1 and 2, and the IPv6 addresses as 3 and 4;
-/// `CTA_TUPLE_PROTO` holds the ports as 2 and 3.
+/// Parses a conntrack tuple's source and destination. The attribute types in `CTA_TUPLE_IP` are 1 and 2 for IPv4, and 3
+/// and 4 for IPv6; the ports in `CTA_TUPLE_PROTO` have types 2 and 3.
 fn tuple(tuple: Attributes<'_>) -> Option<[SocketAddr; 2]> {
     let (ip, transport) = (tuple.nested(1), tuple.nested(2));
     let endpoint = |index: u16| {

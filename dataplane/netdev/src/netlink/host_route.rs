@@ -56,8 +56,8 @@ impl Netlink {
         self.change_device("add a route through", index, request, NLM_F_CREATE | NLM_F_EXCL)
     }
 
-    /// Routes an IPv4 subnet to a device's link, with global scope in the main table. The kernel resolves the next hops
-    /// of other routes only by routes with link scope, so the table `default` gets one of those.
+    /// Adds two on-link routes for an IPv4 subnet: one with global scope in the main table, and one with link scope in
+    /// the table `default`. The kernel needs the link-scope route to resolve the next hops of other routes.
     pub fn add_subnet_routes(
         &mut self,
         subnet: Prefix,

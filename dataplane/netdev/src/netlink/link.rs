@@ -97,7 +97,7 @@ impl Netlink {
         self.set_flag("set down", index, LinkFlags::Up, false)
     }
 
-    /// Sets or clears `IFF_PROMISC`. Packet sockets and bridges have their own count.
+    /// Sets or clears `IFF_PROMISC`. This does not affect the promiscuity that packet sockets and bridges request.
     pub fn set_promiscuous(&mut self, index: u32, is_on: bool) -> Result<(), Error> {
         self.set_flag("set the promiscuous mode of", index, LinkFlags::Promisc, is_on)
     }

@@ -183,7 +183,7 @@ impl Netlink {
         result
     }
 
-    /// Creates an object of a device, unless it exists.
+    /// Sends a request that adds something to a device, such as an address. It succeeds if that already exists.
     fn add_if_missing(
         &mut self,
         operation: &'static str,
@@ -194,7 +194,7 @@ impl Netlink {
         ignore_errnos(&[Errno::EXIST], result)
     }
 
-    /// Deletes an object of a device. The errnos in `absent` mean that it does not exist.
+    /// Sends a request that deletes something from a device, such as an address or a route. The errnos in `absent` count as success.
     fn remove_if_present(
         &mut self,
         operation: &'static str,
@@ -228,7 +228,7 @@ impl Netlink {
         Err(context.unreadable("the dump was repeatedly interrupted by changes"))
     }
 
-    /// [`Netlink::exchange`] for one message.
+    /// Sends a single request message, and passes the objects of the response to `visit`: see [`Netlink::exchange`].
     fn request<M: Message>(
         &mut self,
         context: Context<'_>,

@@ -44,7 +44,7 @@ pub enum Resolution {
     At(MacAddr),
 }
 
-/// What keeps an entry up to date.
+/// Who keeps a neighbour entry up to date.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Maintainer {
     /// Nothing: the entry expires when the kernel sends nothing to the neighbour.
@@ -117,7 +117,7 @@ impl Netlink {
         Ok(entries.iter().filter_map(|entry| Some((destination(entry)?, parse(entry)))).collect())
     }
 
-    /// The neighbours that are managed for this or an earlier heddle process.
+    /// The neighbours whose entries the kernel keeps resolved (`NTF_EXT_MANAGED`) at the request of this or an earlier heddle process.
     pub fn kept_neighbors(&mut self, index: u32) -> Result<Vec<IpAddr>, Error> {
         let entries = self.known_neighbors(index)?.into_iter();
         let managed = entries.filter(|(_, neighbor)| neighbor.keeper == Maintainer::Ours);
@@ -265,8 +265,7 @@ mod tests {
             }
             assert_eq!(nl.forget_unresolved_neighbors(index + 1).unwrap(), 0);
             assert_eq!(nl.forget_unresolved_neighbors(index).unwrap(), 2);
-            // For the ICMP error to the sender, the kernel may resolve the sender's own address if
-            // that is new.
+            // The kernel may add an unresolved entry for the sender's own, newly added address when it sends the sender an ICMP error.
             let mut flush_counts = (0..3).map(|_| nl.forget_unresolved_neighbors(index).unwrap());
             assert!(flush_counts.any(|count| count == 0));
         });

@@ -80,8 +80,8 @@ impl AsFd for Monitor {
 }
 
 impl Changes {
-    /// Adds a datagram's messages. One that cannot be decoded may concern any route, as those of
-    /// next-hop objects do (`RTM_NEWNEXTHOP`, `RTM_DELNEXTHOP`).
+    /// Records the changes in a netlink datagram. A message that cannot be decoded, such as `RTM_NEWNEXTHOP` or
+    /// `RTM_DELNEXTHOP`, marks every route as possibly changed.
     fn read(&mut self, datagram: &[u8]) {
         for message in decode(datagram) {
             match message {

@@ -49,7 +49,7 @@ impl<'a> Attributes<'a> {
         self.find_map(|(actual, value)| (actual == kind).then_some(value))
     }
 
-    /// The attributes inside one; none if it is absent.
+    /// The attributes that are nested in the attribute of type `kind`; empty if it is absent.
     pub fn nested(self, kind: u16) -> Self {
         Self(self.bytes(kind).unwrap_or_default())
     }

@@ -96,7 +96,7 @@ const DEFAULT_RULES: [(u32, u32); 3] = [(0, 255), (32_766, 254), (32_767, 253)];
 pub struct Entry {
     /// The destination prefix.
     pub prefix: Prefix,
-    /// The table's position and the metric. For the same prefix, the lower rank wins.
+    /// The routing table's position in the lookup order, and the route's metric. For the same prefix, the lower pair wins.
     pub rank: (usize, u32),
     /// The route, or why it is unusable.
     pub route: Result<Route, NoRoute>,
@@ -194,7 +194,7 @@ fn is_custom_rule(message: &RouteNetlinkMessage) -> bool {
     is_unicast && !DEFAULT_RULES.contains(&(priority, table))
 }
 
-/// An entry's rank; `None` if no default rule uses its table.
+/// The position of a route's table in the lookup order, and the route's metric; `None` if no default policy rule uses that table.
 fn rank(route: &RouteMessage) -> Option<(usize, u32)> {
     let (mut table, mut metric) = (u32::from(route.header.table), 0);
     for attribute in &route.attributes {
@@ -266,7 +266,7 @@ fn parse(message: RouteMessage) -> Result<Route, NoRoute> {
     Ok(route)
 }
 
-/// The next hop that attributes describe, if they name a device or one is given.
+/// Parses a next hop from route attributes; `None` if neither they nor `device` give an egress device.
 fn hop(
     device: Option<u32>,
     extra_weight: u8,

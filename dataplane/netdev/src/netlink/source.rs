@@ -72,7 +72,7 @@ impl Netlink {
             copy.attributes.retain(|attribute| !matches!(attribute, RouteAttribute::Table(_)));
             let request = RouteNetlinkMessage::NewRoute(copy.clone());
             let flags = NLM_F_CREATE | NLM_F_EXCL;
-            // Its device may be down, or the main table has such a route.
+            // Adding the copy can fail harmlessly: its device may be down, or the main table may already have the route.
             if self.change_device("copy a route for", index, request, flags).is_ok() {
                 copies.push(copy);
             }

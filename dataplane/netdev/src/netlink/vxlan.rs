@@ -53,7 +53,7 @@ impl Netlink {
     ) -> Result<(), Error> {
         let settings = vec![
             InfoVxlan::CollectMetadata(true),
-            // Each source port takes an entry per peer in the host's conntrack table.
+            // The source port range is small, because each source port needs one entry per peer in the host's conntrack table.
             InfoVxlan::PortRange((49_152, 49_152 + 64)),
             InfoVxlan::Port(port),
             InfoVxlan::Learning(false),

@@ -11,7 +11,7 @@ use super::pins::LINK;
 use super::{Cause, Error, Mode, Program};
 use crate::netlink::xdp::AttachedProgram;
 
-/// The relation of an attached program to an earlier process's.
+/// What attaching an XDP program did with the program that an earlier heddle process left on the device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Adoption {
     /// The device had no program.
@@ -52,12 +52,12 @@ impl Program {
             }
             (Some(current), _) => return Err(self.device.occupied(current)),
             (None, _) => {
-                // A link that is still pinned has lost its device.
+                // The device has no program, so any BPF link that is still pinned is stale.
                 self.pins.unpin(LINK)?;
                 self.attach_new(mode)?
             }
         };
-        // An attached program needs no descriptor. Pins of maps that it does not use are removed.
+        // The kernel keeps an attached program alive without a descriptor. Pinned maps that the program does not use are removed.
         self.loaded_program = None;
         self.pins.keep(&self.maps)?;
         Ok(attached)

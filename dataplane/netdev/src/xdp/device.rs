@@ -13,7 +13,7 @@ use crate::netns::Netns;
 
 /// How long the kernel may take to release a detached program.
 const DETACH_DEADLINE: Duration = Duration::from_secs(10);
-/// The interval between checks for that. Spinning would delay the kernel's work.
+/// How often to check whether the kernel has released a detached program. Spinning would delay the kernel's work.
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
 
 /// A device, under the name that it had when it was looked up.

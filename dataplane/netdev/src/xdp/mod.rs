@@ -111,7 +111,7 @@ impl Program {
         let (pins, refused) = (pins.hold(&device)?, device.refused("load the XDP program"));
         let load = || -> Result<_, Cause> {
             let mut object = Object::open(bytes, Some(&pins.path))?;
-            // `aya` takes a program of another loader only from a pin.
+            // `aya` can adopt a program that it has not loaded itself only through a bpffs pin.
             pins.unpin(name)?;
             bpf::pin(object.load(name, &[])?.as_fd(), &pins.file(name))?;
             let loaded_program = Xdp::from_pin(pins.file(name), XdpAttachType::Interface)?;
@@ -130,7 +130,7 @@ impl Program {
         load().map_err(refused)
     }
 
-    /// Whether an earlier process's program is attached, which drops heddle's frames.
+    /// Whether an earlier heddle process's XDP program is still attached. It has no sockets, so it drops the frames that it matches.
     pub fn has_earlier(&self) -> bool {
         self.pins.file(pins::LINK).exists()
     }

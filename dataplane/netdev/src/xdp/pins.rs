@@ -23,7 +23,7 @@ pub const MOUNT_POINT: &str = "/sys/fs/bpf";
 /// only for the pages that are used.
 pub const TABLES: &str = "/run/heddle-tables";
 
-/// The directory for those tables, as pinned BPF arrays, where a new mount would not outlive the process.
+/// The bpffs directory for persistent tables, which are pinned BPF arrays where a new tmpfs mount would not outlive the process.
 pub const PINNED_TABLES: &str = "/sys/fs/bpf/heddle-tables";
 
 /// The subdirectory of the mount point for all heddle instances.
@@ -35,7 +35,7 @@ pub(super) const LINK: &str = "link";
 /// The file system type of a BPF file system (`linux/magic.h`, `BPF_FS_MAGIC`).
 const BPF_FS_MAGIC: u64 = 0xcafe_4a11;
 
-/// The pins of all devices.
+/// The bpffs directory in which one heddle instance pins the links and maps of all its devices.
 #[derive(Clone, Debug)]
 pub struct Pins {
     root: PathBuf,
@@ -95,8 +95,8 @@ impl Pins {
         &self.root
     }
 
-    /// Creates a directory for pins that belong to no device. [`Pins::sweep`] leaves it while the
-    /// result is open. Both processes of a hot restart can hold it.
+    /// Creates a directory for BPF pins that belong to no device, and takes a shared lock on it, which both processes of
+    /// a hot restart can hold. [`Pins::sweep`] skips the directory while the returned file is open.
     pub fn share(&self, name: &str) -> io::Result<fs::File> {
         fs::create_dir_all(self.root.join(name))?;
         let directory = fs::File::open(self.root.join(name))?;
@@ -104,8 +104,8 @@ impl Pins {
         Ok(directory)
     }
 
-    /// Removes all unlocked directories, which detaches their programs: those of deleted devices
-    /// and, after adoption at start, of devices that are no longer configured. Returns their names.
+    /// Removes all pin directories that no process has locked, which detaches their XDP programs, and returns their
+    /// names. They belong to devices that were deleted or are no longer configured.
     pub fn sweep(&self) -> Result<Vec<String>, Error> {
         let mut names = Vec::new();
         for entry in fs::read_dir(&self.root).map_err(os_error("list", &self.root))? {
@@ -150,7 +150,7 @@ impl InheritedPins {
     /// they are locked, no program can be loaded for the device.
     pub fn hold(pins: &Pins, index: u32) -> Result<Option<Self>, Error> {
         let directory = pins.hold(&Device::look_up(index)?)?;
-        // Dropping a directory without a link removes it.
+        // If the directory has no pinned link, dropping the lock removes the directory.
         Ok(directory.file(LINK).exists().then_some(Self(directory)))
     }
 
@@ -246,7 +246,7 @@ fn mount_if_missing(mount_point: &Path) -> io::Result<()> {
     Ok(mount("bpf", mount_point, "bpf", flags, c"mode=0700")?)
 }
 
-/// `/run` itself has a size limit, and a mapping of a file on a full tmpfs raises `SIGBUS`.
+/// Mounts a dedicated tmpfs, because `/run` has a size limit, and touching a mapped file on a full tmpfs raises `SIGBUS`.
 fn mount_tmpfs_if_missing(mount_point: &Path) -> io::Result<()> {
     create_directory(mount_point)?;
     // Of two processes that start together, one must not cover the other's mount.

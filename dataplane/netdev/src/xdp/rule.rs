@@ -97,8 +97,7 @@ pub struct SpiPrefix {
 }
 
 impl SpiPrefix {
-    /// The indices whose `length` upper bits are those of `value`; `None` if `length` isn't
-    /// between 1 and 32, or `value` has other bits.
+    /// The SPIs whose upper `length` bits equal those of `value`; `None` if `length` is not 1 to 32, or `value` has lower bits set.
     pub const fn new(value: u32, length: u8) -> Option<Self> {
         if length == 0 || length > 32 {
             return None;
@@ -160,7 +159,7 @@ const VLAN_SHIFT: u32 = 16;
 /// The value in maps that are used as sets.
 const SET_MEMBER: [u8; 4] = [1, 0, 0, 0];
 
-/// The VNI of the entry that only marks a UDP port as heddle's.
+/// The placeholder VNI of the map entry that marks a UDP port as heddle's VXLAN port.
 const ANY_VNI: u32 = u32::MAX;
 
 const SERVICE_TUNNELS: u32 = 1;

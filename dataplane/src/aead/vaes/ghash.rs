@@ -1,4 +1,4 @@
-//! GHASH (NIST SP 800-38D, 6.4), several blocks to a reduction.
+//! GHASH (NIST SP 800-38D, 6.4), with one modular reduction for several blocks.
 //!
 //! GHASH reverses the bit order, so carry-less products come out one bit too low. The hash key is
 //! therefore shifted up by one bit, and products are reduced from below, 64 bits at a time (S.
@@ -14,8 +14,8 @@ use std::arch::x86_64::{
 use zerocopy::transmute;
 use zeroize::Zeroize;
 
-/// Powers of the hash key, as many as a part has blocks, and one for each end. Enough powers for one
-/// reduction per packet would save 5 % of a long packet's time, but take 2.5 KiB more per key.
+/// Precomputed powers of the hash key: 16 for a group of blocks, and two more for the running hash and the length block.
+/// Enough powers for one reduction per packet would save 5 % of a long packet's time, but take 2.5 KiB more per key.
 pub(super) struct Powers {
     /// In descending order.
     powers: [__m128i; Self::FIRST + 1],
@@ -55,7 +55,7 @@ impl Drop for Powers {
 /// An unreduced sum of products of block pairs, with three multiplications each (Karatsuba).
 pub(super) struct Sum {
     low: __m256i,
-    /// Still includes `low` and `high`.
+    /// Karatsuba's middle product, from which `low` and `high` have not been subtracted yet.
     middle: __m256i,
     high: __m256i,
 }
@@ -76,7 +76,7 @@ impl Sum {
         self.low = _mm256_xor_si256(self.low, low);
         self.middle = _mm256_xor_si256(self.middle, middle);
         self.high = _mm256_xor_si256(self.high, high);
-        // Otherwise the compiler defers the additions and spills the products.
+        // The barriers keep the compiler from deferring the additions and spilling the products to the stack.
         for sum in [&mut self.low, &mut self.middle, &mut self.high] {
             super::barrier(sum);
         }

@@ -1,5 +1,4 @@
-//! Packet sockets: the port of a veth or another device that must stay as it is
-//! (`AF_PACKET`, packet(7)).
+//! Packet sockets: the port back-end for a veth, or for another device that heddle must not reconfigure (`AF_PACKET`, packet(7)).
 //!
 //! Every frame has a virtio-net header, so GSO packets stay unsegmented and checksums partial, as
 //! on a [TAP](super::tap). A VLAN tag that the kernel stripped is reinserted, so frames equal those
@@ -28,9 +27,8 @@ use crate::time::Nanos;
 use receive::{ReadCounts, ReceiveBuffers};
 use socket::{Frames, Socket};
 
-/// The minimum number of frames between two reads of the kernel's drop counter. A socket drops only
-/// when full, and then holds more than these; where it holds fewer, drops are counted a little
-/// later.
+/// The minimum number of frames between two reads of the kernel's drop counter. A socket drops only when its buffer is
+/// full, which normally takes more frames than this; with a smaller buffer, drops are counted a little later.
 const DROP_POLL_FRAMES: usize = 64;
 
 /// One worker's socket on a device. RPS and GRO are left off on the veths. Both lowered TCP
@@ -97,7 +95,7 @@ impl Queue {
                 counters.count_lost(drops::BAD_OFFLOAD, 1);
                 ReceiveStatus::More
             }
-            // Reported once, ahead of the frames that are still queued.
+            // The socket reports this error once, before the frames that are still queued.
             Errno::NETDOWN => {
                 self.link = LinkState::Draining;
                 ReceiveStatus::More

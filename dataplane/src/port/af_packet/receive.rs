@@ -29,7 +29,7 @@ thread_local! {
 
 #[derive(Debug)]
 pub(super) struct ReceiveBuffers {
-    /// Empty between calls.
+    /// The buffers of the current receive call; empty between calls.
     pending: Vec<ScatterBuffer>,
     /// The number of frames to request next.
     depth: usize,
@@ -40,7 +40,7 @@ pub(super) struct ReceiveBuffers {
 /// The result of one receive call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct ReadCounts {
-    /// The number of frames read, or of packets made from them if that is larger.
+    /// The number of frames read, or the number of resulting packets if BIG TCP packets were split.
     pub(super) frames: usize,
     pub(super) bytes: usize,
 }
@@ -166,7 +166,7 @@ fn tag(mut packet: Packet, received: &Received, pool: &mut Pool) -> Result<Packe
     }
 }
 
-/// The next request size: doubled after a full read, otherwise reduced.
+/// How many frames the next recvmmsg(2) should request: twice as many if the last call filled all buffers, otherwise fewer.
 fn depth_after(requested: usize, ReadCounts { frames, bytes }: ReadCounts) -> usize {
     let depth = if frames == requested { 2 * frames } else { frames.max(requested / 2) };
     let mean_len = bytes / frames.max(1);

@@ -138,7 +138,7 @@ impl AsFd for Socket {
     }
 }
 
-/// A bound socket that drops everything for now.
+/// Opens a packet socket and binds it to the device, with a filter that drops every frame until the caller replaces it.
 fn open_bound(index: u32, options: &Options) -> Result<Socket, SocketError> {
     let to_error = |step| move |source| SocketError { index, step, source };
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;

@@ -49,8 +49,8 @@ pub struct Driven {
 }
 
 impl Claim {
-    /// Claims the device `name` in the calling thread's namespace as `port`, with `frames` in each
-    /// fill ring. Returns the ports in queue order.
+    /// Redirects all frames of the device `name`, in the calling thread's namespace, to new AF_XDP sockets with `frames`
+    /// buffers in each fill ring. Returns the sockets in queue order, as queues of `port`.
     ///
     /// # Errors
     /// [`ClaimError`]; nothing stays attached then.

@@ -193,7 +193,7 @@ impl Port for AfXdp {
         vec![self.socket(), self.socket.sockets.send.as_fd()]
     }
 
-    /// The borrower ID, the fill depth, the receive and transmit ring sizes, and the UMEM layout.
+    /// The socket's owner ID in the [`Ledger`], the fill ring's target depth, the receive and transmit ring sizes, and the UMEM layout.
     fn parameters(&self) -> Vec<u64> {
         let RingSizes { receive, transmit } = self.sizes;
         let [depth, receive, transmit] = [self.depth, receive, transmit].map(u64::from);

@@ -9,7 +9,7 @@ use super::socket::{self, Memory, RingSizes, Socket, SocketPair};
 use super::{AfXdp, Binding, Error, Layout, Meter, Mode, Queue, Settings, Umem, meter};
 use crate::memory::{Frame, Ledger, Purpose};
 
-/// Slots of the transmit and the completion ring: two batches, or one of jumbo frames.
+/// The size of the transmit and completion rings, in descriptors: enough for two batches, or for one batch of jumbo frames.
 const TX_RING_SIZE: u32 = 1024;
 /// The maximum size of a fill ring, in slots.
 const MAX_FILL_FRAMES: u32 = 1 << 15;
@@ -57,16 +57,16 @@ impl AfXdp {
         Ok(Self::from_socket(socket, layout, Arc::clone(ledger), settings))
     }
 
-    /// A port on another queue of the same device, with this one's registration and binding. Call
-    /// it like [`AfXdp::open`].
+    /// Opens a port on another queue of the same device, sharing this port's UMEM registration and bind flags. Call it
+    /// like [`AfXdp::open`].
     pub fn open_sibling(&self, settings: Settings) -> Result<Self, Error> {
         let memory = Memory::Shared(self.socket());
         let socket = Socket::bind(settings.queue, RingSizes::of(settings), memory)?;
         Ok(Self::from_socket(socket, self.layout, Arc::clone(&self.ledger), settings))
     }
 
-    /// Whether the driver accepts a zero-copy socket on a queue: for kernels before 6.3, which do
-    /// not report it. A driver that does restarts the queue. Call it in the device's namespace.
+    /// Tests whether the driver accepts a zero-copy socket on a queue, for kernels before 6.3, which do not report that.
+    /// The test restarts the queue if it succeeds. Call it in the device's namespace.
     pub fn probe_zero_copy(ledger: &Ledger, queue: Queue) -> bool {
         let binding = Binding { mode: Mode::ZeroCopy, multi_buffer: false };
         socket::anchor(queue, Layout::NATIVE.registration(ledger), binding.flags()).is_ok()
@@ -97,22 +97,20 @@ impl AfXdp {
         Ok(Self { borrower, sizes, kernel_drops, is_handed_off: true, ..port })
     }
 
-    /// Reclaims the frames of another process's queues, given their [parameters](crate::port::Port::parameters),
-    /// after their sockets are closed. Frames that a device may still access stay lent: see
-    /// [`close`](crate::port::Port::close).
+    /// Reclaims the UMEM frames of another process's closed queues, given their [parameters](crate::port::Port::parameters).
+    /// Frames that a device may still access are not reclaimed: see [`close`](crate::port::Port::close).
     pub fn forsake(ledger: &Ledger, parameters: &[u64], mut give: impl FnMut(Frame)) {
         for queue in parameters.as_chunks::<{ Self::PARAMETERS }>().0 {
             let [.., layout] = *queue;
-            // Only the registration that all copying ports share is unaligned.
+            // An unaligned layout identifies the UMEM registration that the copy-mode ports share.
             if Layout::from(layout).unaligned {
                 Self::reclaim(ledger, queue, &mut give);
             }
         }
     }
 
-    /// Reclaims all frames that a closed queue with these [parameters](crate::port::Port::parameters) still has
-    /// on loan. The kernel must have released its sockets, which is certain once another socket has
-    /// been bound to the same queue of the device.
+    /// Reclaims all frames that a closed queue with these [parameters](crate::port::Port::parameters) had given to the kernel. The
+    /// kernel must have released its sockets, which is certain once another socket has been bound to the same queue of the device.
     pub fn reclaim(ledger: &Ledger, parameters: &[u64], mut give: impl FnMut(Frame)) {
         let Some(&borrower) = parameters.first() else { return };
         let mut borrower = ledger.borrower_again(borrower);

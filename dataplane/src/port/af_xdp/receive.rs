@@ -66,7 +66,7 @@ impl AfXdp {
                 Ok(offset) => {
                     self.socket.fill.push(|slot| slot.store(offset as u64, Ordering::Relaxed))
                 }
-                // Unreachable: the worker and the ledger have the same arena.
+                // Unreachable: lending fails only for a frame of another arena, and all of this worker's frames are in the UMEM.
                 Err(frame) => {
                     pool.give(frame);
                     break;

@@ -39,9 +39,9 @@ pub(super) struct RingSizes {
 /// The UMEM registration that a socket uses.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Memory<'a> {
-    /// Its own, with these bind flags.
+    /// A new UMEM registration, with these bind flags.
     Own(XdpUmemReg, SocketAddrXdpFlags),
-    /// That of another bound socket, whose flags it inherits.
+    /// The UMEM of another bound socket (`XDP_SHARED_UMEM`), whose bind flags are inherited.
     Shared(BorrowedFd<'a>),
 }
 

@@ -70,7 +70,7 @@ impl AfXdp {
                 self.write_descriptors(slot, buffers, count, metadata);
                 Ok(())
             }
-            // Unreachable: the worker and the ledger have the same arena.
+            // Unreachable: lending fails only for a frame of another arena, and all of this worker's frames are in the UMEM.
             Err(frame) => Err((Packet::new(frame, port), TransmitError::Failed)),
         }
     }
@@ -112,7 +112,7 @@ impl AfXdp {
             return Err((packet, TransmitError::Failed));
         }
         if self.layout.metadata && packet.headroom() < METADATA_LEN {
-            // This needs more pushed headers than any of heddle's encapsulations has.
+            // The packet lacks headroom for the metadata, so it is copied. None of heddle's encapsulations uses that much headroom.
             let Ok(copy) = pool.duplicate(&packet) else {
                 return Err((packet, TransmitError::Full));
             };

@@ -37,9 +37,8 @@ pub struct Layout {
 /// its copy mode, so a device that may support zero-copy registers the same memory
 /// [separately](super::AfXdp::open_native).
 ///
-/// Chunks are unaligned (`XDP_UMEM_UNALIGNED_CHUNK_FLAG`), so that a run can be sent in place. With
-/// aligned chunks no buffer may cross a boundary, or, with metadata, begin in the 24 bytes after
-/// one.
+/// Chunks are unaligned (`XDP_UMEM_UNALIGNED_CHUNK_FLAG`), so that a large GSO buffer can be sent in place. With aligned
+/// chunks no buffer may cross a boundary, or, with metadata, begin in the 24 bytes after one.
 ///
 /// Registration pins all pages of the arena. The kernel keeps about 128 bytes per chunk for each
 /// socket: 3 % of the arena.
@@ -51,8 +50,8 @@ pub struct Umem {
 }
 
 impl Umem {
-    /// Registers the arena of `ledger` by an anchor in the namespace of the calling thread. One
-    /// namespace has one anchor at a time.
+    /// Registers the packet memory as a UMEM, through a socket on `lo` in the calling thread's namespace. A namespace
+    /// can have only one such socket at a time.
     pub fn register(ledger: Arc<Ledger>) -> Result<Self, Error> {
         let all_features =
             Layout { chunk: SMALL_BYTES, unaligned: true, metadata: true, multi_buffer: true };

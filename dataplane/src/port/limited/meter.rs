@@ -30,8 +30,7 @@ pub struct Meter {
     changes: AtomicU64,
 }
 
-/// The minimum limit on a packet's delay, in nanoseconds. The limit is higher at rates where a few
-/// GSO packets take longer.
+/// The lower bound of the maximum queueing delay, in nanoseconds. The maximum is higher at rates where a few GSO packets take longer.
 const MIN_DELAY_LIMIT: u64 = 50_000_000;
 /// Bytes of two GSO packets.
 const TWO_GSO_PACKETS: u64 = 2 << 16;

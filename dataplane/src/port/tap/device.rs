@@ -46,8 +46,8 @@ pub fn open(name: &str, queues: usize) -> Result<Vec<OwnedFd>, TapError> {
     Ok(queues)
 }
 
-/// Like [`open`], but the kernel spreads packets by its own flow hash. That suits a device that is
-/// only read.
+/// Like [`open`], but the kernel selects queues by its own flow hash instead of heddle's steering program. That suits a
+/// TAP from which heddle only receives.
 pub fn open_unsteered(name: &str, queues: usize) -> Result<Vec<OwnedFd>, TapError> {
     let to_error = |source| TapError { device: name.to_owned(), step: "TUNSETOFFLOAD", source };
     let queues: Vec<OwnedFd> = (0..queues).map(|_| open_queue(name)).collect::<Result<_, _>>()?;

@@ -29,8 +29,8 @@ impl Batch {
         Address::of(packet.data()).map_or(0, |address| address.len)
     }
 
-    /// The layout of a received packet, if it is a batch for ESP's port. Another GSO packet on the
-    /// underlay is from a VXLAN device, and its inner packet is the one to be segmented.
+    /// The layout of a received packet, if it holds GRO-coalesced datagrams for the ESP port, 4500. Any other GSO packet
+    /// on the underlay comes from a VXLAN device, and its segment size refers to the inner packet.
     #[inline]
     pub fn received(packet: &Packet) -> Option<Self> {
         let size = packet.offload.gso_size;

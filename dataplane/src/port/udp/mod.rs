@@ -43,9 +43,8 @@ use receive::ReceiveBuffers;
 use socket::Sockets;
 use transmit::Sender;
 
-/// The minimum number of messages between two reads of the kernel's drop counter. A socket drops
-/// only when full, and then holds more than these; where it holds fewer, drops are counted a little
-/// later.
+/// The minimum number of messages between two reads of the kernel's drop counter. A socket drops only when its buffer is
+/// full, which normally takes more messages than this; with a smaller buffer, drops are counted a little later.
 const DROP_POLL_MESSAGES: usize = 64;
 
 /// One worker's queues on two UDP ports: that of VXLAN, and that of ESP in UDP (RFC 3948).
@@ -58,8 +57,8 @@ pub fn both(queues: [Box<dyn Port>; 2]) -> Both {
     })
 }
 
-/// Bundles a port that sends whole frames with one for unencrypted VXLAN. All UDP except ESP is
-/// sent on the second.
+/// Combines `raw`, a port that sends whole frames, with `clear`, a UDP socket port for unencrypted VXLAN. All UDP
+/// packets except ESP are sent on `clear`.
 pub fn beside(raw: Box<dyn Port>, clear: Box<dyn Port>) -> Box<dyn Port> {
     Box::new(Both::new([raw, clear]).diverting(|packet| {
         Address::of(packet.data()).is_some_and(|address| address.source_port != esp::UDP_PORT)
@@ -81,7 +80,7 @@ pub struct Queue {
     kernel_drops: u32,
 }
 
-/// The port on one worker's sockets, new or taken over, whether it receives by a socket or a TAP.
+/// Creates the underlay port from one worker's sockets, which may be new or inherited, and may receive through a TAP.
 pub fn port(id: PortId, sockets: Sockets) -> Box<dyn Port> {
     Box::new(Queue::taken_over(id, sockets))
 }
@@ -112,12 +111,12 @@ impl Queue {
     /// A port on sockets that are inherited from another process.
     pub fn taken_over(port: PortId, sockets: Sockets) -> Self {
         let queue = Self::new(port, sockets);
-        // That process has counted the earlier drops.
+        // The previous process has already counted the socket's drops up to now.
         let kernel_drops = system::drops(queue.receive_fd.as_fd()).unwrap_or(0);
         Self { kernel_drops, ..queue }
     }
 
-    /// Receives until `budget` datagrams have arrived. The last batch may exceed that.
+    /// Receives until `budget` datagrams have arrived. The last GRO batch may exceed the budget.
     fn receive_up_to(
         &mut self,
         budget: usize,

@@ -1,12 +1,11 @@
 //! UDP receive path, with GRO.
 //!
-//! The kernel delivers a batch of equal-sized datagrams of one flow (`UDP_GRO`) as one message of
-//! up to 64 KiB. It is scattered over slots sized like the datagrams of recent batches: while that
-//! prediction holds, each datagram is received into its own slot and never copied. Bytes beyond
-//! these slots go into a run and are copied from there. Batches of another size are copied once.
+//! The kernel delivers a batch of equal-sized datagrams of one flow (`UDP_GRO`) as one message of up to 64 KiB. It is scattered over slots
+//! sized like the datagrams of recent batches: while that prediction holds, each datagram is received into its own slot and never copied.
+//! Bytes beyond these slots go into a large buffer and are copied from there. Batches of another size are copied once.
 //!
-//! A caller that takes whole batches gets the run instead. While it does, one slot is predicted, and
-//! only that slot's bytes are copied.
+//! A caller that takes whole batches gets the large buffer instead. While it does, one slot is predicted, and only that
+//! slot's bytes are copied.
 
 use std::io::IoSliceMut;
 use std::mem;
@@ -29,7 +28,7 @@ const MAX_VECTORS: usize = 256;
 
 const MAX_MESSAGE_LEN: usize = u16::MAX as usize;
 
-/// The length that every small slot can hold, whatever its cache colour.
+/// The payload length that fits every small buffer, even with the largest headroom that cache colouring gives it.
 const SMALL_CAPACITY: usize = 2752;
 
 /// Shorter datagrams are not scattered into their own slots: copying them is cheap.
@@ -37,30 +36,29 @@ const MIN_SCATTER_LEN: usize = 512;
 
 /// The buffers for the next messages, and the messages that have not been split yet.
 ///
-/// Each worker has one, and it keeps its slots: 256 KiB for the predicted datagrams and a run per
-/// message, whose untouched pages take no memory.
+/// Each worker has one, and it keeps its slots: 256 KiB for the predicted datagrams and a large buffer per message,
+/// whose untouched pages take no memory.
 #[derive(Debug)]
 pub(super) struct ReceiveBuffers {
     port: PortId,
     prediction: Prediction,
     /// The number of messages to request; it grows while reads are full.
     depth: usize,
-    /// For each message, the predicted number of slots of the predicted size.
+    /// The receive buffers for individual datagrams: `prediction.count` buffers of `prediction.size` bytes per message.
     slots: Vec<Packet>,
-    /// For each message, a large slot for the bytes beyond the prediction, which are at their offset
-    /// in the message.
+    /// One large buffer per message, for the bytes that exceed its per-datagram buffers. They are stored at their offset in the message.
     runs: Vec<Packet>,
     metadata: [Received; MESSAGES],
-    /// The numbers of messages received, and already split.
+    /// The number of messages in the last read, and how many of them have been split into datagrams.
     count: usize,
     split_count: usize,
     /// The byte offset in the first message that is not completely split.
     split_offset: usize,
-    /// Whether one of these messages was taken whole.
+    /// Whether a message of the last read was delivered as one GRO batch, without splitting.
     took_batch: bool,
 }
 
-/// The predicted layout of a message.
+/// The predicted size and number of the datagrams in the next GRO message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Prediction {
     size: usize,
@@ -173,9 +171,8 @@ impl ReceiveBuffers {
         self.prediction = prediction;
     }
 
-    /// Allocates slots for up to `messages` messages. It leaves as many free in the pool, since
-    /// each slot that becomes a packet is replaced. With too little memory, a message gets fewer
-    /// slots than predicted.
+    /// Allocates receive buffers for up to `messages` messages. It leaves as many free in the pool, since each buffer
+    /// that becomes a packet must be replaced. With too little memory, a message gets fewer buffers than predicted.
     fn reserve(&mut self, messages: usize, pool: &mut Pool) -> Result<usize, Errno> {
         while self.runs.len() < messages && pool.free().1 > self.runs.len() {
             let Some(run) = allocate(pool, self.port, Size::Run, MAX_MESSAGE_LEN) else { break };
@@ -214,8 +211,8 @@ impl ReceiveBuffers {
         Ok(packet)
     }
 
-    /// Takes the next message whole, and replaces its run. `None` if it is not a batch of long
-    /// datagrams, is partly split, or no run is free.
+    /// Takes the next message as one GRO batch, and replaces its large buffer. `None` if it is not a batch of long
+    /// datagrams, is partly split, or no large buffer is free.
     fn take_batch(&mut self, message: &Received, pool: &mut Pool) -> Option<Packet> {
         let is_batch = (MIN_SCATTER_LEN..message.len).contains(&message.segment);
         if !is_batch || message.truncated || self.split_offset > 0 {
@@ -275,8 +272,8 @@ impl Prediction {
         by_vectors.min(BATCH_BYTES / (self.count * self.size)).clamp(1, MESSAGES)
     }
 
-    /// The next prediction: the datagram size and count of the messages that did not fit one slot.
-    /// The count decays by one, since long messages alternate with short ones.
+    /// Predicts the datagram size and count of the next GRO batch from the last messages that needed several buffers.
+    /// The count falls by at most one per read, since long messages alternate with short ones.
     fn after(self, messages: &[Received]) -> Self {
         let mut prediction = self;
         let mut count = 1;

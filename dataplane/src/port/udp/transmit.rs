@@ -88,7 +88,7 @@ impl Sender {
         refused
     }
 
-    /// Sends and empties the plan.
+    /// Sends the messages that have been assembled in `plan`, and empties it.
     fn send_plan(&mut self, plan: &mut Plan<'_>, refused: &mut Refused) {
         if plan.messages.is_empty() {
             return;
@@ -175,7 +175,7 @@ struct PlannedMessage {
     /// The number of payload bytes that may still be added.
     room: usize,
     slices: usize,
-    /// The index of its first slice among those of all messages.
+    /// The index of the message's first I/O slice in the array that holds the slices of all messages.
     first: usize,
 }
 

@@ -1,5 +1,4 @@
-//! One parent with an untagged network, a VLAN, and a trunk of both and one more VLAN. Checks the tags on ingress and
-//! egress.
+//! Checks VLAN tagging on ingress and egress, for one parent device that carries an untagged network, a VLAN network and a trunk.
 
 use super::*;
 
@@ -102,7 +101,7 @@ fn test_cases() -> Vec<(Vec<u8>, Expected)> {
         // The native VLAN is accepted untagged or tagged.
         (in_vlan(1, &data(UNTAGGED, H)), forward("eth1", 4, &["h"])),
         (tagged(CUSTOMER_TPID, 7, 0, &data(UNTAGGED, H)), forward("eth1", 5, &["h"])),
-        // An inner tag is carried, except where it would become the outermost one.
+        // An inner VLAN tag is forwarded as payload, unless stripping the outer tag would expose it as the outermost tag.
         (
             in_vlan(10, &in_vlan(7, &data(IN_10, BCAST))),
             flood("eth1", 6, &["a", "b", "vm", "router"]),
@@ -123,7 +122,7 @@ fn test_cases() -> Vec<(Vec<u8>, Expected)> {
         (in_vlan(30, &data(VM, BCAST)), drop("vm", 3, "unknown_vlan")),
         // A MAC address is looked up only in the frame's VLAN.
         (in_vlan(20, &data(VM, IN_10)), flood("vm", 4, &["eth1", "router"])),
-        // Learned earlier in VLAN 10, behind a trunk.
+        // This MAC address was learned earlier in VLAN 10, on a trunk port.
         (data(A, VM), forward("a", 3, &["vm"])),
     ]
 }

@@ -94,8 +94,8 @@ impl Nftables {
         })
     }
 
-    /// The encoded [`Attributes`] of each element of a set in the table of `chain`; `None` if there are
-    /// more than `limit`. It closes the connection, on which the dump may be unfinished.
+    /// Lists the elements of a set in the table of `chain`, each as encoded [`Attributes`]; `None` if there are more
+    /// than `limit`. It closes the netlink socket, because the dump may be unfinished.
     pub fn set_elements(
         mut self,
         chain: &ChainId,

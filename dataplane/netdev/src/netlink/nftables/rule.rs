@@ -21,7 +21,7 @@ pub mod state {
 
 /// The bits of [`Match::Status`].
 pub mod status {
-    /// It is in the conntrack table, so its first packet has passed.
+    /// The connection is confirmed: its first packet has passed all hooks, and it is in the conntrack table.
     pub const CONFIRMED: u32 = 1 << 3;
     /// The connection's source is translated.
     pub const SNAT: u32 = 1 << 4;
@@ -77,11 +77,11 @@ pub enum Action {
     Masquerade(Option<RangeInclusive<u16>>),
     /// SNAT to an address.
     Snat(IpAddr),
-    /// SNAT of the port alone, to one of these.
+    /// Translates only the source port, to a port in this range.
     SourcePorts(RangeInclusive<u16>),
     /// DNAT to an address, at the same port.
     Dnat(IpAddr),
-    /// DNAT of the port alone.
+    /// Translates only the destination port.
     DestinationPort(u16),
 }
 
@@ -136,7 +136,7 @@ impl Rule {
         map: &str,
         is_v4: bool,
     ) -> Self {
-        // The port follows the address: in `NFT_REG32_01`, or in the next register of 16 bytes.
+        // The map lookup stores the port after the address: in `NFT_REG32_01` for IPv4, and in the next 16-byte register for IPv6.
         let port = if is_v4 { 9 } else { REG_2 };
         let nat = numbers("nat", &[(1, 1), (2, family(is_v4).into()), (3, REG_1), (5, port)]);
         let action = vec![payload(TRANSPORT_HEADER, 2, 2), lookup(map, number(3, REG_1)), nat];
@@ -155,8 +155,8 @@ impl Rule {
         self.with_lookup(key, set, false)
     }
 
-    /// Restricts the rule to packets whose output device is their input device. nftables cannot compare two
-    /// names, so the rule adds the input's name twice to a [dynamic set](super::Set::DynamicDevicePairs) first.
+    /// Restricts the rule to packets whose output device is their input device. nftables cannot compare two device names, so the
+    /// rule adds the pair (input, input) to a [dynamic set](super::Set::DynamicDevicePairs), and then looks up (input, output).
     #[must_use]
     pub fn if_same_device(mut self, set: &str) -> Self {
         let add = expression("dynset", &[text(1, set), number(3, 0), number(4, REG_1)]);
@@ -245,7 +245,7 @@ impl Action {
             let (first, last) = (ports.start().to_be_bytes(), ports.end().to_be_bytes());
             vec![load(REG_1, &first), load(REG_2, &last), nat]
         };
-        // With an IP version, `nft list ruleset` prints a rule that `nft` cannot read.
+        // The NAT family is `inet`, because with `ip` or `ip6`, `nft list ruleset` prints a rule that `nft` cannot parse.
         let port_nat =
             |kind| numbers("nat", &[(1, kind), (2, INET.into()), (5, REG_1), (6, REG_2)]);
         match self {
@@ -289,12 +289,13 @@ fn meta(register: u32, key: u32) -> Vec<u8> {
     numbers("meta", &[(1, register), (2, key)])
 }
 
-/// Looks up the first register in a set. `extra` names a register for the data, or negates the test.
+/// A `lookup` expression that searches a set for the value in register 1. `extra` names a register for a map's result,
+/// or negates the test.
 fn lookup(set: &str, extra: Vec<u8>) -> Vec<u8> {
     expression("lookup", &[text(1, set), number(2, REG_1), extra])
 }
 
-/// An expression whose attributes are all numbers, given as type and value.
+/// An nftables expression whose attributes are all 32-bit numbers, given as `(type, value)`.
 fn numbers(name: &str, attributes: &[(u16, u32)]) -> Vec<u8> {
     expression(name, &Vec::from_iter(attributes.iter().map(|&(kind, value)| number(kind, value))))
 }
@@ -323,7 +324,7 @@ fn data(kind: u16, value: &[u8]) -> Vec<u8> {
     nested(kind, &[attribute(1, value)])
 }
 
-/// A device's name or kind as the kernel loads it: 16 bytes.
+/// A device's name or kind, zero-padded to the 16 bytes that the kernel loads into a register.
 pub(super) fn device(name: &str) -> Vec<u8> {
     name.bytes().chain([0; 16]).take(16).collect()
 }

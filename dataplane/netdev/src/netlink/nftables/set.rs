@@ -17,9 +17,9 @@ pub enum Set {
     Prefixes(bool, Vec<Prefix>),
     /// Names of devices.
     Devices(Vec<String>),
-    /// Each of these names twice, as the input and the output device.
+    /// Pairs of input and output device names, one pair `(name, name)` for each of these names.
     DevicePairs(Vec<String>),
-    /// Such pairs, which [a rule](super::Rule::if_same_device) adds.
+    /// Pairs of input and output device names, which [`Rule::if_same_device`](super::Rule::if_same_device) adds as packets pass.
     DynamicDevicePairs,
     /// A map from distinct ports to sockets of one IP version, IPv4 if true.
     Sockets(bool, Vec<(u16, SocketAddr)>),
@@ -29,7 +29,7 @@ const NFT_SET_INTERVAL: u32 = 4;
 const NFT_SET_MAP: u32 = 8;
 const NFT_SET_EVAL: u32 = 0x20;
 const INTERVAL_END: u32 = 1;
-/// The data types by which `nft` prints elements. A concatenation has six bits for each.
+/// The numbers of `nft`'s data types, by which it formats set elements. A concatenated type has six bits per component.
 const PORT_TYPE: u32 = 13;
 const DEVICE_TYPE: u32 = 41;
 
@@ -95,8 +95,8 @@ fn bounds(&(address, length): &Prefix) -> (u128, u128) {
     (bits & !host_mask, bits | host_mask)
 }
 
-/// Encodes intervals as elements of `length` bytes: each start, and the key after each end. The
-/// kernel rejects overlapping intervals, so they are merged.
+/// Encodes intervals as nftables set elements with keys of `length` bytes: one for the start, and one for the first key
+/// past the end. The kernel rejects overlapping intervals, so they are merged.
 fn intervals(ranges: impl Iterator<Item = (u128, u128)>, length: usize) -> Vec<Vec<u8>> {
     let mut intervals: Vec<_> = ranges.collect();
     intervals.sort_unstable();

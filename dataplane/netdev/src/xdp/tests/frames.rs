@@ -25,7 +25,7 @@ const PEER: u8 = 9;
 #[derive(Clone, Debug)]
 pub(super) struct Spec {
     pub(super) destination: MacAddr,
-    /// Ethertype and control of each tag.
+    /// The TPID and the TCI of each VLAN tag.
     pub(super) tags: Vec<(u16, u16)>,
     pub(super) network: Network,
     pub(super) padding: usize,

@@ -24,7 +24,7 @@ struct Truncated;
 /// A packet's addresses, identification and (in IPv4) protocol.
 type Packet = (IpAddr, IpAddr, u32, u8);
 
-/// The rules, and the packets whose first fragment matched the rules of that time.
+/// The reference classifier: the current rules, and the packets whose first fragment was redirected.
 #[derive(Default)]
 pub(super) struct Oracle {
     pub(super) rules: Vec<Rule>,

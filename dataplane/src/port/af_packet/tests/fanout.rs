@@ -49,7 +49,7 @@ fn frames(from: Endpoint, to: Endpoint) -> [Vec<u8>; 5] {
     frames
 }
 
-/// Two sockets on one device. The result sends a frame, and returns the index of the only socket that receives it.
+/// Opens two sockets on one device. The returned closure sends a frame, and gives the index of the only socket that receives it.
 fn fanout_group() -> impl FnMut(&[u8]) -> usize {
     let mut veth = Veth::with(Options { sockets: 2, ..Options::default() });
     move |frame| {

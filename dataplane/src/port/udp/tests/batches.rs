@@ -45,7 +45,7 @@ fn batches_are_split_and_joined_into_full_messages() {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
-    /// For any sizes, and whether or not the previous call took whole batches.
+    /// Holds for any datagram sizes, and whether or not the previous receive call kept GRO batches unsplit.
     #[test]
     fn batches_arrive_intact(
         rounds in prop::collection::vec(
