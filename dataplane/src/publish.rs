@@ -16,7 +16,7 @@
 //! - In `Subscriber::adopt`, the report comes after the last use of the old snapshot, and it is
 //!   the number that was kept beside the snapshot taken. Were it the newest generation, control
 //!   could hand out a port number again by which the worker still forwards.
-//! - In `Subscriber::rejoin`, the report ends being offline before the generation is read, with a
+//! - In `Subscriber::go_online`, the worker reports that it is online before the generation is read, with a
 //!   fence between; in [`Publication::quiesced`], the generation was published before the reports
 //!   are read, with a fence between. Swapped on either side, a worker may come back with an old
 //!   generation at the moment in which control finds it offline.
@@ -85,7 +85,7 @@ pub struct Publication<T> {
 struct Shared<T> {
     generation: CachePadded<AtomicU64>,
     /// One per worker: the generation that it uses, or [`OFFLINE`].
-    reports: Box<[CachePadded<AtomicU64>]>,
+    generations: Box<[CachePadded<AtomicU64>]>,
     snapshots: Mutex<Snapshots<T>>,
 }
 
@@ -109,7 +109,7 @@ impl<T> Publication<T> {
         Self {
             shared: Arc::new(Shared {
                 generation: CachePadded::new(AtomicU64::new(Generation::FIRST.0)),
-                reports: (0..workers).map(|_| report()).collect(),
+                generations: (0..workers).map(|_| report()).collect(),
                 snapshots: Mutex::new(snapshots),
             }),
         }
@@ -150,7 +150,7 @@ impl<T> Publication<T> {
         // Orders the earlier store of the generation before the loads of the reports: see the
         // module documentation.
         fence(Ordering::SeqCst);
-        self.shared.reports.iter().all(|report| report.load(Ordering::Acquire) >= generation.0)
+        self.shared.generations.iter().all(|report| report.load(Ordering::Acquire) >= generation.0)
     }
 
     /// Frees retired snapshots that no worker refers to; returns how many are left. Each worker
@@ -185,7 +185,7 @@ impl<T> Publication<T> {
         drop(snapshots);
         let mut subscriber =
             Subscriber { shared: self.shared.clone(), worker, generation, current };
-        subscriber.rejoin();
+        subscriber.go_online();
         Ok(subscriber)
     }
 }
@@ -252,7 +252,7 @@ impl<T> Subscriber<T> {
         // Release: all earlier reads of shared tables are over before control sees this.
         self.report(OFFLINE);
         let result = sleep();
-        self.rejoin();
+        self.go_online();
         result
     }
 
@@ -267,14 +267,14 @@ impl<T> Subscriber<T> {
 
     /// Leaves the quiescent state. The worker first announces the generation that it last used, so that either the
     /// control thread sees that announcement, or the following refresh sees the new snapshot.
-    fn rejoin(&mut self) {
+    fn go_online(&mut self) {
         self.report(self.generation);
         fence(Ordering::SeqCst);
         self.refresh();
     }
 
     fn report(&self, generation: u64) {
-        if let Some(report) = self.shared.reports.get(self.worker.index()) {
+        if let Some(report) = self.shared.generations.get(self.worker.index()) {
             report.store(generation, Ordering::Release);
         }
     }

@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn second_mapping_shares_lines_and_header_words() {
+    fn second_mapping_shares_contents_and_header() {
         let original = SharedLines::create("heddle-test", LAYOUT, 257).unwrap();
         original[256].0[7].store(67, Ordering::Relaxed);
         original.notes().0[0].store(5, Ordering::Relaxed);
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_named_file_keeps_its_lines_without_a_mapping() {
+    fn tmpfs_file_keeps_its_contents_after_unmapping() {
         let path = format!("/dev/shm/heddle-test-{}", std::process::id());
         let created = SharedLines::create_file(path.as_ref(), LAYOUT, 257).unwrap();
         created[256].0[7].store(67, Ordering::Relaxed);

@@ -173,7 +173,7 @@ fn key_is_send_and_sync_and_debug_hides_it() {
 #[cfg(target_arch = "x86_64")]
 #[test]
 #[expect(deprecated, reason = "released callers may still name it")]
-fn retired_back_end_falls_back_to_aws_lc() {
+fn removed_cipher_back_end_falls_back_to_aws_lc() {
     assert_eq!(key((Backend::Vaes512, Cipher::Aes128Gcm)).backend(), Backend::AwsLc);
 }
 
@@ -184,7 +184,7 @@ fn vaes_is_chosen_where_supported_and_used_for_new_keys() {
     assert_eq!(Key::new(Cipher::Aes256Gcm, &[0; 32], [0; 4]).unwrap().backend(), chosen);
 }
 
-/// Including packets that fail authentication.
+/// This also covers packets that fail authentication.
 #[test]
 fn encryption_and_decryption_do_not_allocate() {
     assert!(is_counting());

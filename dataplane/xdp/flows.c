@@ -1,4 +1,4 @@
-/* The tc programs that repeat the pipeline's decisions. They know nothing of networks or policy.
+/* The tc programs of flow offload, which apply forwarding decisions cached by the userspace pipeline. They contain no policy.
  *
  *   container ── veth ── heddle_filter, heddle_veth ──┬── veth ── container
  *                                                     ├── VXLAN device ── heddle_tunnel
@@ -6,7 +6,8 @@
  *                                                                                                        └── parent ── heddle_lan, heddle_parent
  *
  * No redirect crosses from heddle's namespace into the host's except by a veth, so packets of the host and of parents
- * take the transit veth, with their target in the mark. A peer does not fit there, so its packets carry their flow's slot. */
+ * take the transit veth, with their target in the mark. A tunnel peer's address does not fit the mark, so packets for
+ * a peer carry their flow's slot number instead. */
 #include "checksum.h"
 #include "vxlan.h"
 
@@ -16,7 +17,7 @@ enum { MMAPABLE = 1 << 10 };
 struct verdict {
     u32 device;
     u32 slot;
-    /* A time before the verdict. Its lowest bits are those of the packet's address instead. */
+    /* A timestamp from just before the look-up, with its lowest bits replaced by bits of the skb's address to identify the packet. */
     u64 stamp;
 };
 
@@ -65,11 +66,11 @@ INLINE int admit(struct table *table, struct flow *flow, const struct backlog *b
         if ((flags & (SYN | ACK | RST | FIN)) != (SYN | ACK) || !record_syn_ack(table, flow))
             return 0;
     } else if (flow->match.ports && flags & (SYN | RST)) {
-        /* The effect of these on conntrack depends on their order. */
+        /* SYN and RST take the slow path, because their effect on conntrack depends on their order. */
         return 0;
     }
     if (flow->admission != AT_ONCE) {
-        /* It would overtake packets that wait for a worker. */
+        /* Forwarding now would overtake earlier packets of the flow that are queued for the slow path. */
         if (flow->admission == AFTER_BACKLOG && (long long)(backlog->missed - backlog->forwarded) > 0)
             return 0;
         flow->admission = AT_ONCE;
@@ -82,7 +83,7 @@ INLINE int admit(struct table *table, struct flow *flow, const struct backlog *b
     return 1;
 }
 
-/* The slot of the packet's flow, or MISS. A flow for any ports has zeroes in their place. */
+/* Looks up the packet's flow, first with wildcard (zero) ports, and returns its slot or MISS. */
 INLINE u32 classify(struct skb *skb, struct table *table, u32 device, const struct tunnel_key *tunnel, u64 now)
 {
     struct packet packet = {.key.device = device};
@@ -125,10 +126,10 @@ INLINE int deliver(struct skb *skb, const struct table *table, u32 device)
     return redirect_peer(table->transit_inner, 0);
 }
 
-/* Marks a flow's slot. No device has PARENT without ON_HOST. */
+/* The flag of an skb mark that holds a flow's slot number. It is unambiguous, since no device has PARENT without ON_HOST. */
 #define IS_SLOT PARENT
 
-/* The mark of a slot, with bits of its flow's hash: the slot may be reused while a packet waits in a backlog. */
+/* The skb mark for a flow's slot. It includes bits of the flow's hash, because the slot may be reused while a packet is queued. */
 INLINE u32 slot_mark(const struct table *table, u32 slot)
 {
     u32 hash = table->tags[mask_index(SLOTS, slot)] >> HASH_SHIFT;
@@ -172,19 +173,19 @@ INLINE u32 take_verdict(struct skb *skb, struct table *flows, u32 device)
     return is_current ? copy.slot : classify(skb, flows, device, 0, now);
 }
 
-/* The socket filter of a veth's near end. */
+/* The packet socket filter on heddle's end of a container's veth. */
 SECTION("socket") int heddle_filter(struct skb *skb)
 {
     return skb->pkt_type == PACKET_OUTGOING ? 0 : filter(skb, skb->ifindex & ~(ON_HOST | PARENT));
 }
 
-/* The socket filter of a parent. */
+/* The packet socket filter on the parent device of a macvlan or ipvlan network. */
 SECTION("socket") int heddle_lan(struct skb *skb)
 {
     return skb->pkt_type == PACKET_OUTGOING || skb->pkt_type == PACKET_HOST ? 0 : filter(skb, skb->ifindex | ON_HOST | PARENT);
 }
 
-/* Ingress of a veth's near end. */
+/* The tc ingress program on heddle's end of a container's veth. */
 SECTION("classifier") int heddle_veth(struct skb *skb)
 {
     struct table *flows = single_entry(&table);
@@ -202,7 +203,7 @@ SECTION("classifier") int heddle_veth(struct skb *skb)
     return deliver(skb, flows, flow->result.device);
 }
 
-/* Ingress of a parent. */
+/* The tc ingress program on the parent device of a macvlan or ipvlan network. */
 SECTION("classifier") int heddle_parent(struct skb *skb)
 {
     struct table *flows = skb->pkt_type == PACKET_HOST ? 0 : single_entry(&table);
@@ -261,12 +262,12 @@ SECTION("classifier") int heddle_outer(struct skb *skb)
     skb->mark = 0;
     if (!(device & PARENT))
         return redirect(device & ~ON_HOST, REDIRECT_INGRESS);
-    /* The veth's queue number would select the card's. */
+    /* Clear the veth's queue number, which would otherwise select the NIC's transmit queue. */
     skb->queue_mapping = 0;
     return redirect(device & ~(ON_HOST | PARENT), 0);
 }
 
-/* Ingress of its other end. What the host's stack sends there has no mark. */
+/* Ingress of the transit veth's end in heddle's namespace. Packets from the host's own stack have no mark, and are dropped. */
 SECTION("classifier") int heddle_inner(struct skb *skb)
 {
     u32 target = skb->mark;

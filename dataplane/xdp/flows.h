@@ -4,13 +4,13 @@
 
 enum { SLOTS = 1 << 16, WAYS = 8, BACKLOG_ROWS = 128, BACKLOG_COLUMNS = 256, PARENTS = 64, WORDS = 10 };
 
-/* A tag is a hash, the slot's way in its bucket, and a state. */
+/* A slot's tag word holds the flow's hash, the slot's position in its bucket, and its state. */
 enum { STATE_BITS = 2, STATE_MASK = 3, LIVE = 2, WAY_MASK = (WAYS - 1) << STATE_BITS };
 enum { HASH_SHIFT = 8 };
 
 /* Added to the index of a device in the host's namespace. Other devices are in heddle's own. */
 #define ON_HOST 0x80000000u
-/* Added as well if that device is a parent, which sends heddle's packets instead of receiving them. */
+/* Added along with ON_HOST for a network's parent device. Packets are redirected to its egress instead of its ingress. */
 #define PARENT 0x40000000u
 
 #define TUNNELLED 0x80000000u
@@ -82,7 +82,7 @@ INLINE u64 mix(u64 hash, u64 word)
 
 #define MISS 0xffffffffu
 
-/* The hash of a flow for any ports. `key` must have none. */
+/* The hash of a flow with wildcard ports. The ports in `key` must be zero. */
 INLINE u64 hash_pair(const struct table *table, const union fields *key)
 {
     u64 hash = table->seed;
@@ -120,7 +120,7 @@ INLINE struct flow *flow_at(struct table *table, u32 slot)
     return &table->flows[mask_index(SLOTS, slot)];
 }
 
-/* The slot is derived from its tag, so that no CPU reads it before the tag that has published it. */
+/* Looks up a flow. The slot index is computed from the loaded tag, so that this data dependency orders the reads of the slot after it. */
 INLINE u32 find(struct table *table, const union fields *key, u64 hash)
 {
     u32 bucket = first_slot(hash);

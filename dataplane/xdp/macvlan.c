@@ -10,7 +10,7 @@
 enum { MAX_DEVICES = 64 };
 enum { MAC = 6, GROUP_BIT = 1, ENDPOINT = 0 };
 
-/* `Key` there: a MAC address, or a position in the list of devices, counted from 1. The other field is zero. */
+/* `Key` in dataplane/netdev/src/macvlan.rs: a MAC address, or a position in the list of devices, counted from 1. The other field is zero. */
 struct key {
     u8 mac[MAC];
     u16 position;

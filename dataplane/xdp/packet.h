@@ -4,16 +4,16 @@
 
 enum { FIN = 1, SYN = 2, RST = 4, ACK = 16, ECN = 3, ANY_MSS = 0xffff };
 
-/* The source's half of a word with both ports. */
+/* The mask of the source port in a 32-bit word that holds both ports. */
 #define SOURCE_PORT 0xffffu
 
-/* A card pads shorter frames. */
+/* The minimum Ethernet frame length, to which a NIC pads shorter frames. */
 enum { MIN_FRAME = 60 };
 
 /* BIG TCP: a longer frame has zero as its IP length. A worker splits it into parts with at most PART_PAYLOAD bytes. */
 enum { MAX_FRAME = ETHERNET + 0xffff, PART_PAYLOAD = 0xffff - 120 };
 
-/* Over IPv6, many kernels give it a hop-by-hop header with a jumbo payload option, which starts with this word. */
+/* Over IPv6, many kernels give a BIG TCP packet a hop-by-hop header with a jumbo payload option, which starts with this word. */
 enum { HOP_BY_HOP = 0, JUMBO_HEADER = 8, JUMBO_BEFORE_TCP = 0x04c20006 };
 
 /* The start of a frame. Two bytes in front align the IP header. */

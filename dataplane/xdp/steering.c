@@ -1,7 +1,7 @@
 /* The symmetric flow hash of port/steering.rs. */
 #include "tc.h"
 
-/* These return host order, and end the program with 0 when they leave the frame. */
+/* Packet load intrinsics. They return host byte order, and end the program with 0 if the offset is outside the frame. */
 u64 load_byte(struct skb *, u64 offset) asm("llvm.bpf.load.byte");
 u64 load_half(struct skb *, u64 offset) asm("llvm.bpf.load.half");
 u64 load_word(struct skb *, u64 offset) asm("llvm.bpf.load.word");
@@ -21,7 +21,7 @@ INLINE u32 flow_hash(struct skb *skb, u32 ip)
     }
     if (protocol == TCP || protocol == UDP)
         hash ^= load_half(skb, ports) ^ load_half(skb, ports + 2);
-    /* An odd constant near 2^32 divided by the golden ratio spreads what differs in few bits. */
+    /* An odd constant near 2^32 divided by the golden ratio spreads inputs that differ in only a few bits. */
     return hash * 0x9e3779b1 >> 16;
 }
 

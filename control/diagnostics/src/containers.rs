@@ -7,7 +7,7 @@ use model::Model;
 
 /// A container's attachment to a network: an endpoint that the Docker or CNI plug-in has created.
 #[derive(Debug)]
-pub(crate) struct Attachment<'m> {
+pub(crate) struct ContainerEndpoint<'m> {
     pub(crate) endpoint: &'m str,
     pub(crate) network: &'m str,
     container: String,
@@ -49,20 +49,20 @@ impl Labels {
         result
     }
 
-    fn assign(model: &Model, attachments: Vec<Attachment<'_>>) -> Self {
+    fn assign(model: &Model, attachments: Vec<ContainerEndpoint<'_>>) -> Self {
         let mut counts = HashMap::<String, usize>::new();
-        for name in attachments.iter().flat_map(Attachment::names) {
+        for name in attachments.iter().flat_map(ContainerEndpoint::names) {
             *counts.entry(name).or_default() += 1;
         }
-        let is_unique = |name: &String| counts[name] == 1 && !is_object(model, name);
-        let label = |attachment: &Attachment<'_>| {
+        let is_unique = |name: &String| counts[name] == 1 && !is_port_or_service_name(model, name);
+        let label = |attachment: &ContainerEndpoint<'_>| {
             Some((attachment.endpoint.to_owned(), attachment.names().into_iter().find(is_unique)?))
         };
         Self { by_endpoint: attachments.iter().filter_map(label).collect() }
     }
 }
 
-impl<'m> Attachment<'m> {
+impl<'m> ContainerEndpoint<'m> {
     fn new(endpoint: &'m str, network: &'m str, aliases: &[String]) -> Option<Self> {
         Some(Self { endpoint, network, container: container::name(endpoint, aliases)? })
     }
@@ -73,32 +73,33 @@ impl<'m> Attachment<'m> {
 }
 
 /// The endpoints of the container `name`, local ones first. Empty if a port or a service has that name, since those take precedence.
-pub(crate) fn find<'m>(model: &'m Model, name: &str) -> Vec<Attachment<'m>> {
-    if is_object(model, name) {
+pub(crate) fn find<'m>(model: &'m Model, name: &str) -> Vec<ContainerEndpoint<'m>> {
+    if is_port_or_service_name(model, name) {
         return Vec::new();
     }
     // Kubernetes pods are also matched by their alias, in which a long `NAMESPACE/POD` name is shortened.
     let alias =
         name.split_once('/').and_then(|(namespace, pod)| container::pod_alias(namespace, pod));
-    let matches = |attachment: &Attachment<'_>| {
+    let matches = |attachment: &ContainerEndpoint<'_>| {
         let pod = container::name(attachment.endpoint, alias.as_slice());
         attachment.names().iter().any(|label| label == name || Some(label) == pod.as_ref())
     };
     all_attachments(model).filter(matches).collect()
 }
 
-fn is_object(model: &Model, name: &str) -> bool {
+fn is_port_or_service_name(model: &Model, name: &str) -> bool {
     model.port(name).is_some() || model.services.contains_key(name)
 }
 
-fn local_attachments(model: &Model) -> impl Iterator<Item = Attachment<'_>> {
+fn local_attachments(model: &Model) -> impl Iterator<Item = ContainerEndpoint<'_>> {
     let specs = model.members().map(|endpoint| &endpoint.spec);
-    specs.filter_map(|spec| Attachment::new(&spec.name, &spec.network, &spec.aliases))
+    specs.filter_map(|spec| ContainerEndpoint::new(&spec.name, &spec.network, &spec.aliases))
 }
 
-fn all_attachments(model: &Model) -> impl Iterator<Item = Attachment<'_>> {
+fn all_attachments(model: &Model) -> impl Iterator<Item = ContainerEndpoint<'_>> {
     let remotes = model.remotes.values().map(|remote| &remote.spec);
-    let remotes = remotes
-        .filter_map(|spec| Attachment::new(spec.name.as_ref()?, &spec.network, &spec.aliases));
+    let remotes = remotes.filter_map(|spec| {
+        ContainerEndpoint::new(spec.name.as_ref()?, &spec.network, &spec.aliases)
+    });
     local_attachments(model).chain(remotes)
 }

@@ -33,7 +33,7 @@ const GET_BLOCK_WORDS: usize = 4;
 /// Words of `struct ethtool_set_features_block`: valid, requested.
 const SET_BLOCK_WORDS: usize = 2;
 /// The 32-bit words before the feature blocks of a request: the command and the number of blocks.
-const HEAD_WORDS: usize = 2;
+const HEADER_WORDS: usize = 2;
 
 /// The features that [`set_offloads`] switches: checksum offload, GSO and GRO.
 pub const OFFLOADS: [&str; 12] = [
@@ -64,21 +64,13 @@ pub const MERGING: [&str; 2] = ["rx-lro", "rx-gro-hw"];
 
 /// An error of an ethtool request.
 #[derive(Debug, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Error {
-    /// The kernel refused an operation.
     #[error("cannot {operation} {device}: {source}")]
-    Refused {
-        /// The operation that failed.
-        operation: &'static str,
-        /// The device's name.
-        device: String,
-        /// The kernel's error.
-        source: io::Error,
-    },
+    Refused { operation: &'static str, device: String, source: io::Error },
     /// A device's name must have 1 to 15 bytes and no NUL.
     #[error("`{0}` is not a valid network device name")]
     BadName(String),
-    /// The kernel has no feature of this name.
     #[error("unknown device feature `{0}`")]
     UnknownFeature(String),
 }
@@ -111,12 +103,12 @@ pub fn features(device: &str) -> Result<Vec<Feature>, Error> {
     let request = Request::new(device)?;
     let names = request.names()?;
     let blocks = names.len().div_ceil(32);
-    let mut words = vec![0; HEAD_WORDS + blocks * GET_BLOCK_WORDS];
+    let mut words = vec![0; HEADER_WORDS + blocks * GET_BLOCK_WORDS];
     words[0] = ETHTOOL_GFEATURES;
     words[1] = u32::try_from(blocks).unwrap_or(0);
     request.ioctl_command("read the features of", &mut words)?;
     let bit = |feature: usize, word: usize| {
-        words[HEAD_WORDS + feature / 32 * GET_BLOCK_WORDS + word] >> (feature % 32) & 1 == 1
+        words[HEADER_WORDS + feature / 32 * GET_BLOCK_WORDS + word] >> (feature % 32) & 1 == 1
     };
     let named_bits = names.into_iter().enumerate().filter(|(_, name)| !name.is_empty());
     let feature =
@@ -133,13 +125,13 @@ pub fn set_features(device: &str, settings: &[(&str, bool)]) -> Result<(), Error
     let request = Request::new(device)?;
     let names = request.names()?;
     let blocks = names.len().div_ceil(32);
-    let mut words = vec![0; HEAD_WORDS + blocks * SET_BLOCK_WORDS];
+    let mut words = vec![0; HEADER_WORDS + blocks * SET_BLOCK_WORDS];
     words[0] = ETHTOOL_SFEATURES;
     words[1] = u32::try_from(blocks).unwrap_or(0);
     for &(name, on) in settings {
         let feature = names.iter().position(|kernel_name| kernel_name == name);
         let feature = feature.ok_or_else(|| Error::UnknownFeature(name.to_owned()))?;
-        let block = HEAD_WORDS + feature / 32 * SET_BLOCK_WORDS;
+        let block = HEADER_WORDS + feature / 32 * SET_BLOCK_WORDS;
         words[block] |= 1 << (feature % 32);
         words[block + 1] |= u32::from(on) << (feature % 32);
     }
@@ -153,17 +145,18 @@ pub fn set_offloads(device: &str, on: bool) -> Result<(), Error> {
 
 /// Enables or disables those of the named features that are changeable.
 pub fn switch(device: &str, names: &[&str], on: bool) -> Result<(), Error> {
-    let settings =
-        select(device, names, |feature| feature.changeable)?.into_iter().map(|name| (name, on));
+    let settings = filter_features(device, names, |feature| feature.changeable)?
+        .into_iter()
+        .map(|name| (name, on));
     set_features(device, &Vec::from_iter(settings))
 }
 
 /// The enabled features among `names`.
 pub fn active<'n>(device: &str, names: &[&'n str]) -> Result<Vec<&'n str>, Error> {
-    select(device, names, |feature| feature.active)
+    filter_features(device, names, |feature| feature.active)
 }
 
-fn select<'n>(
+fn filter_features<'n>(
     device: &str,
     names: &[&'n str],
     filter: fn(&Feature) -> bool,
@@ -213,7 +206,7 @@ fn channels(request: &Request<'_>) -> Result<[u32; CHANNELS_WORDS], Error> {
 struct InterfaceRequest {
     name: [u8; 16],
     data: *mut u32,
-    rest: [u64; 2],
+    union_padding: [u64; 2],
 }
 
 const _: () = assert!(size_of::<InterfaceRequest>() == size_of::<libc::ifreq>());
@@ -255,7 +248,8 @@ impl<'a> Request<'a> {
 
     /// Runs a command. The kernel writes its result into `words`.
     fn ioctl_command(&self, operation: &'static str, words: &mut [u32]) -> Result<(), Error> {
-        let request = InterfaceRequest { name: self.name, data: words.as_mut_ptr(), rest: [0; 2] };
+        let request =
+            InterfaceRequest { name: self.name, data: words.as_mut_ptr(), union_padding: [0; 2] };
         // SAFETY: the request has the layout of `struct ifreq`, and its pointer stays valid for
         // the call. What the kernel writes behind it is bounded by the number of blocks in the
         // second word (features), is one word (string sets), is a structure of a fixed size

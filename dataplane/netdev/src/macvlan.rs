@@ -21,7 +21,7 @@ const HEDDLE_MAC: u32 = 0;
 #[repr(C)]
 struct Key {
     mac: [u8; 6],
-    position: u16,
+    device_list_position: u16,
 }
 
 /// Bridges between heddle's `macs` and the macvlan `devices` (index and MAC) on a parent, replacing
@@ -33,11 +33,14 @@ pub fn attach(
     macs: &[MacAddr],
     devices: &[(u32, MacAddr)],
 ) -> Result<(), Error> {
-    let owners = macs.iter().map(|mac| (HEDDLE_MAC, *mac)).chain(devices.iter().copied());
-    let owners = owners.map(|(owner, mac)| (Key { mac: mac.0, position: 0 }, owner));
-    let list = (1..=MAX_DEVICES).zip(devices);
-    let list = list.map(|(position, (index, _))| (Key { mac: [0; 6], position }, *index));
-    let entries: Vec<_> = owners.chain(list).collect();
+    let mac_entries = macs.iter().map(|mac| (HEDDLE_MAC, *mac)).chain(devices.iter().copied());
+    let mac_entries =
+        mac_entries.map(|(owner, mac)| (Key { mac: mac.0, device_list_position: 0 }, owner));
+    let device_entries = (1..=MAX_DEVICES).zip(devices);
+    let device_entries = device_entries.map(|(device_list_position, (index, _))| {
+        (Key { mac: [0; 6], device_list_position }, *index)
+    });
+    let entries: Vec<_> = mac_entries.chain(device_entries).collect();
     let object = Object::with_entries(OBJECT, &entries)?;
     super::tc::attach(netlink, parent, handle, &object, ["heddle_macvlan", "heddle_no_echo"])
 }

@@ -32,32 +32,18 @@ const LOOPBACK_INDEX: u32 = 1;
 
 /// An error of a network namespace operation.
 #[derive(Debug, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Error {
-    /// The kernel refused a step.
     #[error("cannot {operation} network namespace {}: {source}", path.display())]
-    Refused {
-        /// The operation that failed.
-        operation: &'static str,
-        /// The namespace's file.
-        path: PathBuf,
-        /// The kernel's error.
-        source: io::Error,
-    },
+    Refused { operation: &'static str, path: PathBuf, source: io::Error },
     /// The file exists, but no namespace is mounted on it: its removal was interrupted, or it is
     /// another file.
     #[error("{} is not a network namespace", .0.display())]
     NotNamespace(PathBuf),
-    /// The name is not a valid file name.
     #[error("`{0}` is not a valid network namespace name: it must be a plain file name")]
     BadName(String),
-    /// The namespace's loopback device could not be set up.
     #[error("cannot set up lo in network namespace {}: {source}", path.display())]
-    Loopback {
-        /// The namespace's file.
-        path: PathBuf,
-        /// The netlink error.
-        source: netlink::Error,
-    },
+    Loopback { path: PathBuf, source: netlink::Error },
 }
 
 impl Error {

@@ -53,7 +53,6 @@ impl Netlink {
         self.existing("a0").index
     }
 
-    /// Like [`Netlink::add_pair`], with both ends up.
     pub(crate) fn add_running_pair(&mut self) -> u32 {
         let [near, far] = [self.add_pair(), self.existing("b0").index];
         self.set_up(near).unwrap();

@@ -4,16 +4,16 @@ use aws_lc_rs::aead::{
     AES_128_GCM, AES_256_GCM, Aad, Algorithm, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey,
 };
 
-use super::backend::Sealer;
+use super::backend::AeadOperations;
 use super::{Cipher, ICV_LENGTH};
 
 /// Encryption cannot fail: the lowest length limit is GCM's 64 GiB.
-const WITHIN_LIMIT: &str = "a packet is below the cipher's length limit";
+const LENGTH_LIMIT_MESSAGE: &str = "a packet is below the cipher's length limit";
 
 /// An expanded key, which AWS-LC wipes when it is freed.
-pub(super) struct Expanded(LessSafeKey);
+pub(super) struct ExpandedKey(LessSafeKey);
 
-impl Expanded {
+impl ExpandedKey {
     /// `None` if the key length does not match the cipher.
     pub(super) fn new(cipher: Cipher, key: &[u8]) -> Option<Self> {
         let key = UnboundKey::new(algorithm(cipher), key).ok()?;
@@ -21,13 +21,13 @@ impl Expanded {
     }
 }
 
-impl Sealer for Expanded {
+impl AeadOperations for ExpandedKey {
     fn seal(&self, nonce: super::Nonce, aad: &[u8], text: &mut [u8]) -> [u8; ICV_LENGTH] {
         let mut icv = [0; ICV_LENGTH];
         let nonce = Nonce::assume_unique_for_key(nonce);
         self.0
             .seal_in_place_scatter(nonce, Aad::from(aad), text, &[], &mut icv)
-            .expect(WITHIN_LIMIT);
+            .expect(LENGTH_LIMIT_MESSAGE);
         icv
     }
 

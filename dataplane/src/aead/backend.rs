@@ -103,7 +103,7 @@ impl fmt::Display for Backend {
 }
 
 /// The operations of a back-end's expanded key.
-pub(super) trait Sealer {
+pub(super) trait AeadOperations {
     /// Encrypts in place, and returns the ICV.
     fn seal(&self, nonce: Nonce, aad: &[u8], text: &mut [u8]) -> [u8; ICV_LENGTH];
 
@@ -112,22 +112,22 @@ pub(super) trait Sealer {
 }
 
 /// An expanded key of any back-end.
-pub(super) enum Expanded {
-    AwsLc(aws_lc::Expanded),
+pub(super) enum ExpandedKey {
+    AwsLc(aws_lc::ExpandedKey),
     #[cfg(target_arch = "x86_64")]
-    Vaes(vaes::Expanded),
+    Vaes(vaes::ExpandedKey),
 }
 
-impl Expanded {
+impl ExpandedKey {
     /// Falls back to AWS-LC if `backend` does not support the cipher or the processor. `None` if
     /// the key length is wrong.
     pub(super) fn new(backend: Backend, cipher: Cipher, key: &[u8]) -> Option<Self> {
         match backend {
             #[cfg(target_arch = "x86_64")]
-            Backend::Vaes => vaes::Expanded::new(cipher, key).map(Self::Vaes),
+            Backend::Vaes => vaes::ExpandedKey::new(cipher, key).map(Self::Vaes),
             _ => None,
         }
-        .or_else(|| aws_lc::Expanded::new(cipher, key).map(Self::AwsLc))
+        .or_else(|| aws_lc::ExpandedKey::new(cipher, key).map(Self::AwsLc))
     }
 
     pub(super) fn backend(&self) -> Backend {
@@ -139,7 +139,7 @@ impl Expanded {
     }
 
     #[inline(always)]
-    pub(super) fn sealer(&self) -> &dyn Sealer {
+    pub(super) fn operations(&self) -> &dyn AeadOperations {
         match self {
             Self::AwsLc(key) => key,
             #[cfg(target_arch = "x86_64")]

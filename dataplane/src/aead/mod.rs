@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use zeroize::Zeroizing;
 
-use backend::Expanded;
+use backend::ExpandedKey;
 
 #[doc(hidden)]
 pub use crate::released::aead::*;
@@ -119,7 +119,7 @@ impl From<Cipher> for String {
 pub struct Key {
     cipher: Cipher,
     salt: Zeroizing<[u8; 4]>,
-    expanded: Expanded,
+    expanded: ExpandedKey,
 }
 
 impl Key {
@@ -134,7 +134,7 @@ impl Key {
     /// Like [`new`](Self::new), with a given back-end. Falls back to AWS-LC if that is unavailable.
     pub fn by(backend: Backend, cipher: Cipher, key: &[u8], salt: [u8; 4]) -> Result<Self, BadKey> {
         let error = BadKey { cipher, found: key.len() };
-        let expanded = Expanded::new(backend, cipher, key).ok_or(error)?;
+        let expanded = ExpandedKey::new(backend, cipher, key).ok_or(error)?;
         Ok(Self { cipher, salt: salt.into(), expanded })
     }
 
@@ -150,7 +150,7 @@ impl Key {
 
     /// Encrypts `text` in place, and returns the ICV over it and `aad`.
     pub fn seal(&self, iv: [u8; 8], aad: &[u8], text: &mut [u8]) -> [u8; ICV_LENGTH] {
-        self.expanded.sealer().seal(self.nonce(iv), aad, text)
+        self.expanded.operations().seal(self.nonce(iv), aad, text)
     }
 
     /// Verifies `icv` over `text` and `aad`, and decrypts `text` in place.
@@ -164,7 +164,7 @@ impl Key {
         text: &mut [u8],
         icv: &[u8; ICV_LENGTH],
     ) -> Result<(), AuthError> {
-        if self.expanded.sealer().open(self.nonce(iv), aad, text, icv) {
+        if self.expanded.operations().open(self.nonce(iv), aad, text, icv) {
             return Ok(());
         }
         text.fill(0);

@@ -22,46 +22,47 @@ use std::is_x86_feature_detected as has;
 
 use zerocopy::transmute;
 
-use super::backend::Sealer;
+use super::backend::AeadOperations;
 use super::{Cipher, ICV_LENGTH, Nonce};
 use crate::cpu::prefetch_lines;
 use aes::RoundKeys;
-use ghash::{Powers, Sum};
+use ghash::{HashKeyPowers, Sum};
 
 const BLOCK_LEN: usize = 16;
 /// Two blocks, which one register holds.
-type Pair = [u8; 2 * BLOCK_LEN];
+type BlockPair = [u8; 2 * BLOCK_LEN];
 /// Block pairs between two GHASH reductions.
-const PAIRS: usize = 8;
-type Part = [Pair; PAIRS];
+const GROUP_PAIRS: usize = 8;
+type BlockGroup = [BlockPair; GROUP_PAIRS];
 
 /// An expanded key, on the heap so that no copy stays behind when its owner moves.
 /// Prefetching it gains nothing, even with 2,000 SAs. On Zen 3 this module is faster than Intel's
 /// ipsec-mb for short packets and within 10 % of it for long ones, so packages do not link that
 /// library.
-pub(super) struct Expanded(Box<Schedule>);
+pub(super) struct ExpandedKey(Box<KeySchedule>);
 
 #[repr(align(64))]
-struct Schedule {
+struct KeySchedule {
     aes: RoundKeys,
-    powers: Powers,
+    powers: HashKeyPowers,
 }
 
-impl Expanded {
+impl ExpandedKey {
     /// `None` if the cipher is not AES-GCM, the key length is wrong, or the processor lacks an
     /// instruction.
     pub(super) fn new(cipher: Cipher, key: &[u8]) -> Option<Self> {
         if !is_gcm_key(cipher, key) || !is_supported() {
             return None;
         }
-        let mut schedule = Box::new(Schedule { aes: RoundKeys::NONE, powers: Powers::NONE });
+        let mut schedule =
+            Box::new(KeySchedule { aes: RoundKeys::ZEROED, powers: HashKeyPowers::ZEROED });
         // SAFETY: the processor has these instructions.
         unsafe { schedule.expand(key) };
         Some(Self(schedule))
     }
 }
 
-impl Sealer for Expanded {
+impl AeadOperations for ExpandedKey {
     fn seal(&self, nonce: Nonce, aad: &[u8], text: &mut [u8]) -> [u8; ICV_LENGTH] {
         // SAFETY: a key exists only if the processor has these instructions.
         unsafe { self.0.process::<true>(nonce, aad, text) }
@@ -73,7 +74,7 @@ impl Sealer for Expanded {
     }
 }
 
-impl Schedule {
+impl KeySchedule {
     #[target_feature(enable = "vaes,vpclmulqdq")]
     fn expand(&mut self, key: &[u8]) {
         self.aes.expand(key);
@@ -91,47 +92,48 @@ impl Schedule {
         let words: [u32; 3] = transmute!(nonce);
         let [a, b, c] = words.map(u64::from);
         let counter0 = block(a | b << 32, c | 1 << 32);
-        let mask = self.aes.encrypt(_mm_shuffle_epi8(counter0, COUNTER));
-        let mut counter = _mm256_add_epi32(_mm256_broadcastsi128_si256(counter0), TO_ZERO_AND_ONE);
+        let mask = self.aes.encrypt(_mm_shuffle_epi8(counter0, COUNTER_BYTE_SWAP));
+        let mut counter =
+            _mm256_add_epi32(_mm256_broadcastsi128_si256(counter0), INITIAL_COUNTER_DELTA);
         let lengths = block(8 * text.len() as u64, 8 * aad.len() as u64);
         // Load the last block before the text is overwritten in place.
         let last_bytes = last_block(text);
 
         let mut hash = hash_aad(aad, self.powers.first());
         let (pairs, tail) = text.as_chunks_mut();
-        let (parts, pairs): (&mut [Part], _) = pairs.as_chunks_mut();
+        let (groups, pairs): (&mut [BlockGroup], _) = pairs.as_chunks_mut();
         let blocks = 2 * pairs.len() + tail.len().div_ceil(BLOCK_LEN);
-        let mut power = Powers::FIRST - blocks;
+        let mut power_index = HashKeyPowers::H1_INDEX - blocks;
         // The last multiplication of the AAD's hash is combined with the first of the text's.
-        let mut hash_power = power - 1;
-        if !parts.is_empty() {
-            (hash, hash_power) = (ghash::multiply(hash, self.powers.first()), power);
+        let mut hash_power_index = power_index - 1;
+        if !groups.is_empty() {
+            (hash, hash_power_index) = (ghash::multiply(hash, self.powers.first()), power_index);
         }
-        for index in 0..parts.len() {
+        for index in 0..groups.len() {
             // Prefetch explicitly, since a packet is too short for the hardware prefetcher to start.
-            prefetch_lines::<4>(parts.as_ptr().wrapping_add(index + 1).cast());
+            prefetch_lines::<4>(groups.as_ptr().wrapping_add(index + 1).cast());
             // `black_box` keeps the compiler from copying the round keys and hash key powers to the stack for each packet.
             let schedule = black_box(self);
-            let hashed_part = if SEAL { index.checked_sub(1) } else { Some(index) };
-            let stream = match hashed_part {
+            let group_to_hash = if SEAL { index.checked_sub(1) } else { Some(index) };
+            let stream = match group_to_hash {
                 Some(hashed) => {
-                    let (mut sum, part) = (Sum::ZERO, &parts[hashed]);
-                    let hash_pair = |step| schedule.hash_pair(&mut sum, hash, part, step);
-                    let stream = schedule.encrypt_pairs::<PAIRS>(&mut counter, hash_pair);
+                    let (mut sum, group) = (Sum::ZERO, &groups[hashed]);
+                    let hash_pair = |step| schedule.hash_pair(&mut sum, hash, group, step);
+                    let stream = schedule.encrypt_pairs::<GROUP_PAIRS>(&mut counter, hash_pair);
                     hash = sum.reduce();
                     stream
                 }
                 None => schedule.encrypt_pairs(&mut counter, |_| ()),
             };
-            for (pair, key) in parts[index].iter_mut().zip(stream) {
-                apply::<SEAL>(pair, key);
+            for (pair, key) in groups[index].iter_mut().zip(stream) {
+                xor_key_stream::<SEAL>(pair, key);
             }
         }
         let count = blocks.div_ceil(2);
-        let stream = match parts {
-            [.., part] if SEAL => {
+        let stream = match groups {
+            [.., group] if SEAL => {
                 let mut sum = Sum::ZERO;
-                let hash_pair = |step| self.hash_pair(&mut sum, hash, part, step);
+                let hash_pair = |step| self.hash_pair(&mut sum, hash, group, step);
                 let stream = self.stream(&mut counter, count, hash_pair);
                 hash = sum.reduce();
                 stream
@@ -140,23 +142,23 @@ impl Schedule {
         };
 
         let mut sum = Sum::ZERO;
-        let ends = _mm256_set_m128i(lengths, hash);
-        sum.add(ends, &self.powers, [hash_power, Powers::FIRST]);
+        let hash_and_lengths = _mm256_set_m128i(lengths, hash);
+        sum.add(hash_and_lengths, &self.powers, [hash_power_index, HashKeyPowers::H1_INDEX]);
         for (pair, key) in pairs.iter_mut().zip(&stream) {
-            let ciphertext = apply::<SEAL>(pair, *key);
+            let ciphertext = xor_key_stream::<SEAL>(pair, *key);
             sum.add(
                 _mm256_shuffle_epi8(ciphertext, REVERSE_PAIR),
                 &self.powers,
-                [power, power + 1],
+                [power_index, power_index + 1],
             );
-            power += 2;
+            power_index += 2;
         }
         if !tail.is_empty() {
-            let ciphertext = apply_to_tail::<SEAL>(tail, last_bytes, stream[count - 1]);
+            let ciphertext = xor_key_stream_tail::<SEAL>(tail, last_bytes, stream[count - 1]);
             sum.add(
                 _mm256_shuffle_epi8(ciphertext, REVERSE_PAIR),
                 &self.powers,
-                [power, power + 1],
+                [power_index, power_index + 1],
             );
         }
         transmute!(_mm_xor_si128(_mm_shuffle_epi8(sum.reduce(), REVERSE), mask))
@@ -166,14 +168,14 @@ impl Schedule {
     /// previous group's `hash`.
     #[inline]
     #[target_feature(enable = "vaes,vpclmulqdq")]
-    fn hash_pair(&self, sum: &mut Sum, hash: __m128i, ciphertext: &Part, step: usize) {
-        let index = (step + 1) % PAIRS;
+    fn hash_pair(&self, sum: &mut Sum, hash: __m128i, ciphertext: &BlockGroup, step: usize) {
+        let index = (step + 1) % GROUP_PAIRS;
         let mut blocks = _mm256_shuffle_epi8(transmute!(ciphertext[index]), REVERSE_PAIR);
         if index == 0 {
             blocks = _mm256_xor_si256(blocks, _mm256_set_m128i(ZERO, hash));
         }
-        let power = Powers::FIRST + 1 - 2 * (PAIRS - index);
-        sum.add(blocks, &self.powers, [power, power + 1]);
+        let power_index = HashKeyPowers::H1_INDEX + 1 - 2 * (GROUP_PAIRS - index);
+        sum.add(blocks, &self.powers, [power_index, power_index + 1]);
     }
 
     /// Generates at least `count` block pairs of AES-CTR key stream. Calls `interleaved` after each of the first eight
@@ -185,8 +187,8 @@ impl Schedule {
         counter: &mut __m256i,
         count: usize,
         interleaved: impl FnMut(usize),
-    ) -> [__m256i; PAIRS] {
-        let mut stream = [ZERO_PAIR; PAIRS];
+    ) -> [__m256i; GROUP_PAIRS] {
+        let mut stream = [ZERO_PAIR; GROUP_PAIRS];
         match count {
             0..=2 => stream[..2].copy_from_slice(&self.encrypt_pairs::<2>(counter, interleaved)),
             3..=4 => stream[..4].copy_from_slice(&self.encrypt_pairs::<4>(counter, interleaved)),
@@ -207,12 +209,14 @@ impl Schedule {
     ) -> [__m256i; N] {
         let key = |round: usize| _mm256_broadcastsi128_si256(self.aes.keys[round]);
         let mut pairs = [ZERO_PAIR; N];
-        let base = |counter| _mm256_xor_si256(_mm256_shuffle_epi8(counter, COUNTER_PAIR), key(0));
+        let base = |counter| {
+            _mm256_xor_si256(_mm256_shuffle_epi8(counter, COUNTER_BYTE_SWAP_PAIR), key(0))
+        };
         let current = base(*counter);
-        *counter = _mm256_add_epi32(*counter, PART_BLOCKS);
+        *counter = _mm256_add_epi32(*counter, GROUP_INCREMENT);
         for (index, pair) in pairs.iter_mut().enumerate() {
-            *pair = if index + 1 < PAIRS {
-                _mm256_xor_si256(current, OFFSETS[index])
+            *pair = if index + 1 < GROUP_PAIRS {
+                _mm256_xor_si256(current, COUNTER_OFFSETS[index])
             } else {
                 base(*counter)
             };
@@ -227,7 +231,7 @@ impl Schedule {
             )*};
         }
         rounds!(0 1 2 3 4 5 6 7);
-        for round in PAIRS + 1..self.aes.rounds {
+        for round in GROUP_PAIRS + 1..self.aes.rounds {
             for pair in &mut pairs {
                 *pair = _mm256_aesenc_epi128(*pair, key(round));
             }
@@ -264,8 +268,8 @@ fn hash_aad(aad: &[u8], hash_key: __m128i) -> __m128i {
         }
         // Loads the AAD in words of the size in which the caller stored it, so that store forwarding works: see `Key::nonce`.
         let aad_block = match bytes.split_first_chunk() {
-            Some((high, low)) => block(start_of_word(low), u64::from_be_bytes(*high)),
-            None => block(0, start_of_word(bytes)),
+            Some((high, low)) => block(load_left_aligned(low), u64::from_be_bytes(*high)),
+            None => block(0, load_left_aligned(bytes)),
         };
         hash = _mm_xor_si128(hash, aad_block);
     }
@@ -284,7 +288,7 @@ fn barrier(pair: &mut __m256i) {
 /// XORs a pair with the key stream, and returns the ciphertext.
 #[inline]
 #[target_feature(enable = "vaes,vpclmulqdq")]
-fn apply<const SEAL: bool>(pair: &mut Pair, key: __m256i) -> __m256i {
+fn xor_key_stream<const SEAL: bool>(pair: &mut BlockPair, key: __m256i) -> __m256i {
     let input = transmute!(*pair);
     let output = _mm256_xor_si256(input, key);
     *pair = transmute!(output);
@@ -294,7 +298,11 @@ fn apply<const SEAL: bool>(pair: &mut Pair, key: __m256i) -> __m256i {
 /// Like [`xor_key_stream`] for a tail of less than two blocks; `last_bytes` holds the text's last 16 bytes. The result is zero-padded.
 #[inline]
 #[target_feature(enable = "vaes,vpclmulqdq")]
-fn apply_to_tail<const SEAL: bool>(tail: &mut [u8], last_bytes: __m128i, key: __m256i) -> __m256i {
+fn xor_key_stream_tail<const SEAL: bool>(
+    tail: &mut [u8],
+    last_bytes: __m128i,
+    key: __m256i,
+) -> __m256i {
     let (mut key, high_key) = (_mm256_castsi256_si128(key), _mm256_extracti128_si256::<1>(key));
     let (full_block, tail) = tail.split_at_mut(tail.len() & BLOCK_LEN);
     let low_block = full_block.first_chunk_mut().map(|full_block: &mut [u8; BLOCK_LEN]| {
@@ -304,7 +312,7 @@ fn apply_to_tail<const SEAL: bool>(tail: &mut [u8], last_bytes: __m128i, key: __
         key = high_key;
         if SEAL { output } else { input }
     });
-    let input = _mm_shuffle_epi8(last_bytes, shift(tail.len()));
+    let input = _mm_shuffle_epi8(last_bytes, tail_shuffle(tail.len()));
     let output = _mm_xor_si128(input, key);
     write(tail, transmute!(output));
     let tail_block = if SEAL { _mm_and_si128(output, mask(tail.len())) } else { input };
@@ -316,7 +324,7 @@ fn apply_to_tail<const SEAL: bool>(tail: &mut [u8], last_bytes: __m128i, key: __
 
 /// A shuffle that moves the last `length` bytes of a block to its start and zeroes the rest.
 #[inline(always)]
-fn shift(length: usize) -> __m128i {
+fn tail_shuffle(length: usize) -> __m128i {
     const INDICES: [[u8; BLOCK_LEN]; 2] =
         [[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15], [0x80; BLOCK_LEN]];
     window(&INDICES, length)
@@ -362,7 +370,7 @@ fn last_block(text: &[u8]) -> __m128i {
 
 /// Loads up to eight bytes into the high end of a big-endian word.
 #[inline(always)]
-fn start_of_word(bytes: &[u8]) -> u64 {
+fn load_left_aligned(bytes: &[u8]) -> u64 {
     // The common case: the last 4 bytes of ESP's 12-byte AAD with extended sequence numbers.
     if let Ok(bytes) = bytes.try_into() {
         return u64::from(u32::from_be_bytes(bytes)) << 32;
@@ -383,13 +391,14 @@ const ZERO_PAIR: __m256i = transmute!([ZERO; 2]);
 /// Shuffle masks that reverse the bytes of a block, or of the counter at its end.
 const REVERSE: __m128i = transmute!([15_u8, 14, 13, 12, 11, 10, 9, 8, 7, 6, 5, 4, 3, 2, 1, 0]);
 const REVERSE_PAIR: __m256i = transmute!([REVERSE; 2]);
-const COUNTER: __m128i = transmute!([0_u8, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 15, 14, 13, 12]);
-const COUNTER_PAIR: __m256i = transmute!([COUNTER; 2]);
+const COUNTER_BYTE_SWAP: __m128i =
+    transmute!([0_u8, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 15, 14, 13, 12]);
+const COUNTER_BYTE_SWAP_PAIR: __m256i = transmute!([COUNTER_BYTE_SWAP; 2]);
 /// Added to two copies of the initial counter block, whose counter is 1, to give the counters 0 and 1.
-const TO_ZERO_AND_ONE: __m256i = transmute!([0_i32, 0, 0, -1, 0, 0, 0, 0]);
-const PART_BLOCKS: __m256i = transmute!([0_u32, 0, 0, 16, 0, 0, 0, 16]);
+const INITIAL_COUNTER_DELTA: __m256i = transmute!([0_i32, 0, 0, -1, 0, 0, 0, 0]);
+const GROUP_INCREMENT: __m256i = transmute!([0_u32, 0, 0, 16, 0, 0, 0, 16]);
 /// The counter offsets 2, 4, … 14 of a group's block pairs, in the last byte of both blocks.
-const OFFSETS: [__m256i; PAIRS - 1] = {
+const COUNTER_OFFSETS: [__m256i; GROUP_PAIRS - 1] = {
     let (mut offsets, mut index) = ([ZERO_PAIR; _], 0);
     while index < offsets.len() {
         offsets[index] = transmute!([(2 * index as u128 + 2) << 120; 2]);

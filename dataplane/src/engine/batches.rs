@@ -3,7 +3,7 @@
 //!
 //! Traces, captures and mirrors show single datagrams, so no batches are used while one is active.
 
-use super::queue::{Slot, Target};
+use super::queue::{PortState, Target};
 use super::{BATCH, Engine, total_bytes};
 use crate::ids::PortId;
 use crate::memory::{Packet, Pool, Size};
@@ -22,9 +22,9 @@ impl<P: Pipeline> Engine<P> {
         budget: usize,
         now: Nanos,
     ) -> ReceiveStatus {
-        if self.opens_batches(port)
-            && let Some(Some(Slot { counters, placement: Target::Queue(queue) })) =
-                self.slots.get_mut(port.index())
+        if self.splits_gro_batches(port)
+            && let Some(Some(PortState { counters, placement: Target::Queue(queue) })) =
+                self.port_states.get_mut(port.index())
             && queue.mirror.is_none()
         {
             return queue.port.receive_batches(&mut self.pool, packets, budget, now, counters);
@@ -37,29 +37,29 @@ impl<P: Pipeline> Engine<P> {
     #[inline]
     pub fn process_batches(&mut self, port: PortId, packets: &mut Vec<Packet>, now: Nanos) {
         let is_batch = |packet| Batch::received(packet).is_some();
-        if !(self.opens_batches(port) && packets.iter().any(is_batch)) {
+        if !(self.splits_gro_batches(port) && packets.iter().any(is_batch)) {
             return self.process(port, packets, now);
         }
         self.pipeline.begin(now);
-        let mut opened_packets = std::mem::take(&mut self.opened_packets);
-        if let Some(Some(Slot { counters, .. })) = self.slots.get(port.index()) {
+        let mut split_packets = std::mem::take(&mut self.split_packets);
+        if let Some(Some(PortState { counters, .. })) = self.port_states.get(port.index()) {
             counters.rx_bytes.add(total_bytes(packets));
             let dropped = |reason| counters.count_lost(reason, 1);
-            self.pipeline.open_batches(packets, &mut opened_packets, &mut self.pool, dropped);
-            counters.rx_packets.add(opened_packets.len() as u64);
+            self.pipeline.open_batches(packets, &mut split_packets, &mut self.pool, dropped);
+            counters.rx_packets.add(split_packets.len() as u64);
         }
         // Decrypted packets have their tunnel as the ingress port, and the others the underlay. The pipeline takes one
         // port's packets at a time.
-        while let Some(from) = opened_packets.first().map(|first| first.in_port) {
+        while let Some(from) = split_packets.first().map(|first| first.in_port) {
             let count =
-                opened_packets.iter().take(BATCH).take_while(|next| next.in_port == from).count();
-            packets.extend(opened_packets.drain(..count));
+                split_packets.iter().take(BATCH).take_while(|next| next.in_port == from).count();
+            packets.extend(split_packets.drain(..count));
             self.run_untraced(packets, from != port);
         }
-        self.opened_packets = opened_packets;
+        self.split_packets = split_packets;
     }
 
-    fn opens_batches(&self, port: PortId) -> bool {
+    fn splits_gro_batches(&self, port: PortId) -> bool {
         P::OPENS_BATCHES && Some(port) == self.underlay && !self.pipeline.tracing()
     }
 
@@ -71,14 +71,14 @@ impl<P: Pipeline> Engine<P> {
         packet: &Packet,
         plan: &Segmentation,
     ) -> usize {
-        let Some(Some(Slot { placement: Target::Through(underlay), .. })) =
-            self.slots.get(egress.port.index())
+        let Some(Some(PortState { placement: Target::Through(underlay), .. })) =
+            self.port_states.get(egress.port.index())
         else {
             return 0;
         };
         let underlay = *underlay;
-        let Some(Some(Slot { counters, placement: Target::Queue(queue) })) =
-            self.slots.get_mut(underlay.index())
+        let Some(Some(PortState { counters, placement: Target::Queue(queue) })) =
+            self.port_states.get_mut(underlay.index())
         else {
             return 0;
         };
@@ -87,7 +87,7 @@ impl<P: Pipeline> Engine<P> {
         }
         let mut sent = 0;
         while sent < plan.count()
-            && let Some(mut batch) = empty_run(&mut self.pool, packet.in_port)
+            && let Some(mut batch) = allocate_large_packet(&mut self.pool, packet.in_port)
         {
             let count = self.pipeline.emit_segments(egress, packet, plan, sent, &mut batch);
             if count == 0 {
@@ -108,6 +108,6 @@ impl<P: Pipeline> Engine<P> {
     }
 }
 
-fn empty_run(pool: &mut Pool, in_port: PortId) -> Option<Packet> {
+fn allocate_large_packet(pool: &mut Pool, in_port: PortId) -> Option<Packet> {
     pool.take(Size::Run).map(|frame| Packet::new(frame, in_port))
 }

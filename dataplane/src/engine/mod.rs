@@ -31,9 +31,9 @@ use crate::time::Nanos;
 #[doc(hidden)]
 pub use crate::released::engine::*;
 pub use mirror::{Mirror, MirrorFilter};
-use queue::{OffloadSet, Queue, Slot, Target};
+use queue::{OffloadSet, PortState, Queue, Target};
 pub use restart::QueueHandoff;
-use rings::MAX_HELD;
+use rings::MAX_DEFERRED;
 pub use rings::{Punted, RingSender, Rings, WorkerMessage};
 
 /// Packets per call of [`Pipeline::decide`]: with their table rows they fit a 32 KiB L1 cache.
@@ -55,7 +55,7 @@ pub enum Placement {
 pub struct Engine<P> {
     pipeline: P,
     pool: Pool,
-    slots: Vec<Option<Slot>>,
+    port_states: Vec<Option<PortState>>,
     /// Ports that have packets waiting for transmission.
     dirty: Vec<PortId>,
     rings: Rings,
@@ -66,35 +66,35 @@ pub struct Engine<P> {
     /// Scratch space for the segments of a GSO packet.
     segments: Vec<Packet>,
     /// Scratch space for the packets that are split out of GRO-coalesced underlay datagrams.
-    opened_packets: Vec<Packet>,
+    split_packets: Vec<Packet>,
 }
 
 impl<P: Pipeline> Engine<P> {
     /// An engine without ports.
     pub fn new(pipeline: P, pool: Pool, mut rings: Rings) -> Self {
-        rings.held.reserve(MAX_HELD);
+        rings.held.reserve(MAX_DEFERRED);
         Self {
             pipeline,
             pool,
-            slots: Vec::new(),
+            port_states: Vec::new(),
             dirty: Vec::with_capacity(BATCH),
             rings,
             underlay: None,
             verdicts: Vec::with_capacity(BATCH),
             segments: Vec::with_capacity(transmit::SEGMENT_GROUP),
-            opened_packets: Vec::with_capacity(2 * BATCH),
+            split_packets: Vec::with_capacity(2 * BATCH),
         }
     }
 
     /// Attaches a port. An earlier port with the same number must have been detached.
     pub fn attach(&mut self, port: PortId, placement: Placement, counters: Arc<PortCounters>) {
-        if self.slots.len() <= port.index() {
-            self.slots.resize_with(port.index() + 1, || None);
+        if self.port_states.len() <= port.index() {
+            self.port_states.resize_with(port.index() + 1, || None);
         }
         if let Placement::Through(underlay) = placement {
             self.underlay = Some(underlay);
         }
-        self.slots[port.index()] = Some(Slot { counters, placement: placement.into() });
+        self.port_states[port.index()] = Some(PortState { counters, placement: placement.into() });
     }
 
     /// Flushes and detaches a port, and returns this worker's queue of it. A thread that may block
@@ -104,7 +104,7 @@ impl<P: Pipeline> Engine<P> {
         self.flush();
         let packets = self.rings.held.extract_if(.., |packet| packet.in_port == port);
         packets.for_each(|packet| self.pool.give(packet.into_frame()));
-        match self.slots.get_mut(port.index()).and_then(Option::take)?.placement {
+        match self.port_states.get_mut(port.index()).and_then(Option::take)?.placement {
             Target::Queue(queue) => Some(queue.port),
             Target::At(_) | Target::Host | Target::Through(_) => None,
         }
@@ -121,15 +121,15 @@ impl<P: Pipeline> Engine<P> {
 
     /// This worker's queue of a port.
     pub fn queue(&self, port: PortId) -> Option<&dyn Port> {
-        match self.slots.get(port.index())? {
-            Some(Slot { placement: Target::Queue(queue), .. }) => Some(&*queue.port),
+        match self.port_states.get(port.index())? {
+            Some(PortState { placement: Target::Queue(queue), .. }) => Some(&*queue.port),
             _ => None,
         }
     }
 
     fn queue_mut(&mut self, port: PortId) -> Option<&mut Queue> {
-        match self.slots.get_mut(port.index())? {
-            Some(Slot { placement: Target::Queue(queue), .. }) => Some(queue),
+        match self.port_states.get_mut(port.index())? {
+            Some(PortState { placement: Target::Queue(queue), .. }) => Some(queue),
             _ => None,
         }
     }
@@ -152,8 +152,8 @@ impl<P: Pipeline> Engine<P> {
         budget: usize,
         now: Nanos,
     ) -> ReceiveStatus {
-        match self.slots.get_mut(port.index()) {
-            Some(Some(Slot { counters, placement: Target::Queue(queue) })) => {
+        match self.port_states.get_mut(port.index()) {
+            Some(Some(PortState { counters, placement: Target::Queue(queue) })) => {
                 let status = queue.port.receive(&mut self.pool, batch, budget, now, counters);
                 if let Some(mirror) = &mut queue.mirror {
                     mirror.copy_matching(batch, &mut self.pool, counters);
@@ -177,7 +177,7 @@ impl<P: Pipeline> Engine<P> {
 
     /// Processes deferred packets and messages from other workers. Returns whether there were any.
     pub fn run_errands(&mut self, batch: &mut Vec<Packet>, now: Nanos) -> bool {
-        let mut busy = self.process_held(batch, now);
+        let mut busy = self.process_deferred(batch, now);
         for index in 0..self.rings.from.len() {
             self.pipeline.begin(now);
             let is_traced = self.pipeline.tracing();
@@ -205,7 +205,7 @@ impl<P: Pipeline> Engine<P> {
     }
 
     /// Processes the deferred packets again if they are due, and returns whether it did.
-    fn process_held(&mut self, batch: &mut Vec<Packet>, now: Nanos) -> bool {
+    fn process_deferred(&mut self, batch: &mut Vec<Packet>, now: Nanos) -> bool {
         if self.held_until().is_none_or(|due| now < due) {
             return false;
         }
@@ -228,8 +228,8 @@ impl<P: Pipeline> Engine<P> {
     #[inline]
     pub fn flush(&mut self) {
         while let Some(port) = self.dirty.pop() {
-            if let Some(Some(Slot { counters, placement: Target::Queue(queue) })) =
-                self.slots.get_mut(port.index())
+            if let Some(Some(PortState { counters, placement: Target::Queue(queue) })) =
+                self.port_states.get_mut(port.index())
             {
                 queue.dirty = false;
                 queue.flush(&mut self.pool, counters);
@@ -301,18 +301,18 @@ impl<P: Pipeline> Engine<P> {
         let mut packets = Drain::new(batch);
         let mut rest = verdicts.as_slice();
         while let [verdict, later @ ..] = rest {
-            let mut single_count = 1;
+            let mut unbatched_count = 1;
             if let Verdict::Forward(egress) = *verdict {
                 let count = 1 + later
                     .iter()
                     .position(|next| *next != Verdict::Forward(egress))
                     .unwrap_or(later.len());
                 if count > 1 {
-                    single_count = count - self.send_run(egress, &mut packets, count);
+                    unbatched_count = count - self.send_consecutive(egress, &mut packets, count);
                     rest = &rest[count - 1..];
                 }
             }
-            packets.each(single_count, |packet| self.dispatch::<Untraced>(*verdict, packet));
+            packets.each(unbatched_count, |packet| self.dispatch::<Untraced>(*verdict, packet));
             rest = &rest[1..];
         }
         verdicts.clear();
@@ -322,14 +322,14 @@ impl<P: Pipeline> Engine<P> {
     /// Sends up to `count` packets that a local queue accepts without software offloads. Returns
     /// how many it consumed.
     #[inline(never)]
-    fn send_run(&mut self, egress: Egress, packets: &mut Drain<'_>, count: usize) -> usize {
-        let tunnel = match self.slots.get(egress.port.index()) {
-            Some(Some(Slot { placement: Target::Through(underlay), .. })) => Some(*underlay),
+    fn send_consecutive(&mut self, egress: Egress, packets: &mut Drain<'_>, count: usize) -> usize {
+        let tunnel = match self.port_states.get(egress.port.index()) {
+            Some(Some(PortState { placement: Target::Through(underlay), .. })) => Some(*underlay),
             _ => None,
         };
         let port = tunnel.unwrap_or(egress.port);
-        let Some(Some(Slot { placement: Target::Queue(queue), .. })) =
-            self.slots.get_mut(port.index())
+        let Some(Some(PortState { placement: Target::Queue(queue), .. })) =
+            self.port_states.get_mut(port.index())
         else {
             return 0;
         };
@@ -378,8 +378,8 @@ impl<P: Pipeline> Engine<P> {
     /// Sends a packet on one port, with software offloads where the port needs them.
     #[inline(always)]
     fn send<T: Trace>(&mut self, egress: Egress, packet: Packet) {
-        if let Some(Some(Slot { counters, placement: Target::Queue(queue) })) =
-            self.slots.get_mut(egress.port.index())
+        if let Some(Some(PortState { counters, placement: Target::Queue(queue) })) =
+            self.port_states.get_mut(egress.port.index())
             && queue.accepted_offloads.contains(packet.offload)
         {
             if queue.transmit.len() == BATCH {
@@ -389,19 +389,19 @@ impl<P: Pipeline> Engine<P> {
             let step = self.pipeline.emit::<T>(egress, packet);
             queue.bytes += packet.len() as u64;
             if let ControlFlow::Break(verdict) = step {
-                self.retract(egress.port, verdict);
+                self.drop_last_queued(egress.port, verdict);
             }
         } else {
-            self.send_elsewhere::<T>(egress, packet);
+            self.send_slow_path::<T>(egress, packet);
         }
     }
 
     /// Removes the last packet from a port's transmit buffer, because egress processing has dropped it.
     #[cold]
     #[inline(never)]
-    fn retract(&mut self, port: PortId, verdict: Verdict) {
-        if let Some(Some(Slot { placement: Target::Queue(queue), .. })) =
-            self.slots.get_mut(port.index())
+    fn drop_last_queued(&mut self, port: PortId, verdict: Verdict) {
+        if let Some(Some(PortState { placement: Target::Queue(queue), .. })) =
+            self.port_states.get_mut(port.index())
             && let Some(packet) = queue.transmit.pop()
         {
             queue.bytes -= packet.len() as u64;
@@ -411,8 +411,8 @@ impl<P: Pipeline> Engine<P> {
 
     /// Sends a packet whose port has no local queue, or needs software offloads.
     #[inline(never)]
-    fn send_elsewhere<T: Trace>(&mut self, egress: Egress, packet: Packet) {
-        let Some(Some(slot)) = self.slots.get(egress.port.index()) else {
+    fn send_slow_path<T: Trace>(&mut self, egress: Egress, packet: Packet) {
+        let Some(Some(slot)) = self.port_states.get(egress.port.index()) else {
             return self.drop_and_report::<T>(drops::NO_QUEUE, packet);
         };
         match slot.placement {
@@ -427,7 +427,7 @@ impl<P: Pipeline> Engine<P> {
 
     /// Sends a tunnel's packet on the underlay port.
     fn tunnel<T: Trace>(&mut self, underlay: PortId, egress: Egress, packet: Packet) {
-        let Some(Some(slot)) = self.slots.get_mut(underlay.index()) else {
+        let Some(Some(slot)) = self.port_states.get_mut(underlay.index()) else {
             return self.drop_and_report::<T>(drops::NO_QUEUE, packet);
         };
         match &mut slot.placement {
@@ -444,7 +444,7 @@ impl<P: Pipeline> Engine<P> {
                 }
                 queue.bytes += packet.len() as u64;
                 match step {
-                    ControlFlow::Break(verdict) => self.retract(underlay, verdict),
+                    ControlFlow::Break(verdict) => self.drop_last_queued(underlay, verdict),
                     ControlFlow::Continue(()) => self.count_tunnel_tx(egress.port, 1, inner_len),
                 }
             }
@@ -511,7 +511,7 @@ impl<P: Pipeline> Engine<P> {
 
     #[inline(always)]
     fn counters(&self, port: PortId) -> Option<&PortCounters> {
-        self.slots.get(port.index())?.as_ref().map(|slot| &*slot.counters)
+        self.port_states.get(port.index())?.as_ref().map(|slot| &*slot.counters)
     }
 }
 

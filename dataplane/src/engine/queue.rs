@@ -11,7 +11,7 @@ use crate::offload::{Capabilities, Checksum, Gso, Offload};
 use crate::port::Port;
 
 /// A port's counters, and where this worker sends its packets.
-pub(super) struct Slot {
+pub(super) struct PortState {
     pub(super) counters: Arc<PortCounters>,
     pub(super) placement: Target,
 }

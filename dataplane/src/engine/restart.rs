@@ -3,7 +3,7 @@
 use std::io;
 use std::os::fd::OwnedFd;
 
-use super::queue::{Slot, Target};
+use super::queue::{PortState, Target};
 use super::{BATCH, Engine};
 use crate::drops;
 use crate::ids::PortId;
@@ -28,8 +28,8 @@ impl<P: Pipeline> Engine<P> {
     /// whether there were any, in which case this worker may have passed packets to other workers.
     pub fn finish(&mut self, batch: &mut Vec<Packet>, now: Nanos) -> bool {
         let mut busy = false;
-        for port in (0..=u16::MAX).map(PortId).take(self.slots.len()) {
-            while self.take_leftover(port, batch) {
+        for port in (0..=u16::MAX).map(PortId).take(self.port_states.len()) {
+            while self.take_buffered_packets(port, batch) {
                 self.process(port, batch, now);
                 self.flush();
                 busy = true;
@@ -50,7 +50,7 @@ impl<P: Pipeline> Engine<P> {
     /// If the process is out of file descriptors.
     pub fn bequests(&self) -> io::Result<Vec<QueueHandoff>> {
         let mut handoffs = Vec::new();
-        for port in (0..=u16::MAX).map(PortId).take(self.slots.len()) {
+        for port in (0..=u16::MAX).map(PortId).take(self.port_states.len()) {
             let files = self.descriptors(port)?;
             if let Some(queue) = self.queue(port).filter(|_| !files.is_empty()) {
                 handoffs.push(QueueHandoff { port, files, parameters: queue.parameters() });
@@ -71,16 +71,16 @@ impl<P: Pipeline> Engine<P> {
     /// Resumes with the queues and packet memory after another process has used them.
     pub fn resume(&mut self, ledger: &Ledger, lent: &Lent, reclaim: Reclaim) {
         self.pool.take_over(ledger, reclaim);
-        for slot in self.slots.iter_mut().flatten() {
+        for slot in self.port_states.iter_mut().flatten() {
             if let Target::Queue(queue) = &mut slot.placement {
                 queue.port.resume(&mut self.pool, lent);
             }
         }
     }
 
-    fn take_leftover(&mut self, port: PortId, batch: &mut Vec<Packet>) -> bool {
-        if let Some(Some(Slot { counters, placement: Target::Queue(queue) })) =
-            self.slots.get_mut(port.index())
+    fn take_buffered_packets(&mut self, port: PortId, batch: &mut Vec<Packet>) -> bool {
+        if let Some(Some(PortState { counters, placement: Target::Queue(queue) })) =
+            self.port_states.get_mut(port.index())
         {
             queue.port.leftover(&mut self.pool, batch, BATCH, counters);
         }

@@ -84,8 +84,8 @@ pub struct Rings {
 
 /// The maximum numbers of packets, such as out-of-order IP fragments, that the pipeline may defer, in total and per
 /// port. A datagram has up to 45 fragments of 1,500 bytes.
-pub(super) const MAX_HELD: usize = 128;
-const MAX_HELD_PER_PORT: usize = 64;
+pub(super) const MAX_DEFERRED: usize = 128;
+const MAX_DEFERRED_PER_PORT: usize = 64;
 
 impl Rings {
     /// Sends a message to a worker, or returns it if there is no room.
@@ -95,8 +95,8 @@ impl Rings {
         message: WorkerMessage,
     ) -> Result<(), WorkerMessage> {
         let has_room = |held: &[Packet], port| {
-            held.len() < MAX_HELD
-                && held.iter().filter(|item| item.in_port == port).count() < MAX_HELD_PER_PORT
+            held.len() < MAX_DEFERRED
+                && held.iter().filter(|item| item.in_port == port).count() < MAX_DEFERRED_PER_PORT
         };
         match (self.to.get_mut(worker.index()), message) {
             (Some(Some(ring)), message) => ring.push(message),

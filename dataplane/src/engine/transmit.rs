@@ -1,7 +1,7 @@
 //! The slow transmit paths: software GSO, checksum completion, and flood replication.
 
 use super::Engine;
-use super::queue::{Slot, Target};
+use super::queue::{PortState, Target};
 use crate::drops::{self, Reason};
 use crate::ids::{PortId, SegmentId};
 use crate::memory::{Drain, Packet, Pool};
@@ -53,7 +53,7 @@ impl<P: Pipeline> Engine<P> {
                 self.send_all::<T>(egress, &mut group);
             }
             let (in_port, len) = (packet.in_port, plan.segment_len());
-            let result = self.with_memory(|pool| Packet::with_room(pool, in_port, len));
+            let result = self.allocate_with_retry(|pool| Packet::with_room(pool, in_port, len));
             let mut segment = match result {
                 Ok(segment) => segment,
                 Err(reason) => {
@@ -80,7 +80,7 @@ impl<P: Pipeline> Engine<P> {
     fn send_all<T: Trace>(&mut self, egress: Egress, packets: &mut Vec<Packet>) {
         let count = packets.len();
         let mut packets = Drain::new(packets);
-        let sent = if T::ON { 0 } else { self.send_run(egress, &mut packets, count) };
+        let sent = if T::ON { 0 } else { self.send_consecutive(egress, &mut packets, count) };
         packets.each(count - sent, |packet| self.send::<T>(egress, packet));
     }
 
@@ -106,7 +106,7 @@ impl<P: Pipeline> Engine<P> {
     }
 
     fn send_copy<T: Trace>(&mut self, egress: Egress, packet: &Packet) {
-        match self.with_memory(|pool| pool.duplicate(packet)) {
+        match self.allocate_with_retry(|pool| pool.duplicate(packet)) {
             Ok(copy) => self.send::<T>(egress, copy),
             Err(reason) => {
                 self.pipeline.lost::<T>(reason, packet);
@@ -116,7 +116,7 @@ impl<P: Pipeline> Engine<P> {
     }
 
     /// Allocates from the pool. If it is empty, flushes, collects returned frames and tries again.
-    fn with_memory<R>(
+    fn allocate_with_retry<R>(
         &mut self,
         allocate: impl Fn(&mut Pool) -> Result<R, Reason>,
     ) -> Result<R, Reason> {
@@ -129,8 +129,8 @@ impl<P: Pipeline> Engine<P> {
 
     fn offloads_checksums(&self, port: PortId) -> bool {
         matches!(
-            self.slots.get(port.index()),
-            Some(Some(Slot { placement: Target::Queue(queue), .. })) if queue.capabilities.checksum
+            self.port_states.get(port.index()),
+            Some(Some(PortState { placement: Target::Queue(queue), .. })) if queue.capabilities.checksum
         )
     }
 }

@@ -48,7 +48,7 @@ const NEW_EVENTS: u64 = NEW_DATA | NEW_FIN | NEW_SYN_ACK;
 
 /// The mapped table.
 #[derive(Debug)]
-pub struct Table(NonNull<Shared>);
+pub struct Table(NonNull<SharedLayout>);
 
 // SAFETY: the mapping consists of atomics, and belongs to no thread.
 unsafe impl Send for Table {}
@@ -56,21 +56,21 @@ unsafe impl Send for Table {}
 unsafe impl Sync for Table {}
 
 #[repr(C)]
-struct Shared {
+struct SharedLayout {
     lease_ns: AtomicU64,
     seed: AtomicU64,
-    transit: [AtomicU64; 2],
+    transit_ifindices: [AtomicU64; 2],
     underlay: [AtomicU64; 3],
     port: AtomicU32,
     _unused: AtomicU32,
-    _bypassed: [AtomicU64; 64],
+    _parents_without_tc: [AtomicU64; 64],
     tags: [AtomicU64; SLOTS],
-    backlogs: [Backlog; BACKLOG_ROWS * BACKLOG_COLUMNS],
+    backlogs: [SlowPathBacklog; BACKLOG_ROWS * BACKLOG_COLUMNS],
     slots: [Slot; SLOTS],
 }
 
 #[repr(C)]
-struct Backlog {
+struct SlowPathBacklog {
     missed: AtomicU64,
     forwarded: AtomicU64,
 }
@@ -131,8 +131,8 @@ pub struct Events {
 /// The two hashes of a packet's flow key: with wildcard ports, and with its exact ports.
 #[derive(Debug, Clone, Copy)]
 pub struct FlowHash {
-    row: usize,
-    pair: u64,
+    backlog_row: usize,
+    wildcard: u64,
     exact: u64,
 }
 
@@ -147,7 +147,7 @@ pub struct Entry<'t> {
 
 impl Table {
     /// The size of the BPF array's only value.
-    pub(super) const BYTES: usize = size_of::<Shared>();
+    pub(super) const BYTES: usize = size_of::<SharedLayout>();
 
     /// A flow table in ordinary memory that no tc program reads, for benchmarks of the userspace side.
     ///
@@ -183,7 +183,7 @@ impl Table {
 
     /// Sets the device indices of the transit veth, which links heddle's namespace to the host's: first heddle's end, then the host's.
     pub fn set_transit(&self, ends: [u32; 2]) {
-        for (field, end) in self.shared().transit.iter().zip(ends) {
+        for (field, end) in self.shared().transit_ifindices.iter().zip(ends) {
             field.store(end.into(), Release);
         }
     }
@@ -201,20 +201,20 @@ impl Table {
     pub fn hash(&self, fields: &Fields) -> FlowHash {
         let seed = self.shared().seed.load(Relaxed);
         let hash_of = |fields: Fields| fields.any_ports().words().into_iter().fold(seed, mix);
-        let (pair, unmarked) = (hash_of(*fields), fields.unmarked());
-        let connection = if unmarked == *fields { pair } else { hash_of(unmarked) };
-        let row = fields.device.0 as usize % BACKLOG_ROWS;
-        FlowHash { row, pair, exact: mix(connection, fields.port_word()) }
+        let (wildcard, unmarked) = (hash_of(*fields), fields.unmarked());
+        let hash_without_dscp = if unmarked == *fields { wildcard } else { hash_of(unmarked) };
+        let backlog_row = fields.device.0 as usize % BACKLOG_ROWS;
+        FlowHash { backlog_row, wildcard, exact: mix(hash_without_dscp, fields.port_word()) }
     }
 
     /// The live flow that matches a packet.
     pub fn find(&self, fields: &Fields, hash: FlowHash) -> Option<Entry<'_>> {
-        self.search(&fields.any_ports(), hash.pair).or_else(|| self.search(fields, hash.exact))
+        self.search(&fields.any_ports(), hash.wildcard).or_else(|| self.search(fields, hash.exact))
     }
 
     /// The live flow for a packet's connection and direction, ignoring the DSCP. The tc programs support only one such flow.
     pub fn of_connection(&self, fields: &Fields) -> Option<Entry<'_>> {
-        let mut entries = self.tagged(self.hash(fields).exact);
+        let mut entries = self.entries_with_hash(self.hash(fields).exact);
         entries.find(|entry| entry.decision().matched.unmarked() == fields.unmarked())
     }
 
@@ -243,7 +243,7 @@ impl Table {
         request: [u64; 2],
     ) -> bool {
         let hash = self.bucket_hash(&decision.matched);
-        let Shared { tags, slots, .. } = self.shared();
+        let SharedLayout { tags, slots, .. } = self.shared();
         let claim = |index: &usize| {
             tags[*index].load(Relaxed) == TAG_FREE
                 && tags[*index].compare_exchange(TAG_FREE, TAG_CLAIMED, Acquire, Relaxed).is_ok()
@@ -263,10 +263,12 @@ impl Table {
 
     /// Records that a worker has forwarded or dropped a packet that missed the flow table, so that the packet no longer
     /// delays its flow's activation.
-    pub fn settle(&self, FlowHash { row, pair, exact }: FlowHash) {
-        for hash in [pair, exact] {
+    pub fn settle(&self, FlowHash { backlog_row, wildcard, exact }: FlowHash) {
+        for hash in [wildcard, exact] {
             let column = (hash >> 56) as usize;
-            self.shared().backlogs[row * BACKLOG_COLUMNS + column].forwarded.fetch_add(1, Release);
+            self.shared().backlogs[backlog_row * BACKLOG_COLUMNS + column]
+                .forwarded
+                .fetch_add(1, Release);
         }
     }
 
@@ -275,7 +277,7 @@ impl Table {
     pub fn write_off(&self, previous: &mut Vec<u64>) {
         let backlogs = &self.shared().backlogs;
         previous.resize(backlogs.len(), 0);
-        for (Backlog { missed, forwarded }, previous) in backlogs.iter().zip(previous) {
+        for (SlowPathBacklog { missed, forwarded }, previous) in backlogs.iter().zip(previous) {
             let forwarded_count = forwarded.load(Acquire);
             let backlog = missed.load(Relaxed).wrapping_sub(forwarded_count);
             let is_negative = backlog > u64::MAX / 2;
@@ -303,15 +305,15 @@ impl Table {
     }
 
     fn bucket_hash(&self, fields: &Fields) -> u64 {
-        let FlowHash { pair, exact, .. } = self.hash(fields);
-        if fields.port_word() == 0 { pair } else { exact }
+        let FlowHash { wildcard, exact, .. } = self.hash(fields);
+        if fields.port_word() == 0 { wildcard } else { exact }
     }
 
     fn search(&self, fields: &Fields, hash: u64) -> Option<Entry<'_>> {
-        self.tagged(hash).find(|entry| entry.decision().matched == *fields)
+        self.entries_with_hash(hash).find(|entry| entry.decision().matched == *fields)
     }
 
-    fn tagged(&self, hash: u64) -> impl Iterator<Item = Entry<'_>> {
+    fn entries_with_hash(&self, hash: u64) -> impl Iterator<Item = Entry<'_>> {
         let has_tag =
             move |entry: &Entry<'_>| entry.tag_value >> 8 == hash << 8 >> 8 && entry.is_live();
         bucket(hash).map(|index| self.entry(index)).filter(has_tag)
@@ -319,13 +321,13 @@ impl Table {
 
     #[inline]
     fn entry(&self, index: usize) -> Entry<'_> {
-        let Shared { tags, slots, .. } = self.shared();
+        let SharedLayout { tags, slots, .. } = self.shared();
         let tag = &tags[index];
         Entry { index, tag, tag_value: tag.load(Acquire), slot: &slots[index] }
     }
 
     #[inline]
-    fn shared(&self) -> &Shared {
+    fn shared(&self) -> &SharedLayout {
         // SAFETY: the mapping is page-aligned, has `BYTES` and lives as long as `self`; any bytes are
         // valid atomics.
         unsafe { self.0.as_ref() }

@@ -43,31 +43,17 @@ impl Geometry {
 
 /// Why an arena could not be created or mapped.
 #[derive(Debug, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum ArenaError {
     /// The number of owners is zero, or exceeds what a frame's tag can encode.
     #[error("packet memory for {0} workers: the number must be 1 to 256")]
     Owners(u16),
-    /// The geometry has no slots of one size class.
     #[error("packet memory of {0:?} has no slots: raise `host.memory`")]
     Empty(Geometry),
-    /// A system call failed.
     #[error("packet memory of {bytes} bytes: {step}: {source}")]
-    System {
-        /// The requested size in bytes.
-        bytes: usize,
-        /// The system call that failed.
-        step: &'static str,
-        /// The kernel's error.
-        source: rustix::io::Errno,
-    },
-    /// The inherited memory is too small.
+    System { bytes: usize, step: &'static str, source: rustix::io::Errno },
     #[error("the inherited packet memory has {bytes} bytes, but {wanted} are required")]
-    Short {
-        /// Its size in bytes.
-        bytes: u64,
-        /// The size that the geometry needs.
-        wanted: usize,
-    },
+    Short { bytes: u64, wanted: usize },
 }
 
 /// The packet memory: a mapped memfd that all pools share. It uses huge pages if the host has
@@ -84,7 +70,7 @@ pub struct Arena {
     geometry: Geometry,
     memfd: OwnedFd,
     /// The number of free slots in pools that have been dropped.
-    retired_slots: AtomicUsize,
+    slots_of_dropped_pools: AtomicUsize,
 }
 
 // SAFETY: the base pointer is only used to create frames and to unmap.
@@ -214,8 +200,8 @@ impl Arena {
     }
 
     /// Counts the free slots of a pool that is being dropped.
-    pub(super) fn count_retired(&self, slots: usize) {
-        self.retired_slots.fetch_add(slots, Ordering::AcqRel);
+    pub(super) fn count_dropped_pool(&self, slots: usize) {
+        self.slots_of_dropped_pools.fetch_add(slots, Ordering::AcqRel);
     }
 
     fn map(geometry: Geometry) -> Result<Self, ArenaError> {
@@ -245,7 +231,13 @@ impl Arena {
         // does nothing, and nothing depends on it.
         let _ = unsafe { rustix::mm::madvise(base, bytes, Advice::LinuxHugepage) };
         let base = NonNull::new(base.cast()).ok_or(ArenaError::Empty(geometry))?;
-        Ok(Self { base, mapped_bytes: bytes, geometry, memfd, retired_slots: AtomicUsize::new(0) })
+        Ok(Self {
+            base,
+            mapped_bytes: bytes,
+            geometry,
+            memfd,
+            slots_of_dropped_pools: AtomicUsize::new(0),
+        })
     }
 
     /// Creates the one owning [`Frame`] of each small and each large buffer in the pool of `owner`.
@@ -258,7 +250,7 @@ impl Arena {
 
 impl Drop for Arena {
     fn drop(&mut self) {
-        if *self.retired_slots.get_mut() == self.slots() {
+        if *self.slots_of_dropped_pools.get_mut() == self.slots() {
             // SAFETY: every frame was free in a dropped pool, so no `Frame` for the range exists. An error would only
             // leave the range mapped.
             let _ = unsafe { rustix::mm::munmap(self.base.as_ptr().cast(), self.mapped_bytes) };

@@ -64,7 +64,7 @@ mod tests {
     use crate::memory::Size;
 
     #[test]
-    fn a_batch_is_emptied_in_order() {
+    fn draining_a_batch_yields_its_packets_in_order() {
         let mut pool = crate::test_packets::pool(8, 1);
         let packet = |port| Packet::new(pool.take(Size::Small).unwrap(), PortId(port));
         let (mut batch, mut moved) = ((1..8).map(packet).collect(), Vec::new());

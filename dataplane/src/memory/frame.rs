@@ -41,8 +41,8 @@ impl Size {
 #[must_use = "a frame that is dropped is a slot lost: give it back to a pool"]
 pub struct Frame(NonNull<u8>);
 
-const HOME_MASK: usize = 0xff;
-const RUN_FLAG: usize = 0x100;
+const OWNER_MASK: usize = 0xff;
+const LARGE_SLOT_FLAG: usize = 0x100;
 const TAG_MASK: usize = SMALL_BYTES - 1;
 
 const _: () = assert!(size_of::<Frame>() == 8);
@@ -59,7 +59,7 @@ impl Frame {
     /// `start` is aligned to [`SMALL_BYTES`], begins `size.bytes()` initialised bytes that stay
     /// mapped while the frame lives, and no other frame exists for any of them.
     pub(super) unsafe fn new(start: NonNull<u8>, size: Size, home: WorkerId) -> Self {
-        let class = if size == Size::Run { RUN_FLAG } else { 0 };
+        let class = if size == Size::Run { LARGE_SLOT_FLAG } else { 0 };
         // SAFETY: the tag only sets bits below the alignment, so the address stays non-null.
         Self(unsafe {
             NonNull::new_unchecked(start.as_ptr().map_addr(|a| a | home.index() | class))
@@ -88,13 +88,13 @@ impl Frame {
     #[inline(always)]
     pub fn home(&self) -> WorkerId {
         #[expect(clippy::cast_possible_truncation, reason = "masked to eight bits")]
-        WorkerId((self.0.as_ptr().addr() & HOME_MASK) as u8)
+        WorkerId((self.0.as_ptr().addr() & OWNER_MASK) as u8)
     }
 
     /// The class of the slot.
     #[inline(always)]
     pub fn size(&self) -> Size {
-        if self.0.as_ptr().addr() & RUN_FLAG == 0 { Size::Small } else { Size::Run }
+        if self.0.as_ptr().addr() & LARGE_SLOT_FLAG == 0 { Size::Small } else { Size::Run }
     }
 
     #[inline(always)]

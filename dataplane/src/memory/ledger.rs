@@ -82,7 +82,7 @@ pub struct Ledger {
     /// The first header word holds the last allocated ID.
     lines: SharedLines,
     /// The value of a ledger entry whose buffer this process holds.
-    held_entry: u64,
+    this_process_entry: u64,
 }
 
 const ENTRIES_PER_LINE: usize = 8;
@@ -91,7 +91,7 @@ impl Ledger {
     /// An empty ledger in private memory.
     pub fn new(arena: Arc<Arena>) -> Self {
         let lines = SharedLines::heap(arena.slots().div_ceil(ENTRIES_PER_LINE));
-        Self { arena, lines, held_entry: 0 }
+        Self { arena, lines, this_process_entry: 0 }
     }
 
     /// An empty ledger in shared memory, which another process can take over.
@@ -99,7 +99,7 @@ impl Ledger {
     pub fn create(arena: Arc<Arena>) -> Result<Self, SharedError> {
         let lines = arena.slots().div_ceil(ENTRIES_PER_LINE);
         let lines = SharedLines::create("heddle-packet-ledger", LEDGER_LAYOUT, lines)?;
-        Ok(Self { arena, lines, held_entry: 0 })
+        Ok(Self { arena, lines, this_process_entry: 0 })
     }
 
     /// Maps another process's ledger, for an arena that was [taken over](Arena::take_over) from that process.
@@ -109,8 +109,8 @@ impl Ledger {
     #[cfg(not(loom))]
     pub fn take_over(arena: Arc<Arena>, file: OwnedFd) -> Result<Self, SharedError> {
         let mut ledger =
-            Self { arena, lines: SharedLines::map(file, LEDGER_LAYOUT)?, held_entry: 0 };
-        ledger.held_entry = ledger.next_id() << ID_SHIFT;
+            Self { arena, lines: SharedLines::map(file, LEDGER_LAYOUT)?, this_process_entry: 0 };
+        ledger.this_process_entry = ledger.next_id() << ID_SHIFT;
         Ok(ledger)
     }
 
@@ -156,7 +156,7 @@ impl Ledger {
     ) -> Result<usize, Frame> {
         let Some(start) = self.arena.offset_of(&frame) else { return Err(frame) };
         let Some(entry) = self.entry(start) else { return Err(frame) };
-        let parts = u64::from(parts.max(1)) << PARTS_SHIFT;
+        let parts = u64::from(parts.max(1)) << DESCRIPTOR_COUNT_SHIFT;
         let value = to.owner_bits(purpose) | parts | u64::from(frame.tag());
         entry.store(value, Ordering::Relaxed);
         Ok(start)
@@ -170,12 +170,12 @@ impl Ledger {
         if value & OWNER_MASK != from.owner_bits(purpose) {
             return Return::Foreign;
         }
-        if value & PARTS_MASK > 1 << PARTS_SHIFT {
-            entry.store(value - (1 << PARTS_SHIFT), Ordering::Relaxed);
+        if value & DESCRIPTOR_COUNT_MASK > 1 << DESCRIPTOR_COUNT_SHIFT {
+            entry.store(value - (1 << DESCRIPTOR_COUNT_SHIFT), Ordering::Relaxed);
             return Return::Part;
         }
-        entry.store(self.held_entry, Ordering::Relaxed);
-        Return::Frame(self.token(address, value))
+        entry.store(self.this_process_entry, Ordering::Relaxed);
+        Return::Frame(self.recreate_frame(address, value))
     }
 
     /// Takes back all frames that a socket has on its fill or transmit ring, including incomplete descriptors. The
@@ -184,8 +184,8 @@ impl Ledger {
         for (slot, entry) in self.entries().enumerate() {
             let value = entry.load(Ordering::Relaxed);
             if value & OWNER_MASK == from.owner_bits(purpose) {
-                entry.store(self.held_entry, Ordering::Relaxed);
-                give(self.token(self.arena.start_of(slot), value));
+                entry.store(self.this_process_entry, Ordering::Relaxed);
+                give(self.recreate_frame(self.arena.start_of(slot), value));
             }
         }
     }
@@ -205,12 +205,14 @@ impl Ledger {
             let value = entry.load(Ordering::Relaxed);
             let is_reclaimable = match reclaim {
                 Reclaim::Free => value == FREE_ENTRY,
-                Reclaim::All => value & PARTS_MASK == 0 && value != self.held_entry,
+                Reclaim::All => {
+                    value & DESCRIPTOR_COUNT_MASK == 0 && value != self.this_process_entry
+                }
             };
             if is_reclaimable {
-                entry.store(self.held_entry, Ordering::Relaxed);
-                // SAFETY: if this process had a `Frame` for the buffer, its entry would be `held_entry` or name a
-                // socket. From now on it is `held_entry`.
+                entry.store(self.this_process_entry, Ordering::Relaxed);
+                // SAFETY: if this process had a `Frame` for the buffer, its entry would be `this_process_entry` or name a
+                // socket. From now on it is `this_process_entry`.
                 give(unsafe { self.arena.frame_of(slot, owner) });
             }
         }
@@ -220,7 +222,7 @@ impl Ledger {
     pub fn lent_by_all(&self) -> Lent {
         let mut lent = Lent::default();
         for value in self.entries().map(|entry| entry.load(Ordering::Relaxed)) {
-            if value & PARTS_MASK != 0 {
+            if value & DESCRIPTOR_COUNT_MASK != 0 {
                 let purposes = lent.0.entry(value >> ID_SHIFT).or_default();
                 purposes[usize::from(value & TRANSMIT_BIT != 0)] += 1;
             }
@@ -252,7 +254,7 @@ impl Ledger {
 
     /// Recreates the owning [`Frame`] of a buffer that the kernel has just returned.
     #[inline(always)]
-    fn token(&self, address: usize, entry: u64) -> Frame {
+    fn recreate_frame(&self, address: usize, entry: u64) -> Frame {
         #[expect(clippy::cast_possible_truncation, reason = "the lower 16 bits are wanted")]
         let tag = entry as u16;
         // SAFETY: `lend` consumed the buffer's only `Frame` to make the entry. Only this socket can clear the entry, and it just has.
@@ -290,8 +292,8 @@ const TAG_MASK: u16 = 0x1ff;
 const TRANSMIT_BIT: u64 = 1 << 9;
 /// The ledger entry of a buffer that the old process has released in a hot restart.
 const FREE_ENTRY: u64 = 1 << 10;
-const PARTS_SHIFT: u32 = 16;
-const PARTS_MASK: u64 = 0xff << PARTS_SHIFT;
+const DESCRIPTOR_COUNT_SHIFT: u32 = 16;
+const DESCRIPTOR_COUNT_MASK: u64 = 0xff << DESCRIPTOR_COUNT_SHIFT;
 const ID_SHIFT: u32 = 24;
 const OWNER_MASK: u64 = u64::MAX << ID_SHIFT | TRANSMIT_BIT;
 

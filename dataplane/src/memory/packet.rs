@@ -100,7 +100,7 @@ impl Packet {
     /// The offset therefore varies with the slot (cache colouring).
     #[inline(always)]
     pub fn new(frame: Frame, in_port: PortId) -> Self {
-        let colour = (frame.start().addr() / SMALL_BYTES) % COLOURS;
+        let colour = (frame.start().addr() / SMALL_BYTES) % CACHE_COLOURS;
         #[expect(clippy::cast_possible_truncation, reason = "below 256 + 16 * 64")]
         let start = (HEADROOM + colour * CACHE_LINE) as u16;
         Self { frame, len: 0, start, in_port, offload: Offload::PLAIN, layers: Layers::UNKNOWN }
@@ -141,7 +141,7 @@ impl Packet {
     /// An empty packet that can grow to `len` bytes and leave the tailroom free.
     pub fn with_room(pool: &mut Pool, in_port: PortId, len: usize) -> Result<Self, Reason> {
         for size in [Size::Small, Size::Run] {
-            if len > size.bytes() - HEADROOM - COLOURS * CACHE_LINE - TAILROOM {
+            if len > size.bytes() - HEADROOM - CACHE_COLOURS * CACHE_LINE - TAILROOM {
                 continue;
             }
             let frame = pool.take(size).ok_or(drops::NO_MEMORY)?;
@@ -277,10 +277,10 @@ impl Packet {
 }
 
 const CACHE_LINE: usize = 64;
-const COLOURS: usize = 16;
+const CACHE_COLOURS: usize = 16;
 
 // `start` fits a `u16` although a large buffer is longer, because `pull_front` only removes headers.
-const _: () = assert!(HEADROOM + COLOURS * CACHE_LINE + TAILROOM + 2048 < SMALL_BYTES);
+const _: () = assert!(HEADROOM + CACHE_COLOURS * CACHE_LINE + TAILROOM + 2048 < SMALL_BYTES);
 
 #[cfg(test)]
 mod tests {
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn length_stays_inside_the_slot() {
+    fn packet_length_cannot_exceed_its_buffer() {
         let (mut pool, mut packet) = packet(b"");
         assert!(packet.set_len(packet.capacity()));
         assert!(!packet.set_len(packet.capacity() + 1));

@@ -21,7 +21,7 @@ pub struct Pool {
     small: Vec<Frame>,
     runs: Vec<Frame>,
     /// Return rings to the other owners, by worker number; this owner's entry is `None`.
-    to_owners: Vec<Option<Producer<Frame>>>,
+    return_senders: Vec<Option<Producer<Frame>>>,
     return_rings: Vec<Consumer<Frame>>,
     arena: Arc<Arena>,
 }
@@ -39,7 +39,7 @@ impl Pool {
                 owner: WorkerId(owner),
                 small,
                 runs,
-                to_owners: (0..owners).map(|_| None).collect(),
+                return_senders: (0..owners).map(|_| None).collect(),
                 return_rings: Vec::new(),
                 arena: Arc::clone(arena),
             })
@@ -48,7 +48,7 @@ impl Pool {
         for home in 0..owners {
             for other in (0..owners).filter(|&other| other != home) {
                 let (producer, consumer) = RingBuffer::new(slots);
-                pools[other].to_owners[home] = Some(producer);
+                pools[other].return_senders[home] = Some(producer);
                 pools[home].return_rings.push(consumer);
             }
         }
@@ -80,7 +80,7 @@ impl Pool {
         let home = frame.home();
         if home == self.owner {
             self.push_free(frame);
-        } else if let Some(Some(ring)) = self.to_owners.get_mut(home.index()) {
+        } else if let Some(Some(ring)) = self.return_senders.get_mut(home.index()) {
             // The ring cannot be full: it has room for all of its owner's frames. A failure would
             // leak the slot, which the tests' accounting detects.
             let _ = ring.push(frame);
@@ -145,7 +145,7 @@ fn push_free(small: &mut Vec<Frame>, runs: &mut Vec<Frame>, frame: Frame) {
 impl Drop for Pool {
     fn drop(&mut self) {
         self.collect();
-        self.arena.count_retired(self.small.len() + self.runs.len());
+        self.arena.count_dropped_pool(self.small.len() + self.runs.len());
     }
 }
 
@@ -159,7 +159,7 @@ mod tests {
     const GEOMETRY: Geometry = Geometry { owners: 3, small: 67, runs: 5 };
 
     #[test]
-    fn slots_are_disjoint_and_writable() {
+    fn packet_buffers_are_disjoint_and_writable() {
         let mut pools = Arena::create(GEOMETRY).unwrap();
         let mut frames = Vec::new();
         for pool in &mut pools {
@@ -181,7 +181,7 @@ mod tests {
     proptest! {
         /// For any sequence of allocations and frees by any owners, no slot is lost or duplicated.
         #[test]
-        fn no_slot_is_lost_or_duplicated_across_pools(
+        fn no_buffer_is_lost_or_duplicated_across_pools(
             steps in prop::collection::vec((0usize..3, any::<bool>(), any::<bool>()), 1..257)
         ) {
             let mut pools = Arena::create(GEOMETRY).unwrap();

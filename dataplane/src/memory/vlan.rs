@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn overflowing_transport_offset_is_cleared() {
+    fn vlan_push_clears_a_transport_offset_that_overflows() {
         for (l4, expected) in [(251, (255, 17)), (252, (0, 0)), (255, (0, 0)), (0, (0, 0))] {
             with_packet(&udp(), |packet| {
                 let protocol = if l4 == 0 { 0 } else { 17 };

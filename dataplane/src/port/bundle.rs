@@ -17,7 +17,7 @@ pub struct Bundle {
     /// The queue that most recently had frames. When all queues are empty, it is the most likely to receive the next frame.
     last_active: usize,
     /// Selects the packets that are sent on the last queue instead of the first, with a buffer to collect them.
-    diversion: Option<(Selector, Vec<Packet>)>,
+    alternate_transmit: Option<(Selector, Vec<Packet>)>,
     /// The offloads that all transmitting queues support.
     capabilities: Capabilities,
 }
@@ -37,15 +37,15 @@ impl Bundle {
             queues,
             next: 0,
             last_active: 0,
-            diversion: None,
+            alternate_transmit: None,
         }
     }
 
     /// Makes the last queue transmit the packets that `selects` matches. That queue is a UDP
     /// socket, which supports no offloads.
-    pub(super) fn diverting(self, selects: Selector) -> Self {
-        let diversion = Some((selects, Vec::with_capacity(BATCH)));
-        Self { diversion, capabilities: Capabilities::default(), ..self }
+    pub(super) fn with_alternate_transmit(self, selects: Selector) -> Self {
+        let alternate_transmit = Some((selects, Vec::with_capacity(BATCH)));
+        Self { alternate_transmit, capabilities: Capabilities::default(), ..self }
     }
 
     /// Receives from each queue in turn, with the budget that is left.
@@ -117,7 +117,7 @@ impl Port for Bundle {
     }
 
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
-        let Some((selects, diverted_packets)) = &mut self.diversion else {
+        let Some((selects, diverted_packets)) = &mut self.alternate_transmit else {
             return self.queues[0].transmit(pool, packets);
         };
         diverted_packets.extend(packets.extract_if(.., |packet| selects(packet)));

@@ -14,12 +14,12 @@ use crate::wire::gro::Run;
 use crate::wire::vnet::{HEADER_LEN, Header};
 
 /// The maximum number of packets that are coalesced into one message.
-const MAX_RUN: usize = 48;
+const MAX_COALESCED: usize = 48;
 
 /// The maximum number of I/O slices per call.
-const MAX_SLICES: usize = MESSAGES + MAX_RUN;
+const MAX_SLICES: usize = MESSAGES + MAX_COALESCED;
 
-const _: () = assert!(MAX_SLICES >= MAX_RUN, "one message always fits");
+const _: () = assert!(MAX_SLICES >= MAX_COALESCED, "one message always fits");
 
 /// The longest packet that starts a coalesced message: a longer one is already a GSO packet.
 const MAX_HEAD_LEN: usize = 16 << 10;
@@ -64,7 +64,7 @@ struct SendBatch<'a> {
 
 impl<'a> SendBatch<'a> {
     fn has_room(&self) -> bool {
-        !self.messages.is_full() && self.slices.remaining_capacity() >= MAX_RUN
+        !self.messages.is_full() && self.slices.remaining_capacity() >= MAX_COALESCED
     }
 
     /// Adds the first packet, coalesced with the following packets of its flow. Returns the
@@ -75,7 +75,7 @@ impl<'a> SendBatch<'a> {
         let mut counts = Counts { packets: 1, bytes: head.len() as u64 };
         let head_index = self.slices.len();
         self.slices.push(IoSlice::new(&[]));
-        if let Some(run) = start_run(head, rest) {
+        if let Some(run) = start_coalescing(head, rest) {
             rest = self.extend(run, head, rest, &mut counts);
         }
         match with_header(head) {
@@ -101,7 +101,7 @@ impl<'a> SendBatch<'a> {
         mut packets: &'a mut [Packet],
         counts: &mut Counts,
     ) -> &'a mut [Packet] {
-        for _ in 1..MAX_RUN {
+        for _ in 1..MAX_COALESCED {
             let Some(next) = packets.first() else { break };
             let Some(payload) = run.accept(next.data(), next.offload) else { break };
             let Some((next, rest)) = std::mem::take(&mut packets).split_first_mut() else { break };
@@ -149,7 +149,7 @@ pub(super) fn count_failure(refused: &mut Refused, counts: Counts, error: Errno)
 }
 
 /// Starts coalescing at `head`, if a following packet could be merged with it.
-fn start_run(head: &Packet, rest: &[Packet]) -> Option<Run> {
+fn start_coalescing(head: &Packet, rest: &[Packet]) -> Option<Run> {
     if rest.is_empty() || head.len() > MAX_HEAD_LEN {
         return None;
     }

@@ -49,7 +49,7 @@ pub struct Limited {
     /// The origin of the worker's clock.
     origin: Instant,
     /// Whether the worker polls the port only on readiness, rather than in every iteration.
-    is_watched: bool,
+    has_readiness_fd: bool,
     timer: Timer,
     /// The timer's deadline. It stays set after expiry until the port is polled.
     deadline: Option<Nanos>,
@@ -116,10 +116,20 @@ impl DelayQueue {
 impl Limited {
     /// Applies `limits` to `port`, on a worker whose clock starts at `origin`.
     pub fn new(port: Box<dyn Port>, limits: Arc<Limits>, timer: Timer, origin: Instant) -> Self {
-        let is_watched = !port.readiness().is_empty();
+        let has_readiness_fd = !port.readiness().is_empty();
         let (deadline, scratch) = (None, Vec::with_capacity(MAX_QUEUED));
         let (received, transmitted) = (DelayQueue::new(), DelayQueue::new());
-        Self { port, limits, origin, is_watched, timer, deadline, received, transmitted, scratch }
+        Self {
+            port,
+            limits,
+            origin,
+            has_readiness_fd,
+            timer,
+            deadline,
+            received,
+            transmitted,
+            scratch,
+        }
     }
 
     /// Transmits the delayed packets that are due, and only now counts them.
@@ -187,7 +197,7 @@ impl Port for Limited {
         self.scratch = scratch;
         batch.extend(std::iter::from_fn(|| self.received.take(now)).take(budget));
         self.arm_timer(now);
-        if status == ReceiveStatus::Empty && !self.is_watched && self.next().is_some() {
+        if status == ReceiveStatus::Empty && !self.has_readiness_fd && self.next().is_some() {
             status = ReceiveStatus::More;
         }
         status
@@ -229,7 +239,7 @@ impl Port for Limited {
 
     fn readiness(&self) -> Vec<BorrowedFd<'_>> {
         let mut devices = self.port.readiness();
-        if self.is_watched {
+        if self.has_readiness_fd {
             devices.push(self.timer.0.as_fd());
         }
         devices

@@ -21,7 +21,7 @@ pub(super) const BATCH_BYTES: usize = 256 << 10;
 #[derive(Debug)]
 pub(super) struct ScatterBuffer {
     small: Packet,
-    run: Packet,
+    large: Packet,
 }
 
 impl ScatterBuffer {
@@ -30,11 +30,11 @@ impl ScatterBuffer {
     #[inline]
     pub(super) fn new(pool: &mut Pool, port: PortId) -> Option<Self> {
         let small = pool.take(Size::Small)?;
-        let Some(run) = pool.take(Size::Run) else {
+        let Some(large) = pool.take(Size::Run) else {
             pool.give(small);
             return None;
         };
-        let mut buffer = Self { small: Packet::new(small, port), run: Packet::new(run, port) };
+        let mut buffer = Self { small: Packet::new(small, port), large: Packet::new(large, port) };
         let fits = buffer.small.set_len(buffer.small_len());
         debug_assert!(fits, "less than the capacity");
         Some(buffer)
@@ -43,7 +43,7 @@ impl ScatterBuffer {
     #[inline]
     pub(super) fn free(self, pool: &mut Pool) {
         pool.give(self.small.into_frame());
-        pool.give(self.run.into_frame());
+        pool.give(self.large.into_frame());
     }
 
     /// The I/O vectors for the virtio-net header and the frame.
@@ -51,7 +51,7 @@ impl ScatterBuffer {
     pub(super) fn vectors(&mut self) -> [IoSliceMut<'_>; 2] {
         let small_len = self.small_len();
         let head = self.small.data_behind(HEADER_LEN).unwrap_or_default();
-        [IoSliceMut::new(head), IoSliceMut::new(&mut self.run.room()[small_len..])]
+        [IoSliceMut::new(head), IoSliceMut::new(&mut self.large.room()[small_len..])]
     }
 
     /// Makes a packet from a read that returned `read_len` bytes, which may exceed the vectors, and
@@ -81,13 +81,13 @@ impl ScatterBuffer {
 
     /// How many bytes of a frame the [vectors](Self::vectors) hold.
     pub(super) fn capacity(&self) -> usize {
-        self.run.capacity()
+        self.large.capacity()
     }
 
     /// If `read_len` bytes were a BIG TCP packet, copies its start into `big_buffer`, which has the
     /// rest from the [capacity](Self::capacity) on. Returns the frame and its offload state.
     #[inline]
-    pub(super) fn complete_big<'w>(
+    pub(super) fn assemble_big_tcp<'w>(
         &mut self,
         read_len: usize,
         big_buffer: &'w mut [u8],
@@ -96,9 +96,9 @@ impl ScatterBuffer {
         let (header, head) = Header::read_from_prefix(self.small.data_behind(HEADER_LEN)?).ok()?;
         let offload = header.to_offload(len).ok()?;
         big_tcp::is_big(head, len, offload.gso).then_some(())?;
-        let (small_len, run) = (head.len(), self.run.room());
+        let (small_len, large) = (head.len(), self.large.room());
         big_buffer[..small_len].copy_from_slice(head);
-        big_buffer[small_len..run.len()].copy_from_slice(&run[small_len..]);
+        big_buffer[small_len..large.len()].copy_from_slice(&large[small_len..]);
         Some((big_buffer.get(..len)?, offload))
     }
 
@@ -111,7 +111,7 @@ impl ScatterBuffer {
     /// Parses the virtio-net header into the offload state, and returns the frame's length.
     #[inline]
     fn parse_header(&mut self, read_len: usize) -> Result<usize, Reason> {
-        let max_len = self.run.capacity() - TAILROOM;
+        let max_len = self.large.capacity() - TAILROOM;
         let len = read_len.checked_sub(HEADER_LEN).filter(|&len| len <= max_len);
         let len = len.ok_or(drops::OVERSIZED)?;
         let bytes = self.small.data_behind(HEADER_LEN).unwrap_or_default();
@@ -124,18 +124,18 @@ impl ScatterBuffer {
     #[inline]
     fn select_slot(self, len: usize, pool: &mut Pool) -> Packet {
         let small_len = self.small_len();
-        let Self { mut small, mut run } = self;
+        let Self { mut small, mut large } = self;
         if len <= small_len {
             let fits = small.set_len(len);
             debug_assert!(fits, "shorter than before");
-            pool.give(run.into_frame());
+            pool.give(large.into_frame());
             return small;
         }
-        run.room()[..small_len].copy_from_slice(small.data());
-        let fits = run.set_len(len);
+        large.room()[..small_len].copy_from_slice(small.data());
+        let fits = large.set_len(len);
         debug_assert!(fits, "checked against the longest");
-        run.offload = small.offload;
+        large.offload = small.offload;
         pool.give(small.into_frame());
-        run
+        large
     }
 }

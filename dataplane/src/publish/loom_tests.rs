@@ -49,7 +49,7 @@ fn loom_retired_state_is_not_read_after_the_grace_period() {
 }
 
 #[test]
-fn loom_offline_worker_rejoins_with_the_new_snapshot() {
+fn loom_worker_wakes_from_quiescence_with_the_new_snapshot() {
     loom::model(|| {
         let publication = Publication::new(Arc::new(true), 1);
         let retired_state = Arc::new(RetiredState(UnsafeCell::new(())));

@@ -34,54 +34,30 @@ const SEALS: SealFlags = SealFlags::SHRINK.union(SealFlags::GROW).union(SealFlag
 
 /// Why shared memory could not be made or mapped.
 #[derive(Debug, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum SharedError {
-    /// The kernel refused a call.
     #[error("{call} of {bytes} bytes of shared memory: {source}")]
     System {
-        /// The system call.
         call: &'static str,
         /// The size of the whole file, header included.
         bytes: usize,
-        /// The kernel's error.
         source: io::Error,
     },
-    /// The size exceeds the address space.
     #[error("{0} lines of shared memory exceed the address space")]
     TooLarge(usize),
     /// The file's size could change under its mapping.
     #[error("shared memory is not sealed against resizing (seals {found:#x})")]
-    Unsealed {
-        /// The seals that the file has.
-        found: u32,
-    },
-    /// The file is shorter than a header.
+    Unsealed { found: u32 },
     #[error("a file of {0} bytes is too short for shared memory")]
     Short(u64),
-    /// The file does not begin with the header's magic.
     #[error("the file is not heddle's shared memory: it begins with {0:#018x}")]
     Magic(u64),
-    /// The header is of another version.
     #[error("shared memory has a header of version {found}, expected {HEADER_VERSION}")]
-    HeaderVersion {
-        /// The version in the file.
-        found: u64,
-    },
-    /// The lines hold another table, or another version of it.
+    HeaderVersion { found: u64 },
     #[error("shared memory holds {found:?}, expected {expected:?}")]
-    Layout {
-        /// The layout in the file.
-        found: Layout,
-        /// The layout that the caller expects.
-        expected: Layout,
-    },
-    /// The number of lines in the header does not fit the file's size.
+    Layout { found: Layout, expected: Layout },
     #[error("shared memory claims {lines} lines in {bytes} bytes")]
-    Geometry {
-        /// The number of lines in the header.
-        lines: u64,
-        /// The file's size.
-        bytes: u64,
-    },
+    Geometry { lines: u64, bytes: u64 },
 }
 
 /// A mapped file, unmapped when dropped.

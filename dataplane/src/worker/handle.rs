@@ -43,7 +43,7 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
             commands: receiver,
             counters: Arc::clone(&counters),
             hot_ports: Vec::new(),
-            unwatched_ports: Vec::new(),
+            always_polled_ports: Vec::new(),
             batch: Vec::with_capacity(BATCH),
             origin,
             is_running: true,
@@ -97,7 +97,7 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
         placement: Placement,
         counters: Arc<PortCounters>,
     ) -> Result<(), WorkerError> {
-        let close = self.closer();
+        let close = self.deferred_close();
         let (result, _previous) = self.ask(move |worker| {
             worker.drain_port(port);
             let previous = worker.detach(port).map(close);
@@ -160,18 +160,18 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
     /// Detaches a port, and closes this worker's queue of it without blocking the worker. The
     /// queue's frames are freed before the worker's next command.
     pub fn detach(&self, port: PortId) -> Result<(), WorkerError> {
-        let close = self.closer();
+        let close = self.deferred_close();
         self.ask(move |worker| worker.detach(port).map(close)).map(drop)
     }
 
     /// Closes a queue that holds this worker's frames but was never attached. They are freed as by
     /// [`detach`](Self::detach).
     pub fn close(&self, queue: Box<dyn Port>) {
-        drop(self.closer()(queue));
+        drop(self.deferred_close()(queue));
     }
 
     /// Returns a function that wraps a detached queue for closing.
-    fn closer(&self) -> impl FnOnce(Box<dyn Port>) -> DetachedQueue<P> + Send + use<P> {
+    fn deferred_close(&self) -> impl FnOnce(Box<dyn Port>) -> DetachedQueue<P> + Send + use<P> {
         let (commands, bell) = (self.commands.clone(), Arc::clone(&self.bell));
         move |queue| DetachedQueue { queue: Some(queue), commands, bell }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::time::Nanos;
 
-/// The open file, since a sandboxed worker cannot open one.
+/// `/proc/uptime`, which is opened in advance because a sandboxed worker cannot open files.
 #[derive(Debug)]
 pub(super) struct IdleTime(Option<File>);
 

@@ -132,7 +132,7 @@ pub struct Worker<P> {
     hot_ports: Vec<PortId>,
     /// Ports without a readiness descriptor, polled in every iteration. Their senders wake the
     /// worker.
-    unwatched_ports: Vec<PortId>,
+    always_polled_ports: Vec<PortId>,
     batch: Vec<Packet>,
     origin: Instant,
     is_running: bool,
@@ -200,7 +200,7 @@ impl<P: Pipeline> Worker<P> {
         let start = self.now();
         if self.polling.should_yield(start) {
             std::thread::yield_now();
-            self.polling.yielded(start, self.now(), || self.idle_time.read());
+            self.polling.record_yield(start, self.now(), || self.idle_time.read());
         }
     }
 
@@ -215,8 +215,8 @@ impl<P: Pipeline> Worker<P> {
                 self.hot_ports.swap_remove(index);
             }
         }
-        for index in 0..self.unwatched_ports.len() {
-            busy |= self.poll_port(self.unwatched_ports[index], BATCH, now);
+        for index in 0..self.always_polled_ports.len() {
+            busy |= self.poll_port(self.always_polled_ports[index], BATCH, now);
         }
         busy |= self.engine.run_errands(&mut self.batch, now);
         self.engine.flush();
@@ -228,7 +228,7 @@ impl<P: Pipeline> Worker<P> {
     fn poll_port(&mut self, port: PortId, budget: usize, now: Nanos) -> bool {
         let status = self.engine.receive_batches(port, &mut self.batch, budget, now);
         if !self.batch.is_empty() {
-            self.polling.received(port, now);
+            self.polling.record_batch(port, now);
             self.counters.batches.add(1);
             self.counters.packets.add(self.batch.len() as u64);
             self.engine.process_batches(port, &mut self.batch, now);
@@ -236,7 +236,7 @@ impl<P: Pipeline> Worker<P> {
             // Count a reply that the kernel forwards as request/response traffic too. Otherwise the worker would stop
             // polling, and each new connection would need a wake-up.
             if self.engine.pipeline().take_bypassed_reply() {
-                self.polling.received(PortId(u16::MAX), now);
+                self.polling.record_batch(PortId(u16::MAX), now);
             }
         }
         status == ReceiveStatus::More
@@ -300,8 +300,8 @@ impl<P: Pipeline> Worker<P> {
     }
 
     /// Adds ports that have become readable to those that are polled.
-    fn mark_hot(&mut self, events: &Events, is_valid: bool) {
-        for event in events.iter().filter(|_| is_valid) {
+    fn mark_hot(&mut self, events: &Events, poll_succeeded: bool) {
+        for event in events.iter().filter(|_| poll_succeeded) {
             if let Ok(port) = u16::try_from(event.token().0) {
                 mark_hot(&mut self.hot_ports, PortId(port));
             }
@@ -325,7 +325,7 @@ impl<P: Pipeline> Worker<P> {
             result.map_err(|error| WorkerError::Watch(self.worker, port, error))?;
         }
         if devices.is_empty() {
-            self.unwatched_ports.push(port);
+            self.always_polled_ports.push(port);
         } else {
             mark_hot(&mut self.hot_ports, port);
         }
@@ -341,7 +341,7 @@ impl<P: Pipeline> Worker<P> {
             let _ = self.poll.registry().deregister(&mut SourceFd(&device.as_raw_fd()));
         }
         self.hot_ports.retain(|&other| other != port);
-        self.unwatched_ports.retain(|&other| other != port);
+        self.always_polled_ports.retain(|&other| other != port);
         self.engine.detach(port)
     }
 

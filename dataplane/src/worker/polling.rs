@@ -27,22 +27,21 @@ const MAX_BACKOFF: u32 = 1024;
 /// A yield that takes more than this many nanoseconds means that a CPU-bound thread got a whole time slice.
 const LONG_YIELD_NS: u64 = 500_000;
 /// How many nanoseconds busy polling is suspended after a long yield. The time grows if another long yield follows
-/// within [`RECURRENCE_NS`]. The minimum exceeds the resolution of the host's idle time, 10 ms.
+/// within [`LONG_YIELD_RECURRENCE_NS`]. The minimum exceeds the resolution of the host's idle time, 10 ms.
 const MIN_SUSPENSION: u64 = 16_000_000;
 const MAX_SUSPENSION: u64 = 16 * MIN_SUSPENSION;
-const RECURRENCE_NS: u64 = 10_000_000;
+const LONG_YIELD_RECURRENCE_NS: u64 = 10_000_000;
 /// The host is saturated if its cores together were idle for less than this fraction of the time.
-const IDLE_DIVISOR: u64 = 8;
+const SATURATION_IDLE_DIVISOR: u64 = 8;
 
 #[derive(Debug)]
 pub(super) struct Polling {
     linger: u64,
     /// Whether the last two batches came from different ports.
     ports_alternate: bool,
-    is_extended: bool,
+    polls_longer: bool,
     last_batch: (PortId, Nanos),
     idle_since: Option<Nanos>,
-    /// Whether the worker has slept since the last batch.
     has_slept: bool,
     /// How many extended polling periods to skip after one that got no packet. Each such period doubles the number, and
     /// a period with a packet lowers it by a quarter.
@@ -61,7 +60,7 @@ impl Polling {
         Self {
             linger,
             ports_alternate: false,
-            is_extended: false,
+            polls_longer: false,
             last_batch,
             idle_since: None,
             has_slept: false,
@@ -73,25 +72,25 @@ impl Polling {
         }
     }
 
-    pub(super) fn received(&mut self, port: PortId, now: Nanos) {
+    pub(super) fn record_batch(&mut self, port: PortId, now: Nanos) {
         let (last_port, last_time) = std::mem::replace(&mut self.last_batch, (port, now));
         let pause = now.since(last_time).0;
         let is_short = pause <= self.linger.saturating_mul(SHORT_PAUSE_FACTOR);
         let has_slept = std::mem::take(&mut self.has_slept);
-        if self.is_extended && (has_slept || !is_short) {
+        if self.polls_longer && (has_slept || !is_short) {
             self.backoff = (2 * self.backoff + 1).min(MAX_BACKOFF);
             self.skips_left = self.backoff;
-        } else if self.is_extended && pause > self.linger {
+        } else if self.polls_longer && pause > self.linger {
             self.backoff = self.backoff * 3 / 4;
         }
         self.ports_alternate = port != last_port;
         let is_response = self.ports_alternate && is_short;
-        self.is_extended = is_response && self.skips_left == 0;
+        self.polls_longer = is_response && self.skips_left == 0;
         self.skips_left = self.skips_left.saturating_sub(is_response.into());
     }
 
     pub(super) const fn expects_response(&self) -> bool {
-        self.is_extended
+        self.polls_longer
     }
 
     pub(super) fn should_yield(&self, now: Nanos) -> bool {
@@ -99,14 +98,15 @@ impl Polling {
     }
 
     /// Records a yield. `idle_time` reads the idle time of all cores together.
-    pub(super) fn yielded(
+    pub(super) fn record_yield(
         &mut self,
         start: Nanos,
         end: Nanos,
         idle_time: impl FnOnce() -> Option<Nanos>,
     ) {
         if end.since(start).0 > LONG_YIELD_NS {
-            let factor = if start.since(self.suspended_until).0 < RECURRENCE_NS { 4 } else { 0 };
+            let factor =
+                if start.since(self.suspended_until).0 < LONG_YIELD_RECURRENCE_NS { 4 } else { 0 };
             self.suspension = (factor * self.suspension).clamp(MIN_SUSPENSION, MAX_SUSPENSION);
             self.suspended_until = Nanos(end.0 + self.suspension);
             self.idle_sample = idle_time().map(|idle| (end, idle));
@@ -122,7 +122,7 @@ impl Polling {
         if let Some((start, idle_at_start)) =
             self.idle_sample.take_if(|_| now >= self.suspended_until)
             && let Some(idle) = idle_time()
-            && idle.since(idle_at_start).0 < now.since(start).0 / IDLE_DIVISOR
+            && idle.since(idle_at_start).0 < now.since(start).0 / SATURATION_IDLE_DIVISOR
         {
             self.suspended_until = Nanos(now.0 + MIN_SUSPENSION);
             self.idle_sample = Some((now, idle));
@@ -132,7 +132,8 @@ impl Polling {
     /// Records an iteration of the worker's loop, and returns whether to sleep now.
     pub(super) fn should_sleep(&mut self, was_busy: bool, now: Nanos) -> bool {
         let idle_start = self.idle_since.unwrap_or(now);
-        let limit = self.linger.saturating_mul(if self.is_extended { EXTENSION_FACTOR } else { 1 });
+        let limit =
+            self.linger.saturating_mul(if self.polls_longer { EXTENSION_FACTOR } else { 1 });
         let should_sleep =
             !was_busy && (now.since(idle_start).0 >= limit || now < self.suspended_until);
         self.idle_since = (!was_busy && !should_sleep).then_some(idle_start);
@@ -154,7 +155,7 @@ mod tests {
         let mut time = polling.last_batch.1.0 / 1000;
         let poll_time = |port: u16| {
             time += pause;
-            polling.received(PortId(port), micros(time));
+            polling.record_batch(PortId(port), micros(time));
             assert!(!polling.should_sleep(true, micros(time)));
             (0..pause)
                 .find(|waited| polling.should_sleep(false, micros(time + waited)))
@@ -164,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn only_quick_responses_extend_polling() {
+    fn busy_polling_is_extended_only_for_quick_request_response_traffic() {
         let times = |ports, pause| {
             polling_times(&mut Polling::new(Duration::from_micros(20)), ports, pause)
         };
@@ -186,12 +187,12 @@ mod tests {
     fn repeated_long_cpu_yields_suspend_polling_exponentially() {
         let mut polling = Polling::new(Duration::from_micros(20));
         assert!(!polling.should_yield(micros(0)), "no traffic");
-        polling.received(PortId(1), micros(0));
+        polling.record_batch(PortId(1), micros(0));
         let mut now = 0;
         // The milliseconds without polling after a pause and a yield of so many microseconds.
         let mut suspension = |pause, length| {
             now += pause + length;
-            polling.yielded(micros(now - length), micros(now), || None);
+            polling.record_yield(micros(now - length), micros(now), || None);
             let millis =
                 (0..1000).find(|ms| polling.should_yield(micros(now + ms * 1000))).unwrap();
             assert!(!polling.should_sleep(true, micros(now)));
@@ -208,8 +209,8 @@ mod tests {
     fn polling_stays_suspended_until_the_host_has_idle_time() {
         let millis = |count| micros(count * 1000);
         let mut polling = Polling::new(Duration::from_micros(20));
-        polling.received(PortId(1), millis(0));
-        polling.yielded(millis(0), millis(3), || Some(millis(670)));
+        polling.record_batch(PortId(1), millis(0));
+        polling.record_yield(millis(0), millis(3), || Some(millis(670)));
         let mut reads = 0;
         // The host is saturated for a second, and then one core is idle.
         let resumed = (3..2000).find(|&now: &u64| {

@@ -49,7 +49,6 @@ proptest! {
     }
 }
 
-/// Runs every parser and offload function on a frame.
 fn run_all_parsers(mut frame: Vec<u8>, mut offload: Offload) {
     if let Some(layers) = Layers::of(&frame) {
         assert!(layers.l3 < layers.l4 && layers.l4 <= layers.end && layers.end <= frame.len());

@@ -12,7 +12,6 @@ pub(crate) const SOURCE_MAC: [u8; 6] = [0x02, 0x68, 0x65, 0x64, 0x64, 0x01];
 /// A frame's bytes with its offload metadata.
 pub(crate) type OffloadedFrame = (Vec<u8>, Offload);
 
-/// The description of a GSO packet.
 #[derive(Clone, Debug)]
 pub(crate) struct GsoSpec {
     pub(crate) v6: bool,

@@ -98,7 +98,7 @@ proptest! {
     }
 
     #[test]
-    fn partial_segments_complete_to_the_same_bytes(spec in any_spec()) {
+    fn completing_partial_segment_checksums_gives_the_same_bytes(spec in any_spec()) {
         let (frame, offload) = spec.build();
         let complete = segment_all(&frame, offload, Finish::Complete);
         let partial = segment_all(&frame, offload, Finish::Partial);
@@ -133,7 +133,7 @@ proptest! {
     }
 
     #[test]
-    fn gso_packets_are_coalesced_too(spec in any_spec(), pieces in 1usize..20) {
+    fn gro_coalesces_smaller_gso_packets(spec in any_spec(), pieces in 1usize..20) {
         let size = usize::from(spec.gso_size) * pieces;
         prop_assume!(size < 60_000 && spec.payload <= UDP_SEGMENTS * usize::from(spec.gso_size));
         let spec = GsoSpec { flags: spec.flags & !tcp::CWR, ..spec };
@@ -182,7 +182,7 @@ fn inconsistent_gso_state_is_rejected() {
 }
 
 #[test]
-fn bad_headers_are_refused() {
+fn segmentation_rejects_malformed_headers() {
     let error_with = |offset: usize, value: u8, udp| {
         let (mut frame, offload) = bulk_spec(udp, false, 3).build();
         frame[offset] = value;

@@ -55,12 +55,12 @@ fn check_handoff(first: CrossConnect, second: CrossConnect) -> Option<usize> {
 }
 
 #[test]
-fn transmit_handoff_wakes_the_sleeping_worker() {
+fn packet_passed_for_transmission_wakes_the_sleeping_worker() {
     check_handoff(CrossConnect::default(), CrossConnect::default());
 }
 
 #[test]
-fn pipeline_handoff_wakes_the_sleeping_worker() {
+fn packet_passed_for_processing_wakes_the_sleeping_worker() {
     let first = CrossConnect { handoff: Some(WorkerId(1)), ..CrossConnect::default() };
     check_handoff(first, CrossConnect::default());
 }

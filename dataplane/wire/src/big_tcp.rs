@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_offload_state_is_refused() {
+    fn big_tcp_packet_with_mismatched_offload_metadata_is_rejected() {
         let (frame, valid) = big_packet(Gso::Tcp4, 0, &vec![0; 70_000]);
         for invalid in [
             Offload { csum_offset: 2, ..valid },

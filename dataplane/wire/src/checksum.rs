@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fragment_is_not_verified() {
+    fn transport_checksum_of_a_fragment_fails_verification() {
         let frame = frame(false, protocol::TCP, b"odd");
         let layers = Layers::of(&frame).unwrap();
         assert!(verify(&frame, &layers) && !verify(&frame, &Layers { fragment: true, ..layers }));

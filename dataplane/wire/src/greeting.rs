@@ -15,7 +15,6 @@ pub const ETHERTYPE: u16 = 0x88b5;
 
 const KIND_REQUEST: u8 = 1;
 const KIND_REPLY: u8 = 2;
-/// The encoding of an unknown age.
 const UNKNOWN_AGE: u64 = u64::MAX;
 
 /// A probe frame. Trailing bytes are ignored.
@@ -77,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn probe_round_trips_and_other_frames_are_rejected() {
+    fn reachability_probe_round_trips_and_other_frames_are_rejected() {
         let (mac, source) = (MacAddr([2, 0, 0, 0, 0, 1]), MacAddr([2, 0, 0, 0, 0, 2]));
         let replies = [None, Some(Duration::from_micros(0x1234))]
             .map(|age| Greeting::Answer { of: mac, age });

@@ -40,7 +40,7 @@ pub struct Run {
     offload: Offload,
     /// Payload bytes of all segments.
     bytes: usize,
-    identifications: Identifications,
+    identifications: Ipv4IdSequence,
     /// PSH and FIN of the last segment.
     final_flags: u8,
     has_ended: bool,
@@ -53,7 +53,7 @@ struct Segment {
     gso: Gso,
     /// Where the payload starts; it ends with the IP packet.
     payload: usize,
-    /// The segment size. A GSO packet has several segments.
+    /// The payload size of each segment. A frame that is already a GSO packet holds several segments.
     segment_size: usize,
     /// The TCP sequence number of the first byte; zero for UDP.
     sequence_number: u32,
@@ -63,7 +63,7 @@ struct Segment {
 
 /// Tracks whether the IPv4 IDs of the coalesced segments increment or stay constant.
 #[derive(Clone, Copy, Debug)]
-struct Identifications {
+struct Ipv4IdSequence {
     last_id: u16,
     /// Whether they are constant; unknown before the second segment.
     is_constant: Option<bool>,
@@ -93,7 +93,7 @@ impl Run {
             head,
             offload,
             bytes: head.bytes(),
-            identifications: Identifications::first(frame, &head),
+            identifications: Ipv4IdSequence::first(frame, &head),
             final_flags: 0,
             has_ended: false,
         })
@@ -187,13 +187,13 @@ impl Run {
         }
         let Segment { layers, gso, payload, segment_size, .. } = self.head;
         let l4_len = to_u16(payload - layers.l4 + self.bytes);
-        let seed = checksum::pseudo(head, &layers, l4_len).fold();
+        let pseudo_header_sum = checksum::pseudo(head, &layers, l4_len).fold();
         set_length(head, &layers, l4_len);
         let transport = head.get_mut(layers.l4..).unwrap_or_default();
         let csum_offset = if gso == Gso::Udp {
-            finish_udp(transport, l4_len, seed)
+            finish_udp(transport, l4_len, pseudo_header_sum)
         } else {
-            finish_tcp(transport, self.final_flags, seed)
+            finish_tcp(transport, self.final_flags, pseudo_header_sum)
         };
         Offload {
             checksum: Checksum::Partial,
@@ -300,9 +300,9 @@ impl Segment {
             Gso::Udp => udp::CHECKSUM_OFFSET,
             _ => tcp::CHECKSUM_OFFSET,
         };
-        let is_this_layer =
+        let is_transport_checksum =
             usize::from(offload.csum_start) == self.layers.l4 && offload.csum_offset == csum_offset;
-        if offload.checksum == Checksum::Partial && !is_this_layer {
+        if offload.checksum == Checksum::Partial && !is_transport_checksum {
             return None;
         }
         if offload.is_super() {
@@ -321,7 +321,7 @@ impl Segment {
     }
 }
 
-impl Identifications {
+impl Ipv4IdSequence {
     #[inline]
     fn first(frame: &[u8], head: &Segment) -> Self {
         let segments = head.bytes().div_ceil(head.segment_size);
@@ -341,9 +341,10 @@ impl Identifications {
         if self.is_constant != Some(true) && first_id == self.last_id.wrapping_add(1) {
             return Some(Self { last_id, is_constant: Some(false) });
         }
-        let may_stay =
+        let may_be_constant =
             self.is_constant != Some(false) && segments == 1 && dont_fragment(frame, next);
-        (may_stay && first_id == self.last_id).then_some(Self { last_id, is_constant: Some(true) })
+        (may_be_constant && first_id == self.last_id)
+            .then_some(Self { last_id, is_constant: Some(true) })
     }
 }
 
@@ -435,20 +436,20 @@ fn set_length(frame: &mut [u8], layers: &Layers, l4_len: u16) {
 
 /// Patches the header for the GSO packet, and returns the offset of its checksum field.
 #[inline(always)]
-fn finish_tcp(segment: &mut [u8], final_flags: u8, seed: U16) -> u16 {
+fn finish_tcp(segment: &mut [u8], final_flags: u8, pseudo_header_sum: U16) -> u16 {
     if let Ok((header, _)) = tcp::Header::mut_from_prefix(segment) {
         header.flags |= final_flags;
-        header.checksum = seed;
+        header.checksum = pseudo_header_sum;
     }
     tcp::CHECKSUM_OFFSET
 }
 
 /// Patches the header for the GSO packet, and returns the offset of its checksum field.
 #[inline(always)]
-fn finish_udp(datagram: &mut [u8], length: u16, seed: U16) -> u16 {
+fn finish_udp(datagram: &mut [u8], length: u16, pseudo_header_sum: U16) -> u16 {
     if let Ok((header, _)) = udp::Header::mut_from_prefix(datagram) {
         header.length = U16::new(length);
-        header.checksum = seed;
+        header.checksum = pseudo_header_sum;
     }
     udp::CHECKSUM_OFFSET
 }

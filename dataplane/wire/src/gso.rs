@@ -28,69 +28,37 @@ pub enum Finish {
 
 /// Why a frame cannot be segmented as its offload state asks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum SegmentationError {
-    /// The frame is not a GSO packet.
     #[error("the packet is not a GSO packet")]
     NotSuper,
-    /// The size of a segment's payload is zero.
     #[error("the segment size is zero")]
     NoSize,
-    /// The frame is not a whole IP packet.
     #[error("the frame of {0} bytes holds no complete IP packet")]
     NotIp(usize),
-    /// The IP packet is a fragment.
     #[error("a fragment cannot be segmented")]
     Fragment,
-    /// The packet's IP version or protocol does not match the GSO type.
     #[error("{gso:?} was asked for, but the packet is IP{version:?} with protocol {protocol}")]
-    Mismatch {
-        /// The GSO type.
-        gso: Gso,
-        /// The IP version of the packet.
-        version: Version,
-        /// The protocol in the packet.
-        protocol: u8,
-    },
-    /// The layer 4 header, or the length in it, does not fit the packet.
+    Mismatch { gso: Gso, version: Version, protocol: u8 },
     #[error("the layer 4 header does not fit in {0} bytes")]
     BadHeader(usize),
-    /// The packet has no payload.
     #[error("the packet has no payload")]
     Empty,
     /// The partial checksum belongs to another layer than the segmented one.
     #[error(
         "the checksum starts at {start} with its field at {offset}, the layer 4 header at {l4}"
     )]
-    Checksum {
-        /// The checksum's start.
-        start: u16,
-        /// The field's offset from that start.
-        offset: u16,
-        /// Where the layer 4 header starts.
-        l4: usize,
-    },
+    Checksum { start: u16, offset: u16, l4: usize },
 }
 
 /// Why a segment can't be written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum WriteError {
-    /// There is no such segment.
     #[error("segment {index} of {count}")]
-    NoSegment {
-        /// The requested index.
-        index: usize,
-        /// The number of segments.
-        count: usize,
-    },
-    /// The slot is too small.
+    NoSegment { index: usize, count: usize },
     #[error("a segment of {needed} bytes in a slot of {available}")]
-    TooSmall {
-        /// Bytes of the segment.
-        needed: usize,
-        /// Bytes of the slot.
-        available: usize,
-    },
-    /// The frame is shorter than the one that was planned.
+    TooSmall { needed: usize, available: usize },
     #[error("the frame shrank to {0} bytes since it was planned")]
     Shrank(usize),
 }
@@ -98,8 +66,8 @@ pub enum WriteError {
 /// A segmentation plan: what the segments of one GSO packet have in common.
 #[derive(Clone, Copy, Debug)]
 pub struct Segmentation {
-    network: Network,
-    transport: Transport,
+    network: IpFields,
+    transport: TransportFields,
     l3: usize,
     l4: usize,
     payload: usize,
@@ -110,7 +78,7 @@ pub struct Segmentation {
 
 /// The per-segment fields of the IP header.
 #[derive(Clone, Copy, Debug)]
-enum Network {
+enum IpFields {
     V4 {
         /// The first segment's identification; it increases by one.
         identification: u16,
@@ -123,7 +91,7 @@ enum Network {
 /// The per-segment fields of the layer 4 header. `common_sum` is the sum of the pseudo-header and the
 /// header without those fields, both lengths and the checksum.
 #[derive(Clone, Copy, Debug)]
-enum Transport {
+enum TransportFields {
     Tcp { sequence_number: u32, data_offset: u8, flags: u8, pseudo: Sum, common_sum: Sum },
     Udp { pseudo: Sum, common_sum: Sum },
 }
@@ -141,7 +109,7 @@ impl Segmentation {
         let layers = Layers::of(frame).ok_or(SegmentationError::NotIp(frame.len()))?;
         check_protocol(offload.gso, &layers)?;
         check_checksum(offload, &layers)?;
-        let (transport, header) = Transport::plan(frame, &layers)?;
+        let (transport, header) = TransportFields::plan(frame, &layers)?;
         let payload = layers.l4 + header;
         let gso_size = usize::from(offload.gso_size);
         if gso_size == 0 {
@@ -151,7 +119,7 @@ impl Segmentation {
             return Err(SegmentationError::Empty);
         }
         Ok(Self {
-            network: Network::plan(frame, &layers)?,
+            network: IpFields::plan(frame, &layers)?,
             transport,
             l3: layers.l3,
             l4: layers.l4,
@@ -255,7 +223,6 @@ impl Segmentation {
     }
 }
 
-/// A segment's position in its GSO packet.
 #[derive(Clone, Copy)]
 struct Position {
     index: usize,
@@ -263,7 +230,7 @@ struct Position {
     gso_size: usize,
 }
 
-impl Network {
+impl IpFields {
     fn plan(frame: &[u8], layers: &Layers) -> Result<Self, SegmentationError> {
         if layers.version == Version::V6 {
             return Ok(Self::V6);
@@ -299,7 +266,7 @@ impl Network {
     }
 }
 
-impl Transport {
+impl TransportFields {
     /// The plan, and the header's length in bytes.
     fn plan(frame: &[u8], layers: &Layers) -> Result<(Self, usize), SegmentationError> {
         let layer4 = frame.get(layers.l4..layers.end).unwrap_or_default();
@@ -423,8 +390,8 @@ fn check_protocol(gso: Gso, layers: &Layers) -> Result<(), SegmentationError> {
 fn check_checksum(offload: Offload, layers: &Layers) -> Result<(), SegmentationError> {
     let Offload { checksum, gso, csum_start: start, csum_offset: offset, .. } = offload;
     let expected = if gso == Gso::Udp { udp::CHECKSUM_OFFSET } else { tcp::CHECKSUM_OFFSET };
-    let is_this_layer = usize::from(start) == layers.l4 && offset == expected;
-    if checksum == Checksum::Partial && !is_this_layer {
+    let is_transport_checksum = usize::from(start) == layers.l4 && offset == expected;
+    if checksum == Checksum::Partial && !is_transport_checksum {
         return Err(SegmentationError::Checksum { start, offset, l4: layers.l4 });
     }
     Ok(())

@@ -251,7 +251,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mac_text_and_word_round_trip() {
+    fn mac_address_round_trips_through_text_and_u64() {
         let mac: MacAddr = "02:42:0a:00:09:41".parse().unwrap();
         assert_eq!(mac.to_string(), "02:42:0a:00:09:41");
         assert_eq!(MacAddr::from_u64(mac.to_u64()), mac);

@@ -23,7 +23,7 @@ const MAX_TAGS: usize = 3;
 /// fragments. SCTP is not recognised, and [`recognise_in_tunnel`] handles VXLAN.
 #[inline]
 pub fn recognise(frame: &[u8]) -> Offload {
-    match pseudo_header_only(frame, 0) {
+    match find_pseudo_header_sum(frame, 0) {
         None => Offload::PLAIN,
         Some((layers, _)) if verify(frame, &layers) => {
             Offload { checksum: Checksum::Verified, ..Offload::PLAIN }
@@ -39,7 +39,7 @@ pub fn recognise(frame: &[u8]) -> Offload {
 /// it gives the same value again.
 #[inline]
 pub fn recognise_in_tunnel(frame: &[u8]) -> Option<Offload> {
-    in_tunnel(frame).map(|(_, partial)| partial)
+    find_inner_partial_checksum(frame).map(|(_, partial)| partial)
 }
 
 /// Completes the partial inner checksum of a VXLAN packet, and returns whether it did.
@@ -49,7 +49,7 @@ pub fn recognise_in_tunnel(frame: &[u8]) -> Option<Offload> {
 /// would be wrong afterwards only looks like such a packet, and is left unchanged.
 #[inline]
 pub fn complete_in_tunnel(frame: &mut [u8]) -> bool {
-    let Some((outer, mut partial)) = in_tunnel(frame) else { return false };
+    let Some((outer, mut partial)) = find_inner_partial_checksum(frame) else { return false };
     let field_start = usize::from(partial.csum_start) + usize::from(partial.csum_offset);
     let old_field = [frame[field_start], frame[field_start + 1]];
     let has_no_checksum = frame[outer.l4 + usize::from(udp::CHECKSUM_OFFSET)..][..2] == [0, 0];
@@ -63,7 +63,7 @@ pub fn complete_in_tunnel(frame: &mut [u8]) -> bool {
 
 /// For a VXLAN packet with a partial inner checksum: the outer header offsets, and the offload state of the inner checksum.
 #[inline(always)]
-fn in_tunnel(frame: &[u8]) -> Option<(Layers, Offload)> {
+fn find_inner_partial_checksum(frame: &[u8]) -> Option<(Layers, Offload)> {
     let outer = Layers::of(frame)?;
     if outer.protocol != protocol::UDP || outer.fragment {
         return None;
@@ -71,14 +71,14 @@ fn in_tunnel(frame: &[u8]) -> Option<(Layers, Offload)> {
     let payload = frame.get(outer.l4 + udp::HEADER_LEN..outer.end)?;
     let (header, inner) = vxlan::Header::ref_from_prefix(payload).ok()?;
     header.vni()?;
-    let (layers, partial) = pseudo_header_only(inner, outer.end - inner.len())?;
+    let (layers, partial) = find_pseudo_header_sum(inner, outer.end - inner.len())?;
     (layers.end == inner.len()).then_some((outer, partial))
 }
 
 /// If a frame's checksum field holds only the pseudo-header's sum, returns its header offsets and its offload state as a
 /// partial checksum. `offset` is the length of any outer headers before the frame.
 #[inline(always)]
-fn pseudo_header_only(frame: &[u8], offset: usize) -> Option<(Layers, Offload)> {
+fn find_pseudo_header_sum(frame: &[u8], offset: usize) -> Option<(Layers, Offload)> {
     let layers = Layers::of(frame).filter(|layers| !layers.fragment)?;
     let (csum_offset, length) = checksum_field(frame, &layers)?;
     let checksum_bytes = frame.get(layers.l4 + usize::from(csum_offset)..)?.first_chunk()?;

@@ -26,7 +26,7 @@ impl Sum {
     pub fn of(bytes: &[u8]) -> Self {
         let (blocks, tail) = bytes.as_chunks::<BLOCK_LEN>();
         let tail = Self::of_tail(tail);
-        if blocks.is_empty() { tail } else { Lanes::of(blocks).sum().combine(tail) }
+        if blocks.is_empty() { tail } else { LaneSums::of(blocks).sum().combine(tail) }
     }
 
     /// The sum of one word in host order.
@@ -120,14 +120,14 @@ impl Sum {
 /// Per-lane running sums of 64-bit words, for SIMD units, which have no carry. `total` wraps around, but the lost
 /// carries can be recovered from `high`, the sum of the words' upper halves.
 #[derive(Clone, Copy, Default)]
-struct Lanes {
+struct LaneSums {
     total: [u64; BLOCK_LEN / 8],
     high: [u64; BLOCK_LEN / 8],
 }
 
 // The loops are functions of their own that return the lanes in memory: LLVM vectorises them only
 // when it sees the lanes stored side by side. AVX2 is no faster: with packets, memory is the limit.
-impl Lanes {
+impl LaneSums {
     #[inline(never)]
     fn of(blocks: &[[u8; BLOCK_LEN]]) -> Self {
         blocks.iter().fold(Self::default(), Self::with)
@@ -176,7 +176,7 @@ pub fn copy_and_sum(source: &[u8], target: &mut [u8]) -> Sum {
     let (from, from_tail) = source[..length].as_chunks::<BLOCK_LEN>();
     let (to, to_tail) = target[..length].as_chunks_mut::<BLOCK_LEN>();
     to_tail.copy_from_slice(from_tail);
-    Lanes::of_copy(from, to).sum().combine(Sum::of_tail(from_tail))
+    LaneSums::of_copy(from, to).sum().combine(Sum::of_tail(from_tail))
 }
 
 /// A complete checksum after summed bytes changed from `old` to `new` (RFC 1624, 3):

@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn marking_keeps_tpid_and_priority() {
+    fn vlan_id_rewrite_keeps_tpid_and_priority() {
         let vid = Vid::new(257).unwrap();
         for (protocol, control) in [(0x8100, 0xe101), (0x88a8, 0x1101), (0x8100, 0x0101)] {
             let tag = Tag { protocol, control };

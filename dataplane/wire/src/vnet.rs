@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn checksums_must_lie_in_the_packet() {
+    fn checksum_offsets_outside_the_packet_are_rejected() {
         assert!(header(1, 0, 0, 34, 16).to_offload(52).is_ok());
         for (start, offset, length) in [(34, 16, 51), (u16::MAX, u16::MAX, 65_535), (0, 0, 1)] {
             let expected = VnetError::ChecksumOutside { start, offset, length };

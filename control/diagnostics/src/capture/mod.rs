@@ -43,20 +43,14 @@ pub struct Request {
 
 /// Why a capture cannot start.
 #[derive(Debug, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Error {
-    /// The port or the filter is invalid.
     #[error(transparent)]
     Filter(#[from] FilterError),
-    /// The buffer size is outside [`BUFFER_RANGE`].
     #[error("invalid buffer size {found}: expected {} to {}", BUFFER_RANGE.start(), BUFFER_RANGE.end())]
-    Buffer {
-        /// The requested size.
-        found: usize,
-    },
-    /// A worker has stopped.
+    Buffer { found: usize },
     #[error(transparent)]
     Worker(#[from] WorkerError),
-    /// The pcapng header cannot be written.
     #[error("cannot start the capture: {0}")]
     Write(#[from] pcap_file::PcapError),
 }
@@ -78,7 +72,7 @@ pub struct Capture {
     interfaces: HashMap<PortId, Interface>,
     /// The forwarding tables from which the pcapng interfaces were last named, to detect changes.
     last_tables: Option<Arc<Tables>>,
-    remaining: Option<u64>,
+    remaining_frames: Option<u64>,
     start_time: Duration,
     /// A reusable buffer for the current frame.
     frame: Vec<u8>,
@@ -121,11 +115,11 @@ impl Capture {
             file: Pcapng::begin(origin, request.snaplen)?,
             interfaces: HashMap::new(),
             last_tables: None,
-            remaining: request.count,
+            remaining_frames: request.count,
             start_time,
             frame: Vec::new(),
         };
-        capture.name_interfaces(switch);
+        capture.describe_new_ports(switch);
         let snaplen = usize::try_from(request.snaplen).unwrap_or(usize::MAX);
         let port = capture.selected.as_ref().map(|selected| selected.id);
         for worker in switch.plane.workers() {
@@ -144,16 +138,19 @@ impl Capture {
             |port: &SelectedPort| find_port(switch, &port.name) != Some((port.id, port.generation));
         if self.selected.as_ref().is_some_and(is_removed) {
             // The captured port was removed. Frames that are still on the rings may belong to a new port with the same number.
-            self.remaining = Some(0);
+            self.remaining_frames = Some(0);
         }
-        self.name_interfaces(switch);
-        while self.remaining != Some(0) && self.file.len() < max_bytes && self.write_next(switch) {}
+        self.describe_new_ports(switch);
+        while self.remaining_frames != Some(0)
+            && self.file.len() < max_bytes
+            && self.write_next(switch)
+        {}
         self.file.take()
     }
 
     /// Whether the capture has ended, because its count is reached or its port is gone.
     pub fn is_over(&self) -> bool {
-        self.remaining == Some(0)
+        self.remaining_frames == Some(0)
     }
 
     /// Stops the workers' recorders at once. Frames that are already on the rings can still be read.
@@ -170,8 +167,8 @@ impl Capture {
         let mut ports: Vec<_> = self.interfaces.iter().collect();
         ports.sort_by_key(|(_, interface)| interface.number);
         for (&port, interface) in ports {
-            let missed = missed(&self.recordings, port) - interface.missed;
-            let comment = comment(interface.device_drops, device_drops(switch, port));
+            let missed = missed_frames(&self.recordings, port) - interface.missed;
+            let comment = device_drop_comment(interface.device_drops, device_drops(switch, port));
             let statistics = Statistics { time, written: interface.written, missed, comment };
             self.file.statistics(interface.number, &statistics);
         }
@@ -179,7 +176,7 @@ impl Capture {
     }
 
     /// Adds pcapng interface descriptions for new and renamed ports.
-    fn name_interfaces(&mut self, switch: &Switch) {
+    fn describe_new_ports(&mut self, switch: &Switch) {
         let tables = switch.plane.tables();
         if self.last_tables.as_ref().is_some_and(|last| Arc::ptr_eq(last, &tables)) {
             return;
@@ -188,21 +185,24 @@ impl Capture {
         let selected = self.selected.as_ref().map(|selected| selected.name.clone());
         let is_selected = |name: &str| selected.as_deref().is_none_or(|selected| selected == name);
         for (port, name, description) in named_ports(model).filter(|port| is_selected(port.1)) {
-            self.name_interface(switch, port, name, &description);
+            self.describe_port(switch, port, name, &description);
         }
         // A network without a gateway needs an interface too if it has multicast snooping, since heddle sends IGMP and MLD queries.
         let has_host_port = |row: &Segment| row.host.is_some() || row.snooping.is_some();
-        let has_host = |network: &Network| tables.segment(network.id).is_some_and(has_host_port);
-        let hosts =
-            model.networks.values().filter(|network| selected.is_none() && has_host(network));
-        for network in hosts {
+        let needs_interface =
+            |network: &Network| tables.segment(network.id).is_some_and(has_host_port);
+        let networks = model
+            .networks
+            .values()
+            .filter(|network| selected.is_none() && needs_interface(network));
+        for network in networks {
             let name = format!("gateway of {}", network.spec.name);
-            self.name_interface(switch, network.host, &name, "heddle's own host stack");
+            self.describe_port(switch, network.host, &name, "heddle's own host stack");
         }
         self.last_tables = Some(tables);
     }
 
-    fn name_interface(&mut self, switch: &Switch, port: PortId, name: &str, description: &str) {
+    fn describe_port(&mut self, switch: &Switch, port: PortId, name: &str, description: &str) {
         if self.interfaces.get(&port).is_some_and(|interface| interface.name == name) {
             return;
         }
@@ -210,7 +210,7 @@ impl Capture {
             number: self.file.interface(name, description),
             name: name.to_owned(),
             written: 0,
-            missed: missed(&self.recordings, port),
+            missed: missed_frames(&self.recordings, port),
             device_drops: device_drops(switch, port),
         };
         self.interfaces.insert(port, interface);
@@ -224,11 +224,11 @@ impl Capture {
         let Some(record) = recording.take(&mut self.frame) else { return false };
         if !self.interfaces.contains_key(&record.port) {
             let name = format!("port {}", record.port);
-            self.name_interface(switch, record.port, &name, "removed during the capture");
+            self.describe_port(switch, record.port, &name, "removed during the capture");
         }
         if let Some(interface) = self.interfaces.get_mut(&record.port) {
             interface.written += 1;
-            self.remaining = self.remaining.map(|remaining| remaining - 1);
+            self.remaining_frames = self.remaining_frames.map(|count| count - 1);
             self.file.frame(interface.number, &record, &self.frame);
         }
         true
@@ -265,7 +265,7 @@ fn named_ports(model: &Model) -> impl Iterator<Item = (PortId, &str, String)> {
     endpoints.chain(uplinks).chain(underlay).chain(peers)
 }
 
-fn missed(recordings: &[Recording], port: PortId) -> u64 {
+fn missed_frames(recordings: &[Recording], port: PortId) -> u64 {
     recordings.iter().map(|recording| recording.missed(port)).sum()
 }
 
@@ -277,7 +277,7 @@ fn device_drops(switch: &Switch, port: PortId) -> DeviceDrops {
 }
 
 /// The statistics comment for frames that were dropped inside the port.
-fn comment(before: DeviceDrops, after: DeviceDrops) -> Option<String> {
+fn device_drop_comment(before: DeviceDrops, after: DeviceDrops) -> Option<String> {
     let describe = |((&reason, before), after): ((&Reason, u64), u64)| {
         let (symbol, sentence) = describe_drop(reason);
         (after > before).then(|| format!("{symbol} ({}): {sentence}", after - before))
@@ -293,8 +293,8 @@ mod tests {
 
     #[test]
     fn device_drops_are_reported_in_the_statistics_comment() {
-        assert_eq!(comment([1, 2, 3], [1, 2, 3]), None);
-        let text = comment([1, 2, 3], [1, 69, 3]);
+        assert_eq!(device_drop_comment([1, 2, 3], [1, 2, 3]), None);
+        let text = device_drop_comment([1, 2, 3], [1, 69, 3]);
         let expected = "dropped inside the port, port_failed (67): The device rejected the frame: \
                         it is down or removed, or its MTU is too small.";
         assert_eq!(text.as_deref(), Some(expected));

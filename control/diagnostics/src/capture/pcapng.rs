@@ -32,7 +32,6 @@ pub(super) struct Pcapng {
 pub(super) struct Statistics {
     /// The start and end times, since 1970.
     pub(super) time: [Duration; 2],
-    /// Frames written.
     pub(super) written: u64,
     /// Frames that were lost because a worker's ring was full.
     pub(super) missed: u64,

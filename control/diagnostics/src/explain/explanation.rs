@@ -11,7 +11,7 @@ use pipelines::packet::icmp_error::IcmpCause;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::host_kernel::KernelStep;
+use super::host_kernel::KernelVerdict;
 use super::offload::FlowOffload;
 use crate::replay::engine::{FrameTrace, egress_ports};
 use crate::trace::{Names, TraceLine, describe_drop};
@@ -54,12 +54,13 @@ impl Explanation {
         trace: &FrameTrace,
         names: &Names,
         note: Option<String>,
-        kernel: Option<KernelStep>,
+        kernel: Option<KernelVerdict>,
         offload_to: impl FnOnce(Egress) -> Option<FlowOffload>,
     ) -> Self {
         let FrameTrace { events, reason, answers } = trace;
-        let loss = reason.map(Dropped::from);
-        let mut drops: Vec<Dropped> = events.iter().filter_map(drop_of).chain(loss).collect();
+        let counted_drop = reason.map(Dropped::from);
+        let mut drops: Vec<Dropped> =
+            events.iter().filter_map(drop_explanation).chain(counted_drop).collect();
         let mut seen_reasons = HashSet::new();
         drops.retain(|drop| seen_reasons.insert(drop.reason.clone()));
         let verdict = trace.verdict();
@@ -113,7 +114,7 @@ impl Explanation {
     }
 }
 
-fn drop_of(event: &TraceEvent) -> Option<Dropped> {
+fn drop_explanation(event: &TraceEvent) -> Option<Dropped> {
     let dropped = |symbol, sentence, remedy| Some(Dropped::new(symbol, sentence, remedy));
     match event {
         TraceEvent::Decided(Verdict::Drop(reason))

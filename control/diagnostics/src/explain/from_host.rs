@@ -11,13 +11,13 @@ use hostnet::{Networks, Setup, firewall};
 use model::{Endpoint, Model};
 use pipelines::nat::published::RELAY_MAC;
 
-use super::host_kernel::KernelStep;
-use super::ingress::{Arrival, RequestError, build_packet, sockets};
+use super::host_kernel::KernelVerdict;
+use super::ingress::{IngressFrame, RequestError, build_packet, sockets};
 use super::packet::frame;
 use super::request::{Host, Packet, Protocol, Question};
 
 /// The devices, routes and NAT rules that heddle has configured in the host's kernel.
-pub(super) struct HostView<'a> {
+pub(super) struct HostKernel<'a> {
     pub(super) model: &'a Model,
     pub(super) setup: &'a Setup,
     pub(super) networks: &'a Networks,
@@ -25,14 +25,14 @@ pub(super) struct HostView<'a> {
     pub(super) is_live: bool,
 }
 
-impl HostView<'_> {
+impl HostKernel<'_> {
     /// The frame that the host's kernel would pass to heddle, and the kernel's routing and firewall result for it.
     /// `None` if the flow does not enter through the kernel.
-    pub(super) fn build_arrival(
+    pub(super) fn build_ingress_frame(
         &self,
         request: &Question,
         is_syn: bool,
-    ) -> Result<Option<(Arrival, Option<KernelStep>)>, RequestError> {
+    ) -> Result<Option<(IngressFrame, Option<KernelVerdict>)>, RequestError> {
         let (Packet::Flow(flow), None) = (&request.packet, &request.from) else { return Ok(None) };
         let Host::Address(source) = &flow.source.host else { return Ok(None) };
         let Host::Address(destination) = &flow.destination.host else { return Ok(None) };
@@ -62,22 +62,22 @@ impl HostView<'_> {
             let (source, destination) = (client.ip(), to.ip());
             let ports = Some((client.port(), to.port()));
             let flow = firewall::Flow { source, destination, protocol, ports, is_new: true };
-            KernelStep::inbound(&flow, [&self.setup.device, device], service.ip())
+            KernelVerdict::inbound(&flow, [&self.setup.device, device], service.ip())
         });
         let frame = frame(macs, None, &build_packet(flow, [client, to], is_syn)?);
-        Ok(Some((Arrival { port: port.id, frame, sockets: Some([client, to]), note }, step)))
+        Ok(Some((IngressFrame { port: port.id, frame, sockets: Some([client, to]), note }, step)))
     }
 
     /// How the host's kernel reaches `address`: the switch port, the source and destination MAC addresses, and the host device's name.
     fn route_to(&self, address: IpAddr) -> Option<(&Endpoint, [MacAddr; 2], &str)> {
         let model = self.model;
         let Some(device) = self.networks.device_of(address) else {
-            let is_behind_shared_link =
+            let is_routed_via_outside_tap =
                 self.setup.subnets.iter().any(|entry| entry.prefix.contains(&address))
                     || self.setup.publications.iter().any(|entry| entry.targets.contains(&address));
             let (network, port) = model.networks.get(OUTSIDE).zip(model.endpoints.get(OUTSIDE))?;
             let macs = [port.mac, network.gateway_mac];
-            return is_behind_shared_link.then_some((&**port, macs, &*self.setup.device));
+            return is_routed_via_outside_tap.then_some((&**port, macs, &*self.setup.device));
         };
         let mut ports = model.endpoints.values().filter(|port| port.is_host_port());
         let port = ports.find(|port| device_of(model, port) == Some(&device.name))?;
@@ -96,12 +96,12 @@ impl HostView<'_> {
         let underlay = self.model.underlay.as_deref();
         let is_underlay = underlay.is_some_and(|underlay| underlay.address == to.ip());
         let mut bypassed = self.setup.bypassed.iter();
-        let is_bypassed = is_underlay
+        let is_redirected_by_xdp = is_underlay
             && bypassed.any(|(number, ports)| *number == protocol && ports.contains(&to.port()));
         let is_local = is_underlay || !self.is_live || UdpSocket::bind((to.ip(), 0)).is_ok();
         self.networks
             .target(self.setup, protocol, to)
-            .filter(|_| is_local && !is_bypassed && !to.ip().is_loopback())
+            .filter(|_| is_local && !is_redirected_by_xdp && !to.ip().is_loopback())
     }
 }
 

@@ -12,7 +12,7 @@ use hostnet::firewall::{Blocker, Flow, Onward, Outcome, shell_word};
 use super::Dropped;
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct KernelStep {
+pub(super) struct KernelVerdict {
     /// The line that describes the kernel's routing and firewall result.
     pub(super) text: String,
     /// Why the kernel drops the packet or its reply.
@@ -31,14 +31,14 @@ impl HostCapture {
         [link, device]: [&str; 2],
         mac: MacAddr,
         is_live: bool,
-    ) -> Option<KernelStep> {
+    ) -> Option<KernelVerdict> {
         let capture = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let frame = Reader::new(capture.as_slice()).ok()?.record().ok()??.bytes;
-        let flow = flow(&frame).filter(|_| frame.starts_with(&mac.0))?;
+        let flow = parse_flow(&frame).filter(|_| frame.starts_with(&mac.0))?;
         Some(match is_live.then(|| flow.onward_by(link, device)) {
-            Some(Ok(onward)) => KernelStep::of(&onward, flow.is_new),
-            Some(Err(error)) => KernelStep::pass(&format!("its rules cannot be read: {error}")),
-            None => KernelStep::pass("its rules are not checked with --config"),
+            Some(Ok(onward)) => KernelVerdict::of(&onward, flow.is_new),
+            Some(Err(error)) => KernelVerdict::pass(&format!("its rules cannot be read: {error}")),
+            None => KernelVerdict::pass("its rules are not checked with --config"),
         })
     }
 }
@@ -53,7 +53,7 @@ impl Write for HostCapture {
     }
 }
 
-impl KernelStep {
+impl KernelVerdict {
     /// The kernel's routing and firewall result for a client's packet to a published port, after DNAT.
     pub(super) fn inbound(flow: &Flow, [link, device]: [&str; 2], original: IpAddr) -> Self {
         match flow.inbound_by(link, device, original) {
@@ -65,11 +65,13 @@ impl KernelStep {
 
     fn of(onward: &Onward, has_reply: bool) -> Self {
         match onward {
-            Onward::Local(outcome) => Self::filtered("it is for the host", &[("it", outcome)]),
+            Onward::Local(outcome) => {
+                Self::from_firewall_outcomes("it is for the host", &[("it", outcome)])
+            }
             Onward::Forwarded { device, request, reply } => {
                 let outcomes = [("it", request), ("its reply", reply)];
                 let route = format!("its route is via {device}");
-                Self::filtered(&route, &outcomes[..=usize::from(has_reply)])
+                Self::from_firewall_outcomes(&route, &outcomes[..=usize::from(has_reply)])
             }
             Onward::NoRoute => Self::block(
                 "host_no_route",
@@ -84,7 +86,7 @@ impl KernelStep {
         }
     }
 
-    fn filtered(route: &str, outcomes: &[(&str, &Outcome)]) -> Self {
+    fn from_firewall_outcomes(route: &str, outcomes: &[(&str, &Outcome)]) -> Self {
         let mut possible_blocker: Option<(&str, &Blocker)> = None;
         for (packet, outcome) in outcomes {
             match outcome {
@@ -119,7 +121,7 @@ impl KernelStep {
     }
 }
 
-fn flow(frame: &[u8]) -> Option<Flow> {
+fn parse_flow(frame: &[u8]) -> Option<Flow> {
     let packet = SlicedPacket::from_ethernet(frame).ok()?;
     let (source, destination) = match packet.net.as_ref()? {
         NetSlice::Ipv4(ip) => (ip.header().source().into(), ip.header().destination().into()),

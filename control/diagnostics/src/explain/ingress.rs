@@ -14,12 +14,11 @@ use super::packet::{frame, neighbor_request, packet, tunneled};
 use super::request::{End, Flow, Host, Packet, Protocol, Question};
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Arrival {
+pub(super) struct IngressFrame {
     pub(super) port: PortId,
     pub(super) frame: Vec<u8>,
     /// The source and destination sockets, if the request is a flow.
     pub(super) sockets: Option<[SocketAddr; 2]>,
-    /// A remark for the user about the frame.
     pub(super) note: Option<String>,
 }
 
@@ -96,7 +95,7 @@ impl<'m> IngressPort<'m> {
         }
     }
 
-    fn is_in(self, network: &Network) -> bool {
+    fn belongs_to_network(self, network: &Network) -> bool {
         match self {
             Self::Endpoint(port) => port.spec.network == network.spec.name,
             Self::Peer(port) => port.segments.contains(&network.id),
@@ -109,26 +108,26 @@ impl<'m> IngressPort<'m> {
 }
 
 /// Builds the frame of a request. A TCP flow gets a SYN if `is_syn`, and otherwise an ACK.
-pub(super) fn build_arrival(
+pub(super) fn build_ingress_frame(
     model: &Model,
     request: &Question,
     is_syn: bool,
-) -> Result<Arrival, RequestError> {
+) -> Result<IngressFrame, RequestError> {
     let named = |name: &String| {
         IngressPort::named(model, name).ok_or_else(|| RequestError::NoPort(name.clone()))
     };
     let from = request.from.as_ref().map(named).transpose()?;
     match &request.packet {
         Packet::Flow(flow) => match from.map_or_else(|| find_sender(model, flow), Ok)? {
-            IngressPort::Underlay(underlay) => from_outside(underlay, flow, is_syn),
-            ingress => InternalFlow::new(model, ingress, flow)?.build_arrival(flow, is_syn),
+            IngressPort::Underlay(underlay) => underlay_ingress_frame(underlay, flow, is_syn),
+            ingress => InternalFlow::new(model, ingress, flow)?.build_ingress_frame(flow, is_syn),
         },
         Packet::Frame(hex) => {
             let mut frame = decode_hex(hex).ok_or(RequestError::NotHex)?;
             let port = from.map(IngressPort::id);
             crate::addresses::fill_missing_macs(model, port, &mut frame);
             let port = port.map_or_else(|| port_of_source(model, &frame), Ok)?;
-            Ok(Arrival { port, frame, sockets: None, note: None })
+            Ok(IngressFrame { port, frame, sockets: None, note: None })
         }
     }
 }
@@ -165,7 +164,9 @@ fn find_sender<'m>(model: &'m Model, flow: &Flow) -> Result<IngressPort<'m>, Req
         return Err(RequestError::Ambiguous(flow.source.host.to_string(), ports));
     }
     let external = || match flow.source.host {
-        Host::Address(source) => find_outside(model, source, &flow.destination.host),
+        Host::Address(source) => {
+            ingress_port_of_external_source(model, source, &flow.destination.host)
+        }
         Host::Name(_) => None,
     };
     let no_sender = || RequestError::NoSender(flow.source.host.to_string());
@@ -174,7 +175,11 @@ fn find_sender<'m>(model: &'m Model, flow: &Flow) -> Result<IngressPort<'m>, Req
 
 /// The ingress port for an external source: the underlay if the destination is this host's address, otherwise the uplink
 /// or host port of the bridged network whose subnet contains the source.
-fn find_outside<'m>(model: &'m Model, source: IpAddr, to: &Host) -> Option<IngressPort<'m>> {
+fn ingress_port_of_external_source<'m>(
+    model: &'m Model,
+    source: IpAddr,
+    to: &Host,
+) -> Option<IngressPort<'m>> {
     let underlay = model.underlay.as_deref();
     let is_destination = |address: IpAddr| *to == Host::Address(address);
     if let Some(underlay) = underlay.filter(|underlay| underlay.addresses().any(is_destination)) {
@@ -189,7 +194,11 @@ fn find_outside<'m>(model: &'m Model, source: IpAddr, to: &Host) -> Option<Ingre
     uplink.map(|uplink| IngressPort::Uplink(uplink)).or_else(host_port)
 }
 
-fn from_outside(underlay: &Underlay, flow: &Flow, is_syn: bool) -> Result<Arrival, RequestError> {
+fn underlay_ingress_frame(
+    underlay: &Underlay,
+    flow: &Flow,
+    is_syn: bool,
+) -> Result<IngressFrame, RequestError> {
     let (source, destination) = match (&flow.source.host, &flow.destination.host) {
         (Host::Address(source), Host::Address(destination)) => (*source, *destination),
         (Host::Name(name), _) => return Err(RequestError::NoSender(name.clone())),
@@ -199,7 +208,7 @@ fn from_outside(underlay: &Underlay, flow: &Flow, is_syn: bool) -> Result<Arriva
     };
     let ends = sockets(flow, [source, destination])?;
     let frame = frame([EXTERNAL_MAC, underlay.mac], None, &build_packet(flow, ends, is_syn)?);
-    Ok(Arrival { port: underlay.id, frame, sockets: Some(ends), note: None })
+    Ok(IngressFrame { port: underlay.id, frame, sockets: Some(ends), note: None })
 }
 
 /// Adds the flow's ports to its source and destination addresses.
@@ -228,13 +237,11 @@ struct InternalFlow<'m> {
     ingress: IngressPort<'m>,
     network: &'m Network,
     segment: SegmentId,
-    /// The VLAN tag of the flow's frames.
     vlan: Option<u16>,
     ends: [IpAddr; 2],
     mac: MacAddr,
 }
 
-/// The layer 2 next hop of a frame.
 enum NextHop {
     Mac(MacAddr),
     /// The sender first has to resolve this address.
@@ -254,7 +261,7 @@ impl<'m> InternalFlow<'m> {
         Ok(Self { model, ingress, network, segment, vlan, ends, mac })
     }
 
-    fn build_arrival(&self, flow: &Flow, is_syn: bool) -> Result<Arrival, RequestError> {
+    fn build_ingress_frame(&self, flow: &Flow, is_syn: bool) -> Result<IngressFrame, RequestError> {
         let ends = sockets(flow, self.ends)?;
         let packet = build_packet(flow, ends, is_syn)?;
         let (frame, note) = match self.next_hop() {
@@ -274,7 +281,7 @@ impl<'m> InternalFlow<'m> {
             IngressPort::Peer(peer) => self.encapsulate(peer, &frame)?,
             ingress => (ingress.id(), frame),
         };
-        Ok(Arrival { port, frame, sockets: Some(ends), note })
+        Ok(IngressFrame { port, frame, sockets: Some(ends), note })
     }
 
     /// The frame's next hop: the destination if it is on the link, and otherwise the router.
@@ -326,7 +333,7 @@ fn select_network<'m>(
     flow: &Flow,
 ) -> Result<&'m Network, RequestError> {
     let networks = || model.networks.values().map(|network| &**network);
-    let networks = || networks().filter(move |network| ingress.is_in(network));
+    let networks = || networks().filter(move |network| ingress.belongs_to_network(network));
     let contains = |network: &&Network, end: &End| match &end.host {
         Host::Address(address) => network.spec.subnet_of(*address).is_some(),
         Host::Name(name) => {

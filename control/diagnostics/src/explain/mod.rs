@@ -40,9 +40,9 @@ use thiserror::Error as ThisError;
 
 use crate::replay::engine::{OfflineEngine, SEED, egress_ports};
 use crate::trace::Names;
-use from_host::HostView;
-use host_kernel::{HostCapture, KernelStep};
-use ingress::{Arrival, build_arrival};
+use from_host::HostKernel;
+use host_kernel::{HostCapture, KernelVerdict};
+use ingress::{IngressFrame, build_ingress_frame};
 use offload::OffloadState;
 
 pub use explanation::{Dropped, Explanation};
@@ -70,7 +70,6 @@ pub enum Error {
     Port(#[from] io::Error),
 }
 
-/// The DNS port (RFC 1035, 4.2).
 const DNS_PORT: u16 = 53;
 
 /// A snapshot of the switch on which packets are simulated. Taking one from a running daemon is
@@ -105,13 +104,13 @@ impl Simulator {
         let active_ports =
             active_ports.filter(|(_, port)| !matches!(port.device, Device::Waiting { .. }));
         let has_nat_entries = plane.entries_created()[0] > 0;
-        let has_rules = model.networks.values().any(|network| network.spec.acl.is_some())
+        let has_acls = model.networks.values().any(|network| network.spec.acl.is_some())
             || model.endpoints.values().any(|endpoint| endpoint.spec.acl.is_some());
         let live = LiveState {
             tables: plane.tables(),
             fdb: Arc::clone(plane.fdb()),
             connections: has_nat_entries.then(|| Arc::clone(plane.connections())),
-            flows: has_rules.then(|| Arc::clone(plane.flows())),
+            flows: has_acls.then(|| Arc::clone(plane.flows())),
             offload: OffloadState::of(plane),
         };
         let setup = switch.host_network.applied().cloned();
@@ -138,20 +137,20 @@ impl Simulator {
 
     /// Simulates a packet, and explains the result.
     pub fn explain(&self, request: &Question) -> Result<Explanation, Error> {
-        let request = &request.with_endpoints(&self.model);
-        let (mut arrival, step) = self.build_arrival(request, true)?;
+        let request = &request.resolve_container_names(&self.model);
+        let (mut input, step) = self.build_ingress_frame(request, true)?;
         let live = self.live.as_ref();
-        let copy_table = |table| self.copy_conntrack(table, &arrival);
+        let copy_table = |table| self.copy_conntrack(table, &input);
         let connections = copy_table(live.and_then(|live| live.connections.as_deref()))?;
         let flows = copy_table(live.and_then(|live| live.flows.as_deref()))?;
-        if let Some((table, sockets)) = connections.as_ref().zip(arrival.sockets)
+        if let Some((table, sockets)) = connections.as_ref().zip(input.sockets)
             && table
                 .iter(self.now.tick())
-                .any(|(entry, phase)| !phase.is_over() && has_sockets(&entry, sockets))
+                .any(|(entry, phase)| !phase.is_over() && has_tcp_endpoints(&entry, sockets))
         {
-            arrival = self.build_arrival(request, false)?.0;
+            input = self.build_ingress_frame(request, false)?.0;
         }
-        let mut engine = self.engine(&arrival, connections, flows)?;
+        let mut engine = self.engine(&input, connections, flows)?;
         let clock = Arc::new(ReplayClock::default());
         let host_devices = self.host_devices();
         let captures: BTreeMap<_, _> =
@@ -163,40 +162,40 @@ impl Simulator {
             };
             engine.attach(port, Box::new(Capture::new(port, frames, Arc::clone(&clock))?));
         }
-        let mut trace = engine.walk(self.now, arrival.port, &arrival.frame);
+        let mut trace = engine.trace_frame(self.now, input.port, &input.frame);
         engine.close();
         // DNS queries are answered by the DNS thread, which the simulation lacks.
-        if arrival.sockets.is_some_and(|[_, destination]| destination.port() == DNS_PORT) {
+        if input.sockets.is_some_and(|[_, destination]| destination.port() == DNS_PORT) {
             trace.answers.clear();
         }
         let ports = egress_ports(&trace.events);
         let kernel =
-            host_devices.iter().find(|(port, _)| ports.contains(port) && **port != arrival.port);
+            host_devices.iter().find(|(port, _)| ports.contains(port) && **port != input.port);
         let link = self.host.as_ref().map_or("", |(setup, _)| &setup.device);
         let kernel = kernel.and_then(|(port, device)| {
             captures.get(port)?.step([link, device], self.host_mac(*port)?, live.is_some())
         });
         let names = Names::of(&self.model);
         let offload =
-            |egress| Some(live?.offload.check(&live?.tables, &names, &arrival, &trace, egress));
-        Ok(Explanation::of(&trace, &names, arrival.note.clone(), step.or(kernel), offload))
+            |egress| Some(live?.offload.check(&live?.tables, &names, &input, &trace, egress));
+        Ok(Explanation::of(&trace, &names, input.note.clone(), step.or(kernel), offload))
     }
 
     /// Builds the ingress frame of a request, with the host kernel's routing and firewall result if the frame passes
     /// through the kernel first.
-    fn build_arrival(
+    fn build_ingress_frame(
         &self,
         request: &Question,
         is_syn: bool,
-    ) -> Result<(Arrival, Option<KernelStep>), RequestError> {
+    ) -> Result<(IngressFrame, Option<KernelVerdict>), RequestError> {
         if let Some((setup, networks)) = &self.host {
             let host =
-                HostView { model: &self.model, setup, networks, is_live: self.live.is_some() };
-            if let Some(arrival) = host.build_arrival(request, is_syn)? {
-                return Ok(arrival);
+                HostKernel { model: &self.model, setup, networks, is_live: self.live.is_some() };
+            if let Some(input) = host.build_ingress_frame(request, is_syn)? {
+                return Ok(input);
             }
         }
-        Ok((build_arrival(&self.model, request, is_syn)?, None))
+        Ok((build_ingress_frame(&self.model, request, is_syn)?, None))
     }
 
     /// The switch ports that connect to the host's network stack, each with the name of its device on the host.
@@ -214,7 +213,7 @@ impl Simulator {
     /// An offline engine with copies of the state that concerns the packet.
     fn engine(
         &self,
-        arrival: &Arrival,
+        input: &IngressFrame,
         connections: Option<conntrack::Table>,
         flows: Option<conntrack::Table>,
     ) -> Result<OfflineEngine, PlaneError> {
@@ -225,7 +224,7 @@ impl Simulator {
         let tables = compile::compile_dry_run(&live.tables, &self.model, &self.paths, SEED);
         let macs = connections.iter().flat_map(|copies| copies.iter(self.now.tick()));
         let macs: HashSet<_> = macs.map(|(connection, _)| connection.station).collect();
-        let frame_macs = windows::<6>(&arrival.frame);
+        let frame_macs = byte_windows::<6>(&input.frame);
         OfflineEngine::with_tables(&self.model, tables, memory, |fdb| {
             for row in live.fdb.iter() {
                 let mac = row.key.mac();
@@ -244,10 +243,10 @@ impl Simulator {
     fn copy_conntrack(
         &self,
         table: Option<&conntrack::Table>,
-        arrival: &Arrival,
+        input: &IngressFrame,
     ) -> Result<Option<conntrack::Table>, SharedError> {
         let Some(table) = table else { return Ok(None) };
-        let (v4, v6) = (windows::<4>(&arrival.frame), windows::<16>(&arrival.frame));
+        let (v4, v6) = (byte_windows::<4>(&input.frame), byte_windows::<16>(&input.frame));
         let is_in_frame = |socket: Socket| match IpAddr::from(socket.address) {
             IpAddr::V4(address) => v4.contains(&address.octets()),
             IpAddr::V6(address) => v6.contains(&address.octets()),
@@ -260,7 +259,7 @@ impl Simulator {
 }
 
 /// Whether a TCP connection has these ends, in either direction.
-fn has_sockets(connection: &Connection, [source, destination]: [SocketAddr; 2]) -> bool {
+fn has_tcp_endpoints(connection: &Connection, [source, destination]: [SocketAddr; 2]) -> bool {
     let [client, service, backend] =
         [connection.client, connection.service, connection.backend].map(SocketAddr::from);
     let directions = [[client, service], [client, backend], [backend, client]];
@@ -268,7 +267,7 @@ fn has_sockets(connection: &Connection, [source, destination]: [SocketAddr; 2]) 
 }
 
 /// Every `N`-byte window of a frame, which includes every address in any of its headers.
-fn windows<const N: usize>(frame: &[u8]) -> HashSet<[u8; N]> {
+fn byte_windows<const N: usize>(frame: &[u8]) -> HashSet<[u8; N]> {
     frame.windows(N).filter_map(|bytes| bytes.try_into().ok()).collect()
 }
 

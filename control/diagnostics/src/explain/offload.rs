@@ -9,7 +9,7 @@ use pipelines::tables::Tables;
 use serde::{Deserialize, Serialize};
 use switch::plane::Plane;
 
-use super::ingress::Arrival;
+use super::ingress::IngressFrame;
 use crate::replay::engine::FrameTrace;
 use crate::trace::Names;
 
@@ -48,7 +48,7 @@ impl OffloadState {
         &self,
         tables: &Tables,
         names: &Names,
-        arrival: &Arrival,
+        input: &IngressFrame,
         trace: &FrameTrace,
         egress: Egress,
     ) -> FlowOffload {
@@ -57,12 +57,12 @@ impl OffloadState {
             _ => None,
         });
         let check = |devices: &Arc<Devices>| {
-            devices.check_path(tables, peer.unwrap_or(arrival.port), egress)?;
-            Ok(devices.arriving(tables, arrival.port, &arrival.frame).is_some())
+            devices.check_path(tables, peer.unwrap_or(input.port), egress)?;
+            Ok(devices.arriving(tables, input.port, &input.frame).is_some())
         };
         let reason = match self.0.as_ref().map(check) {
             Err(reason) => Some(reason.clone()),
-            Ok(Err(obstacle)) => Some(describe(obstacle, names)),
+            Ok(Err(obstacle)) => Some(describe_obstacle(obstacle, names)),
             Ok(Ok(true)) => None,
             Ok(Ok(false)) => Some("it is not a whole, untagged TCP or UDP packet".to_owned()),
         };
@@ -70,7 +70,7 @@ impl OffloadState {
     }
 }
 
-fn describe(obstacle: Obstacle, names: &Names) -> String {
+fn describe_obstacle(obstacle: Obstacle, names: &Names) -> String {
     match obstacle {
         Obstacle::NoProgram(port) => format!("{} has no offload program", names.port(port)),
         Obstacle::Closed(port) => {

@@ -96,11 +96,13 @@ pub struct BadEnd(String);
 impl Question {
     /// A copy of the request with container names resolved to endpoint names. For a container with several endpoints, it
     /// prefers the endpoint that shares a network with the flow's other end.
-    pub(super) fn with_endpoints(&self, model: &Model) -> Self {
+    pub(super) fn resolve_container_names(&self, model: &Model) -> Self {
         let resolve = |name: &mut String, other_end: Option<&Host>| {
-            let is_shared = |network| other_end.is_some_and(|host| host.is_in(model, network));
+            let shares_network =
+                |network| other_end.is_some_and(|host| host.belongs_to_network(model, network));
             let attachments = containers::find(model, name);
-            if let Some(best) = attachments.iter().min_by_key(|port| !is_shared(port.network)) {
+            if let Some(best) = attachments.iter().min_by_key(|port| !shares_network(port.network))
+            {
                 *name = best.endpoint.to_owned();
             }
         };
@@ -121,7 +123,7 @@ impl Question {
 }
 
 impl Host {
-    fn is_in(&self, model: &Model, network_name: &str) -> bool {
+    fn belongs_to_network(&self, model: &Model, network_name: &str) -> bool {
         model.networks.get(network_name).is_some_and(|network| match self {
             Self::Address(address) => network.spec.subnet_of(*address).is_some(),
             Self::Name(name) => {

@@ -126,7 +126,7 @@ fn encrypted_network_shows_encryption_and_accepts_replies() {
 }
 
 #[test]
-fn result_line_names_the_receiver_of_gateway_traffic() {
+fn explanation_shows_who_answers_traffic_to_the_gateway() {
     let simulator = simulator(CONFIG);
     let verdict = |words| run_explain(&simulator, words).text.lines().last().unwrap().to_owned();
     assert_eq!(verdict("udp web-1 10.0.9.1:53"), "result: delivered to the host stack");
@@ -186,15 +186,16 @@ fn invalid_requests_name_the_problem() {
 #[test]
 fn raw_frame_enters_at_the_port_of_its_source_mac() {
     let simulator = simulator(CONFIG);
-    let arrival = build_arrival(&simulator.model, &request("tcp web-1 web-2:80"), true).unwrap();
+    let input =
+        build_ingress_frame(&simulator.model, &request("tcp web-1 web-2:80"), true).unwrap();
     let hex = |frame: &[u8]| frame.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let run_explain = |frame: String, from: Option<&str>| {
         simulator.explain(&Question { from: from.map(str::to_owned), packet: Packet::Frame(frame) })
     };
-    assert_eq!(run_explain(hex(&arrival.frame), None).unwrap().to, ["web-2"]);
-    let spoofed = run_explain(hex(&arrival.frame), Some("web-2")).unwrap();
+    assert_eq!(run_explain(hex(&input.frame), None).unwrap().to, ["web-2"]);
+    let spoofed = run_explain(hex(&input.frame), Some("web-2")).unwrap();
     assert_eq!(spoofed.drops[0].reason, "spoofed_mac");
-    let runt = run_explain(hex(&arrival.frame[..7]), Some("web-1")).unwrap();
+    let runt = run_explain(hex(&input.frame[..7]), Some("web-1")).unwrap();
     assert_eq!(runt.drops[0].reason, "runt");
     let error = |frame: &str| run_explain(frame.to_owned(), None).unwrap_err();
     for invalid_hex in ["0", "0g", "é"] {

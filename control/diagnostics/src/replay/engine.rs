@@ -58,7 +58,7 @@ pub(crate) struct OfflineEngine {
     sweeper: Sweeper,
     counters: BTreeMap<PortId, Arc<PortCounters>>,
     /// The counters of the tunnel ports, whose frames arrive on the underlay port.
-    tunnels: Vec<Arc<PortCounters>>,
+    tunnel_counters: Vec<Arc<PortCounters>>,
     events: Consumer<TraceEvent>,
     host: SteppedHost,
     batch: Vec<Packet>,
@@ -70,7 +70,7 @@ pub(crate) struct OfflineEngine {
 pub(crate) const SEED: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// The maximum number of trace events before a verdict. The host stack can send a batch of replies.
-const MAX_STEPS: usize = 16;
+const MAX_EVENTS_PER_VERDICT: usize = 16;
 
 impl OfflineEngine {
     /// Creates an engine for `model` and the paths to its peers, with `memory` bytes.
@@ -94,7 +94,7 @@ impl OfflineEngine {
         let mut switch = Switch::new(state(Arc::clone(&fdb)), tables.subscribe(pool.owner())?);
         // Each copy has two events: its tagging and its transmission.
         let (producer, events) =
-            RingBuffer::new(2 * model.ports().count() + MAX_STEPS * (1 + BATCH));
+            RingBuffer::new(2 * model.ports().count() + MAX_EVENTS_PER_VERDICT * (1 + BATCH));
         switch.follow(Some(Tracer::new(Filter::default(), producer)));
         let (to_worker, from_host) = RingBuffer::new(BATCH);
         let (mut host, to_host) = SteppedHost::new(host_pool, to_worker);
@@ -106,10 +106,10 @@ impl OfflineEngine {
             engine.attach(network.host, Placement::Host, Arc::default());
             host.join(network.host, GatewayConfig::of(network));
         }
-        let mut tunnels = Vec::new();
+        let mut tunnel_counters = Vec::new();
         if let Some(underlay) = &model.underlay {
             for peer in model.peers.values() {
-                let counters = Arc::clone(tunnels.push_mut(Arc::default()));
+                let counters = Arc::clone(tunnel_counters.push_mut(Arc::default()));
                 engine.attach(peer.id, Placement::Through(underlay.id), counters);
             }
         }
@@ -118,7 +118,7 @@ impl OfflineEngine {
             tables,
             sweeper: Sweeper::new(fdb),
             counters: BTreeMap::new(),
-            tunnels,
+            tunnel_counters,
             events,
             host,
             batch: Vec::new(),
@@ -140,12 +140,12 @@ impl OfflineEngine {
             let connections = &self.engine.pipeline().state().connections;
             switch::recount_backends(model, &self.tables.current(), connections, tick);
         }
-        FrameOutcome::of(&self.walk(frame.time, frame.port, &frame.bytes))
+        FrameOutcome::of(&self.trace_frame(frame.time, frame.port, &frame.bytes))
     }
 
     /// Processes the buffered out-of-order IP fragments if their deadline is at most `limit`, and calls `set_time`
     /// before sending any. Returns their egress ports and drop reasons.
-    pub(super) fn release(
+    pub(super) fn release_held_fragments(
         &mut self,
         limit: Nanos,
         set_time: impl FnOnce(Nanos),
@@ -165,11 +165,11 @@ impl OfflineEngine {
         Some((egress_ports(&events), drop_reasons.collect()))
     }
 
-    pub(crate) fn walk(&mut self, time: Nanos, port: PortId, bytes: &[u8]) -> FrameTrace {
+    pub(crate) fn trace_frame(&mut self, time: Nanos, port: PortId, bytes: &[u8]) -> FrameTrace {
         self.age_fdb(time);
         self.engine.run_errands(&mut self.batch, time);
         self.engine.flush();
-        let drops_before = self.drops(port);
+        let drops_before = self.drop_counts(port);
         match Packet::holding(self.engine.pool(), port, bytes) {
             Ok(packet) => self.batch.push(packet),
             // Real ports count an oversized frame in the same way.
@@ -177,7 +177,7 @@ impl OfflineEngine {
         }
         self.engine.process(port, &mut self.batch, time);
         self.engine.flush();
-        let drops_after = self.drops(port);
+        let drops_after = self.drop_counts(port);
         let reason =
             drops_before.iter().zip(&drops_after).position(|(before, after)| before < after);
         let reason = reason.and_then(|number| u8::try_from(number).ok()).map(Reason::new);
@@ -190,7 +190,6 @@ impl OfflineEngine {
         std::iter::from_fn(|| self.events.pop().ok()).collect()
     }
 
-    /// Runs the host stack, and processes its replies.
     fn run_host_stack(&mut self, now: Nanos) {
         while self.host.turn(now) {
             self.engine.run_errands(&mut self.batch, now);
@@ -228,10 +227,10 @@ impl OfflineEngine {
         FrameTrace { reason: Some(reason), ..FrameTrace::default() }
     }
 
-    fn drops(&self, port: PortId) -> [u64; Reason::COUNT] {
+    fn drop_counts(&self, port: PortId) -> [u64; Reason::COUNT] {
         std::array::from_fn(|number| {
             let reason = Reason::new(u8::try_from(number).unwrap_or(u8::MAX));
-            let counters = self.counters.get(&port).into_iter().chain(&self.tunnels);
+            let counters = self.counters.get(&port).into_iter().chain(&self.tunnel_counters);
             counters.map(|counters| counters.drops.of(reason).read()).sum()
         })
     }

@@ -25,14 +25,14 @@ pub(super) struct Frame {
 /// Each capture keeps its own order: a timestamp that steps back counts as that of the previous frame.
 #[derive(Default)]
 pub(super) struct Merge {
-    sources: Vec<Source>,
+    sources: Vec<InputCapture>,
     /// The time of each source's next frame.
     next: BinaryHeap<Reverse<(Nanos, usize)>>,
     /// Frames taken so far, by port.
     frame_counts: BTreeMap<PortId, u64>,
 }
 
-struct Source {
+struct InputCapture {
     port: PortId,
     file: PathBuf,
     reader: Reader<File>,
@@ -46,11 +46,10 @@ impl Merge {
         let reader =
             Reader::new(file).map_err(|source| Error::Capture { file: path.into(), source })?;
         let (time, bytes) = Default::default();
-        self.sources.push(Source { port, file: path.into(), reader, time, bytes });
+        self.sources.push(InputCapture { port, file: path.into(), reader, time, bytes });
         self.advance(self.sources.len() - 1)
     }
 
-    /// The frame that comes next, `None` after the last.
     pub(super) fn next_frame(&mut self) -> Result<Option<Frame>, Error> {
         let Some(Reverse((time, index))) = self.next.pop() else { return Ok(None) };
         let source = &mut self.sources[index];

@@ -35,7 +35,7 @@ use thiserror::Error as ThisError;
 
 use engine::OfflineEngine;
 use merge::Merge;
-use report::Line;
+use report::JsonLine;
 
 pub use report::Summary;
 
@@ -81,44 +81,22 @@ impl FromStr for Input {
 
 /// Why a replay fails.
 #[derive(Debug, ThisError)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Error {
-    /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] Report),
-    /// An input names a port that does not exist.
     #[error("the configuration has no port `{port}`{}", list_ports(.ports))]
-    NoPort {
-        /// The port's name.
-        port: String,
-        /// The names of the existing ports.
-        ports: Vec<String>,
-    },
-    /// An input file is also one of the output files.
+    NoPort { port: String, ports: Vec<String> },
     #[error("{} would be overwritten: choose another directory with --out", .0.display())]
     Overwritten(PathBuf),
-    /// A file cannot be opened, created or written.
     #[error("{}: {source}", .file.display())]
-    File {
-        /// The file's path.
-        file: PathBuf,
-        /// The I/O error.
-        source: io::Error,
-    },
-    /// A capture is unreadable.
+    File { file: PathBuf, source: io::Error },
     #[error("{}: {source}", .file.display())]
-    Capture {
-        /// The capture's path.
-        file: PathBuf,
-        /// The invalid record and its fault.
-        source: CaptureError,
-    },
-    /// The keys of the `[[sa]]` tables cannot be used.
+    Capture { file: PathBuf, source: CaptureError },
     #[error(transparent)]
     Keys(#[from] static_keys::Error),
-    /// The data plane's memory cannot be allocated.
     #[error(transparent)]
     Plane(#[from] PlaneError),
-    /// The verdicts can't be written.
     #[error("writing verdicts: {0}")]
     Lines(io::Error),
 }
@@ -136,7 +114,7 @@ pub fn run(options: &Options, lines: &mut dyn Write) -> Result<Summary, Error> {
     // Derive the IVs from the clock, as the daemon does, so that a key in use never repeats one.
     paths.secure(&model, &StaticSa::load(&config, 1)?, since_epoch());
     let mut engine = OfflineEngine::new(&model, &paths, memory)?;
-    for (port, name) in captures(&model) {
+    for (port, name) in ports_with_captures(&model) {
         let path = output_path(options, name);
         let capture = fs::create_dir_all(&options.out).and_then(|()| {
             Capture::new(port, BufWriter::new(File::create(&path)?), Arc::clone(&clock))
@@ -145,25 +123,27 @@ pub fn run(options: &Options, lines: &mut dyn Write) -> Result<Summary, Error> {
         engine.attach(port, Box::new(capture));
     }
     let mut summary = Summary::new(&names);
-    let release = |engine: &mut OfflineEngine, summary: &mut Summary, limit| {
-        while let Some((ports, drops)) = engine.release(limit, |time| clock.set(time)) {
-            summary.count_results(&ports, drops);
+    let release_held_fragments = |engine: &mut OfflineEngine, summary: &mut Summary, limit| {
+        while let Some((ports, drops)) =
+            engine.release_held_fragments(limit, |time| clock.set(time))
+        {
+            summary.count_egress_and_drops(&ports, drops);
         }
     };
     while let Some(mut frame) = merge.next_frame()? {
-        release(&mut engine, &mut summary, frame.time);
+        release_held_fragments(&mut engine, &mut summary, frame.time);
         crate::addresses::fill_missing_macs(&model, Some(frame.port), &mut frame.bytes);
         clock.set(frame.time);
         let outcome = engine.process(&model, &frame);
-        check_written(options, &names, &clock)?;
+        check_write_errors(options, &names, &clock)?;
         if options.json {
-            Line::new(&names, &frame, &outcome).write_to(lines).map_err(Error::Lines)?;
+            JsonLine::new(&names, &frame, &outcome).write_to(lines).map_err(Error::Lines)?;
         }
         summary.count(&frame, &outcome);
     }
-    release(&mut engine, &mut summary, Nanos(u64::MAX));
+    release_held_fragments(&mut engine, &mut summary, Nanos(u64::MAX));
     engine.close();
-    check_written(options, &names, &clock)?;
+    check_write_errors(options, &names, &clock)?;
     lines.flush().map_err(Error::Lines)?;
     Ok(summary)
 }
@@ -172,19 +152,21 @@ pub fn run(options: &Options, lines: &mut dyn Write) -> Result<Summary, Error> {
 type Names = BTreeMap<PortId, String>;
 
 /// The ports that have capture files. Tunnel peers have none, because their traffic is in the underlay port's file.
-fn captures(model: &Model) -> impl Iterator<Item = (PortId, &str)> {
+fn ports_with_captures(model: &Model) -> impl Iterator<Item = (PortId, &str)> {
     model.ports().filter(|(_, name)| !model.peers.contains_key(*name))
 }
 
 fn open_inputs(options: &Options, model: &Model) -> Result<Merge, Error> {
     let mut merge = Merge::default();
     for Input { port, file } in &options.inputs {
-        let id = captures(model).find(|(_, name)| name == port).map(|(id, _)| id);
+        let id = ports_with_captures(model).find(|(_, name)| name == port).map(|(id, _)| id);
         let id = id.ok_or_else(|| Error::NoPort {
             port: port.clone(),
-            ports: captures(model).map(|(_, name)| name.to_owned()).collect(),
+            ports: ports_with_captures(model).map(|(_, name)| name.to_owned()).collect(),
         })?;
-        if captures(model).any(|(_, name)| is_same_file(file, &output_path(options, name))) {
+        if ports_with_captures(model)
+            .any(|(_, name)| is_same_file(file, &output_path(options, name)))
+        {
             return Err(Error::Overwritten(file.clone()));
         }
         let input = File::open(file);
@@ -202,7 +184,7 @@ fn is_same_file(path: &Path, other: &Path) -> bool {
     matches!((path.canonicalize(), other.canonicalize()), (Ok(path), Ok(other)) if path == other)
 }
 
-fn check_written(options: &Options, names: &Names, clock: &ReplayClock) -> Result<(), Error> {
+fn check_write_errors(options: &Options, names: &Names, clock: &ReplayClock) -> Result<(), Error> {
     let Some((port, source)) = clock.failure() else { return Ok(()) };
     let name = names.get(&port).map_or("", String::as_str);
     Err(Error::File { file: output_path(options, name), source })

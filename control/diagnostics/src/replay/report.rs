@@ -17,9 +17,8 @@ use super::engine::FrameOutcome;
 use super::merge::Frame;
 use crate::trace::{describe_drop, drop_text, verdict_word};
 
-/// The JSON line of one input frame.
 #[derive(Debug, Serialize)]
-pub(super) struct Line<'a> {
+pub(super) struct JsonLine<'a> {
     /// Nanoseconds since 1970.
     time: u64,
     port: &'a str,
@@ -32,7 +31,7 @@ pub(super) struct Line<'a> {
     to: Vec<&'a str>,
 }
 
-impl<'a> Line<'a> {
+impl<'a> JsonLine<'a> {
     pub(super) fn new(names: &'a Names, frame: &Frame, outcome: &FrameOutcome) -> Self {
         Self {
             time: frame.time.0,
@@ -88,10 +87,10 @@ impl Summary {
         self.span = Some((first, frame.time));
         self.ports.entry(frame.port).and_modify(|port| port.frames_in += 1);
         self.punted += u64::from(matches!(outcome.verdict, Verdict::Punt(_)));
-        self.count_results(outcome.to.iter().chain(&outcome.answers), outcome.reason);
+        self.count_egress_and_drops(outcome.to.iter().chain(&outcome.answers), outcome.reason);
     }
 
-    pub(super) fn count_results<'p>(
+    pub(super) fn count_egress_and_drops<'p>(
         &mut self,
         egress_ports: impl IntoIterator<Item = &'p PortId>,
         dropped: impl IntoIterator<Item = Reason>,

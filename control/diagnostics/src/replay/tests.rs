@@ -292,7 +292,7 @@ fn transmitted_frames_are_written_to_captures() {
 }
 
 #[test]
-fn two_runs_give_the_same_bytes() {
+fn replay_output_is_deterministic() {
     let [first, second] = [(); 2].map(|()| {
         let replay = Replay::new(&corpus());
         let (summary, lines) = replay.run();

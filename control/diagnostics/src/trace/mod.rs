@@ -172,11 +172,11 @@ mod tests {
         }
     }
 
-    fn end(octets: [u8; 4], port: u16) -> Socket {
+    fn socket(octets: [u8; 4], port: u16) -> Socket {
         Socket { address: Address::v4(octets), port }
     }
 
-    fn entered() -> TraceEvent {
+    fn ingress_event() -> TraceEvent {
         let mut frame = Vec::new();
         let ip = PacketBuilder::ethernet2([2; 6], [4; 6]).ipv4([10, 0, 9, 65], [10, 0, 9, 66], 64);
         ip.tcp(49_152, 443, 1, 2).write(&mut frame, &[7; 67]).unwrap();
@@ -191,13 +191,13 @@ mod tests {
         use TraceEvent::*;
         let names = names();
         let mac = MacAddr([2, 0, 0, 0, 7, 7]);
-        let (service, backend) = (end([10, 0, 9, 2], 80), end([10, 0, 9, 66], 8080));
+        let (service, backend) = (socket([10, 0, 9, 2], 80), socket([10, 0, 9, 66], 8080));
         let mac_move = Learned(fdb::Learned::Moved { from: PortId(9) });
         let too_big = TooBig { port: PortId(2), mtu: Mtu::ETHERNET };
         let denial = Ruled { number: Some(1), of_network: true, allows: false };
         let cases = [
             (
-                entered(),
+                ingress_event(),
                 "67.000000257 web-1 in web, 121 bytes: 02:02:02:02:02:02 > \
                  04:04:04:04:04:04 ip 10.0.9.65 > 10.0.9.66 tcp 49152 > 443",
             ),
@@ -263,14 +263,14 @@ mod tests {
         for (event, object) in cases {
             assert_eq!(TraceLine { told: &event, names: &names }.to_json(), object);
         }
-        let event = entered();
+        let event = ingress_event();
         let json = TraceLine { told: &event, names: &names }.to_json();
         assert_eq!((&json["time"], &json["port"]), (&json!(67_000_000_257_u64), &json!("web-1")));
         assert_eq!((&json["network"], &json["length"]), (&json!("web"), &json!(121)));
     }
 
     #[test]
-    fn names_come_from_the_model() {
+    fn port_and_network_ids_resolve_to_configured_names() {
         let config = config::Config::parse(
             "[[network]]\nname = \"web\"\ndriver = \"bridge\"\n\
              [[port]]\nnetwork = \"web\"\nname = \"web-1\"\nkind = \"memory\"\n",

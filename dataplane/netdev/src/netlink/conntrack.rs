@@ -96,19 +96,19 @@ impl Conntrack {
         let dump = Message::new(CT_GET, ANY_FAMILY, vec![]);
         self.0.request(context, dump, NLM_F_DUMP, &mut |message| {
             if parse_entry(Attributes(&message.attributes)).is_some_and(|entry| !keep(&entry)) {
-                deletions.push(deletion(&message));
+                deletions.push(delete_request(&message));
             }
         })?;
         let count = deletions.len();
-        for deletion in deletions {
-            ignore_errnos(&[Errno::NOENT], self.0.query(context, deletion).map(drop))?;
+        for delete_request in deletions {
+            ignore_errnos(&[Errno::NOENT], self.0.query(context, delete_request).map(drop))?;
         }
         Ok(count)
     }
 }
 
 /// The request that deletes a listed entry. Its ID protects a newer connection with the same tuple.
-fn deletion(entry: &Message) -> Message {
+fn delete_request(entry: &Message) -> Message {
     let attributes = Attributes(&entry.attributes);
     let tuple = nested(CTA_TUPLE_ORIG, &[attributes.nested(CTA_TUPLE_ORIG).0.to_vec()]);
     let copy = |kind| attributes.bytes(kind).map_or_else(Vec::new, |value| attribute(kind, value));
@@ -147,15 +147,15 @@ fn parse_entry(attributes: Attributes<'_>) -> Option<Entry> {
     let original = attributes.nested(CTA_TUPLE_ORIG);
     Some(Entry {
         protocol: *original.nested(2).bytes(1)?.first()?,
-        original: tuple(original)?,
-        reply: tuple(attributes.nested(CTA_TUPLE_REPLY))?,
+        original: parse_tuple(original)?,
+        reply: parse_tuple(attributes.nested(CTA_TUPLE_REPLY))?,
         status: attributes.number(CTA_STATUS)?,
     })
 }
 
 /// Parses a conntrack tuple's source and destination. The attribute types in `CTA_TUPLE_IP` are 1 and 2 for IPv4, and 3
 /// and 4 for IPv6; the ports in `CTA_TUPLE_PROTO` have types 2 and 3.
-fn tuple(tuple: Attributes<'_>) -> Option<[SocketAddr; 2]> {
+fn parse_tuple(tuple: Attributes<'_>) -> Option<[SocketAddr; 2]> {
     let (ip, transport) = (tuple.nested(1), tuple.nested(2));
     let endpoint = |index: u16| {
         let address = ip.address(1 + index).or_else(|| ip.address(3 + index))?;

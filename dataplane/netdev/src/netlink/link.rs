@@ -71,7 +71,12 @@ impl Netlink {
             LinkAttribute::Stats64(counters) => Some(counters.tx_dropped),
             _ => None,
         };
-        Ok(self.describe(0, Some(name))?.attributes.into_iter().find_map(drops).unwrap_or(0))
+        Ok(self
+            .query_link_message(0, Some(name))?
+            .attributes
+            .into_iter()
+            .find_map(drops)
+            .unwrap_or(0))
     }
 
     /// All devices of the namespace.
@@ -104,7 +109,7 @@ impl Netlink {
 
     /// Whether `IFF_PROMISC` is set.
     pub fn is_promiscuous(&mut self, index: u32) -> Result<bool, Error> {
-        Ok(self.describe(index, None)?.header.flags.contains(LinkFlags::Promisc))
+        Ok(self.query_link_message(index, None)?.header.flags.contains(LinkFlags::Promisc))
     }
 
     /// Lets TCP send GSO packets of up to [`big_tcp::MAX_LEN`] by a device.
@@ -215,14 +220,14 @@ impl Netlink {
     }
 
     fn find_link(&mut self, index: u32, name: Option<&str>) -> Result<Option<Link>, Error> {
-        match self.describe(index, name) {
+        match self.query_link_message(index, name) {
             Err(error) if error.is(Errno::NODEV) => Ok(None),
             result => result.map(parse).map(Some),
         }
     }
 
     /// Queries the link message of the device with this name, or else with this index.
-    pub(super) fn describe(
+    pub(super) fn query_link_message(
         &mut self,
         index: u32,
         name: Option<&str>,

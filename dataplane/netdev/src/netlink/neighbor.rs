@@ -85,7 +85,7 @@ impl Netlink {
                 None => NLM_F_CREATE | NLM_F_EXCL,
             };
             let managed = NeighbourAttribute::ExtFlags(NeighbourExtFlags::Managed);
-            let request = use_request(index, address, PROTOCOL, Some(managed));
+            let request = ntf_use_request(index, address, PROTOCOL, Some(managed));
             // The entry may have appeared or expired since the lookup.
             ignore_errnos(&[Errno::EXIST, Errno::NOENT], self.change(context, request, flags))?;
         }
@@ -100,7 +100,7 @@ impl Netlink {
         let context = Context { operation: "release neighbour", device: &name };
         let request = match self.neighbor(index, address)? {
             Some(Neighbor { keeper: Maintainer::Ours, answer: Resolution::At(_) }) => {
-                use_request(index, address, RouteProtocol::Kernel, None)
+                ntf_use_request(index, address, RouteProtocol::Kernel, None)
             }
             Some(Neighbor { keeper: Maintainer::Ours, .. }) => {
                 RouteNetlinkMessage::DelNeighbour(entry_message(index, address))
@@ -181,7 +181,7 @@ fn entry_message(index: u32, address: IpAddr) -> NeighbourMessage {
 
 /// A request that changes an entry's protocol and flags, and leaves its state to the kernel
 /// (`NTF_USE`).
-fn use_request(
+fn ntf_use_request(
     index: u32,
     address: IpAddr,
     protocol: RouteProtocol,

@@ -6,7 +6,7 @@ use std::ffi::CStr;
 use rustix::io::Errno;
 use rustix::net::netlink;
 
-use super::raw::{Attributes, Raw, attribute};
+use super::raw::{Attributes, RawMessage, attribute};
 use super::{Context, Error, Netlink};
 
 /// The generic netlink controller, which resolves family names.
@@ -41,9 +41,11 @@ pub fn zero_copy(index: u32) -> Result<Option<bool>, Error> {
     let context = Context { operation: "query the XDP features of device", device: &name };
     let mut query = |family, command, attributes, kind| {
         // The header is `struct genlmsghdr`: command, version, two reserved bytes.
-        let request = Raw { kind: family, header: [command, 1, 0, 0], attributes };
+        let request = RawMessage { kind: family, header: [command, 1, 0, 0], attributes };
         let response = netlink.query(context, request)?;
-        Ok::<_, Error>(response.and_then(|response| Attributes(&response.attributes).native(kind)))
+        Ok::<_, Error>(
+            response.and_then(|response| Attributes(&response.attributes).host_order_number(kind)),
+        )
     };
     let name = attribute(CTRL_ATTR_FAMILY_NAME, FAMILY_NAME.to_bytes_with_nul());
     let family = match query(GENL_ID_CTRL, CTRL_CMD_GETFAMILY, name, CTRL_ATTR_FAMILY_ID) {
@@ -86,17 +88,17 @@ mod tests {
             (4, vec![0; 3]),
         ];
         let attributes = attributes.map(|(kind, value)| attribute(kind, &value)).concat();
-        let message = Raw { kind: 257, header: [67, 1, 0, 0], attributes };
+        let message = RawMessage { kind: 257, header: [67, 1, 0, 0], attributes };
         let mut bytes = vec![0xff; message.buffer_len()];
         message.serialize(&mut bytes);
         let mut header = NetlinkHeader::default();
         header.message_type = 257;
-        let decoded = Raw::deserialize(&header, &bytes).unwrap();
+        let decoded = RawMessage::deserialize(&header, &bytes).unwrap();
         assert_eq!(decoded, message);
         let decoded = Attributes(&decoded.attributes);
-        assert_eq!(decoded.native(1), Some(67 + 256));
-        assert_eq!(decoded.native(2), Some(67 + (1 << 24)));
-        assert_eq!(decoded.native(3), Some(8 + (1 << 56)));
-        assert_eq!((decoded.native(4), decoded.native(5)), (None, None));
+        assert_eq!(decoded.host_order_number(1), Some(67 + 256));
+        assert_eq!(decoded.host_order_number(2), Some(67 + (1 << 24)));
+        assert_eq!(decoded.host_order_number(3), Some(8 + (1 << 56)));
+        assert_eq!((decoded.host_order_number(4), decoded.host_order_number(5)), (None, None));
     }
 }

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use rustix::net::netlink::NETFILTER;
 
 pub use super::raw::Attributes;
-use super::raw::Raw;
+use super::raw::RawMessage;
 pub(super) use super::raw::attribute;
 use super::{Error, Netlink};
 
@@ -21,7 +21,7 @@ const IPV6: u8 = 10;
 
 /// A netfilter message. Its type has the subsystem in the upper byte and the operation in the
 /// lower. Its header is `struct nfgenmsg`: family, version, resource.
-pub(super) type Message = Raw<4>;
+pub(super) type Message = RawMessage<4>;
 
 impl Message {
     pub(super) const fn new(kind: u16, family: u8, attributes: Vec<u8>) -> Self {

@@ -2,14 +2,14 @@
 
 use rustix::io::Errno;
 
-use super::raw::{Attributes, Raw, attribute};
+use super::raw::{Attributes, RawMessage, attribute};
 use super::route::{NextHop, NextHopState};
 use super::{Context, Error, Netlink};
 
 const RTM_GETNEXTHOP: u16 = 106;
 
 /// A next hop or a group. Its header is `struct nhmsg`: family, scope, protocol, a reserved byte, flags.
-type Object = Raw<8>;
+type NextHopMessage = RawMessage<8>;
 
 const NHA_ID: u16 = 1;
 const NHA_GROUP: u16 = 2;
@@ -39,23 +39,25 @@ impl Netlink {
         Ok(hops)
     }
 
-    fn next_hop(&mut self, id: u32) -> Result<Option<Object>, Error> {
+    fn next_hop(&mut self, id: u32) -> Result<Option<NextHopMessage>, Error> {
         let name = id.to_string();
         let context = Context { operation: "look up next hop", device: &name };
         let attributes = attribute(NHA_ID, &id.to_ne_bytes());
-        match self.query(context, Object { kind: RTM_GETNEXTHOP, header: [0; 8], attributes }) {
+        match self
+            .query(context, NextHopMessage { kind: RTM_GETNEXTHOP, header: [0; 8], attributes })
+        {
             Err(error) if error.is(Errno::NOENT) => Ok(None),
             result => result,
         }
     }
 }
 
-/// `None` for a group or a blackhole.
-fn hop(object: &Object, weight: u16) -> Option<NextHop> {
+/// Parses a single next hop; `None` for a next-hop group or a blackhole.
+fn hop(object: &NextHopMessage, weight: u16) -> Option<NextHop> {
     let ([.., a, b, c, d], attributes) = (object.header, Attributes(&object.attributes));
     let is_down = u32::from_ne_bytes([a, b, c, d]) & DOWN_FLAGS != 0;
     Some(NextHop {
-        device: attributes.native(NHA_OIF)?.try_into().ok()?,
+        device: attributes.host_order_number(NHA_OIF)?.try_into().ok()?,
         gateway: attributes.address(NHA_GATEWAY),
         weight,
         standing: NextHopState::of(is_down, attributes.bytes(NHA_ENCAP_TYPE).is_some()),
@@ -113,7 +115,7 @@ mod tests {
         ) {
             let length = u32::try_from(content.len() + 16).unwrap();
             let head = [&length.to_ne_bytes()[..], &RTM_NEWNEXTHOP.to_ne_bytes(), &[0; 10]].concat();
-            let response = NetlinkMessage::<Object>::deserialize(&[head, content].concat());
+            let response = NetlinkMessage::<NextHopMessage>::deserialize(&[head, content].concat());
             let is_decoded = response.is_ok();
             prop_assert!(!is_decoded || length >= 24);
             if let Ok(NetlinkPayload::InnerMessage(object)) = response.map(|response| response.payload) {

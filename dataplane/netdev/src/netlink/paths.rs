@@ -115,7 +115,6 @@ impl Changes {
     }
 }
 
-/// A route's destination prefix, if it has one.
 pub(super) fn prefix(route: &RouteMessage) -> Option<Prefix> {
     let length = route.header.destination_prefix_length;
     let destination = route.attributes.iter().find_map(|attribute| match attribute {

@@ -24,13 +24,13 @@ const LAST_PRIORITY: u32 = 0xc100;
 
 /// The tc filters of a `clsact` qdisc at one priority.
 #[derive(Clone, Copy)]
-struct Filters {
+struct FilterLocation {
     index: u32,
     hook: u16,
     priority: u32,
 }
 
-impl Filters {
+impl FilterLocation {
     fn message(self, handle: u32, attributes: Vec<TcAttribute>) -> TcMessage {
         const ETH_P_ALL: u16 = 3;
         let mut message = TcMessage::default();
@@ -89,7 +89,12 @@ impl Netlink {
         name: &str,
     ) -> Result<(), Error> {
         let hook = if is_ingress { TcHandle::MIN_INGRESS } else { TcHandle::MIN_EGRESS };
-        self.set_filter(Filters { index, hook, priority: LAST_PRIORITY }, handle, program, name)
+        self.set_filter(
+            FilterLocation { index, hook, priority: LAST_PRIORITY },
+            handle,
+            program,
+            name,
+        )
     }
 
     /// Like [`Netlink::set_last_classifier`], ahead of all other ingress filters.
@@ -103,7 +108,8 @@ impl Netlink {
         program: BorrowedFd<'_>,
         name: &str,
     ) -> Result<(), Error> {
-        let filters = Filters { index, hook: TcHandle::MIN_INGRESS, priority: FIRST_PRIORITY };
+        let filters =
+            FilterLocation { index, hook: TcHandle::MIN_INGRESS, priority: FIRST_PRIORITY };
         self.set_filter(filters, handle, program, name)
     }
 
@@ -125,9 +131,11 @@ impl Netlink {
     fn remove_filters(&mut self, index: u32, handle: u32, priorities: &[u32]) -> Result<(), Error> {
         let label = format!("device {index}");
         let context = Context { operation: "remove a tc program from", device: &label };
-        let ingress = Filters { index, hook: TcHandle::MIN_INGRESS, priority: FIRST_PRIORITY };
-        let egress = Filters { index, hook: TcHandle::MIN_EGRESS, priority: LAST_PRIORITY };
-        let hooks = [ingress, Filters { priority: LAST_PRIORITY, ..ingress }, egress].into_iter();
+        let ingress =
+            FilterLocation { index, hook: TcHandle::MIN_INGRESS, priority: FIRST_PRIORITY };
+        let egress = FilterLocation { index, hook: TcHandle::MIN_EGRESS, priority: LAST_PRIORITY };
+        let hooks =
+            [ingress, FilterLocation { priority: LAST_PRIORITY, ..ingress }, egress].into_iter();
         for filters in hooks.filter(|filters| priorities.contains(&filters.priority)) {
             let filter = filters.message(handle, vec![TcAttribute::Kind("bpf".to_owned())]);
             let result = self.change(context, RouteNetlinkMessage::DelTrafficFilter(filter), 0);
@@ -135,7 +143,7 @@ impl Netlink {
             ignore_errnos(&[Errno::INVAL, Errno::NOENT], result)?;
         }
         for hook in [TcHandle::MIN_INGRESS, TcHandle::MIN_EGRESS] {
-            let mut request = Filters { hook, ..ingress }.message(0, Vec::new());
+            let mut request = FilterLocation { hook, ..ingress }.message(0, Vec::new());
             request.header.info = 0;
             if !self.dump(context, &RouteNetlinkMessage::GetTrafficFilter(request))?.is_empty() {
                 return Ok(());
@@ -148,7 +156,7 @@ impl Netlink {
 
     fn set_filter(
         &mut self,
-        filters: Filters,
+        filters: FilterLocation,
         handle: u32,
         program: BorrowedFd<'_>,
         name: &str,

@@ -9,13 +9,13 @@ const TYPE_MASK: u16 = 0x3fff;
 
 /// A message's type, the `N` bytes of its protocol's header, and its encoded [`Attributes`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Raw<const N: usize> {
+pub(super) struct RawMessage<const N: usize> {
     pub kind: u16,
     pub header: [u8; N],
     pub attributes: Vec<u8>,
 }
 
-impl<const N: usize> NetlinkSerializable for Raw<N> {
+impl<const N: usize> NetlinkSerializable for RawMessage<N> {
     fn message_type(&self) -> u16 {
         self.kind
     }
@@ -30,7 +30,7 @@ impl<const N: usize> NetlinkSerializable for Raw<N> {
     }
 }
 
-impl<const N: usize> NetlinkDeserializable for Raw<N> {
+impl<const N: usize> NetlinkDeserializable for RawMessage<N> {
     type Error = DecodeError;
 
     fn deserialize(netlink: &NetlinkHeader, payload: &[u8]) -> Result<Self, DecodeError> {
@@ -55,7 +55,7 @@ impl<'a> Attributes<'a> {
     }
 
     /// A number of 16, 32 or 64 bits in the host's byte order.
-    pub(super) fn native(self, kind: u16) -> Option<u64> {
+    pub(super) fn host_order_number(self, kind: u16) -> Option<u64> {
         match self.bytes(kind)? {
             &[a, b] => Some(u16::from_ne_bytes([a, b]).into()),
             &[a, b, c, d] => Some(u32::from_ne_bytes([a, b, c, d]).into()),

@@ -123,9 +123,9 @@ impl Netlink {
     /// The destination prefixes of all routes, except in the tables of
     /// [`Netlink::set_source_routes`].
     pub fn destinations(&mut self) -> Result<BTreeSet<Prefix>, Error> {
-        let is_by_source = |attribute: &RouteAttribute| matches!(attribute, RouteAttribute::Table(table) if table & !0xffff == TABLE_BASE);
+        let is_source_routing_table = |attribute: &RouteAttribute| matches!(attribute, RouteAttribute::Table(table) if table & !0xffff == TABLE_BASE);
         let routes = self.dump_routes(AddressFamily::Unspec)?;
-        let routes = routes.filter(|route| !route.attributes.iter().any(is_by_source));
+        let routes = routes.filter(|route| !route.attributes.iter().any(is_source_routing_table));
         Ok(routes.filter_map(|route| paths::prefix(&route)).collect())
     }
 
@@ -178,7 +178,6 @@ impl Netlink {
     }
 }
 
-/// Whether a policy rule is not one of the default rules.
 fn is_custom_rule(message: &RouteNetlinkMessage) -> bool {
     let RouteNetlinkMessage::NewRule(rule) = message else { return false };
     let (mut priority, mut table) = (0, u32::from(rule.header.table));
@@ -269,7 +268,7 @@ fn parse(message: RouteMessage) -> Result<Route, NoRoute> {
 /// Parses a next hop from route attributes; `None` if neither they nor `device` give an egress device.
 fn hop(
     device: Option<u32>,
-    extra_weight: u8,
+    weight_minus_one: u8,
     flags: RouteNextHopFlags,
     attributes: &[RouteAttribute],
 ) -> Option<NextHop> {
@@ -286,7 +285,7 @@ fn hop(
     }
     let is_down = flags.intersects(RouteNextHopFlags::Dead | RouteNextHopFlags::Linkdown);
     let standing = NextHopState::of(is_down, is_encapsulated);
-    Some(NextHop { device: device?, gateway, weight: u16::from(extra_weight) + 1, standing })
+    Some(NextHop { device: device?, gateway, weight: u16::from(weight_minus_one) + 1, standing })
 }
 
 pub(super) fn address(attribute: &RouteAddress) -> Option<IpAddr> {

@@ -87,7 +87,11 @@ impl Netlink {
         ignore_errnos(&[Errno::OPNOTSUPP], self.remove_rules(index, |_| true))
     }
 
-    fn remove_rules(&mut self, index: u32, is_old: impl Fn(IpAddr) -> bool) -> Result<(), Error> {
+    fn remove_rules(
+        &mut self,
+        index: u32,
+        should_remove: impl Fn(IpAddr) -> bool,
+    ) -> Result<(), Error> {
         let table = TABLE_BASE + index;
         let request = RouteNetlinkMessage::GetRule(RuleMessage::default());
         let name = format!("device {index}");
@@ -101,7 +105,7 @@ impl Netlink {
                 RuleAttribute::Source(source) => Some(*source),
                 _ => None,
             });
-            let Some(source) = source.filter(|source| is_old(*source)) else { continue };
+            let Some(source) = source.filter(|source| should_remove(*source)) else { continue };
             for rule in rules(source, table) {
                 let request = RouteNetlinkMessage::DelRule(rule);
                 self.remove_if_present("remove a rule for", index, request, &[Errno::NOENT])?;

@@ -44,7 +44,7 @@ impl Netlink {
     /// # Errors
     /// `ENODEV` if there is no such device.
     pub fn xdp(&mut self, index: u32) -> Result<Option<AttachedProgram>, Error> {
-        self.describe(index, None).map(attached)
+        self.query_link_message(index, None).map(attached)
     }
 }
 

@@ -50,7 +50,7 @@ impl Program {
                     self.attach_new(mode)?
                 }
             }
-            (Some(current), _) => return Err(self.device.occupied(current)),
+            (Some(current), _) => return Err(self.device.occupied_error(current)),
             (None, _) => {
                 // The device has no program, so any BPF link that is still pinned is stale.
                 self.pins.unpin(LINK)?;
@@ -59,7 +59,7 @@ impl Program {
         };
         // The kernel keeps an attached program alive without a descriptor. Pinned maps that the program does not use are removed.
         self.loaded_program = None;
-        self.pins.keep(&self.maps)?;
+        self.pins.unpin_maps_except(&self.maps)?;
         Ok(attached)
     }
 
@@ -99,7 +99,7 @@ impl Program {
     fn adopt(&mut self, running: AttachedProgram, link: FdLink) -> Result<Adoption, Error> {
         let refused = self.device.refused("replace the XDP program");
         let replace = || -> Result<Adoption, Cause> {
-            if self.is_same_as(running.program)? {
+            if self.has_same_code_and_maps(running.program)? {
                 return Ok(Adoption::Kept);
             }
             self.xdp()?.attach_to_link(XdpLink::try_from(link)?)?;
@@ -109,7 +109,7 @@ impl Program {
     }
 
     /// Whether a running program has the same instructions and maps as the loaded one.
-    fn is_same_as(&mut self, program: u32) -> Result<bool, Cause> {
+    fn has_same_code_and_maps(&mut self, program: u32) -> Result<bool, Cause> {
         let new_info = self.xdp()?.info()?;
         let Some(old_info) = program_info(program) else { return Ok(false) };
         Ok(new_info.tag() == old_info.tag() && new_info.map_ids()? == old_info.map_ids()?)
@@ -117,19 +117,19 @@ impl Program {
 
     fn attach_new(&mut self, requested: Option<Mode>) -> Result<Attached, Error> {
         let mut mode = requested.unwrap_or(Mode::Driver);
-        let mut result = self.attach_in(mode);
+        let mut result = self.attach_in_mode(mode);
         if requested.is_none() && result.is_err() {
-            (mode, result) = (Mode::Skb, self.attach_in(Mode::Skb));
+            (mode, result) = (Mode::Skb, self.attach_in_mode(Mode::Skb));
         }
         let Err(cause) = result else { return Ok(Attached { mode, adoption: Adoption::New }) };
         // Another process may have attached a program first.
         match self.device.attached_program()? {
-            Some(current) => Err(self.device.occupied(current)),
+            Some(current) => Err(self.device.occupied_error(current)),
             None => Err(Error::Attach { device: self.device.name.clone(), mode, cause }),
         }
     }
 
-    fn attach_in(&mut self, mode: Mode) -> Result<(), Cause> {
+    fn attach_in_mode(&mut self, mode: Mode) -> Result<(), Cause> {
         let (index, path) = (self.device.index, self.pins.file(LINK));
         let mode = match mode {
             Mode::Driver => XdpMode::Driver,

@@ -60,7 +60,7 @@ impl Device {
         }
     }
 
-    pub(super) fn occupied(&self, current: AttachedProgram) -> Error {
+    pub(super) fn occupied_error(&self, current: AttachedProgram) -> Error {
         let info = program_info(current.program);
         let name = info.as_ref().and_then(ProgramInfo::name_as_str).unwrap_or_default().to_owned();
         Error::Occupied { device: self.name.clone(), program: current.program, name }

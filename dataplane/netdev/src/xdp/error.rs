@@ -13,6 +13,7 @@ use crate::{netlink, netns};
 
 /// An error of a device's XDP program.
 #[derive(Debug, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Error {
     /// The device has a foreign XDP program, or one of another heddle instance.
     #[error(
@@ -20,84 +21,36 @@ pub enum Error {
          heddle can't share a device with another program (`bpftool net` shows it)"
     )]
     Occupied {
-        /// The device's name.
         device: String,
-        /// The program ID.
         program: u32,
         /// The program's name; empty if it has been unloaded since.
         name: String,
     },
-    /// Another process holds the pins of the device.
     #[error("another heddle runs on {device}: it holds {}", path.display())]
-    InUse {
-        /// The device's name.
-        device: String,
-        /// The directory of pins.
-        path: PathBuf,
-    },
-    /// The program could not be attached in any mode.
+    InUse { device: String, path: PathBuf },
     #[error("cannot attach to {device} in {mode} mode: {cause}")]
     Attach {
-        /// The device's name.
         device: String,
         /// The last mode that was tried.
         mode: Mode,
-        /// The kernel's error.
         cause: Cause,
     },
-    /// A step with the program, its link or its maps was refused.
     #[error("cannot {operation} of {device}: {cause}")]
-    Refused {
-        /// The operation that failed.
-        operation: &'static str,
-        /// The device's name.
-        device: String,
-        /// The kernel's error.
-        cause: Cause,
-    },
-    /// The device's rules are invalid.
+    Refused { operation: &'static str, device: String, cause: Cause },
     #[error("cannot set the XDP rules of {device}: {source}")]
-    Rules {
-        /// The device's name.
-        device: String,
-        /// The reason.
-        source: BadRules,
-    },
-    /// Rules were set on the program that redirects all frames.
+    Rules { device: String, source: BadRules },
     #[error("the XDP program of {device} redirects all frames and does not support rules")]
-    TakesEverything {
-        /// The device's name.
-        device: String,
-    },
-    /// The program is still attached after the detach timeout.
+    TakesEverything { device: String },
     #[error("the XDP program of {device} was removed, but is still attached")]
-    StillAttached {
-        /// The device's name.
-        device: String,
-    },
-    /// The device is in another namespace than the calling thread.
+    StillAttached { device: String },
     #[error("{device} is not in the calling thread's network namespace")]
-    OtherNamespace {
-        /// The device's name.
-        device: String,
-    },
-    /// The namespace has no device with this index.
+    OtherNamespace { device: String },
     #[error("there is no device with index {0} in this network namespace")]
     NoDevice(u32),
-    /// The directory of pins can't be used.
     #[error("cannot {operation} {}: {source}", path.display())]
-    Pins {
-        /// The operation that failed.
-        operation: &'static str,
-        /// The file or directory.
-        path: PathBuf,
-        /// The kernel's error.
-        source: io::Error,
-    },
-    /// A netlink request failed.
+    Pins { operation: &'static str, path: PathBuf, source: io::Error },
     #[error(transparent)]
     Netlink(#[from] netlink::Error),
-    /// The calling thread's namespace could not be identified.
     #[error(transparent)]
     Namespace(#[from] netns::Error),
 }

@@ -40,15 +40,16 @@ pub use super::netlink::xdp::Mode;
 pub use crate::released::xdp::*;
 
 use self::device::Device;
-use self::rule::Compiled;
-use self::tables::{Tables, take_map};
+use self::rule::CompiledRules;
+use self::tables::{RuleMaps, take_map};
 use crate::bpf::{self, Object};
 
 /// An object file, and the name of its program.
-type Source = (&'static [u8], &'static str);
+type EmbeddedProgram = (&'static [u8], &'static str);
 
-static REDIRECT_ALL: Source = (include_bytes_aligned!("../../../xdp/everything.o"), "heddle_all");
-static RULES: Source = (include_bytes_aligned!("../../../xdp/rules.o"), "heddle_rules");
+static REDIRECT_ALL: EmbeddedProgram =
+    (include_bytes_aligned!("../../../xdp/everything.o"), "heddle_all");
+static RULES: EmbeddedProgram = (include_bytes_aligned!("../../../xdp/rules.o"), "heddle_rules");
 
 /// A program's frame counters since it was first attached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -77,7 +78,7 @@ pub struct Program {
     loaded_program: Option<Xdp>,
     sockets: XskMap<MapData>,
     counters: PerCpuArray<MapData, [u64; 6]>,
-    tables: Option<Tables>,
+    tables: Option<RuleMaps>,
     rules: BTreeSet<Rule>,
 }
 
@@ -106,7 +107,7 @@ impl Program {
         Ok(())
     }
 
-    fn load_object((bytes, name): Source, pins: &Pins, index: u32) -> Result<Self, Error> {
+    fn load_object((bytes, name): EmbeddedProgram, pins: &Pins, index: u32) -> Result<Self, Error> {
         let device = Device::look_up(index)?;
         let (pins, refused) = (pins.hold(&device)?, device.refused("load the XDP program"));
         let load = || -> Result<_, Cause> {
@@ -121,7 +122,7 @@ impl Program {
                 loaded_program: Some(loaded_program),
                 sockets: take_map(&mut object, "sockets")?,
                 counters: take_map(&mut object, "counters")?,
-                tables: (name == RULES.1).then(|| Tables::take(&mut object)).transpose()?,
+                tables: (name == RULES.1).then(|| RuleMaps::take(&mut object)).transpose()?,
                 rules: BTreeSet::new(),
                 device,
                 pins,
@@ -157,8 +158,11 @@ impl Program {
         self.compile(rules).map(drop)
     }
 
-    fn compile<'a>(&self, rules: impl IntoIterator<Item = &'a Rule>) -> Result<Compiled, Error> {
-        Compiled::new(rules)
+    fn compile<'a>(
+        &self,
+        rules: impl IntoIterator<Item = &'a Rule>,
+    ) -> Result<CompiledRules, Error> {
+        CompiledRules::new(rules)
             .map_err(|source| Error::Rules { device: self.device.name.clone(), source })
     }
 

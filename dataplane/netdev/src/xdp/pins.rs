@@ -199,7 +199,6 @@ impl LockedDir {
         self.path.join(name)
     }
 
-    /// Removes a pin, if it is there.
     pub(super) fn unpin(&self, name: &str) -> Result<(), Error> {
         let file = self.file(name);
         match fs::remove_file(&file) {
@@ -208,8 +207,7 @@ impl LockedDir {
         }
     }
 
-    /// Removes the pins of all maps but those that are named.
-    pub(super) fn keep(&self, maps: &[String]) -> Result<(), Error> {
+    pub(super) fn unpin_maps_except(&self, maps: &[String]) -> Result<(), Error> {
         for entry in fs::read_dir(&self.path).map_err(os_error("list", &self.path))? {
             let name = entry.map_err(os_error("list", &self.path))?.file_name();
             if name != LINK && !maps.iter().any(|map| name == **map) {

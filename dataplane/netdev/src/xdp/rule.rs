@@ -123,28 +123,20 @@ impl SpiPrefix {
 
 /// Why a set of rules is invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum BadRules {
     /// A MAC rule has a multicast address, whose frames must also reach the host.
     #[error("{0} is a multicast address, not a unicast MAC address")]
     GroupStation(MacAddr),
-    /// One address has two SPI prefixes.
     #[error("{0} has two ESP SPI prefixes; only one is allowed")]
     TwoPrefixes(IpAddr),
-    /// The rules exceed a map's capacity.
     #[error("the XDP rules need {count} {what}; the maximum is {most}")]
-    TooMany {
-        /// The kind of entry.
-        what: &'static str,
-        /// The number needed.
-        count: usize,
-        /// The maximum.
-        most: usize,
-    },
+    TooMany { what: &'static str, count: usize, most: usize },
 }
 
 /// Rules as the program reads them: per map, the keys and values of `dataplane/xdp/rules.c`.
 #[derive(Clone, PartialEq, Eq, Default)]
-pub(super) struct Compiled {
+pub(super) struct CompiledRules {
     pub(super) kinds: u32,
     pub(super) macs: BTreeMap<[u8; 8], [u8; 4]>,
     pub(super) addresses: BTreeMap<[u8; 16], [u8; 12]>,
@@ -197,7 +189,7 @@ struct PortBlock {
 
 const BLOCK_PORTS: u16 = 2048;
 
-impl Compiled {
+impl CompiledRules {
     pub(super) fn new<'a>(rules: impl IntoIterator<Item = &'a Rule>) -> Result<Self, BadRules> {
         let mut compiled = Self::default();
         let mut locals = BTreeMap::<_, LocalAddress>::new();
@@ -320,7 +312,7 @@ mod tests {
     fn port_range_compiles_to_bitmap_blocks() {
         let ports = PortRange::new(2047, 4096).unwrap();
         let rule = Rule::Ports { address: LOCAL_ADDRESS, transport: Transport::Udp, ports };
-        let compiled = Compiled::new([&rule]).unwrap();
+        let compiled = CompiledRules::new([&rule]).unwrap();
         assert_eq!(compiled.kinds, KIND_ADDRESSES);
         let blocks: Vec<_> = compiled.ports.iter().collect();
         assert_eq!(blocks.len(), 3);
@@ -339,7 +331,7 @@ mod tests {
             Rule::Esp { address: LOCAL_ADDRESS, spis },
             Rule::Esp { address: LOCAL_ADDRESS, spis },
         ];
-        let compiled = Compiled::new(&rules).unwrap();
+        let compiled = CompiledRules::new(&rules).unwrap();
         let local = compiled.addresses.values().next().unwrap();
         assert_eq!(compiled.addresses.len(), 1);
         assert_eq!(local, &[5, 0, 0, 0, 0xf0, 0, 0, 0, 0xd0, 0, 0, 0]);
@@ -349,15 +341,15 @@ mod tests {
 
     #[test]
     fn invalid_and_excess_rules_are_rejected() {
-        let multicast_error = Compiled::new([&Rule::Station(MacAddr::BROADCAST)]).err();
+        let multicast_error = CompiledRules::new([&Rule::Station(MacAddr::BROADCAST)]).err();
         assert_eq!(multicast_error, Some(BadRules::GroupStation(MacAddr::BROADCAST)));
         let esp =
             |value| Rule::Esp { address: LOCAL_ADDRESS, spis: SpiPrefix::new(value, 4).unwrap() };
-        let conflict = Compiled::new([&esp(0xd000_0000), &esp(0xe000_0000)]).err();
+        let conflict = CompiledRules::new([&esp(0xd000_0000), &esp(0xe000_0000)]).err();
         assert_eq!(conflict, Some(BadRules::TwoPrefixes(LOCAL_ADDRESS)));
         let mac_rules: Vec<_> = (0..4097).map(|n| Rule::Station(MacAddr::from_u64(n))).collect();
-        let error = Compiled::new(&mac_rules).err().unwrap();
+        let error = CompiledRules::new(&mac_rules).err().unwrap();
         assert_eq!(error, BadRules::TooMany { what: "stations", count: 4097, most: 4096 });
-        assert!(Compiled::new(&mac_rules[1..]).is_ok());
+        assert!(CompiledRules::new(&mac_rules[1..]).is_ok());
     }
 }

@@ -5,34 +5,33 @@ use std::collections::BTreeMap;
 use aya::maps::{Array, HashMap, Map, MapData, MapError};
 
 use super::Cause;
-use super::rule::Compiled;
+use super::rule::CompiledRules;
 use crate::bpf::Object;
 
-/// The maps that hold the rules.
-pub(super) struct Tables {
+pub(super) struct RuleMaps {
     kinds: Array<MapData, u32>,
-    macs: Table<8, 4>,
-    addresses: Table<16, 12>,
-    tunnels: Table<24, 4>,
-    ports: Table<20, 256>,
+    macs: CachedHashMap<8, 4>,
+    addresses: CachedHashMap<16, 12>,
+    tunnels: CachedHashMap<24, 4>,
+    ports: CachedHashMap<20, 256>,
 }
 
-impl Tables {
+impl RuleMaps {
     /// Takes the maps of a loaded object, including an earlier process's entries.
     pub(super) fn take(object: &mut Object) -> Result<Self, Cause> {
         Ok(Self {
             kinds: take_map(object, "kinds")?,
-            macs: Table::take(object, "stations")?,
-            addresses: Table::take(object, "addresses")?,
-            tunnels: Table::take(object, "tunnels")?,
-            ports: Table::take(object, "ports")?,
+            macs: CachedHashMap::take(object, "stations")?,
+            addresses: CachedHashMap::take(object, "addresses")?,
+            tunnels: CachedHashMap::take(object, "tunnels")?,
+            ports: CachedHashMap::take(object, "ports")?,
         })
     }
 
     /// Makes the maps equal to `desired`. New entries are added before old ones are removed, so
     /// frames that match both rule sets are always redirected; the maps have twice the capacity for
     /// that. Addresses are added last and removed first, since the other lookups depend on them.
-    pub(super) fn set(&mut self, desired: &Compiled) -> Result<(), Cause> {
+    pub(super) fn set(&mut self, desired: &CompiledRules) -> Result<(), Cause> {
         self.macs.add(&desired.macs)?;
         self.tunnels.add(&desired.tunnels)?;
         self.ports.add(&desired.ports)?;
@@ -46,12 +45,12 @@ impl Tables {
 }
 
 /// A BPF hash map and a copy of its entries.
-struct Table<const K: usize, const V: usize> {
+struct CachedHashMap<const K: usize, const V: usize> {
     map: HashMap<MapData, [u8; K], [u8; V]>,
     entries: BTreeMap<[u8; K], [u8; V]>,
 }
 
-impl<const K: usize, const V: usize> Table<K, V> {
+impl<const K: usize, const V: usize> CachedHashMap<K, V> {
     fn take(object: &mut Object, name: &str) -> Result<Self, Cause> {
         let map: HashMap<MapData, _, _> = take_map(object, name)?;
         let entries = map.iter().collect::<Result<_, MapError>>()?;

@@ -15,7 +15,7 @@ pub(super) struct RoundKeys {
 }
 
 impl RoundKeys {
-    pub(super) const NONE: Self = Self { keys: [super::ZERO; _], rounds: 0 };
+    pub(super) const ZEROED: Self = Self { keys: [super::ZERO; _], rounds: 0 };
 
     /// Key expansion (FIPS 197, 5.2) on little-endian words. It works in place, so that no copy of
     /// the key remains.

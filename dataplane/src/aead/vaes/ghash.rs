@@ -16,19 +16,19 @@ use zeroize::Zeroize;
 
 /// Precomputed powers of the hash key: 16 for a group of blocks, and two more for the running hash and the length block.
 /// Enough powers for one reduction per packet would save 5 % of a long packet's time, but take 2.5 KiB more per key.
-pub(super) struct Powers {
+pub(super) struct HashKeyPowers {
     /// In descending order.
-    powers: [__m128i; Self::FIRST + 1],
+    powers: [__m128i; Self::H1_INDEX + 1],
     /// For Karatsuba multiplication: the XOR of each power's halves, in both halves.
-    sums: [__m128i; Self::FIRST + 1],
+    sums: [__m128i; Self::H1_INDEX + 1],
 }
 
-impl Powers {
+impl HashKeyPowers {
     /// The index of H^1; H^2 precedes it.
-    pub(super) const FIRST: usize = 17;
+    pub(super) const H1_INDEX: usize = 17;
 
-    pub(super) const NONE: Self =
-        Self { powers: [ZERO; Self::FIRST + 1], sums: [ZERO; Self::FIRST + 1] };
+    pub(super) const ZEROED: Self =
+        Self { powers: [ZERO; Self::H1_INDEX + 1], sums: [ZERO; Self::H1_INDEX + 1] };
 
     /// Computes the powers of a byte-reversed hash key.
     #[target_feature(enable = "vaes,vpclmulqdq")]
@@ -41,11 +41,11 @@ impl Powers {
 
     #[inline]
     pub(super) fn first(&self) -> __m128i {
-        self.powers[Self::FIRST]
+        self.powers[Self::H1_INDEX]
     }
 }
 
-impl Drop for Powers {
+impl Drop for HashKeyPowers {
     fn drop(&mut self) {
         self.powers.zeroize();
         self.sums.zeroize();
@@ -66,7 +66,7 @@ impl Sum {
     /// Adds the products of two blocks with the powers at `indices`.
     #[inline]
     #[target_feature(enable = "vaes,vpclmulqdq")]
-    pub(super) fn add(&mut self, blocks: __m256i, table: &Powers, indices: [usize; 2]) {
+    pub(super) fn add(&mut self, blocks: __m256i, table: &HashKeyPowers, indices: [usize; 2]) {
         let pair = |table: &[__m128i]| _mm256_set_m128i(table[indices[1]], table[indices[0]]);
         let (powers, sums) = (pair(&table.powers), pair(&table.sums));
         let halves = _mm256_xor_si256(blocks, _mm256_shuffle_epi32::<SWAP_HALVES>(blocks));

@@ -8,7 +8,7 @@ use super::socket::Frames;
 /// `PACKET_IGNORE_OUTGOING`, but fanout groups on older kernels ignore that.
 pub(super) const fn for_frames(frames: Frames) -> [sock_filter; 7] {
     // Whether unicast frames are rejected.
-    let skip = matches!(frames, Frames::Groups) as u8;
+    let skips_unicast = matches!(frames, Frames::Groups) as u8;
     let rejected_type = match frames {
         Frames::ForOthers => libc::PACKET_HOST,
         Frames::All | Frames::Groups | Frames::Nothing => libc::PACKET_OUTGOING,
@@ -19,7 +19,7 @@ pub(super) const fn for_frames(frames: Frames) -> [sock_filter; 7] {
         sock_filter { code: JUMP_IF_EQUAL, jt: 4, jf: 0, k: libc::PACKET_OUTGOING as u32 },
         sock_filter { code: JUMP_IF_EQUAL, jt: 3, jf: 0, k: rejected_type as u32 },
         instruction(LOAD_BYTE, 0, 0),
-        sock_filter { code: JUMP_IF_SET, jt: 0, jf: skip, k: GROUP_BIT },
+        sock_filter { code: JUMP_IF_SET, jt: 0, jf: skips_unicast, k: GROUP_BIT },
         instruction(RETURN, 0, snap_len),
         instruction(RETURN, 0, SNAP_NONE),
     ]

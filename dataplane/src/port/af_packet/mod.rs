@@ -40,7 +40,7 @@ pub struct Queue {
     socket: Socket,
     buffers: ReceiveBuffers,
     /// Frames received since the kernel's drop counter was last read.
-    since_drop_poll: usize,
+    received_since_drop_check: usize,
     link: LinkState,
     capabilities: Capabilities,
 }
@@ -59,7 +59,14 @@ impl Queue {
     /// A port on one socket from [`socket::open`].
     pub fn new(port: PortId, socket: Socket) -> Self {
         let (buffers, capabilities) = (ReceiveBuffers::new(), uso::capabilities());
-        Self { port, socket, buffers, since_drop_poll: 0, link: LinkState::Up, capabilities }
+        Self {
+            port,
+            socket,
+            buffers,
+            received_since_drop_check: 0,
+            link: LinkState::Up,
+            capabilities,
+        }
     }
 
     /// Receives up to `limit` frames, and counts those that are dropped.
@@ -73,7 +80,7 @@ impl Queue {
         let Self { port, socket, buffers, .. } = self;
         let count_drop = |reason| counters.count_lost(reason, 1);
         let counts = buffers.take(socket.as_fd(), *port, limit, pool, batch, count_drop)?;
-        self.since_drop_poll += counts.frames;
+        self.received_since_drop_check += counts.frames;
         if self.link == LinkState::Down {
             self.link = LinkState::Up;
         }
@@ -84,7 +91,7 @@ impl Queue {
     fn poll_drops(&mut self, counters: &PortCounters) {
         let dropped = system::take_drops(self.socket.as_fd()).unwrap_or(0);
         counters.count_lost(drops::QUEUE_FULL, u64::from(dropped));
-        self.since_drop_poll = 0;
+        self.received_since_drop_check = 0;
     }
 
     fn status_after(&mut self, error: Errno, counters: &PortCounters) -> ReceiveStatus {
@@ -133,7 +140,7 @@ impl Port for Queue {
                 }
             }
         }
-        if self.since_drop_poll >= DROP_POLL_FRAMES {
+        if self.received_since_drop_check >= DROP_POLL_FRAMES {
             self.poll_drops(counters);
         }
         status

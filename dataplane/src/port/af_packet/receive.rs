@@ -32,7 +32,7 @@ pub(super) struct ReceiveBuffers {
     /// The buffers of the current receive call; empty between calls.
     pending: Vec<ScatterBuffer>,
     /// The number of frames to request next.
-    depth: usize,
+    request_count: usize,
     /// Packets that exceeded the caller's budget, because a BIG TCP packet was split.
     surplus: VecDeque<Packet>,
 }
@@ -48,7 +48,7 @@ pub(super) struct ReadCounts {
 impl ReceiveBuffers {
     pub(super) fn new() -> Self {
         let surplus = VecDeque::with_capacity(MESSAGES * big_tcp::MAX_PARTS);
-        Self { pending: Vec::with_capacity(MESSAGES), depth: 1, surplus }
+        Self { pending: Vec::with_capacity(MESSAGES), request_count: 1, surplus }
     }
 
     /// Appends up to `limit` packets that exceeded an earlier call's budget, and returns their
@@ -72,7 +72,7 @@ impl ReceiveBuffers {
         batch: &mut Vec<Packet>,
         mut count_drop: impl FnMut(Reason),
     ) -> Result<ReadCounts, Errno> {
-        let requested = self.depth.min(limit);
+        let requested = self.request_count.min(limit);
         self.pending.extend((0..requested).map_while(|_| ScatterBuffer::new(pool, port)));
         let mut received = [Received::default(); MESSAGES];
         let (mut packets, mut bytes) = (0, 0);
@@ -91,10 +91,11 @@ impl ReceiveBuffers {
             };
             let messages = received.iter().zip(big_buffer.chunks_mut(big_tcp::MAX_LEN));
             for (mut buffer, (received, big_buffer)) in self.pending.drain(..count).zip(messages) {
-                let Some((frame, offload)) = buffer.complete_big(received.len, big_buffer) else {
+                let Some((frame, offload)) = buffer.assemble_big_tcp(received.len, big_buffer)
+                else {
                     add(buffer
                         .into_packet(received.len, pool)
-                        .and_then(|packet| tag(packet, received, pool)));
+                        .and_then(|packet| reinsert_vlan_tag(packet, received, pool)));
                     continue;
                 };
                 buffer.free(pool);
@@ -103,7 +104,8 @@ impl ReceiveBuffers {
             Ok(count)
         });
         self.pending.drain(..).for_each(|buffer| buffer.free(pool));
-        self.depth = depth_after(requested, ReadCounts { frames: result.unwrap_or(0), bytes });
+        self.request_count =
+            next_request_count(requested, ReadCounts { frames: result.unwrap_or(0), bytes });
         result.map(|frames| ReadCounts { frames: frames.max(packets), bytes })
     }
 
@@ -150,13 +152,17 @@ fn split(
             return Err(drops::BAD_OFFLOAD);
         };
         packet.offload = offload;
-        tag(packet, received, pool)
+        reinsert_vlan_tag(packet, received, pool)
     };
     big.parts().map(copy_part).for_each(&mut add);
 }
 
 /// Reinserts the VLAN tag that the kernel stripped.
-fn tag(mut packet: Packet, received: &Received, pool: &mut Pool) -> Result<Packet, Reason> {
+fn reinsert_vlan_tag(
+    mut packet: Packet,
+    received: &Received,
+    pool: &mut Pool,
+) -> Result<Packet, Reason> {
     match received.tag.map_or(Some(()), |tag| vlan::push(&mut packet, tag)) {
         Some(()) => Ok(packet),
         None => {
@@ -167,8 +173,8 @@ fn tag(mut packet: Packet, received: &Received, pool: &mut Pool) -> Result<Packe
 }
 
 /// How many frames the next recvmmsg(2) should request: twice as many if the last call filled all buffers, otherwise fewer.
-fn depth_after(requested: usize, ReadCounts { frames, bytes }: ReadCounts) -> usize {
-    let depth = if frames == requested { 2 * frames } else { frames.max(requested / 2) };
+fn next_request_count(requested: usize, ReadCounts { frames, bytes }: ReadCounts) -> usize {
+    let request_count = if frames == requested { 2 * frames } else { frames.max(requested / 2) };
     let mean_len = bytes / frames.max(1);
-    depth.min(BATCH_BYTES / mean_len.max(1)).clamp(1, MESSAGES)
+    request_count.min(BATCH_BYTES / mean_len.max(1)).clamp(1, MESSAGES)
 }

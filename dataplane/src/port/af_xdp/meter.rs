@@ -35,13 +35,13 @@ impl Statistics {
 /// A handle to one socket's statistics, which keeps the last values after the socket is closed.
 #[derive(Debug)]
 pub struct Meter {
-    source: Mutex<Source>,
+    source: Mutex<SocketState>,
     pub(super) foreign: Counter,
     pub(super) quarantined: Counter,
 }
 
 #[derive(Debug)]
-enum Source {
+enum SocketState {
     /// The lock is held during a query, so that a reader cannot keep the socket open.
     Open(Arc<SocketPair>),
     Closed(Statistics),
@@ -49,15 +49,15 @@ enum Source {
 
 impl Meter {
     pub(super) fn new(sockets: Arc<SocketPair>) -> Self {
-        let source = Mutex::new(Source::Open(sockets));
+        let source = Mutex::new(SocketState::Open(sockets));
         Self { source, foreign: Counter::default(), quarantined: Counter::default() }
     }
 
     /// The current statistics. While the port is open, this queries the kernel.
     pub fn read(&self) -> Statistics {
         let stats = match &*self.source.lock().unwrap_or_else(PoisonError::into_inner) {
-            Source::Open(sockets) => query_statistics(sockets),
-            Source::Closed(last) => *last,
+            SocketState::Open(sockets) => query_statistics(sockets),
+            SocketState::Closed(last) => *last,
         };
         let (foreign, quarantined) = (self.foreign.read(), self.quarantined.read());
         Statistics { foreign, quarantined, ..stats }
@@ -65,22 +65,22 @@ impl Meter {
 
     /// Whether the port is open.
     pub fn is_open(&self) -> bool {
-        matches!(*self.source.lock().unwrap_or_else(PoisonError::into_inner), Source::Open(_))
+        matches!(*self.source.lock().unwrap_or_else(PoisonError::into_inner), SocketState::Open(_))
     }
 
     /// A duplicate of the receive socket, while the port is open.
     pub fn socket(&self) -> Option<OwnedFd> {
         match &*self.source.lock().unwrap_or_else(PoisonError::into_inner) {
-            Source::Open(sockets) => sockets.receive.try_clone().ok(),
-            Source::Closed(_) => None,
+            SocketState::Open(sockets) => sockets.receive.try_clone().ok(),
+            SocketState::Closed(_) => None,
         }
     }
 
     /// Saves the final statistics, and releases the sockets.
     pub(super) fn close(&self) {
         let mut source = self.source.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Source::Open(sockets) = &*source {
-            *source = Source::Closed(query_statistics(sockets));
+        if let SocketState::Open(sockets) = &*source {
+            *source = SocketState::Closed(query_statistics(sockets));
         }
     }
 }

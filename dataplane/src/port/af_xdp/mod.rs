@@ -41,7 +41,7 @@ pub use meter::{Meter, Statistics};
 use receive::Reassembly;
 pub use settings::{Binding, Error, Mode, Peer, Queue, Settings};
 use socket::{RingSizes, Socket};
-use transmit::MAX_KICKS;
+use transmit::MAX_WAKEUPS;
 pub use umem::{Layout, Umem};
 
 /// The minimum number of frames between two reads of the kernel's drop counter, as for packet
@@ -73,7 +73,7 @@ pub struct AfXdp {
     /// A multi-buffer frame that is being reassembled.
     reassembly: Option<Reassembly>,
     /// Frames received since the kernel's drop counter was last read.
-    since_drop_poll: usize,
+    received_since_drop_check: usize,
     /// The kernel's drop counter at the last read.
     kernel_drops: u64,
     meter: Arc<Meter>,
@@ -122,7 +122,7 @@ impl AfXdp {
         let lost = meter::receive_statistics(&self.socket.sockets).lost();
         let new_drops = lost.saturating_sub(self.kernel_drops);
         counters.count_lost(drops::QUEUE_FULL, new_drops);
-        (self.kernel_drops, self.since_drop_poll) = (self.kernel_drops.max(lost), 0);
+        (self.kernel_drops, self.received_since_drop_check) = (self.kernel_drops.max(lost), 0);
     }
 
     /// Transmits pending descriptors and reclaims completions, for at most [`CLOSE_TIMEOUT`].
@@ -153,8 +153,8 @@ impl Port for AfXdp {
         let old_len = batch.len();
         let has_frames = self.take(pool, batch, budget, counters);
         self.refill(pool);
-        self.since_drop_poll += batch.len() - old_len;
-        if self.since_drop_poll >= DROP_POLL_FRAMES {
+        self.received_since_drop_check += batch.len() - old_len;
+        if self.received_since_drop_check >= DROP_POLL_FRAMES {
             self.poll_drops(counters);
         }
         // A zero-copy queue without frames receives nothing, not even for the host, and never
@@ -205,7 +205,7 @@ impl Port for AfXdp {
         self.socket.resync();
         [self.fill_count, self.in_flight] = lent.of(&self.borrower);
         // Transmits descriptors that the previous process left in the ring.
-        self.kick(&mut { MAX_KICKS }, &mut |frame| pool.give(frame));
+        self.kick(&mut { MAX_WAKEUPS }, &mut |frame| pool.give(frame));
     }
 
     /// Closes the sockets, and reclaims the frames that the kernel no longer uses.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use rustix::io::Errno;
 
-use super::socket::{self, Memory, RingSizes, Socket, SocketPair};
+use super::socket::{self, RingSizes, Socket, SocketPair, UmemBinding};
 use super::{AfXdp, Binding, Error, Layout, Meter, Mode, Queue, Settings, Umem, meter};
 use crate::memory::{Frame, Ledger, Purpose};
 
@@ -18,7 +18,7 @@ impl AfXdp {
     /// Opens a port in copy mode, which every device supports, on the shared UMEM. Call it in the
     /// device's namespace, with the XDP program attached.
     pub fn open(umem: &Umem, settings: Settings) -> Result<Self, Error> {
-        let memory = Memory::Shared(umem.anchor());
+        let memory = UmemBinding::Shared(umem.anchor());
         let socket = Socket::bind(settings.queue, RingSizes::of(settings), memory)?;
         Ok(Self::from_socket(socket, umem.layout(), Arc::clone(umem.ledger()), settings))
     }
@@ -52,7 +52,7 @@ impl AfXdp {
         binding: Binding,
     ) -> Result<Self, Error> {
         let layout = Layout { multi_buffer: binding.multi_buffer, ..Layout::NATIVE };
-        let memory = Memory::Own(layout.registration(ledger), binding.flags());
+        let memory = UmemBinding::Own(layout.registration(ledger), binding.flags());
         let socket = Socket::bind(settings.queue, RingSizes::of(settings), memory)?;
         Ok(Self::from_socket(socket, layout, Arc::clone(ledger), settings))
     }
@@ -60,7 +60,7 @@ impl AfXdp {
     /// Opens a port on another queue of the same device, sharing this port's UMEM registration and bind flags. Call it
     /// like [`AfXdp::open`].
     pub fn open_sibling(&self, settings: Settings) -> Result<Self, Error> {
-        let memory = Memory::Shared(self.socket());
+        let memory = UmemBinding::Shared(self.socket());
         let socket = Socket::bind(settings.queue, RingSizes::of(settings), memory)?;
         Ok(Self::from_socket(socket, self.layout, Arc::clone(&self.ledger), settings))
     }
@@ -137,7 +137,7 @@ impl AfXdp {
             fill_count: 0,
             in_flight: 0,
             reassembly: None,
-            since_drop_poll: 0,
+            received_since_drop_check: 0,
             kernel_drops: 0,
             meter,
             is_handed_off: false,

@@ -3,7 +3,7 @@
 use rustix::io::Errno;
 use rustix::net::RecvFlags;
 
-use super::ring::{Buffer, Descriptor};
+use super::ring::{Descriptor, DescriptorFields};
 use super::{AfXdp, is_gone};
 use crate::counters::PortCounters;
 use crate::drops::{self, Reason};
@@ -94,7 +94,7 @@ impl AfXdp {
 
     /// Reclaims a descriptor's frame, and makes it a packet.
     #[inline(always)]
-    fn reclaim_packet(&mut self, buffer: Buffer, pool: &mut Pool) -> Option<Packet> {
+    fn reclaim_packet(&mut self, buffer: DescriptorFields, pool: &mut Pool) -> Option<Packet> {
         let offset =
             (buffer.address & ((1 << OFFSET_SHIFT) - 1)) + (buffer.address >> OFFSET_SHIFT);
         let (offset, length) =

@@ -10,7 +10,7 @@
 //! - a consumer reads slots *before* it stores its index (release), a producer loads that index
 //!   (acquire) *before* it writes them again.
 //!
-//! All accesses are atomic, on the memory of a [`Backing`]: the kernel's pages, or the heap in
+//! All accesses are atomic, on the memory of a [`RingMemory`]: the kernel's pages, or the heap in
 //! tests. The other side is not trusted: an index that is too far ahead counts as a full ring.
 
 use crate::sync::{AtomicU32, AtomicU64, Ordering};
@@ -29,7 +29,7 @@ pub(super) struct Descriptor {
 
 /// The contents of a [`Descriptor`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Buffer {
+pub(super) struct DescriptorFields {
     /// The byte offset in the UMEM; the upper 16 bits hold a further offset.
     pub(super) address: u64,
     pub(super) length: u32,
@@ -39,8 +39,8 @@ pub(super) struct Buffer {
 
 impl Descriptor {
     #[inline(always)]
-    pub(super) fn load(&self) -> Buffer {
-        Buffer {
+    pub(super) fn load(&self) -> DescriptorFields {
+        DescriptorFields {
             address: self.address.load(Ordering::Relaxed),
             length: self.length.load(Ordering::Relaxed),
             options: self.options.load(Ordering::Relaxed),
@@ -48,7 +48,7 @@ impl Descriptor {
     }
 
     #[inline(always)]
-    pub(super) fn store(&self, buffer: Buffer) {
+    pub(super) fn store(&self, buffer: DescriptorFields) {
         self.address.store(buffer.address, Ordering::Relaxed);
         self.length.store(buffer.length, Ordering::Relaxed);
         self.options.store(buffer.options, Ordering::Relaxed);
@@ -80,7 +80,7 @@ impl<'a, T> Ring<'a, T> {
 }
 
 /// The memory that holds a ring.
-pub(super) trait Backing {
+pub(super) trait RingMemory {
     type Slot;
 
     fn ring(&self) -> Ring<'_, Self::Slot>;
@@ -96,7 +96,7 @@ pub(super) struct Producer<B> {
     limit: u32,
 }
 
-impl<B: Backing> Producer<B> {
+impl<B: RingMemory> Producer<B> {
     pub(super) fn new(backing: B) -> Self {
         let limit = backing.ring().size();
         Self { backing, next: 0, limit }
@@ -172,7 +172,7 @@ pub(super) struct Consumer<B> {
     limit: u32,
 }
 
-impl<B: Backing> Consumer<B> {
+impl<B: RingMemory> Consumer<B> {
     pub(super) fn new(backing: B) -> Self {
         Self { backing, next: 0, limit: 0 }
     }
@@ -222,9 +222,9 @@ mod heap {
 
     /// A ring on the heap, seen from both sides.
     #[derive(Clone)]
-    pub(super) struct Heap(Arc<(AtomicU32, AtomicU32, AtomicU32, Box<[AtomicU64]>)>);
+    pub(super) struct HeapRing(Arc<(AtomicU32, AtomicU32, AtomicU32, Box<[AtomicU64]>)>);
 
-    impl Heap {
+    impl HeapRing {
         pub(super) fn new(size: usize) -> Self {
             let slots = (0..size).map(|_| AtomicU64::new(0)).collect();
             let zero = || AtomicU32::new(0);
@@ -240,7 +240,7 @@ mod heap {
         }
     }
 
-    impl Backing for Heap {
+    impl RingMemory for HeapRing {
         type Slot = AtomicU64;
 
         fn ring(&self) -> Ring<'_, AtomicU64> {
@@ -254,7 +254,7 @@ mod heap {
 mod tests {
     use proptest::prelude::*;
 
-    use super::heap::Heap;
+    use super::heap::HeapRing;
     use super::*;
 
     proptest! {
@@ -265,7 +265,7 @@ mod tests {
             bursts in prop::collection::vec((0u32..67, 0u32..67), 1..257),
             start in prop_oneof![Just(0), Just(u32::MAX - 33), any::<u32>()],
         ) {
-            let (mut producer, mut consumer) = Heap::starting_at(64, start);
+            let (mut producer, mut consumer) = HeapRing::starting_at(64, start);
             let (mut written, mut read) = (0u64, 0u64);
             for (to_push, to_pop) in bursts {
                 let to_push = to_push.min(producer.free(to_push));
@@ -289,7 +289,7 @@ mod tests {
         fn producer_and_consumer_resume_from_the_shared_indices(
             (written, read, extra) in (0u64..=64, 0u64..=64, 0u64..=64), start in any::<u32>(),
         ) {
-            let (mut producer, mut consumer) = Heap::starting_at(64, start);
+            let (mut producer, mut consumer) = HeapRing::starting_at(64, start);
             let read = read.min(written);
             prop_assert!(producer.free(64) == 64);
             (0..written).for_each(|n| producer.push(|slot| slot.store(n, Ordering::Relaxed)));
@@ -313,7 +313,7 @@ mod tests {
 
         #[test]
         fn corrupt_indices_are_clamped_to_the_ring_size(corrupt_index in any::<u32>()) {
-            let heap = Heap::new(64);
+            let heap = HeapRing::new(64);
             let mut producer = Producer::new(heap.clone());
             let mut consumer = Consumer::new(heap.clone());
             heap.ring().consumer.store(corrupt_index, Ordering::Relaxed);
@@ -325,7 +325,7 @@ mod tests {
 
     #[test]
     fn slots_become_visible_only_after_publish_and_release() {
-        let (mut producer, mut consumer) = Heap::starting_at(8, u32::MAX);
+        let (mut producer, mut consumer) = HeapRing::starting_at(8, u32::MAX);
         assert_eq!((producer.free(1), consumer.ready(1)), (8, 0));
         (0..8).for_each(|n| producer.push(|slot| slot.store(n, Ordering::Relaxed)));
         assert_eq!((producer.free(1), consumer.ready(1)), (0, 0), "not published yet");
@@ -339,7 +339,7 @@ mod tests {
 
     #[test]
     fn need_wakeup_flag_is_read() {
-        let heap = Heap::new(2);
+        let heap = HeapRing::new(2);
         let producer = Producer::new(heap.clone());
         assert!(!producer.needs_wakeup());
         heap.ring().flags.store(NEED_WAKEUP, Ordering::Relaxed);
@@ -349,15 +349,15 @@ mod tests {
 
 #[cfg(all(test, loom))]
 mod loom_tests {
-    use super::heap::Heap;
+    use super::heap::HeapRing;
     use super::*;
 
     /// Three values through a ring of two, across the wrap of the index: each is seen once, in
     /// order, as it was written.
     #[test]
-    fn loom_slots_are_seen_in_order() {
+    fn loom_consumer_reads_ring_entries_in_order() {
         loom::model(|| {
-            let (mut producer, mut consumer) = Heap::starting_at(2, u32::MAX);
+            let (mut producer, mut consumer) = HeapRing::starting_at(2, u32::MAX);
             let other = loom::thread::spawn(move || {
                 let mut value = 1;
                 while value <= 3 {

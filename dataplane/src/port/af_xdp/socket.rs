@@ -16,7 +16,7 @@ use rustix::net::xdp::{
 };
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 
-use super::ring::{Backing, Consumer, Descriptor, Producer, Ring};
+use super::ring::{Consumer, Descriptor, Producer, Ring, RingMemory};
 use super::{Error, Queue};
 use crate::sync::{AtomicU32, AtomicU64};
 
@@ -38,7 +38,7 @@ pub(super) struct RingSizes {
 
 /// The UMEM registration that a socket uses.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Memory<'a> {
+pub(super) enum UmemBinding<'a> {
     /// A new UMEM registration, with these bind flags.
     Own(XdpUmemReg, SocketAddrXdpFlags),
     /// The UMEM of another bound socket (`XDP_SHARED_UMEM`), whose bind flags are inherited.
@@ -74,10 +74,14 @@ pub(super) struct Socket {
 
 impl Socket {
     /// Sockets bound to `queue`, in the namespace of the calling thread.
-    pub(super) fn bind(queue: Queue, sizes: RingSizes, memory: Memory<'_>) -> Result<Self, Error> {
+    pub(super) fn bind(
+        queue: Queue,
+        sizes: RingSizes,
+        memory: UmemBinding<'_>,
+    ) -> Result<Self, Error> {
         let to_error = |step| move |source| Error { queue, step, source };
         let (fd, send) = (open(queue)?, open(queue)?);
-        if let Memory::Own(registration, _) = memory {
+        if let UmemBinding::Own(registration, _) = memory {
             sockopt::set_xdp_umem_reg(&fd, registration).map_err(to_error("XDP_UMEM_REG"))?;
         }
         sockopt::set_xdp_rx_ring_size(&fd, sizes.receive).map_err(to_error("XDP_RX_RING"))?;
@@ -87,7 +91,7 @@ impl Socket {
         let socket = socket.map_err(to_error("mapping a ring"))?;
         let SocketPair { receive, send } = &*socket.sockets;
         bind(receive.as_fd(), queue, memory).map_err(to_error("bind"))?;
-        let memory = Memory::Shared(receive.as_fd());
+        let memory = UmemBinding::Shared(receive.as_fd());
         bind(send.as_fd(), queue, memory).map_err(to_error("bind to send"))?;
         socket.with_options().map_err(to_error("XDP_OPTIONS"))
     }
@@ -152,7 +156,7 @@ pub(super) fn anchor(
     sockopt::set_xdp_rx_ring_size(&fd, 1).map_err(to_error("XDP_RX_RING"))?;
     set_umem_rings(&fd, RingSizes { receive: 1, transmit: 1 })
         .map_err(to_error("the rings of packet memory"))?;
-    bind(fd.as_fd(), queue, Memory::Own(registration, flags)).map_err(to_error("bind"))?;
+    bind(fd.as_fd(), queue, UmemBinding::Own(registration, flags)).map_err(to_error("bind"))?;
     Ok(fd)
 }
 
@@ -167,11 +171,11 @@ fn set_umem_rings(fd: &OwnedFd, sizes: RingSizes) -> Result<(), Errno> {
     sockopt::set_xdp_umem_completion_ring_size(fd, sizes.transmit)
 }
 
-fn bind(fd: BorrowedFd<'_>, queue: Queue, memory: Memory<'_>) -> Result<(), Errno> {
+fn bind(fd: BorrowedFd<'_>, queue: Queue, memory: UmemBinding<'_>) -> Result<(), Errno> {
     let address = |flags| SocketAddrXdp::new(flags, queue.device, queue.number);
     match memory {
-        Memory::Own(_, flags) => rustix::net::bind(fd, &address(flags)),
-        Memory::Shared(shared_umem_fd) => {
+        UmemBinding::Own(_, flags) => rustix::net::bind(fd, &address(flags)),
+        UmemBinding::Shared(shared_umem_fd) => {
             // The flags are inherited from the other socket, and must not be repeated.
             let addr = address(SocketAddrXdpFlags::XDP_SHARED_UMEM);
             rustix::net::bind(fd, &SocketAddrXdpWithSharedUmem { addr, shared_umem_fd })
@@ -238,7 +242,7 @@ fn map<T>(fd: &OwnedFd, page: u64, layout: XdpRingOffset, slots: u32) -> Result<
     Ok(Mapping { base, bytes, offsets, slots, slot: PhantomData })
 }
 
-impl<T> Backing for Mapping<T> {
+impl<T> RingMemory for Mapping<T> {
     type Slot = T;
 
     #[inline(always)]

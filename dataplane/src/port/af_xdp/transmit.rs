@@ -7,7 +7,7 @@ use rustix::net::SendFlags;
 use super::AfXdp;
 use super::metadata::{self, METADATA_LEN};
 use super::receive::XDP_PKT_CONTD;
-use super::ring::{Buffer, Descriptor};
+use super::ring::{Descriptor, DescriptorFields};
 use super::umem::Buffers;
 use crate::memory::{Frame, Packet, Pool, Purpose, Return, SMALL_BYTES, Size, drain_each};
 use crate::offload::Checksum;
@@ -19,7 +19,7 @@ use crate::wire::{checksum, ethernet};
 const HAS_METADATA: u32 = 1 << 1;
 
 /// The maximum number of send calls per flush: enough for a batch at 32 descriptors per call.
-pub(super) const MAX_KICKS: u32 = 16;
+pub(super) const MAX_WAKEUPS: u32 = 16;
 
 enum TransmitError {
     Full,
@@ -30,9 +30,9 @@ impl AfXdp {
     /// Sends packets, in order; afterwards `packets` is empty.
     pub(super) fn send(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
         let mut refused = Refused::default();
-        let mut kicks = MAX_KICKS;
+        let mut wakeups_left = MAX_WAKEUPS;
         drain_each(packets, |packet| {
-            if let Err((packet, error)) = self.enqueue(packet, pool, &mut kicks) {
+            if let Err((packet, error)) = self.enqueue(packet, pool, &mut wakeups_left) {
                 match error {
                     TransmitError::Full => refused.full(&packet),
                     TransmitError::Failed => refused.failed(&packet),
@@ -40,7 +40,7 @@ impl AfXdp {
                 pool.give(packet.into_frame());
             }
         });
-        self.kick(&mut kicks, &mut |frame| pool.give(frame));
+        self.kick(&mut wakeups_left, &mut |frame| pool.give(frame));
         refused
     }
 
@@ -50,7 +50,7 @@ impl AfXdp {
         &mut self,
         packet: Packet,
         pool: &mut Pool,
-        kicks: &mut u32,
+        wakeups_left: &mut u32,
     ) -> Result<(), (Packet, TransmitError)> {
         let (mut packet, metadata) = self.offload_checksum(packet, pool)?;
         if !self.layout.multi_buffer && packet.headroom() % SMALL_BYTES + packet.len() > SMALL_BYTES
@@ -61,7 +61,7 @@ impl AfXdp {
         let Ok(count) = u8::try_from(buffers.clone().count()) else {
             return Err((packet, TransmitError::Failed));
         };
-        if !self.has_room(count.into(), pool, kicks) {
+        if !self.has_room(count.into(), pool, wakeups_left) {
             return Err((packet, TransmitError::Full));
         }
         let (port, frame) = (packet.in_port, packet.into_frame());
@@ -77,9 +77,9 @@ impl AfXdp {
 
     /// Whether `count` descriptors fit the ring, after waking the kernel if necessary.
     #[inline(always)]
-    fn has_room(&mut self, count: u32, pool: &mut Pool, kicks: &mut u32) -> bool {
+    fn has_room(&mut self, count: u32, pool: &mut Pool, wakeups_left: &mut u32) -> bool {
         self.socket.tx.free(count) >= count || {
-            self.kick(kicks, &mut |frame| pool.give(frame));
+            self.kick(wakeups_left, &mut |frame| pool.give(frame));
             self.socket.tx.free(count) >= count
         }
     }
@@ -95,7 +95,7 @@ impl AfXdp {
             }
             #[expect(clippy::cast_possible_truncation, reason = "a piece is at most a chunk")]
             let length = bytes as u32;
-            let buffer = Buffer { address: (slot + offset) as u64, length, options };
+            let buffer = DescriptorFields { address: (slot + offset) as u64, length, options };
             self.socket.tx.push(|descriptor| descriptor.store(buffer));
         }
     }
@@ -135,16 +135,16 @@ impl AfXdp {
         }
     }
 
-    /// Publishes the written descriptors, and wakes the kernel while it makes progress and `kicks`
+    /// Publishes the written descriptors, and wakes the kernel while it makes progress and `wakeups_left`
     /// remain. Descriptors that it does not take stay in the ring.
-    pub(super) fn kick(&mut self, kicks: &mut u32, give: &mut impl FnMut(Frame)) {
+    pub(super) fn kick(&mut self, wakeups_left: &mut u32, give: &mut impl FnMut(Frame)) {
         self.socket.tx.publish();
-        while *kicks > 0 && self.socket.tx.needs_wakeup() {
+        while *wakeups_left > 0 && self.socket.tx.needs_wakeup() {
             let pending = self.socket.tx.waiting();
             if pending == 0 {
                 break;
             }
-            *kicks -= 1;
+            *wakeups_left -= 1;
             // Only the ring's progress matters, not the result: EAGAIN at the budget or with a full
             // send buffer, EBUSY if the device dropped a frame, ENETDOWN while it is down.
             let _ = rustix::net::send(self.socket.sockets.send.as_fd(), &[], SendFlags::DONTWAIT);

@@ -27,7 +27,7 @@ pub struct Rates {
 pub struct Meter {
     bytes: Bucket,
     packets: Bucket,
-    changes: AtomicU64,
+    version: AtomicU64,
 }
 
 /// The lower bound of the maximum queueing delay, in nanoseconds. The maximum is higher at rates where a few GSO packets take longer.
@@ -41,13 +41,13 @@ impl Meter {
         let has_changed =
             [self.bytes.set(rates.bytes, TWO_GSO_PACKETS), self.packets.set(rates.packets, 2)];
         if has_changed.contains(&true) {
-            self.changes.fetch_add(1, Ordering::Release);
+            self.version.fetch_add(1, Ordering::Release);
         }
     }
 
     /// A version number that changes with the rates.
     pub fn edition(&self) -> u64 {
-        self.changes.load(Ordering::Acquire)
+        self.version.load(Ordering::Acquire)
     }
 
     /// Charges these bytes and packets, and returns their departure time; `None` if the delay would
@@ -71,8 +71,8 @@ struct Bucket {
 }
 
 impl Bucket {
-    fn set(&self, rate: Rate, largest: u64) -> bool {
-        let max_delay = duration_ns(2 * largest, rate.per_second).max(MIN_DELAY_LIMIT);
+    fn set(&self, rate: Rate, max_cost: u64) -> bool {
+        let max_delay = duration_ns(2 * max_cost, rate.per_second).max(MIN_DELAY_LIMIT);
         let burst = duration_ns(rate.burst, rate.per_second);
         let burst_changed = self.burst_ns.swap(burst, Ordering::Relaxed) != burst;
         self.max_delay_ns.store(max_delay, Ordering::Relaxed);

@@ -103,10 +103,10 @@ impl<R: Read> Reader<R> {
     /// [`CaptureError`] when the record is unreadable or has no time.
     pub fn record(&mut self) -> Result<Option<Record>, CaptureError> {
         let record = match &mut self.format {
-            Format::Pcap(reader) => next_of_pcap(reader),
+            Format::Pcap(reader) => next_pcap_record(reader),
             Format::PcapNg(reader) => reader.frame(),
         };
-        let record = record.and_then(|frame| frame.map(in_range).transpose());
+        let record = record.and_then(|frame| frame.map(checked_record).transpose());
         self.records += 1;
         record.map_err(|fault| CaptureError { record: self.records, fault })
     }
@@ -152,7 +152,9 @@ fn peek<R: Read>(mut source: R) -> Result<(Vec<u8>, Peeked<R>), Fault> {
     Ok((magic.clone(), Cursor::new(magic).chain(source)))
 }
 
-fn next_of_pcap<R: Read>(reader: &mut PcapReader<R>) -> Result<Option<(Duration, Vec<u8>)>, Fault> {
+fn next_pcap_record<R: Read>(
+    reader: &mut PcapReader<R>,
+) -> Result<Option<(Duration, Vec<u8>)>, Fault> {
     let header = reader.header();
     // Reads the raw record, since the library rejects an original length above the snap length.
     let Some(raw) = reader.next_raw_packet().transpose()? else { return Ok(None) };
@@ -163,7 +165,7 @@ fn next_of_pcap<R: Read>(reader: &mut PcapReader<R>) -> Result<Option<(Duration,
 }
 
 /// Rejects a time stamp that could not be written to a pcap file again.
-fn in_range((time, bytes): (Duration, Vec<u8>)) -> Result<Record, Fault> {
+fn checked_record((time, bytes): (Duration, Vec<u8>)) -> Result<Record, Fault> {
     let fits = u32::try_from(time.as_secs()).is_ok();
     fits.then(|| Record { time: Nanos::from(time), bytes }).ok_or(Fault::Time(time))
 }

@@ -1,6 +1,6 @@
 //! Several UDP datagrams in one packet, as the kernel segments and coalesces them.
 
-use super::outer::Address;
+use super::outer::OuterHeaders;
 use crate::memory::Packet;
 use crate::offload::{Checksum, Gso, Offload};
 use crate::wire::esp;
@@ -26,7 +26,7 @@ impl Batch {
 
     /// The length of a packet's Ethernet, IP and UDP headers; zero if it has others.
     pub(crate) fn headers_len(packet: &Packet) -> usize {
-        Address::of(packet.data()).map_or(0, |address| address.len)
+        OuterHeaders::of(packet.data()).map_or(0, |address| address.len)
     }
 
     /// The layout of a received packet, if it holds GRO-coalesced datagrams for the ESP port, 4500. Any other GSO packet
@@ -37,7 +37,8 @@ impl Batch {
         if size == 0 || packet.offload != Self::offload(size) {
             return None;
         }
-        let address = Address::of(packet.data()).filter(|outer| outer.to.port == esp::UDP_PORT)?;
+        let address =
+            OuterHeaders::of(packet.data()).filter(|outer| outer.to.port == esp::UDP_PORT)?;
         Some(Self { headers_len: address.len, payload_len: size.into() })
     }
 }

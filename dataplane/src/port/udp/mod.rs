@@ -38,7 +38,7 @@ use crate::offload::Capabilities;
 use crate::time::Nanos;
 use crate::wire::{esp, partial};
 pub use batch::Batch;
-use outer::Address;
+use outer::OuterHeaders;
 use receive::ReceiveBuffers;
 use socket::Sockets;
 use transmit::Sender;
@@ -52,16 +52,16 @@ pub type Both = super::bundle::Bundle;
 
 /// Bundles the VXLAN and the ESP queue. Packets from port 4500 are sent on the second.
 pub fn both(queues: [Box<dyn Port>; 2]) -> Both {
-    Both::new(queues).diverting(|packet| {
-        Address::of(packet.data()).is_some_and(|address| address.source_port == esp::UDP_PORT)
+    Both::new(queues).with_alternate_transmit(|packet| {
+        OuterHeaders::of(packet.data()).is_some_and(|address| address.source_port == esp::UDP_PORT)
     })
 }
 
 /// Combines `raw`, a port that sends whole frames, with `clear`, a UDP socket port for unencrypted VXLAN. All UDP
 /// packets except ESP are sent on `clear`.
 pub fn beside(raw: Box<dyn Port>, clear: Box<dyn Port>) -> Box<dyn Port> {
-    Box::new(Both::new([raw, clear]).diverting(|packet| {
-        Address::of(packet.data()).is_some_and(|address| address.source_port != esp::UDP_PORT)
+    Box::new(Both::new([raw, clear]).with_alternate_transmit(|packet| {
+        OuterHeaders::of(packet.data()).is_some_and(|address| address.source_port != esp::UDP_PORT)
     }))
 }
 
@@ -75,7 +75,7 @@ pub struct Queue {
     local: SocketAddr,
     sender: Sender,
     /// Messages received since the kernel's drop counter was last read.
-    since_drop_poll: usize,
+    received_since_drop_check: usize,
     /// The kernel's drop counter at the last read.
     kernel_drops: u32,
 }
@@ -95,7 +95,7 @@ impl Queue {
             && local.port() == esp::UDP_PORT
             && let Ok(socket) = receive_fd.try_clone()
         {
-            sender.keep_port(local.port(), socket);
+            sender.add_fixed_port_socket(local.port(), socket);
         }
         Self {
             receive_fd,
@@ -103,7 +103,7 @@ impl Queue {
             buffers: ReceiveBuffers::new(port),
             local,
             sender,
-            since_drop_poll: 0,
+            received_since_drop_check: 0,
             kernel_drops: 0,
         }
     }
@@ -175,12 +175,13 @@ impl Queue {
         pool: &mut Pool,
         counters: &PortCounters,
     ) -> Result<(), Errno> {
-        self.since_drop_poll += self.buffers.fill(self.receive_fd.as_fd(), limit, pool)?;
-        if self.since_drop_poll >= DROP_POLL_MESSAGES {
+        self.received_since_drop_check +=
+            self.buffers.fill(self.receive_fd.as_fd(), limit, pool)?;
+        if self.received_since_drop_check >= DROP_POLL_MESSAGES {
             let kernel_drops = system::drops(self.receive_fd.as_fd()).unwrap_or(self.kernel_drops);
             let new_drops = u64::from(kernel_drops.wrapping_sub(self.kernel_drops));
             counters.count_lost(drops::QUEUE_FULL, new_drops);
-            (self.since_drop_poll, self.kernel_drops) = (0, kernel_drops);
+            (self.received_since_drop_check, self.kernel_drops) = (0, kernel_drops);
         }
         Ok(())
     }

@@ -26,7 +26,7 @@ const CLASS_SHIFT: u32 = 20;
 
 /// The fields of a packet's outer headers that a socket needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Address {
+pub(super) struct OuterHeaders {
     pub(super) to: SockAddr,
     pub(super) traffic_class: u8,
     /// The source port, which is a hash of the inner flow.
@@ -34,7 +34,7 @@ pub(super) struct Address {
     pub(super) len: usize,
 }
 
-impl Address {
+impl OuterHeaders {
     /// Reads the outer headers of a frame; `None` if it does not begin with Ethernet, IPv4 without
     /// options or IPv6 without extensions, and UDP.
     #[inline]

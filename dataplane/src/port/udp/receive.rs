@@ -41,13 +41,13 @@ const MIN_SCATTER_LEN: usize = 512;
 #[derive(Debug)]
 pub(super) struct ReceiveBuffers {
     port: PortId,
-    prediction: Prediction,
+    prediction: PredictedLayout,
     /// The number of messages to request; it grows while reads are full.
-    depth: usize,
+    max_request: usize,
     /// The receive buffers for individual datagrams: `prediction.count` buffers of `prediction.size` bytes per message.
     slots: Vec<Packet>,
     /// One large buffer per message, for the bytes that exceed its per-datagram buffers. They are stored at their offset in the message.
-    runs: Vec<Packet>,
+    large_buffers: Vec<Packet>,
     metadata: [Received; MESSAGES],
     /// The number of messages in the last read, and how many of them have been split into datagrams.
     count: usize,
@@ -55,12 +55,12 @@ pub(super) struct ReceiveBuffers {
     /// The byte offset in the first message that is not completely split.
     split_offset: usize,
     /// Whether a message of the last read was delivered as one GRO batch, without splitting.
-    took_batch: bool,
+    delivered_whole_batch: bool,
 }
 
 /// The predicted size and number of the datagrams in the next GRO message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Prediction {
+struct PredictedLayout {
     size: usize,
     count: usize,
 }
@@ -69,15 +69,15 @@ impl ReceiveBuffers {
     pub(super) fn new(port: PortId) -> Self {
         Self {
             port,
-            prediction: Prediction::ONE_SLOT,
-            depth: 1,
+            prediction: PredictedLayout::ONE_SLOT,
+            max_request: 1,
             slots: Vec::with_capacity(MAX_VECTORS),
-            runs: Vec::with_capacity(MESSAGES),
+            large_buffers: Vec::with_capacity(MESSAGES),
             metadata: [Received::default(); MESSAGES],
             count: 0,
             split_count: 0,
             split_offset: 0,
-            took_batch: false,
+            delivered_whole_batch: false,
         }
     }
 
@@ -94,7 +94,7 @@ impl ReceiveBuffers {
         if keeps_batches && let Some(batch) = self.take_batch(&message, pool) {
             return Some(Ok((batch, &self.metadata[number])));
         }
-        let size = if message.segment == 0 { message.len } else { message.segment };
+        let size = if message.segment_size == 0 { message.len } else { message.segment_size };
         let range = self.split_offset..message.len.min(self.split_offset + size);
         self.split_offset = range.end;
         if self.split_offset == message.len || message.truncated {
@@ -123,11 +123,15 @@ impl ReceiveBuffers {
     ) -> Result<usize, Errno> {
         debug_assert!(self.split_count == self.count, "unsplit messages would be overwritten");
         self.update_prediction(pool);
-        let requested = self.reserve(self.depth.min(limit).min(self.prediction.depth()), pool)?;
+        let requested =
+            self.reserve(self.max_request.min(limit).min(self.prediction.max_request()), pool)?;
         (self.count, self.split_count) = (0, 0);
         let mut vectors = ArrayVec::<_, MAX_VECTORS>::new();
-        let targets =
-            self.slots.chunks_exact_mut(self.prediction.count).zip(&mut self.runs).take(requested);
+        let targets = self
+            .slots
+            .chunks_exact_mut(self.prediction.count)
+            .zip(&mut self.large_buffers)
+            .take(requested);
         let predicted_len = MAX_MESSAGE_LEN.min(self.prediction.count * self.prediction.size);
         for (slots, run) in targets {
             vectors.extend(slots.iter_mut().map(|slot| IoSliceMut::new(slot.data_mut())));
@@ -135,7 +139,7 @@ impl ReceiveBuffers {
         }
         self.count =
             system::receive(socket, &mut vectors, self.prediction.count + 1, &mut self.metadata)?;
-        self.depth = if self.count == requested { 2 * requested } else { self.count + 1 };
+        self.max_request = if self.count == requested { 2 * requested } else { self.count + 1 };
         Ok(self.count)
     }
 
@@ -151,15 +155,16 @@ impl ReceiveBuffers {
 
     pub(super) fn close(&mut self, frames: &mut Vec<Frame>) {
         (self.count, self.split_count) = (0, 0);
-        frames.extend(self.slots.drain(..).chain(self.runs.drain(..)).map(Packet::into_frame));
+        frames.extend(
+            self.slots.drain(..).chain(self.large_buffers.drain(..)).map(Packet::into_frame),
+        );
     }
 
-    /// Updates the prediction from the last messages.
     fn update_prediction(&mut self, pool: &mut Pool) {
-        let prediction = if mem::take(&mut self.took_batch) {
-            Prediction::ONE_SLOT
+        let prediction = if mem::take(&mut self.delivered_whole_batch) {
+            PredictedLayout::ONE_SLOT
         } else {
-            self.prediction.after(&self.metadata[..self.count])
+            self.prediction.updated(&self.metadata[..self.count])
         };
         if prediction.class() != self.prediction.class() {
             self.slots.drain(..).for_each(|slot| pool.give(slot.into_frame()));
@@ -174,9 +179,9 @@ impl ReceiveBuffers {
     /// Allocates receive buffers for up to `messages` messages. It leaves as many free in the pool, since each buffer
     /// that becomes a packet must be replaced. With too little memory, a message gets fewer buffers than predicted.
     fn reserve(&mut self, messages: usize, pool: &mut Pool) -> Result<usize, Errno> {
-        while self.runs.len() < messages && pool.free().1 > self.runs.len() {
+        while self.large_buffers.len() < messages && pool.free().1 > self.large_buffers.len() {
             let Some(run) = allocate(pool, self.port, Size::Run, MAX_MESSAGE_LEN) else { break };
-            self.runs.push(run);
+            self.large_buffers.push(run);
         }
         let slot_count = messages * self.prediction.count;
         while self.slots.len() < slot_count && self.prediction.free(pool) > self.slots.len() {
@@ -185,14 +190,14 @@ impl ReceiveBuffers {
         }
         self.prediction.count = self.prediction.count.min(self.slots.len());
         let max_messages = self.slots.len().checked_div(self.prediction.count).unwrap_or(0);
-        let messages = messages.min(self.runs.len()).min(max_messages);
+        let messages = messages.min(self.large_buffers.len()).min(max_messages);
         if messages == 0 { Err(Errno::NOBUFS) } else { Ok(messages) }
     }
 
     /// The slot that holds exactly this byte range of a message, if there is one.
     #[inline(always)]
     fn slot_of(&self, message: usize, range: &Range<usize>) -> Option<usize> {
-        let Prediction { size, count } = self.prediction;
+        let PredictedLayout { size, count } = self.prediction;
         let number = range.start / size;
         let is_aligned = number < count && range.start == number * size && range.len() <= size;
         // A datagram that fits a small slot must not occupy a large one.
@@ -214,23 +219,23 @@ impl ReceiveBuffers {
     /// Takes the next message as one GRO batch, and replaces its large buffer. `None` if it is not a batch of long
     /// datagrams, is partly split, or no large buffer is free.
     fn take_batch(&mut self, message: &Received, pool: &mut Pool) -> Option<Packet> {
-        let is_batch = (MIN_SCATTER_LEN..message.len).contains(&message.segment);
+        let is_batch = (MIN_SCATTER_LEN..message.len).contains(&message.segment_size);
         if !is_batch || message.truncated || self.split_offset > 0 {
             return None;
         }
-        let offload = Batch::offload(u16::try_from(message.segment).ok()?);
-        let new_run = allocate(pool, self.port, Size::Run, MAX_MESSAGE_LEN)?;
-        let mut batch = mem::replace(&mut self.runs[self.split_count], new_run);
+        let offload = Batch::offload(u16::try_from(message.segment_size).ok()?);
+        let new_large_buffer = allocate(pool, self.port, Size::Run, MAX_MESSAGE_LEN)?;
+        let mut batch = mem::replace(&mut self.large_buffers[self.split_count], new_large_buffer);
         let fits = batch.set_len(message.len);
         debug_assert!(fits, "no longer than before");
         batch.offload = offload;
-        let Prediction { size, count } = self.prediction;
+        let PredictedLayout { size, count } = self.prediction;
         let slots = &self.slots[self.split_count * count..][..count];
         for (target, slot) in batch.data_mut().chunks_mut(size).zip(slots) {
             target.copy_from_slice(&slot.data()[..target.len()]);
         }
-        self.depth = self.depth.min(BATCH_BYTES / message.len);
-        (self.split_count, self.took_batch) = (self.split_count + 1, true);
+        self.max_request = self.max_request.min(BATCH_BYTES / message.len);
+        (self.split_count, self.delivered_whole_batch) = (self.split_count + 1, true);
         Some(batch)
     }
 
@@ -253,32 +258,32 @@ impl ReceiveBuffers {
     /// A message's bytes from `offset` to the end of their slot; not empty if `offset` is inside
     /// the message.
     fn bytes(&self, message: usize, offset: usize) -> &[u8] {
-        let Prediction { size, count } = self.prediction;
+        let PredictedLayout { size, count } = self.prediction;
         let (number, from) = (offset / size, offset % size);
         if number < count {
             &self.slots[message * count + number].data()[from..]
         } else {
-            &self.runs[message].data()[offset..]
+            &self.large_buffers[message].data()[offset..]
         }
     }
 }
 
-impl Prediction {
+impl PredictedLayout {
     const ONE_SLOT: Self = Self { size: SMALL_CAPACITY, count: 1 };
 
     /// The maximum number of messages per call.
-    fn depth(self) -> usize {
-        let by_vectors = MAX_VECTORS / (self.count + 1);
-        by_vectors.min(BATCH_BYTES / (self.count * self.size)).clamp(1, MESSAGES)
+    fn max_request(self) -> usize {
+        let iovec_limit = MAX_VECTORS / (self.count + 1);
+        iovec_limit.min(BATCH_BYTES / (self.count * self.size)).clamp(1, MESSAGES)
     }
 
     /// Predicts the datagram size and count of the next GRO batch from the last messages that needed several buffers.
     /// The count falls by at most one per read, since long messages alternate with short ones.
-    fn after(self, messages: &[Received]) -> Self {
+    fn updated(self, messages: &[Received]) -> Self {
         let mut prediction = self;
         let mut count = 1;
         for message in messages.iter().filter(|message| message.len > self.size) {
-            let size = if message.segment == 0 { message.len } else { message.segment };
+            let size = if message.segment_size == 0 { message.len } else { message.segment_size };
             if size >= MIN_SCATTER_LEN {
                 prediction.size = size;
                 count = count.max(message.len.div_ceil(size));
@@ -296,8 +301,8 @@ impl Prediction {
     }
 
     fn free(self, pool: &Pool) -> usize {
-        let (small, runs) = pool.free();
-        if self.class() == Size::Small { small } else { runs }
+        let (small, large_buffers) = pool.free();
+        if self.class() == Size::Small { small } else { large_buffers }
     }
 
     #[inline(always)]
@@ -306,7 +311,6 @@ impl Prediction {
     }
 }
 
-/// Allocates a receive buffer of `len` bytes.
 #[inline(always)]
 fn allocate(pool: &mut Pool, port: PortId, size: Size, len: usize) -> Option<Packet> {
     let mut packet = Packet::new(pool.take(size)?, port);
@@ -320,14 +324,14 @@ mod tests {
     use super::*;
     use crate::test_packets::pool;
 
-    /// Messages from `(length, segment size)` pairs.
+    /// Messages from `(length, segment_size)` pairs.
     fn messages(sizes: &[(usize, usize)]) -> Vec<Received> {
-        let message = |&(len, segment)| Received { len, segment, ..Received::default() };
+        let message = |&(len, segment_size)| Received { len, segment_size, ..Received::default() };
         sizes.iter().map(message).collect()
     }
 
     #[test]
-    fn every_slot_fits_its_size_class_capacity() {
+    fn every_receive_buffer_holds_the_capacity_of_its_size_class() {
         let (mut pool, small_slots) = (pool(67, 1), [(Size::Small, SMALL_CAPACITY); 67]);
         let allocate_exactly = |(size, len)| {
             allocate(&mut pool, PortId(3), size, len).filter(|slot| slot.len() == len).unwrap()
@@ -339,21 +343,30 @@ mod tests {
 
     #[test]
     fn size_prediction_follows_gro_batches_and_ignores_short_messages() {
-        let initial = Prediction::ONE_SLOT;
-        let batch = initial.after(&messages(&[(100, 0), (44 * 1472 + 3, 1472), (1472, 0)]));
-        assert_eq!(batch, Prediction { size: 1472, count: 45 });
+        let initial = PredictedLayout::ONE_SLOT;
+        let batch = initial.updated(&messages(&[(100, 0), (44 * 1472 + 3, 1472), (1472, 0)]));
+        assert_eq!(batch, PredictedLayout { size: 1472, count: 45 });
         assert_eq!(
-            batch.after(&messages(&[(100, 0), (1000, 100)])),
-            Prediction { count: 44, ..batch }
+            batch.updated(&messages(&[(100, 0), (1000, 100)])),
+            PredictedLayout { count: 44, ..batch }
         );
-        assert_eq!(batch.after(&[]), batch);
-        let small = batch.after(&messages(&[(60 * 257, 257)]));
+        assert_eq!(batch.updated(&[]), batch);
+        let small = batch.updated(&messages(&[(60 * 257, 257)]));
         assert_eq!(small.size, 1472, "below `MIN_SCATTER_LEN`");
-        assert_eq!(batch.after(&messages(&[(8972, 0)])), Prediction { size: 8972, count: 8 });
-        assert_eq!(batch.after(&messages(&[(65_507, 0)])), Prediction { size: 65_507, count: 2 });
+        assert_eq!(
+            batch.updated(&messages(&[(8972, 0)])),
+            PredictedLayout { size: 8972, count: 8 }
+        );
+        assert_eq!(
+            batch.updated(&messages(&[(65_507, 0)])),
+            PredictedLayout { size: 65_507, count: 2 }
+        );
         for size in MIN_SCATTER_LEN..=MAX_MESSAGE_LEN {
-            let prediction = initial.after(&messages(&[(MAX_MESSAGE_LEN, size)]));
-            assert!(prediction.depth() * (prediction.count + 1) <= MAX_VECTORS, "{prediction:?}");
+            let prediction = initial.updated(&messages(&[(MAX_MESSAGE_LEN, size)]));
+            assert!(
+                prediction.max_request() * (prediction.count + 1) <= MAX_VECTORS,
+                "{prediction:?}"
+            );
         }
     }
 
@@ -362,7 +375,7 @@ mod tests {
         let (mut pool, mut buffers) = (pool(8, 8), ReceiveBuffers::new(PortId(3)));
         assert_eq!(buffers.reserve(2, &mut pool), Ok(2));
         buffers.metadata[0] =
-            Received { len: 6000, segment: 1000, truncated: true, ..Received::default() };
+            Received { len: 6000, segment_size: 1000, truncated: true, ..Received::default() };
         buffers.metadata[1] = Received { len: 7, ..Received::default() };
         buffers.count = 2;
         assert_eq!(buffers.next(false, &mut pool).unwrap().unwrap_err(), drops::OVERSIZED);

@@ -37,8 +37,8 @@ impl Options {
 
 /// Why the sockets can't be opened.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum Error {
-    /// Another socket is bound to the address and port.
     #[error(
         "UDP port {} of {} is taken: by a VXLAN device of the kernel or of Docker, another heddle, \
          or another program", .0.port(), .0.ip()
@@ -48,30 +48,15 @@ pub enum Error {
     /// tentative.
     #[error("{0} is not an address of this host")]
     NoAddress(IpAddr),
-    /// The number of workers or of transmit sockets is zero.
     #[error("{workers} workers with {sending} sockets each: both must be at least 1")]
-    None {
-        /// The number of workers.
-        workers: usize,
-        /// The number of transmit sockets per worker.
-        sending: usize,
-    },
-    /// The kernel refused a step.
+    None { workers: usize, sending: usize },
     #[error("UDP socket on {address}: {step}: {source}")]
-    System {
-        /// The local address and port.
-        address: SocketAddr,
-        /// The operation that failed.
-        step: &'static str,
-        /// The kernel's error.
-        source: Errno,
-    },
+    System { address: SocketAddr, step: &'static str, source: Errno },
 }
 
 /// One worker's sockets.
 #[derive(Debug)]
 pub struct Sockets {
-    /// The local address and port.
     pub(super) local: SocketAddr,
     pub(super) receive_fd: OwnedFd,
     pub(super) sending: Vec<OwnedFd>,

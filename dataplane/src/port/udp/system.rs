@@ -64,19 +64,16 @@ impl From<SocketAddr> for SockAddr {
 pub(super) struct Received {
     pub(super) len: usize,
     /// Payload bytes of each datagram but the last; zero when there is only one.
-    pub(super) segment: usize,
-    /// Whether the message was truncated.
+    pub(super) segment_size: usize,
     pub(super) truncated: bool,
     /// Type of service or traffic class, ECN included.
     pub(super) traffic_class: u8,
-    /// The source address.
     pub(super) source: SockAddr,
 }
 
 /// An outgoing message: one datagram, or a GSO batch.
 #[derive(Clone, Copy)]
 pub(super) struct Message<'a> {
-    /// The destination address.
     pub(super) to: &'a SockAddr,
     /// Type of service or traffic class, ECN included.
     pub(super) traffic_class: u8,
@@ -125,7 +122,7 @@ fn describe(Incoming { len, is_truncated, source, control }: Incoming<'_, SockAd
     };
     Received {
         len,
-        segment: usize::try_from(int(libc::SOL_UDP, libc::UDP_GRO)).unwrap_or(0),
+        segment_size: usize::try_from(int(libc::SOL_UDP, libc::UDP_GRO)).unwrap_or(0),
         truncated: is_truncated,
         traffic_class: traffic_class.unwrap_or(0),
         source: *source,
@@ -205,7 +202,7 @@ mod tests {
         assert_eq!(receive(socket.as_fd(), &mut vectors, 3, &mut received), Ok(4));
         for (received, size) in received.iter().zip(sizes) {
             assert_eq!((received.truncated, received.len), (size > 12, size.min(12)));
-            assert_eq!((received.source, received.segment), (local.into(), 0));
+            assert_eq!((received.source, received.segment_size), (local.into(), 0));
         }
         assert_eq!(receive(socket.as_fd(), &mut vectors, 3, &mut received), Err(Errno::AGAIN));
     }

@@ -11,7 +11,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use arrayvec::ArrayVec;
 use rustix::io::Errno;
 
-use super::outer::Address;
+use super::outer::OuterHeaders;
 use super::system::{self, Message};
 use crate::memory::{Packet, Pool};
 use crate::port::Refused;
@@ -49,7 +49,7 @@ impl Sender {
     }
 
     /// Sends packets with this source port on a socket that is bound to it.
-    pub(super) fn keep_port(&mut self, port: u16, socket: OwnedFd) {
+    pub(super) fn add_fixed_port_socket(&mut self, port: u16, socket: OwnedFd) {
         self.sockets.push(socket);
         self.fixed_port = Some(port);
     }
@@ -62,9 +62,9 @@ impl Sender {
     /// Sends all of `packets`, in order within each flow, and frees their frames.
     pub(super) fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
         let mut refused = Refused::default();
-        let mut plan = Plan::default();
+        let mut plan = SendPlan::default();
         for packet in &*packets {
-            let Some(address) = Address::of(packet.data()) else {
+            let Some(address) = OuterHeaders::of(packet.data()) else {
                 refused.failed(packet);
                 continue;
             };
@@ -89,7 +89,7 @@ impl Sender {
     }
 
     /// Sends the messages that have been assembled in `plan`, and empties it.
-    fn send_plan(&mut self, plan: &mut Plan<'_>, refused: &mut Refused) {
+    fn send_plan(&mut self, plan: &mut SendPlan<'_>, refused: &mut Refused) {
         if plan.messages.is_empty() {
             return;
         }
@@ -158,7 +158,7 @@ fn counts(message: &Message<'_>) -> Counts {
 
 /// The assignment of payloads to messages.
 #[derive(Default)]
-struct Plan<'a> {
+struct SendPlan<'a> {
     /// The messages, in the order in which they started.
     messages: ArrayVec<PlannedMessage, MESSAGES>,
     /// Slices of one or more payloads, each with the index of its message.
@@ -169,17 +169,17 @@ struct Plan<'a> {
 #[derive(Clone, Copy)]
 struct PlannedMessage {
     socket: usize,
-    address: Address,
+    address: OuterHeaders,
     /// Bytes of each payload but the last.
     size: usize,
     /// The number of payload bytes that may still be added.
     room: usize,
     slices: usize,
     /// The index of the message's first I/O slice in the array that holds the slices of all messages.
-    first: usize,
+    first_slice: usize,
 }
 
-impl<'a> Plan<'a> {
+impl<'a> SendPlan<'a> {
     fn is_full(&self) -> bool {
         self.messages.is_full() || self.slices.is_full()
     }
@@ -190,7 +190,7 @@ impl<'a> Plan<'a> {
     fn add(
         &mut self,
         socket: usize,
-        address: &Address,
+        address: &OuterHeaders,
         size: usize,
         payloads: &'a [u8],
         has_gso: bool,
@@ -203,7 +203,14 @@ impl<'a> Plan<'a> {
         let index = index.unwrap_or_else(|| {
             let limit = if has_gso { MAX_BATCH_BYTES.min(MAX_BATCH * size) } else { 0 };
             let (address, room) = (*address, limit.max(size));
-            messages.push(PlannedMessage { socket, address, size, room, slices: 0, first: 0 });
+            messages.push(PlannedMessage {
+                socket,
+                address,
+                size,
+                room,
+                slices: 0,
+                first_slice: 0,
+            });
             messages.len() - 1
         });
         let (added_bytes, rest) = payloads.split_at(messages[index].add(size, payloads.len()));
@@ -216,12 +223,12 @@ impl<'a> Plan<'a> {
         let mut end = 0;
         for message in &mut self.messages {
             end += message.slices;
-            message.first = end;
+            message.first_slice = end;
         }
         payloads.extend(self.slices.iter().map(|_| IoSlice::new(&[])));
         for &(index, slice) in self.slices.iter().rev() {
-            self.messages[index].first -= 1;
-            payloads[self.messages[index].first] = IoSlice::new(slice);
+            self.messages[index].first_slice -= 1;
+            payloads[self.messages[index].first_slice] = IoSlice::new(slice);
         }
     }
 }
@@ -229,7 +236,7 @@ impl<'a> Plan<'a> {
 impl PlannedMessage {
     /// Whether packets with these headers have the message's socket and destination.
     #[inline(always)]
-    fn has_destination(&self, socket: usize, address: &Address) -> bool {
+    fn has_destination(&self, socket: usize, address: &OuterHeaders) -> bool {
         self.socket == socket && self.address.to == address.to
     }
 
@@ -261,7 +268,7 @@ impl PlannedMessage {
             traffic_class: self.address.traffic_class,
             headers: self.address.len,
             size: self.size,
-            payloads: &payloads[self.first..][..self.slices],
+            payloads: &payloads[self.first_slice..][..self.slices],
         }
     }
 }

@@ -46,12 +46,12 @@ const H: [u8; 6] = [2, 0, 0, 0, 0x57, 0x70];
 const A: [u8; 6] = [2, 0, 0, 0, 0x10, 2];
 const VM: [u8; 6] = [2, 0, 0, 0, 0x99, 1];
 const BCAST: [u8; 6] = [0xff; 6];
-/// heddle's MAC address in `house`.
+/// The MAC address of heddle's gateway in the test network `house`.
 const HEDDLE_MAC: [u8; 6] = [2, 0x42, 192, 168, 57, 11];
-/// Hosts on the parent's link, one in each VLAN.
+/// The MAC addresses of external hosts on the parent device's link, one in each VLAN.
 const UNTAGGED: [u8; 6] = [2, 0, 0, 0, 1, 1];
-const IN_10: [u8; 6] = [2, 0, 0, 0, 1, 10];
-const IN_20: [u8; 6] = [2, 0, 0, 0, 1, 20];
+const VLAN10_MAC: [u8; 6] = [2, 0, 0, 0, 1, 10];
+const VLAN20_MAC: [u8; 6] = [2, 0, 0, 0, 1, 20];
 
 const CUSTOMER_TPID: u16 = 0x8100;
 const SERVICE_TPID: u16 = 0x88a8;
@@ -61,7 +61,7 @@ fn tagged(protocol: u16, priority: u16, vid: u16, frame: &[u8]) -> Vec<u8> {
     [&frame[..12], &tag, &frame[12..]].concat()
 }
 
-fn data(source: [u8; 6], destination: [u8; 6]) -> Vec<u8> {
+fn udp_frame(source: [u8; 6], destination: [u8; 6]) -> Vec<u8> {
     let address = |mac: [u8; 6]| match mac {
         H => [192, 168, 57, 70],
         A => [10, 0, 10, 2],
@@ -94,36 +94,39 @@ fn in_vlan(vid: u16, frame: &[u8]) -> Vec<u8> {
 /// The input frames, one nanosecond apart, and their expected outcomes.
 fn test_cases() -> Vec<(Vec<u8>, Expected)> {
     vec![
-        (data(UNTAGGED, BCAST), flood("eth1", 0, &["h", "vm", "router"])),
-        (tagged(CUSTOMER_TPID, 5, 10, &data(IN_10, A)), forward("eth1", 1, &["a"])),
-        (tagged(SERVICE_TPID, 3, 20, &data(IN_20, BCAST)), flood("eth1", 2, &["vm", "router"])),
-        (in_vlan(30, &data(IN_20, BCAST)), drop("eth1", 3, "unknown_vlan")),
+        (udp_frame(UNTAGGED, BCAST), flood("eth1", 0, &["h", "vm", "router"])),
+        (tagged(CUSTOMER_TPID, 5, 10, &udp_frame(VLAN10_MAC, A)), forward("eth1", 1, &["a"])),
+        (
+            tagged(SERVICE_TPID, 3, 20, &udp_frame(VLAN20_MAC, BCAST)),
+            flood("eth1", 2, &["vm", "router"]),
+        ),
+        (in_vlan(30, &udp_frame(VLAN20_MAC, BCAST)), drop("eth1", 3, "unknown_vlan")),
         // The native VLAN is accepted untagged or tagged.
-        (in_vlan(1, &data(UNTAGGED, H)), forward("eth1", 4, &["h"])),
-        (tagged(CUSTOMER_TPID, 7, 0, &data(UNTAGGED, H)), forward("eth1", 5, &["h"])),
+        (in_vlan(1, &udp_frame(UNTAGGED, H)), forward("eth1", 4, &["h"])),
+        (tagged(CUSTOMER_TPID, 7, 0, &udp_frame(UNTAGGED, H)), forward("eth1", 5, &["h"])),
         // An inner VLAN tag is forwarded as payload, unless stripping the outer tag would expose it as the outermost tag.
         (
-            in_vlan(10, &in_vlan(7, &data(IN_10, BCAST))),
+            in_vlan(10, &in_vlan(7, &udp_frame(VLAN10_MAC, BCAST))),
             flood("eth1", 6, &["a", "b", "vm", "router"]),
         ),
         (
-            in_vlan(1, &in_vlan(7, &data(UNTAGGED, BCAST))),
+            in_vlan(1, &in_vlan(7, &udp_frame(UNTAGGED, BCAST))),
             ("eth1", 7, "flood", Some("native_tag"), &["h"]),
         ),
         (arp_for_gateway(), ("eth1", 8, "reply", None, &["eth1"])),
         (in_vlan(1, &arp_for_gateway()), ("eth1", 9, "reply", None, &["eth1"])),
-        (data(A, IN_10), forward("a", 0, &["eth1"])),
-        (data(A, BCAST), flood("a", 1, &["eth1", "b", "vm", "router"])),
-        (in_vlan(10, &data(A, BCAST)), drop("a", 2, "own_vlan")),
-        (data(H, UNTAGGED), forward("h", 0, &["eth1"])),
-        (data(VM, UNTAGGED), forward("vm", 0, &["eth1"])),
-        (tagged(CUSTOMER_TPID, 6, 10, &data(VM, A)), forward("vm", 1, &["a"])),
-        (tagged(SERVICE_TPID, 2, 20, &data(VM, IN_20)), forward("vm", 2, &["eth1"])),
-        (in_vlan(30, &data(VM, BCAST)), drop("vm", 3, "unknown_vlan")),
+        (udp_frame(A, VLAN10_MAC), forward("a", 0, &["eth1"])),
+        (udp_frame(A, BCAST), flood("a", 1, &["eth1", "b", "vm", "router"])),
+        (in_vlan(10, &udp_frame(A, BCAST)), drop("a", 2, "own_vlan")),
+        (udp_frame(H, UNTAGGED), forward("h", 0, &["eth1"])),
+        (udp_frame(VM, UNTAGGED), forward("vm", 0, &["eth1"])),
+        (tagged(CUSTOMER_TPID, 6, 10, &udp_frame(VM, A)), forward("vm", 1, &["a"])),
+        (tagged(SERVICE_TPID, 2, 20, &udp_frame(VM, VLAN20_MAC)), forward("vm", 2, &["eth1"])),
+        (in_vlan(30, &udp_frame(VM, BCAST)), drop("vm", 3, "unknown_vlan")),
         // A MAC address is looked up only in the frame's VLAN.
-        (in_vlan(20, &data(VM, IN_10)), flood("vm", 4, &["eth1", "router"])),
+        (in_vlan(20, &udp_frame(VM, VLAN10_MAC)), flood("vm", 4, &["eth1", "router"])),
         // This MAC address was learned earlier in VLAN 10, on a trunk port.
-        (data(A, VM), forward("a", 3, &["vm"])),
+        (udp_frame(A, VM), forward("a", 3, &["vm"])),
     ]
 }
 
@@ -146,20 +149,24 @@ fn parent_vlans_are_demultiplexed_and_tagged_again() {
         replay.output_of(port).into_iter().map(|(_, frame)| frame).collect()
     };
     // An access port never gets its network's tag.
-    let nested = in_vlan(7, &data(IN_10, BCAST));
-    let untagged = [data(UNTAGGED, BCAST), data(UNTAGGED, H), data(UNTAGGED, H)];
+    let nested = in_vlan(7, &udp_frame(VLAN10_MAC, BCAST));
+    let untagged = [udp_frame(UNTAGGED, BCAST), udp_frame(UNTAGGED, H), udp_frame(UNTAGGED, H)];
     assert_eq!(output_of("h")[..3], untagged);
-    assert_eq!(output_of("h")[3..], [in_vlan(7, &data(UNTAGGED, BCAST))]);
-    assert_eq!(output_of("a"), [data(IN_10, A), nested.clone(), data(VM, A)]);
-    assert_eq!(output_of("b"), [nested.clone(), data(A, BCAST)]);
+    assert_eq!(output_of("h")[3..], [in_vlan(7, &udp_frame(UNTAGGED, BCAST))]);
+    assert_eq!(output_of("a"), [udp_frame(VLAN10_MAC, A), nested.clone(), udp_frame(VM, A)]);
+    assert_eq!(output_of("b"), [nested.clone(), udp_frame(A, BCAST)]);
     // A trunk gets the original tags, and the native VLAN untagged.
-    let service = tagged(SERVICE_TPID, 3, 20, &data(IN_20, BCAST));
-    let to_trunk =
-        [data(UNTAGGED, BCAST), service, in_vlan(10, &nested), in_vlan(10, &data(A, BCAST))];
+    let service = tagged(SERVICE_TPID, 3, 20, &udp_frame(VLAN20_MAC, BCAST));
+    let to_trunk = [
+        udp_frame(UNTAGGED, BCAST),
+        service,
+        in_vlan(10, &nested),
+        in_vlan(10, &udp_frame(A, BCAST)),
+    ];
     assert_eq!(output_of("vm")[..4], to_trunk);
-    assert_eq!(output_of("vm")[4..], [in_vlan(10, &data(A, VM))]);
+    assert_eq!(output_of("vm")[4..], [in_vlan(10, &udp_frame(A, VM))]);
     assert_eq!(output_of("router")[..4], to_trunk);
-    assert_eq!(output_of("router")[4..], [in_vlan(20, &data(VM, IN_10))]);
+    assert_eq!(output_of("router")[4..], [in_vlan(20, &udp_frame(VM, VLAN10_MAC))]);
     // The frames that return to the parent.
     let to_parent = output_of("eth1");
     for reply in &to_parent[..2] {
@@ -167,12 +174,12 @@ fn parent_vlans_are_demultiplexed_and_tagged_again() {
         assert_eq!(reply[12..14], [8, 6]);
     }
     let expected = [
-        in_vlan(10, &data(A, IN_10)),
-        in_vlan(10, &data(A, BCAST)),
-        data(H, UNTAGGED),
-        data(VM, UNTAGGED),
-        tagged(SERVICE_TPID, 2, 20, &data(VM, IN_20)),
-        in_vlan(20, &data(VM, IN_10)),
+        in_vlan(10, &udp_frame(A, VLAN10_MAC)),
+        in_vlan(10, &udp_frame(A, BCAST)),
+        udp_frame(H, UNTAGGED),
+        udp_frame(VM, UNTAGGED),
+        tagged(SERVICE_TPID, 2, 20, &udp_frame(VM, VLAN20_MAC)),
+        in_vlan(20, &udp_frame(VM, VLAN10_MAC)),
     ];
     assert_eq!(to_parent[2..], expected);
 }

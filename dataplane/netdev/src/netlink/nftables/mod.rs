@@ -46,7 +46,7 @@ impl Nftables {
 
     /// Like [`Nftables::replace`], with additional named sets.
     pub fn replace_with(&mut self, table: &Table, sets: &[(String, Set)]) -> Result<(), Error> {
-        let mut messages = removal(&table.name);
+        let mut messages = delete_table_messages(&table.name);
         messages.push(Message::new(NEW_TABLE, INET, text(1, &table.name)));
         messages.extend(table.messages(sets));
         self.commit(Context { operation: "create nftables table", device: &table.name }, messages)
@@ -54,7 +54,10 @@ impl Nftables {
 
     /// Removes a table of the `inet` family, if it exists.
     pub fn remove(&mut self, table: &str) -> Result<(), Error> {
-        self.commit(Context { operation: "remove nftables table", device: table }, removal(table))
+        self.commit(
+            Context { operation: "remove nftables table", device: table },
+            delete_table_messages(table),
+        )
     }
 
     /// Sends the messages as one transaction, and waits for its commit.
@@ -79,7 +82,7 @@ impl Nftables {
 }
 
 /// The messages that delete a table. They create it first, since deleting an absent one fails.
-fn removal(table: &str) -> Vec<Message> {
+fn delete_table_messages(table: &str) -> Vec<Message> {
     [NEW_TABLE, DELETE_TABLE].map(|kind| Message::new(kind, INET, text(1, table))).into()
 }
 

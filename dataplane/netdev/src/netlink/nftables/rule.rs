@@ -138,7 +138,8 @@ impl Rule {
     ) -> Self {
         // The map lookup stores the port after the address: in `NFT_REG32_01` for IPv4, and in the next 16-byte register for IPv6.
         let port = if is_v4 { 9 } else { REG_2 };
-        let nat = numbers("nat", &[(1, 1), (2, family(is_v4).into()), (3, REG_1), (5, port)]);
+        let nat =
+            numeric_expression("nat", &[(1, 1), (2, family(is_v4).into()), (3, REG_1), (5, port)]);
         let action = vec![payload(TRANSPORT_HEADER, 2, 2), lookup(map, number(3, REG_1)), nat];
         Self { action, ..Self::new(conditions, Action::Accept) }
     }
@@ -196,12 +197,16 @@ impl Rule {
 impl Match {
     fn encode(&self, must_match: bool) -> Vec<Vec<u8>> {
         let meta = |key, value: &[u8]| vec![meta(REG_1, key), compare(value, must_match)];
-        let conntrack = |key| numbers("ct", &[(1, REG_1), (2, key)]);
+        let conntrack = |key| numeric_expression("ct", &[(1, REG_1), (2, key)]);
         let bits = |key, bits: u32| {
-            vec![conntrack(key), mask(&bits.to_ne_bytes()), compare(&[0; 4], !must_match)]
+            vec![
+                conntrack(key),
+                bitwise_mask_expression(&bits.to_ne_bytes()),
+                compare(&[0; 4], !must_match),
+            ]
         };
         let address_type = |flag, kind: u32| {
-            let load = numbers("fib", &[(1, REG_1), (2, 3), (3, flag)]);
+            let load = numeric_expression("fib", &[(1, REG_1), (2, 3), (3, flag)]);
             vec![load, compare(&kind.to_ne_bytes(), must_match)]
         };
         let port = |offset, test| vec![payload(TRANSPORT_HEADER, offset, 2), test];
@@ -213,8 +218,8 @@ impl Match {
             Self::Protocol(protocol) => meta(16, &[*protocol]),
             Self::Source(prefix) => address(*prefix, SOURCE_OFFSETS, must_match),
             Self::Destination(prefix) => address(*prefix, DESTINATION_OFFSETS, must_match),
-            Self::SourcePorts(range) => port(0, ports(range, must_match)),
-            Self::DestinationPorts(range) => port(2, ports(range, must_match)),
+            Self::SourcePorts(range) => port(0, port_range_expression(range, must_match)),
+            Self::DestinationPorts(range) => port(2, port_range_expression(range, must_match)),
             Self::DestinationPortIn(set) => port(2, lookup(set, number(5, u32::from(!must_match)))),
             Self::State(states) => bits(0, *states),
             Self::Status(status) => bits(2, *status),
@@ -228,17 +233,19 @@ impl Match {
 
 impl Action {
     fn encode(&self) -> Vec<Vec<u8>> {
-        /// `NF_NAT_RANGE_PROTO_SPECIFIED`.
-        const WITH_PORTS: u32 = 2;
+        const NAT_RANGE_PROTO_SPECIFIED: u32 = 2;
         let load = |register, value: &[u8]| {
-            expression("immediate", &[number(1, register), data(2, value)])
+            expression("immediate", &[number(1, register), data_attribute(2, value)])
         };
         let verdict = |code| {
             let verdict = nested(2, &[nested(2, &[number(1, code)])]);
             expression("immediate", &[number(1, 0), verdict])
         };
         let nat = |kind, to: &IpAddr| {
-            let nat = numbers("nat", &[(1, kind), (2, family(to.is_ipv4()).into()), (3, REG_1)]);
+            let nat = numeric_expression(
+                "nat",
+                &[(1, kind), (2, family(to.is_ipv4()).into()), (3, REG_1)],
+            );
             vec![load(REG_1, &octets(*to)), nat]
         };
         let with_ports = |ports: &RangeInclusive<u16>, nat| {
@@ -246,15 +253,20 @@ impl Action {
             vec![load(REG_1, &first), load(REG_2, &last), nat]
         };
         // The NAT family is `inet`, because with `ip` or `ip6`, `nft list ruleset` prints a rule that `nft` cannot parse.
-        let port_nat =
-            |kind| numbers("nat", &[(1, kind), (2, INET.into()), (5, REG_1), (6, REG_2)]);
+        let port_nat = |kind| {
+            numeric_expression("nat", &[(1, kind), (2, INET.into()), (5, REG_1), (6, REG_2)])
+        };
         match self {
             Self::Accept => vec![verdict(1)],
             Self::Drop => vec![expression("counter", &[]), verdict(0)],
             Self::Masquerade(None) => vec![expression("masq", &[])],
-            Self::Masquerade(Some(ports)) => {
-                with_ports(ports, numbers("masq", &[(1, WITH_PORTS), (2, REG_1), (3, REG_2)]))
-            }
+            Self::Masquerade(Some(ports)) => with_ports(
+                ports,
+                numeric_expression(
+                    "masq",
+                    &[(1, NAT_RANGE_PROTO_SPECIFIED), (2, REG_1), (3, REG_2)],
+                ),
+            ),
             Self::SourcePorts(ports) => with_ports(ports, port_nat(0)),
             Self::DestinationPort(port) => with_ports(&(*port..=*port), port_nat(1)),
             Self::Snat(to) => nat(0, to),
@@ -271,7 +283,8 @@ fn address((address, length): Prefix, offsets: [u32; 2], must_match: bool) -> Ve
     let bits = &netmask[..octets.len()];
     let network: Vec<u8> = octets.iter().zip(bits).map(|(octet, bits)| octet & bits).collect();
     let mut expressions = load_address(address.is_ipv4(), offsets);
-    expressions.extend((usize::from(length) < bits.len() * 8).then(|| mask(bits)));
+    expressions
+        .extend((usize::from(length) < bits.len() * 8).then(|| bitwise_mask_expression(bits)));
     expressions.push(compare(&network, must_match));
     expressions
 }
@@ -282,11 +295,11 @@ fn load_address(is_v4: bool, [v4, v6]: [u32; 2]) -> Vec<Vec<u8>> {
 }
 
 fn payload(base: u32, offset: u32, length: u32) -> Vec<u8> {
-    numbers("payload", &[(1, REG_1), (2, base), (3, offset), (4, length)])
+    numeric_expression("payload", &[(1, REG_1), (2, base), (3, offset), (4, length)])
 }
 
 fn meta(register: u32, key: u32) -> Vec<u8> {
-    numbers("meta", &[(1, register), (2, key)])
+    numeric_expression("meta", &[(1, register), (2, key)])
 }
 
 /// A `lookup` expression that searches a set for the value in register 1. `extra` names a register for a map's result,
@@ -296,23 +309,28 @@ fn lookup(set: &str, extra: Vec<u8>) -> Vec<u8> {
 }
 
 /// An nftables expression whose attributes are all 32-bit numbers, given as `(type, value)`.
-fn numbers(name: &str, attributes: &[(u16, u32)]) -> Vec<u8> {
+fn numeric_expression(name: &str, attributes: &[(u16, u32)]) -> Vec<u8> {
     expression(name, &Vec::from_iter(attributes.iter().map(|&(kind, value)| number(kind, value))))
 }
 
 fn compare(value: &[u8], is_equal: bool) -> Vec<u8> {
-    expression("cmp", &[number(1, REG_1), number(2, u32::from(!is_equal)), data(3, value)])
+    expression(
+        "cmp",
+        &[number(1, REG_1), number(2, u32::from(!is_equal)), data_attribute(3, value)],
+    )
 }
 
-fn ports(range: &RangeInclusive<u16>, is_inside: bool) -> Vec<u8> {
-    let (first, last) =
-        (data(3, &range.start().to_be_bytes()), data(4, &range.end().to_be_bytes()));
+fn port_range_expression(range: &RangeInclusive<u16>, is_inside: bool) -> Vec<u8> {
+    let (first, last) = (
+        data_attribute(3, &range.start().to_be_bytes()),
+        data_attribute(4, &range.end().to_be_bytes()),
+    );
     expression("range", &[number(1, REG_1), number(2, u32::from(!is_inside)), first, last])
 }
 
-fn mask(bits: &[u8]) -> Vec<u8> {
+fn bitwise_mask_expression(bits: &[u8]) -> Vec<u8> {
     let length = number(3, u32::try_from(bits.len()).unwrap_or_default());
-    let (and, xor) = (data(4, bits), data(5, &vec![0; bits.len()]));
+    let (and, xor) = (data_attribute(4, bits), data_attribute(5, &vec![0; bits.len()]));
     expression("bitwise", &[number(1, REG_1), number(2, REG_1), length, and, xor])
 }
 
@@ -320,7 +338,7 @@ fn expression(name: &str, attributes: &[Vec<u8>]) -> Vec<u8> {
     nested(1, &[text(1, name), nested(2, attributes)])
 }
 
-fn data(kind: u16, value: &[u8]) -> Vec<u8> {
+fn data_attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     nested(kind, &[attribute(1, value)])
 }
 

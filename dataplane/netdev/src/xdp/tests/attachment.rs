@@ -13,7 +13,6 @@ use crate::testing::wait_until;
 const ENDPOINT_MAC: Rule = Rule::Station(MacAddr([2, 0, 0, 0, 0, 1]));
 const OTHER_ENDPOINT_MAC: Rule = Rule::Station(MacAddr([2, 0, 0, 0, 0, 2]));
 
-/// Runs a test in the namespace of a new fixture.
 fn with_fixture(test: impl FnOnce(&Fixture, Pins) + Send) {
     let fixture = Fixture::new();
     fixture.run(|| test(&fixture, fixture.pins()));
@@ -56,7 +55,7 @@ fn detach_removes_the_program_and_its_pins() {
 }
 
 #[test]
-fn abandon_removes_the_program_and_its_pins() {
+fn removal_from_another_namespace_detaches_and_unpins_the_program() {
     let fixture = Fixture::new();
     let pins = fixture.pins();
     let (program, _) = fixture.run(|| attached(&pins, fixture.index));
@@ -166,7 +165,7 @@ fn pinned_map_with_another_layout_is_recreated() {
 }
 
 #[test]
-fn inherited_rules_apply_until_the_first_change() {
+fn previous_process_rules_apply_until_the_first_change() {
     with_fixture(|fixture, pins| {
         let mut old_program = Program::load_with_rules(&pins, fixture.index).unwrap();
         old_program.set_rules([ENDPOINT_MAC]).unwrap();
@@ -193,7 +192,7 @@ fn inherited_rules_apply_until_the_first_change() {
 }
 
 #[test]
-fn maps_hold_old_and_new_rules_at_the_maximum_size() {
+fn maps_have_room_for_two_full_rule_sets_during_an_update() {
     with_fixture(|fixture, pins| {
         let mut program = Program::load_with_rules(&pins, fixture.index).unwrap();
         let macs = |from: u64| {
@@ -208,7 +207,7 @@ fn maps_hold_old_and_new_rules_at_the_maximum_size() {
 }
 
 #[test]
-fn errors_name_a_second_instance_or_a_foreign_program() {
+fn attach_errors_identify_another_heddle_or_a_foreign_xdp_program() {
     with_fixture(|fixture, pins| {
         let (old_program, _) = attached(&pins, fixture.index);
         let in_use = Program::load(&pins, fixture.index).unwrap_err();
@@ -246,7 +245,7 @@ fn cleanup_removes_only_unlocked_bpf_pins() {
 }
 
 #[test]
-fn locked_inherited_bpf_pins_survive_cleanup() {
+fn locked_bpf_pins_of_a_previous_process_survive_cleanup() {
     with_fixture(|fixture, pins| {
         assert!(InheritedPins::hold(&pins, fixture.index).unwrap().is_none());
         drop(attached(&pins, fixture.index));

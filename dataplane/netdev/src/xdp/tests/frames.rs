@@ -19,11 +19,11 @@ pub(super) const LOCAL_ADDRESSES: [IpAddr; 2] = [
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)),
 ];
 /// The last byte of the peer's addresses, which are in the subnets of the local ones.
-const PEER: u8 = 9;
+const PEER_LAST_OCTET: u8 = 9;
 
 /// The description of a test frame, with optional truncation and bit flips.
 #[derive(Clone, Debug)]
-pub(super) struct Spec {
+pub(super) struct FrameSpec {
     pub(super) destination: MacAddr,
     /// The TPID and the TCI of each VLAN tag.
     pub(super) tags: Vec<(u16, u16)>,
@@ -79,7 +79,7 @@ pub(super) enum Payload {
     Bytes(Vec<u8>),
 }
 
-impl Spec {
+impl FrameSpec {
     /// A valid UDP datagram.
     pub(super) fn udp(family: usize, port: u16, payload: Payload) -> Self {
         Self::of(family, Transport::Udp { port, wrong_length: None, payload })
@@ -124,7 +124,7 @@ impl Network {
                 frame.extend(u16::try_from(header + body.len()).unwrap().to_be_bytes());
                 frame.extend([id.to_be_bytes(), fragment.to_be_bytes()].concat());
                 frame.extend([64, next, 0, 0]);
-                frame.extend(address(LOCAL_ADDRESSES[0], PEER));
+                frame.extend(address(LOCAL_ADDRESSES[0], PEER_LAST_OCTET));
                 frame.extend(address(LOCAL_ADDRESSES[0], *destination));
                 frame.extend(std::iter::repeat_n(1, header - 20));
                 frame.extend(body);
@@ -140,7 +140,7 @@ impl Network {
                 frame.extend([0x60, 0, 0, 0]);
                 frame.extend(u16::try_from(body.len()).unwrap().to_be_bytes());
                 frame.extend([next, 64]);
-                frame.extend(address(LOCAL_ADDRESSES[1], PEER));
+                frame.extend(address(LOCAL_ADDRESSES[1], PEER_LAST_OCTET));
                 frame.extend(address(LOCAL_ADDRESSES[1], *destination));
                 frame.extend(body);
             }
@@ -187,11 +187,14 @@ impl Transport {
                 if *is_v4 {
                     message.extend([0x46, 0, 0, 28, 0, 0, 0, *fragment, 64, *protocol, 0, 0]);
                     message.extend(
-                        [address(local, *source), address(local, PEER), vec![1; 4]].concat(),
+                        [address(local, *source), address(local, PEER_LAST_OCTET), vec![1; 4]]
+                            .concat(),
                     );
                 } else {
                     message.extend([0x60, 0, 0, 0, 0, 8, *protocol, 64]);
-                    message.extend([address(local, *source), address(local, PEER)].concat());
+                    message.extend(
+                        [address(local, *source), address(local, PEER_LAST_OCTET)].concat(),
+                    );
                 }
                 message.extend([port.to_be_bytes(), [0x9c, 0x40]].concat());
                 (message, if *is_v4 { protocol::ICMP } else { protocol::ICMPV6 })
@@ -230,7 +233,7 @@ pub(super) fn any_frame() -> impl Strategy<Value = Vec<u8>> {
     ]
 }
 
-fn any_spec() -> impl Strategy<Value = Spec> {
+fn any_spec() -> impl Strategy<Value = FrameSpec> {
     let destination = select(vec![HOST_MAC, HOST_MAC, HOST_MAC, ENDPOINT_MAC, MacAddr::BROADCAST]);
     let tag = (select(vec![ethernet::VLAN, ethernet::SERVICE_VLAN]), select(vec![0, 0xa000, 0x2a]));
     let tags = prop_oneof![3 => Just(vec![]), 1 => vec(tag, 0..4)];
@@ -238,7 +241,7 @@ fn any_spec() -> impl Strategy<Value = Spec> {
     let flips = prop_oneof![6 => Just(vec![]), 1 => vec((any::<Index>(), any::<u8>()), 1..4)];
     (destination, tags, any_network(), 0..20_usize, truncation, flips).prop_map(|parts| {
         let (destination, tags, network, padding, truncation, flips) = parts;
-        Spec { destination, tags, network, padding, truncation, flips }
+        FrameSpec { destination, tags, network, padding, truncation, flips }
     })
 }
 

@@ -22,18 +22,17 @@ use Outcome::{Fragmented, Malformed, Passed, Redirected};
 struct Truncated;
 
 /// A packet's addresses, identification and (in IPv4) protocol.
-type Packet = (IpAddr, IpAddr, u32, u8);
+type FragmentKey = (IpAddr, IpAddr, u32, u8);
 
 /// The reference classifier: the current rules, and the packets whose first fragment was redirected.
 #[derive(Default)]
 pub(super) struct Oracle {
     pub(super) rules: Vec<Rule>,
-    first_fragments: HashSet<Packet>,
+    first_fragments: HashSet<FragmentKey>,
 }
 
-/// The result of parsing the IP headers.
 struct IpHeader {
-    packet: Packet,
+    packet: FragmentKey,
     protocol: u8,
     is_first: bool,
     more_fragments: bool,

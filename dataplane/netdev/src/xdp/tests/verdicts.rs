@@ -17,8 +17,8 @@ use wire::{ethernet, protocol};
 use super::super::*;
 use super::Fixture;
 use super::frames::{
-    ENDPOINT_MAC, Extension, HOST_MAC, LOCAL_ADDRESSES, Network, Payload, Spec, Transport as Upper,
-    any_frame,
+    ENDPOINT_MAC, Extension, FrameSpec, HOST_MAC, LOCAL_ADDRESSES, Network, Payload,
+    Transport as Upper, any_frame,
 };
 use super::oracle::{Oracle, Outcome};
 
@@ -74,7 +74,7 @@ impl Classifier {
         keys.iter().for_each(|key| map.insert(key, timestamp, 0).unwrap());
     }
 
-    fn redirects(&mut self, spec: &Spec) -> bool {
+    fn redirects(&mut self, spec: &FrameSpec) -> bool {
         self.classify(&spec.bytes()) == Outcome::Redirected
     }
 }
@@ -92,15 +92,15 @@ fn esp(family: usize) -> Rule {
     Rule::Esp { address: LOCAL_ADDRESSES[family], spis: SpiPrefix::new(0xd000_0000, 4).unwrap() }
 }
 
-fn to_vni(family: usize, vni: u32) -> Spec {
-    Spec::udp(family, 4789, Payload::Vxlan { flags: 8, vni })
+fn vxlan_frame(family: usize, vni: u32) -> FrameSpec {
+    FrameSpec::udp(family, 4789, Payload::Vxlan { flags: 8, vni })
 }
 
 #[test]
 fn vlan_rule_limits_matching_to_its_vlan_and_strips_the_tag() {
     let mut xdp = Classifier::with(&[vxlan(0, 4789, 7), Rule::Vlan(Vid::new(257).unwrap())]);
     let tagged = |frame: &[u8], tag: [u8; 4]| [&frame[..12], &tag, &frame[12..]].concat();
-    let (right_vni, wrong_vni) = (to_vni(0, 7).bytes(), to_vni(0, 8).bytes());
+    let (right_vni, wrong_vni) = (vxlan_frame(0, 7).bytes(), vxlan_frame(0, 8).bytes());
     let mut run = |frame: &[u8]| {
         let mut out = vec![0; 2048];
         let (data_in, data_out) = (Some(frame), Some(&mut out[..]));
@@ -163,12 +163,15 @@ fn program_and_oracle_agree_on_any_frame_under_any_rules() {
 fn mac_rule_matches_in_any_vlan_but_not_broadcast() {
     let mut xdp = Classifier::with(&[Rule::Station(ENDPOINT_MAC)]);
     for tags in [vec![], vec![(0x8100, 42)], vec![(0x88a8, 7), (0x8100, 42), (0x8100, 1)]] {
-        let to = |destination| Spec { destination, tags: tags.clone(), ..to_vni(0, 7) };
+        let to = |destination| FrameSpec { destination, tags: tags.clone(), ..vxlan_frame(0, 7) };
         assert!(xdp.redirects(&to(ENDPOINT_MAC)));
         assert!(!xdp.redirects(&to(HOST_MAC)) && !xdp.redirects(&to(MacAddr::BROADCAST)));
     }
-    let arp =
-        Spec { destination: ENDPOINT_MAC, network: Network::Other(ethernet::ARP), ..to_vni(0, 7) };
+    let arp = FrameSpec {
+        destination: ENDPOINT_MAC,
+        network: Network::Other(ethernet::ARP),
+        ..vxlan_frame(0, 7)
+    };
     assert!(xdp.redirects(&arp));
 }
 
@@ -178,14 +181,14 @@ fn port_range_is_inclusive() {
     let mut xdp = Classifier::with(&rules);
     for family in [0, 1] {
         for port in 2040..2060 {
-            let tcp = xdp.redirects(&Spec::of(family, Upper::Tcp { port }));
+            let tcp = xdp.redirects(&FrameSpec::of(family, Upper::Tcp { port }));
             assert_eq!(tcp, (2047..=2049).contains(&port), "{port}");
-            assert!(!xdp.redirects(&Spec::udp(family, port, Payload::Bytes(vec![]))));
+            assert!(!xdp.redirects(&FrameSpec::udp(family, port, Payload::Bytes(vec![]))));
         }
         let transport = Upper::Tcp { port: 2048 };
         let other_host =
             Network::Ipv4 { destination: 2, option_words: 0, fragment: 0, id: 0, transport };
-        assert!(!xdp.redirects(&Spec { network: other_host, ..to_vni(0, 7) }));
+        assert!(!xdp.redirects(&FrameSpec { network: other_host, ..vxlan_frame(0, 7) }));
     }
 }
 
@@ -193,12 +196,13 @@ fn port_range_is_inclusive() {
 fn vxlan_rule_matches_only_its_port_and_vni() {
     let mut xdp = Classifier::with(&[vxlan(0, 4789, 7), vxlan(1, 4789, 7)]);
     for family in [0, 1] {
-        assert!(xdp.redirects(&to_vni(family, 7)));
-        assert!(!xdp.redirects(&to_vni(family, 8)), "a foreign VNI");
-        assert!(!xdp.redirects(&Spec::udp(family, 8472, Payload::Vxlan { flags: 8, vni: 7 })));
+        assert!(xdp.redirects(&vxlan_frame(family, 7)));
+        assert!(!xdp.redirects(&vxlan_frame(family, 8)), "a foreign VNI");
+        assert!(!xdp.redirects(&FrameSpec::udp(family, 8472, Payload::Vxlan { flags: 8, vni: 7 })));
         let no_vni = Payload::Vxlan { flags: 0, vni: 7 };
-        assert!(!xdp.redirects(&Spec::udp(family, 4789, no_vni)));
-        let tagged = |control| Spec { tags: vec![(ethernet::VLAN, control)], ..to_vni(family, 7) };
+        assert!(!xdp.redirects(&FrameSpec::udp(family, 4789, no_vni)));
+        let tagged =
+            |control| FrameSpec { tags: vec![(ethernet::VLAN, control)], ..vxlan_frame(family, 7) };
         assert!(xdp.redirects(&tagged(0xa000)), "a priority tag");
         assert!(!xdp.redirects(&tagged(42)), "the address in another VLAN");
     }
@@ -209,13 +213,16 @@ fn ike_and_foreign_spis_pass_to_the_kernel() {
     let mut xdp = Classifier::with(&[esp(0), esp(1)]);
     for family in [0, 1] {
         for (spi, is_ours) in [(0xd000_0001, true), (0xdfff_ffff, true), (0xc000_0001, false)] {
-            assert_eq!(xdp.redirects(&Spec::of(family, Upper::Esp { spi })), is_ours);
-            assert_eq!(xdp.redirects(&Spec::udp(family, 4500, Payload::Spi(spi))), is_ours);
-            assert!(!xdp.redirects(&Spec::udp(family, 4501, Payload::Spi(spi))));
+            assert_eq!(xdp.redirects(&FrameSpec::of(family, Upper::Esp { spi })), is_ours);
+            assert_eq!(xdp.redirects(&FrameSpec::udp(family, 4500, Payload::Spi(spi))), is_ours);
+            assert!(!xdp.redirects(&FrameSpec::udp(family, 4501, Payload::Spi(spi))));
         }
-        assert!(!xdp.redirects(&Spec::udp(family, 4500, Payload::Spi(0))), "the non-ESP marker");
-        let keepalive = Spec::udp(family, 4500, Payload::Bytes(vec![0xff]));
-        assert!(!xdp.redirects(&Spec { padding: 18, ..keepalive }), "padding is not an SPI");
+        assert!(
+            !xdp.redirects(&FrameSpec::udp(family, 4500, Payload::Spi(0))),
+            "the non-ESP marker"
+        );
+        let keepalive = FrameSpec::udp(family, 4500, Payload::Bytes(vec![0xff]));
+        assert!(!xdp.redirects(&FrameSpec { padding: 18, ..keepalive }), "padding is not an SPI");
     }
 }
 
@@ -223,14 +230,14 @@ fn ike_and_foreign_spis_pass_to_the_kernel() {
 fn ip_options_and_extension_headers_are_skipped() {
     let mut xdp = Classifier::with(&[vxlan(0, 4789, 7), vxlan(1, 4789, 7)]);
     for option_words in 0..=10 {
-        let mut spec = to_vni(0, 7);
+        let mut spec = vxlan_frame(0, 7);
         let Network::Ipv4 { option_words: words, .. } = &mut spec.network else { unreachable!() };
         *words = option_words;
         assert!(xdp.redirects(&spec), "{option_words}");
     }
     let options = |length| Extension::Options { kind: protocol::DESTINATION_OPTIONS, length };
     let mut matches = |extensions: Vec<Extension>| {
-        let mut spec = to_vni(1, 7);
+        let mut spec = vxlan_frame(1, 7);
         let Network::Ipv6 { extensions: headers, .. } = &mut spec.network else { unreachable!() };
         *headers = extensions;
         xdp.redirects(&spec)
@@ -249,7 +256,7 @@ fn ip_options_and_extension_headers_are_skipped() {
 fn later_fragments_get_the_verdict_of_the_first() {
     let udp = |family| ports(family, Transport::Udp, 67, 67);
     let mut xdp = Classifier::with(&[udp(0), udp(1)]);
-    let to_port = |family, port| Spec::udp(family, port, Payload::Vxlan { flags: 0, vni: 0 });
+    let to_port = |family, port| FrameSpec::udp(family, port, Payload::Vxlan { flags: 0, vni: 0 });
     for family in [0, 1] {
         let [bound_port, other_port] = [67, 68].map(|port| fragment(to_port(family, port), true));
         // A later fragment's payload must not be read as a header.
@@ -269,14 +276,14 @@ fn later_fragments_get_the_verdict_of_the_first() {
 fn fragmented_vxlan_is_passed_and_counted() {
     let mut xdp = Classifier::with(&[vxlan(0, 4789, 7), vxlan(1, 4789, 7)]);
     for family in [0, 1] {
-        let first_fragment = |vni| fragment(to_vni(family, vni), true).bytes();
+        let first_fragment = |vni| fragment(vxlan_frame(family, vni), true).bytes();
         assert_eq!(xdp.classify(&first_fragment(7)), Outcome::Fragmented);
         assert_eq!(xdp.classify(&first_fragment(8)), Outcome::Passed);
-        assert!(!xdp.redirects(&fragment(to_vni(family, 7), false)));
+        assert!(!xdp.redirects(&fragment(vxlan_frame(family, 7), false)));
     }
 }
 
-fn fragment(mut spec: Spec, is_first: bool) -> Spec {
+fn fragment(mut spec: FrameSpec, is_first: bool) -> FrameSpec {
     match &mut spec.network {
         Network::Ipv4 { fragment, .. } => *fragment = if is_first { 0x2000 } else { 0x0010 },
         Network::Ipv6 { extensions, .. } => {
@@ -292,7 +299,7 @@ fn fragment(mut spec: Spec, is_first: bool) -> Spec {
 fn multi_buffer_frame_is_classified_by_its_first_buffer() {
     let mut xdp = Classifier::with(&[vxlan(0, 4789, 7)]);
     for (vni, expected) in [(7, Outcome::Redirected), (8, Outcome::Passed)] {
-        let mut frame = to_vni(0, vni).bytes();
+        let mut frame = vxlan_frame(0, vni).bytes();
         frame.resize(9014, 0);
         assert_eq!(xdp.classify(&frame), expected);
     }

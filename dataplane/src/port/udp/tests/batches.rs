@@ -35,7 +35,7 @@ impl Host {
 }
 
 #[test]
-fn batches_are_split_and_joined_into_full_messages() {
+fn gso_batches_are_regrouped_into_maximum_size_messages() {
     let mut host = Host::with(&Namespace::new(), &Options::on(LOOPBACK[0], esp::UDP_PORT));
     let sent = payloads(100, 1472, 67);
     let refused = host.transmit_batches(&[&sent[..46], &sent[46..48], &sent[48..94], &sent[94..]]);
@@ -47,7 +47,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
     /// Holds for any datagram sizes, and whether or not the previous receive call kept GRO batches unsplit.
     #[test]
-    fn batches_arrive_intact(
+    fn gso_batches_arrive_intact(
         rounds in prop::collection::vec(
             (prop::collection::vec((0usize..6, 1usize..130, 1usize..=4), 1..40), any::<bool>()),
             1..5,
@@ -71,7 +71,7 @@ proptest! {
 }
 
 #[test]
-fn only_the_port_of_esp_receives_batches() {
+fn gro_batches_stay_unsplit_only_on_the_esp_port() {
     let mut host = Host::on(LOOPBACK[0]);
     let sent = payloads(7, 1400, 1400);
     host.transmit_batches(&[&sent]);
@@ -79,7 +79,7 @@ fn only_the_port_of_esp_receives_batches() {
 }
 
 #[test]
-fn each_datagram_of_a_refused_batch_is_counted() {
+fn each_datagram_of_a_failed_gso_batch_counts_as_a_drop() {
     let mut host = Host::with_ethernet_mtu(LOOPBACK[0]);
     let sent = payloads(7, 1476, 67);
     let refused = host.transmit_batches(&[&sent]);
