@@ -23,12 +23,14 @@ use super::show::Show;
 #[command(name = "heddle", version, max_term_width = 100)]
 pub(super) struct Arguments {
     /// API socket of the daemon (`api` in its configuration file).
-    #[arg(long, global = true, value_name = "PATH", default_value = "/run/heddle/heddle.sock")]
+    #[arg(long, global = true, value_name = "PATH", default_value = API)]
     pub(super) api: PathBuf,
     #[command(subcommand)]
     pub(super) command: Command,
 }
 
+/// Default for `--api`.
+pub(super) const API: &str = "/run/heddle/heddle.sock";
 /// Default for `--config`.
 pub(super) const CONFIG: &str = "/etc/heddle/heddle.toml";
 

@@ -50,20 +50,29 @@ pub fn main() -> ExitCode {
 
 /// Like [`main`], with the commit that `--version` prints after the version.
 pub fn main_with_commit(commit: Option<&str>) -> ExitCode {
-    let commit = commit.map_or_else(String::new, |commit| format!(" ({commit})"));
-    let version: &str = format!("{}{commit}", env!("CARGO_PKG_VERSION")).leak();
-    // A usage error exits here, with code 2.
-    let matches = Arguments::command().version(version).get_matches_from(argv());
-    let arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    // A runtime runs a link to heddle without arguments. Building the grammar would delay each pod by 5 ms.
+    let is_cni = env::args_os().len() == 1 && env::var_os(cni::COMMAND).is_some();
+    let arguments = if is_cni {
+        Arguments { api: args::API.into(), command: Command::Cni }
+    } else {
+        parse_arguments(commit)
+    };
     run(arguments).map_or_else(|failure| failure.report(), |()| ExitCode::SUCCESS)
 }
 
-/// The command line. Container runtimes and netavark run a link to heddle, and omit the subcommand.
+/// A usage error exits here, with code 2.
+fn parse_arguments(commit: Option<&str>) -> Arguments {
+    let commit = commit.map_or_else(String::new, |commit| format!(" ({commit})"));
+    let version: &str = format!("{}{commit}", env!("CARGO_PKG_VERSION")).leak();
+    let matches = Arguments::command().version(version).get_matches_from(argv());
+    Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
+}
+
+/// The command line. netavark runs a link to heddle, and omits the subcommand.
 fn argv() -> Vec<OsString> {
     let mut argv: Vec<OsString> = env::args_os().collect();
     let is_flag = |argument: &OsString| argument.as_encoded_bytes().starts_with(b"-");
     match argv.get(1) {
-        None if env::var_os(cni::COMMAND).is_some() => argv.push("cni".into()),
         // netavark's `setup` has a namespace as its first argument.
         Some(argument) if argument == "setup" && argv.get(2).is_none_or(is_flag) => {}
         Some(argument) if Netavark::NAMES.iter().any(|name| argument == name) => {
