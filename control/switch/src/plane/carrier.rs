@@ -34,9 +34,7 @@ fn set_carrier(resources: &PortResources, port: &Port) {
             let _ = tap_device::set_carrier(carrier.as_fd(), true);
         }
         (Device::Driven { link, .. }, PortSpec::Veth(..)) => {
-            if let Ok(private) = resources.netns() {
-                let _ = device::connect(private).map(|mut netlink| netlink.set_up(link.index));
-            }
+            let _ = resources.netlink().map(|mut netlink| netlink.set_up(link.index));
         }
         _ => {}
     }

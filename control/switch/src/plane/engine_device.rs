@@ -116,10 +116,11 @@ impl EngineDevice {
     fn open_veth(&self, queues: PortQueues<'_>, io: Io) -> Result<Device, PortError> {
         let (netns, private) = (Netns::current()?, queues.private_netns()?);
         let identity = netns.identity()?;
-        let veth::Opened { near, adopted } = match veth::find_near(private, &self.config)? {
-            Some(near) => veth::Opened { near, adopted: true },
-            None => veth::open_pair(queues, &netns, &self.config)?,
-        };
+        let veth::Opened { near, adopted } =
+            match veth::find_near(queues.resources(), &self.config)? {
+                Some(near) => veth::Opened { near, adopted: true },
+                None => veth::open_pair(queues, &netns, &mut connect(&netns)?, &self.config)?,
+            };
         if adopted {
             self.in_container(queues.port_name(), &veth::restrict_features);
         } else if io == Io::AfXdp {

@@ -14,7 +14,7 @@ use dataplane::memory::{Arena, Geometry};
 use dataplane::time::Nanos;
 use dataplane::worker::WorkerError;
 use model::Model;
-use netdev::netlink::{Link, Netlink};
+use netdev::netlink::Link;
 use pipelines::context::state::WorkerState;
 use pipelines::offload::{self, Devices, Installer, Prober, Scope, Sweeper};
 use pipelines::tables::Tables;
@@ -187,6 +187,6 @@ fn attach_to_veth(
     programs: &Programs,
     near: &Link,
 ) -> Result<(), AttachError> {
-    let mut netlink = resources.netns()?.run(Netlink::open)??;
+    let mut netlink = resources.netlink()?;
     Ok(programs.attach(&mut netlink, near.index, Hook::Veth)?)
 }

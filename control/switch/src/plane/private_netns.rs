@@ -2,7 +2,7 @@
 //! heddle's veth ends. Also holds what AF_XDP ports share (UMEM, BPF pins, fill ring budget) and
 //! the netlink link monitors.
 
-use std::cell::{OnceCell, RefCell};
+use std::cell::{OnceCell, RefCell, RefMut};
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
@@ -28,6 +28,7 @@ pub struct PortResources {
     pub(super) fill: Budget,
     pub(super) bindings: Bindings,
     netns: OnceCell<Netns>,
+    netlink: OnceCell<RefCell<Netlink>>,
     pub(super) umem: OnceCell<Umem>,
     pins: OnceCell<Pins>,
     offload: OffloadPrograms,
@@ -80,10 +81,21 @@ impl PortResources {
         offload: config::Offload,
     ) -> Self {
         let offload = OffloadPrograms::new(name, offload);
-        let (bindings, netns, pins, private_monitor, host_monitor) = Default::default();
+        let (bindings, netns, netlink, pins, private_monitor, host_monitor) = Default::default();
         let fill = Budget::new(ledger.arena().geometry().small * workers / 4 * 3, workers);
         let umem = umem.map(OnceCell::from).unwrap_or_default();
-        Self { ledger, fill, bindings, netns, umem, pins, offload, private_monitor, host_monitor }
+        Self {
+            ledger,
+            fill,
+            bindings,
+            netns,
+            netlink,
+            umem,
+            pins,
+            offload,
+            private_monitor,
+            host_monitor,
+        }
     }
 
     /// The programs of flow offload.
@@ -109,6 +121,12 @@ impl PortResources {
                 result => result.map(|()| netns).map_err(PortResourcesError::Sysctl),
             }
         })
+    }
+
+    /// An rtnetlink socket in the private namespace. It is kept, because opening one takes a thread.
+    pub(super) fn netlink(&self) -> Result<RefMut<'_, Netlink>, PortResourcesError> {
+        let open = || Ok(RefCell::new(self.netns()?.run(Netlink::open)??));
+        Ok(get_or_try_init(&self.netlink, open)?.borrow_mut())
     }
 
     /// The UMEM, which is registered on first use.
@@ -171,7 +189,7 @@ impl PortResources {
 
     /// Removes the namespace if it is empty: another heddle instance may share it.
     fn remove_netns(&mut self) -> Result<(), PortResourcesError> {
-        self.netns.take();
+        (self.netns, self.netlink) = Default::default();
         let netns = match Netns::open(self.offload.owner()) {
             Err(error) if error.is_not_found() => return Ok(()),
             netns => netns?,

@@ -5,6 +5,7 @@
 //! per worker and is named after a hash of its alias. The alias is set last, so a device without one is
 //! left over from an interrupted start. The far end goes up once it is served.
 
+use std::cell::RefMut;
 use std::path::PathBuf;
 
 use base::hash::fnv1a;
@@ -13,7 +14,7 @@ use dataplane::ids::Mtu;
 use dataplane::port::uso;
 use model::device_location::DeviceLocation;
 use netdev::ethtool;
-use netdev::netlink::Link;
+use netdev::netlink::{Link, Netlink};
 use netdev::netns::{Identity, Netns, identity_of};
 
 use super::device::{
@@ -40,12 +41,15 @@ impl DeviceKind for VethDevice {
     fn open(&self, queues: PortQueues<'_>) -> Result<Device, PortError> {
         let netns = Netns::open(&self.netns)?;
         let (identity, private) = (netns.identity()?, queues.private_netns()?);
-        let Opened { near, adopted } = open_pair(queues, &netns, &self.config)?;
+        let mut container = connect(&netns)?;
+        let Opened { near, adopted } = open_pair(queues, &netns, &mut container, &self.config)?;
         if self.io == Io::AfXdp {
             disable_vlan_insertion(&netns, &self.config)?;
         }
         let drive = queues.open_backend(private, &near, FrameMatch::All(self.io))?;
-        if let Err(error) = set_up(&netns, private, &self.config, &near) {
+        let result = private_netlink(queues.resources())
+            .and_then(|mut private| set_up(&mut container, &mut private, &self.config, &near));
+        if let Err(error) = result {
             return queues.abandon(private, drive).and(Err(error.into()));
         }
         if !adopted && matches!(drive, IoBackend::Packet(_)) {
@@ -111,48 +115,48 @@ const ALLOWED_FEATURES: [&str; 13] = [
 /// Also allowed if the kernel's packet sockets support it.
 const UDP_SEGMENTATION: &str = "tx-udp-segmentation";
 
-/// Adopts or creates the veth between `netns` and heddle's `private` namespace. An error removes a
-/// new device.
+/// Adopts or creates the veth between `netns`, which `container` is connected to, and heddle's
+/// `private` namespace. An error removes a new device.
 ///
 /// The near end is up, since before Linux 6.13 sockets on a device that is down cannot share a
 /// UMEM. A new far end has its addresses but stays down, so that the container sends nothing before
 /// the sockets are open. Call [`set_up`] then.
 fn open(
     netns: &Netns,
-    private: &Netns,
+    container: &mut Netlink,
+    private: &mut Netlink,
     config: &DeviceConfig,
     queues: u32,
 ) -> Result<Opened, DeviceError> {
-    let (mut container, mut private_netlink, name) =
-        (connect(netns)?, connect(private)?, near_name(config));
-    if let Some(unfinished) = private_netlink.link(&name)?.filter(|near| near.alias.is_none()) {
-        private_netlink.delete(unfinished.index)?;
+    let name = near_name(config);
+    if let Some(unfinished) = private.link(&name)?.filter(|near| near.alias.is_none()) {
+        private.delete(unfinished.index)?;
     }
-    let has_far = find_previous(&mut container, netns, config, LINK_KIND)?.is_some();
+    let has_far = find_previous(container, netns, config, LINK_KIND)?.is_some();
     let mut old_near =
-        private_netlink.link(&name)?.filter(|near| near.alias.as_ref() == Some(&config.alias));
+        private.link(&name)?.filter(|near| near.alias.as_ref() == Some(&config.alias));
     if let Some(stale) = old_near.take_if(|near| !has_far || near.rx_queues != queues) {
         // Deleting one end deletes both.
-        private_netlink.delete(stale.index)?;
+        private.delete(stale.index)?;
     }
     let adopted = old_near.is_some();
     if !adopted {
-        private_netlink.add_veth(&name, &config.name, queues, Some(netns))?;
+        private.add_veth(&name, &config.name, queues, Some(netns))?;
     }
-    let near = link(&mut private_netlink, &name)?;
+    let near = link(private, &name)?;
     let mut finish = || -> Result<(), DeviceError> {
-        private_netlink.set_mtu(near.index, near_mtu(config.mtu))?;
-        let far = link(&mut container, &config.name)?;
+        private.set_mtu(near.index, near_mtu(config.mtu))?;
+        let far = link(container, &config.name)?;
         container.set_alias(far.index, &config.alias)?;
-        configure_link(&mut container, &far, config)?;
+        configure_link(container, &far, config)?;
         restrict_features(netns, &config.name)?;
-        private_netlink.set_up(near.index)?;
-        Ok(private_netlink.set_alias(near.index, &config.alias)?)
+        private.set_up(near.index)?;
+        Ok(private.set_alias(near.index, &config.alias)?)
     };
     let result = finish();
     if result.is_err() && !adopted {
         // Report the first error, not that of the cleanup.
-        let _ = private_netlink.delete(near.index);
+        let _ = private.delete(near.index);
     }
     result.map(|()| Opened { near, adopted })
 }
@@ -161,22 +165,24 @@ fn open(
 pub(super) fn open_pair(
     queues: PortQueues<'_>,
     netns: &Netns,
+    container: &mut Netlink,
     config: &DeviceConfig,
 ) -> Result<Opened, PortError> {
     let queue_count = u32::try_from(queues.worker_count()).unwrap_or(1);
-    let opened = open(netns, queues.private_netns()?, config, queue_count)?;
+    let mut private = private_netlink(queues.resources())?;
+    let opened = open(netns, container, &mut private, config, queue_count)?;
     if queues.has_big_tcp() && !opened.adopted {
-        enable_big_tcp(netns, config);
+        enable_big_tcp(container, config);
     }
     Ok(opened)
 }
 
 /// The near end that a previous process created, in whichever namespace the far end is.
 pub(super) fn find_near(
-    private: &Netns,
+    resources: &PortResources,
     config: &DeviceConfig,
 ) -> Result<Option<Link>, DeviceError> {
-    let near = connect(private)?.link(&near_name(config))?;
+    let near = private_netlink(resources)?.link(&near_name(config))?;
     Ok(near.filter(|near| near.alias.as_ref() == Some(&config.alias)))
 }
 
@@ -184,26 +190,29 @@ pub(super) fn set_near_mtu(
     resources: &PortResources,
     config: &DeviceConfig,
 ) -> Result<(), DeviceError> {
-    let mut netlink = connect(resources.netns().map_err(IoBackendError::from)?)?;
+    let mut netlink = private_netlink(resources)?;
     let near = link(&mut netlink, &near_name(config))?;
     Ok(netlink.set_mtu(near.index, near_mtu(config.mtu))?)
+}
+
+fn private_netlink(resources: &PortResources) -> Result<RefMut<'_, Netlink>, DeviceError> {
+    Ok(resources.netlink().map_err(IoBackendError::from)?)
 }
 
 /// Sets the far end up and adds its routes. For a new far end, the near end is set down first and
 /// raised later: the end that comes up last passes packets at once, the other only after the
 /// kernel's linkwatch has run. The container can see and wait for its own end, but not for ours.
 fn set_up(
-    netns: &Netns,
-    private: &Netns,
+    container: &mut Netlink,
+    private: &mut Netlink,
     config: &DeviceConfig,
     near: &Link,
 ) -> Result<(), DeviceError> {
-    let mut container = connect(netns)?;
-    let far = link(&mut container, &config.name)?;
+    let far = link(container, &config.name)?;
     if !far.up {
-        connect(private)?.set_down(near.index)?;
+        private.set_down(near.index)?;
     }
-    device::set_up(&mut container, &far, config)
+    device::set_up(container, &far, config)
 }
 
 /// Makes the container's kernel put VLAN tags inline. An XDP program at the near end does not see
@@ -240,11 +249,9 @@ pub(super) fn restrict_features(netns: &Netns, name: &str) -> Result<(), DeviceE
 /// | the kernel, into segments of the MTU | 0.38 | 0.32 | 0.18 |
 /// | a worker, into GSO packets of 64 KiB | 0.90 | 0.87 | |
 /// | nothing: the card has BIG TCP too | 1.45 | 1.45 | |
-fn enable_big_tcp(netns: &Netns, config: &DeviceConfig) {
-    let result = connect(netns).and_then(|mut netlink| {
-        let far = link(&mut netlink, &config.name)?;
-        Ok(netlink.enable_big_tcp(far.index)?)
-    });
+fn enable_big_tcp(container: &mut Netlink, config: &DeviceConfig) {
+    let result =
+        link(container, &config.name).and_then(|far| Ok(container.enable_big_tcp(far.index)?));
     if let Err(error) = result {
         tracing::warn!(%error, "`host.big_tcp` has no effect");
     }
@@ -295,14 +302,17 @@ mod tests {
         let lab = Lab::new(Cancel::new()).unwrap();
         let [inside, private] = ["inside", "own"].map(|name| lab.container(name).unwrap());
         let (netns, config) = (inside.netns(), config(&lab));
-        let open = || open(netns, private.netns(), &config, 3).unwrap();
+        let netlink = |container: &Container| connect(container.netns()).unwrap();
+        let open =
+            || open(netns, &mut netlink(&inside), &mut netlink(&private), &config, 3).unwrap();
         let Opened { near, adopted } = open();
         let ends = || (end(&private, &near.name), end(&inside, "eth0"));
         let (current_near, far) = ends();
         assert!(!adopted && current_near.up && !current_near.carrier && !far.up);
         assert_eq!((current_near.mtu, far.mtu, far.mac), (1504, 1500, config.mac));
 
-        let set_up = || set_up(netns, private.netns(), &config, &near).unwrap();
+        let set_up =
+            || set_up(&mut netlink(&inside), &mut netlink(&private), &config, &near).unwrap();
         set_up();
         let (current_near, far) = ends();
         assert!(!current_near.up && far.up && !far.carrier);
