@@ -108,6 +108,21 @@ impl AsyncClient {
         self.request(Method::POST, "/v1/endpoints", Some(json!(spec))).await
     }
 
+    /// Creates an endpoint. The inner error is the reason why it waits for its device.
+    pub async fn open_endpoint(
+        &self,
+        spec: &EndpointSpec<'_>,
+    ) -> Result<Result<Endpoint, String>, Error> {
+        #[derive(Deserialize)]
+        struct Reply {
+            waiting: Option<String>,
+            #[serde(flatten)]
+            endpoint: Endpoint,
+        }
+        let reply: Reply = self.request(Method::POST, "/v1/endpoints", Some(json!(spec))).await?;
+        Ok(reply.waiting.map_or(Ok(reply.endpoint), Err))
+    }
+
     /// Records the network namespace of an endpoint's device.
     pub async fn set_endpoint_netns(&self, name: &str, netns: &str) -> Result<Endpoint, Error> {
         let patch = Some(json!({ "netns": netns }));

@@ -70,18 +70,13 @@ impl Attachments {
         Ok(self.client.block_on(request(self.client.heddle()))?)
     }
 
-    /// Creates an endpoint and publishes its ports. On failure, nothing of it remains.
-    pub(super) fn attach(&self, spec: &EndpointSpec<'_>, ports: Vec<HostPort>) -> Result<Endpoint> {
+    /// Creates an endpoint that is served. On failure, nothing of it remains.
+    pub(super) fn attach(&self, spec: &EndpointSpec<'_>) -> Result<Endpoint> {
         // A stale endpoint may have this name, for example from before a reboot.
         self.detach(spec.name)?;
-        self.create(spec, ports).inspect_err(|_| _ = self.detach(spec.name))
-    }
-
-    fn create(&self, spec: &EndpointSpec<'_>, ports: Vec<HostPort>) -> Result<Endpoint> {
-        let endpoint = self.call(async |api| api.create_endpoint(spec).await)?;
-        self.check(spec.name)?;
-        self.publish(spec.network, spec.name, ports)?;
-        Ok(endpoint)
+        let result = self.call(async |api| api.open_endpoint(spec).await);
+        let result = result.and_then(|opened| opened.map_err(|reason| Code::Heddle.error(reason)));
+        result.inspect_err(|_| _ = self.detach(spec.name))
     }
 
     /// Creates a service for each of an endpoint's published ports.

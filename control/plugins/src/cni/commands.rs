@@ -102,7 +102,7 @@ pub(super) fn status(request: &Request) -> Result<()> {
 }
 
 fn sandbox(request: &Request) -> Result<Sandbox> {
-    Ok(Sandbox { netns: request.variable("CNI_NETNS")?, device: request.variable("CNI_IFNAME")? })
+    Ok(Sandbox::new(request.variable("CNI_NETNS")?, request.variable("CNI_IFNAME")?))
 }
 
 /// The addresses that a result has for a container's device.
@@ -158,7 +158,7 @@ fn attach(
     let (network, endpoint, allocation) = if request.uses_dhcp() {
         dhcp::attach(request, client, network, spec)?
     } else {
-        (network, client.attach(&spec, Vec::new())?, allocation)
+        (network, client.attach(&spec)?, allocation)
     };
     client.publish(&network.name, &name, ports)?;
     let settings = Attached::new(&endpoint, &network, &allocation);

@@ -20,7 +20,7 @@ pub(super) fn attach(
     let derived_mac = config::derive_mac([], spec.name, 0).to_string();
     let mac = spec.mac.or(Some(&derived_mac));
     let spec = EndpointSpec { mac, allocate: Some(false), ..spec };
-    client.attach(&spec, Vec::new())?;
+    client.attach(&spec)?;
     let lease = ipam::add(request)?;
     let patch = lease_patch(&network, &lease.ips);
     let addresses: Vec<_> = lease.ips.iter().map(|ip| ip.address).collect();

@@ -216,13 +216,13 @@ fn setup(api: &Path, netns: &str, container: &Container) -> Result<Value> {
         reuse: true,
         ..EndpointSpec::default()
     };
-    let endpoint = client.attach(&spec, Vec::new())?;
+    let endpoint = client.attach(&spec)?;
     if !host_ports.is_empty() {
         let netns = ports::netns_of(&client, &name)?.unwrap_or_default();
         ports::publish(&client, &netns, host_ports)
             .inspect_err(|_| _ = teardown(&api, container))?;
     }
-    let sandbox = Sandbox { netns: netns.to_owned(), device: options.interface_name.clone() };
+    let sandbox = Sandbox::new(netns.to_owned(), options.interface_name.clone());
     static_routes::install(&sandbox, container.network.routes.as_deref().unwrap_or_default());
     let settings = Attached::new(&endpoint, &network, &IpamResult::default());
     let subnets =

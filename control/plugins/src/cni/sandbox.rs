@@ -1,8 +1,10 @@
 //! A container's network namespace and its device there.
 
+use std::cell::RefCell;
+
 use ipnet::IpNet;
 use netdev::netlink::{self, Link, Netlink};
-use netdev::netns::{self, Netns};
+use netdev::netns::Netns;
 
 use super::error::{Code, Result};
 use super::ipam::Route;
@@ -12,24 +14,34 @@ use super::ipam::Route;
 pub(super) struct Sandbox {
     pub(super) netns: String,
     pub(super) device: String,
+    /// A socket in the namespace, which is opened on first use.
+    netlink: RefCell<Option<Netlink>>,
 }
 
 impl Sandbox {
-    /// Runs `work` in the namespace, if the device exists.
-    pub(super) fn with_device<R: Send>(
+    pub(super) fn new(netns: String, device: String) -> Self {
+        Self { netns, device, netlink: RefCell::default() }
+    }
+
+    /// Runs `work` if the device exists.
+    pub(super) fn with_device<R>(
         &self,
-        work: impl FnOnce(&mut Netlink, &Link) -> Result<R, netlink::Error> + Send,
+        work: impl FnOnce(&mut Netlink, &Link) -> Result<R, netlink::Error>,
     ) -> Result<Option<R>> {
-        let netns_error = |error: netns::Error| {
+        let io_error = |error: netlink::Error| Code::Io.error(error);
+        let netns_error = |error| {
             Code::InvalidEnvironment.error(format!("CNI_NETNS is `{}`: {error}", self.netns))
         };
-        let netns = Netns::open(&self.netns).map_err(netns_error)?;
-        let result = netns.run(|| {
-            let mut netlink = Netlink::open()?;
-            let link = netlink.link(&self.device)?;
-            link.map(|link| work(&mut netlink, &link)).transpose()
-        });
-        result.map_err(netns_error)?.map_err(|error| Code::Io.error(error))
+        let mut socket = self.netlink.borrow_mut();
+        let netlink = match &mut *socket {
+            Some(netlink) => netlink,
+            none => {
+                let result = Netns::open(&self.netns).and_then(|netns| netns.run(Netlink::open));
+                none.insert(result.map_err(netns_error)?.map_err(io_error)?)
+            }
+        };
+        let link = netlink.link(&self.device).map_err(io_error)?;
+        link.map(|link| work(netlink, &link)).transpose().map_err(io_error)
     }
 
     pub(super) fn addresses(&self) -> Result<Option<Vec<IpNet>>> {
