@@ -13,6 +13,7 @@ mod api;
 mod attack;
 mod bridge;
 mod capture;
+mod cgroup;
 mod cluster;
 mod cluster_operations;
 mod cluster_services;

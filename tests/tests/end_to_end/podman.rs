@@ -5,12 +5,14 @@ use std::env;
 
 use tests::prelude::*;
 
+use super::cgroup::Cgroup;
 use super::tutorial::{SYSTEMD, run_blocks};
 
 /// Installs Podman from `$root`, and imports an image that replies with its host name.
 const INSTALL: &str = r#"
     set -e
-    ln -s "$root/usr/bin/podman" /usr/local/bin
+    printf '#!/bin/sh\nexec in-cgroup %s "$@"\n' "$root/usr/bin/podman" > /usr/local/bin/podman
+    chmod +x /usr/local/bin/podman
     # Podman's locks.
     mount -t tmpfs tmpfs /dev/shm
     rm -rf /etc/containers && mkdir /etc/containers && cd /etc/containers
@@ -38,14 +40,17 @@ END
 
 /// A host with Podman, and a client on its LAN.
 struct Podman {
+    // Fields are dropped in this order.
     bed: Testbed<Lan<2>>,
+    cgroup: Cgroup,
     driver: &'static str,
 }
 
 impl Podman {
     fn install(driver: &'static str) -> Self {
         let root = env::var("HEDDLE_PODMAN").expect("`tests/run podman` unpacks Podman");
-        let podman = Self { bed: Testbed::lan(), driver };
+        let podman = Self { bed: Testbed::lan(), cgroup: Cgroup::new(), driver };
+        podman.cgroup.mount(podman.host());
         podman.run(&format!("root='{root}'\n{INSTALL}"));
         // netavark would ask the stand-in for systemd to start its DNS server.
         if driver == "heddle" {
@@ -94,13 +99,6 @@ impl Podman {
 
     fn fetch_from_lan(&self, port: u16) -> String {
         self.bed.hosts[1].retry(&format!("curl -sf -m 3 192.0.2.11:{port}"))
-    }
-}
-
-impl Drop for Podman {
-    /// The containers' cgroups would outlive the host.
-    fn drop(&mut self) {
-        self.host().try_run("podman pod rm -aft 0; podman rm -aft 0");
     }
 }
 

@@ -1,10 +1,10 @@
 #!/bin/bash
-# usage: node.sh ADDRESSES POD_RANGE SERVICE_RANGE PROXY_MODE CGROUP
+# usage: in-cgroup node.sh ADDRESSES POD_RANGE SERVICE_RANGE PROXY_MODE
 #
 # Starts Kubernetes on a machine of the tests, and on host-a its control plane too. /etc/kubernetes has the key
-# and the certificate. It changes nothing outside the machine's namespaces and the cgroup that it creates.
+# and the certificate. It changes nothing outside the machine's namespaces and its cgroup.
 set -eu
-addresses=$1 pod_range=$2 service_range=$3 proxy_mode=$4 cgroup=$5
+addresses=$1 pod_range=$2 service_range=$3 proxy_mode=$4
 cd /etc/kubernetes
 # The distribution's containerd, not that of the Docker tests.
 PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
@@ -14,18 +14,7 @@ start() {
     (while :; do "$@" || sleep 1; done) </dev/null >>"/var/log/$1" 2>&1 &
 }
 
-# A subtree of cgroup v2 without controllers, which looks the same whichever version the machine uses.
-enter_cgroup() {
-    unshare --cgroup mount -t cgroup2 cgroup2 /mnt
-    mkdir -p "/mnt/$cgroup"
-    echo $$ >"$(mktemp --directory "/mnt/$cgroup/boot-XXXXXX")/cgroup.procs"
-    umount /mnt
-    IS_IN_CGROUP=1 exec unshare --cgroup "$0" "$@"
-}
-
 mount_file_systems() {
-    umount --lazy /sys/fs/cgroup
-    mount -t cgroup2 cgroup2 /sys/fs/cgroup
     mkdir -p /var/lib/opt/cni/bin
     mount --bind /var/lib/opt /opt
     cp -sf /usr/lib/cni/{loopback,bridge,host-local,portmap} /opt/cni/bin
@@ -101,7 +90,6 @@ import_image() (
     until ctr --namespace k8s.io images import --snapshotter native image.tar; do sleep 0.5; done
 )
 
-[ -n "${IS_IN_CGROUP:-}" ] || enter_cgroup "$@"
 mount_file_systems
 write_configuration
 # Less garbage collection, for less CPU time.

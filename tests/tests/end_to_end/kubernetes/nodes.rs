@@ -10,6 +10,7 @@ use perf::lab::flannel::{self, POD_RANGE};
 use serde::de::DeserializeOwned;
 use tests::prelude::*;
 
+use crate::cgroup::Cgroup;
 use crate::tutorial::{SYSTEMD, run_blocks};
 
 const PAGE: &str = include_str!("../../../../docs/kubernetes.md");
@@ -76,7 +77,7 @@ impl Nodes {
         outside.sh("sysctl -qw net.ipv4.ip_forward=0 && ip link add lan up address 02:00:00:00:00:01 type bridge
             ip address add 192.0.2.1/24 dev lan && ip address add 2001:db8::1/64 dev lan nodad");
         stdout_of(Command::new("sh").args(["-c", CREATE_CERTIFICATE]).current_dir(bed.directory()));
-        let cgroup = Cgroup(format!("heddle-{}", read("/proc/sys/kernel/random/uuid").trim()));
+        let cgroup = Cgroup::new();
         let (machines, namespaces) = Default::default();
         let mut nodes = Self { settings, machines, cgroup, namespaces, outside, boots: 0, bed };
         (0..2).for_each(|node| nodes.boot(node));
@@ -150,8 +151,9 @@ impl Nodes {
             boots = self.boots
         ));
         let ranges = [[ipv4, ipv6], POD_RANGE, SERVICE_RANGE].map(|pair| self.of_families(pair));
-        let (ranges, mode, cgroup) = (ranges.join(" "), self.settings.proxy_mode, &self.cgroup.0);
-        machine.spawn("node", &format!("/etc/kubernetes/node.sh {ranges} {mode} {cgroup}"));
+        let (ranges, mode) = (ranges.join(" "), self.settings.proxy_mode);
+        self.cgroup.mount(&machine);
+        machine.spawn("node", &format!("in-cgroup /etc/kubernetes/node.sh {ranges} {mode}"));
         // From then on, /opt is the node's own.
         machine.retry("test -e /etc/kubernetes/containerd.toml -a -e /tmp/.kube/config");
         self.machines.push(machine);
@@ -172,21 +174,5 @@ impl Nodes {
     /// An IPv4 and an IPv6 value, as a flag of Kubernetes has them.
     fn of_families(&self, values: [&str; 2]) -> String {
         values[..self.settings.families.len()].join(",")
-    }
-}
-
-fn read(path: &str) -> String {
-    fs::read_to_string(path).unwrap()
-}
-
-/// The name of the nodes' cgroup below that of the test. Dropping it removes the cgroup.
-struct Cgroup(String);
-
-impl Drop for Cgroup {
-    fn drop(&mut self) {
-        let script = "mount -t cgroup2 cgroup2 /mnt && find /mnt/$0 -depth -type d -delete";
-        _ = Command::new("unshare")
-            .args(["--cgroup", "--mount", "sh", "-c", script, &self.0])
-            .status();
     }
 }
