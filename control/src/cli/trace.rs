@@ -9,15 +9,20 @@ use super::{Failure, print};
 
 /// Prints each packet trace as it arrives.
 pub(super) fn run(client: &Client, arguments: &Trace) -> Result<(), Failure> {
-    let mut path = format!("/v1/trace?filter={}", query::encode(&arguments.filter.join(" ")));
-    if let Some(count) = arguments.count {
-        path.push_str(&format!("&count={count}"));
-    }
+    let mut path = path(&arguments.filter.join(" "));
+    path.extend(arguments.count.map(|count| format!("&count={count}")));
     client.lines(&path, |line| {
-        if arguments.json {
-            return print(line);
-        }
-        let packet: Value = serde_json::from_str(line).unwrap_or_default();
-        print(packet.get("text").and_then(Value::as_str).unwrap_or(line))
+        let text = if arguments.json { None } else { text(line) };
+        print(text.as_deref().unwrap_or(line))
     })
+}
+
+/// The API path of the packets that match `filter`.
+pub(super) fn path(filter: &str) -> String {
+    format!("/v1/trace?filter={}", query::encode(filter))
+}
+
+/// The trace in one line of the stream, as text.
+pub(super) fn text(line: &str) -> Option<String> {
+    Some(serde_json::from_str::<Value>(line).ok()?["text"].as_str()?.to_owned())
 }

@@ -2,7 +2,8 @@
 
 use clap::ValueEnum;
 use ratatui::Frame;
-use ratatui::layout::{Constraint, Layout, Rect};
+use ratatui::layout::Constraint::{Length, Min, Percentage};
+use ratatui::layout::{Layout, Rect};
 use ratatui::style::{Modifier, Style};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, Borders, Cell, Paragraph, Row, Table, TableState, Wrap};
@@ -13,15 +14,8 @@ use super::views::{View, ViewTable};
 const HELP: &str = "q quit  1-7 view  ←→ sort  s by name  r reverse  / filter  ↑↓ row  t trace";
 
 pub(super) fn draw(state: &State, frame: &mut Frame<'_>) {
-    let trace =
-        if state.trace.is_some() { Constraint::Percentage(50) } else { Constraint::Length(0) };
-    let constraints = [
-        Constraint::Length(1),
-        Constraint::Min(3),
-        Constraint::Length(2),
-        trace,
-        Constraint::Length(1),
-    ];
+    let trace = if state.trace.is_some() { Percentage(50) } else { Length(0) };
+    let constraints = [Length(1), Min(3), Length(2), trace, Length(1)];
     let [title, body, detail, packets, help] = Layout::vertical(constraints).areas(frame.area());
     frame.render_widget(view_tabs(state.view), title);
     match state.table() {
@@ -55,10 +49,8 @@ fn draw_rows(state: &State, table: &ViewTable, area: Rect, detail: Rect, frame: 
     let mut table_state = TableState::new().with_selected(Some(selected));
     let widget = Table::new(rows, widths).header(header).row_highlight_style(Modifier::REVERSED);
     frame.render_stateful_widget(widget, area, &mut table_state);
-    let text = match table.rows.get(selected) {
-        Some(row) => row.detail.clone(),
-        None => format!("no {}", state.view.name()),
-    };
+    let text = table.rows.get(selected).map(|row| row.detail.clone());
+    let text = text.unwrap_or_else(|| format!("no {}", state.view.name()));
     frame.render_widget(Paragraph::new(text).wrap(Wrap { trim: true }), detail);
 }
 
@@ -146,18 +138,14 @@ mod tests {
             })
             .collect();
         state.add_sample(json!({ "drops": drops }), 1.0);
-        let screen_text = screen(&state, 80, 24);
-        for text in
-            ["2 drops", "7 connections", "reason", "drops/s▼", "reason_0", "It was what", "t trace"]
-        {
-            assert!(screen_text.contains(text), "{text} is not in\n{screen_text}");
-        }
+        let assert_shows = |state: &State, texts: &[&str]| {
+            let screen = screen(state, 80, 24);
+            assert!(texts.iter().all(|text| screen.contains(text)), "{texts:?} in\n{screen}");
+        };
+        assert_shows(&state, &["2 drops", "7 connections", "reason", "drops/s▼", "t trace"]);
+        assert_shows(&state, &["reason_0", "It was what"]);
         state.trace = Some(("tcp".to_owned(), ["  emit     on web-2".to_owned()].into()));
-        let screen_text = screen(&state, 80, 24);
-        assert!(
-            screen_text.contains("trace: tcp") && screen_text.contains("emit     on web-2"),
-            "{screen_text}"
-        );
+        assert_shows(&state, &["trace: tcp", "emit     on web-2"]);
         for (width, height) in [(1, 1), (7, 3), (20, 5), (300, 100)] {
             screen(&state, width, height);
         }

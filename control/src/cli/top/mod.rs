@@ -10,18 +10,17 @@ mod views;
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
-use crate::cli::Failure;
-use api::query;
 use client::{AsyncClient, Client, Signals};
 use hyper::Method;
 use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event, KeyEventKind};
 use serde_json::Value;
-use tokio::sync::mpsc::{Receiver, Sender, UnboundedReceiver, channel, unbounded_channel};
+use tokio::sync::mpsc::{Sender, UnboundedReceiver, channel, unbounded_channel};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::args::Top;
+use super::{Failure, trace};
 use state::{KeyAction, State};
 
 pub(super) use views::View;
@@ -33,7 +32,7 @@ const TRACE_REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 const TRACE_QUEUE_LEN: usize = 256;
 
 /// One API response for a view, and when it was requested.
-type Sample = (View, Instant, Result<Value, Failure>);
+type Sample = (View, Instant, Result<Value, client::Error>);
 
 /// Runs the live view until the user quits.
 pub(super) fn run(client: &Client, arguments: &Top) -> Result<(), Failure> {
@@ -55,17 +54,6 @@ fn terminal_error(error: std::io::Error) -> Failure {
     Failure::failed(format!("terminal error: {error}"))
 }
 
-/// The tasks that poll the API and read the trace.
-struct BackgroundTasks {
-    heddle: AsyncClient,
-    view: watch::Sender<View>,
-    samples: Receiver<Sample>,
-    packets: Receiver<String>,
-    /// The task that streams the current trace.
-    tracer: JoinSet<()>,
-    _poller: JoinSet<()>,
-}
-
 async fn show(
     heddle: &AsyncClient,
     arguments: &Top,
@@ -73,35 +61,46 @@ async fn show(
 ) -> Result<(), Failure> {
     let (mut state, mut keys) = (State::new(arguments.view), spawn_key_reader());
     let mut signals = Signals::listen()?;
-    let mut tasks = BackgroundTasks::start(heddle, arguments);
+    let (view_sender, current_view) = watch::channel(arguments.view);
+    let ((sample_sender, mut samples), (_, mut packets)) = (channel(1), channel(1));
+    // Dropping a set aborts its task.
+    let (mut poller, mut tracer) = (JoinSet::new(), JoinSet::new());
+    let interval = arguments.interval.duration();
+    poller.spawn(poll_view(heddle.clone(), current_view, sample_sender, interval));
     let mut redraw = tokio::time::interval(TRACE_REDRAW_INTERVAL);
     let mut last_sample: Option<(View, Instant)> = None;
     loop {
         terminal.draw(|frame| draw::draw(&state, frame)).map_err(terminal_error)?;
         tokio::select! {
             event = keys.recv() => match event {
-                Some(Event::Key(key)) if key.kind != KeyEventKind::Release => {
-                    match state.press(key) {
-                        KeyAction::Quit => return Ok(()),
-                        action => tasks.perform(action, state.view),
+                Some(Event::Key(key)) if key.kind != KeyEventKind::Release => match state.press(key) {
+                    KeyAction::Nothing => {}
+                    KeyAction::Quit => return Ok(()),
+                    KeyAction::ChangeView => _ = view_sender.send(state.view),
+                    KeyAction::Trace(filter) => {
+                        let packet_sender;
+                        (packet_sender, packets) = channel(TRACE_QUEUE_LEN);
+                        tracer.abort_all();
+                        tracer.spawn(stream_trace(heddle.clone(), filter, packet_sender));
                     }
-                }
+                    KeyAction::EndTrace => tracer.abort_all(),
+                },
                 // Other events, such as a resize, only cause a redraw.
                 Some(_) => {}
                 None => return Err(Failure::failed("the terminal was closed")),
             },
-            Some((view, time, body)) = tasks.samples.recv() => {
+            Some((view, time, body)) = samples.recv() => {
                 if view == state.view {
                     let previous = last_sample.replace((view, time)).filter(|(previous, _)| *previous == view);
                     let seconds = previous.map_or(0.0, |(_, previous)| (time - previous).as_secs_f64());
                     match body {
                         Ok(body) => state.add_sample(body, seconds),
-                        Err(failure) => state.error = Some(failure.to_string()),
+                        Err(error) => state.error = Some(error.to_string()),
                     }
                 }
             }
             _ = redraw.tick(), if state.trace.is_some() => {
-                while let Ok(packet) = tasks.packets.try_recv() {
+                while let Ok(packet) = packets.try_recv() {
                     state.add_trace(&packet);
                 }
             }
@@ -112,40 +111,10 @@ async fn show(
 
 fn spawn_key_reader() -> UnboundedReceiver<Event> {
     let (events, keys) = unbounded_channel();
-    std::thread::spawn(move || {
-        while let Ok(event) = event::read() {
-            if events.send(event).is_err() {
-                return;
-            }
-        }
-    });
+    std::thread::spawn(
+        move || while event::read().is_ok_and(|event| events.send(event).is_ok()) {},
+    );
     keys
-}
-
-impl BackgroundTasks {
-    fn start(heddle: &AsyncClient, arguments: &Top) -> Self {
-        let (view, current_view) = watch::channel(arguments.view);
-        let ((sender, samples), (_, packets)) = (channel(1), channel(1));
-        let mut poller = JoinSet::new();
-        let interval = arguments.interval.duration();
-        poller.spawn(poll_view(heddle.clone(), current_view, sender, interval));
-        let (heddle, tracer) = (heddle.clone(), JoinSet::new());
-        Self { heddle, view, samples, packets, tracer, _poller: poller }
-    }
-
-    fn perform(&mut self, action: KeyAction, view: View) {
-        match action {
-            KeyAction::ChangeView => _ = self.view.send(view),
-            KeyAction::Trace(filter) => {
-                let (sender, packets) = channel(TRACE_QUEUE_LEN);
-                self.packets = packets;
-                self.tracer.abort_all();
-                self.tracer.spawn(stream_trace(self.heddle.clone(), filter, sender));
-            }
-            KeyAction::EndTrace => self.tracer.abort_all(),
-            KeyAction::Nothing | KeyAction::Quit => {}
-        }
-    }
 }
 
 /// Polls the API for the current view.
@@ -159,14 +128,11 @@ async fn poll_view(
     loop {
         let (view, now) = (*current_view.borrow_and_update(), Instant::now());
         let body = heddle.call(Method::GET, &view.path(), None).await;
-        if sender.send((view, now, body.map_err(Failure::from))).await.is_err() {
+        if sender.send((view, now, body)).await.is_err() {
             return;
         }
-        let pause = if last_view.replace(view) == Some(view) {
-            interval
-        } else {
-            interval.min(SECOND_SAMPLE_DELAY)
-        };
+        let is_new_view = last_view.replace(view) != Some(view);
+        let pause = if is_new_view { interval.min(SECOND_SAMPLE_DELAY) } else { interval };
         // A change of view ends the pause early. The sender outlives this task.
         let _ = tokio::time::timeout(pause, current_view.changed()).await;
     }
@@ -174,14 +140,11 @@ async fn poll_view(
 
 /// Sends the text of each traced packet, and finally the reason that the trace ended.
 async fn stream_trace(heddle: AsyncClient, filter: String, sender: Sender<String>) {
-    let path = format!("/v1/trace?filter={}", query::encode(&filter));
     let stream = async {
-        let mut packets = heddle.lines(&path).await?;
+        let mut packets = heddle.lines(&trace::path(&filter)).await?;
         while let Some(packet) = packets.next().await? {
-            let packet: Value = serde_json::from_str(&packet).unwrap_or_default();
-            let text = packet.get("text").and_then(Value::as_str).unwrap_or_default();
             // A send fails only when this task is about to be aborted.
-            let _ = sender.send(text.to_owned()).await;
+            let _ = sender.send(trace::text(&packet).unwrap_or_default()).await;
         }
         Ok::<_, Failure>("the trace has ended".to_owned())
     };

@@ -89,8 +89,7 @@ impl State {
     }
 
     pub(super) fn press(&mut self, key: KeyEvent) -> KeyAction {
-        let is_control = key.modifiers.contains(KeyModifiers::CONTROL);
-        if is_control && key.code == KeyCode::Char('c') {
+        if key.modifiers.contains(KeyModifiers::CONTROL) && key.code == KeyCode::Char('c') {
             return KeyAction::Quit;
         }
         match self.prompt.take() {
@@ -134,9 +133,8 @@ impl State {
 
     fn command(&mut self, key: KeyCode) -> KeyAction {
         self.error = None;
-        let index =
-            View::value_variants().iter().position(|view| *view == self.view).unwrap_or_default();
-        let count = View::value_variants().len();
+        let (index, count) = (self.view as usize, View::value_variants().len());
+        let (column, is_reversed) = self.sorting();
         match key {
             KeyCode::Char('q') | KeyCode::Esc => return KeyAction::Quit,
             KeyCode::Tab => return self.select_view((index + 1) % count),
@@ -151,9 +149,9 @@ impl State {
             KeyCode::Char('t') => self.prompt = Some((Prompt::Trace, String::new())),
             KeyCode::Char('s') => self.prompt = Some((Prompt::Sort, String::new())),
             KeyCode::Char('/') => self.prompt = Some((Prompt::Filter, self.filter.clone())),
-            KeyCode::Char('r') => self.sort(|column, is_reversed| (column, !is_reversed)),
-            KeyCode::Left => self.sort(|column, _| (column.saturating_sub(1), false)),
-            KeyCode::Right => self.sort(|column, _| (column + 1, false)),
+            KeyCode::Char('r') => self.sort(column, !is_reversed),
+            KeyCode::Left => self.sort(column.saturating_sub(1), false),
+            KeyCode::Right => self.sort(column + 1, false),
             KeyCode::Up => self.selected = self.selected.saturating_sub(1),
             KeyCode::Down => self.selected += 1,
             KeyCode::PageUp => self.selected = self.selected.saturating_sub(10),
@@ -162,7 +160,8 @@ impl State {
             KeyCode::End => self.selected = usize::MAX,
             _ => {}
         }
-        self.clamp_selection();
+        let rows = self.table().map_or(0, |table| table.rows.len());
+        self.selected = self.selected.min(rows.saturating_sub(1));
         KeyAction::Nothing
     }
 
@@ -171,16 +170,9 @@ impl State {
         KeyAction::ChangeView
     }
 
-    fn sort(&mut self, change: impl FnOnce(usize, bool) -> (usize, bool)) {
-        let (column, is_reversed) = self.sorting();
+    fn sort(&mut self, column: usize, is_reversed: bool) {
         let columns = self.table().map_or(0, |table| table.headings.len());
-        let (column, is_reversed) = change(column, is_reversed);
         self.sorting.insert(self.view, (column.min(columns.saturating_sub(1)), is_reversed));
-    }
-
-    fn clamp_selection(&mut self) {
-        let rows = self.table().map_or(0, |table| table.rows.len());
-        self.selected = self.selected.min(rows.saturating_sub(1));
     }
 }
 

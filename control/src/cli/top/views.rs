@@ -2,9 +2,9 @@
 
 use std::cmp::Ordering;
 use std::collections::HashMap;
+use std::fmt::Display;
 use std::hash::Hash;
 
-use api::show::connections::Connection;
 use api::show::{connections, drops, peers, ports, sas, services, workers};
 use clap::ValueEnum;
 use serde::Deserialize;
@@ -61,12 +61,8 @@ impl View {
 
     /// The API path of the view's data.
     pub(super) fn path(self) -> String {
-        match self {
-            Self::Connections => {
-                format!("/v1/connections?names=containers&limit={MAX_CONNECTIONS}")
-            }
-            other => format!("/v1/{}?names=containers", other.name()),
-        }
+        let limit = (self == Self::Connections).then(|| format!("&limit={MAX_CONNECTIONS}"));
+        format!("/v1/{}?names=containers{}", self.name(), limit.unwrap_or_default())
     }
 
     /// The initial sort column: the drop rate, or else a measure of load.
@@ -87,37 +83,29 @@ impl View {
         latest: &Value,
         previous: Option<(&Value, f64)>,
     ) -> Result<ViewTable, serde_json::Error> {
-        match self {
-            Self::Ports => Samples::read(latest, previous).map(|samples| ports_table(&samples)),
-            Self::Drops => Samples::read(latest, previous).map(|samples| drops_table(&samples)),
-            Self::Workers => Samples::read(latest, previous).map(|samples| workers_table(&samples)),
-            Self::Peers => Samples::read(latest, previous).map(|samples| peers_table(&samples)),
-            Self::Sas => Samples::read(latest, previous).map(|samples| sas_table(&samples)),
-            Self::Services => Deserialize::deserialize(latest).map(|view| services_table(&view)),
-            Self::Connections => Deserialize::deserialize(latest).map(connections_table),
-        }
+        Ok(match self {
+            Self::Ports => ports_table(&Samples::read(latest, previous)?),
+            Self::Drops => drops_table(&Samples::read(latest, previous)?),
+            Self::Workers => workers_table(&Samples::read(latest, previous)?),
+            Self::Peers => peers_table(&Samples::read(latest, previous)?),
+            Self::Sas => sas_table(&Samples::read(latest, previous)?),
+            Self::Services => services_table(&Deserialize::deserialize(latest)?),
+            Self::Connections => connections_table(Deserialize::deserialize(latest)?),
+        })
     }
 }
 
 impl ViewTable {
     /// Sorts by a column: numbers descending and text alphabetically, unless `is_reversed`.
     pub(super) fn sort(&mut self, column: usize, is_reversed: bool) {
-        let order = |left: &Row, right: &Row| {
-            let (Some(left), Some(right)) = (left.cells.get(column), right.cells.get(column))
-            else {
-                return Ordering::Equal;
-            };
-            match (left.number, right.number) {
-                (Some(left), Some(right)) => right.total_cmp(&left),
-                (left_number, right_number) => right_number
-                    .is_some()
-                    .cmp(&left_number.is_some())
-                    .then(left.text.cmp(&right.text)),
-            }
+        let compare = |(left, right): (&Cell, &Cell)| match (left.number, right.number) {
+            (Some(left), Some(right)) => right.total_cmp(&left),
+            _ => (left.number.is_none(), &left.text).cmp(&(right.number.is_none(), &right.text)),
         };
         // A stable sort keeps equal rows in place between refreshes.
         self.rows.sort_by(|left, right| {
-            let order = order(left, right);
+            let cells = left.cells.get(column).zip(right.cells.get(column));
+            let order = cells.map_or(Ordering::Equal, compare);
             if is_reversed { order.reverse() } else { order }
         });
     }
@@ -129,7 +117,7 @@ impl ViewTable {
     }
 }
 
-/// The current and the previous response for a topic.
+/// The current and the previous value of a response, or of an object in it.
 struct Samples<V> {
     latest: V,
     previous: Option<V>,
@@ -144,201 +132,174 @@ impl<V: DeserializeOwned> Samples<V> {
         Ok(Self { latest: V::deserialize(latest)?, previous, seconds })
     }
 
-    /// The objects of the previous response, indexed by `name`.
-    fn previous_by_name<'l, T: 'l, K: Eq + Hash>(
+    /// The objects of the latest response, each with the previous one that has the same `key`.
+    fn pairs<'l, T: 'l, K: Eq + Hash>(
         &'l self,
-        items: impl Fn(&'l V) -> &'l [T],
-        name: impl Fn(&'l T) -> K,
-    ) -> HashMap<K, &'l T> {
-        let items = self.previous.iter().flat_map(items);
-        items.map(|item| (name(item), item)).collect()
+        objects: impl Fn(&'l V) -> &'l [T],
+        key: impl Fn(&'l T) -> K,
+    ) -> impl Iterator<Item = Samples<&'l T>> {
+        let previous = self.previous.iter().flat_map(&objects);
+        let previous: HashMap<_, _> = previous.map(|object| (key(object), object)).collect();
+        objects(&self.latest).iter().map(move |latest| Samples {
+            latest,
+            previous: previous.get(&key(latest)).copied(),
+            seconds: self.seconds,
+        })
     }
+}
 
+impl<T> Samples<&T> {
     /// A counter's increase per second. It is zero for a new object or a reset counter.
-    fn rate<T>(&self, (latest, previous): (&T, Option<&&T>), count: impl Fn(&T) -> u64) -> f64 {
-        let delta = previous.and_then(|previous| count(latest).checked_sub(count(previous)));
+    fn rate(&self, count: impl Fn(&T) -> u64) -> f64 {
+        let delta = self.previous.and_then(|old| count(self.latest).checked_sub(count(old)));
         number(delta.unwrap_or_default()) / self.seconds
     }
 }
 
 fn ports_table(samples: &Samples<ports::View>) -> ViewTable {
-    let previous = samples.previous_by_name(|view| &*view.ports, |port| &*port.name);
-    let row = |port: &ports::Port| {
-        let pair = (port, previous.get(&*port.name));
-        let rate = |count: fn(&ports::Port) -> u64| samples.rate(pair, count);
+    let rows = samples.pairs(|view| &*view.ports, |port| &*port.name).map(|pair| {
+        let port = pair.latest;
         let state = if port.state == ports::State::Serving { "serving" } else { "waiting" };
         let cells = vec![
-            port.name.clone().into(),
-            port.network.clone().into(),
-            Cell::amount(rate(|port| port.drops)),
-            Cell::amount(rate(|port| port.rx_packets)),
-            Cell::amount(rate(|port| port.rx_bytes) * 8.0),
-            Cell::amount(rate(|port| port.tx_packets)),
-            Cell::amount(rate(|port| port.tx_bytes) * 8.0),
-            state.to_owned().into(),
+            Cell::text(&port.name),
+            Cell::text(&port.network),
+            Cell::amount(pair.rate(|port| port.drops)),
+            Cell::amount(pair.rate(|port| port.rx_packets)),
+            Cell::amount(pair.rate(|port| port.rx_bytes) * 8.0),
+            Cell::amount(pair.rate(|port| port.tx_packets)),
+            Cell::amount(pair.rate(|port| port.tx_bytes) * 8.0),
+            Cell::text(state),
         ];
         let device = port.device.as_deref().unwrap_or(&port.kind);
         let (mac, addresses) = (&port.mac, port.addresses.join(" "));
         let reason = port.reason.as_deref().unwrap_or_default();
         Row { cells, detail: format!("{device} {mac} {addresses} {reason}") }
-    };
-    ViewTable {
-        headings: &["port", "network", "drops/s", "rx pps", "rx bps", "tx pps", "tx bps", "state"],
-        rows: samples.latest.ports.iter().map(row).collect(),
-    }
+    });
+    let headings = &["port", "network", "drops/s", "rx pps", "rx bps", "tx pps", "tx bps", "state"];
+    ViewTable { headings, rows: rows.collect() }
 }
 
 fn drops_table(samples: &Samples<drops::View>) -> ViewTable {
-    let previous = samples.previous_by_name(|view| &*view.drops, |drop| &*drop.reason);
-    let row = |drop: &drops::Drop| {
-        let pair = (drop, previous.get(&*drop.reason));
+    let pairs = samples.pairs(|view| &*view.drops, |drop| &*drop.reason);
+    let rows = pairs.filter(|pair| pair.latest.count > 0).map(|pair| {
+        let drop = pair.latest;
         let ports = drop.ports.iter().map(|entry| format!("{} ({})", entry.port, entry.count));
         let cells = vec![
-            drop.reason.clone().into(),
-            Cell::amount(samples.rate(pair, |drop| drop.count)),
+            Cell::text(&drop.reason),
+            Cell::amount(pair.rate(|drop| drop.count)),
             Cell::amount(number(drop.count)),
-            ports.collect::<Vec<_>>().join(", ").into(),
+            Cell::text(Vec::from_iter(ports).join(", ")),
         ];
         Row { cells, detail: drop.sentence.clone() }
-    };
-    let drops = samples.latest.drops.iter().filter(|drop| drop.count > 0);
-    ViewTable {
-        headings: &["reason", "drops/s", "total", "top ports"],
-        rows: drops.map(row).collect(),
-    }
+    });
+    ViewTable { headings: &["reason", "drops/s", "total", "top ports"], rows: rows.collect() }
 }
 
 fn workers_table(samples: &Samples<workers::View>) -> ViewTable {
-    let previous_workers = samples.previous_by_name(|view| &*view.workers, |worker| worker.worker);
     let tsc_hz = number(dataplane::cpu::tsc_frequency());
-    let row = |worker: &workers::Worker| {
-        let previous = previous_workers.get(&worker.worker);
-        let rate = |count: fn(&workers::Worker) -> u64| samples.rate((worker, previous), count);
-        let (packets, batches) = (rate(|w| w.packets), rate(|w| w.batches));
-        let sleep_s = previous.map_or(0.0, |old| worker.asleep_seconds - old.asleep_seconds);
-        let load = if previous.is_some() {
-            (1.0 - sleep_s / samples.seconds).clamp(0.0, 1.0)
-        } else {
-            0.0
-        };
+    let rows = samples.pairs(|view| &*view.workers, |worker| worker.worker).map(|pair| {
+        let worker = pair.latest;
+        let (packets, batches) = (pair.rate(|w| w.packets), pair.rate(|w| w.batches));
+        let sleep_s = pair.previous.map(|old| worker.asleep_seconds - old.asleep_seconds);
+        let load = sleep_s.map_or(0.0, |sleep_s| (1.0 - sleep_s / pair.seconds).clamp(0.0, 1.0));
         let ratio = |whole: f64, parts: f64| if parts > 0.0 { whole / parts } else { 0.0 };
-        let core = worker.core.map_or("any".to_owned(), |core| core.to_string());
         let cells = vec![
             Cell::new(worker.worker.to_string(), worker.worker.into()),
-            core.into(),
+            Cell::text(worker.core.map_or("any".to_owned(), |core| core.to_string())),
             Cell::new(format!("{:.1}%", load * 100.0), load),
             Cell::amount(packets),
             Cell::new(format!("{:.1}", ratio(packets, batches)), ratio(packets, batches)),
             Cell::amount(ratio(load * tsc_hz, packets)),
-            Cell::amount(rate(|w| w.sleeps)),
+            Cell::amount(pair.rate(|w| w.sleeps)),
         ];
         let detail = "Cycles per packet include all time awake, busy polling too.";
         Row { cells, detail: detail.to_owned() }
-    };
-    ViewTable {
-        headings: &["worker", "core", "awake", "pps", "per batch", "cycles/packet", "sleeps/s"],
-        rows: samples.latest.workers.iter().map(row).collect(),
-    }
+    });
+    let headings = &["worker", "core", "awake", "pps", "per batch", "cycles/packet", "sleeps/s"];
+    ViewTable { headings, rows: rows.collect() }
 }
 
 fn peers_table(samples: &Samples<peers::View>) -> ViewTable {
-    let previous = samples.previous_by_name(|view| &*view.peers, |peer| &*peer.name);
-    let row = |peer: &peers::Peer| {
-        let pair = (peer, previous.get(&*peer.name));
-        let rate = |count: fn(&peers::Peer) -> u64| samples.rate(pair, count);
+    let rows = samples.pairs(|view| &*view.peers, |peer| &*peer.name).map(|pair| {
+        let peer = pair.latest;
         let round_trip = peer.path.and_then(|path| path.round_trip_us);
-        let round_trip = round_trip
-            .map_or_else(|| "-".to_owned().into(), |us| Cell::new(format!("{us}us"), number(us)));
         let cells = vec![
-            peer.name.clone().into(),
-            peer.address.clone().into(),
-            Cell::amount(rate(|peer| peer.drops)),
-            Cell::amount(rate(|peer| peer.rx_packets)),
-            Cell::amount(rate(|peer| peer.rx_bytes) * 8.0),
-            Cell::amount(rate(|peer| peer.tx_packets)),
-            Cell::amount(rate(|peer| peer.tx_bytes) * 8.0),
-            round_trip,
+            Cell::text(&peer.name),
+            Cell::text(&peer.address),
+            Cell::amount(pair.rate(|peer| peer.drops)),
+            Cell::amount(pair.rate(|peer| peer.rx_packets)),
+            Cell::amount(pair.rate(|peer| peer.rx_bytes) * 8.0),
+            Cell::amount(pair.rate(|peer| peer.tx_packets)),
+            Cell::amount(pair.rate(|peer| peer.tx_bytes) * 8.0),
+            round_trip.map_or(Cell::text("-"), |us| Cell::new(format!("{us}us"), number(us))),
         ];
         let (networks, endpoints, mtu) = (peer.networks.join(" "), peer.endpoints, peer.mtu);
         let reason = peer.reason.as_deref().unwrap_or_default();
         Row { cells, detail: format!("{endpoints} endpoints in {networks}, mtu {mtu} {reason}") }
-    };
-    ViewTable {
-        headings: &["peer", "address", "drops/s", "rx pps", "rx bps", "tx pps", "tx bps", "rtt"],
-        rows: samples.latest.peers.iter().map(row).collect(),
-    }
+    });
+    let headings = &["peer", "address", "drops/s", "rx pps", "rx bps", "tx pps", "tx bps", "rtt"];
+    ViewTable { headings, rows: rows.collect() }
 }
 
 fn sas_table(samples: &Samples<sas::View>) -> ViewTable {
-    let name = |sa: &sas::Sa| (sa.peer.clone(), sa.direction.clone(), sa.spi.clone());
-    let previous = samples.previous_by_name(|view| &*view.sas, name);
-    let row = |sa: &sas::Sa| {
-        let pair = (sa, previous.get(&name(sa)));
-        let cells = vec![
-            sa.peer.clone().into(),
-            sa.direction.clone().into(),
-            sa.spi.clone().into(),
-            sa.cipher.clone().into(),
-            Cell::amount(samples.rate(pair, |sa| sa.packets)),
-            Cell::amount(samples.rate(pair, |sa| sa.bytes) * 8.0),
-        ];
-        let (packets, number) = (sa.packets, sa.sequence_number);
-        Row { cells, detail: format!("{packets} packets so far, sequence number {number}") }
-    };
+    let rows =
+        samples.pairs(|view| &*view.sas, |sa| (&sa.peer, &sa.direction, &sa.spi)).map(|pair| {
+            let sa = pair.latest;
+            let mut cells =
+                Vec::from([&sa.peer, &sa.direction, &sa.spi, &sa.cipher].map(Cell::text));
+            cells.extend(
+                [pair.rate(|sa| sa.packets), pair.rate(|sa| sa.bytes) * 8.0].map(Cell::amount),
+            );
+            let (packets, number) = (sa.packets, sa.sequence_number);
+            Row { cells, detail: format!("{packets} packets so far, sequence number {number}") }
+        });
     let headings = &["peer", "direction", "spi", "cipher", "pps", "bps"];
-    ViewTable { headings, rows: samples.latest.sas.iter().map(row).collect() }
+    ViewTable { headings, rows: rows.collect() }
 }
 
 fn services_table(view: &services::View) -> ViewTable {
     let rows = view.services.iter().flat_map(|service| {
         service.backends.iter().map(|backend| {
-            let address =
-                service.address.map_or("-".to_owned(), |address| service.with_range(address));
-            let health = backend.health.as_ref().map_or("-".to_owned(), ToString::to_string);
+            let address = service.address.map(|address| service.with_range(address));
             let cells = vec![
-                service.service.clone().into(),
-                address.into(),
-                backend.backend.clone().into(),
+                Cell::text(&service.service),
+                Cell::text(address.as_deref().unwrap_or("-")),
+                Cell::text(&backend.backend),
                 Cell::amount(number(backend.connections.try_into().unwrap_or(u64::MAX))),
                 Cell::amount(backend.weight.into()),
-                backend.state.clone().into(),
-                health.into(),
+                Cell::text(&backend.state),
+                backend.health.as_ref().map_or(Cell::text("-"), Cell::text),
             ];
-            let target = backend
-                .address
-                .map_or("unresolved".to_owned(), |target| service.with_range(target));
+            let target = backend.address.map(|target| service.with_range(target));
+            let target = target.as_deref().unwrap_or("unresolved");
             let (network, protocol) = (&service.network, &service.protocol);
             Row { cells, detail: format!("{protocol} in {network}, backend address {target}") }
         })
     });
-    ViewTable {
-        headings: &["service", "address", "backend", "conns", "weight", "state", "health"],
-        rows: rows.collect(),
-    }
+    let headings = &["service", "address", "backend", "conns", "weight", "state", "health"];
+    ViewTable { headings, rows: rows.collect() }
 }
 
 fn connections_table(view: connections::View) -> ViewTable {
-    let connections::View { connections, omitted, capacity, .. } = view;
-    let total = connections.len() + omitted;
-    let row = |connection: Connection| {
-        let texts = [
-            connection.protocol,
-            connection.client.to_string(),
-            connection.service.to_string(),
-            connection.backend.to_string(),
-            connection.state,
-        ];
-        let network = connection.network;
-        let detail = format!("in {network}; {total} of at most {capacity} connections");
-        Row { cells: texts.map(Cell::from).into(), detail }
-    };
+    let (total, capacity) = (view.connections.len() + view.omitted, view.capacity);
+    let rows = view.connections.into_iter().map(|connection| {
+        let connections::Connection { protocol, client, service, backend, state, .. } = &connection;
+        let cells: [&dyn Display; 5] = [protocol, client, service, backend, state];
+        let detail =
+            format!("in {}; {total} of at most {capacity} connections", connection.network);
+        Row { cells: cells.map(Cell::text).into(), detail }
+    });
     let headings = &["proto", "client", "service", "backend", "state"];
-    ViewTable { headings, rows: connections.into_iter().map(row).collect() }
+    ViewTable { headings, rows: rows.collect() }
 }
 
 impl Cell {
     fn new(text: String, number: f64) -> Self {
         Self { text, number: Some(number) }
+    }
+
+    fn text(text: impl Display) -> Self {
+        Self { text: text.to_string(), number: None }
     }
 
     /// A number in few digits: 12, 345k, 1.2M.
@@ -350,12 +311,6 @@ impl Cell {
         }
         let digits = usize::from(value < 9.95 && value > 0.0 && (unit > 0 || value < 0.95));
         Self::new(format!("{value:.digits$}{}", units[unit]), number)
-    }
-}
-
-impl From<String> for Cell {
-    fn from(text: String) -> Self {
-        Self { text, number: None }
     }
 }
 
