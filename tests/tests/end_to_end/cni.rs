@@ -1,5 +1,6 @@
 //! heddle as a CNI and netavark plug-in.
 
+use std::fmt::Debug;
 use std::fs;
 
 use tests::prelude::*;
@@ -35,14 +36,16 @@ fn address(result: &Value, index: usize) -> &str {
     result["ips"][index]["address"].as_str().unwrap().split('/').next().unwrap()
 }
 
-fn assert_error(outcome: Result<Value, Value>, code: u64, text: &str) {
-    let error = outcome.unwrap_err();
-    let message = error["msg"].as_str().unwrap();
-    assert!(error["code"] == code && message.contains(text), "{error}");
+/// Asserts an error result (section 5 of the specification) with this code, whose message contains all of `words`.
+#[track_caller]
+pub(super) fn assert_error<T: Debug>(result: Result<T, Value>, code: u64, words: &[&str]) {
+    let error = result.unwrap_err();
+    assert!(error["code"] == code && error["cniVersion"].is_string(), "{error}, not {code}");
+    assert_contains_all(error["msg"].as_str().unwrap(), words);
 }
 
 #[test]
-fn add_check_gc_and_del_manage_the_endpoints_of_containers() {
+fn add_check_and_del_manage_the_endpoints_of_containers() {
     let (mut bed, runtime) = start();
     let config = config(&bed, json!({}));
     let [pod_a, pod_b] = ["one", "other"].map(|name| bed.add_namespace(name));
@@ -61,38 +64,28 @@ fn add_check_gc_and_del_manage_the_endpoints_of_containers() {
         bulk_echo(pod_a.netns(), (address(result, family), 80));
     }
 
-    let mut with_result = merged(config.clone(), json!({ "prevResult": result }));
+    let with_result = merged(config.clone(), json!({ "prevResult": result }));
     let check = |container: &Container| runtime.run("CHECK", container, &with_result);
     assert_eq!(check(&pod_b), Ok(Value::Null));
-    assert_error(runtime.run("ADD", &pod_b, &config), 4, "CNI_IFNAME is `eth0`");
+    assert_error(runtime.run("ADD", &pod_b, &config), 4, &["CNI_IFNAME is `eth0`"]);
     assert_eq!(check(&pod_b), Ok(Value::Null), "the failed ADD has changed nothing");
     let lost_address = result["ips"][0]["address"].as_str().unwrap();
     pod_b.change_link(DEVICE, |netlink, index| {
         netlink.remove_address(index, (address(result, 0).parse().unwrap(), 24))
     });
-    assert_error(check(&pod_b), 100, &format!("`eth0` has lost {lost_address}"));
+    assert_error(check(&pod_b), 100, &[&format!("`eth0` has lost {lost_address}")]);
 
-    // GC removes only the attachments that the runtime does not list.
-    let valid = json!([{ "containerID": pod_a.netns_name(), "ifname": DEVICE }]);
-    let gc_config = merged(config.clone(), json!({ "cni.dev/valid-attachments": valid }));
-    assert_eq!(runtime.run("GC", &pod_a, &gc_config), Ok(Value::Null));
-    assert_error(check(&pod_b), 100, "heddle has no endpoint `cni-hdl-");
-    with_result["prevResult"] = results[0].clone();
-    assert_eq!(runtime.run("CHECK", &pod_a, &with_result), Ok(Value::Null));
-    assert_error(runtime.run("GC", &pod_a, &config), 7, "cni.dev/valid-attachments");
-
+    assert_eq!(runtime.run("DEL", &pod_b, &config), Ok(Value::Null));
     // DEL succeeds even if the endpoint or the namespace is already gone.
     for netns in [pod_a.path(), pod_a.path(), NOWHERE] {
         let variables = Runtime::variables("DEL", pod_a.netns_name(), netns, DEVICE);
         assert_eq!(runtime.call(&variables, &config), Ok(Value::Null));
     }
-    assert_error(runtime.run("CHECK", &pod_a, &with_result), 100, "heddle has no endpoint");
+    assert_error(check(&pod_a), 100, &["heddle has no endpoint `cni-hdl-"]);
     assert_eq!(bed.on(0).row("networks", "name", "pods").unwrap()["endpoints"], 0);
 
-    assert_eq!(runtime.run("STATUS", &pod_a, &config), Ok(Value::Null));
     bed.stop(0, Exit::Stopped);
-    assert_error(runtime.run("STATUS", &pod_a, &config), 50, "is it running?");
-    assert_error(runtime.run("ADD", &pod_a, &config), 11, "is it running?");
+    assert_error(runtime.run("ADD", &pod_a, &config), 11, &["is it running?"]);
 }
 
 #[test]
@@ -119,10 +112,8 @@ fn runtime_config_sets_ports_addresses_aliases_and_dns() {
 
     serve(front.netns(), 80, 67);
     for port in [8080, 8081] {
-        assert_eq!(
-            tcp_greeting(bed.host(1), (bed.host_address(0), port)),
-            (67, bed.host_address(1))
-        );
+        let greeting = tcp_greeting(bed.host(1), (bed.host_address(0), port));
+        assert_eq!(greeting, (67, bed.host_address(1)));
     }
     runtime.run("ADD", &client, &with_runtime_config(&json!({}))).unwrap();
     assert_eq!(client.exec("dig +short @10.66.0.1 front"), "10.66.0.77\n");
@@ -131,19 +122,19 @@ fn runtime_config_sets_ports_addresses_aliases_and_dns() {
     let add =
         |runtime_config: Value| runtime.run("ADD", &late, &with_runtime_config(&runtime_config));
     let low_rate = json!({ "bandwidth": { "ingressRate": 67 } });
-    assert_error(add(low_rate.clone()), 100, "67bps");
+    assert_error(add(low_rate.clone()), 100, &["67bps"]);
     assert_eq!(runtime.run("DEL", &late, &with_runtime_config(&low_rate)), Ok(Value::Null));
-    assert_error(add(json!({ "ips": ["10.67.0.1"] })), 100, "10.67.0.1");
+    assert_error(add(json!({ "ips": ["10.67.0.1"] })), 100, &["10.67.0.1"]);
     let mut mappings = runtime_config["portMappings"].clone();
-    assert_error(add(json!({ "portMappings": mappings })), 100, "8080");
+    assert_error(add(json!({ "portMappings": mappings })), 100, &["8080"]);
     mappings[0]["hostIP"] = "224.0.0.1".into();
-    assert_error(add(json!({ "portMappings": mappings })), 2, "224.0.0.1");
+    assert_error(add(json!({ "portMappings": mappings })), 2, &["224.0.0.1"]);
     // The first service is created before the second is refused, and must be removed again.
     let partly_taken = json!([
         { "hostPort": 8067, "containerPort": 80 },
         { "hostPort": 8080, "containerPort": 80, "hostIP": "127.0.0.1" },
     ]);
-    assert_error(add(json!({ "portMappings": partly_taken })), 100, "8080");
+    assert_error(add(json!({ "portMappings": partly_taken })), 100, &["8080"]);
     let listing = bed.on(0).run("show services");
     assert!(listing.contains(":8080") && !listing.contains(":8067"), "{listing}");
     // The failed ADDs have left nothing behind, and a released address can be reused at once.
@@ -218,34 +209,7 @@ fn ipam_and_chained_plugins_work_with_heddle() {
     tool.del(&pod_a).unwrap();
     assert_eq!(lease_count(), before - 1);
     plugin["ipam"]["type"] = "nobody".into();
-    assert_error(runtime.run("ADD", &pod_a, &plugin), 7, "`nobody`");
-}
-
-#[test]
-fn invalid_requests_return_error_codes_and_messages() {
-    let (bed, runtime) = start();
-    let pod_a = bed.add_namespace("one");
-    let version =
-        runtime.run("VERSION", &pod_a, &json!({ "type": "heddle", "cniVersion": "1.0.0" }));
-    let supported = json!(["0.4.0", "1.0.0", "1.1.0"]);
-    assert_eq!(version, Ok(json!({ "cniVersion": "1.0.0", "supportedVersions": supported })));
-    let add = |extra_keys: Value| runtime.run("ADD", &pod_a, &config(&bed, extra_keys));
-    assert_error(add(json!({ "cniVersion": "0.2.0" })), 1, "`0.2.0`");
-    assert_error(add(json!({ "name": 67 })), 6, "expected a string");
-    let subnet_key = json!({ "subnet": "10.66.0.0/24" });
-    assert_error(add(subnet_key), 2, "`subnet`, which is \"10.66.0.0/24\"");
-    assert_error(runtime.run("SUB", &pod_a, &config(&bed, json!({}))), 4, "`SUB`");
-    let variables = Runtime::variables("ADD", "one", NOWHERE, DEVICE);
-    let outcome = runtime.call(&variables, &config(&bed, json!({})));
-    assert_error(outcome, 4, "CNI_NETNS is `/run/netns/nowhere`");
-    let old_result = add(json!({ "cniVersion": "0.4.0" })).unwrap();
-    assert_eq!(old_result["ips"][0]["version"], json!("4"));
-    assert_eq!(old_result["ips"][1]["version"], json!("6"));
-    // The network exists now, so a configuration with conflicting options is rejected.
-    let pod_b = bed.add_namespace("other");
-    let isolated = config(&bed, json!({ "isolated": true }));
-    assert_error(runtime.run("ADD", &pod_b, &isolated), 7, "`isolated` is false, not true");
-    runtime.run("ADD", &pod_b, &config(&bed, json!({ "mtu": 1400 }))).unwrap();
+    assert_error(runtime.run("ADD", &pod_a, &plugin), 7, &["`nobody`"]);
 }
 
 /// netavark's description of a network named `pods`.

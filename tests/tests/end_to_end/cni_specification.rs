@@ -1,8 +1,10 @@
 //! Conformance with the CNI specification 1.1.0, with requests as `cnitool` sends them.
 
+use std::net::IpAddr;
+
 use tests::prelude::*;
 
-use super::cni::merged;
+use super::cni::{assert_error, merged};
 
 /// heddle's entry in a configuration list.
 fn heddle(bed: &Testbed<Overlay>) -> Value {
@@ -18,14 +20,6 @@ fn list(version: &str, plugins: &[Value]) -> Value {
     json!({ "cniVersion": version, "name": "pods", "plugins": plugins })
 }
 
-/// Asserts an error result (section 5) with this code, whose message contains all of `words`.
-fn assert_error<T: std::fmt::Debug>(result: Result<T, Value>, code: u64, words: &[&str]) {
-    let error = result.unwrap_err();
-    let message = error["msg"].as_str().unwrap();
-    assert!(error["code"] == code && error["cniVersion"].is_string(), "{error}, not {code}");
-    assert!(words.iter().all(|word| message.contains(word)), "{error} lacks one of {words:?}");
-}
-
 /// Asserts a success result (section 5) that describes the container's only device.
 fn assert_valid_result(result: &Value, version: &str, container: &Container) {
     assert_eq!(result["cniVersion"], version);
@@ -39,11 +33,12 @@ fn assert_valid_result(result: &Value, version: &str, container: &Container) {
     let addresses = container.netlink(|netlink| netlink.addresses(link.index)).unwrap();
     for ip in result["ips"].as_array().unwrap() {
         let (address, length) = ip["address"].as_str().unwrap().split_once('/').unwrap();
-        let address = (address.parse().unwrap(), length.parse().unwrap());
+        let address = (address.parse::<IpAddr>().unwrap(), length.parse().unwrap());
         assert!(ip["interface"] == 0 && addresses.contains(&address), "{ip}, not {addresses:?}");
-        assert!(ip["gateway"].as_str().unwrap().parse::<std::net::IpAddr>().is_ok());
+        assert!(ip["gateway"].as_str().unwrap().parse::<IpAddr>().is_ok());
         // Results have `version` only before 1.0.0.
-        assert_eq!(ip["version"].is_string(), version.starts_with("0."));
+        let family = if address.0.is_ipv4() { "4" } else { "6" };
+        assert_eq!(ip["version"].as_str(), version.starts_with("0.").then_some(family));
     }
     let routes = container.netlink(|netlink| netlink.destinations()).unwrap();
     for route in result["routes"].as_array().unwrap() {
@@ -57,11 +52,10 @@ fn assert_valid_result(result: &Value, version: &str, container: &Container) {
 fn results_conform_to_every_supported_cni_version() {
     let (bed, runtime) = (Testbed::start(overlay_hosts(&[1])), Runtime::new());
     let request = json!({ "cniVersion": "67.0.0", "type": "heddle" });
-    let version = runtime.call(&[("CNI_COMMAND", "VERSION")], &request).unwrap();
-    assert_eq!(version["cniVersion"], "67.0.0");
-    let supported = version["supportedVersions"].as_array().unwrap();
-    assert!(supported.len() > 2 && supported.contains(&json!("1.1.0")), "{version}");
-    for (number, version) in supported.iter().filter_map(Value::as_str).enumerate() {
+    let supported = ["0.4.0", "1.0.0", "1.1.0"];
+    let reply = json!({ "cniVersion": "67.0.0", "supportedVersions": supported });
+    assert_eq!(runtime.call(&[("CNI_COMMAND", "VERSION")], &request), Ok(reply));
+    for (number, version) in supported.into_iter().enumerate() {
         let mut tool = Cnitool::new(&runtime, list(version, &[heddle(&bed)]));
         let container = bed.add_namespace(&format!("speaks-{number}"));
         let result = tool.add(&container, json!({})).unwrap();
@@ -139,7 +133,7 @@ fn errors_have_the_codes_of_the_specification() {
     }
     assert_error(call("DEL", "", "", "", no_keys()), 4, &["CNI_CONTAINERID", "CNI_IFNAME"]);
     assert_error(call("", "one", netns, DEVICE, no_keys()), 4, &["CNI_COMMAND"]);
-    assert_error(call("UPDATE", "one", netns, DEVICE, no_keys()), 4, &["CNI_COMMAND", "UPDATE"]);
+    assert_error(call("UPDATE", "one", netns, DEVICE, no_keys()), 4, &["CNI_COMMAND", "`UPDATE`"]);
     for id in ["-one", "o/ne", "o ne"] {
         assert_error(call("ADD", id, netns, DEVICE, no_keys()), 4, &["CNI_CONTAINERID", id]);
     }
@@ -147,8 +141,12 @@ fn errors_have_the_codes_of_the_specification() {
         assert_error(call("ADD", "one", netns, device, no_keys()), 4, &["CNI_IFNAME", device]);
     }
     let add = |extra_keys: Value| call("ADD", "one", netns, DEVICE, extra_keys);
-    assert_error(add(json!({ "cniVersion": "2.0.0" })), 1, &["2.0.0"]);
-    assert_error(add(json!({ "colour": "red" })), 2, &["colour", "red"]);
+    assert_error(call("ADD", "one", "/none", DEVICE, no_keys()), 4, &["CNI_NETNS is `/none`"]);
+    for version in ["0.2.0", "2.0.0"] {
+        assert_error(add(json!({ "cniVersion": version })), 1, &[&format!("`{version}`")]);
+    }
+    assert_error(add(json!({ "name": 67 })), 6, &["expected a string"]);
+    assert_error(add(json!({ "colour": "red" })), 2, &["`colour`, which is \"red\""]);
     let guid_config = json!({ "runtimeConfig": { "infinibandGUID": "67" } });
     assert_error(add(guid_config), 2, &["infinibandGUID", "67"]);
     assert_error(add(json!({ "prevResult": "none" })), 6, &["none", "map"]);
@@ -158,4 +156,9 @@ fn errors_have_the_codes_of_the_specification() {
     assert_error(call("CHECK", "one", netns, DEVICE, no_keys()), 7, &["prevResult"]);
     assert_eq!(container.link(DEVICE), None);
     valid_tool.run_for_network("STATUS", None).unwrap();
+
+    // Once the network exists, only a configuration that conflicts with its security is rejected.
+    call("ADD", "first", netns, "eth1", no_keys()).unwrap();
+    assert_error(add(json!({ "isolated": true })), 7, &["`isolated` is false, not true"]);
+    add(json!({ "mtu": 1400 })).unwrap();
 }
